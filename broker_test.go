@@ -181,7 +181,7 @@ func TestTwoBrokers(t *testing.T) {
 
 func TestIdentitySurvivesARestart(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
-	var ids []identity
+	var ids []nodeIdentity
 	var certs []string
 	for range 2 {
 		b, err := Start(testContext(t), Config{DataDir: dir})
@@ -225,8 +225,8 @@ func TestStartRefused(t *testing.T) {
 		{"shared port in use", Config{Listen: held.Addr().String()}, []string{held.Addr().String(), "in use"}},
 		{"own port in use", Config{Cores: 2, ListenerPorts: []uint16{0, held.Ports()[0]}}, []string{fmt.Sprint(held.Ports()[0]), "in use"}},
 		{"admin port in use", Config{Admin: tcp.Addr().String()}, []string{"admin is " + tcp.Addr().String() + ", and that port is in use; stop the process"}},
-		{"address of another machine", Config{Listen: "192.0.2.1:0", Auth: AuthAny}, []string{"192.0.2.1:0"}},
-		{"admin address of another machine", Config{Admin: "192.0.2.1:0", AdminRemote: true}, []string{"admin is 192.0.2.1:0, which is no address of this machine"}},
+		{"address of another machine", Config{Listen: "192.0.2.1:0"}, []string{"192.0.2.1:0"}},
+		{"admin address of another machine", Config{Admin: "192.0.2.1:0"}, []string{"admin is 192.0.2.1:0, which is no address of this machine"}},
 		{"more listeners than cores", Config{Cores: 1, Listeners: 2}, []string{"listeners is 2", "1"}},
 		{"data directory in use", Config{DataDir: held.DataDir()}, []string{held.DataDir(), "another running broker uses"}},
 		{"data directory is a file", Config{DataDir: file}, []string{`data is "` + file + `", which cannot be used: not a directory; make it readable`}},
@@ -352,17 +352,14 @@ func TestDrain(t *testing.T) {
 
 // TestAnyTokenElsewhereIsTold starts on every interface and looks for the warning in /ready and in the log.
 func TestAnyTokenElsewhereIsTold(t *testing.T) {
-	for create, deletes := range map[Toggle]bool{Default: true, Off: false} {
-		log := &lockedBuffer{}
-		b := mustStart(t, Config{Listen: "0.0.0.0:0", Auth: AuthAny, AutoCreate: create, Admin: "127.0.0.1:0", Logger: log.logger()})
-		_, r := readReady(t, b)
-		if len(r.Warnings) != 1 || !strings.HasPrefix(r.Warnings[0], "auth is any: whoever reaches 0.0.0.0:") ||
-			strings.Contains(r.Warnings[0], "delete streams") != deletes {
-			t.Errorf("warnings %q", r.Warnings)
-		}
-		if !strings.Contains(log.String(), "auth is any") {
-			t.Errorf("the log does not warn: %s", log)
-		}
+	log := &lockedBuffer{}
+	b := mustStart(t, Config{Listen: "0.0.0.0:0", InsecureOpen: true, Admin: "127.0.0.1:0", Logger: log.logger()})
+	const want = "this broker asks for no token (--insecure-open): whoever reaches 0.0.0.0:"
+	if _, r := readReady(t, b); len(r.Warnings) != 1 || !strings.HasPrefix(r.Warnings[0], want) {
+		t.Errorf("warnings %q", r.Warnings)
+	}
+	if !strings.Contains(log.String(), want) {
+		t.Errorf("the log does not warn: %s", log)
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"felix/fanout"
 	"felix/netio"
+	"felix/netio/admin"
 	"felix/replicate"
 	"felix/replicate/catalog"
 	"felix/wal"
@@ -21,8 +22,12 @@ import (
 // AuthMode says whose tokens are accepted.
 type AuthMode string
 
-// AuthAny accepts every token, the empty one too. Where other machines can connect it must be said.
-const AuthAny AuthMode = "any"
+const (
+	// AuthTokens accepts API keys, tokens and certificates, and gives them the rights that the catalog says.
+	AuthTokens AuthMode = "tokens"
+	// AuthAny accepts every token, the empty one too, for everything, until the first identity is made.
+	AuthAny AuthMode = "any"
+)
 
 // Toggle is a switch with a default of its own.
 type Toggle uint8
@@ -133,10 +138,14 @@ type Config struct {
 	// the process: felixd restarts itself with it before it starts a broker, and Start does not look at it. Zero leaves it as it is.
 	TimerSlack time.Duration
 
-	// Admin is IP:port of the HTTP listener for health, metrics, pprof and REST [admin]. Empty means none.
+	// Admin is IP:port of the HTTP listener for health, metrics, pprof and REST [admin]. Empty means none. Where other
+	// machines can reach it, it speaks TLS.
 	Admin string
-	// AdminRemote allows an Admin address that other machines can reach [admin_remote]. Nothing asks who they are.
-	AdminRemote bool
+	// AdminSocket is the path of a unix socket with the same API, where the owner of the process may do everything
+	// [admin_socket]. Empty means admin.sock in DataDir; there is none while Admin is empty and any token is accepted.
+	AdminSocket string
+	// AdminKeyFile holds a key that may do everything, for those who cannot reach the socket [admin_key_file].
+	AdminKeyFile string
 
 	// DataDir keeps the node identity and the development certificate [data]. It is made when it is missing, and
 	// one broker uses it at a time. Empty means a temporary directory that Close removes.
@@ -146,11 +155,16 @@ type Config struct {
 	// GOMEMLIMIT; felixd sets it to the budget.
 	MemoryBudget int64
 
-	// Auth says whose tokens are accepted [auth]. Empty means AuthAny on a loopback address, and refuses to start
-	// on any other.
+	// Auth says whose tokens are accepted [auth]. Empty means AuthTokens where other machines can connect or DataDir has
+	// identities, else AuthAny.
 	Auth AuthMode
+	// InsecureOpen is AuthAny where other machines can connect. Felixd has it as a flag only.
+	InsecureOpen bool
+	// SessionMaxAge is how long open streams go on after their token has expired, at most a week
+	// [session_max_age_seconds]. Zero means 12 h, -1 not at all.
+	SessionMaxAge time.Duration
 	// AutoCreate lets the first use of a name create tenant, namespace and stream, and clients create and delete streams
-	// by name [auto_create]. The default is On while any token is accepted. At most 1,024 streams are made by first use,
+	// by name [auto_create]. The default is On. At most 1,024 streams are made by first use,
 	// which is then refused with limit_exceeded.
 	AutoCreate Toggle
 	// DevShards is the number of shards of streams made by first use, 1 to 1,024 [dev_shards]. Zero means 1.
@@ -159,6 +173,9 @@ type Config struct {
 	// TLSCert and TLSKey are PEM files with the certificate chain and its key [tls_cert, tls_key]. Without them a
 	// development certificate is made and kept in DataDir.
 	TLSCert, TLSKey string
+	// TLSClientCA is a PEM file with those who sign the certificates of clients [tls_client_ca]. A client that shows one,
+	// and no token, is who its URIs and DNS names say.
+	TLSClientCA string
 	// TLSCertExport is a file that gets the development certificate, for clients [tls_cert_export]. The start fails
 	// when it cannot be written, and when TLSCert is set as well.
 	TLSCertExport string
@@ -175,8 +192,8 @@ type Config struct {
 	DrainLinger time.Duration
 	// Limits bounds what clients can make the broker hold.
 	Limits Limits
-	// Quotas bounds what each tenant publishes, on this broker [tenant_publish_...]. The admin listener can change them; what it sets is
-	// forgotten when the broker ends.
+	// Quotas bounds what each tenant publishes, on this broker [tenant_publish_...], where the catalog has no rate for it: the admin
+	// listener changes those.
 	Quotas QuotaConfig
 	// SubQueuePolicy is the rule for a full subscriber queue of in-memory streams that name none, and of those made by
 	// first use: DropNew, DropOld or Block [sub_queue_policy].
@@ -202,6 +219,7 @@ type checkedConfig struct {
 	listen     netip.AddrPort
 	admin      netip.AddrPort // invalid when there is none
 	autoCreate bool
+	public     bool // other machines can connect
 }
 
 // Validate reports every problem of c that shows without touching the machine, each in a sentence with the key, the value
@@ -242,15 +260,22 @@ func (c Config) check() (checkedConfig, error) {
 	if c.Admin != "" {
 		if checked.admin, err = parseAddr(c.Admin); err != nil {
 			bad("admin is %q, %w; give IP:port, for example 127.0.0.1:8080, or off", c.Admin, err)
-		} else if !checked.admin.Addr().IsLoopback() && !c.AdminRemote {
-			bad("admin is %q, which other machines can reach, and the admin listener asks nobody who they are; listen on 127.0.0.1, or set admin_remote: true (`--admin-remote`) to allow it", c.Admin)
 		}
 	}
+	reached := c.Listen
+	if checked.public = listen.IsValid() && !listen.Addr().IsLoopback(); !checked.public {
+		checked.public, reached = checked.admin.IsValid() && !checked.admin.Addr().IsLoopback(), c.Admin
+	}
 	switch {
-	case c.Auth != "" && c.Auth != AuthAny:
-		bad("auth is %q; give any, or leave it out", c.Auth)
-	case c.Auth == "" && listen.IsValid() && !listen.Addr().IsLoopback():
-		bad("listen is %q, which other machines can reach, and this broker accepts any token; set auth: any (`--auth any`, FELIX_AUTH=any) to allow that, or listen on 127.0.0.1", c.Listen)
+	case c.Auth != "" && c.Auth != AuthAny && c.Auth != AuthTokens:
+		bad("auth is %q; give tokens or any, or leave it out", c.Auth)
+	case c.Auth == AuthTokens && c.InsecureOpen:
+		bad("auth is tokens, and --insecure-open asks for none; leave one of them out")
+	case c.Auth == AuthAny && checked.public && !c.InsecureOpen:
+		bad("auth is any, and other machines can reach %s: they could read, write and delete every stream; leave auth out, so that tokens are asked for, or let them with `--insecure-open`", reached)
+	}
+	if n := len(c.AdminSocket); n > admin.MaxSocketPath {
+		bad("admin_socket has %d bytes, and the path of a socket can have %d; give a shorter one", n, admin.MaxSocketPath)
 	}
 	switch {
 	case c.TLSCert != "" && c.TLSKey == "":

@@ -167,32 +167,6 @@ func makeCertificate(certFile, keyFile string, names devCertNames, now time.Time
 	return writeFileSync(certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o644)
 }
 
-// configuredCertificate loads tls_cert and tls_key.
-func configuredCertificate(certFile, keyFile string) (*certificate, error) {
-	certPEM, err := os.ReadFile(certFile)
-	if err != nil {
-		return nil, fmt.Errorf("tls_cert is %q, which cannot be read: %w; give a PEM file that this user can read", certFile, plain(err))
-	}
-	keyPEM, err := os.ReadFile(keyFile)
-	if err != nil {
-		return nil, fmt.Errorf("tls_key is %q, which cannot be read: %w; give a PEM file that this user can read", keyFile, plain(err))
-	}
-	pair, err := tls.X509KeyPair(certPEM, keyPEM)
-	if err != nil {
-		return nil, fmt.Errorf("tls_cert %q and tls_key %q are no pair (%s); give the key this certificate was made with", certFile, keyFile, strings.TrimPrefix(err.Error(), "tls: "))
-	}
-	absolute, err := filepath.Abs(certFile)
-	if err != nil {
-		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, plain(err))
-	}
-	return &certificate{
-		pair:   pair,
-		pem:    chainPEM(pair),
-		file:   absolute,
-		origin: absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
-	}, nil
-}
-
 // chainPEM encodes the certificates of a pair, without its key.
 func chainPEM(pair tls.Certificate) []byte {
 	var chain bytes.Buffer

@@ -130,7 +130,7 @@ func TestConfiguredCertificate(t *testing.T) {
 	mustCertificate(t, one, names, certTime)
 	mustCertificate(t, two, names, certTime)
 	cert, key := filepath.Join(one, "cert.pem"), filepath.Join(one, "key.pem")
-	if c, err := configuredCertificate(cert, key); err != nil || c.file != cert {
+	if c, err := configuredCertificate(cert, key, certTime); err != nil || c.file != cert {
 		t.Errorf("a pair: %+v, %v", c, err)
 	}
 	tests := []struct{ cert, key, want string }{
@@ -140,7 +140,7 @@ func TestConfiguredCertificate(t *testing.T) {
 		{cert, filepath.Join(one, "none"), "tls_key is"},
 	}
 	for _, test := range tests {
-		_, err := configuredCertificate(test.cert, test.key)
+		_, err := configuredCertificate(test.cert, test.key, certTime)
 		if err == nil || !strings.Contains(err.Error(), test.want) || strings.Contains(err.Error(), "\n") {
 			t.Errorf("%s, %s: %v, want %q in it", test.cert, test.key, err, test.want)
 		}

@@ -15,7 +15,9 @@
 //	   |
 //	netio/admin                      HTTP: health, metrics, pprof, REST
 //	netio                            QUIC and TCP listeners, connections, streams, admission, answers
-//	replicate/catalog                tenants, namespaces, streams, lanes: decided, written, applied
+//	replicate/catalog                tenants, namespaces, streams, lanes, rights: decided, written, applied
+//	netio/identity                   tokens, API keys and certificates become sessions
+//	replicate/rights                 rules, and who may do what by them
 //	replicate                        what a shard is: offsets, watermark, folds over its log such as producers
 //	fanout                           subscriptions, one encoded frame for all, rings, slow subscribers
 //	wal                              the write-ahead log
@@ -51,10 +53,12 @@
 //	DataDir/meta/lock      held while a broker runs
 //	DataDir/meta/secret    the keys of stateless resets and Retry tokens derive from it; 0600
 //	DataDir/meta/node-id   the name that clients are told
+//	DataDir/meta/signing   what the keys of felix's tokens derive from; made with the first identity, 0600
 //	DataDir/meta/catalog.journal   the entries that made the catalog
 //	DataDir/meta/catalog.end       the revision of its last entry, which proves that none is cut off
 //	DataDir/lanes/lane-N/  the log: one directory for each lane, as many as the first start had cores; see package wal
 //	DataDir/tls/           the development certificate and its key
+//	DataDir/admin.sock     the admin listener for the owner of the process, while a broker runs
 //
 // All are made once, whole or not at all, and survive a power cut. What a start does without one of them, or with one
 // that is empty, cut short or changed (TestFiles holds this table):
@@ -86,7 +90,8 @@
 //  1. Every part starts after the ones it leans on and ends before them; Close waits for every goroutine of the broker.
 //  2. Nothing is shared between two brokers of a process: metrics are in a set of their own, and nothing is global.
 //  3. A configuration is checked whole before anything is touched, and every problem is named.
-//  4. Whoever can connect from another machine has been let in by a setting that says so.
+//  4. Whoever connects from another machine has shown who he is, unless the command line says --insecure-open. A data
+//     directory that has had an identity asks everybody, for good (auth.go).
 //
 // # Decisions
 //
@@ -108,7 +113,9 @@
 //	add a counter
 //	    the method Metrics of the package that counts: netio/stats.go, wal/stats.go, ...
 //	add a REST route
-//	    the table in handler, netio/admin/admin.go; its function beside its subject
+//	    its row in replicate/rights/needs.go, its line in route, netio/admin/admin.go; its function beside its subject
+//	say what a request needs
+//	    its row in replicate/rights/needs.go
 //	add a kind of state
 //	    a fold, as in replicate/fold.go; Stream.Open in stream.go makes a shard's folds, applyDurable in durable.go feeds them
 package felix

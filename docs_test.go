@@ -37,7 +37,7 @@ func limitsDocument() string {
 
 Everything a client can make the broker hold, wait for or do has a bound, and says so there. Acked publishes are refused with
 what to do next; publishes without ack wait, and QUIC flow control paces their publisher. The [metrics](metrics.md) count each of
-these; ` + "`GET /v1/tenants/T/quota`" + ` on the admin listener shows a tenant's quota, ` + "`PUT`" + ` changes it until the broker ends.
+these; ` + "`GET /v1/tenants/T/quota`" + ` on the admin listener shows a tenant's quota, ` + "`PUT`" + ` changes it.
 
 Where there is no [setting](settings.md), a program that embeds a broker sets the field of ` + "`felix.Config`" + `.
 

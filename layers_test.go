@@ -25,6 +25,8 @@ const layers = `
 affinity:
 wal/record:
 netio/wire:          wal/record
+replicate/rights:    netio/wire
+netio/identity:      replicate/rights
 core:                affinity
 wal:                 wal/record
 wal/faultfs:         wal
@@ -32,13 +34,13 @@ fanout:              core wal/record netio/wire
 replicate/group:     wal/record
 replicate/keyed:     wal/record
 replicate:           core wal fanout replicate/group replicate/keyed wal/record netio/wire
-replicate/catalog:   core wal fanout replicate wal/record netio/wire
+replicate/catalog:   replicate/rights core wal fanout replicate wal/record netio/wire
 netio/udp:
 netio/tcp:
 netio/flow:
-netio:               core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record
-netio/admin:         core wal fanout replicate replicate/catalog netio netio/wire wal/record
-felix:               core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
+netio:               replicate/rights netio/identity core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record
+netio/admin:         replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
+felix:               replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
 client:              netio/flow netio/tcp netio/udp netio/wire wal/record
 client/clienttest:   felix client
 client/interop:

@@ -87,6 +87,8 @@ var allLimits = []Limit{
 		What: "QUIC handshakes that begin at a listening core", AtBound: "a peer must first answer a Retry"},
 	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", Unit: "ms", Low: 1, High: 3_600_000, Off: true,
 		What: "time in which a connection must authenticate a stream", AtBound: "it is closed, code 1"},
+	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Low: 1, High: 7 * 24 * 3600, Off: true,
+		What: "how long open streams go on when their token has expired", AtBound: "draining; the client connects again, with a new token"},
 	{Field: "Limits.PreauthStreams", Key: "preauth_max_streams_per_conn", Unit: "streams", Low: 1, High: 1 << 16,
 		What: "unauthenticated streams of a connection that are read at a time", AtBound: "further ones wait, unread"},
 	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Unit: inBytes, Low: 1 << 10, High: 16 << 20,
@@ -229,7 +231,8 @@ var allLimits = []Limit{
 	{Unit: "tenants", Default: "100",
 		What: "tenants with a name in the metrics", AtBound: "the others are told together, as _overflow"},
 	{Unit: "connections", Default: "64",
-		What: "admin connections", AtBound: "further ones wait"},
+		What:    "admin connections",
+		AtBound: "the oldest is closed that has shown no valid token, or else that is idle"},
 }
 
 // AllLimits returns the table of limits, in the order in which a client meets them.
@@ -237,14 +240,15 @@ func AllLimits() []Limit { return slices.Clone(allLimits) }
 
 // defaults are the values of the fields that have one of their own.
 var defaults = Config{
-	DevShards:    1,
-	DrainTimeout: 25 * time.Second,
-	DrainLinger:  100 * time.Millisecond,
-	Log:          Log{SyncInterval: 250 * time.Millisecond},
-	Limits:       Limits{}.WithDefaults(),
-	Delivery:     Delivery{}.WithDefaults(),
-	Groups:       GroupLimits{}.WithDefaults(),
-	Quotas:       QuotaConfig{Burst: time.Second},
+	DevShards:     1,
+	DrainTimeout:  25 * time.Second,
+	SessionMaxAge: 12 * time.Hour,
+	DrainLinger:   100 * time.Millisecond,
+	Log:           Log{SyncInterval: 250 * time.Millisecond},
+	Limits:        Limits{}.WithDefaults(),
+	Delivery:      Delivery{}.WithDefaults(),
+	Groups:        GroupLimits{}.WithDefaults(),
+	Quotas:        QuotaConfig{Burst: time.Second},
 }
 
 // units are those of fields that are a time.Duration.

@@ -18,10 +18,10 @@ import (
 	"felix/wal"
 )
 
-// identity is what makes a data directory this broker's: the node id that clients are told and the secret from
+// nodeIdentity is what makes a data directory this broker's: the node id that clients are told and the secret from
 // which the keys of its sockets are derived. Both are made once and kept in meta/, so that a restarted broker
 // is recognised: its stateless resets are believed and its Retry tokens are still good.
-type identity struct {
+type nodeIdentity struct {
 	nodeID                string
 	resetSecret, tokenKey [32]byte
 }
@@ -80,10 +80,10 @@ func (d *dataDir) close() error {
 	return err
 }
 
-// identity reads the node id and the secret, or makes them in a new directory. A file that is there and cannot be
+// nodeIdentity reads the node id and the secret, or makes them in a new directory. A file that is there and cannot be
 // understood is never replaced: it may hold what clients already know.
-func (d *dataDir) identity() (identity, error) {
-	var id identity
+func (d *dataDir) nodeIdentity() (nodeIdentity, error) {
+	var id nodeIdentity
 	secret, err := d.keep("secret", 0o600, 64)
 	if err != nil {
 		return id, err

@@ -19,7 +19,7 @@ func mustOpenDataDir(t *testing.T, path string) *dataDir {
 func TestIdentityIsKept(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "a", "b")
 	d := mustOpenDataDir(t, path)
-	first, err := d.identity()
+	first, err := d.nodeIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,12 +35,12 @@ func TestIdentityIsKept(t *testing.T) {
 	}
 	d = mustOpenDataDir(t, path)
 	defer d.close()
-	if second, err := d.identity(); err != nil || second != first {
+	if second, err := d.nodeIdentity(); err != nil || second != first {
 		t.Errorf("after a restart %+v, %v, want %+v", second, err, first)
 	}
 	other := mustOpenDataDir(t, t.TempDir())
 	defer other.close()
-	if third, err := other.identity(); err != nil || third.nodeID == first.nodeID || third.resetSecret == first.resetSecret {
+	if third, err := other.nodeIdentity(); err != nil || third.nodeID == first.nodeID || third.resetSecret == first.resetSecret {
 		t.Errorf("another directory has the same identity: %+v, %v", third, err)
 	}
 }
@@ -51,7 +51,7 @@ func TestDamagedIdentityIsRefused(t *testing.T) {
 		if err := os.WriteFile(d.meta("secret"), []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		_, err := d.identity()
+		_, err := d.nodeIdentity()
 		if err == nil || !strings.Contains(err.Error(), d.meta("secret")) || !strings.Contains(err.Error(), "restore it") {
 			t.Errorf("%q: %v", content, err)
 		}
@@ -74,7 +74,7 @@ func TestDataDirIsForOne(t *testing.T) {
 
 func TestTemporaryDataDir(t *testing.T) {
 	d := mustOpenDataDir(t, "")
-	if _, err := d.identity(); err != nil {
+	if _, err := d.nodeIdentity(); err != nil {
 		t.Fatal(err)
 	}
 	if err := d.close(); err != nil {

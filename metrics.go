@@ -115,6 +115,13 @@ func (b *Broker) ownMetrics(emit func(name, help string, value float64)) {
 		ready = 1
 	}
 	emit("felix_ready_state", "1 while the broker takes new work", ready)
+	open := 0.0
+	if b.open.Load() {
+		open = 1
+	}
+	emit("felix_auth_open", "1 while any token is accepted", open)
+	emit("felix_certificate_expires_timestamp_seconds", "end of the certificate that clients are shown",
+		float64(b.files.cert.Load().pair.Leaf.NotAfter.Unix()))
 	emit(fmt.Sprintf("felix_build_info{version=%q}", Version()), "1; the label is the version", 1)
 	emit("felix_drain_duration_ms", "how long draining took, 0 before", float64(b.drainMillis.Load()))
 	emit("felix_memory_budget_bytes", "the memory budget in force", float64(b.memoryBudget))

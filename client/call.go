@@ -123,7 +123,7 @@ func (v *server) serve(ctx context.Context, c *Client, t *topic) error {
 		Kind: wire.CallServe, Limit: uint32(v.concurrency + waitingRequests),
 		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream,
 	}
-	over, err := s.ask(appendCall(&f))
+	over, err := s.ask(ctx, appendCall(&f))
 	if err != nil {
 		return err
 	}
@@ -179,6 +179,8 @@ func (t *topic) home(ctx context.Context) (*broker, error) {
 // request sends a request once and waits for the reply.
 func (t *topic) request(ctx context.Context, data []byte) ([]byte, error) {
 	const op = "request"
+	ctx, cancel := t.client.untilClosing(ctx)
+	defer cancel()
 	b, err := t.home(ctx)
 	if err != nil {
 		return nil, err
@@ -192,7 +194,7 @@ func (t *topic) request(ctx context.Context, data []byte) ([]byte, error) {
 		// A little later than the caller, whose own end says more than the broker's word for it.
 		f.Limit = uint32(min(max(time.Until(deadline).Milliseconds(), 0)+50, math.MaxUint32))
 	}
-	answer, err := s.ask(appendCall(&f))
+	answer, err := s.ask(ctx, appendCall(&f))
 	if err != nil {
 		return nil, err
 	}
@@ -205,8 +207,6 @@ func (t *topic) request(ctx context.Context, data []byte) ([]byte, error) {
 		return reply, err
 	case <-ctx.Done():
 		return nil, lost(op, t.scope.Stream, context.Cause(ctx))
-	case <-t.client.closing:
-		return nil, lost(op, t.scope.Stream, ErrClosed)
 	}
 }
 

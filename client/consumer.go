@@ -128,7 +128,7 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 	var tried trial
 	for {
 		g.ask(s)
-		link, lone := g.link, len(g.asked) == 1 && len(s.settles) <= maxLoneSettles
+		link, lone := g.link, len(g.asked) == 1 && !g.crowd && len(s.settles) <= maxLoneSettles
 		g.mu.Unlock()
 		link.flush(g.client, lone)
 		var err error
@@ -177,28 +177,32 @@ func (link *consumerStream) flush(c *Client, mayWait bool) {
 
 // answered takes the answer to the n oldest that have none.
 func (g *Group) answered(n int, err error) error {
-	missed := false
 	g.mu.Lock()
-	defer func() {
-		link := g.link
-		g.mu.Unlock()
-		if missed {
-			link.flush(g.client, false)
-		}
-	}()
 	if n > len(g.asked) {
+		g.mu.Unlock()
 		return errWrongAnswer
 	}
-	for i, s := range g.asked[:n] {
-		g.asked[i] = nil
-		if s.answer != nil {
-			s.answer <- err
-		} else if errors.Is(err, ErrStaleClaim) {
-			g.miss(s)
-			missed = true
+	done, missed := g.asked[:n], false
+	g.asked, g.crowd = g.asked[n:], n > 1
+	if errors.Is(err, ErrStaleClaim) {
+		for _, s := range done {
+			if s.answer == nil {
+				g.miss(s)
+				missed = true
+			}
 		}
 	}
-	g.asked = g.asked[n:]
+	link := g.link
+	g.mu.Unlock()
+	if missed {
+		link.flush(g.client, false)
+	}
+	for i, s := range done { // without the mutex, which they take next
+		done[i] = nil
+		if s.answer != nil {
+			s.answer <- err
+		}
+	}
 	return nil
 }
 

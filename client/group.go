@@ -41,6 +41,7 @@ type Group struct {
 	held      map[*handOut]struct{} // with records that the consumer has not done with; guarded by mu
 	got, done uint64                // records that came, and those it has done with; guarded by mu
 	asked     []*settling           // that have no answer, oldest first; guarded by mu
+	crowd     bool                  // several had their answers at once, and ask again together; guarded by mu
 	link      *consumerStream       // nil while there is none; guarded by mu
 	finished  bool                  // nothing is asked any more; guarded by mu
 }

@@ -3,9 +3,28 @@ package client
 import (
 	"context"
 	"errors"
+	"sync"
 	"testing"
 	"time"
+
+	"felix/netio/wire"
 )
+
+// untilRest does something alone until the reader of its stream rests.
+func untilRest(t *testing.T, b *baton, do func()) {
+	t.Helper()
+	rests := func() bool {
+		b.guard.Lock()
+		defer b.guard.Unlock()
+		return b.resting
+	}
+	for i := 0; !rests(); i++ {
+		if i > 10_000 {
+			t.Fatal("the reader does not rest")
+		}
+		do()
+	}
+}
 
 // TestLonePublish has one Publish after the other, each of which soon writes and reads for itself.
 func TestLonePublish(t *testing.T) {
@@ -21,20 +40,7 @@ func TestLonePublish(t *testing.T) {
 			}
 		}
 	}
-	rests := func() bool {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		return s.resting
-	}
-	untilRest := func() {
-		t.Helper()
-		for i := 0; !rests(); i++ {
-			if i > 10_000 {
-				t.Fatal("the reader does not rest")
-			}
-			publish(1)
-		}
-	}
+	untilRest := func() { t.Helper(); untilRest(t, &s.baton, func() { publish(1) }) }
 	untilRest()
 	publish(100)
 
@@ -62,4 +68,72 @@ func TestLonePublish(t *testing.T) {
 	ios[0].mute(false)
 	publish(100)
 	untilRest()
+}
+
+// TestLoneRequest is TestLonePublish for requests.
+func TestLoneRequest(t *testing.T) { overEach(t, testLoneRequest) }
+
+func testLoneRequest(t *testing.T, b *fakeBroker) {
+	sharing(b)
+	held := make(chan struct{})
+	defer close(held)
+	b.set(func() {
+		answer := b.onAsk
+		b.onAsk = func(m wire.Message) wire.Message {
+			if m, ok := m.(*wire.CacheGet); ok && m.Key == "held" {
+				<-held
+			}
+			return answer(m)
+		}
+	})
+	c, ctx := b.dial(), within(t)
+	s, err := c.entry.requestStream(ctx)
+	check(t, err)
+	get := func(ctx context.Context, key string) error {
+		value, _, err := c.Cache("values").Get(ctx, key)
+		if err == nil && string(value) != key {
+			t.Errorf("%q under %q", value, key)
+		}
+		return err
+	}
+	alone := func() { t.Helper(); check(t, get(ctx, "k")) }
+	untilRest(t, &s.baton, alone)
+	for range 100 {
+		alone()
+	}
+
+	// Of those that come together one reads at most.
+	for range 100 {
+		untilRest(t, &s.baton, alone)
+		var wg sync.WaitGroup
+		for _, key := range []string{"a", "b", "c"} {
+			wg.Go(func() {
+				if err := get(ctx, key); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		wg.Wait()
+	}
+
+	// Who reads gives up with its context, and with the client.
+	untilRest(t, &s.baton, alone)
+	short, cancel := context.WithTimeout(ctx, 5*time.Millisecond)
+	defer cancel()
+	if err := get(short, "held"); !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
+		t.Errorf("without an answer: %v", err)
+	}
+	held <- struct{}{}
+	untilRest(t, &s.baton, alone)
+	ended := make(chan error, 1)
+	go func() { ended <- get(ctx, "held") }()
+	eventually(t, "it is out", func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return len(s.open) > 0
+	})
+	check(t, c.Close())
+	if err := <-ended; !errors.Is(err, ErrClosed) {
+		t.Errorf("after the end of the client: %v", err)
+	}
 }

@@ -82,7 +82,7 @@ func (q *request) once(ctx context.Context) (wire.Message, error) {
 // ask waits for the answer, which is an error when it is a refusal.
 func (q *request) ask(ctx context.Context, s *requestStream) (wire.Message, error) {
 	name := q.topic.scope.Stream
-	answer, err := s.ask(func(b []byte, id uint64) []byte {
+	answer, err := s.ask(ctx, func(b []byte, id uint64) []byte {
 		*q.id = id
 		return wire.AppendMessage(b, q.message)
 	})
@@ -110,6 +110,7 @@ func (q *request) ask(ctx context.Context, s *requestStream) (wire.Message, erro
 // A requestStream carries requests of many callers, or those that one Serve answers. It may be used from any goroutine.
 type requestStream struct {
 	outbox
+	baton
 	conn     *conn
 	server   *server         // nil where no requests come
 	handlers sync.WaitGroup  // of requests that came
@@ -179,6 +180,7 @@ func (b *broker) openRequests(ctx context.Context, v *server) (*requestStream, e
 		return nil, err
 	}
 	s := &requestStream{outbox: outbox{io: st}, conn: conn, server: v, open: make(map[uint64]chan<- reply)}
+	s.baton = newBaton(st, &s.mu, func() bool { return s.open != nil && len(s.open) == 0 })
 	s.ended, s.end = context.WithCancelCause(context.Background())
 	if !b.client.spawn(s.read) || v != nil && v.concurrency == 1 && !b.client.spawn(s.watch) {
 		st.abort()
@@ -188,8 +190,8 @@ func (b *broker) openRequests(ctx context.Context, v *server) (*requestStream, e
 }
 
 // ask sends what encode appends under an id of its own. An error means that nothing was sent. The answer comes on the
-// channel.
-func (s *requestStream) ask(encode func(b []byte, id uint64) []byte) (<-chan reply, error) {
+// channel; a caller that is alone reads it here.
+func (s *requestStream) ask(ctx context.Context, encode func(b []byte, id uint64) []byte) (<-chan reply, error) {
 	answer := make(chan reply, 1)
 	s.mu.Lock()
 	if s.open == nil {
@@ -205,7 +207,11 @@ func (s *requestStream) ask(encode func(b []byte, id uint64) []byte) (<-chan rep
 		return nil, invalidf("request", "", "it takes %d bytes in a frame, at most %d fit", size, wire.MaxFrameBytes)
 	}
 	s.open[s.lastID] = answer
+	lone := s.borrow(ctx)
 	s.flush()
+	if lone {
+		s.giveBack(s.take())
+	}
 	return answer, nil
 }
 
@@ -271,29 +277,42 @@ func (s *outbox) finish() {
 
 func (s *requestStream) read() {
 	defer s.io.free()
-	for {
-		a, id, err := s.next()
-		switch {
-		case err != nil:
-			s.fail(err)
-			return
-		case a.call == nil || a.call.Kind != wire.CallRequest || s.server == nil:
-			s.mu.Lock()
-			answer := s.open[id]
-			delete(s.open, id)
-			s.mu.Unlock()
-			if answer != nil {
-				answer <- a
-			}
-			if s.server == nil && s.conn.left.Load() {
-				s.retire()
-			}
-		case s.server.concurrency == 1:
-			s.server.handle(s, a.call)
-		default:
-			s.handlers.Go(func() { s.server.handle(s, a.call) })
+	var err error
+	for err == nil {
+		if err = s.take(); err == nil {
+			err = s.rest()
 		}
 	}
+	s.fail(err)
+}
+
+// take reads a reply and gives it to its caller, or a request to the server.
+func (s *requestStream) take() error {
+	a, id, err := s.next()
+	switch {
+	case err != nil:
+		return err
+	case a.call == nil || a.call.Kind != wire.CallRequest || s.server == nil:
+		s.mu.Lock()
+		if s.alone++; len(s.open) > 1 {
+			s.alone = 0
+		}
+		s.answers++
+		answer := s.open[id]
+		delete(s.open, id)
+		s.mu.Unlock()
+		if answer != nil {
+			answer <- a
+		}
+		if s.server == nil && s.conn.left.Load() {
+			s.retire()
+		}
+	case s.server.concurrency == 1:
+		s.server.handle(s, a.call)
+	default:
+		s.handlers.Go(func() { s.server.handle(s, a.call) })
+	}
+	return nil
 }
 
 // next reads a reply or a call to the server. Anything else ends the stream, and says why.

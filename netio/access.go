@@ -3,61 +3,72 @@ package netio
 import (
 	"bytes"
 	"context"
+	"errors"
 	"time"
 
 	"felix/core"
+	"felix/netio/identity"
 	"felix/netio/wire"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/rights"
 )
 
-// This file decides who may do what. Every request that names a stream finds it here, and nothing else of the package
-// asks the catalog for one, so that no request can forget the question.
+// This file decides who may do what. What each request needs is in rights.Requests, and one without a row is refused
+// (stream.message). Every request that names a stream or a cache finds it here, and nothing else of the package asks the
+// catalog for one, so that no request can forget the question: it is judged before the catalog is asked, so that a refusal
+// is the same whether the thing exists, and before first use creates it.
+//
+// What goes on by itself is judged again when the epoch of its session has moved (Server.judge): streams, subscriptions,
+// watches, polls, consumers and services.
 
-// An Identity is whom a token stands for. It belongs to the stream that showed the token, not to the connection.
-type Identity struct {
-	// Principal names who it is, in at most wire.MaxPublisherBytes bytes of UTF-8. It is kept with what the stream
-	// publishes. Empty means that the token names nobody.
-	Principal string
-	// Lasts is how long the identity holds. Then requests are refused with draining, and renewAfter later the connection
-	// is closed: clients connect again and show a token. Zero means as long as the stream.
-	Lasts time.Duration
+// What is not looked up for each message, such as what binary frames need.
+var (
+	publishing = rights.Requests[wire.TypePublish]
+	serving    = rights.Requests["serve"]
+	reading    = rights.Requests[wire.TypeCacheGet] // for the answer to cache_delete
+)
+
+var errSessionEnded = &refusal{
+	code: wire.CodeDraining, message: "what this stream authenticated with has ended; open another stream",
 }
 
-// An action is what a request does with what it names. Each is a bit, so that a stream can remember several.
-type action uint16
-
-const (
-	toPublish action = 1 << iota
-	toRead
-	toRoute   // to ask how records are spread over shards, which publishers and readers do
-	toInspect // to ask how the broker is doing with it, whosever it is
-	toChange  // to create it by name and to delete it: for those who may create it by using it
-	toConsume // to claim records for a group, and to settle them
-	toManage  // to move or delete a group, and to empty its list of dead letters
-	ofCache   // added to others: the name is that of a cache
-
-	toGet = toRead | ofCache
-	toPut = toPublish | ofCache
-)
-
-// may decides whether the stream's client may do something with what a tenant owns. It is asked by find, by
-// change, and by subscriptions_list, which names nothing.
-func (st *stream) may(do action, tenant []byte) *refusal {
+// grants returns what the stream's client may do now, and the epoch for which that holds. It may wait for a change of the
+// catalog, and is not for loops.
+func (st *stream) grants() (*rights.Grants, uint64, *refusal) {
+	grants, epoch, err := st.session.Load().Grants()
 	switch {
-	case st.hasEnded():
+	case err == nil:
+		return grants, epoch, nil
+	case errors.Is(err, identity.ErrEnded):
 		st.conn.renew()
-		return refusef(wire.CodeDraining, "what this stream authenticated with has ended; open another stream")
-	case do&toInspect != 0:
-		return nil // whoever is let in: the broker's own state is no tenant's
-	case string(tenant) != st.tenant:
-		return refusef(wire.CodeForbidden, "tenant %q is not the one this stream authenticated for (%q)",
-			brief(tenant), st.tenant)
-	case do == toChange && !st.conn.server.catalog.AutoCreates():
-		return refusef(wire.CodeForbidden,
-			"clients may not create or delete streams here: auto_create is off; use the admin listener")
+		return nil, 0, errSessionEnded
 	}
-	return nil
+	return nil, 0, &refusal{code: wire.CodeRevoked, message: err.Error()}
+}
+
+// may refuses what the stream's client may not do.
+func (st *stream) may(need *rights.Need, on rights.Object) *refusal {
+	grants, _, refused := st.grants()
+	if refused != nil {
+		return refused
+	}
+	return forbidden(grants.May(*need, on))
+}
+
+func forbidden(err error) *refusal {
+	if err == nil {
+		return nil
+	}
+	return &refusal{code: wire.CodeForbidden, message: err.Error()}
+}
+
+// isForeign refuses what belongs to another tenant than the stream authenticated for, whoever its client is.
+func (st *stream) isForeign(tenant []byte) *refusal {
+	if string(tenant) == st.tenant {
+		return nil
+	}
+	return refusef(wire.CodeForbidden, "tenant %q is not the one this stream authenticated for (%q)", brief(tenant), st.tenant)
 }
 
 // renewAfter is how long a connection goes on after the first refusal for an identity that has ended: time for what is
@@ -65,7 +76,7 @@ func (st *stream) may(do action, tenant []byte) *refusal {
 const renewAfter = time.Second
 
 // renew closes the connection after renewAfter, as a broker does that drains. Clients keep their streams for as long as
-// these live, however often one refuses them. It is called by the readers of streams.
+// these live, however often one refuses them. It is called by the readers of streams and by Server.judge.
 func (c *conn) renew() {
 	if c.renewing.Swap(true) {
 		return
@@ -77,7 +88,7 @@ func (c *conn) renew() {
 	if err != nil {
 		return // the broker ends
 	}
-	c.goroutines.Go(func() {
+	c.server.goroutines.Go(func() {
 		select {
 		case <-due:
 			ctx, cancel := context.WithTimeout(ctx, c.server.limits.AckWait) // a shard may wait for its disk for ever
@@ -88,71 +99,136 @@ func (c *conn) renew() {
 	})
 }
 
-// hasEnded reports that the stream's identity holds no more.
-func (st *stream) hasEnded() bool {
-	return st.until != 0 && st.conn.server.group.NowOffCore() >= st.until
-}
-
-// A scopeCache is the last stream of the catalog that a client's stream has named, so that a run of publishes to one
-// looks it up once.
+// A scopeCache is the last stream or cache of the catalog that a client's stream has named, and what may be done with it,
+// so that a run of publishes to one looks it up and is judged once.
 type scopeCache struct {
 	tenant, namespace, name []byte
 	stream                  *replicate.Stream
-	allowed                 action // what may has allowed with it
-	width                   width  // as the client has told it; shards 0 when it has not
+	caches                  bool          // the name is that of a cache
+	rights                  rights.Action // with all of it, as a cache or as a stream
+	epoch                   uint64        // of the session, for which rights holds
+	width                   width         // as the client has told it; shards 0 when it has not
 }
 
-// names returns where an action looks for what is named.
-func (s *Server) names(do action) *catalog.Catalog {
-	if do&ofCache != 0 {
+// names returns where streams or caches are found.
+func (s *Server) names(caches bool) *catalog.Catalog {
+	if caches {
 		return s.caches
 	}
 	return s.catalog
 }
 
-// find returns the stream or cache that a request names, nil when there is none.
-func (st *stream) find(do action, tenant, namespace, name []byte) (*replicate.Stream, *refusal) {
-	s := &st.scope
-	same := s.stream != nil && !s.stream.Gone() && bytes.Equal(name, s.name) && bytes.Equal(namespace, s.namespace) &&
-		bytes.Equal(tenant, s.tenant) && (s.allowed^do)&ofCache == 0
-	if same && s.allowed&do == do && !st.hasEnded() {
-		return s.stream, nil
-	}
-	if refused := st.may(do, tenant); refused != nil {
-		return nil, refused
-	}
-	if same {
-		s.allowed |= do
-		return s.stream, nil
-	}
-	found := st.conn.server.names(do).Resolve(tenant, namespace, name)
-	if found != nil {
-		st.remember(do, found, tenant, namespace, name)
-	}
-	return found, nil
+// A part is what of a stream or cache a request is about. Nil stands for all of it.
+type part func(whole rights.Object) rights.Object
+
+func groupOf(name string) part {
+	return func(stream rights.Object) rights.Object { return stream + rights.At(name) }
 }
 
-// resolve is find for requests upon which the catalog may create the stream.
-func (st *stream) resolve(do action, tenant, namespace, name []byte) (*replicate.Stream, *refusal) {
-	found, refused := st.find(do, tenant, namespace, name)
+// keysOf is one entry of a cache, or those whose keys begin with a prefix.
+func keysOf(key string, isPrefix bool) part {
+	return func(cache rights.Object) rights.Object {
+		if isPrefix {
+			return cache.Keys(key)
+		}
+		return cache.Key(key)
+	}
+}
+
+// find returns the stream or cache that a request names, nil when there is none. What was allowed to the whole of it is not
+// judged again before the session's epoch moves.
+func (st *stream) find(need *rights.Need, of part, tenant, namespace, name []byte) (*replicate.Stream, *refusal) {
+	s := &st.scope
+	same := s.stream != nil && !s.stream.Gone() && bytes.Equal(name, s.name) && bytes.Equal(namespace, s.namespace) &&
+		bytes.Equal(tenant, s.tenant)
+	if same && s.rights&need.Do == need.Do && s.epoch == st.session.Load().Epoch() {
+		return s.stream, nil
+	}
+	caches := need.On == "cache"
+	same = same && s.caches == caches
+	grants, epoch, refused := st.grants()
+	if refused == nil {
+		refused = st.isForeign(tenant)
+	}
+	if refused != nil {
+		return nil, refused
+	}
+	whole := rights.At(tenant, namespace, name)
+	on := whole
+	if of != nil && whole != "" {
+		on = of(whole)
+	}
+	if refused := forbidden(grants.May(*need, on)); refused != nil {
+		if whole == "" {
+			refused = invalid("nothing can have the name %s/%s", brief(namespace), brief(name))
+		}
+		return nil, refused
+	}
+	if !same {
+		found := st.conn.server.names(caches).Resolve(tenant, namespace, name)
+		if found == nil {
+			return nil, nil
+		}
+		st.remember(caches, found, tenant, namespace, name)
+	}
+	s.rights, s.epoch = grants.Rights(whole), epoch
+	if caches {
+		s.rights &= rights.OfCache
+	} else {
+		s.rights &^= rights.OfCache
+	}
+	return s.stream, nil
+}
+
+// resolve is find for requests upon which the catalog may create the stream or cache.
+func (st *stream) resolve(need *rights.Need, of part, tenant, namespace, name []byte) (*replicate.Stream, *refusal) {
+	found, refused := st.find(need, of, tenant, namespace, name)
 	if found != nil || refused != nil {
 		return found, refused
 	}
-	found, err := st.conn.server.names(do).Ensure(st.conn.session.Context(), string(tenant), string(namespace),
-		string(name))
+	if need.See { // for whoever will use it, and not for those who only look
+		uses := *need
+		uses.Do &^= rights.NamespaceView
+		if found, refused = st.find(&uses, of, tenant, namespace, name); refused != nil {
+			return nil, notFound(need.On, string(tenant), string(namespace), string(name))
+		}
+	}
+	caches := need.On == "cache"
+	names := st.conn.server.names(caches)
+	found, err := names.Ensure(st.conn.session.Context(), string(tenant), string(namespace), string(name))
 	if err != nil {
 		return nil, refusalFor(err)
 	}
-	st.remember(do, found, tenant, namespace, name)
-	return found, nil
+	st.remember(caches, found, tenant, namespace, name)
+	if known, refused := st.find(need, of, tenant, namespace, name); known != nil || refused != nil {
+		return known, refused
+	}
+	return found, nil // deleted meanwhile
+}
+
+// inspected returns the stream or cache that a shard_inspect names, whosever it is; nil when there is none.
+func (st *stream) inspected(m *wire.ShardInspect) (*replicate.Stream, *refusal) {
+	if refused := st.may(&st.need, rights.Cluster); refused != nil {
+		return nil, refused
+	}
+	names := st.conn.server.names(m.Kind == wire.ShardKindCache)
+	return names.Resolve([]byte(m.TenantID), []byte(m.Namespace), []byte(m.Name)), nil
 }
 
 // change serves the requests that create and delete a stream.
 func (st *stream) change(s wire.Scope, request wire.Message) error {
-	if refused := st.may(toChange, []byte(s.TenantID)); refused != nil {
-		return st.refuseFor(refused)
+	refused := st.may(&st.need, rights.At(s.TenantID, s.Namespace, s.Stream))
+	if refused == nil {
+		refused = st.isForeign([]byte(s.TenantID))
 	}
 	ctx, streams := st.conn.session.Context(), st.conn.server.catalog
+	if refused == nil && !streams.AutoCreates() {
+		refused = refusef(wire.CodeForbidden,
+			"clients may not create or delete streams here: auto_create is off; use the admin listener")
+	}
+	if refused != nil {
+		return st.refuseFor(refused)
+	}
 	var err error
 	if m, ok := request.(*wire.StreamCreate); ok {
 		err = streams.CreateWhole(ctx, replicate.StreamConfig{
@@ -169,12 +245,13 @@ func (st *stream) change(s wire.Scope, request wire.Message) error {
 	return st.reply(&wire.OK{})
 }
 
-func (st *stream) remember(do action, found *replicate.Stream, tenant, namespace, name []byte) {
+// remember notes what was found. What may be done with it is judged at the next request.
+func (st *stream) remember(caches bool, found *replicate.Stream, tenant, namespace, name []byte) {
 	s := &st.scope
 	s.tenant = append(s.tenant[:0], tenant...)
 	s.namespace = append(s.namespace[:0], namespace...)
 	s.name = append(s.name[:0], name...)
-	s.stream, s.allowed, s.width = found, do, width{}
+	s.stream, s.caches, s.epoch, s.width = found, caches, 0, width{}
 	if len(st.widths) > 0 {
 		s.width = st.widths[scopeKey(tenant, namespace, name)]
 	}
@@ -183,4 +260,125 @@ func (st *stream) remember(do action, found *replicate.Stream, tenant, namespace
 // scopeKey joins a scope; names hold no NUL where they name something that exists.
 func scopeKey[S ~string | ~[]byte](tenant, namespace, name S) string {
 	return string(tenant) + "\x00" + string(namespace) + "\x00" + string(name)
+}
+
+// judgeInterval is how long something may go on that its client may do no more.
+const judgeInterval = 500 * time.Millisecond
+
+// judge ends what goes on by itself and is allowed no more.
+func (s *Server) judge() {
+	ticker := time.NewTicker(judgeInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C:
+		case <-s.ctx.Done():
+			return
+		}
+		for _, c := range s.connections() {
+			for _, st := range c.unjudged() {
+				st.judge()
+			}
+		}
+		s.subscribers.list(func(sub *subscription) bool {
+			sub.judge()
+			return false
+		})
+	}
+}
+
+// unjudged returns the streams whose session's epoch has moved.
+func (c *conn) unjudged() (list []*stream) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for st := range c.streams {
+		if !st.authenticated.Load() {
+			continue
+		}
+		epoch, r, g := st.session.Load().Epoch(), st.responder.Load(), st.consumer.Load()
+		if st.judged != epoch || r != nil && r.judged != epoch || g != nil && g.judged != epoch {
+			list = append(list, st)
+		}
+	}
+	return list
+}
+
+// judge ends the stream when its session is revoked, and what it serves, consumes or polls without the right to.
+func (st *stream) judge() {
+	grants, epoch, refused := st.grants()
+	if refused != nil {
+		if refused != errSessionEnded {
+			st.cut(refused)
+		}
+		return
+	}
+	st.judged = epoch
+	if r := st.responder.Load(); r != nil {
+		if why := st.lost(&r.judged, "serve", objectOf(r.shard.Stream())); why != nil {
+			r.post(func(l *core.Loop) { r.leave(l, why) })
+		}
+	}
+	if c := st.consumer.Load(); c != nil {
+		if why := st.lost(&c.judged, wire.TypeGroupConsume, objectOf(c.shards[0].Stream(), c.group)); why != nil {
+			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { c.fail(why) }))
+		}
+	}
+	if st.calls.Load() > 0 {
+		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+			for a := range st.polls {
+				if grants.May(rights.Requests[wire.TypeGroupPoll], objectOf(a.shard.Stream(), a.Group)) != nil {
+					a.end(l) // the next one is refused
+				}
+			}
+		}))
+	}
+}
+
+// judge ends the subscription when its client may not read any more what it brings.
+func (sub *subscription) judge() {
+	stop, st := sub.stop.Load(), sub.client
+	if stop == nil || sub.judged == st.session.Load().Epoch() {
+		return // or it is about to begin, and will be judged then
+	}
+	request, on := wire.TypeSubscribe, objectOf(sub.shard.Stream())
+	if w := sub.watch; w != nil {
+		request, on = wire.TypeCacheWatch, keysOf(w.Key, w.Prefix)(on)
+	}
+	if why := st.lost(&sub.judged, request, on); why != nil {
+		(*stop)(why)
+	}
+}
+
+// lost says why the client may not go on with what it once asked for; nil when it may, and judged is then the epoch for
+// which it may. A session that has ended takes its connection along, and its client goes on elsewhere.
+func (st *stream) lost(judged *uint64, request string, on rights.Object) *refusal {
+	grants, epoch, refused := st.grants()
+	switch refused {
+	case nil:
+		*judged = epoch
+		return forbidden(grants.May(rights.Requests[request], on))
+	case errSessionEnded:
+		return nil
+	}
+	return refused
+}
+
+// objectOf names a stream or cache, or a group of the stream.
+func objectOf(s *replicate.Stream, group ...string) rights.Object {
+	c := &s.Config
+	return rights.At(append([]string{c.Tenant, c.Namespace, c.Name}, group...)...)
+}
+
+// cut ends the stream, and tells its client why.
+func (st *stream) cut(why *refusal) {
+	if st.why.CompareAndSwap(nil, why) {
+		st.drain()
+	}
+}
+
+// letGo ends a use of the stream's session: its own, or that of a subscription, which may outlive it.
+func (st *stream) letGo() {
+	if st.uses.Add(-1) == 0 {
+		st.conn.server.config.Sessions.Close(st.session.Load())
+	}
 }

@@ -1,173 +1,328 @@
 package netio
 
 import (
-	"bytes"
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"felix/core"
 	"felix/netio/wire"
 	"felix/replicate"
+	"felix/replicate/catalog"
+	"felix/replicate/rights"
+	"felix/wal"
 	"felix/wal/record"
 )
 
-// TestEveryRequestIsJudged sends each request that names a stream for a stream of another tenant, and with an identity
-// that has ended. A message type of package wire that is not in the table fails the test.
-func TestEveryRequestIsJudged(t *testing.T) {
-	foreign := wire.Scope{TenantID: "t2", Namespace: "default", Stream: "orders"}
-	key := wire.CacheKey{CacheScope: wire.CacheScope{TenantID: "t2", Namespace: "default", Cache: "orders"}, Key: "k"}
-	publish := wire.PublishBatch{Scope: foreign, Count: 1, Records: record.Append(nil, []byte("x")), RequestID: 7,
-		HasRequestID: true, Ack: wire.AckPerBatch}
-	type judged struct {
-		request wire.Message
-		anyone  bool // whoever is let in may ask about every tenant
+// requestsAbout returns a request of each type that names something, by type, for things of a tenant.
+func requestsAbout(tenant string) map[string]wire.Message {
+	scope := wire.Scope{TenantID: tenant, Namespace: "default", Stream: "orders"}
+	key := wire.CacheKey{CacheScope: wire.CacheScope{TenantID: tenant, Namespace: "default", Cache: "orders"}, Key: "k"}
+	group := wire.GroupScope{Scope: scope, Group: "g"}
+	record := record.Append(nil, []byte("x"))
+	all := map[string]wire.Message{}
+	for _, m := range []wire.Message{
+		&wire.PublishMessage{Scope: scope, Payload: []byte("x"), RequestID: 7, HasRequestID: true, Ack: wire.AckPerMessage},
+		&wire.PublishBatch{Scope: scope, Count: 1, Records: record, RequestID: 7, HasRequestID: true, Ack: wire.AckPerBatch},
+		&wire.PublishIdempotent{Scope: scope, Count: 1, Records: record, RequestID: 7, ProducerID: 1},
+		&wire.PublishIf{Scope: scope, Count: 1, Records: record}, &wire.Commit{Scope: scope}, &wire.StateGet{Scope: scope},
+		&wire.Subscribe{Scope: scope}, &wire.StreamRead{Scope: scope}, &wire.OffsetForTime{Scope: scope},
+		&wire.StreamCreate{Scope: scope, Shards: 1}, &wire.StreamDelete{Scope: scope},
+		&wire.StreamShards{Scope: scope}, &wire.CacheShards{CacheScope: key.CacheScope},
+		&wire.ShardOwners{TenantID: tenant, Namespace: "default", Name: "orders", Kind: wire.ShardKindCache},
+		&wire.CacheGet{CacheKey: key}, &wire.CachePut{CacheKey: key}, &wire.CacheDelete{CacheKey: key},
+		&wire.CachePutIf{CacheKey: key}, &wire.CacheDeleteIf{CacheKey: key}, &wire.CounterGet{CacheKey: key},
+		&wire.CounterAdd{CacheKey: key}, &wire.CacheWatch{CacheScope: key.CacheScope, HasPrefix: true},
+		&wire.GroupPoll{GroupScope: group}, &wire.GroupExtend{GroupScope: group, ExtendMillis: 1},
+		&wire.GroupConsume{Scope: scope, Group: "g", MaxRecords: 1, VisibilityMillis: 1000},
+		&wire.GroupSeek{GroupScope: group, Start: latest},
+		&wire.ShardInspect{TenantID: tenant, Namespace: "default", Name: "orders", Kind: wire.ShardKindStream},
+		&wire.SubscriptionsList{Filter: wire.SubscriptionFilter{TenantID: tenant}},
+	} {
+		all[m.MessageType()] = m
 	}
-	named := map[string]judged{
-		wire.TypePublish: {request: &wire.PublishMessage{Scope: foreign, Payload: []byte("x"), RequestID: 7,
-			HasRequestID: true, Ack: wire.AckPerMessage}},
-		wire.TypePublishBatch: {request: &publish},
-		wire.TypePublishIdempotent: {request: &wire.PublishIdempotent{Scope: foreign, Count: 1,
-			Records: publish.Records, RequestID: 7, ProducerID: 1}},
-		wire.TypeSubscribe:    {request: &wire.Subscribe{Scope: foreign}},
-		wire.TypeStreamShards: {request: &wire.StreamShards{Scope: foreign}},
-		wire.TypeCacheShards:  {request: &wire.CacheShards{CacheScope: key.CacheScope}},
-		wire.TypeShardOwners: {request: &wire.ShardOwners{TenantID: "t2", Namespace: "default", Name: "orders",
-			Kind: wire.ShardKindStream}},
-		wire.TypeCacheGet:      {request: &wire.CacheGet{CacheKey: key}},
-		wire.TypeCachePut:      {request: &wire.CachePut{CacheKey: key}},
-		wire.TypeCacheDelete:   {request: &wire.CacheDelete{CacheKey: key}},
-		wire.TypeCachePutIf:    {request: &wire.CachePutIf{CacheKey: key}},
-		wire.TypeCacheDeleteIf: {request: &wire.CacheDeleteIf{CacheKey: key}},
-		wire.TypeCounterGet:    {request: &wire.CounterGet{CacheKey: key}},
-		wire.TypeCounterAdd:    {request: &wire.CounterAdd{CacheKey: key}},
-		wire.TypeCacheWatch:    {request: &wire.CacheWatch{CacheScope: key.CacheScope, HasKey: true}},
-		wire.TypePublishIf:     {request: &wire.PublishIf{Scope: foreign, Count: 1, Records: publish.Records}},
-		wire.TypeCommit:        {request: &wire.Commit{Scope: foreign}},
-		wire.TypeStateGet:      {request: &wire.StateGet{Scope: foreign}},
-		wire.TypeStreamCreate:  {request: &wire.StreamCreate{Scope: foreign}},
-		wire.TypeStreamDelete:  {request: &wire.StreamDelete{Scope: foreign}},
-		wire.TypeStreamRead:    {request: &wire.StreamRead{Scope: foreign}},
-		wire.TypeOffsetForTime: {request: &wire.OffsetForTime{Scope: foreign}},
-		wire.TypeShardInspect: {request: &wire.ShardInspect{TenantID: "t2", Namespace: "default", Name: "orders",
-			Kind: wire.ShardKindStream}, anyone: true},
-		wire.TypeSubscriptionsList: {request: &wire.SubscriptionsList{Filter: wire.SubscriptionFilter{TenantID: "t2"}},
-			anyone: true},
-	}
-	// These find no stream: they name none, they are refused, or (publish_width) what they say is used with a publish
-	// only.
-	others := strings.Fields(`auth extension topology producer_init publish_width
-		auth_ok ok error unsupported topology_view publish_ok publish_error publish_refused producer_init_ok subscribed subscribe_cursor_error
-		event_stream_hello event event_batch subscription_lagged shard_moved stream_deleted stream_shards_view shard_owners_view not_leader
-		stream_records offset_value shard_inspect_info subscriptions_list_info
-		goodbye deliver subscription_ended
-		cache_ok cache_value cache_condition_result counter_value cache_shards_view cache_watch_started cache_event cache_watch_lagged
-		commit_ok state_value group_records group_extended group_dead_letter_list group_position group_info group_deleted`)
-	group := wire.GroupScope{Scope: foreign, Group: "g"}
-	named[wire.TypeGroupPoll] = judged{request: &wire.GroupPoll{GroupScope: group}}
-	named[wire.TypeGroupConsume] = judged{request: &wire.GroupConsume{
-		Scope: foreign, Group: "g", MaxRecords: 1, VisibilityMillis: 1000,
-	}}
-	named[wire.TypeGroupExtend] = judged{request: &wire.GroupExtend{GroupScope: group, ExtendMillis: 1}}
-	named[wire.TypeGroupSeek] = judged{request: &wire.GroupSeek{GroupScope: group, Start: record.Start{Kind: record.StartLatest}}}
 	for _, name := range strings.Fields("group_ack group_nack group_dead_letter group_discard group_redrive") {
-		named[name] = judged{request: &wire.GroupSettle{Type: name, GroupScope: group}}
+		all[name] = &wire.GroupSettle{Type: name, GroupScope: group}
 	}
 	for _, name := range strings.Fields("group_dead_letters group_describe group_delete") {
-		named[name] = judged{request: &wire.GroupAsk{Type: name, GroupScope: group}}
+		all[name] = &wire.GroupAsk{Type: name, GroupScope: group}
 	}
-	source, err := os.ReadFile("wire/message.go")
-	if err != nil {
-		t.Fatal(err)
-	}
-	types := regexp.MustCompile(`(?m)^\tType\w+ += "(\w+)"$`).FindAllSubmatch(source, -1)
-	if len(types) < 40 {
-		t.Fatalf("%d types of messages were found", len(types))
-	}
-	for _, m := range types {
-		name := string(m[1])
-		if _, ok := named[name]; !ok && !slices.Contains(others, name) {
-			t.Errorf("%s is in neither list: does it name a stream, and who may send it?", name)
-		}
-	}
+	return all
+}
 
-	var now atomic.Int64
-	f := start(t, fixtureOptions{auto: true, now: func() time.Duration { return time.Duration(now.Load()) },
-		change: func(c *Config) {
-			c.Authenticate = func(string, string) (Identity, error) { return Identity{Lasts: time.Hour}, nil }
-		}})
-	p := f.connect()
-	check := func(name string, k *talk, request wire.Message, want wire.Code) {
-		t.Helper()
-		k.send(request)
-		var code wire.Code
-		switch m := k.message().(type) {
-		case *wire.Error:
-			code = m.Code
-		case *wire.PublishError:
-			code = m.Code
-		}
-		if code != want {
-			t.Errorf("%s: answered with code %d, want %d", name, code, want)
-		}
-	}
-	old := map[string]*talk{}
-	for name, tt := range named {
-		old[name] = p.authed()
-		switch {
-		case name == wire.TypeShardInspect:
-			check(name, old[name], tt.request, wire.CodeNotFound)
-		case tt.anyone:
-			check(name, old[name], tt.request, 0)
-		default:
-			check(name, old[name], tt.request, wire.CodeForbidden)
-		}
-	}
-	binary := p.authed()
-	b := batch(1, "orders", "", "x")
-	binary.publish(b)
-	if a := binary.ack(); a.Failed {
-		t.Fatalf("%+v", a)
-	}
-	b.Tenant = []byte("t2")
-	binary.publish(b)
-	if a := binary.ack(); a.Code != wire.CodeForbidden {
-		t.Errorf("a binary publish to another tenant: %+v", a)
-	}
-	if f.catalog.Resolve([]byte("t2"), []byte("default"), []byte("orders")) != nil {
-		t.Error("a request that was refused has created the stream")
-	}
+var latest = record.Start{Kind: record.StartLatest}
 
-	now.Store(int64(time.Hour))
-	for name, tt := range named {
-		check(name+" after the end", old[name], tt.request, wire.CodeDraining)
+// codeOf is the code of an answer that refuses a request, 0 of others.
+func codeOf(answer wire.Message) wire.Code {
+	switch m := answer.(type) {
+	case *wire.Error:
+		return m.Code
+	case *wire.PublishError:
+		return m.Code
 	}
-	b.Tenant = []byte("t1") // which the stream remembers
-	binary.publish(b)
-	if a := binary.ack(); a.Code != wire.CodeDraining {
-		t.Errorf("a binary publish after the end of the identity: %+v", a)
-	}
-	k := p.authed()
-	k.publish(b)
-	if a := k.ack(); a.Failed {
-		t.Errorf("on another stream: %+v", a)
-	}
+	return 0
+}
 
-	// Clients stay on a stream that refuses them, so they are made to connect again.
-	now.Add(int64(renewAfter))
-	for _, l := range f.group.Loops() {
-		l.WakeOffCore()
+// TestEveryRequestIsJudged sends each request that needs a right without one, for another tenant, and when its session has
+// ended: on a broker like any other, on one whose disk is broken, and on one that drains.
+func TestEveryRequestIsJudged(t *testing.T) {
+	for name, need := range rights.Requests {
+		if _, ok := requestsAbout("t1")[name]; !ok && need.Do != 0 && name != "serve" {
+			t.Errorf("no request of type %s is sent here", name)
+		}
 	}
-	select {
-	case <-p.conn.Context().Done():
-	case <-time.After(patience):
-		t.Fatal("the connection goes on")
+	for _, state := range []string{"", "broken disk", "draining"} {
+		t.Run(state, func(t *testing.T) {
+			var now atomic.Int64
+			wall := func() time.Time { return time.Unix(0, now.Load()) }
+			broken := new(atomic.Bool)
+			sessions := ruledBy("ann stream.publish stream:t1/default/mine", "boss tenant.manage tenant:t1")
+			f := start(t, fixtureOptions{
+				auto: true, log: true, now: func() time.Duration { return time.Duration(now.Load()) },
+				disk:   func(b wal.Backend) wal.Backend { return brokenDisk{b, broken} },
+				change: func(c *Config) { c.Sessions, c.Now = sessions.Sessions, wall },
+			})
+			p := f.connect()
+			old := map[string]*talk{}
+			for _, who := range []string{"ann", "boss"} {
+				f.token = tokenOf(t, who, wall(), time.Hour)
+				for name := range requestsAbout("t1") {
+					old[who+name] = p.offering(wire.FeatureConsumers)
+				}
+				old[who] = p.calling()
+			}
+			binary := p.authed() // the boss
+			broken.Store(state == "broken disk")
+			f.server.draining.Store(state == "draining")
+			check := func(who, tenant string, want wire.Code) {
+				t.Helper()
+				for name, request := range requestsAbout(tenant) {
+					k := old[who+name]
+					k.send(request)
+					if answer := k.message(); codeOf(answer) != want {
+						t.Errorf("%s of %s to %s: %+v, want code %v", name, who, tenant, answer, want)
+					}
+				}
+				for _, kind := range []wire.CallKind{wire.CallServe, wire.CallRequest} {
+					old[who].call(wire.Call{Kind: kind, ID: 3, Limit: 1, Tenant: []byte(tenant)})
+					old[who].refused(3, want, "")
+				}
+			}
+			publish := func(tenant string, want wire.Code) {
+				t.Helper()
+				b := batch(1, "orders", "", "x")
+				b.Tenant = []byte(tenant)
+				binary.publish(b)
+				if a := binary.ack(); a.Code != want {
+					t.Errorf("a binary publish to %s: %+v", tenant, a)
+				}
+			}
+			check("ann", "t1", wire.CodeForbidden)
+			check("ann", "t2", wire.CodeForbidden)
+			check("boss", "t2", wire.CodeForbidden)
+			publish("t2", wire.CodeForbidden)
+			for _, tenant := range []string{"t1", "t2"} {
+				for _, c := range []*catalog.Catalog{f.catalog, f.catalog.Caches()} {
+					if c.Resolve([]byte(tenant), []byte("default"), []byte("orders")) != nil {
+						t.Errorf("a request that was refused has created something in %s", tenant)
+					}
+				}
+			}
+			if s := f.server.Stats(); s.Subscriptions != 0 || s.PublishFrames != 0 || s.PublishDropped != 0 {
+				t.Errorf("what was refused has changed the books: %+v", s)
+			}
+			if state == "" {
+				publish("t1", 0)
+			}
+
+			now.Store(int64(time.Hour))
+			sessions.Sweep(wall())
+			check("boss", "t1", wire.CodeDraining)
+			publish("t1", wire.CodeDraining)
+			if state != "" {
+				return
+			}
+			// Clients stay on a stream that refuses them, so they are made to connect again.
+			f.token = tokenOf(t, "boss", wall(), time.Hour)
+			k := p.open()
+			k.send(auth())
+			k.wantError(wire.CodeDraining)
+			now.Add(int64(renewAfter))
+			for _, l := range f.group.Loops() {
+				l.WakeOffCore()
+			}
+			p.awaitEnd()
+			f.connect().authed()
+		})
 	}
-	f.connect().authed()
+}
+
+// TestEveryMessageNeedsAToken sends each type of message first, and behind a dead token.
+func TestEveryMessageNeedsAToken(t *testing.T) {
+	f := start(t, fixtureOptions{auto: true, change: func(c *Config) { c.Sessions = known() }})
+	dead := tokenOf(t, "ann", time.Now(), -time.Second)
+	all := requestsAbout("t1")
+	for _, m := range []wire.Message{&wire.ProducerInit{}, &wire.Extension{Name: "x"}, &wire.PublishWidth{}} {
+		all[m.MessageType()] = m
+	}
+	for name := range rights.Requests {
+		m := all[name]
+		if m == nil {
+			m = &wire.Unknown{Type: name}
+		}
+		p := f.connect()
+		k := p.open()
+		k.send(m)
+		if e, ok := k.message().(*wire.Error); !ok || !strings.Contains(e.Message, "begins with auth") {
+			t.Errorf("%s: %+v", name, e)
+		}
+		k.mustEnd()
+		f.token, k = dead, p.open()
+		k.raw(append(wire.AppendMessage(nil, &wire.Auth{
+			TenantID: "t1", Token: dead, ClientFeatures: allFeatures, HasClientFeatures: true,
+		}), wire.AppendMessage(nil, m)...))
+		k.wantError(wire.CodeUnauthenticated)
+		k.mustEnd()
+	}
+	if s := f.server.Stats(); s.PublishFrames+s.PublishDropped != 0 || f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
+		t.Errorf("strangers have changed the books: %+v", s)
+	}
+}
+
+// TestRightsAreTaken has everything that goes on by itself end when its client may do it no more.
+func TestRightsAreTaken(t *testing.T) {
+	for _, want := range []wire.Code{wire.CodeForbidden, wire.CodeRevoked} {
+		t.Run(want.String(), func(t *testing.T) {
+			const rule = "ann ns.manage namespace:t1/default"
+			r := ruledBy(rule)
+			f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Sessions = r.Sessions }})
+			f.token = tokenOf(t, "ann", time.Now(), time.Hour)
+			f.createDurable("updates", 1)
+			f.createPeople(1)
+			f.createStream("prices", 1, 0)
+			p := f.connect()
+			publisher, poller, consumer := p.authed(), p.authed(), p.offering(wire.FeatureConsumers)
+			publisher.publish(batch(1, "prices", "", "a"))
+			if a := publisher.ack(); a.Failed {
+				t.Fatalf("%+v", a)
+			}
+			asked := p.authed()
+			asked.send(subscribeTo("updates", 0, latest))
+			asked.message()
+			asked.s.Close() // the subscription goes on
+			subscription := p.acceptEvents()
+			watch, feed := p.watch(&wire.CacheWatch{HasPrefix: true}), p.offering(wire.FeatureFeeds)
+			feed.send(subscribeTo("updates", 0, latest))
+			feed.message()
+			feed.send(&wire.Deliver{})
+			server := f.serving(1)
+			consumer.send(&wire.GroupConsume{Scope: scopeOf("updates"), Group: "g", MaxRecords: 1, VisibilityMillis: 1000})
+			consumer.message()
+			poller.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, WaitMillis: 1 << 40, RequestID: 9})
+			waitFor(t, "the poll to wait", func() (waits bool) {
+				for _, c := range f.server.connections() {
+					f.onLoop(c.core, func(*core.Loop) {
+						c.mu.Lock()
+						defer c.mu.Unlock()
+						for st := range c.streams {
+							waits = waits || len(st.polls) > 0
+						}
+					})
+				}
+				return waits
+			})
+			other := p.authed()
+
+			if want == wire.CodeForbidden {
+				r.rule(rule, true)
+			} else {
+				r.change(&rights.Change{Bar: "ann"})
+			}
+			other.publish(batch(2, "updates", "", "b"))
+			if a := other.ack(); a.Code != want {
+				t.Errorf("the next publish: %+v", a)
+			}
+			for name, s := range map[string]frameReader{
+				"subscription": subscription.s, "watch": watch.s, "consumer": consumer.s, "feed": feed.s, "service": server.s,
+			} {
+				for code := wire.Code(0); code != want; { // the feed gets a marker before
+					var m wire.Message
+					var c wire.Call
+					h, body, err := readFrame(s)
+					if err == nil && h.Flags == 0 {
+						m, err = wire.ParseMessage(body)
+					} else if err == nil && h.Flags == wire.FlagCall {
+						err = c.Parse(body)
+					}
+					if err != nil {
+						t.Fatalf("%s: %v, without code %v", name, err, want)
+					}
+					code = max(codeOf(m), c.Code)
+				}
+			}
+			if want == wire.CodeRevoked {
+				publisher.wantError(want)
+				publisher.mustEnd()
+				poller.message() // the answer and the error come in any order
+				poller.message()
+				poller.mustEnd()
+			} else {
+				if m, ok := poller.message().(*wire.GroupRecords); !ok || len(m.Records) > 0 {
+					t.Errorf("a poll that waited: %+v", m)
+				}
+				poller.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9})
+				poller.wantError(want)
+			}
+			waitFor(t, "the subscriptions to end", func() bool { return f.server.Stats().Subscriptions == 0 })
+		})
+	}
+}
+
+// TestRightsToAPart holds those who may do something with a part to it.
+func TestRightsToAPart(t *testing.T) {
+	r := ruledBy("ann cache.write cache:t1/default/people/a*", "ann cache.read cache:t1/default/people/ab",
+		"ann group.consume group:t1/default/updates/g", "ann ns.view namespace:t1/*")
+	f := start(t, fixtureOptions{auto: true, log: true, change: func(c *Config) { c.Sessions = r.Sessions }})
+	f.createDurable("updates", 1)
+	f.createPeople(1)
+	f.token = tokenOf(t, "ann", time.Now(), time.Hour)
+	k := f.connect().authed()
+	key := func(name string) wire.CacheKey { return wire.CacheKey{CacheScope: people, Key: name} }
+	other := groupScope()
+	other.Group = "h"
+	for _, tt := range []struct {
+		request wire.Message
+		want    wire.Code
+	}{
+		{&wire.CachePut{CacheKey: key("ab"), Value: []byte("v")}, 0},
+		{&wire.CachePut{CacheKey: key("b"), Value: []byte("v")}, wire.CodeForbidden},
+		{&wire.CacheGet{CacheKey: key("ab")}, 0},
+		{&wire.CacheGet{CacheKey: key("a")}, wire.CodeForbidden},
+		{&wire.CacheWatch{CacheScope: people, Prefix: "ab", HasPrefix: true}, wire.CodeForbidden},
+		{&wire.GroupPoll{GroupScope: groupScope()}, 0},
+		{&wire.GroupPoll{GroupScope: other}, wire.CodeForbidden},
+		{&wire.StreamShards{Scope: scopeOf("new")}, 0}, // which creates nothing
+	} {
+		k.send(tt.request)
+		if m := k.message(); codeOf(m) != tt.want {
+			t.Errorf("%+v: %+v, want code %v", tt.request, m, tt.want)
+		}
+	}
+	if f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("new")) != nil {
+		t.Error("somebody who may only look has created a stream")
+	}
+	for name, want := range map[string]bool{"ab": true, "ac": false} {
+		k.send(&wire.CachePut{CacheKey: key(name), Value: []byte("v")})
+		k.message()
+		k.send(&wire.CacheDelete{CacheKey: key(name)})
+		if m, ok := k.message().(*wire.CacheValue); !ok || m.HasValue != want {
+			t.Errorf("deleting %s tells %+v", name, m)
+		}
+	}
 }
 
 // Nothing but access.go asks the catalog for a stream.
@@ -176,13 +331,13 @@ func TestCatalogIsAskedInOnePlace(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	asked := 0
+	asked, asks := 0, regexp.MustCompile(`\.(Resolve|Ensure|CreateWhole|DeleteStream)\(`)
 	for _, name := range files {
 		source, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
 		}
-		n := bytes.Count(source, []byte(".catalog.")) + bytes.Count(source, []byte(".caches."))
+		n := len(asks.FindAll(source, -1))
 		switch {
 		case strings.HasSuffix(name, "_test.go"):
 		case name == "access.go":

@@ -12,16 +12,17 @@ import (
 
 	"felix/netio/flow"
 	"felix/netio/wire"
+	"felix/replicate/rights"
 )
 
 const (
-	// maxAccounts bounds the tenants that a server knows apart. Where all of them have open streams, further ones share
-	// one account.
-	maxAccounts = 1024
+	// maxAccounts bounds the tenants that a server knows apart: as many as a catalog has. Where all of them have open
+	// streams, further ones, which can only come where any token is accepted, share one account.
+	maxAccounts = 4096
 	// maxTenantLabels bounds the tenants that are named in Stats, and so the series of metrics. The others are counted
 	// together.
 	maxTenantLabels = 100
-	// maxQuotas bounds the tenants with a quota of their own; SetQuota refuses further ones.
+	// maxQuotas bounds the tenants that are configured with a quota of their own.
 	maxQuotas = 10_000
 	// OverflowTenant is the name under which Stats counts tenants without a name of their own.
 	OverflowTenant = "_overflow"
@@ -31,8 +32,13 @@ const (
 // a publish that is let through writes to it.
 type account struct {
 	name   string
+	quota  atomic.Pointer[flow.Quota]   // of what it publishes; nil: none
+	reads  atomic.Pointer[flow.Quota]   // of what it is sent; nil: none
+	full   atomic.Bool                  // it stores as much as it may
+	bounds atomic.Pointer[rights.Quota] // nil: none
 	counts tenantCounts
-	quota  atomic.Pointer[flow.Quota] // nil: none
+
+	connections, subscriptions atomic.Int64 // open ones
 
 	streams  int  // open ones; guarded by accounts.mu
 	labelled bool // has a name in Stats; guarded by accounts.mu
@@ -73,26 +79,18 @@ type accounts struct {
 	labels   int         // accounts that are labelled
 	gone     TenantStats // of accounts that made room for others
 
-	now      func() time.Duration
-	burst    time.Duration
-	standard Quota            // of tenants that are not in quotas
-	quotas   map[string]Quota // as configured and set; guarded by mu
-	given    map[string]Quota // as configured; never changed
+	now    func() time.Duration
+	config QuotaConfig
+	view   func(tenant string, look func(*rights.Tenant)) // of the catalog
 }
 
-func (a *accounts) init(c QuotaConfig, now func() time.Duration) error {
-	a.byName = make(map[string]*account)
+func (a *accounts) init(c QuotaConfig, now func() time.Duration, view func(string, func(*rights.Tenant))) error {
+	c.Burst = cmp.Or(c.Burst, time.Second)
+	c.Tenants = maps.Clone(c.Tenants)
+	a.byName, a.gone.Tenant = make(map[string]*account), OverflowTenant
+	a.now, a.config, a.view = now, c, view
 	a.overflow = &account{name: OverflowTenant}
-	a.gone.Tenant = OverflowTenant
-	a.now, a.burst, a.standard = now, c.Burst, c.Default
-	a.given, a.quotas = maps.Clone(c.Tenants), maps.Clone(c.Tenants)
-	if a.burst == 0 {
-		a.burst = time.Second
-	}
-	if a.quotas == nil {
-		a.quotas = make(map[string]Quota)
-	}
-	a.overflow.quota.Store(a.start(a.standard))
+	a.bound(a.overflow)
 	return c.Validate()
 }
 
@@ -121,86 +119,63 @@ func (c QuotaConfig) Validate() error {
 	return errors.Join(problems...)
 }
 
-// Where a quota in force comes from.
+// Where the quota of a tenant comes from.
 const (
 	QuotaDefault    = "default"    // QuotaConfig.Default
 	QuotaConfigured = "configured" // QuotaConfig.Tenants
-	QuotaSet        = "set"        // SetQuota; forgotten when the process ends
+	QuotaSet        = "set"        // the catalog; where a field is 0 there, the configuration
 )
 
-// ErrTooManyQuotas is returned by SetQuota when 10,000 tenants have a quota of their own.
-var ErrTooManyQuotas = fmt.Errorf("%d tenants have a publish quota of their own already; take one back first",
-	maxQuotas)
+// quotaOf returns what bounds a tenant, and where that comes from.
+func (a *accounts) quotaOf(tenant string) (q rights.Quota, from string) {
+	given, own := a.config.Tenants[tenant]
+	if from = QuotaConfigured; !own {
+		given, from = a.config.Default, QuotaDefault
+	}
+	if a.view(tenant, func(t *rights.Tenant) { q = t.Quota }); q != (rights.Quota{}) {
+		from = QuotaSet
+	}
+	q.PublishBytes = min(cmp.Or(q.PublishBytes, given.BytesPerSec), MaxQuota)
+	q.PublishRecords = min(cmp.Or(q.PublishRecords, given.MsgsPerSec), MaxQuota)
+	q.DeliverBytes = min(q.DeliverBytes, MaxQuota)
+	return q, from
+}
 
-// Quota returns the quota in force for a tenant, and where it comes from.
-func (s *Server) Quota(tenant string) (q Quota, from string) {
+// QuotaChanged puts the quota in force that the catalog has for a tenant now. Publishes that wait for the one before go
+// on.
+func (s *Server) QuotaChanged(tenant string) {
 	a := &s.accounts
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	q, own := a.quotas[tenant]
-	given, configured := a.given[tenant]
-	switch {
-	case !own:
-		return a.standard, QuotaDefault
-	case configured && q == given:
-		return q, QuotaConfigured
-	}
-	return q, QuotaSet
-}
-
-// SetQuota puts a quota in force for a tenant, at once and with full buckets, until the process ends. The zero Quota
-// frees the tenant from any. Publishes that wait for the quota before go on.
-func (s *Server) SetQuota(tenant string, q Quota) error {
-	if err := q.validate(); err != nil {
-		return fmt.Errorf("quota of tenant %q is %w", tenant, err)
-	}
-	a := &s.accounts
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if _, own := a.quotas[tenant]; !own && len(a.quotas) >= maxQuotas {
-		return ErrTooManyQuotas
-	}
-	a.quotas[tenant] = q
-	a.change(tenant)
-	return nil
-}
-
-// UnsetQuota takes back what SetQuota has put in force for a tenant: what was configured holds again.
-func (s *Server) UnsetQuota(tenant string) {
-	a := &s.accounts
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	delete(a.quotas, tenant)
-	if q, ok := a.given[tenant]; ok {
-		a.quotas[tenant] = q
-	}
-	a.change(tenant)
-}
-
-// change puts new buckets in the place of a tenant's, if it has some. The caller holds mu.
-func (a *accounts) change(tenant string) {
 	if t := a.byName[tenant]; t != nil {
-		if before := t.quota.Swap(a.newQuota(tenant)); before != nil {
-			before.Retire()
-		}
+		a.bound(t)
 	}
 }
 
-// newQuota starts the quota that a tenant has now. The caller holds mu.
-func (a *accounts) newQuota(tenant string) *flow.Quota {
-	q, own := a.quotas[tenant]
-	if !own {
-		q = a.standard
+// bound gives an account the bounds of its tenant. The caller holds mu.
+func (a *accounts) bound(t *account) {
+	q, _ := a.quotaOf(t.name)
+	t.bounds.Store(&q)
+	a.replace(&t.quota, flow.Volume{Bytes: q.PublishBytes, Records: q.PublishRecords})
+	a.replace(&t.reads, flow.Volume{Bytes: q.DeliverBytes})
+	if q.StoredBytes == 0 {
+		t.full.Store(false)
 	}
-	return a.start(q)
 }
 
-// start returns the full buckets of q, nil when it bounds nothing.
-func (a *accounts) start(q Quota) *flow.Quota {
-	if q == (Quota{}) {
-		return nil
+// replace puts full buckets in the place of those of another rate. Those of the same stay as they are: a tenant could
+// fill them again by changing something else.
+func (a *accounts) replace(at *atomic.Pointer[flow.Quota], perSecond flow.Volume) {
+	before, next := at.Load(), (*flow.Quota)(nil)
+	if before != nil && before.PerSecond() == perSecond || before == nil && perSecond == (flow.Volume{}) {
+		return
 	}
-	return flow.NewQuota(flow.Volume{Bytes: q.BytesPerSec, Records: q.MsgsPerSec}, a.burst, a.now)
+	if perSecond != (flow.Volume{}) {
+		next = flow.NewQuota(perSecond, a.config.Burst, a.now)
+	}
+	if at.Store(next); before != nil {
+		before.Retire()
+	}
 }
 
 // enter returns the account of a tenant for a stream, which gives it back to leave.
@@ -216,7 +191,7 @@ func (a *accounts) enter(tenant string) *account {
 			return a.overflow
 		}
 		t = &account{name: tenant}
-		t.quota.Store(a.newQuota(tenant))
+		a.bound(t)
 		a.byName[tenant] = t
 	}
 	t.streams++
@@ -231,10 +206,10 @@ func (a *accounts) leave(t *account) {
 	}
 }
 
-// makeRoom forgets an account without streams. The caller holds mu.
+// makeRoom forgets an account that nobody uses. The caller holds mu.
 func (a *accounts) makeRoom() bool {
 	for name, t := range a.byName {
-		if t.streams == 0 && !t.labelled {
+		if t.streams == 0 && !t.labelled && t.connections.Load()+t.subscriptions.Load() == 0 {
 			a.gone.add(&t.counts)
 			delete(a.byName, name)
 			return true

@@ -11,9 +11,11 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
+	"felix/netio/identity"
 	"felix/netio/wire"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/rights"
 	"felix/wal/record"
 )
 
@@ -41,7 +43,7 @@ func newIntake(t testing.TB) *intake {
 	s.catalog = catalog.New(catalog.Config{Hosts: []*replicate.Host{host}, AutoCreate: true, DevShards: 48})
 	s.bytes, s.large, s.huge = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
 	s.memory = newMemory(MemoryConfig{}, s.limits, s.bytes, flow.NewBudget(1), flow.NewBudget(1))
-	if err := s.accounts.init(QuotaConfig{}, group.NowOffCore); err != nil {
+	if err := s.accounts.init(QuotaConfig{}, group.NowOffCore, func(string, func(*rights.Tenant)) {}); err != nil {
 		t.Fatal(err)
 	}
 	s.ingress = []*ingress{newIngress(s, 1)}
@@ -49,6 +51,11 @@ func newIntake(t testing.TB) *intake {
 	d := &intake{t: t, stream: newStream(c, nil, &quicStream{Stream: &quic.Stream{}}), hosts: []*replicate.Host{host}, ins: s.ingress, group: group}
 	d.stream.tenant, d.stream.tenantID, d.stream.flags = "default", 1, wire.DefaultClientFlags
 	d.stream.account = s.accounts.enter("default")
+	session, err := anybody().Open(identity.Presented{Tenant: "default"}, time.Time{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	d.stream.session.Store(session)
 	d.stream.answers.broken = true // there is no peer: answers are encoded and dropped
 	if _, err := s.catalog.Ensure(t.Context(), "default", "default", "updates"); err != nil {
 		t.Fatal(err)
@@ -107,7 +114,7 @@ func TestAllocations(t *testing.T) {
 		"of somebody": {64, 1, true, strings.Repeat("ann", 20)},
 	} {
 		d := newIntake(t)
-		d.stream.identity.Principal = tt.publisher
+		d.stream.principal = tt.publisher
 		frames := publishes(tt.frames, tt.records, tt.acked)
 		pass := func() { d.pass(frames) }
 		for range 2000 { // until rings, pools and buffers have grown

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"unicode/utf8"
 
+	"felix/netio/identity"
 	"felix/netio/wire"
+	"felix/replicate/rights"
 	"felix/wal/record"
 )
 
@@ -29,7 +31,7 @@ const (
 
 	// ownFeatures are felix's, and announced only to clients that offer them.
 	ownFeatures = wire.FeatureSettledEnd | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
-		wire.FeatureNumberedWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureFeeds
+		wire.FeatureNumberedWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureFeeds | wire.FeatureRenewal
 
 	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
 )
@@ -57,37 +59,21 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	if auth.HasClientFeatures {
 		st.features = auth.ClientFeatures
 	}
-	if server.draining.Load() {
-		st.refuse(wire.CodeDraining, "broker is shutting down; connect to another one")
+	session, refused := st.identify(auth)
+	if refused != nil {
+		st.refuseFor(refused)
 		return errEndStream
 	}
-	if n := len(auth.TenantID); n > wire.MaxNameBytes {
-		return st.authFailed(wire.CodeInvalidRequest,
-			fmt.Sprintf("tenant_id has %d bytes, and names have at most %d", n, wire.MaxNameBytes))
-	}
-	identity, err := server.authenticate(auth.TenantID, auth.Token)
-	if err != nil {
-		code := wire.CodeUnauthenticated
-		if errors.Is(err, ErrForbidden) {
-			code = wire.CodeForbidden
-		}
-		return st.authFailed(code, err.Error())
-	}
-	if p := identity.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {
-		return st.authFailed(wire.CodeInvalidRequest,
-			fmt.Sprintf("the token's principal is %q; it may have %d bytes of UTF-8", brief(p), wire.MaxPublisherBytes))
-	}
-	secret, err := st.conn.slot.join(auth.TenantID, identity.Principal, auth.Session, server.secret)
+	st.session.Store(session)
+	st.uses.Store(1)
+	st.account = server.accounts.enter(auth.TenantID)
+	secret, err := st.conn.slot.join(st.account, auth.TenantID, session.Principal, auth.Session, server.secret)
 	if err != nil {
 		st.refuse(wire.CodeOverloaded, err.Error())
 		return errEndStream
 	}
-	st.tenant, st.identity = auth.TenantID, identity
-	if identity.Lasts > 0 {
-		st.until = server.group.NowOffCore() + identity.Lasts
-	}
+	st.tenant, st.principal = auth.TenantID, session.Principal
 	st.tenantID = record.KeyHash([]byte(auth.TenantID))
-	st.account = server.accounts.enter(auth.TenantID)
 	st.authenticated.Store(true)
 	if st.send == nil {
 		return nil
@@ -100,12 +86,79 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	return st.reply(answer)
 }
 
+// maxAuthFailures is how many tokens of a connection may be refused before it is closed, unless it has shown a good one.
+const maxAuthFailures = 3
+
+// identify returns the session of what a client shows, or says why it has none. A connection is identified once at a time:
+// credentials that were not seen before may have to wait (identity.Config.Turn), and there each connection is in line once.
+func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
+	c, server := st.conn, st.conn.server
+	c.identifying.Lock()
+	defer c.identifying.Unlock()
+	switch n := len(auth.TenantID); {
+	case server.draining.Load():
+		return nil, refusef(wire.CodeDraining, "broker is shutting down; connect to another one")
+	case c.renewing.Load() || c.session.Context().Err() != nil:
+		return nil, refusef(wire.CodeDraining, "this connection is about to be closed; open another one")
+	case n > wire.MaxNameBytes:
+		return nil, st.authRefused(wire.CodeInvalidRequest,
+			"tenant_id has %d bytes, and names have at most %d", n, wire.MaxNameBytes)
+	}
+	shown := identity.Presented{Tenant: auth.TenantID, Token: auth.Token, Audience: identity.Broker}
+	if auth.Token == "" {
+		shown.Certificates = c.session.Certificates()
+	}
+	session, err := server.config.Sessions.Open(shown, server.config.Now())
+	if err != nil {
+		if c.strangers++; c.strangers >= maxAuthFailures && !c.slot.authenticated.Load() {
+			c.renew()
+		}
+		code := wire.CodeUnauthenticated
+		if errors.Is(err, rights.ErrForbidden) {
+			code = wire.CodeForbidden
+		}
+		return nil, st.authRefused(code, "%v", err)
+	}
+	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {
+		server.config.Sessions.Close(session)
+		return nil, st.authRefused(wire.CodeInvalidRequest,
+			"the token's principal is %q; it may have %d bytes of UTF-8", brief(p), wire.MaxPublisherBytes)
+	}
+	return session, nil
+}
+
+// renew takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
+func (st *stream) renew(auth *wire.Auth) error {
+	if !st.features.Has(wire.FeatureRenewal) {
+		st.refuse(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
+		return errEndStream
+	}
+	session, refused := st.identify(auth)
+	if refused != nil {
+		return st.refuseFor(refused)
+	}
+	sessions := st.conn.server.config.Sessions
+	if auth.TenantID != st.tenant || session.Principal != st.principal {
+		sessions.Close(session)
+		return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("this stream is for %s of tenant %s; open another one for %s",
+			st.principal, st.tenant, session.Principal))
+	}
+	sessions.Close(st.session.Swap(session))
+	return st.reply(&wire.OK{})
+}
+
 // authFailed refuses the stream.
 func (st *stream) authFailed(code wire.Code, why string) error {
-	st.conn.server.counts.authFailures.Add(1)
-	st.say(logAuth, "%s", why)
-	st.refuse(code, why)
+	st.refuseFor(st.authRefused(code, "%s", why))
 	return errEndStream
+}
+
+// authRefused counts and logs what was shown in vain.
+func (st *stream) authRefused(code wire.Code, format string, args ...any) *refusal {
+	refused := refusef(code, format, args...)
+	st.conn.server.counts.authFailures.Add(1)
+	st.say(logAuth, "%s", refused.message)
+	return refused
 }
 
 // authOK says what is served, and nothing that the client did not offer to read.

@@ -36,6 +36,7 @@ type cacheAsk struct {
 	hasID   bool
 	chunk   *flow.Chunk // its memory stands for that of a value to put; nil when there is none
 	refused *refusal
+	unseen  bool // whoever deletes the value may not read it
 	done    bool // the shard has answered, or will not be asked
 	begun   bool // the session's loop has seen it
 	late    bool // answered while the shard still has it; owned by the session's loop, as is wait
@@ -109,10 +110,6 @@ func invalid(format string, args ...any) *refusal {
 // route finds the shard for a request, or says why it is not asked.
 func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 	st := a.stream
-	do, writes := toPut, a.Op == replicate.PutValue || a.Op == replicate.AddCounter
-	if a.Op == replicate.GetValue || a.Op == replicate.GetCounter {
-		do = toGet
-	}
 	// What is put must fit the answer to a get.
 	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
 	most := base64.StdEncoding.DecodedLen(max(st.conn.server.limits.FrameBytes-answerBytes-maxQuotedBytes*names, 0))
@@ -125,18 +122,28 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 		return invalid("the value has %d bytes; give at most %d with this key", len(a.Value), most)
 	}
 	if m, ok := a.request.(*wire.StateGet); ok {
-		shard, refused := st.route(toRead, targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
+		shard, refused := st.route(&st.need, nil, targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
 		a.Shard = shard
 		return cmp.Or(refused, noState(shard))
 	}
-	s, refused := st.resolve(do, []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache))
+	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
+	s, refused := st.resolve(&st.need, keysOf(key.Key, false), tenant, namespace, name)
+	writes := a.Op == replicate.PutValue || a.Op == replicate.AddCounter
+	if refused == nil && writes && st.account.full.Load() {
+		refused = st.account.noRoom(s)
+	}
 	if refused == nil && writes {
 		refused = st.overQuota(len(a.Value), 1)
 	}
-	if refused == nil {
-		a.Shard = s.ShardFor(a.Key, true)
+	if refused != nil {
+		return refused
 	}
-	return refused
+	a.Shard = s.ShardFor(a.Key, true)
+	if a.Op == replicate.DeleteValue {
+		_, refused := st.find(&reading, keysOf(key.Key, false), tenant, namespace, name)
+		a.unseen = refused != nil
+	}
+	return nil
 }
 
 // answerBytes is more than an answer has besides names, key and value.
@@ -296,7 +303,7 @@ func (a *cacheAsk) answer() wire.Message {
 		}
 	case *wire.CacheDelete:
 		return &wire.CacheValue{
-			CacheKey: m.CacheKey, Value: a.Result, HasValue: a.Found, RequestID: a.id, HasRequestID: a.hasID,
+			CacheKey: m.CacheKey, Value: a.Result, HasValue: a.Found && !a.unseen, RequestID: a.id, HasRequestID: a.hasID,
 		}
 	case *wire.StateGet:
 		return &wire.StateValue{

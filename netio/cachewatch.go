@@ -28,7 +28,7 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 		server.counts.subscribeRefused.Add(1)
 		return st.refuseFor(refused)
 	}
-	sub := &subscription{conn: st.conn, shard: shard, client: st, layout: wire.EventsHeadFlags}
+	sub := &subscription{conn: st.conn, shard: shard, client: st, layout: wire.EventsHeadFlags, judged: st.scope.epoch}
 	sub.ID, sub.Capacity = id, watchQueue
 	sub.watch = &replicate.Watch{Queue: &sub.Subscription, Key: m.Key, From: m.FromOffset, HasFrom: m.HasFromOffset,
 		Retained: m.Retained, Binary: st.features.Has(wire.FeatureBinaryChanges)}
@@ -51,6 +51,7 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 		answer.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
 	}
 	err = st.reply(answer) // first, as that to a subscribe
+	st.uses.Add(1)
 	st.conn.goroutines.Go(sub.write)
 	return err
 }
@@ -70,7 +71,11 @@ func (st *stream) watched(m *wire.CacheWatch) (*replicate.Shard, *refusal) {
 		return invalid("the key or prefix has %d bytes; give at most %d", max(len(m.Key), len(m.Prefix)),
 			replicate.MaxKeyBytes)
 	}
-	s, refused := st.resolve(toGet, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	key, isPrefix := m.Key, m.HasPrefix
+	if isPrefix {
+		key = m.Prefix
+	}
+	s, refused := st.resolve(&st.need, keysOf(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
 	case refused != nil:
 		return nil, refused
@@ -111,8 +116,11 @@ func (sub *subscription) startWatch() error {
 }
 
 // writeFirst writes what comes before the changes in the queue. finished says that the watch has ended there.
-func (sub *subscription) writeFirst() (finished bool, err error) {
+func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err error) {
 	failed := sub.watch.FirstOffCore(func(events []byte) error {
+		if err = ctx.Err(); err != nil {
+			return err
+		}
 		sub.beginWrite()
 		_, err = sub.events.Write(events)
 		sub.endWrite()

@@ -62,6 +62,7 @@ type responder struct {
 	stream *stream          // fixed
 	id     uint64           // of the serve; fixed
 	places int              // requests that it takes at a time; fixed
+	judged uint64           // epoch of its session for which it may serve; owned by Server.judge
 	open   map[uint64]openCall
 	stuck  bool // it does not read, and gets nothing until it has replied
 	left   bool // it gets no more requests, and has been told
@@ -119,7 +120,9 @@ func (st *stream) pay(d callDebt) {
 
 // inCalls reports that the stream is read although the broker drains: replies still come on it, or requests are refused
 // so that they go elsewhere while earlier ones are answered.
-func (st *stream) inCalls() bool { return st.responder.Load() != nil || st.calls.Load() > 0 }
+func (st *stream) inCalls() bool {
+	return st.why.Load() == nil && (st.responder.Load() != nil || st.calls.Load() > 0)
+}
 
 var errDraining = &refusal{code: wire.CodeDraining, message: "broker is shutting down; go to another one"}
 
@@ -240,7 +243,7 @@ func (st *stream) request(f *callFrame) *refusal {
 	if st.drained.Load() {
 		return errDraining
 	}
-	s, refused := st.resolve(toPublish, f.Tenant, f.Namespace, f.Stream)
+	s, refused := st.resolve(&publishing, nil, f.Tenant, f.Namespace, f.Stream)
 	if refused != nil {
 		return refused
 	}
@@ -264,12 +267,14 @@ func (st *stream) serve(f *callFrame) *refusal {
 	if refused := st.mayAsk(); refused != nil {
 		return refused
 	}
-	s, refused := st.resolve(toRead, f.Tenant, f.Namespace, f.Stream)
+	s, refused := st.resolve(&serving, nil, f.Tenant, f.Namespace, f.Stream)
 	if refused != nil {
 		return refused
 	}
 	places := int(min(int64(f.Limit), int64(st.conn.server.limits.Calls)))
-	r = &responder{shard: s.Shards[0], stream: st, id: f.ID, places: places, open: make(map[uint64]openCall)}
+	r = &responder{
+		shard: s.Shards[0], stream: st, id: f.ID, places: places, judged: st.scope.epoch, open: make(map[uint64]openCall),
+	}
 	st.responder.Store(r) // before the post: a broker that drains from now on tells it
 	r.post(r.join)
 	return nil

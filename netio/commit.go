@@ -46,7 +46,7 @@ func (st *stream) commitEntry(
 	p.Records, p.Count, p.Attributed, p.Commit = records, count, attributed, commit
 	p.Idempotent = n.HasNumber && st.features.Has(wire.FeatureNumberedWrites)
 	p.ProducerID, p.Sequence = n.ProducerID, n.Sequence
-	st.address(p, to, len(records)+bytes)
+	st.address(p, &st.need, to, len(records)+bytes)
 	if p.failed == nil {
 		p.failed = refuseCommit(p)
 	}

@@ -3,13 +3,13 @@ package netio
 import (
 	"cmp"
 	"crypto/tls"
-	"errors"
 	"io"
 	"log/slog"
 	"net/netip"
 	"time"
 
 	"felix/core"
+	"felix/netio/identity"
 	"felix/netio/wire"
 	"felix/replicate"
 	"felix/replicate/catalog"
@@ -38,22 +38,18 @@ type Config struct {
 	// as the data directory, so that clients of an earlier process notice a restart at once.
 	ResetSecret, TokenKey [32]byte
 
-	// Authenticate checks the tenant and token of a stream. It must not block. It is asked for every stream, and
-	// published clients open 41 at once with the same token: where a verdict is costly it should be remembered. An
-	// error is answered with unauthenticated, or forbidden when it wraps ErrForbidden.
-	Authenticate func(tenant, token string) (Identity, error)
+	// Sessions say who a stream's client is. Whoever makes them has them swept and told of changes.
+	Sessions *identity.Sessions
+	Now      func() time.Time // what tokens expire by
 
 	Limits Limits
 	Memory MemoryConfig
-	Quotas QuotaConfig // can be changed while the server runs: SetQuota
+	Quotas QuotaConfig // of tenants for whom the catalog has none: see QuotaChanged
 
 	Rand        io.Reader // for producer ids; nil means crypto/rand
 	DrainLinger time.Duration
 	Logger      *slog.Logger
 }
-
-// ErrForbidden marks an authentication error that is about rights, not about who the client is.
-var ErrForbidden = errors.New("forbidden")
 
 // Limits bounds what peers can make the server hold. A zero field has the default of WithDefaults; -1 switches a limit
 // off where the field says so. The bounds of each, and what happens there, are in felix's table of limits.

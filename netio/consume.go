@@ -38,6 +38,7 @@ type consumer struct {
 	member     uint32 // random: whatever has this number is held over this stream
 	most       int    // records that the client holds at a time
 	visibility time.Duration
+	judged     uint64 // epoch of its session for which it may consume; owned by Server.judge once it has begun
 
 	settling *settleRun // of the present read; the reader's
 
@@ -77,7 +78,7 @@ func (st *stream) consume(m *wire.GroupConsume) error {
 		e.RequestID, e.HasRequestID = m.RequestID, true
 		return st.reply(e)
 	}
-	st.consumer = c
+	st.consumer.Store(c)
 	return st.reply(&wire.OK{})
 }
 
@@ -95,8 +96,8 @@ func (c *consumer) begin(l *core.Loop) {
 // route finds the shards, or says why the client cannot consume.
 func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	st := c.stream
-	if st.consumer != nil {
-		return invalid("the stream consumes group %s already; open another one", st.consumer.group)
+	if other := st.consumer.Load(); other != nil {
+		return invalid("the stream consumes group %s already; open another one", other.group)
 	}
 	if st.drained.Load() {
 		return errDraining
@@ -107,14 +108,14 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	if c.most < 1 || c.most > maxConsumerRecords {
 		return invalid("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
 	}
-	s, refused := st.resolve(toConsume, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, refused := st.resolve(&st.need, groupOf(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if refused != nil {
 		return refused
 	}
 	if !s.Config.Durable {
 		return inMemory(m.Stream)
 	}
-	c.shards, c.waits = s.Shards, make([]shardWait, len(s.Shards))
+	c.shards, c.waits, c.judged = s.Shards, make([]shardWait, len(s.Shards)), st.scope.epoch
 	for i, shard := range s.Shards {
 		c.waits[i].consumer, c.waits[i].shard = c, shard
 	}
@@ -331,6 +332,9 @@ func (a *groupClaim) fetch() {
 
 // fail ends the stream with an error.
 func (c *consumer) fail(why *refusal) {
+	if c.over {
+		return
+	}
 	c.over = true
 	out := &c.stream.answers
 	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(why))
@@ -410,7 +414,7 @@ var settleOps = [...]replicate.GroupOp{
 
 // settle takes a frame of settles.
 func (st *stream) settle(body []byte) error {
-	c := st.consumer
+	c := st.consumer.Load()
 	if c == nil {
 		return st.refuse(wire.CodeInvalidRequest, "a settle on a stream that consumes no group")
 	}
@@ -478,10 +482,13 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 		}
 		return
 	}
-	var p *settlePart
-	if n := len(s.parts); n > 0 && s.parts[n-1].shard == shard && s.parts[n-1].Op == replicate.GroupSettle {
-		p = s.parts[n-1]
-	} else {
+	var p *settlePart // the newest of the shard, so that its settles stay in order
+	for i := len(s.parts) - 1; i >= max(len(s.parts)-len(c.shards), 0) && p == nil; i-- {
+		if s.parts[i].shard == shard {
+			p = s.parts[i]
+		}
+	}
+	if p == nil || p.Op != replicate.GroupSettle {
 		p = part(replicate.GroupSettle)
 	}
 	p.frames = append(p.frames, frame)

@@ -76,23 +76,28 @@
 //     with sequence_gap (refused.go).
 //  7. Identity belongs to the stream and may end before it: tenant, principal, flags and features come from the
 //     stream's own auth. access.go decides what it may do; no other file asks the catalog for a stream.
+//  8. Whoever loses a right is refused from the next request on. What goes on without one, such as a subscription, ends
+//     within a second: with forbidden, with revoked when whoever it is has lost all, or with its connection when the
+//     session is over (draining).
 //
 // # Limits
 //
 // Limits holds every bound with its default; each says what happens there. Besides: chunks of 4 to 64 KiB, larger only
 // for a frame that needs it; 4 KiB carried over between reads of a stream, up to a chunk of it while a larger one is
 // waited for; 1,024 widths remembered per stream. A line of the log that a client causes is one of Limits.LogLines a
-// minute for its cause; peerlog.go counts the others and says how many they were. A page that stream_read answers with
+// minute for its cause; peerlog.go counts the others and says how many they were. A connection that has shown three bad
+// tokens and no good one is closed a second later, and verifies none until then. A page that stream_read answers with
 // has 4 MiB and 10,000 records at most and is cut to what fits a frame; pages hold 64 MiB together, further reads wait,
 // and a client has 10 s to take one.
 //
 // A publish has, in this order: bytes of its connection, bytes of the process, its tenant's quota (quota.go), a slot.
 // netio/flow has the budgets and rates. Beyond the quota acked publishes are refused with the time to wait. Those
 // without ack are let through once they have been read, and their stream pauses at the next frame boundary until it has
-// paid for them: each stream can be ahead of the quota by one read, which is a chunk or one large frame. Quotas set at
-// run time are forgotten when the process ends. All of it, with event frames and receive windows, is inside the memory
-// budget: memory.go says how it is divided and what happens at the bound. Publishes without ack wait at each of these
-// bounds, or are dropped where Limits.ShedUnacked says so: counted by tenant, for which 1,024 accounts are kept and 100
+// paid for them: each stream can be ahead of the quota by one read, which is a chunk or one large frame. Subscriptions
+// wait for the tenant's rate before they write, and answers are owed to it like publishes without ack. Who stores as much
+// as he may is found out once a second. All of it, with event frames and receive windows, is inside the memory budget:
+// memory.go says how it is divided and what happens at the bound. Publishes without ack wait at each of these bounds, or
+// are dropped where Limits.ShedUnacked says so: counted by tenant, for which 4,096 accounts are kept and 100
 // are named, and by stream.
 //
 // # Decisions

@@ -52,7 +52,7 @@ func (st *stream) endAnswers() {
 	switch {
 	case f == nil || f.subscriptions.Load() == 0:
 		st.send.Close()
-	case !st.drained.Load(): // else the end of the connection follows
+	case !st.drained.Load() || st.why.Load() != nil: // else the end of the connection follows
 		time.AfterFunc(st.conn.server.config.DrainLinger, func() {
 			f.cancel()
 			st.send.Close()

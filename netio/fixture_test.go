@@ -38,6 +38,8 @@ const patience = 30 * time.Second
 
 // fixture is a server on loopback with its cores and catalog, without package felix.
 type fixture struct {
+	token   string            // of its clients, where it matters
+	shown   []tls.Certificate // by its clients
 	t       *testing.T
 	server  *Server
 	catalog *catalog.Catalog
@@ -87,17 +89,9 @@ func start(t *testing.T, o fixtureOptions) *fixture {
 	f.roots = roots
 	config := Config{
 		Group: group, Catalog: f.catalog,
-		Listen: netip.MustParseAddrPort("127.0.0.1:0"),
-		TLS:    &tls.Config{Certificates: []tls.Certificate{cert}},
-		Authenticate: func(tenant, token string) (Identity, error) {
-			switch token {
-			case "bad":
-				return Identity{}, errors.New("this token is not good")
-			case "other":
-				return Identity{}, ErrForbidden
-			}
-			return Identity{}, nil
-		},
+		Listen:   netip.MustParseAddrPort("127.0.0.1:0"),
+		TLS:      &tls.Config{Certificates: []tls.Certificate{cert}},
+		Sessions: anybody(), Now: time.Now,
 	}
 	config.Limits.AckWait = patience // a busy disk is no fault
 	rand.Read(config.ResetSecret[:])
@@ -167,7 +161,7 @@ func testCertificate(t *testing.T) (tls.Certificate, *x509.CertPool) {
 		SerialNumber: big.NewInt(1),
 		NotBefore:    time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
 		DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, key)
 	if err != nil {
@@ -225,7 +219,7 @@ func (d *dialer) dial(protos ...string) (*quic.Conn, error) {
 func (d *dialer) dialTo(addr netip.AddrPort, protos ...string) (*quic.Conn, error) {
 	ctx, cancel := context.WithTimeout(d.f.t.Context(), patience)
 	defer cancel()
-	return d.transport.Dial(ctx, net.UDPAddrFromAddrPort(addr), &tls.Config{RootCAs: d.f.roots, ServerName: "localhost", NextProtos: protos},
+	return d.transport.Dial(ctx, net.UDPAddrFromAddrPort(addr), &tls.Config{RootCAs: d.f.roots, ServerName: "localhost", NextProtos: protos, Certificates: d.f.shown},
 		&quic.Config{MaxIdleTimeout: 6 * time.Second, KeepAlivePeriod: 2 * time.Second, MaxIncomingUniStreams: 1024, InitialPacketSize: 1452, DisablePathMTUDiscovery: true})
 }
 
@@ -299,7 +293,7 @@ func (p *peer) open() *talk {
 	ctx, cancel := context.WithTimeout(p.f.t.Context(), patience)
 	defer cancel()
 	if p.conn == nil {
-		c, err := tcp.Dial(ctx, p.f.server.Addr().String(), &tls.Config{RootCAs: p.f.roots, ServerName: "localhost", NextProtos: []string{alpn}})
+		c, err := tcp.Dial(ctx, p.f.server.Addr().String(), &tls.Config{RootCAs: p.f.roots, ServerName: "localhost", NextProtos: []string{alpn}, Certificates: p.f.shown})
 		if err != nil {
 			p.f.t.Fatal(err)
 		}
@@ -345,6 +339,9 @@ func (p *peer) offering(more wire.Features) *talk {
 func (k *talk) send(m wire.Message) {
 	k.t.Helper()
 	if m, ok := m.(*wire.Auth); ok {
+		if k.p.f.token != "" && m.Token == auth().Token {
+			m.Token = k.p.f.token
+		}
 		m.Session = k.p.secret
 	}
 	k.raw(wire.AppendMessage(nil, m))

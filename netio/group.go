@@ -37,6 +37,7 @@ type groupAsk struct {
 	shard   *replicate.Shard
 	id      uint64
 	wait    time.Duration // of a poll
+	judged  uint64        // epoch of its session for which it was allowed
 	timer   core.Timer    // its end
 	refused *refusal
 	begun   bool // the session's loop has seen it
@@ -46,18 +47,15 @@ type groupAsk struct {
 }
 
 // groupOps are the requests about one record or a whole group, by type.
-var groupOps = map[string]struct {
-	op replicate.GroupOp
-	do action
-}{
-	wire.TypeGroupAck:         {replicate.GroupAck, toConsume},
-	wire.TypeGroupNack:        {replicate.GroupNack, toConsume},
-	wire.TypeGroupDeadLetter:  {replicate.GroupBury, toConsume},
-	wire.TypeGroupDiscard:     {replicate.GroupDiscard, toManage},
-	wire.TypeGroupRedrive:     {replicate.GroupRedrive, toManage},
-	wire.TypeGroupDeadLetters: {replicate.GroupDeadLetters, toConsume},
-	wire.TypeGroupDescribe:    {replicate.GroupDescribe, toConsume},
-	wire.TypeGroupDelete:      {replicate.GroupDelete, toManage},
+var groupOps = map[string]replicate.GroupOp{
+	wire.TypeGroupAck:         replicate.GroupAck,
+	wire.TypeGroupNack:        replicate.GroupNack,
+	wire.TypeGroupDeadLetter:  replicate.GroupBury,
+	wire.TypeGroupDiscard:     replicate.GroupDiscard,
+	wire.TypeGroupRedrive:     replicate.GroupRedrive,
+	wire.TypeGroupDeadLetters: replicate.GroupDeadLetters,
+	wire.TypeGroupDescribe:    replicate.GroupDescribe,
+	wire.TypeGroupDelete:      replicate.GroupDelete,
 }
 
 // askGroup takes a request about a group.
@@ -65,7 +63,6 @@ func (st *stream) askGroup(m wire.Message) {
 	a := &groupAsk{stream: st, id: st.requestID}
 	a.Done = a
 	var g *wire.GroupScope
-	do := toConsume
 	switch m := m.(type) {
 	case *wire.GroupPoll:
 		g, a.wait = &m.GroupScope, millis(m.WaitMillis)
@@ -73,25 +70,25 @@ func (st *stream) askGroup(m wire.Message) {
 		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
 			a.refused = invalid("consumer has %d bytes; give a name of 1 to %d, or leave it out", n, wire.MaxNameBytes)
 		} else if m.HasConsumer {
-			a.Member, a.Reclaim = replicate.GroupMember(st.identity.Principal, m.Consumer), m.Reclaim
+			a.Member, a.Reclaim = replicate.GroupMember(st.principal, m.Consumer), m.Reclaim
 			a.Connection = st.conn.identity()
 		}
 	case *wire.GroupSettle:
 		g, a.Offset, a.Delay, a.Attempts = &m.GroupScope, m.Offset, millis(m.DelayMillis), m.Attempts
-		a.Op, do = groupOps[m.Type].op, groupOps[m.Type].do
+		a.Op = groupOps[m.Type]
 	case *wire.GroupExtend:
 		g, a.Op, a.Offset, a.Attempts = &m.GroupScope, replicate.GroupExtend, m.Offset, m.Attempts
 		if a.Delay = millis(m.ExtendMillis); a.Delay == 0 {
 			a.refused = invalid("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
 		}
 	case *wire.GroupSeek:
-		g, a.Op, do, a.Start, a.IfNew = &m.GroupScope, replicate.GroupSeek, toManage, m.Start, m.IfNew
+		g, a.Op, a.Start, a.IfNew = &m.GroupScope, replicate.GroupSeek, m.Start, m.IfNew
 	case *wire.GroupAsk:
-		g, a.Op, do = &m.GroupScope, groupOps[m.Type].op, groupOps[m.Type].do
+		g, a.Op = &m.GroupScope, groupOps[m.Type]
 	}
 	a.Group = g.Group
 	if a.refused == nil {
-		a.refused = a.route(g, do)
+		a.refused = a.route(g)
 	}
 	a.done = a.refused != nil
 	st.owe()
@@ -99,7 +96,7 @@ func (st *stream) askGroup(m wire.Message) {
 }
 
 // route finds the shard for a request, or says why it is not asked.
-func (a *groupAsk) route(g *wire.GroupScope, do action) *refusal {
+func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 	st := a.stream
 	if st.drained.Load() {
 		return errDraining
@@ -107,13 +104,13 @@ func (a *groupAsk) route(g *wire.GroupScope, do action) *refusal {
 	if err := wire.CheckName("group", g.Group); err != nil {
 		return invalid("%v", err)
 	}
-	shard, refused := st.route(do, targetOf(g.Scope, nil, false, g.Shard, true))
+	shard, refused := st.route(&st.need, groupOf(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))
 	if refused == nil && !shard.Stream().Config.Durable {
 		refused = inMemory(g.Stream)
 	}
 	if refused == nil {
 		a.shard, a.wait = shard, min(a.wait, shard.GroupLimits().MaxWait)
-		a.Wait = a.wait > 0
+		a.Wait, a.judged = a.wait > 0, st.scope.epoch
 	}
 	return refused
 }
@@ -151,7 +148,8 @@ func (a *groupAsk) Run(l *core.Loop) {
 			}
 			st.polls[a] = struct{}{}
 			l.Arm(&a.timer, a.wait, a.end)
-			a.Wait = !st.drained.Load() // endPolls may have run before
+			// endPolls may have run before, and so may stream.judge.
+			a.Wait = !st.drained.Load() && a.judged == st.session.Load().Epoch()
 		}
 	}
 	switch {

@@ -333,8 +333,9 @@ func TestGroupAnswers(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, LeastRecords: 1},
 		change: func(c *Config) {
 			c.Limits.FrameBytes = 1 << 20
-			c.Authenticate = func(string, string) (Identity, error) { return Identity{Principal: "me"}, nil }
+			c.Sessions = known("me")
 		}})
+	f.token = tokenOf(t, "me", time.Now(), time.Hour)
 	k := p.authed()
 	want := map[record.Offset][]byte{}
 	for i := range 60 {

@@ -15,6 +15,7 @@ import (
 	"felix/fanout"
 	"felix/netio/wire"
 	"felix/replicate"
+	"felix/replicate/rights"
 	"felix/wal/record"
 )
 
@@ -116,7 +117,7 @@ func (q *SubscriptionQuery) chooses(sub *subscription) bool {
 	case q.TenantID != "" && q.TenantID != c.Tenant, q.Namespace != "" && q.Namespace != c.Namespace,
 		q.Stream != "" && q.Stream != c.Name,
 		q.HasShard && q.Shard != sub.shard.Index(), q.Dropping && sub.Stats().Dropped == 0,
-		q.Principal != "" && q.Principal != sub.client.identity.Principal:
+		q.Principal != "" && q.Principal != sub.client.principal:
 		return false
 	}
 	return !q.HasAfter || compareCursors(sub.cursor(), q.After) > 0
@@ -161,7 +162,7 @@ func (sub *subscription) info(now time.Duration, v replicate.SubscriptionView) S
 	return SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
 		SubscriptionID:     sub.ID, Connection: sub.conn.number, Peer: sub.conn.session.RemoteAddr().String(),
-		Principal: sub.client.identity.Principal,
+		Principal: sub.client.principal,
 		Policy:    sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
 		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.since,
 	}
@@ -252,7 +253,7 @@ func (s *Server) SubscriptionStates() map[string]int64 {
 
 // subscriptionsList answers with a page of the subscriptions of this broker, of every tenant.
 func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
-	if refused := st.may(toInspect, nil); refused != nil {
+	if refused := st.may(&st.need, rights.Cluster); refused != nil {
 		return st.refuseFor(refused)
 	}
 	if refused := st.ownStream(m.MessageType()); refused != nil {
@@ -320,7 +321,7 @@ func (st *stream) ownStream(request string) *refusal {
 
 // shardInspect answers where a shard of this broker, which is alone, stands. It creates nothing.
 func (st *stream) shardInspect(m *wire.ShardInspect) error {
-	found, refused := st.find(ofKind(toInspect, m.Kind), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
+	found, refused := st.inspected(m)
 	if refused != nil {
 		return st.refuseFor(refused)
 	}
@@ -344,8 +345,8 @@ func (st *stream) shardInspect(m *wire.ShardInspect) error {
 	case <-ctx.Done():
 		return context.Cause(ctx) // a loop that is stalled must not keep the goroutine of a client that is gone
 	}
-	view := wire.ShardView{Shards: uint32(len(found.Shards)), Role: "leader", Phase: "active", Serving: true,
-		Tail: tail, HasTail: true}
+	view := wire.ShardView{NodeID: st.conn.server.config.NodeID, Shards: uint32(len(found.Shards)), Role: "leader",
+		Phase: "active", Serving: true, Tail: tail, HasTail: true}
 	switch err := shard.LogErr(); {
 	case found.Gone():
 		view.Phase, view.Serving, view.Reason = "closed", false, "deleted"

@@ -7,6 +7,7 @@ import (
 	"felix/netio/wire"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/rights"
 )
 
 // This file is the publish intake: parsed frames become entries of a run, or refusals in their place.
@@ -36,14 +37,17 @@ func (st *stream) publishFrame(c *flow.Chunk, flags wire.Flags, body []byte) err
 		tenant: f.Tenant, namespace: f.Namespace, stream: f.Stream, key: f.Key, hasKey: f.HasKey(),
 		shard: f.Shard, hasShard: f.HasShard(), width: width{f.Shards, f.Routing},
 	}
-	st.address(p, to, len(body))
+	st.address(p, &publishing, to, len(body))
 	return nil
 }
 
 // address gives p its key and its shard, and takes an acked one of so many bytes out of the tenant's quota.
-func (st *stream) address(p *publish, to target, bytes int) {
+func (st *stream) address(p *publish, need *rights.Need, to target, bytes int) {
 	p.Key = to.key
-	p.Shard, p.failed = st.route(toPublish, to)
+	p.Shard, p.failed = st.route(need, nil, to)
+	if p.failed == nil && st.account.full.Load() {
+		p.failed = st.account.noRoom(p.Shard.Stream())
+	}
 	if p.acked && p.failed == nil {
 		p.failed = st.overQuota(bytes, p.Count)
 	}
@@ -66,7 +70,7 @@ func (st *stream) entry(c *flow.Chunk, acked bool) (*publish, error) {
 	w.Take()
 	p := r.add()
 	p.acked, p.tenantID = acked, st.tenantID
-	p.Publisher = st.identity.Principal
+	p.Publisher = st.principal
 	return p, nil
 }
 
@@ -113,8 +117,8 @@ func targetOf(s wire.Scope, key []byte, hasKey bool, shard uint32, hasShard bool
 }
 
 // route picks the shard. An explicit shard beats the key; no key is shard 0.
-func (st *stream) route(do action, to target) (*replicate.Shard, *refusal) {
-	s, refused := st.resolve(do, to.tenant, to.namespace, to.stream)
+func (st *stream) route(need *rights.Need, of part, to target) (*replicate.Shard, *refusal) {
+	s, refused := st.resolve(need, of, to.tenant, to.namespace, to.stream)
 	if refused != nil {
 		return nil, refused
 	}
@@ -175,7 +179,7 @@ func (st *stream) publishMessage(c *flow.Chunk, m *wire.PublishBatch) error {
 	}
 	p.json, p.requestID = true, m.RequestID
 	p.Records, p.Count = m.Records, m.Count
-	st.address(p, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	st.address(p, &st.need, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
 
@@ -187,7 +191,7 @@ func (st *stream) publishIdempotent(c *flow.Chunk, m *wire.PublishIdempotent) er
 	p.json, p.requestID = true, m.RequestID
 	p.Records, p.Count = m.Records, m.Count
 	p.Idempotent, p.ProducerID, p.Sequence = true, m.ProducerID, m.Sequence
-	st.address(p, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	st.address(p, &st.need, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
 

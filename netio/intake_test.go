@@ -102,18 +102,6 @@ func TestBadInput(t *testing.T) {
 			k.send(auth())
 			k.wantError(wire.CodeInvalidRequest)
 		}, true},
-		{"refused token", func(k *talk) {
-			a := auth()
-			a.Token = "bad"
-			k.send(a)
-			k.wantError(wire.CodeUnauthenticated)
-		}, true},
-		{"token for another tenant", func(k *talk) {
-			a := auth()
-			a.Token = "other"
-			k.send(a)
-			k.wantError(wire.CodeForbidden)
-		}, true},
 		{"bad magic", func(k *talk) {
 			k.login()
 			k.raw([]byte("GET / HTTP/1.1\r\n\r\n"))

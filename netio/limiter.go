@@ -54,8 +54,10 @@ type ipCount struct{ connections, unauthenticated int }
 type connSlot struct {
 	limiter       *connLimiter
 	ip            netip.Addr
-	clients       int           // 1 if the connection is a client of its own, else 0
-	client        *client       // else that to which it belongs; nil until it has authenticated
+	clients       int      // 1 if the connection is a client of its own, else 0
+	client        *client  // else that to which it belongs; nil until it has authenticated
+	account       *account // that counts a QUIC connection; guarded by limiter.mu, as is ended
+	ended         bool
 	handshake     time.Duration // what of Limits.AuthTimeout it has taken
 	authenticated atomic.Bool
 	window        atomic.Int64 // the connection's receive window; leftWindow once it has ended
@@ -195,6 +197,11 @@ func (t *connSlot) release() {
 	if t.client != nil {
 		t.leave()
 	}
+	t.limiter.mu.Lock()
+	if t.ended = true; t.account != nil {
+		t.account.connections.Add(-1)
+	}
+	t.limiter.mu.Unlock()
 	t.limiter.connections.Add(int64(-t.clients))
 	t.limiter.update(t.ip, -t.clients, 0)
 }

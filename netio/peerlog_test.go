@@ -113,9 +113,9 @@ func TestPeersDoNotFillTheLog(t *testing.T) {
 	for range times {
 		k := p.open()
 		bad := auth()
-		bad.Token = "bad"
+		bad.TenantID = strings.Repeat("x", wire.MaxNameBytes+1)
 		k.send(bad)
-		k.wantError(wire.CodeUnauthenticated)
+		k.wantError(wire.CodeInvalidRequest)
 		k.mustEnd()
 		k = p.authed()
 		k.raw(jsonFrame("{"))

@@ -2,6 +2,7 @@ package netio
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -115,6 +116,10 @@ type quicSession struct{ *quic.Conn }
 
 func (q quicSession) Close(code closeCode, reason string) {
 	q.CloseWithError(quic.ApplicationErrorCode(code), reason)
+}
+
+func (q quicSession) Certificates() []*x509.Certificate {
+	return q.ConnectionState().TLS.PeerCertificates
 }
 
 func (q quicSession) AcceptStreams(serve func(receiver, sender) bool) {

@@ -1,18 +1,24 @@
 package netio
 
 import (
+	"context"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"felix/netio/flow"
 	"felix/netio/wire"
+	"felix/replicate"
+	"felix/replicate/catalog"
+	"felix/replicate/rights"
 )
 
-// This file is the tenant's quota at the publish intake. Acked publishes beyond it are refused. Those without ack have
-// been read when they are seen, so they are let through; their stream owes them to the quota and is not read further
-// before it has paid.
+// This file is what a tenant may use. Acked publishes beyond its quota are refused. Those without ack have been read
+// when they are seen, so they are let through; their stream owes them to the quota and is not read further before it
+// has paid. What a stream was sent as answers it owes in the same way; subscriptions pay before they write.
 
-// A Quota bounds what a tenant publishes to this broker, with and without ack. Zero fields bound nothing.
+// A Quota bounds what a tenant publishes to this broker, with and without ack, where the catalog has no rate for it.
+// Zero fields bound nothing.
 type Quota struct {
 	BytesPerSec int64 // of the bodies of publish frames
 	MsgsPerSec  int64 // records
@@ -38,6 +44,102 @@ type QuotaConfig struct {
 	// Burst is how much of a rate a tenant that was quiet may use at once, as the time in which the rate brings it: 1 s
 	// by default, 1 ms to 1 h.
 	Burst time.Duration
+}
+
+// Usage is what a tenant uses of a broker.
+type Usage struct {
+	Connections   int64 `json:"connections"`
+	Subscriptions int64 `json:"subscriptions"`
+	Streams       int64 `json:"streams"` // caches included
+	Shards        int64 `json:"shards"`
+	StoredBytes   int64 `json:"stored_bytes"`
+}
+
+// Quota returns what bounds a tenant, where that comes from, and what the tenant uses.
+func (s *Server) Quota(tenant string) (q rights.Quota, from string, used Usage) {
+	a := &s.accounts
+	a.mu.Lock()
+	q, from = a.quotaOf(tenant)
+	if t := a.byName[tenant]; t != nil {
+		used.Connections, used.Subscriptions = t.connections.Load(), t.subscriptions.Load()
+	}
+	a.mu.Unlock()
+	s.measure(map[string]*Usage{tenant: &used})
+	return q, from, used
+}
+
+// measure adds up what tenants have in the catalog.
+func (s *Server) measure(of map[string]*Usage) {
+	for _, names := range []*catalog.Catalog{s.catalog, s.caches} {
+		names.EachStream(func(st *replicate.Stream) bool {
+			if u := of[st.Config.Tenant]; u != nil {
+				u.Streams++
+				u.Shards += int64(len(st.Shards))
+				for _, shard := range st.Shards {
+					u.StoredBytes += shard.StoredBytesOffCore()
+				}
+			}
+			return true
+		})
+	}
+}
+
+// CheckStored finds out which tenants store as much as they may. It is called every second, which is how late they are
+// stopped and let go on.
+func (s *Server) CheckStored() {
+	a := &s.accounts
+	bounded, used := []*account(nil), make(map[string]*Usage)
+	a.mu.Lock()
+	for _, t := range a.byName {
+		if t.bounds.Load().StoredBytes > 0 {
+			bounded, used[t.name] = append(bounded, t), new(Usage)
+		}
+	}
+	a.mu.Unlock()
+	if len(bounded) > 0 {
+		s.measure(used)
+	}
+	a.mu.Lock() // so that nobody is full whose bound has just been taken away
+	defer a.mu.Unlock()
+	for _, t := range bounded {
+		most := t.bounds.Load().StoredBytes
+		t.full.Store(most > 0 && used[t.name].StoredBytes >= most)
+	}
+}
+
+// take counts one more of something that a tenant has open, or returns why it cannot have it.
+func (t *account) take(open *atomic.Int64, most int64, what string) error {
+	if n := open.Add(1); most > 0 && n > most {
+		open.Add(-1)
+		return fmt.Errorf("tenant %q has its %d %s; close some, or have its quota raised", t.name, most, what)
+	}
+	return nil
+}
+
+func (t *account) connect() error {
+	return t.take(&t.connections, t.bounds.Load().Connections, "connections")
+}
+func (t *account) subscribe() error {
+	return t.take(&t.subscriptions, t.bounds.Load().Subscriptions, "subscriptions")
+}
+
+// noRoom returns why nothing more is stored for a tenant whose account is full; nil where nothing is stored.
+func (t *account) noRoom(in *replicate.Stream) *refusal {
+	if !in.Config.Durable {
+		return nil
+	}
+	return &refusal{
+		code: wire.CodeOverloaded, reason: wire.ReasonTenantQuota, retryAfterMillis: diskFullRetryMillis,
+		message: fmt.Sprintf("tenant %q stores the %d bytes that it may; nothing was kept: delete or trim something, or have "+
+			"its quota raised", t.name, t.bounds.Load().StoredBytes),
+	}
+}
+
+// admit waits until the tenant's quota has room for bytes that a subscription is to be sent.
+func (t *account) admit(ctx context.Context, bytes int) {
+	if q := t.reads.Load(); q != nil {
+		q.Pay(ctx, nil, flow.Volume{Bytes: int64(bytes)})
+	}
 }
 
 // overQuota returns why an acked publish is refused; nil when the quota has room for it.
@@ -75,8 +177,11 @@ func (st *stream) chargeUnacked(bytes int, records uint32) (shed bool) {
 	return false
 }
 
-// throttled reports whether the stream has published more without ack than the quota has room for.
-func (st *stream) throttled() bool {
+// throttled reports whether the stream has published more without ack, or was sent more, than the quota has room for.
+func (st *stream) throttled() bool { return st.owed.Load() > 0 || st.behind() }
+
+// behind is throttled for what the stream has published.
+func (st *stream) behind() bool {
 	if st.unpaid == (flow.Volume{}) {
 		return false
 	}
@@ -87,10 +192,15 @@ func (st *stream) throttled() bool {
 	return false
 }
 
-// throttle waits until the quota has taken what the stream has published without ack. The caller holds no chunk, which
-// is memory that others wait for. A stream that drains goes on at once.
+// throttle waits until the quota has taken what the stream has published without ack, and what it was sent. The caller
+// holds no chunk, which is memory that others wait for. A stream that drains goes on at once.
 func (st *stream) throttle() {
-	if !st.throttled() {
+	if n := st.owed.Swap(0); n > 0 {
+		if q := st.account.reads.Load(); q != nil {
+			q.Pay(st.conn.session.Context(), st.stop, flow.Volume{Bytes: n})
+		}
+	}
+	if !st.behind() {
 		return
 	}
 	if q := st.account.quota.Load(); q != nil {
@@ -100,11 +210,18 @@ func (st *stream) throttle() {
 	st.unpaid = flow.Volume{}
 }
 
+// sent has the stream owe bytes that it was sent as answers.
+func (st *stream) sent(bytes int) {
+	if st.account != nil && st.account.reads.Load() != nil {
+		st.owed.Add(int64(bytes))
+	}
+}
+
 // countShed counts a publish without ack that the tenant's quota has no room for.
 func (st *stream) countShed(tenant, namespace, name []byte, records uint32) {
 	st.conn.server.counts.shedUnread.Add(1)
 	st.account.counts.quotaShed.Add(1)
-	if s, refused := st.resolve(toPublish, tenant, namespace, name); refused == nil {
+	if s, refused := st.resolve(&publishing, nil, tenant, namespace, name); refused == nil {
 		s.CountShed(records)
 	}
 }

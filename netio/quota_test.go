@@ -9,6 +9,8 @@ import (
 	"felix/fanout"
 	"felix/netio/flow"
 	"felix/netio/wire"
+	"felix/replicate"
+	"felix/replicate/rights"
 	"felix/wal/record"
 )
 
@@ -37,6 +39,15 @@ func quotaOf(t *testing.T, q Quota, change func(*Config)) *fixture {
 	return f
 }
 
+// setQuota has the catalog bound the tenant t1.
+func (f *fixture) setQuota(q rights.Quota) {
+	f.t.Helper()
+	if _, err := f.catalog.ChangeAccess(f.t.Context(), rights.Identity{Root: true}, "t1", rights.Change{Quota: &q}); err != nil {
+		f.t.Fatal(err)
+	}
+	f.server.QuotaChanged("t1")
+}
+
 func TestQuotaRefusesAckedPublishes(t *testing.T) {
 	f := quotaOf(t, Quota{MsgsPerSec: 1}, nil)
 	k := f.connect().authed()
@@ -57,9 +68,7 @@ func TestQuotaRefusesAckedPublishes(t *testing.T) {
 			t.Fatalf("%+v", e)
 		}
 	}
-	if err := f.server.SetQuota("t1", Quota{}); err != nil {
-		t.Fatal(err)
-	}
+	f.setQuota(rights.Quota{PublishRecords: MaxQuota})
 	k.publish(idempotent(6, 7, 2))
 	if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
 		t.Fatalf("%+v, want the refusal of the batch before", e)
@@ -79,11 +88,11 @@ func TestQuotaRefusesAckedPublishes(t *testing.T) {
 	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRefused != 4 || s.PublishRefused != 6 {
 		t.Errorf("stats %+v", s)
 	}
-	if q, from := f.server.Quota("t1"); q != (Quota{}) || from != QuotaSet {
+	if q, from, _ := f.server.Quota("t1"); q != (rights.Quota{PublishRecords: MaxQuota}) || from != QuotaSet {
 		t.Errorf("quota %+v from %s", q, from)
 	}
-	f.server.UnsetQuota("t1")
-	if q, from := f.server.Quota("t1"); q.MsgsPerSec != 1 || from != QuotaConfigured {
+	f.setQuota(rights.Quota{})
+	if q, from, _ := f.server.Quota("t1"); q.PublishRecords != 1 || from != QuotaConfigured {
 		t.Errorf("quota %+v from %s", q, from)
 	}
 }
@@ -132,9 +141,7 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 	if n := f.server.Stats().PublishRecords; n >= uint64(len(payloads)) {
 		t.Fatalf("%d records went through", n)
 	}
-	if err := f.server.SetQuota("t1", Quota{BytesPerSec: 16 << 20}); err != nil { // a few waits more
-		t.Fatal(err)
-	}
+	f.setQuota(rights.Quota{PublishBytes: 16 << 20, PublishRecords: 1 << 30}) // a few waits more
 	if err := <-wrote; err != nil {
 		t.Fatal(err)
 	}
@@ -200,5 +207,93 @@ func TestQuotaConfig(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), part) {
 			t.Errorf("%v does not tell of %s", err, part)
 		}
+	}
+}
+
+// TestQuotaOfWhatIsOpen bounds the connections and subscriptions of a tenant, and lets others take the places of those that
+// are gone.
+func TestQuotaOfWhatIsOpen(t *testing.T) {
+	f := start(t, fixtureOptions{})
+	f.createStream("updates", 1, fanout.DropNew)
+	f.setQuota(rights.Quota{Connections: 1, Subscriptions: 1})
+	first := f.connect()
+	k := first.authed()
+	first.authed() // on the same connection
+	second := f.connect()
+	refused := second.open()
+	refused.send(auth())
+	refused.wantError(wire.CodeOverloaded)
+
+	subscribe := subscribeTo("updates", 0, record.Start{Kind: record.StartLatest})
+	k.send(subscribe)
+	if m, ok := k.message().(*wire.Subscribed); !ok {
+		t.Fatalf("%+v", m)
+	}
+	k.send(subscribe)
+	k.wantError(wire.CodeLimitExceeded)
+	if _, _, used := f.server.Quota("t1"); used != (Usage{Connections: 1, Subscriptions: 1, Streams: 1, Shards: 1}) {
+		t.Errorf("%+v", used)
+	}
+	first.close()
+	waitFor(t, "the places to be free", func() bool {
+		_, _, used := f.server.Quota("t1")
+		return used == Usage{Streams: 1, Shards: 1}
+	})
+	third := f.connect().authed()
+	third.send(subscribe)
+	if m, ok := third.message().(*wire.Subscribed); !ok {
+		t.Errorf("%+v", m)
+	}
+}
+
+// TestQuotaOfDeliveries has a subscriber wait, and a reader's next request.
+func TestQuotaOfDeliveries(t *testing.T) {
+	f := start(t, fixtureOptions{change: func(c *Config) { c.Quotas.Burst = time.Millisecond }})
+	f.createStream("updates", 1, fanout.DropNew)
+	p := f.connect()
+	k := p.authed()
+	k.send(subscribeTo("updates", 0, record.Start{Kind: record.StartLatest}))
+	k.message()
+	e := p.acceptEvents()
+	const size, perSec = 1 << 10, 20 << 10
+	f.setQuota(rights.Quota{DeliverBytes: perSec})
+	began := time.Now()
+	for i := range uint64(4) {
+		k.publish(batch(i, "updates", "", strings.Repeat("x", size)))
+		k.ack()
+		e.next()
+	}
+	if took, least := time.Since(began), 3*(time.Second*size/perSec-time.Millisecond); took < least { // a burst each
+		t.Errorf("4 records came within %v, want %v", took, least)
+	}
+}
+
+// TestQuotaOfStoredBytes stops a tenant that stores as much as it may, in logs only, until something is trimmed.
+func TestQuotaOfStoredBytes(t *testing.T) {
+	f := start(t, fixtureOptions{log: true})
+	stored := f.createDurable("stored", 1)
+	f.createStream("updates", 1, fanout.DropNew)
+	k := f.connect().authed()
+	publish := func(stream string) wire.Ack {
+		k.publish(batch(1, stream, "", strings.Repeat("x", 1000)))
+		return k.ack()
+	}
+	f.setQuota(rights.Quota{StoredBytes: 1000})
+	for _, full := range []bool{false, true} {
+		f.server.CheckStored()
+		a := publish("stored")
+		if a.Failed != full || full && (a.Code != wire.CodeOverloaded || a.Reason != wire.ReasonTenantQuota || !strings.Contains(a.Message, "trim")) {
+			t.Errorf("full is %v: %+v", full, a)
+		}
+		if a := publish("updates"); a.Failed {
+			t.Errorf("in memory: %+v", a)
+		}
+	}
+	if err := stored.Shards[0].TrimOffCore(t.Context(), 1, replicate.AnyTime); err != nil {
+		t.Fatal(err)
+	}
+	f.server.CheckStored()
+	if a := publish("stored"); a.Failed {
+		t.Errorf("after a trim: %+v", a)
 	}
 }

@@ -108,6 +108,7 @@ func (st *stream) replyPage(frame []byte) error {
 	late := time.AfterFunc(pageTimeout, func() { st.send.CancelWrite() })
 	defer late.Stop()
 	_, err := st.send.Write(frame)
+	st.sent(len(frame))
 	return err
 }
 
@@ -140,7 +141,7 @@ func (st *stream) offsetForTime(m *wire.OffsetForTime) error {
 
 // logOf resolves a shard whose log is to be read.
 func (st *stream) logOf(request string, s wire.Scope, shard uint32) (*replicate.Shard, *refusal) {
-	found, refused := st.route(toRead, targetOf(s, nil, false, shard, true))
+	found, refused := st.route(&st.need, nil, targetOf(s, nil, false, shard, true))
 	if refused == nil && !found.Stream().Config.Durable {
 		refused = refusef(wire.CodeInvalidRequest, "%s needs the log of a durable stream, and stream %s is in memory; "+
 			"subscribe from the earliest record or from an offset", request, s.Stream)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/netio/wire"
+	"felix/replicate/rights"
 )
 
 // The refusals that a stream remembers are bounded in number, by as many as it may have on their way, and in time. Then
@@ -26,9 +27,7 @@ func TestRefusedBatchesAreForgotten(t *testing.T) {
 			t.Fatalf("producer %d: %+v", id, e)
 		}
 	}
-	if err := f.server.SetQuota("t1", Quota{}); err != nil {
-		t.Fatal(err)
-	}
+	f.setQuota(rights.Quota{PublishRecords: MaxQuota})
 	behind := func(producer uint64, remembered bool) {
 		t.Helper()
 		k.publish(idempotent(0, producer, 1))

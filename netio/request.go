@@ -8,6 +8,7 @@ import (
 	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/replicate"
+	"felix/replicate/rights"
 	"felix/wal/record"
 )
 
@@ -18,8 +19,12 @@ func (st *stream) message(c *flow.Chunk, body []byte) error {
 	if err != nil {
 		return st.malformedMessage(err)
 	}
-	if st.send == nil {
+	var known bool
+	if st.need, known = rights.Requests[m.MessageType()]; st.send == nil {
 		return st.unidirectional(c, m)
+	}
+	if !known {
+		return st.notServed(m)
 	}
 	switch m := m.(type) {
 	case *wire.PublishMessage:
@@ -83,14 +88,21 @@ func (st *stream) message(c *flow.Chunk, body []byte) error {
 		return st.reply(&wire.TopologyView{Brokers: st.conn.server.brokers})
 	case *wire.Extension:
 		return st.unsupported(m.Unsupported())
+	}
+	return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("%s is not served here", m.MessageType()))
+}
+
+// notServed answers a message that is in rights.Requests not.
+func (st *stream) notServed(m wire.Message) error {
+	if refused := st.mayAsk(); refused != nil {
+		return st.refuseFor(refused)
+	}
+	switch m := m.(type) {
 	case *wire.Unknown:
 		return st.unsupported(m.Unsupported())
 	case *wire.Auth:
-		st.refuse(wire.CodeInvalidRequest,
-			"this stream has authenticated already; open another one for another identity")
-		return errEndStream
+		return st.renew(m)
 	}
-	// A message that only a broker sends.
 	return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("%s is not a request", m.MessageType()))
 }
 
@@ -181,11 +193,11 @@ func batchOf(m *wire.PublishMessage) *wire.PublishBatch {
 
 func (st *stream) streamShards(m *wire.StreamShards) error {
 	view := &wire.StreamShardsView{RequestID: m.RequestID}
-	s, refused := st.resolve(toRoute, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, refused := st.resolve(&st.need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	switch {
 	case refused == nil:
 		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
-	case refused.code == wire.CodeForbidden || refused.code == wire.CodeDraining:
+	case refused.denies():
 		return st.refuse(refused.code, refused.message)
 	case st.features.Has(wire.FeatureWholeAnswers):
 		view.Refused = *st.errorFor(refused)
@@ -195,36 +207,32 @@ func (st *stream) streamShards(m *wire.StreamShards) error {
 
 func (st *stream) cacheShards(m *wire.CacheShards) error {
 	view := &wire.CacheShardsView{RequestID: m.RequestID}
-	s, refused := st.resolve(toRoute|ofCache, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	s, refused := st.resolve(&st.need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
 	case refused == nil:
 		view.Shards = uint32(len(s.Shards))
-	case refused.code == wire.CodeForbidden || refused.code == wire.CodeDraining:
+	case refused.denies():
 		return st.refuse(refused.code, refused.message)
 	}
 	return st.reply(view)
-}
-
-// ofKind is a request's action with what the request is about.
-func ofKind(do action, kind wire.ShardKind) action {
-	if kind == wire.ShardKindCache {
-		return do | ofCache
-	}
-	return do
 }
 
 // shardOwners names the core that owns each shard as if it were a broker, so that clients which know clusters dial the
 // owner's port.
 func (st *stream) shardOwners(m *wire.ShardOwners) error {
 	view := &wire.ShardOwnersView{RequestID: m.RequestID}
-	s, refused := st.resolve(ofKind(toRoute, m.Kind), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
+	need := rights.Requests[wire.TypeStreamShards]
+	if m.Kind == wire.ShardKindCache {
+		need = rights.Requests[wire.TypeCacheShards]
+	}
+	s, refused := st.resolve(&need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
 	switch {
 	case refused == nil:
 		view.Owners = make([]wire.ShardOwner, len(s.Shards))
 		for i, shard := range s.Shards {
 			view.Owners[i] = st.conn.server.ownerOf(shard)
 		}
-	case refused.code == wire.CodeForbidden || refused.code == wire.CodeDraining:
+	case refused.denies():
 		return st.refuse(refused.code, refused.message)
 	}
 	return st.reply(view)

@@ -62,7 +62,7 @@ func (st *stream) shedNext() (shed bool, err error) {
 	}
 	server := st.conn.server
 	if p, ok := wire.PublishScope(h.Flags, head[wire.HeaderBytes:]); ok {
-		if found, _ := st.find(toPublish, p.Tenant, p.Namespace, p.Stream); found != nil {
+		if found, _ := st.find(&publishing, nil, p.Tenant, p.Namespace, p.Stream); found != nil {
 			found.CountShed(p.Count)
 		}
 	}

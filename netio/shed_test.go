@@ -7,6 +7,7 @@ import (
 
 	"felix/fanout"
 	"felix/netio/wire"
+	"felix/replicate/rights"
 )
 
 // plain is a publish without ack.
@@ -75,7 +76,7 @@ func TestShedWithoutBytes(t *testing.T) {
 // Names are kept apart up to a bound; what is counted is never lost and never falls.
 func TestAccountsAreBounded(t *testing.T) {
 	var a accounts
-	a.init(QuotaConfig{}, nil)
+	a.init(QuotaConfig{}, nil, func(string, func(*rights.Tenant)) {})
 	total := func() (n uint64) {
 		for _, s := range a.stats() {
 			n += s.QueueShed

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"felix/fanout"
 	"felix/netio/wire"
@@ -177,13 +178,14 @@ func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 func TestPublisherTimeAndKeyComeBack(t *testing.T) {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}, change: func(c *Config) {
-		c.Authenticate = func(_, token string) (Identity, error) { return Identity{Principal: token}, nil }
+		c.Sessions = known("reader", "ann", "bob", "", strings.Repeat("x", 255))
 	}})
+	f.token = tokenOf(t, "reader", time.Now(), time.Hour)
 	p := f.connect()
 	as := func(token string, flags wire.Flags) *talk {
 		t.Helper()
 		a := auth()
-		a.Token, a.ClientFlags = token, a.ClientFlags|flags
+		a.Token, a.ClientFlags = tokenOf(t, token, time.Now(), time.Hour), a.ClientFlags|flags
 		a.ClientFeatures |= wire.FeatureRecordKey
 		k := p.open()
 		k.send(a)

@@ -25,6 +25,7 @@ import (
 func TestOverTCP(t *testing.T) {
 	for name, test := range map[string]func(*testing.T){
 		"BadInput":            TestBadInput,
+		"Certificate":         TestClientIsItsCertificate,
 		"PublishAndSubscribe": TestPublishAndSubscribe,
 		"LargeFrames":         TestLargeFrames,
 		"PartialFrames":       TestPartialFrames,

@@ -3,6 +3,7 @@ package netio
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"io"
 	"net"
@@ -15,6 +16,8 @@ type session interface {
 	// Context ends with the connection.
 	Context() context.Context
 	RemoteAddr() net.Addr
+	// Certificates are those that the client has shown, its own first.
+	Certificates() []*x509.Certificate
 	// AcceptStreams calls serve for each stream that the client opens, and returns when no further one can come or
 	// serve has returned false. The sender is nil for a stream that is never answered. Two calls may run at a time,
 	// none after the return.

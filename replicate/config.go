@@ -112,6 +112,8 @@ type Settings struct {
 	Retention Retention
 
 	DisplayName string `json:",omitempty"`
+	// Consistency and Delivery are names; empty is what the stream was created with.
+	Consistency, Delivery string `json:",omitempty"`
 }
 
 // Settings returns those that a stream begins with.

@@ -41,6 +41,14 @@ func (s *Shard) LogErr() error {
 	return s.log.lane.lane.Err()
 }
 
+// StoredBytesOffCore returns about what the shard takes in the log; 0 in memory. It waits for nobody.
+func (s *Shard) StoredBytesOffCore() int64 {
+	if s.log == nil {
+		return 0
+	}
+	return s.log.lane.lane.ContentsOffCore(s.log.id).Bytes
+}
+
 // Contents returns what each shard holds, in order. It may be called from any goroutine but a loop's, and may wait for
 // the disk. When ctx ends before the loops have answered, its error is returned.
 func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {

@@ -287,7 +287,7 @@ func TestPathSizeCaps(t *testing.T) {
 }
 
 // anyAddress makes a broker listen as one for other machines does: it names no ports of its cores, and finds out what the path carries.
-func anyAddress(c *felix.Config) { c.Listen, c.Auth = "0.0.0.0:0", felix.AuthAny }
+func anyAddress(c *felix.Config) { c.Listen, c.InsecureOpen = "0.0.0.0:0", true }
 
 // The broker finds out by itself what the path carries: its probes are lost, and nothing else.
 func TestPathSizeIsDiscovered(t *testing.T) {

@@ -90,7 +90,9 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 	made := "cache"
 	switch scenario {
 	case load.Queue:
-		f.IntVar(&o.Workers, "workers", o.Workers, "jobs that a consumer works on at a time")
+		f.IntVar(&o.Workers, "workers", o.Workers, "workers of a consumer, each of which acks its job and waits for the answer")
+		f.IntVar(&o.AckBatch, "ack-batch", o.AckBatch, "jobs that a worker takes, and acks together")
+		f.IntVar(&o.Backlog, "backlog", 0, "jobs that are published before the consumers begin; then only working them off is measured")
 		fallthrough
 	case load.Pub, load.E2E, load.FanOut:
 		made = "stream"

@@ -118,7 +118,14 @@ func (v *benchView) loadText() string {
 	}
 	text += ", " + count(c.Keys, "key") + " each"
 	if c.Scenario == load.Queue {
-		return text + fmt.Sprintf(", %s with %s each", count(c.Subscribers, "consumer"), count(c.Workers, "worker"))
+		text += fmt.Sprintf(", %s with %s each", count(c.Subscribers, "consumer"), count(c.Workers, "worker"))
+		if c.AckBatch > 1 {
+			text += fmt.Sprintf(", %d jobs per ack", c.AckBatch)
+		}
+		if c.Backlog > 0 {
+			text += fmt.Sprintf("; %s jobs are there before", humanize.Comma(int64(c.Backlog)))
+		}
+		return text
 	}
 	if c.Subscribers > 0 {
 		text += ", " + count(c.Subscribers, "subscriber")
@@ -225,6 +232,9 @@ func printBench(w io.Writer, r *load.Report) error {
 	text := fmt.Sprintf("%s %s/s, counted at the %s", rate(r.AckedPerSec), noun, countedAt)
 	if r.DeliveredPerSec != nil {
 		text = fmt.Sprintf("%s %s/s in, counted at the %s; %s %[2]s/s out", rate(r.AckedPerSec), noun, countedAt, rate(*r.DeliveredPerSec))
+	}
+	if r.Config.Backlog > 0 {
+		text = fmt.Sprintf("%s %s/s finished", rate(*r.DeliveredPerSec), noun)
 	}
 	rows = append(rows, []string{"rate", text}, []string{"payload", fmt.Sprintf("%.1f MB/s", r.PayloadMBPerSec)})
 	if r.ClientCPUCores != nil {

@@ -19,6 +19,9 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
 	admin := "off"
 	if ready.Admin != "" {
 		admin = "http://" + ready.Admin
+		if !broker.AdminAddr().Addr().IsLoopback() {
+			admin = "https://" + ready.Admin
+		}
 	}
 	cores, pinned := broker.Cores()
 	kind := "cores"
@@ -38,8 +41,8 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
   data         %s
   certificate  %s
                %s
-  tokens       any token is accepted
+  tokens       %s
   subscribe    felix sub orders --from earliest%s
   publish      felix pub orders hello%s
-`, felix.Version(), listen, cores, kind, admin, broker.Durability(), broker.DataDir(), broker.CertificateText(), ready.CAFile, target, target)
+`, felix.Version(), listen, cores, kind, admin, broker.Durability(), broker.DataDir(), broker.CertificateText(), ready.CAFile, broker.Tokens(), target, target)
 }

@@ -1,7 +1,7 @@
 // Felixd runs a broker.
 //
 //	felixd                            start with defaults: loopback, development certificate, any token
-//	felixd --listen 10.0.0.5:5000 --auth any
+//	felixd --listen 10.0.0.5:5000     where other machines can connect clients need a token: felix key create
 //	felixd --config felix.yaml        flat YAML keys; environment and flags beat it
 //	felixd config show --effective    every setting, its value and where that comes from
 //	felixd config check               every problem of the configuration, without starting

@@ -147,11 +147,11 @@ func shutDown(broker *felix.Broker) error {
 // rootCommand is felixd with its flags and sub-commands.
 func rootCommand(p process) *cobra.Command {
 	var readyFile, configFile string
-	var helpAll bool
+	var helpAll, insecureOpen bool
 	root := &cobra.Command{
 		Use:           "felixd",
 		Short:         "Run a felix broker",
-		Long:          "Felixd runs a broker. It needs no configuration: it then listens on loopback with a development\ncertificate and accepts any token. --help-all lists every setting.",
+		Long:          "Felixd runs a broker. It needs no configuration: it then listens on loopback with a development\ncertificate and accepts any token, until somebody is given one. --help-all lists every setting.",
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,
 		SilenceUsage:  true,
@@ -172,8 +172,10 @@ func rootCommand(p process) *cobra.Command {
 	root.Flags().StringVar(&readyFile, "ready-file", "", "file that gets JSON {listen, ports, admin, ca_file, pid} once clients can connect")
 	root.Flags().BoolVar(&helpAll, "help-all", false, "help with every setting")
 
+	root.PersistentFlags().BoolVar(&insecureOpen, "insecure-open", false, "ask for no token, although other machines can connect; a flag only")
+
 	load := func() (*settings.Settled, error) {
-		settled, err := settings.Load(settings.Input{Flags: given(), Environ: p.environ, File: configFile})
+		settled, err := settings.Load(settings.Input{Flags: given(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen})
 		if err != nil {
 			return settled, failure{err}
 		}

@@ -443,7 +443,7 @@ func TestRefused(t *testing.T) {
 		{"bad address", []string{"--listen", "nowhere"}, nil, 1, 1, []string{`listen is "nowhere", which has no port; give IP:port`}},
 		{"unreadable data directory", append(free[:4:4], "--data", file), nil, 1, 1, []string{file, "not a directory"}},
 		{"certificate without key", append(free, "--tls-cert", "c.pem"), nil, 1, 1, []string{"tls_key is not set"}},
-		{"everybody", []string{"--listen", "0.0.0.0:0"}, nil, 1, 1, []string{"set auth: any (`--auth any`, FELIX_AUTH=any)"}},
+		{"everybody", []string{"--listen", "0.0.0.0:0"}, []string{"FELIX_AUTH=any"}, 1, 1, []string{"auth is any, and other machines can reach 0.0.0.0:0"}},
 		{"ready file nowhere", append(free, "--ready-file", filepath.Join(file, "r")), nil, 1, 1, []string{"ready file", "not a directory"}},
 		{"several problems", []string{"--listen", "x", "--dev-shards", "0"}, nil, 1, 2, []string{"listen is", "dev_shards is"}},
 		{"environment", nil, []string{"FELIX_QUIC_BIND=x"}, 1, 1, []string{`listen is "x"`}},
@@ -545,7 +545,7 @@ func TestConfigCheck(t *testing.T) {
 	if code != 0 || out != "The configuration is good.\n" || errs != "felixd: warning: environment FELIX_NOBODY is read by nothing\n" {
 		t.Errorf("code %d:\n%s%s", code, out, errs)
 	}
-	code, out, errs = call(nil, "config", "check", "--dev-shards", "x", "--admin", "0.0.0.0:1")
+	code, out, errs = call(nil, "config", "check", "--dev-shards", "x", "--admin", "nowhere")
 	if code != 1 || out != "" || !strings.Contains(errs, "felixd: dev_shards is") || !strings.Contains(errs, "felixd: admin is") {
 		t.Errorf("code %d:\n%s%s", code, out, errs)
 	}

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"felix"
+	"felix/replicate/rights"
 )
 
 var update = flag.Bool("update", false, "write the golden files anew")
@@ -34,8 +35,8 @@ var mistakes = []string{
 	// Values.
 	"felixd --listen nowhere",
 	"felixd --listen 127.0.0.1:70000",
-	"felixd --listen 0.0.0.0:0",
-	"felixd --admin 0.0.0.0:0",
+	"felixd --listen 0.0.0.0:0 --auth any",
+	"felixd --auth tokens --insecure-open",
 	"felixd --dev-shards 0",
 	"felixd --memory-budget 12QiB",
 	"felixd --fsync-mode always",
@@ -53,11 +54,15 @@ var mistakes = []string{
 	"felixd --tls-cert /tmp/none.pem --tls-key /tmp/none.pem",
 	"felixd --tls-cert /tmp/text --tls-key /tmp/text",
 	"felixd --tls-cert-export /tmp/text/ca.pem",
+	"felixd --tls-client-ca /tmp/text",
+	"felixd --admin-key-file /tmp/text",
+	"felixd --admin-key-file /tmp/open-key",
+	"felixd --auth tokens --admin-socket /tmp/text",
 	"felixd --ready-file /tmp/text/ready",
 	// Addresses that cannot be had.
 	"felixd --listen 127.0.0.1:5000",
 	"felixd --admin 127.0.0.1:5080",
-	"felixd --listen 192.0.2.1:5000 --auth any",
+	"felixd --listen 192.0.2.1:5000",
 	// Data directories.
 	"felixd --data /tmp/text",
 	"felixd --data /tmp/locked",
@@ -67,6 +72,8 @@ var mistakes = []string{
 	"felixd --data /tmp/cut-catalog",
 	"felixd --data /tmp/no-lane",
 	"felixd --data /tmp/foreign-segment",
+	"felixd --data /tmp/secured --auth any",
+	"felixd --data /tmp/no-signing",
 }
 
 // rawError finds what only a Go programmer can read.
@@ -96,6 +103,13 @@ func TestProvokedErrors(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	err = os.WriteFile(in("open-key"), []byte(strings.Repeat("k", 32)), 0o600)
+	if err == nil {
+		err = os.Chmod(in("open-key"), 0o644) // whatever the umask says
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
 	if err := os.Mkdir(in("locked"), 0o500); err != nil {
 		t.Fatal(err)
 	}
@@ -108,10 +122,25 @@ func TestProvokedErrors(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	admin := rights.Change{Grouping: &rights.Grouping{User: "ann", Role: "role:admin"}}
 	if err := whole.Close(); err != nil {
 		t.Fatal(err)
 	}
+	if err := os.CopyFS(in("secured"), os.DirFS(in("whole"))); err != nil {
+		t.Fatal(err)
+	}
+	secured, err := felix.Start(t.Context(), felix.Config{DataDir: in("secured"), Cores: 1, Log: felix.Log{SegmentBytes: 1 << 20}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := secured.Catalog().ChangeAccess(t.Context(), rights.Identity{Root: true}, felix.DefaultName, admin); err != nil {
+		t.Fatal(err)
+	}
+	if err := secured.Close(); err != nil {
+		t.Fatal(err)
+	}
 	for name, lose := range map[string]func(data string) error{
+		"no-signing": func(data string) error { return os.WriteFile(filepath.Join(data, "meta", "signing"), nil, 0o600) },
 		"no-catalog": func(data string) error { return os.Remove(filepath.Join(data, "meta", "catalog.journal")) },
 		"no-end":     func(data string) error { return os.WriteFile(filepath.Join(data, "meta", "catalog.end"), nil, 0o600) },
 		"no-lane":    func(data string) error { return os.RemoveAll(filepath.Join(data, "lanes", "lane-0")) },

@@ -124,22 +124,25 @@ func TestSettingsTakeEffect(t *testing.T) {
 		text string
 		ok   func(c felix.Config) bool
 	}{
-		"listen":             {"127.0.0.2:1", func(c felix.Config) bool { return c.Listen == "127.0.0.2:1" }},
-		"listeners":          {"2", func(c felix.Config) bool { return c.Listeners == 2 }},
-		"listener_ports":     {"6001,6002", func(c felix.Config) bool { return slices.Equal(c.ListenerPorts, []uint16{6001, 6002}) }},
-		"advertise":          {"broker.example:5000", func(c felix.Config) bool { return c.Advertise == "broker.example:5000" }},
-		"core_shards":        {"2", func(c felix.Config) bool { return c.CoreShards == 2 }},
-		"core_cpus":          {"1, 0", func(c felix.Config) bool { return slices.Equal(c.CoreCPUs, []int{1, 0}) }},
-		"core_spin_us":       {"20", func(c felix.Config) bool { return c.CoreSpin == 20*time.Microsecond }},
-		"timer_slack_us":     {"0", func(c felix.Config) bool { return c.TimerSlack == 0 }},
-		"admin":              {"off", func(c felix.Config) bool { return c.Admin == "" }},
-		"admin_remote":       {"yes", func(c felix.Config) bool { return c.AdminRemote }},
-		"data":               {"/var/lib/felix", func(c felix.Config) bool { return c.DataDir == "/var/lib/felix" }},
-		"memory_budget":      {"256MiB", func(c felix.Config) bool { return c.MemoryBudget == 256<<20 }},
-		"auth":               {"any", func(c felix.Config) bool { return c.Auth == felix.AuthAny }},
-		"auto_create":        {"false", func(c felix.Config) bool { return c.AutoCreate == felix.Off }},
-		"auto_create_memory": {"true", func(c felix.Config) bool { return c.AutoCreateMemory }},
-		"fsync_mode":         {"periodic", func(c felix.Config) bool { return c.Log.FsyncMode == felix.Periodic }},
+		"listen":                  {"127.0.0.2:1", func(c felix.Config) bool { return c.Listen == "127.0.0.2:1" }},
+		"listeners":               {"2", func(c felix.Config) bool { return c.Listeners == 2 }},
+		"listener_ports":          {"6001,6002", func(c felix.Config) bool { return slices.Equal(c.ListenerPorts, []uint16{6001, 6002}) }},
+		"advertise":               {"broker.example:5000", func(c felix.Config) bool { return c.Advertise == "broker.example:5000" }},
+		"core_shards":             {"2", func(c felix.Config) bool { return c.CoreShards == 2 }},
+		"core_cpus":               {"1, 0", func(c felix.Config) bool { return slices.Equal(c.CoreCPUs, []int{1, 0}) }},
+		"core_spin_us":            {"20", func(c felix.Config) bool { return c.CoreSpin == 20*time.Microsecond }},
+		"timer_slack_us":          {"0", func(c felix.Config) bool { return c.TimerSlack == 0 }},
+		"admin":                   {"off", func(c felix.Config) bool { return c.Admin == "" }},
+		"admin_socket":            {"/run/felix.sock", func(c felix.Config) bool { return c.AdminSocket == "/run/felix.sock" }},
+		"admin_key_file":          {"key", func(c felix.Config) bool { return c.AdminKeyFile == "key" }},
+		"tls_client_ca":           {"ca.pem", func(c felix.Config) bool { return c.TLSClientCA == "ca.pem" }},
+		"session_max_age_seconds": {"0", func(c felix.Config) bool { return c.SessionMaxAge == -1 }},
+		"data":                    {"/var/lib/felix", func(c felix.Config) bool { return c.DataDir == "/var/lib/felix" }},
+		"memory_budget":           {"256MiB", func(c felix.Config) bool { return c.MemoryBudget == 256<<20 }},
+		"auth":                    {"any", func(c felix.Config) bool { return c.Auth == felix.AuthAny }},
+		"auto_create":             {"false", func(c felix.Config) bool { return c.AutoCreate == felix.Off }},
+		"auto_create_memory":      {"true", func(c felix.Config) bool { return c.AutoCreateMemory }},
+		"fsync_mode":              {"periodic", func(c felix.Config) bool { return c.Log.FsyncMode == felix.Periodic }},
 		"fsync_interval_ms": {"9", func(c felix.Config) bool {
 			return c.Log.SyncInterval == 9*time.Millisecond && c.Log.FsyncMode == felix.OnCommit
 		}},
@@ -229,7 +232,7 @@ func onlyRelations(err error) bool {
 
 func TestSettingsRefused(t *testing.T) {
 	for _, s := range table {
-		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export"}, s.Key) {
+		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket", "admin_key_file"}, s.Key) {
 			continue // any text is a path
 		}
 		_, err := load([]string{s.Env[0] + "=no such value!"}, nil)
@@ -255,7 +258,7 @@ func TestSettingsRefused(t *testing.T) {
 		{"listener_ports", "70000", []string{"0 to 65535"}},
 		{"sub_queue_policy", "catch_up", []string{"give drop_new or drop_old or block"}},
 		{"auto_create", "maybe", []string{"give true or false"}},
-		{"auth", "oidc", []string{"give any"}},
+		{"auth", "oidc", []string{"give tokens or any"}},
 	}
 	for _, test := range tests {
 		_, err := load(nil, map[string]string{test.key: test.text})
@@ -271,7 +274,7 @@ func TestSettingsRefused(t *testing.T) {
 func TestSettingsAllProblems(t *testing.T) {
 	file := writeFile(t, "dev_shards: 0\nlissten: x\ntls_cert: a.pem\n")
 	_, err := Load(Input{
-		File: file, Environ: []string{"FELIX_CORE_SHARDS=many"}, Flags: map[string]string{"listen": "0.0.0.0:5000"},
+		File: file, Environ: []string{"FELIX_CORE_SHARDS=many"}, Flags: map[string]string{"listen": "0.0.0.0:5000", "auth": "any"},
 	})
 	if err == nil {
 		t.Fatal("accepted")
@@ -280,7 +283,7 @@ func TestSettingsAllProblems(t *testing.T) {
 		file + `:2:1: there is no setting "lissten"; did you mean listen?`,
 		`dev_shards is "0" (` + file + `:1)`,
 		`core_shards is "many" (environment FELIX_CORE_SHARDS)`,
-		"set auth: any (`--auth any`, FELIX_AUTH=any)",
+		"auth is any, and other machines can reach 0.0.0.0:5000",
 		`tls_cert is "a.pem", but tls_key is not set`,
 	} {
 		if !strings.Contains(err.Error(), want) {

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -17,11 +18,11 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/net/netutil"
-
 	"felix/netio"
+	"felix/netio/identity"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/rights"
 )
 
 // Bounds of the listener.
@@ -37,20 +38,30 @@ const (
 	shutdownTimeout = 2 * time.Second // for requests that are in work when Close is called
 )
 
-// Config is what a Server is built from. All fields but Logger are required.
+// Config is what a Server is built from.
 type Config struct {
-	// Listen is the address to bind. Port 0 takes a free one.
+	// Listen is the address to bind, if it is valid. Port 0 takes a free one.
 	Listen netip.AddrPort
+	TLS    *tls.Config // of that address; nil: none
+	// Socket is the path of a unix socket whose clients may do everything. Empty means none.
+	Socket string
 	// Catalog is what the REST verbs read and change.
 	Catalog *catalog.Catalog
+	// Sessions say who sends a request, by Now.
+	Sessions *identity.Sessions
+	Now      func() time.Time
 	// Subscriptions lists subscriptions; see netio.Server.Subscriptions.
 	Subscriptions func(context.Context, netio.SubscriptionQuery) (page []netio.SubscriptionInfo, more bool, err error)
 	// Readiness answers /ready. It must not block.
 	Readiness func() Readiness
 	// WriteMetrics writes Prometheus text.
 	WriteMetrics func(w io.Writer)
-	// Quotas are what /v1/tenants/T/quota reads and changes.
-	Quotas Quotas
+	// RotateSecret gives tokens another signing key. Those of a leaked one are void at once.
+	RotateSecret func(leaked bool) error
+	// Quota returns what bounds a tenant, where that comes from, and what the tenant uses; see netio.Server.Quota.
+	Quota func(tenant string) (q rights.Quota, from string, used netio.Usage)
+	// Node returns what this broker is.
+	Node func() Node
 	// Logger gets what goes wrong inside net/http. Nil means none.
 	Logger *slog.Logger
 }
@@ -64,46 +75,54 @@ type Readiness struct {
 
 // Server is the admin listener. Its methods may be called from any goroutine.
 type Server struct {
-	config   Config
-	listener net.Listener
-	http     http.Server
-	silent   sync.Map // net.Conn: connections that have not begun a request
-	served   sync.WaitGroup
+	config    Config
+	listeners []net.Listener // the address, if there is one, first
+	http      http.Server
+	mux       http.ServeMux
+	routes    map[string]methods // by path; for the mux
+	places    places
+	served    sync.WaitGroup
 }
 
-// Listen binds the address. The error says what to do when it cannot be had. Nothing is answered before Start.
+// Listen binds the address and the socket. The error says what to do when one cannot be had. Nothing is answered before
+// Start.
 func Listen(config Config) (*Server, error) {
-	listener, err := net.Listen("tcp", config.Listen.String())
-	if err != nil {
-		return nil, bindError(config.Listen, err)
+	s := &Server{config: config, routes: map[string]methods{}, places: places{all: map[net.Conn]*place{}}}
+	if config.Listen.IsValid() {
+		listener, err := net.Listen("tcp", config.Listen.String())
+		if err != nil {
+			return nil, bindError(config.Listen, err)
+		}
+		if config.TLS != nil {
+			listener = tls.NewListener(listener, config.TLS)
+		}
+		s.listeners = append(s.listeners, listener)
 	}
-	s := &Server{config: config, listener: netutil.LimitListener(listener, maxConnections)}
+	if config.Socket != "" {
+		socket, err := listenSocket(config.Socket)
+		if err != nil {
+			s.Close()
+			return nil, err
+		}
+		s.listeners = append(s.listeners, socket)
+	}
 	logger := config.Logger
 	if logger == nil {
 		logger = slog.New(slog.DiscardHandler)
 	}
+	s.route()
 	s.http = http.Server{
-		Handler:           s.handler(),
+		Handler:           s.guard(&s.mux),
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       bodyTimeout,
 		WriteTimeout:      answerTimeout,
 		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    maxHeaderBytes,
 		ErrorLog:          slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
-		ConnState: func(c net.Conn, state http.ConnState) {
-			if state == http.StateNew {
-				s.silent.Store(c, nil)
-			} else {
-				s.silent.Delete(c)
-			}
-		},
+		ConnContext:       s.places.take,
+		ConnState:         s.places.note,
 	}
-	// Shutdown would wait 5 s for a request on them (Go 1.26).
-	s.http.RegisterOnShutdown(func() {
-		for c := range s.silent.Range {
-			c.(net.Conn).Close()
-		}
-	})
+	s.http.RegisterOnShutdown(s.places.endSilent)
 	return s, nil
 }
 
@@ -122,16 +141,21 @@ func bindError(addr netip.AddrPort, err error) error {
 
 // Start answers requests until Close.
 func (s *Server) Start() {
-	s.served.Go(func() {
-		if err := s.http.Serve(s.listener); err != nil && !errors.Is(err, http.ErrServerClosed) && s.config.Logger != nil {
-			s.config.Logger.Error("admin: the listener ended; health, metrics and REST are gone until a restart", "error", err)
-		}
-	})
+	for _, l := range s.listeners {
+		s.served.Go(func() {
+			if err := s.http.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) && s.config.Logger != nil {
+				s.config.Logger.Error("admin: a listener ended; what it served is gone until a restart", "address", l.Addr(), "error", err)
+			}
+		})
+	}
 }
 
-// Addr is the address that is bound.
+// Addr is the address that is bound, not valid when there is the socket only.
 func (s *Server) Addr() netip.AddrPort {
-	addr := s.listener.Addr().(*net.TCPAddr).AddrPort()
+	if !s.config.Listen.IsValid() {
+		return netip.AddrPort{}
+	}
+	addr := s.listeners[0].Addr().(*net.TCPAddr).AddrPort()
 	return netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port())
 }
 
@@ -143,53 +167,67 @@ func (s *Server) Close() error {
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = s.http.Close() // a profile or a slow reader
 	}
-	s.listener.Close() // when Start was never called, Shutdown did not know of it
+	for _, l := range s.listeners {
+		l.Close() // when Start was never called, Shutdown did not know of it
+	}
 	s.served.Wait()
 	return err
 }
 
-// handler routes requests.
-func (s *Server) handler() http.Handler {
-	mux := http.NewServeMux()
-	mux.HandleFunc("/", s.index)
-	mux.Handle("/live", methods{http.MethodGet: s.live})
-	mux.Handle("/ready", methods{http.MethodGet: s.ready})
-	mux.Handle("/metrics", methods{http.MethodGet: s.metrics})
-	mux.Handle("/debug/pprof/", methods{http.MethodGet: profile(pprof.Index)})
-	mux.Handle("/debug/pprof/cmdline", methods{http.MethodGet: pprof.Cmdline})
-	mux.Handle("/debug/pprof/profile", methods{http.MethodGet: profile(pprof.Profile)})
-	mux.Handle("/debug/pprof/symbol", methods{http.MethodGet: pprof.Symbol, http.MethodPost: pprof.Symbol})
-	mux.Handle("/debug/pprof/trace", methods{http.MethodGet: profile(pprof.Trace)})
-	mux.Handle("/v1/tenants", methods{http.MethodGet: s.listTenants, http.MethodPost: s.createTenant})
-	mux.Handle("/v1/tenants/{tenant}", methods{http.MethodGet: s.getTenant, http.MethodDelete: s.deleteTenant})
-	mux.Handle("/v1/tenants/{tenant}/quota", methods{http.MethodGet: s.getQuota, http.MethodPut: s.putQuota, http.MethodDelete: s.deleteQuota})
-	const namespaces = "/v1/tenants/{tenant}/namespaces"
-	mux.Handle(namespaces, methods{http.MethodGet: s.listNamespaces, http.MethodPost: s.createNamespace})
-	mux.Handle(namespaces+"/{namespace}", methods{http.MethodGet: s.getNamespace, http.MethodDelete: s.deleteNamespace})
-	const streams = namespaces + "/{namespace}/streams"
-	mux.Handle(streams, methods{http.MethodGet: s.listStreams, http.MethodPost: s.createStream})
-	mux.Handle(streams+"/{stream}", methods{
-		http.MethodGet: s.getStream, http.MethodPatch: s.patchStream, http.MethodDelete: s.deleteStream,
+// route names what is served.
+func (s *Server) route() {
+	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		writeError(w, http.StatusNotFound, "not_found", fmt.Sprintf("there is nothing at %s; GET / lists what there is", r.URL.Path))
 	})
-	mux.Handle(streams+"/{stream}/trim", methods{http.MethodPost: s.trimStream})
-	const groups = streams + "/{stream}/groups"
-	mux.Handle(groups, methods{http.MethodGet: s.onGroups((*groupCall).list), http.MethodPost: s.onGroups((*groupCall).create)})
-	mux.Handle(groups+"/{group}", methods{
-		http.MethodGet: s.onGroups((*groupCall).describe), http.MethodDelete: s.onGroups((*groupCall).remove),
-	})
-	mux.Handle(groups+"/{group}/seek", methods{http.MethodPost: s.onGroups((*groupCall).move)})
-	mux.Handle(groups+"/{group}/dead-letters", methods{http.MethodGet: s.onGroups((*groupCall).letters)})
-	mux.Handle(groups+"/{group}/dead-letters/redrive", methods{http.MethodPost: s.onGroups(unlist(replicate.GroupRedrive))})
-	mux.Handle(groups+"/{group}/dead-letters/discard", methods{http.MethodPost: s.onGroups(unlist(replicate.GroupDiscard))})
-	const caches = namespaces + "/{namespace}/caches"
-	mux.Handle(caches, methods{http.MethodGet: s.listCaches, http.MethodPost: s.createCache})
-	mux.Handle(caches+"/{cache}", methods{
-		http.MethodGet: s.getCache, http.MethodPatch: s.patchCache, http.MethodDelete: s.deleteCache,
-	})
-	subscriptions := methods{http.MethodGet: s.listSubscriptions}
-	mux.Handle(namespaces+"/{namespace}/subscriptions", subscriptions)
-	mux.Handle(streams+"/{stream}/subscriptions", subscriptions)
-	return s.guard(mux)
+	s.serve("GET /{$}", s.index)
+	s.serve("GET /live", s.live)
+	s.serve("GET /ready", s.ready)
+	s.serve("GET /metrics", s.metrics)
+	s.serve("GET /debug/pprof/", profile)
+	s.serve("POST /debug/pprof/", pprof.Symbol)
+	s.serve("POST /v1/cluster/rotate-secret", s.rotateSecret)
+	s.routeCluster()
+	s.serve("GET /v1/openapi.json", s.openapi)
+	s.serve("GET /v1/whoami", s.whoami)
+	s.serve("GET /v1/tenants", s.listTenants)
+	s.serve("POST /v1/tenants", s.createTenant)
+	const tenant = " /v1/tenants/{tenant}"
+	s.serve("GET"+tenant, s.getTenant)
+	s.serve("DELETE"+tenant, s.deleteTenant)
+	s.serve("GET"+tenant+"/quota", s.getQuota)
+	s.serve("PUT"+tenant+"/quota", s.putQuota)
+	s.serve("DELETE"+tenant+"/quota", s.putQuota)
+	s.routeAccess(tenant)
+	const namespaces = tenant + "/namespaces"
+	s.serve("GET"+namespaces, s.listNamespaces)
+	s.serve("POST"+namespaces, s.createNamespace)
+	const namespace = namespaces + "/{namespace}"
+	s.serve("GET"+namespace, s.getNamespace)
+	s.serve("DELETE"+namespace, s.deleteNamespace)
+	s.serve("GET"+namespace+"/subscriptions", s.listSubscriptions)
+	s.serve("GET"+namespace+"/streams", s.listStreams)
+	s.serve("POST"+namespace+"/streams", s.createStream)
+	const stream = namespace + "/streams/{stream}"
+	s.serve("GET"+stream, s.getStream)
+	s.serve("PATCH"+stream, s.patchStream)
+	s.serve("DELETE"+stream, s.deleteStream)
+	s.serve("POST"+stream+"/trim", s.trimStream)
+	s.serve("GET"+stream+"/subscriptions", s.listSubscriptions)
+	s.serve("GET"+stream+"/groups", s.onGroups((*groupCall).list))
+	s.serve("POST"+stream+"/groups", s.onGroups((*groupCall).create))
+	const group = stream + "/groups/{group}"
+	s.serve("GET"+group, s.onGroups((*groupCall).describe))
+	s.serve("DELETE"+group, s.onGroups((*groupCall).remove))
+	s.serve("POST"+group+"/seek", s.onGroups((*groupCall).move))
+	s.serve("GET"+group+"/dead-letters", s.onGroups((*groupCall).letters))
+	s.serve("POST"+group+"/dead-letters/redrive", s.onGroups(unlist(replicate.GroupRedrive)))
+	s.serve("POST"+group+"/dead-letters/discard", s.onGroups(unlist(replicate.GroupDiscard)))
+	s.serve("GET"+namespace+"/caches", s.listCaches)
+	s.serve("POST"+namespace+"/caches", s.createCache)
+	const cache = namespace + "/caches/{cache}"
+	s.serve("GET"+cache, s.getCache)
+	s.serve("PATCH"+cache, s.patchCache)
+	s.serve("DELETE"+cache, s.deleteCache)
 }
 
 // guard refuses what a browser brings from elsewhere; doc.go says why.
@@ -197,6 +235,10 @@ func (s *Server) guard(next http.Handler) http.Handler {
 	origin := http.NewCrossOriginProtection()
 	loopback := s.Addr().Addr().IsLoopback()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if placeOf(r).local {
+			next.ServeHTTP(w, r)
+			return
+		}
 		if loopback && !localHost(r.Host) {
 			writeError(w, http.StatusForbidden, "forbidden", fmt.Sprintf("host %q is a name; ask for this listener by its address, http://%s", r.Host, s.Addr()))
 			return
@@ -242,12 +284,8 @@ func (m methods) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) index(w http.ResponseWriter, r *http.Request) {
-	if r.URL.Path != "/" {
-		writeError(w, http.StatusNotFound, "not_found", fmt.Sprintf("there is nothing at %s; GET / lists what there is", r.URL.Path))
-		return
-	}
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	io.WriteString(w, "felix\n\n/live\n/ready\n/metrics\n/debug/pprof/\n/v1/tenants\n"+
+	io.WriteString(w, "felix\n\n/live\n/ready\n/metrics\n/debug/pprof/\n/v1/openapi.json\n/v1/whoami\n/v1/tenants\n"+
 		"/v1/tenants/default/quota\n/v1/tenants/default/namespaces\n/v1/tenants/default/namespaces/default/streams\n"+
 		"/v1/tenants/default/namespaces/default/caches\n")
 }
@@ -260,6 +298,13 @@ func (s *Server) live(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) ready(w http.ResponseWriter, r *http.Request) {
 	answer := s.config.Readiness()
+	who, leave, err := s.identify(r)
+	if err == nil {
+		leave()
+	}
+	if err != nil || who.grants.Rights(rights.Cluster)&rights.NodeView == 0 {
+		answer.Reasons, answer.Warnings = nil, nil // they name streams and addresses
+	}
 	if answer.Reasons == nil {
 		answer.Reasons = []string{}
 	}
@@ -280,20 +325,29 @@ func (s *Server) metrics(w http.ResponseWriter, r *http.Request) {
 
 // profile bounds the seconds of a profile. pprof itself moves the deadline for writing as far as it needs; the one for
 // reading is lifted here, since it would end the request's context in the middle.
-func profile(next http.HandlerFunc) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		if text := r.FormValue("seconds"); text != "" {
-			seconds, err := strconv.ParseFloat(text, 64)
-			if err != nil || !(seconds > 0 && seconds <= maxProfile.Seconds()) {
-				writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfile.Seconds()))
-				return
-			}
-		}
-		if err := http.NewResponseController(w).SetReadDeadline(time.Time{}); err != nil {
-			writeError(w, http.StatusInternalServerError, "internal", "the time limit of this connection cannot be lifted: "+err.Error())
+func profile(w http.ResponseWriter, r *http.Request) {
+	if text := r.FormValue("seconds"); text != "" {
+		seconds, err := strconv.ParseFloat(text, 64)
+		if err != nil || !(seconds > 0 && seconds <= maxProfile.Seconds()) {
+			writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfile.Seconds()))
 			return
 		}
-		next(w, r)
+	}
+	if err := http.NewResponseController(w).SetReadDeadline(time.Time{}); err != nil {
+		writeError(w, http.StatusInternalServerError, "internal", "the time limit of this connection cannot be lifted: "+err.Error())
+		return
+	}
+	switch strings.TrimPrefix(r.URL.Path, "/debug/pprof/") {
+	case "cmdline":
+		pprof.Cmdline(w, r)
+	case "profile":
+		pprof.Profile(w, r)
+	case "symbol":
+		pprof.Symbol(w, r)
+	case "trace":
+		pprof.Trace(w, r)
+	default:
+		pprof.Index(w, r)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"net/netip"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,8 +19,10 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
+	"felix/netio/identity"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/rights"
 	"felix/wal"
 )
 
@@ -35,6 +38,7 @@ type fixture struct {
 	catalog *catalog.Catalog
 	group   *core.Group
 	ready   Readiness
+	open    atomic.Bool // any token is accepted
 
 	subscriptions func(netio.SubscriptionQuery) ([]netio.SubscriptionInfo, bool, error)
 	client        http.Client
@@ -68,10 +72,26 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		loop.AddAgent(host)
 		hosts = append(hosts, host)
 	}
-	f := &fixture{t: t, catalog: catalog.New(catalog.Config{Hosts: hosts}), group: group, ready: Readiness{Ready: true}}
+	f := &fixture{t: t, group: group, ready: Readiness{Ready: true}}
+	sessions := identity.NewSessions(identity.Config{
+		Any: f.open.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
+	}, func(tenant string, look func(*rights.Tenant)) { f.catalog.ViewAccess(tenant, look) })
+	f.catalog = catalog.New(catalog.Config{Hosts: hosts, Changed: sessions.Changed})
+	f.open.Store(true)
 	f.server, err = Listen(Config{
-		Listen:  netip.MustParseAddrPort("127.0.0.1:0"),
-		Catalog: f.catalog,
+		Listen:   netip.MustParseAddrPort("127.0.0.1:0"),
+		Catalog:  f.catalog,
+		Sessions: sessions,
+		Quota: func(tenant string) (q rights.Quota, from string, used netio.Usage) {
+			f.catalog.ViewAccess(tenant, func(t *rights.Tenant) { q = t.Quota })
+			return q, netio.QuotaSet, netio.Usage{Streams: 3}
+		},
+		Node: func() (n Node) {
+			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"
+			return n
+		},
+		Socket: filepath.Join(t.TempDir(), "admin.sock"),
+		Now:    time.Now,
 		Subscriptions: func(_ context.Context, q netio.SubscriptionQuery) ([]netio.SubscriptionInfo, bool, error) {
 			return f.subscriptions(q)
 		},

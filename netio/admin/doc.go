@@ -1,5 +1,5 @@
-// Package admin is the broker's HTTP listener for people and machines: health, metrics, profiles, and the REST verbs for
-// tenants, namespaces, streams and subscriptions.
+// Package admin is the broker's HTTP listener for people and machines: health, metrics, profiles, and the REST verbs
+// for tenants, namespaces, streams, subscriptions, and who may do what.
 //
 // It owns the listener and the shape of the JSON. It leaves the catalog to replicate, the reasons behind /ready and the
 // metrics to whoever starts it. Nothing on the data path passes here.
@@ -10,7 +10,15 @@
 //	GET /metrics               Prometheus text
 //	GET /debug/pprof/          profiles
 //	/v1/tenants[/T]            GET, POST, DELETE
-//	/v1/tenants/T/quota        GET, PUT, DELETE; kept in memory, until the broker ends
+//	/v1/tenants/T/quota        GET, PUT, DELETE; with what the tenant uses
+//	/v1/tenants/T/rbac/policies, /rbac/groupings   GET, POST, DELETE; all name the rule in their body
+//	/v1/tenants/T/rbac/why     GET; the rule by which somebody may do something, or one that would let him
+//	/v1/tenants/T/keys[/K]     GET, POST, DELETE; API keys, whose text is in the answer to the POST only
+//	/v1/tenants/T/barred       GET, DELETE; POST is /refresh-tokens/revoke
+//	/v1/tenants/T/idp-issuers[/URL], /signing-keys[/KID], /.well-known/jwks.json
+//	/v1/whoami                 GET; who asks, and what he may do
+//	/v1/openapi.json           GET; all of this for machines
+//	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   what published tools ask clusters; see nodes.go
 //	/v1/tenants/T/namespaces[/N]                GET, POST, DELETE
 //	/v1/tenants/T/namespaces/N/streams[/S]      GET, POST, PATCH, DELETE
 //	/v1/tenants/T/namespaces/N/streams/S/trim   POST; deletes the oldest records, or all
@@ -21,8 +29,9 @@
 //	/v1/tenants/T/namespaces/N[/streams/S]/subscriptions      GET; dropping=true for those that lost records
 //
 // Lists are {items, next_cursor?} and take limit and cursor. A POST answers 201 for what it made and 200 for what
-// existed just so; DELETE answers 204. Errors are {code, message}: 400 invalid_request, 403 forbidden, 404 not_found, 405
-// method_not_allowed, 409 conflict, 413 too_large, 503 busy.
+// existed just so; DELETE answers 204. Errors are {code, message}: 400 invalid_request, 403 forbidden, 404 not_found,
+// 405 method_not_allowed, 409 conflict, 413 too_large; 503 busy when nothing was done, unavailable when that is not
+// known.
 //
 // # Threads
 //
@@ -31,13 +40,17 @@
 //
 // # Limits
 //
-// 64 connections, further ones wait in the kernel's queue; 16 KiB of headers; 64 KiB of body, read within 10 s; 1,000 items
-// on a page, 10,000 where limit asks for them. A profile or trace runs as long as asked, at most 60 s. Idle connections are closed after 60 s.
+// 64 connections: for another one the oldest goes that has shown no valid token, or else the oldest idle one. 16 KiB of
+// headers; 64 KiB of body, read within 10 s; 1,000 items on a page, 10,000 where limit asks for them. A profile or
+// trace runs as long as asked, at most 60 s. Idle connections are closed after 60 s.
 //
 // # Who may come
 //
-// There is no authentication, so the listener belongs on a loopback address; package felix refuses another one unless
-// it is told. A browser is the way in that remains: a page of any site can send requests to this machine. Requests that
+// Each route has a row in rights.Routes, and serve asks for its rights before the handler runs; callerOf is who has
+// them. With auth any everybody has all. Who comes by the unix socket, and is the owner of the process or root, has
+// all, always: so the first administrator is made, and one after the last was lost.
+//
+// A browser is another way in: a page of any site can send requests to this machine. Requests that
 // a browser marks as coming from another site are refused where they change something, and on a loopback
 // listener the Host must be an address or localhost, so that a name that an attacker points at 127.0.0.1 opens nothing.
 //
@@ -50,5 +63,5 @@
 //   - Fields that the broker records and does not act on (kind, consistency, delivery, replication_factor, region) are
 //     given back as they came.
 //
-// Start reading at Listen, then rest.go.
+// Start reading at Listen, then auth.go and rest.go.
 package admin

@@ -390,14 +390,22 @@ func (c *groupCall) listed() (answers []*replicate.GroupRequest, ok bool) {
 	})
 }
 
+// letterRequest names a dead letter, or all.
+type letterRequest struct {
+	Shard  uint32  `json:"shard"`
+	Offset *uint64 `json:"offset"`
+	All    bool    `json:"all"`
+}
+
+// Changed is the JSON of how many dead letters were taken off a list.
+type Changed struct {
+	Changed int `json:"changed"`
+}
+
 // unlist returns the handler of requests that take dead letters off the list: one, or all.
 func unlist(op replicate.GroupOp) func(c *groupCall) {
 	return func(c *groupCall) {
-		var body struct {
-			Shard  uint32  `json:"shard"`
-			Offset *uint64 `json:"offset"`
-			All    bool    `json:"all"`
-		}
+		var body letterRequest
 		if !readBody(c.w, c.r, &body) {
 			return
 		}
@@ -422,9 +430,7 @@ func unlist(op replicate.GroupOp) func(c *groupCall) {
 		}
 		_, ok := c.ask(shards, func(i int) replicate.GroupRequest { return replicate.GroupRequest{Op: op, Offset: offsets[i]} })
 		if ok {
-			writeJSON(c.w, http.StatusOK, struct {
-				Changed int `json:"changed"`
-			}{len(offsets)})
+			writeJSON(c.w, http.StatusOK, Changed{len(offsets)})
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -16,6 +17,7 @@ import (
 	"felix/fanout"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/rights"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -283,8 +285,8 @@ func (b *streamRequest) config() (replicate.StreamConfig, error) {
 		c.Region = *b.Region
 	}
 	parse(bad, "kind", b.Kind, replicate.ParseKind, &c.Kind, "Stream or Queue")
-	parse(bad, "consistency", b.Consistency, replicate.ParseConsistency, &c.Consistency, "Leader or Quorum")
-	parse(bad, "delivery", b.Delivery, replicate.ParseDelivery, &c.Delivery, "AtLeastOnce or AtMostOnce")
+	parse(bad, "consistency", b.Consistency, replicate.ParseConsistency, &c.Consistency, consistencies)
+	parse(bad, "delivery", b.Delivery, replicate.ParseDelivery, &c.Delivery, deliveries)
 	parse(bad, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
 	b.parseOnSlow(bad, c.Durable, &c.OnSlow)
 	c.OnSlowGiven = b.OnSlow != nil
@@ -297,6 +299,11 @@ func (b *streamRequest) config() (replicate.StreamConfig, error) {
 	return c, nil
 }
 
+const (
+	consistencies = "Leader or Quorum"
+	deliveries    = "AtLeastOnce or AtMostOnce"
+)
+
 // patch makes a change of a body. A fixed field may be named with the value that it has.
 func (b *streamRequest) patch(have *replicate.Stream) (catalog.Patch, error) {
 	var patch catalog.Patch
@@ -306,13 +313,20 @@ func (b *streamRequest) patch(have *replicate.Stream) (catalog.Patch, error) {
 	routing := have.Config.Routing.String()
 	for _, fixed := range []error{
 		same("stream", b.streamName(), now.Stream), same("kind", b.Kind, now.Kind), same("shards", b.Shards, now.Shards),
-		same("replication_factor", b.ReplicationFactor, now.ReplicationFactor), same("consistency", b.Consistency, now.Consistency),
-		same("delivery", b.Delivery, now.Delivery), same("durable", b.Durable, now.Durable), same("region", b.Region, now.Region),
-		same("routing", b.Routing, routing),
+		same("replication_factor", b.ReplicationFactor, now.ReplicationFactor), same("durable", b.Durable, now.Durable),
+		same("region", b.Region, now.Region), same("routing", b.Routing, routing),
 	} {
 		if fixed != nil {
 			return patch, fixed
 		}
+	}
+	if b.Consistency != nil {
+		patch.Consistency = new(replicate.Consistency)
+		parse(bad, "consistency", b.Consistency, replicate.ParseConsistency, patch.Consistency, consistencies)
+	}
+	if b.Delivery != nil {
+		patch.Delivery = new(replicate.Delivery)
+		parse(bad, "delivery", b.Delivery, replicate.ParseDelivery, patch.Delivery, deliveries)
 	}
 	if b.FsyncMode != nil {
 		patch.FsyncMode = new(wal.Mode)
@@ -422,8 +436,8 @@ func streamJSON(s *replicate.Stream) Stream {
 		Kind:              c.Kind.String(),
 		Shards:            c.Shards,
 		ReplicationFactor: max(c.ReplicationFactor, 1),
-		Consistency:       c.Consistency.String(),
-		Delivery:          c.Delivery.String(),
+		Consistency:       cmp.Or(settings.Consistency, c.Consistency.String()),
+		Delivery:          cmp.Or(settings.Delivery, c.Delivery.String()),
 		Durable:           c.Durable,
 		Region:            c.Region,
 		OnSlow:            settings.OnSlow.String(),
@@ -578,7 +592,8 @@ func answerDeleted(w http.ResponseWriter, err error) {
 	w.WriteHeader(http.StatusNoContent)
 }
 
-// answerError answers with what the catalog returned.
+// answerError answers with what the catalog returned. Published tools repeat by themselves what was busy, so that is
+// only said where nothing can have changed.
 func answerError(w http.ResponseWriter, err error) {
 	var conflict *catalog.ConflictError
 	var limit *catalog.LimitError
@@ -591,9 +606,13 @@ func answerError(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusNotFound, "not_found", err.Error())
 	case errors.Is(err, catalog.ErrInvalid):
 		writeError(w, http.StatusBadRequest, "invalid_request", strings.TrimPrefix(err.Error(), "invalid: "))
+	case errors.Is(err, rights.ErrForbidden):
+		writeError(w, http.StatusForbidden, "forbidden", err.Error())
+	case errors.Is(err, rights.ErrConflict):
+		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "conflict: "))
 	case errors.Is(err, core.ErrClosed):
-		writeError(w, http.StatusServiceUnavailable, "busy", "the broker is shutting down; ask another one, or this one later")
+		writeError(w, http.StatusServiceUnavailable, "unavailable", "the broker is shutting down; ask another one, or this one later")
 	default:
-		writeError(w, http.StatusServiceUnavailable, "busy", "the catalog did not answer in time ("+err.Error()+"); try again")
+		writeError(w, http.StatusServiceUnavailable, "unavailable", "the answer did not come in time ("+err.Error()+"); look whether it is done, then try again")
 	}
 }

@@ -53,6 +53,6 @@ func TestSubscriptions(t *testing.T) {
 		f.refused("GET", all+"?"+bad, "", 400, "invalid_request", "give")
 	}
 	failed = fmt.Errorf("%w", core.ErrClosed)
-	f.refused("GET", all, "", 503, "busy")
+	f.refused("GET", all, "", 503, "unavailable")
 	f.refused("POST", all, "", 405, "method_not_allowed")
 }

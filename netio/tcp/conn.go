@@ -3,6 +3,7 @@ package tcp
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"io"
 	"net"
@@ -117,6 +118,9 @@ func (c *Conn) Context() context.Context { return c.ctx }
 
 // RemoteAddr returns the peer's address, a *net.TCPAddr.
 func (c *Conn) RemoteAddr() net.Addr { return c.socket.RemoteAddr() }
+
+// Certificates are those that the peer has shown, its own first.
+func (c *Conn) Certificates() []*x509.Certificate { return c.tls.ConnectionState().PeerCertificates }
 
 // SetBuffers sets how many bytes the kernel holds in each direction, which it otherwise decides by itself. It may grant
 // less.

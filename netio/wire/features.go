@@ -90,6 +90,11 @@ const (
 	// FeatureFeeds is felix's own, and announced only to clients that offer it: over QUIC, too, the events of a
 	// subscription come on the stream on which it was made (feeds.go).
 	FeatureFeeds Features = 0x0020_0000 << 32
+
+	// FeatureRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has authenticated
+	// has it go on with another token of the same principal. It is answered with OK or, if the stream goes on as it was, with
+	// an Error that has no request id.
+	FeatureRenewal Features = 0x0010_0000 << 32
 )
 
 // FeaturesOf joins the two words of a handshake. The second one is ignored when the first one lacks the marker.

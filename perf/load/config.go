@@ -62,6 +62,8 @@ const (
 	maxKeys        = 4096
 	maxShards      = 1024
 	maxWorkers     = 4096 // of all consumers
+	maxAckBatch    = 1000
+	maxBacklog     = 100_000_000
 	maxRuns        = 100
 	minDuration    = 10 * time.Millisecond
 	maxDuration    = 24 * time.Hour
@@ -100,6 +102,11 @@ type Config struct {
 	Slow        int `json:"slow"`
 	// Workers is how many jobs a consumer works on at a time.
 	Workers int `json:"workers"`
+	// AckBatch is how many jobs a worker takes, and acks together.
+	AckBatch int `json:"ack_batch"`
+	// Backlog is how many jobs are there before the consumers begin; then none are published, and the measured time
+	// ends with the last job. Zero means that they are published meanwhile.
+	Backlog int `json:"backlog"`
 	// Get has the clients of a cache get values, which are put before the run.
 	Get bool `json:"get"`
 
@@ -135,7 +142,7 @@ func Defaults(scenario Scenario) Config {
 		c.Publishers, c.InFlight, c.Batch, c.Keys, c.Shards, c.Subscribers = 1, 16, 64, 0, 1, 10
 	case Queue:
 		c.Publishers, c.InFlight, c.Batch, c.Shards, c.Durability = 4, 32, 64, 8, OnCommit
-		c.Subscribers, c.Workers = 8, 64
+		c.Subscribers, c.Workers, c.AckBatch = 8, 64, 1
 	case Cache:
 		c.InFlight, c.Shards = 1, 8
 	case Count:
@@ -183,6 +190,11 @@ func (c Config) Validate(t Target) error {
 	bound(c.Scenario.Receivers(), c.Subscribers, least(c.Scenario == Queue || c.Scenario == Watch), maxSubscribers)
 	if c.Scenario == Queue {
 		bound("workers", c.Workers, 1, maxWorkers/max(c.Subscribers, 1))
+		bound("ack-batch", c.AckBatch, 1, maxAckBatch)
+		bound("backlog", c.Backlog, 0, maxBacklog)
+		if c.Backlog > 0 && c.Rate > 0 {
+			bad("rate is %v, and a backlog is published before the run; leave one of them out", c.Rate)
+		}
 		if c.Durability == Memory {
 			bad("durability is memory, and groups work on durable streams; give on_commit, periodic or none")
 		}

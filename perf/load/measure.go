@@ -74,7 +74,7 @@ type Progress struct {
 func (r *run) tell(s sample) Progress {
 	p := Progress{
 		Run: r.number, Of: r.c.Runs,
-		Measuring: s.counted >= r.begin, Elapsed: time.Duration(s.counted), Total: time.Duration(r.begin),
+		Measuring: s.counted >= r.begin, Elapsed: time.Duration(s.counted-r.begin) + r.c.Warmup, Total: r.c.Warmup,
 		P99: max(r.acks.p99(), r.deliveries.p99()), Failed: s.failed, BrokerGone: s.broker == nil,
 	}
 	if p.Measuring {
@@ -171,6 +171,9 @@ func medianRate(samples []sample, at func(sample) int64, value func(sample) (flo
 // usage fills in what both sides spent between two samples.
 func (r *run) usage(g *Figures, from, to sample) {
 	took, acked := seconds(to.counted-from.counted), float64(to.acked-from.acked)
+	if r.c.Backlog > 0 {
+		acked = float64(to.delivered - from.delivered)
+	}
 	perMillion := func(cpu float64) *float64 {
 		if acked == 0 {
 			return nil

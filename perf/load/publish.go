@@ -115,11 +115,11 @@ func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publi
 	return p, err
 }
 
-// work publishes until the run's time is over or stop is closed, and then waits for what is under way. give ends every
-// wait.
+// work publishes until the run's time is over, its part of a backlog is there, or stop is closed, and then waits for what
+// is under way. give ends every wait.
 func (p *publisher) work(give context.Context, stop <-chan struct{}) {
 	r := p.run
-	for k := 0; !isClosed(stop); k++ {
+	for k := 0; !isClosed(stop) && (r.c.Backlog == 0 || k*r.c.Batch*r.c.Publishers < r.c.Backlog); k++ {
 		due := int64(0)
 		if r.schedule.open() {
 			due = r.schedule.due(p.index, k)
@@ -251,7 +251,7 @@ func (p *publisher) settle(token int, outcome Outcome, at time.Time) {
 	if p.tally.err == nil {
 		p.tally.err = outcome.Err
 	}
-	unfinished := r.c.Scenario == Queue && outcome.Fate == Acked
+	unfinished := r.c.Scenario == Queue && r.c.Backlog == 0 && outcome.Fate == Acked
 	if !unfinished {
 		p.free = append(p.free, token)
 	}
@@ -278,6 +278,9 @@ type jobs struct {
 	mu       sync.Mutex
 	finished int64   // jobs that no place was given back for
 	held     []place // of published batches, the oldest first
+
+	backlog int64         // jobs that there are at least; 0 while they are published
+	worked  chan struct{} // closed once as many are finished; nil without a backlog
 }
 
 // A place is that of a batch in a window.
@@ -290,6 +293,12 @@ func (j *jobs) change(batch, finished int64, published ...place) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.finished += finished
+	if j.backlog > 0 {
+		if j.finished >= j.backlog && !isClosed(j.worked) {
+			close(j.worked)
+		}
+		return
+	}
 	j.held = append(j.held, published...)
 	for ; j.finished >= batch && len(j.held) > 0; j.finished -= batch {
 		p := j.held[0].publisher

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"math"
 	"math/rand/v2"
 	"sync"
 	"time"
@@ -144,26 +145,42 @@ func (r *run) do(ctx context.Context) (result RunReport, err error) {
 	defer giveUp()
 	f := facts{unacked: c.Unacked, before: r.ask(ctx), least: leastUnacked(r.target)}
 
-	stop := make(chan struct{})
-	r.epoch, r.begin, r.end = time.Now(), int64(c.Warmup), int64(c.Warmup+c.Duration)
+	stop, settled := make(chan struct{}), make(chan struct{})
 	var publishing, receiving sync.WaitGroup
+	publish := func(stop <-chan struct{}) {
+		for _, p := range r.publishers {
+			publishing.Go(func() { p.work(give, stop) })
+		}
+		go func() {
+			publishing.Wait()
+			close(settled)
+		}()
+	}
+	r.epoch = time.Now()
+	if c.Backlog > 0 {
+		r.begin, r.end = math.MaxInt64, math.MaxInt64 // nothing counts yet
+		publish(ctx.Done())
+		if !r.await(ctx, func() bool { return isClosed(settled) }) {
+			giveUp()
+			<-settled
+			return result, fmt.Errorf("the backlog of %d jobs could not be published: answers are missing", c.Backlog)
+		}
+		r.jobs.backlog, r.jobs.worked = int64(c.Backlog), make(chan struct{})
+	}
+	r.begin = r.now() + int64(c.Warmup)
+	r.end = r.begin + int64(c.Duration)
 	reading, stopReading := context.WithCancel(context.WithoutCancel(ctx)) // records come even if answers do not
 	defer stopReading()
 	for _, s := range r.readers {
 		receiving.Go(func() { s.work(reading) })
 	}
-	for _, p := range r.publishers {
-		publishing.Go(func() { p.work(give, stop) })
+	if c.Backlog == 0 {
+		publish(stop)
 	}
 	f.ended = r.measure(ctx)
 	stopped := r.now()
 	close(stop)
 
-	settled := make(chan struct{})
-	go func() {
-		publishing.Wait()
-		close(settled)
-	}()
 	if !r.await(ctx, func() bool { return isClosed(settled) }) {
 		giveUp()
 		<-settled
@@ -223,13 +240,14 @@ func (r *run) open(ctx context.Context, stream Stream) error {
 	return nil
 }
 
-// measure waits for the end of the measured time and samples meanwhile. It reports false when ctx ended before.
+// measure waits for the end of the measured time, or of a backlog, and samples meanwhile. It reports false when ctx ended
+// before.
 func (r *run) measure(ctx context.Context) (ended bool) {
 	interval := int64(r.c.Duration) / max(10, int64(r.c.Duration/time.Second))
-	for at := r.begin % interval; at <= r.end; at += interval {
-		if !pause(ctx, nil, time.Duration(at-r.now())) {
+	for at := r.begin - int64(r.c.Warmup)/interval*interval; at <= r.end; at += interval {
+		if !pause(ctx, r.jobs.worked, time.Duration(at-r.now())) {
 			r.sample(ctx) // the last part counts as well
-			return false
+			return ctx.Err() == nil
 		}
 		r.sample(ctx)
 	}

@@ -34,6 +34,9 @@ type Config struct {
 	MemoryOnSlow fanout.Policy
 	// DefaultFsync is what records of durable streams wait for that name no mode.
 	DefaultFsync wal.Mode
+	// Changed is called when something was changed of who may do what in a tenant, and when a tenant is gone; from any
+	// goroutine, without a lock. Nil means nobody.
+	Changed func(tenant string)
 	// MaxAutoStreams bounds the streams that Ensure has created and nobody has by name: then *LimitError. Zero means
 	// 1,024.
 	MaxAutoStreams int
@@ -68,7 +71,10 @@ type shared struct {
 
 	mu    sync.Mutex
 	state *State
-	purge int // deleted streams in state at which those that are through are taken out
+	// tenants is held, inside mu, while the state changes: what reads rights.Tenants takes it alone, and never waits for
+	// the journal's disk.
+	tenants sync.RWMutex
+	purge   int // deleted streams in state at which those that are through are taken out
 
 	describing sync.Mutex // taken before mu, so that the newest description of a stream is the last
 }
@@ -130,7 +136,13 @@ func (c *Catalog) do(ctx context.Context, decide func() (*entry, error), look fu
 	if err := ctx.Err(); err != nil {
 		return 0, err
 	}
-	deleted, revision, err := c.change(decide, look)
+	deleted, e, err := c.change(ctx, decide, look)
+	if e != nil {
+		revision = e.Revision
+		if (e.Op == opAccess || e.Op == opDeleteTenant) && c.cfg.Changed != nil {
+			c.cfg.Changed(e.Tenant)
+		}
+	}
 	for _, s := range deleted { // outside the lock: a loop may be slow to take the post
 		if failed := s.Close(ctx); failed != nil {
 			err = fmt.Errorf("%s is deleted; its shards are still closing: %w", called(&s.Config), failed)
@@ -140,22 +152,25 @@ func (c *Catalog) do(ctx context.Context, decide func() (*entry, error), look fu
 }
 
 func (c *Catalog) change(
-	decide func() (*entry, error), look func(),
-) (gone []*replicate.Stream, revision uint64, err error) {
+	ctx context.Context, decide func() (*entry, error), look func(),
+) (gone []*replicate.Stream, e *entry, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	e, err := decide()
-	if err != nil {
-		return nil, 0, err
+	if e, err = decide(); err != nil {
+		return nil, nil, err
 	}
 	if e != nil {
 		e.Revision = c.state.revision + 1
+		e.Cause, _ = ctx.Value(causeKey{}).(*Cause)
 		if err := c.write(e); err != nil {
 			c.state.revision++ // the entry may be there after a restart
-			return nil, 0, err
+			return nil, nil, err
 		}
 		var created *stream
-		if created, gone, err = c.state.apply(e); err != nil {
+		c.tenants.Lock()
+		created, gone, err = c.state.apply(e)
+		c.tenants.Unlock()
+		if err != nil {
 			panic(fmt.Sprintf("BUG: catalog: %+v was decided: %v", e, err))
 		}
 		for _, s := range gone {
@@ -164,12 +179,11 @@ func (c *Catalog) change(
 		if created != nil {
 			c.open(created)
 		}
-		revision = e.Revision
 	}
 	if look != nil {
 		look()
 	}
-	return gone, revision, nil
+	return gone, e, nil
 }
 
 // describe keeps in the log what Rebuild needs of a stream that was created or changed.
@@ -353,4 +367,22 @@ func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*replicate.S
 		list = append(list, s.Stream)
 	}
 	return list, next, nil
+}
+
+// Shards returns those of all streams and caches, by tenant, namespace, kind, name and number.
+func (c *Catalog) Shards() (list []*replicate.Shard) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, tenant := range c.state.tenants.names {
+		namespaces := &c.state.tenants.byName[tenant].namespaces
+		for _, namespace := range namespaces.names {
+			for _, kind := range []replicate.Kind{replicate.KindCache, replicate.KindStream} {
+				names := namespaces.byName[namespace].of(kind)
+				for _, name := range names.names {
+					list = append(list, names.byName[name].Shards...)
+				}
+			}
+		}
+	}
+	return list
 }

@@ -93,7 +93,7 @@ func (c *Catalog) CreateStream(
 			e := &entry{Op: opCreateStream, Stream: have.ID, Config: &cfg, Lanes: have.lanes}
 			return e.ifFirstAsked(have.auto), conflict(called(&cfg), have.current(), cfg)
 		}
-		return c.newStream(&cfg), c.roomForStream(cfg.Shards)
+		return c.newStream(&cfg), c.roomForStream(&cfg)
 	}, func() {
 		s = c.state.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].of(cfg.Kind).byName[cfg.Name].Stream
 	})
@@ -180,7 +180,7 @@ func (c *Catalog) Ensure(ctx context.Context, tenant, namespace, name string) (s
 		}
 		e := c.newStream(&cfg)
 		e.Auto, e.volatile = true, !cfg.Durable
-		return e, c.roomForStream(cfg.Shards)
+		return e, c.roomForStream(&cfg)
 	}, func() { s = c.state.tenants.byName[tenant].namespaces.byName[namespace].of(c.kind).byName[name].Stream })
 	if revision > 0 {
 		c.describe(s)
@@ -196,12 +196,30 @@ func (c *Catalog) roomForNamespace() error {
 	return atLimit("namespaces", c.state.namespaces, c.cfg.MaxNamespaces, "delete one")
 }
 
-func (c *Catalog) roomForStream(shards uint32) error {
+func (c *Catalog) roomForStream(cfg *replicate.StreamConfig) error {
+	shards := int(cfg.Shards)
+	if t := c.state.tenants.byName[cfg.Tenant]; t != nil && t.access != nil {
+		q, hint := &t.access.Quota, "delete one, or ask the operator for a larger quota"
+		if err := withinQuota("streams and caches of the tenant", t.streams+1, q.Streams, hint); err != nil {
+			return err
+		}
+		if err := withinQuota("shards of the tenant", t.shards+shards, q.Shards, hint); err != nil {
+			return err
+		}
+	}
 	if err := atLimit("streams", len(c.state.streams), c.cfg.MaxStreams, "delete one"); err != nil {
 		return err
 	}
-	return atLimit("shards of all streams", c.state.shards+int(shards)-1, c.cfg.MaxAllShards,
+	return atLimit("shards of all streams", c.state.shards+shards-1, c.cfg.MaxAllShards,
 		"delete some, or create this one with fewer shards")
+}
+
+// withinQuota refuses more than a quota allows; 0 allows any number.
+func withinQuota(what string, want int, quota int64, hint string) error {
+	if quota == 0 || int64(want) <= quota {
+		return nil
+	}
+	return &LimitError{What: what, Limit: int(quota), Hint: hint}
 }
 
 // atLimit refuses one more.
@@ -218,6 +236,9 @@ type Patch struct {
 	FsyncMode   *wal.Mode // of a durable stream
 	Retention   *replicate.Retention
 	DisplayName *string // of a cache
+	// Consistency and Delivery are promises that one broker keeps by itself: they are recorded.
+	Consistency *replicate.Consistency
+	Delivery    *replicate.Delivery
 }
 
 // PatchStream changes a stream and returns when its shards act on it. Subscriptions that exist keep their rule for a
@@ -240,6 +261,12 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		}
 		if p.DisplayName != nil {
 			set.DisplayName = *p.DisplayName
+		}
+		if p.Consistency != nil {
+			set.Consistency = p.Consistency.String()
+		}
+		if p.Delivery != nil {
+			set.Delivery = p.Delivery.String()
 		}
 		if set == s.Settings() {
 			return nil, nil

@@ -1,18 +1,20 @@
-// Package catalog is what a broker knows to have: tenants, namespaces, streams and caches with their settings, the lanes
-// of its log, and which lane holds which shard.
+// Package catalog is what a broker knows to have: tenants, namespaces, streams and caches with their settings, who may do
+// what with them, the lanes of its log, and which lane holds which shard.
 //
 // Shards themselves are package replicate's, which knows nothing of a catalog. The journal's file is the caller's.
 //
 // # Threads
 //
 // A Catalog may be used from any goroutine. Changes take its lock, which the journal's disk may hold for long; Resolve
-// and EachStream, which publishes and subscriptions use, read the directory without one.
+// and EachStream, which publishes and subscriptions use, read the directory without one. ViewAccess, by which rights are
+// compiled, waits for no disk.
 //
 // # A change
 //
 //	decide   decide.go    checks a command against the present state, returns an entry; only reads
 //	write    journal.go   the journal makes the entry durable
 //	apply    state.go     changes the State, and is all that does
+//	         access.go    who may do what, and quotas: package rights decides and applies
 //	open     catalog.go   makes the shards of a created stream; Close ends those of deleted ones, on their loops
 //
 // A start is the last two: Replay applies what the journal holds, the caller opens State.Lanes, New opens the streams

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"felix/replicate"
+	"felix/replicate/rights"
 )
 
 // A Journal keeps the entries of a catalog.
@@ -33,8 +34,10 @@ const (
 	opCreateStream    = "create_stream" // or a cache, as all three
 	opPatchStream     = "patch_stream"
 	opDeleteStream    = "delete_stream"
+	opAccess          = "access"        // a change of who may do what, and of quotas
 	opSnapshot        = "snapshot"      // stands for all entries up to its revision
 	opDeletedNames    = "deleted_names" // in a snapshot
+	opAccessState     = "access_state"  // in a snapshot
 )
 
 // An entry is one change of the catalog, in the journal as JSON. The numbers of policies, modes and kinds in it are on
@@ -53,6 +56,10 @@ type entry struct {
 	LaneSet     []Lane                  `json:",omitempty"` // set_lanes
 	Names       []string                `json:",omitempty"` // deleted_names, oldest first
 	Entries     []entry                 `json:",omitempty"` // snapshot
+	Secured     bool                    `json:",omitempty"` // snapshot
+	Change      *rights.Change          `json:",omitempty"` // access
+	Access      *rights.Tenant          `json:",omitempty"` // access_state
+	Cause       *Cause                  `json:",omitempty"`
 
 	volatile bool // is about a volatile stream: not written
 }
@@ -125,6 +132,9 @@ func (st *State) snapshot() *entry {
 			all = append(all, entry{Revision: t.Revision, Op: opCreateTenant, Tenant: tenant,
 				DisplayName: t.DisplayName})
 		}
+		if t.access != nil {
+			all = append(all, entry{Revision: t.Revision, Op: opAccessState, Tenant: tenant, Access: t.access})
+		}
 		for _, namespace := range t.namespaces.names {
 			n := t.namespaces.byName[namespace]
 			if !n.auto {
@@ -144,7 +154,7 @@ func (st *State) snapshot() *entry {
 		all = append(all, entry{Op: opDeleteStream, Stream: id})
 	}
 	all = append(all, entry{Op: opDeletedNames, Names: st.tombstones.names()})
-	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all}
+	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, Secured: st.secured}
 }
 
 // entry returns one that creates the stream as it is now.

@@ -29,7 +29,7 @@ func describe(c *Catalog) string {
 			caches, _, _ := c.Caches().Streams(t.Name, n.Name, Page{})
 			for _, s := range append(streams, caches...) {
 				s := c.state.streams[s.ID]
-				fmt.Fprintf(&b, "    %d %+v %+v %v\n", s.ID, s.current(), s.Settings(), s.lanes)
+				fmt.Fprintf(&b, "    %d %+v %v\n", s.ID, s.current(), s.lanes)
 			}
 		}
 	}
@@ -57,7 +57,8 @@ func TestCatalogSurvives(t *testing.T) {
 	s = f.streamOf(replicate.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, FsyncGiven: true, OnSlowGiven: true})
 	check(t, "settings", fmt.Sprint(s.Settings().OnSlow, s.Settings().FsyncMode), "drop_new on_commit")
 	memory := f.streamOf(replicate.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
-	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &replicate.Retention{MaxAge: time.Minute}}} {
+	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &replicate.Retention{MaxAge: time.Minute}},
+		{Consistency: ptr(replicate.ConsistencyQuorum), Delivery: ptr(replicate.AtMostOnce)}} {
 		_, err = f.PatchStream(ctx, "a", "x", "two", p)
 		must(err)
 	}
@@ -148,7 +149,8 @@ func TestJournalFormat(t *testing.T) {
 	s := st.streams[4]
 	check(t, "config", fmt.Sprintf("%+v", s.Config), "{Tenant:t Namespace:n Name:s Shards:2 Routing:jump_hash Kind:Queue Durable:true OnSlow:catch_up OnSlowGiven:true "+
 		"FsyncMode:periodic FsyncGiven:true Retention:{MaxAge:1s MaxSizeBytes:5 Settled:} ReplicationFactor:3 Consistency:Quorum Delivery:AtMostOnce Region:eu DisplayName:}")
-	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 Settled:} DisplayName:}")
+	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 Settled:} DisplayName: Consistency: Delivery:}")
+	check(t, "consistency", s.current().Consistency, replicate.ConsistencyQuorum)
 	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8]}]")
 	check(t, "deleted", len(st.deleted), 2)
 	check(t, "deleted name", st.tombstones.has("t/n/x"), true)

@@ -10,14 +10,15 @@ import (
 	"felix/fanout"
 	"felix/netio/wire"
 	"felix/replicate"
+	"felix/replicate/rights"
 	"felix/wal"
 	"felix/wal/record"
 )
 
 // Errors of the catalog. Those returned wrap them, name the object and say what to do.
 var (
-	ErrNotFound = errors.New("not found")
-	ErrInvalid  = errors.New("invalid")
+	ErrNotFound = rights.ErrNotFound
+	ErrInvalid  = rights.ErrInvalid
 )
 
 // ConflictError refuses to create what exists with another configuration.
@@ -33,15 +34,7 @@ func (e *ConflictError) Error() string {
 }
 
 // LimitError refuses what would exceed a bound.
-type LimitError struct {
-	What  string // such as "streams"
-	Limit int
-	Hint  string // what to do
-}
-
-func (e *LimitError) Error() string {
-	return fmt.Sprintf("limit of %d %s is reached: %s", e.Limit, e.What, e.Hint)
-}
+type LimitError = rights.LimitError
 
 // checkName returns an error that wraps ErrInvalid when name cannot name a what.
 func checkName(what, name string) error {

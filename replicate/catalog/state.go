@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"felix/replicate"
+	"felix/replicate/rights"
 )
 
 // maxTombstones bounds the deleted names that Ensure does not bring back; beyond it the oldest are forgotten.
@@ -43,6 +44,9 @@ type State struct {
 	deleted    map[uint64]*replicate.Stream // by id: durable ones of which lanes may still have shards
 	tombstones tombstones
 
+	// secured: somebody was given an identity here, ever. Such a broker never again takes any token.
+	secured bool
+
 	namespaces, shards int
 	caches             int            // of streams
 	auto               int            // streams created on first use
@@ -56,6 +60,9 @@ type (
 		Tenant
 		auto       bool
 		namespaces table[*namespace]
+		access     *rights.Tenant // nil before its first change
+
+		streams, shards int // caches included
 	}
 	namespace struct {
 		Namespace
@@ -83,6 +90,12 @@ func (n *namespace) of(kind replicate.Kind) *table[*stream] {
 func (s *stream) current() replicate.StreamConfig {
 	cfg, set := s.Config, s.Settings()
 	cfg.OnSlow, cfg.FsyncMode, cfg.Retention, cfg.DisplayName = set.OnSlow, set.FsyncMode, set.Retention, set.DisplayName
+	if set.Consistency != "" {
+		cfg.Consistency, _ = replicate.ParseConsistency(set.Consistency)
+	}
+	if set.Delivery != "" {
+		cfg.Delivery, _ = replicate.ParseDelivery(set.Delivery)
+	}
 	return cfg
 }
 
@@ -111,6 +124,9 @@ func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 // Revision returns that of the last entry.
 func (st *State) Revision() uint64 { return st.revision }
 
+// Secured reports whether there are identities, or ever were: such a broker does not take any token.
+func (st *State) Secured() bool { return st.secured }
+
 // Knows reports whether there is a durable stream of that id, or was one that the lanes are to delete.
 func (st *State) Knows(id uint64) bool { return st.streams[id] != nil || st.deleted[id] != nil }
 
@@ -136,6 +152,7 @@ func (st *State) apply(e *entry) (created *stream, deleted []*replicate.Stream, 
 func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream, err error) {
 	switch e.Op {
 	case opSnapshot:
+		st.secured = st.secured || e.Secured
 		for i := range e.Entries {
 			if _, _, err := st.change(&e.Entries[i]); err != nil {
 				return nil, nil, err
@@ -175,6 +192,15 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 			st.tenants.remove(t.Name)
 		}
 		st.tombstones.add(e.Tenant)
+	case opAccess:
+		t := st.makeTenant(e.Tenant, e.Revision)
+		if t.auto = false; t.access == nil {
+			t.access = rights.NewTenant(t.Name)
+		}
+		t.access.Apply(e.Change, e.Revision)
+		st.secured = st.secured || e.Change.Quota == nil
+	case opAccessState:
+		st.makeTenant(e.Tenant, e.Revision).access = e.Access
 	case opDeletedNames:
 		for _, name := range e.Names {
 			st.tombstones.add(name)
@@ -233,6 +259,9 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*replicate.S
 
 func (st *State) count(s *stream, n int) {
 	st.shards += n * int(s.Config.Shards)
+	t := st.tenants.byName[s.Config.Tenant]
+	t.streams += n
+	t.shards += n * int(s.Config.Shards)
 	if s.Config.Kind == replicate.KindCache {
 		st.caches += n
 	}

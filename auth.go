@@ -1,0 +1,178 @@
+package felix
+
+import (
+	"cmp"
+	"fmt"
+	"path/filepath"
+	"runtime"
+	"time"
+
+	"felix/netio/admin"
+	"felix/netio/identity"
+	"felix/replicate/catalog"
+	"felix/replicate/rights"
+)
+
+const (
+	// sweepInterval is how late the end of a session may be noticed.
+	sweepInterval = time.Second
+	// openNotice is how often the log says that a public broker asks for no token.
+	openNotice = 10 * time.Minute
+)
+
+// openSessions decides whose tokens are accepted, and makes the list of who is there. A data directory that has had an
+// identity never again takes any token.
+func (b *Broker) openSessions(state *catalog.State) error {
+	c := &b.config
+	b.signing = signing{path: b.dir.meta("signing"), lasts: max(c.SessionMaxAge, 0) + time.Minute}
+	if err := b.signing.open(); err != nil {
+		return err
+	}
+	secured := state.Secured() || len(b.signing.byNumber()) > 0
+	switch {
+	case secured && (c.Auth == AuthAny || c.InsecureOpen):
+		return fmt.Errorf("any token would be accepted, and data is %q, which has identities: it takes no token unchecked any more; leave auth and --insecure-open out, or give an empty directory for playing", b.dir.path)
+	case secured:
+		if err := b.signing.make(); err != nil {
+			return err
+		}
+	default:
+		b.open.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
+	}
+	b.sessions = identity.NewSessions(identity.Config{
+		Any:       b.open.Load,
+		Secrets:   b.signing.byNumber,
+		AdminKey:  func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
+		ClientCAs: b.files.signers.Load,
+		MaxAge:    max(c.SessionMaxAge, 0),
+		Turn:      verifyInTurn(runtime.GOMAXPROCS(0)),
+	}, func(tenant string, look func(*rights.Tenant)) { b.catalog.ViewAccess(tenant, look) })
+	return nil
+}
+
+// verifyInTurn lets so many tokens be verified at a time. After a bad one its place stays taken for 49 times as long as it
+// took, so that forged ones have 2 % of the CPUs at most, however many come. With 1 % the slowest publishes would notice
+// still less, and the connections that may wait for this at a time would wait for longer than they have to authenticate.
+func verifyInTurn(places int) func() func(error) {
+	taken := make(chan struct{}, places)
+	return func() func(error) {
+		taken <- struct{}{}
+		began := time.Now()
+		return func(err error) {
+			if err == nil {
+				<-taken
+				return
+			}
+			time.AfterFunc(49*time.Since(began), func() { <-taken })
+		}
+	}
+}
+
+// accessChanged has sessions judged again when the catalog has changed who may do what in a tenant.
+func (b *Broker) accessChanged(tenant string) {
+	if b.catalog.Secured() {
+		if err := b.signing.make(); err != nil {
+			b.log.Error("tokens cannot be given out; API keys work", "error", err)
+		}
+		if b.open.Swap(false) {
+			tenant = "" // everybody who was let in without a word
+			b.log.Warn("there is an identity now: from here on every client needs a token")
+			for _, warning := range b.openWarnings() {
+				b.log.Warn(warning)
+			}
+		}
+	}
+	b.sessions.Changed(tenant)
+	b.server.QuotaChanged(tenant)
+}
+
+// tend does what is due again and again: it ends sessions, and reads certificates and secrets.
+func (b *Broker) tend() {
+	ticker := time.NewTicker(sweepInterval)
+	defer ticker.Stop()
+	read, said := b.elapsed(), b.elapsed()
+	for {
+		select {
+		case <-b.quit:
+			return
+		case <-ticker.C:
+		}
+		b.sessions.Sweep(b.config.Now())
+		b.server.CheckStored()
+		if b.elapsed()-read >= rereadInterval {
+			read = b.elapsed()
+			b.reread()
+		}
+		if b.elapsed()-said >= openNotice {
+			said = b.elapsed()
+			for _, warning := range b.openWarnings() {
+				b.log.Warn(warning)
+			}
+		}
+	}
+}
+
+// reread takes over what has changed in files, and retires signing secrets.
+func (b *Broker) reread() {
+	if err := b.signing.retire(b.config.Now()); err != nil {
+		b.log.Error("a signing secret is retired, and still on disk", "error", err)
+	}
+	before := b.files.cert.Load()
+	revokes, err := b.files.read(&b.config.Config, b.config.Now())
+	if cert := b.files.cert.Load(); string(cert.pem) != string(before.pem) {
+		b.log.Info("a new certificate is used", "file", cert.file, "until", cert.pair.Leaf.NotAfter)
+	}
+	if revokes {
+		b.log.Info("the signers of clients' certificates, or the administrator's key, have changed")
+		b.sessions.Changed("")
+	}
+	var trouble *string
+	if err != nil {
+		trouble = new(err.Error())
+	}
+	if was := b.files.trouble.Swap(trouble); trouble != nil && (was == nil || *was != *trouble) {
+		b.log.Error("a file cannot be used; the one before still is", "error", err)
+	}
+}
+
+// rotateSecret gives tokens another signing key.
+func (b *Broker) rotateSecret(leaked bool) error {
+	err := b.signing.rotate(b.config.Now(), leaked)
+	b.sessions.Changed("")
+	return err
+}
+
+// openWarnings says who can do what without a token, where other machines can connect, and which settings say so and
+// do not count any more.
+func (b *Broker) openWarnings() []string {
+	switch open := b.open.Load(); {
+	case open && b.config.public:
+		return []string{fmt.Sprintf("this broker asks for no token (--insecure-open): whoever reaches %s may do everything", b.Addr())}
+	case !open && (b.config.Auth == AuthAny || b.config.InsecureOpen):
+		return []string{"the next start will be refused, since there are identities: take out auth: any and --insecure-open"}
+	}
+	return nil
+}
+
+// Tokens says in a few words what clients have to show.
+func (b *Broker) Tokens() string {
+	switch {
+	case b.open.Load():
+		return "any token is accepted"
+	case !b.catalog.Secured():
+		return "needed; for the first administrator: felix key create NAME --admin"
+	}
+	return "needed"
+}
+
+// adminSocket returns where the socket of the admin listener belongs, "" when there is none, and why not.
+func (b *Broker) adminSocket() (path, trouble string) {
+	path = cmp.Or(b.config.AdminSocket, filepath.Join(b.dir.path, "admin.sock"))
+	switch {
+	case b.config.AdminSocket == "" && b.config.Admin == "" && b.open.Load():
+		return "", "" // embedded in a program, which needs none
+	case len(path) > admin.MaxSocketPath:
+		return "", fmt.Sprintf("there is no admin socket: %s has %d bytes, and the path of a socket can have %d; set admin_socket to a shorter one", path, len(path), admin.MaxSocketPath)
+	}
+	return path, ""
+}

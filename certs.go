@@ -1,0 +1,143 @@
+package felix
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	rereadInterval = 30 * time.Second
+	// expiryNotice is how long before its end a certificate is warned about.
+	expiryNotice = 14 * 24 * time.Hour
+)
+
+// credentials are the certificates and secrets that a broker is given as files. They are read again every
+// rereadInterval; what cannot be used then leaves what was there, and is warned about.
+type credentials struct {
+	cert atomic.Pointer[certificate]
+	// signers are those of the certificates of clients, adminKey is a hash. Both are nil where there is no file.
+	signers  atomic.Pointer[x509.CertPool]
+	adminKey atomic.Pointer[[]byte]
+	trouble  atomic.Pointer[string] // of the last reading, if it had some
+
+	signersPEM []byte
+}
+
+// read reads the files that c names, and reports whether somebody's credential may have gone with what was in them.
+func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
+	var problems []error
+	if c.TLSCert != "" {
+		cert, err := configuredCertificate(c.TLSCert, c.TLSKey, now)
+		if err == nil {
+			k.cert.Store(cert)
+		}
+		problems = append(problems, err)
+	}
+	if c.TLSClientCA != "" {
+		text, err := os.ReadFile(c.TLSClientCA)
+		pool := x509.NewCertPool()
+		switch {
+		case err != nil:
+			err = fmt.Errorf("tls_client_ca is %q, which cannot be read: %w; give a PEM file that this user can read", c.TLSClientCA, plain(err))
+		case !pool.AppendCertsFromPEM(text):
+			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; give a PEM file with those that sign the certificates of clients", c.TLSClientCA)
+		case !bytes.Equal(text, k.signersPEM):
+			k.signersPEM, revokes = text, true
+			k.signers.Store(pool)
+		}
+		problems = append(problems, err)
+	}
+	if c.AdminKeyFile != "" {
+		key, err := os.ReadFile(c.AdminKeyFile)
+		switch key = bytes.TrimSpace(key); {
+		case err != nil:
+			err = fmt.Errorf("admin_key_file is %q, which cannot be read: %w; give a file that this user can read", c.AdminKeyFile, plain(err))
+		case len(key) < minAdminKey:
+			err = fmt.Errorf("admin_key_file is %q, which holds %d characters; give at least %d that nobody can guess, as openssl rand -hex 32 does", c.AdminKeyFile, len(key), minAdminKey)
+		default:
+			err = checkPrivate("admin_key_file", c.AdminKeyFile)
+		}
+		hash := sha256.Sum256(key)
+		if have := k.adminKey.Load(); err == nil && (have == nil || !bytes.Equal(*have, hash[:])) {
+			revokes = true
+			k.adminKey.Store(new(hash[:]))
+		}
+		problems = append(problems, err)
+	}
+	return revokes, errors.Join(problems...)
+}
+
+const minAdminKey = 32
+
+// checkPrivate refuses a secret that others can read than its owner and a group.
+func checkPrivate(key, file string) error {
+	if info, err := os.Stat(file); err == nil && info.Mode()&0o007 != 0 {
+		return fmt.Errorf("%s is %q, which every user of this machine can read or change (mode %#o); `chmod o= '%s'`, or in Kubernetes defaultMode: 0440", key, file, info.Mode().Perm(), file)
+	}
+	return nil
+}
+
+// configuredCertificate loads tls_cert and tls_key.
+func configuredCertificate(certFile, keyFile string, now time.Time) (*certificate, error) {
+	certPEM, err := os.ReadFile(certFile)
+	if err != nil {
+		return nil, fmt.Errorf("tls_cert is %q, which cannot be read: %w; give a PEM file that this user can read", certFile, plain(err))
+	}
+	keyPEM, err := os.ReadFile(keyFile)
+	if err != nil {
+		return nil, fmt.Errorf("tls_key is %q, which cannot be read: %w; give a PEM file that this user can read", keyFile, plain(err))
+	}
+	pair, err := tls.X509KeyPair(certPEM, keyPEM)
+	if err != nil {
+		return nil, fmt.Errorf("tls_cert %q and tls_key %q are no pair (%s); give the key this certificate was made with", certFile, keyFile, strings.TrimPrefix(err.Error(), "tls: "))
+	}
+	if err := checkPrivate("tls_key", keyFile); err != nil {
+		return nil, err
+	}
+	if !now.Before(pair.Leaf.NotAfter) {
+		return nil, fmt.Errorf("tls_cert %q has expired (%s), so that no client would connect; have it renewed", certFile, pair.Leaf.NotAfter.Format(time.DateTime))
+	}
+	absolute, err := filepath.Abs(certFile)
+	if err != nil {
+		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, plain(err))
+	}
+	return &certificate{
+		pair:   pair,
+		pem:    chainPEM(pair),
+		file:   absolute,
+		origin: absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
+	}, nil
+}
+
+// tlsConfig serves the present certificate. Clients are asked for theirs where somebody can have signed them; package
+// credential decides what they are good for.
+func (k *credentials) tlsConfig() *tls.Config {
+	config := &tls.Config{MinVersion: tls.VersionTLS13, GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+		return &k.cert.Load().pair, nil
+	}}
+	if k.signers.Load() != nil {
+		config.ClientAuth = tls.RequestClientCert
+	}
+	return config
+}
+
+// warnings say what an operator has to renew or to repair.
+func (k *credentials) warnings(now time.Time) (list []string) {
+	cert := k.cert.Load()
+	if end := cert.pair.Leaf.NotAfter; end.Sub(now) < expiryNotice {
+		list = append(list, fmt.Sprintf("the certificate %s expires on %s; a new one is taken within %v", cert.file, end.Format(time.DateTime), rereadInterval))
+	}
+	if trouble := k.trouble.Load(); trouble != nil {
+		list = append(list, *trouble+"; the one before is still used")
+	}
+	return list
+}

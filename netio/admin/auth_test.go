@@ -1,0 +1,193 @@
+package admin
+
+import (
+	"context"
+	"crypto/sha256"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"felix/netio/identity"
+	"felix/replicate/rights"
+)
+
+// bySocket is a client of the unix socket.
+func bySocket(t *testing.T, f *fixture) *http.Client {
+	transport := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", f.server.config.Socket)
+	}}
+	t.Cleanup(transport.CloseIdleConnections)
+	return &http.Client{Timeout: patience, Transport: transport}
+}
+
+// key makes an API key of the default tenant.
+func (f *fixture) key(name string, grant ...rights.Rule) string {
+	f.t.Helper()
+	ctx := f.t.Context()
+	if _, _, err := f.catalog.CreateTenant(ctx, "default", ""); err != nil {
+		f.t.Fatal(err)
+	}
+	text := identity.NewKey("default", name, [32]byte{1})
+	hash := sha256.Sum256([]byte(text))
+	changes := []rights.Change{{Key: &rights.Key{Name: name, Hash: hash[:]}}}
+	for _, r := range grant {
+		r.Subject = "key:" + name
+		changes = append(changes, rights.Change{Rule: &r})
+	}
+	for _, change := range changes {
+		if _, err := f.catalog.ChangeAccess(ctx, root, "default", change); err != nil {
+			f.t.Fatal(err)
+		}
+	}
+	return text
+}
+
+// TestEveryRouteAsks sends each request without a token, with one that has no rights, and by the socket.
+func TestEveryRouteAsks(t *testing.T) {
+	f := newFixture(t)
+	f.key("nobody")
+	f.open.Store(false)
+	nobody := "Bearer " + f.key("nobody")
+	path := strings.NewReplacer("{$}", "", "{tenant}", "default")
+	for route, methods := range f.server.routes {
+		for method := range methods {
+			need := rights.Routes[method+" "+route]
+			at := strings.NewReplacer("{", "", "}", "").Replace(path.Replace(route))
+			status, text := f.do(method, at, "{}")
+			if (status == http.StatusUnauthorized) == need.Public {
+				t.Errorf("%s %s without a token: %d %s", method, at, status, text)
+			}
+			if status, text = f.do(method, at, "{}", "Authorization", nobody); (status == http.StatusForbidden) != (need.Do != 0) {
+				t.Errorf("%s %s without rights: %d %s", method, at, status, text)
+			}
+		}
+	}
+	f.ready = Readiness{Reasons: []string{"lane 1"}, Warnings: []string{"a name"}}
+	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":[],"warnings":[]}`)
+	viewer := "Bearer " + f.key("viewer", rights.Rule{Object: "cluster:*", Action: "node.view"})
+	if _, text := f.do("GET", "/ready", "", "Authorization", viewer); !strings.Contains(text, "lane 1") {
+		t.Errorf("/ready for one who may see it: %s", text)
+	}
+	if status, text := f.do("GET", "/metrics", "", "Authorization", viewer); status != 200 {
+		t.Errorf("/metrics: %d %s", status, text)
+	}
+	r, err := bySocket(t, f).Get("http://felix/v1/tenants")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Body.Close()
+	if text, err := io.ReadAll(r.Body); r.StatusCode != 200 || err != nil || !strings.Contains(string(text), "default") {
+		t.Errorf("by the socket: %d %s %v", r.StatusCode, text, err)
+	}
+}
+
+// TestSocketIsItsOwners connects as somebody else, to a socket that its mode would open.
+func TestSocketIsItsOwners(t *testing.T) {
+	if os.Getuid() != 0 {
+		t.Skip("only root can be somebody else")
+	}
+	f := newFixture(t)
+	socket := f.server.config.Socket
+	for _, path := range []string{socket, filepath.Dir(socket), filepath.Dir(filepath.Dir(socket))} {
+		if err := os.Chmod(path, 0o777); err != nil {
+			t.Fatal(err)
+		}
+	}
+	runtime.LockOSThread() // the system calls change this thread alone
+	defer runtime.UnlockOSThread()
+	const nobody, same = 65534, ^uintptr(0)
+	if _, _, err := unix.RawSyscall(unix.SYS_SETRESUID, same, nobody, same); err != 0 {
+		t.Fatal(err)
+	}
+	c, err := net.Dial("unix", socket)
+	if _, _, err := unix.RawSyscall(unix.SYS_SETRESUID, same, 0, same); err != 0 {
+		panic(err)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	c.SetDeadline(time.Now().Add(patience))
+	io.WriteString(c, "GET /live HTTP/1.1\r\nHost: felix\r\n\r\n")
+	if answer, err := io.ReadAll(c); len(answer) > 0 || os.IsTimeout(err) {
+		t.Errorf("%q, %v", answer, err)
+	}
+}
+
+// TestSocketPath puts a socket in the place of one that is left over, and of nothing else.
+func TestSocketPath(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "admin.sock")
+	left, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Listen(Config{Socket: path}); err == nil || !strings.Contains(err.Error(), "another process serves it") {
+		t.Error(err)
+	}
+	left.SetUnlinkOnClose(false)
+	left.Close()
+	s, err := Listen(Config{Socket: path})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("%v, %v", info, err)
+	}
+	if err := s.Close(); err != nil {
+		t.Error(err)
+	}
+	if err := os.WriteFile(path, []byte("mine"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Listen(Config{Socket: path}); err == nil || !strings.Contains(err.Error(), "something else is there") {
+		t.Error(err)
+	}
+}
+
+// TestNobodySilencesTheListener holds every connection, with and without a request, and asks on others.
+func TestNobodySilencesTheListener(t *testing.T) {
+	f := newFixture(t)
+	f.key("ann", rights.Rule{Object: "cluster:*", Action: "node.view"})
+	f.open.Store(false)
+	ann := "Bearer " + f.key("ann")
+	if status, text := f.do("GET", "/metrics", "", "Authorization", ann); status != 200 {
+		t.Fatalf("%d %s", status, text)
+	}
+	closed := make(chan error, 4*maxConnections)
+	for i := range 2 * maxConnections {
+		c, err := net.Dial("tcp", f.server.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		if i%2 == 0 {
+			io.WriteString(c, "GET /live HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+		}
+		go func() { _, err := io.Copy(io.Discard, c); closed <- err }()
+	}
+	for range maxConnections {
+		select {
+		case <-closed:
+		case <-time.After(patience):
+			t.Fatal("nobody had to go")
+		}
+	}
+	// On the connection that was there first, whose client is known.
+	f.client.Transport.(*http.Transport).DialContext = func(context.Context, string, string) (net.Conn, error) {
+		t.Error("the connection of a known client was closed")
+		return nil, net.ErrClosed
+	}
+	if status, text := f.do("GET", "/metrics", "", "Authorization", ann); status != 200 {
+		t.Errorf("%d %s", status, text)
+	}
+	f.client.Transport = &http.Transport{DisableKeepAlives: true}
+	f.want("GET", "/live", "", 200, `{"live":true}`)
+}

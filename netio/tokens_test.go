@@ -1,0 +1,190 @@
+package netio
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"felix/netio/identity"
+	"felix/netio/wire"
+	"felix/replicate/rights"
+)
+
+// signing is what the tokens of tests are signed with.
+var signing = identity.Config{Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: make([]byte, 32)} }}
+
+func tenantOf(name string) *rights.Tenant {
+	t := rights.NewTenant(name)
+	t.Apply(&rights.Change{Sign: new(uint64)}, 1)
+	return t
+}
+
+// anybody returns sessions for whoever comes.
+func anybody() *identity.Sessions {
+	return identity.NewSessions(identity.Config{Any: func() bool { return true }},
+		func(tenant string, look func(*rights.Tenant)) { look(tenantOf(tenant)) })
+}
+
+// known returns sessions for those who have a token of tokenOf. The named ones may do everything with streams and caches.
+func known(principals ...string) *identity.Sessions {
+	r := ruledBy()
+	for _, p := range principals {
+		r.change(&rights.Change{Rule: &rights.Rule{Subject: p, Action: "ns.manage", Object: "namespace:t1/*"}})
+	}
+	return r.Sessions
+}
+
+// tokenOf returns a token for tenant t1.
+func tokenOf(t *testing.T, principal string, now time.Time, lasts time.Duration) string {
+	t.Helper()
+	token, err := signing.Mint(tenantOf("t1"), rights.Identity{Principal: principal}, []string{identity.Broker}, now, now.Add(lasts))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return token
+}
+
+// A ruled tenant is t1, and its rules can be changed.
+type ruled struct {
+	mu     sync.RWMutex
+	tenant *rights.Tenant
+	*identity.Sessions
+}
+
+// ruledBy returns the tenant with rules, each as subject, action and object.
+func ruledBy(rules ...string) *ruled {
+	r := &ruled{tenant: tenantOf("t1")}
+	r.Sessions = identity.NewSessions(signing, func(tenant string, look func(*rights.Tenant)) {
+		if tenant != "t1" {
+			look(tenantOf(tenant))
+			return
+		}
+		r.mu.RLock()
+		defer r.mu.RUnlock()
+		look(r.tenant)
+	})
+	for _, rule := range rules {
+		r.rule(rule, false)
+	}
+	return r
+}
+
+func (r *ruled) rule(rule string, remove bool) {
+	f := strings.Fields(rule)
+	r.change(&rights.Change{Rule: &rights.Rule{Subject: f[0], Action: f[1], Object: f[2]}, Remove: remove})
+}
+
+func (r *ruled) change(c *rights.Change) {
+	r.mu.Lock()
+	r.tenant.Apply(c, r.tenant.Revision+1)
+	r.mu.Unlock()
+	r.Changed("t1")
+}
+
+func TestTokensAreAsked(t *testing.T) {
+	f := start(t, fixtureOptions{change: func(c *Config) { c.Sessions = known() }})
+	p := f.connect()
+	good := tokenOf(t, "ann", time.Now(), time.Hour)
+	for _, tt := range []struct {
+		tenant, token string
+		code          wire.Code
+	}{
+		{"t1", "bad", wire.CodeUnauthenticated}, {"t1", good + "A", wire.CodeUnauthenticated},
+		{"t1", tokenOf(t, "ann", time.Now(), -time.Second), wire.CodeUnauthenticated}, {"t2", good, wire.CodeForbidden},
+	} {
+		k, a := f.connect().open(), auth()
+		a.TenantID, a.Token = tt.tenant, tt.token
+		k.send(a)
+		k.wantError(tt.code)
+		k.mustEnd()
+	}
+	f.token = "bad"
+	for range maxAuthFailures {
+		k := p.open()
+		k.send(auth())
+		k.wantError(wire.CodeUnauthenticated)
+	}
+	f.token = good
+	k := p.open()
+	k.send(auth())
+	k.wantError(wire.CodeDraining)
+	p.awaitEnd()
+	f.connect().authed()
+}
+
+// TestRenewal has a stream go on with another token when the first has ended.
+func TestRenewal(t *testing.T) {
+	begin := time.Now()
+	var now atomic.Int64
+	wall := func() time.Time { return begin.Add(time.Duration(now.Load())) }
+	r := ruledBy("ann stream.publish stream:t1/default/updates")
+	f := start(t, fixtureOptions{change: func(c *Config) { c.Sessions, c.Now = r.Sessions, wall }})
+	f.createStream("updates", 1, 0)
+	p := f.connect()
+	again := func(k *talk, token string) {
+		k.p.f.token = token
+		k.send(auth())
+	}
+	f.token = tokenOf(t, "ann", wall(), time.Minute)
+	published := p.authed()
+	again(published, f.token)
+	published.wantError(wire.CodeInvalidRequest)
+	published.mustEnd()
+
+	k := p.offering(wire.FeatureRenewal)
+	k.publish(batch(1, "updates", "", "a"))
+	if a := k.ack(); a.Failed {
+		t.Fatalf("%+v", a)
+	}
+	again(k, tokenOf(t, "bob", wall(), time.Hour))
+	k.wantError(wire.CodeInvalidRequest)
+	again(k, "bad")
+	k.wantError(wire.CodeUnauthenticated)
+	again(k, tokenOf(t, "ann", wall(), time.Hour))
+	if m, ok := k.message().(*wire.OK); !ok {
+		t.Fatalf("a renewal is answered with %+v", m)
+	}
+	now.Store(int64(2 * time.Minute))
+	r.Sweep(wall())
+	k.publish(batch(2, "updates", "", "b"))
+	if a := k.ack(); a.Failed {
+		t.Errorf("after the first token: %+v", a)
+	}
+	now.Store(int64(2 * time.Hour))
+	r.Sweep(wall())
+	k.publish(batch(3, "updates", "", "c"))
+	if a := k.ack(); a.Code != wire.CodeDraining {
+		t.Errorf("after the second token: %+v", a)
+	}
+}
+
+func TestClientIsItsCertificate(t *testing.T) {
+	var own []tls.Certificate
+	var signers atomic.Pointer[x509.CertPool]
+	f := start(t, fixtureOptions{change: func(c *Config) {
+		own, c.TLS.ClientAuth = c.TLS.Certificates, tls.RequestClientCert
+		c.Sessions = identity.NewSessions(identity.Config{ClientCAs: signers.Load},
+			func(tenant string, look func(*rights.Tenant)) { look(tenantOf(tenant)) })
+	}})
+	for _, tt := range []struct {
+		shown []tls.Certificate
+		known bool
+	}{{nil, true}, {own, false}, {own, true}} {
+		f.shown = tt.shown
+		if signers.Store(x509.NewCertPool()); tt.known {
+			signers.Store(f.roots)
+		}
+		k, a := f.connect().open(), auth()
+		a.Token = ""
+		k.send(a)
+		if tt.shown == nil || !tt.known {
+			k.wantError(wire.CodeUnauthenticated)
+		} else if m, ok := k.message().(*wire.AuthOK); !ok {
+			t.Errorf("%+v", m)
+		}
+	}
+}
