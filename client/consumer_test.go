@@ -14,15 +14,19 @@ import (
 // asked for again, and nobody else gets its records while it lives.
 // Conformance: fault.queue_through_a_reset_link.
 func TestConsumerKeepsItsWork(t *testing.T) {
+	t.Parallel()
 	for _, over := range []Transport{TCP, QUIC} {
-		t.Run(over.String(), func(t *testing.T) {
-			t.Parallel()
-			testConsumerKeepsItsWork(t, over)
-		})
+		// Each has a broker of its own: until a broker notices that a link is cut, it hands records out over it.
+		for _, story := range []string{"cut", "drained", "closed", "died"} {
+			t.Run(over.String()+"/"+story, func(t *testing.T) {
+				t.Parallel()
+				testConsumerKeepsItsWork(t, over, story)
+			})
+		}
 	}
 }
 
-func testConsumerKeepsItsWork(t *testing.T, over Transport) {
+func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 	ctx, stop := context.WithTimeout(t.Context(), 4*patience) // QUIC takes seconds to see that a link is cut
 	defer stop()
 	config := felix.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1, DrainLinger: time.Millisecond}
@@ -70,16 +74,15 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport) {
 		check(t, err)
 		return shards[0]
 	}
-	for round := range 3 {
-		from := Offset(3 * round)
+	if story != "died" {
 		_, err := other.client.PublishBatch(ctx, "jobs", [][]byte{nil, nil, nil})
 		check(t, err)
 		mine := claim(g, 3)
 		mute(true)
 		acked := make(chan error, 1)
 		go func() { acked <- g.Ack(ctx, mine[0]) }()
-		eventually(t, "the ack is there", func() bool { return standing().Committed == from+1 })
-		if round == 1 {
+		eventually(t, "the ack is there", func() bool { return standing().Committed == 1 })
+		if story == "drained" {
 			check(t, b.Drain(ctx))
 			check(t, b.Close())
 			b, err = felix.Start(ctx, config)
@@ -88,22 +91,23 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport) {
 		cut()
 		mute(false)
 		if err := <-acked; err != nil {
-			t.Errorf("round %d: the ack whose answer was lost: %v", round, err)
+			t.Errorf("the ack whose answer was lost: %v", err)
 		}
-		if round == 2 { // the broker has noticed, and others take over
+		if story == "closed" { // the broker has noticed, and others take over
 			b.Close()
 			b, err = felix.Start(ctx, config)
 			check(t, err)
 		}
 		for i, m := range mine {
-			if m.Offset != from+Offset(i) || m.Attempts != 1 {
-				t.Errorf("round %d: offset %d, attempt %d", round, m.Offset, m.Attempts)
+			if m.Offset != Offset(i) || m.Attempts != 1 {
+				t.Errorf("offset %d, attempt %d", m.Offset, m.Attempts)
 			}
 		}
 		check(t, g.Ack(ctx, mine[1:]...))
-		if got := standing(); got.Committed != from+3 || got.InFlight != 0 {
-			t.Errorf("round %d: %+v", round, got)
+		if got := standing(); got.Committed != 3 || got.InFlight != 0 {
+			t.Errorf("%+v", got)
 		}
+		return
 	}
 
 	// A consumer that dies gives back what it has at once, as an attempt, and is told so when it comes late.
