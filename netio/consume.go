@@ -311,12 +311,14 @@ func (a *groupClaim) fetch() {
 	if pages.Reserve(st.send.Context(), held) != nil {
 		held = 0 // nobody will read them
 	}
-	records, err := a.RecordsOffCore(nil, consumerBytes, record.HeadBytes)
+	records, err := a.RecordsOffCore(a.records[:0], consumerBytes, record.HeadBytes)
 	if len(records) == 1 && len(records[0].Payload) > maxRecordBytes {
 		a.RefuseOffCore(&records[0])
 		records = nil
 	}
 	frames := a.append(nil, records)
+	clear(records)
+	a.records = records[:0]
 	a.Release()
 	pages.Release(held)
 	pages.Take(int64(len(frames)))
@@ -418,7 +420,8 @@ func (st *stream) settle(body []byte) error {
 	if c == nil {
 		return st.refuse(wire.CodeInvalidRequest, "a settle on a stream that consumes no group")
 	}
-	settles, done, err := wire.ParseSettles(nil, body)
+	var few [4]wire.Settle
+	settles, done, err := wire.ParseSettles(few[:0], body)
 	if err != nil {
 		st.sawMalformed(err)
 		st.refuse(wire.CodeInvalidRequest, err.Error())

@@ -32,6 +32,7 @@ type shardLog struct {
 
 	producers keptFold
 
+	ahead readAhead
 	first atomic.Pointer[Record] // offset and time of the oldest record, for logContents
 }
 

@@ -92,11 +92,17 @@ func framePage(page []Record, frames []*fanout.Frame, at record.Offset, run Grou
 // runOffCore appends records of a run from at on to page: at least one, or an error.
 func (s *Shard) runOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
 	if run.Copy == 0 {
-		page, _, err := s.ReadOffCore(at, run.To, int(run.To-at), maxBytes)
-		if err == nil && len(page) == 0 {
+		var read []Record
+		var err error
+		if run.Attempts == 1 {
+			read, err = s.readAheadOffCore(at, run.To)
+		} else {
+			read, _, err = s.ReadOffCore(at, run.To, int(run.To-at), maxBytes)
+		}
+		if err == nil && len(read) == 0 {
 			err = &wal.DamageError{Shard: s.log.id, From: at, To: run.To}
 		}
-		return page, err
+		return append(page, read...), err
 	}
 	d, err := s.recordOffCore(at, run.Copy)
 	if err != nil {
