@@ -138,6 +138,11 @@ type watchedShard struct {
 func (x *watchedShard) push(ctx context.Context, n news) {
 	n.Shard = x.shard
 	select {
+	case x.news <- n: // a select of one case costs a third
+		return
+	default:
+	}
+	select {
 	case x.news <- n:
 	case <-ctx.Done():
 	}
@@ -175,16 +180,15 @@ func (x *watchedShard) follow(ctx context.Context) error {
 		return err
 	}
 	o := &x.options
-	events, err := conn.openControl(ctx, 0)
-	if err != nil {
-		return err
-	}
-	defer events.abort()
-	m, err := conn.exchange(ctx, events, wire.AppendMessage(nil, &wire.CacheWatch{
+	events, m, err := conn.control(ctx, &wire.CacheWatch{
 		CacheScope: x.cache.scope(), Key: o.Key, HasKey: o.Key != "", Prefix: o.Prefix, HasPrefix: o.Key == "",
 		Shard: x.shard, HasShard: o.Key == "",
 		Retained: x.retained, FromOffset: x.next, HasFromOffset: x.started && !x.retained,
-	}))
+	})
+	if err == nil {
+		defer events.free()
+		defer events.abort()
+	}
 	m, err = conn.answer(ctx, watchOp, name, m, err)
 	switch m := m.(type) {
 	case nil:

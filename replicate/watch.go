@@ -26,8 +26,9 @@ const (
 	watchCopyBytes = 16 << 20
 	// maxGatheredEvents is how many events are gathered in a pass, counted once for each watch that gets them.
 	maxGatheredEvents = 1 << 16
-	// watchReadBytes is about how much of what comes first is encoded at a time.
-	watchReadBytes = 256 << 10
+	// watchReadBytes is about how much of what comes first is read at a time, watchWriteBytes how much is written:
+	// the client takes one piece in while the next is encoded.
+	watchReadBytes, watchWriteBytes = 256 << 10, 32 << 10
 
 	// A lap looks at lapKeys keys every lapInterval, or at fewer for several starts, of which it takes lapWatches.
 	lapKeys     = 4096
@@ -375,7 +376,7 @@ func (ws *watches) close(l *core.Loop) {
 	ws.shard.host.local.Wake()
 }
 
-// FirstOffCore gives write the events that come before the queue, about watchReadBytes at a time, until it returns an
+// FirstOffCore gives write the events that come before the queue, about watchWriteBytes at a time, until it returns an
 // error. It waits for the disk and runs once, on any goroutine but a loop's. Errors: that of write, *fanout.CursorError
 // when compaction has overtaken the changes since From, of which those below Requested were written, *wal.DamageError,
 // or the failed read.
@@ -388,7 +389,7 @@ func (w *Watch) FirstOffCore(write func(events []byte) error) error {
 			break
 		}
 		events = appendEvent(events, c, w.Binary)
-		if len(events) >= watchReadBytes {
+		if len(events) >= watchWriteBytes {
 			if err := write(events); err != nil {
 				return err
 			}

@@ -2,6 +2,7 @@ package matrix
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -100,7 +101,7 @@ func TestCells(t *testing.T) {
 		if len(runs[name]) == 0 {
 			return 0
 		}
-		return slices.Sorted(slices.Values(runs[name]))[len(runs[name])/2]
+		return middle(runs[name])
 	}
 	fmt.Printf("%-24s %s us\n", loop, number(median(loop)))
 	for _, c := range cells() {
@@ -121,8 +122,53 @@ func buildFelixd(t *testing.T) string {
 	return program
 }
 
-// TestStarts measures how soon a watch has all values of a cache, and how soon a broker is there that was killed with a
-// million values of 4 KiB and 100,000 jobs that nobody has finished.
+// TestWatchStarts measures how soon a watch has all values of a cache: the first of a client, which finds a stream open,
+// and the next one, which opens one.
+func TestWatchStarts(t *testing.T) {
+	if !*measureCells {
+		t.Skip("go test -run WatchStarts -cells measures it")
+	}
+	ctx := t.Context()
+	p, err := load.StartProcess(ctx, load.ProcessConfig{Command: []string{buildFelixd(t)}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = p.End(syscall.SIGKILL) }()
+	for _, keys := range []int{100, 1000, 10_000} {
+		var took [2][]time.Duration
+		for run := range 21 {
+			c, err := p.Felix().Dial(ctx)
+			if err != nil {
+				t.Fatal(err)
+			}
+			k := c.Cache(fmt.Sprintf("small-%d", keys))
+			if fill(t, k, 1, 256); run == 0 {
+				fill(t, k, keys, 256)
+			}
+			for i := range took {
+				begun, n := time.Now(), 0
+				for change, err := range k.Watch(ctx, client.WatchOptions{Retained: true}) {
+					if err != nil || change.Synced {
+						took[i] = append(took[i], time.Since(begun))
+						break
+					}
+					n++
+				}
+				if n != keys {
+					t.Fatalf("%d of %d keys came", n, keys)
+				}
+			}
+			c.Close()
+		}
+		fmt.Printf("a watch has all %d values after %v, the next one after %v\n", keys, middle(took[0]), middle(took[1]))
+	}
+}
+
+// middle returns the median.
+func middle[T cmp.Ordered](all []T) T { return slices.Sorted(slices.Values(all))[len(all)/2] }
+
+// TestStarts measures how soon a broker is there that was killed with a million
+// values of 4 KiB and 100,000 jobs that nobody has finished.
 func TestStarts(t *testing.T) {
 	if !*measureCells {
 		t.Skip("go test -run Starts -cells writes 4 GiB")
@@ -139,25 +185,6 @@ func TestStarts(t *testing.T) {
 	c, err := p.Felix().Dial(ctx)
 	if err != nil {
 		t.Fatal(err)
-	}
-	for _, keys := range []int{100, 1000, 10_000} {
-		k := c.Cache(fmt.Sprintf("small-%d", keys))
-		fill(t, k, keys, 256)
-		var took []time.Duration
-		for range 15 {
-			begun, n := time.Now(), 0
-			for _, err := range k.Keys(ctx, "") {
-				if err != nil {
-					t.Fatal(err)
-				}
-				n++
-			}
-			if took = append(took, time.Since(begun)); n != keys {
-				t.Errorf("%d of %d keys came", n, keys)
-			}
-		}
-		slices.Sort(took)
-		fmt.Printf("a watch has all %d values after %v\n", keys, took[len(took)/2])
 	}
 	const values, jobs = 1_000_000, 100_000
 	before, err := load.ReadMetrics(ctx, p.Admin)
