@@ -404,6 +404,13 @@ func retry[T any](
 ) (T, error) {
 	ctx, cancel := c.untilClosing(ctx)
 	defer cancel()
+	return persist(c, ctx, r, op, stream, do)
+}
+
+// persist is retry for what ends with the client by itself, and so needs no context of its own.
+func persist[T any](
+	c *Client, ctx context.Context, r repetition, op, stream string, do func(context.Context) (T, error),
+) (T, error) {
 	var tried trial
 	for {
 		result, err := do(ctx)

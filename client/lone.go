@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -20,6 +21,7 @@ const (
 
 // A baton is the right to read a stream. The stream's reader has it, or a lone caller while the reader rests.
 type baton struct {
+	client *Client
 	source stream
 	guard  *sync.Mutex // of the stream, and of all that follows but alone
 	isIdle func() bool // nothing is out, and nobody is about to write
@@ -33,8 +35,8 @@ type baton struct {
 	alone int // answers in a row that came alone, each to a caller that waits; owned by who reads
 }
 
-func newBaton(source stream, guard *sync.Mutex, isIdle func() bool) baton {
-	return baton{source: source, guard: guard, isIdle: isIdle, resume: make(chan error, 1)}
+func newBaton(c *Client, source stream, guard *sync.Mutex, isIdle func() bool) baton {
+	return baton{client: c, source: source, guard: guard, isIdle: isIdle, resume: make(chan error, 1)}
 }
 
 // rest lets lone callers read. It returns when the reader has to, or why nobody can any more.
@@ -58,7 +60,7 @@ func (b *baton) rest() error {
 		case <-check.C:
 		}
 		b.guard.Lock()
-		if b.lone != nil && b.lone.Err() != nil && !b.late {
+		if b.lone != nil && cmp.Or(b.lone.Err(), b.client.calls.Err()) != nil && !b.late {
 			b.late = true
 			b.source.SetReadDeadline(time.Unix(1, 0))
 		}

@@ -26,7 +26,7 @@ func (q *request) write(c *Client, ctx context.Context) (wire.Message, error) {
 	case <-c.closing:
 		return nil, closedError(q.op, t.scope.Stream)
 	}
-	m, err := retry(c, ctx, isHarmless, q.op, t.scope.Stream, func(ctx context.Context) (wire.Message, error) {
+	m, err := persist(c, ctx, isHarmless, q.op, t.scope.Stream, func(ctx context.Context) (wire.Message, error) {
 		for {
 			m, err := q.once(ctx)
 			q.unknown = q.unknown || errors.Is(err, ErrOutcomeUnknown)

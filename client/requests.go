@@ -43,14 +43,14 @@ func send[T wire.Message](c *Client, ctx context.Context, q *request) (T, error)
 		m, err := q.write(c, ctx)
 		return expect[T](q.op, q.topic.scope.Stream, m, err)
 	}
-	m, err := retry(c, ctx, q.repeat, q.op, q.topic.scope.Stream, q.once)
+	m, err := persist(c, ctx, q.repeat, q.op, q.topic.scope.Stream, q.once)
 	return expect[T](q.op, q.topic.scope.Stream, m, err)
 }
 
 func (q *request) once(ctx context.Context) (wire.Message, error) {
 	t := q.topic
-	if ctx.Err() != nil {
-		return nil, contextError(q.op, t.scope.Stream, ctx)
+	if ctx.Err() != nil || t.client.calls.Err() != nil {
+		return nil, t.client.gaveUp(ctx, q.op, t.scope.Stream)
 	}
 	r, err := t.current(ctx, q.op)
 	if err != nil {
@@ -100,11 +100,12 @@ func (q *request) ask(ctx context.Context, s *requestStream) (wire.Message, erro
 		}
 		return s.conn.answer(context.Background(), q.op, name, m, nil)
 	case <-ctx.Done():
-		if q.repeat == isHarmless {
-			return nil, contextError(q.op, name, ctx)
-		}
-		return nil, lost(q.op, name, context.Cause(ctx))
+	case <-s.conn.client.closing:
 	}
+	if q.repeat == isHarmless {
+		return nil, s.conn.client.gaveUp(ctx, q.op, name)
+	}
+	return nil, lost(q.op, name, cmp.Or(context.Cause(ctx), ErrClosed))
 }
 
 // A requestStream carries requests of many callers, or those that one Serve answers. It may be used from any goroutine.
@@ -117,6 +118,7 @@ type requestStream struct {
 	ended    context.Context // its cause is an *Error
 	end      context.CancelCauseFunc
 
+	crowd  bool                    // the last answers came to several, who ask again together; guarded by mu
 	lastID uint64                  // guarded by mu
 	open   map[uint64]chan<- reply // that the broker has not answered, by id; nil at the end; guarded by mu
 }
@@ -180,7 +182,7 @@ func (b *broker) openRequests(ctx context.Context, v *server) (*requestStream, e
 		return nil, err
 	}
 	s := &requestStream{outbox: outbox{io: st}, conn: conn, server: v, open: make(map[uint64]chan<- reply)}
-	s.baton = newBaton(st, &s.mu, func() bool { return s.open != nil && len(s.open) == 0 })
+	s.baton = newBaton(b.client, st, &s.mu, func() bool { return s.open != nil && len(s.open) == 0 })
 	s.ended, s.end = context.WithCancelCause(context.Background())
 	if !b.client.spawn(s.read) || v != nil && v.concurrency == 1 && !b.client.spawn(s.watch) {
 		st.abort()
@@ -226,7 +228,7 @@ func (s *requestStream) send(f *wire.Call) {
 // all. Of callers only one whose request is small and alone does: the broker has answered everything before, so there
 // is room. A full stream would keep a caller beyond the end of its context.
 func (s *requestStream) flush() {
-	s.release(s.conn.client, s.server != nil || len(s.open) == 1 && len(s.out) <= maxLone)
+	s.release(s.conn.client, s.server != nil || len(s.open) == 1 && !s.crowd && len(s.out) <= maxLone)
 }
 
 // release is flush for whoever knows whether the caller may wait until the stream has room.
@@ -298,6 +300,7 @@ func (s *requestStream) take() error {
 			s.alone = 0
 		}
 		s.answers++
+		s.crowd = s.alone < 2
 		answer := s.open[id]
 		delete(s.open, id)
 		s.mu.Unlock()
