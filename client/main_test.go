@@ -2,13 +2,20 @@ package client
 
 import (
 	"context"
+	"flag"
+	"fmt"
+	"runtime"
 	"testing"
 	"time"
 
 	"go.uber.org/goleak"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	// Parallel tests mostly wait for time-outs of the protocol. The command line can still say otherwise.
+	flag.Set("test.parallel", fmt.Sprint(max(6, runtime.GOMAXPROCS(0))))
+	goleak.VerifyTestMain(m)
+}
 
 // within is a context for one step of a test.
 func within(t testing.TB) context.Context {
