@@ -2,6 +2,7 @@ package felix
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"path/filepath"
 	"runtime"
@@ -9,6 +10,7 @@ import (
 
 	"felix/netio/admin"
 	"felix/netio/identity"
+	"felix/netio/jwks"
 	"felix/replicate/catalog"
 	"felix/replicate/rights"
 )
@@ -16,6 +18,8 @@ import (
 const (
 	// sweepInterval is how late the end of a session may be noticed.
 	sweepInterval = time.Second
+	// auditPatience is how long the audit stream may take before /ready tells of it.
+	auditPatience = 5 * time.Second
 	// openNotice is how often the log says that a public broker asks for no token.
 	openNotice = 10 * time.Minute
 )
@@ -39,13 +43,18 @@ func (b *Broker) openSessions(state *catalog.State) error {
 	default:
 		b.open.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
 	}
+	b.providers = jwks.New(jwks.Config{
+		Now: c.Now, Changed: func() { b.sessions.Changed("") }, Loopback: !c.public, Private: c.OIDCAllowPrivate,
+	})
 	b.sessions = identity.NewSessions(identity.Config{
-		Any:       b.open.Load,
-		Secrets:   b.signing.byNumber,
-		AdminKey:  func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
-		ClientCAs: b.files.signers.Load,
-		MaxAge:    max(c.SessionMaxAge, 0),
-		Turn:      verifyInTurn(runtime.GOMAXPROCS(0)),
+		Any:          b.open.Load,
+		Secrets:      b.signing.byNumber,
+		AdminKey:     func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
+		ClientCAs:    b.files.signers.Load,
+		ProviderKeys: b.providers.Keys,
+		Algorithms:   c.algorithms,
+		MaxAge:       max(c.SessionMaxAge, 0),
+		Turn:         verifyInTurn(runtime.GOMAXPROCS(0)),
 	}, func(tenant string, look func(*rights.Tenant)) { b.catalog.ViewAccess(tenant, look) })
 	return nil
 }
@@ -98,7 +107,8 @@ func (b *Broker) tend() {
 		case <-ticker.C:
 		}
 		b.sessions.Sweep(b.config.Now())
-		b.server.CheckStored()
+		b.server.MeasureUsage()
+		b.providers.Keep(b.catalog.Issuers())
 		if b.elapsed()-read >= rereadInterval {
 			read = b.elapsed()
 			b.reread()
@@ -109,6 +119,29 @@ func (b *Broker) tend() {
 				b.log.Warn(warning)
 			}
 		}
+	}
+}
+
+// copyAudit copies events to the audit stream each second, and once more when the broker closes. It has a goroutine of
+// its own, since it waits for disks.
+func (b *Broker) copyAudit() {
+	ticker := time.NewTicker(sweepInterval)
+	defer ticker.Stop()
+	for last := false; !last; {
+		select {
+		case <-b.quit:
+			last = true
+			b.catalog.CountRepeated(b.config.Now().Add(time.Minute))
+		case <-ticker.C:
+			b.catalog.CountRepeated(b.config.Now())
+		}
+		ctx, cancel := context.WithTimeout(context.Background(), auditPatience)
+		var trouble *string
+		if err := b.catalog.CopyAudit(ctx); err != nil {
+			trouble = new(fmt.Sprintf("the newest events are not in the audit trail yet, and wait for the disk: %v", err))
+		}
+		cancel()
+		b.auditTrouble.Store(trouble)
 	}
 }
 
@@ -160,7 +193,7 @@ func (b *Broker) Tokens() string {
 	case b.open.Load():
 		return "any token is accepted"
 	case !b.catalog.Secured():
-		return "needed; for the first administrator: felix key create NAME --admin"
+		return "needed; for the first administrator: felix key create NAME --role admin"
 	}
 	return "needed"
 }

@@ -11,9 +11,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/go-jose/go-jose/v4"
+
 	"felix/fanout"
 	"felix/netio"
 	"felix/netio/admin"
+	"felix/netio/identity"
 	"felix/replicate"
 	"felix/replicate/catalog"
 	"felix/wal"
@@ -163,6 +166,15 @@ type Config struct {
 	// SessionMaxAge is how long open streams go on after their token has expired, at most a week
 	// [session_max_age_seconds]. Zero means 12 h, -1 not at all.
 	SessionMaxAge time.Duration
+	// TokenLife is how long the tokens are good that an exchange or a refresh gives, 2 s to 15 minutes
+	// [exchange_token_ttl_seconds]. Zero means 15 minutes.
+	TokenLife time.Duration
+	// OIDCAlgorithms are those that identity providers may sign with, with commas between them [oidc_algorithms]. Empty
+	// means RS256 and ES256.
+	OIDCAlgorithms string
+	// OIDCAllowPrivate lets identity providers have private addresses [oidc_allow_private]. The administrator of any
+	// tenant can then make the broker send a GET into its network.
+	OIDCAllowPrivate bool
 	// AutoCreate lets the first use of a name create tenant, namespace and stream, and clients create and delete streams
 	// by name [auto_create]. The default is On. At most 1,024 streams are made by first use,
 	// which is then refused with limit_exceeded.
@@ -219,6 +231,7 @@ type checkedConfig struct {
 	listen     netip.AddrPort
 	admin      netip.AddrPort // invalid when there is none
 	autoCreate bool
+	algorithms []jose.SignatureAlgorithm
 	public     bool // other machines can connect
 }
 
@@ -263,6 +276,11 @@ func (c Config) check() (checkedConfig, error) {
 		}
 	}
 	reached := c.Listen
+	if algorithms, err := identity.ParseAlgorithms(c.OIDCAlgorithms); err != nil {
+		bad("oidc_algorithms is %q: %v", c.OIDCAlgorithms, err)
+	} else {
+		checked.algorithms = algorithms
+	}
 	if checked.public = listen.IsValid() && !listen.Addr().IsLoopback(); !checked.public {
 		checked.public, reached = checked.admin.IsValid() && !checked.admin.Addr().IsLoopback(), c.Admin
 	}

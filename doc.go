@@ -17,6 +17,7 @@
 //	netio                            QUIC and TCP listeners, connections, streams, admission, answers
 //	replicate/catalog                tenants, namespaces, streams, lanes, rights: decided, written, applied
 //	netio/identity                   tokens, API keys and certificates become sessions
+//	netio/jwks                       the keys of identity providers
 //	replicate/rights                 rules, and who may do what by them
 //	replicate                        what a shard is: offsets, watermark, folds over its log such as producers
 //	fanout                           subscriptions, one encoded frame for all, rings, slow subscribers

@@ -27,6 +27,7 @@ wal/record:
 netio/wire:          wal/record
 replicate/rights:    netio/wire
 netio/identity:      replicate/rights
+netio/jwks:          replicate/rights
 core:                affinity
 wal:                 wal/record
 wal/faultfs:         wal
@@ -39,8 +40,8 @@ netio/udp:
 netio/tcp:
 netio/flow:
 netio:               replicate/rights netio/identity core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record
-netio/admin:         replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
-felix:               replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
+netio/admin:         netio/jwks replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
+felix:               netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
 client:              netio/flow netio/tcp netio/udp netio/wire wal/record
 client/clienttest:   felix client
 client/interop:
@@ -48,7 +49,7 @@ perf/load:           felix client
 perf/...:            felix client wal wal/record netio/udp netio/wire perf/...
 cmd/settings:        felix
 cmd/felixd:          felix affinity cmd/settings
-cmd/felix:           felix cmd/settings affinity client perf/load wal netio/wire netio/admin wal/record
+cmd/felix:           replicate/rights replicate/catalog netio/identity felix cmd/settings affinity client perf/load wal netio/wire netio/admin wal/record
 `
 
 // clockAllowed are the packages that may read a clock. The others are given one.

@@ -11,6 +11,7 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
+	"felix/netio/identity"
 	"felix/netio/udp"
 	"felix/netio/wire"
 	"felix/replicate"
@@ -89,6 +90,8 @@ var allLimits = []Limit{
 		What: "time in which a connection must authenticate a stream", AtBound: "it is closed, code 1"},
 	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Low: 1, High: 7 * 24 * 3600, Off: true,
 		What: "how long open streams go on when their token has expired", AtBound: "draining; the client connects again, with a new token"},
+	{Field: "TokenLife", Key: "exchange_token_ttl_seconds", Unit: "s", Low: 2, High: 900,
+		What: "how long a token of an exchange or a refresh opens streams", AtBound: "unauthenticated; the client refreshes it"},
 	{Field: "Limits.PreauthStreams", Key: "preauth_max_streams_per_conn", Unit: "streams", Low: 1, High: 1 << 16,
 		What: "unauthenticated streams of a connection that are read at a time", AtBound: "further ones wait, unread"},
 	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Unit: inBytes, Low: 1 << 10, High: 16 << 20,
@@ -243,6 +246,7 @@ var defaults = Config{
 	DevShards:     1,
 	DrainTimeout:  25 * time.Second,
 	SessionMaxAge: 12 * time.Hour,
+	TokenLife:     identity.Life,
 	DrainLinger:   100 * time.Millisecond,
 	Log:           Log{SyncInterval: 250 * time.Millisecond},
 	Limits:        Limits{}.WithDefaults(),

@@ -120,6 +120,9 @@ func (b *Broker) ownMetrics(emit func(name, help string, value float64)) {
 		open = 1
 	}
 	emit("felix_auth_open", "1 while any token is accepted", open)
+	waiting, lost := b.catalog.AuditBacklog()
+	emit("felix_audit_waiting", "events that the audit stream has not taken yet", float64(waiting))
+	emit("felix_audit_lost_total", "events that found no room to wait for the audit stream", float64(lost))
 	emit("felix_certificate_expires_timestamp_seconds", "end of the certificate that clients are shown",
 		float64(b.files.cert.Load().pair.Leaf.NotAfter.Unix()))
 	emit(fmt.Sprintf("felix_build_info{version=%q}", Version()), "1; the label is the version", 1)

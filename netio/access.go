@@ -53,7 +53,34 @@ func (st *stream) may(need *rights.Need, on rights.Object) *refusal {
 	if refused != nil {
 		return refused
 	}
-	return forbidden(grants.May(*need, on))
+	return st.audited(forbidden(grants.May(*need, on)))
+}
+
+// could reports whether the stream's client may do something that it has not asked for.
+func (st *stream) could(need rights.Need, on rights.Object) bool {
+	grants, _, refused := st.grants()
+	return refused == nil && grants.May(need, on) == nil
+}
+
+// cause says who the stream's client is, as far as that is known.
+func (st *stream) cause() catalog.Cause {
+	return catalog.Cause{
+		At: st.conn.server.config.Now().UTC(), Principal: st.principal, Of: st.tenant,
+		From: st.conn.session.RemoteAddr().String(),
+	}
+}
+
+// audited adds a refusal, if there is one, to the audit trail.
+func (st *stream) audited(r *refusal) *refusal {
+	if r != nil {
+		st.audit(catalog.Event{Tenant: st.tenant, Action: r.code.String(), Reason: r.message})
+	}
+	return r
+}
+
+func (st *stream) audit(v catalog.Event) {
+	v.Cause = st.cause()
+	st.conn.server.catalog.NoteRepeated(v)
 }
 
 func forbidden(err error) *refusal {
@@ -68,7 +95,8 @@ func (st *stream) isForeign(tenant []byte) *refusal {
 	if string(tenant) == st.tenant {
 		return nil
 	}
-	return refusef(wire.CodeForbidden, "tenant %q is not the one this stream authenticated for (%q)", brief(tenant), st.tenant)
+	return st.audited(refusef(wire.CodeForbidden, "tenant %q is not the one this stream authenticated for (%q)",
+		brief(tenant), st.tenant))
 }
 
 // renewAfter is how long a connection goes on after the first refusal for an identity that has ended: time for what is
@@ -160,9 +188,9 @@ func (st *stream) find(need *rights.Need, of part, tenant, namespace, name []byt
 	}
 	if refused := forbidden(grants.May(*need, on)); refused != nil {
 		if whole == "" {
-			refused = invalid("nothing can have the name %s/%s", brief(namespace), brief(name))
+			return nil, invalid("nothing can have the name %s/%s", brief(namespace), brief(name))
 		}
-		return nil, refused
+		return nil, st.audited(refused)
 	}
 	if !same {
 		found := st.conn.server.names(caches).Resolve(tenant, namespace, name)
@@ -189,13 +217,14 @@ func (st *stream) resolve(need *rights.Need, of part, tenant, namespace, name []
 	if need.See { // for whoever will use it, and not for those who only look
 		uses := *need
 		uses.Do &^= rights.NamespaceView
-		if found, refused = st.find(&uses, of, tenant, namespace, name); refused != nil {
+		if !st.could(uses, rights.At(tenant, namespace, name)) {
 			return nil, notFound(need.On, string(tenant), string(namespace), string(name))
 		}
 	}
 	caches := need.On == "cache"
 	names := st.conn.server.names(caches)
-	found, err := names.Ensure(st.conn.session.Context(), string(tenant), string(namespace), string(name))
+	ctx := catalog.WithCause(st.conn.session.Context(), st.cause())
+	found, err := names.Ensure(ctx, string(tenant), string(namespace), string(name))
 	if err != nil {
 		return nil, refusalFor(err)
 	}
@@ -221,7 +250,7 @@ func (st *stream) change(s wire.Scope, request wire.Message) error {
 	if refused == nil {
 		refused = st.isForeign([]byte(s.TenantID))
 	}
-	ctx, streams := st.conn.session.Context(), st.conn.server.catalog
+	ctx, streams := catalog.WithCause(st.conn.session.Context(), st.cause()), st.conn.server.catalog
 	if refused == nil && !streams.AutoCreates() {
 		refused = refusef(wire.CodeForbidden,
 			"clients may not create or delete streams here: auto_create is off; use the admin listener")

@@ -7,6 +7,7 @@ import (
 
 	"felix/netio/identity"
 	"felix/netio/wire"
+	"felix/replicate/catalog"
 	"felix/replicate/rights"
 	"felix/wal/record"
 )
@@ -117,6 +118,7 @@ func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
 		if errors.Is(err, rights.ErrForbidden) {
 			code = wire.CodeForbidden
 		}
+		st.audit(catalog.Event{Tenant: auth.TenantID, Action: code.String(), Reason: err.Error()})
 		return nil, st.authRefused(code, "%v", err)
 	}
 	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {
@@ -128,6 +130,7 @@ func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
 }
 
 // renew takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
+// Nothing is answered: after a bad token the stream goes on as it was, and the log says why.
 func (st *stream) renew(auth *wire.Auth) error {
 	if !st.features.Has(wire.FeatureRenewal) {
 		st.refuse(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
@@ -135,16 +138,15 @@ func (st *stream) renew(auth *wire.Auth) error {
 	}
 	session, refused := st.identify(auth)
 	if refused != nil {
-		return st.refuseFor(refused)
+		return nil
 	}
-	sessions := st.conn.server.config.Sessions
-	if auth.TenantID != st.tenant || session.Principal != st.principal {
-		sessions.Close(session)
-		return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("this stream is for %s of tenant %s; open another one for %s",
-			st.principal, st.tenant, session.Principal))
+	if auth.TenantID == st.tenant && session.Principal == st.principal {
+		session = st.session.Swap(session)
+	} else {
+		st.say(logAuth, "a stream of %s cannot go on with a token of %s", st.principal, session.Principal)
 	}
-	sessions.Close(st.session.Swap(session))
-	return st.reply(&wire.OK{})
+	st.conn.server.config.Sessions.Close(session)
+	return nil
 }
 
 // authFailed refuses the stream.

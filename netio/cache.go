@@ -140,8 +140,7 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 	}
 	a.Shard = s.ShardFor(a.Key, true)
 	if a.Op == replicate.DeleteValue {
-		_, refused := st.find(&reading, keysOf(key.Key, false), tenant, namespace, name)
-		a.unseen = refused != nil
+		a.unseen = !st.could(reading, objectOf(s).Key(key.Key))
 	}
 	return nil
 }

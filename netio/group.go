@@ -11,6 +11,8 @@ import (
 	"felix/core"
 	"felix/netio/wire"
 	"felix/replicate"
+	"felix/replicate/catalog"
+	"felix/replicate/rights"
 	"felix/wal/record"
 )
 
@@ -89,6 +91,9 @@ func (st *stream) askGroup(m wire.Message) {
 	a.Group = g.Group
 	if a.refused == nil {
 		a.refused = a.route(g)
+	}
+	if a.refused == nil && st.need.Do == rights.GroupManage {
+		st.audit(catalog.Event{Tenant: st.tenant, Action: m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String()})
 	}
 	a.done = a.refused != nil
 	st.owe()

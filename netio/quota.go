@@ -48,6 +48,12 @@ type QuotaConfig struct {
 
 // Usage is what a tenant uses of a broker.
 type Usage struct {
+	// Rates are those of the last second. They are measured only where they have a bound, so that other tenants' publishes
+	// write to no shared memory.
+	PublishBytes   int64 `json:"bytes_per_sec,omitempty"`
+	PublishRecords int64 `json:"msgs_per_sec,omitempty"`
+	DeliverBytes   int64 `json:"delivered_bytes_per_sec,omitempty"`
+
 	Connections   int64 `json:"connections"`
 	Subscriptions int64 `json:"subscriptions"`
 	Streams       int64 `json:"streams"` // caches included
@@ -62,6 +68,12 @@ func (s *Server) Quota(tenant string) (q rights.Quota, from string, used Usage) 
 	q, from = a.quotaOf(tenant)
 	if t := a.byName[tenant]; t != nil {
 		used.Connections, used.Subscriptions = t.connections.Load(), t.subscriptions.Load()
+		if rate := t.quota.Load(); rate != nil {
+			used.PublishBytes, used.PublishRecords = rate.Used().Bytes, rate.Used().Records
+		}
+		if rate := t.reads.Load(); rate != nil {
+			used.DeliverBytes = rate.Used().Bytes
+		}
 	}
 	a.mu.Unlock()
 	s.measure(map[string]*Usage{tenant: &used})
@@ -84,13 +96,18 @@ func (s *Server) measure(of map[string]*Usage) {
 	}
 }
 
-// CheckStored finds out which tenants store as much as they may. It is called every second, which is how late they are
-// stopped and let go on.
-func (s *Server) CheckStored() {
+// MeasureUsage samples the rates of tenants, and finds out which store as much as they may. It is called every second,
+// which is how late they are stopped and let go on.
+func (s *Server) MeasureUsage() {
 	a := &s.accounts
 	bounded, used := []*account(nil), make(map[string]*Usage)
 	a.mu.Lock()
 	for _, t := range a.byName {
+		for _, rate := range []*flow.Quota{t.quota.Load(), t.reads.Load()} {
+			if rate != nil {
+				rate.Sample()
+			}
+		}
 		if t.bounds.Load().StoredBytes > 0 {
 			bounded, used[t.name] = append(bounded, t), new(Usage)
 		}

@@ -266,6 +266,10 @@ func TestQuotaOfDeliveries(t *testing.T) {
 	if took, least := time.Since(began), 3*(time.Second*size/perSec-time.Millisecond); took < least { // a burst each
 		t.Errorf("4 records came within %v, want %v", took, least)
 	}
+	f.server.MeasureUsage()
+	if _, _, used := f.server.Quota("t1"); used.DeliverBytes/size != 4 {
+		t.Errorf("used: %+v", used)
+	}
 }
 
 // TestQuotaOfStoredBytes stops a tenant that stores as much as it may, in logs only, until something is trimmed.
@@ -280,7 +284,7 @@ func TestQuotaOfStoredBytes(t *testing.T) {
 	}
 	f.setQuota(rights.Quota{StoredBytes: 1000})
 	for _, full := range []bool{false, true} {
-		f.server.CheckStored()
+		f.server.MeasureUsage()
 		a := publish("stored")
 		if a.Failed != full || full && (a.Code != wire.CodeOverloaded || a.Reason != wire.ReasonTenantQuota || !strings.Contains(a.Message, "trim")) {
 			t.Errorf("full is %v: %+v", full, a)
@@ -292,7 +296,7 @@ func TestQuotaOfStoredBytes(t *testing.T) {
 	if err := stored.Shards[0].TrimOffCore(t.Context(), 1, replicate.AnyTime); err != nil {
 		t.Fatal(err)
 	}
-	f.server.CheckStored()
+	f.server.MeasureUsage()
 	if a := publish("stored"); a.Failed {
 		t.Errorf("after a trim: %+v", a)
 	}

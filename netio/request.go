@@ -92,16 +92,16 @@ func (st *stream) message(c *flow.Chunk, body []byte) error {
 	return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("%s is not served here", m.MessageType()))
 }
 
-// notServed answers a message that is in rights.Requests not.
+// notServed answers a message that has no row in rights.Requests.
 func (st *stream) notServed(m wire.Message) error {
+	if auth, ok := m.(*wire.Auth); ok {
+		return st.renew(auth)
+	}
 	if refused := st.mayAsk(); refused != nil {
 		return st.refuseFor(refused)
 	}
-	switch m := m.(type) {
-	case *wire.Unknown:
+	if m, ok := m.(*wire.Unknown); ok {
 		return st.unsupported(m.Unsupported())
-	case *wire.Auth:
-		return st.renew(m)
 	}
 	return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("%s is not a request", m.MessageType()))
 }

@@ -140,12 +140,11 @@ func TestRenewal(t *testing.T) {
 	if a := k.ack(); a.Failed {
 		t.Fatalf("%+v", a)
 	}
-	again(k, tokenOf(t, "bob", wall(), time.Hour))
-	k.wantError(wire.CodeInvalidRequest)
-	again(k, "bad")
-	k.wantError(wire.CodeUnauthenticated)
 	again(k, tokenOf(t, "ann", wall(), time.Hour))
-	if m, ok := k.message().(*wire.OK); !ok {
+	again(k, tokenOf(t, "bob", wall(), 3*time.Hour))
+	again(k, "bad")
+	k.send(&wire.Topology{})
+	if m, ok := k.message().(*wire.TopologyView); !ok {
 		t.Fatalf("a renewal is answered with %+v", m)
 	}
 	now.Store(int64(2 * time.Minute))

@@ -27,6 +27,7 @@ const tenant = "t1"
 type broker struct {
 	felix.Ready
 	t      *testing.T
+	token  string // for the admin listener
 	cmd    *exec.Cmd
 	stderr output
 	ended  chan struct{} // closed when the process is gone
@@ -141,6 +142,7 @@ func (b *broker) rest(method, path string, body any, codes ...int) []byte {
 		b.t.Fatal(err)
 	}
 	request.Header.Set("Content-Type", "application/json")
+	request.Header.Set("Authorization", "Bearer "+b.token)
 	request.Close = true // no connection is kept: its goroutines would outlive the test
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {

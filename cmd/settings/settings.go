@@ -111,6 +111,11 @@ func makeTable() []Setting {
 			func(c *felix.Config) *felix.AuthMode { return &c.Auth },
 			word[felix.AuthMode]{"tokens", felix.AuthTokens}, word[felix.AuthMode]{"any", felix.AuthAny}),
 		number("session_max_age_seconds"),
+		number("exchange_token_ttl_seconds"),
+		text("oidc_algorithms", "RS256,ES256", "RS*, PS*, ES*, EdDSA", "what identity providers may sign their tokens with",
+			func(c *felix.Config) *string { return &c.OIDCAlgorithms }),
+		boolean("oidc_allow_private", false, "lets identity providers have private addresses, which tenants can then probe",
+			func(c *felix.Config, on bool) { c.OIDCAllowPrivate = on }),
 		boolean("auto_create", true, "first use of a name creates tenant, namespace and stream, at most 1,024 streams; clients may create and delete streams",
 			func(c *felix.Config, on bool) {
 				if c.AutoCreate = felix.Off; on {

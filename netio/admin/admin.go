@@ -20,6 +20,7 @@ import (
 
 	"felix/netio"
 	"felix/netio/identity"
+	"felix/netio/jwks"
 	"felix/replicate"
 	"felix/replicate/catalog"
 	"felix/replicate/rights"
@@ -28,7 +29,7 @@ import (
 // Bounds of the listener.
 const (
 	maxConnections  = 64
-	maxHeaderBytes  = 16 << 10
+	maxHeaderBytes  = 16 << 10 // and 4 KiB that net/http adds: room for the largest token
 	maxBodyBytes    = 64 << 10
 	maxProfile      = 60 * time.Second
 	headerTimeout   = 5 * time.Second
@@ -50,6 +51,10 @@ type Config struct {
 	// Sessions say who sends a request, by Now.
 	Sessions *identity.Sessions
 	Now      func() time.Time
+	// Providers has the keys of identity providers.
+	Providers *jwks.Cache
+	// TokenLife is how long the tokens are good that are given out.
+	TokenLife time.Duration
 	// Subscriptions lists subscriptions; see netio.Server.Subscriptions.
 	Subscriptions func(context.Context, netio.SubscriptionQuery) (page []netio.SubscriptionInfo, more bool, err error)
 	// Readiness answers /ready. It must not block.
@@ -185,7 +190,8 @@ func (s *Server) route() {
 	s.serve("GET /metrics", s.metrics)
 	s.serve("GET /debug/pprof/", profile)
 	s.serve("POST /debug/pprof/", pprof.Symbol)
-	s.serve("POST /v1/cluster/rotate-secret", s.rotateSecret)
+	s.serve("POST /v1/cluster/rotate-secret", s.audited("rotate_secret", s.rotateSecret))
+	s.serve("GET /v1/audit", s.listAudit)
 	s.routeCluster()
 	s.serve("GET /v1/openapi.json", s.openapi)
 	s.serve("GET /v1/whoami", s.whoami)
@@ -211,17 +217,17 @@ func (s *Server) route() {
 	s.serve("GET"+stream, s.getStream)
 	s.serve("PATCH"+stream, s.patchStream)
 	s.serve("DELETE"+stream, s.deleteStream)
-	s.serve("POST"+stream+"/trim", s.trimStream)
+	s.serve("POST"+stream+"/trim", s.audited("trim_stream", s.trimStream))
 	s.serve("GET"+stream+"/subscriptions", s.listSubscriptions)
 	s.serve("GET"+stream+"/groups", s.onGroups((*groupCall).list))
-	s.serve("POST"+stream+"/groups", s.onGroups((*groupCall).create))
+	s.serve("POST"+stream+"/groups", s.audited("create_group", s.onGroups((*groupCall).create)))
 	const group = stream + "/groups/{group}"
 	s.serve("GET"+group, s.onGroups((*groupCall).describe))
-	s.serve("DELETE"+group, s.onGroups((*groupCall).remove))
-	s.serve("POST"+group+"/seek", s.onGroups((*groupCall).move))
+	s.serve("DELETE"+group, s.audited("delete_group", s.onGroups((*groupCall).remove)))
+	s.serve("POST"+group+"/seek", s.audited("seek_group", s.onGroups((*groupCall).move)))
 	s.serve("GET"+group+"/dead-letters", s.onGroups((*groupCall).letters))
-	s.serve("POST"+group+"/dead-letters/redrive", s.onGroups(unlist(replicate.GroupRedrive)))
-	s.serve("POST"+group+"/dead-letters/discard", s.onGroups(unlist(replicate.GroupDiscard)))
+	s.serve("POST"+group+"/dead-letters/redrive", s.audited("redrive", s.onGroups(unlist(replicate.GroupRedrive))))
+	s.serve("POST"+group+"/dead-letters/discard", s.audited("discard", s.onGroups(unlist(replicate.GroupDiscard))))
 	s.serve("GET"+namespace+"/caches", s.listCaches)
 	s.serve("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"
@@ -298,11 +304,7 @@ func (s *Server) live(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) ready(w http.ResponseWriter, r *http.Request) {
 	answer := s.config.Readiness()
-	who, leave, err := s.identify(r)
-	if err == nil {
-		leave()
-	}
-	if err != nil || who.grants.Rights(rights.Cluster)&rights.NodeView == 0 {
+	if who := callerOf(r); s.identify(r, who) != nil || who.grants.Rights(rights.Cluster)&rights.NodeView == 0 {
 		answer.Reasons, answer.Warnings = nil, nil // they name streams and addresses
 	}
 	if answer.Reasons == nil {
@@ -367,5 +369,8 @@ type failure struct {
 }
 
 func writeError(w http.ResponseWriter, status int, code, message string) {
+	if o, ok := w.(*outcome); ok {
+		o.status, o.failure = status, failure{code, message}
+	}
 	writeJSON(w, status, failure{code, message})
 }

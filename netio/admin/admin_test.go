@@ -20,6 +20,7 @@ import (
 	"felix/fanout"
 	"felix/netio"
 	"felix/netio/identity"
+	"felix/netio/jwks"
 	"felix/replicate"
 	"felix/replicate/catalog"
 	"felix/replicate/rights"
@@ -78,10 +79,13 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	}, func(tenant string, look func(*rights.Tenant)) { f.catalog.ViewAccess(tenant, look) })
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, Changed: sessions.Changed})
 	f.open.Store(true)
+	providers := jwks.New(jwks.Config{Now: time.Now, Loopback: true})
+	t.Cleanup(providers.Close)
 	f.server, err = Listen(Config{
-		Listen:   netip.MustParseAddrPort("127.0.0.1:0"),
-		Catalog:  f.catalog,
-		Sessions: sessions,
+		Listen:    netip.MustParseAddrPort("127.0.0.1:0"),
+		Catalog:   f.catalog,
+		Sessions:  sessions,
+		Providers: providers,
 		Quota: func(tenant string) (q rights.Quota, from string, used netio.Usage) {
 			f.catalog.ViewAccess(tenant, func(t *rights.Tenant) { q = t.Quota })
 			return q, netio.QuotaSet, netio.Usage{Streams: 3}

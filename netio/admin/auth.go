@@ -3,7 +3,6 @@ package admin
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/http"
 	"strings"
@@ -23,7 +22,7 @@ type caller struct {
 
 type callerKey struct{}
 
-// callerOf returns who has sent a request that needs somebody.
+// callerOf returns who has sent a request. For a public route that is nobody, until its handler finds out.
 func callerOf(r *http.Request) *caller { return r.Context().Value(callerKey{}).(*caller) }
 
 // serve answers requests that rights.Routes has a row for, when their caller may send them. callerOf tells the handler
@@ -38,29 +37,30 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 		s.routes[path] = methods{}
 		s.mux.Handle(path, s.routes[path])
 	}
-	if need.Public {
-		s.routes[path][method] = handle
-		return
-	}
-	s.routes[path][method] = func(w http.ResponseWriter, r *http.Request) {
-		who, leave, err := s.identify(r)
-		if err == nil {
-			defer leave()
-			err = who.grants.May(need, need.Object(r.PathValue))
+	s.routes[path][method] = func(plain http.ResponseWriter, r *http.Request) {
+		w, who := &outcome{ResponseWriter: plain}, new(caller)
+		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, who))
+		defer s.noteRefusal(w, r)
+		w.Header().Set("Cache-Control", "no-store")
+		if !need.Public {
+			err := s.identify(r, who)
+			if err == nil {
+				err = who.grants.May(need, need.Object(r.PathValue))
+			}
+			if err != nil {
+				answerError(w, err)
+				return
+			}
 		}
-		switch {
-		case errors.Is(err, rights.ErrForbidden):
-			writeError(w, http.StatusForbidden, "forbidden", err.Error())
-		case err != nil:
-			w.Header().Set("WWW-Authenticate", "Bearer")
-			writeError(w, http.StatusUnauthorized, "unauthenticated", err.Error())
-		default:
-			ctx := context.WithValue(r.Context(), callerKey{}, who)
-			handle(w, r.WithContext(catalog.WithCause(ctx, catalog.Cause{
-				Principal: who.Principal, From: cmp.Or(strings.TrimPrefix(r.RemoteAddr, "@"), "admin socket"), At: s.config.Now().Unix(),
-			})))
-		}
+		handle(w, r.WithContext(catalog.WithCause(r.Context(), s.cause(r))))
 	}
+}
+
+func bearer(r *http.Request) string {
+	if scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); strings.EqualFold(scheme, "Bearer") {
+		return token
+	}
+	return ""
 }
 
 func placeOf(r *http.Request) *place { return r.Context().Value(placeKey{}).(*place) }
@@ -68,14 +68,15 @@ func placeOf(r *http.Request) *place { return r.Context().Value(placeKey{}).(*pl
 // root is whoever comes by the socket.
 var root = rights.Identity{Root: true, Principal: "root"}
 
-// identify finds out who has sent a request. leave follows, when there is no error.
-func (s *Server) identify(r *http.Request) (who *caller, leave func(), err error) {
+// identify finds out who has sent a request.
+func (s *Server) identify(r *http.Request, who *caller) error {
 	if placeOf(r).local {
-		return &caller{Identity: root, grants: rights.NewTenant("").Grants(root)}, func() {}, nil
+		*who = caller{Identity: root, grants: rights.NewTenant("").Grants(root)}
+		return nil
 	}
-	token, _ := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
+	token := bearer(r)
 	shown := identity.Presented{
-		Tenant:   cmp.Or(identity.TenantOf(token), r.PathValue("tenant"), "default"),
+		Tenant:   cmp.Or(identity.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
 		Token:    token,
 		Audience: identity.ControlPlane,
 	}
@@ -84,16 +85,13 @@ func (s *Server) identify(r *http.Request) (who *caller, leave func(), err error
 	}
 	session, err := s.config.Sessions.Open(shown, s.config.Now())
 	if err != nil {
-		return nil, nil, err
+		return err
 	}
+	defer s.config.Sessions.Close(session)
 	s.places.know(placeOf(r))
-	leave = func() { s.config.Sessions.Close(session) }
-	grants, _, err := session.Grants()
-	if err != nil {
-		leave()
-		return nil, nil, err
-	}
-	return &caller{session.Identity, grants, session.Expires}, leave, nil
+	who.Identity, who.expires = session.Identity, session.Expires
+	who.grants, _, err = session.Grants()
+	return err
 }
 
 type rotateRequest struct {

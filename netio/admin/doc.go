@@ -16,6 +16,8 @@
 //	/v1/tenants/T/keys[/K]     GET, POST, DELETE; API keys, whose text is in the answer to the POST only
 //	/v1/tenants/T/barred       GET, DELETE; POST is /refresh-tokens/revoke
 //	/v1/tenants/T/idp-issuers[/URL], /signing-keys[/KID], /.well-known/jwks.json
+//	/v1/tenants/T/token/exchange, /token/refresh   POST; tokens of felix, see tokens.go
+//	/v1/tenants/T/audit, /v1/audit                 GET; since=TIME
 //	/v1/whoami                 GET; who asks, and what he may do
 //	/v1/openapi.json           GET; all of this for machines
 //	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   what published tools ask clusters; see nodes.go

@@ -50,6 +50,12 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", life, old, maxKeyLife))
 		return
 	}
+	known := false
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) { _, known = t.Keys[body.Name] })
+	if !known && body.OldExpiresInSeconds != nil {
+		answerError(w, fmt.Errorf("key %w: %q; only one that exists gets another secret", rights.ErrNotFound, body.Name))
+		return
+	}
 	var secret [32]byte
 	rand.Read(secret[:])
 	text := identity.NewKey(r.PathValue("tenant"), body.Name, secret)
@@ -123,30 +129,6 @@ func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
 	} else {
 		answerOne(w, Revoked{min(revision, 1)}, err)
 	}
-}
-
-func issuersOf(t *rights.Tenant, _ *rights.Grants) (list []rights.Issuer) {
-	for _, url := range slices.Sorted(maps.Keys(t.Issuers)) {
-		list = append(list, t.Issuers[url])
-	}
-	return list
-}
-
-func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
-	var body rights.Issuer
-	if !readBody(w, r, &body) {
-		return
-	}
-	body.Revision = 0
-	before := false
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) { _, before = t.Issuers[body.URL] })
-	_, err := s.change(r, rights.Change{Issuer: &body})
-	answerCreated(w, !before, body, err)
-}
-
-func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
-	_, err := s.change(r, rights.Change{Issuer: &rights.Issuer{URL: r.PathValue("issuer")}, Remove: true})
-	answerDeleted(w, err)
 }
 
 // SigningKey is the JSON of a key that signs the tokens of a tenant, or did. Nobody is told more of it.

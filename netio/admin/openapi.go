@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/replicate/catalog"
 	"felix/replicate/rights"
 )
 
@@ -36,6 +37,10 @@ var bodies = map[string]struct {
 	"barred":            {Barred{}, Barred{}, true},
 	"revoke":            {Barred{}, Revoked{}, false},
 	"idp-issuers":       {rights.Issuer{}, rights.Issuer{}, true},
+	"test":              {trialRequest{}, Trial{}, false},
+	"exchange":          {exchangeRequest{}, Tokens{}, false},
+	"refresh":           {refreshRequest{}, Tokens{}, false},
+	"audit":             {nil, catalog.Event{}, true},
 	"signing-keys":      {nil, SigningKey{}, true},
 	"activate":          {nil, SigningKey{}, false},
 	"rotate-secret":     {rotateRequest{}, nil, false},

@@ -27,6 +27,10 @@ func (s *Server) routeAccess(tenant string) {
 	s.serve("GET"+tenant+"/idp-issuers", listOf(s, func(i rights.Issuer) string { return i.URL }, issuersOf))
 	s.serve("POST"+tenant+"/idp-issuers", s.createIssuer)
 	s.serve("DELETE"+tenant+"/idp-issuers/{issuer}", s.deleteIssuer)
+	s.serve("POST"+tenant+"/idp-issuers/{issuer}/test", s.tryIssuer)
+	s.serve("POST"+tenant+"/token/exchange", onTokens(s, s.exchange))
+	s.serve("POST"+tenant+"/token/refresh", onTokens(s, s.refresh))
+	s.serve("GET"+tenant+"/audit", s.listAudit)
 	s.serve("GET"+tenant+"/.well-known/jwks.json", s.jwks)
 	s.serve("GET"+tenant+"/signing-keys", listOf(s, func(k SigningKey) string { return k.KID }, s.signingKeysOf))
 	s.serve("POST"+tenant+"/signing-keys", s.stageKey)
@@ -144,12 +148,16 @@ type Caller struct {
 
 func (s *Server) whoami(w http.ResponseWriter, r *http.Request) {
 	who := callerOf(r)
-	answer := Caller{
-		TenantID: who.Tenant, Principal: who.Principal, Groups: who.Groups, Via: who.Via, ExpiresAt: who.expires,
+	writeJSON(w, http.StatusOK, s.callerJSON(who.Identity, who.expires))
+}
+
+func (s *Server) callerJSON(who rights.Identity, expires time.Time) *Caller {
+	answer := &Caller{
+		TenantID: who.Tenant, Principal: who.Principal, Groups: who.Groups, Via: who.Via, ExpiresAt: expires,
 		LimitedTo: who.Bound, Rules: []rights.Rule{},
 	}
 	s.config.Catalog.ViewAccess(who.Tenant, func(t *rights.Tenant) {
-		answer.Rules = append(answer.Rules, t.Held(who.Identity)...)
+		answer.Rules = append(answer.Rules, t.Held(who)...)
 	})
-	writeJSON(w, http.StatusOK, answer)
+	return answer
 }

@@ -136,7 +136,7 @@ func TestIssuers(t *testing.T) {
 	f := newFixture(t)
 	f.scope()
 	const path = "/v1/tenants/t1/idp-issuers"
-	const idp = `{"issuer":"https://idp.example/realms/felix","audiences":["felix"],"claim_mappings":{"subject_claim":"sub","groups_claim":"groups"}}`
+	const idp = `{"issuer":"https://127.0.0.1:1/realms/felix","audiences":["felix"],"claim_mappings":{"subject_claim":"sub","groups_claim":"groups"}}`
 	f.want("POST", path, idp, 201, idp)
 	f.want("POST", path, idp, 200, idp)
 	f.refused("POST", path, `{"issuer":"http://idp.example","audiences":["felix"]}`, 400, "invalid_request", "https")
@@ -145,9 +145,9 @@ func TestIssuers(t *testing.T) {
 	if len(issuers.Items) != 1 || issuers.Items[0].Claims.Groups != "groups" {
 		t.Errorf("%+v", issuers)
 	}
-	one := path + "/" + url.PathEscape("https://idp.example/realms/felix")
+	one := path + "/" + url.PathEscape("https://127.0.0.1:1/realms/felix")
 	f.want("DELETE", one, "", 204, "")
-	f.refused("DELETE", one, "", 404, "not_found", "idp.example")
+	f.refused("DELETE", one, "", 404, "not_found", "127.0.0.1:1")
 }
 
 func TestSigningKeys(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 
 	"felix/core"
 	"felix/fanout"
+	"felix/netio/identity"
 	"felix/replicate"
 	"felix/replicate/catalog"
 	"felix/replicate/rights"
@@ -503,6 +504,9 @@ func contentsJSON(ctx context.Context, stream *replicate.Stream) Stream {
 
 // readBody reads one JSON object into body. It has answered when it returns false.
 func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
+	if o, ok := w.(*outcome); ok {
+		o.body = body
+	}
 	decoder := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxBodyBytes))
 	decoder.DisallowUnknownFields()
 	err := decoder.Decode(body)
@@ -608,6 +612,11 @@ func answerError(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusBadRequest, "invalid_request", strings.TrimPrefix(err.Error(), "invalid: "))
 	case errors.Is(err, rights.ErrForbidden):
 		writeError(w, http.StatusForbidden, "forbidden", err.Error())
+	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrRevoked), errors.Is(err, identity.ErrEnded):
+		w.Header().Set("WWW-Authenticate", "Bearer")
+		writeError(w, http.StatusUnauthorized, "unauthenticated", err.Error())
+	case errors.Is(err, errBusy):
+		writeError(w, http.StatusServiceUnavailable, "busy", err.Error())
 	case errors.Is(err, rights.ErrConflict):
 		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "conflict: "))
 	case errors.Is(err, core.ErrClosed):

@@ -18,8 +18,10 @@ const maxOverdraft = 5 * time.Second
 // A rate is a token bucket that is refilled at perSecond. Any batch passes while tokens remain; a larger one leaves a
 // debt of at most maxOverdraft.
 type rate struct {
-	perSecond int64 // 0 bounds nothing
-	bucket    Bucket
+	perSecond  int64 // 0 bounds nothing
+	bucket     Bucket
+	used       atomic.Int64 // since Quota.Sample
+	lastSecond atomic.Int64
 }
 
 // empty returns for how long the bucket lets nothing through; 0 or less when it does.
@@ -43,7 +45,10 @@ func (r *rate) take(now, burst time.Duration, n int64, force bool) (empty time.D
 	if force {
 		limit = NoLimit
 	}
-	return r.bucket.Take(now, cost, limit, burst+maxOverdraft)
+	if empty = r.bucket.Take(now, cost, limit, burst+maxOverdraft); empty <= 0 {
+		r.used.Add(n)
+	}
+	return empty
 }
 
 // A Quota is what a tenant may publish, shared by its streams on all cores.
@@ -68,6 +73,16 @@ func NewQuota(perSecond Volume, burst time.Duration, now func() time.Duration) *
 
 // PerSecond returns the rates as given to NewQuota.
 func (q *Quota) PerSecond() Volume { return q.perSecond }
+
+// Sample ends a second for Used.
+func (q *Quota) Sample() {
+	for _, r := range []*rate{&q.bytes, &q.records} {
+		r.lastSecond.Store(r.used.Swap(0))
+	}
+}
+
+// Used returns what was taken between the last two calls of Sample. What has no bound is not counted.
+func (q *Quota) Used() Volume { return Volume{q.bytes.lastSecond.Load(), q.records.lastSecond.Load()} }
 
 // Try takes v, or nothing; then it returns for how long the quota will be used up. It does not look at who waits.
 func (q *Quota) Try(v Volume) (empty time.Duration) {

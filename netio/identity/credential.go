@@ -54,7 +54,7 @@ type Config struct {
 	ClientCAs func() *x509.CertPool
 	// ProviderKeys returns the cached keys of an issuer, nil when there are none yet. Where they lack the one that a token
 	// names, it has them fetched again; kid is empty when there is no token. The last keys count while a provider is away.
-	ProviderKeys func(tenant string, i *rights.Issuer, kid string) []jose.JSONWebKey
+	ProviderKeys func(i *rights.Issuer, kid string) []jose.JSONWebKey
 	// Algorithms of providers' tokens. Nil means RS256 and ES256.
 	Algorithms []jose.SignatureAlgorithm
 	// MaxAge is how long open streams go on when their token has expired.
@@ -72,9 +72,19 @@ type Presented struct {
 	Certificates []*x509.Certificate
 }
 
+// A Kind is what was presented.
+type Kind uint8
+
+// The kinds that can be exchanged for a token of felix. The others have the zero Kind.
+const (
+	APIKey Kind = iota + 1
+	ProviderToken
+)
+
 // A Credential is what was presented, verified.
 type Credential struct {
 	rights.Identity
+	Kind    Kind
 	Expires time.Time // zero: never
 	// NoGroups: the provider has left out the groups because they are too many.
 	NoGroups bool
@@ -109,7 +119,7 @@ func (c *Config) Verify(t *rights.Tenant, p Presented, now time.Time) (found *Cr
 		return nil, err
 	}
 	found.Tenant, found.revision = t.Name, cmp.Or(found.revision, t.Revision)
-	if err := found.check(t); err != nil {
+	if err := found.Check(t); err != nil {
 		return nil, err
 	}
 	if err := expired(found.Expires, now); err != nil {
@@ -129,10 +139,13 @@ func refuse(format string, args ...any) error {
 	return fmt.Errorf("%w: "+format, append([]any{ErrUnauthenticated}, args...)...)
 }
 
-// check reports whether a credential that was verified is still good.
-func (c *Credential) check(t *rights.Tenant) error {
+// Check reports whether a credential that was verified is still good.
+func (c *Credential) Check(t *rights.Tenant) error {
 	if since, ok := t.Since(c.Via); !ok || since > c.revision || c.stands != nil && !c.stands(t) {
 		return fmt.Errorf("%w: what vouched for %s is gone", ErrRevoked, cmp.Or(c.Principal, "clients without a token"))
+	}
+	if _, ended := t.Replayed[c.Chain]; ended {
+		return fmt.Errorf("%w: a refresh token of this login was used twice; log in again", ErrRevoked)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
 		if _, barred := t.Barred[subject]; barred && !c.Root {
@@ -140,6 +153,14 @@ func (c *Credential) check(t *rights.Tenant) error {
 		}
 	}
 	return nil
+}
+
+// Until returns when it expires, zero for never. For an API key that can change.
+func (c *Credential) Until(t *rights.Tenant) time.Time {
+	if c.until != nil {
+		return c.until(t)
+	}
+	return c.Expires
 }
 
 func (c *Config) isAdminKey(hash [sha256.Size]byte) bool {
@@ -153,6 +174,7 @@ type claims struct {
 	Permissions []rights.Permission `json:"perms,omitzero"` // its bound
 	Groups      []string            `json:"groups,omitempty"`
 	Via         string              `json:"via,omitempty"`
+	Chain       string              `json:"sid,omitempty"`
 	Revision    uint64              `json:"rev"` // of the tenant when it was made
 }
 
@@ -184,6 +206,9 @@ func (c *Config) verifyJWT(t *rights.Tenant, p Presented, now time.Time) (*Crede
 	if err == nil {
 		err = json.Unmarshal(body, &of)
 	}
+	if err != nil && of.Issuer != issuer {
+		err = json.Unmarshal(body, &of.Claims) // a provider may mean something else by the names of our claims
+	}
 	switch {
 	case err != nil:
 		return nil, refuse("the token is no JWT")
@@ -192,7 +217,8 @@ func (c *Config) verifyJWT(t *rights.Tenant, p Presented, now time.Time) (*Crede
 	}
 	i, ok := t.Issuers[of.Issuer]
 	if !ok {
-		return nil, refuse("the token is from %.200q, and tenant %q does not know that issuer", of.Issuer, t.Name)
+		return nil, refuse("the token is from %.200q, and tenant %q does not know that issuer; its administrator can "+
+			"add it, exactly so (felix issuer add)", of.Issuer, t.Name)
 	}
 	return c.verifyProviders(t, &i, p.Token, now)
 }

@@ -43,7 +43,7 @@ func newBroker(t testing.TB) *broker {
 	b := &broker{Tenant: rights.NewTenant("t"), secrets: map[uint32][]byte{1: []byte("one"), 2: []byte("two")}}
 	b.Config = Config{
 		Any: func() bool { return b.any }, Cluster: "c", Secrets: func() map[uint32][]byte { return b.secrets },
-		ProviderKeys: func(string, *rights.Issuer, string) []jose.JSONWebKey { return b.keys }, MaxAge: time.Hour,
+		ProviderKeys: func(*rights.Issuer, string) []jose.JSONWebKey { return b.keys }, MaxAge: time.Hour,
 	}
 	b.change(t, rights.Change{Issuer: &rights.Issuer{URL: provider, Audiences: []string{"felix"},
 		Claims: rights.ClaimMappings{Groups: "realm_access.roles"}}})
@@ -409,11 +409,11 @@ func TestRetiredSecret(t *testing.T) {
 	if _, err := b.verify(token, start); !errors.Is(err, ErrUnauthenticated) {
 		t.Errorf("retired: %v", err)
 	}
-	if err := found.check(b.Tenant); err != nil {
+	if err := found.Check(b.Tenant); err != nil {
 		t.Error(err)
 	}
 	delete(b.secrets, 2)
-	if err := found.check(b.Tenant); !errors.Is(err, ErrRevoked) {
+	if err := found.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
 		t.Errorf("gone: %v", err)
 	}
 }
@@ -431,7 +431,7 @@ func TestAdminKey(t *testing.T) {
 		t.Errorf("another key: %+v", found)
 	}
 	hash = sha256.Sum256(nil)
-	if err := found.check(b.Tenant); !errors.Is(err, ErrRevoked) {
+	if err := found.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
 		t.Errorf("it was replaced: %v", err)
 	}
 	b.AdminKey = func() []byte { return nil }

@@ -8,6 +8,8 @@
 //	certificate, with an empty token              cert:SAN               crypto/x509, signers that are handed in
 //	the administrator's key                       root                   SHA-256, handed in
 //
+// A login with a provider is kept alive by a chain of refresh tokens, each good once (refresh.go).
+//
 // # A session and its epoch
 //
 // Sessions remembers what was verified, since clients show one token on 41 streams, and lists who is there. Each

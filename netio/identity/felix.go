@@ -19,7 +19,7 @@ import (
 
 const issuer = "felix-auth" // of our tokens
 
-// Life is how long a token is good. A secret outlives those who sign with it by as much.
+// Life is how long a token is good at most. A secret outlives those who sign with it by as much.
 const Life = 15 * time.Minute
 
 // A signingKey is derived: nobody keeps it.
@@ -98,15 +98,15 @@ func (c *Config) Mint(t *rights.Tenant, id rights.Identity, audience []string, n
 		Claims: jwt.Claims{Issuer: issuer, Subject: id.Principal, Audience: audience, IssuedAt: jwt.NewNumericDate(now),
 			Expiry: jwt.NewNumericDate(expires)},
 		Tenant: t.Name, Permissions: id.Bound, Groups: id.Groups, Via: id.Via,
-		Revision: t.Revision,
+		Chain: id.Chain, Revision: t.Revision,
 	})
 	if err != nil {
 		return "", err
 	}
 	text := k.header() + "." + encoding.EncodeToString(body)
 	if len(text) > maxToken-100 {
-		return "", fmt.Errorf("a token for %s would have more than %d bytes; have the provider name fewer groups",
-			id.Principal, maxToken)
+		return "", fmt.Errorf("%w token for %s: it would have more than %d bytes; ask for less, or have the provider "+
+			"name fewer groups", rights.ErrInvalid, id.Principal, maxToken)
 	}
 	return text + "." + encoding.EncodeToString(ed25519.Sign(c.derive(t, k), []byte(text))), nil
 }
@@ -138,7 +138,7 @@ func (c *Config) verifyOurs(t *rights.Tenant, p Presented, parts []string, of *c
 			p.Audience)
 	}
 	found := &Credential{Expires: of.Expiry.Time(), revision: of.Revision, Identity: rights.Identity{
-		Principal: of.Subject, Groups: of.Groups, Bound: of.Permissions, Via: of.Via,
+		Principal: of.Subject, Groups: of.Groups, Bound: of.Permissions, Via: of.Via, Chain: of.Chain,
 	}}
 	found.stands = func(t *rights.Tenant) bool {
 		_, known := c.Secrets()[k.secret]

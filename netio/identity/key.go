@@ -51,7 +51,7 @@ func verifyKey(t *rights.Tenant, text string) (*Credential, error) {
 	if subtle.ConstantTimeCompare(k.Hash, hash)|subtle.ConstantTimeCompare(k.Old, hash) == 0 {
 		return nil, refuse("API key %s/%s is not known: it was removed or replaced", tenant, name)
 	}
-	found := &Credential{Identity: rights.Identity{Principal: "key:" + name, Via: "key:" + name}}
+	found := &Credential{Kind: APIKey, Identity: rights.Identity{Principal: "key:" + name, Via: "key:" + name}}
 	found.stands = func(t *rights.Tenant) bool {
 		k := t.Keys[name]
 		return string(k.Hash) == string(hash) || string(k.Old) == string(hash)

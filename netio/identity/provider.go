@@ -22,6 +22,26 @@ import (
 // maxTried bounds the keys that are tried for a token that names none.
 const maxTried = 16
 
+// ParseAlgorithms reads Config.Algorithms from names with commas between them. None that is symmetric can be named.
+func ParseAlgorithms(text string) (list []jose.SignatureAlgorithm, err error) {
+	const known = "RS256 RS384 RS512 PS256 PS384 PS512 ES256 ES384 ES512 EdDSA"
+	for name := range strings.FieldsSeq(strings.ReplaceAll(text, ",", " ")) {
+		if !slices.Contains(strings.Fields(known), name) {
+			return nil, fmt.Errorf("%q is no signature with a public key; give some of %s", name, known)
+		}
+		list = append(list, jose.SignatureAlgorithm(name))
+	}
+	return list, nil
+}
+
+// An UnknownKeyError refuses a token whose key may be on its way. It wraps ErrUnauthenticated.
+type UnknownKeyError struct {
+	Issuer rights.Issuer
+	error
+}
+
+func (e *UnknownKeyError) Unwrap() error { return e.error }
+
 func (c *Config) verifyProviders(t *rights.Tenant, i *rights.Issuer, text string, now time.Time) (*Credential, error) {
 	algorithms := c.Algorithms
 	if algorithms == nil {
@@ -33,9 +53,10 @@ func (c *Config) verifyProviders(t *rights.Tenant, i *rights.Issuer, text string
 			algorithms)
 	}
 	head, tried := token.Headers[0], 0
-	keys := c.ProviderKeys(t.Name, i, head.KeyID)
+	keys := c.ProviderKeys(i, head.KeyID)
 	if len(keys) == 0 {
-		return nil, refuse("the keys of %s are not here yet; try again, and see `felix issuer test` if it stays so", i.URL)
+		return nil, &UnknownKeyError{*i,
+			refuse("the keys of %s are not here yet; try again, and see `felix issuer test` if it stays so", i.URL)}
 	}
 	var standard jwt.Claims
 	var all map[string]any
@@ -47,22 +68,23 @@ func (c *Config) verifyProviders(t *rights.Tenant, i *rights.Issuer, text string
 		if token.Claims(k.Key, &standard, &all) == nil {
 			found, err := accept(i, &standard, all, now)
 			if err == nil {
-				tenant, url := t.Name, i.URL
-				found.stands = func(t *rights.Tenant) bool { return c.publishes(tenant, t.Issuers[url], k.Key) }
+				url := i.URL
+				found.stands = func(t *rights.Tenant) bool { return c.publishes(t.Issuers[url], k.Key) }
 			}
 			return found, err
 		}
 	}
 	if tried == 0 {
-		return nil, refuse("the token is signed with key %.100q, which %s does not publish", head.KeyID, i.URL)
+		return nil, &UnknownKeyError{*i,
+			refuse("the token is signed with key %.100q, which %s does not publish; get another one", head.KeyID, i.URL)}
 	}
 	return nil, refuse("the signature of the token is wrong")
 }
 
 // publishes reports whether a provider has not withdrawn a key.
-func (c *Config) publishes(tenant string, i rights.Issuer, key any) bool {
+func (c *Config) publishes(i rights.Issuer, key any) bool {
 	public, ok := key.(interface{ Equal(crypto.PublicKey) bool })
-	return ok && slices.ContainsFunc(c.ProviderKeys(tenant, &i, ""),
+	return ok && slices.ContainsFunc(c.ProviderKeys(&i, ""),
 		func(k jose.JSONWebKey) bool { return public.Equal(k.Key) })
 }
 
@@ -103,7 +125,7 @@ func accept(i *rights.Issuer, standard *jwt.Claims, all map[string]any, now time
 		return nil, refuse("the token has no claim %q, which says who it is for", name)
 	}
 	sum := sha256.Sum256([]byte(i.URL + "|" + subject))
-	found := &Credential{Expires: expires.Add(skew)}
+	found := &Credential{Kind: ProviderToken, Expires: expires.Add(skew)}
 	found.Principal, found.Via = hex.EncodeToString(sum[:]), i.URL
 	if i.Claims.Groups != "" {
 		switch groups := lookUp(all, i.Claims.Groups).(type) {

@@ -63,14 +63,12 @@ func (s *Session) Grants() (*rights.Grants, uint64, error) {
 	epoch := s.epoch.Load() // before the rules are read: a change that is missed here moves it
 	j := s.judged.Load()
 	if j == nil || j.epoch != epoch {
-		j = &judgement{epoch: epoch, expires: s.Expires}
+		j = &judgement{epoch: epoch}
 		s.view(s.Tenant, func(t *rights.Tenant) {
-			if j.err = s.check(t); j.err == nil {
+			if j.err = s.Check(t); j.err == nil {
 				j.grants = t.Grants(s.Identity)
 			}
-			if s.until != nil {
-				j.expires = s.until(t)
-			}
+			j.expires = s.Until(t)
 		})
 		if j.err == nil && s.ended.Load() {
 			j.err = fmt.Errorf("%w: its token expired long ago; connect again", ErrEnded)

@@ -92,8 +92,8 @@ const (
 	FeatureFeeds Features = 0x0020_0000 << 32
 
 	// FeatureRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has authenticated
-	// has it go on with another token of the same principal. It is answered with OK or, if the stream goes on as it was, with
-	// an Error that has no request id.
+	// has it go on with another token of the same principal. It is not answered, so it fits between any
+	// two frames of any stream.
 	FeatureRenewal Features = 0x0010_0000 << 32
 )
 

@@ -2,23 +2,11 @@ package catalog
 
 import (
 	"context"
+	"maps"
+	"slices"
 
 	"felix/replicate/rights"
 )
-
-// A Cause is who has asked for a change, kept in its entry.
-type Cause struct {
-	Principal string
-	From      string `json:",omitempty"` // address
-	At        int64  // Unix seconds
-}
-
-type causeKey struct{}
-
-// WithCause returns a context whose commands are kept with their cause.
-func WithCause(ctx context.Context, c Cause) context.Context {
-	return context.WithValue(ctx, causeKey{}, &c)
-}
 
 // ChangeAccess changes who may do what in a tenant, or its quota, when by may do so. revision is 0 when all is as asked.
 // Errors wrap those of package rights, or are a *LimitError.
@@ -44,6 +32,18 @@ func (c *Catalog) ViewAccess(tenant string, look func(*rights.Tenant)) {
 	c.tenants.RLock()
 	defer c.tenants.RUnlock()
 	look(c.state.accessOf(tenant))
+}
+
+// Issuers returns those of all tenants.
+func (c *Catalog) Issuers() (all []rights.Issuer) {
+	c.tenants.RLock()
+	defer c.tenants.RUnlock()
+	for _, t := range c.state.tenants.byName {
+		if t.access != nil {
+			all = slices.AppendSeq(all, maps.Values(t.access.Issuers))
+		}
+	}
+	return all
 }
 
 // Secured is as State.Secured.

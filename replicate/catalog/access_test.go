@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"felix/replicate"
 	"felix/replicate/rights"
@@ -22,7 +23,7 @@ func accessOf(c *Catalog, tenant string) (text string) {
 }
 
 func TestAccessSurvives(t *testing.T) {
-	ctx := WithCause(t.Context(), Cause{Principal: "root", From: "socket", At: 7})
+	ctx := WithCause(t.Context(), Cause{Principal: "root", From: "socket", At: time.Unix(7, 0).UTC()})
 	f := &fixture{t: t, journal: &memoryJournal{}}
 	var changed []string
 	cfg := Config{AutoCreate: true, Changed: func(tenant string) { changed = append(changed, tenant) }}
@@ -76,7 +77,7 @@ func TestAccessSurvives(t *testing.T) {
 	}
 	f.journal.fail = nil
 	check(t, "changed", strings.Join(changed, " "), "u t t t")
-	check(t, "cause", strings.Contains(string(f.journal.entries[before-1]), `"Cause":{"Principal":"root","From":"socket","At":7}`), true)
+	check(t, "cause", strings.Contains(string(f.journal.entries[before-1]), `"Audit":{"time":"1970-01-01T00:00:07Z","principal":"root","from":"socket"`), true)
 
 	// A quota bounds what is made.
 	_, _, err = f.CreateNamespace(ctx, "u", "n", "")
@@ -122,7 +123,7 @@ func TestAccessFormat(t *testing.T) {
 		[]byte(`{"Revision":5,"Op":"access","Tenant":"t","Change":{"Bar":"b"}}`),
 		[]byte(`{"Revision":6,"Op":"access","Tenant":"t","Change":{"Sign":0}}`),
 		[]byte(`{"Revision":7,"Op":"access","Tenant":"t","Change":{"Sign":6}}`),
-		[]byte(`{"Revision":8,"Op":"access","Tenant":"t","Change":{"Quota":{"bytes_per_sec":9,"streams":2}},"Cause":{"Principal":"p","At":1}}`),
+		[]byte(`{"Revision":8,"Op":"access","Tenant":"t","Change":{"Quota":{"bytes_per_sec":9,"streams":2}},"Audit":{"principal":"p","action":"set_quota","revision":8}}`),
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -37,6 +37,8 @@ type Config struct {
 	// Changed is called when something was changed of who may do what in a tenant, and when a tenant is gone; from any
 	// goroutine, without a lock. Nil means nobody.
 	Changed func(tenant string)
+	// Audits reports whether there is an audit trail: not while anybody may do anything. Nil means never.
+	Audits func() bool
 	// MaxAutoStreams bounds the streams that Ensure has created and nobody has by name: then *LimitError. Zero means
 	// 1,024.
 	MaxAutoStreams int
@@ -111,6 +113,7 @@ func New(cfg Config) *Catalog {
 		}
 		return c.state.deleted[id]
 	})
+	c.state.trail.recover(c.state.internal[auditStream.Name], c.state.revision)
 	for _, o := range c.Orphans {
 		c.state.revision = max(c.state.revision, o.Stream) // their ids are not used again
 	}
@@ -161,7 +164,10 @@ func (c *Catalog) change(
 	}
 	if e != nil {
 		e.Revision = c.state.revision + 1
-		e.Cause, _ = ctx.Value(causeKey{}).(*Cause)
+		// The first identity is audited, too, although it is made while anybody may.
+		if cause, ok := ctx.Value(causeKey{}).(Cause); ok && (c.audits() || e.Op == opAccess && e.Change.Quota == nil) {
+			e.Audit = c.state.event(e, cause)
+		}
 		if err := c.write(e); err != nil {
 			c.state.revision++ // the entry may be there after a restart
 			return nil, nil, err
@@ -207,6 +213,9 @@ func (c *Catalog) describe(of *replicate.Stream) {
 // open makes the shards of a stream and has Resolve find it.
 func (c *Catalog) open(s *stream) {
 	s.Open(c.cfg.Hosts, s.lanes)
+	if isInternal(&s.Config) {
+		return
+	}
 	h := c.hash(&s.Config)
 	list, _ := c.directory.Load(h)
 	c.directory.Store(h, append(slices.Clone(list), s.Stream))
@@ -292,7 +301,8 @@ func (c *Catalog) Counts() Counts {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.state
-	return Counts{len(st.tenants.names), st.namespaces, len(st.streams) - st.caches, st.caches, st.auto, st.shards}
+	streams := len(st.streams) - st.caches - len(st.internal)
+	return Counts{len(st.tenants.names), st.namespaces, streams, st.caches, st.auto, st.shards}
 }
 
 // Tenant returns a tenant, or an error that wraps ErrNotFound.

@@ -15,6 +15,7 @@
 //	write    journal.go   the journal makes the entry durable
 //	apply    state.go     changes the State, and is all that does
 //	         access.go    who may do what, and quotas: package rights decides and applies
+//	         audit.go     the event of an entry waits for the audit stream, one of the broker's own (internal.go)
 //	open     catalog.go   makes the shards of a created stream; Close ends those of deleted ones, on their loops
 //
 // A start is the last two: Replay applies what the journal holds, the caller opens State.Lanes, New opens the streams

@@ -38,6 +38,7 @@ const (
 	opSnapshot        = "snapshot"      // stands for all entries up to its revision
 	opDeletedNames    = "deleted_names" // in a snapshot
 	opAccessState     = "access_state"  // in a snapshot
+	opAudit           = "audit"         // in a snapshot: an event that the audit stream lacks
 )
 
 // An entry is one change of the catalog, in the journal as JSON. The numbers of policies, modes and kinds in it are on
@@ -59,15 +60,21 @@ type entry struct {
 	Secured     bool                    `json:",omitempty"` // snapshot
 	Change      *rights.Change          `json:",omitempty"` // access
 	Access      *rights.Tenant          `json:",omitempty"` // access_state
-	Cause       *Cause                  `json:",omitempty"`
+	Audit       *Event                  `json:",omitempty"`
 
 	volatile bool // is about a volatile stream: not written
 }
 
-func (e *entry) encode() []byte {
-	b, err := json.Marshal(e)
+func (e *entry) encode() []byte { return encode(e) }
+
+// encode returns the JSON of a value of ours, nil for nil.
+func encode(v any) []byte {
+	if v == nil {
+		return nil
+	}
+	b, err := json.Marshal(v)
 	if err != nil {
-		panic(fmt.Sprintf("BUG: catalog: entry %+v: %v", e, err))
+		panic(fmt.Sprintf("BUG: catalog: %+v has no JSON: %v", v, err))
 	}
 	return b
 }
@@ -150,6 +157,10 @@ func (st *State) snapshot() *entry {
 			}
 		}
 	}
+	for _, name := range slices.Sorted(maps.Keys(st.internal)) {
+		all = append(all, *st.internal[name].entry())
+	}
+	all = append(all, st.trail.uncopied()...)
 	for _, id := range slices.Sorted(maps.Keys(st.deleted)) {
 		all = append(all, entry{Op: opDeleteStream, Stream: id})
 	}

@@ -42,7 +42,9 @@ type State struct {
 	tenants    table[*tenant]
 	streams    map[uint64]*stream           // by id
 	deleted    map[uint64]*replicate.Stream // by id: durable ones of which lanes may still have shards
+	internal   map[string]*stream           // the broker's own, by name
 	tombstones tombstones
+	trail      *trail // events of entries, until this broker has copied them
 
 	// secured: somebody was given an identity here, ever. Such a broker never again takes any token.
 	secured bool
@@ -101,7 +103,8 @@ func (s *stream) current() replicate.StreamConfig {
 
 func newState() *State {
 	return &State{streams: make(map[uint64]*stream), deleted: make(map[uint64]*replicate.Stream),
-		load: make(map[uint64]int)}
+		internal: make(map[string]*stream), load: make(map[uint64]int),
+		trail: &trail{repeated: make(map[eventKind]*repeats), copying: make(chan struct{}, 1)}}
 }
 
 // Lanes returns the lanes that a start has to open, in the order in which the cores get them. There are none before
@@ -150,7 +153,11 @@ func (st *State) apply(e *entry) (created *stream, deleted []*replicate.Stream, 
 }
 
 func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream, err error) {
+	if e.Audit != nil {
+		st.trail.keep(*e.Audit, !e.volatile)
+	}
 	switch e.Op {
+	case opAudit:
 	case opSnapshot:
 		st.secured = st.secured || e.Secured
 		for i := range e.Entries {
@@ -167,6 +174,9 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 		n := st.makeNamespace(e.Tenant, e.Namespace, e.Revision)
 		n.DisplayName, n.auto = cmp.Or(e.DisplayName, n.DisplayName), false
 	case opCreateStream:
+		if isInternal(e.Config) {
+			return st.createInternal(e), nil, nil
+		}
 		return st.createStream(e)
 	case opPatchStream:
 		if s := st.streams[e.Stream]; s != nil {

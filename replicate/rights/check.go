@@ -2,6 +2,7 @@ package rights
 
 import (
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"net/netip"
 	"net/url"
@@ -62,7 +63,7 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		need, on, moved, what = RBACPolicyManage, everything, []grant{g}, fmt.Sprintf("rule %v", *c.Rule)
+		need, on, moved, what = RBACPolicyManage, everything, []grant{g}, c.Rule.String()
 		have = slices.Contains(t.Rules[c.Rule.Subject], c.Rule.permission())
 	case c.Grouping != nil:
 		if err := t.checkGrouping(c.Grouping); err != nil {
@@ -71,7 +72,7 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 		if moved = t.grantsOf(c.Grouping.Role); len(moved) > 0 {
 			on = everything
 		}
-		have, what = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role), fmt.Sprintf("grouping %v", *c.Grouping)
+		have, what = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role), c.Grouping.Role+" of "+c.Grouping.User
 	case c.Key != nil:
 		k, known := t.Keys[c.Key.Name]
 		if err := wire.CheckName("key", c.Key.Name); err != nil || !c.Remove && len(c.Key.Hash) != sha256.Size {
@@ -117,6 +118,8 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 			return false, fmt.Errorf("%w quota %+v: give numbers from 0, which bounds nothing", ErrInvalid, *q)
 		}
 		need, on, have = TenantManage, Cluster, c.Remove || *q == t.Quota
+	case c.Replay != nil:
+		need, on, have = ClusterManage, Cluster, t.Replayed[c.Replay.Chain] > 0
 	default:
 		return false, fmt.Errorf("%w change: it is empty", ErrInvalid)
 	}
@@ -219,14 +222,8 @@ func (i *Issuer) check() error {
 		if text == "" && i.URL != "" {
 			continue
 		}
-		u, err := url.Parse(text)
-		switch {
-		case err != nil || u.Host == "" || u.User != nil || strings.ContainsAny(text, "#|") || len(text) > maxSubject/2:
-			return bad("%.200q is no URL of a provider; give https://HOST/PATH", text)
-		case strings.ContainsAny(text, "{}"):
-			return bad("it is a template; put the id of your directory in the place of {...}")
-		case u.Scheme != "https" && !(u.Scheme == "http" && loopback(u.Hostname())):
-			return bad("%q is not https, so that whoever is on the way could replace the keys", text)
+		if err := CheckURL(text); err != nil {
+			return bad("%v", err)
 		}
 	}
 	if len(i.Audiences) == 0 || slices.Contains(i.Audiences, "") {
@@ -237,6 +234,20 @@ func (i *Issuer) check() error {
 	}
 	if len(i.JWKS) > maxJWKS {
 		return bad("jwks has %d bytes; give at most %d", len(i.JWKS), maxJWKS)
+	}
+	return nil
+}
+
+// CheckURL refuses a URL at which no provider is asked.
+func CheckURL(text string) error {
+	u, err := url.Parse(text)
+	switch {
+	case err != nil || u.Host == "" || u.User != nil || strings.ContainsAny(text, "#|") || len(text) > maxSubject/2:
+		return fmt.Errorf("%.200q is no URL of a provider; give https://HOST/PATH", text)
+	case strings.ContainsAny(text, "{}"):
+		return errors.New("it is a template; put the id of your directory in the place of {...}")
+	case u.Scheme != "https" && !(u.Scheme == "http" && loopback(u.Hostname())):
+		return fmt.Errorf("%q is not https, so that whoever is on the way could replace the keys", text)
 	}
 	return nil
 }
@@ -321,6 +332,13 @@ func (t *Tenant) room(c *Change) error {
 		what, have, limit = "issuers", len(t.Issuers), MaxIssuers
 	case c.Bar != "":
 		what, have, limit = "barred principals", len(t.Barred), MaxBarred
+	case c.Replay != nil:
+		what, limit = "replayed refresh tokens", MaxBarred
+		for _, until := range t.Replayed {
+			if until >= c.Replay.At {
+				have++
+			}
+		}
 	case c.Sign != nil && *c.Sign == 0:
 		what, have, limit = "signing keys", len(t.Generations), MaxGenerations
 	}

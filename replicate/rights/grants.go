@@ -1,6 +1,7 @@
 package rights
 
 import (
+	"fmt"
 	"iter"
 	"maps"
 	"slices"
@@ -15,6 +16,8 @@ type Identity struct {
 	Bound     []Permission // what its token is narrowed to; nil: not narrowed
 	// Via is what vouches for it: key:NAME, or the URL of an issuer. Empty for a certificate and for root.
 	Via string
+	// Chain is the id of the chain of refresh tokens by which its token was got; empty for none.
+	Chain string
 	// Root may do everything: whoever comes by the socket in the data directory, or with the key of admin_key_file.
 	Root bool `json:"-"`
 }
@@ -60,7 +63,7 @@ func (t *Tenant) permissions(subjects ...string) iter.Seq2[string, Permission] {
 			}
 			seen[subject] = true
 			subjects = append(subjects, t.Roles[subject]...)
-			for _, list := range [][]Permission{t.Rules[subject], standard(subject, t.Name)} {
+			for _, list := range [][]Permission{t.Rules[subject], StandardRole(subject, t.Name)} {
 				for _, p := range list {
 					if !yield(subject, p) {
 						return
@@ -83,6 +86,13 @@ func (g *Grants) common(at Object, parts bool) Action {
 		rights &= union(g.bound, at, parts)
 	}
 	return rights
+}
+
+// Empty reports whether nothing at all may be done.
+func (g *Grants) Empty() bool {
+	return !slices.ContainsFunc(g.given, func(have grant) bool {
+		return !g.bounded || union(g.bound, have.at, true)&have.all != 0
+	})
 }
 
 func union(list []grant, at Object, parts bool) (all Action) {
@@ -127,7 +137,7 @@ func (t *Tenant) SeenBy(g *Grants) (rules []Rule, groupings []Grouping) {
 		return all || err == nil && g.Rights(is.at)&RBACView != 0
 	}
 	for _, subject := range sorted(t.Rules, roles) {
-		for _, p := range slices.Sorted(slices.Values(append(standard(subject, t.Name), t.Rules[subject]...))) {
+		for _, p := range slices.Sorted(slices.Values(append(StandardRole(subject, t.Name), t.Rules[subject]...))) {
 			if sees(p) {
 				rules = append(rules, ruleOf(subject, p))
 			}
@@ -154,6 +164,46 @@ func sorted[V any](all ...map[string]V) (keys []string) {
 	}
 	slices.Sort(keys)
 	return slices.Compact(keys)
+}
+
+// maxAsked bounds each list of Bound.
+const maxAsked = 64
+
+// Bound returns what a token of a tenant is narrowed to when its owner asks for some actions, some objects and some
+// permissions: what the three have in common. A nil list narrows nothing. The error wraps ErrInvalid.
+func Bound(tenant string, names, objects []string, permissions []Permission) ([]Permission, error) {
+	if n := max(len(names), len(objects), len(permissions)); n > maxAsked {
+		return nil, fmt.Errorf("%w list of %d: ask for at most %d of each", ErrInvalid, n, maxAsked)
+	}
+	for _, p := range permissions {
+		if _, err := p.parse(); err != nil {
+			return nil, err
+		}
+	}
+	if names == nil && objects == nil {
+		return permissions, nil
+	}
+	if names == nil { // cluster.manage would reach beyond any object
+		names = without(sorted(actions), "cluster.manage")
+	}
+	if objects == nil {
+		objects = []string{"tenant:" + tenant, "cluster:*"}
+	}
+	pairs := []Permission{}
+	for _, object := range objects {
+		if _, _, err := parseObject(object); err != nil {
+			return nil, err
+		}
+		for _, name := range names {
+			p := Permission(name + ":" + object)
+			if _, err := p.parse(); err == nil {
+				pairs = append(pairs, p)
+			} else if _, known := actions[name]; !known {
+				return nil, err
+			}
+		}
+	}
+	return Narrow(pairs, permissions), nil
 }
 
 // Narrow returns what two bounds have in common. Nil bounds nothing.

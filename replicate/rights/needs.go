@@ -128,6 +128,7 @@ var Routes = map[string]Need{
 	"PATCH" + ofCache:                {Do: CacheManage, On: "cache"},
 	"DELETE" + ofCache:               {Do: CacheManage, On: "cache"},
 
+	"GET /v1/audit":                  {Do: ClusterManage, On: "cluster"},
 	"POST /v1/cluster/rotate-secret": {Do: ClusterManage, On: "cluster"},
 
 	"GET /v1/nodes":                    {Do: NodeView, On: "cluster"},
@@ -164,6 +165,7 @@ var Routes = map[string]Need{
 	"GET" + ofTenant + "/idp-issuers":                  {Do: TenantManage, On: "tenant"},
 	"POST" + ofTenant + "/idp-issuers":                 {Do: TenantManage, On: "tenant"},
 	"DELETE" + ofTenant + "/idp-issuers/{issuer}":      {Do: TenantManage, On: "tenant"},
+	"POST" + ofTenant + "/idp-issuers/{issuer}/test":   {Do: TenantManage, On: "tenant"},
 	"GET" + ofTenant + "/signing-keys":                 {Do: TenantManage, On: "tenant"},
 	"POST" + ofTenant + "/signing-keys":                {Do: TenantManage, On: "tenant"},
 	"POST" + ofTenant + "/signing-keys/{kid}/activate": {Do: TenantManage, On: "tenant"},

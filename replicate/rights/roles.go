@@ -14,8 +14,8 @@ var roles = map[string][]Permission{
 	"role:operator":   {"node.manage:cluster:*", "tenant.manage:cluster:*"}, // no payload
 }
 
-// standard returns what such a role has in a tenant.
-func standard(role, tenant string) (list []Permission) {
+// StandardRole returns what one of these roles has in a tenant, nil for another.
+func StandardRole(role, tenant string) (list []Permission) {
 	for _, p := range roles[role] {
 		list = append(list, Permission(strings.Replace(string(p), "%", tenant, 1)))
 	}

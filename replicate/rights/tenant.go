@@ -3,6 +3,7 @@ package rights
 import (
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -21,6 +22,11 @@ type Tenant struct {
 	// Barred principals may do nothing, whatever they present, by the revision that barred them. Tokens of felix that are
 	// older than that of * are void.
 	Barred map[string]uint64 `json:",omitempty"`
+	// Unbarred has the revisions of bars that were lifted: refresh tokens that are older stay void. When they are too
+	// many, * stands for them.
+	Unbarred map[string]uint64 `json:",omitempty"`
+	// Replayed has the chains of refresh tokens that were ended, each until its tokens have expired, in Unix seconds.
+	Replayed map[string]int64 `json:",omitempty"`
 	// Generations are those of the signing keys that verify, by the revisions that made them. Active signs.
 	Generations []uint64
 	Active      uint64
@@ -35,6 +41,11 @@ type Rule struct {
 	Subject string `json:"subject"`
 	Object  string `json:"object"`
 	Action  string `json:"action"`
+}
+
+// String is for messages.
+func (r *Rule) String() string {
+	return fmt.Sprintf("rule for %s with %s on %s", r.Subject, r.Action, r.Object)
 }
 
 func (r *Rule) permission() Permission { return Permission(r.Action + ":" + r.Object) }
@@ -91,6 +102,12 @@ type Quota struct {
 	StoredBytes    int64 `json:"stored_bytes"`
 }
 
+// A Replay voids the tokens of a chain whose refresh token has come twice. Times are Unix seconds.
+type Replay struct {
+	Chain     string
+	At, Until int64
+}
+
 // A Change is one change of a tenant: one of its fields, which is taken away if Remove says so.
 type Change struct {
 	Rule     *Rule     `json:",omitempty"`
@@ -101,6 +118,7 @@ type Change struct {
 	// Sign makes the generation sign that it names; 0 makes a new one that verifies and does not sign yet.
 	Sign   *uint64 `json:",omitempty"`
 	Quota  *Quota  `json:",omitempty"`
+	Replay *Replay `json:",omitempty"`
 	Remove bool    `json:",omitempty"`
 	// New refuses a key whose name is taken, in place of another secret for that one.
 	New bool `json:",omitempty"`
@@ -139,6 +157,9 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		i.Revision = cmp.Or(t.Issuers[i.URL].Revision, revision) // a correction throws nobody out
 		put(&t.Issuers, i.URL, i)
 	case c.Bar != "" && c.Remove:
+		if put(&t.Unbarred, c.Bar, revision); len(t.Unbarred) > MaxBarred {
+			t.Unbarred = map[string]uint64{"*": revision}
+		}
 		delete(t.Barred, c.Bar)
 	case c.Bar != "":
 		put(&t.Barred, c.Bar, revision)
@@ -152,6 +173,9 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		t.Active = *c.Sign
 	case c.Quota != nil:
 		t.Quota = *c.Quota
+	case c.Replay != nil:
+		maps.DeleteFunc(t.Replayed, func(_ string, until int64) bool { return until < c.Replay.At })
+		put(&t.Replayed, c.Replay.Chain, c.Replay.Until)
 	}
 }
 
@@ -191,7 +215,7 @@ func without[V comparable](list []V, v V) []V {
 func (t *Tenant) after(c *Change) *Tenant {
 	next := *t
 	next.Rules, next.Roles, next.Keys = maps.Clone(t.Rules), maps.Clone(t.Roles), maps.Clone(t.Keys)
-	next.Issuers, next.Barred = maps.Clone(t.Issuers), maps.Clone(t.Barred)
+	next.Issuers, next.Barred, next.Unbarred = maps.Clone(t.Issuers), maps.Clone(t.Barred), maps.Clone(t.Unbarred)
 	next.Apply(c, t.Revision+1)
 	return &next
 }

@@ -1,0 +1,42 @@
+package interop
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// TestTenTokenLives has the published client go on while its tokens expire. A broker that ends sessions with their
+// tokens takes a new connection each time, which needs an idle machine: FELIX_INTEROP_STRICT=1 runs that.
+func TestTenTokenLives(t *testing.T) {
+	needClient(t)
+	t.Parallel()
+	root, file := strings.Repeat("r", 32), filepath.Join(t.TempDir(), "admin.key")
+	if err := os.WriteFile(file, []byte(root), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	args := []string{"--auth", "tokens", "--admin-key-file", file, "--exchange-token-ttl-seconds", "4"}
+	strict := os.Getenv("FELIX_INTEROP_STRICT") == "1"
+	if strict {
+		args = append(args, "--session-max-age-seconds", "0")
+	}
+	b := startBroker(t, args...)
+	b.token = root
+	var made struct{ Key string }
+	b.rest(http.MethodPost, "/v1/tenants", command{"tenant_id": tenant}, http.StatusCreated)
+	b.rest(http.MethodPost, "/v1/tenants/t1/rbac/groupings", command{"user": "key:shop", "role": "role:developer"}, http.StatusCreated)
+	if err := json.Unmarshal(b.rest(http.MethodPost, "/v1/tenants/t1/keys", command{"name": "shop"}, http.StatusCreated), &made); err != nil {
+		t.Fatal(err)
+	}
+	said, err := run(2*patience, cleanEnviron(os.Environ()), tools.python, filepath.Join(tools.scripts, "token_lives.py"),
+		b.Listen, b.CAFile, b.Admin, made.Key, "10", fmt.Sprint(strict))
+	var got struct{ Records, Tokens int }
+	if err != nil || json.Unmarshal([]byte(lastLine(said)), &got) != nil || got.Records == 0 || got.Tokens < 2 {
+		t.Fatalf("%v\n%s", err, said)
+	}
+	t.Logf("%+v", got)
+}

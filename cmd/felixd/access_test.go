@@ -1,0 +1,432 @@
+package main
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"felix/client"
+	"felix/netio/admin"
+	"felix/replicate/rights"
+)
+
+const (
+	ofDefault = "/v1/tenants/default"
+	provider  = "https://id.invalid"
+)
+
+type object = map[string]any
+
+// A secured daemon has an administrator's key, and a provider whose group staff may do everything with streams.
+type secured struct {
+	*daemon
+	args   []string
+	root   string
+	signer jose.Signer
+	said   output // all its refusals
+}
+
+func startSecured(t *testing.T, data string, args ...string) *secured {
+	t.Helper()
+	s, file := &secured{root: rand.Text() + rand.Text()}, filepath.Join(t.TempDir(), "admin.key")
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err == nil {
+		s.signer, err = jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: key}, nil)
+	}
+	if err = errors.Join(err, os.WriteFile(file, []byte(s.root), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	s.args = append(args, "--auth", "tokens", "--admin-key-file", file, "--data", data, "--segment-bytes", "1MiB")
+	s.daemon = start(t, nil, s.args...)
+	s.must(201, s.root, "POST", ofDefault+"/idp-issuers", object{"issuer": provider, "audiences": []string{"felix"},
+		"claim_mappings": object{"groups_claim": "groups"}, "jwks": object{"keys": []jose.JSONWebKey{{Key: key.Public()}}}})
+	s.must(201, s.root, "POST", ofDefault+"/rbac/groupings", object{"user": "group:" + provider + "#staff", "role": "role:developer"})
+	return s
+}
+
+// ask returns status 0 when there is no answer.
+func (s *secured) ask(token, method, path string, body any) (status int, answer string) {
+	text, _ := json.Marshal(body)
+	request, _ := http.NewRequest(method, "http://"+s.Admin+path, bytes.NewReader(text))
+	request.Header.Set("Authorization", "Bearer "+token)
+	request.Close = true
+	response, err := (&http.Client{Timeout: patience}).Do(request)
+	if err == nil {
+		defer response.Body.Close()
+		text, err = io.ReadAll(response.Body)
+	}
+	if err != nil {
+		return 0, err.Error()
+	}
+	if response.StatusCode >= 400 {
+		s.said.Write(text)
+	}
+	return response.StatusCode, string(text)
+}
+
+func (s *secured) must(want int, token, method, path string, body any) string {
+	s.t.Helper()
+	status, answer := s.ask(token, method, path, body)
+	if status != want {
+		s.t.Fatalf("%s %s: %d %s, want %d", method, path, status, answer, want)
+	}
+	return answer
+}
+
+func decoded[T any](text string) (v T) {
+	json.Unmarshal([]byte(text), &v)
+	return v
+}
+
+// vouch returns a token of the provider for somebody of the staff, but for the claims given.
+func (s *secured) vouch(claims object) string {
+	token, err := jwt.Signed(s.signer).Claims(object{
+		"iss": provider, "aud": "felix", "sub": "ann", "groups": []string{"staff"}, "exp": time.Now().Add(time.Hour).Unix(),
+	}).Claims(claims).Serialize()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return token
+}
+
+func (s *secured) exchange(token string, body object) admin.Tokens {
+	s.t.Helper()
+	return decoded[admin.Tokens](s.must(200, token, "POST", ofDefault+"/token/exchange", body))
+}
+
+func (s *secured) refresh(want int, token string) admin.Tokens {
+	s.t.Helper()
+	return decoded[admin.Tokens](s.must(want, "", "POST", ofDefault+"/token/refresh", object{"refresh_token": token}))
+}
+
+func (s *secured) key(tenant, name, role string) string {
+	s.t.Helper()
+	key := decoded[admin.Key](s.must(201, s.root, "POST", "/v1/tenants/"+tenant+"/keys", object{"name": name}))
+	s.must(201, s.root, "POST", "/v1/tenants/"+tenant+"/rbac/groupings", object{"user": key.Principal, "role": "role:" + role})
+	return key.Key
+}
+
+// publish publishes as a new client, which must end so.
+func (s *secured) publish(token, stream string, want error) {
+	s.t.Helper()
+	c, err := client.Dial(s.t.Context(), s.Listen, client.WithCAFile(s.CAFile), client.WithToken(token))
+	if err == nil {
+		defer c.Close()
+		_, err = c.Publish(s.t.Context(), stream, nil)
+	}
+	if fmt.Fprintln(&s.said, err); !errors.Is(err, want) {
+		s.t.Errorf("publish to %s: %v, want %v", stream, err, want)
+	}
+}
+
+func (s *secured) restart() {
+	s.signal(syscall.SIGKILL)
+	s.end()
+	s.daemon = start(s.t, nil, s.args...)
+}
+
+// audit returns the whole trail.
+func (s *secured) audit() (all string) {
+	for cursor := "0"; cursor != ""; {
+		page := s.must(200, s.root, "GET", "/v1/audit?cursor="+cursor, nil)
+		cursor, _ = decoded[object](page)["next_cursor"].(string)
+		all += page
+	}
+	return all
+}
+
+func TestExchangeOnlyNarrows(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, t.TempDir())
+	ann, shop := s.vouch(nil), s.key("default", "shop", "publisher")
+	const orders = "stream:default/default/orders"
+	for _, body := range []object{
+		{"resources": []string{orders}}, {"permissions": []string{"stream.publish:" + orders}},
+		{"requested": []string{"stream.publish"}, "permissions": []string{"stream.manage:" + orders}},
+	} {
+		first := s.exchange(ann, body)
+		for _, tokens := range []admin.Tokens{first, s.refresh(200, first.RefreshToken), s.exchange(shop, body)} {
+			s.publish(tokens.FelixToken, "orders", nil)
+			s.publish(tokens.FelixToken, "payments", client.ErrForbidden)
+		}
+	}
+	forAPI := s.exchange(ann, object{"audience": "felix-controlplane"})
+	s.publish(forAPI.FelixToken, "orders", client.ErrUnauthenticated)
+	s.must(403, "", "POST", ofDefault+"/token/refresh", object{"refresh_token": forAPI.RefreshToken, "audience": "felix-broker"})
+	s.must(403, "", "POST", "/v1/tenants/other/token/refresh", object{"refresh_token": forAPI.RefreshToken})
+	s.must(200, s.refresh(200, forAPI.RefreshToken).FelixToken, "GET", "/v1/whoami", nil)
+	for _, tt := range []struct {
+		token  string
+		body   object
+		status int
+		says   string
+	}{
+		{"", nil, 401, "no token"},
+		{forAPI.FelixToken, nil, 401, "only the token of an identity provider"},
+		{s.root, nil, 401, "only the token of an identity provider"},
+		{ann + strings.Repeat("x", 16<<10), nil, 401, "may have 16384"},
+		{s.vouch(object{"iss": "https://other.invalid"}), nil, 401, "does not know that issuer"},
+		{s.vouch(object{"exp": 10413792000}), nil, 401, "no end within"},
+		{s.vouch(object{"nbf": time.Now().Add(time.Hour).Unix()}), nil, 401, "not valid yet"},
+		{s.vouch(object{"groups": "guests"}), nil, 403, "id.invalid#guests"},
+		{s.vouch(object{"groups": nil, "_claim_names": object{"groups": "src1"}}), nil, 403, "use app roles"},
+		{ann, object{"requested": []string{"rbac.view"}}, 403, "what was asked for"},
+		{ann, object{"requested": []string{}}, 403, "what was asked for"},
+		{ann, object{"requested": []string{"stream.fly"}}, 400, "invalid action"},
+		{ann, object{"resources": []string{"tenant:*"}}, 400, "invalid object"},
+		{ann, object{"audience": "all"}, 400, "invalid audience"},
+	} {
+		if status, text := s.ask(tt.token, "POST", ofDefault+"/token/exchange", tt.body); status != tt.status || !strings.Contains(text, tt.says) {
+			t.Errorf("%d %s, want %d %q", status, text, tt.status, tt.says)
+		}
+	}
+}
+
+// Of many who show one refresh token at a time, two at most get its one successor; then the login is over for all.
+func TestReplayEndsTheLogin(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, t.TempDir())
+	stolen, other := s.exchange(s.vouch(nil), nil), s.exchange(s.vouch(object{"sub": "bob"}), nil)
+	c := s.dial(t.Context(), client.WithToken(stolen.FelixToken))
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	sub, err := c.Subscribe(ctx, "quiet")
+	if err != nil {
+		t.Fatal(err)
+	}
+	successors := make(chan string, 8)
+	var wg sync.WaitGroup
+	for range cap(successors) {
+		wg.Go(func() {
+			if status, text := s.ask("", "POST", ofDefault+"/token/refresh", object{"refresh_token": stolen.RefreshToken}); status != 403 {
+				successors <- decoded[admin.Tokens](text).RefreshToken
+			}
+		})
+	}
+	if wg.Wait(); len(successors) != 2 {
+		t.Fatalf("%d were not refused", len(successors))
+	}
+	next := <-successors
+	if next == "" || next != <-successors {
+		t.Error("the retry has got another successor")
+	}
+	if _, err := sub.Next(ctx); !errors.Is(err, client.ErrUnauthenticated) {
+		t.Errorf("the subscription has ended with %v", err)
+	}
+	s.restart()
+	s.refresh(403, next)
+	s.publish(stolen.FelixToken, "orders", client.ErrUnauthenticated)
+	s.publish(s.refresh(200, other.RefreshToken).FelixToken, "orders", nil)
+}
+
+// TestAnswersHoldOverKills kills the broker amid grants, rotations and refreshes.
+func TestAnswersHoldOverKills(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, t.TempDir())
+	var granted []string
+	for round := range 6 {
+		name := fmt.Sprint("k", round)
+		secrets, chain := []string{s.key("default", name, "viewer")}, []string{s.exchange(s.vouch(nil), nil).RefreshToken}
+		var busy atomic.Int32
+		var wg sync.WaitGroup
+		repeat := func(token, path string, body func(i int) object, answered func(text string)) {
+			wg.Go(func() {
+				for i := 0; ; i++ {
+					status, text := s.ask(token, "POST", ofDefault+path, body(i))
+					if status/100 != 2 {
+						if status != 0 {
+							t.Errorf("%s: %d %s", path, status, text)
+						}
+						return
+					}
+					if answered(text); i == 3+round {
+						busy.Add(1)
+					}
+				}
+			})
+		}
+		repeat(s.root, "/rbac/groupings", func(i int) object { return object{"user": fmt.Sprint("p:", name, "-", i), "role": "role:viewer"} },
+			func(text string) { granted = append(granted, decoded[rights.Grouping](text).User) })
+		repeat(s.root, "/keys", func(int) object { return object{"name": name, "old_expires_in_seconds": 600} },
+			func(text string) { secrets = append(secrets, decoded[admin.Key](text).Key) })
+		repeat("", "/token/refresh", func(i int) object { return object{"refresh_token": chain[i]} },
+			func(text string) { chain = append(chain, decoded[admin.Tokens](text).RefreshToken) })
+		eventually(t, "all are at work", func() bool { return busy.Load() == 3 })
+		s.signal(syscall.SIGKILL)
+		s.end()
+		wg.Wait()
+		s.daemon = start(t, nil, s.args...)
+
+		// One more of each may have been done and not answered.
+		last := s.refresh(200, chain[len(chain)-1])
+		s.refresh(403, chain[len(chain)-2])
+		s.refresh(403, last.RefreshToken)
+		s.must(200, secrets[len(secrets)-1], "GET", "/v1/whoami", nil)
+		s.must(401, secrets[len(secrets)-3], "GET", "/v1/whoami", nil)
+	}
+	groupings, trail := s.must(200, s.root, "GET", ofDefault+"/rbac/groupings?limit=10000", nil), s.audit()
+	for _, user := range granted {
+		if text := fmt.Sprintf(`"user":%q`, user); strings.Count(groupings, text) != 1 || strings.Count(trail, text) != 1 {
+			t.Errorf("%s has its role %d times, and %d events", user, strings.Count(groupings, text), strings.Count(trail, text))
+		}
+	}
+}
+
+// refuseAll sends each request that needs a right with four tokens that do not have it.
+func (s *secured) refuseAll(nobody, foreign string) {
+	s.t.Helper()
+	changes := func() int {
+		journal, _ := os.ReadFile(filepath.Join(filepath.Dir(s.CAFile), "..", "meta", "catalog.journal"))
+		return bytes.Count(journal, []byte(`"Audit"`))
+	}
+	before, expired := changes(), s.vouch(object{"exp": time.Now().Add(-time.Hour).Unix()})
+	for route, need := range rights.Routes {
+		method, path, _ := strings.Cut(regexp.MustCompile(`\{.*?\}`).ReplaceAllString(route, "default"), " ")
+		for token, code := range map[string]string{"": "unauthenticated", expired: "unauthenticated", nobody: "forbidden", foreign: "forbidden"} {
+			if need.Do == 0 {
+				break
+			}
+			if status, text := s.ask(token, method, path, object{}); status/100 != 4 || decoded[object](text)["code"] != code {
+				s.t.Errorf("%s: %d %s, want %s", route, status, text, code)
+			}
+		}
+	}
+	if before == 0 || changes() != before {
+		s.t.Errorf("the journal had %d changes, and has %d", before, changes())
+	}
+}
+
+func TestEveryRouteRefuses(t *testing.T) {
+	t.Parallel()
+	prepare := func(t *testing.T, data string, args ...string) (s *secured, nobody, foreign string) {
+		s = startSecured(t, data, args...)
+		s.must(201, s.root, "POST", "/v1/tenants", object{"tenant_id": "other"})
+		s.publish(s.root, "default", nil)
+		return s, s.key("default", "nobody", "empty"), s.key("other", "admin", "admin")
+	}
+	t.Run("serving and draining", func(t *testing.T) {
+		s, nobody, foreign := prepare(t, t.TempDir(), "--shutdown-drain-timeout-ms", "120000")
+		s.refuseAll(nobody, foreign)
+		// A request that is being handled holds the drain up.
+		c, handling := s.dial(t.Context(), client.WithToken(s.root)), make(chan struct{})
+		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		var wg sync.WaitGroup
+		defer func() { cancel(); wg.Wait(); c.Close() }()
+		wg.Go(func() {
+			c.Serve(ctx, "default", func(context.Context, []byte) ([]byte, error) {
+				close(handling)
+				<-ctx.Done()
+				return nil, nil
+			})
+		})
+		wg.Go(func() {
+			for err := client.ErrNoServer; errors.Is(err, client.ErrNoServer); {
+				_, err = c.Request(ctx, "default", nil)
+			}
+		})
+		select {
+		case <-handling:
+		case <-ctx.Done():
+			t.Fatal("no request has come")
+		}
+		s.signal(syscall.SIGTERM)
+		eventually(t, "it drains", func() bool { status, _ := s.ask("", "GET", "/ready", nil); return status == 503 })
+		s.refuseAll(nobody, foreign)
+	})
+	t.Run("full disk", func(t *testing.T) {
+		disk := mountTmpfs(t, "96m")
+		s, nobody, foreign := prepare(t, disk+"/data", "--core-shards", "1")
+		s.audit()
+		takeAll(t, disk+"/foreign")
+		c := s.dial(t.Context(), client.WithToken(s.root), client.WithTuning(client.Tuning{Attempts: 1}))
+		defer c.Close()
+		eventually(t, "the log is full", func() bool {
+			_, err := c.Publish(t.Context(), "default", make([]byte, 256<<10))
+			return errors.Is(err, client.ErrOverloaded)
+		})
+		s.refuseAll(nobody, foreign)
+		s.publish(nobody, "default", client.ErrForbidden)
+		s.must(204, s.root, "DELETE", ofDefault+"/keys/nobody", nil) // no repair waits for the audit trail
+		os.Remove(disk + "/foreign")
+		eventually(t, "the change is audited", func() bool { return strings.Count(s.audit(), "remove_key") == 1 })
+	})
+}
+
+// TestCanary uses each kind of secret in each place, whole and spoilt, and looks for it in all that the broker tells.
+func TestCanary(t *testing.T) {
+	t.Parallel()
+	data := t.TempDir()
+	s := startSecured(t, data)
+	vouched := s.vouch(nil)
+	tokens := s.exchange(vouched, nil)
+	secrets := []string{s.root, s.key("default", "shop", "publisher"), vouched, tokens.FelixToken, tokens.RefreshToken}
+	for _, secret := range secrets {
+		for _, shown := range []string{secret, secret + "A", "A" + secret} {
+			for _, tenant := range []string{"default", "other"} {
+				c, err := client.Dial(t.Context(), s.Listen, client.WithCAFile(s.CAFile), client.WithToken(shown), client.WithTenant(tenant))
+				if err == nil {
+					_, _, err = c.Cache("c").Get(t.Context(), "k")
+					c.Close()
+				}
+				fmt.Fprintln(&s.said, err)
+				at := "/v1/tenants/" + tenant
+				s.ask(shown, "GET", at+"/keys", nil)
+				s.ask(shown, "POST", at+"/token/exchange", nil)
+				s.ask("", "POST", at+"/token/refresh", object{"refresh_token": shown})
+				s.ask(s.root, "POST", at+"/idp-issuers/"+url.PathEscape(provider)+"/test", object{"token": shown})
+			}
+		}
+	}
+	told := map[string]string{"audit": s.audit()}
+	for _, path := range []string{"/metrics", "/ready", ofDefault + "/keys", "/debug/pprof/cmdline", "/debug/pprof/heap",
+		"/debug/pprof/goroutine?debug=2", "/debug/pprof/trace?seconds=0.1"} {
+		told[path] = s.must(200, s.root, "GET", path, nil)
+		if packed, err := gzip.NewReader(strings.NewReader(told[path])); err == nil {
+			plain, _ := io.ReadAll(packed)
+			told[path] = string(plain)
+		}
+	}
+	s.signal(syscall.SIGTERM)
+	s.end()
+	told["errors"], told["log"] = s.said.String(), s.stderr.String()
+	filepath.WalkDir(data, func(path string, _ fs.DirEntry, err error) error {
+		content, _ := os.ReadFile(path)
+		told[path] = string(content)
+		return err
+	})
+	for _, where := range []string{"audit", "errors", "log"} {
+		if !strings.Contains(told[where], "unauthenticated") {
+			t.Errorf("%s has no refusal: %s", where, told[where])
+		}
+	}
+	for where, text := range told {
+		for i, secret := range secrets {
+			if strings.Contains(text, secret[len(secret)-30:len(secret)-10]) {
+				t.Errorf("secret %d is in %s", i, where)
+			}
+		}
+	}
+}
