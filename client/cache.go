@@ -65,12 +65,12 @@ func (k *Cache) PutIf(ctx context.Context, key string, value []byte, ttl time.Du
 	return k.changeIf(ctx, key, request{message: m, id: &m.RequestID})
 }
 
-// Delete deletes a key and returns the value that it had, nil when there was none.
+// Delete deletes a key and returns the value that it had, nil when there was none or the client may not read it.
 func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) {
 	// A broker that is asked again does not have the deleted value any more, so it is read before.
 	for {
 		value, version, err := k.Get(ctx, key)
-		if errors.Is(err, ErrStorage) { // nobody knows what is there
+		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) { // nobody knows what is there, or may tell
 			m := &wire.CacheDelete{CacheKey: k.key(key), HasRequestID: true}
 			_, err = cached[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, needs: wire.FeatureCacheDelete})
 			return nil, err

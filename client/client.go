@@ -47,6 +47,7 @@ type Client struct {
 	secret string                     // of the last connection over TCP, see conn; guarded by mu
 	owners map[string]*broker         // of shards, by address; guarded by mu
 	subs   map[*Subscription]struct{} // open subscriptions; guarded by mu
+	shared map[*sharedStream]struct{} // guarded by mu
 
 	pendings            sync.Pool // of *pending
 	frames, largeFrames sync.Pool // of *frame
@@ -56,7 +57,10 @@ type Client struct {
 // Dial connects to the broker at addr, host:port, and authenticates. It waits until the context ends, 6 s at most. Bad
 // options are reported together before anything is sent. Close the client when it is no longer used.
 func Dial(ctx context.Context, addr string, opts ...Option) (*Client, error) {
-	config := defaultConfig()
+	return dial(ctx, addr, defaultConfig(), opts)
+}
+
+func dial(ctx context.Context, addr string, config config, opts []Option) (*Client, error) {
 	var problems []error
 	for _, option := range opts {
 		if err := option(&config); err != nil {
@@ -79,12 +83,15 @@ func Dial(ctx context.Context, addr string, opts ...Option) (*Client, error) {
 		return nil, asError("dial", "", err)
 	}
 	c.spawn(c.maintain)
+	if config.renews {
+		c.spawn(c.renew)
+	}
 	return c, nil
 }
 
 func newClient(config config) *Client {
 	c := &Client{
-		config: config, started: time.Now(), closed: make(chan struct{}),
+		config: config, started: time.Now(), closed: make(chan struct{}), shared: make(map[*sharedStream]struct{}),
 		first: make(map[string]Transport), owners: make(map[string]*broker), subs: make(map[*Subscription]struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())

@@ -59,6 +59,11 @@
 // A watch (watch.go) has a stream for each shard. It knows the offset of the first change that it has not seen, and goes
 // on there.
 //
+// # Identity
+//
+// Each stream begins with a token, and shows the next one between two frames when its source has another (identity.go).
+// Since identity belongs to streams, clients of Client.As share a QUIC connection.
+//
 // # Threads
 //
 // Client and Publisher may be used from any goroutine; a Subscription is read by one at a time. Inside, each publish

@@ -77,6 +77,32 @@ func Example() {
 	// 0: two coffees
 }
 
+// A gateway is known by its certificate, and acts for a user who has an API key.
+func ExampleClient_As() {
+	broker := startBroker()
+	defer broker.Close()
+	ctx, dir := context.Background(), broker.DataDir()
+	if err := os.WriteFile(dir+"/ann.key", []byte("what felix key create has printed"), 0o600); err != nil {
+		log.Fatal(err)
+	}
+
+	gateway, err := client.Dial(ctx, broker.Addr().String(), client.WithCAFile(broker.CAFile()),
+		client.WithCertificate(dir+"/tls/cert.pem", dir+"/tls/key.pem"), client.WithTransport(client.QUIC))
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer gateway.Close()
+	ann, err := gateway.As(ctx, client.WithKeyFile(dir+"/ann.key"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer ann.Close()
+
+	_, err = ann.Publish(ctx, "orders", []byte("one tea"))
+	fmt.Println(err, "with connections of her own:", ann.Stats()[0].Connections)
+	// Output: <nil> with connections of her own: 0
+}
+
 // One client answers what others ask. Nothing is stored.
 func ExampleClient_Request() {
 	ctx, c, stop := connect()

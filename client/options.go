@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -22,6 +23,9 @@ type Option func(*config) error
 type config struct {
 	tenant, namespace string
 	token             func(context.Context) (string, error)
+	renews            bool // token may return another one
+	certificate       func(*tls.CertificateRequestInfo) (*tls.Certificate, error)
+	lender            *Client        // whose connections a client of As uses; nil for others
 	rootCAs           *x509.CertPool // nil means those of the system
 	serverName        string         // empty means the host of the address
 	transport         Transport
@@ -150,17 +154,6 @@ func WithNamespace(namespace string) Option {
 		c.namespace = namespace
 		return wire.CheckName("namespace", namespace)
 	}
-}
-
-// WithToken is the token presented on every QUIC stream. Without it the empty token is sent.
-func WithToken(token string) Option {
-	return WithTokenFunc(func(context.Context) (string, error) { return token, nil })
-}
-
-// WithTokenFunc asks for the token whenever a QUIC stream is opened, so that a token can be replaced before it expires.
-// It may be called from several goroutines at once and should answer from memory: publishes wait for it.
-func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
-	return given(token != nil, "token function", func(c *config) { c.token = token })
 }
 
 // WithCAFile trusts the certificates of a PEM file instead of the system's. For a broker that made its own certificate

@@ -1,0 +1,244 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/netio/wire"
+)
+
+// This file says who the client is, and keeps saying so on streams that outlive a token.
+
+// WithToken is an API key, a token of felix or that of an identity provider. Without it the empty token is sent.
+func WithToken(token string) Option {
+	return func(c *config) error {
+		c.token, c.renews = func(context.Context) (string, error) { return token, nil }, false
+		return nil
+	}
+}
+
+// WithTokenFunc is a source of tokens of one principal. It is asked whenever a stream is opened, and once a second: open
+// streams go on with a new token without a pause. It may be called from several goroutines at once and should answer
+// from memory, as an oauth2.ReuseTokenSource does: publishes may wait for it.
+func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
+	return given(token != nil, "token function", func(c *config) { c.token, c.renews = token, true })
+}
+
+// WithKeyFile takes an API key, or any other token, from a file. The file is read as often as WithTokenFunc says, so a
+// mounted secret can be replaced while the program runs. An API key also says the tenant, unless WithTenant follows.
+func WithKeyFile(path string) Option {
+	read := func(context.Context) (string, error) {
+		content, err := os.ReadFile(path)
+		token := strings.TrimSpace(string(content))
+		if err == nil && token == "" {
+			err = fmt.Errorf("%s is empty; put an API key into it", path)
+		}
+		return token, err
+	}
+	return func(c *config) error {
+		token, err := read(context.Background())
+		if err != nil {
+			return fmt.Errorf("key file: %w", err)
+		}
+		if head, _, ok := strings.Cut(token, "/"); ok && strings.HasPrefix(head, "fxk_") {
+			c.tenant = head[len("fxk_"):]
+		}
+		return WithTokenFunc(read)(c)
+	}
+}
+
+// WithCertificate shows the certificate and key of two PEM files, which are read for each new connection. Without a
+// token the client is cert:SAN, by the first URI or DNS name of the certificate.
+func WithCertificate(certFile, keyFile string) Option {
+	return func(c *config) error {
+		c.certificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			pair, err := tls.LoadX509KeyPair(certFile, keyFile)
+			if err != nil {
+				return nil, fmt.Errorf("certificate %s with key %s: %w", certFile, keyFile, err)
+			}
+			return &pair, nil
+		}
+		_, err := c.certificate(nil)
+		return err
+	}
+}
+
+// As returns a client for somebody else, as a gateway needs one for each of its users. The options give the token, and
+// perhaps tenant and namespace; all else is as with c. Where c has a QUIC connection the new client opens its streams
+// on that one. Over TCP each stream is a connection anyway. Close it before c.
+func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
+	config := c.config
+	config.token, config.certificate, config.lender = defaultConfig().token, nil, c
+	return dial(ctx, c.seeds(nil)[0], config, opts)
+}
+
+// errNoOwnToken keeps a client of As from being taken for the certificate of the connection that it borrows.
+var errNoOwnToken = errors.New("a client of As needs a token of its own")
+
+// token returns the token of now.
+func (c *Client) token(ctx context.Context) (string, error) {
+	token, err := c.config.token(ctx)
+	if err == nil && token == "" && c.config.lender != nil {
+		err = errNoOwnToken
+	}
+	return token, err
+}
+
+// borrow is connect for a client of As.
+func (c *Client) borrow(ctx context.Context, addr string) (*conn, error) {
+	lender := c.config.lender
+	b := lender.entry
+	if addr != lender.seeds(nil)[0] {
+		b = cmp.Or(lender.owner(addr), b)
+	}
+	lent, err := b.get(ctx)
+	if err != nil {
+		return nil, err
+	}
+	conn := c.newConn(lent.transport, lent.addr, lent.remote)
+	if lent.transport == TCP {
+		conn.dialTCP()
+	} else {
+		conn.session = borrowedSession{lent.session, conn}
+	}
+	if err := conn.open(ctx); err != nil {
+		conn.end(err)
+		return nil, err
+	}
+	c.spawn(func() {
+		select {
+		case <-lent.ended:
+			conn.lost(fmt.Errorf("the connection that is shared has ended: %v", lent.cause))
+		case <-conn.ended:
+		case <-c.ctx.Done():
+			conn.end(ErrClosed)
+		}
+	})
+	return conn, nil
+}
+
+// A borrowedSession is the streams that a conn has on the session of another client.
+type borrowedSession struct {
+	session
+	owner *conn
+}
+
+func (borrowedSession) connections() int { return 0 }
+
+func (s borrowedSession) close() {
+	for _, st := range s.owner.client.sharedStreams() {
+		if st.conn == s.owner {
+			st.abort()
+		}
+	}
+}
+
+// A sharedStream is a stream that the client uses besides its owner: to renew its token, or to end it with a
+// borrowedSession. Its owner writes whole frames.
+type sharedStream struct {
+	stream
+	conn    *conn
+	writing sync.Mutex
+	token   string      // shown last; guarded by writing
+	closed  bool        // guarded by writing
+	due     atomic.Bool // a renewal is on its way
+}
+
+// share lists a stream that has shown a token, where the client has a use for it.
+func (c *conn) share(raw stream, token string) stream {
+	client := c.client
+	if !client.config.renews && client.config.lender == nil {
+		return raw
+	}
+	s := &sharedStream{stream: raw, conn: c, token: token}
+	client.mu.Lock()
+	client.shared[s] = struct{}{}
+	client.mu.Unlock()
+	select {
+	case <-c.ended: // before the stream was listed
+		s.abort()
+	default:
+	}
+	return s
+}
+
+func (c *Client) sharedStreams() []*sharedStream {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Collect(maps.Keys(c.shared))
+}
+
+func (s *sharedStream) Read(b []byte) (int, error) {
+	n, err := s.stream.Read(b)
+	if err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
+		s.forget()
+	}
+	return n, err
+}
+
+func (s *sharedStream) Write(b []byte) (int, error) {
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	return s.stream.Write(b)
+}
+
+func (s *sharedStream) Close() error {
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	s.closed = true
+	return s.stream.Close()
+}
+
+func (s *sharedStream) abort() {
+	s.forget()
+	s.stream.abort()
+}
+
+func (s *sharedStream) forget() {
+	c := s.conn.client
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.shared, s)
+}
+
+// renew shows a token, unless the stream has. A failure is for its owner to find.
+func (s *sharedStream) renew(token string) {
+	defer s.due.Store(false)
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	if s.token != token && !s.closed {
+		s.token = token
+		s.stream.Write(wire.AppendMessage(nil, &wire.Auth{TenantID: s.conn.client.config.tenant, Token: token}))
+	}
+}
+
+const renewInterval = time.Second
+
+// renew has every open stream go on with the newest token. A stream that is full holds no other up.
+func (c *Client) renew() {
+	for failed := false; c.pause(c.ctx, "", "", renewInterval) == nil; {
+		streams := c.sharedStreams() // first, so that none has a newer token than this one
+		token, err := c.token(c.calls)
+		if err != nil && !failed {
+			c.config.logger.Warn("client: no new token; open streams go on with the last one", "err", err)
+		}
+		if failed = err != nil; failed {
+			continue
+		}
+		for _, s := range streams {
+			if s.conn.features.Has(wire.FeatureRenewal) && !s.due.Swap(true) {
+				c.spawn(func() { s.renew(token) })
+			}
+		}
+	}
+}

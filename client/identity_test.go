@@ -1,0 +1,159 @@
+package client
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"felix"
+	"felix/netio/identity"
+	"felix/replicate/rights"
+)
+
+// A guarded broker asks for tokens, and has the tenant acme.
+type guarded struct {
+	*felix.Broker
+	t    *testing.T
+	over Transport
+}
+
+func withTokens(t *testing.T, config felix.Config, test func(*testing.T, guarded)) {
+	t.Parallel()
+	config.Auth, config.Cores = felix.AuthTokens, 1
+	for _, over := range []Transport{TCP, QUIC} {
+		t.Run(over.String(), func(t *testing.T) {
+			b, err := felix.Start(within(t), config)
+			check(t, err)
+			t.Cleanup(func() { b.Close() })
+			_, _, err = b.Catalog().CreateTenant(within(t), "acme", "")
+			check(t, err)
+			test(t, guarded{b, t, over})
+		})
+	}
+}
+
+func (b guarded) change(c rights.Change) {
+	b.t.Helper()
+	_, err := b.Catalog().ChangeAccess(within(b.t), rights.Identity{Root: true}, "acme", c)
+	check(b.t, err)
+}
+
+// key makes a key with a role, or gives it another secret. Only the one before stays good.
+func (b guarded) key(name, role string) string {
+	text := identity.NewKey("acme", name, sha256.Sum256([]byte(rand.Text())))
+	hash := sha256.Sum256([]byte(text))
+	b.change(rights.Change{Key: &rights.Key{Name: name, Hash: hash[:], OldExpires: time.Now().Add(time.Hour).Unix()}})
+	b.change(rights.Change{Grouping: &rights.Grouping{User: "key:" + name, Role: "role:" + role}})
+	return text
+}
+
+func (b guarded) dial(options ...Option) *Client {
+	b.t.Helper()
+	c, err := Dial(within(b.t), b.Addr().String(), append(options, WithCAFile(b.CAFile()), WithTransport(b.over))...)
+	check(b.t, err)
+	b.t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// Streams of every kind outlive the secret that they were opened with, which would end them with revoked.
+func TestOpenStreamsTakeTheNextKey(t *testing.T) {
+	withTokens(t, felix.Config{}, func(t *testing.T, b guarded) {
+		ctx, file := within(t), filepath.Join(t.TempDir(), "key")
+		rotate := func() string {
+			key := b.key("shop", "developer")
+			check(t, os.WriteFile(file+".new", []byte(key+"\n"), 0o600))
+			check(t, os.Rename(file+".new", file))
+			return key
+		}
+		rotate()
+		c := b.dial(WithKeyFile(file))
+		sub, err := c.Subscribe(ctx, "orders")
+		check(t, err)
+		g, err := c.Group("orders", "workers")
+		check(t, err)
+		defer g.Close()
+		for range 4 {
+			_, err = c.Publish(ctx, "orders", nil)
+			check(t, err)
+			_, err = sub.Next(ctx)
+			check(t, err)
+			for m, err := range g.Messages(ctx) {
+				check(t, err)
+				check(t, g.Ack(ctx, m))
+				break
+			}
+			check(t, c.Cache("values").Put(ctx, "k", nil, 0))
+			key := rotate()
+			for _, s := range c.sharedStreams() {
+				eventually(t, "the stream has shown the new key", func() bool {
+					s.writing.Lock()
+					defer s.writing.Unlock()
+					return s.token == key || !slices.Contains(c.sharedStreams(), s)
+				})
+			}
+		}
+		if n := c.Stats()[0].Reconnects; n > 0 {
+			t.Errorf("%d reconnects", n)
+		}
+	})
+}
+
+// A gateway is its certificate, and its users are their keys.
+func TestManyIdentities(t *testing.T) {
+	public, private, err := ed25519.GenerateKey(nil)
+	check(t, err)
+	template := &x509.Certificate{DNSNames: []string{"gateway"}, NotAfter: time.Now().Add(time.Hour)}
+	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	check(t, err)
+	key, err := x509.MarshalPKCS8PrivateKey(private)
+	check(t, err)
+	file := filepath.Join(t.TempDir(), "gateway.pem")
+	check(t, os.WriteFile(file, append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...), 0o600))
+
+	withTokens(t, felix.Config{TLSClientCA: file}, func(t *testing.T, b guarded) {
+		ctx := within(t)
+		b.change(rights.Change{Grouping: &rights.Grouping{User: "cert:gateway", Role: "role:developer"}})
+		gateway := b.dial(WithCertificate(file, file), WithTenant("acme"))
+		publish := func(c *Client, want error) {
+			t.Helper()
+			if _, err := c.Publish(ctx, "orders", nil); !errors.Is(err, want) {
+				t.Errorf("publish: %v, want %v", err, want)
+			}
+		}
+		as := func(name, role string) *Client {
+			c, err := gateway.As(ctx, WithToken(b.key(name, role)))
+			check(t, err)
+			t.Cleanup(func() { c.Close() })
+			return c
+		}
+		if _, err := gateway.As(ctx); !errors.Is(err, ErrUnauthenticated) {
+			t.Errorf("a user without a token: %v", err)
+		}
+		publish(gateway, nil)
+		before := b.Stats().Connections
+		ann, bob := as("ann", "publisher"), as("bob", "subscriber")
+		publish(ann, nil)
+		publish(bob, ErrForbidden)
+		page, err := bob.ReadPage(ctx, "orders", 0, 0, ReadOptions{})
+		check(t, err)
+		if r := page.Records; len(r) != 2 || r[0].Publisher != "cert:gateway" || r[1].Publisher != "key:ann" {
+			t.Errorf("%+v", r)
+		}
+		if now := b.Stats().Connections; b.over == QUIC && now != before {
+			t.Errorf("%d connections, and %d before", now, before)
+		}
+		check(t, bob.Close())
+		b.change(rights.Change{Bar: "key:ann"})
+		publish(ann, ErrUnauthenticated)
+		publish(gateway, nil)
+	})
+}
