@@ -2,11 +2,14 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net"
 	"net/http"
 	"net/url"
@@ -16,6 +19,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/netio/admin"
+	"felix/netio/identity"
 	"felix/netio/wire"
 )
 
@@ -54,45 +58,75 @@ type holding struct {
 
 // adminClient speaks to the admin listener of a broker.
 type adminClient struct {
-	base string // http://HOST:PORT
-	at   string // the broker, for answers: where clients find it when that is known, and else the admin listener
-	err  error  // why it is not known whom to ask; do returns it
-	http http.Client
+	base  string // of URLs
+	where string // base, or the path of the socket
+	at    string // the broker, for answers: where clients find it when that is known, and else the admin listener
+	err   error  // why it is not known whom to ask; do returns it
+	token func(ctx context.Context, audience string) (string, error)
+
+	transport http.Transport
 }
 
 // adminClient finds the admin listener. It makes a connection for each request, so that none is left.
 func (a *app) adminClient(cmd *cobra.Command, how access) *adminClient {
-	c := &adminClient{http: http.Client{
-		Timeout: adminTimeout, Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
-	}}
-	c.base, c.at, c.err = a.adminAddress(cmd, how)
+	c := &adminClient{token: a.tokenFor, transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
+	c.err = a.findAdmin(cmd, how, c)
 	return c
 }
 
-func (a *app) adminAddress(cmd *cobra.Command, how access) (base, at string, err error) {
-	address, at := a.admin, a.admin
-	if address == "" {
-		note, _, err := a.development(how)
-		if err != nil {
-			return "", "", err
-		}
-		address, at = note.Admin, note.Listen
+// findAdmin tells c whom to ask. A user without a credential comes to a broker of his own by its socket.
+func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
+	note, _, err := a.development(how)
+	if err != nil {
+		return err
 	}
-	if address == "" {
-		return "", "", &problem{
+	address, ca := cmp.Or(a.admin, note.Admin), cmp.Or(a.ca, note.CAFile)
+	if c.at = cmp.Or(a.admin, note.Listen); a.admin == "" && !a.hasCredential() {
+		address = cmp.Or(note.AdminSocket, address)
+	}
+	switch host, _, _ := net.SplitHostPort(address); {
+	case address == "":
+		return &problem{
 			exitUsage, "this command needs the admin listener of a broker",
 			"--admin is not given, FELIX_ADMIN is not set, and no development broker of this user tells of one",
 			"the same command with `--admin HOST:PORT`; felixd prints HOST:PORT when it starts",
 		}
+	case strings.Contains(address, "://"):
+		c.base = address
+	case strings.HasPrefix(address, "/") || strings.HasSuffix(address, ".sock"):
+		c.base, c.where, c.transport.Proxy = "http://localhost", address, nil
+		c.transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", address)
+		}
+		return nil
+	case host == "localhost" || net.ParseIP(host).IsLoopback():
+		c.base = "http://" + address
+	default: // off loopback the listener speaks TLS
+		c.base = "https://" + fromHere(address)
 	}
-	base = strings.TrimSuffix(address, "/")
-	if !strings.Contains(base, "://") {
-		base = "http://" + base
+	c.base = strings.TrimSuffix(c.base, "/")
+	c.where = c.base
+	u, err := url.Parse(c.base)
+	if err != nil || u.Host == "" || u.Port() == "" {
+		return usage(cmd, fmt.Sprintf("admin is %q; give HOST:PORT", address))
 	}
-	if u, err := url.Parse(base); err != nil || u.Host == "" || u.Port() == "" {
-		return "", "", usage(cmd, fmt.Sprintf("admin is %q; give HOST:PORT", address))
+	if ca != "" && u.Scheme == "https" {
+		c.transport.TLSClientConfig = new(tls.Config)
+		c.transport.TLSClientConfig.RootCAs, err = readCA(ca)
 	}
-	return base, at, nil
+	return err
+}
+
+// RoundTrip sends a request with the user's token. It follows no redirect, so the token goes nowhere else.
+func (c *adminClient) RoundTrip(r *http.Request) (*http.Response, error) {
+	token, err := c.token(r.Context(), identity.ControlPlane)
+	if err != nil {
+		return nil, err
+	}
+	if r = r.Clone(r.Context()); token != "" {
+		r.Header.Set("Authorization", "Bearer "+token)
+	}
+	return c.transport.RoundTrip(r)
 }
 
 // refusal is an error that the admin listener answered.
@@ -103,6 +137,26 @@ type refusal struct {
 }
 
 func (r *refusal) Error() string { return r.Message }
+
+// problem returns what the status says by itself. next is empty where that depends on the command.
+func (r *refusal) problem(what string) *problem {
+	p := &problem{exitFailure, what, r.Message, ""}
+	switch r.Status {
+	case http.StatusBadRequest:
+		p.code = exitUsage
+	case http.StatusUnauthorized:
+		p.code, p.next = exitDenied, giveKey
+	case http.StatusForbidden:
+		p.code, p.next = exitDenied, seeRights
+	case http.StatusNotFound:
+		p.code = exitNotFound
+	case http.StatusConflict:
+		p.code = exitConflict
+	case http.StatusServiceUnavailable:
+		p.code, p.next = exitUnavailable, "the same command in a moment"
+	}
+	return p
+}
 
 // do sends one request and reads the answer into out, unless that is nil. The error is a *refusal or a *problem.
 func (c *adminClient) do(ctx context.Context, method, path string, body, out any) (status int, err error) {
@@ -117,14 +171,16 @@ func (c *adminClient) do(ctx context.Context, method, path string, body, out any
 		}
 		content = bytes.NewReader(encoded)
 	}
-	request, err := http.NewRequestWithContext(ctx, method, c.base+path, content)
+	soon, cancel := context.WithTimeout(ctx, adminTimeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(soon, method, c.base+path, content)
 	if err != nil {
 		return 0, err
 	}
 	if body != nil {
 		request.Header.Set("Content-Type", "application/json")
 	}
-	response, err := c.http.Do(request)
+	response, err := c.RoundTrip(request)
 	if err != nil {
 		return 0, c.unreachable(ctx, err)
 	}
@@ -135,6 +191,12 @@ func (c *adminClient) do(ctx context.Context, method, path string, body, out any
 	}
 	if response.StatusCode >= 300 {
 		r := &refusal{Status: response.StatusCode}
+		if bytes.Contains(answer, []byte("HTTP request to an HTTPS server")) && !json.Valid(answer) {
+			return 0, &problem{
+				exitUsage, "the admin listener speaks TLS", c.where + " is open to other machines, too",
+				"the same command with `--admin https://" + request.URL.Host + "`",
+			}
+		}
 		if json.Unmarshal(answer, r) != nil || r.Message == "" {
 			return 0, c.notFelix(fmt.Sprintf("it answered %s to %s", response.Status, request.URL.Path))
 		}
@@ -157,20 +219,24 @@ func (c *adminClient) unreachable(ctx context.Context, err error) error {
 	var operation *net.OpError
 	var timeout net.Error
 	switch {
+	case errors.As(err, new(*problem)), errors.As(err, new(*refusal)), errors.As(err, new(*fs.PathError)):
+		return err // there was no token to send
+	case distrust(err) != "":
+		return &problem{exitUnavailable, "the admin listener cannot be trusted", c.where + ": " + distrust(err), giveCA}
 	case errors.As(err, &operation):
 		why = deepest(operation).Error()
 	case errors.As(err, &timeout) && timeout.Timeout():
 		why = fmt.Sprintf("no answer within %v", adminTimeout)
 	}
 	return &problem{
-		exitUnavailable, "the admin listener cannot be reached", c.base + ": " + why,
+		exitUnavailable, "the admin listener cannot be reached", c.where + ": " + why,
 		"`felixd`, if no broker runs there; otherwise the same command with another --admin",
 	}
 }
 
 func (c *adminClient) notFelix(why string) error {
 	return &problem{
-		exitUnavailable, "the admin listener does not belong to a felix broker", c.base + ": " + why,
+		exitUnavailable, "the admin listener does not belong to a felix broker", c.where + ": " + why,
 		"the same command with the --admin of a broker; felixd prints it when it starts",
 	}
 }
@@ -181,34 +247,23 @@ func explainRefusal(err error, what, noun, name string) error {
 	if !errors.As(err, &r) {
 		return err
 	}
-	list := "`felix " + noun + " ls`"
-	p := &problem{exitFailure, what, r.Message, list}
-	switch r.Status {
-	case http.StatusBadRequest:
-		p.code, p.next = exitUsage, "`felix "+noun+" info "+name+"`"
-		if wire.CheckName(noun, name) != nil {
-			p.next = list
-		}
-	case http.StatusForbidden:
-		p.code, p.next = exitDenied, "the same command with the --admin that felixd prints when it starts"
-	case http.StatusNotFound:
-		p.code = exitNotFound
-		if lacksNamespace(r.Message) {
-			p.next = otherNamespace
-		}
-	case http.StatusConflict:
-		p.code, p.next = exitConflict, "`felix "+noun+" info "+name+"`"
-		if r.Code == "limit_exceeded" {
-			p.code, p.next = exitFailure, removeOne
-		}
-	case http.StatusServiceUnavailable:
-		p.code, p.next = exitUnavailable, "the same command in a moment"
+	p := r.problem(what)
+	switch {
+	case p.next != "":
+	case p.code == exitNotFound && lacksNamespace(r.Message):
+		p.next = otherNamespace
+	case r.Code == "limit_exceeded":
+		p.code, p.next = exitFailure, removeOne
+	case p.code == exitConflict, p.code == exitUsage && wire.CheckName(noun, name) == nil:
+		p.next = "`felix " + noun + " info " + name + "`"
+	default:
+		p.next = "`felix " + noun + " ls`"
 	}
 	return p
 }
 
 // namespaces is the path of the namespaces of the tenant in use.
-func (a *app) namespaces() string { return "/v1/tenants/" + url.PathEscape(a.tenant) + "/namespaces" }
+func (a *app) namespaces() string { return a.ofTenant("/namespaces") }
 
 // streams is the path of the streams of the namespace in use, or of one of them.
 func (a *app) streams(name ...string) string { return a.named("stream", name...) }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"felix/netio/identity"
 	"felix/perf/load"
 )
 
@@ -183,7 +184,7 @@ func (a *app) bench(cmd *cobra.Command, o *benchOptions) (err error) {
 		if o.profile != "" && p.Measuring && p.Run == 1 && !profiled {
 			profiled = true
 			took := min(p.Total-p.Elapsed, time.Minute)
-			profiling.Go(func() { profileErr = load.Profile(ctx, broker.felix.Admin, o.profile, took) })
+			profiling.Go(func() { profileErr = broker.felix.Profile(ctx, o.profile, took) })
 		}
 		view.live(p)
 	}
@@ -261,8 +262,12 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 	if o.data != "" {
 		return nil, usage(cmd, "--data is for a broker that is started, and --server or --stream names one that runs; leave one of them out")
 	}
+	token, err := a.tokenFor(cmd.Context(), identity.Broker)
+	if err != nil {
+		return nil, err
+	}
 	c := load.Felix{
-		Addr: a.server, Admin: a.admin, CAFile: a.ca, Tenant: a.tenant, Namespace: a.namespace, Token: a.token, Transport: a.over,
+		Addr: a.server, Admin: a.admin, CAFile: a.ca, Tenant: a.tenant, Namespace: a.namespace, Token: token, Transport: a.over,
 	}
 	note, ok, err := a.development(writes)
 	if err != nil {
@@ -273,9 +278,11 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 		c.CAFile, c.Admin = cmp.Or(c.CAFile, note.CAFile), cmp.Or(c.Admin, note.Admin)
 	}
 	if c.Admin != "" {
-		if admin := a.adminClient(cmd, writes); admin.err != nil {
+		admin := a.adminClient(cmd, writes)
+		if admin.err != nil {
 			return nil, admin.err
 		}
+		c.Admin, c.AdminTransport = admin.base, admin
 	} else if o.Stream == "" {
 		return nil, &problem{
 			exitUsage, "a stream is to be made for the run, which the admin listener does", "--admin is not given, FELIX_ADMIN is not set, and --stream names none that exists",

@@ -12,12 +12,17 @@
 //	felix bench pub --batch 64            rates and latencies of a broker, every count checked: pub, e2e, fanout, queue, cache, watch, counter
 //	felix subscription ls orders          who subscribes, in which state, how far behind
 //	felix wal verify ./felix-data         the log on disk, without a broker: inspect, verify, dump
+//	felix key create shop --role publisher   API keys: create, ls, rotate, rm
+//	felix access why shop publish orders  rights: grant, revoke, ls, why, bar, unbar
+//	felix context add prod --server ...   saved brokers: add, use, ls, rm; felix login, felix whoami
+//	felix tenant, issuer, audit, cluster  quotas, identity providers, who did what, the secret that signs
 //	felix version
 //
 // Pub and sub talk to the broker with package client, the stream verbs to its admin listener over HTTP. Without --server
 // and --admin the development broker of this user is taken: felixd leaves a note of itself, felix.FindContexts reads it. Where
 // several run, what writes must name one. Answers name the broker.
-// Every global flag has a twin in the environment (felix --help names them); the flag wins.
+// Every global flag has a twin in the environment (felix --help names them); the flag wins, and both win over the
+// context in use (context.go). A user without a credential reaches the admin listener of his own broker by its socket.
 //
 // Bench without --server starts a broker of its own: this program again, as the hidden command bench-broker, so that the CPU of
 // broker and generator can be told apart. What it does is package perf/load.

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/x509"
 	"errors"
@@ -9,6 +10,7 @@ import (
 	"io/fs"
 	"regexp"
 	"strings"
+	"unicode"
 
 	"github.com/spf13/cobra"
 
@@ -33,6 +35,8 @@ const (
 	again          = "the same command again; report it with this output and that of `felix version`"
 	giveCA         = "the same command with `--ca FILE`, FILE being the certificate that the broker exports (tls_cert_export)"
 	giveData       = "the same command with the data directory of a broker; felixd prints it when it starts"
+	giveKey        = "the same command with `--key-file FILE`, FILE being an API key of this tenant, or after felix login"
+	seeRights      = "`felix whoami`, which shows what you may do"
 	removeOne      = "`felix stream ls`, and `felix stream rm NAME`, NAME being one that is not needed"
 )
 
@@ -53,7 +57,7 @@ func (p *problem) print(w io.Writer) {
 // oneLine keeps a text from the other side to its line.
 func oneLine(text string) string {
 	return strings.Map(func(r rune) rune {
-		if r < ' ' || r == 0x7f {
+		if unicode.IsControl(r) {
 			return ' '
 		}
 		return r
@@ -84,7 +88,7 @@ func explain(ctx context.Context, err error, cmd *cobra.Command) *problem {
 	if ctx.Err() != nil {
 		return &problem{exitFailure, "interrupted", "a signal ended the command before it was done", "the same command again, to start over"}
 	}
-	if p := explainClient(err); p != nil {
+	if p := cmp.Or(explainVerb(err, cmd), explainClient(err)); p != nil {
 		return p
 	}
 	var pathErr *fs.PathError
@@ -139,9 +143,10 @@ func explainClient(err error) *problem {
 		if lacksNamespace(refused.Message) {
 			p.next = otherNamespace
 		}
-	case errors.Is(err, client.ErrUnauthenticated), errors.Is(err, client.ErrForbidden):
-		p.code = exitDenied
-		p.next = "the same command with the --token and --tenant that this broker takes"
+	case errors.Is(err, client.ErrUnauthenticated):
+		p.code, p.what, p.next = exitDenied, "the broker does not let you in", giveKey
+	case errors.Is(err, client.ErrForbidden):
+		p.code, p.next = exitDenied, seeRights
 	case distrust(err) != "":
 		p.code = exitUnavailable
 		p.next = giveCA
@@ -207,7 +212,7 @@ func reason(e *client.Error) string {
 	if why := distrust(e); why != "" {
 		return why
 	}
-	text := e.Message
+	text := strings.TrimPrefix(e.Message, e.Code.String()+": ")
 	if e.Err != nil {
 		if text != "" {
 			text += ": "
@@ -272,7 +277,7 @@ func quoted(path string) string {
 }
 
 // asksAdmin finds the commands that ask the admin listener.
-var asksAdmin = regexp.MustCompile("`felix (stream |group |cache (?:ls|info|create))")
+var asksAdmin = regexp.MustCompile("`felix (stream |group |whoami|cache (?:ls|info|create))")
 
 // aimed gives the commands in a text the broker and the names that flags gave to this one, so that they are about the same.
 func (a *app) aimed(cmd *cobra.Command, text string) string {

@@ -10,6 +10,7 @@ import (
 	"os/signal"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"felix"
 	"felix/affinity"
 	"felix/client"
+	"felix/netio/identity"
 )
 
 func main() {
@@ -43,9 +45,11 @@ type surroundings struct {
 // app is one run of the command: its surroundings and the global flags.
 type app struct {
 	surroundings
-	server, admin, ca, transport, tenant, namespace, token, output string
+	context, server, admin, ca, transport, tenant, namespace, token, keyFile, output string
 
-	over client.Transport // what transport says
+	root  *cobra.Command
+	login atomic.Pointer[login] // of the context, where that is the credential
+	over  client.Transport      // what transport says
 }
 
 // run executes the command line and returns the exit code.
@@ -75,13 +79,15 @@ type global struct {
 
 func (a *app) globals() []global {
 	return []global{
+		{"context", "", "saved broker and credential, instead of the one in use", []string{"FELIX_CLI_CONTEXT"}, &a.context},
 		{"server", "", "broker, HOST:PORT", []string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
-		{"admin", "", "admin listener of the broker, HOST:PORT", []string{"FELIX_ADMIN"}, &a.admin},
+		{"admin", "", "admin listener of the broker: HOST:PORT, or the path of its socket", []string{"FELIX_ADMIN"}, &a.admin},
 		{"ca", "", "PEM file with the certificates to trust", []string{"FELIX_CA_FILE"}, &a.ca},
 		{"transport", "", "transport to the broker: auto, tcp or quic", []string{"FELIX_TRANSPORT"}, &a.transport},
 		{"tenant", "", "tenant (default \"default\")", []string{"FELIX_AUTH_TENANT"}, &a.tenant},
 		{"namespace", "n", "namespace (default \"default\")", []string{"FELIX_NAMESPACE"}, &a.namespace},
-		{"token", "", "token", []string{"FELIX_AUTH_TOKEN"}, &a.token},
+		{"token", "", "API key or token; other users see it in the list of processes", []string{"FELIX_AUTH_TOKEN"}, &a.token},
+		{"key-file", "", "file with an API key or token", []string{"FELIX_AUTH_TOKEN_FILE"}, &a.keyFile},
 		{"output", "o", "output: table, json or yaml; of lists also wide or csv, of sub raw or json", []string{"FELIX_OUTPUT"}, &a.output},
 	}
 }
@@ -113,16 +119,39 @@ func (a *app) rootCommand() *cobra.Command {
 		}
 		// The environment may hold a list of brokers; any of them will do.
 		a.server, _, _ = strings.Cut(a.server, ",")
-		a.tenant, a.namespace = cmp.Or(a.tenant, felix.DefaultName), cmp.Or(a.namespace, felix.DefaultName)
-		var err error
+		err := a.settleIdentity(cmd)
+		if err != nil {
+			return err
+		}
 		if a.over, err = client.ParseTransport(cmp.Or(a.transport, "auto")); err != nil {
 			return usage(cmd, err.Error())
 		}
 		return a.chooseOutput(cmd)
 	}
 	root.AddCommand(a.pubCommand(), a.subCommand(), a.requestCommand(), a.serveCommand(), a.streamCommand(), a.groupCommand(), a.consumeCommand(), a.cacheCommand(), a.counterCommand(), a.subscriptionCommand(), a.walCommand(), a.demoCommand(), a.demoWorkerCommand(),
-		a.benchCommand(), a.benchBrokerCommand(), a.versionCommand())
+		a.benchCommand(), a.benchBrokerCommand(), a.versionCommand(), a.contextCommand(), a.loginCommand(), a.whoamiCommand(),
+		a.keyCommand(), a.accessCommand(), a.tenantCommand(), a.issuerCommand(), a.auditCommand(), a.clusterCommand())
+	a.root = root
 	return root
+}
+
+// settleIdentity decides on broker, credential and tenant: by flags, the environment, the key, the context, in that order.
+func (a *app) settleIdentity(cmd *cobra.Command) error {
+	if cmd.Flags().Changed("token") {
+		a.keyFile = ""
+	}
+	token, err := a.tokenFor(cmd.Context(), identity.Broker)
+	if err != nil {
+		return err
+	}
+	a.tenant = cmp.Or(a.tenant, identity.TenantOf(token))
+	// These need no broker, or start their own: a load is not put on the one of the context by accident.
+	alone := []string{"context", "wal", "version", "demo", "bench", demoWorkerName, benchBrokerName}
+	if path := strings.Fields(cmd.CommandPath()); len(path) > 1 && !slices.Contains(alone, path[1]) || cmd.Flags().Changed("context") {
+		err = a.applyContext()
+	}
+	a.tenant, a.namespace = cmp.Or(a.tenant, felix.DefaultName), cmp.Or(a.namespace, felix.DefaultName)
+	return err
 }
 
 // lookup returns the first of names that is set in the environment. A blank one counts as not set.

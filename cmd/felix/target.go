@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"slices"
 	"strings"
@@ -14,6 +15,7 @@ import (
 
 	"felix"
 	"felix/client"
+	"felix/netio/identity"
 )
 
 // dialTimeout bounds how long a command tries to reach its broker.
@@ -31,9 +33,13 @@ const (
 // names, and without both the only one. Of several a reading command takes the one started last and says so; a writing one refuses.
 func (a *app) development(how access) (note felix.Ready, ok bool, err error) {
 	notes, _ := felix.FindContexts() // none can be read: none is there
+	for i := range notes {
+		notes[i].Listen = fromHere(notes[i].Listen)
+	}
 	if a.server != "" || a.admin != "" {
 		i := slices.IndexFunc(notes, func(n felix.Ready) bool {
-			return a.server != "" && sameAddress(a.server, n.Listen) || a.server == "" && sameAddress(a.admin, n.Admin)
+			return a.server != "" && sameAddress(a.server, n.Listen) ||
+				a.server == "" && (sameAddress(a.admin, n.Admin) || a.admin == n.AdminSocket)
 		})
 		if i < 0 {
 			return felix.Ready{}, false, nil
@@ -60,10 +66,18 @@ func (a *app) development(how access) (note felix.Ready, ok bool, err error) {
 	return notes[0], true, nil
 }
 
+// fromHere returns the address at which this machine reaches a listener of its own.
+func fromHere(listen string) string {
+	if addr, err := netip.ParseAddrPort(listen); err == nil && addr.Addr().IsUnspecified() {
+		return fmt.Sprintf("127.0.0.1:%d", addr.Port())
+	}
+	return listen
+}
+
 // sameAddress compares host:port texts, with localhost for 127.0.0.1.
 func sameAddress(a, b string) bool {
 	normal := func(text string) string {
-		host, port, err := net.SplitHostPort(text)
+		host, port, err := net.SplitHostPort(fromHere(text))
 		if err != nil {
 			return text
 		}
@@ -97,11 +111,12 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	}
 	a.server = server
 	options := []client.Option{
-		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithToken(a.token), client.WithTransport(a.over),
+		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithTransport(a.over),
+		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, identity.Broker) }),
 	}
 	if ca != "" {
-		if err := readable(ca); err != nil {
-			return nil, &problem{exitFailure, "the broker cannot be trusted", fmt.Sprintf("ca is %q: %v", ca, err), giveCA}
+		if _, err := readCA(ca); err != nil {
+			return nil, err
 		}
 		options = append(options, client.WithCAFile(ca))
 	}
@@ -118,14 +133,15 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	return c, err
 }
 
-// readable reports what keeps a file from being a list of certificates.
-func readable(file string) error {
+// readCA reads the certificates to trust. The error is a *problem.
+func readCA(file string) (*x509.CertPool, error) {
+	pool := x509.NewCertPool()
 	content, err := os.ReadFile(file)
+	if err == nil && !pool.AppendCertsFromPEM(content) {
+		err = errors.New("it holds no certificate in PEM")
+	}
 	if err != nil {
-		return deepest(err)
+		return nil, &problem{exitFailure, "the broker cannot be trusted", fmt.Sprintf("ca is %q: %v", file, deepest(err)), giveCA}
 	}
-	if !x509.NewCertPool().AppendCertsFromPEM(content) {
-		return errors.New("it holds no certificate in PEM")
-	}
-	return nil
+	return pool, nil
 }

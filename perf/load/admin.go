@@ -3,6 +3,7 @@ package load
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -22,9 +23,11 @@ const (
 	maxAnswer    = 64 << 20 // profiles are a few MiB
 )
 
-// request asks an admin listener at HOST:PORT or http://HOST:PORT and returns the body of its answer. body is sent as
-// JSON unless it is nil.
-func request(ctx context.Context, method, address, path string, body any) (answer []byte, err error) {
+var errForbidden = errors.New("not allowed")
+
+// Ask asks the admin listener and returns the body of its answer. body is sent as JSON unless it is nil.
+func (f Felix) Ask(ctx context.Context, method, path string, body any) (answer []byte, err error) {
+	address := f.Admin
 	var content []byte
 	if body != nil {
 		if content, err = json.Marshal(body); err != nil {
@@ -40,7 +43,8 @@ func request(ctx context.Context, method, address, path string, body any) (answe
 	}
 	r.Header.Set("Content-Type", "application/json")
 	r.Close = true // a connection of its own for each question leaves no goroutine behind
-	response, err := http.DefaultClient.Do(r)
+	r.Header.Set("Authorization", "Bearer "+f.Token)
+	response, err := cmp.Or(f.AdminTransport, http.DefaultTransport).RoundTrip(r)
 	if err != nil {
 		return nil, err
 	}
@@ -52,7 +56,10 @@ func request(ctx context.Context, method, address, path string, body any) (answe
 			told.Message = http.StatusText(response.StatusCode)
 		}
 		err = fmt.Errorf("the admin listener answered %d to %s %s: %s", response.StatusCode, method, path, told.Message)
-		if response.StatusCode == http.StatusNotFound {
+		switch response.StatusCode {
+		case http.StatusForbidden:
+			err = fmt.Errorf("%w: %w", errForbidden, err)
+		case http.StatusNotFound:
 			err = fmt.Errorf("%w: %w", ErrNoStream, err)
 		}
 	}
@@ -84,7 +91,9 @@ func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 		{tenant + "/namespaces", map[string]string{"namespace": f.Namespace}},
 		{f.all(kind), stream},
 	} {
-		if _, err := request(ctx, http.MethodPost, f.Admin, step.path, step.body); err != nil {
+		// Who may not make a tenant or a namespace may have one.
+		_, err := f.Ask(ctx, http.MethodPost, step.path, step.body)
+		if err != nil && (step.path == f.all(kind) || !errors.Is(err, errForbidden)) {
 			return err
 		}
 	}
@@ -92,7 +101,7 @@ func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 }
 
 func (f Felix) remove(ctx context.Context, kind, name string) error {
-	_, err := request(ctx, http.MethodDelete, f.Admin, f.all(kind)+"/"+url.PathEscape(name), nil)
+	_, err := f.Ask(ctx, http.MethodDelete, f.all(kind)+"/"+url.PathEscape(name), nil)
 	return err
 }
 
@@ -127,15 +136,6 @@ var metricNames = map[string]Counter{
 	"felix_udp_read_buffer_bytes":            SocketBytes,
 }
 
-// ReadMetrics asks an admin listener for its counters.
-func ReadMetrics(ctx context.Context, address string) (Counters, error) {
-	answer, err := request(ctx, http.MethodGet, address, "/metrics", nil)
-	if err != nil {
-		return nil, err
-	}
-	return parseMetrics(answer), nil
-}
-
 // parseMetrics reads Prometheus text. Lines that are not understood are left out.
 func parseMetrics(text []byte) Counters {
 	c := Counters{}
@@ -158,7 +158,7 @@ func parseMetrics(text []byte) Counters {
 // Profile takes CPU, allocation, mutex and block profiles of a broker over the same time and leaves them in dir as
 // cpu.pprof, allocs.pprof, mutex.pprof and block.pprof. Mutex and block profiles are empty unless the broker was
 // started to take them.
-func Profile(ctx context.Context, admin, dir string, took time.Duration) error {
+func (f Felix) Profile(ctx context.Context, dir string, took time.Duration) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
@@ -167,7 +167,7 @@ func Profile(ctx context.Context, admin, dir string, took time.Duration) error {
 	for name, path := range names {
 		go func() {
 			path := fmt.Sprintf("/debug/pprof/%s?seconds=%d", path, max(int(took.Seconds()), 1))
-			profile, err := request(ctx, http.MethodGet, admin, path, nil)
+			profile, err := f.Ask(ctx, http.MethodGet, path, nil)
 			if err == nil {
 				err = os.WriteFile(filepath.Join(dir, name+".pprof"), profile, 0o644)
 			}

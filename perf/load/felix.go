@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -24,6 +25,8 @@ type Felix struct {
 	// Admin is the HOST:PORT or http://HOST:PORT of its admin listener. Without it no stream can be made, so that one
 	// must exist, and nothing is compared with the broker's counts.
 	Admin string
+	// AdminTransport carries requests to Admin. Nil means that of net/http, with Token.
+	AdminTransport http.RoundTripper
 	// CAFile is a PEM file with the certificates to trust. Without it those of the system are trusted.
 	CAFile string
 	// Tenant and Namespace of the stream; "default" without them.
@@ -31,6 +34,8 @@ type Felix struct {
 	Token             string
 	// Transport is the only one to dial the broker over, unless it is client.Auto.
 	Transport client.Transport
+	// PublishOptions are those of all publishers.
+	PublishOptions []client.PublishOption
 	// Cores is how many addresses the broker announces, one per listening core; each gets a connection.
 	Cores int
 }
@@ -53,7 +58,8 @@ func (f Felix) Counters(ctx context.Context) (Counters, error) {
 	if f.Admin == "" {
 		return Counters{}, nil
 	}
-	return ReadMetrics(ctx, f.Admin)
+	answer, err := f.Ask(ctx, http.MethodGet, "/metrics", nil)
+	return parseMetrics(answer), err
 }
 
 // named returns f with tenant and namespace.
@@ -76,7 +82,7 @@ func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 		s.name = "bench-" + strings.ToLower(rand.Text())
 		err = f.CreateStream(ctx, s.name, c)
 	case f.Admin != "":
-		_, err = request(ctx, http.MethodGet, f.Admin, f.all("stream")+"/"+url.PathEscape(c.Stream), nil)
+		_, err = f.Ask(ctx, http.MethodGet, f.all("stream")+"/"+url.PathEscape(c.Stream), nil)
 	default: // a broker that makes streams on first use makes it now
 		if _, err = s.writer.StreamInfo(ctx, c.Stream); errors.Is(err, client.ErrNotFound) {
 			err = fmt.Errorf("%w: %q in namespace %s of tenant %s", ErrNoStream, c.Stream, f.Namespace, f.Tenant)
@@ -125,7 +131,7 @@ func (s *felixStream) Publisher(ctx context.Context, index int, keys []string, s
 	if s.config.Scenario.Keyed() {
 		return s.caller(ctx, index, keys, settle)
 	}
-	var options []client.PublishOption
+	options := slices.Clone(s.felix.PublishOptions)
 	if s.config.Unacked {
 		options = append(options, client.NoAck())
 	}

@@ -139,7 +139,7 @@ func TestFelix(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	counters, err := ReadMetrics(t.Context(), target.Admin)
+	counters, err := target.Counters(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -26,6 +26,7 @@ type cell struct {
 	of     string  // the bound is times the figure of this cell,
 	times  float64 // 0 for one that others are held against,
 	plus   string  // and that of this one
+	way    func(*load.Process) load.Target
 }
 
 // loop is the cell of a record and its answer over TLS on TCP without a broker.
@@ -40,7 +41,7 @@ func cells() (all []cell) {
 		if change != nil {
 			change(&c)
 		}
-		all = append(all, cell{name, c, f, of, times, ""})
+		all = append(all, cell{name, c, f, of, times, "", load.FelixAt})
 	}
 	add("publish, lone, memory", ackP50, "", 0, load.Pub, 1, load.Memory, nil)
 	add("publish, 64, memory", acked, "", 0, load.Pub, 64, load.Memory, nil)
@@ -64,6 +65,24 @@ func cells() (all []cell) {
 	add("job to a waiting worker", endP50, "event to 1", 1.2, load.Queue, 1, load.OnCommit, lone)
 	add("ack of a lone worker", finishP50, "publish, lone, disk", 1, load.Queue, 1, load.OnCommit, lone)
 	all[len(all)-1].plus = loop
+	add("jobs, 128 acked together", delivered, "", 0, load.Queue, 4, load.OnCommit, func(c *load.Config) {
+		c.InFlight, c.Batch, c.Workers, c.AckBatch = 32, 64, 4, 128
+	})
+	full := func(c *load.Config) { c.InFlight = 64 }
+	unacked := func(c *load.Config) { c.InFlight, c.Unacked = 64, true }
+	tokens := func(p *load.Process) load.Target { return withToken(p, "shop", 1000) }
+	add("full, at most once", acked, "", 0, load.Pub, 64, load.Memory, full)
+	all[len(all)-1].way = func(p *load.Process) load.Target {
+		f := p.Felix()
+		f.PublishOptions = []client.PublishOption{client.AtMostOnce()}
+		return f
+	}
+	add("full", acked, "full, at most once", 0.95, load.Pub, 64, load.Memory, full)
+	add("full, tokens", acked, "full", 0.99, load.Pub, 64, load.Memory, full)
+	all[len(all)-1].way = tokens
+	add("full, no acks", acked, "", 0, load.Pub, 64, load.Memory, unacked)
+	add("full, no acks, tokens", acked, "full, no acks", 0.99, load.Pub, 64, load.Memory, unacked)
+	all[len(all)-1].way = tokens
 	return all
 }
 
@@ -72,7 +91,7 @@ var measureCells = flag.Bool("cells", false, "measure queues and caches")
 // TestCells measures every cell in turn, as often as -runs says, and prints the medians with their bounds.
 func TestCells(t *testing.T) {
 	if !*measureCells {
-		t.Skip("go test -run Cells -cells -runs 3 takes a minute and a half")
+		t.Skip("go test -run Cells -cells -runs 3 takes two minutes")
 	}
 	ctx, felixd := t.Context(), buildFelixd(t)
 	runs := map[string][]float64{}
@@ -88,12 +107,15 @@ func TestCells(t *testing.T) {
 		runs[loop] = append(runs[loop], micros)
 		for _, c := range cells() {
 			c.config.Duration, c.config.Warmup = wanted.duration, wanted.duration/4
+			if c.config.Unacked {
+				c.config.Duration *= 2
+			}
 			broker := load.ProcessConfig{Command: []string{felixd}}
-			figures, err := load.Once(ctx, 1, broker, load.FelixAt, c.config)
+			figures, err := load.Once(ctx, tries, broker, c.way, c.config)
 			if v := c.figure.of(&figures); err == nil && v != nil {
 				runs[c.name] = append(runs[c.name], *v)
 			} else {
-				t.Errorf("%s: %v", c.name, err)
+				t.Fatalf("%s: %v", c.name, err)
 			}
 		}
 	}
@@ -106,7 +128,8 @@ func TestCells(t *testing.T) {
 	fmt.Printf("%-24s %s us\n", loop, number(median(loop)))
 	for _, c := range cells() {
 		v := median(c.name)
-		fmt.Printf("%-24s %s%s", c.name, number(v), c.figure.unit)
+		fmt.Printf("%-24s %s (%s to %s)", c.name, c.figure.text(v), number(slices.Min(runs[c.name])),
+			number(slices.Max(runs[c.name])))
 		if bound := c.times*median(c.of) + median(c.plus); c.times > 0 {
 			fmt.Printf(", bound %s: %.2f of it", number(bound), v/bound)
 		}
@@ -164,6 +187,28 @@ func TestWatchStarts(t *testing.T) {
 	}
 }
 
+// TestIdleConnections measures the broker's memory for a client that has authenticated and does nothing.
+func TestIdleConnections(t *testing.T) {
+	if !*measureCells {
+		t.Skip("go test -run IdleConnections -cells measures it")
+	}
+	const clients = 2000
+	broker := load.ProcessConfig{Command: []string{buildFelixd(t)}, Env: []string{"FELIX_MAX_CONNECTIONS_PER_IP=0"}}
+	for _, over := range []client.Transport{client.TCP, client.QUIC} {
+		t.Run(over.String(), func(t *testing.T) {
+			p := must(load.StartProcess(t.Context(), broker))
+			defer p.Stop()
+			f := p.Felix()
+			f.Transport = over
+			before := must(f.Counters(t.Context()))[load.RSSBytes]
+			for range clients {
+				defer must(f.Dial(t.Context())).Close()
+			}
+			fmt.Printf("an idle client over %v: %.0f KiB\n", over, (must(f.Counters(t.Context()))[load.RSSBytes]-before)/clients/1024)
+		})
+	}
+}
+
 // middle returns the median.
 func middle[T cmp.Ordered](all []T) T { return slices.Sorted(slices.Values(all))[len(all)/2] }
 
@@ -187,13 +232,13 @@ func TestStarts(t *testing.T) {
 		t.Fatal(err)
 	}
 	const values, jobs = 1_000_000, 100_000
-	before, err := load.ReadMetrics(ctx, p.Admin)
+	before, err := p.Felix().Counters(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
 	fill(t, c.Cache("large"), values, 4096)
 	hold(t, c, jobs)
-	after, err := load.ReadMetrics(ctx, p.Admin)
+	after, err := p.Felix().Counters(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}

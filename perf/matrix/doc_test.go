@@ -1,9 +1,10 @@
 // Package matrix measures felix over TCP, felix over QUIC and NATS in turn, one pair per promise, and what the machine can do
 // without a broker.
 //
-//	go test -C perf/matrix -timeout 0 -record                       everything, about 35 minutes on two quiet CPUs
+//	go test -C perf/matrix -timeout 0 -record                       everything, about 45 minutes on two quiet CPUs
 //	go test -C perf/matrix -timeout 0 -record -only lone -runs 20   some pairs, for themselves
 //	go test -C perf/matrix -run 'Cells|Starts' -cells -runs 3       queues and caches against streams; starts
+//	go test -C perf/matrix -run 'Access|Idle' -cells                what tokens and rules cost; idle connections
 //
 // It is a module of its own, so that felix does not depend on NATS. It leaves three files, written again after each
 // round, so that a session that is cut short is of use:

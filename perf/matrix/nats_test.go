@@ -68,7 +68,7 @@ func tcpMax(which string) (n int64) {
 func connections() int { return 4 * min(runtime.NumCPU(), 8) }
 
 func (t target) Counters(ctx context.Context) (load.Counters, error) {
-	c, err := load.ReadMetrics(ctx, t.server.Admin)
+	c, err := t.server.Felix().Counters(ctx)
 	if t.mode == requests || t.mode == memoryKeys {
 		delete(c, load.AppendedRecords) // which has the replies, too, and no gets
 	}

@@ -98,6 +98,9 @@ func (r row) verdict() string {
 	if !r.shown {
 		return "not told apart"
 	}
+	if r.times >= 10 {
+		return fmt.Sprintf("%.0f x", r.times)
+	}
 	return fmt.Sprintf("%.2g x", r.times)
 }
 
@@ -124,13 +127,16 @@ func number(v float64) string {
 	return fmt.Sprintf("%.3g", v)
 }
 
+// text is a value with its unit.
+func (f figure) text(v float64) string { return strings.Replace(number(v)+f.unit, " k us", " ms", 1) }
+
 // numbers are the rows of a table, each with its words.
 func numbers(rows []row, words func(r row) string) string {
 	text := ""
 	for _, r := range rows {
 		text += "| " + words(r)
 		for _, median := range r.medians {
-			text += " | " + number(median) + r.figure.unit
+			text += " | " + r.figure.text(median)
 		}
 		text += " | " + r.verdict() + " |\n"
 	}

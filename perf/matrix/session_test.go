@@ -47,7 +47,7 @@ const warmup = 500 * time.Millisecond
 // TestRecord measures what the flags ask for.
 func TestRecord(t *testing.T) {
 	if !*record {
-		t.Skip("a session takes about 35 minutes: go test -timeout 0 -record")
+		t.Skip("a session takes about 45 minutes: go test -timeout 0 -record")
 	}
 	if err := run(t.Context(), wanted); err != nil {
 		t.Fatal(err)

@@ -1,0 +1,83 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"felix"
+)
+
+// A user has a directory of configuration, and perhaps a broker in the environment.
+type user struct {
+	t       *testing.T
+	environ []string
+}
+
+func newUser(t *testing.T, environ ...string) user {
+	return user{t, append(environ, "XDG_CONFIG_HOME="+t.TempDir())}
+}
+
+// run runs a command line, which must end so, and returns all that it has printed.
+func (u user) run(want int, format string, args ...any) string {
+	u.t.Helper()
+	line := fmt.Sprintf(format, args...)
+	code, stdout, stderr := call(u.t.Context(), u.environ, "", strings.Fields(line)...)
+	if code != want {
+		u.t.Errorf("felix %s: exit code %d, want %d\n%s%s", line, code, want, stdout, stderr)
+	}
+	return stdout + stderr
+}
+
+// TestAccessStory goes from a new broker on a public address to tenants, keys and their audit trail. Its first two
+// commands, with the start and a copy of two files, are all that a publisher with a key of its own takes.
+func TestAccessStory(t *testing.T) {
+	dir := t.TempDir()
+	t.Setenv("XDG_CONFIG_HOME", dir)
+	b, err := felix.Start(t.Context(), felix.Config{Listen: "0.0.0.0:0", Admin: "0.0.0.0:0"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer b.Close()
+	if _, err := felix.WriteContext(b.Ready()); err != nil {
+		t.Fatal(err)
+	}
+	story, err := os.ReadFile(filepath.Join("testdata", "access.txt"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	names := []string{"$ADDR", fromHere(b.Addr().String()), "$ADMIN", fromHere(b.AdminAddr().String()), "$CA", b.CAFile(), "$DIR", dir}
+	fill := strings.NewReplacer(names...)
+	slices.Reverse(names)
+	users := map[string]user{"host": newUser(t), "shop": newUser(t), "ann": newUser(t)}
+	var text strings.Builder
+	for _, step := range regexp.MustCompile(`(?m)^(\w+)\$ felix (.*)$`).FindAllStringSubmatch(string(story), -1) {
+		code, stdout, stderr := call(t.Context(), users[step[1]].environ, "", strings.Fields(fill.Replace(step[2]))...)
+		said := regexp.MustCompile(`\d{4}-\S+Z|127.0.0.1:\d+ +|\b\d{10}\b`).
+			ReplaceAllStringFunc(strings.NewReplacer(names...).Replace(stdout+stderr), func(s string) string {
+				return map[bool]string{true: "PEER  ", false: "TIME"}[strings.HasSuffix(s, " ")]
+			})
+		if fmt.Fprintf(&text, "%s\n%s", step[0], said); code != exitOK {
+			fmt.Fprintf(&text, "exit code %d\n", code)
+		}
+	}
+	golden(t, "access.txt", text.String())
+	if info, err := os.Stat(filepath.Join(dir, "shop.key")); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("%v, %v", info, err)
+	}
+}
+
+// Who makes the first key over the network would be refused the request that gives it a role.
+func TestFirstKeyComesByTheSocket(t *testing.T) {
+	f := newFixture(t, felix.Config{})
+	u := newUser(t, f.environ...)
+	u.run(exitUsage, "key create ann --role admin")
+	u.run(exitOK, "pub orders x")
+	key := u.run(exitOK, "key create ann --role admin,operator --admin %s", f.broker.Ready().AdminSocket)
+	u.run(exitDenied, "pub orders x")
+	u.run(exitOK, "bench pub --publishers 1 --duration 1s --warmup 0 --token %s", key)
+}

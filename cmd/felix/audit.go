@@ -1,0 +1,41 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"net/url"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"felix/replicate/catalog"
+)
+
+func (a *app) auditCommand() *cobra.Command {
+	var since time.Duration
+	var all bool
+	cmd := listVerb("Show who has changed what, and who was refused", func(cmd *cobra.Command, _ []string) error {
+		path := a.ofTenant("/audit")
+		if all {
+			path = "/v1/audit"
+		}
+		query := url.Values{"since": {time.Now().Add(-since).Format(time.RFC3339)}}
+		events, err := listAll[catalog.Event](cmd.Context(), a.adminClient(cmd, reads), path, query)
+		if err != nil {
+			return err
+		}
+		return printRows(a, cmd, events, fmt.Sprintf("No events within %v. Look further back: `felix audit --since 720h`", since),
+			"TIME TENANT WHO FROM ACTION OBJECT DETAIL", func(v catalog.Event) []string {
+				detail := cmp.Or(v.Reason, string(v.After), string(v.Before))
+				if v.Count > 0 {
+					detail = fmt.Sprintf("%d more such; the last: %s", v.Count, detail)
+				}
+				return []string{v.At.Format(time.RFC3339), v.Tenant, v.Principal, v.From, v.Action, v.Object, detail}
+			})
+	})
+	cmd.Use, cmd.Aliases = "audit", nil
+	cmd.Long = "Audit lists the events of the tenant, oldest first. With -o json each change has what was before and after it."
+	cmd.Flags().DurationVar(&since, "since", 24*time.Hour, "how far to look back; events are kept for 30 days")
+	cmd.Flags().BoolVar(&all, "all", false, "of all tenants and of the cluster")
+	return cmd
+}

@@ -1,0 +1,236 @@
+package main
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
+
+	"felix/netio/wire"
+)
+
+// A savedContext is a broker and who the user is there. Flags and the environment win over it.
+type savedContext struct {
+	Server    string `json:"server,omitempty"`
+	Admin     string `json:"admin,omitempty"`
+	CA        string `json:"ca,omitempty"`
+	Tenant    string `json:"tenant,omitempty"`
+	Namespace string `json:"namespace,omitempty"`
+	KeyFile   string `json:"key_file,omitempty"`
+	Login     *login `json:"login,omitempty"`
+}
+
+// savedContexts is the file felix/contexts.json in the user's directory of configuration. It holds refresh tokens, and
+// has mode 0600.
+type savedContexts struct {
+	Current string                   `json:"current,omitempty"`
+	All     map[string]*savedContext `json:"contexts"`
+}
+
+// localContext is no context: the development broker of this user.
+const localContext = "local"
+
+func (a *app) contextsFile() (string, error) {
+	dir, err := os.UserConfigDir()
+	if given := a.lookup([]string{"XDG_CONFIG_HOME"}); given != "" {
+		dir, err = given, nil
+	}
+	return filepath.Join(dir, "felix", "contexts.json"), err
+}
+
+func (a *app) readContexts() (*savedContexts, error) {
+	saved := &savedContexts{All: map[string]*savedContext{}}
+	file, err := a.contextsFile()
+	if err != nil {
+		return saved, nil // a user without a home has none
+	}
+	content, err := os.ReadFile(file)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+	case err != nil:
+		return nil, err
+	case json.Unmarshal(content, saved) != nil || saved.All == nil ||
+		slices.Contains(slices.Collect(maps.Values(saved.All)), nil):
+		return nil, &problem{
+			exitFailure, "the contexts cannot be read", file + " is damaged", "`rm " + quoted(file) + "`, and add them again",
+		}
+	}
+	return saved, nil
+}
+
+// changeContexts reads, changes and writes the file under a lock, so that two commands never spend one refresh token.
+func (a *app) changeContexts(change func(*savedContexts) error) error {
+	file, err := a.contextsFile()
+	if err == nil {
+		err = os.MkdirAll(filepath.Dir(file), 0o700)
+	}
+	if err != nil {
+		return err
+	}
+	dir, err := os.Open(filepath.Dir(file))
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	if err := unix.Flock(int(dir.Fd()), unix.LOCK_EX); err != nil {
+		return &fs.PathError{Op: "lock", Path: dir.Name(), Err: err}
+	}
+	saved, err := a.readContexts()
+	if err == nil {
+		err = change(saved)
+	}
+	if err != nil {
+		return err
+	}
+	return writeSecret(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
+}
+
+// writeSecret replaces a file by one of mode 0600, whole or not at all. It asks for the content once it knows that the
+// directory takes a file.
+func writeSecret(file string, content func() ([]byte, error)) error {
+	f, err := os.CreateTemp(filepath.Dir(file), filepath.Base(file)+".new")
+	if err != nil {
+		return &fs.PathError{Op: "write", Path: file, Err: deepest(err)}
+	}
+	defer os.Remove(f.Name())
+	defer f.Close()
+	text, err := content()
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(append(text, '\n'))
+	if err = cmp.Or(err, f.Sync()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), file)
+}
+
+func (s *savedContexts) find(name string) (*savedContext, error) {
+	if c := s.All[name]; c != nil {
+		return c, nil
+	}
+	return nil, &problem{exitNotFound, "the context is not known", fmt.Sprintf("none is called %q", name), "`felix context ls`"}
+}
+
+// applyContext fills in what flags and the environment have left open. The current context does not count for a command
+// that names a broker itself: its credential is for its own broker alone.
+func (a *app) applyContext() error {
+	if a.context == localContext || a.context == "" && (a.server != "" || a.admin != "") {
+		a.context = ""
+		return nil
+	}
+	saved, err := a.readContexts()
+	if err != nil {
+		return err
+	}
+	if a.context = cmp.Or(a.context, saved.Current); a.context == "" {
+		return nil
+	}
+	c, err := saved.find(a.context)
+	if err != nil {
+		return err
+	}
+	a.server, a.admin, a.ca = cmp.Or(a.server, c.Server), cmp.Or(a.admin, c.Admin), cmp.Or(a.ca, c.CA)
+	a.tenant, a.namespace = cmp.Or(a.tenant, c.Tenant), cmp.Or(a.namespace, c.Namespace)
+	if a.token == "" && a.keyFile == "" {
+		a.keyFile = c.KeyFile
+		a.login.Store(c.Login)
+	}
+	return nil
+}
+
+func (a *app) contextCommand() *cobra.Command {
+	add := verb("add NAME", "Save the broker, tenant and key file that the flags name, and use them", 1, a.addContext)
+	add.Example = "  felix context add prod --server felix.example.org:5000 --admin felix.example.org:8080 --ca ca.pem"
+	return group("context", "Keep the addresses of brokers, and who you are there", add,
+		verb("use NAME", "Use a context from now on; local is the broker on this machine", 1, a.useContext),
+		listVerb("List the contexts", a.listContexts),
+		verb("rm NAME", "Forget a context and its login", 1, a.removeContext))
+}
+
+func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
+	switch err := wire.CheckName("context", args[0]); {
+	case err != nil:
+		return usage(cmd, err.Error())
+	case args[0] == localContext:
+		return usage(cmd, "local is the name of the broker on this machine; choose another")
+	case a.server == "" && a.admin == "":
+		return usage(cmd, "a context names a broker; give --server, --admin or both")
+	case cmd.Flags().Changed("token"):
+		return usage(cmd, "a context keeps no --token; put it into a file, and give --key-file")
+	}
+	c := &savedContext{Server: a.server, Admin: a.admin, CA: a.ca, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile}
+	for _, file := range []*string{&c.CA, &c.KeyFile} {
+		if *file == "" {
+			continue
+		}
+		if *file, err = filepath.Abs(*file); err != nil {
+			return err
+		}
+	}
+	err = a.changeContexts(func(s *savedContexts) error {
+		s.All[args[0]], s.Current = c, args[0]
+		return nil
+	})
+	return a.report(err, c, "context %s is saved and in use\n", args[0])
+}
+
+func (a *app) useContext(_ *cobra.Command, args []string) error {
+	err := a.changeContexts(func(s *savedContexts) (err error) {
+		if s.Current = ""; args[0] != localContext {
+			s.Current = args[0]
+			_, err = s.find(args[0])
+		}
+		return err
+	})
+	return a.report(err, map[string]string{"current": args[0]}, "context %s is in use\n", args[0])
+}
+
+func (a *app) removeContext(_ *cobra.Command, args []string) error {
+	err := a.changeContexts(func(s *savedContexts) error {
+		_, err := s.find(args[0])
+		if delete(s.All, args[0]); s.Current == args[0] {
+			s.Current = ""
+		}
+		return err
+	})
+	return a.report(err, map[string]string{"removed": args[0]}, "context %s is forgotten\n", args[0])
+}
+
+func (a *app) listContexts(cmd *cobra.Command, _ []string) error {
+	saved, err := a.readContexts()
+	if err != nil {
+		return err
+	}
+	type row struct {
+		Name       string `json:"name"`
+		Current    bool   `json:"current"`
+		Server     string `json:"server"`
+		Tenant     string `json:"tenant"`
+		Credential string `json:"credential"`
+	}
+	rows := []row{}
+	for _, name := range slices.Sorted(maps.Keys(saved.All)) {
+		c := saved.All[name]
+		r := row{name, name == saved.Current, cmp.Or(c.Server, c.Admin), c.Tenant, c.KeyFile}
+		if c.Login != nil {
+			r.Credential = "login at " + c.Login.Issuer
+		}
+		rows = append(rows, r)
+	}
+	return printRows(a, cmd, rows, "No contexts. Add one: `felix context add prod --server HOST:PORT --ca FILE`",
+		"NAME SERVER TENANT CREDENTIAL", func(r row) []string {
+			if r.Current {
+				r.Name += " (in use)"
+			}
+			return []string{r.Name, r.Server, r.Tenant, r.Credential}
+		})
+}

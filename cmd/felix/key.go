@@ -1,0 +1,127 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"felix/netio/admin"
+)
+
+func (a *app) keyCommand() *cobra.Command {
+	return group("key", "Make and remove API keys", a.keyCreateCommand(), listVerb("List the keys of the tenant", a.listKeys),
+		a.keyRotateCommand(), verb("rm NAME", "Remove a key with its rights; its clients are cut off at once", 1, a.removeKey))
+}
+
+// keyOptions are the flags of what gives a key a secret.
+type keyOptions struct {
+	out  string
+	days uint16
+}
+
+func (o *keyOptions) addFlags(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&o.out, "out", "", "file for the key, which only you can read; without it standard output")
+	cmd.Flags().Uint16Var(&o.days, "days", 90, "how long the key is good; 0 is for ever")
+}
+
+// issueKey has the broker make a secret, which is shown this once. finish may refuse the key before anybody has it.
+func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, finish func() error) error {
+	var key admin.Key
+	body["expires_in_seconds"] = int64(o.days) * 24 * 3600
+	issue := func() ([]byte, error) {
+		if err := a.askAdmin(cmd, http.MethodPost, a.ofTenant("/keys"), body, &key); err != nil {
+			return nil, err
+		}
+		return []byte(key.Key), finish()
+	}
+	if o.out == "" {
+		_, err := issue()
+		return a.report(err, key, "%s\n", key.Key)
+	}
+	if info, err := os.Lstat(o.out); err == nil && !info.Mode().IsRegular() {
+		return usage(cmd, fmt.Sprintf("out is %q, which is no plain file", o.out))
+	}
+	err := writeSecret(o.out, issue)
+	key.Key = ""
+	return a.report(err, key, "%s of tenant %s is in %s; it expires: %s\n", key.Principal, a.tenant, o.out, endText(key.ExpiresAt))
+}
+
+func (a *app) keyCreateCommand() *cobra.Command {
+	var o keyOptions
+	var on objectOptions
+	var roles []string
+	cmd := verb("create NAME", "Make an API key; the first one makes the broker ask everybody for a token", 1,
+		func(cmd *cobra.Command, args []string) error {
+			var all []right
+			for _, role := range roles {
+				more, err := a.rightsOf(cmd, "key:"+args[0], role, &on)
+				if err != nil {
+					return err
+				}
+				all = append(all, more...)
+			}
+			if len(roles) == 0 && on != (objectOptions{}) {
+				return usage(cmd, "give a --role that says what the key may do there")
+			}
+			if err := a.checkWayBack(cmd); err != nil {
+				return err
+			}
+			return a.issueKey(cmd, &o, map[string]any{"name": args[0]}, func() error {
+				if err := a.changeRights(cmd, http.MethodPost, all); err != nil {
+					return errors.Join(err, a.askAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil))
+				}
+				return nil
+			})
+		})
+	cmd.Example = "  felix key create shop --role publisher --stream orders --out shop.key\n" +
+		"  felix key create ann --role admin --out ann.key"
+	cmd.Flags().StringSliceVar(&roles, "role", nil, "what it may do, as with felix access grant: "+standardRoles)
+	o.addFlags(cmd)
+	on.addFlags(cmd)
+	return cmd
+}
+
+// checkWayBack refuses to make the first identity over the network: the next request would need a token.
+func (a *app) checkWayBack(cmd *cobra.Command) error {
+	var who admin.Caller
+	if err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who); err != nil || who.Principal != "" {
+		return err
+	}
+	return &problem{
+		exitUsage, "nothing was changed", "this broker asks for no token yet; with its first identity it will, also of you",
+		"the same command on the broker's machine with `--admin DATA/admin.sock`, DATA being its data directory",
+	}
+}
+
+func (a *app) keyRotateCommand() *cobra.Command {
+	var o keyOptions
+	var overlap time.Duration
+	cmd := verb("rotate NAME", "Give a key another secret; its rights stay", 1, func(cmd *cobra.Command, args []string) error {
+		body := map[string]any{"name": args[0], "old_expires_in_seconds": int64(overlap.Seconds())}
+		return a.issueKey(cmd, &o, body, func() error { return nil })
+	})
+	cmd.Flags().DurationVar(&overlap, "overlap", time.Hour, "how long the old secret opens streams; 0 cuts its clients off at once")
+	o.addFlags(cmd)
+	return cmd
+}
+
+func (a *app) keyPath(name string) string { return a.ofTenant("/keys/" + url.PathEscape(name)) }
+
+func (a *app) removeKey(cmd *cobra.Command, args []string) error {
+	err := a.askAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil)
+	return a.report(err, map[string]string{"removed": args[0]}, "removed key %s of tenant %s\n", args[0], a.tenant)
+}
+
+func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
+	keys, err := askList[admin.Key](a, cmd, "/keys")
+	if err != nil {
+		return err
+	}
+	return printRows(a, cmd, keys, "No keys in tenant "+a.tenant+". Make one: `felix key create shop --role publisher`",
+		"NAME PRINCIPAL EXPIRES", func(k admin.Key) []string { return []string{k.Name, k.Principal, endText(k.ExpiresAt)} })
+}

@@ -1,0 +1,238 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/oauth2"
+
+	"felix/netio/admin"
+	"felix/netio/identity"
+	"felix/replicate/rights"
+)
+
+// A login is what a context keeps of a visit to an identity provider.
+type login struct {
+	Issuer       string                `json:"issuer"`
+	ClientID     string                `json:"client_id"`
+	Scopes       string                `json:"scopes"`
+	RefreshToken string                `json:"refresh_token"` // of felix
+	Tokens       map[string]savedToken `json:"tokens"`        // by audience
+}
+
+type savedToken struct {
+	Text    string    `json:"token"`
+	RenewAt time.Time `json:"renew_at"`
+}
+
+// take keeps an answer. Its token is used for half of its life.
+func (l *login) take(audience string, t *admin.Tokens) {
+	if l.RefreshToken = t.RefreshToken; l.Tokens == nil {
+		l.Tokens = map[string]savedToken{}
+	}
+	l.Tokens[audience] = savedToken{t.FelixToken, time.Now().Add(time.Duration(t.ExpiresIn) * time.Second / 2)}
+}
+
+func (l *login) isFresh(audience string) bool { return time.Now().Before(l.Tokens[audience].RenewAt) }
+
+func (a *app) hasCredential() bool { return a.token != "" || a.keyFile != "" || a.login.Load() != nil }
+
+// tokenFor returns what the user shows to a broker or to its admin listener, "" for nothing. It may be called from any
+// goroutine.
+func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
+	l := a.login.Load()
+	switch {
+	case a.keyFile != "":
+		content, err := os.ReadFile(a.keyFile)
+		return strings.TrimSpace(string(content)), err
+	case l == nil:
+		return a.token, nil
+	case l.isFresh(audience):
+		return l.Tokens[audience].Text, nil
+	}
+	err := a.changeContexts(func(s *savedContexts) error {
+		ended := &problem{exitDenied, "you are not logged in", "the login of context " + a.context + " has ended", "`felix login`"}
+		c := s.All[a.context]
+		if c == nil || c.Login == nil {
+			return ended
+		}
+		if l = c.Login; l.isFresh(audience) { // another command was faster
+			return nil
+		}
+		// The answer is awaited even if the command ends: the token that was sent is spent.
+		tokens, err := a.getTokens(context.WithoutCancel(ctx), c.Tenant, "refresh", "",
+			map[string]string{"refresh_token": l.RefreshToken, "audience": audience})
+		if r, ok := errors.AsType[*refusal](err); ok && r.Status == http.StatusForbidden {
+			return ended
+		}
+		l.take(audience, tokens)
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	a.login.Store(l)
+	return l.Tokens[audience].Text, nil
+}
+
+// getTokens asks for an exchange or a refresh.
+func (a *app) getTokens(ctx context.Context, tenant, how, bearer string, body any) (*admin.Tokens, error) {
+	c, tokens := a.adminClient(a.root, writes), new(admin.Tokens)
+	c.token = func(context.Context, string) (string, error) { return bearer, nil }
+	_, err := c.do(ctx, http.MethodPost, "/v1/tenants/"+url.PathEscape(tenant)+"/token/"+how, body, tokens)
+	return tokens, err
+}
+
+func (a *app) loginCommand() *cobra.Command {
+	var asked login
+	cmd := verb("login", "Say who you are in the context: by an identity provider, or by a key file", 0,
+		func(cmd *cobra.Command, _ []string) (err error) {
+			if a.context == "" {
+				return &problem{
+					exitUsage, "a login is kept in a context", "none is in use, or --server or --admin name another broker",
+					"`felix context add --help`",
+				}
+			}
+			if cmd.Flags().Changed("key-file") {
+				a.keyFile, err = filepath.Abs(a.keyFile)
+			} else {
+				err = a.logIn(cmd, &asked)
+			}
+			if err != nil {
+				return err
+			}
+			if a.keyFile != "" {
+				c, err := a.dial(cmd.Context())
+				if err != nil {
+					return err
+				}
+				c.Close()
+			}
+			err = a.changeContexts(func(s *savedContexts) error {
+				c, err := s.find(a.context)
+				if err == nil {
+					c.Tenant, c.KeyFile, c.Login = a.tenant, a.keyFile, a.login.Load()
+				}
+				return err
+			})
+			return a.report(err, map[string]string{"context": a.context, "tenant_id": a.tenant},
+				"logged in to tenant %s of context %s; `felix whoami` says as whom\n", a.tenant, a.context)
+		})
+	cmd.Example = "  felix login --issuer https://id.example.org/realms/staff --client-id felix-cli\n" +
+		"  felix login                      # as the last time\n  felix login --key-file shop.key"
+	cmd.Flags().StringVar(&asked.Issuer, "issuer", "", "URL of the identity provider")
+	cmd.Flags().StringVar(&asked.ClientID, "client-id", "", "public client there that may use the device flow")
+	cmd.Flags().StringVar(&asked.Scopes, "scopes", "", "what to ask it for, with spaces between (default \"openid\")")
+	return cmd
+}
+
+// logIn has the user visit the provider, and exchanges what that gives.
+func (a *app) logIn(cmd *cobra.Command, l *login) error {
+	last := cmp.Or(a.login.Load(), new(login))
+	l.Issuer, l.ClientID = cmp.Or(l.Issuer, last.Issuer), cmp.Or(l.ClientID, last.ClientID)
+	if l.Scopes = cmp.Or(l.Scopes, last.Scopes, "openid"); l.Issuer == "" || l.ClientID == "" {
+		return usage(cmd, "give --issuer and --client-id, or --key-file")
+	}
+	if err := a.adminClient(cmd, writes).err; err != nil {
+		return err
+	}
+	given, err := a.deviceFlow(cmd.Context(), l)
+	if err != nil {
+		return &problem{
+			exitDenied, "the identity provider has given no token", err.Error(),
+			"the same command with the --issuer and --client-id of a public client that may use the device flow",
+		}
+	}
+	// Which of the two is a JWT for the broker depends on the provider.
+	tokens, err := a.getTokens(cmd.Context(), a.tenant, "exchange", given.AccessToken, nil)
+	if r, ok := errors.AsType[*refusal](err); ok && r.Status == http.StatusUnauthorized {
+		if id, _ := given.Extra("id_token").(string); id != "" {
+			tokens, err = a.getTokens(cmd.Context(), a.tenant, "exchange", id, nil)
+		}
+	}
+	if r, ok := errors.AsType[*refusal](err); ok {
+		p := r.problem("the broker has not taken the provider's token")
+		p.next = "the same command again, once an administrator has seen the line above"
+		return p
+	}
+	l.take(identity.Broker, tokens)
+	a.token, a.keyFile = "", ""
+	a.login.Store(l)
+	return err
+}
+
+// deviceFlow gets a token by RFC 8628. It waits for the user as long as the provider does.
+func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
+	web := &http.Client{Timeout: adminTimeout, Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
+	ctx = context.WithValue(ctx, oauth2.HTTPClient, web)
+	where := strings.TrimSuffix(l.Issuer, "/") + "/.well-known/openid-configuration"
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, where, nil)
+	if err := cmp.Or(rights.CheckURL(l.Issuer), err); err != nil {
+		return nil, err
+	}
+	response, err := web.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	var document struct {
+		Device string `json:"device_authorization_endpoint"`
+		Token  string `json:"token_endpoint"`
+	}
+	if json.NewDecoder(io.LimitReader(response.Body, maxAnswer)).Decode(&document) != nil || document.Device == "" {
+		return nil, fmt.Errorf("%s (%s) names no device_authorization_endpoint", where, response.Status)
+	}
+	if err := cmp.Or(rights.CheckURL(document.Device), rights.CheckURL(document.Token)); err != nil {
+		return nil, err
+	}
+	flow := oauth2.Config{ClientID: l.ClientID, Scopes: strings.Fields(l.Scopes), Endpoint: oauth2.Endpoint{
+		DeviceAuthURL: document.Device, TokenURL: document.Token, AuthStyle: oauth2.AuthStyleInParams,
+	}}
+	code, err := flow.DeviceAuth(ctx)
+	if err != nil {
+		return nil, err
+	}
+	fmt.Fprintf(a.stderr, "Open %s and confirm the code %s\n",
+		oneLine(cmp.Or(code.VerificationURIComplete, code.VerificationURI)), oneLine(code.UserCode))
+	return flow.DeviceAccessToken(ctx, code)
+}
+
+func (a *app) whoamiCommand() *cobra.Command {
+	return verb("whoami", "Show who the broker takes you for, and what you may do", 0, func(cmd *cobra.Command, _ []string) error {
+		var who admin.Caller
+		err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+		return a.report(err, who, "%s", callerText(&who))
+	})
+}
+
+func callerText(who *admin.Caller) string {
+	var text strings.Builder
+	line := func(name, value string) { fmt.Fprintf(&text, "%-11s %s\n", name, oneLine(value)) }
+	line("principal", cmp.Or(who.Principal, "anybody: this broker asks for no token"))
+	line("tenant", cmp.Or(who.TenantID, "all"))
+	for _, group := range who.Groups {
+		line("group", group)
+	}
+	line("expires", endText(who.ExpiresAt))
+	for _, r := range who.Rules {
+		line("may", fmt.Sprintf("%s on %s, as %s", r.Action, r.Object, cmp.Or(r.Subject, "anybody")))
+	}
+	if len(who.Rules) == 0 {
+		line("may", "nothing")
+	}
+	for _, p := range who.LimitedTo {
+		line("limited to", string(p))
+	}
+	return text.String()
+}

@@ -1,0 +1,120 @@
+package main
+
+import (
+	"fmt"
+	"math"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
+
+	"felix/netio/admin"
+)
+
+func (a *app) tenantCommand() *cobra.Command {
+	quota := verb("quota [NAME]", "Change what a tenant may use, and show it; 0 bounds nothing", 0, a.tenantQuota)
+	quota.Example = "  felix tenant quota acme --publish-bytes 50MiB --streams 100 --stored-bytes 1TiB"
+	for _, q := range quotaRows(new(admin.Quota)) {
+		quota.Flags().String(q.flag, "", q.what)
+	}
+	return group("tenant", "Make tenants, and bound what they use",
+		verb("create NAME", "Make a tenant", 1, a.createTenant), listVerb("List the tenants", a.listTenants),
+		verb("describe [NAME]", "Show what a tenant uses, and what it may", 0, a.tenantQuota), quota)
+}
+
+func (a *app) createTenant(cmd *cobra.Command, args []string) error {
+	var t admin.Tenant
+	err := a.askAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
+	return a.report(err, t, "tenant %s is there; its first administrator: `felix --tenant %[1]s key create admin --role admin`\n", args[0])
+}
+
+func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
+	all, err := listAll[admin.Tenant](cmd.Context(), a.adminClient(cmd, reads), "/v1/tenants", url.Values{})
+	if err != nil {
+		return err
+	}
+	return printRows(a, cmd, all, "No tenants. Make one: `felix tenant create acme`", "TENANT NAME",
+		func(t admin.Tenant) []string { return []string{t.TenantID, t.DisplayName} })
+}
+
+// A quotaRow is one bound of a tenant.
+type quotaRow struct {
+	flag, what string
+	limit      *int64
+	used       int64
+}
+
+func quotaRows(q *admin.Quota) []quotaRow {
+	return []quotaRow{
+		{"publish-bytes", "published a second", &q.PublishBytes, q.Used.PublishBytes},
+		{"publish-records", "records published a second", &q.PublishRecords, q.Used.PublishRecords},
+		{"deliver-bytes", "delivered a second", &q.DeliverBytes, q.Used.DeliverBytes},
+		{"connections", "connections", &q.Connections, q.Used.Connections},
+		{"subscriptions", "subscriptions", &q.Subscriptions, q.Used.Subscriptions},
+		{"streams", "streams and caches", &q.Streams, q.Used.Streams},
+		{"shards", "shards", &q.Shards, q.Used.Shards},
+		{"stored-bytes", "stored", &q.StoredBytes, q.Used.StoredBytes},
+	}
+}
+
+func (r quotaRow) text(n int64) string {
+	if strings.HasSuffix(r.flag, "-bytes") {
+		return bytesText(n)
+	}
+	return humanize.Comma(n)
+}
+
+func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
+	if len(args) > 0 {
+		a.tenant = args[0]
+	}
+	var q admin.Quota
+	if err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/quota"), nil, &q); err != nil {
+		return err
+	}
+	changed := false
+	for _, r := range quotaRows(&q) {
+		if f := cmd.Flags().Lookup(r.flag); f != nil && f.Changed {
+			n, err := humanize.ParseBytes(f.Value.String())
+			if err != nil || n > math.MaxInt64 {
+				return usage(cmd, fmt.Sprintf("%s is %q; give a number such as 100, 50k or 10MiB", r.flag, f.Value))
+			}
+			*r.limit, changed = int64(n), true
+		}
+	}
+	if changed {
+		if err := a.askAdmin(cmd, http.MethodPut, a.ofTenant("/quota"), q.Quota, &q); err != nil {
+			return err
+		}
+	}
+	if a.asData() {
+		return a.printData(q)
+	}
+	var rows [][]string
+	for _, r := range quotaRows(&q) {
+		used, limit := r.text(r.used), "none"
+		if *r.limit > 0 {
+			limit = r.text(*r.limit)
+		} else if strings.HasSuffix(r.what, "a second") {
+			used = "-" // not measured
+		}
+		rows = append(rows, []string{r.what, used, limit})
+	}
+	return printTable(a.stdout, []string{"TENANT " + a.tenant, "USED", "LIMIT"}, rows)
+}
+
+func (a *app) clusterCommand() *cobra.Command {
+	var leaked bool
+	rotate := verb("rotate-secret", "Sign tokens with a new secret; API keys are not touched", 0, func(cmd *cobra.Command, _ []string) error {
+		body, old := map[string]bool{"leaked": leaked}, "good until they expire"
+		if leaked {
+			old = "void"
+		}
+		return a.report(a.askAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
+			"tokens are signed with a new secret; those of the old one are %s\n", old)
+	})
+	rotate.Flags().BoolVar(&leaked, "leaked", false, "void the tokens of the old secret at once, and end their streams")
+	return group("cluster", "Look after the brokers as a whole", rotate)
+}

@@ -1,0 +1,216 @@
+package matrix
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/rsa"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"felix/client"
+	"felix/perf/load"
+)
+
+// This file measures what access control costs.
+
+type object = map[string]any
+
+const ofDefault = "/v1/tenants/default"
+
+// must ends a measurement that cannot go on.
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// owner is the way to a broker by its socket.
+func owner(p *load.Process) load.Felix {
+	f := p.Felix()
+	f.AdminTransport = &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
+		return net.Dial("unix", p.AdminSocket)
+	}}
+	return f
+}
+
+// post returns a field of the answer.
+func post(f load.Felix, path string, body object, field string) string {
+	var answer object
+	json.Unmarshal(must(f.Ask(context.Background(), "POST", path, body)), &answer)
+	return fmt.Sprint(answer[field])
+}
+
+func rule(subject, on string) object {
+	return object{"subject": subject, "action": "stream.publish", "object": "stream:" + on}
+}
+
+// withToken makes a broker ask for tokens, and returns the way of one whose last rule of so many lets him publish.
+func withToken(p *load.Process, name string, rules int) load.Felix {
+	f, outside := owner(p), p.Felix()
+	outside.Token = post(f, ofDefault+"/keys", object{"name": name}, "key")
+	for i := range rules - 1 {
+		post(f, ofDefault+"/rbac/policies", rule("key:"+name, fmt.Sprint("default/default/other", i)), "")
+	}
+	post(f, ofDefault+"/rbac/policies", rule("key:"+name, "default/*/*"), "")
+	f.Token = post(outside, ofDefault+"/token/exchange", nil, "felix_token")
+	return f
+}
+
+// TestAccess prints the figures of docs/security.md, but for publishing, which is among the cells.
+func TestAccess(t *testing.T) {
+	if !*measureCells {
+		t.Skip("go test -run Access -cells takes three minutes")
+	}
+	felixd := buildFelixd(t)
+	for name, measure := range map[string]func(*testing.T, *load.Process){
+		"exchange": measureExchange, "revocation": measureRevocation, "forgery": measureForgery,
+	} {
+		t.Run(name, func(t *testing.T) {
+			p := must(load.StartProcess(t.Context(), load.ProcessConfig{Command: []string{felixd}}))
+			defer p.Stop()
+			measure(t, p)
+		})
+	}
+	t.Run("start", func(t *testing.T) { measureStart(t, felixd) })
+}
+
+// timed returns how long a request takes on a connection that is open.
+func timed(t *testing.T, method, url, token string) time.Duration {
+	request := must(http.NewRequest(method, url, nil))
+	request.Header.Set("Authorization", "Bearer "+token)
+	begun := time.Now()
+	response := must(http.DefaultClient.Do(request))
+	defer response.Body.Close()
+	if text, _ := io.ReadAll(response.Body); response.StatusCode != http.StatusOK {
+		t.Fatalf("%s: %s", url, text)
+	}
+	return time.Since(begun)
+}
+
+func measureExchange(t *testing.T, p *load.Process) {
+	const issuer = "https://id.invalid"
+	defer http.DefaultClient.CloseIdleConnections()
+	key, f := must(rsa.GenerateKey(rand.Reader, 2048)), withToken(p, "shop", 1)
+	signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: key}, nil))
+	post(f, ofDefault+"/idp-issuers", object{"issuer": issuer, "audiences": []string{"felix"},
+		"claim_mappings": object{"groups_claim": "groups"}, "jwks": object{"keys": []jose.JSONWebKey{{Key: key.Public()}}}}, "")
+	post(f, ofDefault+"/rbac/policies", rule("group:"+issuer+"#staff", "default/*/*"), "")
+	tokens := make([]string, 1000)
+	for i := range tokens {
+		tokens[i] = must(jwt.Signed(signer).Claims(object{
+			"iss": issuer, "aud": "felix", "sub": fmt.Sprint(i), "groups": "staff", "exp": time.Now().Add(time.Hour).Unix(),
+		}).Serialize())
+	}
+	c := must(f.Dial(t.Context()))
+	defer c.Close()
+	var whole, bare, write []time.Duration
+	for _, token := range tokens {
+		whole = append(whole, timed(t, "POST", "http://"+p.Admin+ofDefault+"/token/exchange", token))
+		bare = append(bare, timed(t, "GET", "http://"+p.Admin+"/live", ""))
+		begun := time.Now()
+		must(c.Publish(t.Context(), "orders", make([]byte, 256)))
+		write = append(write, time.Since(begun))
+	}
+	fmt.Printf("an exchange of a new token takes %v, an empty request %v, a durable publish %v\n",
+		middle(whole), middle(bare), middle(write))
+}
+
+func measureRevocation(t *testing.T, p *load.Process) {
+	var worst [2]time.Duration
+	for run := range 2 * wanted.runs {
+		name := fmt.Sprint("shop", run)
+		f := withToken(p, name, 1)
+		c := must(f.Dial(t.Context()))
+		var last atomic.Pointer[time.Time]
+		var publishers sync.WaitGroup
+		for range 256 {
+			publishers.Go(func() {
+				for batch := slices.Repeat([][]byte{make([]byte, 256)}, 16); ; last.Store(new(time.Now())) {
+					if _, err := c.PublishBatch(t.Context(), "orders", batch); err != nil {
+						return
+					}
+				}
+			})
+		}
+		<-time.After(warmup)
+		asked := time.Now()
+		if run%2 == 0 {
+			must(f.Ask(t.Context(), "DELETE", ofDefault+"/rbac/policies", rule("key:"+name, "default/*/*")))
+		} else {
+			post(f, ofDefault+"/refresh-tokens/revoke", object{"principal_id": "key:" + name}, "")
+		}
+		publishers.Wait()
+		worst[run%2] = max(worst[run%2], last.Load().Sub(asked))
+		c.Close()
+	}
+	fmt.Printf("under full load the last ack comes at most %v after a rule is removed, %v after a bar\n", worst[0], worst[1])
+}
+
+// measureForgery has strangers offer 10,000 tokens a second with a wrong signature, each on a new connection, 64 at a
+// time. The broker answers fewer.
+func measureForgery(t *testing.T, p *load.Process) {
+	good, c := withToken(p, "shop", 1), load.Defaults(load.Pub)
+	c.Publishers, c.InFlight, c.Duration, c.Warmup = 1, 1, wanted.duration, warmup
+	stranger, cut := good, strings.LastIndexByte(good.Token, '.')+1
+	stranger.Token, stranger.Transport = good.Token[:cut]+"forged"+good.Token[cut+6:], client.TCP
+	var p99 [2][]float64
+	var refused atomic.Int64
+	for run := range 2 * wanted.runs {
+		ctx, stop := context.WithCancel(t.Context())
+		var strangers sync.WaitGroup
+		for range 64 * (run % 2) {
+			strangers.Go(func() {
+				for due := time.Tick(64 * time.Second / 10_000); ctx.Err() == nil; <-due {
+					if _, err := stranger.Dial(t.Context()); errors.Is(err, client.ErrUnauthenticated) {
+						refused.Add(1)
+					}
+				}
+			})
+		}
+		p99[run%2] = append(p99[run%2], must(load.Run(t.Context(), good, c)).Ack.P99)
+		stop()
+		strangers.Wait()
+	}
+	fmt.Printf("p99 of a lone publish: %.0f us, beside forged tokens %.0f us; %d of them were answered in a run\n",
+		middle(p99[0]), middle(p99[1]), int(refused.Load())/wanted.runs)
+}
+
+func measureStart(t *testing.T, felixd string) {
+	dirs := [2]string{t.TempDir(), t.TempDir()}
+	var took [2][]time.Duration
+	var rss [2][]float64
+	for run := range 2*wanted.runs + 2 {
+		begun := time.Now()
+		p := must(load.StartProcess(t.Context(), load.ProcessConfig{Command: []string{felixd}, DataDir: dirs[run%2]}))
+		f := owner(p)
+		if run > 1 {
+			took[run%2] = append(took[run%2], time.Since(begun))
+			rss[run%2] = append(rss[run%2], must(f.Counters(t.Context()))[load.RSSBytes]/(1<<20))
+		}
+		for i := 0; run == 1 && i < 10_000; i++ {
+			tenant, name := fmt.Sprint("t", i/10), fmt.Sprint("k", i)
+			if i%10 == 0 {
+				post(f, "/v1/tenants", object{"tenant_id": tenant}, "")
+			}
+			post(f, "/v1/tenants/"+tenant+"/keys", object{"name": name}, "")
+			post(f, "/v1/tenants/"+tenant+"/rbac/policies", rule("key:"+name, tenant+"/default/"+name), "")
+		}
+		must(0, p.Stop())
+	}
+	fmt.Printf("a start takes %v and %.0f MiB; with 10,000 rules, 10,000 keys and 1,000 tenants %v and %.0f MiB, the first %v and %.0f MiB\n",
+		middle(took[0]), middle(rss[0]), middle(took[1]), middle(rss[1]), took[1][0], rss[1][0])
+}
