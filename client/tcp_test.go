@@ -138,12 +138,14 @@ func isTaken(addr string) bool {
 // A network that lets only one transport through costs half a second at most, and the client says which one it took.
 func TestBlockedTransport(t *testing.T) {
 	for name, tt := range map[string]struct {
-		tcp, udp string // passes, refused or silent
+		tcp, udp string // passes, slow, refused or silent
 		want     Transport
 	}{
 		"both":        {"passes", "passes", TCP},
 		"TCP refused": {"refused", "passes", QUIC},
 		"TCP silent":  {"silent", "passes", QUIC},
+		"TCP slow":    {"slow", "passes", QUIC},
+		"UDP slow":    {"passes", "slow", TCP},
 		"UDP refused": {"passes", "refused", TCP},
 		"UDP silent":  {"passes", "silent", TCP},
 	} {
@@ -158,10 +160,14 @@ func TestBlockedTransport(t *testing.T) {
 				udp.front.Close()
 			case "silent":
 				udp.set(faultDrop)
+			case "slow":
+				udp.fail(faultStall, time.Second)
 			}
 			switch tt.tcp {
 			case "passes":
 				newTCPLink(t, b.addr(), udp.addr)
+			case "slow":
+				newTCPLink(t, b.addr(), udp.addr).stall(dialTimeout / 2)
 			case "silent":
 				silent, err := net.Listen("tcp4", udp.addr) // the kernel accepts, and nobody says a word
 				check(t, err)
@@ -180,7 +186,7 @@ func TestBlockedTransport(t *testing.T) {
 			if len(s) != 1 || s[0].Addr != udp.addr || s[0].Transport != tt.want || s[0].Connections != 1 || s[0].RoundTrip <= 0 {
 				t.Errorf("%+v, want %v", s, tt.want)
 			}
-			if first := c.first[udp.addr]; (first == QUIC) != (tt.tcp == "silent") {
+			if first := c.first[udp.addr]; (first == QUIC) != (tt.tcp == "silent" || tt.tcp == "slow") {
 				t.Errorf("dialled first from now on: %v", first)
 			}
 		})

@@ -143,7 +143,7 @@ func TestEveryRequestIsJudged(t *testing.T) {
 			sessions.Sweep(wall())
 			check("boss", "t1", wire.CodeDraining)
 			publish("t1", wire.CodeDraining)
-			if state != "" {
+			if state != "" || f.tcp { // where the next stream is another connection
 				return
 			}
 			// Clients stay on a stream that refuses them, so they are made to connect again.
@@ -213,8 +213,10 @@ func TestRightsAreTaken(t *testing.T) {
 			asked := p.authed()
 			asked.send(subscribeTo("updates", 0, latest))
 			asked.message()
-			asked.s.Close() // the subscription goes on
 			subscription := p.acceptEvents()
+			if !f.tcp {
+				asked.s.Close() // the subscription goes on
+			}
 			watch, feed := p.watch(&wire.CacheWatch{HasPrefix: true}), p.offering(wire.FeatureFeeds)
 			feed.send(subscribeTo("updates", 0, latest))
 			feed.message()
@@ -242,9 +244,12 @@ func TestRightsAreTaken(t *testing.T) {
 			} else {
 				r.change(&rights.Change{Bar: "ann"})
 			}
-			other.publish(batch(2, "updates", "", "b"))
-			if a := other.ack(); a.Code != want {
-				t.Errorf("the next publish: %+v", a)
+			// The stream may have been ended just before.
+			other.s.Write(wire.AppendPublish(nil, batch(2, "updates", "", "b")))
+			var a wire.Ack
+			h, body, err := readFrame(other.s)
+			if m, _ := wire.ParseMessage(body); err != nil || codeOf(m) != want && (a.Parse(h.Flags, body) != nil || a.Code != want) {
+				t.Errorf("the next publish: %+v, %v", a, err)
 			}
 			for name, s := range map[string]frameReader{
 				"subscription": subscription.s, "watch": watch.s, "consumer": consumer.s, "feed": feed.s, "service": server.s,

@@ -24,30 +24,70 @@ import (
 // TestOverTCP runs tests that are not about QUIC itself a second time, with peers that connect over TCP.
 func TestOverTCP(t *testing.T) {
 	for name, test := range map[string]func(*testing.T){
-		"BadInput":            TestBadInput,
-		"Certificate":         TestClientIsItsCertificate,
-		"PublishAndSubscribe": TestPublishAndSubscribe,
-		"LargeFrames":         TestLargeFrames,
-		"PartialFrames":       TestPartialFrames,
-		"SlowFrames":          TestFrameThatDoesNotGoOn,
-		"HalfSentFrames":      TestHalfSentFramesLeaveRoom,
-		"Windows":             TestUnansweredPublishesStopTheReader,
-		"NoRoomForAnswers":    TestPeerWithoutRoomForAnswersLosesItsStream,
-		"Churn":               TestVanishedPeerLeavesNothing,
-		"Lagged":              TestSubscriptionLagged,
-		"Watches":             TestWatches,
-		"LaggedWatch":         TestWatchLagged,
-		"Calls":               TestCallsThatFail,
-		"DismissedServers":    TestServersAreDismissed,
-		"UnreadCalls":         TestServerThatDoesNotRead,
-		"BlockedSubscriber":   TestPeerThatDoesNotReadIsNoStall,
-		"QueueWait":           TestQueueWaitAtTheShard,
-		"Quota":               TestQuotaThrottlesReaders,
-		"Memory":              TestMemoryIsBounded,
-		"MemoryComesBack":     TestWindowsComeBack,
-		"Drain":               TestDrainAnswersWhatItAccepted,
-		"DrainRefuses":        TestDrainRefusesNewStreams,
-		"DrainUnread":         TestDrainDoesNotWaitForAPeerThatDoesNotRead,
+		"BadInput":                          TestBadInput,
+		"Certificate":                       TestClientIsItsCertificate,
+		"PublishAndSubscribe":               TestPublishAndSubscribe,
+		"LargeFrames":                       TestLargeFrames,
+		"PartialFrames":                     TestPartialFrames,
+		"SlowFrames":                        TestFrameThatDoesNotGoOn,
+		"HalfSentFrames":                    TestHalfSentFramesLeaveRoom,
+		"Windows":                           TestUnansweredPublishesStopTheReader,
+		"NoRoomForAnswers":                  TestPeerWithoutRoomForAnswersLosesItsStream,
+		"Churn":                             TestVanishedPeerLeavesNothing,
+		"Lagged":                            TestSubscriptionLagged,
+		"Watches":                           TestWatches,
+		"LaggedWatch":                       TestWatchLagged,
+		"Calls":                             TestCallsThatFail,
+		"DismissedServers":                  TestServersAreDismissed,
+		"UnreadCalls":                       TestServerThatDoesNotRead,
+		"BlockedSubscriber":                 TestPeerThatDoesNotReadIsNoStall,
+		"QueueWaitAtTheShard":               TestQueueWaitAtTheShard,
+		"Quota":                             TestQuotaThrottlesReaders,
+		"Memory":                            TestMemoryIsBounded,
+		"MemoryComesBack":                   TestWindowsComeBack,
+		"Drain":                             TestDrainAnswersWhatItAccepted,
+		"DrainRefuses":                      TestDrainRefusesNewStreams,
+		"DrainUnread":                       TestDrainDoesNotWaitForAPeerThatDoesNotRead,
+		"EveryRequestIsJudged":              TestEveryRequestIsJudged,
+		"EveryMessageNeedsAToken":           TestEveryMessageNeedsAToken,
+		"RightsAreTaken":                    TestRightsAreTaken,
+		"RightsToAPart":                     TestRightsToAPart,
+		"WriteNumbers":                      TestWriteNumbers,
+		"CallsInTurn":                       TestCallsInTurn,
+		"TooManyCalls":                      TestTooManyCalls,
+		"RefusedServersThatDoNotRead":       TestRefusedServersThatDoNotRead,
+		"ManyOpenCalls":                     TestManyOpenCalls,
+		"HalfSentFramesGiveWay":             TestHalfSentFramesGiveWay,
+		"CommitRequests":                    TestCommitRequests,
+		"ConsumerIsRefused":                 TestConsumerIsRefused,
+		"ConsumerReadsTheLog":               TestConsumerReadsTheLog,
+		"GroupRequests":                     TestGroupRequests,
+		"GroupBadInput":                     TestGroupBadInput,
+		"LateAck":                           TestLateAck,
+		"StreamDeletedEndsSubscription":     TestStreamDeletedEndsSubscription,
+		"IdempotentBatchRefusedAtTheIntake": TestIdempotentBatchRefusedAtTheIntake,
+		"MutatedFrames":                     TestMutatedFrames,
+		"QuotaRefusesAckedPublishes":        TestQuotaRefusesAckedPublishes,
+		"QuotaDrain":                        TestQuotaDrain,
+		"QuotaSheds":                        TestQuotaSheds,
+		"QuotaOfWhatIsOpen":                 TestQuotaOfWhatIsOpen,
+		"QuotaOfDeliveries":                 TestQuotaOfDeliveries,
+		"QuotaOfStoredBytes":                TestQuotaOfStoredBytes,
+		"RequestsPerConnection":             TestRequestsPerConnection,
+		"DiskFails":                         TestDiskFails,
+		"SeedHerdWakeUp":                    TestSeedHerdWakeUp,
+		"SeedStalledControlStream":          TestSeedStalledControlStream,
+		"SeedUnboundedFinishOnShutdown":     TestSeedUnboundedFinishOnShutdown,
+		"SeedDeletedAndRecreatedStream":     TestSeedDeletedAndRecreatedStream,
+		"ShedWithoutASlot":                  TestShedWithoutASlot,
+		"ShedWithoutBytes":                  TestShedWithoutBytes,
+		"Renewal":                           TestRenewal,
+		"Unacknowledged":                    TestUnacknowledged,
+		"HungDisk":                          TestHungDisk,
+		"QueueWait":                         TestQueueWait,
+		"QueueStalled":                      TestQueueStalled,
+		"QueueWaitKeepsSequences":           TestQueueWaitKeepsSequences,
+		"StalledSubscriber":                 TestStalledSubscriber,
 	} {
 		t.Run(name, test)
 	}
@@ -218,14 +258,24 @@ func TestClientsCount(t *testing.T) {
 
 // TestConnectionFlood opens connections that say nothing, more than may be without authentication.
 func TestConnectionFlood(t *testing.T) {
-	f := overTCP(t, func(c *Config) { c.Limits.Unauthenticated = 20 })
+	f := overTCP(t, func(c *Config) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
 	var open []net.Conn
-	for range 300 {
+	for n := uint64(1); n <= 10_000; n++ {
 		if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil { // some are refused at once
+			c.(*net.TCPConn).SetLinger(0) // so that other tests find ports
 			open = append(open, c)
 		}
+		if n == 20 {
+			waitFor(t, "the first to be held", func() bool { return f.server.Stats().Unauthenticated == 20 })
+		}
+		if n%250 == 0 {
+			waitFor(t, "the others to be refused", func() bool { return f.server.Stats().RefusedUnauthenticated == n-20 })
+			for _, c := range open[20:] {
+				c.Close()
+			}
+			open = open[:20]
+		}
 	}
-	waitFor(t, "the others to be refused", func() bool { return f.server.Stats().RefusedUnauthenticated == 280 })
 	if n := f.server.Stats().Unauthenticated; n != 20 {
 		t.Errorf("%d connections are held", n)
 	}

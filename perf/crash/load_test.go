@@ -150,10 +150,9 @@ func (p *publisher) reap(ctx context.Context) (ok bool, err error) {
 	}
 	refusal := new(client.Error)
 	switch {
+	case p.mustAnswer:
+		return false, fmt.Errorf("record %d of sender %d, which lives through the kill: %w", f.first, p.id, err)
 	case errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrClosed):
-		if p.mustAnswer {
-			return false, fmt.Errorf("record %d of sender %d, which lives through the kill: %w", f.first, p.id, err)
-		}
 	case errors.As(err, &refusal): // nothing was sent, or nothing applied
 		p.ledger.refuse(p.id, f.first, f.n)
 	default:

@@ -3,6 +3,7 @@ package crash
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -95,7 +96,14 @@ func (r *run) create(ctx context.Context) error {
 	return errors.Join(err, kill(b))
 }
 
+var transport = flag.String("transport", "auto", "of the clients: auto, tcp or quic")
+
 func (r *run) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
+	over, err := client.ParseTransport(*transport)
+	if err != nil {
+		return nil, err
+	}
+	opts = append(opts, client.WithTransport(over))
 	return client.Dial(ctx, r.host.ready.Listen,
 		append(opts, client.WithCAFile(r.host.ready.CAFile), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond}))...)
 }

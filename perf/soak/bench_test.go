@@ -3,6 +3,7 @@ package soak
 import (
 	"context"
 	"encoding/binary"
+	"flag"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -34,9 +35,15 @@ func startBench(ctx context.Context, stream felix.StreamConfig, change func(*fel
 	return bench{b}, nil
 }
 
+var transport = flag.String("transport", "auto", "of the clients: auto, tcp or quic")
+
 // dial connects a client of its own.
 func (b bench) dial(ctx context.Context) (*client.Client, error) {
-	return client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()))
+	over, err := client.ParseTransport(*transport)
+	if err != nil {
+		return nil, err
+	}
+	return client.Dial(ctx, b.Addr().String(), client.WithTransport(over), client.WithCAFile(b.CAFile()))
 }
 
 // A crew is goroutines of which the first that fails ends the others.
