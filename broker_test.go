@@ -12,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -454,4 +455,43 @@ func TestConcurrentClose(t *testing.T) {
 		ending.Go(func() { b.Close() })
 	}
 	ending.Wait()
+}
+
+func TestMetricsOfGroupsAndCaches(t *testing.T) {
+	b, ctx := mustStart(t, Config{}), testContext(t)
+	c := mustDial(t, b)
+	must := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	must(c.PublishBatch(ctx, "jobs", make([][]byte, 3)))
+	g, err := c.Group("jobs", "g")
+	must(g, err)
+	defer g.Close()
+	for m, err := range g.Messages(ctx) {
+		if must(m, err); m.Attempts == 2 {
+			must(m, g.DeadLetter(ctx, m))
+			break
+		}
+		if m.Offset == 0 {
+			must(m, g.Nack(ctx, m, 0))
+		}
+	}
+	must(nil, c.Cache("c").Put(ctx, "a", nil, 0))
+	for _, key := range []string{"a", "a", "b"} {
+		_, version, err := c.Cache("c").Get(ctx, key)
+		must(version, err)
+	}
+	var text strings.Builder
+	b.WriteMetrics(&text)
+	for name, want := range map[string]string{
+		"group_depth": "2", "group_in_flight": "2", "group_redeliveries_total": "1", "group_dead_letters": "1",
+		"cache_hits_total": "2", "cache_misses_total": "1", "cache_keys": "1",
+	} {
+		if got := regexp.MustCompile(`(?m)^felix_` + name + `(?:\{.*\})? (.*)`).FindStringSubmatch(text.String()); got == nil || got[1] != want {
+			t.Errorf("%s: %q, want %s", name, got, want)
+		}
+	}
 }

@@ -119,13 +119,13 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	for i, shard := range s.Shards {
 		c.waits[i].consumer, c.waits[i].shard = c, shard
 	}
-	return c.tooLong(c.visibility, 1)
+	return checkDelay(c.shards[0], c.group, c.visibility, 1)
 }
 
-// tooLong refuses a time that is below the least one or above what groups allow.
-func (c *consumer) tooLong(d, least time.Duration) *refusal {
-	if most := c.shards[0].GroupLimits().MaxVisibility; d < least || d > most {
-		return invalid("group %s: records may be held or delayed for up to %v, not for %v", c.group, most, d)
+// checkDelay refuses a time that is below the least one or above what groups allow.
+func checkDelay(s *replicate.Shard, group string, d, least time.Duration) *refusal {
+	if most := s.GroupLimits().MaxVisibility; d < least || d > most {
+		return invalid("group %s: records may be held or delayed for up to %v, not for %v", group, most, d)
 	}
 	return nil
 }
@@ -461,7 +461,7 @@ func (c *consumer) check(settles []wire.Settle) *refusal {
 		if s.Op == wire.SettleExtend {
 			least = time.Millisecond
 		}
-		if refused := c.tooLong(millis(uint64(s.DelayMillis)), least); refused != nil {
+		if refused := checkDelay(c.shards[0], c.group, millis(uint64(s.DelayMillis)), least); refused != nil {
 			return refused
 		}
 	}

@@ -113,6 +113,9 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 	if refused == nil && !shard.Stream().Config.Durable {
 		refused = inMemory(g.Stream)
 	}
+	if refused == nil && a.Op != replicate.GroupExtend { // whose answer says how much it has got
+		refused = checkDelay(shard, g.Group, a.Delay, 0)
+	}
 	if refused == nil {
 		a.shard, a.wait = shard, min(a.wait, shard.GroupLimits().MaxWait)
 		a.Wait, a.judged = a.wait > 0, st.scope.epoch

@@ -220,6 +220,8 @@ func (a *keyedAsk) finish(l *core.Loop, o Outcome) {
 		counters.Answered[a.Op].Add(1)
 		if a.Op == GetValue && !a.Found {
 			counters.Missed.Add(1)
+		} else if a.Op == GetValue {
+			counters.Hits.Add(1)
 		}
 		if a.cold {
 			counters.Read.Add(1)

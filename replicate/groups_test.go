@@ -588,3 +588,39 @@ func TestGroupHistories(t *testing.T) {
 		b.close()
 	}
 }
+
+// Groups work a backlog off the log at their own pace. What damage has taken is counted, and all else comes once.
+func TestGroupsPassDamage(t *testing.T) {
+	const total = 200
+	disk := faultfs.New(64 << 20)
+	d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
+	b := openBroker(t, options{}, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	for n := range byte(total) {
+		b.publish(s, &Append{Records: record.Append(nil, bytes.Repeat([]byte{n}, 10<<10)), Count: 1})
+	}
+	b.close()
+	for _, name := range disk.Names() {
+		if at := bytes.Index(disk.Get(name), bytes.Repeat([]byte{17}, 100)); at > 0 {
+			disk.Flip(name, int64(at), 3)
+		}
+	}
+	b = openBroker(t, options{}, d)
+	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	seen := map[string][]byte{}
+	for range total {
+		for name, most := range map[string]int{"slow": 1, "g": 7} {
+			r := b.must(s, GroupRequest{Group: name, MaxRecords: most})
+			list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+			check(t, "error", err, nil)
+			for _, rec := range list {
+				check(t, "payload", rec.Payload[0], byte(rec.Offset))
+				seen[name] = append(seen[name], rec.Payload[0])
+			}
+			r.Release()
+		}
+	}
+	check(t, "records", len(seen["g"]), total-1)
+	check(t, "of the other group", string(seen["slow"]), string(seen["g"]))
+	check(t, "lost", b.info(s).Lost, 1)
+}

@@ -55,6 +55,7 @@ type keyedStore struct {
 // CacheCounters are written by one core's loop and may be read from any goroutine.
 type CacheCounters struct {
 	Answered  [AddCounter + 1]atomic.Uint64 // requests, by KeyedOp
+	Hits      atomic.Uint64                 // of GetValue, those that found a value
 	Missed    atomic.Uint64                 // of GetValue, those that found no value
 	Read      atomic.Uint64                 // values that were read from the log
 	Expired   atomic.Uint64                 // values that were deleted since they had expired
@@ -71,6 +72,7 @@ func (c *CacheCounters) Metrics(emit func(name, help string, value float64)) {
 		emit(`felix_cache_requests_total{op="`+name+`"}`, "requests to caches and counters that were answered",
 			float64(c.Answered[op].Load()))
 	}
+	emit("felix_cache_hits_total", "gets that found a value", float64(c.Hits.Load()))
 	emit("felix_cache_misses_total", "gets that found no value", float64(c.Missed.Load()))
 	emit("felix_cache_disk_reads_total", "values that were read from the log, since memory did not have them",
 		float64(c.Read.Load()))

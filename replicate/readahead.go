@@ -8,10 +8,11 @@ import (
 )
 
 // The log reads whole groups, of up to 1 MiB, and a consumer claims a few records at a time. So a claim from a backlog
-// reads aheadBytes, and the claims behind it find their records in memory.
+// reads aheadClaims times its records, up to aheadBytes, and the claims behind it find theirs in memory.
 const (
-	aheadBytes = 512 << 10
-	aheadPages = 4 // of a shard: groups are at different places
+	aheadBytes  = 512 << 10
+	aheadClaims = 64
+	aheadPages  = 16 // of a shard: groups are at different places
 )
 
 // A readAhead is the pages that were read last for the groups of a shard. They are held weakly, so a backlog that
@@ -33,7 +34,7 @@ func (s *Shard) readAheadOffCore(from, to record.Offset) ([]Record, error) {
 			return partOf(*page, from, to), nil
 		}
 	}
-	page, _, err := s.ReadOffCore(from, 0, 0, aheadBytes)
+	page, _, err := s.ReadOffCore(from, 0, aheadClaims*int(to-from), aheadBytes)
 	if err != nil { // perhaps of records behind those that are wanted
 		page, _, err = s.ReadOffCore(from, to, 0, aheadBytes)
 	}

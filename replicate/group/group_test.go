@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -537,5 +538,27 @@ func BenchmarkRecord(b *testing.B) {
 				}
 			})
 		}
+	}
+}
+
+// 100,000 records in flight, each handed out by itself, take 8 MiB at most.
+func TestMemoryInFlight(t *testing.T) {
+	const inFlight = 100_000
+	heap := func() int64 {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return int64(m.HeapAlloc)
+	}
+	before, f := heap(), New(5)
+	g := f.Blank("workers", 0)
+	for at := range record.Offset(inFlight) {
+		f.Apply(at, g.AppendClaim(nil, g.Plan(nil, Poll{Max: 1, End: math.MaxUint64, InFlight: inFlight}), 0, 1<<40, 1<<20))
+		f.Commit(at + 1)
+		g = f.Group("workers")
+	}
+	used := heap() - before
+	if t.Logf("%d bytes", used); used > 8<<20 || f.Group("workers").Next != inFlight {
+		t.Errorf("%d records take %d bytes", g.Next, used)
 	}
 }
