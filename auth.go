@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"runtime"
+	"sync/atomic"
 	"time"
 
 	"felix/netio/admin"
@@ -63,8 +64,14 @@ func (b *Broker) openSessions(state *catalog.State) error {
 // took, so that forged ones have 2 % of the CPUs at most, however many come. With 1 % the slowest publishes would notice
 // still less, and the connections that may wait for this at a time would wait for longer than they have to authenticate.
 func verifyInTurn(places int) func() func(error) {
+	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
 	taken := make(chan struct{}, places)
+	var waiting atomic.Int32
 	return func() func(error) {
+		defer waiting.Add(-1)
+		if waiting.Add(1) > maxWaiting {
+			return nil
+		}
 		taken <- struct{}{}
 		began := time.Now()
 		return func(err error) {
@@ -72,7 +79,7 @@ func verifyInTurn(places int) func() func(error) {
 				<-taken
 				return
 			}
-			time.AfterFunc(49*time.Since(began), func() { <-taken })
+			time.AfterFunc(min(49*time.Since(began), maxPenalty), func() { <-taken })
 		}
 	}
 }
@@ -170,6 +177,9 @@ func (b *Broker) reread() {
 
 // rotateSecret gives tokens another signing key.
 func (b *Broker) rotateSecret(leaked bool) error {
+	if len(b.signing.byNumber()) == 0 {
+		return fmt.Errorf("%w: there is no secret yet; it is made with the first identity", rights.ErrConflict)
+	}
 	err := b.signing.rotate(b.config.Now(), leaked)
 	b.sessions.Changed("")
 	return err

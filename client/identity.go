@@ -150,6 +150,7 @@ type sharedStream struct {
 	conn    *conn
 	writing sync.Mutex
 	token   string      // shown last; guarded by writing
+	renewed time.Time   // when; zero while it has its first token; guarded by writing
 	closed  bool        // guarded by writing
 	due     atomic.Bool // a renewal is on its way
 }
@@ -216,13 +217,14 @@ func (s *sharedStream) renew(token string) {
 	defer s.due.Store(false)
 	s.writing.Lock()
 	defer s.writing.Unlock()
-	if s.token != token && !s.closed {
-		s.token = token
+	if !s.closed && (s.token != token || !s.renewed.IsZero() && time.Since(s.renewed) > renewAgain) {
+		s.token, s.renewed = token, time.Now()
 		s.stream.Write(wire.AppendMessage(nil, &wire.Auth{TenantID: s.conn.client.config.tenant, Token: token}))
 	}
 }
 
-const renewInterval = time.Second
+// A renewal has no answer, and a broker may not have had the provider's newest key: so it is repeated.
+const renewInterval, renewAgain = time.Second, 30 * time.Second
 
 // renew has every open stream go on with the newest token. A stream that is full holds no other up.
 func (c *Client) renew() {

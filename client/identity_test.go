@@ -123,6 +123,10 @@ func TestManyIdentities(t *testing.T) {
 		ctx := within(t)
 		b.change(rights.Change{Grouping: &rights.Grouping{User: "cert:gateway", Role: "role:developer"}})
 		gateway := b.dial(WithCertificate(file, file), WithTenant("acme"))
+		_, err := Dial(ctx, b.Addr().String(), WithCAFile(b.CAFile()), WithCertificate(file, file))
+		if !errors.Is(err, ErrForbidden) {
+			t.Errorf("in a tenant that has no rule for it: %v", err)
+		}
 		publish := func(c *Client, want error) {
 			t.Helper()
 			if _, err := c.Publish(ctx, "orders", nil); !errors.Is(err, want) {

@@ -110,6 +110,9 @@ func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
 		shown.Certificates = c.session.Certificates()
 	}
 	session, err := server.config.Sessions.Open(shown, server.config.Now())
+	if errors.Is(err, identity.ErrBusy) {
+		return nil, st.authRefused(wire.CodeOverloaded, "%v", err)
+	}
 	if err != nil {
 		if c.strangers++; c.strangers >= maxAuthFailures && !c.slot.authenticated.Load() {
 			c.renew()
@@ -118,7 +121,9 @@ func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
 		if errors.Is(err, rights.ErrForbidden) {
 			code = wire.CodeForbidden
 		}
-		st.audit(catalog.Event{Tenant: auth.TenantID, Action: code.String(), Reason: err.Error()})
+		v := catalog.Event{Cause: st.cause(), Tenant: auth.TenantID, Action: code.String(), Reason: err.Error()}
+		v.Principal = identity.PrincipalOf(err)
+		server.catalog.NoteRepeated(v)
 		return nil, st.authRefused(code, "%v", err)
 	}
 	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {

@@ -167,7 +167,9 @@ func TestClientIsItsCertificate(t *testing.T) {
 	f := start(t, fixtureOptions{change: func(c *Config) {
 		own, c.TLS.ClientAuth = c.TLS.Certificates, tls.RequestClientCert
 		c.Sessions = identity.NewSessions(identity.Config{ClientCAs: signers.Load},
-			func(tenant string, look func(*rights.Tenant)) { look(tenantOf(tenant)) })
+			func(tenant string, look func(*rights.Tenant)) {
+				look(ruledBy("cert:localhost ns.view tenant:t1").tenant)
+			})
 	}})
 	for _, tt := range []struct {
 		shown []tls.Certificate

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
 	"compress/gzip"
 	"context"
@@ -12,11 +13,13 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -196,6 +199,7 @@ func TestExchangeOnlyNarrows(t *testing.T) {
 		{ann, object{"requested": []string{}}, 403, "what was asked for"},
 		{ann, object{"requested": []string{"stream.fly"}}, 400, "invalid action"},
 		{ann, object{"resources": []string{"tenant:*"}}, 400, "invalid object"},
+		{ann, object{"resources": slices.Repeat([]string{orders}, 100)}, 400, "ask for at most"},
 		{ann, object{"audience": "all"}, 400, "invalid audience"},
 	} {
 		if status, text := s.ask(tt.token, "POST", ofDefault+"/token/exchange", tt.body); status != tt.status || !strings.Contains(text, tt.says) {
@@ -429,4 +433,56 @@ func TestCanary(t *testing.T) {
 			}
 		}
 	}
+}
+
+// TestWhatIsTakenStaysAway tries the ways back in.
+func TestWhatIsTakenStaysAway(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, t.TempDir())
+	s.key("default", "ann", "admin")
+	bob, barred := s.key("default", "bob", "admin"), object{"principal_id": "key:bob"}
+	stolen := s.exchange(bob, nil).FelixToken
+
+	// Bob has sent the head of a request when he is barred.
+	c, err := net.Dial("tcp", s.Admin)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	const body = `{"principal_id":"key:bob"}`
+	answers := bufio.NewReader(c)
+	send := func(text string, want int) {
+		io.WriteString(c, text)
+		if response, err := http.ReadResponse(answers, nil); err != nil || response.StatusCode != want {
+			t.Fatalf("%+v, %v; want %d", response, err, want)
+		}
+	}
+	send(fmt.Sprintf("DELETE %s/barred HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\n"+
+		"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n", ofDefault, bob, len(body)), 100)
+	s.must(200, s.root, "POST", ofDefault+"/refresh-tokens/revoke", barred)
+	send(body, 401)
+	s.must(204, s.root, "DELETE", ofDefault+"/barred", barred)
+	s.publish(stolen, "orders", client.ErrUnauthenticated)
+	s.publish(s.exchange(bob, nil).FelixToken, "orders", nil)
+
+	// An expired secret gets no overlap.
+	short := decoded[admin.Key](s.must(201, bob, "POST", ofDefault+"/keys", object{"name": "short", "expires_in_seconds": 1})).Key
+	eventually(t, "the key expires", func() bool { status, _ := s.ask(short, "GET", "/v1/whoami", nil); return status == 401 })
+	s.must(201, bob, "POST", ofDefault+"/keys", object{"name": "short", "old_expires_in_seconds": 3600})
+	s.must(401, short, "GET", "/v1/whoami", nil)
+
+	// An audience goes with its tokens and logins.
+	seen := s.vouch(nil)
+	login := s.exchange(seen, nil)
+	issuer := decoded[struct{ Items []rights.Issuer }](s.must(200, bob, "GET", ofDefault+"/idp-issuers", nil)).Items[0]
+	issuer.Audiences = []string{"other"}
+	s.must(200, bob, "POST", ofDefault+"/idp-issuers", issuer)
+	s.publish(seen, "orders", client.ErrUnauthenticated)
+	s.refresh(403, login.RefreshToken)
+
+	// Nobody takes away more than he has.
+	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rights.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
+	s.must(403, s.key("default", "clerk", "clerk"), "POST", ofDefault+"/refresh-tokens/revoke", object{"principal_id": strings.Repeat("a", 64)})
+	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rights.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})
+	s.must(403, s.key("default", "ops", "operator"), "DELETE", ofDefault, nil)
 }

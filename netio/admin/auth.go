@@ -1,14 +1,17 @@
 package admin
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"net/http"
 	"strings"
 	"time"
 
 	"felix/netio/identity"
+	"felix/netio/wire"
 	"felix/replicate/catalog"
 	"felix/replicate/rights"
 )
@@ -43,9 +46,12 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 		defer s.noteRefusal(w, r)
 		w.Header().Set("Cache-Control", "no-store")
 		if !need.Public {
-			err := s.identify(r, who)
-			if err == nil {
-				err = who.grants.May(need, need.Object(r.PathValue))
+			err := s.authorize(r, need)
+			if err == nil && r.ContentLength != 0 {
+				// Again behind the body, which a sender who is about to lose his rights could hold back.
+				body, _ := io.ReadAll(io.LimitReader(r.Body, maxBodyBytes+1)) // readBody refuses what is cut or too long
+				r.Body = io.NopCloser(bytes.NewReader(body))
+				err = s.authorize(r, need)
 			}
 			if err != nil {
 				answerError(w, err)
@@ -54,6 +60,15 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 		}
 		handle(w, r.WithContext(catalog.WithCause(r.Context(), s.cause(r))))
 	}
+}
+
+func (s *Server) authorize(r *http.Request, need rights.Need) error {
+	who := callerOf(r)
+	if err := s.identify(r, who); err != nil {
+		who.Principal = identity.PrincipalOf(err)
+		return err
+	}
+	return who.grants.May(need, need.Object(r.PathValue))
 }
 
 func bearer(r *http.Request) string {
@@ -80,6 +95,9 @@ func (s *Server) identify(r *http.Request, who *caller) error {
 		Token:    token,
 		Audience: identity.ControlPlane,
 	}
+	if len(shown.Tenant) > wire.MaxNameBytes {
+		shown.Tenant = "" // there is no such tenant, and a session would keep the name
+	}
 	if r.TLS != nil {
 		shown.Certificates = r.TLS.PeerCertificates
 	}
@@ -90,6 +108,7 @@ func (s *Server) identify(r *http.Request, who *caller) error {
 	defer s.config.Sessions.Close(session)
 	s.places.know(placeOf(r))
 	who.Identity, who.expires = session.Identity, session.Expires
+	who.Stands = session.Check
 	who.grants, _, err = session.Grants()
 	return err
 }

@@ -50,9 +50,9 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", life, old, maxKeyLife))
 		return
 	}
-	known := false
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) { _, known = t.Keys[body.Name] })
-	if !known && body.OldExpiresInSeconds != nil {
+	var have rights.Key
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) { have = t.Keys[body.Name] })
+	if have.Name == "" && body.OldExpiresInSeconds != nil {
 		answerError(w, fmt.Errorf("key %w: %q; only one that exists gets another secret", rights.ErrNotFound, body.Name))
 		return
 	}
@@ -65,7 +65,7 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 		k.Expires = now + life
 	}
 	if old > 0 {
-		k.OldExpires = now + old
+		k.OldExpires = min(now+old, cmp.Or(have.Expires, now+old))
 	}
 	_, err := s.change(r, rights.Change{Key: &k, New: body.OldExpiresInSeconds == nil})
 	answer := keyJSON(k)

@@ -119,7 +119,12 @@ func (s *Server) getTenant(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
-	answerDeleted(w, s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant")))
+	var err error
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) { err = t.CheckEnd(callerOf(r).grants) })
+	if err == nil {
+		err = s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant"))
+	}
+	answerDeleted(w, err)
 }
 
 func (s *Server) listNamespaces(w http.ResponseWriter, r *http.Request) {
@@ -615,7 +620,7 @@ func answerError(w http.ResponseWriter, err error) {
 	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrRevoked), errors.Is(err, identity.ErrEnded):
 		w.Header().Set("WWW-Authenticate", "Bearer")
 		writeError(w, http.StatusUnauthorized, "unauthenticated", err.Error())
-	case errors.Is(err, errBusy):
+	case errors.Is(err, errBusy), errors.Is(err, identity.ErrBusy):
 		writeError(w, http.StatusServiceUnavailable, "busy", err.Error())
 	case errors.Is(err, rights.ErrConflict):
 		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "conflict: "))

@@ -14,6 +14,7 @@ import (
 	"felix/replicate"
 	"felix/replicate/catalog"
 	"felix/replicate/rights"
+	"felix/wal/record"
 )
 
 // This file gives out felix's tokens: for that of a provider or for an API key (exchange), and for a refresh token.
@@ -79,8 +80,8 @@ func (s *Server) exchange(r *http.Request, body *exchangeRequest) (*Tokens, erro
 	if id.Bound, err = rights.Bound(id.Tenant, body.Requested, body.Resources, body.Permissions); err != nil {
 		return nil, err
 	}
-	const tries = 4 // for a free place; the last takes any
-	for try := 1; ; try++ {
+	const tries = 16 // for a free place; later ones take that of another login of the principal
+	for try := range tries {
 		var tokens *Tokens
 		var chain *identity.Chain
 		var first identity.RefreshToken
@@ -102,13 +103,16 @@ func (s *Server) exchange(r *http.Request, body *exchangeRequest) (*Tokens, erro
 			return tokens, err
 		}
 		put := &replicate.KeyedRequest{If: replicate.IfAbsent}
-		if try == tries {
-			put.If = replicate.Always
+		if try >= tries/2 {
+			if other, version, err := s.readChain(r, first); err == nil && other.Principal == id.Principal {
+				put.If, put.Version = replicate.IfVersion, version
+			}
 		}
 		if err := s.keep(r, put, chain, first, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
 	}
+	return nil, &rights.LimitError{What: "logins of a tenant", Limit: identity.MaxChains, Hint: "show the provider's token as it is"}
 }
 
 // nothingGranted tells somebody what an administrator needs to write a rule.
@@ -164,13 +168,9 @@ func (s *Server) refresh(r *http.Request, body *refreshRequest) (*Tokens, error)
 		return nil, identity.ErrNoChain
 	}
 	for { // until the request's time is over; each turn that is lost has spent the token for somebody else
-		get := &replicate.KeyedRequest{Op: replicate.GetValue, Key: token.Place}
-		if err := s.askChains(r.Context(), get); err != nil {
+		chain, version, err := s.readChain(r, token)
+		if err != nil {
 			return nil, err
-		}
-		chain := new(identity.Chain)
-		if !get.Found || json.Unmarshal(get.Result, chain) != nil {
-			return nil, identity.ErrNoChain
 		}
 		var tokens *Tokens
 		var next identity.RefreshToken
@@ -190,11 +190,23 @@ func (s *Server) refresh(r *http.Request, body *refreshRequest) (*Tokens, error)
 		if callerOf(r).Identity = chain.Identity; err != nil {
 			return nil, cmp.Or(s.endChain(r, chain, token), identity.ErrNoChain)
 		}
-		put := &replicate.KeyedRequest{If: replicate.IfVersion, Version: get.Current}
+		put := &replicate.KeyedRequest{If: replicate.IfVersion, Version: version}
 		if err := s.keep(r, put, chain, next, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
 	}
+}
+
+// readChain returns the chain at the place of a token, and its version.
+func (s *Server) readChain(r *http.Request, token identity.RefreshToken) (*identity.Chain, record.Offset, error) {
+	chain, get := new(identity.Chain), &replicate.KeyedRequest{Op: replicate.GetValue, Key: token.Place}
+	if err := s.askChains(r.Context(), get); err != nil {
+		return nil, 0, err
+	}
+	if !get.Found || json.Unmarshal(get.Result, chain) != nil {
+		return nil, 0, identity.ErrNoChain
+	}
+	return chain, get.Current, nil
 }
 
 // keep puts a chain on the condition that put has, and adds its token to an answer.

@@ -27,6 +27,9 @@ func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*C
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}
 	for _, other := range chain[1:] {
 		options.Intermediates.AddCert(other)
+		if other.NotAfter.After(now) && other.NotAfter.Before(found.Expires) {
+			found.Expires = other.NotAfter
+		}
 	}
 	var known atomic.Pointer[x509.CertPool] // by which it is good
 	verify := func() (err error) {

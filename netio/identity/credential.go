@@ -24,6 +24,7 @@ import (
 var (
 	ErrUnauthenticated = errors.New("unauthenticated")
 	ErrRevoked         = errors.New("revoked")
+	ErrBusy            = errors.New("try again")
 	ErrEnded           = errors.New("the session has ended") // by its age: another stream gets another one
 )
 
@@ -60,7 +61,8 @@ type Config struct {
 	// MaxAge is how long open streams go on when their token has expired.
 	MaxAge time.Duration
 	// Turn waits until there is time to verify something that was not seen before, and is told how that went, so that
-	// forged tokens cannot have all the time there is. Nil: there always is. This one may block.
+	// forged tokens cannot have all the time there is. Nil: there always is. This one may block; it returns nil
+	// when too many wait.
 	Turn func() (done func(error))
 }
 
@@ -119,13 +121,24 @@ func (c *Config) Verify(t *rights.Tenant, p Presented, now time.Time) (found *Cr
 		return nil, err
 	}
 	found.Tenant, found.revision = t.Name, cmp.Or(found.revision, t.Revision)
-	if err := found.Check(t); err != nil {
-		return nil, err
-	}
-	if err := expired(found.Expires, now); err != nil {
-		return nil, err
+	if err := cmp.Or(found.Check(t), expired(found.Expires, now)); err != nil {
+		return nil, knownError{err, found.Principal}
 	}
 	return found, nil
+}
+
+// A knownError refuses somebody whose credential is genuine.
+type knownError struct {
+	error
+	principal string
+}
+
+func (e knownError) Unwrap() error { return e.error }
+
+// PrincipalOf returns whom an error refuses, "" where that is not proven.
+func PrincipalOf(err error) string {
+	known, _ := errors.AsType[knownError](err)
+	return known.principal
 }
 
 func expired(at, now time.Time) error {

@@ -100,7 +100,7 @@ func TestOurTokens(t *testing.T) {
 	if err := json.Unmarshal(published, &set); err != nil || len(set.Keys) != 2 {
 		t.Fatalf("%s: %v", published, err)
 	}
-	signed, err := jose.ParseSigned(token, []jose.SignatureAlgorithm{jose.EdDSA})
+	signed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -386,6 +386,11 @@ func TestCertificates(t *testing.T) {
 	refused("of a server", client(x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}, DNSNames: []string{"x"}}), start)
 
 	sessions := NewSessions(b.Config, func(_ string, look func(*rights.Tenant)) { look(b.Tenant) })
+	if _, err := sessions.Open(p, start); !errors.Is(err, rights.ErrForbidden) {
+		t.Errorf("without a rule in the tenant: %v", err)
+	}
+	b.change(t, rights.Change{Grouping: &rights.Grouping{User: "cert:spiffe://x/payments", Role: "role:viewer"}})
+	sessions.Changed("")
 	s, err := sessions.Open(p, start)
 	if err != nil {
 		t.Fatal(err)

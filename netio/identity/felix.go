@@ -94,6 +94,10 @@ func (c *Config) Mint(t *rights.Tenant, id rights.Identity, audience []string, n
 		return "", fmt.Errorf("tenant %q has no signing key: no identity was ever made in it", t.Name)
 	}
 	k := signingKey{numbers[len(numbers)-1], t.Active}
+	private := c.derive(t, k)
+	if private == nil {
+		return "", fmt.Errorf("%w: the secret was replaced at this moment", ErrBusy)
+	}
 	body, err := json.Marshal(claims{
 		Claims: jwt.Claims{Issuer: issuer, Subject: id.Principal, Audience: audience, IssuedAt: jwt.NewNumericDate(now),
 			Expiry: jwt.NewNumericDate(expires)},
@@ -108,7 +112,7 @@ func (c *Config) Mint(t *rights.Tenant, id rights.Identity, audience []string, n
 		return "", fmt.Errorf("%w token for %s: it would have more than %d bytes; ask for less, or have the provider "+
 			"name fewer groups", rights.ErrInvalid, id.Principal, maxToken)
 	}
-	return text + "." + encoding.EncodeToString(ed25519.Sign(c.derive(t, k), []byte(text))), nil
+	return text + "." + encoding.EncodeToString(ed25519.Sign(private, []byte(text))), nil
 }
 
 func (c *Config) verifyOurs(t *rights.Tenant, p Presented, parts []string, of *claims) (*Credential, error) {
@@ -142,7 +146,16 @@ func (c *Config) verifyOurs(t *rights.Tenant, p Presented, parts []string, of *c
 	}}
 	found.stands = func(t *rights.Tenant) bool {
 		_, known := c.Secrets()[k.secret]
-		return known && of.Revision >= t.Barred["*"] && slices.Contains(t.Generations, k.generation)
+		return known && of.Revision >= cutoff(t, &found.Identity) && slices.Contains(t.Generations, k.generation)
 	}
 	return found, nil
+}
+
+// cutoff returns the revision before which somebody's tokens are void. To lift a bar brings none back.
+func cutoff(t *rights.Tenant, id *rights.Identity) uint64 {
+	revision := max(t.Barred["*"], t.Unbarred["*"], t.Unbarred[id.Principal])
+	for _, group := range id.Groups {
+		revision = max(revision, t.Unbarred[group])
+	}
+	return revision
 }

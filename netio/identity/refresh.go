@@ -3,6 +3,7 @@ package identity
 import (
 	"crypto/hmac"
 	"crypto/sha256"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -14,15 +15,15 @@ import (
 
 // A refresh token is fxr_ and three parts in base64:
 //
-//	place   where its chain is kept: one of maxChains for its principal
+//	place   where its chain is kept: one of ownChains for its principal, among the MaxChains of the tenant
 //	proof   the same in all tokens of the chain. Who shows it has had one of them, so a stranger cannot end a chain
 //	secret  good once; the next one derives from it and from a salt that only the chain has
 const (
 	refreshHead                         = "fxr_"
 	placeBytes, proofBytes, secretBytes = 16, 16, sha256.Size
 
-	// maxChains bounds the chains of a principal. Near it a new one may take the place of another.
-	maxChains = 4096
+	// MaxChains bounds the chains of a tenant, ownChains those of a principal.
+	MaxChains, ownChains = 1 << 18, 4096
 	// A chain cannot learn that a provider has taken somebody out of a group, so one with groups is short.
 	chainLife, chainLifeWithGroups = 30 * 24 * time.Hour, 24 * time.Hour
 	// retryWithin is how long a token that was used may come once more: a lost answer is no theft.
@@ -74,9 +75,10 @@ type Chain struct {
 func NewChain(
 	t *rights.Tenant, id rights.Identity, audience string, random [64]byte, now time.Time,
 ) (*Chain, RefreshToken) {
-	slot := (int(random[62])<<8 | int(random[63])) % maxChains
+	own := binary.BigEndian.Uint16(random[62:]) % ownChains
+	slot := binary.BigEndian.Uint32(digest(fmt.Append(nil, id.Principal, "/", own))) % MaxChains
 	token := RefreshToken{
-		Place: digest(fmt.Appendf(nil, "%s\x00%s\x00%d", t.Name, id.Principal, slot))[:placeBytes],
+		Place: digest(fmt.Append(nil, t.Name, "/", slot))[:placeBytes],
 		proof: random[:proofBytes], secret: random[proofBytes:][:secretBytes],
 	}
 	id.Chain = token.chain()
@@ -105,14 +107,10 @@ func (c *Chain) Use(t *rights.Tenant, token RefreshToken, salt []byte, now time.
 	return RefreshToken{}, ErrReplayed
 }
 
-// stands reports whether nothing has revoked the chain. A bar that was lifted does not bring it back.
+// stands reports whether nothing has revoked the chain.
 func (c *Chain) stands(t *rights.Tenant) bool {
-	cutoff := max(t.Barred["*"], t.Unbarred["*"], t.Unbarred[c.Principal])
-	for _, group := range c.Groups {
-		cutoff = max(cutoff, t.Unbarred[group])
-	}
 	as := Credential{Identity: c.Identity, revision: c.Revision}
-	return c.Tenant == t.Name && c.Revision >= cutoff && as.Check(t) == nil
+	return c.Tenant == t.Name && c.Revision >= cutoff(t, &c.Identity) && as.Check(t) == nil
 }
 
 func (r RefreshToken) successor(salt []byte) RefreshToken {

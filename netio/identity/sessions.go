@@ -89,8 +89,10 @@ func (a *Sessions) Open(p Presented, now time.Time) (*Session, error) {
 		var found *Credential
 		var err error
 		done := func(error) {}
-		if a.config.Turn != nil {
-			done = a.config.Turn()
+		if a.config.Turn != nil && (p.Token != "" || len(p.Certificates) > 0) {
+			if done = a.config.Turn(); done == nil {
+				return nil, fmt.Errorf("too many tokens wait to be verified; %w", ErrBusy)
+			}
 		}
 		a.view(p.Tenant, func(t *rights.Tenant) { found, err = a.config.Verify(t, p, now) })
 		done(err)
@@ -105,13 +107,16 @@ func (a *Sessions) Open(p Presented, now time.Time) (*Session, error) {
 		s = a.join(key, s)
 	}
 	// It is listed: what is revoked from here on moves its epoch.
-	_, _, err := s.Grants()
+	grants, _, err := s.Grants()
+	if err == nil && p.Token == "" && grants.Empty() { // a certificate is good for all tenants, and would use their quotas
+		err = fmt.Errorf("%w: no rule of tenant %q gives %s anything", rights.ErrForbidden, p.Tenant, s.Principal)
+	}
 	if err == nil {
 		err = expired(s.judged.Load().expires, now)
 	}
 	if err != nil {
 		a.Close(s)
-		return nil, err
+		return nil, knownError{err, s.Principal}
 	}
 	return s, nil
 }

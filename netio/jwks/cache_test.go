@@ -110,7 +110,9 @@ func TestBadProviders(t *testing.T) {
 		check(Config{Loopback: true}, rights.Issuer{URL: server.URL + "/" + path}, want)
 	}
 	check(Config{}, rights.Issuer{URL: strings.Replace(server.URL, "127.0.0.1", "localhost", 1)}, "is a private address")
-	check(Config{}, rights.Issuer{URL: server.URL, JWKS: []byte(setOf(private, "a"))}, "is a secret")
+	for _, key := range []string{`{"kty":"oct","k":"c2VjcmV0"}`, `{"kty":"RSA","d":"c2VjcmV0"}`} {
+		check(Config{}, rights.Issuer{URL: server.URL, JWKS: []byte(`{"keys":[` + key + `]}`)}, "is a secret")
+	}
 }
 
 func TestAddresses(t *testing.T) {

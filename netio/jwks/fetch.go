@@ -139,14 +139,13 @@ func (s source) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
 		return nil, s.invalid(`its keys are not {"keys": [...]} with at most %d; check jwks or jwks_url`, maxKeys)
 	}
 	keys := []jose.JSONWebKey{}
-	for _, raw := range set.Keys {
+	for i, raw := range set.Keys {
 		var k jose.JSONWebKey
 		switch {
-		case k.UnmarshalJSON(raw) != nil:
-		case k.IsPublic():
+		case k.UnmarshalJSON(raw) == nil && k.IsPublic():
 			keys = append(keys, jose.JSONWebKey{Key: k.Key, KeyID: k.KeyID, Algorithm: k.Algorithm, Use: k.Use})
 		case s.inline != "": // the catalog and the audit trail would keep it
-			return nil, s.invalid("key %.100q of jwks is a secret; give public keys only", k.KeyID)
+			return nil, s.invalid("key %d of jwks is a secret, or cannot be read; give public keys only", i+1)
 		}
 	}
 	return keys, nil

@@ -15,6 +15,9 @@ func (c *Catalog) ChangeAccess(
 ) (revision uint64, err error) {
 	return c.do(ctx, func() (*entry, error) {
 		t, err := c.state.findTenant(tenant)
+		if err == nil && by.Stands != nil {
+			err = by.Stands(c.state.accessOf(by.Tenant))
+		}
 		if err != nil {
 			return nil, err
 		}

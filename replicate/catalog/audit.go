@@ -132,7 +132,7 @@ type trail struct {
 	upTo      uint64                   // gone, once that append is done
 }
 
-type eventKind struct{ tenant, principal, action string }
+type eventKind struct{ tenant, principal, of, action, object string }
 
 type repeats struct {
 	since time.Time
@@ -205,7 +205,7 @@ func (c *Catalog) Note(v Event) {
 }
 
 // NoteRepeated is Note for what clients can cause as often as they like, such as refusals. It keeps 10 a minute for
-// each tenant, principal and action, and then a count.
+// each tenant, principal, action and, unless it was refused, object; then a count.
 func (c *Catalog) NoteRepeated(v Event) {
 	if !c.audits() {
 		return
@@ -219,7 +219,10 @@ func (c *Catalog) NoteRepeated(v Event) {
 	t := c.state.trail
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	kind := eventKind{v.Tenant, v.Principal, v.Action}
+	kind := eventKind{v.Tenant, v.Principal, v.Of, v.Action, v.Object}
+	if v.Reason != "" {
+		kind.object = ""
+	}
 	if t.repeated[kind] == nil && len(t.repeated) >= maxKinds {
 		kind = eventKind{action: v.Action}
 	}

@@ -100,6 +100,12 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 		_, have = t.Barred[c.Bar]
 		have = have && c.Bar != "*"
 		moved, what = t.grantsOf(c.Bar), fmt.Sprintf("bar of %q", c.Bar)
+		if c.Bar == "*" || len(c.Bar) == 2*sha256.Size { // only the provider knows in which groups somebody is
+			moved = append(moved, grant{action: TenantManage, at: home})
+			if c.Remove {
+				moved = append(moved, t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "group:") })...)
+			}
+		}
 	case c.Sign != nil:
 		need, what = TenantManage, fmt.Sprintf("signing key %d", *c.Sign)
 		have = slices.Contains(t.Generations, *c.Sign)
@@ -183,14 +189,14 @@ func (t *Tenant) checkGrouping(g *Grouping) error {
 			return err
 		}
 	}
-	above := []string{g.Role}
+	above, seen := []string{g.Role}, map[string]bool{}
 	for i := 0; i < len(above); i++ {
 		if above[i] == g.User {
 			return fmt.Errorf("%w role %q: it has %q already, and a role cannot have itself", ErrInvalid, g.Role, g.User)
 		}
 		for _, role := range t.Roles[above[i]] {
-			if !slices.Contains(above, role) {
-				above = append(above, role)
+			if !seen[role] {
+				above, seen[role] = append(above, role), true
 			}
 		}
 	}
@@ -257,22 +263,28 @@ func loopback(host string) bool {
 	return host == "localhost" || err == nil && ip.IsLoopback()
 }
 
-// grantsOf returns what a subject has.
-func (t *Tenant) grantsOf(subject string) (list []grant) {
-	for _, p := range t.permissions(subject) {
+// grantsOf returns what subjects have together.
+func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
+	for _, p := range t.permissions(subjects...) {
 		list = add(list, p)
 	}
 	return list
 }
 
+// grantsWhere is grantsOf for the subjects that is picks.
+func (t *Tenant) grantsWhere(is func(subject string) bool) []grant {
+	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.subjects), func(s string) bool { return !is(s) })...)
+}
+
 // grantsBy returns what somebody can have whom an issuer vouches for.
-func (t *Tenant) grantsBy(issuer string) (list []grant) {
-	for subject := range t.subjects {
-		if !strings.Contains(subject, ":") || strings.HasPrefix(subject, "group:"+issuer+"#") {
-			list = append(list, t.grantsOf(subject)...)
-		}
-	}
-	return list
+func (t *Tenant) grantsBy(issuer string) []grant {
+	return t.grantsWhere(func(s string) bool { return !strings.Contains(s, ":") || strings.HasPrefix(s, "group:"+issuer+"#") })
+}
+
+// CheckEnd judges who deletes the tenant, and so takes away what its people may do outside of it.
+func (t *Tenant) CheckEnd(by *Grants) error {
+	outside := slices.DeleteFunc(t.grantsOf(slices.Collect(t.subjects)...), func(g grant) bool { return At(t.Name).contains(g.at) })
+	return by.mayMove(TenantManage, Cluster, outside)
 }
 
 // subjects ranges over those that have anything; some come twice.
@@ -291,8 +303,10 @@ func (t *Tenant) subjects(yield func(string) bool) {
 
 // administered reports whether somebody who can come has every right of an administrator.
 func (t *Tenant) administered() bool {
+	home := At(t.Name)
+	has := t.inherited(func(g grant) Action { return union([]grant{g}, home, false) })
 	for subject := range t.subjects {
-		if t.canCome(subject) && union(t.grantsOf(subject), At(t.Name), false)&administrator == administrator {
+		if t.canCome(subject) && has(subject)&administrator == administrator {
 			return true
 		}
 	}
@@ -330,7 +344,7 @@ func (t *Tenant) room(c *Change) error {
 		what, have, limit = "keys", len(t.Keys), MaxKeys
 	case c.Issuer != nil && t.Issuers[c.Issuer.URL].URL == "":
 		what, have, limit = "issuers", len(t.Issuers), MaxIssuers
-	case c.Bar != "":
+	case c.Bar != "" && c.Bar != "*":
 		what, have, limit = "barred principals", len(t.Barred), MaxBarred
 	case c.Replay != nil:
 		what, limit = "replayed refresh tokens", MaxBarred

@@ -1,6 +1,7 @@
 package rights
 
 import (
+	"cmp"
 	"fmt"
 	"iter"
 	"maps"
@@ -18,6 +19,8 @@ type Identity struct {
 	Via string
 	// Chain is the id of the chain of refresh tokens by which its token was got; empty for none.
 	Chain string
+	// Stands, unless it is nil, says why what was presented counts no more in its tenant. A change asks it once more.
+	Stands func(*Tenant) error `json:"-"`
 	// Root may do everything: whoever comes by the socket in the data directory, or with the key of admin_key_file.
 	Root bool `json:"-"`
 }
@@ -143,18 +146,37 @@ func (t *Tenant) SeenBy(g *Grants) (rules []Rule, groupings []Grouping) {
 			}
 		}
 	}
+	visible := t.inherited(func(is grant) Action { return g.Rights(is.at) & RBACView })
 	for _, user := range sorted(t.Roles) {
 		for _, role := range slices.Sorted(slices.Values(t.Roles[user])) {
-			seen := all
-			for _, p := range t.permissions(role) {
-				seen = seen || sees(p)
-			}
-			if seen {
+			if all || visible(role) != 0 {
 				groupings = append(groupings, Grouping{User: user, Role: role})
 			}
 		}
 	}
 	return rules, groupings
+}
+
+// inherited returns a function that unites what of makes of all grants of a subject. However often that is called, it
+// looks at each role once.
+func (t *Tenant) inherited(of func(grant) Action) (unite func(subject string) Action) {
+	known := make(map[string]Action)
+	return func(subject string) Action {
+		all, ok := known[subject]
+		if ok {
+			return all
+		}
+		for _, p := range append(StandardRole(subject, t.Name), t.Rules[subject]...) {
+			if g, err := p.parse(); err == nil {
+				all |= of(g)
+			}
+		}
+		for _, role := range t.Roles[subject] { // which make no circle
+			all |= unite(role)
+		}
+		known[subject] = all
+		return all
+	}
 }
 
 // sorted returns the keys of maps, each once.
@@ -166,14 +188,19 @@ func sorted[V any](all ...map[string]V) (keys []string) {
 	return slices.Compact(keys)
 }
 
-// maxAsked bounds each list of Bound.
-const maxAsked = 64
+// maxAsked bounds the pairs of actions and objects that Bound makes, times its permissions; maxAskedBytes each of these.
+const maxAsked, maxAskedBytes = 1024, 1024
 
 // Bound returns what a token of a tenant is narrowed to when its owner asks for some actions, some objects and some
 // permissions: what the three have in common. A nil list narrows nothing. The error wraps ErrInvalid.
 func Bound(tenant string, names, objects []string, permissions []Permission) ([]Permission, error) {
-	if n := max(len(names), len(objects), len(permissions)); n > maxAsked {
-		return nil, fmt.Errorf("%w list of %d: ask for at most %d of each", ErrInvalid, n, maxAsked)
+	n := len(permissions)
+	if names != nil || objects != nil {
+		n = max(n, 1) * cmp.Or(len(names), len(actions)) * cmp.Or(len(objects), 2)
+	}
+	if n > maxAsked || slices.ContainsFunc(objects, isLong) || slices.ContainsFunc(permissions, isLong) {
+		return nil, fmt.Errorf("%w request: it makes %d permissions; ask for at most %d, of %d bytes each", ErrInvalid, n,
+			maxAsked, maxAskedBytes)
 	}
 	for _, p := range permissions {
 		if _, err := p.parse(); err != nil {
@@ -205,6 +232,8 @@ func Bound(tenant string, names, objects []string, permissions []Permission) ([]
 	}
 	return Narrow(pairs, permissions), nil
 }
+
+func isLong[S ~string](s S) bool { return len(s) > maxAskedBytes }
 
 // Narrow returns what two bounds have in common. Nil bounds nothing.
 func Narrow(bound, asked []Permission) []Permission {

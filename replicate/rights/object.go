@@ -93,7 +93,8 @@ const (
 	Cluster Object = "*/"
 
 	everything Object = "" // of cluster.manage
-	keyEnd            = "\xff"
+
+	keyEnd = "\xff"
 )
 
 // String is for messages.

@@ -22,8 +22,8 @@ type Tenant struct {
 	// Barred principals may do nothing, whatever they present, by the revision that barred them. Tokens of felix that are
 	// older than that of * are void.
 	Barred map[string]uint64 `json:",omitempty"`
-	// Unbarred has the revisions of bars that were lifted: refresh tokens that are older stay void. When they are too
-	// many, * stands for them.
+	// Unbarred has the revisions of bars that were lifted: tokens of felix and refresh tokens that are older stay void.
+	// When they are too many, * stands for them.
 	Unbarred map[string]uint64 `json:",omitempty"`
 	// Replayed has the chains of refresh tokens that were ended, each until its tokens have expired, in Unix seconds.
 	Replayed map[string]int64 `json:",omitempty"`
@@ -145,7 +145,7 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		case string(k.Hash) == string(have.Hash):
 			k.Old, k.OldExpires = have.Old, have.OldExpires
 		case k.OldExpires > 0:
-			k.Old = have.Hash
+			k.Old, k.OldExpires = have.Hash, min(k.OldExpires, cmp.Or(have.Expires, k.OldExpires))
 		default:
 			k.Revision = revision // what was made with the old secret is void
 		}
@@ -153,8 +153,12 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 	case c.Issuer != nil && c.Remove:
 		delete(t.Issuers, c.Issuer.URL)
 	case c.Issuer != nil:
-		i := *c.Issuer
-		i.Revision = cmp.Or(t.Issuers[i.URL].Revision, revision) // a correction throws nobody out
+		// A correction throws nobody out, unless tokens that were accepted would not be now, or for somebody else.
+		i, have := *c.Issuer, t.Issuers[c.Issuer.URL]
+		fewer := slices.ContainsFunc(have.Audiences, func(a string) bool { return !slices.Contains(i.Audiences, a) })
+		if i.Revision = have.Revision; i.Revision == 0 || fewer || i.Claims != have.Claims {
+			i.Revision = revision
+		}
 		put(&t.Issuers, i.URL, i)
 	case c.Bar != "" && c.Remove:
 		if put(&t.Unbarred, c.Bar, revision); len(t.Unbarred) > MaxBarred {
