@@ -36,7 +36,9 @@ func (b *Broker) openSessions(state *catalog.State) error {
 	secured := state.Secured() || len(b.signing.byNumber()) > 0
 	switch {
 	case secured && (c.Auth == AuthAny || c.InsecureOpen):
-		return fmt.Errorf("any token would be accepted, and data is %q, which has identities: it takes no token unchecked any more; leave auth and --insecure-open out, or give an empty directory for playing", b.dir.path)
+		return fmt.Errorf("any token would be accepted, and data is %q, which has identities: it takes no token "+
+			"unchecked any more; leave auth and --insecure-open out, or give an empty directory for playing",
+			b.dir.path)
 	case secured:
 		if err := b.signing.make(); err != nil {
 			return err
@@ -60,9 +62,10 @@ func (b *Broker) openSessions(state *catalog.State) error {
 	return nil
 }
 
-// verifyInTurn lets so many tokens be verified at a time. After a bad one its place stays taken for 49 times as long as it
-// took, so that forged ones have 2 % of the CPUs at most, however many come. With 1 % the slowest publishes would notice
-// still less, and the connections that may wait for this at a time would wait for longer than they have to authenticate.
+// verifyInTurn bounds how many tokens are verified at a time. After a bad one its place stays taken for 49 times as
+// long as it took, so that forged ones have 2 % of the CPUs at most, however many come. With 1 % the slowest publishes
+// would notice still less, and the connections that may wait for this at a time would wait for longer than they have to
+// authenticate.
 func verifyInTurn(places int) func() func(error) {
 	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
 	taken := make(chan struct{}, places)
@@ -91,7 +94,7 @@ func (b *Broker) accessChanged(tenant string) {
 			b.log.Error("tokens cannot be given out; API keys work", "error", err)
 		}
 		if b.open.Swap(false) {
-			tenant = "" // everybody who was let in without a word
+			tenant = "" // everybody who was let in unchecked
 			b.log.Warn("there is an identity now: from here on every client needs a token")
 			for _, warning := range b.openWarnings() {
 				b.log.Warn(warning)
@@ -190,7 +193,9 @@ func (b *Broker) rotateSecret(leaked bool) error {
 func (b *Broker) openWarnings() []string {
 	switch open := b.open.Load(); {
 	case open && b.config.public:
-		return []string{fmt.Sprintf("this broker asks for no token (--insecure-open): whoever reaches %s may do everything", b.Addr())}
+		return []string{
+			fmt.Sprintf("this broker asks for no token (--insecure-open): whoever reaches %s may do everything", b.Addr()),
+		}
 	case !open && (b.config.Auth == AuthAny || b.config.InsecureOpen):
 		return []string{"the next start will be refused, since there are identities: take out auth: any and --insecure-open"}
 	}
@@ -215,7 +220,8 @@ func (b *Broker) adminSocket() (path, trouble string) {
 	case b.config.AdminSocket == "" && b.config.Admin == "" && b.open.Load():
 		return "", "" // embedded in a program, which needs none
 	case len(path) > admin.MaxSocketPath:
-		return "", fmt.Sprintf("there is no admin socket: %s has %d bytes, and the path of a socket can have %d; set admin_socket to a shorter one", path, len(path), admin.MaxSocketPath)
+		return "", fmt.Sprintf("there is no admin socket: %s has %d bytes, and the path of a socket can have %d; "+
+			"set admin_socket to a shorter one", path, len(path), admin.MaxSocketPath)
 	}
 	return path, ""
 }

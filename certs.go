@@ -47,9 +47,11 @@ func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
 		pool := x509.NewCertPool()
 		switch {
 		case err != nil:
-			err = fmt.Errorf("tls_client_ca is %q, which cannot be read: %w; give a PEM file that this user can read", c.TLSClientCA, plain(err))
+			err = fmt.Errorf("tls_client_ca is %q, which cannot be read: %w; give a PEM file that this user can read",
+				c.TLSClientCA, plain(err))
 		case !pool.AppendCertsFromPEM(text):
-			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; give a PEM file with those that sign the certificates of clients", c.TLSClientCA)
+			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; "+
+				"give a PEM file with those that sign the certificates of clients", c.TLSClientCA)
 		case !bytes.Equal(text, k.signersPEM):
 			k.signersPEM, revokes = text, true
 			k.signers.Store(pool)
@@ -60,9 +62,11 @@ func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
 		key, err := os.ReadFile(c.AdminKeyFile)
 		switch key = bytes.TrimSpace(key); {
 		case err != nil:
-			err = fmt.Errorf("admin_key_file is %q, which cannot be read: %w; give a file that this user can read", c.AdminKeyFile, plain(err))
+			err = fmt.Errorf("admin_key_file is %q, which cannot be read: %w; give a file that this user can read",
+				c.AdminKeyFile, plain(err))
 		case len(key) < minAdminKey:
-			err = fmt.Errorf("admin_key_file is %q, which holds %d characters; give at least %d that nobody can guess, as openssl rand -hex 32 does", c.AdminKeyFile, len(key), minAdminKey)
+			err = fmt.Errorf("admin_key_file is %q, which holds %d characters; "+
+				"give at least %d that nobody can guess, as openssl rand -hex 32 does", c.AdminKeyFile, len(key), minAdminKey)
 		default:
 			err = checkPrivate("admin_key_file", c.AdminKeyFile)
 		}
@@ -78,10 +82,11 @@ func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
 
 const minAdminKey = 32
 
-// checkPrivate refuses a secret that others can read than its owner and a group.
+// checkPrivate refuses a secret that is open to users other than its owner and its group.
 func checkPrivate(key, file string) error {
 	if info, err := os.Stat(file); err == nil && info.Mode()&0o007 != 0 {
-		return fmt.Errorf("%s is %q, which every user of this machine can read or change (mode %#o); `chmod o= '%s'`, or in Kubernetes defaultMode: 0440", key, file, info.Mode().Perm(), file)
+		return fmt.Errorf("%s is %q, which every user of this machine can read or change (mode %#o); "+
+			"`chmod o= '%s'`, or in Kubernetes defaultMode: 0440", key, file, info.Mode().Perm(), file)
 	}
 	return nil
 }
@@ -90,21 +95,25 @@ func checkPrivate(key, file string) error {
 func configuredCertificate(certFile, keyFile string, now time.Time) (*certificate, error) {
 	certPEM, err := os.ReadFile(certFile)
 	if err != nil {
-		return nil, fmt.Errorf("tls_cert is %q, which cannot be read: %w; give a PEM file that this user can read", certFile, plain(err))
+		return nil, fmt.Errorf("tls_cert is %q, which cannot be read: %w; give a PEM file that this user can read",
+			certFile, plain(err))
 	}
 	keyPEM, err := os.ReadFile(keyFile)
 	if err != nil {
-		return nil, fmt.Errorf("tls_key is %q, which cannot be read: %w; give a PEM file that this user can read", keyFile, plain(err))
+		return nil, fmt.Errorf("tls_key is %q, which cannot be read: %w; give a PEM file that this user can read",
+			keyFile, plain(err))
 	}
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
-		return nil, fmt.Errorf("tls_cert %q and tls_key %q are no pair (%s); give the key this certificate was made with", certFile, keyFile, strings.TrimPrefix(err.Error(), "tls: "))
+		return nil, fmt.Errorf("tls_cert %q and tls_key %q are no pair (%s); give the key this certificate was made with",
+			certFile, keyFile, strings.TrimPrefix(err.Error(), "tls: "))
 	}
 	if err := checkPrivate("tls_key", keyFile); err != nil {
 		return nil, err
 	}
 	if !now.Before(pair.Leaf.NotAfter) {
-		return nil, fmt.Errorf("tls_cert %q has expired (%s), so that no client would connect; have it renewed", certFile, pair.Leaf.NotAfter.Format(time.DateTime))
+		return nil, fmt.Errorf("tls_cert %q has expired (%s), so that no client would connect; have it renewed",
+			certFile, pair.Leaf.NotAfter.Format(time.DateTime))
 	}
 	absolute, err := filepath.Abs(certFile)
 	if err != nil {
@@ -119,11 +128,14 @@ func configuredCertificate(certFile, keyFile string, now time.Time) (*certificat
 }
 
 // tlsConfig serves the present certificate. Clients are asked for theirs where somebody can have signed them; package
-// credential decides what they are good for.
+// identity decides what they are good for.
 func (k *credentials) tlsConfig() *tls.Config {
-	config := &tls.Config{MinVersion: tls.VersionTLS13, GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
-		return &k.cert.Load().pair, nil
-	}}
+	config := &tls.Config{
+		MinVersion: tls.VersionTLS13,
+		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+			return &k.cert.Load().pair, nil
+		},
+	}
 	if k.signers.Load() != nil {
 		config.ClientAuth = tls.RequestClientCert
 	}
@@ -134,7 +146,8 @@ func (k *credentials) tlsConfig() *tls.Config {
 func (k *credentials) warnings(now time.Time) (list []string) {
 	cert := k.cert.Load()
 	if end := cert.pair.Leaf.NotAfter; end.Sub(now) < expiryNotice {
-		list = append(list, fmt.Sprintf("the certificate %s expires on %s; a new one is taken within %v", cert.file, end.Format(time.DateTime), rereadInterval))
+		list = append(list, fmt.Sprintf("the certificate %s expires on %s; a new one is taken within %v",
+			cert.file, end.Format(time.DateTime), rereadInterval))
 	}
 	if trouble := k.trouble.Load(); trouble != nil {
 		list = append(list, *trouble+"; the one before is still used")

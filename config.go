@@ -204,8 +204,8 @@ type Config struct {
 	DrainLinger time.Duration
 	// Limits bounds what clients can make the broker hold.
 	Limits Limits
-	// Quotas bounds what each tenant publishes, on this broker [tenant_publish_...], where the catalog has no rate for it: the admin
-	// listener changes those.
+	// Quotas bounds what each tenant publishes, on this broker [tenant_publish_...], where the catalog has no rate for it:
+	// the admin listener changes those.
 	Quotas QuotaConfig
 	// SubQueuePolicy is the rule for a full subscriber queue of in-memory streams that name none, and of those made by
 	// first use: DropNew, DropOld or Block [sub_queue_policy].
@@ -290,7 +290,8 @@ func (c Config) check() (checkedConfig, error) {
 	case c.Auth == AuthTokens && c.InsecureOpen:
 		bad("auth is tokens, and --insecure-open asks for none; leave one of them out")
 	case c.Auth == AuthAny && checked.public && !c.InsecureOpen:
-		bad("auth is any, and other machines can reach %s: they could read, write and delete every stream; leave auth out, so that tokens are asked for, or let them with `--insecure-open`", reached)
+		bad("auth is any, and other machines can reach %s: they could read, write and delete every stream; "+
+			"leave auth out, so that tokens are asked for, or let them with `--insecure-open`", reached)
 	}
 	if n := len(c.AdminSocket); n > admin.MaxSocketPath {
 		bad("admin_socket has %d bytes, and the path of a socket can have %d; give a shorter one", n, admin.MaxSocketPath)

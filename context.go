@@ -20,7 +20,7 @@ import (
 type Ready struct {
 	Listen string   `json:"listen"` // host:port of the shared port
 	Ports  []uint16 `json:"ports"`  // own ports of the listening cores; empty when there is only the shared one
-	Admin  string   `json:"admin"`  // host:port of the admin listener, with TLS unless that is loopback; "" when there is none
+	Admin  string   `json:"admin"`  // host:port of the admin listener, with TLS off loopback; "" when there is none
 	// AdminSocket is a unix socket with the same API, for the owner of the process; "" when there is none.
 	AdminSocket string `json:"admin_socket,omitempty"`
 	CAFile      string `json:"ca_file"`

@@ -91,7 +91,7 @@
 //  1. Every part starts after the ones it leans on and ends before them; Close waits for every goroutine of the broker.
 //  2. Nothing is shared between two brokers of a process: metrics are in a set of their own, and nothing is global.
 //  3. A configuration is checked whole before anything is touched, and every problem is named.
-//  4. Whoever connects from another machine has shown who he is, unless the command line says --insecure-open. A data
+//  4. Whoever connects from another machine has authenticated, unless the command line says --insecure-open. A data
 //     directory that has had an identity asks everybody, for good (auth.go).
 //
 // # Decisions

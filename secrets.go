@@ -16,7 +16,7 @@ import (
 	"felix/netio/identity"
 )
 
-// A signing is what the keys of felix's tokens derive from: the file meta/signing, which belongs into no backup. It is
+// A signing is what the keys of felix's tokens derive from: the file meta/signing, which belongs in no backup. It is
 // made with the first identity, so it is also the sign that there was one, whatever became of the catalog.
 type signing struct {
 	path  string
@@ -63,7 +63,7 @@ func (s *signing) make() error {
 	return s.add(&secrets{ByNumber: map[uint32][]byte{}}, 1)
 }
 
-// rotate makes a new secret. Those before it are retired when the tokens of now have expired; if they have leaked, they
+// rotate makes a new secret. Those before it are retired when their tokens have expired; if they have leaked, they
 // are gone at once, and with them the sessions of their tokens.
 func (s *signing) rotate(now time.Time, leaked bool) error {
 	s.mu.Lock()

@@ -27,9 +27,9 @@ func WithToken(token string) Option {
 	}
 }
 
-// WithTokenFunc is a source of tokens of one principal. It is asked whenever a stream is opened, and once a second: open
-// streams go on with a new token without a pause. It may be called from several goroutines at once and should answer
-// from memory, as an oauth2.ReuseTokenSource does: publishes may wait for it.
+// WithTokenFunc is a source of tokens of one principal. It is asked whenever a stream is opened, and once a second:
+// open streams go on with a new token without a pause. It may be called from several goroutines at once and should
+// answer from memory, as an oauth2.ReuseTokenSource does: publishes may wait for it.
 func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
 	return given(token != nil, "token function", func(c *config) { c.token, c.renews = token, true })
 }
@@ -85,7 +85,7 @@ func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
 // errNoOwnToken keeps a client of As from being taken for the certificate of the connection that it borrows.
 var errNoOwnToken = errors.New("a client of As needs a token of its own")
 
-// token returns the token of now.
+// token returns the current token.
 func (c *Client) token(ctx context.Context) (string, error) {
 	token, err := c.config.token(ctx)
 	if err == nil && token == "" && c.config.lender != nil {
@@ -212,7 +212,7 @@ func (s *sharedStream) forget() {
 	delete(c.shared, s)
 }
 
-// renew shows a token, unless the stream has. A failure is for its owner to find.
+// renew shows a token that is new to the stream, or repeats a renewal. A failure is for its owner to find.
 func (s *sharedStream) renew(token string) {
 	defer s.due.Store(false)
 	s.writing.Lock()

@@ -76,8 +76,8 @@ func (b *baton) rest() error {
 	}
 }
 
-// borrow reports that the caller is alone with what it is about to send. Then it reads, until something is answered, and
-// calls giveBack. The mutex is held.
+// borrow reports that the caller is alone with what it is about to send. Then it reads, until something is answered,
+// and calls giveBack. The mutex is held.
 func (b *baton) borrow(ctx context.Context) bool {
 	if !b.resting {
 		return false

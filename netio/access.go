@@ -15,12 +15,12 @@ import (
 )
 
 // This file decides who may do what. What each request needs is in rights.Requests, and one without a row is refused
-// (stream.message). Every request that names a stream or a cache finds it here, and nothing else of the package asks the
-// catalog for one, so that no request can forget the question: it is judged before the catalog is asked, so that a refusal
-// is the same whether the thing exists, and before first use creates it.
+// (stream.message). Every request that names a stream or a cache finds it here, and nothing else of the package asks
+// the catalog for one, so that no request can forget the question: it is judged before the catalog is asked, so that a
+// refusal is the same whether the thing exists, and before first use creates it.
 //
-// What goes on by itself is judged again when the epoch of its session has moved (Server.judge): streams, subscriptions,
-// watches, polls, consumers and services.
+// What goes on by itself is judged again when the epoch of its session has moved (Server.judge): streams,
+// subscriptions, watches, polls, consumers and services.
 
 // What is not looked up for each message, such as what binary frames need.
 var (
@@ -33,8 +33,8 @@ var errSessionEnded = &refusal{
 	code: wire.CodeDraining, message: "what this stream authenticated with has ended; open another stream",
 }
 
-// grants returns what the stream's client may do now, and the epoch for which that holds. It may wait for a change of the
-// catalog, and is not for loops.
+// grants returns what the stream's client may do now, and the epoch for which that holds. It may wait for a change of
+// the catalog, and is not for loops.
 func (st *stream) grants() (*rights.Grants, uint64, *refusal) {
 	grants, epoch, err := st.session.Load().Grants()
 	switch {
@@ -127,8 +127,8 @@ func (c *conn) renew() {
 	})
 }
 
-// A scopeCache is the last stream or cache of the catalog that a client's stream has named, and what may be done with it,
-// so that a run of publishes to one looks it up and is judged once.
+// A scopeCache is the last stream or cache of the catalog that a client's stream has named, and what may be done with
+// it, so that a run of publishes to one looks it up and is judged once.
 type scopeCache struct {
 	tenant, namespace, name []byte
 	stream                  *replicate.Stream
@@ -163,8 +163,8 @@ func keysOf(key string, isPrefix bool) part {
 	}
 }
 
-// find returns the stream or cache that a request names, nil when there is none. What was allowed to the whole of it is not
-// judged again before the session's epoch moves.
+// find returns the stream or cache that a request names, nil when there is none. What was allowed to the whole of it is
+// not judged again before the session's epoch moves.
 func (st *stream) find(need *rights.Need, of part, tenant, namespace, name []byte) (*replicate.Stream, *refusal) {
 	s := &st.scope
 	same := s.stream != nil && !s.stream.Gone() && bytes.Equal(name, s.name) && bytes.Equal(namespace, s.namespace) &&
@@ -235,7 +235,7 @@ func (st *stream) resolve(need *rights.Need, of part, tenant, namespace, name []
 	return found, nil // deleted meanwhile
 }
 
-// inspected returns the stream or cache that a shard_inspect names, whosever it is; nil when there is none.
+// inspected returns the stream or cache that a shard_inspect names, of any tenant; nil when there is none.
 func (st *stream) inspected(m *wire.ShardInspect) (*replicate.Stream, *refusal) {
 	if refused := st.may(&st.need, rights.Cluster); refused != nil {
 		return nil, refused

@@ -87,11 +87,13 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	return st.reply(answer)
 }
 
-// maxAuthFailures is how many tokens of a connection may be refused before it is closed, unless it has shown a good one.
+// maxAuthFailures is how many tokens of a connection may be refused before it is closed, unless it has shown a good
+// one.
 const maxAuthFailures = 3
 
-// identify returns the session of what a client shows, or says why it has none. A connection is identified once at a time:
-// credentials that were not seen before may have to wait (identity.Config.Turn), and there each connection is in line once.
+// identify returns the session of what a client shows, or says why it has none. A connection is identified once at a
+// time: credentials that were not seen before may have to wait (identity.Config.Turn), and there each connection is in
+// line once.
 func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
 	c, server := st.conn, st.conn.server
 	c.identifying.Lock()
@@ -160,7 +162,7 @@ func (st *stream) authFailed(code wire.Code, why string) error {
 	return errEndStream
 }
 
-// authRefused counts and logs what was shown in vain.
+// authRefused counts and logs a refused authentication.
 func (st *stream) authRefused(code wire.Code, format string, args ...any) *refusal {
 	refused := refusef(code, format, args...)
 	st.conn.server.counts.authFailures.Add(1)

@@ -94,11 +94,11 @@
 // netio/flow has the budgets and rates. Beyond the quota acked publishes are refused with the time to wait. Those
 // without ack are let through once they have been read, and their stream pauses at the next frame boundary until it has
 // paid for them: each stream can be ahead of the quota by one read, which is a chunk or one large frame. Subscriptions
-// wait for the tenant's rate before they write, and answers are owed to it like publishes without ack. Who stores as much
-// as he may is found out once a second. All of it, with event frames and receive windows, is inside the memory budget:
-// memory.go says how it is divided and what happens at the bound. Publishes without ack wait at each of these bounds, or
-// are dropped where Limits.ShedUnacked says so: counted by tenant, for which 4,096 accounts are kept and 100
-// are named, and by stream.
+// wait for the tenant's rate before they write, and answers are owed to it like publishes without ack. What tenants
+// store is checked against their quotas once a second. All of it, with event frames and receive windows, is inside the
+// memory budget: memory.go says how it is divided and what happens at the bound. Publishes without ack wait at each of
+// these bounds, or are dropped where Limits.ShedUnacked says so: counted by tenant, for which 4,096 accounts are kept
+// and 100 are named, and by stream.
 //
 // # Decisions
 //

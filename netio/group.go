@@ -93,7 +93,9 @@ func (st *stream) askGroup(m wire.Message) {
 		a.refused = a.route(g)
 	}
 	if a.refused == nil && st.need.Do == rights.GroupManage {
-		st.audit(catalog.Event{Tenant: st.tenant, Action: m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String()})
+		st.audit(catalog.Event{
+			Tenant: st.tenant, Action: m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String(),
+		})
 	}
 	a.done = a.refused != nil
 	st.owe()

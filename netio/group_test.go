@@ -292,7 +292,7 @@ func TestClaimsOutliveNobody(t *testing.T) {
 	}
 }
 
-// TestLateAck acknowledges a record that was handed to somebody else meanwhile: his work is not finished by it
+// TestLateAck acknowledges a record that was handed to somebody else meanwhile: their work is not finished by it
 // (nats-server 4786).
 func TestLateAck(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})

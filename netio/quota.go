@@ -147,8 +147,8 @@ func (t *account) noRoom(in *replicate.Stream) *refusal {
 	}
 	return &refusal{
 		code: wire.CodeOverloaded, reason: wire.ReasonTenantQuota, retryAfterMillis: diskFullRetryMillis,
-		message: fmt.Sprintf("tenant %q stores the %d bytes that it may; nothing was kept: delete or trim something, or have "+
-			"its quota raised", t.name, t.bounds.Load().StoredBytes),
+		message: fmt.Sprintf("tenant %q stores the %d bytes that it may; nothing was kept: "+
+			"delete or trim something, or have its quota raised", t.name, t.bounds.Load().StoredBytes),
 	}
 }
 

@@ -20,12 +20,14 @@ const standardRoles = "admin, developer, publisher, subscriber, viewer, operator
 func (a *app) accessCommand() *cobra.Command {
 	cmd := group("access", "Say who may do what",
 		a.rightCommand("grant", "Give somebody a role or an action", http.MethodPost, "%s has %s\n"),
-		a.rightCommand("revoke", "Take back what was granted; it is gone within a second", http.MethodDelete, "%s no longer has %s\n"),
+		a.rightCommand("revoke", "Take back what was granted; it is gone within a second",
+			http.MethodDelete, "%s no longer has %s\n"),
 		listVerb("List who has what in the tenant", a.listAccess), a.whyCommand(),
 		a.barCommand("bar", "Shut somebody out, whatever is shown; * voids all tokens of felix and all logins",
 			http.MethodPost, "/refresh-tokens/revoke"),
 		a.barCommand("unbar", "Let somebody come back", http.MethodDelete, "/barred"))
-	cmd.Long = "WHO is the name of an API key, a principal as felix whoami shows it, group:ISSUER#NAME, cert:SAN or role:NAME.\n" +
+	cmd.Long = "WHO is the name of an API key, a principal as felix whoami shows it, group:ISSUER#NAME, " +
+		"cert:SAN or role:NAME.\n" +
 		"WHAT is a role (" + standardRoles + ", or role:NAME of your own)\n" +
 		"or an action such as stream.publish, cache.write, group.consume, cluster.manage."
 	return cmd
@@ -91,7 +93,8 @@ func (a *app) rightsOf(cmd *cobra.Command, subject, what string, o *objectOption
 	for _, p := range permissions {
 		action, _, _ := strings.Cut(string(p), ":")
 		if _, _, err = rights.Permission(action + ":" + object).Parse(); err == nil {
-			list = append(list, right{"/rbac/policies", action + " on " + object, rights.Rule{Subject: subject, Object: object, Action: action}})
+			rule := rights.Rule{Subject: subject, Object: object, Action: action}
+			list = append(list, right{"/rbac/policies", action + " on " + object, rule})
 		}
 	}
 	if len(list) == 0 {
@@ -136,7 +139,8 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 func (a *app) barCommand(name, short, method, path string) *cobra.Command {
 	return verb(name+" WHO", short, 1, func(cmd *cobra.Command, args []string) error {
 		body := admin.Barred{PrincipalID: subjectOf(args[0])}
-		return a.report(a.askAdmin(cmd, method, a.ofTenant(path), body, nil), body, "%sred %s in tenant %s\n", name, body.PrincipalID, a.tenant)
+		return a.report(a.askAdmin(cmd, method, a.ofTenant(path), body, nil), body,
+			"%sred %s in tenant %s\n", name, body.PrincipalID, a.tenant)
 	})
 }
 

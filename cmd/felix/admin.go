@@ -69,12 +69,15 @@ type adminClient struct {
 
 // adminClient finds the admin listener. It makes a connection for each request, so that none is left.
 func (a *app) adminClient(cmd *cobra.Command, how access) *adminClient {
-	c := &adminClient{token: a.tokenFor, transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
+	c := &adminClient{
+		token:     a.tokenFor,
+		transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
+	}
 	c.err = a.findAdmin(cmd, how, c)
 	return c
 }
 
-// findAdmin tells c whom to ask. A user without a credential comes to a broker of his own by its socket.
+// findAdmin tells c whom to ask. A user without a credential reaches their own broker by its socket.
 func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 	note, _, err := a.development(how)
 	if err != nil {

@@ -24,7 +24,8 @@ func (a *app) auditCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return printRows(a, cmd, events, fmt.Sprintf("No events within %v. Look further back: `felix audit --since 720h`", since),
+		return printRows(a, cmd, events,
+			fmt.Sprintf("No events within %v. Look further back: `felix audit --since 720h`", since),
 			"TIME TENANT WHO FROM ACTION OBJECT DETAIL", func(v catalog.Event) []string {
 				detail := cmp.Or(v.Reason, string(v.After), string(v.Before))
 				if v.Count > 0 {
@@ -34,7 +35,8 @@ func (a *app) auditCommand() *cobra.Command {
 			})
 	})
 	cmd.Use, cmd.Aliases = "audit", nil
-	cmd.Long = "Audit lists the events of the tenant, oldest first. With -o json each change has what was before and after it."
+	cmd.Long = "Audit lists the events of the tenant, oldest first. " +
+		"With -o json each change has what was before and after it."
 	cmd.Flags().DurationVar(&since, "since", 24*time.Hour, "how far to look back; events are kept for 30 days")
 	cmd.Flags().BoolVar(&all, "all", false, "of all tenants and of the cluster")
 	return cmd

@@ -91,9 +91,11 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 	made := "cache"
 	switch scenario {
 	case load.Queue:
-		f.IntVar(&o.Workers, "workers", o.Workers, "workers of a consumer, each of which acks its job and waits for the answer")
+		f.IntVar(&o.Workers, "workers", o.Workers,
+			"workers of a consumer, each of which acks its job and waits for the answer")
 		f.IntVar(&o.AckBatch, "ack-batch", o.AckBatch, "jobs that a worker takes, and acks together")
-		f.IntVar(&o.Backlog, "backlog", 0, "jobs that are published before the consumers begin; then only working them off is measured")
+		f.IntVar(&o.Backlog, "backlog", 0,
+			"jobs that are published before the consumers begin; then only working them off is measured")
 		fallthrough
 	case load.Pub, load.E2E, load.FanOut:
 		made = "stream"
@@ -267,7 +269,8 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 		return nil, err
 	}
 	c := load.Felix{
-		Addr: a.server, Admin: a.admin, CAFile: a.ca, Tenant: a.tenant, Namespace: a.namespace, Token: token, Transport: a.over,
+		Addr: a.server, Admin: a.admin, CAFile: a.ca, Tenant: a.tenant, Namespace: a.namespace,
+		Token: token, Transport: a.over,
 	}
 	note, ok, err := a.development(writes)
 	if err != nil {

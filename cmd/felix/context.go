@@ -117,7 +117,9 @@ func (s *savedContexts) find(name string) (*savedContext, error) {
 	if c := s.All[name]; c != nil {
 		return c, nil
 	}
-	return nil, &problem{exitNotFound, "the context is not known", fmt.Sprintf("none is called %q", name), "`felix context ls`"}
+	return nil, &problem{
+		exitNotFound, "the context is not known", fmt.Sprintf("none is called %q", name), "`felix context ls`",
+	}
 }
 
 // applyContext fills in what flags and the environment have left open. The current context does not count for a command
@@ -167,7 +169,9 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 	case cmd.Flags().Changed("token"):
 		return usage(cmd, "a context keeps no --token; put it into a file, and give --key-file")
 	}
-	c := &savedContext{Server: a.server, Admin: a.admin, CA: a.ca, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile}
+	c := &savedContext{
+		Server: a.server, Admin: a.admin, CA: a.ca, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
+	}
 	for _, file := range []*string{&c.CA, &c.KeyFile} {
 		if *file == "" {
 			continue

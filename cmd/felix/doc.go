@@ -22,7 +22,7 @@
 // and --admin the development broker of this user is taken: felixd leaves a note of itself, felix.FindContexts reads it. Where
 // several run, what writes must name one. Answers name the broker.
 // Every global flag has a twin in the environment (felix --help names them); the flag wins, and both win over the
-// context in use (context.go). A user without a credential reaches the admin listener of his own broker by its socket.
+// context in use (context.go). A user without a credential reaches the admin listener of their broker by its socket.
 //
 // Bench without --server starts a broker of its own: this program again, as the hidden command bench-broker, so that the CPU of
 // broker and generator can be told apart. What it does is package perf/load.

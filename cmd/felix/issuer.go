@@ -63,8 +63,10 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 		}
 	}
 	var trial admin.Trial
-	err = a.askAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test", map[string]string{"token": strings.TrimSpace(string(token))}, &trial)
-	text := oneLine(fmt.Sprintf("%s publishes %s: %s", args[0], count(len(trial.Keys), "key"), strings.Join(trial.Keys, ", "))) + "\n"
+	err = a.askAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test",
+		map[string]string{"token": strings.TrimSpace(string(token))}, &trial)
+	text := oneLine(fmt.Sprintf("%s publishes %s: %s",
+		args[0], count(len(trial.Keys), "key"), strings.Join(trial.Keys, ", "))) + "\n"
 	if trial.Caller != nil {
 		text += callerText(trial.Caller)
 	}

@@ -14,8 +14,10 @@ import (
 )
 
 func (a *app) keyCommand() *cobra.Command {
-	return group("key", "Make and remove API keys", a.keyCreateCommand(), listVerb("List the keys of the tenant", a.listKeys),
-		a.keyRotateCommand(), verb("rm NAME", "Remove a key with its rights; its clients are cut off at once", 1, a.removeKey))
+	return group("key", "Make and remove API keys", a.keyCreateCommand(),
+		listVerb("List the keys of the tenant", a.listKeys),
+		a.keyRotateCommand(),
+		verb("rm NAME", "Remove a key with its rights; its clients are cut off at once", 1, a.removeKey))
 }
 
 // keyOptions are the flags of what gives a key a secret.
@@ -48,7 +50,8 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 	}
 	err := writeSecret(o.out, issue)
 	key.Key = ""
-	return a.report(err, key, "%s of tenant %s is in %s; it expires: %s\n", key.Principal, a.tenant, o.out, endText(key.ExpiresAt))
+	return a.report(err, key, "%s of tenant %s is in %s; it expires: %s\n",
+		key.Principal, a.tenant, o.out, endText(key.ExpiresAt))
 }
 
 func (a *app) keyCreateCommand() *cobra.Command {
@@ -89,7 +92,8 @@ func (a *app) keyCreateCommand() *cobra.Command {
 // checkWayBack refuses to make the first identity over the network: the next request would need a token.
 func (a *app) checkWayBack(cmd *cobra.Command) error {
 	var who admin.Caller
-	if err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who); err != nil || who.Principal != "" {
+	err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+	if err != nil || who.Principal != "" {
 		return err
 	}
 	return &problem{
@@ -101,11 +105,13 @@ func (a *app) checkWayBack(cmd *cobra.Command) error {
 func (a *app) keyRotateCommand() *cobra.Command {
 	var o keyOptions
 	var overlap time.Duration
-	cmd := verb("rotate NAME", "Give a key another secret; its rights stay", 1, func(cmd *cobra.Command, args []string) error {
-		body := map[string]any{"name": args[0], "old_expires_in_seconds": int64(overlap.Seconds())}
-		return a.issueKey(cmd, &o, body, func() error { return nil })
-	})
-	cmd.Flags().DurationVar(&overlap, "overlap", time.Hour, "how long the old secret opens streams; 0 cuts its clients off at once")
+	cmd := verb("rotate NAME", "Give a key another secret; its rights stay", 1,
+		func(cmd *cobra.Command, args []string) error {
+			body := map[string]any{"name": args[0], "old_expires_in_seconds": int64(overlap.Seconds())}
+			return a.issueKey(cmd, &o, body, func() error { return nil })
+		})
+	cmd.Flags().DurationVar(&overlap, "overlap", time.Hour,
+		"how long the old secret opens streams; 0 cuts its clients off at once")
 	o.addFlags(cmd)
 	return cmd
 }

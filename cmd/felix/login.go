@@ -62,7 +62,9 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 		return l.Tokens[audience].Text, nil
 	}
 	err := a.changeContexts(func(s *savedContexts) error {
-		ended := &problem{exitDenied, "you are not logged in", "the login of context " + a.context + " has ended", "`felix login`"}
+		ended := &problem{
+			exitDenied, "you are not logged in", "the login of context " + a.context + " has ended", "`felix login`",
+		}
 		c := s.All[a.context]
 		if c == nil || c.Login == nil {
 			return ended
@@ -174,7 +176,10 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 
 // deviceFlow gets a token by RFC 8628. It waits for the user as long as the provider does.
 func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
-	web := &http.Client{Timeout: adminTimeout, Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
+	web := &http.Client{
+		Timeout:   adminTimeout,
+		Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
+	}
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, web)
 	where := strings.TrimSuffix(l.Issuer, "/") + "/.well-known/openid-configuration"
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, where, nil)
@@ -209,11 +214,12 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 }
 
 func (a *app) whoamiCommand() *cobra.Command {
-	return verb("whoami", "Show who the broker takes you for, and what you may do", 0, func(cmd *cobra.Command, _ []string) error {
-		var who admin.Caller
-		err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
-		return a.report(err, who, "%s", callerText(&who))
-	})
+	return verb("whoami", "Show who the broker takes you for, and what you may do", 0,
+		func(cmd *cobra.Command, _ []string) error {
+			var who admin.Caller
+			err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+			return a.report(err, who, "%s", callerText(&who))
+		})
 }
 
 func callerText(who *admin.Caller) string {

@@ -81,12 +81,14 @@ func (a *app) globals() []global {
 	return []global{
 		{"context", "", "saved broker and credential, instead of the one in use", []string{"FELIX_CLI_CONTEXT"}, &a.context},
 		{"server", "", "broker, HOST:PORT", []string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
-		{"admin", "", "admin listener of the broker: HOST:PORT, or the path of its socket", []string{"FELIX_ADMIN"}, &a.admin},
+		{"admin", "", "admin listener of the broker: HOST:PORT, or the path of its socket",
+			[]string{"FELIX_ADMIN"}, &a.admin},
 		{"ca", "", "PEM file with the certificates to trust", []string{"FELIX_CA_FILE"}, &a.ca},
 		{"transport", "", "transport to the broker: auto, tcp or quic", []string{"FELIX_TRANSPORT"}, &a.transport},
 		{"tenant", "", "tenant (default \"default\")", []string{"FELIX_AUTH_TENANT"}, &a.tenant},
 		{"namespace", "n", "namespace (default \"default\")", []string{"FELIX_NAMESPACE"}, &a.namespace},
-		{"token", "", "API key or token; other users see it in the list of processes", []string{"FELIX_AUTH_TOKEN"}, &a.token},
+		{"token", "", "API key or token; other users see it in the list of processes",
+			[]string{"FELIX_AUTH_TOKEN"}, &a.token},
 		{"key-file", "", "file with an API key or token", []string{"FELIX_AUTH_TOKEN_FILE"}, &a.keyFile},
 		{"output", "o", "output: table, json or yaml; of lists also wide or csv, of sub raw or json", []string{"FELIX_OUTPUT"}, &a.output},
 	}
@@ -135,7 +137,8 @@ func (a *app) rootCommand() *cobra.Command {
 	return root
 }
 
-// settleIdentity decides on broker, credential and tenant: by flags, the environment, the key, the context, in that order.
+// settleIdentity decides on broker, credential and tenant: by flags, the environment, the key, the context, in that
+// order.
 func (a *app) settleIdentity(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
@@ -147,7 +150,8 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 	a.tenant = cmp.Or(a.tenant, identity.TenantOf(token))
 	// These need no broker, or start their own: a load is not put on the one of the context by accident.
 	alone := []string{"context", "wal", "version", "demo", "bench", demoWorkerName, benchBrokerName}
-	if path := strings.Fields(cmd.CommandPath()); len(path) > 1 && !slices.Contains(alone, path[1]) || cmd.Flags().Changed("context") {
+	path := strings.Fields(cmd.CommandPath())
+	if len(path) > 1 && !slices.Contains(alone, path[1]) || cmd.Flags().Changed("context") {
 		err = a.applyContext()
 	}
 	a.tenant, a.namespace = cmp.Or(a.tenant, felix.DefaultName), cmp.Or(a.namespace, felix.DefaultName)

@@ -190,7 +190,7 @@ func (a *app) create(ctx context.Context, c *adminClient, noun, name string, bod
 	status, err := c.do(ctx, http.MethodPost, a.named(noun), body, made)
 	if status == http.StatusNotFound {
 		status, err = c.do(ctx, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": a.tenant}, nil)
-		if err != nil && status != http.StatusForbidden { // who may not make a tenant has one
+		if err != nil && status != http.StatusForbidden { // a user who may not make tenants has one
 			return "", explainRefusal(err, fmt.Sprintf("tenant %q was not created", a.tenant), noun, name)
 		}
 		if _, err := c.do(ctx, http.MethodPost, a.namespaces(), map[string]string{"namespace": a.namespace}, nil); err != nil {

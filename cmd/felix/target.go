@@ -141,7 +141,9 @@ func readCA(file string) (*x509.CertPool, error) {
 		err = errors.New("it holds no certificate in PEM")
 	}
 	if err != nil {
-		return nil, &problem{exitFailure, "the broker cannot be trusted", fmt.Sprintf("ca is %q: %v", file, deepest(err)), giveCA}
+		return nil, &problem{
+			exitFailure, "the broker cannot be trusted", fmt.Sprintf("ca is %q: %v", file, deepest(err)), giveCA,
+		}
 	}
 	return pool, nil
 }

@@ -27,7 +27,8 @@ func (a *app) tenantCommand() *cobra.Command {
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
 	var t admin.Tenant
 	err := a.askAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
-	return a.report(err, t, "tenant %s is there; its first administrator: `felix --tenant %[1]s key create admin --role admin`\n", args[0])
+	return a.report(err, t,
+		"tenant %s is there; its first administrator: `felix --tenant %[1]s key create admin --role admin`\n", args[0])
 }
 
 func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
@@ -107,14 +108,15 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 
 func (a *app) clusterCommand() *cobra.Command {
 	var leaked bool
-	rotate := verb("rotate-secret", "Sign tokens with a new secret; API keys are not touched", 0, func(cmd *cobra.Command, _ []string) error {
-		body, old := map[string]bool{"leaked": leaked}, "good until they expire"
-		if leaked {
-			old = "void"
-		}
-		return a.report(a.askAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
-			"tokens are signed with a new secret; those of the old one are %s\n", old)
-	})
+	rotate := verb("rotate-secret", "Sign tokens with a new secret; API keys are not touched", 0,
+		func(cmd *cobra.Command, _ []string) error {
+			body, old := map[string]bool{"leaked": leaked}, "good until they expire"
+			if leaked {
+				old = "void"
+			}
+			return a.report(a.askAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
+				"tokens are signed with a new secret; those of the old one are %s\n", old)
+		})
 	rotate.Flags().BoolVar(&leaked, "leaked", false, "void the tokens of the old secret at once, and end their streams")
 	return group("cluster", "Look after the brokers as a whole", rotate)
 }

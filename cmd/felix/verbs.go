@@ -14,7 +14,7 @@ import (
 
 // This file is what the commands about access share: each asks the admin listener and tells the answer.
 
-// verb is a command with so many arguments, which use names.
+// verb returns a command that takes at least args arguments, and at most those that use names.
 func verb(use, short string, args int, run func(*cobra.Command, []string) error) *cobra.Command {
 	_, names, _ := strings.Cut(use, " ")
 	return &cobra.Command{
@@ -83,7 +83,7 @@ func explainVerb(err error, cmd *cobra.Command) *problem {
 	return p
 }
 
-// endText is the end of something for people.
+// endText formats an expiry for people.
 func endText(t time.Time) string {
 	if t.IsZero() {
 		return "never"

@@ -480,7 +480,7 @@ func TestWhatIsTakenStaysAway(t *testing.T) {
 	s.publish(seen, "orders", client.ErrUnauthenticated)
 	s.refresh(403, login.RefreshToken)
 
-	// Nobody takes away more than he has.
+	// Nobody takes away more than they have.
 	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rights.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
 	s.must(403, s.key("default", "clerk", "clerk"), "POST", ofDefault+"/refresh-tokens/revoke", object{"principal_id": strings.Repeat("a", 64)})
 	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rights.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})

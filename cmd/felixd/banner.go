@@ -44,5 +44,6 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
   tokens       %s
   subscribe    felix sub orders --from earliest%s
   publish      felix pub orders hello%s
-`, felix.Version(), listen, cores, kind, admin, broker.Durability(), broker.DataDir(), broker.CertificateText(), ready.CAFile, broker.Tokens(), target, target)
+`, felix.Version(), listen, cores, kind, admin, broker.Durability(), broker.DataDir(), broker.CertificateText(),
+		ready.CAFile, broker.Tokens(), target, target)
 }

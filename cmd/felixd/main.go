@@ -149,9 +149,10 @@ func rootCommand(p process) *cobra.Command {
 	var readyFile, configFile string
 	var helpAll, insecureOpen bool
 	root := &cobra.Command{
-		Use:           "felixd",
-		Short:         "Run a felix broker",
-		Long:          "Felixd runs a broker. It needs no configuration: it then listens on loopback with a development\ncertificate and accepts any token, until somebody is given one. --help-all lists every setting.",
+		Use:   "felixd",
+		Short: "Run a felix broker",
+		Long: "Felixd runs a broker. It needs no configuration: it then listens on loopback with a development\n" +
+			"certificate and accepts any token, until somebody is given one. --help-all lists every setting.",
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,
 		SilenceUsage:  true,
@@ -172,10 +173,13 @@ func rootCommand(p process) *cobra.Command {
 	root.Flags().StringVar(&readyFile, "ready-file", "", "file that gets JSON {listen, ports, admin, ca_file, pid} once clients can connect")
 	root.Flags().BoolVar(&helpAll, "help-all", false, "help with every setting")
 
-	root.PersistentFlags().BoolVar(&insecureOpen, "insecure-open", false, "ask for no token, although other machines can connect; a flag only")
+	root.PersistentFlags().BoolVar(&insecureOpen, "insecure-open", false,
+		"ask for no token, although other machines can connect; a flag only")
 
 	load := func() (*settings.Settled, error) {
-		settled, err := settings.Load(settings.Input{Flags: given(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen})
+		settled, err := settings.Load(settings.Input{
+			Flags: given(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen,
+		})
 		if err != nil {
 			return settled, failure{err}
 		}

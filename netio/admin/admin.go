@@ -149,7 +149,8 @@ func (s *Server) Start() {
 	for _, l := range s.listeners {
 		s.served.Go(func() {
 			if err := s.http.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) && s.config.Logger != nil {
-				s.config.Logger.Error("admin: a listener ended; what it served is gone until a restart", "address", l.Addr(), "error", err)
+				s.config.Logger.Error("admin: a listener ended; what it served is gone until a restart",
+					"address", l.Addr(), "error", err)
 			}
 		})
 	}
@@ -182,7 +183,8 @@ func (s *Server) Close() error {
 // route names what is served.
 func (s *Server) route() {
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		writeError(w, http.StatusNotFound, "not_found", fmt.Sprintf("there is nothing at %s; GET / lists what there is", r.URL.Path))
+		writeError(w, http.StatusNotFound, "not_found",
+			fmt.Sprintf("there is nothing at %s; GET / lists what there is", r.URL.Path))
 	})
 	s.serve("GET /{$}", s.index)
 	s.serve("GET /live", s.live)
@@ -331,12 +333,14 @@ func profile(w http.ResponseWriter, r *http.Request) {
 	if text := r.FormValue("seconds"); text != "" {
 		seconds, err := strconv.ParseFloat(text, 64)
 		if err != nil || !(seconds > 0 && seconds <= maxProfile.Seconds()) {
-			writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfile.Seconds()))
+			writeError(w, http.StatusBadRequest, "invalid_request",
+				fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfile.Seconds()))
 			return
 		}
 	}
 	if err := http.NewResponseController(w).SetReadDeadline(time.Time{}); err != nil {
-		writeError(w, http.StatusInternalServerError, "internal", "the time limit of this connection cannot be lifted: "+err.Error())
+		writeError(w, http.StatusInternalServerError, "internal",
+			"the time limit of this connection cannot be lifted: "+err.Error())
 		return
 	}
 	switch strings.TrimPrefix(r.URL.Path, "/debug/pprof/") {

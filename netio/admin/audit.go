@@ -22,7 +22,9 @@ func (s *Server) cause(r *http.Request) catalog.Cause {
 }
 
 func (s *Server) event(r *http.Request, action string) catalog.Event {
-	return catalog.Event{Cause: s.cause(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path}
+	return catalog.Event{
+		Cause: s.cause(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path,
+	}
 }
 
 // An outcome is a ResponseWriter that keeps what writeError has answered, and what readBody has read.

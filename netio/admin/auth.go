@@ -48,7 +48,7 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 		if !need.Public {
 			err := s.authorize(r, need)
 			if err == nil && r.ContentLength != 0 {
-				// Again behind the body, which a sender who is about to lose his rights could hold back.
+				// Again after the body, which a sender who is about to lose a right could hold back.
 				body, _ := io.ReadAll(io.LimitReader(r.Body, maxBodyBytes+1)) // readBody refuses what is cut or too long
 				r.Body = io.NopCloser(bytes.NewReader(body))
 				err = s.authorize(r, need)

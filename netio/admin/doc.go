@@ -12,13 +12,13 @@
 //	/v1/tenants[/T]            GET, POST, DELETE
 //	/v1/tenants/T/quota        GET, PUT, DELETE; with what the tenant uses
 //	/v1/tenants/T/rbac/policies, /rbac/groupings   GET, POST, DELETE; all name the rule in their body
-//	/v1/tenants/T/rbac/why     GET; the rule by which somebody may do something, or one that would let him
+//	/v1/tenants/T/rbac/why     GET; the rule by which somebody may do something, or one that would allow it
 //	/v1/tenants/T/keys[/K]     GET, POST, DELETE; API keys, whose text is in the answer to the POST only
 //	/v1/tenants/T/barred       GET, DELETE; POST is /refresh-tokens/revoke
 //	/v1/tenants/T/idp-issuers[/URL], /signing-keys[/KID], /.well-known/jwks.json
 //	/v1/tenants/T/token/exchange, /token/refresh   POST; tokens of felix, see tokens.go
 //	/v1/tenants/T/audit, /v1/audit                 GET; since=TIME
-//	/v1/whoami                 GET; who asks, and what he may do
+//	/v1/whoami                 GET; who asks, and what they may do
 //	/v1/openapi.json           GET; all of this for machines
 //	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   what published tools ask clusters; see nodes.go
 //	/v1/tenants/T/namespaces[/N]                GET, POST, DELETE
@@ -31,9 +31,9 @@
 //	/v1/tenants/T/namespaces/N[/streams/S]/subscriptions      GET; dropping=true for those that lost records
 //
 // Lists are {items, next_cursor?} and take limit and cursor. A POST answers 201 for what it made and 200 for what
-// existed just so; DELETE answers 204. Errors are {code, message}: 400 invalid_request, 403 forbidden, 404 not_found,
-// 405 method_not_allowed, 409 conflict, 413 too_large; 503 busy when nothing was done, unavailable when that is not
-// known.
+// existed just so; DELETE answers 204. Errors are {code, message}: 400 invalid_request, 401 unauthenticated, 403
+// forbidden, 404 not_found, 405 method_not_allowed, 409 conflict, 413 too_large; 503 busy when nothing was done,
+// unavailable when that is not known.
 //
 // # Threads
 //
@@ -49,7 +49,7 @@
 // # Who may come
 //
 // Each route has a row in rights.Routes, and serve asks for its rights before the handler runs; callerOf is who has
-// them. With auth any everybody has all. Who comes by the unix socket, and is the owner of the process or root, has
+// them. With auth any everybody has all. Whoever comes by the unix socket, and is the owner of the process or root, has
 // all, always: so the first administrator is made, and one after the last was lost.
 //
 // A browser is another way in: a page of any site can send requests to this machine. Requests that

@@ -61,7 +61,9 @@ func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	var issuer rights.Issuer
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) { issuer = t.Issuers[r.PathValue("issuer")] })
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) {
+		issuer = t.Issuers[r.PathValue("issuer")]
+	})
 	if issuer.URL == "" {
 		answerError(w, fmt.Errorf("issuer %w: %q", rights.ErrNotFound, r.PathValue("issuer")))
 		return

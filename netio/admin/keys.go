@@ -47,7 +47,8 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	}
 	life, old := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyLife))), *cmp.Or(body.OldExpiresInSeconds, new(int64))
 	if min(life, old) < 0 || max(life, old) > maxKeyLife {
-		writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", life, old, maxKeyLife))
+		writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf(
+			"expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", life, old, maxKeyLife))
 		return
 	}
 	var have rights.Key
@@ -97,8 +98,8 @@ func keysOf(t *rights.Tenant, _ *rights.Grants) (keys []Key) {
 	return keys
 }
 
-// Barred is the JSON of who may do nothing, whatever he shows. The principal * stands for the tokens of felix that were
-// made until the last time that it was barred.
+// Barred is the JSON of a principal that may do nothing, whatever it shows. The principal * stands for the tokens of
+// felix that were made until the last time that it was barred.
 type Barred struct {
 	PrincipalID string `json:"principal_id"`
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // This file answers what clusters are asked. The broker is the only node, and the leader of every shard: nothing can
-// move, and who asks for a move is told so.
+// move, and whoever asks for a move is told so.
 
 // Node is the JSON of a broker.
 type Node struct {
@@ -55,7 +55,8 @@ func (s *Server) routeCluster() {
 	s.serve("POST /v1/shard-moves", s.moveShard)
 	const shard = "/{tenant}/{namespace}/{stream}/{shard}"
 	s.serve("DELETE /v1/shard-moves"+shard, s.onShard("not_moving", "is not moving, so there is nothing to cancel"))
-	s.serve("POST /v1/placement/abandon"+shard, s.onShard("not_stranded", "is served by this broker, so its records are not abandoned"))
+	s.serve("POST /v1/placement/abandon"+shard,
+		s.onShard("not_stranded", "is served by this broker, so its records are not abandoned"))
 	s.serve("POST /v1/placement/pause", answerPaused(true))
 	s.serve("POST /v1/placement/resume", answerPaused(false))
 }
@@ -74,7 +75,8 @@ func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
 func (s *Server) nodeOf(w http.ResponseWriter, r *http.Request) (v NodeView, ok bool) {
 	v = s.node()
 	if ok = r.PathValue("node") == v.Node.NodeID; !ok {
-		writeError(w, http.StatusNotFound, "not_found", fmt.Sprintf("node not found: %q; this is %q, and there is no other", r.PathValue("node"), v.Node.NodeID))
+		writeError(w, http.StatusNotFound, "not_found",
+			fmt.Sprintf("node not found: %q; this is %q, and there is no other", r.PathValue("node"), v.Node.NodeID))
 	}
 	return v, ok
 }
@@ -88,7 +90,8 @@ func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
 // keepNode refuses to drain and to deregister the only broker.
 func (s *Server) keepNode(w http.ResponseWriter, r *http.Request) {
 	if _, ok := s.nodeOf(w, r); ok {
-		writeError(w, http.StatusConflict, "conflict", "this is the only broker, so its shards have nowhere to go; to stop it, end the process with SIGTERM, which finishes what was accepted")
+		writeError(w, http.StatusConflict, "conflict", "this is the only broker, so its shards have nowhere to go; "+
+			"to stop it, end the process with SIGTERM, which finishes what was accepted")
 	}
 }
 
@@ -101,8 +104,10 @@ func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
 		return page, next, nil
 	}, func(shard *replicate.Shard) Assignment {
 		c := &shard.Stream().Config
-		return Assignment{TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name, Kind: c.Kind.Noun(), Shard: shard.Index(),
-			Leader: node, Replicas: []string{node}, Generation: 1, State: "active"}
+		return Assignment{
+			TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name, Kind: c.Kind.Noun(), Shard: shard.Index(),
+			Leader: node, Replicas: []string{node}, Generation: 1, State: "active",
+		}
 	})
 }
 
@@ -126,17 +131,22 @@ type moveRequest struct {
 func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 	var m moveRequest
 	if readBody(w, r, &m) {
-		s.keepShard(w, &m, "conflict", fmt.Sprintf("cannot move to %q: %q is the only broker", m.Destination, s.config.Node().NodeID))
+		s.keepShard(w, &m, "conflict",
+			fmt.Sprintf("cannot move to %q: %q is the only broker", m.Destination, s.config.Node().NodeID))
 	}
 }
 
 // onShard refuses what is about a shard that moves, or whose broker is lost.
 func (s *Server) onShard(code, why string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		m := moveRequest{TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"), Kind: r.FormValue("kind")}
+		m := moveRequest{
+			TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
+			Kind: r.FormValue("kind"),
+		}
 		index, err := strconv.ParseUint(r.PathValue("shard"), 10, 32)
 		if err != nil {
-			writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("shard is %q; give a number", r.PathValue("shard")))
+			writeError(w, http.StatusBadRequest, "invalid_request",
+				fmt.Sprintf("shard is %q; give a number", r.PathValue("shard")))
 			return
 		}
 		m.Shard = uint32(index)
@@ -155,7 +165,8 @@ func (s *Server) keepShard(w http.ResponseWriter, m *moveRequest, code, why stri
 	case err != nil:
 		answerError(w, err)
 	case m.Shard >= stream.Config.Shards:
-		writeError(w, http.StatusNotFound, "not_found", fmt.Sprintf("shard %d not found: there are %d, from 0", m.Shard, stream.Config.Shards))
+		writeError(w, http.StatusNotFound, "not_found",
+			fmt.Sprintf("shard %d not found: there are %d, from 0", m.Shard, stream.Config.Shards))
 	default:
 		writeError(w, http.StatusConflict, code, fmt.Sprintf("%s %s", stream.ShardName(m.Shard), why))
 	}

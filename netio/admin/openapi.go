@@ -64,7 +64,9 @@ func (s *Server) openapi(w http.ResponseWriter, r *http.Request) {
 		for part := range strings.SplitSeq(path, "/") {
 			name, ok := strings.CutPrefix(part, "{")
 			if named = ok; named {
-				names = append(names, object{"name": strings.TrimSuffix(name, "}"), "in": "path", "required": true, "schema": object{"type": "string"}})
+				names = append(names, object{
+					"name": strings.TrimSuffix(name, "}"), "in": "path", "required": true, "schema": object{"type": "string"},
+				})
 			} else {
 				place = part
 			}

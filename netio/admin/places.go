@@ -106,7 +106,9 @@ func ownPeer(c *net.UnixConn) bool {
 		return false
 	}
 	var peer *unix.Ucred
-	controlled := raw.Control(func(fd uintptr) { peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) })
+	controlled := raw.Control(func(fd uintptr) {
+		peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	})
 	return controlled == nil && err == nil && (peer.Uid == 0 || int(peer.Uid) == os.Geteuid())
 }
 
@@ -119,7 +121,8 @@ func listenSocket(path string) (net.Listener, error) {
 		if errno, ok := errors.AsType[syscall.Errno](err); ok {
 			err = errno
 		}
-		return fmt.Errorf("the admin socket %q cannot be made: %w; set admin_socket to a path in a directory that this user can write", path, err)
+		return fmt.Errorf("the admin socket %q cannot be made: %w; "+
+			"set admin_socket to a path in a directory that this user can write", path, err)
 	}
 	if info, err := os.Lstat(path); err == nil {
 		if info.Mode().Type() != fs.ModeSocket {

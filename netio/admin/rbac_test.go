@@ -21,7 +21,7 @@ func (f *fixture) as(token, method, path, body string, status int, answer any) {
 	}
 }
 
-// TestKeysAndRules goes the way from the first key to a publisher of one stream who hands on what he has.
+// TestKeysAndRules goes the way from the first key to a publisher of one stream that hands on what it has.
 func TestKeysAndRules(t *testing.T) {
 	f := newFixture(t)
 	f.scope()
@@ -48,7 +48,7 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(admin.Key, "POST", t1+"/rbac/policies", `{"subject":"key:ci","object":"stream:t1/n1/s","action":"rbac.policy.manage"}`, 201, nil)
 	f.as(admin.Key, "POST", t1+"/rbac/policies", `{"subject":"key:ci","object":"cluster:*","action":"node.view"}`, 403, nil)
 
-	// He hands on what he has, and sees the rules of his namespace.
+	// It hands on what it has, and sees the rules of its namespace.
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.publish"}`, 201, nil)
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.subscribe"}`, 403, nil)
 	f.as(admin.Key, "POST", t1+"/rbac/groupings", `{"user":"p:alice","role":"role:r"}`, 201, nil)

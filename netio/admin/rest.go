@@ -617,7 +617,8 @@ func answerError(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusBadRequest, "invalid_request", strings.TrimPrefix(err.Error(), "invalid: "))
 	case errors.Is(err, rights.ErrForbidden):
 		writeError(w, http.StatusForbidden, "forbidden", err.Error())
-	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrRevoked), errors.Is(err, identity.ErrEnded):
+	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrRevoked),
+		errors.Is(err, identity.ErrEnded):
 		w.Header().Set("WWW-Authenticate", "Bearer")
 		writeError(w, http.StatusUnauthorized, "unauthenticated", err.Error())
 	case errors.Is(err, errBusy), errors.Is(err, identity.ErrBusy):
@@ -625,8 +626,10 @@ func answerError(w http.ResponseWriter, err error) {
 	case errors.Is(err, rights.ErrConflict):
 		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "conflict: "))
 	case errors.Is(err, core.ErrClosed):
-		writeError(w, http.StatusServiceUnavailable, "unavailable", "the broker is shutting down; ask another one, or this one later")
+		writeError(w, http.StatusServiceUnavailable, "unavailable",
+			"the broker is shutting down; ask another one, or this one later")
 	default:
-		writeError(w, http.StatusServiceUnavailable, "unavailable", "the answer did not come in time ("+err.Error()+"); look whether it is done, then try again")
+		writeError(w, http.StatusServiceUnavailable, "unavailable",
+			"the answer did not come in time ("+err.Error()+"); look whether it is done, then try again")
 	}
 }

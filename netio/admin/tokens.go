@@ -112,7 +112,9 @@ func (s *Server) exchange(r *http.Request, body *exchangeRequest) (*Tokens, erro
 			return tokens, err
 		}
 	}
-	return nil, &rights.LimitError{What: "logins of a tenant", Limit: identity.MaxChains, Hint: "show the provider's token as it is"}
+	return nil, &rights.LimitError{
+		What: "logins of a tenant", Limit: identity.MaxChains, Hint: "show the provider's token as it is",
+	}
 }
 
 // nothingGranted tells somebody what an administrator needs to write a rule.
@@ -211,7 +213,8 @@ func (s *Server) readChain(r *http.Request, token identity.RefreshToken) (*ident
 
 // keep puts a chain on the condition that put has, and adds its token to an answer.
 func (s *Server) keep(
-	r *http.Request, put *replicate.KeyedRequest, c *identity.Chain, token identity.RefreshToken, to *Tokens, now time.Time,
+	r *http.Request, put *replicate.KeyedRequest, c *identity.Chain, token identity.RefreshToken,
+	to *Tokens, now time.Time,
 ) (err error) {
 	put.Op, put.Key, put.TTL = replicate.PutValue, token.Place, max(c.Ends.Sub(now), time.Millisecond)
 	to.RefreshToken, to.RefreshExpiresIn = token.Text(), int64(put.TTL.Seconds())

@@ -45,7 +45,7 @@ type Config struct {
 	// Any reports whether whoever comes may do everything (auth: any). Where it changes, Sessions.Changed("") follows. Nil
 	// means never.
 	Any     func() bool
-	Cluster string // id of the cluster
+	Cluster string // id of the cluster; empty for a single broker
 	// Secrets are what the keys of our tokens derive from, by number. The highest signs, the others still verify. One that
 	// is empty is retired: sessions that are open go on, which end when its number is gone.
 	Secrets func() map[uint32][]byte
@@ -198,7 +198,8 @@ func TenantOf(token string) string {
 	}
 	var of claims
 	if parts := strings.SplitN(token, ".", 4); len(parts) == 3 && len(token) <= maxToken {
-		if body, err := encoding.DecodeString(parts[1]); err == nil && json.Unmarshal(body, &of) == nil && of.Issuer == issuer {
+		body, err := encoding.DecodeString(parts[1])
+		if err == nil && json.Unmarshal(body, &of) == nil && of.Issuer == issuer {
 			return of.Tenant
 		}
 	}

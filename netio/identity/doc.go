@@ -1,5 +1,5 @@
 // Package identity turns what a client presents into a session: principal, groups, expiry, bound. It has no socket,
-// disk or clock: keys of providers, secrets and the time are handed in, rules and keys are read from an rights.Tenant.
+// disk or clock: keys of providers, secrets and the time are handed in, rules and keys are read from a rights.Tenant.
 //
 //	presented                                     principal              checked by
 //	token of felix (felix.go)                     its sub                Ed25519, keys derived from a secret
@@ -23,7 +23,7 @@
 //	clock     Sessions.Sweep, each second               expiry
 //
 // Subscriptions, watches, polls and services have no publish that would ask: whoever holds them judges them again when
-// the epoch has moved, once a second.
+// the epoch has moved, within a second.
 //
 // # Invariants
 //
@@ -43,9 +43,10 @@
 // # Decisions
 //
 // Our tokens are compact JWS with one header, read with crypto/ed25519 alone: a parser for other forms would only add
-// some. Private keys are derived (HKDF over cluster id, Born of the tenant, generation), so journal and backups hold
-// nothing that signs, and a tenant that is made again never meets old tokens. An API key says whose it is, so that
-// people can tell which one they have found, and the broker needs no index.
+// some. Private keys are derived (HKDF over Config.Cluster, Born of the tenant, generation), so journal and backups
+// hold nothing that signs, and a tenant that is made again never meets old tokens. Config.Cluster is empty for a single
+// broker. An API key says whose it is, so that people can tell which one they have found, and the broker needs no
+// index.
 //
 // Start reading at credential.go, then sessions.go.
 package identity

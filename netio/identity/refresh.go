@@ -16,7 +16,7 @@ import (
 // A refresh token is fxr_ and three parts in base64:
 //
 //	place   where its chain is kept: one of ownChains for its principal, among the MaxChains of the tenant
-//	proof   the same in all tokens of the chain. Who shows it has had one of them, so a stranger cannot end a chain
+//	proof   the same in all tokens of the chain. Only their holders know it, so a stranger cannot end a chain
 //	secret  good once; the next one derives from it and from a salt that only the chain has
 const (
 	refreshHead                         = "fxr_"

@@ -31,7 +31,7 @@ func NewSessions(c Config, view func(tenant string, look func(*rights.Tenant))) 
 	return &Sessions{config: c, view: view, all: make(map[[sha256.Size]byte]*Session)}
 }
 
-// Credentials is what they are verified with, and tokens made.
+// Credentials returns the Config with which credentials are verified and tokens are made.
 func (a *Sessions) Credentials() *Config { return &a.config }
 
 // A Session is a credential in use. Streams that present the same share it. Its methods may be called from any

@@ -10,7 +10,7 @@
 //
 // # Invariants
 //
-//  1. A fetch that succeeds replaces all keys of its provider, so a withdrawn key stops to verify. One that fails
+//  1. A fetch that succeeds replaces all keys of its provider, so a withdrawn key stops verifying. One that fails
 //     changes nothing: the last keys count while a provider is away.
 //  2. Tokens cause one fetch in 30 s for each provider, whatever keys they name.
 //  3. The address is checked when it is dialled, after the name is resolved. No proxy is used and no redirect followed.

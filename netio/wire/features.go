@@ -91,9 +91,9 @@ const (
 	// subscription come on the stream on which it was made (feeds.go).
 	FeatureFeeds Features = 0x0020_0000 << 32
 
-	// FeatureRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has authenticated
-	// has it go on with another token of the same principal. It is not answered, so it fits between any
-	// two frames of any stream.
+	// FeatureRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has
+	// authenticated has it go on with another token of the same principal. It is not answered, so it fits between any two
+	// frames of any stream.
 	FeatureRenewal Features = 0x0010_0000 << 32
 )
 

@@ -51,7 +51,7 @@ func (m *AuthOK) fields(f *fields) {
 	f.optStr("session", &m.Session)
 }
 
-// OK answers an Auth without client flags or on a stream that has authenticated, StreamCreate and StreamDelete.
+// OK answers an Auth without client flags, StreamCreate and StreamDelete.
 type OK struct{}
 
 func (m *OK) MessageType() string { return TypeOK }

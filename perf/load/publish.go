@@ -115,8 +115,8 @@ func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publi
 	return p, err
 }
 
-// work publishes until the run's time is over, its part of a backlog is there, or stop is closed, and then waits for what
-// is under way. give ends every wait.
+// work publishes until the run's time is over, its part of a backlog is there, or stop is closed, and then waits for
+// what is under way. give ends every wait.
 func (p *publisher) work(give context.Context, stop <-chan struct{}) {
 	r := p.run
 	for k := 0; !isClosed(stop) && (r.c.Backlog == 0 || k*r.c.Batch*r.c.Publishers < r.c.Backlog); k++ {

@@ -15,7 +15,8 @@ const benchGroup = "bench"
 // gatherTime is how long a worker waits for the jobs that it acks together.
 const gatherTime = 10 * time.Millisecond
 
-// worker is one of the workers of a consumer: it takes a job or several, acks them, and counts them once that is answered.
+// worker is one of the workers of a consumer: it takes a job or several, acks them, and counts them once that is
+// answered.
 func (s *felixStream) worker(ctx context.Context, index int) (Receive, error) {
 	if index%s.config.Workers == 0 {
 		c, err := s.reader(ctx, len(s.groups), false)
@@ -51,8 +52,8 @@ func (s *felixStream) worker(ctx context.Context, index int) (Receive, error) {
 	}, nil
 }
 
-// gather takes up to most jobs and acks them together. One that another consumer has by now ends the run: nobody is told
-// which.
+// gather takes up to most jobs and acks them together. One that another consumer has by now ends the run: nobody is
+// told which.
 func gather(g *client.Group, most int) Receive {
 	var claims []client.Claim
 	return func(ctx context.Context, take func(Record)) error {

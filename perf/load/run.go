@@ -240,8 +240,8 @@ func (r *run) open(ctx context.Context, stream Stream) error {
 	return nil
 }
 
-// measure waits for the end of the measured time, or of a backlog, and samples meanwhile. It reports false when ctx ended
-// before.
+// measure waits for the end of the measured time, or of a backlog, and samples meanwhile. It reports false when ctx
+// ended before.
 func (r *run) measure(ctx context.Context) (ended bool) {
 	interval := int64(r.c.Duration) / max(10, int64(r.c.Duration/time.Second))
 	for at := r.begin - int64(r.c.Warmup)/interval*interval; at <= r.end; at += interval {

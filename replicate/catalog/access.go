@@ -8,8 +8,8 @@ import (
 	"felix/replicate/rights"
 )
 
-// ChangeAccess changes who may do what in a tenant, or its quota, when by may do so. revision is 0 when all is as asked.
-// Errors wrap those of package rights, or are a *LimitError.
+// ChangeAccess changes who may do what in a tenant, or its quota, when by may do so. revision is 0 when all is as
+// asked. Errors wrap those of package rights, or are a *LimitError.
 func (c *Catalog) ChangeAccess(
 	ctx context.Context, by rights.Identity, tenant string, change rights.Change,
 ) (revision uint64, err error) {

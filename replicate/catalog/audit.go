@@ -162,7 +162,7 @@ func (t *trail) drop(n int) {
 	t.waiting, t.gone = t.waiting[n:], t.gone+uint64(n)
 }
 
-// keep adds the event of an entry.
+// keep takes the mutex and adds an event. journaled says that the journal holds the event.
 func (t *trail) keep(v Event, journaled bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -1,13 +1,13 @@
-// Package catalog is what a broker knows to have: tenants, namespaces, streams and caches with their settings, who may do
-// what with them, the lanes of its log, and which lane holds which shard.
+// Package catalog is what a broker knows to have: tenants, namespaces, streams and caches with their settings, who may
+// do what with them, the lanes of its log, and which lane holds which shard.
 //
 // Shards themselves are package replicate's, which knows nothing of a catalog. The journal's file is the caller's.
 //
 // # Threads
 //
 // A Catalog may be used from any goroutine. Changes take its lock, which the journal's disk may hold for long; Resolve
-// and EachStream, which publishes and subscriptions use, read the directory without one. ViewAccess, by which rights are
-// compiled, waits for no disk.
+// and EachStream, which publishes and subscriptions use, read the directory without one. ViewAccess, by which rights
+// are compiled, waits for no disk.
 //
 // # A change
 //

@@ -271,19 +271,22 @@ func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
 	return list
 }
 
-// grantsWhere is grantsOf for the subjects that is picks.
+// grantsWhere is grantsOf for the subjects for which the function returns true.
 func (t *Tenant) grantsWhere(is func(subject string) bool) []grant {
 	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.subjects), func(s string) bool { return !is(s) })...)
 }
 
 // grantsBy returns what somebody can have whom an issuer vouches for.
 func (t *Tenant) grantsBy(issuer string) []grant {
-	return t.grantsWhere(func(s string) bool { return !strings.Contains(s, ":") || strings.HasPrefix(s, "group:"+issuer+"#") })
+	return t.grantsWhere(func(s string) bool {
+		return !strings.Contains(s, ":") || strings.HasPrefix(s, "group:"+issuer+"#")
+	})
 }
 
 // CheckEnd judges who deletes the tenant, and so takes away what its people may do outside of it.
 func (t *Tenant) CheckEnd(by *Grants) error {
-	outside := slices.DeleteFunc(t.grantsOf(slices.Collect(t.subjects)...), func(g grant) bool { return At(t.Name).contains(g.at) })
+	outside := slices.DeleteFunc(t.grantsOf(slices.Collect(t.subjects)...),
+		func(g grant) bool { return At(t.Name).contains(g.at) })
 	return by.mayMove(TenantManage, Cluster, outside)
 }
 

@@ -39,9 +39,9 @@
 // # Invariants
 //
 //  1. Nothing given is nothing allowed; no rule takes away. Grants have what rules and bound have in common.
-//  2. Nobody can give more than he has, by any sequence of changes (TestNobodyGivesMoreThanHeHas).
+//  2. Nobody can give more than they have, by any sequence of changes (TestNobodyGivesMoreThanHeHas).
 //  3. The same changes with the same revisions make the same Tenant, and so does its JSON, which is its snapshot.
-//  4. A tenant that has an administrator keeps one. Only time takes him away, with his key: then there is the socket.
+//  4. A tenant that has an administrator keeps one. Only a key's expiry takes the last away: then there is the socket.
 //  5. Revisions are not used again, so neither are signing keys (Generations) nor the life of a tenant (Born).
 //
 // # Limits

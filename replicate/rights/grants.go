@@ -157,8 +157,8 @@ func (t *Tenant) SeenBy(g *Grants) (rules []Rule, groupings []Grouping) {
 	return rules, groupings
 }
 
-// inherited returns a function that unites what of makes of all grants of a subject. However often that is called, it
-// looks at each role once.
+// inherited returns a function that unites the results of(g) for all grants g of a subject. However often that is
+// called, it looks at each role once.
 func (t *Tenant) inherited(of func(grant) Action) (unite func(subject string) Action) {
 	known := make(map[string]Action)
 	return func(subject string) Action {
@@ -188,7 +188,8 @@ func sorted[V any](all ...map[string]V) (keys []string) {
 	return slices.Compact(keys)
 }
 
-// maxAsked bounds the pairs of actions and objects that Bound makes, times its permissions; maxAskedBytes each of these.
+// maxAsked bounds the pairs of actions and objects that Bound makes, times its permissions; maxAskedBytes each of
+// these.
 const maxAsked, maxAskedBytes = 1024, 1024
 
 // Bound returns what a token of a tenant is narrowed to when its owner asks for some actions, some objects and some

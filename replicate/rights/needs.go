@@ -89,7 +89,7 @@ var Routes = map[string]Need{
 	"GET /v1/openapi.json": {},
 	"GET /v1/whoami":       {},
 	"GET /metrics":         {Do: NodeView, On: "cluster"},
-	"GET /debug/pprof/":    {Do: NodeManage, On: "cluster"}, // a heap profile has payloads and tokens in it
+	"GET /debug/pprof/":    {Do: NodeManage, On: "cluster"}, // profiles cost CPU and show the command line
 	"POST /debug/pprof/":   {Do: NodeManage, On: "cluster"},
 
 	"GET /v1/tenants":              {Do: TenantManage, On: "cluster"},

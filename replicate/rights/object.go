@@ -21,7 +21,7 @@ var (
 // An Action is something to do with an object. Several are a set.
 type Action uint32
 
-// The actions. Those of BEHAVIOUR have its names; ns.view and cluster.manage are felix's own.
+// The actions. They have the names of the published API; ns.view and cluster.manage are felix's own.
 const (
 	StreamPublish Action = 1 << iota
 	StreamSubscribe
@@ -73,7 +73,7 @@ var actions = map[string]struct {
 	"cluster.manage":         {ClusterManage, anything, "cluster"},
 }
 
-// String names the actions of a set, in no other order than the alphabet's.
+// String names the actions of a set, in alphabetical order.
 func (a Action) String() string {
 	var names []string
 	for name, is := range actions {
