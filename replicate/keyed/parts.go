@@ -3,6 +3,7 @@ package keyed
 import (
 	"encoding/binary"
 	"errors"
+	"math"
 
 	"felix/wal/record"
 )
@@ -122,6 +123,7 @@ func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e 
 			e.sum, b = sum, b[n:]
 		} else {
 			e.expires, e.size = int64(uvarint()), uint32(uvarint())
+			bad = bad || e.expires != 0 && (e.expires < 1000 || e.expires/1000 > math.MaxUint32) // no slot holds that second
 		}
 		tag := s.hash(e.flags&isCounter != 0, key)
 		if bad || e.flags&^(isCounter|isGone|isDoubtful) != 0 || partOf(tag) != number {
