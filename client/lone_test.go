@@ -56,8 +56,7 @@ func TestLonePublish(t *testing.T) {
 	// A publish that reads gives up with its context, and those after it get their answers.
 	untilRest()
 	ios[0].mute(true)
-	short, cancel := context.WithTimeout(ctx, 5*time.Millisecond)
-	defer cancel()
+	short := untilOut(t, &s.mu, func() bool { return s.first < s.next })
 	began := time.Now()
 	if _, err := c.Publish(short, "orders", data, Ordered()); !errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("without an answer: %v", err)
@@ -118,9 +117,8 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 
 	// Who reads gives up with its context, and with the client.
 	untilRest(t, &s.baton, alone)
-	short, cancel := context.WithTimeout(ctx, 5*time.Millisecond)
-	defer cancel()
-	if err := get(short, "held"); !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
+	short := untilOut(t, &s.mu, func() bool { return len(s.open) > 0 })
+	if err := get(short, "held"); !errors.Is(err, context.Canceled) || ctx.Err() != nil {
 		t.Errorf("without an answer: %v", err)
 	}
 	held <- struct{}{}
@@ -136,4 +134,18 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 	if err := <-ended; !errors.Is(err, ErrClosed) {
 		t.Errorf("after the end of the client: %v", err)
 	}
+}
+
+// untilOut returns a context that ends once something has been sent.
+func untilOut(t *testing.T, mu *sync.Mutex, isOut func() bool) context.Context {
+	ctx, cancel := context.WithCancel(within(t))
+	go func() {
+		defer cancel()
+		for out, tick := false, time.Tick(time.Millisecond); !out && ctx.Err() == nil; <-tick {
+			mu.Lock()
+			out = isOut()
+			mu.Unlock()
+		}
+	}()
+	return ctx
 }
