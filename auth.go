@@ -33,6 +33,7 @@ func (b *Broker) openSessions(state *catalog.State) error {
 	if err := b.signing.open(); err != nil {
 		return err
 	}
+	b.retireSecrets()
 	secured := state.Secured() || len(b.signing.byNumber()) > 0
 	switch {
 	case secured && (c.Auth == AuthAny || c.InsecureOpen):
@@ -157,9 +158,7 @@ func (b *Broker) copyAudit() {
 
 // reread takes over what has changed in files, and retires signing secrets.
 func (b *Broker) reread() {
-	if err := b.signing.retire(b.config.Now()); err != nil {
-		b.log.Error("a signing secret is retired, and still on disk", "error", err)
-	}
+	b.retireSecrets()
 	before := b.files.cert.Load()
 	revokes, err := b.files.read(&b.config.Config, b.config.Now())
 	if cert := b.files.cert.Load(); string(cert.pem) != string(before.pem) {
@@ -177,6 +176,15 @@ func (b *Broker) reread() {
 		b.log.Error("a file cannot be used; the one before still is", "error", err)
 	}
 }
+
+func (b *Broker) retireSecrets() {
+	if err := b.signing.retire(b.config.Now()); err != nil {
+		b.log.Error("a signing secret is retired, and still on disk", "error", err)
+	}
+}
+
+// AsksForTokens reports whether clients have to say who they are.
+func (b *Broker) AsksForTokens() bool { return !b.open.Load() }
 
 // rotateSecret gives tokens another signing key.
 func (b *Broker) rotateSecret(leaked bool) error {

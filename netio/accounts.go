@@ -37,6 +37,7 @@ type account struct {
 	full   atomic.Bool                  // it stores as much as it may
 	bounds atomic.Pointer[rights.Quota] // nil: none
 	counts tenantCounts
+	first  sync.Once // of Server.enter
 
 	connections, subscriptions atomic.Int64 // open ones
 

@@ -67,7 +67,7 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	}
 	st.session.Store(session)
 	st.uses.Store(1)
-	st.account = server.accounts.enter(auth.TenantID)
+	st.account = server.enter(auth.TenantID)
 	secret, err := st.conn.slot.join(st.account, auth.TenantID, session.Principal, auth.Session, server.secret)
 	if err != nil {
 		st.refuse(wire.CodeOverloaded, err.Error())

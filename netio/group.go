@@ -92,9 +92,10 @@ func (st *stream) askGroup(m wire.Message) {
 	if a.refused == nil {
 		a.refused = a.route(g)
 	}
-	if a.refused == nil && st.need.Do == rights.GroupManage {
+	if a.refused == nil && st.need.Do == rights.GroupManage { // the outcome is known on a loop, which takes no lock
 		st.audit(catalog.Event{
-			Tenant: st.tenant, Action: m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String(),
+			Tenant: st.tenant, Action: "ask_" + m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String(),
+			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
 		})
 	}
 	a.done = a.refused != nil

@@ -100,7 +100,7 @@ func (s *Server) measure(of map[string]*Usage) {
 // which is how late they are stopped and let go on.
 func (s *Server) MeasureUsage() {
 	a := &s.accounts
-	bounded, used := []*account(nil), make(map[string]*Usage)
+	var bounded []*account
 	a.mu.Lock()
 	for _, t := range a.byName {
 		for _, rate := range []*flow.Quota{t.quota.Load(), t.reads.Load()} {
@@ -109,13 +109,31 @@ func (s *Server) MeasureUsage() {
 			}
 		}
 		if t.bounds.Load().StoredBytes > 0 {
-			bounded, used[t.name] = append(bounded, t), new(Usage)
+			bounded = append(bounded, t)
 		}
 	}
 	a.mu.Unlock()
-	if len(bounded) > 0 {
-		s.measure(used)
+	s.checkStored(bounded...)
+}
+
+// enter returns the account of a tenant for a stream. A new one knows what is stored before anything is published.
+func (s *Server) enter(tenant string) *account {
+	t := s.accounts.enter(tenant)
+	if t.bounds.Load().StoredBytes > 0 {
+		t.first.Do(func() { s.checkStored(t) })
 	}
+	return t
+}
+
+func (s *Server) checkStored(bounded ...*account) {
+	if len(bounded) == 0 {
+		return
+	}
+	a, used := &s.accounts, make(map[string]*Usage)
+	for _, t := range bounded {
+		used[t.name] = new(Usage)
+	}
+	s.measure(used)
 	a.mu.Lock() // so that nobody is full whose bound has just been taken away
 	defer a.mu.Unlock()
 	for _, t := range bounded {

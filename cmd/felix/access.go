@@ -122,6 +122,12 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 		if err != nil {
 			return err
 		}
+		if who := subjectOf(args[0]); who != args[0] && method == http.MethodPost {
+			keys, err := askList[admin.Key](a, cmd, "/keys") // who may not see them is not told
+			if err == nil && !slices.ContainsFunc(keys, func(k admin.Key) bool { return k.Principal == who }) {
+				return &problem{exitNotFound, "nothing was granted", "tenant " + a.tenant + " has no " + who, "`felix key ls`"}
+			}
+		}
 		var texts []string
 		var bodies []any
 		for _, r := range list {

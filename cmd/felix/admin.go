@@ -102,6 +102,8 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 			return new(net.Dialer).DialContext(ctx, "unix", address)
 		}
 		return nil
+	case note.Admin != fromHere(note.Admin) && sameAddress(address, note.Admin): // other machines reach it, too
+		c.base = "https://" + fromHere(address)
 	case host == "localhost" || net.ParseIP(host).IsLoopback():
 		c.base = "http://" + address
 	default: // off loopback the listener speaks TLS

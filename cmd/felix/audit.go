@@ -28,6 +28,9 @@ func (a *app) auditCommand() *cobra.Command {
 			fmt.Sprintf("No events within %v. Look further back: `felix audit --since 720h`", since),
 			"TIME TENANT WHO FROM ACTION OBJECT DETAIL", func(v catalog.Event) []string {
 				detail := cmp.Or(v.Reason, string(v.After), string(v.Before))
+				if v.Of != "" && v.Of != v.Tenant {
+					v.Principal += " of " + v.Of
+				}
 				if v.Count > 0 {
 					detail = fmt.Sprintf("%d more such; the last: %s", v.Count, detail)
 				}

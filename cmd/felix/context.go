@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
@@ -90,7 +91,8 @@ func (a *app) changeContexts(change func(*savedContexts) error) error {
 	if err != nil {
 		return err
 	}
-	return writeSecret(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
+	err = writeSecret(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
+	return cmp.Or(err, dir.Sync()) // a spent token that came back would end the login
 }
 
 // writeSecret replaces a file by one of mode 0600, whole or not at all. It asks for the content once it knows that the
@@ -172,8 +174,8 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 	c := &savedContext{
 		Server: a.server, Admin: a.admin, CA: a.ca, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
 	}
-	for _, file := range []*string{&c.CA, &c.KeyFile} {
-		if *file == "" {
+	for _, file := range []*string{&c.CA, &c.KeyFile, &c.Admin} {
+		if *file == "" || file == &c.Admin && !strings.HasSuffix(c.Admin, ".sock") {
 			continue
 		}
 		if *file, err = filepath.Abs(*file); err != nil {

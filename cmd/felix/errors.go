@@ -150,6 +150,8 @@ func explainClient(err error) *problem {
 	case distrust(err) != "":
 		p.code = exitUnavailable
 		p.next = giveCA
+	case strings.Contains(refused.Message, "its quota raised"):
+		p.next = "`felix tenant describe`"
 	case refused.Code == wire.CodeLimitExceeded:
 		p.next = removeOne
 	case errors.Is(err, client.ErrOverloaded):
@@ -277,7 +279,7 @@ func quoted(path string) string {
 }
 
 // asksAdmin finds the commands that ask the admin listener.
-var asksAdmin = regexp.MustCompile("`felix (stream |group |whoami|cache (?:ls|info|create))")
+var asksAdmin = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|info|create))")
 
 // aimed gives the commands in a text the broker and the names that flags gave to this one, so that they are about the same.
 func (a *app) aimed(cmd *cobra.Command, text string) string {

@@ -6,11 +6,13 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"felix/netio/admin"
+	"felix/netio/identity"
 )
 
 func (a *app) keyCommand() *cobra.Command {
@@ -39,6 +41,9 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 		if err := a.askAdmin(cmd, http.MethodPost, a.ofTenant("/keys"), body, &key); err != nil {
 			return nil, err
 		}
+		if !key.OldExpiresAt.IsZero() {
+			fmt.Fprintf(a.stderr, "felix: the old secret opens streams until %s\n", endText(key.OldExpiresAt))
+		}
 		return []byte(key.Key), finish()
 	}
 	if o.out == "" {
@@ -47,6 +52,11 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 	}
 	if info, err := os.Lstat(o.out); err == nil && !info.Mode().IsRegular() {
 		return usage(cmd, fmt.Sprintf("out is %q, which is no plain file", o.out))
+	}
+	if old, _ := os.ReadFile(o.out); len(old) > 0 {
+		if tenant, name, _, _ := identity.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
+			return usage(cmd, fmt.Sprintf("out is %q, which holds something else than this key; give another file", o.out))
+		}
 	}
 	err := writeSecret(o.out, issue)
 	key.Key = ""

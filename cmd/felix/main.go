@@ -81,7 +81,7 @@ func (a *app) globals() []global {
 	return []global{
 		{"context", "", "saved broker and credential, instead of the one in use", []string{"FELIX_CLI_CONTEXT"}, &a.context},
 		{"server", "", "broker, HOST:PORT", []string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
-		{"admin", "", "admin listener of the broker: HOST:PORT, or the path of its socket",
+		{"admin", "", "admin listener of the broker: HOST:PORT, a URL, or its socket",
 			[]string{"FELIX_ADMIN"}, &a.admin},
 		{"ca", "", "PEM file with the certificates to trust", []string{"FELIX_CA_FILE"}, &a.ca},
 		{"transport", "", "transport to the broker: auto, tcp or quic", []string{"FELIX_TRANSPORT"}, &a.transport},

@@ -27,8 +27,8 @@ func (a *app) tenantCommand() *cobra.Command {
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
 	var t admin.Tenant
 	err := a.askAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
-	return a.report(err, t,
-		"tenant %s is there; its first administrator: `felix --tenant %[1]s key create admin --role admin`\n", args[0])
+	return a.report(err, t, "tenant %s is there; the cluster's administrator makes its first key: %s\n", args[0],
+		a.aimed(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
 }
 
 func (a *app) listTenants(cmd *cobra.Command, _ []string) error {

@@ -486,3 +486,12 @@ func TestWhatIsTakenStaysAway(t *testing.T) {
 	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rights.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})
 	s.must(403, s.key("default", "ops", "operator"), "DELETE", ofDefault, nil)
 }
+
+func TestStoredBytesCountAfterARestart(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, t.TempDir())
+	s.publish(s.root, "orders", nil)
+	s.must(200, s.root, "PUT", ofDefault+"/quota", object{"stored_bytes": 1})
+	s.restart()
+	s.publish(s.root, "orders", client.ErrOverloaded)
+}

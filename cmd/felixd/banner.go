@@ -34,6 +34,9 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
 	} else if running, _ := felix.FindContexts(); len(running) > 1 {
 		target = " --server " + ready.Listen // the felix command does not guess
 	}
+	if broker.AsksForTokens() {
+		target += " --key-file FILE"
+	}
 	fmt.Fprintf(w, `felixd %s
   listen       %s (%d %s)
   admin        %s

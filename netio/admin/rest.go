@@ -630,6 +630,6 @@ func answerError(w http.ResponseWriter, err error) {
 			"the broker is shutting down; ask another one, or this one later")
 	default:
 		writeError(w, http.StatusServiceUnavailable, "unavailable",
-			"the answer did not come in time ("+err.Error()+"); look whether it is done, then try again")
+			"the request was not finished ("+err.Error()+"); look whether it is done, then try again")
 	}
 }

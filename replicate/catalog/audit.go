@@ -35,7 +35,7 @@ const (
 	copyBytes = 128 << 10
 	// NoteRepeated keeps maxRepeats events of a kind in a minute, of maxKinds kinds.
 	maxRepeats, maxKinds = 10, 1024
-	maxNoteBytes         = 512 // of text that a client may have chosen
+	maxNoteRunes         = 512 // of text that a client may have chosen
 )
 
 var auditStream = replicate.StreamConfig{
@@ -215,7 +215,7 @@ func (c *Catalog) NoteRepeated(v Event) {
 		v.Tenant = "" // so that made-up names take nobody's place
 	}
 	c.tenants.RUnlock()
-	v.Object, v.Reason = fmt.Sprintf("%.*s", maxNoteBytes, v.Object), fmt.Sprintf("%.*s", maxNoteBytes, v.Reason)
+	v.Object, v.Reason = fmt.Sprintf("%.*s", maxNoteRunes, v.Object), fmt.Sprintf("%.*s", maxNoteRunes, v.Reason)
 	t := c.state.trail
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -1,6 +1,9 @@
 package rights
 
-import "fmt"
+import (
+	"fmt"
+	"time"
+)
 
 // Describe says what a change is about to do, for the audit trail. before and after are nil where there is nothing, and
 // hold no hash of a key.
@@ -41,6 +44,12 @@ func (t *Tenant) Describe(c *Change) (action, object string, before, after any) 
 	return verbs[1] + action, object, before, nil
 }
 
-func (k Key) times() map[string]int64 {
-	return map[string]int64{"expires": k.Expires, "old_expires": k.OldExpires}
+func (k Key) times() map[string]time.Time {
+	times := map[string]time.Time{}
+	for name, at := range map[string]int64{"expires_at": k.Expires, "old_expires_at": k.OldExpires} {
+		if at > 0 {
+			times[name] = time.Unix(at, 0).UTC()
+		}
+	}
+	return times
 }

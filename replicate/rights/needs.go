@@ -216,6 +216,10 @@ func (g *Grants) May(n Need, on Object) error {
 	if n.See {
 		what = "any right"
 	}
-	return fmt.Errorf("%w: %s lacks %s on %s; an administrator can give it (felix access grant)",
-		ErrForbidden, g.Principal, what, on)
+	giver := "an administrator"
+	if !At(g.Tenant).contains(on) {
+		giver = "the cluster's administrator"
+	}
+	return fmt.Errorf("%w: %s lacks %s on %s; %s can give it (felix access grant)",
+		ErrForbidden, g.Principal, what, on, giver)
 }
