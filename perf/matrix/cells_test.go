@@ -8,6 +8,7 @@ import (
 	"flag"
 	"fmt"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"sync"
 	"syscall"
@@ -32,7 +33,7 @@ type cell struct {
 // loop is the cell of a record and its answer over TLS on TCP without a broker.
 const loop = "loop"
 
-// cells returns all but loop.
+// cells returns those that -only names, without loop.
 func cells() (all []cell) {
 	add := func(name string, f figure, of string, times float64, s load.Scenario, senders int, d load.Durability,
 		change func(c *load.Config)) {
@@ -83,7 +84,8 @@ func cells() (all []cell) {
 	add("full, no acks", acked, "", 0, load.Pub, 64, load.Memory, unacked)
 	add("full, no acks, tokens", acked, "full, no acks", 0.99, load.Pub, 64, load.Memory, unacked)
 	all[len(all)-1].way = tokens
-	return all
+	only := regexp.MustCompile(wanted.only)
+	return slices.DeleteFunc(all, func(c cell) bool { return !only.MatchString(c.name) })
 }
 
 var measureCells = flag.Bool("cells", false, "measure queues and caches")
