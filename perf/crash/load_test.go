@@ -149,8 +149,9 @@ func (p *publisher) reap(ctx context.Context) (ok bool, err error) {
 		return true, p.ledger.ack(p.id, f.first, f.n, ack)
 	}
 	refusal := new(client.Error)
+	withdrawn := errors.Is(err, context.Canceled) && !errors.Is(err, client.ErrOutcomeUnknown) // unsent, as the load ended
 	switch {
-	case p.mustAnswer:
+	case p.mustAnswer && !withdrawn:
 		return false, fmt.Errorf("record %d of sender %d, which lives through the kill: %w", f.first, p.id, err)
 	case errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrClosed):
 	case errors.As(err, &refusal): // nothing was sent, or nothing applied
