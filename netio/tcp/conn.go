@@ -201,10 +201,13 @@ func (c *Conn) CancelRead() {
 
 // Discard throws away what the peer still sends, until it has closed the connection or max bytes have come. It follows
 // CancelRead: a connection that is closed with bytes unread is reset, which takes away what the peer has not read
-// either.
+// either. So another CancelRead does not end it; Close does.
 func (c *Conn) Discard(max int64) {
-	c.socket.SetReadDeadline(time.Time{})
-	io.Copy(io.Discard, io.LimitReader(c.socket.TCPConn, max))
+	rest := io.LimitReader(c.socket.TCPConn, max)
+	for err := os.ErrDeadlineExceeded; errors.Is(err, os.ErrDeadlineExceeded); {
+		c.socket.SetReadDeadline(time.Time{})
+		_, err = io.Copy(io.Discard, rest)
+	}
 }
 
 // Write waits until the kernel has taken all of b.
