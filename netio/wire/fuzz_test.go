@@ -13,6 +13,16 @@ import (
 // Each target: no panic, allocation bounded by the input, and what parses appends back to the same bytes.
 
 func FuzzParseHeader(f *testing.F) {
+	f.Add([]byte("\x00\x00\x00\x00"))
+	f.Add([]byte("0000"))
+	f.Add([]byte("\x00\x00\x000"))
+	f.Add([]byte("FLX1\x00\x01000000"))
+	f.Add([]byte("FLX1 0"))
+	f.Add([]byte("FLX1\x000"))
+	f.Add([]byte("FLX100"))
+	f.Add([]byte("\x01000"))
+	f.Add([]byte("\x00000"))
+	f.Add([]byte("FLX1\x00\x0100\x00\x0000"))
 	for _, v := range loadVectors(f) {
 		f.Add(v.frame)
 	}

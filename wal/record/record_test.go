@@ -74,6 +74,15 @@ func recordsOf(payloads ...string) []byte {
 }
 
 func FuzzCheck(f *testing.F) {
+	f.Add(uint32(1), []byte("\x00\x00\x00\x0500000"))
+	f.Add(uint32(4), []byte("\x00\x00\x00\x0500000\x00\x00\x00\x00\x00\x00\x00\x010"))
+	f.Add(uint32(12), []byte("0000000000"))
+	f.Add(uint32(3), []byte("\x0000000000000"))
+	f.Add(uint32(3), []byte("\x00\x00\x00\x0500000000"))
+	f.Add(uint32(4), []byte("\x00\x00\x00\x0500000\x00\x00\x00\x00\x00\x00\x00\x0100000"))
+	f.Add(uint32(12), []byte("0"))
+	f.Add(uint32(1), []byte("0000"))
+	f.Add(uint32(4), []byte("\x00\x00\x00\x0500000\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x010"))
 	f.Add(uint32(3), recordsOf("hello", "", "x"))
 	f.Add(uint32(1<<31), []byte{0, 0, 0, 0})
 	f.Fuzz(func(t *testing.T, count uint32, b []byte) {
