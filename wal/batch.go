@@ -26,6 +26,9 @@ const (
 	kindCheckpoint Kind = 132 // the lane's whole shard table
 	kindFooter     Kind = 133 // the runs of offsets a sealed segment holds
 	kindIndex      Kind = 134 // the sparse index of these runs
+	kindMembers    Kind = 135 // who has copies of the lane
+	kindShare      Kind = 136 // the lane is a copy from here on: shard is its id, base the term, the value its members
+	kindInstall    Kind = 137 // a Snapshot takes the place of all entries
 )
 
 // takesOffsets says whether batches of kind k advance their shard's end.
@@ -68,6 +71,12 @@ type Batch struct {
 
 // End is the offset after the batch.
 func (b *Batch) End() record.Offset { return b.Base + record.Offset(b.Count) }
+
+// Starts reports whether b makes Base the first offset of its shard.
+func (b *Batch) Starts() bool { return b.Kind == kindStart }
+
+// Deletes reports whether b deletes its shard.
+func (b *Batch) Deletes() bool { return b.Kind == kindDelete }
 
 // Extension types. 1-127 are felix's, others are free. Each holds for all records of the batch, as a batch is one
 // publish.

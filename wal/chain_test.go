@@ -63,19 +63,19 @@ func TestTermsAndIndexes(t *testing.T) {
 		r.close()
 	}
 	groups, names, _ := groupsOf(t, dir)
-	var last entryRef
+	var last EntryID
 	indexes := []uint64{0} // of the newest entry, by group
 	fresh := []uint64{1}   // groups that began a term
 	for i, h := range groups {
 		own := len(h.dir) > 0 && h.dir[0].kind == KindRecords
 		if own {
-			last.index, last.term = last.index+1, h.term
+			last.Index, last.Term = last.Index+1, h.term
 		}
-		if h.local == own || h.index != last.index || h.wrote != last.term || h.before != last.sum {
+		if h.local == own || h.index != last.Index || h.wrote != last.Term || h.before != last.Sum {
 			t.Fatalf("group %d of %s: %+v behind %+v", i, names[i], h, last)
 		}
 		last = h.newest()
-		indexes = append(indexes, last.index)
+		indexes = append(indexes, last.Index)
 		if h.sequence != uint64(i+1) || h.commit != indexes[h.durable] {
 			t.Fatalf("group %d of %s: %+v, and %d was durable", i, names[i], h, indexes[h.durable])
 		}
@@ -86,7 +86,7 @@ func TestTermsAndIndexes(t *testing.T) {
 			t.Fatalf("group %d of %s: %+v, terms began with the groups %d", i, names[i], h, fresh)
 		}
 	}
-	if last.index != published || len(fresh) != 12 || names[0] == names[len(names)-1] {
+	if last.Index != published || len(fresh) != 12 || names[0] == names[len(names)-1] {
 		t.Errorf("%d groups end at %+v, terms began with the groups %d", len(groups), last, fresh)
 	}
 }

@@ -49,7 +49,7 @@
 //
 //	kinds       1 records, the only ones with offsets  64 register (a named value of a shard, latest wins)
 //	            128 start  129 truncate  130 delete  131 segment released (base = epoch)
-//	            132 checkpoint  133 footer  134 index
+//	            132 checkpoint  133 footer  134 index;  of copies: 135 members  136 share  137 install
 //	extensions  1 publisher 2 trace 3 expiry (i64 ms) 4 key 5 headers; unknown ones are kept
 //
 //	checkpoint  u32 shards, segments, registers, 0; shards x (id start end lastTime); epochs;
@@ -88,13 +88,18 @@
 // newest entry before it. Recovery compares: a group behind another than it was written behind shows a write that the
 // disk has lost, or a segment of an older copy of the log.
 //
-// Today a lane has one member. It votes for nobody, and what it has synced is committed. Each opening begins a new
-// term.
+// A lane that is alone votes for nobody, and what it has synced is committed. Each opening begins a new term.
 //
-// With several members, a later group will replace entries by an index already seen and a higher term; the file is
-// never cut. Checkpoints and footers will cover committed entries only, so what is replaced always stands behind them,
-// where recovery has all headers (recovery.refs) before it folds. The first version that writes such groups raises the
-// format's version, since this one would take them for lost writes.
+// # Copies
+//
+// A lane that is one copy of several (copy.go) writes what consensus gives it, in segments of version 3. A group with
+// an index that was seen before replaces that entry and all behind it; the file is never cut. Until an entry is
+// committed (pending.go) readers do not see its records, and its starts, deletions and registers do not count: nothing
+// is freed for what can be rolled back. Checkpoints carry the entries that are pending.
+//
+// A copy that is new or far behind takes a Snapshot (entry.go) and goes on from there with holes. Those, and the holes
+// that damage leaves, are filled by shard and offset (fill.go). No file travels, so retention and formats stay each
+// node's affair.
 //
 // # Invariants
 //

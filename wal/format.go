@@ -16,6 +16,8 @@ const (
 	// formatVersion is written into every segment header. From version 2 on, each version reads the one before; others
 	// refuse the lane.
 	formatVersion = 2
+	// copyVersion is the format version of replicated lanes only, so that a standalone broker can still be downgraded.
+	copyVersion = 3
 
 	// blockSize is the alignment of groups. It is the page size of the page cache and the largest unit a
 	// disk is assumed to tear, so no group shares such a unit with an acknowledged one.
@@ -25,6 +27,7 @@ const (
 	groupFixed   = 112        // bytes of the group header before its directory
 	groupEntry   = 88         // where in the header begins what a group's sum covers, up to the end of the directory
 	groupLocal   = 1          // flag: see groupHeader.local
+	groupShared  = 2          // flag: see groupHeader.shared
 	dirEntrySize = 32         // bytes of one directory entry
 	echoSize     = 16         // bytes of one entry of the previous group's ends
 
@@ -47,13 +50,6 @@ func alignUp(n int64) int64 { return (n + blockSize - 1) &^ (blockSize - 1) }
 // A Term counts the openings of a lane, and leaders once a lane has several members.
 type Term uint64
 
-// entryRef names a consensus entry: the newest one that a log holds at some place.
-type entryRef struct {
-	index uint64 // from 1, one more per entry
-	term  Term   // in which it was first written
-	sum   uint32 // checksum of its group's content and of the sum of the entry before it, the same on every copy
-}
-
 // groupHeader is the decoded header of one group. A scan owns it until it moves to the next group.
 type groupHeader struct {
 	lane     uint64
@@ -72,6 +68,7 @@ type groupHeader struct {
 	// local says that the lane wrote the group for itself: marks, checkpoints, footers, moved batches, releases. It is
 	// no consensus entry and repeats index and term of the newest one.
 	local  bool
+	shared bool // the lane is one copy of several: an entry counts once a later commit covers it
 	index  uint64
 	wrote  Term   // term of the entry at index
 	before uint32 // sum of the newest entry before this group
@@ -82,12 +79,18 @@ type groupHeader struct {
 }
 
 // newest is the newest entry once h is written.
-func (h *groupHeader) newest() entryRef {
+func (h *groupHeader) newest() EntryID {
 	if h.local {
-		return entryRef{h.index, h.wrote, h.before}
+		return EntryID{h.index, h.wrote, h.before}
 	}
-	return entryRef{h.index, h.wrote, h.sum}
+	return EntryID{h.index, h.wrote, h.sum}
 }
+
+// replaces says that h is an entry in the place of one up to the index newest.
+func (h *groupHeader) replaces(newest uint64) bool { return h.shared && !h.local && h.index <= newest }
+
+// jumps says that the lane is at another entry behind h, which is none itself.
+func (h *groupHeader) jumps() bool { return len(h.dir) == 1 && h.dir[0].kind >= kindShare }
 
 // dirEntry describes one batch of a group's body.
 type dirEntry struct {
@@ -150,16 +153,11 @@ func appendGroupHeader(dst []byte, h *groupHeader) []byte {
 	if h.local {
 		flags = groupLocal
 	}
-	dst = le.AppendUint32(dst, flags)
-	for i := range h.dir {
-		e := &h.dir[i]
-		dst = le.AppendUint64(dst, e.shard)
-		dst = le.AppendUint64(dst, uint64(e.base))
-		dst = le.AppendUint32(dst, e.count)
-		dst = le.AppendUint32(dst, e.size)
-		dst = le.AppendUint32(dst, e.crc)
-		dst = append(dst, byte(e.kind), e.flags, 0, 0)
+	if h.shared {
+		flags |= groupShared
 	}
+	dst = le.AppendUint32(dst, flags)
+	dst = appendDirectory(dst, h.dir)
 	for _, p := range h.echo {
 		dst = le.AppendUint64(dst, p.shard)
 		dst = le.AppendUint64(dst, uint64(p.end))
@@ -168,6 +166,41 @@ func appendGroupHeader(dst []byte, h *groupHeader) []byte {
 	h.sum, crc = groupSums(dst[start:], groupHeadLen(len(h.dir), 0))
 	le.PutUint32(dst[start+4:], crc)
 	return dst
+}
+
+// entrySum returns what groupSums finds for an entry of a shared lane with an encoded directory.
+func entrySum(index uint64, term Term, before uint32, dir []byte) uint32 {
+	b := le.AppendUint64(le.AppendUint64(make([]byte, 0, groupFixed-groupEntry), index), uint64(term))
+	return crc32.Update(checksum(le.AppendUint32(le.AppendUint32(b, before), groupShared)), castagnoli, dir)
+}
+
+// setChecksums gives each entry of a directory that of its batch.
+func setChecksums(dir []dirEntry, body []byte) {
+	for i := range dir {
+		dir[i].crc, body = checksum(body[:dir[i].size]), body[dir[i].size:]
+	}
+}
+
+// appendDirectory appends the entries to dst. parseDirEntry reads one back.
+func appendDirectory(dst []byte, dir []dirEntry) []byte {
+	for i := range dir {
+		e := &dir[i]
+		dst = le.AppendUint64(dst, e.shard)
+		dst = le.AppendUint64(dst, uint64(e.base))
+		dst = le.AppendUint32(dst, e.count)
+		dst = le.AppendUint32(dst, e.size)
+		dst = le.AppendUint32(dst, e.crc)
+		dst = append(dst, byte(e.kind), e.flags, 0, 0)
+	}
+	return dst
+}
+
+func parseDirEntry(b []byte) (e dirEntry, ok bool) {
+	e = dirEntry{
+		shard: le.Uint64(b), base: record.Offset(le.Uint64(b[8:])), count: le.Uint32(b[16:]),
+		size: le.Uint32(b[20:]), crc: le.Uint32(b[24:]), kind: Kind(b[28]), flags: b[29],
+	}
+	return e, b[30] == 0 && b[31] == 0 && e.end() >= e.base
 }
 
 // Reasons why bytes are not a group header. A scan treats all of them alike.
@@ -207,7 +240,7 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 	entries, echoes := int(le.Uint16(b[60:])), int(le.Uint16(b[62:]))
 	sum, crc := groupSums(b, groupHeadLen(entries, 0))
 	flags := le.Uint32(b[108:])
-	if le.Uint32(b[4:]) != crc || flags&^groupLocal != 0 {
+	if le.Uint32(b[4:]) != crc || flags&^(groupLocal|groupShared) != 0 {
 		return errNoGroup
 	}
 	h.lane, h.epoch, h.salt = le.Uint64(b[8:]), le.Uint64(b[16:]), le.Uint64(b[24:])
@@ -215,16 +248,13 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 	h.written, h.bodyLen = int64(le.Uint64(b[48:])), bodyLen
 	h.term, h.vote, h.commit = Term(le.Uint64(b[64:])), le.Uint64(b[72:]), le.Uint64(b[80:])
 	h.index, h.wrote, h.before = le.Uint64(b[88:]), Term(le.Uint64(b[96:])), le.Uint32(b[104:])
-	h.local, h.sum = flags == groupLocal, sum
+	h.local, h.shared, h.sum = flags&groupLocal != 0, flags&groupShared != 0, sum
 	h.dir, h.echo = h.dir[:0], h.echo[:0]
 	b = b[groupFixed:]
 	var total uint64
 	for range entries {
-		e := dirEntry{
-			shard: le.Uint64(b), base: record.Offset(le.Uint64(b[8:])), count: le.Uint32(b[16:]),
-			size: le.Uint32(b[20:]), crc: le.Uint32(b[24:]), kind: Kind(b[28]), flags: b[29],
-		}
-		if b[30] != 0 || b[31] != 0 || e.end() < e.base {
+		e, ok := parseDirEntry(b)
+		if !ok {
 			return errNoGroup
 		}
 		total += uint64(e.size)
@@ -302,7 +332,7 @@ func parseSegmentHeader(b []byte, h *segmentHeader) error {
 	h.lane, h.epoch, h.salt = le.Uint64(b[16:]), le.Uint64(b[24:]), le.Uint64(b[32:])
 	h.size, h.created = int64(le.Uint64(b[40:])), int64(le.Uint64(b[48:]))
 	h.recycled = h.flags&segmentRecycled != 0
-	if h.version != formatVersion {
+	if h.version != formatVersion && h.version != copyVersion {
 		return nil // the caller refuses it by number; other fields may mean something else
 	}
 	if h.size < segmentDataStart+2*blockSize || h.size%blockSize != 0 || le.Uint32(b[12:]) != 0 {

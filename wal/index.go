@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sort"
 	"sync"
+	"sync/atomic"
 
 	"felix/wal/record"
 )
@@ -19,6 +20,14 @@ type index struct {
 	// unsynced holds, per shard, the end it had before the first group that was written without a sync since the
 	// last one. When the lane is poisoned the ends fall back to these.
 	unsynced map[uint64]record.Offset
+
+	// Of a lane that is one copy of several; see pending.go.
+	self    uint64          // id of the copy; 0 while the lane is alone
+	members []byte          // as committed
+	terms   []EntryID       // see Snapshot
+	pending []*pendingEntry // behind the last of terms, without gaps
+	known   atomic.Uint64   // committed, as the owner has said; the lane's goroutine follows
+	rotten  []Lack          // found by reads, which take mu to add to it
 }
 
 // shardIndex is one shard's place in the lane.
@@ -32,6 +41,7 @@ type shardIndex struct {
 	cuts       uint64 // how often places of offsets were taken back; a Reader that stands over one looks again
 	registers  []register
 	echoed     uint64 // sequence of the group whose echo already names this shard
+	awaited    uint64 // and of the pending one that does
 }
 
 // extent is a range of offsets whose batches stand in one segment in order.
@@ -74,7 +84,18 @@ func (x *index) shard(id uint64) *shardIndex {
 // apply folds one batch, which stands as directory entry i of the group at pos of seg, into the index. It is the only
 // meaning the log has: recovery and the running lane both come here. Caller holds mu for writing.
 func (x *index) apply(b *Batch, size uint32, seg *segment, pos int64, i int) {
+	if b.moved {
+		x.healed(b)
+	}
 	switch b.Kind {
+	case kindMembers:
+		x.members = b.Records
+	case kindShare:
+		x.share(b.Shard, Term(b.Base), b.Records)
+	case kindInstall:
+		if to, err := ParseSnapshot(b.Records); err == nil { // whoever stored it has parsed it
+			x.install(to)
+		}
 	case KindRegister:
 		s := x.shard(b.Shard)
 		r := register{b.Slot, uint16(i), size, seg, pos, b.Base}
@@ -366,6 +387,9 @@ func (x *index) reconcile(c *checkpoint, lookup func(epoch uint64) *segment) {
 	if lookup == nil {
 		return
 	}
+	for _, s := range x.shards {
+		s.registers = nil // of a segment that was scanned
+	}
 	for i := range c.registers {
 		r := &c.registers[i]
 		s := x.shard(r.shard)
@@ -383,8 +407,13 @@ func (x *index) table() *checkpoint {
 		for _, r := range s.registers {
 			if r.seg != nil {
 				c.registers = append(c.registers, tableRegister{id, r.slot, r.entry, r.seg.epoch, r.pos, r.offset})
+			} else if x.self != 0 { // another copy has it
+				c.registers = append(c.registers, tableRegister{shard: id, slot: r.slot, offset: r.offset})
 			}
 		}
+	}
+	if x.self != 0 {
+		c.copy = x.appendCopy(nil)
 	}
 	return c
 }

@@ -127,7 +127,7 @@ func (v *Verification) segment(r *recovery, s *segment) error {
 	}
 	later := r.lastSegment != nil && s.epoch < r.lastSegment.epoch
 	var sequence uint64
-	var newest entryRef
+	var newest EntryID
 	end := int64(segmentDataStart)
 	for pos := end; ; {
 		g, err := sc.next(pos)
@@ -140,11 +140,14 @@ func (v *Verification) segment(r *recovery, s *segment) error {
 		if g.skipped > 0 {
 			v.report(r.damageBefore(s, pos, g))
 		}
-		if sequence > 0 && g.skipped == 0 && (g.sequence != sequence+1 || g.before != newest.sum) {
+		behind := g.before == newest.Sum || g.replaces(newest.Index)
+		if sequence > 0 && g.skipped == 0 && (g.sequence != sequence+1 || !behind) {
 			v.report(Damage{Lane: r.lane, Segment: s.name, Byte: g.pos,
 				Reason: fmt.Sprintf("group %d was not written behind this group %d", g.sequence, sequence)})
 		}
-		sequence, newest = g.sequence, g.newest()
+		if sequence, newest = g.sequence, g.newest(); g.jumps() {
+			sequence = 0
+		}
 		v.Groups++
 		_ = g.batches(func(_ int, b *Batch, _ uint32) error {
 			v.Batches++

@@ -246,6 +246,9 @@ func (l *Lane) makeSegment() (*segment, error) {
 	}
 	h := segmentHeader{version: formatVersion, lane: l.opts.Lane, epoch: k.lastEpoch + 1, salt: l.opts.Rand(),
 		size: size, created: l.now().UnixMicro(), log: k.log}
+	if l.shared.Load() {
+		h.version = copyVersion
+	}
 	name := segmentName(h.epoch)
 	f, temp, err := l.openSpare(&h)
 	if err != nil {

@@ -28,6 +28,16 @@ type Lane struct {
 	inFlight int          // groups handed over and not drained
 	closed   bool
 
+	// Owner, of a lane that is one copy of several.
+	proposed []*openGroup // take no more, and are not completed; oldest first
+	sealed   int          // of these, consensus has the first so many
+	stored   int          // see Stored
+	crowded  bool         // see Crowd
+	hold     atomic.Int64 // see HoldOffCore; until when, in Unix nanoseconds
+
+	shared  atomic.Bool   // it is such a lane
+	settled atomic.Uint64 // see Settled
+
 	// Between the owner and the lane's goroutine. Both channels hold every group there is, so sends never block.
 	work chan *openGroup
 	done chan *openGroup
@@ -75,7 +85,7 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 		return nil, nil, err
 	}
 	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, ends: map[uint64]*shardTail{}, stop: make(chan struct{}),
-		work: make(chan *openGroup, opts.Groups), done: make(chan *openGroup, opts.Groups)}
+		work: make(chan *openGroup, maxWrites), done: make(chan *openGroup, maxWrites)}
 	for range opts.Groups {
 		l.free = append(l.free, &openGroup{})
 	}
@@ -142,10 +152,7 @@ func (l *Lane) AppendPair(first, second *Batch, mode Mode, firstToken, secondTok
 // takes, now or later: such batches go on while the disk is full. The errors are those of Append. Unreserve gives back
 // what no batch needs.
 func (l *Lane) Reserve(bytes int, frees bool) error {
-	if l.closed {
-		return ErrClosed
-	}
-	if err := l.Err(); err != nil {
+	if err := l.usable(); err != nil {
 		return err
 	}
 	if bytes > l.opts.MaxBatchBytes {
@@ -156,6 +163,14 @@ func (l *Lane) Reserve(bytes int, frees bool) error {
 		use = forUpkeep
 	}
 	return l.promise(int64(bytes), use)
+}
+
+// usable says why the lane takes nothing any more.
+func (l *Lane) usable() error {
+	if l.closed {
+		return ErrClosed
+	}
+	return l.Err()
 }
 
 // Unreserve gives back what Reserve promised.
@@ -265,10 +280,7 @@ func (l *Lane) End(shard uint64) (record.Offset, bool) {
 // makeRoom has an open group that takes n batches of size bytes in all, and promises what they cost. reserved is
 // promised already.
 func (l *Lane) makeRoom(n, size int, reserved int64, use roomUse) error {
-	if l.closed {
-		return ErrClosed
-	}
-	if err := l.Err(); err != nil {
+	if err := l.usable(); err != nil {
 		return err
 	}
 	if g := l.open; g != nil && len(g.dir) > 0 &&
@@ -313,6 +325,9 @@ func useOf(b *Batch) roomUse {
 
 // promise reserves cost bytes of log, or says why not. A cost below 0 gives back.
 func (l *Lane) promise(cost int64, use roomUse) error {
+	if l.crowded && use == forRecords && cost > 0 {
+		return ErrDiskFull
+	}
 	total := l.promised.Add(cost)
 	extra := int64(0)
 	if use == forControl {
@@ -341,15 +356,19 @@ func (l *Lane) controlReserve() int64 { return min(64<<10, l.opts.SegmentBytes/1
 // Commit hands the open group to the lane's goroutine when nothing is there; otherwise what is appended meanwhile joins
 // the group, and the owner commits again after Drain, when it has appended what the completions let in.
 func (l *Lane) Commit() {
-	if l.open == nil || len(l.open.dir) == 0 || l.inFlight > 0 {
+	if l.open == nil || len(l.open.dir) == 0 || l.inFlight > 0 || l.shared.Load() {
 		return
 	}
 	l.handOver()
 }
 
 func (l *Lane) handOver() {
-	l.inFlight++
-	l.work <- l.open
+	if l.shared.Load() {
+		l.proposed = append(l.proposed, l.open)
+	} else {
+		l.inFlight++
+		l.work <- l.open
+	}
 	l.open = nil
 }
 
@@ -370,17 +389,26 @@ func (l *Lane) Drain(s Sink) int {
 		select {
 		case g := <-l.done:
 			l.inFlight--
-			for i := range g.dir {
-				s.OnDurable(g.dir[i].shard, g.upTo[i], g.tokens[i], g.err)
+			if g.write == nil {
+				n += len(g.dir)
+				l.complete(g, s)
+			} else if g.err == nil {
+				l.stored++
 			}
-			n += len(g.dir)
-			g.reset(l.opts.MaxGroupBytes)
-			l.free = append(l.free, g)
 			continue
 		default:
 		}
 		return n
 	}
+}
+
+// complete gives s the completions of a group, whose buffer is free then.
+func (l *Lane) complete(g *openGroup, s Sink) {
+	for i := range g.dir {
+		s.OnDurable(g.dir[i].shard, g.upTo[i], g.tokens[i], g.err)
+	}
+	g.reset(l.opts.MaxGroupBytes)
+	l.free = append(l.free, g)
 }
 
 // Err returns the error that poisoned the lane, nil while it works. Any goroutine may call it.
@@ -416,6 +444,11 @@ func (l *Lane) Close() error {
 	close(l.work)
 	close(l.stop)
 	l.ended.Wait()
+	if l.shared.Load() { // a copy can go while the broker runs, and readers with it
+		l.idx.mu.Lock()
+		clear(l.idx.shards)
+		l.idx.mu.Unlock()
+	}
 	l.closeFiles()
 	if err := l.lock.Close(); err != nil && l.Err() == nil {
 		return fmt.Errorf("wal: unlock %s: %w", l.dir, err)

@@ -11,7 +11,7 @@ import (
 func (l *Lane) recover() (*Recovered, error) {
 	r := recovery{fs: l.fs, dir: l.dir, lane: l.opts.Lane}
 	l.keep.wake = make(chan struct{}, 1)
-	l.w.jobs = make(chan *job)
+	l.w.jobs, l.w.commits = make(chan *job), make(chan struct{}, 1)
 	l.w.backend = syncBackend{}
 	err := r.load()
 	l.idx, l.keep.pool = r.idx, r.pool
@@ -39,7 +39,13 @@ func (l *Lane) recover() (*Recovered, error) {
 		}
 	}
 	l.keep.log = r.rec.Log
-	r.rec.Term++
+	if l.w.shared = r.rec.Copy != 0; l.w.shared { // consensus begins its terms
+		l.becomeCopy()
+		l.w.vote, l.w.commit = r.rec.Vote, l.idx.committed().Index
+		l.settled.Store(l.w.commit)
+	} else {
+		r.rec.Term++
+	}
 	l.keep.lastEpoch = 0
 	for _, s := range r.segments {
 		l.keep.lastEpoch = max(l.keep.lastEpoch, s.epoch)

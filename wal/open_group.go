@@ -9,10 +9,11 @@ type openGroup struct {
 	dir    []dirEntry
 	tokens []uint64 // parallel to dir
 	upTo   []record.Offset
-	sync   bool  // holds an OnCommit batch
-	timed  bool  // holds a Periodic batch
-	cost   int64 // room promised to it
-	err    error // set by the lane's goroutine
+	sync   bool   // holds an OnCommit batch
+	timed  bool   // holds a Periodic batch
+	cost   int64  // room promised to it
+	err    error  // set by the lane's goroutine
+	write  *Write // what Store was given, with its batches packed in body; nil for appends
 }
 
 func (g *openGroup) reset(maxBody int) {

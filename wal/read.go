@@ -114,11 +114,11 @@ func (l *Lane) ContentsOffCore(shard uint64) (c Contents) {
 	if s == nil {
 		return c
 	}
-	c.Start, c.End = s.start, s.end
-	if s.start == s.end {
+	c.Start, c.End = s.start, l.idx.visible(s)
+	if c.Start == c.End {
 		return c
 	}
-	c.Last, c.Records = s.lastTime, s.records()
+	c.Last, c.Records = s.lastTime, s.records()-uint64(s.end-c.End)
 	for i := range s.extents {
 		c.Bytes += s.extents[i].live(s.start)
 	}
@@ -136,7 +136,7 @@ func (l *Lane) rangeAndCuts(shard uint64) (start, visible record.Offset, cuts ui
 	if s == nil {
 		return 0, 0, 0, false
 	}
-	return s.start, s.end, s.cuts, true
+	return s.start, l.idx.visible(s), s.cuts, true
 }
 
 // errTakenBack ends a Read whose shard was truncated, or fell back to the last sync, since it began. What it was about
@@ -184,6 +184,9 @@ func (r *Reader) Read(lim Limits) ([]Batch, error) {
 		r.leave()
 		if err == errTakenBack {
 			return nil, nil
+		}
+		if d, ok := err.(*DamageError); ok && d.Segment != "" {
+			r.l.noteRotten(Lack{Shard: r.shard, From: d.From, To: min(d.To, end)})
 		}
 		return nil, err
 	}
@@ -313,7 +316,7 @@ func (r *Reader) locate(at record.Offset) error {
 		}
 	}
 	r.seg, r.limit, r.pos = seg, limit, int64(entry.block)*blockSize
-	if n := int(min(r.window, alignUp(seg.size))); len(r.sc.win) < n {
+	if n := int(min(r.window, alignUp(seg.size/8))); len(r.sc.win) < n {
 		r.sc.win = make([]byte, n)
 	}
 	// What the window holds from before may have been written since. Up to limit everything is there now.

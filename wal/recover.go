@@ -33,6 +33,13 @@ type Recovered struct {
 	ScannedBytes int64    `json:"scanned_bytes"` // read to get here
 	Groups       int      `json:"groups"`        // scanned
 	Sequence     uint64   `json:"sequence"`      // of the last group kept
+
+	// Copy is the id of a lane that is one copy of several, else 0. Its Term is the last one that it has answered in.
+	Copy    uint64  `json:"copy,omitempty"`
+	Vote    uint64  `json:"-"`
+	Pending []Entry `json:"-"` // not known to be committed
+	// Broken reports damage to more than records: the copy no longer knows what it has acknowledged.
+	Broken bool `json:"-"`
 }
 
 // Cut says where a torn end was cut off. Nothing in it was acknowledged as durable.
@@ -85,7 +92,8 @@ type recovery struct {
 	sequence    uint64
 	durable     uint64
 	term        Term // newest one seen, also behind the cut
-	newest      entryRef
+	keptTerm    Term // of the last kept group
+	newest      EntryID
 	echo        []shardEnd
 	outdated    map[groupPlace]bool // groups that are read as if they were not there, see behind
 	rec         Recovered
@@ -104,6 +112,7 @@ type groupRef struct {
 	durable  uint64
 	before   uint32
 	bad      bool
+	entry    uint64 // index of an entry that may replace others, else 0
 }
 
 // load reads the directory into r. The caller closes the segments' files.
@@ -144,7 +153,7 @@ func (r *recovery) read() error {
 	r.lostEnd()
 	r.report()
 	r.quarantine()
-	return nil
+	return r.reportCopy()
 }
 
 // list opens every segment and refuses what cannot be a lane's directory.
@@ -206,9 +215,9 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 	case hdr.version < formatVersion:
 		return refuse("segment %s has format version %d, which this program does not read; consume what you need with "+
 			"the version of felix that wrote it, then start this one with an empty data directory", path, hdr.version)
-	case hdr.version > formatVersion:
+	case hdr.version > copyVersion:
 		return refuse("segment %s has format version %d and this program reads version %d; "+
-			"start the version of felix that wrote it", path, hdr.version, formatVersion)
+			"start the version of felix that wrote it", path, hdr.version, copyVersion)
 	case hdr.epoch != epoch:
 		return refuse("segment %s says inside that it is %s; rename it back", path, segmentName(hdr.epoch))
 	case !r.anyLane && hdr.lane != r.lane:
@@ -320,6 +329,7 @@ func (r *recovery) foldOlder(base int) error {
 		}
 	}
 	r.idx.reconcile(r.table, func(e uint64) *segment { return r.byEpoch[e] })
+	r.restoreCopy(r.table.copy)
 	return nil
 }
 
@@ -389,7 +399,10 @@ func (r *recovery) foldNewer(base int) error {
 				pos = g.pos + g.diskLen()
 				continue
 			}
-			ref := groupRef{s, g.pos, g.diskLen(), g.sequence, g.durable, g.before, g.bad > 0}
+			ref := groupRef{s, g.pos, g.diskLen(), g.sequence, g.durable, g.before, g.bad > 0, 0}
+			if g.shared && !g.local {
+				ref.entry = g.index
+			}
 			if intact && (ref.bad || !r.follows(&ref)) {
 				intact = false
 			}
@@ -431,7 +444,7 @@ var errOutdated = errors.New("wal: a group is not the one that the next was writ
 // the last write to that place, and an older group stands there whose records were never acknowledged. Recovery then
 // starts over without it, so that the place is reported as damage.
 func (r *recovery) behind(ref *groupRef) error {
-	if r.lastSegment == nil || ref.before == r.newest.sum {
+	if r.lastSegment == nil || ref.before == r.newest.Sum || ref.entry > 0 && ref.entry <= r.newest.Index {
 		return nil
 	}
 	r.outdated[groupPlace{r.lastSegment.epoch, r.lastPos}] = true
@@ -450,12 +463,17 @@ func (r *recovery) keep(ref *groupRef, g *group) {
 		ref.seg.footerPos = g.pos
 	}
 	r.fold(ref.seg, g, func(uint64) bool { return true })
+	r.keptTerm, r.rec.Vote = g.term, g.vote
+	if g.jumps() {
+		r.newest, r.rec.Broken = r.idx.committed(), g.bad > 0
+	}
 	r.echo = r.idx.echoOf(r.echo[:0], g.dir, g.sequence)
 }
 
 // fold applies the batches of g. Entries that do not read back leave holes and are reported.
 func (r *recovery) fold(s *segment, g *group, keep func(uint64) bool) {
 	s.count(&g.groupHeader)
+	pending := r.idx.begin(&g.groupHeader, s, g.pos)
 	_ = g.batches(func(i int, b *Batch, size uint32) error {
 		switch b.Kind {
 		case kindRelease:
@@ -470,7 +488,7 @@ func (r *recovery) fold(s *segment, g *group, keep func(uint64) bool) {
 			}
 		default:
 			if keep(b.Shard) {
-				r.idx.apply(b, size, s, g.pos, i)
+				r.idx.take(pending, b, size, s, g.pos, i)
 			}
 			if b.Kind.takesOffsets() && !b.moved {
 				delete(r.suspect, b.Shard)

@@ -16,7 +16,8 @@ func (r *recovery) checkChain() error {
 		if r.headerAt(s, segmentDataStart, &first) && before != nil {
 			follows := first.sequence > last.sequence && first.written >= last.written
 			if before.epoch+1 == s.epoch {
-				follows = follows && first.sequence == last.sequence+1 && first.before == last.before
+				follows = follows && first.sequence == last.sequence+1 &&
+					(first.before == last.before || first.replaces(footer.index))
 			}
 			if !follows {
 				return fmt.Errorf("wal: segment %s/%s begins with group %d of %s and %s ends with group %d of %s, so "+

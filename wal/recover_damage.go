@@ -45,6 +45,7 @@ func (r *recovery) foldDamaged() error {
 			return fmt.Errorf("wal: read segment %s byte %d again: %w", ref.seg.name, ref.pos, err)
 		}
 		if gap {
+			r.rec.Broken = true
 			d := r.damageBefore(ref.seg, segmentDataStart, g)
 			if last := r.lastSegment; last != nil && (last == ref.seg || ref.pos == segmentDataStart) {
 				d.Segment, d.Byte, d.Bytes = last.name, last.pos, ref.pos-last.pos
@@ -112,6 +113,7 @@ func (r *recovery) lostEnd() {
 			return // whatever was cut off was behind the log's end
 		}
 	}
+	r.rec.Broken = true
 	for _, s := range r.idx.shards {
 		s.end += lostOffsets
 	}
@@ -155,7 +157,9 @@ func (r *recovery) badEntry(s *segment, g *group, i int, keep func(uint64) bool)
 		}
 	case e.kind == kindCheckpoint || e.kind == kindFooter || e.kind == kindIndex:
 		d.Reason = "checksum of derived data does not match"
+		r.rec.Broken = r.rec.Broken || r.table == nil
 	default:
+		r.rec.Broken = true
 		d.Reason = fmt.Sprintf("checksum of a record of kind %d does not match", e.kind)
 		d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.base)}
 	}
@@ -164,7 +168,7 @@ func (r *recovery) badEntry(s *segment, g *group, i int, keep func(uint64) bool)
 
 // report turns the index into the caller's view and names the holes that no damage explains yet.
 func (r *recovery) report() {
-	r.rec.Log, r.rec.Term, r.rec.Index, r.rec.Sequence = r.log, r.term, r.newest.index, r.sequence
+	r.rec.Log, r.rec.Term, r.rec.Index, r.rec.Sequence = r.log, r.term, r.newest.Index, r.sequence
 	if r.lastSegment != nil {
 		r.rec.Written = r.lastSegment.lastTime
 	}

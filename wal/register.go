@@ -29,6 +29,7 @@ func (l *Lane) RegisterOffCore(shard uint64, slot uint8) (value []byte, offset r
 	value, good, err := at.read(shard)
 	if err == nil && !good {
 		at.seg.damaged.Store(true)
+		l.noteRotten(Lack{Shard: shard, From: at.offset, Slot: slot})
 		err = &DamageError{Shard: shard, From: at.offset, To: at.offset, Segment: at.seg.name, Byte: at.pos,
 			Reason: fmt.Sprintf("register %d does not read back", slot)}
 	}

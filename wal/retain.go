@@ -42,18 +42,23 @@ func (l *Lane) reclaim() error {
 }
 
 // sealedSegments lists the segments that may be freed, oldest first. It is the one place that bounds what is freed and
-// moved: a segment with damage stays while any shard of the lane misses offsets.
+// moved: a segment with damage stays while any shard of the lane misses offsets, and one with entries that are
+// not committed.
 func (l *Lane) sealedSegments() []*segment {
 	holes := l.idx.anyHole()
 	l.keep.mu.Lock()
-	defer l.keep.mu.Unlock()
 	var out []*segment
 	for _, s := range l.keep.segments[:len(l.keep.segments)-1] {
 		if !holes || !s.damaged.Load() {
 			out = append(out, s)
 		}
 	}
-	return out
+	l.keep.mu.Unlock()
+
+	x := l.idx
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	return slices.DeleteFunc(out, func(s *segment) bool { return x.awaitsIn(s) })
 }
 
 func (x *index) anyHole() bool {

@@ -36,7 +36,7 @@ const scanWindow = 1 << 20
 
 func newScanner(f io.ReaderAt, h *segmentHeader, fileSize int64) *scanner {
 	return &scanner{f: f, h: h, end: min(h.size-blockSize, fileSize),
-		win: make([]byte, min(scanWindow, alignUp(h.size)))}
+		win: make([]byte, min(scanWindow, alignUp(h.size/8)))}
 }
 
 func (s *segment) scanner() (*scanner, error) {

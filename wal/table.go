@@ -12,6 +12,7 @@ type checkpoint struct {
 	shards    []tableShard
 	segments  []uint64 // epochs that hold log, oldest first; one that is missing on disk is damage
 	registers []tableRegister
+	copy      []byte // see index.appendCopy; empty while the lane is alone
 }
 
 type tableShard struct {
@@ -42,7 +43,7 @@ func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 	dst = le.AppendUint32(dst, uint32(len(c.shards)))
 	dst = le.AppendUint32(dst, uint32(len(c.segments)))
 	dst = le.AppendUint32(dst, uint32(len(c.registers)))
-	dst = le.AppendUint32(dst, 0)
+	dst = le.AppendUint32(dst, uint32(len(c.copy)))
 	for i := range c.shards {
 		s := &c.shards[i]
 		dst = le.AppendUint64(dst, s.id)
@@ -62,7 +63,7 @@ func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 		dst = le.AppendUint16(dst, r.entry)
 		dst = append(dst, r.slot, 0, 0, 0, 0, 0)
 	}
-	return dst
+	return append(dst, c.copy...)
 }
 
 // parseCheckpoint decodes p, which the checkpoint must fill. Memory is bounded by len(p).
@@ -71,8 +72,8 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 		return errBadTable
 	}
 	shards, segments, registers := uint64(le.Uint32(p)), uint64(le.Uint32(p[4:])), uint64(le.Uint32(p[8:]))
-	if le.Uint32(p[12:]) != 0 ||
-		uint64(len(p)) != checkpointFixed+shards*tableShardSize+segments*8+registers*tableRegisterSize {
+	lists := shards*tableShardSize + segments*8 + registers*tableRegisterSize
+	if uint64(len(p)) != checkpointFixed+lists+uint64(le.Uint32(p[12:])) {
 		return errBadTable
 	}
 	p = p[checkpointFixed:]
@@ -103,6 +104,7 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 			entry: le.Uint16(p[32:]), slot: p[34]})
 		p = p[tableRegisterSize:]
 	}
+	c.copy = append(c.copy, p...)
 	return nil
 }
 

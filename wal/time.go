@@ -51,7 +51,7 @@ func (l *Lane) beforeTime(shard uint64, t int64) (from, end record.Offset, err e
 		x.mu.RUnlock()
 		return 0, 0, fmt.Errorf("%w: %d", ErrUnknownShard, shard)
 	}
-	start, end := s.start, s.end
+	start, end := s.start, l.idx.visible(s)
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].maxTime >= t })
 	if i == len(s.extents) {
 		x.mu.RUnlock()
@@ -110,7 +110,7 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 		x.mu.RUnlock()
 		return 0, fmt.Errorf("%w: %d", ErrUnknownShard, shard)
 	}
-	start, end := s.start, s.end
+	start, end := s.start, l.idx.visible(s)
 	to := start
 	var split *segment // holds the extent that the size bound falls into
 	var splitAt extent

@@ -14,8 +14,13 @@ type writer struct {
 	durable  uint64 // highest sequence known to be on disk
 	opened   uint64 // sequence that recovery ended with
 	term     Term   // of this opening
-	newest   entryRef
+	newest   EntryID
 	commit   uint64 // highest index known to be committed: with one member, the newest one on disk
+	shared   bool   // see groupHeader
+	vote     uint64
+	entry    *Entry        // that is being stored; nil for a group of the owner
+	held     []*openGroup  // stored, and not synced
+	commits  chan struct{} // SetCommit has said more; holds one
 	echo     []shardEnd
 	// unproven says that the last group holds data and nothing after it on disk says that it was durable.
 	unproven    bool
@@ -34,12 +39,17 @@ type writer struct {
 }
 
 // synced notes that every written group is on disk.
-func (w *writer) synced() { w.durable, w.commit = w.sequence, w.newest.index }
+func (w *writer) synced() {
+	if w.durable = w.sequence; !w.shared {
+		w.commit = w.newest.Index
+	}
+}
 
 // job is work that the keeper asks of the lane's goroutine: batches that it made (moved ones, releases), or a sync.
 type job struct {
 	batches []Batch
 	from    *segment // moved batches must still stand here, otherwise they are left out
+	fill    bool     // they come from another copy
 	reserve bool
 	reply   chan error // holds one
 }
@@ -71,6 +81,11 @@ func (l *Lane) writeLoop() {
 			continue
 		default:
 		}
+		if len(w.commits) > 0 { // before a job, whatever select would choose: a simulation runs the same way twice
+			<-w.commits
+			l.onCommit()
+			continue
+		}
 		select {
 		case g, ok := <-l.work:
 			if !ok {
@@ -82,6 +97,8 @@ func (l *Lane) writeLoop() {
 			j.reply <- l.runJob(j)
 			l.armIdle()
 			l.opts.Notify() // an append may have been refused for the room that this held for a moment
+		case <-w.commits:
+			l.onCommit()
 		case <-w.syncTimer.C:
 			w.syncArmed = false
 			l.syncActive()
@@ -92,6 +109,12 @@ func (l *Lane) writeLoop() {
 	}
 }
 
+func (l *Lane) onCommit() {
+	l.settle()
+	l.armIdle()
+	l.opts.Notify()
+}
+
 func stoppedTimer() *time.Timer {
 	t := time.NewTimer(time.Hour)
 	t.Stop()
@@ -100,6 +123,10 @@ func stoppedTimer() *time.Timer {
 
 // writeOpen writes an owner's group and gives it back.
 func (l *Lane) writeOpen(g *openGroup) {
+	if g.write != nil {
+		l.store(g)
+		return
+	}
 	cost := g.cost
 	if err := l.Err(); err != nil {
 		g.err = err
@@ -135,6 +162,14 @@ func (l *Lane) armIdle() {
 // writeGroup writes one group at the tail, rolling first when it does not fit, and applies it to the index. With sync
 // it returns after the group, and all before it, is on disk. An error has poisoned the lane.
 func (l *Lane) writeGroup(dir []dirEntry, body []byte, sync bool) error {
+	if err := l.rollFor(dir, body); err != nil {
+		return err
+	}
+	return l.put(dir, body, sync, false)
+}
+
+// rollFor goes on in the next segment if a group does not fit into the active one.
+func (l *Lane) rollFor(dir []dirEntry, body []byte) error {
 	w := &l.w
 	need := alignUp(int64(groupHeadLen(len(dir), len(w.echo))) + int64(len(body)))
 	if need+int64(len(dir))*echoSize > w.active.room(len(dir)) {
@@ -142,24 +177,27 @@ func (l *Lane) writeGroup(dir []dirEntry, body []byte, sync bool) error {
 			return l.fail(err)
 		}
 	}
-	return l.put(dir, body, sync, false)
+	return nil
 }
 
 // put writes one group into the active segment, where the caller has seen that it fits. local is groupHeader.local.
 func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
 	w, seg := &l.w, l.w.active
 	sync = sync || w.durable == w.opened // nothing follows a new term before it is on disk
-	off := 0
-	for i := range dir {
-		dir[i].crc = checksum(body[off : off+int(dir[i].size)])
-		off += int(dir[i].size)
+	if w.entry == nil {                  // an entry comes with them
+		setChecksums(dir, body)
 	}
 	now := l.now()
 	w.lastWritten = max(w.lastWritten, now.UnixMicro())
 	h := groupHeader{lane: seg.lane, epoch: seg.epoch, salt: seg.salt, sequence: w.sequence + 1, durable: w.durable,
 		written: w.lastWritten, bodyLen: uint32(len(body)), term: w.term, commit: w.commit, local: local,
-		index: w.newest.index, wrote: w.newest.term, before: w.newest.sum, dir: dir, echo: w.echo}
-	if !local {
+		index: w.newest.Index, wrote: w.newest.Term, before: w.newest.Sum, dir: dir, echo: w.echo, vote: w.vote,
+		shared: w.shared}
+	switch {
+	case local:
+	case h.shared:
+		h.index, h.wrote, h.before = w.entry.Index, w.entry.Term, l.idx.sumBefore(w.entry.Index)
+	default:
 		h.index, h.wrote = h.index+1, w.term
 	}
 	w.head = appendGroupHeader(w.head[:0], &h)
@@ -198,7 +236,7 @@ func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
 	w.sinceTable += size
 	seg.lastTime = w.lastWritten
 	seg.count(&h)
-	if err := l.applyGroup(dir, body, pos, sync); err != nil {
+	if err := l.applyGroup(&h, body, pos, sync); err != nil {
 		return err
 	}
 	seg.pos = pos + size
@@ -207,22 +245,27 @@ func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
 }
 
 // applyGroup makes the group visible.
-func (l *Lane) applyGroup(dir []dirEntry, body []byte, pos int64, sync bool) error {
+func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) error {
 	w, x := &l.w, l.idx
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	off, cleanup := 0, false
+	dir, pending := h.dir, x.begin(h, w.active, pos)
+	off, cleanup := 0, h.jumps()
 	for i := range dir {
 		e := &dir[i]
 		if err := parseBatch(body[off:off+int(e.size)], &w.parsed); err != nil {
 			panic(fmt.Sprintf("BUG: wal: group %d entry %d written and not readable", w.sequence, i))
 		}
 		off += int(e.size)
-		if !sync && e.kind < kindRelease {
+		if !sync && !h.shared && e.kind < kindRelease {
 			x.noteUnsynced(e.shard)
 		}
 		cleanup = cleanup || e.kind >= kindStart && e.kind <= kindDelete
-		x.apply(&w.parsed, e.size, w.active, pos, i)
+		x.take(pending, &w.parsed, e.size, w.active, pos, i)
+	}
+	if h.jumps() {
+		w.newest, w.commit, w.shared = x.committed(), x.committed().Index, x.self != 0
+		l.settled.Store(w.commit)
 	}
 	if sync {
 		clear(x.unsynced)
@@ -343,6 +386,7 @@ func (l *Lane) claim(cost int64, reserve bool) bool {
 // checkpoint.
 func (l *Lane) mark() {
 	w := &l.w
+	l.settle()
 	if l.Err() != nil || !w.unproven {
 		return
 	}
@@ -393,10 +437,11 @@ func (l *Lane) runJob(j *job) error {
 		return err
 	}
 	w := &l.w
+	l.settle()
 	w.jobBody, w.jobDir = w.jobBody[:0], w.jobDir[:0]
 	for i := range j.batches {
 		b := &j.batches[i]
-		if j.from != nil && !l.standsIn(b, j.from) {
+		if j.from != nil && !l.standsIn(b, j.from) || j.fill && !l.wants(b) {
 			continue
 		}
 		from := len(w.jobBody)

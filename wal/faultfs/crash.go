@@ -42,8 +42,8 @@ func (d *Disk) Crash(s Survival, rng *rand.Rand) *Disk {
 		}
 		names[op.name] = op.ino
 	}
-	for name, ino := range names {
-		c := ino.crash(s, rng)
+	for _, name := range slices.Sorted(maps.Keys(names)) {
+		c := names[name].crash(s, rng)
 		out.live[name], out.durable[name] = c, c
 	}
 	return out
