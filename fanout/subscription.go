@@ -64,9 +64,10 @@ const (
 	Unsubscribed           // Topic.Unsubscribe; what was queued is gone
 	Failed                 // the log cannot be read from where it stands: Subscription.Err
 	Lagged                 // EndOnDrop, and a frame found no room; it begins at Stats.Next
+	Moved                  // another broker serves the shard, from Stats.Next on
 )
 
-var reasonNames = []string{"not_ended", "deleted", "unsubscribed", "failed", "lagged"}
+var reasonNames = []string{"not_ended", "deleted", "unsubscribed", "failed", "lagged", "moved"}
 
 // String returns the name in log lines.
 func (r EndReason) String() string { return record.NameOf(reasonNames, r) }

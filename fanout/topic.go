@@ -539,18 +539,21 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 }
 
 // Close ends every subscription with Deleted, after what is queued. Appends are no longer held back; the gate is not told.
-func (t *Topic) Close(l *core.Loop) {
+func (t *Topic) Close(l *core.Loop) { t.End(l, Deleted) }
+
+// End ends every subscription behind what is queued. Unless the stream was deleted there may be others later.
+func (t *Topic) End(l *core.Loop, why EndReason) {
 	l.AssertOwner()
 	for i, s := range t.subs {
 		t.subs[i] = nil
 		s.topic, s.holds = nil, false
 		l.Disarm(&s.timer)
-		s.ended.Store(uint32(Deleted))
+		s.ended.Store(uint32(why))
 		s.state.Store(uint32(Ended))
 		t.local.burst.add(s)
 	}
 	t.local.burst.wake()
-	t.subs, t.cursors, t.holding, t.closed = nil, 0, 0, true
+	t.subs, t.cursors, t.holding, t.closed = nil, 0, 0, why == Deleted
 }
 
 // Books adds up the records of all subscriptions so far. They balance exactly only while no writer takes.

@@ -39,7 +39,8 @@ type account struct {
 	counts tenantCounts
 	first  sync.Once // of Server.enter
 
-	connections, subscriptions atomic.Int64 // open ones
+	connections, subscriptions atomic.Int64          // open ones
+	elsewhere                  atomic.Pointer[Usage] // see others
 
 	streams  int  // open ones; guarded by accounts.mu
 	labelled bool // has a name in Stats; guarded by accounts.mu

@@ -16,7 +16,7 @@ const (
 	// serverFlags are the frame layouts this broker writes and reads (WIRE section 19).
 	serverFlags = wire.FlagPublishBatch | wire.FlagEventBatch | wire.FlagEventBatchShared | wire.FlagPublishAcked | wire.FlagPublishAck |
 		wire.FlagEventOffsets | wire.FlagPublishKeyed | wire.FlagPublishIdempotent | wire.FlagAckCode | wire.FlagAckDetail | wire.FlagAckOffset |
-		wire.FlagEventPublisher | wire.FlagEventTimestamps
+		wire.FlagAckOwner | wire.FlagEventPublisher | wire.FlagEventTimestamps
 
 	// serverFeatures are the requests and behaviours this broker serves.
 	serverFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.FeatureIdempotentProducer | wire.FeatureErrorCodes |
@@ -28,7 +28,7 @@ const (
 		wire.FeatureConsumerGroup | wire.FeatureGroupDeadLetters | wire.FeatureGroupConsumer | wire.FeatureGroupSkipped |
 		wire.FeatureGroupPublisher | wire.FeatureGroupAdmin | wire.FeatureGroupClaimControl |
 		wire.FeatureInspect | wire.FeatureSubscriptionLagged | wire.FeatureStreamDeleted | wire.FeaturePublishWidth | wire.FeatureExplicitShard |
-		ownFeatures
+		wire.FeatureRedirect | wire.FeatureShardMoved | ownFeatures
 
 	// ownFeatures are felix's, and announced only to clients that offer them.
 	ownFeatures = wire.FeatureSettledEnd | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
@@ -73,7 +73,7 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 		st.refuse(wire.CodeOverloaded, err.Error())
 		return errEndStream
 	}
-	st.tenant, st.principal = auth.TenantID, session.Principal
+	st.tenant, st.principal, st.caller = auth.TenantID, session.Principal, session.Caller()
 	st.tenantID = record.KeyHash([]byte(auth.TenantID))
 	st.authenticated.Store(true)
 	if st.send == nil {
@@ -148,6 +148,7 @@ func (st *stream) renew(auth *wire.Auth) error {
 		return nil
 	}
 	if auth.TenantID == st.tenant && session.Principal == st.principal {
+		st.caller = session.Caller()
 		session = st.session.Swap(session)
 	} else {
 		st.say(logAuth, "a stream of %s cannot go on with a token of %s", st.principal, session.Principal)

@@ -52,7 +52,7 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 	if a == nil {
 		a = new(cacheAsk)
 	}
-	a.stream, a.request, a.hasID, a.Done, a.MaxResult = st, m, true, a, smallValue
+	a.stream, a.request, a.hasID, a.Done, a.MaxResult, a.Caller = st, m, true, a, smallValue, st.caller
 	var key *wire.CacheKey
 	var ttl uint64
 	var expires bool
@@ -123,8 +123,10 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 	}
 	if m, ok := a.request.(*wire.StateGet); ok {
 		shard, refused := st.route(&st.need, nil, targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
-		a.Shard = shard
-		return cmp.Or(refused, noState(shard))
+		if a.Shard = shard; refused != nil {
+			return refused
+		}
+		return cmp.Or(noState(shard), st.here(shard))
 	}
 	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
 	s, refused := st.resolve(&st.need, keysOf(key.Key, false), tenant, namespace, name)
@@ -285,9 +287,7 @@ func (a *cacheAsk) answer() wire.Message {
 		return &wire.PublishRefused{RequestID: a.id, Reason: a.refused.producer, Message: a.refused.message}
 	}
 	if a.refused != nil {
-		e := a.stream.errorFor(a.refused)
-		e.RequestID, e.HasRequestID = a.id, a.hasID && a.stream.features.Has(wire.FeatureSharedStream)
-		return e
+		return a.stream.refusalMessage(a.refused, a.id)
 	}
 	switch m := a.request.(type) {
 	case *wire.CachePut:

@@ -20,6 +20,9 @@ const watchQueue = fanout.MaxCapacity
 func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 	server := st.conn.server
 	shard, refused := st.watched(m)
+	if refused == nil {
+		refused = st.here(shard)
+	}
 	var id uint64
 	if refused == nil {
 		id, refused = st.reserve(m.SubscriptionID, m.HasSubscriptionID)

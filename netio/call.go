@@ -1,6 +1,7 @@
 package netio
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -248,7 +249,7 @@ func (st *stream) request(f *callFrame) *refusal {
 		return refused
 	}
 	f.shard = s.Shards[0]
-	if refused = tooLargeCall(f); refused != nil {
+	if refused = cmp.Or(tooLargeCall(f), st.here(f.shard)); refused != nil {
 		return refused
 	}
 	return st.overQuota(len(f.Payload), 1)
@@ -268,6 +269,9 @@ func (st *stream) serve(f *callFrame) *refusal {
 		return refused
 	}
 	s, refused := st.resolve(&serving, nil, f.Tenant, f.Namespace, f.Stream)
+	if refused == nil {
+		refused = st.here(s.Shards[0])
+	}
 	if refused != nil {
 		return refused
 	}
@@ -288,8 +292,8 @@ func (r *responder) join(l *core.Loop) {
 	config := &r.shard.Stream().Config
 	s, _ := r.shard.Attached.(*service)
 	switch {
-	case r.shard.Stream().Gone():
-		r.leave(l, notFound("stream", config.Tenant, config.Namespace, config.Name))
+	case r.shard.Stream().Gone() || !r.shard.Here():
+		r.evict(l)
 		return
 	case s == nil:
 		s = new(service)
@@ -337,12 +341,20 @@ func (r *responder) end(l *core.Loop) {
 	}
 }
 
-// OnDeleted implements replicate.Attachment.
-func (s *service) OnDeleted(l *core.Loop) {
+// OnGone implements replicate.Attachment.
+func (s *service) OnGone(l *core.Loop) {
 	for _, r := range s.responders {
-		config := &r.shard.Stream().Config
-		r.leave(l, notFound("stream", config.Tenant, config.Namespace, config.Name))
+		r.evict(l)
 	}
+}
+
+// evict has a responder leave whose stream is deleted, or served by another broker.
+func (r *responder) evict(l *core.Loop) {
+	why := replicate.NotLeader
+	if r.shard.Stream().Gone() {
+		why = replicate.StreamGone
+	}
+	r.leave(l, logRefusal(why, r.shard))
 }
 
 // Run does with the frame what is next, or sends it to the loop that does.

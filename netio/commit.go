@@ -1,6 +1,7 @@
 package netio
 
 import (
+	"cmp"
 	"encoding/binary"
 
 	"felix/netio/flow"
@@ -48,7 +49,7 @@ func (st *stream) commitEntry(
 	p.ProducerID, p.Sequence = n.ProducerID, n.Sequence
 	st.address(p, &st.need, to, len(records)+bytes)
 	if p.failed == nil {
-		p.failed = refuseCommit(p)
+		p.failed = cmp.Or(refuseCommit(p), st.here(p.Shard))
 	}
 	return nil
 }

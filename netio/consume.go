@@ -134,7 +134,7 @@ func checkDelay(s *replicate.Shard, group string, d, least time.Duration) *refus
 func (w *shardWait) wait(l *core.Loop, others bool) {
 	c := w.consumer
 	w.GroupRequest = replicate.GroupRequest{
-		Op: replicate.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: others, Done: w,
+		Op: replicate.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: others, Done: w, Relay: true,
 	}
 	w.told, w.others, w.passed = false, others, false
 	l.Send(w.shard.Owner(), w)
@@ -195,6 +195,7 @@ func (c *consumer) next(l *core.Loop) {
 		a.GroupRequest = replicate.GroupRequest{
 			Op: replicate.GroupPoll, Group: c.group, Member: c.member, Busy: holds > 0, Delay: c.visibility,
 			MaxRecords: min(c.most-holds, max(w.Share, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0], Done: a,
+			Relay: true,
 		}
 		if !w.passed {
 			a.Share = w.Share
@@ -368,7 +369,7 @@ func (c *consumer) leave(l *core.Loop) {
 		c.left()
 	default:
 		for _, shard := range c.shards {
-			r := &replicate.GroupRequest{Op: replicate.GroupLeave, Group: c.group, Member: c.member, Done: c}
+			r := &replicate.GroupRequest{Op: replicate.GroupLeave, Group: c.group, Member: c.member, Done: c, Relay: true}
 			l.Send(shard.Owner(), core.Func(func(l *core.Loop) { shard.AskGroup(l, r) }))
 		}
 	}
@@ -473,7 +474,7 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 	c, op, shard := s.consumer, settleOps[m.Op], s.consumer.shards[m.Shard]
 	part := func(o replicate.GroupOp) *settlePart {
 		p := &settlePart{settling: s, shard: shard}
-		p.Op, p.Group, p.Member, p.Done = o, c.group, c.member, p
+		p.Op, p.Group, p.Member, p.Done, p.Relay = o, c.group, c.member, p, true
 		s.parts = append(s.parts, p)
 		return p
 	}

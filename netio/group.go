@@ -120,6 +120,9 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 		refused = checkDelay(shard, g.Group, a.Delay, 0)
 	}
 	if refused == nil {
+		refused = st.here(shard)
+	}
+	if refused == nil {
 		a.shard, a.wait = shard, min(a.wait, shard.GroupLimits().MaxWait)
 		a.Wait, a.judged = a.wait > 0, st.scope.epoch
 	}
@@ -213,7 +216,8 @@ func (a *groupAsk) deliver(l *core.Loop) {
 	}
 	out := &st.answers
 	switch {
-	case len(a.Claims) == 0:
+	case len(a.Claims) == 0 || a.Outcome != replicate.Answered:
+		a.Release()
 		out.encoded = wire.AppendMessage(out.encoded, a.answer())
 	case out.over || out.broken:
 		a.Return(l)
@@ -229,13 +233,12 @@ func (a *groupAsk) deliver(l *core.Loop) {
 
 // answer is the message that answers the request when it brings no records.
 func (a *groupAsk) answer() wire.Message {
-	if a.refused == nil && a.Outcome != replicate.Answered {
+	moved := a.Op == replicate.GroupPoll && a.Outcome == replicate.NotLeader // while it waited: the next one is redirected
+	if a.refused == nil && a.Outcome != replicate.Answered && !moved {
 		a.refused = groupRefusal(a.shard, &a.GroupRequest)
 	}
 	if a.refused != nil {
-		e := a.stream.errorFor(a.refused)
-		e.RequestID, e.HasRequestID = a.id, a.stream.features.Has(wire.FeatureSharedStream)
-		return e
+		return a.stream.refusalMessage(a.refused, a.id)
 	}
 	switch a.Op {
 	case replicate.GroupPoll:

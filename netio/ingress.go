@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 
 	"felix/core"
+	"felix/netio/wire"
 	"felix/replicate"
 )
 
@@ -21,6 +22,8 @@ type ingress struct {
 	waits  waitList[*run]       // runs with publishes that have no answer yet
 	queued waitList[*run]       // of these, runs with acked publishes that wait for a slot
 	asks   waitList[overdueAsk] // requests to caches and groups, without polls
+
+	owners map[replicate.Route]wire.Owner // see forwardedTo
 
 	counts ingressCounts // the owner's copies
 	stale  bool          // counts have changed since seen was written

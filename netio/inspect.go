@@ -350,6 +350,8 @@ func (st *stream) shardInspect(m *wire.ShardInspect) error {
 	switch err := shard.LogErr(); {
 	case found.Gone():
 		view.Phase, view.Serving, view.Reason = "closed", false, "deleted"
+	case !shard.Here():
+		view.Role, view.Serving, view.Reason = "follower", false, "not_leader"
 	case err != nil:
 		view.Phase, view.Serving, view.Reason, view.Detail = "failed", false, "storage", err.Error()
 	}

@@ -70,7 +70,7 @@ func (st *stream) entry(c *flow.Chunk, acked bool) (*publish, error) {
 	w.Take()
 	p := r.add()
 	p.acked, p.tenantID = acked, st.tenantID
-	p.Publisher = st.principal
+	p.Publisher, p.Caller = st.principal, st.caller
 	return p, nil
 }
 
@@ -205,6 +205,8 @@ func refusalFor(err error) *refusal {
 		return &refusal{code: wire.CodeNotFound, message: err.Error()}
 	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)):
 		return &refusal{code: wire.CodeInvalidRequest, message: err.Error()}
+	case errors.Is(err, catalog.ErrNoMajority):
+		return &refusal{code: wire.CodeShardUnavailable, reason: wire.ReasonNotAssigned, message: err.Error()}
 	case errors.Is(err, catalog.ErrJournal):
 		// The stream may be there after a restart; the request that would have made it has done nothing.
 		return &refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()}

@@ -67,17 +67,23 @@ func (s *Server) Quota(tenant string) (q rights.Quota, from string, used Usage) 
 	a.mu.Lock()
 	q, from = a.quotaOf(tenant)
 	if t := a.byName[tenant]; t != nil {
-		used.Connections, used.Subscriptions = t.connections.Load(), t.subscriptions.Load()
-		if rate := t.quota.Load(); rate != nil {
-			used.PublishBytes, used.PublishRecords = rate.Used().Bytes, rate.Used().Records
-		}
-		if rate := t.reads.Load(); rate != nil {
-			used.DeliverBytes = rate.Used().Bytes
-		}
+		used = t.usage().plus(t.others())
 	}
 	a.mu.Unlock()
 	s.measure(map[string]*Usage{tenant: &used})
 	return q, from, used
+}
+
+// usage returns what the tenant uses of this broker, but for what is in the catalog.
+func (t *account) usage() (used Usage) {
+	used.Connections, used.Subscriptions = t.connections.Load(), t.subscriptions.Load()
+	if rate := t.quota.Load(); rate != nil {
+		used.PublishBytes, used.PublishRecords = rate.Used().Bytes, rate.Used().Records
+	}
+	if rate := t.reads.Load(); rate != nil {
+		used.DeliverBytes = rate.Used().Bytes
+	}
+	return used
 }
 
 // measure adds up what tenants have in the catalog.
@@ -131,7 +137,7 @@ func (s *Server) checkStored(bounded ...*account) {
 	}
 	a, used := &s.accounts, make(map[string]*Usage)
 	for _, t := range bounded {
-		used[t.name] = new(Usage)
+		used[t.name] = new(t.others())
 	}
 	s.measure(used)
 	a.mu.Lock() // so that nobody is full whose bound has just been taken away
@@ -143,8 +149,8 @@ func (s *Server) checkStored(bounded ...*account) {
 }
 
 // take counts one more of something that a tenant has open, or returns why it cannot have it.
-func (t *account) take(open *atomic.Int64, most int64, what string) error {
-	if n := open.Add(1); most > 0 && n > most {
+func (t *account) take(open *atomic.Int64, elsewhere, most int64, what string) error {
+	if n := open.Add(1); most > 0 && n+elsewhere > most {
 		open.Add(-1)
 		return fmt.Errorf("tenant %q has its %d %s; close some, or have its quota raised", t.name, most, what)
 	}
@@ -152,10 +158,10 @@ func (t *account) take(open *atomic.Int64, most int64, what string) error {
 }
 
 func (t *account) connect() error {
-	return t.take(&t.connections, t.bounds.Load().Connections, "connections")
+	return t.take(&t.connections, t.others().Connections, t.bounds.Load().Connections, "connections")
 }
 func (t *account) subscribe() error {
-	return t.take(&t.subscriptions, t.bounds.Load().Subscriptions, "subscriptions")
+	return t.take(&t.subscriptions, t.others().Subscriptions, t.bounds.Load().Subscriptions, "subscriptions")
 }
 
 // noRoom returns why nothing more is stored for a tenant whose account is full; nil where nothing is stored.

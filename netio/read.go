@@ -146,7 +146,15 @@ func (st *stream) logOf(request string, s wire.Scope, shard uint32) (*replicate.
 		refused = refusef(wire.CodeInvalidRequest, "%s needs the log of a durable stream, and stream %s is in memory; "+
 			"subscribe from the earliest record or from an offset", request, s.Stream)
 	}
-	return found, refused
+	if refused != nil {
+		return nil, refused
+	}
+	if _, clustered := found.Route(); clustered && found.Here() { // where the log ends is for the present leader to say
+		if _, err := found.EndOffCore(st.conn.session.Context()); err != nil {
+			return nil, logRefusal(replicate.NoLeader, found)
+		}
+	}
+	return found, st.here(found)
 }
 
 // readFailed answers a read that brought nothing.

@@ -50,7 +50,8 @@ func (a *answers) keepOrder(l *core.Loop, p *publish) {
 		if i >= 0 && !p.late {
 			p.failed = a.refused[i].why
 		}
-	case why.producer.Kind == 0 && (class == wire.RetryRetry || class == wire.RetryAfter):
+	case why.producer.Kind == 0 &&
+		(class == wire.RetryRetry || class == wire.RetryAfter || why.code == wire.CodeLeadershipLost):
 		a.refused = slices.DeleteFunc(a.refused, func(r refusedBatch) bool {
 			return r.producer == p.ProducerID && r.shard == p.Shard
 		})

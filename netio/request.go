@@ -85,7 +85,7 @@ func (st *stream) message(c *flow.Chunk, body []byte) error {
 	case *wire.SubscriptionsList:
 		return st.subscriptionsList(m)
 	case *wire.Topology:
-		return st.reply(&wire.TopologyView{Brokers: st.conn.server.brokers})
+		return st.reply(&wire.TopologyView{Brokers: st.conn.server.topology()})
 	case *wire.Extension:
 		return st.unsupported(m.Unsupported())
 	}
@@ -218,7 +218,7 @@ func (st *stream) cacheShards(m *wire.CacheShards) error {
 }
 
 // shardOwners names the core that owns each shard as if it were a broker, so that clients which know clusters dial the
-// owner's port.
+// owner's port. In a cluster the owner is on the node that leads the shard's lane.
 func (st *stream) shardOwners(m *wire.ShardOwners) error {
 	view := &wire.ShardOwnersView{RequestID: m.RequestID}
 	need := rights.Requests[wire.TypeStreamShards]
@@ -241,7 +241,11 @@ func (st *stream) shardOwners(m *wire.ShardOwners) error {
 // ownerOf is the announcement of a shard's owner; without announced ports only its number.
 func (s *Server) ownerOf(shard *replicate.Shard) wire.ShardOwner {
 	owner := wire.ShardOwner{Shard: shard.Index()}
-	if s.announced() {
+	if leader, ok := s.leaderOf(shard); ok {
+		if owner.NodeID, owner.Addr, owner.Generation = leader.NodeID, leader.Addr, leader.Generation; leader.NodeID == "" {
+			owner.Unavailable = wire.ReasonOwnerUnavailable
+		}
+	} else if s.announced() {
 		b := s.brokers[int(shard.Owner())%len(s.brokers)]
 		owner.NodeID, owner.Addr, owner.Generation = b.NodeID, b.Addr, 1
 	}

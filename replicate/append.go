@@ -62,6 +62,15 @@ const (
 	TooManyGroups
 	// LettersFull: the group has as many bytes of dead letters as it may.
 	LettersFull
+
+	// NotLeader: another node serves the shard, and the request is none that is forwarded; nothing was changed.
+	NotLeader
+	// NoLeader: nobody has served the shard for as long as requests wait; nothing was changed.
+	NoLeader
+	// LeaderLost: the leader has gone, or lost its majority, with the request under way. It may have been applied.
+	LeaderLost
+	// Forbidden: the node that serves the shard does not allow the caller what this one has.
+	Forbidden
 )
 
 var outcomeNames = []string{
@@ -69,6 +78,7 @@ var outcomeNames = []string{
 	"stream_gone", "overloaded", "disk_full", "too_large", "storage_failed", "outcome_unknown",
 	"offset_mismatch", "answered", "keys_full", "doubtful", "sum_overflow",
 	"offset_outside", "not_handed_out", "stale_claim", "no_dead_letter", "too_many_groups", "letters_full",
+	"not_leader", "no_leader", "leader_lost", "forbidden",
 }
 
 // String returns the name in log lines.
@@ -105,12 +115,14 @@ type Append struct {
 	// Deadline is when, on the clock of the loops, the batch is refused as Overloaded if it still waits to be appended:
 	// held back by a subscriber or by a busy log. Zero means never.
 	Deadline time.Duration
+	Passage
 
 	// The answer.
 	Outcome  Outcome
 	Base     record.Offset // Appended, Duplicate, SequenceReused, OffsetMismatch
 	Expected uint64        // SequenceGap
 
+	at   *Shard  // that holds its answer back
 	next *Append // in appendQueue
 	then Outcome // the answer, once what it speaks of is durable
 }
@@ -125,7 +137,7 @@ func (a *Append) end() record.Offset {
 
 // finish gives the answer. a is not touched after.
 func (a *Append) finish(l *core.Loop, o Outcome) {
-	a.Outcome = o
+	a.Outcome = a.outcome(o)
 	a.Done.OnAppended(l, a)
 }
 

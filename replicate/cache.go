@@ -19,6 +19,14 @@ type keyedAsk KeyedRequest
 // come; an answer waits until what it speaks of is committed, and for nothing else.
 func (s *Shard) AskKeyed(l *core.Loop, r *KeyedRequest) {
 	l.AssertOwner()
+	if hl := s.elsewhere(); hl != nil {
+		hl.detour(l, detour{shard: s, keyed: r})
+		return
+	}
+	s.askHere(l, r)
+}
+
+func (s *Shard) askHere(l *core.Loop, r *KeyedRequest) {
 	r.Outcome, r.Applied, r.Found, r.Current, r.Result, r.Sum, r.Size = Pending, false, false, 0, r.Result[:0], 0, 0
 	g := s.ledger()
 	r.store, r.noted, r.cold, r.failed = s.store, false, false, nil
@@ -43,6 +51,7 @@ func (a *keyedAsk) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	c := a.store
+	a.served = c.shard.term()
 	digest := uint64(0)
 	if a.Idempotent {
 		digest = a.digest()
@@ -164,7 +173,9 @@ func (a *keyedAsk) take(e *keyed.Entry) {
 func (a *keyedAsk) OnCommitted(l *core.Loop, ok bool) {
 	switch {
 	case !ok && a.noted:
-		a.Outcome = OutcomeUnknown
+		a.Outcome = a.store.shard.lost()
+	case !ok && !a.store.shard.Here():
+		a.Outcome = NotLeader
 	case !ok:
 		a.Outcome = StorageFailed
 	case a.cold:
@@ -192,7 +203,7 @@ func (a *keyedAsk) Run(l *core.Loop) {
 	a.unpin()
 	if a.failed != nil {
 		a.Outcome = a.store.readOutcome(a.failed)
-	} else if !a.store.shard.gone {
+	} else if !a.store.ledger.gone {
 		a.store.Keep(a.Key, a.at, a.Result)
 		a.store.charge()
 	}
@@ -212,6 +223,25 @@ func (a *keyedAsk) unpin() {
 }
 
 func (a *keyedAsk) finish(l *core.Loop, o Outcome) {
+	s := a.store.shard
+	switch a.Outcome = o; {
+	case o == NotLeader || o == LeaderLost:
+		s.home.Load().detour(l, detour{shard: s, keyed: (*KeyedRequest)(a), unsure: o == LeaderLost})
+	case !a.noted && (o == Answered || o == SumOverflow || o == SequenceGap || o == UnknownProducer):
+		// A change is confirmed by its commit.
+		s.confirm(l, a.served, a)
+	default:
+		a.OnConfirmed(l, true)
+	}
+}
+
+// OnConfirmed implements confirmer.
+func (a *keyedAsk) OnConfirmed(l *core.Loop, ok bool) {
+	if !ok {
+		a.finish(l, NotLeader)
+		return
+	}
+	o := a.outcome(a.Outcome)
 	a.Outcome = o
 	switch counters := &a.store.shard.host.caches; {
 	case o == KeysFull:

@@ -164,7 +164,7 @@ func TestCacheSurvives(t *testing.T) {
 	write(15000) // 45 MB in all, of which 6 live
 	checkAll("at once", 15000)
 	b.eventually(s, "the log is compacted", func(*core.Loop) bool {
-		return s.book.start > 0 && s.book.lane.lane.ContentsOffCore(s.book.id).Bytes < 40<<20
+		return s.book.start > 0 && s.book.lane.Log().ContentsOffCore(s.book.id).Bytes < 40<<20
 	})
 	checkAll("after compaction", 15000)
 	killed := copyDir(t, d.dir) // as after a kill: the writes have reached the files

@@ -50,15 +50,19 @@ func (c *checkpoint) note(slot uint8, end record.Offset) {
 	if slot < slotParts {
 		return
 	}
+	c.makeParts()
+	c.parts[slot-slotParts].changed = end
+}
+
+func (c *checkpoint) makeParts() {
 	if c.parts == nil {
 		c.parts = make([]ledgerPart, ledgerSlots)
 	}
-	c.parts[slot-slotParts].changed = end
 }
 
 // save writes the next part of a checkpoint if it is due.
 func (g *ledger) save() {
-	if c := &g.checkpoint; g.lane.bytes >= c.due && g.saveNext() != nil {
+	if c := &g.checkpoint; g.lane.bytes >= c.due && !g.lane.Log().Held() && g.saveNext() != nil {
 		c.due = g.lane.bytes + 1 // the lane is busy until it has taken something
 	}
 }
@@ -66,7 +70,7 @@ func (g *ledger) save() {
 // saveNext writes the next part that has changed, or ends the round.
 func (g *ledger) saveNext() error {
 	c, h := &g.checkpoint, g.host
-	if g.committed == c.saved || g.failed || g.gone {
+	if !g.shard.Here() || g.committed == c.saved || g.failed || g.gone {
 		return nil
 	}
 	if c.next == 0 {
@@ -100,7 +104,7 @@ func (g *ledger) saveNext() error {
 func (g *ledger) register(slot uint8, upTo record.Offset, value []byte) error {
 	hl := g.lane
 	hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: slot, Shard: g.id, Base: upTo, Records: value}
-	_, err := hl.lane.Append(&hl.batch, wal.None, hl.token(g.shard, tokenOther))
+	_, err := hl.Log().Append(&hl.batch, wal.None, hl.token(g.shard, tokenOther))
 	hl.batch.Records = nil
 	return err
 }
@@ -108,7 +112,7 @@ func (g *ledger) register(slot uint8, upTo record.Offset, value []byte) error {
 // trim moves the start of the log up to what checkpoints and folds still need. Checkpoints call it; so does a fold that
 // has let go of old changes.
 func (g *ledger) trim() {
-	if g.lane == nil || g.failed || g.gone {
+	if g.lane == nil || g.failed || g.gone || !g.shard.Here() || g.lane.Log().Held() {
 		return
 	}
 	start := min(g.checkpoint.saved, g.committed)
@@ -117,7 +121,7 @@ func (g *ledger) trim() {
 			start = min(start, f.Oldest())
 		}
 	}
-	if start > g.start && g.lane.lane.SetStart(g.id, start, wal.None, g.lane.token(g.shard, tokenOther)) == nil {
+	if start > g.start && g.lane.Log().SetStart(g.id, start, wal.None, g.lane.token(g.shard, tokenOther)) == nil {
 		g.start = start
 	}
 }
@@ -131,17 +135,16 @@ func (g *ledger) finish() {
 	}
 }
 
-// restore reads the state back. It runs before the loops do, and waits for the disk. What cannot be read is told by
-// notice, and to the folds.
-func (g *ledger) restore(state wal.ShardState, notice func(string)) {
+// restore reads the state back. The folds are told what cannot be read.
+func (g *ledger) restore(state wal.ShardState, r restorer) {
 	complain := func(err error) {
-		notice(fmt.Sprintf("lane %d: %s: what changed last may be lost: %v", g.lane.id, g.name(), g.readError(err)))
+		r.notice(fmt.Sprintf("lane %d: %s: what changed last may be lost: %v", g.lane.id, g.name(), g.readError(err)))
 	}
 	read := func(slot uint8) (value []byte, upTo record.Offset, ok bool) {
 		if !slices.Contains(state.Slots, slot) {
 			return nil, 0, false
 		}
-		value, upTo, ok, err := g.lane.lane.RegisterOffCore(g.id, slot)
+		value, upTo, ok, err := r.log.RegisterOffCore(g.id, slot)
 		if err == nil && !ok {
 			err = fmt.Errorf("register %d is in a segment that is missing", slot)
 		}
@@ -151,7 +154,7 @@ func (g *ledger) restore(state wal.ShardState, notice func(string)) {
 		return value, upTo, ok
 	}
 	c := &g.checkpoint
-	g.begin(state.Start, state.End)
+	r.do(func() { g.begin(state.Start, state.End) })
 	_, c.saved, _ = read(slotLedger)
 	c.parts = make([]ledgerPart, ledgerSlots)
 	first := state.End
@@ -164,7 +167,8 @@ func (g *ledger) restore(state wal.ShardState, notice func(string)) {
 		if slot := uint8(slotParts + i); slices.Contains(state.Slots, slot) {
 			value, upTo, ok := read(slot)
 			if ok {
-				if err := fold.RestorePart(part, value); err != nil {
+				var err error
+				if r.do(func() { err = fold.RestorePart(part, value) }); err != nil {
 					complain(err)
 					ok = false
 				}
@@ -175,17 +179,17 @@ func (g *ledger) restore(state wal.ShardState, notice func(string)) {
 			}
 		}
 		if p.saved < state.Start {
-			fold.Lose(part, state.Start)
+			r.do(func() { fold.Lose(part, state.Start) })
 			p.saved, p.changed = state.Start, state.Start+1 // the next round keeps the doubt
 		}
 		first = min(first, p.saved)
 	}
 	if first < state.End {
-		if err := replay(g.lane.lane, g.id, first, state.End, g.reapply, g.lose); err != nil {
+		if err := r.replay(g.id, first, state.End, g.reapply, g.lose); err != nil {
 			complain(err)
 		}
 	}
-	g.stand(state.End)
+	r.do(func() { g.stand(state.End) })
 }
 
 // stand tells the folds what is committed.
@@ -227,10 +231,10 @@ func (g *ledger) lose(upTo record.Offset) {
 
 // replay reads the batches [from, to) of a shard. lost is told the end of each range that is damaged; the error is the
 // last such damage, or what has ended the reading.
-func replay(
-	lane *wal.Lane, shard uint64, from, to record.Offset, apply func(*wal.Batch), lost func(upTo record.Offset),
+func (of restorer) replay(
+	shard uint64, from, to record.Offset, apply func(*wal.Batch), lost func(upTo record.Offset),
 ) (failed error) {
-	r := lane.NewReaderOffCore(shard, from)
+	r := of.log.NewReaderOffCore(shard, from)
 	defer r.Close()
 	for {
 		batches, err := r.Read(wal.Limits{Bytes: 1 << 20, Records: 1 << 20, To: to})
@@ -242,18 +246,20 @@ func replay(
 			continue
 		case errors.As(err, &damaged) && damaged.To > r.Offset():
 			failed = err
-			lost(damaged.To)
+			of.do(func() { lost(damaged.To) })
 			r.Seek(damaged.To)
 			continue
 		case err != nil:
-			lost(to)
+			of.do(func() { lost(to) })
 			return err
 		}
 		if len(batches) == 0 {
 			return failed
 		}
-		for i := range batches {
-			apply(&batches[i])
-		}
+		of.do(func() {
+			for i := range batches {
+				apply(&batches[i])
+			}
+		})
 	}
 }

@@ -44,7 +44,7 @@ func (s *Shard) answerCommit(l *core.Loop, a *Append) (next, done bool) {
 	case o == Duplicate:
 	case o != Appended:
 		a.Expected = expected
-		a.finish(l, o)
+		s.tell(l, a, o)
 		return false, true
 	case !a.Commit.mismatch(s.appended):
 		return true, false
@@ -64,6 +64,7 @@ func (s *Shard) answerCommit(l *core.Loop, a *Append) (next, done bool) {
 	if w.flags&writeApplied != 0 {
 		a.then = Duplicate
 	}
+	a.at = s
 	g.wait(l, w.at+1, a)
 	return false, true
 }
@@ -71,7 +72,7 @@ func (s *Shard) answerCommit(l *core.Loop, a *Append) (next, done bool) {
 // OnCommitted implements committer, for the answer to a numbered commit that was not appended now.
 func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	if !ok {
-		a.then = OutcomeUnknown
+		a.then = a.at.lost()
 	}
 	a.finish(l, a.then)
 }
@@ -80,7 +81,7 @@ func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	hl, c := s.log.lane, a.Commit
 	if len(c.Changes) == 0 && !a.Idempotent {
-		_, err := hl.lane.Append(b, wal.OnCommit, hl.token(s, tokenAppend))
+		_, err := hl.Log().Append(b, wal.OnCommit, hl.token(s, tokenAppend))
 		return err
 	}
 	g := s.ledger()
@@ -108,7 +109,7 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	}
 	changes, err := g.batch(l)
 	if err == nil {
-		err = hl.lane.AppendPair(changes, b, wal.OnCommit, hl.token(s, tokenLedger), hl.token(s, tokenAppend))
+		err = hl.Log().AppendPair(changes, b, wal.OnCommit, hl.token(s, tokenLedger), hl.token(s, tokenAppend))
 	}
 	if err != nil {
 		g.records, g.count, g.appended = g.records[:bytes], count, first

@@ -40,7 +40,7 @@ func ParseKind(name string) (Kind, bool) {
 	return record.ParseName[Kind](kindNames[:KindCache], name)
 }
 
-// Consistency is who has a record before it is acknowledged. It is recorded; there is one copy.
+// Consistency is the requested acknowledgement level. It is only recorded: every acknowledgement waits for a quorum.
 type Consistency uint8
 
 const (

@@ -1,6 +1,7 @@
 package replicate
 
 import (
+	"context"
 	"errors"
 	"math"
 	"time"
@@ -29,13 +30,20 @@ const (
 
 // DeadLetterOffCore reads a dead letter. It may be called from any goroutine but a loop's, and waits for the disk.
 func (s *Shard) DeadLetterOffCore(letter DeadLetter) (*DeadRecord, error) {
-	return s.recordOffCore(letter.Offset, letter.Copy)
+	a, err := s.ask(context.Background(), Question{Method: "letter", From: letter.Offset, To: letter.Copy})
+	return a.Letter, err
+}
+
+// sideChange reads a change of the side log, off the loop.
+func (s *Shard) sideChange(at record.Offset) ([]byte, error) {
+	side := ledger{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | SideLog} // the shard's own is the loop's
+	return side.ReadOffCore(at)
 }
 
 // recordOffCore reads a record, from its copy if there is one.
 func (s *Shard) recordOffCore(o, copied record.Offset) (*DeadRecord, error) {
 	if copied != 0 {
-		change, err := s.book.ReadOffCore(copied)
+		change, err := s.sideChange(copied)
 		if err == nil {
 			_, letter, err := group.ParseLetter(change)
 			return letter, err
@@ -44,7 +52,7 @@ func (s *Shard) recordOffCore(o, copied record.Offset) (*DeadRecord, error) {
 			return nil, err
 		}
 	}
-	page, _, err := s.ReadOffCore(o, o+1, 1, 1) // the stream may still have what damage took from the copy
+	page, _, err := s.read(o, o+1, 1, 1) // the stream may still have what damage took from the copy
 	if err != nil {
 		return nil, err
 	}
@@ -163,7 +171,7 @@ func (gs *groups) compact(l *core.Loop) {
 	}
 	gs.moving = true
 	s.host.readers.submit(func() {
-		change, err := s.book.ReadOffCore(oldest)
+		change, err := s.sideChange(oldest)
 		if err != nil {
 			return
 		}

@@ -21,6 +21,9 @@ func (s *Stream) Describe(text []byte) {
 	shard := s.Shards[0]
 	_ = shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { // a closed loop has closed its lanes
 		hl := shard.log.lane
+		if hl.role != alone {
+			return // every node has the catalog
+		}
 		hl.describes = append(hl.describes, description{shard, text})
 		hl.describe(l)
 		shard.host.commitLater(l)
@@ -30,20 +33,20 @@ func (s *Stream) Describe(text []byte) {
 // RestoreDescription has the lane take the text unless it has it. It runs before the loops do, and waits for the disk.
 func (s *Stream) RestoreDescription(text []byte) {
 	log := s.Shards[0].log
-	have, _, _, err := log.lane.lane.RegisterOffCore(log.id, SlotDescription)
+	have, _, _, err := log.lane.Log().RegisterOffCore(log.id, SlotDescription)
 	if err != nil || !bytes.Equal(have, text) {
 		log.lane.describes = append(log.lane.describes, description{s.Shards[0], text})
 	}
 }
 
 // describe appends what Describe was given, oldest first.
-func (hl *hostLane) describe(l *core.Loop) (did int) {
+func (hl *Lane) describe(l *core.Loop) (did int) {
 	for len(hl.describes) > 0 {
 		d := &hl.describes[0]
 		if !d.shard.gone { // a register behind the deletion would bring the shard back
 			hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: SlotDescription, Shard: d.shard.log.id,
 				Base: d.shard.appended, Records: d.text}
-			_, err := hl.lane.Append(&hl.batch, wal.Periodic, hl.token(d.shard, tokenOther))
+			_, err := hl.Log().Append(&hl.batch, wal.Periodic, hl.token(d.shard, tokenOther))
 			hl.batch.Records = nil
 			if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
 				hl.host.retryLater(l)

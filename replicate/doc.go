@@ -82,6 +82,14 @@
 // is noted and nobody waits for it, but for a group with one record in flight: a crash has the newest hand-outs come
 // again. What ends a claim is answered when it is committed.
 //
+// # In a cluster
+//
+// Every node has a Lane and its Shards for every lane, with a copy or without. Where it leads (lead.go) they serve as
+// ever, and a group completes when consensus has committed it. Where it follows (follow.go) they fold what is
+// committed, so that they can serve at once. Elsewhere than at the leader, appends and requests about keys are
+// forwarded (forward.go) and other questions are put to that node (remote.go). An answer that changes nothing waits
+// until a majority has confirmed the leader. peers.go is the seam to replicate/cluster.
+//
 // # Invariants
 //
 //  1. Offsets of a shard start at 0 and have no gaps; a batch is contiguous and never split. A shard whose log was lost
@@ -103,9 +111,6 @@
 // first use.
 //
 // # Decisions
-//
-// commitMark, mayAck and mayDeliver are the seam for consensus: with a log the mark follows its completions; with a
-// quorum it will follow that, and nothing else moves.
 //
 // An empty batch is answered with the tail and appends nothing; an idempotent one takes its sequence, since its
 // producer counts it. The log has it with the next snapshot only: after a kill its sequence is expected again.

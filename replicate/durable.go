@@ -15,7 +15,7 @@ func walShard(stream uint64, index uint32) uint64 { return stream*MaxShards + ui
 
 // A shardLog is the log of a durable shard. It is owned by the shard's loop; lane and id never change.
 type shardLog struct {
-	lane *hostLane
+	lane *Lane
 	id   uint64 // of the shard in the lane
 
 	start   record.Offset // oldest offset kept
@@ -66,7 +66,7 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 			return true
 		}
 		if o != Appended {
-			a.finish(l, o)
+			s.tell(l, a, o)
 			return true
 		}
 		if err := log.producers.mark(); err != nil {
@@ -77,7 +77,7 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 		a.Base, a.then = s.appended, OffsetMismatch
 		switch {
 		case s.appended <= s.committed:
-			a.finish(l, OffsetMismatch)
+			s.tell(l, a, OffsetMismatch)
 		case log.failed:
 			a.finish(l, StorageFailed)
 		default:
@@ -115,7 +115,7 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
 		err = s.appendCommit(l, a, b)
 	} else {
-		_, err = hl.lane.Append(b, s.stream.settings.Load().FsyncMode, hl.token(s, tokenAppend))
+		_, err = hl.Log().Append(b, s.stream.settings.Load().FsyncMode, hl.token(s, tokenAppend))
 	}
 	b.Records = nil
 	if err != nil {
@@ -133,8 +133,27 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 	return true
 }
 
+// tell answers an append that changes nothing. A refusal holds only if no later leader knows more.
+func (s *Shard) tell(l *core.Loop, a *Append, o Outcome) {
+	if o == Duplicate {
+		a.finish(l, o)
+		return
+	}
+	a.at, a.then = s, o
+	s.confirm(l, s.term(), a)
+}
+
+// OnConfirmed implements confirmer.
+func (a *Append) OnConfirmed(l *core.Loop, ok bool) {
+	if ok {
+		a.finish(l, a.then)
+	} else {
+		a.at.log.lane.detour(l, detour{shard: a.at, append: a})
+	}
+}
+
 // extensions encodes what the log keeps with a's records. It is valid until the next call.
-func (hl *hostLane) extensions(a *Append) []byte {
+func (hl *Lane) extensions(a *Append) []byte {
 	hl.encoded = hl.encoded[:0]
 	if a.Key != nil {
 		hl.encoded = wal.AppendExtension(hl.encoded, wal.ExtKey, a.Key)
@@ -200,6 +219,9 @@ func (log *shardLog) close(l *core.Loop, s *Shard) {
 		log.pending.pop().finish(l, StreamGone)
 	}
 	log.producers.catchUp()
+	if log.lane.role > leading {
+		return // the leader deletes it
+	}
 	log.lane.deletes = append(log.lane.deletes, s)
 	log.lane.delete(l)
 	s.host.commitLater(l)
@@ -216,10 +238,13 @@ func (s *Shard) setStart(l *core.Loop, start record.Offset, mode wal.Mode) error
 	if s.gone || start <= log.start {
 		return nil
 	}
+	if !s.Here() {
+		return ErrAway
+	}
 	if !log.producers.keep(start) {
 		return wal.ErrBusy
 	}
-	if err := log.lane.lane.SetStart(log.id, start, mode, log.lane.token(s, tokenOther)); err != nil {
+	if err := log.lane.Log().SetStart(log.id, start, mode, log.lane.token(s, tokenOther)); err != nil {
 		return err
 	}
 	log.start = start

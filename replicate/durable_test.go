@@ -151,13 +151,13 @@ func TestFsyncModeOfAStream(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	base := record.Offset(0)
 	syncs := func() uint64 {
-		before := s.log.lane.lane.StatsOffCore().Syncs
+		before := s.log.lane.Log().StatsOffCore().Syncs
 		for range 10 {
 			a := b.publish(s, &Append{Records: records(base, 1), Count: 1})
 			check(t, "outcome", a.Outcome, Appended)
 			base++
 		}
-		return s.log.lane.lane.StatsOffCore().Syncs - before
+		return s.log.lane.Log().StatsOffCore().Syncs - before
 	}
 	check(t, "syncs of 10 publishes on_commit", syncs(), 10)
 	for _, mode := range []wal.Mode{wal.None, wal.Periodic} {

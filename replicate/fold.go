@@ -40,6 +40,7 @@ type keptFold struct {
 	place int
 	due   uint64        // lane.bytes at which the next snapshot is written
 	from  record.Offset // where the batches begin that the snapshot lacks
+	owed  bool          // another leader has left it, so that nobody knows what the snapshot lacks
 }
 
 // The registers of a shard. They are on disk. A fold has the slot of its snapshot and the one behind it. Those of
@@ -61,6 +62,11 @@ const (
 func (f *keptFold) mark() error {
 	if f.place > 0 {
 		return nil
+	}
+	if f.owed {
+		if err := f.save(wal.None); err != nil {
+			return err
+		}
 	}
 	if err := f.write(f.slot+1, nil, wal.None); err != nil {
 		return err
@@ -93,7 +99,7 @@ func (f *keptFold) catchUp() {
 // Since it starts over at the log's end, there is one at most for each time that retention goes through the log. It
 // returns false when the lane is busy. On a full disk the records go without: retention makes the room.
 func (f *keptFold) keep(start record.Offset) bool {
-	return f.place == 0 || start <= f.from || !errors.Is(f.save(wal.None), wal.ErrBusy)
+	return !f.owed && (f.place == 0 || start <= f.from) || !errors.Is(f.save(wal.None), wal.ErrBusy)
 }
 
 // changed writes a snapshot when one is due.
@@ -110,6 +116,7 @@ func (f *keptFold) save(mode wal.Mode) error {
 	err := f.write(f.slot, h.snapshot, mode)
 	if err == nil {
 		f.catchUp()
+		f.owed = false
 		f.shard.log.lane.bytes += uint64(len(h.snapshot))
 	}
 	if cap(h.snapshot) > maxKeptSnapshot {
@@ -122,62 +129,46 @@ func (f *keptFold) write(slot uint8, value []byte, mode wal.Mode) error {
 	s := f.shard
 	hl := s.log.lane
 	hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: slot, Shard: s.log.id, Base: s.appended, Records: value}
-	_, err := hl.lane.Append(&hl.batch, mode, hl.token(s, tokenOther))
+	_, err := hl.Log().Append(&hl.batch, mode, hl.token(s, tokenOther))
 	hl.batch.Records = nil
 	return err
 }
 
-// restoreFolds reads back the folds of a shard. It runs before the loops do, and waits for the disk. What cannot be
-// read is told by notice and missing in the folds.
-func (s *Shard) restoreFolds(notice func(string), folds ...*keptFold) {
-	complain := func(err error) {
-		notice(fmt.Sprintf("lane %d: %s: what it knows of its log may be incomplete, such as idempotent producers: %v",
-			s.log.lane.id, s.stream.ShardName(s.index), s.readError(0, err)))
-	}
-	first := s.appended
-	for _, f := range folds {
-		if err := f.load(); err != nil {
-			complain(err)
-		}
-		first = min(first, f.from)
-	}
-	if first < s.appended {
-		err := replay(s.log.lane.lane, s.log.id, first, s.appended, func(b *wal.Batch) {
-			for _, f := range folds {
-				if b.Base >= f.from {
-					f.apply(b)
-				}
-			}
-		}, func(record.Offset) {})
-		if err != nil {
-			complain(err)
-		}
-	}
+// A restorer reads state back from a log, and waits for the disk.
+type restorer struct {
+	log    *wal.Lane
+	notice func(string) // is told what cannot be read
+	do     func(func()) // runs what changes the state: at once before the loops run, later on the shard's
 }
 
-// load restores the snapshot and finds where the batches begin that it lacks.
-func (f *keptFold) load() error {
+// load restores the snapshot, and applies the batches that it lacks. What cannot be read is missing in the fold.
+func (f *keptFold) load(state wal.ShardState, r restorer) {
 	s := f.shard
-	lane, id := s.log.lane.lane, s.log.id
-	f.from = s.appended
-	value, end, saved, failed := lane.RegisterOffCore(id, f.slot)
+	complain := func(err error) {
+		if err != nil {
+			r.notice(fmt.Sprintf("lane %d: %s: what it knows of its log may be incomplete, such as idempotent producers: %v",
+				s.log.lane.id, s.stream.ShardName(s.index), s.readError(0, err)))
+		}
+	}
+	value, end, saved, failed := r.log.RegisterOffCore(s.log.id, f.slot)
 	if failed == nil && saved {
-		failed = f.restore(value)
+		r.do(func() { failed = f.restore(value) })
 	}
-	if failed != nil {
-		saved = false
-	}
-	_, mark, marked, err := lane.RegisterOffCore(id, f.slot+1)
+	saved = saved && failed == nil
+	_, mark, marked, err := r.log.RegisterOffCore(s.log.id, f.slot+1)
 	if err != nil {
-		failed, mark, marked = errors.Join(failed, err), end, true
+		mark, marked = end, true
 	}
-	if !marked || saved && mark < end {
-		return failed
+	if complain(errors.Join(failed, err)); !marked || saved && mark < end {
+		return
 	}
-	if saved {
-		mark = max(mark, end)
+	from := max(mark, state.Start)
+	r.do(func() {
+		f.catchUp()
+		f.from = from
+		f.fallBehind() // and due at once
+	})
+	if from < state.End {
+		complain(r.replay(s.log.id, from, state.End, f.apply, func(record.Offset) {}))
 	}
-	f.from = max(mark, s.log.start)
-	f.fallBehind() // and due at once
-	return failed
 }

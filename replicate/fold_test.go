@@ -66,7 +66,12 @@ func TestFoldsSurviveKills(t *testing.T) {
 		killed := openBroker(t, options{}, durable{dir: copyDir(t, d.dir), streams: d.streams})
 		again := killed.stream(StreamConfig{Name: "s"}).Shards[0]
 		gotOne, gotTwo, found := attach(again)
-		killed.on(again, func(*core.Loop) { again.restoreFolds(func(line string) { t.Error(line) }, found...) })
+		killed.on(again, func(*core.Loop) {
+			for _, f := range found {
+				f.load(wal.ShardState{End: again.appended},
+					restorer{again.log.lane.Log(), func(line string) { t.Error(line) }, func(f func()) { f() }})
+			}
+		})
 		check(t, "first fold", *gotOne, *one)
 		check(t, "second fold", *gotTwo, *one)
 		killed.close()

@@ -25,6 +25,9 @@ type GroupRecord struct {
 // everything behind a read that failed; err says so when there is no record before it. Records that are gone are
 // settled. It is called once.
 func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes int) (records []GroupRecord, err error) {
+	if r.relayed != nil {
+		return append(dst, r.relayed...), nil
+	}
 	var page []Record
 	var back, gone []GroupClaim
 	left, frames := maxBytes, r.frames
@@ -97,7 +100,7 @@ func (s *Shard) runOffCore(page []Record, at record.Offset, run GroupClaim, maxB
 		if run.Attempts == 1 {
 			read, err = s.readAheadOffCore(at, run.To)
 		} else {
-			read, _, err = s.ReadOffCore(at, run.To, int(run.To-at), maxBytes)
+			read, _, err = s.read(at, run.To, int(run.To-at), maxBytes)
 		}
 		if err == nil && len(read) == 0 {
 			err = &wal.DamageError{Shard: s.log.id, From: at, To: run.To}

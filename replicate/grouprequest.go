@@ -47,8 +47,10 @@ type GroupConfig = group.Config
 // Shard.EndPoll before. It is used once.
 type GroupRequest struct {
 	Op    GroupOp
-	Group string // as wire.CheckName allows
-	Done  GroupCompleter
+	Group string         // as wire.CheckName allows
+	Done  GroupCompleter `json:"-"`
+	// Relay has another node answer, if it serves the shard. Records of a poll are Cold then. For what may be asked twice.
+	Relay bool
 
 	Offset record.Offset // the record, where Op is about one
 	// Attempts names a delivery by its number: Ack, Nack, Extend and Bury are refused as StaleClaim when it was not the
@@ -95,10 +97,12 @@ type GroupRequest struct {
 	Cold  bool
 	Bytes int
 
-	shard  *Shard
-	frames []*fanout.Frame   // hold records of Claims until Release
-	letter *group.DeadRecord // Bury and move: what was read
-	failed error             // why there is no letter
+	shard    *Shard
+	relayed  []GroupRecord     // that another node has read
+	endRelay func()            // of a poll that waits there
+	frames   []*fanout.Frame   // hold records of Claims until Release
+	letter   *group.DeadRecord // Bury and move: what was read
+	failed   error             // why there is no letter
 }
 
 // A GroupSettlement ends claims of one delivery, or lets them stand for longer: Ack, Nack or Extend for each record of
@@ -158,6 +162,15 @@ func GroupMember(principal, consumer string) uint32 {
 func AskGroupsOffCore(ctx context.Context, shards []*Shard, requests []*GroupRequest) error {
 	done := make(groupAnswers, len(requests)) // never blocks a loop
 	for i, r := range requests {
+		if !shards[i].Here() {
+			a, err := shards[i].ask(ctx, Question{Method: "group", Group: r})
+			if err != nil {
+				return err
+			}
+			*r = *a.Group
+			done <- struct{}{}
+			continue
+		}
 		r.Done = done
 		if err := shards[i].host.loop.PostOffCore(core.Func(func(l *core.Loop) { shards[i].AskGroup(l, r) })); err != nil {
 			return err

@@ -102,6 +102,10 @@ func (s *Shard) AskGroup(l *core.Loop, r *GroupRequest) {
 		r.finish(l, StreamGone)
 		return
 	}
+	if !s.Here() {
+		r.finish(l, NotLeader)
+		return
+	}
 	side := s.ledger()
 	if r.Op == GroupBury && r.letter == nil {
 		if g := s.groups.Group(r.Group); g != nil {
@@ -117,6 +121,9 @@ func (s *Shard) AskGroup(l *core.Loop, r *GroupRequest) {
 // EndPoll answers a poll that waits without records. One that has its answer leaves what it was told of to others.
 func (s *Shard) EndPoll(l *core.Loop, r *GroupRequest) {
 	r.Wait = false // it may be on its way to the groups
+	if r.endRelay != nil {
+		r.endRelay()
+	}
 	if s.groups == nil {
 		return
 	}
@@ -151,6 +158,10 @@ func (gs *groups) leave(name string, i int) {
 }
 
 func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
+	if r.Relay && (o == NotLeader || o == LeaderLost) {
+		r.shard.relay(r)
+		return
+	}
 	r.Outcome = o
 	r.Done.OnGroup(l, r)
 }
@@ -196,7 +207,7 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 	case c.shard.gone:
 		o = StreamGone
 	case !ok:
-		o = OutcomeUnknown
+		o = c.shard.lost()
 	}
 	(*GroupRequest)(c).finish(l, o)
 }
@@ -245,6 +256,9 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		gs.deliver(l, r.Group)
 	}
 }
+
+// serves says whether the groups may change by themselves.
+func (gs *groups) serves() bool { return gs.shard.absence() == nil && gs.shard.groups == gs }
 
 func (gs *groups) now(l *core.Loop) int64 { return gs.shard.host.steadyMicros(l) }
 
@@ -583,7 +597,7 @@ func (gs *groups) await(l *core.Loop, r *GroupRequest) {
 // deliver serves the polls that wait for a group, oldest first. They share what there is. Those for no records are told
 // that there are some, and what their part is; the next ones hear of it later, if somebody leaves them.
 func (gs *groups) deliver(l *core.Loop, name string) {
-	for len(gs.polls[name]) > 0 && !gs.shard.gone {
+	for len(gs.polls[name]) > 0 && gs.serves() {
 		g := gs.Group(name)
 		if g == nil {
 			g = gs.Blank(name, gs.shard.log.start)
@@ -628,7 +642,7 @@ func (gs *groups) arm(l *core.Loop, at int64) {
 
 // tick takes up the time: claims that are over are owed, or become dead letters.
 func (gs *groups) tick(l *core.Loop) {
-	if gs.shard.gone {
+	if !gs.serves() {
 		return
 	}
 	gs.trimmed(l)
@@ -686,14 +700,20 @@ func (gs *groups) lose(l *core.Loop, g *group.Group, from, to record.Offset, cop
 	gs.note(l, g, g.AppendLose(gs.change[:0], from, to, copied))
 }
 
-// close ends the polls that wait, when the stream is deleted.
+// close ends the polls that wait, when the stream is deleted or another node serves it.
 func (gs *groups) close(l *core.Loop) {
+	why := StreamGone
+	if !gs.shard.gone {
+		why = NotLeader
+	}
+	gs.begun, gs.start = false, 0
+	clear(gs.comes)
 	l.Disarm(&gs.timer)
 	for name := range gs.polls {
 		for len(gs.polls[name]) > 0 {
 			r := gs.polls[name][0]
 			gs.leave(name, 0)
-			r.finish(l, StreamGone)
+			r.finish(l, why)
 		}
 	}
 }

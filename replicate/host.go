@@ -2,8 +2,11 @@ package replicate
 
 import (
 	"cmp"
+	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/puzpuzpuz/xsync/v3"
 
 	"felix/core"
 	"felix/fanout"
@@ -26,8 +29,8 @@ type HostConfig struct {
 	// MaxHeld bounds the appends that wait at one shard while subscribers hold it back; beyond it they end Overloaded.
 	// Zero means 32,768: all slots of 64 cores.
 	MaxHeld int
-	// ShardProducers and Producers bound the idempotent producers remembered by a shard and by the core, about 1.3 KiB
-	// each once they have sent 64 batches. Beyond either the one whose newest batch is oldest is forgotten. Zero means
+	// ShardProducers and Producers bound the idempotent producers remembered by a shard and by a lane or core, about 1.3
+	// KiB each once they have sent 64 batches. Beyond either the one whose newest batch is oldest is forgotten. Zero means
 	// 4,096 and 65,536.
 	ShardProducers, Producers int
 	// LogRetention bounds durable streams where their own retention has a zero. Zero bounds nothing.
@@ -71,7 +74,7 @@ type Host struct {
 	valueBytes int64         // as charged to the memory budget
 	keys       []byte        // scratch: keys that have expired
 
-	lanes             []*hostLane // of durable shards; fixed before the loop starts
+	lanes             []*Lane // of durable shards
 	readers           readers
 	readerTimer       core.Timer
 	expireReadersFunc func(*core.Loop)
@@ -80,6 +83,19 @@ type Host struct {
 	restored          bool   // aging was filled before the loop ran
 	snapshot          []byte // where those of folds are encoded
 	change            []byte // and changes of a commit
+
+	// In a cluster; see peers.go.
+	peers     Peers                 // nil outside
+	cluster   atomic.Pointer[Peers] // the same, for other goroutines
+	byID      *xsync.MapOf[uint64, *Lane]
+	doubted   bool // see SteerOffCore
+	unflushed bool
+	answers   []answerFrame
+	head      []byte   // scratch: of a frame
+	parts     [][]byte // likewise
+	mu        sync.Mutex
+	errands   []func(*core.Loop) // see later; guarded by mu
+	asked     atomic.Bool        // there are some
 }
 
 // NewHost makes the host of one core. The caller adds it to the loop's agents before the group starts, behind those
@@ -97,7 +113,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.sweepAgingFunc = h.sweepAging
 	h.expireReadersFunc = h.expireReaders
 	h.expireHeldFn = h.expireHeld
-	h.newFolds = newFolds
+	h.newFolds, h.byID = newFolds, xsync.NewMapOf[uint64, *Lane]()
 	return h
 }
 
@@ -134,8 +150,14 @@ func (h *Host) Work(l *core.Loop) (did int) {
 	if h.local.OverBudget() {
 		h.local.Trim()
 	}
-	h.commit()
-	return len(work)
+	return len(work) + h.commit(l)
+}
+
+// again makes another pass if Work has run in this one.
+func (h *Host) again(l *core.Loop) {
+	if h.worked == l.Now() {
+		l.WakeOffCore()
+	}
 }
 
 // add puts s on the list for Work.
@@ -164,7 +186,8 @@ func (h *Host) micros(l *core.Loop) int64 {
 // some, or it has a log with any bound.
 func (s *Shard) ages() bool {
 	if s.log != nil { // of a cache, which only compaction makes shorter, start and appended stay 0
-		return !s.gone && s.log.start < s.appended && (s.logRetention() != (wal.Retention{}) || s.settledGroups() != "")
+		return !s.gone && s.Here() && s.log.start < s.appended &&
+			(s.logRetention() != (wal.Retention{}) || s.settledGroups() != "")
 	}
 	return s.stream.settings.Load().Retention.MaxAge > 0 && s.ring.Memory() > 0
 }
@@ -206,6 +229,9 @@ func (h *Host) sweepAging(l *core.Loop) {
 		kept = append(kept, s)
 		if s.log != nil && !h.sweeping {
 			logs = append(logs, retainee{shard: s, retention: s.logRetention()})
+			if h.doubted {
+				logs[len(logs)-1].retention.MaxAge = 0
+			}
 		}
 	}
 	if len(logs) > 0 {

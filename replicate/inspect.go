@@ -38,50 +38,56 @@ func (s *Shard) LogErr() error {
 	if s.log == nil {
 		return nil
 	}
-	return s.log.lane.lane.Err()
+	return s.log.lane.Log().Err()
 }
 
-// StoredBytesOffCore returns about what the shard takes in the log; 0 in memory. It waits for nobody.
+// StoredBytesOffCore returns about what the shard takes in the log; 0 in memory, and where another node serves it.
+// It waits for nobody.
 func (s *Shard) StoredBytesOffCore() int64 {
-	if s.log == nil {
+	if s.log == nil || !s.Here() {
 		return 0
 	}
-	return s.log.lane.lane.ContentsOffCore(s.log.id).Bytes
+	return s.log.lane.Log().ContentsOffCore(s.log.id).Bytes
 }
 
 // Contents returns what each shard holds, in order. It may be called from any goroutine but a loop's, and may wait for
 // the disk. When ctx ends before the loops have answered, its error is returned.
 func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 	all := make([]wal.Contents, len(s.Shards))
+	take := func(i uint32, a *Answer) { all[i] = a.Contents }
 	if s.Config.Durable {
 		for i, shard := range s.Shards {
 			all[i] = shard.logContents()
 		}
-		return all, nil
+		return all, s.lookElsewhere(ctx, take)
 	}
 	err := s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
-			c := &all[shard.index]
-			c.Bytes, c.First, c.Last = shard.ring.Contents()
-			c.Start, c.End = shard.Bounds()
-			c.Records = uint64(c.End - c.Start)
+			all[shard.index] = shard.ringContents()
 		}
 	})
 	if err != nil {
 		return nil, err // the loops may still write to all
 	}
-	return all, nil
+	return all, s.lookElsewhere(ctx, take)
+}
+
+func (s *Shard) ringContents() (c wal.Contents) {
+	c.Bytes, c.First, c.Last = s.ring.Contents()
+	c.Start, c.End = s.Bounds()
+	c.Records = uint64(c.End - c.Start)
+	return c
 }
 
 // logContents reads the first record where the index does not have its time: once for each place where the shard starts.
 func (s *Shard) logContents() wal.Contents {
-	c := s.log.lane.lane.ContentsOffCore(s.log.id)
+	c := s.log.lane.Log().ContentsOffCore(s.log.id)
 	if c.First != 0 || c.Start == c.End {
 		return c
 	}
 	first := s.log.first.Load()
 	if first == nil || first.Offset != c.Start {
-		page, _, err := s.ReadOffCore(c.Start, 0, 1, 1)
+		page, _, err := s.read(c.Start, 0, 1, 1)
 		if err != nil || len(page) == 0 {
 			return c // damaged, or trimmed meanwhile
 		}
@@ -105,18 +111,30 @@ func (s *Stream) Groups(ctx context.Context) ([]GroupView, error) {
 	all := make([][]GroupView, len(s.Shards))
 	err := s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
-			if shard.groups == nil {
-				continue
-			}
-			for name, g := range shard.groups.Groups() {
-				all[shard.index] = append(all[shard.index], GroupView{name, shard.index, shard.groups.info(g)})
-			}
+			all[shard.index] = shard.groupViews()
 		}
 	})
 	if err != nil {
 		return nil, err // the loops may still write to all
 	}
-	return slices.Concat(all...), nil
+	err = s.lookElsewhere(ctx, func(i uint32, a *Answer) { all[i] = a.Groups })
+	return slices.Concat(all...), err
+}
+
+func (s *Shard) groupViews() (all []GroupView) {
+	if s.groups != nil {
+		for name, g := range s.groups.Groups() {
+			all = append(all, GroupView{name, s.index, s.groups.info(g)})
+		}
+	}
+	return all
+}
+
+func (s *Shard) keyCounts() (c CacheContents) {
+	if s.store != nil {
+		c = s.store.Counts()
+	}
+	return c
 }
 
 // CacheContents is what a cache holds.
@@ -128,16 +146,15 @@ func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err erro
 	parts := make([]CacheContents, len(s.Shards))
 	err = s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
-			if shard.store != nil {
-				parts[shard.index] = shard.store.Counts()
-			}
+			parts[shard.index] = shard.keyCounts()
 		}
 	})
 	if err != nil {
 		return all, err // the loops may still write to parts
 	}
+	err = s.lookElsewhere(ctx, func(i uint32, a *Answer) { parts[i] = a.Cache })
 	for _, p := range parts {
 		all.Values, all.Counters, all.Bytes = all.Values+p.Values, all.Counters+p.Counters, all.Bytes+p.Bytes
 	}
-	return all, nil
+	return all, err
 }

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"felix/core"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -52,6 +53,7 @@ type KeyedRequest struct {
 	// changed. Zero takes any.
 	MaxResult int
 	Done      KeyedCompleter
+	Passage
 
 	// The answer. Nothing has changed unless Outcome is Answered or OutcomeUnknown.
 	Outcome Outcome
@@ -71,6 +73,7 @@ type KeyedRequest struct {
 	Expected uint64
 
 	store  *keyedStore
+	served wal.Term      // in which it was
 	noted  bool          // a change was written
 	cold   bool          // the value is in the log only: at offset at; the request is reads[place] of the store
 	at     record.Offset // while cold

@@ -95,7 +95,8 @@ func newKeyedStore(g *ledger) *keyedStore {
 		h.values = keyed.NewValues(h.local.Limits().BudgetBytes / 4 / int64(h.local.Slabs().Cores()))
 	}
 	c := &keyedStore{Store: keyed.New(g.seed, h.values, g.lane == nil), shard: g.shard, ledger: g,
-		writers: &writers{producers: producers{host: h}}, soonest: math.MaxInt64, spare: compactAbove}
+		writers: &writers{producers: producers{host: h, all: g.shard.producers.all}}, soonest: math.MaxInt64,
+		spare: compactAbove}
 	c.expireFn, c.OnEvicted = c.expire, func() { c.expireBy(h.loop, expiryPause) }
 	return c
 }
@@ -176,6 +177,13 @@ func (c *keyedStore) expireBy(l *core.Loop, after time.Duration) {
 
 // expire goes on with the round that deletes what has expired.
 func (c *keyedStore) expire(l *core.Loop) {
+	if !c.shard.Here() {
+		return // the leader does
+	}
+	if c.shard.host.doubted {
+		c.expireBy(l, expiryPause)
+		return
+	}
 	now := c.shard.host.steadyMicros(l) / 1000
 	var soonest int64
 	h := c.shard.host
@@ -221,12 +229,12 @@ func (c *keyedStore) compact() {
 	g, h := c.ledger, c.shard.host
 	c.floor = max(c.floor, g.start)
 	to := min(g.checkpoint.saved, g.committed) // beyond it the log is needed whatever is live there
-	if g.lane == nil || c.compacting || g.failed || g.gone || c.floor >= to ||
-		g.lane.lane.ContentsOffCore(g.id).Bytes < 2*c.Counts().Bytes+c.spare {
+	if g.lane == nil || c.compacting || g.failed || g.gone || !c.shard.Here() || c.floor >= to ||
+		g.lane.Log().ContentsOffCore(g.id).Bytes < 2*c.Counts().Bytes+c.spare {
 		return
 	}
 	c.compacting = true
-	from, lane := c.floor, g.lane.lane
+	from, lane := c.floor, g.lane.Log()
 	h.readers.submit(func() {
 		reader := h.readers.take(lane, g.id, from)
 		batches, err := reader.Read(wal.Limits{Bytes: compactBytes, Records: compactKeys, To: to})
@@ -266,7 +274,7 @@ func (c *keyedStore) copyLive(l *core.Loop, reader *wal.Reader, batches []wal.Ba
 		}
 	}
 	c.copied = reader.Offset()
-	c.shard.host.readers.put(g.lane.lane, g.id, reader)
+	c.shard.host.readers.put(g.lane.Log(), g.id, reader)
 	g.wait(l, g.next(), (*compaction)(c)) // also for what has replaced values below, and might be rolled back
 }
 

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"felix/core"
@@ -14,11 +15,13 @@ import (
 // retryInterval is how often appends rejected with wal.ErrBusy are retried when the lane sends no Notify.
 const retryInterval = 100 * time.Millisecond
 
-// A hostLane is a lane of a host with the shards that wait for it. It is owned by the host's loop.
-type hostLane struct {
-	id   uint64
-	lane *wal.Lane
-	host *Host
+// A Lane is a lane of a host with the shards that wait for it. It is owned by the host's loop.
+type Lane struct {
+	id     uint64
+	opened atomic.Pointer[wal.Lane] // see Log
+	host   *Host
+	membership
+	producers producerList // of its shards: what they remember depends on no other log
 
 	recovered map[uint64]wal.ShardState // what the lane holds, until Recover
 
@@ -37,7 +40,7 @@ type hostLane struct {
 	finished  []*ledger            // had completions in this Drain
 	suspect   []uint64             // shards that refuse appends after damage
 	log       uint64               // random, and the same for as long as the log lives
-	term      wal.Term             // of this opening
+	term      wal.Term             // of this opening, or in which it leads
 	batch     wal.Batch
 	noted     wal.Batch // of a ledger
 	encoded   []byte    // extensions of batch
@@ -60,15 +63,29 @@ const (
 // all hosts. The lane's Notify is the loop's WakeOffCore. It is called before streams are opened and before the group
 // starts; from then on the lane belongs to the host, which closes it.
 func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
-	hl := &hostLane{id: id, lane: lane, host: h, recovered: make(map[uint64]wal.ShardState),
-		ledgers: make(map[*ledger]struct{}), suspect: recovered.Suspect,
-		log: recovered.Log, term: recovered.Term}
+	hl := h.newLane(id, recovered.Log, lane)
+	hl.recovered, hl.suspect, hl.term = make(map[uint64]wal.ShardState), recovered.Suspect, recovered.Term
 	h.newest = max(h.newest, recovered.Written)
 	for _, s := range recovered.Shards {
 		hl.recovered[s.Shard] = s
 	}
 	h.lanes = append(h.lanes, hl)
+	h.byID.Store(id, hl)
 }
+
+func (h *Host) newLane(id, seed uint64, log *wal.Lane) *Lane {
+	hl := &Lane{id: id, host: h, ledgers: make(map[*ledger]struct{}), log: seed}
+	hl.opened.Store(log)
+	hl.shards = make(map[uint64]*Shard)
+	hl.route.Store(new(Route))
+	if h.cfg.NowMicros != nil {
+		hl.lastSent = uint64(h.cfg.NowMicros()) << 8 // answers to an earlier process fit no request of this one
+	}
+	return hl
+}
+
+// Log returns the lane's log on this broker, wal.Absent where it has no copy. Any goroutine may ask.
+func (hl *Lane) Log() *wal.Lane { return hl.opened.Load() }
 
 // LaneIDs returns the ids of the host's lanes.
 func (h *Host) LaneIDs() []uint64 {
@@ -88,9 +105,11 @@ func (h *Host) Lanes() *Lanes { return &Lanes{h} }
 
 // Work is called by the loop.
 func (a *Lanes) Work(l *core.Loop) (did int) {
+	a.host.runErrands(l)
 	for _, hl := range a.host.lanes {
 		did += hl.work(l)
 	}
+	a.host.flush()
 	if a.host.restored {
 		// Timers cannot be armed before the loop runs.
 		a.host.restored = false
@@ -107,8 +126,13 @@ func (a *Lanes) Work(l *core.Loop) (did int) {
 }
 
 // work takes completions, and retries what the lane had rejected as busy.
-func (hl *hostLane) work(l *core.Loop) (did int) {
+func (hl *Lane) work(l *core.Loop) (did int) {
 	did = hl.drain(l)
+	if hl.role != alone {
+		if did += hl.agree(l); hl.role > leading {
+			return did
+		}
+	}
 	if len(hl.blocked) > 0 {
 		did += hl.unblock(l)
 	}
@@ -126,13 +150,28 @@ func (hl *hostLane) work(l *core.Loop) (did int) {
 				g.write(l)
 			}
 		}
-		hl.lane.Commit()
+		hl.commit()
 	}
 	return did
 }
 
-func (hl *hostLane) drain(l *core.Loop) int {
-	n := hl.lane.Drain(hl)
+// commit has what was appended written, or proposed.
+func (hl *Lane) commit() {
+	if hl.role == leading {
+		hl.copy.Propose(hl.term)
+	} else if hl.role == alone {
+		hl.Log().Commit()
+	}
+}
+
+func (hl *Lane) drain(l *core.Loop) int {
+	n := hl.Log().Drain(hl)
+	hl.answer(l)
+	return n
+}
+
+// answer acts on the completions that OnDurable has recorded.
+func (hl *Lane) answer(l *core.Loop) {
 	for i, g := range hl.finished { // first: who sees a commit's records finds its changes
 		hl.finished[i] = nil
 		g.complete(l)
@@ -144,12 +183,11 @@ func (hl *hostLane) drain(l *core.Loop) int {
 		s.complete(l)
 	}
 	hl.completed = hl.completed[:0]
-	return n
 }
 
 // OnDurable implements wal.Sink. It only records the completion: answering an append may append again, which the lane
 // does not allow here.
-func (hl *hostLane) OnDurable(id uint64, upTo record.Offset, token uint64, err error) {
+func (hl *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error) {
 	place := token >> tokenBits
 	s := hl.slots[place]
 	if s == nil || s.log.id != id&^SideLog {
@@ -183,7 +221,7 @@ func (hl *hostLane) OnDurable(id uint64, upTo record.Offset, token uint64, err e
 }
 
 // token returns the token for a batch of s.
-func (hl *hostLane) token(s *Shard, kind uint64) uint64 {
+func (hl *Lane) token(s *Shard, kind uint64) uint64 {
 	log := s.log
 	if !log.placed {
 		log.placed = true
@@ -200,7 +238,7 @@ func (hl *hostLane) token(s *Shard, kind uint64) uint64 {
 }
 
 // unblock retries the appends that were rejected as busy, until one is rejected again.
-func (hl *hostLane) unblock(l *core.Loop) (did int) {
+func (hl *Lane) unblock(l *core.Loop) (did int) {
 	list := hl.blocked
 	hl.blocked, hl.spare = hl.spare[:0], list
 	for i, s := range list {
@@ -221,21 +259,21 @@ func (hl *hostLane) unblock(l *core.Loop) (did int) {
 }
 
 // delete deletes the shards of deleted streams from the lane.
-func (hl *hostLane) delete(l *core.Loop) (did int) {
-	for len(hl.deletes) > 0 {
+func (hl *Lane) delete(l *core.Loop) (did int) {
+	for len(hl.deletes) > 0 && hl.role <= leading {
 		s := hl.deletes[0]
 		err := error(nil)
-		_, known := hl.lane.End(s.log.id)
-		_, side := hl.lane.End(s.log.id | SideLog)
+		_, known := hl.Log().End(s.log.id)
+		_, side := hl.Log().End(s.log.id | SideLog)
 		if side {
 			kind := tokenDelete
 			if known {
 				kind = tokenOther // the shard's own follows
 			}
-			err = hl.lane.Delete(s.log.id|SideLog, wal.OnCommit, hl.token(s, kind))
+			err = hl.Log().Delete(s.log.id|SideLog, wal.OnCommit, hl.token(s, kind))
 		}
 		if known && err == nil {
-			err = hl.lane.Delete(s.log.id, wal.OnCommit, hl.token(s, tokenDelete))
+			err = hl.Log().Delete(s.log.id, wal.OnCommit, hl.token(s, tokenDelete))
 		}
 		if !known && !side {
 			s.stream.unpurged.Add(-1)
@@ -265,10 +303,13 @@ func (h *Host) retryLater(l *core.Loop) {
 }
 
 // commit has the lanes write what the pass has appended.
-func (h *Host) commit() {
+func (h *Host) commit(l *core.Loop) (did int) {
 	for _, hl := range h.lanes {
-		hl.lane.Commit()
+		did += hl.pump(l)
+		hl.commit()
 	}
+	h.flush()
+	return did
 }
 
 // CloseLanes writes what was appended and the snapshots of folds, and closes the lanes; later appends end with
@@ -279,7 +320,7 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 	h.readers.close()
 	var errs []error
 	for _, hl := range h.lanes {
-		if hl.closed {
+		if hl.closed || hl.role != alone { // a copy is closed by whoever has attached it
 			continue
 		}
 		hl.closed = true
@@ -292,7 +333,7 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 				g.finish()
 			}
 		}
-		if err := hl.lane.Close(); err != nil {
+		if err := hl.Log().Close(); err != nil {
 			errs = append(errs, fmt.Errorf("lane %d: %w", hl.id, err))
 		}
 		hl.drain(l)
@@ -304,7 +345,7 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 // CloseOffCore runs CloseLanes on the loop and waits until no goroutine of the host reads a lane any more. It is called
 // after the group has started and before it closes; whoever gives up before the start closes the lanes itself.
 func (h *Host) CloseOffCore() error {
-	if len(h.lanes) == 0 {
+	if h.byID.Size() == 0 {
 		return nil
 	}
 	done := make(chan error, 1)

@@ -217,7 +217,7 @@ func TestFullDisk(t *testing.T) {
 	a := payload()
 	a.Idempotent, a.ProducerID, a.Sequence = true, 1, uint64(n-1)
 	check(t, "outcome on a full disk", b.publish(s, a).Outcome, DiskFull)
-	check(t, "full", s.log.lane.lane.StatsOffCore().Full, true)
+	check(t, "full", s.log.lane.Log().StatsOffCore().Full, true)
 	b.eventually(s, "retention makes room, also without a snapshot of the producers", func(l *core.Loop) bool {
 		_ = s.setStart(l, n-1, wal.Periodic)
 		return s.log.start == n-1
@@ -236,7 +236,7 @@ func TestFullDisk(t *testing.T) {
 		}
 	}
 	check(t, "outcome with room again", outcome, Appended)
-	b.eventually(s, "no longer full", func(*core.Loop) bool { return !s.log.lane.lane.StatsOffCore().Full })
+	b.eventually(s, "no longer full", func(*core.Loop) bool { return !s.log.lane.Log().StatsOffCore().Full })
 }
 
 // A stuckBackend writes when it is let.
@@ -311,7 +311,7 @@ func TestDeletedDurableStream(t *testing.T) {
 	close(gate)
 	b.eventually(s, "deleted in the lane", func(*core.Loop) bool { return s.stream.unpurged.Load() == 0 })
 	b.on(s, func(*core.Loop) {
-		_, known := s.log.lane.lane.End(s.log.id)
+		_, known := s.log.lane.Log().End(s.log.id)
 		check(t, "known to the lane", known, false)
 		check(t, "places free", len(s.log.lane.free), 1)
 	})

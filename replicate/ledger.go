@@ -91,8 +91,8 @@ type asker interface {
 type ledger struct {
 	shard *Shard
 	host  *Host
-	lane  *hostLane // nil in memory
-	id    uint64    // in the lane
+	lane  *Lane  // nil in memory
+	id    uint64 // in the lane
 	folds [changeKinds]fold
 	// seed is for the hash that tells a key's part: a random number that nobody outside knows, and the same for as long
 	// as the log lives.
@@ -104,12 +104,13 @@ type ledger struct {
 	sure      record.Offset // its completion says that everything below is committed; beyond it are lazy changes
 	appended  record.Offset // of the next change
 
-	records  []byte // noted, and not in the lane yet
-	count    uint32 // of these
-	reserved int64  // for them, in the lane
-	urgent   bool   // one of them is not lazy
-	inFlight int    // batches in the lane that are not completed
-	durable  record.Offset
+	records   []byte // noted, and not in the lane yet
+	count     uint32 // of these
+	reserved  int64  // for them, in the lane
+	urgent    bool   // one of them is not lazy
+	inFlight  int    // batches in the lane that are not completed
+	durable   record.Offset
+	completed record.Offset // durable, and lazy changes behind it
 
 	waiters  []waiter // by upTo; those before first are gone
 	first    int
@@ -215,6 +216,8 @@ func (g *ledger) reserve(l *core.Loop, bytes int, frees bool) (o Outcome, busy b
 	switch {
 	case g.gone:
 		return StreamGone, false
+	case !g.shard.Here():
+		return NotLeader, g.shard.home.Load().role == resigning // in its turn, behind those under way
 	case bytes == 0 || g.lane == nil:
 		return Pending, false
 	case g.failed:
@@ -226,7 +229,7 @@ func (g *ledger) reserve(l *core.Loop, bytes int, frees bool) (o Outcome, busy b
 	if g.reserved == 0 {
 		bytes += wal.BatchCost
 	}
-	if err := g.lane.lane.Reserve(bytes, frees); err != nil {
+	if err := g.lane.Log().Reserve(bytes, frees); err != nil {
 		return refusalOf(err), errors.Is(err, wal.ErrBusy)
 	}
 	g.reserved += int64(bytes)
@@ -344,12 +347,12 @@ func (g *ledger) work(l *core.Loop) {
 
 // write hands what was noted to the lane as one batch. It returns false when that has to wait.
 func (g *ledger) write(l *core.Loop) bool {
-	if g.failed || g.gone {
+	if g.failed || g.gone || !g.shard.Here() {
 		return true
 	}
 	if n := len(g.waiters); n > g.first && g.waiters[n-1].upTo > g.sure {
 		if g.count == 0 { // the completion of a change of nothing says that the lazy ones before it are committed
-			if err := g.lane.lane.Reserve(wal.BatchCost+changeBytes, true); err != nil {
+			if err := g.lane.Log().Reserve(wal.BatchCost+changeBytes, true); err != nil {
 				return g.refused(l, err)
 			}
 			g.reserved += wal.BatchCost + changeBytes
@@ -359,7 +362,7 @@ func (g *ledger) write(l *core.Loop) bool {
 	}
 	if g.count == 0 {
 		if g.reserved > 0 {
-			g.lane.lane.Unreserve(g.reserved)
+			g.lane.Log().Unreserve(g.reserved)
 			g.reserved = 0
 		}
 		return true
@@ -370,7 +373,7 @@ func (g *ledger) write(l *core.Loop) bool {
 	}
 	b, err := g.batch(l)
 	if err == nil {
-		_, err = g.lane.lane.Append(b, mode, g.lane.token(g.shard, token))
+		_, err = g.lane.Log().Append(b, mode, g.lane.token(g.shard, token))
 	}
 	if err != nil {
 		return g.refused(l, err)
@@ -391,8 +394,8 @@ func (g *ledger) refused(l *core.Loop, err error) bool {
 // batch returns what was noted, as a batch for the lane.
 func (g *ledger) batch(l *core.Loop) (*wal.Batch, error) {
 	hl, base := g.lane, g.appended-record.Offset(g.count)
-	if _, known := hl.lane.End(g.id); !known && base > 0 { // the first batch of a later life
-		if err := hl.lane.SetStart(g.id, base, wal.None, hl.token(g.shard, tokenOther)); err != nil {
+	if end, _ := hl.Log().End(g.id); end == 0 && base > 0 { // the first batch of a later life
+		if err := hl.Log().SetStart(g.id, base, wal.None, hl.token(g.shard, tokenOther)); err != nil {
 			return nil, err
 		}
 	}
@@ -414,14 +417,16 @@ func (g *ledger) written(sure bool) {
 	}
 }
 
-// onDurable takes a completion. It only records it: see hostLane.OnDurable.
+// onDurable takes a completion. It only records it: see Lane.OnDurable.
 func (g *ledger) onDurable(upTo record.Offset, sure bool, err error) {
 	g.inFlight--
 	switch {
 	case err != nil:
 		g.broken = true
 	case sure:
-		g.durable = upTo
+		g.durable, g.completed = upTo, upTo
+	default:
+		g.completed = upTo
 	}
 }
 
@@ -441,14 +446,22 @@ func (g *ledger) complete(l *core.Loop) {
 
 // fail ends a ledger whose log has stopped. Its state is that of the last commit from then on, and can be read.
 func (g *ledger) fail(l *core.Loop) {
+	if g.lane.role != alone {
+		return // the lane is about to resign
+	}
 	g.failed = true
+	g.undo()
+	g.drop(l, StorageFailed)
+}
+
+// undo takes the state back to the last commit.
+func (g *ledger) undo() {
 	for _, f := range g.folds {
 		if f != nil {
 			f.Rollback(g.committed)
 		}
 	}
 	g.appended, g.sure = g.committed, g.committed
-	g.drop(l, StorageFailed)
 }
 
 // resume has the folds go on after a start, once there are timers.
@@ -463,7 +476,7 @@ func (g *ledger) close(l *core.Loop) {
 	g.gone = true
 	if g.lane != nil {
 		delete(g.lane.ledgers, g)
-		g.lane.lane.Unreserve(g.reserved)
+		g.lane.Log().Unreserve(g.reserved)
 	}
 	g.drop(l, StreamGone)
 	if g.shard.store != nil {
@@ -487,7 +500,7 @@ func (g *ledger) drop(l *core.Loop, o Outcome) {
 // ReadOffCore returns a committed change, as it was noted. It may be called from any goroutine but a loop's, and waits
 // for the disk. Errors: *wal.TrimmedError, *wal.DamageError, or the failed read.
 func (g *ledger) ReadOffCore(at record.Offset) (change []byte, err error) {
-	b, err := g.lane.lane.ReadRecordOffCore(g.id, at)
+	b, err := g.lane.Log().ReadRecordOffCore(g.id, at)
 	if err != nil {
 		return nil, g.readError(err)
 	}
@@ -497,7 +510,7 @@ func (g *ledger) ReadOffCore(at record.Offset) (change []byte, err error) {
 // readError names the ledger in damage that a read has found, and remembers it.
 func (g *ledger) readError(err error) error {
 	if found, ok := errors.AsType[*wal.DamageError](err); ok {
-		g.host.readers.note(g.lane.lane, found, g.name())
+		return g.lane.damaged(found, g.name())
 	}
 	return err
 }

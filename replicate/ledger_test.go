@@ -468,7 +468,7 @@ func TestLedgerOnAFullDisk(t *testing.T) {
 	}
 	b.on(s, func(*core.Loop) { s.ledger().finish() }) // everything before the last put can go
 	b.eventually(s, "there is room again", func(*core.Loop) bool {
-		return !s.log.lane.lane.StatsOffCore().Full
+		return !s.log.lane.Log().StatsOffCore().Full
 	})
 	check(t, "outcome after", ask(false), Appended)
 }
@@ -489,7 +489,7 @@ func TestSideLogsAreDeleted(t *testing.T) {
 	}
 	use("kept", 1)
 	for _, s := range []*Stream{use("records", 1), use("no records", 0)} {
-		lane, id := s.Shards[0].log.lane.lane, s.Shards[0].log.id
+		lane, id := s.Shards[0].log.lane.Log(), s.Shards[0].log.id
 		killed := durable{dir: copyDir(t, d.dir), streams: d.streams, folds: tallies}
 		b.delete(s.Config.Name)
 		b.eventually(s.Shards[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
@@ -554,7 +554,8 @@ func TestSideLogOfALaterLife(t *testing.T) {
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.on(s, func(*core.Loop) { // as the start does that accepts the loss
-		if err := s.log.lane.lane.SetStart(s.log.id, 3*record.LifeOffsets, wal.OnCommit, s.log.lane.token(s, tokenOther)); err != nil {
+		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.LifeOffsets, wal.OnCommit,
+			s.log.lane.token(s, tokenOther)); err != nil {
 			t.Error(err)
 		}
 	})

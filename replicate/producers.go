@@ -82,6 +82,7 @@ func (list *producerList) remove(p *producer, by int) {
 // producers is the part of a shard that makes appends idempotent.
 type producers struct {
 	host *Host
+	all  *producerList        // of its lane, or in memory of its host
 	byID map[uint64]*producer // nil before the first
 	list producerList
 }
@@ -140,8 +141,8 @@ func (ps *producers) touch(id uint64) *producer {
 		if ps.list.n >= h.cfg.ShardProducers {
 			ps.list.oldest.forget()
 		}
-		if h.producers.n >= h.cfg.Producers {
-			h.producers.oldest.forget()
+		if ps.all.n >= h.cfg.Producers {
+			ps.all.oldest.forget()
 		}
 		if ps.byID == nil {
 			ps.byID = make(map[uint64]*producer)
@@ -150,10 +151,10 @@ func (ps *producers) touch(id uint64) *producer {
 		ps.byID[p.id] = p
 	} else {
 		ps.list.remove(p, inShard)
-		h.producers.remove(p, inHost)
+		ps.all.remove(p, inHost)
 	}
 	ps.list.push(p, inShard)
-	h.producers.push(p, inHost)
+	ps.all.push(p, inHost)
 	return p
 }
 
@@ -165,7 +166,7 @@ func (p *producer) oldestSequence() uint64 {
 func (p *producer) forget() {
 	delete(p.of.byID, p.id)
 	p.of.list.remove(p, inShard)
-	p.of.host.producers.remove(p, inHost)
+	p.of.all.remove(p, inHost)
 }
 
 // forget frees all, of a deleted shard.

@@ -34,9 +34,9 @@ func (s *Shard) readAheadOffCore(from, to record.Offset) ([]Record, error) {
 			return partOf(*page, from, to), nil
 		}
 	}
-	page, _, err := s.ReadOffCore(from, 0, aheadClaims*int(to-from), aheadBytes)
+	page, _, err := s.read(from, 0, aheadClaims*int(to-from), aheadBytes)
 	if err != nil { // perhaps of records behind those that are wanted
-		page, _, err = s.ReadOffCore(from, to, 0, aheadBytes)
+		page, _, err = s.read(from, to, 0, aheadBytes)
 	}
 	a.pages[a.next], a.next = weak.Make(&page), (a.next+1)%aheadPages
 	return partOf(page, from, to), err

@@ -1,6 +1,7 @@
 package replicate
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -63,6 +64,15 @@ func (r *readers) submit(job func()) {
 	if r.running < readerGoroutines {
 		r.running++
 		r.ended.Go(r.work)
+	}
+}
+
+// spawn runs a long job on a goroutine of its own, unless the pool is closed.
+func (r *readers) spawn(job func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.closed {
+		r.ended.Go(job)
 	}
 }
 
@@ -207,7 +217,7 @@ func (s *Shard) readFrames(
 	from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
 	h, log := s.host, s.log
-	lane, limits := log.lane.lane, h.local.Limits()
+	lane, limits := log.lane.Log(), h.local.Limits()
 	reader := h.readers.take(lane, log.id, from)
 	batches, err := reader.Read(wal.Limits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to})
 	if err == nil && len(batches) == 0 {
@@ -253,9 +263,21 @@ func (s *Shard) readError(from record.Offset, err error) error {
 		return &fanout.CursorError{Reason: wire.CursorTooOld, Requested: from, Available: trimmed.Start}
 	}
 	if found, ok := errors.AsType[*wal.DamageError](err); ok {
-		s.host.readers.note(s.log.lane.lane, found, s.stream.ShardName(s.index))
+		return s.log.lane.damaged(found, s.stream.ShardName(s.index))
 	}
 	return err
+}
+
+// damaged returns what a read ends with that has found damage. It is no *wal.DamageError, for which records are given
+// up, while another copy may have them.
+func (hl *Lane) damaged(found *wal.DamageError, name string) error {
+	if peers := hl.host.cluster.Load(); peers != nil && !hl.hopeless.Load() {
+		(*peers).Changed()
+		return fmt.Errorf("%s: offsets [%d, %d) are damaged here and are being fetched from another copy; try again",
+			name, found.From, found.To)
+	}
+	hl.host.readers.note(hl.Log(), found, name)
+	return found
 }
 
 // note remembers damage that a read has found, and whose it is.
@@ -324,10 +346,20 @@ var ErrInMemory = errors.New("the stream is in memory: only subscriptions read i
 // failed read.
 func (s *Shard) ReadOffCore(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset,
 	err error) {
+	if !s.Here() {
+		a, err := s.ask(context.Background(),
+			Question{Method: "read", From: from, To: end, Records: maxRecords, Bytes: maxBytes})
+		return a.Page, a.Offset, err
+	}
+	return s.read(from, end, maxRecords, maxBytes)
+}
+
+// read is ReadOffCore from the copy that is here.
+func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset, err error) {
 	if s.log == nil {
 		return nil, from, ErrInMemory
 	}
-	lane := s.log.lane.lane
+	lane := s.log.lane.Log()
 	start, visible, _ := lane.RangeOffCore(s.log.id)
 	switch {
 	case from < start:
@@ -378,7 +410,11 @@ func (s *Shard) OffsetForTimeOffCore(micros int64) (offset record.Offset, ok boo
 	if s.log == nil {
 		return 0, false, ErrInMemory
 	}
-	lane := s.log.lane.lane
+	if !s.Here() {
+		a, err := s.ask(context.Background(), Question{Method: "time", Micros: micros})
+		return a.Offset, a.OK, err
+	}
+	lane := s.log.lane.Log()
 	offset, err = lane.OffsetForTimeOffCore(s.log.id, micros)
 	if errors.Is(err, wal.ErrUnknownShard) {
 		return 0, false, nil
@@ -406,7 +442,7 @@ func (h *Host) sweepLogs(list []retainee, nowMicros int64) {
 		for i := range list {
 			r := &list[i]
 			// An error leaves the start at 0, below any: the next look comes in about a second.
-			r.start, _ = r.shard.log.lane.lane.RetentionStartOffCore(r.shard.log.id, r.retention, now)
+			r.start, _ = r.shard.log.lane.Log().RetentionStartOffCore(r.shard.log.id, r.retention, now)
 		}
 		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			h.sweeping = false

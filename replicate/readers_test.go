@@ -263,7 +263,7 @@ func TestLogRetention(t *testing.T) {
 			first := start()
 			if _, _, err := s.ReadOffCore(first-1, 0, 0, 0); err == nil {
 				b.eventually(s, "the log starts there, too", func(*core.Loop) bool {
-					at, _, _ := s.log.lane.lane.RangeOffCore(s.log.id)
+					at, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
 					return at >= first
 				})
 			}

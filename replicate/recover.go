@@ -42,7 +42,7 @@ func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, n
 
 func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, notices []string) {
 	notice := func(line string) { notices = append(notices, line) }
-	var found []*Shard
+	from := func(hl *Lane) restorer { return restorer{hl.Log(), notice, func(f func()) { f() }} }
 	for _, hl := range h.lanes {
 		for _, number := range slices.Sorted(maps.Keys(hl.recovered)) { // side logs come last
 			state, id := hl.recovered[number], number&^SideLog
@@ -58,11 +58,11 @@ func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, notice
 			case s != nil && int(index) < len(s.Shards) && s.Shards[index].log != nil && s.Shards[index].log.lane == hl:
 				shard := s.Shards[index]
 				if number != id || s.Config.Kind == KindCache {
-					shard.ledger().restore(state, notice)
+					shard.ledger().restore(state, from(hl))
 					h.restored = true
 				} else {
 					shard.recover(state)
-					found = append(found, shard)
+					shard.log.producers.load(state, from(hl))
 				}
 			default:
 				orphans = append(orphans, Orphan{Lane: hl.id, Stream: id / MaxShards, Index: index, Start: state.Start,
@@ -71,17 +71,13 @@ func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, notice
 		}
 		hl.recovered = nil
 	}
-	slices.SortFunc(found, func(a, b *Shard) int { return cmp.Compare(a.log.id, b.log.id) })
-	for _, s := range found {
-		s.restoreFolds(notice, &s.log.producers)
-	}
 	return orphans, notices
 }
 
 // recover takes up what the lane has of the shard. It runs before the loops do.
 func (s *Shard) recover(state wal.ShardState) {
-	s.stages = stages{appended: state.End, committed: state.End, delivered: state.End}
-	s.log.start, s.log.durable = state.Start, state.End
+	s.log.start = state.Start
+	s.reach(state.End)
 	s.ring.Init(s.host.local, nil, state.End)
 	if s.ages() {
 		s.aging = true

@@ -3,9 +3,11 @@ package replicate
 import (
 	"fmt"
 	"math"
+	"sync/atomic"
 
 	"felix/core"
 	"felix/fanout"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -32,6 +34,12 @@ type Shard struct {
 	// Attached is what another part keeps with the shard, for use on its loop; nil when there is nothing.
 	Attached Attachment
 
+	// In a cluster.
+	home   atomic.Pointer[Lane] // whose leader serves it, in memory too; nil outside
+	away   atomic.Bool          // not this broker, or not yet
+	loaded bool                 // its state follows from what the lane has applied
+	born   wal.Term             // of home, in which the offsets of a shard in memory begin at 0
+
 	dirty  bool // in host.dirty
 	resume bool // the topic has stopped holding back: take from held
 	timed  bool // in host.timed
@@ -39,8 +47,8 @@ type Shard struct {
 	gone   bool // the stream was deleted
 }
 
-// An Attachment is told when the stream of its shard is deleted.
-type Attachment interface{ OnDeleted(l *core.Loop) }
+// An Attachment is told when the stream of its shard is deleted, or another broker serves the shard.
+type Attachment interface{ OnGone(l *core.Loop) }
 
 var _ fanout.Archive = (*Shard)(nil) // a topic looks for it
 
@@ -57,6 +65,9 @@ func (s *Shard) Stream() *Stream { return s.stream }
 
 // Index returns the shard's number in its stream, from 0.
 func (s *Shard) Index() uint32 { return s.index }
+
+// ID returns the number under which a lane keeps the shard.
+func (s *Shard) ID() uint64 { return walShard(s.stream.ID, s.index) }
 
 // Owner returns the core that owns the shard.
 func (s *Shard) Owner() core.ID { return s.host.loop.ID() }
@@ -97,6 +108,14 @@ func (s *Shard) Stats() ShardStats {
 func (s *Shard) Append(l *core.Loop, a *Append) {
 	l.AssertOwner()
 	a.Outcome, a.next = Pending, nil
+	if hl := s.elsewhere(); hl != nil {
+		hl.detour(l, detour{shard: s, append: a})
+		return
+	}
+	s.appendHere(l, a)
+}
+
+func (s *Shard) appendHere(l *core.Loop, a *Append) {
 	switch {
 	case s.gone:
 		a.finish(l, StreamGone)
@@ -215,13 +234,16 @@ func (s *Shard) work(l *core.Loop) {
 
 // goOn makes the held appends, until something holds them back again.
 func (s *Shard) goOn(l *core.Loop) {
-	for s.held.n > 0 && !s.topic.Holding() && (s.log == nil || !s.log.blocked) {
+	for s.held.n > 0 && s.Here() && !s.topic.Holding() && (s.log == nil || !s.log.blocked) {
 		s.tryApply(l, s.held.pop())
 	}
 }
 
 // flush seals what was appended in the pass, offers it, and lets go of the oldest records.
 func (s *Shard) flush(l *core.Loop) {
+	if s.delivered > s.ring.Tail() {
+		return // it follows another node, and its ring does not
+	}
 	s.ring.Seal()
 	to := s.ring.FrameEnd(s.mayDeliver())
 	if len(s.topic.Subscriptions()) == 0 {
@@ -262,18 +284,12 @@ func (s *Shard) retain(l *core.Loop, r Retention) {
 func (s *Shard) close(l *core.Loop) {
 	s.flush(l)
 	s.gone = true
-	s.topic.Close(l)
-	if s.watches != nil {
-		s.watches.close(l)
-	}
-	if s.Attached != nil {
-		s.Attached.OnDeleted(l)
+	s.dismiss(l, fanout.Deleted)
+	if hl := s.home.Load(); hl != nil {
+		delete(hl.shards, s.ID())
 	}
 	for s.held.n > 0 {
 		s.held.pop().finish(l, StreamGone)
-	}
-	if s.groups != nil {
-		s.groups.close(l)
 	}
 	if s.book != nil {
 		s.book.close(l)
@@ -283,4 +299,30 @@ func (s *Shard) close(l *core.Loop) {
 	}
 	s.ring.Free()
 	s.producers.forget()
+}
+
+// dismiss ends the subscriptions, watches, polls and services of the shard.
+func (s *Shard) dismiss(l *core.Loop, why fanout.EndReason) {
+	s.topic.End(l, why)
+	if s.watches != nil {
+		s.watches.close(l, why)
+		s.watches, s.store.OnCommitted = nil, nil
+	}
+	if s.Attached != nil {
+		s.Attached.OnGone(l)
+	}
+	if s.groups != nil {
+		s.groups.close(l)
+	}
+}
+
+// absence says why the shard takes no request; nil when it does.
+func (s *Shard) absence() error {
+	switch {
+	case s.gone:
+		return fanout.ErrDeleted
+	case !s.Here():
+		return ErrAway
+	}
+	return nil
 }

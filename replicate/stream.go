@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"felix/core"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -48,31 +49,53 @@ func NewStream(id uint64, cfg StreamConfig) *Stream {
 func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 	s.Shards = make([]*Shard, s.Config.Shards)
 	for i := range s.Shards {
-		shard := &Shard{stream: s, index: uint32(i)}
 		if s.Config.Durable {
 			hl := findLane(hosts, lanes[i])
-			shard.host = hl.host
-			shard.log = &shardLog{lane: hl, id: walShard(s.ID, shard.index)}
-			shard.log.producers = keptFold{batchFold: &shard.producers, shard: shard, slot: slotProducers}
-			shard.ring.Init(shard.host.local, nil, 0) // what its subscriptions have not read is in the log
+			s.openShard(i, hl.host, hl)
 		} else {
-			shard.host = hosts[Deal(s.ID, i, len(hosts))]
-			shard.ring.Init(shard.host.local, &shard.topic, 0)
-			retention := s.settings.Load().Retention
-			shard.ring.Retain(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
+			s.openShard(i, hosts[Deal(s.ID, i, len(hosts))], nil)
 		}
-		shard.producers.host = shard.host
-		shard.topic.Init(shard.host.local, shard, shard)
-		s.Shards[i] = shard
 	}
 }
 
-func findLane(hosts []*Host, id uint64) *hostLane {
+func (s *Stream) openShard(i int, h *Host, hl *Lane) *Shard {
+	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producers{host: h, all: &h.producers}}
+	if s.Config.Durable {
+		shard.log, shard.producers.all = &shardLog{lane: hl, id: shard.ID()}, &hl.producers
+		shard.log.producers = keptFold{batchFold: &shard.producers, shard: shard, slot: slotProducers}
+		shard.ring.Init(h.local, nil, 0) // what its subscriptions have not read is in the log
+	} else {
+		shard.ring.Init(h.local, &shard.topic, 0)
+		retention := s.settings.Load().Retention
+		shard.ring.Retain(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
+	}
+	shard.topic.Init(h.local, shard, shard)
+	s.Shards[i] = shard
+	return shard
+}
+
+// Enter is Open in a cluster, where each shard has a lane and is served by its leader. A stream that is open goes on,
+// with lanes of the hosts that it has. born has, of a new stream in memory, the terms of the lanes.
+func (s *Stream) Enter(lanes []*Lane, born []wal.Term) {
+	if s.Shards == nil {
+		s.Shards = make([]*Shard, s.Config.Shards)
+		for i, hl := range lanes {
+			s.openShard(i, hl.host, hl).away.Store(true)
+		}
+	}
+	for i, shard := range s.Shards {
+		if i < len(born) {
+			shard.born = born[i]
+		}
+		shard.home.Store(lanes[i])
+		shard.host.later(func(l *core.Loop) { lanes[i].arrive(l, shard) })
+	}
+}
+
+func findLane(hosts []*Host, id uint64) *Lane {
 	for _, h := range hosts {
-		for _, hl := range h.lanes {
-			if hl.id == id {
-				return hl
-			}
+		if hl, ok := h.byID.Load(id); ok {
+			return hl
 		}
 	}
 	panic(fmt.Sprintf("BUG: replicate: a shard is opened in lane %d, which no host has", id))

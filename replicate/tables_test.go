@@ -73,7 +73,7 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 		for seq, want := range map[uint64]Outcome{9: SequenceExpired, 11: SequenceExpired, 89: SequenceExpired, 90: SequenceReused, 91: Appended, 92: SequenceGap} {
 			check(t, fmt.Sprint("outcome of ", seq), s.producers.judge(&Append{ProducerID: 1, Sequence: seq}), want)
 		}
-		again := &producers{host: &Host{cfg: s.host.cfg}}
+		again := &producers{host: s.host, all: new(producerList)}
 		if err := again.restore(s.producers.appendSnapshot(nil)); err != nil {
 			t.Error(err)
 		}
@@ -85,7 +85,7 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 
 func FuzzParseTable(f *testing.F) {
 	f.Add((&producers{}).appendSnapshot(nil))
-	ps := &producers{host: &Host{cfg: HostConfig{ShardProducers: 10, Producers: 10}}}
+	ps := &producers{all: new(producerList), host: &Host{cfg: HostConfig{ShardProducers: 10, Producers: 10}}}
 	for i := range uint64(3) {
 		for seq := range 30 * i {
 			ps.note(i, seq, rememberedBatch{digest: seq, base: record.Offset(seq)})
@@ -93,13 +93,13 @@ func FuzzParseTable(f *testing.F) {
 	}
 	f.Add(ps.appendSnapshot(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		ps := &producers{host: &Host{cfg: HostConfig{ShardProducers: 1 << 20, Producers: 1 << 20}}}
+		ps := &producers{all: new(producerList), host: &Host{cfg: HostConfig{ShardProducers: 1 << 20, Producers: 1 << 20}}}
 		if ps.restore(b) != nil {
 			return
 		}
 		// What was taken up comes out the same again.
 		once := ps.appendSnapshot(nil)
-		again := &producers{host: &Host{cfg: ps.host.cfg}}
+		again := &producers{all: new(producerList), host: &Host{cfg: ps.host.cfg}}
 		if err := again.restore(once); err != nil {
 			t.Fatal(err)
 		}

@@ -21,6 +21,10 @@ const AnyTime = math.MaxInt64
 // microseconds since 1970. In memory whole frames go, and none that holds publishers back for a subscription. It
 // returns once readers miss the records and the disk knows it. It may be called from any goroutine but a loop's.
 func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int64) error {
+	if !s.Here() {
+		_, err := s.ask(ctx, Question{Method: "trim", To: below, Micros: micros})
+		return err
+	}
 	if s.log != nil && micros != AnyTime {
 		first, _, err := s.OffsetForTimeOffCore(micros)
 		if err != nil {
@@ -40,9 +44,12 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 		}
 		below = min(below, s.delivered) // as of the first try: later records stay
 		err := s.setStart(l, below, wal.OnCommit)
-		lane := s.log.lane.lane
+		lane := s.log.lane.Log()
 		if err == nil {
 			err = lane.Err()
+		}
+		if !s.Here() {
+			err = ErrAway
 		}
 		start, _, known := lane.RangeOffCore(s.log.id)
 		if ctx.Err() == nil && (errors.Is(err, wal.ErrBusy) || err == nil && known && start < below) {

@@ -1,6 +1,7 @@
 package replicate
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -114,6 +115,10 @@ type watches struct {
 // ErrTooMany, *fanout.CursorError for a From in the future, ErrLogFailed, ErrDoubtful, ErrTooManyKeys.
 func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	l.AssertOwner()
+	if err := s.absence(); err != nil {
+		w.Done.OnWatching(l, err)
+		return
+	}
 	if s.watches == nil {
 		s.watches = &watches{shard: s, book: s.ledger(), packer: fanout.NewPacker(s.host.local.Slabs(), fanout.Limits{}),
 			reading: make(map[*Watch]struct{})}
@@ -124,9 +129,6 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		start = end // nothing is kept but the values
 	}
 	switch {
-	case s.gone:
-		w.Done.OnWatching(l, fanout.ErrDeleted)
-		return
 	case ws.n >= s.host.local.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooMany)
 		return
@@ -176,7 +178,7 @@ func (w *Watch) OnCommitted(l *core.Loop, ok bool) {
 		return // it has left
 	}
 	if !ok {
-		w.failure = ErrLogFailed
+		w.failure = cmp.Or(w.ws.shard.absence(), ErrLogFailed)
 	}
 	w.start(l, w.failure)
 }
@@ -188,7 +190,7 @@ func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
 		w.remove()
 		w.forget()
 		delete(w.ws.reading, w)
-		if w.ws.n--; w.ws.n == 0 {
+		if w.ws.n--; w.ws.n == 0 && s.watches == w.ws {
 			s.store.OnCommitted = nil
 		}
 	}
@@ -360,7 +362,7 @@ func (ws *watches) deliver() {
 }
 
 // close ends the watches of a deleted cache, behind what was committed.
-func (ws *watches) close(l *core.Loop) {
+func (ws *watches) close(l *core.Loop, why fanout.EndReason) {
 	ws.deliver()
 	l.Disarm(&ws.timer)
 	ws.lap, ws.waiting = nil, nil
@@ -368,9 +370,9 @@ func (ws *watches) close(l *core.Loop) {
 	ws.tree.each(func(w *Watch) { all = append(all, w) })
 	for _, w := range all {
 		if w.started {
-			ws.shard.host.local.End(w.Queue, fanout.Deleted)
+			ws.shard.host.local.End(w.Queue, why)
 		} else {
-			w.start(l, fanout.ErrDeleted)
+			w.start(l, ws.shard.absence())
 		}
 	}
 	ws.shard.host.local.Wake()
@@ -441,7 +443,7 @@ func (w *Watch) first(yield func(*keyed.Change, error) bool) {
 	w.forget()
 	w.needs.Store(math.MaxUint64)
 	for w.HasFrom && w.From < w.Resume {
-		page, next, err := s.ReadOffCore(w.From, w.Resume, 0, watchReadBytes)
+		page, next, err := s.read(w.From, w.Resume, 0, watchReadBytes)
 		if err != nil {
 			yield(nil, err)
 			return
@@ -460,7 +462,7 @@ func (w *Watch) first(yield func(*keyed.Change, error) bool) {
 func (w *Watch) read(at []record.Offset) (page []Record, err error) {
 	const near = 64
 	if len(at) > near && at[near]-at[0] < 4*near {
-		page, _, err = w.ws.shard.ReadOffCore(at[0], at[len(at)-1]+1, 0, watchReadBytes)
+		page, _, err = w.ws.shard.read(at[0], at[len(at)-1]+1, 0, watchReadBytes)
 		for i := range page {
 			page[i].Payload = page[i].Payload[1:] // without the slot
 		}

@@ -2,6 +2,7 @@ package flow
 
 import (
 	"context"
+	"math"
 	"sync/atomic"
 	"time"
 )
@@ -22,6 +23,7 @@ type rate struct {
 	bucket     Bucket
 	used       atomic.Int64 // since Quota.Sample
 	lastSecond atomic.Int64
+	lent       atomic.Uint64 // the part of perSecond that other brokers have, as the bits of a float
 }
 
 // empty returns for how long the bucket lets nothing through; 0 or less when it does.
@@ -38,8 +40,8 @@ func (r *rate) take(now, burst time.Duration, n int64, force bool) (empty time.D
 		return 0
 	}
 	cost := burst + maxOverdraft
-	if float64(n)/float64(r.perSecond) < cost.Seconds() {
-		cost = time.Duration(float64(n) / float64(r.perSecond) * float64(time.Second))
+	if seconds := float64(n) / float64(r.perSecond) / (1 - math.Float64frombits(r.lent.Load())); seconds < cost.Seconds() {
+		cost = time.Duration(seconds * float64(time.Second))
 	}
 	limit := burst - 1
 	if force {
@@ -80,6 +82,23 @@ func (q *Quota) Sample() {
 		r.lastSecond.Store(r.used.Swap(0))
 	}
 }
+
+// Share sets this broker's share of the cluster-wide rates: its own usage in the last second plus an equal part of what
+// all brokers left unused. The shares add up to the whole rate.
+func (q *Quota) Share(others Volume, brokers int) {
+	share := func(r *rate, others int64) {
+		whole, own := float64(r.perSecond), float64(r.lastSecond.Load())
+		if inDebt := own == 0 && r.empty(q.now(), q.burst) > 0; whole > 0 && !inDebt { // paying off is no idleness
+			rest := max(whole-own-float64(others), whole*leastRest)
+			r.lent.Store(math.Float64bits(1 - (own+rest/float64(brokers))/(own+float64(others)+rest)))
+		}
+	}
+	share(&q.bytes, others.Bytes)
+	share(&q.records, others.Records)
+}
+
+// leastRest is the part of a rate that is shared out equally however much is used, so that a quiet broker can begin.
+const leastRest = 0.1
 
 // Used returns what was taken between the last two calls of Sample. What has no bound is not counted.
 func (q *Quota) Used() Volume { return Volume{q.bytes.lastSecond.Load(), q.records.lastSecond.Load()} }

@@ -134,3 +134,33 @@ func TestQuotaCountsOutFirst(t *testing.T) {
 		synctest.Wait()
 	})
 }
+
+// Three brokers that share a rate let about that much through, however many of them are asked.
+func TestSharesAddUp(t *testing.T) {
+	for busy := 1; busy <= 3; busy++ {
+		now, all := time.Hour, int64(0)
+		var quotas [3]*Quota
+		for i := range quotas {
+			quotas[i] = NewQuota(Volume{Records: 300}, time.Second, func() time.Duration { return now })
+		}
+		for range 20 {
+			for range 1000 {
+				now += time.Millisecond
+				for _, q := range quotas[:busy] {
+					q.Try(Volume{Records: 1})
+				}
+			}
+			all = 0
+			for _, q := range quotas {
+				q.Sample()
+				all += q.Used().Records
+			}
+			for _, q := range quotas {
+				q.Share(Volume{Records: all - q.Used().Records}, 3)
+			}
+		}
+		if all < 270 || all > 306 {
+			t.Errorf("%d brokers take %d of 300 records a second", busy, all)
+		}
+	}
+}

@@ -44,8 +44,10 @@ const (
 type Config struct {
 	// Any reports whether whoever comes may do everything (auth: any). Where it changes, Sessions.Changed("") follows. Nil
 	// means never.
-	Any     func() bool
-	Cluster string // id of the cluster; empty for a single broker
+	Any func() bool
+	// Gate returns why this broker rejects a credential regardless of the catalog. Sessions.Changed must be called when
+	// its answers change. Nil accepts all.
+	Gate func(*Credential) error
 	// Secrets are what the keys of our tokens derive from, by number. The highest signs, the others still verify. One that
 	// is empty is retired: sessions that are open go on, which end when its number is gone.
 	Secrets func() map[uint32][]byte

@@ -42,7 +42,7 @@ const provider = "https://idp.example/realm"
 func newBroker(t testing.TB) *broker {
 	b := &broker{Tenant: rights.NewTenant("t"), secrets: map[uint32][]byte{1: []byte("one"), 2: []byte("two")}}
 	b.Config = Config{
-		Any: func() bool { return b.any }, Cluster: "c", Secrets: func() map[uint32][]byte { return b.secrets },
+		Any: func() bool { return b.any }, Secrets: func() map[uint32][]byte { return b.secrets },
 		ProviderKeys: func(*rights.Issuer, string) []jose.JSONWebKey { return b.keys }, MaxAge: time.Hour,
 	}
 	b.change(t, rights.Change{Issuer: &rights.Issuer{URL: provider, Audiences: []string{"felix"},
@@ -122,7 +122,7 @@ func TestOurTokens(t *testing.T) {
 		"what vouched for p":     func(b *broker) { b.change(t, rights.Change{Bar: "*"}) },
 		"p is barred":            func(b *broker) { b.change(t, rights.Change{Bar: "p"}) },
 		"g is barred":            func(b *broker) { b.change(t, rights.Change{Bar: "g"}) },
-		"signature of the token": func(b *broker) { b.Cluster = "other" },
+		"signature of the token": func(b *broker) { b.secrets[2] = []byte("of another broker") },
 		"is wrong":               func(b *broker) { b.Born++ }, // a tenant that was made again
 		"for tenant \"t\"":       func(b *broker) { b.Name = "u" },
 		"expired 5s ago":         nil,

@@ -43,9 +43,9 @@
 // # Decisions
 //
 // Our tokens are compact JWS with one header, read with crypto/ed25519 alone: a parser for other forms would only add
-// some. Private keys are derived (HKDF over Config.Cluster, Born of the tenant, generation), so journal and backups
-// hold nothing that signs, and a tenant that is made again never meets old tokens. Config.Cluster is empty for a single
-// broker. An API key says whose it is, so that people can tell which one they have found, and the broker needs no
+// some. Private keys are derived (HKDF over the secret, Born of the tenant, generation), so journal and backups
+// hold nothing that signs, and a tenant that is made again never meets old tokens. The brokers of a cluster share the
+// secrets. An API key says whose it is, so that people can tell which one they have found, and the broker needs no
 // index.
 //
 // Start reading at credential.go, then sessions.go.

@@ -42,7 +42,7 @@ func (c *Config) derive(t *rights.Tenant, k signingKey) ed25519.PrivateKey {
 	if len(secret) == 0 || !slices.Contains(t.Generations, k.generation) {
 		return nil
 	}
-	seed, err := hkdf.Key(sha256.New, secret, []byte(c.Cluster), fmt.Sprintf("felix token %d %d", t.Born, k.generation),
+	seed, err := hkdf.Key(sha256.New, secret, nil, fmt.Sprintf("felix token %d %d", t.Born, k.generation),
 		ed25519.SeedSize)
 	if err != nil {
 		panic(fmt.Sprintf("BUG: identity: a seed of %d bytes: %v", ed25519.SeedSize, err))

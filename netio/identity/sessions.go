@@ -2,6 +2,7 @@ package identity
 
 import (
 	"crypto/sha256"
+	"encoding/json"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -43,6 +44,8 @@ type Session struct {
 	_      [40]byte // what follows is written when streams open and close
 
 	Credential
+	caller []byte
+	gate   func(*Credential) error
 	view   func(tenant string, look func(*rights.Tenant))
 	key    [sha256.Size]byte
 	stream int // streams that use it; guarded by Sessions.mu
@@ -70,6 +73,9 @@ func (s *Session) Grants() (*rights.Grants, uint64, error) {
 			}
 			j.expires = s.Until(t)
 		})
+		if j.err == nil && s.gate != nil {
+			j.err = s.gate(&s.Credential)
+		}
 		if j.err == nil && s.ended.Load() {
 			j.err = fmt.Errorf("%w: its token expired long ago; connect again", ErrEnded)
 		}
@@ -99,7 +105,8 @@ func (a *Sessions) Open(p Presented, now time.Time) (*Session, error) {
 		if err != nil {
 			return nil, err
 		}
-		s = &Session{Credential: *found, key: key, view: a.view}
+		s = &Session{Credential: *found, key: key, view: a.view, gate: a.config.Gate}
+		s.caller, _ = json.Marshal(caller{s.Identity, s.Root, s.revision}) // as in a Chain
 		if !s.Expires.IsZero() {
 			s.Expires = now.Add(s.Expires.Sub(now)) // with the monotonic clock of now, which nobody sets
 		}
@@ -119,6 +126,36 @@ func (a *Sessions) Open(p Presented, now time.Time) (*Session, error) {
 		return nil, knownError{err, s.Principal}
 	}
 	return s, nil
+}
+
+// A caller is a session as another broker is told of it.
+type caller struct {
+	rights.Identity
+	IsRoot   bool `json:",omitempty"`
+	Revision uint64
+}
+
+// Caller returns who the session is, for GrantsOf of another broker: tenant, principal, groups and bound.
+func (s *Session) Caller() []byte { return s.caller }
+
+// GrantsOf judges somebody whose credential another broker has verified, by the rules that this one knows.
+func (a *Sessions) GrantsOf(encoded []byte) (*rights.Grants, error) {
+	key := sha256.Sum256(encoded) // what Open hashes has NULs, which JSON has not
+	s := a.join(key, nil)
+	if s == nil {
+		var c caller
+		if err := json.Unmarshal(encoded, &c); err != nil {
+			return nil, err
+		}
+		c.Root = c.IsRoot
+		s = &Session{Credential: Credential{Identity: c.Identity, revision: c.Revision}, key: key, view: a.view}
+		s.gate = a.config.Gate
+		s.judged.Store(new(judgement))
+		s = a.join(key, s)
+	}
+	defer a.Close(s)
+	grants, _, err := s.Grants()
+	return grants, err
 }
 
 // join returns the session of a key for one more stream: the one that is there, else made.

@@ -27,7 +27,8 @@ var (
 	// ErrWouldBlock is returned by TryWriteAll when there is no room now.
 	ErrWouldBlock = errors.New("tcp: the write would wait")
 
-	errLost      = errors.New("tcp: the connection was lost: the peer closed it without a word")
+	// ErrLost ends a connection that the peer has not ended properly.
+	ErrLost      = errors.New("tcp: the connection was lost: the peer closed it without a word")
 	errSilent    = errors.New("tcp: the connection was lost: the peer has not answered for 6 s")
 	errClosed    = errors.New("tcp: the connection was closed")
 	errCancelled = errors.New("tcp: nobody reads this connection any more")
@@ -121,6 +122,9 @@ func (c *Conn) RemoteAddr() net.Addr { return c.socket.RemoteAddr() }
 
 // Certificates are those that the peer has shown, its own first.
 func (c *Conn) Certificates() []*x509.Certificate { return c.tls.ConnectionState().PeerCertificates }
+
+// State returns the state of the TLS handshake.
+func (c *Conn) State() tls.ConnectionState { return c.tls.ConnectionState() }
 
 // SetBuffers sets how many bytes the kernel holds in each direction, which it otherwise decides by itself. It may grant
 // less.

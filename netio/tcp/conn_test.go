@@ -120,7 +120,7 @@ func TestEnds(t *testing.T) {
 	t.Run("lost", func(t *testing.T) {
 		server, client := pair(t)
 		check(t, client.socket.CloseWrite()) // as the kernel does for a process that was killed
-		if _, err := server.Read(b); !errors.Is(err, errLost) {
+		if _, err := server.Read(b); !errors.Is(err, ErrLost) {
 			t.Errorf("Read: %v", err)
 		}
 		<-server.Context().Done()

@@ -77,7 +77,7 @@ func (s *socket) Read(b []byte) (int, error) {
 	}
 	n, err := s.TCPConn.Read(b)
 	if err == io.EOF {
-		err = errLost // the end that a peer means is a message of TLS
+		err = ErrLost // the end that a peer means is a message of TLS
 	}
 	return n, err
 }

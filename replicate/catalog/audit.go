@@ -15,6 +15,7 @@ import (
 
 	"felix/fanout"
 	"felix/replicate"
+	"felix/replicate/placement"
 	"felix/wal/record"
 )
 
@@ -63,6 +64,7 @@ type Event struct {
 	Revision uint64          `json:"revision"`         // of its entry, or of the last entry with an event
 
 	journaled bool
+	number    uint64 // in the trail of this process
 }
 
 type causeKey struct{}
@@ -86,6 +88,8 @@ func (st *State) event(e *entry, cause Cause) *Event {
 	switch e.Op {
 	case opAccess:
 		v.Action, v.Object, before, after = st.accessOf(e.Tenant).Describe(e.Change)
+	case opLayout:
+		v.Action, v.Object = "change_cluster", e.Step.Why
 	case opCreateStream:
 		after = settingsOf(cfg, cfg.Settings())
 	case opPatchStream:
@@ -122,14 +126,15 @@ func settingsOf(cfg *replicate.StreamConfig, s replicate.Settings) map[string]an
 type trail struct {
 	mu       sync.Mutex
 	waiting  []*Event
-	gone     uint64 // events that have left waiting at its front
+	added    uint64
 	lost     uint64
 	revision uint64
 	repeated map[eventKind]*repeats
 
 	copying   chan struct{}            // capacity 1; a lock for what follows
 	appending <-chan replicate.Outcome // nil while no append is under way
-	upTo      uint64                   // gone, once that append is done
+	batch     func(*Event) bool        // says whether an event is in that append
+	audited   uint64                   // revision of the newest event of the journal that was appended
 }
 
 type eventKind struct{ tenant, principal, of, action, object string }
@@ -148,18 +153,21 @@ func (t *trail) add(v Event) {
 		return
 	case len(t.waiting) == maxWaiting:
 		t.lost++
-		t.drop(1)
+		t.waiting = t.waiting[1:]
 	}
 	if v.journaled {
 		t.revision = v.Revision
 	}
-	v.Revision = t.revision
+	t.added++
+	v.Revision, v.number = t.revision, t.added
 	t.waiting = append(t.waiting, &v)
 }
 
-func (t *trail) drop(n int) {
-	clear(t.waiting[:n])
-	t.waiting, t.gone = t.waiting[n:], t.gone+uint64(n)
+// copied forgets the events of the journal up to a revision: another node has copied them.
+func (t *trail) copied(upTo uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.waiting = slices.DeleteFunc(t.waiting, func(v *Event) bool { return v.journaled && v.Revision <= upTo })
 }
 
 // keep takes the mutex and adds an event. journaled says that the journal holds the event.
@@ -272,13 +280,16 @@ func (c *Catalog) CopyAudit(ctx context.Context) error {
 	}
 	for {
 		if t.appending == nil {
-			a := t.nextBatch()
-			if a.Count == 0 {
-				return nil
+			if waiting, _ := c.AuditBacklog(); waiting == 0 {
+				return c.tellAudited(ctx)
 			}
 			shard, err := c.Internal(ctx, auditStream)
 			if err != nil {
 				return err
+			}
+			a := t.nextBatch(shard.Here()) // every node has the events of the journal, and one copies them
+			if a.Count == 0 {
+				return c.tellAudited(ctx)
 			}
 			done, err := shard.AppendOffCore(a)
 			if err != nil {
@@ -295,20 +306,40 @@ func (c *Catalog) CopyAudit(ctx context.Context) error {
 			return ctx.Err()
 		}
 		t.mu.Lock()
-		t.drop(int(t.upTo - min(t.gone, t.upTo)))
+		for _, v := range t.waiting {
+			if v.journaled && t.batch(v) {
+				t.audited = v.Revision
+			}
+		}
+		t.waiting = slices.DeleteFunc(t.waiting, t.batch)
 		t.mu.Unlock()
 	}
 }
 
-// nextBatch encodes the oldest events.
-func (t *trail) nextBatch() *replicate.Append {
+// tellAudited lets the other nodes of a cluster forget what this one has copied.
+func (c *Catalog) tellAudited(ctx context.Context) error {
+	step := &placement.Step{Layout: placement.Layout{Audited: c.state.trail.audited}}
+	if l := c.Layout(); l == nil || l.Audited >= step.Audited {
+		return nil
+	}
+	_, err := c.ChangeLayout(withoutCause(ctx), func(*placement.Layout, uint64) (*placement.Step, error) {
+		return step, nil
+	})
+	return err
+}
+
+// nextBatch encodes the oldest events, with or without those of the journal.
+func (t *trail) nextBatch(journaled bool) *replicate.Append {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := new(replicate.Append)
-	for ; int(a.Count) < len(t.waiting) && len(a.Records) < copyBytes; a.Count++ {
-		a.Records = record.Append(a.Records, encode(t.waiting[a.Count]))
+	var last uint64
+	for _, v := range t.waiting {
+		if len(a.Records) < copyBytes && (journaled || !v.journaled) {
+			a.Records, a.Count, last = record.Append(a.Records, encode(v)), a.Count+1, v.number
+		}
 	}
-	t.upTo = t.gone + uint64(a.Count)
+	t.batch = func(v *Event) bool { return v.number <= last && (journaled || !v.journaled) }
 	return a
 }
 

@@ -8,11 +8,13 @@ import (
 	"math/bits"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/puzpuzpuz/xsync/v3"
 
 	"felix/fanout"
 	"felix/replicate"
+	"felix/replicate/placement"
 	"felix/wal"
 )
 
@@ -79,6 +81,13 @@ type shared struct {
 	purge   int // deleted streams in state at which those that are through are taken out
 
 	describing sync.Mutex // taken before mu, so that the newest description of a stream is the last
+
+	// In a cluster; see cluster.go.
+	layout    atomic.Pointer[placement.Layout]
+	reached   atomic.Pointer[milestone]
+	byID      *xsync.MapOf[uint64, *replicate.Stream]
+	proposing chan struct{} // capacity 1: a lock for proposal, which mu guards besides
+	proposal  *proposal
 }
 
 // New opens the streams of a State. It is called before the loops run and waits for the disk, if there are lanes. It
@@ -96,6 +105,7 @@ func New(cfg Config) *Catalog {
 	// The seed decides only where entries lie in a table of this process.
 	c := &Catalog{shared: &shared{cfg: cfg, state: cfg.State, seed: maphash.MakeSeed()}}
 	c.directory = xsync.NewMapOf[uint64, []*replicate.Stream]()
+	c.byID, c.proposing = xsync.NewMapOf[uint64, *replicate.Stream](), make(chan struct{}, 1)
 	if c.state == nil {
 		c.state = newState()
 	}
@@ -104,8 +114,12 @@ func New(cfg Config) *Catalog {
 			c.lanes = append(c.lanes, ids)
 		}
 	}
-	for _, s := range c.state.streams {
-		c.open(s)
+	for _, id := range slices.Sorted(maps.Keys(c.state.streams)) {
+		c.open(c.state.streams[id])
+	}
+	if c.state.layout != nil {
+		c.begin() // its lanes are opened while the loops run
+		return c
 	}
 	c.Orphans, c.Notices = replicate.Recover(cfg.Hosts, func(id uint64) *replicate.Stream {
 		if s := c.state.streams[id]; s != nil {
@@ -139,57 +153,74 @@ func (c *Catalog) do(ctx context.Context, decide func() (*entry, error), look fu
 	if err := ctx.Err(); err != nil {
 		return 0, err
 	}
-	deleted, e, err := c.change(ctx, decide, look)
-	if e != nil {
-		revision = e.Revision
-		if (e.Op == opAccess || e.Op == opDeleteTenant) && c.cfg.Changed != nil {
-			c.cfg.Changed(e.Tenant)
-		}
+	c.mu.Lock()
+	if c.state.layout != nil {
+		c.mu.Unlock()
+		return c.agree(ctx, decide, look)
 	}
-	for _, s := range deleted { // outside the lock: a loop may be slow to take the post
+	var gone []*replicate.Stream
+	e, err := c.draft(ctx, decide)
+	if e != nil {
+		gone, err = c.take(e)
+	}
+	if err == nil && look != nil {
+		look()
+	}
+	c.mu.Unlock()
+	if e == nil || err != nil {
+		return 0, err
+	}
+	return e.Revision, c.follow(ctx, e, gone)
+}
+
+// draft returns the whole entry of a command, nil when it has none or is refused. The mutex is held.
+func (c *Catalog) draft(ctx context.Context, decide func() (*entry, error)) (*entry, error) {
+	e, err := decide()
+	if e == nil || err != nil {
+		return nil, err
+	}
+	e.Revision = c.state.revision + 1
+	// The first identity is audited, too, although it is made while anybody may.
+	if cause, ok := ctx.Value(causeKey{}).(Cause); ok && (c.audits() || e.Op == opAccess && e.Change.Quota == nil) {
+		e.Audit = c.state.event(e, cause)
+	}
+	return e, nil
+}
+
+// take writes and applies an entry, and returns the streams that it has deleted. The mutex is held.
+func (c *Catalog) take(e *entry) (gone []*replicate.Stream, err error) {
+	if err := c.write(e); err != nil {
+		if c.state.layout == nil {
+			c.state.revision++ // the entry may be there after a restart
+		}
+		return nil, err
+	}
+	c.tenants.Lock()
+	created, gone, err := c.state.apply(e)
+	c.tenants.Unlock()
+	if err != nil {
+		panic(fmt.Sprintf("BUG: catalog: %+v was decided: %v", e, err))
+	}
+	for _, s := range gone {
+		c.forget(s)
+	}
+	if created != nil {
+		c.open(created)
+	}
+	return gone, nil
+}
+
+// follow tells sessions and shards of an entry, outside the lock: a loop may be slow to take the post.
+func (c *Catalog) follow(ctx context.Context, e *entry, gone []*replicate.Stream) (err error) {
+	if (e.Op == opAccess || e.Op == opDeleteTenant || e.Step != nil && e.Step.Secrets != nil) && c.cfg.Changed != nil {
+		c.cfg.Changed(e.Tenant)
+	}
+	for _, s := range gone {
 		if failed := s.Close(ctx); failed != nil {
 			err = fmt.Errorf("%s is deleted; its shards are still closing: %w", called(&s.Config), failed)
 		}
 	}
-	return revision, err
-}
-
-func (c *Catalog) change(
-	ctx context.Context, decide func() (*entry, error), look func(),
-) (gone []*replicate.Stream, e *entry, err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if e, err = decide(); err != nil {
-		return nil, nil, err
-	}
-	if e != nil {
-		e.Revision = c.state.revision + 1
-		// The first identity is audited, too, although it is made while anybody may.
-		if cause, ok := ctx.Value(causeKey{}).(Cause); ok && (c.audits() || e.Op == opAccess && e.Change.Quota == nil) {
-			e.Audit = c.state.event(e, cause)
-		}
-		if err := c.write(e); err != nil {
-			c.state.revision++ // the entry may be there after a restart
-			return nil, nil, err
-		}
-		var created *stream
-		c.tenants.Lock()
-		created, gone, err = c.state.apply(e)
-		c.tenants.Unlock()
-		if err != nil {
-			panic(fmt.Sprintf("BUG: catalog: %+v was decided: %v", e, err))
-		}
-		for _, s := range gone {
-			c.forget(s)
-		}
-		if created != nil {
-			c.open(created)
-		}
-	}
-	if look != nil {
-		look()
-	}
-	return gone, e, nil
+	return err
 }
 
 // describe keeps in the log what Rebuild needs of a stream that was created or changed.
@@ -212,7 +243,11 @@ func (c *Catalog) describe(of *replicate.Stream) {
 
 // open makes the shards of a stream and has Resolve find it.
 func (c *Catalog) open(s *stream) {
-	s.Open(c.cfg.Hosts, s.lanes)
+	if c.state.layout != nil {
+		c.enter(s)
+	} else {
+		s.Open(c.cfg.Hosts, s.lanes)
+	}
 	if isInternal(&s.Config) {
 		return
 	}
@@ -223,6 +258,9 @@ func (c *Catalog) open(s *stream) {
 
 // forget takes a deleted stream out of the directory. Its shards are still to be closed.
 func (c *Catalog) forget(s *replicate.Stream) {
+	if !s.Config.Durable {
+		c.byID.Delete(s.ID)
+	}
 	h := c.hash(&s.Config)
 	list, _ := c.directory.Load(h)
 	list = slices.DeleteFunc(slices.Clone(list), func(other *replicate.Stream) bool { return other == s })
@@ -239,6 +277,10 @@ func (c *Catalog) forget(s *replicate.Stream) {
 
 // forgetPurged forgets the deleted streams that no lane has anything of.
 func (c *Catalog) forgetPurged() {
+	if c.state.layout != nil {
+		c.forgetOldest()
+		return
+	}
 	maps.DeleteFunc(c.state.deleted, func(_ uint64, s *replicate.Stream) bool { return s.Purged() })
 }
 

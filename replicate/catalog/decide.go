@@ -117,7 +117,9 @@ func (c *Catalog) CreateWhole(ctx context.Context, cfg replicate.StreamConfig) e
 
 func (c *Catalog) newStream(cfg *replicate.StreamConfig) *entry {
 	e := &entry{Op: opCreateStream, Config: cfg}
-	if cfg.Durable {
+	if c.state.layout != nil {
+		c.spread(e)
+	} else if cfg.Durable {
 		e.Lanes = c.place(cfg.Shards)
 	}
 	return e
@@ -141,6 +143,8 @@ func (c *Catalog) place(shards uint32) []uint64 {
 	return lanes
 }
 
+func (c *Catalog) hasLog() bool { return len(c.lanes) > 0 || c.state.layout != nil }
+
 // AutoCreates reports whether Ensure creates streams.
 func (c *Catalog) AutoCreates() bool { return c.cfg.AutoCreate }
 
@@ -154,7 +158,7 @@ func (c *Catalog) Ensure(ctx context.Context, tenant, namespace, name string) (s
 			return nil, err
 		}
 		cfg := replicate.StreamConfig{Tenant: tenant, Namespace: namespace, Name: name, Shards: c.cfg.DevShards,
-			Kind: c.kind, Durable: c.cfg.DevDurable && len(c.lanes) > 0}
+			Kind: c.kind, Durable: c.cfg.DevDurable && c.hasLog()}
 		if err := c.normalize(&cfg); err != nil {
 			return nil, err
 		}
@@ -236,7 +240,7 @@ type Patch struct {
 	FsyncMode   *wal.Mode // of a durable stream
 	Retention   *replicate.Retention
 	DisplayName *string // of a cache
-	// Consistency and Delivery are promises that one broker keeps by itself: they are recorded.
+	// Consistency and Delivery are only recorded: they change nothing, alone or in a cluster.
 	Consistency *replicate.Consistency
 	Delivery    *replicate.Delivery
 }

@@ -21,6 +21,12 @@
 // A start is the last two: Replay applies what the journal holds, the caller opens State.Lanes, New opens the streams
 // and has replicate.Recover give their shards what the lanes hold. Whoever applies the same entries has the same State.
 //
+// # In a cluster
+//
+// The entries are the records of a shard in a lane of its own (cluster.go). Any node plans a change on what it has, and
+// appends it on the condition that nothing came between. Every node applies what is committed to its own journal, so it
+// starts and reads without a majority. The event for the audit is a part of the entry: no change waits for two lanes.
+//
 // # Invariants
 //
 //  1. A command that fails changes nothing; one that finds things as it wants them has no entry.

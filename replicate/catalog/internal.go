@@ -15,7 +15,12 @@ func isInternal(cfg *replicate.StreamConfig) bool { return cfg.Tenant == interna
 // Internal returns the only shard of a durable stream or cache of the broker's own, which the first call creates. Of
 // cfg the name, the kind and the retention count. It needs a lane.
 func (c *Catalog) Internal(ctx context.Context, cfg replicate.StreamConfig) (*replicate.Shard, error) {
-	var s *stream
+	c.tenants.RLock()
+	s := c.state.internal[cfg.Name]
+	c.tenants.RUnlock()
+	if s != nil && c.ByID(s.ID) != nil { // without asking the other nodes
+		return s.Shards[0], nil
+	}
 	revision, err := c.do(withoutCause(ctx), func() (*entry, error) {
 		if c.state.internal[cfg.Name] != nil {
 			return nil, nil

@@ -9,7 +9,9 @@ import (
 	"slices"
 
 	"felix/replicate"
+	"felix/replicate/placement"
 	"felix/replicate/rights"
+	"felix/wal"
 )
 
 // A Journal keeps the entries of a catalog.
@@ -35,6 +37,7 @@ const (
 	opPatchStream     = "patch_stream"
 	opDeleteStream    = "delete_stream"
 	opAccess          = "access"        // a change of who may do what, and of quotas
+	opLayout          = "layout"        // a step of a cluster's; the first one has the streams in memory
 	opSnapshot        = "snapshot"      // stands for all entries up to its revision
 	opDeletedNames    = "deleted_names" // in a snapshot
 	opAccessState     = "access_state"  // in a snapshot
@@ -60,6 +63,8 @@ type entry struct {
 	Secured     bool                    `json:",omitempty"` // snapshot
 	Change      *rights.Change          `json:",omitempty"` // access
 	Access      *rights.Tenant          `json:",omitempty"` // access_state
+	Step        *placement.Step         `json:",omitempty"` // layout
+	Born        []wal.Term              `json:",omitempty"` // create_stream
 	Audit       *Event                  `json:",omitempty"`
 
 	volatile bool // is about a volatile stream: not written
@@ -79,6 +84,12 @@ func encode(v any) []byte {
 	return b
 }
 
+func parseEntry(b []byte) (*entry, error) {
+	e, d := new(entry), json.NewDecoder(bytes.NewReader(b))
+	d.DisallowUnknownFields()
+	return e, d.Decode(e)
+}
+
 // write gives an entry to the journal.
 func (c *Catalog) write(e *entry) error {
 	if c.cfg.Journal == nil || e.volatile {
@@ -95,12 +106,9 @@ func (c *Catalog) write(e *entry) error {
 func Replay(entries [][]byte) (*State, error) {
 	st := newState()
 	for i, b := range entries {
-		var e entry
-		d := json.NewDecoder(bytes.NewReader(b))
-		d.DisallowUnknownFields()
-		err := d.Decode(&e)
+		e, err := parseEntry(b)
 		if err == nil {
-			_, _, err = st.apply(&e)
+			_, _, err = st.apply(e)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("catalog entry %d of %d (%.200s): %w: restore the journal from a backup, or start "+
@@ -113,7 +121,8 @@ func Replay(entries [][]byte) (*State, error) {
 				s.Config.Shards, len(s.lanes))
 		}
 		for i, id := range s.lanes {
-			if !slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id }) {
+			known := st.layout != nil && st.layout.Lane(id) != nil
+			if !known && !slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id }) {
 				return nil, fmt.Errorf("shard %d of %s is in lane %d, which the catalog lacks: restore the journal from a "+
 					"backup", i, called(&s.Config), id)
 			}
@@ -133,6 +142,9 @@ func (c *Catalog) Snapshot() []byte {
 
 func (st *State) snapshot() *entry {
 	all := []entry{{Op: opSetLanes, LaneSet: st.lanes}}
+	if st.layout != nil {
+		all = append(all, entry{Op: opLayout, Step: &placement.Step{Layout: *st.layout}})
+	}
 	for _, tenant := range st.tenants.names {
 		t := st.tenants.byName[tenant]
 		if !t.auto {
@@ -171,5 +183,5 @@ func (st *State) snapshot() *entry {
 // entry returns one that creates the stream as it is now.
 func (s *stream) entry() *entry {
 	cfg := s.current()
-	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, Auto: s.auto, Lanes: s.lanes}
+	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, Auto: s.auto, Lanes: s.lanes, Born: s.born}
 }

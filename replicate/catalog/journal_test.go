@@ -151,7 +151,7 @@ func TestJournalFormat(t *testing.T) {
 		"FsyncMode:periodic FsyncGiven:true Retention:{MaxAge:1s MaxSizeBytes:5 Settled:} ReplicationFactor:3 Consistency:Quorum Delivery:AtMostOnce Region:eu DisplayName:}")
 	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 Settled:} DisplayName: Consistency: Delivery:}")
 	check(t, "consistency", s.current().Consistency, replicate.ConsistencyQuorum)
-	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8]}]")
+	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8] 0}]")
 	check(t, "deleted", len(st.deleted), 2)
 	check(t, "deleted name", st.tombstones.has("t/n/x"), true)
 }

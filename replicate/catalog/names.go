@@ -10,6 +10,7 @@ import (
 	"felix/fanout"
 	"felix/netio/wire"
 	"felix/replicate"
+	"felix/replicate/placement"
 	"felix/replicate/rights"
 	"felix/wal"
 	"felix/wal/record"
@@ -82,7 +83,14 @@ func (c *Catalog) normalize(cfg *replicate.StreamConfig) error {
 	if _, ok := replicate.ParseDelivery(cfg.Delivery.String()); !ok {
 		bad("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
 	}
-	if cfg.Durable && len(c.lanes) == 0 {
+	if l := c.state.layout; l != nil {
+		nodes := len(l.In(placement.Active, placement.Draining))
+		if int(cfg.ReplicationFactor) > min(nodes, placement.Copies) {
+			bad("replication_factor is %d, and the cluster has %d nodes and keeps up to %d copies; leave it out, or let more "+
+				"nodes join", cfg.ReplicationFactor, nodes, placement.Copies)
+		}
+	}
+	if cfg.Durable && !c.hasLog() {
 		bad("durable is true, and this broker has no log to keep records in; create it with durable false: its " +
 			"records live in memory")
 	}

@@ -7,7 +7,9 @@ import (
 	"strings"
 
 	"felix/replicate"
+	"felix/replicate/placement"
 	"felix/replicate/rights"
+	"felix/wal"
 )
 
 // maxTombstones bounds the deleted names that Ensure does not bring back; beyond it the oldest are forgotten.
@@ -31,14 +33,19 @@ type Lane struct {
 	Log uint64 // what all its segments are marked with: a directory with another log is not this lane
 	// Lost are the logs before, oldest first: the shards go on in life len(Lost) of their offsets.
 	Lost []uint64 `json:",omitempty"`
+	Seed uint64   `json:",omitempty"` // of a log that was restored: what Hashes was before
 }
+
+// Hashes returns the seed of the hashes in the lane's folds.
+func (l Lane) Hashes() uint64 { return cmp.Or(l.Seed, l.Log) }
 
 // A State is what the entries of a journal have made, in the order of their revisions. Only apply changes it. It holds
 // streams that are not open and knows no core, disk or lock, so that whoever applies the same entries has the same
 // State.
 type State struct {
 	revision   uint64
-	lanes      []Lane // as they are dealt to the cores
+	lanes      []Lane            // as they are dealt to the cores
+	layout     *placement.Layout // of a cluster, where it takes the place of lanes; nil outside
 	tenants    table[*tenant]
 	streams    map[uint64]*stream           // by id
 	deleted    map[uint64]*replicate.Stream // by id: durable ones of which lanes may still have shards
@@ -74,11 +81,12 @@ type (
 	stream struct {
 		*replicate.Stream
 		auto  bool
-		lanes []uint64 // of the shards of a durable stream
+		lanes []uint64   // of the shards of a durable stream; in a cluster of any
+		born  []wal.Term // see replicate.Stream.Enter
 	}
 )
 
-func (s *stream) volatile() bool { return s.auto && !s.Config.Durable }
+func (s *stream) volatile() bool { return s.auto && s.lanes == nil }
 
 // of returns the streams or, for KindCache, the caches.
 func (n *namespace) of(kind replicate.Kind) *table[*stream] {
@@ -158,6 +166,10 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 	}
 	switch e.Op {
 	case opAudit:
+	case opLayout:
+		st.layout = st.layout.With(e.Step)
+		st.trail.copied(st.layout.Audited)
+		fallthrough
 	case opSnapshot:
 		st.secured = st.secured || e.Secured
 		for i := range e.Entries {
@@ -250,6 +262,11 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*replicate.S
 	names := st.makeNamespace(cfg.Tenant, cfg.Namespace, e.Revision).of(cfg.Kind)
 	if have := names.byName[cfg.Name]; have != nil {
 		if have.ID == id {
+			if have.lanes == nil { // a cluster is founded
+				st.count(have, -1)
+				have.lanes = e.Lanes
+				st.count(have, 1)
+			}
 			if have.auto && !e.Auto {
 				have.auto = false
 				st.auto--
@@ -259,7 +276,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*replicate.S
 		// The entry before was refused when it was made, and kept all the same: nobody has used that stream.
 		deleted = st.deleteStream(have, nil)
 	}
-	created = &stream{Stream: replicate.NewStream(id, *cfg), auto: e.Auto, lanes: e.Lanes}
+	created = &stream{Stream: replicate.NewStream(id, *cfg), auto: e.Auto, lanes: e.Lanes, born: e.Born}
 	names.put(cfg.Name, created)
 	st.streams[id] = created
 	st.tombstones.remove(stone(cfg.Kind, streamPath(cfg)))

@@ -89,7 +89,7 @@ type ClaimMappings struct {
 	Groups  string `json:"groups_claim,omitempty"`  // none: the tokens name no groups
 }
 
-// A Quota bounds what a tenant uses of each broker. Zero fields bound nothing, except that publishing is then bounded
+// A Quota bounds what a tenant uses of all brokers. Zero fields bound nothing, except that publishing is then bounded
 // as the broker is configured.
 type Quota struct {
 	PublishBytes   int64 `json:"bytes_per_sec"`
