@@ -232,6 +232,10 @@ func result(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
 			Op: op, Stream: name, Code: f.Code, Retry: f.Retry, Reason: string(f.Reason),
 			RetryAfter: time.Duration(f.RetryAfterMillis) * time.Millisecond, Message: string(f.Payload),
 		}
+		if e.Code == wire.CodeNotLeader { // those who serve follow, too
+			t.route.Store(nil)
+			t.client.serversBack.Store(int64(t.client.since() + serversReturn))
+		}
 		s.conn.heed(e)
 		return nil, e
 	}

@@ -39,15 +39,16 @@ type Client struct {
 
 	refusing atomic.Bool // Close or Shutdown was called: nothing new is taken
 
-	mu     sync.Mutex
-	shut   bool                       // no goroutine starts any more; guarded by mu
-	wg     sync.WaitGroup             // every goroutine; Add is called under mu, and once shut by those counted only
-	known  []string                   // seeds; the address dialled is the first; guarded by mu
-	first  map[string]Transport       // to be tried at an address; TCP where there is none; guarded by mu
-	secret string                     // of the last connection over TCP, see conn; guarded by mu
-	owners map[string]*broker         // of shards, by address; guarded by mu
-	subs   map[*Subscription]struct{} // open subscriptions; guarded by mu
-	shared map[*sharedStream]struct{} // guarded by mu
+	mu      sync.Mutex
+	shut    bool                       // no goroutine starts any more; guarded by mu
+	wg      sync.WaitGroup             // every goroutine; Add is called under mu, and once shut by those counted only
+	cluster []wire.Broker              // the last topology with several machines; guarded by mu
+	known   []string                   // seeds; the address dialled is the first; guarded by mu
+	first   map[string]Transport       // to be tried at an address; TCP where there is none; guarded by mu
+	secret  string                     // of the last connection over TCP, see conn; guarded by mu
+	owners  map[string]*broker         // of shards, by address; guarded by mu
+	subs    map[*Subscription]struct{} // open subscriptions; guarded by mu
+	shared  map[*sharedStream]struct{} // guarded by mu
 
 	pendings            sync.Pool // of *pending
 	frames, largeFrames sync.Pool // of *frame
@@ -352,7 +353,9 @@ func (c *Client) again(t *trial, e *Error, r repetition) (wait time.Duration, ok
 	case r != isWanted && t.refusals >= policy.Attempts:
 		return 0, false
 	}
-	if t.failures > 1 || t.refusals > 0 { // else a new connection may be there at once
+	if t.refusals == 0 && t.failures <= quickTries && c.inCluster() { // another broker takes over within moments
+		wait = time.Millisecond << t.failures >> 2
+	} else if t.failures > 1 || t.refusals > 0 { // else a new connection may be there at once
 		wait = c.backoff(max(1, t.refusals), e.RetryAfter)
 	}
 	return wait, now-t.first < patience

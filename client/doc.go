@@ -45,6 +45,11 @@
 // subscriptions, since one that is not read holds the broker back. A feed that ends leaves its shards to find another
 // one, at the offsets where they are.
 //
+// # Clusters
+//
+// One address is enough. The client learns the others, dials the leader of each shard, and follows when that changes.
+// It leaves a broker that owes answers as soon as another one says that it does not hear it either (cluster.go).
+//
 // # Groups and caches
 //
 // Their requests are the published ones. Any number of them is under way on one stream to the owner of a shard.

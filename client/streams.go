@@ -33,6 +33,8 @@ type topicKey struct {
 
 // A topic is what the client knows about one stream or cache. It may be used from any goroutine.
 type topic struct {
+	rerouted atomic.Int64 // see forwarded; on the client's clock
+
 	client                    *Client
 	cache                     bool
 	scope                     wire.Scope
@@ -198,6 +200,9 @@ func (c *Client) assign(entry *conn, owners []ShardOwner) []*slot {
 		seen[o.Addr]++
 		if b := c.owner(o.Addr); b != nil {
 			slots[o.Shard] = b.slots[n%len(b.slots)]
+			if n == 0 && b.down.Load() && c.inCluster() { // it is named, so it is back
+				b.dialling.join(c, b.dial)
+			}
 		}
 	}
 	return slots

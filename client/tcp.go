@@ -51,6 +51,7 @@ func (t *tcpSession) openStream(ctx context.Context) (stream, error) {
 	began, most := time.Now(), t.owner.client.config.dialTimeout
 	dialling, cancel := context.WithTimeout(ctx, most) // the kernel would try for minutes
 	defer cancel()
+	defer context.AfterFunc(t.owner.severed, cancel)()
 	c, err := tcp.Dial(dialling, t.owner.remote, t.tls)
 	if err != nil {
 		if errors.Is(err, syscall.ECONNREFUSED) {
@@ -65,6 +66,7 @@ func (t *tcpSession) openStream(ctx context.Context) (stream, error) {
 	s := &tcpStream{Conn: c, session: t}
 	// Nobody else would end what is open on a conn that the client has left.
 	s.forget = context.AfterFunc(t.owner.client.ctx, func() { c.Close() })
+	s.spare = context.AfterFunc(t.owner.severed, func() { c.Close() })
 	return s, nil
 }
 
@@ -73,6 +75,7 @@ type tcpStream struct {
 	*tcp.Conn
 	session  *tcpSession
 	forget   func() bool // that the client's end is its end; true for the first who calls it
+	spare    func() bool // likewise, of conn.severed
 	finished atomic.Bool // this side has said everything
 }
 
@@ -99,6 +102,7 @@ func (s *tcpStream) abort() { s.end() }
 func (s *tcpStream) end() bool {
 	first := s.forget()
 	if first {
+		s.spare()
 		s.Conn.Close()
 		s.session.open.Add(-1)
 	}
