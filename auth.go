@@ -13,6 +13,7 @@ import (
 	"felix/netio/identity"
 	"felix/netio/jwks"
 	"felix/replicate/catalog"
+	"felix/replicate/placement"
 	"felix/replicate/rights"
 )
 
@@ -29,10 +30,6 @@ const (
 // identity never again takes any token.
 func (b *Broker) openSessions(state *catalog.State) error {
 	c := &b.config
-	b.signing = signing{path: b.dir.meta("signing"), lasts: max(c.SessionMaxAge, 0) + time.Minute}
-	if err := b.signing.open(); err != nil {
-		return err
-	}
 	b.retireSecrets()
 	secured := state.Secured() || len(b.signing.byNumber()) > 0
 	switch {
@@ -52,6 +49,7 @@ func (b *Broker) openSessions(state *catalog.State) error {
 	})
 	b.sessions = identity.NewSessions(identity.Config{
 		Any:          b.open.Load,
+		Gate:         b.member.gate,
 		Secrets:      b.signing.byNumber,
 		AdminKey:     func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
 		ClientCAs:    b.files.signers.Load,
@@ -90,6 +88,11 @@ func verifyInTurn(places int) func() func(error) {
 
 // accessChanged has sessions judged again when the catalog has changed who may do what in a tenant.
 func (b *Broker) accessChanged(tenant string) {
+	if layout := b.catalog.Layout(); layout != nil && tenant == "" {
+		if err := b.signing.share(b.member.charter.Secret, layout.Secrets); err != nil {
+			b.log.Error("the new signing secret is not kept", "error", err)
+		}
+	}
 	if b.catalog.Secured() {
 		if err := b.signing.make(); err != nil {
 			b.log.Error("tokens cannot be given out; API keys work", "error", err)
@@ -119,6 +122,7 @@ func (b *Broker) tend() {
 		}
 		b.sessions.Sweep(b.config.Now())
 		b.server.MeasureUsage()
+		b.member.tend()
 		b.providers.Keep(b.catalog.Issuers())
 		if b.elapsed()-read >= rereadInterval {
 			read = b.elapsed()
@@ -187,9 +191,16 @@ func (b *Broker) retireSecrets() {
 func (b *Broker) AsksForTokens() bool { return !b.open.Load() }
 
 // rotateSecret gives tokens another signing key.
-func (b *Broker) rotateSecret(leaked bool) error {
+func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 	if len(b.signing.byNumber()) == 0 {
 		return fmt.Errorf("%w: there is no secret yet; it is made with the first identity", rights.ErrConflict)
+	}
+	if n := b.member.Node(); n != nil {
+		_, err := n.Do(ctx, false, func(*placement.View) (*placement.Step, error) {
+			sealed := b.signing.rotated(b.config.Now(), leaked).seal(b.member.charter.Secret)
+			return &placement.Step{Layout: placement.Layout{Secrets: sealed}, Why: "tokens get a new signing secret"}, nil
+		})
+		return err
 	}
 	err := b.signing.rotate(b.config.Now(), leaked)
 	b.sessions.Changed("")

@@ -181,14 +181,14 @@ func TestFirstIdentityClosesTheDoor(t *testing.T) {
 		return err == nil
 	}
 	first := token()
-	if err := b.rotateSecret(false); err != nil {
+	if err := b.rotateSecret(t.Context(), false); err != nil {
 		t.Fatal(err)
 	}
 	second := token()
 	if !good(first) || !good(second) {
 		t.Error("a new secret has ended tokens")
 	}
-	if err := b.rotateSecret(true); err != nil {
+	if err := b.rotateSecret(t.Context(), true); err != nil {
 		t.Fatal(err)
 	}
 	if good(first) || good(second) || !good(token()) {

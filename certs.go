@@ -59,17 +59,7 @@ func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
 		problems = append(problems, err)
 	}
 	if c.AdminKeyFile != "" {
-		key, err := os.ReadFile(c.AdminKeyFile)
-		switch key = bytes.TrimSpace(key); {
-		case err != nil:
-			err = fmt.Errorf("admin_key_file is %q, which cannot be read: %w; give a file that this user can read",
-				c.AdminKeyFile, plain(err))
-		case len(key) < minAdminKey:
-			err = fmt.Errorf("admin_key_file is %q, which holds %d characters; "+
-				"give at least %d that nobody can guess, as openssl rand -hex 32 does", c.AdminKeyFile, len(key), minAdminKey)
-		default:
-			err = checkPrivate("admin_key_file", c.AdminKeyFile)
-		}
+		key, err := readSecret("admin_key_file", c.AdminKeyFile)
 		hash := sha256.Sum256(key)
 		if have := k.adminKey.Load(); err == nil && (have == nil || !bytes.Equal(*have, hash[:])) {
 			revokes = true
@@ -81,6 +71,20 @@ func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
 }
 
 const minAdminKey = 32
+
+// readSecret reads the file of a setting.
+func readSecret(key, file string) ([]byte, error) {
+	secret, err := os.ReadFile(file)
+	switch secret = bytes.TrimSpace(secret); {
+	case err != nil:
+		return nil, fmt.Errorf("%s is %q, which cannot be read: %w; give a file that this user can read",
+			key, file, plain(err))
+	case len(secret) < minAdminKey:
+		return nil, fmt.Errorf("%s is %q, which holds %d characters; "+
+			"give at least %d that nobody can guess, as openssl rand -hex 32 does", key, file, len(secret), minAdminKey)
+	}
+	return secret, checkPrivate(key, file)
+}
 
 // checkPrivate refuses a secret that is open to users other than its owner and its group.
 func checkPrivate(key, file string) error {
@@ -132,8 +136,8 @@ func configuredCertificate(certFile, keyFile string, now time.Time) (*certificat
 func (k *credentials) tlsConfig() *tls.Config {
 	config := &tls.Config{
 		MinVersion: tls.VersionTLS13,
-		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
-			return &k.cert.Load().pair, nil
+		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+			return k.cert.Load().shownTo(hello), nil
 		},
 	}
 	if k.signers.Load() != nil {

@@ -219,6 +219,9 @@ type Config struct {
 	// AutoCreateMemory makes streams of first use in memory instead of durable [auto_create_memory].
 	AutoCreateMemory bool
 
+	// Cluster says how the broker finds others.
+	Cluster Cluster
+
 	// Logger gets one line for each event that an operator acts on. Nil means none.
 	Logger *slog.Logger
 	// Now is the wall clock, for tests. Nil means the system's. The broker's time starts with it and follows its steps slowly.
@@ -307,7 +310,7 @@ func (c Config) check() (checkedConfig, error) {
 	if c.SubQueuePolicy > Block {
 		bad("sub_queue_policy is %s, which in-memory streams cannot have; give drop_new, drop_old or block", c.SubQueuePolicy)
 	}
-	problems = append(problems, c.Quotas.Validate(), checked.checkRelations())
+	problems = append(problems, c.Quotas.Validate(), c.Cluster.check(), checked.checkRelations())
 	return checked, errors.Join(problems...)
 }
 

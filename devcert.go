@@ -2,6 +2,7 @@ package felix
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -31,9 +32,19 @@ const (
 // certificate is what the broker presents, and where clients find what they have to trust.
 type certificate struct {
 	pair   tls.Certificate
-	pem    []byte // the chain in PEM, without the key
-	file   string // absolute path of a file with pem
-	origin string // for people: "development, valid until ..." or the configured file
+	pem    []byte           // the chain in PEM, without the key
+	file   string           // absolute path of a file with pem
+	origin string           // for people: "development, valid until ..." or the configured file
+	first  *tls.Certificate // see charter.First
+}
+
+// shownTo returns what a client is shown.
+func (c *certificate) shownTo(hello *tls.ClientHelloInfo) *tls.Certificate {
+	if c.first != nil &&
+		c.first.Leaf.VerifyHostname(cmp.Or(hello.ServerName, advertiseHost(hello.Conn.LocalAddr().String()))) == nil {
+		return c.first
+	}
+	return &c.pair
 }
 
 // devCertNames are the names a development certificate is made for.
@@ -42,13 +53,13 @@ type devCertNames struct {
 	ips []netip.Addr
 }
 
-// namesFor returns localhost, the two loopback addresses, the host name and the advertised host; sorted, each once.
-func namesFor(hostName, advertiseHost string) devCertNames {
+// namesFor returns localhost, the two loopback addresses and the hosts; sorted, each once.
+func namesFor(hosts ...string) devCertNames {
 	names := devCertNames{
 		dns: []string{"localhost"},
 		ips: []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1}), netip.IPv6Loopback()},
 	}
-	for _, name := range []string{hostName, advertiseHost} {
+	for _, name := range hosts {
 		if ip, err := netip.ParseAddr(name); err == nil {
 			names.ips = append(names.ips, ip.Unmap().WithZone(""))
 		} else if validDNSName(name) {

@@ -15,11 +15,15 @@
 //	   |
 //	netio/admin                      HTTP: health, metrics, pprof, REST
 //	netio                            QUIC and TCP listeners, connections, streams, admission, answers
+//	netio/peer                       TLS between brokers, and the first words of one that joins
+//	replicate/cluster                a broker among others: who is there, which copies it runs, how they heal
 //	replicate/catalog                tenants, namespaces, streams, lanes, rights: decided, written, applied
+//	replicate/placement              where copies and leaders should be, and the next step towards that
 //	netio/identity                   tokens, API keys and certificates become sessions
 //	netio/jwks                       the keys of identity providers
 //	replicate/rights                 rules, and who may do what by them
 //	replicate                        what a shard is: offsets, watermark, folds over its log such as producers
+//	replicate/consensus              raft for one lane
 //	fanout                           subscriptions, one encoded frame for all, rings, slow subscribers
 //	wal                              the write-ahead log
 //	core                             run loops that own their state, rings between them, slots, timers
@@ -58,6 +62,8 @@
 //	DataDir/meta/catalog.journal   the entries that made the catalog
 //	DataDir/meta/catalog.end       the revision of its last entry, which proves that none is cut off
 //	DataDir/lanes/lane-N/  the log: one directory for each lane, as many as the first start had cores; see package wal
+//	DataDir/meta/cluster, node-key   in a cluster: what its nodes share, and what makes this one a member; 0600
+//	DataDir/lanes/catalog/           in a cluster: a copy of the lane with the catalog's entries
 //	DataDir/tls/           the development certificate and its key
 //	DataDir/admin.sock     the admin listener for the owner of the process, while a broker runs
 //
@@ -109,6 +115,8 @@
 //	    slot or quota: refuseQueued in netio/waits.go; shard or disk: outcome in netio/answer.go; dropped: netio/shed.go
 //	a record becomes durable
 //	    put in wal/writer.go writes and syncs its group; synced notes how far the disk is
+//	a cluster acknowledges, elects, or moves a copy
+//	    Lane.agree in replicate/lead.go; Lane.elect in peers.go; the rules of Next in replicate/placement/next.go
 //	add a limit
 //	    a field with its default (WithDefaults) where it is used, and its row in limits.go; a Key makes it a setting
 //	add a counter

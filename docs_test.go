@@ -83,12 +83,25 @@ func metricsDocument(t *testing.T) string {
 	for !slices.ContainsFunc(samples, func(s sample) bool { return s.name == "felix_sub_lag_records_max" }) {
 		samples = b.samples() // it is left out when the loops have no time
 	}
+	f := newFleet(t, "a", "b")
+	f.fill(f.dial("a"), 0, 1)
+	f.stop("b")
+	f.await("a stream has trouble", func() bool {
+		return slices.ContainsFunc(f.brokers["a"].samples(), func(s sample) bool {
+			return strings.Contains(s.name, "stream_trouble")
+		})
+	})
+	samples = append(samples, slices.DeleteFunc(f.brokers["a"].samples(), func(s sample) bool {
+		return !strings.HasPrefix(s.name, "felix_cluster_")
+	})...)
 	samples = append(samples,
 		sample{name: appendDuration, help: "how long groups took that were only written"},
 		sample{name: syncDuration, help: "how long groups took that were written and synced, and syncs alone"},
 	)
 	var rows []string
-	value := regexp.MustCompile(`(core|lane|tenant|namespace|stream|group|cache|shard|version|backend)="[^"]*"`) // the values of other labels are words of ours
+	// The values of other labels are words of ours.
+	value := regexp.MustCompile(
+		`(core|lane|tenant|namespace|stream|group|cache|shard|version|backend|node|trouble)="[^"]*"`)
 	for _, s := range samples {
 		family, labels, _ := strings.Cut(s.name, "{")
 		if labels != "" {

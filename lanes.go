@@ -44,9 +44,10 @@ type store struct {
 	meter  *storageMeter
 
 	journal *journal
-	lanes   []brokerLane   // by place in the deal to the cores
-	first   []catalog.Lane // all lanes, when this start has made some that the catalog does not have yet
-	damage  []string       // what recovery could not read back
+	catalog *catalog.Catalog // from settle on
+	lanes   []brokerLane     // by place in the deal to the cores
+	first   []catalog.Lane   // all lanes, when this start has made some that the catalog does not have yet
+	damage  []string         // what recovery could not read back
 }
 
 // open opens the lanes that the journal names and returns the state of the catalog. The lanes are dealt to the cores in order,
@@ -62,6 +63,9 @@ func (s *store) open() (state *catalog.State, err error) {
 	root := filepath.Join(s.dir.path, "lanes")
 	if err := os.MkdirAll(root, 0o700); err != nil {
 		return nil, s.dir.unusable(err)
+	}
+	if state.Layout() != nil { // the node opens the copies
+		return state, s.journal.checkEnd(state.Revision())
 	}
 	found, err := laneIDs(root)
 	if err != nil {
@@ -94,7 +98,7 @@ func (s *store) open() (state *catalog.State, err error) {
 
 // settle has the catalog keep the lanes that this start made, or else the journal made shorter.
 func (s *store) settle(c *catalog.Catalog) error {
-	if s.first != nil {
+	if s.catalog = c; s.first != nil {
 		return c.SetLanes(context.Background(), s.first)
 	}
 	if err := s.journal.proveEnd(); err != nil {
@@ -170,6 +174,10 @@ func (s *store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 	}
 	wait.Wait()
 	for i, o := range opened {
+		if errs[i] == nil && recovered[i].Copy != 0 {
+			errs[i] = errors.Join(fmt.Errorf("lane %d is a copy in a cluster, and the catalog %s is of none; put the catalog "+
+				"back, or join again with an empty data directory", lanes[i].ID, s.journal.path), o.Close())
+		}
 		if errs[i] != nil {
 			errs[i] = withoutRights(errs[i])
 			if errors.Is(errs[i], wal.ErrLostLog) {
@@ -179,8 +187,9 @@ func (s *store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 			continue
 		}
 		r := recovered[i]
-		host(i).AddLane(o.begun.ID, o.Lane, r)
 		lanes[i].Log = r.Log
+		r.Log = lanes[i].Hashes()
+		host(i).AddLane(o.begun.ID, o.Lane, r)
 		if r.Cut != nil {
 			o.begun.CutBytes = r.Cut.Bytes
 		}
@@ -242,6 +251,31 @@ func (s *store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *at
 	return o
 }
 
+// copyOptions returns those of a lane in a cluster.
+func (s *store) copyOptions(id uint64, h *replicate.Host) wal.Options {
+	o := s.laneOptions(catalog.Lane{ID: id}, h.Loop().WakeOffCore, h.Loop().LendOffCore, new(atomic.Int64))
+	if o.FS = (wal.OSFS{}); id == replicate.CatalogLane {
+		o.SegmentBytes, o.ZeroAhead, o.ReserveBytes = catalogSegmentBytes, -1, 1 // the reserve is for it
+	}
+	return o
+}
+
+const catalogSegmentBytes = 4 << 20
+
+// opened returns the lanes that have a log here.
+func (s *store) opened() (lanes []brokerLane) {
+	layout := s.catalog.Layout()
+	if layout == nil {
+		return s.lanes
+	}
+	for _, lane := range layout.DataLanes() {
+		if log := s.catalog.Lane(&lane).Log(); !log.AbsentOffCore() {
+			lanes = append(lanes, brokerLane{log, LaneStats{ID: lane.ID, Lost: lane.Lives}, new(atomic.Int64)})
+		}
+	}
+	return lanes
+}
+
 // reportRecovery tells what a lane's recovery found that an operator should know.
 func (s *store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State) {
 	for _, notice := range r.Notices {
@@ -290,7 +324,7 @@ func (s *store) close() error {
 // troubles are the lanes that stopped after a disk error, for /ready.
 func (s *store) troubles() []string {
 	var list []string
-	for _, lane := range s.lanes {
+	for _, lane := range s.opened() {
 		if err := lane.Err(); err != nil {
 			list = append(list, fmt.Sprintf("lane %d: %v", lane.begun.ID, err))
 		}
@@ -311,7 +345,7 @@ func fullDisks(lanes []LaneStats) (list []string) {
 
 // stats are the counters of the lanes.
 func (s *store) stats() (list []LaneStats) {
-	for _, lane := range s.lanes {
+	for _, lane := range s.opened() {
 		now := lane.begun
 		now.Unsynced, now.Stats = lane.unsynced.Load(), lane.StatsOffCore()
 		list = append(list, now)

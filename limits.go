@@ -91,6 +91,12 @@ var allLimits = []Limit{
 	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Low: 1, High: 7 * 24 * 3600, Off: true,
 		What:    "how long open streams go on when their token has expired",
 		AtBound: "draining; the client connects again, with a new token"},
+	{Field: "Cluster.StaleMax", Key: "access_stale_max", Unit: "s", Low: 5, High: 365 * 24 * 3600, Off: true,
+		What:    "how long a broker lets clients in while it hears nothing of its cluster's majority",
+		AtBound: "sessions end, and none begins"},
+	{Field: "Cluster.CopyRate", Key: "copy_bytes_per_sec", Unit: inBytes, Low: 1 << 20, High: 1 << 40,
+		What:    "older records that a broker fetches a second for new, late or damaged copies; new ones come besides",
+		AtBound: "it takes longer"},
 	{Field: "TokenLife", Key: "exchange_token_ttl_seconds", Unit: "s", Low: 2, High: 900,
 		What:    "how long a token of an exchange or a refresh opens streams",
 		AtBound: "unauthenticated; the client refreshes it"},
@@ -260,6 +266,7 @@ func AllLimits() []Limit { return slices.Clone(allLimits) }
 // defaults are the values of the fields that have one of their own.
 var defaults = Config{
 	DevShards:     1,
+	Cluster:       Cluster{StaleMax: 12 * time.Hour, CopyRate: 256 << 20},
 	DrainTimeout:  25 * time.Second,
 	SessionMaxAge: 12 * time.Hour,
 	TokenLife:     identity.Life,

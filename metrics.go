@@ -72,6 +72,9 @@ func (b *Broker) samples() (list []sample) {
 
 	b.ownMetrics(emit)
 	b.watch.metrics(emit)
+	if n := b.member.Node(); n != nil {
+		n.Metrics(emit)
+	}
 	b.server.Metrics(emit)
 	b.slabs.Metrics(emit)
 	b.catalog.Counts().Metrics(emit)
@@ -133,7 +136,7 @@ func (b *Broker) ownMetrics(emit func(name, help string, value float64)) {
 	if records, err := b.server.MaxLag(ctx); err == nil {
 		emit("felix_sub_lag_records_max", "records that the subscriber furthest behind has not been sent; left out when the cores have no time to tell", float64(records))
 	}
-	b.contentMetrics(ctx, emit)
+	b.contentMetrics(replicate.OnlyHere(ctx), emit)
 }
 
 // maxShardMetrics bounds the shards whose contents are in the metrics. The newest streams are left out beyond it.
@@ -169,6 +172,9 @@ func (b *Broker) contentMetrics(ctx context.Context, emit func(name, help string
 			return
 		}
 		for i, c := range contents {
+			if !s.Shards[i].Here() {
+				continue // its leader tells
+			}
 			of := fmt.Sprintf(`{tenant=%q,namespace=%q,stream=%q,shard="%d"}`, s.Config.Tenant, s.Config.Namespace, s.Config.Name, i)
 			emit("felix_stream_records"+of, "records that the shard holds; of the oldest streams with 4,096 shards in all, as the others of a shard", float64(c.Records))
 			emit("felix_stream_bytes"+of, "about what these records take, with what is kept of each batch", float64(c.Bytes))

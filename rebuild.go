@@ -50,6 +50,10 @@ func RebuildCatalog(path string, dryRun bool) (*Rebuilt, error) {
 		return nil, err
 	}
 	defer dir.close()
+	if _, err := os.Stat(filepath.Join(root, "catalog")); err == nil {
+		return nil, fmt.Errorf("%s is of a cluster, whose other brokers have the catalog; move it elsewhere, and let this "+
+			"broker join again under its name with an empty data directory", path)
+	}
 
 	var lanes []catalog.Lane
 	var descriptions [][]byte

@@ -2,6 +2,9 @@ package felix
 
 import (
 	"bytes"
+	"cmp"
+	"crypto/aes"
+	"crypto/cipher"
 	"crypto/rand"
 	"encoding/json"
 	"errors"
@@ -9,6 +12,7 @@ import (
 	"io/fs"
 	"maps"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -19,10 +23,11 @@ import (
 // A signing is what the keys of felix's tokens derive from: the file meta/signing, which belongs in no backup. It is
 // made with the first identity, so it is also the sign that there was one, whatever became of the catalog.
 type signing struct {
-	path  string
-	lasts time.Duration           // how long sessions can go on when their token has expired
-	mu    sync.Mutex              // held while they change
-	inUse atomic.Pointer[secrets] // replaced, never changed
+	path   string
+	lasts  time.Duration           // how long sessions can go on when their token has expired
+	mu     sync.Mutex              // held while they change
+	inUse  atomic.Pointer[secrets] // replaced, never changed
+	shared []byte                  // the secret of a cluster, whose nodes all have the same; guarded by mu
 }
 
 type secrets struct {
@@ -60,7 +65,11 @@ func (s *signing) make() error {
 	if len(s.byNumber()) > 0 {
 		return nil
 	}
-	return s.add(&secrets{ByNumber: map[uint32][]byte{}}, 1)
+	first := s.rotated(time.Time{}, false)
+	if s.shared != nil { // every node makes it for itself
+		first.ByNumber[1] = new(derive(string(s.shared), "first signing secret"))[:]
+	}
+	return s.use(first)
 }
 
 // rotate makes a new secret. Those before it are retired when their tokens have expired; if they have leaked, they
@@ -68,6 +77,10 @@ func (s *signing) make() error {
 func (s *signing) rotate(now time.Time, leaked bool) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	return s.use(s.rotated(now, leaked))
+}
+
+func (s *signing) rotated(now time.Time, leaked bool) *secrets {
 	next, newest := s.copy(), uint32(0)
 	for number := range next.ByNumber {
 		newest = max(newest, number)
@@ -79,13 +92,56 @@ func (s *signing) rotate(now time.Time, leaked bool) error {
 		clear(next.ByNumber)
 		clear(next.Until)
 	}
-	return s.add(next, newest+1)
+	next.ByNumber[newest+1] = make([]byte, 32)
+	rand.Read(next.ByNumber[newest+1])
+	return next
 }
 
-// add gives next another secret. It is durable before it is used.
-func (s *signing) add(next *secrets, number uint32) error {
-	next.ByNumber[number] = make([]byte, 32)
-	rand.Read(next.ByNumber[number])
+// sealer returns what hides secrets in the catalog of a cluster.
+func sealer(shared []byte) cipher.AEAD {
+	key := derive(string(shared), "seal")
+	block, _ := aes.NewCipher(key[:]) // neither fails with such a key
+	aead, _ := cipher.NewGCMWithRandomNonce(block)
+	return aead
+}
+
+func (all *secrets) seal(shared []byte) []byte {
+	text, _ := json.Marshal(all) // numbers and bytes
+	return sealer(shared).Seal(nil, nil, text, nil)
+}
+
+func (all *secrets) newest() uint32 {
+	return slices.Max(slices.AppendSeq([]uint32{0}, maps.Keys(all.ByNumber)))
+}
+
+// found has keep put the secrets that there are into the catalog of a new cluster.
+func (s *signing) found(shared []byte, keep func(sealed []byte) error) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.shared = shared
+	return keep(s.inUse.Load().seal(shared))
+}
+
+// share takes over the secrets that the catalog of a cluster has, if they are newer.
+func (s *signing) share(shared, sealed []byte) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.shared = shared
+	next := new(secrets)
+	text, err := sealer(shared).Open(nil, nil, sealed, nil)
+	if err = cmp.Or(err, json.Unmarshal(text, next)); err != nil {
+		return fmt.Errorf("the signing secrets in the catalog do not go with meta/cluster: %w; join again with an empty "+
+			"data directory", err)
+	}
+	if next.newest() <= s.inUse.Load().newest() {
+		return nil
+	}
+	s.inUse.Store(next) // whatever the disk says: the catalog has them
+	return s.write(next)
+}
+
+// use takes other secrets. They are durable before they are used.
+func (s *signing) use(next *secrets) error {
 	err := s.write(next)
 	if err == nil {
 		s.inUse.Store(next)

@@ -87,9 +87,12 @@ func (w *watchdog) compare(before, now snapshot) {
 			"see", "/debug/pprof/goroutine?debug=2", "inbox", s.Inbox, "rings", s.Rings)
 	}
 	pending := int64(0)
-	for i, s := range now.lanes {
+	for _, s := range now.lanes {
 		pending += s.Pending
-		prev := before.lanes[i]
+		var prev LaneStats // copies come and go
+		if i := slices.IndexFunc(before.lanes, func(o LaneStats) bool { return o.ID == s.ID }); i >= 0 {
+			prev = before.lanes[i]
+		}
 		w.note(fmt.Sprintf("lane %d", s.ID), s.Failed == nil && s.Pending > 0 && prev.Pending > 0 &&
 			s.Batches == prev.Batches && s.Groups == prev.Groups, &w.laneStalls,
 			stall{fmt.Sprintf("lane %d has records to write and its disk does not answer", s.ID), true},

@@ -4,14 +4,20 @@ import (
 	"bytes"
 	"context"
 	le "encoding/binary"
+	"encoding/json"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"io/fs"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
+
+	"felix"
 
 	"felix/client"
 )
@@ -106,7 +112,8 @@ func TestBadInput(t *testing.T) {
 				}
 				return c
 			})
-		}, "lanes/lane-0/" + second, []string{"format version 4", "reads version 3", "start the version of felix that wrote it"}},
+		}, "lanes/lane-0/" + second, []string{"format version 4", "reads version 3",
+			"start the version of felix that wrote it"}},
 		{"a newer catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte {
 				line := []byte(`{"Revision":99,"Op":"fold_stream"}`)
@@ -240,4 +247,34 @@ func startFiller(t *testing.T, data string, records client.Offset) (*filler, fun
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	t.Cleanup(cancel)
 	return &filler{t: t, ctx: ctx, c: d.dial(ctx), next: map[string]client.Offset{"orders": records}}, d.stderr.String
+}
+
+// A join is killed fifty times, each a little later. The same command then finishes it, and the
+// cluster has one more node.
+func TestJoinThatDies(t *testing.T) {
+	first, dir := start(t, nil, "--segment-bytes", "1 MiB"), t.TempDir()
+	var invitation struct{ Token string }
+	_, answer := first.admin("POST", "/v1/cluster/invitations", `{"auto":true}`)
+	err := json.Unmarshal([]byte(answer), &invitation)
+	if err = errors.Join(err, os.WriteFile(dir+"/token", []byte(invitation.Token), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	args := []string{"--data", dir + "/data", "--join", dir + "/token", "--segment-bytes", "1 MiB"}
+	for i := range time.Duration(50) {
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Millisecond+i*i*50*time.Microsecond)
+		cmd := exec.CommandContext(ctx, binary, append(args, "--listen", "127.0.0.1:0", "--admin", "off")...)
+		cmd.Env = environment(dir)
+		if said, _ := cmd.CombinedOutput(); cmd.ProcessState.ExitCode() >= 0 {
+			t.Fatalf("start %d has ended by itself: %s", i, said)
+		}
+		cancel()
+	}
+	joined := start(t, nil, args...)
+	var r felix.ClusterReport
+	for end := time.Now().Add(patience); !r.AtRest || len(r.Nodes) != 2; <-time.After(10 * time.Millisecond) {
+		if _, answer = joined.admin("GET", "/v1/cluster", ""); json.Unmarshal([]byte(answer), &r) != nil ||
+			time.Now().After(end) {
+			t.Fatal(answer, joined.stderr.String())
+		}
+	}
 }

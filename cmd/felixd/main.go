@@ -89,7 +89,20 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 			return failure{notWritable(readyFile, err)}
 		}
 	}
-	broker, err := felix.Start(context.Background(), config)
+	ctx, stop := context.WithCancelCause(context.Background())
+	defer stop(nil)
+	go func() {
+		select {
+		case first := <-p.signals:
+			stop(errors.New(first.String()))
+		case <-ctx.Done():
+		}
+	}()
+	starting := context.Background()
+	if config.Cluster.Join != "" || config.Cluster.Peers != "" {
+		starting = ctx // it may wait for other brokers
+	}
+	broker, err := felix.Start(starting, config)
 	if err != nil {
 		return failure{err}
 	}
@@ -112,8 +125,13 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 	defer forget()
 	printBanner(p.stdout, broker, contextErr == nil)
 
-	first := <-p.signals
-	log.Info("draining: new streams are refused, what was accepted is finished; a second signal ends at once", "signal", first.String())
+	select {
+	case <-ctx.Done():
+	case <-broker.Removed():
+		stop(errors.New("none: it was removed"))
+	}
+	log.Info("draining: new streams are refused, what was accepted is finished; a second signal ends at once",
+		"signal", context.Cause(ctx).Error())
 	finished := make(chan error, 1)
 	go func() { finished <- shutDown(broker) }()
 	select {
@@ -147,7 +165,7 @@ func shutDown(broker *felix.Broker) error {
 // rootCommand is felixd with its flags and sub-commands.
 func rootCommand(p process) *cobra.Command {
 	var readyFile, configFile string
-	var helpAll, insecureOpen bool
+	var helpAll, insecureOpen, rejoin bool
 	root := &cobra.Command{
 		Use:   "felixd",
 		Short: "Run a felix broker",
@@ -175,10 +193,12 @@ func rootCommand(p process) *cobra.Command {
 
 	root.PersistentFlags().BoolVar(&insecureOpen, "insecure-open", false,
 		"ask for no token, although other machines can connect; a flag only")
+	root.Flags().BoolVar(&rejoin, "rejoin", false,
+		"once, after the disk was put back from an image: fetch all copies anew; a flag only")
 
 	load := func() (*settings.Settled, error) {
 		settled, err := settings.Load(settings.Input{
-			Flags: given(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen,
+			Flags: given(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen, Rejoin: rejoin,
 		})
 		if err != nil {
 			return settled, failure{err}
@@ -208,6 +228,7 @@ func rootCommand(p process) *cobra.Command {
 // common are the settings that --help shows; --help-all shows the others too.
 var common = []string{
 	"listen", "advertise", "admin", "data", "auth", "fsync_mode", "retention_seconds", "retention_bytes", "tls_cert", "tls_key",
+	"join", "node_name", "zone",
 }
 
 // settingFlags gives cmd a flag for each setting and returns a function that collects those that were set.

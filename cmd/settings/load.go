@@ -19,8 +19,8 @@ type Input struct {
 	Flags   map[string]string // by key
 	Environ []string          // NAME=value, as os.Environ gives it
 	File    string            // of flat YAML keys; empty means the one named by FELIX_BROKER_CONFIG, or none
-	// InsecureOpen can be said on the command line only, so that nobody inherits it.
-	InsecureOpen bool
+	// InsecureOpen and Rejoin can be said on the command line only, so that nobody inherits them.
+	InsecureOpen, Rejoin bool
 }
 
 // FileEnv names the configuration file where no flag does.
@@ -70,7 +70,7 @@ func Load(in Input) (*Settled, error) {
 		problems = append(problems, err)
 	}
 
-	settled := &Settled{Config: felix.Config{InsecureOpen: in.InsecureOpen}}
+	settled := &Settled{Config: felix.Config{InsecureOpen: in.InsecureOpen, Cluster: felix.Cluster{Rejoin: in.Rejoin}}}
 	for _, s := range table {
 		value := Value{Setting: s, Text: s.Default, Origin: OriginDefault}
 		if given, ok := fromFile[s.Key]; ok {

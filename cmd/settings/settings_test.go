@@ -203,6 +203,16 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"group_max_in_flight":     {"9", func(c felix.Config) bool { return c.Groups.MaxInFlight == 9 }},
 		"group_max_attempts":      {"9", func(c felix.Config) bool { return c.Groups.MaxAttempts == 9 }},
 		"group_dead_letter_bytes": {"1 MiB", func(c felix.Config) bool { return c.Groups.DeadLetterBytes == 1<<20 }},
+
+		"join":                {"f", func(c felix.Config) bool { return c.Cluster.Join == "f" }},
+		"cluster_peers":       {"a:1,b:1", func(c felix.Config) bool { return c.Cluster.Peers == "a:1,b:1" }},
+		"cluster_secret_file": {"f", func(c felix.Config) bool { return c.Cluster.SecretFile == "f" }},
+		"node_name":           {"a", func(c felix.Config) bool { return c.Cluster.Name == "a" }},
+		"zone":                {"z", func(c felix.Config) bool { return c.Cluster.Zone == "z" }},
+		"peer_listen":         {"10.0.0.1:9", func(c felix.Config) bool { return c.Cluster.Listen == "10.0.0.1:9" }},
+		"peer_advertise":      {"a", func(c felix.Config) bool { return c.Cluster.Advertise == "a" }},
+		"access_stale_max":    {"0", func(c felix.Config) bool { return c.Cluster.StaleMax == -1 }},
+		"copy_bytes_per_sec":  {"9 MiB", func(c felix.Config) bool { return c.Cluster.CopyRate == 9<<20 }},
 	}
 	for _, s := range table {
 		test, ok := tests[s.Key]
@@ -235,7 +245,8 @@ func onlyRelations(err error) bool {
 
 func TestSettingsRefused(t *testing.T) {
 	for _, s := range table {
-		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket", "admin_key_file"}, s.Key) {
+		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket",
+			"admin_key_file", "join", "cluster_secret_file"}, s.Key) {
 			continue // any text is a path
 		}
 		_, err := load([]string{s.Env[0] + "=no such value!"}, nil)

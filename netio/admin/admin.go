@@ -62,11 +62,14 @@ type Config struct {
 	// WriteMetrics writes Prometheus text.
 	WriteMetrics func(w io.Writer)
 	// RotateSecret gives tokens another signing key. Those of a leaked one are void at once.
-	RotateSecret func(leaked bool) error
+	RotateSecret func(ctx context.Context, leaked bool) error
 	// Quota returns what bounds a tenant, where that comes from, and what the tenant uses; see netio.Server.Quota.
 	Quota func(tenant string) (q rights.Quota, from string, used netio.Usage)
 	// Node returns what this broker is.
-	Node func() Node
+	Node    func() Node
+	Cluster Cluster
+	// Backup writes a backup, and reports any failure in the same stream.
+	Backup func(context.Context, io.Writer) error
 	// Logger gets what goes wrong inside net/http. Nil means none.
 	Logger *slog.Logger
 }

@@ -120,6 +120,6 @@ type rotateRequest struct {
 func (s *Server) rotateSecret(w http.ResponseWriter, r *http.Request) {
 	var body rotateRequest
 	if readBody(w, r, &body) {
-		answerDeleted(w, s.config.RotateSecret(body.Leaked))
+		answerDeleted(w, s.config.RotateSecret(r.Context(), body.Leaked))
 	}
 }

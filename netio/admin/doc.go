@@ -1,5 +1,5 @@
 // Package admin is the broker's HTTP listener for people and machines: health, metrics, profiles, and the REST verbs
-// for tenants, namespaces, streams, subscriptions, and who may do what.
+// for tenants, namespaces, streams, subscriptions, the cluster, backups, and who may do what.
 //
 // It owns the listener and the shape of the JSON. It leaves the catalog to replicate, the reasons behind /ready and the
 // metrics to whoever starts it. Nothing on the data path passes here.
@@ -21,6 +21,10 @@
 //	/v1/whoami                 GET; who asks, and what they may do
 //	/v1/openapi.json           GET; all of this for machines
 //	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   what published tools ask clusters; see nodes.go
+//	/v1/cluster[/lanes/L]      GET; the cluster as this broker sees it, see cluster.go
+//	/v1/cluster/commands, /recover, /local-bars   POST
+//	/v1/cluster/invitations[/I]                   POST; GET and PATCH for one invitation
+//	/v1/backup                 GET; streams a backup
 //	/v1/tenants/T/namespaces[/N]                GET, POST, DELETE
 //	/v1/tenants/T/namespaces/N/streams[/S]      GET, POST, PATCH, DELETE
 //	/v1/tenants/T/namespaces/N/streams/S/trim   POST; deletes the oldest records, or all
@@ -62,8 +66,8 @@
 //   - A POST without durable makes a stream in memory, as the field says; the felix command asks for durable true. fsync_mode is
 //     shown and taken for durable streams only. Their on_slow is catch_up where the body names none. A cache is durable
 //     unless the body says false, since published tools cannot say anything about it.
-//   - Fields that the broker records and does not act on (kind, consistency, delivery, replication_factor, region) are
-//     given back as they came.
+//   - Fields that the broker records and does not act on (kind, consistency, delivery, region) are given back as they
+//     came. So is replication_factor, but a cluster refuses one that it cannot meet.
 //
 // Start reading at Listen, then auth.go and rest.go.
 package admin

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/replicate/catalog"
+	"felix/replicate/cluster"
 	"felix/replicate/rights"
 )
 
@@ -46,7 +47,13 @@ var bodies = map[string]struct {
 	"rotate-secret":     {rotateRequest{}, nil, false},
 	"nodes":             {nil, NodeView{}, true},
 	"shard-assignments": {nil, Assignment{}, true},
-	"shard-moves":       {moveRequest{}, nil, false},
+	"shard-moves":       {moveRequest{}, Move{}, false},
+	"cluster":           {nil, cluster.Report{}, false},
+	"lanes":             {nil, Lane{}, false},
+	"commands":          {Command{}, Done{}, false},
+	"recover":           {Command{}, Done{}, false},
+	"invitations":       {InvitationRequest{}, Invitation{}, false},
+	"local-bars":        {BarRequest{}, BarRequest{}, false},
 	"pause":             {nil, Placement{}, false},
 	"resume":            {nil, Placement{}, false},
 }

@@ -18,6 +18,7 @@ import (
 	"felix/netio/identity"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/placement"
 	"felix/replicate/rights"
 	"felix/wal"
 	"felix/wal/record"
@@ -611,7 +612,11 @@ func answerError(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusConflict, "conflict", err.Error())
 	case errors.As(err, &limit):
 		writeError(w, http.StatusConflict, "limit_exceeded", err.Error())
-	case errors.Is(err, catalog.ErrNotFound):
+	case errors.Is(err, placement.ErrRefused):
+		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "refused: "))
+	case errors.Is(err, catalog.ErrNoMajority), errors.Is(err, replicate.ErrNoLeader):
+		writeError(w, http.StatusServiceUnavailable, "no_majority", err.Error())
+	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrUnknown):
 		writeError(w, http.StatusNotFound, "not_found", err.Error())
 	case errors.Is(err, catalog.ErrInvalid):
 		writeError(w, http.StatusBadRequest, "invalid_request", strings.TrimPrefix(err.Error(), "invalid: "))

@@ -252,8 +252,8 @@ func (s *Server) askChains(ctx context.Context, q *replicate.KeyedRequest) error
 		return err
 	case q.Outcome == replicate.Answered, q.Outcome == replicate.Doubtful: // then nothing was found or applied
 		return nil
-	case q.Outcome == replicate.OutcomeUnknown:
-		return errors.New("the disk has failed under a refresh token")
+	case q.Outcome == replicate.OutcomeUnknown, q.Outcome == replicate.LeaderLost:
+		return errors.New("the disk, or another broker, has failed under a refresh token")
 	}
 	return fmt.Errorf("the log does not take refresh tokens (%v): %w", q.Outcome, errBusy)
 }

@@ -131,6 +131,17 @@ var Routes = map[string]Need{
 	"GET /v1/audit":                  {Do: ClusterManage, On: "cluster"},
 	"POST /v1/cluster/rotate-secret": {Do: ClusterManage, On: "cluster"},
 
+	// Who lets a broker in, or takes a backup, gets every record.
+	"GET /v1/backup":                             {Do: ClusterManage, On: "cluster"},
+	"POST /v1/cluster/invitations":               {Do: ClusterManage, On: "cluster"},
+	"GET /v1/cluster/invitations/{invitation}":   {Do: ClusterManage, On: "cluster"},
+	"PATCH /v1/cluster/invitations/{invitation}": {Do: ClusterManage, On: "cluster"},
+	"POST /v1/cluster/recover":                   {Do: ClusterManage, On: "cluster"},
+	"POST /v1/cluster/local-bars":                {Do: ClusterManage, On: "cluster"},
+
+	"GET /v1/cluster":                  {Do: NodeView, On: "cluster"},
+	"GET /v1/cluster/lanes/{lane}":     {Do: NodeView, On: "cluster"},
+	"POST /v1/cluster/commands":        {Do: NodeManage, On: "cluster"},
 	"GET /v1/nodes":                    {Do: NodeView, On: "cluster"},
 	"GET /v1/nodes/{node}":             {Do: NodeView, On: "node"},
 	"POST /v1/nodes/{node}/drain":      {Do: NodeManage, On: "node"},

@@ -1,0 +1,292 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"strconv"
+	"time"
+
+	"felix/replicate"
+	"felix/replicate/catalog"
+	"felix/replicate/cluster"
+	"felix/replicate/placement"
+	"felix/replicate/rights"
+)
+
+// This file is what `felix cluster` and `felix backup` ask. nodes.go has what the published tools do.
+
+// A Cluster is the broker's cluster membership. A standalone broker has one too, so that it can invite others.
+type Cluster interface {
+	// Node returns nil while the broker is alone.
+	Node() *cluster.Node
+	// Invite creates a join token for one broker. With auto the join needs no operator approval.
+	Invite(auto bool) (Invitation, error)
+	// Invitation returns an invitation, after applying the verdict unless that is empty.
+	Invitation(id string, verdict InvitationState) (Invitation, error)
+	// Bar blocks or unblocks a principal on this broker only, until the broker stops.
+	Bar(tenant, subject string, barred bool)
+}
+
+// An InvitationState is how far an invitation has come.
+type InvitationState string
+
+const (
+	Open     InvitationState = "open"
+	Asking   InvitationState = "asking" // a broker has come, and waits for a verdict
+	Accepted InvitationState = "accepted"
+	Declined InvitationState = "declined"
+	Joined   InvitationState = "joined"
+)
+
+// Invitation is the JSON form of an invitation to join.
+type Invitation struct {
+	ID        string          `json:"id"`
+	Token     string          `json:"token,omitempty"` // told once
+	State     InvitationState `json:"state"`
+	Expires   time.Time       `json:"expires"`
+	Addr      string          `json:"addr"`      // at which the new broker knocks
+	Authority string          `json:"authority"` // fingerprint of the cluster's
+
+	// Of the broker that has come.
+	Name    string `json:"name,omitempty"`
+	From    string `json:"from,omitempty"`
+	Key     string `json:"key,omitempty"`
+	Trouble string `json:"trouble,omitempty"` // why it is not let in
+}
+
+// InvitationRequest is the body that makes an invitation, or gives its verdict.
+type InvitationRequest struct {
+	Auto  bool            `json:"auto,omitempty"`
+	State InvitationState `json:"state,omitempty"`
+}
+
+// Command is the body of a change of the cluster.
+type Command struct {
+	Verb   string   `json:"verb,omitempty"` // drain, undrain, remove, move, pause or resume
+	Node   string   `json:"node,omitempty"`
+	Lane   uint64   `json:"lane,omitempty"` // move
+	Lost   []string `json:"lost,omitempty"` // of a recovery
+	DryRun bool     `json:"dry_run,omitempty"`
+}
+
+// Done is the JSON of what a Command has done, or would do.
+type Done struct {
+	Step   string `json:"step"` // empty when all was as asked
+	DryRun bool   `json:"dry_run"`
+	Lanes  []Lane `json:"lanes"` // that it is about, as they were
+}
+
+// Lane is the JSON form of a lane and its shards.
+type Lane struct {
+	cluster.LaneReport
+	Holds []LaneShard `json:"holds"`
+	// Kept is the node whose log goes on after a recovery; empty when the lane begins anew.
+	Kept string `json:"kept,omitempty"`
+}
+
+// LaneShard is the JSON of a shard in a Lane.
+type LaneShard struct {
+	Name string `json:"name"`
+	// Sure is, in a recovery, the offset from which on acknowledged records may be missing.
+	Sure *uint64 `json:"sure_below,omitempty"`
+}
+
+// BarRequest is the body that bars somebody on one broker.
+type BarRequest struct {
+	Tenant  string `json:"tenant_id"`
+	Subject string `json:"subject"`
+	Barred  bool   `json:"barred"`
+}
+
+func (s *Server) routeCluster() {
+	s.serve("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, s.report()) })
+	s.serve("GET /v1/cluster/lanes/{lane}", s.getLane)
+	s.serve("POST /v1/cluster/commands", s.command)
+	s.serve("POST /v1/cluster/recover", s.audited("recover_cluster", s.recover))
+	s.serve("POST /v1/cluster/invitations", s.audited("invite", s.invite))
+	s.serve("GET /v1/cluster/invitations/{invitation}", s.invitation)
+	s.serve("PATCH /v1/cluster/invitations/{invitation}", s.audited("answer_invitation", s.invitation))
+	s.serve("POST /v1/cluster/local-bars", s.audited("bar_locally", s.barLocally))
+	s.serve("GET /v1/backup", s.audited("backup", s.backup))
+	s.routeNodes()
+}
+
+// node returns the broker's, nil while it is alone.
+func (s *Server) node() *cluster.Node {
+	if s.config.Cluster == nil {
+		return nil
+	}
+	return s.config.Cluster.Node()
+}
+
+func (s *Server) report() *cluster.Report {
+	if n := s.node(); n != nil {
+		return n.Report()
+	}
+	own := s.config.Node()
+	return &cluster.Report{
+		Self: own.NodeID, AtRest: true, Lanes: []cluster.LaneReport{}, Troubles: []string{},
+		Nodes: []cluster.NodeReport{{Name: own.NodeID, State: placement.State(own.Status.Lifecycle),
+			ClientAddr: own.Spec.ClientAddr}},
+	}
+}
+
+var errAlone = fmt.Errorf("%w: this is the only broker, so its shards have nowhere to go; let others join with "+
+	"`felix cluster invite`, or stop it with SIGTERM, which finishes what was accepted", placement.ErrRefused)
+
+func answerWith(w http.ResponseWriter, body any, err error) {
+	if err != nil {
+		answerError(w, err)
+	} else {
+		writeJSON(w, http.StatusOK, body)
+	}
+}
+
+func (s *Server) laneOf(v *placement.View, id uint64) Lane {
+	lane := Lane{LaneReport: cluster.ReportLane(v, v.Lane(id)), Holds: []LaneShard{}}
+	for _, shard := range s.config.Catalog.ShardsIn(id) {
+		lane.Holds = append(lane.Holds, LaneShard{Name: shard.Stream().ShardName(shard.Index())})
+	}
+	return lane
+}
+
+func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
+	id, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
+	if n := s.node(); err == nil && n != nil && n.Catalog.Layout().Lane(id) != nil {
+		writeJSON(w, http.StatusOK, s.laneOf(n.View(), id))
+		return
+	}
+	answerError(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrUnknown, r.PathValue("lane")))
+}
+
+func (s *Server) command(w http.ResponseWriter, r *http.Request) {
+	var c Command
+	if readBody(w, r, &c) {
+		done, err := s.do(r.Context(), &c)
+		answerWith(w, done, err)
+	}
+}
+
+// do carries a command out.
+func (s *Server) do(ctx context.Context, c *Command) (done Done, err error) {
+	n := s.node()
+	if n == nil {
+		return done, errAlone
+	}
+	before := n.View()
+	step, err := n.Do(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
+		switch c.Verb {
+		case "drain":
+			return v.Drain(c.Node)
+		case "undrain":
+			return v.Undrain(c.Node)
+		case "remove":
+			return v.Remove(c.Node)
+		case "move":
+			return v.Move(c.Lane, c.Node)
+		case "pause", "resume":
+			return v.Pause(c.Verb == "pause")
+		}
+		return nil, fmt.Errorf("%w: verb is %q; give drain, undrain, remove, move, pause or resume",
+			catalog.ErrInvalid, c.Verb)
+	})
+	step = cmp.Or(step, new(placement.Step))
+	done = Done{Step: step.Why, DryRun: c.DryRun, Lanes: []Lane{}}
+	for _, lane := range before.DataLanes() {
+		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.On(step.Nodes[0].ID) != nil {
+			done.Lanes = append(done.Lanes, s.laneOf(before, lane.ID))
+		}
+	}
+	return done, err
+}
+
+func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
+	var c Command
+	if !readBody(w, r, &c) {
+		return
+	}
+	n := s.node()
+	if n == nil {
+		answerError(w, errAlone)
+		return
+	}
+	step, v, err := n.Recover(r.Context(), c.Lost, true)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	done := Done{Step: step.Why, DryRun: c.DryRun}
+	for _, next := range step.Lanes {
+		lane, ends := s.laneOf(v, next.ID), map[uint64]uint64{}
+		if keeper := next.Leader; !next.Anew || next.ID == replicate.CatalogLane {
+			lane.Kept, ends = v.Name(keeper), n.Ends(r.Context(), keeper, next.ID)
+		}
+		lane.Holds = lane.Holds[:0]
+		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
+			if shard.Stream().Config.Durable {
+				lane.Holds = append(lane.Holds, LaneShard{shard.Stream().ShardName(shard.Index()), new(ends[shard.ID()])})
+			}
+		}
+		done.Lanes = append(done.Lanes, lane)
+	}
+	if !c.DryRun {
+		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.Lost, false)
+	}
+	answerWith(w, done, err)
+}
+
+func (s *Server) invite(w http.ResponseWriter, r *http.Request) {
+	var body InvitationRequest
+	if readBody(w, r, &body) {
+		made, err := s.config.Cluster.Invite(body.Auto)
+		answerWith(w, made, err)
+	}
+}
+
+func (s *Server) invitation(w http.ResponseWriter, r *http.Request) {
+	var body InvitationRequest
+	if r.Method != http.MethodPatch || readBody(w, r, &body) {
+		found, err := s.config.Cluster.Invitation(r.PathValue("invitation"), body.State)
+		answerWith(w, found, err)
+	}
+}
+
+func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
+	var body BarRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	_, err := s.config.Catalog.Tenant(body.Tenant)
+	if err == nil && body.Subject == "" {
+		err = fmt.Errorf("%w: subject is empty; give a principal or a group", catalog.ErrInvalid)
+	}
+	s.config.Catalog.ViewAccess(body.Tenant, func(t *rights.Tenant) {
+		if t != nil && t.Keys[body.Subject].Name != "" {
+			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, body.Subject)
+		}
+	})
+	if err == nil {
+		s.config.Cluster.Bar(body.Tenant, body.Subject, body.Barred)
+	}
+	answerWith(w, body, err)
+}
+
+func (s *Server) backup(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "application/octet-stream")
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // else the backup says that it was cut short
+	_ = s.config.Backup(r.Context(), patientWriter{w})             // it has told its error
+}
+
+// A patientWriter applies answerTimeout to each write instead of the whole response.
+type patientWriter struct{ w http.ResponseWriter }
+
+func (p patientWriter) Write(b []byte) (int, error) {
+	late := time.AfterFunc(answerTimeout, func() { http.NewResponseController(p.w).SetWriteDeadline(time.Unix(1, 0)) })
+	defer late.Stop()
+	if err := http.NewResponseController(p.w).SetWriteDeadline(time.Time{}); err != nil {
+		return 0, err
+	}
+	return p.w.Write(b)
+}
