@@ -62,6 +62,7 @@ func (a *app) demoCommand() *cobra.Command {
 	}
 	cmd.Flags().IntVar(&records, "records", demoRecords, "records to publish under load")
 	cmd.Flags().BoolVar(&memory, "memory", false, "keep the stream in memory")
+	cmd.AddCommand(a.demoClusterCommand())
 	return cmd
 }
 

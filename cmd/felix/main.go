@@ -10,6 +10,7 @@ import (
 	"os/signal"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -48,6 +49,7 @@ type app struct {
 	context, server, admin, ca, transport, tenant, namespace, token, keyFile, output string
 
 	root  *cobra.Command
+	which sync.Once             // says which of several brokers is meant
 	login atomic.Pointer[login] // of the context, where that is the credential
 	over  client.Transport      // what transport says
 }
@@ -132,7 +134,8 @@ func (a *app) rootCommand() *cobra.Command {
 	}
 	root.AddCommand(a.pubCommand(), a.subCommand(), a.requestCommand(), a.serveCommand(), a.streamCommand(), a.groupCommand(), a.consumeCommand(), a.cacheCommand(), a.counterCommand(), a.subscriptionCommand(), a.walCommand(), a.demoCommand(), a.demoWorkerCommand(),
 		a.benchCommand(), a.benchBrokerCommand(), a.versionCommand(), a.contextCommand(), a.loginCommand(), a.whoamiCommand(),
-		a.keyCommand(), a.accessCommand(), a.tenantCommand(), a.issuerCommand(), a.auditCommand(), a.clusterCommand())
+		a.keyCommand(), a.accessCommand(), a.tenantCommand(), a.issuerCommand(), a.auditCommand(), a.clusterCommand(),
+		a.backupCommand(), a.restoreCommand())
 	a.root = root
 	return root
 }

@@ -60,8 +60,10 @@ func (a *app) development(how access) (note felix.Ready, ok bool, err error) {
 				"the same command with `--server " + addresses[0] + "`, or another of them",
 			}
 		}
-		fmt.Fprintf(a.stderr, "felix: this is the broker at %s; without --server it is the one started last, and others run at %s\n",
-			addresses[0], strings.Join(addresses[1:], ", "))
+		a.which.Do(func() {
+			fmt.Fprintf(a.stderr, "felix: this is the broker at %s; without --server it is the one started last, and others "+
+				"run at %s\n", addresses[0], strings.Join(addresses[1:], ", "))
+		})
 	}
 	return notes[0], true, nil
 }

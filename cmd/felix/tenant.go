@@ -106,7 +106,7 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 	return printTable(a.stdout, []string{"TENANT " + a.tenant, "USED", "LIMIT"}, rows)
 }
 
-func (a *app) clusterCommand() *cobra.Command {
+func (a *app) rotateSecretCommand() *cobra.Command {
 	var leaked bool
 	rotate := verb("rotate-secret", "Sign tokens with a new secret; API keys are not touched", 0,
 		func(cmd *cobra.Command, _ []string) error {
@@ -118,5 +118,5 @@ func (a *app) clusterCommand() *cobra.Command {
 				"tokens are signed with a new secret; those of the old one are %s\n", old)
 		})
 	rotate.Flags().BoolVar(&leaked, "leaked", false, "void the tokens of the old secret at once, and end their streams")
-	return group("cluster", "Look after the brokers as a whole", rotate)
+	return rotate
 }

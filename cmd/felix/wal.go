@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"felix"
+	"felix/replicate/cluster"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -62,6 +63,8 @@ func findLanes(dir string) ([]laneDir, error) {
 		id, err := strconv.ParseUint(digits, 10, 32)
 		if ok && err == nil && e.IsDir() {
 			lanes = append(lanes, laneDir{id, filepath.Join(root, e.Name())})
+		} else if e.Name() == "catalog" && e.IsDir() {
+			lanes = append(lanes, laneDir{cluster.CatalogLane, filepath.Join(root, e.Name())})
 		}
 	}
 	if len(lanes) == 0 {

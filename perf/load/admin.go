@@ -152,6 +152,9 @@ func parseMetrics(text []byte) Counters {
 			c[counter] += value
 		}
 	}
+	if bytes.Count(text, []byte("\nfelix_cluster_node_up{")) > 1 {
+		delete(c, AppendedRecords) // other brokers take some of them
+	}
 	return c
 }
 

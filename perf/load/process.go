@@ -118,6 +118,12 @@ func (p *Process) awaitReady(ctx context.Context) error {
 	}
 }
 
+// Said returns the end of what the broker has logged.
+func (p *Process) Said() string {
+	said, _ := os.ReadFile(p.file("said"))
+	return strings.TrimSpace(string(said[max(len(said)-maxSaid, 0):]))
+}
+
 // Felix is the way to a felix broker.
 func (p *Process) Felix() Felix {
 	return Felix{Addr: p.Listen, Admin: p.Admin, CAFile: p.CAFile, Cores: len(p.Ports)}
@@ -156,8 +162,7 @@ func (p *Process) End(signal syscall.Signal) (err error) {
 		}
 	}
 	if err != nil {
-		said, _ := os.ReadFile(p.file("said"))
-		err = fmt.Errorf("%w: %s", err, strings.TrimSpace(string(said[max(len(said)-maxSaid, 0):])))
+		err = fmt.Errorf("%w: %s", err, p.Said())
 	}
 	return errors.Join(err, os.RemoveAll(p.dir))
 }

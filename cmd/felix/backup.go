@@ -1,0 +1,72 @@
+package main
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"felix"
+)
+
+func (a *app) backupCommand() *cobra.Command {
+	return verb("backup DIR",
+		"Copy all durable streams, caches, groups and rights into a new directory, while they are served", 1,
+		func(cmd *cobra.Command, args []string) error {
+			c := a.adminClient(cmd, reads)
+			request, err := http.NewRequestWithContext(cmd.Context(), http.MethodGet, c.base+"/v1/backup", nil)
+			if err = cmp.Or(c.err, err); err != nil {
+				return err
+			}
+			response, err := c.RoundTrip(request)
+			if err != nil {
+				return c.unreachable(cmd.Context(), err)
+			}
+			defer response.Body.Close()
+			if r := (&refusal{Status: response.StatusCode}); r.Status != http.StatusOK {
+				if json.NewDecoder(io.LimitReader(response.Body, maxAnswer)).Decode(r) != nil {
+					return c.notFelix("it answered " + response.Status)
+				}
+				return r
+			}
+			m, err := felix.SaveBackup(args[0], response.Body)
+			if err != nil {
+				return backupProblem("no backup was made", err)
+			}
+			return a.print(m, "%s has %s\n", args[0], manifestText(m))
+		})
+}
+
+func (a *app) restoreCommand() *cobra.Command {
+	return verb("restore DIR [DATA]", "Check a backup, and make a new data directory of it", 1,
+		func(_ *cobra.Command, args []string) error {
+			data := append(args, "")[1]
+			m, err := felix.Restore(args[0], data)
+			switch {
+			case err != nil:
+				return backupProblem("nothing was restored", err)
+			case data == "":
+				return a.print(m, "%s is whole: %s\nname a data directory to restore it\n", args[0], manifestText(m))
+			}
+			return a.print(m, "%s has %s\n`felixd --data %[1]s` serves it alone, and others can join. API keys hold; tokens "+
+				"and certificates are new.\nClients may have offsets beyond its ends: start them again.\n", data, manifestText(m))
+		})
+}
+
+func backupProblem(what string, err error) error {
+	why, next, _ := strings.Cut(err.Error(), "; ")
+	return &problem{exitFailure, what, why, cmp.Or(next, "the same command again")}
+}
+
+func manifestText(m *felix.Manifest) string {
+	records, bytes := 0, int64(0)
+	for _, f := range m.Files {
+		records, bytes = records+int(f.Records), bytes+f.Bytes
+	}
+	return fmt.Sprintf("%d records and changes in %s, %s, as of %s", records, count(len(m.Files)-1, "lane"),
+		bytesText(bytes), endText(m.Made))
+}
