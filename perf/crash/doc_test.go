@@ -31,6 +31,11 @@
 // TestJobs has processes work a stream off as one group, and kills one of them each second, and the broker at times, in
 // order or not (jobs_test.go). In the end every record is acked or a dead letter, and none came again after its ack.
 //
+// # Clusters
+//
+// cluster_test.go does such things to three brokers: kills, stops, silence, partitions, a full disk. A load.Witness
+// publishes and subscribes all the while, and nothing may fail; what callers of a cache saw has to be linearizable.
+//
 // # Decisions
 //
 //   - The moment of the kill is a number of acknowledgements and up to 3 ms behind it, both drawn from the seed. The

@@ -5,6 +5,7 @@
 //	go test -C perf/matrix -timeout 0 -record -only lone -runs 20   some pairs, for themselves
 //	go test -C perf/matrix -run 'Cells|Starts' -cells -runs 3       queues and caches against streams; starts
 //	go test -C perf/matrix -run 'Access|Idle' -cells                what tokens and rules cost; idle connections
+//	go test -C perf/matrix -timeout 0 -run Clusters -clusters       three brokers, one, and NATS with three copies
 //
 // It is a module of its own, so that felix does not depend on NATS. It leaves three files, written again after each
 // round, so that a session that is cut short is of use:

@@ -27,6 +27,8 @@ const (
 	memory mode = "JetStream, memory" // a stream in memory
 	file   mode = "JetStream, files"  // a stream in files
 
+	replicated mode = "JetStream, files, R3"
+
 	requests mode = "request and reply" // another client answers each with what it holds
 
 	// A work queue of JetStream in files, which are synced later. An ack is sent, or is answered as well.
@@ -124,9 +126,29 @@ func (s *natsStream) open(ctx context.Context) error {
 		if s.config.Scenario == load.Queue {
 			c.Retention = jetstream.WorkQueuePolicy
 		}
-		_, err = js.CreateStream(ctx, c)
+		if s.mode == replicated {
+			err = s.replicate(ctx, js, c)
+		} else {
+			_, err = js.CreateStream(ctx, c)
+		}
 	}
 	return err
+}
+
+// replicate creates a stream with three copies, and has the server lead it that the clients are connected to.
+func (s *natsStream) replicate(ctx context.Context, js jetstream.JetStream, c jetstream.StreamConfig) (err error) {
+	c.Replicas = 3
+	here := s.conns[0].ConnectedServerName()
+	for range 50 {
+		var made jetstream.Stream
+		if made, err = js.CreateStream(ctx, c); err == nil && made.CachedInfo().Cluster.Leader == here {
+			return nil
+		}
+		wish := fmt.Appendf(nil, `{"placement":{"preferred":%q}}`, here)
+		s.conns[0].Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.Name, wish, time.Second)
+		<-time.After(100 * time.Millisecond)
+	}
+	return fmt.Errorf("%s does not come to lead %s: %v", here, c.Name, err)
 }
 
 func (s *natsStream) connect() (*nats.Conn, error) {

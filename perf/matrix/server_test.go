@@ -10,8 +10,10 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/VictoriaMetrics/metrics"
@@ -32,6 +34,7 @@ func serverProcess(name string, args ...string) load.ProcessConfig {
 // serverFlags are what load.StartProcess gives a broker, and what serveNATS wants besides.
 type serverFlags struct {
 	data, readyFile string
+	routes          string
 	syncAlways      bool
 }
 
@@ -42,6 +45,7 @@ func parseServerFlags(args []string) (s serverFlags, err error) {
 	flags.StringVar(&s.data, "data", "", "directory")
 	flags.StringVar(&s.readyFile, "ready-file", "", "file")
 	flags.BoolVar(&s.syncAlways, "sync-always", false, "JetStream syncs before each answer")
+	flags.StringVar(&s.routes, "routes", "", "addresses of a cluster, this server's first")
 	err = flags.Parse(args)
 	return s, errors.Join(err, os.MkdirAll(s.data, 0o700))
 }
@@ -79,18 +83,32 @@ func serveNATS(ctx context.Context, s serverFlags) error {
 	if err != nil {
 		return err
 	}
-	ns, err := server.NewServer(&server.Options{
+	options := &server.Options{
 		ServerName: "peer", Host: "127.0.0.1", Port: server.RANDOM_PORT, NoSigs: true,
 		TLS: true, TLSConfig: &tls.Config{Certificates: []tls.Certificate{certificate}, MinVersion: tls.VersionTLS13},
 		JetStream: true, StoreDir: filepath.Join(s.data, "store"), SyncAlways: s.syncAlways,
 		JetStreamMaxMemory: 8 << 30, JetStreamMaxStore: 64 << 30,
-	})
+	}
+	if own, _, _ := strings.Cut(s.routes, ","); own != "" {
+		port := int(netip.MustParseAddrPort(own).Port())
+		options.ServerName = fmt.Sprint("peer", port)
+		options.Routes = server.RoutesFromStr("nats://" + strings.ReplaceAll(s.routes, ",", ",nats://"))
+		options.Cluster = server.ClusterOpts{
+			Name: "three", Host: options.Host, Port: port, TLSConfig: options.TLSConfig.Clone(),
+		}
+		options.Cluster.TLSConfig.InsecureSkipVerify = true
+	}
+	ns, err := server.NewServer(options)
 	if err != nil {
 		return err
 	}
 	ns.Start()
 	if !ns.ReadyForConnections(time.Minute) {
 		return errors.New("nats-server is not ready after a minute")
+	}
+	for s.routes != "" && ctx.Err() == nil &&
+		(!ns.JetStreamIsCurrent() || ns.JetStreamIsLeader() && len(ns.JetStreamClusterPeers()) < 3) {
+		<-time.After(10 * time.Millisecond)
 	}
 	admin := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		metrics.WriteProcessMetrics(w)
