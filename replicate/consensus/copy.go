@@ -362,7 +362,9 @@ func (c *Copy) send(m *raftpb.Message) {
 	c.out = Message{Message: *m}
 	switch m.Type {
 	case raftpb.MsgApp:
-		if m.Term != c.hard.Term || len(m.Entries) == 0 && !c.prompted && !c.changing() &&
+		// The first commit of a term is sent at once: the old leader holds its requests back until it knows of it.
+		earlier, _ := c.log.at(m.Commit - 1)
+		if m.Term != c.hard.Term || len(m.Entries) == 0 && !c.prompted && !c.changing() && uint64(earlier.Term) == m.Term &&
 			c.progress(m.To).State == tracker.StateReplicate {
 			return
 		}
