@@ -39,13 +39,14 @@ replicate:           core wal fanout replicate/consensus replicate/group replica
 replicate/placement: wal replicate replicate/consensus
 replicate/catalog:   replicate/rights core wal fanout replicate replicate/placement wal/record netio/wire
 replicate/cluster:   wal wal/record replicate replicate/catalog replicate/consensus replicate/placement netio/wire
+replicate/health:    replicate/rights
 netio/udp:
 netio/tcp:
 netio/flow:
 netio/peer:          netio/tcp replicate replicate/cluster
 netio:               replicate/rights netio/identity core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record
-netio/admin:         replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
-felix:               netio/peer replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
+netio/admin:         replicate/health replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
+felix:               replicate/health netio/peer replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
 client:              netio/flow netio/tcp netio/udp netio/wire wal/record
 client/clienttest:   felix client
 client/interop:
@@ -53,7 +54,7 @@ perf/load:           felix client
 perf/...:            felix client wal wal/record netio/udp netio/wire perf/...
 cmd/settings:        felix
 cmd/felixd:          felix affinity cmd/settings
-cmd/felix:           replicate/cluster replicate/rights replicate/catalog netio/identity felix cmd/settings affinity client perf/load wal netio/wire netio/admin wal/record
+cmd/felix:           replicate/health replicate/cluster replicate/rights replicate/catalog netio/identity felix cmd/settings affinity client perf/load wal netio/wire netio/admin wal/record
 `
 
 // clockAllowed are the packages that may read a clock. The others are given one.

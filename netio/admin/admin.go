@@ -57,6 +57,7 @@ type Config struct {
 	TokenLife time.Duration
 	// Subscriptions lists subscriptions; see netio.Server.Subscriptions.
 	Subscriptions func(context.Context, netio.SubscriptionQuery) (page []netio.SubscriptionInfo, more bool, err error)
+	Health        Health
 	// Readiness answers /ready. It must not block.
 	Readiness func() Readiness
 	// WriteMetrics writes Prometheus text.
@@ -198,6 +199,7 @@ func (s *Server) route() {
 	s.serve("POST /v1/cluster/rotate-secret", s.audited("rotate_secret", s.rotateSecret))
 	s.serve("GET /v1/audit", s.listAudit)
 	s.routeCluster()
+	s.routeStatus()
 	s.serve("GET /v1/openapi.json", s.openapi)
 	s.serve("GET /v1/whoami", s.whoami)
 	s.serve("GET /v1/tenants", s.listTenants)

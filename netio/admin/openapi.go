@@ -9,6 +9,7 @@ import (
 
 	"felix/replicate/catalog"
 	"felix/replicate/cluster"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 )
 
@@ -54,6 +55,9 @@ var bodies = map[string]struct {
 	"recover":           {Command{}, Done{}, false},
 	"invitations":       {InvitationRequest{}, Invitation{}, false},
 	"local-bars":        {BarRequest{}, BarRequest{}, false},
+	"status":            {nil, health.Status{}, false},
+	"history":           {nil, health.Span{}, false},
+	"udp-trials":        {UDPTrial{}, nil, false},
 	"pause":             {nil, Placement{}, false},
 	"resume":            {nil, Placement{}, false},
 }
@@ -148,12 +152,16 @@ func schemaOf(t reflect.Type) object {
 		return object{"type": "string"}
 	case reflect.Bool:
 		return object{"type": "boolean"}
+	case reflect.Float32, reflect.Float64:
+		return object{"type": "number"}
+	case reflect.Map:
+		return object{"type": "object", "additionalProperties": schemaOf(t.Elem())}
 	case reflect.Slice:
 		return object{"type": "array", "items": schemaOf(t.Elem())}
 	case reflect.Struct:
 		fields := object{}
 		for _, f := range reflect.VisibleFields(t) {
-			if name, _, _ := strings.Cut(f.Tag.Get("json"), ","); name != "" {
+			if name, _, _ := strings.Cut(f.Tag.Get("json"), ","); name != "" && name != "-" {
 				fields[name] = schemaOf(f.Type)
 			}
 		}

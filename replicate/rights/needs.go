@@ -92,6 +92,10 @@ var Routes = map[string]Need{
 	"GET /debug/pprof/":    {Do: NodeManage, On: "cluster"}, // profiles cost CPU and show the command line
 	"POST /debug/pprof/":   {Do: NodeManage, On: "cluster"},
 
+	"GET /v1/status":      {}, // has what health.Status.For lets see
+	"GET /v1/history":     {},
+	"POST /v1/udp-trials": {Do: NodeView, On: "cluster"},
+
 	"GET /v1/tenants":              {Do: TenantManage, On: "cluster"},
 	"POST /v1/tenants":             {Do: TenantManage, On: "cluster"},
 	"GET" + ofTenant:               {Do: anything, On: "tenant", See: true, Operator: true},

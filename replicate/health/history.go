@@ -1,0 +1,336 @@
+package health
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math"
+	"slices"
+	"sync"
+	"time"
+)
+
+// The history file is two rings of slots. Each slot ends in its CRC-32, so a torn or rotten one is only a gap:
+//
+//	point    u64 seconds since 1970, a multiple of Step, which also decides its slot; a float32 for each of AllSeries
+//	problem  JSON, filled up with spaces
+//
+// Slots are written in place and never synced: the file needs no room when the disk is full, and delays no record.
+const (
+	// HistoryBytes is the size of the file.
+	HistoryBytes = 4 << 20
+	// Step is the time between two points.
+	Step = 10 * time.Second
+
+	pointSlots   = int(25 * time.Hour / Step) // a day, and the hour before it to compare with
+	pointBytes   = 8 + 4*len(AllSeries) + 4
+	problemBytes = 1024
+	problemSlots = (HistoryBytes - pointSlots*pointBytes) / problemBytes
+
+	problemsKept = 30 * 24 * time.Hour
+	// maxOfCode bounds the open problems of one code that get a slot, so that one bad night does not push out a month.
+	maxOfCode = 20
+	// sameWithin is how soon after a restart a problem that was open has to be back, to count as the same.
+	sameWithin = 3 * time.Minute
+)
+
+type point struct {
+	Unix   int64
+	Values [len(AllSeries)]float32
+}
+
+// A History is the figures and problems of the past. One goroutine calls Record; any may read.
+type History struct {
+	file io.WriterAt
+
+	mu       sync.Mutex
+	points   map[int]point     // by slot
+	problems map[int]Problem   // by slot
+	open     map[problemID]int // slots of the problems that last
+	cut      map[problemID]int // and of those that did when the last process ended
+	usual    Figures
+	usualAt  time.Time
+}
+
+// OpenHistory returns the history of a file with that content, which may be empty, short or damaged.
+func OpenHistory(content []byte, file io.WriterAt) *History {
+	h := &History{
+		file: file, points: map[int]point{}, problems: map[int]Problem{},
+		open: map[problemID]int{}, cut: map[problemID]int{},
+	}
+	var newest int64
+	for slot := range pointSlots {
+		var p point
+		if body := unseal(content, slot*pointBytes, pointBytes); body != nil {
+			binary.Decode(body, binary.LittleEndian, &p) // it has the size
+			h.points[slot], newest = p, max(newest, p.Unix)
+		}
+	}
+	for slot := range problemSlots {
+		var p Problem
+		if body := unseal(content, problemAt(slot), problemBytes); body == nil || json.Unmarshal(body, &p) != nil {
+			continue
+		}
+		if p.Until.IsZero() {
+			p.Until, h.cut[p.id()] = time.Unix(max(newest, p.Since.Unix()), 0).Add(Step).UTC(), slot
+			_, _ = file.WriteAt(sealProblem(p), int64(problemAt(slot))) // else the next start ends it later
+		}
+		h.problems[slot] = p
+	}
+	return h
+}
+
+func problemAt(slot int) int { return pointSlots*pointBytes + slot*problemBytes }
+
+func slotOf(unix int64) int { return int(uint64(unix) / uint64(Step.Seconds()) % uint64(pointSlots)) }
+
+func seal(body []byte) []byte {
+	return binary.LittleEndian.AppendUint32(body, crc32.ChecksumIEEE(body))
+}
+
+// unseal returns the body of a slot, nil unless it is whole.
+func unseal(content []byte, at, n int) []byte {
+	end := at + n - 4
+	if at+n > len(content) || crc32.ChecksumIEEE(content[at:end]) != binary.LittleEndian.Uint32(content[end:]) {
+		return nil
+	}
+	return content[at:end]
+}
+
+// sealProblem returns the slot of a problem. What does not fit is left out, the least important first.
+func sealProblem(p Problem) []byte {
+	body, _ := json.Marshal(p) // strings and times
+	for _, shorten := range []func(){
+		func() { p.Evidence = nil },
+		func() { p.Advice, p.Stake, p.Subscriber = "", "", "" },
+		func() { p.Command, p.Subject = "felix explain "+string(p.Code), "" },
+		func() { p.Name, p.Broker, p.Text = Name{}, "", fmt.Sprintf("%.120s...", p.Text) },
+	} {
+		if len(body) > problemBytes-4 {
+			shorten()
+			body, _ = json.Marshal(p)
+		}
+	}
+	return seal(append(body, bytes.Repeat([]byte{' '}, problemBytes)...)[:problemBytes-4])
+}
+
+// Backdate gives the problems that were open before a restart the time at which they began.
+func (h *History) Backdate(problems []Problem) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for i := range problems {
+		if slot, ok := h.slotOf(&problems[i]); ok {
+			problems[i].Since = h.problems[slot].Since
+		}
+	}
+}
+
+// slotOf returns the slot that an open problem has already. The mutex is held.
+func (h *History) slotOf(p *Problem) (slot int, ok bool) {
+	if slot, ok = h.open[p.id()]; ok {
+		return slot, true
+	}
+	slot, ok = h.cut[p.id()]
+	before := h.problems[slot]
+	return slot, ok && before.id() == p.id() && p.Since.Sub(before.Until) < sameWithin
+}
+
+// Record keeps the figures of a status if a point is due, and the problems that have begun or ended. It may wait for
+// the disk. After an error they are in memory all the same.
+func (h *History) Record(s *Status) error {
+	writes := map[int][]byte{} // by place in the file
+	h.mu.Lock()
+	p := point{Unix: s.Time.Truncate(Step).Unix()}
+	if slot := slotOf(p.Unix); h.points[slot].Unix != p.Unix {
+		for i, series := range AllSeries {
+			p.Values[i] = float32(s.Figures[series.Name])
+		}
+		body, _ := binary.Append(nil, binary.LittleEndian, p) // it has a fixed size
+		h.points[slot], writes[slot*pointBytes] = p, seal(body)
+	}
+	for _, slot := range h.follow(s) {
+		writes[problemAt(slot)] = sealProblem(h.problems[slot])
+	}
+	h.mu.Unlock()
+	var errs []error
+	for at, content := range writes {
+		_, err := h.file.WriteAt(content, int64(at))
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+// follow brings the problems up to date, and returns the slots that have changed. A problem keeps the words with which
+// it began or became urgent. The mutex is held.
+func (h *History) follow(s *Status) (changed []int) {
+	open := map[problemID]int{}
+	for _, p := range summarize(s.Problems) {
+		slot, known := h.slotOf(&p)
+		was := h.problems[slot]
+		if known {
+			p.Since = was.Since
+		} else {
+			slot = h.freeSlot()
+		}
+		delete(h.cut, p.id())
+		open[p.id()] = slot
+		if !known || !was.Until.IsZero() || p.Severity < was.Severity || p.Subject == others && p.Text != was.Text {
+			p.Keys = nil
+			h.problems[slot], changed = p, append(changed, slot)
+		}
+	}
+	for id, slot := range h.open {
+		if _, lasts := open[id]; !lasts {
+			p := h.problems[slot]
+			p.Until = s.Time
+			h.problems[slot], changed = p, append(changed, slot)
+		}
+	}
+	h.open = open
+	return changed
+}
+
+// others is the subject of a problem that stands for those beyond maxOfCode.
+const others = "*"
+
+func summarize(problems []Problem) (kept []Problem) {
+	counts := map[Code]int{}
+	for _, p := range problems {
+		if counts[p.Code]++; counts[p.Code] <= maxOfCode {
+			kept = append(kept, p)
+		} else if counts[p.Code] == maxOfCode+1 {
+			kept = append(kept, Problem{Code: p.Code, Severity: p.Severity, Subject: others, Since: p.Since})
+		}
+	}
+	for i, p := range kept {
+		if p.Subject == others {
+			kept[i].Text = fmt.Sprintf("%s more of the kind %s", number(counts[p.Code]-maxOfCode), p.Code)
+			kept[i].Command = "felix explain " + string(p.Code)
+		}
+	}
+	return kept
+}
+
+// freeSlot returns one that is unused, else that of the problem that ended first. The mutex is held.
+func (h *History) freeSlot() (oldest int) {
+	var first time.Time
+	for slot := range problemSlots {
+		p, used := h.problems[slot]
+		if !used {
+			return slot
+		}
+		if !p.Until.IsZero() && (first.IsZero() || p.Until.Before(first)) {
+			oldest, first = slot, p.Until
+		}
+	}
+	return oldest
+}
+
+// At returns the status of a moment. Its figures are empty where the broker did not run, and after 25 h.
+func (h *History) At(t time.Time) *Status {
+	t = t.Truncate(Step)
+	span := h.Span(t, t.Add(Step-1), 1)
+	s := &Status{Time: t.UTC(), Past: true, Problems: span.Problems, Figures: Figures{}, Brokers: []Broker{}}
+	for _, line := range span.Series {
+		if value := line.Values[0]; value != nil {
+			s.Figures[line.Name] = float64(*value)
+		}
+	}
+	rank(s.Problems)
+	return s
+}
+
+// A Span is a stretch of the history.
+type Span struct {
+	From     time.Time `json:"from"`         // of the first value
+	Step     Seconds   `json:"step_seconds"` // between two values
+	Series   []Line    `json:"series"`
+	Problems []Problem `json:"problems"` // that were open at some time in it, the newest first
+}
+
+// A Line is the values of a series; null where there is none. Where one stands for several points it is their mean, and
+// of times the worst.
+type Line struct {
+	Series
+	Values []*float32 `json:"values"`
+}
+
+// MaxPoints bounds the values of a Line.
+const MaxPoints = pointSlots
+
+// Span returns the history between two times, of 30 days at most, in 1 to MaxPoints values or fewer.
+func (h *History) Span(from, to time.Time, points int) *Span {
+	from = to.Add(-min(max(to.Sub(from), 0), problemsKept)).Truncate(Step)
+	steps := int(to.Sub(from)/Step) + 1
+	stride := (steps + points - 1) / points
+	counts := make([]float32, (steps+stride-1)/stride)
+	span := &Span{From: from.UTC(), Step: SecondsOf(Step) * Seconds(stride), Problems: []Problem{}}
+	for _, series := range AllSeries {
+		span.Series = append(span.Series, Line{series, make([]*float32, len(counts))})
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for step := range steps {
+		unix, at := from.Add(time.Duration(step)*Step).Unix(), step/stride
+		p, ok := h.points[slotOf(unix)]
+		if !ok || p.Unix != unix {
+			continue
+		}
+		counts[at]++
+		for i, value := range p.Values {
+			switch have := span.Series[i].Values[at]; {
+			case have == nil:
+				span.Series[i].Values[at] = new(value)
+			case AllSeries[i].Unit == "seconds":
+				*have = max(*have, value)
+			default:
+				*have += (value - *have) / counts[at]
+			}
+		}
+	}
+	for _, p := range h.problems {
+		if !p.Since.After(to) && (p.Until.IsZero() || p.Until.After(from)) {
+			span.Problems = append(span.Problems, p)
+		}
+	}
+	slices.SortFunc(span.Problems, func(a, b Problem) int {
+		return cmp.Or(b.Since.Compare(a.Since), cmp.Compare(a.Code, b.Code), cmp.Compare(a.Subject, b.Subject))
+	})
+	return span
+}
+
+// Usual returns the medians of the last 24 h, as of at most a minute ago. The caller does not change them.
+func (h *History) Usual(now time.Time) Figures {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if len(h.usual) > 0 && now.Sub(h.usualAt).Abs() < time.Minute {
+		return h.usual
+	}
+	const enough = 300 // points, evenly spread
+	var sample []point
+	for slot, p := range h.points {
+		if slot%(len(h.points)/enough+1) == 0 && math.Abs(float64(now.Unix()-p.Unix)) < float64(day) {
+			sample = append(sample, p)
+		}
+	}
+	h.usual, h.usualAt = Figures{}, now
+	values := make([]float32, len(sample))
+	for i := 0; i < len(AllSeries) && len(sample) > 0; i++ {
+		for j := range sample {
+			values[j] = sample[j].Values[i]
+		}
+		h.usual[AllSeries[i].Name] = float64(Median(values))
+	}
+	return h.usual
+}
+
+// Median sorts values, of which there is one at least, and returns the middle one; of two the lower.
+func Median[N cmp.Ordered](values []N) N {
+	slices.Sort(values)
+	return values[(len(values)-1)/2]
+}

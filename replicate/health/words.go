@@ -1,0 +1,144 @@
+package health
+
+import (
+	"fmt"
+	"math"
+	"regexp"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/dustin/go-humanize"
+)
+
+// Seconds is a length of time.
+type Seconds float64
+
+const (
+	minute Seconds = 60
+	hour           = 60 * minute
+	day            = 24 * hour
+)
+
+// SecondsOf converts a duration.
+func SecondsOf(d time.Duration) Seconds { return Seconds(d.Seconds()) }
+
+// Duration converts s, which is below 290 years.
+func (s Seconds) Duration() time.Duration { return time.Duration(float64(s) * float64(time.Second)) }
+
+// String writes s for people: 0.34 ms, 9.6 ms, 0.8 s, 4 min 10 s, 2 d 3 h.
+func (s Seconds) String() string {
+	two := func(large, small Seconds, largeUnit, smallUnit string) string {
+		text := fmt.Sprintf("%d %s", int64(s/large), largeUnit)
+		if rest := int64(s) % int64(large) / int64(small); rest > 0 {
+			text += fmt.Sprintf(" %d %s", rest, smallUnit)
+		}
+		return text
+	}
+	switch {
+	case s < 0:
+		return "-" + (-s).String()
+	case s == 0:
+		return "0 s"
+	case s < 0.001:
+		return fmt.Sprintf("%.2f ms", s*1000)
+	case s < 0.1:
+		return fmt.Sprintf("%.1f ms", s*1000)
+	case s < 10:
+		return fmt.Sprintf("%.1f s", s)
+	case s < minute:
+		return fmt.Sprintf("%d s", int(s))
+	case s < hour:
+		return two(minute, 1, "min", "s")
+	case s < day:
+		return two(hour, minute, "h", "min")
+	}
+	return two(day, hour, "d", "h")
+}
+
+// flag writes s as the felix command reads it, rounded down to a unit of which it has several.
+func (s Seconds) flag() string {
+	switch {
+	case s >= 2*day:
+		return fmt.Sprintf("%dd", int(s/day))
+	case s >= 2*hour:
+		return fmt.Sprintf("%dh", int(s/hour))
+	case s >= 10*minute:
+		return fmt.Sprintf("%dm", int(s/minute))
+	}
+	return fmt.Sprintf("%ds", max(int(s), 1))
+}
+
+func (s Seconds) abs() Seconds { return max(s, -s) }
+
+// Plain replaces what a terminal or a browser would act on: control characters, marks of direction, invalid UTF-8.
+func Plain(text string) string {
+	return strings.Map(func(r rune) rune {
+		switch {
+		case unicode.IsSpace(r):
+			return ' '
+		case !unicode.IsGraphic(r):
+			return unicode.ReplacementChar
+		}
+		return r
+	}, text)
+}
+
+var bareWord = regexp.MustCompile(`^[\w/.:@=,+-]+$`)
+
+// quote makes one word of a shell of text.
+func quote(text string) string {
+	if bareWord.MatchString(text) {
+		return text
+	}
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+}
+
+// command returns a felix command in the tenant and namespace of n. The names go between the verb and the flags.
+func (n Name) command(verb, flags string, names ...string) string {
+	if n.Tenant != "default" {
+		flags += " --tenant " + quote(n.Tenant)
+	}
+	if n.Namespace != "default" && n.Namespace != "" {
+		flags += " -n " + quote(n.Namespace)
+	}
+	args, dashed := "", false
+	for _, name := range names {
+		args, dashed = args+" "+quote(name), dashed || strings.HasPrefix(name, "-")
+	}
+	if dashed { // it would be taken for a flag
+		return "felix " + verb + flags + " --" + args
+	}
+	return "felix " + verb + args + flags
+}
+
+func size[N int | int64 | float64](n N) string { return humanize.IBytes(uint64(max(n, 0))) }
+
+func number[N int | int64 | uint64 | float64](n N) string {
+	if f := float64(n); f < 10 {
+		return humanize.FtoaWithDigits(f, 1)
+	}
+	return humanize.Comma(int64(math.Round(float64(n))))
+}
+
+func percent(share float64) string { return number(100*share) + " %" }
+
+// count is a number with its noun: 1 lane, 8 lanes.
+func count[N int | uint64](n N, noun string) string {
+	if n != 1 {
+		noun += "s"
+	}
+	return number(n) + " " + noun
+}
+
+// moment names a time to somebody who reads it at now.
+func moment(now time.Time, in Seconds) string {
+	then := now.Add(min(in, 36500*day).Duration()).UTC()
+	switch {
+	case then.Format(time.DateOnly) == now.UTC().Format(time.DateOnly):
+		return then.Format("15:04 UTC")
+	case in > 0 && in < 6*day:
+		return then.Format("Monday 15:04 UTC")
+	}
+	return then.Format("2 January 2006, 15:04 UTC")
+}
