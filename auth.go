@@ -163,8 +163,16 @@ func (b *Broker) copyAudit() {
 // reread takes over what has changed in files, and retires signing secrets.
 func (b *Broker) reread() {
 	b.retireSecrets()
+	if b.reloads.mu.TryLock() { // else a reload reads them, and sessions must not wait for its files
+		defer b.reloads.mu.Unlock()
+		b.useCredentials(readCredentials(&b.config.Config, b.config.Now()))
+	}
+}
+
+// useCredentials puts in force what could be read, and keeps err as the trouble with the rest.
+func (b *Broker) useCredentials(files credentialFiles, err error) {
 	before := b.files.cert.Load()
-	revokes, err := b.files.read(&b.config.Config, b.config.Now())
+	revokes := b.files.use(files)
 	if cert := b.files.cert.Load(); string(cert.pem) != string(before.pem) {
 		b.log.Info("a new certificate is used", "file", cert.file, "until", cert.pair.Leaf.NotAfter)
 	}

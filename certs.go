@@ -12,6 +12,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"felix/netio/admin"
 )
 
 const (
@@ -28,18 +30,20 @@ type credentials struct {
 	signers  atomic.Pointer[x509.CertPool]
 	adminKey atomic.Pointer[[]byte]
 	trouble  atomic.Pointer[string] // of the last reading, if it had some
-
-	signersPEM []byte
 }
 
-// read reads the files that c names, and reports whether somebody's credential may have gone with what was in them.
-func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
+// credentialFiles is one reading of the credentials. A field is nil where its file is not named or cannot be used.
+type credentialFiles struct {
+	cert     *certificate
+	signers  *x509.CertPool
+	adminKey []byte
+}
+
+// readCredentials reads the files that c names.
+func readCredentials(c *Config, now time.Time) (files credentialFiles, err error) {
 	var problems []error
 	if c.TLSCert != "" {
-		cert, err := configuredCertificate(c.TLSCert, c.TLSKey, now)
-		if err == nil {
-			k.cert.Store(cert)
-		}
+		files.cert, err = configuredCertificate(c.TLSCert, c.TLSKey, now)
 		problems = append(problems, err)
 	}
 	if c.TLSClientCA != "" {
@@ -52,22 +56,57 @@ func (k *credentials) read(c *Config, now time.Time) (revokes bool, err error) {
 		case !pool.AppendCertsFromPEM(text):
 			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; "+
 				"give a PEM file with those that sign the certificates of clients", c.TLSClientCA)
-		case !bytes.Equal(text, k.signersPEM):
-			k.signersPEM, revokes = text, true
-			k.signers.Store(pool)
+		default:
+			files.signers = pool
 		}
 		problems = append(problems, err)
 	}
 	if c.AdminKeyFile != "" {
 		key, err := readSecret("admin_key_file", c.AdminKeyFile)
-		hash := sha256.Sum256(key)
-		if have := k.adminKey.Load(); err == nil && (have == nil || !bytes.Equal(*have, hash[:])) {
-			revokes = true
-			k.adminKey.Store(new(hash[:]))
+		if hash := sha256.Sum256(key); err == nil {
+			files.adminKey = hash[:]
 		}
 		problems = append(problems, err)
 	}
-	return revokes, errors.Join(problems...)
+	return files, errors.Join(problems...)
+}
+
+// use puts files in force, and reports whether somebody's credential may have gone with what was there.
+func (k *credentials) use(files credentialFiles) (revokes bool) {
+	if files.cert != nil {
+		k.cert.Store(files.cert)
+	}
+	signers, adminKey := k.differs(files)
+	if signers {
+		k.signers.Store(files.signers)
+	}
+	if adminKey {
+		k.adminKey.Store(&files.adminKey)
+	}
+	return signers || adminKey
+}
+
+func (k *credentials) differs(files credentialFiles) (signers, adminKey bool) {
+	key := k.adminKey.Load()
+	return files.signers != nil && !files.signers.Equal(k.signers.Load()),
+		files.adminKey != nil && (key == nil || !bytes.Equal(*key, files.adminKey))
+}
+
+// changes says what use would change.
+func (k *credentials) changes(files credentialFiles) []admin.Change {
+	list := []admin.Change{}
+	if have := k.cert.Load(); files.cert != nil && !bytes.Equal(have.pem, files.cert.pem) {
+		until := func(c *certificate) string { return "valid until " + c.pair.Leaf.NotAfter.Format(time.DateTime) }
+		list = append(list, admin.Change{Key: "tls_cert", From: until(have), To: until(files.cert)})
+	}
+	signers, adminKey := k.differs(files)
+	if signers {
+		list = append(list, admin.Change{Key: "tls_client_ca", From: "old signers", To: "new signers"})
+	}
+	if adminKey {
+		list = append(list, admin.Change{Key: "admin_key_file", From: "old key", To: "new key"})
+	}
+	return list
 }
 
 const minAdminKey = 32

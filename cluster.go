@@ -263,8 +263,9 @@ func (m *membership) newNode() *cluster.Node {
 	return cluster.New(cluster.Config{
 		Self: m.charter.Node, Process: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
 		Seeds: c.Cluster.peers(), Zone: c.Cluster.Zone, Hosts: b.hosts, Catalog: b.catalog, Network: m.mesh,
-		Dir: filepath.Join(b.dir.path, "lanes"), Options: b.store.copyOptions, CopyRate: c.Cluster.CopyRate,
-		Rejoin: c.Cluster.Rejoin, May: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
+		Dir: filepath.Join(b.dir.path, "lanes"), Options: b.store.copyOptions,
+		CopyRate: func() int64 { return b.inForce().Cluster.CopyRate },
+		Rejoin:   c.Cluster.Rejoin, May: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
 		Crowded: func() bool {
 			var disk unix.Statfs_t
 			return unix.Statfs(b.dir.path, &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
@@ -329,7 +330,7 @@ func (m *membership) issueCertificate() error {
 
 // tend shares quotas, and notices when the catalog has gone stale. It is called every second.
 func (m *membership) tend() {
-	n, most := m.Node(), m.b.config.Cluster.StaleMax
+	n, most := m.Node(), m.b.inForce().Cluster.StaleMax
 	if n == nil {
 		return
 	}

@@ -224,6 +224,11 @@ type Config struct {
 
 	// Logger gets one line for each event that an operator acts on. Nil means none.
 	Logger *slog.Logger
+	// LogLevel is the lowest level that is logged [log_level]. It is a matter of whoever makes Logger: felixd acts on it,
+	// and Start does not.
+	LogLevel slog.Level
+	// Source lets Reload read the configuration again.
+	Source Source
 	// Now is the wall clock, for tests. Nil means the system's. The broker's time starts with it and follows its steps slowly.
 	Now func() time.Time
 }
@@ -328,8 +333,14 @@ func (c Config) checkRelations() error {
 	ordered("publish_conn_inflight_bytes", "publish_inflight_bytes", l.ConnectionBytes, cmp.Or(l.IngressBytes, defaults.Limits.IngressBytes))
 	ordered("subscriber_queue_capacity", "subscriber_queue_capacity_max", int64(l.SubscriberQueue), int64(l.SubscriberQueueMax))
 	ordered("group_visibility_timeout_ms", "group_max_visibility_ms", c.Groups.Visibility.Milliseconds(), c.Groups.MaxVisibility.Milliseconds())
-	ordered("Limits.InitialStreamWindow", "max_stream_window", int64(l.InitialStreamWindow), int64(l.MaxStreamWindow))
-	ordered("Limits.InitialConnectionWindow", "max_conn_window", int64(l.InitialConnectionWindow), int64(l.MaxConnectionWindow))
+	window := func(key string, most, initial int) { // the initial ones are no settings
+		if most < initial {
+			problems = append(problems, fmt.Errorf("%s is %s, less than a window starts with; give at least %s",
+				key, formatSize(int64(most)), formatSize(int64(initial))))
+		}
+	}
+	window("max_stream_window", l.MaxStreamWindow, l.InitialStreamWindow)
+	window("max_conn_window", l.MaxConnectionWindow, l.InitialConnectionWindow)
 	if c.Delivery.BudgetBytes != 0 {
 		problems = append(problems, errors.New("Delivery.BudgetBytes is set; set MemoryBudget, of which it is one half"))
 	}

@@ -25,6 +25,7 @@ type Ready struct {
 	AdminSocket string `json:"admin_socket,omitempty"`
 	CAFile      string `json:"ca_file"`
 	PID         int    `json:"pid"`
+	ConfigFile  string `json:"config_file,omitempty"` // that felixd has read; absolute
 }
 
 // WriteFile writes r as JSON to file, whole or not at all.

@@ -119,6 +119,8 @@
 //	    Lane.agree in replicate/lead.go; Lane.elect in peers.go; the rules of Next in replicate/placement/next.go
 //	add a limit
 //	    a field with its default (WithDefaults) where it is used, and its row in limits.go; a Key makes it a setting
+//	let a limit reload
+//	    Reloads in its row; its user reads Broker.inForce, or is told by apply in reload.go
 //	add a counter
 //	    the method Metrics of the package that counts: netio/stats.go, wal/stats.go, ...
 //	add a REST route

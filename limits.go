@@ -21,8 +21,9 @@ import (
 // A Limit is a bounded number: from where to where it goes, and what happens at the bound. The checks of Start, felixd's
 // settings and docs/limits.md are made of AllLimits.
 type Limit struct {
-	Field string // of Config, as Limits.QueueWait; empty for a limit that is fixed
-	Key   string // of felixd's setting; empty where only Config has it
+	Field   string // of Config, as Limits.QueueWait; empty for a limit that is fixed
+	Key     string // of felixd's setting; empty where only Config has it
+	Reloads bool   // Broker.Reload puts a change in force
 
 	Unit      string // of Low, High and the setting. Of a time.Duration: us, ms or s
 	Low, High int64  // of what is set. The zero value of the field is its default
@@ -58,22 +59,27 @@ var allLimits = []Limit{
 		What: "how long a record under periodic may stay unsynced; does not choose the mode"},
 	{Field: "Log.SegmentBytes", Key: "segment_bytes", Unit: inBytes, Low: 1 << 20, High: 4 << 30, Default: "64 MiB",
 		What: "size of a file of the log, a multiple of 4 KiB"},
-	{Field: "Log.Retention.MaxAge", Key: "retention_seconds", Unit: "s", Low: 1, High: 100 * 365 * 24 * 3600, Default: "none",
+	{Field: "Log.Retention.MaxAge", Key: "retention_seconds", Reloads: true,
+		Unit: "s", Low: 1, High: 100 * 365 * 24 * 3600, Default: "none",
 		What: "age of records in a durable shard, where its stream names nothing", AtBound: "older ones go"},
-	{Field: "Log.Retention.MaxSizeBytes", Key: "retention_bytes", Unit: inBytes, Low: 1, High: 1 << 50, Default: "none",
+	{Field: "Log.Retention.MaxSizeBytes", Key: "retention_bytes", Reloads: true,
+		Unit: inBytes, Low: 1, High: 1 << 50, Default: "none",
 		What: "size of a durable shard, where its stream names nothing", AtBound: "the oldest records go"},
 	{Field: "MaxPacketBytes", Key: "max_packet_bytes", Low: udp.MinPacketBytes, High: udp.MaxPacketBytes,
 		Default: strconv.Itoa(udp.MaxPacketBytes),
 		What:    "largest QUIC packet; fixed on loopback, found by path MTU discovery from 1280 elsewhere"},
-	{Field: "DrainTimeout", Key: "shutdown_drain_timeout_ms", Unit: "ms", Low: 1, High: 600_000,
+	{Field: "DrainTimeout", Key: "shutdown_drain_timeout_ms", Reloads: true,
+		Unit: "ms", Low: 1, High: 600_000,
 		What: "how long draining may take in all", AtBound: "what is still open is cut off"},
 	{Field: "DrainLinger", Unit: "ms", Low: 1, High: 60_000,
 		What: "how long closing waits for a peer to read what was written", AtBound: "the rest is lost to it"},
 
-	{Field: "Limits.Connections", Key: "max_client_connections", Unit: "connections", Low: 1, High: 1 << 20, Off: true,
+	{Field: "Limits.Connections", Key: "max_client_connections", Reloads: true,
+		Unit: "connections", Low: 1, High: 1 << 20, Off: true,
 		What:    "clients: a QUIC connection is one, and so are up to 64 TCP connections of one client",
 		AtBound: "further ones are refused: in the QUIC handshake, CONNECTION_REFUSED; over TCP with overloaded"},
-	{Field: "Limits.ConnectionsPerIP", Key: "max_connections_per_ip", Unit: "connections", Low: 1, High: 1 << 20, Off: true,
+	{Field: "Limits.ConnectionsPerIP", Key: "max_connections_per_ip", Reloads: true,
+		Unit: "connections", Low: 1, High: 1 << 20, Off: true,
 		What:    "clients of one source address (IPv6: /64)",
 		AtBound: "further ones are refused likewise"},
 	{Unit: "connections", Default: "half of the files that the process may open",
@@ -86,23 +92,28 @@ var allLimits = []Limit{
 		AtBound: "further ones are refused in the handshake"},
 	{Field: "Limits.HandshakesPerSecond", Unit: "handshakes/s", Low: 1, High: 1 << 20, Off: true,
 		What: "QUIC handshakes that begin at a listening core", AtBound: "a peer must first answer a Retry"},
-	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", Unit: "ms", Low: 1, High: 3_600_000, Off: true,
+	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", Reloads: true,
+		Unit: "ms", Low: 1, High: 3_600_000, Off: true,
 		What: "time in which a connection must authenticate a stream", AtBound: "it is closed, code 1"},
 	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Low: 1, High: 7 * 24 * 3600, Off: true,
 		What:    "how long open streams go on when their token has expired",
 		AtBound: "draining; the client connects again, with a new token"},
-	{Field: "Cluster.StaleMax", Key: "access_stale_max", Unit: "s", Low: 5, High: 365 * 24 * 3600, Off: true,
+	{Field: "Cluster.StaleMax", Key: "access_stale_max", Reloads: true,
+		Unit: "s", Low: 5, High: 365 * 24 * 3600, Off: true,
 		What:    "how long a broker lets clients in while it hears nothing of its cluster's majority",
 		AtBound: "sessions end, and none begins"},
-	{Field: "Cluster.CopyRate", Key: "copy_bytes_per_sec", Unit: inBytes, Low: 1 << 20, High: 1 << 40,
+	{Field: "Cluster.CopyRate", Key: "copy_bytes_per_sec", Reloads: true,
+		Unit: inBytes, Low: 1 << 20, High: 1 << 40,
 		What:    "older records that a broker fetches a second for new, late or damaged copies; new ones come besides",
 		AtBound: "it takes longer"},
 	{Field: "TokenLife", Key: "exchange_token_ttl_seconds", Unit: "s", Low: 2, High: 900,
 		What:    "how long a token of an exchange or a refresh opens streams",
 		AtBound: "unauthenticated; the client refreshes it"},
-	{Field: "Limits.PreauthStreams", Key: "preauth_max_streams_per_conn", Unit: "streams", Low: 1, High: 1 << 16,
+	{Field: "Limits.PreauthStreams", Key: "preauth_max_streams_per_conn", Reloads: true,
+		Unit: "streams", Low: 1, High: 1 << 16,
 		What: "unauthenticated streams of a connection that are read at a time", AtBound: "further ones wait, unread"},
-	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Unit: inBytes, Low: 1 << 10, High: 16 << 20,
+	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Reloads: true,
+		Unit: inBytes, Low: 1 << 10, High: 16 << 20,
 		What: "payload of a frame on an unauthenticated stream", AtBound: "the stream ends, from the header alone"},
 	{Field: "Limits.Streams", Key: "max_streams_per_conn", Unit: "streams", Low: 41, High: 1 << 16,
 		What: "open two-way streams of a connection", AtBound: "further ones wait at the client (QUIC credit)"},
@@ -126,19 +137,24 @@ var allLimits = []Limit{
 	{Field: "Limits.MaxConnectionWindow", Key: "max_conn_window", Unit: inBytes, Low: 1 << 10, High: 1 << 30,
 		What: "what the window of a connection can grow to", AtBound: "the client waits"},
 
-	{Field: "Limits.ConnectionBytes", Key: "publish_conn_inflight_bytes", Unit: inBytes, Low: 1 << 10, High: 1 << 40,
+	{Field: "Limits.ConnectionBytes", Key: "publish_conn_inflight_bytes", Reloads: true,
+		Unit: inBytes, Low: 1 << 10, High: 1 << 40,
 		What:    "publish bytes held for a connection, at least max_frame_bytes",
 		AtBound: "its streams are not read; without pub_ingress_wait publishes without ack are dropped and counted"},
-	{Field: "Limits.IngressBytes", Key: "publish_inflight_bytes", Unit: inBytes, Low: 1 << 20, High: 1 << 40,
+	{Field: "Limits.IngressBytes", Key: "publish_inflight_bytes", Reloads: true,
+		Unit: inBytes, Low: 1 << 20, High: 1 << 40,
 		Default: "64 MiB, at most a quarter of memory_budget",
 		What:    "publish bytes held in all, at most half of memory_budget",
 		AtBound: "as for a connection; a quarter of it is for frames above 64 KiB, another for those above 1 MiB"},
-	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Unit: inBytes, High: netio.MaxQuota,
+	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloads: true,
+		Unit: inBytes, High: netio.MaxQuota,
 		What:    "bytes that each tenant may publish in a second; 0 = any number",
 		AtBound: "acked publishes are refused (overloaded, tenant_quota) with a time to wait; others pause their stream, or are dropped"},
-	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Unit: "records", High: netio.MaxQuota,
+	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Reloads: true,
+		Unit: "records", High: netio.MaxQuota,
 		What: "records that each tenant may publish in a second; 0 = any number", AtBound: "as for bytes"},
-	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Unit: "ms", Low: 1, High: 3_600_000,
+	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloads: true,
+		Unit: "ms", Low: 1, High: 3_600_000,
 		What:    "how much of its rate a tenant may use at once, as time",
 		AtBound: "a larger batch goes through with an overdraft of at most 5 s"},
 	{Field: "Limits.Slots", Key: "pub_queue_depth", Unit: "frames", Low: 1, High: 1 << 20,
@@ -147,7 +163,8 @@ var allLimits = []Limit{
 	{Field: "Limits.QueueWait", Key: "publish_queue_wait_ms", Unit: "ms", Low: 1, High: 600_000,
 		What:    "how long an acked publish waits for a slot and for room at its shard",
 		AtBound: "overloaded, publish_queue_full; nothing is kept"},
-	{Field: "Limits.AckWait", Key: "ack_wait_timeout_ms", Unit: "ms", Low: 1, High: 600_000,
+	{Field: "Limits.AckWait", Key: "ack_wait_timeout_ms", Reloads: true,
+		Unit: "ms", Low: 1, High: 600_000,
 		What: "how long an acked publish waits for its shard", AtBound: "unacknowledged: the outcome is not known"},
 	{Field: "Limits.PublishWindow", Key: "publish_window", Unit: "frames", Low: 1, High: 1 << 16, Off: true,
 		What: "unanswered acked publishes of a stream", AtBound: "the stream is not read"},
@@ -161,7 +178,8 @@ var allLimits = []Limit{
 		What:    "producers of a shard that are remembered",
 		AtBound: "the one that was quiet longest is forgotten: unknown_producer"},
 
-	{Field: "Limits.Requests", Key: "max_requests_per_conn_per_sec", Unit: "requests/s", Low: 1, High: 1 << 20, Off: true,
+	{Field: "Limits.Requests", Key: "max_requests_per_conn_per_sec", Reloads: true,
+		Unit: "requests/s", Low: 1, High: 1 << 20, Off: true,
 		What:    "requests of a connection other than publishes, two seconds' worth at once",
 		AtBound: "limit_exceeded, with a time to wait"},
 	{Field: "Limits.Calls", Unit: "requests", Low: 2, High: 1 << 16,
@@ -173,15 +191,18 @@ var allLimits = []Limit{
 		What: "wait for the reply, where the caller sets no earlier end", AtBound: "unacknowledged: the outcome is not known"},
 	{Unit: "clients", Default: "1024",
 		What: "clients that serve a stream", AtBound: "limit_exceeded"},
-	{Field: "Limits.Subscriptions", Key: "max_subscriptions_per_conn", Unit: "subscriptions", Low: 1, High: 1 << 20,
+	{Field: "Limits.Subscriptions", Key: "max_subscriptions_per_conn", Reloads: true,
+		Unit: "subscriptions", Low: 1, High: 1 << 20,
 		What: "subscriptions of a connection", AtBound: "limit_exceeded"},
 	{Field: "Delivery.Subscriptions", Unit: "subscriptions", Low: 1, High: 1 << 20,
 		What: "subscriptions of a shard", AtBound: "limit_exceeded"},
-	{Field: "Limits.SubscriberQueue", Key: "subscriber_queue_capacity", Unit: "batches", Low: 1, High: fanout.MaxCapacity,
+	{Field: "Limits.SubscriberQueue", Key: "subscriber_queue_capacity", Reloads: true,
+		Unit: "batches", Low: 1, High: fanout.MaxCapacity,
 		What: "queue of a subscriber",
 		AtBound: "the stream's rule: catch_up reads the log, drop_new and drop_old drop and count, block holds publishes to the " +
 			"shard back"},
-	{Field: "Limits.SubscriberQueueMax", Key: "subscriber_queue_capacity_max", Unit: "batches", Low: 1, High: fanout.MaxCapacity,
+	{Field: "Limits.SubscriberQueueMax", Key: "subscriber_queue_capacity_max", Reloads: true,
+		Unit: "batches", Low: 1, High: fanout.MaxCapacity,
 		What: "queue that a client may ask for", AtBound: "it gets this many"},
 	{Field: "Delivery.MaxBlock", Key: "max_block_ms", Unit: "ms", Low: 1, High: 60_000,
 		What:    "how long one stall of a subscriber with the rule block may hold back publishes",
@@ -191,7 +212,8 @@ var allLimits = []Limit{
 		AtBound: "what comes behind is the next frame"},
 	{Field: "Delivery.FrameBytes", Key: "event_batch_max_bytes", Unit: inBytes, Low: 1 << 10, High: 1 << 20,
 		What: "bytes of such a frame, at most max_frame_bytes", AtBound: "what comes behind is the next frame"},
-	{Field: "Limits.ReadRecords", Key: "max_records_per_read", Unit: "records", Low: 1, High: replicate.MaxReadRecords,
+	{Field: "Limits.ReadRecords", Key: "max_records_per_read", Reloads: true,
+		Unit: "records", Low: 1, High: replicate.MaxReadRecords,
 		What: "records of a read without subscription", AtBound: "the rest is the next page"},
 	{Unit: inBytes, Default: "4 MiB",
 		What: "bytes of such a page", AtBound: "the rest is the next page"},
@@ -204,20 +226,25 @@ var allLimits = []Limit{
 	{Field: "Delivery.LeastRecords", Unit: "records", Low: 1, High: 1 << 24,
 		What:    "records that a shard keeps for replay while memory is short",
 		AtBound: "they go only when rings alone exceed their half of the memory"},
-	{Field: "Groups.MaxWait", Key: "group_max_wait_ms", Unit: "ms", Low: 1, High: 3_600_000,
+	{Field: "Groups.MaxWait", Key: "group_max_wait_ms", Reloads: true,
+		Unit: "ms", Low: 1, High: 3_600_000,
 		What: "how long a poll of a consumer group may wait for a record", AtBound: "it is answered without records"},
-	{Field: "Groups.Visibility", Key: "group_visibility_timeout_ms", Unit: "ms", Low: 1, High: 86_400_000,
+	{Field: "Groups.Visibility", Key: "group_visibility_timeout_ms", Reloads: true,
+		Unit: "ms", Low: 1, High: 86_400_000,
 		What:    "how long a record is one consumer's, where the poll names no time; at most group_max_visibility_ms",
 		AtBound: "it is handed out again, as the next attempt"},
-	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", Unit: "ms", Low: 1, High: 7 * 86_400_000,
+	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", Reloads: true,
+		Unit: "ms", Low: 1, High: 7 * 86_400_000,
 		What:    "times that consumers name: of claims, extensions and delays",
 		AtBound: "invalid_request; group_extend gets this much, and is told"},
-	{Field: "Groups.MaxInFlight", Key: "group_max_in_flight", Unit: "records", Low: 1, High: 1 << 20,
+	{Field: "Groups.MaxInFlight", Key: "group_max_in_flight", Reloads: true,
+		Unit: "records", Low: 1, High: 1 << 20,
 		What:    "records that a shard has handed out for a group and that are not settled, delayed ones included",
 		AtBound: "polls are answered without records, and counted"},
 	{Field: "Groups.MaxAttempts", Key: "group_max_attempts", Unit: "attempts", Low: 1, High: 1 << 16,
 		What: "how often a record is handed out", AtBound: "it becomes a dead letter"},
-	{Field: "Groups.DeadLetterBytes", Key: "group_dead_letter_bytes", Unit: inBytes, Low: 1 << 20, High: 1 << 40,
+	{Field: "Groups.DeadLetterBytes", Key: "group_dead_letter_bytes", Reloads: true,
+		Unit: inBytes, Low: 1 << 20, High: 1 << 40,
 		What:    "dead letters that a shard keeps for a group, with their records",
 		AtBound: "further ones are handed out again at the longest delay; none is lost"},
 	{Field: "Groups.Groups", Unit: "groups", Low: 1, High: 1 << 16,
@@ -282,9 +309,12 @@ var defaults = Config{
 var units = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
 
 // value is the field of c that l bounds.
-func (l Limit) value(c *Config) reflect.Value {
+func (l Limit) value(c *Config) reflect.Value { return c.field(l.Field) }
+
+// field returns the field at a path such as Limits.QueueWait.
+func (c *Config) field(path string) reflect.Value {
 	v := reflect.ValueOf(c).Elem()
-	for name := range strings.SplitSeq(l.Field, ".") {
+	for name := range strings.SplitSeq(path, ".") {
 		v = v.FieldByName(name)
 	}
 	return v
@@ -357,7 +387,12 @@ func (l Limit) DefaultText() string {
 	if l.Default != "" {
 		return l.Default
 	}
-	n := l.value(&defaults).Int() / l.scale()
+	return l.Text(&defaults)
+}
+
+// Text is the value that c has, as one would set it.
+func (l Limit) Text(c *Config) string {
+	n := max(l.value(c).Int(), 0) / l.scale()
 	if l.Unit == inBytes {
 		return formatSize(n)
 	}

@@ -119,7 +119,7 @@ func (c *conn) renew() {
 	c.server.goroutines.Go(func() {
 		select {
 		case <-due:
-			ctx, cancel := context.WithTimeout(ctx, c.server.limits.AckWait) // a shard may wait for its disk for ever
+			ctx, cancel := context.WithTimeout(ctx, c.server.limits.Load().AckWait) // a shard may wait for its disk for ever
 			defer cancel()
 			c.shutdown(ctx, c.server.config.DrainLinger)
 		case <-ctx.Done():

@@ -87,34 +87,47 @@ type accounts struct {
 }
 
 func (a *accounts) init(c QuotaConfig, now func() time.Duration, view func(string, func(*rights.Tenant))) error {
-	c.Burst = cmp.Or(c.Burst, time.Second)
-	c.Tenants = maps.Clone(c.Tenants)
 	a.byName, a.gone.Tenant = make(map[string]*account), OverflowTenant
-	a.now, a.config, a.view = now, c, view
+	a.now, a.view = now, view
 	a.overflow = &account{name: OverflowTenant}
-	a.bound(a.overflow)
+	a.configure(c)
 	return c.Validate()
+}
+
+// SetQuotas puts other configured quotas in force, as QuotaChanged does for those of the catalog. c must be valid.
+func (s *Server) SetQuotas(c QuotaConfig) { s.accounts.configure(c) }
+
+func (a *accounts) configure(c QuotaConfig) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	c.Burst, c.Tenants = cmp.Or(c.Burst, time.Second), maps.Clone(c.Tenants)
+	a.config = c
+	a.bound(a.overflow)
+	for _, t := range a.byName {
+		a.bound(t)
+	}
 }
 
 // Validate reports every value of c that is out of bounds. Zero fields count as their defaults.
 func (c QuotaConfig) Validate() error {
 	var problems []error
 	if c.Burst < 0 || c.Burst > time.Hour || c.Burst != 0 && c.Burst < time.Millisecond {
-		problems = append(problems, fmt.Errorf("tenant publish burst is %v; give 1 ms to 1 h", c.Burst))
+		problems = append(problems, fmt.Errorf("tenant_publish_burst_ms is %v; give 1 ms to 1 h", c.Burst))
 	}
 	if err := c.Default.validate(); err != nil {
-		problems = append(problems, fmt.Errorf("tenant publish quota is %w", err))
+		problems = append(problems,
+			fmt.Errorf("tenant_publish_bytes_per_sec and tenant_publish_msgs_per_sec are %w", err))
 	}
 	if len(c.Tenants) > maxQuotas {
-		problems = append(problems, fmt.Errorf("%d tenants have a quota of their own; give at most %d",
+		problems = append(problems, fmt.Errorf("tenant_publish_quotas names %d tenants; give at most %d",
 			len(c.Tenants), maxQuotas))
 	}
 	for name, q := range c.Tenants {
 		if err := q.validate(); err != nil {
-			problems = append(problems, fmt.Errorf("publish quota of tenant %q is %w", name, err))
+			problems = append(problems, fmt.Errorf("tenant_publish_quotas gives tenant %q %w", name, err))
 		}
 		if wire.CheckName("tenant", name) != nil {
-			problems = append(problems, fmt.Errorf("a publish quota is for tenant %q, and no tenant can have that name",
+			problems = append(problems, fmt.Errorf("tenant_publish_quotas names %q, and no tenant can have that name",
 				name))
 		}
 	}
@@ -169,7 +182,8 @@ func (a *accounts) bound(t *account) {
 // fill them again by changing something else.
 func (a *accounts) replace(at *atomic.Pointer[flow.Quota], perSecond flow.Volume) {
 	before, next := at.Load(), (*flow.Quota)(nil)
-	if before != nil && before.PerSecond() == perSecond || before == nil && perSecond == (flow.Volume{}) {
+	if before != nil && before.PerSecond() == perSecond && before.Burst() == a.config.Burst ||
+		before == nil && perSecond == (flow.Volume{}) {
 		return
 	}
 	if perSecond != (flow.Volume{}) {

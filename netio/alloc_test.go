@@ -39,10 +39,11 @@ func newIntake(t testing.TB) *intake {
 	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
 	host := replicate.NewHost(group.Loop(0), replicate.HostConfig{Slabs: slabs, Limits: fanout.Limits{RingBytes: 1 << 20}})
 	group.Loop(0).AddAgent(host)
-	s := &Server{limits: Limits{}.WithDefaults(), group: group}
+	s := &Server{group: group}
+	s.limits.Store(new(Limits{}.WithDefaults()))
 	s.catalog = catalog.New(catalog.Config{Hosts: []*replicate.Host{host}, AutoCreate: true, DevShards: 48})
 	s.bytes, s.large, s.huge = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
-	s.memory = newMemory(MemoryConfig{}, s.limits, s.bytes, flow.NewBudget(1), flow.NewBudget(1))
+	s.memory = newMemory(MemoryConfig{}, *s.limits.Load(), s.bytes, flow.NewBudget(1), flow.NewBudget(1))
 	if err := s.accounts.init(QuotaConfig{}, group.NowOffCore, func(string, func(*rights.Tenant)) {}); err != nil {
 		t.Fatal(err)
 	}

@@ -182,9 +182,9 @@ func (st *stream) authOK(auth *wire.Auth) *wire.AuthOK {
 		return m
 	}
 	served := serverFeatures
-	if server.limits.PublishWindow > 0 && auth.ClientFeatures.Has(wire.FeaturePublishPipeline) {
-		m.PublishWindow, m.HasPublishWindow = uint32(server.limits.PublishWindow), true
-	} else if server.limits.PublishWindow < 0 {
+	if server.limits.Load().PublishWindow > 0 && auth.ClientFeatures.Has(wire.FeaturePublishPipeline) {
+		m.PublishWindow, m.HasPublishWindow = uint32(server.limits.Load().PublishWindow), true
+	} else if server.limits.Load().PublishWindow < 0 {
 		served &^= pipelineFeatures
 	}
 	served &^= ownFeatures &^ auth.ClientFeatures

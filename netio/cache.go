@@ -112,7 +112,8 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 	st := a.stream
 	// What is put must fit the answer to a get.
 	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
-	most := base64.StdEncoding.DecodedLen(max(st.conn.server.limits.FrameBytes-answerBytes-maxQuotedBytes*names, 0))
+	room := st.conn.server.limits.Load().FrameBytes - answerBytes - maxQuotedBytes*names
+	most := base64.StdEncoding.DecodedLen(max(room, 0))
 	switch {
 	case st.drained.Load():
 		return errDraining
@@ -159,7 +160,7 @@ func (a *cacheAsk) Run(l *core.Loop) {
 			a.begun = true
 			in := a.stream.conn.ingress
 			in.asks.push(l, &a.wait, a)
-			in.asks.arm(l, in.server.limits.AckWait)
+			in.asks.arm(l, in.server.limits.Load().AckWait)
 		}
 		switch {
 		case a.done:
@@ -235,7 +236,7 @@ func (a *cacheAsk) fetch() {
 	st := a.stream
 	server, gone := st.conn.server, st.conn.session.Context()
 	held := int64(0)
-	limit := server.limits.AckWait
+	limit := server.limits.Load().AckWait
 	late := time.NewTimer(limit)
 	defer late.Stop()
 	for size := 0; a.Outcome == replicate.TooLarge && a.Size > size; {

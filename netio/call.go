@@ -167,7 +167,7 @@ func (st *stream) owe() {
 // crowded reports that the stream waits for answers and that its connection is owed as many as it may, or more by what
 // was read at once.
 func (st *stream) crowded() bool {
-	return st.calls.Load() > 0 && st.conn.calls.Held() >= int64(st.conn.server.limits.Calls)
+	return st.calls.Load() > 0 && st.conn.calls.Held() >= int64(st.conn.server.limits.Load().Calls)
 }
 
 // awaitPlace waits until the stream is not crowded. The caller holds no chunk: replies need some, too.
@@ -275,7 +275,7 @@ func (st *stream) serve(f *callFrame) *refusal {
 	if refused != nil {
 		return refused
 	}
-	places := int(min(int64(f.Limit), int64(st.conn.server.limits.Calls)))
+	places := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().Calls)))
 	r = &responder{
 		shard: s.Shards[0], stream: st, id: f.ID, places: places, judged: st.scope.epoch, open: make(map[uint64]openCall),
 	}

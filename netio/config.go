@@ -15,8 +15,8 @@ import (
 	"felix/replicate/catalog"
 )
 
-// Config is what a Server is built from. It is copied by Listen and fixed from then on. Fields that felix.Config has,
-// too, are explained there.
+// Config is what a Server is built from. It is copied by Listen and fixed from then on, but for SetLimits and
+// SetQuotas. Fields that felix.Config has, too, are explained there.
 type Config struct {
 	// Group holds the cores. Listen runs before Group.Start, and the caller gives each loop the server's Agent in
 	// between.
@@ -135,4 +135,19 @@ func (l Limits) WithDefaults() Limits {
 	l.ConnectionBytes = cmp.Or(l.ConnectionBytes, 16<<20)
 	l.IngressBytes = cmp.Or(l.IngressBytes, 64<<20)
 	return l
+}
+
+// SetLimits puts other limits in force, for open connections too. Publishes that wait for bytes go on if they fit now.
+// A lower limit ends nothing that exists. Only the fields that reload in felix's table of limits, and ShedUnacked, may
+// differ from those before. Calls must not overlap.
+func (s *Server) SetLimits(l Limits) {
+	l = l.WithDefaults()
+	s.limits.Store(&l)
+	s.memory.setAside(l.IngressBytes)
+	s.bytes.SetLimit(l.IngressBytes)
+	s.large.SetLimit(l.IngressBytes / 4)
+	s.huge.SetLimit(l.IngressBytes / 4)
+	for _, c := range s.connections() {
+		c.bytes.SetLimit(l.ConnectionBytes)
+	}
 }

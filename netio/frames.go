@@ -144,7 +144,7 @@ func nextSize(size, have, need int) int {
 // borrow waits for a chunk. It returns nil when it has dropped the next frame instead.
 func (st *stream) borrow(size int) (*flow.Chunk, error) {
 	c := st.conn
-	if c.server.limits.ShedUnacked {
+	if c.server.limits.Load().ShedUnacked {
 		if got := st.tryBorrow(size); got != nil {
 			return got, nil
 		}
@@ -191,7 +191,7 @@ func (st *stream) holdPart(need int) {
 	if p.need.Load() != 0 {
 		return
 	}
-	limit := st.conn.server.limits.FrameTimeout
+	limit := st.conn.server.limits.Load().FrameTimeout
 	p.until.Store(int64(st.conn.server.group.NowOffCore() + limit + time.Duration(need)*time.Second/slowestFrame))
 	p.seen.Store(p.read.Load())
 	if p.timer == nil {
@@ -219,7 +219,7 @@ func (st *stream) checkPart() {
 	if need == 0 {
 		return
 	}
-	pause := min(partCheck, server.limits.FrameTimeout)
+	pause := min(partCheck, server.limits.Load().FrameTimeout)
 	read := p.read.Load()
 	slow := read-p.seen.Swap(read) < int64(slowestFrame*pause/time.Second)
 	budgets := st.conn.budgets()
@@ -268,7 +268,7 @@ func isTimeout(err error) bool {
 // before it can be parsed further.
 func (st *stream) parse(c *flow.Chunk, b []byte) (rest []byte, need int, err error) {
 	for {
-		h, body, rest, ok, err := wire.SplitFrame(b, uint32(st.conn.server.limits.FrameBytes))
+		h, body, rest, ok, err := wire.SplitFrame(b, uint32(st.conn.server.limits.Load().FrameBytes))
 		if err != nil {
 			return nil, 0, st.unreadable(h, b, err)
 		}

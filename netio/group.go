@@ -154,7 +154,7 @@ func (a *groupAsk) Run(l *core.Loop) {
 		a.begun = true
 		if in := st.conn.ingress; a.Op != replicate.GroupPoll {
 			in.asks.push(l, &a.overdue, a)
-			in.asks.arm(l, in.server.limits.AckWait)
+			in.asks.arm(l, in.server.limits.Load().AckWait)
 		}
 		if a.Wait && !a.done {
 			if st.polls == nil {
@@ -292,13 +292,13 @@ func (a *groupAsk) isSmall() bool {
 	for _, run := range a.Claims {
 		bytes += int(run.To-run.From) * pageRecordBytes
 	}
-	return !a.Cold && bytes <= min(smallPoll, a.stream.conn.server.limits.FrameBytes/2)
+	return !a.Cold && bytes <= min(smallPoll, a.stream.conn.server.limits.Load().FrameBytes/2)
 }
 
 // fetch answers a poll whose records are many, large or in the log.
 func (a *groupAsk) fetch() {
 	st, server := a.stream, a.stream.conn.server
-	held, most := int64(0), server.limits.FrameBytes
+	held, most := int64(0), server.limits.Load().FrameBytes
 	if a.Cold {
 		held = pageMakeBytes / 2
 		if server.pages.Reserve(st.send.Context(), held) != nil {

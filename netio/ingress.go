@@ -49,7 +49,7 @@ type ingressSeen struct {
 func newIngress(s *Server, cores int) *ingress {
 	in := &ingress{
 		server:    s,
-		slots:     core.NewSlots(s.limits.Slots),
+		slots:     core.NewSlots(s.limits.Load().Slots),
 		toOwner:   make([]*coreBatch, cores),
 		toSession: make([]*coreBatch, cores),
 	}

@@ -269,7 +269,7 @@ func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
 	if m.HasLimit {
 		q.Limit = int(m.Limit)
 	}
-	q.Limit = max(min(q.Limit, server.limits.FrameBytes/inspectEntryBytes-1), 1)
+	q.Limit = max(min(q.Limit, server.limits.Load().FrameBytes/inspectEntryBytes-1), 1)
 	ctx := st.conn.session.Context()
 	held := int64(q.Limit * 2 * inspectEntryBytes) // as entries and as JSON
 	if err := server.pages.Reserve(ctx, held); err != nil {

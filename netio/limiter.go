@@ -16,7 +16,7 @@ import (
 // A connLimiter counts connections and refuses those beyond its limits before their handshake, so that a refused peer
 // costs one packet. It may be used from any goroutine.
 type connLimiter struct {
-	limits Limits
+	limits *atomic.Pointer[Limits] // the server's
 	memory *memory
 	perIP  *xsync.MapOf[netip.Addr, ipCount] // an entry exists while it counts something
 
@@ -70,7 +70,7 @@ var (
 	errTooManyUnauthenticated = errors.New("too many connections that have not authenticated")
 )
 
-func newConnLimiter(limits Limits, m *memory) *connLimiter {
+func newConnLimiter(limits *atomic.Pointer[Limits], m *memory) *connLimiter {
 	return &connLimiter{limits: limits, memory: m, perIP: xsync.NewMapOf[netip.Addr, ipCount](),
 		joined: make(map[string]*client)}
 }
@@ -78,7 +78,7 @@ func newConnLimiter(limits Limits, m *memory) *connLimiter {
 // forCore returns the limiter of a listening core, whose sockets share it. The clock may be read from any goroutine.
 func (g *connLimiter) forCore(now func() time.Duration) *coreLimiter {
 	h := &handshakeRate{}
-	if n := g.limits.HandshakesPerSecond; n > 0 {
+	if n := g.limits.Load().HandshakesPerSecond; n > 0 {
 		h.step = time.Second / time.Duration(n)
 	}
 	return &coreLimiter{connLimiter: g, handshakes: h, computing: make(chan struct{}, handshakesAtOnce), now: now}
@@ -113,7 +113,7 @@ func (c *connLimiter) admit(remote net.Addr, clients int) (*connSlot, error) {
 	if err := t.take(clients, 1); err != nil {
 		return nil, err
 	}
-	t.grant(int64(c.limits.InitialConnectionWindow))
+	t.grant(int64(c.limits.Load().InitialConnectionWindow))
 	return t, nil
 }
 
@@ -122,7 +122,7 @@ func (c *connLimiter) admit(remote net.Addr, clients int) (*connSlot, error) {
 // while handshakes begin faster than the core's rate: a Retry is made without keeping or signing anything, so that
 // forged packets cannot take the CPU either. It costs an honest peer a round trip.
 func (c *coreLimiter) mustValidate() bool {
-	must := c.unauthenticated.Load() >= int64(c.limits.Unauthenticated+1)/2 || c.handshakes.spent(c.now())
+	must := c.unauthenticated.Load() >= int64(c.limits.Load().Unauthenticated+1)/2 || c.handshakes.spent(c.now())
 	if must {
 		c.retries.Add(1)
 	}
@@ -140,21 +140,21 @@ func sourceOf(ip netip.Addr) netip.Addr {
 // take counts the connection as a client, as unauthenticated, or as both: each is 1 or 0. Or it counts nothing and says
 // why the connection is refused.
 func (t *connSlot) take(clients, unauthenticated int) error {
-	g := t.limiter
+	g, limits := t.limiter, t.limiter.limits.Load()
 	total, strangers := g.connections.Add(int64(clients)), g.unauthenticated.Add(int64(unauthenticated))
 	var refusal error
 	switch {
-	case clients > 0 && g.limits.Connections >= 0 && total > int64(g.limits.Connections):
+	case clients > 0 && limits.Connections >= 0 && total > int64(limits.Connections):
 		refusal = errTooMany
-	case unauthenticated > 0 && strangers > int64(g.limits.Unauthenticated):
+	case unauthenticated > 0 && strangers > int64(limits.Unauthenticated):
 		refusal = errTooManyUnauthenticated
 	default:
 		g.perIP.Compute(t.ip, func(c ipCount, _ bool) (ipCount, bool) {
 			refusal = nil
 			switch {
-			case clients > 0 && g.limits.ConnectionsPerIP >= 0 && c.connections >= g.limits.ConnectionsPerIP:
+			case clients > 0 && limits.ConnectionsPerIP >= 0 && c.connections >= limits.ConnectionsPerIP:
 				refusal = errTooManyPerIP
-			case unauthenticated > 0 && c.unauthenticated >= g.limits.UnauthenticatedPerIP && !t.ip.IsLoopback():
+			case unauthenticated > 0 && c.unauthenticated >= limits.UnauthenticatedPerIP && !t.ip.IsLoopback():
 				refusal = errTooManyUnauthenticated
 			default:
 				c.connections += clients

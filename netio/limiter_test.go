@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -139,5 +140,7 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 // limiterOf returns a limiter beside a budget without bound.
 func limiterOf(l Limits) *connLimiter {
 	l = l.WithDefaults()
-	return newConnLimiter(l, newMemory(MemoryConfig{}, l, flow.NewBudget(1), flow.NewBudget(1), flow.NewBudget(1)))
+	var limits atomic.Pointer[Limits]
+	limits.Store(&l)
+	return newConnLimiter(&limits, newMemory(MemoryConfig{}, l, flow.NewBudget(1), flow.NewBudget(1), flow.NewBudget(1)))
 }

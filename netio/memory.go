@@ -22,9 +22,8 @@ import (
 // the budget all the same, because subscribers that do not read hold frames that their rings gave up, connections are
 // refused, and those with the largest windows are closed one by one.
 type memory struct {
-	budget int64 // 0 bounds nothing
-	room   int64 // of it, for windows and pages
-	share  int64 // of room, for the window of one connection
+	budget int64        // 0 bounds nothing
+	room   atomic.Int64 // of it, for windows and pages
 
 	publishes, pages, calls *flow.Budget
 	frames                  func() int64 // event frames, queued or in rings
@@ -68,12 +67,13 @@ func newMemory(c MemoryConfig, l Limits, publishes, pages, calls *flow.Budget) *
 	if m.frames == nil {
 		m.frames = func() int64 { return 0 }
 	}
-	m.room, m.share = math.MaxInt64, math.MaxInt64
-	if m.budget > 0 {
-		m.room = max(m.budget-m.budget/2-m.budget/8-l.IngressBytes, 0)
-		m.share = m.room / windowShares
-	}
+	m.setAside(l.IngressBytes)
 	return m
+}
+
+// setAside keeps windows from growing into what publishes may hold.
+func (m *memory) setAside(ingressBytes int64) {
+	m.room.Store(max(m.budget-m.budget/2-m.budget/8-ingressBytes, 0))
 }
 
 func (m *memory) stats() MemoryStats {
@@ -107,8 +107,9 @@ func (m *memory) mayGrow(t *connSlot, delta uint64) bool {
 		return false
 	}
 	if m.budget > 0 {
-		left := m.room - m.waiting() - max(m.frames()-m.budget/2, 0)
-		if m.windows.Load()+int64(delta) > left || t.window.Load()+int64(delta) > m.share {
+		room := m.room.Load()
+		left := room - m.waiting() - max(m.frames()-m.budget/2, 0)
+		if m.windows.Load()+int64(delta) > left || t.window.Load()+int64(delta) > room/windowShares {
 			m.growthRefused.Add(1)
 			return false
 		}
@@ -154,7 +155,7 @@ func (s *Server) relieve(ctx context.Context) {
 		}
 		for s.memory.over() {
 			var victim *conn
-			largest := int64(s.limits.InitialConnectionWindow)
+			largest := int64(s.limits.Load().InitialConnectionWindow)
 			for _, c := range s.connections() {
 				if n := c.slot.window.Load(); n > largest {
 					victim, largest = c, n

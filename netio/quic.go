@@ -64,7 +64,7 @@ func (s *Server) listen(c *udp.Conn, owner core.ID, kind string) error {
 }
 
 func (s *Server) quicConfig() *quic.Config {
-	l := s.limits
+	l := s.limits.Load()
 	config := &quic.Config{
 		MaxIdleTimeout:                 idleTimeout,
 		KeepAlivePeriod:                keepAlive,

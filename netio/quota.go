@@ -209,7 +209,7 @@ func (st *stream) overQuota(bytes int, records uint32) *refusal {
 // the quota has no room for.
 func (st *stream) chargeUnacked(bytes int, records uint32) (shed bool) {
 	v := flow.Volume{Bytes: int64(bytes), Records: int64(records)}
-	if st.conn.server.limits.ShedUnacked {
+	if st.conn.server.limits.Load().ShedUnacked {
 		q := st.account.quota.Load()
 		return q != nil && !q.TryPay(v)
 	}

@@ -17,6 +17,7 @@ import (
 func TestQuotaAllocs(t *testing.T) {
 	q := flow.NewQuota(flow.Volume{Bytes: 1 << 40, Records: 1 << 40}, time.Second, func() time.Duration { return time.Hour })
 	st := &stream{account: &account{}, conn: &conn{server: &Server{}}}
+	st.conn.server.limits.Store(&Limits{})
 	st.account.quota.Store(q)
 	if n := testing.AllocsPerRun(1000, func() {
 		st.overQuota(100, 1)
@@ -203,7 +204,7 @@ func TestQuotaConfig(t *testing.T) {
 		Default: Quota{BytesPerSec: -1}, Burst: time.Microsecond,
 		Tenants: map[string]Quota{"a": {MsgsPerSec: MaxQuota + 1}, "b c": {}},
 	}.Validate()
-	for _, part := range []string{"burst", "quota is -1", `tenant "a"`, `"b c"`} {
+	for _, part := range []string{"burst", "per_sec are -1", `tenant "a"`, `"b c"`} {
 		if err == nil || !strings.Contains(err.Error(), part) {
 			t.Errorf("%v does not tell of %s", err, part)
 		}

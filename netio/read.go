@@ -46,7 +46,8 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 		return st.reply(answer)
 	}
 	server := st.conn.server
-	maxRecords, maxBytes := server.limits.ReadRecords, min(replicate.MaxReadBytes, server.limits.FrameBytes)
+	limits := server.limits.Load()
+	maxRecords, maxBytes := limits.ReadRecords, min(replicate.MaxReadBytes, limits.FrameBytes)
 	if m.MaxRecords > 0 {
 		maxRecords = int(min(uint64(maxRecords), m.MaxRecords))
 	}
@@ -67,7 +68,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 			page[i].Key = nil
 		}
 	}
-	n, ok := fitPage(page, server.limits.FrameBytes)
+	n, ok := fitPage(page, server.limits.Load().FrameBytes)
 	if !ok && st.features.Has(wire.FeatureWholeAnswers) {
 		n, ok = 1, true
 	}
@@ -75,7 +76,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 		return st.refuse(wire.CodeInvalidRequest,
 			fmt.Sprintf("the record at offset %d has %d bytes, which in JSON exceed a frame of %d; "+
 				"subscribe at that offset to read it",
-				page[0].Offset, len(page[0].Payload), server.limits.FrameBytes))
+				page[0].Offset, len(page[0].Payload), server.limits.Load().FrameBytes))
 	}
 	if n < len(page) {
 		next = page[n].Offset

@@ -58,7 +58,7 @@ func (a *answers) keepOrder(l *core.Loop, p *publish) {
 		if len(a.refused) == min(st.conn.server.window(), maxRefusedBatches) {
 			a.refused = slices.Delete(a.refused, 0, 1)
 		}
-		until := now + st.conn.server.limits.QueueWait + refusedFor
+		until := now + st.conn.server.limits.Load().QueueWait + refusedFor
 		a.refused = append(a.refused, refusedBatch{p.ProducerID, p.Shard, why, until})
 	}
 }

@@ -47,6 +47,6 @@ func TestRefusedBatchesAreForgotten(t *testing.T) {
 	behind(0, false) // the oldest
 	behind(1, true)
 	behind(producers-1, true)
-	clock.Add(int64(f.server.limits.QueueWait + refusedFor))
+	clock.Add(int64(f.server.limits.Load().QueueWait + refusedFor))
 	behind(producers-1, false)
 }

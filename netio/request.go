@@ -109,7 +109,7 @@ func (st *stream) notServed(m wire.Message) error {
 // mayAsk counts a request that is no publish against what a connection may ask in a second.
 func (st *stream) mayAsk() *refusal {
 	server := st.conn.server
-	limit := server.limits.Requests
+	limit := server.limits.Load().Requests
 	if limit < 0 {
 		return nil
 	}

@@ -27,7 +27,7 @@ func TestSeedHerdWakeUp(t *testing.T) {
 				key = text
 			}
 		}
-		slots, n := f.server.ingress[0].slots, f.server.limits.Slots
+		slots, n := f.server.ingress[0].slots, f.server.limits.Load().Slots
 		free := f.fill()
 		const peers, each = 5, 40
 		var talks []*talk
@@ -88,7 +88,7 @@ func TestSeedStalledControlStream(t *testing.T) {
 		}
 		k.raw(all)
 	}()
-	window := int64(f.server.limits.UnackedWindow)
+	window := int64(f.server.limits.Load().UnackedWindow)
 	waitFor(t, "the stream to hold all it may", func() bool { return f.server.Stats().SlotsWaiting == window })
 	p.alive()
 	sub := p.authed()

@@ -44,7 +44,7 @@ const shedHeadBytes = 1 << 10
 func (st *stream) shedNext() (shed bool, err error) {
 	h, err := st.nextHeader()
 	unacked := h.Flags.Kind() == wire.FramePublish && !h.Flags.Has(wire.FlagPublishAcked)
-	if err != nil || !unacked || int64(h.Length) > int64(st.conn.server.limits.FrameBytes) {
+	if err != nil || !unacked || int64(h.Length) > int64(st.conn.server.limits.Load().FrameBytes) {
 		return false, err
 	}
 	var buf [shedHeadBytes]byte

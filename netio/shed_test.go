@@ -48,7 +48,7 @@ func TestShedWithoutBytes(t *testing.T) {
 	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.ShedUnacked = true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().authed()
-	all := f.server.limits.IngressBytes
+	all := f.server.limits.Load().IngressBytes
 	if err := f.server.bytes.Reserve(t.Context(), all); err != nil {
 		t.Fatal(err)
 	}

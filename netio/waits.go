@@ -78,17 +78,17 @@ func (w *waitList[T]) arm(l *core.Loop, limit time.Duration) {
 // await bounds the waits of r: Limits.QueueWait for slots, Limits.AckWait for answers.
 func (in *ingress) await(l *core.Loop, r *run) {
 	in.waits.push(l, &r.links[listWaits], r)
-	in.waits.arm(l, in.server.limits.AckWait)
+	in.waits.arm(l, in.server.limits.Load().AckWait)
 	if r.waiting > 0 {
 		in.queued.push(l, &r.links[listQueued], r)
-		in.queued.arm(l, in.server.limits.QueueWait)
+		in.queued.arm(l, in.server.limits.Load().QueueWait)
 	}
 }
 
 // giveUp answers publishes whose shard has not answered in time with unacknowledged. They may still be written, so a
 // refusal would be a lie; their slots and bytes come back when the shard is done with them.
 func (in *ingress) giveUp(l *core.Loop) {
-	limit := in.server.limits.AckWait
+	limit := in.server.limits.Load().AckWait
 	for r := in.waits.overdue(l, limit); r != nil; r = in.waits.overdue(l, limit) {
 		in.waits.remove(&r.links[listWaits])
 		waiting := false
@@ -120,7 +120,7 @@ type overdueAsk interface {
 
 // giveUpAsks answers such requests in the shard's place.
 func (in *ingress) giveUpAsks(l *core.Loop) {
-	limit := in.server.limits.AckWait
+	limit := in.server.limits.Load().AckWait
 	for a := in.asks.overdue(l, limit); a != nil; a = in.asks.overdue(l, limit) {
 		a.giveUp(l, limit)
 	}
@@ -146,7 +146,7 @@ func unacknowledged(s *replicate.Shard, waited time.Duration) *refusal {
 
 // refuseQueued refuses acked publishes that have waited for a slot for too long.
 func (in *ingress) refuseQueued(l *core.Loop) {
-	limit := in.server.limits.QueueWait
+	limit := in.server.limits.Load().QueueWait
 	for r := in.queued.overdue(l, limit); r != nil; r = in.queued.overdue(l, limit) {
 		r.open++ // so that r is not recycled under the loop
 		for i := range r.pubs {

@@ -9,6 +9,7 @@ import (
 
 	"felix/core"
 	"felix/fanout"
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal"
 	"felix/wal/record"
@@ -133,7 +134,7 @@ func (f *fixture) fill() (free func()) { return f.fillCore(0) }
 func (f *fixture) fillCore(id int) (free func()) {
 	f.t.Helper()
 	slots, loop := f.server.ingress[id].slots, core.ID(id)
-	n := f.server.limits.Slots
+	n := f.server.limits.Load().Slots
 	f.on(loop, func(l *core.Loop) {
 		for range n {
 			if !slots.Acquire(l, &core.Waiter{}) {
@@ -360,4 +361,26 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 // wireShard is the shard of a key in the stream updates.
 func wireShard(f *fixture, key string) uint32 {
 	return f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShardFor([]byte(key), true).Index()
+}
+
+// A publish that waits for bytes goes on as soon as its limit is raised, although nothing is released.
+func TestRaisedLimitEndsTheWait(t *testing.T) {
+	f := start(t, fixtureOptions{})
+	f.createStream("updates", 1, fanout.DropNew)
+	k, limits := f.connect().authed(), *f.server.limits.Load()
+	budgets := f.server.connections()[0].budgets()
+	for i, budget := range []*flow.Budget{budgets.Conn, budgets.All, budgets.Large, budgets.Huge} {
+		taken := limits.IngressBytes
+		budget.Take(taken)
+		var sender sync.WaitGroup
+		sender.Go(func() { k.publish(batch(1, "updates", "", strings.Repeat("x", []int{1, 1, 1 << 17, 1 << 21}[i]))) })
+		waitFor(t, "the publish to wait", func() bool { return budget.Waiting() == 1 })
+		limits.IngressBytes, limits.ConnectionBytes = 8*taken, 8*taken
+		f.server.SetLimits(limits)
+		if a := k.ack(); a.Failed {
+			t.Fatalf("budget %d: %+v", i, a)
+		}
+		sender.Wait()
+		budget.Release(taken)
+	}
 }

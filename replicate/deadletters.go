@@ -105,7 +105,7 @@ func (gs *groups) bury(l *core.Loop, g *group.Group, r *GroupRequest, attempts u
 		return nil
 	}
 	d.Attempts, d.Buried = attempts, now
-	if _, bytes := g.Dead(); bytes+int64(group.Counts(len(d.Payload))) > gs.shard.host.cfg.Groups.DeadLetterBytes {
+	if _, bytes := g.Dead(); bytes+int64(group.Counts(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
 		r.Outcome = LettersFull
 		if r.Done != gs {
 			return nil

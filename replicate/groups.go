@@ -80,7 +80,7 @@ type groupMember struct {
 
 func newGroups(s *Shard) *groups {
 	gs := &groups{
-		Fold: group.New(uint16(min(s.host.cfg.Groups.MaxAttempts, math.MaxUint16))), shard: s,
+		Fold: group.New(uint16(min(s.GroupLimits().MaxAttempts, math.MaxUint16))), shard: s,
 		polls: make(map[string][]*GroupRequest), reclaim: make(map[groupMember]uint64),
 		comes: make(map[string]uint32), told: make(map[string]int), counts: &s.host.groups,
 	}
@@ -92,7 +92,7 @@ func newGroups(s *Shard) *groups {
 func (gs *groups) Lose(int, record.Offset) {}
 
 // GroupLimits returns what bounds the groups of the shard. Any goroutine may ask.
-func (s *Shard) GroupLimits() GroupLimits { return s.host.cfg.Groups }
+func (s *Shard) GroupLimits() GroupLimits { return s.host.bounds.Load().groups }
 
 // AskGroup serves r. It runs on the loop of the shard, whose stream is durable.
 func (s *Shard) AskGroup(l *core.Loop, r *GroupRequest) {
@@ -227,7 +227,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	g := gs.Group(r.Group)
 	if g == nil {
 		g = gs.Blank(r.Group, r.shard.log.start)
-		if len(gs.Groups()) >= r.shard.host.cfg.Groups.Groups &&
+		if len(gs.Groups()) >= r.shard.host.bounds.Load().groups.Groups &&
 			(r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure) {
 			r.finish(l, TooManyGroups)
 			return
@@ -301,7 +301,7 @@ func (gs *groups) judge(l *core.Loop, g *group.Group, r *GroupRequest, o record.
 // settle does with the records [from, to) what r says, as far as it may. The outcome is that of the first one that is
 // passed over, which r names then.
 func (gs *groups) settle(l *core.Loop, g *group.Group, r *GroupRequest, from, to record.Offset) (outcome Outcome) {
-	limits := &gs.shard.host.cfg.Groups
+	limits := &gs.shard.host.bounds.Load().groups
 	outcome = Answered
 	var run group.Run // these have one change
 	var held group.Claim
@@ -488,7 +488,7 @@ func (gs *groups) info(g *group.Group) GroupInfo {
 
 // inFlight returns how many records of a group may be in flight.
 func (gs *groups) inFlight(g *group.Group) int {
-	most := gs.shard.host.cfg.Groups.MaxInFlight
+	most := gs.shard.host.bounds.Load().groups.MaxInFlight
 	if own := int(g.Config.MaxInFlight); own > 0 {
 		most = min(most, own)
 	}
@@ -497,7 +497,7 @@ func (gs *groups) inFlight(g *group.Group) int {
 
 // claim gives up to most records to a poll and answers it. It returns false when there are none.
 func (gs *groups) claim(l *core.Loop, g *group.Group, r *GroupRequest, most int) bool {
-	s, limits := gs.shard, &gs.shard.host.cfg.Groups
+	s, limits := gs.shard, &gs.shard.host.bounds.Load().groups
 	if r.MaxRecords == 0 && g.Available(s.delivered, gs.inFlight(g), r.Busy) > 0 {
 		r.Share = most
 		gs.told[r.Group] += most

@@ -39,11 +39,18 @@ type HostConfig struct {
 	Groups GroupLimits
 }
 
+// hostBounds is HostConfig.LogRetention and HostConfig.Groups as they are in force.
+type hostBounds struct {
+	retention Retention
+	groups    GroupLimits
+}
+
 // A Host is the shards of one core. It is an agent of the core's loop.
 type Host struct {
-	loop  *core.Loop
-	cfg   HostConfig
-	local *fanout.Local
+	loop   *core.Loop
+	cfg    HostConfig
+	bounds atomic.Pointer[hostBounds]
+	local  *fanout.Local
 
 	copied       atomic.Int64 // values that watches begin with and have not taken yet, in bytes
 	watched      []*watches   // have events to deliver at the end of the pass
@@ -108,13 +115,19 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	cfg.MaxHeld = cmp.Or(cfg.MaxHeld, 32768)
 	cfg.ShardProducers = cmp.Or(cfg.ShardProducers, 4096)
 	cfg.Producers = cmp.Or(cfg.Producers, 65536)
-	cfg.Groups = cfg.Groups.WithDefaults()
 	h := &Host{loop: l, cfg: cfg, local: fanout.NewLocal(l, cfg.Slabs, cfg.Limits), stamped: -1, worked: -1}
+	h.SetBoundsOffCore(cfg.LogRetention, cfg.Groups)
 	h.sweepAgingFunc = h.sweepAging
 	h.expireReadersFunc = h.expireReaders
 	h.expireHeldFn = h.expireHeld
 	h.newFolds, h.byID = newFolds, xsync.NewMapOf[uint64, *Lane]()
 	return h
+}
+
+// SetBoundsOffCore replaces HostConfig.LogRetention and HostConfig.Groups, whose MaxAttempts must stay. Quiet shards
+// that had no retention need Stream.RetainSoon.
+func (h *Host) SetBoundsOffCore(retention Retention, groups GroupLimits) {
+	h.bounds.Store(&hostBounds{retention, groups.WithDefaults()})
 }
 
 // Core returns the core the host belongs to.
@@ -197,7 +210,7 @@ func (s *Shard) settledGroups() string { return s.stream.settings.Load().Retenti
 
 // logRetention returns what bounds a durable shard.
 func (s *Shard) logRetention() wal.Retention {
-	r, defaults := s.stream.settings.Load().Retention, &s.host.cfg.LogRetention
+	r, defaults := s.stream.settings.Load().Retention, &s.host.bounds.Load().retention
 	return wal.Retention{
 		MaxAge: cmp.Or(r.MaxAge, defaults.MaxAge), MaxBytes: cmp.Or(r.MaxSizeBytes, defaults.MaxSizeBytes),
 	}

@@ -143,6 +143,13 @@ func (s *Stream) Retain(ctx context.Context) error {
 	})
 }
 
+// RetainSoon has the shards act on their hosts' retention. It waits for no loop.
+func (s *Stream) RetainSoon() {
+	for _, shard := range s.Shards {
+		shard.host.later(func(l *core.Loop) { shard.host.age(l, shard) })
+	}
+}
+
 // Delete marks the stream as deleted. Close ends its shards.
 func (s *Stream) Delete() {
 	if s.Config.Durable {

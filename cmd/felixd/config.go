@@ -36,12 +36,15 @@ func configCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 
 	check := &cobra.Command{
 		Use:   "check",
-		Short: "Report every problem of the configuration",
+		Short: "Report every problem of the configuration; where none is given, of the running broker's",
 		Args:  cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			settled, err := load()
 			for _, warning := range settled.Warnings {
 				fmt.Fprintf(p.stderr, "felixd: warning: %s\n", warning)
+			}
+			if brokers := localBrokers(p); settled.File == "" && len(settled.Given()) == 0 && len(brokers) > 0 {
+				return checkRunning(p, brokers)
 			}
 			if err != nil {
 				return err

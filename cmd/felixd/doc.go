@@ -6,6 +6,7 @@
 //	felixd config show --effective    every setting, its value and where that comes from
 //	felixd config check               every problem of the configuration, without starting
 //	felixd config example             a file to start from
+//	felixd reload                     the running broker reads its file and certificates again
 //
 // The flags are the table of felix/cmd/settings with dashes for underscores; docs/settings.md has it in full. Everything else is
 // in package felix: this command adds flags, signals, the banner and the log.
@@ -19,7 +20,7 @@
 // # Signals
 //
 // SIGTERM and SIGINT drain: new streams are refused, accepted work is finished and answered, connections are closed. A
-// second signal ends the process at once.
+// second signal ends the process at once. SIGHUP reloads, and logs the outcome.
 //
 // # Exit codes
 //

@@ -20,12 +20,12 @@ const (
 )
 
 // newLogger writes text for people on a terminal and JSON for machines elsewhere.
-func newLogger(w io.Writer, terminal bool) *slog.Logger {
+func newLogger(w io.Writer, terminal bool, level slog.Leveler) *slog.Logger {
 	var handler slog.Handler
 	if terminal {
-		handler = slog.NewTextHandler(w, nil)
+		handler = slog.NewTextHandler(w, &slog.HandlerOptions{Level: level})
 	} else {
-		handler = slog.NewJSONHandler(w, nil)
+		handler = slog.NewJSONHandler(w, &slog.HandlerOptions{Level: level})
 	}
 	return slog.New(&repeatHandler{next: handler, seen: &repeats{since: map[string]*repeat{}}})
 }

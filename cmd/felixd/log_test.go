@@ -12,8 +12,8 @@ import (
 
 func TestLoggerFormats(t *testing.T) {
 	var text, machine bytes.Buffer
-	newLogger(&text, true).Info("hello", "n", 1)
-	newLogger(&machine, false).Info("hello", "n", 1)
+	newLogger(&text, true, nil).Info("hello", "n", 1)
+	newLogger(&machine, false, nil).Info("hello", "n", 1)
 	if !strings.Contains(text.String(), "msg=hello n=1") {
 		t.Errorf("for people: %s", text.String())
 	}
@@ -26,7 +26,7 @@ func TestLoggerFormats(t *testing.T) {
 func TestRepeatsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
-		log := newLogger(&out, true)
+		log := newLogger(&out, true, nil)
 		for i := range 25 {
 			log.With("i", i).WithGroup("g").Warn("again")
 			log.Info("other")

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"log/slog"
 	"os"
 	"os/signal"
 	"runtime/debug"
@@ -31,9 +32,17 @@ const (
 func main() {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, syscall.SIGTERM, os.Interrupt)
+	hangups := make(chan os.Signal, 1) // one that comes during the start waits here
+	signal.Notify(hangups, syscall.SIGHUP)
+	restart := func(timerSlack time.Duration) error {
+		signal.Ignore(syscall.SIGHUP) // exec resets a handler, and keeps this
+		defer signal.Notify(hangups, syscall.SIGHUP)
+		return affinity.RestartWithTimerSlack(timerSlack)
+	}
 	os.Exit(run(process{
 		args: os.Args[1:], environ: os.Environ(), stdout: os.Stdout, stderr: os.Stderr,
-		terminal: isTerminal(os.Stderr), signals: signals, exit: os.Exit, restart: affinity.RestartWithTimerSlack,
+		terminal: isTerminal(os.Stderr), signals: signals, exit: os.Exit, restart: restart,
+		hangups: hangups, running: felix.FindContexts,
 	}))
 }
 
@@ -43,6 +52,8 @@ type process struct {
 	stdout, stderr io.Writer
 	terminal       bool // stderr is one
 	signals        <-chan os.Signal
+	hangups        <-chan os.Signal
+	running        func() ([]felix.Ready, error)        // is as felix.FindContexts
 	exit           func(code int)                       // ends the process at once
 	restart        func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
 }
@@ -74,12 +85,15 @@ func run(p process) int {
 
 // serve starts a broker, says so, and waits for a signal.
 func serve(p process, settled *settings.Settled, readyFile string) error {
-	log := newLogger(p.stderr, p.terminal)
+	var level slog.LevelVar
+	level.Set(settled.Config.LogLevel)
+	log := newLogger(p.stderr, p.terminal, &level)
 	for _, warning := range settled.Warnings {
 		log.Warn(warning)
 	}
 	config := settled.Config
-	config.Logger = log
+	config.Logger, config.Source = log, settled.Source()
+	config.Source.Applied = func(c felix.Config) { level.Set(c.LogLevel) }
 	if err := p.restart(config.TimerSlack); err != nil {
 		log.Warn("the broker goes on with the timer slack that it has", "error", err)
 	}
@@ -110,7 +124,9 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 		debug.SetMemoryLimit(broker.MemoryBudget())
 	}
 
+	go reloadOnHangup(ctx, p, broker)
 	ready := broker.Ready()
+	ready.ConfigFile = settled.File
 	if readyFile != "" {
 		if err := ready.WriteFile(readyFile); err != nil {
 			broker.Close()
@@ -218,7 +234,7 @@ func rootCommand(p process) *cobra.Command {
 		}
 		return serve(p, settled, readyFile)
 	}
-	root.AddCommand(configCommand(p, load), &cobra.Command{
+	root.AddCommand(configCommand(p, load), reloadCommand(p, load), &cobra.Command{
 		Use: "version", Short: "Print the version", Args: cobra.NoArgs,
 		Run: func(*cobra.Command, []string) { fmt.Fprintln(p.stdout, "felixd", felix.Version()) },
 	})

@@ -518,9 +518,11 @@ func TestTimerSlack(t *testing.T) {
 // call runs the command in this process.
 func call(environ []string, args ...string) (code int, stdout, stderr string) {
 	var out, errs output
-	code = run(process{args: args, environ: environ, stdout: &out, stderr: &errs})
+	code = run(process{args: args, environ: environ, stdout: &out, stderr: &errs, running: noBrokers})
 	return code, out.String(), errs.String()
 }
+
+func noBrokers() ([]felix.Ready, error) { return nil, nil }
 
 func TestConfigShow(t *testing.T) {
 	code, out, errs := call([]string{"FELIX_DEV_SHARDS=4", "FELIX_NOBODY=1"}, "config", "show", "--listen", "127.0.0.1:7000")

@@ -191,7 +191,8 @@ func TestProvokedErrors(t *testing.T) {
 		signals <- syscall.SIGTERM
 		var stdout, stderr output
 		code = run(process{
-			args: args[1:], stdout: &stdout, stderr: &stderr, signals: signals, restart: func(time.Duration) error { return nil },
+			args: args[1:], stdout: &stdout, stderr: &stderr, signals: signals, running: noBrokers,
+			restart: func(time.Duration) error { return nil },
 			environ: []string{"GOMEMLIMIT=off", "FELIX_QUIC_BIND=127.0.0.1:0", "FELIX_BROKER_METRICS_BIND=off", "FELIX_DURABLE_STORAGE_DIR=" + in("data")},
 		})
 		return code, toTable.Replace(stderr.String())

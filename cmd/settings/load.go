@@ -1,10 +1,13 @@
 package settings
 
 import (
+	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -41,6 +44,45 @@ type Settled struct {
 	Config   felix.Config
 	Values   []Value  // one for each setting, in the order of the table
 	Warnings []string // names in the environment that nothing reads
+	File     string   // the configuration file, absolute; empty for none
+
+	input Input    // with the file as it was named
+	notes []string // for felix.Source
+	blank bool     // the file had not even a comment
+}
+
+// Given returns the values that something sets.
+func (s *Settled) Given() []Value {
+	return slices.DeleteFunc(slices.Clone(s.Values), func(v Value) bool { return v.Origin == OriginDefault })
+}
+
+// Source returns what lets a broker show this configuration, and load it again with the same flags and environment.
+func (s *Settled) Source() felix.Source {
+	source := felix.Source{Notes: s.notes, Read: s.input.reload}
+	for _, v := range s.Values {
+		text := cmp.Or(v.Text, "none")
+		if on, err := parseBool(text); v.Bool && err == nil { // another spelling is no change
+			text = strconv.FormatBool(on)
+		} else if v.get != nil && v.Origin != OriginDefault {
+			text = v.get(&s.Config)
+		}
+		source.Settings = append(source.Settings,
+			felix.Setting{Key: v.Key, Value: text, Origin: v.Origin, Default: v.Default, Help: v.Help})
+	}
+	return source
+}
+
+// reload is felix.Source.Read. It takes a file that has become blank for broken: a full disk leaves one, and so does
+// every program for a moment that writes in place. All quotas would go with it.
+func (in Input) reload(inForce []felix.Setting) (felix.Config, error) {
+	next, err := Load(in)
+	i := slices.IndexFunc(inForce, func(s felix.Setting) bool { return strings.HasPrefix(s.Origin, in.File+":") })
+	if next.blank && i >= 0 {
+		err = fmt.Errorf("%s is empty, and had %s before; write it again, or leave a comment in it to take the defaults",
+			in.File, inForce[i].Key)
+	}
+	next.Config.Source = next.Source()
+	return next.Config, err
 }
 
 // toolEnv are names that the command line tools and the clients read. They often stand in the same environment
@@ -60,17 +102,13 @@ const ackOnCommitEnv = "FELIX_ACK_ON_COMMIT"
 func Load(in Input) (*Settled, error) {
 	var problems []error
 	environ := felixEnviron(in.Environ)
-	file := in.File
-	if file == "" {
-		file = environ[FileEnv]
-	}
+	in.File = cmp.Or(in.File, environ[FileEnv])
 	delete(environ, FileEnv)
-	fromFile, err := readSettingsFile(file)
-	if err != nil {
-		problems = append(problems, err)
-	}
+	settled := &Settled{input: in}
+	settled.Config.InsecureOpen, settled.Config.Cluster.Rejoin = in.InsecureOpen, in.Rejoin
+	fromFile, err := settled.readFile(in.File)
+	problems = append(problems, err)
 
-	settled := &Settled{Config: felix.Config{InsecureOpen: in.InsecureOpen, Cluster: felix.Cluster{Rejoin: in.Rejoin}}}
 	for _, s := range table {
 		value := Value{Setting: s, Text: s.Default, Origin: OriginDefault}
 		if given, ok := fromFile[s.Key]; ok {
@@ -88,6 +126,10 @@ func Load(in Input) (*Settled, error) {
 		}
 		if given, ok := in.Flags[s.Key]; ok {
 			value.Text, value.Origin = given, "flag --"+s.Flag()
+		}
+		if given, ok := fromFile[s.Key]; ok && given.text != value.Text {
+			settled.notes = append(settled.notes,
+				fmt.Sprintf("%s in %s has no effect: %s wins over the file", s.Key, given.origin, value.Origin))
 		}
 		settled.Values = append(settled.Values, value)
 		if value.Origin == OriginDefault && !s.preset {
@@ -141,12 +183,14 @@ func unread(environ map[string]string) []string {
 // fileValue is one value of a configuration file and its place.
 type fileValue struct{ text, origin string }
 
-// readSettingsFile reads flat YAML: keys of the table with a scalar or a list of scalars each. The values that could
+// readFile reads flat YAML: keys of the table with a scalar or a list of scalars each. The values that could
 // be read are returned beside the problems of the others.
-func readSettingsFile(file string) (map[string]fileValue, error) {
+func (s *Settled) readFile(file string) (map[string]fileValue, error) {
 	if file == "" {
+		s.notes = append(s.notes, "this broker has no configuration file; restart it with --config FILE to give it one")
 		return nil, nil
 	}
+	s.File, _ = filepath.Abs(file) // without a working directory the file cannot be read either
 	content, err := os.ReadFile(file)
 	if err != nil {
 		if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
@@ -154,6 +198,7 @@ func readSettingsFile(file string) (map[string]fileValue, error) {
 		}
 		return nil, fmt.Errorf("the configuration file %q cannot be read: %w; give the path of a file that this user can read", file, err)
 	}
+	s.blank = len(bytes.TrimSpace(content)) == 0
 	return parseSettingsFile(file, content)
 }
 

@@ -3,6 +3,7 @@ package settings
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"regexp"
 	"slices"
 	"strconv"
@@ -22,6 +23,7 @@ type Setting struct {
 
 	preset bool                                     // Default is set where nothing is given: the zero value of the field means another
 	set    func(c *felix.Config, text string) error // an error says what to give instead
+	get    func(c *felix.Config) string             // of a number: its one spelling
 }
 
 // Flag is the name of the command line flag.
@@ -71,7 +73,9 @@ func makeTable() []Setting {
 	var keys []string
 	for _, l := range felix.AllLimits() {
 		if l.Key != "" {
-			numbers[l.Key] = Setting{Key: l.Key, Default: l.DefaultText(), Bounds: l.Bounds(), Help: l.What, set: l.Set}
+			numbers[l.Key] = Setting{
+				Key: l.Key, Default: l.DefaultText(), Bounds: l.Bounds(), Help: l.What, set: l.Set, get: l.Text,
+			}
 			keys = append(keys, l.Key)
 		}
 	}
@@ -111,6 +115,10 @@ func makeTable() []Setting {
 		text("data", "./felix-data", "directory", "node identity, development certificate, catalog and log",
 			func(c *felix.Config) *string { return &c.DataDir }),
 		number("memory_budget"),
+		choice("log_level", "info", "the lowest level that is logged",
+			func(c *felix.Config) *slog.Level { return &c.LogLevel },
+			word[slog.Level]{"debug", slog.LevelDebug}, word[slog.Level]{"info", slog.LevelInfo},
+			word[slog.Level]{"warn", slog.LevelWarn}, word[slog.Level]{"error", slog.LevelError}),
 		text("join", "", "file", "holds the token of `felix cluster invite`; not looked at once the broker has joined",
 			func(c *felix.Config) *string { return &c.Cluster.Join }),
 		text("cluster_peers", "", "host:port, ...",

@@ -3,6 +3,7 @@ package settings
 import (
 	"flag"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -212,6 +213,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"peer_listen":         {"10.0.0.1:9", func(c felix.Config) bool { return c.Cluster.Listen == "10.0.0.1:9" }},
 		"peer_advertise":      {"a", func(c felix.Config) bool { return c.Cluster.Advertise == "a" }},
 		"access_stale_max":    {"0", func(c felix.Config) bool { return c.Cluster.StaleMax == -1 }},
+		"log_level":           {"warn", func(c felix.Config) bool { return c.LogLevel == slog.LevelWarn }},
 		"copy_bytes_per_sec":  {"9 MiB", func(c felix.Config) bool { return c.Cluster.CopyRate == 9<<20 }},
 	}
 	for _, s := range table {
@@ -410,11 +412,22 @@ The flag is the key with dashes: ` + "`--max-frame-bytes`" + `. An unknown key i
 ` + "`felixd config example`" + ` is a file to start from.
 What happens at a limit: [limits.md](limits.md).
 
-| key | environment | default | bounds | what it is |
-|---|---|---|---|---|
+` + "`felixd reload`, SIGHUP and `POST /v1/reload`" + ` read the file again, and the certificates and keys that it
+names. Each broker reads its own. A change is in force at once where the table says reload; any other waits for a
+restart, and is the problem config-refused until then. If a file is broken, or has become empty, nothing changes.
+A lower limit ends nothing that exists, and subscriptions keep their queues. A shorter retention deletes records.
+Without flags ` + "`felixd config check`" + ` asks the running broker what a reload would do.
+
+| key | environment | default | bounds | changes by | what it is |
+|---|---|---|---|---|---|
 `)
 	for _, s := range table {
-		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s |\n", s.Key, strings.Join(s.Env, "`, `"), s.Default, s.Bounds, s.Help)
+		by := "restart"
+		if felix.Reloadable(s.Key) {
+			by = "reload"
+		}
+		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
+			s.Key, strings.Join(s.Env, "`, `"), s.Default, s.Bounds, by, s.Help)
 	}
 	const file = "../../docs/settings.md"
 	if *update {

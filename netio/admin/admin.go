@@ -67,8 +67,9 @@ type Config struct {
 	// Quota returns what bounds a tenant, where that comes from, and what the tenant uses; see netio.Server.Quota.
 	Quota func(tenant string) (q rights.Quota, from string, used netio.Usage)
 	// Node returns what this broker is.
-	Node    func() Node
-	Cluster Cluster
+	Node          func() Node
+	Cluster       Cluster
+	Configuration Configuration
 	// Backup writes a backup, and reports any failure in the same stream.
 	Backup func(context.Context, io.Writer) error
 	// Logger gets what goes wrong inside net/http. Nil means none.
@@ -198,6 +199,7 @@ func (s *Server) route() {
 	s.serve("POST /debug/pprof/", pprof.Symbol)
 	s.serve("POST /v1/cluster/rotate-secret", s.audited("rotate_secret", s.rotateSecret))
 	s.serve("GET /v1/audit", s.listAudit)
+	s.routeSettings()
 	s.routeCluster()
 	s.routeStatus()
 	s.serve("GET /v1/openapi.json", s.openapi)

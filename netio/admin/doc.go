@@ -18,6 +18,8 @@
 //	/v1/tenants/T/idp-issuers[/URL], /signing-keys[/KID], /.well-known/jwks.json
 //	/v1/tenants/T/token/exchange, /token/refresh   POST; tokens of felix, see tokens.go
 //	/v1/tenants/T/audit, /v1/audit                 GET; since=TIME
+//	/v1/settings               GET; those of this broker, as they are in force
+//	/v1/reload                 POST reads them again, GET says what that would do; 409 config_refused changes nothing
 //	/v1/whoami                 GET; who asks, and what they may do
 //	/v1/openapi.json           GET; all of this for machines
 //	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   what published tools ask clusters; see nodes.go

@@ -46,6 +46,8 @@ var bodies = map[string]struct {
 	"signing-keys":      {nil, SigningKey{}, true},
 	"activate":          {nil, SigningKey{}, false},
 	"rotate-secret":     {rotateRequest{}, nil, false},
+	"settings":          {nil, list[Setting]{}, false},
+	"reload":            {nil, Reloaded{}, false},
 	"nodes":             {nil, NodeView{}, true},
 	"shard-assignments": {nil, Assignment{}, true},
 	"shard-moves":       {moveRequest{}, Move{}, false},

@@ -8,13 +8,23 @@ import (
 // A Budget is a number of bytes that may be held at a time. Readers reserve before they read and release when the last
 // use is over.
 type Budget struct {
-	limit int64
+	limit atomic.Int64
 	held  atomic.Int64
 	queue queue
 }
 
 // NewBudget returns a budget of limit bytes.
-func NewBudget(limit int64) *Budget { return &Budget{limit: limit} }
+func NewBudget(limit int64) *Budget {
+	b := new(Budget)
+	b.limit.Store(limit)
+	return b
+}
+
+// SetLimit changes the budget and admits waiters that fit now. What is held beyond a lower one stays held.
+func (b *Budget) SetLimit(limit int64) {
+	b.limit.Store(limit)
+	b.queue.admit(b)
+}
 
 // Held returns the bytes that are reserved.
 func (b *Budget) Held() int64 { return b.held.Load() }
@@ -29,7 +39,7 @@ func (b *Budget) Try(n int64) bool { return b.queue.waiting.Load() == 0 && b.add
 func (b *Budget) add(n int64) bool {
 	for {
 		held := b.held.Load()
-		if held+n > b.limit && held > 0 {
+		if held+n > b.limit.Load() && held > 0 {
 			return false
 		}
 		if b.held.CompareAndSwap(held, held+n) {

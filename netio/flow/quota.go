@@ -73,6 +73,9 @@ func NewQuota(perSecond Volume, burst time.Duration, now func() time.Duration) *
 	return q
 }
 
+// Burst returns the burst that q was made with.
+func (q *Quota) Burst() time.Duration { return q.burst }
+
 // PerSecond returns the rates as given to NewQuota.
 func (q *Quota) PerSecond() Volume { return q.perSecond }
 

@@ -81,7 +81,7 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 				n.damaged.Add(1)
 				n.Log.Warn("log: damage that a read has found is healed", "lane", lane.ID, "from", v.Name(replicate.NodeOf(id)))
 			}
-			due := time.Duration(len(piece)) * time.Second / time.Duration(n.CopyRate)
+			due := time.Duration(len(piece)) * time.Second / time.Duration(n.CopyRate())
 			return pause(n.ctx, due-(n.Elapsed()-began)) && !slices.Equal(lacks, log.LacksOffCore())
 		}
 	}

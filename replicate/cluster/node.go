@@ -50,8 +50,8 @@ type Config struct {
 	Options func(lane uint64, host *replicate.Host) wal.Options
 	// Crowded reports whether the disk is too full for a further copy.
 	Crowded func() bool
-	// CopyRate bounds what is fetched, in bytes a second.
-	CopyRate int64
+	// CopyRate returns the bound on what is fetched, in bytes a second.
+	CopyRate func() int64
 	// Rejoin gives up every copy that is here: the disk is from an earlier time.
 	Rejoin bool
 

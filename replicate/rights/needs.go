@@ -132,7 +132,11 @@ var Routes = map[string]Need{
 	"PATCH" + ofCache:                {Do: CacheManage, On: "cache"},
 	"DELETE" + ofCache:               {Do: CacheManage, On: "cache"},
 
-	"GET /v1/audit":                  {Do: ClusterManage, On: "cluster"},
+	"GET /v1/audit":    {Do: ClusterManage, On: "cluster"},
+	"GET /v1/settings": {Do: NodeView, On: "cluster"},
+	"GET /v1/reload":   {Do: NodeManage, On: "cluster"},
+	"POST /v1/reload":  {Do: NodeManage, On: "cluster"},
+
 	"POST /v1/cluster/rotate-secret": {Do: ClusterManage, On: "cluster"},
 
 	// Who lets a broker in, or takes a backup, gets every record.

@@ -1,0 +1,170 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"felix"
+	"felix/cmd/settings"
+)
+
+// reloadPatience bounds the wait for a broker, which only has a few files to read.
+const reloadPatience = 15 * time.Second
+
+// reloadOnHangup reloads for each SIGHUP until ctx ends. Signals that come during a reload make one more.
+func reloadOnHangup(ctx context.Context, p process, broker *felix.Broker) {
+	for {
+		select {
+		case <-p.hangups:
+			_, _ = broker.Reload() // it logs the outcome, and a failure becomes a problem
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// reloadCommand is "felixd reload".
+func reloadCommand(p process, load func() (*settings.Settled, error)) *cobra.Command {
+	return &cobra.Command{
+		Use:   "reload",
+		Short: "Have the running broker read its configuration file and certificates again",
+		Long: "Reload has the broker of this machine read its configuration file and certificates again, as SIGHUP does,\n" +
+			"and prints what has changed and what waits for a restart. A broken file changes nothing.\n" +
+			"Of several brokers, --config, --data or --admin-socket names one.",
+		Args: cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			settled, invalid := load()
+			for _, v := range settled.Values {
+				if strings.HasPrefix(v.Origin, "flag ") && v.Key != "data" && v.Key != "admin_socket" {
+					return fmt.Errorf("reload takes no --%s; write `%s: %s` into the broker's configuration file",
+						v.Flag(), v.Key, v.Text)
+				}
+			}
+			socket, err := findSocket(p, settled, invalid)
+			if err != nil {
+				return err
+			}
+			done, err := askBroker(http.MethodPost, socket)
+			if err != nil {
+				return err
+			}
+			if len(done.Changed) == 0 {
+				fmt.Fprintln(p.stdout, "Nothing has changed.")
+			}
+			printReloaded(p.stdout, "changed", done)
+			return nil
+		},
+	}
+}
+
+// checkRunning has brokers check their own configuration: only they know their flags and what their user can read.
+func checkRunning(p process, brokers []felix.Ready) error {
+	var problems []error
+	for _, broker := range brokers {
+		would, err := askBroker(http.MethodGet, broker.AdminSocket)
+		if problems = append(problems, err); err == nil {
+			fmt.Fprintf(p.stdout, "The configuration of the broker at %s is good.\n", broker.Listen)
+			printReloaded(p.stdout, "waits for `felixd reload`", would)
+		}
+	}
+	return errors.Join(problems...)
+}
+
+func printReloaded(w io.Writer, changed string, r felix.Reloaded) {
+	for _, c := range r.Changed {
+		fmt.Fprintf(w, "%s %s: %s -> %s\n", c.Key, changed, c.From, c.To)
+	}
+	for _, c := range r.Waiting {
+		fmt.Fprintf(w, "%s waits for a restart: %s -> %s\n", c.Key, c.From, c.To)
+	}
+	for _, note := range r.Notes {
+		fmt.Fprintln(w, "note:", note)
+	}
+}
+
+// localBrokers returns the brokers that the felix command would find: the one that its environment names, or all.
+func localBrokers(p process) []felix.Ready {
+	all, _ := p.running() // none can be read: none is there
+	for _, b := range all {
+		if slices.Contains(p.environ, "FELIX_SERVER="+b.Listen) || slices.Contains(p.environ, "FELIX_ADMIN="+b.AdminSocket) {
+			return []felix.Ready{b}
+		}
+	}
+	return all
+}
+
+// findSocket returns the admin socket of the broker that is meant. A configuration that is invalid may still name one.
+func findSocket(p process, settled *settings.Settled, invalid error) (string, error) {
+	configured := cmp.Or(settled.Config.AdminSocket, filepath.Join(settled.Config.DataDir, "admin.sock"))
+	var sockets []string
+	for _, b := range localBrokers(p) {
+		if settled.File == "" || settled.File == b.ConfigFile {
+			sockets = append(sockets, b.AdminSocket)
+		}
+	}
+	named, byFile := false, settled.File != "" && len(sockets) == 1
+	for _, v := range settled.Given() {
+		if v.Key == "data" || v.Key == "admin_socket" {
+			// A path in the file may be relative to the broker's directory, or be the very change that waits.
+			named = named || !byFile || strings.HasPrefix(v.Origin, "flag ")
+		}
+	}
+	switch {
+	case named:
+		return configured, nil
+	case len(sockets) == 0:
+		return configured, invalid
+	case len(sockets) > 1:
+		return "", fmt.Errorf("%d brokers run here; name one with --admin-socket: %s",
+			len(sockets), strings.Join(sockets, ", "))
+	}
+	return sockets[0], nil
+}
+
+// askBroker sends a request for /v1/reload to an admin socket.
+func askBroker(method, socket string) (felix.Reloaded, error) {
+	var answer struct {
+		felix.Reloaded
+		Message string `json:"message"`
+	}
+	fail := func(format string, args ...any) (felix.Reloaded, error) {
+		return felix.Reloaded{}, failure{fmt.Errorf(format, args...)}
+	}
+	if socket == "" {
+		return fail("the broker has no admin socket; send it SIGHUP, and read the outcome in its log")
+	}
+	conn, err := net.DialTimeout("unix", socket, reloadPatience)
+	if err != nil {
+		return fail("no broker answers at %s (%w); run this as its user or as root, with its --config, --data or "+
+			"--admin-socket", socket, errors.Unwrap(err))
+	}
+	defer conn.Close()
+	client := http.Client{Timeout: reloadPatience, Transport: &http.Transport{
+		DialContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil },
+	}}
+	request, _ := http.NewRequest(method, "http://localhost/v1/reload", nil) // both are constants
+	response, err := client.Do(request)
+	if err == nil {
+		defer response.Body.Close()
+		err = json.NewDecoder(response.Body).Decode(&answer)
+	}
+	switch {
+	case err != nil:
+		return fail("the broker at %s has not answered (%w); its log says what it has done", socket, err)
+	case response.StatusCode != http.StatusOK:
+		return fail("%s\nthe broker runs as before; mend this, then `felixd reload`", answer.Message)
+	}
+	return answer.Reloaded, nil
+}
