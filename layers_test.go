@@ -52,6 +52,7 @@ client/clienttest:   felix client
 client/interop:
 perf/load:           felix client
 perf/...:            felix client wal wal/record netio/udp netio/wire perf/...
+cmd/release/monitoring: replicate/health
 cmd/settings:        felix
 cmd/felixd:          felix affinity cmd/settings
 cmd/felix:           replicate/health replicate/cluster replicate/rights replicate/catalog netio/identity felix cmd/settings affinity client perf/load wal netio/wire netio/admin wal/record

@@ -1,0 +1,127 @@
+package monitoring
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+
+	"github.com/grafana/grafana-foundation-sdk/go/common"
+	"github.com/grafana/grafana-foundation-sdk/go/dashboard"
+	"github.com/grafana/grafana-foundation-sdk/go/prometheus"
+	"github.com/grafana/grafana-foundation-sdk/go/timeseries"
+	"github.com/grafana/grafana-foundation-sdk/go/units"
+
+	"felix/replicate/health"
+)
+
+// A panel is a graph of one query.
+type panel struct{ title, unit, legend, query string }
+
+const (
+	byBroker = "{{instance}}"
+	byStream = "{{tenant}}/{{namespace}}/{{stream}}"
+)
+
+// rows is the dashboard: problems first, then what users notice, then its causes.
+var rows = []struct {
+	title  string
+	panels []panel
+}{
+	{"Problems: felix doctor says what to type", []panel{
+		{"Act now", units.Short, "{{code}}", problems(health.ActNow)},
+		{"Soon", units.Short, "{{code}}", problems(health.Soon)},
+		{"Brokers that answer", units.Short, "brokers", `sum(up{job="$job"})`},
+	}},
+	{"Traffic", []panel{
+		{"Records published", units.CountsPerSecond, byBroker, rate("felix_publish_records_total")},
+		{"Records to subscriptions", units.CountsPerSecond, byBroker, rate("felix_event_records_sent_total")},
+		{"Records to groups", units.CountsPerSecond, byBroker, rate("felix_group_records_total")},
+		{"Publishes refused or dropped", units.CountsPerSecond, byBroker,
+			rate("felix_publish_requests_total", `result=~"error|dropped"`)},
+		{"Records dropped for slow subscribers", units.CountsPerSecond, byBroker, rate("felix_sub_records_dropped_total")},
+		{"New dead letters", units.CountsPerSecond, byBroker, rate("felix_group_dead_letters_total")},
+	}},
+	{"Streams: the top ten of each", []panel{
+		{"Acknowledged within, p99", units.Seconds, byStream, top("max", "felix_stream_ack_p99_seconds")},
+		{"Furthest behind", units.Seconds, byStream, top("max", "felix_stream_behind_seconds")},
+		{"Stored, one copy", units.BytesIEC, byStream, top("sum", "felix_stream_stored_bytes")},
+		{"Records in", units.CountsPerSecond, byStream, top("sum", "felix_stream_in_records_per_second")},
+		{"Records out", units.CountsPerSecond, byStream, top("sum", "felix_stream_out_records_per_second")},
+		{"Bytes in", units.BytesPerSecondIEC, byStream, top("sum", "felix_stream_in_bytes_per_second")},
+	}},
+	{"Brokers", []panel{
+		{"Disk free", units.BytesIEC, byBroker, series("felix_disk_free_bytes")},
+		{"Disk full in, up to a week", units.Seconds, byBroker,
+			"clamp_max(" + series("felix_disk_full_in_seconds") + ", 7 * 86400)"},
+		{"Sync, p99", units.Seconds, byBroker,
+			"histogram_quantile(0.99, " + rate("felix_storage_sync_duration_seconds_bucket") + ")"},
+		{"Busiest core", units.PercentUnit, byBroker, "max by (instance) (" + series("felix_core_load_ratio") + ")"},
+		{"CPUs in use", units.Short, byBroker, rate("process_cpu_seconds_total")},
+		{"Memory held, of the budget", units.PercentUnit, byBroker,
+			series("felix_memory_held_bytes") + " / " + series("felix_memory_budget_bytes")},
+		{"Clients", units.Short, byBroker, series("felix_quic_connections")},
+		{"Datagrams dropped", units.CountsPerSecond, byBroker, rate("felix_udp_kernel_drops_total")},
+		{"Certificate expires in", units.Seconds, byBroker,
+			series("felix_certificate_expires_timestamp_seconds") + " - time()"},
+	}},
+	{"Cluster: empty for a broker that is alone", []panel{
+		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + series("felix_cluster_node_leads") + ")"},
+		{"Lanes in trouble", units.Short, "{{trouble}}",
+			"sum by (trouble) (max by (lane, trouble) (" + series("felix_cluster_lane_trouble") + "))"},
+		{"Fetched for copies", units.BytesPerSecondIEC, byBroker, rate("felix_cluster_fetched_bytes_total")},
+	}},
+}
+
+// series selects a metric of the chosen cluster.
+func series(metric string, matchers ...string) string {
+	return metric + "{" + strings.Join(append(matchers, `job="$job"`), ", ") + "}"
+}
+
+// rate keeps the buckets of a histogram apart.
+func rate(counter string, matchers ...string) string {
+	return "sum by (instance, le) (rate(" + series(counter, matchers...) + "[$__rate_interval]))"
+}
+
+// top merges the brokers' figures of each stream. Prometheus renames namespace where targets have that label, too.
+func top(merge, metric string) string {
+	return fmt.Sprintf(`topk(10, %s by (tenant, namespace, stream) (`+
+		`label_replace(%s, "namespace", "$1", "exported_namespace", "(.+)")))`, merge, series(metric))
+}
+
+// problems shows the codes that are open, or else one line at 0. No line at all means that no broker answers.
+func problems(severity health.Severity) string {
+	return fmt.Sprintf(`max by (code) (%s) > 0 or on () label_replace(max(%[1]s), "code", "none", "", "")`,
+		series("felix_problem", fmt.Sprintf("severity=%q", severity)))
+}
+
+// Dashboard returns the content of dashboard.json.
+func Dashboard() ([]byte, error) {
+	source := common.DataSourceRef{Type: new("prometheus"), Uid: new("${datasource}")}
+	//lint:ignore SA1019 doc.go says why the schema is the classic one
+	board := dashboard.NewDashboardBuilder("felix")
+	board.Uid("felix").Time("now-1h", "now").Refresh("30s").Tooltip(dashboard.DashboardCursorSyncCrosshair).
+		WithVariable(dashboard.NewDatasourceVariableBuilder("datasource").Type("prometheus")).
+		WithVariable(dashboard.NewQueryVariableBuilder("job").Label("cluster").Datasource(source).
+			Query(dashboard.StringOrMap{String: new("label_values(felix_ready_state, job)")}).
+			Refresh(dashboard.VariableRefreshOnTimeRangeChanged))
+	legend := common.NewVizLegendOptionsBuilder().ShowLegend(true).
+		DisplayMode(common.LegendDisplayModeList).Placement(common.LegendPlacementBottom)
+	tooltip := common.NewVizTooltipOptionsBuilder().Mode(common.TooltipDisplayModeMulti).Sort(common.SortOrderDescending)
+	id := uint32(0)
+	for _, row := range rows {
+		id++
+		board.WithRow(dashboard.NewRowBuilder(row.title).Id(id))
+		for _, p := range row.panels {
+			id++
+			board.WithPanel(timeseries.NewPanelBuilder().Id(id).Title(p.title).Unit(p.unit).Min(0).Span(8).Height(7).
+				Legend(legend).Tooltip(tooltip).Datasource(source).
+				WithTarget(prometheus.NewDataqueryBuilder().RefId("A").Expr(p.query).LegendFormat(p.legend)))
+		}
+	}
+	built, err := board.Build()
+	if err != nil {
+		return nil, err
+	}
+	text, err := json.MarshalIndent(built, "", " ")
+	return append(text, '\n'), err
+}
