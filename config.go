@@ -140,6 +140,8 @@ type Config struct {
 	// TimerSlack is by how much the kernel may let short sleeps of threads last longer, at most 10 ms [timer_slack_us]. It is a matter of
 	// the process: felixd restarts itself with it before it starts a broker, and Start does not look at it. Zero leaves it as it is.
 	TimerSlack time.Duration
+	// RecentLog returns the last lines of the process's log, for `felix doctor --bundle`. Nil means none.
+	RecentLog func() []byte
 
 	// Admin is IP:port of the HTTP listener for health, metrics, pprof and REST [admin]. Empty means none. Where other
 	// machines can reach it, it speaks TLS.

@@ -29,6 +29,7 @@
 //	core                             run loops that own their state, rings between them, slots, timers
 //	netio/udp  netio/tcp             sockets under QUIC; TLS over TCP
 //	netio/wire  affinity             the protocol; CPUs
+//	affinity/machine                 what felix doctor checks of a machine
 //
 // # The way of a publish
 //

@@ -23,6 +23,7 @@ import (
 // that ends in /... stands for a package and everything below it.
 const layers = `
 affinity:
+affinity/machine:
 wal/record:
 netio/wire:          wal/record
 replicate/rights:    netio/wire
@@ -45,8 +46,8 @@ netio/tcp:
 netio/flow:
 netio/peer:          netio/tcp replicate replicate/cluster
 netio:               replicate/rights netio/identity core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record
-netio/admin:         replicate/health replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
-felix:               replicate/health netio/peer replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
+netio/admin:         affinity/machine replicate/health replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
+felix:               affinity/machine replicate/health netio/peer replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
 client:              netio/flow netio/tcp netio/udp netio/wire wal/record
 client/clienttest:   felix client
 client/interop:
@@ -55,7 +56,8 @@ perf/...:            felix client wal wal/record netio/udp netio/wire perf/...
 cmd/release/monitoring: replicate/health
 cmd/settings:        felix
 cmd/felixd:          felix affinity cmd/settings
-cmd/felix:           replicate/health replicate/cluster replicate/rights replicate/catalog netio/identity felix cmd/settings affinity client perf/load wal netio/wire netio/admin wal/record
+cmd/felix/top:       replicate/health
+cmd/felix:           cmd/felix/top affinity/machine replicate/health replicate/cluster replicate/rights replicate/catalog netio/identity felix cmd/settings affinity client perf/load wal netio/wire netio/admin wal/record
 `
 
 // clockAllowed are the packages that may read a clock. The others are given one.
@@ -169,7 +171,7 @@ func layerProblems(files []source) []string {
 			case spec.Path.Value == `"github.com/quic-go/quic-go"` && f.pkg == "netio" && !f.test && path.Base(f.path) != "quic.go":
 				problems = append(problems, fmt.Sprintf("%s imports quic-go: of netio only quic.go knows it, the others use session and stream", f.path))
 			case !ok || pkg == f.pkg:
-			case strings.HasPrefix(pkg, "cmd/") && !(pkg == "cmd/settings" && strings.HasPrefix(f.pkg, "cmd/")):
+			case strings.HasPrefix(pkg, "cmd/") && !(matches("cmd/settings cmd/felix/top", pkg) && strings.HasPrefix(f.pkg, "cmd/")):
 				problems = append(problems, fmt.Sprintf("%s imports %s: nothing imports a command", f.path, pkg))
 			case !f.test && !matches(allowed, pkg):
 				problems = append(problems, fmt.Sprintf("%s imports %s: %s may import only [%s]", f.path, pkg, f.pkg, strings.Join(strings.Fields(allowed), " ")))

@@ -69,6 +69,7 @@ type Config struct {
 	// Node returns what this broker is.
 	Node          func() Node
 	Cluster       Cluster
+	Doctor        Doctor
 	Configuration Configuration
 	// Backup writes a backup, and reports any failure in the same stream.
 	Backup func(context.Context, io.Writer) error
@@ -200,6 +201,7 @@ func (s *Server) route() {
 	s.serve("POST /v1/cluster/rotate-secret", s.audited("rotate_secret", s.rotateSecret))
 	s.serve("GET /v1/audit", s.listAudit)
 	s.routeSettings()
+	s.routeDoctor()
 	s.routeCluster()
 	s.routeStatus()
 	s.serve("GET /v1/openapi.json", s.openapi)

@@ -9,6 +9,8 @@
 //	GET /ready                 200 or 503, JSON {ready, reasons, warnings}
 //	GET /metrics               Prometheus text
 //	GET /debug/pprof/          profiles
+//	GET /debug/log, /debug/stall?file=F   the last lines of the log; what was kept when a watchdog last fired
+//	GET /v1/machine            checks of the broker's machine, for felix doctor
 //	/v1/tenants[/T]            GET, POST, DELETE
 //	/v1/tenants/T/quota        GET, PUT, DELETE; with what the tenant uses
 //	/v1/tenants/T/rbac/policies, /rbac/groupings   GET, POST, DELETE; all name the rule in their body

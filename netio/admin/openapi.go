@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/affinity/machine"
 	"felix/replicate/catalog"
 	"felix/replicate/cluster"
 	"felix/replicate/health"
@@ -52,6 +53,7 @@ var bodies = map[string]struct {
 	"shard-assignments": {nil, Assignment{}, true},
 	"shard-moves":       {moveRequest{}, Move{}, false},
 	"cluster":           {nil, cluster.Report{}, false},
+	"machine":           {nil, machine.Report{}, false},
 	"lanes":             {nil, Lane{}, false},
 	"commands":          {Command{}, Done{}, false},
 	"recover":           {Command{}, Done{}, false},

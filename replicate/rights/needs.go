@@ -89,6 +89,9 @@ var Routes = map[string]Need{
 	"GET /v1/openapi.json": {},
 	"GET /v1/whoami":       {},
 	"GET /metrics":         {Do: NodeView, On: "cluster"},
+	"GET /v1/machine":      {Do: NodeView, On: "cluster"},
+	"GET /debug/log":       {Do: NodeManage, On: "cluster"},
+	"GET /debug/stall":     {Do: NodeManage, On: "cluster"},
 	"GET /debug/pprof/":    {Do: NodeManage, On: "cluster"}, // profiles cost CPU and show the command line
 	"POST /debug/pprof/":   {Do: NodeManage, On: "cluster"},
 

@@ -1,0 +1,64 @@
+package admin
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"felix/affinity/machine"
+)
+
+// Doctor is what `felix doctor` asks for beyond the status.
+type Doctor struct {
+	// Examine checks the broker's machine. It waits 2 s at most for the disk.
+	Examine func() *machine.Report
+	// RecentLog returns the last lines of the log. Nil means that none are kept.
+	RecentLog func() []byte
+	// StallDir has StallFiles once a watchdog has fired.
+	StallDir string
+}
+
+// StallFiles are what felixd keeps of a stall.
+var StallFiles = []string{"goroutines.txt", "log", "trace"}
+
+func (s *Server) routeDoctor() {
+	s.serve("GET /v1/machine", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, http.StatusOK, s.config.Doctor.Examine())
+	})
+	s.serve("GET /debug/log", s.recentLog)
+	s.serve("GET /debug/stall", s.stallFile)
+}
+
+func (s *Server) recentLog(w http.ResponseWriter, _ *http.Request) {
+	if s.config.Doctor.RecentLog == nil {
+		writeError(w, http.StatusNotFound, "not_found", "this broker is part of another program; read that one's log")
+		return
+	}
+	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	w.Write(s.config.Doctor.RecentLog())
+}
+
+// stallFile answers 204 where there has been no stall.
+func (s *Server) stallFile(w http.ResponseWriter, r *http.Request) {
+	name := r.FormValue("file")
+	if !slices.Contains(StallFiles, name) {
+		writeError(w, http.StatusBadRequest, "invalid_request",
+			fmt.Sprintf("file is %.40q; give one of %s", name, strings.Join(StallFiles, ", ")))
+		return
+	}
+	switch file, err := os.Open(filepath.Join(s.config.Doctor.StallDir, name)); {
+	case errors.Is(err, os.ErrNotExist):
+		w.WriteHeader(http.StatusNoContent)
+	case err != nil:
+		writeError(w, http.StatusInternalServerError, "internal", err.Error())
+	default:
+		defer file.Close()
+		w.Header().Set("Content-Type", "application/octet-stream")
+		io.Copy(w, file)
+	}
+}
