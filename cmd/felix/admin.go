@@ -26,7 +26,7 @@ import (
 // Bounds of a request to the admin listener.
 const (
 	adminTimeout = 10 * time.Second
-	maxAnswer    = 8 << 20 // a page of 1,000 streams is far below
+	maxAnswer    = 256 << 20 // a trace, or the status of 10,000 streams, is far below
 )
 
 // stream is a stream as the admin listener tells it; the order of the fields is that of --output json.
@@ -163,7 +163,8 @@ func (r *refusal) problem(what string) *problem {
 	return p
 }
 
-// do sends one request and reads the answer into out, unless that is nil. The error is a *refusal or a *problem.
+// do sends one request and reads the answer into out, unless that is nil; into a *[]byte as it is.
+// The error is a *refusal or a *problem.
 func (c *adminClient) do(ctx context.Context, method, path string, body, out any) (status int, err error) {
 	if c.err != nil {
 		return 0, c.err
@@ -207,7 +208,9 @@ func (c *adminClient) do(ctx context.Context, method, path string, body, out any
 		}
 		return r.Status, r
 	}
-	if out != nil {
+	if raw, ok := out.(*[]byte); ok {
+		*raw = answer
+	} else if out != nil {
 		if err := json.Unmarshal(answer, out); err != nil {
 			return 0, c.notFelix("its answer to " + path + " is not the JSON of a felix broker")
 		}

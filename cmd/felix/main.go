@@ -41,6 +41,7 @@ type surroundings struct {
 	stdout, stderr io.Writer
 	terminal       bool                                 // stdin and stderr are one: a person can be asked
 	restart        func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
+	systemRoot     string                               // before /proc, /sys and /etc; empty but in tests
 }
 
 // app is one run of the command: its surroundings and the global flags.
@@ -135,7 +136,7 @@ func (a *app) rootCommand() *cobra.Command {
 	root.AddCommand(a.pubCommand(), a.subCommand(), a.requestCommand(), a.serveCommand(), a.streamCommand(), a.groupCommand(), a.consumeCommand(), a.cacheCommand(), a.counterCommand(), a.subscriptionCommand(), a.walCommand(), a.demoCommand(), a.demoWorkerCommand(),
 		a.benchCommand(), a.benchBrokerCommand(), a.versionCommand(), a.contextCommand(), a.loginCommand(), a.whoamiCommand(),
 		a.keyCommand(), a.accessCommand(), a.tenantCommand(), a.issuerCommand(), a.auditCommand(), a.clusterCommand(),
-		a.backupCommand(), a.restoreCommand())
+		a.backupCommand(), a.restoreCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand())
 	a.root = root
 	return root
 }
@@ -152,7 +153,7 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 	}
 	a.tenant = cmp.Or(a.tenant, identity.TenantOf(token))
 	// These need no broker, or start their own: a load is not put on the one of the context by accident.
-	alone := []string{"context", "wal", "version", "demo", "bench", demoWorkerName, benchBrokerName}
+	alone := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerName, benchBrokerName}
 	path := strings.Fields(cmd.CommandPath())
 	if len(path) > 1 && !slices.Contains(alone, path[1]) || cmd.Flags().Changed("context") {
 		err = a.applyContext()

@@ -1,0 +1,145 @@
+package main
+
+import (
+	"archive/tar"
+	"cmp"
+	"compress/gzip"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"felix"
+	"felix/cmd/felix/top"
+	"felix/netio/admin"
+	"felix/replicate/health"
+)
+
+// A bundle is a tar archive in the making. A part that cannot be had does not stop it: a sick broker is its purpose.
+type bundle struct {
+	archive *tar.Writer
+	time    time.Time
+	err     error // the first of the archive
+
+	File    string   `json:"file"`
+	Parts   []string `json:"parts"`
+	Missing []string `json:"missing"` // each with its reason
+}
+
+const bundleReadme = `Made by felix doctor --bundle, version %s. Start with doctor.txt.
+
+It has names of streams, clients, hosts and files, and addresses.
+It has no credentials, payloads or record keys.
+
+*.pprof  go tool pprof FILE
+stall/   what was kept when a watchdog last fired; go tool trace stall/trace
+%s`
+
+// writeBundle writes what somebody needs who is asked for help. It succeeds whatever the problems are.
+func (d *doctor) writeBundle(ctx context.Context) error {
+	file, err := os.OpenFile(d.bundle, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if errors.Is(err, os.ErrExist) {
+		return &problem{exitConflict, "no bundle was written", d.bundle + " exists", "the same command with another file"}
+	} else if err != nil {
+		return err
+	}
+	packed := gzip.NewWriter(file)
+	b := &bundle{archive: tar.NewWriter(packed), time: d.Time, File: d.bundle, Missing: []string{}}
+	var text strings.Builder
+	forgetKeys(&health.Status{Problems: d.Problems})
+	err = top.Terminal{}.Print(&text, d.lines(top.Terminal{})...)
+	b.add("doctor.txt", []byte(text.String()), err)
+	if d.failure == nil {
+		b.askBroker(ctx, d.broker)
+	} else {
+		b.add("all that the broker tells", nil, d.failure)
+		b.readData(d.data)
+	}
+	missing := ""
+	for _, why := range b.Missing {
+		missing += "  without " + health.Plain(why) + "\n"
+	}
+	b.add("README.txt", fmt.Appendf(nil, bundleReadme, felix.Version(), "\n"+missing), nil)
+	if err := cmp.Or(ctx.Err(), b.err, b.archive.Close(), packed.Close(), file.Close()); err != nil {
+		os.Remove(d.bundle)
+		return err
+	}
+	return d.print(b, "wrote %s: %s with names and addresses, and no credentials, payloads or record keys\n%s",
+		d.bundle, count(len(b.Parts), "file"), missing)
+}
+
+// askBroker adds the parts that a running broker has. Two of pprof's are left out on purpose: the command line, and
+// goroutine?debug=2, which prints the arguments of calls.
+func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
+	status, err := c.wholeStatus(ctx, top.Request{})
+	forgetKeys(status)
+	content, _ := json.Marshal(status) // it has come as JSON
+	b.add("status.json", content, err)
+
+	history := func(days int) string { return "/v1/history?from=" + b.time.AddDate(0, 0, -days).Format(time.RFC3339) }
+	parts := [][2]string{
+		{"series.json", fmt.Sprint(history(1), "&points=", health.MaxPoints)},
+		{"problems.json", history(30) + "&points=1&series=problems"},
+		{"settings.json", "/v1/settings"},
+		{"log", "/debug/log"},
+		{"metrics.txt", "/metrics"},
+		{"goroutines.txt", "/debug/pprof/goroutine?debug=1"},
+		{"heap.pprof", "/debug/pprof/heap"},
+		{"cpu.pprof", "/debug/pprof/profile?seconds=2"},
+	}
+	if status.Cluster != "" {
+		parts = append(parts, [2]string{"cluster.json", "/v1/cluster"})
+	}
+	for _, name := range admin.StallFiles {
+		parts = append(parts, [2]string{"stall/" + name, "/debug/stall?file=" + name})
+	}
+	for _, part := range parts {
+		code, err := c.do(ctx, http.MethodGet, part[1], nil, &content)
+		if code != http.StatusNoContent {
+			b.add(part[0], content, err)
+		}
+	}
+}
+
+// readData adds what a broker that does not answer has left in its data directory.
+func (b *bundle) readData(dir string) {
+	if dir == "" {
+		b.add("what is in its data directory", nil, errors.New("give --data DIRECTORY on its machine"))
+		return
+	}
+	for _, name := range admin.StallFiles {
+		if content, err := os.ReadFile(filepath.Join(dir, felix.StallDir, name)); !errors.Is(err, os.ErrNotExist) {
+			b.add("stall/"+name, content, err)
+		}
+	}
+}
+
+// add writes a part, or notes why it is missing.
+func (b *bundle) add(name string, content []byte, missing error) {
+	if missing != nil {
+		b.Missing = append(b.Missing, name+": "+missing.Error())
+		return
+	}
+	header := &tar.Header{Name: "felix-bundle/" + name, Size: int64(len(content)), Mode: 0o600, ModTime: b.time}
+	if b.err = cmp.Or(b.err, b.archive.WriteHeader(header)); b.err == nil {
+		_, b.err = b.archive.Write(content)
+	}
+	b.Parts = append(b.Parts, name)
+}
+
+// forgetKeys removes the record keys, which package health keeps to these two fields.
+func forgetKeys(s *health.Status) {
+	for i := range s.Problems {
+		s.Problems[i].Keys = nil
+	}
+	for _, stream := range s.Streams {
+		for i := range stream.Shards {
+			stream.Shards[i].Keys = nil
+		}
+	}
+}

@@ -1,0 +1,131 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
+
+	"felix/cmd/felix/top"
+	"felix/replicate/catalog"
+	"felix/replicate/health"
+)
+
+type topOptions struct {
+	top.Request
+	at   string
+	once bool
+}
+
+func (a *app) topCommand() *cobra.Command {
+	var o topOptions
+	cmd := verb("top", "Watch problems, streams, subscribers and brokers", 0, func(cmd *cobra.Command, _ []string) error {
+		return a.top(cmd, o)
+	})
+	cmd.Example = "  felix top\n  felix top --at 02:50\n  felix top --once --sort behind -o json"
+	flags := cmd.Flags()
+	flags.BoolVar(&o.once, "once", false, "print the overview and end, as it does without a terminal")
+	flags.StringVar(&o.at, "at", "", "go back to 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")
+	flags.StringVar(&o.Find, "find", "", "only streams and subscribers with this in their name")
+	flags.StringVar(&o.Sort, "sort", "", "order: "+strings.Join(health.Sorts, ", "))
+	return cmd
+}
+
+func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
+	if o.at != "" {
+		o.At, err = parseMoment(o.at, time.Now())
+	}
+	if err := cmp.Or(err, o.Check()); err != nil {
+		return usage(cmd, err.Error())
+	}
+	ctx, c := cmd.Context(), a.adminClient(cmd, reads)
+	if a.asData() {
+		status, err := c.wholeStatus(ctx, o.Request)
+		if err != nil {
+			return err
+		}
+		return a.printData(status)
+	}
+	config := top.Config{Terminal: a.screen(), Name: a.context, Find: o.Find, Sort: o.Sort, At: o.At, Fetch: c.recent}
+	if o.once || config.Width == 0 || !isTerminal(a.stdin) {
+		return top.Once(ctx, config, a.stdout)
+	}
+	return top.Run(ctx, config, a.stdin, a.stdout, a.environ)
+}
+
+// parseMoment reads a time that has passed. A time of day is the last one before now, in UTC like all that top shows.
+func parseMoment(text string, now time.Time) (time.Time, error) {
+	for _, layout := range []string{"15:04", time.TimeOnly} {
+		if t, err := time.Parse(layout, text); err == nil {
+			year, month, day := now.UTC().Date()
+			if t = time.Date(year, month, day, t.Hour(), t.Minute(), t.Second(), 0, time.UTC); t.After(now) {
+				t = t.AddDate(0, 0, -1)
+			}
+			return t, nil
+		}
+	}
+	if t, err := time.Parse(time.RFC3339, text); err == nil && !t.After(now) {
+		return t, nil
+	}
+	if age, ok := parseAge(strings.TrimPrefix(text, "-")); ok && age > 0 && text[0] == '-' {
+		return now.Add(-age), nil
+	}
+	return now, fmt.Errorf("at is %q; give a time that has passed: 02:50 (UTC), -20m or 2026-01-31T02:50:00Z", text)
+}
+
+// screen returns what standard output can show. It asks the kernel and the environment, never the terminal.
+func (a *app) screen() (t top.Terminal) {
+	if f, ok := a.stdout.(*os.File); ok && a.lookup([]string{"TERM"}) != "dumb" {
+		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
+			t.Width, t.Height = cmp.Or(int(size.Col), 80), cmp.Or(int(size.Row), 24) // a serial line has no size
+			t.Colour = a.lookup([]string{"NO_COLOR"}) == ""
+		}
+	}
+	locale := strings.ToLower(a.lookup([]string{"LC_ALL", "LC_CTYPE", "LANG"}))
+	t.ASCII = isTerminal(a.stdout) && !strings.Contains(locale, "utf")
+	return t
+}
+
+func (c *adminClient) status(ctx context.Context, r top.Request) (*health.Status, error) {
+	query := url.Values{
+		"tenant_id": {r.Tenant}, "namespace": {r.Namespace}, "stream": {r.Stream}, "find": {r.Find}, "sort": {r.Sort},
+		"offset": {strconv.Itoa(r.Offset)}, "limit": {strconv.Itoa(r.Limit)},
+	}
+	if !r.At.IsZero() {
+		query.Set("at", r.At.Format(time.RFC3339))
+	}
+	status := new(health.Status)
+	_, err := c.do(ctx, http.MethodGet, "/v1/status?"+query.Encode(), nil, status)
+	return status, err
+}
+
+// wholeStatus reads every page of the streams and subscribers.
+func (c *adminClient) wholeStatus(ctx context.Context, r top.Request) (*health.Status, error) {
+	r.Limit = catalog.MaxPage
+	all, err := c.status(ctx, r)
+	for r.Offset = r.Limit; err == nil && r.Offset < max(all.StreamCount, all.SubscriberCount); r.Offset += r.Limit {
+		var page *health.Status
+		page, err = c.status(ctx, r)
+		all.Streams, all.Subscribers = append(all.Streams, page.Streams...), append(all.Subscribers, page.Subscribers...)
+	}
+	return all, err
+}
+
+// recent returns a status and the minutes before it.
+func (c *adminClient) recent(ctx context.Context, r top.Request) (*health.Status, *health.Span, error) {
+	status, err := c.status(ctx, r)
+	if err != nil {
+		return nil, nil, err
+	}
+	span := new(health.Span)
+	_, err = c.do(ctx, http.MethodGet, "/v1/history?to="+status.Time.UTC().Format(time.RFC3339), nil, span)
+	return status, span, err
+}

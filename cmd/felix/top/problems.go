@@ -1,0 +1,186 @@
+package top
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/charmbracelet/x/ansi"
+
+	"felix/replicate/health"
+)
+
+func colourOf(p *health.Problem) style {
+	if p.Severity == health.ActNow {
+		return red
+	}
+	return amber
+}
+
+// markOf tells the severities apart by shape, too.
+func markOf(p *health.Problem) string {
+	if p.Severity == health.ActNow {
+		return red.of("●") + " "
+	}
+	return amber.of("▲") + " "
+}
+
+// colourFor returns the colour of the gravest problem that has one of the codes and is about an object.
+func (m *model) colourFor(codes []health.Code, about func(*health.Problem) bool) (colour style) {
+	for i := range m.status.Problems {
+		if p := &m.status.Problems[i]; colour != red && slices.Contains(codes, p.Code) && about(p) {
+			colour = colourOf(p)
+		}
+	}
+	return colour
+}
+
+var measurement = regexp.MustCompile(`( -?\d[\d.,]* (%|(ms|s|min|h|d|[KMGT]iB)\b))+`)
+
+// sentence returns the text of a problem with its first measurement in colour.
+func sentence(p *health.Problem) string {
+	text := health.Plain(p.Text)
+	if at := measurement.FindStringIndex(text); at != nil {
+		return text[:at[0]] + colourOf(p).of(text[at[0]:at[1]]) + text[at[1]:]
+	}
+	return text
+}
+
+func period(p *health.Problem, now time.Time) string {
+	if p.Until.IsZero() {
+		return "since " + clock(p.Since, now)
+	}
+	return clock(p.Since, now) + " to " + clock(p.Until, now)
+}
+
+// Describe returns all that is known of a problem. The last line is its command, never wrapped.
+func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
+	about := fmt.Sprintf("%s, %s, %s UTC", p.Code, strings.ReplaceAll(string(p.Severity), "-", " "), period(p, now))
+	if p.Cause != "" {
+		about += "; may come from " + string(p.Cause)
+	}
+	lines := strings.Split(markOf(p)+strings.TrimSpace(strings.Join(t.Wrap(2, sentence(p)), "\n")), "\n")
+	add := func(look style, indent int, text string) {
+		for _, line := range t.Wrap(indent, health.Plain(text)) {
+			lines = append(lines, look.of(line))
+		}
+	}
+	add(quiet, 2, about)
+	add(normal, 2, p.Stake)
+	for _, evidence := range p.Evidence {
+		add(quiet, 2, "- "+evidence)
+	}
+	if len(p.Keys) > 0 {
+		add(normal, 2, "Heaviest keys: "+keysText(p.Keys))
+	}
+	add(normal, 2, p.Advice)
+	return append(lines, spaces(4)+bold.of(health.Plain(p.Command)))
+}
+
+func keysText(keys []health.Key) string {
+	var texts []string
+	for _, k := range keys {
+		texts = append(texts, fmt.Sprintf("%q %s", k.Key, percent(k.Share)))
+	}
+	return strings.Join(texts, ", ")
+}
+
+// ByCode cuts the problems of a status into those of each code.
+func ByCode(problems []health.Problem) (groups [][]health.Problem) {
+	start := 0
+	for i, p := range problems {
+		if i+1 == len(problems) || problems[i+1].Code != p.Code {
+			groups, start = append(groups, problems[start:i+1]), i+1
+		}
+	}
+	return groups
+}
+
+// problemRows returns the problems that each line of the overview stands for: one while they fit, then those of a code,
+// and in the last line all that are left.
+func (m *model) problemRows() [][]health.Problem {
+	room, problems := min(max(m.room()/3, 3), m.room()), m.status.Problems
+	if m.once || len(problems) <= room {
+		return slices.Collect(slices.Chunk(problems, 1))
+	}
+	rows := ByCode(problems)
+	if len(rows) > room {
+		rows = append(rows[:room-1], slices.Concat(rows[room-1:]...))
+	}
+	return rows
+}
+
+// problemLine shows the first of some problems and counts the others. The sentence has the room before time and code.
+func (m *model) problemLine(problems []health.Problem) string {
+	p, mark := &problems[0], markOf(&problems[0])
+	if i := slices.IndexFunc(problems, func(p health.Problem) bool { return p.Severity == health.ActNow }); i >= 0 {
+		mark = markOf(&problems[i])
+	}
+	text, when := mark+sentence(p), period(p, m.status.Time)
+	if others := len(problems) - 1; others > 0 {
+		more := " +" + number(others)
+		if m.Width >= narrow && problems[others].Code == p.Code {
+			more += " like it"
+		} else if m.Width >= narrow {
+			more += " others"
+		}
+		text = cut(text, m.Width-len(more)) + bold.of(more)
+	}
+	if m.once || m.Width >= wide {
+		when = health.Plain(string(p.Code)) + "   " + when
+	}
+	if line := spread(text, quiet.of(when), m.Width); m.once || widthOf(line) <= m.Width {
+		return line
+	}
+	return text
+}
+
+// allClear is the line in the place of the problems. It tells who was woken by one that it has ended.
+func (m *model) allClear() string {
+	switch {
+	case m.status.Past && len(m.status.Figures) == 0:
+		return "No figures of that time: the broker did not run, or does not show them to you."
+	case m.status.Past:
+		return quiet.of("Nothing was wrong.")
+	}
+	for _, p := range m.history.Problems {
+		if !p.Until.IsZero() {
+			return quiet.of("Nothing is wrong. Until " + clock(p.Until, m.status.Time) + ": " + health.Plain(p.Text))
+		}
+	}
+	return quiet.of("Nothing is wrong.")
+}
+
+// openProblem returns the newest words for the problem that was opened, nil when it has ended.
+func (m *model) openProblem() *health.Problem {
+	for i, p := range m.status.Problems {
+		if p.Code == m.problem.Code && p.Subject == m.problem.Subject {
+			return &m.status.Problems[i]
+		}
+	}
+	return nil
+}
+
+// problemText is the page of one problem.
+func (m *model) problemText() []string {
+	p := m.openProblem()
+	if p == nil {
+		return m.Wrap(0, "This has ended: "+health.Plain(m.problem.Text))
+	}
+	lines := m.Describe(p, m.status.Time)
+	lines[len(lines)-1] = "" // a screen has to wrap the command
+	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Plain(p.Command), m.Width, true), "\n") {
+		lines = append(lines, bold.of(line))
+	}
+	if kind := health.KindOf(p.Code); kind != nil {
+		for paragraph := range strings.SplitSeq(kind.Help, "\n\n") {
+			lines = append(lines, "")
+			for _, line := range m.Wrap(2, health.Plain(paragraph)) {
+				lines = append(lines, quiet.of(line))
+			}
+		}
+	}
+	return lines
+}

@@ -1,0 +1,278 @@
+package top
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"felix/replicate/health"
+)
+
+// Widths of terminals from which more columns are shown.
+const (
+	narrow   = 50
+	standard = 72
+	wide     = 110
+	widest   = 150
+)
+
+type codes = []health.Code
+
+// A column is one of figures, or with a negative width one of text.
+type column struct {
+	head  string
+	width int   // with the gap before it
+	from  int   // the narrowest terminal that shows it
+	codes codes // of the problems that colour it
+}
+
+// A table has a name on the left, columns, and a tail of bars or text in the room that is left.
+type table struct {
+	name    column
+	columns []column
+	tail    string
+}
+
+// A row is an object in a table.
+type row struct {
+	name  string
+	cells []string
+	tail  func(width int) string
+	about func(*health.Problem) bool
+}
+
+const (
+	maxNameWidth = 48
+	minTailWidth = 8
+	tailGap      = 3
+)
+
+// nameWidth returns the room for the names of rows. Long ones take it from the tail.
+func (m *model) nameWidth(t *table, rows []row) int {
+	longest, left := t.name.width, m.Width
+	for _, r := range rows {
+		longest = max(longest, widthOf(health.Plain(r.name)))
+	}
+	for _, c := range t.columns {
+		if m.Width >= c.from {
+			left -= max(c.width, -c.width)
+		}
+	}
+	if m.Width >= standard && t.tail != "" {
+		left -= tailGap + minTailWidth
+	}
+	if m.once {
+		return longest
+	}
+	return max(min(longest, left, maxNameWidth), 1)
+}
+
+// draw returns the heading of a table and a line for each row.
+func (m *model) draw(t *table, rows []row, nameWidth int) []string {
+	line := func(r row) string {
+		name := cutMiddle(health.Plain(r.name), nameWidth)
+		text := alignLeft(m.colourFor(t.name.codes, r.about).of(name), nameWidth)
+		for i, c := range t.columns {
+			switch cell := health.Plain(r.cells[i]); {
+			case m.Width < c.from:
+			case c.width < 0:
+				text += "  " + alignLeft(cutMiddle(cell, -c.width-2), -c.width-2)
+			default:
+				text += " " + alignRight(m.colourFor(c.codes, r.about).of(quietUnit(cell)), c.width-1)
+			}
+		}
+		if left := m.Width - widthOf(text) - tailGap; r.tail != nil && (left >= minTailWidth || m.once) {
+			text += spaces(tailGap) + r.tail(max(left, minTailWidth))
+		}
+		return text
+	}
+	head := row{name: t.name.head, tail: func(int) string { return t.tail }, about: anything}
+	for _, c := range t.columns {
+		head.cells = append(head.cells, c.head)
+	}
+	lines := []string{quiet.of(line(head))}
+	for _, r := range rows {
+		lines = append(lines, line(r))
+	}
+	return lines
+}
+
+func anything(*health.Problem) bool { return true }
+
+func ofShard(p *health.Problem, stream health.Name, shard int) bool {
+	return p.Shard != nil && int(*p.Shard) == shard && p.Name == stream
+}
+
+var lagging = codes{health.SubBehind, health.SubLosing}
+
+// The columns of streams and of brokers have the same widths, so that their figures end in one line.
+var trafficColumns = []column{
+	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standard, nil}, {"ACK P99", 9, narrow, nil}, {"BEHIND", 12, 32, lagging},
+	{"STORED", 9, standard, nil}, {"BYTES IN", 12, wide, nil},
+}
+
+func trafficCells(t health.Traffic, more ...string) []string {
+	return append([]string{
+		number(t.In), number(t.Out), duration(t.AckP99), duration(t.Behind), size(t.StoredBytes), size(t.InBytes) + "/s",
+	}, more...)
+}
+
+var streamTable = table{
+	name: column{head: "STREAM", width: 11, codes: codes{health.GroupStuck}}, tail: "BY SHARD",
+	columns: slices.Concat(trafficColumns, []column{
+		{"KEPT", 13, wide, codes{health.SubLosing}}, {"SHARDS", 12, widest, nil}, {"FURTHEST BEHIND", -26, widest, nil},
+	}),
+}
+
+func (m *model) streamRows() (rows []row) {
+	for _, s := range m.status.Streams {
+		kept := "all"
+		switch {
+		case !s.Durable:
+			kept = "in memory"
+		case s.Kept > 0:
+			kept = s.Kept.String()
+		case s.KeptBytes > 0:
+			kept = size(s.KeptBytes * int64(len(s.Shards)))
+		}
+		byShard := func(width int) string {
+			rates := make([]float64, len(s.Shards))
+			for i := range rates {
+				rates[i] = s.Shards[i].In
+			}
+			hot := map[int]style{}
+			for i := range m.status.Problems {
+				if p := &m.status.Problems[i]; p.Code == health.ShardHot && p.Name == s.Name && p.Shard != nil {
+					hot[int(*p.Shard)] = colourOf(p)
+				}
+			}
+			return bars(rates, scaleOf(rates), width, func(i int) style { return hot[i] })
+		}
+		rows = append(rows, row{
+			name: s.Name.String(), cells: trafficCells(s.Traffic, kept, number(len(s.Shards)), s.Furthest), tail: byShard,
+			about: func(p *health.Problem) bool { return p.Name == s.Name },
+		})
+	}
+	return rows
+}
+
+var shardTable = table{
+	name: column{head: "SHARD", width: 5, codes: codes{health.ShardHot}}, tail: "BROKER, HEAVIEST KEYS",
+	columns: slices.Concat(trafficColumns, []column{{"LANE", 6, wide, nil}, {"CORE", 6, wide, nil}}),
+}
+
+func (m *model) shardRows() (rows []row) {
+	at := slices.IndexFunc(m.status.Streams, func(s health.Stream) bool { return s.Name == m.stream })
+	if at < 0 {
+		return nil
+	}
+	for i, s := range m.status.Streams[at].Shards {
+		rows = append(rows, row{
+			name: fmt.Sprint(i), cells: trafficCells(s.Traffic, fmt.Sprint(s.Lane), fmt.Sprint(s.Core)),
+			tail:  func(int) string { return health.Plain(s.Broker + " " + keysText(s.Keys)) },
+			about: func(p *health.Problem) bool { return ofShard(p, m.stream, i) },
+		})
+	}
+	return rows
+}
+
+var subscriberTable = table{
+	name: column{head: "SUBSCRIBER", width: 12, codes: codes{health.GroupStuck}},
+	columns: []column{
+		{"STREAM", -14, narrow, nil}, {"SHARD", 6, narrow, nil}, {"IN/S", 10, standard, nil},
+		{"OUT/S", 10, standard, nil}, {"BEHIND", 12, 0, lagging}, {"RECORDS", 12, 80, nil},
+		{"LOSES IN", 12, wide, codes{health.SubLosing}}, {"DEAD", 8, widest, codes{health.GroupStuck}},
+		{"STATE", -13, wide, nil}, {"BROKER", -16, widest, nil}, {"FROM", -23, widest, nil},
+	},
+}
+
+func (m *model) subscriberRows() (rows []row) {
+	for _, s := range m.status.Subscribers {
+		rows = append(rows, row{
+			name: s.Who, cells: []string{
+				s.Name.String(), fmt.Sprint(s.Shard), number(s.Arrives), number(s.Reads), duration(s.Behind),
+				number(s.LagRecords), duration(s.LosesIn), number(s.DeadLetters), s.State, s.Broker, cmp.Or(s.Peer, "group"),
+			},
+			about: func(p *health.Problem) bool { // two clients can have one name, and the subject ends in the address
+				return p.Subscriber == s.Who && ofShard(p, s.Name, int(s.Shard)) && strings.HasSuffix(p.Subject, s.Peer)
+			},
+		})
+	}
+	return rows
+}
+
+var filling = codes{health.DiskFull, health.DiskFilling}
+
+var brokerTable = table{
+	name: column{head: "BROKER", width: 11, codes: codes{
+		health.NodeGone, health.DiskLost, health.DiskDamaged, health.CoreStalled, health.CPUStarved,
+	}},
+	tail: "BY CORE",
+	columns: []column{
+		{"MEMORY", 10, standard, codes{health.MemoryFull}}, {"DISK", 10, 0, filling},
+		{"SYNC P99", 9, narrow, codes{health.DiskSlow}}, {"CLOCK", 12, 32, codes{health.ClockOff}},
+		{"LEADS", 9, standard, codes{health.LeaderFlaps}}, {"DISK FREE", 12, wide, filling},
+		{"USUAL SYNC", 13, wide, nil}, {"UP", 12, widest, nil}, {"VERSION, ZONE", -26, widest, nil},
+	},
+}
+
+func (m *model) brokerRows() (rows []row) {
+	share := func(part, whole int64) string { return percent(float64(part) / float64(max(whole, 1))) }
+	for _, b := range m.status.Brokers {
+		offset := fmt.Sprintf("%+.1f ms", float64(b.Clock)*1000)
+		if max(b.Clock, -b.Clock) >= 1 {
+			offset = b.Clock.String()
+		}
+		r := row{name: b.Name, about: func(p *health.Problem) bool { return p.Broker == b.Name }, cells: []string{
+			share(b.Memory.Bytes, b.Memory.BudgetBytes), share(b.Disk.Bytes-b.Disk.FreeBytes, b.Disk.Bytes),
+			duration(b.Disk.SyncP99), offset, number(b.Leads), size(b.Disk.FreeBytes), duration(b.Disk.UsualSync),
+			duration(b.Up), b.Version + " " + b.Zone,
+		}}
+		if b.Version == "" { // it has not reported
+			r.cells = slices.Repeat([]string{"-"}, len(r.cells))
+		}
+		r.tail = func(width int) string {
+			switch {
+			case b.Away > 0:
+				return "away " + b.Away.String()
+			case b.State != "active":
+				return health.Plain(b.State)
+			}
+			return bars(b.Cores, 1, width, func(i int) style {
+				if b.Cores[i] < slices.Max(b.Cores) {
+					return normal
+				}
+				return m.colourFor(codes{health.CoreHot}, r.about)
+			})
+		}
+		rows = append(rows, r)
+	}
+	return rows
+}
+
+// seriesCodes names the problems that show in a series.
+var seriesCodes = map[string]codes{
+	"ack_p99": {health.DiskSlow, health.MemoryFull}, "behind": lagging, "sync_p99": {health.DiskSlow},
+	"disk_free": filling, "busiest_core": {health.CoreHot}, "starved": {health.CPUStarved},
+	"udp_drops": {health.UDPDrops}, "brokers": {health.NodeGone}, "leaderless": {health.NoMajority},
+}
+
+var figureTable = table{
+	name: column{head: "FIGURE", width: 11}, tail: "15 MINUTES",
+	columns: []column{
+		{"VALUE", 12, 0, slices.Concat(slices.Collect(maps.Values(seriesCodes))...)}, {"USUAL", 12, narrow, nil},
+	},
+}
+
+func (m *model) figureRows() (rows []row) {
+	for _, s := range health.AllSeries {
+		rows = append(rows, row{
+			name: s.Title, cells: []string{figure(m.status.Figures, s), figure(m.status.Usual, s)},
+			tail:  func(width int) string { return m.sparkline(s.Name, width) },
+			about: func(p *health.Problem) bool { return slices.Contains(seriesCodes[s.Name], p.Code) },
+		})
+	}
+	return rows
+}

@@ -1,0 +1,200 @@
+package top
+
+import (
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/charmbracelet/x/ansi"
+	"github.com/dustin/go-humanize"
+
+	"felix/replicate/health"
+)
+
+// A Terminal is what the output can show. The zero value is a file: no size, no colour, UTF-8.
+type Terminal struct {
+	Width, Height int
+	Colour        bool
+	ASCII         bool
+}
+
+// Print writes lines as t can show them.
+func (t Terminal) Print(w io.Writer, lines ...string) error {
+	var text strings.Builder
+	for _, line := range lines {
+		if !t.Colour {
+			line = ansi.Strip(line)
+		}
+		text.WriteString(strings.TrimRight(t.encode(line), " ") + "\n")
+	}
+	_, err := io.WriteString(w, text.String())
+	return err
+}
+
+// The glyphs of the screens, and what stands for each without UTF-8.
+const (
+	levels      = "▁▂▃▄▅▆▇█"
+	glyphs      = levels + "●▲…"
+	asciiGlyphs = "_.:-=+*#" + "!^~"
+)
+
+// encode keeps the width of text.
+func (t Terminal) encode(text string) string {
+	if !t.ASCII {
+		return text
+	}
+	var out strings.Builder
+	for _, r := range text {
+		if r <= unicode.MaxASCII {
+			out.WriteRune(r)
+		} else if i := slices.Index([]rune(glyphs), r); i >= 0 {
+			out.WriteByte(asciiGlyphs[i])
+		} else {
+			out.WriteString(strings.Repeat("?", widthOf(string(r))))
+		}
+	}
+	return out.String()
+}
+
+// Wrap returns text in indented lines that fit. A file gets one line, which grep can find.
+func (t Terminal) Wrap(indent int, text string) (lines []string) {
+	if t.Width > 0 {
+		text = ansi.WrapWc(text, max(min(t.Width, 120)-indent, 8), "")
+	}
+	for line := range strings.Lines(text) {
+		lines = append(lines, spaces(indent)+strings.TrimSuffix(line, "\n"))
+	}
+	return lines
+}
+
+// A style is a parameter of the SGR escape sequence. Styles do not nest.
+type style string
+
+const (
+	normal   style = ""
+	bold     style = "1"
+	quiet    style = "2"
+	selected style = "7"
+	red      style = "31"
+	amber    style = "33"
+)
+
+func (s style) of(text string) string {
+	if s == normal || text == "" {
+		return text
+	}
+	return "\x1b[" + string(s) + "m" + ansi.Strip(text) + "\x1b[m"
+}
+
+func widthOf(text string) int { return ansi.StringWidthWc(text) }
+
+func spaces(n int) string { return strings.Repeat(" ", max(n, 0)) }
+
+func cut(text string, width int) string { return ansi.TruncateWc(text, max(width, 0), "…") }
+
+// cutMiddle shortens a name. Long names mostly differ at their ends.
+func cutMiddle(name string, width int) string {
+	if widthOf(name) <= width {
+		return name
+	}
+	end := ansi.TruncateLeftWc(name, widthOf(name)-width/2, "")
+	return cut(name, width-widthOf(end)) + end
+}
+
+func alignLeft(text string, width int) string {
+	text = cut(text, width)
+	return text + spaces(width-widthOf(text))
+}
+
+func alignRight(text string, width int) string {
+	text = cut(text, width)
+	return spaces(width-widthOf(text)) + text
+}
+
+// spread puts two texts at the ends of a line, two columns apart at least.
+func spread(left, right string, width int) string {
+	return left + spaces(max(width-widthOf(left)-widthOf(right), 2)) + right
+}
+
+// bars draws values from 0 to full, and NaN as a gap. Where they are more than width, a bar is the highest of its
+// neighbours, so that a hot one stays in sight.
+func bars(values []float64, full float64, width int, styleOf func(i int) style) string {
+	var text strings.Builder
+	steps, n := []rune(levels), min(len(values), width)
+	for bar := range n {
+		glyph, look := ' ', quiet
+		for i := bar * len(values) / n; i < (bar+1)*len(values)/n; i++ {
+			if !math.IsNaN(values[i]) {
+				share := min(max(values[i]/max(full, 1e-9), 0), 1)
+				glyph = max(glyph, steps[int(math.Round(share*float64(len(steps)-1)))])
+			}
+			if s := styleOf(i); s != normal {
+				look = s
+			}
+		}
+		text.WriteString(look.of(string(glyph)))
+	}
+	return text.String()
+}
+
+// scaleOf returns the value of a full bar. Even values stand at half height, which keeps the rows apart.
+func scaleOf(values []float64) float64 {
+	known := slices.DeleteFunc(slices.Clone(values), math.IsNaN)
+	if len(known) == 0 {
+		return 0
+	}
+	return max(slices.Max(known), 7.0/3*health.Median(known))
+}
+
+func number[N int | uint32 | uint64 | float64](n N) string {
+	if n < 10 {
+		return humanize.FtoaWithDigits(float64(n), 1)
+	}
+	return humanize.Comma(int64(math.Round(float64(n))))
+}
+
+func size[N int64 | float64](bytes N) string { return humanize.IBytes(uint64(max(bytes, 0))) }
+
+func percent(share float64) string { return fmt.Sprintf("%.0f %%", 100*share) }
+
+// duration writes a time of which 0 means that there is none.
+func duration(s health.Seconds) string {
+	if s == 0 {
+		return "-"
+	}
+	return s.String()
+}
+
+// figure writes the value that figures have for a series.
+func figure(figures health.Figures, s health.Series) string {
+	value, known := figures[s.Name]
+	switch {
+	case !known:
+		return "-"
+	case s.Unit == "seconds":
+		return health.Seconds(value).String()
+	case s.Unit == "share":
+		return percent(value)
+	case strings.HasPrefix(s.Unit, "bytes"):
+		return size(value) + strings.TrimPrefix(s.Unit, "bytes")
+	}
+	return number(value) + s.Unit
+}
+
+// quietUnit dims what follows the last digit of a figure.
+func quietUnit(text string) string {
+	end := strings.LastIndexAny(text, "0123456789") + 1
+	return text[:end] + quiet.of(text[end:])
+}
+
+// clock names a moment to somebody who reads it at now.
+func clock(t, now time.Time) string {
+	if now.Sub(t).Abs() >= 24*time.Hour {
+		return t.UTC().Format("2 Jan 15:04")
+	}
+	return t.UTC().Format("15:04")
+}
