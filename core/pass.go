@@ -2,7 +2,9 @@ package core
 
 // pass is the duty cycle. The caller owns the loop.
 func (l *Loop) pass() {
-	l.now = l.g.cfg.Now()
+	now := l.g.cfg.Now()
+	l.countWork(now)
+	l.now, l.working = now, true
 	l.passCount++
 	l.stats.passes.Store(l.passCount)
 	// Lowered before anything is looked at, so that a wake-up that comes later finds or raises it again.

@@ -5,20 +5,30 @@ import (
 	"time"
 )
 
-// counters are written by the owner of a loop (passes, tasks, progress) or by whoever signals it (wakes),
+// counters are written by the owner of a loop (passes, tasks, progress, worked) or by whoever signals it (wakes),
 // and read from anywhere.
 type counters struct {
 	passes, tasks atomic.Uint64
 	progress      atomic.Int64 // start of the last pass that did something
+	worked        atomic.Int64
 	wakes         atomic.Uint64
+}
+
+// countWork counts the time since the last pass began, once.
+func (l *Loop) countWork(now time.Duration) {
+	if l.working {
+		l.worked, l.working = l.worked+now-l.now, false
+		l.stats.worked.Store(int64(l.worked))
+	}
 }
 
 // LoopStats is a snapshot of a loop's counters for metrics and for the watchdog.
 type LoopStats struct {
 	ID     ID
-	Passes uint64 // begun
-	Tasks  uint64 // run, counted at the end of a pass
-	Wakes  uint64 // signals to the loop's goroutine
+	Passes uint64        // begun
+	Tasks  uint64        // run, counted at the end of a pass
+	Wakes  uint64        // signals to the loop's goroutine
+	Worked time.Duration // in passes; not parked or spinning
 	// LastProgress is the start of the last pass that ran, fired, did or sent anything, on the group's clock.
 	LastProgress time.Duration
 	Inbox        int  // tasks posted and not drained
@@ -33,6 +43,7 @@ func (l *Loop) StatsOffCore() LoopStats {
 		Passes:       l.stats.passes.Load(),
 		Tasks:        l.stats.tasks.Load(),
 		Wakes:        l.stats.wakes.Load(),
+		Worked:       time.Duration(l.stats.worked.Load()),
 		LastProgress: time.Duration(l.stats.progress.Load()),
 		Inbox:        int(l.inbox.length.Load()),
 		Busy:         l.state.Load() != parked,
