@@ -310,7 +310,7 @@ func readReady(t *testing.T, b *Broker) (status int, r admin.Readiness) {
 
 func TestDrain(t *testing.T) {
 	b := mustStart(t, Config{Admin: "127.0.0.1:0"})
-	if status, r := readReady(t, b); status != http.StatusOK || !r.Ready || len(r.Warnings) != 0 {
+	if status, r := readReady(t, b); status != http.StatusOK || !r.Ready || len(r.Problems) != 0 {
 		t.Errorf("before: %d %+v", status, r)
 	}
 	c := mustDial(t, b)
@@ -356,8 +356,8 @@ func TestAnyTokenElsewhereIsTold(t *testing.T) {
 	log := &lockedBuffer{}
 	b := mustStart(t, Config{Listen: "0.0.0.0:0", InsecureOpen: true, Admin: "127.0.0.1:0", Logger: log.logger()})
 	const want = "this broker asks for no token (--insecure-open): whoever reaches 0.0.0.0:"
-	if _, r := readReady(t, b); len(r.Warnings) != 1 || !strings.HasPrefix(r.Warnings[0], want) {
-		t.Errorf("warnings %q", r.Warnings)
+	if _, r := readReady(t, b); len(r.Problems) != 1 || !strings.Contains(r.Problems[0].Text, want) {
+		t.Errorf("problems %+v", r.Problems)
 	}
 	if !strings.Contains(log.String(), want) {
 		t.Errorf("the log does not warn: %s", log)

@@ -16,11 +16,7 @@ import (
 	"felix/netio/admin"
 )
 
-const (
-	rereadInterval = 30 * time.Second
-	// expiryNotice is how long before its end a certificate is warned about.
-	expiryNotice = 14 * 24 * time.Hour
-)
+const rereadInterval = 30 * time.Second
 
 // credentials are the certificates and secrets that a broker is given as files. They are read again every
 // rereadInterval; what cannot be used then leaves what was there, and is warned about.
@@ -183,17 +179,4 @@ func (k *credentials) tlsConfig() *tls.Config {
 		config.ClientAuth = tls.RequestClientCert
 	}
 	return config
-}
-
-// warnings say what an operator has to renew or to repair.
-func (k *credentials) warnings(now time.Time) (list []string) {
-	cert := k.cert.Load()
-	if end := cert.pair.Leaf.NotAfter; end.Sub(now) < expiryNotice {
-		list = append(list, fmt.Sprintf("the certificate %s expires on %s; a new one is taken within %v",
-			cert.file, end.Format(time.DateTime), rereadInterval))
-	}
-	if trouble := k.trouble.Load(); trouble != nil {
-		list = append(list, *trouble+"; the one before is still used")
-	}
-	return list
 }

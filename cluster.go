@@ -266,6 +266,7 @@ func (m *membership) newNode() *cluster.Node {
 		Dir: filepath.Join(b.dir.path, "lanes"), Options: b.store.copyOptions,
 		CopyRate: func() int64 { return b.inForce().Cluster.CopyRate },
 		Rejoin:   c.Cluster.Rejoin, May: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
+		Answer: b.answer,
 		Crowded: func() bool {
 			var disk unix.Statfs_t
 			return unix.Statfs(b.dir.path, &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
@@ -385,14 +386,14 @@ func (m *membership) Bar(tenant, subject string, barred bool) {
 	m.b.sessions.Changed(tenant)
 }
 
-// readiness returns why clients should go to another broker, and what else is wrong in the cluster.
-func (m *membership) readiness() (reasons, warnings []string) {
+// readiness returns why clients should go to another broker.
+func (m *membership) readiness() (reasons []string) {
 	n := m.Node()
 	if n == nil {
-		return nil, nil
+		return nil
 	}
 	if n.Removed() {
-		return []string{"this broker " + cluster.ErrRemoved.Error()}, nil
+		return []string{"this broker " + cluster.ErrRemoved.Error()}
 	}
 	r := n.Report()
 	if !slices.ContainsFunc(r.Lanes, func(l cluster.LaneReport) bool { return l.Leader != "" }) {
@@ -401,7 +402,7 @@ func (m *membership) readiness() (reasons, warnings []string) {
 	if m.stale.Load() {
 		reasons = append(reasons, staleText)
 	}
-	return reasons, r.Troubles
+	return reasons
 }
 
 func (m *membership) handOver(ctx context.Context) {

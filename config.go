@@ -231,6 +231,8 @@ type Config struct {
 	LogLevel slog.Level
 	// Source lets Reload read the configuration again.
 	Source Source
+	// OnStall is called when a core or a disk is found standing still. It must not block. Nil means nothing.
+	OnStall func()
 	// Now is the wall clock, for tests. Nil means the system's. The broker's time starts with it and follows its steps slowly.
 	Now func() time.Time
 }

@@ -14,7 +14,6 @@ import (
 
 	"felix/client"
 	"felix/replicate"
-	"felix/wal"
 )
 
 // TestRestart starts a broker again on its data directory, with other numbers of cores: streams, their settings, records and offsets are
@@ -109,7 +108,7 @@ func TestRestart(t *testing.T) {
 				t.Errorf("a stream of the name of a deleted one: %+v, %v", ack, err)
 			}
 		}
-		if r := b.readiness(); !r.Ready || len(r.Warnings) != 0 {
+		if r := b.readiness(); !r.Ready || len(r.Problems) != 0 {
 			t.Errorf("round %d: %+v", round, r)
 		}
 		c.Close()
@@ -173,7 +172,8 @@ func TestDamagedLogStarts(t *testing.T) {
 	}
 
 	b = mustStart(t, Config{DataDir: dir, Cores: 1})
-	if r := b.readiness(); len(r.Warnings) != 1 || !strings.Contains(r.Warnings[0], "shard 0 of stream default/default/orders offsets [4, 5)") {
+	if r := b.readiness(); len(r.Problems) != 1 ||
+		!strings.Contains(r.Problems[0].Evidence[0], "shard 0 of stream default/default/orders offsets [4, 5)") {
 		t.Errorf("%+v", r)
 	}
 	c = mustDial(t, b)
@@ -238,8 +238,9 @@ func TestDamageUnderABroker(t *testing.T) {
 		now := snapshot{damage: b.snapshot().damage}
 		w.compare(last, now)
 		last = now
-		if list := w.warnings(); len(list) != want || want > 0 && !strings.HasPrefix(list[0], "shard 0 of stream default/default/orders: offsets [1, 2) are damaged") {
-			t.Errorf("%q, want %d", list, want)
+		if list := w.stalls(); len(list) != want ||
+			want > 0 && !strings.HasPrefix(list[0].text, "shard 0 of stream default/default/orders: offsets [1, 2) are damaged") {
+			t.Errorf("%v, want %d", list, want)
 		}
 	}
 	listed(0)
@@ -259,9 +260,6 @@ func TestDamageUnderABroker(t *testing.T) {
 	listed(0)
 	if text := log.String(); strings.Count(text, "are damaged") != 1 || strings.Count(text, "no longer kept") != 1 || w.damages.Load() != 1 {
 		t.Errorf("log: %s", text)
-	}
-	if list := fullDisks([]LaneStats{{ID: 3, Stats: wal.Stats{Full: true}}, {ID: 4}}); len(list) != 1 || !strings.HasPrefix(list[0], "lane 3: the disk is full") {
-		t.Errorf("%q", list)
 	}
 }
 

@@ -87,7 +87,7 @@ func TestFiles(t *testing.T) {
 		if err != nil || ack.Offset < records || ack.Offset > records && lost == 0 {
 			t.Errorf("%+v, %v", ack, err)
 		}
-		warnings := strings.Join(b.readiness().Warnings, "\n")
+		warnings := strings.Join(faultTexts(b), "\n")
 		if lost == 0 && warnings == "" {
 			return "whole"
 		}

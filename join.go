@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -149,6 +150,9 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 	case ticket != "":
 		w.Wait, w.Refusal = d.present(ticket, k.Node, from)
 	}
+	if w.Refusal != "" {
+		d.Denied(from, body)
+	}
 	if w.Wait != "" || w.Refusal != "" {
 		return w
 	}
@@ -168,6 +172,27 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 		}
 	}
 	return w
+}
+
+// Denied implements peer.Door. A member that comes back with an empty disk shows the token that it once joined with.
+// Anybody could say so, hence only the word of its own machine counts, and only while it is away.
+func (d *door) Denied(from string, body []byte) {
+	var k knock
+	n := d.node.Load()
+	if n == nil || json.Unmarshal(body, &k) != nil || k.Node == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	v := n.View()
+	for id := range v.Away {
+		if old := v.Node(id); old.Name == k.Node.Name || old.Addr == k.Node.Addr {
+			hosts, _ := net.DefaultResolver.LookupHost(ctx, advertiseHost(old.Addr)) // else it is only known to be gone
+			if slices.Contains(hosts, advertiseHost(from)) {
+				d.b.monitor.emptied.Store(old.Name, true)
+			}
+		}
+	}
 }
 
 // present binds an invitation to the first key that presents it, and returns why that key is refused or must wait.

@@ -20,6 +20,7 @@ import (
 	"felix/core"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 	"felix/wal"
 )
 
@@ -47,7 +48,7 @@ type store struct {
 	catalog *catalog.Catalog // from settle on
 	lanes   []brokerLane     // by place in the deal to the cores
 	first   []catalog.Lane   // all lanes, when this start has made some that the catalog does not have yet
-	damage  []string         // what recovery could not read back
+	faults  []health.Fault   // what recovery could not read back
 }
 
 // open opens the lanes that the journal names and returns the state of the catalog. The lanes are dealt to the cores in order,
@@ -288,7 +289,7 @@ func (s *store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 	for _, d := range r.Damage {
 		text := d.Text(func(shard uint64) string { return shardName(state, shard) })
 		s.log.Error("log: damage; the shards in it refuse what is lost and serve the rest", "damage", text)
-		s.damage = append(s.damage, "the log is damaged: "+text)
+		s.faults = append(s.faults, health.Fault{Code: health.DiskDamaged, Text: "found by the start: " + text})
 	}
 	s.reportLoss(id, r.Shards, state)
 }
@@ -327,17 +328,6 @@ func (s *store) troubles() []string {
 	for _, lane := range s.opened() {
 		if err := lane.Err(); err != nil {
 			list = append(list, fmt.Sprintf("lane %d: %v", lane.begun.ID, err))
-		}
-	}
-	return list
-}
-
-// fullDisks are the lanes without room for another segment, for /ready.
-func fullDisks(lanes []LaneStats) (list []string) {
-	for _, lane := range lanes {
-		if lane.Full {
-			list = append(list, fmt.Sprintf("lane %d: the disk is full; publishes to durable streams are refused until "+
-				"there is room: free some space, lower retention, or delete records with `felix stream trim`", lane.ID))
 		}
 	}
 	return list

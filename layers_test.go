@@ -38,14 +38,14 @@ replicate/keyed:     wal/record
 replicate/consensus: wal wal/record
 replicate:           core wal fanout replicate/consensus replicate/group replicate/keyed wal/record netio/wire
 replicate/placement: wal replicate replicate/consensus
-replicate/catalog:   replicate/rights core wal fanout replicate replicate/placement wal/record netio/wire
-replicate/cluster:   wal wal/record replicate replicate/catalog replicate/consensus replicate/placement netio/wire
+replicate/catalog:   replicate/health replicate/rights core wal fanout replicate replicate/placement wal/record netio/wire
+replicate/cluster:   replicate/health wal wal/record replicate replicate/catalog replicate/consensus replicate/placement netio/wire
 replicate/health:    replicate/rights
 netio/udp:
 netio/tcp:
 netio/flow:
 netio/peer:          netio/tcp replicate replicate/cluster
-netio:               replicate/rights netio/identity core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record
+netio:               replicate/rights netio/identity core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record replicate/health
 netio/admin:         affinity/machine replicate/health replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
 felix:               affinity/machine replicate/health netio/peer replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
 client:              netio/flow netio/tcp netio/udp netio/wire wal/record

@@ -10,6 +10,7 @@ import (
 
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -143,6 +144,7 @@ func (s *store) reportLoss(id uint64, shards []wal.ShardState, state *catalog.St
 	if more := len(names) - named; more > 0 {
 		names = append(names[:named], fmt.Sprintf("%d more", more))
 	}
-	s.damage = append(s.damage, fmt.Sprintf("lane %d was lost, with all records until then of %s; start without "+
-		"accept_lost_lane to end this warning", id, strings.Join(names, ", ")))
+	text := fmt.Sprintf("lane %d was lost, with all records until then of %s; start without "+
+		"accept_lost_lane to end this warning", id, strings.Join(names, ", "))
+	s.faults = append(s.faults, health.Fault{Code: health.DiskLost, Text: text})
 }

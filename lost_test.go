@@ -124,7 +124,7 @@ func TestLostLane(t *testing.T) {
 	}
 
 	b = start(first)
-	if warnings := strings.Join(b.readiness().Warnings, "\n"); !strings.Contains(warnings,
+	if warnings := strings.Join(faultTexts(b), "\n"); !strings.Contains(warnings,
 		fmt.Sprintf("lane 0 was lost, with all records until then of shard %d of stream default/default/orders", gone)) {
 		t.Errorf("/ready warns of %q", warnings)
 	}
@@ -182,7 +182,7 @@ func TestLostLane(t *testing.T) {
 	publish(b)
 	restart(b)
 	b = start("")
-	if warnings := b.readiness().Warnings; len(warnings) > 0 {
+	if warnings := faultTexts(b); len(warnings) > 0 {
 		t.Errorf("/ready warns of %q", warnings)
 	}
 	if lost := b.Stats().Lanes[0].Lost; lost != 1 {

@@ -4,6 +4,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -44,28 +45,12 @@ func availableMemory() int64 {
 // in memory/.../memory.limit_in_bytes, where a number near 2^63 means none.
 func cgroupMemory(root, cgroups string) int64 {
 	limit := int64(math.MaxInt64)
-	look := func(root, group, file string) {
-		for dir := filepath.Clean("/" + group); ; dir = filepath.Dir(dir) {
-			if content, err := os.ReadFile(filepath.Join(root, dir, file)); err == nil {
-				if n, err := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64); err == nil && n > 0 {
-					limit = min(limit, n)
-				}
+	for _, dir := range cgroupDirs(root, cgroups, "memory") {
+		for _, file := range []string{"memory.max", "memory.limit_in_bytes"} {
+			content, _ := os.ReadFile(filepath.Join(dir, file)) // it has one of them at most
+			if n, err := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64); err == nil && n > 0 {
+				limit = min(limit, n)
 			}
-			if dir == "/" {
-				return
-			}
-		}
-	}
-	for line := range strings.Lines(cgroups) {
-		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
-		if len(fields) != 3 {
-			continue
-		}
-		switch {
-		case fields[0] == "0" && fields[1] == "":
-			look(root, fields[2], "memory.max")
-		case strings.Contains(","+fields[1]+",", ",memory,"):
-			look(filepath.Join(root, "memory"), fields[2], "memory.limit_in_bytes")
 		}
 	}
 	const none = 1 << 62 // version 1 writes 2^63 rounded down to a page
@@ -73,4 +58,24 @@ func cgroupMemory(root, cgroups string) int64 {
 		return math.MaxInt64
 	}
 	return limit
+}
+
+// cgroupDirs returns the directories under root of the cgroups that /proc/self/cgroup names for a controller, in either
+// version, and of those above them.
+func cgroupDirs(root, cgroups, controller string) (dirs []string) {
+	for line := range strings.Lines(cgroups) {
+		_, line, _ = strings.Cut(strings.TrimSpace(line), ":")
+		controllers, group, ok := strings.Cut(line, ":")
+		top := root
+		if slices.Contains(strings.Split(controllers, ","), controller) {
+			top = filepath.Join(root, controller)
+		} else if !ok || controllers != "" {
+			continue
+		}
+		for dir := filepath.Clean("/" + group); dir != "/"; dir = filepath.Dir(dir) {
+			dirs = append(dirs, filepath.Join(top, dir))
+		}
+		dirs = append(dirs, top)
+	}
+	return dirs
 }

@@ -1,11 +1,13 @@
 package felix
 
 import (
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/VictoriaMetrics/metrics"
 
+	"felix/replicate"
 	"felix/wal"
 )
 
@@ -42,6 +44,24 @@ type storageMeter struct {
 	appends *metrics.PrometheusHistogram // groups that were only written
 	syncs   *metrics.PrometheusHistogram // groups that were written and synced, and syncs alone
 	now     func() time.Duration         // never goes back
+
+	mu     sync.Mutex
+	recent replicate.Latencies // of syncs, since takeSyncs; guarded by mu
+}
+
+func (m *storageMeter) synced(took time.Duration) {
+	m.syncs.Update(took.Seconds())
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.recent.Add(took)
+}
+
+// takeSyncs returns how long the syncs since the last call have taken.
+func (m *storageMeter) takeSyncs() (syncs replicate.Latencies) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	syncs, m.recent = m.recent, syncs
+	return syncs
 }
 
 func newStorageMeter(set *metrics.Set, now func() time.Duration) *storageMeter {
@@ -67,10 +87,10 @@ type meteredBackend struct {
 func (b *meteredBackend) Write(f wal.File, bufs [][]byte, off int64, sync bool) error {
 	begun := b.meter.now()
 	err := b.Backend.Write(f, bufs, off, sync)
-	if took := (b.meter.now() - begun).Seconds(); sync {
-		b.meter.syncs.Update(took)
+	if took := b.meter.now() - begun; sync {
+		b.meter.synced(took)
 	} else {
-		b.meter.appends.Update(took)
+		b.meter.appends.Update(took.Seconds())
 	}
 	if sync && err == nil {
 		b.unsynced.Store(0)
@@ -90,6 +110,6 @@ func (b *meteredBackend) Sync(f wal.File) error {
 	if err == nil {
 		b.unsynced.Store(0)
 	}
-	b.meter.syncs.Update((b.meter.now() - begun).Seconds())
+	b.meter.synced(b.meter.now() - begun)
 	return err
 }

@@ -12,6 +12,7 @@ import (
 
 	"felix/core"
 	"felix/netio"
+	"felix/replicate/health"
 	"felix/wal"
 )
 
@@ -22,11 +23,12 @@ const watchInterval = 2 * time.Second
 // nothing else about them. A stalled loop is a fault of ours, and what it holds is best seen in a profile of the living
 // process; a lane waits for its disk; a queue for what the publishes in work wait for.
 type watchdog struct {
-	take   func() snapshot
-	checks []func() // called after each snapshot
-	log    *slog.Logger
-	quit   chan struct{}
-	done   chan struct{}
+	take    func() snapshot
+	onStall func()   // see Config.OnStall
+	checks  []func() // called after each snapshot
+	log     *slog.Logger
+	quit    chan struct{}
+	done    chan struct{}
 
 	loopStalls, queueStalls, laneStalls atomic.Uint64 // times one was found stalled
 	damages                             atomic.Uint64 // damaged places found
@@ -45,14 +47,18 @@ type snapshot struct {
 
 // A stall is what is logged, and shown by /ready, about something that is stalled.
 type stall struct {
-	text    string
-	serious bool // the broker is not ready while it lasts; otherwise it is a warning
+	text   string
+	code   health.Code // empty where it is no problem by itself
+	lasted time.Duration
 }
 
+// serious reports that the broker is not ready while s lasts.
+func (s stall) serious() bool { return s.code == health.CoreStalled || s.code == health.DiskSlow }
+
 // startWatchdog takes a snapshot every watchInterval and calls the checks after it.
-func startWatchdog(take func() snapshot, log *slog.Logger, checks ...func()) *watchdog {
+func startWatchdog(take func() snapshot, log *slog.Logger, onStall func(), checks ...func()) *watchdog {
 	w := &watchdog{take: take, checks: checks, log: log, quit: make(chan struct{}), done: make(chan struct{}),
-		stalled: map[string]stall{}}
+		stalled: map[string]stall{}, onStall: onStall}
 	go w.run()
 	return w
 }
@@ -83,7 +89,7 @@ func (w *watchdog) compare(before, now snapshot) {
 	defer w.mu.Unlock()
 	for i, s := range now.loops {
 		w.note(fmt.Sprintf("core %d", s.ID), s.StalledSince(before.loops[i]), &w.loopStalls,
-			stall{fmt.Sprintf("core %d is stalled: it has work and does none of it", s.ID), true},
+			stall{code: health.CoreStalled, text: fmt.Sprintf("core %d is stalled: it has work and does none of it", s.ID)},
 			"see", "/debug/pprof/goroutine?debug=2", "inbox", s.Inbox, "rings", s.Rings)
 	}
 	pending := int64(0)
@@ -95,17 +101,18 @@ func (w *watchdog) compare(before, now snapshot) {
 		}
 		w.note(fmt.Sprintf("lane %d", s.ID), s.Failed == nil && s.Pending > 0 && prev.Pending > 0 &&
 			s.Batches == prev.Batches && s.Groups == prev.Groups, &w.laneStalls,
-			stall{fmt.Sprintf("lane %d has records to write and its disk does not answer", s.ID), true},
+			stall{code: health.DiskSlow, text: fmt.Sprintf("lane %d has records to write and its disk does not answer", s.ID)},
 			"pending_bytes", s.Pending, "groups", s.Groups, "backend", s.Backend)
 	}
 	for i, s := range now.queues {
 		// Not serious: a subscriber may hold publishes back for as long as it may.
 		w.note(fmt.Sprintf("queue %d", s.Core), s.StalledSince(before.queues[i]), &w.queueStalls,
-			stall{fmt.Sprintf("%d publishes wait on core %d and none of the %d in work has ended for %v: their shards wait for a disk or for a slow subscriber", s.Waiting, s.Core, s.InUse, watchInterval), false},
+			stall{text: fmt.Sprintf("%d publishes wait on core %d and none of the %d in work has ended for %v: "+
+				"their shards wait for a disk or for a slow subscriber", s.Waiting, s.Core, s.InUse, watchInterval)},
 			"lanes_pending_bytes", pending)
 	}
 	for _, d := range now.damage {
-		w.note(d.Error(), true, &w.damages, stall{strings.TrimPrefix(d.Error(), "wal: "), false})
+		w.note(d.Error(), true, &w.damages, stall{code: health.DiskDamaged, text: strings.TrimPrefix(d.Error(), "wal: ")})
 	}
 	for _, d := range before.damage {
 		if !slices.Contains(now.damage, d) {
@@ -117,12 +124,15 @@ func (w *watchdog) compare(before, now snapshot) {
 
 // note logs once that something is stalled, and once that it has recovered. The caller holds mu.
 func (w *watchdog) note(what string, stalled bool, times *atomic.Uint64, s stall, args ...any) {
-	_, was := w.stalled[what]
+	before, was := w.stalled[what]
+	s.lasted = before.lasted + watchInterval
 	switch {
 	case stalled && !was:
 		times.Add(1)
 		w.log.Error(s.text, args...)
-		w.stalled[what] = s
+		if w.stalled[what] = s; s.serious() && w.onStall != nil {
+			w.onStall()
+		}
 	case stalled:
 		w.stalled[what] = s
 	case was:
@@ -131,22 +141,43 @@ func (w *watchdog) note(what string, stalled bool, times *atomic.Uint64, s stall
 	}
 }
 
-// reasons says why the broker is not ready, and warnings what else is stalled.
-func (w *watchdog) reasons() (list []string)  { return w.texts(true) }
-func (w *watchdog) warnings() (list []string) { return w.texts(false) }
-
-func (w *watchdog) texts(serious bool) (list []string) {
-	if w == nil {
-		return nil
-	}
+// stalls returns those of the last snapshot.
+func (w *watchdog) stalls() (list []stall) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, what := range slices.Sorted(maps.Keys(w.stalled)) {
-		if s := w.stalled[what]; s.serious == serious {
+		list = append(list, w.stalled[what])
+	}
+	return list
+}
+
+// reasons says why the broker is not ready.
+func (w *watchdog) reasons() (list []string) {
+	for _, s := range w.stalls() {
+		if s.serious() {
 			list = append(list, s.text)
 		}
 	}
 	return list
+}
+
+func (w *watchdog) faults() (list []health.Fault) {
+	for _, s := range w.stalls() {
+		if s.code != "" {
+			list = append(list, health.Fault{Code: s.code, Text: s.text})
+		}
+	}
+	return list
+}
+
+// lasted returns how long the oldest stall of a kind has.
+func (w *watchdog) lasted(code health.Code) (d time.Duration) {
+	for _, s := range w.stalls() {
+		if s.code == code {
+			d = max(d, s.lasted)
+		}
+	}
+	return d
 }
 
 // stop ends the watchdog and waits for it. A nil watchdog is one that was never started.

@@ -46,7 +46,7 @@ func (w *subscriberWatch) check() {
 	w.stalled = stalled
 }
 
-// warnings are for /ready: the broker serves others.
+// warnings become faults. The broker serves others, and stays ready.
 func (w *subscriberWatch) warnings() (list []string) {
 	if w == nil {
 		return nil

@@ -35,7 +35,7 @@ func TestWatchdogCallsChecks(t *testing.T) {
 	}
 	defer b.Close()
 	checked := make(chan struct{}, 1)
-	w := startWatchdog(b.snapshot, b.log, func() {
+	w := startWatchdog(b.snapshot, b.log, nil, func() {
 		select {
 		case checked <- struct{}{}:
 		default:

@@ -61,12 +61,9 @@ func TestWatchdog(t *testing.T) {
 			w := &watchdog{log: log.logger(), stalled: map[string]stall{}}
 			listed := func(want int) {
 				t.Helper()
-				list, other := w.reasons(), w.warnings()
-				if !tt.serious {
-					list, other = other, list
-				}
-				if len(list) != want || want > 0 && !strings.HasPrefix(list[0], tt.text) || len(other) != 0 {
-					t.Errorf("listed %q and %q, want %d", list, other, want)
+				list := w.stalls()
+				if len(list) != want || want > 0 && (!strings.HasPrefix(list[0].text, tt.text) || tt.serious != (w.reasons() != nil)) {
+					t.Errorf("listed %v, want %d", list, want)
 				}
 			}
 			w.compare(moving(), later)
@@ -111,7 +108,15 @@ func TestWatchdogSnapshots(t *testing.T) {
 	w := &watchdog{log: b.log, stalled: map[string]stall{}}
 	first.loops, second.loops = nil, nil // which are busy starting, as far as two snapshots at once can say
 	w.compare(first, second)
-	if list := append(w.reasons(), w.warnings()...); len(list) != 0 {
-		t.Errorf("an idle broker: %q", list)
+	if list := w.stalls(); len(list) != 0 {
+		t.Errorf("an idle broker: %v", list)
 	}
+}
+
+// faultTexts is what the parts of a broker know to be wrong now.
+func faultTexts(b *Broker) (texts []string) {
+	for _, f := range b.faults() {
+		texts = append(texts, f.Text)
+	}
+	return texts
 }

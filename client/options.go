@@ -9,8 +9,11 @@ import (
 	"log/slog"
 	"math"
 	"os"
+	"path/filepath"
 	"slices"
+	"strings"
 	"time"
+	"unicode/utf8"
 
 	"felix/netio/udp"
 	"felix/netio/wire"
@@ -22,6 +25,7 @@ type Option func(*config) error
 // A config is what the options of Dial amount to. It does not change afterwards.
 type config struct {
 	tenant, namespace string
+	name              string
 	token             func(context.Context) (string, error)
 	renews            bool // token may return another one
 	certificate       func(*tls.CertificateRequestInfo) (*tls.Certificate, error)
@@ -84,6 +88,7 @@ func defaultConfig() config {
 	return config{
 		tenant:    "default",
 		namespace: "default",
+		name:      defaultName(),
 		token:     func(context.Context) (string, error) { return "", nil },
 		logger:    slog.New(slog.DiscardHandler),
 		Tuning: Tuning{
@@ -138,6 +143,23 @@ func given(there bool, what string, set func(*config)) Option {
 		set(c)
 		return nil
 	}
+}
+
+// WithName names the client to operators: in `felix top`, the console and the broker's problems. Without it the name
+// is program@host. It has 1 to 1,024 bytes of UTF-8, of which a broker shows 128 characters, and gives no rights.
+func WithName(name string) Option {
+	return func(c *config) error {
+		if c.name = name; name == "" || len(name) > 1024 || !utf8.ValidString(name) {
+			return fmt.Errorf("the client's name is %.40q; give 1 to 1,024 bytes of UTF-8", name)
+		}
+		return nil
+	}
+}
+
+func defaultName() string {
+	program, _ := os.Executable() // a name is no reason to fail
+	host, _ := os.Hostname()
+	return strings.ToValidUTF8(filepath.Base(program)+"@"+host, "")
 }
 
 // WithTenant names the tenant of every request, "default" without it. The token must be for this tenant.

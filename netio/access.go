@@ -11,6 +11,7 @@ import (
 	"felix/netio/wire"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 )
 
@@ -53,7 +54,7 @@ func (st *stream) may(need *rights.Need, on rights.Object) *refusal {
 	if refused != nil {
 		return refused
 	}
-	return st.audited(forbidden(grants.May(*need, on)))
+	return st.audited(forbidden(grants.May(*need, on)), need, on)
 }
 
 // could reports whether the stream's client may do something that it has not asked for.
@@ -70,11 +71,18 @@ func (st *stream) cause() catalog.Cause {
 	}
 }
 
-// audited adds a refusal, if there is one, to the audit trail.
-func (st *stream) audited(r *refusal) *refusal {
-	if r != nil {
-		st.audit(catalog.Event{Tenant: st.tenant, Action: r.code.String(), Reason: r.message})
+// audited adds a refusal, if there is one, to the audit trail and to those of its client. need is nil where no right
+// would help.
+func (st *stream) audited(r *refusal, need *rights.Need, on rights.Object) *refusal {
+	if r == nil {
+		return nil
 	}
+	st.audit(catalog.Event{Tenant: st.tenant, Action: r.code.String(), Reason: r.message})
+	counted := health.Refusal{Tenant: st.tenant, Principal: st.principal, Why: r.message}
+	if need != nil {
+		counted.Action, counted.Object = (need.Do & -need.Do).String(), on.String() // the first, of several
+	}
+	st.countRefusal(counted)
 	return r
 }
 
@@ -96,7 +104,7 @@ func (st *stream) isForeign(tenant []byte) *refusal {
 		return nil
 	}
 	return st.audited(refusef(wire.CodeForbidden, "tenant %q is not the one this stream authenticated for (%q)",
-		brief(tenant), st.tenant))
+		brief(tenant), st.tenant), nil, "")
 }
 
 // renewAfter is how long a connection goes on after the first refusal for an identity that has ended: time for what is
@@ -190,7 +198,7 @@ func (st *stream) find(need *rights.Need, of part, tenant, namespace, name []byt
 		if whole == "" {
 			return nil, invalid("nothing can have the name %s/%s", brief(namespace), brief(name))
 		}
-		return nil, st.audited(refused)
+		return nil, st.audited(refused, need, on)
 	}
 	if !same {
 		found := st.conn.server.names(caches).Resolve(tenant, namespace, name)

@@ -42,14 +42,16 @@ type account struct {
 	connections, subscriptions atomic.Int64          // open ones
 	elsewhere                  atomic.Pointer[Usage] // see others
 
-	streams  int  // open ones; guarded by accounts.mu
-	labelled bool // has a name in Stats; guarded by accounts.mu
+	reported uint64 // see heldBack; guarded by accounts.mu
+	streams  int    // open ones; guarded by accounts.mu
+	labelled bool   // has a name in Stats; guarded by accounts.mu
 }
 
 // tenantCounts are counted from any goroutine.
 type tenantCounts struct {
 	queueRefused, queueShed              atomic.Uint64
 	quotaRefused, quotaWaited, quotaShed atomic.Uint64
+	quotaOther                           atomic.Uint64 // times that another bound than the rate of publishes was met
 }
 
 // TenantStats counts the publishes of a tenant that did not go through at once. All of them rise only.

@@ -8,6 +8,7 @@ import (
 	"felix/netio/identity"
 	"felix/netio/wire"
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 	"felix/wal/record"
 )
@@ -74,6 +75,7 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 		return errEndStream
 	}
 	st.tenant, st.principal, st.caller = auth.TenantID, session.Principal, session.Caller()
+	st.nameClient(auth.ClientName, session.Principal)
 	st.tenantID = record.KeyHash([]byte(auth.TenantID))
 	st.authenticated.Store(true)
 	if st.send == nil {
@@ -126,6 +128,10 @@ func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
 		v := catalog.Event{Cause: st.cause(), Tenant: auth.TenantID, Action: code.String(), Reason: err.Error()}
 		v.Principal = identity.PrincipalOf(err)
 		server.catalog.NoteRepeated(v)
+		if !st.authenticated.Load() {
+			st.nameClient(auth.ClientName, v.Principal)
+		}
+		st.countRefusal(health.Refusal{Tenant: auth.TenantID, Principal: v.Principal, Why: v.Reason})
 		return nil, st.authRefused(code, "%v", err)
 	}
 	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {

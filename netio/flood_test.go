@@ -65,7 +65,7 @@ func firstPackets(t *testing.T, n int) [][]byte {
 	transport := &quic.Transport{Conn: m}
 	defer transport.Close()
 	// One key share, so that the hello fits one packet.
-	config := &tls.Config{ServerName: "localhost", NextProtos: []string{alpn}, CurvePreferences: []tls.CurveID{tls.X25519}}
+	config := &tls.Config{ServerName: "localhost", NextProtos: []string{ALPN}, CurvePreferences: []tls.CurveID{tls.X25519}}
 	packets := make([][]byte, 0, n)
 	seen := map[string]bool{} // by destination connection ID
 	for len(packets) < n {

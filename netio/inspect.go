@@ -67,6 +67,7 @@ type SubscriptionInfo struct {
 
 	SubscriptionID uint64 // on its connection
 	Connection     uint64 // the server's number for the connection
+	Name           string // of the client
 	Peer           string // address of the client
 	Principal      string // of its token; empty when that names nobody
 	Policy         fanout.Policy
@@ -81,6 +82,14 @@ type SubscriptionInfo struct {
 	LagRecords uint64 // from Position to Tail
 	LagBytes   uint64 // the same, by estimate as far as they are not queued
 	Age        time.Duration
+	Taken      uint64        // records
+	Micros     int64         // as replicate.SubscriptionView has it
+	Behind     time.Duration // age of the record at Position; set by Subscriptions
+}
+
+// Compare orders subscriptions as their lists do.
+func (i SubscriptionInfo) Compare(other SubscriptionInfo) int {
+	return compareCursors(i.SubscriptionCursor, other.SubscriptionCursor)
 }
 
 // Subscriptions returns a page of the subscriptions that the query chooses, in order of scope, shard and number; more
@@ -107,7 +116,34 @@ func (s *Server) Subscriptions(ctx context.Context, q SubscriptionQuery) (page [
 	if err != nil {
 		return nil, false, err
 	}
+	for i := range page {
+		sub := &page[i]
+		if sub.LagRecords > 0 && sub.Micros == 0 && ctx.Err() == nil {
+			sub.Micros = subs[i].shard.MicrosOffCore(sub.Position)
+		}
+		if sub.Micros != 0 {
+			sub.Behind = max(s.config.Now().Sub(time.UnixMicro(sub.Micros)), 0)
+		}
+	}
 	return page, more, nil
+}
+
+// EachSubscription calls see for every subscription, in no order, on the caller's goroutine. It waits for the loops, for
+// one task after the other, until ctx ends.
+func (s *Server) EachSubscription(ctx context.Context, see func(*replicate.Shard, SubscriptionInfo)) error {
+	all := s.subscribers.list(func(*subscription) bool { return true })
+	infos := make([]SubscriptionInfo, min(len(all), inspectTask))
+	for subs := range slices.Chunk(all, inspectTask) {
+		if err := s.inspect(ctx, subs, func(i int, now time.Duration, v replicate.SubscriptionView) {
+			infos[i] = subs[i].info(now, v)
+		}); err != nil {
+			return err
+		}
+		for i, sub := range subs {
+			see(sub.shard, infos[i])
+		}
+	}
+	return nil
 }
 
 // chooses is the filter of a query.
@@ -162,8 +198,8 @@ func (sub *subscription) info(now time.Duration, v replicate.SubscriptionView) S
 	return SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
 		SubscriptionID:     sub.ID, Connection: sub.conn.number, Peer: sub.conn.session.RemoteAddr().String(),
-		Principal: sub.client.principal,
-		Policy:    sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
+		Principal: sub.client.principal, Name: sub.client.name, Taken: v.Taken, Micros: v.Micros,
+		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
 		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.since,
 	}
 }

@@ -152,6 +152,7 @@ func (s *Server) checkStored(bounded ...*account) {
 func (t *account) take(open *atomic.Int64, elsewhere, most int64, what string) error {
 	if n := open.Add(1); most > 0 && n+elsewhere > most {
 		open.Add(-1)
+		t.counts.quotaOther.Add(1)
 		return fmt.Errorf("tenant %q has its %d %s; close some, or have its quota raised", t.name, most, what)
 	}
 	return nil
@@ -169,6 +170,7 @@ func (t *account) noRoom(in *replicate.Stream) *refusal {
 	if !in.Config.Durable {
 		return nil
 	}
+	t.counts.quotaOther.Add(1)
 	return &refusal{
 		code: wire.CodeOverloaded, reason: wire.ReasonTenantQuota, retryAfterMillis: diskFullRetryMillis,
 		message: fmt.Sprintf("tenant %q stores the %d bytes that it may; nothing was kept: "+
@@ -177,9 +179,12 @@ func (t *account) noRoom(in *replicate.Stream) *refusal {
 }
 
 // admit waits until the tenant's quota has room for bytes that a subscription is to be sent.
-func (t *account) admit(ctx context.Context, bytes int) {
-	if q := t.reads.Load(); q != nil {
-		q.Pay(ctx, nil, flow.Volume{Bytes: int64(bytes)})
+func (t *account) admit(ctx context.Context, bytes int) { t.payReads(ctx, nil, int64(bytes)) }
+
+func (t *account) payReads(ctx context.Context, stop <-chan struct{}, bytes int64) {
+	if q, v := t.reads.Load(), (flow.Volume{Bytes: bytes}); q != nil && !q.TryPay(v) {
+		t.counts.quotaOther.Add(1)
+		q.Pay(ctx, stop, v)
 	}
 }
 
@@ -237,9 +242,7 @@ func (st *stream) behind() bool {
 // holds no chunk, which is memory that others wait for. A stream that drains goes on at once.
 func (st *stream) throttle() {
 	if n := st.owed.Swap(0); n > 0 {
-		if q := st.account.reads.Load(); q != nil {
-			q.Pay(st.conn.session.Context(), st.stop, flow.Volume{Bytes: n})
-		}
+		st.account.payReads(st.conn.session.Context(), st.stop, n)
 	}
 	if !st.behind() {
 		return

@@ -285,8 +285,8 @@ func TestConnectionFlood(t *testing.T) {
 	waitFor(t, "room", func() bool { return f.server.Stats().Unauthenticated == 0 })
 	f.connect().alive()
 
-	f.server.openTCP.Add(f.server.maxTCP) // as if there were no file left for another one
-	defer f.server.openTCP.Add(-f.server.maxTCP)
+	f.server.openTCP.Add(mostTCP()) // as if there were no file left for another one
+	defer f.server.openTCP.Add(-mostTCP())
 	if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil {
 		defer c.Close()
 		if _, err := c.Read(make([]byte, 1)); err == nil {

@@ -82,7 +82,8 @@ const (
 )
 
 const (
-	alpn = "felix/1"
+	// ALPN names the protocol in a TLS handshake.
+	ALPN = "felix/1"
 
 	// Both ends of the published protocol use these (WIRE section 1.1): an idle connection is noticed within 6 s.
 	idleTimeout = 6 * time.Second
@@ -96,12 +97,12 @@ func (s *Server) tlsConfig() *tls.Config {
 	base.MinVersion = tls.VersionTLS13
 	base.DynamicRecordSizingDisabled = true // over TCP: small records are for browsers, which draw what they have
 	withALPN := base.Clone()
-	withALPN.NextProtos = []string{alpn}
+	withALPN.NextProtos = []string{ALPN}
 	silent := base.Clone()
 	silent.NextProtos = nil
 	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		switch {
-		case slices.Contains(hello.SupportedProtos, alpn):
+		case slices.Contains(hello.SupportedProtos, ALPN):
 			return withALPN, nil
 		case len(hello.SupportedProtos) > 0:
 			return withALPN, nil // crypto/tls answers no_application_protocol

@@ -98,7 +98,8 @@ type StreamConfig struct {
 	FsyncMode         wal.Mode      // of a durable stream: what a record waits for
 	FsyncGiven        bool          // FsyncMode holds. Otherwise the zero value means the broker's default
 	Retention         Retention
-	ReplicationFactor uint32 // recorded; 0 means 1
+	MaxBehind         time.Duration `json:",omitempty"` // how late a subscriber may be before it is a problem; 0 means 1 min
+	ReplicationFactor uint32        // recorded; 0 means 1
 	Consistency       Consistency
 	Delivery          Delivery
 	Region            string // recorded
@@ -110,6 +111,7 @@ type Settings struct {
 	OnSlow    fanout.Policy // holds for subscriptions made from now on
 	FsyncMode wal.Mode      // holds for appends from now on
 	Retention Retention
+	MaxBehind time.Duration `json:",omitempty"`
 
 	DisplayName string `json:",omitempty"`
 	// Consistency and Delivery are names; empty is what the stream was created with.
@@ -118,7 +120,9 @@ type Settings struct {
 
 // Settings returns those that a stream begins with.
 func (c *StreamConfig) Settings() Settings {
-	return Settings{OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, DisplayName: c.DisplayName}
+	return Settings{
+		OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, MaxBehind: c.MaxBehind, DisplayName: c.DisplayName,
+	}
 }
 
 // GroupLimits bounds what consumer groups can make a shard hold. The zero value of each field is its default.

@@ -17,13 +17,14 @@ type SubscriptionView struct {
 	Tail       record.Offset // first offset readers may not see
 	LagRecords uint64        // between Position and Tail
 	LagBytes   uint64        // of these: what is queued; the rest by the mean size of the records in memory
+	Micros     int64         // when the first of them was appended; 0 when only Shard.MicrosOffCore can tell
 }
 
 // Inspect looks at a subscription of the shard. It is for use on the shard's loop and takes well under a microsecond.
 func (s *Shard) Inspect(sub *fanout.Subscription) SubscriptionView {
 	v := SubscriptionView{Stats: sub.Stats(), Tail: s.mayDeliver()}
 	if v.Position < v.Tail {
-		v.LagRecords = uint64(v.Tail - v.Position)
+		v.LagRecords, v.Micros = uint64(v.Tail-v.Position), s.microsOf(v.Position)
 	}
 	v.LagBytes = uint64(max(sub.QueuedBytes(), 0))
 	if v.Next < v.Tail {

@@ -29,6 +29,7 @@ type Shard struct {
 
 	store *keyedStore // of book
 
+	meter   *meter   // nil before the first publish
 	watches *watches // of a cache; nil before the first
 
 	// Attached is what another part keeps with the shard, for use on its loop; nil when there is nothing.

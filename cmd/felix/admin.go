@@ -43,6 +43,7 @@ type stream struct {
 	Routing           string           `json:"routing,omitempty"`
 	OnSlow            string           `json:"on_slow"`
 	FsyncMode         string           `json:"fsync_mode,omitempty"`
+	MaxBehindSeconds  uint32           `json:"max_behind_seconds,omitempty"`
 	Holds             *holding         `json:"holds,omitempty"`
 	ShardHolds        []holding        `json:"shard_holds,omitempty"`
 }

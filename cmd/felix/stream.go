@@ -22,6 +22,7 @@ import (
 
 	"felix/cmd/settings"
 	"felix/netio/admin"
+	"felix/replicate/health"
 )
 
 // onSlow are the words of --on-slow and what the catalog calls them.
@@ -62,7 +63,7 @@ func (a *app) onNamed(noun, use, short string, run func(cmd *cobra.Command, name
 }
 
 // promises are the flags that create and set share: what a stream promises and keeps.
-type promises struct{ fsync, slow, size, age, settled string }
+type promises struct{ fsync, slow, size, age, settled, behind string }
 
 func (p *promises) flags(cmd *cobra.Command) {
 	flags := cmd.Flags()
@@ -70,6 +71,7 @@ func (p *promises) flags(cmd *cobra.Command) {
 	flags.StringVar(&p.slow, "on-slow", "", "a subscriber's queue is full: catch-up, drop, drop-oldest or block (default of a new stream: catch-up, in memory drop)")
 	flags.StringVar(&p.age, "retention", "", "age of the records that are kept, such as 12h or 7d; 0 = as the broker")
 	flags.StringVar(&p.settled, "retention-settled", "", "consumer groups, such as mail,audit: what all of them have finished goes; 0 = none")
+	flags.StringVar(&p.behind, "max-behind", "", "how late a subscriber may be before that is a problem; 0 = 1m")
 	flags.StringVar(&p.size, "retention-bytes", "", "size that each shard keeps, such as 10GiB; 0 = as the broker")
 }
 
@@ -87,6 +89,11 @@ func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*a
 			return usage(cmd, fmt.Sprintf("fsync %q is not one of on_commit, periodic, none", p.fsync))
 		}
 		body["fsync_mode"] = p.fsync
+	}
+	if behind, ok := parseAge(p.behind); ok {
+		body["max_behind_seconds"] = int64(behind.Seconds())
+	} else if p.behind != "" {
+		return usage(cmd, fmt.Sprintf("max-behind %q is not an age in whole seconds; give one such as 30s or 25h", p.behind))
 	}
 	size, err := humanize.ParseBytes(p.size)
 	if err != nil && p.size != "" {
@@ -265,6 +272,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"on slow", onSlowFlag(s.OnSlow)},
 			{"routing", routing(s)},
 			{"retention", retentionText(s)},
+			{"max behind", cmp.Or(health.Seconds(s.MaxBehindSeconds), health.DefaultMaxBehind).String()},
 			{"kind", s.Kind},
 			{"consistency", s.Consistency},
 			{"delivery", s.Delivery},
@@ -312,7 +320,8 @@ func (a *app) streamSetCommand() *cobra.Command {
 	var p promises
 	cmd := a.onStream("set NAME", "Change what a stream promises and keeps", func(cmd *cobra.Command, name string) error {
 		if p == (promises{}) {
-			return usage(cmd, "nothing is to be changed; give --fsync, --on-slow, --retention, --retention-bytes or --retention-settled")
+			return usage(cmd, "nothing is to be changed; give --fsync, --on-slow, --max-behind, --retention, "+
+				"--retention-bytes or --retention-settled")
 		}
 		c := a.adminClient(cmd, writes)
 		body := map[string]any{}
@@ -380,6 +389,8 @@ func (a *app) streamTrimCommand() *cobra.Command {
 			body["before_offset"] = offset
 		} else if age, ok := parseAge(before); ok {
 			body["before_time"] = time.Now().Add(-age)
+		} else if at, err := time.Parse(time.RFC3339, before); err == nil {
+			body["before_time"] = at
 		} else {
 			return usage(cmd, fmt.Sprintf("before %q is neither an offset nor an age in whole seconds; give one such as 120000, 12h or 7d", before))
 		}
@@ -392,7 +403,7 @@ func (a *app) streamTrimCommand() *cobra.Command {
 	cmd.Long = "Trim deletes the records that are older than an age, or those below an offset. Offsets go on counting. In memory some records\n" +
 		"beyond may stay, since those that came together go together."
 	cmd.Example = "  felix stream trim orders --before 7d\n  felix stream trim orders --before 120000 --shard 3"
-	cmd.Flags().StringVar(&before, "before", "", "age such as 12h or 7d, or an offset: what is older goes")
+	cmd.Flags().StringVar(&before, "before", "", "age such as 12h or 7d, a time (RFC 3339), or an offset: what is older goes")
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "only this shard (default all)")
 	return cmd
 }

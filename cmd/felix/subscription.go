@@ -28,6 +28,7 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 		Long: "Ls lists subscriptions, one for each shard that a client reads.\n\n" +
 			"STATE is live (gets records as they come), catching_up (reads the log), blocked (holds publishers back, as the stream asks for),\n" +
 			"blocked_by_peer (the client does not read), joining (the client has not taken the event stream yet) or ended (the rest is on its way).\n" +
+			"BEHIND is the age of the first record that waits for it.\n" +
 			"LAG is what the client has not been sent, SIZE of it an estimate, QUEUE the frames that wait for it, DROPPED the records it lost.",
 		Example:           "  felix subscription ls\n  felix subscription ls orders -o json",
 		Args:              withArgs(0, 1, "the name of a stream, or nothing"),
@@ -54,10 +55,10 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Make one: `felix sub %s`\n", what, c.at, example)
 				return err
 			}
-			head := []string{"STREAM", "SHARD", "CLIENT", "STATE", "ON SLOW", "LAG", "SIZE", "QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
+			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "BEHIND", "LAG", "SIZE", "QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
 			return printList(a, all, head, 2, noHeaders, func(s admin.Subscription) []string {
 				return []string{
-					s.Stream, strconv.Itoa(int(s.Shard)), s.Peer, s.State, onSlowFlag(s.Policy),
+					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, onSlowFlag(s.Policy), s.Behind.String(),
 					humanize.Comma(int64(s.LagRecords)), bytesText(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.Depth, s.Capacity),
 					humanize.Comma(int64(s.Dropped)), durationText(time.Duration(s.AgeMillis) * time.Millisecond),
 					strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),

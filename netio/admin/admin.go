@@ -23,6 +23,7 @@ import (
 	"felix/netio/jwks"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 )
 
@@ -57,7 +58,9 @@ type Config struct {
 	TokenLife time.Duration
 	// Subscriptions lists subscriptions; see netio.Server.Subscriptions.
 	Subscriptions func(context.Context, netio.SubscriptionQuery) (page []netio.SubscriptionInfo, more bool, err error)
-	Health        Health
+	// Live answers /live. It must not block.
+	Live   func() bool
+	Health Health
 	// Readiness answers /ready. It must not block.
 	Readiness func() Readiness
 	// WriteMetrics writes Prometheus text.
@@ -79,9 +82,9 @@ type Config struct {
 
 // Readiness is the answer to /ready.
 type Readiness struct {
-	Ready    bool     `json:"ready"`
-	Reasons  []string `json:"reasons"`  // why not; empty when ready
-	Warnings []string `json:"warnings"` // allowed, and worth knowing
+	Ready    bool             `json:"ready"`
+	Reasons  []string         `json:"reasons"`  // why not; empty when ready
+	Problems []health.Problem `json:"problems"` // of the whole cluster
 }
 
 // Server is the admin listener. Its methods may be called from any goroutine.
@@ -308,27 +311,27 @@ func (s *Server) index(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) live(w http.ResponseWriter, r *http.Request) {
-	writeJSON(w, http.StatusOK, struct {
-		Live bool `json:"live"`
-	}{true})
+	live := s.config.Live()
+	writeJSON(w, statusOf(live), map[string]bool{"live": live})
 }
 
 func (s *Server) ready(w http.ResponseWriter, r *http.Request) {
-	answer := s.config.Readiness()
-	if who := callerOf(r); s.identify(r, who) != nil || who.grants.Rights(rights.Cluster)&rights.NodeView == 0 {
-		answer.Reasons, answer.Warnings = nil, nil // they name streams and addresses
+	answer, who := s.config.Readiness(), callerOf(r)
+	if s.identify(r, who) != nil {
+		who.grants = nil
 	}
-	if answer.Reasons == nil {
-		answer.Reasons = []string{}
+	if answer.Reasons == nil || !health.Operates(who.grants) {
+		answer.Reasons = []string{} // they name files and addresses
 	}
-	if answer.Warnings == nil {
-		answer.Warnings = []string{}
+	answer.Problems = health.ProblemsFor(who.grants, answer.Problems)
+	writeJSON(w, statusOf(answer.Ready), answer)
+}
+
+func statusOf(well bool) int {
+	if well {
+		return http.StatusOK
 	}
-	status := http.StatusOK
-	if !answer.Ready {
-		status = http.StatusServiceUnavailable
-	}
-	writeJSON(w, status, answer)
+	return http.StatusServiceUnavailable
 }
 
 func (s *Server) metrics(w http.ResponseWriter, r *http.Request) {

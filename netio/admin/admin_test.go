@@ -23,6 +23,7 @@ import (
 	"felix/netio/jwks"
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 	"felix/wal"
 )
@@ -99,6 +100,8 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		Subscriptions: func(_ context.Context, q netio.SubscriptionQuery) ([]netio.SubscriptionInfo, bool, error) {
 			return f.subscriptions(q)
 		},
+		Health:       wellness{health.OpenHistory(nil, nil)},
+		Live:         func() bool { return true },
 		Readiness:    func() Readiness { return f.ready },
 		WriteMetrics: func(w io.Writer) { io.WriteString(w, "felix_test 1\n") },
 	})
@@ -176,9 +179,9 @@ func TestHealth(t *testing.T) {
 	f := newFixture(t)
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 	f.want("HEAD", "/live", "", 200, "")
-	f.want("GET", "/ready", "", 200, `{"ready":true,"reasons":[],"warnings":[]}`)
-	f.ready = Readiness{Reasons: []string{"draining"}, Warnings: []string{"auth is any"}}
-	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":["draining"],"warnings":["auth is any"]}`)
+	f.want("GET", "/ready", "", 200, `{"ready":true,"reasons":[],"problems":[]}`)
+	f.ready = Readiness{Reasons: []string{"draining"}}
+	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":["draining"],"problems":[]}`)
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 	f.want("GET", "/metrics", "", 200, "felix_test 1")
 	if status, text := f.do("GET", "/", ""); status != 200 || !strings.Contains(text, "/v1/tenants") {
@@ -353,3 +356,10 @@ func FuzzStreamBody(f *testing.F) {
 		}
 	})
 }
+
+// wellness is the Health of a broker that has nothing to tell.
+type wellness struct{ history *health.History }
+
+func (wellness) Status(context.Context) *health.Status { return health.Merge() }
+func (w wellness) History() *health.History            { return w.history }
+func (wellness) NoteUDP(string, bool)                  {}

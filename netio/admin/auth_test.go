@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"felix/netio/identity"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 )
 
@@ -73,8 +74,9 @@ func TestEveryRouteAsks(t *testing.T) {
 			}
 		}
 	}
-	f.ready = Readiness{Reasons: []string{"lane 1"}, Warnings: []string{"a name"}}
-	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":[],"warnings":[]}`)
+	f.ready = Readiness{Reasons: []string{"lane 1"}, Problems: []health.Problem{{Code: health.DiskFull, Text: "a name"}}}
+	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":[],"problems":[{"code":"disk-full","severity":"",`+
+		`"since":"0001-01-01T00:00:00Z","text":"A disk is full","command":"felix explain disk-full"}]}`)
 	viewer := "Bearer " + f.key("viewer", rights.Rule{Object: "cluster:*", Action: "node.view"})
 	if _, text := f.do("GET", "/ready", "", "Authorization", viewer); !strings.Contains(text, "lane 1") {
 		t.Errorf("/ready for one who may see it: %s", text)

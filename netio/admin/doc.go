@@ -5,8 +5,9 @@
 // metrics to whoever starts it. Nothing on the data path passes here.
 //
 //	GET /                      what is here
-//	GET /live                  200 while the process serves HTTP, draining or not
-//	GET /ready                 200 or 503, JSON {ready, reasons, warnings}
+//	GET /live                  503 only where a restart helps: a core stands still
+//	GET /ready                 503 when clients should go elsewhere; JSON {ready, reasons, problems}
+//	GET /v1/status, /v1/history   problems and figures, now and before; see status.go. POST /v1/udp-trials
 //	GET /metrics               Prometheus text
 //	GET /debug/pprof/          profiles
 //	GET /debug/log, /debug/stall?file=F   the last lines of the log; what was kept when a watchdog last fired

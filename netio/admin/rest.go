@@ -49,8 +49,9 @@ type Stream struct {
 	Region            string     `json:"region,omitempty"`
 	Routing           string     `json:"routing,omitempty"` // jump_hash; absent: modulo
 	OnSlow            string     `json:"on_slow"`
-	FsyncMode         string     `json:"fsync_mode,omitempty"`  // of a durable stream
-	ShedFrames        uint64     `json:"shed_frames,omitempty"` // publishes without ack dropped for want of room since the start, and their records
+	FsyncMode         string     `json:"fsync_mode,omitempty"`         // of a durable stream
+	MaxBehindSeconds  uint32     `json:"max_behind_seconds,omitempty"` // absent: 60
+	ShedFrames        uint64     `json:"shed_frames,omitempty"`        // publishes without ack dropped for want of room since the start, and their records
 	ShedRecords       uint64     `json:"shed_records,omitempty"`
 	Holds             *Holding   `json:"holds,omitempty"`       // answer to GET; absent while the cores have no time to tell
 	ShardHolds        []Holding  `json:"shard_holds,omitempty"` // by shard; in the answer about one stream
@@ -87,6 +88,7 @@ type streamRequest struct {
 	Routing           *string           `json:"routing"`
 	OnSlow            *string           `json:"on_slow"`
 	FsyncMode         *string           `json:"fsync_mode"`
+	MaxBehindSeconds  *uint32           `json:"max_behind_seconds"`
 }
 
 type retentionRequest struct {
@@ -288,6 +290,9 @@ func (b *streamRequest) config() (replicate.StreamConfig, error) {
 	c.Durable = b.Durable != nil && *b.Durable
 	c.FsyncGiven = b.FsyncMode != nil
 	b.parseFsync(bad, c.Durable, &c.FsyncMode)
+	if b.MaxBehindSeconds != nil {
+		c.MaxBehind = time.Duration(*b.MaxBehindSeconds) * time.Second
+	}
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
@@ -326,6 +331,9 @@ func (b *streamRequest) patch(have *replicate.Stream) (catalog.Patch, error) {
 		if fixed != nil {
 			return patch, fixed
 		}
+	}
+	if b.MaxBehindSeconds != nil {
+		patch.MaxBehind = new(time.Duration(*b.MaxBehindSeconds) * time.Second)
 	}
 	if b.Consistency != nil {
 		patch.Consistency = new(replicate.Consistency)
@@ -448,6 +456,7 @@ func streamJSON(s *replicate.Stream) Stream {
 		Durable:           c.Durable,
 		Region:            c.Region,
 		OnSlow:            settings.OnSlow.String(),
+		MaxBehindSeconds:  uint32(settings.MaxBehind / time.Second),
 	}
 	if c.Routing != record.RoutingModulo {
 		answer.Routing = c.Routing.String()

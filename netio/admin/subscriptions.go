@@ -9,6 +9,7 @@ import (
 
 	"felix/netio"
 	"felix/netio/wire"
+	"felix/replicate/health"
 )
 
 // Subscription is the JSON of a subscription. Dropped, position, tail and lag_records count records.
@@ -29,6 +30,9 @@ type Subscription struct {
 	LagRecords     uint64 `json:"lag_records"`
 	LagBytes       uint64 `json:"lag_bytes"` // an estimate
 	AgeMillis      uint64 `json:"age_ms"`
+
+	Name   string         `json:"name"`           // the client's own, else its principal and host
+	Behind health.Seconds `json:"behind_seconds"` // age of the record at position
 }
 
 // listSubscriptions lists those of a namespace, or of one stream, in order of stream, shard and number.
@@ -87,6 +91,7 @@ func subscriptionJSON(i *netio.SubscriptionInfo) Subscription {
 		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID, Connection: i.Connection, Peer: i.Peer,
 		State: i.State, Policy: i.Policy.String(), Depth: i.Depth, Capacity: i.Capacity, Dropped: i.Dropped,
 		Position: uint64(i.Position), Tail: uint64(i.Tail), LagRecords: i.LagRecords, LagBytes: i.LagBytes, AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
+		Name: i.Name, Behind: health.SecondsOf(i.Behind),
 	}
 }
 

@@ -21,6 +21,8 @@ type Door interface {
 	Secret(ticket string) ([]byte, error)
 	// Open answers a caller that has proved the secret and holds the key with the given fingerprint.
 	Open(ctx context.Context, ticket, key, from string, knock []byte) (answer any)
+	// Denied is told of a caller that has proved nothing.
+	Denied(from string, knock []byte)
 }
 
 // A Pass holds the address and credentials for a join request.
@@ -110,6 +112,7 @@ func (m *Mesh) answer(c *tcp.Conn, proved func()) error {
 		reply.Body, err = json.Marshal(m.Door.Open(m.ctx, knock.Ticket, key, c.RemoteAddr().String(), knock.Body))
 	}
 	if err != nil {
+		m.Door.Denied(c.RemoteAddr().String(), knock.Body)
 		reply = envelope{Refusal: err.Error()}
 	}
 	_ = writeJSON(c, reply) // who has gone knocks again

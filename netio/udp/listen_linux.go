@@ -210,6 +210,11 @@ func (c *Conn) grow(which, sysctl string, force, plain, want int, log *slog.Logg
 	}
 }
 
+// GrowReadBuffer asks for a larger receive buffer than the socket has. Stats tells what came of it.
+func (c *Conn) GrowReadBuffer(bytes int) {
+	c.grow("receive", "rmem_max", unix.SO_RCVBUFFORCE, unix.SO_RCVBUF, bytes, slog.New(slog.DiscardHandler))
+}
+
 // control runs f on the descriptor, which stays open meanwhile.
 func (c *Conn) control(f func(fd uintptr) error) error {
 	var err error

@@ -26,8 +26,8 @@ const (
 	// MaxShared is the largest number of sockets on one shared port.
 	MaxShared = 64
 
-	// defaultBufferBytes is asked of the kernel for either direction. quic-go asks for as much.
-	defaultBufferBytes = 7 << 20
+	// DefaultBufferBytes is asked of the kernel for either direction. quic-go asks for as much.
+	DefaultBufferBytes = 7 << 20
 )
 
 // Options are copied by Listen and fixed afterwards.
@@ -52,18 +52,18 @@ type Options struct {
 func (o Options) validate() error {
 	var errs []error
 	if o.ReadBufferBytes < 0 {
-		errs = append(errs, fmt.Errorf("udp: ReadBufferBytes is %d: give a size, or 0 for %d", o.ReadBufferBytes, defaultBufferBytes))
+		errs = append(errs, fmt.Errorf("udp: ReadBufferBytes is %d: give a size, or 0 for %d", o.ReadBufferBytes, DefaultBufferBytes))
 	}
 	if o.WriteBufferBytes < 0 {
-		errs = append(errs, fmt.Errorf("udp: WriteBufferBytes is %d: give a size, or 0 for %d", o.WriteBufferBytes, defaultBufferBytes))
+		errs = append(errs, fmt.Errorf("udp: WriteBufferBytes is %d: give a size, or 0 for %d", o.WriteBufferBytes, DefaultBufferBytes))
 	}
 	return errors.Join(errs...)
 }
 
 // withDefaults fills in the sizes.
 func (o Options) withDefaults() Options {
-	o.ReadBufferBytes = cmp.Or(o.ReadBufferBytes, defaultBufferBytes)
-	o.WriteBufferBytes = cmp.Or(o.WriteBufferBytes, defaultBufferBytes)
+	o.ReadBufferBytes = cmp.Or(o.ReadBufferBytes, DefaultBufferBytes)
+	o.WriteBufferBytes = cmp.Or(o.WriteBufferBytes, DefaultBufferBytes)
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.DiscardHandler)
 	}

@@ -10,6 +10,8 @@ type Auth struct {
 	HasClientFeatures bool
 	// Session is AuthOK.Session of another TCP connection of the same client. Both then count as one client. Empty is absent.
 	Session string
+	// ClientName is what the client calls itself, for operators. Nothing is decided by it. Empty is absent.
+	ClientName string
 }
 
 func (m *Auth) MessageType() string { return TypeAuth }
@@ -19,6 +21,7 @@ func (m *Auth) fields(f *fields) {
 	f.str("token", &m.Token)
 	optNum(f, "client_flags", &m.ClientFlags, &m.HasClientFlags)
 	f.features("client_features", "client_features_hi", &m.ClientFeatures, &m.HasClientFeatures)
+	f.optStr("client_name", &m.ClientName)
 	f.optStr("session", &m.Session)
 }
 

@@ -114,6 +114,7 @@ func settingsOf(cfg *replicate.StreamConfig, s replicate.Settings) map[string]an
 		"shards": cfg.Shards, "durable": cfg.Durable, "on_slow": s.OnSlow.String(), "display_name": s.DisplayName,
 		"max_age_seconds": int64(s.Retention.MaxAge.Seconds()), "max_size_bytes": s.Retention.MaxSizeBytes,
 		"settled": s.Retention.Settled, "consistency": s.Consistency, "delivery": s.Delivery,
+		"max_behind_seconds": int64(s.MaxBehind.Seconds()),
 	}
 	if cfg.Durable {
 		all["fsync_mode"] = s.FsyncMode.String()

@@ -179,6 +179,11 @@ func (c *Catalog) draft(ctx context.Context, decide func() (*entry, error)) (*en
 	if e == nil || err != nil {
 		return nil, err
 	}
+	if layout := c.state.layout; layout != nil && layout.Version < 2 &&
+		(e.Config != nil && e.Config.MaxBehind != 0 || e.Settings != nil && e.Settings.MaxBehind != 0) {
+		return nil, fmt.Errorf("%w: a broker of the cluster does not know max_behind yet; finish the upgrade first",
+			placement.ErrRefused)
+	}
 	e.Revision = c.state.revision + 1
 	// The first identity is audited, too, although it is made while anybody may.
 	if cause, ok := ctx.Value(causeKey{}).(Cause); ok && (c.audits() || e.Op == opAccess && e.Change.Quota == nil) {

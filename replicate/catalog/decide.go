@@ -3,9 +3,11 @@ package catalog
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"felix/fanout"
 	"felix/replicate"
+	"felix/replicate/health"
 	"felix/wal"
 )
 
@@ -218,6 +220,16 @@ func (c *Catalog) roomForStream(cfg *replicate.StreamConfig) error {
 		"delete some, or create this one with fewer shards")
 }
 
+// Limits returns how near the catalog is to its bounds.
+func (c *Catalog) Limits() []health.Limit {
+	n := c.Counts()
+	return []health.Limit{
+		{What: "streams and caches", Used: int64(n.Streams + n.Caches), Most: int64(c.cfg.MaxStreams)},
+		{What: "streams made by first use", Used: int64(n.AutoStreams), Most: int64(c.cfg.MaxAutoStreams)},
+		{What: "shards", Used: int64(n.Shards), Most: int64(c.cfg.MaxAllShards)},
+	}
+}
+
 // withinQuota refuses more than a quota allows; 0 allows any number.
 func withinQuota(what string, want int, quota int64, hint string) error {
 	if quota == 0 || int64(want) <= quota {
@@ -239,6 +251,7 @@ type Patch struct {
 	OnSlow      *fanout.Policy
 	FsyncMode   *wal.Mode // of a durable stream
 	Retention   *replicate.Retention
+	MaxBehind   *time.Duration
 	DisplayName *string // of a cache
 	// Consistency and Delivery are only recorded: they change nothing, alone or in a cluster.
 	Consistency *replicate.Consistency
@@ -262,6 +275,9 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		}
 		if p.Retention != nil {
 			set.Retention = *p.Retention
+		}
+		if p.MaxBehind != nil {
+			set.MaxBehind = *p.MaxBehind
 		}
 		if p.DisplayName != nil {
 			set.DisplayName = *p.DisplayName

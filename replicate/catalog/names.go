@@ -167,6 +167,7 @@ func conflict(object string, have, want replicate.StreamConfig) error {
 		{"consistency", have.Consistency, want.Consistency},
 		{"delivery", have.Delivery, want.Delivery},
 		{"region", have.Region, want.Region},
+		{"max_behind", have.MaxBehind, cmp.Or(want.MaxBehind, have.MaxBehind)},
 		{"display name", have.DisplayName, cmp.Or(want.DisplayName, have.DisplayName)},
 	} {
 		if f.have != f.want {

@@ -100,6 +100,7 @@ func (n *namespace) of(kind replicate.Kind) *table[*stream] {
 func (s *stream) current() replicate.StreamConfig {
 	cfg, set := s.Config, s.Settings()
 	cfg.OnSlow, cfg.FsyncMode, cfg.Retention, cfg.DisplayName = set.OnSlow, set.FsyncMode, set.Retention, set.DisplayName
+	cfg.MaxBehind = set.MaxBehind
 	if set.Consistency != "" {
 		cfg.Consistency, _ = replicate.ParseConsistency(set.Consistency)
 	}

@@ -45,6 +45,7 @@ type request struct {
 	After    *uint64             `json:",omitempty"` // the entries of the catalog behind this revision
 	Recover  *[]string           `json:",omitempty"` // without these nodes
 	Salvage  bool                `json:",omitempty"` // see Node.salvage
+	Inquiry  json.RawMessage     `json:",omitempty"`
 }
 
 type fetch struct {
@@ -205,6 +206,8 @@ func (n *Node) answer(ctx context.Context, r *request) [][]byte {
 		bytes = n.entriesAfter(*r.After)
 	case r.Recover != nil:
 		_, _, err = n.Recover(ctx, *r.Recover, false)
+	case r.Inquiry != nil:
+		result, err = n.Answer(ctx, r.Inquiry)
 	case r.Salvage:
 		result, err = n.salvage(ctx)
 	default:

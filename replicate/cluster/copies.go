@@ -10,6 +10,7 @@ import (
 
 	"felix/replicate"
 	"felix/replicate/consensus"
+	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -115,7 +116,7 @@ func (n *Node) settle(lane *placement.Lane, id uint64, err error) {
 			n.mu.Unlock()
 		}
 	}
-	n.Trouble("the copy of "+lane.Name(), err)
+	n.Trouble(health.DiskDamaged, "the copy of "+lane.Name(), err)
 	n.update(lane.ID, func(h *held) { *h = c })
 }
 
@@ -132,7 +133,7 @@ func (n *Node) close(lane *placement.Lane) error {
 func (n *Node) drop(v *placement.View, lane *placement.Lane) {
 	_ = n.close(lane) // nothing of it is needed
 	if v.Leader(lane).Whole && n.newest(v) == n.Self {
-		n.Trouble("the copy of "+lane.Name(), n.wipe(lane))
+		n.Trouble(health.DiskDamaged, "the copy of "+lane.Name(), n.wipe(lane))
 		n.update(lane.ID, func(c *held) { *c = held{} })
 	}
 }

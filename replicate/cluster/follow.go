@@ -10,6 +10,7 @@ import (
 
 	"felix/replicate"
 	"felix/replicate/consensus"
+	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -64,7 +65,7 @@ func (n *Node) applyAll(entries []byte) (err error) {
 			n.jump.Store(&jump{before, entry})
 		}
 	}
-	n.Trouble("the catalog", err)
+	n.Trouble(health.DiskDamaged, "the catalog", err)
 	n.wakeAll()
 	return err
 }

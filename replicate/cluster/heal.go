@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/replicate"
+	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal"
 )
@@ -72,13 +73,15 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 			if err = log.FillOffCore(piece); errors.Is(err, wal.ErrBusy) {
 				return pause(n.ctx, 10*time.Millisecond)
 			} else if err != nil {
-				n.Trouble("the records of "+lane.Name(), fmt.Errorf("those from %s: %w", v.Name(replicate.NodeOf(id)), err))
+				n.Trouble(health.DiskDamaged, "the records of "+lane.Name(),
+					fmt.Errorf("those from %s: %w", v.Name(replicate.NodeOf(id)), err))
 				nobodyHas = false
 				break
 			}
 			n.fetched.Add(uint64(len(piece)))
 			if rotten && !log.RottenOffCore() {
 				n.damaged.Add(1)
+				n.healed.Store(int64(n.Elapsed()))
 				n.Log.Warn("log: damage that a read has found is healed", "lane", lane.ID, "from", v.Name(replicate.NodeOf(id)))
 			}
 			due := time.Duration(len(piece)) * time.Second / time.Duration(n.CopyRate())
@@ -103,11 +106,14 @@ func (n *Node) noteLacks(lane *placement.Lane, life uint64, lacks []wal.Lack, at
 			c.lacks += uint64(max(k.To, k.From+1) - k.From)
 		}
 	})
-	n.Trouble("the records of "+lane.Name(), nil)
+	n.Trouble(health.DiskDamaged, "the records of "+lane.Name(), nil)
 	if len(lacks) == 0 {
 		n.steering.ring()
 	}
 }
+
+var errNoCopy = errors.New("damaged on every copy; their shards refuse them and serve the rest: restore a backup, or " +
+	"give them up with `felix stream trim`")
 
 // giveUp lets a copy serve without the records that no other copy had at index asOf. The others may have trimmed them
 // by then, so they count as lost only if they are still missing when this copy reaches asOf.
@@ -122,8 +128,8 @@ func (n *Node) giveUp(lane *placement.Lane, life, at, asOf uint64) {
 		}
 	})
 	if lost > 0 {
-		n.Trouble("the records of "+lane.Name(), fmt.Errorf("%d are damaged on every copy; their shards refuse them and "+
-			"serve the rest: restore a backup, or give them up with `felix stream trim`", lost))
+		n.Trouble(health.DiskDamaged, "the records of "+lane.Name(),
+			fmt.Errorf("%d are %w", lost, errNoCopy))
 		n.steering.ring()
 	}
 }

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,6 +13,7 @@ import (
 
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal"
 )
@@ -24,7 +26,9 @@ const CatalogLane = replicate.CatalogLane
 
 // Version is the version of the peer protocol and log contents. A node supports its own and the previous one. New
 // features are used once the layout says that every node supports them.
-const Version = 1
+//
+//	2  streams have max_behind
+const Version = 2
 
 // A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.
 type Network interface {
@@ -58,6 +62,9 @@ type Config struct {
 	// May judges a forwarded request, as replicate.Directory says.
 	May func(caller []byte, of *replicate.Stream, r *replicate.KeyedRequest) bool
 
+	// Answer answers what another node asks with Inquire.
+	Answer func(ctx context.Context, question json.RawMessage) (any, error)
+
 	Now     func() time.Time     // the wall clock
 	Elapsed func() time.Duration // the monotonic one
 	Log     *slog.Logger
@@ -81,14 +88,16 @@ type Node struct {
 
 	stopping, crowded, removed, recovering atomic.Bool
 	impatient                              atomic.Int64 // see awaitNews
+	healed                                 atomic.Int64 // when damage was last
 	jump                                   atomic.Pointer[jump]
 	clients                                atomic.Pointer[[]string]
 	note                                   atomic.Pointer[[]byte]
 
 	mu       sync.Mutex
-	peers    map[NodeID]*peer // this node, too
-	copies   map[uint64]held  // by lane
-	troubles map[string]string
+	peers    map[NodeID]*peer           // this node, too
+	copies   map[uint64]held            // by lane
+	troubles map[string]health.Fault    // by subject
+	leaders  map[uint64]replicate.Route // the last one of each lane
 	began    time.Duration
 	current  time.Duration // when the catalog was last known to lack nothing
 	sick     time.Duration // until when it takes no copy
@@ -104,6 +113,11 @@ type peer struct {
 	heard   time.Duration
 	offset  time.Duration // of its clock from this node's
 	timed   bool          // offset is known
+
+	// These outlast its status.
+	stopped    bool // its last word was that it stops
+	clientAddr string
+	failovers  []time.Duration // see noteFailovers
 }
 
 // An alarm wakes a goroutine. Rings that it has not heard yet count as one.
@@ -119,8 +133,9 @@ func (a alarm) ring() {
 // New has the hosts join the cluster. The catalog has a layout by the time of Start.
 func New(c Config) *Node {
 	n := &Node{
-		Config: c, peers: map[NodeID]*peer{}, copies: map[uint64]held{}, troubles: map[string]string{},
-		began: c.Elapsed(), applying: make(chan struct{}, 1), files: make(chan struct{}, 1),
+		Config: c, peers: map[NodeID]*peer{}, copies: map[uint64]held{}, troubles: map[string]health.Fault{},
+		leaders: map[uint64]replicate.Route{},
+		began:   c.Elapsed(), applying: make(chan struct{}, 1), files: make(chan struct{}, 1),
 		calls: calls{open: map[uint64]call{}, last: c.Process >> 1},
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
@@ -308,7 +323,7 @@ func (n *Node) Connected(id NodeID) {
 
 // Refused records why a connection to a node failed.
 func (n *Node) Refused(id NodeID, why error) {
-	n.Trouble("the node "+n.Catalog.Layout().Name(id), why)
+	n.Trouble(health.PeerRefused, "the node "+n.Catalog.Layout().Name(id), why)
 	if errors.Is(why, ErrRemoved) {
 		n.removed.Store(true)
 		n.keeping.ring()
@@ -329,18 +344,18 @@ func (n *Node) Lost(id NodeID, dead bool) {
 	n.steering.ring()
 }
 
-// Trouble notes what is wrong about a subject, for Report, and logs it when it begins. Nil ends it.
-func (n *Node) Trouble(subject string, err error) {
+// Trouble notes what is wrong about a subject, for Report and Faults, and logs it when it begins. Nil ends it.
+func (n *Node) Trouble(code health.Code, subject string, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if err == nil {
 		delete(n.troubles, subject)
 		return
 	}
-	if n.troubles[subject] == "" && n.ctx.Err() == nil {
+	if n.troubles[subject].Text == "" && n.ctx.Err() == nil {
 		n.Log.Warn("cluster: " + subject + ": " + err.Error())
 	}
-	n.troubles[subject] = subject + ": " + err.Error()
+	n.troubles[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: errors.Is(err, errNoCopy)}
 }
 
 // link is a Node as its hosts see it.

@@ -88,7 +88,10 @@ func (n *Node) Report() *Report {
 	}
 	r.AtRest = r.Next == "" && len(v.Away) == 0
 	n.mu.Lock()
-	r.Troubles = append([]string{}, slices.Sorted(maps.Values(n.troubles))...)
+	r.Troubles = []string{}
+	for _, subject := range slices.Sorted(maps.Keys(n.troubles)) {
+		r.Troubles = append(r.Troubles, n.troubles[subject].Text)
+	}
 	n.mu.Unlock()
 	for _, node := range v.Present() {
 		r.Nodes = append(r.Nodes, reportNode(v, node))

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"felix/replicate"
+	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -69,6 +70,7 @@ func (n *Node) steer() {
 	clock := n.judgeClock(v)
 	mine := n.ownStatus(v, clock)
 	n.mu.Lock()
+	n.noteFailovers(v)
 	copies := maps.Clone(n.copies)
 	var silent []NodeID
 	for id, p := range n.peers {
@@ -133,7 +135,7 @@ func (n *Node) judgeClock(v *placement.View) (verdict clockVerdict) {
 	}
 	unheard := n.Elapsed()-n.began < awayAfter
 	verdict.doubted = !verdict.trusted && (disagree > 0 || unheard)
-	n.Trouble("the clock", trouble)
+	n.Trouble(health.ClockOff, "the clock", trouble)
 	return verdict
 }
 
@@ -355,6 +357,9 @@ func (n *Node) onBeat(from NodeID, f *record.Fields) error {
 		return errNoStatus
 	}
 	p.status, p.note, p.heard = cmp.Or(status, p.status), note, n.Elapsed()
+	if p.stopped = p.status.Shy == ShyStopping; len(p.status.Clients) > 0 {
+		p.clientAddr = p.status.Clients[0]
+	}
 	p.offset, p.timed = sent.Sub(n.Now()), true
 	for id, addr := range addrs {
 		if other := n.peer(id); !n.hears(other) {

@@ -51,11 +51,12 @@ type Copy struct {
 	raft    *raft.RawNode
 	err     error // that has ended it
 
-	log     window
-	hard    raftpb.HardState
-	soft    raft.SoftState
-	members Members
-	changed uint64 // index of the entry that made them
+	log        window
+	hard       raftpb.HardState
+	soft       raft.SoftState
+	campaigned bool // see Status
+	members    Members
+	changed    uint64 // index of the entry that made them
 
 	// Invariant: applied <= stored, applied <= hard.Commit.
 	stored, applied uint64
@@ -272,6 +273,8 @@ func (c *Copy) ready() {
 		rd := c.raft.Ready()
 		if rd.SoftState != nil {
 			c.soft, c.rest = *rd.SoftState, 0
+			// A copy that is handed the lane asks for no pre-vote.
+			c.campaigned = c.soft.RaftState == raft.StatePreCandidate || c.campaigned && c.soft.RaftState != raft.StateFollower
 		}
 		for _, read := range rd.ReadStates {
 			c.confirmed = max(c.confirmed, binary.LittleEndian.Uint64(read.RequestCtx))

@@ -124,12 +124,13 @@ func (c *Copy) Outline() Outline {
 
 // Status is the raft state of a copy.
 type Status struct {
-	ID      uint64
-	Term    wal.Term
-	Last    wal.EntryID
-	Applied uint64
-	Members Members
-	Slow    bool `json:",omitempty"` // it leads, and its disk is behind those of the majority
+	ID         uint64
+	Term       wal.Term
+	Last       wal.EntryID
+	Applied    uint64
+	Members    Members
+	Slow       bool `json:",omitempty"` // it leads, and its disk is behind those of the majority
+	Campaigned bool `json:",omitempty"` // it leads since it missed a leader, and not by a handover
 	// Behind holds, on a leader, the number of committed entries missing from each copy that lags by more than a tick.
 	Behind map[uint64]uint64 `json:",omitempty"`
 }
@@ -141,7 +142,7 @@ func (c *Copy) Status() Status {
 	if c.soft.RaftState != raft.StateLeader {
 		return s
 	}
-	s.Slow, s.Behind = c.lateness >= slowAfter, map[uint64]uint64{}
+	s.Slow, s.Campaigned, s.Behind = c.lateness >= slowAfter, c.campaigned, map[uint64]uint64{}
 	c.raft.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
 		if p.Match < c.commitAtTick {
 			s.Behind[id] = c.hard.Commit - p.Match

@@ -7,6 +7,9 @@ import "time"
 // Interval is the time between two measurements.
 const Interval = 2 * time.Second
 
+// DefaultMaxBehind is how late a subscriber may be where its stream names nothing.
+const DefaultMaxBehind = minute
+
 // A Report is what one broker has measured.
 type Report struct {
 	Broker      Broker
@@ -232,6 +235,20 @@ type Fault struct {
 	Code  Code   `json:"code"`
 	Text  string `json:"text"`
 	Grave bool   `json:"grave,omitempty"` // clients notice it
+}
+
+// Abridge keeps so many faults of each code, and one more that counts the rest.
+func Abridge(faults []Fault, most int) (kept []Fault) {
+	counts, rest := map[Code]int{}, map[Code]int{}
+	for _, f := range faults {
+		if counts[f.Code]++; counts[f.Code] <= most+1 {
+			rest[f.Code], kept = len(kept), append(kept, f)
+			continue
+		}
+		last := &kept[rest[f.Code]]
+		last.Text, last.Grave = number(counts[f.Code]-most)+" more, which the log has", last.Grave || f.Grave
+	}
+	return kept
 }
 
 // A Lane is a replicated lane, as the judging broker sees it.

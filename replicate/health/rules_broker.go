@@ -6,10 +6,13 @@ import (
 )
 
 // noticed makes the rule of a kind that the parts of a broker find themselves.
-func noticed(stake, command string) func(*scan) {
+func noticed(stake, advice, command string) func(*scan) {
 	return eachBroker(func(c *scan, b *Broker) {
 		if texts, _ := c.faults(b); texts != nil {
-			c.raise(Problem{Broker: b.Name, Text: b.Name + ": " + texts[0], Stake: stake, Command: command, Evidence: texts[1:]})
+			c.raise(Problem{
+				Broker: b.Name, Text: b.Name + ": " + texts[0], Evidence: texts[1:],
+				Stake: stake, Advice: advice, Command: command,
+			})
 		}
 	})
 }
@@ -180,7 +183,9 @@ func clientRefused(c *scan, b *Broker) {
 			Stake:  "It does not do its work: " + r.Why + ".",
 			Advice: "Give it a valid key, or stop it. This lists the keys and when they end.", Command: tenant.command("key ls", ""),
 		}
-		if r.Action != "" {
+		if r.Tenant == "" {
+			p.Command = "felix audit"
+		} else if r.Action != "" {
 			p.Advice = "If it should have the right, this prints the command that gives it."
 			p.Command = tenant.command("access why", "", r.Principal, r.Action, r.Object)
 		}

@@ -122,7 +122,7 @@ func subBehind(c *scan, s *Subscriber) {
 	switch {
 	case s.Group:
 		p.Advice = "Start more workers of " + s.Who + ", or restart those that hang."
-		p.Command = s.command("group info", "", s.Stream, s.Who)
+		p.Command = s.command("group describe", "", s.Stream, s.Who)
 	case s.Reads == 0:
 		p.Advice = "The program at " + s.Peer + " hangs or is stopped. Resume or restart it."
 	default:
@@ -161,7 +161,7 @@ func groupStuck(c *scan, s *Subscriber) {
 	case s.ClaimAge > 10*s.ClaimTime:
 		p := s.problem("has held one record for %v on", s.ClaimAge)
 		p.Stake = fmt.Sprintf("A worker extends a claim of %v again and again, and nobody else gets the record.", s.ClaimTime)
-		p.Advice, p.Command = "Restart the worker that hangs.", s.command("group info", "", s.Stream, s.Who)
+		p.Advice, p.Command = "Restart the worker that hangs.", s.command("group describe", "", s.Stream, s.Who)
 		c.raise(p)
 	}
 }

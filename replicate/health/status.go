@@ -41,7 +41,7 @@ const Busiest = 100
 func (r *Report) Brief() *Report {
 	brief, needed := &Report{Broker: r.Broker}, map[Name]bool{}
 	for _, sub := range r.Subscribers {
-		if sub.Behind > sub.MaxBehind/2 || sub.Losing || sub.LosesIn > 0 || sub.NewlyDead > 0 || sub.ClaimAge > 0 {
+		if sub.Behind > sub.MaxBehind/2 || sub.LosesIn > 0 || sub.NewlyDead > 0 || sub.ClaimAge > sub.ClaimTime {
 			brief.Subscribers, needed[sub.Name] = append(brief.Subscribers, sub), true
 		}
 	}
@@ -51,6 +51,15 @@ func (r *Report) Brief() *Report {
 		}
 	}
 	return brief
+}
+
+// Own returns r without the streams of which the broker knows only the name.
+func (r *Report) Own() *Report {
+	own := *r
+	own.Streams = slices.DeleteFunc(slices.Clone(r.Streams), func(s Stream) bool {
+		return s.In == 0 && !slices.ContainsFunc(s.Shards, func(s Shard) bool { return s.Broker != "" })
+	})
+	return &own
 }
 
 // Merge returns the status that the reports of several brokers add up to.

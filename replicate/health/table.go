@@ -154,7 +154,7 @@ acknowledgements do not. A broker follows a step by 1 s in 10 s, so that nothing
 expires early. If the new time is the right one, a restart takes it at once.`,
 }, {
 	Code: PeerRefused, Title: "Two brokers do not accept each other", Severity: Soon,
-	find:   noticed("They exchange no records.", "felix cluster status"),
+	find:   noticed("They exchange no records.", "Do what the refusal says.", "felix cluster status"),
 	Begins: "a connection between brokers is refused, for 6 s", Ends: "they connect", Hold: 6 * time.Second,
 	Causes: []Code{ClockOff}, Cure: "what the refusal says",
 	Help: `Brokers accept only present members of their own cluster, one process for each,
@@ -201,7 +201,8 @@ tls_cert and tls_key every 30 s and on a reload. A certificate that the broker h
 made itself is renewed by a restart.`,
 }, {
 	Code: IssuerDown, Title: "An identity provider does not answer", Severity: Soon,
-	find:   noticed("Tokens that it signs with a new key are refused. API keys work.", "felix issuer ls"),
+	find: noticed("Tokens that it signs with a new key are refused. API keys work.",
+		"Look at the way from the broker to the provider.", "felix issuer ls"),
 	Begins: "its keys cannot be fetched", Ends: "they are", Cure: "`felix issuer test URL`",
 	Help: `The broker goes on with the keys that it has, and tries again by itself. Look at
 DNS, the proxy and the firewall between the broker and the provider.`,
@@ -287,13 +288,14 @@ For a stream that is read in batches: "felix stream set STREAM --max-behind 25h"
 subscriber, and takes more disk. A subscriber that has missed records is told so.`,
 }, {
 	Code: AuditWaiting, Title: "The audit trail is behind", Severity: Soon,
-	find:   noticed("Refusals that wait are lost if the broker stops.", "felix doctor"),
+	find:   noticed("Refusals that wait are lost if the broker stops.", "Cure the other problems.", "felix doctor"),
 	Begins: "events wait for 10 s", Ends: "they are written", Hold: 5 * time.Second,
 	Causes: []Code{DiskDamaged, DiskFull, DiskSlow, NoMajority}, Cure: "cure the problem above it",
 	Help: `The trail is a stream. It needs a disk with room and, in a cluster, a majority.`,
 }, {
 	Code: AccessOpen, Title: "A broker asks for no token", Severity: Soon,
-	find:   noticed("Anybody can read and delete every stream.", "felix key create admin --role admin"),
+	find: noticed("Anybody can read and delete every stream.", "From the first key on every client needs one.",
+		"felix key create admin --role admin"),
 	Begins: "other machines reach a broker with --insecure-open", Ends: "there is an identity",
 	Cure: "`felix key create NAME --role admin`",
 	Help: `From the first key on every client needs one. Take the flag out before the next start.`,
@@ -305,7 +307,8 @@ subscriber, and takes more disk. A subscriber that has missed records is told so
 Upgrade one at a time, and wait for "felix cluster status --wait 10m" in between.`,
 }, {
 	Code: ConfigRefused, Title: "The configuration is not the one in force", Severity: Soon,
-	find:   noticed("It runs as before. Its next start takes the files as they are, or fails.", "felixd config check"),
+	find: noticed("It runs as before. Its next start takes the files as they are, or fails.",
+		"Mend what this names on that machine, or restart for what waits. Then: `felixd reload`.", "felixd config check"),
 	Begins: "a reload has failed, or a change waits for a restart", Ends: "a reload or a restart takes all of it",
 	Cure: "`felixd config check`, then `felixd reload`",
 	Help: `A broken file changes nothing. Mend it now: the next restart may not be planned.`,
