@@ -123,7 +123,7 @@
 //	let a limit reload
 //	    Reloads in its row; its user reads Broker.inForce, or is told by apply in reload.go
 //	add a counter
-//	    the method Metrics of the package that counts: netio/stats.go, wal/stats.go, ...
+//	    the method Metrics of the package that counts (netio/stats.go, ...), and its row in metrics_table.go
 //	add a REST route
 //	    its row in replicate/rights/needs.go, its line in route, netio/admin/admin.go; its function beside its subject
 //	say what a request needs

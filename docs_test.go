@@ -5,12 +5,9 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
-
-	"felix/replicate"
 )
 
 // TestDocuments holds the generated documents against what the code says.
@@ -61,73 +58,6 @@ Where there is no [setting](settings.md), a program that embeds a broker sets th
 		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s |\n", l.What, standard, l.Bounds(), l.AtBound, by)
 	}
 	return b.String()
-}
-
-// metricsDocument lists the metrics of a running broker. Dashboards and alarms are made of their names.
-func metricsDocument(t *testing.T) string {
-	b := mustStart(t, Config{Cores: 1, DataDir: t.TempDir()})
-	ctx := testContext(t)
-	for _, config := range []StreamConfig{{Name: "orders", Durable: true}, {Name: "sessions", Kind: replicate.KindCache}} {
-		if err := b.CreateStream(ctx, config); err != nil {
-			t.Fatal(err)
-		}
-	}
-	orders, err := b.Catalog().Stream(DefaultName, DefaultName, "orders")
-	if err == nil {
-		err = replicate.AskGroupsOffCore(ctx, orders.Shards, []*replicate.GroupRequest{{Op: replicate.GroupSeek, Group: "mail"}})
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	samples := b.samples()
-	for !slices.ContainsFunc(samples, func(s sample) bool { return s.name == "felix_sub_lag_records_max" }) {
-		samples = b.samples() // it is left out when the loops have no time
-	}
-	f := newFleet(t, "a", "b")
-	f.fill(f.dial("a"), 0, 1)
-	f.stop("b")
-	f.await("a stream has trouble", func() bool {
-		return slices.ContainsFunc(f.brokers["a"].samples(), func(s sample) bool {
-			return strings.Contains(s.name, "stream_trouble")
-		})
-	})
-	samples = append(samples, slices.DeleteFunc(f.brokers["a"].samples(), func(s sample) bool {
-		return !strings.HasPrefix(s.name, "felix_cluster_")
-	})...)
-	samples = append(samples,
-		sample{name: appendDuration, help: "how long groups took that were only written"},
-		sample{name: syncDuration, help: "how long groups took that were written and synced, and syncs alone"},
-	)
-	var rows []string
-	// The values of other labels are words of ours.
-	value := regexp.MustCompile(
-		`(core|lane|tenant|namespace|stream|group|cache|shard|version|backend|node|trouble)="[^"]*"`)
-	for _, s := range samples {
-		family, labels, _ := strings.Cut(s.name, "{")
-		if labels != "" {
-			labels = "{" + value.ReplaceAllString(labels, "$1")
-		}
-		kind := "gauge"
-		switch {
-		case family == appendDuration || family == syncDuration:
-			kind = "histogram"
-		case strings.HasSuffix(family, "_total") || strings.HasSuffix(family, "_sum") || strings.HasSuffix(family, "_count"):
-			kind = "counter"
-		}
-		if s.help == "" {
-			t.Errorf("%s has no help", s.name)
-		}
-		rows = append(rows, fmt.Sprintf("| `%s%s` | %s | %s |\n", family, labels, kind, s.help))
-	}
-	slices.Sort(rows)
-	return `# Metrics
-
-` + "`GET /metrics`" + ` on the admin listener answers in Prometheus text. Every name stays: dashboards and alarms are made of them.
-The ` + "`go_`" + ` and ` + "`process_`" + ` metrics of a Go process are there as well.
-
-| metric | kind | what it counts |
-|---|---|---|
-` + strings.Join(slices.Compact(rows), "")
 }
 
 // TestLinks follows every link from one document to another.

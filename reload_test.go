@@ -5,11 +5,13 @@ import (
 	"errors"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"felix/netio/admin"
 	"felix/replicate"
+	"felix/replicate/health"
 )
 
 // sourced returns *c with a Source that reads it again, as a program that embeds a broker could.
@@ -108,11 +110,29 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.limits().Connections == 7 {
 		t.Fatalf("a part is in force: %v", err)
 	}
+	refused := func(text string) {
+		t.Helper()
+		await(t, "a problem with "+text, func() bool {
+			return slices.ContainsFunc(b.Problems(), func(p Problem) bool {
+				return p.Code == health.ConfigRefused && strings.Contains(p.Text, text)
+			})
+		})
+	}
+	refused("admin_key_file")
+	if !strings.Contains(metricsOf(b), `felix_problem{code="config-refused",severity="soon"} 1`) {
+		t.Error("the metrics lack the problem")
+	}
 
 	renew(minAdminKey + 1)
 	mustReload(t, b, "tls_cert", "admin_key_file", "max_client_connections")
 	roundTrip(t, b, "orders", "trusts only the new certificate")
-	if l := b.limits(); l.Connections != 7 || l.Slots == 7 {
-		t.Errorf("in force: %+v", l)
+	if l := b.server.Pressure().Limits[0]; l.Most != 7 || b.limits().Slots == 7 {
+		t.Errorf("in force: %+v of %+v", l, b.limits())
+	}
+	refused("pub_queue_depth waits for a restart")
+
+	config.Limits.Slots = 0
+	if mustReload(t, b); len(b.faults()) > 0 {
+		t.Errorf("all is in force, and %+v", b.faults())
 	}
 }

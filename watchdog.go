@@ -189,12 +189,10 @@ func (w *watchdog) stop() {
 	<-w.done
 }
 
-// metrics calls emit for the stalls found, with the name and the help that users see.
-func (w *watchdog) metrics(emit func(name, help string, value float64)) {
-	emit("felix_core_stalls_total", "times that a core had work and made no progress for 2 s", float64(w.loopStalls.Load()))
-	emit("felix_broker_ingress_stalls_total", "times that publishes waited for a slot and none was freed for 2 s",
-		float64(w.queueStalls.Load()))
-	emit("felix_storage_stalls_total", "times that a lane had records to write and its disk did not answer for 2 s",
-		float64(w.laneStalls.Load()))
-	emit("felix_storage_damage_total", "damaged places of the log that reads have found", float64(w.damages.Load()))
+// metrics calls emit for the stalls found, with the name that users see.
+func (w *watchdog) metrics(emit func(name string, value float64)) {
+	emit("felix_core_stalls_total", float64(w.loopStalls.Load()))
+	emit("felix_broker_ingress_stalls_total", float64(w.queueStalls.Load()))
+	emit("felix_storage_stalls_total", float64(w.laneStalls.Load()))
+	emit("felix_storage_damage_total", float64(w.damages.Load()))
 }

@@ -65,11 +65,11 @@ func (s LoopStats) StalledSince(prev LoopStats) bool {
 	return waits && s.Tasks == prev.Tasks
 }
 
-// Metrics calls emit for each figure of s, with the name and the help that users see.
-func (s LoopStats) Metrics(emit func(name, help string, value float64)) {
-	emit("felix_core_passes_total", "passes of the core's loop", float64(s.Passes))
-	emit("felix_core_tasks_total", "tasks that the loop ran", float64(s.Tasks))
-	emit("felix_core_wakes_total", "signals that woke the loop", float64(s.Wakes))
-	emit("felix_core_inbox", "tasks that wait in the loop's inbox", float64(s.Inbox))
-	emit("felix_core_rings", "tasks on their way from other cores", float64(s.Rings))
+// Metrics calls emit for each figure of s, with the name that users see.
+func (s LoopStats) Metrics(emit func(name string, value float64)) {
+	emit("felix_core_passes_total", float64(s.Passes))
+	emit("felix_core_tasks_total", float64(s.Tasks))
+	emit("felix_core_wakes_total", float64(s.Wakes))
+	emit("felix_core_inbox", float64(s.Inbox))
+	emit("felix_core_rings", float64(s.Rings))
 }

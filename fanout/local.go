@@ -55,16 +55,16 @@ type Counters struct {
 	Lagged          atomic.Uint64 // subscriptions that ended in place of a drop (Subscription.EndOnDrop)
 }
 
-// Metrics calls emit for each counter, with the name and the help that users see.
-func (c *Counters) Metrics(emit func(name, help string, value float64)) {
-	emit("felix_event_frames_sealed_total", "event frames made of appended batches", float64(c.FramesSealed.Load()))
-	emit("felix_event_encodes_total", "event frames encoded: those made, and one for each subscription that starts within a frame", float64(c.Encodes.Load()))
-	emit("felix_sub_queue_enqueued_total", "event frames queued, once for each subscriber", float64(c.FramesDelivered.Load()))
-	emit("felix_sub_queue_dropped_total", "event frames left out for slow subscribers", float64(c.FramesDropped.Load()))
-	emit("felix_sub_records_dropped_total", "records left out for slow subscribers", float64(c.EventsDropped.Load()))
-	emit("felix_sub_stalls_total", "times that a slow subscriber began to hold publishes back (rule block)", float64(c.Stalls.Load()))
-	emit("felix_sub_stalls_expired_total", "times that a slow subscriber held publishes back for as long as it may", float64(c.StallsExpired.Load()))
-	emit("felix_sub_lagged_total", "subscriptions of durable streams that ended in place of a drop; clients go on from the log", float64(c.Lagged.Load()))
+// Metrics calls emit for each counter, with the name that users see.
+func (c *Counters) Metrics(emit func(name string, value float64)) {
+	emit("felix_event_frames_sealed_total", float64(c.FramesSealed.Load()))
+	emit("felix_event_encodes_total", float64(c.Encodes.Load()))
+	emit("felix_sub_queue_enqueued_total", float64(c.FramesDelivered.Load()))
+	emit("felix_sub_queue_dropped_total", float64(c.FramesDropped.Load()))
+	emit("felix_sub_records_dropped_total", float64(c.EventsDropped.Load()))
+	emit("felix_sub_stalls_total", float64(c.Stalls.Load()))
+	emit("felix_sub_stalls_expired_total", float64(c.StallsExpired.Load()))
+	emit("felix_sub_lagged_total", float64(c.Lagged.Load()))
 }
 
 // A Local is what the rings and topics of one core share: limits, counters and the order in which slabs go when memory is short. It is

@@ -223,14 +223,14 @@ func (p *Slabs) Held() int64 { return p.held.Load() }
 // InRings returns the part of Held that rings hold.
 func (p *Slabs) InRings() int64 { return p.rings.Load() }
 
-// Metrics calls emit for what event frames hold, with the name and the help that users see.
-func (p *Slabs) Metrics(emit func(name, help string, value float64)) {
+// Metrics calls emit for what event frames hold, with the name that users see.
+func (p *Slabs) Metrics(emit func(name string, value float64)) {
 	held, rings := float64(p.Held()), float64(p.InRings())
-	emit("felix_event_bytes_held", "memory of event frames, in replay rings and in subscribers' queues", held)
-	emit("felix_replay_ring_bytes", "memory of event frames in replay rings", rings)
-	emit(`felix_memory_bytes{part="rings"}`, "part of the memory held: replay rings", rings)
-	emit(`felix_memory_bytes{part="caches"}`, "part of the memory held: keys of caches, and the values used last", float64(p.Charged()))
-	emit(`felix_memory_bytes{part="queued_frames"}`, "part of the memory held: event frames that only subscribers' queues hold", max(held-rings, 0))
+	emit("felix_event_bytes_held", held)
+	emit("felix_replay_ring_bytes", rings)
+	emit(`felix_memory_bytes{part="rings"}`, rings)
+	emit(`felix_memory_bytes{part="caches"}`, float64(p.Charged()))
+	emit(`felix_memory_bytes{part="queued_frames"}`, max(held-rings, 0))
 }
 
 func classBytes(class int) int { return minSlabBytes << (2 * class) }

@@ -145,136 +145,132 @@ func (s *Server) Queues() []QueueStats {
 	return list
 }
 
-// Metrics calls emit for everything that the server counts, with the name and the help that users see. Samples of one
+// Metrics calls emit for everything that the server counts, with the name that users see. Samples of one
 // name, such as those of each core, add up.
-func (s *Server) Metrics(emit func(name, help string, value float64)) {
-	count := func(name, help string, value uint64) { emit(name, help, float64(value)) }
-	gauge := func(name, help string, value int64) { emit(name, help, float64(max(value, 0))) }
+func (s *Server) Metrics(emit func(name string, value float64)) {
+	count := func(name string, value uint64) { emit(name, float64(value)) }
+	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
 	st, c := s.Stats(), &s.counts
 
-	gauge("felix_quic_connections", "clients; the TCP connections of one count once", st.Connections)
-	gauge("felix_quic_connections_unauthenticated", "connections, TCP included, without an authenticated stream", st.Unauthenticated)
-	gauge("felix_tcp_connections", "open TCP connections", s.openTCP.Load())
+	gauge("felix_quic_connections", st.Connections)
+	gauge("felix_quic_connections_unauthenticated", st.Unauthenticated)
+	gauge("felix_tcp_connections", s.openTCP.Load())
 	for core, n := range st.ConnectionsPerCore {
-		count(fmt.Sprintf(`felix_quic_connections_accepted_total{core="%d"}`, core), "connections accepted, by the core whose socket took them", n)
+		count(fmt.Sprintf(`felix_quic_connections_accepted_total{core="%d"}`, core), n)
 	}
-	const refused = "connections refused in the handshake: "
-	count(`felix_quic_connections_refused_total{reason="limit"}`, refused+"max_client_connections", st.RefusedLimit)
-	count(`felix_quic_connections_refused_total{reason="per_ip"}`, refused+"max_connections_per_ip", st.RefusedPerIP)
-	count(`felix_quic_connections_refused_total{reason="unauthenticated"}`, refused+"too many without an authenticated stream", st.RefusedUnauthenticated)
-	count("felix_quic_retries_total", "handshakes that had to show by a Retry where they come from", st.RetriesAsked)
-	count("felix_quic_auth_timeout_total", "connections closed because no stream of theirs authenticated in time", st.AuthTimeouts)
-	count("felix_auth_refused_total", "streams whose token or tenant was refused", c.authFailures.Load())
-	gauge("felix_quic_streams", "open two-way streams", st.Streams)
-	count("felix_quic_streams_abandoned_total", "streams given up at the end of the broker with publishes that were not answered", st.StreamsAbandoned)
+	count(`felix_quic_connections_refused_total{reason="limit"}`, st.RefusedLimit)
+	count(`felix_quic_connections_refused_total{reason="per_ip"}`, st.RefusedPerIP)
+	count(`felix_quic_connections_refused_total{reason="unauthenticated"}`, st.RefusedUnauthenticated)
+	count("felix_quic_retries_total", st.RetriesAsked)
+	count("felix_quic_auth_timeout_total", st.AuthTimeouts)
+	count("felix_auth_refused_total", c.authFailures.Load())
+	gauge("felix_quic_streams", st.Streams)
+	count("felix_quic_streams_abandoned_total", st.StreamsAbandoned)
 
-	count(`felix_publish_requests_total{result="accepted"}`, "publish frames appended", st.PublishFrames)
-	count(`felix_publish_requests_total{result="ok"}`, "publish frames acknowledged", st.PublishAcked)
-	count(`felix_publish_requests_total{result="error"}`, "publish frames answered with an error", st.PublishRefused)
-	count(`felix_publish_requests_total{result="dropped"}`, "publish frames without ack that were not appended", st.PublishDropped)
-	count("felix_publish_shed_total", "publish frames without ack dropped for want of room (pub_ingress_wait: false)", st.PublishShed)
-	count("felix_publish_records_total", "records appended", st.PublishRecords)
+	count(`felix_publish_requests_total{result="accepted"}`, st.PublishFrames)
+	count(`felix_publish_requests_total{result="ok"}`, st.PublishAcked)
+	count(`felix_publish_requests_total{result="error"}`, st.PublishRefused)
+	count(`felix_publish_requests_total{result="dropped"}`, st.PublishDropped)
+	count("felix_publish_shed_total", st.PublishShed)
+	count("felix_publish_records_total", st.PublishRecords)
 	for _, in := range s.ingress {
-		count("felix_publish_bytes_total", "payload bytes appended", in.seen.publishBytes.Load())
-		count("felix_broker_json_publishes_total", "publish frames in JSON", in.seen.json.Load())
+		count("felix_publish_bytes_total", in.seen.publishBytes.Load())
+		count("felix_broker_json_publishes_total", in.seen.json.Load())
 	}
 	tenants := st.Tenants
 	if n := len(tenants); n == 0 || tenants[n-1].Tenant != OverflowTenant {
 		tenants = append(tenants, TenantStats{Tenant: OverflowTenant}) // so that every series exists from the start
 	}
 	for _, t := range tenants {
-		tenant := func(name, action, help string, value uint64) {
+		tenant := func(name, action string, value uint64) {
 			if value > 0 || t.Tenant == OverflowTenant {
-				count(fmt.Sprintf(`%s{tenant=%q,action=%q}`, name, t.Tenant, action), help, value)
+				count(fmt.Sprintf(`%s{tenant=%q,action=%q}`, name, t.Tenant, action), value)
 			}
 		}
-		tenant("felix_tenant_publish_queue_full_total", "refused", "a tenant's acked publishes refused after waiting for a slot", t.QueueRefused)
-		tenant("felix_tenant_publish_queue_full_total", "dropped", "a tenant's publishes without ack dropped for want of a slot or of bytes", t.QueueShed)
-		tenant("felix_tenant_publish_throttled_total", "refused", "a tenant's acked publishes refused beyond its quota", t.QuotaRefused)
-		tenant("felix_tenant_publish_throttled_total", "waited", "pauses of a tenant's streams for publishes without ack beyond its quota", t.QuotaWaited)
-		tenant("felix_tenant_publish_throttled_total", "dropped", "a tenant's publishes without ack dropped beyond its quota", t.QuotaShed)
+		tenant("felix_tenant_publish_queue_full_total", "refused", t.QueueRefused)
+		tenant("felix_tenant_publish_queue_full_total", "dropped", t.QueueShed)
+		tenant("felix_tenant_publish_throttled_total", "refused", t.QuotaRefused)
+		tenant("felix_tenant_publish_throttled_total", "waited", t.QuotaWaited)
+		tenant("felix_tenant_publish_throttled_total", "dropped", t.QuotaShed)
 	}
-	gauge("felix_inflight_requests", "publish frames in work: slots taken", st.SlotsInUse)
-	gauge("felix_broker_ingress_queue_depth", "publish frames that wait for a slot", st.SlotsWaiting)
-	gauge("felix_broker_ingress_bytes", "publish bytes held", st.IngressBytes)
-	count("felix_broker_ingress_waited_total", "publish frames that waited for a slot and got one", st.WaitersAdmitted)
+	gauge("felix_inflight_requests", st.SlotsInUse)
+	gauge("felix_broker_ingress_queue_depth", st.SlotsWaiting)
+	gauge("felix_broker_ingress_bytes", st.IngressBytes)
+	count("felix_broker_ingress_waited_total", st.WaitersAdmitted)
 	perSlot := 1.0
 	if st.SlotsFreedWhileWaiting > 0 {
 		perSlot = float64(st.WaitersAdmitted) / float64(st.SlotsFreedWhileWaiting)
 	}
-	emit("felix_broker_admissions_per_freed_slot", "publishes admitted for each slot that was freed while some waited; anything but 1 is a fault of the broker", perSlot)
-	const ended = "frames that ended their stream: "
-	count(`felix_frames_refused_total{reason="malformed"}`, ended+"they could not be parsed", st.MalformedFrames)
-	count(`felix_frames_refused_total{reason="unknown_flags"}`, ended+"they had flags that this broker does not know", st.UnknownFlags)
-	count(`felix_frames_refused_total{reason="oversized"}`, ended+"they were too large", st.OversizedFrames)
-	count(`felix_frames_refused_total{reason="slow"}`, ended+"the rest of them did not come in time", st.SlowFrames)
-	count("felix_requests_refused_total", "requests other than publishes refused for their rate", st.RequestsRefused)
-	count("felix_log_lines_suppressed_total", "log lines about clients left out beyond 10 a minute for each cause", st.LogLinesSuppressed)
+	emit("felix_broker_admissions_per_freed_slot", perSlot)
+	count(`felix_frames_refused_total{reason="malformed"}`, st.MalformedFrames)
+	count(`felix_frames_refused_total{reason="unknown_flags"}`, st.UnknownFlags)
+	count(`felix_frames_refused_total{reason="oversized"}`, st.OversizedFrames)
+	count(`felix_frames_refused_total{reason="slow"}`, st.SlowFrames)
+	count("felix_requests_refused_total", st.RequestsRefused)
+	count("felix_log_lines_suppressed_total", st.LogLinesSuppressed)
 
-	const served = "requests to clients that serve a stream: "
 	inFlight := int64(0)
 	for _, in := range s.ingress {
 		calls := &in.seen.calls
 		answered, lost := calls[callAnswered].Load(), calls[callLost].Load()
 		inFlight += int64(calls[callHeld].Load() - answered - lost)
-		count(`felix_service_requests_total{result="answered"}`, served+"answered", answered)
-		count(`felix_service_requests_total{result="lost"}`, served+"handed on, and no answer came in time", lost)
-		count(`felix_service_requests_total{result="busy"}`, served+"all were busy", calls[callBusy].Load())
-		count(`felix_service_requests_total{result="no_server"}`, served+"there was none", calls[callUnserved].Load())
+		count(`felix_service_requests_total{result="answered"}`, answered)
+		count(`felix_service_requests_total{result="lost"}`, lost)
+		count(`felix_service_requests_total{result="busy"}`, calls[callBusy].Load())
+		count(`felix_service_requests_total{result="no_server"}`, calls[callUnserved].Load())
 	}
-	gauge("felix_service_requests_in_flight", served+"handed on and not answered", inFlight)
+	gauge("felix_service_requests_in_flight", inFlight)
 
-	gauge("felix_subscriptions", "open subscriptions", st.Subscriptions)
+	gauge("felix_subscriptions", st.Subscriptions)
 	for state, n := range s.SubscriptionStates() {
-		gauge(fmt.Sprintf("felix_subscriptions_by_state{state=%q}", state), "open subscriptions in this state", n)
+		gauge(fmt.Sprintf("felix_subscriptions_by_state{state=%q}", state), n)
 	}
-	count("felix_sub_watchdog_stalls_total", "subscriptions found stalled: records are queued, the client reads, and nothing is sent", st.SubscriberStalls)
-	count(`felix_subscribe_requests_total{result="ok"}`, "subscribe requests that were granted", st.Subscribes)
-	count(`felix_subscribe_requests_total{result="error"}`, "subscribe requests that were refused", c.subscribeRefused.Load())
+	count("felix_sub_watchdog_stalls_total", st.SubscriberStalls)
+	count(`felix_subscribe_requests_total{result="ok"}`, st.Subscribes)
+	count(`felix_subscribe_requests_total{result="error"}`, c.subscribeRefused.Load())
 	for i := range c.events {
 		e := &c.events[i]
-		count("felix_event_frames_sent_total", "event frames written to subscribers", e.frames.Load())
-		count("felix_event_records_sent_total", "records written to subscribers", e.records.Load())
-		count("felix_event_bytes_sent_total", "payload bytes written to subscribers", e.bytes.Load())
+		count("felix_event_frames_sent_total", e.frames.Load())
+		count("felix_event_records_sent_total", e.records.Load())
+		count("felix_event_bytes_sent_total", e.bytes.Load())
 	}
 
 	m := st.Memory
-	gauge("felix_memory_held_bytes", "memory held for clients, of memory_budget", m.Held())
-	const part = "part of the memory held: "
-	gauge(`felix_memory_bytes{part="publishes"}`, part+"buffers that publishes are read into", m.Publishes)
-	gauge(`felix_memory_bytes{part="pages"}`, part+"answers to reads without subscription, requests and replies between clients", m.Pages)
-	gauge(`felix_memory_bytes{part="windows"}`, part+"receive windows granted to connections, filled or not", m.Windows)
-	count("felix_memory_window_growth_refused_total", "times that a receive window was not let grow", m.GrowthRefused)
-	count("felix_memory_connections_closed_total", "connections closed for the memory of their windows", m.ConnectionsClosed)
-	count("felix_memory_connections_refused_total", "connections refused in the handshake for want of memory", m.ConnectionsRefused)
+	gauge("felix_memory_held_bytes", m.Held())
+	gauge(`felix_memory_bytes{part="publishes"}`, m.Publishes)
+	gauge(`felix_memory_bytes{part="pages"}`, m.Pages)
+	gauge(`felix_memory_bytes{part="windows"}`, m.Windows)
+	count("felix_memory_window_growth_refused_total", m.GrowthRefused)
+	count("felix_memory_connections_closed_total", m.ConnectionsClosed)
+	count("felix_memory_connections_refused_total", m.ConnectionsRefused)
 
 	gro, gso, readBuffer, writeBuffer := true, true, 0, 0
 	for i, u := range s.socketStats() {
-		count("felix_udp_packets_received_total", "UDP datagrams received", u.PacketsReceived)
-		count("felix_udp_packets_sent_total", "UDP datagrams sent", u.PacketsSent)
-		count("felix_udp_bytes_received_total", "payload bytes of the datagrams received", u.BytesReceived)
-		count("felix_udp_bytes_sent_total", "payload bytes of the datagrams sent", u.BytesSent)
-		count("felix_udp_super_buffers_total", "reads that brought several datagrams at once (GRO)", u.SuperBuffers)
-		count("felix_udp_foreign_segments_total", "datagrams handed to the core that owns their connection", u.HandedOver)
-		count("felix_udp_foreign_segments_dropped_total", "datagrams of another core dropped because its queue was full", u.HandoverDropped)
-		count("felix_udp_send_retries_total", "sends that waited for room in the socket or the device", u.SendWaits+u.NoBuffers)
-		count("felix_udp_kernel_drops_total", "datagrams that the kernel dropped, mostly for want of receive buffer", u.KernelDrops)
+		count("felix_udp_packets_received_total", u.PacketsReceived)
+		count("felix_udp_packets_sent_total", u.PacketsSent)
+		count("felix_udp_bytes_received_total", u.BytesReceived)
+		count("felix_udp_bytes_sent_total", u.BytesSent)
+		count("felix_udp_super_buffers_total", u.SuperBuffers)
+		count("felix_udp_foreign_segments_total", u.HandedOver)
+		count("felix_udp_foreign_segments_dropped_total", u.HandoverDropped)
+		count("felix_udp_send_retries_total", u.SendWaits+u.NoBuffers)
+		count("felix_udp_kernel_drops_total", u.KernelDrops)
 		gro, gso = gro && u.GRO, gso && u.GSO
 		if i == 0 {
 			readBuffer, writeBuffer = u.ReadBufferBytes, u.WriteBufferBytes
 		}
 		readBuffer, writeBuffer = min(readBuffer, u.ReadBufferBytes), min(writeBuffer, u.WriteBufferBytes)
 	}
-	gauge("felix_udp_read_buffer_bytes", "receive buffer that the kernel granted, smallest of the sockets", int64(readBuffer))
-	gauge("felix_udp_write_buffer_bytes", "send buffer that the kernel granted, smallest of the sockets", int64(writeBuffer))
-	flag := func(name, help string, on bool) {
+	gauge("felix_udp_read_buffer_bytes", int64(readBuffer))
+	gauge("felix_udp_write_buffer_bytes", int64(writeBuffer))
+	flag := func(name string, on bool) {
 		if on {
-			emit(name, help, 1)
+			emit(name, 1)
 		} else {
-			emit(name, help, 0)
+			emit(name, 0)
 		}
 	}
-	flag("felix_udp_gro", "1 if the kernel can hand over several datagrams in one read", gro)
-	flag("felix_udp_gso", "1 if the kernel can take several datagrams in one send", gso)
-	flag("felix_udp_steered", "1 if the kernel steers packets of the shared port to the core of their connection", s.steered)
+	flag("felix_udp_gro", gro)
+	flag("felix_udp_gso", gso)
+	flag("felix_udp_steered", s.steered)
 }

@@ -60,14 +60,14 @@ type GroupCounters struct {
 	Capped    atomic.Uint64 // polls that found records and no room in flight
 }
 
-// Metrics calls emit for each counter, with the name and the help that users see.
-func (c *GroupCounters) Metrics(emit func(name, help string, value float64)) {
-	emit("felix_group_records_total", "records handed out to consumer groups", float64(c.HandedOut.Load()))
-	emit("felix_group_redeliveries_total", "records handed out to consumer groups again", float64(c.Again.Load()))
-	emit("felix_group_settled_total", "records that consumers of groups have finished", float64(c.Settled.Load()))
-	emit("felix_group_dead_letters_total", "records that groups have given up", float64(c.Buried.Load()))
-	emit("felix_group_lost_total", "records that retention or damage took before a group had finished them", float64(c.Lost.Load()))
-	emit("felix_group_polls_capped_total", "polls held back by the limit on records in flight", float64(c.Capped.Load()))
+// Metrics calls emit for each counter, with the name that users see.
+func (c *GroupCounters) Metrics(emit func(name string, value float64)) {
+	emit("felix_group_records_total", float64(c.HandedOut.Load()))
+	emit("felix_group_redeliveries_total", float64(c.Again.Load()))
+	emit("felix_group_settled_total", float64(c.Settled.Load()))
+	emit("felix_group_dead_letters_total", float64(c.Buried.Load()))
+	emit("felix_group_lost_total", float64(c.Lost.Load()))
+	emit("felix_group_polls_capped_total", float64(c.Capped.Load()))
 }
 
 // GroupCounters may be called and read from any goroutine.

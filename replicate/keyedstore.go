@@ -66,22 +66,18 @@ type CacheCounters struct {
 
 var keyedOps = [...]string{"get", "put", "delete", "counter_get", "counter_add"}
 
-// Metrics calls emit for each counter, with the name and the help that users see.
-func (c *CacheCounters) Metrics(emit func(name, help string, value float64)) {
+// Metrics calls emit for each counter, with the name that users see.
+func (c *CacheCounters) Metrics(emit func(name string, value float64)) {
 	for op, name := range keyedOps {
-		emit(`felix_cache_requests_total{op="`+name+`"}`, "requests to caches and counters that were answered",
-			float64(c.Answered[op].Load()))
+		emit(`felix_cache_requests_total{op="`+name+`"}`, float64(c.Answered[op].Load()))
 	}
-	emit("felix_cache_hits_total", "gets that found a value", float64(c.Hits.Load()))
-	emit("felix_cache_misses_total", "gets that found no value", float64(c.Missed.Load()))
-	emit("felix_cache_disk_reads_total", "values that were read from the log, since memory did not have them",
-		float64(c.Read.Load()))
-	emit("felix_cache_expired_total", "values deleted after their time to live", float64(c.Expired.Load()))
-	emit("felix_cache_keys_refused_total", "new keys refused, since keys had all the memory that they may",
-		float64(c.KeysFull.Load()))
-	emit("felix_cache_compacted_total", "values written again, so that the log before them could go",
-		float64(c.Compacted.Load()))
-	emit("felix_cache_keys", "values and counters", float64(c.Keys.Load()))
+	emit("felix_cache_hits_total", float64(c.Hits.Load()))
+	emit("felix_cache_misses_total", float64(c.Missed.Load()))
+	emit("felix_cache_disk_reads_total", float64(c.Read.Load()))
+	emit("felix_cache_expired_total", float64(c.Expired.Load()))
+	emit("felix_cache_keys_refused_total", float64(c.KeysFull.Load()))
+	emit("felix_cache_compacted_total", float64(c.Compacted.Load()))
+	emit("felix_cache_keys", float64(c.Keys.Load()))
 }
 
 // keyedOverhead is the most that a change takes in a ledger besides its key and its value.

@@ -94,8 +94,8 @@ func (l *Lane) StatsOffCore() Stats {
 	return out
 }
 
-// Metrics calls emit for each figure of s, with the name and the help that users see.
-func (s Stats) Metrics(emit func(name, help string, value float64)) {
+// Metrics calls emit for each figure of s, with the name that users see.
+func (s Stats) Metrics(emit func(name string, value float64)) {
 	share, full, failures := 1.0, 0.0, 0.0
 	if s.Groups > 0 {
 		share = float64(s.ZeroedGroups) / float64(s.Groups)
@@ -106,34 +106,25 @@ func (s Stats) Metrics(emit func(name, help string, value float64)) {
 	if s.Failed != nil {
 		failures = 1
 	}
-	emit("felix_storage_batches_total", "batches written", float64(s.Batches))
-	emit("felix_storage_batch_bytes_total", "encoded bytes of the batches written", float64(s.BodyBytes))
-	emit("felix_storage_groups_total",
-		"groups written; a group is one write for the batches of every shard in the lane", float64(s.Groups))
-	emit("felix_storage_groups_zeroed_total",
-		"groups written into blocks that were zeroed before, which a sync makes durable sooner",
-		float64(s.ZeroedGroups))
-	emit("felix_storage_groups_zeroed_ratio", "share of groups written into blocks that were zeroed before, 0 to 1",
-		share)
-	emit("felix_storage_sync_batch_appends_sum", "batches made durable; divided by _count it is the mean per sync",
-		float64(s.Batches))
-	emit("felix_storage_sync_batch_appends_count", "syncs", float64(s.Syncs))
-	emit("felix_storage_marks_total", "marks written after a pause, which prove the last group durable",
-		float64(s.Marks))
-	emit("felix_storage_log_bytes_total", "bytes written to segments, padding included and zeroing apart",
-		float64(s.LogBytes))
-	emit("felix_storage_zeroed_bytes_total", "zeros written ahead of the log", float64(s.ZeroedBytes))
-	emit("felix_storage_disk_bytes", "size of all files of the lane", float64(s.DiskBytes))
-	emit("felix_storage_segments", "segments that hold log", float64(s.Segments))
-	emit("felix_storage_open_sealed_segments", "sealed segments that are open for reads", float64(s.OpenSegments))
-	emit("felix_storage_segment_roll_total", "segments begun", float64(s.Rolls))
-	emit("felix_storage_segments_recycled_total", "segments made from the files of emptied ones", float64(s.Recycled))
-	emit("felix_storage_segments_released_total", "segments that retention emptied", float64(s.Released))
-	emit("felix_storage_batches_moved_total",
-		"batches moved to the end of the log, so that their segment could be freed", float64(s.MovedBatches))
-	emit("felix_storage_full", "1 while the disk has no room for another segment", full)
-	emit("felix_storage_full_total", "segments that could not be made for want of space", float64(s.DiskFull))
-	emit("felix_storage_sync_failures_total",
-		"1 once a write or sync has failed; the lane then takes nothing more until the broker is restarted", failures)
-	emit(`felix_storage_backend_info{backend="`+s.Backend+`"}`, "1; the label says how groups are written", 1)
+	emit("felix_storage_batches_total", float64(s.Batches))
+	emit("felix_storage_batch_bytes_total", float64(s.BodyBytes))
+	emit("felix_storage_groups_total", float64(s.Groups))
+	emit("felix_storage_groups_zeroed_total", float64(s.ZeroedGroups))
+	emit("felix_storage_groups_zeroed_ratio", share)
+	emit("felix_storage_sync_batch_appends_sum", float64(s.Batches))
+	emit("felix_storage_sync_batch_appends_count", float64(s.Syncs))
+	emit("felix_storage_marks_total", float64(s.Marks))
+	emit("felix_storage_log_bytes_total", float64(s.LogBytes))
+	emit("felix_storage_zeroed_bytes_total", float64(s.ZeroedBytes))
+	emit("felix_storage_disk_bytes", float64(s.DiskBytes))
+	emit("felix_storage_segments", float64(s.Segments))
+	emit("felix_storage_open_sealed_segments", float64(s.OpenSegments))
+	emit("felix_storage_segment_roll_total", float64(s.Rolls))
+	emit("felix_storage_segments_recycled_total", float64(s.Recycled))
+	emit("felix_storage_segments_released_total", float64(s.Released))
+	emit("felix_storage_batches_moved_total", float64(s.MovedBatches))
+	emit("felix_storage_full", full)
+	emit("felix_storage_full_total", float64(s.DiskFull))
+	emit("felix_storage_sync_failures_total", failures)
+	emit(`felix_storage_backend_info{backend="`+s.Backend+`"}`, 1)
 }

@@ -334,13 +334,13 @@ func (c *Catalog) EachStream(f func(*replicate.Stream) bool) {
 // Counts is the size of a catalog.
 type Counts struct{ Tenants, Namespaces, Streams, Caches, AutoStreams, Shards int }
 
-// Metrics calls emit for each figure of c, with the name and the help that users see.
-func (c Counts) Metrics(emit func(name, help string, value float64)) {
-	emit("felix_tenants", "tenants", float64(c.Tenants))
-	emit("felix_namespaces", "namespaces", float64(c.Namespaces))
-	emit("felix_streams", "streams", float64(c.Streams))
-	emit("felix_caches", "caches", float64(c.Caches))
-	emit("felix_shards", "shards of all streams, caches included", float64(c.Shards))
+// Metrics calls emit for each figure of c, with the name that users see.
+func (c Counts) Metrics(emit func(name string, value float64)) {
+	emit("felix_tenants", float64(c.Tenants))
+	emit("felix_namespaces", float64(c.Namespaces))
+	emit("felix_streams", float64(c.Streams))
+	emit("felix_caches", float64(c.Caches))
+	emit("felix_shards", float64(c.Shards))
 }
 
 // Counts returns the size.

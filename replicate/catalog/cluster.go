@@ -98,7 +98,14 @@ func (c *Catalog) Lane(of *placement.Lane) *replicate.Lane {
 func (c *Catalog) ShardsIn(lane uint64) (shards []*replicate.Shard) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, id := range slices.Sorted(maps.Keys(c.state.streams)) {
+	var ids []uint64
+	for id, s := range c.state.streams {
+		if slices.Contains(s.lanes, lane) {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	for _, id := range ids {
 		s := c.state.streams[id]
 		for i, in := range s.lanes {
 			if in == lane {

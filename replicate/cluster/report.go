@@ -200,41 +200,36 @@ func (n *Node) describe(lane *placement.Lane, r *LaneReport) string {
 }
 
 // maxStreamMetrics bounds the streams that the metrics name.
-const maxStreamMetrics = 1024
+const maxStreamMetrics = 100
 
-// Metrics calls emit for each figure, with the name and the help that users see. Those of one name add up.
-func (n *Node) Metrics(emit func(name, help string, value float64)) {
+// Metrics calls emit for each figure, with the name that users see. Those of one name add up.
+func (n *Node) Metrics(emit func(name string, value float64)) {
 	is := func(so bool) float64 { return float64(record.Flags(so)) }
-	emit("felix_cluster_elected_total", "times that this node began to lead a lane", float64(n.elected.Load()))
-	emit("felix_cluster_fetched_bytes_total", "bytes that copies on this node lacked and got from others",
-		float64(n.fetched.Load()))
-	emit("felix_cluster_damage_total", "damaged places on this node that were fetched from other copies",
-		float64(n.damaged.Load()))
-	emit("felix_cluster_copies_lost_total", "copies on this node that had lost what they answered for",
-		float64(n.lost.Load()))
+	emit("felix_cluster_elected_total", float64(n.elected.Load()))
+	emit("felix_cluster_fetched_bytes_total", float64(n.fetched.Load()))
+	emit("felix_cluster_damage_total", float64(n.damaged.Load()))
+	emit("felix_cluster_copies_lost_total", float64(n.lost.Load()))
 	stale, _ := n.Stale()
-	emit("felix_cluster_catalog_stale_seconds", "time since this node knew that its catalog lacked nothing",
-		stale.Truncate(time.Second).Seconds())
+	emit("felix_cluster_catalog_stale_seconds", stale.Truncate(time.Second).Seconds())
 	r := n.Report()
-	emit("felix_cluster_at_rest", "1 while all nodes and lanes are well and nothing moves", is(r.AtRest))
+	emit("felix_cluster_at_rest", is(r.AtRest))
 	for _, node := range r.Nodes {
 		of := fmt.Sprintf("{node=%q}", node.Name)
-		emit("felix_cluster_node_up"+of, "1 while this node hears that one", is(node.AwayMillis == 0))
-		emit("felix_cluster_node_leads"+of, "lanes that the node leads", float64(node.Leads))
+		emit("felix_cluster_node_up"+of, is(node.AwayMillis == 0))
+		emit("felix_cluster_node_leads"+of, float64(node.Leads))
 	}
 	named := map[uint64]bool{}
 	for _, lane := range r.Lanes {
 		of := fmt.Sprintf("{lane=%q", lane.Name)
-		emit("felix_cluster_lane_term"+of+"}", "term of the lane's leader, 0 without one", float64(lane.Term))
+		emit("felix_cluster_lane_term"+of+"}", float64(lane.Term))
 		for _, health := range []string{Leaderless, Stalled, UnderReplicated, Lagging} {
-			emit(fmt.Sprintf("felix_cluster_lane_trouble%s,trouble=%q}", of, health),
-				"1 for the worst that is wrong with the lane", is(lane.Health == health))
+			emit(fmt.Sprintf("felix_cluster_lane_trouble%s,trouble=%q}", of, health), is(lane.Health == health))
 		}
 		for _, c := range lane.Copies {
 			of := fmt.Sprintf("%s,node=%q}", of, c.Node)
-			emit("felix_cluster_copy_whole"+of, "1 while the copy runs and has every record", is(c.State == "whole"))
-			emit("felix_cluster_copy_lag_entries"+of, "committed groups that the copy has not", float64(c.Behind))
-			emit("felix_cluster_copy_lacks_records"+of, "older records that the copy is still to fetch", float64(c.Lacks))
+			emit("felix_cluster_copy_whole"+of, is(c.State == "whole"))
+			emit("felix_cluster_copy_lag_entries"+of, float64(c.Behind))
+			emit("felix_cluster_copy_lacks_records"+of, float64(c.Lacks))
 		}
 		if lane.Health == Healthy || lane.Health == Moving {
 			continue
@@ -243,7 +238,7 @@ func (n *Node) Metrics(emit func(name, help string, value float64)) {
 			if s := shard.Stream(); named[s.ID] || len(named) < maxStreamMetrics {
 				named[s.ID] = true
 				emit(fmt.Sprintf("felix_cluster_stream_trouble{tenant=%q,namespace=%q,stream=%q,trouble=%q}", s.Config.Tenant,
-					s.Config.Namespace, s.Config.Name, lane.Health), "shards of the stream whose lane has the trouble", 1)
+					s.Config.Namespace, s.Config.Name, lane.Health), 1)
 			}
 		}
 	}
