@@ -22,6 +22,10 @@
 // SIGTERM and SIGINT drain: new streams are refused, accepted work is finished and answered, connections are closed. A
 // second signal ends the process at once. SIGHUP reloads, and logs the outcome.
 //
+// # Under systemd
+//
+// With NOTIFY_SOCKET it says when clients can connect and when it drains, and feeds the watchdog while /live is good.
+//
 // # Exit codes
 //
 //	0  ended by a signal, everything accepted was finished

@@ -116,6 +116,9 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 	if config.Cluster.Join != "" || config.Cluster.Peers != "" {
 		starting = ctx // it may wait for other brokers
 	}
+	systemd := newNotifier(p.environ, log)
+	defer systemd.close()
+	systemd.starting()
 	broker, err := felix.Start(starting, config)
 	if err != nil {
 		return failure{err}
@@ -140,12 +143,14 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 	}
 	defer forget()
 	printBanner(p.stdout, broker, contextErr == nil)
+	systemd.ready(ready.Listen, broker.Live)
 
 	select {
 	case <-ctx.Done():
 	case <-broker.Removed():
 		stop(errors.New("none: it was removed"))
 	}
+	systemd.stopping()
 	log.Info("draining: new streams are refused, what was accepted is finished; a second signal ends at once",
 		"signal", context.Cause(ctx).Error())
 	finished := make(chan error, 1)

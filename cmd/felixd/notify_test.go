@@ -1,0 +1,72 @@
+package main
+
+import (
+	"crypto/rand"
+	"net"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestNotifyFromStartToStop(t *testing.T) {
+	t.Parallel()
+	socket := "@felix-" + rand.Text()
+	systemd, err := net.ListenPacket("unixgram", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer systemd.Close()
+	systemd.SetReadDeadline(time.Now().Add(patience))
+	await := func(want string) {
+		t.Helper()
+		for buf := make([]byte, 256); ; {
+			n, _, err := systemd.ReadFrom(buf)
+			if err != nil {
+				t.Fatalf("no %q: %v", want, err)
+			}
+			if strings.HasPrefix(string(buf[:n]), want) {
+				return
+			}
+		}
+	}
+	d := start(t, []string{"NOTIFY_SOCKET=" + socket, "WATCHDOG_USEC=4000000", "WATCHDOG_PID="})
+	await("EXTEND_TIMEOUT_USEC=20000000\n")
+	await("READY=1\nSTATUS=serving at " + d.Listen)
+	await("WATCHDOG=1")
+	d.cmd.Process.Signal(syscall.SIGTERM)
+	await("STOPPING=1")
+}
+
+func TestNotifyFeedsTheWatchdogOnlyWhileLive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNotifier([]string{"NOTIFY_SOCKET=@none", "WATCHDOG_USEC=20000000"}, nil)
+		defer n.close()
+		sent := make(chan byte, 100)
+		n.send = func(message string) { sent <- message[0] }
+		expect := func(initials string) {
+			t.Helper()
+			<-time.After(11 * time.Second)
+			var got []byte
+			for len(sent) > 0 {
+				got = append(got, <-sent)
+			}
+			if string(got) != initials {
+				t.Errorf("the messages of 11 s begin with %q, want %q", got, initials)
+			}
+		}
+		var stalled atomic.Bool
+		n.starting()
+		expect("EEE")
+		n.ready("", func() bool { return !stalled.Load() })
+		expect("RWWW")
+		stalled.Store(true)
+		expect("")
+		stalled.Store(false)
+		expect("WW")
+		n.stopping()
+		expect("S")
+	})
+}
