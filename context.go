@@ -67,12 +67,39 @@ func plainPath(path string, err error) error { return fmt.Errorf("%s: %w", path,
 
 // FindContexts returns the notes of the development brokers of this user that still run, the one started last first. Notes
 // of processes that are gone are removed on the way.
-func FindContexts() ([]Ready, error) {
+//
+// A user without a broker gets that of the machine's service, unless XDG_CONFIG_HOME says where to look: tests and
+// scripts set it to keep away from brokers that are not theirs.
+func FindContexts() (found []Ready, err error) {
 	dir, err := contextDir()
-	if err != nil {
-		return nil, err
+	if err == nil {
+		found, err = findContexts(dir, alive)
 	}
-	return findContexts(dir, alive)
+	if len(found) == 0 && os.Getenv("XDG_CONFIG_HOME") == "" {
+		if service := findService(); len(service) > 0 {
+			return service, nil
+		}
+	}
+	return found, err
+}
+
+// serviceDir is the RuntimeDirectory of felixd.service. Tests change it.
+var serviceDir = "/run/felix"
+
+// findService returns the note of the service as this user can use it. Its data directory is closed to most, who get
+// the exported certificate and the admin port instead.
+func findService() []Ready {
+	found, _ := findContexts(filepath.Join(serviceDir, "contexts"), alive) // what cannot be read is not for this user
+	exported := filepath.Join(serviceDir, "cert.pem")
+	for i, r := range found {
+		if unix.Access(r.CAFile, unix.R_OK) != nil && unix.Access(exported, unix.R_OK) == nil {
+			found[i].CAFile = exported
+		}
+		if unix.Access(r.AdminSocket, unix.W_OK) != nil {
+			found[i].AdminSocket = ""
+		}
+	}
+	return found
 }
 
 // findContexts is FindContexts in dir, with alive saying which processes run.

@@ -34,7 +34,38 @@ func TestWriteAndFindContext(t *testing.T) {
 	}
 }
 
+// moveService has FindContexts look for the service below a new directory, which stands for /run.
+func moveService(t *testing.T) (run string) {
+	before, run := serviceDir, t.TempDir()
+	t.Cleanup(func() { serviceDir = before })
+	serviceDir = filepath.Join(run, "felix")
+	return run
+}
+
+func TestFindContextOfService(t *testing.T) {
+	expect := func(want ...Ready) {
+		t.Helper()
+		if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("found %+v, %v, want %+v", got, err, want)
+		}
+	}
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_CONFIG_HOME", moveService(t))
+	WriteContext(Ready{Listen: "service", AdminSocket: "/closed/admin.sock", CAFile: "/closed/cert.pem", PID: 1})
+	exported := filepath.Join(serviceDir, "cert.pem")
+	os.WriteFile(exported, nil, 0o644)
+
+	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
+	expect()
+	t.Setenv("XDG_CONFIG_HOME", "")
+	expect(Ready{Listen: "service", CAFile: exported, PID: 1})
+	own := Ready{Listen: "own", PID: os.Getpid()}
+	WriteContext(own)
+	expect(own)
+}
+
 func TestNoHomeIsAnError(t *testing.T) {
+	moveService(t)
 	t.Setenv("XDG_CONFIG_HOME", "")
 	t.Setenv("HOME", "")
 	if _, err := WriteContext(Ready{Listen: "x", PID: 1}); err == nil {
