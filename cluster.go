@@ -51,6 +51,9 @@ type Cluster struct {
 	// of them run and none is in a cluster they form one; else this one joins theirs. Later they are where it looks for
 	// brokers whose addresses have changed. All have the same SecretFile [cluster_secret_file].
 	Peers, SecretFile string
+	// MustJoin keeps the broker from running alone and from founding a cluster [must_join]. It is for a machine that has
+	// lost its disk, where either would look healthy and have none of the records.
+	MustJoin bool
 	// Rejoin gives up the copies in the data directory, which was put back from an image. Felixd has it as a flag only.
 	Rejoin bool
 	// CopyRate bounds the bytes a second that this node fetches for its copies [copy_bytes_per_sec]. Zero means 256 MiB.
@@ -199,6 +202,9 @@ func (m *membership) resume(layout *placement.Layout) error {
 	if layout == nil && b.config.Cluster.Rejoin {
 		return fmt.Errorf("--rejoin is given, and %s is of no cluster; leave it out, or join with an empty data directory",
 			b.dir.path)
+	} else if layout == nil && b.config.Cluster.MustJoin {
+		return fmt.Errorf("%s is of no cluster, and %s; give join or cluster_peers, or take must_join out to start alone",
+			b.dir.path, mustJoinIsSet)
 	} else if layout == nil {
 		return nil
 	}

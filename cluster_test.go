@@ -440,6 +440,27 @@ func TestEmptyMajorityErasesNothing(t *testing.T) {
 	f.check(f.dial("c"), 20)
 }
 
+// A broker that has lost its disk neither serves alone nor founds a cluster, but joins one.
+func TestMustJoin(t *testing.T) {
+	f := newFleet(t, "a")
+	c := f.config("b")
+	c.Cluster.MustJoin = true
+	f.refused(f.start("b"), "is of no cluster", "must_join")
+
+	founder, addr := *c, fmt.Sprintf("127.0.8.1:%d", 10000+rand.N(10000))
+	founder.Cluster = Cluster{MustJoin: true, Listen: addr, Peers: addr, SecretFile: f.file(strings.Repeat("s", 32))}
+	ctx, giveUp := context.WithCancel(f.ctx)
+	ended := make(chan error, 1)
+	go func() { ended <- second(Start(ctx, founder)) }()
+	f.awaitSaid("none of cluster_peers answers for a cluster")
+	giveUp()
+	f.refused(<-ended, "has not joined")
+
+	f.must(f.join("b", f.token()))
+	f.stop("b")
+	f.restart("b")
+}
+
 func (f *fleet) restart(names ...string) {
 	for _, name := range names {
 		f.must(f.start(name))

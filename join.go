@@ -42,6 +42,8 @@ const (
 	waitNotice = 10 * time.Second
 	// formWait bounds how long the brokers of a new cluster keep clients waiting for the copies of their lanes.
 	formWait = 30 * time.Second
+
+	mustJoinIsSet = "must_join is set (after a lost disk, in /etc/felix/disk-lost)"
 )
 
 // A knock is a join request. Without a Node it only probes the peer.
@@ -349,6 +351,10 @@ func (m *membership) findPass(ctx context.Context) (_ *peer.Pass, wait string, e
 		case w.Used || !m.used && key < own:
 			wait = cmp.Or(wait, "the peer "+addr+" is to found the cluster")
 		}
+	}
+	if c.MustJoin {
+		return nil, "none of cluster_peers answers for a cluster, and " + mustJoinIsSet +
+			"; start a broker that has the data, or take must_join out to found a new cluster", nil
 	}
 	if !listed {
 		wait = cmp.Or(wait, "it is none of cluster_peers, who have no cluster yet")

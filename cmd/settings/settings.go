@@ -126,6 +126,8 @@ func makeTable() []Setting {
 			func(c *felix.Config) *string { return &c.Cluster.Peers }),
 		text("cluster_secret_file", "", "file", "holds the secret that lets the brokers of cluster_peers in",
 			func(c *felix.Config) *string { return &c.Cluster.SecretFile }),
+		boolean("must_join", false, "the broker neither runs alone nor founds a cluster; for one that has lost its disk",
+			func(c *felix.Config, on bool) { c.Cluster.MustJoin = on }),
 		text("node_name", "", "as a host name", "of this broker in a cluster; without it felix- and eight digits",
 			func(c *felix.Config) *string { return &c.Cluster.Name }),
 		text("zone", "", "text", "what can fail as a whole; the copies of a lane are in three where there are three",

@@ -206,6 +206,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"group_dead_letter_bytes": {"1 MiB", func(c felix.Config) bool { return c.Groups.DeadLetterBytes == 1<<20 }},
 
 		"join":                {"f", func(c felix.Config) bool { return c.Cluster.Join == "f" }},
+		"must_join":           {"true", func(c felix.Config) bool { return c.Cluster.MustJoin }},
 		"cluster_peers":       {"a:1,b:1", func(c felix.Config) bool { return c.Cluster.Peers == "a:1,b:1" }},
 		"cluster_secret_file": {"f", func(c felix.Config) bool { return c.Cluster.SecretFile == "f" }},
 		"node_name":           {"a", func(c felix.Config) bool { return c.Cluster.Name == "a" }},
