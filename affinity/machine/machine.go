@@ -308,14 +308,15 @@ func aes() Check {
 	if cpu.X86.HasAES && cpu.X86.HasPCLMULQDQ || cpu.ARM64.HasAES && cpu.ARM64.HasPMULL {
 		c.Value = c.Limit
 	}
-	return c.Judge(c.Value == c.Limit, "TLS takes several times the CPU. Give a virtual machine the CPU model of its host.")
+	return c.Judge(c.Value == c.Limit, "TLS takes several times the CPU. Give a VM the CPU model of its host.")
 }
 
 func (e *Examiner) cgroup() Check {
 	c := Check{Name: "cgroup", Value: "no CPU limit", Limit: "no CPU limit"}
 	cpus := e.cgroupLimit("cpu", func(dir string) (quota float64) {
 		period := 1.0
-		fmt.Sscan(e.read(dir, "cpu.max")+e.read(dir, "cpu.cfs_quota_us")+" "+e.read(dir, "cpu.cfs_period_us"), &quota, &period)
+		version1 := e.read(dir, "cpu.cfs_quota_us") + " " + e.read(dir, "cpu.cfs_period_us")
+		fmt.Sscan(cmp.Or(e.read(dir, "cpu.max"), version1), &quota, &period)
 		return quota / period
 	})
 	memory := e.cgroupLimit("memory", func(dir string) (bytes float64) {

@@ -148,7 +148,7 @@ func handshakeCheck(transport, address string, took time.Duration, err error) ma
 // certificateCheck verifies a chain as a client on this machine does.
 func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check {
 	leaf, options := chain[0], x509.VerifyOptions{DNSName: host, Intermediates: x509.NewCertPool()}
-	c := machine.Check{Name: "certificate", Value: leaf.NotAfter.Format("until 2 Jan 2006 15:04 UTC"), Limit: "trusted here"}
+	c := machine.Check{Name: "certificate", Value: leaf.NotAfter.Format("until 2 Jan 2006 15:04 UTC"), Limit: "trusted"}
 	for _, cert := range chain[1:] {
 		options.Intermediates.AddCert(cert)
 	}

@@ -28,8 +28,8 @@ var update = flag.Bool("update", false, "write the golden files anew")
 const patience = 60 * time.Second
 
 func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && (os.Args[1] == benchBrokerName || os.Args[1] == demoWorkerName) {
-		main() // a test has started this program as its broker, or as a worker
+	if os.Args[0] == inTerminal || len(os.Args) > 1 && (os.Args[1] == benchBrokerName || os.Args[1] == demoWorkerName) {
+		main() // a test has started this program on a terminal, as its broker, or as a worker
 		return
 	}
 	flag.Parse()

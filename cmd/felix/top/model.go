@@ -199,7 +199,8 @@ func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
 		m.onText(msg.Content)
 	case tea.KeyPressMsg:
 		before := m.request()
-		refresh, cmd = m.paused, m.onKey(msg)
+		refresh = m.paused // if the key ends the pause
+		cmd = m.onKey(msg)
 		m.paused = m.paused && m.request() == before
 	}
 	if m.request() == m.answered { // else the rows are those of another page

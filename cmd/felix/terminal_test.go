@@ -1,0 +1,193 @@
+package main
+
+import (
+	"fmt"
+	"html"
+	"io"
+	"os"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	uv "github.com/charmbracelet/ultraviolet"
+	"github.com/charmbracelet/x/ansi"
+	"github.com/charmbracelet/x/vt"
+	"golang.org/x/sys/unix"
+)
+
+// inTerminal is the name under which the test program is the felix command.
+const inTerminal = "felix"
+
+// A terminal is a felix process on a pseudo-terminal, with an emulator at the other end.
+type terminal struct {
+	t       testing.TB
+	cmd     *exec.Cmd
+	master  *os.File
+	screen  *vt.SafeEmulator
+	raw     output        // all that the process has written
+	changed chan struct{} // closed at the end of its output
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func openTerminal(t testing.TB, width, height int, environ []string, args ...string) *terminal {
+	t.Helper()
+	master, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	must(t, err)
+	must(t, unix.IoctlSetPointerInt(int(master.Fd()), unix.TIOCSPTLCK, 0))
+	n, err := unix.IoctlGetUint32(int(master.Fd()), unix.TIOCGPTN)
+	must(t, err)
+	slave, err := os.OpenFile(fmt.Sprint("/dev/pts/", n), os.O_RDWR|unix.O_NOCTTY, 0)
+	must(t, err)
+	defer slave.Close()
+	term := &terminal{t: t, master: master, screen: vt.NewSafeEmulator(width, height), changed: make(chan struct{}, 1)}
+	term.resize(width, height)
+	term.cmd = &exec.Cmd{
+		Path: "/proc/self/exe", Args: append([]string{inTerminal}, args...), Stdin: slave, Stdout: slave, Stderr: slave,
+		Env:         append([]string{"TERM=xterm-256color", "LANG=C.UTF-8", "XDG_CONFIG_HOME=" + t.TempDir()}, environ...),
+		SysProcAttr: &syscall.SysProcAttr{Setsid: true, Setctty: true},
+	}
+	must(t, term.cmd.Start())
+	var copying sync.WaitGroup
+	copying.Go(func() { io.Copy(master, term.screen); io.Copy(io.Discard, term.screen) }) // answers to queries
+	copying.Go(func() { io.Copy(term, master); term.screen.Close(); close(term.changed) })
+	t.Cleanup(func() {
+		term.cmd.Process.Kill()
+		term.cmd.Wait()
+		copying.Wait()
+		master.Close()
+	})
+	return term
+}
+
+func (term *terminal) Write(p []byte) (int, error) {
+	n, err := io.MultiWriter(&term.raw, term.screen).Write(p)
+	select {
+	case term.changed <- struct{}{}:
+	default:
+	}
+	return n, err
+}
+
+func (term *terminal) resize(width, height int) {
+	term.screen.Resize(width, height)
+	size := unix.Winsize{Col: uint16(width), Row: uint16(height)}
+	must(term.t, unix.IoctlSetWinsize(int(term.master.Fd()), unix.TIOCSWINSZ, &size))
+}
+
+func (term *terminal) text() string {
+	return regexp.MustCompile(`(?m)[ \r]+$`).ReplaceAllString(ansi.Strip(term.screen.Render()), "")
+}
+
+// press types keys, and waits until the screen has all the texts.
+func (term *terminal) press(keys string, texts ...string) {
+	term.t.Helper()
+	term.master.WriteString(keys)
+	for running, timeout := true, time.After(patience); ; {
+		screen := term.text()
+		lacks := slices.IndexFunc(texts, func(text string) bool { return !strings.Contains(screen, text) })
+		if lacks < 0 {
+			return
+		} else if !running {
+			term.t.Fatalf("after %q the screen lacks\n%s\nIt is:\n%s", keys, texts[lacks], screen)
+		}
+		select {
+		case _, running = <-term.changed:
+		case <-timeout:
+			running = false
+		}
+	}
+}
+
+// end waits for the process and its output, and returns the exit code.
+func (term *terminal) end() int {
+	defer time.AfterFunc(patience, func() { term.cmd.Process.Kill() }).Stop()
+	term.cmd.Wait()
+	for range term.changed {
+	}
+	return term.cmd.ProcessState.ExitCode()
+}
+
+// A word is cells side by side that look alike.
+type word struct {
+	x, y       int
+	text, look string
+}
+
+func (term *terminal) words() (words []word) {
+	for y := range term.screen.Height() {
+		before := ""
+		for x := range term.screen.Width() {
+			cell := term.screen.CellAt(x, y)
+			look := lookOf(cell)
+			if look != "" && look == before {
+				words[len(words)-1].text += cell.Content
+			} else if look != "" {
+				words = append(words, word{x, y, cell.Content, look})
+			}
+			before = look
+		}
+	}
+	return words
+}
+
+func lookOf(cell *uv.Cell) string {
+	switch {
+	case strings.TrimSpace(cell.Content) == "":
+		return ""
+	case cell.Style.Fg == ansi.Red:
+		return "red"
+	case cell.Style.Fg != nil:
+		return "amber"
+	case cell.Style.Attrs&uv.AttrBold != 0:
+		return "bold"
+	case cell.Style.Attrs&uv.AttrFaint != 0:
+		return "quiet"
+	}
+	return "plain"
+}
+
+// wordsIn returns the words of one look.
+func (term *terminal) wordsIn(look string) (text string) {
+	for _, w := range term.words() {
+		if w.look == look {
+			text += " " + w.text
+		}
+	}
+	return strings.TrimSpace(text)
+}
+
+// svg draws the screen. Each word has its own place and bars are shapes, so that it needs no particular font.
+func (term *terminal) svg() string {
+	const cellWidth, cellHeight, margin = 9, 20, 24
+	var out strings.Builder
+	fmt.Fprintf(&out, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" width="%[1]d" height="%[2]d">
+<title>felix top, with example figures; drawn by TestTopPicture</title>
+<style>text{font-family:'JetBrains Mono',Menlo,'DejaVu Sans Mono',monospace;font-size:15px}
+.plain{fill:#dcdcd7}.bold{fill:#fff;font-weight:700}.quiet{fill:#85878e}.red{fill:#ff7b66}.amber{fill:#e9a63c}</style>
+<rect width="100%%" height="100%%" rx="8" fill="#141517"/>
+`, term.screen.Width()*cellWidth+2*margin, term.screen.Height()*cellHeight+2*margin)
+	for _, w := range term.words() {
+		x, y, runes := margin+w.x*cellWidth, margin+w.y*cellHeight+15, []rune(w.text)
+		if runes[0] < '▁' || runes[0] > '█' {
+			fmt.Fprintf(&out, "<text class=%q x=\"%d\" y=\"%d\">%s</text>\n", w.look, x, y, html.EscapeString(w.text))
+			continue
+		}
+		path := ""
+		for i, r := range runes {
+			path += fmt.Sprintf("M%d %dv-%dh8V%[2]dz", x+i*cellWidth, y+2, 2*(r-'▁'+1))
+		}
+		fmt.Fprintf(&out, "<path class=%q d=%q/>\n", w.look, path)
+	}
+	return out.String() + "</svg>\n"
+}

@@ -1,0 +1,158 @@
+package top
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+	"unicode"
+
+	tea "charm.land/bubbletea/v2"
+	"github.com/charmbracelet/x/ansi"
+
+	"felix/replicate/health"
+)
+
+// The tests on a pseudo-terminal are those of the felix command.
+
+// hostile returns a status with n of everything, and every text as bad as can be.
+func hostile(n int) *health.Status {
+	texts := []string{"\x1b]0;x\a\n\u202e\xff", strings.Repeat("x", 300), "שלום", strings.Repeat("注", 100), "e\u0301👍", ""}
+	s := &health.Status{Self: texts[0], Time: time.Unix(1e9, 0)}
+	for i := range n {
+		text := texts[i%len(texts)]
+		name, keys := health.Name{Tenant: "default", Namespace: "default", Stream: text}, []health.Key{{Key: text}}
+		s.Problems = append(s.Problems, health.Problem{
+			Code: health.Kinds[i*len(health.Kinds)/n].Code, Subject: fmt.Sprint(i), Name: name, Keys: keys,
+			Text: text, Stake: text, Advice: text, Command: text, Evidence: texts,
+		})
+		shards := []health.Shard{{Broker: text, Keys: keys}}
+		s.Streams = append(s.Streams, health.Stream{Name: name, Furthest: text, Shards: shards})
+		s.Subscribers = append(s.Subscribers, health.Subscriber{Name: name, Who: text, Peer: text, Reads: 1e15})
+		s.Brokers = append(s.Brokers, health.Broker{Name: text, State: text, Version: text})
+	}
+	return s
+}
+
+func modelOf(t *testing.T, s *health.Status, width, height int) *model {
+	fetch := func(_ context.Context, r Request) (*health.Status, *health.Span, error) {
+		return s.Select(r.Query), new(health.Span), nil
+	}
+	m, _ := newModel(t.Context(), Config{Terminal: Terminal{Width: width, Height: height}, Fetch: fetch})
+	return m
+}
+
+func key(r rune) tea.KeyPressMsg {
+	if unicode.IsPrint(r) {
+		return tea.KeyPressMsg{Code: r, Text: string(r)}
+	}
+	return tea.KeyPressMsg{Code: r}
+}
+
+// TestAnyKeysAtAnySize types at random while the size changes, and answers come late, fail, or have fewer rows.
+func TestAnyKeysAtAnySize(t *testing.T) {
+	random, statuses := rand.New(rand.NewPCG(1, 2)), []*health.Status{hostile(0), hostile(6), hostile(40)}
+	keys := append([]rune("ascbf?/opn,.jjjk \r\r\r\r\x1b\x1b\x1b\x7f"), tea.KeyEnd, tea.KeyHome)
+	m, styles, seen := modelOf(t, statuses[1], 80, 24), regexp.MustCompile(`\x1b\[\d*m`), map[page]bool{}
+	for step := range 4000 {
+		switch n := random.IntN(20); {
+		case n == 0:
+			m.Update(answer{turn: m.turn, err: errors.New(m.status.Self)})
+		case n < 3:
+			m.ASCII = n == 1
+			m.Update(tea.WindowSizeMsg{Width: random.IntN(170), Height: random.IntN(30)})
+		case n < 9:
+			s := statuses[n%3].Select(m.asked.Query)
+			s.Past = !m.At.IsZero()
+			m.Update(answer{m.turn, s, m.history, nil})
+		default:
+			m.Update(key(keys[random.IntN(len(keys))]))
+		}
+		seen[m.page] = true
+		lines := strings.Split(styles.ReplaceAllString(m.View().Content, ""), "\n")
+		bad := func(r rune) bool { return !unicode.IsGraphic(r) || m.ASCII && r > unicode.MaxASCII }
+		for _, line := range lines {
+			if len(lines) != m.Height || widthOf(line) > m.Width || strings.ContainsFunc(line, bad) {
+				t.Fatalf("step %d, page %d at %dx%d: %d lines, one is %q", step, m.page, m.Width, m.Height, len(lines), line)
+			}
+		}
+	}
+	if len(seen) != int(helpPage)+1 {
+		t.Errorf("only the pages %v were seen", seen)
+	}
+}
+
+func TestNoProblemIsHidden(t *testing.T) {
+	for _, n := range []int{1, 4, 7, 31, 1000} {
+		for _, size := range [][2]int{{20, 3}, {20, 5}, {80, 24}, {200, 60}} {
+			screen := ansi.Strip(modelOf(t, hostile(n), size[0], size[1]).View().Content)
+			counted := strings.Count(screen, "▲")
+			for _, more := range regexp.MustCompile(`▲.* \+(\d+)`).FindAllStringSubmatch(screen, -1) {
+				others, _ := strconv.Atoi(more[1])
+				counted += others
+			}
+			if counted != n {
+				t.Errorf("%d of %d problems:\n%s", counted, n, screen)
+			}
+		}
+	}
+}
+
+func TestNamesKeepColumnsInLine(t *testing.T) {
+	m := modelOf(t, hostile(6), 80, 24)
+	m.Update(key('s'))
+	for _, line := range m.body()[1:] {
+		if before, _, _ := strings.Cut(ansi.Strip(line), "▁"); widthOf(before) != 80-minTailWidth {
+			t.Errorf("the bars start at column %d: %s", widthOf(before), line)
+		}
+	}
+}
+
+func TestPace(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := modelOf(t, hostile(1), 80, 24)
+		update := func(msg tea.Msg) tea.Cmd {
+			_, cmd := m.Update(m.delayResize(m, msg))
+			return cmd
+		}
+		waits := func(fetch tea.Cmd, want time.Duration) tea.Msg {
+			t.Helper()
+			start := time.Now()
+			next := update(fetch())()
+			if time.Since(start) != want {
+				t.Errorf("the next request is due after %v, want %v", time.Since(start), want)
+			}
+			return next
+		}
+		next := waits(update(m.Init()()), health.Interval)
+		update(tea.BlurMsg{})
+		stale := waits(update(next), unfocusedInterval)
+		next = waits(update(tea.FocusMsg{}), health.Interval)
+		if update(stale) != nil || update(key('p')) != nil || update(next) != nil {
+			t.Error("an old timer, or one in a pause, makes a request")
+		}
+		waits(update(key('p')), health.Interval)
+
+		first, last := update(tea.WindowSizeMsg{Width: 90, Height: 24}), update(tea.WindowSizeMsg{Width: 99, Height: 24})
+		if update(first()); m.Width != 80 {
+			t.Errorf("the passing width %d is drawn", m.Width)
+		}
+		if update(last()); m.Width != 99 {
+			t.Errorf("the width is %d, want the last one", m.Width)
+		}
+	})
+}
+
+func TestOneHotShardOfManyStaysInSight(t *testing.T) {
+	rates := make([]float64, 1024)
+	rates[700] = 1
+	if got := ansi.Strip(bars(rates, scaleOf(rates), 4, func(int) style { return normal })); got != "▁▁█▁" {
+		t.Error(got)
+	}
+}

@@ -1,0 +1,315 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"felix"
+	"felix/replicate/health"
+)
+
+const (
+	keyEsc   = "\x1b[27u" // a bare escape would wait for what follows
+	keyEnd   = "\x1b[F"
+	focusIn  = "\x1b[I"
+	attack   = "\x1b]0;owned\a\x1b[2J\u009b31m\u202e"
+	hotKey   = "customer-4711"
+	lastLine = "? help"
+)
+
+var night = time.Date(2026, 1, 31, 3, 12, 7, 0, time.UTC)
+
+func streamName(name string) health.Name {
+	return health.Name{Tenant: "default", Namespace: "default", Stream: name}
+}
+
+// badNight returns a cluster with three problems. Every rate, latency and bar is another in each round.
+func badNight(round int) *health.Status {
+	random := rand.New(rand.NewPCG(1, uint64(round)))
+	about := func(value float64) float64 { return value * float64(80+random.IntN(41)) / 100 }
+	s := &health.Status{
+		Self: "fx-1", Time: night.Add(time.Duration(round) * health.Interval),
+		Usual: health.Figures{"in": 740000, "out": 880000, "ack_p99": 0.0009, "behind": 0.2},
+	}
+	var total health.Traffic
+	for i, name := range strings.Fields("telemetry clicks orders payments inventory mail audit") {
+		stream := health.Stream{Name: streamName(name), Durable: true}
+		for shard := range []int{16, 16, 16, 16, 8, 4, 1}[i] {
+			in := math.Round(about([]float64{40007, 2368, 1138, 301, 289, 19, 46}[i]))
+			if name == "clicks" && shard == 5 {
+				in = 49062
+			}
+			traffic := health.Traffic{
+				In: in, Out: in * float64(1+i%3), AckP99: health.Seconds(about(0.008)), Behind: health.Seconds(about(0.2)),
+				StoredBytes: int64(28-4*i) << 30,
+			}
+			if name == "payments" && shard == 3 {
+				traffic.Behind = 250
+			}
+			stream.Shards = append(stream.Shards, health.Shard{Traffic: traffic, Broker: "fx-1"})
+			stream.Add(traffic)
+		}
+		s.Streams = append(s.Streams, stream)
+		total.Add(stream.Traffic)
+	}
+	s.Figures = health.Figures{"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "behind": 250}
+	for i, sync := range []health.Seconds{0.00034, 0.0084, 0.00031} {
+		b := health.Broker{
+			Name: fmt.Sprint("fx-", i+1), State: "active", Version: "1.0", Leads: 8, Clock: health.Seconds(i-1) / 1e4,
+			Disk:   health.Disk{Bytes: 2500 << 30, FreeBytes: 955 << 30, SyncP99: sync},
+			Memory: health.Memory{Bytes: int64(about(35)), BudgetBytes: 100},
+		}
+		for range 8 {
+			b.Cores = append(b.Cores, about(0.4))
+		}
+		s.Brokers = append(s.Brokers, b)
+	}
+	keys := []health.Key{{Key: hotKey, Share: 0.9}}
+	s.Streams[1].Shards[5].Keys, s.Brokers[0].Cores[5] = keys, 0.8
+	s.Subscribers = []health.Subscriber{{Name: streamName("payments"), Shard: 3, Who: "billing", Behind: 250}}
+	s.Problems = []health.Problem{{
+		Code: health.SubBehind, Severity: health.ActNow, Since: night.Add(-3 * time.Minute),
+		Name: streamName("payments"), Shard: new(uint32(3)), Subscriber: "billing",
+		Text:   "billing is 4 min 10 s behind on payments, shard 3",
+		Stake:  "It reads 0 records/s where 301 arrive. Nothing is lost before Sunday 03:07 UTC, when retention reaches it.",
+		Advice: "Start more workers of billing.", Evidence: []string{"consumer group, served by fx-1"},
+		Command: "felix group info payments billing",
+	}, {
+		Code: health.DiskSlow, Severity: health.Soon, Since: night.Add(-7 * time.Minute), Broker: "fx-2",
+		Text: "disk of fx-2 needs 8.4 ms for a sync, usually 0.30 ms", Command: "felix cluster drain fx-2",
+	}, {
+		Code: health.ShardHot, Severity: health.Soon, Since: night.Add(-3 * time.Hour), Name: streamName("clicks"),
+		Shard: new(uint32(5)), Keys: keys, Text: "shard 5 of clicks takes 58 % of its records",
+		Command: "felix stream info clicks",
+	}}
+	return s
+}
+
+// flood returns 1,000 problems of all kinds and 10,000 streams, some with hostile names.
+func flood() *health.Status {
+	s := badNight(0)
+	s.Problems = nil
+	for i := range 1000 {
+		s.Problems = append(s.Problems, health.Problem{
+			Code: health.Kinds[i*len(health.Kinds)/1000].Code, Severity: health.Soon, Subject: fmt.Sprint(i), Since: night,
+			Text: fmt.Sprintf("trouble %d. %s", i, attack), Command: "mend " + attack,
+		})
+	}
+	for i, name := range []string{attack, strings.Repeat("x", 297) + "end", "שלום עולם", strings.Repeat("注文", 50)} {
+		s.Streams[i].Stream = name
+	}
+	for i := len(s.Streams); i < 10000; i++ {
+		s.Streams = append(s.Streams, health.Stream{Name: streamName(fmt.Sprintf("s%04d", i))})
+	}
+	return s
+}
+
+type nowhere struct{}
+
+func (nowhere) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
+
+// A stage is an admin listener that tells a made-up status, and the quarter of an hour before badNight.
+type stage struct {
+	status  atomic.Pointer[health.Status]
+	environ []string
+}
+
+func newStage(t testing.TB, status *health.Status) *stage {
+	s, history := new(stage), health.OpenHistory(nil, nowhere{})
+	s.status.Store(status)
+	for step := -90; step <= 0; step++ {
+		past := badNight(5 * step)
+		past.Problems = slices.DeleteFunc(past.Problems, func(p health.Problem) bool { return p.Since.After(past.Time) })
+		if past.Figures["behind"] = max(float64(250+10*step), 0.2); len(past.Problems) == 1 {
+			past.Figures["ack_p99"] = 0.0009
+		}
+		history.Record(past)
+	}
+	mux := http.NewServeMux()
+	mux.HandleFunc("/v1/status", func(w http.ResponseWriter, r *http.Request) {
+		q, status := health.Query{Find: r.FormValue("find"), Sort: r.FormValue("sort")}, s.status.Load()
+		q.Stream = r.FormValue("stream")
+		q.Offset, _ = strconv.Atoi(r.FormValue("offset"))
+		q.Limit, _ = strconv.Atoi(r.FormValue("limit"))
+		if at, err := time.Parse(time.RFC3339, r.FormValue("at")); err == nil {
+			status = history.At(at)
+		}
+		json.NewEncoder(w).Encode(status.Select(q))
+	})
+	mux.HandleFunc("/v1/history", func(w http.ResponseWriter, r *http.Request) {
+		to, _ := time.Parse(time.RFC3339, r.FormValue("to"))
+		json.NewEncoder(w).Encode(history.Span(to.Add(-15*time.Minute), to, 91))
+	})
+	server := httptest.NewServer(mux)
+	t.Cleanup(server.Close)
+	s.environ = []string{"XDG_CONFIG_HOME=" + t.TempDir()}
+	if code, _, stderr := call(t.Context(), s.environ, "", "context", "add", "prod-eu", "--admin", server.URL); code != 0 {
+		t.Fatal(stderr)
+	}
+	return s
+}
+
+func TestTopPicture(t *testing.T) {
+	s := newStage(t, badNight(0))
+	term := openTerminal(t, 80, 24, s.environ, "top")
+	term.press("", "prod-eu", lastLine)
+	golden(t, "../../../docs/top.svg", term.svg())
+
+	calm := badNight(1)
+	calm.Problems = nil
+	s.status.Store(calm)
+	term.press(focusIn, "Nothing is wrong.", "4 min 10 s", "\ns streams")
+	if coloured := term.wordsIn("red") + term.wordsIn("amber"); coloured != "" {
+		t.Errorf("without a problem these have a colour: %s", coloured)
+	}
+}
+
+func TestTopKeys(t *testing.T) {
+	term := openTerminal(t, 80, 24, newStage(t, badNight(0)).environ, "top")
+	term.press("", lastLine)
+	term.press("\r", "sub-behind, act now", "Nothing is lost", "served by fx-1", "felix group info payments billing")
+	term.press("c", "SUBSCRIBER", "billing")
+	term.press("b", "\n\nBROKER", "fx-3")
+	term.press("f", "USUAL", "740,000/s")
+	term.press("?", "an hour earlier")
+	term.press("so", "BY SHARD\naudit", "by name")
+	term.press("/cliq\x7f\r", "BY SHARD\nclicks", `with "cli"`)
+	term.press("\r", "HEAVIEST", `"customer-`)
+	term.press(keyEsc+keyEsc+keyEsc+"p", "paused", "BY CORE")
+	term.press(",,,,,,,,,,", "past", "03:02:00 UTC\n\n▲ shard 5", "0.90 ms")
+	term.press("n", "03:12:07", "telemetry")
+	term.press("j\r", "disk-slow")
+	term.press("q")
+	if code := term.end(); code != exitOK || term.screen.IsAltScreen() || term.screen.CursorHidden() {
+		t.Errorf("exit code %d, or the terminal is not as it was", code)
+	}
+	term.press("", "    felix cluster drain fx-2\n")
+}
+
+// After any dragging the screen is that of a top which has started at the last size.
+func TestTopResized(t *testing.T) {
+	environ := newStage(t, badNight(0)).environ
+	dragged := openTerminal(t, 100, 30, environ, "top")
+	dragged.press("", lastLine)
+	for size, text := range map[[2]int]string{{200, 60}: "FURTHEST BEHIND", {20, 5}: "● billing", {80, 24}: "BY CORE"} {
+		fresh := openTerminal(t, size[0], size[1], environ, "top")
+		fresh.press("", text, lastLine)
+		for more := 20; more >= 0; more-- {
+			dragged.resize(size[0]+more, size[1]+more)
+		}
+		dragged.press("", fresh.text())
+	}
+}
+
+func TestTopBytesASecond(t *testing.T) {
+	const rounds = 10
+	for _, size := range [][2]int{{80, 24}, {200, 60}} {
+		s := newStage(t, badNight(0))
+		term := openTerminal(t, size[0], size[1], s.environ, "top")
+		term.press("", lastLine)
+		first := len(term.raw.String())
+		for round := range rounds {
+			s.status.Store(badNight(round + 1))
+			term.press(focusIn, s.status.Load().Time.Format(time.TimeOnly))
+		}
+		rate := float64(len(term.raw.String())-first) / rounds / health.Interval.Seconds()
+		if t.Logf("%v: first screen %d bytes, then %.0f bytes a second", size, first, rate); rate > 1000 {
+			t.Error("want at most 1,000")
+		}
+	}
+}
+
+func TestTopFlooded(t *testing.T) {
+	environ := newStage(t, flood()).environ
+	term := openTerminal(t, 80, 24, environ, "top")
+	term.press("", "like it", "others", "9,997 more: s", "xxend", lastLine)
+	term.press("jjjjj\r", "PROBLEM", "of 1,000")
+	term.press(keyEnd+"\r", "trouble 999.", "mend")
+	term.press("s", "1-19 of 10,000", "注文", "שלום")
+	term.press(keyEnd, "s9999", "9,982-10,000 of 10,000")
+	term.press("/s777", "BY SHARD\ns7770")
+	if raw := term.raw.String(); strings.Contains(raw, "\x1b]0;o") || strings.ContainsAny(raw, "\u009b\u202e") {
+		t.Error("codes in a name have reached the terminal")
+	}
+
+	poor := openTerminal(t, 20, 5, append(environ, "LANG=C", "NO_COLOR=1"), "top")
+	poor.press("", "^ trouble 0.", lastLine)
+	poor.press("sjjj", "???")
+	if bad := regexp.MustCompile(`[^\x00-\x7f]|[\[;]3\d(;\d+)*m`).FindString(poor.raw.String()); bad != "" {
+		t.Errorf("a terminal without colour and UTF-8 was sent %q", bad)
+	}
+
+	u := user{t, environ}
+	if text := u.run(exitOK, "top"); strings.Count(text, "trouble") != 1000 || strings.Contains(text, "\x1b") {
+		t.Errorf("a file gets:\n%.2000s", text)
+	}
+	var all health.Status
+	if must(t, json.Unmarshal([]byte(u.run(exitOK, "top --once -o json")), &all)); len(all.Streams) != 10000 {
+		t.Errorf("the JSON has %d streams", len(all.Streams))
+	}
+}
+
+func TestTopOverARestart(t *testing.T) {
+	config := felix.Config{DataDir: t.TempDir(), Cores: 1, Log: felix.Log{SegmentBytes: 1 << 20}}
+	f := newFixture(t, config)
+	f.ok("", "pub", "orders", "x")
+	term := openTerminal(t, 80, 24, nil, "top", "--admin", f.broker.Ready().AdminSocket)
+	term.press("", "\norders")
+	must(t, f.broker.Close())
+	term.press(focusIn, "no answer", "cannot be reached", "\norders")
+	newFixture(t, config).ok("", "pub", "second", "x")
+	term.press(focusIn, "\nsecond", "UTC\n\n")
+	must(t, term.cmd.Process.Signal(syscall.SIGTERM))
+	if code := term.end(); code != exitOK || term.screen.IsAltScreen() {
+		t.Errorf("exit code %d, or the terminal is not as it was", code)
+	}
+}
+
+// Version 1 of bubbletea asked the terminal for its colours in every program that imported it.
+func TestOtherCommandsAskTheTerminalNothing(t *testing.T) {
+	term := openTerminal(t, 80, 24, nil, "version")
+	if code := term.end(); code != exitOK || term.raw.String() != "felix "+felix.Version()+"\r\n" {
+		t.Errorf("exit code %d, %q", code, term.raw.String())
+	}
+}
+
+func TestParseMoment(t *testing.T) {
+	for text, want := range map[string]string{
+		"02:50": "Jan 31 02:50:00", "23:50:10": "Jan 30 23:50:10", "-2d": "Jan 29 03:12:07",
+		"2026-01-31T02:50:00+01:00": "Jan 31 01:50:00", "2027-01-01T00:00:00Z": "", "25:00": "", "20m": "", "-": "",
+	} {
+		got, err := parseMoment(text, night.In(time.FixedZone("west", -8*3600)))
+		if (err != nil) != (want == "") || err == nil && got.UTC().Format(time.Stamp) != want {
+			t.Errorf("%s is %v, %v; want %q", text, got, err, want)
+		}
+	}
+}
+
+// BenchmarkTopFirstScreen times from the start of the process to the last line of its screen, with a real broker.
+func BenchmarkTopFirstScreen(b *testing.B) {
+	broker, err := felix.Start(b.Context(), felix.Config{Admin: "127.0.0.1:0"})
+	must(b, err)
+	defer broker.Close()
+	for i := range 100 {
+		must(b, broker.CreateStream(b.Context(), felix.StreamConfig{Name: fmt.Sprint("s", i), Shards: 16}))
+	}
+	args := []string{"top", "--admin", broker.AdminAddr().String()}
+	openTerminal(b, 80, 24, nil, args...).press("", "more: s") // the broker has measured them
+	for b.Loop() {
+		term := openTerminal(b, 80, 24, nil, args...)
+		term.press("", "BY SHARD", lastLine)
+		term.cmd.Process.Kill()
+	}
+}
