@@ -140,6 +140,9 @@ type Config struct {
 	// TimerSlack is by how much the kernel may let short sleeps of threads last longer, at most 10 ms [timer_slack_us]. It is a matter of
 	// the process: felixd restarts itself with it before it starts a broker, and Start does not look at it. Zero leaves it as it is.
 	TimerSlack time.Duration
+	// FlightRecorder traces the process all the time, so that the seconds before a stall can be kept [flight_recorder].
+	// That, too, is left to felixd.
+	FlightRecorder bool
 	// RecentLog returns the last lines of the process's log, for `felix doctor --bundle`. Nil means none.
 	RecentLog func() []byte
 

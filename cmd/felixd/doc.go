@@ -17,6 +17,9 @@
 // connect; and the same JSON as felix/contexts/local-PID.json in the configuration directory of the user, by which
 // the command line tool finds a development broker. The last one goes away at a clean end.
 //
+// When a watchdog fires, stall/ in the data directory gets stacks, the last lines of the log and an execution trace,
+// for `felix doctor --bundle`. A stall 10 minutes later, or after a restart, replaces them.
+//
 // # Signals
 //
 // SIGTERM and SIGINT drain: new streams are refused, accepted work is finished and answered, connections are closed. A

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -87,13 +88,15 @@ func run(p process) int {
 func serve(p process, settled *settings.Settled, readyFile string) error {
 	var level slog.LevelVar
 	level.Set(settled.Config.LogLevel)
-	log := newLogger(p.stderr, p.terminal, &level)
+	evidence := newRecorder()
+	log := newLogger(io.MultiWriter(evidence, p.stderr), p.terminal, &level)
 	for _, warning := range settled.Warnings {
 		log.Warn(warning)
 	}
 	config := settled.Config
 	config.Logger, config.Source = log, settled.Source()
 	config.Source.Applied = func(c felix.Config) { level.Set(c.LogLevel) }
+	config.RecentLog, config.OnStall = evidence.recentLog, evidence.onStall
 	if err := p.restart(config.TimerSlack); err != nil {
 		log.Warn("the broker goes on with the timer slack that it has", "error", err)
 	}
@@ -123,6 +126,7 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 	if err != nil {
 		return failure{err}
 	}
+	defer evidence.watch(filepath.Join(broker.DataDir(), felix.StallDir), config.FlightRecorder, log)()
 	if !slices.ContainsFunc(p.environ, func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }) {
 		debug.SetMemoryLimit(broker.MemoryBudget())
 	}

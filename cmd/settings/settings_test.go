@@ -133,6 +133,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"core_cpus":                  {"1, 0", func(c felix.Config) bool { return slices.Equal(c.CoreCPUs, []int{1, 0}) }},
 		"core_spin_us":               {"20", func(c felix.Config) bool { return c.CoreSpin == 20*time.Microsecond }},
 		"timer_slack_us":             {"0", func(c felix.Config) bool { return c.TimerSlack == 0 }},
+		"flight_recorder":            {"true", func(c felix.Config) bool { return c.FlightRecorder }},
 		"admin":                      {"off", func(c felix.Config) bool { return c.Admin == "" }},
 		"admin_socket":               {"/run/felix.sock", func(c felix.Config) bool { return c.AdminSocket == "/run/felix.sock" }},
 		"admin_key_file":             {"key", func(c felix.Config) bool { return c.AdminKeyFile == "key" }},

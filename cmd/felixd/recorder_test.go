@@ -1,0 +1,74 @@
+package main
+
+import (
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"path/filepath"
+	"runtime/trace"
+	"strings"
+	"testing"
+
+	"felix"
+	"felix/netio/admin"
+)
+
+func TestRecentLogIsBounded(t *testing.T) {
+	r := newRecorder()
+	r.Write(make([]byte, 2*logBytes))
+	if n := len(r.recentLog()); n > logBytes {
+		t.Errorf("%d bytes of one line are kept", n)
+	}
+	var all strings.Builder
+	for i := range 3000 {
+		fmt.Fprintf(io.MultiWriter(r, &all), "%1000d\n", i)
+	}
+	got := string(r.recentLog())
+	if len(got) > logBytes || len(got) < logBytes/2 || !strings.HasSuffix(all.String(), "\n"+got) {
+		t.Errorf("%d bytes are kept, or they are not the last lines", len(got))
+	}
+}
+
+// TestStallIsKept has this process stall, and the next broker in that data directory serve the evidence.
+func TestStallIsKept(t *testing.T) {
+	for _, always := range []bool{false, true} {
+		r, data := newRecorder(), t.TempDir()
+		fmt.Fprintln(r, "core 0 is stalled")
+		stop := r.watch(filepath.Join(data, felix.StallDir), always, slog.New(slog.DiscardHandler))
+		trace.Log(t.Context(), "", "before the stall")
+		r.stalls <- struct{}{}
+		r.onStall() // does not wait for the first
+		if stop(); trace.IsEnabled() {
+			t.Error("tracing goes on")
+		}
+
+		d := start(t, []string{"FELIX_NO_SUCH=1"}, "--data", data, "--segment-bytes", "1MiB",
+			fmt.Sprint("--flight-recorder=", always))
+		has := func(path, text string) bool {
+			response, err := (&http.Client{Timeout: patience}).Get("http://" + d.Admin + path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer response.Body.Close()
+			body, _ := io.ReadAll(response.Body)
+			return strings.Contains(string(body), text)
+		}
+		want := map[string]string{"goroutines.txt": "TestStallIsKept", "log": "core 0 is stalled", "trace": " trace\x00"}
+		for _, name := range admin.StallFiles {
+			if !has("/debug/stall?file="+name, want[name]) {
+				t.Errorf("%s lacks %q", name, want[name])
+			}
+		}
+		before := has("/debug/stall?file=trace", "before the stall")
+		if traces := has("/debug/pprof/goroutine?debug=1", "runtime/trace."); before != always || traces != always {
+			t.Errorf("flight_recorder %v: the time before the stall is kept: %v, felixd traces: %v", always, before, traces)
+		}
+		if !has("/debug/log", "FELIX_NO_SUCH") {
+			t.Error("the log lacks the warning of the start")
+		}
+		if !has("/debug/stall?file=../meta/secret", "invalid_request") {
+			t.Error("another file of the data directory is served")
+		}
+	}
+}
