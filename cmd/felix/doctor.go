@@ -23,6 +23,9 @@ import (
 // describedOfCode is how many problems of one code a terminal is shown in full. A file gets all.
 const describedOfCode = 3
 
+// earlierProblems is how many are listed of a broker that does not answer. A bundle has all.
+const earlierProblems = 5
+
 // A doctor is one run of felix doctor.
 type doctor struct {
 	*app
@@ -43,9 +46,10 @@ type diagnosis struct {
 	Time     time.Time        `json:"time"`
 	Problems []health.Problem `json:"problems"` // null when they are not known
 	Network  []machine.Check  `json:"network,omitempty"`
-	Machine  *machine.Report  `json:"machine,omitempty"`       // as the broker sees its own
-	Local    *machine.Report  `json:"local_machine,omitempty"` // in its place, where the broker does not answer
-	Unknown  []string         `json:"unknown,omitempty"`       // what could not be looked at, and why
+	Machine  *machine.Report  `json:"machine,omitempty"`          // as the broker sees its own
+	Local    *machine.Report  `json:"local_machine,omitempty"`    // in its place, where the broker does not answer
+	Earlier  []health.Problem `json:"earlier_problems,omitempty"` // likewise, from its data directory
+	Unknown  []string         `json:"unknown,omitempty"`          // what could not be looked at, and why
 }
 
 func (a *app) doctorCommand() *cobra.Command {
@@ -54,6 +58,7 @@ func (a *app) doctorCommand() *cobra.Command {
 	cmd.Long = "Doctor lists the problems of the cluster, tries TCP and UDP from here, and has the broker look at its\n" +
 		"machine. It exits with 1 while a problem says \"act now\", and with 5 when the broker does not answer."
 	cmd.Example = "  felix doctor\n  felix doctor --only sub-behind -o json\n  felix doctor --bundle felix-bundle.tar.gz"
+	cmd.Annotations[outputs] = "table wide json yaml"
 	flags := cmd.Flags()
 	flags.StringSliceVar(&d.only, "only", nil, "only the problems with these `codes`; prints nothing without one")
 	flags.BoolVar(&d.fix, "fix", false, "show the recommended sysctls, and write them on this machine")
@@ -99,7 +104,13 @@ func (d *doctor) wants(code health.Code) bool {
 
 // examine fills in the diagnosis. Each step does what it can without those that have failed.
 func (d *doctor) examine(ctx context.Context) {
+	slow := time.AfterFunc(trialTimeout, func() {
+		if d.terminal {
+			fmt.Fprintf(d.stderr, "felix: %s has not answered yet; it gets %v\n", d.broker.where, adminTimeout)
+		}
+	})
 	d.status, d.failure = d.broker.status(ctx, top.Request{})
+	slow.Stop()
 	if d.wants(health.UDPBlocked) {
 		d.tryNetwork(ctx)
 	}
@@ -119,6 +130,12 @@ func (d *doctor) examine(ctx context.Context) {
 		d.miss("the broker's machine", err)
 	case d.Problems == nil:
 		d.Local = d.examineHere(d.data)
+		if history, err := readHistory(d.data); err == nil {
+			problems := history.Span(d.Time.AddDate(0, 0, -1), d.Time, 1).Problems
+			d.Earlier = problems[:min(len(problems), earlierProblems)]
+		} else {
+			d.miss("its earlier problems", err)
+		}
 	}
 }
 
@@ -169,13 +186,20 @@ func (d *doctor) lines(t top.Terminal) []string {
 	}
 	name := health.Plain(cmp.Or(d.context, d.Broker, d.broker.at, "broker"))
 	lines = append([]string{name + ": " + summary + " at " + d.Time.Format("15:04:05 UTC"), ""}, lines...)
-	lines = append(lines, checkLines(t, "From here to the broker", d.Network)...)
+	if len(d.Earlier) > 0 {
+		lines = append(lines, "The last problems that it has noted in "+d.data)
+		for _, p := range d.Earlier {
+			lines = append(lines, t.Wrap(2, p.Since.UTC().Format("15:04 UTC  ")+health.Plain(p.Text))...)
+		}
+		lines = append(lines, "")
+	}
+	lines = append(lines, d.checkLines(t, "From here to the broker", d.Network)...)
 	if m := d.Machine; m != nil {
-		lines = append(lines, checkLines(t, "Machine of broker "+d.Broker+", host "+m.Host, m.Checks)...)
+		lines = append(lines, d.checkLines(t, "Machine of broker "+d.Broker+", host "+m.Host, m.Checks)...)
 	}
 	if m := d.Local; m != nil {
 		title := "This machine and shell, host " + m.Host + ", which may NOT be the broker's"
-		lines = append(lines, checkLines(t, title, m.Checks)...)
+		lines = append(lines, d.checkLines(t, title, m.Checks)...)
 	}
 	for _, text := range d.Unknown {
 		lines = append(append(lines, t.Wrap(0, "Not known: "+health.Plain(text))...), "")
@@ -201,10 +225,24 @@ func (d *doctor) problemLines(t top.Terminal) (lines []string) {
 	return lines
 }
 
-// checkLines returns a row for each check, and below one that is not met its remedy.
-func checkLines(t top.Terminal, title string, checks []machine.Check) []string {
+// checkLines returns a row for each check, and below one that is not met its remedy. Where the rows would push a
+// problem off the screen, it sums them up.
+func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check) []string {
 	if len(checks) == 0 {
 		return nil
+	}
+	if t.Width > 0 && len(d.Problems) > 0 && d.failure == nil && d.output != "wide" {
+		var unmet []string
+		for _, c := range checks {
+			if c.Mark == machine.Warn {
+				unmet = append(unmet, c.Name)
+			}
+		}
+		sum := "no warning"
+		if unmet != nil {
+			sum = "WARN " + strings.Join(unmet, ", ") + "; -o wide has values and remedies"
+		}
+		return append(t.Wrap(0, health.Plain(title+": "+sum)), "")
 	}
 	lines := t.Wrap(0, health.Plain(title))
 	for _, c := range checks {

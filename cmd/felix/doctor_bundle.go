@@ -78,8 +78,7 @@ func (d *doctor) writeBundle(ctx context.Context) error {
 func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
 	status, err := c.wholeStatus(ctx, top.Request{})
 	forgetKeys(status)
-	content, _ := json.Marshal(status) // it has come as JSON
-	b.add("status.json", content, err)
+	b.addJSON("status.json", status, err)
 
 	history := func(days int) string { return "/v1/history?from=" + b.time.AddDate(0, 0, -days).Format(time.RFC3339) }
 	parts := [][2]string{
@@ -99,6 +98,7 @@ func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
 		parts = append(parts, [2]string{"stall/" + name, "/debug/stall?file=" + name})
 	}
 	for _, part := range parts {
+		var content []byte
 		code, err := c.do(ctx, http.MethodGet, part[1], nil, &content)
 		if code != http.StatusNoContent {
 			b.add(part[0], content, err)
@@ -108,8 +108,10 @@ func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
 
 // readData adds what a broker that does not answer has left in its data directory.
 func (b *bundle) readData(dir string) {
+	history, err := readHistory(dir)
+	b.addJSON("series.json", history.Span(b.time.AddDate(0, 0, -1), b.time, health.MaxPoints), err)
+	b.addJSON("problems.json", history.Span(b.time.AddDate(0, 0, -30), b.time, 1), err)
 	if dir == "" {
-		b.add("what is in its data directory", nil, errors.New("give --data DIRECTORY on its machine"))
 		return
 	}
 	for _, name := range admin.StallFiles {
@@ -117,6 +119,24 @@ func (b *bundle) readData(dir string) {
 			b.add("stall/"+name, content, err)
 		}
 	}
+}
+
+// readHistory returns the history in a data directory, and with an error an empty one. It changes nothing there.
+func readHistory(dir string) (*health.History, error) {
+	if dir == "" {
+		return health.OpenHistory(nil, nowhere{}), errors.New("give --data DIRECTORY on its machine")
+	}
+	content, err := os.ReadFile(filepath.Join(dir, "meta", "history"))
+	return health.OpenHistory(content, nowhere{}), err
+}
+
+type nowhere struct{}
+
+func (nowhere) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
+
+func (b *bundle) addJSON(name string, value any, missing error) {
+	content, err := json.Marshal(value)
+	b.add(name, content, cmp.Or(missing, err))
 }
 
 // add writes a part, or notes why it is missing.

@@ -205,7 +205,7 @@ func (d *doctor) publicProblems(ctx context.Context) []health.Problem {
 		return nil
 	}
 	defer response.Body.Close()
-	var ready struct{ Problems []health.Problem }
+	var ready admin.Readiness
 	if json.NewDecoder(io.LimitReader(response.Body, maxAnswer)).Decode(&ready) != nil {
 		return nil
 	}

@@ -116,10 +116,6 @@ func flood() *health.Status {
 	return s
 }
 
-type nowhere struct{}
-
-func (nowhere) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
-
 // A stage is an admin listener that tells a made-up status, and the quarter of an hour before badNight.
 type stage struct {
 	status  atomic.Pointer[health.Status]
@@ -215,18 +211,28 @@ func TestTopResized(t *testing.T) {
 
 func TestTopBytesASecond(t *testing.T) {
 	const rounds = 10
-	for _, size := range [][2]int{{80, 24}, {200, 60}} {
-		s := newStage(t, badNight(0))
+	busy := func(round int) *health.Status { // more streams than fit, whose order changes, too
+		s := badNight(round)
+		for i := range 8 {
+			for _, stream := range badNight(100*(i+1) + round).Streams {
+				stream.Stream += fmt.Sprint(i)
+				s.Streams = append(s.Streams, stream)
+			}
+		}
+		return s
+	}
+	for size, most := range map[[2]int]float64{{80, 24}: 1000, {200, 60}: 2500} {
+		s := newStage(t, busy(0))
 		term := openTerminal(t, size[0], size[1], s.environ, "top")
 		term.press("", lastLine)
 		first := len(term.raw.String())
 		for round := range rounds {
-			s.status.Store(badNight(round + 1))
+			s.status.Store(busy(round + 1))
 			term.press(focusIn, s.status.Load().Time.Format(time.TimeOnly))
 		}
 		rate := float64(len(term.raw.String())-first) / rounds / health.Interval.Seconds()
-		if t.Logf("%v: first screen %d bytes, then %.0f bytes a second", size, first, rate); rate > 1000 {
-			t.Error("want at most 1,000")
+		if t.Logf("%v: first screen %d bytes, then %.0f bytes a second", size, first, rate); rate > most {
+			t.Errorf("want at most %v", most)
 		}
 	}
 }

@@ -22,6 +22,9 @@ const (
 	maxFindBytes = 256
 )
 
+// Mode 8 of ECMA-48. While it is on, a terminal that knows it reverses the figures that follow a right-to-left name.
+const bidiOff, bidiOn = "\x1b[8l", "\x1b[8h"
+
 // A Request is what a screen needs of the broker.
 type Request struct {
 	health.Query
@@ -140,7 +143,9 @@ func Run(ctx context.Context, c Config, in io.Reader, out io.Writer, environ []s
 		tea.WithWindowSize(m.Width, m.Height), tea.WithColorProfile(profile), tea.WithFilter(m.delayResize),
 		tea.WithoutSignalHandler())
 	defer context.AfterFunc(ctx, program.Quit)()
+	io.WriteString(out, bidiOff) // Run meets the same error
 	_, err = program.Run()
+	io.WriteString(out, bidiOn)
 	m.cancel()
 	if p := m.openProblem(); err == nil && p != nil {
 		return m.Print(out, m.Describe(p, m.status.Time)...)

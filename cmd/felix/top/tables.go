@@ -109,7 +109,7 @@ var lagging = codes{health.SubBehind, health.SubLosing}
 
 // The columns of streams and of brokers have the same widths, so that their figures end in one line.
 var trafficColumns = []column{
-	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standard, nil}, {"ACK P99", 9, narrow, nil}, {"BEHIND", 12, 32, lagging},
+	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standard, nil}, {"ACK P99", 10, narrow, nil}, {"BEHIND", 12, 32, lagging},
 	{"STORED", 9, standard, nil}, {"BYTES IN", 12, wide, nil},
 }
 
@@ -120,7 +120,7 @@ func trafficCells(t health.Traffic, more ...string) []string {
 }
 
 var streamTable = table{
-	name: column{head: "STREAM", width: 11, codes: codes{health.GroupStuck}}, tail: "BY SHARD",
+	name: column{head: "STREAM", width: 10, codes: codes{health.GroupStuck}}, tail: "BY SHARD",
 	columns: slices.Concat(trafficColumns, []column{
 		{"KEPT", 13, wide, codes{health.SubLosing}}, {"SHARDS", 12, widest, nil}, {"FURTHEST BEHIND", -26, widest, nil},
 	}),
@@ -206,13 +206,13 @@ func (m *model) subscriberRows() (rows []row) {
 var filling = codes{health.DiskFull, health.DiskFilling}
 
 var brokerTable = table{
-	name: column{head: "BROKER", width: 11, codes: codes{
+	name: column{head: "BROKER", width: 10, codes: codes{
 		health.NodeGone, health.DiskLost, health.DiskDamaged, health.CoreStalled, health.CPUStarved,
 	}},
 	tail: "BY CORE",
 	columns: []column{
 		{"MEMORY", 10, standard, codes{health.MemoryFull}}, {"DISK", 10, 0, filling},
-		{"SYNC P99", 9, narrow, codes{health.DiskSlow}}, {"CLOCK", 12, 32, codes{health.ClockOff}},
+		{"SYNC P99", 10, narrow, codes{health.DiskSlow}}, {"CLOCK", 12, 32, codes{health.ClockOff}},
 		{"LEADS", 9, standard, codes{health.LeaderFlaps}}, {"DISK FREE", 12, wide, filling},
 		{"USUAL SYNC", 13, wide, nil}, {"UP", 12, widest, nil}, {"VERSION, ZONE", -26, widest, nil},
 	},

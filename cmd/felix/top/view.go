@@ -254,12 +254,12 @@ func (m *model) overview() (lines []string) {
 		}
 		return m.room() - len(lines)
 	}
-	if m.Height >= airyHeight && !m.status.Past {
-		lines = append(lines, "")
-	}
 	if m.status.Past {
 		rows := m.figureRows()
 		return append(lines, m.excerpt(&figureTable, rows, len(rows), m.nameWidth(&figureTable, rows), left(), "f")...)
+	}
+	if m.Height >= airyHeight {
+		lines = append(lines, "")
 	}
 	lines = append(lines, m.mainFigures()...)
 	streams, brokers := m.streamRows(), m.brokerRows()
@@ -291,28 +291,28 @@ func (m *model) excerpt(t *table, rows []row, total, nameWidth, room int, key st
 }
 
 // mainFigures returns in, out, ack and lag, each beside its last minutes.
-func (m *model) mainFigures() (cells []string) {
-	width := m.Width
+func (m *model) mainFigures() (lines []string) {
+	widths, share := []int{20}, m.Width // of label and value; at 80 columns they end where those of the tables do
 	if m.Width >= standard {
-		width = (m.Width - tailGap) / 2
+		widths, share = []int{20, 19}, (m.Width-2)/2
 	}
 	for i, s := range health.AllSeries[:4] {
 		label := quiet.of(strings.ReplaceAll(s.Name, "_", " "))
 		value := cmp.Or(m.colourFor(seriesCodes[s.Name], anything), bold).of(figure(m.status.Figures, s))
-		text := spread(label, value, min(21, m.Width))
+		text, usual := spread(label, value, widths[i%len(widths)]), ""
 		if m.Width >= wide {
-			text += quiet.of(alignLeft("  usually "+figure(m.status.Usual, s), 21))
+			usual = quiet.of(alignLeft("  usually "+figure(m.status.Usual, s), 21))
 		}
-		if left := width - widthOf(text) - 2; left > 0 {
-			text += "  " + m.sparkline(s.Name, left)
+		if left := share - widths[0] - widthOf(usual) - tailGap; left > 0 {
+			text += usual + spaces(tailGap) + alignLeft(m.sparkline(s.Name, left), left)
 		}
-		if i%2 == 1 && m.Width >= standard {
-			cells[len(cells)-1] = alignLeft(cells[len(cells)-1], m.Width-width) + text
+		if i%len(widths) == 0 {
+			lines = append(lines, text)
 		} else {
-			cells = append(cells, text)
+			lines[len(lines)-1] += spaces(tailGap) + text
 		}
 	}
-	return cells
+	return lines
 }
 
 // sparkline draws the history of a series, in colour from where a problem that shows in it began.
