@@ -143,7 +143,7 @@ func askBroker(method, socket string) (felix.Reloaded, error) {
 		return felix.Reloaded{}, failure{fmt.Errorf(format, args...)}
 	}
 	if socket == "" {
-		return fail("the broker has no admin socket; send it SIGHUP, and read the outcome in its log")
+		return fail("the broker has no admin socket for this user; run this as root, or send it SIGHUP and read its log")
 	}
 	conn, err := net.DialTimeout("unix", socket, reloadPatience)
 	if err != nil {
