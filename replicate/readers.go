@@ -334,16 +334,12 @@ func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
 	return nil, nil, r.Payload
 }
 
-// ErrInMemory refuses to read a shard off its loop.
-var ErrInMemory = errors.New("the stream is in memory: only subscriptions read it")
-
-// ReadOffCore reads a page of committed records of a durable shard, from offset from on and below end (0: no bound): up
+// ReadOffCore reads a page of committed records of a shard, from offset from on and below end (0: no bound): up
 // to maxRecords and maxBytes, at most and by default MaxReadRecords and MaxReadBytes, and at least one when there is
 // one. next is where the next page begins. It never waits for records. It may be called from any goroutine but a
 // loop's, and waits for the disk.
 //
-// Errors: *fanout.CursorError below the start or beyond the high watermark, *wal.DamageError, ErrInMemory, or the
-// failed read.
+// Errors: *fanout.CursorError below the start or beyond the high watermark, *wal.DamageError, or the failed read.
 func (s *Shard) ReadOffCore(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset,
 	err error) {
 	if !s.Here() {
@@ -356,8 +352,14 @@ func (s *Shard) ReadOffCore(from, end record.Offset, maxRecords, maxBytes int) (
 
 // read is ReadOffCore from the copy that is here.
 func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset, err error) {
+	if maxRecords <= 0 || maxRecords > MaxReadRecords {
+		maxRecords = MaxReadRecords
+	}
+	if maxBytes <= 0 || maxBytes > MaxReadBytes {
+		maxBytes = MaxReadBytes
+	}
 	if s.log == nil {
-		return nil, from, ErrInMemory
+		return s.readRing(from, end, maxRecords, maxBytes)
 	}
 	lane := s.log.lane.Log()
 	start, visible, _ := lane.RangeOffCore(s.log.id)
@@ -372,12 +374,6 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 	}
 	if from >= end {
 		return nil, from, nil
-	}
-	if maxRecords <= 0 || maxRecords > MaxReadRecords {
-		maxRecords = MaxReadRecords
-	}
-	if maxBytes <= 0 || maxBytes > MaxReadBytes {
-		maxBytes = MaxReadBytes
 	}
 	reader := lane.NewReaderOffCore(s.log.id, from)
 	defer reader.Close()
@@ -403,16 +399,16 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 	return page, reader.Offset(), nil
 }
 
-// OffsetForTimeOffCore returns the first committed record of a durable shard that was appended at or after a time in
+// OffsetForTimeOffCore returns the first committed record of a shard that was appended at or after a time in
 // microseconds since 1970; ok is false when there is none yet. It may be called from any goroutine but a loop's, and
 // waits for the disk.
 func (s *Shard) OffsetForTimeOffCore(micros int64) (offset record.Offset, ok bool, err error) {
-	if s.log == nil {
-		return 0, false, ErrInMemory
-	}
 	if !s.Here() {
 		a, err := s.ask(context.Background(), Question{Method: "time", Micros: micros})
 		return a.Offset, a.OK, err
+	}
+	if s.log == nil {
+		return s.searchRing(micros)
 	}
 	lane := s.log.lane.Log()
 	offset, err = lane.OffsetForTimeOffCore(s.log.id, micros)

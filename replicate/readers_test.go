@@ -396,11 +396,11 @@ func TestOffsetForTime(t *testing.T) {
 		t.Fatal(page, next)
 	}
 	memory := b.stream(StreamConfig{Name: "m"}).Shards[0]
-	if _, _, err := memory.ReadOffCore(0, 0, 0, 0); !errors.Is(err, ErrInMemory) {
+	if _, _, err := memory.ReadOffCore(1, 0, 0, 0); !errors.As(err, new(*fanout.CursorError)) {
 		t.Fatal(err)
 	}
-	if _, _, err := memory.OffsetForTimeOffCore(0); !errors.Is(err, ErrInMemory) {
-		t.Fatal(err)
+	if _, found, err := memory.OffsetForTimeOffCore(0); found || err != nil {
+		t.Fatal(found, err)
 	}
 }
 
