@@ -49,6 +49,8 @@ func (a *app) issuerAddCommand() *cobra.Command {
 	f.StringSliceVar(&i.Audiences, "audience", nil, "what its tokens for felix have as aud")
 	f.StringVar(&i.Claims.Subject, "subject-claim", "", "claim that says who somebody is (default \"sub\")")
 	f.StringVar(&i.Claims.Groups, "groups-claim", "", "claim with the groups; a path has dots, as realm_access.roles")
+	f.StringVar(&i.Console.ClientID, "console-client-id", "", "public client there as which the console signs people in")
+	f.StringVar(&i.Console.Scopes, "console-scopes", "", "what the console asks it for (default \"openid\")")
 	f.StringVar(&i.DiscoveryURL, "discovery-url", "", "its discovery document, where that is not below URL")
 	f.StringVar(&i.JWKSURL, "jwks-url", "", "its keys, where it has no discovery document")
 	f.StringVar(&keysFile, "jwks-file", "", "file with its public keys, where the broker cannot ask it")

@@ -2,6 +2,7 @@
 // somebody else has chosen.
 //
 // It leaves to package identity what a key may verify, and to the catalog which providers there are.
+// The console's sign-in calls providers through it too (code.go), so that invariant 3 holds there.
 //
 // # Threads
 //

@@ -79,18 +79,9 @@ func (c *Cache) fetch(s source) ([]jose.JSONWebKey, error) {
 	defer cancel()
 	url := s.keysURL
 	if url == "" {
-		url = cmp.Or(s.discoveryURL, strings.TrimSuffix(s.issuer, "/")+"/.well-known/openid-configuration")
-		answer, err := c.get(ctx, s, url)
+		document, err := c.discover(ctx, s)
 		if err != nil {
 			return nil, err
-		}
-		var document struct {
-			Issuer string `json:"issuer"`
-			Keys   string `json:"jwks_uri"`
-		}
-		if json.Unmarshal(answer, &document) != nil || document.Issuer != s.issuer {
-			return nil, s.invalid("%s describes the issuer %.200q; give the issuer exactly as its tokens name it",
-				url, document.Issuer)
 		}
 		url = document.Keys
 	}
@@ -99,6 +90,24 @@ func (c *Cache) fetch(s source) ([]jose.JSONWebKey, error) {
 		return nil, err
 	}
 	return s.parseKeys(answer)
+}
+
+// A discovery is what a provider says of itself.
+type discovery struct {
+	Issuer    string `json:"issuer"`
+	Keys      string `json:"jwks_uri"`
+	Authorize string `json:"authorization_endpoint"`
+	Token     string `json:"token_endpoint"`
+}
+
+func (c *Cache) discover(ctx context.Context, s source) (document discovery, err error) {
+	url := cmp.Or(s.discoveryURL, strings.TrimSuffix(s.issuer, "/")+"/.well-known/openid-configuration")
+	answer, err := c.get(ctx, s, url)
+	if err == nil && (json.Unmarshal(answer, &document) != nil || document.Issuer != s.issuer) {
+		err = s.invalid("%s describes the issuer %.200q; give the issuer exactly as its tokens name it",
+			url, document.Issuer)
+	}
+	return document, err
 }
 
 func (c *Cache) get(ctx context.Context, s source, url string) ([]byte, error) {

@@ -80,7 +80,14 @@ type Issuer struct {
 	JWKSURL      string          `json:"jwks_url,omitempty"`
 	JWKS         json.RawMessage `json:"jwks,omitempty"` // the keys themselves, for providers that cannot be asked
 	Claims       ClaimMappings   `json:"claim_mappings,omitzero"`
+	Console      ConsoleClient   `json:"console,omitzero"`
 	Revision     uint64          `json:"revision,omitempty"` // from which it vouches; not given in a Change
+}
+
+// A ConsoleClient is the public client at a provider as which the console signs people in.
+type ConsoleClient struct {
+	ClientID string `json:"client_id"`        // none: the console does not offer this provider
+	Scopes   string `json:"scopes,omitempty"` // with spaces between them; none: openid
 }
 
 // ClaimMappings name the claims that say who somebody is. A path into nested claims has dots.
