@@ -136,7 +136,7 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 		refused = st.account.noRoom(s)
 	}
 	if refused == nil && writes {
-		refused = st.overQuota(len(a.Value), 1)
+		refused = st.account.overQuota(len(a.Value), 1)
 	}
 	if refused != nil {
 		return refused

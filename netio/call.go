@@ -252,7 +252,7 @@ func (st *stream) request(f *callFrame) *refusal {
 	if refused = cmp.Or(tooLargeCall(f), st.here(f.shard)); refused != nil {
 		return refused
 	}
-	return st.overQuota(len(f.Payload), 1)
+	return st.account.overQuota(len(f.Payload), 1)
 }
 
 // serve makes the stream a responder, or lets it leave.

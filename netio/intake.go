@@ -49,7 +49,7 @@ func (st *stream) address(p *publish, need *rights.Need, to target, bytes int) {
 		p.failed = st.account.noRoom(p.Shard.Stream())
 	}
 	if p.acked && p.failed == nil {
-		p.failed = st.overQuota(bytes, p.Count)
+		p.failed = st.account.overQuota(bytes, p.Count)
 	}
 }
 

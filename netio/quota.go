@@ -189,8 +189,8 @@ func (t *account) payReads(ctx context.Context, stop <-chan struct{}, bytes int6
 }
 
 // overQuota returns why an acked publish is refused; nil when the quota has room for it.
-func (st *stream) overQuota(bytes int, records uint32) *refusal {
-	q := st.account.quota.Load()
+func (t *account) overQuota(bytes int, records uint32) *refusal {
+	q := t.quota.Load()
 	if q == nil {
 		return nil
 	}
@@ -198,7 +198,7 @@ func (st *stream) overQuota(bytes int, records uint32) *refusal {
 	if empty <= 0 {
 		return nil
 	}
-	st.account.counts.quotaRefused.Add(1)
+	t.counts.quotaRefused.Add(1)
 	limit := q.PerSecond()
 	return &refusal{
 		code: wire.CodeOverloaded,

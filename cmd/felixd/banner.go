@@ -22,6 +22,7 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
 		if !broker.AdminAddr().Addr().IsLoopback() {
 			admin = "https://" + ready.Admin
 		}
+		admin += "\n  console      " + admin + "/console/"
 	}
 	cores, pinned := broker.Cores()
 	kind := "cores"

@@ -59,8 +59,9 @@ type Config struct {
 	// Subscriptions lists subscriptions; see netio.Server.Subscriptions.
 	Subscriptions func(context.Context, netio.SubscriptionQuery) (page []netio.SubscriptionInfo, more bool, err error)
 	// Live answers /live. It must not block.
-	Live   func() bool
-	Health Health
+	Live    func() bool
+	Health  Health
+	Records Records
 	// Readiness answers /ready. It must not block.
 	Readiness func() Readiness
 	// WriteMetrics writes Prometheus text.
@@ -96,12 +97,19 @@ type Server struct {
 	routes    map[string]methods // by path; for the mux
 	places    places
 	served    sync.WaitGroup
+
+	closing                context.Context // ends the event streams, for which Shutdown would wait
+	followers              followers
+	logins                 logins
+	readers, providerCalls chan struct{} // semaphores
 }
 
 // Listen binds the address and the socket. The error says what to do when one cannot be had. Nothing is answered before
 // Start.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, routes: map[string]methods{}, places: places{all: map[net.Conn]*place{}}}
+	s.followers.byHost, s.logins.all, s.logins.sessions = map[string]int{}, map[loginID]*login{}, config.Sessions
+	s.readers, s.providerCalls = make(chan struct{}, maxReaders), make(chan struct{}, maxProviderCalls)
 	if config.Listen.IsValid() {
 		listener, err := net.Listen("tcp", config.Listen.String())
 		if err != nil {
@@ -137,6 +145,9 @@ func Listen(config Config) (*Server, error) {
 		ConnState:         s.places.note,
 	}
 	s.http.RegisterOnShutdown(s.places.endSilent)
+	closing, endEvents := context.WithCancel(context.Background())
+	s.closing = closing
+	s.http.RegisterOnShutdown(endEvents)
 	return s, nil
 }
 
@@ -207,6 +218,8 @@ func (s *Server) route() {
 	s.routeDoctor()
 	s.routeCluster()
 	s.routeStatus()
+	s.routeConsole()
+	s.routeRecords()
 	s.serve("GET /v1/openapi.json", s.openapi)
 	s.serve("GET /v1/whoami", s.whoami)
 	s.serve("GET /v1/tenants", s.listTenants)
@@ -250,11 +263,12 @@ func (s *Server) route() {
 	s.serve("DELETE"+cache, s.deleteCache)
 }
 
-// guard refuses what a browser brings from elsewhere; doc.go says why.
+// guard refuses what a browser brings from elsewhere (doc.go says why), and sends one that asks for / to the console.
 func (s *Server) guard(next http.Handler) http.Handler {
 	origin := http.NewCrossOriginProtection()
 	loopback := s.Addr().Addr().IsLoopback()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("X-Content-Type-Options", "nosniff")
 		if placeOf(r).local {
 			next.ServeHTTP(w, r)
 			return
@@ -265,6 +279,10 @@ func (s *Server) guard(next http.Handler) http.Handler {
 		}
 		if err := origin.Check(r); err != nil {
 			writeError(w, http.StatusForbidden, "forbidden", "this request comes from another web site; send it from a tool, or from a page of this listener")
+			return
+		}
+		if r.URL.Path == "/" && accepts(r, "text/html") {
+			http.Redirect(w, r, "/console/", http.StatusFound)
 			return
 		}
 		next.ServeHTTP(w, r)
@@ -307,7 +325,7 @@ func (s *Server) index(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	io.WriteString(w, "felix\n\n/live\n/ready\n/metrics\n/debug/pprof/\n/v1/openapi.json\n/v1/whoami\n/v1/tenants\n"+
 		"/v1/tenants/default/quota\n/v1/tenants/default/namespaces\n/v1/tenants/default/namespaces/default/streams\n"+
-		"/v1/tenants/default/namespaces/default/caches\n")
+		"/v1/tenants/default/namespaces/default/caches\n/console/\n")
 }
 
 func (s *Server) live(w http.ResponseWriter, r *http.Request) {

@@ -21,6 +21,7 @@ type caller struct {
 	rights.Identity
 	grants  *rights.Grants
 	expires time.Time // zero: never
+	encoded []byte    // for another broker that judges the request; nil for the socket
 }
 
 type callerKey struct{}
@@ -89,6 +90,19 @@ func (s *Server) identify(r *http.Request, who *caller) error {
 		*who = caller{Identity: root, grants: rights.NewTenant("").Grants(root)}
 		return nil
 	}
+	if bearer(r) == "" && r.Header.Get(proofHeader) != "" {
+		return s.identifyLogin(r, who)
+	}
+	session, err := s.config.Sessions.Open(presented(r), s.config.Now())
+	if err != nil {
+		return err
+	}
+	defer s.config.Sessions.Close(session)
+	return s.admit(r, who, session)
+}
+
+// presented returns the token and the certificates of a request.
+func presented(r *http.Request) identity.Presented {
 	token := bearer(r)
 	shown := identity.Presented{
 		Tenant:   cmp.Or(identity.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
@@ -101,13 +115,13 @@ func (s *Server) identify(r *http.Request, who *caller) error {
 	if r.TLS != nil {
 		shown.Certificates = r.TLS.PeerCertificates
 	}
-	session, err := s.config.Sessions.Open(shown, s.config.Now())
-	if err != nil {
-		return err
-	}
-	defer s.config.Sessions.Close(session)
+	return shown
+}
+
+// admit makes the owner of a session the caller of a request.
+func (s *Server) admit(r *http.Request, who *caller, session *identity.Session) (err error) {
 	s.places.know(placeOf(r))
-	who.Identity, who.expires = session.Identity, session.Expires
+	who.Identity, who.expires, who.encoded = session.Identity, session.Expires, session.Caller()
 	who.Stands = session.Check
 	who.grants, _, err = session.Grants()
 	return err

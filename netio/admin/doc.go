@@ -4,10 +4,12 @@
 // It owns the listener and the shape of the JSON. It leaves the catalog to replicate, the reasons behind /ready and the
 // metrics to whoever starts it. Nothing on the data path passes here.
 //
-//	GET /                      what is here
 //	GET /live                  503 only where a restart helps: a core stands still
 //	GET /ready                 503 when clients should go elsewhere; JSON {ready, reasons, problems}
 //	GET /v1/status, /v1/history   problems and figures, now and before; see status.go. POST /v1/udp-trials
+//	GET /                      what is here; a browser is sent to the console
+//	GET /console/              the console, see console.go; /session, /authorize/T and /redeem/T sign in, see sessions.go
+//	GET /v1/problem-kinds      the page of help of each problem
 //	GET /metrics               Prometheus text
 //	GET /debug/pprof/          profiles
 //	GET /debug/log, /debug/stall?file=F   the last lines of the log; what was kept when a watchdog last fired
@@ -33,6 +35,8 @@
 //	/v1/tenants/T/namespaces[/N]                GET, POST, DELETE
 //	/v1/tenants/T/namespaces/N/streams[/S]      GET, POST, PATCH, DELETE
 //	/v1/tenants/T/namespaces/N/streams/S/trim   POST; deletes the oldest records, or all
+//	.../streams/S/records                       GET by offset, time, key or text, see scan.go; POST publishes one
+//	.../streams/S/records/SHARD/OFFSET/payload  GET; whole, where a page has its beginning
 //	.../streams/S/groups[/G]                    GET, POST, DELETE; consumer groups
 //	.../streams/S/groups/G/seek                 POST
 //	.../streams/S/groups/G/dead-letters         GET; /redrive and /discard take POST
@@ -42,18 +46,20 @@
 // Lists are {items, next_cursor?} and take limit and cursor. A POST answers 201 for what it made and 200 for what
 // existed just so; DELETE answers 204. Errors are {code, message}: 400 invalid_request, 401 unauthenticated, 403
 // forbidden, 404 not_found, 405 method_not_allowed, 409 conflict, 413 too_large; 503 busy when nothing was done,
-// unavailable when that is not known.
+// unavailable when that is not known; 429 quota_reached. With Accept: text/event-stream, /v1/status and records
+// go on as server-sent events.
 //
 // # Threads
 //
 // One goroutine for each connection, by net/http. Handlers call the catalog, which posts to the loops; they hold no
-// lock and keep nothing.
+// lock and keep nothing but the console's sessions.
 //
 // # Limits
 //
 // 64 connections: for another one the oldest goes that has shown no valid token, or else the oldest idle one. 16 KiB of
 // headers; 64 KiB of body, read within 10 s; 1,000 items on a page, 10,000 where limit asks for them. A profile or
-// trace runs as long as asked, at most 60 s. Idle connections are closed after 60 s.
+// trace runs as long as asked, at most 60 s. Idle connections are closed after 60 s. 16 event streams stay open, 3 of
+// one host; others poll. A search stops after 100,000 records, 32 MiB or 2 s, and two run at a time. 1,024 sessions.
 //
 // # Who may come
 //
@@ -67,6 +73,10 @@
 //
 // # Decisions
 //
+//   - Console sessions are in memory and end with the process. Signing in has to work on a full disk and without a
+//     majority, which is when people come.
+//   - A live tail reads the newest records each second and counts those that it skips. A subscription could hold
+//     publishers back, and would be reported as behind.
 //   - Unknown fields in a body are refused. A misspelt "durable" that is ignored would lose records.
 //   - A POST without durable makes a stream in memory, as the field says; the felix command asks for durable true. fsync_mode is
 //     shown and taken for durable streams only. Their on_slow is catch_up where the body names none. A cache is durable

@@ -26,6 +26,9 @@ var bodies = map[string]struct {
 	"streams":           {streamRequest{}, Stream{}, true},
 	"trim":              {trimRequest{}, Stream{}, false},
 	"subscriptions":     {nil, Subscription{}, true},
+	"records":           {publishRequest{}, RecordPage{}, false},
+	"payload":           {nil, nil, false},
+	"problem-kinds":     {nil, ProblemKind{}, true},
 	"groups":            {groupRequest{}, Group{}, true},
 	"seek":              {groupRequest{}, Group{}, false},
 	"dead-letters":      {nil, DeadLetter{}, true},
@@ -120,6 +123,10 @@ func describe(method, place string, named bool, need rights.Need) object {
 		operation["parameters"] = []object{
 			{"name": "limit", "in": "query", "schema": object{"type": "integer"}},
 			{"name": "cursor", "in": "query", "schema": object{"type": "string"}}}
+	case place == "payload":
+		answers["200"] = object{"description": "as published", "content": object{"application/octet-stream": object{}}}
+	case method == http.MethodPost && place == "records":
+		answers["201"] = answer("acknowledged", schemaOf(reflect.TypeFor[Position]()))
 	case method == http.MethodPost:
 		answers["201"] = answer("made", gives)
 		fallthrough

@@ -15,6 +15,7 @@ import (
 
 	"felix/core"
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/identity"
 	"felix/replicate"
 	"felix/replicate/catalog"
@@ -616,7 +617,10 @@ func answerDeleted(w http.ResponseWriter, err error) {
 func answerError(w http.ResponseWriter, err error) {
 	var conflict *catalog.ConflictError
 	var limit *catalog.LimitError
+	var refused *netio.RefusedError
 	switch {
+	case errors.As(err, &refused):
+		answerRefused(w, refused)
 	case errors.As(err, &conflict):
 		writeError(w, http.StatusConflict, "conflict", err.Error())
 	case errors.As(err, &limit):

@@ -37,10 +37,10 @@ const (
 )
 
 func (s *Server) routeStatus() {
-	s.serve("GET /v1/status", func(w http.ResponseWriter, r *http.Request) {
+	s.serve("GET /v1/status", s.followed(health.Interval, func(r *http.Request, _ string) (any, string, error) {
 		status, err := s.status(r)
-		answerWith(w, status, err)
-	})
+		return status, "", err
+	}))
 	s.serve("GET /v1/history", func(w http.ResponseWriter, r *http.Request) {
 		span, err := s.history(r)
 		answerWith(w, span, err)

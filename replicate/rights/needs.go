@@ -99,6 +99,18 @@ var Routes = map[string]Need{
 	"GET /v1/history":     {},
 	"POST /v1/udp-trials": {Do: NodeView, On: "cluster"},
 
+	"GET /v1/problem-kinds":            {},
+	"GET /console/":                    {Public: true}, // its files, which hold no data
+	"GET /console/session":             {Public: true},
+	"POST /console/session":            {},
+	"DELETE /console/session":          {Public: true},
+	"POST /console/authorize/{tenant}": {Public: true},
+	"POST /console/redeem/{tenant}":    {Public: true}, // it has a code of the provider
+
+	"GET" + ofStream + "/records":                          {Do: StreamSubscribe, On: "stream"},
+	"GET" + ofStream + "/records/{shard}/{offset}/payload": {Do: StreamSubscribe, On: "stream"},
+	"POST" + ofStream + "/records":                         {Do: StreamPublish, On: "stream"},
+
 	"GET /v1/tenants":              {Do: TenantManage, On: "cluster"},
 	"POST /v1/tenants":             {Do: TenantManage, On: "cluster"},
 	"GET" + ofTenant:               {Do: anything, On: "tenant", See: true, Operator: true},
