@@ -20,7 +20,7 @@ func TestQuotaAllocs(t *testing.T) {
 	st.conn.server.limits.Store(&Limits{})
 	st.account.quota.Store(q)
 	if n := testing.AllocsPerRun(1000, func() {
-		st.overQuota(100, 1)
+		st.account.overQuota(100, 1)
 		st.chargeUnacked(100, 1)
 		st.throttle()
 	}); n != 0 {

@@ -6,10 +6,12 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/cookiejar"
 	"os"
 	"path/filepath"
 	"runtime"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -195,4 +197,41 @@ func TestNobodySilencesTheListener(t *testing.T) {
 	}
 	f.client.Transport = &http.Transport{DisableKeepAlives: true}
 	f.want("GET", "/live", "", 200, `{"live":true}`)
+}
+
+// TestSessionsEnd lets console sessions end with their key, by idleness, and by number.
+func TestSessionsEnd(t *testing.T) {
+	f := newFixture(t)
+	var hours atomic.Int64
+	f.server.config.Now = func() time.Time { return time.Now().Add(time.Duration(hours.Load()) * time.Hour) }
+	lasting, greedy := f.key("lasting"), f.key("greedy")
+	var brief Key
+	f.as("", "POST", "/v1/tenants/default/keys", `{"name":"brief","expires_in_seconds":3600}`, 201, &brief)
+	f.open.Store(false)
+	signIn := func(key string) (stands func() bool) {
+		jar, _ := cookiejar.New(nil)
+		var session struct{ Proof string }
+		f.client.Jar = jar
+		f.as(key, "POST", "/console/session", "", 200, &session)
+		return func() bool {
+			f.client.Jar = jar
+			status, _ := f.do("GET", "/v1/whoami", "", proofHeader, session.Proof)
+			return status == http.StatusOK
+		}
+	}
+	used, idle, expiring, crowded := signIn(lasting), signIn(lasting), signIn(brief.Key), signIn(greedy)
+	for range maxLogins {
+		signIn(greedy)
+	}
+	if crowded() || !idle() || !expiring() {
+		t.Error("the wrong sessions have made room")
+	}
+	for hours.Add(8) <= 7*24 {
+		if !used() || expiring() {
+			t.Fatalf("after %d h: in use %v, with an expired key %v", hours.Load(), used(), expiring())
+		}
+	}
+	if idle() {
+		t.Error("a session has lasted a week without a request")
+	}
 }
