@@ -19,6 +19,7 @@
 //	replicate/cluster                a broker among others: who is there, which copies it runs, how they heal
 //	replicate/catalog                tenants, namespaces, streams, lanes, rights: decided, written, applied
 //	replicate/placement              where copies and leaders should be, and the next step towards that
+//	replicate/health                 the table of problems, the figures that they are judged by, their history
 //	netio/identity                   tokens, API keys and certificates become sessions
 //	netio/jwks                       the keys of identity providers
 //	replicate/rights                 rules, and who may do what by them
@@ -62,6 +63,7 @@
 //	DataDir/meta/signing   what the keys of felix's tokens derive from; made with the first identity, 0600
 //	DataDir/meta/catalog.journal   the entries that made the catalog
 //	DataDir/meta/catalog.end       the revision of its last entry, which proves that none is cut off
+//	DataDir/meta/history   figures of a day and problems of a month; what is missing or damaged in it is a gap
 //	DataDir/lanes/lane-N/  the log: one directory for each lane, as many as the first start had cores; see package wal
 //	DataDir/meta/cluster, node-key   in a cluster: what its nodes share, and what makes this one a member; 0600
 //	DataDir/lanes/catalog/           in a cluster: a copy of the lane with the catalog's entries
@@ -76,6 +78,7 @@
 //	meta/secret             whole    refused  refused  refused  whole
 //	meta/node-id            whole    refused  refused  refused  whole
 //	meta/catalog.journal    refused  refused  refused  refused  refused
+//	meta/history            whole    whole    whole    whole    whole
 //	meta/catalog.end        whole    refused  refused  refused  whole
 //	lanes                   refused  refused  -        -        refused
 //	lanes/lane-0            refused  refused  -        -        refused
@@ -124,6 +127,8 @@
 //	    Reloads in its row; its user reads Broker.inForce, or is told by apply in reload.go
 //	add a counter
 //	    the method Metrics of the package that counts (netio/stats.go, ...), and its row in metrics_table.go
+//	add a problem
+//	    its row in replicate/health/table.go, its rule beside it; what it needs is measured in monitor_*.go
 //	add a REST route
 //	    its row in replicate/rights/needs.go, its line in route, netio/admin/admin.go; its function beside its subject
 //	say what a request needs

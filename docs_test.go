@@ -8,13 +8,17 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"felix/replicate/health"
 )
 
 // TestDocuments holds the generated documents against what the code says.
 func TestDocuments(t *testing.T) {
 	for file, want := range map[string]string{
-		"docs/limits.md":  limitsDocument(),
-		"docs/metrics.md": metricsDocument(t),
+		"docs/problems.md":   problemsDocument(),
+		"docs/operations.md": operationsDocument(t),
+		"docs/limits.md":     limitsDocument(),
+		"docs/metrics.md":    metricsDocument(t),
 	} {
 		if *update {
 			if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
@@ -25,6 +29,30 @@ func TestDocuments(t *testing.T) {
 			t.Errorf("%s is not what the code says; go test -run Documents -update . writes it (%v)", file, err)
 		}
 	}
+}
+
+func problemsDocument() string {
+	text := "# Problems\n\n**Act now** means that users are hurt, **soon** that they will be. A cause stands above its " +
+		"effects.\n`felix doctor` lists those of now with the commands to type. `felix explain CODE` prints a page of these.\n"
+	for _, k := range health.Kinds {
+		text += "\n## " + string(k.Code) + "\n\n" + k.Page()
+	}
+	return text
+}
+
+// operationsDocument is written by hand, but for the table at its end.
+func operationsDocument(t *testing.T) string {
+	const head = "| code | begins when | cure |\n|---|---|---|\n"
+	page, err := os.ReadFile("docs/operations.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	text, _, _ := strings.Cut(string(page), head)
+	text += head
+	for _, k := range health.Kinds {
+		text += fmt.Sprintf("| [%s](problems.md#%[1]s) | %s | %s |\n", k.Code, k.Begins, k.Cure)
+	}
+	return text
 }
 
 // limitsDocument lists the limits that somebody can come up against.

@@ -48,7 +48,14 @@ type store struct {
 	catalog *catalog.Catalog // from settle on
 	lanes   []brokerLane     // by place in the deal to the cores
 	first   []catalog.Lane   // all lanes, when this start has made some that the catalog does not have yet
-	faults  []health.Fault   // what recovery could not read back
+	faults  []health.Fault   // lanes that were given up
+	damage  []foundDamage    // by recovery
+}
+
+// A foundDamage is a place of the log that does not read back, with the records in it as far as they are known.
+type foundDamage struct {
+	text   string
+	shards []wal.ShardRange
 }
 
 // open opens the lanes that the journal names and returns the state of the catalog. The lanes are dealt to the cores in order,
@@ -289,7 +296,7 @@ func (s *store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 	for _, d := range r.Damage {
 		text := d.Text(func(shard uint64) string { return shardName(state, shard) })
 		s.log.Error("log: damage; the shards in it refuse what is lost and serve the rest", "damage", text)
-		s.faults = append(s.faults, health.Fault{Code: health.DiskDamaged, Text: "found by the start: " + text})
+		s.damage = append(s.damage, foundDamage{text, d.Shards})
 	}
 	s.reportLoss(id, r.Shards, state)
 }
@@ -328,6 +335,44 @@ func (s *store) troubles() []string {
 	for _, lane := range s.opened() {
 		if err := lane.Err(); err != nil {
 			list = append(list, fmt.Sprintf("lane %d: %v", lane.begun.ID, err))
+		}
+	}
+	return list
+}
+
+// damaged returns the damage that recovery and reads have found, until its records are given up.
+func (s *store) damaged() (list []string) {
+	found := slices.Clone(s.damage)
+	for _, host := range s.hosts {
+		for _, d := range host.DamageOffCore() {
+			text := strings.TrimPrefix(d.Error(), "wal: ")
+			found = append(found, foundDamage{text, []wal.ShardRange{{Shard: d.Shard, To: d.To}}})
+		}
+	}
+	if found == nil {
+		return nil
+	}
+	streams, lanes := map[uint64]*replicate.Stream{}, s.opened()
+	for stream := range s.catalog.EachStream {
+		streams[stream.ID] = stream
+	}
+	for _, d := range found {
+		kept := len(d.shards) == 0
+		for _, r := range d.shards {
+			if !slices.ContainsFunc(lanes, func(lane brokerLane) bool {
+				start, _, known := lane.RangeOffCore(r.Shard)
+				return known && start < r.To
+			}) {
+				continue
+			}
+			id, index, side := LogShard(r.Shard)
+			if kept = true; streams[id] != nil && !side {
+				name, flags := nameOf(streams[id]), fmt.Sprintf(" --shard %d --before %d", index, r.To)
+				d.text += "; this deletes them with all before them: `" + name.Command("stream trim", flags, name.Stream) + "`"
+			}
+		}
+		if kept {
+			list = append(list, d.text)
 		}
 	}
 	return list

@@ -187,7 +187,7 @@ func (b *Broker) faults() []health.Fault {
 		}
 	}
 	add(health.CoreStalled, b.subscribers.warnings()...)
-	add(health.DiskDamaged, b.store.troubles()...)
+	add(health.DiskDamaged, slices.Concat(b.store.troubles(), b.store.damaged())...)
 	add(health.IssuerDown, b.providers.Troubles(b.catalog.Issuers())...)
 	add(health.AuditWaiting, *cmp.Or(b.auditTrouble.Load(), new(string)))
 	add(health.ConfigRefused, *cmp.Or(b.files.trouble.Load(), new(string)))

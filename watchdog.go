@@ -48,7 +48,7 @@ type snapshot struct {
 // A stall is what is logged, and shown by /ready, about something that is stalled.
 type stall struct {
 	text   string
-	code   health.Code // empty where it is no problem by itself
+	code   health.Code // empty where it is no problem by itself, or the store tells of it
 	lasted time.Duration
 }
 
@@ -112,7 +112,7 @@ func (w *watchdog) compare(before, now snapshot) {
 			"lanes_pending_bytes", pending)
 	}
 	for _, d := range now.damage {
-		w.note(d.Error(), true, &w.damages, stall{code: health.DiskDamaged, text: strings.TrimPrefix(d.Error(), "wal: ")})
+		w.note(d.Error(), true, &w.damages, stall{text: strings.TrimPrefix(d.Error(), "wal: ")})
 	}
 	for _, d := range before.damage {
 		if !slices.Contains(now.damage, d) {

@@ -129,11 +129,11 @@ func (s *Server) Subscriptions(ctx context.Context, q SubscriptionQuery) (page [
 }
 
 // EachSubscription calls see for every subscription, in no order, on the caller's goroutine. It waits for the loops, for
-// one task after the other, until ctx ends.
+// a few tasks at a time, until ctx ends.
 func (s *Server) EachSubscription(ctx context.Context, see func(*replicate.Shard, SubscriptionInfo)) error {
 	all := s.subscribers.list(func(*subscription) bool { return true })
-	infos := make([]SubscriptionInfo, min(len(all), inspectTask))
-	for subs := range slices.Chunk(all, inspectTask) {
+	infos := make([]SubscriptionInfo, min(len(all), 8*inspectTask))
+	for subs := range slices.Chunk(all, 8*inspectTask) {
 		if err := s.inspect(ctx, subs, func(i int, now time.Duration, v replicate.SubscriptionView) {
 			infos[i] = subs[i].info(now, v)
 		}); err != nil {

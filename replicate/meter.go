@@ -169,8 +169,9 @@ type GroupReading struct {
 	Delivery  uint64
 }
 
-// readingsAtOnce is how many shards a loop reads in one task, so that publishes go on in between.
-const readingsAtOnce = 256
+// readingsAtOnce is how many shards a loop reads in one task, so that publishes go on in between. With
+// fewer, a core that is swamped would take too many turns to tell so.
+const readingsAtOnce = 2048
 
 // ReadMetersOffCore returns a reading of each shard, adds their latencies to acks, and sets the meters back. It waits
 // for the loops. The error is core.ErrClosed.

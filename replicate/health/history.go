@@ -50,7 +50,7 @@ type History struct {
 
 	mu       sync.Mutex
 	points   map[int]point     // by slot
-	problems map[int]Problem   // by slot
+	problems []Problem         // by slot, as far as they are used
 	open     map[problemID]int // slots of the problems that last
 	cut      map[problemID]int // and of those that did when the last process ended
 	usual    Figures
@@ -60,7 +60,7 @@ type History struct {
 // OpenHistory returns the history of a file with that content, which may be empty, short or damaged.
 func OpenHistory(content []byte, file io.WriterAt) *History {
 	h := &History{
-		file: file, points: map[int]point{}, problems: map[int]Problem{},
+		file: file, points: map[int]point{},
 		open: map[problemID]int{}, cut: map[problemID]int{},
 	}
 	var newest int64
@@ -80,7 +80,7 @@ func OpenHistory(content []byte, file io.WriterAt) *History {
 			p.Until, h.cut[p.id()] = time.Unix(max(newest, p.Since.Unix()), 0).Add(Step).UTC(), slot
 			_, _ = file.WriteAt(sealProblem(p), int64(problemAt(slot))) // else the next start ends it later
 		}
-		h.problems[slot] = p
+		h.problems = append(append(h.problems, make([]Problem, slot-len(h.problems))...), p)
 	}
 	return h
 }
@@ -136,8 +136,7 @@ func (h *History) slotOf(p *Problem) (slot int, ok bool) {
 		return slot, true
 	}
 	slot, ok = h.cut[p.id()]
-	before := h.problems[slot]
-	return slot, ok && before.id() == p.id() && p.Since.Sub(before.Until) < sameWithin
+	return slot, ok && h.problems[slot].id() == p.id() && p.Since.Sub(h.problems[slot].Until) < sameWithin
 }
 
 // Record keeps the figures of a status if a point is due, and the problems that have begun or ended. It may wait for
@@ -171,8 +170,9 @@ func (h *History) follow(s *Status) (changed []int) {
 	open := map[problemID]int{}
 	for _, p := range summarize(s.Problems) {
 		slot, known := h.slotOf(&p)
-		was := h.problems[slot]
+		var was Problem
 		if known {
+			was = h.problems[slot]
 			p.Since = was.Since
 		} else {
 			slot = h.freeSlot()
@@ -186,9 +186,7 @@ func (h *History) follow(s *Status) (changed []int) {
 	}
 	for id, slot := range h.open {
 		if _, lasts := open[id]; !lasts {
-			p := h.problems[slot]
-			p.Until = s.Time
-			h.problems[slot], changed = p, append(changed, slot)
+			h.problems[slot].Until, changed = s.Time, append(changed, slot)
 		}
 	}
 	h.open = open
@@ -218,10 +216,14 @@ func summarize(problems []Problem) (kept []Problem) {
 
 // freeSlot returns one that is unused, else that of the problem that ended first. The mutex is held.
 func (h *History) freeSlot() (oldest int) {
+	if len(h.problems) < problemSlots {
+		h.problems = append(h.problems, Problem{})
+		return len(h.problems) - 1
+	}
 	var first time.Time
-	for slot := range problemSlots {
-		p, used := h.problems[slot]
-		if !used {
+	for slot := range h.problems {
+		p := &h.problems[slot]
+		if p.Code == "" { // it was damaged
 			return slot
 		}
 		if !p.Until.IsZero() && (first.IsZero() || p.Until.Before(first)) {
@@ -294,7 +296,7 @@ func (h *History) Span(from, to time.Time, points int) *Span {
 		}
 	}
 	for _, p := range h.problems {
-		if !p.Since.After(to) && (p.Until.IsZero() || p.Until.After(from)) {
+		if p.Code != "" && !p.Since.After(to) && (p.Until.IsZero() || p.Until.After(from)) {
 			span.Problems = append(span.Problems, p)
 		}
 	}

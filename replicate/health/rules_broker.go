@@ -167,7 +167,7 @@ func quotaReached(c *scan, b *Broker) {
 			Subject: q.Tenant, Name: Name{Tenant: q.Tenant}, Text: "tenant " + q.Tenant + " is held back by its quota",
 			Stake:   fmt.Sprintf("Its requests wait or are refused, %s times a second. Other tenants go on.", number(q.Times)),
 			Advice:  "This shows which bound it has reached. The flag of that name raises it.",
-			Command: Name{Tenant: "default"}.command("tenant quota", "", q.Tenant),
+			Command: Name{Tenant: "default"}.Command("tenant quota", "", q.Tenant),
 		})
 	}
 }
@@ -181,13 +181,13 @@ func clientRefused(c *scan, b *Broker) {
 		p := Problem{
 			Subject: subject, Name: tenant, Text: fmt.Sprintf("%s was refused %s times in a minute", r.Who, number(r.Times)),
 			Stake:  "It does not do its work: " + r.Why + ".",
-			Advice: "Give it a valid key, or stop it. This lists the keys and when they end.", Command: tenant.command("key ls", ""),
+			Advice: "Give it a valid key, or stop it. This lists the keys and when they end.", Command: tenant.Command("key ls", ""),
 		}
 		if r.Tenant == "" {
 			p.Command = "felix audit"
 		} else if r.Action != "" {
 			p.Advice = "If it should have the right, this prints the command that gives it."
-			p.Command = tenant.command("access why", "", r.Principal, r.Action, r.Object)
+			p.Command = tenant.Command("access why", "", r.Principal, r.Action, r.Object)
 		}
 		c.raise(p)
 	}

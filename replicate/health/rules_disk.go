@@ -75,7 +75,7 @@ func diskFull(c *scan, b *Broker) {
 		p.Advice = fmt.Sprintf("Make the disk larger, or delete the older half of %s for good.", u)
 		// A time, since an age would take more with every minute until somebody types it.
 		before := c.ago((u.Oldest + u.Newest) / 2).UTC().Format("2006-01-02T15:04:05.0Z")
-		p.Command = u.command("stream trim", " --before "+before, u.Stream)
+		p.Command = u.Command("stream trim", " --before "+before, u.Stream)
 	}
 	c.raise(p)
 }
@@ -154,7 +154,7 @@ func diskFilling(c *scan, b *Broker) {
 		u := d.Growing[0]
 		keep := Seconds(float64(u.Bytes)/u.Growth + float64(d.FreeBytes)/2/d.Growth).flag()
 		p.Advice = fmt.Sprintf("Make the disk larger, or let records of %s go when they are older than %s.", u, keep)
-		p.Command = u.command("stream set", " --retention "+keep, u.Stream)
+		p.Command = u.Command("stream set", " --retention "+keep, u.Stream)
 	}
 	c.raise(p)
 }

@@ -41,7 +41,7 @@ func shardHot(c *scan) {
 				Text: fmt.Sprintf("shard %d of %s takes %s of its records", i, s.Name, percent(shard.In/s.In)),
 				Stake: fmt.Sprintf("It gets %s records/s, and core %d of %s is %s busy. More shards do not help it.",
 					number(shard.In), shard.Core, shard.Broker, percent(load)),
-				Advice: "Publish with keys that have more values.", Command: s.command("stream info", "", s.Stream),
+				Advice: "Publish with keys that have more values.", Command: s.Command("stream info", "", s.Stream),
 			})
 		}
 	}
@@ -67,7 +67,7 @@ func coreHot(c *scan, b *Broker) {
 		for i, shard := range s.Shards {
 			if rate := shard.In + shard.Out; shard.Broker == b.Name && shard.Core == core && rate >= hotRate {
 				if lanes[shard.Lane] += rate; rate > busiest {
-					busiest, p.Command = rate, s.command("stream info", "", s.Stream)
+					busiest, p.Command = rate, s.Command("stream info", "", s.Stream)
 					p.Evidence = []string{fmt.Sprintf("shard %d of %s moves %s records/s", i, s.Name, number(rate))}
 				}
 			}
@@ -118,11 +118,11 @@ func subBehind(c *scan, s *Subscriber) {
 		return
 	}
 	p := s.problem("is %v behind on", s.Behind)
-	p.Stake, p.Command = s.stake(c), s.command("subscription ls", "", s.Stream)
+	p.Stake, p.Command = s.stake(c), s.Command("subscription ls", "", s.Stream)
 	switch {
 	case s.Group:
 		p.Advice = "Start more workers of " + s.Who + ", or restart those that hang."
-		p.Command = s.command("group describe", "", s.Stream, s.Who)
+		p.Command = s.Command("group describe", "", s.Stream, s.Who)
 	case s.Reads == 0:
 		p.Advice = "The program at " + s.Peer + " hangs or is stopped. Resume or restart it."
 	default:
@@ -145,7 +145,7 @@ func subLosing(c *scan, s *Subscriber) {
 		flag = fmt.Sprintf(" --retention-bytes %dMiB", s.NeedsBytes>>20+1)
 	}
 	p.Stake, p.Advice = s.stake(c), "Keep more, if the disk has room. That buys hours to mend the subscriber."
-	p.Command = s.command("stream set", flag, s.Stream)
+	p.Command = s.Command("stream set", flag, s.Stream)
 	c.raise(p)
 }
 
@@ -155,13 +155,13 @@ func groupStuck(c *scan, s *Subscriber) {
 		p := s.problem("has given up %s in a minute on", count(s.NewlyDead, "record"))
 		p.Stake = fmt.Sprintf("Their work is not done. It keeps %s.", count(s.DeadLetters, "dead letter"))
 		p.Advice = "See why they fail, mend the worker, then: `" +
-			s.command("group dead-letters redrive", " --all", s.Stream, s.Who) + "`."
-		p.Command = s.command("group dead-letters ls", "", s.Stream, s.Who)
+			s.Command("group dead-letters redrive", " --all", s.Stream, s.Who) + "`."
+		p.Command = s.Command("group dead-letters ls", "", s.Stream, s.Who)
 		c.raise(p)
 	case s.ClaimAge > 10*s.ClaimTime:
 		p := s.problem("has held one record for %v on", s.ClaimAge)
 		p.Stake = fmt.Sprintf("A worker extends a claim of %v again and again, and nobody else gets the record.", s.ClaimTime)
-		p.Advice, p.Command = "Restart the worker that hangs.", s.command("group describe", "", s.Stream, s.Who)
+		p.Advice, p.Command = "Restart the worker that hangs.", s.Command("group describe", "", s.Stream, s.Who)
 		c.raise(p)
 	}
 }

@@ -94,8 +94,8 @@ func quote(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// command returns a felix command in the tenant and namespace of n. The names go between the verb and the flags.
-func (n Name) command(verb, flags string, names ...string) string {
+// Command returns a felix command in the tenant and namespace of n. The names go between the verb and the flags.
+func (n Name) Command(verb, flags string, names ...string) string {
 	if n.Tenant != "default" {
 		flags += " --tenant " + quote(n.Tenant)
 	}

@@ -1,0 +1,95 @@
+package health
+
+import (
+	"bytes"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+)
+
+// memoryFile panics beyond its end.
+type memoryFile []byte
+
+func (f memoryFile) WriteAt(b []byte, at int64) (int, error) {
+	return copy(f[at:int(at)+len(b)], b), nil
+}
+
+func (f memoryFile) open() *History { return OpenHistory(bytes.Clone(f), f) }
+
+func TestHistoryOverRestarts(t *testing.T) {
+	file := make(memoryFile, HistoryBytes)
+	h, at := file.open(), func(step int) time.Time { return night.Add(time.Duration(step) * Step) }
+	const steps = 30 * 360
+	hot := Problem{Code: ShardHot, Since: at(10), Text: strings.Repeat("<", 900), Keys: []Key{{"guest", 1}}}
+	full := Problem{Code: DiskFull, Since: at(steps - 50)}
+	for i := range steps {
+		s := &Status{Time: at(i), Figures: Figures{"in": float64(i), "behind": float64(i % 2)}}
+		if i >= 10 && i < 20 {
+			s.Problems = []Problem{hot}
+		} else if i >= steps-50 {
+			s.Problems = []Problem{full}
+		}
+		h.Record(s)
+	}
+	file[slotOf(at(9000).Unix())*pointBytes+9]++
+	h = file.open()
+	if old := h.At(at(15)); len(old.Figures) != 0 || len(old.Problems) != 1 || bytes.Contains(file, []byte("guest")) {
+		t.Errorf("30 h ago: %+v", old)
+	}
+	if s := h.At(at(steps - 24*360)); s.Figures["in"] != steps-24*360 || len(s.Problems) != 0 {
+		t.Errorf("24 h ago: %+v", s)
+	}
+	if s := h.At(at(9000)); len(s.Figures) != 0 {
+		t.Errorf("a rotten point: %+v", s)
+	}
+	if lines := h.Span(at(5000), at(5003), 2).Series; *lines[0].Values[1] != 5002.5 || *lines[3].Values[1] != 1 {
+		t.Errorf("two points in one: %v, %v", *lines[0].Values[1], *lines[3].Values[1])
+	}
+	if in := h.Usual(at(steps))["in"]; in < steps-12.5*360 || in > steps-11.5*360 {
+		t.Errorf("usual is %v", in)
+	}
+
+	again := []Problem{{Code: DiskFull, Since: at(steps + 3)}}
+	h.Backdate(again)
+	h.Record(&Status{Time: at(steps + 3), Problems: again})
+	if all := h.Span(night, at(steps+9), 1).Problems; again[0].Since != full.Since || len(all) != 2 || !all[0].Until.IsZero() {
+		t.Errorf("a problem that outlasts a restart: %+v", all)
+	}
+}
+
+func TestThousandProblems(t *testing.T) {
+	var c court
+	h := make(memoryFile, HistoryBytes).open()
+	s := c.sit(0, func(s *Status) {
+		for i := range 1000 {
+			s.Subscribers = append(s.Subscribers, Subscriber{Who: fmt.Sprint(i), Behind: hour, MaxBehind: minute})
+		}
+	})
+	h.Record(s)
+	if past := fmt.Sprint(texts(h.At(night).Problems)); len(s.Problems) != 1000 || !strings.Contains(past, "980 more") {
+		t.Errorf("%d problems, and in the history %s", len(s.Problems), past)
+	}
+	for i := range problemSlots { // the newest stay, and so does what lasts
+		at := night.Add(time.Duration(i) * Step)
+		h.Record(&Status{Time: at, Problems: []Problem{s.Problems[0], {Code: DiskFull, Subject: fmt.Sprint(i), Since: at}}})
+	}
+	if all := h.Span(night, night.AddDate(0, 0, 1), 1).Problems; len(all) != problemSlots ||
+		all[0].Subject != fmt.Sprint(problemSlots-1) || all[len(all)-1].Code != SubBehind {
+		t.Errorf("%d problems from %+v to %+v", len(all), all[0], all[len(all)-1])
+	}
+}
+
+func texts(problems []Problem) (list []string) {
+	for _, p := range problems {
+		list = append(list, p.Text)
+	}
+	return list
+}
+
+func TestSeconds(t *testing.T) {
+	got := fmt.Sprint([]Seconds{0, 0.00034, 0.0096, 0.8, 59.9, 250, -hour, 51 * hour})
+	if got != "[0 s 0.34 ms 9.6 ms 0.8 s 59 s 4 min 10 s -1 h 2 d 3 h]" {
+		t.Error(got)
+	}
+}
