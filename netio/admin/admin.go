@@ -98,10 +98,11 @@ type Server struct {
 	places    places
 	served    sync.WaitGroup
 
-	closing                context.Context // ends the event streams, for which Shutdown would wait
-	followers              followers
-	logins                 logins
-	readers, providerCalls chan struct{} // semaphores
+	closing   context.Context // ends the event streams, for which Shutdown would wait
+	followers followers
+	logins    logins
+
+	scans, downloads, providerCalls chan struct{} // semaphores
 }
 
 // Listen binds the address and the socket. The error says what to do when one cannot be had. Nothing is answered before
@@ -109,7 +110,8 @@ type Server struct {
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, routes: map[string]methods{}, places: places{all: map[net.Conn]*place{}}}
 	s.followers.byHost, s.logins.all, s.logins.sessions = map[string]int{}, map[loginID]*login{}, config.Sessions
-	s.readers, s.providerCalls = make(chan struct{}, maxReaders), make(chan struct{}, maxProviderCalls)
+	s.scans, s.downloads = make(chan struct{}, maxReaders), make(chan struct{}, maxReaders)
+	s.providerCalls = make(chan struct{}, maxProviderCalls)
 	if config.Listen.IsValid() {
 		listener, err := net.Listen("tcp", config.Listen.String())
 		if err != nil {

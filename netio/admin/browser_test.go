@@ -28,7 +28,16 @@ import (
 
 // This file has what the console's tests stand on: a browser, and a cluster's bad night that holds still.
 
-var pictures = flag.String("pictures", "", "directory for pictures of the console; docs/console.png is night-light.png")
+var (
+	heavy    = flag.Bool("heavy", false, "also show the console 10,000 streams, 1,000 problems and ten pages at once")
+	pictures = flag.String("pictures", "", "directory for pictures of the console; docs/console.png is night-light.png")
+)
+
+func skipUnlessHeavy(t *testing.T) {
+	if !*heavy {
+		t.Skip("it keeps a browser busy; run it with -heavy")
+	}
+}
 
 // A tab is one of headless Chromium. Whatever it logs fails the test.
 type tab struct {
@@ -212,7 +221,7 @@ func newStage(t testing.TB, length time.Duration, edit func(*health.Status)) *st
 	return s
 }
 
-// night returns three brokers at some time from 03:12. A shard is hot, then a disk gets slow, then a group falls behind.
+// night returns three brokers at some time from 03:12. A shard gets hot, then a disk slow, then a group late.
 func night(at time.Duration) *health.Status {
 	random := rand.New(rand.NewPCG(1, uint64(at)))
 	about := func(n float64) float64 { return n * (0.9 + 0.2*random.Float64()) }

@@ -80,6 +80,8 @@ func TestConsoleAtNight(t *testing.T) {
 	b.visit("overview?at=2020-01-01T00:00:00Z", "h1", "Nothing is recorded")
 	b.press("n")
 	b.sees("h1", "3 problems")
+	b.visit("overview?at=2030-01-01T00:00:00Z", "h1", "3 problems")
+	b.until("location.hash == '#/overview'")
 	b.press("gh")
 	b.until("document.querySelectorAll('figure').length == 30 && document.querySelectorAll('[data-code]').length == 3")
 	b.inspect("history")
@@ -90,6 +92,7 @@ func TestConsoleAtNight(t *testing.T) {
 func whole(n float64) string { return humanize.Comma(int64(math.Round(n))) }
 
 func TestConsoleWithAThousandProblems(t *testing.T) {
+	skipUnlessHeavy(t)
 	s := newStage(t, time.Minute, func(s *health.Status) {
 		s.Cluster, s.Brokers[1].Name, s.Brokers[1].Zone, s.Streams[3].Furthest = hostile, hostile, hostile, hostile
 		s.Streams[1].Shards[5].Keys[0].Key, s.Streams[1].Shards[0].Broker, s.Streams[3].Stream = hostile, hostile, hostile
@@ -122,7 +125,7 @@ func (s *site) createMany(n int) {
 	}
 }
 
-// TestConsoleOfABroker compares pages with REST, among 10,000 streams.
+// TestConsoleOfABroker compares pages with REST, among 10,000 streams with -heavy.
 func TestConsoleOfABroker(t *testing.T) {
 	b, edited := newBrowser(t), felix.Config{}
 	s := newSite(t, func(c *felix.Config) {
@@ -137,11 +140,15 @@ func TestConsoleOfABroker(t *testing.T) {
 	b.open(s.url)
 	b.sees("main", "felix stream create")
 	b.inspect("empty")
-	s.createMany(9_999)
+	total := 100.0
+	if *heavy {
+		total = 10_000
+	}
+	s.createMany(int(total) - 1)
 	s.create("orders", 4, true)
 	s.want(201, "POST "+streams+"orders/groups", `{"group":"billing"}`)
 	s.fill("orders", 1234, "an order")
-	b.sees("main", "All 10,000")
+	b.sees("main", "All "+whole(total))
 	equals := func(selector string, want func(health.Status) string) {
 		t.Helper()
 		await(t, func() string {
@@ -161,8 +168,8 @@ func TestConsoleOfABroker(t *testing.T) {
 	b.press("gb")
 	equals("#brokers td", func(s health.Status) string { return "|" + s.Brokers[0].Up.String() })
 	b.inspect("brokers")
-	b.visit("streams?sort=name&skip=9950", "main", "9,951 to 10,000 of 10,000")
-	b.sees("#streams tr:last-child", "s09998")
+	b.visit(fmt.Sprint("streams?sort=name&skip=", total-50), "main", whole(total-49)+" to "+whole(total))
+	b.sees("#streams tr:last-child", fmt.Sprintf("s%05.0f", total-2))
 	b.press("/")
 	b.enter("input:focus", "orde")
 	b.until(textOf+" == 'orders'", "td a")
@@ -200,7 +207,7 @@ func TestConsoleMessages(t *testing.T) {
 	b.visit("messages?stream=orders&offset=0", "#records", "1b 5b 32 4a ff")
 	b.visit("messages?stream=orders&offset=4", "main", "2 records, oldest first")
 	b.click("[name=live]")
-	b.sees("main", "Live")
+	b.sees("main", "Live, newest first")
 	s.fill("orders", 1050, "burst")
 	b.sees("main", "Skipped to keep up: 1,000 records")
 	for offset, want := range []string{"00000010 1b 5b", "<img src=x", `{ "id": 12345678901234567890, "items": [ {`} {
@@ -211,6 +218,7 @@ func TestConsoleMessages(t *testing.T) {
 
 // TestConsoleLeftOpen has ten pages in one browser, over a restart and an upgrade.
 func TestConsoleLeftOpen(t *testing.T) {
+	skipUnlessHeavy(t)
 	var broker atomic.Pointer[site]
 	var upgraded atomic.Bool
 	dir := t.TempDir()
@@ -269,7 +277,7 @@ func BenchmarkFirstPaint(b *testing.B) {
 		browser.clearCache()
 		browser.open(s.url + "/console/")
 		browser.sees("h2", "Streams")
-		browser.eval(`new PerformanceObserver(list => window.largest = list.getEntries().find(e => e.element?.closest('main')))
+		browser.eval(`new PerformanceObserver(l => window.largest = l.getEntries().find(e => e.element?.closest('main')))
 			.observe({type: 'largest-contentful-paint', buffered: true})`)
 		browser.until("!!window.largest")
 		for unit, entry := range map[string]string{

@@ -28,7 +28,8 @@ const (
 	defaultRecords, maxRecords = 50, 200 // of a page
 	// pagePayloadBytes, divided by the limit of a page, is where its payloads are cut.
 	pagePayloadBytes = 128 << 10
-	// maxReaders bounds the requests that hold records in memory. Others wait, for recordsTimeout at most.
+	// maxReaders bounds the scans, and apart from them the downloads, which last as long as their client takes. Both
+	// hold records in memory. Others wait, for recordsTimeout at most.
 	maxReaders     = 2
 	recordsTimeout = 8 * time.Second
 	tailInterval   = time.Second
@@ -90,12 +91,12 @@ func (s *Server) streamOf(r *http.Request) (*replicate.Stream, error) {
 }
 
 // asReader runs read as one of the maxReaders.
-func (s *Server) asReader(r *http.Request, read func(context.Context) error) error {
+func asReader(readers chan struct{}, r *http.Request, read func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
 	defer cancel()
 	select {
-	case s.readers <- struct{}{}:
-		defer func() { <-s.readers }()
+	case readers <- struct{}{}:
+		defer func() { <-readers }()
 		return read(ctx)
 	case <-ctx.Done():
 		return fmt.Errorf("%d other requests are reading records: %w", maxReaders, errBusy)
@@ -113,7 +114,7 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 	if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
-	if err := s.asReader(r, c.run); err != nil {
+	if err := asReader(s.scans, r, c.run); err != nil {
 		return nil, "", err
 	}
 	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.end })
@@ -158,7 +159,7 @@ func textOrBytes(b []byte) (*string, []byte) {
 
 // sendPayload answers with the whole payload of a record, in a form that no browser runs.
 func (s *Server) sendPayload(w http.ResponseWriter, r *http.Request) {
-	err := s.asReader(r, func(context.Context) error {
+	err := asReader(s.downloads, r, func(context.Context) error {
 		stream, err := s.streamOf(r)
 		if err != nil {
 			return err

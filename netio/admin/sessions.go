@@ -20,7 +20,7 @@ import (
 )
 
 // This file signs browsers in. A session has two random halves, and a request needs both: the cookie, which scripts
-// cannot read but every port of the host is sent, and the proof, which the page keeps in the localStorage of its origin.
+// cannot read but every port of the host is sent, and the proof, which only the page's origin has, in localStorage.
 
 const (
 	proofHeader = "Felix-Session"

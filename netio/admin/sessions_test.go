@@ -77,7 +77,7 @@ func TestConsoleSignIn(t *testing.T) {
 	b.open(s.url + "/console/#/messages?stream=orders")
 	b.sees("h1", "Sign in")
 	b.inspect("sign-in")
-	b.enter("[name=key]", s.key("ann", "subscriber")+"\r")
+	b.press(s.key("ann", "subscriber") + "\r")
 	b.sees("#records", "an order")
 	b.until("!document.cookie && !JSON.stringify(localStorage).includes('fxk_') && !window.publish")
 	b.visit("settings", "main", "You may not see settings")

@@ -48,6 +48,8 @@ class Page {
     if (!this.user?.known) return
     const at = this.hasPast ? this.params.at : ''
     this.follow('status', '/v1/status' + query({limit: 0, at, ...this.kind.select?.(this)}), (status, before) => {
+      // A time that is still to come means now. Left in the address, it would freeze the page when it has passed.
+      if (at && !status.past) location.replace(href(this.name, {...this.params, at: ''}))
       if (!before) queueMicrotask(() => this.kind.load?.(this))
       return status
     })
@@ -120,7 +122,7 @@ function header({status, user}) {
   }
   const day = status && new Date(status.time).toUTCString().slice(0, 11).replace(',', '')
   return [
-    h('b', name(status?.cluster || status?.self || 'felix')), h('nav', Object.values(tabs).map(tab)),
+    h('b', name(status?.cluster || status?.self || 'felix', 'clip')), h('nav', Object.values(tabs).map(tab)),
     status?.problems.length > 0 && page.kind !== overview &&
       h('a', {href: href('overview', {at: page.params.at}), class: worst(status.problems)}, summary(status.problems)),
     status && h('time.end', {datetime: status.time}, h('span.medium', day, ', '), clock(status.time), ' UTC'),
@@ -164,10 +166,13 @@ function draw() {
   const parts = {header: header(page), '#notice': notices(page), main, footer: footer(page)}
   for (const [selector, content] of Object.entries(parts)) patch($(selector), h('div', content))
   $('main').classList.toggle('stale', stale)
-  if ($('main').dataset.place !== place) scrollTo(0, 0)
-  $('main').dataset.place = place
+  if ($('main').dataset.place !== place) {
+    $('main').dataset.place = place
+    scrollTo(0, 0)
+    $('[type=password]')?.focus()
+  }
   if (findSoon) $('[name=find]')?.focus()
-  else if (focused !== document.activeElement) focused?.focus({preventScroll: true}) // its row has moved
+  else if (document.activeElement === document.body) focused?.focus({preventScroll: true}) // its row has moved
   findSoon = false
 }
 

@@ -21,7 +21,7 @@ const formats = {
 
 // curve draws values in a box of 100 by 100, with gaps where the broker did not run.
 const curve = (values, top) => values.map((value, i) => {
-  const point = `${(100 * i / (values.length - 1 || 1)).toFixed(1)} ${(99 - 94 * value / top).toFixed(1)}`
+  const point = `${(100 * i / (values.length - 1 || 1)).toFixed(1)} ${(99 - 86 * value / top).toFixed(1)}`
   if (value === null) return ''
   return (values[i - 1] ?? null) === null ? `M${point}h0` : `L${point}`
 }).join('')
@@ -41,9 +41,9 @@ function plot({status, span, yesterday}, {name, title, unit, values}) {
   return h('figure', {'data-key': name},
     h('figcaption.soft', title), h('b', amount(write(status.figures[name]), severity)),
     h('svg', {viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', onclick},
-      h('title', `From 0 to ${write(top)}; yesterday in grey. Click to go back in time.`),
+      h('title', `From 0 to ${write(top)}${yesterday ? '; yesterday in grey' : ''}. Click to go back in time.`),
       h('path.yesterday', {d: curve(before, top || 1)}), h('path', {class: severity, d: curve(values, top || 1)})),
-    h('div.axis', tick(0), h('span', `usually ${write(usual)}`), tick(1)))
+    h('div.axis', tick(0), usual >= 0 && h('span', `usually ${write(usual)}`), tick(1)))
 }
 
 export const plots = page =>
@@ -114,7 +114,7 @@ export const shardTable = (status, stream) => table('shards', [
 export function subscriberTable(status, page) {
   if (!status.subscriber_count) {
     return page?.params.find ? empty('No subscriber has that in its name or in that of its stream.')
-      : empty('There is no subscriber that you may see. This is one: ', h('code', 'felix sub STREAM'))
+      : empty('There is no subscriber that you may see. This starts one: ', h('code', 'felix sub STREAM'))
   }
   const toneOf = (s, codes) => tone(status, codes, {...scope(s), shard: s.shard, subscriber: s.name})
   return table('subscribers', [

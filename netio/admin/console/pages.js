@@ -164,11 +164,11 @@ export const settings = {
       ],
       found && table('settings', [
         ['Name', 'text half', s => [s.key, h('small', s.help)]],
-        ['Value', 'text', s => [
+        ['Value', 'text name', s => [
           h('code', s.value || '–'), s.pending && h('small', `after a restart: ${s.pending}`),
           s.default && s.value !== s.default && h('small', `default: ${s.default}`),
         ]],
-        ['From', 'text name medium', s => h(s.origin === 'default' ? 'span.unit' : 'span', s.origin)],
+        ['From', 'text medium', s => h(s.origin === 'default' ? 'span.unit' : 'span', s.origin)],
         ['Changes by', 'medium', s => h('span.unit', s.reloadable ? 'reload' : 'restart')],
       ], found.sort((a, b) => weight(b) - weight(a)), s => s.key),
     ]

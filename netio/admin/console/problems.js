@@ -1,7 +1,9 @@
 // Problems, and their pages of help. The broker judges; nothing here compares a value with a limit.
 
 import {ask} from './api.js'
-import {count, empty, facts, h, heading, iso, link, moment, number, pager, percent, rowsOf, streamName} from './view.js'
+import {
+  count, empty, facts, h, heading, iso, link, moment, name, number, pager, percent, plain, rowsOf, streamName,
+} from './view.js'
 
 export const worst = problems => ['act-now', 'soon'].find(severity => problems.some(p => p.severity === severity))
 export const summary = problems => problems.length ? count(problems.length, 'problem') : 'No problems'
@@ -18,13 +20,13 @@ function mark(severity) {
 
 // sentence sets off the names in a problem's text, and its first value.
 function sentence(p) {
-  const names = [p.subscriber, p.stream && streamName(p), p.broker].filter(Boolean)
-  const literals = names.map(name => name.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&'))
+  const names = [p.subscriber, p.stream && streamName(p), p.broker].filter(Boolean).map(plain)
+  const literals = names.map(text => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&'))
   const value = String.raw`\d[\d.,]* (?:ms|s|min|h|d|%|\wiB)(?: \d+ (?:s|min|h))?`
   let values = 0
   return p.text.split(new RegExp(`(?<!\\S)(${[...literals, value].join('|')})(?![^\\s,:;])`)).map((part, i) => {
     if (i % 2 === 0) return part
-    return names.includes(part) ? h('b', h('bdi', part)) : h('span', {class: !values++ && p.severity}, part)
+    return names.includes(part) ? h('b', name(part, 'clip')) : h('span', {class: !values++ && p.severity}, part)
   })
 }
 

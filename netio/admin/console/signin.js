@@ -58,8 +58,7 @@ export function signInForm(page) {
   }
   return h('div.prose', h('h1', 'Sign in'), ended && h('p', `You were signed out: ${ended.replace(/^\w+: /, '')}.`),
     form(({key}) => page.act('signedIn', () => useKey(page, key.trim())),
-      field('API key',
-        {name: 'key', type: 'password', required: true, autofocus: true, autocomplete: 'current-password'}),
+      field('API key', {name: 'key', type: 'password', required: true, autocomplete: 'current-password'}),
       h('button', 'Sign in')),
     h('p.soft', 'On the broker’s machine this makes one: ', h('code', 'felix key create NAME --role operator')),
     h('h2', 'With an identity provider'),

@@ -48,7 +48,8 @@ function update(have, want) {
     if (value === have.getAttribute(name) || name === 'open') continue
     if (value === null) have.removeAttribute(name)
     else have.setAttribute(name, value)
-    if (name === 'value' && have !== document.activeElement) have.value = value
+    const ahead = have.oninput && have === document.activeElement // of the address, which follows each letter
+    if (name === 'value' && !ahead) have.value = value
   }
   for (const name of handlers) have[name] = want[name]
   patch(have, want)
@@ -127,8 +128,8 @@ export const count = (n, noun) => `${number(n)} ${noun}${n === 1 ? '' : 's'}`
 export const percent = share => `${number(100 * share)} %`
 
 export function size(bytes) {
-  const power = Math.floor(Math.log2(Math.max(bytes, 1)) / 10), value = Math.round(bytes / 1024 ** power * 10) / 10
-  return `${value.toFixed(power && value < 10 ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB'][power]}`
+  const power = Math.floor(Math.log2(Math.max(bytes, 1)) / 10), value = bytes / 1024 ** power
+  return `${value.toFixed(power && value < 9.95 ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB'][power]}`
 }
 
 export function duration(s) {
