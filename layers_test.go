@@ -54,6 +54,7 @@ client/interop:
 perf/load:           felix client
 perf/...:            felix client wal wal/record netio/udp netio/wire perf/...
 cmd/release/monitoring: replicate/health
+cmd/release:         felix
 cmd/settings:        felix
 cmd/felixd:          felix affinity cmd/settings
 cmd/felix/top:       replicate/health

@@ -6,8 +6,8 @@ import (
 	"sync"
 )
 
-// release is the version of this tree.
-const release = "0.1.0"
+// release is the version of this tree. cmd/release has the linker set it.
+var release = "0.1.0"
 
 // Version is the release, the commit it was built from where the build knows, and the Go version.
 func Version() string { return version() }

@@ -1,0 +1,168 @@
+package main
+
+import (
+	"bytes"
+	"encoding/pem"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"path/filepath"
+
+	"github.com/google/go-containerregistry/pkg/name"
+	v1 "github.com/google/go-containerregistry/pkg/v1"
+	"github.com/google/go-containerregistry/pkg/v1/empty"
+	"github.com/google/go-containerregistry/pkg/v1/mutate"
+	"github.com/google/go-containerregistry/pkg/v1/tarball"
+	"github.com/goreleaser/nfpm/v2"
+	_ "github.com/goreleaser/nfpm/v2/deb" // registers the format
+	"github.com/goreleaser/nfpm/v2/files"
+	_ "github.com/goreleaser/nfpm/v2/rpm" // likewise
+	"golang.org/x/crypto/x509roots/fallback/bundle"
+)
+
+const (
+	configFile = "etc/felix/felix.yaml"
+	// imageUser is user and group of the image. It is a number, so that Kubernetes can tell that it is not root.
+	imageUser = 65532
+)
+
+// packageConfig lists no defaults: dpkg asks a question at each upgrade that changes the file.
+const packageConfig = `# Settings of felixd. "felixd config example" prints all of them.
+# After a change "sudo felixd reload" says what is in force, and what waits for a restart.
+
+# With 0.0.0.0:5000 other machines can connect, and clients need keys: "sudo felix key create --help".
+listen: 127.0.0.1:5000
+data: /var/lib/felix/data
+
+# Every user of this machine finds the certificate here. Take the line out when you set tls_cert.
+tls_cert_export: /run/felix/cert.pem
+`
+
+const imageConfig = `listen: 0.0.0.0:5000
+admin: 0.0.0.0:8080
+data: /var/lib/felix/data
+`
+
+const sysctls = `# With the kernel's default of 208 KiB a burst of QUIC packets overflows the socket.
+net.core.rmem_max = 16777216
+net.core.wmem_max = 16777216
+`
+
+// linuxPackage returns a package of the format deb or rpm.
+func (r *release) linuxPackage(format, arch string, usr, sources tree) ([]byte, error) {
+	root := tree{
+		configFile:                       []byte(packageConfig),
+		"usr/lib/sysctl.d/60-felix.conf": []byte(sysctls),
+		"usr/sbin/felix-disk":            sources["linux/felix-disk"],
+	}
+	for _, unit := range []string{"felixd.service", "felix-disk.service"} {
+		root["usr/lib/systemd/system/"+unit] = sources["linux/"+unit]
+	}
+	maps.Copy(root, usr.moved("", "usr/"))
+	if format == "deb" { // Debian's zsh looks elsewhere
+		const usual, debian = "usr/share/zsh/site-functions/", "usr/share/zsh/vendor-completions/"
+		for file, content := range root.moved(usual, "") {
+			delete(root, usual+file)
+			root[debian+file] = content
+		}
+	}
+
+	dir, err := os.MkdirTemp("", "felix-package-") // nfpm reads files only
+	if err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(dir)
+	info := &nfpm.Info{
+		Name: "felix", Version: r.version, Arch: arch, MTime: r.time, Section: "net", Priority: "optional",
+		Maintainer: "felix <felix@localhost>",
+		Description: "message broker with streams, queues and caches\n" +
+			"The broker felixd, its systemd unit, and the command line tool felix.",
+	}
+	info.RPM.BuildHost = "localhost"
+	info.Depends = []string{map[string]string{"deb": "passwd", "rpm": "/usr/sbin/useradd"}[format]}
+	info.Suggests = []string{"mdadm", "xfsprogs"}
+	for _, file := range root.names() {
+		content := &files.Content{
+			Source: filepath.Join(dir, file), Destination: "/" + file,
+			FileInfo: &files.ContentFileInfo{Mode: modeOf(file), MTime: r.time},
+		}
+		if file == configFile {
+			content.Type = files.TypeConfigNoReplace
+		}
+		info.Contents = append(info.Contents, content)
+	}
+	hook := func(function string) string {
+		root[function] = fmt.Appendf(nil, "%s\n%s \"$@\"\n", sources["linux/hooks.sh"], function)
+		return filepath.Join(dir, function)
+	}
+	info.Scripts = nfpm.Scripts{PostInstall: hook("installed"), PreRemove: hook("removing"), PostRemove: hook("removed")}
+	if err := root.save(dir); err != nil {
+		return nil, err
+	}
+	packager, err := nfpm.Get(format)
+	if err != nil {
+		return nil, err
+	}
+	var packed bytes.Buffer
+	err = packager.Package(nfpm.WithDefaults(info), &packed)
+	return packed.Bytes(), err
+}
+
+// image returns a container image of one layer, as docker load and podman load read it. It has no shell.
+func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
+	root := tree{
+		configFile:                          []byte(imageConfig),
+		"etc/passwd":                        fmt.Appendf(nil, "felix:x:%d:%[1]d::/var/lib/felix:\n", imageUser),
+		"etc/ssl/certs/ca-certificates.crt": publicRoots(),
+		"usr/" + noticesFile:                notices,
+		"usr/bin/felix":                     program,
+		"usr/bin/felixd":                    program,
+	}
+	content, err := root.archive(r.time, "var/lib/felix", "run/felix", "tmp")
+	if err != nil {
+		return nil, err
+	}
+	layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) {
+		return io.NopCloser(bytes.NewReader(content)), nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	image, err := mutate.ConfigFile(empty.Image, &v1.ConfigFile{
+		OS: "linux", Architecture: arch, Created: v1.Time{Time: r.time}, RootFS: v1.RootFS{Type: "layers"},
+		Config: v1.Config{
+			Entrypoint: []string{"/usr/bin/felixd"},
+			User:       fmt.Sprintf("%d:%[1]d", imageUser),
+			// Felixd leaves its note for the felix command below HOME, the one place that is always writable.
+			Env:          []string{"PATH=/usr/bin", "HOME=/var/lib/felix", "FELIX_BROKER_CONFIG=/" + configFile},
+			Volumes:      map[string]struct{}{"/var/lib/felix": {}},
+			ExposedPorts: map[string]struct{}{"5000/tcp": {}, "5000/udp": {}, "8080/tcp": {}},
+			Labels:       map[string]string{"org.opencontainers.image.version": r.version},
+		},
+	})
+	if err != nil {
+		return nil, err
+	}
+	if image, err = mutate.AppendLayers(image, layer); err != nil {
+		return nil, err
+	}
+	tag, err := name.NewTag("felix:" + r.version)
+	if err != nil {
+		return nil, err
+	}
+	var packed bytes.Buffer
+	err = tarball.Write(tag, image, &packed)
+	return packed.Bytes(), err
+}
+
+// publicRoots returns Mozilla's root certificates, by which a broker trusts identity providers. Roots that are trusted
+// only up to a date are left out, since PEM cannot say so.
+func publicRoots() (text []byte) {
+	for root := range bundle.Roots() {
+		if root.Constraint == nil {
+			text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: root.Certificate})...)
+		}
+	}
+	return text
+}
