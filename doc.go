@@ -67,6 +67,7 @@
 //	DataDir/lanes/lane-N/  the log: one directory for each lane, as many as the first start had cores; see package wal
 //	DataDir/meta/cluster, node-key   in a cluster: what its nodes share, and what makes this one a member; 0600
 //	DataDir/lanes/catalog/           in a cluster: a copy of the lane with the catalog's entries
+//	DataDir/stall/         what felixd has recorded of the last stall
 //	DataDir/tls/           the development certificate and its key
 //	DataDir/admin.sock     the admin listener for the owner of the process, while a broker runs
 //

@@ -26,23 +26,25 @@ func hotShard(t *testing.T) {
 	defer n.load()()
 	n.run("felix stream create clicks --memory --shards 8 --max-behind 1h")
 	var readers *client.Client
-	for i := range 300 {
+	for i := range 2000 {
 		if i%100 == 0 {
 			readers = n.dial("readers", client.WithTransport(client.QUIC))
 		}
 		_, err := readers.Subscribe(t.Context(), "clicks", client.QueueCapacity(1))
 		n.must(err)
 	}
-	p, err := n.dial("web").Publisher("clicks", client.NoAck())
-	n.must(err)
 	var keys, sent atomic.Int64
 	keys.Store(1)
+	p, err := n.dial("web").Publisher("clicks")
+	n.must(err)
+	record, window := make([]byte, 16<<10), make(chan struct{}, 200)
 	n.mark()
-	record := [][]byte{make([]byte, 8<<10)}
 	defer n.every(0, func(ctx context.Context) {
-		p.PublishBatchAsync(ctx, record, nil, client.Key(fmt.Sprint("guest", sent.Add(1)%keys.Load())))
+		window <- struct{}{}
+		key := client.Key(fmt.Sprint("guest", sent.Add(1)%keys.Load()))
+		p.PublishAsync(ctx, record, func(client.Ack, error) { <-window }, key)
 	})()
-	n.every(2*time.Second, func(context.Context) {
+	n.every(7*time.Second, func(context.Context) {
 		s := n.status("/v1/status")
 		t.Log(s.Brokers[0].Cores, s.Figures["in"], s.Figures["out"])
 	})

@@ -1,14 +1,19 @@
 package night
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"time"
+
+	"github.com/chromedp/chromedp"
 
 	"felix/replicate/health"
 )
@@ -133,4 +138,38 @@ func (n *node) wantReady(want int) {
 	}
 }
 
-func (n *node) inConsole(code health.Code) string { return n.problem(code).Text } // TODO
+// browser is started at its first use, and ended by TestMain.
+var browser = sync.OnceValue(func() context.Context {
+	ctx, cancel := chromedp.NewExecAllocator(context.Background(), append(chromedp.DefaultExecAllocatorOptions[:],
+		chromedp.DisableGPU, chromedp.Flag("no-sandbox", os.Geteuid() == 0), chromedp.WSURLReadTimeout(patience))...)
+	ctx, _ = chromedp.NewContext(ctx)
+	endBrowser = func() { chromedp.Cancel(ctx); cancel() }
+	if err := chromedp.Do(ctx); err != nil {
+		panic(err)
+	}
+	return ctx
+})
+
+var endBrowser = func() {}
+
+// oneTab is held while a tab is open: one that is hidden asks for nothing.
+var oneTab sync.Mutex
+
+// inConsole returns what the overview says about the problems of a code.
+func (n *node) inConsole(code health.Code) (text string) {
+	oneTab.Lock()
+	defer oneTab.Unlock()
+	tab, cancel := chromedp.NewContext(browser())
+	defer cancel()
+	n.must(chromedp.Do(tab, chromedp.Navigate("http://"+n.addr(1)+"/console/")))
+	script := fmt.Sprintf(`{
+		const key = document.querySelector('[type=password]')
+		if (key && !key.value) { key.value = %q; key.form.requestSubmit() }
+		[...document.querySelectorAll('[data-code=%s]')].map(e => e.innerText).join()
+	}`, n.key, code)
+	n.await(string(code)+" in the console", 0, func() bool {
+		text, _ = chromedp.Run(tab, chromedp.Evaluate[string](script)) // it fails while the page loads
+		return text != ""
+	})
+	return text
+}

@@ -37,6 +37,7 @@ func TestMain(m *testing.M) {
 		}
 	}
 	m.Run()
+	endBrowser()
 }
 
 // patience is what a busy machine is given, besides the time that something takes.

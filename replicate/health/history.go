@@ -306,14 +306,15 @@ func (h *History) Span(from, to time.Time, points int) *Span {
 	return span
 }
 
-// Usual returns the medians of the last 24 h, as of at most a minute ago. The caller does not change them.
+// Usual returns the medians of the last 24 h, as of at most a minute ago; none in the first minute. The caller does
+// not change them.
 func (h *History) Usual(now time.Time) Figures {
+	const least, enough = 6, 300 // points, evenly spread
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if len(h.usual) > 0 && now.Sub(h.usualAt).Abs() < time.Minute {
+	if len(h.points) > enough && now.Sub(h.usualAt).Abs() < time.Minute || now.Sub(h.usualAt).Abs() < Step {
 		return h.usual
 	}
-	const enough = 300 // points, evenly spread
 	var sample []point
 	for slot, p := range h.points {
 		if slot%(len(h.points)/enough+1) == 0 && math.Abs(float64(now.Unix()-p.Unix)) < float64(day) {
@@ -322,7 +323,7 @@ func (h *History) Usual(now time.Time) Figures {
 	}
 	h.usual, h.usualAt = Figures{}, now
 	values := make([]float32, len(sample))
-	for i := 0; i < len(AllSeries) && len(sample) > 0; i++ {
+	for i := 0; i < len(AllSeries) && len(sample) >= least; i++ {
 		for j := range sample {
 			values[j] = sample[j].Values[i]
 		}
