@@ -157,6 +157,16 @@ func FuzzEventReader(f *testing.F) {
 	f.Add(wire.AppendMessage(nil, &wire.EventBatch{Count: 1, Records: record.Append(nil, []byte("x"))}))
 	f.Add(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagEventBatchShared, Length: 16 << 20}))
 	f.Add(wire.AppendHeader(nil, wire.Header{Flags: 0x8000, Length: 3}))
+	f.Add([]byte("FLX1\x00\x01 \"\x00\x00\x00\x15000000000000000000000"))
+	f.Add([]byte("FLX1\x00\x01 $\x00\x00\x00\x1500000000\x06\xec\xec\xec\xec\x80\xff000000"))
+	f.Add([]byte("FLX1\x00\x01 \x02\x00\x00\x00\x010"))
+	f.Add([]byte("FLX1\x00\x01\x00\x00\x00\x00\x00 00\xe10000000000000000000000000000000"))
+	f.Add([]byte("\x00\x00\x00\x01"))
+	f.Add([]byte("FLX1\x00\x01\x00\x00\x00\x00\x000{\"0000\":\"00000\",\"000000000\":\"\",\"000000000000\"" +
+		"00000000000000000000000000000000000000000"))
+	f.Add([]byte("FLX1\x00\x01\x00\x00\x00\x00\x0000000000000000000000000000000000000000000000\xf60000000" +
+		"000000000000000"))
+	f.Add([]byte("FLX1\x00\x01\x00\x00\x00\x00\x0000000000000000000000000000000000000000000000\xd8\x8e000"))
 	f.Fuzz(func(t *testing.T, stream []byte) {
 		frames, err := readAll(bytes.NewReader(stream))
 		if err == nil {

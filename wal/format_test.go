@@ -17,6 +17,15 @@ func sampleHeader() *groupHeader {
 func FuzzGroupHeader(f *testing.F) {
 	f.Add(appendGroupHeader(nil, sampleHeader()))
 	f.Add(appendGroupHeader(nil, &groupHeader{}))
+	f.Add([]byte("0"))
+	f.Add([]byte("0000000000000000000000000000000000000000000000000000000000000000"))
+	f.Add([]byte("FXG1000000000000000000000000000000000000000000000000000000000000"))
+	f.Add([]byte("FXG10000000000000000000000000000000000000000000000000000000\x00\x00\x00\x02\x0000000000" +
+		"000000000000000000000000"))
+	f.Add([]byte("FXG10000000000000000000000000000000000000000000000000000000\x00\x01\x00\x00\x0000000000" +
+		"000000000000000000000000"))
+	f.Add([]byte("FXG10000000000000000000000000000000000000000000000000000000\x00\x02\x00\x00\x0000000000" +
+		"0000000000000000000000\x00\x0000000000000000000000000000000000"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// The checksum is made right, so that the fields behind it are reached.
 		if n, _, err := peekGroupHeader(b); err == nil && n <= len(b) {
@@ -38,6 +47,10 @@ func FuzzGroupHeader(f *testing.F) {
 func FuzzSegmentHeader(f *testing.F) {
 	f.Add(appendSegmentHeader(nil, &segmentHeader{version: formatVersion, lane: 1, epoch: 2, salt: 3, size: 1 << 20,
 		recycled: true, created: 9}))
+	f.Add([]byte("0"))
+	f.Add([]byte("FXS10000\x01\x00000000000000000000000000000000000000000000000000000000"))
+	f.Add([]byte("0000000000000000000000000000000000000000000000000000000000000000"))
+	f.Add([]byte("FXS1000000000000000000000000000000000000000000000000000000000000"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if len(b) >= segmentHeaderSize {
 			b = append([]byte(nil), b...)
@@ -55,6 +68,8 @@ func FuzzSegmentHeader(f *testing.F) {
 
 func FuzzSeal(f *testing.F) {
 	f.Add(appendSeal(nil, &seal{1, 2, 8192, 4}))
+	f.Add([]byte("0"))
+	f.Add([]byte("000000000000000000000000000000000000000000000000"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if len(b) >= sealSize {
 			b = append([]byte(nil), b...)
@@ -122,6 +137,17 @@ func FuzzBatch(f *testing.F) {
 	for _, b := range sampleBatches() {
 		f.Add(appendBatch(nil, b), uint64(1), uint64(2))
 	}
+	f.Add([]byte("00\x13\x0000000000000000000000000000000\x00\x000000000000000000"), uint64(4), uint64(79))
+	f.Add([]byte("00\x13\x0000000000000000000000000000000\x00\x000\x00\x000\x05\x000000000000"), uint64(1), uint64(2))
+	f.Add([]byte("0"), uint64(1), uint64(2))
+	f.Add([]byte("A0000000000000000000000000000000"), uint64(134), uint64(2))
+	f.Add([]byte("00\x00\x0000\x00\x0000000000\a\x00\x00\x00\x00\x00\x00\x0000000000\x00\x00\x00\x1400000"+
+		"0000000000000000000"),
+		uint64(1),
+		uint64(9))
+	f.Add([]byte("00\x00\x00A0\x00\x00000000000\x00\x00\x00\x00\x00\x00\x0000000000\x00\x00\x00\x03000"),
+		uint64(1),
+		uint64(63))
 	f.Fuzz(func(t *testing.T, p []byte, from, to uint64) {
 		var b Batch
 		if parseBatch(p, &b) != nil {
@@ -142,6 +168,13 @@ func FuzzBatch(f *testing.F) {
 func FuzzCheckpoint(f *testing.F) {
 	f.Add(appendCheckpoint(nil, &checkpoint{shards: []tableShard{{1, 2, 3, 4}}, segments: []uint64{1, 2},
 		registers: []tableRegister{{1, 2, 3, 4, 8192, 6}}}))
+	f.Add([]byte("0"))
+	f.Add([]byte("0000000000000000"))
+	f.Add([]byte("\x01\x00\x00\x00\x02\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x0000000000\x02\x00\x00\x00" +
+		"\x00\x00\x00\x0000000000000000000000000000000000000000000000000000000000000000000000000" +
+		"00000000000000000"))
+	f.Add([]byte("\x01\x00\x00\x00\x02\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x0000000000000000000000000" +
+		" 00000000000000000000000000000000000000000000000000000000000000000000000000000000"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var c checkpoint
 		if parseCheckpoint(b, &c) != nil {
@@ -155,6 +188,21 @@ func FuzzCheckpoint(f *testing.F) {
 
 func FuzzFooter(f *testing.F) {
 	f.Add(appendRuns(nil, []run{{1, 2, 3, 100, 5, 6, true, 1}}), appendIndexEntries(nil, []indexEntry{{2, 5, 2, 0}}))
+	f.Add([]byte("0"), []byte("0"))
+	f.Add([]byte("0"), []byte("000000000000000000000000000000000000000000000000"))
+	f.Add([]byte("\x01\x00\x00\x00\x00\x00\x00\x000000000000000000000000000000000000000000000000000000000"+
+		"0"),
+		[]byte("0"))
+	f.Add([]byte("0"),
+		[]byte("000000000000000000000000000000000000000000000000000000000000000000000000000000000000000"+
+			"000000000000000000000000000000000000000000000000000000000000000000000000000000000000000"+
+			"000000000000000000"))
+	f.Add([]byte("0"),
+		[]byte("000000000000000000000000000000000000000000000000000000000000000000000000000000000000000"+
+			"000000000"))
+	f.Add([]byte("\x01\x00\x00\x00\x00\x00\x00\x0000000000\x02\x00\x00\x00\x00\x00\x00\x00000000000000000"+
+		"00000000000000000\x00\x00\x00\x000000"),
+		[]byte("0"))
 	f.Fuzz(func(t *testing.T, a, b []byte) {
 		if runs, err := parseRuns(a); err == nil {
 			if got := appendRuns(nil, runs); !bytes.Equal(got, a) {
@@ -171,6 +219,10 @@ func FuzzFooter(f *testing.F) {
 
 func FuzzSegmentName(f *testing.F) {
 	f.Add("0000000000000001.seg")
+	f.Add(string("0001000000000000.seg"))
+	f.Add(string("0"))
+	f.Add(string("0000000000A00000.seg"))
+	f.Add(string("0000000000100000.seg"))
 	f.Fuzz(func(t *testing.T, name string) {
 		if e, ok := parseSegmentName(name, segmentSuffix); ok && segmentName(e) != name {
 			t.Fatalf("%q parses as %d", name, e)
@@ -185,6 +237,12 @@ func FuzzScan(f *testing.F) {
 	g := groupHeader{lane: 1, epoch: 2, salt: 3, sequence: 1, bodyLen: uint32(len(body)),
 		dir: []dirEntry{{5, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}}
 	f.Add(append(appendGroupHeader(nil, &g), body...), uint16(0), byte(0))
+	f.Add([]byte("FXG100000000000000000000000000000000000000000000000000000000"), uint16(129), byte('\x00'))
+	f.Add([]byte("FXG10000000000000000000000000000000000000000000000000000000"), uint16(125), byte('\x00'))
+	f.Add([]byte("FXG1000000000000000000000000000000000000000000000000000000\x00\x00A"), uint16(60), byte('Z'))
+	f.Add([]byte("0"), uint16(12), byte('\x0e'))
+	f.Add([]byte("FXG1000000000000000000000000000000000000000000000000000000\x00\x007"), uint16(60), byte('('))
+	f.Add([]byte("0"), uint16(0), byte('-'))
 	f.Fuzz(func(t *testing.T, b []byte, at uint16, x byte) {
 		file := make([]byte, h.size)
 		copy(file[segmentDataStart:len(file)-blockSize], b)

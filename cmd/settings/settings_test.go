@@ -343,6 +343,11 @@ func FuzzSettingsFile(f *testing.F) {
 	f.Add([]byte("listen: 127.0.0.1:1\nlistener_ports: [1, 2]\n"))
 	f.Add([]byte("a: &x [*x]\n"))
 	f.Add([]byte("? [k]\n: v\n"))
+	f.Add([]byte("data: &x y\ntls_cert: *x\n"))
+	f.Add([]byte("publish_window: 99999999999999999999\nmax_frame_bytes: 9223372036854775807TiB\nlistener_ports: -1\n"))
+	f.Add([]byte("listen: {a: b}\ndev_shards: [[1]]\n? [k]\n: v\n"))
+	f.Add([]byte("listen: 127.0.0.1:1\ncore_cpus: [0, 1]\nmemory_budget: 1GiB\nauto_create: no\nauth: any" +
+		"\nauth_timeout_ms: 0\n"))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		values, _ := parseSettingsFile("f", content)
 		for key, v := range values {

@@ -345,6 +345,10 @@ func FuzzStreamBody(f *testing.F) {
 	f.Add([]byte(`{"stream":"s","shards":8,"routing":"jump_hash","on_slow":"block","retention":{"max_age_seconds":1}}`))
 	f.Add([]byte(`{"shards":-1}`))
 	f.Add([]byte(`{"retention":{"max_size_bytes":18446744073709551615}}`))
+	f.Add([]byte("{\"shards\":4294967295,\"retention\":{\"max_age_seconds\":18446744073709551615}}"))
+	f.Add([]byte("{\"stream\":null,\"shards\":null,\"retention\":null,\"durable\":null}"))
+	f.Add([]byte("{\"stream\":\"q\",\"kind\":\"Queue\",\"shards\":8,\"retention\":{\"max_age_seconds\":60" +
+		",\"max_size_bytes\":1},\"routing\":\"jump_hash\",\"on_slow\":\"block\"}"))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var request streamRequest
 		if json.Unmarshal(body, &request) != nil {

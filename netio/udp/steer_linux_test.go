@@ -18,6 +18,7 @@ func FuzzRoute(f *testing.F) {
 		check(f, err)
 		machines[n] = vm
 	}
+	f.Add([]byte("\xe00000\a0"), byte('1'))
 	f.Fuzz(func(t *testing.T, p []byte, members uint8) {
 		n := int(members)%MaxShared + 1
 		got, err := machines[n].Run(p)

@@ -61,6 +61,18 @@ func FuzzParsePublish(f *testing.F) {
 	addBodies(f, FramePublish)
 	p := Publish{Flags: FlagPublishBatch | FlagPublishShard, Attributed: true, Count: 2, Records: attributedRecords()}
 	f.Add(uint16(p.Flags), AppendPublish(nil, &p)[HeaderBytes:])
+	f.Add(uint16(65), []byte("\x00\x0200\x00\x0200\x00\a\xff000000\x00\x0400000000"))
+	f.Add(uint16(255), []byte("0"))
+	f.Add(uint16(86), []byte("0"))
+	f.Add(uint16(1), []byte("\x00\x00\x00\x00\x00\a0\xe2\xe2\xe2\xe2\xe200000"))
+	f.Add(uint16(1), []byte("\x00\x00\x00\x0200\x00\a\xe8\x03000000000"))
+	f.Add(uint16(65), []byte("\x00\x0200\x00\a00000\xeb\xeb\x00\a0000000\x00\x000000"))
+	f.Add(uint16(265), []byte("00000000\x0200000000"))
+	f.Add(uint16(1), []byte("\x00\x00\x00\x00\x00\a\xe20000000000"))
+	f.Add(uint16(265), []byte("0"))
+	f.Add(uint16(73), []byte("00000000\x02\x00\x0200\x00\x0200\x00\a0000000\x00\x0400\x02\x810000"))
+	f.Add(uint16(1), []byte("\x00\x020\xff\x00\a000000\t\x00\x000000"))
+	f.Add(uint16(7), []byte("0"))
 	f.Fuzz(func(t *testing.T, flags uint16, body []byte) {
 		var p Publish
 		var err error
@@ -87,6 +99,18 @@ func FuzzParsePublish(f *testing.F) {
 
 func FuzzParseAck(f *testing.F) {
 	addBodies(f, FrameAck)
+	f.Add(uint16(528), []byte("\x0000000000\x00\x0500000"))
+	f.Add(uint16(1727), []byte("0"))
+	f.Add(uint16(321), []byte("0"))
+	f.Add(uint16(1604), []byte("0"))
+	f.Add(uint16(528), []byte("000000000\x00\x0500000"))
+	f.Add(uint16(528), []byte("\x0100000000\x00\x100000000000000000"))
+	f.Add(uint16(61), []byte("0"))
+	f.Add(uint16(32), []byte("0"))
+	f.Add(uint16(0), []byte("0"))
+	f.Add(uint16(16), []byte("\x0100000000\x00\x010"))
+	f.Add(uint16(7), []byte("0"))
+	f.Add(uint16(1655), []byte("0"))
 	f.Fuzz(func(t *testing.T, flags uint16, body []byte) {
 		var a Ack
 		var err error
@@ -109,6 +133,19 @@ func FuzzParseAck(f *testing.F) {
 func FuzzParseEvents(f *testing.F) {
 	addBodies(f, FrameEvents)
 	f.Add(uint16(attributedEvents().Flags), AppendEvents(nil, attributedEvents())[HeaderBytes:])
+	f.Add(uint16(2082), []byte("0000000000000000"))
+	f.Add(uint16(26660), []byte("0000000000000000\b00000\xd3\xd3\xd30000"))
+	f.Add(uint16(26679), []byte("0"))
+	f.Add(uint16(26660), []byte("0000000000000000\b\xeb\xeb0000000000"))
+	f.Add(uint16(26660), []byte("0000000000000000\b000\xc800000000"))
+	f.Add(uint16(8228), []byte("00000000\b000\xf6000\f0000"))
+	f.Add(uint16(26660), []byte("0000000000000000\x01\xbd0000"))
+	f.Add(uint16(16381), []byte("0"))
+	f.Add(uint16(1), []byte("0"))
+	f.Add(uint16(329), []byte("0"))
+	f.Add(uint16(7), []byte("0"))
+	f.Add(uint16(8228),
+		[]byte("00000000\b00000\xda\xbe\x860000"))
 	f.Fuzz(func(t *testing.T, flags uint16, body []byte) {
 		var e Events
 		var err error
@@ -160,6 +197,19 @@ func FuzzParseMessage(f *testing.F) {
 			f.Add(v.body)
 		}
 	}
+	f.Add([]byte("{\"\":0."))
+	f.Add([]byte("{\"type\":\"\\b00000000\"}"))
+	f.Add([]byte("{\"00"))
+	f.Add([]byte("0"))
+	f.Add([]byte("{}"))
+	f.Add([]byte("{\"\": n"))
+	f.Add([]byte("{\"\":\"\", "))
+	f.Add([]byte("{\"\t               "))
+	f.Add([]byte("{\"\\ux000"))
+	f.Add([]byte("\xdd"))
+	f.Add([]byte("{\"\\0"))
+	f.Add([]byte("{\"type\":\"\",\"\":1E700}"))
+	f.Add([]byte("\xd1\xac\xdd\xdf"))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var m Message
 		var err error

@@ -448,6 +448,7 @@ func FuzzRestorePart(f *testing.F) {
 	for i := range 4 {
 		f.Add(s.AppendPart(nil, i), uint8(i))
 	}
+	f.Add([]byte("\x010\x031x1\x000000"), byte('\x00'))
 	f.Fuzz(func(t *testing.T, b []byte, part uint8) {
 		s := New(1, NewValues(0), false)
 		number := int(part) % Parts
