@@ -2,9 +2,9 @@ package core
 
 // pass is the duty cycle. The caller owns the loop.
 func (l *Loop) pass() {
-	now := l.g.cfg.Now()
-	l.countWork(now)
-	l.now, l.working = now, true
+	if l.now = l.g.cfg.Now(); !l.working {
+		l.setWorking(true, l.now)
+	}
 	l.passCount++
 	l.stats.passes.Store(l.passCount)
 	// Lowered before anything is looked at, so that a wake-up that comes later finds or raises it again.
@@ -60,11 +60,12 @@ func (l *Loop) drainInbox() int {
 		l.taken, l.next = l.inbox.swap(l.taken), 0
 	}
 	n := min(passTasks, len(l.taken)-l.next)
-	for range n {
+	for i := range n {
 		t := l.taken[l.next]
 		l.taken[l.next] = nil
 		l.next++
 		t.Run(l)
+		l.step(i)
 	}
 	return n
 }
@@ -82,6 +83,7 @@ func (l *Loop) drainRing(in *inbound) int {
 		t := l.scratch[i]
 		l.scratch[i] = nil
 		t.Run(l)
+		l.step(i)
 	}
 	return n
 }

@@ -1,7 +1,9 @@
 package core
 
 import (
+	"sync/atomic"
 	"testing"
+	"time"
 )
 
 // What the watchdog sees: a task that does not end, and nothing of the kind in an idle or a working loop.
@@ -38,5 +40,28 @@ func TestStalledSince(t *testing.T) {
 	later.Passes = 9
 	if !later.StalledSince(waiting) {
 		t.Error("waiting work is not seen")
+	}
+}
+
+// A pass that takes long counts as work while it lasts, and is no stall as long as its tasks end.
+func TestLongPassIsWorkAndNoStall(t *testing.T) {
+	var clock atomic.Int64
+	g, err := NewGroup(Config{Cores: 1, Now: func() time.Duration { return time.Duration(clock.Load()) }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var seen []LoopStats
+	clock.Add(int64(time.Hour))
+	for range 20 {
+		g.Loop(0).PostOffCore(Func(func(l *Loop) {
+			clock.Add(int64(time.Second))
+			seen = append(seen, l.StatsOffCore())
+		}))
+	}
+	g.Start()
+	g.Close()
+	if first, last := seen[0], seen[19]; last.Passes != first.Passes || last.StalledSince(first) ||
+		last.Worked != 20*time.Second || !last.StalledSince(last) {
+		t.Errorf("%+v, then %+v", first, last)
 	}
 }
