@@ -22,32 +22,31 @@ import (
 func hotShard(t *testing.T) {
 	n := alone(t)
 	n.settings["event_batch_max_events"], n.settings["max_requests_per_conn_per_sec"] = "1", "0"
+	n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB" // a pass of the core stays short
 	n.start()
 	defer n.load()()
-	n.run("felix stream create clicks --memory --shards 8 --max-behind 1h")
+	n.run("felix stream create clicks --memory --shards 8 --max-behind 1h --tenant acme")
+	acme := client.WithTenant("acme")
 	var readers *client.Client
-	for i := range 2000 {
-		if i%100 == 0 {
-			readers = n.dial("readers", client.WithTransport(client.QUIC))
+	for i := range 4000 {
+		if i%500 == 0 {
+			readers = n.dial("readers", acme, client.WithTransport(client.QUIC))
 		}
 		_, err := readers.Subscribe(t.Context(), "clicks", client.QueueCapacity(1))
 		n.must(err)
 	}
 	var keys, sent atomic.Int64
 	keys.Store(1)
-	p, err := n.dial("web").Publisher("clicks")
+	p, err := n.dial("web", acme).Publisher("clicks", client.NoAck())
 	n.must(err)
-	record, window := make([]byte, 16<<10), make(chan struct{}, 200)
-	n.mark()
+	record := make([]byte, 32<<10)
 	defer n.every(0, func(ctx context.Context) {
-		window <- struct{}{}
 		key := client.Key(fmt.Sprint("guest", sent.Add(1)%keys.Load()))
-		p.PublishAsync(ctx, record, func(client.Ack, error) { <-window }, key)
+		p.PublishAsync(ctx, record, nil, key)
 	})()
-	n.every(7*time.Second, func(context.Context) {
-		s := n.status("/v1/status")
-		t.Log(s.Brokers[0].Cores, s.Figures["in"], s.Figures["out"])
-	})
+	n.await("records come", 0, func() bool { return n.status("/v1/status").Figures["in_bytes"] > 100_000 })
+	n.obey("felix tenant quota acme --deliver-bytes 100KiB") // or sending takes the CPUs that the core needs
+	n.allowed[health.QuotaReached] = "acme"
 	hot := n.expect(health.ShardHot, "clicks", 0)
 	n.obey(n.expect(health.CoreHot, "fx-1", 0).Command)
 	n.above(health.ShardHot, health.CoreHot)
