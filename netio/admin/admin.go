@@ -98,9 +98,10 @@ type Server struct {
 	places    places
 	served    sync.WaitGroup
 
-	closing   context.Context // ends the event streams, for which Shutdown would wait
-	followers followers
-	logins    logins
+	closing    context.Context // ends the event streams, for which Shutdown would wait
+	followers  followers
+	selections selections
+	logins     logins
 
 	scans, downloads, providerCalls chan struct{} // semaphores
 }

@@ -35,7 +35,7 @@ var (
 
 func skipUnlessHeavy(t *testing.T) {
 	if !*heavy {
-		t.Skip("it keeps a browser busy; run it with -heavy")
+		t.Skip("it takes long; run it with -heavy")
 	}
 }
 

@@ -52,7 +52,7 @@
 // # Threads
 //
 // One goroutine for each connection, by net/http. Handlers call the catalog, which posts to the loops; they hold no
-// lock and keep nothing but the console's sessions.
+// lock and keep nothing but the console's sessions and the last pages of the status.
 //
 // # Limits
 //

@@ -304,6 +304,17 @@ func TestLiveTail(t *testing.T) {
 	}
 }
 
+func TestEventsOutlastTheTimeouts(t *testing.T) {
+	skipUnlessHeavy(t)
+	t.Parallel()
+	next := newSite(t).follow("/v1/status")
+	for began := time.Now(); time.Since(began) < 34*time.Second; {
+		if next() == nil {
+			t.Fatalf("the stream has ended after %v", time.Since(began))
+		}
+	}
+}
+
 // TestGarbageAtEveryRoute wants an answer to everything, and no change from another origin.
 func TestGarbageAtEveryRoute(t *testing.T) {
 	t.Parallel()

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"felix/replicate/catalog"
@@ -64,7 +65,33 @@ func (s *Server) status(r *http.Request) (*health.Status, error) {
 		past.Cluster, past.Self, past.Usual = status.Cluster, status.Self, status.Usual
 		status = past
 	}
-	return status.For(callerOf(r).grants).Select(q), nil
+	grants := callerOf(r).grants
+	if health.Operates(grants) && !status.Past { // sees every row, so the page can be cut first, once for all
+		return s.selections.get(status, q).For(grants), nil
+	}
+	return status.For(grants).Select(q), nil
+}
+
+// selections keeps pages of the newest status, so that consoles which show the same share the sorting of 10,000 streams
+// (BenchmarkTenPages).
+type selections struct {
+	mu    sync.Mutex
+	of    *health.Status
+	pages map[health.Query]*health.Status // at most maxSelections; then it begins anew
+}
+
+const maxSelections = 16
+
+func (c *selections) get(status *health.Status, q health.Query) *health.Status {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.of != status || len(c.pages) == maxSelections {
+		c.of, c.pages = status, map[health.Query]*health.Status{}
+	}
+	if c.pages[q] == nil {
+		c.pages[q] = status.Select(q)
+	}
+	return c.pages[q]
 }
 
 // history returns what the caller may see of the history, by the parameters from, to, points and series.
