@@ -196,7 +196,8 @@ func TestVM(t *testing.T) {
 			run(t, "rm", "nvme0", "nvme2")
 		}
 		run(t, "truncate", "-s", "2G", "nvme0", "nvme2")
-		qemu := "qemu-system-x86_64 -accel tcg -smp 2 -m 2048 -nodefaults -display none -no-reboot -serial stdio " +
+		// With -icount the guest's clock goes by its instructions, so a busy host makes nothing in it time out.
+		qemu := "qemu-system-x86_64 -icount shift=0 -m 2048 -nodefaults -display none -no-reboot -serial stdio " +
 			"-serial file:report -kernel root/vmlinuz -initrd root/initrd.img " +
 			"-drive file=system,if=virtio,format=raw,cache=unsafe"
 		for i := range 3 {

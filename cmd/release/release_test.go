@@ -18,7 +18,7 @@ import (
 var dist = flag.String("dist", "", "absolute path of a release of this commit, which is then tested")
 
 // patience bounds each program that a test runs. The slowest is a virtual machine on a busy host.
-const patience = 20 * time.Minute
+const patience = 30 * time.Minute
 
 func check(t *testing.T, err error) {
 	t.Helper()
