@@ -29,7 +29,7 @@ type machineGauge struct {
 	usualSync       health.Seconds
 	lastSync        health.Disk // of the last measurement that had syncs
 	syncedAt        time.Duration
-	otherBytes      trend             // of the disk, outside the log; measured every 10 s
+	otherBytes      trend             // of the disk, outside the log; measured every 2 min
 	scheduling      [1]metrics.Sample // how long goroutines have waited for a CPU
 	scheduled       []uint64          // its counts at the last measurement
 }
@@ -117,11 +117,11 @@ func (g *machineGauge) disk(t *traffic, lanes []LaneStats, f health.Figures) hea
 	return d
 }
 
-// otherGrowth returns the bytes a second by which other files have grown in each 10 s of the last 50. A file that is
-// copied there is no trend.
+// otherGrowth returns the bytes a second by which other files have grown in each 2 minutes of the last 10. A file
+// that is copied there is no trend.
 func (g *machineGauge) otherGrowth(bytes float64) float64 {
 	past, least := &g.otherBytes, math.Inf(1)
-	if g.at-past.at[0] >= 9*time.Second {
+	if past.n == 0 || g.at-past.at[0] >= 2*time.Minute {
 		past.add(g.at, bytes)
 	}
 	for i := range len(past.at) - 1 {
