@@ -179,10 +179,9 @@ func (c *Catalog) draft(ctx context.Context, decide func() (*entry, error)) (*en
 	if e == nil || err != nil {
 		return nil, err
 	}
-	if layout := c.state.layout; layout != nil && layout.Version < 2 &&
-		(e.Config != nil && e.Config.MaxBehind != 0 || e.Settings != nil && e.Settings.MaxBehind != 0) {
-		return nil, fmt.Errorf("%w: a broker of the cluster does not know max_behind yet; finish the upgrade first",
-			placement.ErrRefused)
+	if layout, what := c.state.layout, e.ofVersion2(); layout != nil && layout.Version < 2 && what != "" {
+		return nil, fmt.Errorf("%w: a broker of the cluster does not know %s yet; finish the upgrade first",
+			placement.ErrRefused, what)
 	}
 	e.Revision = c.state.revision + 1
 	// The first identity is audited, too, although it is made while anybody may.

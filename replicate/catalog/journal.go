@@ -70,6 +70,17 @@ type entry struct {
 	volatile bool // is about a volatile stream: not written
 }
 
+// ofVersion2 names what e has that a broker of version 1 would refuse; "" for nothing.
+func (e *entry) ofVersion2() string {
+	switch {
+	case e.Config != nil && e.Config.MaxBehind != 0, e.Settings != nil && e.Settings.MaxBehind != 0:
+		return "max_behind"
+	case e.Change != nil && e.Change.Issuer != nil && e.Change.Issuer.Console != (rights.ConsoleClient{}):
+		return "the console's client"
+	}
+	return ""
+}
+
 func (e *entry) encode() []byte { return encode(e) }
 
 // encode returns the JSON of a value of ours, nil for nil.

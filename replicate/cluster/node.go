@@ -27,7 +27,7 @@ const CatalogLane = replicate.CatalogLane
 // Version is the version of the peer protocol and log contents. A node supports its own and the previous one. New
 // features are used once the layout says that every node supports them.
 //
-//	2  streams have max_behind
+//	2  streams have max_behind, issuers a client for the console; Inquire
 const Version = 2
 
 // A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.
