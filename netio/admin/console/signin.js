@@ -22,20 +22,23 @@ async function useKey(page, key) {
   page.go(page.params)
 }
 
-async function leaveFor(tenant, issuer) {
+// leaveFor begins the code flow. The issuers of a tenant share a redirect URI, so one of several has to name itself in
+// its answer (RFC 9207).
+async function leaveFor(tenant, issuer, alone) {
   const {url, state, verifier} = await ask(`/console/authorize/${encodeURIComponent(tenant)}`, {body: {issuer}})
-  sessionStorage.flow = JSON.stringify({tenant, issuer, state, verifier, hash: location.hash})
+  sessionStorage.flow = JSON.stringify({tenant, issuer, state, verifier, alone, hash: location.hash})
   location.assign(url)
 }
 
 // finishSignIn redeems the code, if an identity provider has just sent the browser back.
 export async function finishSignIn() {
   if (!location.pathname.startsWith(returnPath)) return
-  const {tenant, issuer, state, verifier, hash = ''} = JSON.parse(sessionStorage.flow ?? '{}')
-  const {code, error, iss = issuer, ...given} = Object.fromEntries(new URLSearchParams(location.search))
+  const {tenant, issuer, state, verifier, alone, hash = ''} = JSON.parse(sessionStorage.flow ?? '{}')
+  const {code, error, iss = alone && issuer, ...given} = Object.fromEntries(new URLSearchParams(location.search))
   const expected = state && given.state === state && iss === issuer && location.pathname === returnPath + tenant
   delete sessionStorage.flow
   history.replaceState(null, '', '/console/' + hash)
+  if (state && !iss) throw new Error(`${issuer} does not send iss, which one of several issuers must. Use an API key`)
   if (!expected) throw new Error('This sign-in was not begun here. Sign in again')
   if (error) throw new Error(`${issuer} refuses: ${given.error_description ?? error}`)
   localStorage.proof = (await ask(`/console/redeem/${tenant}`, {body: {issuer, code, verifier}})).proof
@@ -63,7 +66,7 @@ export function signInForm(page) {
     h('p.soft', 'On the broker’s machine this makes one: ', h('code', 'felix key create NAME --role operator')),
     h('h2', 'With an identity provider'),
     issuers?.map(issuer => h('p', h('button.issuer',
-      {onclick: () => page.act('signedIn', () => leaveFor(tenant, issuer))}, `Sign in at ${issuer}`))) ??
+      {onclick: () => page.act('signedIn', () => leaveFor(tenant, issuer, issuers.length === 1))}, `Sign in at ${issuer}`))) ??
       empty(`Tenant ${tenant} has none for the console.`),
     form(changeTenant, field('Tenant', {name: 'tenant', value: tenant}), h('button', 'Change')))
 }
