@@ -45,7 +45,7 @@ type monitor struct {
 	whole, wholeOf *health.Status // with all streams and subscribers, and the status that it completes
 }
 
-// monitorPatience is how long a judgement waits for the cores, and for other brokers. Then it takes what they said last.
+// monitorPatience is how long a judgement waits for the cores, and for other brokers. Then their last word counts.
 const monitorPatience = 500 * time.Millisecond
 
 // start judges once, so that there is a status, and goes on until the broker closes.

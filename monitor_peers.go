@@ -70,13 +70,14 @@ func (b *Broker) answer(ctx context.Context, question json.RawMessage) (any, err
 	return a, nil
 }
 
-// inquire asks all other brokers that are heard, at the same time, and calls take for one answer after the other.
+// inquire asks all other brokers that are heard and know the question, at the same time, and calls take for one
+// answer after the other.
 func inquire[A any](ctx context.Context, n *cluster.Node, q inquiry, take func(from string, answer A)) (err error) {
 	var mu sync.Mutex
 	var asking sync.WaitGroup
 	v := n.View()
-	for id := range v.Said {
-		if id == n.Self {
+	for id, said := range v.Said {
+		if id == n.Self || said.Version < 2 {
 			continue
 		}
 		asking.Go(func() {
@@ -112,14 +113,15 @@ func (m *monitor) askPeers() {
 	for _, node := range v.In(placement.Active, placement.Draining) {
 		if v.Away[node.ID] == 0 {
 			m.emptied.Delete(node.Name)
-		} else if v.Away[node.ID] > health.Interval && !m.isEmptied(node.Name) && runsAlone(ctx, node, n.ClientAddr(node.ID)) {
+		} else if v.Away[node.ID] > health.Interval && !m.isEmptied(node.Name) &&
+			runsAlone(ctx, node, n.ClientAddr(node.ID)) {
 			m.emptied.Store(node.Name, true)
 		}
 	}
 }
 
-// runsAlone reports whether a broker serves clients at the address of a node and has no port for other brokers. A member
-// opens that one first.
+// runsAlone reports whether a broker serves clients at the address of a node and has no port for other brokers. A
+// member opens that one first.
 func runsAlone(ctx context.Context, node placement.Node, clientAddr string) bool {
 	// Nothing is sent, so it does not matter who answers.
 	dialer := tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, NextProtos: []string{netio.ALPN}}}

@@ -155,6 +155,7 @@ func (g *trafficGauge) weigh(t *traffic, s *replicate.Stream, readings []replica
 	u, kept, newest := health.Usage{Name: nameOf(s), Room: math.Inf(1)}, readings[0].Retention, int64(0)
 	for _, r := range readings {
 		u.Bytes, newest = u.Bytes+r.Holds.Bytes, max(newest, r.Holds.Last)
+		u.Shards, u.ShardBytes = len(readings), max(u.ShardBytes, r.Holds.Bytes)
 	}
 	if !s.Config.Durable || u.Bytes == 0 {
 		return

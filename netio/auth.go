@@ -129,9 +129,12 @@ func (st *stream) identify(auth *wire.Auth) (*identity.Session, *refusal) {
 		v.Principal = identity.PrincipalOf(err)
 		server.catalog.NoteRepeated(v)
 		if !st.authenticated.Load() {
-			st.nameClient(auth.ClientName, v.Principal)
+			st.nameClient("", v.Principal) // a stranger does not choose what operators read
 		}
-		st.countRefusal(health.Refusal{Tenant: auth.TenantID, Principal: v.Principal, Why: v.Reason})
+		if v.Principal == "" {
+			v.Tenant = "" // nor whose problem it is
+		}
+		st.countRefusal(health.Refusal{Tenant: v.Tenant, Principal: v.Principal, Why: v.Reason})
 		return nil, st.authRefused(code, "%v", err)
 	}
 	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {

@@ -128,8 +128,8 @@ func (s *Server) Subscriptions(ctx context.Context, q SubscriptionQuery) (page [
 	return page, more, nil
 }
 
-// EachSubscription calls see for every subscription, in no order, on the caller's goroutine. It waits for the loops, for
-// a few tasks at a time, until ctx ends.
+// EachSubscription calls see for every subscription, in no order, on the caller's goroutine. It waits for the loops,
+// for a few tasks at a time, until ctx ends.
 func (s *Server) EachSubscription(ctx context.Context, see func(*replicate.Shard, SubscriptionInfo)) error {
 	all := s.subscribers.list(func(*subscription) bool { return true })
 	infos := make([]SubscriptionInfo, min(len(all), 8*inspectTask))

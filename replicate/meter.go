@@ -254,16 +254,16 @@ func (s *Shard) MicrosOffCore(o record.Offset) int64 {
 	return 0
 }
 
-// OldestOffCore returns when the oldest record of a durable stream was appended, by the first shard of which this broker
-// has records; 0 without one. It may wait for the disk.
-func (s *Stream) OldestOffCore() int64 {
+// OldestOffCore returns when the oldest record was appended that this broker's log has of a stream; 0 without one. It
+// may wait for the disk.
+func (s *Stream) OldestOffCore() (micros int64) {
 	for _, shard := range s.Shards {
 		if shard.log == nil {
 			break
 		}
 		if first := shard.logContents().First; first != 0 {
-			return first
+			micros = min(cmp.Or(micros, first), first)
 		}
 	}
-	return 0
+	return micros
 }

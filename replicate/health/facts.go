@@ -164,6 +164,9 @@ type Usage struct {
 	Room   float64 `json:"-"`              // bytes that its retention lets it grow by
 	Oldest Seconds `json:"oldest_seconds"` // age of its first record; in Disk.Biggest
 	Newest Seconds `json:"newest_seconds"` // and of its last
+
+	Shards     int   `json:"shards"`
+	ShardBytes int64 `json:"shard_bytes"` // of the largest one
 }
 
 // Memory is what a broker holds for its clients.

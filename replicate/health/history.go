@@ -223,7 +223,7 @@ func (h *History) freeSlot() (oldest int) {
 	var first time.Time
 	for slot := range h.problems {
 		p := &h.problems[slot]
-		if p.Code == "" { // it was damaged
+		if p.Code == "" || p.Code == ClientRefused && !p.Until.IsZero() { // damaged, or what any stranger can cause
 			return slot
 		}
 		if !p.Until.IsZero() && (first.IsZero() || p.Until.Before(first)) {

@@ -74,7 +74,8 @@ func TestKinds(t *testing.T) {
 		DiskSlow: {0.0021, 0.0019, "felix cluster drain b", func(_ *Status, b *Broker, x float64) {
 			b.Disk.SyncP99, b.Disk.OwnLoad = Seconds(x)+1, 1
 		}},
-		DiskFilling: {23, 25, "set orders --retention 11h", func(_ *Status, b *Broker, x float64) {
+		DiskFilling: {23, 25, "set orders --retention 11h --tenant default -n default", func(_ *Status, b *Broker, x float64) {
+			b.Disk.Biggest = []Usage{{Name: orders, Oldest: hour}}
 			b.Disk.Forecast([]Usage{{Growth: 1, Room: 1}, {Name: orders, Growth: 50 << 30 / 3600.0 / x, Room: math.Inf(1)}}, 0)
 		}},
 		ClockOff: {1.1, 0.9, "1.1 s behind", func(_ *Status, b *Broker, x float64) { b.Clock = Seconds(-x) }},
@@ -177,6 +178,18 @@ func TestRetentionBoundsTheForecast(t *testing.T) {
 	}
 	if d.Forecast([]Usage{{Growth: 100, Room: 400}}, 1); int(d.FullIn) != 600 || d.Growing != nil {
 		t.Errorf("with other files: %+v", d)
+	}
+}
+
+func TestCuresDeleteNoMoreThanTheySay(t *testing.T) {
+	s := new(court).sit(time.Minute, func(s *Status) {
+		undated, burst := &s.Brokers[0].Disk, &s.Brokers[1].Disk
+		undated.Full, undated.Biggest = true, []Usage{{Name: orders, Bytes: 90 << 30, Newest: hour}}
+		burst.Biggest = []Usage{{orders, 2 << 30, 100 << 20, math.Inf(1), 365 * day, 0, 2, 1 << 30}}
+		burst.Forecast(burst.Biggest, 0)
+	})
+	if strings.Contains(s.Problems[0].Command, "trim") || !strings.Contains(s.Problems[1].Command, "-bytes 13825MiB") {
+		t.Errorf("%+v", s.Problems)
 	}
 }
 

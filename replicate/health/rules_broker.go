@@ -35,8 +35,9 @@ func cpuStarved(c *scan, b *Broker) {
 	}
 	p := Problem{
 		Broker: b.Name, Text: fmt.Sprintf("other guests of its host take %s of the CPUs of %s", percent(cpu.Stolen), b.Name),
-		Stake:  "Acks and deliveries pause with it. Nothing is lost.",
-		Advice: "Move it to a machine with CPUs of its own. There, the column st shows what is stolen.", Command: "vmstat 1 5",
+		Stake:   "Acks and deliveries pause with it. Nothing is lost.",
+		Advice:  "Move it to a machine with CPUs of its own. There, the column st shows what is stolen.",
+		Command: "vmstat 1 5",
 	}
 	if cpu.Throttled > cpu.Stolen {
 		none := "-1" // cgroup v1
@@ -102,7 +103,7 @@ func udpDrops(c *scan, b *Broker) {
 		Stake:    "QUIC clients send them again and slow down. Nothing is lost.",
 		Advice:   "As root on " + b.Name + "; the broker takes the larger buffer without a restart.",
 		Command:  fmt.Sprintf("sysctl -w net.core.rmem_max=%d", u.WantedBytes),
-		Evidence: []string{fmt.Sprintf("its sockets have %s of %s that it asks for", size(u.BufferBytes), size(u.WantedBytes))},
+		Evidence: []string{fmt.Sprintf("its sockets have %s, and ask for %s", size(u.BufferBytes), size(u.WantedBytes))},
 	}
 	if u.BufferBytes >= u.WantedBytes {
 		p.Advice, p.Command = "More arrives than it can read. Give it more CPUs and listeners.", "felix top"
@@ -180,11 +181,12 @@ func clientRefused(c *scan, b *Broker) {
 		}
 		p := Problem{
 			Subject: subject, Name: tenant, Text: fmt.Sprintf("%s was refused %s times in a minute", r.Who, number(r.Times)),
-			Stake:  "It does not do its work: " + r.Why + ".",
-			Advice: "Give it a valid key, or stop it. This lists the keys and when they end.", Command: tenant.Command("key ls", ""),
+			Stake:   "It does not do its work: " + r.Why + ".",
+			Advice:  "Give it a valid key, or stop it. This lists the keys and when they end.",
+			Command: tenant.Command("key ls", ""),
 		}
 		if r.Tenant == "" {
-			p.Command = "felix audit"
+			p.Advice, p.Command = "Give it a valid key, or stop it. The audit trail has its attempts.", "felix audit --all"
 		} else if r.Action != "" {
 			p.Advice = "If it should have the right, this prints the command that gives it."
 			p.Command = tenant.Command("access why", "", r.Principal, r.Action, r.Object)

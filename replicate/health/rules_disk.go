@@ -72,7 +72,13 @@ func diskFull(c *scan, b *Broker) {
 	}
 	if len(d.Biggest) > 0 && float64(d.Bytes)/10 < max(b.Figures["stored"], float64(d.Biggest[0].Bytes)) {
 		u := d.Biggest[0]
-		p.Advice = fmt.Sprintf("Make the disk larger, or delete the older half of %s for good.", u)
+		if u.Oldest <= u.Newest { // its first record cannot be read, or is its only one
+			p.Advice, p.Command = "Make the disk larger, or trim this stream.", u.Command("stream info", "", u.Stream)
+			c.raise(p)
+			return
+		}
+		p.Advice = fmt.Sprintf("Make the disk larger. Or delete for good what %s got in the first half of its time, "+
+			"which can be most of its records.", u)
 		// A time, since an age would take more with every minute until somebody types it.
 		before := c.ago((u.Oldest + u.Newest) / 2).UTC().Format("2006-01-02T15:04:05.0Z")
 		p.Command = u.Command("stream trim", " --before "+before, u.Stream)
@@ -152,9 +158,17 @@ func diskFilling(c *scan, b *Broker) {
 	}
 	if len(d.Growing) > 0 {
 		u := d.Growing[0]
-		keep := Seconds(float64(u.Bytes)/u.Growth + float64(d.FreeBytes)/2/d.Growth).flag()
-		p.Advice = fmt.Sprintf("Make the disk larger, or let records of %s go when they are older than %s.", u, keep)
-		p.Command = u.Command("stream set", " --retention "+keep, u.Stream)
+		keep := Seconds(float64(u.Bytes)/u.Growth + float64(d.FreeBytes)/2/d.Growth)
+		p.Advice = fmt.Sprintf("Make the disk larger, or let records of %s go when they are older than %s.", u, keep.flag())
+		p.Command = u.Command("stream set", " --retention "+keep.flag(), u.Stream)
+		// After a quiet year, the age that fits a burst would delete the year at once.
+		young := func(o Usage) bool { return o.Name == u.Name && o.Oldest > 0 && o.Oldest < keep/2 }
+		if !slices.ContainsFunc(d.Biggest, young) {
+			each := u.ShardBytes + int64(float64(d.FreeBytes)/2*min(u.Growth/d.Growth, 1))/int64(max(u.Shards, 1))
+			p.Advice = fmt.Sprintf("Make the disk larger, or let the oldest records of %s go once a shard has %s.", u,
+				size(each))
+			p.Command = u.Command("stream set", fmt.Sprintf(" --retention-bytes %dMiB", each>>20+1), u.Stream)
+		}
 	}
 	c.raise(p)
 }

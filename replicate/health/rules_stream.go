@@ -77,7 +77,8 @@ func coreHot(c *scan, b *Broker) {
 		return o.State == active && len(o.Cores) > 0 && slices.Max(o.Cores) < 0.5
 	})
 	if len(lanes) > 1 && idle >= 0 {
-		lane := slices.MaxFunc(slices.Sorted(maps.Keys(lanes)), func(a, b uint64) int { return cmp.Compare(lanes[a], lanes[b]) })
+		lane := slices.MaxFunc(slices.Sorted(maps.Keys(lanes)),
+			func(a, b uint64) int { return cmp.Compare(lanes[a], lanes[b]) })
 		p.Advice = fmt.Sprintf("It leads %d busy lanes. Let another broker lead the busiest.", len(lanes))
 		p.Command = fmt.Sprintf("felix cluster move %d %s", lane, quote(c.Brokers[idle].Name))
 	}

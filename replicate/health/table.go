@@ -144,7 +144,7 @@ The time that the broker's own load explains is not counted.`,
 	Cure: "`felix stream set STREAM --retention AGE`, biggest first",
 	Help: `Each stream is expected to grow as it does now until it meets its retention.
 The retention that the problem names lets the stream take half of the room that
-is left. It deletes older records: a larger disk is the other cure.`,
+is left. It deletes nothing now, and older records later.`,
 }, {
 	Code: ClockOff, Title: "A clock is wrong", Severity: Soon, find: eachBroker(clockOff),
 	Begins: "1 s from the other brokers, or a step of 1 s", Ends: "below 0.5 s", Hold: Interval, Clear: settle,

@@ -96,10 +96,12 @@ func quote(text string) string {
 
 // Command returns a felix command in the tenant and namespace of n. The names go between the verb and the flags.
 func (n Name) Command(verb, flags string, names ...string) string {
-	if n.Tenant != "default" {
+	// What deletes records names its stream in full: whoever types it may have another namespace as the default.
+	deletes := verb == "stream trim" || verb == "stream set"
+	if deletes || n.Tenant != "default" {
 		flags += " --tenant " + quote(n.Tenant)
 	}
-	if n.Namespace != "default" && n.Namespace != "" {
+	if deletes || n.Namespace != "default" && n.Namespace != "" {
 		flags += " -n " + quote(n.Namespace)
 	}
 	args, dashed := "", false
