@@ -555,7 +555,7 @@ func TestDamageIsHealed(t *testing.T) {
 	}
 	f.await("/ready warns", func() bool {
 		status, body := get(t, f.brokers["a"], "/ready")
-		return status == 200 && strings.Contains(body, "under-replicated")
+		return status == 200 && strings.Contains(body, "node-gone")
 	})
 	segments, _ := filepath.Glob(f.config("c").DataDir + "/lanes/lane-*/*.seg")
 	for _, file := range segments {

@@ -32,7 +32,9 @@ func TestEveryLimitIsInTheTable(t *testing.T) {
 		}
 	}
 	walk("", reflect.TypeFor[Config]())
-	numbers = slices.DeleteFunc(numbers, func(name string) bool { return name == "Delivery.BudgetBytes" }) // follows from MemoryBudget
+	numbers = slices.DeleteFunc(numbers, func(name string) bool {
+		return name == "Delivery.BudgetBytes" || name == "LogLevel" // follows from MemoryBudget; is a word
+	})
 	slices.Sort(rows)
 	slices.Sort(numbers)
 	if !slices.Equal(rows, numbers) {

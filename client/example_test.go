@@ -371,7 +371,8 @@ func ExampleOption() {
 	roots.AppendCertsFromPEM(broker.CertificatePEM())
 	token := func(context.Context) (string, error) { return "secret", nil } // asked for with every connection
 	for _, options := range [][]client.Option{
-		{client.WithCAFile(broker.CAFile()), client.WithToken("secret"), client.WithTenant("cafe"), client.WithNamespace("bar")},
+		{client.WithCAFile(broker.CAFile()), client.WithToken("secret"), client.WithName("till"),
+			client.WithTenant("cafe"), client.WithNamespace("bar")},
 		{client.WithRootCAs(roots), client.WithTokenFunc(token), client.WithServerName("localhost"),
 			client.WithLogger(slog.Default()), client.WithTuning(client.Tuning{Deadline: time.Minute})},
 	} {

@@ -528,7 +528,9 @@ func TestPowerCutsOfAMix(t *testing.T) {
 		seeds, cuts = 1, 20
 	}
 	var letters, lost, cutOff, compacted uint64
-	for seed := range seeds {
+	// What a seed comes across depends on timing, too.
+	missed := func() bool { return !testing.Short() && (letters == 0 || lost == 0 || cutOff == 0 || compacted == 0) }
+	for seed := uint64(0); seed < seeds || missed() && seed < 5*seeds; seed++ {
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &shelf{},
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
@@ -567,7 +569,7 @@ func TestPowerCutsOfAMix(t *testing.T) {
 			d.wal.FS = disk
 		}
 	}
-	if !testing.Short() && (letters == 0 || lost == 0 || cutOff == 0 || compacted == 0) {
+	if missed() {
 		t.Errorf("%d dead letters, %d records lost to retention, %d offsets cut off, %d values copied",
 			letters, lost, cutOff, compacted)
 	}

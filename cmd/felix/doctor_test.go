@@ -129,7 +129,9 @@ func TestDoctorWithoutABroker(t *testing.T) {
 	file, err := os.OpenFile(data+"/meta/history", os.O_WRONLY, 0)
 	must(t, err)
 	defer file.Close()
-	last := &health.Status{Time: time.Now(), Problems: []health.Problem{{Text: "its last words", Since: time.Now()}}}
+	last := &health.Status{Time: time.Now(), Problems: []health.Problem{
+		{Code: health.DiskFull, Text: "its last words", Since: time.Now()},
+	}}
 	must(t, health.OpenHistory(nil, file).Record(last))
 	text := u.run(exitUnavailable, "doctor --admin %s/admin.sock --server 127.0.0.1:1", data)
 	wantAll(t, text, "no answer", "WARN  TCP", "systemctl status", "may NOT be the broker's", "last words")

@@ -21,7 +21,8 @@ func TestSubscriptionList(t *testing.T) {
 	if got := f.ok("", "subscription", "ls", "orders", "-o", "json"); got != "[]\n" {
 		t.Errorf("%q", got)
 	}
-	c, err := client.Dial(t.Context(), f.broker.Addr().String(), client.WithCAFile(f.broker.CAFile()))
+	c, err := client.Dial(t.Context(), f.broker.Addr().String(), client.WithCAFile(f.broker.CAFile()),
+		client.WithName("billing"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,10 +33,10 @@ func TestSubscriptionList(t *testing.T) {
 		}
 	}
 	lines := strings.Split(f.ok("", "subscription", "ls"), "\n")
-	if len(lines) != 5 || !strings.HasPrefix(lines[0], "STREAM  SHARD  CLIENT ") || !strings.HasPrefix(lines[1], "orders  0 ") || !strings.HasPrefix(lines[3], "prices  0 ") {
+	if len(lines) != 5 || !strings.HasPrefix(lines[0], "STREAM  SHARD  NAME ") || !strings.HasPrefix(lines[1], "orders  0 ") || !strings.HasPrefix(lines[3], "prices  0 ") {
 		t.Errorf("%q", lines)
 	}
-	for _, word := range []string{"live", "catch-up", "0 B", "0/512"} {
+	for _, word := range []string{"billing", "live", "catch-up", "0 B", "0/512"} {
 		if !strings.Contains(lines[1], word) {
 			t.Errorf("%q lacks %q", lines[1], word)
 		}
