@@ -38,6 +38,7 @@ const maxRefused = 256
 
 type refused struct {
 	last   health.Refusal
+	lastAt time.Duration
 	counts [12]int // of 5 s each, a ring
 	at     int64   // the 5 s that it was last turned to
 }
@@ -64,7 +65,8 @@ func (st *stream) countRefusal(r health.Refusal) {
 		key, r = [2]string{}, health.Refusal{Who: "a crowd of further clients", Why: r.Why}
 	}
 	one := cmp.Or(all.byClient[key], new(refused))
-	one.turn(server.peers.now())
+	one.lastAt = server.peers.now()
+	one.turn(one.lastAt)
 	one.counts[one.at%int64(len(one.counts))]++
 	one.last, all.byClient[key] = r, one
 }
@@ -75,6 +77,7 @@ func (all *refusals) list(now time.Duration) (list []health.Refusal) {
 	maps.DeleteFunc(all.byClient, func(_ [2]string, one *refused) bool {
 		one.turn(now)
 		r := one.last
+		r.Quiet = health.SecondsOf(now - one.lastAt)
 		for _, n := range one.counts {
 			r.Times += n
 		}

@@ -55,6 +55,7 @@ type diagnosis struct {
 func (a *app) doctorCommand() *cobra.Command {
 	d := &doctor{app: a}
 	cmd := verb("doctor", "Say what is wrong, what is at stake, and what to type", 0, d.run)
+	cmd.SuggestFor = []string{"status", "health"}
 	cmd.Long = "Doctor lists the problems of the cluster, tries TCP and UDP from here, and has the broker look at its\n" +
 		"machine. It exits with 1 while a problem says \"act now\", and with 5 when the broker does not answer."
 	cmd.Example = "  felix doctor\n  felix doctor --only sub-behind -o json\n  felix doctor --bundle felix-bundle.tar.gz"

@@ -28,7 +28,7 @@ func hotShard(t *testing.T) {
 	n.run("felix stream create clicks --memory --shards 8 --max-behind 1h --tenant acme")
 	acme := client.WithTenant("acme")
 	var readers *client.Client
-	for i := range 4000 {
+	for i := range 6000 {
 		if i%500 == 0 {
 			readers = n.dial("readers", acme, client.WithTransport(client.QUIC))
 		}
@@ -164,7 +164,7 @@ func refusedClient(t *testing.T) {
 	n.mark()
 	n.every(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
 	n.obey(quoted(n.obey(n.expect(health.ClientRefused, "webshop", 2*time.Second).Command)))
-	n.gone(health.ClientRefused, time.Minute)
+	n.gone(health.ClientRefused, 20*time.Second)
 }
 
 func reachedQuota(t *testing.T) {

@@ -218,13 +218,14 @@ const OpenFiles = "LimitNOFILE"
 
 // A Refusal counts the times that one client was refused in the last minute, and has the last reason.
 type Refusal struct {
-	Who       string `json:"name"`
-	Tenant    string `json:"tenant_id"`
-	Principal string `json:"principal,omitempty"`
-	Action    string `json:"action,omitempty"` // that it lacks; empty when it was not let in
-	Object    string `json:"object,omitempty"`
-	Why       string `json:"why"`
-	Times     int    `json:"times"`
+	Who       string  `json:"name"`
+	Tenant    string  `json:"tenant_id"`
+	Principal string  `json:"principal,omitempty"`
+	Action    string  `json:"action,omitempty"` // that it lacks; empty when it was not let in
+	Object    string  `json:"object,omitempty"`
+	Why       string  `json:"why"`
+	Times     int     `json:"times"`
+	Quiet     Seconds `json:"quiet_seconds"` // since the last one
 }
 
 // A Quota is a tenant that was held back.

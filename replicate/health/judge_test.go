@@ -69,6 +69,7 @@ func TestKinds(t *testing.T) {
 		}},
 		DiskLost: {1, 0, "felix cluster remove b", func(_ *Status, b *Broker, _ float64) { b.Emptied = true }},
 		DiskFull: {1, 0, "trim x --before 2026-12-17T01:07:00.0Z --tenant t -n n", func(_ *Status, b *Broker, _ float64) {
+			b.Disk.FreeBytes = 0
 			b.Disk.Full, b.Disk.Biggest = true, []Usage{{Name: Name{"t", "n", "x"}, Bytes: 90 << 30, Oldest: 4 * hour}}
 		}},
 		DiskSlow: {0.0021, 0.0019, "felix cluster drain b", func(_ *Status, b *Broker, x float64) {
@@ -114,7 +115,7 @@ func TestKinds(t *testing.T) {
 			b.Quotas, s.Brokers[0].Quotas = []Quota{{"t", 1}}, []Quota{{"t", 2}}
 		}},
 		ClientRefused: {10, 9, "why -- -p a 'o:*'", func(_ *Status, b *Broker, x float64) {
-			b.Refusals = []Refusal{{"who", "default", "-p", "a", "o:*", "why", int(x)}}
+			b.Refusals = []Refusal{{"who", "default", "-p", "a", "o:*", "why", int(x), 1}, {Times: 50, Quiet: 20}}
 		}},
 		GroupStuck: {3, 2, "ls orders billing", func(s *Status, _ *Broker, x float64) { s.Subscribers[0].NewlyDead = uint64(x) }},
 		SubBehind: {250, 59, "before Saturday 03:07", func(s *Status, _ *Broker, x float64) {
@@ -185,6 +186,7 @@ func TestCuresDeleteNoMoreThanTheySay(t *testing.T) {
 	s := new(court).sit(time.Minute, func(s *Status) {
 		undated, burst := &s.Brokers[0].Disk, &s.Brokers[1].Disk
 		undated.Full, undated.Biggest = true, []Usage{{Name: orders, Bytes: 90 << 30, Newest: hour}}
+		undated.FreeBytes = 0
 		burst.Biggest = []Usage{{orders, 2 << 30, 100 << 20, math.Inf(1), 365 * day, 0, 2, 1 << 30}}
 		burst.Forecast(burst.Biggest, 0)
 	})

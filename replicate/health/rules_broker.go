@@ -166,8 +166,9 @@ func quotaReached(c *scan, b *Broker) {
 	for _, q := range b.Quotas {
 		c.raise(Problem{
 			Subject: q.Tenant, Name: Name{Tenant: q.Tenant}, Text: "tenant " + q.Tenant + " is held back by its quota",
-			Stake:   fmt.Sprintf("Its requests wait or are refused, %s times a second. Other tenants go on.", number(q.Times)),
-			Advice:  "This shows which bound it has reached. The flag of that name raises it.",
+			Stake: fmt.Sprintf("Its requests wait or are refused, %s times a second. Other tenants go on.", number(q.Times)),
+			Advice: "This shows its use and its bounds. To raise one, add --publish-records, --publish-bytes, " +
+				"--deliver-bytes, --stored-bytes, --connections or --subscriptions with a value.",
 			Command: Name{Tenant: "default"}.Command("tenant quota", "", q.Tenant),
 		})
 	}
@@ -176,7 +177,7 @@ func quotaReached(c *scan, b *Broker) {
 func clientRefused(c *scan, b *Broker) {
 	for _, r := range b.Refusals {
 		subject, tenant := r.Tenant+"/"+r.Who, Name{Tenant: r.Tenant}
-		if !c.holds(subject, r.Times >= 10, r.Times >= 3) {
+		if r.Quiet >= 20 || !c.holds(subject, r.Times >= 10, r.Times >= 3) {
 			continue
 		}
 		p := Problem{
@@ -184,6 +185,9 @@ func clientRefused(c *scan, b *Broker) {
 			Stake:   "It does not do its work: " + r.Why + ".",
 			Advice:  "Give it a valid key, or stop it. This lists the keys and when they end.",
 			Command: tenant.Command("key ls", ""),
+		}
+		if !strings.Contains(r.Who, r.Principal) {
+			p.Text += ", as " + r.Principal
 		}
 		if r.Tenant == "" {
 			p.Advice, p.Command = "Give it a valid key, or stop it. The audit trail has its attempts.", "felix audit --all"

@@ -67,6 +67,12 @@ func diskFull(c *scan, b *Broker) {
 		Stake: "Durable publishes that need this disk are refused. Nothing acknowledged is lost.",
 	}
 	p.blameOtherFiles(b)
+	if d.FreeBytes > d.Bytes/3 {
+		p.Advice = "If room has just been made, this ends in seconds. Else look at inodes and quotas on " + b.Name + "."
+		p.Command = "df -i " + quote(d.Path)
+		c.raise(p)
+		return
+	}
 	for _, u := range d.Biggest {
 		p.Evidence = append(p.Evidence, fmt.Sprintf("%s takes %s, its oldest record is %v old", u, size(u.Bytes), u.Oldest))
 	}

@@ -255,7 +255,7 @@ many or slow senders of large batches. It does not make a slow disk faster.`,
 it may, and its flags change that at once on all brokers.`,
 }, {
 	Code: ClientRefused, Title: "A client is refused again and again", Severity: Soon, find: eachBroker(clientRefused),
-	Begins: "one client is refused 10 times in a minute", Ends: "fewer than 3 times",
+	Begins: "one client is refused 10 times in a minute", Ends: "fewer than 3 times, or not for 20 s",
 	Causes: []Code{ClockOff, IssuerDown}, Cure: "`felix access why WHO ACTION NAME`",
 	Help: `Its key has expired or was revoked, or it lacks a right. "felix access why" prints
 the command that would give the right. Give it only if the client should have it:
