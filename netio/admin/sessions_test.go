@@ -102,9 +102,13 @@ func TestConsoleSignIn(t *testing.T) {
 
 	// A code that somebody else has asked for, and one that is meant for another tenant.
 	for _, back := range []string{"default?state=theirs", "other?state=mine"} {
-		b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine'})", issuer)
+		b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine', alone: true})", issuer)
 		b.open(s.url + "/console/return/" + back + "&code=x")
 		b.sees("#notice", "not begun here")
 	}
+	// One of several issuers that does not name itself.
+	b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine'})", issuer)
+	b.open(s.url + "/console/return/default?state=mine&code=x")
+	b.sees("#notice", "does not send iss")
 	s.want(401, "POST /console/redeem/default", fmt.Sprintf(`{"issuer":%q,"code":"x","verifier":"y"}`, issuer))
 }
