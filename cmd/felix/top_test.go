@@ -268,7 +268,7 @@ func TestTopFlooded(t *testing.T) {
 }
 
 func TestTopOverARestart(t *testing.T) {
-	config := felix.Config{DataDir: t.TempDir(), Cores: 1, Log: felix.Log{SegmentBytes: 1 << 20}}
+	config := felix.Config{DataDir: t.TempDir(), Log: felix.Log{SegmentBytes: 1 << 20}}
 	f := newFixture(t, config)
 	f.ok("", "pub", "orders", "x")
 	term := openTerminal(t, 80, 24, nil, "top", "--admin", f.broker.Ready().AdminSocket)
