@@ -91,6 +91,8 @@ func stuckGroup(t *testing.T) {
 	n.start()
 	defer n.load()()
 	n.run("felix pub jobs 1 2 3 && felix group create jobs mail")
+	// Dead letters that a group has when it is first measured are not new.
+	n.await("the group is measured", 0, func() bool { return n.status("/v1/status?stream=jobs").SubscriberCount == 1 })
 	n.mark()
 	worker := n.spawn("felix consume jobs --group mail -- test -e mended")
 	p := n.expect(health.GroupStuck, "mail", 0)
