@@ -4,9 +4,10 @@ import (
 	"math"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
+
+	"felix/affinity/machine"
 
 	"golang.org/x/sys/unix"
 )
@@ -45,7 +46,7 @@ func availableMemory() int64 {
 // in memory/.../memory.limit_in_bytes, where a number near 2^63 means none.
 func cgroupMemory(root, cgroups string) int64 {
 	limit := int64(math.MaxInt64)
-	for _, dir := range cgroupDirs(root, cgroups, "memory") {
+	for _, dir := range machine.CgroupDirs(root, cgroups, "memory") {
 		for _, file := range []string{"memory.max", "memory.limit_in_bytes"} {
 			content, _ := os.ReadFile(filepath.Join(dir, file)) // it has one of them at most
 			if n, err := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64); err == nil && n > 0 {
@@ -58,24 +59,4 @@ func cgroupMemory(root, cgroups string) int64 {
 		return math.MaxInt64
 	}
 	return limit
-}
-
-// cgroupDirs returns the directories under root of the cgroups that /proc/self/cgroup names for a controller, in either
-// version, and of those above them.
-func cgroupDirs(root, cgroups, controller string) (dirs []string) {
-	for line := range strings.Lines(cgroups) {
-		_, line, _ = strings.Cut(strings.TrimSpace(line), ":")
-		controllers, group, ok := strings.Cut(line, ":")
-		top := root
-		if slices.Contains(strings.Split(controllers, ","), controller) {
-			top = filepath.Join(root, controller)
-		} else if !ok || controllers != "" {
-			continue
-		}
-		for dir := filepath.Clean("/" + group); dir != "/"; dir = filepath.Dir(dir) {
-			dirs = append(dirs, filepath.Join(top, dir))
-		}
-		dirs = append(dirs, top)
-	}
-	return dirs
 }

@@ -135,17 +135,8 @@ func groupMetrics(ctx context.Context, s *replicate.Stream, labels string, room 
 			emit("felix_group_depth"+of, float64(uint64(g.Tail-g.Next)+g.InFlight+g.Owed))
 			emit("felix_group_in_flight"+of, float64(g.InFlight))
 			emit("felix_group_dead_letters"+of, float64(g.DeadLetters))
-			emit("felix_group_oldest_timestamp_seconds"+of, oldestOf(s, g))
+			emit("felix_group_oldest_timestamp_seconds"+of, float64(s.Shards[g.Shard].MicrosOffCore(g.Position))/1e6)
 		}
 	}
 	return used
-}
-
-// oldestOf returns when the first record was appended that a group has not finished.
-func oldestOf(s *replicate.Stream, g replicate.GroupView) float64 {
-	page, _, err := s.Shards[g.Shard].ReadOffCore(g.Position, g.Tail, 1, 1)
-	if err != nil || len(page) == 0 {
-		return 0
-	}
-	return float64(page[0].Micros) / 1e6
 }

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"felix/affinity/machine"
 	"felix/netio"
 	"felix/replicate/health"
 )
@@ -207,7 +208,7 @@ func (g *machineGauge) cpu() health.CPU {
 	cpu.Stolen = g.rate("stolen", stat.number(steal)) / max(g.rate("ticks", all), 1)
 
 	own, _ := os.ReadFile("/proc/self/cgroup") // missing in some sandboxes
-	for _, dir := range cgroupDirs("/sys/fs/cgroup", string(own), "cpu") {
+	for _, dir := range machine.CgroupDirs("/sys/fs/cgroup", string(own), "cpu") {
 		stat := readWords(filepath.Join(dir, "cpu.stat"))
 		if stat.after("nr_throttled") == 0 {
 			continue

@@ -338,20 +338,32 @@ const noLimit = 1 << 62
 // cgroupLimit returns the least positive limit of the cgroup of the process and those above it, in either version.
 func (e *Examiner) cgroupLimit(controller string, limitOf func(dir string) float64) float64 {
 	least := float64(noLimit)
-	for line := range strings.Lines(e.read("/proc/self/cgroup")) {
-		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
-		if len(fields) < 3 || fields[1] != "" && !slices.Contains(strings.Split(fields[1], ","), controller) {
-			continue
-		}
-		dir := filepath.Join("/sys/fs/cgroup", fields[1])
-		for name := range strings.SplitSeq(fields[2], "/") {
-			dir = filepath.Join(dir, name)
-			if limit := limitOf(dir); limit > 0 {
-				least = min(least, limit)
-			}
+	for _, dir := range CgroupDirs("/sys/fs/cgroup", e.read("/proc/self/cgroup"), controller) {
+		if limit := limitOf(dir); limit > 0 {
+			least = min(least, limit)
 		}
 	}
 	return least
+}
+
+// CgroupDirs returns the directories under root of the cgroups that /proc/self/cgroup names for a controller, in either
+// version, and of those above them.
+func CgroupDirs(root, cgroups, controller string) (dirs []string) {
+	for line := range strings.Lines(cgroups) {
+		_, line, _ = strings.Cut(strings.TrimSpace(line), ":")
+		controllers, group, ok := strings.Cut(line, ":")
+		top := root
+		if slices.Contains(strings.Split(controllers, ","), controller) {
+			top = filepath.Join(root, controllers)
+		} else if !ok || controllers != "" {
+			continue
+		}
+		for dir := filepath.Clean("/" + group); dir != "/"; dir = filepath.Dir(dir) {
+			dirs = append(dirs, filepath.Join(top, dir))
+		}
+		dirs = append(dirs, top)
+	}
+	return dirs
 }
 
 // kernel tries the socket options that package udp uses.
