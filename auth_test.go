@@ -16,6 +16,7 @@ import (
 
 	"felix/client"
 	"felix/netio/identity"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 )
 
@@ -303,7 +304,9 @@ func TestFilesAreReadAgain(t *testing.T) {
 	b.reread()
 	b.reread()
 	warnings := strings.Join(faultTexts(b), "\n")
-	for _, want := range []string{"are no pair", "holds no certificate", "which holds 1 characters"} {
+	for _, want := range []string{
+		"are no pair", "holds no certificate", "which holds 1 characters", "the one before is still used",
+	} {
 		if !strings.Contains(warnings, want) {
 			t.Errorf("the warnings lack %q: %s", want, warnings)
 		}
@@ -317,7 +320,8 @@ func TestFilesAreReadAgain(t *testing.T) {
 	put("admin", []byte(strings.Repeat("b", 32)))
 	signers := b.files.signers.Load()
 	b.reread()
-	if served() != string(pairs[1][0]) || admin("a") || !admin("b") || b.files.signers.Load() == signers || len(faultTexts(b)) != 0 {
+	if served() != string(pairs[1][0]) || admin("a") || !admin("b") || b.files.signers.Load() == signers ||
+		len(faultTexts(b)) != 0 {
 		t.Errorf("new files are not used: %q", faultTexts(b))
 	}
 
@@ -327,6 +331,7 @@ func TestFilesAreReadAgain(t *testing.T) {
 	if w := faultTexts(b); served() != string(pairs[2][0]) || len(w) != 0 {
 		t.Errorf("a certificate that ends soon: %q", w)
 	}
+	awaitProblem(t, b, health.CertExpiring, true)
 }
 
 // TestForgedTokensWait gives bad tokens a fiftieth of the time, and good ones all of the rest.

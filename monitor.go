@@ -191,7 +191,9 @@ func (b *Broker) faults() []health.Fault {
 	add(health.DiskDamaged, slices.Concat(b.store.troubles(), b.store.damaged())...)
 	add(health.IssuerDown, b.providers.Troubles(b.catalog.Issuers())...)
 	add(health.AuditWaiting, *cmp.Or(b.auditTrouble.Load(), new(string)))
-	add(health.ConfigRefused, *cmp.Or(b.files.trouble.Load(), new(string)))
+	if trouble := b.files.trouble.Load(); trouble != nil {
+		add(health.ConfigRefused, *trouble+"; the one before is still used")
+	}
 	add(health.ConfigRefused, *b.reloads.unmet.Load()...)
 	if b.open.Load() {
 		add(health.AccessOpen, b.openWarnings()...)

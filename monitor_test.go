@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -16,7 +17,8 @@ import (
 
 // perf/night makes every fault. These are the ones that it cannot make, and one that needs no root.
 
-func (f *fleet) awaitProblem(b *Broker, code health.Code, there bool) (p Problem) {
+func awaitProblem(t *testing.T, b *Broker, code health.Code, there bool) (p Problem) {
+	f := &fleet{t: t, ctx: testContext(t)}
 	f.await(fmt.Sprint(code, " is ", there), func() bool {
 		return there == slices.ContainsFunc(b.Problems(), func(one Problem) bool { p = one; return p.Code == code })
 	})
@@ -26,7 +28,8 @@ func (f *fleet) awaitProblem(b *Broker, code health.Code, there bool) (p Problem
 func TestLiveFailsForACoreThatStandsStill(t *testing.T) {
 	t.Parallel()
 	var stalls atomic.Int32
-	f, b := &fleet{t: t, ctx: testContext(t)}, mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0", OnStall: func() { stalls.Add(1) }})
+	f := &fleet{t: t, ctx: testContext(t)}
+	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0", OnStall: func() { stalls.Add(1) }})
 	roundTrip(t, b, "orders", "one")
 	stuck := make(chan struct{})
 	release := sync.OnceFunc(func() { close(stuck) })
@@ -34,18 +37,19 @@ func TestLiveFailsForACoreThatStandsStill(t *testing.T) {
 	for _, loop := range b.group.Loops() {
 		go loop.PostOffCore(core.Func(func(*core.Loop) { <-stuck }))
 	}
-	f.awaitProblem(b, health.CoreStalled, true)
+	awaitProblem(t, b, health.CoreStalled, true)
 	f.await("/live fails", func() bool {
 		status, _ := get(t, b, "/live")
 		return status == http.StatusServiceUnavailable
 	})
 	release()
-	if f.awaitProblem(b, health.CoreStalled, false); !b.Live() || stalls.Load() == 0 {
+	if awaitProblem(t, b, health.CoreStalled, false); !b.Live() || stalls.Load() == 0 {
 		t.Errorf("live is %t after %d stalls", b.Live(), stalls.Load())
 	}
 }
 
-// A group that nobody works off is told of by every broker, and stays one problem over a step of the clock and a restart.
+// A group that nobody works off is told of by every broker, and stays one problem over a step of the clock and a
+// restart.
 func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	t.Parallel()
 	var years atomic.Int32
@@ -59,20 +63,37 @@ func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	f.must(err)
 	f.must(g.Create(ctx, client.FromEarliest()))
 	for name, b := range f.brokers {
-		if p := f.awaitProblem(b, health.SubBehind, true); p.Subscriber != "mail" || len(b.monitor.Status(ctx).Subscribers) != 1 {
+		if p := awaitProblem(t, b, health.SubBehind, true); p.Subscriber != "mail" ||
+			len(b.monitor.Status(ctx).Subscribers) != 1 {
 			t.Errorf("%s: %+v", name, p)
 		}
 	}
-	since := f.awaitProblem(b, health.SubBehind, true).Since
+	since := awaitProblem(t, b, health.SubBehind, true).Since
 	years.Store(1)
-	if p := f.awaitProblem(b, health.ClockOff, true); p.Broker != "b" || b.monitor.newest().Figures["behind"] > 600 {
+	if p := awaitProblem(t, b, health.ClockOff, true); p.Broker != "b" || b.monitor.newest().Figures["behind"] > 600 {
 		t.Errorf("%+v", b.Problems())
 	}
 	years.Store(0)
 	f.stop("b")
 	f.must(f.start("b"))
-	if p := f.awaitProblem(f.brokers["b"], health.SubBehind, true); !p.Since.Equal(since) {
+	if p := awaitProblem(t, f.brokers["b"], health.SubBehind, true); !p.Since.Equal(since) {
 		t.Errorf("since %v, and before the restart %v", p.Since, since)
+	}
+}
+
+func TestStrangerChoosesNoWordsOfAProblem(t *testing.T) {
+	t.Parallel()
+	b, ctx := mustStart(t, Config{Auth: AuthTokens}), testContext(t)
+	for range 12 {
+		if c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), client.WithToken("forged"),
+			client.WithName("type rm -rf")); err == nil {
+			c.Close()
+			t.Fatal("a forged token is accepted")
+		}
+	}
+	if p := awaitProblem(t, b, health.ClientRefused, true); p.Tenant != "" ||
+		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was refused") {
+		t.Errorf("%q, of tenant %q", p.Text, p.Tenant)
 	}
 }
 

@@ -228,6 +228,10 @@ func TestFullDisk(t *testing.T) {
 	if code, answer := d.admin("GET", "/ready", ""); code != http.StatusOK {
 		t.Errorf("/ready on a full disk, which still serves reads: %d %s", code, answer)
 	}
+	eventually(t, "/ready tells of the full disk", func() bool {
+		_, answer := d.admin("GET", "/ready", "")
+		return strings.Contains(answer, `"code":"disk-full"`)
+	})
 	if _, text := d.admin("GET", "/metrics", ""); !strings.Contains(text, "felix_storage_full_total{") {
 		t.Error("the metrics do not tell")
 	}

@@ -12,6 +12,8 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/replicate"
+	"felix/replicate/placement"
+	"felix/replicate/rights"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -321,5 +323,24 @@ func TestDeletedNamespaceOfFirstUse(t *testing.T) {
 		}
 		f.stop()
 		f.start(Config{AutoCreate: true})
+	}
+}
+
+// A broker of version 1 refuses an entry with a field that it does not know, and would stop following the catalog.
+func TestNewFieldsWaitForVersion2(t *testing.T) {
+	for i, e := range []entry{
+		{Settings: &replicate.Settings{}, Change: &rights.Change{Issuer: &rights.Issuer{}}},
+		{Config: &replicate.StreamConfig{MaxBehind: time.Second}},
+		{Settings: &replicate.Settings{MaxBehind: time.Second}},
+		{Change: &rights.Change{Issuer: &rights.Issuer{Console: rights.ConsoleClient{ClientID: "console"}}}},
+	} {
+		for _, version := range []int{1, 2} {
+			c := &Catalog{shared: &shared{state: new(State)}}
+			c.state.layout = &placement.Layout{Version: version}
+			_, err := c.draft(t.Context(), func() (*entry, error) { return &e, nil })
+			if errors.Is(err, placement.ErrRefused) != (i > 0 && version == 1) {
+				t.Errorf("entry %d in version %d: %v", i, version, err)
+			}
+		}
 	}
 }
