@@ -33,7 +33,8 @@ func TestDocuments(t *testing.T) {
 
 func problemsDocument() string {
 	text := "# Problems\n\n**Act now** means that users are hurt, **soon** that they will be. A cause stands above its " +
-		"effects.\n`felix doctor` lists those of now with the commands to type. `felix explain CODE` prints a page of these.\n"
+		"effects.\n`felix doctor` lists those of now with the commands to type. " +
+		"`felix explain CODE` prints a page of these.\n"
 	for _, k := range health.Kinds {
 		text += "\n## " + string(k.Code) + "\n\n" + k.Page()
 	}

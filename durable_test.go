@@ -239,7 +239,8 @@ func TestDamageUnderABroker(t *testing.T) {
 		w.compare(last, now)
 		last = now
 		if list := w.stalls(); len(list) != want ||
-			want > 0 && !strings.HasPrefix(list[0].text, "shard 0 of stream default/default/orders: offsets [1, 2) are damaged") {
+			want > 0 && !strings.HasPrefix(list[0].text,
+				"shard 0 of stream default/default/orders: offsets [1, 2) are damaged") {
 			t.Errorf("%v, want %d", list, want)
 		}
 	}

@@ -172,7 +172,8 @@ func layerProblems(files []source) []string {
 			case spec.Path.Value == `"github.com/quic-go/quic-go"` && f.pkg == "netio" && !f.test && path.Base(f.path) != "quic.go":
 				problems = append(problems, fmt.Sprintf("%s imports quic-go: of netio only quic.go knows it, the others use session and stream", f.path))
 			case !ok || pkg == f.pkg:
-			case strings.HasPrefix(pkg, "cmd/") && !(matches("cmd/settings cmd/felix/top", pkg) && strings.HasPrefix(f.pkg, "cmd/")):
+			case strings.HasPrefix(pkg, "cmd/") &&
+				!(matches("cmd/settings cmd/felix/top", pkg) && strings.HasPrefix(f.pkg, "cmd/")):
 				problems = append(problems, fmt.Sprintf("%s imports %s: nothing imports a command", f.path, pkg))
 			case !f.test && !matches(allowed, pkg):
 				problems = append(problems, fmt.Sprintf("%s imports %s: %s may import only [%s]", f.path, pkg, f.pkg, strings.Join(strings.Fields(allowed), " ")))

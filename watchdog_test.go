@@ -62,7 +62,8 @@ func TestWatchdog(t *testing.T) {
 			listed := func(want int) {
 				t.Helper()
 				list := w.stalls()
-				if len(list) != want || want > 0 && (!strings.HasPrefix(list[0].text, tt.text) || tt.serious != (w.reasons() != nil)) {
+				if len(list) != want ||
+					want > 0 && (!strings.HasPrefix(list[0].text, tt.text) || tt.serious != (w.reasons() != nil)) {
 					t.Errorf("listed %v, want %d", list, want)
 				}
 			}

@@ -293,7 +293,8 @@ func (p *peer) open() *talk {
 	ctx, cancel := context.WithTimeout(p.f.t.Context(), patience)
 	defer cancel()
 	if p.conn == nil {
-		c, err := tcp.Dial(ctx, p.f.server.Addr().String(), &tls.Config{RootCAs: p.f.roots, ServerName: "localhost", NextProtos: []string{ALPN}, Certificates: p.f.shown})
+		c, err := tcp.Dial(ctx, p.f.server.Addr().String(),
+			&tls.Config{RootCAs: p.f.roots, ServerName: "localhost", NextProtos: []string{ALPN}, Certificates: p.f.shown})
 		if err != nil {
 			p.f.t.Fatal(err)
 		}

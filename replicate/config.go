@@ -98,7 +98,7 @@ type StreamConfig struct {
 	FsyncMode         wal.Mode      // of a durable stream: what a record waits for
 	FsyncGiven        bool          // FsyncMode holds. Otherwise the zero value means the broker's default
 	Retention         Retention
-	MaxBehind         time.Duration `json:",omitempty"` // how late a subscriber may be before it is a problem; 0 means 1 min
+	MaxBehind         time.Duration `json:",omitempty"` // how late a subscriber may be; 0 means 1 min
 	ReplicationFactor uint32        // recorded; 0 means 1
 	Consistency       Consistency
 	Delivery          Delivery

@@ -403,7 +403,8 @@ func (a *app) streamTrimCommand() *cobra.Command {
 	cmd.Long = "Trim deletes the records that are older than an age, or those below an offset. Offsets go on counting. In memory some records\n" +
 		"beyond may stay, since those that came together go together."
 	cmd.Example = "  felix stream trim orders --before 7d\n  felix stream trim orders --before 120000 --shard 3"
-	cmd.Flags().StringVar(&before, "before", "", "age such as 12h or 7d, a time (RFC 3339), or an offset: what is older goes")
+	cmd.Flags().StringVar(&before, "before", "",
+		"age such as 12h or 7d, a time (RFC 3339), or an offset: what is older goes")
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "only this shard (default all)")
 	return cmd
 }

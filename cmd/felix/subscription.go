@@ -55,7 +55,8 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Make one: `felix sub %s`\n", what, c.at, example)
 				return err
 			}
-			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "BEHIND", "LAG", "SIZE", "QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
+			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "BEHIND", "LAG", "SIZE",
+				"QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
 			return printList(a, all, head, 2, noHeaders, func(s admin.Subscription) []string {
 				return []string{
 					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, onSlowFlag(s.Policy), s.Behind.String(),

@@ -33,7 +33,8 @@ func TestSubscriptionList(t *testing.T) {
 		}
 	}
 	lines := strings.Split(f.ok("", "subscription", "ls"), "\n")
-	if len(lines) != 5 || !strings.HasPrefix(lines[0], "STREAM  SHARD  NAME ") || !strings.HasPrefix(lines[1], "orders  0 ") || !strings.HasPrefix(lines[3], "prices  0 ") {
+	if len(lines) != 5 || !strings.HasPrefix(lines[0], "STREAM  SHARD  NAME ") ||
+		!strings.HasPrefix(lines[1], "orders  0 ") || !strings.HasPrefix(lines[3], "prices  0 ") {
 		t.Errorf("%q", lines)
 	}
 	for _, word := range []string{"billing", "live", "catch-up", "0 B", "0/512"} {

@@ -146,7 +146,8 @@ func TestMistakes(t *testing.T) {
 func TestSameBytes(t *testing.T) {
 	version := strings.TrimSuffix(strings.TrimPrefix(filepath.Base(artifact(t, "-chart.tgz")), "felix-"), "-chart.tgz")
 	sums := run(t, "cat", artifact(t, "SHA256SUMS"))
-	archs := slices.DeleteFunc(slices.Clone(architectures), func(arch string) bool { return !strings.Contains(sums, arch) })
+	archs := slices.DeleteFunc(slices.Clone(architectures),
+		func(arch string) bool { return !strings.Contains(sums, arch) })
 	clone, again := t.TempDir(), t.TempDir()
 	defer syscall.Umask(syscall.Umask(0o077))
 	run(t, "git", "clone", "../..", clone)

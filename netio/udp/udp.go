@@ -52,10 +52,12 @@ type Options struct {
 func (o Options) validate() error {
 	var errs []error
 	if o.ReadBufferBytes < 0 {
-		errs = append(errs, fmt.Errorf("udp: ReadBufferBytes is %d: give a size, or 0 for %d", o.ReadBufferBytes, DefaultBufferBytes))
+		errs = append(errs, fmt.Errorf("udp: ReadBufferBytes is %d: give a size, or 0 for %d",
+			o.ReadBufferBytes, DefaultBufferBytes))
 	}
 	if o.WriteBufferBytes < 0 {
-		errs = append(errs, fmt.Errorf("udp: WriteBufferBytes is %d: give a size, or 0 for %d", o.WriteBufferBytes, DefaultBufferBytes))
+		errs = append(errs, fmt.Errorf("udp: WriteBufferBytes is %d: give a size, or 0 for %d",
+			o.WriteBufferBytes, DefaultBufferBytes))
 	}
 	return errors.Join(errs...)
 }

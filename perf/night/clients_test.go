@@ -22,7 +22,7 @@ import (
 func hotShard(t *testing.T) {
 	n := alone(t)
 	n.settings["event_batch_max_events"], n.settings["max_requests_per_conn_per_sec"] = "1", "0"
-	n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB" // a pass of the core stays short
+	n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB" // for short passes
 	n.start()
 	defer n.load()()
 	n.run("felix stream create clicks --memory --shards 8 --max-behind 1h --tenant acme")

@@ -114,7 +114,8 @@ func (n *node) gone(code health.Code, limit time.Duration) {
 	n.Helper()
 	n.await(string(code)+" ends", limit, func() bool { return n.problem(code) == nil })
 	n.Logf("%s ends after %.1f s, limit %v", code, time.Since(n.since).Seconds(), limit)
-	if n.inMetrics(code) || !slices.ContainsFunc(n.logged("problem ends"), func(l logLine) bool { return l.Code == code }) {
+	if n.inMetrics(code) ||
+		!slices.ContainsFunc(n.logged("problem ends"), func(l logLine) bool { return l.Code == code }) {
 		n.Errorf("the metrics or the log do not have the end of %s", code)
 	}
 }

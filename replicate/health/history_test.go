@@ -53,7 +53,8 @@ func TestHistoryOverRestarts(t *testing.T) {
 	again := []Problem{{Code: DiskFull, Since: at(steps + 3)}}
 	h.Backdate(again)
 	h.Record(&Status{Time: at(steps + 3), Problems: again})
-	if all := h.Span(night, at(steps+9), 1).Problems; again[0].Since != full.Since || len(all) != 2 || !all[0].Until.IsZero() {
+	if all := h.Span(night, at(steps+9), 1).Problems; again[0].Since != full.Since ||
+		len(all) != 2 || !all[0].Until.IsZero() {
 		t.Errorf("a problem that outlasts a restart: %+v", all)
 	}
 }

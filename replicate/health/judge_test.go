@@ -75,10 +75,11 @@ func TestKinds(t *testing.T) {
 		DiskSlow: {0.0021, 0.0019, "felix cluster drain b", func(_ *Status, b *Broker, x float64) {
 			b.Disk.SyncP99, b.Disk.OwnLoad = Seconds(x)+1, 1
 		}},
-		DiskFilling: {23, 25, "set orders --retention 11h --tenant default -n default", func(_ *Status, b *Broker, x float64) {
-			b.Disk.Biggest = []Usage{{Name: orders, Oldest: hour}}
-			b.Disk.Forecast([]Usage{{Growth: 1, Room: 1}, {Name: orders, Growth: 50 << 30 / 3600.0 / x, Room: math.Inf(1)}}, 0)
-		}},
+		DiskFilling: {23, 25, "set orders --retention 11h --tenant default -n default",
+			func(_ *Status, b *Broker, x float64) {
+				b.Disk.Biggest = []Usage{{Name: orders, Oldest: hour}}
+				b.Disk.Forecast([]Usage{{Growth: 1, Room: 1}, {Name: orders, Growth: 50 << 30 / 3600.0 / x, Room: math.Inf(1)}}, 0)
+			}},
 		ClockOff: {1.1, 0.9, "1.1 s behind", func(_ *Status, b *Broker, x float64) { b.Clock = Seconds(-x) }},
 		NodeGone: {5, 0, "b has been silent", func(s *Status, b *Broker, x float64) {
 			b.Away, s.Brokers[2].Away, s.Brokers[2].Stopped = Seconds(x), 50, true
@@ -117,13 +118,16 @@ func TestKinds(t *testing.T) {
 		ClientRefused: {10, 9, "why -- -p a 'o:*'", func(_ *Status, b *Broker, x float64) {
 			b.Refusals = []Refusal{{"who", "default", "-p", "a", "o:*", "why", int(x), 1}, {Times: 50, Quiet: 20}}
 		}},
-		GroupStuck: {3, 2, "ls orders billing", func(s *Status, _ *Broker, x float64) { s.Subscribers[0].NewlyDead = uint64(x) }},
+		GroupStuck: {3, 2, "ls orders billing",
+			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].NewlyDead = uint64(x) }},
 		SubBehind: {250, 59, "before Saturday 03:07", func(s *Status, _ *Broker, x float64) {
 			s.Subscribers[0].Behind, s.Subscribers[0].LosesIn = Seconds(x), 2*day
 			s.Subscribers = append(s.Subscribers, Subscriber{Behind: day, MaxBehind: minute, CatchingUp: true})
 		}},
-		SubLosing:   {3500, 3700, "--retention 3h", func(s *Status, _ *Broker, x float64) { s.Subscribers[0].LosesIn = Seconds(x) }},
-		UpgradeHalf: {3600, 3500, "install 2 on a", func(_ *Status, b *Broker, x float64) { b.Version, b.Up = "2", Seconds(x) }},
+		SubLosing: {3500, 3700, "--retention 3h",
+			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].LosesIn = Seconds(x) }},
+		UpgradeHalf: {3600, 3500, "install 2 on a",
+			func(_ *Status, b *Broker, x float64) { b.Version, b.Up = "2", Seconds(x) }},
 
 		CoreStalled:   {1, 0, "--bundle", fault(CoreStalled)},
 		DiskDamaged:   {1, 0, "heals", fault(DiskDamaged)},
@@ -214,7 +218,9 @@ func TestHostileNames(t *testing.T) {
 	if string(out) != name {
 		t.Errorf("a shell makes %q of it (%v)", out, err)
 	}
-	s := new(court).sit(0, func(s *Status) { s.Subscribers[0].Behind, s.Subscribers[0].Who = hour, "\x1b[2J\u202e\nשלום\xff" })
+	s := new(court).sit(0, func(s *Status) {
+		s.Subscribers[0].Behind, s.Subscribers[0].Who = hour, "\x1b[2J\u202e\nשלום\xff"
+	})
 	if got := s.Problems[0].Text; got != "\ufffd[2J\ufffd שלום\ufffd is 1 h behind on orders, shard 0" {
 		t.Errorf("%q", got)
 	}
@@ -243,7 +249,8 @@ func TestWhoSeesWhat(t *testing.T) {
 			t.Errorf("%s sees %s, want %s", who, got, want)
 		}
 	}
-	if got := sees(ProblemsFor(nil, s.Problems)); got != "disk-full sub-behind" || !strings.Contains(sees(s.Streams), "guest") {
+	if got := sees(ProblemsFor(nil, s.Problems)); got != "disk-full sub-behind" ||
+		!strings.Contains(sees(s.Streams), "guest") {
 		t.Errorf("a stranger sees %s, or the status was changed", got)
 	}
 }

@@ -55,7 +55,8 @@ func render(t *testing.T, values string) map[string]runtime.Object {
 	if err != nil {
 		t.Fatal(text)
 	}
-	scheme, builder := runtime.NewScheme(), runtime.NewSchemeBuilder(apps.AddToScheme, core.AddToScheme, policy.AddToScheme)
+	scheme := runtime.NewScheme()
+	builder := runtime.NewSchemeBuilder(apps.AddToScheme, core.AddToScheme, policy.AddToScheme)
 	check(t, builder.AddToScheme(scheme))
 	decoder := serializer.NewCodecFactory(scheme, serializer.EnableStrict).UniversalDeserializer()
 	objects := map[string]runtime.Object{}
