@@ -72,8 +72,9 @@
 // therefore writes a mark after MarkAfter, and a close writes one. Bit rot in the very last group before that is taken
 // for a torn end.
 //
-// A segment is made before the one in front of it is sealed. So a sealed segment without a whole later one of that age
-// has lost what followed, and the shards go on 2^40 offsets further, beyond all that can have been there (lostEnd).
+// A segment is made before the one in front of it is sealed, and none behind it is. So a sealed segment without a whole
+// later one of that age has lost what followed, and the shards go on 2^40 offsets further, beyond all that can have
+// been there (lostEnd).
 //
 // A lost group is named by its own directory, else by the next group's echo, else (two in a row) by the ends in a later
 // checkpoint; where none is left, shards that nothing later vouches for are Suspect and refuse appends.

@@ -62,3 +62,6 @@ func DataRanges(fsys FS, dir string) []DataRange {
 
 // RaceEnabled says that the race detector is on; long tests run shorter then.
 const RaceEnabled = raceEnabled
+
+// WakeKeeper has the keeper look for work.
+func (l *Lane) WakeKeeper() { l.keep.poke() }

@@ -16,6 +16,7 @@ type keeper struct {
 	mu       sync.Mutex
 	segments []*segment // that hold log, by epoch; the active one is last
 	next     *segment   // ready for the lane to go on in
+	sealing  bool       // the lane has taken next. No other is made before the seal, which lostEnd relies on
 	retired  []*segment // released and no longer held; recycle makes spares of them
 	closed   bool       // files are closed as they are let go
 	// missing are the epochs of segments that should be there and are not, or whose headers do not read. They stay in
@@ -50,7 +51,7 @@ func (k *keeper) poke() {
 
 func (k *keeper) add(s *segment) {
 	k.mu.Lock()
-	k.segments = append(k.segments, s)
+	k.segments, k.sealing = append(k.segments, s), false
 	k.mu.Unlock()
 }
 
@@ -81,7 +82,7 @@ func (l *Lane) takeNext() *segment {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	s := k.next
-	k.next = nil
+	k.next, k.sealing = nil, true
 	l.roomNext.Store(0)
 	return s
 }
@@ -209,7 +210,7 @@ func (l *Lane) needNext() bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.next == nil {
-		return true
+		return !k.sealing
 	}
 	room := k.next.room(0) - l.controlReserve()
 	if want := l.wantRoom.Load(); want > room {

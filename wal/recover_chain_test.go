@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -134,4 +136,29 @@ func segments(t *testing.T, dir string) (list []string) {
 		}
 	}
 	return list
+}
+
+// A keeper that is awake while a segment is sealed must not make one that passes for its successor.
+func TestLostEndWithAKeeperThatIsAwake(t *testing.T) {
+	var lane atomic.Pointer[wal.Lane]
+	opts := wal.Options{Lane: 1, SegmentBytes: 64 << 10, ZeroAhead: -1, Now: func() time.Time {
+		if l := lane.Load(); l != nil && bytes.Contains(debug.Stack(), []byte("sealActive")) {
+			l.WakeKeeper()
+			<-time.After(20 * time.Millisecond) // the lane's goroutine has lost its CPU
+		}
+		return time.Now()
+	}}
+	dir := t.TempDir()
+	o := openOwner(t, dir, opts)
+	for lane.Store(o.lane); o.lane.StatsOffCore().Rolls == 0; {
+		o.mustPublish(1, 1, 1000)
+	}
+	o.mustClose()
+	if err := os.Remove(filepath.Join(dir, segments(t, dir)[1])); err != nil {
+		t.Fatal(err)
+	}
+	o = openOwner(t, dir, opts)
+	if o.mustClose(); len(o.rec.Damage) == 0 {
+		t.Error("the newest records are gone, and the start does not say so")
+	}
 }
