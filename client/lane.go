@@ -302,6 +302,9 @@ func (l *lane) settle(f *frame, a *answer) {
 				l.broken = l.broken && g.sequence > a.order.Expected // else it comes again, and closes the gap
 			}
 		}
+	case wire.RefusalUnknownProducer: // as it has to be, while its first frame is still to come again
+		first := func(g *frame) bool { return g != f && g.producer == f.producer && g.sequence == 0 }
+		l.broken = l.broken || !slices.ContainsFunc(l.frames, first)
 	default:
 		l.broken = true
 		f.trial.unknown = f.trial.unknown || a.order.Kind == wire.RefusalSequenceExpired

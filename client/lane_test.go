@@ -69,6 +69,26 @@ func TestPublishThroughFailures(t *testing.T) {
 	}
 }
 
+// A broker that has stored nothing of a producer does not know it. That is no reason to give up a frame.
+func TestFirstFrameIsRefusedAfterALoss(t *testing.T) {
+	b := newFakeBroker(t)
+	b.stream("orders", 1)
+	var seconds atomic.Int64 // times that the second frame has come
+	b.refuse(func(p *fakePublish) fakeVerdict {
+		if p.Sequence == 0 && seconds.Load() < 2 || p.Sequence == 1 && seconds.Add(1) == 1 {
+			return fakeVerdict{code: wire.CodeUnacknowledged, retry: wire.RetryOutcomeUnknown}
+		}
+		return fakeVerdict{}
+	})
+	p := newPublisher(t, b.dial(WithTuning(Tuning{Backoff: 1e6, MaxBackoff: 5e6, Attempts: 1000})))
+	ctx, whole := within(t), make([]byte, maxFrameBytes)
+	for i, ended := range []<-chan outcome{start(ctx, p, whole), start(ctx, p, whole)} {
+		if o := <-ended; o.err != nil || o.ack.Offset != Offset(i) {
+			t.Errorf("publish %d: %+v", i, o)
+		}
+	}
+}
+
 // gathering keeps the frame of a first record without its answer, and the window is 1: what is published from now on
 // gathers in frames, until open is called. then decides about these; nil means that they are stored.
 func gathering(t *testing.T, shards int, then func(*fakePublish) fakeVerdict) (b *fakeBroker, c *Client, open func()) {
