@@ -93,10 +93,17 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		if err := <-acked; err != nil {
 			t.Errorf("the ack whose answer was lost: %v", err)
 		}
-		if story == "closed" { // the broker has noticed, and others take over
+		if story == "closed" { // it is the broker that leaves, so claims stand
+			check(t, g.Extend(ctx, mine[1], time.Minute))
+			mute(true)
 			b.Close()
 			b, err = felix.Start(ctx, config)
 			check(t, err)
+			if got := standing(); got.InFlight != 2 {
+				t.Errorf("after the restart: %+v", got)
+			}
+			cut()
+			mute(false)
 		}
 		for i, m := range mine {
 			if m.Offset != Offset(i) || m.Attempts != 1 {
