@@ -33,7 +33,6 @@ type monitor struct {
 
 	// Owned by run.
 	judge   health.Judge
-	began   time.Duration
 	machine machineGauge
 	briefs  map[string]brief // by broker
 	lacks   trend            // records that copies are still to fetch
@@ -50,7 +49,7 @@ const monitorPatience = 500 * time.Millisecond
 
 // start judges once, so that there is a status, and goes on until the broker closes.
 func (m *monitor) start(b *Broker) {
-	m.b, m.began, m.briefs = b, b.elapsed(), map[string]brief{}
+	m.b, m.briefs = b, map[string]brief{}
 	m.openHistory()
 	m.machine.init(b, health.Seconds(m.history.Usual(b.config.Now())["usual_sync"]))
 	m.traffic.Store(new(traffic))

@@ -159,8 +159,6 @@ func (m *monitor) mergePeers(own *health.Report) *health.Status {
 	}
 	var up, leaderless, lacks float64
 	for i, b := range s.Brokers {
-		// While this broker read its log back, it listened to nobody.
-		s.Brokers[i].Away = min(b.Away, health.SecondsOf(m.b.elapsed()-m.began))
 		if s.Brokers[i].Emptied = b.Away > 0 && m.isEmptied(b.Name); b.Away == 0 {
 			up++
 		}

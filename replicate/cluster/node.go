@@ -152,6 +152,12 @@ func New(c Config) *Node {
 func (n *Node) Start() {
 	n.keep()
 	n.Rejoin = false
+	n.mu.Lock()
+	n.began = n.Elapsed() // while it read its logs back, it listened to nobody
+	for _, p := range n.peers {
+		p.heard = n.began
+	}
+	n.mu.Unlock()
 	n.run(n.steering, n.steer)
 	n.run(n.keeping, n.keep)
 	n.run(n.healing, n.heal)

@@ -420,3 +420,22 @@ func TestRunRepeats(t *testing.T) {
 	}
 	t.Errorf("no two runs of a seed are the same: %x", traces)
 }
+
+func TestSlowStartAccusesNobody(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		m := w.machines[2]
+		w.stop(m, true)
+		m.stall.Store(int64(5 * time.Second))
+		began, p := time.Now(), w.boot(m)
+		<-p.started
+		m.stall.Store(0)
+		if time.Since(began) < 5*time.Second {
+			w.t.Fatal("the start was not slow")
+		}
+		for id, away := range p.node.View().Away {
+			if away > time.Second {
+				w.t.Errorf("node %d counts as silent for %v", id, away)
+			}
+		}
+	})
+}
