@@ -5,9 +5,11 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -97,6 +99,12 @@ var toolEnv = []string{
 // ackOnCommitEnv turns acks after the write off and on for other brokers of this protocol. Here they always are.
 const ackOnCommitEnv = "FELIX_ACK_ON_COMMIT"
 
+// secret is PEM, also in base64, an API key or an invitation. random is what `openssl rand` prints.
+var (
+	secret = regexp.MustCompile(`-----BEGIN|^LS0tLS1CRUdJT|^fx[kj]_\S{32}`)
+	random = regexp.MustCompile(`^([[:alnum:]]{32,}|[[:alnum:]+/]{32,}=+)\s*$`)
+)
+
 // Load puts a configuration together and checks it. The error names every problem: keys that do not exist, values out of
 // bounds, and what Config.Validate finds. Settled is filled in as far as possible in either case.
 func Load(in Input) (*Settled, error) {
@@ -130,6 +138,12 @@ func Load(in Input) (*Settled, error) {
 		if given, ok := fromFile[s.Key]; ok && given.text != value.Text {
 			settled.notes = append(settled.notes,
 				fmt.Sprintf("%s in %s has no effect: %s wins over the file", s.Key, given.origin, value.Origin))
+		}
+		if secret.MatchString(value.Text) || strings.HasSuffix(s.Key, "_file") && random.MatchString(value.Text) {
+			// Every other complaint quotes the value, and goes to logs, other brokers and bundles.
+			problems = append(problems, fmt.Errorf("%s (%s) holds a key or a certificate itself; "+
+				"put that into a file, and give its path", s.Key, value.Origin))
+			value.Text = "(not shown)"
 		}
 		settled.Values = append(settled.Values, value)
 		if value.Origin == OriginDefault && !s.preset {
@@ -205,8 +219,12 @@ func (s *Settled) readFile(file string) (map[string]fileValue, error) {
 // parseSettingsFile parses the content of file.
 func parseSettingsFile(file string, content []byte) (map[string]fileValue, error) {
 	var document yaml.Node
-	if err := yaml.Unmarshal(content, &document); err != nil {
+	documents := yaml.NewDecoder(bytes.NewReader(content))
+	if err := documents.Decode(&document); err != nil && err != io.EOF {
 		return nil, fmt.Errorf("%s is not valid YAML (%s); write one key: value on each line", file, strings.TrimPrefix(err.Error(), "yaml: "))
+	}
+	if documents.Decode(new(yaml.Node)) != io.EOF {
+		return nil, fmt.Errorf("%s goes on after a line of --- or ..., which ends the settings; remove that line", file)
 	}
 	if len(document.Content) == 0 {
 		return nil, nil // empty, or comments only

@@ -446,3 +446,24 @@ Without flags ` + "`felixd config check`" + ` asks the running broker what a rel
 		t.Errorf("docs/settings.md is not what the code says; go test ./cmd/settings -update writes it (%v)", err)
 	}
 }
+
+func TestNothingOfAFileIsDroppedOrBetrayed(t *testing.T) {
+	hidden := strings.Repeat("c0ffee", 8)
+	for content, want := range map[string]string{
+		"---\nlog_level: info\n":                                 "<nil>",
+		"log_level: info\n---\nauth: tokens\n":                   "remove that line",
+		"log_level: info\n---\nauth: [":                          "remove that line",
+		"tls_key: |\n  -----BEGIN PRIVATE KEY-----\n  " + hidden: "give its path",
+		"admin_key_file: " + hidden:                              "give its path",
+		"join: fxj_" + hidden:                                    "give its path",
+	} {
+		file := filepath.Join(t.TempDir(), "felix.yaml")
+		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		settled, err := Load(Input{File: file})
+		if !strings.Contains(fmt.Sprint(err), want) || strings.Contains(fmt.Sprint(err, settled), hidden) {
+			t.Errorf("%q: %v", content, err)
+		}
+	}
+}
