@@ -47,7 +47,7 @@ netio/flow:
 netio/peer:          netio/tcp replicate replicate/cluster
 netio:               replicate/rights netio/identity core wal fanout replicate replicate/catalog netio/flow netio/tcp netio/udp netio/wire wal/record replicate/health
 netio/admin:         affinity/machine replicate/health replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal fanout replicate replicate/catalog netio netio/wire wal/record
-felix:               affinity/machine replicate/health netio/peer replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
+felix:               affinity affinity/machine replicate/health netio/peer replicate/cluster replicate/placement netio/jwks replicate/rights netio/identity core wal wal/record fanout replicate replicate/catalog netio netio/udp netio/wire netio/admin
 client:              netio/flow netio/tcp netio/udp netio/wire wal/record
 client/clienttest:   felix client
 client/interop:

@@ -193,7 +193,7 @@ func (b *Broker) faults() []health.Fault {
 	if trouble := b.files.trouble.Load(); trouble != nil {
 		add(health.ConfigRefused, *trouble+"; the one before is still used")
 	}
-	add(health.ConfigRefused, *b.reloads.unmet.Load()...)
+	add(health.ConfigRefused, b.reloads.unmet.Load().refused...)
 	if b.open.Load() {
 		add(health.AccessOpen, b.openWarnings()...)
 	} else {

@@ -57,7 +57,7 @@ func (g *machineGauge) measure(t *traffic) health.Broker {
 		Name: b.id.nodeID, State: "active", Leads: len(stats.Lanes), Version: Version(), PID: os.Getpid(),
 		Up: health.SecondsOf(g.at), Figures: g.figures(t, &stats, &pressure), Memory: pressure.Memory, CPU: g.cpu(),
 		ClockStep: health.SecondsOf(b.wall().Round(0).Sub(b.config.Now())), Refusals: pressure.Refusals, Faults: b.faults(),
-		Limits: slices.Concat(pressure.Limits, t.limits, openFiles()),
+		Limits: slices.Concat(pressure.Limits, t.limits, openFiles()), Pending: b.reloads.unmet.Load().pending,
 		Certificate: health.Certificate{
 			File: cert.file, Name: append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0], Expires: leaf.NotAfter,
 			Own: b.config.TLSCert == "",

@@ -4,12 +4,16 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sys/unix"
+
+	"felix/affinity"
 	"felix/netio/admin"
 	"felix/replicate"
 )
@@ -52,10 +56,13 @@ func Reloadable(key string) bool { return reloadable[key] != "" }
 
 // reloads is what reloading changes in a Broker, whose config stays that of the start.
 type reloads struct {
-	mu      sync.Mutex               // held for one reading of the configuration or of the credentials
-	inForce atomic.Pointer[Config]   // checked, with its defaults
-	unmet   atomic.Pointer[[]string] // why the configuration was not the one in force after the last reload
+	mu      sync.Mutex             // held for one reading of the configuration or of the credentials
+	inForce atomic.Pointer[Config] // checked, with its defaults
+	unmet   atomic.Pointer[unmet]
 }
+
+// unmet is why the configuration was not the one in force after the last reload.
+type unmet struct{ refused, pending []string }
 
 // inForce returns the configuration with every reload applied. It is not to be changed.
 func (b *Broker) inForce() *Config { return b.reloads.inForce.Load() }
@@ -68,19 +75,19 @@ func (b *Broker) Reload() (Reloaded, error) {
 	if state(b.state.Load()) == closed {
 		return Reloaded{}, ErrClosed
 	}
-	var unmet []string
+	var u unmet
 	plan, err := b.planReload()
 	if err != nil {
 		b.log.Error("the configuration is refused; nothing has changed", "error", err)
-		unmet = append(unmet, "a reload has failed: "+strings.ReplaceAll(err.Error(), "\n", ". "))
+		u.refused = strings.Split("a reload has failed: "+err.Error(), "\n")
 	} else {
 		b.apply(&plan)
 		b.log.Info("the configuration is reloaded", "changed", plan.Changed, "waiting", plan.Waiting, "notes", plan.Notes)
 	}
-	for _, change := range plan.Waiting {
-		unmet = append(unmet, fmt.Sprintf("%s waits for a restart, from %s to %s", change.Key, change.From, change.To))
+	for _, c := range plan.Waiting {
+		u.pending = append(u.pending, fmt.Sprintf("%s waits for a restart, from %s to %s", c.Key, c.From, c.To))
 	}
-	b.reloads.unmet.Store(&unmet)
+	b.reloads.unmet.Store(&u)
 	return plan.Reloaded, err
 }
 
@@ -114,7 +121,7 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 	if read := plan.config.Source.Read; read != nil {
 		wanted, err := read(b.Settings())
 		if err == nil {
-			err = wanted.checkForStart(now)
+			err = b.checkForStart(&wanted, now)
 		}
 		if err != nil {
 			return reloadPlan{}, err
@@ -136,12 +143,37 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 	return plan, nil
 }
 
-// checkForStart is Validate with the machine's memory and the files of credentials, so that a mistake in a setting that
-// waits shows now, and not at the restart.
-func (c *Config) checkForStart(now time.Time) error {
+// checkForStart is Validate with a look at the machine and its files, so that a mistake in a setting that waits shows
+// now, and not at the restart.
+func (b *Broker) checkForStart(c *Config, now time.Time) error {
 	_, tooLarge := memoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
 	_, unusable := readCredentials(c, now)
-	return errors.Join(c.Validate(), tooLarge, unusable)
+	problems := []error{
+		c.Validate(), tooLarge, unusable, checkWritable("admin_socket", c.AdminSocket, b.config.AdminSocket),
+		checkWritable("tls_cert_export", c.TLSCertExport, b.config.TLSCertExport),
+	}
+	allowed, err := affinity.Allowed()
+	foreign := func(cpu int) bool { return !slices.Contains(allowed, cpu) && !slices.Contains(b.config.CoreCPUs, cpu) }
+	if err == nil && slices.ContainsFunc(c.CoreCPUs, foreign) {
+		problems = append(problems, fmt.Errorf("core_cpus is %v; choose among the CPUs of this process, %v",
+			c.CoreCPUs, allowed))
+	}
+	if c.Cluster.MustJoin && c.Cluster.Join == "" && c.Cluster.Peers == "" && b.member.Node() == nil {
+		problems = append(problems, errors.New("must_join is set, and this broker is of no cluster; take it out"))
+	}
+	return errors.Join(problems...)
+}
+
+// checkWritable refuses a new path for a file that the next start could not make.
+func checkWritable(key, path, inForce string) error {
+	if path == "" || path == inForce {
+		return nil
+	}
+	if err := unix.Access(filepath.Dir(path), unix.W_OK); err != nil {
+		return fmt.Errorf("%s is %q, which cannot be made: %w; give a path in a directory that this user can write",
+			key, path, err)
+	}
+	return nil
 }
 
 // merge takes the reloadable settings of wanted, and marks the others that differ as pending.

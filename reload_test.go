@@ -3,6 +3,7 @@ package felix
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"slices"
 	"strings"
@@ -134,5 +135,21 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 	config.Limits.Slots = 0
 	if mustReload(t, b); len(b.faults()) > 0 {
 		t.Errorf("all is in force, and %+v", b.faults())
+	}
+}
+
+func TestReloadRefusesWhatWouldNotStart(t *testing.T) {
+	t.Parallel()
+	b := mustStart(t, Config{Source: Source{Read: func([]Setting) (Config, error) {
+		return Config{
+			CoreShards: 1, CoreCPUs: []int{4000}, AdminSocket: "/proc/x/y", TLSCertExport: "/proc/x/y",
+			Cluster: Cluster{MustJoin: true},
+		}, nil
+	}}})
+	_, err := b.Reload()
+	for _, key := range []string{"core_cpus", "admin_socket", "tls_cert_export", "must_join"} {
+		if !strings.Contains(fmt.Sprint(err), key) {
+			t.Errorf("%s is not named: %v", key, err)
+		}
 	}
 }

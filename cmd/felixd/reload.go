@@ -56,7 +56,7 @@ func reloadCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 			if err != nil {
 				return err
 			}
-			done, err := askBroker(http.MethodPost, socket)
+			done, err := askBroker(p, http.MethodPost, socket)
 			if err != nil {
 				return err
 			}
@@ -73,7 +73,7 @@ func reloadCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 func checkRunning(p process, brokers []felix.Ready) error {
 	var problems []error
 	for _, broker := range brokers {
-		would, err := askBroker(http.MethodGet, broker.AdminSocket)
+		would, err := askBroker(p, http.MethodGet, broker.AdminSocket)
 		if problems = append(problems, err); err == nil {
 			fmt.Fprintf(p.stdout, "The configuration of the broker at %s is good.\n", broker.Listen)
 			printReloaded(p.stdout, "waits for `felixd reload`", would)
@@ -133,8 +133,8 @@ func findSocket(p process, settled *settings.Settled, invalid error) (string, er
 	return sockets[0], nil
 }
 
-// askBroker sends a request for /v1/reload to an admin socket.
-func askBroker(method, socket string) (felix.Reloaded, error) {
+// askBroker sends a request for /v1/reload to an admin socket. A signal ends the wait.
+func askBroker(p process, method, socket string) (felix.Reloaded, error) {
 	var answer struct {
 		felix.Reloaded
 		Message string `json:"message"`
@@ -147,14 +147,23 @@ func askBroker(method, socket string) (felix.Reloaded, error) {
 	}
 	conn, err := net.DialTimeout("unix", socket, reloadPatience)
 	if err != nil {
-		return fail("no broker answers at %s (%w); run this as its user or as root, with its --config, --data or "+
-			"--admin-socket", socket, errors.Unwrap(err))
+		return fail("no broker answers at %s (%w); if one runs, type this as its user or as root, with its "+
+			"--config, --data or --admin-socket", socket, errors.Unwrap(err))
 	}
 	defer conn.Close()
 	client := http.Client{Timeout: reloadPatience, Transport: &http.Transport{
 		DialContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil },
 	}}
-	request, _ := http.NewRequest(method, "http://localhost/v1/reload", nil) // both are constants
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	go func() {
+		select {
+		case <-p.signals:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
+	request, _ := http.NewRequestWithContext(ctx, method, "http://localhost/v1/reload", nil) // both are constants
 	response, err := client.Do(request)
 	if err == nil {
 		defer response.Body.Close()

@@ -361,4 +361,14 @@ func brokenConfiguration(t *testing.T) {
 	n.configure()
 	n.obey(quoted(p.Advice))
 	n.gone(health.ConfigRefused, 0)
+
+	n.settings["dev_shards"] = "2"
+	n.configure()
+	n.obey("felixd reload")
+	if p := n.expect(health.ConfigRefused, "dev_shards", 0); p.Command != "systemctl restart felixd" {
+		t.Error(p.Command)
+	}
+	n.stop(syscall.SIGTERM)
+	n.start()
+	n.gone(health.ConfigRefused, 0)
 }

@@ -134,6 +134,7 @@ type Broker struct {
 	Limits      []Limit     `json:"limits,omitempty"`
 	Refusals    []Refusal   `json:"refusals,omitempty"`
 	Quotas      []Quota     `json:"quotas,omitempty"`
+	Pending     []string    `json:"pending,omitempty"` // changes of settings that wait for a restart
 	Faults      []Fault     `json:"faults,omitempty"`
 }
 

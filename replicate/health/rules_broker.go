@@ -17,6 +17,22 @@ func noticed(stake, advice, command string) func(*scan) {
 	})
 }
 
+func configRefused(c *scan, b *Broker) {
+	p := Problem{Broker: b.Name, Stake: "It runs as before. Its next start takes the files as they are, or fails."}
+	texts, _ := c.faults(b)
+	switch {
+	case texts != nil:
+		p.Advice, p.Command = "Mend what this names on that machine. Then: `felixd reload`.", "felixd config check"
+	case len(b.Pending) > 0:
+		p.Advice, p.Command = "Take the change back and reload, or restart "+b.Name+".", "systemctl restart felixd"
+	default:
+		return
+	}
+	texts = append(texts, b.Pending...)
+	p.Text, p.Evidence = b.Name+": "+texts[0], texts[1:]
+	c.raise(p)
+}
+
 func coreStalled(c *scan, b *Broker) {
 	if texts, _ := c.faults(b); texts != nil {
 		c.raise(Problem{

@@ -307,9 +307,8 @@ subscriber, and takes more disk. A subscriber that has missed records is told so
 Upgrade one at a time, and wait for "felix cluster status --wait 10m" in between.`,
 }, {
 	Code: ConfigRefused, Title: "The configuration is not the one in force", Severity: Soon,
-	find: noticed("It runs as before. Its next start takes the files as they are, or fails.",
-		"Mend what this names on that machine, or restart for what waits. Then: `felixd reload`.", "felixd config check"),
+	find:   eachBroker(configRefused),
 	Begins: "a reload has failed, or a change waits for a restart", Ends: "a reload or a restart takes all of it",
-	Cure: "`felixd config check`, then `felixd reload`",
+	Cure: "`felixd config check`, then `felixd reload`; a restart for what waits",
 	Help: `A broken file changes nothing. Mend it now: the next restart may not be planned.`,
 }}
