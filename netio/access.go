@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"felix/core"
@@ -82,13 +81,7 @@ func (st *stream) audited(r *refusal, need *rights.Need, on rights.Object) *refu
 	st.audit(catalog.Event{Tenant: st.tenant, Action: r.code.String(), Reason: r.message})
 	counted := health.Refusal{Tenant: st.tenant, Principal: st.principal, Why: r.message}
 	if need != nil {
-		counted.Action, counted.Object = (need.Do & -need.Do).String(), on.String() // the first action, of several
-		if names := strings.SplitN(counted.Object, "/", 4); need.On == "cache" && len(names) == 4 {
-			counted.Object = strings.Join(names[:3], "/") // a key is for no log
-		}
-		if need.On != "cluster" {
-			counted.Object = need.On + ":" + counted.Object
-		}
+		counted.Action, counted.Object = need.Words(on)
 		counted.Why = fmt.Sprintf("%s lacks %s on %s", st.principal, counted.Action, counted.Object)
 	}
 	st.countRefusal(counted)

@@ -1,6 +1,7 @@
 package netio
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -327,6 +328,12 @@ func TestRightsToAPart(t *testing.T) {
 		if m, ok := k.message().(*wire.CacheValue); !ok || m.HasValue != want {
 			t.Errorf("deleting %s tells %+v", name, m)
 		}
+	}
+	k.send(&wire.CacheGet{CacheKey: key("secret")})
+	k.message()
+	if told := fmt.Sprint(f.server.Pressure().Refusals); !strings.Contains(told, "cache.read on cache:") ||
+		strings.Contains(told, "secret") {
+		t.Errorf("operators are told %s", told)
 	}
 }
 

@@ -55,17 +55,22 @@ func (r *refused) turn(now time.Duration) {
 
 // countRefusal counts one of the stream's client.
 func (st *stream) countRefusal(r health.Refusal) {
-	server := st.conn.server
-	all := &server.refusals
+	r.Who = st.name
+	st.conn.server.CountRefusal(r)
+}
+
+// CountRefusal counts a request that was refused for who has sent it.
+func (s *Server) CountRefusal(r health.Refusal) {
+	all := &s.refusals
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	r.Who, r.Why = st.name, health.Plain(fmt.Sprintf("%.*s", logTextBytes, r.Why))
+	r.Why = health.Plain(fmt.Sprintf("%.*s", logTextBytes, r.Why))
 	key := [2]string{r.Tenant, r.Who}
 	if all.byClient[key] == nil && len(all.byClient) >= maxRefused {
 		key, r = [2]string{}, health.Refusal{Who: "a crowd of further clients", Why: r.Why}
 	}
 	one := cmp.Or(all.byClient[key], new(refused))
-	one.lastAt = server.peers.now()
+	one.lastAt = s.peers.now()
 	one.turn(one.lastAt)
 	one.counts[one.at%int64(len(one.counts))]++
 	one.last, all.byClient[key] = r, one

@@ -67,6 +67,7 @@ func (s *Server) ChargeRead(tenant string, bytes int) error {
 	t := s.enter(tenant)
 	defer s.accounts.leave(t)
 	if q := t.reads.Load(); q != nil && bytes > 0 && q.Try(flow.Volume{Bytes: int64(bytes)}) > 0 {
+		t.counts.quotaOther.Add(1)
 		return &RefusedError{wire.CodeOverloaded, true, fmt.Sprintf(
 			"tenant %q has been sent the %d bytes per second of its quota; try again later", tenant, q.PerSecond().Bytes)}
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"sort"
+	"time"
 
 	"felix/core"
 	"felix/fanout"
@@ -19,8 +20,24 @@ import (
 // core.ErrClosed.
 func (s *Shard) AppendOffCore(a *Append) (<-chan Outcome, error) {
 	done := make(outcomes, 1)
-	a.Done = done
-	return done, s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.Append(l, a) }))
+	return done, s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		a.Done = observed{s, l.Now(), done}
+		s.Append(l, a)
+	}))
+}
+
+// observed counts a batch in the traffic of its shard, and passes its outcome on.
+type observed struct {
+	shard   *Shard
+	arrived time.Duration
+	done    outcomes
+}
+
+func (o observed) OnAppended(l *core.Loop, a *Append) {
+	if a.Outcome == Appended {
+		o.shard.Observe(a, l.Now()-o.arrived)
+	}
+	o.done <- a.Outcome
 }
 
 // AskKeyedOffCore hands r to the shard and returns when it has its answer. With an error, which is that of ctx or
@@ -42,7 +59,6 @@ func (s *Shard) AskKeyedOffCore(ctx context.Context, r *KeyedRequest) error {
 // outcomes has room for the one answer, so that it never blocks a loop.
 type outcomes chan Outcome
 
-func (c outcomes) OnAppended(_ *core.Loop, a *Append)       { c <- a.Outcome }
 func (c outcomes) OnAnswered(_ *core.Loop, r *KeyedRequest) { c <- r.Outcome }
 
 // ContentsOffCore returns what the shard holds, wherever it is served.

@@ -62,6 +62,8 @@ type Config struct {
 	Live    func() bool
 	Health  Health
 	Records Records
+	// Refused, unless it is nil, hears of each request that was refused for who has sent it.
+	Refused func(health.Refusal)
 	// Readiness answers /ready. It must not block.
 	Readiness func() Readiness
 	// WriteMetrics writes Prometheus text.
@@ -103,7 +105,8 @@ type Server struct {
 	selections selections
 	logins     logins
 
-	scans, downloads, providerCalls chan struct{} // semaphores
+	scans, downloads *readers
+	providerCalls    chan struct{} // a semaphore
 }
 
 // Listen binds the address and the socket. The error says what to do when one cannot be had. Nothing is answered before
@@ -111,7 +114,7 @@ type Server struct {
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, routes: map[string]methods{}, places: places{all: map[net.Conn]*place{}}}
 	s.followers.byHost, s.logins.all, s.logins.sessions = map[string]int{}, map[loginID]*login{}, config.Sessions
-	s.scans, s.downloads = make(chan struct{}, maxReaders), make(chan struct{}, maxReaders)
+	s.scans, s.downloads = newReaders(), newReaders()
 	s.providerCalls = make(chan struct{}, maxProviderCalls)
 	if config.Listen.IsValid() {
 		listener, err := net.Listen("tcp", config.Listen.String())

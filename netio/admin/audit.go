@@ -5,11 +5,13 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"net"
 	"net/http"
 	"strings"
 	"time"
 
 	"felix/replicate/catalog"
+	"felix/replicate/health"
 )
 
 // cause says who has sent a request, as far as that is known.
@@ -33,6 +35,7 @@ type outcome struct {
 	status  int
 	failure failure
 	body    any
+	lacks   health.Refusal // action and object, where the caller may not use the route
 }
 
 // Unwrap is for http.ResponseController.
@@ -53,11 +56,19 @@ func (s *Server) audited(action string, handle http.HandlerFunc) http.HandlerFun
 }
 
 // noteRefusal adds an event for a request that was refused for who has sent it.
-func (s *Server) noteRefusal(o *outcome, r *http.Request) {
+func (s *Server) noteRefusal(o *outcome, r *http.Request, route string) {
 	if o.status == http.StatusUnauthorized || o.status == http.StatusForbidden {
 		v := s.event(r, o.failure.Code)
 		v.Reason = o.failure.Message
 		s.config.Catalog.NoteRepeated(v)
+		if s.config.Refused != nil {
+			host, _, _ := net.SplitHostPort(r.RemoteAddr)
+			counted := o.lacks
+			counted.Who = health.Plain(cmp.Or(v.Principal, "a client") + " at " + host)
+			// The route, since a stranger does not choose what operators read.
+			counted.Tenant, counted.Principal, counted.Why = v.Of, v.Principal, o.failure.Code+" for "+route
+			s.config.Refused(counted)
+		}
 	}
 }
 

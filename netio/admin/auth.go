@@ -44,7 +44,7 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 	s.routes[path][method] = func(plain http.ResponseWriter, r *http.Request) {
 		w, who := &outcome{ResponseWriter: plain}, new(caller)
 		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, who))
-		defer s.noteRefusal(w, r)
+		defer s.noteRefusal(w, r, pattern)
 		w.Header().Set("Cache-Control", "no-store")
 		if !need.Public {
 			err := s.authorize(r, need)
@@ -55,6 +55,7 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 				err = s.authorize(r, need)
 			}
 			if err != nil {
+				w.lacks.Action, w.lacks.Object = need.Words(need.Object(r.PathValue))
 				answerError(w, err)
 				return
 			}

@@ -1,6 +1,30 @@
 package admin
 
-import "testing"
+import (
+	"context"
+	"errors"
+	"net/http/httptest"
+	"testing"
+	"testing/synctest"
+)
+
+func TestOneTenantLeavesReadersToOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		rs := newReaders()
+		read := func(tenant string, work func()) error {
+			r := httptest.NewRequest("GET", "/", nil)
+			r.SetPathValue("tenant", tenant)
+			return rs.do(r, func(context.Context) error { work(); return nil })
+		}
+		for range maxReaders {
+			go read("greedy", func() { <-t.Context().Done() })
+		}
+		synctest.Wait()
+		if other, own := read("other", func() {}), read("greedy", func() {}); other != nil || !errors.Is(own, errBusy) {
+			t.Errorf("another tenant: %v; the same: %v", other, own)
+		}
+	})
+}
 
 func TestQuota(t *testing.T) {
 	f := newFixture(t)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"maps"
 	"net/http"
 	"slices"
@@ -30,9 +31,9 @@ const (
 	pagePayloadBytes = 128 << 10
 	// maxReaders bounds the scans, and apart from them the downloads, which last as long as their client takes. Both
 	// hold records in memory. Others wait, for recordsTimeout at most.
-	maxReaders     = 2
-	recordsTimeout = 8 * time.Second
-	tailInterval   = time.Second
+	maxReaders, maxTenantReaders = 4, 2
+	recordsTimeout               = 8 * time.Second
+	tailInterval                 = time.Second
 )
 
 // Records publishes, and holds tenants to their quotas; see netio.Server.
@@ -90,17 +91,34 @@ func (s *Server) streamOf(r *http.Request) (*replicate.Stream, error) {
 	return s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 }
 
-// asReader runs read as one of the maxReaders.
-func asReader(readers chan struct{}, r *http.Request, read func(context.Context) error) error {
+// readers are the semaphores of requests that read records. Tenants with the same hash share one.
+type readers struct {
+	all      chan struct{}
+	byTenant [64]chan struct{}
+}
+
+func newReaders() *readers {
+	rs := &readers{all: make(chan struct{}, maxReaders)}
+	for i := range rs.byTenant {
+		rs.byTenant[i] = make(chan struct{}, maxTenantReaders)
+	}
+	return rs
+}
+
+// do runs read when it is the request's turn.
+func (rs *readers) do(r *http.Request, read func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
 	defer cancel()
-	select {
-	case readers <- struct{}{}:
-		defer func() { <-readers }()
-		return read(ctx)
-	case <-ctx.Done():
-		return fmt.Errorf("%d other requests are reading records: %w", maxReaders, errBusy)
+	tenant := crc32.ChecksumIEEE([]byte(r.PathValue("tenant"))) % uint32(len(rs.byTenant))
+	for _, slots := range []chan struct{}{rs.byTenant[tenant], rs.all} {
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-ctx.Done():
+			return fmt.Errorf("%d other requests are reading records: %w", cap(slots), errBusy)
+		}
 	}
+	return read(ctx)
 }
 
 // listRecords returns a page; newScan has the parameters. Its id is where the shards ended, so that the next event of a
@@ -114,7 +132,7 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 	if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
-	if err := asReader(s.scans, r, c.run); err != nil {
+	if err := s.scans.do(r, c.run); err != nil {
 		return nil, "", err
 	}
 	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.end })
@@ -159,7 +177,7 @@ func textOrBytes(b []byte) (*string, []byte) {
 
 // sendPayload answers with the whole payload of a record, in a form that no browser runs.
 func (s *Server) sendPayload(w http.ResponseWriter, r *http.Request) {
-	err := asReader(s.downloads, r, func(context.Context) error {
+	err := s.downloads.do(r, func(context.Context) error {
 		stream, err := s.streamOf(r)
 		if err != nil {
 			return err

@@ -20,6 +20,7 @@ import (
 	"felix/client/clienttest"
 	"felix/netio/admin"
 	"felix/replicate"
+	"felix/replicate/health"
 	"felix/replicate/rights"
 	"felix/wal/record"
 )
@@ -276,6 +277,40 @@ func TestRecordsKeepRightsAndQuotas(t *testing.T) {
 	if bytes.Contains(s.want(200, "GET /v1/audit", ""), []byte("secretsecret")) {
 		t.Error("the audit trail has a payload")
 	}
+}
+
+func TestRecordsShowInTheStatus(t *testing.T) {
+	t.Parallel()
+	s, path := newSite(t, secured(t)), " "+streams+"orders/records"
+	s.create("orders", 1, false)
+	s.want(200, "PUT "+tenant+"/quota", `{"delivered_bytes_per_sec":1}`)
+	await(t, func() string {
+		s.want(201, "POST"+path, `{"payload":"more than a second's worth"}`)
+		s.send("GET"+path, "").Body.Close()
+		got := decode[health.Status](t, s.want(200, "GET /v1/status?stream=orders", ""))
+		if len(got.Streams) == 0 || got.Streams[0].In == 0 || len(got.Brokers[0].Quotas) == 0 {
+			return fmt.Sprintf("streams %+v, quotas %+v", got.Streams, got.Brokers[0].Quotas)
+		}
+		return ""
+	})
+}
+
+func TestRefusedRequestsAreAProblem(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, secured(t))
+	shop := s.key("shop", "publisher")
+	await(t, func() string {
+		s.want(403, "GET "+streams+"orders/records", "", as(shop)...)
+		s.want(401, "GET /metrics", "", as("forged")...)
+		told := ""
+		for _, p := range s.Problems() {
+			told += fmt.Sprintln(p, p.Stake, p.Command)
+		}
+		if !strings.Contains(told, "subscribe stream:default/default/orders") || !strings.Contains(told, "GET /metrics") {
+			return "the problems are " + told
+		}
+		return ""
+	})
 }
 
 func TestLiveTail(t *testing.T) {

@@ -137,7 +137,8 @@ func formNumber(r *http.Request, name string, low, high int, n *int) error {
 
 // formTime reads a parameter into t, if it is given.
 func formTime(r *http.Request, name string, t *time.Time) error {
-	if text := r.FormValue(name); text != "" && (t.UnmarshalText([]byte(text)) != nil || t.Unix() < 0) {
+	text := r.FormValue(name)
+	if text != "" && (t.UnmarshalText([]byte(text)) != nil || t.Unix() < 0 || t.UTC().Year() > 9999) {
 		return fmt.Errorf("%s is %.40q; give a time such as 2026-01-31T12:00:00Z", name, text)
 	}
 	return nil

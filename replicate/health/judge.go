@@ -38,6 +38,9 @@ type Problem struct {
 	Keys       []Key   `json:"keys,omitempty"`
 }
 
+// String returns the code and what is wrong, on one line.
+func (p Problem) String() string { return string(p.Code) + ": " + p.Text }
+
 type problemID struct {
 	code    Code
 	subject string

@@ -2,6 +2,7 @@ package rights
 
 import (
 	"fmt"
+	"strings"
 
 	"felix/netio/wire"
 )
@@ -256,4 +257,16 @@ func (g *Grants) May(n Need, on Object) error {
 	}
 	return fmt.Errorf("%w: %s lacks %s on %s; %s can give it (felix access grant)",
 		ErrForbidden, g.Principal, what, on, giver)
+}
+
+// Words names a need as `felix access why` takes it: its first action, and the object without the key of a cache.
+func (n Need) Words(on Object) (action, object string) {
+	object = on.String()
+	if names := strings.SplitN(object, "/", 4); n.On == "cache" && len(names) == 4 {
+		object = strings.Join(names[:3], "/")
+	}
+	if n.On != "cluster" {
+		object = n.On + ":" + object
+	}
+	return (n.Do & -n.Do).String(), fmt.Sprintf("%.1024s", object) // a request may name anything
 }
