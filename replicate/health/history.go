@@ -34,7 +34,8 @@ const (
 
 	problemsKept = 30 * 24 * time.Hour
 	// maxOfCode bounds the open problems of one code that get a slot, so that one bad night does not push out a month.
-	maxOfCode = 20
+	// Nor does one tenant or one stream take all of them.
+	maxOfCode, maxOfTenant, maxOfStream = 20, 12, 4
 	// sameWithin is how soon after a restart a problem that was open has to be back, to count as the same.
 	sameWithin = 3 * time.Minute
 )
@@ -193,21 +194,28 @@ func (h *History) follow(s *Status) (changed []int) {
 	return changed
 }
 
-// others is the subject of a problem that stands for those beyond maxOfCode.
+// others is the subject of a problem that stands for those without a slot.
 const others = "*"
 
 func summarize(problems []Problem) (kept []Problem) {
-	counts := map[Code]int{}
+	type share struct {
+		Code
+		Name
+	}
+	taken, left := map[share]int{}, map[Code]int{}
 	for _, p := range problems {
-		if counts[p.Code]++; counts[p.Code] <= maxOfCode {
+		all, tenant, stream := share{Code: p.Code}, share{p.Code, Name{Tenant: p.Tenant}}, share{p.Code, p.Name}
+		if taken[all] < maxOfCode && (tenant == all || taken[tenant] < maxOfTenant) &&
+			(stream == tenant || taken[stream] < maxOfStream) {
+			taken[all], taken[tenant], taken[stream] = taken[all]+1, taken[tenant]+1, taken[stream]+1
 			kept = append(kept, p)
-		} else if counts[p.Code] == maxOfCode+1 {
+		} else if left[p.Code]++; left[p.Code] == 1 {
 			kept = append(kept, Problem{Code: p.Code, Severity: p.Severity, Subject: others, Since: p.Since})
 		}
 	}
 	for i, p := range kept {
 		if p.Subject == others {
-			kept[i].Text = fmt.Sprintf("%s more of the kind %s", number(counts[p.Code]-maxOfCode), p.Code)
+			kept[i].Text = fmt.Sprintf("%s more of the kind %s", number(left[p.Code]), p.Code)
 			kept[i].Command = "felix explain " + string(p.Code)
 		}
 	}

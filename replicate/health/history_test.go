@@ -94,3 +94,15 @@ func TestSeconds(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+func TestOneTenantLeavesSlotsToOthers(t *testing.T) {
+	var problems []Problem
+	for i := range 1000 {
+		problems = append(problems, Problem{Code: SubBehind, Name: Name{"loud", "n", fmt.Sprint(i / 100)}})
+	}
+	kept := summarize(append(problems, Problem{Code: SubBehind, Name: orders}))
+	if len(kept) != maxOfTenant+2 || kept[len(kept)-1].Name != orders ||
+		kept[maxOfStream].Text != "988 more of the kind sub-behind" {
+		t.Errorf("%+v", kept)
+	}
+}
