@@ -26,6 +26,7 @@ type monitor struct {
 	b       *Broker
 	history *health.History
 	file    *os.File // of history; nil when it cannot be had
+	noFile  error    // why
 
 	traffic atomic.Pointer[traffic]
 	own     atomic.Pointer[health.Report]
@@ -137,7 +138,7 @@ func (m *monitor) History() *health.History { return m.history }
 func (m *monitor) openHistory() {
 	var content []byte
 	file, err := os.OpenFile(m.b.dir.meta("history"), os.O_RDWR|os.O_CREATE, 0o600)
-	if m.file = file; err == nil {
+	if m.file, m.noFile = file, err; err == nil {
 		content, _ = io.ReadAll(io.LimitReader(file, health.HistoryBytes)) // what cannot be read is a gap
 		_ = unix.Fallocate(int(file.Fd()), 0, 0, health.HistoryBytes)      // else it grows as it is written
 	}
@@ -151,7 +152,7 @@ func (m *monitor) record(judged <-chan *health.Status) {
 		if err := m.history.Record(s); err != nil {
 			warn.Do(func() {
 				m.b.log.Warn("the history cannot be written, and will have gaps after a restart",
-					"file", m.b.dir.meta("history"), "error", err)
+					"file", m.b.dir.meta("history"), "error", cmp.Or(m.noFile, err))
 			})
 		}
 	}

@@ -26,6 +26,7 @@ type machineGauge struct {
 	counters map[string]*trend
 
 	pauses, slowest peak
+	stolen          float64 // share of the CPUs, a moving average over a minute
 	firstSyncs      []health.Seconds
 	usualSync       health.Seconds
 	lastSync        health.Disk // of the last measurement that had syncs
@@ -205,7 +206,9 @@ func (g *machineGauge) cpu() health.CPU {
 	for i := 1; i <= steal; i++ {
 		all += stat.number(i)
 	}
-	cpu.Stolen = g.rate("stolen", stat.number(steal)) / max(g.rate("ticks", all), 1)
+	stolen := g.rate("stolen", stat.number(steal)) / max(g.rate("ticks", all), 1)
+	g.stolen += (stolen - g.stolen) * health.Interval.Minutes()
+	cpu.Stolen = g.stolen
 
 	own, _ := os.ReadFile("/proc/self/cgroup") // missing in some sandboxes
 	for _, dir := range machine.CgroupDirs("/sys/fs/cgroup", string(own), "cpu") {

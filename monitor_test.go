@@ -12,7 +12,9 @@ import (
 
 	"felix/client"
 	"felix/core"
+	"felix/replicate"
 	"felix/replicate/health"
+	"felix/wal"
 )
 
 // perf/night makes every fault. These are the ones that it cannot make, and one that needs no root.
@@ -94,6 +96,19 @@ func TestStrangerChoosesNoWordsOfAProblem(t *testing.T) {
 	if p := awaitProblem(t, b, health.ClientRefused, true); p.Tenant != "" ||
 		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was refused") {
 		t.Errorf("%q, of tenant %q", p.Text, p.Tenant)
+	}
+}
+
+func TestLossIsForecastByTheNearerRetention(t *testing.T) {
+	for kept, want := range map[wal.Retention]health.Seconds{
+		{}: 0, {MaxBytes: 100_000}: 90, {MaxAge: time.Hour}: 3580, {MaxAge: time.Minute, MaxBytes: 100_000}: 40,
+	} {
+		reading := replicate.Reading{Holds: wal.Contents{Records: 500, Bytes: 50_000}, Retention: kept}
+		stands := health.Subscriber{LagRecords: 100, Behind: 20, Arrives: 10}
+		s := sighting{stands, new(cursor), &measuredShard{reading: &reading}}
+		if s.forecastLoss(1); s.LosesIn != want || (s.NeedsBytes > 0) != (want == 90) {
+			t.Errorf("%+v: loses in %v, and needs %d bytes", kept, s.LosesIn, s.NeedsBytes)
+		}
 	}
 }
 

@@ -17,7 +17,7 @@
 // # Invariants
 //
 //  1. A problem begins when its condition has held for Kind.Hold, and ends when a weaker condition has failed for
-//     Kind.Clear. Both are counted on the monotonic clock.
+//     Kind.Clear. Both are counted on the monotonic clock. That of a subscriber lasts while a lane has no leader.
 //  2. A cause stands above its effects.
 //  3. Record keys are only in fields named Keys, never in a sentence. For removes them, and the history has none.
 //  4. Sentences and names hold no control characters, and commands are quoted for a shell.
@@ -25,7 +25,7 @@
 // # Limits
 //
 // The history is one file of 4 MiB: 25 h of figures, and the newest 2,900 problems of 30 days. Of more than 20 open
-// problems of one code it keeps the count. A Status has every problem.
+// problems of one code, 12 of a tenant or 4 of a stream, it keeps the count. A Status has every problem.
 //
 // # Decisions
 //

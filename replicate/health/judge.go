@@ -48,6 +48,9 @@ type problemID struct {
 
 func (p *Problem) id() problemID { return problemID{p.Code, p.Subject} }
 
+// jitter is by how much a judgement may be early and still count, so that no problem waits an Interval more by chance.
+const jitter = Interval / 4
+
 // A Judge finds the problems of one status after the other. The zero value is ready.
 type Judge struct {
 	cases map[problemID]*trial
@@ -72,9 +75,13 @@ func (j *Judge) Judge(s *Status, now time.Duration) (begun, ended []Problem) {
 		begun = append(begun, c.begun...)
 	}
 	s.Problems = []Problem{}
+	blind := slices.ContainsFunc(s.Lanes, func(l Lane) bool { return l.Leader == "" })
 	for id, t := range j.cases {
+		if blind && t.open && t.Subscriber != "" {
+			t.last = now // perhaps nobody measures it, which is no cure
+		}
 		switch {
-		case t.last < now && (!t.open || now-t.last >= KindOf(t.Code).Clear):
+		case t.last < now && (!t.open || now-t.last+jitter >= KindOf(t.Code).Clear):
 			delete(j.cases, id)
 			if t.Until = s.Time; t.open {
 				ended = append(ended, t.Problem)
@@ -148,7 +155,7 @@ func (c *scan) raise(p Problem) {
 	}
 	worse := p.Severity == ActNow && t.Severity != ActNow && (t.open || c.kind.Severity == Soon)
 	p.Since, t.last = t.Since, c.now
-	if t.Problem = p; worse || !t.open && c.now-t.first >= c.kind.Hold {
+	if t.Problem = p; worse || !t.open && c.now-t.first+jitter >= c.kind.Hold {
 		t.open, c.begun = true, append(c.begun, p)
 	}
 }

@@ -254,3 +254,20 @@ func TestWhoSeesWhat(t *testing.T) {
 		t.Errorf("a stranger sees %s, or the status was changed", got)
 	}
 }
+
+func TestAbridgeCountsWhatItLeavesOut(t *testing.T) {
+	one, other := Fault{Code: DiskDamaged, Text: "one"}, Fault{Code: IssuerDown, Text: "other"}
+	got := Abridge([]Fault{one, one, other, one, {Code: DiskDamaged, Grave: true}}, 1)
+	want := []Fault{one, {Code: DiskDamaged, Text: "3 more, which the log has", Grave: true}, other}
+	if !slices.Equal(got, want) {
+		t.Errorf("%+v", got)
+	}
+}
+
+func TestLosingTheLeaderCuresNoSubscriber(t *testing.T) {
+	var c court
+	c.sit(0, func(s *Status) { s.Subscribers[0].Behind = hour })
+	if c.sit(time.Minute, func(s *Status) { s.Subscribers, s.Lanes[0].Leader = nil, "" }); c.ended != 0 {
+		t.Error("the problem has ended")
+	}
+}

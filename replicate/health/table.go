@@ -79,19 +79,20 @@ func (k *Kind) Page() string {
 		"\n- Cure: " + k.Cure + "\n\n" + k.Help + "\n"
 }
 
-// settle is the Clear of conditions that can fail for one measurement by chance.
+// settle is the Hold and the Clear of conditions that can change for one measurement by chance.
 const settle = 2 * Interval
 
 // Kinds is the table of problems, causes above their effects. It is not to be changed.
 var Kinds = []Kind{{
 	Code: CPUStarved, Title: "A broker is kept from its CPUs", Severity: Soon, find: eachBroker(cpuStarved),
-	Begins: "more than 5 % of its time is stolen or throttled, for 6 s", Ends: "below 2 %",
-	Hold: 6 * time.Second, Clear: settle, Cure: "raise the limit of its cgroup, or move it to another machine",
+	Begins: "more than 5 % of its time is stolen or throttled, for 4 s", Ends: "below 2 %",
+	Hold: settle, Clear: settle, Cure: "raise the limit of its cgroup, or move it to another machine",
 	Help: `A cgroup with a CPU limit stops all threads for the rest of each 100 ms once
 its quota is used. Every ack of that moment waits. Give felix a request and
 no limit in Kubernetes, and no CPUQuota in systemd.
 
-Stolen time goes to other guests of the same host. Only another machine helps.`,
+Stolen time goes to other guests of the same host. It comes in bursts, so the
+average of about a minute counts. Only another machine helps.`,
 }, {
 	Code: CoreStalled, Title: "A core has work and does none of it", Severity: ActNow, find: eachBroker(coreStalled),
 	Begins: "a core, or the writer of a subscription, stands still for 4 s", Ends: "it moves",
@@ -215,7 +216,7 @@ takes TCP. Only a client can find this out, so run "felix doctor" on its machine
 and again after the change. The rule may be in a cloud's security group, too.`,
 }, {
 	Code: UDPDrops, Title: "The kernel drops datagrams", Severity: Soon, find: eachBroker(udpDrops),
-	Begins: "more than 0.1 % are dropped, for 6 s", Ends: "below 0.02 %", Hold: 6 * time.Second, Clear: settle,
+	Begins: "more than 0.1 % are dropped, for 4 s", Ends: "below 0.02 %", Hold: settle, Clear: settle,
 	Causes: []Code{CPUStarved}, Cure: "`sysctl -w net.core.rmem_max=BYTES`",
 	Help: `QUIC sends them again, so nothing is lost, but it slows down. Mostly the socket's
 buffer is too small for a burst. The broker asks for a larger one again by itself.
@@ -228,21 +229,21 @@ buffer is too small for a burst. The broker asks for a larger one again by itsel
 ever rises points to a program that does not close its clients.`,
 }, {
 	Code: ShardHot, Title: "One shard takes most of a stream's records", Severity: Soon, find: shardHot,
-	Begins: "5 times its stream's median with its core above 70 %, for 6 s", Ends: "below 3 times, or 50 %",
-	Hold: 6 * time.Second, Clear: settle, Cure: "publish with other keys, or `felix cluster move`",
+	Begins: "5 times its stream's median with its core above 70 %, for 4 s", Ends: "below 3 times, or 50 %",
+	Hold: settle, Clear: settle, Cure: "publish with other keys, or `felix cluster move`",
 	Help: `All records of a key go to one shard, and a shard lives on one core. Who may
 read the stream is shown the heaviest keys. Choose keys with more values. Records
 without a key go to shard 0.`,
 }, {
 	Code: CoreHot, Title: "One core does most of the work", Severity: Soon, find: eachBroker(coreHot),
-	Begins: "one core above 90 % and the others below 50 %, for 6 s", Ends: "below 75 %, or another above 65 %",
-	Hold: 6 * time.Second, Clear: settle, Causes: []Code{ShardHot}, Cure: "`felix cluster move LANE NODE`",
+	Begins: "one core above 90 % and the others below 50 %, for 4 s", Ends: "below 75 %, or another above 65 %",
+	Hold: settle, Clear: settle, Causes: []Code{ShardHot}, Cure: "`felix cluster move LANE NODE`",
 	Help: `Everything on that core waits while the others idle. If it leads several busy
 lanes, move one to another broker. If one lane is all of its load, a move only
 moves the problem: spread the records over more shards.`,
 }, {
 	Code: MemoryFull, Title: "Publishes wait for memory", Severity: ActNow, find: eachBroker(memoryFull),
-	Begins: "publishes wait for their budget, for 6 s", Ends: "none waits", Hold: 6 * time.Second, Clear: settle,
+	Begins: "publishes wait for their budget, for 4 s", Ends: "none waits", Hold: settle, Clear: settle,
 	Causes: []Code{CoreStalled, DiskSlow, NoMajority}, Cure: "raise publish_inflight_bytes",
 	Help: `Publishes hold memory until they are answered. When the budget is used, the broker
 stops reading, and all publishers wait. Nothing is lost. More memory helps with
