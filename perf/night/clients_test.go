@@ -18,23 +18,95 @@ import (
 
 // This file is the faults that clients bring.
 
-// hotShard sends everything with one key to a stream that has many subscribers, so that fanning out fills a core.
+// fanOut starts brokers whose cores can be filled by the subscribers of one stream, clicks of acme.
+func (s *site) fanOut(shards int) {
+	for _, n := range s.nodes {
+		n.settings["event_batch_max_events"], n.settings["max_requests_per_conn_per_sec"] = "1", "0"
+		n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB" // for short passes
+	}
+	s.startAll()
+	s.nodes[0].run(fmt.Sprint("felix stream create clicks --memory --max-behind 1h --tenant acme --shards ", shards))
+}
+
+var acme = client.WithTenant("acme")
+
+// crowd subscribes 6,000 times to clicks.
+func (n *node) crowd(opts ...client.SubscribeOption) {
+	for range 12 {
+		readers := n.dial("readers", acme, client.WithTransport(client.QUIC))
+		for range 500 {
+			_, err := readers.Subscribe(n.Context(), "clicks", append(opts, client.QueueCapacity(1))...)
+			n.must(err)
+		}
+	}
+}
+
+// holdBackCrowd keeps sending from taking the CPUs that the core needs.
+func (n *node) holdBackCrowd() {
+	n.await("records come", 0, func() bool { return n.status("/v1/status").Figures["in_bytes"] > 100_000 })
+	n.obey("felix tenant quota acme --deliver-bytes 100KiB")
+	n.allowed[health.QuotaReached] = "acme"
+}
+
+// hotCore has one core lead two busy lanes, while other brokers idle.
+func hotCore(t *testing.T) {
+	a, _, _ := three(t)
+	a.fanOut(6)
+	defer a.load()()
+	var busy []uint32
+	a.await("fx-1 leads all shards", 0, func() bool {
+		busy = nil
+		for _, s := range a.status("/v1/status?stream=clicks").Streams {
+			for i, shard := range s.Shards {
+				if shard.Broker != a.name {
+					a.run(fmt.Sprintf("felix cluster move %d fx-1", shard.Lane))
+					return false
+				} else if shard.Core == 0 {
+					busy = append(busy, uint32(i))
+				}
+			}
+		}
+		return len(busy) >= 2
+	})
+	p, err := a.dial("web", acme).Publisher("clicks", client.NoAck())
+	a.must(err)
+	a.crowd(client.Shard(busy[0]))
+	a.crowd(client.Shard(busy[1]))
+	var rate atomic.Int64 // of each shard
+	rate.Store(100)
+	record, last, due := make([]byte, 32<<10), time.Now(), 0.0
+	defer a.every(5*time.Millisecond, func(ctx context.Context) {
+		due, last = due+min(time.Since(last).Seconds(), 0.05)*float64(rate.Load()), time.Now()
+		for ; due > 0; due-- {
+			p.PublishAsync(ctx, record, nil, client.ToShard(busy[0]))
+			p.PublishAsync(ctx, record, nil, client.ToShard(busy[1]))
+		}
+	})()
+	a.holdBackCrowd()
+	a.allowed[health.ShardHot] = "clicks"
+	// Just enough to fill the core, so that half of it fills none.
+	steady := a.every(2*health.Interval, func(context.Context) {
+		s := a.status("/v1/status")
+		if load := s.Brokers[0].Cores[0]; load < 0.92 {
+			rate.Store(int64(float64(rate.Load()) / max(load, 0.5)))
+		}
+	})
+	a.await("the core is full", patience, func() bool { return a.status("/v1/status").Figures["busiest_core"] > 0.92 })
+	a.mark()
+	hot := a.expect(health.CoreHot, "fx-1", 0)
+	if steady(); !strings.Contains(hot.Command, "cluster move") {
+		t.Fatal(hot.Command)
+	}
+	a.obey(hot.Command)
+	a.gone(health.CoreHot, 0)
+}
+
+// hotShard sends everything with one key.
 func hotShard(t *testing.T) {
 	n := alone(t)
-	n.settings["event_batch_max_events"], n.settings["max_requests_per_conn_per_sec"] = "1", "0"
-	n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB" // for short passes
-	n.start()
+	n.fanOut(8)
 	defer n.load()()
-	n.run("felix stream create clicks --memory --shards 8 --max-behind 1h --tenant acme")
-	acme := client.WithTenant("acme")
-	var readers *client.Client
-	for i := range 6000 {
-		if i%500 == 0 {
-			readers = n.dial("readers", acme, client.WithTransport(client.QUIC))
-		}
-		_, err := readers.Subscribe(t.Context(), "clicks", client.QueueCapacity(1))
-		n.must(err)
-	}
+	n.crowd()
 	var keys, sent atomic.Int64
 	keys.Store(1)
 	p, err := n.dial("web", acme).Publisher("clicks", client.NoAck())
@@ -44,9 +116,7 @@ func hotShard(t *testing.T) {
 		key := client.Key(fmt.Sprint("guest", sent.Add(1)%keys.Load()))
 		p.PublishAsync(ctx, record, nil, key)
 	})()
-	n.await("records come", 0, func() bool { return n.status("/v1/status").Figures["in_bytes"] > 100_000 })
-	n.obey("felix tenant quota acme --deliver-bytes 100KiB") // or sending takes the CPUs that the core needs
-	n.allowed[health.QuotaReached] = "acme"
+	n.holdBackCrowd()
 	hot := n.expect(health.ShardHot, "clicks", 0)
 	n.obey(n.expect(health.CoreHot, "fx-1", 0).Command)
 	n.above(health.ShardHot, health.CoreHot)

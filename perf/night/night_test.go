@@ -31,7 +31,8 @@ func TestNight(t *testing.T) {
 	if !*night {
 		t.Skip("it takes minutes and needs root; -night runs it")
 	}
-	t.Run("hotShard", hotShard)               // alone: it needs the CPUs
+	t.Run("hotShard", hotShard) // these two need the CPUs
+	t.Run("hotCore", hotCore)
 	for _, story := range []func(*testing.T){ // the longest first
 		brokersGone, slowSubscriber, refusedClient, slowDisk, fillingDisk, damagedCopy, flappingLeader, stuckGroup, lostDisk,
 		fullDisk, damagedDisk, wrongClock, oldCertificate, fullMemory, throttledCPU, droppedDatagrams, blockedDatagrams,

@@ -208,11 +208,14 @@ func (n *node) invite() string {
 
 // startAll starts the first broker, and lets the others join.
 func (s *site) startAll() {
-	s.nodes[0].start()
+	if s.nodes[0].start(); len(s.nodes) == 1 {
+		return
+	}
 	for _, n := range s.nodes[1:] {
 		n.start("--join", n.invite())
 	}
 	s.rest()
+	s.await("all are measured", 0, func() bool { return len(s.nodes[0].status("/v1/status").Brokers) == len(s.nodes) })
 }
 
 func (s *site) rest() {
