@@ -110,7 +110,8 @@ func (e *Examiner) disk() []Check {
 		return []Check{Check{Name: "disk", Value: err.Error()}.Judge(false, "Look whether the disk is mounted.")}
 	}
 	size := func(blocks uint64) string { return humanize.IBytes(blocks * uint64(space.Bsize)) }
-	free := Check{Name: "free", Value: size(space.Bavail) + " of " + size(space.Blocks), Limit: "at least 10 %"}
+	usable := space.Blocks - space.Bfree + space.Bavail // without what is reserved, as df and the problems count
+	free := Check{Name: "free", Value: size(space.Bavail) + " of " + size(usable), Limit: "at least 10 %"}
 	m := e.mountOf(dir)
 	system := Check{Name: "file system", Value: strings.TrimSpace(m.kind + " " + m.point), Limit: "ext4 or xfs"}
 	remedy := "Put " + dir + " on ext4 or xfs, which overwrite the log's files in place."
@@ -119,7 +120,7 @@ func (e *Examiner) disk() []Check {
 	}
 	return []Check{
 		e.drive(m.device), system.Judge(m.kind == "ext4" || m.kind == "xfs", remedy), m.check(),
-		free.Judge(space.Bavail >= space.Blocks/10, "Make the disk larger, or give streams a retention."), e.sync(),
+		free.Judge(space.Bavail >= usable/10, "Make the disk larger, or give streams a retention."), e.sync(),
 	}
 }
 
@@ -261,7 +262,8 @@ func (e *Examiner) openFiles() Check {
 	if _, err := fmt.Sscan(limits, &most); err == nil {
 		c.Value = humanize.Comma(most) + " allowed"
 	}
-	return c.Judge(most >= 65535, "Clients and segments take one each. In the unit: LimitNOFILE=1048576")
+	return c.Judge(most >= 65535,
+		"Clients and segments take one each. In a shell: ulimit -n 1048576. In the unit: LimitNOFILE=1048576")
 }
 
 func (e *Examiner) governor() Check {

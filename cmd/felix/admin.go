@@ -93,7 +93,7 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 		return &problem{
 			exitUsage, "this command needs the admin listener of a broker",
 			"--admin is not given, FELIX_ADMIN is not set, and no development broker of this user tells of one",
-			"the same command with `--admin HOST:PORT`; felixd prints HOST:PORT when it starts",
+			"`felixd` if no broker runs; else add `--admin HOST:PORT`; felixd prints HOST:PORT when it starts",
 		}
 	case strings.Contains(address, "://"):
 		c.base = address

@@ -272,7 +272,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"on slow", onSlowFlag(s.OnSlow)},
 			{"routing", routing(s)},
 			{"retention", retentionText(s)},
-			{"max behind", cmp.Or(health.Seconds(s.MaxBehindSeconds), health.DefaultMaxBehind).String()},
+			{"max behind", maxBehind(s).String()},
 			{"kind", s.Kind},
 			{"consistency", s.Consistency},
 			{"delivery", s.Delivery},
@@ -336,8 +336,9 @@ func (a *app) streamSetCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streams(name), body, &changed); err != nil {
 			return explainRefusal(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
-		return a.print(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, retention: %s)\n",
-			changed.Stream, c.at, count(int(changed.Shards), "shard"), storageText(changed), onSlowFlag(changed.OnSlow), retentionText(changed))
+		return a.print(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max behind: %v, retention: %s)\n",
+			changed.Stream, c.at, count(int(changed.Shards), "shard"), storageText(changed), onSlowFlag(changed.OnSlow),
+			maxBehind(changed), retentionText(changed))
 	})
 	cmd.Long = "Set changes a stream. --fsync holds for records from now on, --on-slow for subscriptions from now on, and retention at once: records\n" +
 		"beyond it are deleted."
@@ -557,4 +558,8 @@ func retentionText(s stream) string {
 		parts = append(parts, "until finished by "+strings.Join(groups, " and "))
 	}
 	return strings.Join(parts, ", ")
+}
+
+func maxBehind(s stream) health.Seconds {
+	return cmp.Or(health.Seconds(s.MaxBehindSeconds), health.DefaultMaxBehind)
 }

@@ -113,9 +113,15 @@ var trafficColumns = []column{
 	{"STORED", 9, standard, nil}, {"BYTES IN", 12, wide, nil},
 }
 
-func trafficCells(t health.Traffic, more ...string) []string {
+// trafficCells has no sizes where one of the shards has no leader to tell them.
+func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...string) []string {
+	behind, stored := duration(t.Behind), size(t.StoredBytes)
+	unled := func(s health.Shard) bool { return s.Broker == "" }
+	if m.status.Figures["leaderless"] > 0 && slices.ContainsFunc(shards, unled) {
+		behind, stored = "?", "?"
+	}
 	return append([]string{
-		number(t.In), number(t.Out), duration(t.AckP99), duration(t.Behind), size(t.StoredBytes), size(t.InBytes) + "/s",
+		number(t.In), number(t.Out), duration(t.AckP99), behind, stored, size(t.InBytes) + "/s",
 	}, more...)
 }
 
@@ -151,7 +157,8 @@ func (m *model) streamRows() (rows []row) {
 			return bars(rates, scaleOf(rates), width, func(i int) style { return hot[i] })
 		}
 		rows = append(rows, row{
-			name: s.Name.String(), cells: trafficCells(s.Traffic, kept, number(len(s.Shards)), s.Furthest), tail: byShard,
+			name: s.Name.String(), tail: byShard,
+			cells: m.trafficCells(s.Traffic, s.Shards, kept, number(len(s.Shards)), s.Furthest),
 			about: func(p *health.Problem) bool { return p.Name == s.Name },
 		})
 	}
@@ -170,7 +177,7 @@ func (m *model) shardRows() (rows []row) {
 	}
 	for i, s := range m.status.Streams[at].Shards {
 		rows = append(rows, row{
-			name: fmt.Sprint(i), cells: trafficCells(s.Traffic, fmt.Sprint(s.Lane), fmt.Sprint(s.Core)),
+			name: fmt.Sprint(i), cells: m.trafficCells(s.Traffic, []health.Shard{s}, fmt.Sprint(s.Lane), fmt.Sprint(s.Core)),
 			tail:  func(int) string { return health.Plain(s.Broker + " " + keysText(s.Keys)) },
 			about: func(p *health.Problem) bool { return ofShard(p, m.stream, i) },
 		})

@@ -95,10 +95,14 @@ export function streamTable(status, target, page) {
       const severity = tone(status, lagging, scope(s))
       return [severity && s.furthest && [name(s.furthest, 'clip medium'), ' '], measured(s.behind_seconds, severity)]
     }, 'behind'],
-    ['Stored', 'medium', s => amount(size(s.stored_bytes)), 'stored'],
+    ['Stored', 'medium', s => amount(stored(status, s)), 'stored'],
     ['Kept', 'medium', kept],
   ], status.streams, streamName, page)
 }
+
+// Nobody tells the size of a shard without a leader.
+export const stored = (status, s) =>
+  status.figures?.leaderless && (s.shards ?? [s]).some(shard => !shard.broker) ? '?' : size(s.stored_bytes)
 
 export const shardTable = (status, stream) => table('shards', [
   ['Shard', 'left', (_, shard) => link('messages', {stream: streamName(stream), shard}, shard)],
@@ -108,7 +112,7 @@ export const shardTable = (status, stream) => table('shards', [
   ['Out/s', 'medium', s => number(s.out)],
   ['Ack p99', 'medium', s => measured(s.ack_p99_seconds)],
   ['Behind', '', (s, shard) => measured(s.behind_seconds, tone(status, lagging, {...scope(stream), shard}))],
-  ['Stored', 'medium', s => amount(size(s.stored_bytes))],
+  ['Stored', 'medium', s => amount(stored(status, s))],
 ], stream.shards, (_, shard) => shard)
 
 export function subscriberTable(status, page) {

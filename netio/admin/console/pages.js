@@ -1,7 +1,7 @@
 // The pages that show a status. app.js says what a kind of page has.
 
 import {ask, query} from './api.js'
-import {brokerTable, kept, plots, shardTable, streamTable, subscriberTable} from './figures.js'
+import {brokerTable, kept, plots, shardTable, stored, streamTable, subscriberTable} from './figures.js'
 import {problemGroups, problemList, summary} from './problems.js'
 import {
   choice, count, duration, empty, facts, field, form, fromField, h, heading, href, iso, link, name, number, pager,
@@ -72,7 +72,7 @@ export const stream = {
       h('h1', stream), problemGroups(page, status.problems.filter(p => streamName(p) === stream)),
       facts([
         ['Published', `${number(s.in)} records/s, ${size(s.in_bytes)}/s`], ['Delivered', `${number(s.out)} records/s`],
-        ['Stored', size(s.stored_bytes)], ['Kept', kept(s)],
+        ['Stored', stored(status, s)], ['Kept', kept(s)],
       ]),
       h('p.row', link('messages', {stream}, 'Messages'), link('messages', {stream, live: 1}, 'Live tail')),
       heading('h2', 'Subscribers', number(status.subscriber_count)), subscriberTable(status),
