@@ -210,7 +210,7 @@ func TestTopResized(t *testing.T) {
 }
 
 func TestTopBytesASecond(t *testing.T) {
-	const rounds = 10
+	const rounds, most = 12, 1000
 	busy := func(round int) *health.Status { // more streams than fit, whose order changes, too
 		s := badNight(round)
 		for i := range 8 {
@@ -221,7 +221,7 @@ func TestTopBytesASecond(t *testing.T) {
 		}
 		return s
 	}
-	for size, most := range map[[2]int]float64{{80, 24}: 1000, {200, 60}: 2500} {
+	for _, size := range [][2]int{{80, 24}, {200, 60}} {
 		s := newStage(t, busy(0))
 		term := openTerminal(t, size[0], size[1], s.environ, "top")
 		term.press("", lastLine)

@@ -20,6 +20,7 @@
 // # Decisions
 //
 //   - The broker finds, sorts and pages. Two screens of rows cross the network, also of 10,000 streams.
+//   - Problems and the main figures are new every 2 s. A table of 25 to 48 rows is new every 4 s, and so on.
 //   - Times are UTC, as in the sentences of problems.
 //   - Colours are the terminal's own red and yellow, so they suit its background and it is not asked for that.
 //

@@ -18,8 +18,11 @@ const (
 	// unfocusedInterval is the time between two requests while another window has the focus.
 	unfocusedInterval = 10 * time.Second
 	// resizeDelay is how long a size has to last to be drawn. Dragging a corner sends dozens, each a whole screen.
-	resizeDelay  = 100 * time.Millisecond
-	maxFindBytes = 256
+	resizeDelay = 100 * time.Millisecond
+	// rowsPerAnswer is how many rows one answer pays for. A longer table stands for several answers, which keeps a busy
+	// screen of 200x60 below 1 KB/s (TestTopBytesASecond).
+	rowsPerAnswer = 24
+	maxFindBytes  = 256
 )
 
 // Mode 8 of ECMA-48. While it is on, a terminal that knows it reverses the figures that follow a right-to-left name.
@@ -84,6 +87,7 @@ type model struct {
 	history  *health.Span
 	answered Request // by these two
 	failure  string  // of the last request
+	stood    int     // answers since the one that the streams and subscribers of status are from
 
 	ctx    context.Context
 	asked  Request
@@ -246,10 +250,28 @@ func (m *model) onAnswer(a answer) {
 		m.failure = a.err.Error()
 		return
 	}
+	if m.stood++; m.rowsStand(a.status) {
+		mixed := *a.status
+		mixed.Streams, mixed.Subscribers, a.status = m.status.Streams, m.status.Subscribers, &mixed
+	} else {
+		m.stood = 0
+	}
 	m.status, m.history, m.answered, m.failure = a.status, a.history, m.asked, ""
 	if !m.status.Past {
 		m.At = time.Time{}
 	}
+}
+
+// rowsStand reports whether the table on the screen is kept although next has newer figures. Whatever else is new about
+// it, a problem above all, is drawn at once.
+func (m *model) rowsStand(next *health.Status) bool {
+	s, rows := m.status, m.length()
+	if m.page == overviewPage {
+		rows = s.StreamCount
+	}
+	return m.stood*rowsPerAnswer < min(rows, m.visible()) && m.asked == m.answered && m.failure == "" &&
+		next.Time.Sub(s.Time) < unfocusedInterval/2 && len(next.Problems) == len(s.Problems) &&
+		next.StreamCount == s.StreamCount && next.SubscriberCount == s.SubscriberCount
 }
 
 var timeKeys = map[string]time.Duration{

@@ -149,6 +149,23 @@ func TestPace(t *testing.T) {
 	})
 }
 
+func TestLongTableStands(t *testing.T) {
+	for height, want := range map[int]string{24: "123456", 60: "003356"} {
+		m, shown := modelOf(t, hostile(100), 200, height), ""
+		for round := 1; round <= 6; round++ {
+			s := hostile(100).Select(m.asked.Query)
+			if s.Streams[0].In = float64(round); round >= 5 {
+				s.Problems = s.Problems[round:]
+			}
+			m.onAnswer(answer{status: s, history: new(health.Span)})
+			shown += fmt.Sprint(m.status.Streams[0].In)
+		}
+		if shown != want {
+			t.Errorf("%d lines show the rounds %s, want %s", height, shown, want)
+		}
+	}
+}
+
 func TestOneHotShardOfManyStaysInSight(t *testing.T) {
 	rates := make([]float64, 1024)
 	rates[700] = 1
