@@ -121,7 +121,7 @@ func presented(r *http.Request) identity.Presented {
 
 // admit makes the owner of a session the caller of a request.
 func (s *Server) admit(r *http.Request, who *caller, session *identity.Session) (err error) {
-	s.places.know(placeOf(r))
+	s.places.know(placeOf(r), session.Tenant)
 	who.Identity, who.expires, who.encoded = session.Identity, session.Expires, session.Caller()
 	who.Stands = session.Check
 	who.grants, _, err = session.Grants()

@@ -199,6 +199,27 @@ func TestNobodySilencesTheListener(t *testing.T) {
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 }
 
+// A probe that finds no place has the broker restarted.
+func TestNoKeySilencesTheListener(t *testing.T) {
+	f := newFixture(t)
+	key := f.key("mallory")
+	f.open.Store(false)
+	for range maxConnections {
+		c, err := net.Dial("tcp", f.server.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		io.WriteString(c, "GET /v1/whoami HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer "+key+
+			"\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n")
+		if _, err := c.Read(make([]byte, 1)); err != nil { // it is known, and its body is waited for
+			t.Fatal(err)
+		}
+	}
+	f.client.Transport = &http.Transport{DisableKeepAlives: true}
+	f.want("GET", "/live", "", 200, `{"live":true}`)
+}
+
 // TestSessionsEnd lets console sessions end with their key, by idleness, and by number.
 func TestSessionsEnd(t *testing.T) {
 	f := newFixture(t)

@@ -16,7 +16,8 @@ import (
 )
 
 // places are the connections of the listener. When all are taken, the oldest goes that has shown no valid token, or
-// else the oldest that is idle: nobody can silence the listener by holding connections.
+// else the oldest that is idle. Tokens keep at most maxKnown places, so nobody can silence the listener by holding
+// connections.
 type places struct {
 	mu  sync.Mutex
 	all map[net.Conn]*place
@@ -25,11 +26,18 @@ type places struct {
 
 // A place is one connection. Its fields are guarded by places.mu, but for local, which does not change.
 type place struct {
-	born  uint64
-	state http.ConnState
-	known bool // somebody was identified on it
-	local bool // it came by the socket, from its owner or root
+	born   uint64
+	state  http.ConnState
+	known  bool   // somebody was identified on it
+	tenant string // of that one
+	local  bool   // it came by the socket, from its owner or root
 }
+
+// Bounds on the places that tokens keep. A connection beyond them is served, and goes as early as that of a stranger.
+const (
+	maxKnown         = maxConnections * 3 / 4
+	maxKnownOfTenant = maxKnown / 2
+)
 
 type placeKey struct{}
 
@@ -46,7 +54,7 @@ func (p *places) take(ctx context.Context, c net.Conn) context.Context {
 		mine.known = true
 	}
 	if len(p.all) >= maxConnections {
-		leaver := c // when everybody is at work
+		leaver := c // when the socket has all the other places
 		var worst *place
 		for other, its := range p.all {
 			if (!its.known || its.state == http.StateIdle) &&
@@ -74,10 +82,20 @@ func (p *places) note(c net.Conn, state http.ConnState) {
 }
 
 // know keeps the place of a connection whose client has said who it is.
-func (p *places) know(its *place) {
+func (p *places) know(its *place, tenant string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	its.known = true
+	all, ofTenant := 0, 0
+	for _, other := range p.all {
+		if other.known {
+			if all++; other.tenant == tenant {
+				ofTenant++
+			}
+		}
+	}
+	if !its.known && all < maxKnown && ofTenant < maxKnownOfTenant {
+		its.known, its.tenant = true, tenant
+	}
 }
 
 // endSilent ends connections that have not begun a request: Shutdown would wait 5 s for one (Go 1.26).

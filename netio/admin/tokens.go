@@ -144,7 +144,7 @@ func (s *Server) verify(r *http.Request, token string) (*identity.Credential, er
 	if err != nil {
 		return nil, err
 	}
-	s.places.know(placeOf(r))
+	s.places.know(placeOf(r), session.Tenant)
 	defer s.config.Sessions.Close(session)
 	return &session.Credential, nil
 }

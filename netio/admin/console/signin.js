@@ -66,7 +66,7 @@ export function signInForm(page) {
     h('p.soft', 'On the broker’s machine this makes one: ', h('code', 'felix key create NAME --role operator')),
     h('h2', 'With an identity provider'),
     issuers?.map(issuer => h('p', h('button.issuer',
-      {onclick: () => page.act('signedIn', () => leaveFor(tenant, issuer, issuers.length === 1))}, `Sign in at ${issuer}`))) ??
-      empty(`Tenant ${tenant} has none for the console.`),
+      {onclick: () => page.act('signedIn', () => leaveFor(tenant, issuer, issuers.length === 1))},
+      `Sign in at ${issuer}`))) ?? empty(`Tenant ${tenant} has none for the console.`),
     form(changeTenant, field('Tenant', {name: 'tenant', value: tenant}), h('button', 'Change')))
 }
