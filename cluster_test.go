@@ -354,6 +354,9 @@ func TestJoinsThatAreRefused(t *testing.T) {
 		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
 	}), "replication_factor", "2")
 
+	hidden := (*door)(m).Open(f.ctx, "", "key", "192.0.2.7:40000",
+		[]byte(`{"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`))
+	f.refused(errors.New(hidden.(*welcome).Refusal), "127.0.0.1:5100", "--listen")
 	f.config("twin").Cluster.Name = "b"
 	f.refused(f.join("twin", f.token()), "the node b runs at", "--node-name")
 	f.config("late").Now = func() time.Time { return time.Now().AddDate(11, 0, 0) }

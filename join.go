@@ -149,6 +149,9 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 		w.Wait = "it starts"
 	case !validDNSName(k.Node.Name) || !validAdvertise(k.Node.Addr) || k.Node.Cores < 1 || k.Node.Cores > core.MaxCores:
 		w.Refusal = "the name, the address or the cores of the new broker are not valid"
+	case onLoopback(k.Node.Addr) && !onLoopback(from):
+		w.Refusal = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
+			k.Node.Addr)
 	case ticket != "":
 		w.Wait, w.Refusal = d.present(ticket, k.Node, from)
 	}
@@ -175,6 +178,8 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 	}
 	return w
 }
+
+func onLoopback(addr string) bool { return net.ParseIP(advertiseHost(addr)).IsLoopback() }
 
 // Denied implements peer.Door. A member that comes back with an empty disk shows the token that it once joined with.
 // Anybody could say so, hence only the word of its own machine counts, and only while it is away.
