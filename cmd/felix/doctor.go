@@ -63,7 +63,7 @@ func (a *app) doctorCommand() *cobra.Command {
 	flags := cmd.Flags()
 	flags.StringSliceVar(&d.only, "only", nil, "only the problems with these `codes`; prints nothing without one")
 	flags.BoolVar(&d.fix, "fix", false, "show the recommended sysctls, and write them on this machine")
-	flags.StringVar(&d.bundle, "bundle", "", "write history, log, settings, profiles and traces to this new tar.gz `file`")
+	flags.StringVar(&d.bundle, "bundle", "", "new tar.gz `file` for history, log, settings, profiles and traces, or -")
 	flags.StringVar(&d.data, "data", "", "data `directory` to look at when the broker does not answer")
 	cmd.RegisterFlagCompletionFunc("only", cobra.FixedCompletions(problemCodes(), cobra.ShellCompDirectiveNoFileComp))
 	return cmd

@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -42,17 +43,34 @@ stall/   what was kept when a watchdog last fired; go tool trace stall/trace
 
 // writeBundle writes what somebody needs who is asked for help. It succeeds whatever the problems are.
 func (d *doctor) writeBundle(ctx context.Context) error {
+	if d.bundle == "-" { // the way out of a container that has no tar
+		if isTerminal(d.stdout) {
+			return usage(d.cmd, "--bundle - writes an archive to standard output, which is a terminal; add > FILE")
+		}
+		_, err := d.pack(ctx, d.stdout)
+		return err
+	}
 	file, err := os.OpenFile(d.bundle, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, os.ErrExist) {
 		return &problem{exitConflict, "no bundle was written", d.bundle + " exists", "the same command with another file"}
 	} else if err != nil {
 		return err
 	}
-	packed := gzip.NewWriter(file)
+	b, err := d.pack(ctx, file)
+	if err := cmp.Or(err, file.Close()); err != nil {
+		os.Remove(d.bundle)
+		return err
+	}
+	return d.print(b, "wrote %s: %s with names and addresses, and no credentials, payloads or record keys\n%s",
+		d.bundle, count(len(b.Parts), "file"), b.lacks())
+}
+
+func (d *doctor) pack(ctx context.Context, to io.Writer) (*bundle, error) {
+	packed := gzip.NewWriter(to)
 	b := &bundle{archive: tar.NewWriter(packed), time: d.Time, File: d.bundle, Missing: []string{}}
 	var text strings.Builder
 	forgetKeys(&health.Status{Problems: d.Problems})
-	err = top.Terminal{}.Print(&text, d.lines(top.Terminal{})...)
+	err := top.Terminal{}.Print(&text, d.lines(top.Terminal{})...)
 	b.add("doctor.txt", []byte(text.String()), err)
 	if d.failure == nil {
 		b.askBroker(ctx, d.broker)
@@ -60,17 +78,15 @@ func (d *doctor) writeBundle(ctx context.Context) error {
 		b.add("all that the broker tells", nil, d.failure)
 		b.readData(d.data)
 	}
-	missing := ""
+	b.add("README.txt", fmt.Appendf(nil, bundleReadme, felix.Version(), "\n"+b.lacks()), nil)
+	return b, cmp.Or(ctx.Err(), b.err, b.archive.Close(), packed.Close())
+}
+
+func (b *bundle) lacks() (lines string) {
 	for _, why := range b.Missing {
-		missing += "  without " + health.Plain(why) + "\n"
+		lines += "  without " + health.Plain(why) + "\n"
 	}
-	b.add("README.txt", fmt.Appendf(nil, bundleReadme, felix.Version(), "\n"+missing), nil)
-	if err := cmp.Or(ctx.Err(), b.err, b.archive.Close(), packed.Close(), file.Close()); err != nil {
-		os.Remove(d.bundle)
-		return err
-	}
-	return d.print(b, "wrote %s: %s with names and addresses, and no credentials, payloads or record keys\n%s",
-		d.bundle, count(len(b.Parts), "file"), missing)
+	return lines
 }
 
 // askBroker adds the parts that a running broker has. Two of pprof's are left out on purpose: the command line, and

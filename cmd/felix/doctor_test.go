@@ -254,6 +254,9 @@ func TestBundle(t *testing.T) {
 		}
 	}
 
+	putFile(t, dir+"/piped", u.run(exitOK, "doctor --bundle -"))
+	wantAll(t, unpack(t, dir+"/piped")["log"], "a line")
+
 	// The administrator of a tenant is not that of the broker.
 	wantAll(t, u.run(exitOK, "doctor --bundle %s/tenant --token %s", dir, apiKey), "without log", "without stall/trace")
 }
