@@ -22,8 +22,10 @@ write_files:
       tls_cert_export: /run/felix/cert.pem
       advertise: {{ v1.local_hostname }}
       node_name: {{ v1.local_hostname }}
-{% if v1.availability_zone %}
-      zone: "{{ v1.availability_zone }}"
+{# On Azure, what cloud-init calls the zone is the fault domain within one. #}
+{% set zone = (v1.cloud_name == "azure" and ds.meta_data.imds.compute.zone) or v1.availability_zone %}
+{% if zone %}
+      zone: "{{ zone }}"
 {% endif %}
 {% if peers %}
       cluster_peers: {{ peers }}

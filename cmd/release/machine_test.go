@@ -30,7 +30,6 @@ type container []string
 // startContainer runs a process under runc, with a network of its own.
 func startContainer(t *testing.T, root, process object, mounts ...object) container {
 	bundle, id := t.TempDir(), "felix-"+rand.Text()
-	process["cwd"] = "/"
 	spec, err := json.Marshal(object{
 		"ociVersion": "1.0.2", "hostname": "felix", "root": root, "process": process,
 		"mounts": append([]object{mount("proc", "/proc"), mount("tmpfs", "/dev"), mount("sysfs", "/sys", "ro")}, mounts...),
@@ -96,7 +95,7 @@ func TestImage(t *testing.T) {
 	}
 	c := startContainer(t, object{"path": dir, "readonly": true}, object{
 		"args": config.Config.Entrypoint, "env": config.Config.Env, "user": object{"uid": uid, "gid": gid},
-		"capabilities": object{}, "noNewPrivileges": true,
+		"cwd": config.Config.WorkingDir, "capabilities": object{}, "noNewPrivileges": true,
 	}, volumes...)
 
 	const key = " /var/lib/felix/key"
@@ -106,6 +105,7 @@ func TestImage(t *testing.T) {
 	contains(t, c.run(t, "felix whoami --key-file"+key), "ann")
 	contains(t, c.run(t, "felix top --once"), "felix")
 	c.run(t, "felixd reload")
+	c.run(t, "felix doctor --bundle felix-bundle.tar.gz")
 
 	var state struct{ Pid int }
 	check(t, json.Unmarshal([]byte(run(t, "runc", "--root", c[2], "state", c[4])), &state))
@@ -137,7 +137,7 @@ func TestPackage(t *testing.T) {
 	may := strings.Fields("CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_KILL CAP_MKNOD CAP_SETGID CAP_SETPCAP CAP_SETUID " +
 		"CAP_SYS_ADMIN CAP_SYS_CHROOT")
 	c := startContainer(t, object{"path": root}, object{
-		"args": []string{"/sbin/init"}, "env": []string{"container=runc", "PATH=/usr/sbin:/usr/bin"},
+		"args": []string{"/sbin/init"}, "env": []string{"container=runc", "PATH=/usr/sbin:/usr/bin"}, "cwd": "/",
 		"capabilities": object{"bounding": may, "effective": may, "permitted": may},
 	}, mount("tmpfs", "/run", "mode=755"), mount("devpts", "/dev/pts"), mount("cgroup", "/sys/fs/cgroup"))
 	c.await(t, "systemctl is-active multi-user.target")

@@ -133,6 +133,7 @@ func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
 		OS: "linux", Architecture: arch, Created: v1.Time{Time: r.time}, RootFS: v1.RootFS{Type: "layers"},
 		Config: v1.Config{
 			Entrypoint: []string{"/usr/bin/felixd"},
+			WorkingDir: "/var/lib/felix", // where commands can write a bundle or a token
 			User:       fmt.Sprintf("%d:%[1]d", imageUser),
 			// Felixd leaves its note for the felix command below HOME, the one place that is always writable.
 			Env:          []string{"PATH=/usr/bin", "HOME=/var/lib/felix", "FELIX_BROKER_CONFIG=/" + configFile},

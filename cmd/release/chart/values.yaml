@@ -4,6 +4,7 @@ image:
   pullSecrets: []
 
 # 1, or 3 to 64. Before you lower it, "felix cluster remove" the brokers with the highest numbers.
+# Afterwards delete their volume claims: a broker that was removed does not start again.
 replicas: 3
 
 storage:
