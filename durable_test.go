@@ -231,7 +231,7 @@ func TestDamageUnderABroker(t *testing.T) {
 		}
 	}
 	log := &lockedBuffer{}
-	w := &watchdog{log: log.logger(), stalled: map[string]stall{}}
+	w := &watchdog{logger: log.logger(), stalled: map[string]stall{}}
 	last := snapshot{}
 	listed := func(want int) {
 		t.Helper()

@@ -1,6 +1,7 @@
 package felix
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -26,7 +27,7 @@ type watchdog struct {
 	take    func() snapshot
 	onStall func()   // see Config.OnStall
 	checks  []func() // called after each snapshot
-	log     *slog.Logger
+	logger  *slog.Logger
 	quit    chan struct{}
 	done    chan struct{}
 
@@ -35,6 +36,7 @@ type watchdog struct {
 
 	mu      sync.Mutex
 	stalled map[string]stall // guarded by mu: by what it is, as of the last snapshot
+	news    []func()         // what compare is still to tell
 }
 
 // A snapshot is the state of what is watched, each list in an order that does not change.
@@ -57,7 +59,7 @@ func (s stall) serious() bool { return s.code == health.CoreStalled || s.code ==
 
 // startWatchdog takes a snapshot every watchInterval and calls the checks after it.
 func startWatchdog(take func() snapshot, log *slog.Logger, onStall func(), checks ...func()) *watchdog {
-	w := &watchdog{take: take, checks: checks, log: log, quit: make(chan struct{}), done: make(chan struct{}),
+	w := &watchdog{take: take, checks: checks, logger: log, quit: make(chan struct{}), done: make(chan struct{}),
 		stalled: map[string]stall{}, onStall: onStall}
 	go w.run()
 	return w
@@ -85,6 +87,18 @@ func (w *watchdog) run() {
 
 // compare notes what is stalled between two snapshots, and what has recovered.
 func (w *watchdog) compare(before, now snapshot) {
+	w.update(before, now)
+	for _, tell := range w.news { // without mu: the log may be on a disk that hangs, and /live must not
+		tell()
+	}
+	w.news = nil
+}
+
+func (w *watchdog) log(level slog.Level, text string, args ...any) {
+	w.news = append(w.news, func() { w.logger.Log(context.Background(), level, text, args...) })
+}
+
+func (w *watchdog) update(before, now snapshot) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i, s := range now.loops {
@@ -104,6 +118,11 @@ func (w *watchdog) compare(before, now snapshot) {
 			stall{code: health.DiskSlow, text: fmt.Sprintf("lane %d has records to write and its disk does not answer", s.ID)},
 			"pending_bytes", s.Pending, "groups", s.Groups, "backend", s.Backend)
 	}
+	for _, s := range before.lanes {
+		if !slices.ContainsFunc(now.lanes, func(o LaneStats) bool { return o.ID == s.ID }) {
+			delete(w.stalled, fmt.Sprintf("lane %d", s.ID))
+		}
+	}
 	for i, s := range now.queues {
 		// Not serious: a subscriber may hold publishes back for as long as it may.
 		w.note(fmt.Sprintf("queue %d", s.Core), s.StalledSince(before.queues[i]), &w.queueStalls,
@@ -116,7 +135,8 @@ func (w *watchdog) compare(before, now snapshot) {
 	}
 	for _, d := range before.damage {
 		if !slices.Contains(now.damage, d) {
-			w.log.Info("damaged records are no longer kept", "shard", d.Name, "from", uint64(d.From), "to", uint64(d.To))
+			w.log(slog.LevelInfo, "damaged records are no longer kept", "shard", d.Name, "from", uint64(d.From),
+				"to", uint64(d.To))
 			delete(w.stalled, d.Error())
 		}
 	}
@@ -129,14 +149,14 @@ func (w *watchdog) note(what string, stalled bool, times *atomic.Uint64, s stall
 	switch {
 	case stalled && !was:
 		times.Add(1)
-		w.log.Error(s.text, args...)
+		w.log(slog.LevelError, s.text, args...)
 		if w.stalled[what] = s; s.serious() && w.onStall != nil {
-			w.onStall()
+			w.news = append(w.news, w.onStall)
 		}
 	case stalled:
 		w.stalled[what] = s
 	case was:
-		w.log.Info(what+" has recovered", args...)
+		w.log(slog.LevelInfo, what+" has recovered", args...)
 		delete(w.stalled, what)
 	}
 }

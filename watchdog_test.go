@@ -58,7 +58,7 @@ func TestWatchdog(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			log := &lockedBuffer{}
-			w := &watchdog{log: log.logger(), stalled: map[string]stall{}}
+			w := &watchdog{logger: log.logger(), stalled: map[string]stall{}}
 			listed := func(want int) {
 				t.Helper()
 				list := w.stalls()
@@ -94,6 +94,23 @@ func TestWatchdog(t *testing.T) {
 	}
 }
 
+// The log and OnStall may wait for the disk that hangs, and the lane's copy may leave before that ends.
+func TestWatchdogOutlastsADiskThatHangs(t *testing.T) {
+	w, told := &watchdog{logger: slog.New(slog.DiscardHandler), stalled: map[string]stall{}}, false
+	w.onStall = func() {
+		if told = w.mu.TryLock(); told {
+			w.mu.Unlock()
+		}
+	}
+	hung := snapshot{lanes: []LaneStats{{ID: 5, Stats: wal.Stats{Pending: 10}}}}
+	if w.compare(hung, hung); !told || w.reasons() == nil {
+		t.Error("the stall is not told, or with the lock that /live takes")
+	}
+	if w.compare(hung, snapshot{}); w.reasons() != nil {
+		t.Errorf("without the lane: %s", w.reasons())
+	}
+}
+
 // TestWatchdogSnapshots has the real parts in the order that compare relies on.
 func TestWatchdogSnapshots(t *testing.T) {
 	b := mustStart(t, Config{Cores: 2})
@@ -106,7 +123,7 @@ func TestWatchdogSnapshots(t *testing.T) {
 			t.Errorf("%+v, then %+v", first, second)
 		}
 	}
-	w := &watchdog{log: b.log, stalled: map[string]stall{}}
+	w := &watchdog{logger: b.log, stalled: map[string]stall{}}
 	first.loops, second.loops = nil, nil // which are busy starting, as far as two snapshots at once can say
 	w.compare(first, second)
 	if list := w.stalls(); len(list) != 0 {
