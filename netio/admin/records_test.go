@@ -260,6 +260,20 @@ func TestLargeRecords(t *testing.T) {
 	s.want(404, "GET "+streams+"big/records/0/5/payload", "")
 }
 
+func TestLargeKeysEndAPage(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.create("keys", 1, true)
+	c := s.Client()
+	for range 50 {
+		_, err := c.Publish(t.Context(), "keys", nil, client.Key(strings.Repeat("k", 32_000)))
+		check(t, err)
+	}
+	if items, pages := s.scan("keys", "limit=200"); len(items) != 50 || pages != 3 {
+		t.Errorf("%d records in %d pages", len(items), pages)
+	}
+}
+
 func TestRecordsKeepRightsAndQuotas(t *testing.T) {
 	t.Parallel()
 	s, path := newSite(t, secured(t)), " "+streams+"orders/records"

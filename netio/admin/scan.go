@@ -22,6 +22,7 @@ const (
 	maxScanRecords = 100_000
 	maxScanBytes   = 32 << 20
 	maxScanTime    = 2 * time.Second
+	maxPageBytes   = 512 << 10 // keys and headers are not cut, so they can end a page early
 )
 
 // A scan finds one page of records in some shards of a stream, merged by append time. Pages that follow each other have
@@ -129,14 +130,15 @@ func (c *scan) run(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, maxScanTime)
 	defer cancel()
 	before, most := c.left(), pagePayloadBytes/c.limit
-	for c.page.Items = []Record{}; len(c.page.Items) < c.limit; {
+	for c.page.Items = []Record{}; len(c.page.Items) < c.limit && c.sentBytes < maxPageBytes; {
 		p := c.next(c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil)
 		if p == nil {
 			break
 		}
 		if len(p.found) > 0 {
 			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.found[0], most))
-			c.sentBytes, p.found = c.sentBytes+min(len(p.found[0].Payload), most), p.found[1:]
+			key, headers, payload := splitRecord(&p.found[0])
+			c.sentBytes, p.found = c.sentBytes+len(key)+len(headers)+min(len(payload), most), p.found[1:]
 		} else if err := c.read(p); err != nil {
 			return err
 		}
