@@ -169,7 +169,31 @@ func (b *Broker) ownMetrics(emit emitter) {
 	if records, err := b.server.MaxLag(ctx); err == nil {
 		emit("felix_sub_lag_records_max", float64(records))
 	}
-	b.contentMetrics(replicate.OnlyHere(ctx), emit)
+	collectInTime(b.scraping, func(emit emitter) { b.contentMetrics(replicate.OnlyHere(ctx), emit) }, emit)
+}
+
+// collectInTime emits what collect does, unless that takes twice lagTimeout. It reads the log, and a disk that hangs
+// must not keep the scrape from saying so. The semaphore turn bounds the goroutines that are left waiting.
+func collectInTime(turn chan struct{}, collect func(emitter), emit emitter) {
+	late, done := time.After(2*lagTimeout), make(chan struct{})
+	select {
+	case turn <- struct{}{}:
+	case <-late:
+		return
+	}
+	var found []sample
+	go func() {
+		collect(func(series string, value float64) { found = append(found, sample{series, value}) })
+		<-turn
+		close(done)
+	}()
+	select {
+	case <-done:
+		for _, s := range found {
+			emit(s.series, s.value)
+		}
+	case <-late:
+	}
 }
 
 // healthMetrics are the problems, and what the monitor has measured last.

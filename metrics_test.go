@@ -7,7 +7,9 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"felix/replicate"
@@ -90,6 +92,22 @@ func BenchmarkMetricsOf10000Streams(b *testing.B) {
 	}
 }
 
+func TestScrapeOutlastsADiskThatHangs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var reads atomic.Int32
+		turn, disk, emitted := make(chan struct{}, 1), make(chan struct{}), 0
+		scrape := func() {
+			collectInTime(turn, func(emit emitter) { reads.Add(1); <-disk; emit("x", 1) }, func(string, float64) { emitted++ })
+		}
+		scrape()
+		scrape()
+		close(disk)
+		if scrape(); reads.Load() != 2 || emitted != 1 {
+			t.Errorf("%d reads, %d samples", reads.Load(), emitted)
+		}
+	})
+}
+
 func TestMetricsMergeTheRest(t *testing.T) {
 	streams := slices.Repeat([]health.Stream{{Traffic: health.Traffic{In: 2, Behind: 7}}}, health.Busiest+3)
 	got := map[string]float64{}
@@ -168,7 +186,8 @@ var metricsPreface = strings.ReplaceAll(`# Metrics
 [alerts.yaml](../cmd/release/monitoring/alerts.yaml) has an alert for each problem that can be "act now", and one for a
 cluster that does not answer; [dashboard.json](../cmd/release/monitoring/dashboard.json) is for Grafana.
 
-The number of series does not grow with the number of streams. Each broker names:
+The number of series does not grow with the number of streams. A broker has at most 5,000 in a cluster of up to 50 cores,
+and up to 40 more for each further core. It names:
 
 - its %d busiest streams. The others are one stream ~_overflow~, with the sum of rates and sizes and the longest times;
 - of these streams, %d shards and %d positions of groups. A stream or group that does not fit whole is left out;
