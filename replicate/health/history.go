@@ -64,26 +64,38 @@ func OpenHistory(content []byte, file io.WriterAt) *History {
 		file: file, points: map[int]point{},
 		open: map[problemID]int{}, cut: map[problemID]int{},
 	}
-	var newest int64
+	var times []int64
 	for slot := range pointSlots {
 		var p point
 		if body := unseal(content, slot*pointBytes, pointBytes); body != nil {
 			binary.Decode(body, binary.LittleEndian, &p) // it has the size
-			h.points[slot], newest = p, max(newest, p.Unix)
+			h.points[slot], times = p, append(times, p.Unix)
 		}
 	}
+	slices.Sort(times)
 	for slot := range problemSlots {
 		var p Problem
 		if body := unseal(content, problemAt(slot), problemBytes); body == nil || json.Unmarshal(body, &p) != nil {
 			continue
 		}
 		if p.Until.IsZero() {
-			p.Until, h.cut[p.id()] = time.Unix(max(newest, p.Since.Unix()), 0).Add(Step).UTC(), slot
+			p.Until, h.cut[p.id()] = lastSeen(times, p.Since).Add(Step).UTC(), slot
 			_, _ = file.WriteAt(sealProblem(p), int64(problemAt(slot))) // else the next start ends it later
 		}
 		h.problems = append(append(h.problems, make([]Problem, slot-len(h.problems))...), p)
 	}
 	return h
+}
+
+// lastSeen returns the last point of a process in which a problem was open. Its points lie within one turn of the ring;
+// later ones are from a clock that was once ahead.
+func lastSeen(times []int64, since time.Time) time.Time {
+	first, _ := slices.BinarySearch(times, since.Truncate(Step).Unix())
+	if first == len(times) {
+		return since
+	}
+	end, _ := slices.BinarySearch(times, times[first]+int64(pointSlots)*int64(Step.Seconds()))
+	return time.Unix(max(times[end-1], since.Unix()), 0)
 }
 
 func problemAt(slot int) int { return pointSlots*pointBytes + slot*problemBytes }
@@ -136,8 +148,11 @@ func (h *History) slotOf(p *Problem) (slot int, ok bool) {
 	if slot, ok = h.open[p.id()]; ok {
 		return slot, true
 	}
-	slot, ok = h.cut[p.id()]
-	return slot, ok && h.problems[slot].id() == p.id() && p.Since.Sub(h.problems[slot].Until) < sameWithin
+	if slot, ok = h.cut[p.id()]; !ok {
+		return 0, false
+	}
+	was := &h.problems[slot]
+	return slot, was.id() == p.id() && p.Since.Sub(was.Until) < sameWithin && was.Since.Sub(p.Since) < sameWithin
 }
 
 // Record keeps the figures of a status if a point is due, and the problems that have begun or ended. It may wait for
@@ -197,14 +212,18 @@ func (h *History) follow(s *Status) (changed []int) {
 // others is the subject of a problem that stands for those without a slot.
 const others = "*"
 
+// A share is the problems of a code: all, those of a tenant, or those of a stream.
+type share struct {
+	Code
+	Name
+}
+
+func (p *Problem) ofTenant() share { return share{p.Code, Name{Tenant: p.Tenant}} }
+
 func summarize(problems []Problem) (kept []Problem) {
-	type share struct {
-		Code
-		Name
-	}
 	taken, left := map[share]int{}, map[Code]int{}
 	for _, p := range problems {
-		all, tenant, stream := share{Code: p.Code}, share{p.Code, Name{Tenant: p.Tenant}}, share{p.Code, p.Name}
+		all, tenant, stream := share{Code: p.Code}, p.ofTenant(), share{p.Code, p.Name}
 		if taken[all] < maxOfCode && (tenant == all || taken[tenant] < maxOfTenant) &&
 			(stream == tenant || taken[stream] < maxOfStream) {
 			taken[all], taken[tenant], taken[stream] = taken[all]+1, taken[tenant]+1, taken[stream]+1
@@ -222,23 +241,30 @@ func summarize(problems []Problem) (kept []Problem) {
 	return kept
 }
 
-// freeSlot returns one that is unused, else that of the problem that ended first. The mutex is held.
-func (h *History) freeSlot() (oldest int) {
+// freeSlot returns one that is unused. Else the code and tenant with the most problems that have ended give up their
+// oldest, so that nobody can push out those of others. The mutex is held.
+func (h *History) freeSlot() (free int) {
 	if len(h.problems) < problemSlots {
 		h.problems = append(h.problems, Problem{})
 		return len(h.problems) - 1
 	}
-	var first time.Time
+	ended, oldest, most := map[share]int{}, map[share]int{}, 0
 	for slot := range h.problems {
 		p := &h.problems[slot]
-		if p.Code == "" || p.Code == ClientRefused && !p.Until.IsZero() { // damaged, or what any stranger can cause
+		if p.Code == "" { // damaged
 			return slot
+		} else if p.Until.IsZero() {
+			continue
 		}
-		if !p.Until.IsZero() && (first.IsZero() || p.Until.Before(first)) {
-			oldest, first = slot, p.Until
+		of := p.ofTenant()
+		if ended[of]++; ended[of] == 1 || p.Until.Before(h.problems[oldest[of]].Until) {
+			oldest[of] = slot
+		}
+		if ended[of] > most {
+			most, free = ended[of], oldest[of]
 		}
 	}
-	return oldest
+	return free
 }
 
 // At returns the status of a moment. Its figures are empty where the broker did not run, and after 25 h.

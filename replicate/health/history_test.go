@@ -75,7 +75,7 @@ func TestThousandProblems(t *testing.T) {
 		at := night.Add(time.Duration(i) * Step)
 		h.Record(&Status{Time: at, Problems: []Problem{s.Problems[0], {Code: DiskFull, Subject: fmt.Sprint(i), Since: at}}})
 	}
-	if all := h.Span(night, night.AddDate(0, 0, 1), 1).Problems; len(all) != problemSlots ||
+	if all := h.Span(night.Add(-Step), night.AddDate(0, 0, 1), 1).Problems; len(all) != problemSlots ||
 		all[0].Subject != fmt.Sprint(problemSlots-1) || all[len(all)-1].Code != SubBehind {
 		t.Errorf("%d problems from %+v to %+v", len(all), all[0], all[len(all)-1])
 	}
@@ -104,5 +104,31 @@ func TestOneTenantLeavesSlotsToOthers(t *testing.T) {
 	if len(kept) != maxOfTenant+2 || kept[len(kept)-1].Name != orders ||
 		kept[maxOfStream].Text != "988 more of the kind sub-behind" {
 		t.Errorf("%+v", kept)
+	}
+}
+
+func TestNobodyPushesOutTheProblemsOfOthers(t *testing.T) {
+	h := make(memoryFile, HistoryBytes).open()
+	h.Record(&Status{Time: night, Problems: []Problem{{Code: DiskFull, Since: night}}})
+	for i := range problemSlots + 10 {
+		at := night.Add(time.Duration(i+1) * Step)
+		h.Record(&Status{Time: at, Problems: []Problem{{Code: SubBehind, Name: orders, Subject: fmt.Sprint(i), Since: at}}})
+	}
+	if got := h.At(night).Problems; len(got) != 1 {
+		t.Errorf("the first night had %v", got)
+	}
+}
+
+func TestHistoryAfterAStartAYearAhead(t *testing.T) {
+	file := make(memoryFile, HistoryBytes)
+	for _, start := range []time.Time{night.AddDate(1, 0, 0), night} {
+		h, open := file.open(), []Problem{{Code: DiskFull, Since: start}}
+		if h.Backdate(open); !open[0].Since.Equal(start) {
+			t.Errorf("it began at %v, and is dated %v", start, open[0].Since)
+		}
+		h.Record(&Status{Time: start, Problems: open})
+	}
+	if got := file.open().At(night.Add(time.Hour)).Problems; len(got) != 0 {
+		t.Errorf("an hour after the broker has ended: %v", got)
 	}
 }

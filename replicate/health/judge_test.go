@@ -253,6 +253,13 @@ func TestWhoSeesWhat(t *testing.T) {
 		!strings.Contains(sees(s.Streams), "guest") {
 		t.Errorf("a stranger sees %s, or the status was changed", got)
 	}
+	other := rights.NewTenant("other").Grants(rights.Identity{Tenant: "other", Principal: "p"})
+	if got := ProblemsFor(other, []Problem{
+		{Code: GroupStuck, Name: orders}, {Code: GroupStuck, Subject: others},
+		{Code: SubBehind, Name: Name{"other", "n", "s"}, Cause: GroupStuck},
+	}); len(got) != 1 || got[0].Cause != "" {
+		t.Errorf("another tenant sees %#v", got)
+	}
 }
 
 func TestAbridgeCountsWhatItLeavesOut(t *testing.T) {

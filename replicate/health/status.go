@@ -170,7 +170,7 @@ func (s *Stream) hide(g *rights.Grants) {
 // ProblemsFor returns the problems as somebody may see them; g may be nil. Where the object is hidden, one problem
 // without names stands for all of its code. Those of other tenants are left out for who has a credential.
 func ProblemsFor(g *rights.Grants, problems []Problem) []Problem {
-	seen, told := []Problem{}, map[Code]bool{}
+	seen, told, present := []Problem{}, map[Code]bool{}, map[Code]bool{}
 	for _, p := range problems {
 		switch {
 		case p.visibleTo(g):
@@ -178,12 +178,20 @@ func ProblemsFor(g *rights.Grants, problems []Problem) []Problem {
 				p.Keys = nil
 			}
 			seen = append(seen, p)
-		case !told[p.Code] && (g == nil || p.Tenant == "" || p.Tenant == g.Tenant):
+		case !told[p.Code] && (g == nil || p.Tenant == "" && p.Subject != others || p.Tenant == g.Tenant):
 			told[p.Code] = true
 			seen = append(seen, Problem{
 				Code: p.Code, Severity: p.Severity, Since: p.Since, Until: p.Until, Cause: p.Cause,
 				Text: cmp.Or(KindOf(p.Code), new(Kind)).Title, Command: "felix explain " + string(p.Code),
 			})
+		default:
+			continue
+		}
+		present[p.Code] = true
+	}
+	for i := range seen {
+		if !present[seen[i].Cause] {
+			seen[i].Cause = ""
 		}
 	}
 	return seen

@@ -85,7 +85,7 @@ const settle = 2 * Interval
 // Kinds is the table of problems, causes above their effects. It is not to be changed.
 var Kinds = []Kind{{
 	Code: CPUStarved, Title: "A broker is kept from its CPUs", Severity: Soon, find: eachBroker(cpuStarved),
-	Begins: "more than 5 % of its time is stolen or throttled, for 4 s", Ends: "below 2 %",
+	Begins: "more than 5 % of its time is throttled for 4 s, or stolen over about a minute", Ends: "below 2 %",
 	Hold: settle, Clear: settle, Cure: "raise the limit of its cgroup, or move it to another machine",
 	Help: `A cgroup with a CPU limit stops all threads for the rest of each 100 ms once
 its quota is used. Every ack of that moment waits. Give felix a request and
