@@ -149,8 +149,8 @@ func (b *Broker) checkForStart(c *Config, now time.Time) error {
 	_, tooLarge := memoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
 	_, unusable := readCredentials(c, now)
 	problems := []error{
-		c.Validate(), tooLarge, unusable, checkWritable("admin_socket", c.AdminSocket, b.config.AdminSocket),
-		checkWritable("tls_cert_export", c.TLSCertExport, b.config.TLSCertExport),
+		c.Validate(), tooLarge, unusable, c.checkWritable("admin_socket", c.AdminSocket, b.config.AdminSocket),
+		c.checkWritable("tls_cert_export", c.TLSCertExport, b.config.TLSCertExport),
 	}
 	allowed, err := affinity.Allowed()
 	foreign := func(cpu int) bool { return !slices.Contains(allowed, cpu) && !slices.Contains(b.config.CoreCPUs, cpu) }
@@ -164,9 +164,9 @@ func (b *Broker) checkForStart(c *Config, now time.Time) error {
 	return errors.Join(problems...)
 }
 
-// checkWritable refuses a new path for a file that the next start could not make.
-func checkWritable(key, path, inForce string) error {
-	if path == "" || path == inForce {
+// checkWritable refuses a new path for a file that the next start could not make. It does make the data directory.
+func (c *Config) checkWritable(key, path, inForce string) error {
+	if path == "" || path == inForce || filepath.Dir(path) == filepath.Clean(c.DataDir) {
 		return nil
 	}
 	if err := unix.Access(filepath.Dir(path), unix.W_OK); err != nil {
