@@ -169,9 +169,9 @@ func TestOperations(t *testing.T) {
 		case "systemctl stop felixd":
 			n.stop(syscall.SIGTERM)
 			a.await(n.name+" is missed", 0, func() bool { return a.status("/v1/status").Figures["brokers"] == 2 })
-		case "felixd --node-name fx-3 --join felix.join":
-			n.run("rm -r data && cp " + a.file("felix.join") + " .")
-			n.start(strings.Fields(line)[1:]...)
+			n.run("rm -r data") // the new machine, on which the package has started a broker
+			n.start("--listen", "127.0.0.1:0", "--admin", "off")
+			n.settings["join"] = a.file("felix.join")
 		default:
 			n.run(line)
 		}
