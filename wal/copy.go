@@ -121,7 +121,38 @@ func (l *Lane) Admit(data []byte) error {
 			use = forUpkeep
 		}
 	}
+	if use == forUpkeep && l.sitsOut() {
+		return ErrDiskFull
+	}
 	return l.promise(Cost(data), use)
+}
+
+// sitsOut reports that the disk is full, and the other copies go on without this one. The rest of its last segment is
+// then kept for making room: were it spent on following them, no trim could be written any more.
+func (l *Lane) sitsOut() bool { return l.diskFull.Load() && !l.crowded }
+
+// Wants reports whether an encoded snapshot is to be stored. A copy that sits out takes only one whose starts empty a
+// segment or make it sparse.
+func (l *Lane) Wants(snapshot []byte) bool {
+	if !l.sitsOut() {
+		return true
+	}
+	next, err := ParseSnapshot(snapshot)
+	if err != nil {
+		return false
+	}
+	starts := make(map[uint64]record.Offset, len(next.Shards))
+	for _, s := range next.Shards {
+		starts[s.ID] = s.Start
+	}
+	sealed := l.sealedSegments()
+	now, then := l.liveIn(sealed, nil), l.liveIn(sealed, starts)
+	for i, s := range sealed {
+		if now[i] > 0 && then[i] == 0 || !l.sparse(s, now[i]) && l.sparse(s, then[i]) {
+			return true
+		}
+	}
+	return false
 }
 
 // Crowd sets whether appends are refused as on a full disk. It is set while a majority of the copies has no room.

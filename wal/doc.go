@@ -100,7 +100,7 @@
 //
 // A copy that is new or far behind takes a Snapshot (entry.go) and goes on from there with holes. Those, and the holes
 // that damage leaves, are filled by shard and offset (fill.go). No file travels, so retention and formats stay each
-// node's affair.
+// node's affair. A full copy that the others do not need takes no records, and a snapshot only if that frees room.
 //
 // # Invariants
 //

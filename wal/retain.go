@@ -19,10 +19,10 @@ func (l *Lane) reclaim() error {
 	}
 	moved := false
 	sealed := l.sealedSegments()
-	live := l.liveIn(sealed)
+	live := l.liveIn(sealed, nil)
 	for i, s := range sealed {
 		// The newest segments are left alone: what is sparse in them may be gone before it is worth moving.
-		if i >= len(sealed)-1 || live[i] == 0 || s.damaged.Load() || live[i]*100 >= s.held*int64(l.opts.SparseShare) {
+		if i >= len(sealed)-1 || live[i] == 0 || s.damaged.Load() || !l.sparse(s, live[i]) {
 			continue
 		}
 		err := l.moveLive(s)
@@ -39,6 +39,11 @@ func (l *Lane) reclaim() error {
 		return l.release()
 	}
 	return nil
+}
+
+// sparse reports whether a sealed segment with so many live bytes is worth moving.
+func (l *Lane) sparse(s *segment, live int64) bool {
+	return live*100 < s.held*int64(l.opts.SparseShare)
 }
 
 // sealedSegments lists the segments that may be freed, oldest first. It is the one place that bounds what is freed and
@@ -74,14 +79,18 @@ func (x *index) anyHole() bool {
 
 // liveIn estimates the live bytes of each of these segments. Zero is exact and final for a sealed segment, since it
 // takes no more records. The caller lists the segments first: one that was active during the count may have been sealed
-// since.
-func (l *Lane) liveIn(sealed []*segment) []int64 {
+// since. With starts, it counts as if there were only these shards, and they began there.
+func (l *Lane) liveIn(sealed []*segment, starts map[uint64]record.Offset) []int64 {
 	l.idx.mu.RLock()
 	live := make(map[*segment]int64, len(sealed))
-	for _, s := range l.idx.shards {
+	for id, s := range l.idx.shards {
+		start, stays := starts[id]
+		if starts != nil && !stays {
+			continue
+		}
 		for i := range s.extents {
 			e := &s.extents[i]
-			live[e.seg] += e.live(s.start)
+			live[e.seg] += e.live(max(s.start, start))
 		}
 		for i := range s.registers {
 			if r := &s.registers[i]; r.seg != nil {
@@ -111,7 +120,7 @@ func (e *extent) live(start record.Offset) int64 {
 // release writes release records for the segments without live data, syncs them, and retires the segments.
 func (l *Lane) release() error {
 	sealed := l.sealedSegments()
-	live := l.liveIn(sealed)
+	live := l.liveIn(sealed, nil)
 	var empty []*segment
 	j := &job{reserve: true, reply: make(chan error, 1)}
 	for i, s := range sealed {

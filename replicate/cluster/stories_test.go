@@ -293,6 +293,26 @@ func TestFullMajority(t *testing.T) {
 	})
 }
 
+// One full disk of three keeps the room that a trim takes, however long the others go on without it.
+func TestFullMinority(t *testing.T) {
+	tell(t, 3, func(w *world, b *books) {
+		leader, followers, _ := w.roles("short")
+		p := leader.process
+		for i := range record.Offset(400) {
+			if i == 100 {
+				followers[0].disk.Take(diskBytes)
+			}
+			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), replicate.Appended)
+			if sleep(200 * time.Millisecond); i > 100 && i%50 == 0 { // as retention does, which frees nothing yet
+				w.must(p.shard("short", 0).TrimOffCore(p.ctx, i/50, replicate.AnyTime))
+			}
+		}
+		b.trimmed = 399
+		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, replicate.AnyTime))
+		b.balance("short", 0)
+	})
+}
+
 func TestUpgrade(t *testing.T) {
 	tell(t, 3, func(w *world, b *books) {
 		b.open()

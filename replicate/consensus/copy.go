@@ -144,7 +144,11 @@ func (c *Copy) Step(m *Message) {
 		m.Commit = 0
 	}
 	c.prompted = c.prompted || m.Type == raftpb.MsgHeartbeatResp || m.Reject
-	if n := c.admit(m.Entries); n > 0 || len(m.Entries) == 0 {
+	if m.Type == raftpb.MsgSnap && !c.lane.Wants(m.Snapshot.Data) {
+		return // as if it were lost
+	}
+	// A full copy rejects what follows a snapshot that it has not taken, so that the leader offers a newer one.
+	if n := c.admit(m.Entries); n > 0 || len(m.Entries) == 0 || m.Index > c.log.last() && c.lane.FullOffCore() {
 		m.Entries = m.Entries[:n]
 		_ = c.raft.Step(m.Message) // an answer of somebody who is no member
 	}
