@@ -94,6 +94,27 @@ func fullDisk(t *testing.T) {
 	n.run("felix pub logs again")
 }
 
+// fullCopy fills the disk of one broker of three. The records that it cannot fetch are no damage.
+func fullCopy(t *testing.T) {
+	a, _, c := three(t)
+	c.mountMemory(c.data(), "260m")
+	a.startAll()
+	defer a.load()()
+	a.allowed[health.DiskFilling] = "fx-3"
+	stop := a.pour("logs", 512<<10)
+	a.await("the disk is full", 0, func() bool { return a.status("/v1/status").Brokers[2].Disk.Full })
+	a.mark()
+	a.expect(health.DiskFull, "fx-3", 0)
+	stop()
+	if p := a.expect(health.CopiesMissing, "fx-3", time.Minute); !strings.Contains(p.Advice, "Make room") {
+		t.Error(p.Advice)
+	}
+	a.above(health.DiskFull, health.CopiesMissing)
+	a.obey(a.problem(health.DiskFull).Command)
+	a.gone(health.DiskFull, 0)
+	a.gone(health.CopiesMissing, 0)
+}
+
 // rot changes a byte of the record "rotten" on the node's disk, and has it read.
 func (n *node) rot() error {
 	files, _ := filepath.Glob(filepath.Join(n.data(), "lanes", "*", "*.seg"))

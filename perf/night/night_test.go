@@ -34,9 +34,9 @@ func TestNight(t *testing.T) {
 	t.Run("hotShard", hotShard) // these two need the CPUs
 	t.Run("hotCore", hotCore)
 	for _, story := range []func(*testing.T){ // the longest first
-		brokersGone, slowSubscriber, refusedClient, slowDisk, fillingDisk, damagedCopy, flappingLeader, stuckGroup, lostDisk,
-		fullDisk, damagedDisk, wrongClock, oldCertificate, fullMemory, throttledCPU, droppedDatagrams, blockedDatagrams,
-		reachedQuota, nearLimits, brokenConfiguration,
+		fullCopy, brokersGone, slowSubscriber, refusedClient, slowDisk, fillingDisk, damagedCopy, flappingLeader,
+		stuckGroup, lostDisk, fullDisk, damagedDisk, wrongClock, oldCertificate, fullMemory, throttledCPU,
+		droppedDatagrams, blockedDatagrams, reachedQuota, nearLimits, brokenConfiguration,
 	} {
 		t.Run(filepath.Ext(runtime.FuncForPC(reflect.ValueOf(story).Pointer()).Name())[1:], func(t *testing.T) {
 			t.Parallel()

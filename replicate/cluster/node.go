@@ -9,6 +9,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"felix/replicate"
@@ -360,6 +361,9 @@ func (n *Node) Trouble(code health.Code, subject string, err error) {
 	}
 	if n.troubles[subject].Text == "" && n.ctx.Err() == nil {
 		n.Log.Warn("cluster: " + subject + ": " + err.Error())
+	}
+	if errors.Is(err, wal.ErrDiskFull) || errors.Is(err, syscall.ENOSPC) {
+		code = health.DiskFull // nothing is wrong with the disk itself
 	}
 	n.troubles[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: errors.Is(err, errNoCopy)}
 }

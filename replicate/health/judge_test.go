@@ -199,6 +199,20 @@ func TestCuresDeleteNoMoreThanTheySay(t *testing.T) {
 	}
 }
 
+func TestAdviceLooksAtTheOtherBrokers(t *testing.T) {
+	for _, hit := range []int{1, 3} {
+		s := new(court).sit(time.Minute, func(s *Status) {
+			for i := range hit {
+				s.Brokers[i].CPU.Stolen, s.Brokers[i].Disk.Full = 0.1, true
+			}
+		})
+		told := fmt.Sprintf("%#v", s.Problems)
+		if strings.Contains(told, "cluster drain") != (hit == 1) || strings.Contains(told, "others go on") != (hit == 1) {
+			t.Errorf("with %d of 3: %s", hit, told)
+		}
+	}
+}
+
 func TestCauseStandsAboveItsEffects(t *testing.T) {
 	s := new(court).sit(2*time.Minute, func(s *Status) {
 		s.Brokers[0].Clock, s.Brokers[1].Away, s.Lanes[0], s.Subscribers[0].Behind = 2, 9, Lane{Wanted: 3}, hour

@@ -64,7 +64,7 @@ func cpuStarved(c *scan, b *Broker) {
 			cpu.Limit)
 		p.Advice = "Take the limit out of its unit or pod. As root on " + b.Name + ", this lifts it until the next start."
 		p.Command = "echo " + none + " > " + quote(cpu.LimitFile)
-	} else if c.mayDrain(b) {
+	} else if c.mayDrain(b) && c.others(b, func(o *Broker) bool { return o.CPU.Stolen <= 0.02 }) >= 2 {
 		p.drain(b)
 	}
 	c.raise(p)

@@ -18,15 +18,19 @@ const awaitRest = "felix cluster status --wait 10m"
 
 func (b *Broker) drained() bool { return b.State != active && b.Leads == 0 }
 
-// mayDrain reports whether b is active, and two other active brokers run.
-func (c *scan) mayDrain(b *Broker) bool {
-	others := 0
-	for _, o := range c.Brokers {
-		if o.Name != b.Name && o.State == active && o.Away == 0 {
-			others++
+// others returns how many brokers besides b run and are fit for something.
+func (c *scan) others(b *Broker, fit func(*Broker) bool) (n int) {
+	for i := range c.Brokers {
+		if o := &c.Brokers[i]; o.Name != b.Name && o.Away == 0 && fit(o) {
+			n++
 		}
 	}
-	return b.State == active && others >= 2
+	return n
+}
+
+// mayDrain reports whether b is active, and two other active brokers run.
+func (c *scan) mayDrain(b *Broker) bool {
+	return b.State == active && c.others(b, func(o *Broker) bool { return o.State == active }) >= 2
 }
 
 func (p *Problem) drain(b *Broker) {
@@ -105,7 +109,10 @@ func copiesMissing(c *scan) {
 	if missing != nil {
 		p.Text += " on " + strings.Join(missing, ", ")
 	}
+	full := slices.IndexFunc(missing, func(name string) bool { return c.broker(name).Disk.Full })
 	switch rate := c.Figures["fetched"]; {
+	case full >= 0:
+		p.Advice = "Make room on the disk of " + missing[full] + ". Its copies are filled then, and this returns."
 	case lacks > 0 && rate > 0:
 		p.Advice = fmt.Sprintf("Wait: %s are left to fetch at %s a second, which takes %v. copy_bytes_per_sec bounds that.",
 			count(lacks, "record"), number(rate), Seconds(float64(lacks)/rate))

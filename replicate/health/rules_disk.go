@@ -59,12 +59,15 @@ func diskDamaged(c *scan, b *Broker) {
 
 func diskFull(c *scan, b *Broker) {
 	d := &b.Disk
-	if !d.Full {
+	if texts, _ := c.faults(b); !d.Full && texts == nil {
 		return
 	}
 	p := Problem{
 		Broker: b.Name, Text: fmt.Sprintf("disk of %s is full, %s of %s are free", b.Name, size(d.FreeBytes), size(d.Bytes)),
 		Stake: "Durable publishes that need this disk are refused. Nothing acknowledged is lost.",
+	}
+	if len(c.Brokers) >= 3 && c.others(b, func(o *Broker) bool { return !o.Disk.Full }) == len(c.Brokers)-1 {
+		p.Stake = "Its copies stand still, and the others go on. With one more failure durable publishes are refused."
 	}
 	p.blameOtherFiles(b)
 	if d.FreeBytes > d.Bytes/3 {
