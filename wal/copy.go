@@ -129,7 +129,7 @@ func (l *Lane) Admit(data []byte) error {
 
 // sitsOut reports that the disk is full, and the other copies go on without this one. The rest of its last segment is
 // then kept for making room: were it spent on following them, no trim could be written any more.
-func (l *Lane) sitsOut() bool { return l.diskFull.Load() && !l.crowded }
+func (l *Lane) sitsOut() bool { return l.diskFull.Load() && !l.crowded && !l.needed }
 
 // Wants reports whether an encoded snapshot is to be stored. A copy that sits out takes only one whose starts empty a
 // segment or make it sparse.
@@ -157,6 +157,9 @@ func (l *Lane) Wants(snapshot []byte) bool {
 
 // Crowd sets whether appends are refused as on a full disk. It is set while a majority of the copies has no room.
 func (l *Lane) Crowd(full bool) { l.crowded = full }
+
+// Need sets whether the leader waits for this copy, which then follows as long as it has any room.
+func (l *Lane) Need(so bool) { l.needed = so }
 
 // Seal returns the oldest group that was appended as the Data of an entry, with room promised as by Admit. It returns
 // nil when there is none, or MaxSealed wait for Complete. A group that could take more is sealed

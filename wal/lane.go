@@ -33,6 +33,7 @@ type Lane struct {
 	sealed   int          // of these, consensus has the first so many
 	stored   int          // see Stored
 	crowded  bool         // see Crowd
+	needed   bool         // see Need
 	hold     atomic.Int64 // see HoldOffCore; until when, in Unix nanoseconds
 
 	shared  atomic.Bool   // it is such a lane

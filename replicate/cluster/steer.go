@@ -205,7 +205,7 @@ func (n *Node) order(v *placement.View, lane *placement.Lane, c held, shy bool, 
 		}
 		if other.Full {
 			o.Full = append(o.Full, id)
-		} else if other.ID != 0 && slices.Contains(mine.Members.Voters, id) {
+		} else if other.ID != 0 && other.Failed == "" && other.Err == nil && slices.Contains(mine.Members.Voters, id) {
 			room++
 		}
 	}

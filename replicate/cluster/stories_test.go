@@ -313,6 +313,27 @@ func TestFullMinority(t *testing.T) {
 	})
 }
 
+// A full copy stands in for one that the leader does not reach, although it hears both and sees no need.
+func TestFullCopyIsNeeded(t *testing.T) {
+	tell(t, 3, func(w *world, b *books) {
+		leader, followers, _ := w.roles("short")
+		p := leader.process
+		for i := range 200 {
+			if i == 100 {
+				followers[0].disk.Take(diskBytes)
+			}
+			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), replicate.Appended)
+			sleep(50 * time.Millisecond)
+		}
+		mend := w.cutWhere(func(from, to *machine) bool { return from != followers[0] && to != followers[0] })
+		sleep(5 * time.Second)
+		b.trimmed = 199
+		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, replicate.AnyTime))
+		mend()
+		b.balance("short", 0)
+	})
+}
+
 func TestUpgrade(t *testing.T) {
 	tell(t, 3, func(w *world, b *books) {
 		b.open()

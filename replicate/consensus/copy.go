@@ -73,6 +73,8 @@ type Copy struct {
 	asked, confirmed uint64 // numbers of Confirm
 	lateness         int    // see watchDisk
 	rest             int    // ticks until it hands over again: a try that fails holds appends back for a second
+	stuck            int    // ticks for which the leader has had entries and committed none
+	declined         bool   // a snapshot, in this tick: the next one is not asked for yet
 	commitAtTick     uint64
 }
 
@@ -140,15 +142,22 @@ func (c *Copy) Step(m *Message) {
 			return
 		}
 	}
-	if m.Type == raftpb.MsgHeartbeat && !m.known {
-		m.Commit = 0
+	if m.Type == raftpb.MsgHeartbeat {
+		if c.lane.Need(m.Reject || !slices.Contains(c.members.Voters, c.id)); !m.known {
+			m.Commit = 0
+		}
 	}
 	c.prompted = c.prompted || m.Type == raftpb.MsgHeartbeatResp || m.Reject
 	if m.Type == raftpb.MsgSnap && !c.lane.Wants(m.Snapshot.Data) {
+		c.declined = true
 		return // as if it were lost
 	}
 	// A full copy rejects what follows a snapshot that it has not taken, so that the leader offers a newer one.
-	if n := c.admit(m.Entries); n > 0 || len(m.Entries) == 0 || m.Index > c.log.last() && c.lane.FullOffCore() {
+	gap := m.Type == raftpb.MsgApp && m.Index > c.log.last()
+	if gap && c.declined {
+		return
+	}
+	if n := c.admit(m.Entries); n > 0 || len(m.Entries) == 0 || gap && c.lane.FullOffCore() {
 		m.Entries = m.Entries[:n]
 		_ = c.raft.Step(m.Message) // an answer of somebody who is no member
 	}
@@ -380,7 +389,7 @@ func (c *Copy) send(m *raftpb.Message) {
 		c.out.sum, c.out.lastSum = before.Sum, last.Sum
 	case raftpb.MsgHeartbeat:
 		at, ok := c.log.at(m.Commit)
-		c.out.sum, c.out.known = at.Sum, ok
+		c.out.sum, c.out.known, c.out.Reject = at.Sum, ok, c.stuck >= stuckAfter
 	case raftpb.MsgSnap:
 		defer c.raft.ReportSnapshot(m.To, raft.SnapshotFinish) // if it is lost the follower refuses what follows
 	}

@@ -10,7 +10,8 @@ import (
 	"felix/wal/record"
 )
 
-// A Message goes from one copy of a lane to another.
+// A Message goes from one copy of a lane to another. In a heartbeat, where raft has no use for it, Reject says that the
+// leader is stuck and needs every copy, also a full one.
 type Message struct {
 	raftpb.Message
 	// sum is the sender's checksum of the entry at Index or, in a heartbeat, at Commit if known. lastSum is the checksum

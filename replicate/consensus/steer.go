@@ -14,6 +14,9 @@ import (
 // slowAfter is the lateness from which on a leader's disk is too slow: 10 s behind the majority, or 1 s without a sync.
 const slowAfter = 50
 
+// stuckAfter is the ticks without a commit after which a leader calls on full copies. A slow disk should not do that.
+const stuckAfter = 10
+
 // Tick advances raft's clock by one TickInterval.
 func (c *Copy) Tick() {
 	if c.Err() != nil {
@@ -22,7 +25,10 @@ func (c *Copy) Tick() {
 	c.raft.Tick()
 	c.lane.Settled(c.applied)
 	c.watchDisk()
-	c.rest = max(c.rest-1, 0)
+	if c.stuck++; c.soft.RaftState != raft.StateLeader || c.log.last() == c.hard.Commit || c.commitAtTick < c.hard.Commit {
+		c.stuck = 0
+	}
+	c.rest, c.declined = max(c.rest-1, 0), false
 	c.commitAtTick = c.hard.Commit
 }
 
