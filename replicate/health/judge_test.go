@@ -193,9 +193,11 @@ func TestCuresDeleteNoMoreThanTheySay(t *testing.T) {
 		undated.FreeBytes = 0
 		burst.Biggest = []Usage{{orders, 2 << 30, 100 << 20, math.Inf(1), 365 * day, 0, 2, 1 << 30}}
 		burst.Forecast(burst.Biggest, 0)
+		s.Streams[0].Behind, s.Streams[0].Furthest = hour, "billing"
 	})
-	if strings.Contains(s.Problems[0].Command, "trim") || !strings.Contains(s.Problems[1].Command, "-bytes 13825MiB") {
-		t.Errorf("%+v", s.Problems)
+	if p := s.Problems[1]; strings.Contains(s.Problems[0].Command, "trim") ||
+		!strings.Contains(p.Command, "-bytes 13825MiB") || !strings.Contains(p.Advice, "billing is 1 h behind") {
+		t.Errorf("%#v", s.Problems)
 	}
 }
 

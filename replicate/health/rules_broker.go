@@ -52,7 +52,7 @@ func cpuStarved(c *scan, b *Broker) {
 	p := Problem{
 		Broker: b.Name, Text: fmt.Sprintf("other guests of its host take %s of the CPUs of %s", percent(cpu.Stolen), b.Name),
 		Stake:   "Acks and deliveries pause with it. Nothing is lost.",
-		Advice:  "Move it to a machine with CPUs of its own. There, the column st shows what is stolen.",
+		Advice:  "Move it to a machine with CPUs of its own. On " + b.Name + ", the column st shows what is stolen.",
 		Command: "vmstat 1 5",
 	}
 	if cpu.Throttled > cpu.Stolen {

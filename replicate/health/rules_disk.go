@@ -86,8 +86,8 @@ func diskFull(c *scan, b *Broker) {
 			c.raise(p)
 			return
 		}
-		p.Advice = fmt.Sprintf("Make the disk larger. Or delete for good what %s got in the first half of its time, "+
-			"which can be most of its records.", u)
+		p.Advice = fmt.Sprintf("Make the disk larger. Or delete for good the records of %s up to halfway between its "+
+			"oldest and its newest, which can be most of them. Then give it a retention.", u)
 		// A time, since an age would take more with every minute until somebody types it.
 		before := c.ago((u.Oldest + u.Newest) / 2).UTC().Format("2006-01-02T15:04:05.0Z")
 		p.Command = u.Command("stream trim", " --before "+before, u.Stream)
@@ -165,6 +165,10 @@ func diskFilling(c *scan, b *Broker) {
 	for _, u := range d.Growing {
 		p.Evidence = append(p.Evidence, fmt.Sprintf("%s takes %s and grows by %s/s", u, size(u.Bytes), size(u.Growth)))
 	}
+	if len(d.Biggest) > 0 && !slices.ContainsFunc(d.Growing, func(u Usage) bool { return u.Name == d.Biggest[0].Name }) {
+		u := d.Biggest[0]
+		p.Evidence = append(p.Evidence, fmt.Sprintf("the biggest stream is %s, %s; a trim makes room, too", u, size(u.Bytes)))
+	}
 	if len(d.Growing) > 0 {
 		u := d.Growing[0]
 		keep := Seconds(float64(u.Bytes)/u.Growth + float64(d.FreeBytes)/2/d.Growth)
@@ -175,8 +179,12 @@ func diskFilling(c *scan, b *Broker) {
 		if !slices.ContainsFunc(d.Biggest, young) {
 			each := u.ShardBytes + int64(float64(d.FreeBytes)/2*min(u.Growth/d.Growth, 1))/int64(max(u.Shards, 1))
 			p.Advice = fmt.Sprintf("Make the disk larger, or let the oldest records of %s go once a shard has %s.", u,
-				size(each))
+				size((each>>20+1)<<20))
 			p.Command = u.Command("stream set", fmt.Sprintf(" --retention-bytes %dMiB", each>>20+1), u.Stream)
+		}
+		if i := slices.IndexFunc(c.Streams, func(s Stream) bool { return s.Name == u.Name && s.Behind >= minute }); i >= 0 {
+			p.Advice += fmt.Sprintf(" Mind that %s is %v behind there, and loses what goes.", c.Streams[i].Furthest,
+				c.Streams[i].Behind)
 		}
 	}
 	c.raise(p)
