@@ -61,7 +61,10 @@ func (n *Node) Do(ctx context.Context, dryRun bool, command Command) (*placement
 // Recover gives up nodes whose lanes have no majority without them, as placement.View.Recover says. It also returns the
 // view that the step was made from.
 func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placement.Step, *placement.View, error) {
-	if n.Elapsed()-n.began < awayAfter && !pause(ctx, awayAfter) { // those who run are heard first
+	n.mu.Lock()
+	began := n.began
+	n.mu.Unlock()
+	if n.Elapsed()-began < awayAfter && !pause(ctx, awayAfter) { // those who run are heard first
 		return nil, nil, ctx.Err()
 	}
 	v := n.View()

@@ -129,11 +129,11 @@ func (n *Node) judgeClock(v *placement.View) (verdict clockVerdict) {
 				"the wrong one (`chronyc makestep`) and restart its broker", (-p.offset).Round(time.Second), node.Name)
 		}
 	}
+	unheard := n.Elapsed()-n.began < awayAfter
 	n.mu.Unlock()
 	if verdict.trusted = 2*agree > len(nodes); verdict.trusted {
 		verdict.off, trouble = false, nil
 	}
-	unheard := n.Elapsed()-n.began < awayAfter
 	verdict.doubted = !verdict.trusted && (disagree > 0 || unheard)
 	n.Trouble(health.ClockOff, "the clock", trouble)
 	return verdict

@@ -407,7 +407,7 @@ func TestRecoverFromTwoHalves(t *testing.T) {
 			publish(at)
 		}
 		fresh, lane := others[0], leader.process.shard("short", 0).Lane()
-		fresh.copyRate = 1
+		fresh.copyRate.Store(1)
 		w.plannedStop(fresh)()
 		w.rest()
 		w.moveTo("short", fresh)
@@ -425,7 +425,7 @@ func TestRecoverFromTwoHalves(t *testing.T) {
 		_, _, err := fresh.process.node.Recover(fresh.process.ctx, []string{leader.name, followers[1].name}, false)
 		w.must(err)
 		sleep(5 * time.Second)
-		fresh.copyRate = 0
+		fresh.copyRate.Store(0)
 		w.kill(fresh)()
 		w.rest()
 		b.balance("short", 0)

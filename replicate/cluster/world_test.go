@@ -58,7 +58,7 @@ type machine struct {
 	journal          [][]byte
 	process          *process
 	rejoin           bool
-	copyRate         int64
+	copyRate         atomic.Int64
 
 	skew  atomic.Int64 // of its wall clock
 	drift int64        // of the same, in parts per thousand
@@ -221,7 +221,7 @@ func (p *process) enter(first func()) {
 	node := cluster.New(cluster.Config{
 		Self: m.id, Process: w.rng.Uint64(), Version: m.version, Addr: m.addr, Seeds: seeds, Zone: m.zone, Hosts: p.hosts,
 		Catalog: p.catalog, Network: p, Dir: "lanes", Options: p.options(m.disk), Crowded: func() bool { return false },
-		CopyRate: func() int64 { return cmp.Or(m.copyRate, 64<<20) },
+		CopyRate: func() int64 { return cmp.Or(m.copyRate.Load(), 64<<20) },
 		Rejoin:   m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(began) + 1000 },
 		May: func(caller []byte, _ *replicate.Stream, _ *replicate.KeyedRequest) bool {
 			return string(caller) != "mallory"
