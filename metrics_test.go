@@ -96,9 +96,8 @@ func TestScrapeOutlastsADiskThatHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var reads atomic.Int32
 		turn, disk, emitted := make(chan struct{}, 1), make(chan struct{}), 0
-		scrape := func() {
-			collectInTime(turn, func(emit emitter) { reads.Add(1); <-disk; emit("x", 1) }, func(string, float64) { emitted++ })
-		}
+		read := func(emit emitter) { reads.Add(1); <-disk; emit("x", 1) }
+		scrape := func() { collectInTime(turn, read, func(string, float64) { emitted++ }) }
 		scrape()
 		scrape()
 		close(disk)

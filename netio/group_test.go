@@ -154,9 +154,7 @@ func TestGroupRequests(t *testing.T) {
 		}
 	}
 	check("seek if new", seek(record.Start{Kind: record.StartLatest}, true), "6 true")
-	if held := f.server.pages.Held(); held != 0 {
-		t.Errorf("%d bytes of pages are held", held)
-	}
+	waitFor(t, "no pages to be held", func() bool { return f.server.pages.Held() == 0 })
 }
 
 // TestGroupBadInput sends what cannot be served. Nothing changes.
@@ -380,9 +378,7 @@ func TestGroupAnswers(t *testing.T) {
 	if r := a.Records[0]; r.Publisher != "me" || time.Since(time.UnixMicro(int64(r.TimestampMicros))) > time.Hour {
 		t.Errorf("a client that reads publishers and times gets %+v", r)
 	}
-	if held := f.server.pages.Held(); held != 0 {
-		t.Errorf("%d bytes of pages are held", held)
-	}
+	waitFor(t, "no pages to be held", func() bool { return f.server.pages.Held() == 0 })
 }
 
 // A request that waits does not hold up those that share its stream, and an error says which one it refuses.

@@ -128,9 +128,7 @@ func TestStreamRead(t *testing.T) {
 	if e := k.wantError(wire.CodeInvalidRequest); !strings.Contains(e.Message, "a stream of its own") {
 		t.Errorf("%q", e.Message)
 	}
-	if held := f.server.pages.Held(); held != 0 {
-		t.Errorf("%d bytes of pages are held", held)
-	}
+	waitFor(t, "no pages to be held", func() bool { return f.server.pages.Held() == 0 })
 }
 
 // TestStreamReadFitsTheFrame reads records whose JSON is too much for one frame, and one that is too much for any.

@@ -89,15 +89,15 @@ func (term *terminal) text() string {
 	return regexp.MustCompile(`(?m)[ \r]+$`).ReplaceAllString(ansi.Strip(term.screen.Render()), "")
 }
 
-// press types keys, and waits until the screen has all the texts.
-func (term *terminal) press(keys string, texts ...string) {
+// press types keys, and waits until the screen has all the texts. It returns that screen: the next may be half drawn.
+func (term *terminal) press(keys string, texts ...string) string {
 	term.t.Helper()
 	term.master.WriteString(keys)
 	for running, timeout := true, time.After(patience); ; {
 		screen := term.text()
 		lacks := slices.IndexFunc(texts, func(text string) bool { return !strings.Contains(screen, text) })
 		if lacks < 0 {
-			return
+			return screen
 		} else if !running {
 			term.t.Fatalf("after %q the screen lacks\n%s\nIt is:\n%s", keys, texts[lacks], screen)
 		}

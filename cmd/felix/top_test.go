@@ -200,12 +200,11 @@ func TestTopResized(t *testing.T) {
 	dragged := openTerminal(t, 100, 30, environ, "top")
 	dragged.press("", lastLine)
 	for size, text := range map[[2]int]string{{200, 60}: "FURTHEST BEHIND", {20, 5}: "● billing", {80, 24}: "BY CORE"} {
-		fresh := openTerminal(t, size[0], size[1], environ, "top")
-		fresh.press("", text, lastLine)
+		fresh := openTerminal(t, size[0], size[1], environ, "top").press("", text, lastLine)
 		for more := 20; more >= 0; more-- {
 			dragged.resize(size[0]+more, size[1]+more)
 		}
-		dragged.press("", fresh.text())
+		dragged.press("", fresh)
 	}
 }
 

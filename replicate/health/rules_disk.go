@@ -167,7 +167,8 @@ func diskFilling(c *scan, b *Broker) {
 	}
 	if len(d.Biggest) > 0 && !slices.ContainsFunc(d.Growing, func(u Usage) bool { return u.Name == d.Biggest[0].Name }) {
 		u := d.Biggest[0]
-		p.Evidence = append(p.Evidence, fmt.Sprintf("the biggest stream is %s, %s; a trim makes room, too", u, size(u.Bytes)))
+		p.Evidence = append(p.Evidence,
+			fmt.Sprintf("the biggest stream is %s, %s; a trim makes room, too", u, size(u.Bytes)))
 	}
 	if len(d.Growing) > 0 {
 		u := d.Growing[0]
