@@ -201,7 +201,7 @@ func brokersGone(t *testing.T) {
 	a.mark()
 	a.expect(health.NodeGone, "fx-3", 5*time.Second)
 	b.expect(health.CopiesMissing, "fx-3", time.Minute)
-	a.above(health.NodeGone, health.CopiesMissing)
+	b.above(health.NodeGone, health.CopiesMissing)
 	a.wantReady(http.StatusOK)
 
 	b.stop(syscall.SIGKILL)

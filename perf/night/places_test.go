@@ -68,7 +68,13 @@ func (n *node) expect(code health.Code, name string, limit time.Duration) (p *he
 		n.allowed[code] = name
 	}
 	n.await(string(code)+" in /ready", limit, func() bool { p = n.problem(code); return p != nil })
-	n.Logf("%s begins after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, time.Since(n.since).Seconds(), limit, p.Text,
+	began := time.Now()
+	for _, l := range n.logged("problem begins") { // earlier, if the test was busy with another problem
+		if l.Code == code && l.Time.After(n.since) && l.Time.Before(began) {
+			began = l.Time
+		}
+	}
+	n.Logf("%s begins after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.since).Seconds(), limit, p.Text,
 		p.Stake, p.Advice, p.Command)
 	doctor, _ := n.shell("felix doctor --only " + string(code)).CombinedOutput() // it ends with 1 for act now
 	live, _ := n.get("/live")

@@ -295,8 +295,9 @@ func (s *site) end() {
 }
 
 type logLine struct {
-	Time, Msg string
-	Code      health.Code
+	Time time.Time
+	Msg  string
+	Code health.Code
 }
 
 func (n *node) logged(prefix string) (lines []logLine) {
