@@ -8,6 +8,7 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -136,6 +137,18 @@ type settled struct {
 func (settled) Needs() (int, bool) { return 0, false }
 
 func (w settled) Serve(l *core.Loop, _ Outcome) { w.g.wait(l, w.g.next(), w) }
+
+// A sharedSource is drawn from by the test and, for a request that has waited, by the loop.
+type sharedSource struct {
+	mu     sync.Mutex
+	source rand.Source
+}
+
+func (s *sharedSource) Uint64() uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.source.Uint64()
+}
 
 // A ledgerStory is a random history of one ledger, with what its log must have.
 type ledgerStory struct {
@@ -273,7 +286,7 @@ func TestLedgerHistories(t *testing.T) {
 	}
 	trimmed := record.Offset(0)
 	for seed := range rounds {
-		rng := rand.New(rand.NewPCG(seed, 5))
+		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 5)})
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &shelf{}, folds: tallies,
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
@@ -342,7 +355,7 @@ func TestLedgerPowerCuts(t *testing.T) {
 		cuts = 8
 	}
 	for seed := range cuts {
-		rng := rand.New(rand.NewPCG(seed, 6))
+		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 6)})
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &shelf{}, folds: tallies,
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
