@@ -231,7 +231,8 @@ func (l *Lane) needNext() bool {
 	return false
 }
 
-func outOfSpace(err error) bool {
+// OutOfSpace reports whether err comes of a full disk or quota.
+func OutOfSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, ErrDiskFull)
 }
 
@@ -286,7 +287,7 @@ func (l *Lane) makeSegment() (*segment, error) {
 		f.Close()
 		// The temporary file holds nothing; the next open removes it if this does not.
 		_ = l.fs.Remove(temp)
-		if outOfSpace(err) {
+		if OutOfSpace(err) {
 			return nil, fmt.Errorf("%w: make segment %s: %w", ErrDiskFull, name, err)
 		}
 		return nil, fmt.Errorf("make segment %s: %w", name, err)
@@ -330,7 +331,7 @@ func (l *Lane) roomAgain() bool {
 func (l *Lane) allocate(name string, size int64) (File, error) {
 	f, err := l.fs.Create(name)
 	if err != nil {
-		if outOfSpace(err) {
+		if OutOfSpace(err) {
 			return nil, fmt.Errorf("%w: create %s: %w", ErrDiskFull, name, err)
 		}
 		return nil, fmt.Errorf("create %s: %w", name, err)
@@ -347,7 +348,7 @@ func (l *Lane) allocate(name string, size int64) (File, error) {
 	if err != nil {
 		f.Close()
 		_ = l.fs.Remove(name)
-		if outOfSpace(err) {
+		if OutOfSpace(err) {
 			return nil, fmt.Errorf("%w: allocate %s of %d bytes: %w", ErrDiskFull, name, size, err)
 		}
 		return nil, fmt.Errorf("allocate %s of %d bytes: %w", name, size, err)

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"felix/replicate"
@@ -362,7 +361,7 @@ func (n *Node) Trouble(code health.Code, subject string, err error) {
 	if n.troubles[subject].Text == "" && n.ctx.Err() == nil {
 		n.Log.Warn("cluster: " + subject + ": " + err.Error())
 	}
-	if errors.Is(err, wal.ErrDiskFull) || errors.Is(err, syscall.ENOSPC) {
+	if wal.OutOfSpace(err) {
 		code = health.DiskFull // nothing is wrong with the disk itself
 	}
 	n.troubles[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: errors.Is(err, errNoCopy)}

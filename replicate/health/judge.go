@@ -75,7 +75,7 @@ func (j *Judge) Judge(s *Status, now time.Duration) (begun, ended []Problem) {
 		begun = append(begun, c.begun...)
 	}
 	s.Problems = []Problem{}
-	blind := slices.ContainsFunc(s.Lanes, func(l Lane) bool { return l.Leader == "" })
+	blind := slices.ContainsFunc(s.Lanes, Lane.leaderless)
 	for id, t := range j.cases {
 		if blind && t.open && t.Subscriber != "" {
 			t.last = now // perhaps nobody measures it, which is no cure

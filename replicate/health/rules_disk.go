@@ -179,9 +179,10 @@ func diskFilling(c *scan, b *Broker) {
 		young := func(o Usage) bool { return o.Name == u.Name && o.Oldest > 0 && o.Oldest < keep/2 }
 		if !slices.ContainsFunc(d.Biggest, young) {
 			each := u.ShardBytes + int64(float64(d.FreeBytes)/2*min(u.Growth/d.Growth, 1))/int64(max(u.Shards, 1))
+			mib := each>>20 + 1
 			p.Advice = fmt.Sprintf("Make the disk larger, or let the oldest records of %s go once a shard has %s.", u,
-				size((each>>20+1)<<20))
-			p.Command = u.Command("stream set", fmt.Sprintf(" --retention-bytes %dMiB", each>>20+1), u.Stream)
+				size(mib<<20))
+			p.Command = u.Command("stream set", fmt.Sprintf(" --retention-bytes %dMiB", mib), u.Stream)
 		}
 		if i := slices.IndexFunc(c.Streams, func(s Stream) bool { return s.Name == u.Name && s.Behind >= minute }); i >= 0 {
 			p.Advice += fmt.Sprintf(" Mind that %s is %v behind there, and loses what goes.", c.Streams[i].Furthest,

@@ -184,9 +184,9 @@ func ProblemsFor(g *rights.Grants, problems []Problem) []Problem {
 				Code: p.Code, Severity: p.Severity, Since: p.Since, Until: p.Until, Cause: p.Cause,
 				Text: cmp.Or(KindOf(p.Code), new(Kind)).Title, Command: "felix explain " + string(p.Code),
 			})
-		default:
-			continue
 		}
+	}
+	for _, p := range seen {
 		present[p.Code] = true
 	}
 	for i := range seen {
