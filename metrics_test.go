@@ -107,6 +107,19 @@ func TestScrapeOutlastsADiskThatHangs(t *testing.T) {
 	})
 }
 
+func TestScrapeTellsProblemsWithoutTheLog(t *testing.T) {
+	t.Parallel()
+	b := crowded(t, 1)
+	const fromLog = "\nfelix_group_oldest_timestamp_seconds{"
+	await(t, "cores with time", func() bool { return strings.Contains(metricsOf(b), fromLog) })
+	for range cap(b.scraping) { // as scrapes do that hang on the disk
+		b.scraping <- struct{}{}
+	}
+	if text := metricsOf(b); strings.Contains(text, fromLog) || !strings.Contains(text, "\nfelix_problem{") {
+		t.Error("the scrape has read the log, or lacks the problems")
+	}
+}
+
 func TestMetricsMergeTheRest(t *testing.T) {
 	streams := slices.Repeat([]health.Stream{{Traffic: health.Traffic{In: 2, Behind: 7}}}, health.Busiest+3)
 	got := map[string]float64{}

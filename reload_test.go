@@ -153,3 +153,14 @@ func TestReloadRefusesWhatWouldNotStart(t *testing.T) {
 		}
 	}
 }
+
+func TestReloadTakesASocketInANewDataDirectory(t *testing.T) {
+	t.Parallel()
+	data := t.TempDir() + "/new"
+	b := mustStart(t, Config{Source: Source{Read: func([]Setting) (Config, error) {
+		return Config{DataDir: data, AdminSocket: data + "/s"}, nil
+	}}})
+	if _, err := b.Reload(); strings.Contains(fmt.Sprint(err), "cannot be made") {
+		t.Error(err)
+	}
+}
