@@ -399,6 +399,9 @@ type settleRun struct {
 	begins   bool       // the client has said what it had to of earlier records
 	parts    []*settlePart
 	left     int // parts without an answer
+
+	records  int   // named by the admitted frames
+	reserved int64 // ranges charged to the connection and the broker; see admit
 }
 
 // A settlePart is what goes to one shard: settles, or one dead letter.
@@ -421,12 +424,19 @@ func (st *stream) settle(body []byte) error {
 	if c == nil {
 		return st.refuse(wire.CodeInvalidRequest, "a settle on a stream that consumes no group")
 	}
+	refused := c.checkSettleBytes(len(body))
+	if refused != nil {
+		body = body[:wire.SettlesBytes(1)] // the count of finished records is still valid
+	}
 	var few [4]wire.Settle
 	settles, done, err := wire.ParseSettles(few[:0], body)
 	if err != nil {
 		st.sawMalformed(err)
 		st.refuse(wire.CodeInvalidRequest, err.Error())
 		return errEndStream
+	}
+	if c.settling != nil && c.settling.records >= maxSettleRecords {
+		st.post() // limits the work of one task on a shard's loop
 	}
 	if c.settling == nil {
 		c.settling = &settleRun{consumer: c}
@@ -435,7 +445,12 @@ func (st *stream) settle(body []byte) error {
 	s := c.settling
 	s.done = done
 	s.begins = s.begins || len(settles) == 0
-	refused := c.check(settles)
+	if refused == nil {
+		refused = c.check(settles)
+	}
+	if refused == nil {
+		refused = s.admit(settles)
+	}
 	s.refused = append(s.refused, refused)
 	if refused == nil {
 		for i := range settles {
@@ -480,10 +495,8 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 	}
 	to := m.From + record.Offset(m.Records)
 	if op == replicate.GroupBury {
-		for o := m.From; o < to; o++ {
-			p := part(op)
-			p.Offset, p.Delivery, p.frames = o, m.Delivery, []int{frame}
-		}
+		p := part(op)
+		p.Offset, p.Delivery, p.frames = m.From, m.Delivery, []int{frame}
 		return
 	}
 	var p *settlePart // the newest of the shard, so that its settles stay in order
@@ -552,6 +565,7 @@ func (c *consumer) answer() {
 	n := 0
 	out := &c.stream.answers
 	for ; n < len(c.asked) && c.asked[n].left == 0; n++ {
+		c.asked[n].release()
 		settled := uint32(0)
 		tell := func() {
 			if settled > 0 {

@@ -47,7 +47,7 @@ type SettleOp uint8
 const (
 	SettleAck        SettleOp = iota + 1 // they are finished
 	SettleNack                           // they are handed out again, after the delay
-	SettleDeadLetter                     // they are given up
+	SettleDeadLetter                     // one record is given up
 	SettleExtend                         // they stay with the consumer for the delay
 )
 
@@ -63,12 +63,15 @@ type Settle struct {
 
 const settleBytes = 1 + 4 + 8 + 8 + 4 + 4
 
+// SettlesBytes returns the size of the body of a frame with n settles.
+func SettlesBytes(n int) int { return 8 + n*settleBytes }
+
 // AppendSettles appends the frame for what a consumer settles, header included, to dst. done is how many records the
 // consumer has done with since its stream began, these included.
 //
 //	u64 done, (u8 op, u32 shard, u64 delivery, u64 from, u32 records, u32 delay_ms)*
 func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
-	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: uint32(8 + len(settles)*settleBytes)})
+	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: uint32(SettlesBytes(len(settles)))})
 	dst = binary.BigEndian.AppendUint64(dst, done)
 	for i := range settles {
 		s := &settles[i]
