@@ -44,8 +44,8 @@
 //
 //	inbox          1,024 tasks posted, as many in the loop's hands   the poster waits, first come first served
 //	ring           1,024 tasks (8,192/Cores above 8 cores)           the rest waits at the sender (invariant 4)
-//	sender's rest  2^20 tasks per destination; far fewer while each
-//	               task sends about as much as it receives           panic: tasks that send without end are a bug
+//	sender's rest  none here: each task belongs to a request that    the loop takes nothing from its inbox while a
+//	               was admitted under a limit                        ring is full or 65,536 own tasks wait
 //	pass           256 tasks per source, 256 timers                  the rest follows in the next pass, at once
 //	spin           Config.Spin, at most 1 ms                         parks
 //	lent goroutine 4 passes                                          the loop's goroutine goes on

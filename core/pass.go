@@ -48,9 +48,10 @@ func (l *Loop) pass() {
 	}
 }
 
-// drainInbox runs up to passTasks tasks from the inbox, none while a ring is full or for a guest.
+// drainInbox runs up to passTasks tasks from the inbox, none while a ring is full, while the loop has
+// a backlog of its own tasks, or for a guest.
 func (l *Loop) drainInbox() int {
-	if l.blocked != 0 || l.guest {
+	if l.blocked != 0 || l.guest || l.self.len() > maxBacklog {
 		return 0
 	}
 	if l.next == len(l.taken) {

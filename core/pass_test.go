@@ -204,3 +204,24 @@ func TestPassIsBounded(t *testing.T) {
 		}
 	}
 }
+
+// A burst of completions, such as the end of every waiting poll, only delays new requests.
+func TestBacklogStopsInbox(t *testing.T) {
+	l := newGroup(t, Config{Cores: 1}).Loop(0)
+	const burst = 1<<20 + 1
+	ran, ranBeforePost := 0, -1
+	task := Func(func(*Loop) { ran++ })
+	for range burst {
+		l.Send(0, task)
+	}
+	post(t, l, func(*Loop) { ranBeforePost = ran })
+	for l.more() {
+		l.pass()
+	}
+	if ran != burst || ranBeforePost < burst-maxBacklog {
+		t.Errorf("%d of %d tasks ran, %d of them before the posted one", ran, burst, ranBeforePost)
+	}
+	if kept := cap(l.self.items); kept > maxBacklog {
+		t.Errorf("the queue keeps memory for %d tasks", kept)
+	}
+}

@@ -1,8 +1,8 @@
 package core
 
-import "fmt"
-
-// queue is a first-in first-out list that reuses its memory. Bound: maxQueued.
+// queue is a first-in first-out list that reuses its memory. It has no limit of its own: a task
+// is an object that its sender already holds, so the limits on requests also limit the queue. A loop
+// with a long queue takes no new requests (see drainInbox).
 type queue struct {
 	items []Task
 	head  int // items before it are gone
@@ -20,9 +20,6 @@ func (q *queue) push(t Task) {
 		}
 	}
 	q.items = append(q.items, t)
-	if q.len() > maxQueued {
-		panic(fmt.Sprintf("BUG: core: %d tasks wait for one destination: tasks send more than they receive", q.len()))
-	}
 }
 
 // drop forgets the first n items.
@@ -31,5 +28,8 @@ func (q *queue) drop(n int) {
 	q.head += n
 	if q.head == len(q.items) {
 		q.items, q.head = q.items[:0], 0
+		if cap(q.items) > maxBacklog {
+			q.items = nil // return the memory of a burst
+		}
 	}
 }

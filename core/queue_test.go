@@ -4,7 +4,7 @@ import (
 	"testing"
 )
 
-// Queue keeps order and its memory while it moves down, and has a bound.
+// Queue keeps order and its memory while it moves down.
 func TestQueue(t *testing.T) {
 	var q queue
 	pushed, popped := 0, 0
@@ -32,6 +32,4 @@ func TestQueue(t *testing.T) {
 	if q.len() != pushed-popped || cap(q.items) > 4*max(q.len(), 16) {
 		t.Errorf("%d left of %d, capacity %d", q.len(), pushed-popped, cap(q.items))
 	}
-	q.items, q.head = make([]Task, maxQueued), 0
-	mustPanic(t, func() { q.push(nil) })
 }
