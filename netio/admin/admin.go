@@ -140,7 +140,7 @@ func Listen(config Config) (*Server, error) {
 	}
 	s.route()
 	s.http = http.Server{
-		Handler:           s.guard(&s.mux),
+		Handler:           s.guard(limitBody(&s.mux)),
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       bodyTimeout,
 		WriteTimeout:      answerTimeout,
@@ -292,6 +292,25 @@ func (s *Server) guard(next http.Handler) http.Handler {
 			return
 		}
 		next.ServeHTTP(w, r)
+	})
+}
+
+// limitBody limits the body of every request, whether its route needs a token or not. It also takes
+// the parameters from the URL alone. Otherwise Request.FormValue would parse the body, and for a
+// multipart body it buffers 32 MiB and writes the rest to temporary files.
+func limitBody(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/") {
+			w.Header().Set("Connection", "close") // so that the body is not read
+			writeError(w, http.StatusBadRequest, "invalid_request",
+				"multipart bodies are not accepted; send JSON, and put parameters in the URL")
+			return
+		}
+		limited := *r
+		limited.Form = r.URL.Query()
+		// The extra byte lets readBody tell a body that is too large from one that is cut short.
+		limited.Body = http.MaxBytesReader(w, r.Body, maxBodyBytes+1)
+		next.ServeHTTP(w, &limited)
 	})
 }
 

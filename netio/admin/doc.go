@@ -57,7 +57,9 @@
 // # Limits
 //
 // 64 connections: for another one the oldest goes that has shown no valid token. Tokens keep 48, of one tenant 24.
-// 16 KiB of headers; 64 KiB of body, read within 10 s; 1,000 items on a page, 10,000 where limit asks for them. A
+// Parameters come from the URL alone, and multipart bodies are rejected unread.
+// 16 KiB of headers; 64 KiB of body on every route, read within 10 s;
+// 1,000 items on a page, 10,000 where limit asks for them. A
 // profile or trace runs as long as asked, at most 60 s. Idle connections are closed after 60 s. 16 event streams stay
 // open, 3 of one host; others poll. A search stops after 100,000 records, 32 MiB or 2 s, and four run at a time, two of
 // them for one tenant. 1,024 sessions.

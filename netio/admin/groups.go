@@ -52,7 +52,7 @@ type DeadLetter struct {
 	Shard         uint32            `json:"shard"`
 	Offset        uint64            `json:"offset"`
 	Attempts      uint16            `json:"attempts"`
-	Reason        string            `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so
+	Reason        string            `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so; too_large
 	Time          time.Time         `json:"time,omitzero"`    // when it was given up
 	Appended      time.Time         `json:"appended,omitzero"`
 	Publisher     string            `json:"publisher,omitempty"`
@@ -321,11 +321,14 @@ func (c *groupCall) remove() {
 	}
 }
 
-// maxLetterBytes bounds the payloads of a page of dead letters, besides the last one.
+// maxLetterBytes bounds the payloads and keys of a page of dead letters, besides the last one.
 const maxLetterBytes = 4 << 20
 
+// unlistBatch is how many dead letters are redriven or discarded at a time.
+const unlistBatch = 512
+
 // reasons are those of replicate.DeadRecord, by number.
-var reasons = [...]string{"", "attempts", "consumer"}
+var reasons = [...]string{"", "attempts", "consumer", "too_large"}
 
 // letters lists the dead letters of a group, by shard and offset.
 func (c *groupCall) letters() {
@@ -356,7 +359,7 @@ func (c *groupCall) letters() {
 			}
 			item := DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
 			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
-				item.Attempts, item.Reason, item.Publisher = d.Attempts, reasons[d.Reason], d.Publisher
+				item.Attempts, item.Reason, item.Publisher = d.Attempts, record.NameOf(reasons[:], d.Reason), d.Publisher
 				item.Appended = time.UnixMicro(d.Appended).UTC()
 				if d.Buried != 0 {
 					item.Time = time.UnixMicro(d.Buried).UTC()
@@ -375,7 +378,7 @@ func (c *groupCall) letters() {
 				} else {
 					item.PayloadBase64 = payload
 				}
-				left -= len(d.Payload)
+				left -= len(d.Payload) + len(d.Key)
 			}
 			page.Items = append(page.Items, item)
 		}
@@ -428,9 +431,15 @@ func unlist(op replicate.GroupOp) func(c *groupCall) {
 				}
 			}
 		}
-		_, ok := c.ask(shards, func(i int) replicate.GroupRequest { return replicate.GroupRequest{Op: op, Offset: offsets[i]} })
-		if ok {
-			writeJSON(c.w, http.StatusOK, Changed{len(offsets)})
+		for first := 0; first < len(offsets); first += unlistBatch {
+			batch := shards[first:min(first+unlistBatch, len(shards))]
+			_, ok := c.ask(batch, func(i int) replicate.GroupRequest {
+				return replicate.GroupRequest{Op: op, Offset: offsets[first+i]}
+			})
+			if !ok {
+				return
+			}
 		}
+		writeJSON(c.w, http.StatusOK, Changed{len(offsets)})
 	}
 }

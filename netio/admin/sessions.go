@@ -247,6 +247,7 @@ func (s *Server) onProvider(step func(http.ResponseWriter, *http.Request, *jwks.
 			defer func() { <-s.providerCalls }()
 			answer, err := step(w, r, &flow)
 			answerWith(w, answer, err)
+		case <-r.Context().Done(): // the connection was closed, perhaps to make room for another
 		case <-time.After(headerTimeout): // in line, so that strangers who keep asking do not take every turn
 			answerError(w, fmt.Errorf("%d people are signing in: %w", maxProviderCalls, errBusy))
 		}
