@@ -8,6 +8,7 @@ import (
 	"felix/replicate"
 	"felix/replicate/catalog"
 	"felix/replicate/rights"
+	"felix/wal/record"
 )
 
 // This file is the publish intake: parsed frames become entries of a run, or refusals in their place.
@@ -45,6 +46,12 @@ func (st *stream) publishFrame(c *flow.Chunk, flags wire.Flags, body []byte) err
 func (st *stream) address(p *publish, need *rights.Need, to target, bytes int) {
 	p.Key = to.key
 	p.Shard, p.failed = st.route(need, nil, to)
+	// Records that came as JSON can be a third larger than their frame, and no subscriber would
+	// accept their event frame.
+	if most := st.conn.server.limits.Load().FrameBytes; p.failed == nil && len(p.Records) > most {
+		p.failed = invalid("the batch has %d bytes, with %d for the length of each record, and "+
+			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.HeadBytes, most)
+	}
 	if p.failed == nil && st.account.full.Load() {
 		p.failed = st.account.noRoom(p.Shard.Stream())
 	}

@@ -14,7 +14,7 @@ func (k *talk) mustReject(code wire.Code, text string) {
 	m := k.message()
 	e, ok := m.(*wire.Error)
 	if !ok || e.Code != code || !strings.Contains(e.Message, text) {
-		k.t.Fatalf("got %.300v, want %v with %q", m, code, text)
+		k.t.Fatalf("got %+v, want %v with %q", m, code, text)
 	}
 }
 

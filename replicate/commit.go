@@ -2,6 +2,7 @@ package replicate
 
 import (
 	"errors"
+	"slices"
 
 	"felix/core"
 	"felix/replicate/keyed"
@@ -20,6 +21,9 @@ type Commit struct {
 	// as the values of a cache are (AskKeyed). Readers who see the records find the changes. The Append waits for the
 	// disk, whatever the stream's mode is. Nil, which no changes are not, leaves a publish that is only conditional.
 	Changes []StateChange
+	// KeyPrefix is put in front of the key of every change. It is kept apart so that a commit holds
+	// one copy of it while it waits. With the prefix a key has at most MaxKeyBytes.
+	KeyPrefix []byte
 }
 
 // A StateChange puts or deletes a key. A later change of the same key wins.
@@ -90,12 +94,14 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	}
 	full := s.store.full()
 	bytes, count, first := len(g.records), g.count, g.appended
+	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		from := &c.Changes[i]
-		change := keyed.Change{Op: keyed.Put, Key: from.Key, Value: from.Value, Version: b.Base, HasVersion: true}
+		key = append(key[:len(c.KeyPrefix)], from.Key...)
+		change := keyed.Change{Op: keyed.Put, Key: key, Value: from.Value, Version: b.Base, HasVersion: true}
 		if from.Delete {
 			change.Op, change.Value = keyed.Delete, nil
-		} else if full && !s.store.Look(false, from.Key, 0).Found {
+		} else if full && !s.store.Look(false, key, 0).Found {
 			g.records, g.count, g.appended = g.records[:bytes], count, first
 			return errKeysFull
 		}

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"math"
+	"slices"
 
 	"felix/core"
 	"felix/wal/record"
@@ -154,9 +155,11 @@ func (a *keyedAsk) digest() uint64 {
 func (a *Append) digest() uint64 {
 	c := a.Commit
 	sum := digestOf(0, [4]uint64{uint64(c.Expected), uint64(flag(c.HasExpected, 1))}, nil, a.Records)
+	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		change := &c.Changes[i]
-		sum = digestOf(sum, [4]uint64{uint64(flag(change.Delete, 1))}, change.Key, change.Value)
+		key = append(key[:len(c.KeyPrefix)], change.Key...)
+		sum = digestOf(sum, [4]uint64{uint64(flag(change.Delete, 1))}, key, change.Value)
 	}
 	return sum
 }
