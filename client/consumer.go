@@ -1,13 +1,14 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
-	"math/bits"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"felix/netio/wire"
@@ -20,6 +21,16 @@ import (
 type consumerStream struct {
 	outbox
 	before uint64 // Group.done when it began
+	member uint32 // identifies the leases of this stream at the broker
+
+	// Group.mu guards the following fields.
+	receivedBytes int64 // of records
+	windowBytes   int64 // the last wire.SettleWindow
+	hasWindow     bool
+	pending       bool          // frames were added since the last flush
+	closed        bool          // wire.SettleClose was sent, and nothing may follow it
+	responses     uint64        // settle frames that have a response
+	scratch       []wire.Settle // for encoding
 }
 
 // A handOut is records side by side that came together. The mutex of its group guards it.
@@ -30,14 +41,19 @@ type handOut struct {
 	base     Offset
 	events   wire.Events // those that nobody has taken; all have a time
 	by       string      // publisher
-	open     []uint64    // a bit for each record that the consumer has not done with
-	left     int         // how many these are
-	until    time.Time   // then the broker hands them out again
-	forsaken time.Time   // then they are extended no more
-	longer   map[Offset]time.Time
+	group    *Group
+	leases   []lease       // one for each record
+	left     int           // leases that are open
+	bytes    int64         // of the records, counted against PrefetchBytes while the delivery is queued
+	arrived  time.Duration // on Client.since
+	renewing bool          // a renewal has no response yet
+	// redelivered is set if the records were delivered before. A crash may have lost the start of that delivery, so
+	// the broker has to confirm this start before the program sees a record. Otherwise a record that crashes its
+	// consumer might never use an attempt.
+	redelivered bool
 }
 
-// next returns the next record; without from it is not the consumer's any more.
+// next returns the next record, whose lease may have ended.
 func (h *handOut) next(stream string) Claim {
 	e := &h.events
 	m := Claim{Attempts: h.attempts, Msg: Msg{
@@ -50,49 +66,56 @@ func (h *handOut) next(stream string) Claim {
 	}
 	e.Base++
 	e.Count--
-	if h.has(m.Offset) {
-		m.from = h
-	}
+	m.lease = &h.leases[m.Offset-h.base]
 	return m
 }
 
-func (h *handOut) has(o Offset) bool { return h.open[(o-h.base)/64]&(1<<((o-h.base)%64)) != 0 }
-
-// drop notes that the consumer has done with a record. The mutex is held.
-func (g *Group) drop(h *handOut, o Offset) {
-	if !h.has(o) {
-		return
-	}
-	h.open[(o-h.base)/64] &^= 1 << ((o - h.base) % 64)
-	delete(h.longer, o)
-	g.done++
-	if h.left--; h.left == 0 {
-		delete(g.held, h)
-	}
-}
-
-// A settling is something that the consumer has said of records, and that is said again over the next stream when the
-// answer was lost.
+// A settling is one frame of settles. It is sent again over the next stream if its response was lost.
 type settling struct {
-	settles []wire.Settle
-	answer  chan error // capacity 1; nil when nobody waits
-	of      *handOut   // which is extended because its time was over; nil for what was asked from outside
+	op       wire.SettleOp // 0 for a frame without settles
+	delay    time.Duration
+	leases   []*lease
+	argument uint64        // of an operation that concerns the consumer instead of leases
+	answer   chan error    // capacity 1; nil when no caller waits
+	sent     time.Duration // when it was last sent, on Client.since
+	batched  bool          // it counts in Group.starting
+	// uncertain is set if a record may have been finished by an earlier try, and its lease has expired since. The
+	// broker then cannot tell whether this consumer or another one finished it.
+	uncertain bool
 }
 
-// add adds a record, to the last settle if that fits.
-func (s *settling) add(op wire.SettleOp, h *handOut, o Offset, delay time.Duration) {
-	millis := uint32(min(delay.Milliseconds(), maxDelayMillis))
-	if n := len(s.settles) - 1; n >= 0 && op != wire.SettleDeadLetter {
-		last := &s.settles[n]
-		if last.Delivery == h.delivery && last.Shard == h.shard && last.From+Offset(last.Records) == o &&
-			last.Records < maxRun && last.DelayMillis == millis {
-			last.Records++
-			return
-		}
+// finishes reports whether s is an ack or a dead letter.
+func (s *settling) finishes() bool { return s.op == wire.SettleAck || s.op == wire.SettleDeadLetter }
+
+// encode appends the settles of s to dst, and records that they are sent now.
+func (s *settling) encode(dst []wire.Settle, now time.Duration) []wire.Settle {
+	s.sent = now
+	if s.op != 0 && len(s.leases) == 0 {
+		return append(dst, wire.Settle{Op: s.op, From: Offset(s.argument)})
 	}
-	s.settles = append(s.settles, wire.Settle{
-		Op: op, Shard: h.shard, Delivery: h.delivery, From: o, Records: 1, DelayMillis: millis,
-	})
+	millis := uint32(min(s.delay.Milliseconds(), maxDelayMillis))
+	for _, l := range s.leases {
+		resent := false
+		if s.finishes() {
+			// While the lease lasts, only this consumer can have finished the record.
+			resent = l.finished || l.finishSent && now < l.until
+			s.uncertain = s.uncertain || l.finishSent && !resent
+			l.finishSent = true
+		}
+		h := l.from
+		if len(dst) > 0 && s.op != wire.SettleDeadLetter {
+			last := &dst[len(dst)-1]
+			if last.Delivery == h.delivery && last.Shard == h.shard && last.From+Offset(last.Records) == l.offset &&
+				last.Records < maxRun && last.Resent == resent {
+				last.Records++
+				continue
+			}
+		}
+		dst = append(dst, wire.Settle{
+			Op: s.op, Shard: h.shard, Delivery: h.delivery, From: l.offset, Records: 1, DelayMillis: millis, Resent: resent,
+		})
+	}
+	return dst
 }
 
 const (
@@ -104,33 +127,51 @@ const (
 	maxLoneSettles = 100
 )
 
-// settle says something of records until it is answered, or the rule for repeating it ends that.
+// settle applies an operation to claims and waits for the response. Except for an extension, it ends their contexts.
 func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay time.Duration, claims []Claim) error {
 	if len(claims) == 0 {
 		return nil
 	}
-	s := &settling{answer: make(chan error, 1)}
 	if delay > 0 {
 		delay = max(delay, time.Millisecond)
 	}
-	g.mu.Lock()
+	leases := make([]*lease, len(claims))
 	for i := range claims {
 		m := &claims[i]
-		if m.from == nil {
-			g.mu.Unlock()
-			return invalidf(op, g.stream, "offset %d of shard %d did not come from Messages", m.Offset, m.Shard)
+		if m.lease == nil || m.lease.from.group != g {
+			return invalidf(op, g.stream, "offset %d of shard %d did not come from this consumer's Messages", m.Offset, m.Shard)
 		}
-		if kind != wire.SettleExtend {
-			g.drop(m.from, m.Offset)
-		}
-		s.add(kind, m.from, m.Offset, delay)
+		leases[i] = m.lease
 	}
+	g.mu.Lock()
+	if kind == wire.SettleExtend {
+		g.sendStarts()
+	} else {
+		for _, l := range leases {
+			g.drop(l)
+			if kind == wire.SettleNack {
+				l.until = 0
+			}
+		}
+	}
+	err := g.await(ctx, op, &settling{op: kind, delay: delay, leases: leases})
+	if kind != wire.SettleExtend {
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		for _, l := range leases {
+			l.end(context.Canceled)
+		}
+	}
+	return err
+}
+
+// await sends s until it has a response or the retry policy gives up. It is called with the mutex held and releases it.
+func (g *Group) await(ctx context.Context, op string, s *settling) error {
+	s.answer = make(chan error, 1)
 	var tried trial
 	for {
 		g.ask(s)
-		link, lone := g.link, len(g.asked) == 1 && !g.crowd && len(s.settles) <= maxLoneSettles
-		g.mu.Unlock()
-		link.flush(g.client, lone)
+		g.unlockAndFlush(len(g.asked) == 1+g.starting && !g.crowd && len(s.leases) <= maxLoneSettles)
 		var err error
 		select {
 		case err = <-s.answer:
@@ -140,63 +181,81 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 		if err == nil {
 			return nil
 		}
-		if err := g.client.pass(ctx, &tried, isWanted, op, g.stream, err); err != nil {
+		err = g.client.pass(ctx, &tried, isWanted, op, g.stream, err)
+		if err != nil {
+			var e *Error
+			if s.uncertain && errors.Is(err, ErrStaleClaim) && errors.As(err, &e) {
+				e.Retry = RetryOutcomeUnknown
+			}
 			return err
 		}
 		g.mu.Lock()
 	}
 }
 
-// ask has s sent and its answer awaited, once flush is called. The mutex is held.
+// ask has s sent and its answer awaited, once unlockAndFlush is called. The mutex is held.
 func (g *Group) ask(s *settling) {
 	switch {
 	case !g.finished:
 		g.asked = append(g.asked, s)
-		g.link.put(s, g.done)
+		g.put(s)
 	case s.answer != nil:
 		s.answer <- closedError("group", g.stream)
 	}
 }
 
-// put adds s to what is sent over a stream. Without one it is sent over the next.
-func (link *consumerStream) put(s *settling, done uint64) {
-	if link != nil {
-		link.mu.Lock()
-		defer link.mu.Unlock()
-		link.out = wire.AppendSettles(link.out, done-link.before, s.settles)
+// put adds s to the output of the current stream. Without a stream, s is sent over the next one. The mutex is held.
+func (g *Group) put(s *settling) {
+	link := g.link
+	if link == nil || link.closed {
+		return
 	}
+	link.pending = true
+	link.scratch = s.encode(link.scratch[:0], g.client.since())
+	link.mu.Lock()
+	defer link.mu.Unlock()
+	link.out = wire.AppendSettles(link.out, g.done-link.before, link.scratch)
 }
 
-// flush has what was asked written. The mutex of the group is not held.
-func (link *consumerStream) flush(c *Client, mayWait bool) {
-	if link != nil {
-		link.mu.Lock()
-		link.release(c, mayWait)
+// unlockAndFlush releases the mutex and writes the frames that put has added. With mayWait the calling goroutine
+// writes them itself, unless a write is in progress.
+func (g *Group) unlockAndFlush(mayWait bool) {
+	link := g.link
+	if link == nil || !link.pending {
+		g.mu.Unlock()
+		return
 	}
+	link.pending = false
+	g.mu.Unlock()
+	link.mu.Lock()
+	link.release(g.client, mayWait)
 }
 
-// answered takes the answer to the n oldest that have none.
-func (g *Group) answered(n int, err error) error {
+// answered delivers a response to the n oldest frames that have none.
+func (g *Group) answered(link *consumerStream, n int, err error) error {
 	g.mu.Lock()
 	if n > len(g.asked) {
 		g.mu.Unlock()
 		return errWrongAnswer
 	}
-	done, missed := g.asked[:n], false
-	g.asked, g.crowd = g.asked[n:], n > 1
-	if errors.Is(err, ErrStaleClaim) {
-		for _, s := range done {
-			if s.answer == nil {
-				g.miss(s)
-				missed = true
-			}
+	done := g.asked[:n]
+	g.asked = g.asked[n:]
+	link.responses += uint64(n)
+	callers := 0
+	for _, s := range done {
+		g.apply(s, err)
+		if s.answer != nil {
+			callers++
 		}
 	}
-	link := g.link
-	g.mu.Unlock()
-	if missed {
-		link.flush(g.client, false)
+	if callers > 0 {
+		g.crowd = callers > 1
 	}
+	if g.starting == 0 {
+		g.sendStarts()
+	}
+	g.leavePrevious()
+	g.unlockAndFlush(false)
 	for i, s := range done { // without the mutex, which they take next
 		done[i] = nil
 		if s.answer != nil {
@@ -206,64 +265,51 @@ func (g *Group) answered(n int, err error) error {
 	return nil
 }
 
-// miss looks for the records that others have by now, one by one.
-func (g *Group) miss(s *settling) {
-	if len(s.settles) == 1 && s.settles[0].Records == 1 {
-		g.drop(s.of, s.settles[0].From)
-		return
+// apply updates the leases of s with its response. The mutex is held.
+func (g *Group) apply(s *settling, err error) {
+	if s.batched {
+		g.starting--
 	}
-	for _, run := range s.settles {
-		for o := run.From; o < run.From+Offset(run.Records); o++ {
-			one := &settling{of: s.of}
-			one.add(run.Op, s.of, o, g.visibility)
-			g.ask(one)
+	if s.op == wire.SettleExtend && s.answer == nil {
+		s.leases[0].from.renewing = false
+	}
+	switch {
+	case err == nil:
+		for _, l := range s.leases {
+			l.finished = l.finished || s.finishes()
+			if s.op == wire.SettleExtend && l.open {
+				l.until = max(l.until, s.sent+s.delay)
+				l.member = g.link.member
+			}
+		}
+	case !errors.Is(err, ErrStaleClaim):
+	case len(s.leases) == 1:
+		wasOpen := s.leases[0].open
+		g.lose(s.leases[0], "the broker no longer has it")
+		if wasOpen {
+			g.ask(&settling{}) // reports the free place
+		}
+	default:
+		// The response does not say which leases are lost, so each is tried on its own.
+		for _, l := range s.leases {
+			if l.open {
+				g.ask(&settling{op: s.op, delay: s.delay, leases: []*lease{l}})
+			}
 		}
 	}
 }
 
-// keep extends the claims that the consumer has had for a third of their time, until Close.
-func (g *Group) keep() {
-	ticker := time.NewTicker(g.visibility / 3)
-	defer ticker.Stop()
-	for {
-		select {
-		case now := <-ticker.C:
-			g.mu.Lock()
-			for h := range g.held {
-				if h.until.Sub(now) < g.visibility*2/3 {
-					g.extend(h, now)
-				}
-			}
-			link := g.link
-			g.mu.Unlock()
-			link.flush(g.client, false)
-		case <-g.ctx.Done():
-			return
-		}
+// rejected handles an error from the broker. It is a response only if it has the number of a settle frame; any other
+// error concerns the whole stream and is returned as streamErr.
+func (g *Group) rejected(link *consumerStream, op string, m *wire.Error) (streamErr, err error) {
+	e := refusal(op, g.stream, m)
+	if m.RequestID == 0 {
+		return e, nil
 	}
-}
-
-// extend has the consumer keep the records of h that it has not done with. The mutex is held.
-func (g *Group) extend(h *handOut, now time.Time) {
-	s := &settling{of: h}
-	for i, word := range h.open {
-		for ; word != 0; word &= word - 1 {
-			o := h.base + Offset(64*i+bits.TrailingZeros64(word))
-			until, forsaken := h.longer[o], h.forsaken
-			if !until.IsZero() {
-				forsaken = until.Add(maxExtension)
-			}
-			if now.After(forsaken) {
-				g.drop(h, o)
-			} else {
-				s.add(wire.SettleExtend, h, o, max(g.visibility, until.Sub(now)))
-			}
-		}
+	if m.RequestID != link.responses+1 { // only the reader writes responses
+		return nil, fmt.Errorf("%w: error for settle frame %d, expected %d", errWrongAnswer, m.RequestID, link.responses+1)
 	}
-	h.until = now.Add(g.visibility)
-	if len(s.settles) > 0 {
-		g.ask(s)
-	}
+	return nil, g.answered(link, 1, e)
 }
 
 // run has records come until Close, over one stream after the other.
@@ -312,9 +358,10 @@ func (g *Group) open(op string) (*consumerStream, error) {
 	g.mu.Lock()
 	link, held := &consumerStream{before: g.done}, g.got-g.done
 	g.mu.Unlock()
+	link.member = max(rand.Uint32(), 1)
 	st, err := conn.authenticate(g.ctx, clientFlags, clientFeatures, &wire.GroupConsume{
 		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetch), Held: held,
-		VisibilityMillis: uint64(g.visibility.Milliseconds()),
+		VisibilityMillis: uint64(g.visibility.Milliseconds()), Member: link.member,
 	})
 	if err != nil {
 		return nil, err
@@ -328,23 +375,43 @@ func (g *Group) open(op string) (*consumerStream, error) {
 	link.io = st
 	g.mu.Lock()
 	g.link = link
+	// Operations on the consumer and renewals belonged to the previous stream.
+	g.asked = slices.DeleteFunc(g.asked, func(s *settling) bool {
+		return len(s.leases) == 0 || s.op == wire.SettleExtend && s.answer == nil
+	})
 	for _, s := range g.asked {
-		link.put(s, g.done)
+		g.put(s)
 	}
+	g.sendStarts()
 	for h := range g.held {
-		g.extend(h, time.Now())
+		g.renew(h, g.client.since())
 	}
+	g.updateWindow()
 	g.ask(&settling{}) // from here on others may come
-	g.mu.Unlock()
-	link.flush(g.client, false)
+	g.unlockAndFlush(false)
 	return link, nil
+}
+
+// closeStream ends the stream after the last settle. The broker responds to all settles, releases the remaining
+// leases and then ends its side.
+func (g *Group) closeStream(link *consumerStream) {
+	g.mu.Lock()
+	if g.link == link {
+		g.paused = true
+		g.updateWindow()
+		g.releaseUnyielded()
+		g.sendStarts()
+		g.ask(&settling{op: wire.SettleClose})
+		link.closed = true
+	}
+	g.mu.Unlock()
+	link.finish()
 }
 
 // read takes what the broker sends until the stream ends.
 func (g *Group) read(link *consumerStream, op string) error {
 	defer link.io.free()
-	// Behind the last settle. The broker answers all, and ends its side once it has taken back what is left.
-	defer context.AfterFunc(g.ctx, link.finish)()
+	defer context.AfterFunc(g.ctx, func() { g.closeStream(link) })()
 	var said error
 	var h wire.HandOut
 	var by string
@@ -354,7 +421,7 @@ func (g *Group) read(link *consumerStream, op string) error {
 		case err != nil:
 		case head.Flags == wire.FlagConsumer:
 			if err = h.Parse(body); err == nil && h.Delivery == 0 {
-				err = g.answered(int(h.Settled), nil)
+				err = g.answered(link, int(h.Settled), nil)
 			}
 		case head.Flags == 0:
 			var m wire.Message
@@ -365,10 +432,9 @@ func (g *Group) read(link *consumerStream, op string) error {
 			case !isError:
 				err = fmt.Errorf("message %q among records", m.MessageType())
 			default:
-				e := refusal(op, g.stream, refused)
-				if g.answered(1, e) != nil {
-					said = e // it is about the stream, and the last word
-				}
+				var streamErr error
+				streamErr, err = g.rejected(link, op, refused)
+				said = cmp.Or(said, streamErr)
 			}
 		default:
 			var e wire.Events
@@ -377,13 +443,14 @@ func (g *Group) read(link *consumerStream, op string) error {
 					by = string(e.Publisher)
 				}
 				link.io.chunk.Use()
-				g.add(&h, &e, by)
+				g.add(link, &h, &e, by)
 			}
 		}
 		if err != nil {
 			link.io.abort()
 			g.mu.Lock()
 			g.link = nil
+			g.previous = cmp.Or(g.previous, link.member)
 			g.mu.Unlock()
 			if said != nil {
 				return said
@@ -397,17 +464,22 @@ func (g *Group) read(link *consumerStream, op string) error {
 }
 
 // add takes in records that were handed out.
-func (g *Group) add(h *wire.HandOut, e *wire.Events, by string) {
-	now, n := time.Now(), int(e.Count)
+func (g *Group) add(link *consumerStream, h *wire.HandOut, e *wire.Events, by string) {
+	now, n := g.client.since(), int(e.Count)
 	out := &handOut{
 		shard: h.Shard, delivery: h.Delivery, attempts: int(h.Attempts), base: e.Base, events: *e, by: by, left: n,
-		open: make([]uint64, (n+63)/64), until: now.Add(g.visibility), forsaken: now.Add(maxExtension),
+		group: g, leases: make([]lease, n), bytes: int64(len(e.Records)), arrived: now, redelivered: h.Redelivered,
 	}
-	for i := range n {
-		out.open[i/64] |= 1 << (i % 64)
+	for i := range out.leases {
+		out.leases[i] = lease{
+			from: out, offset: e.Base + Offset(i), until: now + g.visibility, renewUntil: now + maxExtension,
+			member: link.member, open: true,
+		}
 	}
 	g.mu.Lock()
 	g.got += uint64(n)
+	g.queuedBytes += out.bytes
+	link.receivedBytes += out.bytes
 	g.held[out] = struct{}{}
 	g.queue = append(g.queue, out)
 	g.mu.Unlock()

@@ -51,7 +51,11 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		c, err := Dial(ctx, addr, WithCAFile(b.CAFile()), WithTransport(over))
 		check(t, err)
 		t.Cleanup(func() { c.Close() })
-		g, err := c.Group("jobs", "workers", Prefetch(3))
+		opts := []GroupOption{Prefetch(3)}
+		if story == "died" && addr == front {
+			opts = append(opts, Visibility(2*time.Second))
+		}
+		g, err := c.Group("jobs", "workers", opts...)
 		check(t, err)
 		return g
 	}
@@ -117,13 +121,15 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		return
 	}
 
-	// A consumer that dies gives back what it has at once, as an attempt, and is told so when it comes late.
+	// A consumer that dies loses its records when their leases expire, and its late ack fails.
 	_, err = other.client.PublishBatch(ctx, "jobs", [][]byte{nil, nil})
 	check(t, err)
 	mine := claim(g, 2)
+	check(t, g.Extend(ctx, mine[1], time.Millisecond)) // the broker has seen both starts
 	mute(true)
 	cut()
 	back := claim(other, 2)
+	slices.SortFunc(back, func(a, b Claim) int { return int(a.Offset) - int(b.Offset) })
 	if !slices.EqualFunc(back, mine, func(a, b Claim) bool { return a.Offset == b.Offset && a.Attempts == b.Attempts+1 }) {
 		t.Errorf("%+v came back of %+v", back, mine)
 	}

@@ -55,8 +55,9 @@
 // Their requests are the published ones. Any number of them is under way on one stream to the owner of a shard.
 //
 // A consumer has a stream of its own for all shards (consumer.go). The broker sends as many records as the consumer may
-// hold. What is settled is answered in order, and counts for the delivery that it names: after a lost connection it is
-// said again. Claims are extended over the next stream, too, which tells the consumer what others have by now.
+// hold. Settles are answered in order and count for the delivery that they name; after a lost connection they are sent
+// again. Leases outlive the stream and are renewed over the next one (lease.go). The consumer reports when it yields a
+// record, and only then does the delivery count as an attempt.
 //
 // Writes to caches and counters, commits and conditional publishes are numbered (once.go), and sent again until they are
 // answered: the broker applies each once.
@@ -97,7 +98,7 @@
 //	per frame                 1,024 records and 32 KiB, or one larger publish of up to 16 MiB
 //	per publish stream        256 frames that are sent and not answered, or as granted
 //	per Serve                 64 requests are handled at a time, 256 more wait
-//	per Group                 Prefetch records that are not settled, 64, then no more are asked for
+//	per Group                 64 unsettled records (Prefetch) or 16 MiB not yet yielded, then no more are sent
 //	per stream or cache       1,024 writes of once.go are under way, more wait
 //	per Watch                 64 changes wait to be read, then the broker holds back what follows
 //	per connection            32 questions at a time, over TCP each on a connection of its own; 4 are kept

@@ -19,7 +19,7 @@ func ExampleClient_Group() {
 		log.Fatal(err)
 	}
 
-	g, err := c.Group("mails", "senders", client.Prefetch(8), client.Visibility(10*time.Second))
+	g, err := c.Group("mails", "senders", client.Prefetch(8), client.PrefetchBytes(1<<20), client.Visibility(10*time.Second))
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -28,6 +28,9 @@ func ExampleClient_Group() {
 	for m, err := range g.Messages(ctx) {
 		if err != nil {
 			log.Fatal(err)
+		}
+		if m.Context().Err() != nil { // pass this context to work that must stop when the lease is lost
+			continue
 		}
 		fmt.Printf("%s, attempt %d\n", m.Data, m.Attempts)
 		if err := g.Ack(ctx, m); err != nil {

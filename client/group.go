@@ -17,18 +17,20 @@ import (
 // one of them, and to any of them again when it is not acked. After 5 attempts, or as the broker is set, it becomes a
 // dead letter. All methods may be called from any goroutine, and wait for the broker until their context ends.
 //
-// What Messages hands out is this consumer's until it is settled, with Ack, Nack or DeadLetter, or given back by Close:
-// its claim is extended meanwhile, for an hour at most. These requests are sent again after a lost answer, which
-// changes nothing more. Redrive, Seek, Create and Delete are not, and end with ErrOutcomeUnknown.
+// The consumer holds a lease on each record from Messages until the record is settled with Ack, Nack or DeadLetter, or
+// released by Close. The lease is renewed automatically, for an hour at most. These requests are sent again after a
+// lost response, which is harmless. Redrive, Seek, Create and Delete are not, and end with ErrOutcomeUnknown.
 //
-// A consumer whose connection is lost keeps what it works on, unless another one gets it meanwhile. A record that may
-// take its consumer down, since its next attempt is the last one, comes when the consumer has nothing else, and alone.
+// A lease survives a lost connection until it expires; Claim.Context ends if it is lost. A delivery counts as an
+// attempt only if Messages has yielded the record. The last attempt of a record is delivered alone, to a consumer that
+// holds no other record, because it may crash that consumer.
 type Group struct {
-	client     *Client
-	stream     string
-	name       string
-	prefetch   int
-	visibility time.Duration
+	client        *Client
+	stream        string
+	name          string
+	prefetch      int
+	prefetchBytes int64
+	visibility    time.Duration
 
 	ctx    context.Context // ends with Close, or with an *Error as its cause when no more records come
 	cancel context.CancelCauseFunc
@@ -44,14 +46,21 @@ type Group struct {
 	crowd     bool                  // several had their answers at once, and ask again together; guarded by mu
 	link      *consumerStream       // nil while there is none; guarded by mu
 	finished  bool                  // nothing is asked any more; guarded by mu
+
+	// mu also guards the following fields.
+	queuedBytes int64    // of the deliveries in queue
+	paused      bool     // the program has stopped taking records, so none are prefetched
+	starts      []*lease // yielded and not yet reported to the broker
+	starting    int      // frames of starts that have no response
+	previous    uint32   // the member of an earlier stream, until wire.SettleLeave is sent; 0 for none
 }
 
 // A Claim is a record that was handed out to this consumer.
 type Claim struct {
 	Msg
-	Attempts int // how often the record was handed out, this time included
+	Attempts int // how often a program has received the record, this time included
 
-	from *handOut
+	lease *lease
 }
 
 // A DeadLetter is a record that a group has given up. ReadPage has it for as long as the stream keeps it.
@@ -64,8 +73,9 @@ type DeadLetter struct {
 type GroupOption func(*Group) error
 
 const (
-	defaultPrefetch, maxPrefetch       = 64, 10_000
-	defaultVisibility, leastVisibility = 30 * time.Second, time.Second
+	defaultPrefetch, maxPrefetch           = 64, 10_000
+	defaultVisibility, leastVisibility     = 30 * time.Second, time.Second
+	defaultPrefetchBytes, maxPrefetchBytes = 16 << 20, 1 << 40
 	// maxExtension is how long a claim is extended of which nothing is heard.
 	maxExtension = time.Hour
 	// sentAtOnce bounds the requests of one call that are under way.
@@ -73,7 +83,8 @@ const (
 )
 
 // Prefetch is how many records the consumer has at a time, with those that are worked on: 64 without it, at most
-// 10,000. With 1 none waits here that another consumer could take.
+// 10,000. With 1 none waits here that another consumer could take. If a prefetched record waits for longer than
+// Visibility, all prefetched records return to the group, and no more arrive until Messages is asked for the next one.
 func Prefetch(n int) GroupOption {
 	return func(g *Group) error {
 		if g.prefetch = n; n < 1 || n > maxPrefetch {
@@ -83,8 +94,22 @@ func Prefetch(n int) GroupOption {
 	}
 }
 
-// Visibility is how long after the end of a consumer its records go to others: 30 s without it, at least 1 s. It does
-// not bound the work on a record.
+// PrefetchBytes limits the bytes of the records that have arrived and that Messages has not yielded yet. The default
+// is 16 MiB. At the limit the broker stops sending. The last delivery may exceed the limit by up to 512 KiB or by one
+// record, so a record of any size still arrives.
+func PrefetchBytes(n int64) GroupOption {
+	return func(g *Group) error {
+		if n < 1 || n > maxPrefetchBytes {
+			return fmt.Errorf("prefetch of %d bytes; give 1 to %d", n, int64(maxPrefetchBytes))
+		}
+		g.prefetchBytes = n
+		return nil
+	}
+}
+
+// Visibility is the duration of a lease: 30 s by default, at least 1 s. The records of a consumer that has crashed or
+// cannot reach the broker go to others after at most this time. It does not limit the work on a record, because the
+// consumer renews its leases.
 func Visibility(d time.Duration) GroupOption {
 	return func(g *Group) error {
 		if g.visibility = d; d < leastVisibility {
@@ -99,7 +124,8 @@ func Visibility(d time.Duration) GroupOption {
 func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error) {
 	g := &Group{
 		client: c, stream: stream, name: name, prefetch: defaultPrefetch, visibility: defaultVisibility,
-		ready: make(chan struct{}, 1), held: make(map[*handOut]struct{}),
+		prefetchBytes: defaultPrefetchBytes,
+		ready:         make(chan struct{}, 1), held: make(map[*handOut]struct{}),
 	}
 	problems := []error{wire.CheckName("stream", stream), wire.CheckName("group", name)}
 	for _, option := range opts {
@@ -144,14 +170,19 @@ func (g *Group) next(ctx context.Context) (Claim, error) {
 			return Claim{}, closedError("group", g.stream)
 		}
 		g.mu.Lock()
+		g.paused = false
 		m, more := g.take()
-		g.mu.Unlock()
+		g.updateWindow()
 		if more {
 			g.wake()
 		}
-		if m.from != nil {
-			return m, nil
+		if m.lease != nil {
+			if g.start(ctx, m.lease) {
+				return m, nil
+			}
+			continue
 		}
+		g.unlockAndFlush(false)
 		select {
 		case <-g.ready:
 		case <-ctx.Done():
@@ -168,19 +199,52 @@ func (g *Group) wake() {
 	}
 }
 
-// take returns the next record that is still the consumer's, if there is one, and whether there may be more. The mutex
-// is held.
+// take returns the next record that is still leased, if there is one, and whether there may be more. The mutex is held.
 func (g *Group) take() (m Claim, more bool) {
-	for m.from == nil && len(g.queue) > 0 {
+	done := g.done
+	for m.lease == nil && len(g.queue) > 0 {
 		h := g.queue[0]
+		m = h.next(g.stream)
+		g.expire(m.lease, g.client.since())
+		if !m.lease.open {
+			m = Claim{}
+		}
 		if h.left == 0 || h.events.Count == 0 {
+			g.dequeued(h)
 			g.queue[0] = nil
 			g.queue = g.queue[1:]
-			continue
 		}
-		m = h.next(g.stream)
+	}
+	if g.done != done {
+		g.ask(&settling{}) // reports the places of expired leases
 	}
 	return m, len(g.queue) > 0
+}
+
+// start reports to the broker that the program receives a record, and returns whether the record may be yielded. It
+// waits for the broker only for a redelivered record. It is called with the mutex held and releases it.
+func (g *Group) start(ctx context.Context, l *lease) bool {
+	if l.from.redelivered {
+		err := g.await(ctx, "group consume", &settling{op: wire.SettleStart, leases: []*lease{l}})
+		g.mu.Lock()
+		g.expire(l, g.client.since())
+		if l.open && (err != nil || ctx.Err() != nil) {
+			g.release(l)
+		}
+	}
+	l.yielded = l.open
+	yielded := l.yielded
+	if yielded {
+		l.renewUntil = g.client.since() + maxExtension
+	}
+	if yielded && !l.from.redelivered {
+		g.starts = append(g.starts, l)
+		if g.starting == 0 {
+			g.sendStarts()
+		}
+	}
+	g.unlockAndFlush(true) // the program may crash as soon as it has the record
+	return yielded
 }
 
 // spawn runs f in a goroutine that Close waits for.
@@ -207,14 +271,15 @@ func (g *Group) request(m wire.Message, id *uint64, shard uint32, needs wire.Fea
 }
 
 // Ack finishes records: they are not handed out again. It returns when that is as durable as what is published to the
-// stream. The error is ErrStaleClaim when one of them was handed out to another consumer since; the others are finished
-// all the same.
+// stream. The error is ErrStaleClaim if one of them was redelivered since, even if another consumer has finished it by
+// now; the others are finished all the same. If a response was lost and the lease expired before the request could be
+// repeated, the error matches both ErrStaleClaim and ErrOutcomeUnknown.
 func (g *Group) Ack(ctx context.Context, claims ...Claim) error {
 	return g.settle(ctx, "group ack", wire.SettleAck, 0, claims)
 }
 
-// Nack gives a record back, to be handed out again after a delay. With 0 that is what the group has for the attempt, or
-// at once. It is no error when another consumer has the record by now.
+// Nack gives a record back, to be handed out again after a delay. With 0 that is the group's retry delay for the
+// attempt; by default 1 s, doubling up to a minute. It is no error when another consumer has the record by now.
 func (g *Group) Nack(ctx context.Context, m Claim, delay time.Duration) error {
 	err := g.settle(ctx, "group nack", wire.SettleNack, max(delay, 0), []Claim{m})
 	if errors.Is(err, ErrStaleClaim) {
@@ -228,8 +293,8 @@ func (g *Group) DeadLetter(ctx context.Context, m Claim) error {
 	return g.settle(ctx, "group dead letter", wire.SettleDeadLetter, 0, []Claim{m})
 }
 
-// Extend keeps a record for d from now on, whatever becomes of this consumer, and for as long as it lives for an hour
-// more. Only work that takes longer than an hour needs it. The error is as with Ack.
+// Extend makes the lease on a record last for at least d from now, even if this consumer crashes or loses its
+// connection. A live consumer renews it for an hour after that. The error is as with Ack.
 func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if d < time.Millisecond {
 		return invalidf("group extend", g.stream, "by %v; give at least 1ms", d)
@@ -238,17 +303,15 @@ func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if err == nil {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		if m.from.longer == nil {
-			m.from.longer = make(map[Offset]time.Time)
-		}
-		m.from.longer[m.Offset] = time.Now().Add(d)
+		m.lease.renewUntil = max(m.lease.renewUntil, g.client.since()+d+maxExtension)
 	}
 	return err
 }
 
-// Close ends Messages and gives back all that is not settled, which others get at once and as one more attempt. Workers
-// should have finished before. It waits for the broker, 5 s at most or as Tuning.CloseTimeout says; what could not be
-// given back goes to others when Visibility has passed. Calling it again does nothing.
+// Close ends Messages and releases all records that are not settled. Prefetched records are available at once and use
+// no attempt. A record that Messages has yielded is treated as by Nack, so workers should have finished before. Close
+// waits for the broker, 5 s at most or as Tuning.CloseTimeout says; leases that could not be released expire. Calling
+// it again does nothing.
 func (g *Group) Close() error {
 	g.begin.Do(func() {})
 	g.cancel(closedError("group", g.stream))

@@ -126,7 +126,7 @@ func testGroupSharesRecords(t *testing.T, over client.Option) {
 	}
 }
 
-// A record that is given back comes at once, or after its delay, with one more attempt.
+// A record that is given back comes after its delay, with one more attempt.
 // Conformance: queue.unacknowledged_records_are_redelivered.
 func TestGroupRedelivers(t *testing.T) { overBoth(t, testGroupRedelivers) }
 
@@ -418,19 +418,24 @@ func testGroupIsFair(t *testing.T, over client.Option) {
 func TestGroupSetsPoisonApart(t *testing.T) { overBoth(t, testGroupSetsPoisonApart) }
 
 func testGroupSetsPoisonApart(t *testing.T, over client.Option) {
-	b := clienttest.Run(t, func(c *felix.Config) { c.Groups.MaxAttempts = 3 })
+	b := clienttest.Run(t, func(c *felix.Config) {
+		c.Groups.MaxAttempts = 3
+		c.Groups.MaxInFlight = 4 // no new record takes the place of one that waits for its retry
+	})
 	durable(t, b, "jobs", 1)
 	c, ctx := b.Client(over), within(t)
 	_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 12))
 	check(t, err)
 	g := group(t, c, client.Prefetch(4))
 	claims := claim(t, ctx, g, 4)
-	check(t, g.Nack(ctx, claims[0], 0))
+	check(t, g.Nack(ctx, claims[0], time.Millisecond))
 	again := claim(t, ctx, g, 1)[0]
 	if again.Offset != 0 || again.Attempts != 2 {
 		t.Fatalf("%+v", again)
 	}
-	check(t, g.Nack(ctx, again, 0))
+	check(t, g.Nack(ctx, again, time.Millisecond))
+	for standing(t, ctx, g).Owed == 0 {
+	}
 	nothing(t, g, 50*time.Millisecond) // it is to finish what it has first
 	check(t, g.Ack(ctx, claims[1:]...))
 	poison := claim(t, ctx, g, 1)[0]

@@ -2,6 +2,7 @@ package netio
 
 import (
 	"cmp"
+	"math"
 	"time"
 
 	"felix/core"
@@ -18,7 +19,8 @@ import (
 //	reader            settles of one read go on together
 //	session's loop    shares them out to the shards, and answers them in order
 //
-// A consumer that leaves gives back what it holds, and that counts as an attempt. When the broker leaves, claims stand.
+// Leases outlive the stream, because the program may still be working on the records. Only a consumer that has sent
+// wire.SettleClose releases them when its stream ends.
 
 const (
 	// maxConsumerRecords bounds what a consumer may hold.
@@ -42,16 +44,22 @@ type consumer struct {
 
 	settling *settleRun // of the present read; the reader's
 
-	waits   []shardWait  // one for each shard
-	ready   []*shardWait // shards that have work, in turn
-	claim   groupClaim   // at most one is on its way
-	handed  uint64       // records, with those that the client held before
-	done    uint64       // of these the client has done with
-	begun   bool         // it gets records
-	apart   bool         // it gets nothing before it has done with all
-	over    bool         // it gets nothing more
-	leaving int          // shards that have not taken back what it holds
-	stands  bool         // they are not to
+	waits    []shardWait  // one for each shard
+	ready    []*shardWait // shards that have work, in turn
+	claim    groupClaim   // at most one is on its way
+	handed   uint64       // records, with those that the client held before
+	done     uint64       // of these the client has done with
+	begun    bool         // it gets records
+	apart    bool         // it gets nothing before it has done with all
+	over     bool         // it gets nothing more
+	ended    bool         // nothing more is read, and the shards have not been notified yet
+	leaving  int          // shards that have not taken back what it holds
+	closing  bool         // the client has sent wire.SettleClose
+	replaced bool         // the client has sent wire.SettleLeave
+
+	sentBytes   uint64 // of records in event frames
+	windowBytes uint64 // no claim starts while sentBytes is at or above it
+	responses   uint64 // settle frames that have a response
 
 	asked []*settleRun // that have no answer, oldest first
 }
@@ -69,7 +77,8 @@ type shardWait struct {
 // consume makes the stream that of a consumer.
 func (st *stream) consume(m *wire.GroupConsume) error {
 	c := &consumer{
-		stream: st, group: m.Group, member: max(uint32(st.conn.server.random()), 1), handed: min(m.Held, maxConsumerRecords),
+		stream: st, group: m.Group, member: cmp.Or(m.Member, uint32(st.conn.server.random()), 1),
+		windowBytes: math.MaxUint64, handed: min(m.Held, maxConsumerRecords),
 		most: int(min(m.MaxRecords, maxConsumerRecords+1)), visibility: millis(m.VisibilityMillis),
 	}
 	refused := c.route(m)
@@ -180,7 +189,7 @@ func (c *consumer) next(l *core.Loop) {
 	}
 	switch {
 	case c.over || c.claim.busy || len(c.ready) == 0 || c.stream.answers.waiting:
-	case c.apart || holds >= c.most:
+	case c.apart || holds >= c.most || c.sentBytes >= c.windowBytes:
 		for _, w := range c.ready {
 			if !w.passed {
 				w.passed = true
@@ -195,7 +204,7 @@ func (c *consumer) next(l *core.Loop) {
 		a.GroupRequest = replicate.GroupRequest{
 			Op: replicate.GroupPoll, Group: c.group, Member: c.member, Busy: holds > 0, Delay: c.visibility,
 			MaxRecords: min(c.most-holds, max(w.Share, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0], Done: a,
-			Relay: true,
+			Relay: true, Prefetch: true,
 		}
 		if !w.passed {
 			a.Share = w.Share
@@ -212,6 +221,7 @@ type groupClaim struct {
 	done    bool // the shard has answered
 	records []replicate.GroupRecord
 	timed   []byte // scratch
+	bytes   uint64 // of the records that append has encoded and arrived has not counted yet
 }
 
 // OnGroup implements replicate.GroupCompleter.
@@ -231,8 +241,8 @@ func (a *groupClaim) Run(l *core.Loop) {
 	case a.Outcome != replicate.Answered:
 		c.fail(groupRefusal(a.wait.shard, &a.GroupRequest))
 	case len(a.Claims) == 0:
-	case c.over && !c.stands || out.over || out.broken: // it goes back; what stands has to arrive
-		a.Release()
+	case c.over || out.over || out.broken:
+		a.Return(l)
 	default:
 		size := 0
 		if !a.Cold {
@@ -258,6 +268,8 @@ func (a *groupClaim) arrived(l *core.Loop, n int) {
 	c := a.wait.consumer
 	a.busy = false
 	c.handed += uint64(n)
+	c.sentBytes += a.bytes
+	a.bytes = 0
 	most := c.shards[0].GroupLimits().MaxAttempts
 	c.apart = c.apart || a.Come || n == 1 && a.Claims[0].Attempts > 1 && int(a.Claims[0].Attempts) >= most
 	if n > 0 {
@@ -282,7 +294,7 @@ func (a *groupClaim) append(dst []byte, records []replicate.GroupRecord) []byte 
 		for ; n < len(records) && len(a.timed) < eventWriteBytes; n++ {
 			r := &records[n]
 			if r.Attempts != first.Attempts || r.Publisher != first.Publisher || r.Attributed != first.Attributed ||
-				r.Offset != first.Offset+record.Offset(n) {
+				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == a.FirstNew {
 				break
 			}
 			a.timed = wire.AppendTimedRecord(a.timed, uint64(max(r.Micros, 0)), r.Payload)
@@ -294,8 +306,11 @@ func (a *groupClaim) append(dst []byte, records []replicate.GroupRecord) []byte 
 		if first.Attributed {
 			e.Flags |= wire.FlagEventAttributes
 		}
-		dst = wire.AppendHandOut(dst,
-			wire.HandOut{Delivery: a.Delivery, Shard: a.wait.shard.Index(), Attempts: first.Attempts})
+		dst = wire.AppendHandOut(dst, wire.HandOut{
+			Delivery: a.Delivery, Shard: a.wait.shard.Index(), Attempts: first.Attempts,
+			Redelivered: first.Offset < a.FirstNew,
+		})
+		a.bytes += uint64(len(a.timed))
 		dst = wire.AppendEvents(dst, &e)
 		records = records[n:]
 	}
@@ -346,11 +361,12 @@ func (c *consumer) fail(why *refusal) {
 	c.stream.recv.CancelRead()
 }
 
-// end is called when nothing more is read from the client. What it holds goes to others, unless it stands.
-func (c *consumer) end(stands bool) {
+// end is called when nothing more is read from the client.
+func (c *consumer) end() {
 	c.stream.owe()
 	c.stream.postTask(core.Func(func(l *core.Loop) {
-		c.over, c.stands, c.leaving = true, stands, len(c.shards)
+		c.over = true
+		c.ended = true
 		for i := range c.waits {
 			if c.begun {
 				c.waits[i].end(l)
@@ -360,20 +376,34 @@ func (c *consumer) end(stands bool) {
 	}))
 }
 
-// leave gives back what the client holds, once no claim is on its way and nothing more is read.
+// leave notifies the shards that the consumer is gone, once nothing more is read and no claim or settle is in flight.
+// It waits for them only if they have leases to release.
 func (c *consumer) leave(l *core.Loop) {
-	switch {
-	case c.claim.busy || c.leaving == 0:
-	case c.stands:
-		c.leaving = 0
-		c.left()
-	default:
-		for _, shard := range c.shards {
-			r := &replicate.GroupRequest{Op: replicate.GroupLeave, Group: c.group, Member: c.member, Done: c, Relay: true}
-			l.Send(shard.Owner(), core.Func(func(l *core.Loop) { shard.AskGroup(l, r) }))
-		}
+	if !c.ended || c.claim.busy || len(c.asked) > 0 {
+		return
+	}
+	c.ended = false
+	if c.closing {
+		c.leaving = len(c.shards)
+		c.askShards(l, replicate.GroupLeave, c.member, c)
+		return
+	}
+	c.askShards(l, replicate.GroupDisconnect, c.member, ignoreResponse{})
+	c.left()
+}
+
+// askShards sends a request about a member to every shard.
+func (c *consumer) askShards(l *core.Loop, op replicate.GroupOp, member uint32, done replicate.GroupCompleter) {
+	for _, shard := range c.shards {
+		r := &replicate.GroupRequest{Op: op, Group: c.group, Member: member, Done: done, Relay: true}
+		l.Send(shard.Owner(), core.Func(func(l *core.Loop) { shard.AskGroup(l, r) }))
 	}
 }
+
+// ignoreResponse completes a request whose failure only delays a redelivery.
+type ignoreResponse struct{}
+
+func (ignoreResponse) OnGroup(*core.Loop, *replicate.GroupRequest) {}
 
 // OnGroup implements replicate.GroupCompleter for leave.
 func (c *consumer) OnGroup(l *core.Loop, _ *replicate.GroupRequest) {
@@ -397,6 +427,7 @@ type settleRun struct {
 	refused  []*refusal // by frame; nil for what is carried out
 	done     uint64     // what the last frame says
 	begins   bool       // the client has said what it had to of earlier records
+	controls settleControls
 	parts    []*settlePart
 	left     int // parts without an answer
 
@@ -415,7 +446,48 @@ type settlePart struct {
 
 var settleOps = [...]replicate.GroupOp{
 	wire.SettleAck: replicate.GroupAck, wire.SettleNack: replicate.GroupNack, wire.SettleDeadLetter: replicate.GroupBury,
-	wire.SettleExtend: replicate.GroupExtend,
+	wire.SettleExtend: replicate.GroupExtend, wire.SettleStart: replicate.GroupStart,
+	wire.SettleRelease: replicate.GroupRelease,
+}
+
+// settleControls holds the latest control operation of each kind in a settleRun.
+type settleControls struct {
+	windowBytes uint64
+	hasWindow   bool
+	previous    uint32 // the member that wire.SettleLeave names; 0 for none
+	closing     bool
+}
+
+// extract records the control operations among settles and returns the other settles, in the same array.
+func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
+	rest := settles[:0]
+	for _, s := range settles {
+		switch s.Op {
+		case wire.SettleWindow:
+			c.windowBytes = uint64(s.From)
+			c.hasWindow = true
+		case wire.SettleLeave:
+			c.previous = uint32(s.From)
+		case wire.SettleClose:
+			c.closing = true
+		default:
+			rest = append(rest, s)
+		}
+	}
+	return rest
+}
+
+// control applies the control operations of a settleRun. A client has one earlier member per reconnection, and only
+// the first wire.SettleLeave of a stream has an effect, which limits the requests to the shards.
+func (c *consumer) control(l *core.Loop, s *settleControls) {
+	if s.hasWindow {
+		c.windowBytes = s.windowBytes
+	}
+	if s.previous != 0 && !c.replaced {
+		c.replaced = true
+		c.askShards(l, replicate.GroupReturnUnstarted, s.previous, ignoreResponse{})
+	}
+	c.closing = c.closing || s.closing
 }
 
 // settle takes a frame of settles.
@@ -445,6 +517,7 @@ func (st *stream) settle(body []byte) error {
 	s := c.settling
 	s.done = done
 	s.begins = s.begins || len(settles) == 0
+	settles = s.controls.extract(settles)
 	if refused == nil {
 		refused = c.check(settles)
 	}
@@ -497,6 +570,7 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 	if op == replicate.GroupBury {
 		p := part(op)
 		p.Offset, p.Delivery, p.frames = m.From, m.Delivery, []int{frame}
+		p.Resent = m.Resent
 		return
 	}
 	var p *settlePart // the newest of the shard, so that its settles stay in order
@@ -511,6 +585,7 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 	p.frames = append(p.frames, frame)
 	p.Settles = append(p.Settles, replicate.GroupSettlement{
 		Op: op, Member: c.member, Delivery: m.Delivery, From: m.From, To: to, Delay: millis(uint64(m.DelayMillis)),
+		Resent: m.Resent,
 	})
 }
 
@@ -523,6 +598,7 @@ func (s *settleRun) Run(l *core.Loop) {
 	for _, p := range s.parts {
 		l.Send(p.shard.Owner(), p)
 	}
+	c.control(l, &s.controls)
 	if s.begins {
 		c.begin(l)
 	}
@@ -548,6 +624,7 @@ func (p *settlePart) Run(l *core.Loop) {
 	}
 	s.left--
 	s.consumer.answer()
+	s.consumer.leave(l)
 }
 
 // OnGroup implements replicate.GroupCompleter.
@@ -574,12 +651,15 @@ func (c *consumer) answer() {
 			}
 		}
 		for _, refused := range c.asked[n].refused {
+			c.responses++
 			if refused == nil {
 				settled++
 				continue
 			}
 			tell()
-			out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(refused))
+			e := c.stream.errorFor(refused)
+			e.RequestID, e.HasRequestID = c.responses, true
+			out.encoded = wire.AppendMessage(out.encoded, e)
 		}
 		tell()
 		out.calls.answers += int32(len(c.asked[n].refused)) - 1

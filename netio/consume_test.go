@@ -115,6 +115,10 @@ func TestConsumerIsRefused(t *testing.T) {
 		switch head.Flags {
 		case 0:
 			refused = true
+			m, _ := wire.ParseMessage(body)
+			if e, ok := m.(*wire.Error); !ok || e.RequestID != 11 {
+				t.Errorf("the error does not name settle frame 11: %s", body)
+			}
 			if settled != 1 {
 				t.Errorf("a refusal behind %d answers, want 1: %s", settled, body)
 			}
@@ -134,8 +138,8 @@ func TestConsumerIsRefused(t *testing.T) {
 	k.raw([]byte{0})
 	wants(k, wire.CodeInvalidRequest, "it ends inside done")
 	k.mustEnd()
-	if got := p.poll(wire.GroupPoll{}); got != "1/2=b 2/2=c 3/1=d" {
-		t.Errorf("behind the consumer: %s", got)
+	if got := p.poll(wire.GroupPoll{}); got != "3/1=d" {
+		t.Errorf("the leases did not outlive the stream: %s", got)
 	}
 }
 

@@ -110,9 +110,9 @@ func (gs *groups) bury(l *core.Loop, g *group.Group, r *GroupRequest, attempts u
 		if r.Done != gs {
 			return nil
 		}
-		delay := g.Config.RetryDelay(math.MaxUint16)
-		if delay == 0 {
-			delay = longestDelay
+		delay := longestDelay
+		if n := len(g.Config.RetryDelays); n > 0 && g.Config.RetryDelays[n-1] > 0 {
+			delay = g.Config.RetryDelays[n-1]
 		}
 		due := now + delay.Microseconds()
 		gs.arm(l, due)

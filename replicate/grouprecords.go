@@ -150,13 +150,13 @@ func (r *GroupRequest) ReturnOffCore() { r.returnOffCore(r.Claims) }
 // Return is ReturnOffCore for a loop.
 func (r *GroupRequest) Return(l *core.Loop) {
 	r.Release()
-	next := &GroupRequest{Op: GroupReturn, Group: r.Group, Claims: r.Claims, Done: nobody{}}
+	next := &GroupRequest{Op: GroupReturn, Group: r.Group, Claims: r.Claims, Delivery: r.Delivery, Done: nobody{}, Relay: r.Relay}
 	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.AskGroup(l, next) }))
 }
 
 func (r *GroupRequest) returnOffCore(claims []GroupClaim) {
 	if len(claims) > 0 {
-		r.ask(&GroupRequest{Op: GroupReturn, Group: r.Group, Claims: claims})
+		r.ask(&GroupRequest{Op: GroupReturn, Group: r.Group, Claims: claims, Delivery: r.Delivery})
 	}
 }
 

@@ -21,7 +21,7 @@ const (
 	GroupBury                       // it becomes a dead letter
 	GroupReturn                     // Claims never reached their consumer, and count no attempt
 	GroupSettle                     // what Settles says
-	GroupLeave                      // Member is gone: what it holds is owed at once, and counts as an attempt
+	GroupLeave                      // Member has closed: its unstarted records return, and its started attempts fail
 	GroupDeadLetters                // list them
 	GroupDiscard                    // the dead letter is forgotten
 	GroupRedrive                    // it is owed again, with no attempts behind it
@@ -29,8 +29,12 @@ const (
 	GroupDescribe
 	GroupConfigure
 	GroupDelete
-	groupLose // Claims cannot be read
-	groupMove // the dead letter with its copy at At gets a newer one
+	groupLose            // Claims cannot be read
+	groupMove            // the dead letter with its copy at At gets a newer one
+	GroupStart           // in Settles: a program has received the prefetched record, which counts as an attempt
+	GroupRelease         // in Settles: no program has received the record, which returns without using an attempt
+	GroupReturnUnstarted // the unstarted records of Member return without using an attempt
+	GroupDisconnect      // Member polls no more, and keeps its leases
 )
 
 // MaxPollRecords bounds the records of a poll. They have MaxReadBytes at most besides; one larger record comes alone.
@@ -59,6 +63,9 @@ type GroupRequest struct {
 	// Delivery names a delivery for good, as the answer to its poll did. Ack, Nack, Extend and Bury count until the record
 	// is handed out again, and are refused as StaleClaim from then on. Zero leaves it to Attempts.
 	Delivery uint64
+	// Resent lets an Ack or Bury that names its Delivery succeed if the record is already finished or a dead letter,
+	// because an earlier try may have done that. Otherwise such a request fails with StaleClaim.
+	Resent bool
 	// Delay is how long until the record is owed again: of Poll, Nack and Extend. Zero means the broker's visibility
 	// timeout, for Nack what the group's configuration says. It is cut to GroupLimits.MaxVisibility.
 	Delay time.Duration
@@ -70,6 +77,7 @@ type GroupRequest struct {
 	Member     uint32 // Poll: GroupMember; 0 for nobody. Extend: holds the record from now on; 0 for who holds it
 	Reclaim    bool   // Poll: the first of Member over Connection gets what the member holds since earlier ones
 	Connection uint64 // Poll
+	Prefetch   bool   // Poll: the deliveries count as attempts only after GroupStart, and have the default backoff
 
 	Start record.Start // Seek
 	IfNew bool         // Seek: only a group without a position
@@ -79,18 +87,19 @@ type GroupRequest struct {
 	Settles []GroupSettlement // Settle, carried out in their order
 
 	// The answer. Nothing has changed unless Outcome is Answered or OutcomeUnknown.
-	Outcome Outcome
-	Claims  []GroupClaim  // Poll; HeldRecords and RecordsOffCore have the records
-	Share   int           // Poll for no records: how many are Member's part. The poll that claims them says so, too
-	Alone   bool          // Poll: some are owed that a busy member does not get
-	Come    bool          // Poll: for these Member is to finish what it holds, and to ask again
-	Letters []DeadLetter  // DeadLetters, lowest offset first
-	Applied bool          // Seek: moved; Delete: there was such a group
-	At      record.Offset // Seek: the group's position; NotHandedOut: the first such record
-	Granted time.Duration // Extend, Nack: the delay
-	Info    GroupInfo     // Describe
-	Oldest  record.Offset // OffsetOutside: the first record that the shard has
-	Tail    record.Offset // OffsetOutside: one past the last one
+	Outcome  Outcome
+	Claims   []GroupClaim  // Poll; HeldRecords and RecordsOffCore have the records
+	FirstNew record.Offset // Poll: claimed records below this offset were delivered before
+	Share    int           // Poll for no records: how many are Member's part. The poll that claims them says so, too
+	Alone    bool          // Poll: some are owed that a busy member does not get
+	Come     bool          // Poll: for these Member is to finish what it holds, and to ask again
+	Letters  []DeadLetter  // DeadLetters, lowest offset first
+	Applied  bool          // Seek: moved; Delete: there was such a group
+	At       record.Offset // Seek: the group's position; NotHandedOut: the first such record
+	Granted  time.Duration // Extend, Nack: the delay
+	Info     GroupInfo     // Describe
+	Oldest   record.Offset // OffsetOutside: the first record that the shard has
+	Tail     record.Offset // OffsetOutside: one past the last one
 
 	// Cold says of a poll that some of its records have to be read from the log. Bytes is at least what the others
 	// have.
@@ -105,14 +114,15 @@ type GroupRequest struct {
 	failed   error             // why there is no letter
 }
 
-// A GroupSettlement ends claims of one delivery, or lets them stand for longer: Ack, Nack or Extend for each record of
-// [From, To). Records that it may not settle are passed over.
+// A GroupSettlement ends claims of one delivery, or lets them stand for longer: Ack, Nack, Extend, Start or Release
+// for each record of [From, To). Records that it may not settle are passed over.
 type GroupSettlement struct {
 	Op       GroupOp
 	Member   uint32
 	Delivery uint64
 	From, To record.Offset
 	Delay    time.Duration
+	Resent   bool // as in GroupRequest
 
 	Refused *GroupRequest // the answer: the first record that was passed over, and why; nil when there is none
 }

@@ -3,6 +3,7 @@ package replicate
 import (
 	"cmp"
 	"math"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -159,11 +160,30 @@ func (gs *groups) leave(name string, i int) {
 
 func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
 	if r.Relay && (o == NotLeader || o == LeaderLost) {
+		if o == LeaderLost {
+			r.markResent()
+		}
 		r.shard.relay(r)
 		return
 	}
 	r.Outcome = o
 	r.Done.OnGroup(l, r)
+}
+
+// markResent records that r may already have been applied.
+func (r *GroupRequest) markResent() {
+	r.Resent = true
+	r.Settles = slices.Clone(r.Settles) // an earlier try may still use them
+	for i := range r.Settles {
+		r.Settles[i].Resent = true
+		r.Settles[i].Refused = nil
+	}
+}
+
+// onlyStarts reports whether r does nothing but start records. Like a delivery, a start does not wait for a commit:
+// if a crash loses it, one attempt is not counted.
+func (r *GroupRequest) onlyStarts() bool {
+	return r.Op == GroupSettle && !slices.ContainsFunc(r.Settles, func(s GroupSettlement) bool { return s.Op != GroupStart })
 }
 
 // A groupCall is a GroupRequest as a ledger sees it.
@@ -173,7 +193,7 @@ type groupCall GroupRequest
 func (c *groupCall) Needs() (bytes int, frees bool) {
 	bytes = groupChangeBytes + len(c.Group)
 	switch c.Op {
-	case GroupDescribe, GroupDeadLetters:
+	case GroupDescribe, GroupDeadLetters, GroupDisconnect:
 		return 0, false
 	case GroupPoll:
 		return bytes + groupChangeBytes/2*min(c.MaxRecords, MaxPollRecords), true
@@ -181,7 +201,7 @@ func (c *groupCall) Needs() (bytes int, frees bool) {
 		for _, s := range c.Settles { // no delivery has more records than a poll
 			bytes += int(min(s.To-s.From, MaxPollRecords)) * (groupChangeBytes + len(c.Group))
 		}
-	case GroupLeave:
+	case GroupLeave, GroupReturnUnstarted:
 		bytes *= MaxPollRecords
 	case GroupReturn, groupLose:
 		for _, run := range c.Claims {
@@ -247,6 +267,10 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	if r.Outcome == Pending {
 		r.Outcome = Answered
 	}
+	if r.onlyStarts() || r.Op == GroupDisconnect {
+		c.OnCommitted(l, true)
+		return
+	}
 	upTo := side.next()
 	if change != nil {
 		upTo = gs.note(l, g, change) + 1
@@ -285,7 +309,7 @@ func (gs *groups) judge(l *core.Loop, g *group.Group, r *GroupRequest, o record.
 	case o >= s.committed:
 		r.Oldest, r.Tail = s.log.start, s.committed
 		return c, OffsetOutside
-	case !ok && o < g.Next && (r.Op == GroupAck && !dead || r.Op == GroupBury && dead):
+	case !ok && o < g.Next && (r.Delivery == 0 || r.Resent) && (r.Op == GroupAck && !dead || r.Op == GroupBury && dead):
 		return c, Answered // as when it is sent again after a lost answer
 	case named && !stands:
 		return c, StaleClaim
@@ -301,39 +325,13 @@ func (gs *groups) judge(l *core.Loop, g *group.Group, r *GroupRequest, o record.
 // settle does with the records [from, to) what r says, as far as it may. The outcome is that of the first one that is
 // passed over, which r names then.
 func (gs *groups) settle(l *core.Loop, g *group.Group, r *GroupRequest, from, to record.Offset) (outcome Outcome) {
-	limits := &gs.shard.host.bounds.Load().groups
 	outcome = Answered
-	var run group.Run // these have one change
+	var run group.Run // records with the same claim, which share one change
 	var held group.Claim
 	note := func() {
-		if run.From == run.To {
-			return
+		if run.From != run.To {
+			gs.settleRun(l, g, r, run, held)
 		}
-		into, due := gs.change[:0], int64(0)
-		if r.Op != GroupAck {
-			r.Granted = min(r.Delay, limits.MaxVisibility)
-			if r.Op == GroupNack {
-				r.Granted = cmp.Or(r.Granted, g.Config.RetryDelay(run.Attempts))
-				if int(run.Attempts) >= limits.MaxAttempts {
-					r.Granted = 0
-					gs.arm(l, gs.now(l)) // it becomes a dead letter
-				}
-			}
-			if r.Granted > 0 {
-				due = gs.now(l) + r.Granted.Microseconds()
-				gs.arm(l, due)
-			}
-		}
-		switch r.Op {
-		case GroupAck:
-			gs.counts.Settled.Add(uint64(run.To - run.From))
-			into = g.AppendSettle(into, run.From, run.To)
-		case GroupNack:
-			into = g.AppendRelease(into, run, due)
-		case GroupExtend:
-			into = g.AppendClaim(into, []group.Run{run}, cmp.Or(r.Member, held.Member), due, run.Delivery)
-		}
-		gs.note(l, g, into)
 	}
 	for o := from; o < to; o++ {
 		c, said := gs.judge(l, g, r, o)
@@ -343,7 +341,8 @@ func (gs *groups) settle(l *core.Loop, g *group.Group, r *GroupRequest, from, to
 			}
 			continue
 		}
-		if o != run.To || c.Copy != 0 || c.Attempts != run.Attempts || c.Delivery != run.Delivery {
+		if o != run.To || c.Copy != 0 || c.Attempts != run.Attempts || c.Delivery != run.Delivery ||
+			r.Op != GroupAck && c != held {
 			note()
 			run = group.Run{From: o, Attempts: c.Attempts, Copy: c.Copy, Delivery: c.Delivery}
 			held = c
@@ -352,6 +351,95 @@ func (gs *groups) settle(l *core.Loop, g *group.Group, r *GroupRequest, from, to
 	}
 	note()
 	return outcome
+}
+
+// settleRun applies r to a run of records whose claim is c.
+func (gs *groups) settleRun(l *core.Loop, g *group.Group, r *GroupRequest, run group.Run, c group.Claim) {
+	into := gs.change[:0]
+	r.Granted = min(r.Delay, gs.shard.GroupLimits().MaxVisibility)
+	if r.Delivery != 0 {
+		c.Mode |= group.Backoff // an expired lease has no mode
+	}
+	switch r.Op {
+	case GroupAck:
+		gs.counts.Settled.Add(uint64(run.To - run.From))
+		gs.note(l, g, g.AppendSettle(into, run.From, run.To))
+	case GroupNack:
+		r.Granted = gs.retry(l, g, run, cmp.Or(r.Granted, g.RetryDelay(run.Attempts, c.Mode)))
+	case GroupRelease:
+		gs.release(l, g, run)
+	case GroupStart:
+		if c.Mode&group.Unstarted != 0 {
+			c.Mode &^= group.Unstarted
+			gs.change = g.AppendLease(into, []group.Run{run}, c)
+			gs.shard.ledger().noteLazily(l, changeGroup, g.Part, gs.change)
+		}
+	case GroupExtend:
+		due := gs.now(l) + r.Granted.Microseconds()
+		if r.Delivery != 0 && c.Held {
+			due = max(due, c.Due) // a periodic renewal must not shorten a longer lease
+		}
+		c.Due = due
+		c.Member = cmp.Or(r.Member, c.Member)
+		gs.arm(l, due)
+		gs.note(l, g, g.AppendLease(into, []group.Run{run}, c))
+	}
+}
+
+// retry ends a failed attempt. The records are delivered again after the delay, or become dead letters at once if the
+// attempt was the last. It returns the delay that applies.
+func (gs *groups) retry(l *core.Loop, g *group.Group, run group.Run, delay time.Duration) time.Duration {
+	due := int64(0)
+	switch {
+	case run.Attempts >= gs.MaxAttempts:
+		delay = 0
+		gs.arm(l, gs.now(l))
+	case delay > 0:
+		due = gs.now(l) + delay.Microseconds()
+		gs.arm(l, due)
+	}
+	gs.note(l, g, g.AppendRelease(gs.change[:0], run, due))
+	return delay
+}
+
+// release makes records that no program has received available at once, without counting their delivery.
+func (gs *groups) release(l *core.Loop, g *group.Group, run group.Run) {
+	run.Attempts = max(run.Attempts, 1) - 1
+	run.Delivery = 0
+	gs.note(l, g, g.AppendRelease(gs.change[:0], run, 0))
+}
+
+// settleAll applies the settlements of r in order. Adjacent acks share one change if none of them is rejected.
+func (gs *groups) settleAll(l *core.Loop, g *group.Group, r *GroupRequest) {
+	for all := r.Settles; len(all) > 0; {
+		n := joined(all)
+		if n > 1 && holdsAll(g, all[0].Delivery, all[0].From, all[n-1].To) {
+			gs.settle(l, g, all[0].request(r.Group), all[0].From, all[n-1].To)
+			all = all[n:]
+			continue
+		}
+		for i := range all[:n] {
+			s := &all[i]
+			one := s.request(r.Group)
+			one.Outcome = gs.settle(l, g, one, s.From, s.To)
+			if one.Outcome != Answered {
+				rejected := *one // only a rejection allocates
+				s.Refused = &rejected
+			}
+		}
+		all = all[n:]
+	}
+}
+
+// holdsAll reports whether delivery is the latest delivery of every record in [from, to), and none is finished.
+func holdsAll(g *group.Group, delivery uint64, from, to record.Offset) bool {
+	for o := from; o < to; o++ {
+		c, ok := g.Claim(o)
+		if !ok || c.Delivery != delivery {
+			return false
+		}
+	}
+	return true
 }
 
 // serve fills in the answer to what is no poll, and returns the change that it makes, nil for none.
@@ -368,26 +456,17 @@ func (gs *groups) serve(l *core.Loop, g *group.Group, r *GroupRequest) []byte {
 			return gs.bury(l, g, r, c.Attempts)
 		}
 	case GroupSettle:
-		for all := r.Settles; len(all) > 0; {
-			n := joined(all)
-			if outcome := gs.settle(l, g, all[0].request(r.Group), all[0].From, all[n-1].To); outcome != Answered {
-				for i := range all[:n] { // what was done does no harm again
-					s := &all[i]
-					one := s.request(r.Group)
-					if one.Outcome = gs.settle(l, g, one, s.From, s.To); one.Outcome != Answered {
-						s.Refused = one
-					}
-				}
-			}
-			all = all[n:]
-		}
+		gs.settleAll(l, g, r)
 		gs.deliver(l, r.Group)
-	case GroupLeave:
+	case GroupLeave, GroupReturnUnstarted:
 		gs.leaves(l, g, r)
+	case GroupDisconnect:
+		gs.disconnect(r)
 	case GroupReturn:
 		for _, run := range r.Claims {
 			for o := run.From; o < run.To; o++ {
-				if c, ok := g.Claim(o); ok && c.Held && c.Attempts == run.Attempts {
+				c, ok := g.Claim(o)
+				if ok && c.Held && c.Attempts == run.Attempts && (r.Delivery == 0 || c.Delivery == r.Delivery) {
 					gs.note(l, g, g.AppendReturn(gs.change[:0], o, 0))
 				}
 			}
@@ -446,7 +525,7 @@ func (gs *groups) serve(l *core.Loop, g *group.Group, r *GroupRequest) []byte {
 }
 
 func (s *GroupSettlement) request(name string) *GroupRequest {
-	return &GroupRequest{Op: s.Op, Group: name, Member: s.Member, Delivery: s.Delivery, Delay: s.Delay}
+	return &GroupRequest{Op: s.Op, Group: name, Member: s.Member, Delivery: s.Delivery, Delay: s.Delay, Resent: s.Resent}
 }
 
 // joined returns how many of the first settlements finish records side by side.
@@ -460,21 +539,35 @@ func joined(all []GroupSettlement) int {
 	return n
 }
 
-// leaves has others get what a member holds.
+// leaves ends the leases of a member: the unstarted ones, and for GroupLeave also the started ones. It handles
+// MaxPollRecords records at a time.
 func (gs *groups) leaves(l *core.Loop, g *group.Group, r *GroupRequest) {
-	held := g.Held(nil, r.Member, MaxPollRecords)
+	held := g.Held(nil, r.Member, true, MaxPollRecords)
+	left := MaxPollRecords
 	for _, run := range held {
-		gs.note(l, g, g.AppendRelease(gs.change[:0], run, 0))
+		gs.release(l, g, run)
+		left -= int(run.To - run.From)
 	}
-	if gs.comes[r.Group] == r.Member {
-		delete(gs.comes, r.Group)
+	if r.Op == GroupLeave {
+		held = g.Held(held[:0], r.Member, false, left)
+		for _, run := range held {
+			gs.retry(l, g, run, g.RetryDelay(run.Attempts, group.Backoff))
+			left -= int(run.To - run.From)
+		}
 	}
-	if len(held) > 0 {
-		gs.arm(l, gs.now(l)) // some may have become dead letters
-		more := &GroupRequest{Op: GroupLeave, Group: r.Group, Member: r.Member, Done: nobody{}}
+	gs.disconnect(r)
+	if left == 0 {
+		more := &GroupRequest{Op: r.Op, Group: r.Group, Member: r.Member, Done: nobody{}}
 		l.Send(l.ID(), core.Func(func(l *core.Loop) { gs.shard.AskGroup(l, more) }))
 	}
 	gs.deliver(l, r.Group)
+}
+
+// disconnect lets another member prepare for a record that is delivered alone, if the member of r was doing so.
+func (gs *groups) disconnect(r *GroupRequest) {
+	if gs.comes[r.Group] == r.Member {
+		delete(gs.comes, r.Group)
+	}
 }
 
 func (gs *groups) info(g *group.Group) GroupInfo {
@@ -544,7 +637,12 @@ func (gs *groups) claim(l *core.Loop, g *group.Group, r *GroupRequest, most int)
 	}
 	due := gs.now(l) + min(cmp.Or(r.Delay, limits.Visibility), limits.MaxVisibility).Microseconds()
 	r.Delivery = uint64(s.ledger().next())<<16 | uint64(uint16(s.log.lane.term))
-	gs.change = g.AppendClaim(gs.change[:0], r.Claims, r.Member, due, r.Delivery)
+	r.FirstNew = g.Next
+	lease := group.Claim{Member: r.Member, Due: due, Delivery: r.Delivery}
+	if r.Prefetch {
+		lease.Mode = group.Unstarted | group.Backoff
+	}
+	gs.change = g.AppendLease(gs.change[:0], r.Claims, lease)
 	at := s.ledger().noteLazily(l, changeGroup, g.Part, gs.change)
 	gs.arm(l, due)
 	if p.InFlight == 1 {

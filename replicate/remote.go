@@ -100,6 +100,9 @@ func (s *Shard) ask(ctx context.Context, q Question) (a *Answer, err error) {
 		case !a.Away:
 			return a, nil
 		}
+		if q.Method == "relay" {
+			q.Group.markResent()
+		}
 		time.Sleep(pause)
 	}
 	return a, fmt.Errorf("%s: %w", s.stream.ShardName(s.index), ErrNoLeader)

@@ -17,8 +17,11 @@ import (
 //	Settles                    ->  acks and the like, and how many records the consumer has done with
 //	                           <-  Settled, or an error: an answer to each Settles, in order
 //
-// The broker hands out so many records as the consumer may hold, whatever shards they are from. When the stream ends, it
-// gives back what the consumer holds; a broker that stops does not, and the consumer settles over the next stream.
+// The broker delivers as many records as the consumer may hold, from any shards. Leases outlive the stream: they last
+// until they expire or the consumer releases them, and the consumer settles them over its next stream.
+//
+// The Settles frames of a stream are numbered from 1. An error that rejects a frame has that number as its request_id.
+// Any other error concerns the whole stream and is not a response to a frame.
 
 // GroupConsume makes its stream that of a consumer.
 type GroupConsume struct {
@@ -27,6 +30,7 @@ type GroupConsume struct {
 	MaxRecords       uint64 // that the consumer holds at a time
 	Held             uint64 // so many it holds since an earlier stream
 	VisibilityMillis uint64 // how long claims stand that are not extended
+	Member           uint32 // identifies the leases of this stream (see SettleLeave); 0 lets the broker choose
 	RequestID        uint64
 }
 
@@ -38,6 +42,7 @@ func (m *GroupConsume) fields(f *fields) {
 	num(f, "max_records", &m.MaxRecords)
 	num(f, "held", &m.Held)
 	num(f, "visibility_ms", &m.VisibilityMillis)
+	num(f, "member", &m.Member)
 	num(f, "request_id", &m.RequestID)
 }
 
@@ -48,8 +53,24 @@ const (
 	SettleAck        SettleOp = iota + 1 // they are finished
 	SettleNack                           // they are handed out again, after the delay
 	SettleDeadLetter                     // one record is given up
-	SettleExtend                         // they stay with the consumer for the delay
+	SettleExtend                         // their leases last for at least the delay
+	SettleStart                          // the program has received them, so the delivery counts as an attempt
+	SettleRelease                        // the program never received them; they return without using an attempt
+
+	// The following operations concern the consumer, not records. Their only argument is Settle.From.
+
+	// SettleWindow limits prefetching: the broker starts a delivery only while the event frames of this stream have
+	// carried fewer than From bytes of records (Events.Records). Before the first window there is no limit.
+	SettleWindow
+	// SettleLeave returns the unstarted records that are still leased to member From, an earlier stream of this
+	// consumer. The consumer sends it after it has extended every lease that it knows of, at most once per stream.
+	SettleLeave
+	// SettleClose makes the broker release all leases of this stream when the stream ends.
+	SettleClose
 )
+
+// settleResent is the bit of the encoded operation that carries Settle.Resent.
+const settleResent = 0x80
 
 // A Settle is about records side by side of one delivery. It counts until they are handed out again.
 type Settle struct {
@@ -59,6 +80,9 @@ type Settle struct {
 	From        record.Offset
 	Records     uint32
 	DelayMillis uint32
+	// Resent marks an ack or a dead letter that may have been applied before. It succeeds if the record is already
+	// finished; without the mark, that is a stale claim.
+	Resent bool
 }
 
 const settleBytes = 1 + 4 + 8 + 8 + 4 + 4
@@ -75,7 +99,11 @@ func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, done)
 	for i := range settles {
 		s := &settles[i]
-		dst = append(dst, byte(s.Op))
+		op := byte(s.Op)
+		if s.Resent {
+			op |= settleResent
+		}
+		dst = append(dst, op)
 		dst = binary.BigEndian.AppendUint32(dst, s.Shard)
 		dst = binary.BigEndian.AppendUint64(dst, s.Delivery)
 		dst = binary.BigEndian.AppendUint64(dst, uint64(s.From))
@@ -95,7 +123,9 @@ func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err
 			Op: SettleOp(r.uint8("op")), Shard: r.uint32("shard"), Delivery: r.uint64("delivery"),
 			From: record.Offset(r.uint64("from")), Records: r.uint32("records"), DelayMillis: r.uint32("delay_ms"),
 		}
-		if r.bad == "" && (s.Op < SettleAck || s.Op > SettleExtend) {
+		s.Resent = s.Op&settleResent != 0
+		s.Op &^= settleResent
+		if r.bad == "" && (s.Op < SettleAck || s.Op > SettleClose) {
 			return dst, done, fmt.Errorf("%w: settle of kind %d", ErrMalformed, s.Op)
 		}
 		dst = append(dst, s)
@@ -110,20 +140,27 @@ type HandOut struct {
 	Shard    uint32
 	Attempts uint16 // deliveries, this one included
 	Settled  uint32
+	// Redelivered is set if the records were delivered before, with or without an attempt. The consumer waits for the
+	// response to SettleStart before its program sees such a record.
+	Redelivered bool
 }
 
 // AppendHandOut appends the frame for h, header included, to dst.
 //
-//	u64 delivery, u32 shard, u16 attempts
+//	u64 delivery, u32 shard, u16 attempts, u8 redelivered
 //	u64 0, u32 settled
 func AppendHandOut(dst []byte, h HandOut) []byte {
 	if h.Delivery == 0 {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 12})
 		return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(dst, 0), h.Settled)
 	}
-	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 14})
+	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 15})
 	dst = binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(dst, h.Delivery), h.Shard)
-	return binary.BigEndian.AppendUint16(dst, h.Attempts)
+	dst = binary.BigEndian.AppendUint16(dst, h.Attempts)
+	if h.Redelivered {
+		return append(dst, 1)
+	}
+	return append(dst, 0)
 }
 
 // Parse reads the body of a frame that a broker sends to a consumer. The error wraps ErrMalformed.
@@ -133,6 +170,11 @@ func (h *HandOut) Parse(body []byte) error {
 		h.Settled = r.uint32("settled")
 	} else {
 		h.Shard, h.Attempts = r.uint32("shard"), r.uint16("attempts")
+		redelivered := r.uint8("redelivered")
+		if redelivered > 1 {
+			return fmt.Errorf("%w: redelivered is %d, not 0 or 1", ErrMalformed, redelivered)
+		}
+		h.Redelivered = redelivered == 1
 	}
 	return r.err()
 }

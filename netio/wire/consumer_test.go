@@ -8,7 +8,8 @@ import (
 
 func TestConsumerFrames(t *testing.T) {
 	settles := []Settle{
-		{Op: SettleAck, Shard: 3, Delivery: 1 << 60, From: 1 << 50, Records: 64},
+		{Op: SettleAck, Shard: 3, Delivery: 1 << 60, From: 1 << 50, Records: 64, Resent: true},
+		{Op: SettleWindow, From: 1 << 24},
 		{Op: SettleNack, Delivery: 1, Records: 1, DelayMillis: 1<<32 - 1},
 	}
 	frame := AppendSettles(nil, 9, settles)
@@ -29,7 +30,7 @@ func TestConsumerFrames(t *testing.T) {
 }
 
 func FuzzHandOut(f *testing.F) {
-	f.Add(AppendHandOut(nil, HandOut{Delivery: 7, Shard: 1, Attempts: 2})[HeaderBytes:])
+	f.Add(AppendHandOut(nil, HandOut{Delivery: 7, Shard: 1, Attempts: 2, Redelivered: true})[HeaderBytes:])
 	f.Add(AppendHandOut(nil, HandOut{Settled: 5})[HeaderBytes:])
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var h HandOut

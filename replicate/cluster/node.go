@@ -28,7 +28,7 @@ const CatalogLane = replicate.CatalogLane
 // features are used once the layout says that every node supports them.
 //
 //	2  streams have max_behind, issuers a client for the console; Inquire
-const Version = 2
+const Version = 3
 
 // A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.
 type Network interface {

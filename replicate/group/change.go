@@ -14,6 +14,7 @@ import (
 //	change   u8 op, u8 length, name of the group, then
 //	claim    next, member, due, delivery, (from, records, attempts, copy)*
 //	                                                                 handed out; next is the first never handed out
+//	lease    mode, then as claim                                     a claim with a Mode
 //	release  from, records, attempts, copy, delivery, due            owed from due on, 0 at once
 //	settle   from, records                                           finished
 //	bury     offset, letter                                          a dead letter
@@ -42,6 +43,7 @@ const (
 	opLose
 	opDelete
 	opConfig
+	opLease
 )
 
 // appendNumbers appends numbers to dst.
@@ -61,8 +63,18 @@ func (g *Group) change(dst []byte, o op, numbers ...uint64) []byte {
 // AppendClaim appends the change that gives what Plan has returned to a member, until due, or lets that hold it for
 // longer. delivery names the hand-out for as long as the group knows of it.
 func (g *Group) AppendClaim(dst []byte, runs []Run, member uint32, due int64, delivery uint64) []byte {
+	return g.AppendLease(dst, runs, Claim{Member: member, Due: due, Delivery: delivery})
+}
+
+// AppendLease is AppendClaim with the member, deadline, delivery and mode of c.
+func (g *Group) AppendLease(dst []byte, runs []Run, c Claim) []byte {
+	if c.Mode == 0 {
+		dst = g.change(dst, opClaim)
+	} else {
+		dst = g.change(dst, opLease, uint64(c.Mode))
+	}
 	next := max(g.Next, runs[len(runs)-1].To)
-	dst = g.change(dst, opClaim, uint64(next), uint64(member), uint64(due), delivery)
+	dst = appendNumbers(dst, uint64(next), uint64(c.Member), uint64(c.Due), c.Delivery)
 	for _, r := range runs {
 		dst = appendNumbers(dst, uint64(r.From), uint64(r.To-r.From), uint64(r.Attempts), uint64(r.Copy))
 	}
@@ -300,9 +312,13 @@ func (f *Fold) Apply(at record.Offset, change []byte) {
 	}
 	f.recent, g.changed = g, at
 	switch o {
-	case opClaim:
+	case opClaim, opLease:
+		var mode Mode
+		if o == opLease {
+			mode = Mode(r.number())
+		}
 		next := r.offset()
-		e := entry{member: uint32(r.number()), due: int64(r.number()), delivery: r.number(), state: held}
+		e := entry{member: uint32(r.number()), due: int64(r.number()), delivery: r.number(), state: held, mode: mode}
 		for len(r.rest) > 0 {
 			from, n := r.offset(), r.offset()
 			e.attempts, e.copy = uint16(r.number()), r.offset()

@@ -15,6 +15,9 @@
 //	              +----------> later -----+  +--> held, one attempt more        +--> owed, or forgotten
 //	              +--> finished
 //
+// An expired lease waits for its retry delay (later) before the record is owed. A lease with the mode Unstarted is the
+// exception: no program received the record, so it is owed at once and gets its attempt back.
+//
 // # Threading
 //
 // A Fold and its groups belong to one loop.

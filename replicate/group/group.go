@@ -12,17 +12,29 @@ type Config struct {
 	// not exceed. With 1 a shard's records are worked off strictly in order, and a hand-out is committed before anybody
 	// sees it.
 	MaxInFlight uint32
-	// RetryDelays say how long a record waits after its first, second, ... failed attempt when the consumer names no
-	// delay; the last one holds for all further attempts. None: it is owed at once.
+	// RetryDelays say how long a record waits after its first, second, ... failed attempt. The last delay applies to
+	// all further attempts. An attempt fails by a nack that names no delay, by the expiry of its lease, or when its
+	// consumer closes. Without delays, leases with the mode Backoff use defaultBackoff and others do not wait.
 	RetryDelays []time.Duration
 }
 
-// RetryDelay returns the delay after an attempt that failed, counted from 1.
-func (c *Config) RetryDelay(attempt uint16) time.Duration {
-	if len(c.RetryDelays) == 0 {
+// defaultBackoff spreads the default five attempts over 15 s, so that a short outage of a dependency causes no dead
+// letters.
+var defaultBackoff = []time.Duration{
+	time.Second, 2 * time.Second, 4 * time.Second, 8 * time.Second, 16 * time.Second, 32 * time.Second, time.Minute,
+}
+
+// RetryDelay returns the delay after a failed attempt, counted from 1. It is 0 after the last attempt, because the
+// record then becomes a dead letter.
+func (g *Group) RetryDelay(attempt uint16, mode Mode) time.Duration {
+	delays := g.Config.RetryDelays
+	if len(delays) == 0 && mode&Backoff != 0 {
+		delays = defaultBackoff
+	}
+	if len(delays) == 0 || attempt >= g.fold.MaxAttempts {
 		return 0
 	}
-	return c.RetryDelays[min(max(int(attempt), 1), len(c.RetryDelays))-1]
+	return delays[min(max(int(attempt), 1), len(delays))-1]
 }
 
 // A Group is one consumer group of a shard.
@@ -88,12 +100,13 @@ type Claim struct {
 	Copy     record.Offset // the change that has a copy of it; 0 for none
 	Member   uint32        // who holds it; 0 for nobody with a name
 	Delivery uint64        // names its last hand-out, as AppendClaim was told
+	Mode     Mode          // of the lease, while Held
 }
 
 // Claim returns what is known of a record. Without ok it is finished, or was never handed out.
 func (g *Group) Claim(o record.Offset) (c Claim, ok bool) {
 	e := g.open.get(o)
-	return Claim{e.attempts, e.state == held, e.due, e.copy, e.member, e.delivery}, e.state != gone
+	return Claim{e.attempts, e.state == held, e.due, e.copy, e.member, e.delivery, e.mode}, e.state != gone
 }
 
 // A Letter is a dead letter.
@@ -120,7 +133,7 @@ func (g *Group) Letter(o record.Offset) (letter Letter, ok bool) {
 	return Letter{e.offset, e.copy, e.member}, e.state == dead
 }
 
-// Lapse takes up the time. What is due is owed from then on, or spent. It returns when it is to be called again, 0 for
+// Lapse expires the leases and retry delays that are due at now (see expire). It returns when it is to be called again, 0 for
 // not before the next change. When something may be due it walks all that is in flight.
 func (g *Group) Lapse(now int64) int64 {
 	l := &g.open
@@ -130,22 +143,40 @@ func (g *Group) Lapse(now int64) int64 {
 	l.soonest = 0
 	for i := range l.entries {
 		e := &l.entries[i]
-		switch {
-		case e.state != held && e.state != later:
-		case e.due > now:
-			if l.soonest == 0 || e.due < l.soonest {
-				l.soonest = e.due
-			}
-		default:
+		if e.waits() && e.due <= now {
 			l.count(*e, -1)
-			e.state = g.fold.owing(e.attempts)
+			g.expire(e, now)
 			l.count(*e, 1)
-			if e.state != spent {
+			if e.state == owed || e.state == alone {
 				l.low = min(l.low, i)
 			}
 		}
+		if e.waits() && (l.soonest == 0 || e.due < l.soonest) {
+			l.soonest = e.due
+		}
 	}
 	return l.soonest
+}
+
+// waits reports whether e changes its state at e.due.
+func (e *entry) waits() bool { return e.state == held || e.state == later }
+
+// expire ends the lease or the retry delay of e, which is due. A retry delay starts at the lease's deadline, not at
+// now, so that every replica computes the same time.
+func (g *Group) expire(e *entry, now int64) {
+	switch {
+	case e.state != held:
+	case e.mode&Unstarted != 0:
+		e.attempts--
+		e.delivery = 0 // a late start or extension would otherwise revive the lease with too few attempts
+	default:
+		e.due += g.RetryDelay(e.attempts, e.mode).Microseconds()
+	}
+	e.mode = 0
+	e.state = later
+	if e.due <= now {
+		e.state = g.fold.owing(e.attempts)
+	}
 }
 
 // Available returns how many records polls could get now; busy is that of Poll.
@@ -193,14 +224,14 @@ type Poll struct {
 // Alone returns how many records are owed that are handed out alone.
 func (g *Group) Alone() int { return g.open.n[alone] }
 
-// Held appends to dst runs of up to max records that a member holds.
-func (g *Group) Held(dst []Run, member uint32, max int) []Run {
+// Held appends to dst runs of up to max records that a member holds, either the unstarted or the started ones.
+func (g *Group) Held(dst []Run, member uint32, unstarted bool, max int) []Run {
 	if g.open.n[held] == 0 {
 		return dst
 	}
 	for _, e := range g.open.entries {
 		switch n := len(dst) - 1; {
-		case e.state != held || e.member != member:
+		case e.state != held || e.member != member || (e.mode&Unstarted != 0) != unstarted:
 			continue
 		case max == 0:
 			return dst

@@ -219,7 +219,7 @@ func (s *story) step() {
 		if rng.IntN(2) == 0 {
 			due = s.now + rng.Int64N(100)
 		}
-		runs := g.Held(nil, c.member, 1+rng.IntN(5))
+		runs := g.Held(nil, c.member, false, 1+rng.IntN(5))
 		if !c.held || c.due <= s.now {
 			runs = []Run{{From: o, To: o + 1, Attempts: c.attempts, Copy: c.copy, Delivery: c.delivery}}
 		}
@@ -314,7 +314,8 @@ func (s *story) step() {
 			break
 		}
 		m.inFlight = rng.Uint32N(100)
-		change = g.AppendConfig(nil, &Config{MaxInFlight: m.inFlight, RetryDelays: []time.Duration{time.Second, time.Hour}})
+		// The model redelivers an expired lease at once, so the delays are zero.
+		change = g.AppendConfig(nil, &Config{MaxInFlight: m.inFlight, RetryDelays: []time.Duration{0, 0}})
 	}
 	if m != nil {
 		s.groups[name] = m

@@ -15,7 +15,19 @@ type entry struct {
 	member   uint32        // who holds it, 0 for nobody with a name; of a dead letter the bytes that it counts
 	attempts uint16        // times that it was handed out
 	state    state
+	mode     Mode // of the lease, while the state is held
 }
+
+// A Mode says what happens when a lease expires. It is stored on disk.
+type Mode uint8
+
+const (
+	// Unstarted marks a record that was prefetched and that no program is known to have received. If the lease
+	// expires, the record is available at once and the delivery does not count as an attempt.
+	Unstarted Mode = 1 << iota
+	// Backoff applies the default backoff to the record if its group has no retry delays.
+	Backoff
+)
 
 // A state is what an entry waits for.
 type state uint8

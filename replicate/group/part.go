@@ -15,7 +15,8 @@ func PartOf(name string) int { return int(record.KeyHash([]byte(name)) % Parts) 
 // AppendPart appends the committed groups of a part to dst. Nothing is appended when there are none.
 //
 //	group    length, name, next, lost, skipped, max in flight, number of delays, delays, entries in flight, dead letters
-//	entries  their number; each: distance from the one before, due, copy, member, attempts, delivery, 1 if it is held
+//	entries  their number; each: distance from the one before, due, copy, member, attempts, delivery, and
+//	         1 + 2*mode if it is held, otherwise 0
 func (f *Fold) AppendPart(dst []byte, part int) []byte {
 	add := func(g *Group) {
 		if g.Part != part {
@@ -51,7 +52,7 @@ func (l *list) append(dst []byte) []byte {
 		}
 		holds := uint64(0)
 		if e.state == held {
-			holds = 1
+			holds = 1 | uint64(e.mode)<<1
 		}
 		dst = appendNumbers(dst, uint64(e.offset-before), uint64(e.due), uint64(e.copy), uint64(e.member), uint64(e.attempts),
 			e.delivery, holds)
@@ -97,6 +98,7 @@ func (f *Fold) entries(r *reader, l *list, letters bool) {
 			e.state = dead
 		case holds != 0:
 			e.state = held
+			e.mode = Mode(holds >> 1)
 		case e.due != 0:
 			e.state = later
 		default:
