@@ -14,6 +14,8 @@ import (
 // later read finds, whoever asks. All methods may be called from any goroutine, and wait for the broker until their
 // context ends.
 //
+// Keys and prefixes must be valid UTF-8; others fail with ErrInvalid. Values may hold any bytes.
+//
 // A lost answer, a lost connection or a broker that starts again is waited out: reads and writes are sent again until
 // they are answered, and each write is applied once. ErrOutcomeUnknown remains for a context that ends while an answer is
 // out, and for a broker that has forgotten the client: a cache in memory does when the broker starts again.

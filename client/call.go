@@ -210,10 +210,10 @@ func (t *topic) request(ctx context.Context, data []byte) ([]byte, error) {
 	}
 }
 
-func appendCall(f *wire.Call) func(b []byte, id uint64) []byte {
-	return func(b []byte, id uint64) []byte {
+func appendCall(f *wire.Call) requestEncoder {
+	return func(b []byte, id uint64) ([]byte, error) {
 		f.ID = id
-		return wire.AppendCall(b, f)
+		return wire.AppendCall(b, f), nil
 	}
 }
 

@@ -10,7 +10,8 @@ import (
 // This file has writes that depend on where a shard is, and those of an event with the state that it changes. They are
 // applied once, as those to caches are.
 
-// A StateChange puts a value under a key of an entity, or deletes the key.
+// A StateChange puts a value under a key of an entity, or deletes the key. The key must be
+// valid UTF-8; the entity and the value may hold any bytes.
 type StateChange = wire.StateChange
 
 // Commit publishes an event of an entity, such as an order, and changes keys of the entity's state: all of it or

@@ -82,9 +82,9 @@ func (q *request) once(ctx context.Context) (wire.Message, error) {
 // ask waits for the answer, which is an error when it is a refusal.
 func (q *request) ask(ctx context.Context, s *requestStream) (wire.Message, error) {
 	name := q.topic.scope.Stream
-	answer, err := s.ask(ctx, func(b []byte, id uint64) []byte {
+	answer, err := s.ask(ctx, func(b []byte, id uint64) ([]byte, error) {
 		*q.id = id
-		return wire.AppendMessage(b, q.message)
+		return wire.AppendRequest(b, q.message)
 	})
 	if err != nil {
 		return nil, asError(q.op, name, err)
@@ -191,9 +191,12 @@ func (b *broker) openRequests(ctx context.Context, v *server) (*requestStream, e
 	return s, nil
 }
 
+// A requestEncoder appends the frame of a request with the given id to b.
+type requestEncoder func(b []byte, id uint64) ([]byte, error)
+
 // ask sends what encode appends under an id of its own. An error means that nothing was sent. The answer comes on the
 // channel; a caller that is alone reads it here.
-func (s *requestStream) ask(ctx context.Context, encode func(b []byte, id uint64) []byte) (<-chan reply, error) {
+func (s *requestStream) ask(ctx context.Context, encode requestEncoder) (<-chan reply, error) {
 	answer := make(chan reply, 1)
 	s.mu.Lock()
 	if s.open == nil {
@@ -202,7 +205,12 @@ func (s *requestStream) ask(ctx context.Context, encode func(b []byte, id uint64
 	}
 	s.lastID++
 	before := len(s.out)
-	s.out = encode(s.out, s.lastID)
+	out, err := encode(s.out, s.lastID)
+	if err != nil {
+		s.mu.Unlock()
+		return nil, invalidf("request", "", "%v", err)
+	}
+	s.out = out
 	if size := len(s.out) - before - wire.HeaderBytes; size > wire.MaxFrameBytes {
 		s.out = s.out[:before]
 		s.mu.Unlock()

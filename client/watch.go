@@ -7,6 +7,7 @@ import (
 	"iter"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	"felix/netio/wire"
 )
@@ -58,6 +59,9 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 		return err
 	case o.Key != "" && o.Prefix != "":
 		return invalidf(watchOp, k.name, "key %q and prefix %q; give one of them", o.Key, o.Prefix)
+	case !utf8.ValidString(o.Key + o.Prefix):
+		return invalidf(watchOp, k.name, "the key or prefix %q is not valid UTF-8; "+
+			"encode binary data as hex or base64", o.Key+o.Prefix)
 	case o.Retained && o.From != nil:
 		return invalidf(watchOp, k.name, "Retained and From; give one of them")
 	}

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"strconv"
+	"unicode/utf8"
 
 	"felix/wal/record"
 )
@@ -15,6 +16,7 @@ import (
 type fields struct {
 	out   []byte // writing: the frame so far
 	empty bool   // writing: no field of the present object stands there yet. The top-level object starts with its type
+	exact bool   // writing: a string that is not valid UTF-8 sets problem
 
 	in      *object // reading; nil when writing
 	problem string  // reading: the first thing wrong, as a sentence. Nothing is read after it
@@ -74,6 +76,9 @@ func (f *fields) text(name string, required bool) (text []byte, ok bool) {
 // str is a required string.
 func (f *fields) str(name string, v *string) {
 	if f.in == nil {
+		if f.exact && !utf8.ValidString(*v) {
+			f.fail(name, fmt.Sprintf("is %q, which is not valid UTF-8", cut(*v)))
+		}
 		f.key(name)
 		f.out = appendJSONString(f.out, *v)
 		return

@@ -232,12 +232,30 @@ func ParseNumbered(body []byte) (m Message, requestID uint64, err error) {
 
 // AppendMessage appends the frame for m, header included, to dst. Fields stand in the order of the published encoders. Strings that are
 // not UTF-8 are written with U+FFFD in place of what is wrong. Of Unknown, type and request id are written.
+// Use AppendRequest for messages with strings that an application chose.
 func AppendMessage(dst []byte, m Message) []byte {
+	var f fields
+	return f.appendMessage(dst, m)
+}
+
+// AppendRequest is like AppendMessage, but returns dst unchanged and an error if a string in m is
+// not valid UTF-8. JSON cannot carry such a string, and replacing the invalid bytes would make
+// distinct keys collide.
+func AppendRequest(dst []byte, m Message) ([]byte, error) {
+	f := fields{exact: true}
+	out := f.appendMessage(dst, m)
+	if f.problem != "" {
+		return dst, fmt.Errorf("%s; encode binary data as hex or base64", f.problem)
+	}
+	return out, nil
+}
+
+func (f *fields) appendMessage(dst []byte, m Message) []byte {
 	start := len(dst)
 	dst = AppendHeader(dst, Header{})
-	f := fields{out: append(dst, `{"type":`...)}
+	f.out = append(dst, `{"type":`...)
 	f.out = appendJSONString(f.out, m.MessageType())
-	m.fields(&f)
+	m.fields(f)
 	f.out = append(f.out, '}')
 	PutHeader(f.out[start:], Header{Length: frameLength(len(f.out) - start)})
 	return f.out
