@@ -251,6 +251,8 @@ var allLimits = []Limit{
 		What: "consumer groups of a shard", AtBound: "limit_exceeded"},
 	{Unit: inBytes, Default: "32 KiB",
 		What: "key of a publish, a cache or a counter", AtBound: "invalid_request"},
+	{Unit: inBytes, Default: "4 MiB",
+		What: "key of a batch from a published client, times its records", AtBound: "invalid_request"},
 	{Unit: "headers", Default: strconv.Itoa(record.MaxHeaders),
 		What: "headers of a record", AtBound: "invalid_request"},
 	{Unit: inBytes, Default: "16 KiB",

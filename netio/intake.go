@@ -55,8 +55,13 @@ func (st *stream) address(p *publish, need *rights.Need, to target, bytes int) {
 	if p.failed == nil && st.account.full.Load() {
 		p.failed = st.account.noRoom(p.Shard.Stream())
 	}
+	growth := p.KeyCopyBytes()
+	if p.failed == nil && growth > replicate.MaxKeyCopyBytes {
+		p.failed = invalid("a key of %d bytes for each of %d records exceeds %d bytes; "+
+			"publish smaller batches", len(p.Key), p.Count, replicate.MaxKeyCopyBytes)
+	}
 	if p.acked && p.failed == nil {
-		p.failed = st.account.overQuota(bytes, p.Count)
+		p.failed = st.account.overQuota(bytes+int(growth), p.Count)
 	}
 }
 

@@ -1,6 +1,7 @@
 package replicate
 
 import (
+	"slices"
 	"time"
 
 	"felix/core"
@@ -87,6 +88,40 @@ func (o Outcome) String() string { return record.NameOf(outcomeNames, o) }
 // MaxKeyBytes bounds the key of a batch: half of what the log can keep with one besides its records.
 const MaxKeyBytes = record.MaxKeyBytes
 
+// MaxKeyCopyBytes limits how much a batch grows when its key is copied into each record. Without
+// a limit, a long key and many empty records would turn a small frame into gigabytes.
+const MaxKeyCopyBytes = 4 << 20
+
+// KeyCopyBytes returns how much the batch grows when the shard copies its key into each record.
+func (a *Append) KeyCopyBytes() int64 {
+	if a.Key == nil || a.Attributed {
+		return 0
+	}
+	return int64(a.Count) * int64(len(a.Key)+record.AttributesBytes("", true, nil))
+}
+
+// storedRecords returns the records of a in the form that the shard stores, and whether they have
+// attributes. Published clients send one key per batch. It becomes an attribute of each record, so
+// that it reaches every reader. The result is valid until the next call.
+func (h *Host) storedRecords(a *Append) (records []byte, attributed bool) {
+	growth := int(a.KeyCopyBytes())
+	if growth == 0 {
+		return a.Records, a.Attributed
+	}
+	records = slices.Grow(h.keyedRecords[:0], len(a.Records)+growth)
+	key := string(a.Key)
+	for payload := range record.All(a.Records) {
+		records = record.AppendAttributed(records, key, true, nil, payload)
+	}
+	if cap(records) <= maxKeptKeyedBytes {
+		h.keyedRecords = records
+	}
+	return records, true
+}
+
+// maxKeptKeyedBytes limits the buffer that storedRecords reuses. Larger batches allocate.
+const maxKeptKeyedBytes = 1 << 20
+
 // Completer receives the outcome of an Append.
 type Completer interface {
 	// OnAppended runs exactly once per Append, on the loop of the shard, possibly before Shard.Append returns. From
@@ -106,7 +141,8 @@ type Append struct {
 	Idempotent           bool
 	ProducerID, Sequence uint64
 	// Key is what the batch was routed by, nil for none, in at most MaxKeyBytes; Publisher who published it, empty for
-	// nobody, in at most wire.MaxPublisherBytes. The log keeps both; in memory the key is not kept.
+	// nobody, in at most wire.MaxPublisherBytes. Unless the batch is Attributed, the shard
+	// stores the key with each record; KeyCopyBytes must not exceed MaxKeyCopyBytes.
 	Key       []byte
 	Publisher string
 	// Commit is what else the batch does or depends on, on a durable stream; nil for nothing.

@@ -48,6 +48,7 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 	log := s.log
 	hl := log.lane
 	a.then = Appended
+	records, attributed := s.host.storedRecords(a)
 	numbered := a.Idempotent && a.Commit == nil // other numbers are in the ledger
 	if a.Idempotent && !numbered {
 		if next, done := s.answerCommit(l, a); !next {
@@ -55,7 +56,7 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 		}
 	}
 	if numbered {
-		o := s.producers.judge(a)
+		o := s.producers.judge(a, records)
 		if o == Duplicate && a.end() > s.committed {
 			if log.failed {
 				a.finish(l, OutcomeUnknown)
@@ -92,7 +93,7 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 		}
 		a.Base = s.appended
 		if numbered {
-			s.producers.remember(a)
+			s.producers.remember(a, records)
 		}
 		if log.pending.n > 0 {
 			log.pending.push(a) // in its turn
@@ -101,16 +102,16 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 		a.finish(l, Appended)
 		return true
 	}
-	if s.ring.NeedsSlab(a.Records, a.Count, a.Publisher, a.Attributed) {
+	if s.ring.NeedsSlab(records, a.Count, a.Publisher, attributed) {
 		s.flush(l)
 	}
 	b := &hl.batch
 	*b = wal.Batch{Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: a.Count, Time: s.host.micros(l),
-		Records: a.Records}
+		Records: records}
 	if numbered {
 		b.Producer, b.Sequence = a.ProducerID, a.Sequence
 	}
-	b.Extensions = hl.extensions(a)
+	b.Extensions = hl.extensions(a, attributed)
 	var err error
 	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
 		err = s.appendCommit(l, a, b)
@@ -121,12 +122,12 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 	if err != nil {
 		return s.refuse(l, a, err)
 	}
-	a.Base = s.ring.Append(a.Records, a.Count, b.Time, a.Publisher, a.Attributed)
+	a.Base = s.ring.Append(records, a.Count, b.Time, a.Publisher, attributed)
 	s.appended = s.ring.Tail()
-	hl.bytes += uint64(len(a.Records)+len(b.Extensions)) + batchOverhead
+	hl.bytes += uint64(len(records)+len(b.Extensions)) + batchOverhead
 	s.markDirty(l)
 	if numbered {
-		s.producers.remember(a)
+		s.producers.remember(a, records)
 		log.producers.changed()
 	}
 	log.pending.push(a)
@@ -153,7 +154,7 @@ func (a *Append) OnConfirmed(l *core.Loop, ok bool) {
 }
 
 // extensions encodes what the log keeps with a's records. It is valid until the next call.
-func (hl *Lane) extensions(a *Append) []byte {
+func (hl *Lane) extensions(a *Append, attributed bool) []byte {
 	hl.encoded = hl.encoded[:0]
 	if a.Key != nil {
 		hl.encoded = wal.AppendExtension(hl.encoded, wal.ExtKey, a.Key)
@@ -161,7 +162,7 @@ func (hl *Lane) extensions(a *Append) []byte {
 	if a.Publisher != "" {
 		hl.encoded = wal.AppendExtension(hl.encoded, wal.ExtPublisher, a.Publisher)
 	}
-	if a.Attributed {
+	if attributed {
 		hl.encoded = wal.AppendExtension(hl.encoded, wal.ExtAttributes, "")
 	}
 	return hl.encoded

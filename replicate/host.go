@@ -57,6 +57,7 @@ type Host struct {
 	dirty, spare []*Shard     // shards with something to do at the end of the pass, and the memory of the last such list
 	producers    producerList
 	scratch      []*fanout.Frame
+	keyedRecords []byte // buffer of storedRecords
 
 	// now is the append time of records of the pass that began at stamped.
 	now            int64

@@ -88,8 +88,8 @@ type producers struct {
 }
 
 // judge looks up an idempotent batch. It returns Appended when the batch is the next one, and otherwise fills in a's
-// answer.
-func (ps *producers) judge(a *Append) Outcome {
+// answer. It compares the stored form of the records, because recovery reads that from the log.
+func (ps *producers) judge(a *Append, stored []byte) Outcome {
 	p := ps.byID[a.ProducerID]
 	switch {
 	case p == nil && a.Sequence == 0, p != nil && a.Sequence == p.expected:
@@ -104,15 +104,15 @@ func (ps *producers) judge(a *Append) Outcome {
 	}
 	b := p.batches[a.Sequence%rememberedBatches]
 	a.Base = b.base
-	if b.digest != digest(a.Records) {
+	if b.digest != digest(stored) {
 		return SequenceReused
 	}
 	return Duplicate
 }
 
 // remember notes a batch that judge let pass.
-func (ps *producers) remember(a *Append) {
-	ps.note(a.ProducerID, a.Sequence, rememberedBatch{digest: digest(a.Records), base: a.Base})
+func (ps *producers) remember(a *Append, stored []byte) {
+	ps.note(a.ProducerID, a.Sequence, rememberedBatch{digest: digest(stored), base: a.Base})
 }
 
 // note records a batch. Batches read from the log may repeat, and some may be missing: then earlier ones are forgotten.

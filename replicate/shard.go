@@ -144,24 +144,25 @@ func (s *Shard) tryApply(l *core.Loop, a *Append) {
 
 // apply appends a in memory.
 func (s *Shard) apply(l *core.Loop, a *Append) {
+	records, attributed := s.host.storedRecords(a)
 	if a.Idempotent {
-		if o := s.producers.judge(a); o != Appended {
+		if o := s.producers.judge(a, records); o != Appended {
 			a.finish(l, o)
 			return
 		}
 	}
 	a.Base = s.appended
 	if a.Count > 0 {
-		if s.ring.NeedsSlab(a.Records, a.Count, a.Publisher, a.Attributed) {
+		if s.ring.NeedsSlab(records, a.Count, a.Publisher, attributed) {
 			// Offer first, so that the ring can let go of its oldest slab.
 			s.flush(l)
 		}
-		s.ring.Append(a.Records, a.Count, s.host.micros(l), a.Publisher, a.Attributed)
+		s.ring.Append(records, a.Count, s.host.micros(l), a.Publisher, attributed)
 		s.appended = s.ring.Tail()
 		s.markDirty(l)
 	}
 	if a.Idempotent {
-		s.producers.remember(a)
+		s.producers.remember(a, records)
 	}
 	s.committed = s.commitMark()
 	if !s.mayAck(s.appended) {

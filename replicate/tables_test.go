@@ -71,14 +71,14 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 		s.producers.note(1, 90, rememberedBatch{digest: 3, base: 7}) // lost to damage in between
 		s.producers.note(2, 0, rememberedBatch{digest: 1})
 		for seq, want := range map[uint64]Outcome{9: SequenceExpired, 11: SequenceExpired, 89: SequenceExpired, 90: SequenceReused, 91: Appended, 92: SequenceGap} {
-			check(t, fmt.Sprint("outcome of ", seq), s.producers.judge(&Append{ProducerID: 1, Sequence: seq}), want)
+			check(t, fmt.Sprint("outcome of ", seq), s.producers.judge(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
 		again := &producers{host: s.host, all: new(producerList)}
 		if err := again.restore(s.producers.appendSnapshot(nil)); err != nil {
 			t.Error(err)
 		}
 		for seq, want := range map[uint64]Outcome{89: SequenceExpired, 90: SequenceReused, 91: Appended} {
-			check(t, fmt.Sprint("outcome of ", seq, " after a restart"), again.judge(&Append{ProducerID: 1, Sequence: seq}), want)
+			check(t, fmt.Sprint("outcome of ", seq, " after a restart"), again.judge(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
 	})
 }

@@ -42,7 +42,8 @@
 // Records without attributes thus look as they always did, and take no byte more unless they share a publish with others that have some.
 // One with a key of 8 bytes takes 11 more; a batch repeats its key with each record.
 // Clients that did not offer FeatureAttributes get the payloads: a broker encodes frames with attributes again for them. The key of a
-// publish frame is another thing. It routed the batch, published clients send it, the log keeps it, and stream_records has it.
+// publish frame is another thing. It routed the batch, published clients send it, and the broker copies it
+// into the attributes of each record before it stores a batch that has none.
 //
 // Refused were attributes beside the records, in a list of their own: each place that cuts or joins batches would have to cut and join
 // two things at the same record.
