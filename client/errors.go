@@ -31,6 +31,9 @@ var (
 	ErrNoServer = errors.New("client: no server")
 	// ErrOutcomeUnknown: the request may have been applied or not, because its answer was lost or says so.
 	ErrOutcomeUnknown = errors.New("client: outcome unknown")
+	// ErrPartial: a change to several shards or records was applied to some of them and failed for
+	// others. Such an error also matches ErrOutcomeUnknown.
+	ErrPartial = errors.New("client: partly applied")
 	// ErrStorage: the broker's disk failed. Error.Retry says whether a publish may have been kept (RetryOutcomeUnknown)
 	// or was not (RetryRetry), and whether reading again may help.
 	ErrStorage = errors.New("client: the broker's disk failed")
@@ -87,7 +90,7 @@ func (e *Error) Error() string {
 	if e.Err != nil {
 		text += ": " + e.Err.Error()
 	}
-	if e.Retry == RetryOutcomeUnknown {
+	if e.Retry == RetryOutcomeUnknown && e.Reason != reasonPartial {
 		text += "; it may have been applied or not"
 	}
 	if e.RetryAfter > 0 {
@@ -111,6 +114,8 @@ func (e *Error) Is(target error) bool {
 	switch target {
 	case ErrOutcomeUnknown:
 		return e.Retry == RetryOutcomeUnknown
+	case ErrPartial:
+		return e.Reason == reasonPartial
 	case ErrNoServer:
 		return e.Reason == wire.ReasonNoServer
 	case ErrUnavailable:
@@ -203,6 +208,33 @@ func unavailable(op, stream string, cause error) *Error {
 // lost is a failure of the network, or of the caller's patience, after something was sent.
 func lost(op, stream string, cause error) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryOutcomeUnknown, Err: cause}
+}
+
+// reasonPartial is the Reason of an Error that matches ErrPartial.
+const reasonPartial = "partly_applied"
+
+// partialError reports that a change made the given progress although one part of it failed. It
+// does not wrap the *Error of that part, whose sentinels would claim that nothing was applied.
+func partialError(failure error, progress string) *Error {
+	part, ok := errors.AsType[*Error](failure)
+	if !ok {
+		part = &Error{Op: "request", Err: failure}
+	}
+	e := &Error{
+		Op: part.Op, Stream: part.Stream, Retry: RetryOutcomeUnknown, Reason: reasonPartial,
+		Message: progress + "; first failure", Err: part.Err,
+	}
+	if part.Message != "" {
+		e.Message += ": " + part.Message
+	}
+	for {
+		inner, ok := errors.AsType[*Error](e.Err)
+		if !ok {
+			return e
+		}
+		e.Message += ": " + cmp.Or(inner.Message, inner.Op)
+		e.Err = inner.Err
+	}
 }
 
 // contextError is the end of a caller's context before anything was sent.

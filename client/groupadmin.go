@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -58,7 +59,7 @@ func (g *Group) Discard(ctx context.Context, letters ...DeadLetter) error {
 
 // unlist takes dead letters off the list.
 func (g *Group) unlist(ctx context.Context, kind string, repeat repetition, letters []DeadLetter) error {
-	return atOnce(letters, func(d DeadLetter) error {
+	return changeEach("dead letters", letters, func(d DeadLetter) error {
 		m := &wire.GroupSettle{Type: kind, GroupScope: g.scope(d.Shard), Offset: d.Offset}
 		_, err := send[*wire.CacheOK](g.client, ctx,
 			g.request(m, &m.RequestID, d.Shard, wire.FeatureGroupDeadLetters, repeat))
@@ -91,11 +92,16 @@ func askShards[T wire.Message](g *Group, ctx context.Context, kind string, needs
 	for i := range shards {
 		shards[i] = uint32(i)
 	}
-	err = atOnce(shards, func(shard uint32) (err error) {
+	ask := func(shard uint32) (err error) {
 		m := &wire.GroupAsk{Type: kind, GroupScope: g.scope(shard)}
 		answers[shard], err = send[T](g.client, ctx, g.request(m, &m.RequestID, shard, needs, repeat))
 		return err
-	})
+	}
+	if repeat == isHarmless {
+		err = atOnce(shards, ask)
+	} else {
+		err = changeEach("shards", shards, ask)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -110,6 +116,9 @@ func (g *Group) Create(ctx context.Context, from ...SubscribeOption) error {
 
 // Seek moves the group, in every shard or as Shard and FromOffsets say: to FromEarliest, FromLatest, FromTime or
 // FromOffset. All its consumers lose the records that they have; dead letters stay.
+//
+// Shards move independently. If only some of them moved, the error matches ErrOutcomeUnknown and
+// ErrPartial; Describe shows the positions. The same holds for Create, Delete, Redrive and Discard.
 func (g *Group) Seek(ctx context.Context, to ...SubscribeOption) error { return g.seek(ctx, false, to) }
 
 func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption) error {
@@ -126,6 +135,11 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	if err != nil {
 		return err
 	}
+	for shard := range o.offsets {
+		if shard >= r.shards {
+			return invalidf(op, g.stream, "FromOffsets names shard %d; give 0 to %d", shard, r.shards-1)
+		}
+	}
 	var seeks []*wire.GroupSeek
 	for shard := range r.shards {
 		m := &wire.GroupSeek{GroupScope: g.scope(shard), Start: o.start, IfNew: ifNew}
@@ -140,7 +154,8 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 		return invalidf(op, g.stream, "it is not said where to in each of %d shards; "+
 			"give FromEarliest, FromLatest, FromTime or FromOffsets, or Shard with FromOffset", r.shards)
 	}
-	return atOnce(seeks, func(m *wire.GroupSeek) error {
+	// Resolve all times first, so that a failed lookup moves no shard.
+	err = atOnce(seeks, func(m *wire.GroupSeek) error {
 		if _, named := o.offsets[m.Shard]; !named && !o.at.IsZero() {
 			offset, ok, err := g.client.OffsetForTime(ctx, g.stream, m.Shard, o.at)
 			if err != nil {
@@ -150,8 +165,39 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 				m.Start = record.Start{Kind: record.StartOffset, Offset: offset}
 			}
 		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return changeEach("shards", seeks, func(m *wire.GroupSeek) error {
 		_, err := send[*wire.GroupPosition](g.client, ctx,
 			g.request(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, storesTwice))
 		return err
 	})
+}
+
+// changeEach applies a change to each item independently; noun names the items in errors. It
+// returns an error that means "nothing was applied" only if that is true of every item.
+func changeEach[T any](noun string, items []T, change func(T) error) error {
+	var applied atomic.Int64
+	var unknown atomic.Pointer[error]
+	err := atOnce(items, func(item T) error {
+		err := change(item)
+		if err == nil {
+			applied.Add(1)
+		} else if errors.Is(err, ErrOutcomeUnknown) {
+			unknown.Store(&err)
+		}
+		return err
+	})
+	switch {
+	case err == nil:
+		return nil
+	case applied.Load() > 0:
+		return partialError(err, fmt.Sprintf("applied to %d of %d %s", applied.Load(), len(items), noun))
+	case unknown.Load() != nil:
+		return *unknown.Load()
+	}
+	return err
 }
