@@ -2,6 +2,7 @@ package replicate
 
 import (
 	"context"
+	"maps"
 	"slices"
 
 	"felix/core"
@@ -106,20 +107,53 @@ type GroupView struct {
 	GroupInfo
 }
 
-// Groups returns the consumer groups of the stream, by shard. It may be called from any goroutine but a loop's. When ctx
-// ends before the loops have answered, its error is returned.
+// Groups returns the consumer groups of the stream, by shard. A group that exists in one shard is
+// listed for every shard: where it has no position yet, Exists is false and all records are waiting.
+// It may be called from any goroutine but a loop's. When ctx ends before the loops have answered,
+// its error is returned.
 func (s *Stream) Groups(ctx context.Context) ([]GroupView, error) {
 	all := make([][]GroupView, len(s.Shards))
+	unused := make([]*GroupInfo, len(s.Shards)) // nil for shards that were left out
 	err := s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			all[shard.index] = shard.groupViews()
+			unused[shard.index] = shard.unusedGroup()
 		}
 	})
 	if err != nil {
 		return nil, err // the loops may still write to all
 	}
-	err = s.lookElsewhere(ctx, func(i uint32, a *Answer) { all[i] = a.Groups })
+	err = s.lookElsewhere(ctx, func(i uint32, a *Answer) {
+		all[i] = a.Groups
+		unused[i] = a.UnusedGroup
+	})
+	names := make(map[string]bool)
+	for _, v := range slices.Concat(all...) {
+		names[v.Name] = true
+	}
+	for i, info := range unused {
+		if info == nil || len(all[i]) == len(names) {
+			continue
+		}
+		missing := maps.Clone(names)
+		for _, v := range all[i] {
+			delete(missing, v.Name)
+		}
+		for name := range missing {
+			all[i] = append(all[i], GroupView{name, uint32(i), *info})
+		}
+	}
 	return slices.Concat(all...), err
+}
+
+// unusedGroup returns the state of a group that has never polled the shard, or nil if the shard
+// cannot have groups.
+func (s *Shard) unusedGroup() *GroupInfo {
+	if s.log == nil {
+		return nil
+	}
+	start := s.log.start
+	return &GroupInfo{Position: start, Next: start, Tail: max(s.committed, start)}
 }
 
 func (s *Shard) groupViews() (all []GroupView) {

@@ -44,6 +44,8 @@ type Answer struct {
 	Group    *GroupRequest
 	Claimed  []GroupRecord
 	Cursor   *fanout.CursorError
+
+	UnusedGroup *GroupInfo // see Shard.unusedGroup
 }
 
 // ErrNoLeader says that nobody has served a shard for as long as requests wait.
@@ -132,6 +134,7 @@ func (s *Shard) AnswerOffCore(ctx context.Context, q *Question) (a *Answer, err 
 	case "look":
 		err = s.host.call(func(*core.Loop) {
 			a.Contents, a.Groups, a.Cache = s.ringContents(), s.groupViews(), s.keyCounts()
+			a.UnusedGroup = s.unusedGroup()
 		})
 		if s.log != nil {
 			a.Contents = s.logContents()

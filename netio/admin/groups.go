@@ -150,12 +150,16 @@ func (c *groupCall) views() (groups []Group, ok bool) {
 			continue
 		}
 		if n := len(groups); n == 0 || groups[n-1].Group != v.Name {
-			groups = append(groups, Group{Group: v.Name, MaxInFlight: v.Config.MaxInFlight})
+			groups = append(groups, Group{Group: v.Name})
+		}
+		g := &groups[len(groups)-1]
+		if g.MaxInFlight == 0 && g.RetryDelays == nil {
+			g.MaxInFlight = v.Config.MaxInFlight
 			for _, delay := range v.Config.RetryDelays {
-				groups[n].RetryDelays = append(groups[n].RetryDelays, shortDuration.Replace(delay.String()))
+				g.RetryDelays = append(g.RetryDelays, shortDuration.Replace(delay.String()))
 			}
 		}
-		groups[len(groups)-1].add(c.stream.Shards[v.Shard], &v.GroupInfo)
+		g.add(c.stream.Shards[v.Shard], &v.GroupInfo)
 	}
 	return groups, true
 }
