@@ -146,6 +146,13 @@ func (r *refusal) Error() string { return r.Message }
 
 // problem returns what the status says by itself. next is empty where that depends on the command.
 func (r *refusal) problem(what string) *problem {
+	if r.Code == admin.CodeIncomplete {
+		// The caller's headline would claim that nothing was changed.
+		return &problem{
+			exitUnavailable, "the change is incomplete", r.Message,
+			"check the current state, then repeat the command to finish the change",
+		}
+	}
 	p := &problem{exitFailure, what, r.Message, ""}
 	switch r.Status {
 	case http.StatusBadRequest:
@@ -175,6 +182,12 @@ func (c *adminClient) do(ctx context.Context, method, path string, body, out any
 		encoded, err := json.Marshal(body)
 		if err != nil {
 			return 0, err
+		}
+		if replacedInvalidText(encoded) {
+			return 0, &problem{
+				exitUsage, "an argument is not valid UTF-8", "names and descriptions are text",
+				"check the encoding of the arguments",
+			}
 		}
 		content = bytes.NewReader(encoded)
 	}
@@ -217,6 +230,13 @@ func (c *adminClient) do(ctx context.Context, method, path string, body, out any
 		}
 	}
 	return response.StatusCode, nil
+}
+
+// replacedInvalidText reports whether json.Marshal replaced invalid UTF-8 in its output. It writes
+// the escape \ufffd only for an invalid byte; a real U+FFFD is written unescaped.
+func replacedInvalidText(encoded []byte) bool {
+	withoutBackslashes := bytes.ReplaceAll(encoded, []byte(`\\`), nil)
+	return bytes.Contains(withoutBackslashes, []byte(`\ufffd`))
 }
 
 // unreachable says that there was no answer.

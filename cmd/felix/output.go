@@ -6,17 +6,16 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"reflect"
 	"strings"
 	"text/tabwriter"
 	"time"
-	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
 	"go.yaml.in/yaml/v3"
 
 	"felix/client"
+	"felix/netio/admin"
 )
 
 // asData reports whether the output is for programs, and not a table.
@@ -171,32 +170,14 @@ func durationText(d time.Duration) string {
 	return fmt.Sprintf("%.3g us", float64(d)/float64(time.Microsecond))
 }
 
-// receivedRecord is the JSON of a record that was received. Key and payload are text; what is no UTF-8 goes into
-// KeyBase64 and PayloadBase64.
+// receivedRecord is the JSON of a record that was received.
 type receivedRecord struct {
-	Stream        string            `json:"stream"`
-	Shard         uint32            `json:"shard"`
-	Offset        client.Offset     `json:"offset"`
-	Key           *string           `json:"key,omitempty"`
-	KeyBase64     []byte            `json:"key_base64,omitempty"`
-	Headers       map[string]string `json:"headers,omitempty"`
-	Payload       *string           `json:"payload,omitempty"`
-	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
+	Stream string        `json:"stream"`
+	Shard  uint32        `json:"shard"`
+	Offset client.Offset `json:"offset"`
+	admin.Content
 }
 
 func newRecord(m *client.Msg) receivedRecord {
-	r := receivedRecord{Stream: m.Stream, Shard: m.Shard, Offset: m.Offset, Headers: maps.Collect(m.Headers.All())}
-	if m.Key != nil {
-		r.Key, r.KeyBase64 = textOf(m.Key)
-	}
-	r.Payload, r.PayloadBase64 = textOf(m.Data)
-	return r
-}
-
-// textOf returns b as text, or as it is when it is no UTF-8.
-func textOf(b []byte) (text *string, other []byte) {
-	if !utf8.Valid(b) {
-		return nil, b
-	}
-	return new(string(b)), nil
+	return receivedRecord{m.Stream, m.Shard, m.Offset, admin.NewContent(m.Key, m.Headers, m.Data)}
 }

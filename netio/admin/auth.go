@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"felix/netio/identity"
 	"felix/netio/wire"
@@ -59,6 +60,12 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 				answerError(w, err)
 				return
 			}
+		}
+		if !utf8.ValidString(r.URL.Path) {
+			// Path values such as principals are stored as JSON, which would change them.
+			writeError(w, http.StatusBadRequest, "invalid_request",
+				fmt.Sprintf("the path %.200q is not valid UTF-8; check its escapes", r.URL.Path))
+			return
 		}
 		handle(w, r.WithContext(catalog.WithCause(r.Context(), s.cause(r))))
 	}

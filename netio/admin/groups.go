@@ -4,13 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"net/http"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"felix/netio"
 	"felix/netio/wire"
@@ -49,17 +47,14 @@ type GroupShard struct {
 
 // DeadLetter is the JSON of a record that a group has given up.
 type DeadLetter struct {
-	Shard         uint32            `json:"shard"`
-	Offset        uint64            `json:"offset"`
-	Attempts      uint16            `json:"attempts"`
-	Reason        string            `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so; too_large
-	Time          time.Time         `json:"time,omitzero"`    // when it was given up
-	Appended      time.Time         `json:"appended,omitzero"`
-	Publisher     string            `json:"publisher,omitempty"`
-	Key           *string           `json:"key,omitempty"`
-	Headers       map[string]string `json:"headers,omitempty"`
-	Payload       *string           `json:"payload,omitempty"` // text; absent when it is no UTF-8, or lost to damage
-	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
+	Shard     uint32    `json:"shard"`
+	Offset    uint64    `json:"offset"`
+	Attempts  uint16    `json:"attempts"`
+	Reason    string    `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so; too_large
+	Time      time.Time `json:"time,omitzero"`    // when it was given up
+	Appended  time.Time `json:"appended,omitzero"`
+	Publisher string    `json:"publisher,omitempty"`
+	Content             // empty if the record was lost to corruption
 }
 
 // shortDuration leaves out the zeros at the end of a duration.
@@ -82,6 +77,7 @@ type groupCall struct {
 	r      *http.Request // its context ends after trimTimeout
 	stream *replicate.Stream
 	group  string // empty: none is named
+	done   string // describes the changes that were applied so far; empty for none
 }
 
 // onGroups routes requests about the groups of a durable stream.
@@ -97,7 +93,7 @@ func (s *Server) onGroups(serve func(c *groupCall)) http.HandlerFunc {
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
 		defer cancel()
-		serve(&groupCall{w, r.WithContext(ctx), stream, r.PathValue("group")})
+		serve(&groupCall{w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
 	}
 }
 
@@ -114,13 +110,29 @@ func (c *groupCall) ask(shards []*replicate.Shard, request func(i int) replicate
 		r.Group = c.group
 		answers = append(answers, &r)
 	}
+	if len(answers) == 0 {
+		return nil, true
+	}
+	op := answers[0].Op
+	changes := op != replicate.GroupDescribe && op != replicate.GroupDeadLetters
 	if err := replicate.AskGroupsOffCore(c.r.Context(), shards, answers); err != nil {
-		answerError(c.w, err)
+		if changes {
+			c.addProgress("the change may have been applied to some shards")
+		}
+		c.fail(err)
 		return nil, false
+	}
+	if changes {
+		c.countProgress(answers)
 	}
 	for i, r := range answers {
 		if r.Outcome == replicate.Answered {
 			continue
+		}
+		if c.done != "" {
+			_, message := netio.GroupRefusal(shards[i], r)
+			writeIncomplete(c.w, c.done, message)
+			return nil, false
 		}
 		switch code, message := netio.GroupRefusal(shards[i], r); code {
 		case wire.CodeNotFound:
@@ -137,11 +149,65 @@ func (c *groupCall) ask(shards []*replicate.Shard, request func(i int) replicate
 	return answers, true
 }
 
+// countProgress records how many of the requests for one change took effect, or may have.
+func (c *groupCall) countProgress(requests []*replicate.GroupRequest) {
+	applied, unknown := 0, 0
+	for _, r := range requests {
+		switch r.Outcome {
+		case replicate.Answered:
+			if r.Applied || r.Op != replicate.GroupSeek && r.Op != replicate.GroupDelete {
+				applied++
+			}
+		case replicate.OutcomeUnknown, replicate.LeaderLost:
+			unknown++
+		}
+	}
+	what := groupChangeNames[requests[0].Op]
+	if applied > 0 {
+		c.addProgress(fmt.Sprintf("%d of %d %s", applied, len(requests), what))
+	}
+	if unknown > 0 {
+		c.addProgress(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), what))
+	}
+}
+
+var groupChangeNames = map[replicate.GroupOp]string{
+	replicate.GroupSeek:      "shards have the new position",
+	replicate.GroupConfigure: "shards have the new settings",
+	replicate.GroupDelete:    "shards have deleted the group",
+	replicate.GroupRedrive:   "dead letters were redriven",
+	replicate.GroupDiscard:   "dead letters were discarded",
+}
+
+func (c *groupCall) addProgress(text string) {
+	if c.done != "" {
+		c.done += "; "
+	}
+	c.done += text
+}
+
+// fail responds with err, and with the changes that were applied before it.
+func (c *groupCall) fail(err error) {
+	if c.done == "" {
+		answerError(c.w, err)
+		return
+	}
+	writeIncomplete(c.w, c.done, err.Error())
+}
+
+// CodeIncomplete is the error code of a request that failed after it had changed something, or
+// may have. The message describes the progress.
+const CodeIncomplete = "incomplete"
+
+func writeIncomplete(w http.ResponseWriter, progress, cause string) {
+	writeError(w, http.StatusServiceUnavailable, CodeIncomplete, progress+"; then: "+cause)
+}
+
 // views returns the groups of the stream, or the one that is named, by name.
 func (c *groupCall) views() (groups []Group, ok bool) {
 	views, err := c.stream.Groups(c.r.Context())
 	if err != nil {
-		answerError(c.w, err)
+		c.fail(err)
 		return nil, false
 	}
 	slices.SortStableFunc(views, func(a, b replicate.GroupView) int { return cmp.Compare(a.Name, b.Name) })
@@ -221,8 +287,12 @@ func (c *groupCall) create() {
 		return
 	}
 	c.group = body.Group
+	delays, ok := c.retryDelays(&body)
+	if !ok {
+		return
+	}
 	moved, ok := c.seek(&body, true)
-	if !ok || !c.configure(&body) {
+	if !ok || !c.configure(&body, delays) {
 		return
 	}
 	status := http.StatusOK
@@ -265,33 +335,46 @@ func (c *groupCall) seek(body *groupRequest, ifNew bool) (moved, ok bool) {
 		c.bad("start is %q; give earliest or latest, or in its place an offset or a time", body.Start)
 		return false, false
 	}
-	answers, ok := c.ask(shards, func(i int) replicate.GroupRequest {
-		r := replicate.GroupRequest{Op: replicate.GroupSeek, Start: start, IfNew: ifNew}
-		if !body.Time.IsZero() {
-			if first, found, err := shards[i].OffsetForTimeOffCore(body.Time.UnixMicro()); found && err == nil {
-				r.Start = record.Start{Kind: record.StartOffset, Offset: first}
-			}
+	// Resolve all times first, so that a failed lookup moves no shard.
+	starts := slices.Repeat([]record.Start{start}, len(shards))
+	for i, shard := range shards {
+		if body.Time.IsZero() {
+			break
 		}
-		return r
+		first, found, err := shard.OffsetForTimeOffCore(body.Time.UnixMicro())
+		if err != nil {
+			c.fail(fmt.Errorf("find the time in shard %d: %w", shard.Index(), err))
+			return false, false
+		}
+		if found {
+			starts[i] = record.Start{Kind: record.StartOffset, Offset: first}
+		}
+	}
+	answers, ok := c.ask(shards, func(i int) replicate.GroupRequest {
+		return replicate.GroupRequest{Op: replicate.GroupSeek, Start: starts[i], IfNew: ifNew}
 	})
 	return slices.ContainsFunc(answers, func(r *replicate.GroupRequest) bool { return r.Applied }), ok
 }
 
-// configure changes the settings that the request names.
-func (c *groupCall) configure(body *groupRequest) (ok bool) {
-	if body.MaxInFlight == nil && body.RetryDelays == nil {
-		return true
-	}
-	var delays []time.Duration
+// retryDelays parses and validates the retry delays of a request.
+func (c *groupCall) retryDelays(body *groupRequest) (delays []time.Duration, ok bool) {
 	if body.RetryDelays != nil {
 		for _, text := range *body.RetryDelays {
 			delay, err := time.ParseDuration(text)
 			if err != nil || delay < 0 || len(*body.RetryDelays) > replicate.MaxRetryDelays {
 				c.bad("retry_delays is %q; give up to %d times such as 1s, 10s and 1m", *body.RetryDelays, replicate.MaxRetryDelays)
-				return false
+				return nil, false
 			}
 			delays = append(delays, delay)
 		}
+	}
+	return delays, true
+}
+
+// configure changes the settings that the request names.
+func (c *groupCall) configure(body *groupRequest, delays []time.Duration) (ok bool) {
+	if body.MaxInFlight == nil && body.RetryDelays == nil {
+		return true
 	}
 	have, ok := c.ask(c.stream.Shards, func(int) replicate.GroupRequest {
 		return replicate.GroupRequest{Op: replicate.GroupDescribe}
@@ -368,20 +451,8 @@ func (c *groupCall) letters() {
 				if d.Buried != 0 {
 					item.Time = time.UnixMicro(d.Buried).UTC()
 				}
-				payload := d.Payload
-				if d.Attributed {
-					var headers record.Headers
-					d.Key, headers, payload = record.Split(payload)
-					item.Headers = maps.Collect(headers.All())
-				}
-				if d.Key != nil {
-					item.Key = new(string(d.Key))
-				}
-				if utf8.Valid(payload) {
-					item.Payload = new(string(payload))
-				} else {
-					item.PayloadBase64 = payload
-				}
+				stored := replicate.Record{Payload: d.Payload, Attributed: d.Attributed, Key: d.Key}
+				item.Content = NewContent(splitRecord(&stored))
 				left -= len(d.Payload) + len(d.Key)
 			}
 			page.Items = append(page.Items, item)

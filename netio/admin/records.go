@@ -42,11 +42,13 @@ type Records interface {
 	ChargeRead(tenant string, bytes int) error
 }
 
-// Content is the JSON of what a publisher gives a record. Key and payload are in base64 where they are no UTF-8.
+// Content is the JSON of what a publisher gives a record. A key, header value or payload that
+// is not valid UTF-8 is in the corresponding base64 field instead.
 type Content struct {
 	Key           *string           `json:"key,omitempty"`
 	KeyBase64     []byte            `json:"key_base64,omitempty"`
 	Headers       map[string]string `json:"headers,omitempty"`
+	HeadersBase64 map[string][]byte `json:"headers_base64,omitempty"`
 	Payload       *string           `json:"payload,omitempty"`
 	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
 }
@@ -161,11 +163,29 @@ func recordJSON(shard uint32, r *replicate.Record, most int) Record {
 		}
 		payload = payload[:end]
 	}
-	if item.Headers = maps.Collect(headers.All()); key != nil {
-		item.Key, item.KeyBase64 = textOrBytes(key)
-	}
-	item.Payload, item.PayloadBase64 = textOrBytes(payload)
+	item.Content = NewContent(key, headers, payload)
 	return item
+}
+
+// NewContent returns a copy of a record's content. The key is nil if the record has none. If
+// several headers have the same name, the last one is kept.
+func NewContent(key []byte, headers record.Headers, payload []byte) Content {
+	c := Content{Headers: maps.Collect(headers.All())}
+	for name, value := range c.Headers {
+		if utf8.ValidString(value) {
+			continue
+		}
+		if c.HeadersBase64 == nil {
+			c.HeadersBase64 = make(map[string][]byte)
+		}
+		c.HeadersBase64[name] = []byte(value)
+		delete(c.Headers, name)
+	}
+	if key != nil {
+		c.Key, c.KeyBase64 = textOrBytes(key)
+	}
+	c.Payload, c.PayloadBase64 = textOrBytes(payload)
+	return c
 }
 
 func textOrBytes(b []byte) (*string, []byte) {
@@ -256,6 +276,12 @@ func (b *publishRequest) batch(stream *replicate.Stream) (a *replicate.Append, e
 	var headers record.Headers
 	for _, name := range slices.Sorted(maps.Keys(b.Headers)) {
 		if headers, err = record.AddHeader(headers, name, b.Headers[name]); err != nil {
+			return nil, err
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(b.HeadersBase64)) {
+		headers, err = record.AddHeader(headers, name, string(b.HeadersBase64[name]))
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -262,9 +263,12 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
 	defer cancel()
-	for _, shard := range shards {
+	for i, shard := range shards {
 		if err := shard.TrimOffCore(ctx, below, micros); err != nil {
-			writeError(w, http.StatusServiceUnavailable, "busy", fmt.Sprintf("shard %d was not trimmed: %v", shard.Index(), err))
+			// A trim that timed out or lost its leader may still take effect.
+			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
+				i, len(shards), shard.Index())
+			writeIncomplete(w, progress, err.Error())
 			return
 		}
 	}
@@ -523,9 +527,15 @@ func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
 	if o, ok := w.(*outcome); ok {
 		o.body = body
 	}
-	decoder := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxBodyBytes))
+	text, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBodyBytes))
+	if err == nil {
+		err = checkJSONText(text)
+	}
+	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.DisallowUnknownFields()
-	err := decoder.Decode(body)
+	if err == nil {
+		err = decoder.Decode(body)
+	}
 	if err == nil {
 		if _, err = decoder.Token(); err == io.EOF {
 			return true

@@ -169,6 +169,7 @@ export const record = {
           ['Time', `${timeOf(r).join(' ')} UTC`], ['Key', keyOf(r)], ['Publisher', r.publisher],
           ['Size', [count(r.bytes, 'byte'), r.cut && `; the first ${size(bytesOf(r).length)} are shown`]],
           ...Object.entries(r.headers ?? {}).map(([header, value]) => [h('code', header), h('bdi', value)]),
+          ...Object.entries(r.headers_base64 ?? {}).map(([header, value]) => [h('code', header), h('bdi', hex(decode(value)))]),
         ]),
         h('div.row', h('button', {onclick: () => page.act('saved', () => download(page, r))}, 'Download'),
           h('p', link('messages', {stream, shard, offset}, 'The records from here on')),

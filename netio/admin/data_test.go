@@ -1,0 +1,80 @@
+package admin
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+
+	"felix/replicate"
+)
+
+func (f *fixture) wantText(method, path, body string, words ...string) {
+	f.t.Helper()
+	status, text := f.do(method, path, body)
+	for _, word := range words {
+		if !strings.Contains(text, word) {
+			f.t.Errorf("%s %s: got %d %s, want %s", method, path, status, text, word)
+		}
+	}
+}
+
+func (f *fixture) askGroup(shard *replicate.Shard, r replicate.GroupRequest) {
+	f.t.Helper()
+	r.Group = "g"
+	shards, requests := []*replicate.Shard{shard}, []*replicate.GroupRequest{&r}
+	err := replicate.AskGroupsOffCore(f.t.Context(), shards, requests)
+	if err != nil || r.Outcome != replicate.Answered {
+		f.t.Fatal(err, r.Outcome)
+	}
+}
+
+func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
+	f := startFixture(t, true)
+	f.scope()
+	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
+	shard := f.publish("s", "a", "b", "c", "d")
+	f.do("POST", streams+"/s/trim", `{"shard":0,"before_offset":1}`)
+	f.askGroup(shard.Stream().Shards[1], replicate.GroupRequest{
+		Op: replicate.GroupConfigure, Config: replicate.GroupConfig{MaxInFlight: 7},
+	})
+	f.wantText("GET", streams+"/s/groups", "", `"group":"g","waiting":3,`, `"max_in_flight":7`)
+	f.wantText("GET", streams+"/s/groups/g", "", `{"shard":0,"position":1,"tail":4,"waiting":3,`)
+}
+
+func TestRequestsThatAreNotUTF8AreRejected(t *testing.T) {
+	f := startFixture(t, true)
+	f.scope()
+	for _, text := range []string{"a\x80", `a\ud800`, `\udc00\ud800`} {
+		body := `{"stream":"s","` + text + `":1}`
+		f.refused("POST", streams, body, 400, "invalid_request", "UTF-8")
+	}
+	f.wantText("POST", "/v1/tenants/t1/namespaces",
+		`{"namespace":"n2","display_name":"\\ud800 \ud83d\ude00 \ufffd"}`, "\\\\ud800 😀 \ufffd")
+	f.refused("GET", streams+"/a%80", "", 400, "invalid_request", "UTF-8")
+}
+
+func TestRejectedGroupCreationCreatesNothing(t *testing.T) {
+	f := startFixture(t, true)
+	f.scope()
+	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
+	body := `{"group":"g","retry_delays":["soon"]}`
+	f.refused("POST", streams+"/s/groups", body, 400, "invalid_request", "retry_delays")
+	f.want("GET", streams+"/s/groups", "", 200, `{"items":[]}`)
+}
+
+func TestPartlyAppliedSeekSaysSo(t *testing.T) {
+	f := startFixture(t, true)
+	f.scope()
+	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
+	shard := f.publish("s", "a")
+	// Shard 0 has no capacity for another group.
+	for i := range shard.GroupLimits().Groups {
+		r := &replicate.GroupRequest{Op: replicate.GroupSeek, Group: "full" + strconv.Itoa(i)}
+		err := replicate.AskGroupsOffCore(t.Context(), []*replicate.Shard{shard}, []*replicate.GroupRequest{r})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	f.refused("POST", streams+"/s/groups/g/seek", `{"start":"latest"}`,
+		503, CodeIncomplete, "1 of 2", "shard 0")
+}
