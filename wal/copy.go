@@ -248,7 +248,7 @@ func (l *Lane) FullOffCore() bool { return l.diskFull.Load() }
 
 // Owns reports whether a lane makes files of such a name.
 func Owns(name string) bool {
-	return name == lockName ||
+	return name == lockName || name == durableEndName ||
 		slices.ContainsFunc([]string{segmentSuffix, spareSuffix, freshSuffix}, func(suffix string) bool {
 			_, ok := parseSegmentName(name, suffix)
 			return ok

@@ -11,6 +11,7 @@
 //	                       Commit Drain Close
 //	lane's goroutine       writes and syncs groups, changes the index, rolls, marks  writer.go
 //	keeper goroutine       next segment, zeros ahead, frees, moves, recycles         keeper.go retain.go
+//	END goroutine          syncs a replica's END file                                durable_end.go
 //	any goroutine          ...OffCore, Reader                                        read.go point.go time.go
 //
 // A group is what was appended while the previous one was at the disk. Open groups travel owner -> work -> lane -> done
@@ -20,6 +21,7 @@
 // # On disk (little-endian; checksums are CRC-32C)
 //
 //	<lane>/LOCK                   flock, holder's pid
+//	<lane>/END                    replicas only: where the synced log ends
 //	<lane>/<16 hex epoch>.seg     log
 //	<lane>/<16 hex epoch>.spare   nothing; its blocks wait for reuse
 //	<lane>/<16 hex epoch>.new     nothing; being made
@@ -46,6 +48,8 @@
 //	  extensions: (u8 type, u16 bytes, value)*   records: count x (u32 big-endian bytes, payload)
 //	seal
 //	  0 "FXE1"  4 crc of 8-47  8 epoch  16 salt  24 position of the footer group  32 its sequence  40 u64 0
+//	END
+//	  0 "FXD1"  4 crc of 8-55  8 log  16 sequence  24 term  32 vote  40 term and 48 index of Uncertainty.Limit
 //
 //	kinds       1 records, the only ones with offsets  64 register (a named value of a shard, latest wins)
 //	            128 start  129 truncate  130 delete  131 segment released (base = epoch)
@@ -70,7 +74,7 @@
 // The first one after the mark is the torn end; it and all behind it are cut, and the cut is synced, before anything is
 // appended. A group whose sync returned, while no later group is on disk, cannot be told from a torn one: an idle lane
 // therefore writes a mark after MarkAfter, and a close writes one. Bit rot in the very last group before that is taken
-// for a torn end.
+// for a torn end. Every discarded tail is reported as Recovered.Cut, including a group with an unreadable header.
 //
 // A segment is made before the one in front of it is sealed, and none behind it is. So a sealed segment without a whole
 // later one of that age has lost what followed, and the shards go on 2^40 offsets further, beyond all that can have
@@ -101,6 +105,18 @@
 // A copy that is new or far behind takes a Snapshot (entry.go) and goes on from there with holes. Those, and the holes
 // that damage leaves, are filled by shard and offset (fill.go). No file travels, so retention and formats stay each
 // node's affair. A full copy that the others do not need takes no records, and a snapshot only if that frees room.
+//
+// # A replica's tail
+//
+// A discarded tail may have been acknowledged, and a zeroed tail leaves no trace in the segment. A replica therefore
+// keeps the sequence of its newest synced group in the END file as well. The file is written after every sync of the log
+// and synced within a second, off the append path; only a change of term or vote waits for that sync. If the log may
+// have held more entries than it does now, or the END file is unreadable, Open reports an Uncertainty and stores it in
+// the END file before it cuts the tail (recover_tail.go). Consensus decides when it is resolved.
+//
+// A loss goes undetected only if whole groups vanish without a trace and the END file does not know of them: after a
+// power cut, the groups of the last second; or any groups, if the END file is rolled back too. A standalone lane has no
+// END file, since it has no other replica to recover from.
 //
 // # Invariants
 //

@@ -12,9 +12,9 @@ import (
 
 // A Lane is one write-ahead log with one group commit, shared by the shards that its owner appends for.
 //
-// Three goroutines touch it. The owner (one core's loop) calls the methods without a suffix. The lane's goroutine
-// writes groups and is the only one that changes the index. The keeper makes, zeroes and recycles segments. Methods
-// ending in OffCore may be called from anywhere.
+// Four goroutines touch it. The owner (one core's loop) calls the methods without a suffix. The lane's goroutine
+// writes groups and is the only one that changes the index. The keeper makes, zeroes and recycles segments. The
+// fourth syncs a replica's END file. Methods ending in OffCore may be called from anywhere.
 type Lane struct {
 	opts Options
 	dir  string
@@ -55,6 +55,7 @@ type Lane struct {
 	idx    *index
 	w      writer
 	keep   keeper
+	end    durableEndFile
 	stats  laneStats
 	cache  indexCache
 	failed atomic.Pointer[error]
@@ -87,6 +88,8 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	}
 	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, ends: map[uint64]*shardTail{}, stop: make(chan struct{}),
 		work: make(chan *openGroup, maxWrites), done: make(chan *openGroup, maxWrites)}
+	l.end.written = make(chan struct{}, 1)
+	l.end.resolved = make(chan struct{}, 1)
 	for range opts.Groups {
 		l.free = append(l.free, &openGroup{})
 	}
@@ -105,9 +108,10 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 			t.suspect = true
 		}
 	}
-	l.ended.Add(2)
+	l.ended.Add(3)
 	go l.writeLoop()
 	go l.keepLoop()
+	go l.syncEndLoop()
 	return l, rec, nil
 }
 
@@ -445,6 +449,9 @@ func (l *Lane) Close() error {
 	close(l.work)
 	close(l.stop)
 	l.ended.Wait()
+	if l.end.file != nil {
+		l.syncDurableEnd(len(l.end.resolved) > 0)
+	}
 	if l.shared.Load() { // a copy can go while the broker runs, and readers with it
 		l.idx.mu.Lock()
 		clear(l.idx.shards)

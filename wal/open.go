@@ -30,6 +30,9 @@ func (l *Lane) recover() (*Recovered, error) {
 	case r.lastSegment == nil: // each opening writes one
 		return nil, fmt.Errorf("%w: %s has no group of the log %016x; put its segments back", ErrLostLog, l.dir, want)
 	}
+	if err := l.persistTail(&r); err != nil {
+		return nil, err
+	}
 	if err := l.cut(&r); err != nil {
 		return nil, err
 	}
@@ -93,6 +96,11 @@ func (l *Lane) cut(r *recovery) error {
 			return err
 		}
 	}
+	if g := r.badHeader; g != nil {
+		if err := clearBlock(g.seg, g.pos); err != nil {
+			return err
+		}
+	}
 	var b []byte
 	for _, g := range r.refs[:len(r.refs)-len(r.stale)] {
 		if g.sequence <= r.durable || g.bad {
@@ -108,7 +116,7 @@ func (l *Lane) cut(r *recovery) error {
 			return fmt.Errorf("wal: write %s at byte %d again: %w", g.seg.name, g.pos, err)
 		}
 	}
-	if s := r.lastSegment; s != nil && !r.lastFooter && len(r.stale) > 0 {
+	if s := r.lastSegment; s != nil && !r.lastFooter && r.rec.Cut != nil {
 		// The seal of a footer that was cut must not vouch for it.
 		if err := clearBlock(s, s.size-blockSize); err != nil {
 			return err
@@ -244,6 +252,9 @@ func (z *zeroState) restart(pos int64) {
 
 // closeFiles closes every segment file, those that a reader holds once it lets go.
 func (l *Lane) closeFiles() {
+	if l.end.file != nil {
+		l.end.file.Close()
+	}
 	k := &l.keep
 	k.mu.Lock()
 	held := append([]*segment(nil), k.segments...)

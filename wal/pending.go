@@ -266,7 +266,7 @@ func (r *recovery) reportCopy() error {
 	if r.rec.Copy = x.self; x.self == 0 {
 		return nil
 	}
-	r.rec.Term = r.keptTerm // nobody was answered in a term behind the cut
+	r.rec.Term = r.keptTerm // inspectTail raises it if the discarded tail had a later term
 	for _, p := range x.pending {
 		g, err := r.pendingGroup(p.seg, p.pos)
 		if g == nil {

@@ -40,14 +40,20 @@ type Recovered struct {
 	Pending []Entry `json:"-"` // not known to be committed
 	// Broken reports damage to more than records: the copy no longer knows what it has acknowledged.
 	Broken bool `json:"-"`
+	// Uncertain is set if the replica may have acknowledged entries that its log no longer holds.
+	Uncertain *Uncertainty `json:"-"`
 }
 
-// Cut says where a torn end was cut off. Nothing in it was acknowledged as durable.
+// Cut describes a discarded log tail. It is usually a torn write that was never acknowledged, but
+// corruption of the last synced groups looks the same.
 type Cut struct {
 	Segment string `json:"segment"`
 	Byte    int64  `json:"byte"`
 	Groups  int    `json:"groups"` // whole groups behind the torn one, from writes that were never synced
 	Bytes   int64  `json:"bytes"`  // of these
+	// SyncedGroups is how many of the discarded groups a replica's END file proves to have been
+	// synced. If it is not zero, the tail was corrupt and not torn.
+	SyncedGroups uint64 `json:"synced_groups,omitempty"`
 }
 
 // ShardState is one shard as the log has it.
@@ -85,6 +91,9 @@ type recovery struct {
 	kept     int        // leading refs folded while the log was intact
 	stale    []groupRef // groups behind the cut, whose headers are cleared
 	suspect  map[uint64]struct{}
+
+	end       *durableEnd // content of the END file; nil if it is missing or corrupt
+	badHeader *groupRef   // position of an unreadable group header after all readable groups
 
 	lastSegment *segment // holds the last kept group, nil when there is none
 	lastFooter  bool     // that group is a footer, so the segment is sealed
@@ -134,6 +143,12 @@ func (r *recovery) read() error {
 	r.idx = newIndex()
 	r.pool = &filePool{fs: r.fs, readOnly: r.readOnly}
 	r.byEpoch, r.released, r.suspect = map[uint64]*segment{}, map[uint64]bool{}, map[uint64]struct{}{}
+	// The END file is read first, so that it is never ahead of the scan of a running lane.
+	end, err := readDurableEnd(r.fs, r.dir)
+	if err != nil {
+		return err
+	}
+	r.end = end
 	if err := r.list(); err != nil {
 		return err
 	}
@@ -153,7 +168,10 @@ func (r *recovery) read() error {
 	r.lostEnd()
 	r.report()
 	r.quarantine()
-	return r.reportCopy()
+	if err := r.reportCopy(); err != nil {
+		return err
+	}
+	return r.inspectTail()
 }
 
 // list opens every segment and refuses what cannot be a lane's directory.
@@ -164,7 +182,7 @@ func (r *recovery) list() error {
 	}
 	for _, name := range names {
 		path := r.dir + "/" + name
-		if name == lockName {
+		if name == lockName || name == durableEndName {
 			continue
 		}
 		if _, ok := parseSegmentName(name, spareSuffix); ok {

@@ -241,6 +241,9 @@ func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
 	}
 	seg.pos = pos + size
 	l.publishRoom()
+	if sync && w.shared {
+		return l.recordDurableEnd()
+	}
 	return nil
 }
 

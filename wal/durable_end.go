@@ -1,0 +1,206 @@
+package wal
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"sync"
+	"time"
+)
+
+// A replica keeps a second record of where its log ends, in a file of its own. Without it, a
+// tail that the disk has zeroed would look like a log that never grew that far.
+
+const (
+	durableEndName    = "END"
+	durableEndMagic   = 0x31445846 // "FXD1"
+	durableEndSize    = 56
+	durableEndSyncLag = time.Second // how long a written record may stay unsynced
+)
+
+// A durableEnd is the content of the END file.
+type durableEnd struct {
+	log      uint64 // Recovered.Log of the log that it describes
+	sequence uint64 // of the newest group known to be synced
+	term     Term
+	vote     uint64
+	limit    EntryID // Uncertainty.Limit, without a sum; zero if the replica is not uncertain
+}
+
+func (e *durableEnd) encode(b *[durableEndSize]byte) {
+	le.PutUint32(b[0:], durableEndMagic)
+	le.PutUint64(b[8:], e.log)
+	le.PutUint64(b[16:], e.sequence)
+	le.PutUint64(b[24:], uint64(e.term))
+	le.PutUint64(b[32:], e.vote)
+	le.PutUint64(b[40:], uint64(e.limit.Term))
+	le.PutUint64(b[48:], e.limit.Index)
+	le.PutUint32(b[4:], checksum(b[8:]))
+}
+
+// readDurableEnd reads the END file in dir. It returns nil if the file is missing or corrupt, and
+// an error only if the file system fails.
+func readDurableEnd(fsys FS, dir string) (*durableEnd, error) {
+	path := dir + "/" + durableEndName
+	f, err := fsys.Open(path, true)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("wal: open %s: %w", path, err)
+	}
+	defer f.Close()
+	var b [durableEndSize]byte
+	n, err := f.ReadAt(b[:], 0)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return nil, fmt.Errorf("wal: read %s: %w", path, err)
+	}
+	if n < len(b) || le.Uint32(b[0:]) != durableEndMagic || le.Uint32(b[4:]) != checksum(b[8:]) {
+		return nil, nil
+	}
+	return &durableEnd{
+		log:      le.Uint64(b[8:]),
+		sequence: le.Uint64(b[16:]),
+		term:     Term(le.Uint64(b[24:])),
+		vote:     le.Uint64(b[32:]),
+		limit:    EntryID{Term: Term(le.Uint64(b[40:])), Index: le.Uint64(b[48:])},
+	}, nil
+}
+
+// A durableEndFile is the open END file of a replica. The lane's goroutine writes it after every
+// sync of the log, and syncEndLoop syncs it later.
+type durableEndFile struct {
+	written  chan struct{} // the file has unsynced content; holds one
+	resolved chan struct{} // ResolveUncertainty was called; holds one
+
+	mu     sync.Mutex // held for a write, never for a sync
+	file   File       // nil until the lane is a replica
+	record durableEnd
+	buf    [durableEndSize]byte
+	bufs   [1][]byte
+}
+
+// update applies change to the record and writes it to the page cache.
+func (f *durableEndFile) update(change func(*durableEnd)) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	change(&f.record)
+	f.record.encode(&f.buf)
+	f.bufs[0] = f.buf[:]
+	return f.file.Writev(f.bufs[:], 0)
+}
+
+func signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// openDurableEnd opens or creates the END file and makes record its durable content. It does not
+// truncate an existing file, so it needs no space on a full disk.
+func (l *Lane) openDurableEnd(record durableEnd) error {
+	path := l.dir + "/" + durableEndName
+	f, err := l.fs.Open(path, false)
+	created := errors.Is(err, fs.ErrNotExist)
+	if created {
+		f, err = l.fs.Create(path)
+	}
+	if err != nil {
+		return fmt.Errorf("open %s: %w", path, err)
+	}
+	l.end.file = f
+	err = l.end.update(func(e *durableEnd) { *e = record })
+	if err == nil {
+		err = f.Datasync()
+	}
+	if err == nil && created {
+		err = l.fs.SyncDir(l.dir)
+	}
+	if err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
+	}
+	return nil
+}
+
+// recordDurableEnd writes the END file after a sync of the log and before the acknowledgement, so
+// the file is exact after a crash of the process. It waits for the disk only if the term or vote
+// has changed, because a replica that forgot either could elect two leaders in one term. An error
+// has poisoned the lane.
+func (l *Lane) recordDurableEnd() error {
+	w := &l.w
+	if l.end.file == nil {
+		record := durableEnd{log: l.keep.log, sequence: w.durable, term: w.term, vote: w.vote}
+		if err := l.openDurableEnd(record); err != nil {
+			return l.fail(err)
+		}
+		return nil
+	}
+	voted := false
+	err := l.end.update(func(e *durableEnd) {
+		voted = e.term != w.term || e.vote != w.vote
+		e.sequence, e.term, e.vote = w.durable, w.term, w.vote
+	})
+	if err == nil && voted {
+		err = l.end.file.Datasync()
+	}
+	if err != nil {
+		return l.fail(fmt.Errorf("write %s/%s: %w", l.dir, durableEndName, err))
+	}
+	if !voted {
+		signal(l.end.written)
+	}
+	return nil
+}
+
+// syncEndLoop syncs the END file at most durableEndSyncLag after it was written. It has its own
+// goroutine so that no append waits for it.
+func (l *Lane) syncEndLoop() {
+	defer l.ended.Done()
+	timer := stoppedTimer()
+	defer timer.Stop()
+	for {
+		resolved := false
+		select {
+		case <-l.stop:
+			return
+		case <-l.end.resolved:
+			resolved = true
+		case <-l.end.written:
+			timer.Reset(durableEndSyncLag)
+			select {
+			case <-l.stop:
+				return
+			case <-l.end.resolved:
+				resolved = true
+			case <-timer.C:
+			}
+		}
+		l.syncDurableEnd(resolved)
+	}
+}
+
+// syncDurableEnd syncs the END file, after removing the uncertainty from it if resolved is set. A
+// failure poisons the lane.
+func (l *Lane) syncDurableEnd(resolved bool) {
+	if l.Err() != nil {
+		return
+	}
+	var err error
+	if resolved {
+		err = l.end.update(func(e *durableEnd) { e.limit = EntryID{} })
+	}
+	if err == nil {
+		err = l.end.file.Datasync()
+	}
+	if err != nil {
+		_ = l.fail(fmt.Errorf("sync %s/%s: %w", l.dir, durableEndName, err))
+		l.opts.Notify()
+	}
+}
+
+// ResolveUncertainty records that the replica no longer needs Recovered.Uncertain, because its
+// synced log holds every committed entry that it may have acknowledged. It does not block. If the
+// process ends before the change is written, the replica is uncertain again at the next Open.
+func (l *Lane) ResolveUncertainty() { signal(l.end.resolved) }

@@ -1,0 +1,162 @@
+package wal
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"math"
+)
+
+// An Uncertainty reports that a replica has discarded a log tail that it may have acknowledged.
+// Recovery cannot tell a torn write from corruption of the last synced groups; only the other
+// replicas can. Every Open reports it again until Lane.ResolveUncertainty is called or the log
+// reaches Limit.
+type Uncertainty struct {
+	// Limit is an upper bound on the last entry that the log may have held. Its Index is
+	// UnknownIndex if only the term is known. Its Sum is not set.
+	Limit EntryID
+	// Nonce is a random number that identifies this opening of the lane.
+	Nonce uint64
+}
+
+// UnknownIndex in Uncertainty.Limit stands for any entry of the term.
+const UnknownIndex = math.MaxUint64
+
+// Before reports whether a log that ends at id is less up to date than a log that ends at other,
+// by Raft's rule: the term decides first, then the index.
+func (id EntryID) Before(other EntryID) bool {
+	return id.Term < other.Term || id.Term == other.Term && id.Index < other.Index
+}
+
+// inspectTail completes the report of the discarded tail. foldDamaged has found the groups with
+// readable headers. This adds a last group with an unreadable header, and groups of which only the
+// END file is left as evidence. It then decides whether a replica is uncertain.
+func (r *recovery) inspectTail() error {
+	if r.lastSegment == nil {
+		return nil
+	}
+	next := groupPlace{r.lastSegment.epoch, r.lastSegment.pos}
+	lastSeen := r.sequence
+	if n := len(r.stale); n > 0 {
+		last := &r.stale[n-1]
+		next = groupPlace{last.seg.epoch, last.pos + last.len}
+		lastSeen = last.sequence
+	}
+	if err := r.findBadHeader(next); err != nil {
+		return err
+	}
+	if r.badHeader != nil {
+		r.noteCut().Bytes += blockSize
+	}
+	if r.rec.Copy == 0 {
+		return nil
+	}
+
+	known := r.end != nil && r.end.log == r.log
+	if !known {
+		r.notice("%s/%s is missing or corrupt, so the end of the log cannot be verified; it is written again",
+			r.dir, durableEndName)
+		r.end = &durableEnd{}
+	}
+	if r.end.sequence > r.sequence {
+		r.noteCut().SyncedGroups = r.end.sequence - r.sequence
+	}
+	bounded := known && r.badHeader == nil && r.end.sequence <= lastSeen
+	return r.reportUncertainty(bounded)
+}
+
+// noteCut returns the report of the discarded tail, and creates it if there is none yet.
+func (r *recovery) noteCut() *Cut {
+	if r.rec.Cut == nil {
+		r.rec.Cut = &Cut{Segment: r.lastSegment.name, Byte: r.lastSegment.pos}
+	}
+	return r.rec.Cut
+}
+
+// findBadHeader looks for the remains of a group header where the next group would start: at next,
+// or at the start of a later segment. Recycled segments hold arbitrary old bytes, so a block counts
+// only if it has the segment's salt, or the group magic and the segment's epoch.
+func (r *recovery) findBadHeader(next groupPlace) error {
+	for _, s := range r.segments {
+		pos := int64(segmentDataStart)
+		if s.epoch == next.epoch {
+			pos = next.pos
+		}
+		if s.epoch < next.epoch || pos >= s.size-blockSize || r.outdated[groupPlace{s.epoch, pos}] {
+			continue
+		}
+		var b [32]byte
+		if _, err := s.file.ReadAt(b[:], pos); err != nil && !errors.Is(err, io.EOF) {
+			return fmt.Errorf("wal: read segment %s byte %d: %w", s.name, pos, err)
+		}
+		hasSalt := s.salt != 0 && le.Uint64(b[24:]) == s.salt
+		hasEpoch := le.Uint32(b[0:]) == groupMagic && le.Uint64(b[16:]) == s.epoch
+		if hasSalt || hasEpoch {
+			r.badHeader = &groupRef{seg: s, pos: pos}
+			return nil
+		}
+	}
+	return nil
+}
+
+// reportUncertainty restores a replica's term and vote from the END file and the discarded groups,
+// and sets Recovered.Uncertain if the log may have reached further than it does now. bounded means
+// that the header of the last discarded group, if there is one, shows where the log ended.
+func (r *recovery) reportUncertainty(bounded bool) error {
+	r.restoreVote(r.end.term, r.end.vote)
+	limit := r.end.limit
+	raiseLimit := func(id EntryID) {
+		if limit.Before(id) {
+			limit = EntryID{Index: id.Index, Term: id.Term}
+		}
+	}
+	for i := range r.stale {
+		var h groupHeader
+		if ref := &r.stale[i]; !r.headerAt(ref.seg, ref.pos, &h) {
+			return fmt.Errorf("wal: segment %s byte %d could not be read a second time; check the disk",
+				ref.seg.name, ref.pos)
+		}
+		r.restoreVote(h.term, h.vote)
+		raiseLimit(h.newest())
+		if h.jumps() {
+			bounded = false // the position of a snapshot is in the body
+		}
+	}
+	if !bounded {
+		raiseLimit(EntryID{Index: UnknownIndex, Term: r.rec.Term})
+	}
+	if r.newest.Before(limit) {
+		r.rec.Uncertain = &Uncertainty{Limit: limit}
+	}
+	return nil
+}
+
+// restoreVote adopts a term and vote if they are newer than those recovered so far. Adopting a
+// vote that was never sent is safe.
+func (r *recovery) restoreVote(term Term, vote uint64) {
+	if term > r.rec.Term || term == r.rec.Term && r.rec.Vote == 0 {
+		r.rec.Term, r.rec.Vote = term, vote
+	}
+}
+
+// persistTail writes the result of inspectTail to a replica's END file. It must be durable before
+// the tail is cut, because the cut destroys the evidence.
+func (l *Lane) persistTail(r *recovery) error {
+	if r.rec.Copy == 0 {
+		return nil
+	}
+	record := durableEnd{
+		log:      r.log,
+		sequence: min(r.sequence, max(r.durable, r.end.sequence)),
+		term:     r.rec.Term,
+		vote:     r.rec.Vote,
+	}
+	if u := r.rec.Uncertain; u != nil {
+		u.Nonce = l.opts.Rand()
+		record.limit = u.Limit
+	}
+	if err := l.openDurableEnd(record); err != nil {
+		return fmt.Errorf("wal: %w", err)
+	}
+	return nil
+}

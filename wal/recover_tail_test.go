@@ -1,0 +1,206 @@
+package wal_test
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"felix/wal"
+	"felix/wal/faultfs"
+)
+
+const (
+	replicaDir = "replica"
+	replicaEnd = replicaDir + "/END"
+)
+
+// openReplica opens the replica in replicaDir. It writes no marks, so the last group stays last.
+func openReplica(t *testing.T, d *faultfs.Disk) (*wal.Lane, *wal.Recovered) {
+	t.Helper()
+	l, found, err := wal.Open(replicaDir, diskOptions(d))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { l.Close() })
+	return l, found
+}
+
+// storeSynced stores w and waits until it is synced. It must run in a synctest bubble.
+func storeSynced(t *testing.T, l *wal.Lane, w wal.Write) {
+	t.Helper()
+	if err := l.Store(&w); err != nil {
+		t.Fatal(err)
+	}
+	synctest.Wait()
+	l.Drain(nil)
+	if l.Stored() != 1 {
+		t.Fatalf("the write was not stored: %v", l.Err())
+	}
+}
+
+func storeEntry(t *testing.T, l *wal.Lane, index uint64, term wal.Term) {
+	t.Helper()
+	entry := wal.Entry{Index: index, Term: term, Members: true, Data: []byte("payload")}
+	storeSynced(t, l, wal.Write{Term: term, Vote: 7, Entry: entry})
+}
+
+// newReplica returns an open replica with the entries 1 to 3 of term 1.
+func newReplica(t *testing.T, d *faultfs.Disk) *wal.Lane {
+	l, _ := openReplica(t, d)
+	storeSynced(t, l, wal.Write{Copy: 7})
+	for index := range uint64(3) {
+		storeEntry(t, l, index+1, 1)
+	}
+	return l
+}
+
+// lastGroup returns the segment and position of the last group in dir.
+func lastGroup(d *faultfs.Disk, dir string) (segment string, pos int64) {
+	for _, name := range d.Names() {
+		if i := bytes.LastIndex(d.Get(name), []byte("FXG1")); i >= 0 && strings.HasPrefix(name, dir) {
+			segment, pos = name, int64(i)
+		}
+	}
+	return segment, pos
+}
+
+func zeroLastGroup(d *faultfs.Disk) {
+	segment, pos := lastGroup(d, replicaDir)
+	data := d.Get(segment)
+	clear(data[pos:])
+	d.Put(segment, data)
+}
+
+func afterPowerCut(d *faultfs.Disk) *faultfs.Disk {
+	return d.Crash(faultfs.DropAll, rand.New(rand.NewPCG(1, 1)))
+}
+
+func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
+	flipAt := func(offset int64) func(*faultfs.Disk) {
+		return func(d *faultfs.Disk) {
+			segment, pos := lastGroup(d, replicaDir)
+			d.Flip(segment, pos+offset, 0)
+		}
+	}
+	unknown := wal.EntryID{Index: wal.UnknownIndex, Term: 1}
+	for _, test := range []struct {
+		name  string
+		fault func(*faultfs.Disk)
+		cut   bool
+		limit wal.EntryID
+	}{
+		{"bit in the body", flipAt(150), true, wal.EntryID{Index: 3, Term: 1}},
+		{"bit in the magic", flipAt(0), true, unknown},
+		{"bit in the salt", flipAt(24), true, unknown},
+		{"zeroed group", zeroLastGroup, true, unknown},
+		{"bit in the END file", func(d *faultfs.Disk) { d.Flip(replicaEnd, 20, 0) }, false, unknown},
+		{"no END file", func(d *faultfs.Disk) { d.Remove(replicaEnd) }, false, unknown},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				d := faultfs.New(64 << 20)
+				newReplica(t, d)
+				d = d.Kill()
+				test.fault(d)
+				d.SyncDir(replicaDir)
+
+				// A power cut after any step of recovery must not lose the uncertainty.
+				var images []*faultfs.Disk
+				var recovering atomic.Bool
+				recovering.Store(true)
+				d.OnOp(func(op faultfs.Op) {
+					if op.Kind == faultfs.OpSync && recovering.Load() && !strings.HasSuffix(op.Name, ".new") {
+						images = append(images, afterPowerCut(d))
+					}
+				})
+				l, found := openReplica(t, d)
+				synctest.Wait()
+				recovering.Store(false)
+				if (found.Cut != nil) != test.cut || found.Uncertain == nil || found.Uncertain.Limit != test.limit {
+					t.Fatalf("cut %+v, uncertain %+v, want limit %+v", found.Cut, found.Uncertain, test.limit)
+				}
+				for i, image := range images {
+					_, found := openReplica(t, image)
+					if found.Uncertain == nil || found.Uncertain.Limit != test.limit {
+						t.Errorf("after sync %d of recovery: uncertain %+v", i, found.Uncertain)
+					}
+				}
+
+				l.ResolveUncertainty()
+				synctest.Wait()
+				if _, found := openReplica(t, afterPowerCut(d)); found.Uncertain != nil || found.Cut != nil {
+					t.Errorf("after resolving: cut %+v, uncertain %+v", found.Cut, found.Uncertain)
+				}
+			})
+		})
+	}
+}
+
+func TestIntactReplicaIsNotUncertainAfterCrash(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := faultfs.New(64 << 20)
+		newReplica(t, d)
+		for _, image := range []*faultfs.Disk{d.Kill(), afterPowerCut(d)} {
+			if _, found := openReplica(t, image); found.Uncertain != nil || found.Cut != nil {
+				t.Errorf("cut %+v, uncertain %+v", found.Cut, found.Uncertain)
+			}
+		}
+	})
+}
+
+func TestDurableEndIsSyncedLazily(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := faultfs.New(64 << 20)
+		l := newReplica(t, d)
+		var syncs atomic.Int64
+		d.OnOp(func(op faultfs.Op) {
+			if op.Kind == faultfs.OpSync && op.Name == replicaEnd {
+				syncs.Add(1)
+			}
+		})
+		for index := range uint64(5) {
+			storeEntry(t, l, 4+index, 1)
+		}
+		if n := syncs.Load(); n != 0 {
+			t.Errorf("appends synced the END file %d times", n)
+		}
+		<-time.After(time.Second)
+		synctest.Wait()
+		image := afterPowerCut(d)
+		zeroLastGroup(image)
+		if _, found := openReplica(t, image); found.Uncertain == nil || found.Cut.SyncedGroups != 1 {
+			t.Errorf("cut %+v, uncertain %+v", found.Cut, found.Uncertain)
+		}
+	})
+}
+
+func TestVoteSurvivesZeroedTail(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := faultfs.New(64 << 20)
+		storeSynced(t, newReplica(t, d), wal.Write{Term: 5, Vote: 9})
+		d = afterPowerCut(d)
+		zeroLastGroup(d)
+		if _, found := openReplica(t, d); found.Term != 5 || found.Vote != 9 {
+			t.Errorf("term %d and vote %d, want 5 and 9", found.Term, found.Vote)
+		}
+	})
+}
+
+func TestStandaloneLaneReportsCorruptLastHeader(t *testing.T) {
+	d := faultfs.New(64 << 20)
+	o := openOwner(t, "lane", diskOptions(d))
+	o.mustPublish(1, 1, 100)
+	image := d.Kill()
+	o.mustClose()
+	segment, pos := lastGroup(image, "lane")
+	image.Flip(segment, pos+33, 0)
+	o = openOwner(t, "lane", diskOptions(image))
+	defer o.mustClose()
+	if o.rec.Cut == nil || o.rec.Cut.Byte != pos {
+		t.Errorf("cut %+v, want one at byte %d", o.rec.Cut, pos)
+	}
+}
