@@ -290,8 +290,8 @@ func (s *store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 		s.log.Warn("log: "+notice, "lane", id)
 	}
 	if r.Cut != nil {
-		s.log.Info("log: a torn end was cut off; nothing in it was acknowledged", "lane", id, "segment", r.Cut.Segment,
-			"byte", r.Cut.Byte)
+		s.log.Warn("log: discarded a torn or corrupt tail", "lane", id, "segment", r.Cut.Segment,
+			"byte", r.Cut.Byte, "bytes", r.Cut.Bytes)
 	}
 	for _, d := range r.Damage {
 		text := d.Text(func(shard uint64) string { return shardName(state, shard) })

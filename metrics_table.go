@@ -232,7 +232,7 @@ var allMetrics = []struct {
 		{"felix_storage_recovery_duration_seconds", gauge, "seconds",
 			"how long reading the lane back took at the start"},
 		{"felix_storage_recovery_truncated_bytes", gauge, "bytes",
-			"bytes of a torn end that the start cut off; nothing in them was acknowledged"},
+			"bytes of a torn or corrupt log tail that the start discarded"},
 		{"felix_storage_segment_roll_total", counter, "count", "segments begun"},
 		{"felix_storage_segments", gauge, "count", "segments that hold log"},
 		{"felix_storage_segments_recycled_total", counter, "count", "segments made from the files of emptied ones"},

@@ -224,7 +224,11 @@ func (a *app) printFindings(damage []wal.Damage, notices []string, cut *wal.Cut)
 		fmt.Fprintf(a.stdout, "  damage: %s\n", oneLine(d.String()))
 	}
 	if cut != nil {
-		fmt.Fprintf(a.stdout, "  torn end: %s byte %d; nothing in it was acknowledged, the next start cuts it off\n", cut.Segment, cut.Byte)
+		fmt.Fprintf(a.stdout, "  torn end: %s byte %d; an interrupted write or corruption, which the next start discards\n",
+			cut.Segment, cut.Byte)
+		if cut.SyncedGroups > 0 {
+			fmt.Fprintf(a.stdout, "  corruption: %d of the discarded commit groups had been synced\n", cut.SyncedGroups)
+		}
 	}
 	for _, n := range notices {
 		fmt.Fprintf(a.stdout, "  notice: %s\n", oneLine(n))

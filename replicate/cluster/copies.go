@@ -39,6 +39,8 @@ type held struct {
 	last    wal.EntryID   // of one that has failed
 	retry   time.Duration // when it is opened again; 0: never
 
+	diverged bool // it has failed with consensus.ErrDiverged
+
 	life     uint64 // to which the rest belongs
 	lacks    uint64
 	progress time.Duration
@@ -101,9 +103,13 @@ func (n *Node) settle(lane *placement.Lane, id uint64, err error) {
 	case err == nil:
 	case errors.Is(err, errNotYet), errors.Is(err, wal.ErrBusy):
 		c.retry, err = n.Elapsed()+beatInterval, nil
+	case errors.Is(err, consensus.ErrDiverged):
+		c.failed, c.diverged = err.Error(), true
+		err = errors.Join(n.withDivergedAdvice(lane, err), n.mark(lane, divergedName(id)))
+		c.last = n.lastOnDisk(lane)
 	case errors.Is(err, consensus.ErrLost):
 		c.failed, c.last = err.Error(), n.lastOnDisk(lane)
-		err = errors.Join(fmt.Errorf("%w; it is made anew once the lane has a leader", err), n.markLost(lane, id))
+		err = errors.Join(fmt.Errorf("%w; it is made anew once the lane has a leader", err), n.mark(lane, lostName(id)))
 		n.lost.Add(1)
 	default:
 		c.failed, c.last, c.retry = err.Error(), unreadable, n.Elapsed()+reopenAfter
@@ -133,8 +139,9 @@ func (n *Node) close(lane *placement.Lane) error {
 func (n *Node) drop(v *placement.View, lane *placement.Lane) {
 	_ = n.close(lane) // nothing of it is needed
 	if v.Leader(lane).Whole && n.newest(v) == n.Self {
-		n.Trouble(health.DiskDamaged, "the copy of "+lane.Name(), n.wipe(lane))
-		n.update(lane.ID, func(c *held) { *c = held{} })
+		err := n.wipe(lane)
+		n.Trouble(health.DiskDamaged, "the copy of "+lane.Name(), n.withDivergedAdvice(lane, err))
+		n.update(lane.ID, func(c *held) { *c = held{diverged: errors.Is(err, consensus.ErrDiverged)} })
 	}
 }
 
@@ -158,7 +165,17 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 	}
 	dir, opts := n.filesOf(lane)
 	founds := lane.Settled < lane.Founded && want.Role == placement.Voter
-	if names, _ := opts.FS.ReadDir(dir); slices.Contains(names, lostName(want.ID)) || n.Rejoin {
+	names, _ := opts.FS.ReadDir(dir)
+	if hasDivergedMarker(names) {
+		if !founds || !slices.Contains(names, divergedName(want.ID)) {
+			return errStillDiverged
+		}
+		// An operator's recovery has chosen this replica as the lane's log.
+		if err := opts.FS.Remove(dir + "/" + divergedName(want.ID)); err != nil {
+			return err
+		}
+	}
+	if slices.Contains(names, lostName(want.ID)) || n.Rejoin {
 		if !founds || n.Rejoin {
 			return errGivenUp
 		}
@@ -167,7 +184,7 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 		}
 	}
 
-	log, found, err := wal.Open(dir, opts)
+	log, found, err := n.openLog(lane)
 	var members consensus.Members
 	if err == nil {
 		members, err = consensus.ParseMembers(log.SnapshotOffCore().Members)
@@ -199,7 +216,7 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 		err = wal.Prepare(dir, opts, first...)
 	}
 	if err == nil {
-		log, found, err = wal.Open(dir, opts)
+		log, found, err = n.openLog(lane)
 	}
 	if err != nil {
 		return err
@@ -244,7 +261,7 @@ var unreadable = wal.EntryID{Index: 1}
 
 // lastOnDisk returns the last entry of a copy that is closed.
 func (n *Node) lastOnDisk(lane *placement.Lane) wal.EntryID {
-	log, found, err := wal.Open(n.filesOf(lane))
+	log, found, err := n.openLog(lane)
 	if err != nil {
 		return unreadable
 	}
@@ -260,24 +277,29 @@ const lostPrefix = "lost-"
 // lostName is that of an empty file in the directory of a copy that may take no part again.
 func lostName(id uint64) string { return fmt.Sprintf("%s%x", lostPrefix, id) }
 
-func (n *Node) markLost(lane *placement.Lane, id uint64) error {
+// mark durably creates an empty file in the directory of a lane.
+func (n *Node) mark(lane *placement.Lane, name string) error {
 	dir, opts := n.filesOf(lane)
 	if err := opts.FS.MkdirAll(dir); err != nil {
 		return err
 	}
-	f, err := opts.FS.Create(dir + "/" + lostName(id))
+	f, err := opts.FS.Create(dir + "/" + name)
 	if err != nil {
 		return err
 	}
 	return errors.Join(f.Close(), opts.FS.SyncDir(dir))
 }
 
-// wipe deletes the files of a lane's copy. What is not felix's stays.
+// wipe deletes the files of a lane's copy. What is not felix's stays. It fails with
+// consensus.ErrDiverged for a diverged replica.
 func (n *Node) wipe(lane *placement.Lane) error {
 	dir, opts := n.filesOf(lane)
 	names, err := opts.FS.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(names) == 0 {
 		return nil
+	}
+	if hasDivergedMarker(names) {
+		return errStillDiverged
 	}
 	for _, name := range names {
 		if wal.Owns(name) || strings.HasPrefix(name, lostPrefix) {

@@ -19,7 +19,8 @@
 // # Invariants
 //
 //  1. Files of a copy are deleted because the catalog has dropped it, or has named a newer one while another node
-//     serves the lane. Nothing else deletes them.
+//     serves the lane. Nothing else deletes them. A replica whose committed entries conflict with a leader's is
+//     marked on the disk and never deleted (tail.go).
 //  2. A copy that has lost what it answered for is marked on the disk, and takes no part again.
 //  3. Of the processes that show one node's key, one is heard at a time.
 //  4. A node whose clock is more than maxClockOffset from the majority's leads nothing. One that cannot tell lets

@@ -77,7 +77,7 @@ func (n *Node) Describe(s *health.Status) {
 		for _, c := range r.Copies {
 			if l.Lacks += c.Lacks; c.State == "whole" {
 				l.Whole++
-			} else {
+			} else if c.State != "uncertain" { // an uncertain replica waits for the missing ones
 				l.Missing = append(l.Missing, c.Node)
 			}
 		}

@@ -13,6 +13,7 @@ import (
 
 	"felix/replicate"
 	"felix/replicate/catalog"
+	"felix/replicate/consensus"
 	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -28,6 +29,7 @@ const CatalogLane = replicate.CatalogLane
 // features are used once the layout says that every node supports them.
 //
 //	2  streams have max_behind, issuers a client for the console; Inquire
+//	3  replicas that have discarded a log tail ask their peers where their logs end
 const Version = 3
 
 // A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.
@@ -364,7 +366,8 @@ func (n *Node) Trouble(code health.Code, subject string, err error) {
 	if wal.OutOfSpace(err) {
 		code = health.DiskFull // nothing is wrong with the disk itself
 	}
-	n.troubles[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: errors.Is(err, errNoCopy)}
+	critical := errors.Is(err, errNoCopy) || errors.Is(err, consensus.ErrDiverged)
+	n.troubles[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: critical}
 }
 
 // link is a Node as its hosts see it.

@@ -73,7 +73,7 @@ type LaneReport struct {
 type CopyReport struct {
 	Node   string         `json:"node"`
 	Role   placement.Role `json:"role"`
-	State  string         `json:"state"` // whole, filling, stalled, full, failed or away
+	State  string         `json:"state"` // whole, filling, uncertain, stalled, full, failed or away
 	Last   uint64         `json:"last_entry"`
 	Behind uint64         `json:"behind_entries"`
 	Lacks  uint64         `json:"lacks_records"`
@@ -159,6 +159,8 @@ func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 			one.State, stalled = "full", true
 		case said.Stalled:
 			one.State, stalled = "stalled", true
+		case said.Uncertain:
+			one.State = "uncertain"
 		case !said.Whole:
 			one.State = "filling"
 		default:

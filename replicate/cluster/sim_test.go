@@ -84,7 +84,9 @@ func badDay(w *world, b *books) {
 	w.rest()
 	for range 4 {
 		if w.rng.IntN(3) == 0 {
-			losses := []func(*books, *machine){w.image, w.rot, w.emptyDisk, w.clone, w.yearAhead, w.failingDisk, w.drain}
+			losses := []func(*books, *machine){
+				w.image, w.rot, w.emptyDisk, w.clone, w.yearAhead, w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
+			}
 			w.rest() // three copies bear one loss at a time
 			losses[w.rng.IntN(len(losses))](b, w.pick())
 			w.rest()

@@ -164,6 +164,8 @@ func (n *Node) ownStatus(v *placement.View, clock clockVerdict) *placement.Statu
 	switch {
 	case n.Elapsed() < n.sick:
 		s.Closed = "its disk has failed"
+	case n.holdsDiverged():
+		s.Closed = "it holds a replica that conflicts with its leader"
 	case n.crowded.Load():
 		s.Closed = "its disk is more than 80 % full"
 	}
@@ -208,6 +210,9 @@ func (n *Node) order(v *placement.View, lane *placement.Lane, c held, shy bool, 
 		} else if other.ID != 0 && other.Failed == "" && other.Err == nil && slices.Contains(mine.Members.Voters, id) {
 			room++
 		}
+	}
+	if mine.Uncertain {
+		o.Retired = retired(v, lane, slices.Concat(mine.Members.All(), o.Members.Voters))
 	}
 	o.Crowded = len(o.Full) > 0 && 2*room <= len(mine.Members.Voters)
 	o.Heirs = n.heirs(v, lane, shy || mine.Full || !mine.Whole && !mine.Serving)
@@ -316,7 +321,7 @@ func differ(a, b *placement.Status) bool {
 		!maps.EqualFunc(a.Copies, b.Copies, func(a, b placement.CopyStatus) bool {
 			return a.ID == b.ID && a.Term == b.Term && a.Serving == b.Serving && a.Whole == b.Whole && a.Full == b.Full &&
 				a.Failed == b.Failed && a.Stalled == b.Stalled && a.Life == b.Life && a.Err == b.Err && a.Placed == b.Placed &&
-				a.Opening == b.Opening && a.Members.Equal(b.Members)
+				a.Opening == b.Opening && a.Uncertain == b.Uncertain && a.Members.Equal(b.Members)
 		})
 }
 
@@ -327,6 +332,10 @@ func (n *Node) logNews(v *placement.View, before, now *placement.Status) {
 		if was, c := before.Copies[lane.ID], now.Copies[lane.ID]; c.Serving && (!was.Serving || was.Term != c.Term) {
 			n.elected.Add(1)
 			n.Log.Info("cluster: this node leads "+lane.Name(), "term", c.Term)
+		}
+		if c := now.Copies[lane.ID]; before.Copies[lane.ID].Uncertain && !c.Uncertain && c.Placed {
+			n.Log.Info("cluster: this replica has every committed entry that it acknowledged, and votes again",
+				"lane", lane.ID)
 		}
 	}
 	if now.Shy == shySlow && before.Shy != shySlow {

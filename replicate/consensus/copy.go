@@ -58,6 +58,8 @@ type Copy struct {
 	members    Members
 	changed    uint64 // index of the entry that made them
 
+	uncertain *uncertainty // nil unless the log may lack acknowledged entries
+
 	// Invariant: applied <= stored, applied <= hard.Commit.
 	stored, applied uint64
 	appliedTerm     uint64
@@ -104,6 +106,10 @@ func New(lane *wal.Lane, found *wal.Recovered, machine Machine) (*Copy, error) {
 		}
 	}
 	c.stored = c.log.last()
+	if u := found.Uncertain; u != nil {
+		last, _ := c.log.at(c.stored)
+		c.uncertain = &uncertainty{limit: u.Limit, nonce: u.Nonce, synced: last, ends: map[uint64]wal.EntryID{}}
+	}
 	c.raft, err = raft.NewRawNode(&raft.Config{
 		ID: c.id, ElectionTick: electionTicks, HeartbeatTick: 1, Storage: (*storage)(c), Applied: at.Index,
 		AsyncStorageWrites: true, PreVote: true, CheckQuorum: true, DisableProposalForwarding: true, StepDownOnRemoval: true,
@@ -119,7 +125,8 @@ func New(lane *wal.Lane, found *wal.Recovered, machine Machine) (*Copy, error) {
 // silence discards raft's log output. Callers, which know the names of nodes and lanes, log what operators need.
 var silence = &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)}
 
-// Err returns what has ended the copy: ErrLost, or the error of its lane. From then on its methods do nothing.
+// Err returns what has ended the copy: ErrLost, ErrDiverged, or the error of its lane. From then on
+// its methods do nothing.
 func (c *Copy) Err() error {
 	if c.err == nil {
 		c.err = c.lane.Err()
@@ -136,7 +143,19 @@ func (c *Copy) Step(m *Message) {
 	if c.Err() != nil || m.To != c.id || !c.hears(m) {
 		return
 	}
+	switch m.Type {
+	case msgTailRequest:
+		c.onTailRequest(m)
+		return
+	case msgTailResponse:
+		c.onTailResponse(m)
+		return
+	}
 	if m.Term >= c.hard.Term {
+		c.err = c.checkDivergence(m)
+		if c.err != nil {
+			return
+		}
 		if why := c.contradicts(m); why != "" {
 			c.err = fmt.Errorf("%w: %s", ErrLost, why)
 			return
@@ -168,6 +187,9 @@ func (c *Copy) Step(m *Message) {
 
 // hears reports whether m should be passed to raft.
 func (c *Copy) hears(m *Message) bool {
+	if c.abstains(&m.Message) {
+		return false
+	}
 	switch m.Type {
 	case raftpb.MsgVote, raftpb.MsgPreVote, raftpb.MsgTimeoutNow:
 		return len(c.members.Voters) > 0
@@ -177,7 +199,8 @@ func (c *Copy) hears(m *Message) bool {
 	return true
 }
 
-// contradicts returns how a leader's message proves that this copy's log is lost or has diverged, or "" if it does not.
+// contradicts returns how a leader's message proves that this copy's log has lost entries, or "" if it does not.
+// checkDivergence has already compared the committed entries.
 func (c *Copy) contradicts(m *Message) string {
 	switch m.Type {
 	case raftpb.MsgSnap:
@@ -192,15 +215,8 @@ func (c *Copy) contradicts(m *Message) string {
 			return fmt.Sprintf("its entry %d is not the leader's", m.Commit)
 		}
 	case raftpb.MsgApp:
-		if have, ok := c.log.at(m.Index); ok && have.Sum != m.sum &&
-			(uint64(have.Term) == m.LogTerm || m.Index <= c.hard.Commit) {
+		if have, ok := c.log.at(m.Index); ok && have.Sum != m.sum && uint64(have.Term) == m.LogTerm {
 			return fmt.Sprintf("its entry %d is not the leader's", m.Index)
-		}
-		for i := range m.Entries {
-			e := &m.Entries[i]
-			if have, ok := c.log.at(e.Index); ok && e.Index <= c.hard.Commit && uint64(have.Term) != e.Term {
-				return fmt.Sprintf("its committed entry %d is not the leader's", e.Index)
-			}
 		}
 	}
 	return ""
@@ -234,9 +250,13 @@ func (c *Copy) Work() (did int) {
 		if w.Snapshot != nil {
 			c.installing--
 		}
+		c.onSynced(w.Write)
 		c.say(w.then)
 	}
 	c.writes, c.handed = slices.Delete(c.writes, 0, did), c.handed-did
+	if did > 0 {
+		c.resolve()
+	}
 	for c.ready(); len(c.applies) > 0 && !c.machine.Paused(); c.ready() {
 		c.apply(&c.applies[0])
 		c.applies = slices.Delete(c.applies, 0, 1)
@@ -365,16 +385,19 @@ func (c *Copy) install(snapshot []byte) {
 // say delivers responses: to raft itself, or to other copies.
 func (c *Copy) say(responses []raftpb.Message) {
 	for i := range responses {
-		if m := &responses[i]; m.To == c.id {
-			_ = c.raft.Step(*m) // refused when this copy is no member any more
-		} else {
+		if m := &responses[i]; m.To != c.id {
 			c.send(m)
+		} else if !c.abstains(m) {
+			_ = c.raft.Step(*m) // refused when this copy is no member any more
 		}
 	}
 }
 
 // send sends m with the sums of the entries that it names.
 func (c *Copy) send(m *raftpb.Message) {
+	if c.abstains(m) {
+		return
+	}
 	c.out = Message{Message: *m}
 	switch m.Type {
 	case raftpb.MsgApp:

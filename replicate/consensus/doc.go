@@ -18,6 +18,19 @@
 // entries in memory. A follower that is further behind gets a wal.Snapshot and resumes from it at once, while
 // replicate/cluster backfills its records. So it catches up however fast the lane grows.
 //
+// # Recovery of a discarded tail
+//
+// A replica that starts with a wal.Uncertainty may have acknowledged entries that it no longer has. Following
+// protocol-aware recovery (Alagappan et al., FAST 2018), it acts in elections as if its log still reached an upper limit:
+// it does not campaign, and it votes only for a candidate whose log is at least that up to date. It follows a leader as
+// usual. On every tick it asks its peers where their logs end, and it lowers the limit
+//
+//   - to the end of a current leader's log, which holds every committed entry, or
+//   - once all peers have responded, to the most up-to-date of their logs. The replica with that log can then win an
+//     election even if all replicas are uncertain, as after a power cut.
+//
+// The uncertainty ends when the replica's synced log reaches the limit. See uncertain.go.
+//
 // # Invariants
 //
 //  1. No response is sent before the entries, term and vote that it covers are synced.
@@ -27,6 +40,9 @@
 //     sees the message.
 //  4. A copy without members votes for nobody, and takes a snapshot only as a learner.
 //  5. The lane's log says who its members are. A wish older than their revision changes nothing.
+//  6. An uncertain replica helps to elect no log that may lack a committed entry which it has acknowledged.
+//  7. A committed entry is never replaced. If a leader's entries or snapshot conflict with one, the replica stops with
+//     ErrDiverged before raft sees the message.
 //
 // # Limits
 //

@@ -23,6 +23,7 @@ func (c *Copy) Tick() {
 		return
 	}
 	c.raft.Tick()
+	c.requestTails()
 	c.lane.Settled(c.applied)
 	c.watchDisk()
 	if c.stuck++; c.soft.RaftState != raft.StateLeader || c.log.last() == c.hard.Commit || c.commitAtTick < c.hard.Commit {
@@ -69,10 +70,18 @@ type Wish struct {
 	Whole, Full []uint64
 	// Heirs are the targets of a leadership transfer, in order of preference.
 	Heirs []uint64
+	// Retired maps the members that will never respond again to the last entry that is left of their
+	// logs. An uncertain replica uses it in place of their responses.
+	Retired map[uint64]wal.EntryID
 }
 
-// Steer takes the next step towards w, if this copy leads.
+// Steer takes the next step towards w, if this copy leads. An uncertain replica retains w.
 func (c *Copy) Steer(w Wish) {
+	if c.uncertain != nil && c.Err() == nil {
+		retained := w
+		c.uncertain.wish = &retained
+		c.resolve()
+	}
 	if now := c.raft.BasicStatus(); c.Err() != nil || now.RaftState != raft.StateLeader ||
 		now.LeadTransferee != raft.None {
 		return
@@ -121,11 +130,12 @@ type Outline struct {
 	changed, appliedTerm uint64
 	state                raft.StateType
 	placed, ended        bool
+	uncertain            bool
 }
 
 // Outline returns the copy's current Outline.
 func (c *Copy) Outline() Outline {
-	return Outline{c.changed, c.appliedTerm, c.soft.RaftState, c.Placed(), c.err != nil}
+	return Outline{c.changed, c.appliedTerm, c.soft.RaftState, c.Placed(), c.err != nil, c.uncertain != nil}
 }
 
 // Status is the raft state of a copy.
@@ -137,6 +147,9 @@ type Status struct {
 	Members    Members
 	Slow       bool `json:",omitempty"` // it leads, and its disk is behind those of the majority
 	Campaigned bool `json:",omitempty"` // it leads since it missed a leader, and not by a handover
+	// Uncertain is set while the replica may lack entries that it has acknowledged, and so cannot be
+	// counted on for an election.
+	Uncertain bool `json:",omitempty"`
 	// Behind holds, on a leader, the number of committed entries missing from each copy that lags by more than a tick.
 	Behind map[uint64]uint64 `json:",omitempty"`
 }
@@ -144,6 +157,7 @@ type Status struct {
 // Status returns the copy's raft state.
 func (c *Copy) Status() Status {
 	s := Status{ID: c.id, Term: wal.Term(c.hard.Term), Applied: c.applied, Members: c.members}
+	s.Uncertain = c.uncertain != nil
 	s.Last, _ = c.log.at(c.log.last())
 	if c.soft.RaftState != raft.StateLeader {
 		return s

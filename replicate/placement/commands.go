@@ -146,7 +146,8 @@ func (v *View) Remove(name string) (*Step, error) {
 func (v *View) hasMajority(lane *Lane, without []NodeID) bool {
 	runs := func(id uint64) bool {
 		c := v.Copy(lane, id)
-		return len(c.Members.Voters) > 0 && c.Failed == "" && !slices.Contains(without, replicate.NodeOf(id))
+		return len(c.Members.Voters) > 0 && c.Failed == "" && !c.Uncertain &&
+			!slices.Contains(without, replicate.NodeOf(id))
 	}
 	most := func(voters []uint64) bool {
 		return 2*len(slices.DeleteFunc(slices.Clone(voters), runs)) < len(voters)

@@ -1,0 +1,88 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"felix/replicate"
+	"felix/replicate/consensus"
+	"felix/replicate/placement"
+	"felix/wal"
+)
+
+// This file handles replicas that have discarded a log tail, and replicas that have diverged.
+
+// logDiscardedTail logs a tail that recovery has discarded, and the consequence for elections.
+func (n *Node) logDiscardedTail(lane uint64, found *wal.Recovered) {
+	if cut := found.Cut; cut != nil {
+		n.Log.Warn("log: discarded a torn or corrupt tail", "lane", lane, "segment", cut.Segment,
+			"byte", cut.Byte, "bytes", cut.Bytes, "synced_groups", cut.SyncedGroups)
+	}
+	if found.Uncertain != nil {
+		n.Log.Warn("log: this replica may have lost acknowledged entries; it does not vote for a shorter "+
+			"log until it has heard from a leader or from all other replicas", "lane", lane)
+	}
+}
+
+// openLog opens the log of a lane's replica. Every opening may discard a tail, so all go through here.
+func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) {
+	log, found, err := wal.Open(n.filesOf(lane))
+	if err == nil {
+		n.logDiscardedTail(lane.ID, found)
+	}
+	return log, found, err
+}
+
+// retired returns consensus.Wish.Retired for the given members of a lane. These are the replicas
+// that are marked as lost, and the replicas that the catalog has dropped or replaced.
+func retired(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
+	ends := map[uint64]wal.EntryID{}
+	for _, id := range members {
+		current := lane.On(replicate.NodeOf(id))
+		inCatalog := id < replicate.CopyID(lane.Revision+1, 0) // false if this node's catalog is older
+		switch status := v.Copy(lane, id); {
+		case status.Failed != "" && status.Last != unreadable:
+			ends[id] = status.Last
+		case status.ID == 0 && inCatalog && (current == nil || current.ID > id):
+			ends[id] = wal.EntryID{}
+		}
+	}
+	return ends
+}
+
+// divergedPrefix starts the name of an empty file that marks a replica as diverged. The node
+// neither opens nor deletes the log in a directory with such a file.
+const divergedPrefix = "diverged-"
+
+func divergedName(id uint64) string { return fmt.Sprintf("%s%x", divergedPrefix, id) }
+
+// errStillDiverged is the error for a directory with a diverged marker.
+var errStillDiverged = fmt.Errorf("%w, as found earlier", consensus.ErrDiverged)
+
+// hasDivergedMarker reports whether names, the files of a lane's directory, include the marker.
+func hasDivergedMarker(names []string) bool {
+	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, divergedPrefix) })
+}
+
+// withDivergedAdvice adds the remedy to an error that wraps consensus.ErrDiverged. It returns
+// other errors unchanged.
+func (n *Node) withDivergedAdvice(lane *placement.Lane, err error) error {
+	if !errors.Is(err, consensus.ErrDiverged) {
+		return err
+	}
+	return fmt.Errorf("%w; the replica is stopped, and %s may hold acknowledged records that the cluster "+
+		"has lost; stop this broker, move that directory elsewhere for `felix wal` to read, and start the "+
+		"broker to rebuild the replica", err, LaneDir(n.Dir, lane.ID))
+}
+
+// holdsDiverged reports whether a replica on this node has diverged. The mutex is held.
+func (n *Node) holdsDiverged() bool {
+	for _, c := range n.copies {
+		if c.diverged {
+			return true
+		}
+	}
+	return false
+}
