@@ -431,3 +431,44 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 		})
 	}
 }
+
+// TestSimulationOfCorruptTails is TestSimulation with only corrupt tails and power cuts of all
+// machines, which the general mix seldom brings together.
+func TestSimulationOfCorruptTails(t *testing.T) {
+	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			simulate(t, seed, func(w *world, b *books) {
+				b.open()
+				w.found(w.machines[0])
+				for _, name := range []string{"b", "c", "d"}[:2+w.rng.IntN(2)] {
+					w.join(w.newMachine(name))
+				}
+				for range 3 {
+					w.rest()
+					w.corruptTail(b, w.pick())
+					w.rest()
+					w.move(w.pick())()
+					w.restartAllUncertain()
+				}
+				b.close()
+			})
+		})
+	}
+}
+
+// restartAllUncertain cuts the power of all machines and corrupts their END files, so that every replica of
+// every lane starts uncertain.
+func (w *world) restartAllUncertain() {
+	w.wait(100 * time.Millisecond)
+	for _, m := range w.machines {
+		w.powerCut(m)
+		for _, name := range m.disk.Names() {
+			if strings.HasSuffix(name, "/END") {
+				m.disk.Flip(name, 20, 0)
+			}
+		}
+	}
+	for _, m := range w.machines {
+		w.restart(m)()
+	}
+}
