@@ -242,7 +242,7 @@ func (m *membership) resume(layout *placement.Layout) error {
 // found bootstraps a cluster with this running broker as its first node. The mutex is held.
 func (m *membership) found() (err error) {
 	b := m.b
-	m.charter = charter{ID: strings.ToLower(rand.Text()[:12]), Node: 1, Secret: []byte(rand.Text() + rand.Text())}
+	m.charter = charter{ID: b.id.clusterID, Node: 1, Secret: []byte(rand.Text() + rand.Text())}
 	if m.charter.Authority, err = peer.NewAuthority(m.charter.ID, b.config.Now()); err != nil {
 		return err
 	}

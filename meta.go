@@ -6,6 +6,7 @@ import (
 	"crypto/hmac"
 	"crypto/rand"
 	"crypto/sha256"
+	"encoding/base32"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -22,7 +23,10 @@ import (
 // which the keys of its sockets are derived. Both are made once and kept in meta/, so that a restarted broker
 // is recognised: its stateless resets are believed and its Retry tokens are still good.
 type nodeIdentity struct {
-	nodeID                string
+	nodeID string
+	// clusterID is the ID of the cluster that this broker would bootstrap. A standalone broker
+	// reports it too, so that its clients still recognize it after it has become a cluster.
+	clusterID             string
 	resetSecret, tokenKey [32]byte
 }
 
@@ -93,6 +97,8 @@ func (d *dataDir) nodeIdentity() (nodeIdentity, error) {
 		return id, err
 	}
 	id.nodeID = "felix-" + node
+	clusterKey := derive(secret, "cluster id")
+	id.clusterID = strings.ToLower(base32.StdEncoding.EncodeToString(clusterKey[:])[:12])
 	id.resetSecret = derive(secret, "stateless reset")
 	id.tokenKey = derive(secret, "retry token")
 	return id, nil

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"felix/netio/wire"
@@ -17,6 +18,8 @@ const (
 	defaultConcurrency, maxConcurrency = 64, 1 << 16
 	// waitingRequests are what a server takes besides. Beyond them the broker gives requests to another one.
 	waitingRequests = 256
+	// stopGrace is how long a Serve that is stopping waits for the broker while no handler runs.
+	stopGrace = time.Second
 )
 
 // A HandlerError is what the handler of a server has returned in place of a reply. Get it with errors.As.
@@ -68,6 +71,9 @@ func Concurrency(n int) ServeOption { return ServeOption{concurrency: n} }
 // The handler's context ends when nobody waits for the reply any more, as far as that is known. An error reaches the
 // caller as a HandlerError. After a lost connection Serve goes on over a new one. It fails when the broker refuses it,
 // the stream is deleted or the client is closed.
+//
+// After the context has ended, Serve waits for its handlers. Once no handler runs, it waits about 1 s for a broker
+// that does not respond, or Tuning.CloseTimeout if replies are still being written.
 func (c *Client) Serve(ctx context.Context, stream string, handler func(context.Context, []byte) ([]byte, error),
 	options ...ServeOption) error {
 	const op = "serve"
@@ -105,6 +111,8 @@ type server struct {
 	concurrency int
 	places      chan struct{}  // one per handler that runs
 	streams     sync.WaitGroup // that are not finished
+	running     atomic.Int64   // calls of handler that are in progress
+	handled     atomic.Uint64  // calls of handler that have returned
 }
 
 // serve takes requests over one connection. The error says why there are no more; what has come is still answered.
@@ -119,6 +127,7 @@ func (v *server) serve(ctx context.Context, c *Client, t *topic) error {
 	if err != nil {
 		return err
 	}
+	v.streams.Go(func() { v.abortWhenStuck(ctx, s) })
 	f := wire.Call{
 		Kind: wire.CallServe, Limit: uint32(v.concurrency + waitingRequests),
 		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream,
@@ -146,6 +155,46 @@ func (v *server) serve(ctx context.Context, c *Client, t *topic) error {
 	return err
 }
 
+// abortWhenStuck limits the orderly end of a stream, which needs a responsive broker. After ctx has
+// ended it aborts the stream once no handler has run for stopGrace. It returns when the stream has
+// ended.
+func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
+	select {
+	case <-ctx.Done():
+	case <-s.ended.Done():
+		return
+	}
+	const interval = stopGrace / 10
+	ticker := time.NewTicker(interval)
+	defer ticker.Stop()
+	handled := v.handled.Load()
+	var idle time.Duration
+	for {
+		select {
+		case <-ticker.C:
+		case <-s.ended.Done():
+			return
+		}
+		previous := handled
+		handled = v.handled.Load()
+		idle += interval
+		if v.running.Load() > 0 || handled != previous {
+			idle = 0
+		}
+		limit := stopGrace
+		s.mu.Lock()
+		if s.writing {
+			limit = max(limit, s.conn.client.config.CloseTimeout)
+		}
+		s.mu.Unlock()
+		if idle >= limit {
+			s.end(lost("serve", "", context.Cause(ctx)))
+			s.io.abort()
+			return
+		}
+	}
+}
+
 // handle answers a request.
 func (v *server) handle(s *requestStream, f *wire.Call) {
 	ctx := s.ended
@@ -159,7 +208,10 @@ func (v *server) handle(s *requestStream, f *wire.Call) {
 	answer := wire.Call{Kind: wire.CallReply, ID: f.ID}
 	err := ctx.Err()
 	if err == nil {
+		v.running.Add(1)
 		answer.Payload, err = v.handler(ctx, f.Payload)
+		v.handled.Add(1)
+		v.running.Add(-1)
 	}
 	if err != nil {
 		answer.Kind, answer.Payload = wire.CallFailure, []byte(err.Error())

@@ -7,8 +7,6 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
-	"net"
-	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -21,9 +19,10 @@ import (
 // A Client publishes to and subscribes from a broker or a cluster. All its methods may be called from any goroutine. It
 // holds one connection to the address dialled and one to each owner of a shard in use; Close ends them.
 type Client struct {
-	config   config
-	seedName string // host of the address dialled, when it is a name
-	started  time.Time
+	config  config
+	addrs   []string // given to Dial
+	pin     *clusterPin
+	started time.Time
 
 	ctx     context.Context // ends last, with everything that runs in the background
 	cancel  context.CancelFunc
@@ -43,7 +42,7 @@ type Client struct {
 	shut    bool                       // no goroutine starts any more; guarded by mu
 	wg      sync.WaitGroup             // every goroutine; Add is called under mu, and once shut by those counted only
 	cluster []wire.Broker              // the last topology with several machines; guarded by mu
-	known   []string                   // seeds; the address dialled is the first; guarded by mu
+	known   []string                   // seeds; addrs come first; guarded by mu
 	first   map[string]Transport       // to be tried at an address; TCP where there is none; guarded by mu
 	secret  string                     // of the last connection over TCP, see conn; guarded by mu
 	owners  map[string]*broker         // of shards, by address; guarded by mu
@@ -55,8 +54,15 @@ type Client struct {
 	chunks              flow.ChunkPool
 }
 
-// Dial connects to the broker at addr, host:port, and authenticates. It waits until the context ends, 6 s at most. Bad
-// options are reported together before anything is sent. Close the client when it is no longer used.
+// Dial connects to a broker and authenticates. addr is host:port, or a comma-separated list of up to 64 addresses of
+// one cluster. Dial tries the addresses in order, and every IP address of each DNS name. It starts the next attempt
+// after a failure or after 250 ms, and keeps the first connection that succeeds. After a lost connection the client
+// resolves the names again and tries all addresses, including those that the cluster advertises.
+//
+// The client stays with the cluster that it reached first: it does not use another address that leads elsewhere.
+//
+// Dial waits until the context ends or every attempt has failed, which takes each at most 6 s. Bad options are reported
+// together before anything is sent. Close the client when it is no longer used.
 func Dial(ctx context.Context, addr string, opts ...Option) (*Client, error) {
 	return dial(ctx, addr, defaultConfig(), opts)
 }
@@ -68,16 +74,16 @@ func dial(ctx context.Context, addr string, config config, opts []Option) (*Clie
 			problems = append(problems, err)
 		}
 	}
-	if !isHostPort(addr) {
-		problems = append(problems, fmt.Errorf("address %q; give host:port", addr))
-	}
+	addrs, err := parseAddrs(addr)
+	problems = append(problems, err)
 	if err := errors.Join(problems...); err != nil {
 		return nil, &Error{Op: "dial", Retry: RetryFatal, Err: err}
 	}
 	c := newClient(config)
-	c.known = []string{addr}
-	if _, err := netip.ParseAddrPort(addr); err != nil {
-		c.seedName, _, _ = net.SplitHostPort(addr)
+	c.addrs = addrs
+	c.known = addrs
+	if config.lender != nil {
+		c.pin = config.lender.pin
 	}
 	if _, err := c.entry.get(ctx); err != nil {
 		c.Close()
@@ -98,6 +104,7 @@ func newClient(config config) *Client {
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.calls, c.endCall = context.WithCancel(c.ctx)
 	c.closing = c.calls.Done()
+	c.pin = new(clusterPin)
 	c.topics.Store(&map[topicKey]*topic{})
 	c.entry = newBroker(c, "")
 	return c

@@ -22,7 +22,7 @@ var errSilent = errors.New("the broker does not answer, and the others of its cl
 // nodeOf returns the name of the machine of a broker, which may be one of its cores.
 func nodeOf(b wire.Broker) string { return b.NodeID[:max(strings.LastIndexByte(b.NodeID, '.'), 0)] }
 
-// learn puts the addresses of a topology in front of the other seeds, behind the one that was dialled.
+// learn puts the addresses of a topology in front of the other seeds, after those given to Dial.
 func (c *Client) learn(m wire.Message) {
 	view, ok := m.(*wire.TopologyView)
 	if !ok {
@@ -40,8 +40,8 @@ func (c *Client) learn(m wire.Message) {
 	}
 	before := c.known
 	c.known = nil
-	for _, addr := range slices.Concat(before[:min(1, len(before))], first, others, before) {
-		if len(c.known) < maxSeeds && isHostPort(addr) && !slices.Contains(c.known, addr) {
+	for _, addr := range slices.Concat(c.addrs, first, others, before) {
+		if len(c.known) < len(c.addrs)+maxSeeds && isHostPort(addr) && !slices.Contains(c.known, addr) {
 			c.known = append(c.known, addr)
 		}
 	}

@@ -45,9 +45,14 @@
 // subscriptions, since one that is not read holds the broker back. A feed that ends leaves its shards to find another
 // one, at the offsets where they are.
 //
+// Both sides send heartbeats on every TCP connection. A stream that has waited 8 s for a byte is lost, and its
+// subscriptions, watches, consumers and requests continue on a new connection (Tuning.HeartbeatTimeout).
+//
 // # Clusters
 //
-// One address is enough. The client learns the others, dials the leader of each shard, and follows when that changes.
+// Dial takes one address or several, and tries every IP address of a DNS name. The client learns the other brokers,
+// dials the leader of each shard, and follows when that changes. It verifies the cluster and the node at each address
+// (pin.go). If an advertised address leads elsewhere, as it does behind a tunnel, the entry broker serves its shards.
 // It leaves a broker that owes answers as soon as another one says that it does not hear it either (cluster.go).
 //
 // # Groups and caches
@@ -74,7 +79,8 @@
 //
 // Client and Publisher may be used from any goroutine; a Subscription is read by one at a time. Inside, each publish
 // stream has a writer and a reader goroutine, a lane one while it looks for a stream, each feed one, each QUIC
-// connection one. Everything that blocks returns within 100 ms when its context ends or the client is closed.
+// connection one. Everything that blocks returns within 100 ms when its context ends or the client is closed,
+// also while the broker is frozen. The exception is Serve, which first finishes the requests that it has received.
 //
 // A program for which the time of a lone ack counts can start with more timer slack, as felixd does for itself (package
 // affinity says why): TimerSlackNSec=200us in its systemd unit. Lone acks then take 52 us where they take 62.
@@ -90,6 +96,7 @@
 //  6. Records that a subscription missed are reported as a GapError, never passed over.
 //  7. Close finishes every publish stream and reads to the broker's FIN before it closes the connection, which would
 //     throw away what was written and not yet sent.
+//  8. A stream carries publishes only after its broker has been verified (pin.go).
 //
 // # Limits
 //
@@ -105,7 +112,7 @@
 //	per subscription          16 reads, of 4 KiB to 1 MiB or one larger frame each; then nothing is read, and the broker
 //	                          holds the rest back once the buffers of the transport are full
 //	attempt at an address     6 s; an owner that has not answered after 1 s is served through the entry broker
-//	streams remembered        4,096; owners' addresses 1,024; seeds 16
+//	streams remembered        4,096; owners' addresses 1,024; 64 addresses given to Dial and 15 advertised seeds
 //
 // # Decisions
 //

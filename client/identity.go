@@ -61,6 +61,7 @@ func WithKeyFile(path string) Option {
 // token the client is cert:SAN, by the first URI or DNS name of the certificate.
 func WithCertificate(certFile, keyFile string) Option {
 	return func(c *config) error {
+		c.certificateFile = certFile
 		c.certificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			pair, err := tls.LoadX509KeyPair(certFile, keyFile)
 			if err != nil {
@@ -79,7 +80,8 @@ func WithCertificate(certFile, keyFile string) Option {
 func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
 	config := c.config
 	config.token, config.certificate, config.lender = defaultConfig().token, nil, c
-	return dial(ctx, c.seeds(nil)[0], config, opts)
+	config.certificateFile = ""
+	return dial(ctx, strings.Join(c.addrs, ","), config, opts)
 }
 
 // errNoOwnToken keeps a client of As from being taken for the certificate of the connection that it borrows.
@@ -94,11 +96,11 @@ func (c *Client) token(ctx context.Context) (string, error) {
 	return token, err
 }
 
-// borrow is connect for a client of As.
+// borrow is connect for a client of As. The empty address stands for the lender's entry broker.
 func (c *Client) borrow(ctx context.Context, addr string) (*conn, error) {
 	lender := c.config.lender
 	b := lender.entry
-	if addr != lender.seeds(nil)[0] {
+	if addr != "" {
 		b = cmp.Or(lender.owner(addr), b)
 	}
 	lent, err := b.get(ctx)

@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -30,7 +32,9 @@ type config struct {
 	renews            bool // token may return another one
 	certificate       func(*tls.CertificateRequestInfo) (*tls.Certificate, error)
 	lender            *Client        // whose connections a client of As uses; nil for others
-	rootCAs           *x509.CertPool // nil means those of the system
+	rootCAs           *x509.CertPool // nil means those of the system; unused with caFile
+	caFile            *caFile        // nil without WithCAFile
+	certificateFile   string         // of WithCertificate
 	serverName        string         // empty means the host of the address
 	transport         Transport
 	logger            *slog.Logger
@@ -39,6 +43,7 @@ type config struct {
 	// Tests change these.
 	dialTimeout    time.Duration
 	perStreamBytes int64
+	lookup         func(ctx context.Context, host string) ([]netip.Addr, error)
 }
 
 // Tuning is what few programs need to change. Zero leaves a field as it is.
@@ -61,6 +66,11 @@ type Tuning struct {
 	NotFoundRetry time.Duration
 	// CloseTimeout bounds how long Close waits for the broker to take what was published, 5 s.
 	CloseTimeout time.Duration
+	// HeartbeatTimeout is how long a TCP connection may be silent before the client replaces it and
+	// the broker closes it: 8 s by default, from 1 s to 1 h. Both sides send four heartbeats in that
+	// time, and detect silence at most a quarter of it later. Backpressure and slow readers do not
+	// count as silence. QUIC connections always time out after 6 s.
+	HeartbeatTimeout time.Duration
 
 	// PublishStreams per connection, 1 to 64, 4 by default; over TCP each is a connection of its own. A shard always
 	// uses the same one. Few streams make large writes, which is faster; more of them let small records pass a large
@@ -93,10 +103,13 @@ func defaultConfig() config {
 		logger:    slog.New(slog.DiscardHandler),
 		Tuning: Tuning{
 			Backoff: 200 * time.Millisecond, MaxBackoff: 2 * time.Second, Attempts: 5, Deadline: 30 * time.Second,
-			CloseTimeout: 5 * time.Second, PublishStreams: 4,
+			CloseTimeout: 5 * time.Second, PublishStreams: 4, HeartbeatTimeout: 8 * time.Second,
 		},
 		dialTimeout:    dialTimeout,
 		perStreamBytes: perStreamBytes,
+		lookup: func(ctx context.Context, host string) ([]netip.Addr, error) {
+			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+		},
 	}
 }
 
@@ -113,6 +126,8 @@ func WithTuning(t Tuning) Option {
 		replace(&problems, "SubscriptionDeadline", &to.SubscriptionDeadline, t.SubscriptionDeadline, 1, forever)
 		replace(&problems, "NotFoundRetry", &to.NotFoundRetry, t.NotFoundRetry, 1, maxNotFoundRetry)
 		replace(&problems, "CloseTimeout", &to.CloseTimeout, t.CloseTimeout, 1, forever)
+		replace(&problems, "HeartbeatTimeout", &to.HeartbeatTimeout, t.HeartbeatTimeout,
+			wire.HeartbeatsMissed*wire.MinHeartbeatInterval, wire.HeartbeatsMissed*wire.MaxHeartbeatInterval)
 		replace(&problems, "PublishStreams", &to.PublishStreams, t.PublishStreams, 1, 64)
 		replace(&problems, "MaxPacketBytes", &to.MaxPacketBytes, t.MaxPacketBytes, udp.MinPacketBytes, udp.MaxPacketBytes)
 		return errors.Join(problems...)
@@ -179,29 +194,27 @@ func WithNamespace(namespace string) Option {
 }
 
 // WithCAFile trusts the certificates of a PEM file instead of the system's. For a broker that made its own certificate
-// this is the file it exports.
+// this is the file it exports. The file is read for each new connection, so it can be replaced while the program runs.
+// While it is unreadable, new connections fail with ErrUnavailable and are retried.
 func WithCAFile(path string) Option {
 	return func(c *config) error {
-		pem, err := os.ReadFile(path)
-		if err != nil {
-			return fmt.Errorf("CA file: %w", err)
-		}
-		pool := x509.NewCertPool()
-		if !pool.AppendCertsFromPEM(pem) {
-			return fmt.Errorf("CA file %s holds no PEM certificate", path)
-		}
-		c.rootCAs = pool
-		return nil
+		c.caFile = &caFile{path: path}
+		_, err := c.caFile.load()
+		return err
 	}
 }
 
 // WithRootCAs trusts the certificates of the pool instead of the system's. The pool must not change afterwards.
 func WithRootCAs(pool *x509.CertPool) Option {
-	return given(pool != nil, "pool of root certificates", func(c *config) { c.rootCAs = pool })
+	return given(pool != nil, "pool of root certificates", func(c *config) {
+		c.rootCAs = pool
+		c.caFile = nil
+	})
 }
 
 // WithServerName is the name that the broker's certificate must hold. Without it, it is the host of the address
-// dialled, and for an owner's address that is an IP, the host of the first address when that is a name.
+// dialled, and for an owner's address that is an IP, the host of the address at which the client first reached
+// the cluster, when that is a name.
 func WithServerName(name string) Option {
 	return given(name != "", "server name", func(c *config) { c.serverName = name })
 }

@@ -43,6 +43,10 @@ func (s quicStream) abort() {
 
 // dialQUIC makes the connection of c.
 func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
+	config, err := c.client.tlsConfig(c.addr)
+	if err != nil {
+		return err
+	}
 	local := netip.IPv4Unspecified()
 	switch to := peer.Addr(); {
 	case to.IsLoopback() && to.Is4():
@@ -64,7 +68,7 @@ func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
 		transport.Close()
 		socket.Close()
 	}
-	q, err := transport.Dial(ctx, net.UDPAddrFromAddrPort(peer), c.client.tlsConfig(c.addr),
+	q, err := transport.Dial(ctx, net.UDPAddrFromAddrPort(peer), config,
 		c.client.quicConfig(peer.Addr().IsLoopback()))
 	if err != nil {
 		free()

@@ -199,6 +199,7 @@ func (c *Client) assign(entry *conn, owners []ShardOwner) []*slot {
 		n := seen[o.Addr]
 		seen[o.Addr]++
 		if b := c.owner(o.Addr); b != nil {
+			b.node.Store(new(nodeOf(wire.Broker{NodeID: o.NodeID})))
 			slots[o.Shard] = b.slots[n%len(b.slots)]
 			if n == 0 && b.down.Load() && c.inCluster() { // it is named, so it is back
 				b.dialling.join(c, b.dial)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"felix/netio/tcp"
+	"felix/netio/wire"
 )
 
 // This file is the transport over TLS on TCP. No other one of the package knows netio/tcp.
@@ -19,15 +20,25 @@ import (
 // A tcpSession is the connections to one broker: each stream is one. It is lost with any of them, and those that live
 // go on until their users end them.
 type tcpSession struct {
-	owner *conn
-	tls   *tls.Config
-	open  atomic.Int32 // connections
+	owner   *conn
+	tickets ticketCache
+	open    atomic.Int32 // connections
 }
 
-func (c *conn) dialTCP() {
-	config := c.client.tlsConfig(c.addr)
-	config.ClientSessionCache = tls.NewLRUClientSessionCache(1)
-	c.session = &tcpSession{owner: c, tls: config}
+func (c *conn) dialTCP() { c.session = &tcpSession{owner: c} }
+
+// dial makes one connection, with the current content of the CA and certificate files.
+func (t *tcpSession) dial(ctx context.Context) (*tcp.Conn, error) {
+	client := t.owner.client
+	config, err := client.tlsConfig(t.owner.addr)
+	if err != nil {
+		return nil, err
+	}
+	config.ClientSessionCache, err = t.tickets.current(config.RootCAs, client.config.certificateFile)
+	if err != nil {
+		return nil, err
+	}
+	return tcp.Dial(ctx, t.owner.remote, config)
 }
 
 // isFatalTLS reports that a handshake failed for a reason that does not pass: see isFatalQUIC.
@@ -52,7 +63,7 @@ func (t *tcpSession) openStream(ctx context.Context) (stream, error) {
 	dialling, cancel := context.WithTimeout(ctx, most) // the kernel would try for minutes
 	defer cancel()
 	defer context.AfterFunc(t.owner.severed, cancel)()
-	c, err := tcp.Dial(dialling, t.owner.remote, t.tls)
+	c, err := t.dial(dialling)
 	if err != nil {
 		if errors.Is(err, syscall.ECONNREFUSED) {
 			err = errNobodyListens
@@ -85,9 +96,38 @@ func (s *tcpStream) Read(b []byte) (int, error) {
 	case err == io.EOF && s.finished.Load():
 		s.abort()
 	case err != nil && err != io.EOF && !errors.Is(err, os.ErrDeadlineExceeded) && s.end():
+		if errors.Is(err, tcp.ErrHeartbeatTimeout) {
+			s.session.owner.client.leaveSilentConns()
+		}
 		s.session.owner.lost(err)
 	}
 	return n, err
+}
+
+// leaveSilentConns makes new requests use new connections after a heartbeat timeout. The same proxy
+// or network probably carries the client's other TCP connections. Their idle streams are not read,
+// so each would otherwise cost a further timeout when it is next used. Streams in use continue.
+func (c *Client) leaveSilentConns() {
+	silentSince := c.since() - c.config.HeartbeatTimeout
+	for _, b := range c.brokers() {
+		conn := b.conn.Load()
+		if conn != nil && conn.transport == TCP && conn.created < silentSince {
+			conn.leave()
+		}
+	}
+}
+
+// heartbeatInterval returns the time between two heartbeats, in whole milliseconds.
+func (c *config) heartbeatInterval() time.Duration {
+	return (c.HeartbeatTimeout / wire.HeartbeatsMissed).Truncate(time.Millisecond)
+}
+
+func (s *tcpStream) sendHeartbeats() {
+	s.SendHeartbeats(s.session.owner.client.config.heartbeatInterval(), wire.AppendHeartbeat(nil))
+}
+
+func (s *tcpStream) expectHeartbeats() {
+	s.ExpectHeartbeats(s.session.owner.client.config.heartbeatInterval(), wire.HeartbeatsMissed)
 }
 
 func (s *tcpStream) Close() error {

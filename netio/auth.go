@@ -1,6 +1,7 @@
 package netio
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"unicode/utf8"
@@ -33,7 +34,8 @@ const (
 
 	// ownFeatures are felix's, and announced only to clients that offer them.
 	ownFeatures = wire.FeatureSettledEnd | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
-		wire.FeatureNumberedWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureFeeds | wire.FeatureRenewal
+		wire.FeatureNumberedWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureFeeds | wire.FeatureRenewal |
+		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity
 
 	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
 )
@@ -61,6 +63,10 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	if auth.HasClientFeatures {
 		st.features = auth.ClientFeatures
 	}
+	if rejected := cmp.Or(server.checkIdentity(auth), checkHeartbeat(auth)); rejected != nil {
+		st.refuseFor(rejected)
+		return errEndStream
+	}
 	session, refused := st.identify(auth)
 	if refused != nil {
 		st.refuseFor(refused)
@@ -86,7 +92,33 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	}
 	answer := st.authOK(auth)
 	answer.Session = secret
-	return st.reply(answer)
+	if err := st.reply(answer); err != nil {
+		return err
+	}
+	st.startHeartbeats(auth)
+	return nil
+}
+
+// identity returns the identity that the broker reports to clients.
+func (s *Server) identity() wire.BrokerIdentity {
+	id := wire.BrokerIdentity{ClusterID: s.config.ClusterID, NodeID: cmp.Or(s.config.NodeID, "felix")}
+	if s.cluster.Load() == nil {
+		id.InstanceID = s.instanceID
+	}
+	return id
+}
+
+// checkIdentity rejects a client that expects another broker. It runs before the token is verified,
+// so that the client can tell a wrong address from an invalid token. The error does not reveal this
+// broker's identity, because the client has not authenticated.
+func (s *Server) checkIdentity(auth *wire.Auth) *refusal {
+	if s.identity().Matches(auth.ClusterID, auth.InstanceID) {
+		return nil
+	}
+	return &refusal{
+		code: wire.CodeShardUnavailable, reason: wire.ReasonWrongBroker,
+		message: "this is not the broker that the client expects",
+	}
 }
 
 // maxAuthFailures is how many tokens of a connection may be refused before it is closed, unless it has shown a good
@@ -189,6 +221,9 @@ func (st *stream) authOK(auth *wire.Auth) *wire.AuthOK {
 	}
 	if !auth.HasClientFeatures {
 		return m
+	}
+	if auth.ClientFeatures.Has(wire.FeatureBrokerIdentity) {
+		m.Identity = server.identity()
 	}
 	served := serverFeatures
 	if server.limits.Load().PublishWindow > 0 && auth.ClientFeatures.Has(wire.FeaturePublishPipeline) {

@@ -29,6 +29,8 @@ type Config struct {
 	Advertise     string
 	// NodeID names this broker to clients; cores are NodeID.0, NodeID.1, ... Empty means "felix".
 	NodeID string
+	// ClusterID lets clients verify which cluster they have reached; see wire.BrokerIdentity.
+	ClusterID string
 
 	// TLS holds the certificate. NextProtos is set per ClientHello and need not be given.
 	TLS            *tls.Config

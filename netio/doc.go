@@ -41,6 +41,9 @@
 //	STOP_SENDING                        nothing; what the client still sends is thrown away for 1 s, then it is closed
 //	receive window                      buffers of the socket: small at first, 1 MiB each once they are used
 //
+// A client can request heartbeats on a TCP connection (heartbeat.go). The broker then closes the connection of a client
+// that has gone silent behind a proxy, which releases its subscriptions and its place among the servers of a stream.
+//
 // The events of a subscription come on the stream on which it was made (feed.go), over QUIC to clients that offer
 // FeatureFeeds. Published clients get them on a stream that the broker opens for each subscription.
 //

@@ -276,6 +276,9 @@ func (st *stream) parse(c *flow.Chunk, b []byte) (rest []byte, need int, err err
 			return b, wire.HeaderBytes + int(h.Length), nil
 		}
 		b = rest
+		if st.heartbeats && h.IsHeartbeat() {
+			continue
+		}
 		kind := h.Flags.Kind()
 		if kind == wire.FrameCall && !st.features.Has(wire.FeatureCalls) ||
 			kind == wire.FrameConsumer && !st.features.Has(wire.FeatureConsumers) ||

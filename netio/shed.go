@@ -43,6 +43,10 @@ const shedHeadBytes = 1 << 10
 // the stream without being kept. Others have to wait: each of them has an answer.
 func (st *stream) shedNext() (shed bool, err error) {
 	h, err := st.nextHeader()
+	if err == nil && st.heartbeats && h.IsHeartbeat() { // it must not wait for a chunk either
+		st.carry = append(st.carry[:0], st.carry[wire.HeaderBytes:]...)
+		return true, nil
+	}
 	unacked := h.Flags.Kind() == wire.FramePublish && !h.Flags.Has(wire.FlagPublishAcked)
 	if err != nil || !unacked || int64(h.Length) > int64(st.conn.server.limits.Load().FrameBytes) {
 		return false, err

@@ -37,6 +37,9 @@
 //     6.6 s), which is how a slow subscriber or a publisher that is held back looks. So the kernel is asked every 2 s
 //     for as long as something is unacknowledged (socket_linux.go). Other systems know keep-alives only, and TryWriteAll
 //     waits there; they run clients.
+//   - The kernel only knows the next hop, and a proxy answers keep-alives even when it forwards nothing. Heartbeats
+//     (heartbeat.go) test the whole path and the peer's process. Both sides send them from a timer, not in response
+//     to a ping, because a ping would wait behind the data of a connection that is under backpressure.
 //   - Reads take what has come and open every whole record of it, so that a byte that was peeked never makes the next
 //     read wait for more.
 //

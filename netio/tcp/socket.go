@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -20,6 +21,10 @@ type socket struct {
 	working bool // has a place
 
 	hurry bool // Read returns errNothing instead of waiting; owned by the reader
+
+	// For ExpectHeartbeats.
+	reads   atomic.Uint64 // reads that returned data
+	waiting atomic.Bool   // a read is in progress
 
 	mu    sync.Mutex
 	out   *[]byte // sealed records, nil when the kernel has them all; guarded by mu
@@ -75,7 +80,12 @@ func (s *socket) Read(b []byte) (int, error) {
 		}
 		return n, err
 	}
+	s.waiting.Store(true)
 	n, err := s.TCPConn.Read(b)
+	s.waiting.Store(false)
+	if n > 0 {
+		s.reads.Add(1)
+	}
 	if err == io.EOF {
 		err = ErrLost // the end that a peer means is a message of TLS
 	}

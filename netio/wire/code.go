@@ -47,7 +47,8 @@ const (
 	ReasonFenced            = "fenced"
 	ReasonMoving            = "moving"
 	ReasonRegionNotRoutable = "region_not_routable"
-	ReasonNoServer          = "no_server" // felix's own: a request to a stream that no client serves
+	ReasonNoServer          = "no_server"    // felix's own: a request to a stream that no client serves
+	ReasonWrongBroker       = "wrong_broker" // felix's own: see FeatureBrokerIdentity
 	ReasonPublishQueueFull  = "publish_queue_full"
 	ReasonTenantQuota       = "tenant_quota"
 )

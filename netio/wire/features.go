@@ -91,6 +91,15 @@ const (
 	// subscription come on the stream on which it was made (feeds.go).
 	FeatureFeeds Features = 0x0020_0000 << 32
 
+	// FeatureHeartbeat is felix's own, and announced only to clients that offer it. On a TCP
+	// connection whose Auth has HeartbeatMillis, both sides send a heartbeat frame at that interval.
+	FeatureHeartbeat Features = 0x0000_2000 << 32
+
+	// FeatureBrokerIdentity is felix's own, and announced only to clients that offer it. AuthOK
+	// names the cluster and the node, and the broker rejects an Auth that is meant for another
+	// cluster with ReasonWrongBroker.
+	FeatureBrokerIdentity Features = 0x0000_1000 << 32
+
 	// FeatureRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has
 	// authenticated has it go on with another token of the same principal. It is not answered, so it fits between any two
 	// frames of any stream.

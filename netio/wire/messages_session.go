@@ -12,6 +12,14 @@ type Auth struct {
 	Session string
 	// ClientName is what the client calls itself, for operators. Nothing is decided by it. Empty is absent.
 	ClientName string
+
+	// HeartbeatMillis is the heartbeat interval that the client requests (FeatureHeartbeat).
+	HeartbeatMillis    uint32
+	HasHeartbeatMillis bool
+
+	// ClusterID and InstanceID are the values of an earlier AuthOK that the client expects again
+	// (FeatureBrokerIdentity). Empty is absent and matches every broker.
+	ClusterID, InstanceID string
 }
 
 func (m *Auth) MessageType() string { return TypeAuth }
@@ -23,6 +31,9 @@ func (m *Auth) fields(f *fields) {
 	f.features("client_features", "client_features_hi", &m.ClientFeatures, &m.HasClientFeatures)
 	f.optStr("client_name", &m.ClientName)
 	f.optStr("session", &m.Session)
+	optNum(f, "heartbeat_ms", &m.HeartbeatMillis, &m.HasHeartbeatMillis)
+	f.optStr("cluster_id", &m.ClusterID)
+	f.optStr("instance_id", &m.InstanceID)
 }
 
 // OfferedFlags returns what the client can read: OriginalV1Flags when it says nothing.
@@ -42,6 +53,30 @@ type AuthOK struct {
 	PublishWindow     uint32   // unanswered publishes per stream or connection
 	HasPublishWindow  bool     // only to a client that offered FeaturePublishPipeline
 	Session           string   // over TCP only: a secret that joins further connections to this client; empty is absent
+
+	Identity BrokerIdentity // only to a client that offered FeatureBrokerIdentity
+}
+
+// A BrokerIdentity tells a client which broker it has reached. Empty fields are absent.
+type BrokerIdentity struct {
+	// ClusterID is the same for all brokers of a cluster. A standalone broker reports the ID of the
+	// cluster that it would bootstrap, which lasts as long as its data directory.
+	ClusterID string
+	// NodeID names the broker in its cluster. The NodeID of each of its cores adds ".N".
+	NodeID string
+	// InstanceID is random for each start of a standalone broker, and empty in a cluster. It
+	// distinguishes brokers that run on copies of one data directory.
+	InstanceID string
+}
+
+// Matches reports whether the broker is acceptable to a client that expects a cluster and an
+// instance. An empty argument matches every broker. The instance is ignored once the broker has
+// become a member of a cluster.
+func (id BrokerIdentity) Matches(clusterID, instanceID string) bool {
+	if clusterID != "" && clusterID != id.ClusterID {
+		return false
+	}
+	return instanceID == "" || id.InstanceID == "" || instanceID == id.InstanceID
 }
 
 func (m *AuthOK) MessageType() string { return TypeAuthOK }
@@ -52,6 +87,9 @@ func (m *AuthOK) fields(f *fields) {
 	optNumbers(f, "listener_ports", &m.ListenerPorts)
 	optNum(f, "publish_window", &m.PublishWindow, &m.HasPublishWindow)
 	f.optStr("session", &m.Session)
+	f.optStr("cluster_id", &m.Identity.ClusterID)
+	f.optStr("node_id", &m.Identity.NodeID)
+	f.optStr("instance_id", &m.Identity.InstanceID)
 }
 
 // OK answers an Auth without client flags, StreamCreate and StreamDelete.

@@ -1,0 +1,130 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"felix/netio/wire"
+)
+
+// This file verifies that an address leads to the intended broker. A certificate does not prove
+// that: many brokers share one CA, and an advertised address such as 127.0.0.1:5001 means another
+// machine to a client behind a tunnel.
+//
+// The first connection pins the cluster. Every later stream must reach:
+//
+//	at the address of the first connection   any broker; another cluster replaces the pin
+//	at another address given to Dial         the pinned cluster
+//	at an advertised address                 the pinned cluster; if standalone, the same process
+//	at the address of a shard's owner        as before, and the node that owns the shard
+
+var errWrongBroker = errors.New("the address leads to a different broker")
+
+// A clusterPin is the cluster that a client works with. Clients of As share their lender's. It is
+// safe for concurrent use.
+type clusterPin struct {
+	mu       sync.Mutex
+	identity wire.BrokerIdentity // last reported at an address given to Dial; guarded by mu
+	origin   string              // of the first connection; guarded by mu
+}
+
+// get returns the pinned identity and the address of the first connection. Both are empty before
+// that connection.
+func (p *clusterPin) get() (identity wire.BrokerIdentity, origin string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.identity, p.origin
+}
+
+// expected returns the cluster and the instance that the broker at addr must have. Empty strings
+// match every broker.
+func (c *Client) expected(addr string) (clusterID, instanceID string) {
+	c.pin.mu.Lock()
+	defer c.pin.mu.Unlock()
+	return c.expectedLocked(addr)
+}
+
+// expectedLocked is expected for a caller that holds the mutex of the pin.
+func (c *Client) expectedLocked(addr string) (clusterID, instanceID string) {
+	switch pinned := c.pin.identity; {
+	case addr == c.pin.origin:
+		return "", ""
+	case slices.Contains(c.addrs, addr):
+		return pinned.ClusterID, ""
+	default:
+		return pinned.ClusterID, pinned.InstanceID
+	}
+}
+
+// verify checks the identity that the broker at addr has reported, and updates the pin.
+func (c *Client) verify(addr string, reported wire.BrokerIdentity) error {
+	p := c.pin
+	p.mu.Lock()
+	before := p.identity.ClusterID
+	matches := reported.Matches(c.expectedLocked(addr))
+	if matches && slices.Contains(c.addrs, addr) {
+		p.identity = reported
+		if p.origin == "" {
+			p.origin = addr
+		}
+	}
+	p.mu.Unlock()
+	if !matches {
+		return c.wrongBroker(addr)
+	}
+	if before != "" && before != reported.ClusterID {
+		c.config.logger.Warn("client: the address leads to a different cluster now",
+			"addr", addr, "cluster", reported.ClusterID, "previous", before)
+		c.leaveCluster(before)
+	}
+	return nil
+}
+
+// refreshPin sends a request through the entry broker, which makes the client notice a restart of
+// that broker, and returns the pinned identity. After a failure the pin is unchanged.
+func (c *Client) refreshPin() wire.BrokerIdentity {
+	ctx, cancel := c.withDialTimeout(c.calls)
+	defer cancel()
+	_, _ = persist(c, ctx, isHarmless, "topology", "", func(ctx context.Context) (wire.Message, error) {
+		conn, err := c.entry.get(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return conn.ask(ctx, "topology", "", &wire.Topology{})
+	})
+	identity, _ := c.pin.get()
+	return identity
+}
+
+// leaveCluster closes the connections to a cluster that the pin no longer names.
+func (c *Client) leaveCluster(clusterID string) {
+	for _, b := range c.brokers() {
+		conn := b.conn.Load()
+		if conn != nil && conn.identity.ClusterID == clusterID {
+			conn.lost(errWrongBroker)
+			conn.sever()
+		}
+	}
+}
+
+// wrongBroker returns the error for an address that does not lead to the pinned cluster.
+func (c *Client) wrongBroker(addr string) *Error {
+	pinned, origin := c.pin.get()
+	return unavailable("connect", "", fmt.Errorf(
+		"%s: %w: expected cluster %s, as reached at %s; check the address and the advertise setting",
+		addr, errWrongBroker, pinned.ClusterID, origin))
+}
+
+// verifyNode checks that an owner's address has led to the node that was advertised for it.
+func (b *broker) verifyNode(reported wire.BrokerIdentity, addr string) error {
+	want := b.node.Load()
+	if want == nil || *want == "" || reported.NodeID == "" || reported.NodeID == *want {
+		return nil
+	}
+	return unavailable("connect", "", fmt.Errorf(
+		"%s: %w: node %s instead of %s; check the advertise setting of %[4]s",
+		addr, errWrongBroker, reported.NodeID, *want))
+}

@@ -1,0 +1,21 @@
+package wire
+
+import "time"
+
+// A heartbeat is a frame with no flags and no payload (FeatureHeartbeat). It has no response, and
+// may stand between any two frames of a TCP connection after Auth and AuthOK. Each side closes the
+// connection when it has waited for input for HeartbeatsMissed intervals and no byte has arrived.
+const (
+	HeartbeatsMissed = 4
+
+	// MinHeartbeatInterval and MaxHeartbeatInterval limit Auth.HeartbeatMillis. A broker rejects
+	// other values.
+	MinHeartbeatInterval = 250 * time.Millisecond
+	MaxHeartbeatInterval = 15 * time.Minute
+)
+
+// IsHeartbeat reports whether h is the header of a heartbeat frame.
+func (h Header) IsHeartbeat() bool { return h == Header{} }
+
+// AppendHeartbeat appends a heartbeat frame to dst.
+func AppendHeartbeat(dst []byte) []byte { return AppendHeader(dst, Header{}) }
