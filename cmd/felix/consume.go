@@ -4,9 +4,11 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"os"
 	"os/exec"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -61,7 +63,10 @@ func (a *app) consumeCommand() *cobra.Command {
 		Short: "Work off the records of a stream, together with others",
 		Long: "Consume takes records of a consumer group as they come; each goes to one of the group's consumers. Without COMMAND it prints them.\n" +
 			"With one it runs COMMAND for each, with the record on its standard input. When that fails the record is handed out again, and after\n" +
-			"some attempts it becomes a dead letter. Ctrl-C ends consume once what it works on is done.",
+			"some attempts it becomes a dead letter. Ctrl-C ends consume once what it works on is done.\n\n" +
+			"A record is acknowledged only after its output has been written. If that fails, consume stops with exit code 1.\n\n" +
+			"COMMAND gets FELIX_STREAM, FELIX_GROUP, FELIX_SHARD, FELIX_OFFSET and FELIX_ATTEMPT in its environment, the key in\n" +
+			"FELIX_KEY and FELIX_KEY_BASE64, each header in FELIX_HEADER_<NAME>, and all headers URL-encoded in FELIX_HEADERS.",
 		Example:           "  felix consume orders --group mail -- ./send-mail\n  felix consume orders --group audit >> audit.log",
 		Args:              withArgs(1, -1, "a stream and a command"),
 		Annotations:       map[string]string{outputs: "raw json"},
@@ -110,30 +115,53 @@ func (o *consumer) consume(ctx context.Context, used func()) error {
 	patience := time.AfterFunc(o.wait, stop)
 	defer patience.Stop()
 	var working sync.WaitGroup
-	defer working.Wait()
+	var failure atomic.Pointer[error] // the first one
+	fail := func(err error) {
+		failure.CompareAndSwap(nil, &err)
+		stop()
+	}
 	taken := 0
 	for m, err := range o.Messages(ctx) {
 		if ctx.Err() != nil {
 			break
 		}
 		if err != nil {
-			return err
+			fail(err)
+			break
 		}
 		used()
 		if len(o.command) == 0 {
 			if err := o.show(&m); err != nil {
-				return err
+				fail(lostOutput(&m, err))
+				break
 			}
 		}
 		if !o.keep {
-			working.Go(func() { o.settle(context.WithoutCancel(ctx), m) })
+			working.Go(func() {
+				if err := o.settle(context.WithoutCancel(ctx), m); err != nil {
+					fail(err)
+				}
+			})
 		}
 		if taken++; taken == o.count {
 			break
 		}
 		patience.Reset(o.wait)
 	}
+	working.Wait()
+	if err := failure.Load(); err != nil {
+		return *err
+	}
 	return nil
+}
+
+// lostOutput describes a record whose output could not be written. The record is not acknowledged.
+func lostOutput(m *client.Claim, err error) *problem {
+	return &problem{
+		exitFailure, fmt.Sprintf("record %d of shard %d was not acknowledged", m.Offset, m.Shard),
+		"standard output cannot be written: " + deepest(err).Error(),
+		"the same command with an output that can be written; the record is delivered again",
+	}
 }
 
 // show prints a record.
@@ -150,12 +178,19 @@ func (o *consumer) show(m *client.Claim) error {
 	return err
 }
 
-// settle finishes a record once the command has worked on it.
-func (o *consumer) settle(ctx context.Context, m client.Claim) {
-	var output []byte
+// settle runs the command on a record, writes its output, and then acknowledges the record. It
+// returns an error if the run must stop: the output is lost, or an ack of group poll has failed.
+func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 	var failed error
 	if len(o.command) > 0 {
-		output, failed = answer(ctx, o.command, m.Data)
+		var output []byte
+		output, failed = answer(ctx, o.command, handlerEnviron(os.Environ(), o.group, &m), m.Data)
+		o.printing.Lock()
+		_, err := o.stdout.Write(output)
+		o.printing.Unlock()
+		if err != nil {
+			return lostOutput(&m, err) // closing the group releases the record
+		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
@@ -164,10 +199,11 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) {
 	} else {
 		_ = o.Nack(ctx, m, 0) // otherwise it is handed out later
 	}
+	if failed == nil || o.count > 0 {
+		return failed
+	}
 	o.printing.Lock()
 	defer o.printing.Unlock()
-	o.stdout.Write(output)
-	if failed != nil {
-		fmt.Fprintf(o.stderr, "felix: record %d of shard %d was not finished in attempt %d: %s\n", m.Offset, m.Shard, m.Attempts, oneLine(deepest(failed).Error()))
-	}
+	fmt.Fprintf(o.stderr, "felix: record %d of shard %d was not finished in attempt %d: %s\n", m.Offset, m.Shard, m.Attempts, oneLine(deepest(failed).Error()))
+	return nil
 }

@@ -47,7 +47,10 @@
 //
 // Ctrl-C ends sub with 0; a reader that closes the pipe does the same, also while the stream is quiet. Ctrl-C in any
 // other command gives up what is not answered, and says so; bench prints what it has measured. A second one ends the process
-// at once.
+// at once. Pub first publishes the complete lines that it has read.
+//
+// A failed write to standard output ends every command with 1 (stdout.go). The only exception is the closed pipe of sub,
+// cache watch and cache keys, which change nothing and are meant to be cut off by a reader such as head.
 //
 // Start reading at run in main.go, then pub.go.
 package main

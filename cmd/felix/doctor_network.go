@@ -83,7 +83,7 @@ func (t trial) blocked() bool { return t.tcpErr == nil && t.udpErr != nil }
 // tryNetwork tries the broker's ports, and tells it whether UDP gets through where TCP does.
 func (d *doctor) tryNetwork(ctx context.Context) {
 	note, _, _ := d.development(reads)
-	address := cmp.Or(d.server, note.Listen)
+	address := cmp.Or(d.servers()[0], note.Listen)
 	if address == "" && d.failure == nil {
 		address = d.advertised(ctx)
 	}

@@ -25,8 +25,10 @@ import (
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop)   // a second signal ends the process
-	signal.Ignore(syscall.SIGPIPE) // a closed pipe is an error of the write then, and not the end
+	context.AfterFunc(ctx, stop) // a second signal ends the process
+	// Catching SIGPIPE turns a closed pipe into a write error. Ignoring it would do the same, but child
+	// processes would inherit that.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	os.Exit(run(ctx, surroundings{
 		args: os.Args[1:], environ: os.Environ(), stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr,
 		terminal: isTerminal(os.Stdin) && isTerminal(os.Stderr),
@@ -53,10 +55,16 @@ type app struct {
 	which sync.Once             // says which of several brokers is meant
 	login atomic.Pointer[login] // of the context, where that is the credential
 	over  client.Transport      // what transport says
+
+	// readerMayLeave is set by commands that print until they are stopped. For them, a reader that
+	// closes the pipe is a normal end.
+	readerMayLeave bool
 }
 
 // run executes the command line and returns the exit code.
 func run(ctx context.Context, s surroundings) int {
+	stdout := &checkedWriter{w: s.stdout}
+	s.stdout = stdout
 	a := &app{surroundings: s}
 	root := a.rootCommand()
 	root.SetArgs(s.args)
@@ -64,8 +72,14 @@ func run(ctx context.Context, s surroundings) int {
 	root.SetOut(s.stdout)
 	root.SetErr(s.stderr)
 	cmd, err := root.ExecuteContextC(ctx)
-	if err == nil || isClosedPipe(err) {
-		return exitOK // who reads our output may stop when it has enough
+	if writeErr := stdout.firstError(); writeErr != nil && (err == nil || errors.Is(err, writeErr)) {
+		if a.readerMayLeave && isClosedPipe(writeErr) {
+			return exitOK
+		}
+		err = outputProblem(writeErr)
+	}
+	if err == nil {
+		return exitOK
 	}
 	p := explain(ctx, err, cmd)
 	p.next = a.aimed(cmd, p.next)
@@ -83,7 +97,7 @@ type global struct {
 func (a *app) globals() []global {
 	return []global{
 		{"context", "", "saved broker and credential, instead of the one in use", []string{"FELIX_CLI_CONTEXT"}, &a.context},
-		{"server", "", "broker, HOST:PORT", []string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
+		{"server", "", "broker, HOST:PORT, or several of one cluster with commas", []string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
 		{"admin", "", "admin listener of the broker: HOST:PORT, a URL, or its socket",
 			[]string{"FELIX_ADMIN"}, &a.admin},
 		{"ca", "", "PEM file with the certificates to trust", []string{"FELIX_CA_FILE"}, &a.ca},
@@ -122,8 +136,6 @@ func (a *app) rootCommand() *cobra.Command {
 				*g.field = a.lookup(g.env)
 			}
 		}
-		// The environment may hold a list of brokers; any of them will do.
-		a.server, _, _ = strings.Cut(a.server, ",")
 		err := a.settleIdentity(cmd)
 		if err != nil {
 			return err

@@ -2,10 +2,13 @@ package main
 
 import (
 	"bufio"
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -21,6 +24,9 @@ const maxRecord = 15 << 20
 
 // inFlight bounds the batches that are sent and not answered.
 const inFlight = 256
+
+// batchLinger is how long the first line of an incomplete batch waits for further lines.
+const batchLinger = 100 * time.Millisecond
 
 // lastAnswers is how long an interrupted pub waits for the answers to what it has sent, so that it can say what is stored.
 const lastAnswers = 5 * time.Second
@@ -44,6 +50,7 @@ type pubOptions struct {
 	batch    int
 	acks     ackMode
 	messages []string
+	file     string // published as one record; "-" is standard input
 }
 
 func (a *app) pubCommand() *cobra.Command {
@@ -53,11 +60,13 @@ func (a *app) pubCommand() *cobra.Command {
 		Use:     "pub STREAM [MESSAGE...]",
 		Aliases: []string{"publish"},
 		Short:   "Publish the messages, or the lines of standard input",
-		Long: "Pub publishes each MESSAGE as a record, or without any, and for a single -, each line of standard input.\n\n" +
+		Long: "Pub publishes each MESSAGE as a record, or without any, and for a single -, each line of standard input.\n" +
+			"Only the newline is removed from a line; a carriage return is kept. --file publishes a whole file as one record.\n" +
+			"An incomplete --batch is sent after 100 ms, and on Ctrl-C or SIGTERM.\n\n" +
 			"--acks says what it waits for: batch, the default, waits for one answer to each batch and ends with a summary;\n" +
 			"each waits for the answer to a record before it sends the next, and prints it; none waits until the broker has\n" +
 			"read everything, and is told of no refusal.",
-		Example:           "  felix pub orders hello\n  felix pub orders --key customer-1 --header source=shop --batch 64 < orders.jsonl",
+		Example:           "  felix pub orders hello\n  felix pub orders --key customer-1 --header source=shop --batch 64 < orders.jsonl\n  felix pub photos --file cat.jpg",
 		Args:              withArgs(1, -1, "a stream and messages"),
 		Annotations:       map[string]string{outputs: "table json"},
 		ValidArgsFunction: a.completeStream,
@@ -84,12 +93,23 @@ func (a *app) pubCommand() *cobra.Command {
 			case cmd.Flags().Changed("count") && o.count < 1:
 				return usage(cmd, fmt.Sprintf("count is %d; give a number from 1", o.count))
 			}
+			if cmd.Flags().Changed("file") {
+				if len(args) > 1 {
+					return usage(cmd, "--file and messages are both given; leave one of them out")
+				}
+				content, err := a.readRecord(cmd.Context(), o.file)
+				if err != nil {
+					return err
+				}
+				o.messages = []string{string(content)}
+			}
 			return a.publish(cmd, o)
 		},
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&o.key, "key", "", "key of the records; records with one key stay in order on one shard")
 	flags.StringArrayVar(&o.headers, "header", nil, "header of the records, as name=value; may be given more than once")
+	flags.StringVar(&o.file, "file", "", "publish this file as one record; - is standard input")
 	flags.IntVar(&o.count, "count", 0, "publish the messages this many times; of standard input, this many lines")
 	flags.IntVar(&o.batch, "batch", 1, "records that are sent together")
 	flags.StringVar(&acks, "acks", string(acksBatch), "what to wait for: none, each or batch")
@@ -216,13 +236,15 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		}
 		done.Bytes += unit.bytes
 		if o.acks == acksEach {
-			return a.printAck(ack)
+			if err := a.printAck(ack); err != nil {
+				return outputProblem(err)
+			}
 		}
 		return nil
 	}
 	send := func(batch [][]byte) error {
-		if ctx.Err() != nil {
-			return ctx.Err()
+		if sending.Err() != nil {
+			return sending.Err()
 		}
 		unit := pending{ended: make(chan outcome, 1), records: len(batch)}
 		for _, record := range batch {
@@ -330,62 +352,108 @@ func (a *app) printPublished(p published) error {
 	return err
 }
 
-// eachBatch calls send with batches of the records to publish. Records of the last batch are valid until it returns.
+// A batcher collects records and sends them in batches of a given size.
+type batcher struct {
+	size    int
+	send    func([][]byte) error
+	records [][]byte
+}
+
+// add adds a record, which must not change afterwards, and sends the batch if it is full.
+func (b *batcher) add(record []byte) error {
+	b.records = append(b.records, record)
+	if len(b.records) < b.size {
+		return nil
+	}
+	return b.flush()
+}
+
+// flush sends the records that have been collected, if there are any.
+func (b *batcher) flush() error {
+	records := b.records
+	b.records = nil
+	if len(records) == 0 {
+		return nil
+	}
+	return b.send(records)
+}
+
+// eachBatch calls send with batches of the records to publish.
 func (a *app) eachBatch(ctx context.Context, o pubOptions, send func([][]byte) error) error {
-	var batch [][]byte
-	add := func(record []byte) error {
-		batch = append(batch, record)
-		if len(batch) < o.batch {
-			return nil
-		}
-		full := batch
-		batch = nil
-		return send(full)
+	b := &batcher{size: o.batch, send: send}
+	if len(o.messages) == 0 {
+		err := batchLines(ctx, a.stdin, o.count, b)
+		return cmp.Or(b.flush(), err) // lines that were read before a signal or an error are published
 	}
-	rest := func() error {
-		if len(batch) == 0 {
-			return nil
-		}
-		return send(batch)
-	}
-	if len(o.messages) > 0 {
-		for range max(o.count, 1) {
-			for _, message := range o.messages {
-				if err := add([]byte(message)); err != nil {
-					return err
-				}
+	for range max(o.count, 1) {
+		for _, message := range o.messages {
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			if err := b.add([]byte(message)); err != nil {
+				return err
 			}
 		}
-		return rest()
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // ends the reader, when count is reached before its end
-	lines := readLines(ctx, a.stdin)
-	for n := 0; o.count == 0 || n < o.count; n++ {
-		var l line
-		var more bool
+	return b.flush()
+}
+
+// batchLines adds the lines of r to b, at most limit of them unless limit is 0. It flushes b when a
+// line has waited for batchLinger. When ctx ends, it still adds every complete line that has been
+// read from r, and then returns the context's error.
+func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
+	done := make(chan struct{})
+	defer close(done)
+	lines := readLines(ctx, r, done)
+	var linger, giveUp <-chan time.Time
+	interrupted := ctx.Done()
+	for n := 0; limit == 0 || n < limit; {
+		if ctx.Err() != nil {
+			// The reader may still hold lines, or wait in a read that cannot be interrupted.
+			interrupted = nil
+			giveUp = time.After(batchLinger)
+		}
 		select {
-		case l, more = <-lines:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-		switch {
-		case !more:
-			return rest()
-		case errors.Is(l.err, bufio.ErrTooLong):
-			return &problem{
-				exitFailure, fmt.Sprintf("line %d of standard input was not published", n+1),
-				fmt.Sprintf("it is longer than %s, which is what fits into a frame", bytesText(maxRecord)),
-				"the same command with shorter lines",
+		case <-linger:
+			linger = nil
+			if err := b.flush(); err != nil {
+				return err
 			}
-		case l.err != nil:
-			return &problem{exitFailure, "standard input cannot be read", deepest(l.err).Error(), "the same command with its input from a file that can be read"}
-		}
-		if err := add(l.text); err != nil {
-			return err
+		case <-interrupted:
+		case <-giveUp:
+			return ctx.Err()
+		case l, more := <-lines:
+			if !more {
+				return ctx.Err()
+			}
+			n++
+			if l.err != nil {
+				return lineProblem(n, l.err)
+			}
+			if err := b.add(l.text); err != nil {
+				return err
+			}
+			if len(b.records) == 1 {
+				linger = time.After(batchLinger)
+			}
 		}
 	}
-	return rest()
+	return nil
+}
+
+// lineProblem describes why line n, counted from 1, could not be read.
+func lineProblem(n int, err error) error {
+	switch {
+	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+		return err
+	case errors.Is(err, bufio.ErrTooLong):
+		return &problem{
+			exitFailure, fmt.Sprintf("line %d of standard input was not published", n),
+			fmt.Sprintf("it is longer than %s, which is what fits into a frame", bytesText(maxRecord)),
+			"the same command with shorter lines",
+		}
+	}
+	return &problem{exitFailure, "standard input cannot be read", deepest(err).Error(), "the same command with its input from a file that can be read"}
 }
 
 // line is a line of standard input, or why there is none.
@@ -394,26 +462,91 @@ type line struct {
 	err  error
 }
 
-// readLines reads lines in a goroutine, since a read cannot be cut short. It ends with the input, or with ctx at the next line.
-func readLines(ctx context.Context, r io.Reader) <-chan line {
+// readLines reads lines in a goroutine, since a read cannot be interrupted. After ctx has ended it
+// starts no further read, delivers the complete lines that it has, and then the context's error.
+// It closes the channel at the end of the input, and stops early when done is closed.
+func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan line {
 	lines := make(chan line)
 	go func() {
 		defer close(lines)
-		scanner := bufio.NewScanner(r)
+		input := &inputReader{ctx: ctx, r: r}
+		scanner := bufio.NewScanner(input)
 		scanner.Buffer(make([]byte, 64<<10), maxRecord)
+		// Unlike bufio.ScanLines, this keeps a carriage return, and drops a line that an error has cut.
+		scanner.Split(func(data []byte, _ bool) (int, []byte, error) {
+			if i := bytes.IndexByte(data, '\n'); i >= 0 {
+				return i + 1, data[:i], nil
+			}
+			if input.atEOF && len(data) > 0 {
+				return len(data), data, nil
+			}
+			return 0, nil, nil
+		})
 		for scanner.Scan() {
 			select {
-			case lines <- line{text: append([]byte(nil), scanner.Bytes()...)}:
-			case <-ctx.Done():
+			case lines <- line{text: bytes.Clone(scanner.Bytes())}:
+			case <-done:
 				return
 			}
 		}
 		if err := scanner.Err(); err != nil {
 			select {
 			case lines <- line{err: err}:
-			case <-ctx.Done():
+			case <-done:
 			}
 		}
 	}()
 	return lines
+}
+
+// An inputReader starts no read after its context has ended, and records whether the input is complete.
+type inputReader struct {
+	ctx   context.Context
+	r     io.Reader
+	atEOF bool
+}
+
+func (in *inputReader) Read(b []byte) (int, error) {
+	if err := in.ctx.Err(); err != nil {
+		return 0, err
+	}
+	n, err := in.r.Read(b)
+	in.atEOF = err == io.EOF && in.ctx.Err() == nil // the same signal may have killed the writer mid-line
+	return n, err
+}
+
+// readRecord returns the content of a file, or of standard input for "-", as one record.
+func (a *app) readRecord(ctx context.Context, path string) ([]byte, error) {
+	type result struct {
+		content []byte
+		err     error
+	}
+	results := make(chan result, 1)
+	go func() { // opening or reading a pipe cannot be interrupted
+		r := a.stdin
+		if path != "-" {
+			file, err := os.Open(path)
+			if err != nil {
+				results <- result{nil, err}
+				return
+			}
+			defer file.Close()
+			r = file
+		}
+		content, err := io.ReadAll(io.LimitReader(r, maxRecord+1))
+		results <- result{content, err}
+	}()
+	select {
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	case r := <-results:
+		if len(r.content) > maxRecord {
+			return nil, &problem{
+				exitFailure, fmt.Sprintf("file %q was not published", path),
+				fmt.Sprintf("it is larger than %s, the limit for one record", bytesText(maxRecord)),
+				"the same command with a smaller file",
+			}
+		}
+		return r.content, r.err
+	}
 }

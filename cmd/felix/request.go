@@ -101,7 +101,7 @@ func (a *app) serveCommand() *cobra.Command {
 			used()
 			fmt.Fprintf(a.stderr, "felix: requests to %s at %s are answered by %s\n", stream, a.server, strings.Join(command, " "))
 			return c.Serve(cmd.Context(), stream, func(ctx context.Context, request []byte) ([]byte, error) {
-				return answer(ctx, command, request)
+				return answer(ctx, command, nil, request)
 			}, client.Concurrency(concurrency))
 		},
 	}
@@ -109,10 +109,11 @@ func (a *app) serveCommand() *cobra.Command {
 	return cmd
 }
 
-// answer runs a command on a request.
-func answer(ctx context.Context, command []string, request []byte) ([]byte, error) {
+// answer runs a command on a request. A nil environ stands for the environment of this process.
+func answer(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
 	run := exec.CommandContext(ctx, command[0], command[1:]...)
 	run.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is for serve alone
+	run.Env = environ
 	run.Stdin = bytes.NewReader(request)
 	reply, err := run.Output()
 	var failed *exec.ExitError

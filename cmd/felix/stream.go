@@ -9,7 +9,6 @@ import (
 	"io"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -489,7 +488,7 @@ func (a *app) firstUse(cmd *cobra.Command, noun, name string) (used func(), err 
 
 // isTerminal reports whether a reader is a terminal.
 func isTerminal(r any) bool {
-	f, ok := r.(*os.File)
+	f, ok := fileOf(r)
 	if !ok {
 		return false
 	}

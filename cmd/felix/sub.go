@@ -138,6 +138,7 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 
 // flowing runs print until it returns, Ctrl-C ends it, or nobody reads its output any more.
 func (a *app) flowing(ctx context.Context, print func(ctx context.Context, out *lateWriter) error) error {
+	a.readerMayLeave = true
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
 	watched := watchReader(reading, a.stdout, stop)
@@ -336,7 +337,7 @@ func (l *lateWriter) close() error {
 // is closed when it looks no more, which is soon after ctx ends, and at once when w is no pipe.
 func watchReader(ctx context.Context, w io.Writer, gone func()) (done <-chan struct{}) {
 	ended := make(chan struct{})
-	f, ok := w.(*os.File)
+	f, ok := fileOf(w)
 	if ok {
 		info, err := f.Stat()
 		ok = err == nil && info.Mode()&os.ModeNamedPipe != 0

@@ -36,10 +36,18 @@ func (a *app) development(how access) (note felix.Ready, ok bool, err error) {
 	for i := range notes {
 		notes[i].Listen = fromHere(notes[i].Listen)
 	}
-	if a.server != "" || a.admin != "" {
+	if a.server != "" {
+		for _, server := range a.servers() {
+			i := slices.IndexFunc(notes, func(n felix.Ready) bool { return sameAddress(server, n.Listen) })
+			if i >= 0 {
+				return notes[i], true, nil
+			}
+		}
+		return felix.Ready{}, false, nil
+	}
+	if a.admin != "" {
 		i := slices.IndexFunc(notes, func(n felix.Ready) bool {
-			return a.server != "" && sameAddress(a.server, n.Listen) ||
-				a.server == "" && (sameAddress(a.admin, n.Admin) || a.admin == n.AdminSocket)
+			return sameAddress(a.admin, n.Admin) || a.admin == n.AdminSocket
 		})
 		if i < 0 {
 			return felix.Ready{}, false, nil
@@ -68,6 +76,16 @@ func (a *app) development(how access) (note felix.Ready, ok bool, err error) {
 	return notes[0], true, nil
 }
 
+// servers returns the addresses in the comma-separated value of --server. It has at least one
+// element, which is empty if the flag is not set.
+func (a *app) servers() []string {
+	servers := strings.Split(a.server, ",")
+	for i := range servers {
+		servers[i] = strings.TrimSpace(servers[i])
+	}
+	return servers
+}
+
 // fromHere returns the address at which this machine reaches a listener of its own.
 func fromHere(listen string) string {
 	if addr, err := netip.ParseAddrPort(listen); err == nil && addr.Addr().IsUnspecified() {
@@ -91,7 +109,7 @@ func sameAddress(a, b string) bool {
 	return normal(a) == normal(b)
 }
 
-// dial connects to the broker. From then on a.server is its address.
+// dial connects to the broker. From then on a.server is the address that it has reached.
 func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	server, ca := a.server, a.ca
 	note, ok, err := a.development(writes) // a subscription may make its stream
@@ -99,7 +117,10 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 		return nil, err
 	}
 	if ok {
-		server, ca = note.Listen, cmp.Or(ca, note.CAFile)
+		ca = cmp.Or(ca, note.CAFile)
+	}
+	if ok && len(a.servers()) == 1 {
+		server = note.Listen
 	}
 	if server == "" {
 		return nil, &problem{
@@ -108,10 +129,12 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 			"`felixd` in another terminal, or the same command with `--server HOST:PORT --ca FILE`: HOST:PORT is where a broker listens, FILE its certificate",
 		}
 	}
-	if _, _, err := net.SplitHostPort(server); err != nil {
-		return nil, &problem{exitUsage, "there is no broker to talk to", fmt.Sprintf("server is %q; give HOST:PORT such as 127.0.0.1:5000", server), "the same command with `--server HOST:PORT`"}
-	}
 	a.server = server
+	for _, address := range a.servers() {
+		if _, _, err := net.SplitHostPort(address); err != nil {
+			return nil, &problem{exitUsage, "there is no broker to talk to", fmt.Sprintf("server is %q; give HOST:PORT such as 127.0.0.1:5000", server), "the same command with `--server HOST:PORT`"}
+		}
+	}
 	options := []client.Option{
 		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithTransport(a.over),
 		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, identity.Broker) }),
@@ -125,6 +148,9 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	dialCtx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	c, err := client.Dial(dialCtx, server, options...)
+	if err == nil && len(a.servers()) > 1 {
+		a.server = c.Stats()[0].Addr
+	}
 	if err != nil && ctx.Err() == nil {
 		if p := explainClient(err); p != nil && p.code == exitUnavailable && distrust(err) == "" {
 			p.why = server + " does not answer: " + strings.TrimPrefix(p.why, server+": ")

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -58,7 +57,8 @@ func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
 	if o.once || config.Width == 0 || !isTerminal(a.stdin) {
 		return top.Once(ctx, config, a.stdout)
 	}
-	return top.Run(ctx, config, a.stdin, a.stdout, a.environ)
+	terminal, _ := fileOf(a.stdout) // it has a width, so it is a file
+	return top.Run(ctx, config, a.stdin, terminal, a.environ)
 }
 
 // parseMoment reads a time that has passed. A time of day is the last one before now, in UTC like all that top shows.
@@ -83,7 +83,7 @@ func parseMoment(text string, now time.Time) (time.Time, error) {
 
 // screen returns what standard output can show. It asks the kernel and the environment, never the terminal.
 func (a *app) screen() (t top.Terminal) {
-	if f, ok := a.stdout.(*os.File); ok && a.lookup([]string{"TERM"}) != "dumb" {
+	if f, ok := fileOf(a.stdout); ok && a.lookup([]string{"TERM"}) != "dumb" {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
 			t.Width, t.Height = cmp.Or(int(size.Col), 80), cmp.Or(int(size.Row), 24) // a serial line has no size
 			t.Colour = a.lookup([]string{"NO_COLOR"}) == ""

@@ -1,0 +1,60 @@
+package main
+
+import (
+	"bytes"
+	"encoding/base64"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"felix/client"
+)
+
+// handlerEnviron returns the environment of the command that handles a record: inherited, plus the
+// variables that describe the record. It may modify inherited.
+//
+// An environment variable cannot contain a NUL byte. FELIX_KEY and FELIX_HEADER_<NAME> are left out
+// for such values, while FELIX_KEY_BASE64 and FELIX_HEADERS are always exact.
+func handlerEnviron(inherited []string, group string, m *client.Claim) []string {
+	// If felix runs inside another handler, that record's key and headers must not show through.
+	environ := slices.DeleteFunc(inherited, func(entry string) bool {
+		name, _, _ := strings.Cut(entry, "=")
+		return name == "FELIX_KEY" || name == "FELIX_KEY_BASE64" || strings.HasPrefix(name, "FELIX_HEADER_")
+	})
+	environ = append(environ,
+		"FELIX_STREAM="+m.Stream,
+		"FELIX_GROUP="+group,
+		fmt.Sprintf("FELIX_SHARD=%d", m.Shard),
+		fmt.Sprintf("FELIX_OFFSET=%d", m.Offset),
+		fmt.Sprintf("FELIX_ATTEMPT=%d", m.Attempts),
+	)
+	if m.Key != nil {
+		environ = append(environ, "FELIX_KEY_BASE64="+base64.StdEncoding.EncodeToString(m.Key))
+		if bytes.IndexByte(m.Key, 0) < 0 {
+			environ = append(environ, "FELIX_KEY="+string(m.Key))
+		}
+	}
+	var encoded []string
+	for name, value := range m.Headers.All() {
+		encoded = append(encoded, url.QueryEscape(name)+"="+url.QueryEscape(value))
+		if strings.IndexByte(value, 0) < 0 {
+			environ = append(environ, "FELIX_HEADER_"+variableName(name)+"="+value)
+		}
+	}
+	return append(environ, "FELIX_HEADERS="+strings.Join(encoded, "&"))
+}
+
+// variableName converts a header name to upper case, and replaces every character other than an
+// ASCII letter or digit with an underscore.
+func variableName(header string) string {
+	return strings.Map(func(r rune) rune {
+		switch {
+		case 'a' <= r && r <= 'z':
+			return r - 'a' + 'A'
+		case 'A' <= r && r <= 'Z', '0' <= r && r <= '9':
+			return r
+		}
+		return '_'
+	}, header)
+}

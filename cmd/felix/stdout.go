@@ -1,0 +1,55 @@
+package main
+
+import (
+	"io"
+	"os"
+	"sync"
+)
+
+// A checkedWriter is standard output. It remembers the first failed write, so that run can report
+// it even if the command has ignored the error. Later writes fail too, so that the output never has
+// a hole. It is safe for concurrent use.
+type checkedWriter struct {
+	w io.Writer
+
+	mu  sync.Mutex
+	err error // guarded by mu
+}
+
+func (c *checkedWriter) Write(b []byte) (int, error) {
+	if err := c.firstError(); err != nil || len(b) == 0 {
+		return 0, err
+	}
+	n, err := c.w.Write(b)
+	if err != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.err == nil {
+			c.err = err
+		}
+	}
+	return n, err
+}
+
+func (c *checkedWriter) firstError() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.err
+}
+
+// fileOf returns the file behind standard input or output, if there is one.
+func fileOf(stream any) (*os.File, bool) {
+	if checked, ok := stream.(*checkedWriter); ok {
+		stream = checked.w
+	}
+	f, ok := stream.(*os.File)
+	return f, ok
+}
+
+// outputProblem describes a failed write to standard output.
+func outputProblem(err error) *problem {
+	return &problem{
+		exitFailure, "standard output cannot be written", deepest(err).Error(),
+		"the same command with an output that can be written; changes that it has made remain in effect",
+	}
+}
