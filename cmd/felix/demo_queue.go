@@ -67,6 +67,10 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 					return err
 				}
 				if finished == demoKillAt {
+					// The round trip ensures that the broker has counted this attempt before the kill.
+					if err := g.Extend(ctx, m, time.Second); err != nil {
+						return err
+					}
 					fmt.Fprintln(a.stdout, demoBusy)
 					<-ctx.Done()
 					return ctx.Err()
