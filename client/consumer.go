@@ -30,6 +30,7 @@ type consumerStream struct {
 	pending       bool          // frames were added since the last flush
 	closed        bool          // wire.SettleClose was sent, and nothing may follow it
 	responses     uint64        // settle frames that have a response
+	openingFrames uint64        // frames that were sent when the stream was opened
 	scratch       []wire.Settle // for encoding
 }
 
@@ -388,6 +389,7 @@ func (g *Group) open(op string) (*consumerStream, error) {
 	}
 	g.updateWindow()
 	g.ask(&settling{}) // from here on others may come
+	link.openingFrames = uint64(len(g.asked))
 	g.unlockAndFlush(false)
 	return link, nil
 }

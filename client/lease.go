@@ -168,9 +168,10 @@ func (g *Group) renew(h *handOut, now time.Duration) {
 }
 
 // leavePrevious returns the records that the broker sent over the previous stream and that never arrived. It waits
-// until every known lease has moved to the current stream, because the broker cannot tell the two kinds apart.
+// until the resent settles have their responses and every known lease has moved to the current stream, because the
+// broker cannot tell the records that arrived from the others.
 func (g *Group) leavePrevious() {
-	if g.previous == 0 || g.link == nil {
+	if g.previous == 0 || g.link == nil || g.link.responses < g.link.openingFrames {
 		return
 	}
 	for h := range g.held {

@@ -99,7 +99,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	flags := cmd.Flags()
 	flags.StringVar(&from, "from", "earliest", "where a new group begins: earliest, latest, an offset, a time (RFC 3339), or a time ago such as -10m")
 	flags.Uint32Var(&inFlight, "max-in-flight", 0, "unfinished records at a time, of each shard; 1 = one after the other in order, 0 = the broker's setting")
-	flags.StringSliceVar(&delays, "retry-delays", nil, "how long a record waits after its first, second, ... failed attempt")
+	flags.StringSliceVar(&delays, "retry-delays", nil, "how long a record waits after its first, second, ... failed attempt (default 1s, doubling up to 1m)")
 	return cmd
 }
 
