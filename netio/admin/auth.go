@@ -37,6 +37,7 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 	if !ok {
 		panic(fmt.Sprintf("BUG: admin: %q has no row in rights.Routes", pattern))
 	}
+	handle = s.withCurrentCatalog(pattern, need, handle)
 	method, path, _ := strings.Cut(pattern, " ")
 	if s.routes[path] == nil {
 		s.routes[path] = methods{}

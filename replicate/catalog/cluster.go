@@ -230,17 +230,31 @@ func (c *Catalog) CatchUp(ctx context.Context) error {
 	return c.Await(ctx, uint64(end)-1)
 }
 
-// agree is the cluster's version of do. Without a quorum, a command that changes nothing is answered from local state.
+// RequireQuorum is CatchUp for a caller that is about to decide a command from the local state. It
+// blocks for up to 8 s, and its error wraps ErrNoMajority. A standalone broker returns nil at once.
+func (c *Catalog) RequireQuorum(ctx context.Context) error {
+	if c.CatchUp(ctx) != nil {
+		return noMajority(false)
+	}
+	return nil
+}
+
+// agree is the cluster's version of do. It calls decide only on a state that a quorum has confirmed
+// as current, because "nothing to do", "not found" and "already exists" can all be false otherwise.
 func (c *Catalog) agree(ctx context.Context, decide func() (*entry, error), look func()) (revision uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, changeWait)
 	defer cancel()
-	behind := c.CatchUp(ctx)
+	if err := c.RequireQuorum(ctx); err != nil {
+		return 0, err
+	}
 	select {
 	case c.proposing <- struct{}{}:
 	case <-ctx.Done():
 		return 0, noMajority(false)
 	}
-	p, unsure := &proposal{look: look}, false
+	p := &proposal{look: look}
+	unsure := false  // an earlier attempt may have been committed
+	var behind error // why the state could not be brought up to date after an attempt
 	c.mu.Lock()
 	defer func() {
 		c.proposal = nil
@@ -248,21 +262,23 @@ func (c *Catalog) agree(ctx context.Context, decide func() (*entry, error), look
 		<-c.proposing
 	}()
 	for c.proposal = p; !p.applied; c.mu.Lock() {
+		if behind != nil {
+			return 0, noMajority(unsure)
+		}
 		e, err := c.draft(ctx, decide)
 		if e == nil && err == nil && look != nil {
 			look()
 		}
-		switch {
-		case e == nil:
+		if e == nil {
 			return 0, err
-		case behind != nil:
-			return 0, noMajority(unsure)
 		}
 		revision, p.entry = e.Revision, e.encode()
 		c.mu.Unlock()
 		switch o := c.propose(ctx, revision, p.entry); o {
 		case replicate.Appended, replicate.OffsetMismatch:
-			unsure, behind = o == replicate.Appended, c.Await(ctx, revision)
+			behind = c.Await(ctx, revision)
+			// Until the entry at this revision is known, it may be that of an earlier attempt.
+			unsure = behind != nil && (unsure || o == replicate.Appended)
 		case replicate.LeaderLost:
 			unsure, behind = true, c.CatchUp(ctx)
 		case replicate.NoLeader:

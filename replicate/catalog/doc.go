@@ -27,6 +27,9 @@
 // appends it on the condition that nothing came between. Every node applies what is committed to its own journal, so it
 // starts and reads without a majority. The event for the audit is a part of the entry: no change waits for two lanes.
 //
+// Every command begins with a read barrier (RequireQuorum). Without a quorum it fails with
+// ErrNoMajority, even if the local state says that there is nothing to do or that it must fail.
+//
 // # Invariants
 //
 //  1. A command that fails changes nothing; one that finds things as it wants them has no entry.
