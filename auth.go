@@ -203,6 +203,12 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 	if len(b.signing.byNumber()) == 0 {
 		return fmt.Errorf("%w: there is no secret yet; it is made with the first identity", rights.ErrConflict)
 	}
+	if !leaked && len(b.signing.byNumber()) >= maxSigningSecrets {
+		return &catalog.LimitError{
+			What: "signing secrets", Limit: maxSigningSecrets,
+			Hint: "wait until the older secrets expire, or rotate them as leaked, which drops them",
+		}
+	}
 	if n := b.member.Node(); n != nil {
 		_, err := n.Do(ctx, false, func(*placement.View) (*placement.Step, error) {
 			sealed := b.signing.rotated(b.config.Now(), leaked).seal(b.member.charter.Secret)

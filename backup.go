@@ -315,7 +315,7 @@ func Restore(backup, data string) (*Manifest, error) {
 		return restoreLane(filepath.Join(backup, name), last[name], laneDir(filepath.Join(data, "lanes"), id), id)
 	})
 	if err == nil { // last: no broker starts on lanes without it
-		err = writeFileSync(dir.meta("catalog.journal"), appendJournalLine([]byte(journalHead), alone), 0o600)
+		_, err = writeJournal(dir.meta("catalog.journal"), alone.SnapshotEntries())
 	}
 	if err = errors.Join(err, dir.close()); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(filepath.Join(data, "lanes")), os.RemoveAll(dir.meta("")))

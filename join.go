@@ -37,7 +37,9 @@ const (
 	tokenPrefix    = "fxj_"
 	invitationLife = time.Hour
 	maxInvitations = 1024
-	knockInterval  = 100 * time.Millisecond
+	// maxPeerAddrBytes is more than the longest DNS name with a port.
+	maxPeerAddrBytes = 512
+	knockInterval    = 100 * time.Millisecond
 	// waitNotice is how often a broker that waits says what for.
 	waitNotice = 10 * time.Second
 	// formWait bounds how long the brokers of a new cluster keep clients waiting for the copies of their lanes.
@@ -149,6 +151,8 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 		w.Wait = "it starts"
 	case !validDNSName(k.Node.Name) || !validAdvertise(k.Node.Addr) || k.Node.Cores < 1 || k.Node.Cores > core.MaxCores:
 		w.Refusal = "the name, the address or the cores of the new broker are not valid"
+	case k.Node.Zone != "" && !validDNSName(k.Node.Zone) || len(k.Node.Addr) > maxPeerAddrBytes:
+		w.Refusal = "the zone or the address of the new broker is too long or not valid"
 	case onLoopback(k.Node.Addr) && !onLoopback(from):
 		w.Refusal = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
 			k.Node.Addr)
@@ -261,16 +265,15 @@ func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 	if c.Join == "" && c.Peers == "" {
 		return asBefore, nil
 	}
-	j, entries, err := openJournal(m.b.dir.meta("catalog.journal"))
+	j, state, err := loadJournal(m.b.dir.meta("catalog.journal"))
 	if err != nil {
 		return asBefore, err
 	}
 	defer j.close()
-	state, err := catalog.Replay(entries)
-	if err != nil || state.Layout() != nil {
-		return asBefore, nil // the store says what is wrong
+	if state.Layout() != nil {
+		return asBefore, nil
 	}
-	m.used = state.Used() || len(entries) == 0 && hasRecords(filepath.Join(m.b.dir.path, "lanes"))
+	m.used = state.Used() || state.Revision() == 0 && hasRecords(filepath.Join(m.b.dir.path, "lanes"))
 	if err := m.listen(""); err != nil {
 		return asBefore, err
 	}
@@ -286,6 +289,10 @@ func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 	if err != nil || w == nil {
 		return founding, err
 	}
+	state, err = catalog.Replay([][]byte{w.Catalog})
+	if err != nil {
+		return asBefore, fmt.Errorf("read the catalog of the cluster: %w", err)
+	}
 	m.charter = *w.Charter
 	if err := m.keepCharter(); err != nil {
 		return asBefore, err
@@ -294,7 +301,7 @@ func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 		return asBefore, m.b.dir.unusable(err)
 	}
 	m.b.log.Info("cluster: this broker has joined", "cluster", m.charter.ID)
-	return joined, j.replace(appendJournalLine([]byte(journalHead), w.Catalog))
+	return joined, j.replace(state.SnapshotEntries())
 }
 
 // hasRecords says whether lanes may have something, whatever became of their catalog.

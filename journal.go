@@ -1,16 +1,24 @@
 package felix
 
 import (
+	"bufio"
 	"bytes"
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"io"
 	"io/fs"
+	"iter"
+	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
+	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"felix/replicate/catalog"
 )
 
 // A journal is the file meta/catalog.journal: the entries that made the catalog, one to a line, behind journalHead.
@@ -24,6 +32,10 @@ import (
 // A file cut between two lines looks whole. The revision of the last entry is therefore kept beside it, in
 // meta/catalog.end, as a line of the same form. It is synced after the entry and before the entry takes effect: a crash
 // between the two leaves the journal ahead, never behind. Without this file the journal is taken as it is.
+//
+// The journal is read one line at a time. Whenever it has grown by the size of a snapshot, it is
+// compared with a new snapshot, and replaced if that halves it. It therefore stays below about three
+// times the size of the catalog.
 type journal struct {
 	path  string
 	file  *os.File // nil until the first entry of a new directory: a start that is refused leaves nothing
@@ -33,6 +45,9 @@ type journal struct {
 	last  uint64   // revision of the newest entry
 	end   *os.File // catalog.end, nil until it is needed
 	err   error    // of the first write or sync that failed. What is on disk is not known then, so nothing follows it
+
+	compactAt int64 // size at which the next compaction is due
+	log       *slog.Logger
 }
 
 // journalReserve is how much is allocated behind the last line: some hundred commands. It is filled up once half of it
@@ -40,35 +55,70 @@ type journal struct {
 const journalReserve = 64 << 10
 
 // journalHead is the first line and names the version of the format.
-const journalHead = "felix catalog 2\n"
+const journalHead = "felix catalog 3\n"
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// openJournal opens the journal of a data directory and returns its entries.
-func openJournal(path string) (j *journal, entries [][]byte, err error) {
-	j = &journal{path: path}
-	content, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && len(content) == 0 {
-		return j, nil, nil
+// maxJournalLineBytes limits a line; a longer one is neither written nor read. The longest entry
+// is the first of a cluster, which lists all in-memory streams.
+const maxJournalLineBytes = 64 << 20
+
+// A corruptCatalogError reports that the journal or catalog.end does not hold what was written.
+// A cluster member recovers from it by fetching the catalog from a peer.
+type corruptCatalogError struct{ error }
+
+// openJournal opens the journal of a data directory and calls apply with each entry, which is valid
+// only during the call. It changes nothing on disk.
+func openJournal(path string, apply func(entry []byte) error) (*journal, error) {
+	j := &journal{path: path, compactAt: journalReserve, log: slog.New(slog.DiscardHandler)}
+	info, err := os.Stat(path)
+	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
+		return j, nil
 	}
+	file, err := os.Open(path)
 	if err != nil {
-		return nil, nil, fmt.Errorf("the catalog %s cannot be read: %w; make it readable and writable for this user",
-			path, plain(err))
+		return nil, unreadableJournal(path, err)
 	}
-	entries, whole, err := parseJournal(content)
+	defer file.Close()
+	j.size, j.torn, err = readJournal(path, file, apply)
 	if err != nil {
-		return nil, nil, fmt.Errorf("the catalog %s %w; what the log can make anew is shown by: %s", path, err,
-			rebuildCommand(path))
+		return nil, err
 	}
 	j.file, err = os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
-		return nil, nil, fmt.Errorf("the catalog %s cannot be written: %w; make it writable for this user", path,
+		return nil, fmt.Errorf("the catalog %s cannot be written: %w; make it writable for this user", path,
 			plain(err))
 	}
-	j.size = int64(whole)
-	j.torn = whole < len(content)
 	j.allocate()
-	return j, entries, nil
+	return j, nil
+}
+
+// loadJournal opens a journal and returns the state that its entries produce.
+func loadJournal(path string) (*journal, *catalog.State, error) {
+	replayer := catalog.NewReplayer()
+	j, err := openJournal(path, replayer.Apply)
+	if err != nil {
+		return nil, nil, err
+	}
+	state, err := replayer.State()
+	if err == nil {
+		return j, state, nil
+	}
+	j.close()
+	err = fmt.Errorf("%s: %w", path, err)
+	if errors.Is(err, catalog.ErrIncomplete) {
+		err = corruptCatalogError{withRebuildAdvice(path, err)}
+	}
+	return nil, nil, err
+}
+
+func unreadableJournal(path string, err error) error {
+	return fmt.Errorf("the catalog %s cannot be read: %w; make it readable and writable for this user",
+		path, plain(err))
+}
+
+func withRebuildAdvice(path string, err error) error {
+	return fmt.Errorf("%w; what the log can make anew is shown by: %s", err, rebuildCommand(path))
 }
 
 // allocate reserves blocks for the next lines. It may fail: then lines get theirs when they are written.
@@ -81,28 +131,64 @@ func (j *journal) allocate() {
 	}
 }
 
-// parseJournal returns the entries of a journal and the length of its whole lines.
-func parseJournal(content []byte) (entries [][]byte, whole int, err error) {
-	rest, ok := bytes.CutPrefix(content, []byte(journalHead))
-	if !ok {
-		return nil, 0, errors.New("is not of a version that this felix reads; start the version that wrote it, " +
-			"restore it from a backup, or begin anew in an empty data directory")
+// readJournal calls apply with each entry that r holds. It returns the length of the intact lines,
+// and whether a torn line follows them. path is used in errors.
+func readJournal(
+	path string, r io.Reader, apply func(entry []byte) error,
+) (size int64, torn bool, err error) {
+	corrupt := func(problem string) error {
+		return corruptCatalogError{withRebuildAdvice(path, fmt.Errorf("the catalog %s %s", path, problem))}
 	}
-	for whole = len(journalHead); len(rest) > 0; {
-		line, after, ended := bytes.Cut(rest, []byte{'\n'})
-		entry, ok := parseJournalLine(line)
-		if !ended || !ok {
-			if ended && len(after) > 0 {
-				return nil, 0, fmt.Errorf("is damaged in line %d, at byte %d; restore it from a backup of the data "+
-					"directory", len(entries)+2, whole)
-			}
-			break
+	lines := bufio.NewScanner(r)
+	lines.Buffer(make([]byte, 64<<10), maxJournalLineBytes)
+	lines.Split(splitAfterNewline)
+	number := 0 // of the last intact line
+	corruptLine := func() error {
+		return corrupt(fmt.Sprintf("is damaged in line %d, at byte %d; restore it from a backup of the "+
+			"data directory", number+1, size))
+	}
+	for lines.Scan() && lines.Err() == nil {
+		if torn {
+			return 0, false, corruptLine() // only the last line can be torn
 		}
-		entries = append(entries, entry)
-		whole += len(line) + 1
-		rest = after
+		line, ended := bytes.CutSuffix(lines.Bytes(), []byte{'\n'})
+		entry, ok := parseJournalLine(line)
+		switch {
+		case number == 0 && string(lines.Bytes()) != journalHead:
+			return 0, false, corrupt("is not of a version that this felix reads; start the version that " +
+				"wrote it, restore it from a backup, or begin anew in an empty data directory")
+		case number == 0:
+		case !ended || !ok:
+			torn = true
+			continue
+		default:
+			if err := apply(entry); err != nil {
+				return 0, false, fmt.Errorf("%s: %w", path, err)
+			}
+		}
+		number++
+		size += int64(len(lines.Bytes()))
 	}
-	return entries, whole, nil
+	switch err := lines.Err(); {
+	case errors.Is(err, bufio.ErrTooLong):
+		return 0, false, corruptLine()
+	case errors.Is(err, unix.EIO):
+		return 0, false, corruptCatalogError{unreadableJournal(path, err)}
+	case err != nil:
+		return 0, false, unreadableJournal(path, err)
+	}
+	return size, torn, nil
+}
+
+// splitAfterNewline is a bufio.SplitFunc that keeps the newline, whose absence marks a torn line.
+func splitAfterNewline(data []byte, atEOF bool) (advance int, line []byte, err error) {
+	if i := bytes.IndexByte(data, '\n'); i >= 0 {
+		return i + 1, data[:i+1], nil
+	}
+	if atEOF && len(data) > 0 {
+		return len(data), data, nil
+	}
+	return 0, nil, nil
 }
 
 func parseJournalLine(line []byte) (entry []byte, ok bool) {
@@ -120,6 +206,15 @@ func appendJournalLine(dst, entry []byte) []byte {
 	return append(append(dst, entry...), '\n')
 }
 
+// journalLineBytes returns the length of an entry's line, or an error if it could not be read back.
+func journalLineBytes(entry []byte) (int64, error) {
+	n := len("00000000 \n") + len(entry)
+	if n >= maxJournalLineBytes {
+		return 0, fmt.Errorf("a catalog entry has %d bytes, and the limit is %d", n, maxJournalLineBytes)
+	}
+	return int64(n), nil
+}
+
 // checkEnd refuses a journal that ends before the last entry that took effect. last is the revision of its last one.
 func (j *journal) checkEnd(last uint64) error {
 	j.last = last
@@ -128,6 +223,7 @@ func (j *journal) checkEnd(last uint64) error {
 		err = fmt.Errorf("the catalog %s has lost its end: its last entry is %d, and %d took effect; restore it from "+
 			"a backup, make it anew (%s), or `rm '%s'` to go on without the streams and changes that are lost",
 			j.path, last, synced, rebuildCommand(j.path), j.endPath())
+		return corruptCatalogError{err}
 	}
 	return err
 }
@@ -146,8 +242,9 @@ func (j *journal) readEnd() (synced uint64, err error) {
 	text, ok := parseJournalLine(line)
 	synced, err = strconv.ParseUint(string(text), 10, 64)
 	if !ended || !ok || err != nil {
-		return 0, fmt.Errorf("%s is damaged, so nothing proves that the catalog %s is whole; restore both from a "+
+		err = fmt.Errorf("%s is damaged, so nothing proves that the catalog %s is whole; restore both from a "+
 			"backup, or `rm '%s'` to take the catalog as it is", path, j.path, path)
+		return 0, corruptCatalogError{err}
 	}
 	return synced, nil
 }
@@ -202,11 +299,14 @@ func (j *journal) Append(revision uint64, entry []byte) error {
 	if j.err != nil {
 		return j.err
 	}
+	if _, err := journalLineBytes(entry); err != nil {
+		return err
+	}
 	if err := j.openEnd(); err != nil {
 		return err
 	}
 	if j.file == nil {
-		if err := j.replace([]byte(journalHead)); err != nil {
+		if err := j.replace(slices.Values([][]byte{})); err != nil {
 			return err
 		}
 	}
@@ -253,33 +353,85 @@ func (j *journal) fail(err error) error {
 	return j.err
 }
 
-// compact replaces the journal by a snapshot when that is much shorter. On a full disk it is left as it is.
-func (j *journal) compact(snapshot []byte) error {
-	content := appendJournalLine([]byte(journalHead), snapshot)
-	if j.size < 2*int64(len(content))+journalReserve {
-		return nil
+// CompactionDue implements catalog.Compactor.
+func (j *journal) CompactionDue() bool { return j.err == nil && j.size >= j.compactAt }
+
+// Compact implements catalog.Compactor. It replaces the journal if the snapshot is much shorter.
+// After a failure, for example on a full disk, it tries again when the journal has grown further.
+func (j *journal) Compact(snapshot iter.Seq[[]byte]) {
+	var snapshotBytes int64
+	for entry := range snapshot {
+		snapshotBytes += int64(len(entry))
 	}
-	if err := j.replace(content); !outOfSpace(err) {
-		return err
+	if j.size >= 2*snapshotBytes+journalReserve {
+		removeTemporaryFiles(j.path)
+		if err := j.replace(snapshot); err != nil {
+			j.log.Warn("catalog: the journal was not compacted", "error", err)
+		}
 	}
-	return nil
+	j.compactAt = j.size + max(snapshotBytes, journalReserve)
 }
 
-// replace puts a new file in the place of the journal.
-func (j *journal) replace(content []byte) error {
-	if err := writeFileSync(j.path, content, 0o600); err != nil {
+// removeTemporaryFiles deletes what a crash during an earlier replacement of a file has left.
+func removeTemporaryFiles(path string) {
+	dir := filepath.Dir(path)
+	files, _ := os.ReadDir(dir) // leftovers only waste space, so errors are ignored
+	for _, file := range files {
+		if strings.HasPrefix(file.Name(), temporaryPrefix(path)) {
+			os.Remove(filepath.Join(dir, file.Name()))
+		}
+	}
+}
+
+// writeJournal atomically replaces the file at path with a journal of entries, and returns its size.
+func writeJournal(path string, entries iter.Seq[[]byte]) (size int64, err error) {
+	size = int64(len(journalHead))
+	err = replaceFile(path, 0o600, func(file io.Writer) error {
+		w := bufio.NewWriterSize(file, 64<<10) // Flush returns the error of any earlier write
+		w.WriteString(journalHead)
+		for entry := range entries {
+			n, err := journalLineBytes(entry)
+			if err != nil {
+				return err
+			}
+			size += n
+			w.Write(appendJournalLine(w.AvailableBuffer(), entry))
+		}
+		return w.Flush()
+	})
+	return size, err
+}
+
+// replace atomically replaces the journal with one that holds entries.
+func (j *journal) replace(entries iter.Seq[[]byte]) error {
+	size, err := writeJournal(j.path, entries)
+	if err != nil && (j.file == nil || isFileAt(j.file, j.path)) {
 		return fmt.Errorf("the catalog %s cannot be written: %w", j.path, plain(err))
+	}
+	// The old file has lost its name, so an entry that was appended to it would be lost too.
+	if err != nil {
+		return j.fail(err)
 	}
 	file, err := os.OpenFile(j.path, os.O_RDWR, 0)
 	if err != nil {
-		return fmt.Errorf("the catalog %s cannot be opened: %w", j.path, plain(err))
+		return j.fail(err)
 	}
 	if j.file != nil {
 		j.file.Close()
 	}
-	j.file, j.size, j.torn, j.ahead = file, int64(len(content)), false, 0
+	j.file, j.size, j.torn, j.ahead = file, size, false, 0
 	j.allocate()
 	return nil
+}
+
+// isFileAt reports whether path still names an open file.
+func isFileAt(file *os.File, path string) bool {
+	open, err := file.Stat()
+	if err != nil {
+		return false
+	}
+	named, err := os.Stat(path)
+	return err == nil && os.SameFile(open, named)
 }
 
 func (j *journal) close() error {

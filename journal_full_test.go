@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -20,7 +21,7 @@ func TestJournalOnAFullDisk(t *testing.T) {
 	}
 	defer unix.Unmount(root, unix.MNT_DETACH)
 	path := filepath.Join(root, "catalog.journal")
-	j, _, err := openJournal(path)
+	j, _, err := openJournalEntries(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -42,11 +43,9 @@ func TestJournalOnAFullDisk(t *testing.T) {
 	if !outOfSpace(err) || len(want) < 100 || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "free space") {
 		t.Fatalf("after %d records: %v", len(want), err)
 	}
-	if err := j.compact([]byte("{}")); err != nil {
-		t.Errorf("a journal that cannot be compacted for want of room: %v", err)
-	}
+	j.Compact(slices.Values([][]byte{[]byte("{}")}))
 	j.close()
-	j, records, err := openJournal(path)
+	j, records, err := openJournalEntries(path)
 	if err != nil || len(records) != len(want) || string(records[len(want)-1]) != want[len(want)-1] {
 		t.Fatalf("a start with 0 bytes free has %d of %d records: %v", len(records), len(want), err)
 	}
@@ -61,7 +60,7 @@ func TestJournalOnAFullDisk(t *testing.T) {
 		t.Errorf("with room again: %v", err)
 	}
 	j.close()
-	j, records, err = openJournal(path)
+	j, records, err = openJournalEntries(path)
 	if err != nil || len(records) != len(want) || string(records[len(want)-1]) != want[len(want)-1] {
 		t.Fatalf("%d of %d records: %v", len(records), len(want), err)
 	}

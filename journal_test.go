@@ -5,17 +5,79 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"felix/replicate/catalog"
 )
 
+// openJournalEntries opens a journal and collects its entries.
+func openJournalEntries(path string) (j *journal, entries [][]byte, err error) {
+	j, err = openJournal(path, func(entry []byte) error {
+		entries = append(entries, bytes.Clone(entry))
+		return nil
+	})
+	return j, entries, err
+}
+
+func TestJournalIsReadIncrementally(t *testing.T) {
+	line := appendJournalLine(nil, bytes.Repeat([]byte("x"), 1000))
+	r := bytes.NewReader(append([]byte(journalHead), bytes.Repeat(line, 4000)...))
+	applied := int64(0)
+	_, _, err := readJournal("journal", r, func([]byte) error {
+		applied += int64(len(line))
+		if ahead := r.Size() - int64(r.Len()) - applied; ahead > 1<<20 {
+			return fmt.Errorf("%d bytes were read ahead", ahead)
+		}
+		return nil
+	})
+	if err != nil || applied != 4000*int64(len(line)) {
+		t.Fatalf("applied %d bytes: %v", applied, err)
+	}
+}
+
+func TestJournalIsCompactedWhileTheBrokerRuns(t *testing.T) {
+	config := Config{DataDir: t.TempDir(), Cores: 1}
+	b, err := Start(t.Context(), config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { b.Close() }()
+	const rounds = 120
+	text := strings.Repeat("<", 256) // 1.5 KiB as JSON
+	for i := range rounds {
+		if _, _, err := b.catalog.CreateNamespace(t.Context(), DefaultName, fmt.Sprint(i), text); err != nil {
+			t.Fatal(err)
+		}
+		if i == 0 || i == rounds-1 {
+			continue
+		}
+		if err := b.catalog.DeleteNamespace(t.Context(), DefaultName, fmt.Sprint(i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	info, err := os.Stat(b.dir.meta("catalog.journal"))
+	if err != nil || info.Size() > 2*journalReserve+16<<10 {
+		t.Errorf("the journal has %d bytes: %v", info.Size(), err)
+	}
+	want := b.catalog.Snapshot()
+	b.Close()
+	restarted, err := Start(t.Context(), config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	b = restarted
+	if got := b.catalog.Snapshot(); !bytes.Equal(got, want) {
+		t.Errorf("after a restart the catalog is %s, want %s", got, want)
+	}
+}
+
 func TestJournalKeepsRecords(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "catalog.journal")
 	var want []string
 	for round := range 3 {
-		j, records, err := openJournal(path)
+		j, records, err := openJournalEntries(path)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -46,7 +108,7 @@ func TestJournalCutAnywhere(t *testing.T) {
 		if err := os.WriteFile(path, content[:cut], 0o600); err != nil {
 			t.Fatal(err)
 		}
-		j, records, err := openJournal(path)
+		j, records, err := openJournalEntries(path)
 		if err != nil {
 			t.Fatalf("cut at %d: %v", cut, err)
 		}
@@ -63,7 +125,7 @@ func TestJournalCutAnywhere(t *testing.T) {
 			t.Fatal(err)
 		}
 		j.close()
-		j, records, err = openJournal(path)
+		j, records, err = openJournalEntries(path)
 		if err != nil || len(records) != want+1 {
 			t.Fatalf("cut at %d, then appended: %d records, %v", cut, len(records), err)
 		}
@@ -84,7 +146,7 @@ func TestJournalDamageRefusesTheStart(t *testing.T) {
 		if err := os.WriteFile(path, damaged, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := openJournal(path); err == nil || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "backup") {
+		if _, _, err := openJournalEntries(path); err == nil || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "backup") {
 			t.Fatalf("byte %d changed: %v", at, err)
 		}
 		if now, _ := os.ReadFile(path); !bytes.Equal(now, damaged) {
@@ -95,7 +157,7 @@ func TestJournalDamageRefusesTheStart(t *testing.T) {
 
 func TestJournalCompacts(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "catalog.journal")
-	j, _, err := openJournal(path)
+	j, _, err := openJournalEntries(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,14 +166,12 @@ func TestJournalCompacts(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := j.compact([]byte(`{"all":1}`)); err != nil {
-		t.Fatal(err)
-	}
+	j.Compact(slices.Values([][]byte{[]byte(`{"all":1}`)}))
 	if err := j.Append(1, []byte(`{"op":"y"}`)); err != nil {
 		t.Fatal(err)
 	}
 	j.close()
-	_, records, err := openJournal(path)
+	_, records, err := openJournalEntries(path)
 	if err != nil || len(records) != 2 || string(records[0]) != `{"all":1}` || string(records[1]) != `{"op":"y"}` {
 		t.Fatalf("after compaction: %s, %v", records, err)
 	}
@@ -121,16 +181,16 @@ func FuzzJournal(f *testing.F) {
 	f.Add([]byte(journalHead + "00000000 \n"))
 	f.Add(appendJournalLine(appendJournalLine([]byte(journalHead), []byte(`{"a":1}`)), []byte(`{"b":2}`)))
 	f.Fuzz(func(t *testing.T, content []byte) {
-		records, whole, err := parseJournal(content)
-		if err != nil {
+		again := []byte(journalHead)
+		whole, _, err := readJournal("journal", bytes.NewReader(content), func(entry []byte) error {
+			again = appendJournalLine(again, entry)
+			return nil
+		})
+		if err != nil || len(content) == 0 {
 			return
 		}
-		again := []byte(journalHead)
-		for _, record := range records {
-			again = appendJournalLine(again, record)
-		}
-		if whole > len(content) || !bytes.EqualFold(again, content[:whole]) {
-			t.Fatalf("%d records of %q append to %q", len(records), content[:whole], again)
+		if whole > int64(len(content)) || !bytes.EqualFold(again, content[:whole]) {
+			t.Fatalf("the entries of %q append to %q", content[:whole], again)
 		}
 	})
 }
@@ -235,7 +295,7 @@ func TestCutCatalogRefusesTheStart(t *testing.T) {
 // the entry and vouches for it.
 func TestCrashBeforeTheEnd(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "catalog.journal")
-	j, _, err := openJournal(path)
+	j, _, err := openJournalEntries(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -247,7 +307,7 @@ func TestCrashBeforeTheEnd(t *testing.T) {
 		last  uint64
 		whole bool
 	}{{2, true}, {1, false}, {2, true}} {
-		j, _, err := openJournal(path)
+		j, _, err := openJournalEntries(path)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -61,13 +61,10 @@ type foundDamage struct {
 // open opens the lanes that the journal names and returns the state of the catalog. The lanes are dealt to the cores in order,
 // whatever the number of cores. The first start of a directory makes a lane for each core.
 func (s *store) open() (state *catalog.State, err error) {
-	var entries [][]byte
-	if s.journal, entries, err = openJournal(s.dir.meta("catalog.journal")); err != nil {
+	if s.journal, state, err = loadJournal(s.dir.meta("catalog.journal")); err != nil {
 		return nil, err
 	}
-	if state, err = catalog.Replay(entries); err != nil {
-		return nil, fmt.Errorf("%s: %w", s.journal.path, err)
-	}
+	s.journal.log = s.log
 	root := filepath.Join(s.dir.path, "lanes")
 	if err := os.MkdirAll(root, 0o700); err != nil {
 		return nil, s.dir.unusable(err)
@@ -112,7 +109,8 @@ func (s *store) settle(c *catalog.Catalog) error {
 	if err := s.journal.proveEnd(); err != nil {
 		return err
 	}
-	return s.journal.compact(c.Snapshot())
+	c.CompactJournal()
+	return nil
 }
 
 // sameLanes refuses directories that are not those of the catalog's lanes.

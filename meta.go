@@ -134,9 +134,20 @@ func derive(secret, purpose string) (key [32]byte) {
 
 // writeFileSync replaces a file as a whole: after a crash at any moment the old or the new content is there, and
 // after it returned the new one, whatever happens to the power.
-func writeFileSync(file string, content []byte, perm fs.FileMode) (err error) {
+func writeFileSync(file string, content []byte, perm fs.FileMode) error {
+	return replaceFile(file, perm, func(w io.Writer) error {
+		_, err := w.Write(content)
+		return err
+	})
+}
+
+// temporaryPrefix begins the names of the files that replaceFile renames to file.
+func temporaryPrefix(file string) string { return "." + filepath.Base(file) + "-" }
+
+// replaceFile is writeFileSync for content that write produces piece by piece.
+func replaceFile(file string, perm fs.FileMode, write func(io.Writer) error) (err error) {
 	dir := filepath.Dir(file)
-	temporary, err := os.CreateTemp(dir, "."+filepath.Base(file)+"-*")
+	temporary, err := os.CreateTemp(dir, temporaryPrefix(file)+"*")
 	if err != nil {
 		return err
 	}
@@ -149,7 +160,7 @@ func writeFileSync(file string, content []byte, perm fs.FileMode) (err error) {
 	if err := temporary.Chmod(perm); err != nil {
 		return err
 	}
-	if _, err := temporary.Write(content); err != nil {
+	if err := write(temporary); err != nil {
 		return err
 	}
 	if err := temporary.Sync(); err != nil {

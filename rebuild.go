@@ -122,7 +122,7 @@ func RebuildCatalog(path string, dryRun bool) (*Rebuilt, error) {
 		return nil, dir.unusable(err)
 	}
 	// A crash between the two files leaves a journal that is ahead of its end.
-	if err := writeFileSync(j.path, appendJournalLine([]byte(journalHead), snapshot), 0o600); err != nil {
+	if _, err := writeJournal(j.path, state.SnapshotEntries()); err != nil {
 		return nil, dir.unusable(err)
 	}
 	if err := writeFileSync(j.endPath(), endLine(state.Revision()), 0o600); err != nil {
@@ -133,16 +133,12 @@ func RebuildCatalog(path string, dryRun bool) (*Rebuilt, error) {
 
 // names reports whether a start would take the journal and find every one of these streams in it.
 func (j *journal) names(streams func(yield func(uint64) bool)) bool {
-	content, err := os.ReadFile(j.path)
+	loaded, state, err := loadJournal(j.path)
 	if err != nil {
 		return false
 	}
-	entries, _, err := parseJournal(content)
-	if err != nil {
-		return false
-	}
-	state, err := catalog.Replay(entries)
-	if err != nil || len(state.Lanes()) == 0 || j.checkEnd(state.Revision()) != nil {
+	defer loaded.close()
+	if len(state.Lanes()) == 0 || j.checkEnd(state.Revision()) != nil {
 		return false
 	}
 	for id := range streams {

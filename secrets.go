@@ -30,6 +30,10 @@ type signing struct {
 	shared []byte                  // the secret of a cluster, whose nodes all have the same; guarded by mu
 }
 
+// maxSigningSecrets limits the secrets that are in use at once, because a cluster stores all of them
+// in one catalog entry. A further rotation is rejected.
+const maxSigningSecrets = 1024
+
 type secrets struct {
 	ByNumber map[uint32][]byte // the highest signs; an empty one is retired
 	// Until says, in Unix seconds, when those are retired that a newer one has followed.

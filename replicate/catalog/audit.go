@@ -32,6 +32,8 @@ const (
 	// maxWaiting bounds the events that the stream has not taken. Beyond it a change pushes the oldest one out; other
 	// events are left out from half of it on. Both are counted.
 	maxWaiting = 32_768
+	// maxWaitingBytes limits the text of those events in the same way.
+	maxWaitingBytes = 16 << 20
 	// copyBytes is about what one append takes.
 	copyBytes = 128 << 10
 	// NoteRepeated keeps maxRepeats events of a kind in a minute, of maxKinds kinds.
@@ -65,6 +67,11 @@ type Event struct {
 
 	journaled bool
 	number    uint64 // in the trail of this process
+}
+
+// textBytes returns the size of the fields whose length varies.
+func (v *Event) textBytes() int {
+	return len(v.Principal) + len(v.Object) + len(v.Before) + len(v.After) + len(v.Reason)
 }
 
 type causeKey struct{}
@@ -127,6 +134,7 @@ func settingsOf(cfg *replicate.StreamConfig, s replicate.Settings) map[string]an
 type trail struct {
 	mu       sync.Mutex
 	waiting  []*Event
+	bytes    int // upper bound on the text of waiting; add makes it exact when it reaches a limit
 	added    uint64
 	lost     uint64
 	revision uint64
@@ -148,14 +156,28 @@ type repeats struct {
 
 // add adds an event. The mutex is held.
 func (t *trail) add(v Event) {
-	switch {
-	case !v.journaled && len(t.waiting) >= maxWaiting/2:
+	limit, limitBytes := maxWaiting, maxWaitingBytes
+	if !v.journaled {
+		limit /= 2
+		limitBytes /= 2
+	}
+	size := v.textBytes()
+	if t.bytes+size > limitBytes && len(t.waiting) < limit {
+		t.bytes = 0
+		for _, waiting := range t.waiting {
+			t.bytes += waiting.textBytes()
+		}
+	}
+	for len(t.waiting) >= limit || len(t.waiting) > 0 && t.bytes+size > limitBytes {
 		t.lost++
-		return
-	case len(t.waiting) == maxWaiting:
-		t.lost++
+		if !v.journaled {
+			return
+		}
+		t.bytes -= t.waiting[0].textBytes()
+		t.waiting[0] = nil
 		t.waiting = t.waiting[1:]
 	}
+	t.bytes += size
 	if v.journaled {
 		t.revision = v.Revision
 	}

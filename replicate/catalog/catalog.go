@@ -183,6 +183,9 @@ func (c *Catalog) draft(ctx context.Context, decide func() (*entry, error)) (*en
 		return nil, fmt.Errorf("%w: a broker of the cluster does not know %s yet; finish the upgrade first",
 			placement.ErrRefused, what)
 	}
+	if err := c.state.checkSize(e); err != nil {
+		return nil, err
+	}
 	e.Revision = c.state.revision + 1
 	// The first identity is audited, too, although it is made while anybody may.
 	if cause, ok := ctx.Value(causeKey{}).(Cause); ok && (c.audits() || e.Op == opAccess && e.Change.Quota == nil) {
@@ -211,6 +214,7 @@ func (c *Catalog) take(e *entry) (gone []*replicate.Stream, err error) {
 	if created != nil {
 		c.open(created)
 	}
+	c.compactJournal()
 	return gone, nil
 }
 

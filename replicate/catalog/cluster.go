@@ -354,9 +354,9 @@ func (c *Catalog) forgetOldest() {
 	}
 }
 
-// Alone returns a snapshot of a catalog as that of a broker in no cluster, with the lanes that it has then. logOf
+// Alone returns the state in a snapshot as that of a broker in no cluster, with the lanes that it has then. logOf
 // makes the log of each and returns its id.
-func Alone(snapshot []byte, logOf func(lane uint64, used bool) (uint64, error)) ([]byte, error) {
+func Alone(snapshot []byte, logOf func(lane uint64, used bool) (uint64, error)) (*State, error) {
 	st, err := Replay([][]byte{snapshot})
 	if err != nil {
 		return nil, err
@@ -380,5 +380,5 @@ func Alone(snapshot []byte, logOf func(lane uint64, used bool) (uint64, error)) 
 		}
 	}
 	st.layout = nil
-	return st.snapshot().encode(), nil
+	return st, nil
 }

@@ -21,6 +21,9 @@ func (c *Catalog) SetLanes(ctx context.Context, lanes []Lane) error {
 
 // CreateTenant creates a tenant. created is false when it exists with that display name, or the display name is empty.
 func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t Tenant, created bool, err error) {
+	if err := checkDisplayName(displayName); err != nil {
+		return t, false, err
+	}
 	revision, err := c.do(ctx, func() (*entry, error) {
 		e := &entry{Op: opCreateTenant, Tenant: name, DisplayName: displayName}
 		if have := c.state.tenants.byName[name]; have != nil {
@@ -39,6 +42,9 @@ func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t
 func (c *Catalog) CreateNamespace(
 	ctx context.Context, tenant, name, displayName string,
 ) (n Namespace, created bool, err error) {
+	if err := checkDisplayName(displayName); err != nil {
+		return n, false, err
+	}
 	revision, err := c.do(ctx, func() (*entry, error) {
 		t, err := c.state.findTenant(tenant)
 		if err != nil {

@@ -44,7 +44,9 @@
 // # Limits
 //
 // Config names them: tenants, namespaces, streams, shards of all streams, streams created on first use. Names have 1 to
-// 128 bytes, lists 10,000 entries a page, 65,536 deleted names are remembered.
+// 128 bytes, lists 10,000 entries a page, 65,536 deleted names are remembered. limits.go limits each
+// text field, all such text together, and the access state of one tenant and of all, in bytes.
+// A journal that is a Compactor is offered a snapshot whenever it has grown enough.
 //
 // # Decisions
 //

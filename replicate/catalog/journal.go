@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 
@@ -21,6 +22,19 @@ type Journal interface {
 	// restart.
 	Append(revision uint64, entry []byte) error
 }
+
+// A Compactor is a Journal that can replace its entries with a snapshot. The catalog calls its
+// methods as it calls Append, after each entry has taken effect.
+type Compactor interface {
+	// CompactionDue reports whether the journal has grown enough to be worth a snapshot.
+	CompactionDue() bool
+	// Compact may replace the journal with snapshot, which it may iterate several times before it
+	// returns. The command has succeeded already, so the journal reports a failure itself.
+	Compact(snapshot iter.Seq[[]byte])
+}
+
+// namesPerEntry is how many deleted names go into one of State.SnapshotEntries.
+const namesPerEntry = 1024
 
 // ErrJournal is wrapped by the errors of commands that the journal did not take. Nothing was changed; whether a restart
 // will find the change is not known.
@@ -39,6 +53,7 @@ const (
 	opAccess          = "access"        // a change of who may do what, and of quotas
 	opLayout          = "layout"        // a step of a cluster's; the first one has the streams in memory
 	opSnapshot        = "snapshot"      // stands for all entries up to its revision
+	opSnapshotPart    = "snapshot_part" // a piece of the snapshot entry that follows; has no revision
 	opDeletedNames    = "deleted_names" // in a snapshot
 	opAccessState     = "access_state"  // in a snapshot
 	opAudit           = "audit"         // in a snapshot: an event that the audit stream lacks
@@ -115,17 +130,59 @@ func (c *Catalog) write(e *entry) error {
 // Replay applies what a journal holds. What this version does not know makes it fail, so that nothing is lost by being
 // left out.
 func Replay(entries [][]byte) (*State, error) {
-	st := newState()
-	for i, b := range entries {
-		e, err := parseEntry(b)
-		if err == nil {
-			_, _, err = st.apply(e)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("catalog entry %d of %d (%.200s): %w: restore the journal from a backup, or start "+
-				"the version that wrote it", i+1, len(entries), b, err)
+	r := NewReplayer()
+	for _, b := range entries {
+		if err := r.Apply(b); err != nil {
+			return nil, err
 		}
 	}
+	return r.State()
+}
+
+// A Replayer is Replay for a journal that is read one entry at a time.
+type Replayer struct {
+	state      *State
+	entries    int
+	inSnapshot bool // the last entry was a part of a snapshot
+}
+
+// NewReplayer returns a Replayer with an empty state.
+func NewReplayer() *Replayer { return &Replayer{state: newState()} }
+
+// Apply applies the next entry and does not keep encoded. After an error the Replayer is unusable.
+func (r *Replayer) Apply(encoded []byte) error {
+	r.entries++
+	if err := r.apply(encoded); err != nil {
+		return fmt.Errorf("catalog entry %d (%.200s): %w: restore the journal from a backup, or start "+
+			"the version that wrote it", r.entries, encoded, err)
+	}
+	return nil
+}
+
+func (r *Replayer) apply(encoded []byte) error {
+	e, err := parseEntry(encoded)
+	if err != nil {
+		return err
+	}
+	r.inSnapshot = e.Op == opSnapshotPart
+	if r.inSnapshot {
+		_, _, err = r.state.change(e)
+	} else {
+		_, _, err = r.state.apply(e)
+	}
+	return err
+}
+
+// ErrIncomplete is wrapped by the error for a journal that ends in the middle of a snapshot.
+var ErrIncomplete = errors.New("the catalog has lost its end")
+
+// State returns the state after the last entry, or an error if that state is not consistent.
+func (r *Replayer) State() (*State, error) {
+	if r.inSnapshot {
+		return nil, fmt.Errorf("%w after entry %d, inside a snapshot: restore the journal from a backup",
+			ErrIncomplete, r.entries)
+	}
+	st := r.state
 	for _, s := range st.streams {
 		if s.Config.Durable && len(s.lanes) != int(s.Config.Shards) {
 			return nil, fmt.Errorf("%s has %d shards and %d lanes: restore the journal from a backup", called(&s.Config),
@@ -149,6 +206,46 @@ func (c *Catalog) Snapshot() []byte {
 	defer c.mu.Unlock()
 	c.forgetPurged()
 	return c.state.snapshot().encode()
+}
+
+// CompactJournal offers the journal a snapshot if the journal is a Compactor and asks for one. It
+// blocks for the disk. Commands do this by themselves; a start calls it once.
+func (c *Catalog) CompactJournal() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.compactJournal()
+}
+
+// compactJournal is CompactJournal with the mutex held, so that no entry is appended meanwhile.
+func (c *Catalog) compactJournal() {
+	if j, ok := c.cfg.Journal.(Compactor); ok && j.CompactionDue() {
+		c.forgetPurged()
+		j.Compact(c.state.SnapshotEntries())
+	}
+}
+
+// SnapshotEntries returns a snapshot as one entry for each object, so that neither the writer nor
+// the reader holds all of it in encoded form. The state must not change during an iteration.
+func (st *State) SnapshotEntries() iter.Seq[[]byte] {
+	all := st.snapshot()
+	return func(yield func([]byte) bool) {
+		part := func(e entry) bool {
+			return yield((&entry{Op: opSnapshotPart, Entries: []entry{e}}).encode())
+		}
+		for _, e := range all.Entries {
+			if e.Op != opDeletedNames && !part(e) {
+				return
+			}
+			for names := range slices.Chunk(e.Names, namesPerEntry) {
+				if !part(entry{Op: opDeletedNames, Names: names}) {
+					return
+				}
+			}
+		}
+		last := *all
+		last.Entries = nil
+		yield(last.encode())
+	}
 }
 
 func (st *State) snapshot() *entry {

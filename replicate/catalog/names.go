@@ -94,6 +94,7 @@ func (c *Catalog) normalize(cfg *replicate.StreamConfig) error {
 		bad("durable is true, and this broker has no log to keep records in; create it with durable false: its " +
 			"records live in memory")
 	}
+	errs = append(errs, checkText("region", cfg.Region, maxRegionBytes))
 	errs = append(errs, checkSettings(cfg, cfg.Settings()))
 	return errors.Join(errs...)
 }
@@ -108,7 +109,7 @@ const maxSettled = 16
 // checkSettings checks what a Patch can change, too.
 func checkSettings(cfg *replicate.StreamConfig, set replicate.Settings) error {
 	onSlow, r, durable := set.OnSlow, set.Retention, cfg.Durable
-	var errs []error
+	errs := []error{checkDisplayName(set.DisplayName)}
 	bad := func(format string, args ...any) { errs = append(errs, invalid(cfg, format, args...)) }
 	switch {
 	case onSlow == fanout.CatchUp && !durable:
@@ -140,6 +141,7 @@ func checkSettings(cfg *replicate.StreamConfig, set replicate.Settings) error {
 		}
 		if len(groups) > maxSettled {
 			bad("retention settled names %d groups; use at most %d", len(groups), maxSettled)
+			groups = groups[:maxSettled] // limits the length of the error
 		}
 		for _, name := range groups {
 			errs = append(errs, checkName("group", name))

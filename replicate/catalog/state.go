@@ -60,6 +60,7 @@ type State struct {
 	caches             int            // of streams
 	auto               int            // streams created on first use
 	load               map[uint64]int // shards by lane
+	textBytes          int            // see maxTextBytes
 }
 
 // What was created on first use is auto until somebody creates it by name. A volatile stream is auto and in memory:
@@ -70,6 +71,7 @@ type (
 		auto       bool
 		namespaces table[*namespace]
 		access     *rights.Tenant // nil before its first change
+		accessSize accessSize
 
 		streams, shards int // caches included
 	}
@@ -171,7 +173,7 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 		st.layout = st.layout.With(e.Step)
 		st.trail.copied(st.layout.Audited)
 		fallthrough
-	case opSnapshot:
+	case opSnapshot, opSnapshotPart:
 		st.secured = st.secured || e.Secured
 		for i := range e.Entries {
 			if _, _, err := st.change(&e.Entries[i]); err != nil {
@@ -182,10 +184,12 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 		st.lanes = e.LaneSet
 	case opCreateTenant:
 		t := st.makeTenant(e.Tenant, e.Revision)
-		t.DisplayName, t.auto = cmp.Or(e.DisplayName, t.DisplayName), false
+		t.auto = false
+		st.setDisplayName(&t.DisplayName, cmp.Or(e.DisplayName, t.DisplayName))
 	case opCreateNamespace:
 		n := st.makeNamespace(e.Tenant, e.Namespace, e.Revision)
-		n.DisplayName, n.auto = cmp.Or(e.DisplayName, n.DisplayName), false
+		n.auto = false
+		st.setDisplayName(&n.DisplayName, cmp.Or(e.DisplayName, n.DisplayName))
 	case opCreateStream:
 		if isInternal(e.Config) {
 			return st.createInternal(e), nil, nil
@@ -193,7 +197,9 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 		return st.createStream(e)
 	case opPatchStream:
 		if s := st.streams[e.Stream]; s != nil {
+			st.textBytes -= streamTextBytes(&s.Config, s.Settings())
 			s.Set(*e.Settings)
+			st.textBytes += streamTextBytes(&s.Config, s.Settings())
 		}
 	case opDeleteStream:
 		if s := st.streams[e.Stream]; s != nil {
@@ -213,6 +219,7 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 				deleted = st.deleteNamespace(t, t.namespaces.byName[t.namespaces.names[i]], deleted)
 			}
 			st.tenants.remove(t.Name)
+			st.textBytes -= textBytes(t.DisplayName)
 		}
 		st.tombstones.add(e.Tenant)
 	case opAccess:
@@ -221,9 +228,12 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 			t.access = rights.NewTenant(t.Name)
 		}
 		t.access.Apply(e.Change, e.Revision)
+		t.accessSize = accessSize{bytes: t.accessSize.bytes + changeBytes(e.Change)}
 		st.secured = st.secured || e.Change.Quota == nil
 	case opAccessState:
-		st.makeTenant(e.Tenant, e.Revision).access = e.Access
+		t := st.makeTenant(e.Tenant, e.Revision)
+		t.access = e.Access
+		t.measureAccess()
 	case opDeletedNames:
 		for _, name := range e.Names {
 			st.tombstones.add(name)
@@ -232,6 +242,11 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 		err = fmt.Errorf("op %q is unknown", e.Op)
 	}
 	return nil, deleted, err
+}
+
+func (st *State) setDisplayName(field *string, name string) {
+	st.textBytes += textBytes(name) - textBytes(*field)
+	*field = name
 }
 
 // makeTenant returns the tenant, made if it is missing: those that were created on first use have no entry.
@@ -287,6 +302,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*replicate.S
 
 func (st *State) count(s *stream, n int) {
 	st.shards += n * int(s.Config.Shards)
+	st.textBytes += n * streamTextBytes(&s.Config, s.Settings())
 	t := st.tenants.byName[s.Config.Tenant]
 	t.streams += n
 	t.shards += n * int(s.Config.Shards)
@@ -322,6 +338,7 @@ func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*replicate.S
 	}
 	t.namespaces.remove(n.Name)
 	st.namespaces--
+	st.textBytes -= textBytes(n.DisplayName)
 	st.tombstones.add(path(t.Name, n.Name))
 	return deleted
 }

@@ -25,6 +25,16 @@ const (
 	maxJWKS    = 32 << 10
 )
 
+// Limits of the other fields of a Change. A Change beyond them is rejected with ErrInvalid.
+const (
+	maxObjectBytes      = 1 << 10 // the object of a rule, which may end in a cache key
+	maxAudiences        = 32
+	maxIssuerFieldBytes = 1 << 10 // an audience, a claim path, the console's client id or its scopes
+)
+
+// maxUnbarredBytes limits the names in Tenant.Unbarred, as MaxBarred limits their number.
+const maxUnbarredBytes = 1 << 20
+
 // LimitError refuses what would exceed a bound.
 type LimitError struct {
 	What  string // such as "streams"
@@ -56,6 +66,10 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 	)
 	switch {
 	case c.Rule != nil:
+		if !c.Remove && len(c.Rule.Object) > maxObjectBytes {
+			return false, fmt.Errorf("%w object %.80q...: it has %d bytes; use at most %d",
+				ErrInvalid, c.Rule.Object, len(c.Rule.Object), maxObjectBytes)
+		}
 		g, err := c.Rule.permission().parse()
 		if err == nil {
 			err = t.checkRule(c.Rule, g)
@@ -234,6 +248,25 @@ func (i *Issuer) check() error {
 	}
 	if len(i.Audiences) == 0 || slices.Contains(i.Audiences, "") {
 		return bad("it has no audience; name the client id or API that its tokens are for")
+	}
+	if len(i.Audiences) > maxAudiences {
+		return bad("it has %d audiences; give at most %d", len(i.Audiences), maxAudiences)
+	}
+	for _, field := range []struct {
+		name   string
+		values []string
+	}{
+		{"an audience", i.Audiences},
+		{"subject_claim", []string{i.Claims.Subject}},
+		{"groups_claim", []string{i.Claims.Groups}},
+		{"client_id", []string{i.Console.ClientID}},
+		{"scopes", []string{i.Console.Scopes}},
+	} {
+		for _, value := range field.values {
+			if len(value) > maxIssuerFieldBytes {
+				return bad("%s has %d bytes; give at most %d", field.name, len(value), maxIssuerFieldBytes)
+			}
+		}
 	}
 	if slices.Contains(mutable, i.Claims.Subject[strings.LastIndexByte(i.Claims.Subject, '.')+1:]) {
 		return bad("claim %q can change; use sub, or oid with Entra", i.Claims.Subject)

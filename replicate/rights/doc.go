@@ -47,7 +47,8 @@
 // # Limits
 //
 // A tenant has 10,000 rules and as many groupings, 1,000 keys, 16 issuers, 10,000 barred principals and 8 generations
-// of signing keys: then *LimitError.
+// of signing keys: then *LimitError. Subjects, objects of rules and the text fields of an issuer have
+// at most 1,024 bytes each, and an issuer has at most 32 audiences. Package catalog limits the total.
 //
 // # Decisions
 //

@@ -168,7 +168,8 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		}
 		put(&t.Issuers, i.URL, i)
 	case c.Bar != "" && c.Remove:
-		if put(&t.Unbarred, c.Bar, revision); len(t.Unbarred) > MaxBarred {
+		put(&t.Unbarred, c.Bar, revision)
+		if len(t.Unbarred) > MaxBarred || keyBytes(t.Unbarred) > maxUnbarredBytes {
 			t.Unbarred = map[string]uint64{"*": revision}
 		}
 		delete(t.Barred, c.Bar)
@@ -198,6 +199,13 @@ func (t *Tenant) Since(via string) (revision uint64, ok bool) {
 	}
 	i, ok := t.Issuers[via]
 	return i.Revision, ok || via == ""
+}
+
+func keyBytes(m map[string]uint64) (n int) {
+	for key := range m {
+		n += len(key)
+	}
+	return n
 }
 
 func put[V any](m *map[string]V, key string, v V) {
