@@ -123,6 +123,10 @@ type membership struct {
 	used        bool       // it has streams or identities of its own; likewise
 	invitations map[string]*invitation
 
+	peersMu           sync.Mutex // guards the next two fields; see savePeers
+	savedPeers        string
+	savingPeersFailed bool
+
 	removed context.Context // see Broker.Removed
 	remove  context.CancelFunc
 
@@ -139,10 +143,10 @@ func (m *membership) listen(before string) error {
 	if m.mesh != nil {
 		return nil
 	}
-	key, err := os.ReadFile(m.b.dir.meta("node-key"))
+	key, err := readChecksummed(m.b.dir.meta("node-key"))
 	if errors.Is(err, fs.ErrNotExist) && before == "" {
 		if key, err = peer.NewKey(); err == nil {
-			err = writeFileSync(m.b.dir.meta("node-key"), key, 0o600)
+			err = writeChecksummed(m.b.dir.meta("node-key"), key, 0o600)
 		}
 	}
 	if _, bad := x509.ParseECPrivateKey(key); err != nil || bad != nil {
@@ -188,12 +192,20 @@ func (m *membership) record() placement.Node {
 func (m *membership) keepCharter() error {
 	text, err := json.Marshal(m.charter)
 	if err == nil {
-		err = writeFileSync(m.b.dir.meta("cluster"), text, 0o600)
+		err = writeChecksummed(m.b.dir.meta("cluster"), text, 0o600)
 	}
 	if err != nil {
 		return m.b.dir.unusable(err)
 	}
 	return nil
+}
+
+func (m *membership) readCharter() error {
+	text, err := readChecksummed(m.b.dir.meta("cluster"))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(text, &m.charter)
 }
 
 // resume prepares to rejoin the cluster recorded in the catalog, if there is one.
@@ -208,8 +220,8 @@ func (m *membership) resume(layout *placement.Layout) error {
 	} else if layout == nil {
 		return nil
 	}
-	text, err := os.ReadFile(b.dir.meta("cluster"))
-	if err = cmp.Or(err, json.Unmarshal(text, &m.charter)); err == nil && m.charter.ID != layout.ID {
+	err := m.readCharter()
+	if err == nil && m.charter.ID != layout.ID {
 		err = fmt.Errorf("it is of the cluster %s, and the catalog of %s", m.charter.ID, layout.ID)
 	}
 	self := layout.Node(m.charter.Node)
@@ -235,6 +247,11 @@ func (m *membership) resume(layout *placement.Layout) error {
 	m.belongs.Store(true)
 	if err := m.listen(self.Addr); err != nil {
 		return err
+	}
+	// Peers would report a node with another key as removed. A recovery clears the key on purpose.
+	if key := m.mesh.Fingerprint(); self.Key != "" && key != self.Key {
+		return m.unreadable("node-key", fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
+			key, self.Name, self.Key))
 	}
 	return errors.Join(m.issueCertificate(), b.signing.share(m.charter.Secret, layout.Secrets))
 }
@@ -282,6 +299,7 @@ func (m *membership) newNode() *cluster.Node {
 
 // begin opens the copies and takes part.
 func (m *membership) begin(n *cluster.Node) error {
+	m.savePeers()
 	n.Start()
 	m.b.server.Enter(n)
 	m.node.Store(n)
@@ -346,6 +364,7 @@ func (m *membership) tend() {
 		_ = writeFileSync(m.b.dir.meta("removed"), nil, 0o600) // else the next start is told again
 		m.remove()
 	}
+	m.savePeers()
 	m.b.server.ShareUsage(n.Exchange)
 	if stale := most > 0 && m.staleFor(n) > most; m.stale.Swap(stale) != stale {
 		m.b.sessions.Changed("")
@@ -432,6 +451,7 @@ func (m *membership) close() error {
 		mesh.Close()
 	}
 	if n := m.Node(); n != nil {
+		m.savePeers()
 		return n.Close()
 	}
 	return nil

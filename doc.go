@@ -66,6 +66,7 @@
 //	DataDir/meta/history   figures of a day and problems of a month; what is missing or damaged in it is a gap
 //	DataDir/lanes/lane-N/  the log: one directory for each lane, as many as the first start had cores; see package wal
 //	DataDir/meta/cluster, node-key   in a cluster: what its nodes share, and what makes this one a member; 0600
+//	DataDir/meta/peers               in a cluster: the members' addresses, for refetching a corrupt catalog
 //	DataDir/lanes/catalog/           in a cluster: a copy of the lane with the catalog's entries
 //	DataDir/stall/         what felixd has recorded of the last stall
 //	DataDir/tls/           the development certificate and its key
@@ -96,6 +97,9 @@
 // changes nothing in it; a lane that is gone for good can be given up (Log.AcceptLostLane, lost.go). partly: the broker
 // starts; shards refuse the records that are lost and serve the rest. /ready and the log name the file, or for a change in
 // a full segment, which a start does not read whole, the refusal of the read.
+//
+// secret, node-id, signing, cluster and node-key carry a checksum. The table is for a standalone
+// broker: a cluster member fetches a missing or corrupt catalog from its peers (refetch.go).
 //
 // # Invariants
 //

@@ -124,6 +124,12 @@ type door membership
 
 // Secret implements peer.Door.
 func (d *door) Secret(ticket string) ([]byte, error) {
+	if ticket == refetchTicket {
+		if d.node.Load() == nil {
+			return nil, errors.New("it is starting, or does not belong to a cluster")
+		}
+		return d.charter.refetchSecret(), nil
+	}
 	if ticket == "" && d.secret == nil {
 		return nil, errors.New("it has no cluster_secret_file; give all brokers the same, or use `felix cluster invite`")
 	} else if ticket == "" {
@@ -140,6 +146,9 @@ func (d *door) Secret(ticket string) ([]byte, error) {
 
 // Open implements peer.Door.
 func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) any {
+	if ticket == refetchTicket {
+		return (*membership)(d).serveCatalog(ctx, key, body)
+	}
 	n := d.node.Load()
 	w := &welcome{Member: n != nil || d.belongs.Load(), Used: d.used}
 	var k knock
@@ -239,6 +248,7 @@ func (d *door) admit(ctx context.Context, n *cluster.Node, k *knock, from string
 	}); err != nil {
 		return err
 	}
+	(*membership)(d).savePeers()
 	w.Charter, w.Catalog = new(d.charter), d.b.catalog.Snapshot()
 	nodes := d.b.catalog.Layout().Nodes
 	w.Charter.Node = nodes[slices.IndexFunc(nodes, func(o placement.Node) bool { return o.Key == k.Node.Key })].ID
@@ -255,6 +265,7 @@ const (
 )
 
 // enter joins a cluster, if the settings say so and the directory is of none. It waits for the others until ctx ends.
+// A member with a corrupt catalog fetches it again instead (refetch.go).
 func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 	c := &m.b.config.Cluster
 	if c.SecretFile != "" {
@@ -262,8 +273,9 @@ func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 			return asBefore, err
 		}
 	}
-	if c.Join == "" && c.Peers == "" {
-		return asBefore, nil
+	member, err := m.recoverCatalog(ctx)
+	if err != nil || member || c.Join == "" && c.Peers == "" {
+		return asBefore, err
 	}
 	j, state, err := loadJournal(m.b.dir.meta("catalog.journal"))
 	if err != nil {

@@ -107,21 +107,48 @@ func (d *dataDir) nodeIdentity() (nodeIdentity, error) {
 // keep returns the random hexadecimal digits kept in a file of meta/, making them first when there is no file.
 func (d *dataDir) keep(name string, perm fs.FileMode, digits int) (string, error) {
 	file := d.meta(name)
-	content, err := os.ReadFile(file)
+	content, err := readChecksummed(file)
 	if errors.Is(err, fs.ErrNotExist) {
 		random := make([]byte, digits/2)
 		rand.Read(random) // never fails: it ends the process instead
-		content = []byte(hex.EncodeToString(random) + "\n")
-		err = writeFileSync(file, content, perm)
+		content = hex.AppendEncode(nil, random)
+		err = writeChecksummed(file, content, perm)
 	}
-	if err != nil {
+	if err != nil && !errors.Is(err, errChecksum) {
 		return "", d.unusable(err)
 	}
-	text := strings.TrimSpace(string(content))
-	if _, err := hex.DecodeString(text); err != nil || len(text) != digits {
-		return "", fmt.Errorf("%s holds %d bytes that are not %d hexadecimal digits; restore it from a copy, or delete it if clients may take this broker for a new one", file, len(content), digits)
+	if err == nil && len(content) != digits {
+		err = fmt.Errorf("it holds %d bytes that are not %d hexadecimal digits", len(content), digits)
 	}
-	return text, nil
+	if err != nil {
+		return "", fmt.Errorf("%s cannot be used: %w; restore it from a backup, or delete it if clients may "+
+			"take this broker for a new one", file, err)
+	}
+	return string(content), nil
+}
+
+// errChecksum is returned for a file that writeChecksummed did not write in this form.
+var errChecksum = errors.New("its checksum is wrong or missing, so it is corrupt or was written by an " +
+	"older felix, whose data this version cannot use")
+
+// writeChecksummed is writeFileSync for an identity file. The file holds the CRC-32C of content as 8
+// hexadecimal digits, a space, content and a newline. content may be binary.
+func writeChecksummed(file string, content []byte, perm fs.FileMode) error {
+	return writeFileSync(file, appendJournalLine(nil, content), perm)
+}
+
+// readChecksummed returns the content that writeChecksummed wrote. The error is errChecksum or that
+// of the file system.
+func readChecksummed(file string) ([]byte, error) {
+	stored, err := os.ReadFile(file)
+	if err != nil {
+		return nil, err
+	}
+	content, _ := parseJournalLine(bytes.TrimSuffix(stored, []byte{'\n'}))
+	if !bytes.Equal(stored, appendJournalLine(nil, content)) {
+		return nil, errChecksum
+	}
+	return content, nil
 }
 
 // derive returns a key of its own for each purpose.

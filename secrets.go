@@ -1,7 +1,6 @@
 package felix
 
 import (
-	"bytes"
 	"cmp"
 	"crypto/aes"
 	"crypto/cipher"
@@ -11,7 +10,6 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
-	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -44,16 +42,14 @@ type secrets struct {
 func (s *signing) open() error {
 	var found secrets
 	defer s.inUse.Store(&found)
-	content, err := os.ReadFile(s.path)
+	text, err := readChecksummed(s.path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if err != nil {
+	if err != nil && !errors.Is(err, errChecksum) {
 		return fmt.Errorf("%s cannot be read: %w; make it readable and writable for this user", s.path, plain(err))
 	}
-	line, ended := bytes.CutSuffix(content, []byte{'\n'})
-	text, ok := parseJournalLine(line)
-	if !ended || !ok || json.Unmarshal(text, &found) != nil || len(found.ByNumber) == 0 {
+	if err != nil || json.Unmarshal(text, &found) != nil || len(found.ByNumber) == 0 {
 		return fmt.Errorf("%s is damaged; restore it from a copy, or `rm '%s'` to have it made anew, after which tokens "+
 			"must be got anew, and API keys are as good as before", s.path, s.path)
 	}
@@ -185,7 +181,7 @@ func (s *signing) copy() *secrets {
 func (s *signing) write(next *secrets) error {
 	text, err := json.Marshal(next)
 	if err == nil {
-		err = writeFileSync(s.path, appendJournalLine(nil, text), 0o600)
+		err = writeChecksummed(s.path, text, 0o600)
 	}
 	if err != nil {
 		return fmt.Errorf("%s cannot be written: %w; make room on the disk, and the directory writable for this user",

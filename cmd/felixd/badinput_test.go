@@ -156,7 +156,7 @@ func TestBadInput(t *testing.T) {
 		}, "lanes/lane-1", []string{"lane 1 in ", "is not in the catalog", "move it elsewhere"}},
 		{"a damaged identity", func(data string) {
 			change(filepath.Join(data, "meta", "node-id"), func([]byte) []byte { return []byte("x\n") })
-		}, "meta/node-id", []string{"not 8 hexadecimal digits", "restore it"}},
+		}, "meta/node-id", []string{"checksum", "restore it"}},
 	}
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {
