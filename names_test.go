@@ -167,9 +167,11 @@ func TestRESTBodySizes(t *testing.T) {
 	b := mustStart(t, Config{Admin: "127.0.0.1:0"})
 	const bound = 64 << 10
 	around := len(`{"tenant_id":"t1","display_name":""}`)
-	for i, size := range []int{bound - 1, bound} {
-		status, _, message := rest(t, b, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": fmt.Sprintf("t%d", i), "display_name": strings.Repeat("d", size-around)})
-		if status != http.StatusCreated {
+	for _, size := range []int{bound - 1, bound} {
+		// The body is read and parsed; only then is the display name found to be too long.
+		body := map[string]string{"tenant_id": "t1", "display_name": strings.Repeat("d", size-around)}
+		status, _, message := rest(t, b, http.MethodPost, "/v1/tenants", body)
+		if status != http.StatusBadRequest || !strings.Contains(message, fmt.Sprint(size-around, " bytes")) {
 			t.Errorf("a body of %d bytes: %d %s", size, status, message)
 		}
 	}
