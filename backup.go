@@ -307,7 +307,7 @@ func Restore(backup, data string) (*Manifest, error) {
 	if err != nil {
 		return nil, err
 	}
-	alone, err := catalog.Alone(last[catalogName], func(id uint64, used bool) (uint64, error) {
+	alone, err := catalog.Alone(last[catalogName], entropy(time.Now), func(id uint64, used bool) (uint64, error) {
 		name := laneDir("", id)
 		if last[name] == nil && used {
 			return 0, fmt.Errorf("the manifest of %s lacks %s, which has shards; take another backup", backup, name)

@@ -92,19 +92,20 @@ func TestRestart(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		// A stream in memory is there again and has lost its records.
-		if ack, err := c.Publish(ctx, "memory", []byte("x")); err != nil || ack.Offset != 0 {
+		// A stream in memory is there again and has lost its records. It starts a new range of offsets.
+		ack, err := c.Publish(ctx, "memory", []byte("x"))
+		if err != nil || ack.Offset%(1<<40) != 0 || (ack.Offset == 0) != (round == 0) {
 			t.Errorf("round %d: in memory %+v, %v", round, ack, err)
 		}
 		if round == 1 {
 			if _, err := b.Catalog().Stream(DefaultName, DefaultName, "deleted"); err == nil {
 				t.Error("the deleted stream is back")
 			}
-			// Its name starts from nothing.
+			// Its successor is empty and does not reuse its offsets.
 			if err := b.CreateStream(ctx, StreamConfig{Name: "deleted", Durable: true}); err != nil {
 				t.Fatal(err)
 			}
-			if ack, err := c.Publish(ctx, "deleted", []byte("new")); err != nil || ack.Offset != 0 {
+			if ack, err := c.Publish(ctx, "deleted", []byte("new")); err != nil || ack.Offset != 1<<32 {
 				t.Errorf("a stream of the name of a deleted one: %+v, %v", ack, err)
 			}
 		}

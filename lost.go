@@ -107,7 +107,8 @@ func (s *store) beginAnew(root string, lane *catalog.Lane, state *catalog.State)
 	shards := 0
 	for stream, index := range state.ShardsIn(lane.ID) {
 		for {
-			err = log.SetStart(stream*replicate.MaxShards+uint64(index), start, wal.Periodic, 0)
+			first := start + state.FirstOffset(stream)
+			err = log.SetStart(stream*replicate.MaxShards+uint64(index), first, wal.Periodic, 0)
 			if !errors.Is(err, wal.ErrBusy) {
 				break
 			}

@@ -360,7 +360,7 @@ func testBrokerChangesStreams(t *testing.T, over client.Option) {
 	_, err = c.Publish(ctx, "s1", []byte("lost"), client.Key("k"))
 	refused("publish", err, client.ErrNotFound, "")
 	check(t, c.CreateStream(ctx, "s1", client.StreamOptions{}))
-	if ack, err := c.Publish(ctx, "s1", []byte("new"), client.Key("k")); err != nil || ack.Offset != 0 {
+	if ack, err := c.Publish(ctx, "s1", []byte("new"), client.Key("k")); err != nil || ack.Offset != 1<<32 {
 		t.Errorf("to the stream made again: %+v, %v", ack, err)
 	}
 }
@@ -459,19 +459,24 @@ func testBrokerRestarts(t *testing.T, over client.Option) {
 			ack, err := c.Publish(ctx, "orders", []byte("after"))
 			check(t, err)
 			m, err := sub.Next(ctx)
-			var cursor *client.CursorError
 			switch {
 			case !durable && ack.Offset != 0 || durable && ack.Offset != 5:
 				t.Errorf("offset %d on the new broker", ack.Offset)
 			case durable && (err != nil || m.Offset != 5 || string(m.Data) != "after"):
 				t.Errorf("%+v, %v", m, err)
-			case !durable && (!errors.As(err, &cursor) || !cursor.InFuture || cursor.Requested != 5):
+			case !durable && !errors.Is(err, client.ErrIncarnationChanged):
 				t.Errorf("%v", err)
 			}
 			// Where nothing was lost, nothing is said.
 			_, err = c.Publish(ctx, "other", []byte("hello"))
 			check(t, err)
 			m, err = fresh.Next(ctx)
+			if !durable { // The restart may have lost records that this subscriber never saw.
+				if !errors.Is(err, client.ErrIncarnationChanged) {
+					t.Fatalf("an idle subscription to an in-memory stream after a restart: %v", err)
+				}
+				return
+			}
 			check(t, err)
 			if string(m.Data) != "hello" {
 				t.Fatalf("%q", m.Data)

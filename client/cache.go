@@ -30,7 +30,8 @@ const Absent Offset = math.MaxUint64
 // Cache returns the cache of that name in the client's namespace. It sends nothing.
 func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name} }
 
-// Get returns the value under a key and its version, which rises with each put. Without a value that is Absent, and
+// Get returns the value under a key and its version, which rises with each put. Versions are not reused, even by a cache
+// that was recreated or restored from a backup, so PutIf never accepts a version of an earlier one. Without a value that is Absent, and
 // value is nil; an empty value is not nil.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
 	m := &wire.CacheGet{CacheKey: k.key(key), HasRequestID: true}
@@ -135,6 +136,9 @@ func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, er
 func (k *Cache) Keys(ctx context.Context, prefix string) iter.Seq2[string, error] {
 	return func(yield func(string, error) bool) {
 		for change, err := range k.Watch(ctx, WatchOptions{Prefix: prefix, Retained: true}) {
+			if errors.As(err, new(*GapError)) {
+				continue // The listing of a shard was interrupted and starts again.
+			}
 			if err != nil {
 				yield("", err)
 				return

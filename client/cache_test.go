@@ -254,7 +254,7 @@ func testWatch(t *testing.T, over client.Option) {
 			}
 		}
 	}
-	for _, err := range k.Watch(ctx, client.WatchOptions{From: map[uint32]client.Offset{0: 1 << 40}}) {
+	for _, err := range k.Watch(ctx, client.WatchOptions{From: map[uint32]client.Offset{0: 1 << 60}}) {
 		var cursor *client.CursorError
 		if !errors.As(err, &cursor) || !cursor.InFuture {
 			t.Errorf("a watch from the future: %v", err)

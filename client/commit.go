@@ -28,14 +28,24 @@ func (c *Client) Commit(ctx context.Context, stream, entity string, event []byte
 func (c *Client) CommitIf(
 	ctx context.Context, stream, entity string, event []byte, next Offset, changes ...StateChange,
 ) (now Offset, ok bool, err error) {
+	return c.CommitIfIncarnation(ctx, stream, entity, event, 0, next, changes...)
+}
+
+// CommitIfIncarnation is CommitIf for an offset that was read in the given incarnation of the stream.
+// It fails with ErrIncarnationChanged if the stream has another one by now.
+func (c *Client) CommitIfIncarnation(
+	ctx context.Context, stream, entity string, event []byte, incarnation Incarnation, next Offset,
+	changes ...StateChange,
+) (now Offset, ok bool, err error) {
 	ack, ok, err := c.commit(ctx, stream, &wire.Commit{
+		Scope:     wire.Scope{Incarnation: incarnation},
 		EntityKey: []byte(entity), Event: event, Changes: changes, ExpectedOffset: next, HasExpectedOffset: true,
 	})
 	return ack.Offset, ok, err
 }
 
 func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack, bool, error) {
-	m.Scope = c.scope(stream)
+	m.Scope = c.scopeIn(stream, m.Incarnation)
 	needs := wire.FeatureAtomicCommit
 	if m.HasExpectedOffset {
 		needs |= wire.FeaturePublishConditional
@@ -47,17 +57,17 @@ func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack
 
 // PublishIf publishes records together if next is the next offset of their shard: that of Key, ToShard or else shard 0.
 // ok says whether it was, and now is the offset of the first record, or else the next offset. Of two writers who have
-// seen the same records one succeeds.
+// seen the same records one succeeds. With IfIncarnation the stream must also be the one in which next was read.
 func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batch [][]byte, opts ...PublishOption) (
 	now Offset, ok bool, err error,
 ) {
-	o := publishOptions{namespace: c.config.namespace}
+	o := publishOptions{namespace: c.config.namespace, conditional: true}
 	if err := o.apply(stream, opts); err != nil {
 		return 0, false, err
 	}
 	m := &wire.PublishIf{
-		Scope: c.scope(stream), Count: uint32(len(batch)), Key: []byte(o.key), HasKey: o.keyed, Shard: o.shard,
-		HasShard: o.named, ExpectedOffset: next,
+		Scope: c.scopeIn(stream, o.incarnation), Count: uint32(len(batch)), Key: []byte(o.key),
+		HasKey: o.keyed, Shard: o.shard, HasShard: o.named, ExpectedOffset: next,
 	}
 	m.Namespace = o.namespace
 	for _, data := range batch {
@@ -80,6 +90,9 @@ func (c *Client) write(ctx context.Context, s wire.Scope, q *request) (answer Ac
 		return answer, false, invalidf("publish", s.Stream, "%v", err)
 	}
 	q.topic = c.topicFor(s.Namespace, s.Stream)
+	if s.Incarnation != 0 {
+		q.needs |= wire.FeatureIncarnations
+	}
 	m, err := send[wire.Message](c, ctx, q)
 	answer = Ack{Shard: q.shard, HasOffset: true}
 	switch m := m.(type) {

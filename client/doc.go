@@ -94,6 +94,7 @@
 //  4. The mutex of a lane is taken before that of a stream, never behind it.
 //  5. Memory that a Msg points into is never written again.
 //  6. Records that a subscription missed are reported as a GapError, never passed over.
+//     A subscription never continues in another Incarnation of its stream; it ends with ErrIncarnationChanged.
 //  7. Close finishes every publish stream and reads to the broker's FIN before it closes the connection, which would
 //     throw away what was written and not yet sent.
 //  8. A stream carries publishes only after its broker has been verified (pin.go).

@@ -43,6 +43,10 @@ var (
 	ErrClosed = errors.New("client: closed")
 	// ErrStreamDeleted: the stream of a subscription was deleted.
 	ErrStreamDeleted = errors.New("client: stream deleted")
+	// ErrIncarnationChanged: an offset belongs to an earlier Incarnation of the stream, or a watched
+	// cache was recreated with a different number of shards. Nothing was applied. Discard saved
+	// positions and start again.
+	ErrIncarnationChanged = errors.New("client: incarnation changed")
 )
 
 // Code says why a broker refused; act on Retry, not on it. The names are those of wire.Code.
@@ -116,6 +120,8 @@ func (e *Error) Is(target error) bool {
 		return e.Retry == RetryOutcomeUnknown
 	case ErrPartial:
 		return e.Reason == reasonPartial
+	case ErrIncarnationChanged:
+		return e.Reason == wire.ReasonIncarnation
 	case ErrNoServer:
 		return e.Reason == wire.ReasonNoServer
 	case ErrUnavailable:
@@ -141,6 +147,10 @@ type GapError struct {
 }
 
 func (e *GapError) Error() string {
+	if e.op == watchOp {
+		return fmt.Sprintf("client: %s %q: shard %d: changes before version %d may have been missed; "+
+			"the current values follow", e.op, e.Stream, e.Shard, e.To)
+	}
 	if e.LostLog() {
 		return fmt.Sprintf("client: %s %q: shard %d: the broker has lost its log, with the records from offset %d on; "+
 			"it goes on at %d", cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.From, e.To)
@@ -194,6 +204,13 @@ func unsupported(op, stream, what string) *Error {
 	return &Error{
 		Op: op, Stream: stream, Retry: RetryFatal, Message: "the broker does not serve " + what, Err: ErrUnsupported,
 	}
+}
+
+// recreated reports that a stream or cache was replaced by another one of the same name.
+func recreated(op, stream, format string, args ...any) *Error {
+	e := invalidf(op, stream, format, args...)
+	e.Reason = wire.ReasonIncarnation
+	return e
 }
 
 func closedError(op, stream string) *Error {

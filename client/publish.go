@@ -13,6 +13,12 @@ import (
 // Offset is the number of a record in its shard, from 0.
 type Offset = record.Offset
 
+// Incarnation identifies one history of a stream; offsets are only meaningful together with it. It
+// changes when the stream is deleted and created again, when the broker is restored from a backup or
+// starts with an empty data directory, when a cluster recovers from the loss of its quorum, and,
+// for an in-memory stream, when a standalone broker restarts. Zero means unknown and matches any.
+type Incarnation = record.Incarnation
+
 // Headers are named values that travel with a record.
 type Headers = record.Headers
 
@@ -37,6 +43,8 @@ type PublishOption struct {
 	value   string
 	shard   uint32
 	promise promise
+
+	incarnation Incarnation
 }
 
 type optionKind uint8
@@ -48,6 +56,7 @@ const (
 	optionShard
 	optionNamespace
 	optionPromise
+	optionIncarnation
 )
 
 // Key gives the records a key of at most 32 KiB, which Msg.Key has. Records with one key go to one shard and stay in
@@ -83,6 +92,12 @@ func InNamespace(namespace string) PublishOption {
 	return PublishOption{kind: optionNamespace, text: namespace}
 }
 
+// IfIncarnation makes PublishIf fail with ErrIncarnationChanged unless the stream still has the
+// incarnation in which the caller read the expected offset. Other publish methods reject it.
+func IfIncarnation(incarnation Incarnation) PublishOption {
+	return PublishOption{kind: optionIncarnation, incarnation: incarnation}
+}
+
 // AtLeastOnce lets the broker store records again that it may have stored before, instead of ending their publish with
 // ErrOutcomeUnknown. The broker then keeps no account of the client, and the number of refusals does not count.
 func AtLeastOnce() PublishOption { return PublishOption{kind: optionPromise, promise: atLeastOnce} }
@@ -114,6 +129,8 @@ type publishOptions struct {
 	key            string
 	headers        Headers
 	namespace      string
+	conditional    bool // set by PublishIf before apply
+	incarnation    Incarnation
 }
 
 // attributed reports that the records have attributes, which then stand before their payload.
@@ -144,6 +161,11 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			o.namespace = p.text
 		case optionPromise:
 			o.promise = p.promise
+		case optionIncarnation:
+			if !o.conditional {
+				return invalidf("publish", stream, "IfIncarnation is an option of PublishIf only")
+			}
+			o.incarnation = p.incarnation
 		default:
 			return invalidf("publish", stream, "option made without its function")
 		}

@@ -2,6 +2,7 @@ package client_test
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -184,6 +185,9 @@ func testQueuesOverRestarts(t *testing.T, over client.Option) {
 	wg.Go(func() {
 		defer close(watched)
 		for change, err := range counts.Watch(working, client.WatchOptions{Prefix: "last/", Retained: true}) {
+			if errors.As(err, new(*client.GapError)) {
+				continue // A restart interrupted the initial values.
+			}
 			if err != nil {
 				if working.Err() == nil {
 					t.Error(err)

@@ -291,6 +291,13 @@ func (c *Client) scope(stream string) wire.Scope {
 	return wire.Scope{TenantID: c.config.tenant, Namespace: c.config.namespace, Stream: stream}
 }
 
+// scopeIn is scope for a request whose offsets belong to an incarnation.
+func (c *Client) scopeIn(stream string, incarnation Incarnation) wire.Scope {
+	scope := c.scope(stream)
+	scope.Incarnation = incarnation
+	return scope
+}
+
 // A Record is one record of a Page.
 type Record struct {
 	Offset Offset
@@ -307,6 +314,8 @@ type Record struct {
 type Page struct {
 	Records []Record // none: there is nothing from the offset on, yet or up to ReadOptions.To
 	Next    Offset   // where the next page begins
+	// Incarnation is that of the offsets. Pass it in the ReadOptions of the next page.
+	Incarnation Incarnation
 }
 
 // ReadOptions bound a page. The broker has bounds of its own, 4 MiB and 10,000 records, which 0 stands for; one larger
@@ -315,6 +324,9 @@ type ReadOptions struct {
 	To         Offset // the first offset that is not wanted; 0 means no end
 	MaxRecords int
 	MaxBytes   int // of the records
+	// Incarnation, unless it is 0, makes the read fail with ErrIncarnationChanged if the stream has
+	// another one.
+	Incarnation Incarnation
 }
 
 // ReadPage reads records of a durable stream from its log, without a subscription: committed ones only, and without
@@ -323,7 +335,7 @@ type ReadOptions struct {
 func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from Offset, o ReadOptions) (Page, error) {
 	const op = "read"
 	m, err := c.askOwner(ctx, op, stream, shard, &wire.StreamRead{
-		Scope: c.scope(stream), Shard: shard, From: from, End: o.To, HasEnd: o.To > 0,
+		Scope: c.scopeIn(stream, o.Incarnation), Shard: shard, From: from, End: o.To, HasEnd: o.To > 0,
 		MaxRecords: uint64(max(o.MaxRecords, 0)), MaxBytes: uint64(max(o.MaxBytes, 0)),
 	})
 	if err != nil {
@@ -331,7 +343,7 @@ func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from
 	}
 	switch m := m.(type) {
 	case *wire.StreamRecords:
-		p := Page{Records: make([]Record, len(m.Records)), Next: m.NextOffset}
+		p := Page{Records: make([]Record, len(m.Records)), Next: m.NextOffset, Incarnation: m.Incarnation}
 		for i, r := range m.Records {
 			p.Records[i] = Record{
 				Offset: r.Offset, Data: r.Payload, Time: time.UnixMicro(int64(r.TimestampMicros)),

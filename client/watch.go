@@ -19,9 +19,15 @@ type WatchOptions struct {
 	// Retained delivers the values that there are first, and behind the last of them a Change with Synced, also when
 	// there are none.
 	Retained bool
-	// From goes on where another watch has ended: it names the first change not seen of each shard, which is at
-	// Change.Offset + 1. Not with Retained.
+	// From continues where another watch ended: it holds the first unseen change of each shard, as
+	// Positions records it. A watched shard that is missing from a non-nil From may have changed, so it
+	// starts with a *GapError and its current values. Not with Retained.
 	From map[uint32]Offset
+	// Positions, if not nil, is kept up to date with the position of every watched shard, including
+	// idle ones. It is written by the goroutine that ranges over the watch, before each Change is
+	// yielded, and covers that Change. A shard is absent until its initial values are complete. It may
+	// be the same map as From.
+	Positions map[uint32]Offset
 }
 
 // A Change is a value that was put, deleted or has expired.
@@ -38,9 +44,10 @@ type Change struct {
 // Watch ranges over the changes of a cache, in order per key, until the context ends. A lost connection is made again
 // and the watch resumed behind the last change.
 //
-// A *GapError says that changes of a shard were missed, since the broker no longer has them. Then all values of the
+// A *GapError says that changes of a shard may have been missed: the broker no longer has them, the cache was
+// recreated or restored, or the connection was lost during the shard's initial values. Then all values of the
 // shard follow, and a Change with Synced: keys of the shard that are not among them were deleted. Any other error is
-// the last and says why.
+// the last and says why. No change is delivered until the watch has started on every shard.
 func (k *Cache) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Change, error] {
 	return func(yield func(Change, error) bool) {
 		if err := k.watch(ctx, o, yield); err != nil {
@@ -79,12 +86,19 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	defer wg.Wait()
 	defer cancel()
 	arrived := make(chan news, watchQueue)
-	waiting := 0 // shards whose values are being delivered
+	starting := int(end - first)      // shards that the broker has not accepted yet
+	allStarted := make(chan struct{}) // closed when there are none
+	syncing := make(map[uint32]bool)  // shards whose values are being delivered
 	for shard := first; shard < end; shard++ {
-		x := &watchedShard{cache: k, topic: t, options: o, shard: shard, retained: o.Retained, news: arrived}
+		x := &watchedShard{cache: k, topic: t, options: o, shard: shard, retained: o.Retained, news: arrived,
+			shardCount: r.shards, allStarted: allStarted}
 		x.next, x.started = o.From[shard]
-		if o.Retained {
-			waiting++
+		if o.From != nil && !x.started {
+			x.retained = true
+			x.missed = true
+		}
+		if x.retained {
+			syncing[shard] = true
 		}
 		wg.Go(func() { x.run(ctx) })
 	}
@@ -98,13 +112,27 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 			}
 			return closedError(watchOp, k.name)
 		}
+		if n.hasPosition && o.Positions != nil {
+			o.Positions[n.Shard] = n.position
+		}
 		switch {
+		case n.started:
+			if !n.hasPosition {
+				delete(o.Positions, n.Shard)
+			}
+			starting--
+			if starting == 0 {
+				close(allStarted)
+			}
+			continue
 		case n.Synced:
-			if waiting--; waiting > 0 {
+			delete(syncing, n.Shard)
+			if len(syncing) > 0 {
 				continue
 			}
 		case errors.As(n.err, new(*GapError)):
-			waiting++
+			syncing[n.Shard] = true
+			delete(o.Positions, n.Shard)
 		case n.err != nil:
 			return n.err
 		}
@@ -122,6 +150,10 @@ const watchQueue = 64
 type news struct {
 	Change
 	err error
+
+	started     bool   // the broker has accepted the shard for the first time; there is no Change
+	position    Offset // where the shard would resume after this
+	hasPosition bool
 }
 
 // A watchedShard follows one shard. Its goroutine owns it.
@@ -137,10 +169,18 @@ type watchedShard struct {
 	missed   bool   // the changes from next on are gone, which was not said yet
 	begun    bool   // the broker has accepted the watch before
 	heard    bool   // something has come since the last failure
+	partial  bool   // initial values as of next were delivered, but not all of them
+
+	shardCount uint32 // of the cache, when the watch began
+	allStarted <-chan struct{}
+	// ahead holds the versions of initial values that are newer than changes still to come.
+	ahead map[string]Offset
 }
 
 func (x *watchedShard) push(ctx context.Context, n news) {
 	n.Shard = x.shard
+	n.position = x.next
+	n.hasPosition = x.started && !x.retained
 	select {
 	case x.news <- n: // a select of one case costs a third
 		return
@@ -180,6 +220,9 @@ var errHistoryGone = errors.New("the broker no longer has the changes that follo
 func (x *watchedShard) follow(ctx context.Context) error {
 	t, name := x.topic, x.cache.name
 	conn, err := t.connTo(ctx, watchOp, x.shard)
+	if x.begun && errors.Is(err, ErrInvalid) {
+		return recreated(watchOp, name, "the cache was recreated without shard %d; watch again", x.shard)
+	}
 	if err != nil {
 		return err
 	}
@@ -199,6 +242,11 @@ func (x *watchedShard) follow(ctx context.Context) error {
 		t.route.Store(nil) // another may own the shard by now
 		return err
 	case *wire.CacheWatchStarted:
+		if o.Key == "" && m.Shards != 0 && m.Shards != x.shardCount {
+			t.route.Store(nil)
+			return recreated(watchOp, name, "the cache was recreated with %d shards instead of %d; watch again",
+				m.Shards, x.shardCount)
+		}
 		if !m.Resnapshot {
 			defer context.AfterFunc(ctx, events.abort)()
 			events.Write(wire.AppendMessage(nil, &wire.Deliver{}))
@@ -217,8 +265,20 @@ func (x *watchedShard) follow(ctx context.Context) error {
 
 // read delivers what comes until the end.
 func (x *watchedShard) read(ctx context.Context, started *wire.CacheWatchStarted, events *frameStream) error {
-	x.begun = true
-	if x.missed {
+	if !x.started && !x.retained {
+		x.started, x.next = true, started.ResumeOffset
+	}
+	if !x.begun {
+		x.begun = true
+		x.push(ctx, news{started: true})
+		select {
+		case <-x.allStarted:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	// A key that an interrupted attempt delivered may have been deleted since.
+	if x.missed || x.partial && started.ResumeOffset != x.next {
 		gap := &GapError{
 			op: watchOp, Stream: x.cache.name, Shard: x.shard, From: x.next, To: started.ResumeOffset,
 		}
@@ -226,15 +286,17 @@ func (x *watchedShard) read(ctx context.Context, started *wire.CacheWatchStarted
 			gap.From = 0
 		}
 		x.missed = false
+		x.partial = false
 		x.push(ctx, news{err: gap})
 	}
-	if !x.started {
+	if x.retained {
 		x.started, x.next = true, started.ResumeOffset
+		x.ahead = make(map[string]Offset)
 	}
-	ahead := make(map[string]Offset) // values that are newer than changes to come
 	for left := started.RetainedCount; ; {
 		if x.retained && left == 0 {
-			x.retained, x.next = false, started.ResumeOffset
+			x.retained = false
+			x.partial = false
 			x.push(ctx, news{Change: Change{Synced: true}})
 		}
 		m, err := events.message()
@@ -250,18 +312,21 @@ func (x *watchedShard) read(ctx context.Context, started *wire.CacheWatchStarted
 			}
 			if x.retained {
 				left--
+				x.partial = true
 				if m.Offset >= started.ResumeOffset {
-					ahead[m.Key] = m.Offset
+					x.ahead[m.Key] = m.Offset
 				}
 			} else {
 				x.next = m.Offset + 1
-				if at, ok := ahead[m.Key]; ok && m.Offset <= at {
+				if at, ok := x.ahead[m.Key]; ok && m.Offset <= at {
 					continue
 				}
 			}
 			x.push(ctx, news{Change: change})
 		case *wire.CacheWatchLagged:
-			x.next = m.ResumeFrom
+			if !x.retained {
+				x.next = m.ResumeFrom
+			}
 			return errLagged
 		case *wire.ShardMoved:
 			return errMoved

@@ -65,7 +65,47 @@ func testWatchResumes(t *testing.T, b *fakeBroker) {
 			break
 		}
 	}
-	if want := []string{"a", "b", "gap 16-52", "b", "b", "synced", "c", "gap 0-2", "synced", "d"}; !slices.Equal(seen, want) {
+	if want := []string{"a", "b", "gap 16-52", "b", "gap 52-53", "b", "synced", "c", "gap 0-2", "synced", "d"}; !slices.Equal(seen, want) {
 		t.Errorf("seen %q, want %q", seen, want)
 	}
+}
+
+// A key that an interrupted attempt delivered may be deleted before the next attempt, which then
+// omits it. The gap tells the reader to discard the values that it has.
+func TestRetainedWatchReportsInterruptedInitialValues(t *testing.T) {
+	overEach(t, func(t *testing.T, b *fakeBroker) {
+		sharing(b)
+		attempts := 0
+		b.set(func() {
+			b.onWatch = func(*wire.CacheWatch) (wire.Message, []wire.Message) {
+				attempts++
+				if attempts > 1 {
+					return &wire.CacheWatchStarted{ResumeOffset: 12, HasRetainedCount: true}, nil
+				}
+				started := &wire.CacheWatchStarted{ResumeOffset: 10, RetainedCount: 2, HasRetainedCount: true}
+				return started, []wire.Message{
+					&wire.CacheEvent{Key: "deleted", Value: []byte{}, HasValue: true, Offset: 1},
+					&wire.SubscriptionEnded{},
+				}
+			}
+		})
+		values := b.dial(WithTuning(Tuning{Backoff: 1e6})).Cache("values")
+		keys := map[string]bool{}
+		for change, err := range values.Watch(within(t), WatchOptions{Retained: true}) {
+			if errors.As(err, new(*GapError)) {
+				clear(keys)
+				continue
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			if change.Synced {
+				break
+			}
+			keys[change.Key] = true
+		}
+		if len(keys) > 0 {
+			t.Errorf("the reader still has the keys %v", keys)
+		}
+	})
 }

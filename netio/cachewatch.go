@@ -48,8 +48,11 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 		return st.subscribeFailed(err, shard.Stream())
 	}
 	server.counts.subscribes.Add(1)
-	answer := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Resume, Resnapshot: sub.watch.Resnapshot,
-		RetainedCount: sub.watch.Values, HasRetainedCount: m.Retained}
+	answer := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Base + sub.watch.Resume,
+		Resnapshot: sub.watch.Resnapshot, RetainedCount: sub.watch.Values, HasRetainedCount: m.Retained}
+	if st.features.Has(wire.FeatureIncarnations) {
+		answer.Shards = shard.Stream().Config.Shards
+	}
 	if sub.watch.HasFrom {
 		answer.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
 	}
@@ -133,7 +136,8 @@ func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err err
 		return false, err
 	}
 	if cursor := (*fanout.CursorError)(nil); errors.As(failed, &cursor) {
-		sub.close(&wire.CacheWatchLagged{ResumeFrom: cursor.Requested}) // a watch from there begins with the live values
+		// A watch from there begins with the live values.
+		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.Base + cursor.Requested})
 	} else {
 		sub.close(sub.client.errorFor(unreadableLog(failed)))
 	}
@@ -144,7 +148,7 @@ func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err err
 func (sub *subscription) finishWatch(reason fanout.EndReason) {
 	switch c := &sub.shard.Stream().Config; reason {
 	case fanout.Lagged:
-		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.Stats().Next})
+		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.Base + sub.Stats().Next})
 	case fanout.Deleted:
 		sub.close(sub.client.errorFor(notFound("cache", c.Tenant, c.Namespace, c.Name)))
 	default:

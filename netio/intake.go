@@ -121,16 +121,33 @@ type target struct {
 	hasKey                    bool // an empty key is a key
 	shard                     uint32
 	hasShard                  bool
-	width                     width // by which shard was chosen; zero when it is not known
+	width                     width              // by which shard was chosen; zero when it is not known
+	incarnation               record.Incarnation // that the client expects; zero accepts any
 }
 
 func targetOf(s wire.Scope, key []byte, hasKey bool, shard uint32, hasShard bool) target {
-	return target{[]byte(s.TenantID), []byte(s.Namespace), []byte(s.Stream), key, hasKey, shard, hasShard, width{}}
+	return target{[]byte(s.TenantID), []byte(s.Namespace), []byte(s.Stream), key, hasKey, shard, hasShard, width{},
+		s.Incarnation}
+}
+
+// checkIncarnation rejects a request whose offsets belong to another incarnation of s.
+func checkIncarnation(s *replicate.Stream, expected record.Incarnation) *refusal {
+	if expected == 0 || expected == s.Incarnation() {
+		return nil
+	}
+	r := refusef(wire.CodeInvalidRequest, "stream %s is incarnation %d, not %d: it was recreated, "+
+		"restored or emptied by a restart; discard saved offsets and start again from the earliest "+
+		"or latest record", s.Config.Name, s.Incarnation(), expected)
+	r.reason = wire.ReasonIncarnation
+	return r
 }
 
 // route picks the shard. An explicit shard beats the key; no key is shard 0.
 func (st *stream) route(need *rights.Need, of part, to target) (*replicate.Shard, *refusal) {
 	s, refused := st.resolve(need, of, to.tenant, to.namespace, to.stream)
+	if refused == nil {
+		refused = checkIncarnation(s, to.incarnation)
+	}
 	if refused != nil {
 		return nil, refused
 	}

@@ -42,6 +42,9 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 		return st.refuseFor(refused)
 	}
 	answer := &wire.StreamRecords{NextOffset: m.From, RequestID: m.RequestID}
+	if st.features.Has(wire.FeatureIncarnations) {
+		answer.Incarnation = shard.Stream().Incarnation()
+	}
 	if m.HasEnd && m.End <= m.From {
 		return st.reply(answer)
 	}

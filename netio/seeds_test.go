@@ -171,8 +171,8 @@ func TestSeedDeletedAndRecreatedStream(t *testing.T) {
 	if a := k.ack(); a.RequestID != 5 || !a.Failed || a.Code != wire.CodeNotFound {
 		t.Fatalf("ack %+v", a)
 	}
-	if a := k.ack(); a.RequestID != 6 || a.Failed || a.Offset != 0 {
-		t.Fatalf("ack %+v, want offset 0 of the new stream", a)
+	if a := k.ack(); a.RequestID != 6 || a.Failed || a.Offset != 1<<32 {
+		t.Fatalf("ack %+v, want the first offset of the new stream", a)
 	}
 	k.publish(idempotent(7, 7, 1)) // the producer's first batch was the old stream's
 	if m, ok := k.message().(*wire.PublishRefused); !ok || m.Reason.Kind != wire.RefusalUnknownProducer {

@@ -64,14 +64,14 @@ func (a *keyedAsk) Serve(l *core.Loop, o Outcome) {
 	e := c.Look(a.Op == GetCounter || a.Op == AddCounter, a.Key, now)
 	a.Outcome = Answered
 	if e.Found && !e.Doubtful {
-		a.Found, a.Current, a.Size = true, e.Version, e.Size
+		a.Found, a.Current, a.Size = true, e.Version+c.shard.versionBase, e.Size
 	}
 	wait := e.Wait
 	change := keyed.Change{Key: a.Key}
 	switch {
 	case e.Doubtful && (a.If != Always || a.Op != PutValue && a.Op != DeleteValue):
 		a.Outcome = Doubtful
-	case a.If == IfAbsent && e.Found, a.If == IfVersion && (!e.Found || e.Version != a.Version):
+	case a.If == IfAbsent && e.Found, a.If == IfVersion && (!e.Found || a.Current != a.Version):
 		// The answer says what is there instead.
 	case !e.Found && (a.Op == PutValue || a.Op == AddCounter) && c.full():
 		a.Outcome = KeysFull
@@ -106,7 +106,7 @@ func (a *keyedAsk) Serve(l *core.Loop, o Outcome) {
 		at := c.note(l, &change)
 		a.noted, a.Applied, a.Sum, wait = true, true, change.Sum, at+1
 		if change.Op != keyed.Delete {
-			a.Current = at
+			a.Current = at + c.shard.versionBase
 		}
 	}
 	if a.Idempotent && (a.Outcome == Answered || a.Outcome == SumOverflow) {

@@ -44,10 +44,13 @@ func (hl *Lane) describe(l *core.Loop) (did int) {
 	for len(hl.describes) > 0 {
 		d := &hl.describes[0]
 		if !d.shard.gone { // a register behind the deletion would bring the shard back
-			hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: SlotDescription, Shard: d.shard.log.id,
-				Base: d.shard.appended, Records: d.text}
-			_, err := hl.Log().Append(&hl.batch, wal.Periodic, hl.token(d.shard, tokenOther))
-			hl.batch.Records = nil
+			err := d.shard.startLog()
+			if err == nil {
+				hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: SlotDescription, Shard: d.shard.log.id,
+					Base: d.shard.appended, Records: d.text}
+				_, err = hl.Log().Append(&hl.batch, wal.Periodic, hl.token(d.shard, tokenOther))
+				hl.batch.Records = nil
+			}
 			if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
 				hl.host.retryLater(l)
 				break

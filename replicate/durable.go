@@ -48,6 +48,9 @@ func (s *Shard) applyDurable(l *core.Loop, a *Append) (done bool) {
 	log := s.log
 	hl := log.lane
 	a.then = Appended
+	if err := s.startLog(); err != nil {
+		return s.refuse(l, a, err)
+	}
 	records, attributed := s.host.storedRecords(a)
 	numbered := a.Idempotent && a.Commit == nil // other numbers are in the ledger
 	if a.Idempotent && !numbered {

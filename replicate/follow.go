@@ -145,10 +145,7 @@ func (s *Shard) restoreFrom(r restorer) {
 			state.Slots = append(state.Slots, register.Slot)
 		}
 		if id == s.log.id && s.stream.Config.Kind != KindCache {
-			r.do(func() {
-				s.log.start = t.Start
-				s.reach(t.End)
-			})
+			r.do(func() { s.resumeAt(t.Start, t.End) })
 			s.log.producers.load(state, r)
 			continue
 		}

@@ -83,7 +83,7 @@ func (s *Shard) ringContents() (c wal.Contents) {
 
 // logContents reads the first record where the index does not have its time: once for each place where the shard starts.
 func (s *Shard) logContents() wal.Contents {
-	c := s.log.lane.Log().ContentsOffCore(s.log.id)
+	c := s.storedContents()
 	if c.First != 0 || c.Start == c.End {
 		return c
 	}

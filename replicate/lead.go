@@ -34,8 +34,9 @@ const (
 // resignWait is how long the last entries of a leader may stay undecided. Then their outcome is unknown.
 const resignWait = 2 * time.Second
 
-// memoryLife is the offset range that an in-memory shard gets for each term. Offsets wrap after memoryLives terms.
-const memoryLife, memoryLives = 1 << 40, 1<<12 - 1
+// MemoryEpochOffsets is the offset range that an in-memory shard gets for each term. Offsets wrap
+// after MemoryEpochs terms, which keeps them below wire.LiveOffsetUnreached.
+const MemoryEpochOffsets, MemoryEpochs = 1 << 40, 1<<12 - 1
 
 // A membership is what a Lane has in a cluster.
 type membership struct {
@@ -129,15 +130,16 @@ func (s *Shard) serve(l *core.Loop) {
 		return
 	}
 	s.away.Store(false)
+	s.versionBase = s.stream.versionBase()
 	if s.log == nil {
-		first := record.Offset((hl.term-min(s.born, hl.term))%memoryLives) * memoryLife
+		epoch := record.Offset((hl.term - min(s.born, hl.term)) % MemoryEpochs)
+		first := (s.stream.FirstOffset() + epoch*MemoryEpochOffsets) % (MemoryEpochs * MemoryEpochOffsets)
 		s.stages = stages{first, first, first}
 		s.ring.Init(s.host.local, &s.topic, first)
 	} else {
 		if t, _ := hl.Log().ShardOffCore(s.log.id); s.stream.Config.Kind != KindCache {
-			s.log.start = t.Start
-			s.reach(t.End)
-			s.ring.Init(s.host.local, nil, t.End)
+			s.resumeAt(t.Start, t.End)
+			s.ring.Init(s.host.local, nil, s.appended)
 		}
 		s.log.producers.catchUp()
 		s.log.producers.owed = s.producers.list.n > 0

@@ -179,7 +179,7 @@ func ReadMetersOffCore(shards []*Shard, acks *Latencies) ([]Reading, error) {
 	all, byHost := make([]Reading, len(shards)), map[*Host][]int{}
 	for i, s := range shards {
 		if byHost[s.host] = append(byHost[s.host], i); s.log != nil {
-			all[i].Holds = s.log.lane.Log().ContentsOffCore(s.log.id)
+			all[i].Holds = s.storedContents()
 		}
 	}
 	for h, places := range byHost {

@@ -363,6 +363,8 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 	}
 	lane := s.log.lane.Log()
 	start, visible, _ := lane.RangeOffCore(s.log.id)
+	start = max(start, s.stream.FirstOffset()) // The lane does not know it before the first write.
+	visible = max(visible, start)
 	switch {
 	case from < start:
 		return nil, from, &fanout.CursorError{Reason: wire.CursorTooOld, Requested: from, Available: start}

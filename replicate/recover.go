@@ -76,9 +76,8 @@ func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, notice
 
 // recover takes up what the lane has of the shard. It runs before the loops do.
 func (s *Shard) recover(state wal.ShardState) {
-	s.log.start = state.Start
-	s.reach(state.End)
-	s.ring.Init(s.host.local, nil, state.End)
+	s.resumeAt(state.Start, state.End)
+	s.ring.Init(s.host.local, nil, s.appended)
 	if s.ages() {
 		s.aging = true
 		s.host.aging = append(s.host.aging, s)

@@ -28,6 +28,8 @@ type Shard struct {
 	groups    *groups   // over book, of a durable stream
 
 	store *keyedStore // of book
+	// versionBase is added to the offset of a change of a cache to form its version; see Origin.
+	versionBase record.Offset
 
 	meter   *meter   // nil before the first publish
 	watches *watches // of a cache; nil before the first

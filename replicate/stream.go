@@ -25,6 +25,7 @@ type Stream struct {
 	unpurged atomic.Int32 // shards that their lanes still have to delete
 
 	shedFrames, shedRecords atomic.Uint64
+	incarnation, base       atomic.Uint64 // see Origin
 }
 
 // CountShed counts a publish without ack that was dropped before it reached its shard. Any goroutine may call it.
@@ -60,12 +61,16 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 
 func (s *Stream) openShard(i int, h *Host, hl *Lane) *Shard {
 	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producers{host: h, all: &h.producers}}
+	first := s.FirstOffset()
+	shard.stages = stages{first, first, first}
+	shard.versionBase = s.versionBase()
 	if s.Config.Durable {
 		shard.log, shard.producers.all = &shardLog{lane: hl, id: shard.ID()}, &hl.producers
 		shard.log.producers = keptFold{batchFold: &shard.producers, shard: shard, slot: slotProducers}
-		shard.ring.Init(h.local, nil, 0) // what its subscriptions have not read is in the log
+		shard.resumeAt(first, first)
+		shard.ring.Init(h.local, nil, first) // what its subscriptions have not read is in the log
 	} else {
-		shard.ring.Init(h.local, &shard.topic, 0)
+		shard.ring.Init(h.local, &shard.topic, first)
 		retention := s.settings.Load().Retention
 		shard.ring.Retain(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
 	}

@@ -58,16 +58,19 @@ var (
 type Watch struct {
 	Queue    *fanout.Subscription
 	Key      string
-	Prefix   bool // Key is a prefix
-	Retained bool // the live values come first
-	Binary   bool // events are encoded by CacheEvent.AppendFrame, not as messages
-	HasFrom  bool // the changes since From come first
-	From     record.Offset
+	Prefix   bool          // Key is a prefix
+	Retained bool          // the live values come first
+	Binary   bool          // events are encoded by CacheEvent.AppendFrame, not as messages
+	HasFrom  bool          // the changes since From come first
+	From     record.Offset // a version; 0 stands for the first change of the cache
 	Done     interface {
 		// OnWatching runs once, on the loop of the shard, unless Unwatch was called before.
 		OnWatching(l *core.Loop, err error)
 	}
 
+	// Base is the difference between versions and offsets in the log. Resume, the offsets of Queue
+	// and those in an error of FirstOffCore are offsets in the log.
+	Base       record.Offset
 	Resume     record.Offset // the first change that goes to Queue
 	Resnapshot bool          // the log has let go of changes since From: the live values come in their place
 	Values     uint64        // that come first
@@ -128,12 +131,14 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	if s.log == nil {
 		start = end // nothing is kept but the values
 	}
+	w.Base = s.versionBase
 	switch {
 	case ws.n >= s.host.local.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooMany)
 		return
-	case w.HasFrom && w.From > end:
-		w.Done.OnWatching(l, &fanout.CursorError{Reason: wire.CursorInFuture, Requested: w.From, Available: end})
+	case w.HasFrom && w.From > w.Base+end:
+		w.Done.OnWatching(l, &fanout.CursorError{Reason: wire.CursorInFuture, Requested: w.From,
+			Available: w.Base + end})
 		return
 	}
 	w.ws, w.Resume = ws, end
@@ -142,7 +147,9 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	ws.tree.add(w)
 	ws.n++
 	s.store.OnCommitted = ws.onCommitted
-	w.Resnapshot = w.HasFrom && w.From < start
+	w.From = cmp.Or(w.From, w.Base)
+	w.Resnapshot = w.HasFrom && w.From < w.Base+start // also if From is of an earlier incarnation
+	w.From -= min(w.From, w.Base)
 	if !w.Retained && !w.Resnapshot {
 		w.start(l, nil)
 		return
@@ -312,7 +319,7 @@ func (ws *watches) onCommitted(c *keyed.Change) {
 		if len(ws.to) == before {
 			continue
 		}
-		ws.encoded = appendEvent(ws.encoded[:0], c, binary)
+		ws.encoded = appendEvent(ws.encoded[:0], c, ws.shard.versionBase, binary)
 		ws.packer.AddEncoded(c.At, ws.encoded, ws.bytes)
 		ws.bytes += len(ws.encoded)
 		ws.ends = append(ws.ends, len(ws.to))
@@ -325,8 +332,8 @@ func (ws *watches) onCommitted(c *keyed.Change) {
 	}
 }
 
-func appendEvent(dst []byte, c *keyed.Change, binary bool) []byte {
-	e := wire.CacheEvent{Key: string(c.Key), Value: c.Value, HasValue: c.Op == keyed.Put, Offset: c.Version,
+func appendEvent(dst []byte, c *keyed.Change, base record.Offset, binary bool) []byte {
+	e := wire.CacheEvent{Key: string(c.Key), Value: c.Value, HasValue: c.Op == keyed.Put, Offset: base + c.Version,
 		ExpiresAtMillis: uint64(c.Expires)}
 	if binary {
 		return e.AppendFrame(dst)
@@ -390,7 +397,7 @@ func (w *Watch) FirstOffCore(write func(events []byte) error) error {
 			failed = err
 			break
 		}
-		events = appendEvent(events, c, w.Binary)
+		events = appendEvent(events, c, w.Base, w.Binary)
 		if len(events) >= watchWriteBytes {
 			if err := write(events); err != nil {
 				return err

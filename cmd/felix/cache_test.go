@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -52,5 +53,6 @@ func TestCacheStory(t *testing.T) {
 	step("", "counter", "add", "sessions", "visits", "--", "-12")
 	step("", "counter", "get", "sessions", "visits", "-o", "json")
 	step("", "cache", "rm", "quick", "--yes")
-	golden(t, "caches.txt", f.anonymous(text.String()))
+	versions := regexp.MustCompile(`\b\d{16}\b`) // They derive from the clock.
+	golden(t, "caches.txt", versions.ReplaceAllString(f.anonymous(text.String()), "VERSION"))
 }

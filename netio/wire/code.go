@@ -53,6 +53,9 @@ const (
 	ReasonTenantQuota       = "tenant_quota"
 )
 
+// ReasonIncarnation goes with CodeInvalidRequest: Scope.Incarnation is not the stream's current one.
+const ReasonIncarnation = "incarnation_mismatch"
+
 // codes is indexed by Code.
 var codes = [...]struct {
 	name  string

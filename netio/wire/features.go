@@ -104,6 +104,11 @@ const (
 	// authenticated has it go on with another token of the same principal. It is not answered, so it fits between any two
 	// frames of any stream.
 	FeatureRenewal Features = 0x0010_0000 << 32
+
+	// FeatureIncarnations is a felix extension, announced only to clients that offer it. The broker
+	// reports the incarnation of a stream with its offsets, and rejects a request whose
+	// Scope.Incarnation is not the current one.
+	FeatureIncarnations Features = 0x0000_8000 << 32
 )
 
 // FeaturesOf joins the two words of a handshake. The second one is ignored when the first one lacks the marker.

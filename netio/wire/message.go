@@ -3,6 +3,8 @@ package wire
 import (
 	"fmt"
 	"unicode/utf8"
+
+	"felix/wal/record"
 )
 
 // Message is one JSON message. The types of this package that implement it are pointers to the structs in messages_*.go, and *Unknown.
@@ -110,6 +112,9 @@ const (
 // Scope names a stream.
 type Scope struct {
 	TenantID, Namespace, Stream string
+	// Incarnation, unless it is 0, is the incarnation that the offsets in the request belong to. It
+	// needs FeatureIncarnations.
+	Incarnation record.Incarnation
 }
 
 // Path returns tenant/namespace/stream, for logs and errors. (It is not String, which the messages that embed a Scope would inherit.)
@@ -119,6 +124,7 @@ func (s *Scope) fields(f *fields) {
 	f.str("tenant_id", &s.TenantID)
 	f.str("namespace", &s.Namespace)
 	f.str("stream", &s.Stream)
+	optNonzero(f, "incarnation", &s.Incarnation)
 }
 
 // Unknown is a message of a type that has no struct here. It carries enough to answer `unsupported`.

@@ -28,9 +28,10 @@ func (m *StreamRead) fields(f *fields) {
 
 // StreamRecords answers StreamRead.
 type StreamRecords struct {
-	Records    []StreamRecord // in order; offsets may jump where records are gone. None: there are none yet
-	NextOffset record.Offset  // where the next page begins; the read is done when it reaches End
-	RequestID  uint64
+	Records     []StreamRecord // in order; offsets may jump where records are gone. None: there are none yet
+	NextOffset  record.Offset  // where the next page begins; the read is done when it reaches End
+	RequestID   uint64
+	Incarnation record.Incarnation // of the stream; needs FeatureIncarnations; 0 is absent
 }
 
 // StreamRecord is one entry of a StreamRecords.
@@ -50,6 +51,7 @@ func (m *StreamRecords) fields(f *fields) {
 	list(f, "records", &m.Records, len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).fields)
 	num(f, "next_offset", &m.NextOffset)
 	num(f, "request_id", &m.RequestID)
+	optNonzero(f, "incarnation", &m.Incarnation)
 }
 
 func (r *StreamRecord) fields(f *fields) {

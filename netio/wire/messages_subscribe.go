@@ -37,6 +37,9 @@ type Subscribed struct {
 	HasLiveOffset    bool
 	QueueCapacity    uint64 // what was granted; only when asked
 	HasQueueCapacity bool
+	// Incarnation and Shards describe the stream. They need FeatureIncarnations; 0 is absent.
+	Incarnation record.Incarnation
+	Shards      uint32
 }
 
 func (m *Subscribed) MessageType() string { return TypeSubscribed }
@@ -46,6 +49,8 @@ func (m *Subscribed) fields(f *fields) {
 	optNum(f, "start_offset", &m.StartOffset, &m.HasStartOffset)
 	optNum(f, "live_offset", &m.LiveOffset, &m.HasLiveOffset)
 	optNum(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
+	optNonzero(f, "incarnation", &m.Incarnation)
+	optNonzero(f, "shards", &m.Shards)
 }
 
 // CursorReason says why an offset cannot be a start.

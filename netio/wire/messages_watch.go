@@ -46,6 +46,7 @@ type CacheWatchStarted struct {
 	Resnapshot       bool          // the history asked for is gone: live values come first in its place
 	RetainedCount    uint64        // of the values that come first
 	HasRetainedCount bool          // exactly when CacheWatch.Retained was set
+	Shards           uint32        // of the cache; needs FeatureIncarnations; 0 is absent
 }
 
 func (m *CacheWatchStarted) MessageType() string { return TypeCacheWatchStarted }
@@ -55,6 +56,7 @@ func (m *CacheWatchStarted) fields(f *fields) {
 	num(f, "resume_offset", &m.ResumeOffset)
 	f.boolean("resnapshot", &m.Resnapshot)
 	optNum(f, "retained_count", &m.RetainedCount, &m.HasRetainedCount)
+	optNonzero(f, "shards", &m.Shards)
 }
 
 // CacheEvent is one change, or one live value.

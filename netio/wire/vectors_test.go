@@ -279,8 +279,8 @@ func checkBytes(t *testing.T, got, want []byte) {
 }
 
 var (
-	updates = Scope{"t1", "default", "updates"}
-	demo    = Scope{"t1", "default", "demo"}
+	updates = Scope{"t1", "default", "updates", 0}
+	demo    = Scope{"t1", "default", "demo", 0}
 	demoKey = CacheKey{CacheScope{"t1", "default", "primary"}, "demo-key"}
 	profile = CacheKey{CacheScope{"t1", "default", "profiles"}, "k"}
 	workers = GroupScope{Scope: updates, Group: "g"}

@@ -129,7 +129,7 @@ func BenchmarkAppendMessageAuthOK(b *testing.B) {
 
 func BenchmarkParseMessagePublishBatch(b *testing.B) {
 	src := batch256(64)
-	body := AppendMessage(nil, &PublishBatch{Scope: Scope{"default", "default", "orders"}, Count: 64, Records: src.Records, RequestID: 1,
+	body := AppendMessage(nil, &PublishBatch{Scope: Scope{"default", "default", "orders", 0}, Count: 64, Records: src.Records, RequestID: 1,
 		HasRequestID: true, Ack: AckPerBatch})[HeaderBytes:]
 	b.ReportAllocs()
 	b.SetBytes(int64(len(body)))

@@ -26,6 +26,8 @@ type Config struct {
 	State *State
 	// Journal keeps the changes. Nil means that the catalog is gone with the process.
 	Journal Journal
+	// Entropy distinguishes streams and caches from earlier ones of the same name.
+	Entropy Entropy
 	// AutoCreate lets Ensure create tenant, namespace and stream on first use.
 	AutoCreate bool
 	// DevShards is the number of shards of streams that Ensure creates. Zero means 1; at most replicate.MaxShards.
@@ -113,6 +115,9 @@ func New(cfg Config) *Catalog {
 		if ids := h.LaneIDs(); len(ids) > 0 {
 			c.lanes = append(c.lanes, ids)
 		}
+	}
+	if c.state.layout == nil {
+		c.state.renewInMemory(cfg.Entropy)
 	}
 	for _, id := range slices.Sorted(maps.Keys(c.state.streams)) {
 		c.open(c.state.streams[id])

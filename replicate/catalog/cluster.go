@@ -355,8 +355,10 @@ func (c *Catalog) forgetOldest() {
 }
 
 // Alone returns the state in a snapshot as that of a broker in no cluster, with the lanes that it has then. logOf
-// makes the log of each and returns its id.
-func Alone(snapshot []byte, logOf func(lane uint64, used bool) (uint64, error)) (*State, error) {
+// makes the log of each and returns its id. Every stream and cache gets a new origin.
+func Alone(
+	snapshot []byte, entropy Entropy, logOf func(lane uint64, used bool) (uint64, error),
+) (*State, error) {
 	st, err := Replay([][]byte{snapshot})
 	if err != nil {
 		return nil, err
@@ -380,5 +382,6 @@ func Alone(snapshot []byte, logOf func(lane uint64, used bool) (uint64, error)) 
 		}
 	}
 	st.layout = nil
+	st.renewRestored(entropy)
 	return st, nil
 }

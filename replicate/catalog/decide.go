@@ -124,7 +124,7 @@ func (c *Catalog) CreateWhole(ctx context.Context, cfg replicate.StreamConfig) e
 }
 
 func (c *Catalog) newStream(cfg *replicate.StreamConfig) *entry {
-	e := &entry{Op: opCreateStream, Config: cfg}
+	e := &entry{Op: opCreateStream, Config: cfg, Origin: c.newOrigin(cfg)}
 	if c.state.layout != nil {
 		c.spread(e)
 	} else if cfg.Durable {

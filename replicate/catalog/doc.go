@@ -60,6 +60,9 @@
 // The directory is one concurrent map by a hash of the three names, whose entries are compared with the names: a lookup
 // takes 21 ns with 1 or 10,000 streams and builds no key (BenchmarkResolve, 2 vCPU EPYC).
 //
+// Each stream and cache has an origin (origin.go): a random incarnation, and a base that keeps its offsets or versions
+// apart from those of earlier ones with the same name. The tombstone of a deleted name holds the next base.
+//
 // A cache is a stream of the kind KindCache, with the same life, journal and limits. Only its names are apart: a cache
 // and a stream may have the same one. Catalog.Caches gives the methods that are about streams for caches.
 //

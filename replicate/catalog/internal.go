@@ -47,6 +47,7 @@ func (st *State) createInternal(e *entry) *stream {
 		delete(st.streams, refused.ID)
 	}
 	s := &stream{Stream: replicate.NewStream(e.Revision, *e.Config), lanes: e.Lanes}
+	s.SetOrigin(e.Origin)
 	st.streams[s.ID], st.internal[s.Config.Name] = s, s
 	return s
 }

@@ -13,6 +13,7 @@ import (
 	"felix/replicate/placement"
 	"felix/replicate/rights"
 	"felix/wal"
+	"felix/wal/record"
 )
 
 // A Journal keeps the entries of a catalog.
@@ -81,6 +82,9 @@ type entry struct {
 	Step        *placement.Step         `json:",omitempty"` // layout
 	Born        []wal.Term              `json:",omitempty"` // create_stream
 	Audit       *Event                  `json:",omitempty"`
+
+	Origin    replicate.Origin         `json:",omitzero"`  // create_stream
+	NextBases map[string]record.Offset `json:",omitempty"` // deleted_names: see tombstones.bases
 
 	volatile bool // is about a volatile stream: not written
 }
@@ -284,12 +288,13 @@ func (st *State) snapshot() *entry {
 	for _, id := range slices.Sorted(maps.Keys(st.deleted)) {
 		all = append(all, entry{Op: opDeleteStream, Stream: id})
 	}
-	all = append(all, entry{Op: opDeletedNames, Names: st.tombstones.names()})
+	all = append(all, entry{Op: opDeletedNames, Names: st.tombstones.names(), NextBases: st.tombstones.bases})
 	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, Secured: st.secured}
 }
 
 // entry returns one that creates the stream as it is now.
 func (s *stream) entry() *entry {
 	cfg := s.current()
-	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, Auto: s.auto, Lanes: s.lanes, Born: s.born}
+	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, Auto: s.auto, Lanes: s.lanes, Born: s.born,
+		Origin: s.Origin()}
 }

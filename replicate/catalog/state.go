@@ -10,6 +10,7 @@ import (
 	"felix/replicate/placement"
 	"felix/replicate/rights"
 	"felix/wal"
+	"felix/wal/record"
 )
 
 // maxTombstones bounds the deleted names that Ensure does not bring back; beyond it the oldest are forgotten.
@@ -135,6 +136,9 @@ func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 	}
 }
 
+// FirstOffset returns the offset at which the shards of a stream began. The stream must exist.
+func (st *State) FirstOffset(stream uint64) record.Offset { return st.streams[stream].FirstOffset() }
+
 // Revision returns that of the last entry.
 func (st *State) Revision() uint64 { return st.revision }
 
@@ -170,6 +174,7 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 	switch e.Op {
 	case opAudit:
 	case opLayout:
+		st.renewRolledBack(e.Step)
 		st.layout = st.layout.With(e.Step)
 		st.trail.copied(st.layout.Audited)
 		fallthrough
@@ -237,6 +242,7 @@ func (st *State) change(e *entry) (created *stream, deleted []*replicate.Stream,
 	case opDeletedNames:
 		for _, name := range e.Names {
 			st.tombstones.add(name)
+			st.tombstones.setNextBase(name, e.NextBases[name])
 		}
 	default:
 		err = fmt.Errorf("op %q is unknown", e.Op)
@@ -283,6 +289,9 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*replicate.S
 				have.lanes = e.Lanes
 				st.count(have, 1)
 			}
+			if e.Origin != (replicate.Origin{}) {
+				have.SetOrigin(e.Origin) // The founder may have renewed it when it started.
+			}
 			if have.auto && !e.Auto {
 				have.auto = false
 				st.auto--
@@ -293,6 +302,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*replicate.S
 		deleted = st.deleteStream(have, nil)
 	}
 	created = &stream{Stream: replicate.NewStream(id, *cfg), auto: e.Auto, lanes: e.Lanes, born: e.Born}
+	created.SetOrigin(e.Origin)
 	names.put(cfg.Name, created)
 	st.streams[id] = created
 	st.tombstones.remove(stone(cfg.Kind, streamPath(cfg)))
@@ -320,7 +330,9 @@ func (st *State) count(s *stream, n int) {
 func (st *State) deleteStream(s *stream, deleted []*replicate.Stream) []*replicate.Stream {
 	cfg := &s.Config
 	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].of(cfg.Kind).remove(cfg.Name)
-	st.tombstones.add(stone(cfg.Kind, streamPath(cfg)))
+	name := stone(cfg.Kind, streamPath(cfg))
+	st.tombstones.add(name)
+	st.tombstones.setNextBase(name, s.successorBase())
 	delete(st.streams, s.ID)
 	st.count(s, -1)
 	if s.Config.Durable {
@@ -403,6 +415,8 @@ type tombstones struct {
 	at    map[string]uint64 // name to its number
 	order []tombstone       // by number; entries whose name has another number now are stale
 	last  uint64
+	// bases holds, for a deleted stream or cache, the Origin.Base of the next one of that name.
+	bases map[string]record.Offset
 }
 
 type tombstone struct {
@@ -421,13 +435,29 @@ func (t *tombstones) add(name string) {
 	t.order = append(t.order, tombstone{name, t.last})
 	for len(t.at) > maxTombstones || len(t.order) > 2*maxTombstones {
 		if oldest := t.order[0]; t.at[oldest.name] == oldest.no {
-			delete(t.at, oldest.name)
+			t.remove(oldest.name)
 		}
 		t.order = t.order[1:]
 	}
 }
 
-func (t *tombstones) remove(name string) { delete(t.at, name) }
+func (t *tombstones) remove(name string) {
+	delete(t.at, name)
+	delete(t.bases, name)
+}
+
+func (t *tombstones) nextBase(name string) record.Offset { return t.bases[name] }
+
+// setNextBase records the base for the successor of a name that was just added.
+func (t *tombstones) setNextBase(name string, base record.Offset) {
+	if base == 0 {
+		return
+	}
+	if t.bases == nil {
+		t.bases = make(map[string]record.Offset)
+	}
+	t.bases[name] = base
+}
 
 // names returns the names, oldest first.
 func (t *tombstones) names() (names []string) {

@@ -249,7 +249,8 @@ func (n *Node) beginning(lane *placement.Lane) []byte {
 		s.Shards = append(s.Shards, wal.SnapshotShard{Start: at, End: at})
 	}
 	for _, shard := range n.Catalog.ShardsIn(lane.ID) {
-		if at := record.Offset(lane.Lives) * record.LifeOffsets; shard.Stream().Config.Durable {
+		if shard.Stream().Config.Durable {
+			at := record.Offset(lane.Lives)*record.LifeOffsets + shard.Stream().FirstOffset()
 			s.Shards = append(s.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
 		}
 	}

@@ -30,6 +30,7 @@ const CatalogLane = replicate.CatalogLane
 //
 //	2  streams have max_behind, issuers a client for the console; Inquire
 //	3  replicas that have discarded a log tail ask their peers where their logs end
+//	   streams and caches have an origin
 const Version = 3
 
 // A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.

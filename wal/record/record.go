@@ -13,6 +13,10 @@ var ErrMalformed = errors.New("malformed payload")
 // Offset is the number of a record in its shard, from 0, without gaps.
 type Offset uint64
 
+// Incarnation identifies one history of a stream. Two offsets are comparable only if they belong to
+// the same incarnation. Zero means unknown.
+type Incarnation uint64
+
 // LifeOffsets is how many offsets a shard has for each life of its log. When the log is lost, the shard goes on at the
 // next multiple: no offset is used twice, though nobody knows the last one. A shard that takes a million records a second
 // has enough for nine years.
