@@ -241,7 +241,13 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 				return
 			}
 			for names := range slices.Chunk(e.Names, namesPerEntry) {
-				if !part(entry{Op: opDeletedNames, Names: names}) {
+				bases := make(map[string]record.Offset)
+				for _, name := range names {
+					if base, ok := e.NextBases[name]; ok {
+						bases[name] = base
+					}
+				}
+				if !part(entry{Op: opDeletedNames, Names: names, NextBases: bases}) {
 					return
 				}
 			}
