@@ -91,18 +91,18 @@ func (p *proxy) freezeForever()         { p.frozen.Store(1 << 62) }
 
 func startBroker(t *testing.T, config felix.Config) *felix.Broker {
 	t.Helper()
-	config.Cores = 1
+	config.Cores = max(config.Cores, 1)
 	b, err := felix.Start(within(t), config)
 	check(t, err)
 	t.Cleanup(func() { b.Close() })
 	return b
 }
 
-// startProxiedBroker starts a broker that advertises an address at which nothing listens, so that
-// all traffic passes through the proxy.
+// startProxiedBroker starts a broker with one core. It advertises no addresses, so all traffic
+// passes through the proxy.
 func startProxiedBroker(t *testing.T) (*felix.Broker, *proxy) {
 	t.Helper()
-	b := startBroker(t, felix.Config{Advertise: "127.0.0.9"})
+	b := startBroker(t, felix.Config{})
 	return b, newProxy(t, "127.0.0.1:0", b.Addr().String())
 }
 
@@ -202,15 +202,17 @@ func TestTunnelNeverReachesTheBrokerAtAnAdvertisedAddress(t *testing.T) {
 			cert, key := writeCertificate(t, "broker")
 			config := felix.Config{
 				TLSCert: cert, TLSKey: key, DataDir: t.TempDir(), Listen: "127.0.0.2:0", Advertise: "127.0.0.1",
-				Listeners: 1,
+				Cores: 2, // a broker with one core advertises no owners
 			}
-			config.Auth = felix.AuthAny
 			remote := startBroker(t, config)
 			tunnel := newProxy(t, "127.0.0.1:0", remote.Addr().String())
 			c := dialTCP(t, tunnel.addr, cert)
 			info, err := c.StreamInfo(within(t), "orders")
 			check(t, err)
 
+			if info.Owners[0].Addr == "" {
+				t.Fatal("the remote broker advertises no owner")
+			}
 			localConfig := felix.Config{TLSCert: cert, TLSKey: key, DataDir: t.TempDir(), Listen: info.Owners[0].Addr}
 			switch name {
 			case "other certificate":
@@ -330,10 +332,12 @@ func TestBrokerClosesTheConnectionsOfASilentClient(t *testing.T) {
 // timeouts, while a second subscription is idle. No connection is replaced.
 func TestBackpressureIsNotSilence(t *testing.T) {
 	t.Parallel()
-	b, p := startProxiedBroker(t)
+	var config felix.Config
+	config.Delivery.MaxBlock = 20 * time.Second // so that no record is dropped on a slow machine
+	b := startBroker(t, config)
 	check(t, b.CreateStream(within(t), felix.StreamConfig{Name: "orders", Shards: 1, OnSlow: felix.Block}))
 	const timeout = 2 * time.Second
-	c := dialTCP(t, p.addr, b.CAFile(), WithTuning(Tuning{HeartbeatTimeout: timeout}))
+	c := dialTCP(t, b.Addr().String(), b.CAFile(), WithTuning(Tuning{HeartbeatTimeout: timeout, Attempts: 1000}))
 	_, err := c.Subscribe(within(t), "idle")
 	check(t, err)
 	slow, err := c.Subscribe(within(t), "orders", QueueCapacity(4))
