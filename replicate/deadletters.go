@@ -21,6 +21,9 @@ const (
 	longestDelay = time.Minute
 	// buriesAtOnce bounds the records that a shard makes dead letters of at a time.
 	buriesAtOnce = 16
+	// maxHeldLetterBytes limits the records of dead letters that wait for a busy log. A request is
+	// rejected as Overloaded when its record, times the requests that wait already, exceeds it.
+	maxHeldLetterBytes = 8 << 20
 	// movesAfter is how many bytes of changes the side log may have behind the oldest dead letter, or as many as all
 	// letters have if that is more. Then the letter is copied to the end, so that the log can let go of them.
 	movesAfter = 64 << 20
@@ -85,8 +88,18 @@ func (gs *groups) read(r *GroupRequest, copied record.Offset) {
 				r.letter.Reason = group.AttemptsUsed
 			}
 		}
-		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.ledger().ask(l, (*groupCall)(r)) }))
+		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { gs.submitLetter(l, r) }))
 	})
+}
+
+// submitLetter queues a request whose record has been read.
+func (gs *groups) submitLetter(l *core.Loop, r *GroupRequest) {
+	side := gs.shard.ledger()
+	if r.letter != nil && len(side.held)*len(r.letter.Payload) > maxHeldLetterBytes {
+		r.finish(l, Overloaded)
+		return
+	}
+	side.ask(l, (*groupCall)(r))
 }
 
 // bury returns the change that makes the record of r a dead letter.

@@ -1,6 +1,7 @@
 package replicate
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
@@ -304,6 +305,9 @@ func (hl *Lane) parseForwards(d Directory, from NodeID, f *record.Fields) (core.
 		}
 		if g.Shard != nil && g.Shard.home.Load() != hl {
 			return nil, errBadFrame
+		}
+		if err := g.validate(); err != nil {
+			return nil, fmt.Errorf("%w: forwarded request: %w", errBadFrame, err)
 		}
 		last.behind = g
 	}

@@ -38,7 +38,7 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 				page, err = r.shard.runOffCore(page, at, run, left)
 			}
 			for i := range page {
-				if n := len(page[i].Payload) + recordBytes; len(dst) == 0 || n <= left {
+				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
 					dst = append(dst, GroupRecord{page[i], run.Attempts, skipped})
 					at, left, skipped = page[i].Offset+1, left-n, 0
 				} else {

@@ -159,6 +159,7 @@ func (gs *groups) leave(name string, i int) {
 }
 
 func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
+	r.letter = nil
 	if r.Relay && (o == NotLeader || o == LeaderLost) {
 		if o == LeaderLost {
 			r.markResent()
@@ -263,6 +264,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	change := gs.serve(l, g, r)
+	r.letter = nil // the change has a copy, and r may wait long for its commit
 	side := r.shard.ledger()
 	if r.Outcome == Pending {
 		r.Outcome = Answered

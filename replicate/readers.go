@@ -383,6 +383,7 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 	if err != nil {
 		return nil, from, s.readError(from, err)
 	}
+	keyBytes := 0 // each record repeats the key of its batch when the page is encoded
 	for i := range batches {
 		b := &batches[i]
 		rest := slices.Clone(b.Records)
@@ -391,6 +392,10 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 		publisher, _ := b.Extension(wal.ExtPublisher)
 		_, attributed := b.Extension(wal.ExtAttributes)
 		for o := b.Base; o < b.End(); o++ {
+			keyBytes += len(key)
+			if keyBytes > MaxReadBytes {
+				return page, o, nil
+			}
 			var payload []byte
 			payload, rest = record.Next(rest)
 			page = append(page, Record{

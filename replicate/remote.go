@@ -115,6 +115,9 @@ func (s *Shard) AnswerOffCore(ctx context.Context, q *Question) (a *Answer, err 
 	if a = (&Answer{Away: !s.Here()}); a.Away {
 		return a, nil
 	}
+	if err := q.validate(s); err != nil {
+		return a, fmt.Errorf("invalid request for %s: %w", s.stream.ShardName(s.index), err)
+	}
 	switch q.Method {
 	case "end":
 		a.Offset, err = s.confirmedEnd(ctx)
