@@ -27,6 +27,10 @@ import (
 // smallValue is the size up to which a loop copies and encodes a value itself.
 const smallValue = 4 << 10
 
+// smallKey is the size up to which Limits.Calls alone limits the keys of pending requests. A request
+// with a longer key keeps its chunk, which counts towards the byte budgets.
+const smallKey = 512
+
 // A cacheAsk is a request to a cache on its way. Whoever runs it owns it.
 type cacheAsk struct {
 	replicate.KeyedRequest
@@ -34,7 +38,7 @@ type cacheAsk struct {
 	request wire.Message // whose names the answer repeats
 	id      uint64
 	hasID   bool
-	chunk   *flow.Chunk // its memory stands for that of a value to put; nil when there is none
+	chunk   *flow.Chunk // its memory stands for that of a value or a long key; nil when there is none
 	refused *refusal
 	unseen  bool // whoever deletes the value may not read it
 	done    bool // the shard has answered, or will not be asked
@@ -90,7 +94,7 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 	} else {
 		a.refused = a.route(key)
 	}
-	if a.done = a.refused != nil; !a.done && len(a.Value) > 0 {
+	if a.done = a.refused != nil; !a.done && (len(a.Value) > 0 || len(a.Key) > smallKey) {
 		a.chunk = c
 		c.Use()
 	}

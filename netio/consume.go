@@ -124,11 +124,17 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	if !s.Config.Durable {
 		return inMemory(m.Stream)
 	}
+	if refused := checkDelay(s.Shards[0], c.group, c.visibility, 1); refused != nil {
+		return refused
+	}
+	if refused := st.conn.reserveShardWaits(len(s.Shards)); refused != nil {
+		return refused // otherwise stream.read releases them
+	}
 	c.shards, c.waits, c.judged = s.Shards, make([]shardWait, len(s.Shards)), st.scope.epoch
 	for i, shard := range s.Shards {
 		c.waits[i].consumer, c.waits[i].shard = c, shard
 	}
-	return checkDelay(c.shards[0], c.group, c.visibility, 1)
+	return nil
 }
 
 // checkDelay refuses a time that is below the least one or above what groups allow.
@@ -323,10 +329,7 @@ func (a *groupClaim) append(dst []byte, records []replicate.GroupRecord) []byte 
 // fetch brings records that are large or in the log.
 func (a *groupClaim) fetch() {
 	st := a.wait.consumer.stream
-	pages, held := st.conn.server.pages, int64(2*consumerBytes)
-	if pages.Reserve(st.send.Context(), held) != nil {
-		held = 0 // nobody will read them
-	}
+	held := st.conn.server.beginFetch(st.send.Context(), 2*consumerBytes)
 	records, err := a.RecordsOffCore(a.records[:0], consumerBytes, record.HeadBytes)
 	if len(records) == 1 && len(records[0].Payload) > maxRecordBytes {
 		a.RefuseOffCore(&records[0])
@@ -336,8 +339,7 @@ func (a *groupClaim) fetch() {
 	clear(records)
 	a.records = records[:0]
 	a.Release()
-	pages.Release(held)
-	pages.Take(int64(len(frames)))
+	st.conn.server.endFetch(held, int64(len(frames)))
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if err != nil {
 			a.wait.consumer.fail(unreadableLog(err))

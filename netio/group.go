@@ -45,6 +45,7 @@ type groupAsk struct {
 	begun   bool // the session's loop has seen it
 	done    bool // the shard has answered, or will not be asked
 	late    bool // answered while the shard still has it; owned by the session's loop, as is overdue
+	counted bool // it holds one of the connection's shard waits
 	overdue waitLink[overdueAsk]
 }
 
@@ -121,6 +122,10 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 	}
 	if refused == nil {
 		refused = st.here(shard)
+	}
+	if refused == nil && a.wait > 0 {
+		refused = st.conn.reserveShardWaits(1)
+		a.counted = refused == nil
 	}
 	if refused == nil {
 		a.shard, a.wait = shard, min(a.wait, shard.GroupLimits().MaxWait)
@@ -210,6 +215,9 @@ func (a *groupAsk) deliver(l *core.Loop) {
 	st := a.stream
 	l.Disarm(&a.timer)
 	delete(st.polls, a)
+	if a.counted {
+		st.conn.releaseShardWaits(1)
+	}
 	st.conn.ingress.asks.remove(&a.overdue)
 	if a.late {
 		return
@@ -300,12 +308,17 @@ func (a *groupAsk) fetch() {
 	st, server := a.stream, a.stream.conn.server
 	held, most := int64(0), server.limits.Load().FrameBytes
 	if a.Cold {
-		held = pageMakeBytes / 2
-		if server.pages.Reserve(st.send.Context(), held) != nil {
-			held = 0 // nobody will read the answer
-		}
+		held = server.beginFetch(st.send.Context(), pageMakeBytes/2)
 	}
 	records, err := a.RecordsOffCore(nil, min(replicate.MaxReadBytes, most/4*3), pageRecordBytes)
+	size := int64(0) // of the records as JSON
+	for i := range records {
+		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + pageRecordBytes)
+	}
+	if a.Cold {
+		server.endFetch(held, 2*size) // as read and as encoded
+		held = 2 * size
+	}
 	if st.features.Has(wire.FeatureWholeAnswers) {
 		most = wire.MaxRecordsBytes
 	}
@@ -334,10 +347,17 @@ func (a *groupAsk) fetch() {
 		a.refused = unreadableLog(err)
 		message = a.answer()
 	}
+	if !a.Cold { // until here the records were shared with the ring
+		held = server.beginFetch(st.send.Context(), size)
+	}
 	frame := wire.AppendMessage(nil, message)
 	a.Release()
-	server.pages.Release(held)
-	server.pages.Take(int64(len(frame)))
+	if a.Cold {
+		server.pages.Take(int64(len(frame)))
+		server.pages.Release(held)
+	} else {
+		server.endFetch(held, int64(len(frame)))
+	}
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if st.answers.over || st.answers.broken {
 			a.Return(l)

@@ -514,6 +514,8 @@ func unlist(op replicate.GroupOp) func(c *groupCall) {
 			if !ok {
 				return
 			}
+			c.done = "" // one total replaces the counts of the batches
+			c.addProgress(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupChangeNames[op]))
 		}
 		writeJSON(c.w, http.StatusOK, Changed{len(offsets)})
 	}
