@@ -52,7 +52,7 @@ var allLimits = []Limit{
 	{Field: "MemoryBudget", Key: "memory_budget", Unit: inBytes, Low: minMemoryBudget, High: 1 << 46, Default: "25 % of memory",
 		What: "memory for publishes, replay rings, queues and windows; felixd sets GOMEMLIMIT to it",
 		AtBound: "at half of it the oldest records of rings go, over all shards; at 7/8 windows grow no more; at all of it " +
-			"connections are refused in the handshake and the one with the largest window is closed, code 2 overloaded, one at a time"},
+			"connections are refused in the handshake, and those with the most unread data or the largest window are closed, code 2 overloaded"},
 	{Field: "DevShards", Key: "dev_shards", Low: 1, High: 1024,
 		What: "shards of streams made by first use"},
 	{Field: "Log.SyncInterval", Key: "fsync_interval_ms", Unit: "ms", Low: 1, High: 60_000,

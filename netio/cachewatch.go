@@ -127,9 +127,14 @@ func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err err
 		if err = ctx.Err(); err != nil {
 			return err
 		}
+		held := 2 * len(events) // the page that they were encoded from is in memory too
+		sub.conn.server.memory.encoded.Add(int64(held))
+		sub.conn.beginWrite(held)
 		sub.beginWrite()
 		_, err = sub.events.Write(events)
 		sub.endWrite()
+		sub.conn.endWrite(held)
+		sub.conn.server.memory.encoded.Add(-int64(held))
 		return err
 	})
 	if failed == nil || err != nil {

@@ -93,6 +93,10 @@
 // has 4 MiB and 10,000 records at most and is cut to what fits a frame; pages hold 64 MiB together, further reads wait,
 // and a client has 10 s to take one.
 //
+// Products of limits have limits of their own: settle_limits.go has those of settle frames, commit.go those of commits,
+// and budgets.go those of consumers, polls and auth frames. reencode.go and unread.go limit the memory of subscribers and
+// watchers that do not read.
+//
 // A publish has, in this order: bytes of its connection, bytes of the process, its tenant's quota (quota.go), a slot.
 // netio/flow has the budgets and rates. Beyond the quota acked publishes are refused with the time to wait. Those
 // without ack are let through once they have been read, and their stream pauses at the next frame boundary until it has

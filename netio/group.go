@@ -32,6 +32,10 @@ import (
 // smallPoll is up to how many bytes of records a loop encodes by itself.
 const smallPoll = 8 << 10
 
+// A list of more than smallLetterList dead letters reserves listedLetterBytes for each from the
+// pages, and is rejected as overloaded if they are used up.
+const smallLetterList, listedLetterBytes = 256, len("18446744073709551615,")
+
 // A groupAsk is a request about a group on its way. Whoever runs it owns it.
 type groupAsk struct {
 	replicate.GroupRequest
@@ -223,6 +227,15 @@ func (a *groupAsk) deliver(l *core.Loop) {
 		return
 	}
 	out := &st.answers
+	held := int64(0)
+	if len(a.Letters) > smallLetterList {
+		held = int64(len(a.Letters) * listedLetterBytes)
+		if !st.conn.server.pages.Try(held) {
+			held = 0
+			a.refused = refusef(wire.CodeOverloaded,
+				"group %s: no memory to list %d dead letters now; try again", a.Group, len(a.Letters))
+		}
+	}
 	switch {
 	case len(a.Claims) == 0 || a.Outcome != replicate.Answered:
 		a.Release()
@@ -236,7 +249,7 @@ func (a *groupAsk) deliver(l *core.Loop) {
 		out.encoded = wire.AppendMessage(out.encoded, a.shown(a.HeldRecords(nil)))
 		a.Release()
 	}
-	st.delivered(0)
+	st.delivered(held)
 }
 
 // answer is the message that answers the request when it brings no records.

@@ -20,13 +20,14 @@ import (
 // so that windows never grow into what the others may need. A granted window cannot be taken back (quic-go v0.65.0),
 // and what a peer has sent into it is held until it is read; therefore windows count as a whole. When the sum passes
 // the budget all the same, because subscribers that do not read hold frames that their rings gave up, connections are
-// refused, and those with the largest windows are closed one by one.
+// refused, and those with the most unread data (unread.go) or the largest windows are closed.
 type memory struct {
 	budget int64        // 0 bounds nothing
 	room   atomic.Int64 // of it, for windows and pages
 
 	publishes, pages, calls *flow.Budget
 	frames                  func() int64 // event frames, queued or in rings
+	encoded                 atomic.Int64 // events that were encoded for a write in progress
 	windows                 atomic.Int64 // receive windows of connections as granted
 
 	growthRefused, closed, refused atomic.Uint64
@@ -62,10 +63,11 @@ type MemoryStats struct {
 func (m MemoryStats) Held() int64 { return m.Publishes + m.Pages + m.Frames + m.Windows }
 
 func newMemory(c MemoryConfig, l Limits, publishes, pages, calls *flow.Budget) *memory {
-	m := &memory{budget: c.Budget, publishes: publishes, pages: pages, calls: calls, frames: c.Frames}
+	m := &memory{budget: c.Budget, publishes: publishes, pages: pages, calls: calls}
 	m.pressed = make(chan struct{}, 1)
-	if m.frames == nil {
-		m.frames = func() int64 { return 0 }
+	m.frames = m.encoded.Load
+	if c.Frames != nil {
+		m.frames = func() int64 { return c.Frames() + m.encoded.Load() }
 	}
 	m.setAside(l.IngressBytes)
 	return m
@@ -144,8 +146,9 @@ func (t *connSlot) returnWindow() {
 // relievePause is the time between two checks that find nothing to close.
 const relievePause = 100 * time.Millisecond
 
-// relieve closes connections while more is held than the budget: the one with the largest window first, none whose
-// window has never grown, since of those there is next to nothing to gain. It runs until ctx ends.
+// relieve closes connections while more is held than the budget. Those with much unread data go first. Then it closes
+// the one with the largest window, and none whose window has never grown, since of those there is next to nothing to
+// gain. It runs until ctx ends.
 func (s *Server) relieve(ctx context.Context) {
 	for {
 		select {
@@ -161,7 +164,7 @@ func (s *Server) relieve(ctx context.Context) {
 					victim, largest = c, n
 				}
 			}
-			if victim == nil {
+			if s.closeUnread() || victim == nil {
 				pause := time.NewTimer(relievePause)
 				select {
 				case <-pause.C:

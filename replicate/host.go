@@ -84,6 +84,7 @@ type Host struct {
 
 	lanes             []*Lane // of durable shards
 	readers           readers
+	watchReads        chan struct{} // semaphore of maxWatchReads
 	readerTimer       core.Timer
 	expireReadersFunc func(*core.Loop)
 	retry             core.Timer
@@ -118,6 +119,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	cfg.Producers = cmp.Or(cfg.Producers, 65536)
 	h := &Host{loop: l, cfg: cfg, local: fanout.NewLocal(l, cfg.Slabs, cfg.Limits), stamped: -1, worked: -1}
 	h.SetBoundsOffCore(cfg.LogRetention, cfg.Groups)
+	h.watchReads = make(chan struct{}, maxWatchReads)
 	h.sweepAgingFunc = h.sweepAging
 	h.expireReadersFunc = h.expireReaders
 	h.expireHeldFn = h.expireHeld

@@ -30,6 +30,9 @@ const (
 	// watchReadBytes is about how much of what comes first is read at a time, watchWriteBytes how much is written:
 	// the client takes one piece in while the next is encoded.
 	watchReadBytes, watchWriteBytes = 256 << 10, 32 << 10
+	// maxWatchReads limits the watches of a core that read the log at a time. Each read can bring a
+	// value of many megabytes, which is only accounted for once it is written. Further watches wait.
+	maxWatchReads = 2
 
 	// A lap looks at lapKeys keys every lapInterval, or at fewer for several starts, of which it takes lapWatches.
 	lapKeys     = 4096
@@ -450,7 +453,9 @@ func (w *Watch) first(yield func(*keyed.Change, error) bool) {
 	w.forget()
 	w.needs.Store(math.MaxUint64)
 	for w.HasFrom && w.From < w.Resume {
+		s.host.watchReads <- struct{}{}
 		page, next, err := s.read(w.From, w.Resume, 0, watchReadBytes)
+		<-s.host.watchReads
 		if err != nil {
 			yield(nil, err)
 			return
@@ -468,6 +473,9 @@ func (w *Watch) first(yield func(*keyed.Change, error) bool) {
 // read returns the first of the changes at some offsets, and more of them where they lie close together.
 func (w *Watch) read(at []record.Offset) (page []Record, err error) {
 	const near = 64
+	turns := w.ws.shard.host.watchReads
+	turns <- struct{}{}
+	defer func() { <-turns }()
 	if len(at) > near && at[near]-at[0] < 4*near {
 		page, _, err = w.ws.shard.read(at[0], at[len(at)-1]+1, 0, watchReadBytes)
 		for i := range page {
