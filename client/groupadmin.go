@@ -143,6 +143,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	var seeks []*wire.GroupSeek
 	for shard := range r.shards {
 		m := &wire.GroupSeek{GroupScope: g.scope(shard), Start: o.start, IfNew: ifNew}
+		m.Incarnation = o.incarnation
 		if offset, ok := o.offsets[shard]; ok {
 			m.Start = record.Start{Kind: record.StartOffset, Offset: offset}
 		}

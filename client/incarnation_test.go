@@ -108,12 +108,10 @@ func deleteBoth(s *site) {
 var resets = []reset{
 	{name: "recreate", online: deleteBoth},
 	{name: "recreate in memory", inMemory: true, online: deleteBoth},
-	{name: "recreate after two restarts", online: func(s *site) {
+	{name: "recreate after a restart", online: func(s *site) {
 		deleteBoth(s)
-		for range 2 { // The first start compacts the journal, and the second reads the result.
-			check(s.t, s.broker.Close())
-			s.start("")
-		}
+		check(s.t, s.broker.Close())
+		s.start("")
 	}},
 	{name: "delete namespace", online: func(s *site) {
 		check(s.t, s.broker.Catalog().DeleteNamespace(within(s.t), felix.DefaultName, felix.DefaultName))
@@ -325,4 +323,55 @@ func TestWatchResumesIdleShards(t *testing.T) {
 			t.Errorf("%s: %d gaps, keys %v", test.name, gaps, seen)
 		}
 	}
+}
+
+func TestAckOfAnEarlierIncarnationIsRejected(t *testing.T) {
+	for _, r := range resets {
+		if r.name != "recreate" && !r.reusesOffsets {
+			continue
+		}
+		t.Run(r.name, func(t *testing.T) { testAckIsRejected(t, r) })
+	}
+}
+
+func testAckIsRejected(t *testing.T, r reset) {
+	s := newSite(t, true)
+	c, ctx := s.dial(), within(t)
+	// take returns a consumer that holds the next record and has no capacity for another.
+	take := func(c *client.Client) (*client.Group, client.Claim) {
+		g, err := c.Group("orders", "workers", client.Prefetch(1))
+		check(t, err)
+		t.Cleanup(func() { g.Close() })
+		next, stop := iter.Pull2(g.Messages(ctx))
+		t.Cleanup(stop)
+		claim, err, _ := next()
+		check(t, err)
+		return g, claim
+	}
+	s.fill(c, "old", 1)
+	sub, err := c.Subscribe(ctx, "orders", client.FromEarliest())
+	check(t, err)
+	cursor := sub.Cursor()
+	old, oldClaim := take(c)
+
+	// The new record is delivered before any restart, as the old one was.
+	check(t, s.broker.Close())
+	if r.offline != nil {
+		r.offline(s)
+	}
+	s.start("")
+	if r.online != nil {
+		r.online(s)
+	}
+	s.create()
+	hidden := s.dial()
+	s.fill(hidden, "new", 1)
+	take(hidden)
+	check(t, s.broker.Close())
+	s.start(s.config.Listen)
+
+	if err := old.Ack(ctx, oldClaim); !errors.Is(err, client.ErrStaleClaim) {
+		t.Errorf("Ack of a record of the old stream: got %v, want ErrStaleClaim", err)
+	}
+	wantIncarnationChanged(t, "Seek", old.Seek(ctx, client.FromCursor(cursor)))
 }

@@ -417,3 +417,20 @@ func TestSharedStream(t *testing.T) {
 	k.s.Close()
 	k.mustEnd()
 }
+
+// A published client names a record by its offset alone.
+func TestAckOfAnOffsetOfADeletedStreamIsStale(t *testing.T) {
+	f, p := startGroups(t, fixtureOptions{})
+	p.publish("old")
+	p.poll(wire.GroupPoll{})
+	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "updates"); err != nil {
+		t.Fatal(err)
+	}
+	f.createDurable("updates", 1)
+	p.publish("new")
+	p.poll(wire.GroupPoll{})
+	p.wantError(settling(wire.TypeGroupAck, 0), wire.CodeStaleClaim, wire.RetryFatal, "offset 0")
+	if info := p.info(); info.InFlight != 1 {
+		t.Errorf("the new record is no longer in flight: %+v", info)
+	}
+}

@@ -37,7 +37,7 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 
 	// The largest valid frame reaches the shard and returns its reservation.
 	send(wire.SettleDeadLetter, 10_000, 1)
-	k.mustReject(wire.CodeInvalidRequest, "outside of the log")
+	k.mustReject(wire.CodeStaleClaim, "delivery 1 of offset 0")
 	if held := f.server.settles.Held(); held != 0 {
 		t.Errorf("%d ranges are still reserved", held)
 	}
@@ -47,5 +47,5 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	send(wire.SettleAck, 2, 1)
 	k.mustReject(wire.CodeOverloaded, "settles are pending")
 	send(wire.SettleAck, 1, 1)
-	k.mustReject(wire.CodeInvalidRequest, "outside of the log")
+	k.mustReject(wire.CodeStaleClaim, "delivery 1 of offset 0")
 }

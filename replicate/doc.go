@@ -77,8 +77,9 @@
 // A shard's groups follow from its side log (group.Fold); groups.go serves them, deadletters.go keeps what they give up.
 // A poll gets claims, and shared frames of what is in memory; whoever asked reads the rest. One for no records is told
 // that there are some, and what its part of them is: so a consumer can wait at many shards, and claim from one at a time.
-// Every hand-out has a name, made of the lane's term and the offset of its change, that no later one has: what ends a
-// claim by that name counts until the record is handed out again. That a record was handed out
+// Every hand-out has a name, made of the stream's incarnation, the lane's term and the offset of its change,
+// that no later one has: what ends a claim by that name counts until the record is handed out again.
+// That a record was handed out
 // is noted and nobody waits for it, but for a group with one record in flight: a crash has the newest hand-outs come
 // again. What ends a claim is answered when it is committed.
 //

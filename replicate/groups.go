@@ -308,6 +308,8 @@ func (gs *groups) judge(l *core.Loop, g *group.Group, r *GroupRequest, o record.
 	}
 	_, dead := g.Letter(o)
 	switch {
+	case o < s.stream.FirstOffset(), r.Delivery != 0 && !s.stream.ownsDelivery(r.Delivery):
+		return c, StaleClaim // The record belongs to an earlier incarnation of the stream.
 	case o >= s.committed:
 		r.Oldest, r.Tail = s.log.start, s.committed
 		return c, OffsetOutside
@@ -638,7 +640,7 @@ func (gs *groups) claim(l *core.Loop, g *group.Group, r *GroupRequest, most int)
 		}
 	}
 	due := gs.now(l) + min(cmp.Or(r.Delay, limits.Visibility), limits.MaxVisibility).Microseconds()
-	r.Delivery = uint64(s.ledger().next())<<16 | uint64(uint16(s.log.lane.term))
+	r.Delivery = s.stream.deliveryID(s.ledger().next(), s.log.lane.term)
 	r.FirstNew = g.Next
 	lease := group.Claim{Member: r.Member, Due: due, Delivery: r.Delivery}
 	if r.Prefetch {

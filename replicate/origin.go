@@ -53,6 +53,23 @@ func (s *Stream) versionBase() record.Offset {
 	return record.Offset(s.base.Load())
 }
 
+// deliveryTagShift is the position of the bits of a delivery ID that depend only on the incarnation.
+const deliveryTagShift = 48
+
+// deliveryID returns the ID of the delivery recorded at an offset of the side log in a term. It is
+// never 0. All of its bits depend on the incarnation, so an ID from another incarnation does not
+// match a claim even if offset and term are equal.
+func (s *Stream) deliveryID(at record.Offset, term wal.Term) uint64 {
+	unique := uint64(uint32(at))<<16 | uint64(uint16(term))
+	return unique ^ (mix(uint64(s.Incarnation())) | 1<<63)
+}
+
+// ownsDelivery reports whether id has the tag of the current incarnation. The tag rejects a resent
+// ack for a record that is already finished, where no claim is left to compare the ID with.
+func (s *Stream) ownsDelivery(id uint64) bool {
+	return id>>deliveryTagShift == s.deliveryID(0, 0)>>deliveryTagShift
+}
+
 // startLog tells the lane where the shard begins. It must precede the shard's first write, because
 // a lane assumes that an unknown shard begins at 0. Errors are those of wal.Lane.SetStart.
 func (s *Shard) startLog() error {
