@@ -32,6 +32,7 @@ import (
 var (
 	rounds = flag.Int("rounds", 3, "how often a test of a cluster does what it does")
 	outage = flag.Duration("outage", 3*time.Second, "how long two of three brokers are gone, or CPUs burn")
+	mixed  = flag.Duration("mixed", 0, "how long TestCluster/MixedFaults injects random faults; 0 leaves it out")
 )
 
 // A trio is three brokers under load.
@@ -52,7 +53,8 @@ func (k *trio) must(err error) {
 
 // onTrio runs a story, and balances the books. prepare may change the brokers before they start.
 func onTrio(t *testing.T, felixd string, prepare, story func(*trio)) {
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute+*outage+time.Duration(*rounds)*10*time.Second)
+	timeout := 3*time.Minute + *outage + time.Duration(*rounds)*10*time.Second + min(*mixed, mixedFaultsPerCluster)
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
 	brokers, err := load.NewCluster(load.ProcessConfig{
 		Command: []string{felixd}, Env: []string{"GOMAXPROCS=2", "FELIX_DURABLE_SEGMENT_BYTES=8MiB"},
@@ -74,6 +76,7 @@ func onTrio(t *testing.T, felixd string, prepare, story func(*trio)) {
 	k.witness, err = load.StartWitness(ctx, k.dial(0), "orders", 6)
 	k.must(err)
 	check := k.useCache()
+	queue := k.startQueue()
 	k.flow()
 
 	story(k)
@@ -81,9 +84,11 @@ func onTrio(t *testing.T, felixd string, prepare, story func(*trio)) {
 	k.must(k.Start(ctx))
 	k.flow()
 	calls := check()
+	jobs := queue.check()
 	acked, err := k.witness.Balance(ctx)
 	k.must(err)
-	t.Logf("%d records acknowledged and read back, %d calls to a cache linearizable", acked, calls)
+	t.Logf("%d records acknowledged and read back, %d calls to a cache linearizable, %d queued records finished",
+		acked, calls, jobs)
 	if slices.Sort(k.gaps); len(k.gaps) > 0 {
 		n := len(k.gaps)
 		t.Logf("longest wait for an ack, %d times: median %v, p90 %v, most %v", n, k.gaps[n/2], k.gaps[n*9/10], k.gaps[n-1])
@@ -207,6 +212,13 @@ func TestCluster(t *testing.T) {
 	run("FullDisk", smallDisk, fullDisk)
 	var network network
 	run("Partition", network.interpose, network.partition)
+	run("CatalogInPartition", network.interpose, func(k *trio) { network.catalogInPartition(k, 0) })
+	run("RecreatedStream", nil, func(k *trio) { recreateWhileFrozen(k, 0) })
+	run("BitFlipInTail", nil, func(k *trio) { corruptTail(k, 1, 0, flipBits) })
+	run("ZeroedTail", nil, func(k *trio) { corruptTail(k, 1, durableEndDelay, zeroGroups) })
+	for left := *mixed; left > 0; left -= mixedFaultsPerCluster {
+		run("MixedFaults", network.interpose, func(k *trio) { network.mixedFaults(k, min(left, mixedFaultsPerCluster)) })
+	}
 	run("Upgrade", commitBefore, func(k *trio) {
 		k.strike(func(_, i int) func() {
 			k.must(k.End(i, syscall.SIGTERM))

@@ -35,6 +35,9 @@
 //
 // cluster_test.go does such things to three brokers: kills, stops, silence, partitions, a full disk. A load.Witness
 // publishes and subscribes all the while, and nothing may fail; what callers of a cache saw has to be linearizable.
+// A work queue runs in every scenario, and a record must stay finished once Ack has returned nil (cluster_queue_test.go).
+// cluster_faults_test.go adds catalog commands during a partition, streams that are recreated while their subscribers
+// are disconnected, and corruption of the log tail. With -mixed DURATION it injects these faults in random order.
 //
 // # Decisions
 //
