@@ -262,6 +262,10 @@ func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
 	if err == nil && body.Subject == "" {
 		err = fmt.Errorf("%w: subject is empty; give a principal or a group", catalog.ErrInvalid)
 	}
+	if err == nil && len(body.Subject) > rights.MaxSubjectBytes {
+		err = fmt.Errorf("%w: subject has %d bytes; give at most %d", catalog.ErrInvalid,
+			len(body.Subject), rights.MaxSubjectBytes)
+	}
 	s.config.Catalog.ViewAccess(body.Tenant, func(t *rights.Tenant) {
 		if t != nil && t.Keys[body.Subject].Name != "" {
 			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, body.Subject)

@@ -87,3 +87,10 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 	}
 	f.want("POST", path+"/redrive", `{"all":true}`, 200, fmt.Sprintf(`{"changed":%d}`, letters))
 }
+
+func TestLocalBarLimitsItsSubject(t *testing.T) {
+	f := newFixture(t)
+	f.scope()
+	body := fmt.Sprintf(`{"tenant_id":"t1","barred":true,"subject":%q}`, strings.Repeat("s", 1025))
+	f.refused("POST", "/v1/cluster/local-bars", body, 400, "invalid_request", "1025 bytes")
+}

@@ -404,3 +404,6 @@ func count[V any](m map[string][]V) (n int) {
 	}
 	return n
 }
+
+// MaxSubjectBytes limits the name of a principal, a group or a role in a rule or a bar.
+const MaxSubjectBytes = maxSubject
