@@ -27,17 +27,19 @@ type consumerStream struct {
 	receivedBytes int64 // of records
 	windowBytes   int64 // the last wire.SettleWindow
 	hasWindow     bool
-	pending       bool          // frames were added since the last flush
-	closed        bool          // wire.SettleClose was sent, and nothing may follow it
-	responses     uint64        // settle frames that have a response
-	openingFrames uint64        // frames that were sent when the stream was opened
-	scratch       []wire.Settle // for encoding
+	pending       bool              // frames were added since the last flush
+	closed        bool              // wire.SettleClose was sent, and nothing may follow it
+	responses     uint64            // settle frames that have a response
+	openingFrames uint64            // frames that were sent when the stream was opened
+	scratch       []wire.Settle     // for encoding
+	revoked       map[uint32]uint64 // by shard: lower sequences were revoked by a seek
 }
 
 // A handOut is records side by side that came together. The mutex of its group guards it.
 type handOut struct {
 	shard    uint32
 	delivery uint64
+	sequence uint64 // see wire.HandOut.Sequence
 	attempts int
 	base     Offset
 	events   wire.Events // those that nobody has taken; all have a time
@@ -200,7 +202,10 @@ func (g *Group) ask(s *settling) {
 	case !g.finished:
 		g.asked = append(g.asked, s)
 		g.put(s)
-	case s.answer != nil:
+	case s.answer == nil:
+	case errors.Is(context.Cause(g.ctx), ErrGroupDeleted):
+		s.answer <- context.Cause(g.ctx)
+	default:
 		s.answer <- closedError("group", g.stream)
 	}
 }
@@ -305,6 +310,9 @@ func (g *Group) apply(s *settling, err error) {
 func (g *Group) rejected(link *consumerStream, op string, m *wire.Error) (streamErr, err error) {
 	e := refusal(op, g.stream, m)
 	if m.RequestID == 0 {
+		if errors.Is(e, ErrGroupDeleted) {
+			g.cancel(e) // at once, so that no prefetched record is yielded
+		}
 		return e, nil
 	}
 	if m.RequestID != link.responses+1 { // only the reader writes responses
@@ -358,11 +366,12 @@ func (g *Group) open(op string) (*consumerStream, error) {
 	}
 	g.mu.Lock()
 	link, held := &consumerStream{before: g.done}, g.got-g.done
+	existing := g.attached
 	g.mu.Unlock()
 	link.member = max(rand.Uint32(), 1)
 	st, err := conn.authenticate(g.ctx, clientFlags, clientFeatures, &wire.GroupConsume{
 		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetch), Held: held,
-		VisibilityMillis: uint64(g.visibility.Milliseconds()), Member: link.member,
+		VisibilityMillis: uint64(g.visibility.Milliseconds()), Member: link.member, Existing: existing,
 	})
 	if err != nil {
 		return nil, err
@@ -422,7 +431,10 @@ func (g *Group) read(link *consumerStream, op string) error {
 		switch {
 		case err != nil:
 		case head.Flags == wire.FlagConsumer:
-			if err = h.Parse(body); err == nil && h.Delivery == 0 {
+			err = h.Parse(body)
+			if err == nil && h.Notice {
+				g.noticed(link, &h)
+			} else if err == nil && h.Delivery == 0 {
 				err = g.answered(link, int(h.Settled), nil)
 			}
 		case head.Flags == 0:
@@ -471,6 +483,7 @@ func (g *Group) add(link *consumerStream, h *wire.HandOut, e *wire.Events, by st
 	out := &handOut{
 		shard: h.Shard, delivery: h.Delivery, attempts: int(h.Attempts), base: e.Base, events: *e, by: by, left: n,
 		group: g, leases: make([]lease, n), bytes: int64(len(e.Records)), arrived: now, redelivered: h.Redelivered,
+		sequence: h.Sequence,
 	}
 	for i := range out.leases {
 		out.leases[i] = lease{
@@ -484,6 +497,21 @@ func (g *Group) add(link *consumerStream, h *wire.HandOut, e *wire.Events, by st
 	link.receivedBytes += out.bytes
 	g.held[out] = struct{}{}
 	g.queue = append(g.queue, out)
-	g.mu.Unlock()
+	if h.Sequence < link.revoked[h.Shard] {
+		g.revoke(h.Shard, link.revoked[h.Shard])
+	}
+	g.unlockAndFlush(false)
 	g.wake()
+}
+
+// noticed handles a notice: the group exists, and a seek may have revoked deliveries.
+func (g *Group) noticed(link *consumerStream, h *wire.HandOut) {
+	g.mu.Lock()
+	g.attached = true
+	if link.revoked == nil {
+		link.revoked = make(map[uint32]uint64)
+	}
+	link.revoked[h.Shard] = max(link.revoked[h.Shard], h.RevokedBelow)
+	g.revoke(h.Shard, h.RevokedBelow)
+	g.unlockAndFlush(false)
 }

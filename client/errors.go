@@ -41,6 +41,9 @@ var (
 	ErrStaleClaim = errors.New("client: stale claim")
 	// ErrClosed: the client, publisher, subscription or consumer was closed.
 	ErrClosed = errors.New("client: closed")
+	// ErrGroupDeleted: the group of a consumer was deleted. The error also matches ErrNotFound. A new
+	// Group with the same name creates the group again, at the oldest record.
+	ErrGroupDeleted = errors.New("client: group deleted")
 	// ErrStreamDeleted: the stream of a subscription was deleted.
 	ErrStreamDeleted = errors.New("client: stream deleted")
 	// ErrIncarnationChanged: an offset belongs to an earlier Incarnation of the stream, or a watched
@@ -122,6 +125,8 @@ func (e *Error) Is(target error) bool {
 		return e.Reason == reasonPartial
 	case ErrIncarnationChanged:
 		return e.Reason == wire.ReasonIncarnation
+	case ErrGroupDeleted:
+		return e.Reason == wire.ReasonGroupDeleted
 	case ErrNoServer:
 		return e.Reason == wire.ReasonNoServer
 	case ErrUnavailable:

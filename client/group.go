@@ -52,6 +52,7 @@ type Group struct {
 	paused      bool     // the program has stopped taking records, so none are prefetched
 	starts      []*lease // yielded and not yet reported to the broker
 	starting    int      // frames of starts that have no response
+	attached    bool     // the broker has confirmed that the group exists, so a reconnection does not create it
 	previous    uint32   // the member of an earlier stream, until wire.SettleLeave is sent; 0 for none
 }
 
@@ -139,7 +140,8 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 }
 
 // Messages ranges over the records that the group has for this consumer, from all shards. An error is the last: the
-// context's, ErrClosed after Close, or why no more can come. Several goroutines may range at once, each over other
+// context's, ErrClosed after Close, ErrGroupDeleted after the group was deleted, or why
+// no more can come. Several goroutines may range at once, each over other
 // records; those that a loop leaves unread are for the next one.
 func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	return func(yield func(Claim, error) bool) {

@@ -67,8 +67,8 @@ func (g *Group) unlist(ctx context.Context, kind string, repeat repetition, lett
 	})
 }
 
-// Delete deletes the group with its position and its dead letters. The next use begins anew. The error is ErrNotFound
-// when there is no such group.
+// Delete deletes the group with its position and its dead letters. Its current consumers end with
+// ErrGroupDeleted; a new Group creates it again. The error is ErrNotFound when there is no such group.
 func (g *Group) Delete(ctx context.Context) error {
 	answers, err := askShards[*wire.GroupDeleted](g, ctx, wire.TypeGroupDelete, wire.FeatureGroupAdmin, storesTwice)
 	if err != nil || slices.ContainsFunc(answers, func(v *wire.GroupDeleted) bool { return v.Existed }) {
@@ -115,7 +115,8 @@ func (g *Group) Create(ctx context.Context, from ...SubscribeOption) error {
 }
 
 // Seek moves the group, in every shard or as Shard and FromOffsets say: to FromEarliest, FromLatest, FromTime or
-// FromOffset. All its consumers lose the records that they have; dead letters stay.
+// FromOffset. All its consumers lose the records that they have; dead letters stay. The broker notifies them
+// as it responds, so another consumer may yield a prefetched record while its notice is in flight.
 //
 // Shards move independently. If only some of them moved, the error matches ErrOutcomeUnknown and
 // ErrPartial; Describe shows the positions. The same holds for Create, Delete, Redrive and Discard.
@@ -172,10 +173,29 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 		return err
 	}
 	return changeEach("shards", seeks, func(m *wire.GroupSeek) error {
+		before := g.nextDelivery(m.Shard)
 		_, err := send[*wire.GroupPosition](g.client, ctx,
 			g.request(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, storesTwice))
+		if err == nil && !ifNew {
+			// The broker's notice travels over another stream and may arrive after Seek has returned.
+			g.mu.Lock()
+			g.revoke(m.Shard, before)
+			g.unlockAndFlush(false)
+		}
 		return err
 	})
+}
+
+// nextDelivery returns a number above that of every delivery of a shard that the consumer holds.
+func (g *Group) nextDelivery(shard uint32) (next uint64) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for h := range g.held {
+		if h.shard == shard {
+			next = max(next, h.delivery+1)
+		}
+	}
+	return next
 }
 
 // changeEach applies a change to each item independently; noun names the items in errors. It

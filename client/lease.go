@@ -94,6 +94,25 @@ func (g *Group) lose(l *lease, reason string) {
 	}
 }
 
+// revoke loses the leases of all deliveries of a shard below the given one, after a seek.
+func (g *Group) revoke(shard uint32, below uint64) {
+	done := g.done
+	for h := range g.held {
+		if h.shard != shard || h.sequence >= below {
+			continue
+		}
+		for i := range h.leases {
+			if h.leases[i].open {
+				g.lose(&h.leases[i], "the group was moved by a seek")
+			}
+		}
+	}
+	if g.done != done {
+		g.ask(&settling{}) // reports the free places
+		g.wake()           // a waiting reader frees the bytes of the queue
+	}
+}
+
 // expire loses an open lease that would expire before the next check.
 func (g *Group) expire(l *lease, now time.Duration) {
 	if l.open && l.until-now <= g.visibility/leaseChecks {

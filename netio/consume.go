@@ -40,6 +40,7 @@ type consumer struct {
 	member     uint32 // random: whatever has this number is held over this stream
 	most       int    // records that the client holds at a time
 	visibility time.Duration
+	existing   bool   // the client has been attached to the group, so the group is not created
 	judged     uint64 // epoch of its session for which it may consume; owned by Server.judge once it has begun
 
 	settling *settleRun // of the present read; the reader's
@@ -61,6 +62,9 @@ type consumer struct {
 	windowBytes uint64 // no claim starts while sentBytes is at or above it
 	responses   uint64 // settle frames that have a response
 
+	creating int             // shards that have not created the group yet
+	watches  []*shardRequest // the current watch of each shard; nil until the group exists
+
 	asked []*settleRun // that have no answer, oldest first
 }
 
@@ -80,6 +84,7 @@ func (st *stream) consume(m *wire.GroupConsume) error {
 		stream: st, group: m.Group, member: cmp.Or(m.Member, uint32(st.conn.server.random()), 1),
 		windowBytes: math.MaxUint64, handed: min(m.Held, maxConsumerRecords),
 		most: int(min(m.MaxRecords, maxConsumerRecords+1)), visibility: millis(m.VisibilityMillis),
+		existing: m.Existing,
 	}
 	refused := c.route(m)
 	if refused != nil {
@@ -97,8 +102,10 @@ func (c *consumer) begin(l *core.Loop) {
 		return
 	}
 	c.begun = true
-	for i := range c.waits {
-		c.waits[i].wait(l, false)
+	if c.existing {
+		c.attach(l)
+	} else {
+		c.createGroup(l)
 	}
 }
 
@@ -150,6 +157,7 @@ func (w *shardWait) wait(l *core.Loop, others bool) {
 	c := w.consumer
 	w.GroupRequest = replicate.GroupRequest{
 		Op: replicate.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: others, Done: w, Relay: true,
+		Existing: true,
 	}
 	w.told, w.others, w.passed = false, others, false
 	l.Send(w.shard.Owner(), w)
@@ -210,7 +218,7 @@ func (c *consumer) next(l *core.Loop) {
 		a.GroupRequest = replicate.GroupRequest{
 			Op: replicate.GroupPoll, Group: c.group, Member: c.member, Busy: holds > 0, Delay: c.visibility,
 			MaxRecords: min(c.most-holds, max(w.Share, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0], Done: a,
-			Relay: true, Prefetch: true,
+			Relay: true, Prefetch: true, Existing: true,
 		}
 		if !w.passed {
 			a.Share = w.Share
@@ -314,7 +322,7 @@ func (a *groupClaim) append(dst []byte, records []replicate.GroupRecord) []byte 
 		}
 		dst = wire.AppendHandOut(dst, wire.HandOut{
 			Delivery: a.Delivery, Shard: a.wait.shard.Index(), Attempts: first.Attempts,
-			Redelivered: first.Offset < a.FirstNew,
+			Redelivered: first.Offset < a.FirstNew, Sequence: a.Sequence,
 		})
 		a.bytes += uint64(len(a.timed))
 		dst = wire.AppendEvents(dst, &e)
@@ -369,10 +377,9 @@ func (c *consumer) end() {
 	c.stream.postTask(core.Func(func(l *core.Loop) {
 		c.over = true
 		c.ended = true
-		for i := range c.waits {
-			if c.begun {
-				c.waits[i].end(l)
-			}
+		for i, watch := range c.watches {
+			c.waits[i].end(l)
+			watch.end(l)
 		}
 		c.leave(l)
 	}))

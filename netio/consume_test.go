@@ -33,6 +33,9 @@ func (k *talk) handed() (h wire.HandOut, e wire.Events) {
 	if err != nil {
 		k.t.Fatal(err)
 	}
+	if h.Notice {
+		return k.handed()
+	}
 	return h, e
 }
 

@@ -431,6 +431,11 @@ func groupRefusal(shard *replicate.Shard, r *replicate.GroupRequest) *refusal {
 		return refuse(wire.CodeStaleClaim, wire.RetryFatal,
 			"delivery %d of offset %d stands no more: the record is finished, owed again, or somebody else's",
 			cmp.Or(r.Delivery, uint64(r.Attempts)), r.Offset)
+	case replicate.GroupGone:
+		refused := refuse(wire.CodeNotFound, wire.RetryFatal,
+			"the group was deleted; create it again, or start a new consumer to read from the oldest record")
+		refused.reason = wire.ReasonGroupDeleted
+		return refused
 	case replicate.NoDeadLetter:
 		return refuse(wire.CodeInvalidRequest, 0, "offset %d is no dead letter; list them first", r.Offset)
 	case replicate.TooManyGroups:

@@ -72,6 +72,8 @@ const (
 	LeaderLost
 	// Forbidden: the node that serves the shard does not allow the caller what this one has.
 	Forbidden
+	// GroupGone: the request needs an existing group, and the shard does not have it.
+	GroupGone
 )
 
 var outcomeNames = []string{
@@ -79,7 +81,7 @@ var outcomeNames = []string{
 	"stream_gone", "overloaded", "disk_full", "too_large", "storage_failed", "outcome_unknown",
 	"offset_mismatch", "answered", "keys_full", "doubtful", "sum_overflow",
 	"offset_outside", "not_handed_out", "stale_claim", "no_dead_letter", "too_many_groups", "letters_full",
-	"not_leader", "no_leader", "leader_lost", "forbidden",
+	"not_leader", "no_leader", "leader_lost", "forbidden", "group_gone",
 }
 
 // String returns the name in log lines.

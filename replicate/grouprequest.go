@@ -35,6 +35,7 @@ const (
 	GroupRelease         // in Settles: no program has received the record, which returns without using an attempt
 	GroupReturnUnstarted // the unstarted records of Member return without using an attempt
 	GroupDisconnect      // Member polls no more, and keeps its leases
+	GroupWatch           // wait until a seek raises RevokedBelow or the group is deleted
 )
 
 // MaxPollRecords bounds the records of a poll. They have MaxReadBytes at most besides; one larger record comes alone.
@@ -79,6 +80,13 @@ type GroupRequest struct {
 	Connection uint64 // Poll
 	Prefetch   bool   // Poll: the deliveries count as attempts only after GroupStart, and have the default backoff
 
+	// Existing makes a Poll or Watch fail with GroupGone if the group does not exist, instead of creating it.
+	Existing bool
+	// RevokedBelow says that a committed seek has revoked all deliveries with a lower Sequence.
+	// A Watch names the value that its
+	// caller knows, and returns the current one. With Wait it waits for a higher value, or for EndPoll.
+	RevokedBelow uint64
+
 	Start record.Start // Seek
 	IfNew bool         // Seek: only a group without a position
 
@@ -89,6 +97,7 @@ type GroupRequest struct {
 	// The answer. Nothing has changed unless Outcome is Answered or OutcomeUnknown.
 	Outcome  Outcome
 	Claims   []GroupClaim  // Poll; HeldRecords and RecordsOffCore have the records
+	Sequence uint64        // Poll: the offset of the delivery in the side log, which orders it with seeks
 	FirstNew record.Offset // Poll: claimed records below this offset were delivered before
 	Share    int           // Poll for no records: how many are Member's part. The poll that claims them says so, too
 	Alone    bool          // Poll: some are owed that a busy member does not get

@@ -40,6 +40,7 @@ type groups struct {
 	reclaim map[groupMember]uint64     // the connection over which a member has reclaimed last
 	comes   map[string]uint32          // the member that finishes what it holds, to get a record that is handed out alone
 	told    map[string]int             // records that polls for none were told of, and nobody has claimed yet
+	watches groupWatches
 	timer   core.Timer
 	due     int64 // when it fires, on Host.steadyMicros
 	onTimer func(*core.Loop)
@@ -128,6 +129,10 @@ func (s *Shard) EndPoll(l *core.Loop, r *GroupRequest) {
 	if s.groups == nil {
 		return
 	}
+	if r.Op == GroupWatch {
+		s.groups.watches.end(l, r)
+		return
+	}
 	for i, p := range s.groups.polls[r.Group] {
 		if p == r {
 			s.groups.leave(r.Group, i)
@@ -194,7 +199,7 @@ type groupCall GroupRequest
 func (c *groupCall) Needs() (bytes int, frees bool) {
 	bytes = groupChangeBytes + len(c.Group)
 	switch c.Op {
-	case GroupDescribe, GroupDeadLetters, GroupDisconnect:
+	case GroupDescribe, GroupDeadLetters, GroupDisconnect, GroupWatch:
 		return 0, false
 	case GroupPoll:
 		return bytes + groupChangeBytes/2*min(c.MaxRecords, MaxPollRecords), true
@@ -229,6 +234,8 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 		o = StreamGone
 	case !ok:
 		o = c.shard.lost()
+	case c.Applied && c.shard.groups != nil && c.shard.groups.serves():
+		c.shard.groups.watches.committed(l, (*GroupRequest)(c))
 	}
 	(*GroupRequest)(c).finish(l, o)
 }
@@ -246,6 +253,15 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		gs.tick(l) // claims of an earlier life may be over
 	}
 	g := gs.Group(r.Group)
+	if g == nil && r.Existing {
+		r.Outcome = GroupGone
+		r.shard.ledger().wait(l, r.shard.ledger().next(), c) // the deletion may not be committed yet
+		return
+	}
+	if r.Op == GroupWatch {
+		gs.watches.add(l, r)
+		return
+	}
 	if g == nil {
 		g = gs.Blank(r.Group, r.shard.log.start)
 		if len(gs.Groups()) >= r.shard.host.bounds.Load().groups.Groups &&
@@ -477,6 +493,9 @@ func (gs *groups) serve(l *core.Loop, g *group.Group, r *GroupRequest) []byte {
 		}
 		gs.deliver(l, r.Group)
 	case groupLose:
+		if !known {
+			return nil // a change would recreate the deleted group
+		}
 		for _, run := range r.Claims {
 			gs.lose(l, g, run.From, run.To, run.Copy != 0)
 		}
@@ -509,6 +528,7 @@ func (gs *groups) serve(l *core.Loop, g *group.Group, r *GroupRequest) []byte {
 			return nil
 		}
 		r.At, r.Applied = to, true
+		r.RevokedBelow = uint64(s.ledger().next())
 		return g.AppendSeek(into, to)
 	case GroupDescribe:
 		r.Info = gs.info(g)
@@ -641,6 +661,7 @@ func (gs *groups) claim(l *core.Loop, g *group.Group, r *GroupRequest, most int)
 	}
 	due := gs.now(l) + min(cmp.Or(r.Delay, limits.Visibility), limits.MaxVisibility).Microseconds()
 	r.Delivery = s.stream.deliveryID(s.ledger().next(), s.log.lane.term)
+	r.Sequence = uint64(s.ledger().next())
 	r.FirstNew = g.Next
 	lease := group.Claim{Member: r.Member, Due: due, Delivery: r.Delivery}
 	if r.Prefetch {
@@ -810,6 +831,7 @@ func (gs *groups) close(l *core.Loop) {
 	}
 	gs.begun, gs.start = false, 0
 	clear(gs.comes)
+	gs.watches.close(l, why)
 	l.Disarm(&gs.timer)
 	for name := range gs.polls {
 		for len(gs.polls[name]) > 0 {

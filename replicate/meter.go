@@ -3,6 +3,7 @@ package replicate
 import (
 	"bytes"
 	"cmp"
+	"maps"
 	"math/bits"
 	"math/rand/v2"
 	"slices"
@@ -156,6 +157,8 @@ type Reading struct {
 	Retention  wal.Retention // in force
 	Groups     []GroupReading
 	Subscribed bool
+
+	unusedGroup *GroupInfo // see Shard.unusedGroup; nil if this broker does not serve the shard
 }
 
 // A GroupReading is a consumer group in a Reading.
@@ -193,7 +196,35 @@ func ReadMetersOffCore(shards []*Shard, acks *Latencies) ([]Reading, error) {
 			}
 		}
 	}
+	addUnusedGroups(shards, all)
 	return all, nil
+}
+
+// addUnusedGroups adds to each reading the groups that only other shards of its stream have, so
+// that their lag includes the shards that they have never polled.
+func addUnusedGroups(shards []*Shard, readings []Reading) {
+	names := make(map[*Stream]map[string]bool)
+	for i, s := range shards {
+		for _, g := range readings[i].Groups {
+			if names[s.stream] == nil {
+				names[s.stream] = make(map[string]bool)
+			}
+			names[s.stream][g.Name] = true
+		}
+	}
+	for i, s := range shards {
+		r := &readings[i]
+		if r.unusedGroup == nil || len(r.Groups) == len(names[s.stream]) {
+			continue
+		}
+		missing := maps.Clone(names[s.stream])
+		for _, g := range r.Groups {
+			delete(missing, g.Name)
+		}
+		for name := range missing {
+			r.Groups = append(r.Groups, GroupReading{Name: name, GroupInfo: *r.unusedGroup, Waits: r.unusedGroup.Next})
+		}
+	}
 }
 
 func (s *Shard) readMeter(l *core.Loop, r *Reading, acks *Latencies) {
@@ -211,7 +242,12 @@ func (s *Shard) readMeter(l *core.Loop, r *Reading, acks *Latencies) {
 		r.Holds, r.Retention = s.ringContents(), wal.Retention{MaxAge: own.MaxAge, MaxBytes: own.MaxSizeBytes}
 		return
 	}
-	if r.Retention = s.logRetention(); s.groups == nil || s.absence() != nil {
+	r.Retention = s.logRetention()
+	if s.absence() != nil {
+		return
+	}
+	r.unusedGroup = s.unusedGroup()
+	if s.groups == nil {
 		return
 	}
 	for name, g := range s.groups.Groups() {

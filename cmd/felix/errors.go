@@ -118,6 +118,12 @@ func explainClient(err error) *problem {
 	if errors.Is(err, client.ErrStreamDeleted) {
 		return &problem{exitNotFound, "the subscription ended", "the stream was deleted", "`felix stream ls`"}
 	}
+	if errors.Is(err, client.ErrGroupDeleted) {
+		return &problem{
+			exitNotFound, "the consumer ended", "its group was deleted",
+			"`felix group create`, or the same command to start again at the oldest record",
+		}
+	}
 	var unanswered *client.HandlerError
 	if errors.As(err, &unanswered) {
 		return &problem{

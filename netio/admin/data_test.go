@@ -39,6 +39,14 @@ func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 	})
 	f.wantText("GET", streams+"/s/groups", "", `"group":"g","waiting":3,`, `"max_in_flight":7`)
 	f.wantText("GET", streams+"/s/groups/g", "", `{"shard":0,"position":1,"tail":4,"waiting":3,`)
+
+	readings, err := replicate.ReadMetersOffCore(shard.Stream().Shards, new(replicate.Latencies))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if groups := readings[0].Groups; len(groups) != 1 || groups[0].Tail-groups[0].Next != 3 {
+		t.Errorf("health monitoring sees %+v in shard 0, want a lag of 3", groups)
+	}
 }
 
 func TestRequestsThatAreNotUTF8AreRejected(t *testing.T) {

@@ -47,8 +47,9 @@ const (
 	ReasonFenced            = "fenced"
 	ReasonMoving            = "moving"
 	ReasonRegionNotRoutable = "region_not_routable"
-	ReasonNoServer          = "no_server"    // felix's own: a request to a stream that no client serves
-	ReasonWrongBroker       = "wrong_broker" // felix's own: see FeatureBrokerIdentity
+	ReasonNoServer          = "no_server"     // felix's own: a request to a stream that no client serves
+	ReasonWrongBroker       = "wrong_broker"  // felix's own: see FeatureBrokerIdentity
+	ReasonGroupDeleted      = "group_deleted" // felix's own: the group of a consumer was deleted
 	ReasonPublishQueueFull  = "publish_queue_full"
 	ReasonTenantQuota       = "tenant_quota"
 )

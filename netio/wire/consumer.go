@@ -20,6 +20,10 @@ import (
 // The broker delivers as many records as the consumer may hold, from any shards. Leases outlive the stream: they last
 // until they expire or the consumer releases them, and the consumer settles them over its next stream.
 //
+// The broker creates the group in every shard and sends a notice (HandOut.Notice) before the first record. After that
+// the consumer sets GroupConsume.Existing, so that it never recreates a deleted group. Further notices report seeks.
+// A deletion ends the stream with ReasonGroupDeleted.
+//
 // The Settles frames of a stream are numbered from 1. An error that rejects a frame has that number as its request_id.
 // Any other error concerns the whole stream and is not a response to a frame.
 
@@ -31,6 +35,7 @@ type GroupConsume struct {
 	Held             uint64 // so many it holds since an earlier stream
 	VisibilityMillis uint64 // how long claims stand that are not extended
 	Member           uint32 // identifies the leases of this stream (see SettleLeave); 0 lets the broker choose
+	Existing         bool   // the consumer has been attached to the group; do not create it
 	RequestID        uint64
 }
 
@@ -43,6 +48,7 @@ func (m *GroupConsume) fields(f *fields) {
 	num(f, "held", &m.Held)
 	num(f, "visibility_ms", &m.VisibilityMillis)
 	num(f, "member", &m.Member)
+	f.optFlag("existing", &m.Existing)
 	num(f, "request_id", &m.RequestID)
 }
 
@@ -137,25 +143,41 @@ func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err
 // Settles have been carried out, the oldest without an answer first.
 type HandOut struct {
 	Delivery uint64 // names it in its shard
+	Sequence uint64 // orders it with the seeks of its shard; see RevokedBelow
 	Shard    uint32
 	Attempts uint16 // deliveries, this one included
 	Settled  uint32
 	// Redelivered is set if the records were delivered before, with or without an attempt. The consumer waits for the
 	// response to SettleStart before its program sees such a record.
 	Redelivered bool
+	// Notice is set if the frame has neither records nor responses. It says that the group exists, and that a seek
+	// has revoked the deliveries of Shard whose Sequence is below RevokedBelow.
+	// Such a delivery may still arrive after the notice.
+	Notice       bool
+	RevokedBelow uint64
 }
 
 // AppendHandOut appends the frame for h, header included, to dst.
 //
-//	u64 delivery, u32 shard, u16 attempts, u8 redelivered
+//	u64 delivery, u64 sequence, u32 shard, u16 attempts, u8 redelivered
 //	u64 0, u32 settled
+//	u64 0, u32 0, u32 shard, u64 revoked_below
 func AppendHandOut(dst []byte, h HandOut) []byte {
+	if h.Notice {
+		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 24})
+		dst = binary.BigEndian.AppendUint64(dst, 0)
+		dst = binary.BigEndian.AppendUint32(dst, 0)
+		dst = binary.BigEndian.AppendUint32(dst, h.Shard)
+		return binary.BigEndian.AppendUint64(dst, h.RevokedBelow)
+	}
 	if h.Delivery == 0 {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 12})
 		return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(dst, 0), h.Settled)
 	}
-	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 15})
-	dst = binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(dst, h.Delivery), h.Shard)
+	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 23})
+	dst = binary.BigEndian.AppendUint64(dst, h.Delivery)
+	dst = binary.BigEndian.AppendUint64(dst, h.Sequence)
+	dst = binary.BigEndian.AppendUint32(dst, h.Shard)
 	dst = binary.BigEndian.AppendUint16(dst, h.Attempts)
 	if h.Redelivered {
 		return append(dst, 1)
@@ -168,7 +190,13 @@ func (h *HandOut) Parse(body []byte) error {
 	r := reader{b: body}
 	if *h = (HandOut{Delivery: r.uint64("delivery")}); h.Delivery == 0 {
 		h.Settled = r.uint32("settled")
+		if h.Settled == 0 {
+			h.Notice = true
+			h.Shard = r.uint32("shard")
+			h.RevokedBelow = r.uint64("revoked_below")
+		}
 	} else {
+		h.Sequence = r.uint64("sequence")
 		h.Shard, h.Attempts = r.uint32("shard"), r.uint16("attempts")
 		redelivered := r.uint8("redelivered")
 		if redelivered > 1 {

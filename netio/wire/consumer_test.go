@@ -31,6 +31,7 @@ func TestConsumerFrames(t *testing.T) {
 
 func FuzzHandOut(f *testing.F) {
 	f.Add(AppendHandOut(nil, HandOut{Delivery: 7, Shard: 1, Attempts: 2, Redelivered: true})[HeaderBytes:])
+	f.Add(AppendHandOut(nil, HandOut{Notice: true, Shard: 1, RevokedBelow: 9})[HeaderBytes:])
 	f.Add(AppendHandOut(nil, HandOut{Settled: 5})[HeaderBytes:])
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var h HandOut

@@ -29,7 +29,7 @@ const (
 
 const (
 	callWait   = 10 * time.Second
-	maxServing = 1 << 15 // most are consumers that wait for records
+	maxServing = 1 << 16 // most are waiting consumers, with a poll and a watch for each shard
 )
 
 var (
