@@ -165,7 +165,23 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 			l.end(context.Canceled)
 		}
 	}
+	if err != nil && slices.ContainsFunc(claims, func(m Claim) bool { return m.Shard != claims[0].Shard }) {
+		return possiblyPartial(err)
+	}
 	return err
+}
+
+// possiblyPartial marks the failure of a settle over several shards as having an unknown outcome,
+// because each shard applies its part independently. ErrStaleClaim already says that the other
+// records are settled.
+func possiblyPartial(err error) error {
+	e, ok := errors.AsType[*Error](err)
+	if !ok || errors.Is(e, ErrStaleClaim) || errors.Is(e, ErrClosed) {
+		return err
+	}
+	unknown := *e
+	unknown.Retry = RetryOutcomeUnknown
+	return &unknown
 }
 
 // await sends s until it has a response or the retry policy gives up. It is called with the mutex held and releases it.

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"felix"
+	"felix/netio/wire"
 )
 
 // wantDeleted checks that g yields ErrGroupDeleted next, and that the group does not exist.
@@ -87,5 +88,28 @@ func TestOwnSeekRevokesPrefetchedRecordsBeforeItReturns(t *testing.T) {
 	for range 10 {
 		check(t, g.Seek(f.ctx, FromOffset(2)))
 		f.take(g, 2, 1)
+	}
+}
+
+// The broker reports one failure for a frame, and other shards may have applied their part.
+func TestFailedAckOverSeveralShardsHasAnUnknownOutcome(t *testing.T) {
+	for _, shards := range [][]uint32{{0, 0}, {0, 1}} {
+		g, err := newClient(defaultConfig()).Group("jobs", "workers")
+		check(t, err)
+		var claims []Claim
+		for _, shard := range shards {
+			from := &handOut{group: g, shard: shard}
+			claims = append(claims, Claim{Msg: Msg{Shard: shard}, lease: &lease{from: from}})
+		}
+		ctx := within(t)
+		result := make(chan error, 1)
+		go func() { result <- g.Ack(ctx, claims...) }()
+		failure := &Error{Code: wire.CodeShardUnavailable, Retry: RetryFatal}
+		eventually(t, "the ack is sent", func() bool { return g.answered(&consumerStream{}, 1, failure) == nil })
+		err = <-result
+		several := shards[0] != shards[1]
+		if errors.Is(err, ErrOutcomeUnknown) != several || errors.Is(err, ErrUnavailable) == several {
+			t.Errorf("shards %v: %v", shards, err)
+		}
 	}
 }

@@ -627,8 +627,12 @@ func (p *settlePart) Run(l *core.Loop) {
 		if r.Outcome == replicate.Answered && p.Op == replicate.GroupSettle {
 			r = p.Settles[i].Refused
 		}
-		if r != nil && r.Outcome != replicate.Answered {
-			s.refused[frame] = cmp.Or(s.refused[frame], groupRefusal(p.shard, r))
+		if r == nil || r.Outcome == replicate.Answered {
+			continue
+		}
+		// A stale claim means that the other records are settled, so any other failure replaces it.
+		if first := s.refused[frame]; first == nil || first.code == wire.CodeStaleClaim {
+			s.refused[frame] = groupRefusal(p.shard, r)
 		}
 	}
 	s.left--

@@ -174,3 +174,22 @@ func TestConsumerReadsTheLog(t *testing.T) {
 	}
 	waitFor(t, "everything is finished", func() bool { return p.info().Committed == records })
 }
+
+// A stale claim tells the client that the other records of the frame are settled, so it must not
+// hide another failure.
+func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
+	_, p := startGroups(t, fixtureOptions{})
+	p.publish("a")
+	k := p.offering(wire.FeatureConsumers)
+	k.send(consuming(nil))
+	if m, ok := k.message().(*wire.OK); !ok {
+		t.Fatalf("%#v", m)
+	}
+	k.raw(wire.AppendSettles(nil, 0, []wire.Settle{
+		{Op: wire.SettleAck, Delivery: 1, From: 0, Records: 1},
+		{Op: wire.SettleAck, Delivery: 1, From: 1 << 50, Records: 1},
+	}))
+	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
+		t.Errorf("got %#v, want the error of the second settle", e)
+	}
+}
