@@ -449,7 +449,7 @@ func (g *Group) read(link *consumerStream, op string) error {
 		case head.Flags == wire.FlagConsumer:
 			err = h.Parse(body)
 			if err == nil && h.Notice {
-				g.noticed(link, &h)
+				g.noticed(&h)
 			} else if err == nil && h.Delivery == 0 {
 				err = g.answered(link, int(h.Settled), nil)
 			}
@@ -521,13 +521,9 @@ func (g *Group) add(link *consumerStream, h *wire.HandOut, e *wire.Events, by st
 }
 
 // noticed handles a notice: the group exists, and a seek may have revoked deliveries.
-func (g *Group) noticed(link *consumerStream, h *wire.HandOut) {
+func (g *Group) noticed(h *wire.HandOut) {
 	g.mu.Lock()
 	g.attached = true
-	if link.revoked == nil {
-		link.revoked = make(map[uint32]uint64)
-	}
-	link.revoked[h.Shard] = max(link.revoked[h.Shard], h.RevokedBelow)
 	g.revoke(h.Shard, h.RevokedBelow)
 	g.unlockAndFlush(false)
 }

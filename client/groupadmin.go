@@ -173,29 +173,16 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 		return err
 	}
 	return changeEach("shards", seeks, func(m *wire.GroupSeek) error {
-		before := g.nextDelivery(m.Shard)
-		_, err := send[*wire.GroupPosition](g.client, ctx,
+		position, err := send[*wire.GroupPosition](g.client, ctx,
 			g.request(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, storesTwice))
-		if err == nil && !ifNew {
+		if err == nil {
 			// The broker's notice travels over another stream and may arrive after Seek has returned.
 			g.mu.Lock()
-			g.revoke(m.Shard, before)
+			g.revoke(m.Shard, position.RevokedBelow)
 			g.unlockAndFlush(false)
 		}
 		return err
 	})
-}
-
-// nextDelivery returns a number above that of every delivery of a shard that the consumer holds.
-func (g *Group) nextDelivery(shard uint32) (next uint64) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	for h := range g.held {
-		if h.shard == shard {
-			next = max(next, h.delivery+1)
-		}
-	}
-	return next
 }
 
 // changeEach applies a change to each item independently; noun names the items in errors. It

@@ -94,8 +94,15 @@ func (g *Group) lose(l *lease, reason string) {
 	}
 }
 
-// revoke loses the leases of all deliveries of a shard below the given one, after a seek.
+// revoke loses the leases of all deliveries of a shard below the given one, after a seek. The
+// current stream remembers the limit for deliveries that are still in flight.
 func (g *Group) revoke(shard uint32, below uint64) {
+	if link := g.link; link != nil {
+		if link.revoked == nil {
+			link.revoked = make(map[uint32]uint64)
+		}
+		link.revoked[shard] = max(link.revoked[shard], below)
+	}
 	done := g.done
 	for h := range g.held {
 		if h.shard != shard || h.sequence >= below {

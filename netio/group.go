@@ -267,7 +267,11 @@ func (a *groupAsk) answer() wire.Message {
 	case replicate.GroupExtend:
 		return &wire.GroupExtended{VisibleMillis: uint64(a.Granted.Milliseconds()), RequestID: a.id}
 	case replicate.GroupSeek:
-		return &wire.GroupPosition{Offset: a.At, Moved: a.Applied, RequestID: a.id}
+		position := &wire.GroupPosition{Offset: a.At, Moved: a.Applied, RequestID: a.id}
+		if a.stream.features.Has(wire.FeatureConsumers) {
+			position.RevokedBelow = a.RevokedBelow
+		}
+		return position
 	case replicate.GroupDelete:
 		return &wire.GroupDeleted{Existed: a.Applied, RequestID: a.id}
 	case replicate.GroupDeadLetters:

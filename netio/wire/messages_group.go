@@ -272,6 +272,8 @@ type GroupPosition struct {
 	Offset    record.Offset // where the group stands now
 	Moved     bool
 	RequestID uint64
+	// RevokedBelow is as in HandOut, and only for a client that offered FeatureConsumers.
+	RevokedBelow uint64
 }
 
 func (m *GroupPosition) MessageType() string { return TypeGroupPosition }
@@ -279,5 +281,6 @@ func (m *GroupPosition) MessageType() string { return TypeGroupPosition }
 func (m *GroupPosition) fields(f *fields) {
 	num(f, "offset", &m.Offset)
 	f.boolean("moved", &m.Moved)
+	optNonzero(f, "revoked_below", &m.RevokedBelow)
 	num(f, "request_id", &m.RequestID)
 }
