@@ -94,8 +94,8 @@ func (g *Group) lose(l *lease, reason string) {
 	}
 }
 
-// revoke loses the leases of all deliveries of a shard below the given one, after a seek. The
-// current stream remembers the limit for deliveries that are still in flight.
+// revoke loses the leases of all deliveries of a shard with a sequence below the given
+// one, after a seek. The current stream remembers the limit for deliveries that are still in flight.
 func (g *Group) revoke(shard uint32, below uint64) {
 	if link := g.link; link != nil {
 		if link.revoked == nil {

@@ -185,9 +185,14 @@ func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
 	if m, ok := k.message().(*wire.OK); !ok {
 		t.Fatalf("%#v", m)
 	}
+	k.raw(wire.AppendSettles(nil, 0, nil))
+	h, _ := k.handed()
+	if h.Settled == 1 {
+		h, _ = k.handed()
+	}
 	k.raw(wire.AppendSettles(nil, 0, []wire.Settle{
-		{Op: wire.SettleAck, Delivery: 1, From: 0, Records: 1},
-		{Op: wire.SettleAck, Delivery: 1, From: 1 << 50, Records: 1},
+		{Op: wire.SettleAck, Delivery: h.Delivery + 1, From: 0, Records: 1},
+		{Op: wire.SettleAck, Delivery: h.Delivery, From: 1 << 50, Records: 1},
 	}))
 	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
 		t.Errorf("got %#v, want the error of the second settle", e)
