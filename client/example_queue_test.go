@@ -269,3 +269,33 @@ func ExampleClient_PublishIf() {
 	// ann 0 true <nil>
 	// bob 1 false <nil>
 }
+
+// A cursor is never mistaken for a position in a later stream of the same name.
+func ExampleFromCursor() {
+	ctx, c, stop := connect()
+	defer stop()
+	sub, err := c.Subscribe(ctx, "seats")
+	if err != nil {
+		log.Fatal(err)
+	}
+	cursor := sub.Cursor()
+	sub.Close()
+	if err := c.DeleteStream(ctx, "seats"); err != nil {
+		log.Fatal(err)
+	}
+	if err := c.CreateStream(ctx, "seats", client.StreamOptions{}); err != nil {
+		log.Fatal(err)
+	}
+
+	_, err = c.Subscribe(ctx, "seats", client.FromCursor(cursor))
+	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
+	next := cursor.Offsets[0]
+	_, _, err = c.PublishIf(ctx, "seats", next, [][]byte{[]byte("ann")}, client.IfIncarnation(cursor.Incarnation))
+	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
+	_, _, err = c.CommitIfIncarnation(ctx, "seats", "row-1", []byte("ann"), cursor.Incarnation, next)
+	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
+	// Output:
+	// true
+	// true
+	// true
+}
