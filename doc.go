@@ -85,6 +85,7 @@
 //	lanes                   refused  refused  -        -        refused
 //	lanes/lane-0            refused  refused  -        -        refused
 //	lanes/lane-0/LOCK       whole    whole    whole    whole    whole
+//	lanes/lane-0/END        whole    whole    whole    whole    whole
 //	lanes/lane-0/2.seg      partly   partly   partly   partly   refused
 //	lanes/lane-0/3.seg      partly   partly   partly   partly   refused
 //	lanes/lane-0/f0.spare   whole    whole    whole    whole    whole

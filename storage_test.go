@@ -65,7 +65,7 @@ func TestDiskBytes(t *testing.T) {
 	}
 	files := func() (n int64) {
 		_ = filepath.WalkDir(filepath.Join(b.DataDir(), "lanes"), func(path string, e fs.DirEntry, err error) error {
-			if err == nil && filepath.Base(path) != "LOCK" && e.Type().IsRegular() {
+			if err == nil && e.Name() != "LOCK" && e.Name() != "END" && e.Type().IsRegular() {
 				if info, err := e.Info(); err == nil {
 					n += info.Size()
 				}

@@ -93,6 +93,9 @@ func (l *Lane) store(g *openGroup) {
 	}
 	if l.Err() == nil && l.rollFor(w.jobDir, body) == nil {
 		w.term, w.vote, w.entry = g.write.Term, g.write.Vote, &g.write.Entry
+		if g.write.Copy != 0 && g.write.Members != nil {
+			w.bootstrapped = true
+		}
 		if l.put(w.jobDir, body, last, w.entry.Index == 0) == nil {
 			l.stats.batches.Add(uint64(len(w.jobDir)))
 			l.stats.bodyBytes.Add(uint64(len(body)))

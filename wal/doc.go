@@ -11,7 +11,7 @@
 //	                       Commit Drain Close
 //	lane's goroutine       writes and syncs groups, changes the index, rolls, marks  writer.go
 //	keeper goroutine       next segment, zeros ahead, frees, moves, recycles         keeper.go retain.go
-//	END goroutine          syncs a replica's END file                                durable_end.go
+//	END goroutine          syncs the END file; writes it on a standalone lane        durable_end.go
 //	any goroutine          ...OffCore, Reader                                        read.go point.go time.go
 //
 // A group is what was appended while the previous one was at the disk. Open groups travel owner -> work -> lane -> done
@@ -21,7 +21,7 @@
 // # On disk (little-endian; checksums are CRC-32C)
 //
 //	<lane>/LOCK                   flock, holder's pid
-//	<lane>/END                    replicas only: where the synced log ends
+//	<lane>/END                    where the synced log ends
 //	<lane>/<16 hex epoch>.seg     log
 //	<lane>/<16 hex epoch>.spare   nothing; its blocks wait for reuse
 //	<lane>/<16 hex epoch>.new     nothing; being made
@@ -49,7 +49,8 @@
 //	seal
 //	  0 "FXE1"  4 crc of 8-47  8 epoch  16 salt  24 position of the footer group  32 its sequence  40 u64 0
 //	END
-//	  0 "FXD1"  4 crc of 8-55  8 log  16 sequence  24 term  32 vote  40 term and 48 index of Uncertainty.Limit
+//	  0 "FXD1"  4 crc of 8-59  8 log  16 sequence  24 term  32 vote  40 term and 48 index of Uncertainty.Limit
+//	  56 u32 flags (1 standalone, 2 offsets skipped)
 //
 //	kinds       1 records, the only ones with offsets  64 register (a named value of a shard, latest wins)
 //	            128 start  129 truncate  130 delete  131 segment released (base = epoch)
@@ -115,8 +116,14 @@
 // the END file before it cuts the tail (recover_tail.go). Consensus decides when it is resolved.
 //
 // A loss goes undetected only if whole groups vanish without a trace and the END file does not know of them: after a
-// power cut, the groups of the last second; or any groups, if the END file is rolled back too. A standalone lane has no
-// END file, since it has no other replica to recover from.
+// power cut, the groups of the last second; or any groups, if the END file is rolled back too.
+//
+// # A standalone lane's tail
+//
+// A standalone lane records its newest synced entry in the END file, from a separate goroutine and at most every 100 ms.
+// An unreadable group up to that entry is reported as Damage. If groups are missing altogether, every known shard skips
+// 2^40 offsets, so that no acknowledged offset is used again. The file does not cover the last 100 ms before a crash of
+// the process, or the last second before a power cut.
 //
 // # Invariants
 //

@@ -6,17 +6,31 @@ import (
 	"io"
 	"io/fs"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
-// A replica keeps a second record of where its log ends, in a file of its own. Without it, a
+// A lane keeps a second record of where its log ends, in a file of its own. Without it, a
 // tail that the disk has zeroed would look like a log that never grew that far.
 
 const (
 	durableEndName    = "END"
 	durableEndMagic   = 0x31445846 // "FXD1"
-	durableEndSize    = 56
+	durableEndSize    = 60
 	durableEndSyncLag = time.Second // how long a written record may stay unsynced
+
+	// standaloneEndInterval is how often a busy standalone lane writes the file.
+	standaloneEndInterval = 100 * time.Millisecond
+)
+
+// Flags in the END file.
+const (
+	// endStandalone means that a standalone lane wrote the file. Its sequence is then that of the
+	// newest synced entry, because the loss of a later local group loses no acknowledged data.
+	endStandalone uint32 = 1 << iota
+	// endOffsetsSkipped means that recovery has moved this replica's shards ahead by lostOffsets, so
+	// that they no longer match those of the other replicas.
+	endOffsetsSkipped
 )
 
 // A durableEnd is the content of the END file.
@@ -26,6 +40,7 @@ type durableEnd struct {
 	term     Term
 	vote     uint64
 	limit    EntryID // Uncertainty.Limit, without a sum; zero if the replica is not uncertain
+	flags    uint32
 }
 
 func (e *durableEnd) encode(b *[durableEndSize]byte) {
@@ -36,6 +51,7 @@ func (e *durableEnd) encode(b *[durableEndSize]byte) {
 	le.PutUint64(b[32:], e.vote)
 	le.PutUint64(b[40:], uint64(e.limit.Term))
 	le.PutUint64(b[48:], e.limit.Index)
+	le.PutUint32(b[56:], e.flags)
 	le.PutUint32(b[4:], checksum(b[8:]))
 }
 
@@ -65,17 +81,21 @@ func readDurableEnd(fsys FS, dir string) (*durableEnd, error) {
 		term:     Term(le.Uint64(b[24:])),
 		vote:     le.Uint64(b[32:]),
 		limit:    EntryID{Term: Term(le.Uint64(b[40:])), Index: le.Uint64(b[48:])},
+		flags:    le.Uint32(b[56:]),
 	}, nil
 }
 
-// A durableEndFile is the open END file of a replica. The lane's goroutine writes it after every
-// sync of the log, and syncEndLoop syncs it later.
+// A durableEndFile is the open END file of a lane. On a replica, the lane's goroutine writes it
+// after every sync of the log, and syncEndLoop syncs it later. On a standalone lane, syncEndLoop
+// does both, so that a publish costs no additional system call.
 type durableEndFile struct {
-	written  chan struct{} // the file has unsynced content; holds one
-	resolved chan struct{} // ResolveUncertainty was called; holds one
+	written  chan struct{} // signals that the file needs a write or a sync; capacity 1
+	resolved chan struct{} // signals a call of ResolveUncertainty; capacity 1
+
+	syncedEntry atomic.Uint64 // sequence of a standalone lane's newest synced entry
 
 	mu     sync.Mutex // held for a write, never for a sync
-	file   File       // nil until the lane is a replica
+	file   File       // nil if a standalone lane found no space for the file
 	record durableEnd
 	buf    [durableEndSize]byte
 	bufs   [1][]byte
@@ -86,11 +106,31 @@ func (f *durableEndFile) update(change func(*durableEnd)) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	change(&f.record)
+	return f.write()
+}
+
+// updateStandalone writes syncedEntry to the page cache if it has changed. It reports whether the
+// lane is standalone, and does nothing on a replica.
+func (f *durableEndFile) updateStandalone() (standalone bool, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	standalone = f.record.flags&endStandalone != 0
+	sequence := f.syncedEntry.Load()
+	if !standalone || sequence == f.record.sequence {
+		return standalone, nil
+	}
+	f.record.sequence = sequence
+	return true, f.write()
+}
+
+// write writes the record to the page cache. The caller holds f.mu.
+func (f *durableEndFile) write() error {
 	f.record.encode(&f.buf)
 	f.bufs[0] = f.buf[:]
 	return f.file.Writev(f.bufs[:], 0)
 }
 
+// signal sends to c unless its buffer is full.
 func signal(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -119,15 +159,24 @@ func (l *Lane) openDurableEnd(record durableEnd) error {
 		err = l.fs.SyncDir(l.dir)
 	}
 	if err != nil {
-		return fmt.Errorf("write %s: %w", path, err)
+		l.end.file = nil
+		return errors.Join(fmt.Errorf("write %s: %w", path, err), f.Close())
 	}
 	return nil
 }
 
-// recordDurableEnd writes the END file after a sync of the log and before the acknowledgement, so
-// the file is exact after a crash of the process. It waits for the disk only if the term or vote
-// has changed, because a replica that forgot either could elect two leaders in one term. An error
-// has poisoned the lane.
+// noteStandaloneSync tells syncEndLoop that a standalone lane has synced its log.
+func (l *Lane) noteStandaloneSync() {
+	if l.end.file != nil && l.end.syncedEntry.Load() != l.w.lastEntry {
+		l.end.syncedEntry.Store(l.w.lastEntry)
+		signal(l.end.written)
+	}
+}
+
+// recordDurableEnd writes a replica's END file after a sync of the log and before the
+// acknowledgement, so the file is exact after a crash of the process. It waits for the disk only if
+// the flags, term or vote have changed: a replica that forgot its term or vote could elect two
+// leaders in one term. If it returns an error, the lane is poisoned.
 func (l *Lane) recordDurableEnd() error {
 	w := &l.w
 	if l.end.file == nil {
@@ -137,25 +186,30 @@ func (l *Lane) recordDurableEnd() error {
 		}
 		return nil
 	}
-	voted := false
+	mustSync := false
 	err := l.end.update(func(e *durableEnd) {
-		voted = e.term != w.term || e.vote != w.vote
+		flags := e.flags &^ endStandalone
+		if w.bootstrapped {
+			flags &^= endOffsetsSkipped
+		}
+		mustSync = e.flags != flags || e.term != w.term || e.vote != w.vote
+		e.flags = flags
 		e.sequence, e.term, e.vote = w.durable, w.term, w.vote
 	})
-	if err == nil && voted {
+	if err == nil && mustSync {
 		err = l.end.file.Datasync()
 	}
 	if err != nil {
 		return l.fail(fmt.Errorf("write %s/%s: %w", l.dir, durableEndName, err))
 	}
-	if !voted {
+	if !mustSync {
 		signal(l.end.written)
 	}
 	return nil
 }
 
-// syncEndLoop syncs the END file at most durableEndSyncLag after it was written. It has its own
-// goroutine so that no append waits for it.
+// syncEndLoop syncs the END file at most durableEndSyncLag after it was written, and writes the file
+// of a standalone lane in the meantime. It has its own goroutine so that no append waits for it.
 func (l *Lane) syncEndLoop() {
 	defer l.ended.Done()
 	timer := stoppedTimer()
@@ -168,7 +222,19 @@ func (l *Lane) syncEndLoop() {
 		case <-l.end.resolved:
 			resolved = true
 		case <-l.end.written:
-			timer.Reset(durableEndSyncLag)
+		}
+		for left := durableEndSyncLag; left > 0 && !resolved; {
+			standalone, err := l.end.updateStandalone()
+			if err != nil {
+				l.failDurableEnd(err)
+				return
+			}
+			wait := left
+			if standalone {
+				wait = standaloneEndInterval
+			}
+			left -= wait
+			timer.Reset(wait)
 			select {
 			case <-l.stop:
 				return
@@ -187,17 +253,22 @@ func (l *Lane) syncDurableEnd(resolved bool) {
 	if l.Err() != nil {
 		return
 	}
-	var err error
-	if resolved {
+	_, err := l.end.updateStandalone()
+	if err == nil && resolved {
 		err = l.end.update(func(e *durableEnd) { e.limit = EntryID{} })
 	}
 	if err == nil {
 		err = l.end.file.Datasync()
 	}
 	if err != nil {
-		_ = l.fail(fmt.Errorf("sync %s/%s: %w", l.dir, durableEndName, err))
-		l.opts.Notify()
+		l.failDurableEnd(err)
 	}
+}
+
+// failDurableEnd poisons the lane after a failed write or sync of the END file, and wakes the owner.
+func (l *Lane) failDurableEnd(err error) {
+	_ = l.fail(fmt.Errorf("update %s/%s: %w", l.dir, durableEndName, err))
+	l.opts.Notify()
 }
 
 // ResolveUncertainty records that the replica no longer needs Recovered.Uncertain, because its

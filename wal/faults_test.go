@@ -126,7 +126,7 @@ func TestFailedWritePoisons(t *testing.T) {
 }
 
 func TestDiskFullRefusesThenResumes(t *testing.T) {
-	const capacity = 2 << 20
+	const capacity = 2<<20 + 4096 // 32 segments and the END file
 	d := faultfs.New(capacity)
 	opts := diskOptions(d)
 	o := openOwner(t, "l", opts)

@@ -14,7 +14,7 @@ import (
 //
 // Four goroutines touch it. The owner (one core's loop) calls the methods without a suffix. The lane's goroutine
 // writes groups and is the only one that changes the index. The keeper makes, zeroes and recycles segments. The
-// fourth syncs a replica's END file. Methods ending in OffCore may be called from anywhere.
+// fourth syncs the END file. Methods ending in OffCore may be called from anywhere.
 type Lane struct {
 	opts Options
 	dir  string

@@ -73,7 +73,10 @@ func (l *Lane) recover() (*Recovered, error) {
 		return nil, err
 	}
 	l.keep.reclaim.Store(true)
-	return &r.rec, l.writeTable(true)
+	if err := l.writeTable(true); err != nil {
+		return nil, err
+	}
+	return &r.rec, l.openStandaloneEnd(&r)
 }
 
 // cut clears the headers of groups behind the cut, and syncs everything that was kept. Groups that were only in the page

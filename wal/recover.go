@@ -51,7 +51,7 @@ type Cut struct {
 	Byte    int64  `json:"byte"`
 	Groups  int    `json:"groups"` // whole groups behind the torn one, from writes that were never synced
 	Bytes   int64  `json:"bytes"`  // of these
-	// SyncedGroups is how many of the discarded groups a replica's END file proves to have been
+	// SyncedGroups is how many of the discarded groups the END file proves to have been
 	// synced. If it is not zero, the tail was corrupt and not torn.
 	SyncedGroups uint64 `json:"synced_groups,omitempty"`
 }
@@ -92,8 +92,10 @@ type recovery struct {
 	stale    []groupRef // groups behind the cut, whose headers are cleared
 	suspect  map[uint64]struct{}
 
-	end       *durableEnd // content of the END file; nil if it is missing or corrupt
+	end       *durableEnd // content of the END file; nil if it is missing, corrupt or of another log
 	badHeader *groupRef   // position of an unreadable group header after all readable groups
+
+	offsetsSkipped bool // lostEnd has moved the shards ahead by lostOffsets
 
 	lastSegment *segment // holds the last kept group, nil when there is none
 	lastFooter  bool     // that group is a footer, so the segment is sealed
@@ -148,10 +150,15 @@ func (r *recovery) read() error {
 	if err != nil {
 		return err
 	}
-	r.end = end
 	if err := r.list(); err != nil {
 		return err
 	}
+	if end != nil && end.log == r.log {
+		r.end = end
+	}
+	// A standalone lane cannot fetch a discarded entry again, so a synced entry that is unreadable
+	// must be reported as corruption and keep its offsets.
+	r.durable = r.syncedEntry()
 	if err := r.checkChain(); err != nil {
 		return err
 	}

@@ -86,21 +86,44 @@ func (r *recovery) foldDamaged() error {
 // lostOffsets is more than the segments of a lost end can have held: a record takes four bytes, so these are 4 TiB.
 const lostOffsets = 1 << 40
 
-// lostEnd finds out whether the segment in which the log ended is gone or cut short. Then nothing says how far the shards
-// had come, and they go on beyond all that can have been there; the rest is a hole like that of any missing segment.
-//
-// A segment is sealed for the next one, which was made before. So when the newest group left is a footer, and no whole
-// segment was made between its own and that time, the one that followed is missing.
+// lostEnd detects that synced groups at the end of the log are gone. The last offsets of the shards
+// are then unknown, so every shard skips lostOffsets offsets and none is used twice.
 func (r *recovery) lostEnd() {
 	last := r.lastSegment
 	if last == nil {
 		return
 	}
+	if !r.lostLastSegment() {
+		if r.syncedEntry() <= r.sequence {
+			return
+		}
+		d := Damage{Lane: r.lane, Segment: last.name, Byte: last.pos, Bytes: last.size - last.pos}
+		d.Reason = fmt.Sprintf("the log ends at commit group %d, but group %d had been synced; "+
+			"acknowledged writes are lost, and new records skip their offsets", r.sequence, r.syncedEntry())
+		for _, id := range slices.Sorted(maps.Keys(r.idx.shards)) {
+			end := r.idx.shards[id].end
+			d.Shards = append(d.Shards, newShardRange(id, end, end+lostOffsets))
+		}
+		r.rec.Damage = append(r.rec.Damage, d)
+	}
+	r.rec.Broken = true
+	r.offsetsSkipped = true
+	for _, s := range r.idx.shards {
+		s.end += lostOffsets
+	}
+}
+
+// lostLastSegment reports whether the segment in which the log ended is missing or truncated.
+//
+// A segment is sealed for the next one, which was made before. So when the newest group left is a footer, and no whole
+// segment was made between its own and that time, the one that followed is missing.
+func (r *recovery) lostLastSegment() bool {
+	last := r.lastSegment
 	short := func(s *segment) bool { return slices.Contains(r.doubtful, s) }
 	if r.lastFooter {
 		for _, s := range r.segments {
 			if s.epoch > last.epoch && s.created <= last.lastTime && !short(s) {
-				return
+				return false
 			}
 		}
 		if name := segmentName(last.epoch + 1); !slices.Contains(r.missing, name) {
@@ -110,13 +133,10 @@ func (r *recovery) lostEnd() {
 		var h groupHeader
 		_, err := last.file.ReadAt(make([]byte, blockSize), last.pos)
 		if !short(last) || err == nil && !r.headerAt(last, last.pos, &h) {
-			return // whatever was cut off was behind the log's end
+			return false // whatever was cut off was behind the log's end
 		}
 	}
-	r.rec.Broken = true
-	for _, s := range r.idx.shards {
-		s.end += lostOffsets
-	}
+	return true
 }
 
 // vouch removes from the suspects the shards whose end g's echo states.

@@ -13,7 +13,8 @@ import (
 // reaches Limit.
 type Uncertainty struct {
 	// Limit is an upper bound on the last entry that the log may have held. Its Index is
-	// UnknownIndex if only the term is known. Its Sum is not set.
+	// UnknownIndex if only the term is known, and its Term is UnknownTerm if nothing is known. Its
+	// Sum is not set.
 	Limit EntryID
 	// Nonce is a random number that identifies this opening of the lane.
 	Nonce uint64
@@ -22,15 +23,27 @@ type Uncertainty struct {
 // UnknownIndex in Uncertainty.Limit stands for any entry of the term.
 const UnknownIndex = math.MaxUint64
 
+// UnknownTerm in Uncertainty.Limit stands for any term.
+const UnknownTerm Term = math.MaxUint64
+
 // Before reports whether a log that ends at id is less up to date than a log that ends at other,
 // by Raft's rule: the term decides first, then the index.
 func (id EntryID) Before(other EntryID) bool {
 	return id.Term < other.Term || id.Term == other.Term && id.Index < other.Index
 }
 
-// inspectTail completes the report of the discarded tail. foldDamaged has found the groups with
-// readable headers. This adds a last group with an unreadable header, and groups of which only the
-// END file is left as evidence. It then decides whether a replica is uncertain.
+// syncedEntry returns the sequence of the newest entry that a standalone lane's END file proves to
+// have been synced. It returns 0 for a replica, or if there is no valid END file.
+func (r *recovery) syncedEntry() uint64 {
+	if r.end == nil || r.end.flags&endStandalone == 0 {
+		return 0
+	}
+	return r.end.sequence
+}
+
+// inspectTail completes the report of the discarded tail. foldDamaged has already reported the
+// groups with readable headers. inspectTail adds a last group with an unreadable header, and groups
+// that are missing although the END file lists them. It then decides whether a replica is uncertain.
 func (r *recovery) inspectTail() error {
 	if r.lastSegment == nil {
 		return nil
@@ -48,20 +61,26 @@ func (r *recovery) inspectTail() error {
 	if r.badHeader != nil {
 		r.noteCut().Bytes += blockSize
 	}
-	if r.rec.Copy == 0 {
-		return nil
-	}
 
-	known := r.end != nil && r.end.log == r.log
-	if !known {
-		r.notice("%s/%s is missing or corrupt, so the end of the log cannot be verified; it is written again",
-			r.dir, durableEndName)
-		r.end = &durableEnd{}
+	if r.end == nil {
+		if r.rec.Copy != 0 || r.newest.Index > 0 {
+			r.notice("%s/%s is missing or corrupt, so this start cannot verify that the log is complete; "+
+				"the file is created again", r.dir, durableEndName)
+		}
+		// A zeroed tail may have held any number of terms, so the log's own term is no limit.
+		r.end = &durableEnd{limit: EntryID{Index: UnknownIndex, Term: UnknownTerm}}
 	}
 	if r.end.sequence > r.sequence {
 		r.noteCut().SyncedGroups = r.end.sequence - r.sequence
 	}
-	bounded := known && r.badHeader == nil && r.end.sequence <= lastSeen
+	if r.rec.Copy == 0 {
+		return nil
+	}
+	if r.end.flags&endOffsetsSkipped != 0 {
+		r.rec.Broken = true
+		r.offsetsSkipped = true
+	}
+	bounded := r.badHeader == nil && r.end.sequence <= lastSeen
 	return r.reportUncertainty(bounded)
 }
 
@@ -151,11 +170,39 @@ func (l *Lane) persistTail(r *recovery) error {
 		term:     r.rec.Term,
 		vote:     r.rec.Vote,
 	}
+	if r.offsetsSkipped {
+		// Open extends a truncated segment, so the next Open would take the replica for intact.
+		record.flags = endOffsetsSkipped
+	}
 	if u := r.rec.Uncertain; u != nil {
 		u.Nonce = l.opts.Rand()
 		record.limit = u.Limit
 	}
 	if err := l.openDurableEnd(record); err != nil {
+		return fmt.Errorf("wal: %w", err)
+	}
+	return nil
+}
+
+// openStandaloneEnd opens a standalone lane's END file. It runs after the opening checkpoint, because
+// the file is the only evidence of a lost tail until a checkpoint has stored the skipped offsets.
+func (l *Lane) openStandaloneEnd(r *recovery) error {
+	if r.rec.Copy != 0 {
+		return nil
+	}
+	sequence := r.syncedEntry()
+	if checkpointed := l.w.sequence > r.sequence; checkpointed {
+		sequence = min(sequence, r.sequence)
+	}
+	l.w.lastEntry = sequence
+	l.end.syncedEntry.Store(sequence)
+	err := l.openDurableEnd(durableEnd{log: r.rec.Log, sequence: sequence, flags: endStandalone})
+	if OutOfSpace(err) {
+		// The lane must open on a full disk, so that records can be read and deleted.
+		r.notice("%v; the next start cannot verify that the log is complete; free disk space and restart", err)
+		return nil
+	}
+	if err != nil {
 		return fmt.Errorf("wal: %w", err)
 	}
 	return nil

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -87,6 +88,7 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 		}
 	}
 	unknown := wal.EntryID{Index: wal.UnknownIndex, Term: 1}
+	anyTerm := wal.EntryID{Index: wal.UnknownIndex, Term: wal.UnknownTerm}
 	for _, test := range []struct {
 		name  string
 		fault func(*faultfs.Disk)
@@ -97,8 +99,8 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 		{"bit in the magic", flipAt(0), true, unknown},
 		{"bit in the salt", flipAt(24), true, unknown},
 		{"zeroed group", zeroLastGroup, true, unknown},
-		{"bit in the END file", func(d *faultfs.Disk) { d.Flip(replicaEnd, 20, 0) }, false, unknown},
-		{"no END file", func(d *faultfs.Disk) { d.Remove(replicaEnd) }, false, unknown},
+		{"bit in the END file", func(d *faultfs.Disk) { d.Flip(replicaEnd, 20, 0) }, false, anyTerm},
+		{"no END file", func(d *faultfs.Disk) { d.Remove(replicaEnd) }, false, anyTerm},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -203,4 +205,101 @@ func TestStandaloneLaneReportsCorruptLastHeader(t *testing.T) {
 	if o.rec.Cut == nil || o.rec.Cut.Byte != pos {
 		t.Errorf("cut %+v, want one at byte %d", o.rec.Cut, pos)
 	}
+}
+
+// killedStandalone returns the disk of a standalone lane that was killed shortly after it had
+// acknowledged the offsets 0 to 2 of shard 1. The last group holds offset 2.
+func killedStandalone(t *testing.T) *faultfs.Disk {
+	d := faultfs.New(64 << 20)
+	o := openOwner(t, replicaDir, diskOptions(d))
+	defer o.mustClose()
+	for range 3 {
+		o.mustPublish(1, 1, 100)
+	}
+	<-time.After(200 * time.Millisecond)
+	return d.Kill()
+}
+
+func TestStandaloneLaneDoesNotReuseOffsetsOfLostTail(t *testing.T) {
+	for name, fault := range map[string]func(*faultfs.Disk){
+		"zeroed group": zeroLastGroup,
+		"bit in the header": func(d *faultfs.Disk) {
+			segment, pos := lastGroup(d, replicaDir)
+			d.Flip(segment, pos+33, 0)
+		},
+		"bit in the record": func(d *faultfs.Disk) {
+			segment, pos := lastGroup(d, replicaDir)
+			d.Flip(segment, pos+250, 0)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				d := killedStandalone(t)
+				fault(d)
+				l, found := openReplica(t, d)
+				end := found.Shards[0].End
+				if len(found.Damage) == 0 || end < 3 {
+					t.Fatalf("the shard ends at %d, with corruption %v", end, found.Damage)
+				}
+				l.Close()
+				_, found = openReplica(t, d)
+				if found.Shards[0].End != end {
+					t.Errorf("the next start moved the end from %d to %d", end, found.Shards[0].End)
+				}
+			})
+		})
+	}
+}
+
+func TestStandaloneLaneIgnoresLostMark(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := faultfs.New(64 << 20)
+		o := openOwner(t, replicaDir, diskOptions(d))
+		o.mustPublish(1, 1, 100)
+		o.mustClose()
+		zeroLastGroup(d)
+		_, found := openReplica(t, d)
+		if len(found.Damage) > 0 || found.Shards[0].End != 1 {
+			t.Errorf("the shard ends at %d, with corruption %v", found.Shards[0].End, found.Damage)
+		}
+	})
+}
+
+func TestStandalonePublishesShareWritesOfEndFile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := faultfs.New(64 << 20)
+		o := openOwner(t, replicaDir, diskOptions(d))
+		defer o.mustClose()
+		var calls atomic.Int64
+		d.OnOp(func(op faultfs.Op) {
+			if op.Name == replicaEnd {
+				calls.Add(1)
+			}
+		})
+		for range 20 {
+			o.mustPublish(1, 1, 100)
+		}
+		if n := calls.Load(); n > 1 {
+			t.Errorf("20 publishes used the END file %d times", n)
+		}
+	})
+}
+
+func TestStandaloneLaneOpensWithoutSpaceForEndFile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := killedStandalone(t)
+		d.Remove(replicaEnd)
+		d.Fail(func(op faultfs.Op) error {
+			if op.Name == replicaEnd && op.Kind == faultfs.OpWrite {
+				return syscall.ENOSPC
+			}
+			return nil
+		})
+		o := openOwner(t, replicaDir, diskOptions(d))
+		defer o.mustClose()
+		o.mustPublish(1, 1, 100)
+		if notices := strings.Join(o.rec.Notices, "\n"); !strings.Contains(notices, "free disk space") {
+			t.Errorf("notices: %s", notices)
+		}
+	})
 }

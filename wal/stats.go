@@ -60,7 +60,7 @@ type Stats struct {
 	Segments     int    // that hold log
 	Pending      int64  // bytes appended or kept free for upkeep, and not written; falls as groups are written
 	OpenSegments int    // sealed ones whose file is open for reads
-	DiskBytes    int64  // of all files: segments that hold log, the next one, those about to be freed, spares
+	DiskBytes    int64  // of all segment files: those that hold log, the next one, those about to be freed, spares
 	Full         bool   // there is no room for the next segment, or for one that a batch needed
 	Failed       error
 }

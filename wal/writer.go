@@ -36,6 +36,10 @@ type writer struct {
 	jobDir      []dirEntry
 	parsed      Batch
 	lastWritten int64 // written time of the last group; never runs backwards
+
+	lastEntry uint64 // sequence of the newest group that is not local
+	// bootstrapped is set once this replica's log has been made the start of a new Raft group.
+	bootstrapped bool
 }
 
 // synced notes that every written group is on disk.
@@ -229,6 +233,9 @@ func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
 	l.stats.logBytes.Add(uint64(size))
 	pos := seg.pos
 	w.sequence, w.newest = h.sequence, h.newest()
+	if !local {
+		w.lastEntry = h.sequence
+	}
 	if sync {
 		l.stats.syncs.Add(1)
 		w.synced()
@@ -243,6 +250,9 @@ func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
 	l.publishRoom()
 	if sync && w.shared {
 		return l.recordDurableEnd()
+	}
+	if sync {
+		l.noteStandaloneSync()
 	}
 	return nil
 }
@@ -432,6 +442,9 @@ func (l *Lane) syncActive() {
 	l.idx.mu.Lock()
 	clear(l.idx.unsynced)
 	l.idx.mu.Unlock()
+	if !w.shared {
+		l.noteStandaloneSync()
+	}
 }
 
 // runJob writes the keeper's batches as one synced group.

@@ -112,8 +112,7 @@ func (n *Node) salvage(context.Context) (uint64, error) {
 	if err := n.close(lane); err != nil {
 		return 0, err
 	}
-	dir, opts := n.filesOf(lane)
-	log, found, err := wal.Open(dir, opts)
+	log, found, err := n.openLog(lane)
 	if err != nil {
 		return 0, err
 	}

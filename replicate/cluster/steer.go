@@ -334,7 +334,7 @@ func (n *Node) logNews(v *placement.View, before, now *placement.Status) {
 			n.Log.Info("cluster: this node leads "+lane.Name(), "term", c.Term)
 		}
 		if c := now.Copies[lane.ID]; before.Copies[lane.ID].Uncertain && !c.Uncertain && c.Placed {
-			n.Log.Info("cluster: this replica has every committed entry that it acknowledged, and votes again",
+			n.Log.Info("cluster: this replica is no longer uncertain and takes part in elections again",
 				"lane", lane.ID)
 		}
 	}

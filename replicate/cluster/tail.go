@@ -26,7 +26,7 @@ func (n *Node) logDiscardedTail(lane uint64, found *wal.Recovered) {
 	}
 }
 
-// openLog opens the log of a lane's replica. Every opening may discard a tail, so all go through here.
+// openLog opens the log of a lane's replica. It logs any tail that recovery discards.
 func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) {
 	log, found, err := wal.Open(n.filesOf(lane))
 	if err == nil {
@@ -59,7 +59,7 @@ const divergedPrefix = "diverged-"
 func divergedName(id uint64) string { return fmt.Sprintf("%s%x", divergedPrefix, id) }
 
 // errStillDiverged is the error for a directory with a diverged marker.
-var errStillDiverged = fmt.Errorf("%w, as found earlier", consensus.ErrDiverged)
+var errStillDiverged = fmt.Errorf("%w (detected before this start)", consensus.ErrDiverged)
 
 // hasDivergedMarker reports whether names, the files of a lane's directory, include the marker.
 func hasDivergedMarker(names []string) bool {
@@ -77,7 +77,7 @@ func (n *Node) withDivergedAdvice(lane *placement.Lane, err error) error {
 		"broker to rebuild the replica", err, LaneDir(n.Dir, lane.ID))
 }
 
-// holdsDiverged reports whether a replica on this node has diverged. The mutex is held.
+// holdsDiverged reports whether a replica on this node has diverged. The caller holds n.mu.
 func (n *Node) holdsDiverged() bool {
 	for _, c := range n.copies {
 		if c.diverged {

@@ -21,8 +21,9 @@ func (c *Copy) checkDivergence(m *Message) error {
 	if !ok || committed.Index == 0 {
 		return nil
 	}
-	// conflicts compares one entry of the leader. Terms never decrease along a log, so an entry of a
-	// later term is a conflict even if this replica's entry at that index has left the window.
+	// conflicts reports whether an entry of the leader differs from a committed entry. Terms never
+	// decrease along a log, so an entry of a later term is a conflict even if this replica's entry at
+	// that index is no longer in memory.
 	conflicts := func(theirs wal.EntryID, hasSum bool) bool {
 		if theirs.Index > committed.Index {
 			return false

@@ -70,12 +70,13 @@ type Wish struct {
 	Whole, Full []uint64
 	// Heirs are the targets of a leadership transfer, in order of preference.
 	Heirs []uint64
-	// Retired maps the members that will never respond again to the last entry that is left of their
-	// logs. An uncertain replica uses it in place of their responses.
+	// Retired holds the last remaining log entry of each member that is lost or removed. An uncertain
+	// replica uses these entries instead of waiting for responses from those members.
 	Retired map[uint64]wal.EntryID
 }
 
-// Steer takes the next step towards w, if this copy leads. An uncertain replica retains w.
+// Steer takes the next step towards w, if this copy leads. An uncertain replica stores w,
+// which tells it whose responses to wait for.
 func (c *Copy) Steer(w Wish) {
 	if c.uncertain != nil && c.Err() == nil {
 		retained := w

@@ -24,9 +24,9 @@ const (
 
 // An uncertainty is the state of a replica whose log may lack entries that it has acknowledged.
 type uncertainty struct {
-	// limit is an upper bound on those of the entries that may be committed. It only decreases.
+	// limit is an upper bound on the lost entries that may be committed. It only decreases.
 	limit  wal.EntryID
-	nonce  uint64
+	nonce  uint64                 // matches responses to the requests of this process
 	synced wal.EntryID            // the last entry on disk
 	ends   map[uint64]wal.EntryID // the latest response of each peer
 	wish   *Wish                  // nil before the first Steer
@@ -43,7 +43,7 @@ func (c *Copy) peers() []uint64 {
 }
 
 // requestTails asks the peers and the leader where their logs end. It is repeated on every tick,
-// because messages are lost, and a peer's log gets shorter if it loses unsynced entries.
+// because messages can be lost, and a peer's log gets shorter if it loses unsynced entries.
 func (c *Copy) requestTails() {
 	if c.uncertain == nil {
 		return
@@ -78,7 +78,8 @@ func (c *Copy) onTailRequest(m *Message) {
 }
 
 // onTailResponse lowers the limit to the end of a current leader's log, which holds every committed
-// entry. It ignores responses to an earlier opening, which may predate the lost acknowledgements.
+// entry. It ignores responses to requests from before a restart, because the peer's log may have
+// grown since then.
 func (c *Copy) onTailResponse(m *Message) {
 	u := c.uncertain
 	if u == nil || len(m.Context) != 8 || binary.LittleEndian.Uint64(m.Context) != u.nonce {
@@ -147,8 +148,9 @@ func (c *Copy) onSynced(w *wal.Write) {
 	}
 }
 
-// abstains reports whether m must be dropped, on its way in or out, because it could help to elect
-// a log that lacks an entry which this replica has acknowledged. That includes its own log.
+// abstains reports whether an incoming or outgoing message must be dropped because it could help to
+// elect a candidate that lacks an entry which this replica has acknowledged. This replica is such a
+// candidate itself.
 func (c *Copy) abstains(m *raftpb.Message) bool {
 	if c.uncertain == nil {
 		return false
