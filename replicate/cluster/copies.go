@@ -189,6 +189,9 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 	if err == nil {
 		members, err = consensus.ParseMembers(log.SnapshotOffCore().Members)
 		if err == nil && found.Copy == want.ID && !found.Broken && (!founds || members.Revision >= lane.Founded) {
+			if members.Alone(want.ID) {
+				n.reportLostTail(lane, found.Cut)
+			}
 			return n.attach(lane, log, found)
 		}
 		err = errors.Join(err, log.Close())

@@ -7,6 +7,7 @@ import (
 
 	"felix/replicate"
 	"felix/replicate/cluster"
+	"felix/replicate/placement"
 )
 
 // This file has the scenarios in which one machine loses files of a lane, or large parts of them.
@@ -142,5 +143,51 @@ func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
 		}
 		b.told(place{"long", 0, a.Base}, "next")
 		b.balance("long", 0)
+	})
+}
+
+// No other voter has the lost entries, so the operator must learn of the loss.
+func TestOnlyVoterReportsLostTail(t *testing.T) {
+	tell(t, 1, func(w *world, _ *books) {
+		m := w.machines[0]
+		lane := m.process.shard("long", 0).Lane()
+		w.expect(m, "long", one("lost"), replicate.Appended)
+		w.killTogether(m)
+		zeroLast(1)(m, lane)
+		w.boot(m)
+		sleep(10 * time.Second)
+		faults := m.process.node.Faults()
+		if len(faults) != 1 || !strings.Contains(faults[0].Text, "acknowledged records may be lost") {
+			w.t.Errorf("the problems are %v", faults)
+		}
+		w.expect(m, "long", one("next"), replicate.Appended)
+	})
+}
+
+// A leader that still has its log from the first entry could refill an empty voter without a snapshot.
+func TestEmptyVoterIsReplacedUnderNewLeader(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		moveAll := func(m *machine) {
+			for _, lane := range w.layout().DataLanes() {
+				w.command(func(v *placement.View) (*placement.Step, error) { return v.Move(lane.ID, m.name) })
+			}
+			sleep(10 * time.Second)
+		}
+		moveAll(w.machines[1])
+		emptied := w.machines[2]
+		before := w.layout().DataLanes()
+		w.kill(emptied)
+		for _, lane := range before {
+			deleteLaneFiles(emptied, lane.ID)
+		}
+		moveAll(w.machines[0])
+		w.boot(emptied)
+		sleep(10 * time.Second)
+		w.rest()
+		for _, lane := range before {
+			if w.layout().Lane(lane.ID).On(emptied.id).ID == lane.On(emptied.id).ID {
+				w.t.Errorf("the replica of lane %d forgot its log and its vote, and is a voter again", lane.ID)
+			}
+		}
 	})
 }

@@ -8,6 +8,7 @@ import (
 
 	"felix/replicate"
 	"felix/replicate/consensus"
+	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal"
 )
@@ -24,6 +25,18 @@ func (n *Node) logDiscardedTail(lane uint64, found *wal.Recovered) {
 		n.Log.Warn("log: this replica may have lost acknowledged entries; it does not vote for a shorter "+
 			"log until it has heard from a leader or from all other replicas", "lane", lane)
 	}
+}
+
+// reportLostTail raises a problem if the only voter of a lane has discarded synced groups, which no
+// other voter can supply. The problem lasts until the broker restarts.
+func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.Cut) {
+	if cut == nil || cut.SyncedGroups == 0 {
+		return
+	}
+	err := fmt.Errorf("%d synced commit groups at byte %d of %s are unreadable and the lane has no other voter, "+
+		"so acknowledged records may be lost and their offsets reused; check the disk, and restart the broker "+
+		"to clear this problem", cut.SyncedGroups, cut.Byte, cut.Segment)
+	n.Trouble(health.DiskDamaged, "the log tail of "+lane.Name(), err)
 }
 
 // openLog opens the log of a lane's replica. It logs any tail that recovery discards.
