@@ -189,9 +189,13 @@ func (g *Group) await(ctx context.Context, op string, s *settling) error {
 	s.answer = make(chan error, 1)
 	var tried trial
 	for {
+		err := g.checkExtend(s)
+		if err != nil {
+			g.unlockAndFlush(false)
+			return err
+		}
 		g.ask(s)
 		g.unlockAndFlush(len(g.asked) == 1+g.starting && !g.crowd && len(s.leases) <= maxLoneSettles)
-		var err error
 		select {
 		case err = <-s.answer:
 		case <-ctx.Done():
@@ -306,10 +310,13 @@ func (g *Group) apply(s *settling, err error) {
 		}
 	case !errors.Is(err, ErrStaleClaim):
 	case len(s.leases) == 1:
+		if s.finishes() && !s.uncertain {
+			s.leases[0].finishSent = false // no earlier request has finished the record
+		}
 		wasOpen := s.leases[0].open
 		g.lose(s.leases[0], "the broker no longer has it")
 		if wasOpen {
-			g.ask(&settling{}) // reports the free place
+			g.ask(&settling{}) // tells the broker that it may send another record
 		}
 	default:
 		// The response does not say which leases are lost, so each is tried on its own.
@@ -401,8 +408,14 @@ func (g *Group) open(op string) (*consumerStream, error) {
 	link.io = st
 	g.mu.Lock()
 	g.link = link
-	// Operations on the consumer and renewals belonged to the previous stream.
+	// Operations on the consumer and renewals belonged to the previous stream. An extension of a
+	// lease that was lost in the meantime fails.
 	g.asked = slices.DeleteFunc(g.asked, func(s *settling) bool {
+		err := g.checkExtend(s)
+		if err != nil {
+			s.answer <- err
+			return true
+		}
 		return len(s.leases) == 0 || s.op == wire.SettleExtend && s.answer == nil
 	})
 	for _, s := range g.asked {

@@ -218,7 +218,7 @@ func (g *Group) take() (m Claim, more bool) {
 		}
 	}
 	if g.done != done {
-		g.ask(&settling{}) // reports the places of expired leases
+		g.ask(&settling{}) // tells the broker that it may replace the expired records
 	}
 	return m, len(g.queue) > 0
 }
@@ -227,6 +227,7 @@ func (g *Group) take() (m Claim, more bool) {
 // waits for the broker only for a redelivered record. It is called with the mutex held and releases it.
 func (g *Group) start(ctx context.Context, l *lease) bool {
 	if l.from.redelivered {
+		l.startSent = true
 		err := g.await(ctx, "group consume", &settling{op: wire.SettleStart, leases: []*lease{l}})
 		g.mu.Lock()
 		g.expire(l, g.client.since())
@@ -296,7 +297,8 @@ func (g *Group) DeadLetter(ctx context.Context, m Claim) error {
 }
 
 // Extend makes the lease on a record last for at least d from now, even if this consumer crashes or loses its
-// connection. A live consumer renews it for an hour after that. The error is as with Ack.
+// connection. A live consumer renews it for an hour after that. The error is ErrStaleClaim if the
+// record was already settled or its lease was lost.
 func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if d < time.Millisecond {
 		return invalidf("group extend", g.stream, "by %v; give at least 1ms", d)

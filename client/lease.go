@@ -23,6 +23,7 @@ type lease struct {
 	renewUntil time.Duration // the lease is not renewed after this time
 	member     uint32        // of the stream over which the broker last confirmed the lease
 	open       bool          // neither settled nor lost
+	startSent  bool          // the start of a redelivery was sent, so the broker may have counted the attempt
 	yielded    bool          // the program has received the record
 	finishSent bool          // an ack or a dead letter was sent
 	finished   bool          // an ack or a dead letter has succeeded
@@ -69,7 +70,7 @@ func (l *lease) end(cause error) {
 	}
 }
 
-// drop stops renewing a lease and frees its place among the prefetched records.
+// drop stops renewing a lease, which then no longer counts towards Prefetch.
 func (g *Group) drop(l *lease) {
 	if !l.open {
 		return
@@ -115,15 +116,31 @@ func (g *Group) revoke(shard uint32, below uint64) {
 		}
 	}
 	if g.done != done {
-		g.ask(&settling{}) // reports the free places
+		g.ask(&settling{}) // tells the broker that it may send more records
 		g.wake()           // a waiting reader frees the bytes of the queue
 	}
 }
 
-// expire loses an open lease that would expire before the next check.
+// expire treats an open lease as lost if it would expire before the next check.
 func (g *Group) expire(l *lease, now time.Duration) {
 	if l.open && l.until-now <= g.visibility/leaseChecks {
 		g.lose(l, "the broker did not confirm a renewal in time")
+		if l.startSent && !l.yielded {
+			g.release(l) // takes back the attempt, unless the record has been redelivered by then
+		}
+	}
+}
+
+// checkExtend returns an error if s is a call of Extend for a lease that was settled or lost. The
+// broker would lease a failed record again, although no program is working on it.
+func (g *Group) checkExtend(s *settling) error {
+	if s.op != wire.SettleExtend || s.answer == nil || s.leases[0].open {
+		return nil
+	}
+	l := s.leases[0]
+	return &Error{
+		Op: "group extend", Stream: g.stream, Code: wire.CodeStaleClaim, Retry: RetryFatal,
+		Message: fmt.Sprintf("the lease on offset %d of shard %d was already settled or lost", l.offset, l.from.shard),
 	}
 }
 
@@ -174,7 +191,7 @@ func (g *Group) maintain(now time.Duration) {
 	}
 	g.leavePrevious()
 	if g.done != done {
-		g.ask(&settling{}) // reports the free places
+		g.ask(&settling{}) // tells the broker that it may send more records
 	}
 }
 
@@ -240,7 +257,7 @@ func (g *Group) releaseUnyielded() {
 	g.queue = nil
 }
 
-// sendStarts reports the records in g.starts that are still open, so that their attempts count.
+// sendStarts tells the broker which of the leases in g.starts are still open, so that their attempts count.
 func (g *Group) sendStarts() {
 	open := slices.DeleteFunc(g.starts, func(l *lease) bool { return !l.open })
 	g.starts = nil
@@ -256,7 +273,8 @@ func (g *Group) dequeued(h *handOut) {
 	h.events = wire.Events{}
 }
 
-// updateWindow sends the byte limit of the stream if it has closed, or has grown by half of PrefetchBytes.
+// updateWindow sends the byte limit of the stream (wire.SettleWindow) if the limit has shrunk, or has
+// grown by half of PrefetchBytes.
 func (g *Group) updateWindow() {
 	link := g.link
 	if link == nil {
