@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/replicate/group"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -168,7 +169,10 @@ func (g *ledger) restore(state wal.ShardState, r restorer) {
 			value, upTo, ok := read(slot)
 			if ok {
 				var err error
-				if r.do(func() { err = fold.RestorePart(part, value) }); err != nil {
+				r.do(func() { err = fold.RestorePart(part, value) })
+				if errors.Is(err, group.ErrUnknownFormat) {
+					r.do(func() { g.stopUnreadable(fmt.Errorf("checkpoint part %d: %w", part, err)) })
+				} else if err != nil {
 					complain(err)
 					ok = false
 				}
@@ -189,7 +193,37 @@ func (g *ledger) restore(state wal.ShardState, r restorer) {
 			complain(err)
 		}
 	}
-	r.do(func() { g.stand(state.End) })
+	var unreadable error
+	r.do(func() {
+		g.stand(state.End)
+		unreadable = g.unreadable
+	})
+	if unreadable != nil {
+		r.notice(fmt.Sprintf("lane %d: %s are unavailable and were left unchanged: %v; "+
+			"start the version of felix that wrote them", g.lane.id, g.name(), unreadable))
+	}
+}
+
+// stopUnreadable stops the ledger, so that no checkpoint or trim replaces data in an unknown format.
+func (g *ledger) stopUnreadable(err error) {
+	g.failed = true
+	if g.unreadable == nil {
+		g.unreadable = err
+	}
+}
+
+// replayChange applies a stored change, which begins with its slot, unless its format is unknown.
+func (g *ledger) replayChange(at record.Offset, change []byte) {
+	kind := kindOf(change[0])
+	if kind == changeGroup {
+		err := group.CheckChange(change[1:])
+		if err != nil {
+			g.stopUnreadable(fmt.Errorf("change %d: %w", at, err))
+		}
+	}
+	if g.unreadable == nil {
+		g.folds[kind].Apply(at, change[1:])
+	}
 }
 
 // stand tells the folds what is committed.
@@ -209,7 +243,7 @@ func (g *ledger) reapply(b *wal.Batch) {
 			i := int(change[0]) - slotParts
 			p, fold := &g.checkpoint.parts[i], g.folds[i/ledgerParts]
 			if at >= p.saved && fold != nil {
-				fold.Apply(at, change[1:])
+				g.replayChange(at, change)
 				p.changed = at + 1
 			}
 		}

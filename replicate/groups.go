@@ -333,6 +333,12 @@ func (gs *groups) judge(l *core.Loop, g *group.Group, r *GroupRequest, o record.
 		return c, Answered // as when it is sent again after a lost answer
 	case named && !stands:
 		return c, StaleClaim
+	case !named && r.Op == GroupNack && c.Held && c.Mode != 0:
+		// Only a consumer that names its deliveries gets a lease with a mode, so this nack is about
+		// an earlier delivery. It must not end the current one or use its attempt.
+		return c, Answered
+	case r.Done == gs && r.Op == GroupBury && ok && (c.Held || c.Attempts < gs.MaxAttempts):
+		return c, Answered // extended, released or moved by a seek while the shard was reading the record
 	case ok:
 		return c, Pending
 	case o >= g.Next:
@@ -587,7 +593,8 @@ func (gs *groups) leaves(l *core.Loop, g *group.Group, r *GroupRequest) {
 	gs.deliver(l, r.Group)
 }
 
-// disconnect lets another member prepare for a record that is delivered alone, if the member of r was doing so.
+// disconnect cancels the reservation of a last attempt (see comes) if the member of r has it, so that
+// another member can make the reservation.
 func (gs *groups) disconnect(r *GroupRequest) {
 	if gs.comes[r.Group] == r.Member {
 		delete(gs.comes, r.Group)
@@ -806,7 +813,7 @@ func (gs *groups) trimmed(l *core.Loop) {
 // settled returns how far all groups have finished that the stream's retention names; 0 while one of them is not there.
 func (s *Shard) settled() record.Offset {
 	names := s.settledGroups()
-	if names == "" || s.groups == nil {
+	if names == "" || s.groups == nil || s.ledger().unreadable != nil {
 		return 0
 	}
 	least := record.Offset(math.MaxUint64)

@@ -121,6 +121,10 @@ type ledger struct {
 	failed   bool    // nothing more is taken: the state is that of the last commit
 	gone     bool    // the stream was deleted
 
+	// unreadable is set if restore has found data in an unknown format. The state is then incomplete,
+	// so the ledger serves no request and writes nothing.
+	unreadable error
+
 	checkpoint checkpoint
 }
 
@@ -218,6 +222,8 @@ func (g *ledger) reserve(l *core.Loop, bytes int, frees bool) (o Outcome, busy b
 		return StreamGone, false
 	case !g.shard.Here():
 		return NotLeader, g.shard.home.Load().role == resigning // in its turn, behind those under way
+	case g.unreadable != nil:
+		return StorageFailed, false
 	case bytes == 0 || g.lane == nil:
 		return Pending, false
 	case g.failed:

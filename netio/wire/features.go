@@ -79,8 +79,9 @@ const (
 	FeatureNumberedWrites Features = 0x0100_0000 << 32
 
 	// FeatureConsumers is felix's own, and announced only to clients that offer it: a stream can be a consumer's
-	// (GroupConsume).
-	FeatureConsumers Features = 0x0080_0000 << 32
+	// (GroupConsume). The bit 0x0080_0000 << 32 stood for an incompatible earlier layout of the
+	// consumer frames and must not be reused.
+	FeatureConsumers Features = 0x0000_0100 << 32
 
 	// FeatureAttributes is felix's own, and announced only to clients that offer it: records may have a key and headers.
 	// Publishes that name their shard may bring them (Publish.Attributed), publish_if too, and they come back in events

@@ -239,6 +239,7 @@ func ParseLetter(change []byte) (group string, d *DeadRecord, err error) {
 type reader struct {
 	rest  []byte
 	short bool
+	modes uint64 // the union of the lease modes that Fold.entries has read
 }
 
 func (r *reader) take(n uint64) []byte {
@@ -295,8 +296,64 @@ func (r *reader) config() *Config {
 	return c
 }
 
+// ErrUnknownFormat reports stored data that this version of felix does not write.
+var ErrUnknownFormat = errors.New("unknown format of consumer group data")
+
+// CheckChange returns an error that wraps ErrUnknownFormat if a stored change has an unknown
+// operation or lease mode, or lacks a field. Apply accepts every change that passes this check.
+func CheckChange(change []byte) error {
+	r := reader{rest: change}
+	o := op(r.byte())
+	r.take(uint64(r.byte()))
+	switch o {
+	case opClaim, opLease:
+		if o == opLease {
+			err := checkMode(r.number())
+			if err != nil {
+				return err
+			}
+		}
+		r.skipNumbers(4)
+		for len(r.rest) > 0 {
+			r.skipNumbers(4)
+		}
+	case opRelease, opLose:
+		r.skipNumbers(6)
+	case opSettle, opRedrive:
+		r.skipNumbers(2)
+	case opDiscard, opSeek:
+		r.skipNumbers(1)
+	case opBury, opMove:
+		r.letter()
+	case opConfig:
+		r.config()
+	case opDelete:
+	default:
+		return fmt.Errorf("%w: operation %d", ErrUnknownFormat, o)
+	}
+	if r.short {
+		return fmt.Errorf("%w: operation %d lacks a field", ErrUnknownFormat, o)
+	}
+	return nil
+}
+
+// checkMode rejects a stored Mode that has unknown bits.
+func checkMode(mode uint64) error {
+	if mode&^uint64(Unstarted|Backoff) != 0 {
+		return fmt.Errorf("%w: lease mode %#x", ErrUnknownFormat, mode)
+	}
+	return nil
+}
+
+func (r *reader) skipNumbers(n int) {
+	for range n {
+		r.number()
+	}
+}
+
 // Apply takes up the change at an offset of the log. It says the result, so it may be applied again, and onto a later
-// state, as long as all that follow are applied, too.
+// state, as long as all that follow are applied, too. A change that was read from disk must pass
+// CheckChange first.
 func (f *Fold) Apply(at record.Offset, change []byte) {
 	r := reader{rest: change}
 	o := op(r.byte())

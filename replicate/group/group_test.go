@@ -322,6 +322,9 @@ func (s *story) step() {
 	}
 	s.before = append(s.before, before)
 	s.log = append(s.log, change)
+	if err := CheckChange(change); err != nil {
+		panic(err)
+	}
 	s.fold.Apply(at, change)
 }
 

@@ -77,6 +77,10 @@ func (f *Fold) RestorePart(part int, snapshot []byte) error {
 		if r.short || g.Part != part {
 			return errMalformed
 		}
+		err := checkMode(r.modes)
+		if err != nil {
+			return err
+		}
 		all = append(all, g)
 	}
 	for _, g := range all {
@@ -99,6 +103,7 @@ func (f *Fold) entries(r *reader, l *list, letters bool) {
 		case holds != 0:
 			e.state = held
 			e.mode = Mode(holds >> 1)
+			r.modes |= holds >> 1
 		case e.due != 0:
 			e.state = later
 		default:
