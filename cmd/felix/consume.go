@@ -38,8 +38,8 @@ func (a *app) groupPollCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "poll STREAM GROUP",
 		Short: "Take the next records of a consumer group, print and finish them",
-		Long: "Poll takes records that the group has not finished, prints them and finishes them. With --keep they are handed out again, which counts\n" +
-			"as an attempt. `felix consume` goes on without end.",
+		Long: "Poll takes records that the group has not finished, prints them and finishes them. With --keep they use an attempt and are\n" +
+			"redelivered after the group's retry delay. `felix consume` goes on without end.",
 		Example:           "  felix group poll orders mail --count 10\n  felix group poll orders mail --keep -o json",
 		Args:              withArgs(2, 2, "a stream and a group"),
 		Annotations:       map[string]string{outputs: "raw json"},
@@ -64,6 +64,8 @@ func (a *app) consumeCommand() *cobra.Command {
 		Long: "Consume takes records of a consumer group as they come; each goes to one of the group's consumers. Without COMMAND it prints them.\n" +
 			"With one it runs COMMAND for each, with the record on its standard input. When that fails the record is handed out again, and after\n" +
 			"some attempts it becomes a dead letter. Ctrl-C ends consume once what it works on is done.\n\n" +
+			"If the lease on a record is lost, COMMAND and its process group are killed, because another consumer may get the record.\n" +
+			"That happens after about 30 s without contact to the broker, after a seek, and when COMMAND has run for an hour.\n\n" +
 			"A record is acknowledged only after its output has been written. If that fails, consume stops with exit code 1.\n\n" +
 			"COMMAND gets FELIX_STREAM, FELIX_GROUP, FELIX_SHARD, FELIX_OFFSET and FELIX_ATTEMPT in its environment, the key in\n" +
 			"FELIX_KEY and FELIX_KEY_BASE64, each header in FELIX_HEADER_<NAME>, and all headers URL-encoded in FELIX_HEADERS.",
@@ -122,11 +124,10 @@ func (o *consumer) consume(ctx context.Context, used func()) error {
 	}
 	taken := 0
 	for m, err := range o.Messages(ctx) {
-		if ctx.Err() != nil {
-			break
-		}
-		if err != nil {
-			fail(err)
+		if err != nil { // a yielded record has used an attempt, so it is processed even after Ctrl-C
+			if ctx.Err() == nil {
+				fail(err)
+			}
 			break
 		}
 		used()
@@ -184,7 +185,7 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 	var failed error
 	if len(o.command) > 0 {
 		var output []byte
-		output, failed = answer(ctx, o.command, handlerEnviron(os.Environ(), o.group, &m), m.Data)
+		output, failed = answer(m.Context(), o.command, handlerEnviron(os.Environ(), o.group, &m), m.Data)
 		o.printing.Lock()
 		_, err := o.stdout.Write(output)
 		o.printing.Unlock()
@@ -194,9 +195,12 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
-	if failed == nil {
+	switch {
+	case failed == nil:
 		failed = o.Ack(ctx, m)
-	} else {
+	case m.Context().Err() != nil:
+		failed = context.Cause(m.Context()) // the command was killed, and there is no lease to give back
+	default:
 		_ = o.Nack(ctx, m, 0) // otherwise it is handed out later
 	}
 	if failed == nil || o.count > 0 {

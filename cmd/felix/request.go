@@ -113,6 +113,8 @@ func (a *app) serveCommand() *cobra.Command {
 func answer(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
 	run := exec.CommandContext(ctx, command[0], command[1:]...)
 	run.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is for serve alone
+	// Cancellation kills the whole process group, because a shell leaves the work to its children.
+	run.Cancel = func() error { return syscall.Kill(-run.Process.Pid, syscall.SIGKILL) }
 	run.Env = environ
 	run.Stdin = bytes.NewReader(request)
 	reply, err := run.Output()
