@@ -157,3 +157,32 @@ func TestPoisonRecordAndResetsSpendNoOtherAttempts(t *testing.T) {
 			dead, len(received), received[poison])
 	}
 }
+
+func TestAcksThatRaceWithCloseReportTheTruth(t *testing.T) {
+	const records = 60
+	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, records))
+	g := f.group(f.direct)
+	var claims []Claim
+	for offset := range Offset(records) {
+		claims = append(claims, f.take(g, offset, 1))
+	}
+	errs := make([]error, records)
+	var acks sync.WaitGroup
+	for i, m := range claims {
+		acks.Go(func() { errs[i] = g.Ack(f.ctx, m) })
+		if i == records/2 {
+			acks.Go(func() { g.Close() })
+		}
+	}
+	acks.Wait()
+	failed := 0
+	for _, err := range errs {
+		if err != nil {
+			failed++
+		}
+	}
+	// The connection is sound, so every ack that was sent has a response.
+	if got := f.info(); int(got.InFlight+got.Owed) != failed {
+		t.Errorf("%d acks have failed, but the group is at %+v", failed, got)
+	}
+}
