@@ -3,6 +3,8 @@ package felix
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 
@@ -41,4 +43,23 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 			t.Errorf("a node with an oversized %s was not rejected", name)
 		}
 	}
+}
+
+// encoding/json reads at most 10,000 levels. The request stays within that limit, but the journal
+// entry wraps the key set in further objects.
+func TestDeeplyNestedKeySetDoesNotPreventRestart(t *testing.T) {
+	f := newFleet(t, "a")
+	for depth, want := range map[int]int{9998: http.StatusBadRequest, 4: http.StatusCreated} {
+		nested := strings.Repeat("[", depth) + strings.Repeat("]", depth)
+		issuer := fmt.Sprintf(
+			`{"issuer":"https://id%d.example.org","audiences":["a"],"jwks":{"keys":[],"n":1e999,"x":%s}}`,
+			depth, nested)
+		const path = "/v1/tenants/default/idp-issuers"
+		status, body, err := requestOverSocket(f.brokers["a"], "POST", path, issuer)
+		if err != nil || status != want {
+			t.Errorf("depth %d: got %d %.200s (%v), want %d", depth, status, body, err, want)
+		}
+	}
+	f.stop("a")
+	f.must(f.start("a"))
 }

@@ -1,7 +1,9 @@
 package rights
 
 import (
+	"bytes"
 	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -31,6 +33,10 @@ const (
 	maxAudiences        = 32
 	maxIssuerFieldBytes = 1 << 10 // an audience, a claim path, the console's client id or its scopes
 )
+
+// maxJWKSDepth limits the nesting of an issuer's key set, which is stored as given. Journal entries
+// and snapshots nest it further, and encoding/json cannot read more than 10,000 levels.
+const maxJWKSDepth = 16
 
 // maxUnbarredBytes limits the names in Tenant.Unbarred, as MaxBarred limits their number.
 const maxUnbarredBytes = 1 << 20
@@ -274,7 +280,30 @@ func (i *Issuer) check() error {
 	if len(i.JWKS) > maxJWKS {
 		return bad("jwks has %d bytes; give at most %d", len(i.JWKS), maxJWKS)
 	}
+	if depth := jsonDepth(i.JWKS); depth > maxJWKSDepth {
+		return bad("jwks has %d levels of nesting; use at most %d", depth, maxJWKSDepth)
+	}
 	return nil
+}
+
+// jsonDepth returns the deepest nesting of arrays and objects in text, up to the first syntax error.
+func jsonDepth(text []byte) (deepest int) {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.UseNumber() // otherwise a number that overflows float64 would end the scan
+	depth := 0
+	for {
+		token, err := decoder.Token()
+		if err != nil {
+			return deepest
+		}
+		switch token {
+		case json.Delim('['), json.Delim('{'):
+			depth++
+			deepest = max(deepest, depth)
+		case json.Delim(']'), json.Delim('}'):
+			depth--
+		}
+	}
 }
 
 // CheckURL refuses a URL at which no provider is asked.
