@@ -2,6 +2,7 @@ package core
 
 import (
 	"cmp"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync/atomic"
@@ -182,5 +183,20 @@ func TestTimerNeverInItsOwnPass(t *testing.T) {
 	wait(t, done, "a hundred firings")
 	if tm.Armed() {
 		t.Error("still armed after it fired")
+	}
+}
+
+// A deadline that overflowed would be in the past, and a timer that rearms itself would spin.
+func TestLongestDelayDoesNotFireAtOnce(t *testing.T) {
+	g := startGroup(t, Config{Cores: 1})
+	l := g.Loop(0)
+	fired := make(chan string, 2)
+	var distant, near Timer
+	do(t, l, func(l *Loop) {
+		l.Arm(&distant, math.MaxInt64, func(*Loop) { fired <- "distant" })
+		l.Arm(&near, time.Millisecond, func(*Loop) { fired <- "near" })
+	})
+	if first := <-fired; first != "near" {
+		t.Errorf("the %s timer fired first", first)
 	}
 }
