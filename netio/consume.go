@@ -59,8 +59,8 @@ type consumer struct {
 	replaced bool         // the client has sent wire.SettleLeave
 
 	sentBytes   uint64 // of records in event frames
-	windowBytes uint64 // no claim starts while sentBytes is at or above it
-	responses   uint64 // settle frames that have a response
+	windowBytes uint64 // no claim starts once sentBytes has reached this value
+	responses   uint64 // number of settle frames that have received a response
 
 	creating int             // shards that have not created the group yet
 	watches  []*shardRequest // the current watch of each shard; nil until the group exists
@@ -135,7 +135,7 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 		return refused
 	}
 	if refused := st.conn.reserveShardWaits(len(s.Shards)); refused != nil {
-		return refused // otherwise stream.read releases them
+		return refused // after a successful reservation, stream.read releases the waits
 	}
 	c.shards, c.waits, c.judged = s.Shards, make([]shardWait, len(s.Shards)), st.scope.epoch
 	for i, shard := range s.Shards {
@@ -552,6 +552,9 @@ func (c *consumer) check(settles []wire.Settle) *refusal {
 		case s.Records == 0 || s.Records > replicate.MaxPollRecords:
 			return invalid("group %s: a settle of %d records; no delivery has more than %d", c.group, s.Records,
 				replicate.MaxPollRecords)
+		case s.From > math.MaxUint64-record.Offset(s.Records):
+			return invalid("group %s: a settle of %d records from offset %d ends beyond the largest offset",
+				c.group, s.Records, s.From)
 		case s.Delivery == 0:
 			return invalid("group %s: a settle of offset %d without its delivery", c.group, s.From)
 		}

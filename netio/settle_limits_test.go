@@ -1,6 +1,7 @@
 package netio
 
 import (
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -48,4 +49,15 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	k.mustReject(wire.CodeOverloaded, "settles are pending")
 	send(wire.SettleAck, 1, 1)
 	k.mustReject(wire.CodeStaleClaim, "delivery 1 of offset 0")
+}
+
+// The end of such a range wraps to 0, so the shard would see an empty range and report success.
+func TestSettleBeyondTheLargestOffsetIsRejected(t *testing.T) {
+	_, p := startGroups(t, fixtureOptions{})
+	k := p.offering(wire.FeatureConsumers)
+	k.send(consuming(nil))
+	k.message()
+	ack := wire.Settle{Op: wire.SettleAck, Delivery: 1, From: math.MaxUint64, Records: 1}
+	k.raw(wire.AppendSettles(nil, 0, []wire.Settle{ack}))
+	k.mustReject(wire.CodeInvalidRequest, "largest offset")
 }
