@@ -98,6 +98,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 		{"GET", streams + "/created", "", 503},
 		{"DELETE", streams + "/created/groups/workers", "", 503},
 		{"POST", "/v1/cluster/commands", `{"verb":"resume"}`, 503},
+		{"GET", tenant + "/rbac/why?subject=key:shop&action=tenant.manage&object=tenant:default", "", 503},
 		// An operator needs these during an outage.
 		{"GET", streams, "", 200},
 		{"GET", "/v1/cluster", "", 200},
@@ -111,4 +112,32 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 		})
 	}
 	commands.Wait()
+}
+
+// A leader that is cut off has nothing to trim, but a newer leader may have accepted records.
+func TestLeaderWithoutQuorumRejectsTrim(t *testing.T) {
+	f := newFleet(t, "a", "b", "c")
+	names := []string{"durable", "memory"}
+	for _, name := range names {
+		f.must(f.brokers["a"].catalog.CreateWhole(f.ctx, replicate.StreamConfig{
+			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: 1, Durable: name == "durable",
+		}))
+	}
+	f.leadAll("a")
+	purge := func(want int) {
+		var requests sync.WaitGroup
+		for _, name := range names {
+			requests.Go(func() {
+				path := "/v1/tenants/default/namespaces/default/streams/" + name + "/trim"
+				status, body, err := requestOverSocket(f.brokers["a"], "POST", path, `{"all":true}`)
+				if err != nil || status != want {
+					t.Errorf("%s: got %d %s (%v), want %d", name, status, body, err, want)
+				}
+			})
+		}
+		requests.Wait()
+	}
+	purge(http.StatusOK)
+	f.stop("b", "c")
+	purge(http.StatusServiceUnavailable)
 }

@@ -52,9 +52,12 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 			err = ErrAway
 		}
 		start, _, known := lane.RangeOffCore(s.log.id)
-		if ctx.Err() == nil && (errors.Is(err, wal.ErrBusy) || err == nil && known && start < below) {
-			l.Arm(&timer, trimRetry, try)
-			return
+		if errors.Is(err, wal.ErrBusy) || err == nil && known && start < below {
+			err = ctx.Err()
+			if err == nil {
+				l.Arm(&timer, trimRetry, try)
+				return
+			}
 		}
 		done <- err
 	}

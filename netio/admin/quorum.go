@@ -33,9 +33,12 @@ func changesCatalog(pattern string) bool {
 		!localCommands[pattern]
 }
 
+// accessCheckRoute only reads, but operators use it to confirm that a revocation has taken effect.
+const accessCheckRoute = "GET /v1/tenants/{tenant}/rbac/why"
+
 // withCurrentCatalog wraps the handler of an authorized request. In a cluster, it brings the local
-// catalog up to date before a catalog command, and before the handler would report that an object
-// in the path does not exist. Handlers validate requests against the local catalog, so without this
+// catalog up to date before a catalog command or an access check, and before the handler would
+// report that an object in the path does not exist. Handlers use the local catalog, so without this
 // barrier a broker that is cut off would respond from stale state.
 func (s *Server) withCurrentCatalog(
 	pattern string, need rights.Need, handle http.HandlerFunc,
@@ -43,14 +46,14 @@ func (s *Server) withCurrentCatalog(
 	if need.Public {
 		return handle
 	}
-	isCommand := changesCatalog(pattern)
+	needsQuorum := changesCatalog(pattern) || pattern == accessCheckRoute
 	return func(w http.ResponseWriter, r *http.Request) {
-		if s.node() == nil || !isCommand && !s.namesUnknownObject(r) {
+		if s.node() == nil || !needsQuorum && !s.namesUnknownObject(r) {
 			handle(w, r)
 			return
 		}
 		err := s.config.Catalog.RequireQuorum(r.Context())
-		if err != nil && !isCommand {
+		if err != nil && !needsQuorum {
 			err = fmt.Errorf("this broker does not know %.512q, but its catalog may be stale: %w",
 				r.URL.Path, err)
 		}

@@ -263,8 +263,15 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
 	defer cancel()
+	if !stream.Config.Durable {
+		// An in-memory shard has no quorum of its own, so the catalog's shows whether this broker is cut off.
+		if err := s.config.Catalog.RequireQuorum(ctx); err != nil {
+			answerError(w, err)
+			return
+		}
+	}
 	for i, shard := range shards {
-		if err := shard.TrimOffCore(ctx, below, micros); err != nil {
+		if err := trimShard(ctx, shard, below, micros); err != nil {
 			// A trim that timed out or lost its leader may still take effect.
 			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
 				i, len(shards), shard.Index())
@@ -273,6 +280,17 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	writeJSON(w, http.StatusOK, contentsJSON(ctx, stream))
+}
+
+// trimShard trims a shard. In a cluster, a quorum first confirms the leader of a durable shard: one
+// that is cut off could find nothing to delete and report success while its successor has records.
+func trimShard(ctx context.Context, shard *replicate.Shard, below record.Offset, micros int64) error {
+	if _, clustered := shard.Route(); clustered {
+		if _, err := shard.EndOffCore(ctx); err != nil {
+			return err
+		}
+	}
+	return shard.TrimOffCore(ctx, below, micros)
 }
 
 // config makes a stream's configuration of a body. It names every problem.
