@@ -103,7 +103,7 @@ type GroupRequest struct {
 	Alone    bool          // Poll: some are owed that a busy member does not get
 	Come     bool          // Poll: for these Member is to finish what it holds, and to ask again
 	Letters  []DeadLetter  // DeadLetters, lowest offset first
-	Applied  bool          // Seek: moved; Delete: there was such a group
+	Applied  bool          // Seek: moved; Delete: the group existed; Discard, Redrive: the dead letter existed
 	At       record.Offset // Seek: the group's position; NotHandedOut: the first such record
 	Granted  time.Duration // Extend, Nack: the delay
 	Info     GroupInfo     // Describe

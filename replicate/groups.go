@@ -509,6 +509,7 @@ func (gs *groups) serve(l *core.Loop, g *group.Group, r *GroupRequest) []byte {
 		r.Letters = g.Letters()
 	case GroupDiscard, GroupRedrive:
 		_, ok := g.Letter(r.Offset)
+		r.Applied = ok || r.Resent
 		switch {
 		case ok && r.Op == GroupDiscard:
 			return g.AppendDiscard(into, r.Offset)

@@ -293,6 +293,8 @@ func (a *app) unlistCommand(verb, short, done string) *cobra.Command {
 			return usage(cmd, "give --offset with --shard for one dead letter, or --all")
 		} else if one {
 			body = map[string]any{"shard": shard, "offset": offset}
+		} else if cmd.Flags().Changed("shard") {
+			body["shard"] = shard
 		}
 		var changed struct {
 			Changed int `json:"changed"`

@@ -67,3 +67,14 @@ func TestConsume(t *testing.T) {
 		t.Errorf("%q", got)
 	}
 }
+
+func TestDiscardAllPassesTheShardToTheBroker(t *testing.T) {
+	f := newFixture(t, felix.Config{})
+	f.ok("", "pub", "jobs", "a")
+	f.ok("", "group", "create", "jobs", "g")
+	args := strings.Fields("group dead-letters discard jobs g --all --shard 7")
+	code, stdout, stderr := call(t.Context(), f.environ, "", args...)
+	if code == exitOK || !strings.Contains(stderr, "shard is 7") {
+		t.Errorf("got exit code %d with %s%s, want an error about shard 7", code, stdout, stderr)
+	}
+}

@@ -276,6 +276,16 @@ func (c *groupCall) missing() {
 	answerError(c.w, fmt.Errorf("group %w: %q of stream %q", catalog.ErrNotFound, c.group, c.stream.Config.Name))
 }
 
+// requireGroup reports whether the group exists in any shard. If not, it responds with an error.
+func (c *groupCall) requireGroup() bool {
+	groups, ok := c.views()
+	if ok && len(groups) == 0 {
+		c.missing()
+		return false
+	}
+	return ok
+}
+
 // create makes a group, or changes the settings of one that there is, which stays where it is.
 func (c *groupCall) create() {
 	body := groupRequest{Start: "earliest"}
@@ -468,9 +478,9 @@ func (c *groupCall) listed() (answers []*replicate.GroupRequest, ok bool) {
 	})
 }
 
-// letterRequest names a dead letter, or all.
+// letterRequest names one dead letter, or all dead letters of a shard or of the stream.
 type letterRequest struct {
-	Shard  uint32  `json:"shard"`
+	Shard  *uint32 `json:"shard"` // absent: shard 0 with an offset, and every shard with all
 	Offset *uint64 `json:"offset"`
 	All    bool    `json:"all"`
 }
@@ -487,31 +497,46 @@ func unlist(op replicate.GroupOp) func(c *groupCall) {
 		if !readBody(c.w, c.r, &body) {
 			return
 		}
-		if int(body.Shard) >= len(c.stream.Shards) || body.All == (body.Offset != nil) {
+		if body.All == (body.Offset != nil) {
 			c.bad("give offset and shard of a dead letter, or all: true")
+			return
+		}
+		index := int(*cmp.Or(body.Shard, new(uint32)))
+		if index >= len(c.stream.Shards) {
+			c.bad("shard is %d; give a number from 0 to %d", index, len(c.stream.Shards)-1)
 			return
 		}
 		var shards []*replicate.Shard
 		var offsets []record.Offset
 		if body.Offset != nil {
-			shards, offsets = c.stream.Shards[body.Shard:body.Shard+1], []record.Offset{record.Offset(*body.Offset)}
+			shards, offsets = c.stream.Shards[index:index+1], []record.Offset{record.Offset(*body.Offset)}
 		} else {
 			answers, ok := c.listed()
 			if !ok {
 				return
 			}
 			for i, r := range answers {
+				if body.Shard != nil && i != index {
+					continue
+				}
 				for _, letter := range r.Letters {
 					shards, offsets = append(shards, c.stream.Shards[i]), append(offsets, letter.Offset)
 				}
 			}
 		}
+		if len(offsets) == 0 && !c.requireGroup() {
+			return
+		}
 		for first := 0; first < len(offsets); first += unlistBatch {
 			batch := shards[first:min(first+unlistBatch, len(shards))]
-			_, ok := c.ask(batch, func(i int) replicate.GroupRequest {
+			responses, ok := c.ask(batch, func(i int) replicate.GroupRequest {
 				return replicate.GroupRequest{Op: op, Offset: offsets[first+i]}
 			})
 			if !ok {
+				return
+			}
+			if body.Offset != nil && !responses[0].Applied {
+				c.bad("shard %d has no dead letter at offset %d; list them first", index, *body.Offset)
 				return
 			}
 			c.done = "" // one total replaces the counts of the batches
