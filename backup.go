@@ -284,6 +284,22 @@ func checkBackup(dir string) (m *Manifest, last map[string][]byte, err error) {
 	return m, last, nil
 }
 
+// checkRestorable checks that a backup has a readable catalog and every lane that has shards in it.
+// last holds the last frame of each file.
+func checkRestorable(dir string, last map[string][]byte) error {
+	if last[catalogName] == nil {
+		return fmt.Errorf("the manifest of %s lacks %s; take another backup", dir, catalogName)
+	}
+	checkLane := func(id uint64, used bool) (uint64, error) {
+		if name := laneDir("", id); used && last[name] == nil {
+			return 0, fmt.Errorf("the manifest of %s lacks %s, which has shards; take another backup", dir, name)
+		}
+		return 0, nil
+	}
+	_, err := catalog.Alone(last[catalogName], catalog.Entropy{}, checkLane)
+	return err
+}
+
 func readFrames(path string, take func(kind byte, body []byte) error) error {
 	file, err := os.Open(path)
 	if err != nil {
@@ -297,8 +313,14 @@ func readFrames(path string, take func(kind byte, body []byte) error) error {
 // If data is "", it only verifies.
 func Restore(backup, data string) (*Manifest, error) {
 	m, last, err := checkBackup(backup)
-	if err != nil || data == "" {
-		return m, err
+	if err == nil {
+		err = checkRestorable(backup, last)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if data == "" {
+		return m, nil
 	}
 	if err := emptyDir(data); err != nil {
 		return nil, err
@@ -307,11 +329,8 @@ func Restore(backup, data string) (*Manifest, error) {
 	if err != nil {
 		return nil, err
 	}
-	alone, err := catalog.Alone(last[catalogName], entropy(time.Now), func(id uint64, used bool) (uint64, error) {
+	alone, err := catalog.Alone(last[catalogName], entropy(time.Now), func(id uint64, _ bool) (uint64, error) {
 		name := laneDir("", id)
-		if last[name] == nil && used {
-			return 0, fmt.Errorf("the manifest of %s lacks %s, which has shards; take another backup", backup, name)
-		}
 		return restoreLane(filepath.Join(backup, name), last[name], laneDir(filepath.Join(data, "lanes"), id), id)
 	})
 	if err == nil { // last: no broker starts on lanes without it
