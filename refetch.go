@@ -187,7 +187,7 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 		return err
 	}
 	j := &journal{path: dir.meta("catalog.journal")}
-	minRevision, _ := j.readEnd() // 0 if the file is lost too
+	minRevision, _ := j.readEnd() // 0 if catalog.end is lost too
 	m.b.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
 
 	ctx, cancel := context.WithTimeout(ctx, refetchWait)
@@ -210,7 +210,8 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 	if err != nil {
 		return dir.unusable(err)
 	}
-	// After a crash between the two writes, the journal is ahead of its end or is fetched again.
+	// A crash between the two writes is safe: the next start finds the journal ahead of catalog.end,
+	// or fetches the catalog again.
 	if _, err := writeJournal(j.path, state.SnapshotEntries()); err != nil {
 		return dir.unusable(err)
 	}

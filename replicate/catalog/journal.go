@@ -34,7 +34,7 @@ type Compactor interface {
 	Compact(snapshot iter.Seq[[]byte])
 }
 
-// namesPerEntry is how many deleted names go into one of State.SnapshotEntries.
+// namesPerEntry limits the deleted names in one entry of State.SnapshotEntries.
 const namesPerEntry = 1024
 
 // ErrJournal is wrapped by the errors of commands that the journal did not take. Nothing was changed; whether a restart

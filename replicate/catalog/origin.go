@@ -41,8 +41,8 @@ func (e Entropy) incarnation() record.Incarnation {
 	return record.Incarnation(e.Random() & incarnationMask)
 }
 
-// cacheBase returns a version base of at least least. A shard makes fewer than one change per
-// microsecond, so the wall clock exceeds the versions of caches that the catalog knows nothing of.
+// cacheBase returns a version base that is not below least. A shard makes fewer than one change per
+// microsecond, so the wall clock exceeds the versions of earlier caches that the catalog has forgotten.
 func (e Entropy) cacheBase(least record.Offset) record.Offset {
 	if e.NowMicros == nil {
 		return least
