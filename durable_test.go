@@ -452,10 +452,11 @@ func TestDeletedStreamsSpace(t *testing.T) {
 		if err := b.CreateStream(ctx, StreamConfig{Name: "big", Durable: true}); err != nil {
 			t.Fatal(err)
 		}
-		for i := range 50 {
+		first := client.Offset(generation) << 32 // a recreated stream does not reuse offsets
+		for i := range client.Offset(50) {
 			ack, err := c.Publish(ctx, "big", fmt.Appendf(nil, "generation %d record %d %s", generation, i, strings.Repeat("x", 200<<10)))
-			if err != nil || int(ack.Offset) != i {
-				t.Fatalf("generation %d: %+v, %v, want offset %d", generation, ack, err, i)
+			if err != nil || ack.Offset != first+i {
+				t.Fatalf("generation %d: %+v, %v, want offset %d", generation, ack, err, first+i)
 			}
 		}
 		if settled() {
@@ -464,7 +465,7 @@ func TestDeletedStreamsSpace(t *testing.T) {
 		check := func(what string) {
 			t.Helper()
 			for at := client.Offset(0); at < 50; {
-				page, err := c.ReadPage(ctx, "big", 0, at, client.ReadOptions{})
+				page, err := c.ReadPage(ctx, "big", 0, first+at, client.ReadOptions{})
 				if err != nil || len(page.Records) == 0 {
 					t.Fatalf("%s, generation %d at %d: %v", what, generation, at, err)
 				}
@@ -475,7 +476,7 @@ func TestDeletedStreamsSpace(t *testing.T) {
 					at++
 				}
 			}
-			if _, err := c.ReadPage(ctx, "big", 0, 51, client.ReadOptions{}); err == nil {
+			if _, err := c.ReadPage(ctx, "big", 0, first+51, client.ReadOptions{}); err == nil {
 				t.Errorf("%s: there is more than was published", what)
 			}
 		}

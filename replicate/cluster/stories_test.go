@@ -159,7 +159,7 @@ func TestDefect1435(t *testing.T) {
 			w.moveTo("short", p.m)
 			w.rest()
 			old, a := p.shard("short", 0), one("first")
-			if w.expect(p.m, "short", a, replicate.Appended); a.Base != 0 || a.Forwarded {
+			if w.expect(p.m, "short", a, replicate.Appended); a.Base != old.Stream().FirstOffset() || a.Forwarded {
 				w.t.Errorf("offset %d, forwarded %v", a.Base, a.Forwarded)
 			}
 			w.recreate("short")
@@ -183,7 +183,9 @@ func TestDefect1447(t *testing.T) {
 		sleep(time.Second)
 		w.expect(leader, "short", one("new"), replicate.Appended)
 		start()
-		b.told(place{"short", 0, 0}, "new")
+		first := leader.process.shard("short", 0).Stream().FirstOffset()
+		b.trimmed = first // the recreated stream has no earlier offsets
+		b.told(place{"short", 0, first}, "new")
 		b.balance("short", 0)
 	})
 }
