@@ -7,9 +7,12 @@ import (
 	"fmt"
 	"io"
 	"reflect"
+	"regexp"
 	"strings"
 	"text/tabwriter"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
 	"go.yaml.in/yaml/v3"
@@ -31,12 +34,14 @@ func (a *app) printData(value any) error {
 		return err
 	}
 	var document yaml.Node // JSON is YAML; only its style is another
-	if err := yaml.Unmarshal(text, &document); err != nil {
+	if err := yaml.Unmarshal(escapeForYAML(text), &document); err != nil {
 		return err
 	}
 	var plain func(n *yaml.Node)
 	plain = func(n *yaml.Node) {
-		n.Style = 0
+		if !needsQuotes(n.Value) {
+			n.Style = 0
+		}
 		for _, inner := range n.Content {
 			plain(inner)
 		}
@@ -45,6 +50,30 @@ func (a *app) printData(value any) error {
 	encoder := yaml.NewEncoder(a.stdout)
 	encoder.SetIndent(2)
 	return errors.Join(encoder.Encode(&document), encoder.Close())
+}
+
+// escapeForYAML escapes the characters of a JSON text that a YAML parser would reject or, like
+// U+0085, treat as a line break.
+func escapeForYAML(text []byte) []byte {
+	escaped := make([]byte, 0, len(text))
+	for _, r := range string(text) {
+		if r <= 0xffff && !unicode.IsPrint(r) {
+			escaped = fmt.Appendf(escaped, `\u%04x`, r)
+		} else {
+			escaped = utf8.AppendRune(escaped, r)
+		}
+	}
+	return escaped
+}
+
+// yaml11Scalar matches the booleans and base-60 numbers that exist only in YAML 1.1.
+var yaml11Scalar = regexp.MustCompile(`^((?i:y|yes|n|no|on|off)|[-+]?\d[\d_]*(:[0-5]?\d)+(\.[\d_]*)?)$`)
+
+// needsQuotes reports whether a string must stay in double quotes for every YAML reader to get it
+// back unchanged. The encoder quotes the other ambiguous strings by itself.
+func needsQuotes(s string) bool {
+	unprintable := func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }
+	return strings.ContainsFunc(s, unprintable) || yaml11Scalar.MatchString(s)
 }
 
 // print tells a program the value, and a person the sentence.
