@@ -46,6 +46,7 @@ func (c *Client) learn(m wire.Message) {
 		}
 	}
 	if len(first) > 1 {
+		c.pin.fix()
 		if c.cluster == nil && !c.shut {
 			c.wg.Go(c.watchCluster)
 		}

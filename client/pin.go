@@ -20,6 +20,10 @@ import (
 //	at another address given to Dial         the pinned cluster
 //	at an advertised address                 the pinned cluster; if standalone, the same process
 //	at the address of a shard's owner        as before, and the node that owns the shard
+//
+// The first rule lets a client survive the replacement of a standalone broker. It no longer applies
+// once the client has seen several nodes. The first address is then only one member, which may have
+// lost its disk while the cluster continues without it.
 
 var errWrongBroker = errors.New("the address leads to a different broker")
 
@@ -29,6 +33,14 @@ type clusterPin struct {
 	mu       sync.Mutex
 	identity wire.BrokerIdentity // last reported at an address given to Dial; guarded by mu
 	origin   string              // of the first connection; guarded by mu
+	fixed    bool                // the cluster has several nodes and is never replaced; guarded by mu
+}
+
+// fix prevents another cluster from replacing the pinned cluster.
+func (p *clusterPin) fix() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.fixed = true
 }
 
 // get returns the pinned identity and the address of the first connection. Both are empty before
@@ -50,7 +62,7 @@ func (c *Client) expected(addr string) (clusterID, instanceID string) {
 // expectedLocked is expected for a caller that holds the mutex of the pin.
 func (c *Client) expectedLocked(addr string) (clusterID, instanceID string) {
 	switch pinned := c.pin.identity; {
-	case addr == c.pin.origin:
+	case addr == c.pin.origin && !c.pin.fixed:
 		return "", ""
 	case slices.Contains(c.addrs, addr):
 		return pinned.ClusterID, ""
@@ -114,7 +126,8 @@ func (c *Client) leaveCluster(clusterID string) {
 func (c *Client) wrongBroker(addr string) *Error {
 	pinned, origin := c.pin.get()
 	return unavailable("connect", "", fmt.Errorf(
-		"%s: %w: expected cluster %s, as reached at %s; check the address and the advertise setting",
+		"%s: %w: expected cluster %s, as reached at %s; check the address and the advertise setting, "+
+			"or dial again if the cluster was replaced",
 		addr, errWrongBroker, pinned.ClusterID, origin))
 }
 

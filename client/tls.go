@@ -90,8 +90,8 @@ func isIP(host string) bool {
 type ticketCache struct {
 	mu          sync.Mutex
 	tickets     tls.ClientSessionCache // guarded by mu
-	roots       *x509.CertPool         // that tickets were obtained with; guarded by mu
-	certificate []byte                 // likewise, the content of the file; guarded by mu
+	roots       *x509.CertPool         // the CA pool that the tickets were obtained with; guarded by mu
+	certificate []byte                 // the certificate file's content at that time; guarded by mu
 }
 
 // current returns the tickets that are valid for roots and for the content of certificateFile,
