@@ -31,8 +31,8 @@ const Absent Offset = math.MaxUint64
 func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name} }
 
 // Get returns the value under a key and its version, which rises with each put. Versions are not reused, even by a cache
-// that was recreated or restored from a backup, so PutIf never accepts a version of an earlier one. Without a value that is Absent, and
-// value is nil; an empty value is not nil.
+// that was recreated or restored from a backup, so PutIf never accepts a version from an earlier cache of that name.
+// If the key has no value, value is nil and version is Absent. An empty value is not nil.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
 	m := &wire.CacheGet{CacheKey: k.key(key), HasRequestID: true}
 	v, err := cached[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, repeat: isHarmless})

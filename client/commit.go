@@ -32,7 +32,7 @@ func (c *Client) CommitIf(
 }
 
 // CommitIfIncarnation is CommitIf for an offset that was read in the given incarnation of the stream.
-// It fails with ErrIncarnationChanged if the stream has another one by now.
+// It fails with ErrIncarnationChanged if the stream now has a different incarnation.
 func (c *Client) CommitIfIncarnation(
 	ctx context.Context, stream, entity string, event []byte, incarnation Incarnation, next Offset,
 	changes ...StateChange,

@@ -84,7 +84,7 @@ func (g *Group) Delete(ctx context.Context) error {
 func askShards[T wire.Message](g *Group, ctx context.Context, kind string, needs wire.Features, repeat repetition) (
 	[]T, error,
 ) {
-	r, err := g.client.routeFor(ctx, g.topic(), "group")
+	r, err := g.client.freshRoute(ctx, g.topic(), "group")
 	if err != nil {
 		return nil, err
 	}
@@ -132,7 +132,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	if err := errors.Join(problems...); err != nil {
 		return invalidf(op, g.stream, "%v", err)
 	}
-	r, err := g.client.routeFor(ctx, g.topic(), op)
+	r, err := g.client.freshRoute(ctx, g.topic(), op)
 	if err != nil {
 		return err
 	}

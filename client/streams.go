@@ -144,6 +144,26 @@ func (c *Client) routeFor(ctx context.Context, t *topic, op string) (*route, err
 	return retry(c, ctx, isHarmless, op, t.scope.Stream, func(ctx context.Context) (*route, error) { return t.current(ctx, op) })
 }
 
+// freshRoute is routeFor without the cached route. Operations that must cover every shard use it,
+// because the stream or cache may have been recreated with another number of shards.
+func (c *Client) freshRoute(ctx context.Context, t *topic, op string) (*route, error) {
+	t.touch()
+	return retry(c, ctx, isHarmless, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
+		return t.asking.join(c, t.fetch).wait(ctx, c, op, t.scope.Stream)
+	})
+}
+
+// checkPositions rejects saved positions that name a shard which the route does not have.
+func (r *route) checkPositions(op, name string, positions map[uint32]Offset) error {
+	for shard := range positions {
+		if shard >= r.shards {
+			return recreated(op, name, "the positions name shard %d, but the last shard is %d; "+
+				"discard them and start again", shard, r.shards-1)
+		}
+	}
+	return nil
+}
+
 // fetch asks the entry broker for the route.
 func (t *topic) fetch() (*route, error) {
 	const op = "route"
@@ -314,7 +334,8 @@ type Record struct {
 type Page struct {
 	Records []Record // none: there is nothing from the offset on, yet or up to ReadOptions.To
 	Next    Offset   // where the next page begins
-	// Incarnation is that of the offsets. Pass it in the ReadOptions of the next page.
+	// Incarnation is the incarnation of the stream that the offsets belong to.
+	// Pass it in the ReadOptions of the next page.
 	Incarnation Incarnation
 }
 
@@ -325,7 +346,7 @@ type ReadOptions struct {
 	MaxRecords int
 	MaxBytes   int // of the records
 	// Incarnation, unless it is 0, makes the read fail with ErrIncarnationChanged if the stream has
-	// another one.
+	// a different incarnation.
 	Incarnation Incarnation
 }
 

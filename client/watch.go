@@ -21,7 +21,8 @@ type WatchOptions struct {
 	Retained bool
 	// From continues where another watch ended: it holds the first unseen change of each shard, as
 	// Positions records it. A watched shard that is missing from a non-nil From may have changed, so it
-	// starts with a *GapError and its current values. Not with Retained.
+	// starts with a *GapError and its current values. A shard that the cache does not have ends the
+	// watch with ErrIncarnationChanged. Not with Retained.
 	From map[uint32]Offset
 	// Positions, if not nil, is kept up to date with the position of every watched shard, including
 	// idle ones. It is written by the goroutine that ranges over the watch, before each Change is
@@ -72,8 +73,11 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	case o.Retained && o.From != nil:
 		return invalidf(watchOp, k.name, "Retained and From; give one of them")
 	}
-	r, err := k.client.routeFor(ctx, t, watchOp)
+	r, err := k.client.freshRoute(ctx, t, watchOp)
 	if err != nil {
+		return err
+	}
+	if err := r.checkPositions(watchOp, k.name, o.From); err != nil {
 		return err
 	}
 	first, end := uint32(0), r.shards
@@ -87,7 +91,7 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	defer cancel()
 	arrived := make(chan news, watchQueue)
 	starting := int(end - first)      // shards that the broker has not accepted yet
-	allStarted := make(chan struct{}) // closed when there are none
+	allStarted := make(chan struct{}) // closed when starting reaches 0
 	syncing := make(map[uint32]bool)  // shards whose values are being delivered
 	for shard := first; shard < end; shard++ {
 		x := &watchedShard{cache: k, topic: t, options: o, shard: shard, retained: o.Retained, news: arrived,
@@ -152,7 +156,7 @@ type news struct {
 	err error
 
 	started     bool   // the broker has accepted the shard for the first time; there is no Change
-	position    Offset // where the shard would resume after this
+	position    Offset // where the shard resumes once this news is processed
 	hasPosition bool
 }
 
@@ -169,7 +173,7 @@ type watchedShard struct {
 	missed   bool   // the changes from next on are gone, which was not said yet
 	begun    bool   // the broker has accepted the watch before
 	heard    bool   // something has come since the last failure
-	partial  bool   // initial values as of next were delivered, but not all of them
+	partial  bool   // some but not all initial values were delivered; next is their position
 
 	shardCount uint32 // of the cache, when the watch began
 	allStarted <-chan struct{}
