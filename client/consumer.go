@@ -81,7 +81,7 @@ type settling struct {
 	argument uint64        // of an operation that concerns the consumer instead of leases
 	answer   chan error    // capacity 1; nil when no caller waits
 	sent     time.Duration // when it was last sent, on Client.since
-	batched  bool          // it counts in Group.starting
+	batched  bool          // the frame was sent by sendStarts and counts in Group.starting
 	// uncertain is set if a record may have been finished by an earlier try, and its lease has expired since. The
 	// broker then cannot tell whether this consumer or another one finished it.
 	uncertain bool
@@ -314,7 +314,7 @@ func (g *Group) apply(s *settling, err error) {
 			s.leases[0].finishSent = false // no earlier request has finished the record
 		}
 		wasOpen := s.leases[0].open
-		g.lose(s.leases[0], "the broker no longer has it")
+		g.lose(s.leases[0], "the broker reports that it has ended")
 		if wasOpen {
 			g.ask(&settling{}) // tells the broker that it may send another record
 		}

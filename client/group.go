@@ -49,9 +49,9 @@ type Group struct {
 
 	// mu also guards the following fields.
 	queuedBytes int64    // of the deliveries in queue
-	paused      bool     // the program has stopped taking records, so none are prefetched
+	paused      bool     // the program has stopped taking records, so prefetching is suspended
 	starts      []*lease // yielded and not yet reported to the broker
-	starting    int      // frames of starts that have no response
+	starting    int      // frames from sendStarts that have no response yet
 	attached    bool     // the broker has confirmed that the group exists, so a reconnection does not create it
 	previous    uint32   // the member of an earlier stream, until wire.SettleLeave is sent; 0 for none
 }

@@ -433,7 +433,7 @@ func groupRefusal(shard *replicate.Shard, r *replicate.GroupRequest) *refusal {
 			r.Offset, r.At)
 	case replicate.StaleClaim:
 		return refuse(wire.CodeStaleClaim, wire.RetryFatal,
-			"delivery %d of offset %d stands no more: the record is finished, owed again, or somebody else's",
+			"delivery %d of offset %d is no longer current: the record was finished, returned or redelivered",
 			cmp.Or(r.Delivery, uint64(r.Attempts)), r.Offset)
 	case replicate.GroupGone:
 		refused := refuse(wire.CodeNotFound, wire.RetryFatal,

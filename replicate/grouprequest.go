@@ -34,7 +34,7 @@ const (
 	GroupStart           // in Settles: a program has received the prefetched record, which counts as an attempt
 	GroupRelease         // in Settles: no program has received the record, which returns without using an attempt
 	GroupReturnUnstarted // the unstarted records of Member return without using an attempt
-	GroupDisconnect      // Member polls no more, and keeps its leases
+	GroupDisconnect      // Member has lost its connection and keeps its leases
 	GroupWatch           // wait until a seek raises RevokedBelow or the group is deleted
 )
 

@@ -15,8 +15,9 @@
 //	              +----------> later -----+  +--> held, one attempt more        +--> owed, or forgotten
 //	              +--> finished
 //
-// An expired lease waits for its retry delay (later) before the record is owed. A lease with the mode Unstarted is the
-// exception: no program received the record, so it is owed at once and gets its attempt back.
+// When a lease expires, its record waits for the retry delay (state later) and is then available for redelivery
+// (state owed). A lease with the mode Unstarted is the exception: no program has received the record, so it is
+// available at once and the delivery does not count as an attempt.
 //
 // # Threading
 //
