@@ -1,6 +1,7 @@
 package interop
 
 import (
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"strings"
@@ -32,8 +33,11 @@ func newBadPath(t *testing.T, configure ...func(*felix.Config)) *badPath {
 // dial connects a client through the proxy. It is closed with the test, before the proxy.
 func (p *badPath) dial(opts ...client.Option) *client.Client {
 	p.t.Helper()
+	// The broker deletes its CA file when it closes, and tests expect the client to dial after that.
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(p.broker.CertificatePEM())
 	c, err := client.Dial(soon(p.t), p.Addr().String(), append([]client.Option{
-		client.WithCAFile(p.broker.CAFile()), client.WithTuning(client.Tuning{Backoff: 10 * time.Millisecond}),
+		client.WithRootCAs(roots), client.WithTuning(client.Tuning{Backoff: 10 * time.Millisecond}),
 	}, opts...)...)
 	check(p.t, err)
 	p.t.Cleanup(func() { check(p.t, c.Close()) })
