@@ -2,12 +2,9 @@ package main
 
 import (
 	"bytes"
-	"strings"
 	"testing"
 
 	"go.yaml.in/yaml/v3"
-
-	"felix"
 )
 
 func TestYAMLOutputKeepsEveryString(t *testing.T) {
@@ -38,14 +35,5 @@ func TestYAMLOutputQuotesOldBooleans(t *testing.T) {
 	err := a.printData([]string{"NO", "on", "north"})
 	if want := "- \"NO\"\n- \"on\"\n- north\n"; err != nil || out.String() != want {
 		t.Errorf("got %q, %v; want %q", &out, err, want)
-	}
-}
-
-func TestDiscardAllDoesNotIgnoreTheShard(t *testing.T) {
-	f := newFixture(t, felix.Config{})
-	var text strings.Builder
-	f.story(&text)("", "group", "dead-letters", "discard", "jobs", "mail", "--all", "--shard", "1")
-	if !strings.Contains(text.String(), "--all applies to every shard") {
-		t.Errorf("the command was not rejected:\n%s", text.String())
 	}
 }

@@ -296,9 +296,6 @@ func (a *app) unlistCommand(verb, short, done string) *cobra.Command {
 		} else if cmd.Flags().Changed("shard") {
 			body["shard"] = shard
 		}
-		if all && cmd.Flags().Changed("shard") {
-			return usage(cmd, "--all applies to every shard; leave out --shard, or give --offset instead of --all")
-		}
 		var changed struct {
 			Changed int `json:"changed"`
 		}
