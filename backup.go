@@ -91,30 +91,66 @@ func eachFrame(r io.Reader, take func(kind byte, body []byte) error) error {
 
 // Backup writes the data of the broker, or of its cluster, for SaveBackup: each lane as of one committed entry, and the
 // catalog. Clients are served meanwhile. A backup holds no signing keys and no records of in-memory streams.
-func (b *Broker) Backup(ctx context.Context, w io.Writer) (err error) {
-	var ids []uint64
+func (b *Broker) Backup(ctx context.Context, w io.Writer) error {
+	snapshot, err := b.backUpLanes(ctx, w)
+	if err != nil {
+		_ = writeFrame(w, frameFailure, []byte(err.Error())) // without a catalog the backup is rejected anyway
+		return err
+	}
+	return cmp.Or(writeFrame(w, frameFile, []byte(catalogName)), writeFrame(w, frameCatalog, snapshot))
+}
+
+// backUpLanes writes every data lane, including lanes that the cluster adds meanwhile. It returns a
+// snapshot of the catalog that names only lanes that were written.
+func (b *Broker) backUpLanes(ctx context.Context, w io.Writer) (snapshot []byte, err error) {
+	written := make(map[uint64]bool)
+	pending := b.dataLaneIDs()
+	for {
+		for _, id := range pending {
+			if err := b.backUpLaneWithRetries(ctx, w, id); err != nil {
+				return nil, err
+			}
+			written[id] = true
+		}
+		if err := b.catalog.CatchUp(ctx); err != nil {
+			return nil, err
+		}
+		snapshot = b.catalog.Snapshot()
+		pending = slices.DeleteFunc(b.dataLaneIDs(), func(id uint64) bool { return written[id] })
+		if len(pending) == 0 {
+			return snapshot, nil
+		}
+	}
+}
+
+// dataLaneIDs returns the lanes of the cluster, or of the standalone broker.
+func (b *Broker) dataLaneIDs() (ids []uint64) {
 	if layout := b.catalog.Layout(); layout != nil {
 		for _, lane := range layout.DataLanes() {
 			ids = append(ids, lane.ID)
 		}
-	} else {
-		for _, lane := range b.store.lanes {
-			ids = append(ids, lane.begun.ID)
+		return ids
+	}
+	for _, lane := range b.store.lanes {
+		ids = append(ids, lane.begun.ID)
+	}
+	return ids
+}
+
+// backUpLaneWithRetries restarts the backup of a lane that has no leader or discards unread data.
+// The pauses between the attempts add up to more than an election takes.
+func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint64) error {
+	for attempt := 1; ; attempt++ {
+		err := b.backUpLane(ctx, w, id)
+		retryable := errors.Is(err, errOvertaken) || errors.Is(err, replicate.ErrNoLeader)
+		if !retryable || attempt == backupTries {
+			return err
+		}
+		time.Sleep(time.Duration(attempt) * 100 * time.Millisecond)
+		if err := ctx.Err(); err != nil {
+			return err
 		}
 	}
-	for i, tries := 0, 0; i < len(ids) && err == nil; {
-		if err = b.backUpLane(ctx, w, ids[i]); err == nil {
-			i, tries = i+1, 0
-		} else if tries++; tries < backupTries && (errors.Is(err, errOvertaken) || errors.Is(err, replicate.ErrNoLeader)) {
-			time.Sleep(time.Duration(tries) * 100 * time.Millisecond) // in all longer than an election
-			err = ctx.Err()
-		}
-	}
-	if err = cmp.Or(err, b.catalog.CatchUp(ctx)); err != nil {
-		_ = writeFrame(w, frameFailure, []byte(err.Error())) // a backup without its catalog is none, either
-		return err
-	}
-	return cmp.Or(writeFrame(w, frameFile, []byte(catalogName)), writeFrame(w, frameCatalog, b.catalog.Snapshot()))
 }
 
 var errOvertaken = errors.New("is damaged, or is rewritten faster than it is read; see /ready, and try again")
