@@ -504,7 +504,9 @@ func TestOwnMessages(t *testing.T) {
 			`"max_age_nanos":3,"max_bytes":4}`: &StreamCreate{Scope: updates, Shards: 8, InMemory: true, MaxAgeNanos: 3, MaxBytes: 4},
 		`{"type":"stream_delete","tenant_id":"t1","namespace":"default","stream":"updates"}`: &StreamDelete{Scope: updates},
 		`{"type":"group_consume","tenant_id":"t1","namespace":"default","stream":"updates","group":"g","max_records":64,"held":2,` +
-			`"visibility_ms":5,"request_id":1}`: &GroupConsume{Scope: updates, Group: "g", MaxRecords: 64, Held: 2, VisibilityMillis: 5, RequestID: 1},
+			`"visibility_ms":5,"member":7,"request_id":1}`: &GroupConsume{
+			Scope: updates, Group: "g", MaxRecords: 64, Held: 2, VisibilityMillis: 5, Member: 7, RequestID: 1,
+		},
 		`{"type":"auth","tenant_id":"t1","token":"","session":"ab"}`: &Auth{TenantID: "t1", Session: "ab"},
 		`{"type":"auth_ok","server_flags":25,"session":"ab"}`:        &AuthOK{ServerFlags: 25, Session: "ab"},
 	} {
