@@ -245,7 +245,8 @@ func (r *run) open(ctx context.Context, stream Stream) error {
 func (r *run) measure(ctx context.Context) (ended bool) {
 	interval := int64(r.c.Duration) / max(10, int64(r.c.Duration/time.Second))
 	for at := r.begin - int64(r.c.Warmup)/interval*interval; at <= r.end; at += interval {
-		if !pause(ctx, r.jobs.worked, time.Duration(at-r.now())) {
+		// pause does not look at ctx when sampling has fallen behind its schedule.
+		if ctx.Err() != nil || !pause(ctx, r.jobs.worked, time.Duration(at-r.now())) {
 			r.sample(ctx) // the last part counts as well
 			return ctx.Err() == nil
 		}
