@@ -78,7 +78,11 @@ func TestBench(t *testing.T) {
 		if n := f.broker.Catalog().Counts(); n.Streams+n.Caches != 0 {
 			t.Errorf("%+v was left", n)
 		}
-		text := f.ok("", "bench", "queue", "--duration", "1s", "--warmup", "0", "--publishers", "1", "--in-flight", "2", "--workers", "1")
+		// On a busy machine no job may finish within a short run, and the report then has no latency for acks.
+		var text string
+		for d := time.Second; d < 10*time.Second && !strings.Contains(text, "\nack of a job "); d *= 2 {
+			text = f.ok("", "bench", "queue", "--duration", d.String(), "--warmup", "0", "--publishers", "1", "--in-flight", "2", "--workers", "1")
+		}
 		for _, want := range []string{"1 publisher x 256 B x 64, 2 in flight each, 48 keys each, 8 consumers with 1 worker each\n", "\nfinished  ", ", 0 dead letters, 0 left\n", " jobs/s out\n", "\nack of a job "} {
 			if !strings.Contains(text, want) {
 				t.Errorf("%q is missing in:\n%s", want, text)
