@@ -247,9 +247,9 @@ func TestGroupPollWaits(t *testing.T) {
 	polls(0)
 	first, second := waiting(), waiting()
 	polls(2)
-	if held := f.server.bytes.Held(); held != 0 {
-		t.Errorf("polls that wait hold %d bytes of publishes", held)
-	}
+	// A stream's reader may release its buffer after the shard has registered the poll.
+	waitFor(t, "waiting polls to release their read buffers", func() bool { return f.server.bytes.Held() == 0 })
+	polls(2)
 	p.publish("a")
 	p.publish("b")
 	if got := p.records(first.message()) + " " + p.records(second.message()); got != "0/1=a 1/1=b" && got != "1/1=b 0/1=a" {
