@@ -1,6 +1,7 @@
 package wal_test
 
 import (
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -81,14 +82,23 @@ func TestKillBetweenRenameAndDirectorySync(t *testing.T) {
 	o := openOwner(t, "l", diskOptions(d))
 	o.mustClose()
 	opts := diskOptions(killed)
+	// No further file may be created, because that would sync the directory. Creating the next
+	// segment fails only after the publish, which a lane with a full disk would reject.
+	published := make(chan struct{})
 	killed.Fail(func(op faultfs.Op) error {
-		if op.Kind == faultfs.OpCreate {
-			return syscall.ENOSPC // no further segment, whose making would sync the directory
+		if op.Kind != faultfs.OpCreate {
+			return nil
 		}
-		return nil
+		if strings.HasSuffix(op.Name, ".new") {
+			<-published
+		}
+		return syscall.ENOSPC
 	})
 	o = openOwner(t, "l", opts)
-	o.mustPublish(1, 3, 100)
+	func() {
+		defer close(published)
+		o.mustPublish(1, 3, 100)
+	}()
 	image := killed.Crash(faultfs.DropAll, nil)
 	o.mustClose()
 	o = openOwner(t, "l", diskOptions(image))
