@@ -111,6 +111,7 @@ func (hl *Lane) load() {
 	}
 	hl.loading = true
 	h, log, life, shards := hl.host, hl.Log(), hl.life, slices.Clone(hl.unloaded)
+	peers, logged := h.peers, hl.notices
 	h.readers.spawn(func() {
 		var notices []string
 		for _, s := range shards {
@@ -125,7 +126,14 @@ func (hl *Lane) load() {
 				},
 			})
 		}
+		// A failed load is retried, so only new notices are logged.
+		for _, notice := range notices {
+			if !slices.Contains(logged, notice) {
+				peers.Warn(notice)
+			}
+		}
 		_ = h.call(func(l *core.Loop) {
+			hl.notices = notices
 			if hl.life == life {
 				hl.onLoaded(l, shards, len(notices) == 0 || hl.hopeless.Load())
 			}

@@ -50,6 +50,7 @@ type membership struct {
 	undone   Outcome       // of what was not committed when it last ceased to lead
 
 	unloaded []*Shard // durable ones whose state is still to be read
+	notices  []string // what the previous load could not restore; already logged
 	loading  bool
 	whole    bool              // the copy has every committed record, or all that any other has
 	hopeless atomic.Bool       // the latter

@@ -42,7 +42,8 @@ const (
 	LaneFrames // the first kind that is the caller's
 )
 
-// Peers is the rest of a cluster, as a host sees it. Its methods are called from any goroutine; only Ask waits.
+// Peers is the rest of a cluster, as a host sees it. Its methods are called from any goroutine; only Ask and
+// Warn wait.
 type Peers interface {
 	Self() NodeID
 	// Send queues a frame until Flush, and reports whether there is a way for it. head is copied; parts may be kept.
@@ -54,6 +55,8 @@ type Peers interface {
 	Changed()
 	// Deleted returns the stream of an id if an entry of the catalog has deleted it.
 	Deleted(stream uint64) *Stream
+	// Warn logs a message for the operator. It may block, so it is not called on a loop.
+	Warn(message string)
 }
 
 // A Route says who serves the shards of a lane.

@@ -384,6 +384,8 @@ func (k link) Changed() {
 	k.n.following.ring()
 }
 
+func (k link) Warn(message string) { k.n.Log.Warn(message) }
+
 func (k link) Deleted(id uint64) *replicate.Stream {
 	if s := k.n.Catalog.ByID(id); s != nil && s.Gone() {
 		return s
