@@ -97,6 +97,11 @@ func (c *Client) write(ctx context.Context, s wire.Scope, q *request) (answer Ac
 	answer = Ack{Shard: q.shard, HasOffset: true}
 	switch m := m.(type) {
 	case *wire.CommitOK:
+		if m.HasShard && m.Shard != q.shard {
+			// The stream was recreated with another number of shards since the route was fetched.
+			q.topic.route.Store(nil)
+			answer.Shard = m.Shard
+		}
 		answer.Offset = m.Offset
 		return answer, true, nil
 	case *wire.PublishOK:

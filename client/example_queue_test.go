@@ -75,7 +75,7 @@ func ExampleGroup_Nack() {
 		}
 	}
 	letters, err := g.DeadLetters(ctx)
-	fmt.Println(letters, err)
+	fmt.Println(len(letters), err)
 	fmt.Println(g.Redrive(ctx, letters...))
 	for m, err := range g.Messages(ctx) {
 		fmt.Println("attempt", m.Attempts, err)
@@ -86,7 +86,7 @@ func ExampleGroup_Nack() {
 	// Output:
 	// attempt 1
 	// attempt 2
-	// [{0 0}] <nil>
+	// 1 <nil>
 	// <nil>
 	// attempt 1 <nil>
 	// <nil>

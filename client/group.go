@@ -68,6 +68,9 @@ type Claim struct {
 type DeadLetter struct {
 	Shard  uint32
 	Offset Offset
+	// Incarnation is the incarnation of the stream that Offset belongs to. DeadLetters sets it. If it
+	// is 0, Redrive and Discard apply to whichever dead letter has that offset now.
+	Incarnation Incarnation
 }
 
 // A GroupOption changes how a Group consumes.

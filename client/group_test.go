@@ -179,7 +179,11 @@ func testGroupDeadLetters(t *testing.T, over client.Option) {
 	}
 	letters, err := g.DeadLetters(ctx)
 	check(t, err)
-	if want := []client.DeadLetter{{0, 0}, {0, 1}, {1, 0}, {1, 1}}; !slices.Equal(letters, want) {
+	page, err := c.ReadPage(ctx, "jobs", 0, 0, client.ReadOptions{})
+	check(t, err)
+	in := page.Incarnation
+	want := []client.DeadLetter{{0, 0, in}, {0, 1, in}, {1, 0, in}, {1, 1, in}}
+	if !slices.Equal(letters, want) {
 		t.Fatalf("dead letters %v, want %v", letters, want)
 	}
 	check(t, g.Discard(ctx, letters[:2]...))

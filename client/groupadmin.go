@@ -41,30 +41,56 @@ func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
 	var all []DeadLetter
 	for shard, v := range answers {
 		for _, offset := range v.Offsets {
-			all = append(all, DeadLetter{uint32(shard), offset})
+			all = append(all, DeadLetter{uint32(shard), offset, v.Incarnation})
 		}
 	}
 	return all, err
 }
 
-// Redrive hands dead letters out again, with no attempts behind them.
+// Redrive delivers dead letters again, with their attempts reset. The error is ErrInvalid if there
+// is no such dead letter, and ErrIncarnationChanged if the stream was recreated or restored after
+// the dead letter was listed. It is ErrPartial if other dead letters of the call were redriven.
 func (g *Group) Redrive(ctx context.Context, letters ...DeadLetter) error {
-	return g.unlist(ctx, wire.TypeGroupRedrive, storesTwice, letters)
-}
-
-// Discard forgets dead letters.
-func (g *Group) Discard(ctx context.Context, letters ...DeadLetter) error {
-	return g.unlist(ctx, wire.TypeGroupDiscard, isWanted, letters)
-}
-
-// unlist takes dead letters off the list.
-func (g *Group) unlist(ctx context.Context, kind string, repeat repetition, letters []DeadLetter) error {
 	return changeEach("dead letters", letters, func(d DeadLetter) error {
-		m := &wire.GroupSettle{Type: kind, GroupScope: g.scope(d.Shard), Offset: d.Offset}
-		_, err := send[*wire.CacheOK](g.client, ctx,
-			g.request(m, &m.RequestID, d.Shard, wire.FeatureGroupDeadLetters, repeat))
+		m := &wire.GroupSettle{Type: wire.TypeGroupRedrive}
+		_, err := send[*wire.CacheOK](g.client, ctx, g.letterRequest(m, d, storesTwice))
 		return err
 	})
+}
+
+// Discard removes dead letters. The errors are those of Redrive. If a response is lost, Discard
+// repeats the request, which then succeeds even if the dead letter is already gone.
+func (g *Group) Discard(ctx context.Context, letters ...DeadLetter) error {
+	return changeEach("dead letters", letters, func(d DeadLetter) error { return g.discard(ctx, d) })
+}
+
+func (g *Group) discard(ctx context.Context, d DeadLetter) error {
+	m := &wire.GroupSettle{Type: wire.TypeGroupDiscard, MustExist: true}
+	q := g.letterRequest(m, d, isWanted)
+	q.op = "group discard"
+	q.needs |= wire.FeatureExactResults
+	try := func(ctx context.Context) (wire.Message, error) {
+		response, err := q.once(ctx)
+		if errors.Is(err, ErrOutcomeUnknown) {
+			m.MustExist = false // This try may have removed the dead letter.
+		}
+		return response, err
+	}
+	response, err := persist(g.client, ctx, q.repeat, q.op, g.stream, try)
+	_, err = expect[*wire.CacheOK](q.op, g.stream, response, err)
+	return err
+}
+
+// letterRequest addresses m to a dead letter and returns the request that sends it.
+func (g *Group) letterRequest(m *wire.GroupSettle, d DeadLetter, repeat repetition) *request {
+	m.GroupScope = g.scope(d.Shard)
+	m.Incarnation = d.Incarnation
+	m.Offset = d.Offset
+	needs := wire.FeatureGroupDeadLetters
+	if d.Incarnation != 0 {
+		needs |= wire.FeatureIncarnations
+	}
+	return g.request(m, &m.RequestID, d.Shard, needs, repeat)
 }
 
 // Delete deletes the group with its position and its dead letters. Its current consumers end with

@@ -59,6 +59,12 @@ func sharing(b *fakeBroker) (count func(kind string) int, lose func(kind string)
 			case *wire.PublishIf:
 				return &wire.PublishOK{RequestID: m.RequestID, HasOffset: true}
 			case *wire.GroupSettle:
+				if m.MustExist && count(wire.TypeGroupDiscard) == 2 { // The first try has removed it.
+					return &wire.Error{
+						Message: "no dead letter", Code: wire.CodeInvalidRequest, Retry: RetryFatal, HasCode: true,
+						RequestID: m.RequestID, HasRequestID: true,
+					}
+				}
 				return &wire.CacheOK{RequestID: m.RequestID}
 			}
 			return nil

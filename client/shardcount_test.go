@@ -67,3 +67,24 @@ func TestPositionsOfShardsThatNoLongerExistAreRejected(t *testing.T) {
 		break
 	}
 }
+
+func TestCommitReportsItsShardInARecreatedStream(t *testing.T) {
+	s := newSite(t, true)
+	ctx := within(t)
+	c := s.dial()
+	s.fill(c, "old", 1) // The client caches the route.
+	for _, shards := range []uint32{5, 2} {
+		s.recreateWithShards(shards)
+		fresh := s.dial()
+		for _, entity := range []string{"a", "b", "c", "d", "e", "f"} {
+			got, err := c.Commit(ctx, "orders", entity, nil)
+			check(t, err)
+			next, err := fresh.Publish(ctx, "orders", nil, client.Key(entity))
+			check(t, err)
+			if got.Shard != next.Shard || got.Offset+1 != next.Offset {
+				t.Errorf("%d shards, entity %s: Commit returned %+v, but the next record is at %+v",
+					shards, entity, got, next)
+			}
+		}
+	}
+}

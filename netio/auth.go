@@ -35,7 +35,8 @@ const (
 	// ownFeatures are felix's, and announced only to clients that offer them.
 	ownFeatures = wire.FeatureSettledEnd | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
 		wire.FeatureNumberedWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureFeeds | wire.FeatureRenewal |
-		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations
+		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
+		wire.FeatureExactResults
 
 	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
 )

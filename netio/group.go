@@ -51,6 +51,9 @@ type groupAsk struct {
 	late    bool // answered while the shard still has it; owned by the session's loop, as is overdue
 	counted bool // it holds one of the connection's shard waits
 	overdue waitLink[overdueAsk]
+
+	incarnation record.Incarnation // of the stream when the request was routed
+	mustExist   bool               // a discard fails if there is no such dead letter
 }
 
 // groupOps are the requests about one record or a whole group, by type.
@@ -83,6 +86,7 @@ func (st *stream) askGroup(m wire.Message) {
 	case *wire.GroupSettle:
 		g, a.Offset, a.Delay, a.Attempts = &m.GroupScope, m.Offset, millis(m.DelayMillis), m.Attempts
 		a.Op = groupOps[m.Type]
+		a.mustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
 	case *wire.GroupExtend:
 		g, a.Op, a.Offset, a.Attempts = &m.GroupScope, replicate.GroupExtend, m.Offset, m.Attempts
 		if a.Delay = millis(m.ExtendMillis); a.Delay == 0 {
@@ -134,6 +138,7 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 	if refused == nil {
 		a.shard, a.wait = shard, min(a.wait, shard.GroupLimits().MaxWait)
 		a.Wait, a.judged = a.wait > 0, st.scope.epoch
+		a.incarnation = shard.Stream().Incarnation()
 	}
 	return refused
 }
@@ -254,6 +259,9 @@ func (a *groupAsk) deliver(l *core.Loop) {
 
 // answer is the message that answers the request when it brings no records.
 func (a *groupAsk) answer() wire.Message {
+	if a.mustExist && a.Outcome == replicate.Answered && !a.Applied {
+		a.Outcome = replicate.NoDeadLetter
+	}
 	moved := a.Op == replicate.GroupPoll && a.Outcome == replicate.NotLeader // while it waited: the next one is redirected
 	if a.refused == nil && a.Outcome != replicate.Answered && !moved {
 		a.refused = groupRefusal(a.shard, &a.GroupRequest)
@@ -278,6 +286,9 @@ func (a *groupAsk) answer() wire.Message {
 		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(a.Letters)), RequestID: a.id}
 		for i, letter := range a.Letters {
 			list.Offsets[i] = letter.Offset
+		}
+		if a.stream.features.Has(wire.FeatureIncarnations) {
+			list.Incarnation = a.incarnation
 		}
 		return list
 	case replicate.GroupDescribe:

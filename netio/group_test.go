@@ -131,6 +131,7 @@ func TestGroupRequests(t *testing.T) {
 	p.settle(settling(wire.TypeGroupDeadLetter, 2))
 	check("dead letters", letters(), []record.Offset{2, 3})
 	p.settle(settling(wire.TypeGroupDiscard, 3))
+	p.settle(settling(wire.TypeGroupDiscard, 3)) // Published clients may repeat a discard.
 	p.settle(settling(wire.TypeGroupRedrive, 2))
 	check("dead letters", letters(), "[]")
 	check("with a fresh count", p.poll(wire.GroupPoll{MaxRecords: 1}), "2/1=c")

@@ -110,6 +110,10 @@ const (
 	// reports the incarnation of a stream with its offsets, and rejects a request whose
 	// Scope.Incarnation is not the current one.
 	FeatureIncarnations Features = 0x0000_8000 << 32
+
+	// FeatureExactResults is a felix extension, announced only to clients that offer it. CommitOK
+	// names the shard of the event, and a discard may have GroupSettle.MustExist.
+	FeatureExactResults Features = 0x0004_0000 << 32
 )
 
 // FeaturesOf joins the two words of a handshake. The second one is ignored when the first one lacks the marker.

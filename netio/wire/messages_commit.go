@@ -83,6 +83,8 @@ func (c *StateChange) fields(f *fields) {
 type CommitOK struct {
 	RequestID uint64
 	Offset    record.Offset // of the event, and the version of every key that was written
+	Shard     uint32        // of the event; needs FeatureExactResults
+	HasShard  bool
 }
 
 func (m *CommitOK) MessageType() string { return TypeCommitOK }
@@ -90,6 +92,7 @@ func (m *CommitOK) MessageType() string { return TypeCommitOK }
 func (m *CommitOK) fields(f *fields) {
 	num(f, "request_id", &m.RequestID)
 	num(f, "offset", &m.Offset)
+	optNum(f, "shard", &m.Shard, &m.HasShard)
 }
 
 // StateGet asks for a value that commits wrote.

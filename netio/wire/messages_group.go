@@ -130,6 +130,9 @@ type GroupSettle struct {
 	// Attempts names the delivery that must still stand; 0 is absent. Published clients send it with TypeGroupNack
 	// only, ours with all that end a claim, so that a late one does not finish another's work.
 	Attempts uint32
+	// MustExist makes TypeGroupDiscard fail if there is no such dead letter, as TypeGroupRedrive
+	// always does. It needs FeatureExactResults.
+	MustExist bool
 }
 
 func settle(messageType string) func() Message {
@@ -146,6 +149,9 @@ func (m *GroupSettle) fields(f *fields) {
 		optNonzero(f, "delay_ms", &m.DelayMillis)
 	}
 	optNonzero(f, "attempts", &m.Attempts)
+	if m.Type == TypeGroupDiscard {
+		f.optFlag("must_exist", &m.MustExist)
+	}
 }
 
 // GroupExtend lets a claim stand for longer.
@@ -201,8 +207,9 @@ func (m *GroupAsk) fields(f *fields) {
 
 // GroupDeadLetterList answers TypeGroupDeadLetters.
 type GroupDeadLetterList struct {
-	Offsets   []record.Offset // lowest first
-	RequestID uint64
+	Offsets     []record.Offset // lowest first
+	RequestID   uint64
+	Incarnation record.Incarnation // of the stream; needs FeatureIncarnations; 0 is absent
 }
 
 func (m *GroupDeadLetterList) MessageType() string { return TypeGroupDeadLetterList }
@@ -210,6 +217,7 @@ func (m *GroupDeadLetterList) MessageType() string { return TypeGroupDeadLetterL
 func (m *GroupDeadLetterList) fields(f *fields) {
 	numbers(f, "offsets", &m.Offsets)
 	num(f, "request_id", &m.RequestID)
+	optNonzero(f, "incarnation", &m.Incarnation)
 }
 
 // GroupInfo answers TypeGroupDescribe.

@@ -273,7 +273,7 @@ func (r *jobRun) judge(ctx context.Context) (acked, dead, doubtful, healthy, mis
 	letters, err := r.group.DeadLetters(ctx)
 	isDead := make(map[client.DeadLetter]bool, len(letters))
 	for _, d := range letters {
-		isDead[d] = true
+		isDead[client.DeadLetter{Shard: d.Shard, Offset: d.Offset}] = true
 	}
 	for shard := range r.books {
 		for offset := range r.books[shard] {
