@@ -86,6 +86,9 @@ func (r *recovery) foldDamaged() error {
 // lostOffsets is more than the segments of a lost end can have held: a record takes four bytes, so these are 4 TiB.
 const lostOffsets = 1 << 40
 
+// LostOffsets is how many offsets a shard skips when the end of its log is lost.
+const LostOffsets = lostOffsets
+
 // lostEnd detects that synced groups at the end of the log are gone. The last offsets of the shards
 // are then unknown, so every shard skips lostOffsets offsets and none is used twice.
 func (r *recovery) lostEnd() {

@@ -191,6 +191,9 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 		if err == nil && found.Copy == want.ID && !found.Broken && (!founds || members.Revision >= lane.Founded) {
 			if members.Alone(want.ID) {
 				n.reportLostTail(lane, found.Cut)
+				if mustSkipOffsets(lane, found) {
+					return n.attachWithSkippedOffsets(lane, log, found)
+				}
 			}
 			return n.attach(lane, log, found)
 		}

@@ -157,7 +157,7 @@ func TestOnlyVoterReportsLostTail(t *testing.T) {
 		w.boot(m)
 		sleep(10 * time.Second)
 		faults := m.process.node.Faults()
-		if len(faults) != 1 || !strings.Contains(faults[0].Text, "acknowledged records may be lost") {
+		if len(faults) != 2 || !strings.Contains(faults[0].Text, "acknowledged records may be lost") {
 			w.t.Errorf("the problems are %v", faults)
 		}
 		w.expect(m, "long", one("next"), replicate.Appended)

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"felix/replicate/health"
 	"felix/replicate/placement"
 	"felix/wal"
+	"felix/wal/record"
 )
 
 // This file handles replicas that have discarded a log tail, and replicas that have diverged.
@@ -34,9 +36,80 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.Cut) {
 		return
 	}
 	err := fmt.Errorf("%d synced commit groups at byte %d of %s are unreadable and the lane has no other voter, "+
-		"so acknowledged records may be lost and their offsets reused; check the disk, and restart the broker "+
+		"so acknowledged records may be lost; check the disk, and restart the broker "+
 		"to clear this problem", cut.SyncedGroups, cut.Byte, cut.Segment)
 	n.Trouble(health.DiskDamaged, "the log tail of "+lane.Name(), err)
+}
+
+// mustSkipOffsets reports whether a replica that is the only voter by its own log has lost synced
+// groups with offsets of shards. The catalog must name no other voter either, because the lost tail
+// may have added one.
+func mustSkipOffsets(lane *placement.Lane, found *wal.Recovered) bool {
+	lostSynced := found.Cut != nil && found.Cut.SyncedGroups > 0
+	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().Alone(found.Copy)
+}
+
+// attachWithSkippedOffsets closes the log of a lane's only voter, moves its shards past the offsets
+// that the lost tail may have held, and attaches the reopened log.
+//
+// The log continues in a new term and has no earlier entries to send. A learner therefore receives
+// a snapshot with the new offsets, or stops as diverged if it holds committed entries of the tail.
+func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, found *wal.Recovered) error {
+	dir, opts := n.filesOf(lane)
+	id, term, members := found.Copy, found.Term+1, log.SnapshotOffCore().Members
+	err := log.Close()
+	if err != nil {
+		return err
+	}
+
+	// The first write commits the remaining entries, so that the snapshot includes them.
+	err = wal.Prepare(dir, opts, &wal.Write{Copy: id, Term: term, Members: members})
+	if err != nil {
+		return err
+	}
+	log, _, err = n.openLog(lane)
+	if err != nil {
+		return err
+	}
+	snapshot := log.SnapshotOffCore()
+	err = log.Close()
+	if err != nil {
+		return err
+	}
+
+	n.skipOffsets(lane, snapshot)
+	err = wal.Prepare(dir, opts,
+		&wal.Write{Term: term, Snapshot: snapshot.Append(nil)},
+		&wal.Write{Copy: id, Term: term + 1, Members: members})
+	if err != nil {
+		return err
+	}
+	n.Log.Warn("log: new records skip the offsets that the lost tail may have held", "lane", lane.ID,
+		"skipped", uint64(wal.LostOffsets))
+	log, found, err = n.openLog(lane)
+	if err != nil {
+		return err
+	}
+	return n.attach(lane, log, found)
+}
+
+// skipOffsets moves the end of every shard in snapshot ahead by wal.LostOffsets. A durable shard that
+// is not in the snapshot may have had all its records in the lost tail, so its start moves too.
+func (n *Node) skipOffsets(lane *placement.Lane, snapshot *wal.Snapshot) {
+	stored := map[uint64]bool{}
+	for i := range snapshot.Shards {
+		snapshot.Shards[i].End += wal.LostOffsets
+		stored[snapshot.Shards[i].ID] = true
+	}
+	for _, shard := range n.Catalog.ShardsIn(lane.ID) {
+		if !shard.Stream().Config.Durable || stored[shard.ID()] {
+			continue
+		}
+		first := record.Offset(lane.Lives)*record.LifeOffsets + shard.Stream().FirstOffset()
+		at := first + wal.LostOffsets
+		snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
+	}
+	slices.SortFunc(snapshot.Shards, func(a, b wal.SnapshotShard) int { return cmp.Compare(a.ID, b.ID) })
 }
 
 // openLog opens the log of a lane's replica. It logs any tail that recovery discards.
