@@ -48,13 +48,13 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: shards,
 		}
 	}
-	bar := rights.Change{Bar: "key:shop"}
+	bar := rights.Change{Bar: "cert:shop"}
 	before := f.brokers["c"].catalog
 	f.must(before.CreateWhole(f.ctx, stream("deleted", 1)))
 	f.must(second(before.ChangeAccess(f.ctx, root, DefaultName, bar)))
 	f.stop("c")
 	current := f.brokers["a"].catalog
-	unbar := rights.Change{Bar: "key:shop", Remove: true}
+	unbar := rights.Change{Bar: "cert:shop", Remove: true}
 	f.must(second(current.ChangeAccess(f.ctx, root, DefaultName, unbar)))
 	f.must(current.DeleteStream(f.ctx, DefaultName, DefaultName, "deleted"))
 	f.must(current.CreateWhole(f.ctx, stream("created", 1)))
@@ -91,7 +91,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 		method, path, body string
 		status             int
 	}{
-		{"POST", tenant + "/refresh-tokens/revoke", `{"principal_id":"key:shop"}`, 503},
+		{"POST", tenant + "/refresh-tokens/revoke", `{"principal_id":"cert:shop"}`, 503},
 		{"POST", tenant + "/keys", `{"name":"new","old_expires_in_seconds":1}`, 503},
 		{"PATCH", streams + "/created", `{}`, 503},
 		{"PATCH", streams + "/deleted", `{"shards":2}`, 503},

@@ -30,6 +30,7 @@ import (
 	"felix/netio/peer"
 	"felix/replicate/cluster"
 	"felix/replicate/placement"
+	"felix/replicate/rights"
 )
 
 // This file wires a broker into its cluster. join.go joins or bootstraps one.
@@ -129,6 +130,9 @@ type membership struct {
 
 	removed context.Context // see Broker.Removed
 	remove  context.CancelFunc
+
+	barsMu   sync.Mutex // serializes changes of barred and guards barCount
+	barCount int
 
 	barred sync.Map    // tenant and subject, as [2]string, that this broker refuses until it ends
 	stale  atomic.Bool // see Cluster.StaleMax
@@ -394,21 +398,56 @@ func (m *membership) gate(c *identity.Credential) error {
 		return fmt.Errorf("%w: %s; %w", identity.ErrEnded, staleText, identity.ErrBusy)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
-		if _, barred := m.barred.Load([2]string{c.Tenant, subject}); barred {
+		if m.IsBarred(c.Tenant, subject) {
 			return fmt.Errorf("%w: %s is barred on this broker", identity.ErrRevoked, subject)
 		}
 	}
 	return nil
 }
 
+// maxLocalBars limits the broker-local bars of all tenants together. A subject has at most
+// rights.MaxSubjectBytes, so they use about 1 MiB at most.
+const maxLocalBars = 1000
+
 // Bar implements admin.Cluster.
-func (m *membership) Bar(tenant, subject string, barred bool) {
-	if barred {
-		m.barred.Store([2]string{tenant, subject}, true)
-	} else {
-		m.barred.Delete([2]string{tenant, subject})
+func (m *membership) Bar(tenant, subject string, barred bool) error {
+	if err := m.setBar(tenant, subject, barred); err != nil {
+		return err
 	}
 	m.b.sessions.Changed(tenant)
+	return nil
+}
+
+func (m *membership) setBar(tenant, subject string, barred bool) error {
+	m.barsMu.Lock()
+	defer m.barsMu.Unlock()
+	key := [2]string{tenant, subject}
+	exists := m.IsBarred(tenant, subject)
+	switch {
+	case !barred && !exists:
+		return fmt.Errorf("bar of %.100q in tenant %.100q %w on this broker; check the subject and the broker",
+			subject, tenant, rights.ErrNotFound)
+	case !barred:
+		m.barred.Delete(key)
+		m.barCount--
+	case exists:
+	case m.barCount >= maxLocalBars:
+		return &rights.LimitError{
+			What:  "local bars of a broker",
+			Limit: maxLocalBars,
+			Hint:  "lift one with `felix cluster bar --lift SUBJECT`, or use `felix access bar`",
+		}
+	default:
+		m.barred.Store(key, true)
+		m.barCount++
+	}
+	return nil
+}
+
+// IsBarred implements admin.Cluster.
+func (m *membership) IsBarred(tenant, subject string) bool {
+	_, barred := m.barred.Load([2]string{tenant, subject})
+	return barred
 }
 
 // readiness returns why clients should go to another broker.

@@ -625,7 +625,8 @@ func TestAccessInACluster(t *testing.T) {
 
 	f.stop("a", "b")
 	for _, barred := range []bool{true, false} {
-		if f.brokers["c"].member.Bar(DefaultName, "key:ann", barred); letsIn("c") == barred {
+		f.must(f.brokers["c"].member.Bar(DefaultName, "key:ann", barred))
+		if letsIn("c") == barred {
 			t.Errorf("barred %v, and c does otherwise", barred)
 		}
 	}

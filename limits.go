@@ -296,6 +296,8 @@ var allLimits = []Limit{
 		AtBound: "the watch ends with an error"},
 	{Unit: "rules", Default: "10000",
 		What: "rules of a tenant, and as many groupings and bars", AtBound: "limit_exceeded"},
+	{Unit: "bars", Default: "1000",
+		What: "local bars of a broker, each with a subject of at most 1024 bytes", AtBound: "limit_exceeded"},
 	{Unit: "keys", Default: "1000", What: "API keys of a tenant", AtBound: "limit_exceeded"},
 	{Unit: "issuers", Default: "16", What: "identity providers of a tenant", AtBound: "limit_exceeded"},
 	{Unit: "logins", Default: "4096",

@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -199,10 +200,19 @@ func (a *app) whyCommand() *cobra.Command {
 			err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/rbac/why?"+query.Encode()), nil, &v)
 			text := fmt.Sprintf("no: no rule gives %s %s on %s\nthis would: `felix access grant %s %[2]s --object %[5]s`",
 				who, action, object, quoted(who), quoted(object))
-			if v.Allowed {
+			switch {
+			case v.Allowed:
 				text = fmt.Sprintf("yes: %s has %s on %s", v.Rule.Subject, v.Rule.Action, v.Rule.Object)
-			} else if v.Barred != "" {
+			case v.UnknownKey:
+				text = fmt.Sprintf("no: tenant %s has no %s\nthis lists its keys: `felix key ls`", a.tenant, who)
+			case v.Barred != "":
 				text = fmt.Sprintf("no: %s is barred\nthis ends it: `felix access unbar %s`", v.Barred, quoted(v.Barred))
+			case v.BarredLocally != "":
+				text = fmt.Sprintf("no: %s is barred on this broker\nthis ends it: `felix cluster bar --lift %s`",
+					v.BarredLocally, quoted(v.BarredLocally))
+			case !v.KeyExpiredAt.IsZero():
+				text = fmt.Sprintf("no: %s expired at %s\nthis renews it: `felix key rotate %s`",
+					who, v.KeyExpiredAt.Format(time.RFC3339), quoted(strings.TrimPrefix(who, "key:")))
 			}
 			return a.report(err, v, "%s\n", a.aimed(cmd, text))
 		})

@@ -357,8 +357,13 @@ func (a *app) localBarCommand() *cobra.Command {
 			if lift {
 				text = "no longer"
 			}
-			return a.report(a.askAdmin(cmd, http.MethodPost, "/v1/cluster/local-bars", body, nil), body,
-				"%s is barred on this broker %s\n", args[0], text)
+			var result admin.BarResult
+			err := a.askAdmin(cmd, http.MethodPost, "/v1/cluster/local-bars", body, &result)
+			if result.UnknownKey {
+				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",
+					args[0], a.tenant)
+			}
+			return a.report(err, result, "%s is barred on this broker %s\n", args[0], text)
 		})
 	cmd.Flags().BoolVar(&lift, "lift", false, "let it in again")
 	return cmd

@@ -87,6 +87,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		Catalog:   f.catalog,
 		Sessions:  sessions,
 		Providers: providers,
+		TokenLife: time.Hour,
 		Quota: func(tenant string) (q rights.Quota, from string, used netio.Usage) {
 			f.catalog.ViewAccess(tenant, func(t *rights.Tenant) { q = t.Quota })
 			return q, netio.QuotaSet, netio.Usage{Streams: 3}

@@ -26,7 +26,11 @@ type Cluster interface {
 	// Invitation returns an invitation, after applying the verdict unless that is empty.
 	Invitation(id string, verdict InvitationState) (Invitation, error)
 	// Bar blocks or unblocks a principal on this broker only, until the broker stops.
-	Bar(tenant, subject string, barred bool)
+	// It returns a *rights.LimitError if the broker has too many bars, and an error that wraps
+	// rights.ErrNotFound if the bar to lift does not exist.
+	Bar(tenant, subject string, barred bool) error
+	// IsBarred reports whether Bar has blocked a principal or group on this broker.
+	IsBarred(tenant, subject string) bool
 }
 
 // An InvitationState is how far an invitation has come.
@@ -98,6 +102,13 @@ type BarRequest struct {
 	Tenant  string `json:"tenant_id"`
 	Subject string `json:"subject"`
 	Barred  bool   `json:"barred"`
+}
+
+// BarResult is the response to a BarRequest.
+type BarResult struct {
+	BarRequest
+	// UnknownKey is set if the barred subject names an API key that is not in this broker's catalog.
+	UnknownKey bool `json:"unknown_key,omitempty"`
 }
 
 func (s *Server) routeCluster() {
@@ -258,23 +269,38 @@ func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	_, err := s.config.Catalog.Tenant(body.Tenant)
-	if err == nil && body.Subject == "" {
-		err = fmt.Errorf("%w: subject is empty; give a principal or a group", catalog.ErrInvalid)
+	result := BarResult{BarRequest: body}
+	var err error
+	// Lifting is not validated, so that it works after the tenant or its keys have changed.
+	if body.Barred {
+		result.UnknownKey, err = s.checkLocalBar(body.Tenant, body.Subject)
 	}
-	if err == nil && len(body.Subject) > rights.MaxSubjectBytes {
-		err = fmt.Errorf("%w: subject has %d bytes; give at most %d", catalog.ErrInvalid,
-			len(body.Subject), rights.MaxSubjectBytes)
-	}
-	s.config.Catalog.ViewAccess(body.Tenant, func(t *rights.Tenant) {
-		if t != nil && t.Keys[body.Subject].Name != "" {
-			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, body.Subject)
-		}
-	})
 	if err == nil {
-		s.config.Cluster.Bar(body.Tenant, body.Subject, body.Barred)
+		err = s.config.Cluster.Bar(body.Tenant, body.Subject, body.Barred)
 	}
-	answerWith(w, body, err)
+	answerWith(w, result, err)
+}
+
+// checkLocalBar validates a new local bar. An unknown key is reported but is not an error: a broker
+// without a quorum may not have received the key yet.
+func (s *Server) checkLocalBar(tenant, subject string) (unknownKey bool, err error) {
+	if _, err := s.config.Catalog.Tenant(tenant); err != nil {
+		return false, err
+	}
+	if subject == "" {
+		return false, fmt.Errorf("%w: subject is empty; give a principal or a group", catalog.ErrInvalid)
+	}
+	if len(subject) > rights.MaxSubjectBytes {
+		return false, fmt.Errorf("%w: subject has %d bytes; give at most %d", catalog.ErrInvalid,
+			len(subject), rights.MaxSubjectBytes)
+	}
+	s.config.Catalog.ViewAccess(tenant, func(t *rights.Tenant) {
+		if t.Keys[subject].Name != "" {
+			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, subject)
+		}
+		unknownKey = t.IsUnknownKey(subject)
+	})
+	return unknownKey, err
 }
 
 func (s *Server) backup(w http.ResponseWriter, r *http.Request) {

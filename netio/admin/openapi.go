@@ -61,7 +61,7 @@ var bodies = map[string]struct {
 	"commands":          {Command{}, Done{}, false},
 	"recover":           {Command{}, Done{}, false},
 	"invitations":       {InvitationRequest{}, Invitation{}, false},
-	"local-bars":        {BarRequest{}, BarRequest{}, false},
+	"local-bars":        {BarRequest{}, BarResult{}, false},
 	"status":            {nil, health.Status{}, false},
 	"history":           {nil, health.Span{}, false},
 	"udp-trials":        {UDPTrial{}, nil, false},

@@ -101,6 +101,12 @@ type Verdict struct {
 	Rule rights.Rule `json:"rule"`
 	// Barred is who is barred of those asked about: then no rule helps.
 	Barred string `json:"barred,omitempty"`
+	// BarredLocally is the subject that is barred on the responding broker. Other brokers may accept it.
+	BarredLocally string `json:"barred_locally,omitempty"`
+	// KeyExpiredAt is when the principal's API key expired. It is zero while the key is valid.
+	KeyExpiredAt time.Time `json:"key_expired_at,omitzero"`
+	// UnknownKey is set if the principal names an API key that does not exist.
+	UnknownKey bool `json:"unknown_key,omitempty"`
 }
 
 // why tells why a subject may do something, or why not. Further subjects are its groups.
@@ -114,14 +120,28 @@ func (s *Server) why(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	var v Verdict
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rights.Tenant) {
+	tenant := r.PathValue("tenant")
+	s.config.Catalog.ViewAccess(tenant, func(t *rights.Tenant) {
 		v.Rule, v.Allowed = t.Why(rights.Identity{Principal: subjects[0], Groups: subjects[1:]}, do, on)
 		for _, subject := range subjects {
 			if _, barred := t.Barred[subject]; barred {
 				v.Barred, v.Allowed = subject, false
 			}
 		}
+		v.UnknownKey = t.IsUnknownKey(subjects[0])
+		expiry := t.KeyExpiry(subjects[0])
+		if expiry != 0 && expiry <= s.config.Now().Unix() {
+			v.KeyExpiredAt = timeOf(expiry)
+		}
 	})
+	for _, subject := range subjects {
+		if s.config.Cluster != nil && s.config.Cluster.IsBarred(tenant, subject) {
+			v.BarredLocally = subject
+		}
+	}
+	if v.UnknownKey || !v.KeyExpiredAt.IsZero() || v.BarredLocally != "" {
+		v.Allowed = false
+	}
 	if !v.Allowed {
 		v.Rule = rights.Rule{Subject: subjects[0], Object: object, Action: action}
 	}

@@ -198,3 +198,26 @@ func TestOpenAPI(t *testing.T) {
 		t.Error(text)
 	}
 }
+
+// A key that does not exist cannot be barred. That is safe only while its removal revokes its tokens.
+func TestRemovedKeyNeedsNoBar(t *testing.T) {
+	f := newFixture(t)
+	f.scope()
+	const t1 = "/v1/tenants/t1"
+	var admin, ci Key
+	f.as("", "POST", t1+"/keys", `{"name":"admin"}`, 201, &admin)
+	f.as("", "POST", t1+"/keys", `{"name":"ci"}`, 201, &ci)
+	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 201, nil)
+	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:ci","role":"role:viewer"}`, 201, nil)
+	f.open.Store(false)
+	f.server.config.Sessions.Changed("")
+	var tokens Tokens
+	f.as(ci.Key, "POST", t1+"/token/exchange", `{"audience":"felix-controlplane"}`, 200, &tokens)
+	f.as(tokens.FelixToken, "GET", "/v1/whoami", "", 200, nil)
+
+	f.as(admin.Key, "DELETE", t1+"/keys/ci", "", 204, nil)
+	f.as(admin.Key, "POST", t1+"/refresh-tokens/revoke", `{"principal_id":"key:ci"}`, 404, nil)
+	f.as(tokens.FelixToken, "GET", "/v1/whoami", "", 401, nil)
+	f.as(admin.Key, "POST", t1+"/keys", `{"name":"ci"}`, 201, nil)
+	f.as(tokens.FelixToken, "GET", "/v1/whoami", "", 401, nil)
+}

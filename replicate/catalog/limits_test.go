@@ -147,7 +147,7 @@ func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 			check(t, "delete", f.DeleteStream(t.Context(), "t", "n", name), nil)
 		}
 	}
-	_, err := f.ChangeAccess(t.Context(), superuser, "t", rights.Change{Bar: "key:a"})
+	_, err := f.ChangeAccess(t.Context(), superuser, "t", rights.Change{Bar: "cert:a"})
 	check(t, "bar", err, nil)
 	want := f.Snapshot()
 	entries := slices.Collect(f.state.SnapshotEntries())

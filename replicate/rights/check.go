@@ -159,6 +159,10 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 		return false, fmt.Errorf("%s %w", what, ErrNotFound)
 	case !c.Remove && have:
 		return true, nil
+	case !c.Remove && t.IsUnknownKey(c.Bar):
+		// Removing a key revokes its tokens and sessions too, so a removed key needs no bar.
+		return false, fmt.Errorf("key %w: %q; check the name; a removed key and its tokens are already revoked",
+			ErrNotFound, strings.TrimPrefix(c.Bar, keyPrefix))
 	case (c.Remove || c.Bar != "") && union(moved, home, false)&administrator != 0 && t.administered() &&
 		!t.after(c).administered():
 		return false, fmt.Errorf("%w: after this nobody administers tenant %q (%s); make another administrator first",

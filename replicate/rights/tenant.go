@@ -201,6 +201,24 @@ func (t *Tenant) Since(via string) (revision uint64, ok bool) {
 	return i.Revision, ok || via == ""
 }
 
+// IsUnknownKey reports whether subject has the form key:NAME and the tenant has no such API key.
+func (t *Tenant) IsUnknownKey(subject string) bool {
+	name, isKey := strings.CutPrefix(subject, keyPrefix)
+	_, exists := t.Keys[name]
+	return isKey && !exists
+}
+
+// KeyExpiry returns when the last secret of the API key key:NAME expires, in Unix seconds. It returns
+// 0 if the key never expires or subject is not an existing key.
+func (t *Tenant) KeyExpiry(subject string) int64 {
+	name, isKey := strings.CutPrefix(subject, keyPrefix)
+	key := t.Keys[name]
+	if !isKey || key.Expires == 0 {
+		return 0
+	}
+	return max(key.Expires, key.OldExpires)
+}
+
 func keyBytes(m map[string]uint64) (n int) {
 	for key := range m {
 		n += len(key)

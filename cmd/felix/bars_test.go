@@ -1,0 +1,107 @@
+package main
+
+import (
+	"crypto/sha256"
+	"strings"
+	"testing"
+	"time"
+
+	"felix"
+	"felix/netio/identity"
+	"felix/replicate/rights"
+)
+
+var operatorKey = identity.NewKey("default", "operator", [32]byte{1})
+
+// accessFixture is a broker whose keys are changed directly in its catalog.
+type accessFixture struct {
+	t *testing.T
+	*fixture
+}
+
+// newAccessFixture starts a broker with the key "shop", which may publish.
+func newAccessFixture(t *testing.T) accessFixture {
+	f := accessFixture{t, newFixture(t, felix.Config{})}
+	f.putKey(operatorKey, rights.Key{Name: "operator"})
+	rule := rights.Rule{Subject: "key:operator", Action: "cluster.manage", Object: "cluster:*"}
+	f.changeAccess(rights.Change{Rule: &rule})
+	f.putKey("first secret", rights.Key{Name: "shop"})
+	f.changeAccess(rights.Change{Grouping: &rights.Grouping{User: "key:shop", Role: "role:publisher"}})
+	return f
+}
+
+func (f accessFixture) changeAccess(change rights.Change) {
+	f.t.Helper()
+	root := rights.Identity{Root: true, Principal: "root"}
+	_, err := f.broker.Catalog().ChangeAccess(f.t.Context(), root, "default", change)
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+func (f accessFixture) putKey(secret string, key rights.Key) {
+	f.t.Helper()
+	hash := sha256.Sum256([]byte(secret))
+	key.Hash = hash[:]
+	f.changeAccess(rights.Change{Key: &key})
+}
+
+// expect runs a command and checks its exit code and that its output contains every phrase.
+func (f accessFixture) expect(code int, command string, phrases ...string) {
+	f.t.Helper()
+	args := append(strings.Fields(command), "--token", operatorKey)
+	got, stdout, stderr := call(f.t.Context(), f.environ, "", args...)
+	for _, phrase := range phrases {
+		if got != code || !strings.Contains(stdout+stderr, phrase) {
+			f.t.Errorf("felix %s: exit code %d, want %d and %q:\n%s%s",
+				command, got, code, phrase, stdout, stderr)
+		}
+	}
+}
+
+func TestWhyReportsLocalBars(t *testing.T) {
+	f := newAccessFixture(t)
+	const why = "access why shop publish orders"
+	f.expect(0, "cluster bar key:shop", "is barred")
+	f.expect(0, why, "no: key:shop is barred on this broker", "cluster bar --lift key:shop")
+	f.expect(0, "cluster bar --lift key:shop", "no longer")
+	f.expect(0, "cluster bar group:idp#ops", "is barred")
+	f.expect(0, why, "yes:")
+	f.expect(0, why+" --group group:idp#ops", "no: group:idp#ops is barred on this broker")
+}
+
+func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
+	f := newAccessFixture(t)
+	const why = "access why shop publish orders"
+	future := time.Now().Add(time.Hour).Unix()
+	f.putKey("second secret", rights.Key{Name: "shop", Expires: future})
+	f.expect(0, why, "yes:")
+
+	// The previous secret is still accepted during the overlap of a rotation.
+	f.putKey("third secret", rights.Key{Name: "shop", Expires: 60, OldExpires: future})
+	f.expect(0, why, "yes:")
+
+	f.putKey("fourth secret", rights.Key{Name: "shop", Expires: 60})
+	f.expect(0, why, "no: key:shop expired at 1970-01-01T00:01:00Z", "key rotate shop")
+
+	f.changeAccess(rights.Change{Grouping: &rights.Grouping{User: "key:new", Role: "role:publisher"}})
+	f.expect(0, "access why new publish orders", "no: tenant default has no key:new")
+}
+
+func TestBarRejectsUnknownKey(t *testing.T) {
+	f := newAccessFixture(t)
+	f.expect(exitNotFound, "access bar key:shpo", `"shpo"`, "not found")
+	f.expect(exitNotFound, "access unbar key:shpo", "not found")
+
+	// A bar outlives its key and can still be lifted.
+	f.expect(0, "access bar shop", "barred key:shop")
+	f.changeAccess(rights.Change{Key: &rights.Key{Name: "shop"}, Remove: true})
+	f.expect(0, "access unbar shop", "unbarred key:shop")
+	f.expect(exitNotFound, "access bar shop", "not found")
+}
+
+func TestLocalBarReportsMistypedSubjects(t *testing.T) {
+	f := newAccessFixture(t)
+	f.expect(0, "cluster bar key:shpo", "this broker knows no key:shpo")
+	f.expect(exitNotFound, "cluster bar --lift key:shop", "key:shop", "not found")
+}
