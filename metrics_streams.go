@@ -120,7 +120,7 @@ func groupMetrics(ctx context.Context, s *replicate.Stream, labels string, room 
 	if room == 0 {
 		return 0
 	}
-	views, _ := s.Groups(ctx) // none when the cores have no time
+	views, _, _ := s.Groups(ctx, replicate.GroupSelection{Limit: room}) // none when the cores have no time
 	byName := map[string][]replicate.GroupView{}
 	for _, g := range views {
 		byName[g.Name] = append(byName[g.Name], g)

@@ -454,6 +454,11 @@ func groupRefusal(shard *replicate.Shard, r *replicate.GroupRequest) *refusal {
 	case replicate.NoDeadLetter:
 		return refuse(wire.CodeInvalidRequest, 0, "offset %d is no dead letter; list them first", r.Offset)
 	case replicate.TooManyGroups:
+		if r.CoreLimit > 0 {
+			return refuse(wire.CodeLimitExceeded, 0,
+				"the shards on this shard's core have reached their limit of %d groups in total; "+
+					"delete unused groups of any stream, or raise group_max_per_core", r.CoreLimit)
+		}
 		return refuse(wire.CodeLimitExceeded, 0, "the shard has %d groups, as many as it may; delete some",
 			shard.GroupLimits().Groups)
 	case replicate.LettersFull:

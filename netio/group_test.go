@@ -435,3 +435,12 @@ func TestAckOfAnOffsetOfADeletedStreamIsStale(t *testing.T) {
 		t.Errorf("the new record is no longer in flight: %+v", info)
 	}
 }
+
+func TestCoreGroupLimitNamesItsSetting(t *testing.T) {
+	_, p := startGroups(t, fixtureOptions{groups: replicate.GroupLimits{CoreGroups: 1}})
+	p.publish("a")
+	request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
+	p.records(p.request(request))
+	request.Group = "another"
+	p.wantError(request, wire.CodeLimitExceeded, wire.RetryFatal, "group_max_per_core")
+}

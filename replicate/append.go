@@ -59,7 +59,7 @@ const (
 	StaleClaim
 	// NoDeadLetter: the record is no dead letter of the group.
 	NoDeadLetter
-	// TooManyGroups: the shard has as many groups as it may, and this one is new.
+	// TooManyGroups: the group is new, and the shard or its core has reached its limit of groups.
 	TooManyGroups
 	// LettersFull: the group has as many bytes of dead letters as it may.
 	LettersFull

@@ -142,6 +142,10 @@ type GroupLimits struct {
 	DeadLetterBytes int64
 	// Groups is how many a shard may have, 1,024 by default.
 	Groups int
+	// CoreGroups is how many groups all shards of one core may have together, 100,000 by default. A
+	// group counts once for each shard in which it has a position, also on a follower. The limit
+	// rejects only requests that would add a position; recovery and replication may exceed it.
+	CoreGroups int
 }
 
 // WithDefaults returns l with its zero fields filled in.
@@ -153,5 +157,6 @@ func (l GroupLimits) WithDefaults() GroupLimits {
 	l.MaxAttempts = cmp.Or(l.MaxAttempts, 5)
 	l.DeadLetterBytes = cmp.Or(l.DeadLetterBytes, 1<<30)
 	l.Groups = cmp.Or(l.Groups, 1024)
+	l.CoreGroups = cmp.Or(l.CoreGroups, 100_000)
 	return l
 }

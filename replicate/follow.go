@@ -88,6 +88,7 @@ func (s *Shard) unload(l *core.Loop) {
 	if s.book != nil {
 		s.book.close(l)
 	}
+	s.uncountGroups()
 	s.book, s.groups, s.store, s.loaded = nil, nil, nil, false
 	s.producers.forget()
 }

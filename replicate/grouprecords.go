@@ -142,6 +142,11 @@ func (r *GroupRequest) HeldRecords(records []GroupRecord) []GroupRecord {
 func (r *GroupRequest) Release() {
 	fanout.ReleaseAll(r.frames)
 	r.frames = nil
+	r.relayed = nil
+	if r.hasSlot {
+		r.hasSlot = false
+		<-r.shard.host.relayedPolls
+	}
 }
 
 // ReturnOffCore gives back what a poll has got, when its answer did not reach the consumer. No attempt is counted.

@@ -1,6 +1,7 @@
 package replicate
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -73,7 +74,7 @@ type GroupRequest struct {
 
 	MaxRecords int    // Poll: at most MaxPollRecords. For 0 it claims none, and is answered when there is one
 	Wait       bool   // Poll: until there is a record, or EndPoll
-	MaxBytes   int    // Poll: about so many, MaxReadBytes for 0; one larger record comes alone
+	MaxBytes   int    // Poll: about so many, at most and for 0 MaxReadBytes; one larger record comes alone
 	Busy       bool   // Poll: Member holds other records, and gets none that is handed out alone
 	Member     uint32 // Poll: GroupMember; 0 for nobody. Extend: holds the record from now on; 0 for who holds it
 	Reclaim    bool   // Poll: the first of Member over Connection gets what the member holds since earlier ones
@@ -110,6 +111,9 @@ type GroupRequest struct {
 	Oldest   record.Offset // OffsetOutside: the first record that the shard has
 	Tail     record.Offset // OffsetOutside: one past the last one
 
+	// CoreLimit is set with TooManyGroups: GroupLimits.CoreGroups if the core is full, 0 if the shard is.
+	CoreLimit int
+
 	// Cold says of a poll that some of its records have to be read from the log. Bytes is at least what the others
 	// have.
 	Cold  bool
@@ -117,11 +121,15 @@ type GroupRequest struct {
 
 	shard    *Shard
 	relayed  []GroupRecord     // that another node has read
+	hasSlot  bool              // relayed occupies a slot of Host.relayedPolls until Release
 	endRelay func()            // of a poll that waits there
 	frames   []*fanout.Frame   // hold records of Claims until Release
 	letter   *group.DeadRecord // Bury and move: what was read
 	failed   error             // why there is no letter
 }
+
+// byteLimit returns how many bytes of records a poll may get.
+func (r *GroupRequest) byteLimit() int { return min(cmp.Or(r.MaxBytes, MaxReadBytes), MaxReadBytes) }
 
 // A GroupSettlement ends claims of one delivery, or lets them stand for longer: Ack, Nack, Extend, Start or Release
 // for each record of [From, To). Records that it may not settle are passed over.

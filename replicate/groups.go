@@ -87,7 +87,30 @@ func newGroups(s *Shard) *groups {
 		comes: make(map[string]uint32), told: make(map[string]int), counts: &s.host.groups,
 	}
 	gs.onTimer = gs.tick
+	gs.CountIn(&s.host.groupCount)
 	return gs
+}
+
+// uncountGroups removes the groups of s from the count of its core, before they are discarded.
+func (s *Shard) uncountGroups() {
+	if s.groups != nil {
+		s.groups.CountIn(nil)
+	}
+}
+
+// full reports whether the shard or its core has no capacity for another group.
+func (gs *groups) full() bool {
+	limits := gs.shard.GroupLimits()
+	return len(gs.Groups()) >= limits.Groups || gs.shard.host.groupCount.Load() >= int64(limits.CoreGroups)
+}
+
+// rejectNew rejects a request that would create a group although gs is full.
+func (gs *groups) rejectNew(l *core.Loop, r *GroupRequest) {
+	limits := gs.shard.GroupLimits()
+	if len(gs.Groups()) < limits.Groups {
+		r.CoreLimit = limits.CoreGroups
+	}
+	r.finish(l, TooManyGroups)
 }
 
 // Lose implements fold. A group that has lost changes goes on: hand-outs and settles that nobody knows of are repeated.
@@ -264,9 +287,8 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	}
 	if g == nil {
 		g = gs.Blank(r.Group, r.shard.log.start)
-		if len(gs.Groups()) >= r.shard.host.bounds.Load().groups.Groups &&
-			(r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure) {
-			r.finish(l, TooManyGroups)
+		if gs.full() && (r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure) {
+			gs.rejectNew(l, r)
 			return
 		}
 	}
@@ -639,7 +661,7 @@ func (gs *groups) claim(l *core.Loop, g *group.Group, r *GroupRequest, most int)
 		delete(gs.comes, r.Group)
 	}
 	if mean := int(s.ring.MeanRecordBytes()); mean > 0 {
-		most = min(most, cmp.Or(r.MaxBytes, MaxReadBytes)/mean+1)
+		most = min(most, r.byteLimit()/mean+1)
 	}
 	p := group.Poll{Max: min(most, r.MaxRecords, MaxPollRecords), End: s.delivered, InFlight: gs.inFlight(g), Busy: r.Busy}
 	if r.Reclaim && r.Member != 0 {
@@ -730,6 +752,12 @@ func (gs *groups) await(l *core.Loop, r *GroupRequest) {
 func (gs *groups) deliver(l *core.Loop, name string) {
 	for len(gs.polls[name]) > 0 && gs.serves() {
 		g := gs.Group(name)
+		if g == nil && gs.full() { // The limit was reached while the poll waited.
+			r := gs.polls[name][0]
+			gs.leave(name, 0)
+			gs.rejectNew(l, r)
+			continue
+		}
 		if g == nil {
 			g = gs.Blank(name, gs.shard.log.start)
 		}

@@ -74,8 +74,9 @@ type Host struct {
 	ledgers, spareLedgers []*ledger // with something to do at the end of the pass, and the memory of the last such list
 	newFolds              func(*ledger)
 	groups                GroupCounters
-	newest                int64 // written time of the newest group of the lanes, microseconds since 1970
-	steady                int64 // see steadyMicros
+	groupCount            atomic.Int64 // groups of all shards; see GroupLimits.CoreGroups
+	newest                int64        // written time of the newest group of the lanes, microseconds since 1970
+	steady                int64        // see steadyMicros
 
 	caches     CacheCounters
 	values     *keyed.Values // of the host's caches; nil before the first
@@ -85,6 +86,7 @@ type Host struct {
 	lanes             []*Lane // of durable shards
 	readers           readers
 	watchReads        chan struct{} // semaphore of maxWatchReads
+	relayedPolls      chan struct{} // semaphore of maxRelayedPolls
 	readerTimer       core.Timer
 	expireReadersFunc func(*core.Loop)
 	retry             core.Timer
@@ -120,6 +122,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h := &Host{loop: l, cfg: cfg, local: fanout.NewLocal(l, cfg.Slabs, cfg.Limits), stamped: -1, worked: -1}
 	h.SetBoundsOffCore(cfg.LogRetention, cfg.Groups)
 	h.watchReads = make(chan struct{}, maxWatchReads)
+	h.relayedPolls = make(chan struct{}, maxRelayedPolls)
 	h.sweepAgingFunc = h.sweepAging
 	h.expireReadersFunc = h.expireReaders
 	h.expireHeldFn = h.expireHeld

@@ -61,7 +61,7 @@ func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 		for i, shard := range s.Shards {
 			all[i] = shard.logContents()
 		}
-		return all, s.lookElsewhere(ctx, take)
+		return all, s.lookElsewhere(ctx, GroupSelection{}, take)
 	}
 	err := s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
@@ -71,7 +71,7 @@ func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 	if err != nil {
 		return nil, err // the loops may still write to all
 	}
-	return all, s.lookElsewhere(ctx, take)
+	return all, s.lookElsewhere(ctx, GroupSelection{}, take)
 }
 
 func (s *Shard) ringContents() (c wal.Contents) {
@@ -107,43 +107,64 @@ type GroupView struct {
 	GroupInfo
 }
 
-// Groups returns the consumer groups of the stream, by shard. A group that exists in one shard is
-// listed for every shard: where it has no position yet, Exists is false and all records are waiting.
-// It may be called from any goroutine but a loop's. When ctx ends before the loops have answered,
-// its error is returned.
-func (s *Stream) Groups(ctx context.Context) ([]GroupView, error) {
+// maxGroupViews limits the groups times the shards of one page of Stream.Groups.
+const maxGroupViews = 1 << 15
+
+// A GroupSelection selects consumer groups in the order of their names. The zero value selects none.
+type GroupSelection struct {
+	Name  string // if not empty, only this group
+	After string // only groups with a greater name
+	Limit int    // the maximum number of groups
+}
+
+// Groups returns a page of the stream's consumer groups, sorted by name and then by shard. The page
+// of a stream with many shards may have fewer groups than selection.Limit, which must be positive.
+// If more groups follow, next is the After of the next page.
+//
+// A group that exists in one shard is listed for every shard: where it has no position yet, Exists
+// is false and all records are waiting. Groups may be called from any goroutine but a loop's. When
+// ctx ends before the loops have responded, its error is returned.
+func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []GroupView, next string, err error) {
+	limit := max(min(selection.Limit, maxGroupViews/len(s.Shards)), 1)
+	selection.Limit = limit + 1 // One more shows whether another page follows.
 	all := make([][]GroupView, len(s.Shards))
 	unused := make([]*GroupInfo, len(s.Shards)) // nil for shards that were left out
-	err := s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
+	err = s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
-			all[shard.index] = shard.groupViews()
+			all[shard.index] = shard.groupViews(selection)
 			unused[shard.index] = shard.unusedGroup()
 		}
 	})
 	if err != nil {
-		return nil, err // the loops may still write to all
+		return nil, "", err // the loops may still write to all
 	}
-	err = s.lookElsewhere(ctx, func(i uint32, a *Answer) {
+	err = s.lookElsewhere(ctx, selection, func(i uint32, a *Answer) {
 		all[i] = a.Groups
 		unused[i] = a.UnusedGroup
 	})
-	names := make(map[string]bool)
-	for _, v := range slices.Concat(all...) {
-		names[v.Name] = true
-	}
-	for i, info := range unused {
-		if info == nil || len(all[i]) == len(names) {
-			continue
-		}
-		missing := maps.Clone(names)
-		for _, v := range all[i] {
-			delete(missing, v.Name)
-		}
-		for name := range missing {
-			all[i] = append(all[i], GroupView{name, uint32(i), *info})
+	found := make(map[string]bool)
+	for _, views := range all {
+		for _, v := range views {
+			found[v.Name] = true
 		}
 	}
-	return slices.Concat(all...), err
+	names := slices.Sorted(maps.Keys(found))
+	if len(names) > limit {
+		names = names[:limit]
+		next = names[limit-1]
+	}
+	for _, name := range names {
+		for i, views := range all {
+			switch {
+			case len(views) > 0 && views[0].Name == name:
+				page = append(page, GroupView{name, uint32(i), views[0].GroupInfo})
+				all[i] = views[1:]
+			case unused[i] != nil:
+				page = append(page, GroupView{name, uint32(i), *unused[i]})
+			}
+		}
+	}
+	return page, next, err
 }
 
 // unusedGroup returns the state of a group that has never polled the shard, or nil if the shard
@@ -156,13 +177,22 @@ func (s *Shard) unusedGroup() *GroupInfo {
 	return &GroupInfo{Position: start, Next: start, Tail: max(s.committed, start)}
 }
 
-func (s *Shard) groupViews() (all []GroupView) {
-	if s.groups != nil {
-		for name, g := range s.groups.Groups() {
-			all = append(all, GroupView{name, s.index, s.groups.info(g)})
+// groupViews returns the selected groups of the shard, sorted by name.
+func (s *Shard) groupViews(selection GroupSelection) (views []GroupView) {
+	if s.groups == nil || selection.Limit <= 0 {
+		return nil
+	}
+	var names []string
+	for name := range s.groups.Groups() {
+		if name > selection.After && (selection.Name == "" || name == selection.Name) {
+			names = append(names, name)
 		}
 	}
-	return all
+	slices.Sort(names)
+	for _, name := range names[:min(len(names), selection.Limit)] {
+		views = append(views, GroupView{name, s.index, s.groups.info(s.groups.Group(name))})
+	}
+	return views
 }
 
 func (s *Shard) keyCounts() (c CacheContents) {
@@ -187,7 +217,7 @@ func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err erro
 	if err != nil {
 		return all, err // the loops may still write to parts
 	}
-	err = s.lookElsewhere(ctx, func(i uint32, a *Answer) { parts[i] = a.Cache })
+	err = s.lookElsewhere(ctx, GroupSelection{}, func(i uint32, a *Answer) { parts[i] = a.Cache })
 	for _, p := range parts {
 		all.Values, all.Counters, all.Bytes = all.Values+p.Values, all.Counters+p.Counters, all.Bytes+p.Bytes
 	}

@@ -178,6 +178,7 @@ func newFolds(g *ledger) {
 	g.shard.store = newKeyedStore(g)
 	g.folds[changeKeyed], g.folds[changeWriter] = g.shard.store, g.shard.store.writers
 	if g.id&SideLog != 0 {
+		g.shard.uncountGroups()
 		g.shard.groups = newGroups(g.shard)
 		g.folds[changeGroup] = g.shard.groups
 	}

@@ -1,7 +1,6 @@
 package replicate
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -25,7 +24,8 @@ type Question struct {
 	From, To       record.Offset
 	Micros         int64
 	Records, Bytes int
-	Group          *GroupRequest `json:",omitempty"`
+	Group          *GroupRequest  `json:",omitempty"`
+	Groups         GroupSelection `json:",omitzero"` // the groups that "look" returns
 }
 
 // Repeatable says that it does no harm to ask again after an answer was lost.
@@ -136,7 +136,7 @@ func (s *Shard) AnswerOffCore(ctx context.Context, q *Question) (a *Answer, err 
 		}
 	case "look":
 		err = s.host.call(func(*core.Loop) {
-			a.Contents, a.Groups, a.Cache = s.ringContents(), s.groupViews(), s.keyCounts()
+			a.Contents, a.Groups, a.Cache = s.ringContents(), s.groupViews(q.Groups), s.keyCounts()
 			a.UnusedGroup = s.unusedGroup()
 		})
 		if s.log != nil {
@@ -186,12 +186,14 @@ type onlyHere struct{}
 // OnlyHere returns a context with which Stream.Contents, Groups and CacheContents leave out what other nodes serve.
 func OnlyHere(ctx context.Context) context.Context { return context.WithValue(ctx, onlyHere{}, true) }
 
-// lookElsewhere gives take what each shard holds that is not served here.
-func (s *Stream) lookElsewhere(ctx context.Context, take func(index uint32, a *Answer)) (err error) {
+// lookElsewhere gives take what each shard holds that is not served here, with the selected groups.
+func (s *Stream) lookElsewhere(
+	ctx context.Context, groups GroupSelection, take func(index uint32, a *Answer),
+) (err error) {
 	for _, shard := range s.Shards {
 		if a := new(Answer); !shard.Here() && err == nil {
 			if ctx.Value(onlyHere{}) == nil {
-				a, err = shard.ask(ctx, Question{Method: "look"})
+				a, err = shard.ask(ctx, Question{Method: "look", Groups: groups})
 			}
 			take(shard.index, a)
 		}
@@ -202,18 +204,53 @@ func (s *Stream) lookElsewhere(ctx context.Context, take func(index uint32, a *A
 // relayWait is how long a relayed poll waits at its shard. Then it is answered without records.
 const relayWait = 5 * time.Second
 
+const (
+	// maxRelayedPolls limits the relayed polls of a core that fetch or hold records. Each has at most
+	// MaxPollRecords records and MaxReadBytes bytes, or one larger record.
+	maxRelayedPolls = 16
+	// relaySlotWait is how long a further poll waits for a slot. Then it returns without records.
+	relaySlotWait = time.Second
+)
+
+// relayOffCore sends r to the shard's leader. If the response has records, they occupy a slot of
+// Host.relayedPolls, which the caller must free.
+func (s *Shard) relayOffCore(ctx context.Context, r *GroupRequest) (a *Answer, hasSlot bool, err error) {
+	q := Question{Method: "relay", Group: r}
+	if r.Op != GroupPoll || r.MaxRecords == 0 {
+		a, err = s.ask(ctx, q)
+		return a, false, err
+	}
+	// A shard without a leader must not occupy the slots that other shards need.
+	_, err = s.AwaitOffCore(ctx)
+	if err != nil {
+		return nil, false, err
+	}
+	select {
+	case s.host.relayedPolls <- struct{}{}:
+	case <-time.After(relaySlotWait):
+		r.Outcome = Answered
+		return &Answer{Group: r}, false, nil
+	}
+	a, err = s.ask(ctx, q)
+	hasSlot = err == nil && len(a.Claimed) > 0 && len(a.Group.Claims) > 0 && a.Group.Outcome == Answered
+	if !hasSlot {
+		<-s.host.relayedPolls
+	}
+	return a, hasSlot, err
+}
+
 // relay has r answered by whoever serves the shard.
 func (s *Shard) relay(r *GroupRequest) {
 	ctx, cancel := context.WithCancel(context.Background())
-	asked := *r
-	asked.Claims, asked.Relay, asked.frames = nil, false, nil
 	r.Release()
+	asked := *r
+	asked.Claims, asked.Relay = nil, false
 	if r.Claims = nil; r.Wait {
 		r.endRelay = cancel
 	}
 	s.host.readers.spawn(func() {
 		defer cancel()
-		a, err := s.ask(ctx, Question{Method: "relay", Group: &asked})
+		a, hasSlot, err := s.relayOffCore(ctx, &asked)
 		ended := ctx.Err() != nil
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			switch r.Outcome = NoLeader; {
@@ -225,6 +262,7 @@ func (s *Shard) relay(r *GroupRequest) {
 				r.Outcome = Answered
 			}
 			r.shard, r.Relay, r.endRelay = s, true, nil
+			r.hasSlot = hasSlot
 			r.Done.OnGroup(l, r)
 		}))
 	})
@@ -258,7 +296,7 @@ func (s *Shard) answerGroup(ctx context.Context, r *GroupRequest) (claimed []Gro
 	if r.Op != GroupPoll || r.Outcome != Answered || len(r.Claims) == 0 {
 		return nil, nil
 	}
-	claimed, err = r.RecordsOffCore(nil, cmp.Or(r.MaxBytes, MaxReadBytes), 0)
+	claimed, err = r.RecordsOffCore(nil, r.byteLimit(), 0)
 	for i := range claimed {
 		claimed[i].Payload = slices.Clone(claimed[i].Payload)
 	}

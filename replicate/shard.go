@@ -303,6 +303,7 @@ func (s *Shard) close(l *core.Loop) {
 	}
 	s.ring.Free()
 	s.producers.forget()
+	s.uncountGroups()
 }
 
 // dismiss ends the subscriptions, watches, polls and services of the shard.

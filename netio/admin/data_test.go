@@ -86,3 +86,14 @@ func TestPartlyAppliedSeekSaysSo(t *testing.T) {
 	f.refused("POST", streams+"/s/groups/g/seek", `{"start":"latest"}`,
 		503, CodeIncomplete, "1 of 2", "shard 0")
 }
+
+func TestGroupListFollowsItsCursor(t *testing.T) {
+	f := startFixture(t, true)
+	f.scope()
+	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
+	for _, name := range []string{"c", "a", "b"} {
+		f.do("POST", streams+"/s/groups", `{"group":"`+name+`"}`)
+	}
+	f.wantText("GET", streams+"/s/groups?limit=2", "", `{"items":[{"group":"a"`, `"group":"b"`, `"next_cursor":"b"`)
+	f.wantText("GET", streams+"/s/groups?limit=2&cursor=b", "", `{"items":[{"group":"c"`)
+}

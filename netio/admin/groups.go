@@ -203,18 +203,23 @@ func writeIncomplete(w http.ResponseWriter, progress, cause string) {
 	writeError(w, http.StatusServiceUnavailable, CodeIncomplete, progress+"; then: "+cause)
 }
 
-// views returns the groups of the stream, or the one that is named, by name.
+// views returns the group that is named, or no group if it does not exist.
 func (c *groupCall) views() (groups []Group, ok bool) {
-	views, err := c.stream.Groups(c.r.Context())
+	groups, _, err := c.page(replicate.GroupSelection{Name: c.group, Limit: 1})
 	if err != nil {
 		c.fail(err)
 		return nil, false
 	}
-	slices.SortStableFunc(views, func(a, b replicate.GroupView) int { return cmp.Compare(a.Name, b.Name) })
+	return groups, true
+}
+
+// page returns the selected groups of the stream by name, and the cursor of the next page.
+func (c *groupCall) page(selection replicate.GroupSelection) (groups []Group, next string, err error) {
+	views, next, err := c.stream.Groups(c.r.Context(), selection)
+	if err != nil {
+		return nil, "", err
+	}
 	for _, v := range views {
-		if c.group != "" && c.group != v.Name {
-			continue
-		}
 		if n := len(groups); n == 0 || groups[n-1].Group != v.Name {
 			groups = append(groups, Group{Group: v.Name})
 		}
@@ -227,7 +232,7 @@ func (c *groupCall) views() (groups []Group, ok bool) {
 		}
 		g.add(c.stream.Shards[v.Shard], &v.GroupInfo)
 	}
-	return groups, true
+	return groups, next, nil
 }
 
 // add takes up where the group stands in a shard.
@@ -246,13 +251,8 @@ func (g *Group) add(shard *replicate.Shard, i *replicate.GroupInfo) {
 }
 
 func (c *groupCall) list() {
-	groups, ok := c.views()
-	if !ok {
-		return
-	}
 	answerList(c.w, c.r, func(p catalog.Page) ([]Group, string, error) {
-		page, next := catalog.Cut(groups, p, func(g Group) string { return g.Group })
-		return page, next, nil
+		return c.page(replicate.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPage)})
 	}, func(g Group) Group {
 		g.Shards = nil
 		return g

@@ -364,7 +364,7 @@ func (f *Fold) Apply(at record.Offset, change []byte) {
 	}
 	if g == nil {
 		g = f.Blank(string(name), 0)
-		f.groups[g.Name] = g
+		f.add(g)
 		f.undos = append(f.undos, undo{at: at, group: g, what: created})
 	}
 	f.recent, g.changed = g, at
@@ -439,7 +439,7 @@ func (f *Fold) Apply(at record.Offset, change []byte) {
 	case opDelete:
 		f.recent = nil
 		f.undos = append(f.undos, undo{at: at, group: g, what: deleted})
-		delete(f.groups, g.Name)
+		f.remove(g.Name)
 	case opConfig:
 		f.undos = append(f.undos, undo{at: at, group: g, what: inConfig, config: g.Config})
 		g.Config = r.config()

@@ -1,6 +1,7 @@
 package group
 
 import (
+	"sync/atomic"
 	"time"
 
 	"felix/wal/record"
@@ -297,8 +298,9 @@ type Fold struct {
 	MaxAttempts uint16
 
 	groups map[string]*Group
-	recent *Group // that was looked for last; nil when there is none
-	undos  []undo // undos[stands:] is what the changes have replaced that are not committed, in their order
+	total  *atomic.Int64 // see CountIn; may be nil
+	recent *Group        // that was looked for last; nil when there is none
+	undos  []undo        // undos[stands:] is what the changes have replaced that are not committed, in their order
 	stands int
 	oldest record.Offset // no change before it has a copy that is needed; 0 when it has to be looked for
 }
@@ -326,6 +328,34 @@ const (
 // New returns a shard without groups.
 func New(maxAttempts uint16) *Fold {
 	return &Fold{MaxAttempts: maxAttempts, groups: make(map[string]*Group)}
+}
+
+// CountIn moves the groups of f from their previous counter to total, and keeps total up to date
+// from then on. Several folds may share a counter. With nil, the groups are no longer counted.
+func (f *Fold) CountIn(total *atomic.Int64) {
+	f.count(-len(f.groups))
+	f.total = total
+	f.count(len(f.groups))
+}
+
+func (f *Fold) count(delta int) {
+	if f.total != nil {
+		f.total.Add(int64(delta))
+	}
+}
+
+// add adds or replaces a group.
+func (f *Fold) add(g *Group) {
+	before := len(f.groups)
+	f.groups[g.Name] = g
+	f.count(len(f.groups) - before)
+}
+
+// remove deletes a group if it exists.
+func (f *Fold) remove(name string) {
+	before := len(f.groups)
+	delete(f.groups, name)
+	f.count(len(f.groups) - before)
 }
 
 // Blank returns a group that is not there yet, to plan its first change.
@@ -408,9 +438,9 @@ func (f *Fold) Rollback(from record.Offset) {
 	for n := len(f.undos) - 1; n >= f.stands && f.undos[n].at >= from; n-- {
 		switch u := &f.undos[n]; u.what {
 		case created:
-			delete(f.groups, u.group.Name)
+			f.remove(u.group.Name)
 		case deleted:
-			f.groups[u.group.Name] = u.group
+			f.add(u.group)
 		default:
 			u.revert(u.group)
 		}

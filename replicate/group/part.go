@@ -84,7 +84,7 @@ func (f *Fold) RestorePart(part int, snapshot []byte) error {
 		all = append(all, g)
 	}
 	for _, g := range all {
-		f.groups[g.Name] = g
+		f.add(g)
 	}
 	f.oldest = 0
 	return nil
