@@ -7,7 +7,7 @@ import (
 	"net/netip"
 	"testing"
 
-	"felix"
+	"felix/broker"
 	"felix/netio/wire"
 )
 
@@ -16,7 +16,7 @@ import (
 func TestBadCertificateAtOneAddressIsNotFatalWhileAnotherMayRecover(t *testing.T) {
 	b, good := startProxiedBroker(t)
 	_, port, _ := net.SplitHostPort(good.addr)
-	var unrelated felix.Config
+	var unrelated broker.Config
 	unrelated.TLSCert, unrelated.TLSKey = writeCertificate(t, "unrelated")
 	bad := newProxy(t, "127.0.0.3:"+port, startBroker(t, unrelated).Addr().String())
 	lookup := func(c *config) error {
@@ -49,7 +49,7 @@ func TestBadCertificateAtOneAddressIsNotFatalWhileAnotherMayRecover(t *testing.T
 // The member at the first address has lost its disk and has started as a standalone broker.
 func TestClientOfAClusterDoesNotFollowItsFirstAddressToAnotherCluster(t *testing.T) {
 	cert, key := writeCertificate(t, "broker")
-	config := felix.Config{TLSCert: cert, TLSKey: key}
+	config := broker.Config{TLSCert: cert, TLSKey: key}
 	member, replacement := startBroker(t, config), startBroker(t, config)
 	first := newProxy(t, "127.0.0.1:0", member.Addr().String())
 	c := dialTCP(t, first.addr, cert)

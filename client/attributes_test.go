@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -32,12 +32,12 @@ func TestAttributes(t *testing.T) { overBoth(t, testAttributes) }
 func testAttributes(t *testing.T, over client.Option) {
 	for _, durable := range []bool{true, false} {
 		t.Run(fmt.Sprintf("durable=%v", durable), func(t *testing.T) {
-			config := felix.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), AutoCreateMemory: !durable}
+			config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), AutoCreateMemory: !durable}
 			config.Delivery.RingRecords, config.Delivery.LeastRecords = 256, 1 // the log has the rest
 			if !durable {
 				config.Delivery.RingRecords = 0
 			}
-			b, err := felix.Start(within(t), config)
+			b, err := broker.Start(within(t), config)
 			check(t, err)
 			defer func() { check(t, b.Close()) }()
 			c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), over)
@@ -122,7 +122,7 @@ func testAttributes(t *testing.T, over client.Option) {
 				return
 			}
 			check(t, b.Close())
-			b, err = felix.Start(within(t), config)
+			b, err = broker.Start(within(t), config)
 			check(t, err)
 			all()
 			publish()

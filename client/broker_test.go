@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -43,7 +43,7 @@ func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client
 	return ended
 }
 
-func cores(n int) func(*felix.Config) { return func(c *felix.Config) { c.Cores = n } }
+func cores(n int) func(*broker.Config) { return func(c *broker.Config) { c.Cores = n } }
 
 // Every acknowledged record arrives once, in order per key, at the offset of its ack; over the owners' own ports.
 // Conformance: pubsub.roundtrip, pubsub.order, sharded.delivers_every_shard, client.concurrent_calls.
@@ -264,7 +264,7 @@ func TestBrokerHasReadUnackedAfterFlush(t *testing.T) {
 }
 
 func TestBrokerRefuses(t *testing.T) {
-	b := clienttest.Run(t, func(c *felix.Config) { c.AutoCreate = felix.Off })
+	b := clienttest.Run(t, func(c *broker.Config) { c.AutoCreate = broker.Off })
 	b.Stream("orders", 3)
 	c := b.Client()
 	ctx := within(t)
@@ -308,7 +308,7 @@ func TestBrokerRefuses(t *testing.T) {
 func TestBrokerChangesStreams(t *testing.T) { overBoth(t, testBrokerChangesStreams) }
 
 func testBrokerChangesStreams(t *testing.T, over client.Option) {
-	b := clienttest.Run(t, func(c *felix.Config) { c.SubQueuePolicy = felix.DropOld })
+	b := clienttest.Run(t, func(c *broker.Config) { c.SubQueuePolicy = broker.DropOld })
 	c, ctx := b.Client(over, client.WithNamespace("new")), within(t)
 	refused := func(what string, err, want error, why string) {
 		t.Helper()
@@ -318,20 +318,20 @@ func testBrokerChangesStreams(t *testing.T, over client.Option) {
 	}
 	for i, tt := range []struct {
 		options client.StreamOptions
-		want    felix.StreamConfig
+		want    broker.StreamConfig
 	}{
-		{client.StreamOptions{}, felix.StreamConfig{Shards: 1, Durable: true, OnSlow: felix.CatchUp}},
-		{client.StreamOptions{Shards: 3, InMemory: true}, felix.StreamConfig{Shards: 3, OnSlow: felix.DropOld}},
-		{client.StreamOptions{Shards: 2, MaxAge: time.Hour, MaxBytes: 1 << 40}, felix.StreamConfig{
-			Shards: 2, Durable: true, OnSlow: felix.CatchUp,
-			Retention: felix.Retention{MaxAge: time.Hour, MaxSizeBytes: 1 << 40},
+		{client.StreamOptions{}, broker.StreamConfig{Shards: 1, Durable: true, OnSlow: broker.CatchUp}},
+		{client.StreamOptions{Shards: 3, InMemory: true}, broker.StreamConfig{Shards: 3, OnSlow: broker.DropOld}},
+		{client.StreamOptions{Shards: 2, MaxAge: time.Hour, MaxBytes: 1 << 40}, broker.StreamConfig{
+			Shards: 2, Durable: true, OnSlow: broker.CatchUp,
+			Retention: broker.Retention{MaxAge: time.Hour, MaxSizeBytes: 1 << 40},
 		}},
 	} {
 		name := fmt.Sprint("s", i)
 		for range 2 {
 			check(t, c.CreateStream(ctx, name, tt.options))
 		}
-		s, err := b.Catalog().Stream(felix.DefaultName, "new", name)
+		s, err := b.Catalog().Stream(broker.DefaultName, "new", name)
 		check(t, err)
 		got := s.Config
 		if got.Shards != tt.want.Shards || got.Durable != tt.want.Durable || got.OnSlow != tt.want.OnSlow ||
@@ -366,7 +366,7 @@ func testBrokerChangesStreams(t *testing.T, over client.Option) {
 }
 
 func TestBrokerKeepsItsStreams(t *testing.T) {
-	b := clienttest.Run(t, func(c *felix.Config) { c.AutoCreate = felix.Off })
+	b := clienttest.Run(t, func(c *broker.Config) { c.AutoCreate = broker.Off })
 	b.Stream("orders", 1)
 	c, ctx := b.Client(), within(t)
 	for _, err := range []error{c.CreateStream(ctx, "more", client.StreamOptions{}), c.DeleteStream(ctx, "orders")} {
@@ -383,7 +383,7 @@ func TestBrokerGap(t *testing.T) { overBoth(t, testBrokerGap) }
 
 func testBrokerGap(t *testing.T, over client.Option) {
 	b := clienttest.Run(t)
-	check(t, b.CreateStream(within(t), felix.StreamConfig{Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "orders", OnSlow: felix.DropNew}))
+	check(t, b.CreateStream(within(t), broker.StreamConfig{Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", OnSlow: broker.DropNew}))
 	c := b.Client(over)
 	ctx := within(t)
 	sub, err := c.Subscribe(ctx, "orders", client.QueueCapacity(1))
@@ -435,8 +435,8 @@ func testBrokerRestarts(t *testing.T, over client.Option) {
 		t.Run(fmt.Sprintf("durable=%v", durable), func(t *testing.T) {
 			dir := t.TempDir()
 			listen := steadyAddress(t)
-			start := func() *felix.Broker {
-				b, err := felix.Start(within(t), felix.Config{DataDir: dir, Listen: listen, AutoCreateMemory: !durable})
+			start := func() *broker.Broker {
+				b, err := broker.Start(within(t), broker.Config{DataDir: dir, Listen: listen, AutoCreateMemory: !durable})
 				check(t, err)
 				return b
 			}
@@ -488,8 +488,8 @@ func testBrokerRestarts(t *testing.T, over client.Option) {
 // A record has the time at which the broker appended it, for those who ask.
 func TestBrokerTellsTimes(t *testing.T) {
 	b := clienttest.Run(t)
-	check(t, b.CreateStream(within(t), felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "orders", Durable: true,
+	check(t, b.CreateStream(within(t), broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: true,
 	}))
 	c := b.Client()
 	ctx := within(t)

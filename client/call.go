@@ -220,7 +220,7 @@ func (v *server) handle(s *requestStream, f *wire.Call) {
 }
 
 // home returns the owner of the topic's first shard, which knows who serves the topic.
-func (t *topic) home(ctx context.Context) (*broker, error) {
+func (t *topic) home(ctx context.Context) (*remoteBroker, error) {
 	r, err := t.current(ctx, "route")
 	if err != nil {
 		return nil, err

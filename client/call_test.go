@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/client/clienttest"
 	"felix/netio/wire"
@@ -192,10 +192,10 @@ func BenchmarkRequest(b *testing.B) {
 func TestRequestsSurviveRestarts(t *testing.T) { overBoth(t, testRequestsSurviveRestarts) }
 
 func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
-	config := felix.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Listeners: 1}
-	start := func() *felix.Broker {
+	config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Listeners: 1}
+	start := func() *broker.Broker {
 		for ctx := within(t); ; {
-			b, err := felix.Start(ctx, config)
+			b, err := broker.Start(ctx, config)
 			if !errors.Is(err, syscall.EADDRINUSE) { // of a client's own end, for a moment
 				check(t, err)
 				return b

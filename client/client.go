@@ -31,7 +31,7 @@ type Client struct {
 	endCall context.CancelFunc
 	closed  chan struct{} // closed when it has returned
 
-	entry  *broker // any broker that answers
+	entry  *remoteBroker // any broker that answers
 	topics atomic.Pointer[map[topicKey]*topic]
 
 	serversBack atomic.Int64 // on the client's clock: until then those who serve a stream may be on their way back
@@ -45,7 +45,7 @@ type Client struct {
 	known   []string                   // seeds; addrs come first; guarded by mu
 	first   map[string]Transport       // to be tried at an address; TCP where there is none; guarded by mu
 	secret  string                     // of the last connection over TCP, see conn; guarded by mu
-	owners  map[string]*broker         // of shards, by address; guarded by mu
+	owners  map[string]*remoteBroker   // of shards, by address; guarded by mu
 	subs    map[*Subscription]struct{} // open subscriptions; guarded by mu
 	shared  map[*sharedStream]struct{} // guarded by mu
 
@@ -99,7 +99,7 @@ func dial(ctx context.Context, addr string, config config, opts []Option) (*Clie
 func newClient(config config) *Client {
 	c := &Client{
 		config: config, started: time.Now(), closed: make(chan struct{}), shared: make(map[*sharedStream]struct{}),
-		first: make(map[string]Transport), owners: make(map[string]*broker), subs: make(map[*Subscription]struct{}),
+		first: make(map[string]Transport), owners: make(map[string]*remoteBroker), subs: make(map[*Subscription]struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.calls, c.endCall = context.WithCancel(c.ctx)
@@ -145,10 +145,10 @@ func (c *Client) maintain() {
 	}
 }
 
-func (c *Client) brokers() []*broker {
+func (c *Client) brokers() []*remoteBroker {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.AppendSeq([]*broker{c.entry}, maps.Values(c.owners))
+	return slices.AppendSeq([]*remoteBroker{c.entry}, maps.Values(c.owners))
 }
 
 // since is the client's clock: time since it was made.

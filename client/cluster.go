@@ -59,7 +59,7 @@ func (c *Client) watchCluster() {
 		answers uint64
 		same    int
 	}
-	looks := map[*broker]look{}
+	looks := map[*remoteBroker]look{}
 	for c.pause(c.ctx, "", "", lookInterval) == nil {
 		var silent []string
 		for _, b := range c.brokers() {
@@ -86,7 +86,7 @@ func (c *Client) watchCluster() {
 }
 
 // progress returns a number that changes when the broker answers, and whether it owes some.
-func (b *broker) progress(c *conn) (answers uint64, owes bool) {
+func (b *remoteBroker) progress(c *conn) (answers uint64, owes bool) {
 	answers, owes = uint64(c.roundTrip.Load()), len(c.asking) > 0
 	for _, slot := range b.slots {
 		if s := slot.current.Load(); s != nil {

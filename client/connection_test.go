@@ -20,7 +20,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/netio/wire"
 )
 
@@ -89,10 +89,10 @@ func (p *proxy) forward(number int64, from, to net.Conn) {
 func (p *proxy) freezeOpenConnections() { p.frozen.Store(p.accepted.Load()) }
 func (p *proxy) freezeForever()         { p.frozen.Store(1 << 62) }
 
-func startBroker(t *testing.T, config felix.Config) *felix.Broker {
+func startBroker(t *testing.T, config broker.Config) *broker.Broker {
 	t.Helper()
 	config.Cores = max(config.Cores, 1)
-	b, err := felix.Start(within(t), config)
+	b, err := broker.Start(within(t), config)
 	check(t, err)
 	t.Cleanup(func() { b.Close() })
 	return b
@@ -100,9 +100,9 @@ func startBroker(t *testing.T, config felix.Config) *felix.Broker {
 
 // startProxiedBroker starts a broker with one core. It advertises no addresses, so all traffic
 // passes through the proxy.
-func startProxiedBroker(t *testing.T) (*felix.Broker, *proxy) {
+func startProxiedBroker(t *testing.T) (*broker.Broker, *proxy) {
 	t.Helper()
-	b := startBroker(t, felix.Config{})
+	b := startBroker(t, broker.Config{})
 	return b, newProxy(t, "127.0.0.1:0", b.Addr().String())
 }
 
@@ -185,7 +185,7 @@ func TestDialTriesEveryIPAddressOfAName(t *testing.T) {
 
 func TestListedAddressOfAnotherClusterIsNotUsed(t *testing.T) {
 	cert, key := writeCertificate(t, "broker")
-	config := felix.Config{TLSCert: cert, TLSKey: key}
+	config := broker.Config{TLSCert: cert, TLSKey: key}
 	first, other := startBroker(t, config), startBroker(t, config)
 	c := dialTCP(t, first.Addr().String(), cert)
 	c.addrs = append(c.addrs, other.Addr().String()) // after Dial, so that the first broker is pinned
@@ -200,7 +200,7 @@ func TestTunnelNeverReachesTheBrokerAtAnAdvertisedAddress(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			cert, key := writeCertificate(t, "broker")
-			config := felix.Config{
+			config := broker.Config{
 				TLSCert: cert, TLSKey: key, DataDir: t.TempDir(), Listen: "127.0.0.2:0", Advertise: "127.0.0.1",
 				Cores: 2, // a broker with one core advertises no owners
 			}
@@ -213,7 +213,7 @@ func TestTunnelNeverReachesTheBrokerAtAnAdvertisedAddress(t *testing.T) {
 			if info.Owners[0].Addr == "" {
 				t.Fatal("the remote broker advertises no owner")
 			}
-			localConfig := felix.Config{TLSCert: cert, TLSKey: key, DataDir: t.TempDir(), Listen: info.Owners[0].Addr}
+			localConfig := broker.Config{TLSCert: cert, TLSKey: key, DataDir: t.TempDir(), Listen: info.Owners[0].Addr}
 			switch name {
 			case "other certificate":
 				localConfig.TLSCert, localConfig.TLSKey = writeCertificate(t, "local")
@@ -254,7 +254,7 @@ func TestOwnerAddressMustLeadToTheAdvertisedNode(t *testing.T) {
 }
 
 func TestClientKeepsItsBrokerThatBootstrapsACluster(t *testing.T) {
-	config := felix.Config{DataDir: t.TempDir()}
+	config := broker.Config{DataDir: t.TempDir()}
 	config.Cluster.Listen = "127.0.0.1:0"
 	b := startBroker(t, config)
 	tunnel := newProxy(t, "127.0.0.1:0", b.Addr().String())
@@ -332,10 +332,10 @@ func TestBrokerClosesTheConnectionsOfASilentClient(t *testing.T) {
 // timeouts, while a second subscription is idle. No connection is replaced.
 func TestBackpressureIsNotSilence(t *testing.T) {
 	t.Parallel()
-	var config felix.Config
+	var config broker.Config
 	config.Delivery.MaxBlock = 20 * time.Second // so that no record is dropped on a slow machine
 	b := startBroker(t, config)
-	check(t, b.CreateStream(within(t), felix.StreamConfig{Name: "orders", Shards: 1, OnSlow: felix.Block}))
+	check(t, b.CreateStream(within(t), broker.StreamConfig{Name: "orders", Shards: 1, OnSlow: broker.Block}))
 	const timeout = 2 * time.Second
 	c := dialTCP(t, b.Addr().String(), b.CAFile(), WithTuning(Tuning{HeartbeatTimeout: timeout, Attempts: 1000}))
 	_, err := c.Subscribe(within(t), "idle")
@@ -370,7 +370,7 @@ func TestBackpressureIsNotSilence(t *testing.T) {
 func TestCAFileIsReadForEachConnection(t *testing.T) {
 	for _, transport := range []Transport{TCP, QUIC} {
 		t.Run(transport.String(), func(t *testing.T) {
-			config := felix.Config{DataDir: t.TempDir()}
+			config := broker.Config{DataDir: t.TempDir()}
 			config.TLSCert, config.TLSKey = writeCertificate(t, "old")
 			b := startBroker(t, config)
 			caFile := filepath.Join(t.TempDir(), "ca.pem")

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // A consumer whose connection is lost, or whose broker stops, goes on with what it has: answers that were lost are
@@ -29,13 +29,13 @@ func TestConsumerKeepsItsWork(t *testing.T) {
 func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 	ctx, stop := context.WithTimeout(t.Context(), 4*patience) // QUIC takes seconds to see that a link is cut
 	defer stop()
-	config := felix.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1, DrainLinger: time.Millisecond}
-	b, err := felix.Start(ctx, config)
+	config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1, DrainLinger: time.Millisecond}
+	b, err := broker.Start(ctx, config)
 	check(t, err)
 	defer func() { b.Close() }()
 	config.Listen = b.Addr().String()
-	check(t, b.CreateStream(ctx, felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "jobs", Shards: 1, Durable: true,
+	check(t, b.CreateStream(ctx, broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "jobs", Shards: 1, Durable: true,
 	}))
 	var front string
 	var mute func(bool)
@@ -89,7 +89,7 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		if story == "drained" {
 			check(t, b.Drain(ctx))
 			check(t, b.Close())
-			b, err = felix.Start(ctx, config)
+			b, err = broker.Start(ctx, config)
 			check(t, err)
 		}
 		cut()
@@ -101,7 +101,7 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 			check(t, g.Extend(ctx, mine[1], time.Minute))
 			mute(true)
 			b.Close()
-			b, err = felix.Start(ctx, config)
+			b, err = broker.Start(ctx, config)
 			check(t, err)
 			if got := standing(); got.InFlight != 2 {
 				t.Errorf("after the restart: %+v", got)

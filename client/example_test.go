@@ -16,13 +16,13 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
 // startBroker stands for a broker that runs somewhere.
-func startBroker() *felix.Broker {
-	b, err := felix.Start(context.Background(), felix.Config{})
+func startBroker() *broker.Broker {
+	b, err := broker.Start(context.Background(), broker.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -422,7 +422,7 @@ func testGroupIsFair(t *testing.T, over client.Option) {
 func TestGroupSetsPoisonApart(t *testing.T) { overBoth(t, testGroupSetsPoisonApart) }
 
 func testGroupSetsPoisonApart(t *testing.T, over client.Option) {
-	b := clienttest.Run(t, func(c *felix.Config) {
+	b := clienttest.Run(t, func(c *broker.Config) {
 		c.Groups.MaxAttempts = 3
 		c.Groups.MaxInFlight = 4 // no new record takes the place of one that waits for its retry
 	})

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"testing"
 
-	"felix"
+	"felix/broker"
 	"felix/netio/wire"
 )
 
@@ -39,7 +39,7 @@ func (f *leaseFixture) awaitLoss(m Claim, want error) {
 var rareRenewals = Visibility(maxExtension)
 
 func TestDeleteEndsAnIdleConsumer(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 1))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))
 	g := f.group(f.direct, rareRenewals)
 	check(t, g.Ack(f.ctx, f.take(g, 0, 1)))
 	check(t, f.group(f.direct).Delete(f.ctx))
@@ -49,7 +49,7 @@ func TestDeleteEndsAnIdleConsumer(t *testing.T) {
 }
 
 func TestDeleteEndsAConsumerWithAFullPrefetch(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 8))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 8))
 	g := f.group(f.direct, Prefetch(4), rareRenewals)
 	m := f.take(g, 0, 1)
 	f.roundTrip(g, m)
@@ -62,7 +62,7 @@ func TestDeleteEndsAConsumerWithAFullPrefetch(t *testing.T) {
 }
 
 func TestDeleteEndsAConsumerThatWasDisconnected(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 1))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))
 	g := f.group(f.dial(f.link.addr), rareRenewals)
 	check(t, g.Ack(f.ctx, f.take(g, 0, 1)))
 	f.partition()
@@ -72,7 +72,7 @@ func TestDeleteEndsAConsumerThatWasDisconnected(t *testing.T) {
 }
 
 func TestSeekRevokesPrefetchedRecords(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 8))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 8))
 	g := f.group(f.direct, Prefetch(4), rareRenewals)
 	m := f.take(g, 0, 1)
 	f.roundTrip(g, m)
@@ -82,7 +82,7 @@ func TestSeekRevokesPrefetchedRecords(t *testing.T) {
 }
 
 func TestOwnSeekRevokesPrefetchedRecordsBeforeItReturns(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 8))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 8))
 	g := f.group(f.direct, Prefetch(4), rareRenewals)
 	f.take(g, 0, 1)
 	for range 10 {

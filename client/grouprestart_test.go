@@ -5,7 +5,7 @@ import (
 	"sync"
 	"testing"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -15,18 +15,18 @@ func TestAckedWorkOutlivesARestart(t *testing.T) {
 	if testing.Short() {
 		records = 2_000
 	}
-	config := felix.Config{DataDir: t.TempDir(), Groups: felix.GroupLimits{MaxInFlight: records}}
+	config := broker.Config{DataDir: t.TempDir(), Groups: broker.GroupLimits{MaxInFlight: records}}
 	ctx := within(t)
-	run := func() (*felix.Broker, *client.Client) {
-		b, err := felix.Start(ctx, config)
+	run := func() (*broker.Broker, *client.Client) {
+		b, err := broker.Start(ctx, config)
 		check(t, err)
 		c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()))
 		check(t, err)
 		return b, c
 	}
 	b, c := run()
-	check(t, b.CreateStream(ctx, felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "jobs", Shards: 1, Durable: true,
+	check(t, b.CreateStream(ctx, broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "jobs", Shards: 1, Durable: true,
 	}))
 	for range records / 1000 {
 		_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 1000))

@@ -13,24 +13,24 @@ import (
 	"testing"
 	"time"
 
-	"felix"
-	"felix/netio/identity"
-	"felix/replicate/rights"
+	"felix/broker"
+	"felix/broker/inner/auth"
+	"felix/broker/rbac"
 )
 
 // A guarded broker asks for tokens, and has the tenant acme.
 type guarded struct {
-	*felix.Broker
+	*broker.Broker
 	t    *testing.T
 	over Transport
 }
 
-func withTokens(t *testing.T, config felix.Config, test func(*testing.T, guarded)) {
+func withTokens(t *testing.T, config broker.Config, test func(*testing.T, guarded)) {
 	t.Parallel()
-	config.Auth, config.Cores = felix.AuthTokens, 1
+	config.Auth, config.Cores = broker.AuthTokens, 1
 	for _, over := range []Transport{TCP, QUIC} {
 		t.Run(over.String(), func(t *testing.T) {
-			b, err := felix.Start(within(t), config)
+			b, err := broker.Start(within(t), config)
 			check(t, err)
 			t.Cleanup(func() { b.Close() })
 			_, _, err = b.Catalog().CreateTenant(within(t), "acme", "")
@@ -40,18 +40,18 @@ func withTokens(t *testing.T, config felix.Config, test func(*testing.T, guarded
 	}
 }
 
-func (b guarded) change(c rights.Change) {
+func (b guarded) change(c rbac.Change) {
 	b.t.Helper()
-	_, err := b.Catalog().ChangeAccess(within(b.t), rights.Identity{Root: true}, "acme", c)
+	_, err := b.Catalog().ChangeAccess(within(b.t), rbac.Identity{Root: true}, "acme", c)
 	check(b.t, err)
 }
 
 // key makes a key with a role, or gives it another secret. Only the one before stays good.
 func (b guarded) key(name, role string) string {
-	text := identity.NewKey("acme", name, sha256.Sum256([]byte(rand.Text())))
+	text := auth.NewKey("acme", name, sha256.Sum256([]byte(rand.Text())))
 	hash := sha256.Sum256([]byte(text))
-	b.change(rights.Change{Key: &rights.Key{Name: name, Hash: hash[:], OldExpires: time.Now().Add(time.Hour).Unix()}})
-	b.change(rights.Change{Grouping: &rights.Grouping{User: "key:" + name, Role: "role:" + role}})
+	b.change(rbac.Change{Key: &rbac.Key{Name: name, Hash: hash[:], OldExpires: time.Now().Add(time.Hour).Unix()}})
+	b.change(rbac.Change{Grouping: &rbac.Grouping{User: "key:" + name, Role: "role:" + role}})
 	return text
 }
 
@@ -65,7 +65,7 @@ func (b guarded) dial(options ...Option) *Client {
 
 // Streams of every kind outlive the secret that they were opened with, which would end them with revoked.
 func TestOpenStreamsTakeTheNextKey(t *testing.T) {
-	withTokens(t, felix.Config{}, func(t *testing.T, b guarded) {
+	withTokens(t, broker.Config{}, func(t *testing.T, b guarded) {
 		ctx, file := within(t), filepath.Join(t.TempDir(), "key")
 		rotate := func() string {
 			key := b.key("shop", "developer")
@@ -119,9 +119,9 @@ func TestManyIdentities(t *testing.T) {
 	check(t, os.WriteFile(file, append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}),
 		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...), 0o600))
 
-	withTokens(t, felix.Config{TLSClientCA: file}, func(t *testing.T, b guarded) {
+	withTokens(t, broker.Config{TLSClientCA: file}, func(t *testing.T, b guarded) {
 		ctx := within(t)
-		b.change(rights.Change{Grouping: &rights.Grouping{User: "cert:gateway", Role: "role:developer"}})
+		b.change(rbac.Change{Grouping: &rbac.Grouping{User: "cert:gateway", Role: "role:developer"}})
 		gateway := b.dial(WithCertificate(file, file), WithTenant("acme"))
 		_, err := Dial(ctx, b.Addr().String(), WithCAFile(b.CAFile()), WithCertificate(file, file))
 		if !errors.Is(err, ErrForbidden) {
@@ -156,7 +156,7 @@ func TestManyIdentities(t *testing.T) {
 			t.Errorf("%d connections, and %d before", now, before)
 		}
 		check(t, bob.Close())
-		b.change(rights.Change{Bar: "key:ann"})
+		b.change(rbac.Change{Bar: "key:ann"})
 		publish(ann, ErrUnauthenticated)
 		publish(gateway, nil)
 	})

@@ -10,39 +10,39 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
+	"felix/broker/inner/shard"
 	"felix/client"
 	"felix/client/clienttest"
-	"felix/replicate"
 )
 
 // A site is a standalone broker that keeps its address and certificate across restarts. It has a
 // stream named orders and a cache named locks.
 type site struct {
 	t      *testing.T
-	config felix.Config
-	broker *felix.Broker
-	stream felix.StreamConfig
-	cache  felix.StreamConfig
+	config broker.Config
+	broker *broker.Broker
+	stream broker.StreamConfig
+	cache  broker.StreamConfig
 	backup string // directory of a backup made when the stream and the cache were empty
 }
 
 func newSite(t *testing.T, durable bool) *site {
 	s := &site{t: t, backup: t.TempDir()}
-	s.config = felix.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), Cores: 1}
+	s.config = broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), Cores: 1}
 	s.config.Log.SegmentBytes = 1 << 20
-	s.stream = felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "orders", Durable: durable,
+	s.stream = broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: durable,
 	}
 	s.cache = s.stream
 	s.cache.Name = "locks"
-	s.cache.Kind = replicate.KindCache
+	s.cache.Kind = shard.KindCache
 	s.start(s.config.Listen)
 	t.Cleanup(func() { check(t, s.broker.Close()) })
 	s.create()
 	var backup bytes.Buffer
 	check(t, s.broker.Backup(within(t), &backup))
-	_, err := felix.SaveBackup(s.backup, &backup)
+	_, err := broker.SaveBackup(s.backup, &backup)
 	check(t, err)
 	return s
 }
@@ -50,7 +50,7 @@ func newSite(t *testing.T, durable bool) *site {
 func (s *site) start(listen string) {
 	config := s.config
 	config.Listen = listen
-	b, err := felix.Start(within(s.t), config)
+	b, err := broker.Start(within(s.t), config)
 	check(s.t, err)
 	s.broker = b
 }
@@ -100,7 +100,7 @@ func (s *site) replaceDataDir(prepare func(dir string)) {
 }
 
 func deleteBoth(s *site) {
-	const name = felix.DefaultName
+	const name = broker.DefaultName
 	check(s.t, s.broker.Catalog().DeleteStream(within(s.t), name, name, "orders"))
 	check(s.t, s.broker.Catalog().Caches().DeleteStream(within(s.t), name, name, "locks"))
 }
@@ -114,15 +114,15 @@ var resets = []reset{
 		s.start("")
 	}},
 	{name: "delete namespace", online: func(s *site) {
-		check(s.t, s.broker.Catalog().DeleteNamespace(within(s.t), felix.DefaultName, felix.DefaultName))
+		check(s.t, s.broker.Catalog().DeleteNamespace(within(s.t), broker.DefaultName, broker.DefaultName))
 	}},
 	{name: "delete tenant", online: func(s *site) {
-		check(s.t, s.broker.Catalog().DeleteTenant(within(s.t), felix.DefaultName))
+		check(s.t, s.broker.Catalog().DeleteTenant(within(s.t), broker.DefaultName))
 	}},
 	{name: "restart in memory", inMemory: true},
 	{name: "restore", reusesOffsets: true, offline: func(s *site) {
 		s.replaceDataDir(func(dir string) {
-			_, err := felix.Restore(s.backup, dir)
+			_, err := broker.Restore(s.backup, dir)
 			check(s.t, err)
 		})
 	}},
@@ -282,7 +282,7 @@ func TestReadersNoticeAStreamOrCacheRecreatedWithMoreShards(t *testing.T) {
 }
 
 func TestWatchResumesIdleShards(t *testing.T) {
-	b := clienttest.Run(t, func(c *felix.Config) { c.DevShards = 8 })
+	b := clienttest.Run(t, func(c *broker.Config) { c.DevShards = 8 })
 	k, ctx := b.Client().Cache("config"), within(t)
 	positions := map[uint32]client.Offset{}
 	partial := map[uint32]client.Offset{}

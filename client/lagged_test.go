@@ -4,10 +4,10 @@ import (
 	"errors"
 	"testing"
 
-	"felix"
+	"felix/broker"
+	"felix/broker/inner/catalog"
 	"felix/client"
 	"felix/client/clienttest"
-	"felix/replicate/catalog"
 )
 
 // lagTail is how many records come at least after a subscription has lagged.
@@ -17,8 +17,8 @@ const lagTail = 128
 func lag(t *testing.T, b *clienttest.Broker, over client.Option) (sub *client.Subscription, n client.Offset) {
 	t.Helper()
 	ctx := within(t)
-	check(t, b.CreateStream(ctx, felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "orders", Durable: true, OnSlow: felix.DropNew, OnSlowGiven: true,
+	check(t, b.CreateStream(ctx, broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: true, OnSlow: broker.DropNew, OnSlowGiven: true,
 	}))
 	sub, err := b.Client(over).Subscribe(ctx, "orders", client.QueueCapacity(1))
 	check(t, err)
@@ -67,12 +67,12 @@ func TestLaggedSubscriptionBehindRetention(t *testing.T) {
 }
 
 func testLaggedSubscriptionBehindRetention(t *testing.T, over client.Option) {
-	b := clienttest.Run(t, func(c *felix.Config) { c.Log.SegmentBytes = 1 << 20 })
+	b := clienttest.Run(t, func(c *broker.Config) { c.Log.SegmentBytes = 1 << 20 })
 	sub, n := lag(t, b, over)
 	ctx := within(t)
 	prober := b.Client()
-	retention := felix.Retention{MaxSizeBytes: 1 << 20}
-	_, err := b.Catalog().PatchStream(ctx, felix.DefaultName, felix.DefaultName, "orders", catalog.Patch{Retention: &retention})
+	retention := broker.Retention{MaxSizeBytes: 1 << 20}
+	_, err := b.Catalog().PatchStream(ctx, broker.DefaultName, broker.DefaultName, "orders", catalog.Patch{Retention: &retention})
 	check(t, err)
 	for tooOld := false; !tooOld; { // retention is looked at once a second
 		probe, err := prober.Subscribe(ctx, "orders", client.FromOffset(n-lagTail/2))

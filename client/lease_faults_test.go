@@ -6,12 +6,12 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // An extension that races with a nack must not take the record back for a worker that has stopped.
 func TestExtendAfterNackIsRejected(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 1))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))
 	g := f.group(f.direct)
 	m := f.take(g, 0, 1)
 	check(t, g.Nack(f.ctx, m, time.Second))
@@ -23,7 +23,7 @@ func TestExtendAfterNackIsRejected(t *testing.T) {
 
 // The worker stops when the context ends, so an extension that waited for the connection is void.
 func TestPendingExtendDoesNotReviveALostLease(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 1))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))
 	g := f.group(f.dial(f.link.addr), Visibility(2*time.Second))
 	m := f.take(g, 0, 1)
 	f.roundTrip(g, m)
@@ -41,7 +41,7 @@ func TestPendingExtendDoesNotReviveALostLease(t *testing.T) {
 }
 
 func TestLostResponseToAStartUsesNoAttempt(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 3))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 3))
 	first := f.group(f.direct)
 	check(t, first.Ack(f.ctx, f.take(first, 0, 1)))
 	eventually(t, "the others are prefetched", func() bool { return f.info().InFlight == 2 })
@@ -72,7 +72,7 @@ func TestLostResponseToAStartUsesNoAttempt(t *testing.T) {
 
 // No response was lost, so the outcome of the second ack is as certain as that of the first.
 func TestRepeatedStaleAckStaysStale(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 2))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 2))
 	g := f.group(f.direct, Prefetch(2))
 	stale := []Claim{f.take(g, 0, 1), f.take(g, 1, 1)}
 	for _, m := range stale {
@@ -91,9 +91,9 @@ func TestRepeatedStaleAckStaysStale(t *testing.T) {
 // must never exceed the times that a worker has received it.
 func TestPoisonRecordAndResetsSpendNoOtherAttempts(t *testing.T) {
 	const records, poison = 300, 7
-	f := newLeaseFixture(t, felix.GroupLimits{MaxAttempts: 3}, nil)
-	check(t, f.broker.CreateStream(f.ctx, felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "wide", Shards: 3, Durable: true,
+	f := newLeaseFixture(t, broker.GroupLimits{MaxAttempts: 3}, nil)
+	check(t, f.broker.CreateStream(f.ctx, broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "wide", Shards: 3, Durable: true,
 	}))
 	for i := range records {
 		_, err := f.direct.Publish(f.ctx, "wide", []byte{byte(i >> 8), byte(i)}, Key([]byte{byte(i)}))
@@ -160,7 +160,7 @@ func TestPoisonRecordAndResetsSpendNoOtherAttempts(t *testing.T) {
 
 func TestAcksThatRaceWithCloseReportTheTruth(t *testing.T) {
 	const records = 60
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, records))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, records))
 	g := f.group(f.direct)
 	var claims []Claim
 	for offset := range Offset(records) {

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/netio/wire"
 )
 
@@ -16,20 +16,20 @@ import (
 type leaseFixture struct {
 	t      *testing.T
 	ctx    context.Context
-	broker *felix.Broker
+	broker *broker.Broker
 	link   *tcpLink
 	direct *Client
 }
 
-func newLeaseFixture(t *testing.T, limits felix.GroupLimits, records [][]byte) *leaseFixture {
+func newLeaseFixture(t *testing.T, limits broker.GroupLimits, records [][]byte) *leaseFixture {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second) // less than the default visibility
 	t.Cleanup(cancel)
-	b, err := felix.Start(ctx, felix.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1, Groups: limits})
+	b, err := broker.Start(ctx, broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1, Groups: limits})
 	check(t, err)
 	t.Cleanup(func() { b.Close() })
-	check(t, b.CreateStream(ctx, felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "jobs", Shards: 1, Durable: true,
+	check(t, b.CreateStream(ctx, broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "jobs", Shards: 1, Durable: true,
 	}))
 	f := &leaseFixture{t: t, ctx: ctx, broker: b, link: newTCPLink(t, b.Addr().String(), "127.0.0.1:0")}
 	f.direct = f.dial(b.Addr().String())
@@ -93,7 +93,7 @@ func (f *leaseFixture) partition() {
 }
 
 func TestCloseReturnsPrefetchedRecordsWithoutAnAttempt(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 30))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 30))
 	for offset := range Offset(10) {
 		g := f.group(f.direct)
 		check(t, g.Ack(f.ctx, f.take(g, offset, 1)))
@@ -105,7 +105,7 @@ func TestCloseReturnsPrefetchedRecordsWithoutAnAttempt(t *testing.T) {
 }
 
 func TestCrashUsesOnlyTheAttemptOfTheRunningRecord(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 3))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 3))
 	crashing := f.group(f.dial(f.link.addr), Visibility(2*time.Second))
 	f.roundTrip(crashing, f.take(crashing, 0, 1))
 	eventually(t, "all records are prefetched", func() bool { return f.info().InFlight == 3 })
@@ -128,7 +128,7 @@ func TestCrashUsesOnlyTheAttemptOfTheRunningRecord(t *testing.T) {
 
 // A record that crashes its consumer before the start is reported must still use up its attempts.
 func TestRedeliveredRecordIsStartedBeforeItIsYielded(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 3))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 3))
 	first := f.group(f.direct)
 	check(t, first.Ack(f.ctx, f.take(first, 0, 1)))
 	eventually(t, "the others are prefetched", func() bool { return f.info().InFlight == 2 })
@@ -150,7 +150,7 @@ func TestRedeliveredRecordIsStartedBeforeItIsYielded(t *testing.T) {
 }
 
 func TestLeaseSurvivesAConnectionReset(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{MaxInFlight: 1}, make([][]byte, 2))
+	f := newLeaseFixture(t, broker.GroupLimits{MaxInFlight: 1}, make([][]byte, 2))
 	g := f.group(f.dial(f.link.addr))
 	m := f.take(g, 0, 1)
 	check(t, g.Extend(f.ctx, m, 10*time.Minute))
@@ -173,7 +173,7 @@ func TestLeaseSurvivesAConnectionReset(t *testing.T) {
 }
 
 func TestReconnectRecoversADeliveryThatNeverArrived(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 1))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))
 	g := f.group(f.dial(f.link.addr))
 	running := f.take(g, 0, 1)
 	f.link.muted.Store(true)
@@ -188,7 +188,7 @@ func TestReconnectRecoversADeliveryThatNeverArrived(t *testing.T) {
 }
 
 func TestLostLeaseEndsTheContextAndFailsTheAck(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 1))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))
 	g := f.group(f.dial(f.link.addr), Visibility(2*time.Second))
 	m := f.take(g, 0, 1)
 	f.roundTrip(g, m)
@@ -210,7 +210,7 @@ func TestLostLeaseEndsTheContextAndFailsTheAck(t *testing.T) {
 }
 
 func TestHungWorkerReturnsItsPrefetchedRecords(t *testing.T) {
-	f := newLeaseFixture(t, felix.GroupLimits{}, make([][]byte, 4))
+	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 4))
 	hung := f.group(f.direct, Visibility(2*time.Second))
 	running := f.take(hung, 0, 1)
 	eventually(t, "the prefetched records return", func() bool { return f.info().Owed == 3 })
@@ -222,7 +222,7 @@ func TestHungWorkerReturnsItsPrefetchedRecords(t *testing.T) {
 
 func TestPrefetchIsLimitedInBytes(t *testing.T) {
 	const records = 8
-	f := newLeaseFixture(t, felix.GroupLimits{}, nil)
+	f := newLeaseFixture(t, broker.GroupLimits{}, nil)
 	for range records {
 		f.publish(make([]byte, 1<<20))
 	}

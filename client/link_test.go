@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // A link carries the datagrams between clients and a broker, and can be made to fail as networks do.
@@ -165,23 +165,23 @@ func TestKilledBrokerIsNoticed(t *testing.T) {
 	for _, again := range []bool{false, true} {
 		t.Run(fmt.Sprintf("again=%v", again), func(t *testing.T) {
 			t.Parallel()
-			config := felix.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0"}
-			broker, err := felix.Start(within(t), config)
+			config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0"}
+			server, err := broker.Start(within(t), config)
 			check(t, err)
-			config.Listen = broker.Addr().String()
+			config.Listen = server.Addr().String()
 			l := newLink(t, config.Listen)
-			c, err := Dial(within(t), l.addr, WithCAFile(broker.CAFile()))
+			c, err := Dial(within(t), l.addr, WithCAFile(server.CAFile()))
 			check(t, err)
 			defer c.Close()
 			conn := c.entry.live()
 
 			l.set(faultDrop) // so that the client does not hear the broker say goodbye
-			check(t, broker.Close())
+			check(t, server.Close())
 			killed := time.Now()
 			if again {
-				broker, err = felix.Start(within(t), config)
+				server, err = broker.Start(within(t), config)
 				check(t, err)
-				defer broker.Close()
+				defer server.Close()
 				l.set(faultNone)
 			} else {
 				l.front.Close()

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 // A write whose answer is lost with its connection, or with the broker, counts once, and returns what the broker has
@@ -22,14 +22,14 @@ func TestWritesCountOnce(t *testing.T) {
 
 func testWritesCountOnce(t *testing.T, over Transport) {
 	ctx := within(t)
-	config := felix.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1}
-	b, err := felix.Start(ctx, config)
+	config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1}
+	b, err := broker.Start(ctx, config)
 	check(t, err)
 	defer func() { b.Close() }()
 	config.Listen = b.Addr().String()
 	for _, stream := range []string{"orders", "seats"} {
-		check(t, b.CreateStream(ctx, felix.StreamConfig{
-			Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: stream, Shards: 1, Durable: true,
+		check(t, b.CreateStream(ctx, broker.StreamConfig{
+			Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: stream, Shards: 1, Durable: true,
 		}))
 	}
 	var front string
@@ -109,7 +109,7 @@ func testWritesCountOnce(t *testing.T, over Transport) {
 		eventually(t, "the writes are applied", func() bool { return state() == want })
 		if i%2 == 1 {
 			check(t, b.Close())
-			b, err = felix.Start(ctx, config)
+			b, err = broker.Start(ctx, config)
 			check(t, err)
 		}
 		cut()

@@ -132,7 +132,7 @@ func (c *Client) wrongBroker(addr string) *Error {
 }
 
 // verifyNode checks that an owner's address has led to the node that was advertised for it.
-func (b *broker) verifyNode(reported wire.BrokerIdentity, addr string) error {
+func (b *remoteBroker) verifyNode(reported wire.BrokerIdentity, addr string) error {
 	want := b.node.Load()
 	if want == nil || *want == "" || reported.NodeID == "" || reported.NodeID == *want {
 		return nil

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -14,7 +14,7 @@ import (
 // durable creates a stream that is kept in the log.
 func durable(t *testing.T, b *clienttest.Broker, name string, shards int) {
 	t.Helper()
-	check(t, b.CreateStream(within(t), felix.StreamConfig{Name: name, Shards: uint32(shards), Durable: true}))
+	check(t, b.CreateStream(within(t), broker.StreamConfig{Name: name, Shards: uint32(shards), Durable: true}))
 }
 
 // Every shard starts at its own record of the time: one that has newer records at the first of them, one that has none behind its newest.

@@ -150,7 +150,7 @@ const (
 )
 
 // requestStream returns the broker's stream for requests.
-func (b *broker) requestStream(ctx context.Context) (*requestStream, error) {
+func (b *remoteBroker) requestStream(ctx context.Context) (*requestStream, error) {
 	slot := &b.requests
 	if s := slot.current.Load(); s.isGood() {
 		return s, nil
@@ -172,7 +172,7 @@ func (b *broker) requestStream(ctx context.Context) (*requestStream, error) {
 func (s *requestStream) isGood() bool { return s != nil && s.ended.Err() == nil && !s.conn.left.Load() }
 
 // openRequests opens a stream for requests, or one on which v takes them.
-func (b *broker) openRequests(ctx context.Context, v *server) (*requestStream, error) {
+func (b *remoteBroker) openRequests(ctx context.Context, v *server) (*requestStream, error) {
 	conn, err := b.get(ctx)
 	if err != nil {
 		return nil, err

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -28,7 +28,7 @@ func steadyAddress(t *testing.T) string {
 	for range 100 {
 		port := uint16(20_000 + rand.N(12_000))
 		addr := netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), port).String()
-		b, err := felix.Start(within(t), felix.Config{DataDir: t.TempDir(), Listen: addr})
+		b, err := broker.Start(within(t), broker.Config{DataDir: t.TempDir(), Listen: addr})
 		if err == nil {
 			check(t, b.Close())
 			return addr
@@ -43,15 +43,15 @@ func TestRestartsUnderLoad(t *testing.T) { overBoth(t, testRestartsUnderLoad) }
 
 func testRestartsUnderLoad(t *testing.T, over client.Option) {
 	// A linger of 1 ms shows what hangs on it, as the usual 100 ms would on a busy machine.
-	config := felix.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: time.Millisecond}
-	start := func() *felix.Broker {
-		b, err := felix.Start(within(t), config)
+	config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: time.Millisecond}
+	start := func() *broker.Broker {
+		b, err := broker.Start(within(t), config)
 		check(t, err)
 		return b
 	}
 	b := start()
-	check(t, b.CreateStream(within(t), felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "orders", Shards: 8, Durable: true,
+	check(t, b.CreateStream(within(t), broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Shards: 8, Durable: true,
 	}))
 	dial := func() *client.Client {
 		c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), over)
@@ -150,15 +150,15 @@ func TestQueuesOverRestarts(t *testing.T) { overBoth(t, testQueuesOverRestarts) 
 
 func testQueuesOverRestarts(t *testing.T, over client.Option) {
 	// What is on its way when the broker leaves has to arrive, or it is nobody's until its time is over.
-	config := felix.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: 200 * time.Millisecond}
-	start := func() *felix.Broker {
-		b, err := felix.Start(within(t), config)
+	config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: 200 * time.Millisecond}
+	start := func() *broker.Broker {
+		b, err := broker.Start(within(t), config)
 		check(t, err)
 		return b
 	}
 	b := start()
 	ctx := within(t)
-	check(t, b.CreateStream(ctx, felix.StreamConfig{Name: "jobs", Shards: 3, Durable: true}))
+	check(t, b.CreateStream(ctx, broker.StreamConfig{Name: "jobs", Shards: 3, Durable: true}))
 	c, err := client.Dial(ctx, config.Listen, client.WithCAFile(b.CAFile()), over)
 	check(t, err)
 	defer c.Close()

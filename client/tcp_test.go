@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/netio/wire"
 )
 
@@ -287,14 +287,14 @@ func TestSilentBrokerIsLeft(t *testing.T) {
 
 // A request is answered although another connection of its client was lost. Its stream ends behind the answer.
 func TestRequestOutlivesOtherConnections(t *testing.T) {
-	broker, err := felix.Start(within(t), felix.Config{DataDir: t.TempDir(), Listeners: 1})
+	embedded, err := broker.Start(within(t), broker.Config{DataDir: t.TempDir(), Listeners: 1})
 	check(t, err)
-	defer broker.Close()
-	check(t, broker.CreateStream(within(t), felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: "prices", Shards: 1,
+	defer embedded.Close()
+	check(t, embedded.CreateStream(within(t), broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "prices", Shards: 1,
 	}))
 	dial := func() *Client {
-		c, err := Dial(within(t), broker.Addr().String(), WithCAFile(broker.CAFile()), WithTransport(TCP))
+		c, err := Dial(within(t), embedded.Addr().String(), WithCAFile(embedded.CAFile()), WithTransport(TCP))
 		check(t, err)
 		t.Cleanup(func() { c.Close() })
 		return c

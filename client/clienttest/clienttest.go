@@ -18,13 +18,13 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
 // A Broker is a running broker that ends with its test. Its methods may be called from any goroutine, Client from the test's.
 type Broker struct {
-	*felix.Broker
+	*broker.Broker
 	t testing.TB
 }
 
@@ -33,15 +33,15 @@ const startTimeout = 30 * time.Second
 
 // Run starts a broker for the test. Each function of configure may change its configuration, whose zero value listens on a free loopback
 // port. A broker that does not start, or does not close at the end, fails the test.
-func Run(t testing.TB, configure ...func(*felix.Config)) *Broker {
+func Run(t testing.TB, configure ...func(*broker.Config)) *Broker {
 	t.Helper()
-	var config felix.Config
+	var config broker.Config
 	for _, f := range configure {
 		f(&config)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
-	b, err := felix.Start(ctx, config)
+	b, err := broker.Start(ctx, config)
 	if err != nil {
 		t.Fatalf("start a broker: %v", err)
 	}
@@ -76,8 +76,8 @@ func (b *Broker) Stream(name string, shards int) {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
-	err := b.CreateStream(ctx, felix.StreamConfig{
-		Tenant: felix.DefaultName, Namespace: felix.DefaultName, Name: name, Shards: uint32(shards), OnSlow: felix.Block,
+	err := b.CreateStream(ctx, broker.StreamConfig{
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: name, Shards: uint32(shards), OnSlow: broker.Block,
 	})
 	if err != nil {
 		b.t.Fatalf("create stream %q: %v", name, err)

@@ -5,7 +5,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -13,7 +13,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestRun(t *testing.T) {
-	b := clienttest.Run(t, func(c *felix.Config) { c.Cores = 2 })
+	b := clienttest.Run(t, func(c *broker.Config) { c.Cores = 2 })
 	b.Stream("orders", 4)
 	c := b.Client(client.WithTuning(client.Tuning{PublishStreams: 1}))
 	if info, err := c.StreamInfo(t.Context(), "orders"); info.Shards != 4 || err != nil {

@@ -17,15 +17,15 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // tenant is that of every client of the tests; the namespace is always "default".
 const tenant = "t1"
 
-// A broker is a felixd process.
-type broker struct {
-	felix.Ready
+// A brokerProcess is a felixd process.
+type brokerProcess struct {
+	broker.Ready
 	t      *testing.T
 	token  string // for the admin listener
 	cmd    *exec.Cmd
@@ -36,10 +36,10 @@ type broker struct {
 
 // startBroker starts felixd on free ports of loopback, with its data in a temporary directory, and drains it with SIGTERM
 // at the end of the test: everything accepted must then be finished, and the process must end with code 0.
-func startBroker(t *testing.T, args ...string) *broker {
+func startBroker(t *testing.T, args ...string) *brokerProcess {
 	t.Helper()
 	dir := t.TempDir()
-	b := &broker{t: t, ended: make(chan struct{})}
+	b := &brokerProcess{t: t, ended: make(chan struct{})}
 	readyFile := filepath.Join(dir, "ready.json")
 	if os.Getenv("FELIX_TEST_PINNED") == "1" {
 		args = append([]string{"--core-shards", "2"}, args...) // a later flag of the test's own wins
@@ -90,7 +90,7 @@ func startBroker(t *testing.T, args ...string) *broker {
 }
 
 // drain ends the broker with SIGTERM.
-func (b *broker) drain() {
+func (b *brokerProcess) drain() {
 	b.t.Helper()
 	_ = b.cmd.Process.Signal(syscall.SIGTERM) // if it is gone already, err says why
 	within(b.t, b.ended, "felixd to drain")
@@ -105,7 +105,7 @@ type streamConfig struct {
 }
 
 // create makes a stream, with its tenant and namespace.
-func (b *broker) create(s streamConfig) {
+func (b *brokerProcess) create(s streamConfig) {
 	b.t.Helper()
 	for _, step := range []struct {
 		path string
@@ -120,13 +120,13 @@ func (b *broker) create(s streamConfig) {
 }
 
 // remove deletes a stream.
-func (b *broker) remove(name string) {
+func (b *brokerProcess) remove(name string) {
 	b.t.Helper()
 	b.rest(http.MethodDelete, "/v1/tenants/"+tenant+"/namespaces/default/streams/"+name, nil, http.StatusNoContent)
 }
 
 // rest makes one request to the admin listener, which must be answered with one of the codes.
-func (b *broker) rest(method, path string, body any, codes ...int) []byte {
+func (b *brokerProcess) rest(method, path string, body any, codes ...int) []byte {
 	b.t.Helper()
 	var text []byte
 	if body != nil {
@@ -160,7 +160,7 @@ func (b *broker) rest(method, path string, body any, codes ...int) []byte {
 }
 
 // metric returns the values of a metric by their labels: "" for one without labels, else what stands in the braces.
-func (b *broker) metric(name string) map[string]float64 {
+func (b *brokerProcess) metric(name string) map[string]float64 {
 	b.t.Helper()
 	values := map[string]float64{}
 	for line := range strings.Lines(string(b.rest(http.MethodGet, "/metrics", nil, http.StatusOK))) {
@@ -189,7 +189,7 @@ var baseline = []string{
 // awaitIdle waits until everything that clients made the broker hold is given back. The published client says goodbye only when it has no
 // quiet subscription left; otherwise the broker notices after its idle timeout of 6 s. Give it to t.Cleanup before clients are made, so that it
 // runs when they are gone.
-func (b *broker) awaitIdle() {
+func (b *brokerProcess) awaitIdle() {
 	b.t.Helper()
 	if b.t.Failed() {
 		return

@@ -9,12 +9,12 @@ import (
 	"path/filepath"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 // startTrio starts three brokers whose own ports clients reach through links.
-func startTrio(t *testing.T) (brokers map[string]*broker, links map[string][]*Proxy) {
-	brokers, links = map[string]*broker{}, map[string][]*Proxy{}
+func startTrio(t *testing.T) (brokers map[string]*brokerProcess, links map[string][]*Proxy) {
+	brokers, links = map[string]*brokerProcess{}, map[string][]*Proxy{}
 	for _, name := range []string{"a", "b", "c"} {
 		args := []string{"--node-name", name, "--segment-bytes", "4 MiB", "--advertise", "127.0.0.2"}
 		if a := brokers["a"]; a != nil {
@@ -36,7 +36,7 @@ func startTrio(t *testing.T) (brokers map[string]*broker, links map[string][]*Pr
 	return brokers, links
 }
 
-func (b *broker) awaitRest() (r felix.ClusterReport) {
+func (b *brokerProcess) awaitRest() (r broker.ClusterReport) {
 	eventually(b.t, "the cluster to rest", func() bool {
 		return json.Unmarshal(b.rest(http.MethodGet, "/v1/cluster", nil, http.StatusOK), &r) == nil && r.AtRest
 	})
@@ -44,7 +44,7 @@ func (b *broker) awaitRest() (r felix.ClusterReport) {
 }
 
 // leadAll has a node lead every lane.
-func (b *broker) leadAll(node string) {
+func (b *brokerProcess) leadAll(node string) {
 	for lane := range len(b.awaitRest().Lanes) - 1 {
 		b.rest(http.MethodPost, "/v1/cluster/commands", command{"verb": "move", "lane": lane, "node": node}, http.StatusOK)
 	}

@@ -269,7 +269,7 @@ func (d *driver) fails(want, do string, c command) *failure {
 }
 
 // connect makes the driver's client, with addr as its only seed.
-func (d *driver) connect(b *broker, addr string) *driver {
+func (d *driver) connect(b *brokerProcess, addr string) *driver {
 	d.t.Helper()
 	d.do("connect", command{"addrs": addr, "tenant": tenant, "token": "", "ca": b.CAFile})
 	d.connected = true

@@ -11,7 +11,7 @@ import (
 )
 
 // kill ends the broker with SIGKILL. It is then no fault that it has not drained.
-func (b *broker) kill() {
+func (b *brokerProcess) kill() {
 	b.t.Helper()
 	if err := b.cmd.Process.Kill(); err != nil {
 		b.t.Fatalf("felixd is gone before it is killed: %v\n%s", err, b.stderr.String())
@@ -22,7 +22,7 @@ func (b *broker) kill() {
 
 // startOn starts felixd on a data directory, whose streams are made durable and with so many shards by their first use.
 // After another broker it takes its ports.
-func startOn(t *testing.T, dir string, shards int, after *broker) *broker {
+func startOn(t *testing.T, dir string, shards int, after *brokerProcess) *brokerProcess {
 	t.Helper()
 	args := []string{"--data", dir, "--dev-shards", strconv.Itoa(shards), "--segment-bytes", "4 MiB"}
 	if after != nil {

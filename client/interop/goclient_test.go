@@ -36,7 +36,7 @@ func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client
 }
 
 // dial connects our own client to the broker's shared port.
-func (b *broker) dial() *client.Client {
+func (b *brokerProcess) dial() *client.Client {
 	b.t.Helper()
 	c, err := client.Dial(soon(b.t), b.Listen, client.WithTenant(tenant), client.WithCAFile(b.CAFile))
 	if err != nil {
@@ -54,7 +54,7 @@ func (b *broker) dial() *client.Client {
 const publishBatch = 1000
 
 // publish publishes records with our own client, in large batches, and returns when all are acknowledged.
-func (b *broker) publish(stream string, records [][]byte) {
+func (b *brokerProcess) publish(stream string, records [][]byte) {
 	b.t.Helper()
 	publishAll(b.t, b.dial(), stream, records)
 }

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -24,9 +24,9 @@ type badPath struct {
 	broker *clienttest.Broker
 }
 
-func newBadPath(t *testing.T, configure ...func(*felix.Config)) *badPath {
+func newBadPath(t *testing.T, configure ...func(*broker.Config)) *badPath {
 	t.Helper()
-	b := clienttest.Run(t, append([]func(*felix.Config){func(c *felix.Config) { c.Cores = 1 }}, configure...)...)
+	b := clienttest.Run(t, append([]func(*broker.Config){func(c *broker.Config) { c.Cores = 1 }}, configure...)...)
 	return &badPath{startLink(t, anyPort, fmt.Sprint("127.0.0.1:", b.Addr().Port())), t, b}
 }
 
@@ -47,8 +47,8 @@ func (p *badPath) dial(opts ...client.Option) *client.Client {
 // streams makes a stream of each kind and returns their names. Neither drops anything.
 func (p *badPath) streams() []string {
 	p.t.Helper()
-	for _, s := range []felix.StreamConfig{{Name: "memory", OnSlow: felix.Block}, {Name: "durable", Durable: true}} {
-		s.Tenant, s.Namespace = felix.DefaultName, felix.DefaultName
+	for _, s := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.Block}, {Name: "durable", Durable: true}} {
+		s.Tenant, s.Namespace = broker.DefaultName, broker.DefaultName
 		check(p.t, p.broker.CreateStream(soon(p.t), s))
 	}
 	return []string{"memory", "durable"}
@@ -269,7 +269,7 @@ func TestPathDead(t *testing.T) {
 func TestPathSizeCaps(t *testing.T) {
 	for _, cap := range []int{1200, 1280, 1452} {
 		t.Run(fmt.Sprint(cap), func(t *testing.T) {
-			path := newBadPath(t, func(c *felix.Config) { c.MaxPacketBytes = cap })
+			path := newBadPath(t, func(c *broker.Config) { c.MaxPacketBytes = cap })
 			path.Set(Faults{MaxBytes: cap})
 			for _, stream := range path.streams() {
 				c := path.dial(client.WithTuning(client.Tuning{MaxPacketBytes: cap}))
@@ -291,7 +291,7 @@ func TestPathSizeCaps(t *testing.T) {
 }
 
 // anyAddress makes a broker listen as one for other machines does: it names no ports of its cores, and finds out what the path carries.
-func anyAddress(c *felix.Config) { c.Listen, c.InsecureOpen = "0.0.0.0:0", true }
+func anyAddress(c *broker.Config) { c.Listen, c.InsecureOpen = "0.0.0.0:0", true }
 
 // The broker finds out by itself what the path carries: its probes are lost, and nothing else.
 func TestPathSizeIsDiscovered(t *testing.T) {
@@ -316,7 +316,7 @@ func TestPathSizeIsDiscovered(t *testing.T) {
 
 // A NAT that forgets gives clients new ports. Their connections go on, each on its core, for what the broker sends and for what it is sent.
 func TestPathRebinds(t *testing.T) {
-	path := newBadPath(t, anyAddress, func(c *felix.Config) { c.Cores = 2 })
+	path := newBadPath(t, anyAddress, func(c *broker.Config) { c.Cores = 2 })
 	const clients = 4 // of which some are hashed to the other core by their new port
 	for _, stream := range path.streams() {
 		var subs []*client.Subscription

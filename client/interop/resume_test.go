@@ -9,7 +9,7 @@ import (
 
 // behindLink starts a driver that reaches a broker through a link only. The broker must have been started with one listener: then it has
 // a shared port and no others, and nothing leads around the link.
-func behindLink(t *testing.T, surface string, b *broker) (*Proxy, *driver) {
+func behindLink(t *testing.T, surface string, b *brokerProcess) (*Proxy, *driver) {
 	t.Helper()
 	link := startLink(t, anyPort, b.Listen)
 	addr := link.Addr().String()

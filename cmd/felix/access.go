@@ -12,8 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/netio/admin"
-	"felix/replicate/rights"
+	"felix/broker/inner/admin"
+	"felix/broker/rbac"
 )
 
 const standardRoles = "admin, developer, publisher, subscriber, viewer, operator"
@@ -76,25 +76,25 @@ func (a *app) rightsOf(cmd *cobra.Command, subject, what string, o *objectOption
 		object = "namespace:" + a.tenant + "/" + a.namespace
 	}
 	name, own := strings.CutPrefix(what, "role:")
-	permissions := rights.StandardRole("role:"+name, a.tenant)
+	permissions := rbac.StandardRole("role:"+name, a.tenant)
 	switch {
 	case !own && strings.Contains(what, "."):
 		if strings.HasPrefix(what, "node.") || strings.HasPrefix(what, "cluster.") {
 			object = cmp.Or(object, "cluster:*")
 		}
-		object, permissions = cmp.Or(object, "tenant:"+a.tenant), []rights.Permission{rights.Permission(what)}
+		object, permissions = cmp.Or(object, "tenant:"+a.tenant), []rbac.Permission{rbac.Permission(what)}
 	case permissions == nil && (!own || object != ""):
 		return nil, usage(cmd, fmt.Sprintf("%q is no action and none of the roles %s; a role of your own is role:NAME, "+
 			"and is given whole", what, standardRoles))
 	case object == "":
-		return []right{{"/rbac/groupings", "role:" + name, rights.Grouping{User: subject, Role: "role:" + name}}}, nil
+		return []right{{"/rbac/groupings", "role:" + name, rbac.Grouping{User: subject, Role: "role:" + name}}}, nil
 	case name == "admin" || name == "operator":
 		return nil, usage(cmd, "role "+name+" is given whole; for a part give actions, such as ns.manage or stream.manage")
 	}
 	for _, p := range permissions {
 		action, _, _ := strings.Cut(string(p), ":")
-		if _, _, err = rights.Permission(action + ":" + object).Parse(); err == nil {
-			rule := rights.Rule{Subject: subject, Object: object, Action: action}
+		if _, _, err = rbac.Permission(action + ":" + object).Parse(); err == nil {
+			rule := rbac.Rule{Subject: subject, Object: object, Action: action}
 			list = append(list, right{"/rbac/policies", action + " on " + object, rule})
 		}
 	}
@@ -152,11 +152,11 @@ func (a *app) barCommand(name, short, method, path string) *cobra.Command {
 }
 
 func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
-	rules, err := askList[rights.Rule](a, cmd, "/rbac/policies")
+	rules, err := askList[rbac.Rule](a, cmd, "/rbac/policies")
 	if err != nil {
 		return err
 	}
-	groupings, err := askList[rights.Grouping](a, cmd, "/rbac/groupings")
+	groupings, err := askList[rbac.Grouping](a, cmd, "/rbac/groupings")
 	if err != nil {
 		return err
 	}
@@ -165,16 +165,16 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 		return err
 	}
 	for _, g := range groupings {
-		rules = append(rules, rights.Rule{Subject: g.User, Action: g.Role})
+		rules = append(rules, rbac.Rule{Subject: g.User, Action: g.Role})
 	}
 	for _, b := range barred {
 		if b.PrincipalID != "*" {
-			rules = append(rules, rights.Rule{Subject: b.PrincipalID, Action: "barred"})
+			rules = append(rules, rbac.Rule{Subject: b.PrincipalID, Action: "barred"})
 		}
 	}
-	slices.SortStableFunc(rules, func(x, y rights.Rule) int { return cmp.Compare(x.Subject, y.Subject) })
+	slices.SortStableFunc(rules, func(x, y rbac.Rule) int { return cmp.Compare(x.Subject, y.Subject) })
 	return printRows(a, cmd, rules, "No rules that you may see. Add one: `felix access grant --help`", "WHO HAS ON",
-		func(r rights.Rule) []string { return []string{r.Subject, r.Action, r.Object} })
+		func(r rbac.Rule) []string { return []string{r.Subject, r.Action, r.Object} })
 }
 
 // shortActions are the words that why takes for actions.

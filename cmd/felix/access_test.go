@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 // A user has a directory of configuration, and perhaps a broker in the environment.
@@ -38,12 +38,12 @@ func (u user) run(want int, format string, args ...any) string {
 func TestAccessStory(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", dir)
-	b, err := felix.Start(t.Context(), felix.Config{Listen: "0.0.0.0:0", Admin: "0.0.0.0:0"})
+	b, err := broker.Start(t.Context(), broker.Config{Listen: "0.0.0.0:0", Admin: "0.0.0.0:0"})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer b.Close()
-	if _, err := felix.WriteContext(b.Ready()); err != nil {
+	if _, err := broker.WriteContext(b.Ready()); err != nil {
 		t.Fatal(err)
 	}
 	story, err := os.ReadFile(filepath.Join("testdata", "access.txt"))
@@ -73,7 +73,7 @@ func TestAccessStory(t *testing.T) {
 
 // Who makes the first key over the network would be refused the request that gives it a role.
 func TestFirstKeyComesByTheSocket(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	u := newUser(t, f.environ...)
 	u.run(exitUsage, "key create ann --role admin")
 	u.run(exitOK, "pub orders x")

@@ -18,8 +18,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/netio/admin"
-	"felix/netio/identity"
+	"felix/broker/inner/admin"
+	"felix/broker/inner/auth"
 	"felix/netio/wire"
 )
 
@@ -125,7 +125,7 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 
 // RoundTrip sends a request with the user's token. It follows no redirect, so the token goes nowhere else.
 func (c *adminClient) RoundTrip(r *http.Request) (*http.Response, error) {
-	token, err := c.token(r.Context(), identity.ControlPlane)
+	token, err := c.token(r.Context(), auth.ControlPlane)
 	if err != nil {
 		return nil, err
 	}

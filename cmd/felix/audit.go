@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/replicate/catalog"
+	"felix/broker/inner/catalog"
 )
 
 func (a *app) auditCommand() *cobra.Command {

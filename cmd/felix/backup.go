@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix"
+	"felix/broker"
 )
 
 func (a *app) backupCommand() *cobra.Command {
@@ -33,7 +33,7 @@ func (a *app) backupCommand() *cobra.Command {
 				}
 				return r
 			}
-			m, err := felix.SaveBackup(args[0], response.Body)
+			m, err := broker.SaveBackup(args[0], response.Body)
 			if err != nil {
 				return backupProblem("no backup was made", err)
 			}
@@ -45,7 +45,7 @@ func (a *app) restoreCommand() *cobra.Command {
 	return verb("restore DIR [DATA]", "Check a backup, and make a new data directory of it", 1,
 		func(_ *cobra.Command, args []string) error {
 			data := append(args, "")[1]
-			m, err := felix.Restore(args[0], data)
+			m, err := broker.Restore(args[0], data)
 			switch {
 			case err != nil:
 				return backupProblem("nothing was restored", err)
@@ -62,7 +62,7 @@ func backupProblem(what string, err error) error {
 	return &problem{exitFailure, what, why, cmp.Or(next, "the same command again")}
 }
 
-func manifestText(m *felix.Manifest) string {
+func manifestText(m *broker.Manifest) string {
 	records, bytes := 0, int64(0)
 	for _, f := range m.Files {
 		records, bytes = records+int(f.Records), bytes+f.Bytes

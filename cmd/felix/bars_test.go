@@ -6,12 +6,12 @@ import (
 	"testing"
 	"time"
 
-	"felix"
-	"felix/netio/identity"
-	"felix/replicate/rights"
+	"felix/broker"
+	"felix/broker/inner/auth"
+	"felix/broker/rbac"
 )
 
-var operatorKey = identity.NewKey("default", "operator", [32]byte{1})
+var operatorKey = auth.NewKey("default", "operator", [32]byte{1})
 
 // accessFixture is a broker whose keys are changed directly in its catalog.
 type accessFixture struct {
@@ -21,29 +21,29 @@ type accessFixture struct {
 
 // newAccessFixture starts a broker with the key "shop", which may publish.
 func newAccessFixture(t *testing.T) accessFixture {
-	f := accessFixture{t, newFixture(t, felix.Config{})}
-	f.putKey(operatorKey, rights.Key{Name: "operator"})
-	rule := rights.Rule{Subject: "key:operator", Action: "cluster.manage", Object: "cluster:*"}
-	f.changeAccess(rights.Change{Rule: &rule})
-	f.putKey("first secret", rights.Key{Name: "shop"})
-	f.changeAccess(rights.Change{Grouping: &rights.Grouping{User: "key:shop", Role: "role:publisher"}})
+	f := accessFixture{t, newFixture(t, broker.Config{})}
+	f.putKey(operatorKey, rbac.Key{Name: "operator"})
+	rule := rbac.Rule{Subject: "key:operator", Action: "cluster.manage", Object: "cluster:*"}
+	f.changeAccess(rbac.Change{Rule: &rule})
+	f.putKey("first secret", rbac.Key{Name: "shop"})
+	f.changeAccess(rbac.Change{Grouping: &rbac.Grouping{User: "key:shop", Role: "role:publisher"}})
 	return f
 }
 
-func (f accessFixture) changeAccess(change rights.Change) {
+func (f accessFixture) changeAccess(change rbac.Change) {
 	f.t.Helper()
-	root := rights.Identity{Root: true, Principal: "root"}
+	root := rbac.Identity{Root: true, Principal: "root"}
 	_, err := f.broker.Catalog().ChangeAccess(f.t.Context(), root, "default", change)
 	if err != nil {
 		f.t.Fatal(err)
 	}
 }
 
-func (f accessFixture) putKey(secret string, key rights.Key) {
+func (f accessFixture) putKey(secret string, key rbac.Key) {
 	f.t.Helper()
 	hash := sha256.Sum256([]byte(secret))
 	key.Hash = hash[:]
-	f.changeAccess(rights.Change{Key: &key})
+	f.changeAccess(rbac.Change{Key: &key})
 }
 
 // expect runs a command and checks its exit code and that its output contains every phrase.
@@ -74,17 +74,17 @@ func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
 	f := newAccessFixture(t)
 	const why = "access why shop publish orders"
 	future := time.Now().Add(time.Hour).Unix()
-	f.putKey("second secret", rights.Key{Name: "shop", Expires: future})
+	f.putKey("second secret", rbac.Key{Name: "shop", Expires: future})
 	f.expect(0, why, "yes:")
 
 	// The previous secret is still accepted during the overlap of a rotation.
-	f.putKey("third secret", rights.Key{Name: "shop", Expires: 60, OldExpires: future})
+	f.putKey("third secret", rbac.Key{Name: "shop", Expires: 60, OldExpires: future})
 	f.expect(0, why, "yes:")
 
-	f.putKey("fourth secret", rights.Key{Name: "shop", Expires: 60})
+	f.putKey("fourth secret", rbac.Key{Name: "shop", Expires: 60})
 	f.expect(0, why, "no: key:shop expired at 1970-01-01T00:01:00Z", "key rotate shop")
 
-	f.changeAccess(rights.Change{Grouping: &rights.Grouping{User: "key:new", Role: "role:publisher"}})
+	f.changeAccess(rbac.Change{Grouping: &rbac.Grouping{User: "key:new", Role: "role:publisher"}})
 	f.expect(0, "access why new publish orders", "no: tenant default has no key:new")
 }
 
@@ -95,7 +95,7 @@ func TestBarRejectsUnknownKey(t *testing.T) {
 
 	// A bar outlives its key and can still be lifted.
 	f.expect(0, "access bar shop", "barred key:shop")
-	f.changeAccess(rights.Change{Key: &rights.Key{Name: "shop"}, Remove: true})
+	f.changeAccess(rbac.Change{Key: &rbac.Key{Name: "shop"}, Remove: true})
 	f.expect(0, "access unbar shop", "unbarred key:shop")
 	f.expect(exitNotFound, "access bar shop", "not found")
 }

@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix"
-	"felix/cmd/settings"
+	"felix/broker"
+	"felix/cmd/internal/settings"
 )
 
 // benchBrokerName is the hidden command that felix bench starts itself with.
@@ -58,8 +58,8 @@ func (a *app) benchBrokerCommand() *cobra.Command {
 }
 
 // runBenchBroker runs a broker until ctx ends.
-func (a *app) runBenchBroker(ctx context.Context, config felix.Config, readyFile string) error {
-	broker, err := felix.Start(ctx, config)
+func (a *app) runBenchBroker(ctx context.Context, config broker.Config, readyFile string) error {
+	broker, err := broker.Start(ctx, config)
 	if err != nil {
 		return err
 	}

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/perf/load"
 )
 
@@ -51,7 +51,7 @@ func TestBench(t *testing.T) {
 			t.Errorf("the broker was not on --data: %v", err)
 		}
 	})
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	t.Run("a broker that runs", func(t *testing.T) {
 		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil }, "pub", "--publishers", "2", "--size", "0", "--keys", "0", "--batch", "8")
 		if r.Config.Size != 0 || r.Config.Keys != 0 || r.E2E != nil || r.DeliveredPerSec != nil {
@@ -116,7 +116,7 @@ func TestBench(t *testing.T) {
 // TestBenchMistakes provokes errors: each has three lines and a code.
 func TestBenchMistakes(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	nobody := []string{"FELIX_SERVER=" + f.broker.Addr().String(), "FELIX_CA_FILE=" + f.broker.CAFile()}
 	for _, tt := range []struct {
 		environ []string
@@ -179,7 +179,7 @@ func (f *fixture) whenBusy(records uint64, then func()) (done <-chan struct{}) {
 // TestBenchInterrupted presses Ctrl-C in the middle: what there is is printed.
 func TestBenchInterrupted(t *testing.T) {
 	for _, format := range []string{"table", "json"} {
-		f := newFixture(t, felix.Config{})
+		f := newFixture(t, broker.Config{})
 		ctx, cancel := context.WithCancel(t.Context())
 		done := f.whenBusy(2000, cancel)
 		code, stdout, stderr := call(ctx, f.environ, "", "bench", "pub", "--duration", "50s", "--warmup", "0", "-o", format)
@@ -206,7 +206,7 @@ func TestBenchInterrupted(t *testing.T) {
 // TestBenchBrokerDies ends the broker in the middle: the run is void, and what was counted is told.
 func TestBenchBrokerDies(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, felix.Config{DrainLinger: time.Millisecond})
+	f := newFixture(t, broker.Config{DrainLinger: time.Millisecond})
 	done := f.whenBusy(100, func() { f.broker.Close() }) // few: it dies before the run is over, however slow the machine is
 	code, stdout, stderr := call(t.Context(), f.environ, "", "bench", "pub", "--publishers", "4", "--duration", "3s", "--warmup", "0")
 	<-done

@@ -10,7 +10,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"felix"
+	"felix/broker"
 	"felix/perf/load"
 )
 
@@ -38,7 +38,7 @@ func (v *benchView) header(ctx context.Context) error {
 	}
 	m, c, w := load.ThisMachine(), v.config, v.app.stdout
 	rows := [][]string{
-		{"felix", felix.Version()},
+		{"felix", broker.Version()},
 		{"broker", v.broker.what},
 		{"machine", fmt.Sprintf("%s, %s, %s, %s, GOMAXPROCS %d, load %s", count(m.CPUs, "CPU"), cmp.Or(m.CPU, "not known"), bytesText(m.MemoryMB*1e6), m.Kernel, m.GOMAXPROCS, cmp.Or(m.LoadAverage, "not known"))},
 		{"sockets", fmt.Sprintf("rmem_max %s, wmem_max %s", bytesText(m.RmemMax), bytesText(m.WmemMax))},

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 // story returns a function that runs a command and writes down what it says.
@@ -22,7 +22,7 @@ func (f *fixture) story(text *strings.Builder) func(stdin string, args ...string
 
 // TestCacheStory uses caches and counters, and compares every output.
 func TestCacheStory(t *testing.T) {
-	f := newFixture(t, felix.Config{AutoCreate: felix.Off})
+	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
 	step := f.story(&text)
 	step("", "cache", "ls")

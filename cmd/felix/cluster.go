@@ -17,8 +17,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/netio/admin"
-	"felix/replicate/cluster"
+	"felix/broker/inner/admin"
+	"felix/broker/inner/cluster"
 )
 
 // clusterPoll is how often a command that waits asks again.

@@ -5,13 +5,13 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 func TestClusterCommands(t *testing.T) {
 	dir := t.TempDir()
 	node := func(name, token string) *fixture {
-		c := felix.Config{DataDir: filepath.Join(dir, name), Cluster: felix.Cluster{Name: name, Join: token}}
+		c := broker.Config{DataDir: filepath.Join(dir, name), Cluster: broker.Cluster{Name: name, Join: token}}
 		c.Log.SegmentBytes = 1 << 20
 		return newFixture(t, c)
 	}

@@ -9,12 +9,12 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // The handler's child holds a FIFO open, so the end of the FIFO shows that the child was killed.
 func TestConsumeKillsTheHandlerOfALostLease(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "jobs", "slow")
 	path := filepath.Join(t.TempDir(), "running")
 	if err := syscall.Mkfifo(path, 0o600); err != nil {

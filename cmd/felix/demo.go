@@ -17,7 +17,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -120,19 +120,19 @@ func (s spread) String() string {
 
 // demo runs the demo with so many records from each publisher.
 func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
-	broker, err := felix.Start(ctx, felix.Config{})
+	server, err := broker.Start(ctx, broker.Config{})
 	if err != nil {
 		return &problem{exitFailure, "the broker of the demo did not start", strings.ReplaceAll(err.Error(), "\n", "; "), "the same command once that is mended"}
 	}
-	defer broker.Close()
-	config := felix.StreamConfig{Name: demoStream, Shards: demoShards, Durable: true, FsyncMode: felix.OnCommit, FsyncGiven: true}
+	defer server.Close()
+	config := broker.StreamConfig{Name: demoStream, Shards: demoShards, Durable: true, FsyncMode: broker.OnCommit, FsyncGiven: true}
 	if memory {
-		config = felix.StreamConfig{Name: demoStream, Shards: demoShards, OnSlow: felix.Block}
+		config = broker.StreamConfig{Name: demoStream, Shards: demoShards, OnSlow: broker.Block}
 	}
-	if err := broker.CreateStream(ctx, config); err != nil {
+	if err := server.CreateStream(ctx, config); err != nil {
 		return &problem{exitFailure, "the stream of the demo was not created", err.Error(), "the same command again"}
 	}
-	run := newDemoRun(broker, perPublisher)
+	run := newDemoRun(server, perPublisher)
 	result, err := run.do(ctx)
 	if err != nil {
 		return err
@@ -140,7 +140,7 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 	if result.Queue, err = run.workOff(ctx); err != nil {
 		return err
 	}
-	result.Cores, _ = broker.Cores()
+	result.Cores, _ = server.Cores()
 	result.Storage = "memory"
 	if !memory {
 		result.Storage, result.Fsync = "disk", config.FsyncMode.String()
@@ -166,7 +166,7 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 
 // demoRun is one run: what was published and acknowledged, what came back.
 type demoRun struct {
-	broker       *felix.Broker
+	broker       *broker.Broker
 	perPublisher int
 	started      time.Time // what the times in payloads count from
 	loaded       time.Time // the first publish under load
@@ -190,7 +190,7 @@ type demoAck struct {
 	offset uint64
 }
 
-func newDemoRun(broker *felix.Broker, perPublisher int) *demoRun {
+func newDemoRun(broker *broker.Broker, perPublisher int) *demoRun {
 	n := demoLone + perPublisher*demoPublishers
 	return &demoRun{
 		broker: broker, perPublisher: perPublisher,

@@ -15,9 +15,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/affinity/machine"
+	"felix/broker/health"
 	"felix/cmd/felix/top"
-	"felix/cmd/settings"
-	"felix/replicate/health"
+	"felix/cmd/internal/settings"
 )
 
 // describedOfCode is how many problems of one code a terminal is shown in full. A file gets all.

@@ -15,10 +15,10 @@ import (
 	"strings"
 	"time"
 
-	"felix"
+	"felix/broker"
+	"felix/broker/health"
+	"felix/broker/inner/admin"
 	"felix/cmd/felix/top"
-	"felix/netio/admin"
-	"felix/replicate/health"
 )
 
 // A bundle is a tar archive in the making. A part that cannot be had does not stop it: a sick broker is its purpose.
@@ -78,7 +78,7 @@ func (d *doctor) pack(ctx context.Context, to io.Writer) (*bundle, error) {
 		b.add("all that the broker tells", nil, d.failure)
 		b.readData(d.data)
 	}
-	b.add("README.txt", fmt.Appendf(nil, bundleReadme, felix.Version(), "\n"+b.lacks()), nil)
+	b.add("README.txt", fmt.Appendf(nil, bundleReadme, broker.Version(), "\n"+b.lacks()), nil)
 	return b, cmp.Or(ctx.Err(), b.err, b.archive.Close(), packed.Close())
 }
 
@@ -131,7 +131,7 @@ func (b *bundle) readData(dir string) {
 		return
 	}
 	for _, name := range admin.StallFiles {
-		if content, err := os.ReadFile(filepath.Join(dir, felix.StallDir, name)); !errors.Is(err, os.ErrNotExist) {
+		if content, err := os.ReadFile(filepath.Join(dir, broker.StallDir, name)); !errors.Is(err, os.ErrNotExist) {
 			b.add("stall/"+name, content, err)
 		}
 	}

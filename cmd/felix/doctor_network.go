@@ -19,9 +19,9 @@ import (
 	"github.com/quic-go/quic-go"
 
 	"felix/affinity/machine"
+	"felix/broker/health"
+	"felix/broker/inner/admin"
 	"felix/cmd/felix/top"
-	"felix/netio/admin"
-	"felix/replicate/health"
 )
 
 // This file is what only a client can find out: whether TCP and UDP reach the broker, and its certificate is trusted.

@@ -24,10 +24,10 @@ import (
 	"testing"
 	"time"
 
-	"felix"
-	"felix/cmd/settings"
-	"felix/netio/admin"
-	"felix/replicate/health"
+	"felix/broker"
+	"felix/broker/health"
+	"felix/broker/inner/admin"
+	"felix/cmd/internal/settings"
 )
 
 func wantAll(t *testing.T, text string, parts ...string) {
@@ -110,7 +110,7 @@ func forwardTCP(t *testing.T, to string) string {
 
 func TestDoctorFindsBlockedUDP(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	u := newUser(t, "FELIX_ADMIN="+f.broker.AdminAddr().String(), "FELIX_CA_FILE="+f.broker.CAFile())
 	wantAll(t, u.run(exitOK, "doctor --server %s", forwardTCP(t, f.broker.Addr().String())),
 		"udp-blocked", "ok    TCP", "WARN  UDP")
@@ -125,7 +125,7 @@ func TestDoctorFindsBlockedUDP(t *testing.T) {
 func TestDoctorWithoutABroker(t *testing.T) {
 	t.Parallel()
 	u, data := newUser(t), t.TempDir()
-	must(t, newFixture(t, felix.Config{DataDir: data, Log: felix.Log{SegmentBytes: 1 << 20}}).broker.Close())
+	must(t, newFixture(t, broker.Config{DataDir: data, Log: broker.Log{SegmentBytes: 1 << 20}}).broker.Close())
 	file, err := os.OpenFile(data+"/meta/history", os.O_WRONLY, 0)
 	must(t, err)
 	defer file.Close()
@@ -138,7 +138,7 @@ func TestDoctorWithoutABroker(t *testing.T) {
 	wantNone(t, text, "no problems")
 	u.run(exitUnavailable, "doctor --only sub-behind --admin 127.0.0.1:1")
 
-	putFile(t, filepath.Join(data, felix.StallDir, "trace"), "of the stall")
+	putFile(t, filepath.Join(data, broker.StallDir, "trace"), "of the stall")
 	wantAll(t, u.run(exitOK, "doctor --admin 127.0.0.1:1 --data %s --bundle %[1]s/b", data), "without all that")
 	files := unpack(t, data+"/b")
 	wantAll(t, files["stall/trace"]+files["problems.json"], "of the stall", "last words")
@@ -187,7 +187,7 @@ func TestDoctorFix(t *testing.T) {
 			t.Errorf("exit code %d, rmem_max is %q", code, fileText(rmem))
 		}
 	}
-	fix(newFixture(t, felix.Config{}).environ, "y\n", exitFailure, "another machine", "212992\n")
+	fix(newFixture(t, broker.Config{}).environ, "y\n", exitFailure, "another machine", "212992\n")
 	fix(nil, "n\n", exitFailure, "net.core.rmem_max=16777216   # is 208 KiB\nWrite these", "212992\n")
 	fix(nil, "y\n", exitOK, sysctlFile, "16777216\n")
 	fix(nil, "", exitOK, "no sysctl", "16777216\n")
@@ -222,8 +222,8 @@ func TestBundle(t *testing.T) {
 	putFile(t, dir+"/admin.key", adminKey)
 	settled, err := settings.Load(settings.Input{Flags: map[string]string{"admin_key_file": dir + "/admin.key"}})
 	must(t, err)
-	f := newFixture(t, felix.Config{
-		Auth: felix.AuthTokens, Source: settled.Source(),
+	f := newFixture(t, broker.Config{
+		Auth: broker.AuthTokens, Source: settled.Source(),
 		AdminKeyFile: dir + "/admin.key", RecentLog: func() []byte { return []byte(logged.String()) },
 		Logger: slog.New(slog.NewTextHandler(&logged, &slog.HandlerOptions{Level: slog.LevelDebug})),
 	})
@@ -231,7 +231,7 @@ func TestBundle(t *testing.T) {
 	apiKey := strings.TrimSpace(u.run(exitOK, "key create shop --role admin"))
 	u.run(exitOK, "pub orders card-5555 --key %s --count 1000 --token %s", hotKey, apiKey)
 	u.run(exitDenied, "pub orders card-5555 --token mistyped-password")
-	putFile(t, filepath.Join(data, felix.StallDir, "trace"), "of the stall")
+	putFile(t, filepath.Join(data, broker.StallDir, "trace"), "of the stall")
 	logged.Write([]byte("a line\n"))
 
 	u.run(exitOK, "doctor --bundle %s/b", dir)

@@ -6,12 +6,12 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // TestGroupStory uses a consumer group, and compares every output.
 func TestGroupStory(t *testing.T) {
-	f := newFixture(t, felix.Config{AutoCreate: felix.Off})
+	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
 	step := f.story(&text)
 	step("", "stream", "create", "jobs", "--retention-settled", "mail")
@@ -33,7 +33,7 @@ func TestGroupStory(t *testing.T) {
 
 // TestConsume has commands work off records, one of which fails every time.
 func TestConsume(t *testing.T) {
-	f := newFixture(t, felix.Config{Groups: felix.GroupLimits{MaxAttempts: 3}})
+	f := newFixture(t, broker.Config{Groups: broker.GroupLimits{MaxAttempts: 3}})
 	f.ok("", "pub", "jobs", "a", "bad", "c")
 	ctx, stop := context.WithCancel(t.Context())
 	var out, errs output
@@ -69,7 +69,7 @@ func TestConsume(t *testing.T) {
 }
 
 func TestDiscardAllPassesTheShardToTheBroker(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "jobs", "a")
 	f.ok("", "group", "create", "jobs", "g")
 	args := strings.Fields("group dead-letters discard jobs g --all --shard 7")

@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/netio/admin"
-	"felix/replicate/rights"
+	"felix/broker/inner/admin"
+	"felix/broker/rbac"
 )
 
 func (a *app) issuerCommand() *cobra.Command {
@@ -27,7 +27,7 @@ func (a *app) issuerPath(issuer string) string {
 }
 
 func (a *app) issuerAddCommand() *cobra.Command {
-	var i rights.Issuer
+	var i rbac.Issuer
 	var keysFile string
 	cmd := verb("add URL", "Trust a provider, or correct how", 1, func(cmd *cobra.Command, args []string) (err error) {
 		if i.URL = args[0]; keysFile != "" {
@@ -76,12 +76,12 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 }
 
 func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
-	all, err := askList[rights.Issuer](a, cmd, "/idp-issuers")
+	all, err := askList[rbac.Issuer](a, cmd, "/idp-issuers")
 	if err != nil {
 		return err
 	}
 	return printRows(a, cmd, all, "No issuers in tenant "+a.tenant+". Add one: `felix issuer add --help`",
-		"ISSUER AUDIENCES SUBJECT GROUPS", func(i rights.Issuer) []string {
+		"ISSUER AUDIENCES SUBJECT GROUPS", func(i rbac.Issuer) []string {
 			return []string{i.URL, strings.Join(i.Audiences, ","), cmp.Or(i.Claims.Subject, "sub"), i.Claims.Groups}
 		})
 }

@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/netio/admin"
-	"felix/netio/identity"
+	"felix/broker/inner/admin"
+	"felix/broker/inner/auth"
 )
 
 func (a *app) keyCommand() *cobra.Command {
@@ -54,7 +54,7 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 		return usage(cmd, fmt.Sprintf("out is %q, which is no plain file", o.out))
 	}
 	if old, _ := os.ReadFile(o.out); len(old) > 0 {
-		if tenant, name, _, _ := identity.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
+		if tenant, name, _, _ := auth.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
 			return usage(cmd, fmt.Sprintf("out is %q, which holds something else than this key; give another file", o.out))
 		}
 	}

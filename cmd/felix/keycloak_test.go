@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // A recording is what Keycloak has given out for testdata/keycloak-realm.json. Its private keys are gone with it.
@@ -47,7 +47,7 @@ func TestRecordedKeycloak(t *testing.T) {
 	if err := os.WriteFile(keys, r.Keys, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	host, ann := withIssuer(t, felix.Config{Now: func() time.Time { return r.At }}, r.Issuer+" --audience felix --jwks-file "+keys)
+	host, ann := withIssuer(t, broker.Config{Now: func() time.Time { return r.At }}, r.Issuer+" --audience felix --jwks-file "+keys)
 	r.check(t, host, ann)
 }
 
@@ -90,7 +90,7 @@ func TestKeycloak(t *testing.T) {
 		text, _ := json.MarshalIndent(r, "", " ")
 		golden(t, "keycloak.json", string(text)+"\n")
 	}
-	host, ann := withIssuer(t, felix.Config{}, r.Issuer+" --audience felix")
+	host, ann := withIssuer(t, broker.Config{}, r.Issuer+" --audience felix")
 	r.check(t, host, ann)
 
 	admin = token("master", "access_token", "grant_type=password&client_id=admin-cli&username=admin&password=admin")

@@ -17,9 +17,9 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/oauth2"
 
-	"felix/netio/admin"
-	"felix/netio/identity"
-	"felix/replicate/rights"
+	"felix/broker/inner/admin"
+	"felix/broker/inner/auth"
+	"felix/broker/rbac"
 )
 
 // A login is what a context keeps of a visit to an identity provider.
@@ -168,7 +168,7 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 		p.next = "the same command again, once an administrator has seen the line above"
 		return p
 	}
-	l.take(identity.Broker, tokens)
+	l.take(auth.Broker, tokens)
 	a.token, a.keyFile = "", ""
 	a.login.Store(l)
 	return err
@@ -183,7 +183,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, web)
 	where := strings.TrimSuffix(l.Issuer, "/") + "/.well-known/openid-configuration"
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, where, nil)
-	if err := cmp.Or(rights.CheckURL(l.Issuer), err); err != nil {
+	if err := cmp.Or(rbac.CheckURL(l.Issuer), err); err != nil {
 		return nil, err
 	}
 	response, err := web.Do(request)
@@ -198,7 +198,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 	if json.NewDecoder(io.LimitReader(response.Body, maxAnswer)).Decode(&document) != nil || document.Device == "" {
 		return nil, fmt.Errorf("%s (%s) names no device_authorization_endpoint", where, response.Status)
 	}
-	if err := cmp.Or(rights.CheckURL(document.Device), rights.CheckURL(document.Token)); err != nil {
+	if err := cmp.Or(rbac.CheckURL(document.Device), rbac.CheckURL(document.Token)); err != nil {
 		return nil, err
 	}
 	flow := oauth2.Config{ClientID: l.ClientID, Scopes: strings.Fields(l.Scopes), Endpoint: oauth2.Endpoint{

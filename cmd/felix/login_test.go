@@ -17,7 +17,7 @@ import (
 	"github.com/zitadel/oidc/v3/pkg/oidc"
 	"github.com/zitadel/oidc/v3/pkg/op"
 
-	"felix"
+	"felix/broker"
 )
 
 // A zitadel is a certified OpenID provider in this process. Its user confirms every code at once.
@@ -109,8 +109,8 @@ func (z *zitadel) idToken(t *testing.T) string {
 }
 
 // withIssuer starts a broker that asks for tokens, and returns its owner and somebody who has a context for it.
-func withIssuer(t *testing.T, config felix.Config, issuer string) (host, ann user) {
-	config.Auth = felix.AuthTokens
+func withIssuer(t *testing.T, config broker.Config, issuer string) (host, ann user) {
+	config.Auth = broker.AuthTokens
 	b := newFixture(t, config).broker
 	host, ann = newUser(t, "FELIX_ADMIN="+b.Ready().AdminSocket), newUser(t)
 	host.run(exitOK, "issuer add %s --groups-claim groups", issuer)
@@ -129,7 +129,7 @@ func says(t *testing.T, text, want string) {
 func TestLogin(t *testing.T) {
 	t.Parallel()
 	z := startZitadel(t)
-	host, ann := withIssuer(t, felix.Config{}, z.URL+" --audience felix-cli")
+	host, ann := withIssuer(t, broker.Config{}, z.URL+" --audience felix-cli")
 	z.group.Store("staff")
 	login := "login --client-id felix-cli --issuer " + z.URL
 	says(t, ann.run(exitDenied, "%s", login), "group:"+z.URL+"#staff")

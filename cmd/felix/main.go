@@ -17,10 +17,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix"
 	"felix/affinity"
+	"felix/broker"
+	"felix/broker/inner/auth"
 	"felix/client"
-	"felix/netio/identity"
 )
 
 func main() {
@@ -117,7 +117,7 @@ func (a *app) rootCommand() *cobra.Command {
 		Use:           "felix",
 		Short:         "Publish to, subscribe to and look after a felix broker",
 		Long:          "Felix publishes to, subscribes to and looks after a felix broker. Without --server it takes the development\nbroker that runs on this machine; felix demo needs none.",
-		Version:       felix.Version(),
+		Version:       broker.Version(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Args:          unknownCommand,
@@ -159,18 +159,18 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
 	}
-	token, err := a.tokenFor(cmd.Context(), identity.Broker)
+	token, err := a.tokenFor(cmd.Context(), auth.Broker)
 	if err != nil {
 		return err
 	}
-	a.tenant = cmp.Or(a.tenant, identity.TenantOf(token))
+	a.tenant = cmp.Or(a.tenant, auth.TenantOf(token))
 	// These need no broker, or start their own: a load is not put on the one of the context by accident.
 	alone := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerName, benchBrokerName}
 	path := strings.Fields(cmd.CommandPath())
 	if len(path) > 1 && !slices.Contains(alone, path[1]) || cmd.Flags().Changed("context") {
 		err = a.applyContext()
 	}
-	a.tenant, a.namespace = cmp.Or(a.tenant, felix.DefaultName), cmp.Or(a.namespace, felix.DefaultName)
+	a.tenant, a.namespace = cmp.Or(a.tenant, broker.DefaultName), cmp.Or(a.namespace, broker.DefaultName)
 	return err
 }
 
@@ -245,7 +245,7 @@ func (a *app) versionCommand() *cobra.Command {
 		RunE: func(*cobra.Command, []string) error {
 			return a.print(struct {
 				Version string `json:"version"`
-			}{felix.Version()}, "felix %s\n", felix.Version())
+			}{broker.Version()}, "felix %s\n", broker.Version())
 		},
 	}
 }

@@ -17,7 +17,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/wal/record"
 )
@@ -65,17 +65,17 @@ func (o *output) String() string {
 // fixture is a broker with an environment that names it.
 type fixture struct {
 	t       *testing.T
-	broker  *felix.Broker
+	broker  *broker.Broker
 	environ []string
 }
 
-func newFixture(t *testing.T, config felix.Config) *fixture {
+func newFixture(t *testing.T, config broker.Config) *fixture {
 	t.Helper()
 	config.Admin = "127.0.0.1:0"
 	if os.Getenv("FELIX_TEST_PINNED") == "1" {
 		config.CoreShards = 2
 	}
-	b, err := felix.Start(t.Context(), config)
+	b, err := broker.Start(t.Context(), config)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -133,7 +133,7 @@ func golden(t *testing.T, name, text string) {
 
 // TestGolden runs one story and compares every output, tables and JSON.
 func TestGolden(t *testing.T) {
-	f := newFixture(t, felix.Config{AutoCreate: felix.Off})
+	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
 	step := func(stdin string, args ...string) {
 		text.WriteString("$ felix " + strings.Join(args, " ") + "\n" + f.ok(stdin, args...))
@@ -180,7 +180,7 @@ func TestGolden(t *testing.T) {
 
 // TestJSONOfBytes prints a payload that is no text.
 func TestJSONOfBytes(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "text <&> ü", "\xff\x00", "")
 	const want = `{"stream":"orders","shard":0,"offset":0,"payload":"text <&> ü"}
 {"stream":"orders","shard":0,"offset":1,"payload_base64":"/wA="}
@@ -192,10 +192,10 @@ func TestJSONOfBytes(t *testing.T) {
 }
 
 func TestListReadsEveryPage(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	const streams = 1005 // more than a page
 	for i := range streams {
-		if err := f.broker.CreateStream(t.Context(), felix.StreamConfig{Name: "s" + string(rune('a'+i%26)) + strings.Repeat("x", i/26)}); err != nil {
+		if err := f.broker.CreateStream(t.Context(), broker.StreamConfig{Name: "s" + string(rune('a'+i%26)) + strings.Repeat("x", i/26)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -205,7 +205,7 @@ func TestListReadsEveryPage(t *testing.T) {
 }
 
 func TestEmptyListSaysHowToCreateOne(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	code, stdout, stderr := call(t.Context(), f.environ, "", "stream", "ls")
 	if code != exitOK || stdout != "" || !strings.Contains(stderr, "`felix stream create orders --shards 8`") {
 		t.Errorf("exit code %d, %q, %q", code, stdout, stderr)
@@ -219,7 +219,7 @@ func TestEmptyListSaysHowToCreateOne(t *testing.T) {
 }
 
 func TestCreateMakesTheNamespace(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	args := []string{"--tenant", "t1", "--namespace", "n1"}
 	code, stdout, stderr := call(t.Context(), f.environ, "", append(args, "stream", "create", "s")...)
 	if code != exitOK || !strings.HasPrefix(stdout, "created stream s") || stderr != "felix: created namespace n1 of tenant t1\n" {
@@ -233,8 +233,8 @@ func TestCreateMakesTheNamespace(t *testing.T) {
 // TestFindsTheDevelopmentBroker uses the note that felixd leaves, and the environment and flags over it.
 func TestFindsTheDevelopmentBroker(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
-	local, other := newFixture(t, felix.Config{}), newFixture(t, felix.Config{})
-	remove, err := felix.WriteContext(local.broker.Ready())
+	local, other := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
+	remove, err := broker.WriteContext(local.broker.Ready())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -267,11 +267,11 @@ func TestFindsTheDevelopmentBroker(t *testing.T) {
 // says which one it took.
 func TestSeveralDevelopmentBrokers(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
-	first, last := newFixture(t, felix.Config{}), newFixture(t, felix.Config{})
+	first, last := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
 	for i, f := range []*fixture{first, last} {
 		note := f.broker.Ready()
 		note.PID = []int{os.Getpid(), os.Getppid()}[i] // a note for each process that runs
-		remove, err := felix.WriteContext(note)
+		remove, err := broker.WriteContext(note)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -344,12 +344,12 @@ func TestNoGoErrorReachesAPerson(t *testing.T) {
 func TestVersion(t *testing.T) {
 	f := &fixture{t: t}
 	for _, word := range []string{"version", "--version"} {
-		if got := f.ok("", word); got != "felix "+felix.Version()+"\n" {
+		if got := f.ok("", word); got != "felix "+broker.Version()+"\n" {
 			t.Errorf("%s: %q", word, got)
 		}
 	}
 	var answer map[string]string
-	if err := json.Unmarshal([]byte(f.ok("", "version", "-o", "json")), &answer); err != nil || answer["version"] != felix.Version() {
+	if err := json.Unmarshal([]byte(f.ok("", "version", "-o", "json")), &answer); err != nil || answer["version"] != broker.Version() {
 		t.Errorf("%v, %v", answer, err)
 	}
 	// A word in the environment that serves other commands is no error here.
@@ -360,7 +360,7 @@ func TestVersion(t *testing.T) {
 }
 
 func TestCompletion(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "stream", "create", "orders")
 	if code, got, _ := call(t.Context(), f.environ, "", "__completeNoDesc", "sub", ""); code != exitOK || !strings.HasPrefix(got, "orders\n") {
 		t.Errorf("exit code %d, %q", code, got)
@@ -372,7 +372,7 @@ func TestCompletion(t *testing.T) {
 
 // TestStreamHolds shows what is in a stream.
 func TestStreamHolds(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "a", "b", "c")
 	words := func(text string) string { return strings.Join(strings.Fields(text), " ") }
 	if got := words(f.ok("", "stream", "ls", "--no-headers")); !strings.HasPrefix(got, "orders 1 3 ") {

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 // Mistakes that people make, by where they make them. Addresses and paths stand for those of the test: brokers at 5000
@@ -164,11 +164,11 @@ var (
 // in them: it pastes what stands in backquotes, a command as it is, and flags behind the command that failed.
 func TestProvokedErrors(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
-	f := newFixture(t, felix.Config{
-		AutoCreate: felix.Off, Limits: felix.Limits{FrameBytes: 64 << 10},
-		DataDir: filepath.Join(t.TempDir(), "felix data"), Log: felix.Log{SegmentBytes: 1 << 20},
+	f := newFixture(t, broker.Config{
+		AutoCreate: broker.Off, Limits: broker.Limits{FrameBytes: 64 << 10},
+		DataDir: filepath.Join(t.TempDir(), "felix data"), Log: broker.Log{SegmentBytes: 1 << 20},
 	})
-	other := newFixture(t, felix.Config{})
+	other := newFixture(t, broker.Config{})
 	for _, command := range []string{
 		"stream create orders --shards 2", "pub orders a b c", "stream create single", "pub single x", "stream create prices --memory", "stream create old",
 		"stream create unused", "stream create removed", "stream rm removed --yes", "stream create trimmed", "pub trimmed a b", "stream trim trimmed --before 1",
@@ -211,10 +211,10 @@ func TestProvokedErrors(t *testing.T) {
 		if group.named {
 			environ = f.environ
 		}
-		for i, b := range []*felix.Broker{f.broker, other.broker}[:group.brokers] {
+		for i, b := range []*broker.Broker{f.broker, other.broker}[:group.brokers] {
 			note := b.Ready()
 			note.PID = []int{os.Getpid(), os.Getppid()}[i] // a note for each process that runs
-			remove, err := felix.WriteContext(note)
+			remove, err := broker.WriteContext(note)
 			if err != nil {
 				t.Fatal(err)
 			}

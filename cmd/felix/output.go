@@ -17,8 +17,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"go.yaml.in/yaml/v3"
 
+	"felix/broker/inner/admin"
 	"felix/client"
-	"felix/netio/admin"
 )
 
 // asData reports whether the output is for programs, and not a table.

@@ -11,12 +11,12 @@ import (
 	"syscall"
 	"testing"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
 func TestServerFlagTriesEveryAddress(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	got := f.ok("", "pub", "orders", "x", "--server", "127.0.0.1:1,"+f.broker.Addr().String())
 	if !strings.Contains(f.anonymous(got), "to orders at ADDR,") {
 		t.Errorf("%q", got)
@@ -24,7 +24,7 @@ func TestServerFlagTriesEveryAddress(t *testing.T) {
 }
 
 func TestPubKeepsCarriageReturns(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("one\r\n\r\nlast\r", "pub", "orders")
 	if got := f.ok("", "sub", "orders", "--from", "earliest", "--count", "3"); got != "one\r\n\r\nlast\r\n" {
 		t.Errorf("%q", got)
@@ -32,7 +32,7 @@ func TestPubKeepsCarriageReturns(t *testing.T) {
 }
 
 func TestPubFileIsOneRecord(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	const content = "a\r\n\x00\xff\nb\n"
 	file := filepath.Join(t.TempDir(), "record")
 	putFile(t, file, content)
@@ -49,7 +49,7 @@ func TestPubFileIsOneRecord(t *testing.T) {
 }
 
 func TestPubSendsAnIncompleteBatchAfterTheLinger(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	stdin, lines := io.Pipe()
 	code := make(chan int, 1)
 	go func() {
@@ -80,7 +80,7 @@ func (r signalledReader) Read(b []byte) (int, error) {
 }
 
 func TestPubPublishesTheLinesThatItHasReadOnASignal(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var stderr output
@@ -95,7 +95,7 @@ func TestPubPublishesTheLinesThatItHasReadOnASignal(t *testing.T) {
 
 // The test runs main in a process of its own, because signal dispositions belong to the process.
 func TestConsumeHandlerHasRecordMetadataAndDefaultSIGPIPE(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "jobs", "x", "--key", "k 1", "--header", "trace-id=a=b")
 	const script = `sh -c 'kill -PIPE $$'
 		echo "$? $FELIX_STREAM $FELIX_GROUP $FELIX_SHARD $FELIX_OFFSET $FELIX_ATTEMPT $FELIX_KEY $FELIX_HEADER_TRACE_ID"
@@ -136,7 +136,7 @@ func (f *fixture) runWithFailingOutput(cause error, args ...string) (code int, s
 }
 
 func TestConsumeDoesNotAcknowledgeLostOutput(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "jobs", "a")
 	for group, test := range map[string]struct {
 		cause   error
@@ -158,7 +158,7 @@ func TestConsumeDoesNotAcknowledgeLostOutput(t *testing.T) {
 }
 
 func TestNoCommandSucceedsAfterAFailedWrite(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "a")
 	for _, command := range []string{
 		"--help", "stream", "--version", "version", "completion bash", "stream ls", "stream info orders", "top --once",

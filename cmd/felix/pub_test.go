@@ -7,11 +7,11 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 func TestPubLineTooLong(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	code, stdout, stderr := call(t.Context(), f.environ, "short\n"+strings.Repeat("x", maxRecord+1)+"\n", "pub", "orders")
 	if code != exitFailure || stdout != "" || !strings.Contains(stderr, "felix: line 2 of standard input was not published\n  why:  it is longer than 15 MiB, which is what fits into a frame; stored before that: 1 record\n") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
@@ -19,7 +19,7 @@ func TestPubLineTooLong(t *testing.T) {
 }
 
 func TestPubLargeRecord(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	text := strings.Repeat("0123456789abcdef", 1<<16) // 1 MiB
 	if got := f.anonymous(f.ok(text+"\n", "pub", "orders")); got != "published 1 record (1.0 MiB) to orders at ADDR, shard 0, offset 0\n" {
 		t.Errorf("%q", got)
@@ -31,7 +31,7 @@ func TestPubLargeRecord(t *testing.T) {
 
 // TestPubManyLines publishes more than may be in flight and reads everything back in order.
 func TestPubManyLines(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	var lines strings.Builder
 	for i := range 3 * inFlight {
 		lines.WriteString(strings.Repeat("z", i%7))
@@ -47,7 +47,7 @@ func TestPubManyLines(t *testing.T) {
 
 // TestPubInterrupted ends while it waits for a line that never comes.
 func TestPubInterrupted(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	stdin, hold := io.Pipe()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -73,7 +73,7 @@ func TestPubInterrupted(t *testing.T) {
 
 // TestPubRefusedLater deletes the stream after the first record.
 func TestPubRefusedLater(t *testing.T) {
-	f := newFixture(t, felix.Config{AutoCreate: felix.Off})
+	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	f.ok("", "stream", "create", "orders")
 	stdin, lines := io.Pipe()
 	defer lines.Close()
@@ -98,7 +98,7 @@ func TestPubRefusedLater(t *testing.T) {
 
 // TestFirstUse makes a stream by publishing and by subscribing: both say so. A person is asked about a name that is nearly another.
 func TestFirstUse(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	const created = "felix: created stream orders (1 shard, disk, fsync on_commit)\n"
 	for i, want := range []string{created, ""} {
 		if code, _, stderr := call(t.Context(), f.environ, "", "pub", "orders", "x"); code != exitOK || stderr != want {

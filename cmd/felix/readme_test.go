@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 // readme is the front page, cut at its blocks of code.
@@ -64,7 +64,7 @@ func TestReadme(t *testing.T) {
 			}
 		}
 	}
-	f := newFixture(t, felix.Config{DataDir: filepath.Join(clone, "felix-data")})
+	f := newFixture(t, broker.Config{DataDir: filepath.Join(clone, "felix-data")})
 
 	for range 2 {
 		command, want, _ := strings.Cut(r.block("console"), "\n")

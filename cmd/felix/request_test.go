@@ -5,11 +5,11 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 )
 
 func TestRequestAndServe(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	if code, _, stderr := call(t.Context(), f.environ, "", "request", "lengths", "x"); code != exitUnavailable ||
 		!strings.Contains(stderr, "felix: there is no reply from stream \"lengths\"\n") || !strings.Contains(stderr, "felix serve lengths -- COMMAND") {
 		t.Errorf("without a server: exit code %d\n%s", code, stderr)

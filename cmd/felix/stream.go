@@ -19,9 +19,9 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"felix/cmd/settings"
-	"felix/netio/admin"
-	"felix/replicate/health"
+	"felix/broker/health"
+	"felix/broker/inner/admin"
+	"felix/cmd/internal/settings"
 )
 
 // onSlow are the words of --on-slow and what the catalog calls them.

@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // started is a command that runs.
@@ -76,7 +76,7 @@ func mustPipe(t *testing.T) (r, w *os.File) {
 
 // TestSubFollows prints what is there and what comes, and ends cleanly on Ctrl-C.
 func TestSubFollows(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "old")
 	r, w := mustPipe(t)
 	s := f.start(w, "sub", "orders", "--from", "earliest")
@@ -96,7 +96,7 @@ func TestSubFollows(t *testing.T) {
 
 // TestSubSaysThatItWaits subscribes to a stream that its first use makes, and in which nothing comes.
 func TestSubSaysThatItWaits(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	r, w := mustPipe(t)
@@ -118,7 +118,7 @@ func TestSubSaysThatItWaits(t *testing.T) {
 
 // TestSubClosedPipe ends when the reader goes, on a quiet stream as well as on a busy one.
 func TestSubClosedPipe(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "one")
 	for _, busy := range []bool{false, true} {
 		r, w := mustPipe(t)
@@ -136,7 +136,7 @@ func TestSubClosedPipe(t *testing.T) {
 
 // TestSubStreamDeleted deletes the stream under a subscriber.
 func TestSubStreamDeleted(t *testing.T) {
-	f := newFixture(t, felix.Config{AutoCreate: felix.Off})
+	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	f.ok("", "stream", "create", "orders")
 	f.ok("", "pub", "orders", "one")
 	r, w := mustPipe(t)
@@ -150,7 +150,7 @@ func TestSubStreamDeleted(t *testing.T) {
 }
 
 func TestSubReadsAllShards(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "stream", "create", "orders", "--shards", "4")
 	want := map[string]bool{}
 	for _, key := range []string{"a", "b", "c", "d", "e", "f", "g", "h"} {
@@ -171,7 +171,7 @@ func TestSubReadsAllShards(t *testing.T) {
 
 // TestSubFromTime starts every shard at its first record of a time, also those that have none yet.
 func TestSubFromTime(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "stream", "create", "orders", "--shards", "4")
 	keys := []string{"a", "b", "c", "d", "e", "f", "g", "h"}
 	for _, key := range keys {
@@ -191,7 +191,7 @@ func TestSubFromTime(t *testing.T) {
 
 // TestSubLast starts before the end of each shard, and ends with what is there.
 func TestSubLast(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "stream", "create", "orders", "--shards", "2")
 	f.ok("", "stream", "create", "prices", "--memory")
 	f.ok("", "stream", "create", "empty", "--shards", "3")

@@ -5,13 +5,13 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
+	"felix/broker/inner/admin"
 	"felix/client"
-	"felix/netio/admin"
 )
 
 func TestSubscriptionList(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "stream", "create", "orders", "--shards", "2")
 	f.ok("", "stream", "create", "prices", "--memory")
 	code, stdout, stderr := call(t.Context(), f.environ, "", "subscription", "ls")

@@ -13,9 +13,9 @@ import (
 	"strings"
 	"time"
 
-	"felix"
+	"felix/broker"
+	"felix/broker/inner/auth"
 	"felix/client"
-	"felix/netio/identity"
 )
 
 // dialTimeout bounds how long a command tries to reach its broker.
@@ -31,31 +31,31 @@ const (
 
 // development returns the note of the development broker of this user that the command talks to: the one that --server or --admin
 // names, and without both the only one. Of several a reading command takes the one started last and says so; a writing one refuses.
-func (a *app) development(how access) (note felix.Ready, ok bool, err error) {
-	notes, _ := felix.FindContexts() // none can be read: none is there
+func (a *app) development(how access) (note broker.Ready, ok bool, err error) {
+	notes, _ := broker.FindContexts() // none can be read: none is there
 	for i := range notes {
 		notes[i].Listen = fromHere(notes[i].Listen)
 	}
 	if a.server != "" {
 		for _, server := range a.servers() {
-			i := slices.IndexFunc(notes, func(n felix.Ready) bool { return sameAddress(server, n.Listen) })
+			i := slices.IndexFunc(notes, func(n broker.Ready) bool { return sameAddress(server, n.Listen) })
 			if i >= 0 {
 				return notes[i], true, nil
 			}
 		}
-		return felix.Ready{}, false, nil
+		return broker.Ready{}, false, nil
 	}
 	if a.admin != "" {
-		i := slices.IndexFunc(notes, func(n felix.Ready) bool {
+		i := slices.IndexFunc(notes, func(n broker.Ready) bool {
 			return sameAddress(a.admin, n.Admin) || a.admin == n.AdminSocket
 		})
 		if i < 0 {
-			return felix.Ready{}, false, nil
+			return broker.Ready{}, false, nil
 		}
 		return notes[i], true, nil
 	}
 	if len(notes) == 0 {
-		return felix.Ready{}, false, nil
+		return broker.Ready{}, false, nil
 	}
 	if len(notes) > 1 {
 		var addresses []string
@@ -63,7 +63,7 @@ func (a *app) development(how access) (note felix.Ready, ok bool, err error) {
 			addresses = append(addresses, n.Listen)
 		}
 		if how == writes {
-			return felix.Ready{}, false, &problem{
+			return broker.Ready{}, false, &problem{
 				exitUsage, "it is not clear which broker is meant", "--server is not given, and brokers of this user run at " + strings.Join(addresses, ", "),
 				"the same command with `--server " + addresses[0] + "`, or another of them",
 			}
@@ -137,7 +137,7 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	}
 	options := []client.Option{
 		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithTransport(a.over),
-		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, identity.Broker) }),
+		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, auth.Broker) }),
 	}
 	if ca != "" {
 		if _, err := readCA(ca); err != nil {

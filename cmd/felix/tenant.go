@@ -10,7 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"felix/netio/admin"
+	"felix/broker/inner/admin"
 )
 
 func (a *app) tenantCommand() *cobra.Command {

@@ -5,12 +5,12 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
-	"felix/netio/admin"
+	"felix/broker"
+	"felix/broker/inner/admin"
 )
 
 func TestBinaryHeaderValuesAreNotChanged(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	var text strings.Builder
 	step := f.story(&text)
 	step("", "pub", "orders", "one", "--header", "sum=\xff", "--header", "from=shop")

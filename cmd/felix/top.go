@@ -13,9 +13,9 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
+	"felix/broker/health"
+	"felix/broker/inner/catalog"
 	"felix/cmd/felix/top"
-	"felix/replicate/catalog"
-	"felix/replicate/health"
 )
 
 type topOptions struct {

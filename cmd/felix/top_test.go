@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
-	"felix"
-	"felix/replicate/health"
+	"felix/broker"
+	"felix/broker/health"
 )
 
 const (
@@ -267,7 +267,7 @@ func TestTopFlooded(t *testing.T) {
 }
 
 func TestTopOverARestart(t *testing.T) {
-	config := felix.Config{DataDir: t.TempDir(), Log: felix.Log{SegmentBytes: 1 << 20}}
+	config := broker.Config{DataDir: t.TempDir(), Log: broker.Log{SegmentBytes: 1 << 20}}
 	f := newFixture(t, config)
 	f.ok("", "pub", "orders", "x")
 	term := openTerminal(t, 80, 24, nil, "top", "--admin", f.broker.Ready().AdminSocket)
@@ -285,7 +285,7 @@ func TestTopOverARestart(t *testing.T) {
 // Version 1 of bubbletea asked the terminal for its colours in every program that imported it.
 func TestOtherCommandsAskTheTerminalNothing(t *testing.T) {
 	term := openTerminal(t, 80, 24, nil, "version")
-	if code := term.end(); code != exitOK || term.raw.String() != "felix "+felix.Version()+"\r\n" {
+	if code := term.end(); code != exitOK || term.raw.String() != "felix "+broker.Version()+"\r\n" {
 		t.Errorf("exit code %d, %q", code, term.raw.String())
 	}
 }
@@ -304,13 +304,13 @@ func TestParseMoment(t *testing.T) {
 
 // BenchmarkTopFirstScreen times from the start of the process to the last line of its screen, with a real broker.
 func BenchmarkTopFirstScreen(b *testing.B) {
-	broker, err := felix.Start(b.Context(), felix.Config{Admin: "127.0.0.1:0"})
+	server, err := broker.Start(b.Context(), broker.Config{Admin: "127.0.0.1:0"})
 	must(b, err)
-	defer broker.Close()
+	defer server.Close()
 	for i := range 100 {
-		must(b, broker.CreateStream(b.Context(), felix.StreamConfig{Name: fmt.Sprint("s", i), Shards: 16}))
+		must(b, server.CreateStream(b.Context(), broker.StreamConfig{Name: fmt.Sprint("s", i), Shards: 16}))
 	}
-	args := []string{"top", "--admin", broker.AdminAddr().String()}
+	args := []string{"top", "--admin", server.AdminAddr().String()}
 	openTerminal(b, 80, 24, nil, args...).press("", "more: s") // the broker has measured them
 	for b.Loop() {
 		term := openTerminal(b, 80, 24, nil, args...)

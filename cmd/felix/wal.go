@@ -14,8 +14,8 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"felix"
-	"felix/replicate/cluster"
+	"felix/broker"
+	"felix/broker/inner/cluster"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -197,7 +197,7 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 		}
 		rows = nil
 		for _, s := range i.Shards {
-			stream, number, side := felix.LogShard(s.Shard)
+			stream, number, side := broker.LogShard(s.Shard)
 			index := strconv.Itoa(int(number))
 			if side {
 				index += " groups, keys"

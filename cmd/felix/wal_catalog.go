@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix"
+	"felix/broker"
 )
 
 func (a *app) walCatalogRebuildCommand() *cobra.Command {
@@ -30,7 +30,7 @@ func (a *app) walCatalogRebuildCommand() *cobra.Command {
 			if release(); holder != "" {
 				return busy("the catalog was not made anew", holder, args[0])
 			}
-			r, err := felix.RebuildCatalog(args[0], dryRun)
+			r, err := broker.RebuildCatalog(args[0], dryRun)
 			if err != nil {
 				return &problem{exitFailure, "the catalog was not made anew", err.Error(), "the same command when that is mended"}
 			}

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/wal"
 )
@@ -19,7 +19,7 @@ import (
 func dataDir(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
-	b, err := felix.Start(t.Context(), felix.Config{DataDir: dir, Cores: 2, Log: felix.Log{SegmentBytes: 1 << 20}})
+	b, err := broker.Start(t.Context(), broker.Config{DataDir: dir, Cores: 2, Log: broker.Log{SegmentBytes: 1 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -28,7 +28,7 @@ func dataDir(t *testing.T) string {
 			t.Error(err)
 		}
 	}()
-	if err := b.CreateStream(t.Context(), felix.StreamConfig{Name: "orders", Shards: 4, Durable: true}); err != nil {
+	if err := b.CreateStream(t.Context(), broker.StreamConfig{Name: "orders", Shards: 4, Durable: true}); err != nil {
 		t.Fatal(err)
 	}
 	c, err := client.Dial(t.Context(), b.Addr().String(), client.WithCAFile(b.CAFile()))
@@ -128,7 +128,7 @@ func TestWalReadsALog(t *testing.T) {
 	if found == 0 {
 		t.Errorf("dump of a range: %q", lines)
 	}
-	if stream, index, _ := felix.LogShard(inspected.Lanes[0].Shards[0].Shard); stream == 0 || index > 3 {
+	if stream, index, _ := broker.LogShard(inspected.Lanes[0].Shards[0].Shard); stream == 0 || index > 3 {
 		t.Errorf("stream %d, index %d", stream, index)
 	}
 }
@@ -170,7 +170,7 @@ func TestWalFindsDamage(t *testing.T) {
 
 // TestWalBesideABroker reads the log of one that runs.
 func TestWalBesideABroker(t *testing.T) {
-	f := newFixture(t, felix.Config{})
+	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "hello")
 	for _, verb := range []string{"inspect", "dump"} {
 		code, stdout, stderr := call(t.Context(), nil, "", "wal", verb, f.broker.DataDir())
@@ -190,7 +190,7 @@ func TestWalCatalogRebuild(t *testing.T) {
 	if err := os.Remove(journal); err != nil {
 		t.Fatal(err)
 	}
-	_, err := felix.Start(t.Context(), felix.Config{DataDir: dir, Cores: 1})
+	_, err := broker.Start(t.Context(), broker.Config{DataDir: dir, Cores: 1})
 	if err == nil {
 		t.Fatal("a broker started without its catalog")
 	}
@@ -204,7 +204,7 @@ func TestWalCatalogRebuild(t *testing.T) {
 			t.Errorf("after %s: %v", step.flag, err)
 		}
 	}
-	b, err := felix.Start(t.Context(), felix.Config{DataDir: dir, Cores: 1})
+	b, err := broker.Start(t.Context(), broker.Config{DataDir: dir, Cores: 1})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -30,9 +30,9 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"felix/broker/inner/admin"
+	"felix/broker/rbac"
 	"felix/client"
-	"felix/netio/admin"
-	"felix/replicate/rights"
 )
 
 const (
@@ -273,7 +273,7 @@ func TestAnswersHoldOverKills(t *testing.T) {
 			})
 		}
 		repeat(s.root, "/rbac/groupings", func(i int) object { return object{"user": fmt.Sprint("p:", name, "-", i), "role": "role:viewer"} },
-			func(text string) { granted = append(granted, decoded[rights.Grouping](text).User) })
+			func(text string) { granted = append(granted, decoded[rbac.Grouping](text).User) })
 		repeat(s.root, "/keys", func(int) object { return object{"name": name, "old_expires_in_seconds": 600} },
 			func(text string) { secrets = append(secrets, decoded[admin.Key](text).Key) })
 		repeat("", "/token/refresh", func(i int) object { return object{"refresh_token": chain[i]} },
@@ -307,7 +307,7 @@ func (s *secured) refuseAll(nobody, foreign string) {
 		return bytes.Count(journal, []byte(`"Audit"`))
 	}
 	before, expired := changes(), s.vouch(object{"exp": time.Now().Add(-time.Hour).Unix()})
-	for route, need := range rights.Routes {
+	for route, need := range rbac.Routes {
 		method, path, _ := strings.Cut(regexp.MustCompile(`\{.*?\}`).ReplaceAllString(route, "default"), " ")
 		for token, code := range map[string]string{"": "unauthenticated", expired: "unauthenticated", nobody: "forbidden", foreign: "forbidden"} {
 			if need.Do == 0 {
@@ -474,16 +474,16 @@ func TestWhatIsTakenStaysAway(t *testing.T) {
 	// An audience goes with its tokens and logins.
 	seen := s.vouch(nil)
 	login := s.exchange(seen, nil)
-	issuer := decoded[struct{ Items []rights.Issuer }](s.must(200, bob, "GET", ofDefault+"/idp-issuers", nil)).Items[0]
+	issuer := decoded[struct{ Items []rbac.Issuer }](s.must(200, bob, "GET", ofDefault+"/idp-issuers", nil)).Items[0]
 	issuer.Audiences = []string{"other"}
 	s.must(200, bob, "POST", ofDefault+"/idp-issuers", issuer)
 	s.publish(seen, "orders", client.ErrUnauthenticated)
 	s.refresh(403, login.RefreshToken)
 
 	// Nobody takes away more than they have.
-	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rights.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
+	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rbac.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
 	s.must(403, s.key("default", "clerk", "clerk"), "POST", ofDefault+"/refresh-tokens/revoke", object{"principal_id": strings.Repeat("a", 64)})
-	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rights.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})
+	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rbac.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})
 	s.must(403, s.key("default", "ops", "operator"), "DELETE", ofDefault, nil)
 }
 

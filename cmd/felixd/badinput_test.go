@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 
 	"felix/client"
 )
@@ -270,7 +270,7 @@ func TestJoinThatDies(t *testing.T) {
 		cancel()
 	}
 	joined := start(t, nil, args...)
-	var r felix.ClusterReport
+	var r broker.ClusterReport
 	for end := time.Now().Add(patience); !r.AtRest || len(r.Nodes) != 2; <-time.After(10 * time.Millisecond) {
 		if _, answer = joined.admin("GET", "/v1/cluster", ""); json.Unmarshal([]byte(answer), &r) != nil ||
 			time.Now().After(end) {

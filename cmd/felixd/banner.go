@@ -5,13 +5,13 @@ import (
 	"io"
 	"strings"
 
-	"felix"
+	"felix/broker"
 )
 
 // printBanner tells a person where the broker is and what to type next, in at most 12 lines. found says that the
 // felix command finds the broker by itself.
-func printBanner(w io.Writer, broker *felix.Broker, found bool) {
-	ready := broker.Ready()
+func printBanner(w io.Writer, server *broker.Broker, found bool) {
+	ready := server.Ready()
 	listen := ready.Listen
 	if len(ready.Ports) > 0 {
 		listen += ", own ports " + strings.Trim(fmt.Sprint(ready.Ports), "[]")
@@ -19,12 +19,12 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
 	admin := "off"
 	if ready.Admin != "" {
 		admin = "http://" + ready.Admin
-		if !broker.AdminAddr().Addr().IsLoopback() {
+		if !server.AdminAddr().Addr().IsLoopback() {
 			admin = "https://" + ready.Admin
 		}
 		admin += "\n  console      " + admin + "/console/"
 	}
-	cores, pinned := broker.Cores()
+	cores, pinned := server.Cores()
 	kind := "cores"
 	if pinned {
 		kind = "pinned cores"
@@ -32,10 +32,10 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
 	target := ""
 	if !found {
 		target = fmt.Sprintf(" --server %s --ca %s", ready.Listen, ready.CAFile)
-	} else if running, _ := felix.FindContexts(); len(running) > 1 {
+	} else if running, _ := broker.FindContexts(); len(running) > 1 {
 		target = " --server " + ready.Listen // the felix command does not guess
 	}
-	if broker.AsksForTokens() {
+	if server.AsksForTokens() {
 		target += " --key-file FILE"
 	}
 	fmt.Fprintf(w, `felixd %s
@@ -48,6 +48,6 @@ func printBanner(w io.Writer, broker *felix.Broker, found bool) {
   tokens       %s
   subscribe    felix sub orders --from earliest%s
   publish      felix pub orders hello%s
-`, felix.Version(), listen, cores, kind, admin, broker.Durability(), broker.DataDir(), broker.CertificateText(),
-		ready.CAFile, broker.Tokens(), target, target)
+`, broker.Version(), listen, cores, kind, admin, server.Durability(), server.DataDir(), server.CertificateText(),
+		ready.CAFile, server.Tokens(), target, target)
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/cmd/settings"
+	"felix/cmd/internal/settings"
 )
 
 // configCommand is "felixd config": looking at a configuration without starting a broker.

@@ -8,7 +8,7 @@
 //	felixd config example             a file to start from
 //	felixd reload                     the running broker reads its file and certificates again
 //
-// The flags are the table of felix/cmd/settings with dashes for underscores; docs/settings.md has it in full. Everything else is
+// The flags are the table of felix/cmd/internal/settings with dashes for underscores; docs/settings.md has it in full. Everything else is
 // in package felix: this command adds flags, signals, the banner and the log.
 //
 // # What it leaves on disk

@@ -18,9 +18,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix"
 	"felix/affinity"
-	"felix/cmd/settings"
+	"felix/broker"
+	"felix/cmd/internal/settings"
 )
 
 // Exit codes.
@@ -43,7 +43,7 @@ func main() {
 	os.Exit(run(process{
 		args: os.Args[1:], environ: os.Environ(), stdout: os.Stdout, stderr: os.Stderr,
 		terminal: isTerminal(os.Stderr), signals: signals, exit: os.Exit, restart: restart,
-		hangups: hangups, running: felix.FindContexts,
+		hangups: hangups, running: broker.FindContexts,
 	}))
 }
 
@@ -54,7 +54,7 @@ type process struct {
 	terminal       bool // stderr is one
 	signals        <-chan os.Signal
 	hangups        <-chan os.Signal
-	running        func() ([]felix.Ready, error)        // is as felix.FindContexts
+	running        func() ([]broker.Ready, error)       // is as felix.FindContexts
 	exit           func(code int)                       // ends the process at once
 	restart        func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
 }
@@ -95,7 +95,7 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 	}
 	config := settled.Config
 	config.Logger, config.Source = log, settled.Source()
-	config.Source.Applied = func(c felix.Config) { level.Set(c.LogLevel) }
+	config.Source.Applied = func(c broker.Config) { level.Set(c.LogLevel) }
 	config.RecentLog, config.OnStall = evidence.recentLog, evidence.onStall
 	if err := p.restart(config.TimerSlack); err != nil {
 		log.Warn("the broker goes on with the timer slack that it has", "error", err)
@@ -122,43 +122,43 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 	systemd := newNotifier(p.environ, log)
 	defer systemd.close()
 	systemd.starting()
-	broker, err := felix.Start(starting, config)
+	server, err := broker.Start(starting, config)
 	if err != nil {
 		return failure{err}
 	}
-	defer evidence.watch(filepath.Join(broker.DataDir(), felix.StallDir), config.FlightRecorder, log)()
+	defer evidence.watch(filepath.Join(server.DataDir(), broker.StallDir), config.FlightRecorder, log)()
 	if !slices.ContainsFunc(p.environ, func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }) {
-		debug.SetMemoryLimit(broker.MemoryBudget())
+		debug.SetMemoryLimit(server.MemoryBudget())
 	}
 
-	go reloadOnHangup(ctx, p, broker)
-	ready := broker.Ready()
+	go reloadOnHangup(ctx, p, server)
+	ready := server.Ready()
 	ready.ConfigFile = settled.File
 	if readyFile != "" {
 		if err := ready.WriteFile(readyFile); err != nil {
-			broker.Close()
+			server.Close()
 			return failure{notWritable(readyFile, err)}
 		}
 	}
-	forget, contextErr := felix.WriteContext(ready)
+	forget, contextErr := broker.WriteContext(ready)
 	if contextErr != nil {
 		log.Warn("the felix command will not find this broker by itself: its context cannot be kept", "error", contextErr)
 		forget = func() {}
 	}
 	defer forget()
-	printBanner(p.stdout, broker, contextErr == nil)
-	systemd.ready(ready.Listen, broker.Live)
+	printBanner(p.stdout, server, contextErr == nil)
+	systemd.ready(ready.Listen, server.Live)
 
 	select {
 	case <-ctx.Done():
-	case <-broker.Removed():
+	case <-server.Removed():
 		stop(errors.New("none: it was removed"))
 	}
 	systemd.stopping()
 	log.Info("draining: new streams are refused, what was accepted is finished; a second signal ends at once",
 		"signal", context.Cause(ctx).Error())
 	finished := make(chan error, 1)
-	go func() { finished <- shutDown(broker) }()
+	go func() { finished <- shutDown(server) }()
 	select {
 	case err := <-finished:
 		if err != nil {
@@ -182,7 +182,7 @@ func notWritable(readyFile string, err error) error {
 }
 
 // shutDown drains and closes the broker. Both are bounded by the broker's own settings.
-func shutDown(broker *felix.Broker) error {
+func shutDown(broker *broker.Broker) error {
 	err := broker.Drain(context.Background())
 	return errors.Join(err, broker.Close())
 }
@@ -199,7 +199,7 @@ func rootCommand(p process) *cobra.Command {
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		Version:       felix.Version(),
+		Version:       broker.Version(),
 	}
 	root.SetVersionTemplate("felixd {{.Version}}\n")
 	root.CompletionOptions.HiddenDefaultCmd = true
@@ -245,7 +245,7 @@ func rootCommand(p process) *cobra.Command {
 	}
 	root.AddCommand(configCommand(p, load), reloadCommand(p, load), &cobra.Command{
 		Use: "version", Short: "Print the version", Args: cobra.NoArgs,
-		Run: func(*cobra.Command, []string) { fmt.Fprintln(p.stdout, "felixd", felix.Version()) },
+		Run: func(*cobra.Command, []string) { fmt.Fprintln(p.stdout, "felixd", broker.Version()) },
 	})
 	return root
 }

@@ -23,9 +23,9 @@ import (
 
 	"go.uber.org/goleak"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
-	"felix/cmd/settings"
+	"felix/cmd/internal/settings"
 )
 
 // patience bounds every wait of these tests.
@@ -82,7 +82,7 @@ func (o *output) String() string {
 
 // daemon is a running felixd.
 type daemon struct {
-	felix.Ready
+	broker.Ready
 	t              *testing.T
 	cmd            *exec.Cmd
 	home, file     string
@@ -322,7 +322,7 @@ func TestSecondSignal(t *testing.T) {
 func TestBesideAnother(t *testing.T) {
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
-	remove, err := felix.WriteContext(felix.Ready{Listen: "127.0.0.1:1", PID: os.Getpid()})
+	remove, err := broker.WriteContext(broker.Ready{Listen: "127.0.0.1:1", PID: os.Getpid()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -522,7 +522,7 @@ func call(environ []string, args ...string) (code int, stdout, stderr string) {
 	return code, out.String(), errs.String()
 }
 
-func noBrokers() ([]felix.Ready, error) { return nil, nil }
+func noBrokers() ([]broker.Ready, error) { return nil, nil }
 
 func TestConfigShow(t *testing.T) {
 	code, out, errs := call([]string{"FELIX_DEV_SHARDS=4", "FELIX_NOBODY=1"}, "config", "show", "--listen", "127.0.0.1:7000")
@@ -585,7 +585,7 @@ func TestHelp(t *testing.T) {
 			t.Errorf("%s: exit code %d, %d settings, want %d", flag, code, got, want)
 		}
 	}
-	if code, stdout, _ := call(nil, "version"); code != exitOK || stdout != "felixd "+felix.Version()+"\n" {
+	if code, stdout, _ := call(nil, "version"); code != exitOK || stdout != "felixd "+broker.Version()+"\n" {
 		t.Errorf("version: exit code %d, %q", code, stdout)
 	}
 }

@@ -17,8 +17,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"felix"
-	"felix/replicate/rights"
+	"felix/broker"
+	"felix/broker/rbac"
 )
 
 var update = flag.Bool("update", false, "write the golden files anew")
@@ -93,7 +93,7 @@ func TestProvokedErrors(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", dir)
 	in := func(name string) string { return filepath.Join(dir, name) }
-	used, err := felix.Start(t.Context(), felix.Config{Admin: "127.0.0.1:0", DataDir: in("used"), Cores: 1})
+	used, err := broker.Start(t.Context(), broker.Config{Admin: "127.0.0.1:0", DataDir: in("used"), Cores: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -113,27 +113,27 @@ func TestProvokedErrors(t *testing.T) {
 	if err := os.Mkdir(in("locked"), 0o500); err != nil {
 		t.Fatal(err)
 	}
-	whole, err := felix.Start(t.Context(), felix.Config{DataDir: in("whole"), Cores: 1, Log: felix.Log{SegmentBytes: 1 << 20}})
+	whole, err := broker.Start(t.Context(), broker.Config{DataDir: in("whole"), Cores: 1, Log: broker.Log{SegmentBytes: 1 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range []string{"orders", "prices"} {
-		if err := whole.CreateStream(t.Context(), felix.StreamConfig{Name: name, Durable: true}); err != nil {
+		if err := whole.CreateStream(t.Context(), broker.StreamConfig{Name: name, Durable: true}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	admin := rights.Change{Grouping: &rights.Grouping{User: "ann", Role: "role:admin"}}
+	admin := rbac.Change{Grouping: &rbac.Grouping{User: "ann", Role: "role:admin"}}
 	if err := whole.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.CopyFS(in("secured"), os.DirFS(in("whole"))); err != nil {
 		t.Fatal(err)
 	}
-	secured, err := felix.Start(t.Context(), felix.Config{DataDir: in("secured"), Cores: 1, Log: felix.Log{SegmentBytes: 1 << 20}})
+	secured, err := broker.Start(t.Context(), broker.Config{DataDir: in("secured"), Cores: 1, Log: broker.Log{SegmentBytes: 1 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := secured.Catalog().ChangeAccess(t.Context(), rights.Identity{Root: true}, felix.DefaultName, admin); err != nil {
+	if _, err := secured.Catalog().ChangeAccess(t.Context(), rbac.Identity{Root: true}, broker.DefaultName, admin); err != nil {
 		t.Fatal(err)
 	}
 	if err := secured.Close(); err != nil {

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"felix"
-	"felix/netio/admin"
+	"felix/broker"
+	"felix/broker/inner/admin"
 )
 
 func TestRecentLogIsBounded(t *testing.T) {
@@ -35,7 +35,7 @@ func TestStallIsKept(t *testing.T) {
 	for _, always := range []bool{false, true} {
 		r, data := newRecorder(), t.TempDir()
 		fmt.Fprintln(r, "core 0 is stalled")
-		stop := r.watch(filepath.Join(data, felix.StallDir), always, slog.New(slog.DiscardHandler))
+		stop := r.watch(filepath.Join(data, broker.StallDir), always, slog.New(slog.DiscardHandler))
 		trace.Log(t.Context(), "", "before the stall")
 		r.stalls <- struct{}{}
 		r.onStall() // does not wait for the first

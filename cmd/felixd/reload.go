@@ -16,15 +16,15 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix"
-	"felix/cmd/settings"
+	"felix/broker"
+	"felix/cmd/internal/settings"
 )
 
 // reloadPatience bounds the wait for a broker, which only has a few files to read.
 const reloadPatience = 15 * time.Second
 
 // reloadOnHangup reloads for each SIGHUP until ctx ends. Signals that come during a reload make one more.
-func reloadOnHangup(ctx context.Context, p process, broker *felix.Broker) {
+func reloadOnHangup(ctx context.Context, p process, broker *broker.Broker) {
 	for {
 		select {
 		case <-p.hangups:
@@ -70,7 +70,7 @@ func reloadCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 }
 
 // checkRunning has brokers check their own configuration: only they know their flags and what their user can read.
-func checkRunning(p process, brokers []felix.Ready) error {
+func checkRunning(p process, brokers []broker.Ready) error {
 	var problems []error
 	for _, broker := range brokers {
 		would, err := askBroker(p, http.MethodGet, broker.AdminSocket)
@@ -82,7 +82,7 @@ func checkRunning(p process, brokers []felix.Ready) error {
 	return errors.Join(problems...)
 }
 
-func printReloaded(w io.Writer, changed string, r felix.Reloaded) {
+func printReloaded(w io.Writer, changed string, r broker.Reloaded) {
 	for _, c := range r.Changed {
 		fmt.Fprintf(w, "%s %s: %s -> %s\n", c.Key, changed, c.From, c.To)
 	}
@@ -95,11 +95,11 @@ func printReloaded(w io.Writer, changed string, r felix.Reloaded) {
 }
 
 // localBrokers returns the brokers that the felix command would find: the one that its environment names, or all.
-func localBrokers(p process) []felix.Ready {
+func localBrokers(p process) []broker.Ready {
 	all, _ := p.running() // none can be read: none is there
 	for _, b := range all {
 		if slices.Contains(p.environ, "FELIX_SERVER="+b.Listen) || slices.Contains(p.environ, "FELIX_ADMIN="+b.AdminSocket) {
-			return []felix.Ready{b}
+			return []broker.Ready{b}
 		}
 	}
 	return all
@@ -134,13 +134,13 @@ func findSocket(p process, settled *settings.Settled, invalid error) (string, er
 }
 
 // askBroker sends a request for /v1/reload to an admin socket. A signal ends the wait.
-func askBroker(p process, method, socket string) (felix.Reloaded, error) {
+func askBroker(p process, method, socket string) (broker.Reloaded, error) {
 	var answer struct {
-		felix.Reloaded
+		broker.Reloaded
 		Message string `json:"message"`
 	}
-	fail := func(format string, args ...any) (felix.Reloaded, error) {
-		return felix.Reloaded{}, failure{fmt.Errorf(format, args...)}
+	fail := func(format string, args ...any) (broker.Reloaded, error) {
+		return broker.Reloaded{}, failure{fmt.Errorf(format, args...)}
 	}
 	if socket == "" {
 		return fail("the broker has no admin socket for this user; run this as root, or send it SIGHUP and read its log")

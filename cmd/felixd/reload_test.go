@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -41,10 +41,10 @@ func (d *daemon) says(args string, code int, parts ...string) {
 	}
 }
 
-func (d *daemon) setting(key string) felix.Setting {
+func (d *daemon) setting(key string) broker.Setting {
 	_, answer := d.admin("GET", "/v1/settings", "")
-	all := decoded[struct{ Items []felix.Setting }](answer).Items
-	return all[slices.IndexFunc(all, func(s felix.Setting) bool { return s.Key == key })]
+	all := decoded[struct{ Items []broker.Setting }](answer).Items
+	return all[slices.IndexFunc(all, func(s broker.Setting) bool { return s.Key == key })]
 }
 
 func (d *daemon) logs(text string) {

@@ -6,11 +6,12 @@ import (
 	"io/fs"
 	"os"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"reflect"
 	"regexp"
 
-	"felix"
+	"felix/broker"
 )
 
 // multiCall is the program of the image: felix or felixd, by the name that it is called with. Each of the two holds the
@@ -37,7 +38,7 @@ func main() {
 `
 
 var (
-	module        = reflect.TypeFor[felix.Config]().PkgPath()
+	module        = path.Dir(reflect.TypeFor[broker.Config]().PkgPath())
 	packageClause = regexp.MustCompile(`(?m)^package main$`)
 )
 
@@ -48,7 +49,7 @@ func (r *release) compile(arch, dir string) (tree, error) {
 	if err != nil {
 		return nil, err
 	}
-	build := []string{"build", "-trimpath", "-buildvcs=true", "-ldflags=-s -w -X " + module + ".release=" + r.version}
+	build := []string{"build", "-trimpath", "-buildvcs=true", "-ldflags=-s -w -X " + module + "/broker.release=" + r.version}
 	for _, args := range [][]string{
 		{"-o", dir + "/bin/", "./cmd/felix", "./cmd/felixd"},
 		{"-o", dir + "/" + multiCall, "-overlay", overlay, "./cmd"},

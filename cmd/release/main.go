@@ -18,7 +18,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"felix"
+	"felix/broker"
 )
 
 // placeholder stands for the version in the files beside this one. Helm accepts it, so the chart renders as it lies.
@@ -32,7 +32,7 @@ var (
 
 func main() {
 	out := flag.String("o", "dist", "directory for the release, new or empty")
-	version := flag.String("version", versionPattern.FindString(felix.Version()), "version of the release")
+	version := flag.String("version", versionPattern.FindString(broker.Version()), "version of the release")
 	arch := flag.String("arch", strings.Join(architectures, ","), "architectures")
 	if flag.Parse(); flag.NArg() > 0 {
 		flag.Usage()

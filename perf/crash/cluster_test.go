@@ -24,7 +24,7 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 	"felix/perf/load"
 )
@@ -321,7 +321,7 @@ func fullDisk(k *trio) {
 	}
 	c := k.dial(2)
 	k.must(c.CreateStream(k.ctx, "films", client.StreamOptions{Shards: 3}))
-	k.must(k.Await(k.ctx, func(r *felix.ClusterReport) bool {
+	k.must(k.Await(k.ctx, func(r *broker.ClusterReport) bool {
 		for shard := range uint32(3) {
 			_, err := c.Publish(k.ctx, "films", megabyte, client.ToShard(shard))
 			k.must(err)
@@ -335,7 +335,7 @@ func fullDisk(k *trio) {
 // commitBefore has the brokers begin as those of the commit before this one.
 func commitBefore(k *trio) {
 	dir := k.t.TempDir()
-	unpack := exec.Command("sh", "-c", `git -C ../.. archive HEAD^ | tar -xC "$0" && test -e "$0/join.go"`, dir)
+	unpack := exec.Command("sh", "-c", `git -C ../.. archive HEAD^ | tar -xC "$0" && test -e "$0/broker/join.go"`, dir)
 	if out, err := unpack.CombinedOutput(); err != nil {
 		k.t.Skipf("no commit before this one can form a cluster: %v %s", err, out)
 	}

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"syscall"
 
-	"felix"
+	"felix/broker"
 	"felix/perf/load"
 )
 
@@ -16,7 +16,7 @@ type host struct {
 	felixd string
 	dir    string
 	args   []string // of every felixd
-	ready  felix.Ready
+	ready  broker.Ready
 }
 
 // config is that of the next broker. From the second one on it takes the ports of the first.

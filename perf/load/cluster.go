@@ -20,7 +20,7 @@ import (
 	"syscall"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -83,7 +83,7 @@ func (k *Cluster) Start(ctx context.Context) error {
 	if wait.Wait(); errors.Join(errs...) != nil {
 		return errors.Join(errs...)
 	}
-	return k.Await(ctx, func(r *felix.ClusterReport) bool { return r.AtRest })
+	return k.Await(ctx, func(r *broker.ClusterReport) bool { return r.AtRest })
 }
 
 // StartOne starts a broker, on the ports that it had unless somebody has taken them.
@@ -119,7 +119,7 @@ func (k *Cluster) Close() (err error) {
 }
 
 // Report asks a broker about its cluster.
-func (p *Process) Report(ctx context.Context) (*felix.ClusterReport, error) {
+func (p *Process) Report(ctx context.Context) (*broker.ClusterReport, error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+p.Admin+"/v1/cluster", nil)
 	if err != nil {
 		return nil, err
@@ -130,12 +130,12 @@ func (p *Process) Report(ctx context.Context) (*felix.ClusterReport, error) {
 		return nil, err
 	}
 	defer response.Body.Close()
-	r := new(felix.ClusterReport)
+	r := new(broker.ClusterReport)
 	return r, json.NewDecoder(response.Body).Decode(r)
 }
 
 // Await returns when every broker that runs says that something is so. It waits for two minutes at most.
-func (k *Cluster) Await(ctx context.Context, so func(*felix.ClusterReport) bool) error {
+func (k *Cluster) Await(ctx context.Context, so func(*broker.ClusterReport) bool) error {
 	end := time.Now().Add(2 * time.Minute)
 	for i := 0; i < len(k.Brokers); i++ {
 		if k.Brokers[i] == nil {

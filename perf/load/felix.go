@@ -14,7 +14,7 @@ import (
 	"sync"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -64,7 +64,7 @@ func (f Felix) Counters(ctx context.Context) (Counters, error) {
 
 // named returns f with tenant and namespace.
 func (f Felix) named() Felix {
-	f.Tenant, f.Namespace = cmp.Or(f.Tenant, felix.DefaultName), cmp.Or(f.Namespace, felix.DefaultName)
+	f.Tenant, f.Namespace = cmp.Or(f.Tenant, broker.DefaultName), cmp.Or(f.Namespace, broker.DefaultName)
 	return f
 }
 

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -20,16 +20,16 @@ func (b bufferless) Info() Info { return Info{} }
 
 // TestFelix drives a broker through real sockets, in every scenario, for a moment.
 func TestFelix(t *testing.T) {
-	broker, err := felix.Start(t.Context(), felix.Config{Admin: "127.0.0.1:0", AutoCreate: felix.Off})
+	server, err := broker.Start(t.Context(), broker.Config{Admin: "127.0.0.1:0", AutoCreate: broker.Off})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() {
-		if err := broker.Close(); err != nil {
+		if err := server.Close(); err != nil {
 			t.Error(err)
 		}
 	}()
-	target := Felix{Addr: broker.Addr().String(), Admin: broker.AdminAddr().String(), CAFile: broker.CAFile(), Cores: len(broker.Ports())}
+	target := Felix{Addr: server.Addr().String(), Admin: server.AdminAddr().String(), CAFile: server.CAFile(), Cores: len(server.Ports())}
 	for name, change := range map[string]func(c *Config){
 		"pub":         func(c *Config) { c.Subscribers = 0 },
 		"one by one":  func(c *Config) { c.InFlight, c.Batch, c.Keys = 1, 1, 0 },
@@ -116,11 +116,11 @@ func TestFelix(t *testing.T) {
 			}
 		})
 	}
-	if n := broker.Catalog().Counts(); n.Streams+n.Caches != 0 {
+	if n := server.Catalog().Counts(); n.Streams+n.Caches != 0 {
 		t.Errorf("%d streams and %d caches were left", n.Streams, n.Caches)
 	}
 	t.Run("a stream that is there", func(t *testing.T) {
-		if err := broker.CreateStream(t.Context(), felix.StreamConfig{Name: "orders", Shards: 4, OnSlow: felix.Block}); err != nil {
+		if err := server.CreateStream(t.Context(), broker.StreamConfig{Name: "orders", Shards: 4, OnSlow: broker.Block}); err != nil {
 			t.Fatal(err)
 		}
 		target := target

@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"time"
 
-	"felix"
+	"felix/broker"
 )
 
 // ProcessConfig is a broker to start as a process of its own, so that its CPU and memory can be told from the
@@ -38,11 +38,11 @@ const (
 
 // A Process is a broker in a process of its own. Its methods belong to one goroutine.
 type Process struct {
-	felix.Ready // set once it is ready
-	cmd         *exec.Cmd
-	dir         string        // removed at the end
-	ended       chan struct{} // closed when the process is gone
-	err         error         // of the process; set before ended is closed
+	broker.Ready // set once it is ready
+	cmd          *exec.Cmd
+	dir          string        // removed at the end
+	ended        chan struct{} // closed when the process is gone
+	err          error         // of the process; set before ended is closed
 }
 
 // StartProcess starts a broker, on free ports of loopback unless Args say otherwise, and returns when clients can

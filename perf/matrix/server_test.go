@@ -19,7 +19,7 @@ import (
 	"github.com/VictoriaMetrics/metrics"
 	"github.com/nats-io/nats-server/v2/server"
 
-	"felix"
+	"felix/broker"
 	"felix/perf/load"
 )
 
@@ -54,7 +54,7 @@ func (s serverFlags) caFile() string { return filepath.Join(s.data, "cert.pem") 
 
 // ready says that clients can connect.
 func (s serverFlags) ready(listen, admin string) error {
-	return felix.Ready{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
+	return broker.Ready{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
 }
 
 // certificate is that of Go's test servers, which names loopback. It is left where clients find it.

@@ -9,22 +9,22 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
 // A bench is a broker in this process.
-type bench struct{ *felix.Broker }
+type bench struct{ *broker.Broker }
 
 // startBench starts a broker with one stream. change may be nil.
-func startBench(ctx context.Context, stream felix.StreamConfig, change func(*felix.Config)) (bench, error) {
-	var c felix.Config
+func startBench(ctx context.Context, stream broker.StreamConfig, change func(*broker.Config)) (bench, error) {
+	var c broker.Config
 	c.Limits.AckWait = time.Minute // a busy disk is no fault
 	c.Limits.Connections, c.Limits.ConnectionsPerIP = -1, -1
 	if change != nil {
 		change(&c)
 	}
-	b, err := felix.Start(ctx, c)
+	b, err := broker.Start(ctx, c)
 	if err != nil {
 		return bench{}, err
 	}

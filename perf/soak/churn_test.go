@@ -18,7 +18,7 @@ import (
 
 	"github.com/quic-go/quic-go"
 
-	"felix"
+	"felix/broker"
 	"felix/netio/udp"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -72,7 +72,7 @@ func openFiles(besides string) (n int) {
 // churn has n clients connect, publish, subscribe and go in every way there is. Those that vanish are there for the
 // broker until the idle timeout.
 func churn(ctx context.Context, say sayer, n int) (err error) {
-	b, err := startBench(ctx, felix.StreamConfig{Name: churnStream, Durable: true, OnSlow: felix.CatchUp}, nil)
+	b, err := startBench(ctx, broker.StreamConfig{Name: churnStream, Durable: true, OnSlow: broker.CatchUp}, nil)
 	if err != nil {
 		return err
 	}
@@ -151,7 +151,7 @@ func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool)
 	if err != nil {
 		return err
 	}
-	scope := wire.Scope{TenantID: felix.DefaultName, Namespace: felix.DefaultName, Stream: churnStream}
+	scope := wire.Scope{TenantID: broker.DefaultName, Namespace: broker.DefaultName, Stream: churnStream}
 	b := wire.AppendMessage(nil, &wire.Auth{TenantID: scope.TenantID, ClientFlags: wire.DefaultClientFlags,
 		HasClientFlags: true})
 	if _, err := stream.Write(wire.AppendMessage(b, &wire.Subscribe{Scope: scope})); err != nil {

@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -23,8 +23,8 @@ const (
 // joins has n subscribers begin in the history of a stream that is published to at full rate, and follows each into the
 // present; half of them on a stream in memory, half on a durable one.
 func joins(ctx context.Context, say sayer, n int) error {
-	for _, stream := range []felix.StreamConfig{{Name: "memory", OnSlow: felix.Block},
-		{Name: "durable", Durable: true, OnSlow: felix.CatchUp}} {
+	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.Block},
+		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
 		if err := joinStream(ctx, say, stream, (n+1)/2); err != nil {
 			return fmt.Errorf("%s: %w", stream.Name, err)
 		}
@@ -32,7 +32,7 @@ func joins(ctx context.Context, say sayer, n int) error {
 	return nil
 }
 
-func joinStream(ctx context.Context, say sayer, stream felix.StreamConfig, n int) (err error) {
+func joinStream(ctx context.Context, say sayer, stream broker.StreamConfig, n int) (err error) {
 	b, err := startBench(ctx, stream, nil)
 	if err != nil {
 		return err

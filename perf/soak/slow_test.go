@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
@@ -25,8 +25,8 @@ const (
 // slow publishes n records or more to subscribers of which some do not read, and then lets these read: on a durable
 // stream they get everything, in memory exactly what they are not told to have missed.
 func slow(ctx context.Context, say sayer, n int) error {
-	for _, stream := range []felix.StreamConfig{{Name: "memory", OnSlow: felix.DropNew},
-		{Name: "durable", Durable: true, OnSlow: felix.CatchUp}} {
+	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.DropNew},
+		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
 		if err := slowStream(ctx, say, stream, uint64(n+1)/2); err != nil {
 			return fmt.Errorf("%s: %w", stream.Name, err)
 		}
@@ -67,7 +67,7 @@ func (s *slowReader) read(until context.Context) error {
 	}
 }
 
-func slowStream(ctx context.Context, say sayer, stream felix.StreamConfig, n uint64) (err error) {
+func slowStream(ctx context.Context, say sayer, stream broker.StreamConfig, n uint64) (err error) {
 	b, err := startBench(ctx, stream, nil)
 	if err != nil {
 		return err

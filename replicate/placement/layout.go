@@ -6,13 +6,13 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/inner/shard"
 	"felix/replicate"
-	"felix/replicate/consensus"
 	"felix/wal"
 )
 
 // NodeID names a node.
-type NodeID = replicate.NodeID
+type NodeID = shard.NodeID
 
 const (
 	MaxNodes = 64
@@ -60,7 +60,7 @@ type Copy struct {
 }
 
 // Node returns who has the copy.
-func (c Copy) Node() NodeID { return replicate.NodeOf(c.ID) }
+func (c Copy) Node() NodeID { return shard.NodeOf(c.ID) }
 
 // A Lane is the desired placement of one lane.
 type Lane struct {
@@ -85,7 +85,7 @@ type Lane struct {
 
 // Name names the lane to people.
 func (l *Lane) Name() string {
-	if l.ID == replicate.CatalogLane {
+	if l.ID == shard.CatalogLane {
 		return "the catalog's lane"
 	}
 	return fmt.Sprintf("lane %d", l.ID)
@@ -102,8 +102,8 @@ func (l *Lane) On(node NodeID) *Copy {
 }
 
 // Members returns the raft configuration that the lane should have.
-func (l *Lane) Members() consensus.Members {
-	m := consensus.Members{Revision: l.Revision}
+func (l *Lane) Members() replicate.Members {
+	m := replicate.Members{Revision: l.Revision}
 	for _, c := range l.Copies {
 		if c.Role == Voter {
 			m.Voters = append(m.Voters, c.ID)
@@ -234,7 +234,7 @@ type Status struct {
 
 // A CopyStatus is what a node says about its copy of a lane.
 type CopyStatus struct {
-	replicate.CopyStatus
+	shard.CopyStatus
 	Full    bool   `json:",omitempty"` // its disk is
 	Failed  string `json:",omitempty"` // why it takes no part
 	Opening bool   `json:",omitempty"` // nothing else is known of it yet
@@ -253,7 +253,7 @@ type View struct {
 
 // Copy returns what the node of a copy says about it; nothing when it is away, or does not run it.
 func (v *View) Copy(lane *Lane, id uint64) CopyStatus {
-	if said := v.Said[replicate.NodeOf(id)]; said != nil && said.Copies[lane.ID].ID == id {
+	if said := v.Said[shard.NodeOf(id)]; said != nil && said.Copies[lane.ID].ID == id {
 		return said.Copies[lane.ID]
 	}
 	return CopyStatus{}

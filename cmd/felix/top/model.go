@@ -11,7 +11,7 @@ import (
 	tea "charm.land/bubbletea/v2"
 	"github.com/charmbracelet/colorprofile"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 const (

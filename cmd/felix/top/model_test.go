@@ -16,7 +16,7 @@ import (
 	tea "charm.land/bubbletea/v2"
 	"github.com/charmbracelet/x/ansi"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 // The tests on a pseudo-terminal are those of the felix command.

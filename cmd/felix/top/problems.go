@@ -9,7 +9,7 @@ import (
 
 	"github.com/charmbracelet/x/ansi"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 func colourOf(p *health.Problem) style {

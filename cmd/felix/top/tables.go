@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 // Widths of terminals from which more columns are shown.

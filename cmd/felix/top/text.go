@@ -12,7 +12,7 @@ import (
 	"github.com/charmbracelet/x/ansi"
 	"github.com/dustin/go-humanize"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 // A Terminal is what the output can show. The zero value is a file: no size, no colour, UTF-8.

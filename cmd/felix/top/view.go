@@ -10,7 +10,7 @@ import (
 
 	tea "charm.land/bubbletea/v2"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 // airyHeight is the height from which empty lines separate the parts.

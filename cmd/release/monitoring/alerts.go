@@ -6,7 +6,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 // A rule is an alerting rule of Prometheus.

@@ -11,7 +11,7 @@ import (
 	"github.com/grafana/grafana-foundation-sdk/go/timeseries"
 	"github.com/grafana/grafana-foundation-sdk/go/units"
 
-	"felix/replicate/health"
+	"felix/broker/health"
 )
 
 // A panel is a graph of one query.

@@ -14,14 +14,14 @@ import (
 	"testing"
 	"time"
 
-	"felix"
+	"felix/broker"
 	"felix/client"
 )
 
 // startCluster starts three brokers that take most clients each.
-func startCluster(t *testing.T, most int) (brokers []*felix.Broker) {
+func startCluster(t *testing.T, most int) (brokers []*broker.Broker) {
 	for i := range 3 {
-		config := felix.Config{Cores: 1, DataDir: t.TempDir(), Admin: "127.0.0.1:0"}
+		config := broker.Config{Cores: 1, DataDir: t.TempDir(), Admin: "127.0.0.1:0"}
 		config.Log.SegmentBytes, config.Limits.Connections = 1<<20, most
 		if i > 0 {
 			token, err := brokers[0].Invite()
@@ -29,7 +29,7 @@ func startCluster(t *testing.T, most int) (brokers []*felix.Broker) {
 			config.Cluster.Join = filepath.Join(t.TempDir(), "token")
 			must(t, os.WriteFile(config.Cluster.Join, []byte(token), 0o600))
 		}
-		b, err := felix.Start(t.Context(), config)
+		b, err := broker.Start(t.Context(), config)
 		must(t, err)
 		t.Cleanup(func() { b.Close() })
 		brokers = append(brokers, b)
@@ -38,7 +38,7 @@ func startCluster(t *testing.T, most int) (brokers []*felix.Broker) {
 }
 
 // startPrometheus has brokers scraped with the committed rules, and returns the address for queries.
-func startPrometheus(t *testing.T, brokers []*felix.Broker) string {
+func startPrometheus(t *testing.T, brokers []*broker.Broker) string {
 	var targets []string
 	for _, b := range brokers {
 		targets = append(targets, b.AdminAddr().String())

@@ -1,0 +1,260 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path/filepath"
+	"runtime"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/inner/admin"
+	"felix/broker/inner/auth"
+	"felix/broker/inner/auth/jwks"
+	"felix/broker/inner/catalog"
+	"felix/broker/rbac"
+	"felix/replicate/placement"
+)
+
+const (
+	// sweepInterval is how late the end of a session may be noticed.
+	sweepInterval = time.Second
+	// auditPatience is how long the audit stream may take before /ready tells of it.
+	auditPatience = 5 * time.Second
+	// openNotice is how often the log says that a public broker asks for no token.
+	openNotice = 10 * time.Minute
+)
+
+// openSessions decides whose tokens are accepted, and makes the list of who is there. A data directory that has had an
+// identity never again takes any token.
+func (b *Broker) openSessions(state *catalog.State) error {
+	c := &b.config
+	b.retireSecrets()
+	secured := state.Secured() || len(b.signing.byNumber()) > 0
+	switch {
+	case secured && (c.Auth == AuthAny || c.InsecureOpen):
+		return fmt.Errorf("any token would be accepted, and data is %q, which has identities: it takes no token "+
+			"unchecked any more; leave auth and --insecure-open out, or give an empty directory for playing",
+			b.dir.path)
+	case secured:
+		if err := b.signing.make(); err != nil {
+			return err
+		}
+	default:
+		b.open.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
+	}
+	b.providers = jwks.New(jwks.Config{
+		Now: c.Now, Changed: func() { b.sessions.Changed("") }, Loopback: !c.public, Private: c.OIDCAllowPrivate,
+	})
+	b.sessions = auth.NewSessions(auth.Config{
+		Any:          b.open.Load,
+		Gate:         b.member.gate,
+		Secrets:      b.signing.byNumber,
+		AdminKey:     func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
+		ClientCAs:    b.files.signers.Load,
+		ProviderKeys: b.providers.Keys,
+		Algorithms:   c.algorithms,
+		MaxAge:       max(c.SessionMaxAge, 0),
+		Turn:         verifyInTurn(runtime.GOMAXPROCS(0)),
+	}, func(tenant string, look func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, look) })
+	return nil
+}
+
+// verifyInTurn bounds how many tokens are verified at a time. After a bad one its place stays taken for 49 times as
+// long as it took, so that forged ones have 2 % of the CPUs at most, however many come. With 1 % the slowest publishes
+// would notice still less, and the connections that may wait for this at a time would wait for longer than they have to
+// authenticate.
+func verifyInTurn(places int) func() func(error) {
+	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
+	taken := make(chan struct{}, places)
+	var waiting atomic.Int32
+	return func() func(error) {
+		defer waiting.Add(-1)
+		if waiting.Add(1) > maxWaiting {
+			return nil
+		}
+		taken <- struct{}{}
+		began := time.Now()
+		return func(err error) {
+			if err == nil {
+				<-taken
+				return
+			}
+			time.AfterFunc(min(49*time.Since(began), maxPenalty), func() { <-taken })
+		}
+	}
+}
+
+// accessChanged has sessions judged again when the catalog has changed who may do what in a tenant.
+func (b *Broker) accessChanged(tenant string) {
+	if layout := b.catalog.Layout(); layout != nil && tenant == "" {
+		if err := b.signing.share(b.member.charter.Secret, layout.Secrets); err != nil {
+			b.log.Error("the new signing secret is not kept", "error", err)
+		}
+	}
+	if b.catalog.Secured() {
+		if err := b.signing.make(); err != nil {
+			b.log.Error("tokens cannot be given out; API keys work", "error", err)
+		}
+		if b.open.Swap(false) {
+			tenant = "" // everybody who was let in unchecked
+			b.log.Warn("there is an identity now: from here on every client needs a token")
+			for _, warning := range b.openWarnings() {
+				b.log.Warn(warning)
+			}
+		}
+	}
+	b.sessions.Changed(tenant)
+	b.server.QuotaChanged(tenant)
+}
+
+// tend does what is due again and again: it ends sessions, and reads certificates and secrets.
+func (b *Broker) tend() {
+	ticker := time.NewTicker(sweepInterval)
+	defer ticker.Stop()
+	read, said := b.elapsed(), b.elapsed()
+	for {
+		select {
+		case <-b.quit:
+			return
+		case <-ticker.C:
+		}
+		b.sessions.Sweep(b.config.Now())
+		b.server.MeasureUsage()
+		b.member.tend()
+		b.providers.Keep(b.catalog.Issuers())
+		if b.elapsed()-read >= rereadInterval {
+			read = b.elapsed()
+			b.reread()
+		}
+		if b.elapsed()-said >= openNotice {
+			said = b.elapsed()
+			for _, warning := range b.openWarnings() {
+				b.log.Warn(warning)
+			}
+		}
+	}
+}
+
+// copyAudit copies events to the audit stream each second, and once more when the broker closes. It has a goroutine of
+// its own, since it waits for disks.
+func (b *Broker) copyAudit() {
+	ticker := time.NewTicker(sweepInterval)
+	defer ticker.Stop()
+	for last := false; !last; {
+		select {
+		case <-b.quit:
+			last = true
+			b.catalog.CountRepeated(b.config.Now().Add(time.Minute))
+		case <-ticker.C:
+			b.catalog.CountRepeated(b.config.Now())
+		}
+		ctx, cancel := context.WithTimeout(context.Background(), auditPatience)
+		var trouble *string
+		if err := b.catalog.CopyAudit(ctx); err != nil {
+			trouble = new(fmt.Sprintf("the newest events are not in the audit trail yet, and wait for the disk: %v", err))
+		}
+		cancel()
+		b.auditTrouble.Store(trouble)
+	}
+}
+
+// reread takes over what has changed in files, and retires signing secrets.
+func (b *Broker) reread() {
+	b.retireSecrets()
+	if b.reloads.mu.TryLock() { // else a reload reads them, and sessions must not wait for its files
+		defer b.reloads.mu.Unlock()
+		b.useCredentials(readCredentials(&b.config.Config, b.config.Now()))
+	}
+}
+
+// useCredentials puts in force what could be read, and keeps err as the trouble with the rest.
+func (b *Broker) useCredentials(files credentialFiles, err error) {
+	before := b.files.cert.Load()
+	revokes := b.files.use(files)
+	if cert := b.files.cert.Load(); string(cert.pem) != string(before.pem) {
+		b.log.Info("a new certificate is used", "file", cert.file, "until", cert.pair.Leaf.NotAfter)
+	}
+	if revokes {
+		b.log.Info("the signers of clients' certificates, or the administrator's key, have changed")
+		b.sessions.Changed("")
+	}
+	var trouble *string
+	if err != nil {
+		trouble = new(err.Error())
+	}
+	if was := b.files.trouble.Swap(trouble); trouble != nil && (was == nil || *was != *trouble) {
+		b.log.Error("a file cannot be used; the one before still is", "error", err)
+	}
+}
+
+func (b *Broker) retireSecrets() {
+	if err := b.signing.retire(b.config.Now()); err != nil {
+		b.log.Error("a signing secret is retired, and still on disk", "error", err)
+	}
+}
+
+// AsksForTokens reports whether clients have to say who they are.
+func (b *Broker) AsksForTokens() bool { return !b.open.Load() }
+
+// rotateSecret gives tokens another signing key.
+func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
+	if len(b.signing.byNumber()) == 0 {
+		return fmt.Errorf("%w: there is no secret yet; it is made with the first identity", rbac.ErrConflict)
+	}
+	if !leaked && len(b.signing.byNumber()) >= maxSigningSecrets {
+		return &catalog.LimitError{
+			What: "signing secrets", Limit: maxSigningSecrets,
+			Hint: "wait until the older secrets expire, or rotate them as leaked, which drops them",
+		}
+	}
+	if n := b.member.Node(); n != nil {
+		_, err := n.Do(ctx, false, func(*placement.View) (*placement.Step, error) {
+			sealed := b.signing.rotated(b.config.Now(), leaked).seal(b.member.charter.Secret)
+			return &placement.Step{Layout: placement.Layout{Secrets: sealed}, Why: "tokens get a new signing secret"}, nil
+		})
+		return err
+	}
+	err := b.signing.rotate(b.config.Now(), leaked)
+	b.sessions.Changed("")
+	return err
+}
+
+// openWarnings says who can do what without a token, where other machines can connect, and which settings say so and
+// do not count any more.
+func (b *Broker) openWarnings() []string {
+	switch open := b.open.Load(); {
+	case open && b.config.public:
+		return []string{
+			fmt.Sprintf("this broker asks for no token (--insecure-open): whoever reaches %s may do everything", b.Addr()),
+		}
+	case !open && (b.config.Auth == AuthAny || b.config.InsecureOpen):
+		return []string{"the next start will be refused, since there are identities: take out auth: any and --insecure-open"}
+	}
+	return nil
+}
+
+// Tokens says in a few words what clients have to show.
+func (b *Broker) Tokens() string {
+	switch {
+	case b.open.Load():
+		return "any token is accepted"
+	case !b.catalog.Secured():
+		return "needed; for the first administrator: felix key create NAME --role admin"
+	}
+	return "needed"
+}
+
+// adminSocket returns where the socket of the admin listener belongs, "" when there is none, and why not.
+func (b *Broker) adminSocket() (path, trouble string) {
+	path = cmp.Or(b.config.AdminSocket, filepath.Join(b.dir.path, "admin.sock"))
+	switch {
+	case b.config.AdminSocket == "" && b.config.Admin == "" && b.open.Load():
+		return "", "" // embedded in a program, which needs none
+	case len(path) > admin.MaxSocketPath:
+		return "", fmt.Sprintf("there is no admin socket: %s has %d bytes, and the path of a socket can have %d; "+
+			"set admin_socket to a shorter one", path, len(path), admin.MaxSocketPath)
+	}
+	return path, ""
+}

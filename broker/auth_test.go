@@ -1,0 +1,350 @@
+package broker
+
+import (
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/auth"
+	"felix/broker/rbac"
+	"felix/client"
+)
+
+// root is who may do everything.
+var root = rbac.Identity{Root: true, Principal: "root"}
+
+// newKey makes an API key that is an administrator of the default tenant.
+func newKey(t *testing.T, b *Broker) string {
+	t.Helper()
+	text := auth.NewKey(DefaultName, "ann", [32]byte{1})
+	hash := sha256.Sum256([]byte(text))
+	for _, change := range []rbac.Change{{Key: &rbac.Key{Name: "ann", Hash: hash[:]}},
+		{Grouping: &rbac.Grouping{User: "key:ann", Role: "role:admin"}}} {
+		if _, err := b.Catalog().ChangeAccess(testContext(t), root, DefaultName, change); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return text
+}
+
+// asks reports whether a broker refuses a client without a token.
+func asks(t *testing.T, b *Broker) bool {
+	t.Helper()
+	c, err := client.Dial(testContext(t), strings.Replace(b.Addr().String(), "0.0.0.0", "127.0.0.1", 1), client.WithCAFile(b.CAFile()))
+	if err == nil {
+		_, err = c.Publish(testContext(t), "orders", nil)
+		c.Close()
+	}
+	if err != nil && !errors.Is(err, client.ErrUnauthenticated) {
+		t.Fatal(err)
+	}
+	return err != nil
+}
+
+// TestStartsThatCannotBeLeftOpen holds what each way to start leads to.
+func TestStartsThatCannotBeLeftOpen(t *testing.T) {
+	identified, rebuilt := t.TempDir(), t.TempDir()
+	for _, dir := range []string{identified, rebuilt} {
+		b := mustStart(t, Config{DataDir: dir, Cores: 1})
+		newKey(t, b)
+		if err := b.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := os.Remove(filepath.Join(rebuilt, "meta", "catalog.journal")); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := RebuildCatalog(rebuilt, false); err != nil {
+		t.Fatal(err)
+	}
+	const anywhere = "0.0.0.0:0"
+	for name, tt := range map[string]struct {
+		config  Config
+		asks    bool
+		tokens  string // what the banner says
+		refused string
+	}{
+		"on loopback":                  {Config{}, false, "any token is accepted", ""},
+		"on loopback, with tokens":     {Config{Auth: AuthTokens}, true, "felix key create NAME --role admin", ""},
+		"elsewhere":                    {Config{Listen: anywhere}, true, "felix key create NAME --role admin", ""},
+		"admin listener elsewhere":     {Config{Admin: anywhere}, true, "felix key create NAME --role admin", ""},
+		"elsewhere, any":               {Config{Listen: anywhere, Auth: AuthAny}, false, "", "other machines can reach 0.0.0.0:0"},
+		"elsewhere, insecure":          {Config{Listen: anywhere, InsecureOpen: true}, false, "any token is accepted", ""},
+		"identities":                   {Config{DataDir: identified}, true, "needed", ""},
+		"identities, any":              {Config{DataDir: identified, Auth: AuthAny}, false, "", "has identities"},
+		"identities, insecure":         {Config{DataDir: identified, InsecureOpen: true}, false, "", "has identities"},
+		"identities in a lost catalog": {Config{DataDir: rebuilt}, true, "felix key create NAME --role admin", ""},
+		"and any":                      {Config{DataDir: rebuilt, Auth: AuthAny}, false, "", "has identities"},
+	} {
+		tt.config.Cores = 1
+		b, err := Start(testContext(t), tt.config)
+		if err != nil {
+			if tt.refused == "" || !strings.Contains(err.Error(), tt.refused) {
+				t.Errorf("%s: %v", name, err)
+			}
+			continue
+		}
+		if got := asks(t, b); got != tt.asks || tt.refused != "" || !strings.HasSuffix(b.Tokens(), tt.tokens) {
+			t.Errorf("%s: asks for a token: %v; %s", name, got, b.Tokens())
+		}
+		if err := b.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// TestAdminListenerElsewhere asks with and without TLS, with and without a key, where other machines can ask.
+func TestAdminListenerElsewhere(t *testing.T) {
+	b := mustStart(t, Config{Cores: 1, Admin: "0.0.0.0:0"})
+	key := newKey(t, b)
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(b.CertificatePEM())
+	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}
+	defer transport.CloseIdleConnections()
+	for _, tt := range []struct {
+		url, key string
+		status   int
+	}{
+		{"https:/live", "", 200}, {"https:/ready", "", 200}, {"http:/live", "", 400},
+		{"https:/v1/tenants/default/namespaces", "", 401}, {"https:/v1/tenants/default/namespaces", key, 200},
+		{"https:/v1/tenants", key, 403}, {"https:/debug/pprof/", key, 403},
+	} {
+		scheme, path, _ := strings.Cut(tt.url, ":")
+		request, err := http.NewRequest("GET", fmt.Sprintf("%s://127.0.0.1:%d%s", scheme, b.AdminAddr().Port(), path), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if tt.key != "" {
+			request.Header.Set("Authorization", "Bearer "+tt.key)
+		}
+		response, err := (&http.Client{Transport: transport, Timeout: patience}).Do(request)
+		if err != nil {
+			t.Errorf("%s: %v", tt.url, err)
+			continue
+		}
+		response.Body.Close()
+		if response.StatusCode != tt.status {
+			t.Errorf("%s, key %q: %d, want %d", tt.url, tt.key, response.StatusCode, tt.status)
+		}
+	}
+}
+
+// The first identity ends the time of any token, for those who are there, too.
+func TestFirstIdentityClosesTheDoor(t *testing.T) {
+	log := &lockedBuffer{}
+	b := mustStart(t, Config{Cores: 1, Auth: AuthAny, Logger: log.logger()})
+	ctx := testContext(t)
+	c := mustDial(t, b)
+	if _, err := c.Publish(ctx, "orders", nil); err != nil {
+		t.Fatal(err)
+	}
+	key := newKey(t, b)
+	if _, err := c.Publish(ctx, "orders", nil); err == nil {
+		t.Error("a client without a token goes on")
+	}
+	if !asks(t, b) || strings.Count(log.String(), "there is an identity now") != 1 ||
+		!strings.Contains(log.String(), "the next start will be refused") {
+		t.Errorf("log: %s", log)
+	}
+	if _, err := mustDial(t, b, client.WithToken(key)).Publish(ctx, "orders", nil); err != nil {
+		t.Errorf("with a key: %v", err)
+	}
+
+	// A token, and what becomes of it when the secret is replaced.
+	token := func() (text string) {
+		t.Helper()
+		b.Catalog().ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
+			now := b.config.Now()
+			var err error
+			text, err = b.sessions.Credentials().Mint(tenant, rbac.Identity{Principal: "key:ann", Via: "key:ann"},
+				[]string{auth.Broker}, now, now.Add(auth.Life))
+			if err != nil {
+				t.Fatal(err)
+			}
+		})
+		return text
+	}
+	good := func(text string) bool {
+		s, err := b.sessions.Open(auth.Presented{Tenant: DefaultName, Token: text, Audience: auth.Broker}, b.config.Now())
+		if err == nil {
+			b.sessions.Close(s)
+		}
+		return err == nil
+	}
+	first := token()
+	if err := b.rotateSecret(t.Context(), false); err != nil {
+		t.Fatal(err)
+	}
+	second := token()
+	if !good(first) || !good(second) {
+		t.Error("a new secret has ended tokens")
+	}
+	if err := b.rotateSecret(t.Context(), true); err != nil {
+		t.Fatal(err)
+	}
+	if good(first) || good(second) || !good(token()) {
+		t.Error("tokens of a secret that has leaked are good, or new ones are not")
+	}
+}
+
+func TestSigningSecrets(t *testing.T) {
+	s := &signing{path: filepath.Join(t.TempDir(), "signing"), lasts: time.Hour}
+	check := func(what string, err error, secrets, retired int) {
+		t.Helper()
+		again := &signing{path: s.path}
+		if opened := again.open(); err != nil || opened != nil {
+			t.Fatal(what, err, opened)
+		}
+		for _, s := range []*signing{s, again} {
+			empty := 0
+			for _, secret := range s.byNumber() {
+				if len(secret) == 0 {
+					empty++
+				}
+			}
+			if len(s.byNumber()) != secrets || empty != retired {
+				t.Errorf("%s: %v, want %d with %d retired", what, s.byNumber(), secrets, retired)
+			}
+		}
+	}
+	check("none", s.open(), 0, 0)
+	check("the first", s.make(), 1, 0)
+	one := s.byNumber()[1]
+	check("it is made once", s.make(), 1, 0)
+	check("another", s.rotate(certTime, false), 2, 0)
+	if len(one) != 32 || string(s.byNumber()[1]) != string(one) || string(s.byNumber()[2]) == string(one) {
+		t.Errorf("%v", s.byNumber())
+	}
+	check("before the end of its tokens", s.retire(certTime.Add(auth.Life-time.Second)), 2, 0)
+	check("after it", s.retire(certTime.Add(auth.Life)), 2, 1)
+	check("after the last session", s.retire(certTime.Add(auth.Life+time.Hour)), 1, 0)
+	check("leaked", s.rotate(certTime, true), 1, 0)
+	if s.byNumber()[3] == nil {
+		t.Errorf("a number was used again: %v", s.byNumber())
+	}
+	if info, err := os.Stat(s.path); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("%v, %v", info, err)
+	}
+	content, err := os.ReadFile(s.path)
+	if err == nil {
+		err = os.WriteFile(s.path, content[:len(content)-5], 0o600)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := s.open(); err == nil || !strings.Contains(err.Error(), "is damaged") {
+		t.Errorf("cut: %v", err)
+	}
+}
+
+// TestFilesAreReadAgain replaces certificates and keys under a broker, by good ones and by others.
+func TestFilesAreReadAgain(t *testing.T) {
+	dir := t.TempDir()
+	in := func(name string) string { return filepath.Join(dir, name) }
+	put := func(name string, content []byte) {
+		t.Helper()
+		if err := os.WriteFile(in(name), content, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	now := time.Now()
+	var pairs [3][2][]byte // the last one ends soon
+	for i := range pairs {
+		made := now
+		if i == 2 {
+			made = now.Add(14*24*time.Hour/2 - devCertLife)
+		}
+		if err := makeCertificate(in("c"), in("k"), namesFor("", ""), made); err != nil {
+			t.Fatal(err)
+		}
+		for j, file := range []string{"c", "k"} {
+			var err error
+			if pairs[i][j], err = os.ReadFile(in(file)); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	put("cert.pem", pairs[0][0])
+	put("key.pem", pairs[0][1])
+	put("ca.pem", pairs[0][0])
+	put("admin", []byte(strings.Repeat("a", 32)+"\n"))
+	log := &lockedBuffer{}
+	b := mustStart(t, Config{Cores: 1, Auth: AuthTokens, TLSCert: in("cert.pem"), TLSKey: in("key.pem"), TLSClientCA: in("ca.pem"),
+		AdminKeyFile: in("admin"), Logger: log.logger()})
+	served := func() string {
+		t.Helper()
+		c, err := tls.Dial("tcp", b.Addr().String(), &tls.Config{InsecureSkipVerify: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		return string(chainPEM(tls.Certificate{Certificate: [][]byte{c.ConnectionState().PeerCertificates[0].Raw}}))
+	}
+	admin := func(key string) bool {
+		_, err := b.sessions.Open(auth.Presented{Token: strings.Repeat(key, 32)}, now)
+		return err == nil
+	}
+	if served() != string(pairs[0][0]) || !admin("a") || admin("b") || len(faultTexts(b)) != 0 {
+		t.Fatalf("at first: %q", faultTexts(b))
+	}
+
+	put("cert.pem", pairs[1][0]) // and its key is still on its way
+	put("ca.pem", nil)
+	put("admin", []byte("b"))
+	b.reread()
+	b.reread()
+	warnings := strings.Join(faultTexts(b), "\n")
+	for _, want := range []string{
+		"are no pair", "holds no certificate", "which holds 1 characters", "the one before is still used",
+	} {
+		if !strings.Contains(warnings, want) {
+			t.Errorf("the warnings lack %q: %s", want, warnings)
+		}
+	}
+	if served() != string(pairs[0][0]) || !admin("a") || strings.Count(log.String(), "are no pair") != 1 {
+		t.Errorf("half a pair has done something: %s", log)
+	}
+
+	put("key.pem", pairs[1][1])
+	put("ca.pem", pairs[1][0])
+	put("admin", []byte(strings.Repeat("b", 32)))
+	signers := b.files.signers.Load()
+	b.reread()
+	if served() != string(pairs[1][0]) || admin("a") || !admin("b") || b.files.signers.Load() == signers ||
+		len(faultTexts(b)) != 0 {
+		t.Errorf("new files are not used: %q", faultTexts(b))
+	}
+
+	put("cert.pem", pairs[2][0])
+	put("key.pem", pairs[2][1])
+	b.reread()
+	if w := faultTexts(b); served() != string(pairs[2][0]) || len(w) != 0 {
+		t.Errorf("a certificate that ends soon: %q", w)
+	}
+	awaitProblem(t, b, health.CertExpiring, true)
+}
+
+// TestForgedTokensWait gives bad tokens a fiftieth of the time, and good ones all of the rest.
+func TestForgedTokensWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		turn, began := verifyInTurn(1), time.Now()
+		for _, err := range []error{errors.New("forged"), errors.New("forged"), nil, nil} {
+			done := turn()
+			<-time.After(10 * time.Millisecond)
+			done(err)
+		}
+		if took := time.Since(began); took != 1020*time.Millisecond {
+			t.Errorf("two bad tokens and two good ones took %v", took)
+		}
+	})
+}

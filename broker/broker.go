@@ -1,0 +1,624 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/VictoriaMetrics/metrics"
+
+	"felix/affinity/machine"
+	"felix/broker/health"
+	"felix/broker/inner/admin"
+	"felix/broker/inner/auth"
+	"felix/broker/inner/auth/jwks"
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/broker/inner/flx"
+	"felix/broker/inner/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/replicate/placement"
+)
+
+// DefaultName is the name of the tenant and of the namespace that every broker starts with.
+const DefaultName = "default"
+
+// maxUnpinnedCores is the number of cores where nobody says another: beyond it more run loops gain nothing, since
+// most of the work is done by the connections' own goroutines.
+const maxUnpinnedCores = 8
+
+// ErrClosed is returned by methods of a Broker that is closed.
+var ErrClosed = errors.New("the broker is closed")
+
+// state of a Broker. It only rises.
+type state int32
+
+const (
+	starting state = iota
+	serving
+	draining
+	closed
+)
+
+// A Broker is a running broker. Its methods may be called from any goroutine.
+type Broker struct {
+	config  checkedConfig // of the start; see inForce
+	reloads reloads
+	log     *slog.Logger
+	started time.Time
+	wall    func() time.Time // the system's clock; config.Now is the broker's time
+	state   atomic.Int32     // a state
+
+	dir     *dataDir
+	id      nodeIdentity
+	files   credentials
+	signing signing
+	member  membership
+	group   *core.Group
+	running bool // group was started
+	slabs   *fanout.Slabs
+	hosts   []*shard.Host
+	store   *store
+	catalog *catalog.Catalog
+	server  *flx.Server
+	admin   *admin.Server
+	metrics *metrics.Set
+	watch   *watchdog
+	monitor monitor
+
+	scraping chan struct{} // has a token for each scrape that reads the log; see collectInTime
+
+	open         atomic.Bool // any token is accepted, until there is an identity
+	sessions     *auth.Sessions
+	providers    *jwks.Cache
+	auditTrouble atomic.Pointer[string] // why events wait; nil when none do
+	tending      sync.WaitGroup         // goroutines that end with quit
+	quit         chan struct{}
+
+	subscribers *subscriberWatch // checked by the watchdog besides the cores
+
+	memoryBudget int64
+	drainMillis  atomic.Int64 // how long the drain took, 0 before
+	closing      sync.Once
+	closeErr     error
+}
+
+// Start starts a broker. When it returns, clients can connect. The error names every problem of config, or the
+// first thing that could not be had, each in a sentence with value and remedy. ctx bounds the start only. A broker
+// that was started must be closed.
+func Start(ctx context.Context, config Config) (*Broker, error) {
+	checked, err := config.check()
+	if err != nil {
+		return nil, err
+	}
+	b := &Broker{config: checked, log: config.Logger, metrics: metrics.NewSet(), quit: make(chan struct{})}
+	b.scraping = make(chan struct{}, 4)
+	if b.log == nil {
+		b.log = slog.New(slog.DiscardHandler)
+	}
+	b.started, b.member.b, b.member.invitations = time.Now(), b, map[string]*invitation{}
+	b.member.removed, b.member.remove = context.WithCancel(context.Background())
+	if b.wall = b.config.Now; b.wall == nil {
+		b.wall = time.Now
+	}
+	b.config.Now = newBrokerClock(b.wall, b.elapsed, b.log).now
+	b.reloads.inForce.Store(new(b.config.Config))
+	b.reloads.unmet.Store(new(unmet))
+	if err := b.start(ctx); err != nil {
+		b.Close()
+		return nil, err
+	}
+	b.state.Store(int32(serving))
+	return b, nil
+}
+
+// start brings the parts up in the order in which they lean on each other. Close takes down what is there.
+func (b *Broker) start(ctx context.Context) (err error) {
+	c := b.config
+	if b.memoryBudget, err = memoryBudget(c.MemoryBudget, c.Limits.IngressBytes); err != nil {
+		return err
+	}
+	if err := b.makeCores(); err != nil {
+		return err
+	}
+	if err := b.tryPorts(); err != nil {
+		return err
+	}
+	if b.dir, err = openDataDir(c.DataDir); err != nil {
+		return err
+	}
+	if b.id, err = b.dir.nodeIdentity(); err != nil {
+		return err
+	}
+	b.id.nodeID = cmp.Or(b.config.Cluster.Name, b.id.nodeID)
+	files, err := readCredentials(&c.Config, c.Now())
+	if err != nil {
+		return err
+	}
+	b.files.use(files)
+	how, err := b.member.enter(ctx)
+	if err != nil {
+		return err
+	}
+	b.store = &store{config: c.Log, dir: b.dir, group: b.group, hosts: b.hosts, now: c.Now, log: b.log, meter: newStorageMeter(b.metrics, b.elapsed)}
+	state, err := b.store.open()
+	if err != nil {
+		return err
+	}
+	b.signing = signing{path: b.dir.meta("signing"), lasts: max(c.SessionMaxAge, 0) + time.Minute}
+	if err := b.signing.open(); err != nil {
+		return err
+	}
+	if err := b.member.resume(state.Layout()); err != nil {
+		return err
+	}
+	if err := b.certificate(); err != nil {
+		return err
+	}
+	if err := b.openSessions(state); err != nil {
+		return err
+	}
+	b.openCatalog(state)
+	if err := b.store.settle(b.catalog); err != nil {
+		return err
+	}
+	b.server, err = flx.Listen(flx.Config{
+		Group:          b.group,
+		Catalog:        b.catalog,
+		Listen:         c.listen,
+		Listeners:      c.Listeners,
+		ListenerPorts:  c.ListenerPorts,
+		Advertise:      c.Advertise,
+		NodeID:         b.id.nodeID,
+		ClusterID:      cmp.Or(b.member.charter.ID, b.id.clusterID),
+		TLS:            b.files.tlsConfig(),
+		RequireALPN:    c.RequireALPN,
+		MaxPacketBytes: c.MaxPacketBytes,
+		ResetSecret:    b.id.resetSecret,
+		TokenKey:       b.id.tokenKey,
+		Sessions:       b.sessions,
+		Now:            c.Now,
+		Limits:         b.limits(),
+		Quotas:         c.Quotas,
+		Memory:         flx.MemoryConfig{Budget: b.memoryBudget, Frames: b.slabs.Budgeted},
+		DrainLinger:    c.DrainLinger,
+		Rand:           rand.Reader,
+		Logger:         c.Logger,
+	})
+	if err != nil {
+		return err
+	}
+	socket, trouble := b.adminSocket()
+	if trouble != "" {
+		b.log.Warn(trouble)
+	}
+	if c.admin.IsValid() || socket != "" {
+		var secure *tls.Config
+		if !c.admin.Addr().IsLoopback() {
+			secure = b.files.tlsConfig()
+		}
+		b.admin, err = admin.Listen(admin.Config{
+			Listen:        c.admin,
+			TLS:           secure,
+			Socket:        socket,
+			Catalog:       b.catalog,
+			Sessions:      b.sessions,
+			Now:           c.Now,
+			Providers:     b.providers,
+			TokenLife:     c.TokenLife,
+			Subscriptions: b.subscriptions,
+			Health:        &b.monitor,
+			Live:          b.Live,
+			Records:       b.server,
+			Refused:       b.server.CountRefusal,
+			Readiness:     b.readiness,
+			WriteMetrics:  b.WriteMetrics,
+			RotateSecret:  b.rotateSecret,
+			Quota:         b.server.Quota,
+			Cluster:       &b.member,
+			Configuration: b,
+			Backup:        b.Backup,
+			Node:          b.node,
+			Doctor:        b.doctor(),
+			Logger:        c.Logger,
+		})
+		if err != nil {
+			return err
+		}
+	}
+
+	var node *cluster.Node
+	if state.Layout() != nil {
+		node = b.member.newNode()
+	}
+	b.addAgents()
+	b.group.Start()
+	b.running = true
+	if err := b.makeDefaults(ctx); err != nil {
+		return err
+	}
+	if err := b.member.takePart(ctx, node, how); err != nil {
+		return err
+	}
+	b.subscribers = &subscriberWatch{server: b.server, log: b.log}
+	b.watch = startWatchdog(b.snapshot, b.log, c.OnStall, b.subscribers.check)
+	b.providers.Keep(b.catalog.Issuers())
+	b.tending.Go(b.tend)
+	b.tending.Go(b.copyAudit)
+	b.monitor.start(b)
+	b.server.Start()
+	if b.admin != nil {
+		b.admin.Start()
+	}
+	return nil
+}
+
+// node describes this broker for the admin API's cluster routes.
+func (b *Broker) node() (n admin.Node) {
+	addr := b.config.Advertise
+	if _, _, err := net.SplitHostPort(addr); err != nil {
+		addr = net.JoinHostPort(cmp.Or(addr, b.Addr().Addr().String()), strconv.Itoa(int(b.Addr().Port())))
+	}
+	n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = b.id.nodeID, addr, "active"
+	if state(b.state.Load()) >= draining {
+		n.Status.Lifecycle = "draining"
+	}
+	return n
+}
+
+// StallDir is where, in the data directory, felixd keeps the evidence of the last stall.
+const StallDir = "stall"
+
+func (b *Broker) doctor() admin.Doctor {
+	examiner := machine.NewExaminer("", b.dir.path, time.Now)
+	examine := func() *machine.Report {
+		backend := ""
+		for _, lane := range b.store.stats() {
+			backend = cmp.Or(backend, lane.Backend)
+		}
+		return examiner.Examine(backend)
+	}
+	return admin.Doctor{Examine: examine, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.path, StallDir)}
+}
+
+// tryPorts fails on a port that cannot be had, while nothing is made yet: a new data directory takes 257 MB.
+func (b *Broker) tryPorts() error {
+	c := b.config
+	err := flx.TryPorts(flx.Config{Group: b.group, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts})
+	if err != nil || !c.admin.IsValid() {
+		return err
+	}
+	trial, err := admin.Listen(admin.Config{Listen: c.admin})
+	if err != nil {
+		return err
+	}
+	return trial.Close()
+}
+
+// makeCores makes the run loops and the hosts of their shards.
+func (b *Broker) makeCores() (err error) {
+	c := b.config
+	cores, pinned := c.Cores, c.CoreShards > 0
+	switch {
+	case pinned:
+		cores = c.CoreShards
+	case cores == 0:
+		cores = min(runtime.GOMAXPROCS(0), maxUnpinnedCores)
+	}
+	b.group, err = core.NewGroup(core.Config{
+		Cores:  cores,
+		Pinned: pinned,
+		CPUs:   c.CoreCPUs,
+		Spin:   c.CoreSpin,
+		Now:    b.elapsed,
+		Logger: c.Logger,
+	})
+	if err != nil {
+		return fmt.Errorf("core_shards is %d, core_cpus is %v: %w", c.CoreShards, c.CoreCPUs, err)
+	}
+	delivery := c.Delivery
+	delivery.BudgetBytes = b.memoryBudget / 2 // the other half is for publishes, windows and what clients are sent
+	b.slabs = fanout.NewSlabs(fanout.SlabsConfig{})
+	for _, loop := range b.group.Loops() {
+		b.hosts = append(b.hosts, shard.NewHost(loop, shard.HostConfig{
+			Slabs:        b.slabs,
+			Limits:       delivery,
+			NowMicros:    func() int64 { return c.Now().UnixMicro() },
+			LogRetention: c.Log.Retention,
+			Groups:       c.Groups,
+		}))
+	}
+	return nil
+}
+
+// addAgents gives each core's loop its agents, in the order of their work in a pass: what became durable is answered in the same
+// pass, and answers leave before records are offered to subscribers.
+func (b *Broker) addAgents() {
+	for i, loop := range b.group.Loops() {
+		loop.AddAgent(b.hosts[i].Lanes())
+		loop.AddAgent(b.server.Agent(loop.ID()))
+		loop.AddAgent(b.hosts[i])
+	}
+}
+
+// entropy returns the catalog's sources of randomness and wall-clock time.
+func entropy(now func() time.Time) catalog.Entropy {
+	return catalog.Entropy{
+		Random: func() uint64 {
+			var b [8]byte
+			rand.Read(b[:]) // It never returns an error.
+			return binary.LittleEndian.Uint64(b[:])
+		},
+		NowMicros: func() int64 { return now().UnixMicro() },
+	}
+}
+
+// openCatalog makes the catalog over the hosts and their lanes.
+func (b *Broker) openCatalog(state *catalog.State) {
+	c := b.config
+	b.catalog = catalog.New(catalog.Config{
+		Changed:      b.accessChanged,
+		Audits:       func() bool { return !b.open.Load() },
+		Hosts:        b.hosts,
+		Entropy:      entropy(c.Now),
+		State:        state,
+		Journal:      b.store.journal,
+		AutoCreate:   c.autoCreate,
+		DevShards:    uint32(c.DevShards),
+		MemoryOnSlow: c.SubQueuePolicy,
+		DevDurable:   !c.AutoCreateMemory,
+		DefaultFsync: c.Log.FsyncMode,
+	})
+	for _, notice := range b.catalog.Notices {
+		b.log.Warn(notice)
+	}
+	for _, o := range b.catalog.Orphans {
+		b.log.Warn("log: a shard belongs to no stream of the catalog; it is kept and not served",
+			"lane", o.Lane, "stream", o.Stream, "shard", o.Index, "start", o.Start, "end", o.End)
+	}
+}
+
+// snapshot is what the watchdog compares.
+func (b *Broker) snapshot() snapshot {
+	s := snapshot{queues: b.server.Queues(), lanes: b.store.stats()}
+	for _, loop := range b.group.Loops() {
+		s.loops = append(s.loops, loop.StatsOffCore())
+	}
+	for _, host := range b.hosts {
+		s.damage = append(s.damage, host.DamageOffCore()...)
+	}
+	return s
+}
+
+// elapsed is the clock of the loops: time since the broker started, which never goes back.
+func (b *Broker) elapsed() time.Duration { return time.Since(b.started) }
+
+// makeDefaults creates the tenant and namespace that clients use when they name none.
+func (b *Broker) makeDefaults(ctx context.Context) error {
+	if b.catalog.Layout() != nil {
+		return nil // the first node has, and a start needs no majority
+	}
+	if _, _, err := b.catalog.CreateTenant(ctx, DefaultName, ""); err != nil {
+		return err
+	}
+	_, _, err := b.catalog.CreateNamespace(ctx, DefaultName, DefaultName, "")
+	return err
+}
+
+// certificate loads and exports the development certificate, where there is no other.
+func (b *Broker) certificate() error {
+	c := b.config
+	if b.files.cert.Load() != nil {
+		return nil
+	}
+	hostName, err := os.Hostname()
+	if err != nil {
+		b.log.Warn("the host name is not known; the development certificate goes without it", "error", err)
+	}
+	names := namesFor(hostName, advertiseHost(c.Advertise))
+	cert, err := developmentCertificate(filepath.Join(b.dir.path, "tls"), names, b.started)
+	b.files.cert.Store(cert)
+	if err != nil || c.TLSCertExport == "" {
+		return err
+	}
+	return exportCertificate(c.TLSCertExport, cert.pem)
+}
+
+// memoryBudget settles the budget, given what was configured and the ingress bytes that must fit.
+func memoryBudget(configured, ingressBytes int64) (int64, error) {
+	budget := configured
+	if budget == 0 {
+		budget = max(availableMemory()/100*defaultMemoryShare, minMemoryBudget)
+	}
+	if ingressBytes > budget/2 {
+		return 0, fmt.Errorf("publish_inflight_bytes is %s, more than half of the memory budget of %s; lower it, or raise memory_budget", formatSize(ingressBytes), formatSize(budget))
+	}
+	return budget, nil
+}
+
+// deadAfter is how long a core stands still before only a restart helps.
+const deadAfter = 10 * time.Second
+
+// Live reports false where a restart helps: a core has stood still for 10 s. A full or slow disk, a lost majority and
+// other brokers do not count. It does not wait.
+func (b *Broker) Live() bool { return b.watch.lasted(health.CoreStalled) < deadAfter }
+
+// readiness is what /ready answers. Its reasons are why clients should go to another broker now.
+func (b *Broker) readiness() admin.Readiness {
+	r := admin.Readiness{Problems: b.monitor.newest().Problems}
+	switch state(b.state.Load()) {
+	case starting:
+		r.Reasons = append(r.Reasons, "starting")
+	case draining:
+		r.Reasons = append(r.Reasons, "draining: new streams are refused")
+	case closed:
+		r.Reasons = append(r.Reasons, "closed")
+	}
+	r.Reasons = slices.Concat(r.Reasons, b.watch.reasons(), b.store.troubles(), b.member.readiness())
+	if b.config.Now().After(b.files.cert.Load().pair.Leaf.NotAfter) {
+		r.Reasons = append(r.Reasons, "its certificate has expired")
+	}
+	r.Ready = len(r.Reasons) == 0
+	return r
+}
+
+// Drain hands the lanes of a cluster over to other brokers.
+// Then it takes no new work, finishes and answers what was accepted, and closes every connection. It ends early when
+// ctx does, or after DrainTimeout, with an error that says so. The admin listener goes on; Close must follow.
+func (b *Broker) Drain(ctx context.Context) error {
+	if !b.advance(draining) {
+		return ErrClosed
+	}
+	limit := b.inForce().DrainTimeout
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	begun := b.elapsed()
+	b.member.handOver(ctx)
+	err := b.server.Drain(ctx)
+	b.drainMillis.Store(max(1, (b.elapsed() - begun).Milliseconds()))
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("draining did not finish within %v; what was still open is cut off (shutdown_drain_timeout_ms)", limit)
+	}
+	return err
+}
+
+// advance raises the state to s. It returns false when the broker is closed.
+func (b *Broker) advance(s state) bool {
+	for {
+		old := b.state.Load()
+		if state(old) == closed {
+			return false
+		}
+		if old >= int32(s) || b.state.CompareAndSwap(old, int32(s)) {
+			return true
+		}
+	}
+}
+
+// Close ends the broker without waiting for its clients and returns when everything it started is gone, the temporary
+// data directory included. Further calls wait for the first and return the same.
+func (b *Broker) Close() error {
+	b.closing.Do(func() {
+		b.state.Store(int32(closed))
+		// In the opposite order of start: whoever posts to the loops ends before them.
+		if b.admin != nil {
+			b.closeErr = errors.Join(b.closeErr, b.admin.Close())
+		}
+		if b.server != nil {
+			b.closeErr = errors.Join(b.closeErr, b.server.Close())
+		}
+		b.watch.stop()
+		close(b.quit)
+		b.tending.Wait()
+		b.closeErr = errors.Join(b.closeErr, b.member.close())
+		if b.providers != nil {
+			b.providers.Close()
+		}
+		if b.group != nil {
+			if !b.running {
+				b.group.Start() // the lanes are closed on the loops
+			}
+			if b.store != nil {
+				b.closeErr = errors.Join(b.closeErr, b.store.close())
+			}
+			b.group.Close()
+		}
+		if b.dir != nil {
+			b.closeErr = errors.Join(b.closeErr, b.dir.close())
+		}
+	})
+	return b.closeErr
+}
+
+// Addr is the address of the shared port.
+func (b *Broker) Addr() netip.AddrPort { return b.server.Addr() }
+
+// Ports are the own ports of the listening cores, in order; empty when there is only the shared port.
+func (b *Broker) Ports() []uint16 { return b.server.Ports() }
+
+// AdminAddr is the address of the admin listener; it is not valid when there is none.
+func (b *Broker) AdminAddr() netip.AddrPort {
+	if b.admin == nil {
+		return netip.AddrPort{}
+	}
+	return b.admin.Addr()
+}
+
+// CertificatePEM is the certificate chain that the broker presents. A client that lists a development certificate as
+// its root trusts the broker.
+func (b *Broker) CertificatePEM() []byte { return append([]byte(nil), b.files.cert.Load().pem...) }
+
+// CAFile is the path of a file with CertificatePEM.
+func (b *Broker) CAFile() string { return b.files.cert.Load().file }
+
+// DataDir is the absolute path of the data directory.
+func (b *Broker) DataDir() string { return b.dir.path }
+
+// MemoryBudget is the budget in force, in bytes.
+func (b *Broker) MemoryBudget() int64 { return b.memoryBudget }
+
+// Cores is the number of cores, and whether each has a CPU of its own.
+func (b *Broker) Cores() (n int, pinned bool) { return len(b.hosts), b.config.CoreShards > 0 }
+
+// Durability says in a few words what an ack of a durable stream that names no mode means, and where streams of first use are.
+func (b *Broker) Durability() string {
+	if b.member.Node() != nil && len(b.catalog.Layout().Present()) >= placement.Copies {
+		return "an ack means on the disks of a majority"
+	}
+	text := ""
+	switch b.config.Log.FsyncMode {
+	case Periodic:
+		text = fmt.Sprintf("periodic: an ack means written; a power cut loses at most the last %v", b.config.Log.SyncInterval)
+	case NoSync:
+		text = "none: an ack means written; a power cut loses what the system had not saved by itself"
+	default:
+		text = "on_commit: an ack means on disk"
+	}
+	if b.config.AutoCreateMemory {
+		text += "; streams of first use are in memory"
+	}
+	return text
+}
+
+// CertificateText says in a few words which certificate the broker presents.
+func (b *Broker) CertificateText() string { return b.files.cert.Load().origin }
+
+// Catalog is the tenants, namespaces and streams.
+func (b *Broker) Catalog() *Catalog { return b.catalog }
+
+// CreateStream creates a stream, and its tenant and namespace when they are missing. Empty names of these mean
+// "default". It is no error when the stream exists just so.
+func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
+	config.Tenant = cmp.Or(config.Tenant, DefaultName)
+	config.Namespace = cmp.Or(config.Namespace, DefaultName)
+	return b.catalog.CreateWhole(ctx, config)
+}
+
+// Ready is what the broker tells about itself once clients can connect.
+func (b *Broker) Ready() Ready {
+	r := Ready{Listen: b.Addr().String(), Ports: b.Ports(), CAFile: b.CAFile(), PID: os.Getpid()}
+	if r.Ports == nil {
+		r.Ports = []uint16{}
+	}
+	if addr := b.AdminAddr(); addr.IsValid() {
+		r.Admin = addr.String()
+	}
+	r.AdminSocket, _ = b.adminSocket()
+	return r
+}

@@ -1,0 +1,65 @@
+package broker
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/replicate/placement"
+)
+
+func TestSigningSecretsAreLimited(t *testing.T) {
+	f := newFleet(t, "a")
+	b := f.brokers["a"]
+	newKey(t, b)
+	full := b.signing.copy()
+	for number := range uint32(maxSigningSecrets) {
+		full.ByNumber[number+1] = make([]byte, 32)
+	}
+	b.signing.inUse.Store(full)
+	if err := b.rotateSecret(f.ctx, false); !errors.As(err, new(*catalog.LimitError)) {
+		t.Errorf("got %v, want a LimitError", err)
+	}
+	f.must(b.rotateSecret(f.ctx, true)) // leaked secrets can always be replaced
+}
+
+func TestJoinRejectsOversizedNodeFields(t *testing.T) {
+	f := newFleet(t, "a")
+	f.token() // bootstraps the cluster
+	long := strings.Repeat("z", 4000)
+	for name, node := range map[string]placement.Node{
+		"zone":    {Name: "b", Cores: 1, Addr: "127.0.0.1:1", Zone: long},
+		"address": {Name: "c", Cores: 1, Addr: "[fe80::1%" + long + "]:1"},
+	} {
+		body, err := json.Marshal(knock{Node: &node, Version: cluster.Version})
+		f.must(err)
+		response := (*door)(&f.brokers["a"].member).Open(f.ctx, "", name, "127.0.0.1:2", body)
+		if response.(*welcome).Refusal == "" {
+			t.Errorf("a node with an oversized %s was not rejected", name)
+		}
+	}
+}
+
+// encoding/json reads at most 10,000 levels. The request stays within that limit, but the journal
+// entry wraps the key set in further objects.
+func TestDeeplyNestedKeySetDoesNotPreventRestart(t *testing.T) {
+	f := newFleet(t, "a")
+	for depth, want := range map[int]int{9998: http.StatusBadRequest, 4: http.StatusCreated} {
+		nested := strings.Repeat("[", depth) + strings.Repeat("]", depth)
+		issuer := fmt.Sprintf(
+			`{"issuer":"https://id%d.example.org","audiences":["a"],"jwks":{"keys":[],"n":1e999,"x":%s}}`,
+			depth, nested)
+		const path = "/v1/tenants/default/idp-issuers"
+		status, body, err := requestOverSocket(f.brokers["a"], "POST", path, issuer)
+		if err != nil || status != want {
+			t.Errorf("depth %d: got %d %.200s (%v), want %d", depth, status, body, err, want)
+		}
+	}
+	f.stop("a")
+	f.must(f.start("a"))
+}

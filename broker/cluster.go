@@ -1,0 +1,512 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/binary"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"felix/broker/inner/auth"
+	"felix/broker/inner/cluster"
+	"felix/broker/rbac"
+	"felix/replicate/peer"
+	"felix/replicate/placement"
+)
+
+// This file wires a broker into its cluster. join.go joins or bootstraps one.
+
+// Cluster says how a broker finds the others. The zero value is a broker that is alone until it invites somebody.
+type Cluster struct {
+	// Name is that of this node when it joins or founds a cluster [node_name]. Empty means felix- and eight digits.
+	Name string
+	// Zone is the node's failure domain [zone]. A lane's copies are spread over three zones if there are that many.
+	Zone string
+	// Listen is IP:port for other brokers [peer_listen]. Empty means the address of Listen with its port plus 100.
+	Listen string
+	// Advertise is the host or host:port that other brokers are told [peer_advertise]. Empty means that of Listen, else of
+	// the clients' Advertise, else the host name.
+	Advertise string
+	// Join is a file with the token of an invitation [join]. A broker that has joined no longer needs it.
+	Join string
+	// Peers are host:port of the peer ports of brokers, with commas between them, this one's too [cluster_peers]. When all
+	// of them run and none is in a cluster they form one; else this one joins theirs. Later they are where it looks for
+	// brokers whose addresses have changed. All have the same SecretFile [cluster_secret_file].
+	Peers, SecretFile string
+	// MustJoin keeps the broker from running alone and from founding a cluster [must_join]. It is for a machine that has
+	// lost its disk, where either would look healthy and have none of the records.
+	MustJoin bool
+	// Rejoin gives up the copies in the data directory, which was put back from an image. Felixd has it as a flag only.
+	Rejoin bool
+	// CopyRate bounds the bytes a second that this node fetches for its copies [copy_bytes_per_sec]. Zero means 256 MiB.
+	CopyRate int64
+	// StaleMax is how long a broker admits clients while it is cut off from the quorum and may miss revocations
+	// [access_stale_max]. Zero means 12 h, -1 for ever.
+	StaleMax time.Duration
+}
+
+const (
+	peerPortAbove = 100
+	// handOverWait bounds how long a broker that stops waits for others to lead.
+	handOverWait = 5 * time.Second
+	// lingerWait is how long it forwards after that. Published clients learn the new owners from those answers.
+	lingerWait = 250 * time.Millisecond
+)
+
+func (c *Cluster) peers() []string { return strings.Fields(strings.ReplaceAll(c.Peers, ",", " ")) }
+
+func (c *Cluster) check() error {
+	var problems []error
+	bad := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
+	if c.Name != "" && !validDNSName(c.Name) {
+		bad("node_name is %q; give letters, digits, - and dots, as in a host name", c.Name)
+	}
+	if c.Zone != "" && !validDNSName(c.Zone) {
+		bad("zone is %q; give letters, digits, - and dots, as in a host name", c.Zone)
+	}
+	if _, err := parseAddr(c.Listen); c.Listen != "" && err != nil {
+		bad("peer_listen is %q, %w; give IP:port, for example 10.0.0.1:5100", c.Listen, err)
+	}
+	if c.Advertise != "" && !validAdvertise(c.Advertise) {
+		bad("peer_advertise is %q; give the host or host:port that other brokers should connect to", c.Advertise)
+	}
+	for _, addr := range c.peers() {
+		if !validAdvertise(addr) || advertiseHost(addr) == addr {
+			bad("cluster_peers is %q; give host:port of each broker's peer port, with commas between them", c.Peers)
+			break
+		}
+	}
+	return errors.Join(problems...)
+}
+
+// A charter is what the nodes of a cluster share, with this one's id: the file meta/cluster, which
+// belongs in no backup.
+type charter struct {
+	ID        string
+	Node      cluster.NodeID
+	Authority peer.Authority
+	Secret    []byte // seals what the catalog has of secrets
+	// First is the development certificate that the first node had alone, with its key, in PEM. Clients that trust
+	// nothing else are shown it by every node, for the names that it has.
+	First []byte `json:",omitempty"`
+}
+
+// A membership is a broker's part in a cluster, or in one to come. Its methods may be called from any goroutine.
+type membership struct {
+	b       *Broker
+	node    atomic.Pointer[cluster.Node] // nil while it is alone
+	belongs atomic.Bool                  // it is about to have one
+
+	mu          sync.Mutex
+	mesh        *peer.Mesh // nil until the peer port is needed
+	addr        string     // at which others reach it
+	charter     charter    // fixed once there is a node
+	secret      []byte     // of SecretFile; fixed before there is a mesh
+	used        bool       // it has streams or identities of its own; likewise
+	invitations map[string]*invitation
+
+	peersMu           sync.Mutex // guards the next two fields; see savePeers
+	savedPeers        string
+	savingPeersFailed bool
+
+	removed context.Context // see Broker.Removed
+	remove  context.CancelFunc
+
+	barsMu   sync.Mutex // serializes changes of barred and guards barCount
+	barCount int
+
+	barred sync.Map    // tenant and subject, as [2]string, that this broker refuses until it ends
+	stale  atomic.Bool // see Cluster.StaleMax
+}
+
+// Node returns the broker's node, nil while it is alone.
+func (m *membership) Node() *cluster.Node { return m.node.Load() }
+
+// listen opens the peer port. before is the address that the catalog has.
+func (m *membership) listen(before string) error {
+	c := &m.b.config
+	if m.mesh != nil {
+		return nil
+	}
+	key, err := readChecksummed(m.b.dir.meta("node-key"))
+	if errors.Is(err, fs.ErrNotExist) && before == "" {
+		if key, err = peer.NewKey(); err == nil {
+			err = writeChecksummed(m.b.dir.meta("node-key"), key, 0o600)
+		}
+	}
+	if _, bad := x509.ParseECPrivateKey(key); err != nil || bad != nil {
+		return m.unreadable("node-key", cmp.Or(err, bad))
+	}
+	addr, _ := parseAddr(c.Cluster.Listen)
+	if !addr.IsValid() {
+		addr = netip.AddrPortFrom(c.listen.Addr(), min(c.listen.Port(), 1)*(c.listen.Port()+peerPortAbove))
+	}
+	config := peer.Config{Key: key, Door: (*door)(m), Now: c.Now, Log: m.b.log}
+	if had, _ := netip.ParseAddrPort(before); addr.Port() == 0 {
+		m.mesh, _ = peer.Listen(netip.AddrPortFrom(addr.Addr(), had.Port()), config) // where the others look first
+	}
+	if m.mesh == nil {
+		if m.mesh, err = peer.Listen(addr, config); err != nil {
+			return fmt.Errorf("the port for other brokers, %s, cannot be had (%w); stop the process that has it, or choose "+
+				"another with --peer-listen", addr, err)
+		}
+	}
+	host := addr.Addr().String()
+	if name, _ := os.Hostname(); addr.Addr().IsUnspecified() {
+		host = cmp.Or(advertiseHost(c.Advertise), name)
+	}
+	if m.addr = cmp.Or(c.Cluster.Advertise, host); advertiseHost(m.addr) == m.addr {
+		m.addr = net.JoinHostPort(m.addr, strconv.Itoa(int(m.mesh.Port())))
+	}
+	return nil
+}
+
+func (m *membership) unreadable(name string, err error) error {
+	return fmt.Errorf("%s cannot be used: %w; put it back, or let this broker join again with an empty data directory",
+		m.b.dir.meta(name), plain(err))
+}
+
+// record returns this broker as the catalog is to have it.
+func (m *membership) record() placement.Node {
+	c := &m.b.config.Cluster
+	return placement.Node{
+		Name: m.b.id.nodeID, Key: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
+	}
+}
+
+func (m *membership) keepCharter() error {
+	text, err := json.Marshal(m.charter)
+	if err == nil {
+		err = writeChecksummed(m.b.dir.meta("cluster"), text, 0o600)
+	}
+	if err != nil {
+		return m.b.dir.unusable(err)
+	}
+	return nil
+}
+
+func (m *membership) readCharter() error {
+	text, err := readChecksummed(m.b.dir.meta("cluster"))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(text, &m.charter)
+}
+
+// resume prepares to rejoin the cluster recorded in the catalog, if there is one.
+func (m *membership) resume(layout *placement.Layout) error {
+	b := m.b
+	if layout == nil && b.config.Cluster.Rejoin {
+		return fmt.Errorf("--rejoin is given, and %s is of no cluster; leave it out, or join with an empty data directory",
+			b.dir.path)
+	} else if layout == nil && b.config.Cluster.MustJoin {
+		return fmt.Errorf("%s is of no cluster, and %s; give join or cluster_peers, or take must_join out to start alone",
+			b.dir.path, mustJoinIsSet)
+	} else if layout == nil {
+		return nil
+	}
+	err := m.readCharter()
+	if err == nil && m.charter.ID != layout.ID {
+		err = fmt.Errorf("it is of the cluster %s, and the catalog of %s", m.charter.ID, layout.ID)
+	}
+	self := layout.Node(m.charter.Node)
+	if err != nil || self == nil {
+		return m.unreadable("cluster", cmp.Or(err, placement.ErrUnknown))
+	}
+	if _, err := os.Stat(b.dir.meta("removed")); err == nil {
+		return fmt.Errorf("%s says that the node %s %w", b.dir.meta("removed"), self.Name, cluster.ErrRemoved)
+	}
+	if err := cluster.CheckVersion(layout, cluster.Version); err != nil {
+		return fmt.Errorf("this felix cannot use %s: %w", b.dir.path, err)
+	}
+	if name := b.config.Cluster.Name; name != "" && name != self.Name {
+		return fmt.Errorf("node_name is %q, and %s is the data of the node %s; give that name, or an empty data directory",
+			name, b.dir.path, self.Name)
+	}
+	if pass, err := readToken(b.config.Cluster.Join); err == nil &&
+		pass.Authority != peer.Fingerprint(m.charter.Authority.Cert) {
+		return fmt.Errorf("%s is the data of the node %s in the cluster %s, and the token in %s is of another one; join "+
+			"with an empty data directory, or leave the token out", b.dir.path, self.Name, layout.ID, b.config.Cluster.Join)
+	}
+	b.id.nodeID = self.Name
+	m.belongs.Store(true)
+	if err := m.listen(self.Addr); err != nil {
+		return err
+	}
+	// Peers would report a node with another key as removed. A recovery clears the key on purpose.
+	if key := m.mesh.Fingerprint(); self.Key != "" && key != self.Key {
+		return m.unreadable("node-key", fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
+			key, self.Name, self.Key))
+	}
+	return errors.Join(m.issueCertificate(), b.signing.share(m.charter.Secret, layout.Secrets))
+}
+
+// found bootstraps a cluster with this running broker as its first node. The mutex is held.
+func (m *membership) found() (err error) {
+	b := m.b
+	m.charter = charter{ID: b.id.clusterID, Node: 1, Secret: []byte(rand.Text() + rand.Text())}
+	if m.charter.Authority, err = peer.NewAuthority(m.charter.ID, b.config.Now()); err != nil {
+		return err
+	}
+	if key, err := os.ReadFile(filepath.Join(b.dir.path, "tls", "key.pem")); err == nil && b.config.TLSCert == "" {
+		m.charter.First = append(b.CertificatePEM(), key...)
+	}
+	if err := errors.Join(m.listen(""), m.keepCharter()); err != nil {
+		return err
+	}
+	n := m.newNode()
+	if err := b.signing.found(m.charter.Secret, func(sealed []byte) error {
+		return b.catalog.Found(m.charter.ID, cluster.Version, m.record(), sealed)
+	}); err != nil {
+		return err
+	}
+	b.log.Info("cluster: this broker has founded one", "cluster", m.charter.ID, "peer_addr", m.addr)
+	return errors.Join(m.begin(n), m.issueCertificate())
+}
+
+func (m *membership) newNode() *cluster.Node {
+	b, c := m.b, &m.b.config
+	var process [8]byte
+	rand.Read(process[:])
+	return cluster.New(cluster.Config{
+		Self: m.charter.Node, Process: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
+		Seeds: c.Cluster.peers(), Zone: c.Cluster.Zone, Hosts: b.hosts, Catalog: b.catalog, Network: m.mesh,
+		Dir: filepath.Join(b.dir.path, "lanes"), Options: b.store.copyOptions,
+		CopyRate: func() int64 { return b.inForce().Cluster.CopyRate },
+		Rejoin:   c.Cluster.Rejoin, May: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
+		Answer: b.answer,
+		Crowded: func() bool {
+			var disk unix.Statfs_t
+			return unix.Statfs(b.dir.path, &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
+		},
+	})
+}
+
+// begin opens the copies and takes part.
+func (m *membership) begin(n *cluster.Node) error {
+	m.savePeers()
+	n.Start()
+	m.b.server.Enter(n)
+	m.node.Store(n)
+	n.Serve(m.b.server.Addrs(advertiseHost(m.addr)))
+	return m.mesh.Enter(n, m.charter.Authority)
+}
+
+// issueCertificate issues the client-facing certificate from the cluster's CA, unless certificate files are configured.
+// The trust file replaces the development certificate and is the same on all nodes.
+func (m *membership) issueCertificate() error {
+	b, c := m.b, &m.b.config
+	if c.TLSCert != "" {
+		return nil
+	}
+	hostName, _ := os.Hostname()
+	names := namesFor(hostName, advertiseHost(c.Advertise), advertiseHost(m.addr), c.listen.Addr().String())
+	leaf := &x509.Certificate{
+		Subject: pkix.Name{CommonName: "felix"}, DNSNames: names.dns,
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+	}
+	for _, ip := range names.ips {
+		leaf.IPAddresses = append(leaf.IPAddresses, ip.AsSlice())
+	}
+	key, err := peer.NewKey()
+	if err != nil {
+		return err
+	}
+	pair, err := m.charter.Authority.Issue(key, c.Now(), leaf)
+	if err != nil {
+		return m.unreadable("cluster", err)
+	}
+	cert := &certificate{
+		pair: *pair, pem: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.charter.Authority.Cert}),
+		file: filepath.Join(b.dir.path, "tls", "cert.pem"), origin: "of the cluster " + m.charter.ID,
+	}
+	if first, err := tls.X509KeyPair(m.charter.First, m.charter.First); err == nil &&
+		first.Leaf.NotAfter.Sub(c.Now()) > devCertMargin {
+		cert.first, cert.pem = &first, append(chainPEM(first), cert.pem...)
+	}
+	b.files.cert.Store(cert)
+	err = os.MkdirAll(filepath.Dir(cert.file), 0o755)
+	if err == nil && !sameContent(cert.file, cert.pem) {
+		err = writeFileSync(cert.file, cert.pem, 0o644)
+	}
+	if err != nil {
+		return certUnusable(filepath.Dir(cert.file), err)
+	}
+	if c.TLSCertExport == "" {
+		return nil
+	}
+	return exportCertificate(c.TLSCertExport, cert.pem)
+}
+
+// tend shares quotas, and notices when the catalog has gone stale. It is called every second.
+func (m *membership) tend() {
+	n, most := m.Node(), m.b.inForce().Cluster.StaleMax
+	if n == nil {
+		return
+	}
+	if n.Removed() && m.removed.Err() == nil {
+		m.b.log.Warn("cluster: this broker " + cluster.ErrRemoved.Error())
+		_ = writeFileSync(m.b.dir.meta("removed"), nil, 0o600) // else the next start is told again
+		m.remove()
+	}
+	m.savePeers()
+	m.b.server.ShareUsage(n.Exchange)
+	if stale := most > 0 && m.staleFor(n) > most; m.stale.Swap(stale) != stale {
+		m.b.sessions.Changed("")
+	}
+}
+
+// staleFor is cluster.Node.Stale over restarts: the file meta/cluster has the time of the last news, to the minute.
+func (m *membership) staleFor(n *cluster.Node) time.Duration {
+	stale, ever := n.Stale()
+	file, now := m.b.dir.meta("cluster"), m.b.config.Now()
+	switch info, err := os.Stat(file); {
+	case err != nil:
+	case !ever:
+		return max(stale, now.Sub(info.ModTime())-time.Minute)
+	case now.Add(-stale).Sub(info.ModTime()) > time.Minute:
+		_ = os.Chtimes(file, now, now.Add(-stale)) // else the next start is stale sooner
+	}
+	return stale
+}
+
+const staleText = "this broker has not heard of its cluster's majority for longer than access_stale_max, and lets " +
+	"nobody in whose rights may have been taken since"
+
+// gate is identity.Config.Gate.
+func (m *membership) gate(c *auth.Credential) error {
+	if m.stale.Load() && !c.Root {
+		return fmt.Errorf("%w: %s; %w", auth.ErrEnded, staleText, auth.ErrBusy)
+	}
+	for _, subject := range append([]string{c.Principal}, c.Groups...) {
+		if m.IsBarred(c.Tenant, subject) {
+			return fmt.Errorf("%w: %s is barred on this broker", auth.ErrRevoked, subject)
+		}
+	}
+	return nil
+}
+
+// maxLocalBars limits the broker-local bars of all tenants together. A subject has at most
+// rights.MaxSubjectBytes, so they use about 1 MiB at most.
+const maxLocalBars = 1000
+
+// Bar implements admin.Cluster.
+func (m *membership) Bar(tenant, subject string, barred bool) error {
+	if err := m.setBar(tenant, subject, barred); err != nil {
+		return err
+	}
+	m.b.sessions.Changed(tenant)
+	return nil
+}
+
+func (m *membership) setBar(tenant, subject string, barred bool) error {
+	m.barsMu.Lock()
+	defer m.barsMu.Unlock()
+	key := [2]string{tenant, subject}
+	exists := m.IsBarred(tenant, subject)
+	switch {
+	case !barred && !exists:
+		return fmt.Errorf("bar of %.100q in tenant %.100q %w on this broker; check the subject and the broker",
+			subject, tenant, rbac.ErrNotFound)
+	case !barred:
+		m.barred.Delete(key)
+		m.barCount--
+	case exists:
+	case m.barCount >= maxLocalBars:
+		return &rbac.LimitError{
+			What:  "local bars of a broker",
+			Limit: maxLocalBars,
+			Hint:  "lift one with `felix cluster bar --lift SUBJECT`, or use `felix access bar`",
+		}
+	default:
+		m.barred.Store(key, true)
+		m.barCount++
+	}
+	return nil
+}
+
+// IsBarred implements admin.Cluster.
+func (m *membership) IsBarred(tenant, subject string) bool {
+	_, barred := m.barred.Load([2]string{tenant, subject})
+	return barred
+}
+
+// readiness returns why clients should go to another broker.
+func (m *membership) readiness() (reasons []string) {
+	n := m.Node()
+	if n == nil {
+		return nil
+	}
+	if n.Removed() {
+		return []string{"this broker " + cluster.ErrRemoved.Error()}
+	}
+	r := n.Report()
+	if !slices.ContainsFunc(r.Lanes, func(l cluster.LaneReport) bool { return l.Leader != "" }) {
+		reasons = append(reasons, "no lane has a leader that this broker can reach")
+	}
+	if m.stale.Load() {
+		reasons = append(reasons, staleText)
+	}
+	return reasons
+}
+
+func (m *membership) handOver(ctx context.Context) {
+	if n := m.Node(); n != nil {
+		ctx, cancel := context.WithTimeout(ctx, handOverWait)
+		defer cancel()
+		if n.HandOver(ctx); len(n.Brokers()) > 0 {
+			select {
+			case <-time.After(lingerWait):
+			case <-ctx.Done():
+			}
+		}
+	}
+}
+
+func (m *membership) close() error {
+	m.mu.Lock()
+	mesh := m.mesh
+	m.mu.Unlock()
+	if mesh != nil {
+		mesh.Close()
+	}
+	if n := m.Node(); n != nil {
+		m.savePeers()
+		return n.Close()
+	}
+	return nil
+}
+
+// Removed is closed when the broker has been removed from its cluster. It serves nothing from then on, and is to be
+// closed.
+func (b *Broker) Removed() <-chan struct{} { return b.member.removed.Done() }
+
+// ClusterReport is the state of a cluster as one broker sees it.
+type ClusterReport = cluster.Report
+
+// Cluster returns the state of the broker's cluster, nil while it is alone.
+func (b *Broker) Cluster() *ClusterReport {
+	if n := b.member.Node(); n != nil {
+		return n.Report()
+	}
+	return nil
+}

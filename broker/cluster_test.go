@@ -1,0 +1,680 @@
+package broker
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"felix/broker/inner/admin"
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/client"
+	"felix/replicate/placement"
+)
+
+// A fleet is brokers in this process, by their names.
+type fleet struct {
+	t       *testing.T
+	ctx     context.Context
+	configs map[string]*Config
+	brokers map[string]*Broker // that run
+
+	mu  sync.Mutex
+	log strings.Builder
+}
+
+// newFleet starts the first broker, and has the others join it.
+func newFleet(t *testing.T, names ...string) *fleet {
+	ctx, cancel := context.WithTimeout(context.Background(), 4*patience)
+	f := &fleet{t: t, ctx: ctx, configs: map[string]*Config{}, brokers: map[string]*Broker{}}
+	t.TempDir() // removed after the brokers have ended
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Log(f.said())
+		}
+		for name := range f.brokers {
+			f.stop(name)
+		}
+		cancel()
+	})
+	f.grow(names...)
+	return f
+}
+
+func (f *fleet) Write(line []byte) (int, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.log.Write(line)
+}
+
+func (f *fleet) said() string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.log.String()
+}
+
+func (f *fleet) must(err error) {
+	f.t.Helper()
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+// refused wants an error with some words.
+func (f *fleet) refused(err error, words ...string) {
+	f.t.Helper()
+	for _, word := range words {
+		if err == nil || !strings.Contains(err.Error(), word) {
+			f.t.Errorf("%q is missing in: %v", word, err)
+		}
+	}
+}
+
+func second[T any](_ T, err error) error { return err }
+
+func (f *fleet) config(name string) *Config {
+	if f.configs[name] == nil {
+		c := &Config{DataDir: f.t.TempDir(), Cores: 1, Admin: "127.0.0.1:0", Cluster: Cluster{Name: name}}
+		c.Logger, c.Log.SegmentBytes = slog.New(slog.NewTextHandler(f, nil)).With("at", name), 1<<20
+		f.configs[name] = c
+	}
+	return f.configs[name]
+}
+
+func (f *fleet) start(name string) error {
+	b, err := Start(f.ctx, *f.config(name))
+	if err == nil {
+		f.brokers[name] = b
+	}
+	return err
+}
+
+func (f *fleet) stop(names ...string) {
+	for _, name := range names {
+		f.must(f.brokers[name].Close())
+		delete(f.brokers, name)
+	}
+}
+
+func (f *fleet) file(text string) string {
+	file := filepath.Join(f.t.TempDir(), "file")
+	f.must(os.WriteFile(file, []byte(text), 0o600))
+	return file
+}
+
+// token returns a file with an invitation of a.
+func (f *fleet) token() string {
+	token, err := f.brokers["a"].Invite()
+	f.must(err)
+	return f.file(token)
+}
+
+func (f *fleet) join(name, token string) error {
+	f.config(name).Cluster.Join = token
+	return f.start(name)
+}
+
+func (f *fleet) grow(names ...string) {
+	f.t.Helper()
+	for _, name := range names {
+		if len(f.brokers) == 0 {
+			f.must(f.start(name))
+		} else {
+			f.must(f.join(name, f.token()))
+		}
+	}
+	f.rest()
+}
+
+func (f *fleet) await(what string, so func() bool) {
+	f.t.Helper()
+	for end := time.Now().Add(2 * patience); !so(); <-time.After(10 * time.Millisecond) {
+		if time.Now().After(end) {
+			for _, b := range f.brokers {
+				f.t.Logf("%+v", b.Cluster())
+			}
+			f.t.Fatal("it has not happened that " + what)
+		}
+	}
+}
+
+func (f *fleet) awaitSaid(words string) {
+	f.t.Helper()
+	f.await("a broker says "+words, func() bool { return strings.Contains(f.said(), words) })
+}
+
+func (f *fleet) rest() {
+	f.t.Helper()
+	f.await("the cluster is at rest", func() bool {
+		for _, b := range f.brokers {
+			if r := b.Cluster(); r != nil && (!r.AtRest || len(r.Nodes) != len(f.brokers)) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+func (f *fleet) dial(name string, options ...client.Option) *client.Client {
+	f.t.Helper()
+	return mustDial(f.t, f.brokers[name], options...)
+}
+
+// tell gives a a command about a node.
+func (f *fleet) tell(command func(*placement.View, string) (*placement.Step, error), node string) error {
+	return second(f.brokers["a"].member.Node().Do(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
+		return command(v, node)
+	}))
+}
+
+// leadAll has one node lead every lane.
+func (f *fleet) leadAll(name string) {
+	for _, lane := range f.brokers["a"].catalog.Layout().DataLanes() {
+		f.must(f.tell(func(v *placement.View, to string) (*placement.Step, error) { return v.Move(lane.ID, to) }, name))
+	}
+	f.rest()
+}
+
+// fill gives the three shards of the stream "orders" their records with the offsets from one to below another.
+func (f *fleet) fill(c *client.Client, from, to int) {
+	f.t.Helper()
+	if from == 0 {
+		f.must(c.CreateStream(f.ctx, "orders", client.StreamOptions{Shards: 3}))
+	}
+	for i := 3 * from; i < 3*to; i++ {
+		ack, err := c.Publish(f.ctx, "orders", fmt.Append(nil, "order ", i), client.ToShard(uint32(i%3)))
+		if f.must(err); int(ack.Offset) != i/3 {
+			f.t.Fatalf("record %d is at offset %d", i, ack.Offset)
+		}
+	}
+}
+
+// check reads them back.
+func (f *fleet) check(c *client.Client, end int) {
+	f.t.Helper()
+	sub, err := c.Subscribe(f.ctx, "orders", client.FromEarliest())
+	f.must(err)
+	defer sub.Close()
+	var next [3]int
+	for range 3 * end {
+		m, err := sub.Next(f.ctx)
+		if f.must(err); string(m.Data) != fmt.Sprint("order ", 3*next[m.Shard]+int(m.Shard)) {
+			f.t.Fatalf("shard %d has %q as record %d", m.Shard, m.Data, next[m.Shard])
+		}
+		next[m.Shard]++
+	}
+}
+
+func TestClusterGrowsAndShrinksWhileItServes(t *testing.T) {
+	f := newFleet(t, "a")
+	c := f.dial("a") // it trusts what a had alone
+	f.fill(c, 0, 50)
+	f.config("c").Cores = 3 // peers of different sizes
+	for i, name := range []string{"b", "c", "d"} {
+		f.must(f.join(name, f.token()))
+		f.fill(c, 50*(i+1), 50*(i+2))
+	}
+	f.rest()
+	f.must(f.tell((*placement.View).Remove, "a"))
+	f.fill(c, 200, 250)
+	f.await("a is removed", func() bool { return len(f.brokers["b"].Cluster().Nodes) == 3 })
+	f.stop("a")
+	f.rest()
+	f.stop("b")
+	f.fill(c, 250, 300)
+	f.check(f.dial("d"), 300)
+}
+
+// Whatever a client can do, it can do through any broker, and goes on with when all lanes have another leader.
+func TestEverythingThroughAnyBroker(t *testing.T) {
+	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
+		t.Run(transport.String(), func(t *testing.T) {
+			f := newFleet(t, "a", "b", "c")
+			c := f.dial("a", client.WithTransport(transport))
+			f.must(c.CreateStream(f.ctx, "jobs", client.StreamOptions{Shards: 3}))
+			f.must(c.CreateStream(f.ctx, "calls", client.StreamOptions{InMemory: true}))
+			f.must(c.Cache("prices").Put(f.ctx, "first", []byte("0"), 0))
+			got := f.listen(f.dial("c", client.WithTransport(transport)))
+			for round, leader := range []string{"b", "c", "a", "b"} {
+				f.leadAll(leader)
+				f.useEverything(c, round)
+				for _, who := range []string{"subscriber", "worker", "watcher"} {
+					f.await(fmt.Sprint("the ", who, " gets ", round), func() bool {
+						_, ok := got.Load(fmt.Sprint(who, round))
+						return ok
+					})
+				}
+			}
+		})
+	}
+}
+
+// listen has a client subscribe, work, watch and serve until the test ends, and note what it gets.
+func (f *fleet) listen(c *client.Client) (got *sync.Map) {
+	ctx, cancel := context.WithCancel(f.ctx)
+	var tasks sync.WaitGroup
+	f.t.Cleanup(func() { cancel(); tasks.Wait() })
+	got = new(sync.Map)
+	note := func(who string, data []byte, err error) {
+		if got.Store(who+string(data), true); err != nil && ctx.Err() == nil {
+			f.t.Errorf("the %s: %v", who, err)
+		}
+	}
+	sub, err := c.Subscribe(ctx, "jobs")
+	f.must(err)
+	group, err := c.Group("jobs", "workers")
+	f.must(errors.Join(err, group.Create(ctx, client.FromEarliest())))
+	tasks.Go(func() {
+		for m, err := range sub.All(ctx) {
+			note("subscriber", m.Data, err)
+		}
+	})
+	tasks.Go(func() {
+		for m, err := range group.Messages(ctx) {
+			if err == nil {
+				err = group.Ack(ctx, m)
+			}
+			note("worker", m.Data, err)
+		}
+	})
+	tasks.Go(func() {
+		for change, err := range c.Cache("prices").Watch(ctx, client.WatchOptions{Prefix: "t", Retained: true}) {
+			note("watcher", change.Value, err)
+		}
+	})
+	tasks.Go(func() {
+		note("server", nil, c.Serve(ctx, "calls", func(_ context.Context, b []byte) ([]byte, error) { return b, nil }))
+	})
+	return got
+}
+
+func (f *fleet) useEverything(c *client.Client, round int) {
+	data, cache := fmt.Append(nil, round), c.Cache("prices")
+	same := func(what string, got []byte, err error) {
+		if err != nil || !bytes.Equal(got, data) {
+			f.t.Fatalf("round %d: %s is %q, %v", round, what, got, err)
+		}
+	}
+	ack, err := c.Commit(f.ctx, "jobs", "entity", data, client.StateChange{Key: "state", Value: data})
+	f.must(err)
+	state, err := c.StateGet(f.ctx, "jobs", "entity", "state")
+	same("the state", state.Value, err)
+	page, err := c.ReadPage(f.ctx, "jobs", ack.Shard, ack.Offset, client.ReadOptions{})
+	f.must(err)
+	same("the page", page.Records[0].Data, nil)
+	f.must(cache.Put(f.ctx, "tea", data, 0))
+	sum, err := cache.Add(f.ctx, "rounds", 1)
+	same("the counter", fmt.Append(nil, sum-1), err)
+	f.await("a call is answered", func() bool {
+		reply, _ := c.Request(f.ctx, "calls", data)
+		return bytes.Equal(reply, data)
+	})
+	for name, b := range f.brokers {
+		value, _, err := f.dial(name).Cache("prices").Get(f.ctx, "tea")
+		same("the value", value, err)
+		for _, path := range []string{"streams/jobs", "streams/jobs/groups", "streams/jobs/groups/workers", "caches/prices"} {
+			if status, body := get(f.t, b, "/v1/tenants/default/namespaces/default/"+path); status != 200 {
+				f.t.Errorf("%s at %s: %d %s", path, name, status, body)
+			}
+		}
+	}
+}
+
+func TestJoinsThatAreRefused(t *testing.T) {
+	f := newFleet(t, "a")
+	token := f.token()
+	f.refused(f.tell((*placement.View).Remove, "a"), "a holds the last copy", "let one join")
+	m := &f.brokers["a"].member
+	m.mu.Lock()
+	for _, v := range m.invitations {
+		v.Expires = v.Expires.Add(-time.Hour)
+	}
+	m.mu.Unlock()
+	f.refused(f.join("b", token), "has expired", "felix cluster invite")
+	token = f.token()
+	f.must(f.join("b", token))
+	f.rest()
+	f.refused(f.join("x", token), "used already, by b", "felix cluster invite")
+	f.refused(f.join("x", f.file("fxj_e30")), "holds no token")
+	f.refused(f.tell((*placement.View).Drain, "b"), "b is one of the last 2", "let another one join")
+	f.refused(f.tell((*placement.View).Drain, "z"), `"z"`, "there are a, b")
+	f.refused(f.brokers["b"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
+		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
+	}), "replication_factor", "2")
+
+	hidden := (*door)(m).Open(f.ctx, "", "key", "192.0.2.7:40000",
+		[]byte(`{"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`))
+	f.refused(errors.New(hidden.(*welcome).Refusal), "127.0.0.1:5100", "--listen")
+	f.config("twin").Cluster.Name = "b"
+	f.refused(f.join("twin", f.token()), "the node b runs at", "--node-name")
+	f.config("late").Now = func() time.Time { return time.Now().AddDate(11, 0, 0) }
+	f.refused(f.join("late", f.token()), "its certificate is good from", "set the wrong clock")
+	f.must(f.start("used"))
+	roundTrip(t, f.brokers["used"], "own", "record")
+	f.stop("used")
+	f.refused(f.join("used", f.token()), "has streams or identities of its own", "empty data directory")
+
+	other := newFleet(t)
+	other.config("a").Cluster.Advertise = f.brokers["a"].member.addr
+	other.grow("a")
+	f.refused(f.join("x", other.token()), "not of the cluster that the token is of")
+	other.stop("a")
+	f.configs["foreign"] = other.config("a")
+	f.refused(f.join("foreign", f.token()), "is the data of the node a in the cluster", "empty data directory")
+
+	_, err := client.Dial(f.ctx, f.brokers["b"].member.addr, client.WithTransport(client.TCP))
+	f.refused(err, f.brokers["b"].member.addr)
+	f.awaitSaid("it is for brokers only")
+	f.rest() // with a and b, and nobody else
+}
+
+func TestNothingIsReleasedBeforeTheYes(t *testing.T) {
+	f := newFleet(t, "a")
+	m := &f.brokers["a"].member
+	for _, verdict := range []admin.InvitationState{admin.Declined, admin.Accepted} {
+		v, err := m.Invite(false)
+		f.must(err)
+		joined, token, dir := make(chan error), f.file(v.Token), f.config("b").DataDir
+		go func() { joined <- f.join("b", token) }()
+		f.await("b asks", func() bool {
+			v, _ = m.Invitation(v.ID, "")
+			return v.State == admin.Asking && strings.Contains(f.said(), v.Key)
+		})
+		if _, err := os.Stat(dir + "/meta/cluster"); err == nil || len(m.Node().Report().Nodes) > 1 {
+			t.Error("b is in, and nobody has said yes")
+		}
+		f.must(second(m.Invitation(v.ID, verdict)))
+		if err := <-joined; (err == nil) != (verdict == admin.Accepted) {
+			t.Errorf("%s: %v", verdict, err)
+		}
+	}
+}
+
+// Two brokers that have lost their disks, and are a majority, found nothing: they wait for the one with the data.
+func TestEmptyMajorityErasesNothing(t *testing.T) {
+	f := newFleet(t)
+	secret, port := f.file(strings.Repeat("s", 32)), 10000+rand.N(10000)
+	addr := func(name string) string { return fmt.Sprintf("127.0.7.%d:%d", name[0], port) }
+	form := func(names ...string) (wait func()) {
+		started, errs := make([]*Broker, len(names)), make([]error, len(names))
+		var starts sync.WaitGroup
+		for i, name := range names {
+			delete(f.configs, name)
+			c := f.config(name)
+			c.Cluster = Cluster{Name: name, Listen: addr(name), SecretFile: secret}
+			c.Cluster.Peers = addr("a") + "," + addr("b") + "," + addr("c")
+			starts.Go(func() { started[i], errs[i] = Start(f.ctx, *c) })
+		}
+		return func() {
+			starts.Wait()
+			for i, name := range names {
+				f.must(errs[i])
+				f.brokers[name] = started[i]
+			}
+			f.rest()
+		}
+	}
+	form("a", "b", "c")()
+	f.leadAll("a")
+	f.fill(f.dial("a"), 0, 20)
+	f.stop("b", "c", "a")
+	formed := form("b", "c")
+	f.awaitSaid("a cluster is formed only when all have")
+	f.must(f.start("a"))
+	if status, r := readReady(t, f.brokers["a"]); status == 200 {
+		t.Errorf("a is ready without a majority: %+v", r)
+	}
+	_, _, err := f.brokers["a"].member.Node().Recover(f.ctx, []string{"b", "c"}, false)
+	f.must(err)
+	formed()
+	f.leadAll("c")
+	f.check(f.dial("c"), 20)
+}
+
+// A broker that has lost its disk neither serves alone nor founds a cluster, but joins one.
+func TestMustJoin(t *testing.T) {
+	f := newFleet(t, "a")
+	c := f.config("b")
+	c.Cluster.MustJoin = true
+	f.refused(f.start("b"), "is of no cluster", "must_join")
+
+	founder, addr := *c, fmt.Sprintf("127.0.8.1:%d", 10000+rand.N(10000))
+	founder.Cluster = Cluster{MustJoin: true, Listen: addr, Peers: addr, SecretFile: f.file(strings.Repeat("s", 32))}
+	ctx, giveUp := context.WithCancel(f.ctx)
+	ended := make(chan error, 1)
+	go func() { ended <- second(Start(ctx, founder)) }()
+	f.awaitSaid("none of cluster_peers answers for a cluster")
+	giveUp()
+	f.refused(<-ended, "has not joined")
+
+	f.must(f.join("b", f.token()))
+	f.stop("b")
+	f.restart("b")
+}
+
+func (f *fleet) restart(names ...string) {
+	for _, name := range names {
+		f.must(f.start(name))
+	}
+}
+
+func (f *fleet) recover(at string, lost ...string) {
+	f.t.Helper()
+	_, _, err := f.brokers[at].member.Node().Recover(f.ctx, lost, false)
+	f.must(err)
+	f.rest()
+}
+
+func TestBrokersThatWereGivenUpStop(t *testing.T) {
+	f := newFleet(t, "a", "b", "c")
+	f.stop("b", "c")
+	f.recover("a", "b", "c")
+	f.restart("b", "c")
+	for _, name := range []string{"b", "c"} {
+		f.await(name+" knows", func() bool { return f.brokers[name].member.removed.Err() != nil })
+		if status, r := readReady(t, f.brokers[name]); status == 200 {
+			t.Errorf("%s is ready: %+v", name, r)
+		}
+	}
+	f.stop("a", "b")
+	f.refused(f.start("b"), "the node b was removed", "empty data directory")
+}
+
+// The disk of a is put back to when it had less. It is the only voter, or all disks are from images.
+func TestRecoveryKeepsTheLongestLog(t *testing.T) {
+	for _, names := range [][]string{{"a", "b"}, {"a", "b", "c"}} {
+		f, image := newFleet(t, names...), t.TempDir()
+		f.fill(f.dial("a"), 0, 20)
+		f.stop("a")
+		f.must(exec.Command("cp", "-a", f.config("a").DataDir+"/.", image).Run())
+		f.restart("a")
+		f.fill(f.dial("a"), 20, 30)
+		f.await("b has it all", func() bool {
+			v := f.brokers["b"].member.Node().View()
+			return v.Said[2].Copies[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitOffCore()
+		})
+		f.stop(names...)
+		f.config("a").DataDir = image
+		for _, name := range names {
+			f.config(name).Cluster.Rejoin = len(names) == 3
+		}
+		f.restart(names...)
+		f.awaitSaid("has lost what it had answered for")
+		f.recover("b")
+		f.fill(f.dial("a"), 30, 31)
+		f.check(f.dial("a"), 31)
+	}
+}
+
+type writerFunc func([]byte) (int, error)
+
+func (w writerFunc) Write(b []byte) (int, error) { return w(b) }
+
+func TestBackupOfACacheThatIsRewrittenMeanwhile(t *testing.T) {
+	if testing.Short() {
+		t.Skip("it writes 90 MiB")
+	}
+	f := newFleet(t, "a")
+	cache, writes := f.dial("a").Cache("pages"), 0
+	rewrite := func(times int) {
+		for i := range 30 * times {
+			f.must(cache.Put(f.ctx, fmt.Sprint(i%30), make([]byte, 100<<10), 0))
+		}
+	}
+	rewrite(1)
+	f.must(f.brokers["a"].Backup(f.ctx, writerFunc(func(b []byte) (int, error) {
+		if string(b) == "lane-0" {
+			writes = 0
+		} else if writes++; writes == 2 {
+			rewrite(30)
+		}
+		return len(b), nil
+	})))
+}
+
+func TestDamageIsHealed(t *testing.T) {
+	f := newFleet(t, "a", "b", "c")
+	f.leadAll("c")
+	f.fill(f.dial("a"), 0, 50)
+	f.stop("c")
+	for _, want := range []string{`trouble="under_replicated"} 1`, `stream="orders"`,
+		`felix_cluster_node_up{node="c"} 0`} {
+		f.await("the metrics say "+want, func() bool {
+			_, body := get(t, f.brokers["a"], "/metrics")
+			return strings.Contains(body, want)
+		})
+	}
+	f.await("/ready warns", func() bool {
+		status, body := get(t, f.brokers["a"], "/ready")
+		return status == 200 && strings.Contains(body, "node-gone")
+	})
+	segments, _ := filepath.Glob(f.config("c").DataDir + "/lanes/lane-*/*.seg")
+	for _, file := range segments {
+		content, err := os.ReadFile(file)
+		f.must(errors.Join(err, os.WriteFile(file, bytes.ReplaceAll(content, []byte("order 4"), []byte("ORDER 4")), 0o600)))
+	}
+	f.must(f.start("c"))
+	f.rest()
+	f.check(f.dial("c"), 50)
+	f.await("the damage is counted", func() bool {
+		_, body := get(t, f.brokers["c"], "/metrics")
+		return !strings.Contains(body, "felix_cluster_damage_total 0")
+	})
+	f.awaitSaid("log: damage")
+}
+
+func TestClocksApart(t *testing.T) {
+	f := newFleet(t, "a", "b", "c")
+	f.stop("c")
+	f.config("c").Now = func() time.Time { return time.Now().Add(time.Hour) }
+	f.must(f.start("c"))
+	f.awaitSaid("the clock: it is 1h0m0s from that of")
+	f.fill(f.dial("c"), 0, 5)
+	if c := f.brokers["c"].Cluster().Nodes[2]; c.Leads > 0 {
+		t.Errorf("%+v", c)
+	}
+	f.stop("c")
+	f.config("c").Now = func() time.Time { return time.Now().AddDate(-11, 0, 0) }
+	f.must(f.start("c"))
+	f.awaitSaid("its certificate is good from")
+}
+
+func TestAccessInACluster(t *testing.T) {
+	f := newFleet(t)
+	f.config("c").Cluster.StaleMax = 5 * time.Second
+	f.grow("a")
+	key := client.WithToken(newKey(t, f.brokers["a"]))
+	f.grow("b", "c")
+	if !asks(t, f.brokers["c"]) {
+		t.Error("c lets anybody in")
+	}
+	letsIn := func(name string) bool {
+		b := f.brokers[name]
+		c, err := client.Dial(f.ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), key)
+		return err == nil && c.Close() == nil
+	}
+	change := func(c rbac.Change) error {
+		return second(f.brokers["c"].catalog.ChangeAccess(f.ctx, root, DefaultName, c))
+	}
+
+	f.must(change(rbac.Change{Quota: &rbac.Quota{Connections: 2}}))
+	held := []*client.Client{f.dial("a", key), f.dial("b", key)}
+	f.await("the quota counts the connections to a and b", func() bool { return !letsIn("c") })
+	f.must(errors.Join(held[0].Close(), held[1].Close()))
+	f.await("it does no longer", func() bool { return letsIn("c") })
+	f.must(change(rbac.Change{Quota: &rbac.Quota{}}))
+	f.rest()
+	f.fill(f.dial("c", key), 0, 5)
+	f.must(change(rbac.Change{Key: &rbac.Key{Name: "eve", Hash: make([]byte, 32)}}))
+	f.must(change(rbac.Change{Grouping: &rbac.Grouping{User: "key:eve", Role: "role:admin"}}))
+	f.must(change(rbac.Change{Bar: "key:ann"}))
+	f.await("the bar holds at b", func() bool { return !letsIn("b") })
+	f.must(change(rbac.Change{Bar: "key:ann", Remove: true}))
+
+	f.stop("a", "b")
+	for _, barred := range []bool{true, false} {
+		f.must(f.brokers["c"].member.Bar(DefaultName, "key:ann", barred))
+		if letsIn("c") == barred {
+			t.Errorf("barred %v, and c does otherwise", barred)
+		}
+	}
+	f.refused(change(rbac.Change{Bar: "key:bob"}), "majority")
+	f.await("c has gone stale", func() bool { return !letsIn("c") })
+	f.must(f.start("a"))
+	f.await("c is current again", func() bool { return letsIn("c") })
+}
+
+func TestBackupAndRestore(t *testing.T) {
+	for _, names := range [][]string{{"a"}, {"a", "b", "c"}} {
+		f := newFleet(t, names...)
+		c, dir := f.dial("a"), t.TempDir()
+		f.fill(c, 0, 30)
+		f.must(c.Cache("prices").Put(f.ctx, "tea", []byte("3"), 0))
+		group, err := c.Group("orders", "workers")
+		f.must(errors.Join(err, group.Create(f.ctx, client.FromOffsets(map[uint32]client.Offset{0: 30, 1: 29, 2: 30}))))
+		var sent bytes.Buffer
+		f.must(f.brokers["a"].Backup(f.ctx, &sent))
+		f.refused(second(SaveBackup(dir, bytes.NewReader(sent.Bytes()[:sent.Len()-1]))), "EOF")
+		m, err := SaveBackup(dir, &sent)
+		f.must(err)
+		f.fill(c, 30, 31)
+		f.refused(second(Restore(dir, f.config("a").DataDir)), "is not empty")
+
+		g := newFleet(t)
+		g.must(second(Restore(dir, g.config("a").DataDir)))
+		g.grow("a", "b", "c")
+		g.stop("a")
+		c = g.dial("b")
+		if value, _, err := c.Cache("prices").Get(f.ctx, "tea"); string(value) != "3" {
+			t.Errorf("the value is %q, %v", value, err)
+		}
+		group, _ = c.Group("orders", "workers")
+		for job, err := range group.Messages(f.ctx) {
+			if string(job.Data) != "order 88" {
+				t.Errorf("the group goes on with %q, %v", job.Data, err)
+			}
+			break
+		}
+		g.fill(c, 30, 40)
+		g.check(c, 40)
+
+		f.must(os.Truncate(filepath.Join(dir, m.Files[0].Name), m.Files[0].Bytes-1))
+		f.refused(second(Restore(dir, "")), m.Files[0].Name, "is not what the manifest says")
+		m.Files = slices.Delete(m.Files, 0, 1)
+		text, _ := json.Marshal(m)
+		f.must(os.WriteFile(filepath.Join(dir, manifestName), text, 0o600))
+		f.refused(second(Restore(dir, t.TempDir())), "lacks lane-0")
+	}
+}

@@ -1,0 +1,79 @@
+package broker
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/inner/admin"
+	"felix/client"
+)
+
+// readStream asks the admin listener for one stream.
+func readStream(t *testing.T, b *Broker, name string) (s admin.Stream) {
+	t.Helper()
+	status, body := get(t, b, "/v1/tenants/default/namespaces/default/streams/"+name)
+	if err := json.Unmarshal([]byte(body), &s); status != 200 || err != nil || s.Holds == nil || len(s.ShardHolds) != int(s.Shards) {
+		t.Fatalf("%d %s: %v", status, body, err)
+	}
+	return s
+}
+
+// TestContents has REST and metrics tell what streams on disk and in memory hold.
+func TestContents(t *testing.T) {
+	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0"})
+	ctx, c := testContext(t), mustDial(t, b)
+	for _, durable := range []bool{true, false} {
+		name := fmt.Sprintf("durable-%v", durable)
+		if err := b.CreateStream(ctx, StreamConfig{Name: name, Shards: 2, Durable: durable}); err != nil {
+			t.Fatal(err)
+		}
+		began := time.Now().Truncate(time.Microsecond)
+		for i := range 3 {
+			if _, err := c.Publish(ctx, name, make([]byte, 100), client.ToShard(1)); err != nil {
+				t.Fatalf("record %d: %v", i, err)
+			}
+		}
+		s := readStream(t, b, name)
+		for _, h := range []admin.Holding{*s.Holds, s.ShardHolds[1]} {
+			if h.Records != 3 || h.Bytes < 300 || h.Bytes > 1000 || h.FirstOffset != 0 || h.NextOffset != 3 ||
+				h.FirstTime.Before(began) || h.LastTime.Before(h.FirstTime) || h.LastTime.After(time.Now()) {
+				t.Errorf("%s: %+v", name, h)
+			}
+		}
+		if s.ShardHolds[0] != (admin.Holding{}) {
+			t.Errorf("%s: the empty shard: %+v", name, s.ShardHolds[0])
+		}
+		_, text := get(t, b, "/metrics")
+		for _, want := range []string{"records{%s} 3", "next_offset{%s} 3", "first_offset{%s} 0", "first_timestamp_seconds{%s} 1"} {
+			want = "\nfelix_stream_" + fmt.Sprintf(want, fmt.Sprintf(`tenant="default",namespace="default",stream=%q,shard="1"`, name))
+			if !strings.Contains(text, want) {
+				t.Errorf("the metrics lack %s", want)
+			}
+		}
+		// What is trimmed is gone for readers, and offsets go on.
+		trim := func(body string, first uint64) {
+			t.Helper()
+			url := fmt.Sprintf("http://%s/v1/tenants/default/namespaces/default/streams/%s/trim", b.AdminAddr(), name)
+			response, err := http.Post(url, "application/json", strings.NewReader(body))
+			if err != nil {
+				t.Fatal(err)
+			}
+			response.Body.Close()
+			h := readStream(t, b, name).ShardHolds[1]
+			if response.StatusCode != 200 || h.FirstOffset != first || h.NextOffset != 3 || h.Records != 3-first || h.FirstTime.IsZero() != (first == 3) {
+				t.Errorf("%s after %s: %d, %+v", name, body, response.StatusCode, h)
+			}
+		}
+		trim(`{"all":true,"shard":0}`, 0)
+		trim(fmt.Sprintf(`{"before_time":%q}`, began.Format(time.RFC3339Nano)), 0)
+		trim(`{"before_offset":2,"shard":1}`, 2)
+		trim(`{"all":true}`, 3)
+		if ack, err := c.Publish(ctx, name, []byte("x"), client.ToShard(1)); err != nil || ack.Offset != 3 {
+			t.Errorf("%s: %+v, %v", name, ack, err)
+		}
+	}
+}

@@ -1,0 +1,124 @@
+package broker
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"reflect"
+	"testing"
+	"time"
+)
+
+func TestWriteAndFindContext(t *testing.T) {
+	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
+	if got, err := FindContexts(); err != nil || len(got) != 0 {
+		t.Errorf("in an empty home: %v, %v", got, err)
+	}
+	want := Ready{Listen: "127.0.0.1:5000", Ports: []uint16{5001, 5002}, Admin: "127.0.0.1:8080", CAFile: "/ca.pem", PID: os.Getpid()}
+	remove, err := WriteContext(want)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, []Ready{want}) {
+		t.Errorf("found %+v, %v, want %+v", got, err, want)
+	}
+	dir, _ := contextDir()
+	content, err := os.ReadFile(filepath.Join(dir, fmt.Sprintf("local-%d.json", os.Getpid())))
+	const golden = `{"listen":"127.0.0.1:5000","ports":[5001,5002],"admin":"127.0.0.1:8080","ca_file":"/ca.pem","pid":%d}` + "\n"
+	if err != nil || string(content) != fmt.Sprintf(golden, os.Getpid()) {
+		t.Errorf("the file holds %s, %v", content, err)
+	}
+	remove()
+	if got, err := FindContexts(); err != nil || len(got) != 0 {
+		t.Errorf("after it was removed: %v, %v", got, err)
+	}
+}
+
+// moveService has FindContexts look for the service below a new directory, which stands for /run.
+func moveService(t *testing.T) (run string) {
+	before, run := serviceDir, t.TempDir()
+	t.Cleanup(func() { serviceDir = before })
+	serviceDir = filepath.Join(run, "felix")
+	return run
+}
+
+func TestFindContextOfService(t *testing.T) {
+	expect := func(want ...Ready) {
+		t.Helper()
+		if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("found %+v, %v, want %+v", got, err, want)
+		}
+	}
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_CONFIG_HOME", moveService(t))
+	WriteContext(Ready{Listen: "service", AdminSocket: "/closed/admin.sock", CAFile: "/closed/cert.pem", PID: 1})
+	exported := filepath.Join(serviceDir, "cert.pem")
+	os.WriteFile(exported, nil, 0o644)
+
+	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
+	expect()
+	t.Setenv("XDG_CONFIG_HOME", "")
+	expect(Ready{Listen: "service", CAFile: exported, PID: 1})
+	own := Ready{Listen: "own", PID: os.Getpid()}
+	WriteContext(own)
+	expect(own)
+}
+
+func TestNoHomeIsAnError(t *testing.T) {
+	moveService(t)
+	t.Setenv("XDG_CONFIG_HOME", "")
+	t.Setenv("HOME", "")
+	if _, err := WriteContext(Ready{Listen: "x", PID: 1}); err == nil {
+		t.Error("a context was written nowhere")
+	}
+	if got, err := FindContexts(); err == nil {
+		t.Errorf("found without a home: %v", got)
+	}
+}
+
+func TestFindContextsNewestFirst(t *testing.T) {
+	dir := t.TempDir()
+	write := func(name, content string, age time.Duration) {
+		t.Helper()
+		file := filepath.Join(dir, name)
+		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		at := certTime.Add(-age)
+		if err := os.Chtimes(file, at, at); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write("local-1.json", `{"listen":"a:1","pid":1}`, time.Hour)
+	write("local-2.json", `{"listen":"a:2","pid":2}`, time.Minute)
+	write("local-3.json", `{"listen":"a:3","pid":3}`, time.Second) // dead
+	write("local-4.json", `{"listen":`, 0)                         // damaged
+	write("local-5.json", `{"listen":"a:2","pid":5}`, time.Hour)   // killed; its process id is in use again
+	write("local-x.json", `{"listen":"a:5"}`, 0)                   // of somebody else
+	write("remote.json", `{"listen":"a:6"}`, 0)
+	alive := func(pid int) bool { return pid != 3 }
+	got, err := findContexts(dir, alive)
+	if want := []Ready{{Listen: "a:2", PID: 2}, {Listen: "a:1", PID: 1}}; err != nil || !reflect.DeepEqual(got, want) {
+		t.Errorf("found %+v, %v, want %+v", got, err, want)
+	}
+	if _, err := os.Stat(filepath.Join(dir, "local-3.json")); !os.IsNotExist(err) {
+		t.Errorf("the note of a dead process is left: %v", err)
+	}
+	for _, name := range []string{"local-1.json", "local-4.json", "local-x.json", "remote.json"} {
+		if _, err := os.Stat(filepath.Join(dir, name)); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	if got, err := findContexts(dir, func(int) bool { return false }); err != nil || len(got) != 0 {
+		t.Errorf("with nobody alive: %v, %v", got, err)
+	}
+}
+
+func TestAlive(t *testing.T) {
+	if !alive(os.Getpid()) || !alive(1) {
+		t.Error("a running process is taken for dead")
+	}
+	if alive(1 << 30) {
+		t.Error("a process that cannot exist is taken for alive")
+	}
+}

@@ -1,0 +1,116 @@
+package broker
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	"felix/broker/health"
+)
+
+// TestDocuments holds the generated documents against what the code says.
+func TestDocuments(t *testing.T) {
+	for file, want := range map[string]string{
+		"../docs/problems.md":   problemsDocument(),
+		"../docs/operations.md": operationsDocument(t),
+		"../docs/limits.md":     limitsDocument(),
+		"../docs/metrics.md":    metricsDocument(t),
+	} {
+		if *update {
+			if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if have, err := os.ReadFile(file); err != nil || string(have) != want {
+			t.Errorf("%s is not what the code says; go test -run Documents -update . writes it (%v)", file, err)
+		}
+	}
+}
+
+func problemsDocument() string {
+	text := "# Problems\n\n**Act now** means that users are hurt, **soon** that they will be. A cause stands above its " +
+		"effects.\n`felix doctor` lists those of now with the commands to type. " +
+		"`felix explain CODE` prints a page of these.\n"
+	for _, k := range health.Kinds {
+		text += "\n## " + string(k.Code) + "\n\n" + k.Page()
+	}
+	return text
+}
+
+// operationsDocument is written by hand, but for the table at its end.
+func operationsDocument(t *testing.T) string {
+	const head = "| code | begins when | cure |\n|---|---|---|\n"
+	page, err := os.ReadFile("../docs/operations.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	text, _, _ := strings.Cut(string(page), head)
+	text += head
+	for _, k := range health.Kinds {
+		text += fmt.Sprintf("| [%s](problems.md#%[1]s) | %s | %s |\n", k.Code, k.Begins, k.Cure)
+	}
+	return text
+}
+
+// limitsDocument lists the limits that somebody can come up against.
+func limitsDocument() string {
+	var b strings.Builder
+	b.WriteString(`# Limits
+
+Everything a client can make the broker hold, wait for or do has a bound, and says so there. Acked publishes are refused with
+what to do next; publishes without ack wait, and QUIC flow control paces their publisher. The [metrics](metrics.md) count each of
+these; ` + "`GET /v1/tenants/T/quota`" + ` on the admin listener shows a tenant's quota, ` + "`PUT`" + ` changes it.
+
+Where there is no [setting](settings.md), a program that embeds a broker sets the field of ` + "`broker.Config`" + `.
+
+| limit | default | bounds | at the bound | set by |
+|---|---|---|---|---|
+`)
+	for _, l := range allLimits {
+		if l.AtBound == "" {
+			continue
+		}
+		by := "fixed"
+		if l.Key != "" {
+			by = "`" + l.Key + "`"
+		} else if l.Field != "" {
+			by = "`Config." + l.Field + "`"
+		}
+		standard := l.DefaultText()
+		if _, err := strconv.Atoi(standard); err == nil {
+			standard += " " + l.Unit
+		}
+		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s |\n", l.What, standard, l.Bounds(), l.AtBound, by)
+	}
+	return b.String()
+}
+
+// TestLinks follows every link from one document to another.
+func TestLinks(t *testing.T) {
+	link := regexp.MustCompile(`\]\(([^):#]+)[^):]*\)`)
+	files, err := filepath.Glob("../docs/*.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, file := range append(files, "../README.md", "../BUILD.md") {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, found := range link.FindAllSubmatch(text, -1) {
+			target, fromRoot := strings.CutPrefix(string(found[1]), "/")
+			if !fromRoot {
+				target = filepath.Join(filepath.Dir(file), target)
+			} else {
+				target = filepath.Join("..", target)
+			}
+			if _, err := os.Stat(target); err != nil {
+				t.Errorf("%s: %v", file, err)
+			}
+		}
+	}
+}

@@ -1,0 +1,258 @@
+package admin
+
+import (
+	"context"
+	"crypto/sha256"
+	"io"
+	"net"
+	"net/http"
+	"net/http/cookiejar"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"felix/broker/health"
+	"felix/broker/inner/auth"
+	"felix/broker/rbac"
+)
+
+// bySocket is a client of the unix socket.
+func bySocket(t *testing.T, f *fixture) *http.Client {
+	transport := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", f.server.config.Socket)
+	}}
+	t.Cleanup(transport.CloseIdleConnections)
+	return &http.Client{Timeout: patience, Transport: transport}
+}
+
+// key makes an API key of the default tenant.
+func (f *fixture) key(name string, grant ...rbac.Rule) string {
+	f.t.Helper()
+	ctx := f.t.Context()
+	if _, _, err := f.catalog.CreateTenant(ctx, "default", ""); err != nil {
+		f.t.Fatal(err)
+	}
+	text := auth.NewKey("default", name, [32]byte{1})
+	hash := sha256.Sum256([]byte(text))
+	changes := []rbac.Change{{Key: &rbac.Key{Name: name, Hash: hash[:]}}}
+	for _, r := range grant {
+		r.Subject = "key:" + name
+		changes = append(changes, rbac.Change{Rule: &r})
+	}
+	for _, change := range changes {
+		if _, err := f.catalog.ChangeAccess(ctx, root, "default", change); err != nil {
+			f.t.Fatal(err)
+		}
+	}
+	return text
+}
+
+// TestEveryRouteAsks sends each request without a token, with one that has no rights, and by the socket.
+func TestEveryRouteAsks(t *testing.T) {
+	f := newFixture(t)
+	f.key("nobody")
+	f.open.Store(false)
+	nobody := "Bearer " + f.key("nobody")
+	path := strings.NewReplacer("{$}", "", "{tenant}", "default")
+	for route, methods := range f.server.routes {
+		for method := range methods {
+			if strings.Contains(route, "/token/") {
+				continue // they judge what they are shown themselves
+			}
+			need := rbac.Routes[method+" "+route]
+			at := strings.NewReplacer("{", "", "}", "").Replace(path.Replace(route))
+			status, text := f.do(method, at, "{}")
+			if (status == http.StatusUnauthorized) == need.Public {
+				t.Errorf("%s %s without a token: %d %s", method, at, status, text)
+			}
+			if status, text = f.do(method, at, "{}", "Authorization", nobody); (status == http.StatusForbidden) != (need.Do != 0) {
+				t.Errorf("%s %s without rights: %d %s", method, at, status, text)
+			}
+		}
+	}
+	f.ready = Readiness{Reasons: []string{"lane 1"}, Problems: []health.Problem{{Code: health.DiskFull, Text: "a name"}}}
+	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":[],"problems":[{"code":"disk-full","severity":"",`+
+		`"since":"0001-01-01T00:00:00Z","text":"A disk is full","command":"felix explain disk-full"}]}`)
+	viewer := "Bearer " + f.key("viewer", rbac.Rule{Object: "cluster:*", Action: "node.view"})
+	if _, text := f.do("GET", "/ready", "", "Authorization", viewer); !strings.Contains(text, "lane 1") {
+		t.Errorf("/ready for one who may see it: %s", text)
+	}
+	if status, text := f.do("GET", "/metrics", "", "Authorization", viewer); status != 200 {
+		t.Errorf("/metrics: %d %s", status, text)
+	}
+	r, err := bySocket(t, f).Get("http://felix/v1/tenants")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Body.Close()
+	if text, err := io.ReadAll(r.Body); r.StatusCode != 200 || err != nil || !strings.Contains(string(text), "default") {
+		t.Errorf("by the socket: %d %s %v", r.StatusCode, text, err)
+	}
+}
+
+// TestSocketIsItsOwners connects as somebody else, to a socket that its mode would open.
+func TestSocketIsItsOwners(t *testing.T) {
+	if os.Getuid() != 0 {
+		t.Skip("only root can be somebody else")
+	}
+	f := newFixture(t)
+	socket := f.server.config.Socket
+	for _, path := range []string{socket, filepath.Dir(socket), filepath.Dir(filepath.Dir(socket))} {
+		if err := os.Chmod(path, 0o777); err != nil {
+			t.Fatal(err)
+		}
+	}
+	runtime.LockOSThread() // the system calls change this thread alone
+	defer runtime.UnlockOSThread()
+	const nobody, same = 65534, ^uintptr(0)
+	if _, _, err := unix.RawSyscall(unix.SYS_SETRESUID, same, nobody, same); err != 0 {
+		t.Fatal(err)
+	}
+	c, err := net.Dial("unix", socket)
+	if _, _, err := unix.RawSyscall(unix.SYS_SETRESUID, same, 0, same); err != 0 {
+		panic(err)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	c.SetDeadline(time.Now().Add(patience))
+	io.WriteString(c, "GET /live HTTP/1.1\r\nHost: felix\r\n\r\n")
+	if answer, err := io.ReadAll(c); len(answer) > 0 || os.IsTimeout(err) {
+		t.Errorf("%q, %v", answer, err)
+	}
+}
+
+// TestSocketPath puts a socket in the place of one that is left over, and of nothing else.
+func TestSocketPath(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "admin.sock")
+	left, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Listen(Config{Socket: path}); err == nil || !strings.Contains(err.Error(), "another process serves it") {
+		t.Error(err)
+	}
+	left.SetUnlinkOnClose(false)
+	left.Close()
+	s, err := Listen(Config{Socket: path})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("%v, %v", info, err)
+	}
+	if err := s.Close(); err != nil {
+		t.Error(err)
+	}
+	if err := os.WriteFile(path, []byte("mine"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Listen(Config{Socket: path}); err == nil || !strings.Contains(err.Error(), "something else is there") {
+		t.Error(err)
+	}
+}
+
+// TestNobodySilencesTheListener holds every connection, with and without a request, and asks on others.
+func TestNobodySilencesTheListener(t *testing.T) {
+	f := newFixture(t)
+	f.key("ann", rbac.Rule{Object: "cluster:*", Action: "node.view"})
+	f.open.Store(false)
+	ann := "Bearer " + f.key("ann")
+	if status, text := f.do("GET", "/metrics", "", "Authorization", ann); status != 200 {
+		t.Fatalf("%d %s", status, text)
+	}
+	closed := make(chan error, 4*maxConnections)
+	for i := range 2 * maxConnections {
+		c, err := net.Dial("tcp", f.server.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		if i%2 == 0 {
+			io.WriteString(c, "GET /live HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+		}
+		go func() { _, err := io.Copy(io.Discard, c); closed <- err }()
+	}
+	for range maxConnections {
+		select {
+		case <-closed:
+		case <-time.After(patience):
+			t.Fatal("nobody had to go")
+		}
+	}
+	// On the connection that was there first, whose client is known.
+	f.client.Transport.(*http.Transport).DialContext = func(context.Context, string, string) (net.Conn, error) {
+		t.Error("the connection of a known client was closed")
+		return nil, net.ErrClosed
+	}
+	if status, text := f.do("GET", "/metrics", "", "Authorization", ann); status != 200 {
+		t.Errorf("%d %s", status, text)
+	}
+	f.client.Transport = &http.Transport{DisableKeepAlives: true}
+	f.want("GET", "/live", "", 200, `{"live":true}`)
+}
+
+// A probe that finds no place has the broker restarted.
+func TestNoKeySilencesTheListener(t *testing.T) {
+	f := newFixture(t)
+	key := f.key("mallory")
+	f.open.Store(false)
+	for range maxConnections {
+		c, err := net.Dial("tcp", f.server.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		io.WriteString(c, "GET /v1/whoami HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer "+key+
+			"\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n")
+		if _, err := c.Read(make([]byte, 1)); err != nil { // it is known, and its body is waited for
+			t.Fatal(err)
+		}
+	}
+	f.client.Transport = &http.Transport{DisableKeepAlives: true}
+	f.want("GET", "/live", "", 200, `{"live":true}`)
+}
+
+// TestSessionsEnd lets console sessions end with their key, by idleness, and by number.
+func TestSessionsEnd(t *testing.T) {
+	f := newFixture(t)
+	var hours atomic.Int64
+	f.server.config.Now = func() time.Time { return time.Now().Add(time.Duration(hours.Load()) * time.Hour) }
+	lasting, greedy := f.key("lasting"), f.key("greedy")
+	var brief Key
+	f.as("", "POST", "/v1/tenants/default/keys", `{"name":"brief","expires_in_seconds":3600}`, 201, &brief)
+	f.open.Store(false)
+	signIn := func(key string) (stands func() bool) {
+		jar, _ := cookiejar.New(nil)
+		var session struct{ Proof string }
+		f.client.Jar = jar
+		f.as(key, "POST", "/console/session", "", 200, &session)
+		return func() bool {
+			f.client.Jar = jar
+			status, _ := f.do("GET", "/v1/whoami", "", proofHeader, session.Proof)
+			return status == http.StatusOK
+		}
+	}
+	used, idle, expiring, crowded := signIn(lasting), signIn(lasting), signIn(brief.Key), signIn(greedy)
+	for range maxLogins {
+		signIn(greedy)
+	}
+	if crowded() || !idle() || !expiring() {
+		t.Error("the wrong sessions have made room")
+	}
+	for hours.Add(8) <= 7*24 {
+		if !used() || expiring() {
+			t.Fatalf("after %d h: in use %v, with an expired key %v", hours.Load(), used(), expiring())
+		}
+	}
+	if idle() {
+		t.Error("a session has lasted a week without a request")
+	}
+}

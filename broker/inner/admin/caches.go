@@ -1,0 +1,133 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/shard"
+)
+
+// Cache is the JSON of a cache, as it is answered.
+type Cache struct {
+	Cache             string `json:"cache"`
+	DisplayName       string `json:"display_name"`
+	Shards            uint32 `json:"shards"`
+	ReplicationFactor uint32 `json:"replication_factor"`
+	Consistency       string `json:"consistency"`
+	Durable           bool   `json:"durable"`
+	FsyncMode         string `json:"fsync_mode,omitempty"` // of a durable cache
+
+	Holds *CacheHolding `json:"holds,omitempty"` // answer to GET; absent while the cores have no time to tell
+}
+
+// CacheHolding is the JSON of what a cache holds.
+type CacheHolding struct {
+	Values   int   `json:"values"`
+	Counters int   `json:"counters"`
+	Bytes    int64 `json:"bytes"` // of values with their keys
+}
+
+// cacheRequest is the body of a POST or PATCH. Pointers tell what was left out.
+type cacheRequest struct {
+	Cache             string  `json:"cache"`
+	DisplayName       *string `json:"display_name"`
+	Shards            *uint32 `json:"shards"`
+	ReplicationFactor *uint32 `json:"replication_factor"`
+	Consistency       *string `json:"consistency"`
+	Durable           *bool   `json:"durable"` // a new cache is, where the body says nothing
+	FsyncMode         *string `json:"fsync_mode"`
+}
+
+// stream is the part of the request that streams have as well.
+func (b *cacheRequest) stream() *streamRequest {
+	return &streamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
+		Consistency: b.Consistency, Durable: b.Durable, FsyncMode: b.FsyncMode}
+}
+
+func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
+	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	defer cancel()
+	answerList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
+		return s.config.Catalog.Caches().Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
+	}, func(cache *shard.Stream) Cache { return holdingJSON(ctx, cache) })
+}
+
+func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
+	body := cacheRequest{Durable: new(true)}
+	if !readBody(w, r, &body) {
+		return
+	}
+	config, err := body.stream().config()
+	if err != nil {
+		writeError(w, http.StatusBadRequest, "invalid_request", err.Error())
+		return
+	}
+	config.Tenant, config.Namespace, config.Kind = r.PathValue("tenant"), r.PathValue("namespace"), shard.KindCache
+	if body.DisplayName != nil {
+		config.DisplayName = *body.DisplayName
+	}
+	cache, created, err := s.config.Catalog.CreateStream(r.Context(), config)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	answerCreated(w, created, cacheJSON(cache), nil)
+}
+
+func (s *Server) getCache(w http.ResponseWriter, r *http.Request) {
+	cache, err := s.cache(r)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	defer cancel()
+	writeJSON(w, http.StatusOK, holdingJSON(ctx, cache))
+}
+
+func (s *Server) cache(r *http.Request) (*shard.Stream, error) {
+	return s.config.Catalog.Caches().Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache"))
+}
+
+func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
+	var body cacheRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	cache, err := s.cache(r)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	patch, err := body.stream().patch(cache)
+	if err == nil {
+		patch.DisplayName = body.DisplayName
+		c := &cache.Config
+		cache, err = s.config.Catalog.Caches().PatchStream(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
+	}
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, cacheJSON(cache))
+}
+
+func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
+	answerDeleted(w, s.config.Catalog.Caches().DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")))
+}
+
+// holdingJSON is cacheJSON with what the cache holds.
+func holdingJSON(ctx context.Context, cache *shard.Stream) Cache {
+	answer := cacheJSON(cache)
+	if c, err := cache.CacheContents(ctx); err == nil {
+		answer.Holds = &CacheHolding{c.Values, c.Counters, c.Bytes}
+	}
+	return answer
+}
+
+func cacheJSON(cache *shard.Stream) Cache {
+	s := streamJSON(cache)
+	return Cache{Cache: s.Stream, DisplayName: cache.Settings().DisplayName, Shards: s.Shards,
+		ReplicationFactor: s.ReplicationFactor, Consistency: s.Consistency, Durable: s.Durable, FsyncMode: s.FsyncMode}
+}

@@ -1,0 +1,322 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"strconv"
+	"time"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/replicate/placement"
+)
+
+// This file is what `felix cluster` and `felix backup` ask. nodes.go has what the published tools do.
+
+// A Cluster is the broker's cluster membership. A standalone broker has one too, so that it can invite others.
+type Cluster interface {
+	// Node returns nil while the broker is alone.
+	Node() *cluster.Node
+	// Invite creates a join token for one broker. With auto the join needs no operator approval.
+	Invite(auto bool) (Invitation, error)
+	// Invitation returns an invitation, after applying the verdict unless that is empty.
+	Invitation(id string, verdict InvitationState) (Invitation, error)
+	// Bar blocks or unblocks a principal on this broker only, until the broker stops.
+	// It returns a *rights.LimitError if the broker has too many bars, and an error that wraps
+	// rights.ErrNotFound if the bar to lift does not exist.
+	Bar(tenant, subject string, barred bool) error
+	// IsBarred reports whether Bar has blocked a principal or group on this broker.
+	IsBarred(tenant, subject string) bool
+}
+
+// An InvitationState is how far an invitation has come.
+type InvitationState string
+
+const (
+	Open     InvitationState = "open"
+	Asking   InvitationState = "asking" // a broker has come, and waits for a verdict
+	Accepted InvitationState = "accepted"
+	Declined InvitationState = "declined"
+	Joined   InvitationState = "joined"
+)
+
+// Invitation is the JSON form of an invitation to join.
+type Invitation struct {
+	ID        string          `json:"id"`
+	Token     string          `json:"token,omitempty"` // told once
+	State     InvitationState `json:"state"`
+	Expires   time.Time       `json:"expires"`
+	Addr      string          `json:"addr"`      // at which the new broker knocks
+	Authority string          `json:"authority"` // fingerprint of the cluster's
+
+	// Of the broker that has come.
+	Name    string `json:"name,omitempty"`
+	From    string `json:"from,omitempty"`
+	Key     string `json:"key,omitempty"`
+	Trouble string `json:"trouble,omitempty"` // why it is not let in
+}
+
+// InvitationRequest is the body that makes an invitation, or gives its verdict.
+type InvitationRequest struct {
+	Auto  bool            `json:"auto,omitempty"`
+	State InvitationState `json:"state,omitempty"`
+}
+
+// Command is the body of a change of the cluster.
+type Command struct {
+	Verb   string   `json:"verb,omitempty"` // drain, undrain, remove, move, pause or resume
+	Node   string   `json:"node,omitempty"`
+	Lane   uint64   `json:"lane,omitempty"` // move
+	Lost   []string `json:"lost,omitempty"` // of a recovery
+	DryRun bool     `json:"dry_run,omitempty"`
+}
+
+// Done is the JSON of what a Command has done, or would do.
+type Done struct {
+	Step   string `json:"step"` // empty when all was as asked
+	DryRun bool   `json:"dry_run"`
+	Lanes  []Lane `json:"lanes"` // that it is about, as they were
+}
+
+// Lane is the JSON form of a lane and its shards.
+type Lane struct {
+	cluster.LaneReport
+	Holds []LaneShard `json:"holds"`
+	// Kept is the node whose log goes on after a recovery; empty when the lane begins anew.
+	Kept string `json:"kept,omitempty"`
+}
+
+// LaneShard is the JSON of a shard in a Lane.
+type LaneShard struct {
+	Name string `json:"name"`
+	// Sure is, in a recovery, the offset from which on acknowledged records may be missing.
+	Sure *uint64 `json:"sure_below,omitempty"`
+}
+
+// BarRequest is the body that bars somebody on one broker.
+type BarRequest struct {
+	Tenant  string `json:"tenant_id"`
+	Subject string `json:"subject"`
+	Barred  bool   `json:"barred"`
+}
+
+// BarResult is the response to a BarRequest.
+type BarResult struct {
+	BarRequest
+	// UnknownKey is set if the barred subject names an API key that is not in this broker's catalog.
+	UnknownKey bool `json:"unknown_key,omitempty"`
+}
+
+func (s *Server) routeCluster() {
+	s.serve("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, s.report()) })
+	s.serve("GET /v1/cluster/lanes/{lane}", s.getLane)
+	s.serve("POST /v1/cluster/commands", s.command)
+	s.serve("POST /v1/cluster/recover", s.audited("recover_cluster", s.recover))
+	s.serve("POST /v1/cluster/invitations", s.audited("invite", s.invite))
+	s.serve("GET /v1/cluster/invitations/{invitation}", s.invitation)
+	s.serve("PATCH /v1/cluster/invitations/{invitation}", s.audited("answer_invitation", s.invitation))
+	s.serve("POST /v1/cluster/local-bars", s.audited("bar_locally", s.barLocally))
+	s.serve("GET /v1/backup", s.audited("backup", s.backup))
+	s.routeNodes()
+}
+
+// node returns the broker's, nil while it is alone.
+func (s *Server) node() *cluster.Node {
+	if s.config.Cluster == nil {
+		return nil
+	}
+	return s.config.Cluster.Node()
+}
+
+func (s *Server) report() *cluster.Report {
+	if n := s.node(); n != nil {
+		return n.Report()
+	}
+	own := s.config.Node()
+	return &cluster.Report{
+		Self: own.NodeID, AtRest: true, Lanes: []cluster.LaneReport{}, Troubles: []string{},
+		Nodes: []cluster.NodeReport{{Name: own.NodeID, State: placement.State(own.Status.Lifecycle),
+			ClientAddr: own.Spec.ClientAddr}},
+	}
+}
+
+var errAlone = fmt.Errorf("%w: this is the only broker, so its shards have nowhere to go; let others join with "+
+	"`felix cluster invite`, or stop it with SIGTERM, which finishes what was accepted", placement.ErrRefused)
+
+func answerWith(w http.ResponseWriter, body any, err error) {
+	if err != nil {
+		answerError(w, err)
+	} else {
+		writeJSON(w, http.StatusOK, body)
+	}
+}
+
+func (s *Server) laneOf(v *placement.View, id uint64) Lane {
+	lane := Lane{LaneReport: cluster.ReportLane(v, v.Lane(id)), Holds: []LaneShard{}}
+	for _, shard := range s.config.Catalog.ShardsIn(id) {
+		lane.Holds = append(lane.Holds, LaneShard{Name: shard.Stream().ShardName(shard.Index())})
+	}
+	return lane
+}
+
+func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
+	id, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
+	if n := s.node(); err == nil && n != nil && n.Catalog.Layout().Lane(id) != nil {
+		writeJSON(w, http.StatusOK, s.laneOf(n.View(), id))
+		return
+	}
+	answerError(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrUnknown, r.PathValue("lane")))
+}
+
+func (s *Server) command(w http.ResponseWriter, r *http.Request) {
+	var c Command
+	if readBody(w, r, &c) {
+		done, err := s.do(r.Context(), &c)
+		answerWith(w, done, err)
+	}
+}
+
+// do carries a command out.
+func (s *Server) do(ctx context.Context, c *Command) (done Done, err error) {
+	n := s.node()
+	if n == nil {
+		return done, errAlone
+	}
+	before := n.View()
+	step, err := n.Do(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
+		switch c.Verb {
+		case "drain":
+			return v.Drain(c.Node)
+		case "undrain":
+			return v.Undrain(c.Node)
+		case "remove":
+			return v.Remove(c.Node)
+		case "move":
+			return v.Move(c.Lane, c.Node)
+		case "pause", "resume":
+			return v.Pause(c.Verb == "pause")
+		}
+		return nil, fmt.Errorf("%w: verb is %q; give drain, undrain, remove, move, pause or resume",
+			catalog.ErrInvalid, c.Verb)
+	})
+	step = cmp.Or(step, new(placement.Step))
+	done = Done{Step: step.Why, DryRun: c.DryRun, Lanes: []Lane{}}
+	for _, lane := range before.DataLanes() {
+		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.On(step.Nodes[0].ID) != nil {
+			done.Lanes = append(done.Lanes, s.laneOf(before, lane.ID))
+		}
+	}
+	return done, err
+}
+
+func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
+	var c Command
+	if !readBody(w, r, &c) {
+		return
+	}
+	n := s.node()
+	if n == nil {
+		answerError(w, errAlone)
+		return
+	}
+	step, v, err := n.Recover(r.Context(), c.Lost, true)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	done := Done{Step: step.Why, DryRun: c.DryRun}
+	for _, next := range step.Lanes {
+		lane, ends := s.laneOf(v, next.ID), map[uint64]uint64{}
+		if keeper := next.Leader; !next.Anew || next.ID == shard.CatalogLane {
+			lane.Kept, ends = v.Name(keeper), n.Ends(r.Context(), keeper, next.ID)
+		}
+		lane.Holds = lane.Holds[:0]
+		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
+			if shard.Stream().Config.Durable {
+				lane.Holds = append(lane.Holds, LaneShard{shard.Stream().ShardName(shard.Index()), new(ends[shard.ID()])})
+			}
+		}
+		done.Lanes = append(done.Lanes, lane)
+	}
+	if !c.DryRun {
+		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.Lost, false)
+	}
+	answerWith(w, done, err)
+}
+
+func (s *Server) invite(w http.ResponseWriter, r *http.Request) {
+	var body InvitationRequest
+	if readBody(w, r, &body) {
+		made, err := s.config.Cluster.Invite(body.Auto)
+		answerWith(w, made, err)
+	}
+}
+
+func (s *Server) invitation(w http.ResponseWriter, r *http.Request) {
+	var body InvitationRequest
+	if r.Method != http.MethodPatch || readBody(w, r, &body) {
+		found, err := s.config.Cluster.Invitation(r.PathValue("invitation"), body.State)
+		answerWith(w, found, err)
+	}
+}
+
+func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
+	var body BarRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	result := BarResult{BarRequest: body}
+	var err error
+	// Lifting is not validated, so that it works after the tenant or its keys have changed.
+	if body.Barred {
+		result.UnknownKey, err = s.checkLocalBar(body.Tenant, body.Subject)
+	}
+	if err == nil {
+		err = s.config.Cluster.Bar(body.Tenant, body.Subject, body.Barred)
+	}
+	answerWith(w, result, err)
+}
+
+// checkLocalBar validates a new local bar. An unknown key is reported but is not an error: a broker
+// without a quorum may not have received the key yet.
+func (s *Server) checkLocalBar(tenant, subject string) (unknownKey bool, err error) {
+	if _, err := s.config.Catalog.Tenant(tenant); err != nil {
+		return false, err
+	}
+	if subject == "" {
+		return false, fmt.Errorf("%w: subject is empty; give a principal or a group", catalog.ErrInvalid)
+	}
+	if len(subject) > rbac.MaxSubjectBytes {
+		return false, fmt.Errorf("%w: subject has %d bytes; give at most %d", catalog.ErrInvalid,
+			len(subject), rbac.MaxSubjectBytes)
+	}
+	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
+		if t.Keys[subject].Name != "" {
+			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, subject)
+		}
+		unknownKey = t.IsUnknownKey(subject)
+	})
+	return unknownKey, err
+}
+
+func (s *Server) backup(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "application/octet-stream")
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // else the backup says that it was cut short
+	_ = s.config.Backup(r.Context(), patientWriter{w})             // it has told its error
+}
+
+// A patientWriter applies answerTimeout to each write instead of the whole response.
+type patientWriter struct{ w http.ResponseWriter }
+
+func (p patientWriter) Write(b []byte) (int, error) {
+	late := time.AfterFunc(answerTimeout, func() { http.NewResponseController(p.w).SetWriteDeadline(time.Unix(1, 0)) })
+	defer late.Stop()
+	if err := http.NewResponseController(p.w).SetWriteDeadline(time.Time{}); err != nil {
+		return 0, err
+	}
+	return p.w.Write(b)
+}

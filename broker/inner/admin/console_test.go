@@ -1,0 +1,318 @@
+package admin_test
+
+import (
+	"fmt"
+	"io"
+	"log"
+	"math"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp/kb"
+	"github.com/dustin/go-humanize"
+
+	"felix/broker"
+	"felix/broker/health"
+	"felix/client"
+)
+
+// hostile is a name of 300 bytes with markup, right-to-left text and a mark that turns what follows around.
+var hostile = ("<img src=x onerror=alert(1)>\u202eשלום 12 (" + strings.Repeat("W", 300))[:300]
+
+func TestConsoleFiles(t *testing.T) {
+	t.Parallel()
+	s, total := newSite(t, secured(t)), 0
+	files, err := os.ReadDir("console")
+	check(t, err)
+	for _, file := range files {
+		total += len(s.want(200, "GET /console/"+file.Name(), "", as("")...))
+	}
+	if t.Logf("%d bytes", total); total > 100_000 {
+		t.Error("the console may have 100 KB")
+	}
+	page := s.send("GET /", "", "Authorization", "", "Accept", "text/html")
+	policy := page.Header.Get("Content-Security-Policy")
+	if page.Request.URL.Path != "/console/" || !strings.Contains(policy, "default-src 'none'; script-src 'self';") {
+		t.Errorf("a browser gets %s with the policy %q", page.Request.URL, policy)
+	}
+	s.want(304, "GET /console/app.js", "", "If-None-Match", page.Header.Get("ETag"))
+}
+
+func TestConsoleAtNight(t *testing.T) {
+	s := newStage(t, time.Hour, func(*health.Status) {})
+	b := newBrowser(t)
+	b.open(s.url)
+	b.until("document.title == '3 problems · prod-eu · felix' && !!document.querySelector('.yesterday[d]')")
+	for i, p := range s.status.Problems {
+		item := fmt.Sprintf("li:nth-child(%d)[data-code=%s] ", i+1, p.Code)
+		b.sees(item, p.Text+" "+p.Stake)
+		b.sees(item+".command", p.Command)
+	}
+	for _, row := range s.status.Streams {
+		b.sees("#streams td", fmt.Sprintf("%s||%s|%s|%v|", row.Name, whole(row.In), whole(row.Out), row.AckP99))
+	}
+	b.until(textOf+" == %q", "td span:is(.act-now, .soon)", "4 min 10 s|"+s.status.Brokers[1].Disk.SyncP99.String())
+	b.inspect("night")
+
+	b.press("j\r")
+	b.sees("details[open]", s.status.Problems[0].Evidence[0])
+	b.click("details[open] a")
+	b.sees("main dd", health.KindOf(health.SubBehind).Begins)
+	b.inspect("help")
+	b.visit("stream?stream=clicks", "#shards", "guest 94 %")
+	b.inspect("stream")
+	b.press("[")
+	b.sees("#notice", "This is 2026-12-17 03:07:00 UTC")
+	b.sees("h1", "2 problems")
+	b.sees("figure b", whole(s.history.At(s.status.Time.Add(-5 * time.Minute)).Figures["in"]))
+	b.inspect("past")
+	b.visit("overview?at=2026-12-17T02:50:00Z", "h1", "No problems")
+	b.until("!document.querySelector('.act-now, .soon')")
+	b.visit("overview?at=2020-01-01T00:00:00Z", "h1", "Nothing is recorded")
+	b.press("n")
+	b.sees("h1", "3 problems")
+	b.visit("overview?at=2030-01-01T00:00:00Z", "h1", "3 problems")
+	b.until("location.hash == '#/overview'")
+	b.press("gh")
+	b.until("document.querySelectorAll('figure').length == 30 && document.querySelectorAll('[data-code]').length == 3")
+	b.inspect("history")
+	b.press("p")
+	b.sees("#notice", "Paused")
+}
+
+func whole(n float64) string { return humanize.Comma(int64(math.Round(n))) }
+
+func TestConsoleWithAThousandProblems(t *testing.T) {
+	skipUnlessHeavy(t)
+	s := newStage(t, time.Minute, func(s *health.Status) {
+		s.Cluster, s.Brokers[1].Name, s.Brokers[1].Zone, s.Streams[3].Furthest = hostile, hostile, hostile, hostile
+		s.Streams[1].Shards[5].Keys[0].Key, s.Streams[1].Shards[0].Broker, s.Streams[3].Stream = hostile, hostile, hostile
+		s.Streams[0].Shards = make([]health.Shard, 1024)
+		for i := range 997 {
+			late := s.Subscribers[0]
+			late.Who, late.Broker, late.Stream, late.Shard = hostile, hostile, hostile, uint32(i)
+			s.Subscribers = append(s.Subscribers, late)
+		}
+	})
+	b := newBrowser(t)
+	b.open(s.url)
+	b.sees("h1", "1,000 problems")
+	b.sees(".problems", "996 more of the kind sub-behind")
+	b.sees("[data-code=disk-slow]", "<img src=x")
+	b.inspect("hostile")
+	for _, page := range [][3]string{
+		{"help?code=sub-behind&skip=950", "main", "951 to 998 of 998"}, {"subscribers", "#subscribers", "שלום"},
+		{"brokers", "h2", "שלום"}, {"streams", "#streams", "שלום"}, {"stream?stream=clicks", "#shards", "שלום"},
+		{"history", "main", "978 more"}, {"constructor?%", "main", "no such page"},
+	} {
+		b.visit(page[0], page[1], page[2])
+		b.inspect("hostile-" + strings.Split(page[0], "?")[0])
+	}
+}
+
+func (s *site) createMany(n int) {
+	for i := range n {
+		s.create(fmt.Sprintf("s%05d", i), 1, false)
+	}
+}
+
+// TestConsoleOfABroker compares pages with REST, among 10,000 streams with -heavy.
+func TestConsoleOfABroker(t *testing.T) {
+	b, edited := newBrowser(t), broker.Config{}
+	s := newSite(t, func(c *broker.Config) {
+		level := broker.Setting{Key: "log_level", Value: "info", Default: "info", Origin: "default", Help: "what is logged"}
+		dir := broker.Setting{Key: "data_dir", Value: hostile, Origin: "felix.yaml:3", Help: "where records are kept"}
+		c.Source.Settings, c.Source.Read = []broker.Setting{level, dir}, func([]broker.Setting) (broker.Config, error) {
+			level.Value, dir.Value = "debug", "/other"
+			edited.Source.Settings = []broker.Setting{level, dir}
+			return edited, nil
+		}
+	})
+	b.open(s.url)
+	b.sees("main", "felix stream create")
+	b.inspect("empty")
+	total := 100.0
+	if *heavy {
+		total = 10_000
+	}
+	s.createMany(int(total) - 1)
+	s.create("orders", 4, true)
+	s.want(201, "POST "+streams+"orders/groups", `{"group":"billing"}`)
+	s.fill("orders", 1234, "an order")
+	b.sees("main", "All "+whole(total))
+	equals := func(selector string, want func(health.Status) string) {
+		t.Helper()
+		await(t, func() string {
+			want := want(decode[health.Status](t, s.want(200, "GET /v1/status?stream=orders", "")))
+			if got := b.text(selector); !strings.Contains(got, want) {
+				return fmt.Sprintf("REST has %q, the page %q", want, got)
+			}
+			return ""
+		})
+	}
+	b.press("gu")
+	b.sees("#subscribers td", "|1,234|")
+	equals("#subscribers td", func(s health.Status) string {
+		return fmt.Sprintf("|%s|%v|", whole(float64(s.Subscribers[0].LagRecords)), s.Subscribers[0].Behind)
+	})
+	b.inspect("subscribers")
+	b.press("gb")
+	equals("#brokers td", func(s health.Status) string { return "|" + s.Brokers[0].Up.String() })
+	b.inspect("brokers")
+	b.visit(fmt.Sprint("streams?sort=name&skip=", total-50), "main", whole(total-49)+" to "+whole(total))
+	b.sees("#streams tr:last-child", fmt.Sprintf("s%05.0f", total-2))
+	b.press("/")
+	b.enter("input:focus", "orde")
+	b.until(textOf+" == 'orders'", "td a")
+	equals("#streams td", func(s health.Status) string { return humanize.IBytes(uint64(s.Streams[0].StoredBytes)) })
+	b.inspect("streams")
+	b.press(kb.Escape + "j\r")
+	b.sees("h2", "Shards4")
+	b.press("gc")
+	b.sees("#settings td", "log_level what is logged|info|default|reload")
+	b.click("#reload")
+	b.sees("main", "log_level info → debug")
+	b.sees("#settings", "after a restart: /other")
+	b.inspect("settings")
+}
+
+func TestConsoleMessages(t *testing.T) {
+	b, s := newBrowser(t), newSite(t)
+	s.create("orders", 1, true)
+	c := s.Client(client.WithTransport(client.TCP))
+	_, err := c.Publish(t.Context(), "orders", largest())
+	check(t, err)
+	_, err = c.Publish(t.Context(), "orders", []byte(hostile), client.Key(hostile), client.Header("trace", hostile))
+	check(t, err)
+	s.fill("orders", 3, `{"id":12345678901234567890,"items":[{"sku":"a, b"}],"notes":{}}`)
+	b.open(s.url + "/console/#/messages")
+	b.click("#streams td a")
+	b.sees("#records", "sku")
+	b.click("#publish summary")
+	b.enter("textarea", "by hand\tk1\r")
+	b.sees("#publish", "shard 0, offset 5")
+	b.sees("#records td", "|5|k1|by hand|7 B")
+	b.inspect("messages")
+	b.enter("[name=key]", "k1\r")
+	b.sees("main", "1 found in")
+	b.visit("messages?stream=orders&offset=0", "#records", "1b 5b 32 4a ff")
+	b.visit("messages?stream=orders&offset=4", "main", "2 records, oldest first")
+	b.click("[name=live]")
+	b.sees("main", "Live, newest first")
+	s.fill("orders", 1050, "burst")
+	b.sees("main", "Skipped to keep up: 1,000 records")
+	for offset, want := range []string{"00000010 1b 5b", "<img src=x", `{ "id": 12345678901234567890, "items": [ {`} {
+		b.visit(fmt.Sprint("record?stream=orders&shard=0&offset=", offset), "pre", want)
+		b.inspect(fmt.Sprint("record-", offset))
+	}
+}
+
+// TestConsoleLeftOpen has ten pages in one browser, over a restart and an upgrade.
+func TestConsoleLeftOpen(t *testing.T) {
+	skipUnlessHeavy(t)
+	var server atomic.Pointer[site]
+	var upgraded atomic.Bool
+	dir := t.TempDir()
+	start := func() { server.Store(newSite(t, func(c *broker.Config) { c.DataDir = dir })) }
+	start()
+	front := httptest.NewServer(&httputil.ReverseProxy{ // keeps the port, and stands in for another build
+		Transport: &http.Transport{DisableKeepAlives: true}, ErrorLog: log.New(io.Discard, "", 0),
+		Rewrite: func(r *httputil.ProxyRequest) {
+			r.SetURL(&url.URL{Scheme: "http", Host: server.Load().AdminAddr().String()})
+		},
+		ModifyResponse: func(r *http.Response) error {
+			if upgraded.Load() && r.Header.Get("Felix-Console") != "" {
+				r.Header.Set("Felix-Console", "newer")
+			}
+			return nil
+		},
+	})
+	t.Cleanup(front.Close)
+	tabs := openTen(t, front.URL)
+	for _, name := range []string{"restarted", "upgraded"} {
+		for _, b := range tabs {
+			b.refusals.Store(true)
+			b.eval("window.before = 1")
+		}
+		check(t, server.Load().Close())
+		tabs[0].sees("#notice", "What you see is from")
+		tabs[0].until("document.title.startsWith('No answer')")
+		upgraded.Store(name == "upgraded")
+		start()
+		server.Load().create(name, 1, true)
+		for _, b := range tabs {
+			b.sees("#streams", name)
+			b.until("!window.before == %v && !notice.innerText", upgraded.Load())
+		}
+	}
+}
+
+func openTen(t testing.TB, url string) []*tab {
+	tabs := []*tab{newBrowser(t)}
+	for len(tabs) < 10 {
+		tabs = append(tabs, tabs[0].another())
+	}
+	for _, b := range tabs {
+		b.open(url)
+		b.sees("h2", "Streams")
+	}
+	return tabs
+}
+
+// BenchmarkFirstPaint loads the overview with an empty cache. The largest paint is the one that has the status.
+func BenchmarkFirstPaint(b *testing.B) {
+	browser, s, sum := newBrowser(b), newSite(b), map[string]float64{}
+	s.createMany(10_000)
+	for b.Loop() {
+		browser.open("about:blank")
+		browser.clearCache()
+		browser.open(s.url + "/console/")
+		browser.sees("h2", "Streams")
+		browser.eval(`new PerformanceObserver(l => window.largest = l.getEntries().find(e => e.element?.closest('main')))
+			.observe({type: 'largest-contentful-paint', buffered: true})`)
+		browser.until("!!window.largest")
+		for unit, entry := range map[string]string{
+			"ms/first-paint": "performance.getEntriesByName('first-contentful-paint')[0]", "ms/status-shown": "largest",
+		} {
+			millis, err := strconv.ParseFloat(browser.eval("%s.startTime", entry), 64)
+			check(b, err)
+			sum[unit] += millis
+		}
+	}
+	for unit, millis := range sum {
+		b.ReportMetric(millis/float64(b.N), unit)
+	}
+}
+
+// BenchmarkTenPages reports the CPU time of the broker's process for 20 s without pages, and with ten overviews.
+func BenchmarkTenPages(b *testing.B) {
+	percent := func() float64 {
+		const span = 20 * time.Second
+		var from, to syscall.Rusage
+		syscall.Getrusage(syscall.RUSAGE_SELF, &from)
+		<-time.After(span)
+		syscall.Getrusage(syscall.RUSAGE_SELF, &to)
+		return 100 * float64(to.Utime.Nano()+to.Stime.Nano()-from.Utime.Nano()-from.Stime.Nano()) / float64(span)
+	}
+	for _, n := range []int{100, 10_000} {
+		b.Run(fmt.Sprint(n, "-streams"), func(b *testing.B) {
+			s := newSite(b)
+			s.createMany(n)
+			idle := percent()
+			for _, page := range openTen(b, s.url) {
+				page.mute()
+			}
+			b.ReportMetric(idle, "%core-idle")
+			b.ReportMetric(percent()-idle, "%core-for-pages")
+		})
+	}
+}

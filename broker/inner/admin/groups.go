@@ -1,0 +1,547 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/flx"
+	"felix/broker/inner/shard"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// Group is the JSON of a consumer group, over all shards of its stream.
+type Group struct {
+	Group string `json:"group"`
+	GroupRecords
+	MaxInFlight uint32       `json:"max_in_flight,omitempty"` // of each shard; absent: the broker's setting
+	RetryDelays []string     `json:"retry_delays,omitempty"`  // after the first, second, ... failed attempt
+	Shards      []GroupShard `json:"shards,omitempty"`        // in the answer about one group
+}
+
+// GroupRecords counts the records that a group has to do with.
+type GroupRecords struct {
+	Waiting         uint64    `json:"waiting"`   // never handed out
+	InFlight        uint64    `json:"in_flight"` // handed out, or delayed
+	Owed            uint64    `json:"owed"`      // to be handed out again
+	DeadLetters     uint64    `json:"dead_letters"`
+	DeadLetterBytes uint64    `json:"dead_letter_bytes"`
+	Lost            uint64    `json:"lost"`                 // retention or damage took them before they were finished
+	OldestTime      time.Time `json:"oldest_time,omitzero"` // when the oldest record was appended that is not finished
+}
+
+// GroupShard is where a group stands in a shard.
+type GroupShard struct {
+	Shard    uint32 `json:"shard"`
+	Position uint64 `json:"position"` // everything below is finished
+	Tail     uint64 `json:"tail"`     // offset of the next record
+	GroupRecords
+}
+
+// DeadLetter is the JSON of a record that a group has given up.
+type DeadLetter struct {
+	Shard     uint32    `json:"shard"`
+	Offset    uint64    `json:"offset"`
+	Attempts  uint16    `json:"attempts"`
+	Reason    string    `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so; too_large
+	Time      time.Time `json:"time,omitzero"`    // when it was given up
+	Appended  time.Time `json:"appended,omitzero"`
+	Publisher string    `json:"publisher,omitempty"`
+	Content             // empty if the record was lost to corruption
+}
+
+// shortDuration leaves out the zeros at the end of a duration.
+var shortDuration = strings.NewReplacer("h0m0s", "h", "m0s", "m")
+
+// groupRequest is the body of a request that makes, changes or moves a group.
+type groupRequest struct {
+	Group       string    `json:"group"`
+	Start       string    `json:"start"`  // earliest or latest, or one of the next two in its place
+	Offset      *uint64   `json:"offset"` // of one shard
+	Time        time.Time `json:"time"`   // of the first record
+	Shard       *uint32   `json:"shard"`  // none: all
+	MaxInFlight *uint32   `json:"max_in_flight"`
+	RetryDelays *[]string `json:"retry_delays"`
+}
+
+// A groupCall is a request about the groups of a stream, or one of them. When a method fails it has answered.
+type groupCall struct {
+	w      http.ResponseWriter
+	r      *http.Request // its context ends after trimTimeout
+	stream *shard.Stream
+	group  string // empty: none is named
+	done   string // describes the changes that were applied so far; empty for none
+}
+
+// onGroups routes requests about the groups of a durable stream.
+func (s *Server) onGroups(serve func(c *groupCall)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+		if err == nil && !stream.Config.Durable {
+			err = fmt.Errorf("%w stream %q: it is in memory, and groups need a durable one", catalog.ErrInvalid, stream.Config.Name)
+		}
+		if err != nil {
+			answerError(w, err)
+			return
+		}
+		ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
+		defer cancel()
+		serve(&groupCall{w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
+	}
+}
+
+func (c *groupCall) bad(format string, args ...any) {
+	writeError(c.w, http.StatusBadRequest, "invalid_request", fmt.Sprintf(format, args...))
+}
+
+// ask asks each of the shards, all at once.
+func (c *groupCall) ask(shards []*shard.Shard, request func(i int) shard.GroupRequest) (
+	answers []*shard.GroupRequest, ok bool,
+) {
+	for i := range shards {
+		r := request(i)
+		r.Group = c.group
+		answers = append(answers, &r)
+	}
+	if len(answers) == 0 {
+		return nil, true
+	}
+	op := answers[0].Op
+	changes := op != shard.GroupDescribe && op != shard.GroupDeadLetters
+	if err := shard.AskGroupsOffCore(c.r.Context(), shards, answers); err != nil {
+		if changes {
+			c.addProgress("the change may have been applied to some shards")
+		}
+		c.fail(err)
+		return nil, false
+	}
+	if changes {
+		c.countProgress(answers)
+	}
+	for i, r := range answers {
+		if r.Outcome == shard.Answered {
+			continue
+		}
+		if c.done != "" {
+			_, message := flx.GroupRefusal(shards[i], r)
+			writeIncomplete(c.w, c.done, message)
+			return nil, false
+		}
+		switch code, message := flx.GroupRefusal(shards[i], r); code {
+		case wire.CodeNotFound:
+			writeError(c.w, http.StatusNotFound, "not_found", message)
+		case wire.CodeInvalidRequest:
+			writeError(c.w, http.StatusBadRequest, "invalid_request", message)
+		case wire.CodeLimitExceeded:
+			writeError(c.w, http.StatusConflict, "limit_exceeded", message)
+		default:
+			writeError(c.w, http.StatusServiceUnavailable, "busy", message)
+		}
+		return nil, false
+	}
+	return answers, true
+}
+
+// countProgress records how many of the requests for one change took effect, or may have.
+func (c *groupCall) countProgress(requests []*shard.GroupRequest) {
+	applied, unknown := 0, 0
+	for _, r := range requests {
+		switch r.Outcome {
+		case shard.Answered:
+			if r.Applied || r.Op != shard.GroupSeek && r.Op != shard.GroupDelete {
+				applied++
+			}
+		case shard.OutcomeUnknown, shard.LeaderLost:
+			unknown++
+		}
+	}
+	what := groupChangeNames[requests[0].Op]
+	if applied > 0 {
+		c.addProgress(fmt.Sprintf("%d of %d %s", applied, len(requests), what))
+	}
+	if unknown > 0 {
+		c.addProgress(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), what))
+	}
+}
+
+var groupChangeNames = map[shard.GroupOp]string{
+	shard.GroupSeek:      "shards have the new position",
+	shard.GroupConfigure: "shards have the new settings",
+	shard.GroupDelete:    "shards have deleted the group",
+	shard.GroupRedrive:   "dead letters were redriven",
+	shard.GroupDiscard:   "dead letters were discarded",
+}
+
+func (c *groupCall) addProgress(text string) {
+	if c.done != "" {
+		c.done += "; "
+	}
+	c.done += text
+}
+
+// fail responds with err, and with the changes that were applied before it.
+func (c *groupCall) fail(err error) {
+	if c.done == "" {
+		answerError(c.w, err)
+		return
+	}
+	writeIncomplete(c.w, c.done, err.Error())
+}
+
+// CodeIncomplete is the error code of a request that failed after it had changed something, or
+// may have. The message describes the progress.
+const CodeIncomplete = "incomplete"
+
+func writeIncomplete(w http.ResponseWriter, progress, cause string) {
+	writeError(w, http.StatusServiceUnavailable, CodeIncomplete, progress+"; then: "+cause)
+}
+
+// views returns the group that is named, or no group if it does not exist.
+func (c *groupCall) views() (groups []Group, ok bool) {
+	groups, _, err := c.page(shard.GroupSelection{Name: c.group, Limit: 1})
+	if err != nil {
+		c.fail(err)
+		return nil, false
+	}
+	return groups, true
+}
+
+// page returns the selected groups of the stream by name, and the cursor of the next page.
+func (c *groupCall) page(selection shard.GroupSelection) (groups []Group, next string, err error) {
+	views, next, err := c.stream.Groups(c.r.Context(), selection)
+	if err != nil {
+		return nil, "", err
+	}
+	for _, v := range views {
+		if n := len(groups); n == 0 || groups[n-1].Group != v.Name {
+			groups = append(groups, Group{Group: v.Name})
+		}
+		g := &groups[len(groups)-1]
+		if g.MaxInFlight == 0 && g.RetryDelays == nil {
+			g.MaxInFlight = v.Config.MaxInFlight
+			for _, delay := range v.Config.RetryDelays {
+				g.RetryDelays = append(g.RetryDelays, shortDuration.Replace(delay.String()))
+			}
+		}
+		g.add(c.stream.Shards[v.Shard], &v.GroupInfo)
+	}
+	return groups, next, nil
+}
+
+// add takes up where the group stands in a shard.
+func (g *Group) add(shard *shard.Shard, i *shard.GroupInfo) {
+	records := GroupRecords{Waiting: uint64(i.Tail - i.Next), InFlight: i.InFlight, Owed: i.Owed,
+		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadBytes, Lost: i.Lost}
+	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
+		records.OldestTime = time.UnixMicro(page[0].Micros).UTC()
+	}
+	g.Shards = append(g.Shards, GroupShard{shard.Index(), uint64(i.Position), uint64(i.Tail), records})
+	g.Waiting, g.InFlight, g.Owed = g.Waiting+records.Waiting, g.InFlight+i.InFlight, g.Owed+i.Owed
+	g.DeadLetters, g.DeadLetterBytes, g.Lost = g.DeadLetters+i.DeadLetters, g.DeadLetterBytes+i.DeadBytes, g.Lost+i.Lost
+	if at := records.OldestTime; !at.IsZero() && (g.OldestTime.IsZero() || at.Before(g.OldestTime)) {
+		g.OldestTime = at
+	}
+}
+
+func (c *groupCall) list() {
+	answerList(c.w, c.r, func(p catalog.Page) ([]Group, string, error) {
+		return c.page(shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPage)})
+	}, func(g Group) Group {
+		g.Shards = nil
+		return g
+	})
+}
+
+// answer answers with the group as it is now.
+func (c *groupCall) answer(status int) {
+	switch groups, ok := c.views(); {
+	case !ok:
+	case len(groups) == 0:
+		c.missing()
+	default:
+		writeJSON(c.w, status, groups[0])
+	}
+}
+
+func (c *groupCall) describe() { c.answer(http.StatusOK) }
+
+func (c *groupCall) missing() {
+	answerError(c.w, fmt.Errorf("group %w: %q of stream %q", catalog.ErrNotFound, c.group, c.stream.Config.Name))
+}
+
+// requireGroup reports whether the group exists in any shard. If not, it responds with an error.
+func (c *groupCall) requireGroup() bool {
+	groups, ok := c.views()
+	if ok && len(groups) == 0 {
+		c.missing()
+		return false
+	}
+	return ok
+}
+
+// create makes a group, or changes the settings of one that there is, which stays where it is.
+func (c *groupCall) create() {
+	body := groupRequest{Start: "earliest"}
+	if !readBody(c.w, c.r, &body) {
+		return
+	}
+	if err := wire.CheckName("group", body.Group); err != nil {
+		c.bad("%v", err)
+		return
+	}
+	c.group = body.Group
+	delays, ok := c.retryDelays(&body)
+	if !ok {
+		return
+	}
+	moved, ok := c.seek(&body, true)
+	if !ok || !c.configure(&body, delays) {
+		return
+	}
+	status := http.StatusOK
+	if moved {
+		status = http.StatusCreated
+	}
+	c.answer(status)
+}
+
+func (c *groupCall) move() {
+	var body groupRequest
+	if !readBody(c.w, c.r, &body) {
+		return
+	}
+	if _, ok := c.seek(&body, false); ok {
+		c.answer(http.StatusOK)
+	}
+}
+
+// seek has the group go on where the request says. moved is false when ifNew kept it in every shard.
+func (c *groupCall) seek(body *groupRequest, ifNew bool) (moved, ok bool) {
+	shards := c.stream.Shards
+	if body.Shard != nil {
+		if int(*body.Shard) >= len(shards) {
+			c.bad("shard is %d; give a number from 0 to %d", *body.Shard, len(shards)-1)
+			return false, false
+		}
+		shards = shards[*body.Shard : *body.Shard+1]
+	}
+	start := record.Start{Kind: record.StartLatest}
+	switch {
+	case body.Offset != nil && len(shards) > 1:
+		c.bad("offset is %d, and the stream has %d shards with offsets of their own; name the shard, too", *body.Offset, len(shards))
+		return false, false
+	case body.Offset != nil:
+		start = record.Start{Kind: record.StartOffset, Offset: record.Offset(*body.Offset)}
+	case body.Time.IsZero() && body.Start == "earliest":
+		start.Kind = record.StartEarliest
+	case body.Time.IsZero() && body.Start != "latest":
+		c.bad("start is %q; give earliest or latest, or in its place an offset or a time", body.Start)
+		return false, false
+	}
+	// Resolve all times first, so that a failed lookup moves no shard.
+	starts := slices.Repeat([]record.Start{start}, len(shards))
+	for i, shard := range shards {
+		if body.Time.IsZero() {
+			break
+		}
+		first, found, err := shard.OffsetForTimeOffCore(body.Time.UnixMicro())
+		if err != nil {
+			c.fail(fmt.Errorf("find the time in shard %d: %w", shard.Index(), err))
+			return false, false
+		}
+		if found {
+			starts[i] = record.Start{Kind: record.StartOffset, Offset: first}
+		}
+	}
+	answers, ok := c.ask(shards, func(i int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], IfNew: ifNew}
+	})
+	return slices.ContainsFunc(answers, func(r *shard.GroupRequest) bool { return r.Applied }), ok
+}
+
+// retryDelays parses and validates the retry delays of a request.
+func (c *groupCall) retryDelays(body *groupRequest) (delays []time.Duration, ok bool) {
+	if body.RetryDelays != nil {
+		for _, text := range *body.RetryDelays {
+			delay, err := time.ParseDuration(text)
+			if err != nil || delay < 0 || len(*body.RetryDelays) > shard.MaxRetryDelays {
+				c.bad("retry_delays is %q; give up to %d times such as 1s, 10s and 1m", *body.RetryDelays, shard.MaxRetryDelays)
+				return nil, false
+			}
+			delays = append(delays, delay)
+		}
+	}
+	return delays, true
+}
+
+// configure changes the settings that the request names.
+func (c *groupCall) configure(body *groupRequest, delays []time.Duration) (ok bool) {
+	if body.MaxInFlight == nil && body.RetryDelays == nil {
+		return true
+	}
+	have, ok := c.ask(c.stream.Shards, func(int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupDescribe}
+	})
+	if !ok {
+		return false
+	}
+	_, ok = c.ask(c.stream.Shards, func(i int) shard.GroupRequest {
+		r := shard.GroupRequest{Op: shard.GroupConfigure, Config: have[i].Info.Config}
+		if body.MaxInFlight != nil {
+			r.Config.MaxInFlight = *body.MaxInFlight
+		}
+		if body.RetryDelays != nil {
+			r.Config.RetryDelays = delays
+		}
+		return r
+	})
+	return ok
+}
+
+func (c *groupCall) remove() {
+	answers, ok := c.ask(c.stream.Shards, func(int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupDelete}
+	})
+	switch {
+	case !ok:
+	case slices.ContainsFunc(answers, func(r *shard.GroupRequest) bool { return r.Applied }):
+		c.w.WriteHeader(http.StatusNoContent)
+	default:
+		c.missing()
+	}
+}
+
+// maxLetterBytes bounds the payloads and keys of a page of dead letters, besides the last one.
+const maxLetterBytes = 4 << 20
+
+// unlistBatch is how many dead letters are redriven or discarded at a time.
+const unlistBatch = 512
+
+// reasons are those of replicate.DeadRecord, by number.
+var reasons = [...]string{"", "attempts", "consumer", "too_large"}
+
+// letters lists the dead letters of a group, by shard and offset.
+func (c *groupCall) letters() {
+	answers, ok := c.listed()
+	if !ok {
+		return
+	}
+	page := list[DeadLetter]{Items: []DeadLetter{}}
+	cursor := c.r.FormValue("cursor")
+	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
+	first, err1 := strconv.Atoi(afterShard)
+	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
+	if cursor != "" && (err1 != nil || err2 != nil) {
+		c.bad("cursor is %q; give the next_cursor of a page of this list", cursor)
+		return
+	}
+	left := maxLetterBytes
+	for i, r := range answers {
+		for _, letter := range r.Letters {
+			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
+				continue
+			}
+			if left <= 0 || len(page.Items) == catalog.DefaultPage {
+				last := page.Items[len(page.Items)-1]
+				page.NextCursor = fmt.Sprintf("%d/%d", last.Shard, last.Offset)
+				writeJSON(c.w, http.StatusOK, page)
+				return
+			}
+			item := DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
+			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
+				item.Attempts, item.Reason, item.Publisher = d.Attempts, record.NameOf(reasons[:], d.Reason), d.Publisher
+				item.Appended = time.UnixMicro(d.Appended).UTC()
+				if d.Buried != 0 {
+					item.Time = time.UnixMicro(d.Buried).UTC()
+				}
+				stored := shard.Record{Payload: d.Payload, Attributed: d.Attributed, Key: d.Key}
+				item.Content = NewContent(splitRecord(&stored))
+				left -= len(d.Payload) + len(d.Key)
+			}
+			page.Items = append(page.Items, item)
+		}
+	}
+	writeJSON(c.w, http.StatusOK, page)
+}
+
+// listed asks each shard for its dead letters.
+func (c *groupCall) listed() (answers []*shard.GroupRequest, ok bool) {
+	return c.ask(c.stream.Shards, func(int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupDeadLetters}
+	})
+}
+
+// letterRequest names one dead letter, or all dead letters of a shard or of the stream.
+type letterRequest struct {
+	Shard  *uint32 `json:"shard"` // absent: shard 0 with an offset, and every shard with all
+	Offset *uint64 `json:"offset"`
+	All    bool    `json:"all"`
+}
+
+// Changed is the JSON of how many dead letters were taken off a list.
+type Changed struct {
+	Changed int `json:"changed"`
+}
+
+// unlist returns the handler of requests that take dead letters off the list: one, or all.
+func unlist(op shard.GroupOp) func(c *groupCall) {
+	return func(c *groupCall) {
+		var body letterRequest
+		if !readBody(c.w, c.r, &body) {
+			return
+		}
+		if body.All == (body.Offset != nil) {
+			c.bad("give offset and shard of a dead letter, or all: true")
+			return
+		}
+		index := int(*cmp.Or(body.Shard, new(uint32)))
+		if index >= len(c.stream.Shards) {
+			c.bad("shard is %d; give a number from 0 to %d", index, len(c.stream.Shards)-1)
+			return
+		}
+		var shards []*shard.Shard
+		var offsets []record.Offset
+		if body.Offset != nil {
+			shards, offsets = c.stream.Shards[index:index+1], []record.Offset{record.Offset(*body.Offset)}
+		} else {
+			answers, ok := c.listed()
+			if !ok {
+				return
+			}
+			for i, r := range answers {
+				if body.Shard != nil && i != index {
+					continue
+				}
+				for _, letter := range r.Letters {
+					shards, offsets = append(shards, c.stream.Shards[i]), append(offsets, letter.Offset)
+				}
+			}
+		}
+		if len(offsets) == 0 && !c.requireGroup() {
+			return
+		}
+		for first := 0; first < len(offsets); first += unlistBatch {
+			batch := shards[first:min(first+unlistBatch, len(shards))]
+			responses, ok := c.ask(batch, func(i int) shard.GroupRequest {
+				return shard.GroupRequest{Op: op, Offset: offsets[first+i]}
+			})
+			if !ok {
+				return
+			}
+			if body.Offset != nil && !responses[0].Applied {
+				c.bad("shard %d has no dead letter at offset %d; list them first", index, *body.Offset)
+				return
+			}
+			c.done = "" // one total replaces the counts of the batches
+			c.addProgress(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupChangeNames[op]))
+		}
+		writeJSON(c.w, http.StatusOK, Changed{len(offsets)})
+	}
+}

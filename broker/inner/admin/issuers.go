@@ -1,0 +1,89 @@
+package admin
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+
+	"felix/broker/rbac"
+)
+
+func issuersOf(t *rbac.Tenant, _ *rbac.Grants) (list []rbac.Issuer) {
+	for _, url := range slices.Sorted(maps.Keys(t.Issuers)) {
+		list = append(list, t.Issuers[url])
+	}
+	return list
+}
+
+// createIssuer adds or corrects an issuer. It asks the provider first, and takes one that is merely away.
+func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
+	var body rbac.Issuer
+	if !readBody(w, r, &body) {
+		return
+	}
+	body.Revision = 0
+	var before bool
+	var err error
+	change := rbac.Change{Issuer: &body}
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
+		_, before = t.Issuers[body.URL]
+		_, err = t.Check(callerOf(r).grants, &change)
+	})
+	if err == nil {
+		if _, err = s.config.Providers.Try(r.Context(), &body); !errors.Is(err, rbac.ErrInvalid) {
+			_, err = s.change(r, change)
+		}
+	}
+	answerCreated(w, !before, body, err)
+}
+
+func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
+	_, err := s.change(r, rbac.Change{Issuer: &rbac.Issuer{URL: r.PathValue("issuer")}, Remove: true})
+	answerDeleted(w, err)
+}
+
+type trialRequest struct {
+	Token string `json:"token"` // of the provider; may be left out
+}
+
+// Trial is the JSON of what an issuer publishes now, and of whom a token stands for.
+type Trial struct {
+	Keys   []string `json:"kids"`
+	Caller *Caller  `json:"token,omitempty"`
+}
+
+// tryIssuer fetches the keys of an issuer, which count from then on.
+func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
+	var body trialRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	var issuer rbac.Issuer
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
+		issuer = t.Issuers[r.PathValue("issuer")]
+	})
+	if issuer.URL == "" {
+		answerError(w, fmt.Errorf("issuer %w: %q", rbac.ErrNotFound, r.PathValue("issuer")))
+		return
+	}
+	keys, err := s.config.Providers.Try(r.Context(), &issuer)
+	if err != nil {
+		answerError(w, fmt.Errorf("%w; %w", err, errBusy))
+		return
+	}
+	answer := Trial{Keys: []string{}}
+	for _, k := range keys {
+		answer.Keys = append(answer.Keys, k.KeyID)
+	}
+	if body.Token != "" {
+		who, err := s.verify(r, body.Token)
+		if err != nil {
+			answerError(w, fmt.Errorf("%w token: %v", rbac.ErrInvalid, err))
+			return
+		}
+		answer.Caller = s.callerJSON(who.Identity, who.Expires)
+	}
+	writeJSON(w, http.StatusOK, answer)
+}

@@ -1,0 +1,179 @@
+package admin
+
+import (
+	"cmp"
+	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+
+	"felix/broker/inner/auth"
+	"felix/broker/rbac"
+)
+
+// How long an API key is good, in seconds: when its maker does not say, and at most.
+const (
+	defaultKeyLife = 90 * 24 * 3600
+	maxKeyLife     = 100 * 365 * 24 * 3600
+)
+
+// Key is the JSON of an API key.
+type Key struct {
+	Name         string    `json:"name"`
+	Principal    string    `json:"principal"`               // whom rules and groupings name
+	Key          string    `json:"key,omitempty"`           // its text: only in the answer to its POST
+	ExpiresAt    time.Time `json:"expires_at,omitzero"`     // absent: never
+	OldExpiresAt time.Time `json:"old_expires_at,omitzero"` // until then the secret before is good, too
+}
+
+// keyRequest is the body of a POST.
+type keyRequest struct {
+	Name             string `json:"name"`
+	ExpiresInSeconds *int64 `json:"expires_in_seconds"` // 0: never; absent: 90 days
+	// OldExpiresInSeconds replaces the secret of a key that exists, and says how long the one before is good; with 0 it is
+	// void at once, with all that was made with it. Absent: there must be no such key.
+	OldExpiresInSeconds *int64 `json:"old_expires_in_seconds"`
+}
+
+func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
+	var body keyRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	life, old := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyLife))), *cmp.Or(body.OldExpiresInSeconds, new(int64))
+	if min(life, old) < 0 || max(life, old) > maxKeyLife {
+		writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf(
+			"expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", life, old, maxKeyLife))
+		return
+	}
+	var have rbac.Key
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { have = t.Keys[body.Name] })
+	if have.Name == "" && body.OldExpiresInSeconds != nil {
+		answerError(w, fmt.Errorf("key %w: %q; only one that exists gets another secret", rbac.ErrNotFound, body.Name))
+		return
+	}
+	var secret [32]byte
+	rand.Read(secret[:])
+	text := auth.NewKey(r.PathValue("tenant"), body.Name, secret)
+	hash, now := sha256.Sum256([]byte(text)), s.config.Now().Unix()
+	k := rbac.Key{Name: body.Name, Hash: hash[:]}
+	if life > 0 {
+		k.Expires = now + life
+	}
+	if old > 0 {
+		k.OldExpires = min(now+old, cmp.Or(have.Expires, now+old))
+	}
+	_, err := s.change(r, rbac.Change{Key: &k, New: body.OldExpiresInSeconds == nil})
+	answer := keyJSON(k)
+	answer.Key = text
+	answerCreated(w, true, answer, err)
+}
+
+func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
+	_, err := s.change(r, rbac.Change{Key: &rbac.Key{Name: r.PathValue("key")}, Remove: true})
+	answerDeleted(w, err)
+}
+
+func keyJSON(k rbac.Key) Key {
+	return Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: timeOf(k.Expires), OldExpiresAt: timeOf(k.OldExpires)}
+}
+
+// timeOf returns a time of the catalog, the zero one for 0.
+func timeOf(seconds int64) time.Time {
+	if seconds == 0 {
+		return time.Time{}
+	}
+	return time.Unix(seconds, 0).UTC()
+}
+
+func keysOf(t *rbac.Tenant, _ *rbac.Grants) (keys []Key) {
+	for _, name := range slices.Sorted(maps.Keys(t.Keys)) {
+		keys = append(keys, keyJSON(t.Keys[name]))
+	}
+	return keys
+}
+
+// Barred is the JSON of a principal that may do nothing, whatever it shows. The principal * stands for the tokens of
+// felix that were made until the last time that it was barred.
+type Barred struct {
+	PrincipalID string `json:"principal_id"`
+}
+
+func barredOf(t *rbac.Tenant, _ *rbac.Grants) (list []Barred) {
+	for _, principal := range slices.Sorted(maps.Keys(t.Barred)) {
+		list = append(list, Barred{principal})
+	}
+	return list
+}
+
+// Revoked is the JSON of what a revocation has changed.
+type Revoked struct {
+	Revoked uint64 `json:"revoked"`
+}
+
+// bar bars a principal or a group, or voids all tokens; DELETE lets it come back. The route of the POST is that of the
+// published API.
+func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
+	var body Barred
+	if !readBody(w, r, &body) {
+		return
+	}
+	remove := r.Method == http.MethodDelete
+	revision, err := s.change(r, rbac.Change{Bar: body.PrincipalID, Remove: remove})
+	if remove {
+		answerDeleted(w, err)
+	} else {
+		answerOne(w, Revoked{min(revision, 1)}, err)
+	}
+}
+
+// SigningKey is the JSON of a key that signs the tokens of a tenant, or did. Nobody is told more of it.
+type SigningKey struct {
+	KID    string `json:"kid"`
+	Active bool   `json:"active"` // it signs; the others verify
+}
+
+func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []SigningKey) {
+	keys := s.config.Sessions.Credentials()
+	for _, k := range keys.SigningKeys(t).Keys {
+		list = append(list, SigningKey{k.KeyID, k.KeyID == keys.KeyID(t.Active)})
+	}
+	slices.SortFunc(list, func(a, b SigningKey) int { return cmp.Compare(a.KID, b.KID) })
+	return list
+}
+
+// stageKey makes a signing key that verifies and does not sign yet, so that others can learn of it before. The first
+// one of a tenant signs at once.
+func (s *Server) stageKey(w http.ResponseWriter, r *http.Request) {
+	generation, err := s.change(r, rbac.Change{Sign: new(uint64)})
+	answer := SigningKey{KID: s.config.Sessions.Credentials().KeyID(generation)}
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { answer.Active = t.Active == generation })
+	answerCreated(w, true, answer, err)
+}
+
+// changeKey has the signing key of the path sign, or forgets it.
+func (s *Server) changeKey(w http.ResponseWriter, r *http.Request) {
+	generation, err := auth.GenerationOf(r.PathValue("kid"))
+	if err == nil {
+		_, err = s.change(r, rbac.Change{Sign: &generation, Remove: r.Method == http.MethodDelete})
+	}
+	if r.Method == http.MethodDelete {
+		answerDeleted(w, err)
+	} else {
+		answerOne(w, SigningKey{s.config.Sessions.Credentials().KeyID(generation), true}, err)
+	}
+}
+
+// jwks answers with the public keys that verify a tenant's tokens. It does not tell which tenants there are.
+func (s *Server) jwks(w http.ResponseWriter, r *http.Request) {
+	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
+		set.Keys = append(set.Keys, s.config.Sessions.Credentials().SigningKeys(t).Keys...)
+	})
+	writeJSON(w, http.StatusOK, set)
+}

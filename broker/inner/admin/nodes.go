@@ -1,0 +1,292 @@
+package admin
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/broker/inner/flx"
+	"felix/broker/inner/shard"
+	"felix/replicate/placement"
+)
+
+// This file answers what the published tools ask of a cluster. They speak of shards; here their whole lanes move.
+
+// Node is the JSON of a broker.
+type Node struct {
+	NodeID string `json:"node_id"`
+	Spec   struct {
+		ClientAddr string `json:"client_addr"`
+		Zone       string `json:"zone,omitempty"`
+		Region     string `json:"region"`
+	} `json:"spec"`
+	Status struct {
+		Lifecycle string `json:"lifecycle"` // a placement.State, or down
+	} `json:"status"`
+}
+
+// NodeView is the JSON of a broker and of what placement thinks of it.
+type NodeView struct {
+	Node      Node `json:"node"`
+	Placement struct {
+		Eligible           bool  `json:"eligible"`
+		HeartbeatAgeMillis int64 `json:"heartbeat_age_ms"`
+	} `json:"placement"`
+}
+
+// Assignment is the JSON of who has a shard.
+type Assignment struct {
+	TenantID   string   `json:"tenant_id"`
+	Namespace  string   `json:"namespace"`
+	Stream     string   `json:"stream"` // or the cache
+	Kind       string   `json:"kind"`   // stream or cache
+	Shard      uint32   `json:"shard"`
+	Leader     string   `json:"leader"`
+	Replicas   []string `json:"replicas"`
+	Generation uint64   `json:"generation"`
+	Lane       *uint64  `json:"lane,omitempty"` // in a cluster
+	State      string   `json:"state"`
+}
+
+func (s *Server) routeNodes() {
+	s.serve("GET /v1/nodes", s.listNodes)
+	s.serve("GET /v1/nodes/{node}", s.getNode)
+	s.serve("POST /v1/nodes/{node}/drain", s.onNode("drain"))
+	s.serve("POST /v1/nodes/{node}/deregister", s.onNode("remove"))
+	s.serve("GET /v1/shard-assignments", s.listShards)
+	s.serve("POST /v1/shard-moves", s.moveShard)
+	const shard = "/{tenant}/{namespace}/{stream}/{shard}"
+	s.serve("DELETE /v1/shard-moves"+shard, s.onShard(s.cancelMove))
+	s.serve("POST /v1/placement/abandon"+shard, s.onShard(s.abandon))
+	s.serve("POST /v1/placement/pause", s.pause("pause"))
+	s.serve("POST /v1/placement/resume", s.pause("resume"))
+}
+
+func (s *Server) nodes() (all []NodeView) {
+	for _, n := range s.report().Nodes {
+		var v NodeView
+		v.Node.NodeID, v.Node.Spec.ClientAddr, v.Node.Spec.Zone = n.Name, n.ClientAddr, n.Zone
+		if v.Node.Status.Lifecycle = string(n.State); n.AwayMillis > 0 {
+			v.Node.Status.Lifecycle = "down"
+		}
+		v.Placement.Eligible, v.Placement.HeartbeatAgeMillis = v.Node.Status.Lifecycle == "active", n.AwayMillis
+		all = append(all, v)
+	}
+	return all
+}
+
+func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
+	writeJSON(w, http.StatusOK, list[NodeView]{Items: s.nodes()})
+}
+
+// nodeOf returns the broker that the path names.
+func (s *Server) nodeOf(r *http.Request) (NodeView, error) {
+	var names []string
+	for _, v := range slices.Backward(s.nodes()) {
+		if names = append(names, v.Node.NodeID); v.Node.NodeID == r.PathValue("node") {
+			return v, nil
+		}
+	}
+	return NodeView{}, fmt.Errorf("node %w: %q; there is %q, and no other",
+		placement.ErrUnknown, r.PathValue("node"), names)
+}
+
+func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
+	v, err := s.nodeOf(r)
+	answerWith(w, v, err)
+}
+
+func (s *Server) onNode(verb string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		v, err := s.nodeOf(r)
+		if err == nil {
+			_, err = s.do(r.Context(), &Command{Verb: verb, Node: v.Node.NodeID})
+		}
+		if now, gone := s.nodeOf(r); gone == nil {
+			v = now
+		} else {
+			v.Node.Status.Lifecycle = string(placement.Removed)
+		}
+		answerWith(w, v.Node, err)
+	}
+}
+
+// assignments returns a function that says who has a shard, as of now.
+func (s *Server) assignments() func(*shard.Shard) Assignment {
+	report, lanes := s.report(), map[uint64]cluster.LaneReport{}
+	for _, lane := range report.Lanes {
+		lanes[lane.ID] = lane
+	}
+	return func(shard *shard.Shard) Assignment {
+		c := &shard.Stream().Config
+		a := Assignment{
+			TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name, Kind: c.Kind.Noun(), Shard: shard.Index(),
+			Leader: report.Self, Replicas: []string{report.Self}, Generation: 1, State: "active",
+		}
+		if report.Cluster == "" {
+			return a
+		}
+		lane := lanes[shard.Lane()]
+		a.Lane, a.Leader, a.Generation, a.Replicas = &lane.ID, lane.Leader, flx.Generation(shard, lane.Term), []string{}
+		for _, copy := range lane.Copies {
+			if c.Durable || copy.Node == lane.Leader {
+				a.Replicas = append(a.Replicas, copy.Node)
+			}
+		}
+		if lane.Health != cluster.Healthy {
+			a.State = lane.Health
+		}
+		return a
+	}
+}
+
+func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
+	of, leader := s.assignments(), r.FormValue("leader")
+	answerList(w, r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
+		page, next = catalog.Cut(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
+			return leader != "" && of(shard).Leader != leader
+		}), p, shardName)
+		return page, next, nil
+	}, of)
+}
+
+// shardName is the cursor behind a shard. Its parts are in the order of the catalog's list, and names have no newline.
+func shardName(shard *shard.Shard) string {
+	c := &shard.Stream().Config
+	return fmt.Sprintf("%s\n%s\n%s\n%s\n%04d", c.Tenant, c.Namespace, c.Kind.Noun(), c.Name, shard.Index())
+}
+
+// moveRequest is the body of a POST to shard-moves.
+type moveRequest struct {
+	TenantID    string `json:"tenant_id"`
+	Namespace   string `json:"namespace"`
+	Stream      string `json:"stream"`
+	Shard       uint32 `json:"shard"`
+	Kind        string `json:"kind"`
+	Destination string `json:"destination"`
+	DryRun      bool   `json:"dry_run"`
+}
+
+// Move is the JSON of what has become of a move.
+type Move struct {
+	Assignment  Assignment  `json:"assignment"`
+	Step        string      `json:"step"`
+	DryRun      bool        `json:"dry_run"`
+	ZonesBefore []string    `json:"zones_before,omitempty"`
+	ZonesAfter  []string    `json:"zones_after,omitempty"`
+	Along       []LaneShard `json:"along,omitempty"` // the shards of its lane
+}
+
+func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
+	var m moveRequest
+	if !readBody(w, r, &m) {
+		return
+	}
+	shard, n := s.shardOf(w, &m), s.node()
+	if shard == nil {
+		return
+	} else if n == nil {
+		keepShard(w, shard, "conflict", fmt.Sprintf("cannot move to %q: %q is the only broker",
+			m.Destination, s.report().Self))
+		return
+	}
+	v := n.View()
+	done, err := s.do(r.Context(), &Command{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
+	move := Move{Assignment: s.assignments()(shard), Step: "it is there already", DryRun: m.DryRun}
+	if lane := v.Lane(shard.Lane()); err == nil && len(done.Lanes) > 0 {
+		move.Along = done.Lanes[0].Holds
+		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.Along))
+		if to, _ := v.Named(m.Destination); to.Zone != "" && lane.On(to.ID) == nil {
+			move.ZonesBefore, move.ZonesAfter = v.Zones(lane, 0, 0), v.Zones(lane, v.Makeway(lane, to.ID), to.ID)
+		}
+	}
+	answerWith(w, move, err)
+}
+
+func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard.Shard) {
+	step, err := (*placement.Step)(nil), errAlone
+	if n := s.node(); n != nil {
+		step, err = n.Do(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
+			return v.Cancel(shard.Lane())
+		})
+	}
+	if errors.Is(err, placement.ErrRefused) {
+		keepShard(w, shard, "not_moving", "is not moving, so there is nothing to cancel")
+		return
+	}
+	answerWith(w, Move{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Why}, err)
+}
+
+// abandon gives up no single shard: it shares its fate with those of its lane.
+func (s *Server) abandon(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
+	if leader := s.assignments()(shard).Leader; leader != "" {
+		keepShard(w, shard, "not_stranded", "is served by "+leader+", so its records are not abandoned")
+		return
+	}
+	keepShard(w, shard, "conflict", "is in a lane without a majority; bring its brokers back, or keep what the others "+
+		"have with `felix cluster recover --lost NODES`")
+}
+
+func keepShard(w http.ResponseWriter, shard *shard.Shard, code, why string) {
+	writeError(w, http.StatusConflict, code, shard.Stream().ShardName(shard.Index())+" "+why)
+}
+
+// onShard serves what is about the shard that the path names.
+func (s *Server) onShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		m := moveRequest{
+			TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
+			Kind: r.FormValue("kind"),
+		}
+		index, err := strconv.ParseUint(r.PathValue("shard"), 10, 32)
+		if err != nil {
+			writeError(w, http.StatusBadRequest, "invalid_request",
+				fmt.Sprintf("shard is %q; give a number", r.PathValue("shard")))
+			return
+		}
+		m.Shard = uint32(index)
+		if shard := s.shardOf(w, &m); shard != nil {
+			handle(w, r, shard)
+		}
+	}
+}
+
+// shardOf returns the shard that a request names. If there is none, it writes the error response.
+func (s *Server) shardOf(w http.ResponseWriter, m *moveRequest) *shard.Shard {
+	names := s.config.Catalog
+	if m.Kind == shard.KindCache.Noun() {
+		names = names.Caches()
+	}
+	stream, err := names.Stream(m.TenantID, m.Namespace, m.Stream)
+	switch {
+	case err != nil:
+		answerError(w, err)
+	case m.Shard >= stream.Config.Shards:
+		writeError(w, http.StatusNotFound, "not_found",
+			fmt.Sprintf("shard %d not found: there are %d, from 0", m.Shard, stream.Config.Shards))
+	default:
+		return stream.Shards[m.Shard]
+	}
+	return nil
+}
+
+// Placement is the JSON of whether brokers may move shards by themselves.
+type Placement struct {
+	Paused bool `json:"paused"`
+}
+
+// pause has nothing to do for a broker that is alone.
+func (s *Server) pause(verb string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var err error
+		if s.node() != nil {
+			_, err = s.do(r.Context(), &Command{Verb: verb})
+		}
+		answerWith(w, Placement{verb == "pause"}, err)
+	}
+}

@@ -1,0 +1,182 @@
+package admin
+
+import (
+	"encoding/json"
+	"net/http"
+	"reflect"
+	"strings"
+	"time"
+
+	"felix/affinity/machine"
+	"felix/broker/health"
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/broker/rbac"
+)
+
+// bodies are what requests take and give, by the last part of their path that is no name. Where many is set, GET
+// without a name gives a list.
+var bodies = map[string]struct {
+	takes, gives any
+	many         bool
+}{
+	"tenants":           {Tenant{}, Tenant{}, true},
+	"quota":             {rbac.Quota{}, Quota{}, false},
+	"namespaces":        {Namespace{}, Namespace{}, true},
+	"streams":           {streamRequest{}, Stream{}, true},
+	"trim":              {trimRequest{}, Stream{}, false},
+	"subscriptions":     {nil, Subscription{}, true},
+	"records":           {publishRequest{}, RecordPage{}, false},
+	"payload":           {nil, nil, false},
+	"problem-kinds":     {nil, ProblemKind{}, true},
+	"groups":            {groupRequest{}, Group{}, true},
+	"seek":              {groupRequest{}, Group{}, false},
+	"dead-letters":      {nil, DeadLetter{}, true},
+	"redrive":           {letterRequest{}, Changed{}, false},
+	"discard":           {letterRequest{}, Changed{}, false},
+	"caches":            {cacheRequest{}, Cache{}, true},
+	"policies":          {rbac.Rule{}, rbac.Rule{}, true},
+	"groupings":         {rbac.Grouping{}, rbac.Grouping{}, true},
+	"why":               {nil, Verdict{}, false},
+	"whoami":            {nil, Caller{}, false},
+	"keys":              {keyRequest{}, Key{}, true},
+	"barred":            {Barred{}, Barred{}, true},
+	"revoke":            {Barred{}, Revoked{}, false},
+	"idp-issuers":       {rbac.Issuer{}, rbac.Issuer{}, true},
+	"test":              {trialRequest{}, Trial{}, false},
+	"exchange":          {exchangeRequest{}, Tokens{}, false},
+	"refresh":           {refreshRequest{}, Tokens{}, false},
+	"audit":             {nil, catalog.Event{}, true},
+	"signing-keys":      {nil, SigningKey{}, true},
+	"activate":          {nil, SigningKey{}, false},
+	"rotate-secret":     {rotateRequest{}, nil, false},
+	"settings":          {nil, list[Setting]{}, false},
+	"reload":            {nil, Reloaded{}, false},
+	"nodes":             {nil, NodeView{}, true},
+	"shard-assignments": {nil, Assignment{}, true},
+	"shard-moves":       {moveRequest{}, Move{}, false},
+	"cluster":           {nil, cluster.Report{}, false},
+	"machine":           {nil, machine.Report{}, false},
+	"lanes":             {nil, Lane{}, false},
+	"commands":          {Command{}, Done{}, false},
+	"recover":           {Command{}, Done{}, false},
+	"invitations":       {InvitationRequest{}, Invitation{}, false},
+	"local-bars":        {BarRequest{}, BarResult{}, false},
+	"status":            {nil, health.Status{}, false},
+	"history":           {nil, health.Span{}, false},
+	"udp-trials":        {UDPTrial{}, nil, false},
+	"pause":             {nil, Placement{}, false},
+	"resume":            {nil, Placement{}, false},
+}
+
+type object = map[string]any
+
+// openapi answers with a description of the REST API, made of the routes that are served.
+func (s *Server) openapi(w http.ResponseWriter, r *http.Request) {
+	paths := object{}
+	for path, methods := range s.routes {
+		if !strings.HasPrefix(path, "/v1/") {
+			continue
+		}
+		place, named, names := "", false, []object{}
+		for part := range strings.SplitSeq(path, "/") {
+			name, ok := strings.CutPrefix(part, "{")
+			if named = ok; named {
+				names = append(names, object{
+					"name": strings.TrimSuffix(name, "}"), "in": "path", "required": true, "schema": object{"type": "string"},
+				})
+			} else {
+				place = part
+			}
+		}
+		operations := object{"parameters": names}
+		for method := range methods {
+			operations[strings.ToLower(method)] = describe(method, place, named, rbac.Routes[method+" "+path])
+		}
+		paths[path] = operations
+	}
+	writeJSON(w, http.StatusOK, object{
+		"openapi": "3.1.0", "info": object{"title": "felix", "version": "1"}, "paths": paths,
+		"security":   []object{{"token": []string{}}},
+		"components": object{"securitySchemes": object{"token": object{"type": "http", "scheme": "bearer"}}},
+	})
+}
+
+// describe describes the requests to a place, or to one thing there that is named.
+func describe(method, place string, named bool, need rbac.Need) object {
+	body := bodies[place]
+	gives := schemaOf(reflect.TypeOf(body.gives))
+	answers := object{"default": answer("an error", schemaOf(reflect.TypeFor[failure]()))}
+	operation := object{"summary": need.String(), "responses": answers}
+	if need.Public {
+		operation["security"] = []object{}
+	}
+	if body.takes != nil && method != http.MethodGet && (method != http.MethodDelete || !named && place != "quota") {
+		operation["requestBody"] = answer("", schemaOf(reflect.TypeOf(body.takes)))
+	}
+	switch {
+	case method == http.MethodDelete || gives == nil && method != http.MethodGet:
+		answers["204"] = object{"description": "done"}
+	case method == http.MethodGet && body.many && !named:
+		answers["200"] = answer("a page", object{"type": "object", "properties": object{
+			"items": object{"type": "array", "items": gives}, "next_cursor": object{"type": "string"}}})
+		operation["parameters"] = []object{
+			{"name": "limit", "in": "query", "schema": object{"type": "integer"}},
+			{"name": "cursor", "in": "query", "schema": object{"type": "string"}}}
+	case place == "payload":
+		answers["200"] = object{"description": "as published", "content": object{"application/octet-stream": object{}}}
+	case method == http.MethodPost && place == "records":
+		answers["201"] = answer("acknowledged", schemaOf(reflect.TypeFor[Position]()))
+	case method == http.MethodPost:
+		answers["201"] = answer("made", gives)
+		fallthrough
+	default:
+		answers["200"] = answer("as it is now", gives)
+	}
+	return operation
+}
+
+// answer describes a body in JSON. Without a schema it can be any.
+func answer(description string, schema object) object {
+	if schema == nil {
+		schema = object{}
+	}
+	return object{"description": description, "content": object{"application/json": object{"schema": schema}}}
+}
+
+// schemaOf describes the JSON of a type of this package, nil for none.
+func schemaOf(t reflect.Type) object {
+	switch {
+	case t == nil:
+		return nil
+	case t == reflect.TypeFor[time.Time]():
+		return object{"type": "string", "format": "date-time"}
+	case t == reflect.TypeFor[json.RawMessage]():
+		return object{}
+	case t == reflect.TypeFor[[]byte]():
+		return object{"type": "string", "contentEncoding": "base64"}
+	}
+	switch t.Kind() {
+	case reflect.Pointer:
+		return schemaOf(t.Elem())
+	case reflect.String:
+		return object{"type": "string"}
+	case reflect.Bool:
+		return object{"type": "boolean"}
+	case reflect.Float32, reflect.Float64:
+		return object{"type": "number"}
+	case reflect.Map:
+		return object{"type": "object", "additionalProperties": schemaOf(t.Elem())}
+	case reflect.Slice:
+		return object{"type": "array", "items": schemaOf(t.Elem())}
+	case reflect.Struct:
+		fields := object{}
+		for _, f := range reflect.VisibleFields(t) {
+			if name, _, _ := strings.Cut(f.Tag.Get("json"), ","); name != "" && name != "-" {
+				fields[name] = schemaOf(f.Type)
+			}
+		}
+		return object{"type": "object", "properties": fields}
+	}
+	return object{"type": "integer"}
+}

@@ -1,0 +1,89 @@
+package admin
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/rbac"
+)
+
+// localCommands are the routes that act on this broker only, or that an operator needs when the
+// catalog has no quorum.
+var localCommands = map[string]bool{
+	"POST /debug/pprof/":                                               true,
+	"POST /console/session":                                            true,
+	"POST /v1/reload":                                                  true,
+	"POST /v1/udp-trials":                                              true,
+	"POST /v1/cluster/recover":                                         true,
+	"POST /v1/cluster/local-bars":                                      true,
+	"POST /v1/cluster/invitations":                                     true,
+	"PATCH /v1/cluster/invitations/{invitation}":                       true,
+	"POST /v1/tenants/{tenant}/idp-issuers/{issuer}/test":              true,
+	"POST /v1/placement/abandon/{tenant}/{namespace}/{stream}/{shard}": true,
+}
+
+// changesCatalog reports whether a route is a catalog command. Routes below a stream change its
+// records or groups, which need the quorum of the stream's lanes instead.
+func changesCatalog(pattern string) bool {
+	return !strings.HasPrefix(pattern, "GET ") &&
+		!strings.Contains(pattern, "/streams/{stream}/") &&
+		!localCommands[pattern]
+}
+
+// accessCheckRoute only reads, but operators use it to confirm that a revocation has taken effect.
+const accessCheckRoute = "GET /v1/tenants/{tenant}/rbac/why"
+
+// withCurrentCatalog wraps the handler of an authorized request. In a cluster, it brings the local
+// catalog up to date before a catalog command or an access check, and before the handler would
+// report that an object in the path does not exist. Handlers use the local catalog, so without this
+// barrier a broker that is cut off would respond from stale state.
+func (s *Server) withCurrentCatalog(
+	pattern string, need rbac.Need, handle http.HandlerFunc,
+) http.HandlerFunc {
+	if need.Public {
+		return handle
+	}
+	needsQuorum := changesCatalog(pattern) || pattern == accessCheckRoute
+	return func(w http.ResponseWriter, r *http.Request) {
+		if s.node() == nil || !needsQuorum && !s.namesUnknownObject(r) {
+			handle(w, r)
+			return
+		}
+		err := s.config.Catalog.RequireQuorum(r.Context())
+		if err != nil && !needsQuorum {
+			err = fmt.Errorf("this broker does not know %.512q, but its catalog may be stale: %w",
+				r.URL.Path, err)
+		}
+		if err == nil {
+			// The changes that have just arrived may have revoked the caller's permission.
+			err = s.authorize(r, need)
+		}
+		if err != nil {
+			answerError(w, err)
+			return
+		}
+		handle(w, r)
+	}
+}
+
+// namesUnknownObject reports whether the local catalog lacks the tenant, namespace, stream or cache
+// in the path of a request.
+func (s *Server) namesUnknownObject(r *http.Request) bool {
+	c := s.config.Catalog
+	tenant, namespace := r.PathValue("tenant"), r.PathValue("namespace")
+	var err error
+	switch {
+	case r.PathValue("stream") != "":
+		_, err = c.Stream(tenant, namespace, r.PathValue("stream"))
+	case r.PathValue("cache") != "":
+		_, err = c.Caches().Stream(tenant, namespace, r.PathValue("cache"))
+	case namespace != "":
+		_, err = c.Namespace(tenant, namespace)
+	case tenant != "":
+		_, err = c.Tenant(tenant)
+	}
+	return errors.Is(err, catalog.ErrNotFound)
+}

@@ -1,0 +1,317 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"maps"
+	"net/http"
+	"slices"
+	"strconv"
+	"time"
+	"unicode/utf8"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/flx"
+	"felix/broker/inner/shard"
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// This file lets people look at records, and publish one. Programs use a client.
+
+const (
+	recordsPath = " /v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}/records"
+
+	defaultRecords, maxRecords = 50, 200 // of a page
+	// pagePayloadBytes, divided by the limit of a page, is where its payloads are cut.
+	pagePayloadBytes = 128 << 10
+	// maxReaders bounds the scans, and apart from them the downloads, which last as long as their client takes. Both
+	// hold records in memory. Others wait, for recordsTimeout at most.
+	maxReaders, maxTenantReaders = 4, 2
+	recordsTimeout               = 8 * time.Second
+	tailInterval                 = time.Second
+)
+
+// Records publishes, and holds tenants to their quotas; see netio.Server.
+type Records interface {
+	Publish(context.Context, *shard.Append) error
+	ChargeRead(tenant string, bytes int) error
+}
+
+// Content is the JSON of what a publisher gives a record. A key, header value or payload that
+// is not valid UTF-8 is in the corresponding base64 field instead.
+type Content struct {
+	Key           *string           `json:"key,omitempty"`
+	KeyBase64     []byte            `json:"key_base64,omitempty"`
+	Headers       map[string]string `json:"headers,omitempty"`
+	HeadersBase64 map[string][]byte `json:"headers_base64,omitempty"`
+	Payload       *string           `json:"payload,omitempty"`
+	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
+}
+
+// Position is the JSON of where a record is.
+type Position struct {
+	Shard  uint32 `json:"shard"`
+	Offset uint64 `json:"offset"`
+}
+
+// Record is the JSON of a record.
+type Record struct {
+	Position
+	Time      time.Time `json:"time"`
+	Publisher string    `json:"publisher,omitempty"`
+	Bytes     int       `json:"bytes"`         // of the whole payload
+	Cut       bool      `json:"cut,omitempty"` // only its beginning is here
+	Content
+}
+
+// RecordPage is the JSON of what one scan has found.
+type RecordPage struct {
+	Items      []Record `json:"items"`
+	NextCursor string   `json:"next_cursor,omitempty"`
+	Scanned    uint64   `json:"scanned"` // records that this page has dealt with, found or not
+	Left       uint64   `json:"left"`    // records beyond it. A live tail skips them
+	Gone       uint64   `json:"gone"`    // records that were asked for and are no longer kept
+}
+
+type publishRequest struct {
+	Shard *uint32 `json:"shard"` // none: that of the key, else 0
+	Content
+}
+
+func (s *Server) routeRecords() {
+	s.serve("GET"+recordsPath, s.followed(tailInterval, s.listRecords))
+	s.serve("POST"+recordsPath, s.publishRecord)
+	s.serve("GET"+recordsPath+"/{shard}/{offset}/payload", s.sendPayload)
+}
+
+func (s *Server) streamOf(r *http.Request) (*shard.Stream, error) {
+	return s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+}
+
+// readers are the semaphores of requests that read records. Tenants with the same hash share one.
+type readers struct {
+	all      chan struct{}
+	byTenant [64]chan struct{}
+}
+
+func newReaders() *readers {
+	rs := &readers{all: make(chan struct{}, maxReaders)}
+	for i := range rs.byTenant {
+		rs.byTenant[i] = make(chan struct{}, maxTenantReaders)
+	}
+	return rs
+}
+
+// do runs read when it is the request's turn.
+func (rs *readers) do(r *http.Request, read func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
+	defer cancel()
+	tenant := crc32.ChecksumIEEE([]byte(r.PathValue("tenant"))) % uint32(len(rs.byTenant))
+	for _, slots := range []chan struct{}{rs.byTenant[tenant], rs.all} {
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-ctx.Done():
+			return fmt.Errorf("%d other requests are reading records: %w", cap(slots), errBusy)
+		}
+	}
+	return read(ctx)
+}
+
+// listRecords returns a page; newScan has the parameters. Its id is where the shards ended, so that the next event of a
+// live tail has the newest records since.
+func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error) {
+	stream, err := s.streamOf(r)
+	if err != nil {
+		return nil, "", err
+	}
+	c, err := newScan(stream, r, lastID)
+	if err != nil {
+		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
+	}
+	if err := s.scans.do(r, c.run); err != nil {
+		return nil, "", err
+	}
+	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.end })
+	return c.page, id, s.config.Records.ChargeRead(stream.Config.Tenant, c.sentBytes)
+}
+
+// splitRecord is Split with the key of the batch for a record that has none of its own.
+func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload []byte) {
+	if key, headers, payload = r.Split(); key == nil {
+		key = r.Key
+	}
+	return key, headers, payload
+}
+
+// recordJSON copies a record, with at most so many bytes of its payload.
+func recordJSON(shard uint32, r *shard.Record, most int) Record {
+	key, headers, payload := splitRecord(r)
+	item := Record{
+		Position: Position{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.Micros).UTC(), Publisher: r.Publisher,
+		Bytes: len(payload), Cut: len(payload) > most,
+	}
+	if item.Cut {
+		end := most
+		for end > most-utf8.UTFMax && !utf8.RuneStart(payload[end]) {
+			end--
+		}
+		payload = payload[:end]
+	}
+	item.Content = NewContent(key, headers, payload)
+	return item
+}
+
+// NewContent returns a copy of a record's content. The key is nil if the record has none. If
+// several headers have the same name, the last one is kept.
+func NewContent(key []byte, headers record.Headers, payload []byte) Content {
+	c := Content{Headers: maps.Collect(headers.All())}
+	for name, value := range c.Headers {
+		if utf8.ValidString(value) {
+			continue
+		}
+		if c.HeadersBase64 == nil {
+			c.HeadersBase64 = make(map[string][]byte)
+		}
+		c.HeadersBase64[name] = []byte(value)
+		delete(c.Headers, name)
+	}
+	if key != nil {
+		c.Key, c.KeyBase64 = textOrBytes(key)
+	}
+	c.Payload, c.PayloadBase64 = textOrBytes(payload)
+	return c
+}
+
+func textOrBytes(b []byte) (*string, []byte) {
+	if utf8.Valid(b) {
+		return new(string(b)), nil
+	}
+	return nil, slices.Clone(b)
+}
+
+// sendPayload answers with the whole payload of a record, in a form that no browser runs.
+func (s *Server) sendPayload(w http.ResponseWriter, r *http.Request) {
+	err := s.downloads.do(r, func(context.Context) error {
+		stream, err := s.streamOf(r)
+		if err != nil {
+			return err
+		}
+		shard, err := strconv.Atoi(r.PathValue("shard"))
+		if err != nil || shard < 0 || shard >= len(stream.Shards) {
+			return fmt.Errorf("shard %w: %.40q; give a number from 0 to %d", catalog.ErrNotFound, r.PathValue("shard"),
+				len(stream.Shards)-1)
+		}
+		offset, err := parseOffset(r.PathValue("offset"))
+		if err != nil {
+			return fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
+		}
+		page, _, err := stream.Shards[shard].ReadOffCore(offset, offset+1, 1, 1)
+		if errors.As(err, new(*fanout.CursorError)) || err == nil && len(page) == 0 {
+			err = fmt.Errorf("record %w: shard %d has no offset %d, not yet or no more", catalog.ErrNotFound, shard, offset)
+		}
+		if err != nil {
+			return err
+		}
+		_, _, payload := page[0].Split()
+		if err := s.config.Records.ChargeRead(r.PathValue("tenant"), len(payload)); err != nil {
+			return err
+		}
+		w.Header().Set("Content-Type", "application/octet-stream")
+		w.Header().Set("Content-Disposition", "attachment")
+		w.Header().Set("Content-Length", strconv.Itoa(len(payload)))
+		w.Write(payload)
+		return nil
+	})
+	if err != nil {
+		answerError(w, err)
+	}
+}
+
+func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
+	var body publishRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	stream, err := s.streamOf(r)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	a, err := body.batch(stream)
+	if err != nil {
+		writeError(w, http.StatusBadRequest, "invalid_request", err.Error())
+		return
+	}
+	a.Publisher, a.Caller = callerOf(r).Principal, callerOf(r).encoded
+	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
+	defer cancel()
+	if err := s.config.Records.Publish(ctx, a); err != nil {
+		answerError(w, err)
+		return
+	}
+	writeJSON(w, http.StatusCreated, Position{a.Shard.Index(), uint64(a.Base)})
+}
+
+// batch makes a batch of one record.
+func (b *publishRequest) batch(stream *shard.Stream) (a *shard.Append, err error) {
+	key, payload := b.KeyBase64, b.PayloadBase64
+	if (b.Payload == nil) == (payload == nil) || b.Key != nil && key != nil {
+		return nil, errors.New("give one of payload and payload_base64, and at most one of key and key_base64")
+	}
+	if b.Payload != nil {
+		payload = []byte(*b.Payload)
+	}
+	if b.Key != nil {
+		key = []byte(*b.Key)
+	}
+	if len(key) > shard.MaxKeyBytes {
+		return nil, fmt.Errorf("the key has %d bytes; give at most %d", len(key), shard.MaxKeyBytes)
+	}
+	var headers record.Headers
+	for _, name := range slices.Sorted(maps.Keys(b.Headers)) {
+		if headers, err = record.AddHeader(headers, name, b.Headers[name]); err != nil {
+			return nil, err
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(b.HeadersBase64)) {
+		headers, err = record.AddHeader(headers, name, string(b.HeadersBase64[name]))
+		if err != nil {
+			return nil, err
+		}
+	}
+	shardID := *cmp.Or(b.Shard, new(stream.ShardFor(key, key != nil).Index()))
+	if shardID >= stream.Config.Shards {
+		return nil, fmt.Errorf("shard is %d; give a number from 0 to %d", shardID, stream.Config.Shards-1)
+	}
+	a = &shard.Append{Shard: stream.Shards[shardID], Count: 1, Key: key, Attributed: key != nil || headers != nil}
+	if a.Attributed {
+		a.Records = record.AppendAttributed(nil, string(key), key != nil, headers, payload)
+	} else {
+		a.Records = record.Append(nil, payload)
+	}
+	return a, nil
+}
+
+// answerRefused answers with a refusal of the data path, whose message says whether anything was kept.
+func answerRefused(w http.ResponseWriter, refused *flx.RefusedError) {
+	status, code := http.StatusServiceUnavailable, "unavailable"
+	switch {
+	case refused.Quota:
+		status, code = http.StatusTooManyRequests, "quota_reached"
+	case refused.Code == wire.CodeOverloaded:
+		code = "busy"
+	case refused.Code == wire.CodeInvalidRequest:
+		status, code = http.StatusBadRequest, "invalid_request"
+	case refused.Code == wire.CodeForbidden:
+		status, code = http.StatusForbidden, "forbidden"
+	case refused.Code == wire.CodeNotFound:
+		status, code = http.StatusNotFound, "not_found"
+	}
+	writeError(w, status, code, refused.Message)
+}

@@ -1,0 +1,681 @@
+package admin
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"felix/broker/inner/auth"
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/flx"
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/core"
+	"felix/fanout"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// Tenant is the JSON of a tenant.
+type Tenant struct {
+	TenantID    string `json:"tenant_id"`
+	DisplayName string `json:"display_name"`
+}
+
+// Namespace is the JSON of a namespace.
+type Namespace struct {
+	Namespace   string `json:"namespace"`
+	DisplayName string `json:"display_name"`
+}
+
+// Stream is the JSON of a stream, as it is answered.
+type Stream struct {
+	Stream            string     `json:"stream"`
+	Kind              string     `json:"kind"`
+	Shards            uint32     `json:"shards"`
+	ReplicationFactor uint32     `json:"replication_factor"`
+	Retention         *Retention `json:"retention,omitempty"` // absent: the broker's setting
+	Consistency       string     `json:"consistency"`
+	Delivery          string     `json:"delivery"`
+	Durable           bool       `json:"durable"`
+	Region            string     `json:"region,omitempty"`
+	Routing           string     `json:"routing,omitempty"` // jump_hash; absent: modulo
+	OnSlow            string     `json:"on_slow"`
+	FsyncMode         string     `json:"fsync_mode,omitempty"`         // of a durable stream
+	MaxBehindSeconds  uint32     `json:"max_behind_seconds,omitempty"` // absent: 60
+	ShedFrames        uint64     `json:"shed_frames,omitempty"`        // publishes without ack dropped for want of room since the start, and their records
+	ShedRecords       uint64     `json:"shed_records,omitempty"`
+	Holds             *Holding   `json:"holds,omitempty"`       // answer to GET; absent while the cores have no time to tell
+	ShardHolds        []Holding  `json:"shard_holds,omitempty"` // by shard; in the answer about one stream
+}
+
+// Holding is the JSON of what a shard holds, or all shards of a stream.
+type Holding struct {
+	Records     uint64    `json:"records"`
+	Bytes       int64     `json:"bytes"`        // about what they take, with what is kept of each batch
+	FirstOffset uint64    `json:"first_offset"` // of all shards with records the least
+	NextOffset  uint64    `json:"next_offset"`  // one past the last record; of all these shards the highest
+	FirstTime   time.Time `json:"first_time,omitzero"`
+	LastTime    time.Time `json:"last_time,omitzero"`
+}
+
+// Retention is the JSON of what a stream keeps. An absent bound is the broker's setting.
+type Retention struct {
+	MaxAgeSeconds uint64   `json:"max_age_seconds,omitempty"`
+	MaxSizeBytes  uint64   `json:"max_size_bytes,omitempty"`
+	Settled       []string `json:"settled,omitempty"` // groups: what all of them have finished goes
+}
+
+// streamRequest is the body of a POST. Pointers tell what was left out.
+type streamRequest struct {
+	Stream            string            `json:"stream"`
+	Kind              *string           `json:"kind"`
+	Shards            *uint32           `json:"shards"`
+	ReplicationFactor *uint32           `json:"replication_factor"`
+	Retention         *retentionRequest `json:"retention"`
+	Consistency       *string           `json:"consistency"`
+	Delivery          *string           `json:"delivery"`
+	Durable           *bool             `json:"durable"`
+	Region            *string           `json:"region"`
+	Routing           *string           `json:"routing"`
+	OnSlow            *string           `json:"on_slow"`
+	FsyncMode         *string           `json:"fsync_mode"`
+	MaxBehindSeconds  *uint32           `json:"max_behind_seconds"`
+}
+
+type retentionRequest struct {
+	MaxAgeSeconds *uint64  `json:"max_age_seconds"`
+	MaxSizeBytes  *uint64  `json:"max_size_bytes"`
+	Settled       []string `json:"settled"`
+}
+
+// list is the JSON of every list.
+type list[T any] struct {
+	Items      []T    `json:"items"`
+	NextCursor string `json:"next_cursor,omitempty"`
+}
+
+func (s *Server) listTenants(w http.ResponseWriter, r *http.Request) {
+	answerList(w, r, s.config.Catalog.Tenants, tenantJSON)
+}
+
+func (s *Server) createTenant(w http.ResponseWriter, r *http.Request) {
+	var body Tenant
+	if !readBody(w, r, &body) {
+		return
+	}
+	t, created, err := s.config.Catalog.CreateTenant(r.Context(), body.TenantID, body.DisplayName)
+	answerCreated(w, created, tenantJSON(t), err)
+}
+
+func (s *Server) getTenant(w http.ResponseWriter, r *http.Request) {
+	t, err := s.config.Catalog.Tenant(r.PathValue("tenant"))
+	answerOne(w, tenantJSON(t), err)
+}
+
+func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
+	var err error
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { err = t.CheckEnd(callerOf(r).grants) })
+	if err == nil {
+		err = s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant"))
+	}
+	answerDeleted(w, err)
+}
+
+func (s *Server) listNamespaces(w http.ResponseWriter, r *http.Request) {
+	answerList(w, r, func(p catalog.Page) ([]catalog.Namespace, string, error) {
+		return s.config.Catalog.Namespaces(r.PathValue("tenant"), p)
+	}, namespaceJSON)
+}
+
+func (s *Server) createNamespace(w http.ResponseWriter, r *http.Request) {
+	var body Namespace
+	if !readBody(w, r, &body) {
+		return
+	}
+	n, created, err := s.config.Catalog.CreateNamespace(r.Context(), r.PathValue("tenant"), body.Namespace, body.DisplayName)
+	answerCreated(w, created, namespaceJSON(n), err)
+}
+
+func (s *Server) getNamespace(w http.ResponseWriter, r *http.Request) {
+	n, err := s.config.Catalog.Namespace(r.PathValue("tenant"), r.PathValue("namespace"))
+	answerOne(w, namespaceJSON(n), err)
+}
+
+func (s *Server) deleteNamespace(w http.ResponseWriter, r *http.Request) {
+	answerDeleted(w, s.config.Catalog.DeleteNamespace(r.Context(), r.PathValue("tenant"), r.PathValue("namespace")))
+}
+
+func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
+	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	defer cancel()
+	answerList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
+		return s.config.Catalog.Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
+	}, func(stream *shard.Stream) Stream {
+		answer := contentsJSON(ctx, stream)
+		answer.ShardHolds = nil
+		return answer
+	})
+}
+
+func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
+	var body streamRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	config, err := body.config()
+	if err != nil {
+		writeError(w, http.StatusBadRequest, "invalid_request", err.Error())
+		return
+	}
+	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
+	stream, created, err := s.config.Catalog.CreateStream(r.Context(), config)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	answerCreated(w, created, streamJSON(stream), nil)
+}
+
+func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
+	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	defer cancel()
+	writeJSON(w, http.StatusOK, contentsJSON(ctx, stream))
+}
+
+func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
+	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
+	var body streamRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	have, err := s.config.Catalog.Stream(tenant, namespace, name)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	patch, err := body.patch(have)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	stream, err := s.config.Catalog.PatchStream(r.Context(), tenant, namespace, name, patch)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, streamJSON(stream))
+}
+
+func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
+	answerDeleted(w, s.config.Catalog.DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")))
+}
+
+// trimRequest is the body of a trim: one of the first three, and a shard unless all are meant.
+type trimRequest struct {
+	BeforeOffset *uint64    `json:"before_offset"`
+	BeforeTime   *time.Time `json:"before_time"`
+	All          bool       `json:"all"`
+	Shard        *uint32    `json:"shard"`
+}
+
+func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
+	var body trimRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	below, micros, shards := record.Offset(math.MaxUint64), int64(shard.AnyTime), stream.Shards
+	switch {
+	case body.BeforeOffset != nil && body.BeforeTime == nil && !body.All:
+		below = record.Offset(*body.BeforeOffset)
+	case body.BeforeTime != nil && body.BeforeOffset == nil && !body.All:
+		micros = body.BeforeTime.UnixMicro()
+	case !body.All || body.BeforeOffset != nil || body.BeforeTime != nil:
+		writeError(w, http.StatusBadRequest, "invalid_request", "give one of before_offset, before_time and all")
+		return
+	}
+	if body.Shard != nil {
+		if *body.Shard >= stream.Config.Shards {
+			writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("shard is %d; give a number from 0 to %d", *body.Shard, stream.Config.Shards-1))
+			return
+		}
+		shards = shards[*body.Shard : *body.Shard+1]
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
+	defer cancel()
+	if !stream.Config.Durable {
+		// An in-memory shard has no quorum of its own, so the catalog's shows whether this broker is cut off.
+		if err := s.config.Catalog.RequireQuorum(ctx); err != nil {
+			answerError(w, err)
+			return
+		}
+	}
+	for i, shard := range shards {
+		if err := trimShard(ctx, shard, below, micros); err != nil {
+			// A trim that timed out or lost its leader may still take effect.
+			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
+				i, len(shards), shard.Index())
+			writeIncomplete(w, progress, err.Error())
+			return
+		}
+	}
+	writeJSON(w, http.StatusOK, contentsJSON(ctx, stream))
+}
+
+// trimShard trims a shard. In a cluster, a quorum first confirms the leader of a durable shard: one
+// that is cut off could find nothing to delete and report success while its successor has records.
+func trimShard(ctx context.Context, shard *shard.Shard, below record.Offset, micros int64) error {
+	if _, clustered := shard.Route(); clustered {
+		if _, err := shard.EndOffCore(ctx); err != nil {
+			return err
+		}
+	}
+	return shard.TrimOffCore(ctx, below, micros)
+}
+
+// config makes a stream's configuration of a body. It names every problem.
+func (b *streamRequest) config() (shard.StreamConfig, error) {
+	c := shard.StreamConfig{Name: b.Stream, Shards: 1, ReplicationFactor: 1}
+	var problems []string
+	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+	if b.Shards != nil {
+		c.Shards = *b.Shards
+		if c.Shards < 1 || c.Shards > shard.MaxShards {
+			bad("shards is %d; give a number from 1 to %d", c.Shards, shard.MaxShards)
+		}
+	}
+	if b.ReplicationFactor != nil {
+		c.ReplicationFactor = *b.ReplicationFactor
+		if c.ReplicationFactor != 1 {
+			bad("replication_factor is %d, but this is one broker; give 1 or leave it out", c.ReplicationFactor)
+		}
+	}
+	c.Durable = b.Durable != nil && *b.Durable
+	c.FsyncGiven = b.FsyncMode != nil
+	b.parseFsync(bad, c.Durable, &c.FsyncMode)
+	if b.MaxBehindSeconds != nil {
+		c.MaxBehind = time.Duration(*b.MaxBehindSeconds) * time.Second
+	}
+	if b.Region != nil {
+		c.Region = *b.Region
+	}
+	parse(bad, "kind", b.Kind, shard.ParseKind, &c.Kind, "Stream or Queue")
+	parse(bad, "consistency", b.Consistency, shard.ParseConsistency, &c.Consistency, consistencies)
+	parse(bad, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, deliveries)
+	parse(bad, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
+	b.parseOnSlow(bad, c.Durable, &c.OnSlow)
+	c.OnSlowGiven = b.OnSlow != nil
+	if b.Retention != nil {
+		c.Retention = b.Retention.parse(bad)
+	}
+	if len(problems) > 0 {
+		return c, errors.New(strings.Join(problems, "; "))
+	}
+	return c, nil
+}
+
+const (
+	consistencies = "Leader or Quorum"
+	deliveries    = "AtLeastOnce or AtMostOnce"
+)
+
+// patch makes a change of a body. A fixed field may be named with the value that it has.
+func (b *streamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
+	var patch catalog.Patch
+	var problems []string
+	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+	now := streamJSON(have)
+	routing := have.Config.Routing.String()
+	for _, fixed := range []error{
+		same("stream", b.streamName(), now.Stream), same("kind", b.Kind, now.Kind), same("shards", b.Shards, now.Shards),
+		same("replication_factor", b.ReplicationFactor, now.ReplicationFactor), same("durable", b.Durable, now.Durable),
+		same("region", b.Region, now.Region), same("routing", b.Routing, routing),
+	} {
+		if fixed != nil {
+			return patch, fixed
+		}
+	}
+	if b.MaxBehindSeconds != nil {
+		patch.MaxBehind = new(time.Duration(*b.MaxBehindSeconds) * time.Second)
+	}
+	if b.Consistency != nil {
+		patch.Consistency = new(shard.Consistency)
+		parse(bad, "consistency", b.Consistency, shard.ParseConsistency, patch.Consistency, consistencies)
+	}
+	if b.Delivery != nil {
+		patch.Delivery = new(shard.Delivery)
+		parse(bad, "delivery", b.Delivery, shard.ParseDelivery, patch.Delivery, deliveries)
+	}
+	if b.FsyncMode != nil {
+		patch.FsyncMode = new(wal.Mode)
+		b.parseFsync(bad, have.Config.Durable, patch.FsyncMode)
+	}
+	if b.OnSlow != nil {
+		patch.OnSlow = new(fanout.Policy)
+		b.parseOnSlow(bad, have.Config.Durable, patch.OnSlow)
+	}
+	if b.Retention != nil {
+		retention := b.Retention.parse(bad)
+		patch.Retention = &retention
+	}
+	if len(problems) > 0 {
+		return patch, fmt.Errorf("%w: %s", catalog.ErrInvalid, strings.Join(problems, "; "))
+	}
+	return patch, nil
+}
+
+// streamName is the name in the body, nil when it was left out.
+func (b *streamRequest) streamName() *string {
+	if b.Stream == "" {
+		return nil
+	}
+	return &b.Stream
+}
+
+// same refuses a fixed field that was given with another value than it has.
+func same[T comparable](field string, given *T, have T) error {
+	if given == nil || *given == have {
+		return nil
+	}
+	return &catalog.ConflictError{Object: "the stream", Field: field, Have: fmt.Sprint(have), Want: fmt.Sprint(*given)}
+}
+
+// parse reads an optional word of a body into field.
+func parse[T any](bad func(string, ...any), name string, given *string, read func(string) (T, bool), field *T, words string) {
+	if given == nil {
+		return
+	}
+	value, ok := read(*given)
+	if !ok {
+		bad("%s is %q; give %s", name, *given, words)
+		return
+	}
+	*field = value
+}
+
+// parseOnSlow reads the rule for a full queue.
+func (b *streamRequest) parseOnSlow(bad func(string, ...any), durable bool, field *fanout.Policy) {
+	if durable {
+		parse(bad, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
+	} else {
+		parse(bad, "on_slow", b.OnSlow, parseMemoryPolicy, field, "drop_new, drop_old or block; catch_up reads the log of a durable stream")
+	}
+}
+
+// parseFsync reads what a record waits for. A stream in memory has nothing to wait for.
+func (b *streamRequest) parseFsync(bad func(string, ...any), durable bool, field *wal.Mode) {
+	if b.FsyncMode != nil && !durable {
+		bad("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true", *b.FsyncMode)
+		return
+	}
+	parse(bad, "fsync_mode", b.FsyncMode, wal.ParseMode, field, "on_commit, periodic or none")
+}
+
+// parseMemoryPolicy reads a rule that an in-memory stream can have.
+func parseMemoryPolicy(name string) (fanout.Policy, bool) {
+	policy, ok := fanout.ParsePolicy(name)
+	return policy, ok && policy != fanout.CatchUp
+}
+
+// parse reads the bounds. Zero is refused: it could mean nothing as well as everything.
+func (r *retentionRequest) parse(bad func(string, ...any)) (retention shard.Retention) {
+	if r.MaxAgeSeconds != nil {
+		const most = 100 * 365 * 24 * 3600
+		if n := *r.MaxAgeSeconds; n == 0 || n > most {
+			bad("retention.max_age_seconds is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
+		} else {
+			retention.MaxAge = time.Duration(n) * time.Second
+		}
+	}
+	if r.MaxSizeBytes != nil {
+		const most = 1 << 50
+		if n := *r.MaxSizeBytes; n == 0 || n > most {
+			bad("retention.max_size_bytes is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
+		} else {
+			retention.MaxSizeBytes = int64(n)
+		}
+	}
+	retention.Settled = strings.Join(r.Settled, ",")
+	return retention
+}
+
+func tenantJSON(t catalog.Tenant) Tenant {
+	return Tenant{TenantID: t.Name, DisplayName: t.DisplayName}
+}
+
+func namespaceJSON(n catalog.Namespace) Namespace {
+	return Namespace{Namespace: n.Name, DisplayName: n.DisplayName}
+}
+
+func streamJSON(s *shard.Stream) Stream {
+	c, settings := s.Config, s.Settings()
+	answer := Stream{
+		Stream:            c.Name,
+		Kind:              c.Kind.String(),
+		Shards:            c.Shards,
+		ReplicationFactor: max(c.ReplicationFactor, 1),
+		Consistency:       cmp.Or(settings.Consistency, c.Consistency.String()),
+		Delivery:          cmp.Or(settings.Delivery, c.Delivery.String()),
+		Durable:           c.Durable,
+		Region:            c.Region,
+		OnSlow:            settings.OnSlow.String(),
+		MaxBehindSeconds:  uint32(settings.MaxBehind / time.Second),
+	}
+	if c.Routing != record.RoutingModulo {
+		answer.Routing = c.Routing.String()
+	}
+	answer.ShedFrames, answer.ShedRecords = s.Shed()
+	if c.Durable {
+		answer.FsyncMode = settings.FsyncMode.String()
+	}
+	if r := settings.Retention; r != (shard.Retention{}) {
+		answer.Retention = &Retention{MaxAgeSeconds: uint64(r.MaxAge / time.Second), MaxSizeBytes: uint64(r.MaxSizeBytes)}
+		if r.Settled != "" {
+			answer.Retention.Settled = strings.Split(r.Settled, ",")
+		}
+	}
+	return answer
+}
+
+// contentsTimeout bounds how long a request waits for the cores to tell what streams in memory hold.
+const contentsTimeout = 2 * time.Second
+
+// trimTimeout bounds how long a trim waits for the disk; the shards that are done stay trimmed.
+const trimTimeout = 8 * time.Second
+
+// contentsJSON is streamJSON with what the stream holds.
+func contentsJSON(ctx context.Context, stream *shard.Stream) Stream {
+	answer := streamJSON(stream)
+	contents, err := stream.Contents(ctx)
+	if err != nil {
+		return answer
+	}
+	for _, c := range contents {
+		h := Holding{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
+		if c.First != 0 {
+			h.FirstTime = time.UnixMicro(c.First).UTC()
+		}
+		if c.Last != 0 {
+			h.LastTime = time.UnixMicro(c.Last).UTC()
+		}
+		answer.ShardHolds = append(answer.ShardHolds, h)
+		all := answer.Holds
+		if all == nil || all.Records == 0 {
+			first := h
+			answer.Holds = &first
+			continue
+		}
+		if h.Records == 0 {
+			continue
+		}
+		all.Records, all.Bytes = all.Records+h.Records, all.Bytes+h.Bytes
+		all.FirstOffset, all.NextOffset = min(all.FirstOffset, h.FirstOffset), max(all.NextOffset, h.NextOffset)
+		if h.FirstTime.Before(all.FirstTime) {
+			all.FirstTime = h.FirstTime
+		}
+		if h.LastTime.After(all.LastTime) {
+			all.LastTime = h.LastTime
+		}
+	}
+	return answer
+}
+
+// readBody reads one JSON object into body. It has answered when it returns false.
+func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
+	if o, ok := w.(*outcome); ok {
+		o.body = body
+	}
+	text, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBodyBytes))
+	if err == nil {
+		err = checkJSONText(text)
+	}
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.DisallowUnknownFields()
+	if err == nil {
+		err = decoder.Decode(body)
+	}
+	if err == nil {
+		if _, err = decoder.Token(); err == io.EOF {
+			return true
+		}
+		err = errors.New("something follows the object")
+	}
+	if errors.As(err, new(*http.MaxBytesError)) {
+		writeError(w, http.StatusRequestEntityTooLarge, "too_large", fmt.Sprintf("the body is larger than %d bytes; no request here needs that much", maxBodyBytes))
+		return false
+	}
+	writeError(w, http.StatusBadRequest, "invalid_request", "the body is no good: "+bodyProblem(err))
+	return false
+}
+
+// bodyProblem says what is wrong with a body in words of the sender.
+func bodyProblem(err error) string {
+	var syntax *json.SyntaxError
+	var kind *json.UnmarshalTypeError
+	switch {
+	case errors.Is(err, io.EOF):
+		return "it is empty; send a JSON object"
+	case errors.Is(err, io.ErrUnexpectedEOF):
+		return "it ends in the middle of the JSON"
+	case errors.As(err, &syntax):
+		return fmt.Sprintf("it is no JSON at byte %d", syntax.Offset)
+	case errors.As(err, &kind) && kind.Field == "":
+		return fmt.Sprintf("it is a JSON %s; send an object", kind.Value)
+	case errors.As(err, &kind):
+		return fmt.Sprintf("%s is a JSON %s and cannot be one", kind.Field, kind.Value)
+	}
+	if field, ok := strings.CutPrefix(err.Error(), "json: unknown field "); ok {
+		return fmt.Sprintf("there is no field %s; check its spelling", field)
+	}
+	return strings.TrimPrefix(err.Error(), "json: ")
+}
+
+// answerList answers with a page of what read returns.
+func answerList[E, J any](w http.ResponseWriter, r *http.Request, read func(catalog.Page) ([]E, string, error), toJSON func(E) J) {
+	page := catalog.Page{After: r.FormValue("cursor")}
+	if text := r.FormValue("limit"); text != "" {
+		limit, err := strconv.Atoi(text)
+		if err != nil || limit < 1 || limit > catalog.MaxPage {
+			writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("limit is %q; give a number from 1 to %d", text, catalog.MaxPage))
+			return
+		}
+		page.Limit = limit
+	}
+	entries, next, err := read(page)
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	answer := list[J]{Items: make([]J, 0, len(entries)), NextCursor: next}
+	for _, e := range entries {
+		answer.Items = append(answer.Items, toJSON(e))
+	}
+	writeJSON(w, http.StatusOK, answer)
+}
+
+func answerOne(w http.ResponseWriter, body any, err error) {
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, body)
+}
+
+func answerCreated(w http.ResponseWriter, created bool, body any, err error) {
+	switch {
+	case err != nil:
+		answerError(w, err)
+	case created:
+		writeJSON(w, http.StatusCreated, body)
+	default:
+		writeJSON(w, http.StatusOK, body)
+	}
+}
+
+func answerDeleted(w http.ResponseWriter, err error) {
+	if err != nil {
+		answerError(w, err)
+		return
+	}
+	w.WriteHeader(http.StatusNoContent)
+}
+
+// answerError answers with what the catalog returned. Published tools repeat by themselves what was busy, so that is
+// only said where nothing can have changed.
+func answerError(w http.ResponseWriter, err error) {
+	var conflict *catalog.ConflictError
+	var limit *catalog.LimitError
+	var refused *flx.RefusedError
+	switch {
+	case errors.As(err, &refused):
+		answerRefused(w, refused)
+	case errors.As(err, &conflict):
+		writeError(w, http.StatusConflict, "conflict", err.Error())
+	case errors.As(err, &limit):
+		writeError(w, http.StatusConflict, "limit_exceeded", err.Error())
+	case errors.Is(err, placement.ErrRefused):
+		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "refused: "))
+	case errors.Is(err, catalog.ErrNoMajority), errors.Is(err, shard.ErrNoLeader):
+		writeError(w, http.StatusServiceUnavailable, "no_majority", err.Error())
+	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrUnknown):
+		writeError(w, http.StatusNotFound, "not_found", err.Error())
+	case errors.Is(err, catalog.ErrInvalid):
+		writeError(w, http.StatusBadRequest, "invalid_request", strings.TrimPrefix(err.Error(), "invalid: "))
+	case errors.Is(err, rbac.ErrForbidden):
+		writeError(w, http.StatusForbidden, "forbidden", err.Error())
+	case errors.Is(err, auth.ErrUnauthenticated), errors.Is(err, auth.ErrRevoked),
+		errors.Is(err, auth.ErrEnded):
+		w.Header().Set("WWW-Authenticate", "Bearer")
+		writeError(w, http.StatusUnauthorized, "unauthenticated", err.Error())
+	case errors.Is(err, errBusy), errors.Is(err, auth.ErrBusy):
+		writeError(w, http.StatusServiceUnavailable, "busy", err.Error())
+	case errors.Is(err, rbac.ErrConflict):
+		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "conflict: "))
+	case errors.Is(err, core.ErrClosed):
+		writeError(w, http.StatusServiceUnavailable, "unavailable",
+			"the broker is shutting down; ask another one, or this one later")
+	default:
+		writeError(w, http.StatusServiceUnavailable, "unavailable",
+			"the request was not finished ("+err.Error()+"); look whether it is done, then try again")
+	}
+}

@@ -1,0 +1,259 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"felix/broker/inner/auth"
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/wal/record"
+)
+
+// This file gives out felix's tokens: for that of a provider or for an API key (exchange), and for a refresh token.
+// Chains of refresh tokens are values of an internal cache. A token is spent by a put on the condition that its chain
+// is as it was read, so of two who come together one reads again.
+
+var chainCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
+
+// errBusy is wrapped by refusals after which nothing has changed, and that may pass.
+var errBusy = errors.New("nothing was done; try again")
+
+// exchangeRequest narrows a token; all of it may be left out.
+type exchangeRequest struct {
+	Requested   []string          `json:"requested"` // actions
+	Resources   []string          `json:"resources"` // objects
+	Permissions []rbac.Permission `json:"permissions"`
+	Audience    string            `json:"audience"`
+}
+
+type refreshRequest struct {
+	RefreshToken string `json:"refresh_token"`
+	Audience     string `json:"audience"`
+}
+
+// Tokens is the JSON of what an exchange or a refresh gives. Times are seconds. An API key gets no refresh token: it is
+// exchanged again.
+type Tokens struct {
+	FelixToken       string `json:"felix_token"`
+	ExpiresIn        int64  `json:"expires_in"`
+	TokenType        string `json:"token_type"`
+	RefreshToken     string `json:"refresh_token,omitempty"`
+	RefreshExpiresIn int64  `json:"refresh_expires_in,omitempty"`
+}
+
+// onTokens serves a request whose answer is Tokens. Its body may be left out.
+func onTokens[T any](s *Server, give func(*http.Request, *T) (*Tokens, error)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		body := new(T)
+		if r.ContentLength != 0 && !readBody(w, r, body) {
+			return
+		}
+		ctx, cancel := context.WithTimeout(r.Context(), bodyTimeout)
+		defer cancel()
+		tokens, err := give(r.WithContext(ctx), body)
+		if err == nil {
+			s.config.Catalog.NoteRepeated(s.event(r, "issue_token"))
+		}
+		answerOne(w, tokens, err)
+	}
+}
+
+func (s *Server) exchange(r *http.Request, body *exchangeRequest) (*Tokens, error) {
+	shown, err := s.verify(r, bearer(r))
+	if err != nil {
+		return nil, err
+	}
+	id, now := shown.Identity, s.config.Now()
+	callerOf(r).Identity = id
+	if shown.Kind != auth.ProviderToken && shown.Kind != auth.APIKey {
+		return nil, fmt.Errorf("%w: only the token of an identity provider or an API key is exchanged; send one as "+
+			"Authorization: Bearer", auth.ErrUnauthenticated)
+	}
+	if id.Bound, err = rbac.Bound(id.Tenant, body.Requested, body.Resources, body.Permissions); err != nil {
+		return nil, err
+	}
+	const tries = 16 // for a free place; later ones take that of another login of the principal
+	for try := range tries {
+		var tokens *Tokens
+		var chain *auth.Chain
+		var first auth.RefreshToken
+		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
+			switch err = shown.Check(t); { // again: what is made here has the revision of now
+			case err != nil:
+			case t.Grants(id).Empty():
+				err = nothingGranted(shown, id.Bound != nil)
+			case shown.Kind == auth.APIKey:
+				tokens, err = s.mint(t, id, body.Audience, now, shown.Until(t))
+			default:
+				var random [64]byte
+				rand.Read(random[:])
+				chain, first = auth.NewChain(t, id, body.Audience, random, now)
+				tokens, err = s.mint(t, chain.Identity, body.Audience, now, chain.Ends)
+			}
+		})
+		if err != nil || chain == nil {
+			return tokens, err
+		}
+		put := &shard.KeyedRequest{If: shard.IfAbsent}
+		if try >= tries/2 {
+			if other, version, err := s.readChain(r, first); err == nil && other.Principal == id.Principal {
+				put.If, put.Version = shard.IfVersion, version
+			}
+		}
+		if err := s.keep(r, put, chain, first, tokens, now); err != nil || put.Applied {
+			return tokens, err
+		}
+	}
+	return nil, &rbac.LimitError{
+		What: "logins of a tenant", Limit: auth.MaxChains, Hint: "show the provider's token as it is",
+	}
+}
+
+// nothingGranted tells somebody what an administrator needs to write a rule.
+func nothingGranted(who *auth.Credential, narrowed bool) error {
+	groups, what := fmt.Sprintf("groups %q", who.Groups), "anything"
+	if who.NoGroups {
+		groups = "the groups are not in the token, since they are too many: use app roles, with groups_claim roles"
+	}
+	if narrowed {
+		what = "anything of what was asked for"
+	}
+	return fmt.Errorf("%w: no rule of tenant %q gives principal %s (%s) %s; an administrator can: felix access grant "+
+		"%[3]s ROLE", rbac.ErrForbidden, who.Tenant, who.Principal, groups, what)
+}
+
+// verify verifies a token for the tenant of the path. Unlike an auth it waits for the keys of a provider.
+func (s *Server) verify(r *http.Request, token string) (*auth.Credential, error) {
+	shown := auth.Presented{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.ControlPlane}
+	session, err := s.config.Sessions.Open(shown, s.config.Now())
+	if unknown, ok := errors.AsType[*auth.UnknownKeyError](err); ok {
+		if s.config.Providers.Await(r.Context(), &unknown.Issuer) != nil { // why is for administrators
+			return nil, fmt.Errorf("the keys of issuer %q cannot be fetched (felix issuer test says why): %w",
+				unknown.Issuer.URL, errBusy)
+		}
+		session, err = s.config.Sessions.Open(shown, s.config.Now())
+	}
+	if err != nil {
+		return nil, err
+	}
+	s.places.know(placeOf(r), session.Tenant)
+	defer s.config.Sessions.Close(session)
+	return &session.Credential, nil
+}
+
+// mint makes a token that does not outlive what it was given for, whose end is zero where it has none.
+func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*Tokens, error) {
+	if audience = cmp.Or(audience, auth.Broker); audience != auth.Broker && audience != auth.ControlPlane {
+		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.Broker,
+			auth.ControlPlane)
+	}
+	now = now.Truncate(time.Second)
+	expires := now.Add(s.config.TokenLife)
+	if !end.IsZero() && end.Before(expires) {
+		expires = end
+	}
+	token, err := s.config.Sessions.Credentials().Mint(t, id, []string{audience}, now, expires)
+	return &Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
+}
+
+func (s *Server) refresh(r *http.Request, body *refreshRequest) (*Tokens, error) {
+	token, err := auth.ParseRefreshToken(body.RefreshToken)
+	if err != nil || !s.config.Catalog.Secured() {
+		return nil, auth.ErrNoChain
+	}
+	for { // until the request's time is over; each turn that is lost has spent the token for somebody else
+		chain, version, err := s.readChain(r, token)
+		if err != nil {
+			return nil, err
+		}
+		var tokens *Tokens
+		var next auth.RefreshToken
+		now, audience := s.config.Now(), cmp.Or(body.Audience, chain.Audience)
+		s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
+			switch next, err = chain.Use(t, token, []byte(rand.Text()), now); {
+			case err != nil:
+			case chain.Audience != "" && audience != chain.Audience || t.Grants(chain.Identity).Empty():
+				err = auth.ErrNoChain
+			default:
+				tokens, err = s.mint(t, chain.Identity, audience, now, chain.Ends)
+			}
+		})
+		if err != nil && err != auth.ErrReplayed {
+			return nil, err
+		}
+		if callerOf(r).Identity = chain.Identity; err != nil {
+			return nil, cmp.Or(s.endChain(r, chain, token), auth.ErrNoChain)
+		}
+		put := &shard.KeyedRequest{If: shard.IfVersion, Version: version}
+		if err := s.keep(r, put, chain, next, tokens, now); err != nil || put.Applied {
+			return tokens, err
+		}
+	}
+}
+
+// readChain returns the chain at the place of a token, and its version.
+func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chain, record.Offset, error) {
+	chain, get := new(auth.Chain), &shard.KeyedRequest{Op: shard.GetValue, Key: token.Place}
+	if err := s.askChains(r.Context(), get); err != nil {
+		return nil, 0, err
+	}
+	if !get.Found || json.Unmarshal(get.Result, chain) != nil {
+		return nil, 0, auth.ErrNoChain
+	}
+	return chain, get.Current, nil
+}
+
+// keep puts a chain on the condition that put has, and adds its token to an answer.
+func (s *Server) keep(
+	r *http.Request, put *shard.KeyedRequest, c *auth.Chain, token auth.RefreshToken,
+	to *Tokens, now time.Time,
+) (err error) {
+	put.Op, put.Key, put.TTL = shard.PutValue, token.Place, max(c.Ends.Sub(now), time.Millisecond)
+	to.RefreshToken, to.RefreshExpiresIn = token.Text(), int64(put.TTL.Seconds())
+	if put.Value, err = json.Marshal(c); err != nil {
+		return err
+	}
+	return s.askChains(r.Context(), put)
+}
+
+// endChain deletes a chain whose token was replayed, and voids the tokens that it has given. A thief does not stop it
+// by hanging up.
+func (s *Server) endChain(r *http.Request, c *auth.Chain, token auth.RefreshToken) error {
+	ctx := catalog.WithCause(context.WithoutCancel(r.Context()), s.cause(r))
+	soon, cancel := context.WithTimeout(ctx, bodyTimeout)
+	defer cancel()
+	now := s.config.Now()
+	replay := &rbac.Replay{Chain: c.Chain, At: now.Unix(), Until: now.Add(2 * auth.Life).Unix()}
+	if s.askChains(soon, &shard.KeyedRequest{Op: shard.DeleteValue, Key: token.Place}) != nil {
+		replay.Until = max(replay.Until, c.Ends.Unix())
+	}
+	_, err := s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Replay: replay})
+	if errors.As(err, new(*rbac.LimitError)) {
+		_, err = s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Bar: c.Principal})
+	}
+	return err
+}
+
+func (s *Server) askChains(ctx context.Context, q *shard.KeyedRequest) error {
+	sh, err := s.config.Catalog.Internal(ctx, chainCache)
+	if err == nil {
+		err = sh.AskKeyedOffCore(ctx, q)
+	}
+	switch {
+	case err != nil:
+		return err
+	case q.Outcome == shard.Answered, q.Outcome == shard.Doubtful: // then nothing was found or applied
+		return nil
+	case q.Outcome == shard.OutcomeUnknown, q.Outcome == shard.LeaderLost:
+		return errors.New("the disk, or another broker, has failed under a refresh token")
+	}
+	return fmt.Errorf("the log does not take refresh tokens (%v): %w", q.Outcome, errBusy)
+}

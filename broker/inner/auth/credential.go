@@ -1,0 +1,248 @@
+package auth
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"crypto/subtle"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"felix/broker/rbac"
+)
+
+// Errors of this package wrap one of these, or rights.ErrForbidden for a token of another tenant. They hold nothing
+// secret.
+var (
+	ErrUnauthenticated = errors.New("unauthenticated")
+	ErrRevoked         = errors.New("revoked")
+	ErrBusy            = errors.New("try again")
+	ErrEnded           = errors.New("the session has ended") // by its age: another stream gets another one
+)
+
+// Audiences of tokens. API keys, certificates and tokens of providers are for both.
+const (
+	Broker       = "felix-broker"
+	ControlPlane = "felix-controlplane"
+)
+
+const (
+	maxToken = 16 << 10
+	skew     = time.Minute // of the clocks of providers
+	maxLife  = 24 * time.Hour
+)
+
+// Config is what credentials are verified with. Its functions may be called from any goroutine and must not block.
+type Config struct {
+	// Any reports whether whoever comes may do everything (auth: any). Where it changes, Sessions.Changed("") follows. Nil
+	// means never.
+	Any func() bool
+	// Gate returns why this broker rejects a credential regardless of the catalog. Sessions.Changed must be called when
+	// its answers change. Nil accepts all.
+	Gate func(*Credential) error
+	// Secrets are what the keys of our tokens derive from, by number. The highest signs, the others still verify. One that
+	// is empty is retired: sessions that are open go on, which end when its number is gone.
+	Secrets func() map[uint32][]byte
+	// AdminKey returns the SHA-256 of a key that may do everything, nil when there is none.
+	AdminKey func() []byte
+	// ClientCAs returns those who sign the certificates of clients, nil when there are none.
+	ClientCAs func() *x509.CertPool
+	// ProviderKeys returns the cached keys of an issuer, nil when there are none yet. Where they lack the one that a token
+	// names, it has them fetched again; kid is empty when there is no token. The last keys count while a provider is away.
+	ProviderKeys func(i *rbac.Issuer, kid string) []jose.JSONWebKey
+	// Algorithms of providers' tokens. Nil means RS256 and ES256.
+	Algorithms []jose.SignatureAlgorithm
+	// MaxAge is how long open streams go on when their token has expired.
+	MaxAge time.Duration
+	// Turn waits until there is time to verify something that was not seen before, and is told how that went, so that
+	// forged tokens cannot have all the time there is. Nil: there always is. This one may block; it returns nil
+	// when too many wait.
+	Turn func() (done func(error))
+}
+
+// Presented is what a client shows for a tenant.
+type Presented struct {
+	Tenant, Token string
+	Audience      string // Broker or ControlPlane: what it is shown to
+	// Certificates are its own, whose key TLS has seen, and those behind it. They count without a token.
+	Certificates []*x509.Certificate
+}
+
+// A Kind is what was presented.
+type Kind uint8
+
+// The kinds that can be exchanged for a token of felix. The others have the zero Kind.
+const (
+	APIKey Kind = iota + 1
+	ProviderToken
+)
+
+// A Credential is what was presented, verified.
+type Credential struct {
+	rbac.Identity
+	Kind    Kind
+	Expires time.Time // zero: never
+	// NoGroups: the provider has left out the groups because they are too many.
+	NoGroups bool
+
+	revision uint64                         // of the tenant when the token was made, or was seen
+	stands   func(t *rbac.Tenant) bool      // nil: as long as Via vouches for it
+	until    func(t *rbac.Tenant) time.Time // Expires, where it can change; nil where it cannot
+}
+
+// Verify checks what is presented against its tenant.
+func (c *Config) Verify(t *rbac.Tenant, p Presented, now time.Time) (found *Credential, err error) {
+	token := p.Token
+	switch {
+	case c.Any != nil && c.Any():
+		found = &Credential{Identity: rbac.Identity{Root: true}, stands: func(*rbac.Tenant) bool { return c.Any() }}
+	case token == "" && len(p.Certificates) > 0:
+		found, err = c.verifyCertificate(p.Certificates, now)
+	case token == "":
+		err = refuse("no token; give an API key (felix key create) or the token of an identity provider")
+	case len(token) > maxToken:
+		err = refuse("the token has %d bytes, and may have %d", len(token), maxToken)
+	case c.isAdminKey(sha256.Sum256([]byte(token))):
+		hash := sha256.Sum256([]byte(token))
+		found = &Credential{Identity: rbac.Identity{Root: true, Principal: "root"},
+			stands: func(*rbac.Tenant) bool { return c.isAdminKey(hash) }}
+	case strings.HasPrefix(token, keyHead):
+		found, err = verifyKey(t, token)
+	default:
+		found, err = c.verifyJWT(t, p, now)
+	}
+	if err != nil {
+		return nil, err
+	}
+	found.Tenant, found.revision = t.Name, cmp.Or(found.revision, t.Revision)
+	if err := cmp.Or(found.Check(t), expired(found.Expires, now)); err != nil {
+		return nil, knownError{err, found.Principal}
+	}
+	return found, nil
+}
+
+// A knownError refuses somebody whose credential is genuine.
+type knownError struct {
+	error
+	principal string
+}
+
+func (e knownError) Unwrap() error { return e.error }
+
+// PrincipalOf returns whom an error refuses, "" where that is not proven.
+func PrincipalOf(err error) string {
+	known, _ := errors.AsType[knownError](err)
+	return known.principal
+}
+
+func expired(at, now time.Time) error {
+	if at.IsZero() || now.Before(at) {
+		return nil
+	}
+	return refuse("what was presented expired %v ago; get another one", now.Sub(at).Round(time.Second))
+}
+
+func refuse(format string, args ...any) error {
+	return fmt.Errorf("%w: "+format, append([]any{ErrUnauthenticated}, args...)...)
+}
+
+// Check reports whether a credential that was verified is still good.
+func (c *Credential) Check(t *rbac.Tenant) error {
+	if since, ok := t.Since(c.Via); !ok || since > c.revision || c.stands != nil && !c.stands(t) {
+		return fmt.Errorf("%w: what vouched for %s is gone", ErrRevoked, cmp.Or(c.Principal, "clients without a token"))
+	}
+	if _, ended := t.Replayed[c.Chain]; ended {
+		return fmt.Errorf("%w: a refresh token of this login was used twice; log in again", ErrRevoked)
+	}
+	for _, subject := range append([]string{c.Principal}, c.Groups...) {
+		if _, barred := t.Barred[subject]; barred && !c.Root {
+			return fmt.Errorf("%w: %s is barred", ErrRevoked, subject)
+		}
+	}
+	return nil
+}
+
+// Until returns when it expires, zero for never. For an API key that can change.
+func (c *Credential) Until(t *rbac.Tenant) time.Time {
+	if c.until != nil {
+		return c.until(t)
+	}
+	return c.Expires
+}
+
+func (c *Config) isAdminKey(hash [sha256.Size]byte) bool {
+	return c.AdminKey != nil && subtle.ConstantTimeCompare(c.AdminKey(), hash[:]) == 1
+}
+
+// claims are those of our tokens, and what tells whose a token is.
+type claims struct {
+	jwt.Claims
+	Tenant      string            `json:"tid"`
+	Permissions []rbac.Permission `json:"perms,omitzero"` // its bound
+	Groups      []string          `json:"groups,omitempty"`
+	Via         string            `json:"via,omitempty"`
+	Chain       string            `json:"sid,omitempty"`
+	Revision    uint64            `json:"rev"` // of the tenant when it was made
+}
+
+// TenantOf returns the tenant that an API key or a token of felix names, empty when there is none. Nothing is verified.
+func TenantOf(token string) string {
+	if tenant, _, _, err := ParseKey(token); err == nil {
+		return tenant
+	}
+	var of claims
+	if parts := strings.SplitN(token, ".", 4); len(parts) == 3 && len(token) <= maxToken {
+		body, err := encoding.DecodeString(parts[1])
+		if err == nil && json.Unmarshal(body, &of) == nil && of.Issuer == issuer {
+			return of.Tenant
+		}
+	}
+	return ""
+}
+
+// verifyJWT finds out who has signed a token.
+func (c *Config) verifyJWT(t *rbac.Tenant, p Presented, now time.Time) (*Credential, error) {
+	parts := strings.SplitN(p.Token, ".", 6)
+	if len(parts) == 5 {
+		return nil, refuse("the token is encrypted; send the ID token, or have the provider give signed access tokens (JWT)")
+	}
+	if len(parts) != 3 {
+		return nil, refuse("this is no API key and no signed JWT; an opaque token cannot be read: send the ID token")
+	}
+	var of claims
+	body, err := encoding.DecodeString(parts[1])
+	if err == nil {
+		err = json.Unmarshal(body, &of)
+	}
+	if err != nil && of.Issuer != issuer {
+		err = json.Unmarshal(body, &of.Claims) // a provider may mean something else by the names of our claims
+	}
+	switch {
+	case err != nil:
+		return nil, refuse("the token is no JWT")
+	case of.Issuer == issuer:
+		return c.verifyOurs(t, p, parts, &of)
+	}
+	i, ok := t.Issuers[of.Issuer]
+	if !ok {
+		return nil, refuse("the token is from %.200q, and tenant %q does not know that issuer; its administrator can "+
+			"add it, exactly so (felix issuer add)", of.Issuer, t.Name)
+	}
+	return c.verifyProviders(t, &i, p.Token, now)
+}
+
+// encoding refuses trailing bits, so that a token has one text.
+var encoding = base64.RawURLEncoding.Strict()
+
+// containsAny reports whether two lists have something in common.
+func containsAny(a, b []string) bool {
+	return slices.ContainsFunc(a, func(s string) bool { return slices.Contains(b, s) })
+}

@@ -1,0 +1,489 @@
+package auth
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/sha256"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"math/big"
+	"net/url"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+
+	"felix/broker/rbac"
+)
+
+var start = time.Date(2026, 12, 17, 12, 0, 0, 0, time.UTC)
+
+// A broker is a tenant with what its credentials are verified with.
+type broker struct {
+	Config
+	*rbac.Tenant
+	revision uint64
+	secrets  map[uint32][]byte
+	keys     []jose.JSONWebKey // of the provider
+	any      bool
+}
+
+const provider = "https://idp.example/realm"
+
+func newBroker(t testing.TB) *broker {
+	b := &broker{Tenant: rbac.NewTenant("t"), secrets: map[uint32][]byte{1: []byte("one"), 2: []byte("two")}}
+	b.Config = Config{
+		Any: func() bool { return b.any }, Secrets: func() map[uint32][]byte { return b.secrets },
+		ProviderKeys: func(*rbac.Issuer, string) []jose.JSONWebKey { return b.keys }, MaxAge: time.Hour,
+	}
+	b.change(t, rbac.Change{Issuer: &rbac.Issuer{URL: provider, Audiences: []string{"felix"},
+		Claims: rbac.ClaimMappings{Groups: "realm_access.roles"}}})
+	return b
+}
+
+func (b *broker) change(t testing.TB, c rbac.Change) {
+	t.Helper()
+	if _, err := b.Check(b.Grants(rbac.Identity{Root: true}), &c); err != nil {
+		t.Fatal(err)
+	}
+	b.revision++
+	b.Apply(&c, b.revision)
+}
+
+func (b *broker) verify(token string, now time.Time) (*Credential, error) {
+	return b.Verify(b.Tenant, Presented{Tenant: "t", Token: token, Audience: Broker}, now)
+}
+
+func (b *broker) mint(t testing.TB, id rbac.Identity) string {
+	t.Helper()
+	token, err := b.Mint(b.Tenant, id, []string{Broker}, start, start.Add(15*time.Minute))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return token
+}
+
+// newKey makes an API key of the tenant.
+func (b *broker) newKey(t testing.TB, name string, secret byte, key rbac.Key) string {
+	t.Helper()
+	text := NewKey("t", name, [32]byte{secret})
+	_, _, hash, err := ParseKey(text)
+	if err != nil {
+		t.Fatal(err)
+	}
+	key.Name, key.Hash = name, hash
+	b.change(t, rbac.Change{Key: &key})
+	return text
+}
+
+func TestOurTokens(t *testing.T) {
+	b := newBroker(t)
+	id := rbac.Identity{Tenant: "t", Principal: "p", Groups: []string{"g"}, Bound: []rbac.Permission{}}
+	token := b.mint(t, id)
+	found, err := b.verify(token, start)
+	if err != nil || found.Principal != "p" || !slices.Equal(found.Groups, id.Groups) || found.Bound == nil || len(found.Bound) > 0 ||
+		!found.Expires.Equal(start.Add(15*time.Minute)) || found.Tenant != "t" {
+		t.Fatalf("%+v, %v", found, err)
+	}
+	// Others read it with the published keys, and find the claims of the protocol.
+	published, _ := json.Marshal(b.SigningKeys(b.Tenant))
+	var set jose.JSONWebKeySet
+	if err := json.Unmarshal(published, &set); err != nil || len(set.Keys) != 2 {
+		t.Fatalf("%s: %v", published, err)
+	}
+	signed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
+	if err != nil {
+		t.Fatal(err)
+	}
+	body, err := signed.Verify(set.Key(signed.Signatures[0].Header.KeyID)[0])
+	want := `{"iss":"felix-auth","sub":"p","aud":"felix-broker","exp":1797509700,"iat":1797508800,"tid":"t","perms":[],"groups":["g"],"rev":1}`
+	if err != nil || string(body) != want {
+		t.Errorf("%v\n%s, want\n%s", err, body, want)
+	}
+	for _, member := range []string{`"kty":"OKP"`, `"crv":"Ed25519"`, `"alg":"EdDSA"`, `"use":"sig"`, `"kid":"2.1"`} {
+		if !strings.Contains(string(published), member) || strings.Contains(string(published), `"d"`) {
+			t.Errorf("%s lacks %s", published, member)
+		}
+	}
+
+	// What takes the ground away from a token.
+	for name, break_ := range map[string]func(b *broker){
+		"signing key is retired": func(b *broker) { delete(b.secrets, 2) },
+		"signing key 2.1":        func(b *broker) { b.change(t, rbac.Change{Sign: ptr(uint64(0))}); b.retire(t) },
+		"what vouched for p":     func(b *broker) { b.change(t, rbac.Change{Bar: "*"}) },
+		"p is barred":            func(b *broker) { b.change(t, rbac.Change{Bar: "p"}) },
+		"g is barred":            func(b *broker) { b.change(t, rbac.Change{Bar: "g"}) },
+		"signature of the token": func(b *broker) { b.secrets[2] = []byte("of another broker") },
+		"is wrong":               func(b *broker) { b.Born++ }, // a tenant that was made again
+		"for tenant \"t\"":       func(b *broker) { b.Name = "u" },
+		"expired 5s ago":         nil,
+	} {
+		b, now := newBroker(t), start
+		if break_ == nil {
+			now = start.Add(15*time.Minute + 5*time.Second)
+		} else {
+			break_(b)
+		}
+		if _, err := b.verify(token, now); err == nil || !strings.Contains(err.Error(), strings.TrimPrefix(name, "signing key is ")) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	if _, err := b.Verify(b.Tenant, Presented{Token: token, Audience: ControlPlane}, start); !errors.Is(err, ErrUnauthenticated) {
+		t.Errorf("a token for brokers is taken by the control plane: %v", err)
+	}
+}
+
+func (b *broker) retire(t testing.TB) {
+	first := b.Active
+	b.change(t, rbac.Change{Sign: ptr(b.revision)})
+	b.change(t, rbac.Change{Sign: &first, Remove: true})
+}
+
+func ptr[T any](v T) *T { return &v }
+
+// part is one part of a JWT.
+func part(text string) string { return base64.RawURLEncoding.EncodeToString([]byte(text)) }
+
+// TestForgedTokens has a coded refusal for each way to make one.
+func TestForgedTokens(t *testing.T) {
+	b := newBroker(t)
+	rsaKey, _ := rsa.GenerateKey(rand.Reader, 2048)
+	b.keys = []jose.JSONWebKey{{Key: rsaKey.Public(), KeyID: "r"}}
+	good := b.mint(t, rbac.Identity{Principal: "p"})
+	parts := strings.Split(good, ".")
+	ours := `{"iss":"felix-auth","sub":"root","aud":"felix-broker","tid":"t","exp":1797509700}`
+	theirs := `{"iss":"` + provider + `","sub":"x","aud":"felix","exp":1797509700}`
+	_, stranger, _ := ed25519.GenerateKey(rand.Reader)
+	sign := func(head, body string) string {
+		text := part(head) + "." + part(body)
+		return text + "." + part(string(ed25519.Sign(stranger, []byte(text))))
+	}
+	public, _ := json.Marshal(b.keys[0])
+	mac := func(key []byte, body string) string {
+		s, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.HS256, Key: key}, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		signed, err := s.Sign([]byte(body))
+		if err != nil {
+			t.Fatal(err)
+		}
+		text, _ := signed.CompactSerialize()
+		return text
+	}
+	for name, token := range map[string]string{
+		"empty": "", "word": "token", "dots": strings.Repeat(".", 10_000), "two dots": "..", "too long": strings.Repeat("a", maxToken+1),
+		"encrypted": "a.b.c.d.e", "no JSON": part("{}") + "." + part("x") + "." + part("x"), "null": part("null") + "." + part("null") + ".",
+		"none, ours":             part(`{"alg":"none"}`) + "." + part(ours) + ".",
+		"none, with kid":         part(`{"alg":"none","typ":"JWT","kid":"2.1"}`) + "." + part(ours) + ".",
+		"none, theirs":           part(`{"alg":"none","kid":"r"}`) + "." + part(theirs) + ".",
+		"HS256, ours":            mac([]byte(part(string(public))+strings.Repeat("x", 32)), ours),
+		"HS256 with public key":  mac(public, theirs),
+		"stranger's key":         sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1"}`, ours),
+		"stranger's key, theirs": sign(`{"alg":"EdDSA","kid":"r"}`, theirs),
+		"own key in the header":  sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1","jwk":{}}`, ours),
+		"another secret":         sign(`{"alg":"EdDSA","typ":"JWT","kid":"9.1"}`, ours),
+		"another generation":     sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.9"}`, ours),
+		"kid with more":          sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1 "}`, ours),
+		"no kid":                 sign(`{"alg":"EdDSA","typ":"JWT"}`, ours),
+		"other claims":           parts[0] + "." + part(ours) + "." + parts[2],
+		"no signature":           parts[0] + "." + parts[1] + ".",
+		"cut signature":          good[:len(good)-2],
+		"unknown issuer":         sign(`{"alg":"EdDSA"}`, `{"iss":"https://evil.example"}`),
+		"issuer twice":           sign(`{"alg":"EdDSA","kid":"2.1"}`, `{"iss":"felix-auth","iss":"x","tid":"t"}`),
+		"key of nobody":          NewKey("t", "nobody", [32]byte{}),
+		"half a key":             NewKey("t", "nobody", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
+	} {
+		found, err := b.verify(token, start)
+		if err == nil || !errors.Is(err, ErrUnauthenticated) || len(err.Error()) > 500 {
+			t.Errorf("%s: %+v, %v", name, found, err)
+		}
+	}
+	if _, err := b.verify(good, start); err != nil {
+		t.Error(err)
+	}
+}
+
+// issue signs a token as a provider does.
+func issue(t testing.TB, alg jose.SignatureAlgorithm, key crypto.PrivateKey, kid string, claims map[string]any) string {
+	t.Helper()
+	options := new(jose.SignerOptions)
+	if kid != "" {
+		options.WithHeader("kid", kid)
+	}
+	s, err := jose.NewSigner(jose.SigningKey{Algorithm: alg, Key: key}, options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	all := map[string]any{"iss": provider, "sub": "alice", "aud": []string{"account", "felix"}, "exp": start.Add(time.Hour).Unix(),
+		"realm_access": map[string]any{"roles": []string{"ops", "dev"}}}
+	for name, v := range claims {
+		if all[name] = v; v == nil {
+			delete(all, name)
+		}
+	}
+	body, _ := json.Marshal(all)
+	signed, err := s.Sign(body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	text, _ := signed.CompactSerialize()
+	return text
+}
+
+func TestProviders(t *testing.T) {
+	b := newBroker(t)
+	rsaKey, _ := rsa.GenerateKey(rand.Reader, 2048)
+	ecKey, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	_, edKey, _ := ed25519.GenerateKey(rand.Reader)
+	b.keys = []jose.JSONWebKey{
+		{Key: rsaKey.Public(), KeyID: "r", Algorithm: "RSA-OAEP", Use: "enc"}, // as Keycloak has beside the other
+		{Key: rsaKey.Public(), KeyID: "r"},                                    // as Entra sends it, without alg
+		{Key: ecKey.Public(), KeyID: "e", Algorithm: "ES256", Use: "sig"},
+		{Key: edKey.Public(), KeyID: "d"},
+	}
+	found, err := b.verify(issue(t, jose.RS256, rsaKey, "r", nil), start)
+	if err != nil || found.Principal != "bf216ed80f89930802e33f24046367f9d977866c5efa82c42d0d6f63278dab75" ||
+		!slices.Equal(found.Groups, []string{"group:" + provider + "#ops", "group:" + provider + "#dev"}) {
+		t.Fatalf("%+v, %v", found, err)
+	}
+	later := func(d time.Duration) int64 { return start.Add(d).Unix() }
+	type claims = map[string]any
+	for i, tt := range []struct {
+		alg  jose.SignatureAlgorithm
+		key  crypto.PrivateKey
+		kid  string
+		with claims
+		want string // in the refusal; empty: none
+	}{
+		{jose.ES256, ecKey, "e", nil, ""},
+		{jose.RS256, rsaKey, "", nil, ""},
+		{jose.RS256, rsaKey, "r", claims{"aud": "felix", "nbf": later(30 * time.Second)}, ""},
+		{jose.RS256, rsaKey, "r", claims{"exp": later(-30 * time.Second)}, ""}, // clocks differ
+		{jose.RS256, rsaKey, "r", claims{"exp": later(-2 * time.Minute)}, "expired 1m0s ago"},
+		{jose.RS256, rsaKey, "r", claims{"exp": nil}, "no end"},
+		{jose.RS256, rsaKey, "r", claims{"exp": 10413792000}, "no end"}, // in 2300
+		{jose.RS256, rsaKey, "r", claims{"exp": 1e300}, "no JWT"},
+		{jose.RS256, rsaKey, "r", claims{"nbf": later(2 * time.Minute)}, "not valid yet"},
+		{jose.RS256, rsaKey, "r", claims{"iat": later(2 * time.Minute)}, "not valid yet"},
+		{jose.RS256, rsaKey, "r", claims{"aud": "other"}, `for ["other"]`},
+		{jose.RS256, rsaKey, "r", claims{"sub": nil}, `no claim "sub"`},
+		{jose.RS256, rsaKey, "r", claims{"sub": 7}, "no JWT"},
+		{jose.RS256, rsaKey, "r", claims{"iss": "https://other.example"}, "does not know that issuer"},
+		{jose.RS256, rsaKey, "gone", nil, "does not publish"},
+		{jose.RS384, rsaKey, "r", nil, "allowed"},
+		{jose.PS256, rsaKey, "r", nil, "allowed"},
+		{jose.EdDSA, edKey, "d", nil, "allowed"},
+		{jose.RS256, rsaKey, "e", nil, "does not publish"}, // a key of another type
+	} {
+		found, err := b.verify(issue(t, tt.alg, tt.key, tt.kid, tt.with), start)
+		if (err == nil) != (tt.want == "") || err != nil && !strings.Contains(err.Error(), tt.want) || err == nil && found.Principal == "" {
+			t.Errorf("%d: %+v, %v, want %q", i, found, err, tt.want)
+		}
+	}
+	overage := claims{"realm_access": nil, "_claim_names": claims{"realm_access.roles": "src1"}}
+	if found, err := b.verify(issue(t, jose.RS256, rsaKey, "r", overage), start); err != nil || !found.NoGroups {
+		t.Errorf("%+v, %v", found, err)
+	}
+	b.keys = nil
+	if _, err := b.verify(issue(t, jose.RS256, rsaKey, "r", nil), start); err == nil || !strings.Contains(err.Error(), "try again") {
+		t.Error(err)
+	}
+}
+
+func TestKeys(t *testing.T) {
+	b := newBroker(t)
+	text := b.newKey(t, "a.b_c", 1, rbac.Key{})
+	if want := "fxk_t/a.b_c_aeaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"; text[:len(text)-8] != want {
+		t.Errorf("%s, want %s", text, want)
+	}
+	found, err := b.verify(text, start)
+	if err != nil || found.Principal != "key:a.b_c" || !found.Expires.IsZero() {
+		t.Errorf("%+v, %v", found, err)
+	}
+	for i := range text { // every single mistake is found before anything is looked up
+		wrong := text[:i] + "x" + text[i+1:]
+		if text[i] == 'x' {
+			continue
+		}
+		if _, _, _, err := ParseKey(wrong); err == nil {
+			t.Errorf("%s is taken for a key", wrong)
+		}
+	}
+	if _, err := b.Verify(rbac.NewTenant("u"), Presented{Token: text}, start); !errors.Is(err, rbac.ErrForbidden) {
+		t.Error(err)
+	}
+	// Replaced: the old secret goes on for its time.
+	fresh := b.newKey(t, "a.b_c", 2, rbac.Key{Expires: start.Add(time.Hour).Unix(), OldExpires: start.Add(time.Minute).Unix()})
+	for i, tt := range []struct {
+		token string
+		after time.Duration
+		good  bool
+	}{
+		{text, 59 * time.Second, true}, {text, time.Minute, false}, {fresh, 59 * time.Minute, true}, {fresh, time.Hour, false},
+	} {
+		if _, err := b.verify(tt.token, start.Add(tt.after)); (err == nil) != tt.good {
+			t.Errorf("%d: %v", i, err)
+		}
+	}
+}
+
+// sign returns a certificate that a CA has signed, or one that signs itself.
+func sign(t *testing.T, c *x509.Certificate, by *x509.Certificate, private ed25519.PrivateKey) *x509.Certificate {
+	t.Helper()
+	c.SerialNumber, c.NotBefore = big.NewInt(1), start.Add(-time.Hour)
+	if by == nil {
+		by, c.IsCA, c.BasicConstraintsValid, c.KeyUsage = c, true, true, x509.KeyUsageCertSign
+	}
+	der, err := x509.CreateCertificate(rand.Reader, c, by, private.Public(), private)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c, err = x509.ParseCertificate(der)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+func TestCertificates(t *testing.T) {
+	b := newBroker(t)
+	private := ed25519.NewKeyFromSeed(make([]byte, 32))
+	ca := sign(t, &x509.Certificate{Subject: pkix.Name{CommonName: "ca"}, NotAfter: start.Add(24 * time.Hour)}, nil, private)
+	end := start.Add(time.Hour)
+	client := func(c x509.Certificate) Presented {
+		c.NotAfter = end
+		return Presented{Tenant: "t", Certificates: []*x509.Certificate{sign(t, &c, ca, private)}}
+	}
+	usage := []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	p := client(x509.Certificate{ExtKeyUsage: usage, DNSNames: []string{"payments.example"},
+		URIs: []*url.URL{{Scheme: "spiffe", Host: "x", Path: "/payments"}}})
+	refused := func(what string, p Presented, now time.Time) {
+		t.Helper()
+		if found, err := b.Verify(b.Tenant, p, now); !errors.Is(err, ErrUnauthenticated) {
+			t.Errorf("%s: %+v, %v", what, found, err)
+		}
+	}
+	refused("without CAs", p, start)
+	pool := x509.NewCertPool()
+	pool.AddCert(ca)
+	b.ClientCAs = func() *x509.CertPool { return pool }
+	found, err := b.Verify(b.Tenant, p, start)
+	if err != nil || found.Principal != "cert:spiffe://x/payments" || !slices.Equal(found.Groups, []string{"cert:payments.example"}) {
+		t.Fatalf("%+v, %v", found, err)
+	}
+	refused("expired", p, end)
+	refused("no name but the subject", client(x509.Certificate{ExtKeyUsage: usage, Subject: pkix.Name{CommonName: "payments.example"}}), start)
+	refused("of a server", client(x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}, DNSNames: []string{"x"}}), start)
+
+	sessions := NewSessions(b.Config, func(_ string, look func(*rbac.Tenant)) { look(b.Tenant) })
+	if _, err := sessions.Open(p, start); !errors.Is(err, rbac.ErrForbidden) {
+		t.Errorf("without a rule in the tenant: %v", err)
+	}
+	b.change(t, rbac.Change{Grouping: &rbac.Grouping{User: "cert:spiffe://x/payments", Role: "role:viewer"}})
+	sessions.Changed("")
+	s, err := sessions.Open(p, start)
+	if err != nil {
+		t.Fatal(err)
+	}
+	pool = x509.NewCertPool()
+	sessions.Changed("")
+	if _, _, err := s.Grants(); !errors.Is(err, ErrRevoked) {
+		t.Errorf("its CA is gone: %v", err)
+	}
+}
+
+// A secret that is retired ends no session, one that is gone ends all.
+func TestRetiredSecret(t *testing.T) {
+	b := newBroker(t)
+	token := b.mint(t, rbac.Identity{Principal: "p"})
+	found, err := b.verify(token, start)
+	if err != nil {
+		t.Fatal(err)
+	}
+	b.secrets[2] = nil
+	if _, err := b.verify(token, start); !errors.Is(err, ErrUnauthenticated) {
+		t.Errorf("retired: %v", err)
+	}
+	if err := found.Check(b.Tenant); err != nil {
+		t.Error(err)
+	}
+	delete(b.secrets, 2)
+	if err := found.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
+		t.Errorf("gone: %v", err)
+	}
+}
+
+func TestAdminKey(t *testing.T) {
+	b := newBroker(t)
+	hash := sha256.Sum256([]byte("a long secret"))
+	b.AdminKey = func() []byte { return hash[:] }
+	b.change(t, rbac.Change{Bar: "root"})
+	found, err := b.verify("a long secret", start)
+	if err != nil || !found.Root {
+		t.Fatalf("%+v, %v", found, err)
+	}
+	if found, err := b.verify("a long secreT", start); err == nil {
+		t.Errorf("another key: %+v", found)
+	}
+	hash = sha256.Sum256(nil)
+	if err := found.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
+		t.Errorf("it was replaced: %v", err)
+	}
+	b.AdminKey = func() []byte { return nil }
+	if found, err := b.verify("", start); err == nil {
+		t.Errorf("no key: %+v", found)
+	}
+}
+
+func FuzzVerify(f *testing.F) {
+	b := newBroker(f)
+	good := b.mint(f, rbac.Identity{Principal: "p"})
+	key := b.newKey(f, "k", 1, rbac.Key{})
+	f.Add(good)
+	f.Add(key)
+	f.Add(part(`{"alg":"RS256"}`) + "." + part(`{"iss":"`+provider+`"}`) + ".")
+	f.Fuzz(func(t *testing.T, token string) {
+		if found, err := b.verify(token, start); err == nil && token != good && token != key {
+			t.Fatalf("%q is taken for %+v", token, found)
+		}
+	})
+}
+
+func BenchmarkVerify(b *testing.B) {
+	x := newBroker(b)
+	token := x.mint(b, rbac.Identity{Principal: "p", Groups: []string{"g"}})
+	private := ed25519.NewKeyFromSeed(make([]byte, 32))
+	public, signature := private.Public().(ed25519.PublicKey), ed25519.Sign(private, []byte(token))
+	b.Run("ed25519", func(b *testing.B) {
+		for b.Loop() {
+			ed25519.Verify(public, []byte(token), signature)
+		}
+	})
+	b.Run("token", func(b *testing.B) {
+		for b.Loop() {
+			if _, err := x.verify(token, start); err != nil {
+				b.Fatal(err)
+			}
+		}
+	})
+	b.Run("seen", func(b *testing.B) {
+		all := NewSessions(x.Config, func(_ string, look func(*rbac.Tenant)) { look(x.Tenant) })
+		for b.Loop() {
+			s, err := all.Open(Presented{Tenant: "t", Token: token, Audience: Broker}, start)
+			if err != nil {
+				b.Fatal(err)
+			}
+			all.Close(s)
+		}
+	})
+}

@@ -1,0 +1,190 @@
+package jwks
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+
+	"felix/broker/rbac"
+)
+
+const (
+	renewInterval = 10 * time.Minute
+	fetchInterval = 30 * time.Second
+	maxFetches    = 8
+)
+
+// Config is what a Cache is given.
+type Config struct {
+	Now func() time.Time
+	// Changed is called, without a lock, when a provider has other keys than before.
+	Changed func()
+	// Loopback and Private let providers have such addresses.
+	Loopback, Private bool
+}
+
+// A Cache holds the keys of providers.
+type Cache struct {
+	config   Config
+	http     *http.Client
+	ctx      context.Context // ends with Close
+	cancel   context.CancelFunc
+	places   chan struct{} // one for each fetch that runs
+	fetchers sync.WaitGroup
+
+	mu        sync.Mutex
+	providers map[source]*provider
+}
+
+// A source is all that says where the keys of an issuer come from. Tenants that agree on it share them.
+type source struct{ issuer, discoveryURL, keysURL, inline string }
+
+func sourceOf(i *rbac.Issuer) source {
+	return source{i.URL, i.DiscoveryURL, i.JWKSURL, string(i.JWKS)}
+}
+
+// A provider is what is known of a source. Cache.mu guards it.
+type provider struct {
+	keys     []jose.JSONWebKey // replaced, never changed
+	err      error             // of the last fetch
+	fetched  time.Time         // when that began
+	asked    time.Time         // when a token has last caused one
+	fetching chan struct{}     // closed when the fetch ends that is under way; nil without one
+}
+
+// New returns an empty cache. Close must follow.
+func New(config Config) *Cache {
+	c := &Cache{config: config, places: make(chan struct{}, maxFetches), providers: make(map[source]*provider)}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.http = c.newClient()
+	return c
+}
+
+// Close ends the fetches and waits for them.
+func (c *Cache) Close() {
+	c.mu.Lock()
+	c.cancel()
+	c.mu.Unlock()
+	c.fetchers.Wait()
+}
+
+// Keys returns what is known of an issuer's keys. It has them fetched when they lack the one with the id kid, unless
+// that is empty.
+func (c *Cache) Keys(i *rbac.Issuer, kid string) []jose.JSONWebKey {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := sourceOf(i)
+	p := c.provider(s)
+	if kid != "" && !slices.ContainsFunc(p.keys, func(k jose.JSONWebKey) bool { return k.KeyID == kid }) {
+		if now := c.config.Now(); now.Sub(p.asked) >= fetchInterval && c.start(s, p) {
+			p.asked = now
+		}
+	}
+	return p.keys
+}
+
+// Await waits for a fetch of an issuer's keys that is under way, and returns the error of the last one.
+func (c *Cache) Await(ctx context.Context, i *rbac.Issuer) error {
+	c.mu.Lock()
+	p := c.provider(sourceOf(i))
+	fetching := p.fetching
+	c.mu.Unlock()
+	if fetching != nil {
+		select {
+		case <-fetching:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return p.err
+}
+
+// Try fetches an issuer's keys now. The error wraps rights.ErrInvalid when the issuer has to be corrected, and does not
+// when the provider is away.
+func (c *Cache) Try(ctx context.Context, i *rbac.Issuer) ([]jose.JSONWebKey, error) {
+	c.mu.Lock()
+	c.start(sourceOf(i), c.provider(sourceOf(i)))
+	c.mu.Unlock()
+	err := c.Await(ctx, i)
+	return c.Keys(i, ""), err
+}
+
+// Keep renews the keys of these issuers where that is due, and forgets those of others. It is called every second.
+func (c *Cache) Keep(issuers []rbac.Issuer) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now, wanted := c.config.Now(), make(map[source]bool, len(issuers))
+	for i := range issuers {
+		s := sourceOf(&issuers[i])
+		wanted[s] = true
+		p := c.provider(s)
+		if age := now.Sub(p.fetched); age >= renewInterval || p.err != nil && age >= fetchInterval {
+			c.start(s, p)
+		}
+	}
+	for s, p := range c.providers {
+		if !wanted[s] && now.Sub(p.fetched) >= fetchInterval { // one that was just tried is about to be added
+			delete(c.providers, s)
+		}
+	}
+}
+
+// Troubles names those of the issuers whose last fetch has failed.
+func (c *Cache) Troubles(issuers []rbac.Issuer) (list []string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i := range issuers {
+		if p := c.providers[sourceOf(&issuers[i])]; p != nil && p.err != nil {
+			list = append(list, fmt.Sprintf("%v; its last %d keys still count", p.err, len(p.keys)))
+		}
+	}
+	slices.Sort(list)
+	return slices.Compact(list)
+}
+
+// provider returns that of a source; a new one has its keys on their way. The mutex is held.
+func (c *Cache) provider(s source) *provider {
+	p := c.providers[s]
+	if p == nil {
+		p = &provider{fetched: c.config.Now()}
+		c.providers[s] = p
+		if s.inline != "" {
+			p.keys, p.err = s.parseKeys([]byte(s.inline))
+		}
+		c.start(s, p)
+	}
+	return p
+}
+
+// start begins a fetch, and returns false when there is none to make or one under way. The mutex is held.
+func (c *Cache) start(s source, p *provider) bool {
+	if s.inline != "" || p.fetching != nil || c.ctx.Err() != nil {
+		return false
+	}
+	done := make(chan struct{})
+	p.fetching, p.fetched = done, c.config.Now()
+	c.fetchers.Go(func() {
+		defer close(done)
+		c.places <- struct{}{}
+		keys, err := c.fetch(s)
+		<-c.places
+		c.mu.Lock()
+		changed := err == nil && p.keys != nil && !reflect.DeepEqual(keys, p.keys)
+		if p.fetching, p.err = nil, err; err == nil {
+			p.keys = keys
+		}
+		c.mu.Unlock()
+		if changed {
+			c.config.Changed()
+		}
+	})
+	return true
+}

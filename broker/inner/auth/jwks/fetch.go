@@ -1,0 +1,161 @@
+package jwks
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+
+	"felix/broker/rbac"
+)
+
+const (
+	fetchTimeout   = 5 * time.Second
+	maxAnswerBytes = 1 << 20
+	maxKeys        = 64
+)
+
+var (
+	// metadata are the services of clouds that hand out a machine's credentials at addresses that are not link-local.
+	metadata = []netip.Addr{
+		netip.MustParseAddr("fd00:ec2::254"), netip.MustParseAddr("100.100.100.200"), netip.MustParseAddr("168.63.129.16"),
+	}
+	carrierNAT = netip.MustParsePrefix("100.64.0.0/10")
+	nat64      = netip.MustParsePrefix("64:ff9b::/96")
+)
+
+// An addressError refuses to dial.
+type addressError string
+
+func (e addressError) Error() string { return string(e) }
+
+// checkAddress refuses an address at which no provider may be.
+func (c *Config) checkAddress(ip netip.Addr) error {
+	if ip = ip.Unmap().WithZone(""); nat64.Contains(ip) {
+		ip = netip.AddrFrom4([4]byte(ip.AsSlice()[12:]))
+	}
+	switch {
+	case !ip.IsGlobalUnicast() && !ip.IsLoopback() || slices.Contains(metadata, ip):
+		return addressError(fmt.Sprintf("%s is an address that is never asked for keys; give that of the provider", ip))
+	case !c.Private && (ip.IsPrivate() || carrierNAT.Contains(ip) || ip.IsLoopback() && !c.Loopback):
+		return addressError(fmt.Sprintf("%s is a private address; the operator can allow these with oidc_allow_private", ip))
+	}
+	return nil
+}
+
+func (c *Cache) newClient() *http.Client {
+	dialer := net.Dialer{Control: func(_, address string, _ syscall.RawConn) error {
+		to, err := netip.ParseAddrPort(address)
+		return cmp.Or(err, c.config.checkAddress(to.Addr()))
+	}}
+	dialer.Timeout = fetchTimeout
+	return &http.Client{
+		Transport: &http.Transport{
+			DialContext: dialer.DialContext, TLSHandshakeTimeout: fetchTimeout, DisableKeepAlives: true,
+			MaxResponseHeaderBytes: 64 << 10,
+		},
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
+}
+
+func (s source) invalid(format string, args ...any) error {
+	return fmt.Errorf("%w issuer %q: %s", rbac.ErrInvalid, s.issuer, fmt.Sprintf(format, args...))
+}
+
+// fetch asks a provider for its keys, and first where they are unless the source says it.
+func (c *Cache) fetch(s source) ([]jose.JSONWebKey, error) {
+	ctx, cancel := context.WithTimeout(c.ctx, fetchTimeout)
+	defer cancel()
+	url := s.keysURL
+	if url == "" {
+		document, err := c.discover(ctx, s)
+		if err != nil {
+			return nil, err
+		}
+		url = document.Keys
+	}
+	answer, err := c.get(ctx, s, url)
+	if err != nil {
+		return nil, err
+	}
+	return s.parseKeys(answer)
+}
+
+// A discovery is what a provider says of itself.
+type discovery struct {
+	Issuer    string `json:"issuer"`
+	Keys      string `json:"jwks_uri"`
+	Authorize string `json:"authorization_endpoint"`
+	Token     string `json:"token_endpoint"`
+}
+
+func (c *Cache) discover(ctx context.Context, s source) (document discovery, err error) {
+	url := cmp.Or(s.discoveryURL, strings.TrimSuffix(s.issuer, "/")+"/.well-known/openid-configuration")
+	answer, err := c.get(ctx, s, url)
+	if err == nil && (json.Unmarshal(answer, &document) != nil || document.Issuer != s.issuer) {
+		err = s.invalid("%s describes the issuer %.200q; give the issuer exactly as its tokens name it",
+			url, document.Issuer)
+	}
+	return document, err
+}
+
+func (c *Cache) get(ctx context.Context, s source, url string) ([]byte, error) {
+	away := func(why any) error { return fmt.Errorf("the keys of issuer %q cannot be fetched: %v", s.issuer, why) }
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err := cmp.Or(rbac.CheckURL(url), err); err != nil {
+		return nil, s.invalid("%v", err)
+	}
+	response, err := c.http.Do(request)
+	if refused, ok := errors.AsType[addressError](err); ok {
+		return nil, s.invalid("%v", refused)
+	}
+	if err != nil {
+		return nil, away(err)
+	}
+	defer response.Body.Close()
+	answer, err := io.ReadAll(io.LimitReader(response.Body, maxAnswerBytes+1))
+	switch status := response.StatusCode; {
+	case status/100 == 3:
+		return nil, s.invalid("%s redirects, which is not followed; give the final URL as discovery_url or jwks_url", url)
+	case status == http.StatusNotFound:
+		return nil, s.invalid("there is nothing at %s; check the URL", url)
+	case status != http.StatusOK:
+		return nil, away(fmt.Sprintf("%s answers %d", url, status))
+	case err != nil:
+		return nil, away(err)
+	case len(answer) > maxAnswerBytes:
+		return nil, s.invalid("%s answers with more than %d bytes; check the URL", url, maxAnswerBytes)
+	}
+	return answer, nil
+}
+
+// parseKeys reads a set of keys. It leaves out those that are not public or of a kind that is not known, as RFC 7517
+// asks. An empty set is one: a provider may withdraw all.
+func (s source) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
+	var set struct{ Keys []json.RawMessage }
+	if json.Unmarshal(text, &set) != nil || set.Keys == nil || len(set.Keys) > maxKeys {
+		return nil, s.invalid(`its keys are not {"keys": [...]} with at most %d; check jwks or jwks_url`, maxKeys)
+	}
+	keys := []jose.JSONWebKey{}
+	for i, raw := range set.Keys {
+		var k jose.JSONWebKey
+		switch {
+		case k.UnmarshalJSON(raw) == nil && k.IsPublic():
+			keys = append(keys, jose.JSONWebKey{Key: k.Key, KeyID: k.KeyID, Algorithm: k.Algorithm, Use: k.Use})
+		case s.inline != "": // the catalog and the audit trail would keep it
+			return nil, s.invalid("key %d of jwks is a secret, or cannot be read; give public keys only", i+1)
+		}
+	}
+	return keys, nil
+}

@@ -1,0 +1,245 @@
+package auth
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+
+	"felix/broker/rbac"
+)
+
+// guarded is a broker whose tenant has a lock, as the catalog has.
+type guarded struct {
+	*broker
+	mu   sync.RWMutex
+	read func() // called once, after the tenant was read
+	*Sessions
+}
+
+func newGuarded(t testing.TB) *guarded {
+	g := &guarded{broker: newBroker(t)}
+	g.Sessions = NewSessions(g.Config, func(_ string, look func(*rbac.Tenant)) {
+		g.mu.RLock()
+		look(g.Tenant)
+		g.mu.RUnlock()
+		if read := g.read; read != nil {
+			g.read = nil
+			read()
+		}
+	})
+	return g
+}
+
+func (g *guarded) do(t testing.TB, c rbac.Change) {
+	t.Helper()
+	g.mu.Lock()
+	g.change(t, c)
+	g.mu.Unlock()
+	g.Changed("t")
+}
+
+func (g *guarded) open(token string, now time.Time) (*Session, error) {
+	return g.Open(Presented{Tenant: "t", Token: token, Audience: Broker}, now)
+}
+
+func TestSessions(t *testing.T) {
+	g := newGuarded(t)
+	rule := rbac.Change{Rule: &rbac.Rule{Subject: "p", Object: "stream:t/n/s", Action: "stream.publish"}}
+	token := g.mint(t, rbac.Identity{Principal: "p"})
+	s, err := g.open(token, start)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if same, err := g.open(token, start); same != s || err != nil {
+		t.Errorf("the same token has another session: %v", err)
+	}
+	may := func() bool {
+		grants, epoch, err := s.Grants()
+		if epoch != s.Epoch() || err != nil {
+			t.Errorf("epoch %d, now %d: %v", epoch, s.Epoch(), err)
+		}
+		return grants.Rights(rbac.At("t", "n", "s"))&rbac.StreamPublish != 0
+	}
+	for _, want := range []bool{false, true, false} {
+		if may() != want {
+			t.Errorf("may publish: %v", !want)
+		}
+		before := s.Epoch()
+		g.do(t, rule)
+		if s.Epoch() == before {
+			t.Error("the epoch has not moved")
+		}
+		rule.Remove = !rule.Remove
+	}
+
+	// Expired: no new stream; those that are open go on for an hour.
+	dead := start.Add(15 * time.Minute)
+	g.Sweep(dead)
+	if _, err := g.open(token, dead); !errors.Is(err, ErrUnauthenticated) {
+		t.Errorf("a new stream with a dead token: %v", err)
+	}
+	may()
+	g.Sweep(dead.Add(59 * time.Minute))
+	may()
+	g.Sweep(dead.Add(time.Hour))
+	if _, _, err := s.Grants(); !errors.Is(err, ErrEnded) {
+		t.Error(err)
+	}
+	g.Close(s)
+	g.Close(s)
+	g.Sweep(dead)
+	if len(g.all) != 0 || g.used != 0 {
+		t.Errorf("%d sessions are left, %d used", len(g.all), g.used)
+	}
+}
+
+func TestRevocation(t *testing.T) {
+	for name, end := range map[string]func(g *guarded){
+		"barred": func(g *guarded) { g.do(t, rbac.Change{Bar: "key:k"}) },
+		"gone":   func(g *guarded) { g.do(t, rbac.Change{Key: &rbac.Key{Name: "k"}, Remove: true}) },
+		"any":    func(g *guarded) { g.any = false; g.Changed("") },
+	} {
+		g := newGuarded(t)
+		g.any = name == "any"
+		token := g.newKey(t, "k", 1, rbac.Key{})
+		s, err := g.open(token, start)
+		if err != nil {
+			t.Fatal(err)
+		}
+		end(g)
+		if _, _, err := s.Grants(); !errors.Is(err, ErrRevoked) {
+			t.Errorf("%s: %v", name, err)
+		}
+		again, err := g.open(token, start)
+		if (err == nil) != (name == "any") && name != "any" {
+			t.Errorf("%s: opened again: %v", name, err)
+		}
+		if again != nil {
+			g.Close(again)
+		}
+		g.Close(s)
+		if name != "any" && len(g.all) != 0 {
+			t.Errorf("%s: a revoked session is remembered", name)
+		}
+	}
+}
+
+// TestWhatVouchesIsTaken has tokens end with the key or the issuer by which they were got, and not with corrections.
+func TestWhatVouchesIsTaken(t *testing.T) {
+	g := newGuarded(t)
+	_, private, _ := ed25519.GenerateKey(rand.Reader)
+	g.Algorithms = []jose.SignatureAlgorithm{jose.EdDSA}
+	g.Sessions.config.Algorithms = g.Algorithms
+	g.keys = []jose.JSONWebKey{{Key: private.Public(), KeyID: "d"}}
+	theirs := issue(t, jose.EdDSA, private, "d", nil)
+	key := g.newKey(t, "k", 1, rbac.Key{})
+	sessions := make(map[string]*Session)
+	open := func(name, token string) {
+		t.Helper()
+		s, err := g.open(token, start)
+		if err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		sessions[name] = s
+	}
+	open("theirs", theirs)
+	open("key", key)
+	open("by theirs", g.mint(t, sessions["theirs"].Identity))
+	open("by key", g.mint(t, sessions["key"].Identity))
+	expect := func(step, revoked string) {
+		t.Helper()
+		for name, s := range sessions {
+			if _, _, err := s.Grants(); errors.Is(err, ErrRevoked) != strings.Contains(revoked, name+";") {
+				t.Errorf("%s: %s: %v", step, name, err)
+			}
+		}
+	}
+	issuer := g.Issuers[provider]
+	issuer.Audiences = append(issuer.Audiences, "more")
+	g.do(t, rbac.Change{Issuer: &issuer})
+	g.newKey(t, "k", 2, rbac.Key{OldExpires: start.Add(time.Minute).Unix()})
+	g.Changed("t")
+	expect("corrected", "")
+	g.newKey(t, "k", 3, rbac.Key{})
+	g.Changed("t")
+	expect("key replaced at once", "key;by key;")
+	known := g.keys
+	g.keys = []jose.JSONWebKey{{Key: ed25519.PublicKey(make([]byte, 32)), KeyID: "d"}}
+	g.Changed("t")
+	expect("provider's key withdrawn", "key;by key;theirs;")
+	g.keys = known
+	g.do(t, rbac.Change{Issuer: &issuer, Remove: true})
+	expect("issuer removed", "key;by key;theirs;by theirs;")
+	g.do(t, rbac.Change{Issuer: &issuer})
+	expect("issuer made again", "key;by key;theirs;by theirs;")
+}
+
+// TestAReplacedKeyEnds holds the remembered session of an old secret to the time that is left for it.
+func TestAReplacedKeyEnds(t *testing.T) {
+	g := newGuarded(t)
+	old := g.newKey(t, "k", 1, rbac.Key{})
+	s, err := g.open(old, start)
+	if err != nil {
+		t.Fatal(err)
+	}
+	g.newKey(t, "k", 2, rbac.Key{OldExpires: start.Add(time.Minute).Unix()})
+	g.Changed("t")
+	if again, err := g.open(old, start); again != s || err != nil {
+		t.Error(err)
+	}
+	if _, err := g.open(old, start.Add(time.Minute)); !errors.Is(err, ErrUnauthenticated) {
+		t.Errorf("the old secret opens streams for ever: %v", err)
+	}
+}
+
+// TestNothingSlipsBetween changes the tenant at the worst moment: just after a session has read it.
+func TestNothingSlipsBetween(t *testing.T) {
+	g := newGuarded(t)
+	token := g.newKey(t, "k", 1, rbac.Key{})
+	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:k", Object: "stream:t/n/s", Action: "stream.publish"}}
+	g.do(t, rule)
+	s, err := g.open(token, start)
+	if err != nil {
+		t.Fatal(err)
+	}
+	g.Changed("t")
+	rule.Remove = true
+	g.read = func() { g.do(t, rule) }
+	grants, epoch, err := s.Grants()
+	if err != nil || grants.Rights(rbac.At("t", "n", "s")) == 0 || epoch == s.Epoch() {
+		t.Errorf("a right that was taken stays: epoch %d, now %d, %v", epoch, s.Epoch(), err)
+	}
+	if grants, _, _ := s.Grants(); grants.Rights(rbac.At("t", "n", "s")) != 0 {
+		t.Error("a right that was taken is there again")
+	}
+	g.Close(s)
+
+	// Verified, then barred, then listed.
+	fresh := g.newKey(t, "l", 2, rbac.Key{})
+	g.read = func() { g.do(t, rbac.Change{Bar: "key:l"}) }
+	if _, err := g.open(fresh, start); !errors.Is(err, ErrRevoked) {
+		t.Errorf("somebody barred came in: %v", err)
+	}
+}
+
+func TestUnusedSessionsAreBounded(t *testing.T) {
+	g := newGuarded(t)
+	g.any = true
+	for i := range maxUnused + 10 {
+		s, err := g.open(fmt.Sprint(i), start)
+		if err != nil {
+			t.Fatal(err)
+		}
+		g.Close(s)
+	}
+	if len(g.all) > maxUnused {
+		t.Errorf("%d sessions that nobody uses", len(g.all))
+	}
+}

@@ -1,0 +1,532 @@
+package cache
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"felix/wal/record"
+)
+
+// A history is a log with its store, as replicate keeps them, and what a map says about the same changes.
+type history struct {
+	t         *testing.T
+	log       [][]byte // by offset; those below start may not be read
+	start     record.Offset
+	committed record.Offset
+	store     *Store
+	values    *Values
+	parts     [Parts]savedPart
+	heard     map[string]known // from OnCommitted alone
+}
+
+type savedPart struct {
+	upTo record.Offset
+	data []byte
+}
+
+// known is what a map has under a key. Keys of counters begin with "+".
+type known struct {
+	version record.Offset
+	expires int64
+	value   string
+}
+
+func newHistory(t *testing.T) *history {
+	h := &history{t: t, values: NewValues(0), heard: map[string]known{}}
+	h.open()
+	return h
+}
+
+func (h *history) open() {
+	h.store = New(1, h.values, false)
+	h.store.OnCommitted = func(c *Change) { learn(h.heard, c) }
+}
+
+func learn(m map[string]known, c *Change) {
+	switch c.Op {
+	case Put:
+		m[string(c.Key)] = known{c.Version, c.Expires, string(c.Value)}
+	case Delete:
+		delete(m, string(c.Key))
+	case SetSum:
+		m["+"+string(c.Key)] = known{version: c.Version, value: fmt.Sprint(c.Sum)}
+	}
+}
+
+func (h *history) end() record.Offset { return record.Offset(len(h.log)) }
+
+func (h *history) note(c Change) {
+	h.log = append(h.log, c.Append(nil))
+	h.store.Apply(h.end()-1, h.log[len(h.log)-1])
+}
+
+func (h *history) commit(upTo record.Offset) {
+	h.committed = upTo
+	h.store.Commit(upTo)
+}
+
+// compact copies what is live below an offset and moves the start there.
+func (h *history) compact(below record.Offset) {
+	below = min(below, h.committed)
+	for at := h.start; at < below; at++ {
+		var c Change
+		if !c.Parse(at, h.log[at]) {
+			h.t.Fatalf("the change at %d does not parse", at)
+		}
+		if copied, live := h.store.Copy(&c); live {
+			h.note(copied)
+		}
+	}
+	h.commit(h.end())
+	for _, p := range h.parts {
+		below = min(below, p.upTo)
+	}
+	h.start = max(h.start, below)
+}
+
+func (h *history) restart() {
+	h.store.Close()
+	h.log = h.log[:h.committed]
+	h.open()
+	from := h.committed
+	for i, p := range h.parts {
+		if err := h.store.RestorePart(i, p.data); err != nil {
+			h.t.Fatal(err)
+		}
+		from = min(from, p.upTo)
+	}
+	if from < h.start {
+		h.t.Fatalf("replay from %d, the log starts at %d", from, h.start)
+	}
+	for at := from; at < h.committed; at++ {
+		var c Change
+		if c.Parse(at, h.log[at]); at >= h.parts[h.store.PartOf(&c)].upTo {
+			h.store.Apply(at, h.log[at])
+		}
+		h.store.Commit(at + 1)
+	}
+	h.store.Commit(h.committed)
+	h.heard = h.state()
+}
+
+// known reads an entry's value, from memory or from the log.
+func (h *history) known(e Entry) known {
+	value, ok := h.store.Value(&e)
+	if !ok {
+		var c Change
+		if e.At < h.start || !c.Parse(e.At, h.log[e.At]) {
+			h.t.Fatalf("the value lies at %d, the log starts at %d", e.At, h.start)
+		}
+		value = c.Value
+	}
+	return known{e.Version, e.Expires, string(value)}
+}
+
+// state is all that the store has, found by walking.
+func (h *history) state() map[string]known {
+	got := map[string]known{}
+	for place := uint64(0); place < 1<<32; {
+		place = h.store.Walk(place, nil, 0, 1, func(key []byte, e Entry) {
+			if _, twice := got[string(key)]; twice {
+				h.t.Fatalf("the walk finds %q twice", key)
+			}
+			got[string(key)] = h.known(e)
+		})
+	}
+	return got
+}
+
+// check compares the store with the changes that a log from its very beginning has.
+func (h *history) check(log [][]byte) {
+	h.t.Helper()
+	want := map[string]known{}
+	for at, b := range log {
+		var c Change
+		c.Parse(record.Offset(at), b)
+		if !c.Copied {
+			learn(want, &c)
+		}
+	}
+	got := h.state()
+	counts := Counts{}
+	for name, k := range want {
+		key, counter := strings.CutPrefix(name, "+")
+		e := h.store.Look(counter, []byte(key), 0)
+		if !counter {
+			counts.Values++
+			if k.expires != 0 {
+				counts.Expiring++
+			}
+			counts.Bytes += int64(len(name)+len(k.value)) + logOverhead
+		} else {
+			counts.Counters++
+			got[name] = known{version: e.Version, value: fmt.Sprint(e.Sum)}
+		}
+		if !e.Found || e.Doubtful || e.Version != k.version {
+			h.t.Fatalf("%q is %+v, want %+v", name, e, k)
+		}
+	}
+	if !maps.Equal(got, want) {
+		h.t.Fatalf("got  %v\nwant %v", got, want)
+	}
+	if h.store.Counts() != counts {
+		h.t.Fatalf("counts %+v, want %+v", h.store.Counts(), counts)
+	}
+}
+
+// TestHistories compares random histories with a map: puts, deletes, sums, compaction, snapshots of parts at different
+// times, restarts and rollbacks.
+func TestHistories(t *testing.T) {
+	trimmed, copies := record.Offset(0), 0
+	for round := range 3000 {
+		r := rand.New(rand.NewPCG(uint64(round), 2))
+		h := newHistory(t)
+		key := func() []byte { return fmt.Appendf(nil, "k%d", r.IntN(12)) }
+		for range 80 {
+			switch r.IntN(12) {
+			case 0, 1, 2:
+				h.note(Change{Op: Put, Key: key(), Value: make([]byte, r.IntN(3)*20), Expires: int64(r.IntN(2)) * 123456})
+			case 3:
+				h.note(Change{Op: SetSum, Key: key(), Sum: r.Int64() - 1<<62})
+			case 4, 5:
+				h.note(Change{Op: Delete, Key: key()})
+			case 6, 7:
+				h.commit(h.committed + record.Offset(r.IntN(int(h.end()-h.committed)+1)))
+			case 8:
+				for i := r.IntN(2); i < Parts; i += 2 {
+					h.parts[i] = savedPart{h.committed, h.store.AppendPart(nil, i)}
+				}
+			case 9:
+				before := len(h.log)
+				h.compact(h.start + record.Offset(r.IntN(20)))
+				copies += len(h.log) - before
+			case 10:
+				h.store.Rollback(h.committed)
+				h.log = h.log[:h.committed]
+				h.check(h.log)
+			case 11:
+				h.restart()
+				h.check(h.log)
+			}
+		}
+		h.commit(h.end())
+		h.check(h.log)
+		for name := range h.heard {
+			if name[0] == '+' {
+				delete(h.heard, name)
+			}
+		}
+		if got := h.state(); !maps.Equal(got, h.heard) {
+			t.Fatalf("round %d: who listened knows %v\nthe store has %v", round, h.heard, got)
+		}
+		trimmed += h.start
+	}
+	if trimmed < 10000 || copies < 10000 {
+		t.Errorf("only %d offsets trimmed and %d values copied", trimmed, copies)
+	}
+}
+
+// TestManyKeys grows and shrinks a store over many tables and blocks.
+func TestManyKeys(t *testing.T) {
+	values := NewValues(1 << 20)
+	s := New(3, values, false)
+	const keys = 200_000
+	r := rand.New(rand.NewPCG(1, 1))
+	key := func(i int) []byte { return fmt.Appendf(nil, "%0*d", 8+i%9, i) }
+	at := record.Offset(0)
+	note := func(c Change) {
+		s.Apply(at, c.Append(nil))
+		at++
+		s.Commit(at)
+	}
+	wrote := make([]record.Offset, keys)
+	for i := range keys {
+		wrote[i] = at
+		note(Change{Op: Put, Key: key(i), Value: []byte("some value")})
+	}
+	again := New(3, NewValues(0), false)
+	for part := range Parts { // which begin and end within tables
+		if err := again.RestorePart(part, s.AppendPart(nil, part)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if again.Counts() != s.Counts() {
+		t.Errorf("snapshots have %+v of %+v", again.Counts(), s.Counts())
+	}
+	for _, i := range r.Perm(keys) {
+		if i%10 != 0 {
+			note(Change{Op: Delete, Key: key(i)})
+		}
+	}
+	for i := range keys {
+		if e := s.Look(false, key(i), 0); e.Found != (i%10 == 0) || e.Found && e.Version != wrote[i] {
+			t.Fatalf("key %d: %+v, want the version %d", i, e, wrote[i])
+		}
+	}
+	if got := s.Counts().Values; got != keys/10 {
+		t.Errorf("%d keys, want %d", got, keys/10)
+	}
+	if per := s.Memory() / (keys / 10); per > 120 {
+		t.Errorf("%d bytes a key are left after most were deleted", per)
+	}
+	if values.Bytes() > 2<<20 {
+		t.Errorf("values take %d bytes, with a budget of 1 MiB", values.Bytes())
+	}
+}
+
+// TestExpired deletes what has expired, and nothing else, however often it is asked.
+func TestExpired(t *testing.T) {
+	s := New(1, NewValues(0), false)
+	at := record.Offset(0)
+	note := func(c Change) {
+		s.Apply(at, c.Append(nil))
+		at++
+		s.Commit(at)
+	}
+	const second = 1_900_000_000
+	for i := range 5000 {
+		note(Change{Op: Put, Key: fmt.Append(nil, i), Value: []byte("x"), Expires: int64(second+i/100)*1000 + int64(i%100)})
+	}
+	note(Change{Op: Put, Key: []byte("stays"), Value: []byte("x")})
+	now := int64(second+20)*1000 + 50
+	gone := 0
+	for {
+		keys, _, soonest := s.Expired(nil, 0, now, 100)
+		if len(keys) == 0 {
+			if soonest != second+20 {
+				t.Errorf("the next one expires in second %d, want %d", soonest, second+20)
+			}
+			break
+		}
+		for key := range record.All(keys) {
+			if s.Look(false, key, now).Found {
+				t.Fatalf("%s has not expired", key)
+			}
+			note(Change{Op: Delete, Key: key})
+			gone++
+		}
+	}
+	if gone != 2051 || s.Counts().Expiring != 5000-2051 || s.Counts().Values != 5001-2051 {
+		t.Errorf("%d expired, %+v are left", gone, s.Counts())
+	}
+}
+
+// TestVolatile has a store without a log let values expire that its memory gives up.
+func TestVolatile(t *testing.T) {
+	s := New(1, NewValues(1<<20), true)
+	evicted := 0
+	s.OnEvicted = func() { evicted++ }
+	for at := range record.Offset(3000) {
+		s.Apply(at, (&Change{Op: Put, Key: fmt.Append(nil, at), Value: make([]byte, 1000)}).Append(nil))
+		s.Commit(at + 1)
+		if e := s.Look(false, []byte("0"), 1_900_000_000_000); !e.Found {
+			t.Fatalf("the value that is read most is given up at %d", at)
+		} else if _, ok := s.Value(&e); !ok {
+			t.Fatal("it is there without its value")
+		}
+	}
+	keys, _, _ := s.Expired(nil, 0, 1_900_000_000_000, 10000)
+	if n := len(slices.Collect(record.All(keys))); n < 1900 || n > 2500 || n != evicted {
+		t.Errorf("%d of 3000 values were given up, %d of them told, with room for about 1000", n, evicted)
+	}
+}
+
+// TestLose makes keys doubtful that a hole may have changed, until they are written.
+func TestLose(t *testing.T) {
+	s := New(5, NewValues(0), false)
+	for i := range 1000 {
+		s.Apply(record.Offset(i), (&Change{Op: Put, Key: fmt.Append(nil, i), Value: []byte("old")}).Append(nil))
+	}
+	s.Commit(1000)
+	restored := New(5, NewValues(0), false)
+	for i := range Parts {
+		if err := restored.RestorePart(i, s.AppendPart(nil, i)); err != nil {
+			t.Fatal(err)
+		}
+		if i%2 == 1 {
+			restored.Lose(i, 1060)
+		}
+	}
+	restored.Apply(1100, (&Change{Op: Put, Key: []byte("1"), Value: []byte("new")}).Append(nil))
+	restored.Apply(1101, (&Change{Op: Delete, Key: []byte("2")}).Append(nil))
+	restored.Apply(1102, (&Change{Op: Delete, Key: []byte("never there")}).Append(nil))
+	restored.Commit(1103)
+	check := func(s *Store) {
+		t.Helper()
+		doubtful := 0
+		for i := range 2000 {
+			key := fmt.Append(nil, i)
+			e := s.Look(false, key, 0)
+			covered := partOf(s.hash(false, key))%2 == 0
+			if want := !covered && i != 1 && i != 2; e.Doubtful != want || e.Found != (i < 1000 && i != 2) {
+				t.Fatalf("key %d: %+v, doubtful should be %v", i, e, want)
+			}
+			if e.Doubtful {
+				doubtful++
+			}
+		}
+		if e := s.Look(false, []byte("never there"), 0); e.Doubtful || e.Found {
+			t.Errorf("a key that was deleted since: %+v", e)
+		}
+		if doubtful < 800 || doubtful > 1200 {
+			t.Errorf("%d of 2000 keys are doubtful, want about half", doubtful)
+		}
+	}
+	check(restored)
+	again := New(5, NewValues(0), false)
+	for i := range Parts {
+		if err := again.RestorePart(i, restored.AppendPart(nil, i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	check(again)
+}
+
+// TestWait says what an answer waits for: the newest change of its key, and no other.
+func TestWait(t *testing.T) {
+	s := New(1, NewValues(0), false)
+	apply := func(at record.Offset, c Change) { s.Apply(at, c.Append(nil)) }
+	wait := func(key string, want record.Offset) {
+		t.Helper()
+		if e := s.Look(false, []byte(key), 0); e.Wait != want {
+			t.Errorf("%s waits for %d, want %d", key, e.Wait, want)
+		}
+	}
+	apply(0, Change{Op: Put, Key: []byte("a"), Value: []byte("1")})
+	wait("a", 1)
+	wait("b", 0)
+	s.Commit(1)
+	wait("a", 0)
+	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, Copied: true})
+	wait("a", 0)
+	apply(2, Change{Op: Delete, Key: []byte("a")})
+	wait("a", 3) // nobody may hear that it is gone before it is
+	s.Commit(3)
+	wait("a", 0)
+}
+
+func TestChange(t *testing.T) {
+	for _, c := range []Change{
+		{Op: Put, Key: []byte("k"), Value: []byte("v")},
+		{Op: Put, Key: []byte{}, Value: []byte{}, Expires: 1 << 41},
+		{Op: Put, Key: []byte("k"), Value: []byte("v"), Expires: 5, Version: 7, HasVersion: true, Copied: true, Doubtful: true},
+		{Op: Delete, Key: []byte("k")},
+		{Op: SetSum, Key: []byte("k"), Sum: -1},
+	} {
+		b := c.Append(nil)
+		var got Change
+		if !got.Parse(9, b) {
+			t.Errorf("%+v does not parse", c)
+		}
+		if c.At = 9; !c.HasVersion {
+			c.Version = 9
+		}
+		if fmt.Sprint(got) != fmt.Sprint(c) {
+			t.Errorf("got %+v, want %+v", got, c)
+		}
+		if c.Op != Put {
+			for n := range b {
+				if got.Parse(9, b[:n]) {
+					t.Errorf("%d of %d bytes parse", n, len(b))
+				}
+			}
+		}
+	}
+}
+
+// FuzzRestorePart restores whatever it is given whole, or not at all.
+func FuzzRestorePart(f *testing.F) {
+	s := New(1, NewValues(0), false)
+	for i := range 300 {
+		s.Apply(record.Offset(i), (&Change{Op: Put + Op(i%3), Key: fmt.Append(nil, i), Value: []byte("v")}).Append(nil))
+	}
+	s.Commit(300)
+	for i := range 4 {
+		f.Add(s.AppendPart(nil, i), uint8(i))
+	}
+	f.Add([]byte("\x010\x031x1\x000000"), byte('\x00'))
+	f.Fuzz(func(t *testing.T, b []byte, part uint8) {
+		s := New(1, NewValues(0), false)
+		number := int(part) % Parts
+		if s.RestorePart(number, b) != nil {
+			if s.Counts() != (Counts{}) {
+				t.Errorf("%v after a refusal", s)
+			}
+			return
+		}
+		again := New(1, NewValues(0), false)
+		if err := again.RestorePart(number, s.AppendPart(nil, number)); err != nil || again.Counts() != s.Counts() {
+			t.Errorf("%v became %v: %v", s, again, err)
+		}
+	})
+}
+
+func benchKey(b []byte, i uint64) []byte {
+	b = append(b[:0], "user:"...)
+	return fmt.Appendf(b, "%011x", i*0x9E3779B97F4A7C15>>20)
+}
+
+// BenchmarkKeys measures a put of a new key, a get, and the memory of a key of 16 bytes.
+func BenchmarkKeys(b *testing.B) {
+	const keys = 1_000_000
+	fill := func() *Store {
+		s := New(1, NewValues(0), false)
+		var change, key []byte
+		for i := range uint64(keys) {
+			key = benchKey(key, i)
+			change = (&Change{Op: Put, Key: key, Value: nil}).Append(change[:0])
+			s.Apply(record.Offset(i), change)
+			s.Commit(record.Offset(i + 1))
+		}
+		return s
+	}
+	b.Run("put", func(b *testing.B) {
+		for b.Loop() {
+			s := fill()
+			b.ReportMetric(float64(s.Memory())/keys, "B/key")
+		}
+		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
+	})
+	s := fill()
+	b.Run("get", func(b *testing.B) {
+		b.ReportAllocs()
+		r := rand.New(rand.NewPCG(1, 1))
+		var key []byte
+		for b.Loop() {
+			key = benchKey(key, r.Uint64N(keys))
+			if !s.Look(false, key, 1).Found {
+				b.Fatalf("%s is not there", key)
+			}
+		}
+	})
+	b.Run("walk", func(b *testing.B) {
+		for b.Loop() {
+			s.Walk(0, []byte("user:0a1"), 1, 1<<30, func([]byte, Entry) {})
+		}
+		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
+	})
+	parts := make([][]byte, Parts)
+	b.Run("snapshot", func(b *testing.B) {
+		for b.Loop() {
+			for i := range parts {
+				parts[i] = s.AppendPart(parts[i][:0], i)
+			}
+		}
+		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
+	})
+	b.Run("restore", func(b *testing.B) {
+		for b.Loop() {
+			s := New(1, NewValues(0), false)
+			for i, part := range parts {
+				if err := s.RestorePart(i, part); err != nil {
+					b.Fatal(err)
+				}
+			}
+		}
+		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
+	})
+}

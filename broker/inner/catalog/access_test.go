@@ -1,0 +1,139 @@
+package catalog
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+)
+
+// accessOf is what a catalog knows of who may do what in a tenant, as text.
+func accessOf(c *Catalog, tenant string) (text string) {
+	c.ViewAccess(tenant, func(t *rbac.Tenant) {
+		b, err := json.Marshal(t)
+		text = fmt.Sprint(string(b), err)
+	})
+	return text
+}
+
+func TestAccessSurvives(t *testing.T) {
+	ctx := WithCause(t.Context(), Cause{Principal: "root", From: "socket", At: time.Unix(7, 0).UTC()})
+	f := &fixture{t: t, journal: &memoryJournal{}}
+	var changed []string
+	cfg := Config{AutoCreate: true, Changed: func(tenant string) { changed = append(changed, tenant) }}
+	f.start(cfg)
+	root, admin := rbac.Identity{Root: true}, rbac.Identity{Tenant: "t", Principal: "key:a"}
+	change := func(by rbac.Identity, tenant string, c rbac.Change) error {
+		_, err := f.ChangeAccess(ctx, by, tenant, c)
+		return err
+	}
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	key := func(name string) rbac.Change {
+		return rbac.Change{Key: &rbac.Key{Name: name, Hash: make([]byte, 32)}}
+	}
+	if err := change(root, "t", key("a")); !errors.Is(err, ErrNotFound) {
+		t.Errorf("a tenant that is not there: %v", err)
+	}
+	_, err := f.Ensure(ctx, "t", "n", "first use") // is no name
+	if err == nil {
+		t.Fatal("no error")
+	}
+	_, err = f.Ensure(ctx, "t", "n", "s") // made by use, and kept from now on
+	must(err)
+	_, _, err = f.CreateTenant(ctx, "u", "")
+	must(err)
+	must(change(root, "u", rbac.Change{Quota: &rbac.Quota{Streams: 1, Shards: 3}}))
+	check(t, "secured by a quota", f.state.Secured(), false)
+	must(change(root, "t", key("a")))
+	check(t, "secured", f.state.Secured(), true)
+	must(change(root, "t", rbac.Change{Grouping: &rbac.Grouping{User: "key:a", Role: "role:admin"}}))
+	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:b", Object: "stream:t/n/s", Action: "stream.publish"}}
+	must(change(admin, "t", rule))
+	before := len(f.journal.entries)
+	must(change(admin, "t", rule))
+	check(t, "entries of a change that is there", len(f.journal.entries), before)
+	for _, tenant := range []string{"t", "u"} { // as somebody of another tenant, too
+		other := rbac.Identity{Tenant: tenant, Principal: "key:b"}
+		if err := change(other, "t", rule); !errors.Is(err, rbac.ErrForbidden) {
+			t.Errorf("%v: %v", other, err)
+		}
+	}
+	f.journal.fail = errors.New("full")
+	want := accessOf(f.Catalog, "t")
+	rule.Remove = true
+	if err := change(admin, "t", rule); !errors.Is(err, ErrJournal) || accessOf(f.Catalog, "t") != want {
+		t.Errorf("a change that was not written: %v", err)
+	}
+	f.journal.fail = nil
+	check(t, "changed", strings.Join(changed, " "), "u t t t")
+	check(t, "cause", strings.Contains(string(f.journal.entries[before-1]), `"Audit":{"time":"1970-01-01T00:00:07Z","principal":"root","from":"socket"`), true)
+
+	// A quota bounds what is made.
+	_, _, err = f.CreateNamespace(ctx, "u", "n", "")
+	must(err)
+	for i, name := range []string{"wide", "s", "second"} {
+		_, _, err := f.CreateStream(ctx, shard.StreamConfig{Tenant: "u", Namespace: "n", Name: name, Shards: uint32(4 - i)})
+		if limit, ok := errors.AsType[*LimitError](err); name == "wide" && !(ok && strings.Contains(limit.What, "shards")) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	check(t, "streams of a tenant with a quota", f.state.tenants.byName["u"].streams, 1)
+
+	quota := accessOf(f.Catalog, "u")
+	f.stop()
+	for round := range 3 {
+		f.start(cfg)
+		check(t, fmt.Sprint("round ", round, ", t"), accessOf(f.Catalog, "t"), want)
+		check(t, fmt.Sprint("round ", round, ", u"), accessOf(f.Catalog, "u"), quota)
+		f.journal.entries = [][]byte{f.Snapshot()}
+		f.stop()
+	}
+
+	// A tenant that is made again has nothing of the one before, and the broker does not forget that it was secured.
+	f.start(cfg)
+	must(f.DeleteTenant(ctx, "t"))
+	check(t, "changed at last", changed[len(changed)-1], "t")
+	_, _, err = f.CreateTenant(ctx, "t", "")
+	must(err)
+	check(t, "made again", accessOf(f.Catalog, "t"), accessOf((&fixture{t: t}).start(Config{}).Catalog, "t"))
+	f.journal.entries = [][]byte{f.Snapshot()}
+	f.stop()
+	f.start(cfg)
+	check(t, "still secured", f.state.Secured(), true)
+}
+
+// TestAccessFormat holds what is on disk.
+func TestAccessFormat(t *testing.T) {
+	st, err := Replay([][]byte{
+		[]byte(`{"Revision":1,"Op":"access","Tenant":"t","Change":{"Rule":{"subject":"a","object":"stream:t/n/s","action":"stream.publish"}}}`),
+		[]byte(`{"Revision":2,"Op":"access","Tenant":"t","Change":{"Grouping":{"user":"a","role":"role:x"}}}`),
+		[]byte(`{"Revision":3,"Op":"access","Tenant":"t","Change":{"Key":{"Name":"k","Hash":"AQ==","Expires":5}}}`),
+		[]byte(`{"Revision":4,"Op":"access","Tenant":"t","Change":{"Issuer":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"}}}}`),
+		[]byte(`{"Revision":5,"Op":"access","Tenant":"t","Change":{"Bar":"b"}}`),
+		[]byte(`{"Revision":6,"Op":"access","Tenant":"t","Change":{"Sign":0}}`),
+		[]byte(`{"Revision":7,"Op":"access","Tenant":"t","Change":{"Sign":6}}`),
+		[]byte(`{"Revision":8,"Op":"access","Tenant":"t","Change":{"Quota":{"bytes_per_sec":9,"streams":2}},"Audit":{"principal":"p","action":"set_quota","revision":8}}`),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	entries := st.snapshot().Entries
+	state := entries[slices.IndexFunc(entries, func(e entry) bool { return e.Op == opAccessState })]
+	want := `{"Revision":1,"Op":"access_state","Tenant":"t","Access":{"Name":"t","Born":1,"Revision":8,` +
+		`"Rules":{"a":["stream.publish:stream:t/n/s"]},"Roles":{"a":["role:x"]},"Keys":{"k":{"Name":"k","Hash":"AQ==","Expires":5,"Revision":3}},` +
+		`"Issuers":{"https://i":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"},"revision":4}},` +
+		`"Barred":{"b":5},"Generations":[1,6],"Active":6,"Quota":{"bytes_per_sec":9,"msgs_per_sec":0,"delivered_bytes_per_sec":0,` +
+		`"connections":0,"subscriptions":0,"streams":2,"shards":0,"stored_bytes":0}}}`
+	check(t, "snapshot", string(state.encode()), want)
+}

@@ -1,0 +1,387 @@
+package catalog
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/replicate/placement"
+	"felix/wal/record"
+)
+
+// This file is the catalog of a cluster. Its entries are the records of one shard in a lane of its own, each at the
+// offset of its revision, and every node applies them:
+//
+//	any node      catch up with the shard's end; decide; append if the end is still the same, else again
+//	every node    Apply: its own journal, State.apply, open
+
+// ErrNoMajority is wrapped by the errors of commands that the cluster has not taken, or not in time.
+var ErrNoMajority = errors.New("the catalog cannot be changed without a majority of its copies")
+
+const (
+	// changeWait bounds a command.
+	changeWait = 8 * time.Second
+	// maxDeleted bounds the deleted streams that a cluster remembers for lanes which had no leader at the time.
+	maxDeleted = 16384
+)
+
+// A proposal is an entry that this node waits for.
+type proposal struct {
+	entry   []byte
+	look    func()
+	applied bool
+}
+
+// Layout returns the cluster's layout, or nil for a standalone broker.
+func (st *State) Layout() *placement.Layout { return st.layout }
+
+// Used reports whether the catalog has streams or identities.
+func (st *State) Used() bool { return st.secured || len(st.streams) > 0 }
+
+// KeepsChanges reports whether a shard id holds changes to groups or keys rather than the records of a stream.
+func (c *Catalog) KeepsChanges(shardID uint64) bool {
+	c.tenants.RLock()
+	defer c.tenants.RUnlock()
+	s := c.state.streams[shardID/shard.MaxShards]
+	return shardID&shard.SideLog != 0 || s != nil && s.Config.Kind == shard.KindCache
+}
+
+// Layout is as State.Layout. It waits for nobody.
+func (c *Catalog) Layout() *placement.Layout { return c.layout.Load() }
+
+// Revision returns the revision of the last entry applied in a cluster. It never blocks.
+func (c *Catalog) Revision() uint64 { return c.reached.Load().revision }
+
+// A milestone is a revision; passed is closed when there is a later one.
+type milestone struct {
+	revision uint64
+	passed   chan struct{}
+}
+
+func (c *Catalog) reach(revision uint64) {
+	if before := c.reached.Swap(&milestone{revision, make(chan struct{})}); before != nil {
+		close(before.passed)
+	}
+}
+
+// Await returns when the entry of a revision has taken effect here, or with the error of ctx.
+func (c *Catalog) Await(ctx context.Context, revision uint64) error {
+	for at := c.reached.Load(); at.revision < revision; at = c.reached.Load() {
+		select {
+		case <-at.passed:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// ByID returns a stream of a cluster, also a deleted one while it is remembered; else nil. The catalog's own has the id
+// 0. It may be called on a loop.
+func (c *Catalog) ByID(id uint64) *shard.Stream {
+	s, _ := c.byID.Load(id)
+	return s
+}
+
+// Lane returns the host's side of a lane of the layout.
+func (c *Catalog) Lane(of *placement.Lane) *shard.Lane {
+	return c.cfg.Hosts[of.Place%len(c.cfg.Hosts)].LaneOffCore(of.ID, of.Seed)
+}
+
+// ShardsIn returns the shards that a lane of a cluster serves, the broker's own ones too, by stream and index.
+func (c *Catalog) ShardsIn(lane uint64) (shards []*shard.Shard) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var ids []uint64
+	for id, s := range c.state.streams {
+		if slices.Contains(s.lanes, lane) {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	for _, id := range ids {
+		s := c.state.streams[id]
+		for i, in := range s.lanes {
+			if in == lane {
+				shards = append(shards, s.Shards[i])
+			}
+		}
+	}
+	return shards
+}
+
+// Load returns the number of shards in each lane.
+func (c *Catalog) Load() map[uint64]int {
+	c.tenants.RLock()
+	defer c.tenants.RUnlock()
+	return maps.Clone(c.state.load)
+}
+
+// enter gives a stream's shards their lanes.
+func (c *Catalog) enter(s *stream) {
+	lanes := make([]*shard.Lane, len(s.lanes))
+	for i, id := range s.lanes {
+		lanes[i] = c.Lane(c.state.layout.Lane(id))
+	}
+	s.Enter(lanes, s.born)
+	c.byID.Store(s.ID, s.Stream)
+}
+
+// begin makes this the catalog of a cluster, whose streams have entered their lanes.
+func (c *Catalog) begin() {
+	c.enter(&stream{lanes: []uint64{shard.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
+		Tenant: internalTenant, Namespace: internalTenant, Name: "catalog", Shards: 1, Durable: true,
+		Retention: shard.Retention{MaxAge: math.MaxInt64, MaxSizeBytes: math.MaxInt64}, // not the broker's default
+	})})
+	for id, s := range c.state.deleted {
+		c.byID.Store(id, s)
+	}
+	c.state.trail.mu.Lock()
+	c.state.trail.revision = c.state.revision
+	c.state.trail.mu.Unlock()
+	c.reach(c.state.revision)
+	c.layout.Store(c.state.layout)
+}
+
+// Found makes a broker that is alone the first node of a cluster, while it serves. The hosts have joined it.
+func (c *Catalog) Found(id string, version int, first placement.Node, secrets []byte) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	st := c.state
+	var lanes []placement.Lane
+	next := uint64(0)
+	for _, l := range st.lanes {
+		lanes, next = append(lanes, placement.Lane{ID: l.ID, Seed: l.Hashes(), Lives: len(l.Lost)}), max(next, l.ID+1)
+	}
+	for ; len(lanes) < len(c.cfg.Hosts); next++ { // shards in memory stay with their cores
+		lanes = append(lanes, placement.Lane{ID: next, Seed: lanes[0].Seed + next, Anew: true})
+	}
+	e := &entry{Revision: st.revision + 1, Op: opLayout}
+	e.Step = placement.Found(id, e.Revision, version, first, lanes)
+	e.Step.Secrets, e.Step.Audited = secrets, st.revision
+	if waiting := st.trail.uncopied(); len(waiting) > 0 {
+		e.Step.Audited = waiting[0].Audit.Revision - 1
+	}
+	ids := slices.Sorted(maps.Keys(st.streams))
+	for _, id := range ids {
+		if s := st.streams[id]; !s.Config.Durable {
+			inMemory := s.entry()
+			for _, shard := range s.Shards {
+				inMemory.Lanes = append(inMemory.Lanes, lanes[shard.Owner()].ID)
+			}
+			e.Entries = append(e.Entries, *inMemory)
+		}
+	}
+	if _, err := c.take(e); err != nil {
+		return err
+	}
+	for _, id := range ids {
+		c.enter(st.streams[id])
+	}
+	c.begin()
+	return nil
+}
+
+// Apply takes the next entry of the cluster, and returns when it has taken effect. One that was applied changes
+// nothing. Calls come one after the other. After an error it may be tried again.
+func (c *Catalog) Apply(encoded []byte) error {
+	e, err := parseEntry(encoded)
+	if err != nil || e.Revision <= c.Revision() {
+		return err
+	}
+	c.mu.Lock()
+	gone, err := c.take(e)
+	if p := c.proposal; err == nil && p != nil && bytes.Equal(p.entry, encoded) {
+		if p.applied = true; p.look != nil {
+			p.look()
+		}
+	}
+	c.layout.Store(c.state.layout)
+	c.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	ctx := context.Background() // with which neither of the two fails
+	_ = c.follow(ctx, e, gone)
+	if s := c.ByID(e.Stream); e.Op == opPatchStream && s != nil {
+		_ = s.Retain(ctx)
+	}
+	c.reach(e.Revision)
+	return nil
+}
+
+// CatchUp is a read barrier: it returns once this node has applied every change acknowledged before the call.
+func (c *Catalog) CatchUp(ctx context.Context) error {
+	if c.Layout() == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, changeWait)
+	defer cancel()
+	end, err := c.ByID(0).Shards[0].EndOffCore(ctx)
+	if err != nil {
+		return err
+	}
+	return c.Await(ctx, uint64(end)-1)
+}
+
+// RequireQuorum is CatchUp for a caller that is about to decide a command from the local state. It
+// blocks for up to 8 s, and its error wraps ErrNoMajority. A standalone broker returns nil at once.
+func (c *Catalog) RequireQuorum(ctx context.Context) error {
+	if c.CatchUp(ctx) != nil {
+		return noMajority(false)
+	}
+	return nil
+}
+
+// agree is the cluster's version of do. It calls decide only on a state that a quorum has confirmed
+// as current, because "nothing to do", "not found" and "already exists" can all be false otherwise.
+func (c *Catalog) agree(ctx context.Context, decide func() (*entry, error), look func()) (revision uint64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, changeWait)
+	defer cancel()
+	if err := c.RequireQuorum(ctx); err != nil {
+		return 0, err
+	}
+	select {
+	case c.proposing <- struct{}{}:
+	case <-ctx.Done():
+		return 0, noMajority(false)
+	}
+	p := &proposal{look: look}
+	unsure := false  // an earlier attempt may have been committed
+	var behind error // why the state could not be brought up to date after an attempt
+	c.mu.Lock()
+	defer func() {
+		c.proposal = nil
+		c.mu.Unlock()
+		<-c.proposing
+	}()
+	for c.proposal = p; !p.applied; c.mu.Lock() {
+		if behind != nil {
+			return 0, noMajority(unsure)
+		}
+		e, err := c.draft(ctx, decide)
+		if e == nil && err == nil && look != nil {
+			look()
+		}
+		if e == nil {
+			return 0, err
+		}
+		revision, p.entry = e.Revision, e.encode()
+		c.mu.Unlock()
+		switch o := c.propose(ctx, revision, p.entry); o {
+		case shard.Appended, shard.OffsetMismatch:
+			behind = c.Await(ctx, revision)
+			// Until the entry at this revision is known, it may be that of an earlier attempt.
+			unsure = behind != nil && (unsure || o == shard.Appended)
+		case shard.LeaderLost:
+			unsure, behind = true, c.CatchUp(ctx)
+		case shard.NoLeader:
+			behind = ErrNoMajority
+		default:
+			c.mu.Lock()
+			return 0, fmt.Errorf("%w: %s: its lane says %v", ErrJournal, e.Op, o)
+		}
+	}
+	return revision, nil
+}
+
+// propose appends an entry if its revision is the next one.
+func (c *Catalog) propose(ctx context.Context, revision uint64, entry []byte) shard.Outcome {
+	done, err := c.ByID(0).Shards[0].AppendOffCore(&shard.Append{
+		Records: record.Append(nil, entry), Count: 1,
+		Commit: &shard.Commit{Expected: record.Offset(revision), HasExpected: true},
+	})
+	if err != nil {
+		return shard.NoLeader
+	}
+	select {
+	case o := <-done:
+		return o
+	case <-ctx.Done():
+		return shard.LeaderLost
+	}
+}
+
+func noMajority(unsure bool) error {
+	outcome := "nothing was changed"
+	if unsure {
+		outcome = "this change may still take effect"
+	}
+	return fmt.Errorf("%w: %s; `felix cluster status` says which brokers are missing", ErrNoMajority, outcome)
+}
+
+// ChangeLayout carries out the step that decide returns for the newest layout and the next revision, if there is one.
+// decide may be called several times, and does not call the catalog but for Load.
+func (c *Catalog) ChangeLayout(
+	ctx context.Context, decide func(l *placement.Layout, revision uint64) (*placement.Step, error),
+) (step *placement.Step, err error) {
+	_, err = c.agree(ctx, func() (e *entry, err error) {
+		if step, err = decide(c.state.layout, c.state.revision+1); step != nil {
+			e = &entry{Op: opLayout, Step: step}
+		}
+		return e, err
+	}, nil)
+	return step, err
+}
+
+// EntryOf returns a step as the entry of a revision, for Apply where the catalog's lane cannot agree on it.
+func EntryOf(step *placement.Step, revision uint64) []byte {
+	return (&entry{Revision: revision, Op: opLayout, Step: step}).encode()
+}
+
+// spread chooses the lanes of a new stream in a cluster.
+func (c *Catalog) spread(e *entry) {
+	layout := c.state.layout
+	if e.Lanes = layout.Spread(int(e.Config.Shards), c.state.load); !e.Config.Durable {
+		for _, id := range e.Lanes {
+			e.Born = append(e.Born, c.Lane(layout.Lane(id)).Route().Term)
+		}
+	}
+}
+
+// forgetOldest bounds the deleted streams of a cluster, where no node knows whether all lanes have let go of them.
+func (c *Catalog) forgetOldest() {
+	ids := slices.Sorted(maps.Keys(c.state.deleted))
+	for _, id := range ids[:max(len(ids)-maxDeleted, 0)] {
+		delete(c.state.deleted, id)
+		c.byID.Delete(id)
+	}
+}
+
+// Alone returns the state in a snapshot as that of a broker in no cluster, with the lanes that it has then. logOf
+// makes the log of each and returns its id. Every stream and cache gets a new origin.
+func Alone(
+	snapshot []byte, entropy Entropy, logOf func(lane uint64, used bool) (uint64, error),
+) (*State, error) {
+	st, err := Replay([][]byte{snapshot})
+	if err != nil {
+		return nil, err
+	}
+	if st.layout != nil {
+		st.lanes = nil
+		for _, l := range st.layout.DataLanes() {
+			st.lanes = append(st.lanes, Lane{ID: l.ID, Seed: l.Seed, Lost: make([]uint64, l.Lives)})
+		}
+	}
+	for i := range st.lanes {
+		l := &st.lanes[i]
+		l.Seed = l.Hashes()
+		if l.Log, err = logOf(l.ID, st.load[l.ID] > 0); err != nil {
+			return nil, err
+		}
+	}
+	for _, s := range st.streams {
+		if !s.Config.Durable {
+			s.lanes, s.born = nil, nil
+		}
+	}
+	st.layout = nil
+	st.renewRestored(entropy)
+	return st, nil
+}

@@ -1,0 +1,306 @@
+package catalog
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"slices"
+
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A Journal keeps the entries of a catalog.
+type Journal interface {
+	// Append makes an entry durable. Revisions grow. It is called before the change takes effect, one call at a time, never on a loop,
+	// and may block for the disk. With an error the command is refused, although the entry may be there after a
+	// restart.
+	Append(revision uint64, entry []byte) error
+}
+
+// A Compactor is a Journal that can replace its entries with a snapshot. The catalog calls its
+// methods as it calls Append, after each entry has taken effect.
+type Compactor interface {
+	// CompactionDue reports whether the journal has grown enough to be worth a snapshot.
+	CompactionDue() bool
+	// Compact may replace the journal with snapshot, which it may iterate several times before it
+	// returns. The command has succeeded already, so the journal reports a failure itself.
+	Compact(snapshot iter.Seq[[]byte])
+}
+
+// namesPerEntry limits the deleted names in one entry of State.SnapshotEntries.
+const namesPerEntry = 1024
+
+// ErrJournal is wrapped by the errors of commands that the journal did not take. Nothing was changed; whether a restart
+// will find the change is not known.
+var ErrJournal = errors.New("the catalog's journal failed")
+
+// Kinds of entries. They are on disk.
+const (
+	opSetLanes        = "set_lanes"
+	opCreateTenant    = "create_tenant"
+	opDeleteTenant    = "delete_tenant"
+	opCreateNamespace = "create_namespace"
+	opDeleteNamespace = "delete_namespace"
+	opCreateStream    = "create_stream" // or a cache, as all three
+	opPatchStream     = "patch_stream"
+	opDeleteStream    = "delete_stream"
+	opAccess          = "access"        // a change of who may do what, and of quotas
+	opLayout          = "layout"        // a step of a cluster's; the first one has the streams in memory
+	opSnapshot        = "snapshot"      // stands for all entries up to its revision
+	opSnapshotPart    = "snapshot_part" // a piece of the snapshot entry that follows; has no revision
+	opDeletedNames    = "deleted_names" // in a snapshot
+	opAccessState     = "access_state"  // in a snapshot
+	opAudit           = "audit"         // in a snapshot: an event that the audit stream lacks
+)
+
+// An entry is one change of the catalog, in the journal as JSON. The numbers of policies, modes and kinds in it are on
+// disk, too: TestJournalFormat holds them.
+type entry struct {
+	Revision    uint64
+	Op          string
+	Tenant      string              `json:",omitempty"`
+	Namespace   string              `json:",omitempty"`
+	DisplayName string              `json:",omitempty"`
+	Stream      uint64              `json:",omitempty"` // id; none: that of a created stream is the revision
+	Config      *shard.StreamConfig `json:",omitempty"` // create_stream
+	Auto        bool                `json:",omitempty"` // create_stream: on first use
+	Lanes       []uint64            `json:",omitempty"` // create_stream: those of the shards, if it is durable
+	Settings    *shard.Settings     `json:",omitempty"` // patch_stream
+	LaneSet     []Lane              `json:",omitempty"` // set_lanes
+	Names       []string            `json:",omitempty"` // deleted_names, oldest first
+	Entries     []entry             `json:",omitempty"` // snapshot
+	Secured     bool                `json:",omitempty"` // snapshot
+	Change      *rbac.Change        `json:",omitempty"` // access
+	Access      *rbac.Tenant        `json:",omitempty"` // access_state
+	Step        *placement.Step     `json:",omitempty"` // layout
+	Born        []wal.Term          `json:",omitempty"` // create_stream
+	Audit       *Event              `json:",omitempty"`
+
+	Origin    shard.Origin             `json:",omitzero"`  // create_stream
+	NextBases map[string]record.Offset `json:",omitempty"` // deleted_names: see tombstones.bases
+
+	volatile bool // is about a volatile stream: not written
+}
+
+// ofVersion2 names what e has that a broker of version 1 would refuse; "" for nothing.
+func (e *entry) ofVersion2() string {
+	switch {
+	case e.Config != nil && e.Config.MaxBehind != 0, e.Settings != nil && e.Settings.MaxBehind != 0:
+		return "max_behind"
+	case e.Change != nil && e.Change.Issuer != nil && e.Change.Issuer.Console != (rbac.ConsoleClient{}):
+		return "the console's client"
+	}
+	return ""
+}
+
+func (e *entry) encode() []byte { return encode(e) }
+
+// encode returns the JSON of a value of ours, nil for nil.
+func encode(v any) []byte {
+	if v == nil {
+		return nil
+	}
+	b, err := json.Marshal(v)
+	if err != nil {
+		panic(fmt.Sprintf("BUG: catalog: %+v has no JSON: %v", v, err))
+	}
+	return b
+}
+
+func parseEntry(b []byte) (*entry, error) {
+	e, d := new(entry), json.NewDecoder(bytes.NewReader(b))
+	d.DisallowUnknownFields()
+	return e, d.Decode(e)
+}
+
+// write gives an entry to the journal.
+func (c *Catalog) write(e *entry) error {
+	if c.cfg.Journal == nil || e.volatile {
+		return nil
+	}
+	if err := c.cfg.Journal.Append(e.Revision, e.encode()); err != nil {
+		return fmt.Errorf("%w: %s: %w", ErrJournal, e.Op, err)
+	}
+	return nil
+}
+
+// Replay applies what a journal holds. What this version does not know makes it fail, so that nothing is lost by being
+// left out.
+func Replay(entries [][]byte) (*State, error) {
+	r := NewReplayer()
+	for _, b := range entries {
+		if err := r.Apply(b); err != nil {
+			return nil, err
+		}
+	}
+	return r.State()
+}
+
+// A Replayer is Replay for a journal that is read one entry at a time.
+type Replayer struct {
+	state      *State
+	entries    int
+	inSnapshot bool // the last entry was a part of a snapshot
+}
+
+// NewReplayer returns a Replayer with an empty state.
+func NewReplayer() *Replayer { return &Replayer{state: newState()} }
+
+// Apply applies the next entry and does not keep encoded. After an error the Replayer is unusable.
+func (r *Replayer) Apply(encoded []byte) error {
+	r.entries++
+	if err := r.apply(encoded); err != nil {
+		return fmt.Errorf("catalog entry %d (%.200s): %w: restore the journal from a backup, or start "+
+			"the version that wrote it", r.entries, encoded, err)
+	}
+	return nil
+}
+
+func (r *Replayer) apply(encoded []byte) error {
+	e, err := parseEntry(encoded)
+	if err != nil {
+		return err
+	}
+	r.inSnapshot = e.Op == opSnapshotPart
+	if r.inSnapshot {
+		_, _, err = r.state.change(e)
+	} else {
+		_, _, err = r.state.apply(e)
+	}
+	return err
+}
+
+// ErrIncomplete is wrapped by the error for a journal that ends in the middle of a snapshot.
+var ErrIncomplete = errors.New("the catalog has lost its end")
+
+// State returns the state after the last entry, or an error if that state is not consistent.
+func (r *Replayer) State() (*State, error) {
+	if r.inSnapshot {
+		return nil, fmt.Errorf("%w after entry %d, inside a snapshot: restore the journal from a backup",
+			ErrIncomplete, r.entries)
+	}
+	st := r.state
+	for _, s := range st.streams {
+		if s.Config.Durable && len(s.lanes) != int(s.Config.Shards) {
+			return nil, fmt.Errorf("%s has %d shards and %d lanes: restore the journal from a backup", called(&s.Config),
+				s.Config.Shards, len(s.lanes))
+		}
+		for i, id := range s.lanes {
+			known := st.layout != nil && st.layout.Lane(id) != nil
+			if !known && !slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id }) {
+				return nil, fmt.Errorf("shard %d of %s is in lane %d, which the catalog lacks: restore the journal from a "+
+					"backup", i, called(&s.Config), id)
+			}
+		}
+	}
+	return st, nil
+}
+
+// Snapshot returns an entry that stands for all before: a journal that holds it and what is appended from now on is
+// complete. It may be called from any goroutine.
+func (c *Catalog) Snapshot() []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.forgetPurged()
+	return c.state.snapshot().encode()
+}
+
+// CompactJournal offers the journal a snapshot if the journal is a Compactor and asks for one. It
+// blocks for the disk. Commands do this by themselves; a start calls it once.
+func (c *Catalog) CompactJournal() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.compactJournal()
+}
+
+// compactJournal is CompactJournal with the mutex held, so that no entry is appended meanwhile.
+func (c *Catalog) compactJournal() {
+	if j, ok := c.cfg.Journal.(Compactor); ok && j.CompactionDue() {
+		c.forgetPurged()
+		j.Compact(c.state.SnapshotEntries())
+	}
+}
+
+// SnapshotEntries returns a snapshot as one entry for each object, so that neither the writer nor
+// the reader holds all of it in encoded form. The state must not change during an iteration.
+func (st *State) SnapshotEntries() iter.Seq[[]byte] {
+	all := st.snapshot()
+	return func(yield func([]byte) bool) {
+		part := func(e entry) bool {
+			return yield((&entry{Op: opSnapshotPart, Entries: []entry{e}}).encode())
+		}
+		for _, e := range all.Entries {
+			if e.Op != opDeletedNames && !part(e) {
+				return
+			}
+			for names := range slices.Chunk(e.Names, namesPerEntry) {
+				bases := make(map[string]record.Offset)
+				for _, name := range names {
+					if base, ok := e.NextBases[name]; ok {
+						bases[name] = base
+					}
+				}
+				if !part(entry{Op: opDeletedNames, Names: names, NextBases: bases}) {
+					return
+				}
+			}
+		}
+		last := *all
+		last.Entries = nil
+		yield(last.encode())
+	}
+}
+
+func (st *State) snapshot() *entry {
+	all := []entry{{Op: opSetLanes, LaneSet: st.lanes}}
+	if st.layout != nil {
+		all = append(all, entry{Op: opLayout, Step: &placement.Step{Layout: *st.layout}})
+	}
+	for _, tenant := range st.tenants.names {
+		t := st.tenants.byName[tenant]
+		if !t.auto {
+			all = append(all, entry{Revision: t.Revision, Op: opCreateTenant, Tenant: tenant,
+				DisplayName: t.DisplayName})
+		}
+		if t.access != nil {
+			all = append(all, entry{Revision: t.Revision, Op: opAccessState, Tenant: tenant, Access: t.access})
+		}
+		for _, namespace := range t.namespaces.names {
+			n := t.namespaces.byName[namespace]
+			if !n.auto {
+				all = append(all, entry{Revision: n.Revision, Op: opCreateNamespace, Tenant: tenant,
+					Namespace: namespace, DisplayName: n.DisplayName})
+			}
+			for _, of := range []*table[*stream]{&n.streams, &n.caches} {
+				for _, name := range of.names {
+					if s := of.byName[name]; !s.volatile() {
+						all = append(all, *s.entry())
+					}
+				}
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(st.internal)) {
+		all = append(all, *st.internal[name].entry())
+	}
+	all = append(all, st.trail.uncopied()...)
+	for _, id := range slices.Sorted(maps.Keys(st.deleted)) {
+		all = append(all, entry{Op: opDeleteStream, Stream: id})
+	}
+	all = append(all, entry{Op: opDeletedNames, Names: st.tombstones.names(), NextBases: st.tombstones.bases})
+	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, Secured: st.secured}
+}
+
+// entry returns one that creates the stream as it is now.
+func (s *stream) entry() *entry {
+	cfg := s.current()
+	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, Auto: s.auto, Lanes: s.lanes, Born: s.born,
+		Origin: s.Origin()}
+}

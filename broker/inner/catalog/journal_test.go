@@ -1,0 +1,346 @@
+package catalog
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/core"
+	"felix/fanout"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// describe is the catalog as a person would compare it.
+func describe(c *Catalog) string {
+	var b bytes.Buffer
+	tenants, _, _ := c.Tenants(Page{})
+	for _, t := range tenants {
+		fmt.Fprintln(&b, t)
+		namespaces, _, _ := c.Namespaces(t.Name, Page{})
+		for _, n := range namespaces {
+			fmt.Fprintln(&b, " ", n)
+			streams, _, _ := c.Streams(t.Name, n.Name, Page{})
+			caches, _, _ := c.Caches().Streams(t.Name, n.Name, Page{})
+			for _, s := range append(streams, caches...) {
+				s := c.state.streams[s.ID]
+				fmt.Fprintf(&b, "    %d %+v %v\n", s.ID, s.current(), s.lanes)
+			}
+		}
+	}
+	return b.String()
+}
+
+func TestCatalogSurvives(t *testing.T) {
+	ctx := t.Context()
+	f := &fixture{t: t, dir: t.TempDir(), lanes: 3, cores: 2, journal: &memoryJournal{}}
+	cfg := Config{AutoCreate: true, DefaultFsync: wal.Periodic, MaxAutoStreams: 5}
+	f.start(cfg)
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	_, _, err := f.CreateTenant(ctx, "a", "The A")
+	must(err)
+	s := f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "one", Durable: true, Shards: 12,
+		Routing: record.RoutingJumpHash, Kind: shard.KindQueue, Delivery: shard.AtMostOnce, Consistency: shard.ConsistencyQuorum,
+		Region: "eu", ReplicationFactor: 3, Retention: shard.Retention{MaxAge: time.Hour, MaxSizeBytes: 5}})
+	check(t, "fsync mode", s.Settings().FsyncMode, wal.Periodic)
+	check(t, "shards by lane", fmt.Sprint(f.state.load), "map[0:2 1:2 2:2 3:2 4:2 5:2]")
+	s = f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, FsyncGiven: true, OnSlowGiven: true})
+	check(t, "settings", fmt.Sprint(s.Settings().OnSlow, s.Settings().FsyncMode), "drop_new on_commit")
+	memory := f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
+	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &shard.Retention{MaxAge: time.Minute}},
+		{Consistency: ptr(shard.ConsistencyQuorum), Delivery: ptr(shard.AtMostOnce)}} {
+		_, err = f.PatchStream(ctx, "a", "x", "two", p)
+		must(err)
+	}
+	_, err = f.PatchStream(ctx, "a", "x", "three", Patch{OnSlow: ptr(fanout.DropOld)})
+	must(err)
+	for name, p := range map[string]Patch{"three": {FsyncMode: ptr(wal.None), OnSlow: ptr(fanout.CatchUp)}, "two": {FsyncMode: ptr(wal.Mode(7))}} {
+		if _, err := f.PatchStream(ctx, "a", "x", name, p); !errors.Is(err, ErrInvalid) {
+			t.Fatal(err)
+		}
+	}
+	for _, namespace := range []string{"y", "z"} {
+		f.streamOf(shard.StreamConfig{Tenant: "b", Namespace: namespace, Name: "gone", Durable: true})
+	}
+	f.streamOf(shard.StreamConfig{Tenant: "b", Namespace: "z", Name: "kept"})
+	f.streamOf(shard.StreamConfig{Tenant: "c", Namespace: "z", Name: "gone", Durable: true})
+	must(f.DeleteNamespace(ctx, "b", "y"))
+	must(f.DeleteStream(ctx, "b", "z", "gone"))
+	must(f.DeleteTenant(ctx, "c"))
+	want := describe(f.Catalog)
+	maps.DeleteFunc(f.state.load, func(_ uint64, n int) bool { return n == 0 })
+	loads := fmt.Sprint(f.state.load)
+
+	// On first use, in memory: leaves nothing behind.
+	for _, name := range []string{"e1", "e2"} {
+		_, err = f.Ensure(ctx, "auto", "auto", name)
+		must(err)
+		_, err = f.Ensure(ctx, "a", "x", name)
+		must(err)
+	}
+	f.stop()
+
+	entries := f.journal.entries
+	for round := range 3 {
+		if round == 1 { // whoever reads a journal twice has the same
+			f.journal.entries = append(entries[:len(entries):len(entries)], entries...)
+		}
+		f.start(cfg)
+		if got := describe(f.Catalog); got != want {
+			t.Fatalf("round %d:\n%s\nwant\n%s", round, got, want)
+		}
+		if f.state.revision < memory.ID {
+			t.Fatalf("revision %d", f.state.revision)
+		}
+		for _, names := range [][3]string{{"b", "y", "gone"}, {"b", "z", "gone"}, {"c", "z", "gone"}} {
+			if _, err := f.Ensure(ctx, names[0], names[1], names[2]); !errors.Is(err, ErrNotFound) {
+				t.Fatalf("round %d: %v: %v", round, names, err)
+			}
+		}
+		check(t, "orphans", len(f.Orphans), 0)
+		check(t, "shards by lane", fmt.Sprint(f.state.load), loads)
+		f.journal.entries = [][]byte{f.Snapshot()}
+		check(t, "newlines in a snapshot", bytes.Count(f.journal.entries[0], []byte("\n")), 0)
+		f.stop()
+	}
+	f.start(cfg)
+	if id := f.stream(shard.StreamConfig{Name: "fresh", Durable: true}).ID; id <= memory.ID || id <= s.ID {
+		t.Fatalf("id %d is used again", id)
+	}
+	f.stop()
+	// A part of the journal from its beginning is a catalog, too.
+	for n := range entries {
+		if _, err := Replay(entries[:n]); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func ptr[T any](v T) *T { return &v }
+
+// The journal of an older felix: its names and numbers keep their meaning.
+func TestJournalFormat(t *testing.T) {
+	st, err := Replay([][]byte{
+		[]byte(`{"Revision":1,"Op":"set_lanes","LaneSet":[{"ID":0,"Log":18446744073709551615,"Lost":[7,8]}]}`),
+		[]byte(`{"Revision":2,"Op":"create_tenant","Tenant":"t","DisplayName":"T"}`),
+		[]byte(`{"Revision":3,"Op":"create_namespace","Tenant":"t","Namespace":"n"}`),
+		[]byte(`{"Revision":4,"Op":"create_stream","Config":{"Tenant":"t","Namespace":"n","Name":"s","Shards":2,"Routing":1,"Kind":1,"Durable":true,` +
+			`"OnSlow":3,"OnSlowGiven":true,"FsyncMode":1,"FsyncGiven":true,"Retention":{"MaxAge":1000000000,"MaxSizeBytes":5},"ReplicationFactor":3,` +
+			`"Consistency":1,"Delivery":1,"Region":"eu"},"Auto":true,"Lanes":[0,0]}`),
+		[]byte(`{"Revision":5,"Op":"patch_stream","Stream":4,"Settings":{"OnSlow":2,"FsyncMode":2,"Retention":{"MaxAge":0,"MaxSizeBytes":7}}}`),
+		[]byte(`{"Revision":6,"Op":"snapshot","Entries":[{"Revision":0,"Op":"delete_stream","Stream":3},{"Revision":0,"Op":"deleted_names","Names":["t/n/x"]}]}`),
+		[]byte(`{"Revision":7,"Op":"delete_stream","Stream":9}`),
+		[]byte(`{"Revision":8,"Op":"delete_namespace","Tenant":"t","Namespace":"m"}`),
+		[]byte(`{"Revision":9,"Op":"delete_tenant","Tenant":"u"}`),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := st.streams[4]
+	check(t, "config", fmt.Sprintf("%+v", s.Config), "{Tenant:t Namespace:n Name:s Shards:2 Routing:jump_hash Kind:Queue Durable:true OnSlow:catch_up OnSlowGiven:true "+
+		"FsyncMode:periodic FsyncGiven:true Retention:{MaxAge:1s MaxSizeBytes:5 Settled:} MaxBehind:0s ReplicationFactor:3 Consistency:Quorum Delivery:AtMostOnce Region:eu DisplayName:}")
+	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 Settled:} MaxBehind:0s DisplayName: Consistency: Delivery:}")
+	check(t, "consistency", s.current().Consistency, shard.ConsistencyQuorum)
+	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8] 0}]")
+	check(t, "deleted", len(st.deleted), 2)
+	check(t, "deleted name", st.tombstones.has("t/n/x"), true)
+}
+
+func TestReplayRefuses(t *testing.T) {
+	for entry, want := range map[string]string{
+		`{"Revision":1,"Op":"fly"}`: `op "fly" is unknown`,
+		`{`:                         "unexpected EOF",
+		`{"Revision":1,"Op":"set_lanes","Wings":2}`:                                                              "Wings",
+		`{"Revision":1,"Op":"create_stream","Config":{"Durable":true,"Shards":1},"Lanes":[77]}`:                  "lane 77",
+		`{"Revision":1,"Op":"snapshot","Entries":[{"Op":"create_stream","Config":{"Durable":true,"Shards":2}}]}`: "2 shards and 0 lanes",
+	} {
+		_, err := Replay([][]byte{[]byte(entry)})
+		if err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "backup") {
+			t.Errorf("%s: %v", entry, err)
+		}
+	}
+}
+
+func TestStreamsOfFirstUse(t *testing.T) {
+	ctx := t.Context()
+	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
+	cfg := Config{AutoCreate: true, DevDurable: true, MemoryOnSlow: fanout.DropOld, DevShards: 2}
+	f.start(cfg)
+	s, err := f.Ensure(ctx, "t", "n", "s")
+	if err != nil {
+		t.Fatal(err)
+	}
+	check(t, "durable", s.Config.Durable, true)
+	check(t, "on_slow", s.Settings().OnSlow, fanout.CatchUp)
+	f.publish(s.Shards[1], 3)
+	f.stop()
+	f.start(cfg)
+	again := f.Resolve([]byte("t"), []byte("n"), []byte("s"))
+	check(t, "id", again.ID, s.ID)
+	check(t, "counts", f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, AutoStreams: 1, Shards: 2})
+	check(t, "end", f.end(again.Shards[1]), 3)
+	f.stop()
+
+	// In memory on first use, and then created by name: it stays.
+	cfg.DevDurable = false
+	f.start(cfg)
+	if _, err := f.Ensure(ctx, "u", "n", "s"); err != nil {
+		t.Fatal(err)
+	}
+	before := len(f.journal.entries)
+	for range 2 {
+		_, created1, err1 := f.CreateTenant(ctx, "u", "")
+		_, created2, err2 := f.CreateNamespace(ctx, "u", "n", "")
+		_, created3, err3 := f.CreateStream(ctx, shard.StreamConfig{Tenant: "u", Namespace: "n", Name: "s", Shards: 2, OnSlow: fanout.DropOld})
+		if err := errors.Join(err1, err2, err3); err != nil || created1 || created2 || created3 {
+			t.Fatal(created1, created2, created3, err)
+		}
+		check(t, "entries", len(f.journal.entries)-before, 3)
+	}
+	check(t, "counts", f.Counts().AutoStreams, 1)
+	f.stop()
+	f.start(cfg)
+	if f.Resolve([]byte("u"), []byte("n"), []byte("s")) == nil {
+		t.Fatal("gone")
+	}
+}
+
+func TestFailedJournalChangesNothing(t *testing.T) {
+	ctx := t.Context()
+	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
+	f.start(Config{AutoCreate: true, DevDurable: true})
+	f.stream(shard.StreamConfig{Name: "s", Durable: true})
+	before, counts, revision := describe(f.Catalog), f.Counts(), f.state.revision
+	f.journal.fail = errors.New("no disk")
+	_, _, err1 := f.CreateTenant(ctx, "x", "")
+	_, _, err2 := f.CreateNamespace(ctx, "t", "x", "")
+	_, _, err3 := f.CreateStream(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Durable: true})
+	_, err4 := f.PatchStream(ctx, "t", "n", "s", Patch{FsyncMode: ptr(wal.None)})
+	err5 := f.DeleteStream(ctx, "t", "n", "s")
+	err6 := f.DeleteNamespace(ctx, "t", "n")
+	err7 := f.DeleteTenant(ctx, "t")
+	_, err8 := f.Ensure(ctx, "y", "n", "s")
+	_, err9 := f.Ensure(ctx, "t", "y", "s")
+	for i, err := range []error{err1, err2, err3, err4, err5, err6, err7, err8, err9} {
+		if !errors.Is(err, ErrJournal) || !errors.Is(err, f.journal.fail) {
+			t.Errorf("%d: %v", i+1, err)
+		}
+	}
+	check(t, "catalog", describe(f.Catalog), before)
+	check(t, "revision", f.state.revision, revision+9) // each entry may be there
+	check(t, "counts", f.Counts(), counts)
+	f.journal.fail = nil
+	// An entry that was kept although its command was refused: the same name again is another stream, and that one is
+	// the stream.
+	kept := entry{Revision: f.state.revision, Op: opCreateStream, Config: &shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Shards: 1}}
+	f.journal.entries = append(f.journal.entries, kept.encode())
+	x := f.stream(shard.StreamConfig{Name: "x", Durable: true})
+	f.publish(x.Shards[0], 1)
+	f.stop()
+	f.start(Config{})
+	check(t, "id", f.stream(shard.StreamConfig{Name: "x", Durable: true}).ID, x.ID)
+	check(t, "orphans", len(f.Orphans), 0)
+}
+
+// What is in a lane and in no entry stays there, is told, and its id is not used again.
+func TestOrphansAreReported(t *testing.T) {
+	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
+	f.start(Config{})
+	s := f.stream(shard.StreamConfig{Name: "s", Durable: true, Shards: 2})
+	for _, shard := range s.Shards {
+		f.publish(shard, 3)
+	}
+	f.stop()
+	f.journal.entries = f.journal.entries[:1] // from a backup
+	for range 2 {
+		f.start(Config{})
+		check(t, "orphans", fmt.Sprint(f.Orphans), fmt.Sprint([]shard.Orphan{{Stream: s.ID, End: 3}, {Stream: s.ID, Index: 1, End: 3}}))
+		if fresh := f.stream(shard.StreamConfig{Name: "s", Durable: true}); fresh.ID <= s.ID {
+			t.Fatalf("id %d again", fresh.ID)
+		}
+		f.stop()
+	}
+}
+
+// A deletion that was recorded and had not reached the lane is made good, from a snapshot, too.
+func TestDeletionIsMadeGood(t *testing.T) {
+	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
+	f.start(Config{})
+	s := f.stream(shard.StreamConfig{Name: "s", Durable: true})
+	f.publish(s.Shards[0], 3)
+	before := copyDir(t, f.dir)
+	if err := f.DeleteStream(t.Context(), "t", "n", "s"); err != nil {
+		t.Fatal(err)
+	}
+	f.stop()
+	for _, snapshot := range []bool{false, true} {
+		if snapshot {
+			st, err := Replay(f.journal.entries)
+			if err != nil {
+				t.Fatal(err)
+			}
+			f.journal.entries = [][]byte{st.snapshot().encode()}
+		}
+		f.dir = copyDir(t, before)
+		f.start(Config{})
+		check(t, "orphans", len(f.Orphans), 0)
+		other := f.stream(shard.StreamConfig{Name: fmt.Sprint("other", snapshot), Durable: true}).Shards[0]
+		deadline := time.Now().Add(30 * time.Second)
+		for strings.Contains(string(f.Snapshot()), opDeleteStream) {
+			f.on(other, func(*core.Loop) {})
+			if time.Now().After(deadline) {
+				t.Fatal("the lane has the shard after 30 s")
+			}
+		}
+		f.stop()
+	}
+}
+
+// What was deleted does not come back on first use, also after a restart that finds nothing of it in the journal.
+func TestDeletedNamespaceOfFirstUse(t *testing.T) {
+	f := (&fixture{t: t, journal: &memoryJournal{}}).start(Config{AutoCreate: true})
+	if _, err := f.Ensure(t.Context(), "t", "n", "s"); err != nil {
+		t.Fatal(err)
+	}
+	if err := f.DeleteNamespace(t.Context(), "t", "n"); err != nil {
+		t.Fatal(err)
+	}
+	for _, when := range []string{"before", "after"} {
+		if _, err := f.Ensure(t.Context(), "t", "n", "s"); !errors.Is(err, ErrNotFound) {
+			t.Errorf("%s the restart: %v", when, err)
+		}
+		f.stop()
+		f.start(Config{AutoCreate: true})
+	}
+}
+
+// A broker of version 1 refuses an entry with a field that it does not know, and would stop following the catalog.
+func TestNewFieldsWaitForVersion2(t *testing.T) {
+	for i, e := range []entry{
+		{Settings: &shard.Settings{}, Change: &rbac.Change{Issuer: &rbac.Issuer{}}},
+		{Config: &shard.StreamConfig{MaxBehind: time.Second}},
+		{Settings: &shard.Settings{MaxBehind: time.Second}},
+		{Change: &rbac.Change{Issuer: &rbac.Issuer{Console: rbac.ConsoleClient{ClientID: "console"}}}},
+	} {
+		for _, version := range []int{1, 2} {
+			c := &Catalog{shared: &shared{state: new(State)}}
+			c.state.layout = &placement.Layout{Version: version}
+			_, err := c.draft(t.Context(), func() (*entry, error) { return &e, nil })
+			if errors.Is(err, placement.ErrRefused) != (i > 0 && version == 1) {
+				t.Errorf("entry %d in version %d: %v", i, version, err)
+			}
+		}
+	}
+}

@@ -1,0 +1,180 @@
+package catalog
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// Errors of the catalog. Those returned wrap them, name the object and say what to do.
+var (
+	ErrNotFound = rbac.ErrNotFound
+	ErrInvalid  = rbac.ErrInvalid
+)
+
+// ConflictError refuses to create what exists with another configuration.
+type ConflictError struct {
+	Object     string // such as `stream "t1/default/updates"`
+	Field      string // the first that differs
+	Have, Want string
+}
+
+func (e *ConflictError) Error() string {
+	return fmt.Sprintf("%s exists with %s %s, not %s: use it as it is, or delete it first", e.Object, e.Field, e.Have,
+		e.Want)
+}
+
+// LimitError refuses what would exceed a bound.
+type LimitError = rbac.LimitError
+
+// checkName returns an error that wraps ErrInvalid when name cannot name a what.
+func checkName(what, name string) error {
+	if err := wire.CheckName(what, name); err != nil {
+		return fmt.Errorf("%w %w", ErrInvalid, err)
+	}
+	return nil
+}
+
+func checkNames(kind shard.Kind, tenant, namespace, name string) error {
+	return errors.Join(checkName("tenant", tenant), checkName("namespace", namespace), checkName(kind.Noun(), name))
+}
+
+// normalize fills in defaults and returns every problem at once, wrapping ErrInvalid.
+func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
+	set(&cfg.Shards, 1)
+	set(&cfg.ReplicationFactor, 1)
+	if cfg.OnSlow == 0 && !cfg.OnSlowGiven {
+		cfg.OnSlow = c.cfg.MemoryOnSlow
+		if cfg.Durable {
+			cfg.OnSlow = fanout.CatchUp
+		}
+	}
+	if cfg.Durable && cfg.FsyncMode == 0 && !cfg.FsyncGiven {
+		cfg.FsyncMode = c.cfg.DefaultFsync
+	}
+	cfg.OnSlowGiven, cfg.FsyncGiven = true, true
+	errs := []error{checkNames(cfg.Kind, cfg.Tenant, cfg.Namespace, cfg.Name)}
+	bad := func(format string, args ...any) { errs = append(errs, invalid(cfg, format, args...)) }
+	if cfg.Shards > shard.MaxShards {
+		bad("shards is %d; use 1 to %d", cfg.Shards, shard.MaxShards)
+	}
+	if cfg.Routing > record.RoutingJumpHash {
+		bad("routing is %d; use modulo or jump_hash", uint8(cfg.Routing))
+	}
+	if cfg.Kind > shard.KindCache {
+		bad("kind is %d; use Stream, Queue or Cache", uint8(cfg.Kind))
+	}
+	if cfg.Kind == shard.KindCache && cfg.Routing != record.RoutingModulo {
+		bad("routing is %v; leave it out: the protocol says which shard of a cache has a key", cfg.Routing)
+	}
+	if _, ok := shard.ParseConsistency(cfg.Consistency.String()); !ok {
+		bad("consistency is %d; use Leader or Quorum", uint8(cfg.Consistency))
+	}
+	if _, ok := shard.ParseDelivery(cfg.Delivery.String()); !ok {
+		bad("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
+	}
+	if l := c.state.layout; l != nil {
+		nodes := len(l.In(placement.Active, placement.Draining))
+		if int(cfg.ReplicationFactor) > min(nodes, placement.Copies) {
+			bad("replication_factor is %d, and the cluster has %d nodes and keeps up to %d copies; leave it out, or let more "+
+				"nodes join", cfg.ReplicationFactor, nodes, placement.Copies)
+		}
+	}
+	if cfg.Durable && !c.hasLog() {
+		bad("durable is true, and this broker has no log to keep records in; create it with durable false: its " +
+			"records live in memory")
+	}
+	errs = append(errs, checkText("region", cfg.Region, maxRegionBytes))
+	errs = append(errs, checkSettings(cfg, cfg.Settings()))
+	return errors.Join(errs...)
+}
+
+func invalid(cfg *shard.StreamConfig, format string, args ...any) error {
+	return fmt.Errorf("%w %s %q: %s", ErrInvalid, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
+}
+
+// maxSettled bounds the groups that a retention names: each is asked about once a second.
+const maxSettled = 16
+
+// checkSettings checks what a Patch can change, too.
+func checkSettings(cfg *shard.StreamConfig, set shard.Settings) error {
+	onSlow, r, durable := set.OnSlow, set.Retention, cfg.Durable
+	errs := []error{checkDisplayName(set.DisplayName)}
+	bad := func(format string, args ...any) { errs = append(errs, invalid(cfg, format, args...)) }
+	switch {
+	case onSlow == fanout.CatchUp && !durable:
+		bad("on_slow is catch_up, which reads a log on disk, and the stream is in memory; use drop_new, drop_old or " +
+			"block")
+	case onSlow > fanout.CatchUp:
+		bad("on_slow is %d; use drop_new, drop_old, block or, for a durable stream, catch_up", uint8(onSlow))
+	}
+	switch {
+	case set.FsyncMode > wal.None:
+		bad("fsync mode is %d; use on_commit, periodic or none", uint8(set.FsyncMode))
+	case set.FsyncMode != wal.OnCommit && !durable:
+		bad("fsync mode is %v, and the stream is in memory; leave it out, or create the stream durable", set.FsyncMode)
+	}
+	if r.MaxAge != 0 && r.MaxAge < time.Second {
+		bad("retention max age is %v; use at least 1s, or leave it out", r.MaxAge)
+	}
+	if r.MaxSizeBytes < 0 {
+		bad("retention max size is %d bytes; use at least 1, or leave it out", r.MaxSizeBytes)
+	}
+	if r != (shard.Retention{}) && cfg.Kind == shard.KindCache {
+		bad("retention is for records; leave it out: an entry stays until it expires or is deleted")
+	}
+	if r.Settled != "" {
+		groups := strings.Split(r.Settled, ",")
+		if !durable {
+			bad("retention settled is %q, and a stream in memory has no groups; leave it out, or create the stream durable",
+				r.Settled)
+		}
+		if len(groups) > maxSettled {
+			bad("retention settled names %d groups; use at most %d", len(groups), maxSettled)
+			groups = groups[:maxSettled] // limits the length of the error
+		}
+		for _, name := range groups {
+			errs = append(errs, checkName("group", name))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// conflict returns a *ConflictError for the first fixed field in which want differs from have, nil when they agree.
+func conflict(object string, have, want shard.StreamConfig) error {
+	for _, f := range []struct {
+		name       string
+		have, want any
+	}{
+		{"shards", have.Shards, want.Shards},
+		{"routing", have.Routing, want.Routing},
+		{"kind", have.Kind, want.Kind},
+		{"durable", have.Durable, want.Durable},
+		{"on_slow", have.OnSlow, want.OnSlow},
+		{"fsync mode", have.FsyncMode, want.FsyncMode},
+		{"max age", have.Retention.MaxAge, want.Retention.MaxAge},
+		{"max size", have.Retention.MaxSizeBytes, want.Retention.MaxSizeBytes},
+		{"retention settled", have.Retention.Settled, want.Retention.Settled},
+		{"replication factor", have.ReplicationFactor, want.ReplicationFactor},
+		{"consistency", have.Consistency, want.Consistency},
+		{"delivery", have.Delivery, want.Delivery},
+		{"region", have.Region, want.Region},
+		{"max_behind", have.MaxBehind, cmp.Or(want.MaxBehind, have.MaxBehind)},
+		{"display name", have.DisplayName, cmp.Or(want.DisplayName, have.DisplayName)},
+	} {
+		if f.have != f.want {
+			return &ConflictError{Object: object, Field: f.name, Have: fmt.Sprint(f.have), Want: fmt.Sprint(f.want)}
+		}
+	}
+	return nil
+}

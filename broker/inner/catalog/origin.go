@@ -1,0 +1,131 @@
+package catalog
+
+import (
+	"slices"
+
+	"felix/broker/inner/shard"
+	"felix/replicate/placement"
+	"felix/wal/record"
+)
+
+// This file chooses the replicate.Origin of streams and caches. Offsets are divided as follows:
+//
+//	multiples of 2^48   a lane was lost (record.LifeOffsets)
+//	multiples of 2^40   an in-memory stream lost its records (replicate.MemoryEpochOffsets)
+//	multiples of 2^32   a stream was deleted and created again (recreateStep)
+
+const (
+	// recreateStep is the distance between the bases of successive streams or caches of one name.
+	// The base of a stream returns to 0 after 256 steps.
+	recreateStep record.Offset = 1 << 32
+	// rollbackStep is added to the versions of a cache that may have lost its newest changes. It
+	// exceeds the number of changes that can have been lost.
+	rollbackStep record.Offset = 1 << 40
+	// originVersion is the first version of the peer protocol whose entries have an origin.
+	originVersion = 3
+	// incarnationMask keeps incarnations exact in JSON readers that use float64.
+	incarnationMask = 1<<53 - 1
+)
+
+// Entropy supplies the values that differ even between brokers with identical catalogs. The zero
+// value is for tests: it yields no random incarnation and the time 0.
+type Entropy struct {
+	Random    func() uint64
+	NowMicros func() int64 // wall clock, in microseconds since 1970
+}
+
+func (e Entropy) incarnation() record.Incarnation {
+	if e.Random == nil {
+		return 0
+	}
+	return record.Incarnation(e.Random() & incarnationMask)
+}
+
+// cacheBase returns a version base that is not below least. A shard makes fewer than one change per
+// microsecond, so the wall clock exceeds the versions of earlier caches that the catalog has forgotten.
+func (e Entropy) cacheBase(least record.Offset) record.Offset {
+	if e.NowMicros == nil {
+		return least
+	}
+	return max(least, record.Offset(max(e.NowMicros(), 0)))
+}
+
+// newOrigin returns the origin of a stream or cache that is being created. The mutex is held.
+func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
+	if layout := c.state.layout; layout != nil && layout.Version < originVersion {
+		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
+	}
+	o := shard.Origin{Incarnation: c.cfg.Entropy.incarnation()}
+	next := c.state.tombstones.nextBase(stone(cfg.Kind, streamPath(cfg)))
+	switch {
+	case cfg.Kind != shard.KindCache:
+		o.Base = next
+	case cfg.Durable: // An in-memory cache takes its versions from the clock by itself.
+		o.Base = c.cfg.Entropy.cacheBase(next)
+	}
+	return o
+}
+
+// successorBase returns the base for the next stream or cache with the name of s.
+func (s *stream) successorBase() record.Offset {
+	next := s.Origin().Base + recreateStep
+	if s.Config.Kind == shard.KindCache {
+		return next
+	}
+	return next % shard.MemoryEpochOffsets
+}
+
+// renewInMemory gives the in-memory streams of a standalone broker a new origin when it starts,
+// because their records are gone. The offset range is drawn at random rather than counted, so that
+// a start needs no write to the journal. It runs before the streams are opened.
+func (st *State) renewInMemory(e Entropy) {
+	if e.Random == nil {
+		return
+	}
+	for _, s := range st.streams {
+		if s.Config.Durable || s.Config.Kind == shard.KindCache {
+			continue
+		}
+		epoch := record.Offset(1 + e.Random()%(shard.MemoryEpochs-1))
+		base := epoch*shard.MemoryEpochOffsets + s.Origin().Base%shard.MemoryEpochOffsets
+		s.SetOrigin(shard.Origin{Incarnation: e.incarnation(), Base: base})
+	}
+}
+
+// renewRestored gives every stream and cache a new origin after a restore from a backup. Clients
+// may have seen offsets and versions that were assigned after the backup was made.
+func (st *State) renewRestored(e Entropy) {
+	for _, s := range st.streams {
+		o := shard.Origin{Incarnation: e.incarnation(), Base: s.Origin().Base}
+		if s.Config.Kind == shard.KindCache && s.Config.Durable {
+			o.Base = e.cacheBase(o.Base + recreateStep)
+		}
+		s.SetOrigin(o)
+	}
+}
+
+// renewRolledBack gives a new origin to the streams and caches in each lane that step forces to
+// continue from a single replica, which may lack committed entries. A lane that starts empty needs
+// none, since its offsets jump. Every node must compute the same result, so nothing is random.
+func (st *State) renewRolledBack(step *placement.Step) {
+	if st.layout == nil {
+		return
+	}
+	for _, lane := range step.Lanes {
+		before := st.layout.Lane(lane.ID)
+		if before == nil || before.Founded == lane.Founded || lane.Anew {
+			continue
+		}
+		for _, s := range st.streams {
+			if !s.Config.Durable || !slices.Contains(s.lanes, lane.ID) {
+				continue
+			}
+			o := s.Origin()
+			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.Founded)) & incarnationMask
+			if s.Config.Kind == shard.KindCache {
+				o.Base += rollbackStep
+			}
+			s.SetOrigin(o)
+		}
+	}
+}

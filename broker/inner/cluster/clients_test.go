@@ -1,0 +1,334 @@
+package cluster_test
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file is the clients of a simulation, and the books in which they keep what they were told.
+
+const simShards = 3
+
+type books struct {
+	w       *world
+	over    atomic.Bool
+	slow    atomic.Bool // while nothing happens but time
+	clients sync.WaitGroup
+
+	mu       sync.Mutex
+	records  map[place]string // acknowledged, or seen by a subscriber
+	refused  map[string]bool  // of which somebody was told that nothing was appended
+	trimmed  record.Offset    // of the stream "short": no more was asked to go
+	sum      int64            // of the counter, as acknowledged
+	version  record.Offset    // of the value, as seen
+	finished map[record.Offset]bool
+	answers  int
+}
+
+type place struct {
+	stream string
+	shard  int
+	offset record.Offset
+}
+
+func (p *process) shard(stream string, index int) *shard.Shard {
+	names := p.catalog
+	if stream == "cache" {
+		names = names.Caches()
+	}
+	return names.Resolve([]byte("t"), []byte("n"), []byte(stream)).Shards[index]
+}
+
+// run has a client do something again and again, each time through any node, until it says that it may end.
+func (b *books) run(do func(p *process, rng *rand.Rand) (mayEnd bool)) {
+	rng := rand.New(rand.NewPCG(b.w.seed, b.w.rng.Uint64()))
+	b.clients.Go(func() {
+		for mayEnd := false; !(mayEnd && b.over.Load()) && !b.w.t.Failed(); {
+			pause := []time.Duration{time.Millisecond, 20 * time.Millisecond, 3 * time.Second}[rng.IntN(3)]
+			if b.slow.Load() {
+				pause = 10 * time.Second
+			}
+			sleep(time.Duration(rng.Int64N(int64(pause))))
+			if p := b.w.any(rng); p != nil {
+				select {
+				case b.w.publishing <- struct{}{}:
+				default:
+				}
+				mayEnd = do(p, rng)
+			}
+		}
+	})
+}
+
+// told notes a record.
+func (b *books) told(at place, payload string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if before, ok := b.records[at]; ok && before != payload {
+		b.w.t.Errorf("%v was %.20q and is %.20q", at, before, payload)
+	}
+	b.records[at] = payload
+	b.answers++
+}
+
+// publish sends batches behind each other and returns their outcomes; Pending where the process has ended.
+func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []shard.Outcome {
+	outcomes, answers := make([]shard.Outcome, len(batches)), make([]<-chan shard.Outcome, len(batches))
+	for i, a := range batches {
+		answers[i], _ = s.AppendOffCore(a)
+		sleep(p.w.chance(string(a.Records), 500*time.Microsecond))
+	}
+	for i := range batches {
+		select {
+		case o := <-answers[i]:
+			if p.ctx.Err() == nil {
+				outcomes[i] = o
+			}
+		case <-p.ctx.Done():
+		}
+	}
+	return outcomes
+}
+
+func one(payload string) *shard.Append {
+	return &shard.Append{Records: record.Append(nil, []byte(payload)), Count: 1}
+}
+
+// producer publishes numbered batches, each until it is acknowledged.
+func (b *books) producer(shardID int) {
+	next := uint64(0)
+	payload := func(sequence uint64) string { return fmt.Sprintf("numbered %d %d", shardID, sequence) }
+	b.run(func(p *process, rng *rand.Rand) bool {
+		batches := make([]*shard.Append, 1+rng.IntN(4))
+		for i := range batches {
+			a := one(payload(next + uint64(i)))
+			a.Idempotent, a.ProducerID, a.Sequence, batches[i] = true, 7, next+uint64(i), a
+		}
+		for i, o := range p.publish(p.shard("long", shardID), batches...) {
+			switch o {
+			case shard.Appended, shard.Duplicate:
+				b.told(place{"long", shardID, batches[i].Base}, payload(next))
+				next++
+			case shard.SequenceGap, shard.UnknownProducer, shard.SequenceExpired, shard.SequenceReused:
+				if i == 0 { // else an earlier try of the one before may have been what was acknowledged
+					b.w.t.Errorf("the producer of shard %d is told %v for %d", shardID, o, next)
+				}
+				return false
+			default:
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// publisher publishes each record once, several at a time, and trims the stream "short" behind itself.
+func (b *books) publisher(stream string, shardID int) {
+	count := 0
+	b.run(func(p *process, rng *rand.Rand) bool {
+		batches := make([]*shard.Append, 1+rng.IntN(3))
+		for i := range batches {
+			count++
+			batches[i] = one(fmt.Sprint(stream, " ", count, strings.Repeat(".", rng.IntN(1<<rng.IntN(15)))))
+		}
+		end := record.Offset(0)
+		for i, o := range p.publish(p.shard(stream, shardID), batches...) {
+			switch payload := string(batches[i].Records[record.HeadBytes:]); o {
+			case shard.Appended:
+				if batches[i].Base < end {
+					b.w.t.Errorf("%.20q has overtaken the record before it", payload)
+				}
+				end = batches[i].Base + 1
+				b.told(place{stream, shardID, end - 1}, payload)
+			case shard.Pending, shard.LeaderLost, shard.OutcomeUnknown:
+			default:
+				b.note(func() { b.refused[payload] = true })
+			}
+		}
+		if stream == "short" && end > 8 && rng.IntN(4) == 0 {
+			b.note(func() { b.trimmed = end - 8 })
+			ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
+			defer cancel()
+			p.shard(stream, shardID).TrimOffCore(ctx, end-8, shard.AnyTime)
+		}
+		return true
+	})
+}
+
+func (b *books) note(f func()) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	f()
+}
+
+// subscriber follows a shard at whoever takes itself for its leader.
+func (b *books) subscriber(shard int) {
+	b.run(func(p *process, rng *rand.Rand) bool {
+		s, sub, here := p.shard("long", shard), &fanout.Subscription{Policy: fanout.CatchUp}, make(chan bool, 1)
+		loop := p.group.Loop(s.Owner())
+		if loop.PostOffCore(core.Func(func(l *core.Loop) {
+			if s.Here() {
+				s.Topic().Subscribe(l, sub, record.Start{Kind: record.StartLatest})
+				s.Topic().Start(l, sub)
+			}
+			here <- s.Here()
+		})) != nil || !<-here {
+			return true
+		}
+		ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
+		defer cancel()
+		for ended := false; !ended && sub.Wait(ctx) == nil && p.ctx.Err() == nil; _, ended = sub.End() {
+			for _, f := range sub.Take(nil, 1<<20) {
+				at := place{"long", shard, f.Base}
+				for payload := range record.All(f.Records()) {
+					b.told(at, string(payload))
+					at.offset++
+				}
+				f.Release()
+			}
+		}
+		loop.PostOffCore(core.Func(func(l *core.Loop) { s.Topic().Unsubscribe(l, sub) }))
+		return true
+	})
+}
+
+func (p *process) ask(r *shard.KeyedRequest) bool {
+	r.Key = []byte("key")
+	return p.shard("cache", 0).AskKeyedOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == shard.Answered
+}
+
+// counter adds one at a time, each until it is acknowledged.
+func (b *books) counter() {
+	sum := int64(0)
+	b.run(func(p *process, _ *rand.Rand) bool {
+		r := &shard.KeyedRequest{
+			Op: shard.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
+		}
+		if !p.ask(r) {
+			return false
+		}
+		if sum++; r.Sum != sum {
+			b.w.t.Errorf("the counter is %d after %d additions", r.Sum, sum)
+		}
+		b.note(func() { b.sum = sum })
+		return true
+	})
+}
+
+// reader reads and puts. Nothing is older than what anybody was told before it asked.
+func (b *books) reader() {
+	b.run(func(p *process, rng *rand.Rand) bool {
+		var sum int64
+		var version record.Offset
+		b.note(func() { sum, version = b.sum, b.version })
+		r := &shard.KeyedRequest{
+			Op: []shard.KeyedOp{shard.GetCounter, shard.GetValue, shard.PutValue}[rng.IntN(3)],
+		}
+		if r.Op == shard.PutValue {
+			r.Value, r.TTL = []byte("value"), 24*time.Hour
+		}
+		switch {
+		case !p.ask(r):
+			return false
+		case r.Op == shard.GetCounter && r.Sum < sum:
+			b.w.t.Errorf("the counter has gone back from %d to %d", sum, r.Sum)
+		case r.Op != shard.GetCounter && r.Current < version:
+			b.w.t.Errorf("the version has gone back from %d to %d", version, r.Current)
+		case r.Op != shard.GetCounter:
+			b.note(func() { b.version = max(b.version, r.Current) })
+		}
+		return true
+	})
+}
+
+// worker finishes the records of a shard in strict order. None comes again that it has finished.
+func (b *books) worker(shardID int) {
+	ask := func(p *process, r *shard.GroupRequest) bool {
+		r.Group = "workers"
+		err := shard.AskGroupsOffCore(p.ctx, []*shard.Shard{p.shard("long", shardID)}, []*shard.GroupRequest{r})
+		return err == nil && p.ctx.Err() == nil && r.Outcome == shard.Answered
+	}
+	ask(b.w.running()[0], &shard.GroupRequest{
+		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 1},
+	})
+	b.run(func(p *process, _ *rand.Rand) bool {
+		poll := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 1, Delay: time.Second}
+		if !ask(p, poll) || len(poll.Claims) == 0 {
+			return true
+		}
+		at := poll.Claims[0].From
+		if b.finished[at] {
+			b.w.t.Errorf("record %d was finished, and is handed out again", at)
+		}
+		b.finished[at] = ask(p, &shard.GroupRequest{Op: shard.GroupAck, Offset: at, Delivery: poll.Delivery})
+		return true
+	})
+}
+
+// contents reads a shard from the disk of a process; ok is false when some of it cannot be read.
+func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []string, ok bool) {
+	log := p.catalog.Lane(p.catalog.Layout().Lane(s.Lane())).Log()
+	id := s.Stream().ID*shard.MaxShards + uint64(s.Index())
+	start, end, _ := log.RangeOffCore(id)
+	r := log.NewReaderOffCore(id, start)
+	defer r.Close()
+	for r.Offset() < end {
+		batches, err := r.Read(wal.Limits{})
+		if err != nil {
+			return 0, nil, false
+		}
+		for i := range batches {
+			for payload := range record.All(batches[i].Records) {
+				payloads = append(payloads, string(payload))
+			}
+		}
+	}
+	return start, payloads, true
+}
+
+// balance compares every copy of a shard with the books, and with the others.
+func (b *books) balance(stream string, shard int) {
+	var start record.Offset
+	var payloads []string
+	b.w.eventually(fmt.Sprintf("shard %d of %s is the same on all copies", shard, stream), func() bool {
+		copies := 0
+		for _, p := range b.w.running() {
+			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.Lane()).On(p.m.id) != nil {
+				from, have, ok := p.contents(s)
+				if copies++; !ok || copies > 1 && (from != start || !slices.Equal(have, payloads)) {
+					return false
+				}
+				start, payloads = from, have
+			}
+		}
+		return copies == min(3, len(b.w.running()))
+	})
+	t, seen := b.w.t, map[string]bool{}
+	if start > 0 && (stream != "short" || start > b.trimmed) {
+		t.Errorf("shard %d of %s starts at %d, and nobody has asked for that", shard, stream, start)
+	}
+	for _, payload := range payloads {
+		if seen[payload] || b.refused[payload] {
+			t.Errorf("%.20q is there twice, or though it was refused", payload)
+		}
+		seen[payload] = true
+	}
+	for at, payload := range b.records {
+		if i := int(at.offset - start); at.stream == stream && at.shard == shard && i >= 0 &&
+			(i >= len(payloads) || payloads[i] != payload) {
+			t.Errorf("%.20q is not at %v", payload, at)
+		}
+	}
+}

@@ -1,0 +1,114 @@
+package cluster
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/shard"
+	"felix/replicate/placement"
+)
+
+const (
+	// failoversKept is how long a failover counts. Those within sameFailover are one: a node loses all its lanes.
+	failoversKept = 5 * time.Minute
+	sameFailover  = 3 * time.Second
+	// healedNotice is how long damage is told of that was healed, which takes milliseconds.
+	healedNotice = 30 * time.Second
+)
+
+// noteFailovers notes the nodes that have lost a lane in an election that nobody asked for. The mutex is held.
+func (n *Node) noteFailovers(v *placement.View) {
+	now := n.Elapsed()
+	for i := range v.Lanes {
+		leader, before := v.Leader(&v.Lanes[i]), n.leaders[v.Lanes[i].ID]
+		if leader.Term <= before.Term {
+			continue
+		}
+		n.leaders[v.Lanes[i].ID] = shard.Route{Node: shard.NodeOf(leader.ID), Term: leader.Term}
+		p := n.peers[before.Node]
+		if p == nil || p.stopped || !leader.Campaigned || len(leader.Members.Voters) < placement.Copies {
+			continue
+		}
+		if recent := p.recentFailovers(now); len(recent) == 0 || now-recent[len(recent)-1] > sameFailover {
+			p.failovers = append(recent, now)
+		}
+	}
+}
+
+func (p *peer) recentFailovers(now time.Duration) []time.Duration {
+	first, _ := slices.BinarySearch(p.failovers, now-failoversKept)
+	return p.failovers[first:]
+}
+
+// Describe adds to a status what this node knows of lanes and nodes, also of those that have not reported.
+func (n *Node) Describe(s *health.Status) {
+	v, reported := n.View(), s.Brokers
+	s.Cluster, s.Paused, s.Brokers = v.ID, v.IsPaused(), nil
+	for _, node := range v.Present() {
+		b := health.Broker{Name: node.Name, Cores: []float64{}, Figures: health.Figures{}}
+		if newest, _ := v.Named(node.Name); newest.ID != node.ID {
+			continue // it has been replaced
+		}
+		if i := slices.IndexFunc(reported, func(o health.Broker) bool { return o.Name == node.Name }); i >= 0 {
+			b = reported[i]
+		}
+		b.Zone, b.State, b.Leads = node.Zone, string(node.State), reportNode(v, node).Leads
+		b.Away = health.SecondsOf(v.Away[node.ID])
+		n.mu.Lock()
+		p := n.peer(node.ID)
+		if b.Stopped, b.Failovers = p.stopped, len(p.recentFailovers(n.Elapsed())); b.Failovers > 0 {
+			b.LastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failovers))
+		}
+		n.mu.Unlock()
+		s.Brokers = append(s.Brokers, b)
+	}
+	slices.SortFunc(s.Brokers, func(a, b health.Broker) int { return strings.Compare(a.Name, b.Name) })
+	wanted := min(placement.Copies, len(v.In(placement.Active, placement.Draining)))
+	for _, lane := range v.Lanes {
+		if !lane.Ready {
+			continue // it has no shard yet
+		}
+		r := ReportLane(v, &lane)
+		l := health.Lane{Name: r.Name, Leader: r.Leader, Wanted: wanted}
+		for _, c := range r.Copies {
+			if l.Lacks += c.Lacks; c.State == "whole" {
+				l.Whole++
+			} else if c.State != "uncertain" { // an uncertain replica waits for the missing ones
+				l.Missing = append(l.Missing, c.Node)
+			}
+		}
+		s.Lanes = append(s.Lanes, l)
+	}
+}
+
+// Faults returns what this node knows to be wrong with itself.
+func (n *Node) Faults() (faults []health.Fault) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, subject := range slices.Sorted(maps.Keys(n.troubles)) {
+		faults = append(faults, n.troubles[subject])
+	}
+	if at := time.Duration(n.healed.Load()); at > 0 && n.Elapsed()-at < healedNotice {
+		faults = append(faults, health.Fault{
+			Code: health.DiskDamaged, Text: "records did not read back, and were fetched from another copy",
+		})
+	}
+	return faults
+}
+
+// ClientAddr returns where a node served clients when it was last heard; "" if it has not been.
+func (n *Node) ClientAddr(id NodeID) string {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.peer(id).clientAddr
+}
+
+// Inquire has Config.Answer of another node answer a question. Both travel as JSON.
+func (n *Node) Inquire(ctx context.Context, to NodeID, question, answer any) error {
+	_, err := n.call(ctx, to, request{Inquiry: encode(question)}, answer)
+	return err
+}

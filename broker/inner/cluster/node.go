@@ -1,0 +1,433 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/shard"
+	"felix/replicate"
+	"felix/replicate/placement"
+	"felix/wal"
+)
+
+// NodeID names a node.
+type NodeID = shard.NodeID
+
+// CatalogLane is the id of the lane with the entries of the catalog.
+const CatalogLane = shard.CatalogLane
+
+// Version is the version of the peer protocol and log contents. A node supports its own and the previous one. New
+// features are used once the layout says that every node supports them.
+//
+//	2  streams have max_behind, issuers a client for the console; Inquire
+//	3  replicas that have discarded a log tail ask their peers where their logs end
+//	   streams and caches have an origin
+const Version = 3
+
+// A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.
+type Network interface {
+	Send(to NodeID, channel int, head []byte, parts ...[]byte) bool
+	Flush()
+}
+
+// Config configures a Node. Every field is required unless it says otherwise.
+type Config struct {
+	Self    NodeID
+	Process uint64 // random, another one at each start
+	Version int
+	Addr    string   // at which the other nodes reach this one
+	Seeds   []string // where others may be, besides what the catalog says; optional
+	Zone    string   // optional
+
+	Hosts   []*shard.Host
+	Catalog *catalog.Catalog
+	Network Network
+
+	// Dir has a directory for each copy. Options returns those of a lane's log, with its FS.
+	Dir     string
+	Options func(lane uint64, host *shard.Host) wal.Options
+	// Crowded reports whether the disk is too full for a further copy.
+	Crowded func() bool
+	// CopyRate returns the bound on what is fetched, in bytes a second.
+	CopyRate func() int64
+	// Rejoin gives up every copy that is here: the disk is from an earlier time.
+	Rejoin bool
+
+	// May judges a forwarded request, as replicate.Directory says.
+	May func(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool
+
+	// Answer answers what another node asks with Inquire.
+	Answer func(ctx context.Context, question json.RawMessage) (any, error)
+
+	Now     func() time.Time     // the wall clock
+	Elapsed func() time.Duration // the monotonic one
+	Log     *slog.Logger
+}
+
+// A Node is this broker in its cluster.
+type Node struct {
+	Config
+	ctx    context.Context
+	cancel context.CancelFunc
+	tasks  sync.WaitGroup
+
+	steering, keeping, healing, following, placing alarm
+
+	calls calls
+	told  told // owned by steer
+	// Locks that are held while the disk is waited for; capacity 1.
+	applying, files chan struct{}
+
+	elected, fetched, damaged, lost atomic.Uint64 // see Metrics
+
+	stopping, crowded, removed, recovering atomic.Bool
+	impatient                              atomic.Int64 // see awaitNews
+	healed                                 atomic.Int64 // when damage was last
+	jump                                   atomic.Pointer[jump]
+	clients                                atomic.Pointer[[]string]
+	note                                   atomic.Pointer[[]byte]
+
+	mu       sync.Mutex
+	peers    map[NodeID]*peer        // this node, too
+	copies   map[uint64]held         // by lane
+	troubles map[string]health.Fault // by subject
+	leaders  map[uint64]shard.Route  // the last one of each lane
+	began    time.Duration
+	current  time.Duration // when the catalog was last known to lack nothing
+	sick     time.Duration // until when it takes no copy
+	slow     time.Duration // until when it leads nothing
+}
+
+// A peer is what is known of a node.
+type peer struct {
+	process uint64
+	addr    string
+	status  *placement.Status // never changed; nil before it is heard, and when it is known to be dead
+	note    []byte
+	heard   time.Duration
+	offset  time.Duration // of its clock from this node's
+	timed   bool          // offset is known
+
+	// These outlast its status.
+	stopped    bool // its last word was that it stops
+	clientAddr string
+	failovers  []time.Duration // see noteFailovers
+}
+
+// An alarm wakes a goroutine. Rings that it has not heard yet count as one.
+type alarm chan struct{}
+
+func (a alarm) ring() {
+	select {
+	case a <- struct{}{}:
+	default:
+	}
+}
+
+// New has the hosts join the cluster. The catalog has a layout by the time of Start.
+func New(c Config) *Node {
+	n := &Node{
+		Config: c, peers: map[NodeID]*peer{}, copies: map[uint64]held{}, troubles: map[string]health.Fault{},
+		leaders: map[uint64]shard.Route{},
+		began:   c.Elapsed(), applying: make(chan struct{}, 1), files: make(chan struct{}, 1),
+		calls: calls{open: map[uint64]call{}, last: c.Process >> 1},
+	}
+	n.ctx, n.cancel = context.WithCancel(context.Background())
+	for _, a := range []*alarm{&n.steering, &n.keeping, &n.healing, &n.following, &n.placing} {
+		*a = make(alarm, 1)
+	}
+	for _, h := range c.Hosts {
+		h.JoinOffCore(link{n, c.Network})
+	}
+	return n
+}
+
+// Start opens the copies, waiting for the disk, and takes part from then on. The loops run.
+func (n *Node) Start() {
+	n.keep()
+	n.Rejoin = false
+	n.mu.Lock()
+	n.began = n.Elapsed() // while it read its logs back, it listened to nobody
+	for _, p := range n.peers {
+		p.heard = n.began
+	}
+	n.mu.Unlock()
+	n.run(n.steering, n.steer)
+	n.run(n.keeping, n.keep)
+	n.run(n.healing, n.heal)
+	n.run(n.following, n.follow)
+	n.run(n.placing, n.place)
+	n.tasks.Go(func() {
+		defer n.wakeAll()
+		// With the ticks of the cores, so that an idle node wakes seldom.
+		for beat := 1; pause(n.ctx, beatInterval-n.Elapsed()%beatInterval); beat++ {
+			if n.steering.ring(); beat%3 == 0 {
+				n.wakeAll()
+			}
+		}
+	})
+}
+
+// run does work at once, and again whenever a rings.
+func (n *Node) run(a alarm, work func()) {
+	n.tasks.Go(func() {
+		for ; n.ctx.Err() == nil; <-a {
+			work()
+		}
+	})
+}
+
+// pause waits for d, and reports whether ctx still goes on.
+func pause(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+// Serve says where clients reach this node, as placement.Status.Clients. No lane is handed to it before.
+func (n *Node) Serve(clients []string) {
+	n.clients.Store(&clients)
+	n.steering.ring()
+}
+
+// HandOver transfers the leadership of this node's lanes before a planned stop. It returns when that is done, no other
+// node can lead, or ctx ends.
+func (n *Node) HandOver(ctx context.Context) {
+	n.stopping.Store(true)
+	for waits := true; waits && pause(ctx, 2*time.Millisecond); {
+		n.steering.ring()
+		v := n.View()
+		waits = slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {
+			leader := shard.NodeOf(v.Leader(&lane).ID)
+			return lane.On(n.Self) != nil && (leader == n.Self || leader == 0) && len(n.heirs(v, &lane, true)) > 0
+		})
+	}
+}
+
+// Close ends the node's goroutines and closes its copies. The network calls it no more, and the loops still run.
+func (n *Node) Close() error {
+	n.cancel()
+	n.tasks.Wait()
+	var errs []error
+	for _, lane := range n.Catalog.Layout().Lanes {
+		errs = append(errs, n.close(&lane))
+	}
+	return errors.Join(errs...)
+}
+
+// A Hello is what two nodes tell each other when they connect.
+type Hello struct {
+	Cluster string
+	Node    NodeID
+	Process uint64
+	Version int
+	Addr    string
+}
+
+// Hello returns this node's handshake message.
+func (n *Node) Hello() Hello {
+	return Hello{n.Catalog.Layout().ID, n.Self, n.Process, n.Version, n.Addr}
+}
+
+// Admit decides whether to talk to a process that has shown a certificate of the cluster for a key. The error is for
+// the operators of both.
+func (n *Node) Admit(h Hello, key string) error {
+	layout := n.Catalog.Layout()
+	known := layout.Node(h.Node)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	switch {
+	case h.Cluster != layout.ID:
+		return fmt.Errorf("the node at %s has the data of the cluster %s, and this is %s; start it with an empty data "+
+			"directory to join", h.Addr, h.Cluster, layout.ID)
+	case known == nil: // a certificate is not enough: the disk of a removed node has the authority's key
+		return fmt.Errorf("the node at %s is %w", h.Addr, ErrStranger)
+	case barred(known) || known.Key != key:
+		return fmt.Errorf("the node %s at %s %w", known.Name, h.Addr, ErrRemoved)
+	}
+	if err := CheckVersion(layout, h.Version); err != nil {
+		return fmt.Errorf("the node at %s: %w", h.Addr, err)
+	}
+	p := n.peer(h.Node)
+	if h.Node == n.Self && h.Process != n.Process || p.process != h.Process && n.hears(p) && h.Node != n.Self {
+		return fmt.Errorf("the process at %s is the node %s, which runs already; stop it if it is a clone, and never start "+
+			"two from one disk", h.Addr, layout.Name(h.Node))
+	}
+	p.process, p.addr = h.Process, h.Addr
+	return nil
+}
+
+// ErrStranger refuses a node that the catalog does not have, or not yet.
+var ErrStranger = errors.New("no member that this node knows of")
+
+// ErrRemoved refuses a node that was removed, or given up by a recovery.
+var ErrRemoved = errors.New("was removed from the cluster; start it with an empty data directory to join again")
+
+// Removed reports that a member, or the catalog, has said so of this node. It then runs no copy: with other removed
+// nodes it could form a majority, and acknowledge what the cluster never gets.
+func (n *Node) Removed() bool { return n.removed.Load() || barred(n.Catalog.Layout().Node(n.Self)) }
+
+// CheckVersion refuses a felix of a version that cannot take part in a cluster.
+func CheckVersion(layout *placement.Layout, version int) error {
+	switch {
+	case version < layout.Version:
+		return fmt.Errorf("it speaks version %d between nodes and would misread the logs, which are of version %d by now; "+
+			"start a newer felix", version, layout.Version)
+	case version > layout.Version+1:
+		return fmt.Errorf("it speaks version %d between nodes, and the cluster %d; upgrade all nodes one version at a time",
+			version, layout.Version)
+	}
+	return nil
+}
+
+// peer returns what is known of a node. The mutex is held.
+func (n *Node) peer(id NodeID) *peer {
+	if n.peers[id] == nil {
+		n.peers[id] = &peer{heard: n.Elapsed()}
+	}
+	return n.peers[id]
+}
+
+func (n *Node) hears(p *peer) bool { return p.status != nil && n.Elapsed()-p.heard < awayAfter }
+
+// Addrs returns where a node may be, the likeliest place first; nothing for one that is no member any more.
+func (n *Node) Addrs(id NodeID) (addrs []string) {
+	n.mu.Lock()
+	hints := []string{n.peer(id).addr}
+	n.mu.Unlock()
+	if known := n.Catalog.Layout().Node(id); known != nil {
+		if hints = append(hints, known.Addr); barred(known) {
+			return nil
+		}
+	}
+	for _, addr := range append(hints, n.Seeds...) {
+		if addr != "" && addr != n.Addr && !slices.Contains(addrs, addr) {
+			addrs = append(addrs, addr)
+		}
+	}
+	return addrs
+}
+
+func barred(n *placement.Node) bool { return n == nil || n.State == placement.Removed || n.Key == "" }
+
+// Connected records that a connection to a node is up. That node has missed earlier messages.
+func (n *Node) Connected(id NodeID) {
+	n.Refused(id, nil)
+	n.told.again.Store(true)
+	n.wakeAll()
+}
+
+// Refused records why a connection to a node failed.
+func (n *Node) Refused(id NodeID, why error) {
+	n.Trouble(health.PeerRefused, "the node "+n.Catalog.Layout().Name(id), why)
+	if errors.Is(why, ErrRemoved) {
+		n.removed.Store(true)
+		n.keeping.ring()
+	}
+}
+
+// Lost says that a connection to or from a node has ended, and with dead that its process is gone.
+func (n *Node) Lost(id NodeID, dead bool) {
+	if dead {
+		n.mu.Lock()
+		n.peer(id).status = nil
+		n.mu.Unlock()
+	}
+	for _, h := range n.Hosts {
+		h.LostOffCore(id, dead)
+	}
+	n.calls.fail(id)
+	n.steering.ring()
+}
+
+// Trouble notes what is wrong about a subject, for Report and Faults, and logs it when it begins. Nil ends it.
+func (n *Node) Trouble(code health.Code, subject string, err error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if err == nil {
+		delete(n.troubles, subject)
+		return
+	}
+	if n.troubles[subject].Text == "" && n.ctx.Err() == nil {
+		n.Log.Warn("cluster: " + subject + ": " + err.Error())
+	}
+	if wal.OutOfSpace(err) {
+		code = health.DiskFull // nothing is wrong with the disk itself
+	}
+	critical := errors.Is(err, errNoCopy) || errors.Is(err, replicate.ErrDiverged)
+	n.troubles[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: critical}
+}
+
+// link is a Node as its hosts see it.
+type link struct {
+	n *Node
+	Network
+}
+
+func (k link) Self() NodeID { return k.n.Self }
+
+func (k link) Changed() {
+	k.n.steering.ring()
+	k.n.following.ring()
+}
+
+func (k link) Warn(message string) { k.n.Log.Warn(message) }
+
+func (k link) Deleted(id uint64) *shard.Stream {
+	if s := k.n.Catalog.ByID(id); s != nil && s.Gone() {
+		return s
+	}
+	return nil
+}
+
+func (k link) Ask(ctx context.Context, to NodeID, q *shard.Question) (*shard.Answer, error) {
+	a := new(shard.Answer)
+	_, err := k.n.call(ctx, to, request{Question: q}, a)
+	if errors.Is(err, errNoWay) || errors.Is(err, errNoReply) && q.Repeatable() && ctx.Err() == nil {
+		return &shard.Answer{Away: true}, nil
+	}
+	return a, err
+}
+
+// directory is a Node as the frames of other nodes see it.
+type directory Node
+
+func (d *directory) Lane(id uint64) *shard.Lane {
+	if lane := d.Catalog.Layout().Lane(id); lane != nil {
+		return d.Catalog.Lane(lane)
+	}
+	return nil
+}
+
+func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
+	created := func(ctx context.Context) bool { return d.Catalog.Await(ctx, stream) == nil } // its id is that revision
+	if d.Catalog.Revision() < stream && !(*Node)(d).awaitNews(created) {
+		return nil, shard.NoLeader
+	}
+	if s := d.Catalog.ByID(stream); s != nil && !s.Gone() && int(index) < len(s.Shards) {
+		return s.Shards[index], shard.Pending
+	}
+	return nil, shard.StreamGone
+}
+
+func (d *directory) May(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool {
+	if d.Config.May(caller, of, r) {
+		return true
+	}
+	return (*Node)(d).awaitNews(func(ctx context.Context) bool { // the right may be newer than this node's catalog
+		return d.Catalog.CatchUp(ctx) == nil && d.Config.May(caller, of, r)
+	})
+}

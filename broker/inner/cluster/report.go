@@ -1,0 +1,285 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/netio/wire"
+	"felix/replicate/placement"
+	"felix/wal/record"
+)
+
+// What can be wrong with a lane, the worst first.
+const (
+	Leaderless      = "leaderless"       // nobody serves it
+	Stalled         = "stalled"          // a copy that lacks records gets none, or has no room
+	UnderReplicated = "under_replicated" // fewer whole copies run than there are nodes for
+	Lagging         = "lagging"          // a copy is more than laggingEntries behind
+	Moving          = "moving"
+	Healthy         = "ok"
+)
+
+const laggingEntries = 1000
+
+// A Report is the state of a cluster as one node sees it, for people and their tools.
+type Report struct {
+	Cluster  string `json:"cluster"` // empty for a broker that is in none
+	Self     string `json:"self"`
+	Revision uint64 `json:"revision"`
+	Version  int    `json:"version"`
+	Paused   bool   `json:"paused"`
+	// AtRest says that every node is there, every lane well and led as wanted, and placement has nothing to do.
+	AtRest   bool         `json:"at_rest"`
+	Next     string       `json:"next,omitempty"` // step of placement
+	Nodes    []NodeReport `json:"nodes"`
+	Lanes    []LaneReport `json:"lanes"`
+	Troubles []string     `json:"troubles"`
+}
+
+// A NodeReport is a node in a Report.
+type NodeReport struct {
+	Name       string          `json:"name"`
+	State      placement.State `json:"state"`
+	Zone       string          `json:"zone,omitempty"`
+	PeerAddr   string          `json:"peer_addr"`
+	ClientAddr string          `json:"client_addr"`
+	Version    int             `json:"version,omitempty"`
+	AwayMillis int64           `json:"away_ms"` // 0 while it is heard
+	Leads      int             `json:"leads"`
+	Copies     int             `json:"copies"`
+	Note       string          `json:"note,omitempty"` // why it leads nothing, or gets no copy
+}
+
+// A LaneReport is a lane in a Report.
+type LaneReport struct {
+	ID     uint64       `json:"id"`
+	Name   string       `json:"name"` // its id, or catalog
+	Health string       `json:"health"`
+	Leader string       `json:"leader"`
+	Wanted string       `json:"wanted_leader,omitempty"` // where that is another one
+	Term   uint64       `json:"term"`
+	Commit uint64       `json:"commit"`
+	Shards int          `json:"shards"`
+	Copies []CopyReport `json:"copies"`
+}
+
+// A CopyReport is a copy in a LaneReport.
+type CopyReport struct {
+	Node   string         `json:"node"`
+	Role   placement.Role `json:"role"`
+	State  string         `json:"state"` // whole, filling, uncertain, stalled, full, failed or away
+	Last   uint64         `json:"last_entry"`
+	Behind uint64         `json:"behind_entries"`
+	Lacks  uint64         `json:"lacks_records"`
+}
+
+// Report returns the state of the cluster. It asks nobody.
+func (n *Node) Report() *Report {
+	v := n.View()
+	r := &Report{
+		Cluster: v.ID, Self: v.Name(n.Self), Revision: v.Revision - 1, Version: v.Version, Paused: v.IsPaused(),
+		Next: cmp.Or(placement.Next(v), new(placement.Step)).Why,
+	}
+	r.AtRest = r.Next == "" && len(v.Away) == 0
+	n.mu.Lock()
+	r.Troubles = []string{}
+	for _, subject := range slices.Sorted(maps.Keys(n.troubles)) {
+		r.Troubles = append(r.Troubles, n.troubles[subject].Text)
+	}
+	n.mu.Unlock()
+	for _, node := range v.Present() {
+		r.Nodes = append(r.Nodes, reportNode(v, node))
+		if away := v.Away[node.ID]; away > 0 && node.State != placement.Joining {
+			verb := "remove"
+			if v.Leader(v.Lane(shard.CatalogLane)).ID == 0 {
+				verb = "recover --lost"
+			}
+			r.Troubles = append(r.Troubles, fmt.Sprintf("the node %s at %s has been away for %v; start it, or if it is gone "+
+				"for good `felix cluster %s %[1]s`", node.Name, node.Addr, max(away.Round(time.Second), time.Second), verb))
+		} else if away == 0 && v.Said[node.ID].Revision != r.Revision {
+			r.AtRest = false
+		}
+	}
+	for _, lane := range v.Lanes {
+		l := ReportLane(v, &lane)
+		r.Lanes, r.AtRest = append(r.Lanes, l), r.AtRest && l.Health == Healthy && l.Wanted == ""
+		if l.Health != Healthy && l.Health != Moving {
+			r.Troubles = append(r.Troubles, n.describe(&lane, &l))
+		}
+	}
+	return r
+}
+
+func reportNode(v *placement.View, node placement.Node) NodeReport {
+	r := NodeReport{Name: node.Name, State: node.State, Zone: node.Zone, PeerAddr: node.Addr}
+	if said := v.Said[node.ID]; said == nil {
+		r.AwayMillis = max(v.Away[node.ID].Milliseconds(), 1)
+	} else if r.Version, r.Note = said.Version, cmp.Or(said.Closed, said.Shy); len(said.Clients) > 0 {
+		r.ClientAddr = said.Clients[0]
+	}
+	for _, lane := range v.DataLanes() {
+		if lane.On(node.ID) != nil {
+			r.Copies++
+		}
+		if shard.NodeOf(v.Leader(&lane).ID) == node.ID {
+			r.Leads++
+		}
+	}
+	return r
+}
+
+// ReportLane returns the state of a lane.
+func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
+	leader := v.Leader(lane)
+	r := LaneReport{
+		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.Name(shard.NodeOf(leader.ID)), Term: uint64(leader.Term),
+		Commit: leader.Applied, Shards: v.Load[lane.ID], Health: Healthy,
+	}
+	if lane.ID == shard.CatalogLane {
+		r.Name = "catalog"
+	} else if said := v.Said[lane.Leader]; v.Name(lane.Leader) != r.Leader && said != nil && said.Shy != shySlow {
+		r.Wanted = v.Name(lane.Leader)
+	}
+	whole, stalled, lagging := 0, false, false
+	for _, c := range lane.Copies {
+		said := v.Copy(lane, c.ID)
+		one := CopyReport{v.Name(c.Node()), c.Role, "whole", said.Last.Index, leader.Behind[c.ID], said.Lacks}
+		switch {
+		case v.Said[c.Node()] == nil:
+			one.State = "away"
+		case said.Failed != "" || lane.On(c.Node()).ID != c.ID:
+			one.State = "failed"
+		case said.Full:
+			one.State, stalled = "full", true
+		case said.Stalled:
+			one.State, stalled = "stalled", true
+		case said.Uncertain:
+			one.State = "uncertain"
+		case !said.Whole:
+			one.State = "filling"
+		default:
+			whole++
+			lagging = lagging || one.Behind > laggingEntries
+		}
+		r.Copies = append(r.Copies, one)
+	}
+	switch {
+	case !lane.Ready && len(v.In(placement.Active, placement.Draining)) >= placement.Copies:
+		r.Health = Moving // it has no shard yet
+	case leader.ID == 0:
+		r.Health = Leaderless
+	case stalled:
+		r.Health = Stalled
+	case whole < min(placement.Copies, len(v.In(placement.Active, placement.Draining))):
+		r.Health = UnderReplicated
+	case lagging:
+		r.Health = Lagging
+	case lane.Moving():
+		r.Health = Moving
+	}
+	return r
+}
+
+// describe says what is wrong with a lane. It names no stream: anybody may ask whether a broker is ready.
+func (n *Node) describe(lane *placement.Lane, r *LaneReport) string {
+	var copies []string
+	for _, c := range r.Copies {
+		copies = append(copies, c.Node+" "+c.State)
+	}
+	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"), strings.Join(copies, ", "))
+	if r.Health == Leaderless {
+		text += "; if that lasts and no missing broker can be started, `felix cluster recover --dry-run`"
+	} else if r.Shards > 0 {
+		text += fmt.Sprintf("; `felix cluster lanes %d` names its shards", lane.ID)
+	}
+	return text
+}
+
+// maxStreamMetrics bounds the streams that the metrics name.
+const maxStreamMetrics = 100
+
+// Metrics calls emit for each figure, with the name that users see. Those of one name add up.
+func (n *Node) Metrics(emit func(name string, value float64)) {
+	is := func(so bool) float64 { return float64(record.Flags(so)) }
+	emit("felix_cluster_elected_total", float64(n.elected.Load()))
+	emit("felix_cluster_fetched_bytes_total", float64(n.fetched.Load()))
+	emit("felix_cluster_damage_total", float64(n.damaged.Load()))
+	emit("felix_cluster_copies_lost_total", float64(n.lost.Load()))
+	stale, _ := n.Stale()
+	emit("felix_cluster_catalog_stale_seconds", stale.Truncate(time.Second).Seconds())
+	r := n.Report()
+	emit("felix_cluster_at_rest", is(r.AtRest))
+	for _, node := range r.Nodes {
+		of := fmt.Sprintf("{node=%q}", node.Name)
+		emit("felix_cluster_node_up"+of, is(node.AwayMillis == 0))
+		emit("felix_cluster_node_leads"+of, float64(node.Leads))
+	}
+	named := map[uint64]bool{}
+	for _, lane := range r.Lanes {
+		of := fmt.Sprintf("{lane=%q", lane.Name)
+		emit("felix_cluster_lane_term"+of+"}", float64(lane.Term))
+		for _, health := range []string{Leaderless, Stalled, UnderReplicated, Lagging} {
+			emit(fmt.Sprintf("felix_cluster_lane_trouble%s,trouble=%q}", of, health), is(lane.Health == health))
+		}
+		for _, c := range lane.Copies {
+			of := fmt.Sprintf("%s,node=%q}", of, c.Node)
+			emit("felix_cluster_copy_whole"+of, is(c.State == "whole"))
+			emit("felix_cluster_copy_lag_entries"+of, float64(c.Behind))
+			emit("felix_cluster_copy_lacks_records"+of, float64(c.Lacks))
+		}
+		if lane.Health == Healthy || lane.Health == Moving {
+			continue
+		}
+		for _, shard := range n.Catalog.ShardsIn(lane.ID) {
+			if s := shard.Stream(); named[s.ID] || len(named) < maxStreamMetrics {
+				named[s.ID] = true
+				emit(fmt.Sprintf("felix_cluster_stream_trouble{tenant=%q,namespace=%q,stream=%q,trouble=%q}", s.Config.Tenant,
+					s.Config.Namespace, s.Config.Name, lane.Health), 1)
+			}
+		}
+	}
+}
+
+// clientsSilentAfter is when clients are no longer sent to a node.
+const clientsSilentAfter = 1200 * time.Millisecond
+
+// Broker returns who serves on a route, as clients know it: each core with a port of its own is a broker to them.
+func (n *Node) Broker(r shard.Route) wire.Broker {
+	if all := n.brokersOf(r.Node, true); len(all) > 0 {
+		return all[int(r.Core)%len(all)]
+	}
+	return wire.Broker{}
+}
+
+// Brokers returns those that clients should dial, this node's first.
+func (n *Node) Brokers() (all []wire.Broker) {
+	for _, node := range n.Catalog.Layout().In(placement.Joining, placement.Active) {
+		at := len(all)
+		if node.ID == n.Self {
+			at = 0
+		}
+		all = slices.Insert(all, at, n.brokersOf(node.ID, false)...)
+	}
+	return all
+}
+
+func (n *Node) brokersOf(id NodeID, stopping bool) (all []wire.Broker) {
+	name := n.Catalog.Layout().Name(id)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	p := n.peers[id]
+	if p == nil || p.status == nil || n.Elapsed()-p.heard > clientsSilentAfter ||
+		p.status.Shy == ShyStopping && !stopping || p.status.Shy == shyDeaf && id != n.Self {
+		return nil
+	}
+	for i, addr := range p.status.Clients[min(1, max(len(p.status.Clients)-1, 0)):] {
+		all = append(all, wire.Broker{NodeID: name + "." + strconv.Itoa(i), Addr: addr})
+	}
+	return all
+}

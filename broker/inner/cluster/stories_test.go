@@ -1,0 +1,484 @@
+package cluster_test
+
+import (
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/inner/cluster"
+	"felix/broker/inner/shard"
+	"felix/replicate/placement"
+	"felix/wal/faultfs"
+	"felix/wal/record"
+)
+
+// This file is simulations with a plot. Those with numbers tell of defects that another broker of
+// this protocol has had.
+
+// tell runs a story on so many nodes at rest.
+func tell(t *testing.T, nodes int, story func(*world, *books)) {
+	simulate(t, *firstSeed, func(w *world, b *books) {
+		w.found(w.machines[0])
+		for i := 1; i < nodes; i++ {
+			w.join(w.newMachine(string(rune('a' + i))))
+		}
+		w.rest()
+		story(w, b)
+	})
+}
+
+// roles returns who leads the first shard of a stream, who else has a copy, and the rest. All of them run.
+func (w *world) roles(stream string) (leader *machine, followers, others []*machine) {
+	for _, p := range w.running() {
+		switch s := p.shard(stream, 0); {
+		case s.Here():
+			leader = p.m
+		case p.catalog.Layout().Lane(s.Lane()).On(p.m.id) != nil:
+			followers = append(followers, p.m)
+		default:
+			others = append(others, p.m)
+		}
+	}
+	return leader, followers, others
+}
+
+// expect publishes through a machine, and returns how long the answer took.
+func (w *world) expect(m *machine, stream string, a *shard.Append, want shard.Outcome) time.Duration {
+	w.t.Helper()
+	began := time.Now()
+	if got := m.process.publish(m.process.shard(stream, 0), a)[0]; got != want {
+		w.t.Fatalf("a publish to %s through %s ends with %v, want %v", stream, m.name, got, want)
+	}
+	return time.Since(began)
+}
+
+func (w *world) create(name string, shards uint32) {
+	p := w.running()[0]
+	c := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Shards: shards, Durable: true}
+	w.must(p.catalog.CreateWhole(p.ctx, c))
+	sleep(time.Second)
+}
+
+func (w *world) recreate(name string) {
+	p := w.running()[0]
+	w.must(p.catalog.DeleteStream(p.ctx, "t", "n", name))
+	w.create(name, 1)
+}
+
+func (w *world) moveTo(stream string, m *machine) {
+	lane := m.process.shard(stream, 0).Lane()
+	w.command(func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
+}
+
+func (w *world) layout() *placement.Layout { return w.running()[0].catalog.Layout() }
+
+func (w *world) hasCopies(m *machine) bool {
+	return slices.ContainsFunc(w.layout().Lanes, func(l placement.Lane) bool { return l.On(m.id) != nil })
+}
+
+// A publish that waits for its lane holds up none of another lane on the same way.
+func TestDefect1416(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		w.create("other", 1)
+		leader, followers, _ := w.roles("long")
+		w.moveTo("other", leader)
+		w.rest()
+		via := followers[0].process
+		leader.disk.Fail(func(op faultfs.Op) error {
+			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Name, cluster.LaneDir("lanes", via.shard("long", 0).Lane())) {
+				sleep(500 * time.Millisecond)
+			}
+			return nil
+		})
+		waiting, _ := via.shard("long", 0).AppendOffCore(one("waits"))
+		if took := w.expect(via.m, "other", one("passes"), shard.Appended); len(waiting) > 0 {
+			w.t.Errorf("it has waited for %v", took)
+		}
+	})
+}
+
+// The shards of one stream are spread over the leaders, however many of other streams these have.
+func TestDefect1429(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		w.create("wide", 12)
+		for _, p := range w.running() {
+			all := slices.Clone(p.shard("wide", 0).Stream().Shards)
+			if leads := 12 - len(slices.DeleteFunc(all, (*shard.Shard).Here)); leads != 4 {
+				w.t.Errorf("%s leads %d of 12 shards", p.m.name, leads)
+			}
+		}
+	})
+}
+
+// Nothing waits without end for brokers that have vanished.
+func TestDefect1433(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		leader, followers, _ := w.roles("long")
+		w.powerCut(leader)
+		w.powerCut(followers[0])
+		p, began := followers[1].process, time.Now()
+		w.expect(p.m, "long", one("on its way"), shard.LeaderLost)
+		w.expect(p.m, "long", one("later"), shard.NoLeader)
+		if p.catalog.DeleteStream(p.ctx, "t", "n", "long") == nil {
+			w.t.Error("the catalog has changed without a majority")
+		}
+		if p.node.HandOver(p.ctx); time.Since(began) > 15*time.Second {
+			w.t.Errorf("all that took %v", time.Since(began))
+		}
+	})
+}
+
+// A move whose target has gone holds no publish up and is taken back, also while placement is paused.
+func TestDefect1434(t *testing.T) {
+	tell(t, 4, func(w *world, _ *books) {
+		leader, _, others := w.roles("long")
+		w.command(func(v *placement.View) (*placement.Step, error) { return v.Pause(true) })
+		lane := leader.process.shard("long", 0).Lane()
+		others[0].stall.Store(int64(300 * time.Millisecond))
+		w.moveTo("long", others[0])
+		w.eventually("the move begins", func() bool { return w.layout().Lane(lane).Moving() })
+		w.powerCut(others[0])
+		w.eventually("it is taken back", func() bool {
+			if took := w.expect(leader, "long", one("meanwhile"), shard.Appended); took > 10*time.Millisecond {
+				w.t.Errorf("a publish has waited for %v", took)
+			}
+			return w.layout().Lane(lane).On(others[0].id) == nil
+		})
+	})
+}
+
+// A node that was given a stream stops serving it when it is deleted, and can be given the next one of that name.
+func TestDefect1435(t *testing.T) {
+	tell(t, 4, func(w *world, _ *books) {
+		_, _, others := w.roles("short")
+		p := others[0].process
+		for range 2 {
+			w.moveTo("short", p.m)
+			w.rest()
+			old, a := p.shard("short", 0), one("first")
+			if w.expect(p.m, "short", a, shard.Appended); a.Base != old.Stream().FirstOffset() || a.Forwarded {
+				w.t.Errorf("offset %d, forwarded %v", a.Base, a.Forwarded)
+			}
+			w.recreate("short")
+			if o := p.publish(old, one("late"))[0]; o != shard.StreamGone {
+				w.t.Errorf("the deleted stream says %v", o)
+			}
+		}
+	})
+}
+
+// A follower that has missed how a stream was deleted and made again does not take its old log for the new one.
+func TestDefect1447(t *testing.T) {
+	tell(t, 3, func(w *world, b *books) {
+		leader, followers, _ := w.roles("short")
+		w.expect(leader, "short", one("old"), shard.Appended)
+		start := w.kill(followers[0])
+		w.recreate("short")
+		start()
+		w.rest()
+		start = w.plannedStop(followers[1])
+		sleep(time.Second)
+		w.expect(leader, "short", one("new"), shard.Appended)
+		start()
+		first := leader.process.shard("short", 0).Stream().FirstOffset()
+		b.trimmed = first // the recreated stream has no earlier offsets
+		b.told(place{"short", 0, first}, "new")
+		b.balance("short", 0)
+	})
+}
+
+// No ack of a new cluster waits for the catalog.
+func TestDefect1457(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		for _, m := range w.machines {
+			m.disk.Fail(func(op faultfs.Op) error {
+				if strings.Contains(op.Name, "catalog") && op.Kind == faultfs.OpSync {
+					sleep(time.Second)
+				}
+				return nil
+			})
+		}
+		leader, _, _ := w.roles("long")
+		if took := w.expect(leader, "long", one("quick"), shard.Appended); took > 640*time.Microsecond {
+			w.t.Errorf("an ack took %v, which is more than one round trip", took)
+		}
+	})
+}
+
+// Nodes that forward to each other all they can still replicate.
+func TestDefect1458(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		w.create("wide", 3)
+		var answers []<-chan shard.Outcome
+		for i := range 9000 {
+			answer, _ := w.machines[i%3].process.shard("wide", i/3%3).AppendOffCore(one(fmt.Sprint(i)))
+			answers = append(answers, answer)
+		}
+		for i, answer := range answers {
+			if o := <-answer; o != shard.Appended {
+				w.t.Fatalf("publish %d: %v", i, o)
+			}
+		}
+	})
+}
+
+func TestOwnerJudgesAgain(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		_, followers, _ := w.roles("long")
+		for caller, want := range map[string]shard.Outcome{"ann": shard.Appended, "mallory": shard.Forbidden} {
+			a := one("record")
+			a.Caller = []byte(caller)
+			w.expect(followers[0], "long", a, want)
+		}
+	})
+}
+
+func TestCopiesAreInThreeZonesAndAreRestored(t *testing.T) {
+	tell(t, 5, func(w *world, b *books) {
+		for _, lane := range w.layout().Lanes {
+			if zones := w.layout().Zones(&lane, 0, 0); len(zones) != 3 {
+				w.t.Errorf("%s is in %v", lane.Name(), zones)
+			}
+		}
+		b.slow.Store(true)
+		b.open()
+		gone := w.machines[0]
+		start := w.powerCut(gone)
+		if sleep(placement.RestoreAfter - 10*time.Second); !w.hasCopies(gone) {
+			w.t.Error("copies are restored early")
+		}
+		startOther := w.powerCut(w.machines[3]) // of the same zone
+		if sleep(time.Minute); !w.hasCopies(gone) {
+			w.t.Error("copies are restored while a zone is away")
+		}
+		startOther()
+		w.eventually("its copies are elsewhere", func() bool { return !w.hasCopies(gone) })
+		start()
+		b.close()
+	})
+}
+
+func TestSlowLeaderHandsOver(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		leader, followers, _ := w.roles("long")
+		leader.stall.Store(int64(50 * time.Millisecond))
+		for began := time.Now(); w.expect(followers[0], "long", one("x"), shard.Appended) > 10*time.Millisecond; {
+			if time.Since(began) > 20*time.Second {
+				w.t.Fatal("the slow disk still leads")
+			}
+		}
+	})
+}
+
+// With two of three disks full publishes are refused, and trimming makes room on all.
+func TestFullMajority(t *testing.T) {
+	tell(t, 3, func(w *world, b *books) {
+		leader, followers, _ := w.roles("short")
+		p, large := leader.process, func() *shard.Append { return one(fmt.Sprintf("%-16000v", time.Now())) }
+		for range 100 {
+			w.expect(leader, "short", large(), shard.Appended)
+		}
+		followers[0].disk.Take(diskBytes)
+		followers[1].disk.Take(diskBytes)
+		for i := 0; p.publish(p.shard("short", 0), large())[0] != shard.DiskFull; i++ {
+			if sleep(100 * time.Millisecond); i > 200 {
+				w.t.Fatal("nothing is refused")
+			}
+		}
+		b.trimmed = 100
+		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
+		w.eventually("there is room", func() bool { return p.publish(p.shard("short", 0), large())[0] == shard.Appended })
+		b.balance("short", 0)
+	})
+}
+
+// One full disk of three keeps the room that a trim takes, however long the others go on without it.
+func TestFullMinority(t *testing.T) {
+	tell(t, 3, func(w *world, b *books) {
+		leader, followers, _ := w.roles("short")
+		p := leader.process
+		for i := range record.Offset(400) {
+			if i == 100 {
+				followers[0].disk.Take(diskBytes)
+			}
+			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
+			if sleep(200 * time.Millisecond); i > 100 && i%50 == 0 { // as retention does, which frees nothing yet
+				w.must(p.shard("short", 0).TrimOffCore(p.ctx, i/50, shard.AnyTime))
+			}
+		}
+		b.trimmed = 399
+		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
+		b.balance("short", 0)
+	})
+}
+
+// A full copy stands in for one that the leader does not reach, although it hears both and sees no need.
+func TestFullCopyIsNeeded(t *testing.T) {
+	tell(t, 3, func(w *world, b *books) {
+		leader, followers, _ := w.roles("short")
+		p := leader.process
+		for i := range 200 {
+			if i == 100 {
+				followers[0].disk.Take(diskBytes)
+			}
+			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
+			sleep(50 * time.Millisecond)
+		}
+		mend := w.cutWhere(func(from, to *machine) bool { return from != followers[0] && to != followers[0] })
+		sleep(5 * time.Second)
+		b.trimmed = 199
+		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
+		mend()
+		b.balance("short", 0)
+	})
+}
+
+func TestUpgrade(t *testing.T) {
+	tell(t, 3, func(w *world, b *books) {
+		b.open()
+		for _, m := range w.machines {
+			if v := w.layout().Version; v != cluster.Version {
+				w.t.Errorf("the cluster speaks version %d, and %s does not", v, m.name)
+			}
+			start := w.plannedStop(m)
+			m.version++
+			start()
+			w.rest()
+		}
+		old := w.machines[1].process.node.Hello()
+		old.Version--
+		if err := w.machines[0].process.node.Admit(old, "key2"); !strings.Contains(fmt.Sprint(err),
+			"would misread the logs") {
+			w.t.Errorf("an older node is told: %v", err)
+		}
+		b.close()
+	})
+}
+
+// Of five nodes three are lost: each lane goes on with what a survivor has, or at offsets that were never used.
+func TestRecover(t *testing.T) {
+	tell(t, 5, func(w *world, b *books) {
+		w.create("wide", 5)
+		leader, followers, others := w.roles("wide")
+		p, next := others[0].process, map[int]record.Offset{}
+		for i, s := range p.shard("wide", 0).Stream().Shards {
+			p.publish(s, one("before"))
+			if lane := w.layout().Lane(s.Lane()); lane.On(others[0].id) == nil && lane.On(others[1].id) == nil {
+				next[i] = record.LifeOffsets
+			} else {
+				next[i] = 1
+			}
+		}
+		sleep(10 * time.Millisecond)
+		var lost []string
+		for _, m := range append(followers, leader) {
+			w.powerCut(m)
+			lost = append(lost, m.name)
+		}
+		sleep(5 * time.Second)
+		_, _, err := p.node.Recover(p.ctx, lost, false)
+		w.must(err)
+		w.restart(leader)() // and is not listened to
+		w.restart(followers[0])()
+		sleep(10 * time.Second)
+		w.kill(leader)
+		w.kill(followers[0])
+		w.join(w.newMachine("f"))
+		w.rest()
+		for i := range len(next) {
+			if a := one("after"); p.publish(p.shard("wide", i), a)[0] != shard.Appended || a.Base != next[i] {
+				w.t.Errorf("shard %d goes on at %d with %v, want %d", i, a.Base, a.Outcome, next[i])
+			}
+		}
+	})
+}
+
+// The longest log that is left is that of a new copy, which has few of the older records yet.
+func TestRecoverFromTwoHalves(t *testing.T) {
+	tell(t, 4, func(w *world, b *books) {
+		leader, followers, others := w.roles("short")
+		publish := func(at record.Offset) {
+			payload := fmt.Sprintf("%-16000d", at)
+			w.expect(leader, "short", one(payload), shard.Appended)
+			b.told(place{"short", 0, at}, payload)
+		}
+		for at := range record.Offset(300) {
+			publish(at)
+		}
+		fresh, lane := others[0], leader.process.shard("short", 0).Lane()
+		fresh.copyRate.Store(1)
+		w.plannedStop(fresh)()
+		w.rest()
+		w.moveTo("short", fresh)
+		sleep(2 * time.Second)
+		w.kill(followers[0])
+		publish(300)
+		if sleep(time.Second); fresh.process.node.View().Said[fresh.id].Copies[lane].Lacks == 0 {
+			w.t.Fatal("the new copy is whole")
+		}
+		for _, m := range w.machines {
+			w.powerCut(m)
+		}
+		w.boot(followers[0])
+		w.boot(fresh)
+		_, _, err := fresh.process.node.Recover(fresh.process.ctx, []string{leader.name, followers[1].name}, false)
+		w.must(err)
+		sleep(5 * time.Second)
+		fresh.copyRate.Store(0)
+		w.kill(fresh)()
+		w.rest()
+		b.balance("short", 0)
+	})
+}
+
+func TestUnknownKeyIsNeverAdmitted(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		h := w.machines[2].process.node.Hello()
+		w.kill(w.machines[1])
+		w.kill(w.machines[2])
+		sleep(time.Minute)
+		for h.Node = range 5 {
+			if w.machines[0].process.node.Admit(h, "another key") == nil {
+				w.t.Errorf("it is let in as node %d", h.Node)
+			}
+		}
+	})
+}
+
+// On a busy machine Go now and then preempts a goroutine, which may change a run. So two of some have to be the same.
+func TestRunRepeats(t *testing.T) {
+	if info, _ := debug.ReadBuildInfo(); slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
+		t.Skip("the race detector shuffles goroutines")
+	}
+	var traces []uint32
+	for len(traces) < 10 {
+		trace := simulate(t, *firstSeed, badDay)
+		if slices.Contains(traces, trace) {
+			return
+		}
+		traces = append(traces, trace)
+	}
+	t.Errorf("no two runs of a seed are the same: %x", traces)
+}
+
+func TestSlowStartAccusesNobody(t *testing.T) {
+	tell(t, 3, func(w *world, _ *books) {
+		m := w.machines[2]
+		w.stop(m, true)
+		m.stall.Store(int64(5 * time.Second))
+		began, p := time.Now(), w.boot(m)
+		<-p.started
+		m.stall.Store(0)
+		if time.Since(began) < 5*time.Second {
+			w.t.Fatal("the start was not slow")
+		}
+		for id, away := range p.node.View().Away {
+			if away > time.Second {
+				w.t.Errorf("node %d counts as silent for %v", id, away)
+			}
+		}
+	})
+}

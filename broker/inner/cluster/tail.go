@@ -1,0 +1,174 @@
+package cluster
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"felix/broker/health"
+	"felix/broker/inner/shard"
+	"felix/replicate"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file handles replicas that have discarded a log tail, and replicas that have diverged.
+
+// logDiscardedTail logs a tail that recovery has discarded, and the consequence for elections.
+func (n *Node) logDiscardedTail(lane uint64, found *wal.Recovered) {
+	if cut := found.Cut; cut != nil {
+		n.Log.Warn("log: discarded a torn or corrupt tail", "lane", lane, "segment", cut.Segment,
+			"byte", cut.Byte, "bytes", cut.Bytes, "synced_groups", cut.SyncedGroups)
+	}
+	if found.Uncertain != nil {
+		n.Log.Warn("log: this replica may have lost acknowledged entries; it does not vote for a shorter "+
+			"log until it has heard from a leader or from all other replicas", "lane", lane)
+	}
+}
+
+// reportLostTail raises a problem if the only voter of a lane has discarded synced groups, which no
+// other voter can supply. The problem lasts until the broker restarts.
+func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.Cut) {
+	if cut == nil || cut.SyncedGroups == 0 {
+		return
+	}
+	err := fmt.Errorf("%d synced commit groups at byte %d of %s are unreadable and the lane has no other voter, "+
+		"so acknowledged records may be lost; check the disk, and restart the broker "+
+		"to clear this problem", cut.SyncedGroups, cut.Byte, cut.Segment)
+	n.Trouble(health.DiskDamaged, "the log tail of "+lane.Name(), err)
+}
+
+// mustSkipOffsets reports whether a replica that is the only voter by its own log has lost synced
+// groups with offsets of shards. The catalog must name no other voter either, because the lost tail
+// may have added one.
+func mustSkipOffsets(lane *placement.Lane, found *wal.Recovered) bool {
+	lostSynced := found.Cut != nil && found.Cut.SyncedGroups > 0
+	return lostSynced && lane.ID != shard.CatalogLane && lane.Members().Alone(found.Copy)
+}
+
+// attachWithSkippedOffsets closes the log of a lane's only voter, moves its shards past the offsets
+// that the lost tail may have held, and attaches the reopened log.
+//
+// The log continues in a new term and has no earlier entries to send. A learner therefore receives
+// a snapshot with the new offsets, or stops as diverged if it holds committed entries of the tail.
+func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, found *wal.Recovered) error {
+	dir, opts := n.filesOf(lane)
+	id, term, members := found.Copy, found.Term+1, log.SnapshotOffCore().Members
+	err := log.Close()
+	if err != nil {
+		return err
+	}
+
+	// The first write commits the remaining entries, so that the snapshot includes them.
+	err = wal.Prepare(dir, opts, &wal.Write{Copy: id, Term: term, Members: members})
+	if err != nil {
+		return err
+	}
+	log, _, err = n.openLog(lane)
+	if err != nil {
+		return err
+	}
+	snapshot := log.SnapshotOffCore()
+	err = log.Close()
+	if err != nil {
+		return err
+	}
+
+	n.skipOffsets(lane, snapshot)
+	err = wal.Prepare(dir, opts,
+		&wal.Write{Term: term, Snapshot: snapshot.Append(nil)},
+		&wal.Write{Copy: id, Term: term + 1, Members: members})
+	if err != nil {
+		return err
+	}
+	n.Log.Warn("log: new records skip the offsets that the lost tail may have held", "lane", lane.ID,
+		"skipped", uint64(wal.LostOffsets))
+	log, found, err = n.openLog(lane)
+	if err != nil {
+		return err
+	}
+	return n.attach(lane, log, found)
+}
+
+// skipOffsets moves the end of every shard in snapshot ahead by wal.LostOffsets. A durable shard that
+// is not in the snapshot may have had all its records in the lost tail, so its start moves too.
+func (n *Node) skipOffsets(lane *placement.Lane, snapshot *wal.Snapshot) {
+	stored := map[uint64]bool{}
+	for i := range snapshot.Shards {
+		snapshot.Shards[i].End += wal.LostOffsets
+		stored[snapshot.Shards[i].ID] = true
+	}
+	for _, shard := range n.Catalog.ShardsIn(lane.ID) {
+		if !shard.Stream().Config.Durable || stored[shard.ID()] {
+			continue
+		}
+		first := record.Offset(lane.Lives)*record.LifeOffsets + shard.Stream().FirstOffset()
+		at := first + wal.LostOffsets
+		snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
+	}
+	slices.SortFunc(snapshot.Shards, func(a, b wal.SnapshotShard) int { return cmp.Compare(a.ID, b.ID) })
+}
+
+// openLog opens the log of a lane's replica. It logs any tail that recovery discards.
+func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) {
+	log, found, err := wal.Open(n.filesOf(lane))
+	if err == nil {
+		n.logDiscardedTail(lane.ID, found)
+	}
+	return log, found, err
+}
+
+// retired returns consensus.Wish.Retired for the given members of a lane. These are the replicas
+// that are marked as lost, and the replicas that the catalog has dropped or replaced.
+func retired(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
+	ends := map[uint64]wal.EntryID{}
+	for _, id := range members {
+		current := lane.On(shard.NodeOf(id))
+		inCatalog := id < shard.CopyID(lane.Revision+1, 0) // false if this node's catalog is older
+		switch status := v.Copy(lane, id); {
+		case status.Failed != "" && status.Last != unreadable:
+			ends[id] = status.Last
+		case status.ID == 0 && inCatalog && (current == nil || current.ID > id):
+			ends[id] = wal.EntryID{}
+		}
+	}
+	return ends
+}
+
+// divergedPrefix starts the name of an empty file that marks a replica as diverged. The node
+// neither opens nor deletes the log in a directory with such a file.
+const divergedPrefix = "diverged-"
+
+func divergedName(id uint64) string { return fmt.Sprintf("%s%x", divergedPrefix, id) }
+
+// errStillDiverged is the error for a directory with a diverged marker.
+var errStillDiverged = fmt.Errorf("%w (detected before this start)", replicate.ErrDiverged)
+
+// hasDivergedMarker reports whether names, the files of a lane's directory, include the marker.
+func hasDivergedMarker(names []string) bool {
+	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, divergedPrefix) })
+}
+
+// withDivergedAdvice adds the remedy to an error that wraps consensus.ErrDiverged. It returns
+// other errors unchanged.
+func (n *Node) withDivergedAdvice(lane *placement.Lane, err error) error {
+	if !errors.Is(err, replicate.ErrDiverged) {
+		return err
+	}
+	return fmt.Errorf("%w; the replica is stopped, and %s may hold acknowledged records that the cluster "+
+		"has lost; stop this broker, move that directory elsewhere for `felix wal` to read, and start the "+
+		"broker to rebuild the replica", err, LaneDir(n.Dir, lane.ID))
+}
+
+// holdsDiverged reports whether a replica on this node has diverged. The caller holds n.mu.
+func (n *Node) holdsDiverged() bool {
+	for _, c := range n.copies {
+		if c.diverged {
+			return true
+		}
+	}
+	return false
+}

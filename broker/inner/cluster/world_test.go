@@ -1,0 +1,454 @@
+package cluster_test
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"hash/crc32"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/broker/inner/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/faultfs"
+)
+
+// This file is the machines, disks and network of a simulation. Everything above them is the broker's own code. Time is
+// that of a synctest bubble, and whatever takes some takes as long as the seed says, to the nanosecond.
+
+const diskBytes = 64 << 20
+
+type world struct {
+	t     *testing.T
+	seed  uint64
+	rng   *rand.Rand // of the story
+	began time.Time
+	tasks sync.WaitGroup
+
+	publishing chan struct{} // a client is about to, if the story waits for that
+	rotten     *machine
+
+	mu       sync.Mutex
+	machines []*machine
+	cut      map[[2]*machine]bool // nothing goes from the first to the second
+	flaky    bool                 // messages of consensus are dropped, delayed, repeated and reordered
+	addrs    int
+	log      strings.Builder
+	trace    uint32 // of all that was sent, with its time
+}
+
+// A machine outlives its processes. The story changes it, under world.mu where processes look.
+type machine struct {
+	name, zone, addr string
+	id               cluster.NodeID
+	cores, version   int
+	disk             *faultfs.Disk
+	journal          [][]byte
+	process          *process
+	rejoin           bool
+	copyRate         atomic.Int64
+
+	skew  atomic.Int64 // of its wall clock
+	drift int64        // of the same, in parts per thousand
+	stall atomic.Int64 // of each sync
+	fails atomic.Bool  // syncs do
+}
+
+type process struct {
+	w       *world
+	m       *machine
+	key     string
+	ctx     context.Context // ends with it
+	end     context.CancelFunc
+	group   *core.Group
+	hosts   []*shard.Host
+	catalog *catalog.Catalog
+	node    *cluster.Node
+	started chan struct{}
+	readers sync.WaitGroup
+
+	links map[cluster.NodeID]*link // guarded by world.mu
+}
+
+// A link is the connections from one process to a node.
+type link struct {
+	to     *process // nil while there is none
+	queues [shard.Channels]chan packet
+}
+
+type packet struct {
+	due   time.Time
+	frame []byte
+}
+
+func sleep(d time.Duration) { <-time.After(d) }
+
+// chance returns a number below n that depends on the seed, the time and a subject, and not on who asked before.
+func (w *world) chance(subject string, n time.Duration) time.Duration {
+	source := rand.NewPCG(w.seed<<32|uint64(crc32.ChecksumIEEE([]byte(subject))), uint64(time.Since(w.began)))
+	return time.Duration(source.Uint64() % uint64(n))
+}
+
+func (w *world) Write(line []byte) (int, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	fmt.Fprintf(&w.log, "%12.6f %s", time.Since(w.began).Seconds(), line)
+	return len(line), nil
+}
+
+func (w *world) say(format string, args ...any) { fmt.Fprintf(w, "== "+format+"\n", args...) }
+
+func (w *world) locked(f func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	f()
+}
+
+func (w *world) newAddr() string {
+	w.addrs++
+	return fmt.Sprintf("10.0.0.%d:1", w.addrs)
+}
+
+func (w *world) newMachine(name string) *machine {
+	m := &machine{
+		name: name, zone: fmt.Sprint("zone", name[0]%3), addr: w.newAddr(), cores: 1 + w.rng.IntN(5)/4,
+		version: cluster.Version,
+		disk:    faultfs.New(diskBytes), drift: w.rng.Int64N(5) - 2,
+	}
+	w.locked(func() { w.machines = append(w.machines, m) })
+	return m
+}
+
+// Append implements catalog.Journal.
+func (p *process) Append(_ uint64, entry []byte) error {
+	p.w.locked(func() {
+		if p.ctx.Err() == nil {
+			p.m.journal = append(slices.Clip(p.m.journal), entry)
+		}
+	})
+	return nil
+}
+
+// boot starts a broker as package felix does. Without a journal it is alone, with a lane for each core.
+func (w *world) boot(m *machine) *process {
+	p := &process{
+		w: w, m: m, key: fmt.Sprint("key", m.id), links: map[cluster.NodeID]*link{}, started: make(chan struct{}),
+	}
+	p.ctx, p.end = context.WithCancel(context.Background())
+	sleep(1 + w.chance(m.name, time.Millisecond))
+	began := time.Now()
+	var err error
+	p.group, err = core.NewGroup(core.Config{Cores: m.cores, Now: func() time.Duration { return time.Since(began) + 1 }})
+	w.must(err)
+	m.disk.Fail(func(op faultfs.Op) error {
+		if op.Kind != faultfs.OpSync || p.ctx.Err() != nil {
+			return nil
+		}
+		sleep(50*time.Microsecond + w.chance(m.name+op.Name, time.Millisecond) + time.Duration(m.stall.Load()))
+		if m.fails.Load() {
+			return syscall.EIO
+		}
+		return nil
+	})
+	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
+	for _, loop := range p.group.Loops() {
+		h := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, NowMicros: func() int64 {
+			return p.now().UnixMicro()
+		}})
+		loop.AddAgent(h.Lanes())
+		loop.AddAgent(h)
+		p.hosts = append(p.hosts, h)
+	}
+	state, err := catalog.Replay(m.journal)
+	w.must(err)
+	var lanes []catalog.Lane
+	for i := 0; i < m.cores && state.Layout() == nil; i++ {
+		log, found, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))
+		w.must(err)
+		p.hosts[i].AddLane(uint64(i), log, found)
+		lanes = append(lanes, catalog.Lane{ID: uint64(i), Log: found.Log})
+	}
+	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p})
+	p.group.Start()
+	if lanes != nil {
+		w.must(p.catalog.SetLanes(p.ctx, lanes))
+	} else {
+		p.enter(func() {})
+	}
+	w.locked(func() { m.process = p })
+	return p
+}
+
+func (p *process) now() time.Time {
+	return time.Now().Add(time.Duration(p.m.skew.Load() + int64(time.Since(p.w.began))/1000*p.m.drift))
+}
+
+func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
+	return func(lane uint64, h *shard.Host) wal.Options {
+		return wal.Options{
+			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore, Lend: h.Loop().LendOffCore,
+			SegmentBytes: 256 << 10, ZeroAhead: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
+			MarkAfter: 250*time.Millisecond + time.Duration(lane+1),
+		}
+	}
+}
+
+// enter makes the process a node, with something to do before it takes part.
+func (p *process) enter(first func()) {
+	w, m, began := p.w, p.m, time.Now()
+	var seeds []string
+	for _, other := range w.machines[:min(3, len(w.machines))] {
+		seeds = append(seeds, other.addr)
+	}
+	withoutTime := func(_ []string, a slog.Attr) slog.Attr {
+		if a.Key == slog.TimeKey {
+			return slog.String("at", m.name)
+		}
+		return a
+	}
+	node := cluster.New(cluster.Config{
+		Self: m.id, Process: w.rng.Uint64(), Version: m.version, Addr: m.addr, Seeds: seeds, Zone: m.zone, Hosts: p.hosts,
+		Catalog: p.catalog, Network: p, Dir: "lanes", Options: p.options(m.disk), Crowded: func() bool { return false },
+		CopyRate: func() int64 { return cmp.Or(m.copyRate.Load(), 64<<20) },
+		Rejoin:   m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(began) + 1000 },
+		May: func(caller []byte, _ *shard.Stream, _ *shard.KeyedRequest) bool {
+			return string(caller) != "mallory"
+		},
+		Log: slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{ReplaceAttr: withoutTime})),
+	})
+	first()
+	w.locked(func() { p.node, m.rejoin = node, false })
+	w.tasks.Go(func() {
+		node.Start()
+		node.Serve([]string{"clients"})
+		close(p.started)
+	})
+}
+
+// found makes the first machine a cluster.
+func (w *world) found(m *machine) {
+	p := m.process
+	m.id, p.key = 1, "key1"
+	p.enter(func() { w.must(p.catalog.Found("sim", m.version, m.record(), nil)) })
+}
+
+func (m *machine) record() placement.Node {
+	return placement.Node{Name: m.name, Key: fmt.Sprint("key", m.id), Addr: m.addr, Zone: m.zone, Cores: m.cores}
+}
+
+// join lets a machine with an empty disk in.
+func (w *world) join(m *machine) {
+	m.id = 0
+	w.eventually(m.name+" is admitted", func() bool {
+		p := w.any(w.rng)
+		if p.catalog.CatchUp(p.ctx) != nil {
+			return false
+		}
+		m.id = cmp.Or(m.id, cluster.NodeID(len(p.catalog.Layout().Nodes)+1))
+		_, err := p.node.Do(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Admit(m.record()) })
+		m.journal = [][]byte{p.catalog.Snapshot()}
+		return err == nil
+	})
+	w.boot(m)
+}
+
+// any returns a process that runs, nil when there is none.
+func (w *world) any(rng *rand.Rand) *process {
+	if all := w.running(); len(all) > 0 {
+		return all[rng.IntN(len(all))]
+	}
+	return nil
+}
+
+func (w *world) running() (all []*process) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, m := range w.machines {
+		if m.process != nil {
+			all = append(all, m.process)
+		}
+	}
+	return all
+}
+
+// stop ends the process of a machine: killed, which the others notice, or with the power, which they do not.
+func (w *world) stop(m *machine, power bool) {
+	p := m.process
+	if p == nil {
+		return
+	}
+	w.locked(func() { p.end(); m.process = nil })
+	if power {
+		m.disk = m.disk.Crash(faultfs.Survival(w.rng.IntN(5)), w.rng)
+	} else {
+		m.disk = m.disk.Kill()
+		for _, other := range w.running() {
+			if other.node != nil && other.m.id != m.id {
+				sleep(w.chance(other.m.name, time.Millisecond))
+				other.node.Lost(m.id, true)
+			}
+		}
+	}
+	w.tasks.Go(func() { // nobody sees what it still does
+		if p.node != nil {
+			<-p.started
+			p.readers.Wait()
+			p.node.Close()
+		}
+		for _, h := range p.hosts {
+			h.CloseOffCore()
+		}
+		p.group.Close()
+	})
+}
+
+func (p *process) Flush() {}
+
+// Send implements cluster.Network.
+func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]byte) bool {
+	w, frame := p.w, slices.Concat(append([][]byte{head}, parts...)...)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if p.ctx.Err() != nil {
+		return false
+	}
+	k := p.links[to]
+	if k == nil {
+		k = new(link)
+		p.links[to] = k
+		w.tasks.Go(func() { p.dial(to, k) })
+	}
+	if k.to == nil {
+		return false
+	}
+	way := p.m.name + k.to.m.name + string(rune('0'+channel))
+	due := time.Now().Add(20*time.Microsecond + w.chance(way, 300*time.Microsecond))
+	w.trace += uint32(due.UnixNano()) ^ uint32(len(frame))
+	if luck := w.chance(way+string(head), 100); w.flaky && frame[0] == 0 && luck < 30 {
+		if peer := k.to; luck >= 10 && peer.ctx.Err() == nil {
+			peer.readers.Go(func() {
+				sleep(w.chance(way+string(frame), 400*time.Millisecond))
+				peer.node.Receive(p.m.id, frame, false)
+			})
+		}
+		if luck < 20 {
+			return true
+		}
+	}
+	select {
+	case k.queues[channel] <- packet{due, frame}:
+		return true
+	default:
+		return false
+	}
+}
+
+// dial keeps the connections to a node for as long as the process lives.
+func (p *process) dial(to cluster.NodeID, k *link) {
+	w, way := p.w, fmt.Sprint(p.m.name, to)
+	for wait := time.Millisecond; p.ctx.Err() == nil; wait = min(2*wait, 500*time.Millisecond) {
+		sleep(wait + w.chance(way, wait))
+		addrs := p.node.Addrs(to)
+		for _, peer := range w.running() {
+			reached := false
+			w.locked(func() {
+				reached = peer.node != nil && p.ctx.Err() == nil && slices.Contains(addrs, peer.m.addr) &&
+					!w.cut[[2]*machine{p.m, peer.m}]
+			})
+			if reached && peer.node.Admit(p.node.Hello(), p.key) == nil && p.node.Admit(peer.node.Hello(), peer.key) == nil &&
+				peer.node.Self == to {
+				p.connect(k, peer)
+				wait = time.Millisecond
+				break
+			}
+		}
+	}
+}
+
+// connect carries frames until one of them is lost, as TCP does: then the connections end, after a while.
+func (p *process) connect(k *link, peer *process) {
+	w, broken := p.w, make(chan time.Duration, shard.Channels+1)
+	var over atomic.Bool
+	w.locked(func() {
+		k.to = peer
+		for i := range k.queues {
+			queue := make(chan packet, 512)
+			k.queues[i] = queue
+			w.tasks.Go(func() {
+				for next := range queue {
+					if wait := time.Until(next.due); wait > 0 {
+						sleep(wait)
+					}
+					if !over.Load() && !p.deliver(peer, next.frame) && !over.Swap(true) {
+						broken <- w.chance(p.m.name+peer.m.name, 2*time.Second)
+					}
+				}
+			})
+		}
+	})
+	p.node.Connected(peer.node.Self)
+	stop := context.AfterFunc(p.ctx, func() { broken <- 0 })
+	sleep(<-broken)
+	stop()
+	w.locked(func() {
+		k.to = nil
+		for _, queue := range k.queues {
+			close(queue)
+		}
+	})
+	p.node.Lost(peer.node.Self, false)
+}
+
+func (p *process) deliver(peer *process, frame []byte) (ok bool) {
+	p.w.locked(func() {
+		if ok = p.ctx.Err() == nil && peer.ctx.Err() == nil && !p.w.cut[[2]*machine{p.m, peer.m}]; ok {
+			peer.readers.Add(1)
+		}
+	})
+	if !ok {
+		return false
+	}
+	defer peer.readers.Done()
+	return peer.node.Receive(p.node.Self, frame, false) == nil
+}
+
+func (w *world) must(err error) {
+	w.t.Helper()
+	if err != nil {
+		w.t.Fatal(err)
+	}
+}
+
+// eventually waits for three minutes at most.
+func (w *world) eventually(what string, so func() bool) {
+	w.t.Helper()
+	for began := time.Now(); !so(); sleep(50*time.Millisecond + time.Since(began)/10 + w.chance(what, time.Millisecond)) {
+		if time.Since(began) > 3*time.Minute {
+			for _, p := range w.running() {
+				w.say("%s: %+v", p.m.name, p.node.Report())
+				w.say("%s: %+v", p.m.name, p.node.View().Said[p.m.id])
+			}
+			w.t.Fatalf("in three minutes it has not happened that %s", what)
+		}
+	}
+}
+
+// rest waits until every node says that all is well.
+func (w *world) rest() {
+	w.t.Helper()
+	w.eventually("placement comes to rest", func() bool {
+		return !slices.ContainsFunc(w.running(), func(p *process) bool { return !p.node.Report().AtRest })
+	})
+}

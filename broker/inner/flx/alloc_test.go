@@ -1,0 +1,151 @@
+package flx
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/quic-go/quic-go"
+
+	"felix/broker/inner/auth"
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/core"
+	"felix/fanout"
+	"felix/netio/flow"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// intake is a stream and the parts behind it on cores whose loops never run: the caller owns them and calls what a pass
+// would.
+type intake struct {
+	t      testing.TB
+	stream *stream
+	hosts  []*shard.Host
+	ins    []*ingress
+	group  *core.Group
+}
+
+func newIntake(t testing.TB) *intake {
+	t.Helper()
+	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(group.Close)
+	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
+	host := shard.NewHost(group.Loop(0), shard.HostConfig{Slabs: slabs, Limits: fanout.Limits{RingBytes: 1 << 20}})
+	group.Loop(0).AddAgent(host)
+	s := &Server{group: group}
+	s.limits.Store(new(Limits{}.WithDefaults()))
+	s.catalog = catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, DevShards: 48})
+	s.bytes, s.large, s.huge = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
+	s.memory = newMemory(MemoryConfig{}, *s.limits.Load(), s.bytes, flow.NewBudget(1), flow.NewBudget(1))
+	if err := s.accounts.init(QuotaConfig{}, group.NowOffCore, func(string, func(*rbac.Tenant)) {}); err != nil {
+		t.Fatal(err)
+	}
+	s.ingress = []*ingress{newIngress(s, 1)}
+	c := &conn{server: s, loop: group.Loop(0), ingress: s.ingress[0], bytes: flow.NewBudget(1 << 30)}
+	d := &intake{t: t, stream: newStream(c, nil, &quicStream{Stream: &quic.Stream{}}), hosts: []*shard.Host{host}, ins: s.ingress, group: group}
+	d.stream.tenant, d.stream.tenantID, d.stream.flags = "default", 1, wire.DefaultClientFlags
+	d.stream.account = s.accounts.enter("default")
+	session, err := anybody().Open(auth.Presented{Tenant: "default"}, time.Time{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	d.stream.session.Store(session)
+	d.stream.answers.broken = true // there is no peer: answers are encoded and dropped
+	if _, err := s.catalog.Ensure(t.Context(), "default", "default", "updates"); err != nil {
+		t.Fatal(err)
+	}
+	return d
+}
+
+// pass is one read of a stream and the pass of the loop that takes it over.
+func (d *intake) pass(frames []byte) {
+	c, err := d.stream.conn.server.chunks.Borrow(context.Background(), d.stream.conn.budgets(), len(frames))
+	if err != nil {
+		d.t.Fatal(err)
+	}
+	n := copy(c.Buf, frames)
+	if rest, _, err := d.stream.parse(c, c.Buf[:n]); err != nil || len(rest) > 0 {
+		d.t.Fatal("the frames were not taken: ", err)
+	}
+	c.Release()
+	l, r := d.group.Loop(0), d.stream.run
+	d.stream.run = nil
+	r.Run(l)
+	d.hosts[0].Work(l)
+	d.ins[0].Work(l)
+}
+
+// publishes are frames of batch records of 256 bytes each, with keys in turn.
+func publishes(frames, records int, acked bool) []byte {
+	p := wire.Publish{Flags: wire.FlagPublishBatch | wire.FlagPublishKeyed, Tenant: []byte("default"), Namespace: []byte("default"), Stream: []byte("updates"), Count: uint32(records)}
+	if acked {
+		p.Flags |= wire.FlagPublishAcked
+		p.AckMode = wire.AckPerBatch
+	}
+	for range records {
+		p.Records = record.Append(p.Records, make([]byte, 256))
+	}
+	var b []byte
+	for i := range frames {
+		p.RequestID, p.Key = uint64(i), []byte{'k', byte(i)}
+		b = wire.AppendPublish(b, &p)
+	}
+	return b
+}
+
+// TestAllocations holds the way of a publish from the stream to its answer to nothing per frame and per record: parse,
+// route, run, slot, append, answer.
+func TestAllocations(t *testing.T) {
+	if raceEnabled {
+		t.Skip("the race detector allocates")
+	}
+	for name, tt := range map[string]struct {
+		frames, records int
+		acked           bool
+		publisher       string
+	}{
+		"acked": {64, 1, true, ""}, "acked batches": {8, 64, true, ""}, "unacked": {64, 1, false, ""}, "lone": {1, 1, true, ""},
+		"of somebody": {64, 1, true, strings.Repeat("ann", 20)},
+	} {
+		d := newIntake(t)
+		d.stream.principal = tt.publisher
+		frames := publishes(tt.frames, tt.records, tt.acked)
+		pass := func() { d.pass(frames) }
+		for range 2000 { // until rings, pools and buffers have grown
+			pass()
+		}
+		before := d.ins[0].counts.publishRecords
+		// Chunks and runs come from pools that a garbage collection empties: a pass may now and then make one anew.
+		if n := testing.AllocsPerRun(2000, pass); n > 0.05 {
+			t.Errorf("%s: %.2f allocations in a pass of %d frames", name, n, tt.frames)
+		}
+		if got, want := d.ins[0].counts.publishRecords-before, uint64(2001*tt.frames*tt.records); got != want {
+			t.Errorf("%s: %d records were appended, want %d", name, got, want)
+		}
+	}
+}
+
+// BenchmarkIntake is the way of publishes from the bytes of a read to the encoded answers, without QUIC: 32 keyed
+// frames per read.
+func BenchmarkIntake(b *testing.B) {
+	for _, records := range []int{1, 64} {
+		b.Run(map[int]string{1: "batch=1", 64: "batch=64"}[records], func(b *testing.B) {
+			const frames = 32
+			d := newIntake(b)
+			text := publishes(frames, records, true)
+			b.ReportAllocs()
+			b.SetBytes(int64(len(text)))
+			for b.Loop() {
+				d.pass(text)
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*frames*records), "ns/record")
+		})
+	}
+}

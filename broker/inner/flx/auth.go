@@ -1,0 +1,238 @@
+package flx
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"unicode/utf8"
+
+	"felix/broker/health"
+	"felix/broker/inner/auth"
+	"felix/broker/inner/catalog"
+	"felix/broker/rbac"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+const (
+	// serverFlags are the frame layouts this broker writes and reads (WIRE section 19).
+	serverFlags = wire.FlagPublishBatch | wire.FlagEventBatch | wire.FlagEventBatchShared | wire.FlagPublishAcked | wire.FlagPublishAck |
+		wire.FlagEventOffsets | wire.FlagPublishKeyed | wire.FlagPublishIdempotent | wire.FlagAckCode | wire.FlagAckDetail | wire.FlagAckOffset |
+		wire.FlagAckOwner | wire.FlagEventPublisher | wire.FlagEventTimestamps
+
+	// serverFeatures are the requests and behaviours this broker serves.
+	serverFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.FeatureIdempotentProducer | wire.FeatureErrorCodes |
+		wire.FeatureUnsupported | wire.FeatureSequenceReused | wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow |
+		wire.FeatureCacheShards | wire.FeatureCacheDelete | wire.FeatureCacheConditional | wire.FeatureCounters |
+		wire.FeatureCacheWatch | wire.FeatureCacheWatchRetained |
+		wire.FeatureShardOwners | wire.FeatureAckOnCommit | wire.FeatureSubscribeQueue | wire.FeatureStreamRead |
+		wire.FeatureRecordTimestamps | wire.FeaturePublishConditional | wire.FeatureAtomicCommit |
+		wire.FeatureConsumerGroup | wire.FeatureGroupDeadLetters | wire.FeatureGroupConsumer | wire.FeatureGroupSkipped |
+		wire.FeatureGroupPublisher | wire.FeatureGroupAdmin | wire.FeatureGroupClaimControl |
+		wire.FeatureInspect | wire.FeatureSubscriptionLagged | wire.FeatureStreamDeleted | wire.FeaturePublishWidth | wire.FeatureExplicitShard |
+		wire.FeatureRedirect | wire.FeatureShardMoved | ownFeatures
+
+	// ownFeatures are felix's, and announced only to clients that offer them.
+	ownFeatures = wire.FeatureSettledEnd | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
+		wire.FeatureNumberedWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureFeeds | wire.FeatureRenewal |
+		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
+		wire.FeatureExactResults
+
+	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
+)
+
+// authenticate takes the first frame of a stream. Any other frame than auth ends it.
+func (st *stream) authenticate(h wire.Header, body []byte) error {
+	server := st.conn.server
+	if h.Flags != 0 {
+		return st.authFailed(wire.CodeUnauthenticated,
+			fmt.Sprintf("a stream begins with auth, not with a frame with flags %#04x", uint16(h.Flags)))
+	}
+	m, err := wire.ParseMessage(body)
+	if err != nil {
+		st.sawMalformed(err)
+		st.refuse(wire.CodeInvalidRequest, err.Error())
+		return errEndStream
+	}
+	auth, ok := m.(*wire.Auth)
+	if !ok {
+		return st.authFailed(wire.CodeUnauthenticated,
+			fmt.Sprintf("a stream begins with auth, not with %s", brief(m.MessageType())))
+	}
+	// Read the offer before anything is refused: it says which errors the client can read.
+	st.flags = auth.OfferedFlags()
+	if auth.HasClientFeatures {
+		st.features = auth.ClientFeatures
+	}
+	if rejected := cmp.Or(server.checkIdentity(auth), checkHeartbeat(auth)); rejected != nil {
+		st.refuseFor(rejected)
+		return errEndStream
+	}
+	session, refused := st.identify(auth)
+	if refused != nil {
+		st.refuseFor(refused)
+		return errEndStream
+	}
+	st.session.Store(session)
+	st.uses.Store(1)
+	st.account = server.enter(auth.TenantID)
+	secret, err := st.conn.slot.join(st.account, auth.TenantID, session.Principal, auth.Session, server.secret)
+	if err != nil {
+		st.refuse(wire.CodeOverloaded, err.Error())
+		return errEndStream
+	}
+	st.tenant, st.principal, st.caller = auth.TenantID, session.Principal, session.Caller()
+	st.nameClient(auth.ClientName, session.Principal)
+	st.tenantID = record.KeyHash([]byte(auth.TenantID))
+	st.authenticated.Store(true)
+	if st.send == nil {
+		return nil
+	}
+	if !auth.HasClientFlags {
+		return st.reply(&wire.OK{})
+	}
+	answer := st.authOK(auth)
+	answer.Session = secret
+	if err := st.reply(answer); err != nil {
+		return err
+	}
+	st.startHeartbeats(auth)
+	return nil
+}
+
+// identity returns the identity that the broker reports to clients.
+func (s *Server) identity() wire.BrokerIdentity {
+	id := wire.BrokerIdentity{ClusterID: s.config.ClusterID, NodeID: cmp.Or(s.config.NodeID, "felix")}
+	if s.cluster.Load() == nil {
+		id.InstanceID = s.instanceID
+	}
+	return id
+}
+
+// checkIdentity rejects a client that expects another broker. It runs before the token is verified,
+// so that the client can tell a wrong address from an invalid token. The error does not reveal this
+// broker's identity, because the client has not authenticated.
+func (s *Server) checkIdentity(auth *wire.Auth) *refusal {
+	if s.identity().Matches(auth.ClusterID, auth.InstanceID) {
+		return nil
+	}
+	return &refusal{
+		code: wire.CodeShardUnavailable, reason: wire.ReasonWrongBroker,
+		message: "this is not the broker that the client expects",
+	}
+}
+
+// maxAuthFailures is how many tokens of a connection may be refused before it is closed, unless it has shown a good
+// one.
+const maxAuthFailures = 3
+
+// identify returns the session of what a client shows, or says why it has none. A connection is identified once at a
+// time: credentials that were not seen before may have to wait (identity.Config.Turn), and there each connection is in
+// line once.
+func (st *stream) identify(authn *wire.Auth) (*auth.Session, *refusal) {
+	c, server := st.conn, st.conn.server
+	c.identifying.Lock()
+	defer c.identifying.Unlock()
+	switch n := len(authn.TenantID); {
+	case server.draining.Load():
+		return nil, refusef(wire.CodeDraining, "broker is shutting down; connect to another one")
+	case c.renewing.Load() || c.session.Context().Err() != nil:
+		return nil, refusef(wire.CodeDraining, "this connection is about to be closed; open another one")
+	case n > wire.MaxNameBytes:
+		return nil, st.authRefused(wire.CodeInvalidRequest,
+			"tenant_id has %d bytes, and names have at most %d", n, wire.MaxNameBytes)
+	}
+	shown := auth.Presented{Tenant: authn.TenantID, Token: authn.Token, Audience: auth.Broker}
+	if authn.Token == "" {
+		shown.Certificates = c.session.Certificates()
+	}
+	session, err := server.config.Sessions.Open(shown, server.config.Now())
+	if errors.Is(err, auth.ErrBusy) {
+		return nil, st.authRefused(wire.CodeOverloaded, "%v", err)
+	}
+	if err != nil {
+		if c.strangers++; c.strangers >= maxAuthFailures && !c.slot.authenticated.Load() {
+			c.renew()
+		}
+		code := wire.CodeUnauthenticated
+		if errors.Is(err, rbac.ErrForbidden) {
+			code = wire.CodeForbidden
+		}
+		v := catalog.Event{Cause: st.cause(), Tenant: authn.TenantID, Action: code.String(), Reason: err.Error()}
+		v.Principal = auth.PrincipalOf(err)
+		server.catalog.NoteRepeated(v)
+		if !st.authenticated.Load() {
+			st.nameClient("", v.Principal) // a stranger does not choose what operators read
+		}
+		if v.Principal == "" {
+			v.Tenant = "" // nor whose problem it is
+		}
+		st.countRefusal(health.Refusal{Tenant: v.Tenant, Principal: v.Principal, Why: v.Reason})
+		return nil, st.authRefused(code, "%v", err)
+	}
+	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {
+		server.config.Sessions.Close(session)
+		return nil, st.authRefused(wire.CodeInvalidRequest,
+			"the token's principal is %q; it may have %d bytes of UTF-8", brief(p), wire.MaxPublisherBytes)
+	}
+	return session, nil
+}
+
+// renew takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
+// Nothing is answered: after a bad token the stream goes on as it was, and the log says why.
+func (st *stream) renew(auth *wire.Auth) error {
+	if !st.features.Has(wire.FeatureRenewal) {
+		st.refuse(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
+		return errEndStream
+	}
+	session, refused := st.identify(auth)
+	if refused != nil {
+		return nil
+	}
+	if auth.TenantID == st.tenant && session.Principal == st.principal {
+		st.caller = session.Caller()
+		session = st.session.Swap(session)
+	} else {
+		st.say(logAuth, "a stream of %s cannot go on with a token of %s", st.principal, session.Principal)
+	}
+	st.conn.server.config.Sessions.Close(session)
+	return nil
+}
+
+// authFailed refuses the stream.
+func (st *stream) authFailed(code wire.Code, why string) error {
+	st.refuseFor(st.authRefused(code, "%s", why))
+	return errEndStream
+}
+
+// authRefused counts and logs a refused authentication.
+func (st *stream) authRefused(code wire.Code, format string, args ...any) *refusal {
+	refused := refusef(code, format, args...)
+	st.conn.server.counts.authFailures.Add(1)
+	st.say(logAuth, "%s", refused.message)
+	return refused
+}
+
+// authOK says what is served, and nothing that the client did not offer to read.
+func (st *stream) authOK(auth *wire.Auth) *wire.AuthOK {
+	server := st.conn.server
+	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
+	if server.announced() {
+		m.ListenerPorts = server.ports
+	}
+	if !auth.HasClientFeatures {
+		return m
+	}
+	if auth.ClientFeatures.Has(wire.FeatureBrokerIdentity) {
+		m.Identity = server.identity()
+	}
+	served := serverFeatures
+	if server.limits.Load().PublishWindow > 0 && auth.ClientFeatures.Has(wire.FeaturePublishPipeline) {
+		m.PublishWindow, m.HasPublishWindow = uint32(server.limits.Load().PublishWindow), true
+	} else if server.limits.Load().PublishWindow < 0 {
+		served &^= pipelineFeatures
+	}
+	served &^= ownFeatures &^ auth.ClientFeatures
+	m.ServerFeatures, m.HasServerFeatures = served.For(auth.ClientFeatures), true
+	return m
+}

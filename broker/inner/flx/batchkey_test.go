@@ -1,0 +1,66 @@
+package flx
+
+import (
+	"strings"
+	"testing"
+
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// Published clients send one key for the whole publish frame.
+func TestBatchKeyReachesSubscribers(t *testing.T) {
+	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}})
+	f.createStream("memory", 1, fanout.Block)
+	f.createDurable("durable", 1)
+	p := f.connect()
+	subscribe := func(stream string) *events {
+		k := p.offering(wire.FeatureAttributes)
+		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
+		if m, ok := k.message().(*wire.Subscribed); !ok {
+			t.Fatalf("response to subscribe: %+v", m)
+		}
+		return p.acceptEvents()
+	}
+	expect := func(what string, e *events) {
+		var got []string
+		for len(got) < 4 {
+			frame := e.next()
+			for payload := range record.All(frame.Records) {
+				var key []byte
+				if frame.Flags.Has(wire.FlagEventAttributes) {
+					key, _, payload = record.Split(payload)
+				}
+				got = append(got, string(key)+"="+string(payload))
+			}
+		}
+		if want := "k1=a k1=b =c \xff=d"; strings.Join(got, " ") != want {
+			t.Errorf("%s: got %q, want %q", what, got, want)
+		}
+	}
+	publisher := p.authed()
+	for _, stream := range []string{"memory", "durable"} {
+		live := subscribe(stream)
+		for _, b := range []*wire.Publish{
+			batch(1, stream, "k1", "a", "b"), batch(2, stream, "", "c"), batch(3, stream, "\xff", "d"),
+		} {
+			publisher.publish(b)
+			if ack := publisher.ack(); ack.Failed {
+				t.Fatalf("%+v", ack)
+			}
+		}
+		expect(stream+", live", live)
+	}
+	expect("history", subscribe("durable"))
+}
+
+func TestBatchKeyTimesRecordsIsLimited(t *testing.T) {
+	f := start(t, fixtureOptions{})
+	f.createStream("s", 1, fanout.Block)
+	k := f.connect().authed()
+	k.publish(batch(1, "s", strings.Repeat("k", record.MaxKeyBytes), make([]string, 1000)...))
+	if ack := k.ack(); !ack.Failed || !strings.Contains(ack.Message, "smaller batches") {
+		t.Errorf("got %+v, want a rejection", ack)
+	}
+}

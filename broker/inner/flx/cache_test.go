@@ -1,0 +1,205 @@
+package flx
+
+import (
+	"fmt"
+	"math"
+	"strings"
+	"testing"
+
+	"felix/broker/inner/shard"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+func cacheKey(key string) wire.CacheKey {
+	return wire.CacheKey{CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "c"}, Key: key}
+}
+
+// createCache makes the durable cache c with two shards.
+func (f *fixture) createCache() {
+	f.t.Helper()
+	f.createStream("c", 1, 0) // of the same name, which is another thing
+	_, _, err := f.catalog.Caches().CreateStream(f.t.Context(),
+		shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "c", Kind: shard.KindCache, Shards: 2, Durable: true})
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+// text is a message as it is sent.
+func text(m wire.Message) string { return string(wire.AppendMessage(nil, m)[wire.HeaderBytes:]) }
+
+// TestCacheRequests sends every request about a cache, and the wrong ones, on one stream, which stays open.
+func TestCacheRequests(t *testing.T) {
+	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Limits.Requests = 1 }})
+	f.createCache()
+	k := f.connect().authed()
+	key, long := cacheKey("k"), strings.Repeat("v", 5000)
+	scope := `"tenant_id":"t1","namespace":"default","cache":"c"`
+	for i, step := range []struct{ ask, want string }{
+		{`"cache_get",%s,"key":"k","request_id":1`, `{"type":"cache_value",%s,"key":"k","value":null,"request_id":1}`},
+		{`"cache_put",%s,"key":"k","value":"YQ==","request_id":2,"ttl_ms":null`, `{"type":"cache_ok","request_id":2}`},
+		{`"cache_put",%s,"key":"k","value":"YQ==","ttl_ms":60000`, `{"type":"ok"}`},
+		{`"cache_get",%s,"key":"k","request_id":3`, `{"type":"cache_value",%s,"key":"k","value":"YQ==","request_id":3,"version":V1}`},
+		{`"cache_put_if",%s,"key":"k","value":"Yg==","condition":"absent","request_id":4`, `{"type":"cache_condition_result","applied":false,"version":V1,"request_id":4}`},
+		{`"cache_put_if",%s,"key":"k","value":"Yg==","condition":{"version":V1},"request_id":5`, `{"type":"cache_condition_result","applied":true,"version":V2,"request_id":5}`},
+		{`"cache_delete_if",%s,"key":"k","version":V1,"request_id":6`, `{"type":"cache_condition_result","applied":false,"version":V2,"request_id":6}`},
+		{`"cache_delete",%s,"key":"k","request_id":7`, `{"type":"cache_value",%s,"key":"k","value":"Yg==","request_id":7}`},
+		{`"cache_delete",%s,"key":"k","request_id":8`, `{"type":"cache_value",%s,"key":"k","value":null,"request_id":8}`},
+		{`"cache_delete_if",%s,"key":"k","version":V2,"request_id":9`, `{"type":"cache_condition_result","applied":false,"request_id":9}`},
+		{`"counter_get",%s,"key":"k","request_id":10`, `{"type":"counter_value","request_id":10}`},
+		{`"counter_add",%s,"key":"k","delta":-3,"request_id":11`, `{"type":"counter_value","value":-3,"request_id":11}`},
+		{`"counter_add",%s,"key":"k","delta":-9223372036854775807,"request_id":12`, `error 4: -9223372036854775807 more`},
+		{`"counter_get",%s,"key":"k","request_id":13`, `{"type":"counter_value","value":-3,"request_id":13}`},
+		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":0`, `error 4: ttl_ms is 0; give 1 to`},
+		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":1000000000000000`, `error 4: ttl_ms is 1000000000000000; give 1 to`},
+		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":-1`, `error 4: `},
+		{`"cache_get",%s,"key":"t","request_id":15`, `{"type":"cache_value",%s,"key":"t","value":null,"request_id":15}`},
+		{`"cache_get",%s,"key":"` + strings.Repeat("k", 64<<10) + `","request_id":16`, `error 4: the key has 65536 bytes; give at most 32768`},
+		{`"cache_get",%s,"request_id":17`, `error 4: `},
+		{`"cache_get","tenant_id":"t2","namespace":"default","cache":"c","key":"k","request_id":18`, `error 2: tenant "t2"`},
+		{`"cache_get","tenant_id":"t1","namespace":"default","cache":"d","key":"k","request_id":19`, `error 3: cache not found`},
+	} {
+		body := strings.ReplaceAll(`{"type":`+step.ask+`}`, "%s", scope)
+		body = strings.ReplaceAll(strings.ReplaceAll(body, "V1", "1"), "V2", "2")
+		want := strings.ReplaceAll(strings.ReplaceAll(strings.ReplaceAll(step.want, "%s", scope), "V1", "1"), "V2", "2")
+		k.raw(append(wire.AppendHeader(nil, wire.Header{Length: uint32(len(body))}), body...))
+		answer := k.message()
+		got := text(answer)
+		if e, ok := answer.(*wire.Error); ok {
+			got = fmt.Sprintf("error %d: %s", e.Code, e.Message)
+		}
+		if got != want && !(strings.HasPrefix(want, "error") && strings.HasPrefix(got, want)) {
+			t.Errorf("step %d:\ngot  %.300s\nwant %.300s", i, got, want)
+		}
+	}
+
+	// Values that a goroutine answers, up to the largest that fits a frame.
+	k.s.Write(wire.AppendMessage(nil, &wire.CachePut{CacheKey: key, Value: make([]byte, 13<<20), RequestID: 1,
+		HasRequestID: true})) // which the broker does not read to its end
+	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
+		t.Errorf("a value beyond the frame: %.200s", text(e))
+	}
+	k = f.connect().authed() // an answer to a frame that is too large ends its stream
+	for _, size := range []int{smallValue, smallValue + 1, 300_000, 12_582_000} {
+		value := []byte(strings.Repeat(long, size/len(long)+1)[:size])
+		k.send(&wire.CachePut{CacheKey: key, Value: value, RequestID: 1, HasRequestID: true})
+		if m, ok := k.message().(*wire.CacheOK); !ok {
+			t.Fatalf("put of %d bytes: %T", size, m)
+		}
+		k.send(&wire.CacheGet{CacheKey: key, RequestID: 2, HasRequestID: true})
+		if m, ok := k.message().(*wire.CacheValue); !ok || string(m.Value) != string(value) || m.RequestID != 2 {
+			t.Errorf("get of %d bytes: %.200s", size, text(m))
+		}
+	}
+	k.send(&wire.CacheDelete{CacheKey: key, RequestID: 3, HasRequestID: true})
+	if m, ok := k.message().(*wire.CacheValue); !ok || len(m.Value) != 12_582_000 {
+		t.Errorf("delete of a large value: %.200s", text(m))
+	}
+	k.send(&wire.CounterAdd{CacheKey: key, Delta: math.MaxInt64, RequestID: 4})
+	if m, ok := k.message().(*wire.CounterValue); !ok || m.Value != math.MaxInt64-3 {
+		t.Errorf("the sum is %+v", m)
+	}
+}
+
+// TestCacheRequestsSharedStream has many requests on their way on one stream: each is answered, and a refusal names its
+// request.
+func TestCacheRequestsSharedStream(t *testing.T) {
+	f := start(t, fixtureOptions{log: true})
+	f.createCache()
+	k := f.connect().open()
+	hello := authMessage()
+	hello.ClientFeatures |= wire.FeatureSharedStream
+	k.send(hello)
+	k.message()
+	const requests = 2000
+	sent := make(chan struct{})
+	go func() {
+		defer close(sent)
+		var b []byte
+		for id := range uint64(requests) {
+			key := cacheKey(fmt.Sprint(id % 10))
+			switch id % 4 {
+			case 0:
+				b = wire.AppendMessage(b, &wire.CounterAdd{CacheKey: key, Delta: 1, RequestID: id})
+			case 1:
+				b = wire.AppendMessage(b, &wire.CachePut{CacheKey: key, Value: make([]byte, id*5), RequestID: id, HasRequestID: true})
+			case 2:
+				b = wire.AppendMessage(b, &wire.CacheGet{CacheKey: key, RequestID: id, HasRequestID: true})
+			case 3:
+				b = wire.AppendMessage(b, &wire.CachePut{CacheKey: key, RequestID: id, HasRequestID: true, HasTTL: true})
+			}
+		}
+		k.s.Write(b)
+	}()
+	answered := make([]bool, requests)
+	for range requests {
+		id := uint64(math.MaxUint64)
+		switch m := k.message().(type) {
+		case *wire.CounterValue:
+			id = m.RequestID
+		case *wire.CacheOK:
+			id = m.RequestID
+		case *wire.CacheValue:
+			id = m.RequestID
+		case *wire.Error:
+			if id = m.RequestID; !m.HasRequestID || id%4 != 3 {
+				t.Fatalf("%+v", m)
+			}
+		}
+		if id >= requests || answered[id] {
+			t.Fatalf("an answer to request %d", id)
+		}
+		answered[id] = true
+	}
+	<-sent
+	sum := int64(0)
+	for i := range 10 {
+		k.send(&wire.CounterGet{CacheKey: cacheKey(fmt.Sprint(i)), RequestID: 1})
+		sum += k.message().(*wire.CounterValue).Value
+	}
+	if sum != requests/4 {
+		t.Errorf("the counters have %d in all, want %d", sum, requests/4)
+	}
+}
+
+// TestWriteNumbers sends writes again under their numbers, and under wrong ones.
+func TestWriteNumbers(t *testing.T) {
+	f := start(t, fixtureOptions{log: true})
+	f.createCache()
+	f.createDurable("s", 1)
+	k := f.connect().offering(wire.FeatureNumberedWrites)
+	number := func(producer, sequence uint64) wire.WriteNumber {
+		return wire.WriteNumber{HasNumber: true, ProducerID: producer, Sequence: sequence}
+	}
+	add := func(producer, sequence uint64) wire.Message {
+		return &wire.CounterAdd{CacheKey: cacheKey("k"), Delta: 2, RequestID: 1, WriteNumber: number(producer, sequence)}
+	}
+	commit := func(event string) wire.Message {
+		return &wire.Commit{Scope: scopeOf("s"), Event: []byte(event), RequestID: 1, WriteNumber: number(7, 0)}
+	}
+	for i, step := range []struct {
+		ask  wire.Message
+		want string
+	}{
+		{add(7, 0), `{"type":"counter_value","value":2,"request_id":1}`},
+		{add(7, 0), `{"type":"counter_value","value":2,"request_id":1}`},
+		{add(7, 1), `{"type":"counter_value","value":4,"request_id":1}`},
+		{add(7, 0), `{"type":"publish_refused","request_id":1,"reason":"sequence_expired"`},
+		{add(7, 3), `{"type":"publish_refused","request_id":1,"reason":{"sequence_gap":{"expected":2}}`},
+		{add(8, 1), `{"type":"publish_refused","request_id":1,"reason":"unknown_producer"`},
+		{&wire.CachePut{CacheKey: cacheKey("k"), RequestID: 1, HasRequestID: true, WriteNumber: number(7, 1)},
+			`{"type":"publish_refused","request_id":1,"reason":"sequence_reused"`},
+		{&wire.CounterGet{CacheKey: cacheKey("k"), RequestID: 1}, `{"type":"counter_value","value":4,"request_id":1}`},
+		{commit("a"), `{"type":"commit_ok","request_id":1,"offset":0}`},
+		{commit("a"), `{"type":"commit_ok","request_id":1,"offset":0}`},
+		{commit("b"), `{"type":"publish_refused","request_id":1,"reason":"sequence_reused"`},
+		{&wire.PublishIf{Scope: scopeOf("s"), Count: 1, Records: record.Append(nil, nil), RequestID: 1, WriteNumber: number(8, 0)},
+			`{"type":"publish_refused","request_id":1,"reason":{"offset_mismatch":{"tail":1}}`},
+	} {
+		k.send(step.ask)
+		if got := text(k.message()); !strings.HasPrefix(got, step.want) {
+			t.Errorf("step %d:\ngot  %s\nwant %s", i, got, step.want)
+		}
+	}
+}

@@ -1,0 +1,162 @@
+package flx
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"felix/broker/inner/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/netio/wire"
+)
+
+// This file serves watches of caches. A watch is a subscription whose queue the shard's watches fill.
+
+// watchQueue is how many changes wait for a watcher. Each is a frame of its own, and there are as many as keys change.
+const watchQueue = fanout.MaxCapacity
+
+// cacheWatch serves a cache_watch request: register, open the event stream, answer, deliver.
+func (st *stream) cacheWatch(m *wire.CacheWatch) error {
+	server := st.conn.server
+	sh, refused := st.watched(m)
+	if refused == nil {
+		refused = st.here(sh)
+	}
+	var id uint64
+	if refused == nil {
+		id, refused = st.reserve(m.SubscriptionID, m.HasSubscriptionID)
+	}
+	if refused != nil {
+		server.counts.subscribeRefused.Add(1)
+		return st.refuseFor(refused)
+	}
+	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, judged: st.scope.epoch}
+	sub.ID, sub.Capacity = id, watchQueue
+	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, From: m.FromOffset, HasFrom: m.HasFromOffset,
+		Retained: m.Retained, Binary: st.features.Has(wire.FeatureBinaryChanges)}
+	if m.HasPrefix {
+		sub.watch.Key, sub.watch.Prefix = m.Prefix, true
+	}
+	err := sub.startWatch()
+	if err == nil {
+		err = sub.open()
+	}
+	if err != nil {
+		st.conn.releaseSubscription(id)
+		server.counts.subscribeRefused.Add(1)
+		return st.subscribeFailed(err, sh.Stream())
+	}
+	server.counts.subscribes.Add(1)
+	answer := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Base + sub.watch.Resume,
+		Resnapshot: sub.watch.Resnapshot, RetainedCount: sub.watch.Values, HasRetainedCount: m.Retained}
+	if st.features.Has(wire.FeatureIncarnations) {
+		answer.Shards = sh.Stream().Config.Shards
+	}
+	if sub.watch.HasFrom {
+		answer.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
+	}
+	err = st.reply(answer) // first, as that to a subscribe
+	st.uses.Add(1)
+	st.conn.goroutines.Go(sub.write)
+	return err
+}
+
+// watched returns the shard that a cache_watch is for.
+func (st *stream) watched(m *wire.CacheWatch) (*shard.Shard, *refusal) {
+	invalid := func(format string, args ...any) (*shard.Shard, *refusal) {
+		return nil, &refusal{code: wire.CodeInvalidRequest, message: fmt.Sprintf(format, args...)}
+	}
+	switch {
+	case m.HasKey == m.HasPrefix:
+		return invalid("a watch is of one key or of one prefix: give either key or prefix, where \"\" is all keys")
+	case m.Retained && m.HasFromOffset:
+		return invalid("a watch begins with the values that there are (retained) or with the changes since an offset " +
+			"(from_offset): give one of them")
+	case max(len(m.Key), len(m.Prefix)) > shard.MaxKeyBytes:
+		return invalid("the key or prefix has %d bytes; give at most %d", max(len(m.Key), len(m.Prefix)),
+			shard.MaxKeyBytes)
+	}
+	key, isPrefix := m.Key, m.HasPrefix
+	if isPrefix {
+		key = m.Prefix
+	}
+	s, refused := st.resolve(&st.need, keysOf(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	switch {
+	case refused != nil:
+		return nil, refused
+	case m.HasKey:
+		return s.ShardFor([]byte(m.Key), true), nil
+	case !m.HasShard && len(s.Shards) > 1:
+		return invalid("cache %s has %d shards, and a prefix is watched in one: name the shard, and watch each for all keys",
+			m.Cache, len(s.Shards))
+	case m.Shard >= uint32(len(s.Shards)):
+		return invalid("shard %d is out of range: cache %s has %d", m.Shard, m.Cache, len(s.Shards))
+	}
+	return s.Shards[m.Shard], nil
+}
+
+// watching receives the outcome of Shard.Watch.
+type watching chan error
+
+func (w watching) OnWatching(_ *core.Loop, err error) { w <- err }
+
+// startWatch registers the watch, and waits until it is known what comes first.
+func (sub *subscription) startWatch() error {
+	ctx, done := sub.conn.session.Context(), make(watching, 1)
+	sub.watch.Done = done
+	err := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+		sub.since = l.Now()
+		sub.shard.Watch(l, sub.watch)
+	}))
+	if err != nil {
+		return err
+	}
+	select {
+	case err = <-done:
+	case <-ctx.Done():
+		err = context.Cause(ctx)
+		sub.unregister()
+	}
+	return err
+}
+
+// writeFirst writes what comes before the changes in the queue. finished says that the watch has ended there.
+func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err error) {
+	failed := sub.watch.FirstOffCore(func(events []byte) error {
+		if err = ctx.Err(); err != nil {
+			return err
+		}
+		held := 2 * len(events) // the page that they were encoded from is in memory too
+		sub.conn.server.memory.encoded.Add(int64(held))
+		sub.conn.beginWrite(held)
+		sub.beginWrite()
+		_, err = sub.events.Write(events)
+		sub.endWrite()
+		sub.conn.endWrite(held)
+		sub.conn.server.memory.encoded.Add(-int64(held))
+		return err
+	})
+	if failed == nil || err != nil {
+		return false, err
+	}
+	if cursor := (*fanout.CursorError)(nil); errors.As(failed, &cursor) {
+		// A watch from there begins with the live values.
+		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.Base + cursor.Requested})
+	} else {
+		sub.close(sub.client.errorFor(unreadableLog(failed)))
+	}
+	return true, nil
+}
+
+// finishWatch ends the event stream of a watch behind what was queued.
+func (sub *subscription) finishWatch(reason fanout.EndReason) {
+	switch c := &sub.shard.Stream().Config; reason {
+	case fanout.Lagged:
+		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.Base + sub.Stats().Next})
+	case fanout.Deleted:
+		sub.close(sub.client.errorFor(notFound("cache", c.Tenant, c.Namespace, c.Name)))
+	default:
+		sub.close(nil)
+	}
+}

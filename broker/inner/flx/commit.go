@@ -1,0 +1,134 @@
+package flx
+
+import (
+	"cmp"
+	"encoding/binary"
+
+	"felix/broker/inner/shard"
+	"felix/netio/flow"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// This file takes commits and conditional publishes. They are publishes: they wait for a slot, count for the tenant's
+// quota, and are answered in the order of the stream's requests.
+
+// maxCommitChanges limits the changes of one commit, which a core applies without interruption.
+const maxCommitChanges = 10_000
+
+// publishIf takes a batch that is appended only where the client expects it to be.
+func (st *stream) publishIf(c *flow.Chunk, m *wire.PublishIf) error {
+	condition := &shard.Commit{Expected: m.ExpectedOffset, HasExpected: true}
+	p, err := st.commitEntry(c, m.RequestID, &m.WriteNumber, condition)
+	if err != nil {
+		return err
+	}
+	p.Records, p.Count, p.Attributed = m.Records, m.Count, m.Attributed
+	st.addressCommit(p, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	return nil
+}
+
+// commit takes an event with the changes of keyed state that are made with it. The entity is the event's key.
+// Nothing is built from the request before it is authorized and within its limits.
+func (st *stream) commit(c *flow.Chunk, m *wire.Commit) error {
+	commit := &shard.Commit{
+		Expected: m.ExpectedOffset, HasExpected: m.HasExpectedOffset, Changes: []shard.StateChange{},
+	}
+	p, err := st.commitEntry(c, m.RequestID, &m.WriteNumber, commit)
+	if err != nil {
+		return err
+	}
+	to := targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
+	_, p.failed = st.route(&st.need, nil, to)
+	if p.failed != nil {
+		return nil
+	}
+	commit.KeyPrefix = stateKey(m.EntityKey, "")
+	bytes, refused := st.commitBytes(m, len(commit.KeyPrefix))
+	if refused != nil {
+		p.failed = refused
+		return nil
+	}
+	commit.Changes = make([]shard.StateChange, len(m.Changes))
+	for i, change := range m.Changes {
+		commit.Changes[i] = shard.StateChange{
+			Key: []byte(change.Key), Value: change.Value, Delete: change.Delete,
+		}
+	}
+	p.Records = record.AppendAttributed(nil, string(m.EntityKey), true, nil, m.Event)
+	p.Count, p.Attributed = 1, true
+	st.addressCommit(p, to, len(p.Records)+bytes)
+	return nil
+}
+
+// commitBytes returns the size of a commit's changes in the log, where each key has a prefix of
+// prefixBytes, or the limit that the commit exceeds.
+func (st *stream) commitBytes(m *wire.Commit, prefixBytes int) (int, *refusal) {
+	if len(m.Changes) > maxCommitChanges {
+		return 0, invalid("the commit has %d changes; give at most %d", len(m.Changes),
+			maxCommitChanges)
+	}
+	bytes := 0
+	for i := range m.Changes {
+		keyBytes := prefixBytes + len(m.Changes[i].Key)
+		if keyBytes > shard.MaxKeyBytes {
+			return 0, invalid("key %d of the commit and its entity_key have %d bytes; give at most %d",
+				i, keyBytes, shard.MaxKeyBytes)
+		}
+		bytes += keyBytes + len(m.Changes[i].Value)
+	}
+	if most := st.conn.server.limits.Load().FrameBytes; bytes > most {
+		return 0, invalid("the changes of the commit have %d bytes, with entity_key counted once per "+
+			"change, and max_frame_bytes is %d; use fewer changes or a shorter entity_key", bytes, most)
+	}
+	return bytes, nil
+}
+
+// commitEntry adds a conditional publish or a commit to the stream's publishes.
+func (st *stream) commitEntry(
+	c *flow.Chunk, id uint64, n *wire.WriteNumber, commit *shard.Commit,
+) (*publish, error) {
+	p, err := st.entry(c, true)
+	if err != nil {
+		return nil, err
+	}
+	p.json, p.requestID, p.Commit = true, id, commit
+	p.Idempotent = n.HasNumber && st.features.Has(wire.FeatureNumberedWrites)
+	p.ProducerID, p.Sequence = n.ProducerID, n.Sequence
+	return p, nil
+}
+
+// addressCommit routes p and charges so many bytes to the tenant's quota.
+func (st *stream) addressCommit(p *publish, to target, bytes int) {
+	st.address(p, &st.need, to, bytes)
+	if p.failed == nil {
+		p.failed = cmp.Or(refuseCommit(p), st.here(p.Shard))
+	}
+}
+
+// stateKey is what a key of an entity is called in its shard, which may have many entities.
+func stateKey(entity []byte, key string) []byte {
+	return append(append(binary.AppendUvarint(nil, uint64(len(entity))), entity...), key...)
+}
+
+// noState says why a shard has no keyed state and takes no conditions; nil when it does.
+func noState(s *shard.Shard) *refusal {
+	if s == nil || s.Stream().Config.Durable {
+		return nil
+	}
+	return invalid("commits, their state and conditional publishes need the log of a durable stream, and stream %s is in "+
+		"memory", s.Stream().Config.Name)
+}
+
+// refuseCommit says what no shard can do; nil when one can.
+func refuseCommit(p *publish) *refusal {
+	if p.Count == 0 {
+		return invalid("a conditional publish without records; give at least one")
+	}
+	if p.Attributed {
+		if err := record.CheckAttributes(p.Records, 0); err != nil {
+			return invalid("%v", err)
+		}
+	}
+	return noState(p.Shard)
+}

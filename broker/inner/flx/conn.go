@@ -1,0 +1,262 @@
+package flx
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/core"
+	"felix/netio/flow"
+)
+
+// A conn is one client connection. It belongs to the core whose socket accepted it, and lives until the connection
+// ends and every goroutine of its streams has returned.
+type conn struct {
+	server  *Server
+	number  uint64 // from 1
+	session session
+	slot    *connSlot
+	core    core.ID    // whose socket accepted it
+	loop    *core.Loop // of core
+	ingress *ingress   // of core
+
+	requests    flow.RequestRate // of what is no publish
+	renewing    atomic.Bool      // see renew
+	identifying sync.Mutex       // held while what its client shows is verified
+	strangers   int              // tokens that were refused; guarded by identifying
+
+	bytes   *flow.Budget  // publish bytes in chunks of this connection
+	calls   *flow.Budget  // its requests to clients that serve, until their answers are written
+	settles *flow.Budget  // its settle ranges that wait for their shards
+	preauth chan struct{} // one place per unauthenticated stream that is read
+
+	shardWaits *flow.Budget // waits of its consumers and polls for records
+	unread     atomic.Int64 // bytes of its large writes that have not finished
+
+	mu            sync.Mutex
+	streams       map[*stream]struct{} // every stream with a reader; guarded by mu
+	draining      bool                 // streams finish what they hold; guarded by mu
+	quiet         chan struct{}        // closed when draining and no stream that had authenticated is left
+	isQuiet       bool                 // quiet is closed; guarded by mu
+	subscriptions int                  // open ones; guarded by mu
+	ids           map[uint64]*account  // by their ids, whose they are; guarded by mu
+	nextID        uint64               // guarded by mu
+
+	goroutines sync.WaitGroup // readers, event writers, blocked answers
+}
+
+// serve is the goroutine of a connection that core id has accepted.
+func (s *Server) serve(client session, slot *connSlot, id core.ID) {
+	c := &conn{
+		server:  s,
+		number:  s.counts.connNumber.Add(1),
+		session: client,
+		slot:    slot,
+		core:    id,
+		loop:    s.group.Loop(id),
+		ingress: s.ingress[id],
+		bytes:   flow.NewBudget(s.limits.Load().ConnectionBytes),
+		calls:   flow.NewBudget(int64(s.limits.Load().Calls)),
+		settles: flow.NewBudget(maxPendingRangesPerConn),
+		preauth: make(chan struct{}, s.limits.Load().PreauthStreams),
+		streams: make(map[*stream]struct{}),
+		ids:     make(map[uint64]*account),
+		quiet:   make(chan struct{}),
+
+		shardWaits: flow.NewBudget(maxShardWaitsPerConn),
+	}
+	if !s.add(c) {
+		client.Close(closeShutdown, "broker shutting down")
+		return
+	}
+	defer s.remove(c)
+	if timeout := s.limits.Load().AuthTimeout; timeout > 0 {
+		deadline := time.AfterFunc(timeout-slot.handshake, func() {
+			if !slot.authenticated.Load() {
+				s.counts.authTimeouts.Add(1)
+				c.say(logAuthTimeout, "no stream authenticated within %s", timeout)
+				client.Close(closeAuthTimeout, "authentication timeout")
+			}
+		})
+		defer deadline.Stop()
+	}
+	client.AcceptStreams(func(recv receiver, send sender) bool {
+		if !c.admit() {
+			return false
+		}
+		c.start(newStream(c, recv, send))
+		return true
+	})
+	c.goroutines.Wait()
+}
+
+// tryBoth reserves n from a connection's budget and from the broker's, or from neither.
+func tryBoth(conn, broker *flow.Budget, n int64) bool {
+	if !conn.Try(n) {
+		return false
+	}
+	if !broker.Try(n) {
+		conn.Release(n)
+		return false
+	}
+	return true
+}
+
+// admit waits for a place among the unauthenticated streams, which the stream's reader gives back. It is the accept
+// loop that waits, so that a thousand streams of a peer that shows no token are not a thousand goroutines. False means
+// that the connection has ended.
+func (c *conn) admit() bool {
+	select {
+	case c.preauth <- struct{}{}:
+		return true
+	case <-c.session.Context().Done():
+		return false
+	}
+}
+
+// start reads a new stream in a goroutine of its own. While the broker drains, its auth is refused.
+func (c *conn) start(st *stream) {
+	c.mu.Lock()
+	c.streams[st] = struct{}{}
+	draining := c.draining
+	c.mu.Unlock()
+	if draining {
+		st.drain()
+	}
+	c.server.counts.streams.Add(1)
+	c.goroutines.Go(func() {
+		st.read()
+		c.mu.Lock()
+		delete(c.streams, st)
+		c.settleQuiet()
+		c.mu.Unlock()
+	})
+}
+
+// drain makes every stream finish what it has accepted and refuses new ones.
+func (c *conn) drain() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.draining = true
+	for st := range c.streams {
+		st.drain()
+	}
+	c.settleQuiet()
+}
+
+// settleQuiet notes when a draining connection owes nothing more. The caller holds mu.
+func (c *conn) settleQuiet() {
+	if !c.draining || c.isQuiet {
+		return
+	}
+	for st := range c.streams {
+		if st.authenticated.Load() {
+			return
+		}
+	}
+	c.isQuiet = true
+	close(c.quiet)
+}
+
+var (
+	errSubscriptionLimit = errors.New("too many subscriptions on this connection")
+	errSubscriptionID    = errors.New("subscription id is in use on this connection")
+)
+
+// reserveSubscription takes a place and an id for a subscription, which its tenant has counted. want 0 lets the broker
+// choose the id.
+func (c *conn) reserveSubscription(want uint64, given bool, of *account) (uint64, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.subscriptions >= c.server.limits.Load().Subscriptions {
+		return 0, errSubscriptionLimit
+	}
+	id := want
+	if !given {
+		for {
+			c.nextID++
+			id = c.nextID
+			if _, taken := c.ids[id]; !taken {
+				break
+			}
+		}
+	} else if _, taken := c.ids[id]; taken {
+		return 0, errSubscriptionID
+	}
+	c.ids[id] = of
+	c.subscriptions++
+	c.server.counts.subscriptions.Add(1)
+	return id, nil
+}
+
+func (c *conn) releaseSubscription(id uint64) {
+	c.mu.Lock()
+	c.ids[id].subscriptions.Add(-1)
+	delete(c.ids, id)
+	c.subscriptions--
+	c.mu.Unlock()
+	c.server.counts.subscriptions.Add(-1)
+}
+
+// postTo runs t on the loop of core to. It goes through the inbox of the connection's core, so that every inbox has the
+// goroutines of one core as its producers and every other crossing is a ring's.
+func (c *conn) postTo(to core.ID, t core.Task) error {
+	if to == c.core {
+		return c.loop.PostOffCore(t)
+	}
+	return c.loop.PostOffCore(core.Func(func(l *core.Loop) { l.Send(to, t) }))
+}
+
+// shutdown makes every stream finish what it has accepted, gives the peer a moment to read what was written, and
+// closes the connection. CloseWithError throws away what is written and not yet sent, hence the moment. A peer that
+// does not read its answers gets no more than that; publishes that wait for their shard get all the time ctx has.
+func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
+	c.drain()
+	quiet := c.quiet
+	for pause := time.NewTimer(linger); ; pause.Reset(linger) {
+		select {
+		case <-quiet:
+			quiet = nil // then one linger more
+			continue
+		case <-pause.C:
+			if quiet != nil && c.busy(ctx) {
+				continue
+			}
+		case <-c.session.Context().Done():
+		case <-ctx.Done():
+		}
+		pause.Stop()
+		break
+	}
+	c.session.Close(closeShutdown, "broker shutting down")
+}
+
+// busy reports whether a publish or a request of the connection is still on its way.
+func (c *conn) busy(ctx context.Context) bool {
+	c.mu.Lock()
+	streams := make([]*stream, 0, len(c.streams))
+	for st := range c.streams {
+		streams = append(streams, st)
+	}
+	c.mu.Unlock()
+	answer := make(chan bool, 1)
+	err := c.loop.PostOffCore(core.Func(func(*core.Loop) {
+		answer <- slices.ContainsFunc(streams, func(st *stream) bool {
+			a := &st.answers
+			// A client that confirms the end is waited for, unless answers are held up because it does not read.
+			return a.oldest != nil || st.unacked.Used() > 0 || st.inCalls() || st.confirms() && a.readerDone == a.over
+		})
+	}))
+	if err != nil {
+		return false
+	}
+	select {
+	case busy := <-answer:
+		return busy
+	case <-ctx.Done():
+		return false
+	}
+}

@@ -1,0 +1,200 @@
+package flx
+
+import (
+	"errors"
+	"io"
+	"strings"
+	"testing"
+
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+func consuming(more func(*wire.GroupConsume)) *wire.GroupConsume {
+	m := &wire.GroupConsume{Scope: scopeOf("updates"), Group: "g", MaxRecords: 2, VisibilityMillis: 30_000, RequestID: 3}
+	if more != nil {
+		more(m)
+	}
+	return m
+}
+
+// handed reads a hand-out with its records.
+func (k *talk) handed() (h wire.HandOut, e wire.Events) {
+	k.t.Helper()
+	head, body, err := readFrame(k.s)
+	if err == nil && head.Flags != wire.FlagConsumer {
+		k.t.Fatalf("%s where a hand-out was due", body)
+	}
+	if err = errors.Join(err, h.Parse(body)); err == nil && h.Delivery != 0 {
+		if head, body, err = readFrame(k.s); err == nil {
+			err = e.Parse(head.Flags, body)
+		}
+	}
+	if err != nil {
+		k.t.Fatal(err)
+	}
+	if h.Notice {
+		return k.handed()
+	}
+	return h, e
+}
+
+// TestConsumerIsRefused says what cannot be meant. Each refusal has a code and names the thing, and nothing has changed.
+func TestConsumerIsRefused(t *testing.T) {
+	f, p := startGroups(t, fixtureOptions{})
+	f.createStream("memory", 1, 0)
+	p.publish("a", "b", "c", "d")
+	wants := func(k *talk, code wire.Code, text string) {
+		t.Helper()
+		if e, ok := k.message().(*wire.Error); !ok || e.Code != code || !strings.Contains(e.Message, text) {
+			t.Errorf("%#v, want %v and %q", e, code, text)
+		}
+	}
+	k := p.offering(wire.FeatureConsumers)
+	for _, test := range []struct {
+		change func(*wire.GroupConsume)
+		text   string
+	}{
+		{func(m *wire.GroupConsume) { m.Group = "no name" }, "no name"},
+		{func(m *wire.GroupConsume) { m.Stream = "memory" }, "stream memory is in memory"},
+		{func(m *wire.GroupConsume) { m.MaxRecords = 0 }, "max_records is 0"},
+		{func(m *wire.GroupConsume) { m.MaxRecords = 1 << 63 }, "max_records is 9223372036854775808"},
+		{func(m *wire.GroupConsume) { m.VisibilityMillis = 1 << 40 }, "up to 12h"},
+		{func(m *wire.GroupConsume) { m.VisibilityMillis = 0 }, "not for 0s"},
+	} {
+		k.send(consuming(test.change))
+		wants(k, wire.CodeInvalidRequest, test.text)
+	}
+	k.raw(wire.AppendSettles(nil, 0, nil))
+	wants(k, wire.CodeInvalidRequest, "consumes no group")
+
+	k.send(consuming(nil))
+	if m, ok := k.message().(*wire.OK); !ok {
+		t.Fatalf("%#v", m)
+	}
+	k.raw(wire.AppendSettles(nil, 0, nil))
+	h, e := k.handed()
+	if h.Settled == 1 {
+		h, e = k.handed()
+	}
+	if h.Attempts != 1 || e.Base != 0 || e.Count != 2 {
+		t.Fatalf("%+v, %+v", h, e)
+	}
+	good := wire.Settle{Op: wire.SettleAck, Delivery: h.Delivery, Records: 1}
+	for _, test := range []struct {
+		change func(*wire.Settle)
+		code   wire.Code
+		text   string
+	}{
+		{func(s *wire.Settle) { s.From = 1 << 50 }, wire.CodeInvalidRequest, "offset 1125899906842624 is outside of the log"},
+		{func(s *wire.Settle) { s.From = 3 }, wire.CodeStaleClaim, "offset 3 was not handed out; the group goes on at 2"},
+		{func(s *wire.Settle) { s.Delivery++ }, wire.CodeStaleClaim, "of offset 0 is no longer current"},
+		{func(s *wire.Settle) { s.Delivery = 0 }, wire.CodeInvalidRequest, "without its delivery"},
+		{func(s *wire.Settle) { s.Shard = 1 }, wire.CodeInvalidRequest, "shard 1 is out of range"},
+		{func(s *wire.Settle) { s.Records = 1 << 31 }, wire.CodeInvalidRequest, "no delivery has more than 1000"},
+		{func(s *wire.Settle) { s.Op, s.DelayMillis = wire.SettleExtend, 1<<32-1 }, wire.CodeInvalidRequest, "up to 12h"},
+		{func(s *wire.Settle) { s.Op = wire.SettleExtend }, wire.CodeInvalidRequest, "not for 0s"},
+	} {
+		bad := good
+		test.change(&bad)
+		k.raw(wire.AppendSettles(nil, 0, []wire.Settle{bad}))
+		wants(k, test.code, test.text)
+	}
+	if i := p.info(); i.Committed != 0 || i.InFlight != 2 {
+		t.Errorf("refused settles have changed the group: %+v", i)
+	}
+	k.send(consuming(nil))
+	wants(k, wire.CodeInvalidRequest, "consumes group g already")
+
+	// Answers come in the order of what was asked, and room is there at once.
+	k.raw(wire.AppendSettles(wire.AppendSettles(wire.AppendSettles(nil, 0, []wire.Settle{good}), 0,
+		[]wire.Settle{{Op: wire.SettleAck, Delivery: h.Delivery + 1, From: 1, Records: 1}}), 1, nil))
+	settled := uint32(0)
+	for refused, came := false, false; settled < 2 || !refused || !came; {
+		head, body, err := readFrame(k.s)
+		if err != nil {
+			t.Fatal(err, settled, refused, came)
+		}
+		switch head.Flags {
+		case 0:
+			refused = true
+			m, _ := wire.ParseMessage(body)
+			if e, ok := m.(*wire.Error); !ok || e.RequestID != 11 {
+				t.Errorf("the error does not name settle frame 11: %s", body)
+			}
+			if settled != 1 {
+				t.Errorf("a refusal behind %d answers, want 1: %s", settled, body)
+			}
+		case wire.FlagConsumer:
+			if err := h.Parse(body); err != nil {
+				t.Fatal(err)
+			}
+			settled += h.Settled
+		default:
+			came = true
+			if err := e.Parse(head.Flags, body); err != nil || e.Base != 2 || e.Count != 1 {
+				t.Errorf("%+v, %v", e, err)
+			}
+		}
+	}
+	k.raw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagConsumer, Length: 1}))
+	k.raw([]byte{0})
+	wants(k, wire.CodeInvalidRequest, "it ends inside done")
+	k.mustEnd()
+	if got := p.poll(wire.GroupPoll{}); got != "3/1=d" {
+		t.Errorf("the leases did not outlive the stream: %s", got)
+	}
+}
+
+// TestConsumerReadsTheLog has a consumer take records that are not in memory any more, and larger ones than a claim brings.
+func TestConsumerReadsTheLog(t *testing.T) {
+	_, p := startGroups(t, fixtureOptions{})
+	const records = 40
+	for i := range records {
+		p.publish(strings.Repeat(string(rune('a'+i%26)), 1<<20))
+	}
+	k := p.offering(wire.FeatureConsumers)
+	k.send(consuming(func(m *wire.GroupConsume) { m.MaxRecords = 3 }))
+	k.message()
+	k.raw(wire.AppendSettles(nil, 0, nil))
+	for next := record.Offset(0); next < records; {
+		h, e := k.handed()
+		if h.Delivery == 0 {
+			continue
+		}
+		if e.Base != next || e.Records[12] != byte('a'+next%26) {
+			t.Fatalf("%+v with offset %d, want %d", h, e.Base, next)
+		}
+		next += record.Offset(e.Count)
+		k.raw(wire.AppendSettles(nil, uint64(next), []wire.Settle{{Op: wire.SettleAck, Delivery: h.Delivery, From: e.Base, Records: e.Count}}))
+	}
+	k.s.Close()
+	if _, err := io.Copy(io.Discard, k.s); err != nil {
+		t.Error(err)
+	}
+	waitFor(t, "everything is finished", func() bool { return p.info().Committed == records })
+}
+
+// A stale claim tells the client that the other records of the frame are settled, so it must not
+// hide another failure.
+func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
+	_, p := startGroups(t, fixtureOptions{})
+	p.publish("a")
+	k := p.offering(wire.FeatureConsumers)
+	k.send(consuming(nil))
+	if m, ok := k.message().(*wire.OK); !ok {
+		t.Fatalf("%#v", m)
+	}
+	k.raw(wire.AppendSettles(nil, 0, nil))
+	h, _ := k.handed()
+	if h.Settled == 1 {
+		h, _ = k.handed()
+	}
+	k.raw(wire.AppendSettles(nil, 0, []wire.Settle{
+		{Op: wire.SettleAck, Delivery: h.Delivery + 1, From: 0, Records: 1},
+		{Op: wire.SettleAck, Delivery: h.Delivery, From: 1 << 50, Records: 1},
+	}))
+	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
+		t.Errorf("got %#v, want the error of the second settle", e)
+	}
+}

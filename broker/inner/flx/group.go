@@ -1,0 +1,471 @@
+package flx
+
+import (
+	"cmp"
+	"encoding/base64"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/core"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// This file serves the requests about consumer groups. Any number may be on its way on a stream: each is carried out as
+// it arrives and answered when it is done, also before an earlier poll that waits.
+//
+//	reader            rights, bounds, shard
+//	session's loop    a poll that may wait gets its timer
+//	owner's loop      replicate.Shard.AskGroup, which calls groupAsk.OnGroup
+//	session's loop    the answer leaves with what the pass writes
+//	a goroutine       for records of more than smallPoll bytes, or in the log: reads them, and writes the answer while it
+//	                  is made, if the stream has no other one to write
+//
+// A poll ends without records when its time is over, when the broker drains, and with its client. What it has got goes
+// back when the answer cannot be written.
+
+// smallPoll is up to how many bytes of records a loop encodes by itself.
+const smallPoll = 8 << 10
+
+// A list of more than smallLetterList dead letters reserves listedLetterBytes for each from the
+// pages, and is rejected as overloaded if they are used up.
+const smallLetterList, listedLetterBytes = 256, len("18446744073709551615,")
+
+// A groupAsk is a request about a group on its way. Whoever runs it owns it.
+type groupAsk struct {
+	shard.GroupRequest
+	stream  *stream
+	shard   *shard.Shard
+	id      uint64
+	wait    time.Duration // of a poll
+	judged  uint64        // epoch of its session for which it was allowed
+	timer   core.Timer    // its end
+	refused *refusal
+	begun   bool // the session's loop has seen it
+	done    bool // the shard has answered, or will not be asked
+	late    bool // answered while the shard still has it; owned by the session's loop, as is overdue
+	counted bool // it holds one of the connection's shard waits
+	overdue waitLink[overdueAsk]
+
+	incarnation record.Incarnation // of the stream when the request was routed
+	mustExist   bool               // a discard fails if there is no such dead letter
+}
+
+// groupOps are the requests about one record or a whole group, by type.
+var groupOps = map[string]shard.GroupOp{
+	wire.TypeGroupAck:         shard.GroupAck,
+	wire.TypeGroupNack:        shard.GroupNack,
+	wire.TypeGroupDeadLetter:  shard.GroupBury,
+	wire.TypeGroupDiscard:     shard.GroupDiscard,
+	wire.TypeGroupRedrive:     shard.GroupRedrive,
+	wire.TypeGroupDeadLetters: shard.GroupDeadLetters,
+	wire.TypeGroupDescribe:    shard.GroupDescribe,
+	wire.TypeGroupDelete:      shard.GroupDelete,
+}
+
+// askGroup takes a request about a group.
+func (st *stream) askGroup(m wire.Message) {
+	a := &groupAsk{stream: st, id: st.requestID}
+	a.Done = a
+	var g *wire.GroupScope
+	switch m := m.(type) {
+	case *wire.GroupPoll:
+		g, a.wait = &m.GroupScope, millis(m.WaitMillis)
+		a.MaxRecords, a.Delay = int(min(m.MaxRecords, shard.MaxPollRecords)), millis(m.VisibilityMillis)
+		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
+			a.refused = invalid("consumer has %d bytes; give a name of 1 to %d, or leave it out", n, wire.MaxNameBytes)
+		} else if m.HasConsumer {
+			a.Member, a.Reclaim = shard.GroupMember(st.principal, m.Consumer), m.Reclaim
+			a.Connection = st.conn.identity()
+		}
+	case *wire.GroupSettle:
+		g, a.Offset, a.Delay, a.Attempts = &m.GroupScope, m.Offset, millis(m.DelayMillis), m.Attempts
+		a.Op = groupOps[m.Type]
+		a.mustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
+	case *wire.GroupExtend:
+		g, a.Op, a.Offset, a.Attempts = &m.GroupScope, shard.GroupExtend, m.Offset, m.Attempts
+		if a.Delay = millis(m.ExtendMillis); a.Delay == 0 {
+			a.refused = invalid("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
+		}
+	case *wire.GroupSeek:
+		g, a.Op, a.Start, a.IfNew = &m.GroupScope, shard.GroupSeek, m.Start, m.IfNew
+	case *wire.GroupAsk:
+		g, a.Op = &m.GroupScope, groupOps[m.Type]
+	}
+	a.Group = g.Group
+	if a.refused == nil {
+		a.refused = a.route(g)
+	}
+	if a.refused == nil && st.need.Do == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
+		st.audit(catalog.Event{
+			Tenant: st.tenant, Action: "ask_" + m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String(),
+			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
+		})
+	}
+	a.done = a.refused != nil
+	st.owe()
+	st.postTask(a)
+}
+
+// route finds the shard for a request, or says why it is not asked.
+func (a *groupAsk) route(g *wire.GroupScope) *refusal {
+	st := a.stream
+	if st.drained.Load() {
+		return errDraining
+	}
+	if err := wire.CheckName("group", g.Group); err != nil {
+		return invalid("%v", err)
+	}
+	sh, refused := st.route(&st.need, groupOf(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))
+	if refused == nil && !sh.Stream().Config.Durable {
+		refused = inMemory(g.Stream)
+	}
+	if refused == nil && a.Op != shard.GroupExtend { // whose answer says how much it has got
+		refused = checkDelay(sh, g.Group, a.Delay, 0)
+	}
+	if refused == nil {
+		refused = st.here(sh)
+	}
+	if refused == nil && a.wait > 0 {
+		refused = st.conn.reserveShardWaits(1)
+		a.counted = refused == nil
+	}
+	if refused == nil {
+		a.shard, a.wait = sh, min(a.wait, sh.GroupLimits().MaxWait)
+		a.Wait, a.judged = a.wait > 0, st.scope.epoch
+		a.incarnation = sh.Stream().Incarnation()
+	}
+	return refused
+}
+
+func inMemory(stream string) *refusal {
+	return invalid("consumer groups need the log of a durable stream, and stream %s is in memory; create a durable one, or "+
+		"subscribe", stream)
+}
+
+// millis is a time that a client names; it is cut to what fits.
+func millis(n uint64) time.Duration {
+	return time.Duration(min(n, math.MaxInt64/uint64(time.Millisecond))) * time.Millisecond
+}
+
+// identity tells connections of different clients apart, those of one client over TCP not.
+func (c *conn) identity() uint64 {
+	if c.slot.client != nil {
+		return record.KeyHash([]byte(c.slot.client.secret))
+	}
+	return c.number
+}
+
+// Run does with the request what is next where it has arrived.
+func (a *groupAsk) Run(l *core.Loop) {
+	st := a.stream
+	if !a.begun {
+		a.begun = true
+		if in := st.conn.ingress; a.Op != shard.GroupPoll {
+			in.asks.push(l, &a.overdue, a)
+			in.asks.arm(l, in.server.limits.Load().AckWait)
+		}
+		if a.Wait && !a.done {
+			if st.polls == nil {
+				st.polls = make(map[*groupAsk]struct{})
+			}
+			st.polls[a] = struct{}{}
+			l.Arm(&a.timer, a.wait, a.end)
+			// endPolls may have run before, and so may stream.judge.
+			a.Wait = !st.drained.Load() && a.judged == st.session.Load().Epoch()
+		}
+	}
+	switch {
+	case a.done:
+		a.deliver(l)
+	case a.shard.Owner() != l.ID():
+		l.Send(a.shard.Owner(), a)
+	default:
+		a.shard.AskGroup(l, &a.GroupRequest)
+	}
+}
+
+// end has a poll answered that waits.
+func (a *groupAsk) end(l *core.Loop) {
+	l.Send(a.shard.Owner(), core.Func(func(l *core.Loop) { a.shard.EndPoll(l, &a.GroupRequest) }))
+}
+
+// endPolls ends the polls of the stream that wait.
+func (st *stream) endPolls(l *core.Loop) {
+	for a := range st.polls {
+		a.end(l)
+	}
+}
+
+// OnGroup implements replicate.GroupCompleter.
+func (a *groupAsk) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
+	a.done = true
+	if session := a.stream.conn.core; session != l.ID() {
+		l.Send(session, a)
+		return
+	}
+	a.deliver(l)
+}
+
+// giveUp implements overdueAsk.
+func (a *groupAsk) giveUp(_ *core.Loop, waited time.Duration) {
+	a.late = true
+	a.stream.conn.ingress.asks.remove(&a.overdue)
+	a.stream.giveUpAsk(a.id, true, a.shard, false, waited)
+}
+
+// deliver answers the request on the session's loop.
+func (a *groupAsk) deliver(l *core.Loop) {
+	st := a.stream
+	l.Disarm(&a.timer)
+	delete(st.polls, a)
+	if a.counted {
+		st.conn.releaseShardWaits(1)
+	}
+	st.conn.ingress.asks.remove(&a.overdue)
+	if a.late {
+		return
+	}
+	out := &st.answers
+	held := int64(0)
+	if len(a.Letters) > smallLetterList {
+		held = int64(len(a.Letters) * listedLetterBytes)
+		if !st.conn.server.pages.Try(held) {
+			held = 0
+			a.refused = refusef(wire.CodeOverloaded,
+				"group %s: no memory to list %d dead letters now; try again", a.Group, len(a.Letters))
+		}
+	}
+	switch {
+	case len(a.Claims) == 0 || a.Outcome != shard.Answered:
+		a.Release()
+		out.encoded = wire.AppendMessage(out.encoded, a.answer())
+	case out.over || out.broken:
+		a.Return(l)
+	case !a.isSmall():
+		st.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the answer
+		return
+	default:
+		out.encoded = wire.AppendMessage(out.encoded, a.shown(a.HeldRecords(nil)))
+		a.Release()
+	}
+	st.delivered(held)
+}
+
+// answer is the message that answers the request when it brings no records.
+func (a *groupAsk) answer() wire.Message {
+	if a.mustExist && a.Outcome == shard.Answered && !a.Applied {
+		a.Outcome = shard.NoDeadLetter
+	}
+	moved := a.Op == shard.GroupPoll && a.Outcome == shard.NotLeader // while it waited: the next one is redirected
+	if a.refused == nil && a.Outcome != shard.Answered && !moved {
+		a.refused = groupRefusal(a.shard, &a.GroupRequest)
+	}
+	if a.refused != nil {
+		return a.stream.refusalMessage(a.refused, a.id)
+	}
+	switch a.Op {
+	case shard.GroupPoll:
+		return &wire.GroupRecords{RequestID: a.id}
+	case shard.GroupExtend:
+		return &wire.GroupExtended{VisibleMillis: uint64(a.Granted.Milliseconds()), RequestID: a.id}
+	case shard.GroupSeek:
+		position := &wire.GroupPosition{Offset: a.At, Moved: a.Applied, RequestID: a.id}
+		if a.stream.features.Has(wire.FeatureConsumers) {
+			position.RevokedBelow = a.RevokedBelow
+		}
+		return position
+	case shard.GroupDelete:
+		return &wire.GroupDeleted{Existed: a.Applied, RequestID: a.id}
+	case shard.GroupDeadLetters:
+		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(a.Letters)), RequestID: a.id}
+		for i, letter := range a.Letters {
+			list.Offsets[i] = letter.Offset
+		}
+		if a.stream.features.Has(wire.FeatureIncarnations) {
+			list.Incarnation = a.incarnation
+		}
+		return list
+	case shard.GroupDescribe:
+		i := &a.Info
+		return &wire.GroupInfo{
+			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight, Owed: i.Owed,
+			DeadLetters: i.DeadLetters, RequestID: a.id,
+		}
+	}
+	return &wire.CacheOK{RequestID: a.id}
+}
+
+// shown is the answer to a poll that has claimed records. They are good until Release.
+func (a *groupAsk) shown(records []shard.GroupRecord) *wire.GroupRecords {
+	features := a.stream.features
+	answer := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: a.id}
+	for i := range records {
+		r, to := &records[i], &answer.Records[i]
+		to.Offset, to.Attempts = r.Offset, uint32(r.Attempts)
+		_, _, to.Payload = r.Split()
+		if features.Has(wire.FeatureGroupSkipped) {
+			to.SkippedBefore = r.Skipped
+		}
+		if features.Has(wire.FeatureGroupPublisher) {
+			to.Publisher = r.Publisher
+		}
+		if features.Has(wire.FeatureRecordTimestamps) {
+			to.TimestampMicros = uint64(max(r.Micros, 0))
+		}
+	}
+	return answer
+}
+
+// isSmall reports that a loop may encode the answer to a poll.
+func (a *groupAsk) isSmall() bool {
+	bytes := a.Bytes
+	for _, run := range a.Claims {
+		bytes += int(run.To-run.From) * pageRecordBytes
+	}
+	return !a.Cold && bytes <= min(smallPoll, a.stream.conn.server.limits.Load().FrameBytes/2)
+}
+
+// fetch answers a poll whose records are many, large or in the log.
+func (a *groupAsk) fetch() {
+	st, server := a.stream, a.stream.conn.server
+	held, most := int64(0), server.limits.Load().FrameBytes
+	if a.Cold {
+		held = server.beginFetch(st.send.Context(), pageMakeBytes/2)
+	}
+	records, err := a.RecordsOffCore(nil, min(shard.MaxReadBytes, most/4*3), pageRecordBytes)
+	size := int64(0) // of the records as JSON
+	for i := range records {
+		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + pageRecordBytes)
+	}
+	if a.Cold {
+		server.endFetch(held, 2*size) // as read and as encoded
+		held = 2 * size
+	}
+	if st.features.Has(wire.FeatureWholeAnswers) {
+		most = wire.MaxRecordsBytes
+	}
+	records = slices.DeleteFunc(records, func(r shard.GroupRecord) bool {
+		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+pageRecordBytes > most
+		if tooLarge {
+			a.RefuseOffCore(&r)
+		}
+		return tooLarge
+	})
+	answer := a.shown(records)
+	if err == nil && st.holdAnswers() {
+		late := time.AfterFunc(pageTimeout, st.send.CancelWrite)
+		err = wire.WriteGroupRecords(st.send, answer)
+		late.Stop()
+		if err != nil {
+			a.ReturnOffCore()
+		}
+		a.Release()
+		server.pages.Release(held)
+		st.letAnswersGo(err)
+		return
+	}
+	message := wire.Message(answer)
+	if err != nil {
+		a.refused = unreadableLog(err)
+		message = a.answer()
+	}
+	if !a.Cold { // until here the records were shared with the ring
+		held = server.beginFetch(st.send.Context(), size)
+	}
+	frame := wire.AppendMessage(nil, message)
+	a.Release()
+	if a.Cold {
+		server.pages.Take(int64(len(frame)))
+		server.pages.Release(held)
+	} else {
+		server.endFetch(held, int64(len(frame)))
+	}
+	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		if st.answers.over || st.answers.broken {
+			a.Return(l)
+		}
+		st.answers.encoded = append(st.answers.encoded, frame...)
+		st.delivered(int64(len(frame)))
+	}))
+}
+
+// holdAnswers has the caller write to the stream in the loop's place, behind which further answers wait. False: there
+// are others to be written first.
+func (st *stream) holdAnswers() bool {
+	mine := make(chan bool, 1)
+	err := st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
+		a := &st.answers
+		free := !a.waiting && !a.broken && len(a.encoded) == 0
+		a.waiting = a.waiting || free
+		mine <- free
+	}))
+	return err == nil && <-mine
+}
+
+// letAnswersGo ends what holdAnswers has begun, with one answer written or err.
+func (st *stream) letAnswersGo(err error) {
+	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
+		st.answers.waiting = false
+		st.answers.broken = st.answers.broken || err != nil
+		st.pay(callDebt{answers: 1})
+		st.conn.ingress.settle(st)
+	}))
+}
+
+// GroupRefusal is groupRefusal for the admin listener.
+func GroupRefusal(shard *shard.Shard, r *shard.GroupRequest) (wire.Code, string) {
+	refused := groupRefusal(shard, r)
+	return refused.code, refused.message
+}
+
+// groupRefusal says why a group has not done what r asked for.
+func groupRefusal(sh *shard.Shard, r *shard.GroupRequest) *refusal {
+	refuse := func(code wire.Code, retry wire.Retry, format string, args ...any) *refusal {
+		name := sh.Stream().ShardName(sh.Index())
+		return &refusal{code: code, retry: retry,
+			message: fmt.Sprintf("group %s, %s: ", r.Group, name) + fmt.Sprintf(format, args...)}
+	}
+	switch r.Outcome {
+	case shard.OffsetOutside:
+		offset := r.Offset
+		if r.Op == shard.GroupSeek {
+			offset = r.Start.Offset
+		}
+		return refuse(wire.CodeInvalidRequest, 0, "offset %d is outside of the log, which has offsets from %d to below %d",
+			offset, r.Oldest, r.Tail)
+	case shard.NotHandedOut:
+		return refuse(wire.CodeStaleClaim, 0, "offset %d was not handed out; the group goes on at %d: poll it first",
+			r.Offset, r.At)
+	case shard.StaleClaim:
+		return refuse(wire.CodeStaleClaim, wire.RetryFatal,
+			"delivery %d of offset %d is no longer current: the record was finished, returned or redelivered",
+			cmp.Or(r.Delivery, uint64(r.Attempts)), r.Offset)
+	case shard.GroupGone:
+		refused := refuse(wire.CodeNotFound, wire.RetryFatal,
+			"the group was deleted; create it again, or start a new consumer to read from the oldest record")
+		refused.reason = wire.ReasonGroupDeleted
+		return refused
+	case shard.NoDeadLetter:
+		return refuse(wire.CodeInvalidRequest, 0, "offset %d is no dead letter; list them first", r.Offset)
+	case shard.TooManyGroups:
+		if r.CoreLimit > 0 {
+			return refuse(wire.CodeLimitExceeded, 0,
+				"the shards on this shard's core have reached their limit of %d groups in total; "+
+					"delete unused groups of any stream, or raise group_max_per_core", r.CoreLimit)
+		}
+		return refuse(wire.CodeLimitExceeded, 0, "the shard has %d groups, as many as it may; delete some",
+			sh.GroupLimits().Groups)
+	case shard.LettersFull:
+		return refuse(wire.CodeLimitExceeded, 0, "its dead letters have %d bytes, as many as they may; discard or redrive some",
+			sh.GroupLimits().DeadLetterBytes)
+	case shard.Overloaded:
+		return refuse(wire.CodeOverloaded, 0, "the log of the shard is busy; nothing was changed, try again")
+	}
+	return logRefusal(r.Outcome, sh)
+}

@@ -1,0 +1,42 @@
+package flx
+
+import (
+	"time"
+
+	"felix/netio/wire"
+)
+
+// A heartbeater is a session whose transport needs heartbeat frames. QUIC does not, because its
+// keep-alives are encrypted and therefore end to end.
+type heartbeater interface {
+	SendHeartbeats(interval time.Duration, frame []byte)
+	ExpectHeartbeats(interval time.Duration, missed int)
+}
+
+// heartbeatInterval returns the interval that a client requests, and whether it requests one.
+func heartbeatInterval(auth *wire.Auth) (time.Duration, bool) {
+	requested := auth.HasHeartbeatMillis && auth.ClientFeatures.Has(wire.FeatureHeartbeat)
+	return time.Duration(auth.HeartbeatMillis) * time.Millisecond, requested
+}
+
+// checkHeartbeat rejects a heartbeat interval that is out of range.
+func checkHeartbeat(auth *wire.Auth) *refusal {
+	interval, requested := heartbeatInterval(auth)
+	if !requested || interval >= wire.MinHeartbeatInterval && interval <= wire.MaxHeartbeatInterval {
+		return nil
+	}
+	return refusef(wire.CodeInvalidRequest, "heartbeat_ms is %d; give %d to %d", auth.HeartbeatMillis,
+		wire.MinHeartbeatInterval.Milliseconds(), wire.MaxHeartbeatInterval.Milliseconds())
+}
+
+// startHeartbeats starts heartbeats in both directions if the client has requested them.
+func (st *stream) startHeartbeats(auth *wire.Auth) {
+	interval, requested := heartbeatInterval(auth)
+	transport, needed := st.conn.session.(heartbeater)
+	if !requested || !needed {
+		return
+	}
+	st.heartbeats = true
+	transport.SendHeartbeats(interval, wire.AppendHeartbeat(nil))
+	transport.ExpectHeartbeats(interval, wire.HeartbeatsMissed)
+}

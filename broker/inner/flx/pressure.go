@@ -1,0 +1,185 @@
+package flx
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net"
+	"sync"
+	"time"
+
+	"felix/broker/health"
+	"felix/netio/udp"
+)
+
+// This file tells who is held back or refused, by name.
+
+// maxClientName bounds the characters that are kept of the name that a client gives itself.
+const maxClientName = 128
+
+// nameClient names the stream's client to people: as it names itself, else by its principal and its host.
+func (st *stream) nameClient(own, principal string) {
+	if own == "" {
+		host, _, _ := net.SplitHostPort(st.conn.session.RemoteAddr().String())
+		own = cmp.Or(principal, "a client") + " at " + host
+	}
+	st.name = health.Plain(fmt.Sprintf("%.*s", maxClientName, own))
+}
+
+// refusals counts, by client, the requests of the last minute that were refused for who has sent them. It may be used
+// from any goroutine.
+type refusals struct {
+	mu       sync.Mutex
+	byClient map[[2]string]*refused // by tenant and name
+}
+
+// maxRefused bounds the clients that are told apart. Further ones are counted as one.
+const maxRefused = 256
+
+type refused struct {
+	last   health.Refusal
+	lastAt time.Duration
+	counts [12]int // of 5 s each, a ring
+	at     int64   // the 5 s that it was last turned to
+}
+
+// turn forgets what is older than a minute.
+func (r *refused) turn(now time.Duration) {
+	const n = int64(len(r.counts))
+	to := int64(now / (time.Minute / time.Duration(n)))
+	for r.at = max(r.at, to-n); r.at < to; {
+		r.at++
+		r.counts[r.at%n] = 0
+	}
+}
+
+// countRefusal counts one of the stream's client.
+func (st *stream) countRefusal(r health.Refusal) {
+	r.Who = st.name
+	st.conn.server.CountRefusal(r)
+}
+
+// CountRefusal counts a request that was refused for who has sent it.
+func (s *Server) CountRefusal(r health.Refusal) {
+	all := &s.refusals
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	r.Why = health.Plain(fmt.Sprintf("%.*s", logTextBytes, r.Why))
+	key := [2]string{r.Tenant, r.Who}
+	if all.byClient[key] == nil && len(all.byClient) >= maxRefused {
+		key, r = [2]string{}, health.Refusal{Who: "a crowd of further clients", Why: r.Why}
+	}
+	one := cmp.Or(all.byClient[key], new(refused))
+	one.lastAt = s.peers.now()
+	one.turn(one.lastAt)
+	one.counts[one.at%int64(len(one.counts))]++
+	one.last, all.byClient[key] = r, one
+}
+
+func (all *refusals) list(now time.Duration) (list []health.Refusal) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	maps.DeleteFunc(all.byClient, func(_ [2]string, one *refused) bool {
+		one.turn(now)
+		r := one.last
+		r.Quiet = health.SecondsOf(now - one.lastAt)
+		for _, n := range one.counts {
+			r.Times += n
+		}
+		if r.Times > 1 {
+			list = append(list, r)
+		}
+		return r.Times == 0
+	})
+	return list
+}
+
+// Pressure is where a server's clients meet its bounds.
+type Pressure struct {
+	Memory   health.Memory
+	Limits   []health.Limit
+	Refusals []health.Refusal
+	HeldBack map[string]uint64 // by tenant: times that its quota has held it back since the last call
+
+	UDP                           health.UDP // its buffers
+	Datagrams, Dropped, SentBytes uint64     // since the start; the last is of payloads, to subscriptions
+}
+
+// Pressure returns the pressure now. One goroutine calls it. It waits for nobody.
+func (s *Server) Pressure() Pressure {
+	limits := s.limits.Load()
+	p := Pressure{
+		Memory: health.Memory{
+			Bytes: s.memory.stats().Held(), BudgetBytes: s.memory.budget, LimitBytes: limits.IngressBytes,
+			Waiting: s.bytes.Waiting() + s.large.Waiting() + s.huge.Waiting(),
+		},
+		Limits: []health.Limit{
+			{What: "clients", Setting: "max_client_connections", Used: s.limiter.connections.Load(),
+				Most: int64(limits.Connections)},
+			{What: "clients of one address", Setting: "max_connections_per_ip", Used: s.limiter.mostOfOne(),
+				Most: int64(limits.ConnectionsPerIP)},
+			{What: "TCP connections", Setting: health.OpenFiles, Used: s.openTCP.Load(), Most: mostTCP()},
+		},
+		Refusals: s.refusals.list(s.peers.now()), HeldBack: s.accounts.heldBack(),
+	}
+	if p.Memory.Waiting > 0 {
+		p.Memory.Holder, p.Memory.HolderBytes = s.holder()
+		p.Memory.HolderBytes = min(p.Memory.HolderBytes, s.bytes.Held()) // a connection is charged while it waits
+	}
+	for _, u := range s.socketStats() {
+		p.Datagrams, p.Dropped = p.Datagrams+u.PacketsReceived, p.Dropped+u.KernelDrops
+		p.UDP = health.UDP{BufferBytes: u.ReadBufferBytes / 2, WantedBytes: udp.DefaultBufferBytes}
+	}
+	for i := range s.counts.events {
+		p.SentBytes += s.counts.events[i].bytes.Load()
+	}
+	return p
+}
+
+// holder returns the client whose connections hold most publish bytes.
+func (s *Server) holder() (name string, bytes int64) {
+	held := map[string]int64{}
+	for _, c := range s.connections() {
+		c.mu.Lock()
+		for st := range c.streams {
+			if st.authenticated.Load() {
+				if held[st.name] += c.bytes.Held(); held[st.name] > bytes {
+					name, bytes = st.name, held[st.name]
+				}
+				break
+			}
+		}
+		c.mu.Unlock()
+	}
+	return name, bytes
+}
+
+// GrowBuffers asks the kernel again for the receive buffers of the UDP sockets: its limit may have been raised.
+func (s *Server) GrowBuffers() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, sock := range s.sockets {
+		sock.conn.GrowReadBuffer(udp.DefaultBufferBytes)
+	}
+}
+
+func (c *connLimiter) mostOfOne() (most int64) {
+	for _, count := range c.perIP.Range {
+		most = max(most, int64(count.connections))
+	}
+	return most
+}
+
+func (a *accounts) heldBack() map[string]uint64 {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	times := map[string]uint64{}
+	for name, t := range a.byName {
+		c := &t.counts
+		all := c.quotaRefused.Load() + c.quotaWaited.Load() + c.quotaShed.Load() + c.quotaOther.Load()
+		if all > t.reported {
+			times[name], t.reported = all-t.reported, all
+		}
+	}
+	return times
+}

@@ -1,0 +1,304 @@
+package flx
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/broker/rbac"
+	"felix/fanout"
+	"felix/netio/flow"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+func TestQuotaAllocs(t *testing.T) {
+	q := flow.NewQuota(flow.Volume{Bytes: 1 << 40, Records: 1 << 40}, time.Second, func() time.Duration { return time.Hour })
+	st := &stream{account: &account{}, conn: &conn{server: &Server{}}}
+	st.conn.server.limits.Store(&Limits{})
+	st.account.quota.Store(q)
+	if n := testing.AllocsPerRun(1000, func() {
+		st.account.overQuota(100, 1)
+		st.chargeUnacked(100, 1)
+		st.throttle()
+	}); n != 0 {
+		t.Errorf("%v allocations", n)
+	}
+}
+
+// quotaOf starts a broker whose tenant t1 may publish a record per second, and has published one.
+func quotaOf(t *testing.T, q Quota, change func(*Config)) *fixture {
+	f := start(t, fixtureOptions{change: func(c *Config) {
+		c.Quotas = QuotaConfig{Tenants: map[string]Quota{"t1": q}, Burst: time.Millisecond}
+		if change != nil {
+			change(c)
+		}
+	}})
+	f.createStream("updates", 1, fanout.DropNew)
+	return f
+}
+
+// setQuota has the catalog bound the tenant t1.
+func (f *fixture) setQuota(q rbac.Quota) {
+	f.t.Helper()
+	if _, err := f.catalog.ChangeAccess(f.t.Context(), rbac.Identity{Root: true}, "t1", rbac.Change{Quota: &q}); err != nil {
+		f.t.Fatal(err)
+	}
+	f.server.QuotaChanged("t1")
+}
+
+func TestQuotaRefusesAckedPublishes(t *testing.T) {
+	f := quotaOf(t, Quota{MsgsPerSec: 1}, nil)
+	k := f.connect().authed()
+	all := wire.AppendPublish(nil, batch(1, "updates", "", "a", "b", "c")) // in one write, so that no second passes in between
+	all = wire.AppendPublish(all, batch(2, "updates", "", "x"))
+	all = wire.AppendMessage(all, &wire.PublishBatch{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, Count: 1, Records: record.Append(nil, nil), RequestID: 3, HasRequestID: true, Ack: wire.AckPerBatch})
+	all = wire.AppendPublish(all, idempotent(4, 7, 0))
+	all = wire.AppendPublish(all, idempotent(5, 7, 1)) // goes with the one before
+	k.raw(all)
+	if a := k.ack(); a.Failed {
+		t.Fatalf("ack %+v", a)
+	}
+	if a := k.ack(); !a.Failed || a.Code != wire.CodeOverloaded || a.Retry != wire.RetryAfter || a.Reason != wire.ReasonTenantQuota || a.RetryAfterMillis == 0 || a.RetryAfterMillis > 3000 {
+		t.Fatalf("ack %+v", a)
+	}
+	for id := uint64(3); id < 6; id++ {
+		if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != id || e.Reason != wire.ReasonTenantQuota || e.RetryAfterMillis == 0 {
+			t.Fatalf("%+v", e)
+		}
+	}
+	f.setQuota(rbac.Quota{PublishRecords: MaxQuota})
+	k.publish(idempotent(6, 7, 2))
+	if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
+		t.Fatalf("%+v, want the refusal of the batch before", e)
+	}
+	for sequence := range uint64(3) {
+		if sequence == 1 { // the one behind it cannot pass
+			k.publish(idempotent(20, 7, 2))
+			if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 20 || e.Reason != wire.ReasonTenantQuota {
+				t.Fatalf("%+v", e)
+			}
+		}
+		k.publish(idempotent(7+sequence, 7, sequence))
+		if m, ok := k.message().(*wire.PublishOK); !ok || m.Offset != record.Offset(3+sequence) {
+			t.Fatalf("%+v", m)
+		}
+	}
+	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRefused != 4 || s.PublishRefused != 6 {
+		t.Errorf("stats %+v", s)
+	}
+	if q, from, _ := f.server.Quota("t1"); q != (rbac.Quota{PublishRecords: MaxQuota}) || from != QuotaSet {
+		t.Errorf("quota %+v from %s", q, from)
+	}
+	f.setQuota(rbac.Quota{})
+	if q, from, _ := f.server.Quota("t1"); q.PublishRecords != 1 || from != QuotaConfigured {
+		t.Errorf("quota %+v from %s", q, from)
+	}
+}
+
+// A reader of publishes without ack pauses: nothing is lost or overtaken, no memory is held meanwhile, and other tenants go on.
+func TestQuotaThrottlesReaders(t *testing.T) {
+	f := quotaOf(t, Quota{MsgsPerSec: 1}, nil)
+	p := f.connect()
+	k := p.authed()
+	payloads := func(n int) (list []string) {
+		for i := range n {
+			list = append(list, strings.Repeat(fmt.Sprintf("%d ", i), 1+i*i*200))
+		}
+		return list
+	}(30)
+	var all []byte
+	for i, payload := range payloads {
+		b := plain("updates", "", payload)
+		if i%7 == 3 { // some in JSON
+			all = wire.AppendMessage(all, &wire.PublishBatch{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, Count: 1, Records: b.Records})
+			continue
+		}
+		all = wire.AppendPublish(all, b)
+	}
+	wrote := make(chan error, 1)
+	go func() { _, err := k.s.Write(all); k.s.Close(); wrote <- err }()
+	waitFor(t, "the reader to pause", func() bool {
+		s := f.server.Stats()
+		return s.PublishRecords >= 1 && s.IngressBytes == 0 && len(s.Tenants) == 1 && s.Tenants[0].QuotaWaited > 0
+	})
+	// Another stream of the connection, whose acked publishes are refused and not held up; and another tenant.
+	other := p.authed()
+	other.publish(batch(1, "updates", "", "x"))
+	other.ack()
+	other = p.open()
+	a := authMessage()
+	a.TenantID = "t2"
+	other.send(a)
+	other.message()
+	b := batch(2, "updates", "", "x")
+	b.Tenant = []byte("t2")
+	other.publish(b)
+	if a := other.ack(); a.Code != wire.CodeNotFound {
+		t.Fatalf("ack %+v", a)
+	}
+	if n := f.server.Stats().PublishRecords; n >= uint64(len(payloads)) {
+		t.Fatalf("%d records went through", n)
+	}
+	f.setQuota(rbac.Quota{PublishBytes: 16 << 20, PublishRecords: 1 << 30}) // a few waits more
+	if err := <-wrote; err != nil {
+		t.Fatal(err)
+	}
+	sub := p.authed()
+	sub.send(subscribeTo("updates", 0, record.Start{Kind: record.StartEarliest}))
+	sub.message()
+	e := p.acceptEvents()
+	for i := 0; i < len(payloads); {
+		ev := e.next()
+		for payload := range record.All(ev.Records) {
+			if string(payload) == "x" {
+				continue // the acked one, where there was room
+			}
+			if i == len(payloads) || string(payload) != payloads[i] {
+				t.Fatalf("a record of the frame at %d has %d bytes, want payload %d", ev.Base, len(payload), i)
+			}
+			i++
+		}
+	}
+	waitFor(t, "the books to balance", func() bool { return f.server.Stats().IngressBytes == 0 })
+}
+
+// What was read is published, also when the broker drains while the reader pauses.
+func TestQuotaDrain(t *testing.T) {
+	f := quotaOf(t, Quota{MsgsPerSec: 1}, nil)
+	k := f.connect().authed()
+	for _, records := range []uint64{2, 4} { // the first batch finds a full bucket
+		k.publish(plain("updates", "", "x", "y"))
+		waitFor(t, "a batch to be published", func() bool { return f.server.Stats().PublishRecords == records })
+	}
+	waitFor(t, "the reader to pause", func() bool { s := f.server.Stats(); return len(s.Tenants) == 1 && s.Tenants[0].QuotaWaited == 1 })
+	k.publish(plain("updates", "", "z"))
+	if err := f.server.Drain(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if s := f.server.Stats(); s.PublishRecords != 4 {
+		t.Errorf("%d records were published, want the 4 that had been read", s.PublishRecords)
+	}
+}
+
+func TestQuotaSheds(t *testing.T) {
+	f := quotaOf(t, Quota{MsgsPerSec: 1}, func(c *Config) { c.Limits.ShedUnacked = true })
+	k := f.connect().authed()
+	var all []byte
+	for range 3 {
+		all = wire.AppendPublish(all, plain("updates", "", "a", "b", "c"))
+	}
+	k.raw(all)
+	// The dropped ones are counted by the reader, the other one by its loop.
+	waitFor(t, "two to be dropped and one to be published", func() bool { s := f.server.Stats(); return s.PublishShed == 2 && s.PublishRecords == 3 })
+	s := f.server.Stats()
+	if frames, records := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shed(); frames != 2 || records != 6 || s.PublishRecords != 3 || s.Tenants[0].QuotaShed != 2 {
+		t.Errorf("%d frames with %d records dropped; stats %+v", frames, records, s)
+	}
+}
+
+func TestQuotaConfig(t *testing.T) {
+	err := QuotaConfig{
+		Default: Quota{BytesPerSec: -1}, Burst: time.Microsecond,
+		Tenants: map[string]Quota{"a": {MsgsPerSec: MaxQuota + 1}, "b c": {}},
+	}.Validate()
+	for _, part := range []string{"burst", "per_sec are -1", `tenant "a"`, `"b c"`} {
+		if err == nil || !strings.Contains(err.Error(), part) {
+			t.Errorf("%v does not tell of %s", err, part)
+		}
+	}
+}
+
+// TestQuotaOfWhatIsOpen bounds the connections and subscriptions of a tenant, and lets others take the places of those that
+// are gone.
+func TestQuotaOfWhatIsOpen(t *testing.T) {
+	f := start(t, fixtureOptions{})
+	f.createStream("updates", 1, fanout.DropNew)
+	f.setQuota(rbac.Quota{Connections: 1, Subscriptions: 1})
+	first := f.connect()
+	k := first.authed()
+	first.authed() // on the same connection
+	second := f.connect()
+	refused := second.open()
+	refused.send(authMessage())
+	refused.wantError(wire.CodeOverloaded)
+
+	subscribe := subscribeTo("updates", 0, record.Start{Kind: record.StartLatest})
+	k.send(subscribe)
+	if m, ok := k.message().(*wire.Subscribed); !ok {
+		t.Fatalf("%+v", m)
+	}
+	k.send(subscribe)
+	k.wantError(wire.CodeLimitExceeded)
+	if _, _, used := f.server.Quota("t1"); used != (Usage{Connections: 1, Subscriptions: 1, Streams: 1, Shards: 1}) {
+		t.Errorf("%+v", used)
+	}
+	first.close()
+	waitFor(t, "the places to be free", func() bool {
+		_, _, used := f.server.Quota("t1")
+		return used == Usage{Streams: 1, Shards: 1}
+	})
+	third := f.connect().authed()
+	third.send(subscribe)
+	if m, ok := third.message().(*wire.Subscribed); !ok {
+		t.Errorf("%+v", m)
+	}
+}
+
+// TestQuotaOfDeliveries has a subscriber wait, and a reader's next request.
+func TestQuotaOfDeliveries(t *testing.T) {
+	f := start(t, fixtureOptions{change: func(c *Config) { c.Quotas.Burst = time.Millisecond }})
+	f.createStream("updates", 1, fanout.DropNew)
+	p := f.connect()
+	k := p.authed()
+	k.send(subscribeTo("updates", 0, record.Start{Kind: record.StartLatest}))
+	k.message()
+	e := p.acceptEvents()
+	const size, perSec = 1 << 10, 20 << 10
+	f.setQuota(rbac.Quota{DeliverBytes: perSec})
+	began := time.Now()
+	for i := range uint64(4) {
+		k.publish(batch(i, "updates", "", strings.Repeat("x", size)))
+		k.ack()
+		e.next()
+	}
+	if took, least := time.Since(began), 3*(time.Second*size/perSec-time.Millisecond); took < least { // a burst each
+		t.Errorf("4 records came within %v, want %v", took, least)
+	}
+	f.server.MeasureUsage()
+	if _, _, used := f.server.Quota("t1"); used.DeliverBytes/size != 4 {
+		t.Errorf("used: %+v", used)
+	}
+}
+
+// TestQuotaOfStoredBytes stops a tenant that stores as much as it may, in logs only, until something is trimmed.
+func TestQuotaOfStoredBytes(t *testing.T) {
+	f := start(t, fixtureOptions{log: true})
+	stored := f.createDurable("stored", 1)
+	f.createStream("updates", 1, fanout.DropNew)
+	k := f.connect().authed()
+	publish := func(stream string) wire.Ack {
+		k.publish(batch(1, stream, "", strings.Repeat("x", 1000)))
+		return k.ack()
+	}
+	f.setQuota(rbac.Quota{StoredBytes: 1000})
+	for _, full := range []bool{false, true} {
+		f.server.MeasureUsage()
+		a := publish("stored")
+		if a.Failed != full || full && (a.Code != wire.CodeOverloaded || a.Reason != wire.ReasonTenantQuota || !strings.Contains(a.Message, "trim")) {
+			t.Errorf("full is %v: %+v", full, a)
+		}
+		if a := publish("updates"); a.Failed {
+			t.Errorf("in memory: %+v", a)
+		}
+	}
+	if err := stored.Shards[0].TrimOffCore(t.Context(), 1, shard.AnyTime); err != nil {
+		t.Fatal(err)
+	}
+	f.server.MeasureUsage()
+	if a := publish("stored"); a.Failed {
+		t.Errorf("after a trim: %+v", a)
+	}
+}

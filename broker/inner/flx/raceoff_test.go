@@ -1,0 +1,5 @@
+//go:build !race
+
+package flx
+
+const raceEnabled = false

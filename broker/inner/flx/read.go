@@ -1,0 +1,185 @@
+package flx
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/wal"
+)
+
+// This file serves reads of a log without a subscription. They wait for the disk in the stream's own goroutine, never
+// on a loop.
+
+const (
+	// pageBytes bounds the memory of pages in all, from the read until the client has taken the answer. Beyond it
+	// requests wait, in order.
+	pageBytes = 64 << 20
+	// pageMakeBytes is reserved while a page is made, whatever was asked for: as read, as records and as JSON with a
+	// third more it is in memory nearly four times, and one large record comes alone.
+	pageMakeBytes = 4 * shard.MaxReadBytes
+	// pageRecordBytes is at least what a record takes in the JSON of a page besides its payload, attributes and publisher.
+	pageRecordBytes = 128
+	// maxQuotedBytes is the most that JSON makes of a byte of text.
+	maxQuotedBytes = 6
+	// pageTimeout is how long a client may take to read a page; then its stream is reset.
+	pageTimeout = 10 * time.Second
+)
+
+// streamRead answers with a page of committed records.
+func (st *stream) streamRead(m *wire.StreamRead) error {
+	if refused := st.ownStream("stream_read"); refused != nil {
+		return st.refuseFor(refused)
+	}
+	sh, refused := st.logOf("stream_read", m.Scope, m.Shard)
+	if refused != nil {
+		return st.refuseFor(refused)
+	}
+	answer := &wire.StreamRecords{NextOffset: m.From, RequestID: m.RequestID}
+	if st.features.Has(wire.FeatureIncarnations) {
+		answer.Incarnation = sh.Stream().Incarnation()
+	}
+	if m.HasEnd && m.End <= m.From {
+		return st.reply(answer)
+	}
+	server := st.conn.server
+	limits := server.limits.Load()
+	maxRecords, maxBytes := limits.ReadRecords, min(shard.MaxReadBytes, limits.FrameBytes)
+	if m.MaxRecords > 0 {
+		maxRecords = int(min(uint64(maxRecords), m.MaxRecords))
+	}
+	if m.MaxBytes > 0 {
+		maxBytes = int(min(uint64(maxBytes), m.MaxBytes))
+	}
+	held := int64(pageMakeBytes)
+	if err := server.pages.Reserve(st.conn.session.Context(), held); err != nil {
+		return err
+	}
+	defer func() { server.pages.Release(held) }()
+	page, next, err := sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
+	if err != nil || sh.Stream().Gone() {
+		return st.readFailed(sh, err)
+	}
+	if !st.features.Has(wire.FeatureRecordKey) {
+		for i := range page {
+			page[i].Key = nil
+		}
+	}
+	n, ok := fitPage(page, server.limits.Load().FrameBytes)
+	if !ok && st.features.Has(wire.FeatureWholeAnswers) {
+		n, ok = 1, true
+	}
+	if !ok {
+		return st.refuse(wire.CodeInvalidRequest,
+			fmt.Sprintf("the record at offset %d has %d bytes, which in JSON exceed a frame of %d; "+
+				"subscribe at that offset to read it",
+				page[0].Offset, len(page[0].Payload), server.limits.Load().FrameBytes))
+	}
+	if n < len(page) {
+		next = page[n].Offset
+	}
+	answer.NextOffset = next
+	answer.Records = make([]wire.StreamRecord, n)
+	for i, r := range page[:n] {
+		key, headers, payload := r.Split()
+		if !st.features.Has(wire.FeatureAttributes) {
+			key, headers = nil, nil
+		}
+		if key == nil {
+			key = r.Key
+		}
+		answer.Records[i] = wire.StreamRecord{
+			Offset: r.Offset, Payload: payload, Publisher: r.Publisher, TimestampMicros: uint64(max(r.Micros, 0)),
+			Key: key, HasKey: key != nil, Headers: headers,
+		}
+	}
+	frame := wire.AppendMessage(nil, answer)
+	if spare := held - int64(len(frame)); spare > 0 {
+		held -= spare
+		server.pages.Release(spare) // what the client takes its time for is the frame
+	}
+	return st.replyPage(frame)
+}
+
+// replyPage writes an answer for which bytes of the pages are held, on a stream that does not publish.
+func (st *stream) replyPage(frame []byte) error {
+	late := time.AfterFunc(pageTimeout, func() { st.send.CancelWrite() })
+	defer late.Stop()
+	_, err := st.send.Write(frame)
+	st.sent(len(frame))
+	return err
+}
+
+// fitPage returns how many records of a page fit a frame as JSON; ok is false when there are some and not even the
+// first does.
+func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
+	size := pageRecordBytes // of the message around them
+	for i, r := range page {
+		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) + maxQuotedBytes*len(r.Publisher) + pageRecordBytes
+		// Each record repeats the key of its batch, which was read once.
+		if size > frameBytes || i > 0 && size > pageMakeBytes/2 {
+			return i, i > 0
+		}
+	}
+	return len(page), true
+}
+
+// offsetForTime answers where a time is in a shard.
+func (st *stream) offsetForTime(m *wire.OffsetForTime) error {
+	shard, refused := st.logOf("offset_for_time", m.Scope, m.Shard)
+	if refused != nil {
+		return st.refuseFor(refused)
+	}
+	offset, ok, err := shard.OffsetForTimeOffCore(int64(min(m.AtMicros, math.MaxInt64)))
+	if err != nil || shard.Stream().Gone() {
+		return st.readFailed(shard, err)
+	}
+	return st.reply(&wire.OffsetValue{Offset: offset, HasOffset: ok, RequestID: m.RequestID})
+}
+
+// logOf resolves a shard whose log is to be read.
+func (st *stream) logOf(request string, s wire.Scope, shardID uint32) (*shard.Shard, *refusal) {
+	found, refused := st.route(&st.need, nil, targetOf(s, nil, false, shardID, true))
+	if refused == nil && !found.Stream().Config.Durable {
+		refused = refusef(wire.CodeInvalidRequest, "%s needs the log of a durable stream, and stream %s is in memory; "+
+			"subscribe from the earliest record or from an offset", request, s.Stream)
+	}
+	if refused != nil {
+		return nil, refused
+	}
+	if _, clustered := found.Route(); clustered && found.Here() { // where the log ends is for the present leader to say
+		if _, err := found.EndOffCore(st.conn.session.Context()); err != nil {
+			return nil, logRefusal(shard.NoLeader, found)
+		}
+	}
+	return found, st.here(found)
+}
+
+// readFailed answers a read that brought nothing.
+func (st *stream) readFailed(shard *shard.Shard, err error) error {
+	if s := shard.Stream(); s.Gone() {
+		return st.refuseFor(notFound("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
+	}
+	var cursor *fanout.CursorError
+	if errors.As(err, &cursor) {
+		return st.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
+			Available: cursor.Available})
+	}
+	return st.refuseFor(unreadableLog(err))
+}
+
+// unreadableLog is the refusal of a read that the disk failed. Damage stays; what else went wrong may pass.
+func unreadableLog(err error) *refusal {
+	r := &refusal{code: wire.CodeStorage, retry: wire.RetryRetry,
+		message: "the log cannot be read: " + strings.TrimPrefix(err.Error(), "wal: ")}
+	if errors.As(err, new(*wal.DamageError)) {
+		r.retry = wire.RetryFatal
+	}
+	return r
+}

@@ -1,0 +1,52 @@
+package flx
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"felix/broker/rbac"
+	"felix/netio/wire"
+)
+
+// The refusals that a stream remembers are bounded in number, by as many as it may have on their way, and in time. Then
+// the shard's own answer comes through.
+func TestRefusedBatchesAreForgotten(t *testing.T) {
+	var clock atomic.Int64
+	f := start(t, fixtureOptions{cores: 1, now: func() time.Duration { return time.Duration(clock.Load()) }, change: func(c *Config) {
+		c.Quotas = QuotaConfig{Tenants: map[string]Quota{"t1": {MsgsPerSec: 1}}, Burst: time.Millisecond}
+	}})
+	f.createStream("updates", 1, 0)
+	k := f.connect().authed()
+	k.publish(batch(0, "updates", "", "x", "y", "z")) // uses the quota up
+	k.ack()
+	producers := uint64(f.server.window() + 1)
+	for id := range producers {
+		k.publish(idempotent(id, id, 0))
+		if e, ok := k.message().(*wire.PublishError); !ok || e.Reason != wire.ReasonTenantQuota {
+			t.Fatalf("producer %d: %+v", id, e)
+		}
+	}
+	f.setQuota(rbac.Quota{PublishRecords: MaxQuota})
+	behind := func(producer uint64, remembered bool) {
+		t.Helper()
+		k.publish(idempotent(0, producer, 1))
+		switch m := k.message().(type) {
+		case *wire.PublishError:
+			if !remembered || m.Reason != wire.ReasonTenantQuota {
+				t.Errorf("producer %d: %+v", producer, m)
+			}
+		case *wire.PublishRefused:
+			if remembered || m.Reason.Kind != wire.RefusalUnknownProducer {
+				t.Errorf("producer %d: %+v", producer, m)
+			}
+		default:
+			t.Errorf("producer %d: %#v", producer, m)
+		}
+	}
+	behind(0, false) // the oldest
+	behind(1, true)
+	behind(producers-1, true)
+	clock.Add(int64(f.server.limits.Load().QueueWait + refusedFor))
+	behind(producers-1, false)
+}

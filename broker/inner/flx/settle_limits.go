@@ -1,0 +1,67 @@
+package flx
+
+import (
+	"felix/netio/wire"
+)
+
+// This file limits the work that settle frames cause. A range takes 29 bytes on the wire, but up to
+// a task and about 600 bytes of memory until its shard has responded.
+
+const (
+	// maxSettleRecords limits the records that one frame names. No consumer holds more.
+	maxSettleRecords = maxConsumerRecords
+	// maxPendingRanges limits the ranges that wait for their shards in the whole broker, and
+	// maxPendingRangesPerConn those of one connection. At the limit a frame is rejected as
+	// overloaded. The first range of a frame is exempt, because Limits.Calls counts frames.
+	maxPendingRanges        = 1 << 15
+	maxPendingRangesPerConn = maxPendingRanges / 2
+)
+
+// checkSettleBytes rejects a frame with too many ranges before it is parsed.
+func (c *consumer) checkSettleBytes(bodyBytes int) *refusal {
+	if bodyBytes > wire.SettlesBytes(maxSettleRecords) {
+		return c.tooManySettles()
+	}
+	return nil
+}
+
+func (c *consumer) tooManySettles() *refusal {
+	return invalid("group %s: one frame settles more than %d records; split it", c.group,
+		maxSettleRecords)
+}
+
+// admit checks the size of a frame and reserves its ranges until release is called.
+func (s *settleRun) admit(settles []wire.Settle) *refusal {
+	c := s.consumer
+	records := 0
+	for i := range settles {
+		m := &settles[i]
+		if m.Op == wire.SettleDeadLetter && m.Records != 1 {
+			return invalid("group %s: a dead letter of %d records; send one range per record",
+				c.group, m.Records)
+		}
+		records += int(m.Records)
+	}
+	if records > maxSettleRecords {
+		return c.tooManySettles()
+	}
+	if extra := int64(len(settles) - 1); extra > 0 {
+		conn := c.stream.conn
+		if !tryBoth(conn.settles, conn.server.settles, extra) {
+			return refusef(wire.CodeOverloaded,
+				"group %s: too many settles are pending; nothing was applied, try again", c.group)
+		}
+		s.reserved += extra
+	}
+	s.records += records
+	return nil
+}
+
+// release returns the reservations of admit, once every shard has responded.
+func (s *settleRun) release() {
+	if s.reserved > 0 {
+		conn := s.consumer.stream.conn
+		conn.settles.Release(s.reserved)
+		conn.server.settles.Release(s.reserved)
+	}
+}

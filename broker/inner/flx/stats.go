@@ -1,0 +1,276 @@
+package flx
+
+import (
+	"fmt"
+	"sync/atomic"
+
+	"felix/core"
+	"felix/fanout"
+	"felix/netio/udp"
+)
+
+// serverCounts are what goroutines off the loops count.
+type serverCounts struct {
+	accepted []atomic.Uint64 // by core
+	events   []eventCounts   // by session core
+
+	streams, subscriptions                         atomic.Int64
+	authTimeouts, authFailures                     atomic.Uint64
+	malformed, unknownFlags, oversized, slowFrames atomic.Uint64
+	subscribes, subscribeRefused                   atomic.Uint64
+	abandoned                                      atomic.Uint64 // streams given up by Close
+	shedUnread                                     atomic.Uint64 // frames without ack that readers dropped, before they were in a run
+	subscriberStalls, requestsRefused              atomic.Uint64
+	connNumber                                     atomic.Uint64 // of the last connection
+}
+
+// eventCounts are the deliveries of one core's sessions, on a cache line of their own.
+type eventCounts struct {
+	frames, records, bytes atomic.Uint64
+	_                      [40]byte
+}
+
+// delivered counts a frame that was written to a subscriber.
+func (s *Server) delivered(session core.ID, f *fanout.Frame) {
+	c := &s.counts.events[session]
+	c.frames.Add(1)
+	c.records.Add(uint64(f.Count))
+	c.bytes.Add(uint64(len(f.Records()) - 4*int(f.Count)))
+}
+
+// Stats counts what a server has seen. Gauges: Connections, Unauthenticated, Streams, Subscriptions, IngressBytes,
+// SlotsInUse, SlotsWaiting.
+type Stats struct {
+	Connections, Unauthenticated, Streams, Subscriptions int64
+	IngressBytes, SlotsInUse, SlotsWaiting               int64
+
+	ConnectionsAccepted                                        uint64
+	ConnectionsPerCore                                         []uint64 // accepted, by the core whose socket took them
+	RefusedLimit, RefusedPerIP, RefusedUnauthenticated         uint64   // connections refused in the handshake
+	RetriesAsked                                               uint64   // first packets that were answered with a Retry
+	AuthTimeouts                                               uint64
+	PublishFrames, PublishRecords                              uint64 // appended
+	PublishAcked, PublishRefused, PublishDropped               uint64 // frames answered ok, answered with an error, unacked and not appended
+	PublishShed                                                uint64 // frames without ack dropped because of Limits.ShedUnacked; in PublishDropped, too
+	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames uint64
+	WaitersAdmitted, SlotsFreedWhileWaiting                    uint64
+	Subscribes                                                 uint64
+	StreamsAbandoned                                           uint64 // by Close, with publishes that had not ended after Limits.AckWait
+	SubscriberStalls                                           uint64 // subscriptions that CheckSubscribers found stalled
+	RequestsRefused                                            uint64 // for their rate
+	LogLinesSuppressed                                         uint64 // about clients, beyond the bound of their cause
+
+	Memory  MemoryStats
+	Tenants []TenantStats // those that have counted something, by name
+}
+
+// Stats is a snapshot of the server's counters. The counters rise only; gauges are named in Stats.
+func (s *Server) Stats() Stats {
+	c := &s.counts
+	st := Stats{
+		Connections:            s.limiter.connections.Load(),
+		Unauthenticated:        s.limiter.unauthenticated.Load(),
+		Streams:                c.streams.Load(),
+		Subscriptions:          c.subscriptions.Load(),
+		IngressBytes:           s.bytes.Held(),
+		RefusedLimit:           s.limiter.refusedLimit.Load(),
+		RefusedPerIP:           s.limiter.refusedPerIP.Load(),
+		RefusedUnauthenticated: s.limiter.refusedUnauthenticated.Load(),
+		RetriesAsked:           s.limiter.retries.Load(),
+		AuthTimeouts:           c.authTimeouts.Load(),
+		MalformedFrames:        c.malformed.Load(),
+		UnknownFlags:           c.unknownFlags.Load(),
+		OversizedFrames:        c.oversized.Load(),
+		SlowFrames:             c.slowFrames.Load(),
+		Subscribes:             c.subscribes.Load(),
+		StreamsAbandoned:       c.abandoned.Load(),
+		SubscriberStalls:       c.subscriberStalls.Load(),
+		RequestsRefused:        c.requestsRefused.Load(),
+		LogLinesSuppressed:     s.peers.suppressed.Load(),
+	}
+	for i := range c.accepted {
+		n := c.accepted[i].Load()
+		st.ConnectionsPerCore = append(st.ConnectionsPerCore, n)
+		st.ConnectionsAccepted += n
+	}
+	for _, in := range s.ingress {
+		seen := &in.seen
+		st.PublishFrames += seen.publishFrames.Load()
+		st.PublishRecords += seen.publishRecords.Load()
+		st.PublishAcked += seen.acked.Load()
+		st.PublishRefused += seen.refused.Load()
+		st.PublishDropped += seen.dropped.Load()
+		st.PublishShed += seen.shed.Load()
+		st.SlotsInUse += seen.slotsInUse.Load()
+		st.SlotsWaiting += seen.slotsWaiting.Load()
+		st.WaitersAdmitted += seen.admitted.Load()
+		st.SlotsFreedWhileWaiting += seen.freedWhileWaiting.Load()
+	}
+	shed := c.shedUnread.Load()
+	st.PublishDropped += shed
+	st.PublishShed += shed
+	st.Tenants = s.accounts.stats()
+	st.Memory = s.memory.stats()
+	return st
+}
+
+func (s *Server) socketStats() (list []udp.Stats) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, sock := range s.sockets {
+		list = append(list, sock.conn.Stats())
+	}
+	return list
+}
+
+// QueueStats is a core's queue for a slot, for the broker's watchdog.
+type QueueStats struct {
+	Core           core.ID
+	InUse, Waiting int64  // slots taken, publishes that wait for one
+	Freed          uint64 // slots freed since the start
+}
+
+// StalledSince reports whether publishes waited and no slot came back between prev and s, two snapshots of one queue
+// that the caller took some time apart.
+func (s QueueStats) StalledSince(prev QueueStats) bool {
+	return s.Waiting > 0 && prev.Waiting > 0 && s.Freed == prev.Freed
+}
+
+// Queues returns the queues of all cores.
+func (s *Server) Queues() []QueueStats {
+	list := make([]QueueStats, len(s.ingress))
+	for i, in := range s.ingress {
+		list[i] = QueueStats{Core: core.ID(i), InUse: in.seen.slotsInUse.Load(), Waiting: in.seen.slotsWaiting.Load(), Freed: in.seen.freed.Load()}
+	}
+	return list
+}
+
+// Metrics calls emit for everything that the server counts, with the name that users see. Samples of one
+// name, such as those of each core, add up.
+func (s *Server) Metrics(emit func(name string, value float64)) {
+	count := func(name string, value uint64) { emit(name, float64(value)) }
+	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
+	st, c := s.Stats(), &s.counts
+
+	gauge("felix_quic_connections", st.Connections)
+	gauge("felix_quic_connections_unauthenticated", st.Unauthenticated)
+	gauge("felix_tcp_connections", s.openTCP.Load())
+	for core, n := range st.ConnectionsPerCore {
+		count(fmt.Sprintf(`felix_quic_connections_accepted_total{core="%d"}`, core), n)
+	}
+	count(`felix_quic_connections_refused_total{reason="limit"}`, st.RefusedLimit)
+	count(`felix_quic_connections_refused_total{reason="per_ip"}`, st.RefusedPerIP)
+	count(`felix_quic_connections_refused_total{reason="unauthenticated"}`, st.RefusedUnauthenticated)
+	count("felix_quic_retries_total", st.RetriesAsked)
+	count("felix_quic_auth_timeout_total", st.AuthTimeouts)
+	count("felix_auth_refused_total", c.authFailures.Load())
+	gauge("felix_quic_streams", st.Streams)
+	count("felix_quic_streams_abandoned_total", st.StreamsAbandoned)
+
+	count(`felix_publish_requests_total{result="accepted"}`, st.PublishFrames)
+	count(`felix_publish_requests_total{result="ok"}`, st.PublishAcked)
+	count(`felix_publish_requests_total{result="error"}`, st.PublishRefused)
+	count(`felix_publish_requests_total{result="dropped"}`, st.PublishDropped)
+	count("felix_publish_shed_total", st.PublishShed)
+	count("felix_publish_records_total", st.PublishRecords)
+	for _, in := range s.ingress {
+		count("felix_publish_bytes_total", in.seen.publishBytes.Load())
+		count("felix_broker_json_publishes_total", in.seen.json.Load())
+	}
+	tenants := st.Tenants
+	if n := len(tenants); n == 0 || tenants[n-1].Tenant != OverflowTenant {
+		tenants = append(tenants, TenantStats{Tenant: OverflowTenant}) // so that every series exists from the start
+	}
+	for _, t := range tenants {
+		tenant := func(name, action string, value uint64) {
+			if value > 0 || t.Tenant == OverflowTenant {
+				count(fmt.Sprintf(`%s{tenant=%q,action=%q}`, name, t.Tenant, action), value)
+			}
+		}
+		tenant("felix_tenant_publish_queue_full_total", "refused", t.QueueRefused)
+		tenant("felix_tenant_publish_queue_full_total", "dropped", t.QueueShed)
+		tenant("felix_tenant_publish_throttled_total", "refused", t.QuotaRefused)
+		tenant("felix_tenant_publish_throttled_total", "waited", t.QuotaWaited)
+		tenant("felix_tenant_publish_throttled_total", "dropped", t.QuotaShed)
+	}
+	gauge("felix_inflight_requests", st.SlotsInUse)
+	gauge("felix_broker_ingress_queue_depth", st.SlotsWaiting)
+	gauge("felix_broker_ingress_bytes", st.IngressBytes)
+	count("felix_broker_ingress_waited_total", st.WaitersAdmitted)
+	perSlot := 1.0
+	if st.SlotsFreedWhileWaiting > 0 {
+		perSlot = float64(st.WaitersAdmitted) / float64(st.SlotsFreedWhileWaiting)
+	}
+	emit("felix_broker_admissions_per_freed_slot", perSlot)
+	count(`felix_frames_refused_total{reason="malformed"}`, st.MalformedFrames)
+	count(`felix_frames_refused_total{reason="unknown_flags"}`, st.UnknownFlags)
+	count(`felix_frames_refused_total{reason="oversized"}`, st.OversizedFrames)
+	count(`felix_frames_refused_total{reason="slow"}`, st.SlowFrames)
+	count("felix_requests_refused_total", st.RequestsRefused)
+	count("felix_log_lines_suppressed_total", st.LogLinesSuppressed)
+
+	inFlight := int64(0)
+	for _, in := range s.ingress {
+		calls := &in.seen.calls
+		answered, lost := calls[callAnswered].Load(), calls[callLost].Load()
+		inFlight += int64(calls[callHeld].Load() - answered - lost)
+		count(`felix_service_requests_total{result="answered"}`, answered)
+		count(`felix_service_requests_total{result="lost"}`, lost)
+		count(`felix_service_requests_total{result="busy"}`, calls[callBusy].Load())
+		count(`felix_service_requests_total{result="no_server"}`, calls[callUnserved].Load())
+	}
+	gauge("felix_service_requests_in_flight", inFlight)
+
+	gauge("felix_subscriptions", st.Subscriptions)
+	for state, n := range s.SubscriptionStates() {
+		gauge(fmt.Sprintf("felix_subscriptions_by_state{state=%q}", state), n)
+	}
+	count("felix_sub_watchdog_stalls_total", st.SubscriberStalls)
+	count(`felix_subscribe_requests_total{result="ok"}`, st.Subscribes)
+	count(`felix_subscribe_requests_total{result="error"}`, c.subscribeRefused.Load())
+	for i := range c.events {
+		e := &c.events[i]
+		count("felix_event_frames_sent_total", e.frames.Load())
+		count("felix_event_records_sent_total", e.records.Load())
+		count("felix_event_bytes_sent_total", e.bytes.Load())
+	}
+
+	m := st.Memory
+	gauge("felix_memory_held_bytes", m.Held())
+	gauge(`felix_memory_bytes{part="publishes"}`, m.Publishes)
+	gauge(`felix_memory_bytes{part="pages"}`, m.Pages)
+	gauge(`felix_memory_bytes{part="windows"}`, m.Windows)
+	count("felix_memory_window_growth_refused_total", m.GrowthRefused)
+	count("felix_memory_connections_closed_total", m.ConnectionsClosed)
+	count("felix_memory_connections_refused_total", m.ConnectionsRefused)
+
+	gro, gso, readBuffer, writeBuffer := true, true, 0, 0
+	for i, u := range s.socketStats() {
+		count("felix_udp_packets_received_total", u.PacketsReceived)
+		count("felix_udp_packets_sent_total", u.PacketsSent)
+		count("felix_udp_bytes_received_total", u.BytesReceived)
+		count("felix_udp_bytes_sent_total", u.BytesSent)
+		count("felix_udp_super_buffers_total", u.SuperBuffers)
+		count("felix_udp_foreign_segments_total", u.HandedOver)
+		count("felix_udp_foreign_segments_dropped_total", u.HandoverDropped)
+		count("felix_udp_send_retries_total", u.SendWaits+u.NoBuffers)
+		count("felix_udp_kernel_drops_total", u.KernelDrops)
+		gro, gso = gro && u.GRO, gso && u.GSO
+		if i == 0 {
+			readBuffer, writeBuffer = u.ReadBufferBytes, u.WriteBufferBytes
+		}
+		readBuffer, writeBuffer = min(readBuffer, u.ReadBufferBytes), min(writeBuffer, u.WriteBufferBytes)
+	}
+	gauge("felix_udp_read_buffer_bytes", int64(readBuffer))
+	gauge("felix_udp_write_buffer_bytes", int64(writeBuffer))
+	flag := func(name string, on bool) {
+		if on {
+			emit(name, 1)
+		} else {
+			emit(name, 0)
+		}
+	}
+	flag("felix_udp_gro", gro)
+	flag("felix_udp_gso", gso)
+	flag("felix_udp_steered", s.steered)
+}

@@ -1,0 +1,410 @@
+package flx
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+const (
+	// openEventStream bounds the wait for stream credit. A client allows 1,024 open event streams at once.
+	openEventStream = 10 * time.Second
+	// eventWriteBytes is how much an event writer takes from its queue at a time, and the size of one write to the
+	// stream when the frames lie side by side.
+	eventWriteBytes = 256 << 10
+)
+
+// A subscription is a client's cursor on one shard and the event stream that carries it. Its goroutine is the writer
+// of fanout's queue.
+type subscription struct {
+	fanout.Subscription
+	conn   *conn
+	shard  *shard.Shard
+	watch  *shard.Watch // that it carries; nil for records
+	client *stream      // on which it was made
+	events eventSender
+	feed   feedTask
+	frames []*fanout.Frame // taken and not yet written
+	buffer []byte          // frames in another layout than the stored one
+	layout wire.Flags      // that the client reads
+	// attributes says that it reads those of records, too.
+	attributes bool
+
+	judged uint64                                  // epoch of its session for which it is allowed; owned by Server.judge
+	stop   atomic.Pointer[context.CancelCauseFunc] // ends it; the cause is a refusal
+
+	number  uint64             // the server's number for it
+	since   time.Duration      // when it was registered, on the clock of the shard's loop; written there
+	checked subscriberSnapshot // by the last check; owned by CheckSubscribers
+
+	phase     atomic.Uint32 // of the writer; written by it
+	writes    atomic.Uint64 // to the event stream, the one at work included; written by the writer
+	blockedAt atomic.Uint64 // the write that a second check found unfinished; written by CheckSubscribers
+}
+
+// subscribe serves a subscribe request: register, open the event stream, answer, deliver.
+func (st *stream) subscribe(m *wire.Subscribe) error {
+	server := st.conn.server
+	s, refused := st.resolve(&st.need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	if refused == nil {
+		refused = checkIncarnation(s, m.Incarnation)
+	}
+	if refused == nil && m.Shard >= uint32(len(s.Shards)) {
+		refused = noShard(s, m.Shard)
+	}
+	offsets := st.flags.Has(wire.FlagEventOffsets)
+	start := m.Start
+	if refused == nil && !offsets && start.Kind == record.StartOffset {
+		refused = refusef(wire.CodeInvalidRequest, "a start offset needs a client that reads offsets on events")
+	}
+	if refused == nil {
+		refused = st.here(s.Shards[m.Shard])
+	}
+	if refused != nil {
+		server.counts.subscribeRefused.Add(1)
+		return st.refuseFor(refused)
+	}
+	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetUnreached {
+		start.Offset -= wire.LiveOffsetUnreached // a client that resumes at the live_offset it was told
+	}
+
+	id, refused := st.reserve(m.SubscriptionID, m.HasSubscriptionID)
+	if refused != nil {
+		server.counts.subscribeRefused.Add(1)
+		return st.refuseFor(refused)
+	}
+	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, judged: st.scope.epoch}
+	sub.ID = id
+	sub.Capacity = server.limits.Load().SubscriberQueue
+	if m.HasQueueCapacity {
+		sub.Capacity = int(min(max(m.QueueCapacity, 1), uint64(server.limits.Load().SubscriberQueueMax)))
+	}
+	sub.Policy = s.Settings().OnSlow
+	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)
+	sub.feed.sub = sub
+	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
+	sub.layout = wire.FlagEventBatchShared | st.flags&(wire.FlagEventOffsets|exact)
+	sub.attributes = st.features.Has(wire.FeatureAttributes)
+	sub.WholeBatches = sub.layout&exact != 0
+
+	from, tail, err := sub.register(start)
+	if err == nil {
+		err = sub.open()
+	}
+	if err != nil {
+		st.conn.releaseSubscription(id)
+		server.counts.subscribeRefused.Add(1)
+		return st.subscribeFailed(err, s)
+	}
+	server.counts.subscribes.Add(1)
+	answer := &wire.Subscribed{SubscriptionID: id}
+	if offsets {
+		answer.StartOffset, answer.HasStartOffset = from, true
+		answer.LiveOffset, answer.HasLiveOffset = wire.LiveOffsetUnreached+tail, true
+	}
+	if st.features.Has(wire.FeatureIncarnations) {
+		answer.Incarnation = s.Incarnation()
+		answer.Shards = s.Config.Shards
+	}
+	if m.HasQueueCapacity {
+		answer.QueueCapacity, answer.HasQueueCapacity = uint64(sub.Capacity), true
+	}
+	// The answer first: over TCP events share its connection. The subscription lives on whatever becomes of the stream
+	// that asked for it.
+	err = st.reply(answer)
+	st.uses.Add(1)
+	st.conn.goroutines.Go(sub.write)
+	return err
+}
+
+// reserve takes a place and an id for a subscription or a watch of the connection.
+func (st *stream) reserve(want uint64, given bool) (uint64, *refusal) {
+	if err := st.account.subscribe(); err != nil {
+		return 0, &refusal{code: wire.CodeLimitExceeded, message: err.Error()}
+	}
+	id, err := st.conn.reserveSubscription(want, given, st.account)
+	if err != nil {
+		st.account.subscriptions.Add(-1)
+	}
+	switch {
+	case errors.Is(err, errSubscriptionLimit):
+		return 0, &refusal{code: wire.CodeLimitExceeded, message: fmt.Sprintf(
+			"%v: at most %d; close some or use another connection", err, st.conn.server.limits.Load().Subscriptions)}
+	case err != nil:
+		return 0, &refusal{code: wire.CodeInvalidRequest, message: fmt.Sprintf("%v: %d", err, want)}
+	}
+	return id, nil
+}
+
+// register makes the subscription known to its shard. Nothing is queued before open.
+func (sub *subscription) register(start record.Start) (from, tail record.Offset, err error) {
+	ctx := sub.conn.session.Context()
+	done := make(chan struct{})
+	post := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+		if err = shard.ErrAway; sub.shard.Here() {
+			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
+		}
+		sub.since = l.Now()
+		close(done)
+	}))
+	if post != nil {
+		return 0, 0, post
+	}
+	// A loop answers within a pass; waiting for it keeps registering and unregistering in order.
+	<-done
+	if err == nil && ctx.Err() != nil {
+		sub.unregister()
+		err = context.Cause(ctx)
+	}
+	return from, tail, err
+}
+
+// open lists the subscription, opens its event stream and lets the shard deliver.
+func (sub *subscription) open() error {
+	sub.conn.server.subscribers.add(sub)
+	ctx, cancel := context.WithTimeout(sub.conn.session.Context(), openEventStream)
+	defer cancel()
+	events, err := sub.client.openEvents(ctx, sub.ID)
+	if err == nil {
+		sub.events = events
+		if sub.watch == nil {
+			err = sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+				sub.shard.Topic().Start(l, &sub.Subscription)
+			}))
+		}
+	}
+	if err != nil {
+		sub.conn.server.subscribers.remove(sub)
+		sub.unregister()
+	}
+	return err
+}
+
+// unregister takes the subscription off its shard. It may be called when the shard has ended it already.
+func (sub *subscription) unregister() {
+	done := make(chan struct{})
+	err := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+		if sub.watch != nil {
+			sub.shard.Unwatch(l, sub.watch)
+		} else {
+			sub.shard.Topic().Unsubscribe(l, &sub.Subscription)
+		}
+		close(done)
+	}))
+	if err == nil {
+		<-done
+	}
+}
+
+// subscribeFailed answers a subscribe that was not granted.
+func (st *stream) subscribeFailed(err error, s *shard.Stream) error {
+	var cursor *fanout.CursorError
+	switch {
+	case errors.As(err, &cursor):
+		return st.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
+			Available: cursor.Available})
+	case errors.Is(err, fanout.ErrDeleted):
+		gone := notFound(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
+		return st.refuse(gone.code, gone.message)
+	case errors.Is(err, shard.ErrAway):
+		return st.refuse(wire.CodeNotLeader, err.Error())
+	case errors.Is(err, fanout.ErrTooMany):
+		return st.refuse(wire.CodeLimitExceeded, err.Error())
+	case errors.Is(err, shard.ErrLogFailed):
+		return st.refuseFor(&refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()})
+	case errors.Is(err, shard.ErrDoubtful):
+		return st.refuseFor(&refusal{code: wire.CodeStorage, retry: wire.RetryFatal, message: err.Error()})
+	case errors.Is(err, shard.ErrTooManyKeys):
+		return st.refuse(wire.CodeLimitExceeded, err.Error())
+	case errors.Is(err, context.DeadlineExceeded):
+		return st.refuse(wire.CodeLimitExceeded,
+			fmt.Sprintf("no event stream within %s: the client has as many open as it allows", openEventStream))
+	}
+	return err // the connection is going away
+}
+
+// write is the subscription's goroutine: it moves frames from the queue to the event stream until either ends.
+func (sub *subscription) write() {
+	// It ends when the client stops the stream, the connection ends, or the client may read no more.
+	ctx, stop := context.WithCancelCause(sub.events.Context())
+	defer stop(nil)
+	sub.stop.Store(&stop)
+	finished, err := false, error(nil)
+	sub.phase.Store(writerWaiting)
+	if sub.watch != nil {
+		finished, err = sub.writeFirst(ctx)
+	}
+	for err == nil && !finished {
+		if sub.Wait(ctx) != nil || ctx.Err() != nil {
+			break
+		}
+		sub.frames = sub.Take(sub.frames[:0], eventWriteBytes)
+		if sub.WantsFeed() && sub.conn.postTo(sub.shard.Owner(), &sub.feed) != nil {
+			break
+		}
+		if err = sub.writeFrames(); err != nil {
+			break
+		}
+		if reason, ended := sub.End(); ended {
+			sub.phase.Store(writerLeaving) // it may wait for the next leader, which is no stall
+			sub.finish(reason)
+			finished = true
+		}
+	}
+	if why, ok := context.Cause(ctx).(*refusal); ok && !finished {
+		sub.close(sub.client.errorFor(why))
+		finished = true
+	}
+	sub.phase.Store(writerLeaving)
+	fanout.ReleaseAll(sub.frames)
+	sub.unregister()
+	sub.conn.server.subscribers.remove(sub)
+	if !finished {
+		sub.events.CancelWrite()
+	}
+	sub.conn.releaseSubscription(sub.ID)
+	sub.client.letGo()
+}
+
+// writeFrames writes what was taken, in as few writes as the frames' places in memory allow.
+func (sub *subscription) writeFrames() error {
+	frames := sub.frames
+	for len(frames) > 0 {
+		var (
+			b      []byte
+			n      int
+			shared *sharedEncoding
+		)
+		if as := sub.asStored(frames); as > 0 {
+			b, n = fanout.Coalesce(frames[:as])
+		} else {
+			b, n, shared = sub.reencode(frames)
+		}
+		sub.beginWrite()
+		sub.conn.beginWrite(len(b))
+		sub.client.account.admit(sub.events.Context(), len(b)) // while it waits, the peer counts as one that does not read
+		_, err := sub.events.Write(b)
+		sub.endWrite()
+		sub.conn.endWrite(len(b))
+		if shared != nil {
+			sub.conn.server.encodings.release(shared)
+		}
+		if err != nil {
+			sub.frames = frames
+			return err
+		}
+		for _, f := range frames[:n] {
+			sub.conn.server.delivered(sub.conn.core, f)
+		}
+		fanout.ReleaseAll(frames[:n])
+		frames = frames[n:]
+	}
+	sub.frames = sub.frames[:0]
+	return nil
+}
+
+// asStored returns how many of the first frames the client can read as they are stored.
+func (sub *subscription) asStored(frames []*fanout.Frame) int {
+	switch {
+	case sub.layout != wire.EventsHeadFlags:
+		return 0
+	case sub.attributes:
+		return len(frames)
+	}
+	if i := slices.IndexFunc(frames, (*fanout.Frame).Attributed); i >= 0 {
+		return i
+	}
+	return len(frames)
+}
+
+// encode appends the frames to b, for a client that reads another layout than the stored one.
+func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
+	var payloads []byte
+	for _, f := range frames {
+		e := wire.Events{Flags: sub.layout, Base: f.Base, Count: f.Count, Records: f.Records(),
+			Publisher: f.Publisher()}
+		if len(e.Publisher) == 0 {
+			e.Flags &^= wire.FlagEventPublisher
+		}
+		switch {
+		case !f.Attributed():
+		case sub.attributes:
+			e.Flags |= wire.FlagEventAttributes
+		default:
+			payloads = slices.Grow(payloads[:0], len(e.Records))
+			for r := range record.All(e.Records) {
+				_, _, payload := record.Split(r)
+				payloads = record.Append(payloads, payload)
+			}
+			e.Records = payloads
+		}
+		if e.Flags.Has(wire.FlagEventTimestamps) {
+			b = appendTimed(b, e, uint64(max(f.AppendMicros, 0)))
+		} else {
+			b = wire.AppendEvents(b, &e)
+		}
+	}
+	return b
+}
+
+// appendTimed appends e with a time before each record: as several frames, since one with as many small records as a
+// publish can hold would be larger than a client takes.
+func appendTimed(b []byte, e wire.Events, micros uint64) []byte {
+	var timed []byte
+	for left := e.Records; len(left) > 0; e.Base += record.Offset(e.Count) {
+		timed, e.Count = timed[:0], 0
+		for len(left) > 0 && len(timed) < eventWriteBytes {
+			var payload []byte
+			payload, left = record.Next(left)
+			timed = wire.AppendTimedRecord(timed, micros, payload)
+			e.Count++
+		}
+		e.Records = timed
+		b = wire.AppendEvents(b, &e)
+	}
+	return b
+}
+
+// finish ends the event stream the way the client can read.
+func (sub *subscription) finish(reason fanout.EndReason) {
+	switch {
+	case reason == fanout.Moved:
+		sub.finishMoved()
+	case sub.watch != nil:
+		sub.finishWatch(reason)
+	case reason == fanout.Deleted && sub.client.features.Has(wire.FeatureStreamDeleted):
+		sub.close(&wire.StreamDeleted{SubscriptionID: sub.ID})
+	case reason == fanout.Lagged:
+		sub.close(&wire.SubscriptionLagged{SubscriptionID: sub.ID, ResumeFrom: sub.Stats().Next})
+	case reason == fanout.Failed:
+		sub.close(sub.client.errorFor(unreadableLog(sub.Err())))
+	default:
+		sub.close(nil)
+	}
+}
+
+// close ends the event stream behind a last message, if there is one.
+func (sub *subscription) close(last wire.Message) {
+	sub.beginWrite()
+	if last != nil {
+		sub.events.Write(wire.AppendMessage(nil, last))
+	}
+	sub.events.Close()
+}
+
+// feedTask asks the owner's loop to go on reading the log for a subscription. There is at most one on its way: the
+// queue says once per stop that it wants to be fed.
+type feedTask struct{ sub *subscription }
+
+func (t *feedTask) Run(l *core.Loop) {
+	t.sub.shard.Topic().Feed(l, &t.sub.Subscription)
+}

@@ -1,0 +1,272 @@
+package flx
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/shard"
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// setOnSlow changes the rule of a stream for a full queue, for subscriptions from now on.
+func (f *fixture) setOnSlow(name string, policy fanout.Policy) {
+	f.t.Helper()
+	if _, err := f.catalog.PatchStream(f.t.Context(), "t1", "default", name,
+		catalog.Patch{OnSlow: &policy}); err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+// last reads an event stream to its end and returns the offset behind its last record, how many offsets were left out on the way, and the
+// message that ended it, nil for none.
+func (e *events) last(next record.Offset) (end record.Offset, missed uint64, m wire.Message) {
+	e.t.Helper()
+	for {
+		h, body, err := readFrame(e.s)
+		if errors.Is(err, io.EOF) {
+			return next, missed, m
+		}
+		if err != nil {
+			e.t.Fatalf("reading an event frame: %v", err)
+		}
+		if m != nil {
+			e.t.Fatalf("a frame behind %s", m.MessageType())
+		}
+		if h.Flags == 0 {
+			if m, err = wire.ParseMessage(body); err != nil {
+				e.t.Fatal(err)
+			}
+			continue
+		}
+		var ev wire.Events
+		if err := ev.Parse(h.Flags, body); err != nil {
+			e.t.Fatal(err)
+		}
+		if ev.Base < next {
+			e.t.Fatalf("offset %d behind %d", ev.Base, next)
+		}
+		missed += uint64(ev.Base - next)
+		next = ev.Base + record.Offset(ev.Count)
+	}
+}
+
+// A subscriber of a durable stream that drops is told where it lagged, after what was queued, and finds the rest in the log. One that cannot
+// read that sees a hole.
+func TestSubscriptionLagged(t *testing.T) {
+	for _, tt := range []struct {
+		policy fanout.Policy
+		told   bool
+	}{{fanout.DropNew, true}, {fanout.DropOld, true}, {fanout.DropNew, false}} {
+		t.Run(fmt.Sprintf("%s, told %v", tt.policy, tt.told), func(t *testing.T) {
+			f := start(t, fixtureOptions{log: true})
+			f.createDurable("orders", 1)
+			f.setOnSlow("orders", tt.policy)
+			p := f.connect()
+			k := p.open()
+			offer := authMessage()
+			if !tt.told {
+				offer.ClientFeatures &^= wire.FeatureSubscriptionLagged
+			}
+			k.send(offer)
+			k.message()
+			request := subscribeTo("orders", 0, record.Start{})
+			request.QueueCapacity, request.HasQueueCapacity = 4, true
+			k.send(request)
+			k.message()
+			e := p.acceptEvents()
+
+			// More than the peer's windows and the queue hold.
+			pub := p.authed()
+			payload := string(make([]byte, 64<<10))
+			const records = 64
+			for i := range records {
+				pub.publish(batch(uint64(i), "orders", "", payload))
+				if a := pub.ack(); a.Failed {
+					t.Fatalf("%+v", a)
+				}
+			}
+			if !tt.told {
+				if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
+					t.Fatal(err)
+				}
+				if end, missed, m := e.last(0); missed == 0 && end == records ||
+					m.MessageType() != wire.TypeStreamDeleted {
+					t.Fatalf("read up to %d, missed %d, ended by %#v", end, missed, m)
+				}
+				return
+			}
+			end, missed, m := e.last(0)
+			lagged, ok := m.(*wire.SubscriptionLagged)
+			if !ok || lagged.SubscriptionID != e.id || lagged.ResumeFrom != end || missed != 0 || end == 0 ||
+				end == records {
+				t.Fatalf("read up to %d of %d, missed %d, ended by %#v", end, records, missed, m)
+			}
+			if s := f.server.Stats(); s.Subscriptions != 0 {
+				waitFor(t, "the subscription to go", func() bool { return f.server.Stats().Subscriptions == 0 })
+			}
+
+			again := p.authed()
+			again.send(subscribeTo("orders", 0, record.Start{Kind: record.StartOffset, Offset: lagged.ResumeFrom}))
+			again.message()
+			e = p.acceptEvents()
+			for next := lagged.ResumeFrom; next < records; {
+				ev := e.next()
+				if ev.Base != next {
+					t.Fatalf("offset %d where %d comes next", ev.Base, next)
+				}
+				next += record.Offset(ev.Count)
+			}
+		})
+	}
+}
+
+// A subscriber of a deleted stream gets stream_deleted: also one that is in the middle of the log, after what it has been promised by then,
+// without a hole.
+func TestDeletedStreamWhileCatchingUp(t *testing.T) {
+	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingRecords: 64, LeastRecords: 1, FrameRecords: 8}})
+	f.createDurable("orders", 1)
+	p := f.connect()
+	k := p.authed()
+	payload := string(make([]byte, 8<<10))
+	const records = 1500
+	for i := 0; i < records; i += 10 {
+		k.publish(batch(uint64(i), "orders", "", slices.Repeat([]string{payload}, 10)...))
+		if a := k.ack(); a.Failed {
+			t.Fatalf("%+v", a)
+		}
+	}
+	e := p.subscribed(subscribeTo("orders", 0, record.Start{Kind: record.StartEarliest}))
+	first := e.next()
+	if n := f.server.SubscriptionStates()["catching_up"]; n != 1 {
+		t.Fatalf("the subscriber does not read the log: %v", f.server.SubscriptionStates())
+	}
+	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
+		t.Fatal(err)
+	}
+	end, missed, m := e.last(first.Base + record.Offset(first.Count))
+	if deleted, ok := m.(*wire.StreamDeleted); !ok || deleted.SubscriptionID != e.id || missed != 0 || end >= records {
+		t.Fatalf("read up to %d, missed %d, ended by %#v", end, missed, m)
+	}
+	// One that cannot read the message sees a clean end.
+	f.createDurable("orders", 1)
+	old := p.open()
+	offer := authMessage()
+	offer.ClientFeatures &^= wire.FeatureStreamDeleted
+	old.send(offer)
+	old.message()
+	old.send(subscribeTo("orders", 0, record.Start{}))
+	old.message()
+	e = p.acceptEvents()
+	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
+		t.Fatal(err)
+	}
+	if end, _, m := e.last(0); end != 0 || m != nil {
+		t.Fatalf("read up to %d, ended by %#v", end, m)
+	}
+}
+
+// Who published a record, when and with which key comes back to those who can read it; others get the frames that they always got.
+func TestPublisherTimeAndKeyComeBack(t *testing.T) {
+	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
+	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}, change: func(c *Config) {
+		c.Sessions = known("reader", "ann", "bob", "", strings.Repeat("x", 255))
+	}})
+	f.token = tokenOf(t, "reader", time.Now(), time.Hour)
+	p := f.connect()
+	as := func(token string, flags wire.Flags) *talk {
+		t.Helper()
+		a := authMessage()
+		a.Token, a.ClientFlags = tokenOf(t, token, time.Now(), time.Hour), a.ClientFlags|flags
+		a.ClientFeatures |= wire.FeatureRecordKey
+		k := p.open()
+		k.send(a)
+		if ok, is := k.message().(*wire.AuthOK); !is || ok.ServerFlags&exact != flags {
+			t.Fatalf("%+v", ok)
+		}
+		return k
+	}
+	subscribe := func(stream string, flags wire.Flags) *events {
+		t.Helper()
+		k := as("reader", flags)
+		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
+		if m, ok := k.message().(*wire.Subscribed); !ok {
+			t.Fatalf("%+v", m)
+		}
+		return p.acceptEvents()
+	}
+	f.createStream("memory", 1, fanout.Block)
+	f.createDurable("durable", 1)
+	publishes := []struct{ publisher, key string }{{"ann", "k1"}, {"bob", ""}, {"", "k2"}, {"ann", "k1"},
+		{strings.Repeat("x", 255), ""}}
+	talks := map[string]*talk{}
+	for _, tt := range publishes {
+		if talks[tt.publisher] == nil {
+			talks[tt.publisher] = as(tt.publisher, 0)
+		}
+	}
+	live, plain := subscribe("memory", exact), subscribe("memory", 0)
+	payload := strings.Repeat("p", 3000) // a slab of its own, so that the ring lets go of those before
+	for i, tt := range publishes {
+		for _, stream := range []string{"memory", "durable"} {
+			talks[tt.publisher].publish(batch(uint64(i), stream, tt.key, payload, "second"))
+			if a := talks[tt.publisher].ack(); a.Failed {
+				t.Fatalf("%+v", a)
+			}
+		}
+	}
+	read, ok := func() (*wire.StreamRecords, bool) {
+		k := as("reader", 0)
+		k.send(&wire.StreamRead{Scope: scopeOf("durable")})
+		m, ok := k.message().(*wire.StreamRecords)
+		return m, ok
+	}()
+	if !ok || len(read.Records) != 2*len(publishes) {
+		t.Fatalf("%+v", read)
+	}
+	for i, r := range read.Records {
+		if tt := publishes[i/2]; r.Publisher != tt.publisher || string(r.Key) != tt.key || r.HasKey != (tt.key != "") ||
+			r.TimestampMicros == 0 {
+			t.Errorf("record %d was read as by %q with key %q at %d", i, r.Publisher, r.Key, r.TimestampMicros)
+		}
+	}
+	if m, ok := p.request(&wire.StreamRead{Scope: scopeOf("durable")}).(*wire.StreamRecords); !ok ||
+		m.Records[0].HasKey {
+		t.Errorf("a client that does not read keys got %+v", m)
+	}
+	for name, e := range map[string]*events{"live": live, "from the log": subscribe("durable", exact)} {
+		for n := 0; n < 2*len(publishes); {
+			ev := e.next()
+			for i, timed := 0, ev.Records; len(timed) > 0; i++ {
+				at, offset := binary.BigEndian.Uint64(timed), int(ev.Base)+i
+				if tt := publishes[n/2]; string(ev.Publisher) != tt.publisher || offset != n || at == 0 ||
+					name != "live" && at != read.Records[n].TimestampMicros {
+					t.Errorf("%s: record %d came as %d by %q at %d", name, n, offset, ev.Publisher, at)
+				}
+				_, timed = record.Next(timed[8:])
+				n++
+			}
+		}
+	}
+	for n := 0; n < 2*len(publishes); {
+		ev := plain.next()
+		if ev.Flags != wire.EventsHeadFlags {
+			t.Errorf("a client with the usual flags got a frame with %s", ev.Flags)
+		}
+		n += int(ev.Count)
+	}
+
+	long := batch(9, "memory", strings.Repeat("k", shard.MaxKeyBytes+1), "x")
+	talks["ann"].publish(long)
+	if a := talks["ann"].ack(); a.Code != wire.CodeInvalidRequest {
+		t.Errorf("a key that is too long: %+v", a)
+	}
+}

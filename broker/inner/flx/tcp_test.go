@@ -1,0 +1,495 @@
+package flx
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/fanout"
+	"felix/netio/tcp"
+	"felix/netio/udp"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// TestOverTCP runs tests that are not about QUIC itself a second time, with peers that connect over TCP.
+func TestOverTCP(t *testing.T) {
+	for name, test := range map[string]func(*testing.T){
+		"BadInput":                          TestBadInput,
+		"Certificate":                       TestClientIsItsCertificate,
+		"PublishAndSubscribe":               TestPublishAndSubscribe,
+		"LargeFrames":                       TestLargeFrames,
+		"PartialFrames":                     TestPartialFrames,
+		"SlowFrames":                        TestFrameThatDoesNotGoOn,
+		"HalfSentFrames":                    TestHalfSentFramesLeaveRoom,
+		"Windows":                           TestUnansweredPublishesStopTheReader,
+		"NoRoomForAnswers":                  TestPeerWithoutRoomForAnswersLosesItsStream,
+		"Churn":                             TestVanishedPeerLeavesNothing,
+		"Lagged":                            TestSubscriptionLagged,
+		"Watches":                           TestWatches,
+		"LaggedWatch":                       TestWatchLagged,
+		"Calls":                             TestCallsThatFail,
+		"DismissedServers":                  TestServersAreDismissed,
+		"UnreadCalls":                       TestServerThatDoesNotRead,
+		"BlockedSubscriber":                 TestPeerThatDoesNotReadIsNoStall,
+		"QueueWaitAtTheShard":               TestQueueWaitAtTheShard,
+		"Quota":                             TestQuotaThrottlesReaders,
+		"Memory":                            TestMemoryIsBounded,
+		"MemoryComesBack":                   TestWindowsComeBack,
+		"Drain":                             TestDrainAnswersWhatItAccepted,
+		"DrainRefuses":                      TestDrainRefusesNewStreams,
+		"DrainUnread":                       TestDrainDoesNotWaitForAPeerThatDoesNotRead,
+		"EveryRequestIsJudged":              TestEveryRequestIsJudged,
+		"EveryMessageNeedsAToken":           TestEveryMessageNeedsAToken,
+		"RightsAreTaken":                    TestRightsAreTaken,
+		"RightsToAPart":                     TestRightsToAPart,
+		"WriteNumbers":                      TestWriteNumbers,
+		"CallsInTurn":                       TestCallsInTurn,
+		"TooManyCalls":                      TestTooManyCalls,
+		"RefusedServersThatDoNotRead":       TestRefusedServersThatDoNotRead,
+		"ManyOpenCalls":                     TestManyOpenCalls,
+		"HalfSentFramesGiveWay":             TestHalfSentFramesGiveWay,
+		"CommitRequests":                    TestCommitRequests,
+		"ConsumerIsRefused":                 TestConsumerIsRefused,
+		"ConsumerReadsTheLog":               TestConsumerReadsTheLog,
+		"GroupRequests":                     TestGroupRequests,
+		"GroupBadInput":                     TestGroupBadInput,
+		"LateAck":                           TestLateAck,
+		"StreamDeletedEndsSubscription":     TestStreamDeletedEndsSubscription,
+		"IdempotentBatchRefusedAtTheIntake": TestIdempotentBatchRefusedAtTheIntake,
+		"MutatedFrames":                     TestMutatedFrames,
+		"QuotaRefusesAckedPublishes":        TestQuotaRefusesAckedPublishes,
+		"QuotaDrain":                        TestQuotaDrain,
+		"QuotaSheds":                        TestQuotaSheds,
+		"QuotaOfWhatIsOpen":                 TestQuotaOfWhatIsOpen,
+		"QuotaOfDeliveries":                 TestQuotaOfDeliveries,
+		"QuotaOfStoredBytes":                TestQuotaOfStoredBytes,
+		"RequestsPerConnection":             TestRequestsPerConnection,
+		"DiskFails":                         TestDiskFails,
+		"SeedHerdWakeUp":                    TestSeedHerdWakeUp,
+		"SeedStalledControlStream":          TestSeedStalledControlStream,
+		"SeedUnboundedFinishOnShutdown":     TestSeedUnboundedFinishOnShutdown,
+		"SeedDeletedAndRecreatedStream":     TestSeedDeletedAndRecreatedStream,
+		"ShedWithoutASlot":                  TestShedWithoutASlot,
+		"ShedWithoutBytes":                  TestShedWithoutBytes,
+		"Renewal":                           TestRenewal,
+		"Unacknowledged":                    TestUnacknowledged,
+		"HungDisk":                          TestHungDisk,
+		"QueueWait":                         TestQueueWait,
+		"QueueStalled":                      TestQueueStalled,
+		"QueueWaitKeepsSequences":           TestQueueWaitKeepsSequences,
+		"StalledSubscriber":                 TestStalledSubscriber,
+	} {
+		t.Run(name, test)
+	}
+}
+
+// overTCP starts a broker whose peers connect over TCP.
+func overTCP(t *testing.T, change func(*Config)) *fixture {
+	f := start(t, fixtureOptions{change: change})
+	f.tcp = true
+	return f
+}
+
+// goodbye reads the last frame of a connection and its end.
+func (k *talk) goodbye(want closeCode) {
+	k.t.Helper()
+	b, err := io.ReadAll(k.s) // an error would be a lost connection
+	var h wire.Header
+	if err == nil && len(b) > wire.HeaderBytes {
+		h, err = wire.ParseHeader(b)
+	}
+	if err != nil || int(h.Length) != len(b)-wire.HeaderBytes {
+		k.t.Fatalf("%q, %v where a goodbye was expected", b, err)
+	}
+	if m, _ := wire.ParseMessage(b[wire.HeaderBytes:]); m == nil || m.MessageType() != wire.TypeGoodbye || m.(*wire.Goodbye).CloseCode != uint64(want) {
+		k.t.Fatalf("%s, want a goodbye with code %d", b, want)
+	}
+	k.s.(tcpLink).Conn.Close()
+}
+
+func TestGoodbye(t *testing.T) {
+	f := overTCP(t, nil)
+	f.createStream("updates", 1, fanout.DropNew)
+	p := f.connect()
+	idle := p.authed()
+	p.subscribed(subscribeTo("updates", 0, record.Start{}))
+	subscriber := p.asked
+	drained := make(chan error, 1)
+	go func() { drained <- f.server.Drain(t.Context()) }()
+	idle.mustEnd() // in order: it has every answer
+	subscriber.goodbye(closeShutdown)
+	if err := <-drained; err != nil {
+		t.Error(err)
+	}
+
+	f = overTCP(t, func(c *Config) { c.Limits.AuthTimeout = time.Second })
+	silent, err := net.Dial("tcp", f.server.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer silent.Close()
+	f.connect().open().goodbye(closeAuthTimeout)
+	if _, err := silent.Read(make([]byte, 1)); err == nil {
+		t.Error("a connection without a handshake was answered")
+	}
+	waitFor(t, "both to be counted", func() bool { s := f.server.Stats(); return s.AuthTimeouts == 2 && s.Unauthenticated == 0 })
+}
+
+// TestAbandonedStreamIsLost closes a broker that owes an answer. A clean end would say that the publish was not
+// applied.
+func TestAbandonedStreamIsLost(t *testing.T) {
+	f := start(t, fixtureOptions{cores: 1, change: func(c *Config) {
+		c.Limits.QueueWait, c.Limits.AckWait = time.Hour, 10*time.Millisecond
+	}})
+	f.tcp = true
+	f.createStream("updates", 1, fanout.DropNew)
+	free := f.fill()
+	k := f.connect().authed()
+	k.publish(batch(1, "updates", "", "x"))
+	f.waiting(1)
+	if err := f.server.Close(); err != nil {
+		t.Error(err)
+	}
+	free()
+	if b, err := io.ReadAll(k.s); err == nil {
+		t.Errorf("the connection ended well, with %q", b)
+	}
+}
+
+// TestRefusedPeerReadsWhy sends on and on behind a frame that is refused.
+func TestRefusedPeerReadsWhy(t *testing.T) {
+	k := overTCP(t, nil).connect().authed()
+	k.raw(wire.AppendHeader(nil, wire.Header{Length: 16<<20 + 1}))
+	sent := make(chan struct{})
+	go func() {
+		defer close(sent)
+		io.CopyN(k.s, zeros{}, 4<<20)
+	}()
+	k.wantError(wire.CodeInvalidRequest)
+	<-sent
+	k.mustEnd()
+}
+
+type zeros struct{}
+
+func (zeros) Read(b []byte) (int, error) { return len(b), nil }
+
+// TestHandshakesThatFail has peers on the port that do not belong there. The log names each.
+func TestHandshakesThatFail(t *testing.T) {
+	var log bytes.Buffer
+	f := start(t, fixtureOptions{change: func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }})
+	dial := func(first string) {
+		c, err := net.Dial("tcp", f.server.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		io.WriteString(c, first)
+		if first == "" {
+			return // a port scan
+		}
+		if b, _ := io.ReadAll(c); !bytes.Contains(b, []byte("with TLS")) {
+			t.Errorf("%q was answered with %q", first, b)
+		}
+	}
+	dial("")
+	dial("GET / HTTP/1.1\r\nHost: felix\r\n\r\n")
+	dial("hello\n\n")
+	for _, config := range []*tls.Config{{MaxVersion: tls.VersionTLS12}, {NextProtos: []string{"h2", "http/1.1"}}} {
+		config.RootCAs, config.ServerName = f.roots, "localhost"
+		if c, err := tls.Dial("tcp", f.server.Addr().String(), config); err == nil {
+			c.Close()
+			t.Errorf("%+v was let in", config)
+		}
+	}
+	waitFor(t, "them to go", func() bool { return f.server.Stats().Unauthenticated == 0 })
+	f.close()
+	for want, lines := range map[string]int{"does not speak TLS": 2, "unsupported versions": 1, "unsupported application protocols": 1, "handshake failed": 4} {
+		if n := strings.Count(log.String(), want); n != lines {
+			t.Errorf("the log says %q %d times, want %d:\n%s", want, n, lines, log.String())
+		}
+	}
+}
+
+// TestClientsCount opens many connections for few clients: the limits hold for clients.
+func TestClientsCount(t *testing.T) {
+	f := overTCP(t, func(c *Config) { c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2 })
+	first, second := f.connect(), f.connect()
+	for range maxJoined + 1 { // one too many for one client
+		first.authed()
+	}
+	if n := f.server.Stats().Connections; n != 2 {
+		t.Fatalf("%d clients", n)
+	}
+	k := second.open()
+	k.send(authMessage())
+	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeOverloaded || e.Retry != wire.RetryAfter {
+		t.Fatalf("a third client was answered with %#v", e)
+	}
+	k.mustEnd()
+	secret := first.secret
+	first.close()
+	waitFor(t, "the clients to go", func() bool { return f.server.Stats().Connections == 0 })
+	second.secret = secret // which is good no more
+	if second.authed(); second.secret == secret {
+		t.Error("a secret outlived its client")
+	}
+	stranger := f.connect()
+	stranger.secret = second.secret
+	k = stranger.open()
+	a := authMessage()
+	a.TenantID = "t2"
+	k.send(a)
+	k.message()
+	if stranger.secret == second.secret || f.server.Stats().Connections != 2 {
+		t.Error("another tenant joined a client")
+	}
+}
+
+// TestConnectionFlood opens connections that say nothing, more than may be without authentication.
+func TestConnectionFlood(t *testing.T) {
+	f := overTCP(t, func(c *Config) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
+	var open []net.Conn
+	for n := uint64(1); n <= 10_000; n++ {
+		if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil { // some are refused at once
+			c.(*net.TCPConn).SetLinger(0) // so that other tests find ports
+			open = append(open, c)
+		}
+		if n == 20 {
+			waitFor(t, "the first to be held", func() bool { return f.server.Stats().Unauthenticated == 20 })
+		}
+		if n%250 == 0 {
+			waitFor(t, "the others to be refused", func() bool { return f.server.Stats().RefusedUnauthenticated == n-20 })
+			for _, c := range open[20:] {
+				c.Close()
+			}
+			open = open[:20]
+		}
+	}
+	if n := f.server.Stats().Unauthenticated; n != 20 {
+		t.Errorf("%d connections are held", n)
+	}
+	for _, c := range open {
+		c.Close()
+	}
+	waitFor(t, "room", func() bool { return f.server.Stats().Unauthenticated == 0 })
+	f.connect().alive()
+
+	f.server.openTCP.Add(mostTCP()) // as if there were no file left for another one
+	defer f.server.openTCP.Add(-mostTCP())
+	if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil {
+		defer c.Close()
+		if _, err := c.Read(make([]byte, 1)); err == nil {
+			t.Error("a connection was taken that leaves no file for the log")
+		}
+	}
+}
+
+// TestCutFrames ends connections behind every byte of a frame, half of them in order.
+func TestCutFrames(t *testing.T) {
+	f := overTCP(t, nil)
+	f.createStream("updates", 1, fanout.DropNew)
+	frame := wire.AppendPublish(nil, batch(1, "updates", "", "x"))
+	p := f.connect()
+	for i := range frame {
+		k := p.authed()
+		k.raw(frame[:i])
+		if i%2 == 0 {
+			k.s.Close()
+			k.mustEnd()
+		} else {
+			p.close()
+		}
+	}
+	waitFor(t, "the books to balance", func() bool {
+		s := f.server.Stats()
+		return s.Connections == 0 && s.Streams == 0 && s.IngressBytes == 0
+	})
+	if n := f.server.Stats().PublishFrames; n != 0 {
+		t.Errorf("%d frames were appended", n)
+	}
+}
+
+// TestSharedEvents has two subscriptions on one connection: they wait for deliver, say whose events follow, and end
+// with it.
+func TestSharedEvents(t *testing.T) {
+	f := overTCP(t, nil)
+	f.createStream("updates", 2, fanout.DropNew)
+	p := f.connect()
+	k := p.authed()
+	next := func() wire.Message {
+		t.Helper()
+		h, body, err := readFrame(k.s.(tcpLink).Conn)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if h.Flags != 0 {
+			return nil // events
+		}
+		m, err := wire.ParseMessage(body)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return m
+	}
+	pub := p.authed()
+	publish := func(shard uint32) {
+		t.Helper()
+		pub.send(&wire.PublishBatch{Scope: scopeOf("updates"), Count: 1, Records: record.Append(nil, []byte("x")), Shard: shard,
+			HasShard: true, RequestID: 1, HasRequestID: true, Ack: wire.AckPerBatch})
+		if m, ok := pub.message().(*wire.PublishOK); !ok {
+			t.Fatalf("%#v", m)
+		}
+	}
+	var ids []uint64
+	for shard := range uint32(2) {
+		publish(shard)
+		k.send(subscribeTo("updates", shard, record.Start{Kind: record.StartEarliest}))
+		m, ok := next().(*wire.Subscribed) // in front of every event
+		if !ok {
+			t.Fatalf("%#v", m)
+		}
+		ids = append(ids, m.SubscriptionID)
+	}
+	k.send(&wire.Deliver{})
+	seen := make(map[uint64]bool)
+	for range ids {
+		hello, ok := next().(*wire.EventStreamHello)
+		if !ok || next() != nil {
+			t.Fatalf("%#v where events were announced", hello)
+		}
+		seen[hello.SubscriptionID] = true
+	}
+	if !seen[ids[0]] || !seen[ids[1]] {
+		t.Errorf("events of %v, subscribed were %v", seen, ids)
+	}
+	k.s.Close()
+	waitFor(t, "the subscriptions to end", func() bool { return f.server.Stats().Subscriptions == 0 })
+}
+
+// TestPortsForBoth has the TCP or the UDP side of a port taken. Each side has an address that nobody else uses, as the
+// other side of the same port may be another program's on 127.0.0.1.
+func TestPortsForBoth(t *testing.T) {
+	f := start(t, fixtureOptions{})
+	config := f.server.config
+	hold, err := net.Listen("tcp", "127.18.6.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer hold.Close()
+	socket, err := udp.Listen(netip.MustParseAddrPort("127.17.6.1:0"), udp.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer socket.Close()
+	for side, addr := range map[string]netip.AddrPort{"TCP": hold.Addr().(*net.TCPAddr).AddrPort(), "UDP": socket.AddrPort()} {
+		config.Listen = addr
+		_, listen := Listen(config)
+		for _, err := range []error{TryPorts(config), listen} {
+			if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("address already in use for %s, and the broker needs the port for both UDP and TCP", side)) {
+				t.Errorf("%s is taken: %v", side, err)
+			}
+		}
+	}
+	// Any port: the first choice is taken for UDP.
+	tries := 0
+	l, err := listenBoth(netip.MustParseAddrPort("127.17.6.1:0"), func(addr netip.AddrPort) error {
+		if tries++; tries == 1 {
+			addr = socket.AddrPort()
+		}
+		c, err := udp.Listen(addr, udp.Options{})
+		if err == nil {
+			c.Close()
+		}
+		return err
+	})
+	if err != nil || tries < 2 {
+		t.Fatalf("%v after %d tries", err, tries)
+	}
+	l.Close()
+}
+
+// TestTCPSpreads has connections to the shared port go to every core, and those to a core's own port to that one.
+func TestTCPSpreads(t *testing.T) {
+	f := overTCP(t, nil)
+	config := &tls.Config{RootCAs: f.roots, ServerName: "localhost"}
+	for _, port := range []uint16{f.server.Addr().Port(), f.server.Addr().Port(), f.server.Ports()[1]} {
+		c, err := tcp.Dial(t.Context(), fmt.Sprintf("127.0.0.1:%d", port), config)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+	}
+	waitFor(t, "the connections", func() bool { return f.server.Stats().ConnectionsAccepted == 3 })
+	if n := f.server.Stats().ConnectionsPerCore; n[0] != 1 || n[1] != 2 {
+		t.Errorf("connections per core: %v", n)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if _, err := tcp.Dial(ctx, f.server.Addr().String(), config); !errors.Is(err, context.Canceled) {
+		t.Error(err)
+	}
+}
+
+// TestAnswersAmongEvents publishes and subscribes on one connection: answers and the events of two subscriptions take
+// turns, frame by frame.
+func TestAnswersAmongEvents(t *testing.T) {
+	f := overTCP(t, nil)
+	f.createStream("updates", 2, fanout.Block)
+	k := f.connect().authed()
+	shards := make(map[uint64]uint32) // by subscription
+	for shard := range uint32(2) {
+		k.send(subscribeTo("updates", shard, record.Start{}))
+		shards[k.message().(*wire.Subscribed).SubscriptionID] = shard
+	}
+	k.send(&wire.Deliver{})
+	const n = 400
+	go func() {
+		for i := range uint64(n) {
+			b := batch(i, "updates", "", strings.Repeat("x", int(i*i%50_000)))
+			b.Flags |= wire.FlagPublishKeyed
+			b.Key = fmt.Append(nil, i)
+			k.publish(b)
+		}
+	}()
+	var from uint32
+	next := make([]record.Offset, 2)
+	for answers, events := uint64(0), 0; answers < n || events < n; {
+		h, body, err := readFrame(k.s.(tcpLink).Conn)
+		if err != nil {
+			t.Fatal(err)
+		}
+		switch h.Flags.Kind() {
+		case wire.FrameAck:
+			var a wire.Ack
+			if err := a.Parse(h.Flags, body); err != nil || a.Failed || a.RequestID != answers {
+				t.Fatalf("ack %+v, %v, want %d", a, err, answers)
+			}
+			answers++
+		case wire.FrameMessage:
+			m, err := wire.ParseMessage(body)
+			hello, ok := m.(*wire.EventStreamHello)
+			if err != nil || !ok {
+				t.Fatalf("%s", body)
+			}
+			from = shards[hello.SubscriptionID]
+		default:
+			var ev wire.Events
+			if err := ev.Parse(h.Flags, body); err != nil || ev.Base != next[from] {
+				t.Fatalf("events at %d of shard %d, want %d: %v", ev.Base, from, next[from], err)
+			}
+			next[from] += record.Offset(ev.Count)
+			events += int(ev.Count)
+		}
+	}
+}

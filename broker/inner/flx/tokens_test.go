@@ -1,0 +1,191 @@
+package flx
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"felix/broker/inner/auth"
+	"felix/broker/rbac"
+	"felix/netio/wire"
+)
+
+// signing is what the tokens of tests are signed with.
+var signing = auth.Config{Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: make([]byte, 32)} }}
+
+func tenantOf(name string) *rbac.Tenant {
+	t := rbac.NewTenant(name)
+	t.Apply(&rbac.Change{Sign: new(uint64)}, 1)
+	return t
+}
+
+// anybody returns sessions for whoever comes.
+func anybody() *auth.Sessions {
+	return auth.NewSessions(auth.Config{Any: func() bool { return true }},
+		func(tenant string, look func(*rbac.Tenant)) { look(tenantOf(tenant)) })
+}
+
+// known returns sessions for those who have a token of tokenOf. The named ones may do everything with streams and caches.
+func known(principals ...string) *auth.Sessions {
+	r := ruledBy()
+	for _, p := range principals {
+		r.change(&rbac.Change{Rule: &rbac.Rule{Subject: p, Action: "ns.manage", Object: "namespace:t1/*"}})
+	}
+	return r.Sessions
+}
+
+// tokenOf returns a token for tenant t1.
+func tokenOf(t *testing.T, principal string, now time.Time, lasts time.Duration) string {
+	t.Helper()
+	token, err := signing.Mint(tenantOf("t1"), rbac.Identity{Principal: principal}, []string{auth.Broker}, now, now.Add(lasts))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return token
+}
+
+// A ruled tenant is t1, and its rules can be changed.
+type ruled struct {
+	mu     sync.RWMutex
+	tenant *rbac.Tenant
+	*auth.Sessions
+}
+
+// ruledBy returns the tenant with rules, each as subject, action and object.
+func ruledBy(rules ...string) *ruled {
+	r := &ruled{tenant: tenantOf("t1")}
+	r.Sessions = auth.NewSessions(signing, func(tenant string, look func(*rbac.Tenant)) {
+		if tenant != "t1" {
+			look(tenantOf(tenant))
+			return
+		}
+		r.mu.RLock()
+		defer r.mu.RUnlock()
+		look(r.tenant)
+	})
+	for _, rule := range rules {
+		r.rule(rule, false)
+	}
+	return r
+}
+
+func (r *ruled) rule(rule string, remove bool) {
+	f := strings.Fields(rule)
+	r.change(&rbac.Change{Rule: &rbac.Rule{Subject: f[0], Action: f[1], Object: f[2]}, Remove: remove})
+}
+
+func (r *ruled) change(c *rbac.Change) {
+	r.mu.Lock()
+	r.tenant.Apply(c, r.tenant.Revision+1)
+	r.mu.Unlock()
+	r.Changed("t1")
+}
+
+func TestTokensAreAsked(t *testing.T) {
+	f := start(t, fixtureOptions{change: func(c *Config) { c.Sessions = known() }})
+	p := f.connect()
+	good := tokenOf(t, "ann", time.Now(), time.Hour)
+	for _, tt := range []struct {
+		tenant, token string
+		code          wire.Code
+	}{
+		{"t1", "bad", wire.CodeUnauthenticated}, {"t1", good + "A", wire.CodeUnauthenticated},
+		{"t1", tokenOf(t, "ann", time.Now(), -time.Second), wire.CodeUnauthenticated}, {"t2", good, wire.CodeForbidden},
+	} {
+		k, a := f.connect().open(), authMessage()
+		a.TenantID, a.Token = tt.tenant, tt.token
+		k.send(a)
+		k.wantError(tt.code)
+		k.mustEnd()
+	}
+	f.token = "bad"
+	for range maxAuthFailures {
+		k := p.open()
+		k.send(authMessage())
+		k.wantError(wire.CodeUnauthenticated)
+	}
+	f.token = good
+	k := p.open()
+	k.send(authMessage())
+	k.wantError(wire.CodeDraining)
+	p.awaitEnd()
+	f.connect().authed()
+}
+
+// TestRenewal has a stream go on with another token when the first has ended.
+func TestRenewal(t *testing.T) {
+	begin := time.Now()
+	var now atomic.Int64
+	wall := func() time.Time { return begin.Add(time.Duration(now.Load())) }
+	r := ruledBy("ann stream.publish stream:t1/default/updates")
+	f := start(t, fixtureOptions{change: func(c *Config) { c.Sessions, c.Now = r.Sessions, wall }})
+	f.createStream("updates", 1, 0)
+	p := f.connect()
+	again := func(k *talk, token string) {
+		k.p.f.token = token
+		k.send(authMessage())
+	}
+	f.token = tokenOf(t, "ann", wall(), time.Minute)
+	published := p.authed()
+	again(published, f.token)
+	published.wantError(wire.CodeInvalidRequest)
+	published.mustEnd()
+
+	k := p.offering(wire.FeatureRenewal)
+	k.publish(batch(1, "updates", "", "a"))
+	if a := k.ack(); a.Failed {
+		t.Fatalf("%+v", a)
+	}
+	again(k, tokenOf(t, "ann", wall(), time.Hour))
+	again(k, tokenOf(t, "bob", wall(), 3*time.Hour))
+	again(k, "bad")
+	k.send(&wire.Topology{})
+	if m, ok := k.message().(*wire.TopologyView); !ok {
+		t.Fatalf("a renewal is answered with %+v", m)
+	}
+	now.Store(int64(2 * time.Minute))
+	r.Sweep(wall())
+	k.publish(batch(2, "updates", "", "b"))
+	if a := k.ack(); a.Failed {
+		t.Errorf("after the first token: %+v", a)
+	}
+	now.Store(int64(2 * time.Hour))
+	r.Sweep(wall())
+	k.publish(batch(3, "updates", "", "c"))
+	if a := k.ack(); a.Code != wire.CodeDraining {
+		t.Errorf("after the second token: %+v", a)
+	}
+}
+
+func TestClientIsItsCertificate(t *testing.T) {
+	var own []tls.Certificate
+	var signers atomic.Pointer[x509.CertPool]
+	f := start(t, fixtureOptions{change: func(c *Config) {
+		own, c.TLS.ClientAuth = c.TLS.Certificates, tls.RequestClientCert
+		c.Sessions = auth.NewSessions(auth.Config{ClientCAs: signers.Load},
+			func(tenant string, look func(*rbac.Tenant)) {
+				look(ruledBy("cert:localhost ns.view tenant:t1").tenant)
+			})
+	}})
+	for _, tt := range []struct {
+		shown []tls.Certificate
+		known bool
+	}{{nil, true}, {own, false}, {own, true}} {
+		f.shown = tt.shown
+		if signers.Store(x509.NewCertPool()); tt.known {
+			signers.Store(f.roots)
+		}
+		k, a := f.connect().open(), authMessage()
+		a.Token = ""
+		k.send(a)
+		if tt.shown == nil || !tt.known {
+			k.wantError(wire.CodeUnauthenticated)
+		} else if m, ok := k.message().(*wire.AuthOK); !ok {
+			t.Errorf("%+v", m)
+		}
+	}
+}

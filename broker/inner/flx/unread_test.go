@@ -1,0 +1,64 @@
+package flx
+
+import (
+	"testing"
+
+	"felix/broker/inner/shard"
+	"felix/netio/wire"
+)
+
+func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
+	const valueBytes, watches = 1 << 20, 48
+	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Memory.Budget = 32 << 20 }})
+	f.createCache()
+	writer := f.connect().authed()
+	writer.send(&wire.CachePut{CacheKey: cacheKey("k"), Value: make([]byte, valueBytes)})
+	writer.message()
+
+	p := f.connect()
+	k := p.authed()
+	watch := &wire.CacheWatch{Key: "k", HasKey: true, Retained: true}
+	watch.TenantID, watch.Namespace, watch.Cache = "t1", "default", "c"
+	var requests []byte
+	for range watches {
+		requests = wire.AppendMessage(requests, watch)
+	}
+	k.raw(requests)
+	waitFor(t, "a connection to be closed", func() bool { return f.server.memory.closed.Load() > 0 })
+	p.awaitEnd()
+	waitFor(t, "the memory to be released", func() bool { return f.server.memory.encoded.Load() == 0 })
+
+	writer.send(&wire.CachePut{CacheKey: cacheKey("k")})
+	if m, ok := writer.message().(*wire.OK); !ok {
+		t.Errorf("the other connection got %#v", m)
+	}
+}
+
+func TestLongDeadLetterListNeedsMemory(t *testing.T) {
+	f, p := startGroups(t, fixtureOptions{})
+	const letters = smallLetterList + 1
+	p.publish(make([]string, letters)...)
+	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards[0]
+	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: letters}
+	err := shard.AskGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{poll})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer poll.Release()
+	for _, r := range poll.HeldRecords(nil) {
+		poll.RefuseOffCore(&r)
+	}
+	waitFor(t, "the dead letters", func() bool { return p.info().DeadLetters == letters })
+
+	k := p.authed()
+	list := &wire.GroupAsk{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
+	f.server.pages.Take(pageBytes)
+	k.send(list)
+	k.mustReject(wire.CodeOverloaded, "dead letters")
+	f.server.pages.Release(pageBytes)
+	k.send(list)
+	if m, ok := k.message().(*wire.GroupDeadLetterList); !ok || len(m.Offsets) != letters {
+		t.Fatalf("got %T, want %d offsets", m, letters)
+	}
+	waitFor(t, "the memory to be released", func() bool { return f.server.pages.Held() == 0 })
+}

@@ -1,0 +1,568 @@
+package queue
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"math/rand/v2"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/wal/record"
+)
+
+const maxAttempts = 3
+
+// A simpleGroup is what a Group is, as maps.
+type simpleGroup struct {
+	next          record.Offset
+	lost, skipped uint64
+	open          map[record.Offset]simpleClaim
+	dead          map[record.Offset]record.Offset // the change with the letter
+	inFlight      uint32
+}
+
+type simpleClaim struct {
+	attempts uint16
+	due      int64
+	held     bool
+	member   uint32
+	copy     record.Offset
+	delivery uint64
+}
+
+func (g *simpleGroup) clone() *simpleGroup {
+	c := *g
+	c.open, c.dead = maps.Clone(g.open), maps.Clone(g.dead)
+	return &c
+}
+
+// A story is a random history of a fold, beside one of maps.
+type story struct {
+	t      *testing.T
+	rng    *rand.Rand
+	fold   *Fold
+	groups map[string]*simpleGroup
+	now    int64
+	log    [][]byte
+	before []map[string]*simpleGroup // the groups before each change
+}
+
+func newStory(t *testing.T, seed uint64) *story {
+	return &story{t: t, rng: rand.New(rand.NewPCG(seed, 3)), fold: New(maxAttempts), groups: map[string]*simpleGroup{}}
+}
+
+// show describes the groups at a time, so that two of them can be compared.
+func show(groups map[string]*simpleGroup, now int64) string {
+	var b strings.Builder
+	for _, name := range slices.Sorted(maps.Keys(groups)) {
+		g := groups[name]
+		fmt.Fprintf(&b, "%s next %d lost %d skipped %d most %d:", name, g.next, g.lost, g.skipped, g.inFlight)
+		for _, o := range slices.Sorted(maps.Keys(g.open)) {
+			c := g.open[o]
+			fmt.Fprintf(&b, " %d/%d of %d", o, c.attempts, c.delivery)
+			if c.due > now {
+				fmt.Fprintf(&b, " due %d by %d %v", c.due, c.member, c.held)
+			}
+			if c.copy != 0 {
+				fmt.Fprintf(&b, " copy %d", c.copy)
+			}
+		}
+		for _, o := range slices.Sorted(maps.Keys(g.dead)) {
+			fmt.Fprintf(&b, " dead %d at %d", o, g.dead[o])
+		}
+		b.WriteByte('\n')
+	}
+	return b.String()
+}
+
+// view is the groups of a fold as maps.
+func view(f *Fold, now int64) map[string]*simpleGroup {
+	groups := map[string]*simpleGroup{}
+	for name, g := range f.Groups() {
+		g.Lapse(now)
+		s := &simpleGroup{g.Next, g.Lost, g.Skipped, map[record.Offset]simpleClaim{}, map[record.Offset]record.Offset{}, g.Config.MaxInFlight}
+		for _, e := range g.open.entries {
+			if e.state == gone {
+				continue
+			}
+			c := simpleClaim{attempts: e.attempts, copy: e.copy, delivery: e.delivery}
+			if e.state == held || e.state == later {
+				c.due, c.member, c.held = e.due, e.member, e.state == held
+			}
+			s.open[e.offset] = c
+		}
+		for _, letter := range g.Letters() {
+			s.dead[letter.Offset] = letter.Copy
+		}
+		groups[name] = s
+	}
+	return groups
+}
+
+func (s *story) check(when string) {
+	s.t.Helper()
+	if got, want := show(view(s.fold, s.now), s.now), show(s.groups, s.now); got != want {
+		s.t.Fatalf("%s, at %d: the groups are\n%s, want\n%s", when, s.now, got, want)
+	}
+}
+
+func pick[K comparable, V any](rng *rand.Rand, m map[K]V, order func(a, b K) int) (k K, ok bool) {
+	if len(m) == 0 {
+		return k, false
+	}
+	return slices.SortedFunc(maps.Keys(m), order)[rng.IntN(len(m))], true
+}
+
+func byOffset(a, b record.Offset) int { return int(a) - int(b) }
+
+// plan is what a poll must get, record by record.
+func (s *story) plan(g *simpleGroup, p Poll) (want []string) {
+	add := func(o record.Offset, c simpleClaim) (more bool) {
+		last := c.attempts > 0 && c.attempts+1 >= maxAttempts
+		if last && p.Busy && c.due <= s.now {
+			return true
+		}
+		if last && len(want) > 0 {
+			return false
+		}
+		want = append(want, fmt.Sprint(o, c.attempts+1, c.copy))
+		return !last && len(want) < p.Max
+	}
+	var mine, owed []record.Offset
+	for _, o := range slices.Sorted(maps.Keys(g.open)) {
+		switch c := g.open[o]; {
+		case c.attempts >= maxAttempts:
+		case c.due <= s.now:
+			owed = append(owed, o)
+		case c.held && p.Reclaim != 0 && c.member == p.Reclaim:
+			mine = append(mine, o)
+		}
+	}
+	for _, o := range append(mine, owed...) {
+		if !add(o, g.open[o]) {
+			return want
+		}
+	}
+	for o, room := g.next, p.InFlight-len(g.open); o < p.End && room > 0; o, room = o+1, room-1 {
+		if !add(o, simpleClaim{}) {
+			return want
+		}
+	}
+	return want
+}
+
+// step makes a random change, if there is something to change.
+func (s *story) step() {
+	rng := s.rng
+	s.now += rng.Int64N(20)
+	name := string('a' + rune(rng.IntN(3)))
+	before := map[string]*simpleGroup{}
+	for name, g := range s.groups {
+		before[name] = g.clone()
+	}
+	g, m := s.fold.Group(name), s.groups[name]
+	if g == nil {
+		g = s.fold.Blank(name, 0)
+		m = &simpleGroup{open: map[record.Offset]simpleClaim{}, dead: map[record.Offset]record.Offset{}}
+	}
+	g.Lapse(s.now)
+	at := record.Offset(len(s.log))
+	o, claimed := pick(rng, m.open, byOffset)
+	letter, buried := pick(rng, m.dead, byOffset)
+	c := m.open[o]
+	var change []byte
+	switch rng.IntN(16) {
+	case 0, 1, 2, 3, 4:
+		p := Poll{Max: 1 + rng.IntN(8), End: m.next + record.Offset(rng.IntN(10)), InFlight: 5 + rng.IntN(20), Reclaim: uint32(rng.IntN(4)), Busy: rng.IntN(3) == 0}
+		runs := g.Plan(nil, p)
+		var got []string
+		for _, r := range runs {
+			for o := r.From; o < r.To; o++ {
+				got = append(got, fmt.Sprint(o, r.Attempts, r.Copy))
+			}
+		}
+		if want := s.plan(m, p); !slices.Equal(got, want) {
+			s.t.Fatalf("a poll %+v at %d of\n%sgets %q, want %q", p, s.now, show(s.groups, s.now), got, want)
+		}
+		if len(runs) == 0 {
+			return
+		}
+		member, due := uint32(rng.IntN(4)), s.now+1+rng.Int64N(100)
+		change = g.AppendClaim(nil, runs, member, due, uint64(at+1))
+		for _, r := range runs {
+			for o := r.From; o < r.To; o++ {
+				m.open[o] = simpleClaim{r.Attempts, due, true, member, r.Copy, uint64(at + 1)}
+			}
+			if r.To > m.next {
+				m.next, m.skipped = r.To, 0
+			}
+		}
+	case 5, 6, 7:
+		if !claimed {
+			return
+		}
+		to := o + 1
+		for ; rng.IntN(2) == 0 && to < m.next; to++ {
+			delete(m.open, to)
+		}
+		change = g.AppendSettle(nil, o, to)
+		delete(m.open, o)
+	case 8:
+		if !claimed {
+			return
+		}
+		due := int64(0)
+		if rng.IntN(2) == 0 {
+			due = s.now + rng.Int64N(100)
+		}
+		runs := g.Held(nil, c.member, false, 1+rng.IntN(5))
+		if !c.held || c.due <= s.now {
+			runs = []Run{{From: o, To: o + 1, Attempts: c.attempts, Copy: c.copy, Delivery: c.delivery}}
+		}
+		r := runs[rng.IntN(len(runs))]
+		change = g.AppendRelease(nil, r, due)
+		for o := r.From; o < r.To; o++ {
+			if was := m.open[o]; was.member != c.member || was.held != c.held {
+				s.t.Fatalf("%d of %v is %+v", o, runs, was)
+			}
+			m.open[o] = simpleClaim{attempts: r.Attempts, due: due, copy: r.Copy, delivery: r.Delivery}
+		}
+	case 9:
+		if !claimed || !c.held {
+			return
+		}
+		c.due = s.now + rng.Int64N(200)
+		change = g.AppendClaim(nil, []Run{{From: o, To: o + 1, Attempts: c.attempts, Copy: c.copy}}, c.member, c.due, c.delivery)
+		m.open[o] = c
+	case 10:
+		if !claimed {
+			return
+		}
+		change = g.AppendBury(nil, &DeadRecord{Offset: o, Attempts: c.attempts, Payload: make([]byte, rng.IntN(9000))})
+		delete(m.open, o)
+		m.dead[o] = at
+	case 11:
+		if !buried {
+			return
+		}
+		copied := m.dead[letter]
+		delete(m.dead, letter)
+		if rng.IntN(2) == 0 {
+			change = g.AppendDiscard(nil, letter)
+			break
+		}
+		change = g.AppendRedrive(nil, letter)
+		if letter < m.next {
+			m.open[letter] = simpleClaim{copy: copied}
+		}
+	case 12:
+		switch {
+		case claimed && c.copy != 0:
+			change, c.copy = g.AppendMove(nil, &DeadRecord{Offset: o}), at
+			m.open[o] = c
+			if _, both := m.dead[o]; both {
+				m.dead[o] = at
+			}
+		case buried:
+			change = g.AppendMove(nil, &DeadRecord{Offset: letter})
+			m.dead[letter] = at
+			if c := m.open[letter]; c.copy != 0 {
+				c.copy = at
+				m.open[letter] = c
+			}
+		default:
+			return
+		}
+	case 13:
+		if rng.IntN(4) > 0 {
+			return
+		}
+		to := record.Offset(rng.IntN(int(m.next) + 5))
+		change = g.AppendSeek(nil, to)
+		clear(m.open)
+		m.next, m.skipped = to, 0
+	case 14:
+		from, to := record.Offset(rng.IntN(int(m.next)+1)), m.next+record.Offset(rng.IntN(5))
+		if rng.IntN(3) == 0 {
+			to = from + record.Offset(rng.IntN(5))
+		}
+		copied := rng.IntN(2) == 0
+		change = g.AppendLose(nil, from, to, copied)
+		for o, c := range m.open {
+			if from <= o && o < to && (copied || c.copy == 0) {
+				delete(m.open, o)
+				m.lost++
+			}
+		}
+		if to > m.next {
+			m.lost += uint64(to - m.next)
+			m.skipped += uint64(to - m.next)
+			m.next = to
+		}
+	case 15:
+		if rng.IntN(3) == 0 {
+			change = g.AppendDelete(nil)
+			if s.groups[name] == nil {
+				return
+			}
+			delete(s.groups, name)
+			m = nil
+			break
+		}
+		m.inFlight = rng.Uint32N(100)
+		// The model redelivers an expired lease at once, so the delays are zero.
+		change = g.AppendConfig(nil, &Config{MaxInFlight: m.inFlight, RetryDelays: []time.Duration{0, 0}})
+	}
+	if m != nil {
+		s.groups[name] = m
+	}
+	s.before = append(s.before, before)
+	s.log = append(s.log, change)
+	if err := CheckChange(change); err != nil {
+		panic(err)
+	}
+	s.fold.Apply(at, change)
+}
+
+// Random histories with commits, rollbacks and restarts: the groups are always those that the changes have left, and
+// every poll gets what it must.
+func TestHistories(t *testing.T) {
+	rounds := uint64(600)
+	if testing.Short() {
+		rounds = 100
+	}
+	for seed := range rounds {
+		s := newStory(t, seed)
+		parts, saved := make([][]byte, Parts), make([]record.Offset, Parts)
+		committed := record.Offset(0)
+		for range 100 {
+			s.step()
+			end := record.Offset(len(s.log))
+			switch s.rng.IntN(20) {
+			case 0, 1, 2, 3:
+				committed += record.Offset(s.rng.IntN(int(end-committed) + 1))
+				s.fold.Commit(committed)
+			case 4, 5, 6, 7:
+				for _, name := range []string{"a", "b", "c"} {
+					if p := PartOf(name); s.rng.IntN(2) == 0 {
+						parts[p], saved[p] = s.fold.AppendPart(nil, p), committed
+					}
+				}
+			case 8:
+				if from := committed + record.Offset(s.rng.IntN(int(end-committed)+1)); from < end {
+					s.fold.Rollback(from)
+					s.groups, s.log, s.before = s.before[from], s.log[:from], s.before[:from]
+				}
+			case 9: // a restart finds what was committed, and perhaps more
+				f := New(maxAttempts)
+				for p, b := range parts {
+					if err := f.RestorePart(p, b); err != nil {
+						t.Fatal(err)
+					}
+				}
+				for at, change := range s.log {
+					if name := string(change[2 : 2+change[1]]); record.Offset(at) >= saved[PartOf(name)] {
+						f.Apply(record.Offset(at), change)
+					}
+				}
+				committed = end
+				f.Commit(end)
+				s.fold = f
+			}
+			s.check(fmt.Sprintf("seed %d, %d changes", seed, len(s.log)))
+			s.checkBounds(committed)
+		}
+	}
+}
+
+// checkBounds compares Oldest and Finished with what there is, and what there was before changes that may be undone.
+func (s *story) checkBounds(committed record.Offset) {
+	s.t.Helper()
+	oldest := record.Offset(math.MaxUint64)
+	states := []map[string]*simpleGroup{s.groups}
+	if int(committed) < len(s.before) {
+		states = append(states, s.before[committed:]...)
+	}
+	for name := range s.groups {
+		finished, ok := s.fold.Finished(name)
+		for _, groups := range states {
+			g := groups[name]
+			if g == nil && ok {
+				s.t.Fatalf("group %s has finished up to %d, and may be gone", name, finished)
+			} else if g == nil {
+				continue
+			}
+			for o := range g.open {
+				if o < finished {
+					s.t.Fatalf("group %s has finished up to %d, but for %d", name, finished, o)
+				}
+			}
+			if g.next < finished {
+				s.t.Fatalf("group %s has finished up to %d of %d", name, finished, g.next)
+			}
+		}
+	}
+	for _, groups := range states {
+		for _, g := range groups {
+			for _, c := range g.open {
+				if c.copy != 0 {
+					oldest = min(oldest, c.copy)
+				}
+			}
+			for _, copied := range g.dead {
+				oldest = min(oldest, copied)
+			}
+		}
+	}
+	if got := s.fold.Oldest(); got > oldest {
+		s.t.Fatalf("the oldest copy is %d, the fold says %d", oldest, got)
+	}
+	if len(s.fold.pending()) == 0 {
+		s.fold.oldest = 0
+		if got := s.fold.Oldest(); got != oldest {
+			s.t.Fatalf("the oldest copy is %d, the fold finds %d", oldest, got)
+		}
+	}
+}
+
+// A state is followed by all changes from an earlier one on: the end must be the same.
+func TestReplayOntoLaterState(t *testing.T) {
+	rounds := uint64(5000)
+	if testing.Short() {
+		rounds = 500
+	}
+	for seed := range rounds {
+		s := newStory(t, seed)
+		for range 40 {
+			s.step()
+		}
+		if len(s.log) == 0 {
+			continue
+		}
+		later := s.rng.IntN(len(s.log))
+		from := s.rng.IntN(later + 1)
+		f := New(maxAttempts)
+		for at, change := range s.log[:later] {
+			f.Apply(record.Offset(at), change)
+		}
+		f.Commit(math.MaxUint64)
+		for at, change := range s.log[from:] {
+			f.Apply(record.Offset(from+at), change)
+		}
+		if got, want := show(view(f, s.now), s.now), show(s.groups, s.now); got != want {
+			t.Fatalf("seed %d: the state before change %d, replayed from %d, is\n%s, want\n%s", seed, later, from, got, want)
+		}
+	}
+}
+
+func TestLetter(t *testing.T) {
+	g := New(maxAttempts).Blank("g", 0)
+	for _, d := range []DeadRecord{
+		{Offset: 1 << 50, Attempts: 5, Reason: GivenUp, Buried: 7, Appended: 6, Key: []byte("k"), Publisher: "p", Payload: []byte("x")},
+		{Key: []byte{}, Payload: []byte{}},
+		{Payload: []byte{}},
+	} {
+		change := g.AppendBury(nil, &d)
+		name, got, err := ParseLetter(change)
+		if err != nil || name != "g" || fmt.Sprintf("%#v", *got) != fmt.Sprintf("%#v", d) {
+			t.Errorf("%#v reads back as %s %#v, %v", d, name, got, err)
+		}
+		for n := range len(change) - len(d.Payload) {
+			if _, _, err := ParseLetter(change[:n]); err == nil {
+				t.Errorf("%d bytes of %d are a letter", n, len(change))
+			}
+		}
+	}
+}
+
+// FuzzParts feeds parts that are none: they are refused, or read and written back as the same groups.
+func FuzzParts(f *testing.F) {
+	s := newStory(nil, 1)
+	for range 60 {
+		s.step()
+	}
+	s.fold.Commit(math.MaxUint64)
+	for _, name := range []string{"a", "b", "c"} {
+		f.Add(s.fold.AppendPart(nil, PartOf(name)))
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		for _, name := range []string{"a", "b", "c"} {
+			fold := New(maxAttempts)
+			if fold.RestorePart(PartOf(name), b) != nil {
+				if len(fold.Groups()) > 0 {
+					t.Fatal("there are groups after an error")
+				}
+				continue
+			}
+			again := New(maxAttempts)
+			if err := again.RestorePart(PartOf(name), fold.AppendPart(nil, PartOf(name))); err != nil {
+				t.Fatal(err)
+			}
+			if got, want := show(view(again, 0), 0), show(view(fold, 0), 0); got != want {
+				t.Fatalf("written back as\n%s, want\n%s", got, want)
+			}
+		}
+	})
+}
+
+func BenchmarkRecord(b *testing.B) {
+	for _, inFlight := range []int{1, 64, 10000} {
+		for _, most := range []int{1, 64, 512} {
+			if most > inFlight {
+				continue
+			}
+			b.Run(fmt.Sprintf("inflight=%d/poll=%d", inFlight, most), func(b *testing.B) {
+				f := New(5)
+				g := f.Blank("workers", 0)
+				var runs []Run
+				var change []byte
+				at, settled := record.Offset(0), record.Offset(0)
+				apply := func() {
+					f.Apply(at, change)
+					if at++; at%512 == 0 {
+						f.Commit(at)
+					}
+				}
+				b.ReportAllocs()
+				for n := 0; n < b.N; n += most {
+					g.Lapse(1)
+					runs = g.Plan(runs[:0], Poll{Max: most, End: math.MaxUint64, InFlight: inFlight})
+					change = g.AppendClaim(change[:0], runs, 0, 1<<40, 1<<20)
+					apply()
+					g = f.Group("workers")
+					for settled+record.Offset(inFlight-most) < g.Next {
+						change = g.AppendSettle(change[:0], settled, settled+1)
+						settled++
+						apply()
+					}
+				}
+			})
+		}
+	}
+}
+
+// 100,000 records in flight, each handed out by itself, take 8 MiB at most.
+func TestMemoryInFlight(t *testing.T) {
+	const inFlight = 100_000
+	heap := func() int64 {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return int64(m.HeapAlloc)
+	}
+	before, f := heap(), New(5)
+	g := f.Blank("workers", 0)
+	for at := range record.Offset(inFlight) {
+		f.Apply(at, g.AppendClaim(nil, g.Plan(nil, Poll{Max: 1, End: math.MaxUint64, InFlight: inFlight}), 0, 1<<40, 1<<20))
+		f.Commit(at + 1)
+		g = f.Group("workers")
+	}
+	used := heap() - before
+	if t.Logf("%d bytes", used); used > 8<<20 || f.Group("workers").Next != inFlight {
+		t.Errorf("%d records take %d bytes", g.Next, used)
+	}
+}

@@ -1,0 +1,123 @@
+package shard
+
+import (
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"felix/core"
+	"felix/wal"
+)
+
+// keyedCounter is a KeyedCompleter that counts.
+type keyedCounter struct{ n, refused int }
+
+func (c *keyedCounter) OnAnswered(_ *core.Loop, r *KeyedRequest) {
+	c.n++
+	if r.Outcome != Answered {
+		c.refused++
+	}
+}
+
+// Requests with values of 256 B for 10,000 keys, 64 in flight, through to their answer; beside BenchmarkDurableAppend.
+func BenchmarkCache(b *testing.B) {
+	for _, mode := range []wal.Mode{wal.OnCommit, wal.Periodic} {
+		for op, name := range map[KeyedOp]string{GetValue: "get", PutValue: "put", AddCounter: "add"} {
+			b.Run(fmt.Sprintf("%s/mode=%v", name, mode), func(b *testing.B) {
+				h, _, pass := idleDurable(b, HostConfig{}, mode, 1)
+				s := NewStream(2, StreamConfig{Kind: KindCache, Shards: 1, Durable: true, FsyncMode: mode})
+				s.Open([]*Host{h}, []uint64{0})
+				done := &keyedCounter{}
+				const keys = 10_000
+				asks := make([]KeyedRequest, 64)
+				value := make([]byte, 256)
+				n := 0
+				round := func(op KeyedOp) {
+					want := done.n + len(asks)
+					for i := range asks {
+						r := &asks[i]
+						r.Op, r.Done, r.Value, r.Delta, n = op, done, value, 1, n+1
+						r.Key = fmt.Appendf(r.Key[:0], "key-%012d", n%keys)
+						s.Shards[0].AskKeyed(h.loop, r)
+					}
+					pass(false)
+					for done.n < want {
+						pass(true)
+					}
+				}
+				for n < keys {
+					round(PutValue)
+				}
+				b.ReportAllocs()
+				for b.Loop() {
+					round(op)
+				}
+				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(asks)), "ns/request")
+				if done.refused > 0 {
+					b.Errorf("%d refused", done.refused)
+				}
+			})
+		}
+	}
+}
+
+// What compaction costs those who use a cache meanwhile: 16 clients overwrite and read values of 4 KiB, whose log is never
+// compacted, or as soon as half of it is dead. The 99th percentiles are of single requests, with the way to the loop and
+// back: 0.2 and 0.9 ms for a get, 3.6 and 7.8 ms for a put (2-vCPU EPYC, 2026-12-17). Usually the log may grow by
+// compactAbove more, so that there is less to copy.
+func BenchmarkCompaction(b *testing.B) {
+	for _, compacts := range []bool{false, true} {
+		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {
+			broker := openBroker(b, options{unowned: true}, durable{dir: b.TempDir(), wal: wal.Options{SegmentBytes: 16 << 20}})
+			s := broker.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards[0]
+			const keys, clients = 4096, 16
+			broker.on(s, func(*core.Loop) {
+				if s.ledger(); !compacts {
+					s.store.spare = math.MaxInt64 / 2
+				} else {
+					s.store.spare = 0
+				}
+			})
+			value := make([]byte, 4096)
+			var mu sync.Mutex
+			var took [2][]time.Duration
+			work := func(n int, seed uint64) {
+				rng := rand.New(rand.NewPCG(seed, 0))
+				var mine [2][]time.Duration
+				for i := range n {
+					r := &KeyedRequest{Op: KeyedOp(i % 2), Key: fmt.Append(nil, rng.IntN(keys)), Value: value}
+					began := time.Now()
+					if broker.askKeyed(s, r); r.Outcome != Answered {
+						b.Error(r.Outcome)
+						return
+					}
+					mine[r.Op] = append(mine[r.Op], time.Since(began))
+				}
+				mu.Lock()
+				defer mu.Unlock()
+				for op := range took {
+					took[op] = append(took[op], mine[op]...)
+				}
+			}
+			work(8*keys, 0) // some of the log is dead
+			took = [2][]time.Duration{}
+			before := s.host.Caches().Compacted.Load()
+			b.ResetTimer()
+			var wg sync.WaitGroup
+			for i := range uint64(clients) {
+				wg.Go(func() { work(max(b.N/clients, 100), i+1) })
+			}
+			wg.Wait()
+			b.StopTimer()
+			for op, name := range []string{"get", "put"} {
+				slices.Sort(took[op])
+				b.ReportMetric(float64(took[op][len(took[op])*99/100].Microseconds()), name+"-p99-us")
+			}
+			b.ReportMetric(float64(s.host.Caches().Compacted.Load()-before), "copies")
+		})
+	}
+}

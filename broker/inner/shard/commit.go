@@ -1,0 +1,130 @@
+package shard
+
+import (
+	"errors"
+	"slices"
+
+	"felix/broker/inner/cache"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A Commit makes an Append to a durable stream conditional, has it change keyed state of the shard, or both. All of it
+// happens or nothing. publish_if is an Append with a condition alone.
+type Commit struct {
+	// Expected has to be the shard's next offset if HasExpected is set. Otherwise the Append ends with OffsetMismatch
+	// and the next offset in Base.
+	Expected    record.Offset
+	HasExpected bool
+	// Changes are made with the records. What they write has the offset of the first record as its version, and is read
+	// as the values of a cache are (AskKeyed). Readers who see the records find the changes. The Append waits for the
+	// disk, whatever the stream's mode is. Nil, which no changes are not, leaves a publish that is only conditional.
+	Changes []StateChange
+	// KeyPrefix is put in front of the key of every change. It is kept apart so that a commit holds
+	// one copy of it while it waits. With the prefix a key has at most MaxKeyBytes.
+	KeyPrefix []byte
+}
+
+// A StateChange puts or deletes a key. A later change of the same key wins.
+type StateChange struct {
+	Key, Value []byte
+	Delete     bool
+}
+
+func (c *Commit) mismatch(next record.Offset) bool {
+	return c != nil && c.HasExpected && c.Expected != next
+}
+
+var errKeysFull = errors.New("replicate: keys have all the memory that they may")
+
+// answerCommit answers a numbered commit that is not to be appended: since it was before, or since the shard is not where
+// it expects it to be, which takes its number, too. It returns false for done when the lane is busy, and next for one
+// that is to be appended.
+func (s *Shard) answerCommit(l *core.Loop, a *Append) (next, done bool) {
+	g, digest := s.ledger(), a.digest()
+	w, expected, o := s.store.writers.judge(a.ProducerID, a.Sequence, digest)
+	switch {
+	case o == Duplicate:
+	case o != Appended:
+		a.Expected = expected
+		s.tell(l, a, o)
+		return false, true
+	case !a.Commit.mismatch(s.appended):
+		return true, false
+	default:
+		o, busy := g.reserve(l, changeBytes+writeBytes, false)
+		if busy {
+			return false, false
+		}
+		if o != Pending {
+			a.finish(l, o)
+			return false, true
+		}
+		w = write{digest: digest, value: uint64(s.appended)}
+		w.at = s.store.writers.note(l, g, a.ProducerID, a.Sequence, w)
+	}
+	a.Base, a.then = record.Offset(w.value), OffsetMismatch
+	if w.flags&writeApplied != 0 {
+		a.then = Duplicate
+	}
+	a.at = s
+	g.wait(l, w.at+1, a)
+	return false, true
+}
+
+// OnCommitted implements committer, for the answer to a numbered commit that was not appended now.
+func (a *Append) OnCommitted(l *core.Loop, ok bool) {
+	if !ok {
+		a.then = a.at.lost()
+	}
+	a.finish(l, a.then)
+}
+
+// appendCommit appends a batch of the shard in one group with its changes, which stand before it.
+func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
+	hl, c := s.log.lane, a.Commit
+	if len(c.Changes) == 0 && !a.Idempotent {
+		_, err := hl.Log().Append(b, wal.OnCommit, hl.token(s, tokenAppend))
+		return err
+	}
+	g := s.ledger()
+	if g.failed {
+		return wal.ErrPoisoned
+	}
+	full := s.store.full()
+	bytes, count, first := len(g.records), g.count, g.appended
+	key := slices.Clip(c.KeyPrefix)
+	for i := range c.Changes {
+		from := &c.Changes[i]
+		key = append(key[:len(c.KeyPrefix)], from.Key...)
+		change := cache.Change{Op: cache.Put, Key: key, Value: from.Value, Version: b.Base, HasVersion: true}
+		if from.Delete {
+			change.Op, change.Value = cache.Delete, nil
+		} else if full && !s.store.Look(false, key, 0).Found {
+			g.records, g.count, g.appended = g.records[:bytes], count, first
+			return errKeysFull
+		}
+		s.host.change = change.Append(s.host.change[:0])
+		g.gather(slotOf(changeKeyed, s.store.PartOf(&change)), s.host.change)
+	}
+	if a.Idempotent {
+		w := write{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}
+		s.host.change = appendWrite(s.host.change[:0], a.ProducerID, a.Sequence, &w)
+		g.gather(slotOf(changeWriter, 0), s.host.change)
+	}
+	changes, err := g.batch(l)
+	if err == nil {
+		err = hl.Log().AppendPair(changes, b, wal.OnCommit, hl.token(s, tokenLedger), hl.token(s, tokenAppend))
+	}
+	if err != nil {
+		g.records, g.count, g.appended = g.records[:bytes], count, first
+		return err
+	}
+	for change := range record.All(g.records[bytes:]) {
+		g.folds[kindOf(change[0])].Apply(first, change[1:])
+		first++
+	}
+	g.written(true)
+	return nil
+}

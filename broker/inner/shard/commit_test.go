@@ -1,0 +1,139 @@
+package shard
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"felix/core"
+	"felix/wal"
+	"felix/wal/faultfs"
+	"felix/wal/record"
+)
+
+// commitOf is an event that gives a key a number, or with 0 deletes it.
+func commitOf(key, number int) *Append {
+	a := payloads(fmt.Sprintf("%d=%d", key, number))
+	a.Commit = &Commit{Changes: []StateChange{{Key: fmt.Append(nil, key), Value: fmt.Append(nil, number), Delete: number == 0}}}
+	return a
+}
+
+// checkCommits compares the keyed state of a shard with what the events of its commits say.
+func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
+	t.Helper()
+	last := map[int]Record{}
+	for at := record.Offset(0); ; {
+		page, next, err := s.ReadOffCore(at, 0, 0, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if len(page) == 0 {
+			break
+		}
+		for _, r := range page {
+			var key, number int
+			if n, _ := fmt.Sscanf(string(r.Payload), "%d=%d", &key, &number); n == 2 {
+				last[key] = r
+				events++
+			}
+		}
+		at = next
+	}
+	b.on(s, func(*core.Loop) {
+		store := s.ledger().shard.store
+		for key := range 20 {
+			e := store.Look(false, fmt.Append(nil, key), 0)
+			r, ok := last[key]
+			deleted := string(r.Payload) == fmt.Sprintf("%d=0", key)
+			if e.Found != (ok && !deleted) || e.Found && e.Version != r.Offset {
+				t.Errorf("%s: key %d is %+v, its last event is %q at %d", when, key, e, r.Payload, r.Offset)
+			}
+		}
+	})
+	return events
+}
+
+// Commits beside publishes on a disk whose power goes at any time: every event that is there has its changes, and every
+// change its event.
+func TestCommitsAreWhole(t *testing.T) {
+	cuts := uint64(30)
+	if testing.Short() {
+		cuts = 5
+	}
+	for seed := range cuts {
+		rng := rand.New(rand.NewPCG(seed, 8))
+		disk := faultfs.New(256 << 20)
+		d := durable{dir: "d", streams: &shelf{},
+			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 150}} // two commits take more
+		b := openBroker(t, options{unowned: true}, d)
+		s := b.stream(StreamConfig{Name: "s", Durable: true, FsyncMode: wal.Mode(seed % 3)}).Shards[0]
+		var cut atomic.Pointer[faultfs.Disk]
+		var left, acked atomic.Int64
+		left.Store(int64(50 + rng.IntN(400)))
+		before := int64(0)
+		disk.OnOp(func(faultfs.Op) {
+			if left.Add(-1) == 0 {
+				before = acked.Load()
+				cut.Store(disk.Crash(faultfs.Survival(seed%5), rand.New(rand.NewPCG(seed, 9))))
+			}
+		})
+		var work sync.WaitGroup
+		for range 4 {
+			rng := rand.New(rand.NewPCG(rng.Uint64(), 1))
+			work.Go(func() {
+				for cut.Load() == nil {
+					if rng.IntN(3) == 0 {
+						b.publish(s, payloads("nothing"))
+						continue
+					}
+					if a := b.publish(s, commitOf(rng.IntN(20), rng.IntN(5))); a.Outcome == Appended {
+						acked.Add(1)
+					}
+				}
+			})
+		}
+		work.Wait()
+		checkCommits(t, b, s, fmt.Sprintf("seed %d, before", seed))
+		b.close()
+		d.wal.FS = cut.Load()
+		b = openBroker(t, options{unowned: true}, d)
+		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
+		check(t, "notices", fmt.Sprint(b.notices), "[]")
+		if n := checkCommits(t, b, s, fmt.Sprintf("seed %d, after", seed)); int64(n) < before {
+			t.Errorf("seed %d: %d commits are left, %d were answered", seed, n, before)
+		}
+		b.close()
+	}
+}
+
+// Of writers that expect the same offset one is let through; the others learn the next offset once it is certain, and
+// nothing of theirs is there.
+func TestExpectedOffset(t *testing.T) {
+	d := durable{dir: t.TempDir()}
+	gate := stuck(&d.wal)
+	b := openBroker(t, options{}, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	done := make(completion, 10)
+	b.on(s, func(l *core.Loop) {
+		for i := range 3 {
+			a := commitOf(1, 1+i)
+			a.Commit.HasExpected, a.Done = true, done
+			s.Append(l, a)
+		}
+	})
+	b.on(s, func(*core.Loop) { check(t, "answers before anything is durable", len(done), 0) })
+	close(gate)
+	for i, want := range []Outcome{Appended, OffsetMismatch, OffsetMismatch} {
+		a := b.wait(done)
+		check(t, fmt.Sprint("outcome of ", i), a.Outcome, want)
+		check(t, "offset", a.Base, record.Offset(min(i, 1)))
+	}
+	a := payloads("x", "y")
+	a.Commit = &Commit{HasExpected: true, Expected: 1}
+	check(t, "outcome", b.publish(s, a).Outcome, Appended)
+	check(t, "outcome of the same again", b.publish(s, a).Outcome, OffsetMismatch)
+	check(t, "next offset", a.Base, 3)
+	check(t, "events", checkCommits(t, b, s, "after"), 1)
+}

@@ -1,0 +1,153 @@
+package shard
+
+import (
+	"encoding/binary"
+	"fmt"
+	"testing"
+
+	"felix/core"
+)
+
+func coreGroupLimit(n int) options { return realTime(GroupLimits{CoreGroups: n}) }
+
+func (b *broker) createGroup(s *Shard, name string, want Outcome) *GroupRequest {
+	b.t.Helper()
+	r := b.askGroup(s, GroupRequest{Op: GroupConfigure, Group: name})
+	if r.Outcome != want {
+		b.t.Fatalf("creating group %s: got %v, want %v", name, r.Outcome, want)
+	}
+	return r
+}
+
+func TestGroupsOfACoreAreLimited(t *testing.T) {
+	b := openBroker(t, coreGroupLimit(2), durable{dir: t.TempDir()})
+	first := b.stream(StreamConfig{Name: "first", Durable: true}).Shards[0]
+	second := b.stream(StreamConfig{Name: "second", Durable: true}).Shards[0]
+	b.createGroup(first, "a", Answered)
+	b.createGroup(second, "a", Answered)
+	rejected := b.createGroup(second, "b", TooManyGroups)
+	check(t, "reported limit", rejected.CoreLimit, 2)
+	b.createGroup(second, "a", Answered)
+
+	b.must(second, GroupRequest{Op: GroupDelete, Group: "a"})
+	b.createGroup(second, "b", Answered)
+	b.createGroup(second, "c", TooManyGroups)
+	b.delete("first")
+	b.createGroup(second, "c", Answered)
+	b.createGroup(second, "d", TooManyGroups)
+
+	b.on(second, second.unload)
+	check(t, "groups after unloading", second.host.groupCount.Load(), 0)
+}
+
+func TestRecoveryKeepsGroupsAboveTheCoreLimit(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &shelf{}}
+	b := openBroker(t, coreGroupLimit(3), d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.fill(s, 0, 1)
+	names := []string{"a", "b", "c"}
+	for _, name := range names {
+		b.createGroup(s, name, Answered)
+	}
+	check(t, "error of close", b.close(), nil)
+	b = openBroker(t, coreGroupLimit(1), d)
+	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	for _, name := range names {
+		poll := b.must(s, GroupRequest{Group: name, MaxRecords: 1, Existing: true})
+		check(t, "records of group "+name, b.polled(poll), "0/1")
+	}
+	b.createGroup(s, "d", TooManyGroups)
+}
+
+func TestWaitingPollsCannotExceedGroupLimits(t *testing.T) {
+	for _, limits := range []GroupLimits{{Groups: 2}, {CoreGroups: 2}} {
+		b := openBroker(t, realTime(limits), durable{dir: t.TempDir()})
+		s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+		var polls []groupDone
+		for i := range 5 {
+			polls = append(polls, b.asking(s, &GroupRequest{Group: fmt.Sprint(i), MaxRecords: 1, Wait: true}))
+		}
+		b.info(s) // The polls are waiting now.
+		b.fill(s, 0, 1)
+		outcomes := map[Outcome]int{}
+		for _, done := range polls {
+			r := b.answer(done)
+			outcomes[r.Outcome]++
+			r.Release()
+		}
+		if outcomes[Answered] != 2 || outcomes[TooManyGroups] != 3 {
+			t.Errorf("limits %+v: outcomes %v", limits, outcomes)
+		}
+	}
+}
+
+func TestGroupPagesLimitGroupsTimesShards(t *testing.T) {
+	const shards, groups = 64, 600
+	b := openBroker(t, options{unowned: true}, durable{dir: t.TempDir()})
+	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards})
+	var created []groupDone
+	for i := range groups {
+		r := &GroupRequest{Op: GroupConfigure, Group: fmt.Sprintf("%03d", i)}
+		created = append(created, b.asking(stream.Shards[i%shards], r))
+	}
+	for _, done := range created {
+		check(t, "outcome", b.answer(done).Outcome, Answered)
+	}
+	selection, seen := GroupSelection{Limit: groups}, 0
+	for {
+		page, next, err := stream.Groups(t.Context(), selection)
+		if err != nil || len(page) > maxGroupViews {
+			t.Fatalf("a page has %d entries, error %v", len(page), err)
+		}
+		for _, v := range page {
+			group, shard := seen/shards, seen%shards
+			if v.Name != fmt.Sprintf("%03d", group) || int(v.Shard) != shard || v.Exists != (group%shards == shard) {
+				t.Fatalf("entry %d is %+v", seen, v)
+			}
+			seen++
+		}
+		if next == "" {
+			break
+		}
+		selection.After = next
+	}
+	check(t, "entries", seen, groups*shards)
+}
+
+func TestRelayedPollHasAByteLimit(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	const size = MaxReadBytes / 8
+	large := append(binary.BigEndian.AppendUint32(nil, size), make([]byte, size)...)
+	for range 12 {
+		b.publish(s, &Append{Records: large, Count: 1})
+	}
+	poll := &GroupRequest{Group: "g", MaxRecords: 1 << 30, MaxBytes: 1 << 30}
+	a, err := s.AnswerOffCore(t.Context(), &Question{Method: "relay", Group: poll})
+	if err != nil {
+		t.Fatal(err)
+	}
+	check(t, "records", len(a.Claimed), 8)
+}
+
+func TestRelayedPollsThatHoldRecordsAreLimited(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	relay := func() *GroupRequest {
+		done := make(groupDone, 1)
+		r := &GroupRequest{Group: "g", MaxRecords: 1, Relay: true, Done: done, shard: s}
+		b.on(s, func(*core.Loop) { s.relay(r) })
+		return b.answer(done)
+	}
+	check(t, "records of an empty shard", b.polled(relay()), "")
+	b.fill(s, 0, 2*maxRelayedPolls)
+	var held *GroupRequest
+	for range maxRelayedPolls {
+		held = relay()
+		check(t, "records within the limit", len(held.relayed), 1)
+	}
+	check(t, "records beyond the limit", b.polled(relay()), "")
+	held.Release()
+	check(t, "records kept after Release", len(held.relayed), 0)
+	check(t, "records after Release", b.polled(relay()), fmt.Sprint(maxRelayedPolls, "/1"))
+}

@@ -1,0 +1,626 @@
+package shard
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/core"
+	"felix/wal"
+	"felix/wal/faultfs"
+	"felix/wal/record"
+)
+
+// groupDone is a GroupCompleter that hands on what is answered.
+type groupDone chan *GroupRequest
+
+func (d groupDone) OnGroup(_ *core.Loop, r *GroupRequest) { d <- r }
+
+// asking has the shard serve r and returns where the answer comes.
+func (b *broker) asking(s *Shard, r *GroupRequest) groupDone {
+	b.t.Helper()
+	done := make(groupDone, 1)
+	r.Done = done
+	if r.Group == "" {
+		r.Group = "g"
+	}
+	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.AskGroup(l, r) })); err != nil {
+		b.t.Fatal(err)
+	}
+	return done
+}
+
+func (b *broker) answer(done groupDone) *GroupRequest {
+	b.t.Helper()
+	select {
+	case r := <-done:
+		return r
+	case <-time.After(30 * time.Second):
+		b.t.Fatal("a group has no answer within 30 s")
+		return nil
+	}
+}
+
+func (b *broker) askGroup(s *Shard, r GroupRequest) *GroupRequest {
+	b.t.Helper()
+	return b.answer(b.asking(s, &r))
+}
+
+// must asks for something that is to be answered.
+func (b *broker) must(s *Shard, r GroupRequest) *GroupRequest {
+	b.t.Helper()
+	a := b.askGroup(s, r)
+	if a.Outcome != Answered {
+		b.t.Fatalf("request %d about offset %d: %v", r.Op, r.Offset, a.Outcome)
+	}
+	return a
+}
+
+// polled returns the records of a poll as "offset/attempts", and checks their payloads.
+func (b *broker) polled(r *GroupRequest) string {
+	b.t.Helper()
+	if r.Outcome != Answered {
+		b.t.Fatalf("a poll ends with %v", r.Outcome)
+	}
+	list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+	if err != nil {
+		b.t.Fatal(err)
+	}
+	var all []string
+	for _, rec := range list {
+		if want, _ := record.Next(records(rec.Offset, 1)); !bytes.Equal(rec.Payload, want) {
+			b.t.Errorf("offset %d has the payload %q, want %q", rec.Offset, rec.Payload, want)
+		}
+		text := fmt.Sprintf("%d/%d", rec.Offset, rec.Attempts)
+		if rec.Skipped > 0 {
+			text += fmt.Sprintf("(%d)", rec.Skipped)
+		}
+		all = append(all, text)
+	}
+	r.Release()
+	return strings.Join(all, " ")
+}
+
+func (b *broker) poll(s *Shard, most int) string {
+	b.t.Helper()
+	return b.polled(b.askGroup(s, GroupRequest{MaxRecords: most}))
+}
+
+func (b *broker) info(s *Shard) GroupInfo {
+	b.t.Helper()
+	return b.must(s, GroupRequest{Op: GroupDescribe}).Info
+}
+
+// trim moves the start of the log.
+func (b *broker) trim(s *Shard, start record.Offset) {
+	b.t.Helper()
+	b.eventually(s, "the start of the log moves", func(l *core.Loop) bool {
+		_ = s.setStart(l, start, wal.Periodic)
+		return s.log.start == start
+	})
+}
+
+// buried waits until a group has so many dead letters.
+func (b *broker) buried(s *Shard, want int) {
+	b.t.Helper()
+	b.eventually(s, fmt.Sprint(want, " dead letters"), func(*core.Loop) bool {
+		b.clock.Add(int64(lapseInterval)) // they are made a few at a time
+		n, _ := s.groups.Group("g").Dead()
+		return n == want
+	})
+}
+
+// realTime has the clock of a broker go on where that of an earlier one was.
+func realTime(limits GroupLimits) options {
+	return options{unowned: true, host: HostConfig{Groups: limits, NowMicros: func() int64 { return time.Now().UnixMicro() }}}
+}
+
+// later moves the clock, and returns when the groups of the shard know.
+func (b *broker) later(s *Shard, d time.Duration) {
+	b.t.Helper()
+	b.advance(d)
+	b.on(s, func(*core.Loop) {})
+}
+
+// fill publishes records up to an offset.
+func (b *broker) fill(s *Shard, from, to record.Offset) {
+	b.t.Helper()
+	for from < to {
+		n := min(int(to-from), 1000)
+		if a := b.publish(s, &Append{Records: records(from, n), Count: uint32(n)}); a.Outcome != Appended || a.Base != from {
+			b.t.Fatalf("publish: %v at %d", a.Outcome, a.Base)
+		}
+		from += record.Offset(n)
+	}
+}
+
+func TestGroup(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	refused := func(want Outcome, r GroupRequest) *GroupRequest {
+		t.Helper()
+		a := b.askGroup(s, r)
+		if a.Outcome != want {
+			t.Errorf("request %d about offset %d: %v, want %v", r.Op, r.Offset, a.Outcome, want)
+		}
+		return a
+	}
+	check(t, "a poll of an empty shard", b.poll(s, 10), "")
+	check(t, "it exists", b.info(s).Exists, false)
+	b.fill(s, 0, 10)
+	check(t, "the first poll", b.poll(s, 3), "0/1 1/1 2/1")
+	check(t, "another one", b.poll(s, 2), "3/1 4/1")
+
+	refused(OffsetOutside, GroupRequest{Op: GroupAck, Offset: 10})
+	check(t, "next", refused(NotHandedOut, GroupRequest{Op: GroupAck, Offset: 7}).At, 5)
+	refused(NotHandedOut, GroupRequest{Op: GroupNack, Offset: 0, Group: "unknown"})
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 1})
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 1}) // again
+	refused(StaleClaim, GroupRequest{Op: GroupNack, Offset: 1, Attempts: 1})
+	refused(StaleClaim, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 2, Delay: time.Minute})
+	check(t, "granted", b.must(s, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 1, Delay: 100 * time.Hour}).Granted, 12*time.Hour)
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 4, Attempts: 1})
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 0, Delay: time.Second})
+	check(t, "owed before new", b.poll(s, 2), "4/2 5/1")
+	i := b.info(s)
+	check(t, "position", i.Position, 0)
+	check(t, "next", i.Next, 6)
+	check(t, "tail", i.Tail, 10)
+	check(t, "in flight", i.InFlight, 5) // 0 2 3 4 5
+	b.later(s, time.Second)
+	check(t, "after the delay", b.poll(s, 1), "0/2")
+	b.later(s, 30*time.Second)
+	check(t, "after the visibility timeout", b.poll(s, 100), "0/3 3/2 4/3 5/2 6/1 7/1 8/1 9/1") // 2 is extended
+
+	refused(OffsetOutside, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 11}})
+	a := b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, IfNew: true})
+	check(t, "moved", a.Applied, false)
+	check(t, "at", a.At, 0)
+	a = b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 8}})
+	check(t, "moved", a.Applied, true)
+	check(t, "after a seek", b.poll(s, 100), "8/1 9/1")
+	check(t, "there was one", b.must(s, GroupRequest{Op: GroupDelete}).Applied, true)
+	check(t, "there is one", b.must(s, GroupRequest{Op: GroupDelete}).Applied, false)
+	check(t, "from the beginning", b.poll(s, 1), "0/1")
+}
+
+func TestWaitingPollsShare(t *testing.T) {
+	b := openBroker(t, options{host: HostConfig{Groups: GroupLimits{MaxInFlight: 12}}}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	var polls []groupDone
+	var first *GroupRequest
+	for range 5 {
+		r := &GroupRequest{MaxRecords: 100, Wait: true}
+		polls = append(polls, b.asking(s, r))
+		if first == nil {
+			first = r
+		}
+	}
+	b.on(s, func(l *core.Loop) { s.EndPoll(l, first) })
+	check(t, "the one that is ended", b.polled(b.answer(polls[0])), "")
+	b.on(s, func(l *core.Loop) { s.EndPoll(l, first) }) // has its answer
+	b.fill(s, 0, 2)
+	check(t, "the oldest", b.polled(b.answer(polls[1])), "0/1")
+	check(t, "the next", b.polled(b.answer(polls[2])), "1/1")
+	b.fill(s, 2, 20)
+	check(t, "half of what may be in flight", b.polled(b.answer(polls[3])), "2/1 3/1 4/1 5/1 6/1")
+	check(t, "the other half", b.polled(b.answer(polls[4])), "7/1 8/1 9/1 10/1 11/1")
+	check(t, "at the cap", b.poll(s, 1), "")
+	check(t, "polls at the cap", s.host.GroupCounters().Capped.Load(), 1)
+	waiting := b.asking(s, &GroupRequest{MaxRecords: 100, Wait: true})
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 3})
+	check(t, "when there is room", b.polled(b.answer(waiting)), "12/1")
+	waiting = b.asking(s, &GroupRequest{MaxRecords: 100, Wait: true})
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 3}) // settled
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 4})
+	check(t, "when one is given back", b.polled(b.answer(waiting)), "4/2")
+	waiting = b.asking(s, &GroupRequest{MaxRecords: 1, Wait: true})
+	b.later(s, 30*time.Second)
+	check(t, "when a claim is over", b.polled(b.answer(waiting)), "0/2")
+	waiting = b.asking(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "other"})
+	check(t, "another group", b.polled(b.answer(waiting)), "0/1")
+	b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, Group: "idle"})
+	waiting = b.asking(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "idle"})
+	b.delete("s")
+	check(t, "when the stream is deleted", b.answer(waiting).Outcome, StreamGone)
+}
+
+// A poll for no records says that there are some. When nobody takes them the next one is told.
+func TestPollsThatClaimNothing(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	var polls []groupDone
+	for range 4 {
+		polls = append(polls, b.asking(s, &GroupRequest{Wait: true}))
+	}
+	b.fill(s, 0, 1)
+	b.answer(polls[0])
+	b.on(s, func(*core.Loop) { check(t, "others are told", len(polls[1]), 0) })
+	b.later(s, lapseInterval)
+	b.answer(polls[1])
+	check(t, "one takes it", b.poll(s, 1), "0/1")
+	b.later(s, lapseInterval)
+	b.on(s, func(*core.Loop) { check(t, "others are told", len(polls[2]), 0) })
+	b.fill(s, 1, 10)
+	b.answer(polls[2])
+	b.answer(polls[3])
+	last := b.asking(s, &GroupRequest{Wait: true})
+	b.on(s, func(*core.Loop) { check(t, "it is told of what others have", len(last), 0) })
+	b.later(s, lapseInterval)
+	b.answer(last)
+}
+
+func TestDeadLetters(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &shelf{}}
+	limits := realTime(GroupLimits{MaxAttempts: 2, DeadLetterBytes: 1 << 20})
+	b := openBroker(t, limits, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	letters := func() (all []record.Offset) {
+		t.Helper()
+		for _, letter := range b.must(s, GroupRequest{Op: GroupDeadLetters}).Letters {
+			r, err := s.DeadLetterOffCore(letter)
+			want, _ := record.Next(records(letter.Offset, 1))
+			if err != nil || r.Offset != letter.Offset || !bytes.Equal(r.Payload, want) {
+				t.Fatalf("the letter of offset %d: %+v, %v", letter.Offset, r, err)
+			}
+			all = append(all, letter.Offset)
+		}
+		return all
+	}
+	b.fill(s, 0, 10)
+	check(t, "polled", b.poll(s, 4), "0/1 1/1 2/1 3/1")
+	b.must(s, GroupRequest{Op: GroupBury, Offset: 2})
+	check(t, "dead", fmt.Sprint(letters()), "[2]")
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 3})
+	check(t, "a last attempt comes alone", b.poll(s, 4), "1/2")
+	check(t, "and the next", b.poll(s, 4), "3/2")
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 1, Delay: time.Hour}) // no delay: its attempts are used up
+	b.buried(s, 2)
+	b.later(s, time.Minute)
+	b.buried(s, 3)
+	check(t, "dead", fmt.Sprint(letters()), "[1 2 3]")
+	b.trim(s, 5)
+	if err := b.close(); err != nil {
+		t.Fatal(err)
+	}
+
+	b = openBroker(t, limits, d)
+	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	check(t, "after a restart, without their records", fmt.Sprint(letters()), "[1 2 3]")
+	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2})
+	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2}) // again
+	check(t, "no dead letter", b.askGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, NoDeadLetter)
+	b.must(s, GroupRequest{Op: GroupRedrive, Offset: 1})
+	check(t, "a letter that is owed again", b.poll(s, 2), "1/1 5/1(1)")
+	i := b.info(s)
+	check(t, "lost to retention", i.Lost, 2) // 0 was in flight, 4 never handed out
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
+	check(t, "its last attempt", b.poll(s, 2), "1/2")
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
+	b.buried(s, 2)
+	check(t, "dead", fmt.Sprint(letters()), "[1 3]")
+}
+
+// At the limit of dead letters further records stay owed, at the longest delay.
+func TestDeadLettersAreBounded(t *testing.T) {
+	limits := options{host: HostConfig{Groups: GroupLimits{MaxAttempts: 1, DeadLetterBytes: 3 * 4096}}}
+	b := openBroker(t, limits, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.fill(s, 0, 5)
+	check(t, "polled", b.poll(s, 5), "0/1 1/1 2/1 3/1 4/1")
+	b.later(s, 30*time.Second)
+	b.eventually(s, "dead letters up to the limit", func(*core.Loop) bool {
+		g := s.groups.Group("g")
+		n, _ := g.Dead()
+		all, owing := g.InFlight()
+		return n == 3 && all == 2 && owing == 0
+	})
+	check(t, "nothing is handed out", b.poll(s, 5), "")
+	check(t, "a consumer hears of it", b.askGroup(s, GroupRequest{Op: GroupBury, Offset: b.info(s).Position}).Outcome, LettersFull)
+	b.later(s, longestDelay)
+	left := b.poll(s, 5)
+	check(t, "the last attempt again", strings.Count(left, "/1"), 2)
+	for _, letter := range b.must(s, GroupRequest{Op: GroupDeadLetters}).Letters[:2] {
+		b.must(s, GroupRequest{Op: GroupDiscard, Offset: letter.Offset})
+	}
+	b.later(s, 30*time.Second)
+	b.buried(s, 3)
+	check(t, "in flight", b.info(s).InFlight, 0)
+}
+
+// Acknowledged work stays finished over a restart, however many gaps there are (pulsar 25540).
+func TestGapsSurvive(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &shelf{}}
+	limits := realTime(GroupLimits{MaxInFlight: 1 << 20})
+	b := openBroker(t, limits, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	const n = 24_000
+	b.fill(s, 0, n)
+	for i := 0; i < n; i += 1000 {
+		b.poll(s, 1000)
+	}
+	done := make(groupDone, n)
+	b.on(s, func(l *core.Loop) {
+		for o := record.Offset(0); o < n; o += 2 {
+			s.AskGroup(l, &GroupRequest{Op: GroupAck, Group: "g", Offset: o, Done: done})
+		}
+	})
+	for range n / 2 {
+		check(t, "outcome", b.answer(done).Outcome, Answered)
+	}
+	before := b.info(s)
+	d.dir = copyDir(t, d.dir) // what a kill leaves
+	b.close()
+	b = openBroker(t, limits, d)
+	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	check(t, "the group", fmt.Sprint(b.info(s)), fmt.Sprint(before))
+	b.later(s, time.Hour)
+	next := record.Offset(1)
+	for next < n {
+		r := b.askGroup(s, GroupRequest{MaxRecords: 1000})
+		for _, c := range r.Claims {
+			if c.From != next || c.To != next+1 || c.Attempts != 2 {
+				t.Fatalf("%+v is handed out, want %d", c, next)
+			}
+			next += 2
+		}
+		r.Release()
+	}
+}
+
+// A late acknowledgement that names its delivery finishes nobody else's (nats-server 4786).
+func TestLateAck(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.fill(s, 0, 2)
+	check(t, "polled", b.poll(s, 2), "0/1 1/1")
+	b.later(s, 30*time.Second)
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 0, Attempts: 1}) // late, and nobody else has it
+	check(t, "handed out again", b.poll(s, 2), "1/2")
+	check(t, "of the first delivery", b.askGroup(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 1}).Outcome, StaleClaim)
+	check(t, "in flight", b.info(s).InFlight, 1)
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 2})
+}
+
+// A member that comes back over another connection gets its claims at once, and only once (nats-server 4627).
+func TestReclaim(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.fill(s, 0, 6)
+	poll := func(name string, connection uint64, most int) string {
+		t.Helper()
+		return b.polled(b.askGroup(s, GroupRequest{MaxRecords: most, Member: GroupMember("me", name), Reclaim: true, Connection: connection}))
+	}
+	check(t, "a", poll("a", 1, 2), "0/1 1/1")
+	check(t, "b", poll("b", 2, 1), "2/1")
+	check(t, "a again", poll("a", 1, 1), "3/1")
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 1})
+	check(t, "a over another connection", poll("a", 3, 10), "0/2 3/2 4/1 5/1")
+	check(t, "and once more", poll("a", 3, 10), "")
+}
+
+// A hand-out waits for no disk, but for that of a group that has one record in flight: it is committed before anybody sees it.
+func TestStrictOrderWaits(t *testing.T) {
+	disk := faultfs.New(64 << 20)
+	b := openBroker(t, options{}, durable{dir: "d", wal: wal.Options{FS: disk}})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.fill(s, 0, 3)
+	b.must(s, GroupRequest{Op: GroupConfigure, Group: "strict", Config: GroupConfig{MaxInFlight: 1}})
+	gate := make(chan struct{})
+	disk.OnOp(func(faultfs.Op) { <-gate })
+	check(t, "an ordinary group", b.poll(s, 3), "0/1 1/1 2/1")
+	strict := b.asking(s, &GroupRequest{Group: "strict", MaxRecords: 3})
+	b.on(s, func(*core.Loop) { check(t, "answers before the disk", len(strict), 0) })
+	close(gate)
+	check(t, "one at a time", b.polled(b.answer(strict)), "0/1")
+	waiting := b.asking(s, &GroupRequest{Group: "strict", MaxRecords: 3, Wait: true})
+	b.must(s, GroupRequest{Op: GroupNack, Group: "strict", Offset: 0})
+	check(t, "nothing overtakes", b.polled(b.answer(waiting)), "0/2")
+	b.must(s, GroupRequest{Op: GroupAck, Group: "strict", Offset: 0})
+	check(t, "the next", b.polled(b.askGroup(s, GroupRequest{Group: "strict", MaxRecords: 3})), "1/1")
+}
+
+// What retention takes is settled, counted and skipped (redis 6199); with retention by groups it takes what all have
+// finished.
+func TestGroupsAndRetention(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	stream := b.stream(StreamConfig{Name: "s", Durable: true})
+	s := stream.Shards[0]
+	b.fill(s, 0, 20)
+	check(t, "polled", b.poll(s, 3), "0/1 1/1 2/1")
+	b.trim(s, 7)
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 1}) // its work was in vain, and that is no error
+	b.later(s, time.Minute)
+	check(t, "behind what is gone", b.poll(s, 2), "7/1(4) 8/1")
+	i := b.info(s)
+	check(t, "lost", i.Lost, 7)
+	check(t, "position", i.Position, 7)
+
+	stream.Set(Settings{Retention: Retention{Settled: "g,other"}})
+	sweep := func(what string, want record.Offset) {
+		t.Helper()
+		b.eventually(s, what, func(l *core.Loop) bool {
+			b.clock.Add(int64(agingInterval))
+			s.host.age(l, s)
+			return s.log.start == want
+		})
+	}
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 7})
+	for range 10 {
+		b.on(s, func(l *core.Loop) { s.host.age(l, s) })
+		b.later(s, agingInterval)
+	}
+	b.on(s, func(*core.Loop) { check(t, "start while a group is missing", s.log.start, 7) })
+	b.must(s, GroupRequest{Op: GroupSeek, Group: "other", Start: record.Start{Kind: record.StartLatest}})
+	sweep("the start behind what both have finished", 8)
+}
+
+// A client that makes up names gets as many groups as a shard may have, and the rest leave nothing behind.
+func TestTooManyGroups(t *testing.T) {
+	b := openBroker(t, options{unowned: true}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.fill(s, 0, 1)
+	const n = 100_000
+	done, most := make(groupDone, n), s.GroupLimits().Groups
+	for from := 0; from < n; from += 1000 {
+		b.on(s, func(l *core.Loop) {
+			for i := from; i < from+1000; i++ {
+				s.AskGroup(l, &GroupRequest{Op: GroupPoll, Group: fmt.Sprint(i), MaxRecords: 1, Wait: true, Done: done})
+			}
+		})
+	}
+	outcomes := map[Outcome]int{}
+	for range n {
+		r := b.answer(done)
+		outcomes[r.Outcome]++
+		r.Release()
+	}
+	if outcomes[Answered] != most || outcomes[TooManyGroups] != n-most || len(s.groups.Groups()) != most || len(s.groups.polls) > 0 {
+		t.Errorf("%v, %d groups, %d polls wait", outcomes, len(s.groups.Groups()), len(s.groups.polls))
+	}
+}
+
+// Consumers that finish, give back, forget or die, and a broker that is closed, killed or without power under them: every
+// record is finished or a dead letter in the end, and none that was finished comes again. Attempts are exact unless
+// hand-outs are lost.
+func TestGroupHistories(t *testing.T) {
+	rounds := uint64(40)
+	if testing.Short() {
+		rounds = 6
+	}
+	for seed := range rounds {
+		rng := rand.New(rand.NewPCG(seed, 8))
+		disk := faultfs.New(256 << 20)
+		d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		limits := realTime(GroupLimits{MaxAttempts: 3, MaxInFlight: 100})
+		var b *broker
+		var s *Shard
+		open := func() {
+			b = openBroker(t, limits, d)
+			s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+			check(t, "notices", fmt.Sprint(b.notices), "[]")
+		}
+		open()
+		const n = 300
+		b.fill(s, 0, n)
+		attempts, finished, killed := map[record.Offset]uint16{}, map[record.Offset]bool{}, false
+		var held []record.Offset
+		step := func() {
+			switch k := rng.IntN(10); {
+			case k < 3 || len(held) == 0:
+				r := b.askGroup(s, GroupRequest{MaxRecords: 1 + rng.IntN(20)})
+				for _, c := range r.Claims {
+					for o := c.From; o < c.To; o++ {
+						if finished[o] || c.Attempts > 3 || c.Attempts != attempts[o]+1 && (!killed || c.Attempts > attempts[o]+1) {
+							t.Fatalf("seed %d: offset %d comes with attempt %d after %d; finished: %v", seed, o, c.Attempts, attempts[o], finished[o])
+						}
+						attempts[o] = c.Attempts
+						held = append(held, o)
+					}
+				}
+				r.Release()
+			case k < 8:
+				i := rng.IntN(len(held))
+				o := held[i]
+				held = slices.Delete(held, i, i+1)
+				switch r := b.askGroup(s, GroupRequest{Op: GroupAck, Offset: o, Attempts: uint32(attempts[o])}); r.Outcome {
+				case Answered:
+					finished[o] = true
+				case StaleClaim: // it is a dead letter, or a kill has forgotten the hand-out
+				default:
+					t.Fatalf("seed %d: ack of %d: %v", seed, o, r.Outcome)
+				}
+			case k < 9:
+				b.askGroup(s, GroupRequest{Op: GroupNack, Offset: held[rng.IntN(len(held))], Delay: time.Duration(rng.IntN(2)) * time.Second})
+			default:
+				b.later(s, time.Duration(rng.IntN(20))*time.Second)
+			}
+		}
+		for range 5 {
+			for range rng.IntN(80) {
+				step()
+			}
+			var before GroupInfo // its answer waits until every hand-out is committed
+			if rng.IntN(2) == 0 {
+				before = b.info(s)
+			}
+			switch rng.IntN(3) {
+			case 0:
+				d.wal.FS = disk.Kill()
+				b.close()
+				killed = killed || !before.Exists
+			case 1: // the power goes
+				d.wal.FS = disk.Crash([]faultfs.Survival{faultfs.DropAll, faultfs.Torn4K, faultfs.Shuffled}[rng.IntN(3)], rng)
+				b.close()
+				killed = killed || !before.Exists
+			default:
+				if err := b.close(); err != nil {
+					t.Fatal(err)
+				}
+				d.wal.FS = disk.Kill()
+			}
+			disk = d.wal.FS.(*faultfs.Disk)
+			open()
+			if after := b.info(s); before.Exists && (after.Position != before.Position || after.Next != before.Next) {
+				t.Fatalf("seed %d: the group is %+v, was %+v", seed, after, before)
+			}
+		}
+		for i := b.info(s); i.Position < n; i = b.info(s) {
+			b.later(s, time.Minute)
+			held = nil
+			step()
+			for len(held) > 0 {
+				step()
+			}
+		}
+		letters := b.must(s, GroupRequest{Op: GroupDeadLetters}).Letters
+		for _, letter := range letters {
+			if finished[letter.Offset] {
+				t.Errorf("seed %d: offset %d was finished and is a dead letter", seed, letter.Offset)
+			}
+		}
+		check(t, "finished and dead", len(finished)+len(letters), n)
+		b.close()
+	}
+}
+
+// Groups work a backlog off the log at their own pace. What damage has taken is counted, and all else comes once.
+func TestGroupsPassDamage(t *testing.T) {
+	const total = 200
+	disk := faultfs.New(64 << 20)
+	d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
+	b := openBroker(t, options{}, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	for n := range byte(total) {
+		b.publish(s, &Append{Records: record.Append(nil, bytes.Repeat([]byte{n}, 10<<10)), Count: 1})
+	}
+	b.close()
+	for _, name := range disk.Names() {
+		if at := bytes.Index(disk.Get(name), bytes.Repeat([]byte{17}, 100)); at > 0 {
+			disk.Flip(name, int64(at), 3)
+		}
+	}
+	b = openBroker(t, options{}, d)
+	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	seen := map[string][]byte{}
+	for range total {
+		for name, most := range map[string]int{"slow": 1, "g": 7} {
+			r := b.must(s, GroupRequest{Group: name, MaxRecords: most})
+			list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+			check(t, "error", err, nil)
+			for _, rec := range list {
+				check(t, "payload", rec.Payload[0], byte(rec.Offset))
+				seen[name] = append(seen[name], rec.Payload[0])
+			}
+			r.Release()
+		}
+	}
+	check(t, "records", len(seen["g"]), total-1)
+	check(t, "of the other group", string(seen["slow"]), string(seen["g"]))
+	check(t, "lost", b.info(s).Lost, 1)
+}

@@ -1,0 +1,76 @@
+package shard
+
+import (
+	"slices"
+
+	"felix/core"
+)
+
+// groupWatches notifies the consumers of a shard of seeks and deletions. A consumer with a full
+// prefetch buffer has no poll waiting, so it needs a request of its own. The shard's loop owns it.
+//
+// The state is not replicated. If a leader fails between a seek and its notification, the consumer
+// learns of the seek when the next leader rejects the renewal of its leases.
+type groupWatches struct {
+	waiting map[string][]*GroupRequest // by group; one for each consumer
+	revoked map[string]uint64          // by group: RevokedBelow of the last committed seek
+}
+
+// add responds to a GroupWatch for an existing group, or queues it if there is nothing to report.
+func (w *groupWatches) add(l *core.Loop, r *GroupRequest) {
+	if revoked := w.revoked[r.Group]; revoked > r.RevokedBelow || !r.Wait {
+		r.RevokedBelow = max(r.RevokedBelow, revoked)
+		r.finish(l, Answered)
+		return
+	}
+	if w.waiting == nil {
+		w.waiting = make(map[string][]*GroupRequest)
+	}
+	w.waiting[r.Group] = append(w.waiting[r.Group], r)
+}
+
+// end responds to r if it is still waiting.
+func (w *groupWatches) end(l *core.Loop, r *GroupRequest) {
+	waiting := w.waiting[r.Group]
+	i := slices.Index(waiting, r)
+	switch {
+	case i < 0:
+		return
+	case len(waiting) == 1:
+		delete(w.waiting, r.Group)
+	default:
+		w.waiting[r.Group] = slices.Delete(waiting, i, i+1)
+	}
+	r.finish(l, Answered)
+}
+
+// committed notifies the watches of a group that a seek or a deletion has been committed.
+func (w *groupWatches) committed(l *core.Loop, change *GroupRequest) {
+	if change.Op == GroupDelete {
+		delete(w.revoked, change.Group)
+		w.finishAll(l, change.Group, GroupGone)
+		return
+	}
+	if w.revoked == nil {
+		w.revoked = make(map[string]uint64)
+	}
+	w.revoked[change.Group] = change.RevokedBelow
+	w.finishAll(l, change.Group, Answered)
+}
+
+func (w *groupWatches) finishAll(l *core.Loop, group string, o Outcome) {
+	waiting := w.waiting[group]
+	delete(w.waiting, group)
+	for _, r := range waiting {
+		r.RevokedBelow = max(r.RevokedBelow, w.revoked[group])
+		r.finish(l, o)
+	}
+}
+
+// close ends all watches when this broker stops serving the shard.
+func (w *groupWatches) close(l *core.Loop, why Outcome) {
+	w.revoked = nil
+	for group := range w.waiting {
+		w.finishAll(l, group, why)
+	}
+}

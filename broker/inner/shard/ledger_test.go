@@ -1,0 +1,587 @@
+package shard
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	"felix/core"
+	"felix/wal"
+	"felix/wal/faultfs"
+	"felix/wal/record"
+)
+
+// A tally is a simple fold: numbers by key. A change is (u8 key, u32 version, u32 number, padding); the number 0 takes the
+// key out. Version is one more than the offset of the change that gave the number, which copies keep; 0 stands for their
+// own.
+type tally struct {
+	entries   map[byte]tallied
+	undo      []tallyUndo
+	committed record.Offset
+	lost      map[int]record.Offset
+}
+
+type tallied struct {
+	number  uint32
+	version record.Offset
+	at      record.Offset // of the change with its bytes
+}
+
+type tallyUndo struct {
+	at  record.Offset
+	key byte
+	old tallied // number 0: there was none
+}
+
+func newTally() *tally { return &tally{entries: map[byte]tallied{}, lost: map[int]record.Offset{}} }
+
+func tallyPart(key byte) int { return int(key) * 7 % ledgerParts }
+
+func (f *tally) set(key byte, e tallied) {
+	if e.number == 0 {
+		delete(f.entries, key)
+	} else {
+		f.entries[key] = e
+	}
+}
+
+func (f *tally) Apply(at record.Offset, b []byte) {
+	e := tallied{number: binary.BigEndian.Uint32(b[5:]), version: record.Offset(binary.BigEndian.Uint32(b[1:])), at: at}
+	if e.version == 0 {
+		e.version = at + 1
+	}
+	f.undo = append(f.undo, tallyUndo{at, b[0], f.entries[b[0]]})
+	f.set(b[0], e)
+}
+
+func (f *tally) Commit(upTo record.Offset) {
+	f.committed = max(f.committed, upTo)
+	for len(f.undo) > 0 && f.undo[0].at < upTo {
+		f.undo = f.undo[1:]
+	}
+}
+
+func (f *tally) Rollback(from record.Offset) {
+	for n := len(f.undo); n > 0 && f.undo[n-1].at >= from; n-- {
+		f.set(f.undo[n-1].key, f.undo[n-1].old)
+		f.undo = f.undo[:n-1]
+	}
+}
+
+// stands returns the entries that are committed.
+func (f *tally) stands() map[byte]tallied {
+	c := tally{entries: maps.Clone(f.entries), undo: append([]tallyUndo(nil), f.undo...)}
+	c.Rollback(0)
+	return c.entries
+}
+
+func (f *tally) AppendPart(dst []byte, part int) []byte {
+	for key, e := range f.stands() {
+		if tallyPart(key) == part {
+			dst = append(dst, key)
+			dst = binary.BigEndian.AppendUint32(dst, e.number)
+			dst = binary.BigEndian.AppendUint64(dst, uint64(e.version))
+			dst = binary.BigEndian.AppendUint64(dst, uint64(e.at))
+		}
+	}
+	return dst
+}
+
+func (f *tally) RestorePart(part int, b []byte) error {
+	for ; len(b) >= 21; b = b[21:] {
+		f.entries[b[0]] = tallied{binary.BigEndian.Uint32(b[1:]), record.Offset(binary.BigEndian.Uint64(b[5:])),
+			record.Offset(binary.BigEndian.Uint64(b[13:]))}
+	}
+	if len(b) > 0 {
+		return errors.New("not whole")
+	}
+	return nil
+}
+
+func (f *tally) Lose(part int, below record.Offset) { f.lost[part] = below }
+
+func (f *tally) Oldest() record.Offset {
+	oldest := record.Offset(math.MaxUint64)
+	for _, e := range f.entries {
+		oldest = min(oldest, e.at)
+	}
+	for _, u := range f.undo {
+		if u.old.number != 0 {
+			oldest = min(oldest, u.old.at)
+		}
+	}
+	return oldest
+}
+
+// tallies has ledgers with a tally as their fold of keyed state.
+func tallies(g *ledger) { g.folds[changeKeyed] = newTally() }
+
+// waited is a committer that tells a channel. Asked, it reads everything, behind all requests before it.
+type waited chan bool
+
+func (w waited) OnCommitted(_ *core.Loop, ok bool) { w <- ok }
+
+type settled struct {
+	waited
+	g *ledger
+}
+
+func (settled) Needs() (int, bool) { return 0, false }
+
+func (w settled) Serve(l *core.Loop, _ Outcome) { w.g.wait(l, w.g.next(), w) }
+
+// A sharedSource is drawn from by the test and, for a request that has waited, by the loop.
+type sharedSource struct {
+	mu     sync.Mutex
+	source rand.Source
+}
+
+func (s *sharedSource) Uint64() uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.source.Uint64()
+}
+
+// A ledgerStory is a random history of one ledger, with what its log must have.
+type ledgerStory struct {
+	t     *testing.T
+	rng   *rand.Rand
+	b     *broker
+	shard *Shard
+	log   [][]byte // by offset; nil for changes of nothing
+	acked atomic.Uint64
+}
+
+func (s *ledgerStory) ledger() *ledger { return s.shard.ledger() }
+
+func (s *ledgerStory) fold() *tally { return s.ledger().folds[changeKeyed].(*tally) }
+
+// committing notes how far the ledger is committed.
+type committing struct {
+	s    *ledgerStory
+	upTo record.Offset
+	done func(ok bool)
+}
+
+func (c *committing) OnCommitted(_ *core.Loop, ok bool) {
+	if ok && uint64(c.upTo) > c.s.acked.Load() {
+		c.s.acked.Store(uint64(c.upTo))
+	}
+	if c.done != nil {
+		c.done(ok)
+	}
+}
+
+func (c *committing) Needs() (int, bool) { return 5 * (1000 + changeBytes), false }
+
+// Serve notes a few changes and waits for some of them.
+func (c *committing) Serve(l *core.Loop, o Outcome) {
+	s, g := c.s, c.s.ledger()
+	if o != Pending {
+		if o != StorageFailed && o != Overloaded {
+			s.t.Errorf("refused: %v", o)
+		}
+		return
+	}
+	for range 1 + s.rng.IntN(5) {
+		change := make([]byte, 9+s.rng.IntN(990))
+		change[0] = byte(s.rng.IntN(40))
+		if s.rng.IntN(4) > 0 {
+			binary.BigEndian.PutUint32(change[5:], 1+s.rng.Uint32N(1000))
+		}
+		s.note(l, g, change, s.rng.IntN(3) == 0)
+	}
+	switch s.rng.IntN(3) {
+	case 0:
+		c.upTo = g.next()
+	case 1:
+		c.upTo = g.next() - 1 // of an earlier change: out of order
+	default:
+		return
+	}
+	g.wait(l, c.upTo, c)
+}
+
+func (s *ledgerStory) note(l *core.Loop, g *ledger, change []byte, lazily bool) {
+	var at record.Offset
+	if lazily {
+		at = g.noteLazily(l, changeKeyed, tallyPart(change[0]), change)
+	} else {
+		at = g.note(l, changeKeyed, tallyPart(change[0]), change)
+	}
+	for record.Offset(len(s.log)) < at {
+		s.log = append(s.log, nil) // the ledger notes nothing where somebody waits
+	}
+	s.log = append(s.log, change)
+}
+
+// step does something on the ledger's loop.
+func (s *ledgerStory) step() {
+	s.b.on(s.shard, func(l *core.Loop) {
+		g := s.ledger()
+		switch s.rng.IntN(10) {
+		case 0:
+			g.checkpoint.due = 0
+		case 1: // compaction: what lies at the front is written again
+			if g.admit(l, 40*(9+changeBytes), true) != Pending {
+				return
+			}
+			for key, e := range maps.Clone(s.fold().stands()) {
+				if now := s.fold().entries[key]; now == e && e.at < g.start+50 {
+					change := binary.BigEndian.AppendUint32([]byte{key}, uint32(e.version))
+					s.note(l, g, binary.BigEndian.AppendUint32(change, e.number), true)
+				}
+			}
+		case 2:
+			g.trim()
+		default:
+			g.ask(l, &committing{s: s})
+		}
+	})
+}
+
+// check compares the state with what the first changes of the log say, and reads back what the state refers to.
+func (s *ledgerStory) check(when string) {
+	s.t.Helper()
+	var got map[byte]tallied
+	var start, end record.Offset
+	s.b.on(s.shard, func(*core.Loop) {
+		g := s.ledger()
+		got, start, end = maps.Clone(s.fold().stands()), g.start, g.committed
+		if len(s.fold().lost) > 0 {
+			s.t.Errorf("%s: lost %v", when, s.fold().lost)
+		}
+	})
+	want := newTally()
+	for at, change := range s.log[:min(int(end), len(s.log))] {
+		if change != nil {
+			want.Apply(record.Offset(at), change)
+		}
+	}
+	if !maps.Equal(got, want.entries) {
+		s.t.Fatalf("%s: the state up to %d is\n%v, want\n%v", when, end, got, want.entries)
+	}
+	for key, e := range got {
+		change, err := s.ledger().ReadOffCore(e.at)
+		if err != nil || !bytes.Equal(change, s.log[e.at]) {
+			s.t.Fatalf("%s: key %d at %d of [%d, %d): %v", when, key, e.at, start, end, err)
+		}
+	}
+}
+
+// Random histories of side logs and caches: every restart, kill and failure of the disk leaves the state that the changes
+// say which are in the log, and those are all that were answered.
+func TestLedgerHistories(t *testing.T) {
+	rounds := uint64(40)
+	if testing.Short() {
+		rounds = 6
+	}
+	trimmed := record.Offset(0)
+	for seed := range rounds {
+		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 5)})
+		disk := faultfs.New(256 << 20)
+		d := durable{dir: "d", streams: &shelf{}, folds: tallies,
+			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		cfg := StreamConfig{Name: "s", Durable: true, Kind: []Kind{KindStream, KindCache}[seed%2]}
+		s := &ledgerStory{t: t, rng: rng}
+		open := func() {
+			s.b = openBroker(t, options{unowned: true}, d)
+			s.shard = s.b.stream(cfg).Shards[0]
+			check(t, "notices", fmt.Sprint(s.b.notices), "[]")
+		}
+		open()
+		for range 6 {
+			for range rng.IntN(150) {
+				s.step()
+			}
+			failed := rng.IntN(4) == 0
+			if failed {
+				disk.Fail(func(op faultfs.Op) error {
+					if op.Kind == faultfs.OpSync {
+						return syscall.EIO
+					}
+					return nil
+				})
+				for range 3 {
+					s.step()
+				}
+			}
+			done := make(waited, 1)
+			s.b.on(s.shard, func(l *core.Loop) { s.ledger().ask(l, settled{done, s.ledger()}) })
+			<-done
+			s.check(fmt.Sprintf("seed %d, before", seed))
+			if rng.IntN(2) == 0 && !failed {
+				d.wal.FS = disk.Kill() // as the process leaves it
+				s.b.close()
+			} else {
+				if err := s.b.close(); err != nil && !failed {
+					t.Fatal(err)
+				}
+				disk.Fail(nil)
+				d.wal.FS = disk.Kill()
+			}
+			disk = d.wal.FS.(*faultfs.Disk)
+			open()
+			s.b.on(s.shard, func(*core.Loop) {
+				g := s.ledger()
+				if uint64(g.committed) < s.acked.Load() {
+					t.Errorf("seed %d: %d changes are left, %d were answered", seed, g.committed, s.acked.Load())
+				}
+				s.log = s.log[:min(len(s.log), int(g.committed))]
+				trimmed += g.start
+			})
+			s.check(fmt.Sprintf("seed %d, after", seed))
+		}
+		s.b.close()
+	}
+	if trimmed == 0 {
+		t.Error("no log was ever cut")
+	}
+}
+
+// The power goes at a random operation of the disk: what was answered before is there after, and the state is that of the
+// changes that are.
+func TestLedgerPowerCuts(t *testing.T) {
+	cuts := uint64(60)
+	if testing.Short() {
+		cuts = 8
+	}
+	for seed := range cuts {
+		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 6)})
+		disk := faultfs.New(256 << 20)
+		d := durable{dir: "d", streams: &shelf{}, folds: tallies,
+			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		cfg := StreamConfig{Name: "s", Durable: true, Kind: []Kind{KindStream, KindCache}[seed%2]}
+		s := &ledgerStory{t: t, rng: rng, b: openBroker(t, options{unowned: true}, d)}
+		s.shard = s.b.stream(cfg).Shards[0]
+		var cut atomic.Pointer[faultfs.Disk]
+		acked := uint64(0)
+		var left atomic.Int64
+		left.Store(int64(50 + rng.IntN(400)))
+		survival := []faultfs.Survival{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}[seed%5]
+		disk.OnOp(func(faultfs.Op) {
+			if left.Add(-1) == 0 {
+				acked = s.acked.Load()
+				cut.Store(disk.Crash(survival, rand.New(rand.NewPCG(seed, 7))))
+			}
+		})
+		for cut.Load() == nil {
+			s.step()
+		}
+		s.b.close()
+		d.wal.FS = cut.Load()
+		s.b = openBroker(t, options{unowned: true}, d)
+		s.shard = s.b.stream(cfg).Shards[0]
+		check(t, "notices", fmt.Sprint(s.b.notices), "[]")
+		s.b.on(s.shard, func(*core.Loop) {
+			if end := s.ledger().committed; uint64(end) < acked {
+				t.Errorf("seed %d: %d changes are left, %d were answered", seed, end, acked)
+			}
+		})
+		s.check(fmt.Sprintf("seed %d, after the cut", seed))
+		s.b.close()
+	}
+}
+
+// put is a request for one change of a given size.
+type put struct {
+	g     *ledger
+	bytes int
+	frees bool
+	done  func(o Outcome)
+}
+
+func (p *put) Needs() (int, bool) { return p.bytes + changeBytes, p.frees }
+
+func (p *put) Serve(l *core.Loop, o Outcome) {
+	if o != Pending {
+		p.done(o)
+		return
+	}
+	change := make([]byte, p.bytes)
+	change[8] = 1
+	p.g.wait(l, p.g.note(l, changeKeyed, 0, change)+1, p)
+}
+
+func (p *put) OnCommitted(_ *core.Loop, ok bool) {
+	if ok {
+		p.done(Appended)
+	} else {
+		p.done(OutcomeUnknown)
+	}
+}
+
+// While the disk is stuck requests are held beyond what the lane takes, and refused beyond MaxHeld. Then all are served in
+// order.
+func TestLedgerOfABusyLane(t *testing.T) {
+	d := durable{dir: t.TempDir(), folds: tallies, wal: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+	gate := stuck(&d.wal)
+	b := openBroker(t, options{host: HostConfig{MaxHeld: 50}}, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	var served []int
+	refused, all := 0, 0
+	b.on(s, func(l *core.Loop) {
+		for ; refused == 0; all++ {
+			s.ledger().ask(l, &put{s.ledger(), 5000, false, func(o Outcome) {
+				switch o {
+				case Appended:
+					served = append(served, all)
+				case Overloaded:
+					refused++
+				default:
+					t.Errorf("outcome %v", o)
+				}
+			}})
+		}
+		check(t, "held", len(s.ledger().held), 50)
+		check(t, "served while the disk is stuck", len(served), 0)
+	})
+	close(gate)
+	b.eventually(s, "all are served", func(*core.Loop) bool { return len(served) == all-1 })
+	b.on(s, func(*core.Loop) { check(t, "in the log", int(s.ledger().committed), all-1) })
+}
+
+// On a full disk puts are refused, and what frees room goes on. Once a fold needs less, there is room for puts again.
+func TestLedgerOnAFullDisk(t *testing.T) {
+	disk := faultfs.New(8 << 20)
+	d := durable{dir: "d", folds: tallies,
+		wal: wal.Options{FS: disk, SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}}
+	b := openBroker(t, options{}, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	ask := func(frees bool) Outcome {
+		done := make(chan Outcome, 1)
+		b.on(s, func(l *core.Loop) {
+			s.ledger().checkpoint.due = math.MaxUint64
+			bytes := 20000
+			if frees {
+				bytes = 100
+			}
+			s.ledger().ask(l, &put{s.ledger(), bytes, frees, func(o Outcome) { done <- o }})
+		})
+		return <-done
+	}
+	o := Appended
+	for n := 0; o == Appended; n++ {
+		if o = ask(false); n > 1000 {
+			t.Fatal("the disk is never full")
+		}
+	}
+	check(t, "outcome", o, DiskFull)
+	for range 5 {
+		check(t, "outcome of what frees room", ask(true), Appended)
+		check(t, "outcome", ask(false), DiskFull)
+	}
+	b.on(s, func(*core.Loop) { s.ledger().finish() }) // everything before the last put can go
+	b.eventually(s, "there is room again", func(*core.Loop) bool {
+		return !s.log.lane.Log().StatsOffCore().Full
+	})
+	check(t, "outcome after", ask(false), Appended)
+}
+
+// A side log goes with its stream, also when the power goes before the lane knows, and is no orphan.
+func TestSideLogsAreDeleted(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &shelf{}, folds: tallies}
+	b := openBroker(t, options{}, d)
+	done := make(chan Outcome, 1)
+	use := func(name string, records int) *Stream {
+		s := b.stream(StreamConfig{Name: name, Durable: true}).Shards[0]
+		if records > 0 {
+			check(t, "outcome", b.publish(s, payloads("x")).Outcome, Appended)
+		}
+		b.on(s, func(l *core.Loop) { s.ledger().ask(l, &put{s.ledger(), 9, false, func(o Outcome) { done <- o }}) })
+		check(t, "outcome", <-done, Appended)
+		return s.stream
+	}
+	use("kept", 1)
+	for _, s := range []*Stream{use("records", 1), use("no records", 0)} {
+		lane, id := s.Shards[0].log.lane.Log(), s.Shards[0].log.id
+		killed := durable{dir: copyDir(t, d.dir), streams: d.streams, folds: tallies}
+		b.delete(s.Config.Name)
+		b.eventually(s.Shards[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
+		if _, _, known := lane.RangeOffCore(id | SideLog); known {
+			t.Errorf("the side log of stream %q is still there", s.Config.Name)
+		}
+		again := openBroker(t, options{}, killed) // the catalog knows of the deletion, the lane does not
+		check(t, "orphans", len(again.orphans), 0)
+		gone := again.streams[s.ID]
+		again.eventually(again.stream(StreamConfig{Name: "kept"}).Shards[0], "it is deleted after all",
+			func(*core.Loop) bool { return gone.Purged() })
+		again.close()
+	}
+}
+
+// Changes that damage has taken, and that no checkpoint has, are told to the fold; those behind them count.
+func TestLedgerWithAHole(t *testing.T) {
+	disk := faultfs.New(64 << 20)
+	d := durable{dir: "d", streams: &shelf{}, folds: tallies, wal: wal.Options{FS: disk}}
+	b := openBroker(t, options{}, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	note := func(key byte) {
+		done := make(waited, 1)
+		b.on(s, func(l *core.Loop) {
+			g := s.ledger()
+			check(t, "admitted", g.admit(l, 100, false), Pending)
+			at := g.note(l, changeKeyed, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
+			g.wait(l, at+1, done)
+		})
+		check(t, "committed", <-done, true)
+	}
+	note(1)
+	b.on(s, func(*core.Loop) { s.ledger().finish() })
+	note(2)
+	note(3)
+	note(4)
+	disk = disk.Kill()
+	b.close()
+	for _, name := range disk.Names() {
+		if at := bytes.Index(disk.Get(name), []byte("change of 3")); at >= 0 {
+			disk.Flip(name, int64(at), 1)
+		}
+	}
+	d.wal.FS = disk
+	b = openBroker(t, options{}, d)
+	s = b.stream(StreamConfig{Name: "s"}).Shards[0]
+	b.on(s, func(*core.Loop) {
+		f := s.ledger().folds[changeKeyed].(*tally)
+		check(t, "keys", len(f.entries), 3)
+		check(t, "parts that lack changes", len(f.lost), ledgerParts)
+		check(t, "lost below", f.lost[tallyPart(1)], 3)
+		check(t, "number of the key behind the hole", f.entries[4].number, 1)
+	})
+	if len(b.notices) != 1 || len(b.hosts[0].DamageOffCore()) != 1 {
+		t.Errorf("notices %q, damage %v", b.notices, b.hosts[0].DamageOffCore())
+	}
+}
+
+// The side log of a shard whose lane was lost begins in the same life as the shard.
+func TestSideLogOfALaterLife(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &shelf{}, folds: tallies}
+	b := openBroker(t, options{}, d)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.on(s, func(*core.Loop) { // as the start does that accepts the loss
+		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.LifeOffsets, wal.OnCommit,
+			s.log.lane.token(s, tokenOther)); err != nil {
+			t.Error(err)
+		}
+	})
+	for life := range 2 {
+		b.close()
+		b = openBroker(t, options{}, d)
+		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
+		done := make(chan Outcome, 1)
+		b.on(s, func(l *core.Loop) {
+			check(t, "next", s.ledger().next(), 3*record.LifeOffsets+record.Offset(life))
+			s.ledger().ask(l, &put{s.ledger(), 9, false, func(o Outcome) { done <- o }})
+		})
+		check(t, "outcome", <-done, Appended)
+	}
+	check(t, "notices", fmt.Sprint(b.notices), "[]")
+}

@@ -1,0 +1,125 @@
+package shard
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+
+	"felix/core"
+	"felix/wal/record"
+)
+
+// oneShard is a Directory that finds one shard and permits everything.
+type oneShard struct{ shard *Shard }
+
+func (oneShard) Lane(uint64) *Lane                        { return nil }
+func (d oneShard) Shard(uint64, uint32) (*Shard, Outcome) { return d.shard, Pending }
+func (oneShard) May([]byte, *Stream, *KeyedRequest) bool  { return true }
+
+func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	parse := func(isAppend bool, request []byte) error {
+		head := record.AppendNumbers(nil, 1, 1, s.ID(), record.Flags(isAppend, false))
+		fields := record.FieldsOf(append(head, request...))
+		_, err := s.home.Load().parseForwards(oneShard{s}, 1, &fields)
+		return err
+	}
+	one := record.Append(nil, []byte("payload"))
+	if err := parse(true, (&Append{Records: one, Count: 1}).appendRequest(nil)); err != nil {
+		t.Fatalf("a valid append: %v", err)
+	}
+	for name, a := range map[string]*Append{
+		"too few records":  {Records: one, Count: 2},
+		"too many records": {Records: one},
+		"bad attributes":   {Records: one, Count: 1, Attributed: true},
+		"long key":         {Records: one, Count: 1, Key: make([]byte, 1<<16)},
+		"long publisher":   {Records: one, Count: 1, Publisher: strings.Repeat("p", 256)},
+	} {
+		if parse(true, a.appendRequest(nil)) == nil {
+			t.Errorf("an append with %s is accepted", name)
+		}
+	}
+	for name, r := range map[string]*KeyedRequest{
+		"an unknown operation": {Op: 200},
+		"a long key":           {Key: make([]byte, 1<<16)},
+	} {
+		if parse(false, r.appendRequest(nil)) == nil {
+			t.Errorf("a request with %s is accepted", name)
+		}
+	}
+}
+
+func TestInvalidRemoteCallsAreRejected(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	stored := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	inMemory := b.stream(StreamConfig{Name: "m"}).Shards[0]
+	endless := []GroupSettlement{{Op: GroupAck, From: 1}}
+	for i, test := range []struct {
+		shard *Shard
+		q     Question
+	}{
+		{stored, Question{Method: "group"}},
+		{stored, Question{Method: "group", Group: &GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}}},
+		{stored, Question{Method: "group", Group: &GroupRequest{Op: groupMove, Group: "g"}}},
+		{stored, Question{Method: "relay", Group: &GroupRequest{Op: GroupSettle, Group: "g", Settles: endless}}},
+		{inMemory, Question{Method: "group", Group: &GroupRequest{Group: "g"}}},
+		{inMemory, Question{Method: "letter", To: 1}},
+	} {
+		if _, err := test.shard.AnswerOffCore(t.Context(), &test.q); err == nil {
+			t.Errorf("call %d is accepted", i)
+		}
+	}
+}
+
+// Every record of a page carries the key of its batch, also in the response to another broker.
+func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	const count = 1000
+	b.publish(s, &Append{
+		Records: bytes.Repeat(record.AppendAttributed(nil, "", false, nil, nil), count), Count: count,
+		Attributed: true, Key: make([]byte, MaxKeyBytes),
+	})
+	for at := record.Offset(0); at < count; {
+		page, next, err := s.ReadOffCore(at, 0, 0, 0)
+		if err != nil || len(page) == 0 || page[0].Offset != at || next != at+record.Offset(len(page)) {
+			t.Fatalf("at %d: %d records up to %d, %v", at, len(page), next, err)
+		}
+		if keyBytes := len(page) * len(page[0].Key); keyBytes > MaxReadBytes {
+			t.Fatalf("a page has %d bytes of keys", keyBytes)
+		}
+		at = next
+	}
+	poll := b.must(s, GroupRequest{MaxRecords: count})
+	poll.Release() // so that the records are read from the log
+	const maxBytes = 256 << 10
+	claimed, err := poll.RecordsOffCore(nil, maxBytes, 0)
+	if err != nil || len(claimed)*len(claimed[0].Key) > maxBytes {
+		t.Errorf("a poll has %d records with the key, %v", len(claimed), err)
+	}
+}
+
+func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.publish(s, payloads(strings.Repeat("x", 1<<20), strings.Repeat("y", 1<<20)))
+	b.must(s, GroupRequest{MaxRecords: 2}).Release()
+	if r := b.must(s, GroupRequest{Op: GroupBury}); r.letter != nil {
+		t.Error("a finished request still holds its record")
+	}
+
+	// While requests wait for a busy log, further records are not kept in memory.
+	done := make(groupDone, 1)
+	r := &GroupRequest{Op: GroupBury, Group: "g", Offset: 1, Done: done, shard: s}
+	r.letter = &DeadRecord{Payload: make([]byte, 1<<20)}
+	b.on(s, func(l *core.Loop) {
+		side := s.ledger()
+		side.held = make([]asker, maxHeldLetterBytes>>20+1)
+		s.groups.submitLetter(l, r)
+		side.held = nil
+	})
+	if len(done) == 0 || r.Outcome != Overloaded || r.letter != nil {
+		t.Errorf("the outcome is %v, want overloaded", r.Outcome)
+	}
+}

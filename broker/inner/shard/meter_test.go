@@ -1,0 +1,52 @@
+package shard
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"felix/wal/record"
+)
+
+func TestLatencies(t *testing.T) {
+	for d := 20 * time.Microsecond; d < 30*time.Second; d += d / 10 {
+		var h Latencies
+		for range 98 {
+			h.Add(-1)
+		}
+		h.Add(d)
+		h.Add(time.Hour)
+		if got := h.Quantile(0.99); (got - d).Abs() > d/8 {
+			t.Fatalf("%v is told as %v", d, got)
+		}
+	}
+}
+
+// keyedBatch has the key guest in every second record, and another one in each of the rest.
+func keyedBatch(n uint32) *Append {
+	a := &Append{Count: n, Attributed: true}
+	for i := range n {
+		a.Records = record.AppendAttributed(a.Records, []string{fmt.Sprint(i), "guest"}[i%2], true, nil, nil)
+	}
+	return a
+}
+
+func TestHeaviestKeys(t *testing.T) {
+	s, a := &Shard{meter: &meter{keys: &keySample{gap: 1}}}, keyedBatch(100)
+	if n := testing.AllocsPerRun(1000, func() { s.Observe(a, time.Millisecond) }); n != 0 {
+		t.Errorf("%v allocations", n)
+	}
+	k := s.meter.keys
+	if keys := k.heaviest(); len(keys) != 1 || keys[0].Key != "guest" || keys[0].Share < 0.4 || keys[0].Share > 0.6 ||
+		k.taken > 5000 {
+		t.Errorf("%v of %d samples", keys, k.taken)
+	}
+}
+
+func BenchmarkObserve(b *testing.B) {
+	s, a := &Shard{meter: &meter{keys: &keySample{gap: 4000}}}, keyedBatch(1)
+	b.ReportAllocs()
+	for b.Loop() {
+		s.Observe(a, time.Millisecond)
+	}
+}

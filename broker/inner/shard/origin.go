@@ -1,0 +1,103 @@
+package shard
+
+import (
+	"cmp"
+
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// An Origin distinguishes a stream or cache from earlier ones of the same name. The catalog
+// chooses it and stores it.
+type Origin struct {
+	// Incarnation is a random number that changes whenever offsets may be used for a second time.
+	// Clients send it with a position, and the broker rejects the request if it differs.
+	Incarnation record.Incarnation `json:",omitempty"`
+	// Base keeps positions of different incarnations apart for clients that cannot send an
+	// incarnation. For a stream it is the offset of the first record of each shard. For a durable
+	// cache it is added to the offset of a change to form the version that clients see.
+	Base record.Offset `json:",omitempty"`
+}
+
+// Origin returns the origin that SetOrigin stored. Any goroutine may call it.
+func (s *Stream) Origin() Origin {
+	return Origin{record.Incarnation(s.incarnation.Load()), record.Offset(s.base.Load())}
+}
+
+// SetOrigin stores the origin. The Base of a stream must not change once its shards are open. A
+// shard of a cache adopts a new Base when it is next opened or gets a new leader.
+func (s *Stream) SetOrigin(o Origin) {
+	s.incarnation.Store(uint64(o.Incarnation))
+	s.base.Store(uint64(o.Base))
+}
+
+// Incarnation returns the current incarnation, which is never 0 for a stream that clients can
+// reach. A stream that was stored without one is identified by its ID. Any goroutine may call it.
+func (s *Stream) Incarnation() record.Incarnation {
+	return record.Incarnation(cmp.Or(s.incarnation.Load(), s.ID))
+}
+
+// FirstOffset returns the offset at which the log of each shard began. Any goroutine may call it.
+func (s *Stream) FirstOffset() record.Offset {
+	if s.Config.Kind == KindCache {
+		return 0
+	}
+	return record.Offset(s.base.Load())
+}
+
+// versionBase returns the difference between the version of a cache entry and its offset.
+func (s *Stream) versionBase() record.Offset {
+	if s.Config.Kind != KindCache {
+		return 0
+	}
+	return record.Offset(s.base.Load())
+}
+
+// deliveryTagShift is the position of the bits of a delivery ID that depend only on the incarnation.
+const deliveryTagShift = 48
+
+// deliveryID returns the ID of the delivery recorded at an offset of the side log in a term. It is
+// never 0. All of its bits depend on the incarnation, so an ID from another incarnation does not
+// match a claim even if offset and term are equal.
+func (s *Stream) deliveryID(at record.Offset, term wal.Term) uint64 {
+	unique := uint64(uint32(at))<<16 | uint64(uint16(term))
+	return unique ^ (mix(uint64(s.Incarnation())) | 1<<63)
+}
+
+// ownsDelivery reports whether id has the tag of the current incarnation. The tag rejects a resent
+// ack for a record that is already finished, where no claim is left to compare the ID with.
+func (s *Stream) ownsDelivery(id uint64) bool {
+	return id>>deliveryTagShift == s.deliveryID(0, 0)>>deliveryTagShift
+}
+
+// startLog tells the lane where the shard begins. It must precede the shard's first write, because
+// a lane assumes that an unknown shard begins at 0. Errors are those of wal.Lane.SetStart.
+func (s *Shard) startLog() error {
+	first := s.stream.FirstOffset()
+	if first == 0 || s.appended != first {
+		return nil
+	}
+	hl := s.log.lane
+	end, _ := hl.Log().End(s.log.id)
+	if end >= first {
+		return nil
+	}
+	return hl.Log().SetStart(s.log.id, first, wal.None, hl.token(s, tokenOther))
+}
+
+// storedContents returns what the lane holds of a durable shard. A shard that has not been written
+// yet is empty at its first offset. Any goroutine may call it.
+func (s *Shard) storedContents() wal.Contents {
+	c := s.log.lane.Log().ContentsOffCore(s.log.id)
+	first := s.stream.FirstOffset()
+	c.Start = max(c.Start, first)
+	c.End = max(c.End, first)
+	return c
+}
+
+// resumeAt sets the bounds of a durable shard to those that its lane reports.
+func (s *Shard) resumeAt(start, end record.Offset) {
+	first := s.stream.FirstOffset()
+	s.log.start = max(start, first)
+	s.reach(max(end, first))
+}

@@ -1,0 +1,140 @@
+package shard
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"felix/core"
+	"felix/fanout"
+	"felix/wal/record"
+)
+
+// counter is a Completer that counts.
+type counter struct{ n, refused int }
+
+func (c *counter) OnAppended(_ *core.Loop, a *Append) {
+	c.n++
+	if a.Outcome != Appended {
+		c.refused++
+	}
+}
+
+// idleStream is a stream of a core whose loop never runs: the caller owns it and calls Host.Work as a pass would.
+func idleStream(t testing.TB, cfg HostConfig, shards uint32) (*Host, *Stream) {
+	t.Helper()
+	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(group.Close)
+	cfg.Slabs = fanout.NewSlabs(fanout.SlabsConfig{})
+	h := NewHost(group.Loop(0), cfg)
+	group.Loop(0).AddAgent(h)
+	s := NewStream(1, StreamConfig{Shards: shards})
+	s.Open([]*Host{h}, nil)
+	return h, s
+}
+
+func recordsOf(count, size int) []byte {
+	var b []byte
+	for range count {
+		b = record.Append(b, make([]byte, size))
+	}
+	return b
+}
+
+func TestAllocations(t *testing.T) {
+	if raceEnabled {
+		t.Skip("the race detector allocates")
+	}
+	h, s := idleStream(t, HostConfig{Limits: fanout.Limits{RingBytes: 2 << 20}}, 1)
+	shard, done := s.Shards[0], &counter{}
+	a := &Append{Records: recordsOf(1, 256), Count: 1, Done: done}
+	idem := &Append{Records: recordsOf(1, 256), Count: 1, Done: done, Idempotent: true, ProducerID: 1}
+	pass := func() {
+		for range 8 {
+			shard.Append(h.loop, a)
+			shard.Append(h.loop, idem)
+			idem.Sequence++
+		}
+		h.Work(h.loop)
+	}
+	for range 2000 { // beyond the ring's bounds
+		pass()
+	}
+	budget := func(what string, f func()) {
+		if n := testing.AllocsPerRun(2000, f); n != 0 {
+			t.Errorf("%s: %v allocations", what, n)
+		}
+	}
+	budget("append", pass)
+	sub := &fanout.Subscription{}
+	subscribe(t, h.loop, shard, sub, record.StartLatest)
+	var frames []*fanout.Frame
+	deliver := func() {
+		pass()
+		frames = sub.Take(frames[:0], 1<<20)
+		fanout.ReleaseAll(frames)
+	}
+	deliver()
+	budget("append and deliver", deliver)
+	check(t, "refused", done.refused, 0)
+}
+
+// Appends of 256 B records to 48 shards in turn, 64 appends per pass of the loop, no subscriber.
+func BenchmarkAppend(b *testing.B) {
+	for _, idempotent := range []bool{false, true} {
+		for _, n := range []int{1, 64} {
+			b.Run(fmt.Sprintf("batch=%d/idempotent=%v", n, idempotent), func(b *testing.B) {
+				h, s := idleStream(b, HostConfig{}, 48)
+				appends := make([]Append, 64)
+				done := &counter{}
+				for i := range appends {
+					appends[i] = Append{Shard: s.Shards[i%48], Records: recordsOf(n, 256), Count: uint32(n), Done: done,
+						Idempotent: idempotent, ProducerID: uint64(i)}
+				}
+				b.SetBytes(int64(n) * 256)
+				b.ReportAllocs()
+				for i := 0; b.Loop(); i++ {
+					a := &appends[i%64]
+					a.Shard.Append(h.loop, a)
+					a.Sequence++
+					if i%64 == 63 {
+						h.Work(h.loop)
+					}
+				}
+				check(b, "refused", done.refused, 0)
+			})
+		}
+	}
+}
+
+// Batches of one 256 B record to one shard, 16 per pass, offered to n subscriptions whose queues the same goroutine
+// empties.
+func BenchmarkFanOut(b *testing.B) {
+	for _, n := range []int{1, 10, 500} {
+		b.Run(fmt.Sprintf("subs=%d", n), func(b *testing.B) {
+			h, s := idleStream(b, HostConfig{}, 1)
+			shard, done := s.Shards[0], &counter{}
+			subs := make([]fanout.Subscription, n)
+			for i := range subs {
+				subscribe(b, h.loop, shard, &subs[i], record.StartLatest)
+			}
+			a := &Append{Records: recordsOf(1, 256), Count: 1, Done: done}
+			var frames []*fanout.Frame
+			b.ReportAllocs()
+			for i := 0; b.Loop(); i++ {
+				shard.Append(h.loop, a)
+				if i%16 == 15 {
+					h.Work(h.loop)
+					for k := range subs {
+						frames = subs[k].Take(frames[:0], 1<<20)
+						fanout.ReleaseAll(frames)
+					}
+				}
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(n), "ns/delivered-record")
+		})
+	}
+}

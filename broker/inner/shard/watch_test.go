@@ -1,0 +1,271 @@
+package shard
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"felix/core"
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A watcher is a watch with its queue.
+type watcher struct {
+	*Watch
+	queue fanout.Subscription
+	begun chan error
+}
+
+func (w *watcher) OnWatching(_ *core.Loop, err error) { w.begun <- err }
+
+// watch begins a watch on the loop. What it says comes on begun.
+func (s *Shard) watchFor(l *core.Loop, w *Watch) *watcher {
+	t := &watcher{Watch: w, begun: make(chan error, 2)}
+	w.Queue, w.Done = &t.queue, t
+	s.Watch(l, w)
+	return t
+}
+
+// watch begins a watch and waits until it has.
+func (b *broker) watch(s *Shard, w *Watch) *watcher {
+	b.t.Helper()
+	var t *watcher
+	b.on(s, func(l *core.Loop) { t = s.watchFor(l, w) })
+	if err := <-t.begun; err != nil {
+		b.t.Fatal(err)
+	}
+	return t
+}
+
+// events returns encoded events as text: key=value, the value cut to its first 8 bytes, or the key of a deleted one.
+func events(t testing.TB, frames []byte) (list []string) {
+	t.Helper()
+	for len(frames) > 0 {
+		h, body, rest, _, err := wire.SplitFrame(frames, 1<<30)
+		if err != nil {
+			t.Fatal(err)
+		}
+		e := new(wire.CacheEvent)
+		if h.Flags != 0 {
+			err = e.ParseFrame(h.Flags, body)
+		} else if m, failed := wire.ParseMessage(body); failed == nil {
+			e = m.(*wire.CacheEvent)
+		} else {
+			err = failed
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		text := e.Key
+		if e.HasValue {
+			text += "=" + string(e.Value[:min(len(e.Value), 8)])
+		}
+		list, frames = append(list, text), rest
+	}
+	return list
+}
+
+// first returns what comes before the queue.
+func (w *watcher) first(t testing.TB) (list []string, err error) {
+	t.Helper()
+	err = w.FirstOffCore(func(b []byte) error {
+		list = append(list, events(t, b)...)
+		return nil
+	})
+	return list, err
+}
+
+// queued returns what has come to the queue.
+func (w *watcher) queued(t testing.TB) string {
+	t.Helper()
+	var list []string
+	frames := w.queue.Take(nil, 1<<30)
+	for _, f := range frames {
+		list = append(list, events(t, f.Bytes())...)
+	}
+	fanout.ReleaseAll(frames)
+	return strings.Join(list, " ")
+}
+
+// TestWatchTakesItsTime reads the live values long after they have changed: each is there, as it was, whether memory or
+// the log had it.
+func TestWatchTakesItsTime(t *testing.T) {
+	for _, durableCache := range []bool{false, true} {
+		t.Run(fmt.Sprintf("durable=%v", durableCache), func(t *testing.T) {
+			o := options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 128 << 20}}}
+			if durableCache {
+				o.host.Limits.BudgetBytes = 2 << 20 // for values 512 KiB
+			}
+			b := openBroker(t, o, durable{dir: t.TempDir()})
+			s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: durableCache, FsyncMode: wal.None}).Shards[0]
+			const keys = 1000
+			var want []string
+			for i := range keys {
+				b.put(s, fmt.Sprint("k", i), fmt.Sprintf("%-4000d", i), 0)
+				want = append(want, strings.TrimRight(fmt.Sprintf("k%d=%-8d", i, i), ""))
+			}
+			b.put(s, "other", "", 0)
+			w := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true})
+			other := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true, Binary: true})
+			check(t, "values", w.Values, keys)
+			check(t, "values that the log is needed for", len(w.values) > 0, durableCache)
+			for i := range 100 {
+				b.askKeyed(s, &KeyedRequest{Op: DeleteValue, Key: fmt.Append(nil, "k", i)})
+			}
+			b.put(s, "k100", "new", 0)
+			got, err := w.first(t)
+			if err != nil {
+				t.Fatal(err)
+			}
+			slices.Sort(got)
+			slices.Sort(want)
+			check(t, "live values", strings.Join(got, " "), strings.Join(want, " "))
+			inBinary, err := other.first(t)
+			slices.Sort(inBinary)
+			check(t, "the same in binary", fmt.Sprint(inBinary, err), fmt.Sprint(got, nil))
+			live := strings.Fields(w.queued(t))
+			check(t, "the same changes in binary", other.queued(t), strings.Join(live, " "))
+			check(t, "changes", len(live), 101)
+			check(t, "the last change", live[100], "k100=new")
+			b.on(s, func(l *core.Loop) {
+				s.Unwatch(l, w.Watch)
+				s.Unwatch(l, w.Watch)
+			})
+			b.put(s, "k1", "late", 0)
+			check(t, "changes after the end", w.queued(t), "")
+		})
+	}
+}
+
+// TestWatchWaitsForWhatItSaw holds the disk up. Nobody learns of a value that may still be lost.
+func TestWatchWaitsForWhatItSaw(t *testing.T) {
+	d := durable{dir: t.TempDir()}
+	gate := stuck(&d.wal)
+	b := openBroker(t, options{}, d)
+	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards[0]
+	done := make(keyedAnswers, 1)
+	var live, key, other, all *watcher
+	b.on(s, func(l *core.Loop) {
+		s.AskKeyed(l, &KeyedRequest{Op: PutValue, Key: []byte("a"), Value: []byte("v"), Done: done})
+		live = s.watchFor(l, &Watch{Prefix: true})
+		key = s.watchFor(l, &Watch{Key: "a", Retained: true})
+		other = s.watchFor(l, &Watch{Key: "b", Retained: true})
+		all = s.watchFor(l, &Watch{Prefix: true, Retained: true})
+	})
+	check(t, "a watch of changes has begun", len(live.begun), 1)
+	check(t, "one that found nothing has begun", len(other.begun), 1)
+	check(t, "others have begun", len(key.begun)+len(all.begun), 0)
+	check(t, "changes before the commit", live.queued(t), "")
+	close(gate)
+	check(t, "outcome of the put", (<-done).Outcome, Answered)
+	for _, w := range []*watcher{key, all} {
+		if err := <-w.begun; err != nil {
+			t.Fatal(err)
+		}
+		got, err := w.first(t)
+		check(t, "live values", fmt.Sprint(got, err), "[a=v] <nil>")
+	}
+	b.on(s, func(*core.Loop) {})
+	check(t, "changes", live.queued(t), "a=v")
+}
+
+// TestWatchesShareLaps begins more watches at once than a lap takes. Some leave, and the cache is deleted under others.
+func TestWatchesShareLaps(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	stream := b.stream(StreamConfig{Name: "c", Kind: KindCache})
+	s := stream.Shards[0]
+	const keys = 20_000
+	done := make(keyedAnswers, keys)
+	b.on(s, func(l *core.Loop) {
+		for i := range keys {
+			s.AskKeyed(l, &KeyedRequest{Op: PutValue, Key: fmt.Append(nil, i%10, "/", i), Done: done})
+		}
+	})
+	begin := func() (all []*watcher) {
+		b.on(s, func(l *core.Loop) {
+			for i := range 3 * lapWatches {
+				all = append(all, s.watchFor(l, &Watch{Key: fmt.Sprint(i%10, "/"), Prefix: true, Retained: true}))
+			}
+			for i := 0; i < len(all); i += 5 {
+				s.Unwatch(l, all[i].Watch)
+			}
+		})
+		return all
+	}
+	all := begin()
+	b.eventually(s, "all have begun", func(*core.Loop) bool {
+		b.clock.Add(int64(lapInterval))
+		return len(s.watches.lap)+len(s.watches.waiting) == 0
+	})
+	for i, w := range all {
+		check(t, fmt.Sprint("begun: ", i), len(w.begun), min(i%5, 1))
+		if i%5 != 0 {
+			check(t, "outcome", <-w.begun, nil)
+			check(t, "live values", w.Values, keys/10)
+		}
+	}
+	all = append(all, begin()...)
+	b.delete("c")
+	for i, w := range all {
+		switch reason, ended := w.queue.End(); {
+		case i%5 == 0 && i < 3*lapWatches || (i-3*lapWatches)%5 == 0:
+			check(t, "what one that left has heard", len(w.begun), 0)
+		case i < 3*lapWatches:
+			check(t, "ended", ended, true)
+			check(t, "reason", reason, fanout.Deleted)
+		default:
+			if err := <-w.begun; !errors.Is(err, fanout.ErrDeleted) {
+				t.Errorf("watch %d began with %v", i, err)
+			}
+		}
+	}
+}
+
+// TestCompactionWaitsForWatches: the log keeps what a start has still to read, but not for ever. Who asks for changes
+// that are gone gets the live values.
+func TestCompactionWaitsForWatches(t *testing.T) {
+	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 2 << 20}}}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.None}).Shards[0]
+	big := strings.Repeat("x", 32<<10)
+	for i := range 100 {
+		b.put(s, fmt.Sprint("k", i), big, 0)
+	}
+	slow, quick := b.watch(s, &Watch{Prefix: true, Retained: true}), b.watch(s, &Watch{Prefix: true, Retained: true})
+	history := b.watch(s, &Watch{HasFrom: true, Prefix: true})
+	check(t, "live values of a start from the first change", history.Values, 0)
+	oldest := slow.values[0]
+	for _, at := range slow.values {
+		oldest = min(oldest, at)
+	}
+	overwrite := func() {
+		for i := range 2 * (compactAbove + 2*snapshotEvery) / len(big) {
+			b.put(s, fmt.Sprint("k", i%100), big, 0)
+		}
+	}
+	overwrite()
+	var start record.Offset
+	b.on(s, func(*core.Loop) { start = s.book.start })
+	check(t, "the log begins at or below what the watches need", start <= oldest, true)
+	got, err := quick.first(t)
+	check(t, "live values", fmt.Sprint(len(got), err), "100 <nil>")
+
+	b.advance(watchHold)
+	overwrite()
+	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.book.start > oldest })
+	if got, err := slow.first(t); err == nil || !strings.Contains(err.Error(), "watch again") || len(got) == 100 {
+		t.Errorf("%d live values, and %v", len(got), err)
+	}
+	var gone *fanout.CursorError
+	if _, err := history.first(t); !errors.As(err, &gone) || gone.Requested != 0 {
+		t.Errorf("history that is gone: %v", err)
+	}
+	again := b.watch(s, &Watch{HasFrom: true, Prefix: true})
+	check(t, "resnapshot", again.Resnapshot, true)
+	got, err = again.first(t)
+	check(t, "live values in place of history", fmt.Sprint(len(got), err), "100 <nil>")
+}

@@ -1,0 +1,111 @@
+package shard
+
+import "slices"
+
+// A watchNode is a place in the radix tree of a shard's watches: its text is the labels from the root on. One walk down
+// the tree finds those of a key and of all its prefixes. Every node but the root has watches or two children.
+type watchNode struct {
+	label    string // begins with another byte than those of its brothers; never empty below the root
+	parent   *watchNode
+	children []*watchNode // by label
+	keys     []*Watch     // of the node's text
+	prefixes []*Watch     // of all keys that begin with it
+}
+
+// find appends the watches of a key to dst.
+func (n *watchNode) find(dst []*Watch, key []byte) []*Watch {
+	for {
+		dst = append(dst, n.prefixes...)
+		if len(key) == 0 {
+			return append(dst, n.keys...)
+		}
+		i, ok := n.child(key[0])
+		if !ok || !hasPrefix(key, n.children[i].label) {
+			return dst
+		}
+		n = n.children[i]
+		key = key[len(n.label):]
+	}
+}
+
+func hasPrefix(key []byte, prefix string) bool {
+	return len(key) >= len(prefix) && string(key[:len(prefix)]) == prefix
+}
+
+// child returns where the child is whose label begins with first, or would be.
+func (n *watchNode) child(first byte) (i int, ok bool) {
+	return slices.BinarySearchFunc(n.children, first, func(c *watchNode, first byte) int {
+		return int(c.label[0]) - int(first)
+	})
+}
+
+// list is where n keeps a watch.
+func (n *watchNode) list(w *Watch) *[]*Watch {
+	if w.Prefix {
+		return &n.prefixes
+	}
+	return &n.keys
+}
+
+// add puts w below the root n.
+func (n *watchNode) add(w *Watch) {
+	for text := w.Key; text != ""; {
+		i, ok := n.child(text[0])
+		if !ok {
+			n.children = slices.Insert(n.children, i, &watchNode{label: text, parent: n})
+			n = n.children[i]
+			break
+		}
+		next, same := n.children[i], 0
+		for same < min(len(text), len(next.label)) && text[same] == next.label[same] {
+			same++
+		}
+		if same < len(next.label) {
+			fork := &watchNode{label: next.label[:same], parent: n, children: []*watchNode{next}}
+			next.label, next.parent = next.label[same:], fork
+			n.children[i] = fork
+			next = fork
+		}
+		n, text = next, text[same:]
+	}
+	list := n.list(w)
+	w.node, w.place = n, len(*list)
+	*list = append(*list, w)
+}
+
+// remove takes w out, and the nodes that only it needed.
+func (w *Watch) remove() {
+	n := w.node
+	list := n.list(w)
+	last := len(*list) - 1
+	(*list)[w.place] = (*list)[last]
+	(*list)[w.place].place = w.place
+	(*list)[last] = nil
+	*list = (*list)[:last]
+	w.node = nil
+	for n.parent != nil && len(n.keys)+len(n.prefixes) == 0 && len(n.children) < 2 {
+		up := n.parent
+		i, _ := up.child(n.label[0])
+		if len(n.children) == 1 {
+			only := n.children[0]
+			only.label, only.parent = n.label+only.label, up
+			up.children[i] = only
+			return
+		}
+		up.children = slices.Delete(up.children, i, i+1)
+		n = up
+	}
+}
+
+// each calls f with every watch.
+func (n *watchNode) each(f func(*Watch)) {
+	for _, w := range n.keys {
+		f(w)
+	}
+	for _, w := range n.prefixes {
+		f(w)
+	}
+	for _, c := range n.children {
+		c.each(f)
+	}
+}

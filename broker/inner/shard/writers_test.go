@@ -1,0 +1,121 @@
+package shard
+
+import (
+	"fmt"
+	"math"
+	"testing"
+
+	"felix/core"
+	"felix/wal"
+)
+
+// Every numbered write counts once, and is told the same again: at once, after its log was cut, and after a restart, be
+// it planned or not.
+func TestNumberedWrites(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{SegmentBytes: 1 << 20}}
+	b := openBroker(t, options{}, d)
+	cache := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards[0]
+	events := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	memory := b.stream(StreamConfig{Name: "m", Kind: KindCache}).Shards[0]
+	first := b.put(cache, "k", "v", 0)
+
+	writes := []KeyedRequest{
+		{Op: PutValue, Value: []byte("a")},
+		{Op: PutValue, Value: []byte("b"), If: IfAbsent},
+		{Op: PutValue, Value: []byte("b"), If: IfVersion, Version: first + 1},
+		{Op: DeleteValue, If: IfVersion, Version: first},
+		{Op: AddCounter, Delta: math.MaxInt64},
+		{Op: AddCounter, Delta: 1},
+		{Op: DeleteValue},
+		{Op: DeleteValue, If: IfVersion, Version: first},
+		{Op: AddCounter, Delta: math.MinInt64},
+	}
+	write := func(s *Shard, i int) string {
+		r := writes[i]
+		r.Key, r.Idempotent, r.ProducerID = []byte("k"), true, uint64(i)
+		if b.askKeyed(s, &r); r.Op == AddCounter {
+			r.Current = 0 // which no answer has
+		}
+		return said(&r)
+	}
+	commits := []Commit{
+		{Changes: []StateChange{{Key: []byte("k"), Value: []byte("v")}}},
+		{HasExpected: true, Expected: 1},
+		{HasExpected: true, Expected: 1},
+		{HasExpected: true, Changes: []StateChange{{Key: []byte("k"), Delete: true}}},
+	}
+	commit := func(i int) string {
+		a := payloads(fmt.Sprint("event ", i))
+		a.Idempotent, a.ProducerID, a.Commit = true, uint64(100+i), &commits[i]
+		b.publish(events, a)
+		if a.Outcome == Duplicate {
+			a.Outcome = Appended
+		}
+		return fmt.Sprintln(a.Outcome, a.Base)
+	}
+	want := make(map[string]string)
+	ask := func(when string) {
+		t.Helper()
+		for i := range writes {
+			for _, s := range []*Shard{cache, memory} {
+				name := fmt.Sprint(s.stream.Config.Name, " ", i)
+				if got := write(s, i); want[name] == "" {
+					want[name] = got
+				} else if got != want[name] && (s == cache || when != "after a restart") {
+					t.Errorf("write %s %s:\ngot  %s\nwant %s", name, when, got, want[name])
+				}
+			}
+		}
+		for i := range commits {
+			name := fmt.Sprint("commit ", i)
+			if got := commit(i); want[name] == "" {
+				want[name] = got
+			} else if got != want[name] {
+				t.Errorf("%s %s: %s, want %s", name, when, got, want[name])
+			}
+		}
+		b.on(events, func(*core.Loop) { check(t, "events "+when, events.appended, 2) })
+		check(t, "the sum "+when, b.askKeyed(cache, &KeyedRequest{Op: GetCounter, Key: []byte("k")}).Sum, -1)
+	}
+	ask("at first")
+	check(t, "an overflow", want["c 5"], "sum_overflow applied=false found=true version=0 value=\"\" sum=0")
+	check(t, "a commit at its offset", want["commit 1"], "appended 1\n")
+	check(t, "a refused commit", want["commit 3"], "offset_mismatch 2\n")
+	ask("again")
+
+	other := writes[0]
+	other.Key, other.Idempotent, other.ProducerID = []byte("other"), true, 0
+	check(t, "another write under a number", b.askKeyed(cache, &other).Outcome, SequenceReused)
+	other.Sequence = 2
+	check(t, "a number that is ahead", b.askKeyed(cache, &other).Outcome, SequenceGap)
+	check(t, "the next number", other.Expected, 1)
+	other.ProducerID = 77
+	check(t, "a writer who is not known", b.askKeyed(cache, &other).Outcome, UnknownProducer)
+	other.ProducerID, other.Sequence = 0, 1
+	check(t, "the next write", b.askKeyed(cache, &other).Outcome, Answered)
+	writes[0] = KeyedRequest{Op: PutValue, Key: []byte("k")}
+	other = writes[0]
+	other.Key, other.Idempotent = []byte("k"), true
+	check(t, "one before the last", b.askKeyed(cache, &other).Outcome, SequenceExpired)
+	delete(want, "c 0")
+	delete(want, "m 0")
+
+	reopen := func() {
+		b.close()
+		b = openBroker(t, options{}, d)
+		check(t, "notices", fmt.Sprint(b.notices), "[]")
+		cache, events, memory = b.stream(StreamConfig{Name: "c"}).Shards[0], b.stream(StreamConfig{Name: "s"}).Shards[0],
+			b.stream(StreamConfig{Name: "m"}).Shards[0]
+	}
+	reopen()
+	ask("after a restart")
+	for _, s := range []*Shard{cache, events} {
+		b.eventually(s, "a checkpoint has all", func(*core.Loop) bool {
+			s.ledger().finish()
+			return s.ledger().checkpoint.saved == s.ledger().committed
+		})
+	}
+	ask("after a checkpoint")
+	reopen()
+	ask("after a restart")
+}

@@ -1,0 +1,448 @@
+package broker
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"felix/broker/inner/admin"
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/core"
+	"felix/replicate/peer"
+	"felix/replicate/placement"
+)
+
+// This file is how a broker comes into a cluster:
+//
+//	the new one   makes its key; knocks until it is welcome; keeps the charter, then the catalog; starts as a member
+//	a member      checks the secret, and asks its operator; has the catalog admit the key; answers with both
+//
+// Each step can be done again, so a join that dies half way goes on with the next start. Placement counts on a node
+// once it has been heard.
+
+const (
+	tokenPrefix    = "fxj_"
+	invitationLife = time.Hour
+	maxInvitations = 1024
+	// maxPeerAddrBytes is more than the longest DNS name with a port.
+	maxPeerAddrBytes = 512
+	knockInterval    = 100 * time.Millisecond
+	// waitNotice is how often a broker that waits says what for.
+	waitNotice = 10 * time.Second
+	// formWait bounds how long the brokers of a new cluster keep clients waiting for the copies of their lanes.
+	formWait = 30 * time.Second
+
+	mustJoinIsSet = "must_join is set (after a lost disk, in /etc/felix/disk-lost)"
+)
+
+// A knock is a join request. Without a Node it only probes the peer.
+type knock struct {
+	Node    *placement.Node
+	Version int
+}
+
+// A welcome is the response to a knock.
+type welcome struct {
+	Member, Used bool   // of who answers
+	Wait         string // why to knock again
+	Refusal      string
+	Charter      *charter
+	Catalog      json.RawMessage
+}
+
+// An invitation is a token that was given out. It is gone with the process.
+type invitation struct {
+	admin.Invitation
+	secret []byte
+	auto   bool
+}
+
+// Invite returns a token with which one broker can join within an hour, without anybody being asked. A broker that is
+// alone becomes the first node of a cluster.
+func (b *Broker) Invite() (token string, err error) {
+	made, err := b.member.Invite(true)
+	return made.Token, err
+}
+
+// Invite implements admin.Cluster.
+func (m *membership) Invite(auto bool) (made admin.Invitation, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	now := m.b.config.Now()
+	if state(m.b.state.Load()) > serving {
+		return made, ErrClosed
+	}
+	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool { return now.Sub(v.Expires) > invitationLife })
+	if len(m.invitations) >= maxInvitations {
+		return made, &catalog.LimitError{What: "invitations", Limit: maxInvitations, Hint: "use one, or wait for an hour"}
+	}
+	if m.Node() == nil {
+		if err := m.found(); err != nil {
+			return made, err
+		}
+	}
+	made = admin.Invitation{
+		ID: rand.Text(), State: admin.Open, Expires: now.Add(invitationLife).UTC(), Addr: m.addr,
+		Authority: peer.Fingerprint(m.charter.Authority.Cert),
+	}
+	v := &invitation{made, []byte(rand.Text()), auto}
+	m.invitations[v.ID] = v
+	text, err := json.Marshal(peer.Pass{Addr: v.Addr, Ticket: v.ID, Secret: v.secret, Authority: v.Authority})
+	made.Token = tokenPrefix + base64.RawURLEncoding.EncodeToString(text)
+	return made, err
+}
+
+// Invitation implements admin.Cluster.
+func (m *membership) Invitation(id string, verdict admin.InvitationState) (admin.Invitation, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	v := m.invitations[id]
+	switch {
+	case v == nil:
+		return admin.Invitation{}, fmt.Errorf("invitation %w: %q; a restart of the broker ends them", catalog.ErrNotFound, id)
+	case verdict == admin.Accepted && v.State == admin.Asking, verdict == admin.Declined && v.State != admin.Joined:
+		v.State = verdict
+	}
+	return v.Invitation, nil
+}
+
+// door adapts a membership to peer.Door, which serves join requests.
+type door membership
+
+// Secret implements peer.Door.
+func (d *door) Secret(ticket string) ([]byte, error) {
+	if ticket == refetchTicket {
+		if d.node.Load() == nil {
+			return nil, errors.New("it is starting, or does not belong to a cluster")
+		}
+		return d.charter.refetchSecret(), nil
+	}
+	if ticket == "" && d.secret == nil {
+		return nil, errors.New("it has no cluster_secret_file; give all brokers the same, or use `felix cluster invite`")
+	} else if ticket == "" {
+		return d.secret, nil
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if v := d.invitations[ticket]; v != nil && d.b.config.Now().Before(v.Expires) {
+		return v.secret, nil
+	}
+	return nil, errors.New("the token has expired, after an hour or with a restart of the broker that made it; get " +
+		"another one with `felix cluster invite`")
+}
+
+// Open implements peer.Door.
+func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) any {
+	if ticket == refetchTicket {
+		return (*membership)(d).serveCatalog(ctx, key, body)
+	}
+	n := d.node.Load()
+	w := &welcome{Member: n != nil || d.belongs.Load(), Used: d.used}
+	var k knock
+	if json.Unmarshal(body, &k) != nil || k.Node == nil {
+		return w
+	}
+	switch k.Node.Key = key; {
+	case n == nil:
+		w.Wait = "it starts"
+	case !validDNSName(k.Node.Name) || !validAdvertise(k.Node.Addr) || k.Node.Cores < 1 || k.Node.Cores > core.MaxCores:
+		w.Refusal = "the name, the address or the cores of the new broker are not valid"
+	case k.Node.Zone != "" && !validDNSName(k.Node.Zone) || len(k.Node.Addr) > maxPeerAddrBytes:
+		w.Refusal = "the zone or the address of the new broker is too long or not valid"
+	case onLoopback(k.Node.Addr) && !onLoopback(from):
+		w.Refusal = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
+			k.Node.Addr)
+	case ticket != "":
+		w.Wait, w.Refusal = d.present(ticket, k.Node, from)
+	}
+	if w.Refusal != "" {
+		d.Denied(from, body)
+	}
+	if w.Wait != "" || w.Refusal != "" {
+		return w
+	}
+
+	err := d.admit(ctx, n, &k, from, w)
+	switch {
+	case errors.Is(err, placement.ErrRefused) && (ticket != "" || !errors.Is(err, placement.ErrNotNow)):
+		w.Refusal = strings.TrimPrefix(err.Error(), "refused: ")
+	case err != nil:
+		w.Wait = strings.TrimPrefix(err.Error(), "refused: ")
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if v := d.invitations[ticket]; v != nil {
+		if v.Trouble = w.Refusal + w.Wait; err == nil {
+			v.State = admin.Joined
+		}
+	}
+	return w
+}
+
+func onLoopback(addr string) bool { return net.ParseIP(advertiseHost(addr)).IsLoopback() }
+
+// Denied implements peer.Door. A member that comes back with an empty disk shows the token that it once joined with.
+// Anybody could say so, hence only the word of its own machine counts, and only while it is away.
+func (d *door) Denied(from string, body []byte) {
+	var k knock
+	n := d.node.Load()
+	if n == nil || json.Unmarshal(body, &k) != nil || k.Node == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	v := n.View()
+	for id := range v.Away {
+		if old := v.Node(id); old.Name == k.Node.Name || old.Addr == k.Node.Addr {
+			hosts, _ := net.DefaultResolver.LookupHost(ctx, advertiseHost(old.Addr)) // else it is only known to be gone
+			if slices.Contains(hosts, advertiseHost(from)) {
+				d.b.monitor.emptied.Store(old.Name, true)
+			}
+		}
+	}
+}
+
+// present binds an invitation to the first key that presents it, and returns why that key is refused or must wait.
+func (d *door) present(ticket string, guest *placement.Node, from string) (wait, refusal string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	v := d.invitations[ticket]
+	if v.State == admin.Open || v.State == admin.Accepted && v.Key == guest.Key && v.Name != guest.Name {
+		if v.State, v.Name, v.Key, v.From = admin.Asking, guest.Name, guest.Key, from; v.auto {
+			v.State = admin.Accepted
+		}
+	}
+	switch {
+	case v.State == admin.Declined:
+		refusal = "the invitation was declined; get another one with `felix cluster invite`"
+	case v.Key != guest.Key:
+		refusal = fmt.Sprintf("the token was used already, by %s from %s; get another one with `felix cluster invite`",
+			v.Name, v.From)
+	case v.State == admin.Asking:
+		wait = "`felix cluster invite` asks its operator about the key " + guest.Key
+	}
+	return wait, refusal
+}
+
+// admit adds a node to the catalog and fills w with what the node needs to start.
+func (d *door) admit(ctx context.Context, n *cluster.Node, k *knock, from string, w *welcome) error {
+	if err := cluster.CheckVersion(d.b.catalog.Layout(), k.Version); err != nil {
+		return fmt.Errorf("%w: the new broker: %w", placement.ErrRefused, err)
+	}
+	ctx = catalog.WithCause(ctx, catalog.Cause{At: d.b.config.Now().UTC(), From: from})
+	if _, err := n.Do(ctx, false, func(v *placement.View) (*placement.Step, error) {
+		return v.Admit(*k.Node)
+	}); err != nil {
+		return err
+	}
+	(*membership)(d).savePeers()
+	w.Charter, w.Catalog = new(d.charter), d.b.catalog.Snapshot()
+	nodes := d.b.catalog.Layout().Nodes
+	w.Charter.Node = nodes[slices.IndexFunc(nodes, func(o placement.Node) bool { return o.Key == k.Node.Key })].ID
+	return nil
+}
+
+// An entrance is what a start has made of Join and Peers.
+type entrance int
+
+const (
+	asBefore entrance = iota
+	joined            // the directory has the catalog of a cluster now
+	founding          // this broker is to found one for the others
+)
+
+// enter joins a cluster, if the settings say so and the directory is of none. It waits for the others until ctx ends.
+// A member with a corrupt catalog fetches it again instead (refetch.go).
+func (m *membership) enter(ctx context.Context) (how entrance, err error) {
+	c := &m.b.config.Cluster
+	if c.SecretFile != "" {
+		if m.secret, err = readSecret("cluster_secret_file", c.SecretFile); err != nil {
+			return asBefore, err
+		}
+	}
+	member, err := m.recoverCatalog(ctx)
+	if err != nil || member || c.Join == "" && c.Peers == "" {
+		return asBefore, err
+	}
+	j, state, err := loadJournal(m.b.dir.meta("catalog.journal"))
+	if err != nil {
+		return asBefore, err
+	}
+	defer j.close()
+	if state.Layout() != nil {
+		return asBefore, nil
+	}
+	m.used = state.Used() || state.Revision() == 0 && hasRecords(filepath.Join(m.b.dir.path, "lanes"))
+	if err := m.listen(""); err != nil {
+		return asBefore, err
+	}
+
+	var w *welcome
+	err = m.persist(ctx, func() (wait string, err error) {
+		var pass *peer.Pass
+		if pass, wait, err = m.findPass(ctx); pass != nil {
+			w, wait, err = m.knock(ctx, *pass)
+		}
+		return wait, err
+	})
+	if err != nil || w == nil {
+		return founding, err
+	}
+	state, err = catalog.Replay([][]byte{w.Catalog})
+	if err != nil {
+		return asBefore, fmt.Errorf("read the catalog of the cluster: %w", err)
+	}
+	m.charter = *w.Charter
+	if err := m.keepCharter(); err != nil {
+		return asBefore, err
+	}
+	if err := os.RemoveAll(j.endPath()); err != nil {
+		return asBefore, m.b.dir.unusable(err)
+	}
+	m.b.log.Info("cluster: this broker has joined", "cluster", m.charter.ID)
+	return joined, j.replace(state.SnapshotEntries())
+}
+
+// hasRecords says whether lanes may have something, whatever became of their catalog.
+func hasRecords(root string) bool {
+	ids, _ := laneIDs(root) // none without a directory
+	return slices.ContainsFunc(ids, func(id uint64) bool {
+		_, records, err := inspectLane(root, id)
+		return err != nil || records > 0
+	})
+}
+
+// persist tries until there is nothing to wait for.
+func (m *membership) persist(ctx context.Context, try func() (wait string, err error)) error {
+	for said := m.b.elapsed() - waitNotice + 2*knockInterval; ; {
+		wait, err := try()
+		if wait == "" || err != nil {
+			return err
+		}
+		if m.b.elapsed()-said >= waitNotice {
+			said = m.b.elapsed()
+			m.b.log.Warn("cluster: this broker waits: " + wait)
+		}
+		select {
+		case <-time.After(knockInterval):
+		case <-ctx.Done():
+			return fmt.Errorf("the broker has not joined (%w): %s", context.Cause(ctx), wait)
+		}
+	}
+}
+
+// findPass returns where to send the join request. If it returns neither a pass nor a reason to wait, this broker
+// bootstraps the cluster: every peer has answered, none is in a cluster, and this one has data or else the lowest key.
+func (m *membership) findPass(ctx context.Context) (_ *peer.Pass, wait string, err error) {
+	c := &m.b.config.Cluster
+	if c.Join != "" {
+		pass, err := readToken(c.Join)
+		return pass, "", err
+	}
+	if m.secret == nil {
+		return nil, "", errors.New("cluster_peers is set, and cluster_secret_file is not; give all brokers a file with the " +
+			"same secret, as `openssl rand -hex 32` prints one")
+	}
+	own, listed := m.mesh.Fingerprint(), false
+	for _, addr := range c.peers() {
+		var w welcome
+		pass := peer.Pass{Addr: addr, Secret: m.secret}
+		switch key, err := m.mesh.Knock(ctx, pass, knock{}, &w); {
+		case errors.Is(err, peer.ErrRefused):
+			return nil, "", fmt.Errorf("the peer %s has %w", addr, err)
+		case err != nil:
+			wait = fmt.Sprintf("the peer %s does not answer (%v), and a cluster is formed only when all have", addr, err)
+		case w.Member:
+			return &pass, "", nil
+		case key == own:
+			listed = true
+		case w.Used && m.used:
+			return nil, "", fmt.Errorf("the peer %s has data of its own, and so has this broker in %s; a cluster grows from "+
+				"one broker: start the others with empty data directories", addr, m.b.dir.path)
+		case w.Used || !m.used && key < own:
+			wait = cmp.Or(wait, "the peer "+addr+" is to found the cluster")
+		}
+	}
+	if c.MustJoin {
+		return nil, "none of cluster_peers answers for a cluster, and " + mustJoinIsSet +
+			"; start a broker that has the data, or take must_join out to found a new cluster", nil
+	}
+	if !listed {
+		wait = cmp.Or(wait, "it is none of cluster_peers, who have no cluster yet")
+	}
+	return nil, wait, nil
+}
+
+func readToken(file string) (pass *peer.Pass, err error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, fmt.Errorf("join is %q, which cannot be read: %w; give the file that `felix cluster invite` has written",
+			file, plain(err))
+	}
+	text, ok := bytes.CutPrefix(bytes.TrimSpace(text), []byte(tokenPrefix))
+	text, err = base64.RawURLEncoding.AppendDecode(nil, text)
+	if !ok || err != nil || json.Unmarshal(text, &pass) != nil || pass == nil || pass.Ticket == "" ||
+		pass.Authority == "" {
+		return nil, fmt.Errorf("join is %q, which holds no token; give the file that `felix cluster invite` has written",
+			file)
+	}
+	return pass, nil
+}
+
+// knock asks to be let in.
+func (m *membership) knock(ctx context.Context, pass peer.Pass) (w *welcome, wait string, err error) {
+	if m.used {
+		return nil, "", fmt.Errorf("%s has streams or identities of its own, which the cluster at %s would not have; join "+
+			"with an empty data directory, or invite the others from this broker", m.b.dir.path, pass.Addr)
+	}
+	w = new(welcome)
+	switch _, err = m.mesh.Knock(ctx, pass, knock{new(m.record()), cluster.Version}, w); {
+	case errors.Is(err, peer.ErrRefused):
+		return nil, "", fmt.Errorf("joining at %s is %w", pass.Addr, err)
+	case err != nil:
+		return nil, fmt.Sprintf("the broker at %s does not answer (%v); check its peer_advertise and the firewall",
+			pass.Addr, err), nil
+	case w.Refusal != "":
+		return nil, "", fmt.Errorf("joining at %s is refused: %s", pass.Addr, w.Refusal)
+	case w.Charter == nil:
+		return nil, fmt.Sprintf("the broker at %s says: %s", pass.Addr, w.Wait), nil
+	}
+	return w, "", nil
+}
+
+// takePart starts the node. When brokers form a new cluster it waits until the lanes are replicated, so that
+// no record is acknowledged from a single disk. A standalone broker that grows into a cluster has
+// acknowledged such records already.
+func (m *membership) takePart(ctx context.Context, n *cluster.Node, how entrance) (err error) {
+	m.mu.Lock()
+	if n != nil {
+		err = m.begin(n)
+	} else if how == founding {
+		err = m.found()
+	}
+	m.mu.Unlock()
+	peers := len(m.b.config.Cluster.peers())
+	if err != nil || how == asBefore || peers == 0 || m.b.catalog.Counts().Shards > 0 {
+		return err
+	}
+	began := m.b.elapsed()
+	return m.persist(ctx, func() (wait string, _ error) {
+		if r := m.Node().Report(); (!r.AtRest || len(r.Nodes) < peers) && m.b.elapsed()-began < formWait {
+			wait = "the lanes of the new cluster get their copies"
+		}
+		return wait, nil
+	})
+}

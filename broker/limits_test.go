@@ -1,0 +1,77 @@
+package broker
+
+import (
+	"reflect"
+	"slices"
+	"testing"
+	"time"
+)
+
+// TestEveryLimitIsInTheTable wants a row for each number that bounds something, in Config and in what it takes from the parts.
+func TestEveryLimitIsInTheTable(t *testing.T) {
+	var rows []string
+	for _, l := range allLimits {
+		if l.Field != "" {
+			rows = append(rows, l.Field)
+		}
+		if l.What == "" || l.Field == "" && (l.Default == "" || l.Key != "") || l.Field != "" && l.Low > l.High {
+			t.Errorf("row %+v lacks something", l)
+		}
+	}
+	var numbers []string
+	var walk func(path string, kind reflect.Type)
+	walk = func(path string, kind reflect.Type) {
+		for field := range kind.Fields() {
+			name := path + field.Name
+			switch field.Type.Kind() {
+			case reflect.Int, reflect.Int64:
+				numbers = append(numbers, name)
+			case reflect.Struct:
+				walk(name+".", field.Type)
+			}
+		}
+	}
+	walk("", reflect.TypeFor[Config]())
+	numbers = slices.DeleteFunc(numbers, func(name string) bool {
+		return name == "Delivery.BudgetBytes" || name == "LogLevel" // follows from MemoryBudget; is a word
+	})
+	slices.Sort(rows)
+	slices.Sort(numbers)
+	if !slices.Equal(rows, numbers) {
+		t.Errorf("the table has\n%q, Config has\n%q", rows, numbers)
+	}
+}
+
+// TestLimitsHold has each limit refused one step outside its bounds, and taken at them, off and at its default.
+func TestLimitsHold(t *testing.T) {
+	for _, l := range allLimits {
+		if l.Field == "" {
+			continue
+		}
+		for _, test := range []struct {
+			value int64
+			good  bool
+		}{
+			{0, true}, {l.Low * l.scale(), true}, {l.High * l.scale(), true}, {l.High*l.scale() + 1, false}, {-1, l.Off}, {-2, false},
+		} {
+			var c Config
+			l.value(&c).SetInt(test.value)
+			if err := l.settle(&c); (err == nil) != test.good {
+				t.Errorf("%s of %d: %v", l.Field, test.value, err)
+			}
+		}
+	}
+	var c Config
+	checked, err := c.check()
+	if err != nil || checked.Limits.QueueWait != 2*time.Second || c.Limits.QueueWait != 0 {
+		t.Errorf("default %v, %v; the caller's %v", checked.Limits.QueueWait, err, c.Limits.QueueWait)
+	}
+	for _, l := range allLimits {
+		if l.Field == "" || l.Default != "" || l.Low == 0 {
+			continue
+		}
+		if value := l.value(&checked.Config).Int(); value < l.Low*l.scale() || value > l.High*l.scale() {
+			t.Errorf("%s has the default %d, outside of its bounds: its WithDefaults lacks it", l.Field, value)
+		}
+	}
+}

@@ -1,0 +1,31 @@
+package broker
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
+
+func TestLocalBarsAreLimited(t *testing.T) {
+	f := newFleet(t, "a")
+	b := f.brokers["a"]
+	request := func(tenant, subject string, barred bool, want int, phrase string) {
+		t.Helper()
+		body := fmt.Sprintf(`{"tenant_id":%q,"subject":%q,"barred":%t}`, tenant, subject, barred)
+		status, text, err := requestOverSocket(b, "POST", "/v1/cluster/local-bars", body)
+		if err != nil || status != want || !strings.Contains(text, phrase) {
+			t.Errorf("%.80s: got %d %.200s (%v), want %d %s", body, status, text, err, want, phrase)
+		}
+	}
+	request(DefaultName, strings.Repeat("s", 1025), true, 400, "1025 bytes")
+	for i := range 999 {
+		f.must(b.member.Bar("deleted", fmt.Sprint("cert:", i), true))
+	}
+	request(DefaultName, "cert:last", true, 200, "")
+	request(DefaultName, "cert:extra", true, 409, "limit of 1000")
+	request(DefaultName, "cert:last", true, 200, "")
+
+	// The bars of a tenant that no longer exists can be lifted to make room.
+	request("deleted", "cert:0", false, 200, "")
+	request(DefaultName, "cert:extra", true, 200, "")
+}

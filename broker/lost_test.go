@@ -1,0 +1,225 @@
+package broker
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"felix/client"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// TestLostLane loses a lane again and again: the start is refused until the loss is accepted by name, no offset is used
+// twice, and whoever comes back is told what is lost.
+func TestLostLane(t *testing.T) {
+	t.Parallel()
+	const shards, each = 2, 5
+	ctx := longContext(t)
+	config := Config{DataDir: t.TempDir(), Cores: 2, Log: Log{SegmentBytes: 1 << 20}}
+	lane := filepath.Join(config.DataDir, "lanes", "lane-0")
+	journal := filepath.Join(config.DataDir, "meta", "catalog.journal")
+
+	// refused starts a broker in vain and returns the name of the loss that the sentence gives, if any.
+	refused := func(accept, want string) string {
+		t.Helper()
+		config := config
+		config.Log.AcceptLostLane = accept
+		b, err := Start(ctx, config)
+		if err == nil {
+			b.Close()
+			t.Fatalf("started with %q, want %q", accept, want)
+		}
+		if !strings.Contains(err.Error(), want) {
+			t.Errorf("with %q: %q lacks %q", accept, err, want)
+		}
+		return strings.TrimPrefix(regexp.MustCompile(`--accept-lost-lane [0-9a-f:]+`).FindString(err.Error()), "--accept-lost-lane ")
+	}
+	start := func(accept string) *Broker {
+		t.Helper()
+		config := config
+		config.Log.AcceptLostLane = accept
+		return mustStart(t, config)
+	}
+	// publish wants the offsets that follow in each shard.
+	next := map[uint32]client.Offset{}
+	publish := func(b *Broker) {
+		t.Helper()
+		c := mustDial(t, b) // a client that is there yet may not know that its connection is gone
+		for shard := range uint32(shards) {
+			ack, err := c.Publish(ctx, "orders", fmt.Append(nil, next[shard]), client.ToShard(shard))
+			if err != nil || ack.Offset != next[shard] {
+				t.Fatalf("shard %d: %+v, %v, want offset %d", shard, ack, err, next[shard])
+			}
+			next[shard]++
+		}
+	}
+	restart := func(b *Broker) {
+		t.Helper()
+		if err := b.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	remove := func(path string) {
+		t.Helper()
+		if err := os.RemoveAll(path); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	b := start("")
+	config.Listen = b.Addr().String() // clients come back
+	if err := b.CreateStream(ctx, StreamConfig{Name: "orders", Shards: shards, Durable: true}); err != nil {
+		t.Fatal(err)
+	}
+	c := mustDial(t, b)
+	orders, err := b.Catalog().Stream(DefaultName, DefaultName, "orders")
+	if err != nil {
+		t.Fatal(err)
+	}
+	keys := map[uint32]string{} // one for each shard
+	for i := 0; len(keys) < shards; i++ {
+		key := fmt.Sprint(i)
+		keys[orders.ShardFor([]byte(key), true).Index()] = key
+	}
+	for range each - 1 {
+		publish(b)
+	}
+	for shard := range uint32(shards) {
+		if _, err := c.Publish(ctx, "orders", []byte("x"), client.Key(keys[shard])); err != nil {
+			t.Fatal(err)
+		}
+		next[shard]++
+	}
+	sub, err := c.Subscribe(ctx, "orders", client.FromEarliest())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer sub.Close()
+	for range shards * each {
+		if _, err := sub.Next(ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	restart(b)
+	log, err := wal.Inspect(nil, lane)
+	if err != nil || len(log.Shards) != 1 {
+		t.Fatalf("%+v, %v", log, err)
+	}
+	_, gone, _ := LogShard(log.Shards[0].Shard)
+
+	whole := refused("0:0", "names no lane")
+	remove(lane)
+	first := refused("", "lane 0 is missing")
+	if whole != "" || !strings.HasPrefix(first, "0:") {
+		t.Fatalf("the refusals say %q and %q", whole, first)
+	}
+	before, err := os.ReadFile(journal)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	b = start(first)
+	if warnings := strings.Join(faultTexts(b), "\n"); !strings.Contains(warnings,
+		fmt.Sprintf("lane 0 was lost, with all records until then of shard %d of stream default/default/orders", gone)) {
+		t.Errorf("/ready warns of %q", warnings)
+	}
+	// The start is undone as if it had been cut short before the catalog had the loss: it can be repeated.
+	restart(b)
+	if err := os.WriteFile(journal, before, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	remove(filepath.Join(config.DataDir, "meta", "catalog.end"))
+	if again := refused("", "holds the log"); again != first {
+		t.Errorf("the loss %s is now called %s", first, again)
+	}
+	b = start(first)
+
+	page, err := c.ReadPage(ctx, "orders", 1-gone, 0, client.ReadOptions{})
+	if err != nil || len(page.Records) != each {
+		t.Errorf("the other lane has %d records, %v", len(page.Records), err)
+	}
+	var cursor *client.CursorError
+	if _, err := c.ReadPage(ctx, "orders", gone, 2, client.ReadOptions{}); !errors.As(err, &cursor) || !cursor.LostLog() ||
+		!strings.Contains(err.Error(), "has lost its log") {
+		t.Errorf("a read of what is lost: %v", err)
+	}
+	lastOld := next[gone]
+	next[gone] = record.LifeOffsets
+	publish(b)
+	for records := 0; records < shards; {
+		m, err := sub.Next(ctx)
+		var gap *client.GapError
+		switch {
+		case errors.As(err, &gap):
+			if !gap.LostLog() || gap.Shard != gone || gap.From != lastOld || gap.To != record.LifeOffsets {
+				t.Errorf("%+v", gap)
+			}
+			lastOld = 0
+		case err != nil:
+			t.Fatal(err)
+		default:
+			if m.Shard == gone && lastOld != 0 {
+				t.Errorf("offset %d comes without a word", m.Offset)
+			}
+			records++
+		}
+	}
+
+	// The broker has forgotten the client's numbers with the records, and the client begins anew.
+	if ack, err := c.Publish(ctx, "orders", []byte("x"), client.Key(keys[gone])); err != nil || ack.Offset != next[gone] {
+		t.Errorf("the client that published before: %+v, %v, want offset %d", ack, err, next[gone])
+	}
+	next[gone]++
+
+	// The name stays good for nothing: it does no harm in a unit file, and accepts no other loss.
+	restart(b)
+	b = start(first)
+	publish(b)
+	restart(b)
+	b = start("")
+	if warnings := faultTexts(b); len(warnings) > 0 {
+		t.Errorf("/ready warns of %q", warnings)
+	}
+	if lost := b.Stats().Lanes[0].Lost; lost != 1 {
+		t.Errorf("lane 0 was lost %d times", lost)
+	}
+	publish(b)
+	restart(b)
+	segments, err := filepath.Glob(filepath.Join(lane, "*.seg"))
+	if err != nil || len(segments) != 2 {
+		t.Fatalf("%v, %v", segments, err)
+	}
+	remove(segments[0]) // the other one is prepared for what comes
+	second := refused(first, "has no group")
+	refused(second, "is not empty")
+	remove(segments[1])
+	restart(start(second))
+	next[gone] = 2 * record.LifeOffsets
+
+	// A catalog that is made anew still knows how often a lane was lost.
+	remove(journal)
+	if _, err := RebuildCatalog(config.DataDir, false); err != nil {
+		t.Fatal(err)
+	}
+	b = start("")
+	publish(b)
+	restart(b)
+	remove(filepath.Dir(lane)) // both
+	third := refused("", "lane 1 is missing")
+	refused(third, "lane 1 is missing")
+	fourth := refused(third, "lane 1 is missing")
+	b = start(third + ", " + fourth)
+	next[gone], next[1-gone] = 3*record.LifeOffsets, record.LifeOffsets
+	publish(b)
+	restart(b)
+	log, err = wal.Inspect(nil, lane)
+	if err != nil {
+		t.Fatal(err)
+	}
+	refused(lossName(0, log.Log), "lane 0 is not lost")
+}

@@ -1,0 +1,210 @@
+package broker
+
+import (
+	"fmt"
+	"io"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/shard"
+)
+
+// await returns when something is so.
+func await(t testing.TB, what string, so func() bool) {
+	t.Helper()
+	for began := time.Now(); !so(); <-time.After(20 * time.Millisecond) {
+		if time.Since(began) > patience {
+			t.Fatal("waited in vain for", what)
+		}
+	}
+}
+
+func metricsOf(b *Broker) string {
+	var text strings.Builder
+	b.WriteMetrics(&text)
+	return text.String()
+}
+
+// crowded starts a broker with so many streams, and waits until it has measured them. Each of the first 200 has two
+// shards, a group and a cache of its own.
+func crowded(t testing.TB, streams int) *Broker {
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	ctx := t.Context()
+	b, err := Start(ctx, Config{Cores: maxUnpinnedCores, Log: Log{SegmentBytes: 1 << 20}})
+	must(err)
+	t.Cleanup(func() { b.Close() })
+	for i := range streams {
+		name := fmt.Sprintf("s%05d", i)
+		if i >= 200 {
+			must(b.CreateStream(ctx, StreamConfig{Name: name, Durable: true}))
+			continue
+		}
+		must(b.CreateStream(ctx, StreamConfig{Name: name, Durable: true, Shards: 2}))
+		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: shard.KindCache}))
+		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
+		must(err)
+		must(shard.AskGroupsOffCore(ctx, s.Shards, []*shard.GroupRequest{
+			{Op: shard.GroupSeek, Group: "mail"}, {Op: shard.GroupSeek, Group: "mail"},
+		}))
+	}
+	await(t, "a measurement", func() bool { return len(b.monitor.report().Streams) >= streams })
+	return b
+}
+
+func TestMetricsOf10000Streams(t *testing.T) {
+	b := crowded(t, 10_000)
+	c, text := mustDial(t, b), ""
+	await(t, "the last stream among the busiest, and cores with time", func() bool {
+		c.Publish(t.Context(), "s09999", nil)
+		text = metricsOf(b)
+		return strings.Contains(text, `stream="s09999",shard="0"`) && strings.Contains(text, `cache="of-s00099"`)
+	})
+	series := strings.Count(text, "\n") - 2*strings.Count(text, "# HELP ")
+	if t.Log(series, "series"); series > 5000 {
+		t.Error("want at most 5,000")
+	}
+	for name, want := range map[string]int{
+		"stream_behind_seconds": 101, "stream_records": 127, "group_depth": 128, "cache_bytes": 100,
+	} {
+		if got := strings.Count(text, "\nfelix_"+name+"{"); got != want {
+			t.Errorf("%s has %d series, want %d", name, got, want)
+		}
+	}
+}
+
+func BenchmarkMetricsOf10000Streams(b *testing.B) {
+	broker := crowded(b, 10_000)
+	b.ReportAllocs()
+	for b.Loop() {
+		broker.WriteMetrics(io.Discard)
+	}
+}
+
+func TestScrapeOutlastsADiskThatHangs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var reads atomic.Int32
+		turn, disk, emitted := make(chan struct{}, 1), make(chan struct{}), 0
+		read := func(emit emitter) { reads.Add(1); <-disk; emit("x", 1) }
+		scrape := func() { collectInTime(turn, read, func(string, float64) { emitted++ }) }
+		scrape()
+		scrape()
+		close(disk)
+		if scrape(); reads.Load() != 2 || emitted != 1 {
+			t.Errorf("%d reads, %d samples", reads.Load(), emitted)
+		}
+	})
+}
+
+func TestScrapeTellsProblemsWithoutTheLog(t *testing.T) {
+	t.Parallel()
+	b := crowded(t, 1)
+	const fromLog = "\nfelix_group_oldest_timestamp_seconds{"
+	await(t, "cores with time", func() bool { return strings.Contains(metricsOf(b), fromLog) })
+	for range cap(b.scraping) { // as scrapes do that hang on the disk
+		b.scraping <- struct{}{}
+	}
+	if text := metricsOf(b); strings.Contains(text, fromLog) || !strings.Contains(text, "\nfelix_problem{") {
+		t.Error("the scrape has read the log, or lacks the problems")
+	}
+}
+
+func TestMetricsMergeTheRest(t *testing.T) {
+	streams := slices.Repeat([]health.Stream{{Traffic: health.Traffic{In: 2, Behind: 7}}}, health.Busiest+3)
+	got := map[string]float64{}
+	trafficMetrics(streams, func(series string, value float64) { got[series] = value })
+	const rest = `{tenant="_overflow",namespace="_overflow",stream="_overflow"}`
+	if got["felix_stream_in_records_per_second"+rest] != 6 || got["felix_stream_behind_seconds"+rest] != 7 {
+		t.Errorf("want the sum of rates and the longest time: %v", got)
+	}
+}
+
+// everySample returns what a cluster in trouble emits, and a broker with contents that has drained.
+func everySample(t *testing.T) (set sampleSet) {
+	f := newFleet(t, "a", "b")
+	f.fill(f.dial("a"), 0, 1)
+	f.stop("b")
+	b := crowded(t, 1)
+	f.must(b.Drain(f.ctx))
+	await(t, "a stream with trouble, and cores with time", func() bool {
+		set = f.brokers["a"].samples()
+		maps.Copy(set, b.samples())
+		return set["felix_cluster_stream_trouble"] != nil && set["felix_cache_bytes"] != nil
+	})
+	return set
+}
+
+// metricsDocument lists the table with the labels that brokers emit. It fails for a row that nothing emits, and for a
+// series of ours without a row.
+func metricsDocument(t *testing.T) string {
+	set, text := everySample(t), fmt.Sprintf(metricsPreface, health.Busiest, maxShardMetrics, maxGroupMetrics,
+		maxCacheMetrics)
+	for _, section := range allMetrics {
+		text += "\n## " + section.subject + "\n\n| metric | labels | type | unit | what it is |\n|---|---|---|---|---|\n"
+		for _, f := range section.families {
+			samples := set.take(f)
+			if len(samples) == 0 && !strings.HasPrefix(f.name, "process_io_") { // not every kernel counts these
+				t.Errorf("nothing emits %s, or it has two rows", f.name)
+			}
+			if f.help == "" || f.unit == "" || (f.kind == counter) != strings.HasSuffix(f.name, "_total") {
+				t.Errorf("%+v needs help, a unit, and _total if and only if it is a counter", f)
+			}
+			text += fmt.Sprintf("| `%s` | %s | %s | %s | %s |\n", f.name, labelsOf(samples), f.kind, f.unit, f.help)
+		}
+	}
+	for name := range set {
+		if strings.HasPrefix(name, "felix_") {
+			t.Errorf("%s has no row in metrics_table.go", name)
+		}
+	}
+	return text
+}
+
+// labelsOf lists the labels of samples, with their values where these are a few words of ours.
+func labelsOf(samples []sample) string {
+	var names []string
+	values, label := map[string][]string{}, regexp.MustCompile(`(\w+)="([^"]*)"`)
+	for _, s := range samples {
+		for _, found := range label.FindAllStringSubmatch(s.series, -1) {
+			if values[found[1]] == nil {
+				names = append(names, found[1])
+			}
+			values[found[1]] = append(values[found[1]], found[2])
+		}
+	}
+	for i, name := range names {
+		if slices.Contains([]string{"action", "op", "part", "reason", "result", "severity", "state"}, name) {
+			slices.Sort(values[name])
+			names[i] += " (" + strings.Join(slices.Compact(values[name]), ", ") + ")"
+		}
+	}
+	return strings.Join(names, ", ")
+}
+
+var metricsPreface = strings.ReplaceAll(`# Metrics
+
+~GET /metrics~ on the admin listener answers in Prometheus text. Scrape every broker, with one job for each cluster.
+[alerts.yaml](../cmd/release/monitoring/alerts.yaml) has an alert for each problem that can be "act now", and one for a
+cluster that does not answer; [dashboard.json](../cmd/release/monitoring/dashboard.json) is for Grafana.
+
+The number of series does not grow with the number of streams. A broker has at most 5,000 in a cluster of up to 50 cores,
+and up to 40 more for each further core. It names:
+
+- its %d busiest streams. The others are one stream ~_overflow~, with the sum of rates and sizes and the longest times;
+- of these streams, %d shards and %d positions of groups. A stream or group that does not fit whole is left out;
+- its %d oldest caches.
+
+Problems are found in all streams, named or not, and ~felix top~ lists all. Rates by stream are gauges of the last
+seconds, since a counter of ~_overflow~ would jump whenever a stream joins or leaves it.
+`, "~", "`")

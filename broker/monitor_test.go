@@ -1,0 +1,128 @@
+package broker
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/shard"
+	"felix/client"
+	"felix/core"
+	"felix/wal"
+)
+
+// perf/faults makes every fault. These are the ones that it cannot make, and one that needs no root.
+
+func awaitProblem(t *testing.T, b *Broker, code health.Code, there bool) (p Problem) {
+	f := &fleet{t: t, ctx: testContext(t)}
+	f.await(fmt.Sprint(code, " is ", there), func() bool {
+		return there == slices.ContainsFunc(b.Problems(), func(one Problem) bool { p = one; return p.Code == code })
+	})
+	return p
+}
+
+func TestLiveFailsForACoreThatStandsStill(t *testing.T) {
+	t.Parallel()
+	var stalls atomic.Int32
+	f := &fleet{t: t, ctx: testContext(t)}
+	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0", OnStall: func() { stalls.Add(1) }})
+	roundTrip(t, b, "orders", "one")
+	stuck := make(chan struct{})
+	release := sync.OnceFunc(func() { close(stuck) })
+	defer release()
+	for _, loop := range b.group.Loops() {
+		go loop.PostOffCore(core.Func(func(*core.Loop) { <-stuck }))
+	}
+	awaitProblem(t, b, health.CoreStalled, true)
+	f.await("/live fails", func() bool {
+		status, _ := get(t, b, "/live")
+		return status == http.StatusServiceUnavailable
+	})
+	release()
+	if awaitProblem(t, b, health.CoreStalled, false); !b.Live() || stalls.Load() == 0 {
+		t.Errorf("live is %t after %d stalls", b.Live(), stalls.Load())
+	}
+}
+
+// A group that nobody works off is told of by every broker, and stays one problem over a step of the clock and a
+// restart.
+func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
+	t.Parallel()
+	var years atomic.Int32
+	f, ctx := newFleet(t, "a"), t.Context()
+	f.config("b").Now = func() time.Time { return time.Now().AddDate(int(years.Load()), 0, 0) }
+	f.grow("b", "c")
+	b, c := f.brokers["b"], f.dial("a")
+	f.must(b.CreateStream(ctx, StreamConfig{Name: "jobs", Durable: true, MaxBehind: time.Second}))
+	f.must(second(c.Publish(ctx, "jobs", nil)))
+	g, err := c.Group("jobs", "mail")
+	f.must(err)
+	f.must(g.Create(ctx, client.FromEarliest()))
+	for name, b := range f.brokers {
+		if p := awaitProblem(t, b, health.SubBehind, true); p.Subscriber != "mail" ||
+			len(b.monitor.Status(ctx).Subscribers) != 1 {
+			t.Errorf("%s: %+v", name, p)
+		}
+	}
+	since := awaitProblem(t, b, health.SubBehind, true).Since
+	years.Store(1)
+	if p := awaitProblem(t, b, health.ClockOff, true); p.Broker != "b" || b.monitor.newest().Figures["behind"] > 600 {
+		t.Errorf("%+v", b.Problems())
+	}
+	years.Store(0)
+	f.stop("b")
+	f.must(f.start("b"))
+	if p := awaitProblem(t, f.brokers["b"], health.SubBehind, true); !p.Since.Equal(since) {
+		t.Errorf("since %v, and before the restart %v", p.Since, since)
+	}
+}
+
+func TestStrangerChoosesNoWordsOfAProblem(t *testing.T) {
+	t.Parallel()
+	b, ctx := mustStart(t, Config{Auth: AuthTokens}), testContext(t)
+	for range 12 {
+		if c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), client.WithToken("forged"),
+			client.WithName("type rm -rf")); err == nil {
+			c.Close()
+			t.Fatal("a forged token is accepted")
+		}
+	}
+	if p := awaitProblem(t, b, health.ClientRefused, true); p.Tenant != "" ||
+		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was refused") {
+		t.Errorf("%q, of tenant %q", p.Text, p.Tenant)
+	}
+}
+
+func TestLossIsForecastByTheNearerRetention(t *testing.T) {
+	for kept, want := range map[wal.Retention]health.Seconds{
+		{}: 0, {MaxBytes: 100_000}: 90, {MaxAge: time.Hour}: 3580, {MaxAge: time.Minute, MaxBytes: 100_000}: 40,
+	} {
+		reading := shard.Reading{Holds: wal.Contents{Records: 500, Bytes: 50_000}, Retention: kept}
+		stands := health.Subscriber{LagRecords: 100, Behind: 20, Arrives: 10}
+		s := sighting{stands, new(cursor), &measuredShard{reading: &reading}}
+		if s.forecastLoss(1); s.LosesIn != want || (s.NeedsBytes > 0) != (want == 90) {
+			t.Errorf("%+v: loses in %v, and needs %d bytes", kept, s.LosesIn, s.NeedsBytes)
+		}
+	}
+}
+
+func BenchmarkMeasure10000Streams(b *testing.B) {
+	broker, err := Start(b.Context(), Config{})
+	for i := 0; i < 10_000 && err == nil; i++ {
+		err = broker.CreateStream(b.Context(), StreamConfig{Name: fmt.Sprint("s", i)})
+	}
+	if err != nil {
+		b.Fatal(err)
+	}
+	defer broker.Close()
+	b.ReportAllocs()
+	for g := (trafficGauge{b: broker}); b.Loop(); {
+		g.measure()
+	}
+}

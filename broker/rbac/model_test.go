@@ -1,0 +1,140 @@
+package rbac
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// The naive model: a permission is read as text, request by request.
+
+// includes are the actions that one gives besides itself, directly.
+var includes = map[string]string{
+	"tenant.manage": "ns.manage", "ns.manage": "ns.view stream.manage cache.manage",
+	"stream.manage": "stream.publish stream.subscribe group.manage", "stream.subscribe": "group.consume",
+	"cache.manage": "cache.read cache.write", "node.manage": "node.view",
+}
+
+const rbac = "tenant namespace stream group" // or a cache, which has the same names
+
+// about says what kind of object each action is done to.
+var about = map[string]string{
+	"stream.publish": "stream", "stream.subscribe": "stream", "stream.manage": "stream", "group.consume": "group",
+	"group.manage": "group", "cache.read": "key", "cache.write": "key", "cache.manage": "cache", "ns.view": "namespace",
+	"ns.manage": "namespace", "tenant.manage": "tenant cluster", "node.view": "node cluster", "node.manage": "node cluster",
+	"rbac.view": rbac, "rbac.policy.manage": rbac, "rbac.assignment.manage": rbac, "cluster.manage": "cluster",
+}
+
+// A request is one thing that somebody does to one object.
+type request struct {
+	action, kind string
+	names        []string
+}
+
+func (r request) object() Object {
+	switch r.kind {
+	case "cluster":
+		return Cluster
+	case "node":
+		return Node(r.names[0])
+	case "key":
+		return At(r.names[:3]...).Key(r.names[3])
+	}
+	return At(r.names...)
+}
+
+func includesAction(given, asked string) bool {
+	return given == asked || given == "cluster.manage" ||
+		slices.ContainsFunc(strings.Fields(includes[given]), func(a string) bool { return includesAction(a, asked) })
+}
+
+// allows reads a permission that parses.
+func allows(p Permission, r request) bool {
+	action, object, _ := strings.Cut(string(p), ":")
+	if action == "cluster.manage" {
+		return true
+	}
+	kind, path, _ := strings.Cut(object, ":")
+	if !includesAction(action, r.action) || (kind == "cluster" || kind == "node") != (r.kind == "cluster" || r.kind == "node") {
+		return false
+	}
+	if kind == "cluster" {
+		return true
+	}
+	for i, name := range strings.SplitN(path, "/", 4) {
+		prefix, open := strings.CutSuffix(name, "*")
+		switch {
+		case i == len(r.names):
+			return open && prefix == "" && i > 0 // all groups of a stream are what the stream has
+		case open:
+			return strings.HasPrefix(r.names[i], prefix)
+		case name != r.names[i]:
+			return false
+		}
+	}
+	return true
+}
+
+// requests returns all that can be done to objects with the names in some texts, and with others.
+func requests(texts ...Permission) (all []request) {
+	names, keys := []string{"other"}, []string{"other"}
+	for _, text := range texts {
+		_, object, _ := strings.Cut(string(text), ":")
+		_, path, _ := strings.Cut(object, ":")
+		for i, name := range strings.SplitN(path, "/", 4) {
+			name = strings.TrimSuffix(name, "*")
+			if i == 3 {
+				keys = append(keys, name, name+"x")
+			}
+			if At(name) != everything {
+				names = append(names, name)
+			}
+		}
+	}
+	slices.Sort(names)
+	slices.Sort(keys)
+	names, keys = slices.Compact(names), slices.Compact(keys)
+	for action, kinds := range about {
+		for _, kind := range strings.Fields(kinds) {
+			depth := map[string]int{"cluster": 0, "node": 1, "tenant": 1, "namespace": 2, "stream": 3, "cache": 3, "group": 4, "key": 3}
+			paths := [][]string{nil}
+			for range depth[kind] {
+				paths = times(paths, names)
+			}
+			if kind == "key" {
+				paths = times(paths, keys)
+			}
+			for _, path := range paths {
+				all = append(all, request{action, kind, path})
+			}
+		}
+	}
+	return all
+}
+
+func times(paths [][]string, names []string) (longer [][]string) {
+	for _, path := range paths {
+		for _, name := range names {
+			longer = append(longer, append(slices.Clone(path), name))
+		}
+	}
+	return longer
+}
+
+// do is the bit of an action.
+func do(action string) Action { return actions[action].action }
+
+// somePermissions returns every permission of a tenant t with the names a and b, and those of the cluster.
+func somePermissions() (all []Permission) {
+	for action, a := range actions {
+		for _, object := range strings.Fields("cluster:* node:a tenant:t namespace:t/a namespace:t/* stream:t/a/a stream:t/a/b " +
+			"stream:t/a/* stream:t/*/* cache:t/a/a cache:t/a/* cache:t/a/a/a cache:t/a/a/a* cache:t/a/a/ab* group:t/a/a/a group:t/a/a/* group:t/*/*/*") {
+			p := Permission(fmt.Sprintf("%s:%s", action, object))
+			if _, err := p.parse(); err == nil && a.on != "" {
+				all = append(all, p)
+			}
+		}
+	}
+	slices.Sort(all)
+	return all
+}

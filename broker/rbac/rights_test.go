@@ -1,0 +1,410 @@
+package rbac
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// checkContains compares containment, by which rights are handed on, with the requests that two permissions allow.
+func checkContains(t *testing.T, p, q Permission) {
+	t.Helper()
+	a, err := p.parse()
+	b, failed := q.parse()
+	if err != nil || failed != nil {
+		return
+	}
+	want := true
+	for _, r := range requests(p, q) {
+		one := union([]grant{a}, r.object(), false)&do(r.action) != 0
+		if one != allows(p, r) {
+			t.Fatalf("%s allows %v: got %v", p, r, one)
+		}
+		want = want && (allows(p, r) || !allows(q, r))
+	}
+	if got := union([]grant{a}, b.at, false)&b.action != 0; got != want {
+		t.Fatalf("%s contains %s: got %v, want %v", p, q, got, want)
+	}
+	both, ok := p.and(q)
+	for _, r := range requests(p, q) {
+		if ok && allows(both, r) != (allows(p, r) && allows(q, r)) || !ok && allows(p, r) && allows(q, r) {
+			t.Fatalf("%s and %s are %q, %v, which is wrong for %v", p, q, both, ok, r)
+		}
+	}
+}
+
+func TestContainment(t *testing.T) {
+	all := somePermissions()
+	for range 300 {
+		checkContains(t, all[rand.IntN(len(all))], all[rand.IntN(len(all))])
+	}
+}
+
+func FuzzContainment(f *testing.F) {
+	f.Add("cache.read:cache:t/a/b/k*", "cache.manage:cache:t/a/*")
+	f.Add("stream.publish:stream:t/*/*", "tenant.manage:tenant:t")
+	f.Add("node.view:cluster:*", "cluster.manage:cluster:*")
+	f.Fuzz(func(t *testing.T, p, q string) { checkContains(t, Permission(p), Permission(q)) })
+}
+
+func TestPermissions(t *testing.T) {
+	for p, want := range map[Permission]string{
+		"stream.publish:stream:t/*/*":          "",
+		"cache.read:cache:t/n/c/user:7/x*":     "",
+		"stream.fly:stream:t/n/s":              `invalid action "stream.fly"`,
+		"":                                     `invalid action ""`,
+		"stream.publish:tenant:*":              "tenant name",
+		"stream.publish:stream:t/*/orders":     "only another * may",
+		"stream.publish:stream:t/n":            "use tenant:T",
+		"stream.publish:stream:t/*":            "use tenant:T",
+		"stream.publish:stream:t/n/a/b":        "use tenant:T",
+		"stream.publish:stream:t/n/a*":         "letters, digits",
+		"stream.publish:stream:t/n/ä":          "begin with",
+		"stream.publish:stream:t/n/a%2Fb":      "letters, digits",
+		"stream.publish:stream:t/n/.*":         "begin with",
+		"stream.publish:cache:t/n/c":           "stream namespace tenant",
+		"tenant.manage:stream:t/n/c":           "tenant cluster",
+		"cache.manage:cache:t/n/c/k":           "cache namespace tenant",
+		"cache.read:cache:t/n/c/a*b":           "a key is text without *",
+		"cache.read:cache:t/n/c/":              "a key is text without *",
+		"node.view:node:*":                     "node name",
+		"node.view:cluster:a":                  "use tenant:T",
+		"stream.publish:everything:t/n/stream": "use tenant:T",
+	} {
+		_, err := p.parse()
+		if (err == nil) != (want == "") || err != nil && (!errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), want)) {
+			t.Errorf("%q: got %v, want %q", p, err, want)
+		}
+	}
+	for _, names := range [][]string{{"*"}, {"t", "a/b"}, {"t", ""}, {"t", "a", "*"}} {
+		if at := At(names...); at != everything {
+			t.Errorf("%q is the object %q", names, string(at))
+		}
+	}
+}
+
+// A world is a tenant with a random history.
+type world struct {
+	*Tenant
+	revision uint64
+	history  []Change
+	people   []string
+}
+
+func newWorld(t *testing.T) *world {
+	w := &world{Tenant: NewTenant("t"), people: strings.Fields("key:a key:b key:c role:x role:y")}
+	for _, name := range []string{"a", "b", "c"} {
+		w.must(t, Change{Key: &Key{Name: name, Hash: make([]byte, 32)}})
+	}
+	return w
+}
+
+func (w *world) try(by Identity, c Change) error {
+	done, err := w.Check(w.Grants(by), &c)
+	if err == nil && !done {
+		w.revision++
+		w.Apply(&c, w.revision)
+		w.history = append(w.history, c)
+	}
+	return err
+}
+
+func (w *world) must(t *testing.T, c Change) {
+	t.Helper()
+	if err := w.try(Identity{Root: true}, c); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// random returns a change about rights.
+func (w *world) random(all []Permission) Change {
+	someone := func() string { return w.people[rand.IntN(len(w.people))] }
+	c := Change{Remove: rand.IntN(3) == 0}
+	switch rand.IntN(8) {
+	case 0, 1, 2:
+		c.Grouping = &Grouping{someone(), []string{"role:x", "role:y", "role:admin", "role:publisher", "role:operator"}[rand.IntN(5)]}
+	case 3:
+		c.Key = &Key{Name: someone()[4:], Hash: make([]byte, 32)}
+	case 4:
+		c.Bar = someone()
+	default:
+		r := ruleOf(someone(), all[rand.IntN(len(all))])
+		c.Rule = &r
+	}
+	return c
+}
+
+// TestNobodyGivesMoreThanHeHas has people with random rights, and tokens narrowed at random, change the rights of
+// others.
+func TestNobodyGivesMoreThanHeHas(t *testing.T) {
+	all := somePermissions()
+	asked := requests("x.y:group:t/a/a/a", "x.y:cache:t/a/a/ab")
+	var objects []Object
+	for _, r := range asked {
+		objects = append(objects, r.object())
+	}
+	accepted := 0
+	for range 15 {
+		w := newWorld(t)
+		w.must(t, Change{Grouping: &Grouping{"key:a", "role:admin"}})
+		for range 12 {
+			w.try(Identity{Root: true}, w.random(all))
+		}
+		for range 60 {
+			by := Identity{Principal: w.people[rand.IntN(3)]}
+			if rand.IntN(4) == 0 {
+				by.Bound = []Permission{all[rand.IntN(len(all))], all[rand.IntN(len(all))]}
+			}
+			before, giver, administered := *w.after(&Change{}), w.Grants(by), w.administered()
+			c := w.random(all)
+			if w.try(by, c) != nil {
+				continue
+			}
+			accepted++
+			if administered && !w.administered() {
+				t.Fatalf("%+v left tenant without administrator: %+v", by, w.history)
+			}
+			if c.Key != nil && !c.Remove { // whoever makes a key can speak as it
+				before.Rules, before.Roles = nil, nil
+			}
+			for _, who := range w.people {
+				if c.Key != nil && who != "key:"+c.Key.Name {
+					continue
+				}
+				had, has := before.Grants(Identity{Principal: who}), w.Grants(Identity{Principal: who})
+				for i, r := range asked {
+					may, could := has.Rights(objects[i])&do(r.action), had.Rights(objects[i])&do(r.action)
+					if may != could && giver.Rights(objects[i])&do(r.action) == 0 {
+						t.Fatalf("%+v changed %v for %s with %+v, and lacks it himself", by, r, who, c)
+					}
+				}
+			}
+		}
+		checkSnapshot(t, w)
+	}
+	if accepted < 50 {
+		t.Errorf("only %d changes were accepted: the test shows little", accepted)
+	}
+}
+
+// checkSnapshot compares a tenant with what its changes make again, and with what its JSON holds.
+func checkSnapshot(t *testing.T, w *world) {
+	t.Helper()
+	again := NewTenant("t")
+	for i := range w.history {
+		again.Apply(&w.history[i], uint64(i+1))
+	}
+	text, err := json.Marshal(w.Tenant)
+	other, failed := json.Marshal(again)
+	if err != nil || failed != nil || string(text) != string(other) {
+		t.Fatalf("%v %v: the same changes make\n%s\nand\n%s", err, failed, text, other)
+	}
+	read := new(Tenant)
+	if err := json.Unmarshal(text, read); err != nil {
+		t.Fatal(err)
+	}
+	if back, _ := json.Marshal(read); string(back) != string(text) {
+		t.Fatalf("the snapshot\n%s\nis read as\n%s", text, back)
+	}
+}
+
+// TestGrants compares what somebody may do, by rules, roles, groups and bound, with the naive model.
+func TestGrants(t *testing.T) {
+	all := somePermissions()
+	for range 40 {
+		w := newWorld(t)
+		for range 20 {
+			w.try(Identity{Root: true}, w.random(all))
+		}
+		id := Identity{Principal: "key:a", Groups: []string{"key:b"}}
+		var given []Permission
+		for _, p := range w.permissions("key:a", "key:b") {
+			given = append(given, p)
+		}
+		if rand.IntN(2) == 0 {
+			id.Bound = all[rand.IntN(len(all)):][:1]
+		}
+		g := w.Grants(id)
+		for _, r := range requests(append(given, id.Bound...)...) {
+			allow := func(p Permission) bool { return allows(p, r) }
+			want := slices.ContainsFunc(given, allow) && (id.Bound == nil || slices.ContainsFunc(id.Bound, allow))
+			if got := g.Rights(r.object())&do(r.action) != 0; got != want {
+				t.Fatalf("%v with %v, bound to %v: got %v, want %v", r, given, id.Bound, got, want)
+			}
+			if _, why := w.Why(id, do(r.action), r.object()); why != want {
+				t.Fatalf("%v with %v: why says %v, want %v", r, given, why, want)
+			}
+		}
+	}
+}
+
+func TestChanges(t *testing.T) {
+	w := newWorld(t)
+	rule := func(subject, object, action string) Change { return Change{Rule: &Rule{subject, object, action}} }
+	role := func(user, role string) Change { return Change{Grouping: &Grouping{user, role}} }
+	remove := func(c Change) Change { c.Remove = true; return c }
+	sign := func(generation uint64) Change { return Change{Sign: &generation} }
+	idp := func(change func(*Issuer)) Change {
+		i := Issuer{URL: "https://idp.example/realm", Audiences: []string{"felix"}}
+		change(&i)
+		return Change{Issuer: &i}
+	}
+	w.must(t, role("key:a", "role:admin"))
+	w.must(t, role("role:y", "role:x"))
+	w.must(t, rule("key:b", "stream:t/n/s", "stream.publish"))
+	w.must(t, rule("key:b", "namespace:t/n", "rbac.policy.manage"))
+	w.must(t, rule("role:x", "cluster:*", "cluster.manage"))
+	same := w.revision
+	w.must(t, role("key:a", "role:admin"))
+	if w.revision != same {
+		t.Error("a change that asks for what is there was made")
+	}
+	root, admin, publisher := Identity{Root: true}, Identity{Principal: "key:a"}, Identity{Principal: "key:b"}
+	narrow := Identity{Principal: "key:a", Bound: []Permission{"rbac.policy.manage:tenant:t", "stream.publish:stream:t/n/s"}}
+	for i, tt := range []struct {
+		by   Identity
+		c    Change
+		is   error
+		want string
+	}{
+		{root, Change{}, ErrInvalid, "empty"},
+		{root, rule("key:a", "stream:u/n/s", "stream.publish"), ErrInvalid, "another tenant"},
+		{root, rule("role:admin", "stream:t/n/s", "stream.publish"), ErrInvalid, "same in every tenant"},
+		{root, rule("key:a b", "stream:t/n/s", "stream.publish"), ErrInvalid, "key name"},
+		{root, rule("a\nb", "stream:t/n/s", "stream.publish"), ErrInvalid, "printable"},
+		{root, remove(rule("key:a", "stream:t/n/s", "stream.publish")), ErrNotFound, "stream.publish"},
+		{root, role("key:a", "admin"), ErrInvalid, "role:reader"},
+		{root, role("role:x", "role:y"), ErrInvalid, "cannot have itself"},
+		{root, role("role:x", "role:x"), ErrInvalid, "cannot have itself"},
+		{root, Change{Key: &Key{Name: "d"}}, ErrInvalid, "hash of 0 bytes"},
+		{root, remove(Change{Key: &Key{Name: "d"}}), ErrNotFound, `key "d"`},
+		{root, Change{Key: &Key{Name: "a", Hash: make([]byte, 32)}, New: true}, ErrConflict, "another name"},
+		{root, remove(role("key:a", "role:admin")), ErrConflict, "nobody administers"},
+		{root, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "nobody administers"},
+		{root, Change{Bar: "key:a"}, ErrConflict, "nobody administers"},
+		{root, Change{Bar: "role:x"}, ErrInvalid, "principal"},
+		{root, remove(Change{Bar: "*"}), ErrInvalid, "principal"},
+		{root, remove(sign(w.Active)), ErrConflict, "activate another"},
+		{root, sign(99), ErrNotFound, "99"},
+		{root, idp(func(i *Issuer) { i.URL = "http://idp.example" }), ErrInvalid, "https"},
+		{root, idp(func(i *Issuer) { i.URL = "https://login.example/{tenantid}/v2.0" }), ErrInvalid, "template"},
+		{root, idp(func(i *Issuer) { i.URL = "https://u:p@idp.example" }), ErrInvalid, "no URL"},
+		{root, idp(func(i *Issuer) { i.JWKSURL = "file:///etc/passwd" }), ErrInvalid, "no URL"},
+		{root, idp(func(i *Issuer) { i.Audiences = nil }), ErrInvalid, "audience"},
+		{root, idp(func(i *Issuer) { i.Claims.Subject = "email" }), ErrInvalid, "can change"},
+		{admin, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "the one that asks"},
+		{admin, rule("key:a", "cluster:*", "node.view"), ErrForbidden, "rbac.policy.manage"},
+		{admin, role("key:b", "role:y"), ErrForbidden, "everything"},
+		{admin, role("key:b", "role:operator"), ErrForbidden, "cluster:*"},
+		{admin, Change{Quota: &Quota{Streams: 5}}, ErrForbidden, "cluster:*"},
+		{publisher, rule("key:c", "stream:t/n/s", "stream.subscribe"), ErrForbidden, "has not"},
+		{publisher, rule("key:c", "stream:t/m/s", "stream.publish"), ErrForbidden, "rbac.policy.manage"},
+		{publisher, role("key:c", "role:empty"), ErrForbidden, "rbac.assignment.manage"},
+		{publisher, Change{Key: &Key{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
+		{publisher, sign(0), ErrForbidden, "tenant.manage"},
+		{publisher, idp(func(*Issuer) {}), ErrForbidden, "tenant.manage"},
+		{narrow, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "has not"},
+		{narrow, Change{Key: &Key{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
+		{Identity{Principal: "nobody"}, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "nobody"},
+	} {
+		before, _ := json.Marshal(w.Tenant)
+		err := w.try(tt.by, tt.c)
+		after, _ := json.Marshal(w.Tenant)
+		if !errors.Is(err, tt.is) || !strings.Contains(err.Error(), tt.want) || string(before) != string(after) {
+			t.Errorf("%d: got %v, want %v: %s", i, err, tt.is, tt.want)
+		}
+	}
+	for i, c := range []Change{rule("key:c", "stream:t/n/s", "stream.publish"), remove(rule("key:c", "stream:t/n/s", "stream.publish"))} {
+		for _, by := range []Identity{publisher, narrow} {
+			if err := w.try(by, c); err != nil && !(errors.Is(err, ErrNotFound) && c.Remove) {
+				t.Errorf("%d: %v: %v", i, by, err)
+			}
+		}
+	}
+
+	// Whoever changes an issuer has all that its people have.
+	w.must(t, idp(func(*Issuer) {}))
+	group := "group:https://idp.example/realm#ops"
+	w.must(t, role(group, "role:operator"))
+	if err := w.try(admin, idp(func(i *Issuer) { i.JWKSURL = "https://evil.example" })); !errors.Is(err, ErrForbidden) {
+		t.Errorf("an administrator of the tenant could speak as an operator: %v", err)
+	}
+	w.must(t, remove(role(group, "role:operator")))
+	if err := w.try(admin, idp(func(i *Issuer) { i.JWKSURL = "https://new.example" })); err != nil {
+		t.Error(err)
+	}
+
+	// A key's secret can be replaced, with or without time for the old one; its rules go with it.
+	fresh := []byte(strings.Repeat("n", 32))
+	w.must(t, Change{Key: &Key{Name: "b", Hash: fresh, OldExpires: 7}})
+	if k := w.Keys["b"]; string(k.Old) != string(make([]byte, 32)) || string(k.Hash) != string(fresh) {
+		t.Errorf("%+v", k)
+	}
+	w.must(t, remove(Change{Key: &Key{Name: "b"}}))
+	w.must(t, Change{Key: &Key{Name: "b", Hash: fresh}})
+	if g := w.Grants(publisher); g.Touches(everything) != 0 {
+		t.Errorf("a key of an old name has old rights: %+v", g)
+	}
+
+	// Signing keys: staged, active, retired, and never again.
+	first := w.Active
+	w.must(t, sign(0))
+	staged := w.revision
+	w.must(t, sign(staged))
+	w.must(t, remove(sign(first)))
+	if !reflect.DeepEqual(w.Generations, []uint64{staged}) || w.Active != staged {
+		t.Errorf("%v, active %d", w.Generations, w.Active)
+	}
+	for i := range MaxGenerations - 1 {
+		w.must(t, sign(0))
+		if i == MaxGenerations-2 {
+			if _, ok := errors.AsType[*LimitError](w.try(root, sign(0))); !ok {
+				t.Error("signing keys have no bound")
+			}
+		}
+	}
+	for i := range MaxIssuers - 1 {
+		w.must(t, idp(func(x *Issuer) { x.URL += fmt.Sprint(i) }))
+	}
+	if _, ok := errors.AsType[*LimitError](w.try(root, idp(func(i *Issuer) { i.URL += "x" }))); !ok {
+		t.Error("issuers have no bound")
+	}
+	w.must(t, Change{Bar: "key:b"})
+	w.must(t, remove(Change{Bar: "key:b"}))
+	w.must(t, Change{Bar: "*"})
+	w.must(t, Change{Quota: &Quota{Streams: 5}})
+	checkSnapshot(t, w)
+}
+
+func BenchmarkRights(b *testing.B) {
+	g, at := someGrants(b), At("t", "n", "s99")
+	b.ReportAllocs()
+	for b.Loop() {
+		if g.Rights(at)&StreamPublish == 0 {
+			b.Fatal("forbidden")
+		}
+	}
+}
+
+func BenchmarkCompile(b *testing.B) {
+	t := someTenant()
+	b.ReportAllocs()
+	for b.Loop() {
+		t.Grants(Identity{Principal: "p"})
+	}
+}
+
+func someGrants(testing.TB) *Grants { return someTenant().Grants(Identity{Principal: "p"}) }
+
+func someTenant() *Tenant {
+	t := NewTenant("t")
+	for i := range 100 {
+		t.Apply(&Change{Rule: &Rule{"p", fmt.Sprintf("stream:t/n/s%d", i), "stream.publish"}}, uint64(i+1))
+	}
+	return t
+}

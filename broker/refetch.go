@@ -1,0 +1,257 @@
+package broker
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"felix/broker/inner/catalog"
+	"felix/broker/inner/cluster"
+	"felix/replicate/peer"
+	"felix/replicate/placement"
+)
+
+// This file recovers a cluster member whose catalog journal is corrupt, truncated or missing. Before
+// the member opens any lane, it fetches a snapshot of the catalog from a peer's join handler.
+//
+// The snapshot must not be older than the catalog that the member had. A member deletes the replicas
+// that its catalog does not assign to it, so an older catalog could make it delete acknowledged
+// records. catalog.end gives the required revision. If that file is lost too, the peer has to
+// confirm with a quorum that its catalog is current.
+
+const (
+	// refetchTicket is the ticket of a catalog request. The tickets of invitations are upper case.
+	refetchTicket = "catalog"
+	// refetchWait limits how long a start waits for a peer with a suitable catalog; then it fails.
+	refetchWait = time.Minute
+	// revisionWait limits how long a peer waits for the required revision before it responds.
+	revisionWait = time.Second
+	// peersFile in meta/ lists the members' peer addresses, for when the catalog cannot be read.
+	peersFile = "peers"
+)
+
+// A catalogRequest asks a peer for a snapshot of its catalog.
+type catalogRequest struct {
+	Member      cluster.NodeID
+	Version     int
+	MinRevision uint64 // 0 if the member does not know its last revision
+}
+
+// A catalogResponse holds either a snapshot or the reason why there is none.
+type catalogResponse struct {
+	Catalog json.RawMessage `json:",omitempty"`
+	Error   string          `json:",omitempty"`
+	Final   bool            `json:",omitempty"` // a retry cannot succeed
+}
+
+// refetchSecret returns the secret that both sides of a catalog request prove.
+func (c *charter) refetchSecret() []byte {
+	secret := derive(string(c.Secret), "refetch catalog")
+	return secret[:]
+}
+
+// serveCatalog handles a catalogRequest from the holder of a key. The cluster's secret alone is not
+// enough, because the disk of a removed member has it too.
+func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) catalogResponse {
+	var request catalogRequest
+	if err := json.Unmarshal(body, &request); err != nil {
+		return catalogResponse{Error: "parse catalog request: " + err.Error(), Final: true}
+	}
+	c := m.b.catalog
+	if request.MinRevision == 0 {
+		if c.CatchUp(ctx) != nil {
+			return catalogResponse{Error: "no quorum confirms that its catalog is current"}
+		}
+	} else {
+		ctx, cancel := context.WithTimeout(ctx, revisionWait)
+		defer cancel()
+		if c.Await(ctx, request.MinRevision) != nil {
+			return catalogResponse{Error: fmt.Sprintf("its catalog is at revision %d, and revision %d is needed",
+				c.Revision(), request.MinRevision)}
+		}
+	}
+	layout := c.Layout()
+	node := layout.Node(request.Member)
+	if node == nil || node.State == placement.Removed || node.Key != key {
+		return catalogResponse{Error: "this node is unknown or " + cluster.ErrRemoved.Error(), Final: true}
+	}
+	if err := cluster.CheckVersion(layout, request.Version); err != nil {
+		return catalogResponse{Error: "this felix cannot take part: " + err.Error(), Final: true}
+	}
+	return catalogResponse{Catalog: c.Snapshot()}
+}
+
+// savePeers writes the members' addresses to meta/peers if they have changed. A failure is logged
+// once, and the next call tries again.
+func (m *membership) savePeers() {
+	m.peersMu.Lock()
+	defer m.peersMu.Unlock()
+	addrs := map[cluster.NodeID]string{}
+	for _, node := range m.b.catalog.Layout().Present() {
+		addrs[node.ID] = node.Addr
+	}
+	text, _ := json.Marshal(addrs) // numbers and strings always encode
+	if string(text) == m.savedPeers {
+		return
+	}
+	path := m.b.dir.meta(peersFile)
+	err := writeChecksummed(path, text, 0o600)
+	if err == nil {
+		m.savedPeers = string(text)
+	} else if !m.savingPeersFailed {
+		m.b.log.Warn("cluster: the peer addresses were not saved", "file", path, "error", err)
+	}
+	m.savingPeersFailed = err != nil
+}
+
+// knownAddrs returns this member's last peer address, if known, and where its peers may be.
+func (m *membership) knownAddrs() (own string, others []string) {
+	var saved map[cluster.NodeID]string
+	text, err := readChecksummed(m.b.dir.meta(peersFile))
+	if err == nil {
+		err = json.Unmarshal(text, &saved)
+	}
+	if err != nil {
+		m.b.log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
+	}
+	own = saved[m.charter.Node]
+	others = m.b.config.Cluster.peers()
+	for _, addr := range saved {
+		others = append(others, addr)
+	}
+	if pass, err := readToken(m.b.config.Cluster.Join); err == nil {
+		others = append(others, pass.Addr)
+	}
+	slices.Sort(others)
+	return own, slices.DeleteFunc(slices.Compact(others), func(addr string) bool { return addr == own })
+}
+
+// checkCatalog reads the journal and reports whether it is the intact catalog of a cluster member.
+func (d *dataDir) checkCatalog() (member bool, err error) {
+	j, state, err := loadJournal(d.meta("catalog.journal"))
+	if err != nil {
+		return false, err
+	}
+	defer j.close()
+	if err := j.checkEnd(state.Revision()); err != nil {
+		return false, err
+	}
+	// A first join that was interrupted leaves no journal either, but it has created no lanes.
+	lanes, _ := os.ReadDir(filepath.Join(d.path, "lanes"))
+	if state.Revision() == 0 && len(lanes) > 0 {
+		err := fmt.Errorf("the catalog %s is missing or empty; restore it from a backup", j.path)
+		return false, corruptCatalogError{err}
+	}
+	return state.Layout() != nil, nil
+}
+
+// recoverCatalog reports whether the data directory belongs to a cluster member. If that member's
+// catalog is corrupt, it first fetches the catalog from a peer, which blocks for up to refetchWait.
+func (m *membership) recoverCatalog(ctx context.Context) (member bool, err error) {
+	dir := m.b.dir
+	if _, err := os.Stat(dir.meta("cluster")); errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	member, corruption := dir.checkCatalog()
+	if !errors.As(corruption, new(corruptCatalogError)) {
+		return member, corruption
+	}
+	if err := m.refetchCatalog(ctx, corruption); err != nil {
+		return false, fmt.Errorf("fetch the catalog from a peer: %w; it is needed because %w", err, corruption)
+	}
+	return true, nil
+}
+
+// refetchCatalog replaces the corrupt journal with a peer's snapshot, and keeps the corrupt file.
+func (m *membership) refetchCatalog(ctx context.Context, corruption error) error {
+	dir := m.b.dir
+	if err := m.readCharter(); err != nil {
+		return m.unreadable("cluster", err)
+	}
+	if _, err := os.Stat(dir.meta("node-key")); err != nil {
+		return m.unreadable("node-key", err) // listen must not generate another key
+	}
+	own, addrs := m.knownAddrs()
+	if len(addrs) == 0 {
+		return errors.New("no peer is known; if there is one, give its address in cluster_peers")
+	}
+	m.belongs.Store(true) // keeps empty peers from bootstrapping a second cluster meanwhile
+	if err := m.listen(own); err != nil {
+		return err
+	}
+	j := &journal{path: dir.meta("catalog.journal")}
+	minRevision, _ := j.readEnd() // 0 if catalog.end is lost too
+	m.b.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
+
+	ctx, cancel := context.WithTimeout(ctx, refetchWait)
+	defer cancel()
+	var state *catalog.State
+	var lastWait string
+	err := m.persist(ctx, func() (wait string, err error) {
+		state, wait, err = m.fetchFromAny(ctx, addrs, minRevision)
+		if wait != "" && ctx.Err() != nil && lastWait != "" {
+			return lastWait, nil // more useful than the errors of an interrupted round
+		}
+		lastWait = wait
+		return wait, err
+	})
+	if err != nil {
+		return err
+	}
+
+	kept, err := keepOld(j.path)
+	if err != nil {
+		return dir.unusable(err)
+	}
+	// A crash between the two writes is safe: the next start finds the journal ahead of catalog.end,
+	// or fetches the catalog again.
+	if _, err := writeJournal(j.path, state.SnapshotEntries()); err != nil {
+		return dir.unusable(err)
+	}
+	if err := writeFileSync(j.endPath(), endLine(state.Revision()), 0o600); err != nil {
+		return dir.unusable(err)
+	}
+	m.b.log.Warn("cluster: the catalog was fetched from a peer",
+		"revision", state.Revision(), "corrupt_journal", kept)
+	return nil
+}
+
+// fetchFromAny asks each address once. It returns a catalog, or why to try again, or a final error.
+func (m *membership) fetchFromAny(
+	ctx context.Context, addrs []string, minRevision uint64,
+) (state *catalog.State, wait string, err error) {
+	request := catalogRequest{Member: m.charter.Node, Version: cluster.Version, MinRevision: minRevision}
+	pass := peer.Pass{
+		Ticket:    refetchTicket,
+		Secret:    m.charter.refetchSecret(),
+		Authority: peer.Fingerprint(m.charter.Authority.Cert),
+	}
+	var reasons []string
+	for _, addr := range addrs {
+		pass.Addr = addr
+		var response catalogResponse
+		_, err := m.mesh.Knock(ctx, pass, request, &response)
+		switch {
+		case errors.Is(err, peer.ErrRefused):
+			reasons = append(reasons, addr+": it is starting, or is not a member of this cluster")
+		case err != nil:
+			reasons = append(reasons, addr+": "+err.Error())
+		case response.Final:
+			return nil, "", fmt.Errorf("the peer %s rejects the request: %s", addr, response.Error)
+		case response.Error != "":
+			reasons = append(reasons, addr+": "+response.Error)
+		default:
+			state, err := catalog.Replay([][]byte{response.Catalog})
+			return state, "", err
+		}
+	}
+	return nil, "no peer has sent the catalog (" + strings.Join(reasons, "; ") +
+		"); start the other brokers", nil
+}

@@ -1,0 +1,166 @@
+package broker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/admin"
+	"felix/broker/inner/shard"
+)
+
+// sourced returns *c with a Source that reads it again, as a program that embeds a broker could.
+func sourced(c *Config) Config {
+	read := *c
+	read.Source.Read = func([]Setting) (Config, error) { return sourced(c), nil }
+	for _, l := range allLimits {
+		if l.Key != "" {
+			read.Source.Settings = append(read.Source.Settings, Setting{Key: l.Key, Value: l.Text(c)})
+		}
+	}
+	return read
+}
+
+func mustReload(t *testing.T, b *Broker, keys ...string) {
+	t.Helper()
+	done, err := b.Reload()
+	if err != nil || !slices.EqualFunc(done.Changed, keys, func(c admin.Change, key string) bool { return c.Key == key }) {
+		t.Fatalf("%+v, %v; want changes of %q", done, err, keys)
+	}
+}
+
+func TestReloadableFieldsExist(t *testing.T) {
+	for key, path := range reloadable {
+		if !new(Config).field(path).IsValid() {
+			t.Errorf("%s is %s, which Config lacks", key, path)
+		}
+	}
+}
+
+func TestReloadQuotas(t *testing.T) {
+	config := &Config{Cores: 1}
+	b, ctx := mustStart(t, sourced(config)), testContext(t)
+	c := mustDial(t, b)
+	if _, err := c.Publish(ctx, "orders", nil); err != nil {
+		t.Fatal(err)
+	}
+	config.Quotas.Default.BytesPerSec = 1
+	mustReload(t, b, "tenant_publish_bytes_per_sec")
+	for ctx.Err() == nil && len(b.server.Stats().Tenants) == 0 {
+		brief, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+		c.Publish(brief, "orders", nil)
+		cancel()
+	}
+	if ctx.Err() != nil {
+		t.Fatal("the open client is not held back")
+	}
+	config.Quotas.Default.BytesPerSec = 0
+	mustReload(t, b, "tenant_publish_bytes_per_sec")
+	for range 20 {
+		if _, err := c.Publish(ctx, "orders", nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// Retention reaches shards that nothing is published to any more: old from before a restart, and new.
+func TestReloadRetention(t *testing.T) {
+	config := &Config{Cores: 2, DataDir: t.TempDir(), Log: Log{SegmentBytes: 1 << 20}}
+	b := mustStart(t, *config)
+	roundTrip(t, b, "old", "x")
+	b.Close()
+	b = mustStart(t, sourced(config))
+	roundTrip(t, b, "new", "x")
+	config.Log.Retention.MaxAge, config.Groups.MaxInFlight = time.Second, 7
+	mustReload(t, b, "retention_seconds", "group_max_in_flight")
+	ctx := testContext(t)
+	b.catalog.EachStream(func(s *shard.Stream) bool {
+		if n := s.Shards[0].GroupLimits().MaxInFlight; n != 7 {
+			t.Errorf("%s lets groups have %d records", s.Config.Name, n)
+		}
+		for ; s.Shards[0].StoredBytesOffCore() > 0; <-time.After(20 * time.Millisecond) {
+			if ctx.Err() != nil {
+				t.Fatalf("%s keeps its record", s.Config.Name)
+			}
+		}
+		return true
+	})
+}
+
+func TestReloadIsWholeOrNothing(t *testing.T) {
+	dir := t.TempDir()
+	config := &Config{Cores: 1, TLSCert: dir + "/cert", TLSKey: dir + "/key", AdminKeyFile: dir + "/admin"}
+	renew := func(keyBytes int) {
+		err := makeCertificate(config.TLSCert, config.TLSKey, namesFor("", ""), time.Now())
+		if err = errors.Join(err, os.WriteFile(config.AdminKeyFile, make([]byte, keyBytes), 0o600)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	renew(minAdminKey)
+	b := mustStart(t, sourced(config))
+	first := string(b.CertificatePEM())
+
+	renew(1)
+	config.Limits.Connections, config.Limits.Slots = 7, 7
+	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.limits().Connections == 7 {
+		t.Fatalf("a part is in force: %v", err)
+	}
+	refused := func(text string) {
+		t.Helper()
+		await(t, "a problem with "+text, func() bool {
+			return slices.ContainsFunc(b.Problems(), func(p Problem) bool {
+				return p.Code == health.ConfigRefused && strings.Contains(p.Text, text)
+			})
+		})
+	}
+	refused("admin_key_file")
+	if !strings.Contains(metricsOf(b), `felix_problem{code="config-refused",severity="soon"} 1`) {
+		t.Error("the metrics lack the problem")
+	}
+
+	renew(minAdminKey + 1)
+	mustReload(t, b, "tls_cert", "admin_key_file", "max_client_connections")
+	roundTrip(t, b, "orders", "trusts only the new certificate")
+	if l := b.server.Pressure().Limits[0]; l.Most != 7 || b.limits().Slots == 7 {
+		t.Errorf("in force: %+v of %+v", l, b.limits())
+	}
+	refused("pub_queue_depth waits for a restart")
+
+	config.Limits.Slots = 0
+	if mustReload(t, b); len(b.faults()) > 0 {
+		t.Errorf("all is in force, and %+v", b.faults())
+	}
+}
+
+func TestReloadRefusesWhatWouldNotStart(t *testing.T) {
+	t.Parallel()
+	b := mustStart(t, Config{Source: Source{Read: func([]Setting) (Config, error) {
+		return Config{
+			CoreShards: 1, CoreCPUs: []int{4000}, AdminSocket: "/proc/x/y", TLSCertExport: "/proc/x/y",
+			Cluster: Cluster{MustJoin: true},
+		}, nil
+	}}})
+	_, err := b.Reload()
+	for _, key := range []string{"core_cpus", "admin_socket", "tls_cert_export", "must_join"} {
+		if !strings.Contains(fmt.Sprint(err), key) {
+			t.Errorf("%s is not named: %v", key, err)
+		}
+	}
+}
+
+func TestReloadTakesASocketInANewDataDirectory(t *testing.T) {
+	t.Parallel()
+	data := t.TempDir() + "/new"
+	b := mustStart(t, Config{Source: Source{Read: func([]Setting) (Config, error) {
+		return Config{DataDir: data, AdminSocket: data + "/s"}, nil
+	}}})
+	if _, err := b.Reload(); strings.Contains(fmt.Sprint(err), "cannot be made") {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,470 @@
+package settings
+
+import (
+	"flag"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+
+	"felix/broker"
+)
+
+// load is Load without a file.
+func load(environ []string, flags map[string]string) (*Settled, error) {
+	return Load(Input{Environ: environ, Flags: flags})
+}
+
+// value returns the setting key of s.
+func value(t *testing.T, s *Settled, key string) Value {
+	t.Helper()
+	for _, v := range s.Values {
+		if v.Key == key {
+			return v
+		}
+	}
+	t.Fatalf("there is no setting %s", key)
+	return Value{}
+}
+
+func writeFile(t *testing.T, content string) string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "felix.yaml")
+	if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
+}
+
+func TestSettingsPrecedence(t *testing.T) {
+	file := writeFile(t, "# where clients connect\nlisten: 127.0.0.1:7001\ndev_shards: 3\nlistener_ports: [7002, 7003]\nlisteners: 2\n")
+	environ := []string{"FELIX_QUIC_BIND=127.0.0.1:7101", "FELIX_DEV_SHARDS=4", "FELIX_TLS_CERT=", "PATH=/bin"}
+	flags := map[string]string{"listen": "127.0.0.1:7201"}
+	tests := []struct {
+		name         string
+		in           Input
+		listen       string
+		origin       string
+		devShards    int
+		shardsOrigin string
+	}{
+		{"default", Input{}, "127.0.0.1:5000", "default", 0, "default"},
+		{"file", Input{File: file}, "127.0.0.1:7001", file + ":2", 3, file + ":3"},
+		{"environment over file", Input{File: file, Environ: environ}, "127.0.0.1:7101", "environment FELIX_QUIC_BIND", 4, "environment FELIX_DEV_SHARDS"},
+		{"flag over all", Input{File: file, Environ: environ, Flags: flags}, "127.0.0.1:7201", "flag --listen", 4, "environment FELIX_DEV_SHARDS"},
+		{"file named by the environment", Input{Environ: []string{FileEnv + "=" + file}}, "127.0.0.1:7001", file + ":2", 3, file + ":3"},
+	}
+	for _, test := range tests {
+		settled, err := Load(test.in)
+		if err != nil {
+			t.Errorf("%s: %v", test.name, err)
+			continue
+		}
+		if got := value(t, settled, "listen"); settled.Config.Listen != test.listen || got.Text != test.listen || got.Origin != test.origin {
+			t.Errorf("%s: listen is %q (%+v), want %q from %q", test.name, settled.Config.Listen, got, test.listen, test.origin)
+		}
+		if got := value(t, settled, "dev_shards"); settled.Config.DevShards != test.devShards || got.Origin != test.shardsOrigin {
+			t.Errorf("%s: dev_shards is %d from %q, want %d from %q", test.name, settled.Config.DevShards, got.Origin, test.devShards, test.shardsOrigin)
+		}
+		if len(settled.Warnings) != 0 {
+			t.Errorf("%s: warnings %q", test.name, settled.Warnings)
+		}
+	}
+	settled, _ := Load(Input{File: file})
+	if got := settled.Config.ListenerPorts; !slices.Equal(got, []uint16{7002, 7003}) {
+		t.Errorf("listener_ports is %v", got)
+	}
+}
+
+// TestSettingsNames checks what no reader of the table can see: names are unique and follow the rule.
+func TestSettingsNames(t *testing.T) {
+	seen := map[string]bool{}
+	for _, s := range table {
+		for _, name := range append([]string{s.Key, s.Flag()}, s.Env...) {
+			if seen[name] && name != s.Key {
+				t.Errorf("%s: the name %s is taken", s.Key, name)
+			}
+			seen[name] = true
+		}
+		for _, name := range s.Env {
+			if !strings.HasPrefix(name, "FELIX_") {
+				t.Errorf("%s: environment name %s", s.Key, name)
+			}
+		}
+		if s.Help == "" || s.Bounds == "" {
+			t.Errorf("%s: help %q, bounds %q", s.Key, s.Help, s.Bounds)
+		}
+	}
+	for _, name := range []string{
+		"FELIX_QUIC_BIND", "FELIX_QUIC_LISTENERS", "FELIX_CLIENT_ADVERTISE_ADDR", "FELIX_CORE_SHARDS", "FELIX_BROKER_METRICS_BIND",
+		"FELIX_DURABLE_STORAGE_DIR", "FELIX_AUTH", "FELIX_TLS_CERT", "FELIX_TLS_KEY", "FELIX_TLS_CERT_EXPORT", "FELIX_TLS_REQUIRE_ALPN",
+		"FELIX_MAX_CLIENT_CONNECTIONS", "FELIX_MAX_CONNECTIONS_PER_IP", "FELIX_AUTH_TIMEOUT_MS", "FELIX_PREAUTH_MAX_FRAME_BYTES",
+		"FELIX_PREAUTH_MAX_STREAMS_PER_CONN", "FELIX_MAX_FRAME_BYTES", "FELIX_MAX_SUBSCRIPTIONS_PER_CONN", "FELIX_SUBSCRIBER_QUEUE_CAPACITY",
+		"FELIX_SUBSCRIBER_QUEUE_CAPACITY_MAX", "FELIX_SUB_QUEUE_CAPACITY", "FELIX_SUB_QUEUE_POLICY", "FELIX_BROKER_PUBLISH_WINDOW",
+		"FELIX_BROKER_PUBLISH_INFLIGHT_BYTES", "FELIX_BROKER_PUBLISH_CONN_INFLIGHT_BYTES", "FELIX_BROKER_PUB_QUEUE_DEPTH",
+		"FELIX_EVENT_BATCH_MAX_EVENTS", "FELIX_EVENT_BATCH_MAX_BYTES", "FELIX_REPLAY_RING_MAX_BYTES", "FELIX_SHUTDOWN_DRAIN_TIMEOUT_MS",
+		"FELIX_DURABLE_MAX_RECORDS_PER_READ", "FELIX_DURABLE_FSYNC_MODE", "FELIX_DURABLE_FSYNC_INTERVAL_MS", "FELIX_DURABLE_SEGMENT_BYTES",
+		"FELIX_DURABLE_RETENTION_BYTES", "FELIX_DURABLE_RETENTION_SECONDS", "FELIX_STORAGE_IO_URING", "FELIX_GROUP_MAX_WAIT_MS",
+		"FELIX_GROUP_VISIBILITY_TIMEOUT_MS", "FELIX_GROUP_MAX_VISIBILITY_MS", "FELIX_GROUP_MAX_IN_FLIGHT", "FELIX_GROUP_MAX_ATTEMPTS",
+	} {
+		if !seen[name] {
+			t.Errorf("no setting is read from %s", name)
+		}
+	}
+}
+
+// TestSettingsTakeEffect sets each setting to a value that is not its default and looks at the field.
+func TestSettingsTakeEffect(t *testing.T) {
+	tests := map[string]struct {
+		text string
+		ok   func(c broker.Config) bool
+	}{
+		"listen":                     {"127.0.0.2:1", func(c broker.Config) bool { return c.Listen == "127.0.0.2:1" }},
+		"listeners":                  {"2", func(c broker.Config) bool { return c.Listeners == 2 }},
+		"listener_ports":             {"6001,6002", func(c broker.Config) bool { return slices.Equal(c.ListenerPorts, []uint16{6001, 6002}) }},
+		"advertise":                  {"broker.example:5000", func(c broker.Config) bool { return c.Advertise == "broker.example:5000" }},
+		"core_shards":                {"2", func(c broker.Config) bool { return c.CoreShards == 2 }},
+		"core_cpus":                  {"1, 0", func(c broker.Config) bool { return slices.Equal(c.CoreCPUs, []int{1, 0}) }},
+		"core_spin_us":               {"20", func(c broker.Config) bool { return c.CoreSpin == 20*time.Microsecond }},
+		"timer_slack_us":             {"0", func(c broker.Config) bool { return c.TimerSlack == 0 }},
+		"flight_recorder":            {"true", func(c broker.Config) bool { return c.FlightRecorder }},
+		"admin":                      {"off", func(c broker.Config) bool { return c.Admin == "" }},
+		"admin_socket":               {"/run/felix.sock", func(c broker.Config) bool { return c.AdminSocket == "/run/felix.sock" }},
+		"admin_key_file":             {"key", func(c broker.Config) bool { return c.AdminKeyFile == "key" }},
+		"tls_client_ca":              {"ca.pem", func(c broker.Config) bool { return c.TLSClientCA == "ca.pem" }},
+		"session_max_age_seconds":    {"0", func(c broker.Config) bool { return c.SessionMaxAge == -1 }},
+		"data":                       {"/var/lib/felix", func(c broker.Config) bool { return c.DataDir == "/var/lib/felix" }},
+		"memory_budget":              {"256MiB", func(c broker.Config) bool { return c.MemoryBudget == 256<<20 }},
+		"auth":                       {"any", func(c broker.Config) bool { return c.Auth == broker.AuthAny }},
+		"auto_create":                {"false", func(c broker.Config) bool { return c.AutoCreate == broker.Off }},
+		"exchange_token_ttl_seconds": {"60", func(c broker.Config) bool { return c.TokenLife == time.Minute }},
+		"oidc_algorithms":            {"PS256,EdDSA", func(c broker.Config) bool { return c.OIDCAlgorithms == "PS256,EdDSA" }},
+		"oidc_allow_private":         {"true", func(c broker.Config) bool { return c.OIDCAllowPrivate }},
+		"auto_create_memory":         {"true", func(c broker.Config) bool { return c.AutoCreateMemory }},
+		"fsync_mode":                 {"periodic", func(c broker.Config) bool { return c.Log.FsyncMode == broker.Periodic }},
+		"fsync_interval_ms": {"9", func(c broker.Config) bool {
+			return c.Log.SyncInterval == 9*time.Millisecond && c.Log.FsyncMode == broker.OnCommit
+		}},
+		"segment_bytes":                 {"16 MiB", func(c broker.Config) bool { return c.Log.SegmentBytes == 16<<20 }},
+		"retention_seconds":             {"9", func(c broker.Config) bool { return c.Log.Retention.MaxAge == 9*time.Second }},
+		"retention_bytes":               {"1 GiB", func(c broker.Config) bool { return c.Log.Retention.MaxSizeBytes == 1<<30 }},
+		"storage_backend":               {"sync", func(c broker.Config) bool { return c.Log.Backend == broker.StorageSync }},
+		"dev_shards":                    {"7", func(c broker.Config) bool { return c.DevShards == 7 }},
+		"tls_cert":                      {"c.pem", func(c broker.Config) bool { return c.TLSCert == "c.pem" }},
+		"tls_key":                       {"k.pem", func(c broker.Config) bool { return c.TLSKey == "k.pem" }},
+		"tls_cert_export":               {"ca.pem", func(c broker.Config) bool { return c.TLSCertExport == "ca.pem" }},
+		"tls_require_alpn":              {"true", func(c broker.Config) bool { return c.RequireALPN }},
+		"max_packet_bytes":              {"1300", func(c broker.Config) bool { return c.MaxPacketBytes == 1300 }},
+		"shutdown_drain_timeout_ms":     {"1500", func(c broker.Config) bool { return c.DrainTimeout == 1500*time.Millisecond }},
+		"max_client_connections":        {"0", func(c broker.Config) bool { return c.Limits.Connections == -1 }},
+		"max_connections_per_ip":        {"9", func(c broker.Config) bool { return c.Limits.ConnectionsPerIP == 9 }},
+		"auth_timeout_ms":               {"0", func(c broker.Config) bool { return c.Limits.AuthTimeout == -1 }},
+		"preauth_max_frame_bytes":       {"4096", func(c broker.Config) bool { return c.Limits.PreauthFrameBytes == 4096 }},
+		"preauth_max_streams_per_conn":  {"9", func(c broker.Config) bool { return c.Limits.PreauthStreams == 9 }},
+		"max_frame_bytes":               {"1 MiB", func(c broker.Config) bool { return c.Limits.FrameBytes == 1<<20 }},
+		"max_streams_per_conn":          {"99", func(c broker.Config) bool { return c.Limits.Streams == 99 }},
+		"max_requests_per_conn_per_sec": {"0", func(c broker.Config) bool { return c.Limits.Requests == -1 }},
+		"max_subscriptions_per_conn":    {"9", func(c broker.Config) bool { return c.Limits.Subscriptions == 9 }},
+		"max_records_per_read":          {"9", func(c broker.Config) bool { return c.Limits.ReadRecords == 9 }},
+		"subscriber_queue_capacity":     {"9", func(c broker.Config) bool { return c.Limits.SubscriberQueue == 9 }},
+		"subscriber_queue_capacity_max": {"1000", func(c broker.Config) bool { return c.Limits.SubscriberQueueMax == 1000 }},
+		"sub_queue_policy":              {"block", func(c broker.Config) bool { return c.SubQueuePolicy == broker.Block }},
+		"max_block_ms":                  {"9", func(c broker.Config) bool { return c.Delivery.MaxBlock == 9*time.Millisecond }},
+		"publish_queue_wait_ms":         {"900", func(c broker.Config) bool { return c.Limits.QueueWait == 900*time.Millisecond }},
+		"ack_wait_timeout_ms":           {"9000", func(c broker.Config) bool { return c.Limits.AckWait == 9*time.Second }},
+		"publish_window":                {"0", func(c broker.Config) bool { return c.Limits.PublishWindow == -1 }},
+		"pub_ingress_wait":              {"0", func(c broker.Config) bool { return c.Limits.ShedUnacked }},
+		"publish_inflight_bytes":        {"32 MiB", func(c broker.Config) bool { return c.Limits.IngressBytes == 32<<20 }},
+		"publish_conn_inflight_bytes":   {"17 MiB", func(c broker.Config) bool { return c.Limits.ConnectionBytes == 17<<20 }},
+		"tenant_publish_bytes_per_sec":  {"1 MiB", func(c broker.Config) bool { return c.Quotas.Default.BytesPerSec == 1<<20 }},
+		"tenant_publish_msgs_per_sec":   {"9", func(c broker.Config) bool { return c.Quotas.Default.MsgsPerSec == 9 }},
+		"tenant_publish_quotas": {"a=1 MiB/9, b=0/0", func(c broker.Config) bool {
+			return len(c.Quotas.Tenants) == 2 && c.Quotas.Tenants["a"] == broker.Quota{BytesPerSec: 1 << 20, MsgsPerSec: 9}
+		}},
+		"tenant_publish_burst_ms": {"9", func(c broker.Config) bool { return c.Quotas.Burst == 9*time.Millisecond }},
+		"pub_queue_depth":         {"9", func(c broker.Config) bool { return c.Limits.Slots == 9 }},
+		"max_stream_window":       {"1 MiB", func(c broker.Config) bool { return c.Limits.MaxStreamWindow == 1<<20 }},
+		"max_conn_window":         {"2 MiB", func(c broker.Config) bool { return c.Limits.MaxConnectionWindow == 2<<20 }},
+		"accept_lost_lane": {"0:9f86d081884c7d65, 1:60303ae22b998861", func(c broker.Config) bool {
+			return c.Log.AcceptLostLane == "0:9f86d081884c7d65, 1:60303ae22b998861"
+		}},
+		"event_batch_max_events": {"9", func(c broker.Config) bool { return c.Delivery.FrameRecords == 9 }},
+		"event_batch_max_bytes":  {"8 KiB", func(c broker.Config) bool { return c.Delivery.FrameBytes == 8<<10 }},
+		"replay_ring_max_bytes":  {"1 MiB", func(c broker.Config) bool { return c.Delivery.RingBytes == 1<<20 }},
+		"group_max_wait_ms":      {"9", func(c broker.Config) bool { return c.Groups.MaxWait == 9*time.Millisecond }},
+		"group_visibility_timeout_ms": {"9", func(c broker.Config) bool {
+			return c.Groups.Visibility == 9*time.Millisecond
+		}},
+		"group_max_visibility_ms": {"60000", func(c broker.Config) bool { return c.Groups.MaxVisibility == time.Minute }},
+		"group_max_in_flight":     {"9", func(c broker.Config) bool { return c.Groups.MaxInFlight == 9 }},
+		"group_max_per_core":      {"9", func(c broker.Config) bool { return c.Groups.CoreGroups == 9 }},
+		"group_max_attempts":      {"9", func(c broker.Config) bool { return c.Groups.MaxAttempts == 9 }},
+		"group_dead_letter_bytes": {"1 MiB", func(c broker.Config) bool { return c.Groups.DeadLetterBytes == 1<<20 }},
+
+		"join":                {"f", func(c broker.Config) bool { return c.Cluster.Join == "f" }},
+		"must_join":           {"true", func(c broker.Config) bool { return c.Cluster.MustJoin }},
+		"cluster_peers":       {"a:1,b:1", func(c broker.Config) bool { return c.Cluster.Peers == "a:1,b:1" }},
+		"cluster_secret_file": {"f", func(c broker.Config) bool { return c.Cluster.SecretFile == "f" }},
+		"node_name":           {"a", func(c broker.Config) bool { return c.Cluster.Name == "a" }},
+		"zone":                {"z", func(c broker.Config) bool { return c.Cluster.Zone == "z" }},
+		"peer_listen":         {"10.0.0.1:9", func(c broker.Config) bool { return c.Cluster.Listen == "10.0.0.1:9" }},
+		"peer_advertise":      {"a", func(c broker.Config) bool { return c.Cluster.Advertise == "a" }},
+		"access_stale_max":    {"0", func(c broker.Config) bool { return c.Cluster.StaleMax == -1 }},
+		"log_level":           {"warn", func(c broker.Config) bool { return c.LogLevel == slog.LevelWarn }},
+		"copy_bytes_per_sec":  {"9 MiB", func(c broker.Config) bool { return c.Cluster.CopyRate == 9<<20 }},
+	}
+	for _, s := range table {
+		test, ok := tests[s.Key]
+		if !ok {
+			t.Errorf("%s: no test", s.Key)
+			continue
+		}
+		settled, err := load(nil, map[string]string{s.Key: test.text})
+		if err != nil && !onlyRelations(err) {
+			t.Errorf("%s=%s: %v", s.Key, test.text, err)
+		}
+		if !test.ok(settled.Config) {
+			t.Errorf("%s=%s has no effect on its field", s.Key, test.text)
+		}
+		standard, err := load(nil, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if test.ok(standard.Config) {
+			t.Errorf("%s=%s: the test cannot fail, the default passes it", s.Key, test.text)
+		}
+	}
+}
+
+// onlyRelations reports whether err is about settings that need others beside them.
+func onlyRelations(err error) bool {
+	text := err.Error()
+	return strings.Contains(text, "no core is pinned") || strings.Contains(text, "is not set") || strings.Contains(text, "exceeds")
+}
+
+func TestSettingsRefused(t *testing.T) {
+	for _, s := range table {
+		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket",
+			"admin_key_file", "join", "cluster_secret_file"}, s.Key) {
+			continue // any text is a path
+		}
+		_, err := load([]string{s.Env[0] + "=no such value!"}, nil)
+		if err == nil {
+			t.Errorf("%s: a value without sense is accepted", s.Key)
+			continue
+		}
+		if text := err.Error(); !strings.Contains(text, s.Key) || !strings.Contains(text, "no such value!") || !strings.Contains(text, "give") {
+			t.Errorf("%s: the refusal %q lacks key, value or remedy", s.Key, text)
+		}
+	}
+	tests := []struct {
+		key, text string
+		want      []string
+	}{
+		{"dev_shards", "0", []string{`dev_shards is "0" (flag --dev-shards)`, "give 1 to 1024"}},
+		{"dev_shards", "1025", []string{"1 to 1024"}},
+		{"max_packet_bytes", "9000", []string{"1200 to 1452"}},
+		{"memory_budget", "1 KiB", []string{"give 128 MiB to"}},
+		{"memory_budget", "12 QiB", []string{"give 128 MiB to"}},
+		{"publish_window", "-1", []string{"1 to 65536, 0 = off"}},
+		{"listener_ports", "1,1", []string{"1 is there twice"}},
+		{"listener_ports", "70000", []string{"0 to 65535"}},
+		{"sub_queue_policy", "catch_up", []string{"give drop_new or drop_old or block"}},
+		{"auto_create", "maybe", []string{"give true or false"}},
+		{"auth", "oidc", []string{"give tokens or any"}},
+	}
+	for _, test := range tests {
+		_, err := load(nil, map[string]string{test.key: test.text})
+		for _, want := range test.want {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("%s=%s: %v, want %q in it", test.key, test.text, err, want)
+			}
+		}
+	}
+}
+
+// TestSettingsAllProblems wants every problem in one error, from every source.
+func TestSettingsAllProblems(t *testing.T) {
+	file := writeFile(t, "dev_shards: 0\nlissten: x\ntls_cert: a.pem\n")
+	_, err := Load(Input{
+		File: file, Environ: []string{"FELIX_CORE_SHARDS=many"}, Flags: map[string]string{"listen": "0.0.0.0:5000", "auth": "any"},
+	})
+	if err == nil {
+		t.Fatal("accepted")
+	}
+	for _, want := range []string{
+		file + `:2:1: there is no setting "lissten"; did you mean listen?`,
+		`dev_shards is "0" (` + file + `:1)`,
+		`core_shards is "many" (environment FELIX_CORE_SHARDS)`,
+		"auth is any, and other machines can reach 0.0.0.0:5000",
+		`tls_cert is "a.pem", but tls_key is not set`,
+	} {
+		if !strings.Contains(err.Error(), want) {
+			t.Errorf("%q is missing in:\n%v", want, err)
+		}
+	}
+}
+
+func TestSettingsFile(t *testing.T) {
+	tests := []struct {
+		name, content string
+		want          string // in the error; "" for none
+	}{
+		{"empty", "", ""},
+		{"comments", "# nothing\n", ""},
+		{"null", "listen:\n", "1:8: listen has no plain value"},
+		{"nested", "listen:\n  host: x\n", "2:3: listen has no plain value"},
+		{"list of lists", "core_cpus: [[1]]\n", "core_cpus has no plain value"},
+		{"twice", "dev_shards: 1\ndev_shards: 2\n", "2:1: dev_shards is set twice"},
+		{"a list", "- listen\n", "1:1: this is not a list of settings"},
+		{"no yaml", "listen: [\n", "is not valid YAML (line"},
+		{"a misspelt key far from all", "zzz: 1\n", `1:1: there is no setting "zzz"`},
+	}
+	for _, test := range tests {
+		_, err := parseSettingsFile("felix.yaml", []byte(test.content))
+		switch {
+		case test.want == "" && err != nil:
+			t.Errorf("%s: %v", test.name, err)
+		case test.want != "" && (err == nil || !strings.Contains(err.Error(), test.want)):
+			t.Errorf("%s: %v, want %q in it", test.name, err, test.want)
+		}
+	}
+	if _, err := Load(Input{File: "/no/such/felix.yaml"}); err == nil || !strings.Contains(err.Error(), `"/no/such/felix.yaml" cannot be read: no such file`) {
+		t.Errorf("a file that is not there: %v", err)
+	}
+}
+
+func FuzzSettingsFile(f *testing.F) {
+	f.Add([]byte("listen: 127.0.0.1:1\nlistener_ports: [1, 2]\n"))
+	f.Add([]byte("a: &x [*x]\n"))
+	f.Add([]byte("? [k]\n: v\n"))
+	f.Add([]byte("data: &x y\ntls_cert: *x\n"))
+	f.Add([]byte("publish_window: 99999999999999999999\nmax_frame_bytes: 9223372036854775807TiB\nlistener_ports: -1\n"))
+	f.Add([]byte("listen: {a: b}\ndev_shards: [[1]]\n? [k]\n: v\n"))
+	f.Add([]byte("listen: 127.0.0.1:1\ncore_cpus: [0, 1]\nmemory_budget: 1GiB\nauto_create: no\nauth: any" +
+		"\nauth_timeout_ms: 0\n"))
+	f.Fuzz(func(t *testing.T, content []byte) {
+		values, _ := parseSettingsFile("f", content)
+		for key, v := range values {
+			for _, s := range table {
+				if s.Key == key {
+					s.set(&broker.Config{}, v.text)
+				}
+			}
+		}
+	})
+}
+
+func TestSettingsWarnings(t *testing.T) {
+	settled, err := load([]string{
+		"FELIX_QUIK_BIND=x", "FELIX_AUTH_TOKEN=t", "FELIX_NAMESPACE=n", "OTHER=1", "FELIX_=",
+		"FELIX_SUBSCRIBER_QUEUE_CAPACITY=4", "FELIX_SUB_QUEUE_CAPACITY=5",
+	}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := []string{
+		"environment FELIX_QUIK_BIND is read by nothing; did you mean FELIX_QUIC_BIND?",
+		"environment FELIX_SUB_QUEUE_CAPACITY is not used: another name of the same setting is set too",
+	}
+	if !slices.Equal(settled.Warnings, want) {
+		t.Errorf("warnings %q, want %q", settled.Warnings, want)
+	}
+	if settled.Config.Limits.SubscriberQueue != 4 {
+		t.Errorf("subscriber queue %d", settled.Config.Limits.SubscriberQueue)
+	}
+}
+
+func TestDidYouMean(t *testing.T) {
+	keys := []string{"listen", "listeners", "listener_ports", "data"}
+	for word, want := range map[string]string{
+		"lisen": "listen", "listenerports": "listener_ports", "listner": "listen", "dta": "data", "qqqqqq": "", "": "",
+	} {
+		got := didYouMean(word, keys)
+		if want == "" && got != "" || want != "" && !strings.Contains(got, want) {
+			t.Errorf("%q: %q, want %q", word, got, want)
+		}
+	}
+}
+
+func TestAckOnCommitIsWarnedAbout(t *testing.T) {
+	for value, warned := range map[string]bool{"0": true, "false": true, "perhaps": true, "1": false, "true": false} {
+		settled, err := load([]string{"FELIX_ACK_ON_COMMIT=" + value}, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := len(settled.Warnings) == 1 && strings.Contains(settled.Warnings[0], "is not offered"); got != warned || !warned && len(settled.Warnings) > 0 {
+			t.Errorf("%s: %q", value, settled.Warnings)
+		}
+	}
+}
+
+var update = flag.Bool("update", false, "write docs/settings.md anew")
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// TestDocument holds docs/settings.md against the table.
+func TestDocument(t *testing.T) {
+	var b strings.Builder
+	b.WriteString(`# Settings
+
+Felixd needs none of these. A flag wins over the environment, the environment over the file (` + "`--config`" + `, flat YAML keys).
+The flag is the key with dashes: ` + "`--max-frame-bytes`" + `. An unknown key is an error, an unread ` + "`FELIX_`" + ` variable a warning.
+` + "`felixd config show --effective`" + ` prints every value and where it came from, ` + "`felixd config check`" + ` every problem;
+` + "`felixd config example`" + ` is a file to start from.
+What happens at a limit: [limits.md](limits.md).
+
+` + "`felixd reload`, SIGHUP and `POST /v1/reload`" + ` read the file again, and the certificates and keys that it
+names. Each broker reads its own. A change is in force at once where the table says reload; any other waits for a
+restart, and is the problem config-refused until then. If a file is broken, or has become empty, nothing changes.
+A lower limit ends nothing that exists, and subscriptions keep their queues. A shorter retention deletes records.
+Without flags ` + "`felixd config check`" + ` asks the running broker what a reload would do.
+
+| key | environment | default | bounds | changes by | what it is |
+|---|---|---|---|---|---|
+`)
+	for _, s := range table {
+		by := "restart"
+		if broker.Reloadable(s.Key) {
+			by = "reload"
+		}
+		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
+			s.Key, strings.Join(s.Env, "`, `"), s.Default, s.Bounds, by, s.Help)
+	}
+	const file = "../../../docs/settings.md"
+	if *update {
+		if err := os.WriteFile(file, []byte(b.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if have, err := os.ReadFile(file); err != nil || string(have) != b.String() {
+		t.Errorf("docs/settings.md is not what the code says; go test ./cmd/internal/settings -update writes it (%v)", err)
+	}
+}
+
+func TestNothingOfAFileIsDroppedOrBetrayed(t *testing.T) {
+	hidden := strings.Repeat("c0ffee", 8)
+	for content, want := range map[string]string{
+		"---\nlog_level: info\n":                                 "<nil>",
+		"log_level: info\n---\nauth: tokens\n":                   "remove that line",
+		"log_level: info\n---\nauth: [":                          "remove that line",
+		"tls_key: |\n  -----BEGIN PRIVATE KEY-----\n  " + hidden: "give its path",
+		"admin_key_file: " + hidden:                              "give its path",
+		"join: fxj_" + hidden:                                    "give its path",
+	} {
+		file := filepath.Join(t.TempDir(), "felix.yaml")
+		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		settled, err := Load(Input{File: file})
+		if !strings.Contains(fmt.Sprint(err), want) || strings.Contains(fmt.Sprint(err, settled), hidden) {
+			t.Errorf("%q: %v", content, err)
+		}
+	}
+}

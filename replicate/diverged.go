@@ -1,0 +1,67 @@
+package replicate
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"felix/wal"
+)
+
+// ErrDiverged stops a replica whose committed entries conflict with a leader's log. The replica may
+// hold the only instance of acknowledged records, so its files must not be deleted or overwritten.
+var ErrDiverged = errors.New("committed entries of this replica conflict with the leader's log")
+
+// checkDivergence returns an error that wraps ErrDiverged if m, from a current leader, shows that
+// the leader lacks an entry which this replica knows to be committed.
+func (c *Copy) checkDivergence(m *Message) error {
+	committed, ok := c.log.at(c.hard.Commit)
+	if !ok || committed.Index == 0 {
+		return nil
+	}
+	// conflicts reports whether an entry of the leader differs from a committed entry. Terms never
+	// decrease along a log, so an entry of a later term is a conflict even if this replica's entry at
+	// that index is no longer in memory.
+	conflicts := func(theirs wal.EntryID, hasSum bool) bool {
+		if theirs.Index > committed.Index {
+			return false
+		}
+		ours, ok := c.log.at(theirs.Index)
+		if !ok {
+			return theirs.Term > committed.Term
+		}
+		return ours.Term != theirs.Term || hasSum && ours.Sum != theirs.Sum
+	}
+	found := false
+	switch m.Type {
+	case raftpb.MsgHeartbeat:
+		ours, ok := c.log.at(m.Commit)
+		found = ok && m.known && m.Commit <= committed.Index && ours.Sum != m.sum
+	case raftpb.MsgApp:
+		found = conflicts(wal.EntryID{Index: m.Index, Term: wal.Term(m.LogTerm), Sum: m.sum}, true) ||
+			slices.ContainsFunc(m.Entries, func(e raftpb.Entry) bool {
+				return conflicts(wal.EntryID{Index: e.Index, Term: wal.Term(e.Term)}, false)
+			})
+	case raftpb.MsgSnap:
+		snapshot, err := wal.ParseSnapshot(m.Snapshot.Data)
+		if err != nil {
+			return nil // ParseMessage has validated it
+		}
+		found = skipsEntry(snapshot.Terms, committed) ||
+			slices.ContainsFunc(snapshot.Terms, func(id wal.EntryID) bool { return conflicts(id, true) })
+	}
+	if !found {
+		return nil
+	}
+	return fmt.Errorf("%w: the leader of term %d lacks entries up to %d of term %d",
+		ErrDiverged, m.Term, committed.Index, committed.Term)
+}
+
+// skipsEntry reports whether a log goes on to a later term without reaching entry id. termEnds is
+// the last entry of each of the log's newest terms, oldest first.
+func skipsEntry(termEnds []wal.EntryID, id wal.EntryID) bool {
+	later := slices.IndexFunc(termEnds, func(end wal.EntryID) bool { return end.Term > id.Term })
+	return later > 0 && termEnds[later-1].Before(id)
+}

@@ -1,0 +1,110 @@
+package replicate
+
+import (
+	"slices"
+
+	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"felix/wal"
+)
+
+// A window is the newest entries of a copy, stored or on their way to the disk.
+type window struct {
+	before  wal.EntryID // the entry in front of the first
+	entries []raftpb.Entry
+	sums    []uint32 // parallel to entries
+	bytes   int
+}
+
+func (w *window) last() uint64 { return w.before.Index + uint64(len(w.entries)) }
+
+// at names the entry at an index; ok is false outside the window.
+func (w *window) at(index uint64) (id wal.EntryID, ok bool) {
+	if index <= w.before.Index || index > w.last() {
+		return w.before, index == w.before.Index
+	}
+	i := index - w.before.Index - 1
+	return wal.EntryID{Index: index, Term: wal.Term(w.entries[i].Term), Sum: w.sums[i]}, true
+}
+
+// append truncates the window at e's index and appends e.
+func (w *window) append(e raftpb.Entry) {
+	if n := e.Index - w.before.Index - 1; e.Index <= w.last() {
+		for _, gone := range w.entries[n:] {
+			w.bytes -= len(gone.Data)
+		}
+		w.entries, w.sums = slices.Clone(w.entries[:n]), w.sums[:n] // raft may hold the others
+	}
+	before, _ := w.at(e.Index - 1)
+	stored := toLog(&e)
+	w.entries, w.sums = append(w.entries, e), append(w.sums, stored.After(before.Sum).Sum)
+	w.bytes += len(e.Data)
+}
+
+// shrink drops entries up to index upTo while the window exceeds either limit.
+func (w *window) shrink(upTo uint64, entries, bytes int) {
+	for w.before.Index < upTo && (len(w.entries) > entries || w.bytes > bytes) {
+		w.before, _ = w.at(w.before.Index + 1)
+		w.bytes -= len(w.entries[0].Data)
+		w.entries[0].Data = nil
+		w.entries, w.sums = w.entries[1:], w.sums[1:]
+	}
+}
+
+func toLog(e *raftpb.Entry) wal.Entry {
+	return wal.Entry{Index: e.Index, Term: wal.Term(e.Term), Data: e.Data, Members: e.Type != raftpb.EntryNormal}
+}
+
+func toRaft(e wal.Entry) raftpb.Entry {
+	kind := raftpb.EntryNormal
+	if e.Members {
+		kind = raftpb.EntryConfChangeV2
+	}
+	return raftpb.Entry{Index: e.Index, Term: uint64(e.Term), Type: kind, Data: e.Data}
+}
+
+// storage implements raft.Storage for a Copy. It never reads the disk.
+type storage Copy
+
+func (s *storage) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
+	return s.hard, s.members.state(), nil
+}
+
+func (s *storage) FirstIndex() (uint64, error) { return s.log.before.Index + 1, nil }
+func (s *storage) LastIndex() (uint64, error)  { return s.log.last(), nil }
+
+func (s *storage) Term(index uint64) (uint64, error) {
+	switch id, ok := s.log.at(index); {
+	case ok:
+		return uint64(id.Term), nil
+	case index > s.log.last():
+		return 0, raft.ErrUnavailable
+	}
+	return 0, raft.ErrCompacted
+}
+
+func (s *storage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error) {
+	first := s.log.before.Index + 1
+	if from < first {
+		return nil, raft.ErrCompacted
+	}
+	all, n := s.log.entries[from-first:to-first], 0
+	for bytes := uint64(0); n < len(all); n++ {
+		if bytes += uint64(all[n].Size()); bytes > maxBytes && n > 0 {
+			break
+		}
+	}
+	return all[:n:n], nil
+}
+
+func (s *storage) Snapshot() (raftpb.Snapshot, error) {
+	if !s.lane.Settled(max(s.log.before.Index, s.changed)) {
+		return raftpb.Snapshot{}, raft.ErrSnapshotTemporarilyUnavailable
+	}
+	all := s.lane.SnapshotOffCore()
+	at := all.At()
+	return raftpb.Snapshot{
+		Data: all.Append(nil), Metadata: raftpb.SnapshotMetadata{Index: at.Index, Term: uint64(at.Term)},
+	}, nil
+}

@@ -1,0 +1,260 @@
+package peer
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"felix/broker/inner/cluster"
+	"felix/netio/tcp"
+)
+
+const (
+	alpnPeer, alpnJoin = "felix-peer/1", "felix-join/1"
+
+	maxFrameBytes    = 272 << 20 // the largest group, and room besides
+	maxGreetingBytes = 8 << 10
+	maxGreeting      = 256
+	greetWait        = 2 * time.Second
+	// logInterval is the least time between two lines about connections that were refused.
+	logInterval = 10 * time.Second
+)
+
+// A Host is the member of a cluster that a Mesh is for. cluster.Node explains its methods.
+type Host interface {
+	Hello() cluster.Hello
+	Admit(h cluster.Hello, key string) error
+	Addrs(cluster.NodeID) []string
+	Connected(cluster.NodeID)
+	Lost(node cluster.NodeID, dead bool)
+	Receive(from cluster.NodeID, frame []byte, more bool) error
+	Refused(node cluster.NodeID, why error)
+}
+
+// Config configures a Mesh.
+type Config struct {
+	Key  []byte // of this broker, as NewKey returns it
+	Door Door
+	Now  func() time.Time
+	Log  *slog.Logger
+}
+
+// A Mesh is a broker's peer port and its connections to the others.
+type Mesh struct {
+	Config
+	listener *net.TCPListener
+	member   atomic.Pointer[member]
+	links    atomic.Pointer[[]*link] // replaced under mu
+	greeting chan struct{}           // a place for each connection that is not known yet
+	logged   atomic.Int64            // when a refusal was, in Unix nanoseconds
+
+	ctx    context.Context
+	cancel context.CancelFunc
+	mu     sync.Mutex // no goroutine starts once ctx has ended
+	tasks  sync.WaitGroup
+}
+
+// A member is the broker's identity towards its peers. Before joining it has only a self-signed certificate.
+type member struct {
+	Host
+	authority Authority
+	cert      *tls.Certificate
+}
+
+// A greeting is the first frame each way.
+type greeting struct {
+	cluster.Hello
+	To      cluster.NodeID `json:",omitempty"`
+	Channel int            `json:",omitempty"`
+	Refusal string         `json:",omitempty"`
+	Removed bool           `json:",omitempty"` // the refusal is cluster.ErrRemoved
+	Early   bool           `json:",omitempty"` // the refusal is likely to pass by itself
+}
+
+// Listen binds the peer port. Until Enter it only answers knocks.
+func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
+	m := &Mesh{Config: c, greeting: make(chan struct{}, maxGreeting)}
+	m.links.Store(new([]*link))
+	err := m.Enter(nil, Authority{})
+	if err == nil {
+		m.listener, err = net.ListenTCP("tcp", net.TCPAddrFromAddrPort(addr))
+	}
+	if err != nil {
+		return nil, err
+	}
+	m.ctx, m.cancel = context.WithCancel(context.Background())
+	m.tasks.Go(m.accept)
+	return m, nil
+}
+
+// Enter makes the broker a member.
+func (m *Mesh) Enter(h Host, a Authority) error {
+	cert, err := a.issuePeer(m.Key, m.Now())
+	if err == nil {
+		m.member.Store(&member{h, a, cert})
+	}
+	return err
+}
+
+// Port returns the bound peer port.
+func (m *Mesh) Port() uint16 { return m.listener.Addr().(*net.TCPAddr).AddrPort().Port() }
+
+// Fingerprint returns the fingerprint of the broker's key.
+func (m *Mesh) Fingerprint() string {
+	return Fingerprint(m.member.Load().cert.Leaf.RawSubjectPublicKeyInfo)
+}
+
+// Close ends every connection, and returns when the Host is called no more.
+func (m *Mesh) Close() {
+	m.listener.Close() // first: who dials again finds that the broker is gone
+	m.mu.Lock()
+	m.cancel()
+	m.mu.Unlock()
+	m.tasks.Wait()
+}
+
+// tlsConfig takes any certificate. It is verified behind the handshake, where the other side can be told what is wrong.
+func (m *member) tlsConfig(protocols ...string) *tls.Config {
+	return &tls.Config{
+		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{*m.cert}, NextProtos: protocols,
+		ClientAuth: tls.RequireAnyClientCert, InsecureSkipVerify: true, SessionTicketsDisabled: true,
+		DynamicRecordSizingDisabled: true,
+	}
+}
+
+func (m *Mesh) accept() {
+	for {
+		m.greeting <- struct{}{}
+		raw, err := m.listener.AcceptTCP()
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
+		if err != nil { // the machine has nothing left for a connection
+			<-m.greeting
+			time.Sleep(100 * time.Millisecond)
+			continue
+		}
+		m.tasks.Go(func() {
+			defer raw.Close()
+			defer context.AfterFunc(m.ctx, func() { raw.Close() })()
+			m.complain(raw.RemoteAddr(), m.serve(raw))
+		})
+	}
+}
+
+// complain logs why a connection was refused.
+func (m *Mesh) complain(from net.Addr, err error) {
+	now, last := m.Now().UnixNano(), m.logged.Load()
+	if err != nil && m.ctx.Err() == nil && now-last > int64(logInterval) && m.logged.CompareAndSwap(last, now) {
+		m.Log.Warn("cluster: the peer port has refused a connection: "+err.Error(), "from", from)
+	}
+}
+
+// serve reads an accepted connection. The error is one that an operator should know.
+func (m *Mesh) serve(raw *net.TCPConn) error {
+	known := sync.OnceFunc(func() { <-m.greeting })
+	defer known()
+	late := time.AfterFunc(greetWait, func() { raw.Close() })
+	defer late.Stop()
+	self := m.member.Load()
+	c, err := tcp.Server(m.ctx, raw, self.tlsConfig(alpnPeer, alpnJoin), nil)
+	if isHangup(err) {
+		return nil // ports are probed
+	} else if err != nil {
+		return fmt.Errorf("%w; it is for brokers only: clients connect to the port of `listen`, and a firewall should keep "+
+			"them from this one", err)
+	}
+	defer c.Close()
+	if c.State().NegotiatedProtocol == alpnJoin {
+		return m.answer(c, func() { late.Reset(knockWait) })
+	}
+
+	var theirs greeting
+	if self.Host == nil || readJSON(c, maxGreetingBytes, &theirs) != nil {
+		return nil
+	}
+	if err := m.admit(self, c, theirs.Hello); err != nil {
+		early := errors.Is(err, cluster.ErrStranger)
+		refusal := greeting{Refusal: err.Error(), Early: early, Removed: errors.Is(err, cluster.ErrRemoved)}
+		if refusal.Removed {
+			refusal.Hello = self.Hello() // only a member is believed
+		}
+		if _ = writeJSON(c, refusal); early {
+			return nil
+		}
+		return err
+	}
+	if writeJSON(c, greeting{Hello: self.Hello()}) != nil || theirs.To != self.Hello().Node || !late.Stop() {
+		return nil
+	}
+	known()
+	m.hurry(theirs.Node)
+	defer self.Lost(theirs.Node, false)
+	for r := bufio.NewReaderSize(c, 32<<10); ; {
+		frame, err := readFrame(r, maxFrameBytes)
+		if err != nil {
+			return nil
+		}
+		if err := self.Receive(theirs.Node, frame, r.Buffered() > 0); err != nil {
+			return err
+		}
+	}
+}
+
+func (m *Mesh) admit(self *member, c *tcp.Conn, h cluster.Hello) error {
+	key, err := self.authority.verify(c.Certificates()[0], m.Now())
+	if err != nil {
+		return fmt.Errorf("the node at %.64q: %w", h.Addr, err)
+	}
+	return self.Admit(h, key)
+}
+
+// isHangup says that the other side has gone, or was never there.
+func isHangup(err error) bool {
+	return slices.ContainsFunc(
+		[]error{io.EOF, io.ErrUnexpectedEOF, tcp.ErrLost, syscall.ECONNREFUSED, syscall.ECONNRESET, syscall.EPIPE},
+		func(gone error) bool { return errors.Is(err, gone) })
+}
+
+func readFrame(r io.Reader, most uint32) ([]byte, error) {
+	var head [4]byte
+	if _, err := io.ReadFull(r, head[:]); err != nil {
+		return nil, err
+	}
+	n := binary.LittleEndian.Uint32(head[:])
+	if n > most {
+		return nil, fmt.Errorf("a frame has %d bytes, and may have %d", n, most)
+	}
+	frame := make([]byte, n)
+	_, err := io.ReadFull(r, frame)
+	return frame, err
+}
+
+func readJSON(r io.Reader, most uint32, v any) error {
+	frame, err := readFrame(r, most)
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(frame, v)
+}
+
+func writeJSON(w io.Writer, v any) error {
+	text, err := json.Marshal(v)
+	if err == nil {
+		_, err = w.Write(append(binary.LittleEndian.AppendUint32(nil, uint32(len(text))), text...))
+	}
+	return err
+}
