@@ -233,7 +233,7 @@ func (m *membership) resume(layout *placement.Layout) error {
 		return m.unreadable("cluster", cmp.Or(err, placement.ErrUnknown))
 	}
 	if _, err := os.Stat(b.dir.meta("removed")); err == nil {
-		return fmt.Errorf("%s says that the node %s %w", b.dir.meta("removed"), self.Name, cluster.ErrRemoved)
+		return fmt.Errorf("%s says that the node %s %w", b.dir.meta("removed"), self.Name, peer.ErrRemoved)
 	}
 	if err := cluster.CheckVersion(layout, cluster.Version); err != nil {
 		return fmt.Errorf("this felix cannot use %s: %w", b.dir.path, err)
@@ -364,7 +364,7 @@ func (m *membership) tend() {
 		return
 	}
 	if n.Removed() && m.removed.Err() == nil {
-		m.b.log.Warn("cluster: this broker " + cluster.ErrRemoved.Error())
+		m.b.log.Warn("cluster: this broker " + peer.ErrRemoved.Error())
 		_ = writeFileSync(m.b.dir.meta("removed"), nil, 0o600) // else the next start is told again
 		m.remove()
 	}
@@ -457,7 +457,7 @@ func (m *membership) readiness() (reasons []string) {
 		return nil
 	}
 	if n.Removed() {
-		return []string{"this broker " + cluster.ErrRemoved.Error()}
+		return []string{"this broker " + peer.ErrRemoved.Error()}
 	}
 	r := n.Report()
 	if !slices.ContainsFunc(r.Lanes, func(l cluster.LaneReport) bool { return l.Leader != "" }) {

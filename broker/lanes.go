@@ -21,6 +21,7 @@ import (
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/shard"
 	"felix/core"
+	"felix/replicate"
 	"felix/wal"
 )
 
@@ -260,7 +261,7 @@ func (s *store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *at
 // copyOptions returns those of a lane in a cluster.
 func (s *store) copyOptions(id uint64, h *shard.Host) wal.Options {
 	o := s.laneOptions(catalog.Lane{ID: id}, h.Loop().WakeOffCore, h.Loop().LendOffCore, new(atomic.Int64))
-	if o.FS = (wal.OSFS{}); id == shard.CatalogLane {
+	if o.FS = (wal.OSFS{}); id == replicate.CatalogLane {
 		o.SegmentBytes, o.ZeroAhead, o.ReserveBytes = catalogSegmentBytes, -1, 1 // the reserve is for it
 	}
 	return o

@@ -80,7 +80,7 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 	layout := c.Layout()
 	node := layout.Node(request.Member)
 	if node == nil || node.State == placement.Removed || node.Key != key {
-		return catalogResponse{Error: "this node is unknown or " + cluster.ErrRemoved.Error(), Final: true}
+		return catalogResponse{Error: "this node is unknown or " + peer.ErrRemoved.Error(), Final: true}
 	}
 	if err := cluster.CheckVersion(layout, request.Version); err != nil {
 		return catalogResponse{Error: "this felix cannot take part: " + err.Error(), Final: true}

@@ -6,6 +6,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/tracker"
 
+	"felix/core"
 	"felix/wal"
 )
 
@@ -170,4 +171,16 @@ func (c *Copy) Status() Status {
 		}
 	})
 	return s
+}
+
+// A CopyStatus is the Raft state of a replica together with the state of the lane that it serves.
+// The owner of the lane fills it in.
+type CopyStatus struct {
+	Status
+	Core    core.ID `json:",omitempty"`
+	Serving bool    `json:",omitempty"`
+	Placed  bool    `json:",omitempty"` // it has a place in the log
+	Whole   bool    `json:",omitempty"` // it has every committed record, and could serve
+	Life    uint64  `json:"-"`
+	Err     error   `json:"-"` // that has ended it
 }

@@ -10,9 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/inner/cluster"
-	"felix/broker/inner/shard"
 	"felix/netio/tcp"
+	"felix/replicate"
 )
 
 const (
@@ -25,7 +24,7 @@ const (
 
 // A link is the connection of one channel to one node.
 type link struct {
-	node    cluster.NodeID
+	node    replicate.NodeID
 	channel int
 	wake    chan struct{} // capacity 1: there is something to write, or a reason to dial
 	dirty   atomic.Bool   // something was sent since the last Flush
@@ -46,7 +45,7 @@ func (k *link) ring() {
 }
 
 // link returns the link for a node and channel. The first use of a node starts dialling it.
-func (m *Mesh) link(node cluster.NodeID, channel int) *link {
+func (m *Mesh) link(node replicate.NodeID, channel int) *link {
 	for {
 		known := m.links.Load()
 		if i := slices.IndexFunc(*known, func(k *link) bool { return k.node == node }); i >= 0 {
@@ -54,7 +53,7 @@ func (m *Mesh) link(node cluster.NodeID, channel int) *link {
 		}
 		m.mu.Lock()
 		if all := slices.Clone(*known); known == m.links.Load() {
-			for channel := range shard.Channels {
+			for channel := range replicate.Channels {
 				k := &link{node: node, channel: channel, wake: make(chan struct{}, 1)}
 				if all = append(all, k); m.ctx.Err() == nil {
 					m.tasks.Go(func() { m.keep(k) })
@@ -67,14 +66,14 @@ func (m *Mesh) link(node cluster.NodeID, channel int) *link {
 }
 
 // hurry skips the reconnect backoff for a node that has just been heard from.
-func (m *Mesh) hurry(node cluster.NodeID) {
-	for channel := range shard.Channels {
+func (m *Mesh) hurry(node replicate.NodeID) {
+	for channel := range replicate.Channels {
 		m.link(node, channel).ring()
 	}
 }
 
 // Send implements cluster.Network.
-func (m *Mesh) Send(to cluster.NodeID, channel int, head []byte, parts ...[]byte) bool {
+func (m *Mesh) Send(to replicate.NodeID, channel int, head []byte, parts ...[]byte) bool {
 	k, size := m.link(to, channel), len(head)
 	for _, part := range parts {
 		size += len(part)
@@ -197,7 +196,7 @@ func (m *Mesh) keep(k *link) {
 func (m *Mesh) find(self *member, k *link, process *uint64) *tcp.Conn {
 	for i, addr := range self.Addrs(k.node) {
 		c, theirs, err := m.dial(self, k, addr)
-		tells := i == 0 && k.channel == shard.ChannelConsensus
+		tells := i == 0 && k.channel == replicate.ChannelConsensus
 		if tells && *process != 0 && (isHangup(err) || err == nil && theirs.Node == k.node && theirs.Process != *process) {
 			*process = 0
 			self.Lost(k.node, true)
@@ -207,19 +206,19 @@ func (m *Mesh) find(self *member, k *link, process *uint64) *tcp.Conn {
 		}
 		switch err = m.admit(self, c, theirs.Hello); {
 		case theirs.Removed && err == nil:
-			self.Refused(k.node, fmt.Errorf("it says that this node %w", cluster.ErrRemoved))
+			self.Refused(k.node, fmt.Errorf("it says that this node %w", ErrRemoved))
 			c.Close()
 			return nil
 		case theirs.Refusal != "":
 			err = fmt.Errorf("it refuses this node: %.512s", theirs.Refusal)
-		case errors.Is(err, cluster.ErrRemoved): // of the other one
+		case errors.Is(err, ErrRemoved): // of the other one
 			err = errors.New(err.Error())
 		}
 		if err == nil && theirs.Node == k.node {
 			*process = theirs.Process
 			return c
 		}
-		if c.Close(); tells && err != nil && !theirs.Early && !errors.Is(err, cluster.ErrStranger) {
+		if c.Close(); tells && err != nil && !theirs.Early && !errors.Is(err, ErrStranger) {
 			self.Refused(k.node, err)
 		}
 	}

@@ -18,8 +18,8 @@ import (
 	"syscall"
 	"time"
 
-	"felix/broker/inner/cluster"
 	"felix/netio/tcp"
+	"felix/replicate"
 )
 
 const (
@@ -35,13 +35,13 @@ const (
 
 // A Host is the member of a cluster that a Mesh is for. cluster.Node explains its methods.
 type Host interface {
-	Hello() cluster.Hello
-	Admit(h cluster.Hello, key string) error
-	Addrs(cluster.NodeID) []string
-	Connected(cluster.NodeID)
-	Lost(node cluster.NodeID, dead bool)
-	Receive(from cluster.NodeID, frame []byte, more bool) error
-	Refused(node cluster.NodeID, why error)
+	Hello() Hello
+	Admit(h Hello, key string) error
+	Addrs(replicate.NodeID) []string
+	Connected(replicate.NodeID)
+	Lost(node replicate.NodeID, dead bool)
+	Receive(from replicate.NodeID, frame []byte, more bool) error
+	Refused(node replicate.NodeID, why error)
 }
 
 // Config configures a Mesh.
@@ -76,12 +76,12 @@ type member struct {
 
 // A greeting is the first frame each way.
 type greeting struct {
-	cluster.Hello
-	To      cluster.NodeID `json:",omitempty"`
-	Channel int            `json:",omitempty"`
-	Refusal string         `json:",omitempty"`
-	Removed bool           `json:",omitempty"` // the refusal is cluster.ErrRemoved
-	Early   bool           `json:",omitempty"` // the refusal is likely to pass by itself
+	Hello
+	To      replicate.NodeID `json:",omitempty"`
+	Channel int              `json:",omitempty"`
+	Refusal string           `json:",omitempty"`
+	Removed bool             `json:",omitempty"` // the refusal is ErrRemoved
+	Early   bool             `json:",omitempty"` // the refusal is likely to pass by itself
 }
 
 // Listen binds the peer port. Until Enter it only answers knocks.
@@ -187,8 +187,8 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 		return nil
 	}
 	if err := m.admit(self, c, theirs.Hello); err != nil {
-		early := errors.Is(err, cluster.ErrStranger)
-		refusal := greeting{Refusal: err.Error(), Early: early, Removed: errors.Is(err, cluster.ErrRemoved)}
+		early := errors.Is(err, ErrStranger)
+		refusal := greeting{Refusal: err.Error(), Early: early, Removed: errors.Is(err, ErrRemoved)}
 		if refusal.Removed {
 			refusal.Hello = self.Hello() // only a member is believed
 		}
@@ -214,7 +214,7 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 	}
 }
 
-func (m *Mesh) admit(self *member, c *tcp.Conn, h cluster.Hello) error {
+func (m *Mesh) admit(self *member, c *tcp.Conn, h Hello) error {
 	key, err := self.authority.verify(c.Certificates()[0], m.Now())
 	if err != nil {
 		return fmt.Errorf("the node at %.64q: %w", h.Addr, err)

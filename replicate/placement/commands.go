@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"felix/broker/inner/shard"
+	"felix/replicate"
 )
 
 // This file is what operators ask for. A command returns its step, nil when all is as asked, or a refusal
@@ -28,7 +28,7 @@ func refuse(format string, args ...any) (*Step, error) {
 func (v *View) names(copies []uint64) string {
 	var names []string
 	for _, id := range copies {
-		names = append(names, v.Name(shard.NodeOf(id)))
+		names = append(names, v.Name(replicate.NodeOf(id)))
 	}
 	slices.Sort(names)
 	return strings.Join(slices.Compact(names), ", ")
@@ -50,9 +50,9 @@ func (l *Layout) Named(name string) (Node, error) {
 func Found(id string, revision uint64, version int, n Node, lanes []Lane) *Step {
 	n.ID, n.State = 1, Active
 	v := View{Revision: revision}
-	lanes = append(lanes, Lane{ID: shard.CatalogLane, Anew: true})
+	lanes = append(lanes, Lane{ID: replicate.CatalogLane, Anew: true})
 	for i := range lanes {
-		v.found(&lanes[i], shard.CopyID(revision, n.ID), lanes[i].Anew)
+		v.found(&lanes[i], replicate.CopyID(revision, n.ID), lanes[i].Anew)
 		lanes[i].Place, lanes[i].Ready = i, true
 	}
 	return &Step{Layout{ID: id, Nodes: []Node{n}, Lanes: lanes, Version: version}, n.Name + " founds the cluster"}
@@ -147,7 +147,7 @@ func (v *View) hasMajority(lane *Lane, without []NodeID) bool {
 	runs := func(id uint64) bool {
 		c := v.Copy(lane, id)
 		return len(c.Members.Voters) > 0 && c.Failed == "" && !c.Uncertain &&
-			!slices.Contains(without, shard.NodeOf(id))
+			!slices.Contains(without, replicate.NodeOf(id))
 	}
 	most := func(voters []uint64) bool {
 		return 2*len(slices.DeleteFunc(slices.Clone(voters), runs)) < len(voters)
@@ -195,7 +195,7 @@ func (v *View) Move(id uint64, name string) (*Step, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case v.Lane(id) == nil || id == shard.CatalogLane:
+	case v.Lane(id) == nil || id == replicate.CatalogLane:
 		return nil, fmt.Errorf("lane %w: %d; `felix cluster lanes` lists them", ErrUnknown, id)
 	case n.State != Active:
 		return refuse("%s is %s; choose an active node, or `felix cluster undrain %[1]s`", name, n.State)
@@ -257,12 +257,12 @@ func (v *View) Recover(lost []string, self NodeID) (*Step, error) {
 	}
 	for _, lane := range v.Lanes {
 		switch opening := func(c Copy) bool { return v.Copy(&lane, c.ID).Opening }; {
-		case lane.ID != shard.CatalogLane && slices.ContainsFunc(lane.Copies, opening):
+		case lane.ID != replicate.CatalogLane && slices.ContainsFunc(lane.Copies, opening):
 			return refuse("a copy of %s is being opened; try again in a moment", lane.Name())
 		case v.hasMajority(&lane, gone):
 			continue
-		case lane.ID == shard.CatalogLane || !v.keepLongest(&lane):
-			v.found(&lane, shard.CopyID(v.Revision, self), true)
+		case lane.ID == replicate.CatalogLane || !v.keepLongest(&lane):
+			v.found(&lane, replicate.CopyID(v.Revision, self), true)
 			lane.Lives++
 		}
 		step.Lanes = append(step.Lanes, lane)

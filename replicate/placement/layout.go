@@ -6,13 +6,12 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/inner/shard"
 	"felix/replicate"
 	"felix/wal"
 )
 
 // NodeID names a node.
-type NodeID = shard.NodeID
+type NodeID = replicate.NodeID
 
 const (
 	MaxNodes = 64
@@ -60,7 +59,7 @@ type Copy struct {
 }
 
 // Node returns who has the copy.
-func (c Copy) Node() NodeID { return shard.NodeOf(c.ID) }
+func (c Copy) Node() NodeID { return replicate.NodeOf(c.ID) }
 
 // A Lane is the desired placement of one lane.
 type Lane struct {
@@ -85,7 +84,7 @@ type Lane struct {
 
 // Name names the lane to people.
 func (l *Lane) Name() string {
-	if l.ID == shard.CatalogLane {
+	if l.ID == replicate.CatalogLane {
 		return "the catalog's lane"
 	}
 	return fmt.Sprintf("lane %d", l.ID)
@@ -234,7 +233,7 @@ type Status struct {
 
 // A CopyStatus is what a node says about its copy of a lane.
 type CopyStatus struct {
-	shard.CopyStatus
+	replicate.CopyStatus
 	Full    bool   `json:",omitempty"` // its disk is
 	Failed  string `json:",omitempty"` // why it takes no part
 	Opening bool   `json:",omitempty"` // nothing else is known of it yet
@@ -253,7 +252,7 @@ type View struct {
 
 // Copy returns what the node of a copy says about it; nothing when it is away, or does not run it.
 func (v *View) Copy(lane *Lane, id uint64) CopyStatus {
-	if said := v.Said[shard.NodeOf(id)]; said != nil && said.Copies[lane.ID].ID == id {
+	if said := v.Said[replicate.NodeOf(id)]; said != nil && said.Copies[lane.ID].ID == id {
 		return said.Copies[lane.ID]
 	}
 	return CopyStatus{}

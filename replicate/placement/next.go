@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/inner/shard"
+	"felix/replicate"
 )
 
 const (
@@ -167,7 +167,7 @@ func (v *View) obey(lane *Lane) string {
 func (v *View) Makeway(lane *Lane, node NodeID) uint64 {
 	return slices.MaxFunc(lane.Members().Voters, func(a, b uint64) int {
 		return cmp.Or(v.zones(lane, a, node)-v.zones(lane, b, node),
-			v.copiesOn(shard.NodeOf(a))-v.copiesOn(shard.NodeOf(b)))
+			v.copiesOn(replicate.NodeOf(a))-v.copiesOn(replicate.NodeOf(b)))
 	})
 }
 
@@ -179,7 +179,7 @@ func (v *View) replace(lane *Lane, voter uint64, node NodeID, why string) string
 	if have := lane.On(node); have != nil && have.Role == Learner {
 		have.Replaces = voter
 	} else {
-		lane.Copies = append(lane.Copies, Copy{shard.CopyID(v.Revision, node), Learner, voter})
+		lane.Copies = append(lane.Copies, Copy{replicate.CopyID(v.Revision, node), Learner, voter})
 		lane.Revision = v.Revision
 	}
 	return fmt.Sprintf("%s gets a copy, %s", v.Name(node), why)
@@ -192,7 +192,7 @@ func (v *View) repair(lane *Lane) string {
 	}
 	members := lane.Members()
 	for _, id := range members.Voters {
-		n, why := v.Node(shard.NodeOf(id)), ""
+		n, why := v.Node(replicate.NodeOf(id)), ""
 		switch {
 		case v.Copy(lane, id).Failed != "":
 			why = "has a failed one"
@@ -205,8 +205,8 @@ func (v *View) repair(lane *Lane) string {
 		}
 		to := v.home(lane, id)
 		for _, spare := range members.Learners {
-			if v.Copy(lane, spare).Whole && v.Node(shard.NodeOf(spare)).State == Active {
-				to = shard.NodeOf(spare)
+			if v.Copy(lane, spare).Whole && v.Node(replicate.NodeOf(spare)).State == Active {
+				to = replicate.NodeOf(spare)
 			}
 		}
 		if to != 0 {
@@ -222,7 +222,7 @@ func (v *View) repair(lane *Lane) string {
 // shrink reduces a lane to one voter, since two voters tolerate no failure.
 func (v *View) shrink(lane *Lane) string {
 	leader := v.Leader(lane).ID
-	if v.Node(shard.NodeOf(leader)).State == Leaving {
+	if v.Node(replicate.NodeOf(leader)).State == Leaving {
 		return "" // it hands over first
 	}
 	for i := range lane.Copies {
@@ -293,7 +293,7 @@ func (v *View) calm() bool {
 // chooseLeader picks a new preferred leader for a lane whose current one is no longer eligible.
 func (v *View) chooseLeader(lane *Lane) string {
 	able := v.able(lane)
-	if lane.ID == shard.CatalogLane || lane.Moving() || len(able) == 0 || slices.Contains(able, lane.Leader) {
+	if lane.ID == replicate.CatalogLane || lane.Moving() || len(able) == 0 || slices.Contains(able, lane.Leader) {
 		return ""
 	}
 	lanes, _ := v.led()
@@ -358,7 +358,7 @@ func (v *View) addLane() *Step {
 	founder := slices.MaxFunc(nodes, func(a, b Node) int { return lanes[a.ID] - lanes[b.ID] })
 	for _, lane := range all {
 		if !lane.Ready && v.Leader(&lane).ID == 0 && v.stuck(&lane, lane.Copies[0]) {
-			v.found(&lane, shard.CopyID(v.Revision, founder.ID), true)
+			v.found(&lane, replicate.CopyID(v.Revision, founder.ID), true)
 			return laneStep(lane, "it is founded again, on "+founder.Name)
 		}
 	}
@@ -367,7 +367,7 @@ func (v *View) addLane() *Step {
 	}
 	last := all[len(all)-1]
 	lane := Lane{ID: last.ID + 1, Place: len(all), Seed: last.Seed*0x9e3779b97f4a7c15 + 1}
-	v.found(&lane, shard.CopyID(v.Revision, founder.ID), true)
+	v.found(&lane, replicate.CopyID(v.Revision, founder.ID), true)
 	return laneStep(lane, "it is founded on "+founder.Name)
 }
 
@@ -382,7 +382,7 @@ func (v *View) found(lane *Lane, id uint64, anew bool) {
 	if lane.Founded != 0 {
 		lane.Term += termsAhead
 	}
-	lane.Copies, lane.Leader, lane.Pinned = []Copy{{ID: id, Role: Voter}}, shard.NodeOf(id), false
+	lane.Copies, lane.Leader, lane.Pinned = []Copy{{ID: id, Role: Voter}}, replicate.NodeOf(id), false
 	lane.Revision, lane.Founded, lane.Anew = v.Revision, v.Revision, anew
 }
 

@@ -10,8 +10,8 @@ import (
 
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
-	"felix/broker/inner/shard"
 	"felix/broker/rbac"
+	"felix/replicate"
 	"felix/replicate/placement"
 )
 
@@ -231,7 +231,7 @@ func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
 	done := Done{Step: step.Why, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
 		lane, ends := s.laneOf(v, next.ID), map[uint64]uint64{}
-		if keeper := next.Leader; !next.Anew || next.ID == shard.CatalogLane {
+		if keeper := next.Leader; !next.Anew || next.ID == replicate.CatalogLane {
 			lane.Kept, ends = v.Name(keeper), n.Ends(r.Context(), keeper, next.ID)
 		}
 		lane.Holds = lane.Holds[:0]

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/broker/inner/shard"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -135,7 +136,7 @@ func (c *Catalog) enter(s *stream) {
 
 // begin makes this the catalog of a cluster, whose streams have entered their lanes.
 func (c *Catalog) begin() {
-	c.enter(&stream{lanes: []uint64{shard.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
+	c.enter(&stream{lanes: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
 		Tenant: internalTenant, Namespace: internalTenant, Name: "catalog", Shards: 1, Durable: true,
 		Retention: shard.Retention{MaxAge: math.MaxInt64, MaxSizeBytes: math.MaxInt64}, // not the broker's default
 	})})

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"felix/broker/inner/shard"
+	"felix/replicate"
+	"felix/replicate/peer"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -103,7 +105,7 @@ func (n *Node) call(ctx context.Context, to NodeID, r request, result any) ([]by
 	err := errNoReply
 	if to == n.Self {
 		c.end(number, to, slices.Concat(n.answer(ctx, &r)...))
-	} else if !n.send(to, shard.ChannelBulk, record.AppendNumbers(nil, frameCall, number), encode(r)) {
+	} else if !n.send(to, replicate.ChannelBulk, record.AppendNumbers(nil, frameCall, number), encode(r)) {
 		err = errNoWay
 		c.end(number, to, nil)
 	}
@@ -135,7 +137,7 @@ func encode(v any) []byte {
 // of a channel come one after the other. After an error the connection is to be closed.
 func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	if barred(n.Catalog.Layout().Node(from)) {
-		return ErrStranger
+		return peer.ErrStranger
 	}
 	f := record.FieldsOf(frame)
 	switch kind := f.Number(); {
@@ -161,7 +163,7 @@ func (n *Node) onCall(from NodeID, number uint64, text []byte) error {
 	head := record.AppendNumbers(nil, frameReply, number)
 	if n.calls.serving.Add(1) > maxServing {
 		n.calls.serving.Add(-1)
-		n.send(from, shard.ChannelBulk, record.AppendBytes(head, "it has too many questions of other nodes; try again"))
+		n.send(from, replicate.ChannelBulk, record.AppendBytes(head, "it has too many questions of other nodes; try again"))
 		return nil
 	}
 	n.tasks.Go(func() {
@@ -169,7 +171,7 @@ func (n *Node) onCall(from NodeID, number uint64, text []byte) error {
 		ctx, cancel := context.WithTimeout(n.ctx, callWait)
 		defer cancel()
 		// The outbound connection may come up a moment after the inbound one.
-		for reply := n.answer(ctx, &r); !n.send(from, shard.ChannelBulk, head, reply...); {
+		for reply := n.answer(ctx, &r); !n.send(from, replicate.ChannelBulk, head, reply...); {
 			if !pause(ctx, 10*time.Millisecond) {
 				return
 			}

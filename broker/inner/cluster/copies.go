@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/inner/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -147,7 +146,7 @@ func (n *Node) drop(v *placement.View, lane *placement.Lane) {
 
 // LaneDir returns the directory of a lane's log.
 func LaneDir(root string, lane uint64) string {
-	if lane == shard.CatalogLane {
+	if lane == replicate.CatalogLane {
 		return root + "/catalog"
 	}
 	return fmt.Sprintf("%s/lane-%d", root, lane)
@@ -251,7 +250,7 @@ func (n *Node) attach(lane *placement.Lane, log *wal.Lane, found *wal.Recovered)
 // beginning returns the snapshot with which a lane begins anew: its shards are empty, at offsets that were never used.
 func (n *Node) beginning(lane *placement.Lane) []byte {
 	var s wal.Snapshot
-	if at := record.Offset(lane.Founded + 1); lane.ID == shard.CatalogLane {
+	if at := record.Offset(lane.Founded + 1); lane.ID == replicate.CatalogLane {
 		s.Shards = append(s.Shards, wal.SnapshotShard{Start: at, End: at})
 	}
 	for _, shard := range n.Catalog.ShardsIn(lane.ID) {

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/inner/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -75,7 +74,7 @@ func (n *Node) entriesAfter(revision uint64) (entries []byte) {
 	if j := n.jump.Load(); j != nil && j.after == revision {
 		return record.Append(nil, j.entry)
 	}
-	r := n.logOf(shard.CatalogLane).NewReaderOffCore(0, record.Offset(revision+1))
+	r := n.logOf(replicate.CatalogLane).NewReaderOffCore(0, record.Offset(revision+1))
 	defer r.Close()
 	batches, _ := r.Read(wal.Limits{Records: 64}) // another node may have what this one has not
 	for i := range batches {
@@ -104,7 +103,7 @@ func (n *Node) awaitNews(wait func(context.Context) bool) bool {
 func (n *Node) salvage(context.Context) (uint64, error) {
 	n.files <- struct{}{}
 	defer func() { <-n.files }()
-	lane := n.Catalog.Layout().Lane(shard.CatalogLane)
+	lane := n.Catalog.Layout().Lane(replicate.CatalogLane)
 	c, _ := n.held(lane.ID)
 	if !c.open {
 		return n.Catalog.Revision(), nil

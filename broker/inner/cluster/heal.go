@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/inner/shard"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
 )
@@ -54,7 +55,7 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 	for _, id := range others {
 		survivor := !slices.Contains(mine.Members.All(), id)
 		if said := v.Copy(lane, id); !said.Placed {
-			if survivor && said.Failed == "" && v.Away[shard.NodeOf(id)] < placement.RestoreAfter {
+			if survivor && said.Failed == "" && v.Away[replicate.NodeOf(id)] < placement.RestoreAfter {
 				nobodyHas = false
 			}
 			nobodyHas = nobodyHas && mine.Members.Alone(mine.ID) // a lane of one voter waits for no learner
@@ -62,7 +63,7 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 		}
 		for some := range slices.Chunk(lacks, maxLacks) {
 			var settled [2]uint64
-			piece, err := n.call(n.ctx, shard.NodeOf(id), request{Fetch: &fetch{Lane: lane.ID, Lacks: some}}, &settled)
+			piece, err := n.call(n.ctx, replicate.NodeOf(id), request{Fetch: &fetch{Lane: lane.ID, Lacks: some}}, &settled)
 			if len(piece) == 0 {
 				c, _ := n.held(lane.ID)
 				if nobodyHas = nobodyHas && err == nil; !survivor {
@@ -74,7 +75,7 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 				return pause(n.ctx, 10*time.Millisecond)
 			} else if err != nil {
 				n.Trouble(health.DiskDamaged, "the records of "+lane.Name(),
-					fmt.Errorf("those from %s: %w", v.Name(shard.NodeOf(id)), err))
+					fmt.Errorf("those from %s: %w", v.Name(replicate.NodeOf(id)), err))
 				nobodyHas = false
 				break
 			}
@@ -82,7 +83,7 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 			if rotten && !log.RottenOffCore() {
 				n.damaged.Add(1)
 				n.healed.Store(int64(n.Elapsed()))
-				n.Log.Warn("log: damage that a read has found is healed", "lane", lane.ID, "from", v.Name(shard.NodeOf(id)))
+				n.Log.Warn("log: damage that a read has found is healed", "lane", lane.ID, "from", v.Name(replicate.NodeOf(id)))
 			}
 			due := time.Duration(len(piece)) * time.Second / time.Duration(n.CopyRate())
 			return pause(n.ctx, due-(n.Elapsed()-began)) && !slices.Equal(lacks, log.LacksOffCore())
@@ -137,7 +138,7 @@ func (n *Node) giveUp(lane *placement.Lane, life, at, asOf uint64) {
 // Snapshot returns the leader's snapshot of a lane, and a function that fetches the snapshot's data from that leader.
 func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher, error) {
 	v := n.View()
-	from := shard.NodeOf(v.Leader(v.Lane(id)).ID)
+	from := replicate.NodeOf(v.Leader(v.Lane(id)).ID)
 	if from == 0 {
 		return nil, nil, fmt.Errorf("lane %d: %w", id, shard.ErrNoLeader)
 	}

@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/inner/shard"
+	"felix/replicate"
 	"felix/replicate/placement"
 )
 
@@ -28,7 +29,7 @@ func (n *Node) noteFailovers(v *placement.View) {
 		if leader.Term <= before.Term {
 			continue
 		}
-		n.leaders[v.Lanes[i].ID] = shard.Route{Node: shard.NodeOf(leader.ID), Term: leader.Term}
+		n.leaders[v.Lanes[i].ID] = shard.Route{Node: replicate.NodeOf(leader.ID), Term: leader.Term}
 		p := n.peers[before.Node]
 		if p == nil || p.stopped || !leader.Campaigned || len(leader.Members.Voters) < placement.Copies {
 			continue
@@ -39,7 +40,7 @@ func (n *Node) noteFailovers(v *placement.View) {
 	}
 }
 
-func (p *peer) recentFailovers(now time.Duration) []time.Duration {
+func (p *peerState) recentFailovers(now time.Duration) []time.Duration {
 	first, _ := slices.BinarySearch(p.failovers, now-failoversKept)
 	return p.failovers[first:]
 }
@@ -59,7 +60,7 @@ func (n *Node) Describe(s *health.Status) {
 		b.Zone, b.State, b.Leads = node.Zone, string(node.State), reportNode(v, node).Leads
 		b.Away = health.SecondsOf(v.Away[node.ID])
 		n.mu.Lock()
-		p := n.peer(node.ID)
+		p := n.peerLocked(node.ID)
 		if b.Stopped, b.Failovers = p.stopped, len(p.recentFailovers(n.Elapsed())); b.Failovers > 0 {
 			b.LastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failovers))
 		}
@@ -104,7 +105,7 @@ func (n *Node) Faults() (faults []health.Fault) {
 func (n *Node) ClientAddr(id NodeID) string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.peer(id).clientAddr
+	return n.peerLocked(id).clientAddr
 }
 
 // Inquire has Config.Answer of another node answer a question. Both travel as JSON.

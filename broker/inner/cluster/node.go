@@ -15,15 +15,16 @@ import (
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/shard"
 	"felix/replicate"
+	"felix/replicate/peer"
 	"felix/replicate/placement"
 	"felix/wal"
 )
 
 // NodeID names a node.
-type NodeID = shard.NodeID
+type NodeID = replicate.NodeID
 
 // CatalogLane is the id of the lane with the entries of the catalog.
-const CatalogLane = shard.CatalogLane
+const CatalogLane = replicate.CatalogLane
 
 // Version is the version of the peer protocol and log contents. A node supports its own and the previous one. New
 // features are used once the layout says that every node supports them.
@@ -97,7 +98,7 @@ type Node struct {
 	note                                   atomic.Pointer[[]byte]
 
 	mu       sync.Mutex
-	peers    map[NodeID]*peer        // this node, too
+	peers    map[NodeID]*peerState   // this node, too
 	copies   map[uint64]held         // by lane
 	troubles map[string]health.Fault // by subject
 	leaders  map[uint64]shard.Route  // the last one of each lane
@@ -107,8 +108,8 @@ type Node struct {
 	slow     time.Duration // until when it leads nothing
 }
 
-// A peer is what is known of a node.
-type peer struct {
+// A peerState is what is known of a node.
+type peerState struct {
 	process uint64
 	addr    string
 	status  *placement.Status // never changed; nil before it is heard, and when it is known to be dead
@@ -136,7 +137,7 @@ func (a alarm) ring() {
 // New has the hosts join the cluster. The catalog has a layout by the time of Start.
 func New(c Config) *Node {
 	n := &Node{
-		Config: c, peers: map[NodeID]*peer{}, copies: map[uint64]held{}, troubles: map[string]health.Fault{},
+		Config: c, peers: map[NodeID]*peerState{}, copies: map[uint64]held{}, troubles: map[string]health.Fault{},
 		leaders: map[uint64]shard.Route{},
 		began:   c.Elapsed(), applying: make(chan struct{}, 1), files: make(chan struct{}, 1),
 		calls: calls{open: map[uint64]call{}, last: c.Process >> 1},
@@ -211,7 +212,7 @@ func (n *Node) HandOver(ctx context.Context) {
 		n.steering.ring()
 		v := n.View()
 		waits = slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {
-			leader := shard.NodeOf(v.Leader(&lane).ID)
+			leader := replicate.NodeOf(v.Leader(&lane).ID)
 			return lane.On(n.Self) != nil && (leader == n.Self || leader == 0) && len(n.heirs(v, &lane, true)) > 0
 		})
 	}
@@ -228,23 +229,16 @@ func (n *Node) Close() error {
 	return errors.Join(errs...)
 }
 
-// A Hello is what two nodes tell each other when they connect.
-type Hello struct {
-	Cluster string
-	Node    NodeID
-	Process uint64
-	Version int
-	Addr    string
-}
-
 // Hello returns this node's handshake message.
-func (n *Node) Hello() Hello {
-	return Hello{n.Catalog.Layout().ID, n.Self, n.Process, n.Version, n.Addr}
+func (n *Node) Hello() peer.Hello {
+	return peer.Hello{
+		Cluster: n.Catalog.Layout().ID, Node: n.Self, Process: n.Process, Version: n.Version, Addr: n.Addr,
+	}
 }
 
 // Admit decides whether to talk to a process that has shown a certificate of the cluster for a key. The error is for
 // the operators of both.
-func (n *Node) Admit(h Hello, key string) error {
+func (n *Node) Admit(h peer.Hello, key string) error {
 	layout := n.Catalog.Layout()
 	known := layout.Node(h.Node)
 	n.mu.Lock()
@@ -254,14 +248,14 @@ func (n *Node) Admit(h Hello, key string) error {
 		return fmt.Errorf("the node at %s has the data of the cluster %s, and this is %s; start it with an empty data "+
 			"directory to join", h.Addr, h.Cluster, layout.ID)
 	case known == nil: // a certificate is not enough: the disk of a removed node has the authority's key
-		return fmt.Errorf("the node at %s is %w", h.Addr, ErrStranger)
+		return fmt.Errorf("the node at %s is %w", h.Addr, peer.ErrStranger)
 	case barred(known) || known.Key != key:
-		return fmt.Errorf("the node %s at %s %w", known.Name, h.Addr, ErrRemoved)
+		return fmt.Errorf("the node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
 	}
 	if err := CheckVersion(layout, h.Version); err != nil {
 		return fmt.Errorf("the node at %s: %w", h.Addr, err)
 	}
-	p := n.peer(h.Node)
+	p := n.peerLocked(h.Node)
 	if h.Node == n.Self && h.Process != n.Process || p.process != h.Process && n.hears(p) && h.Node != n.Self {
 		return fmt.Errorf("the process at %s is the node %s, which runs already; stop it if it is a clone, and never start "+
 			"two from one disk", h.Addr, layout.Name(h.Node))
@@ -269,12 +263,6 @@ func (n *Node) Admit(h Hello, key string) error {
 	p.process, p.addr = h.Process, h.Addr
 	return nil
 }
-
-// ErrStranger refuses a node that the catalog does not have, or not yet.
-var ErrStranger = errors.New("no member that this node knows of")
-
-// ErrRemoved refuses a node that was removed, or given up by a recovery.
-var ErrRemoved = errors.New("was removed from the cluster; start it with an empty data directory to join again")
 
 // Removed reports that a member, or the catalog, has said so of this node. It then runs no copy: with other removed
 // nodes it could form a majority, and acknowledge what the cluster never gets.
@@ -293,20 +281,20 @@ func CheckVersion(layout *placement.Layout, version int) error {
 	return nil
 }
 
-// peer returns what is known of a node. The mutex is held.
-func (n *Node) peer(id NodeID) *peer {
+// peerLocked returns what is known of a node. The mutex is held.
+func (n *Node) peerLocked(id NodeID) *peerState {
 	if n.peers[id] == nil {
-		n.peers[id] = &peer{heard: n.Elapsed()}
+		n.peers[id] = &peerState{heard: n.Elapsed()}
 	}
 	return n.peers[id]
 }
 
-func (n *Node) hears(p *peer) bool { return p.status != nil && n.Elapsed()-p.heard < awayAfter }
+func (n *Node) hears(p *peerState) bool { return p.status != nil && n.Elapsed()-p.heard < awayAfter }
 
 // Addrs returns where a node may be, the likeliest place first; nothing for one that is no member any more.
 func (n *Node) Addrs(id NodeID) (addrs []string) {
 	n.mu.Lock()
-	hints := []string{n.peer(id).addr}
+	hints := []string{n.peerLocked(id).addr}
 	n.mu.Unlock()
 	if known := n.Catalog.Layout().Node(id); known != nil {
 		if hints = append(hints, known.Addr); barred(known) {
@@ -333,7 +321,7 @@ func (n *Node) Connected(id NodeID) {
 // Refused records why a connection to a node failed.
 func (n *Node) Refused(id NodeID, why error) {
 	n.Trouble(health.PeerRefused, "the node "+n.Catalog.Layout().Name(id), why)
-	if errors.Is(why, ErrRemoved) {
+	if errors.Is(why, peer.ErrRemoved) {
 		n.removed.Store(true)
 		n.keeping.ring()
 	}
@@ -343,7 +331,7 @@ func (n *Node) Refused(id NodeID, why error) {
 func (n *Node) Lost(id NodeID, dead bool) {
 	if dead {
 		n.mu.Lock()
-		n.peer(id).status = nil
+		n.peerLocked(id).status = nil
 		n.mu.Unlock()
 	}
 	for _, h := range n.Hosts {

@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/shard"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -35,7 +36,7 @@ func (n *Node) place() {
 		for _, said := range v.Said {
 			least = min(least, said.Revision)
 		}
-		if start, _, _ := n.logOf(shard.CatalogLane).RangeOffCore(0); least > uint64(start)+2*keptEntries {
+		if start, _, _ := n.logOf(replicate.CatalogLane).RangeOffCore(0); least > uint64(start)+2*keptEntries {
 			_ = own.TrimOffCore(n.ctx, record.Offset(least-keptEntries), shard.AnyTime) // likewise
 		}
 	}
@@ -84,7 +85,7 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 		return nil, v, fmt.Errorf("%w: a recovery is under way; `felix cluster status` shows it", placement.ErrRefused)
 	}
 	defer n.recovering.Store(false)
-	if step.Lanes[len(step.Lanes)-1].ID != shard.CatalogLane {
+	if step.Lanes[len(step.Lanes)-1].ID != replicate.CatalogLane {
 		step, err = n.Do(ctx, false, command)
 		return step, v, err
 	}
@@ -106,11 +107,11 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 
 // levelCatalogs gives all survivors the longest catalog that one of them has.
 func (n *Node) levelCatalogs(ctx context.Context, v *placement.View) error {
-	lane := v.Lane(shard.CatalogLane)
+	lane := v.Lane(replicate.CatalogLane)
 	revision := v.Said[n.newest(v)].Revision
 	if best := v.Longest(lane, false); best.ID != 0 {
 		var salvaged uint64
-		if _, err := n.call(ctx, shard.NodeOf(best.ID), request{Salvage: true}, &salvaged); err != nil {
+		if _, err := n.call(ctx, replicate.NodeOf(best.ID), request{Salvage: true}, &salvaged); err != nil {
 			return err
 		}
 		revision = max(revision, salvaged)

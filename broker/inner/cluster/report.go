@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"felix/broker/inner/shard"
-	"felix/netio/wire"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -97,7 +97,7 @@ func (n *Node) Report() *Report {
 		r.Nodes = append(r.Nodes, reportNode(v, node))
 		if away := v.Away[node.ID]; away > 0 && node.State != placement.Joining {
 			verb := "remove"
-			if v.Leader(v.Lane(shard.CatalogLane)).ID == 0 {
+			if v.Leader(v.Lane(replicate.CatalogLane)).ID == 0 {
 				verb = "recover --lost"
 			}
 			r.Troubles = append(r.Troubles, fmt.Sprintf("the node %s at %s has been away for %v; start it, or if it is gone "+
@@ -127,7 +127,7 @@ func reportNode(v *placement.View, node placement.Node) NodeReport {
 		if lane.On(node.ID) != nil {
 			r.Copies++
 		}
-		if shard.NodeOf(v.Leader(&lane).ID) == node.ID {
+		if replicate.NodeOf(v.Leader(&lane).ID) == node.ID {
 			r.Leads++
 		}
 	}
@@ -138,10 +138,10 @@ func reportNode(v *placement.View, node placement.Node) NodeReport {
 func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 	leader := v.Leader(lane)
 	r := LaneReport{
-		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.Name(shard.NodeOf(leader.ID)), Term: uint64(leader.Term),
+		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.Name(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
 		Commit: leader.Applied, Shards: v.Load[lane.ID], Health: Healthy,
 	}
-	if lane.ID == shard.CatalogLane {
+	if lane.ID == replicate.CatalogLane {
 		r.Name = "catalog"
 	} else if said := v.Said[lane.Leader]; v.Name(lane.Leader) != r.Leader && said != nil && said.Shy != shySlow {
 		r.Wanted = v.Name(lane.Leader)
@@ -249,16 +249,23 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 // clientsSilentAfter is when clients are no longer sent to a node.
 const clientsSilentAfter = 1200 * time.Millisecond
 
+// An Endpoint is a client-facing address of a node. Clients see each core that has its own port as
+// a separate broker.
+type Endpoint struct {
+	NodeID string // node name, a dot, and the index of the port
+	Addr   string // host:port
+}
+
 // Broker returns who serves on a route, as clients know it: each core with a port of its own is a broker to them.
-func (n *Node) Broker(r shard.Route) wire.Broker {
+func (n *Node) Broker(r shard.Route) Endpoint {
 	if all := n.brokersOf(r.Node, true); len(all) > 0 {
 		return all[int(r.Core)%len(all)]
 	}
-	return wire.Broker{}
+	return Endpoint{}
 }
 
 // Brokers returns those that clients should dial, this node's first.
-func (n *Node) Brokers() (all []wire.Broker) {
+func (n *Node) Brokers() (all []Endpoint) {
 	for _, node := range n.Catalog.Layout().In(placement.Joining, placement.Active) {
 		at := len(all)
 		if node.ID == n.Self {
@@ -269,7 +276,7 @@ func (n *Node) Brokers() (all []wire.Broker) {
 	return all
 }
 
-func (n *Node) brokersOf(id NodeID, stopping bool) (all []wire.Broker) {
+func (n *Node) brokersOf(id NodeID, stopping bool) (all []Endpoint) {
 	name := n.Catalog.Layout().Name(id)
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -279,7 +286,7 @@ func (n *Node) brokersOf(id NodeID, stopping bool) (all []wire.Broker) {
 		return nil
 	}
 	for i, addr := range p.status.Clients[min(1, max(len(p.status.Clients)-1, 0)):] {
-		all = append(all, wire.Broker{NodeID: name + "." + strconv.Itoa(i), Addr: addr})
+		all = append(all, Endpoint{NodeID: name + "." + strconv.Itoa(i), Addr: addr})
 	}
 	return all
 }

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/inner/shard"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -58,7 +59,7 @@ func (n *Node) viewOf(layout *placement.Layout, revision uint64) *placement.View
 	}
 	for _, node := range layout.Present() {
 		if v.Said[node.ID] == nil {
-			v.Away[node.ID] = max(n.Elapsed()-n.peer(node.ID).heard, 1)
+			v.Away[node.ID] = max(n.Elapsed()-n.peerLocked(node.ID).heard, 1)
 		}
 	}
 	return v
@@ -78,7 +79,7 @@ func (n *Node) steer() {
 			silent = append(silent, id)
 		}
 	}
-	if v.Leader(v.Lane(shard.CatalogLane)).ID != 0 && n.newest(v) == n.Self {
+	if v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && n.newest(v) == n.Self {
 		n.current = n.Elapsed()
 	}
 	n.mu.Unlock()
@@ -119,7 +120,7 @@ func (n *Node) judgeClock(v *placement.View) (verdict clockVerdict) {
 	var trouble error
 	n.mu.Lock()
 	for _, node := range nodes {
-		switch p := n.peer(node.ID); {
+		switch p := n.peerLocked(node.ID); {
 		case node.ID == n.Self || p.timed && p.offset.Abs() <= maxClockOffset:
 			agree++
 		case n.hears(p):
@@ -191,8 +192,8 @@ const (
 
 // order returns what a lane's host has to know.
 func (n *Node) order(v *placement.View, lane *placement.Lane, c held, shy bool, silent []NodeID) (o shard.Order) {
-	if leader := v.Leader(lane); shard.NodeOf(leader.ID) != n.Self {
-		o.Route = shard.Route{Node: shard.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
+	if leader := v.Leader(lane); replicate.NodeOf(leader.ID) != n.Self {
+		o.Route = shard.Route{Node: replicate.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
 	}
 	o.Silent = slices.DeleteFunc(slices.Clone(silent), func(id NodeID) bool { return id == o.Route.Node })
 	if c.id == 0 {
@@ -202,7 +203,7 @@ func (n *Node) order(v *placement.View, lane *placement.Lane, c held, shy bool, 
 	mine, room := v.Copy(lane, c.id), 0
 	for _, id := range mine.Members.All() {
 		other := v.Copy(lane, id)
-		if other.Whole && !slices.Contains(silent, shard.NodeOf(id)) {
+		if other.Whole && !slices.Contains(silent, replicate.NodeOf(id)) {
 			o.Whole = append(o.Whole, id)
 		}
 		if other.Full {
@@ -228,14 +229,14 @@ func (n *Node) heirs(v *placement.View, lane *placement.Lane, must bool) (heirs 
 	var last []uint64 // better than none
 	for i := range voters {
 		id := voters[(lane.ID+uint64(i))%uint64(len(voters))]
-		node, c := shard.NodeOf(id), v.Copy(lane, id)
+		node, c := replicate.NodeOf(id), v.Copy(lane, id)
 		switch said := v.Said[node]; {
 		case node == n.Self || !c.Whole || said.Shy == ShyStopping || mine.Trusted && !said.Trusted:
 		case said.Shy != "" || c.Full:
 			if must && (n.stopping.Load() || !own.Serving && (!own.Whole || !mine.Trusted && said.Trusted)) {
 				last = append(last, id)
 			}
-		case node == lane.Leader && lane.ID != shard.CatalogLane:
+		case node == lane.Leader && lane.ID != replicate.CatalogLane:
 			heirs = slices.Insert(heirs, 0, id)
 		case must:
 			heirs = append(heirs, id)
@@ -245,10 +246,10 @@ func (n *Node) heirs(v *placement.View, lane *placement.Lane, must bool) (heirs 
 }
 
 // copyStatus returns what the other nodes are told of a copy.
-func (n *Node) copyStatus(lane *placement.Lane, c held, status shard.CopyStatus) placement.CopyStatus {
+func (n *Node) copyStatus(lane *placement.Lane, c held, status replicate.CopyStatus) placement.CopyStatus {
 	s := placement.CopyStatus{CopyStatus: status, Failed: c.failed}
 	if status.ID != c.id || c.failed != "" {
-		s.CopyStatus = shard.CopyStatus{}
+		s.CopyStatus = replicate.CopyStatus{}
 		s.ID, s.Last, s.Opening = c.id, c.last, c.failed == "" && c.retry == 0
 		return s
 	}
@@ -274,7 +275,7 @@ func (n *Node) tell(v *placement.View, mine *placement.Status) {
 	t, now := &n.told, n.Elapsed()
 	addrs := map[NodeID]string{}
 	n.mu.Lock()
-	self := n.peer(n.Self)
+	self := n.peerLocked(n.Self)
 	self.status, self.heard = mine, now
 	to := slices.Sorted(maps.Keys(n.peers))
 	for id, p := range n.peers {
@@ -309,7 +310,7 @@ func (n *Node) tell(v *placement.View, mine *placement.Status) {
 	}
 	for _, id := range to {
 		if id != n.Self && !barred(v.Node(id)) {
-			n.Network.Send(id, shard.ChannelConsensus, frame)
+			n.Network.Send(id, replicate.ChannelConsensus, frame)
 		}
 	}
 	n.Network.Flush()
@@ -358,7 +359,7 @@ func (n *Node) onBeat(from NodeID, f *record.Fields) error {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	p := n.peer(from)
+	p := n.peerLocked(from)
 	if !n.hears(p) || status != nil && differ(p.status, status) {
 		n.wakeAll()
 	}
@@ -371,7 +372,7 @@ func (n *Node) onBeat(from NodeID, f *record.Fields) error {
 	}
 	p.offset, p.timed = sent.Sub(n.Now()), true
 	for id, addr := range addrs {
-		if other := n.peer(id); !n.hears(other) {
+		if other := n.peerLocked(id); !n.hears(other) {
 			other.addr = addr
 		}
 	}

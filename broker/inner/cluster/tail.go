@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"felix/broker/health"
-	"felix/broker/inner/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -46,7 +45,7 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.Cut) {
 // may have added one.
 func mustSkipOffsets(lane *placement.Lane, found *wal.Recovered) bool {
 	lostSynced := found.Cut != nil && found.Cut.SyncedGroups > 0
-	return lostSynced && lane.ID != shard.CatalogLane && lane.Members().Alone(found.Copy)
+	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().Alone(found.Copy)
 }
 
 // attachWithSkippedOffsets closes the log of a lane's only voter, moves its shards past the offsets
@@ -126,8 +125,8 @@ func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) 
 func retired(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
 	ends := map[uint64]wal.EntryID{}
 	for _, id := range members {
-		current := lane.On(shard.NodeOf(id))
-		inCatalog := id < shard.CopyID(lane.Revision+1, 0) // false if this node's catalog is older
+		current := lane.On(replicate.NodeOf(id))
+		inCatalog := id < replicate.CopyID(lane.Revision+1, 0) // false if this node's catalog is older
 		switch status := v.Copy(lane, id); {
 		case status.Failed != "" && status.Last != unreadable:
 			ends[id] = status.Last

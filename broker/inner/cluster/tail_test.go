@@ -13,6 +13,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/inner/cluster"
 	"felix/broker/inner/shard"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -97,7 +98,7 @@ func (w *world) killTogether(machines ...*machine) {
 func (w *world) corruptTail(_ *books, victim *machine) {
 	lane := victim.process.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).Lane()
 	if w.rng.IntN(4) == 0 {
-		lane = shard.CatalogLane
+		lane = replicate.CatalogLane
 	}
 	var holders []*machine
 	for _, i := range w.rng.Perm(len(w.machines)) {
@@ -144,7 +145,7 @@ func (w *world) logged(text string) (found bool) {
 func (w *world) laneRoles(lane uint64) (leader, second, third *machine) {
 	v := w.running()[0].node.View()
 	i := slices.IndexFunc(w.machines, func(m *machine) bool {
-		return m.id == shard.NodeOf(v.Leader(v.Lane(lane)).ID)
+		return m.id == replicate.NodeOf(v.Leader(v.Lane(lane)).ID)
 	})
 	return w.machines[i], w.machines[(i+1)%3], w.machines[(i+2)%3]
 }
@@ -250,13 +251,13 @@ func TestCorruptionBeforeLastGroupLosesNoAcknowledgedRecord(t *testing.T) {
 
 func TestCorruptCatalogTailLosesNoAcknowledgedChange(t *testing.T) {
 	tell(t, 3, func(w *world, _ *books) {
-		intact, corrupt, lagging := w.laneRoles(shard.CatalogLane)
+		intact, corrupt, lagging := w.laneRoles(replicate.CatalogLane)
 		w.kill(lagging)
 		sleep(3 * time.Second)
-		before := len(groupsOf(corrupt, shard.CatalogLane))
+		before := len(groupsOf(corrupt, replicate.CatalogLane))
 		w.create("new", 1)
 		w.killTogether(intact, corrupt)
-		zeroLast(len(groupsOf(corrupt, shard.CatalogLane))-before)(corrupt, shard.CatalogLane)
+		zeroLast(len(groupsOf(corrupt, replicate.CatalogLane))-before)(corrupt, replicate.CatalogLane)
 		w.boot(corrupt)
 		p := w.boot(lagging)
 		sleep(10 * time.Second)
@@ -305,7 +306,7 @@ func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
 		for i, m := range w.machines {
 			zeroLast(i)(m, lane)
 			flipLastHeader(m, lane)
-			flipLastHeader(m, shard.CatalogLane)
+			flipLastHeader(m, replicate.CatalogLane)
 			w.boot(m)
 		}
 		w.rest()

@@ -20,6 +20,7 @@ import (
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -85,7 +86,7 @@ type process struct {
 // A link is the connections from one process to a node.
 type link struct {
 	to     *process // nil while there is none
-	queues [shard.Channels]chan packet
+	queues [replicate.Channels]chan packet
 }
 
 type packet struct {
@@ -379,7 +380,7 @@ func (p *process) dial(to cluster.NodeID, k *link) {
 
 // connect carries frames until one of them is lost, as TCP does: then the connections end, after a while.
 func (p *process) connect(k *link, peer *process) {
-	w, broken := p.w, make(chan time.Duration, shard.Channels+1)
+	w, broken := p.w, make(chan time.Duration, replicate.Channels+1)
 	var over atomic.Bool
 	w.locked(func() {
 		k.to = peer

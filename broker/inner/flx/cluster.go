@@ -7,6 +7,7 @@ import (
 	"net"
 	"strconv"
 
+	"felix/broker/inner/cluster"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/fanout"
@@ -20,9 +21,9 @@ import (
 // A Cluster is the other brokers as clients know them. Its methods may be called on a loop.
 type Cluster interface {
 	// Brokers returns the brokers that clients should dial, this one first.
-	Brokers() []wire.Broker
+	Brokers() []cluster.Endpoint
 	// Broker returns the broker that serves a route, or the zero value if there is none or it is unresponsive.
-	Broker(shard.Route) wire.Broker
+	Broker(shard.Route) cluster.Endpoint
 }
 
 // Enter switches the server to cluster mode.
@@ -47,7 +48,11 @@ func (s *Server) Addrs(host string) []string {
 
 func (s *Server) topology() []wire.Broker {
 	if c := s.cluster.Load(); c != nil {
-		return (*c).Brokers()
+		var brokers []wire.Broker
+		for _, endpoint := range (*c).Brokers() {
+			brokers = append(brokers, wire.Broker(endpoint))
+		}
+		return brokers
 	}
 	return s.brokers
 }

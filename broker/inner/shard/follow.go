@@ -17,7 +17,7 @@ type machine Lane
 // OnEntry implements consensus.Machine.
 func (m *machine) OnEntry(term wal.Term, data []byte) {
 	hl, l := (*Lane)(m), m.host.loop
-	if hl.id == CatalogLane {
+	if hl.id == replicate.CatalogLane {
 		hl.host.peers.Changed()
 	}
 	if hl.role == adopting || hl.role != following && term == hl.term {
@@ -66,7 +66,7 @@ func (m *machine) Send(message *replicate.Message) bool {
 	h.head = record.AppendNumbers(h.head[:0], frameConsensus, m.id)
 	h.head, h.parts = message.Append(h.head, h.parts[:0])
 	defer clear(h.parts)
-	return h.send(NodeOf(message.To), ChannelConsensus, h.head, h.parts...)
+	return h.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, h.head, h.parts...)
 }
 
 // forget lets go of all that is known of the log. It is read again when the copy is whole.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/core"
+	"felix/replicate"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -211,7 +212,7 @@ func (f *forwardFrame) add(hl *Lane, d *detour) bool {
 
 // send sends the frame. If the leader is unreachable, its requests are queued again.
 func (f *forwardFrame) send(hl *Lane) bool {
-	sent := f.bytes == nil || hl.host.send(hl.sentTo.Node, ChannelForward, f.bytes)
+	sent := f.bytes == nil || hl.host.send(hl.sentTo.Node, replicate.ChannelForward, f.bytes)
 	for ; !sent && hl.sent > f.first; hl.sent-- {
 		hl.detours[hl.sent-1].number = 0
 	}
@@ -374,7 +375,7 @@ func (g *guest) answer(l *core.Loop, r *KeyedRequest) {
 
 func (h *Host) sendAnswers() {
 	for _, f := range h.answers {
-		h.send(f.to, ChannelForward, nil, f.bytes) // without a way the other node gives up by itself
+		h.send(f.to, replicate.ChannelForward, nil, f.bytes) // without a way the other node gives up by itself
 	}
 	h.answers = slices.Delete(h.answers, 0, len(h.answers))
 }

@@ -14,25 +14,8 @@ import (
 
 // This file is what hosts and the node of a cluster ask of each other.
 
-// A NodeID names a broker of a cluster, from 1. It is never used again.
-type NodeID = uint16
-
-// CopyID returns the id of a copy that a revision of the catalog has given to a node. NodeOf returns that node.
-func CopyID(revision uint64, node NodeID) uint64 { return revision<<16 | uint64(node) }
-
-// NodeOf returns the node that holds the copy with the given id.
-func NodeOf(copy uint64) NodeID { return NodeID(copy) }
-
-// CatalogLane is the id of the lane with the entries of the catalog.
-const CatalogLane = 1 << 20
-
-// The channels between two nodes. None waits for another.
-const (
-	ChannelConsensus = iota
-	ChannelForward
-	ChannelBulk
-	Channels
-)
+// NodeID identifies a node of a cluster.
+type NodeID = replicate.NodeID
 
 // A frame between nodes begins with its kind. Those of this package go on with the id of their lane.
 const (
@@ -210,20 +193,9 @@ type Order struct {
 	Life     uint64
 }
 
-// A CopyStatus is where a copy of a lane stands.
-type CopyStatus struct {
-	replicate.Status
-	Core    core.ID `json:",omitempty"`
-	Serving bool    `json:",omitempty"`
-	Placed  bool    `json:",omitempty"` // it has a place in the log
-	Whole   bool    `json:",omitempty"` // it has every committed record, and could serve
-	Life    uint64  `json:"-"`
-	Err     error   `json:"-"` // that has ended it
-}
-
 // SteerOffCore gives each of the host's lanes its Order and returns their statuses. doubted means that this node's
 // clock may be wrong, which suspends expiry by age.
-func (h *Host) SteerOffCore(lanes []*Lane, orders []Order, doubted bool) (all []CopyStatus, err error) {
+func (h *Host) SteerOffCore(lanes []*Lane, orders []Order, doubted bool) (all []replicate.CopyStatus, err error) {
 	err = h.call(func(l *core.Loop) {
 		h.doubted = doubted
 		for i, hl := range lanes {
@@ -233,7 +205,7 @@ func (h *Host) SteerOffCore(lanes []*Lane, orders []Order, doubted bool) (all []
 	return all, err
 }
 
-func (hl *Lane) steer(l *core.Loop, o *Order) CopyStatus {
+func (hl *Lane) steer(l *core.Loop, o *Order) replicate.CopyStatus {
 	if hl.role >= resigning {
 		route := o.Route
 		if route.Term <= hl.over {
@@ -245,7 +217,7 @@ func (hl *Lane) steer(l *core.Loop, o *Order) CopyStatus {
 		hl.recall()
 	}
 	if hl.copy == nil {
-		return CopyStatus{}
+		return replicate.CopyStatus{}
 	}
 	log := hl.Log()
 	hl.unfit = o.Unfit
@@ -255,7 +227,7 @@ func (hl *Lane) steer(l *core.Loop, o *Order) CopyStatus {
 	}
 	log.Crowd(o.Crowded)
 	hl.copy.Steer(o.Wish)
-	return CopyStatus{
+	return replicate.CopyStatus{
 		Status: hl.copy.Status(), Core: l.ID(), Serving: hl.role == leading && hl.copy.Leads() == hl.term, Life: hl.life,
 		Whole: hl.whole && (len(hl.unloaded) == 0 || hl.role == leading), Placed: hl.copy.Placed(), Err: hl.copy.Err(),
 	}
@@ -272,7 +244,7 @@ func (h *Host) LostOffCore(node NodeID, dead bool) {
 			if hl.sentTo.Node == node {
 				hl.recall()
 			}
-			if dead && hl.copy != nil && NodeOf(hl.copy.Leader()) == node {
+			if dead && hl.copy != nil && replicate.NodeOf(hl.copy.Leader()) == node {
 				hl.elect(l)
 			}
 		}
@@ -282,7 +254,7 @@ func (h *Host) LostOffCore(node NodeID, dead bool) {
 // elect starts an election without waiting for the election timeout. The first candidate depends on the lane.
 func (hl *Lane) elect(l *core.Loop) {
 	left := hl.copy.Forget()
-	place := slices.IndexFunc(left, func(id uint64) bool { return NodeOf(id) == hl.host.peers.Self() })
+	place := slices.IndexFunc(left, func(id uint64) bool { return replicate.NodeOf(id) == hl.host.peers.Self() })
 	if place < 0 {
 		return
 	}
@@ -322,7 +294,7 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 	switch kind {
 	case frameConsensus:
 		m := &received{lane: hl}
-		if task, err = m, replicate.ParseMessage(f.Rest(), &m.Message); NodeOf(m.From) != from {
+		if task, err = m, replicate.ParseMessage(f.Rest(), &m.Message); replicate.NodeOf(m.From) != from {
 			err = errBadFrame
 		}
 	case frameForward:
