@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // A Cache keeps values and counters under keys. Every key has one owner, so what a write has returned is what each
@@ -165,7 +166,7 @@ func (k *Cache) scope() wire.CacheScope {
 func (k *Cache) key(key string) wire.CacheKey { return wire.CacheKey{CacheScope: k.scope(), Key: key} }
 
 func (k *Cache) topic() (*topic, error) {
-	if err := wire.CheckName("cache", k.name); err != nil {
+	if err := record.CheckName("cache", k.name); err != nil {
 		return nil, invalidf("cache", k.name, "%v", err)
 	}
 	return k.client.topicOf(topicKey{k.client.config.namespace, k.name, true}), nil

@@ -86,7 +86,7 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 
 // write sends a write to a shard. ok is false when the shard's next offset is another one, which the answer then has.
 func (c *Client) write(ctx context.Context, s wire.Scope, q *request) (answer Ack, ok bool, err error) {
-	if err := wire.CheckName("stream", s.Stream); err != nil {
+	if err := record.CheckName("stream", s.Stream); err != nil {
 		return answer, false, invalidf("publish", s.Stream, "%v", err)
 	}
 	q.topic = c.topicFor(s.Namespace, s.Stream)
@@ -127,7 +127,7 @@ type State struct {
 
 // StateGet returns what the last commit has left under a key of an entity.
 func (c *Client) StateGet(ctx context.Context, stream, entity, key string) (State, error) {
-	if err := wire.CheckName("stream", stream); err != nil {
+	if err := record.CheckName("stream", stream); err != nil {
 		return State{}, invalidf("state get", stream, "%v", err)
 	}
 	m := &wire.StateGet{Scope: c.scope(stream), EntityKey: []byte(entity), Key: key}

@@ -728,10 +728,10 @@ func (l *fakeListener) subscribe(f *fakeFeed, m *wire.Subscribe) wire.Message {
 	case record.StartOffset:
 		start = m.Start.Offset
 		if start < sh.base {
-			return &wire.SubscribeCursorError{Reason: wire.CursorTooOld, Requested: start, Available: sh.base}
+			return &wire.SubscribeCursorError{Reason: record.CursorTooOld, Requested: start, Available: sh.base}
 		}
 		if start > tail {
-			return &wire.SubscribeCursorError{Reason: wire.CursorInFuture, Requested: start, Available: tail}
+			return &wire.SubscribeCursorError{Reason: record.CursorInFuture, Requested: start, Available: tail}
 		}
 	}
 	b.lastID++

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // A Group is a consumer of a group. The consumers of a group share the work of a durable stream: each record goes to
@@ -131,7 +132,7 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 		prefetchBytes: defaultPrefetchBytes,
 		ready:         make(chan struct{}, 1), held: make(map[*handOut]struct{}),
 	}
-	problems := []error{wire.CheckName("stream", stream), wire.CheckName("group", name)}
+	problems := []error{record.CheckName("stream", stream), record.CheckName("group", name)}
 	for _, option := range opts {
 		problems = append(problems, option(g))
 	}

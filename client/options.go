@@ -19,6 +19,7 @@ import (
 
 	"felix/netio/udp"
 	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // An Option configures a Client. A bad value fails Dial before anything is sent.
@@ -181,7 +182,7 @@ func defaultName() string {
 func WithTenant(tenant string) Option {
 	return func(c *config) error {
 		c.tenant = tenant
-		return wire.CheckName("tenant", tenant)
+		return record.CheckName("tenant", tenant)
 	}
 }
 
@@ -189,7 +190,7 @@ func WithTenant(tenant string) Option {
 func WithNamespace(namespace string) Option {
 	return func(c *config) error {
 		c.namespace = namespace
-		return wire.CheckName("namespace", namespace)
+		return record.CheckName("namespace", namespace)
 	}
 }
 

@@ -155,7 +155,7 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 		case optionShard:
 			o.shard, o.named = p.shard, true
 		case optionNamespace:
-			if err := wire.CheckName("namespace", p.text); err != nil {
+			if err := record.CheckName("namespace", p.text); err != nil {
 				return invalidf("publish", stream, "%v", err)
 			}
 			o.namespace = p.text
@@ -219,7 +219,7 @@ func (c *Client) publishTo(stream string, o *publishOptions, opts []PublishOptio
 	if err := o.apply(stream, opts); err != nil {
 		return nil, err
 	}
-	if err := wire.CheckName("stream", stream); err != nil {
+	if err := record.CheckName("stream", stream); err != nil {
 		return nil, invalidf("publish", stream, "%v", err)
 	}
 	return c.topicFor(o.namespace, stream), nil

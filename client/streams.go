@@ -400,7 +400,7 @@ func offsetForTime(scope wire.Scope, shard uint32, at time.Time) *wire.OffsetFor
 func (c *Client) askOwner(ctx context.Context, op, stream string, shard uint32, request wire.Message) (
 	wire.Message, error,
 ) {
-	if err := wire.CheckName("stream", stream); err != nil {
+	if err := record.CheckName("stream", stream); err != nil {
 		return nil, invalidf(op, stream, "%v", err)
 	}
 	t := c.topicFor(c.config.namespace, stream)
@@ -420,7 +420,7 @@ func (c *Client) askOwner(ctx context.Context, op, stream string, shard uint32, 
 func cursorError(op, stream string, shard uint32, m *wire.SubscribeCursorError) *CursorError {
 	return &CursorError{
 		Op: op, Stream: stream, Shard: shard, Requested: m.Requested, Available: m.Available,
-		InFuture: m.Reason == wire.CursorInFuture,
+		InFuture: m.Reason == record.CursorInFuture,
 	}
 }
 

@@ -6,7 +6,6 @@ import (
 	"testing"
 
 	"felix/core"
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
@@ -59,7 +58,7 @@ func (g *archiveLog) answer(rng *rand.Rand) {
 		r.done(g.l, nil, g.fail)
 		return
 	case r.from < g.start:
-		r.done(g.l, nil, &CursorError{Reason: wire.CursorTooOld, Requested: r.from, Available: g.start})
+		r.done(g.l, nil, &CursorError{Reason: record.CursorTooOld, Requested: r.from, Available: g.start})
 		return
 	}
 	p := NewPacker(g.slabs, g.local.limits)

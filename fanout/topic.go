@@ -6,7 +6,6 @@ import (
 	"math"
 
 	"felix/core"
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
@@ -49,13 +48,13 @@ var (
 
 // CursorError refuses a start offset.
 type CursorError struct {
-	Reason wire.CursorReason
+	Reason record.CursorReason
 	// Requested is the refused offset. Available is the oldest offset kept, or the tail when Requested is beyond it.
 	Requested, Available record.Offset
 }
 
 func (e *CursorError) Error() string {
-	if e.Reason == wire.CursorInFuture {
+	if e.Reason == record.CursorInFuture {
 		return fmt.Sprintf("start offset %d is in the future: the next record gets offset %d; start at or below it", e.Requested, e.Available)
 	}
 	return fmt.Sprintf("start offset %d is too old: the oldest record kept is %d; start there or at \"earliest\"", e.Requested, e.Available)
@@ -115,10 +114,10 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 	case record.StartOffset:
 		from = start.Offset
 		if from < first {
-			return 0, 0, &CursorError{Reason: wire.CursorTooOld, Requested: from, Available: first}
+			return 0, 0, &CursorError{Reason: record.CursorTooOld, Requested: from, Available: first}
 		}
 		if from > tail {
-			return 0, 0, &CursorError{Reason: wire.CursorInFuture, Requested: from, Available: tail}
+			return 0, 0, &CursorError{Reason: record.CursorInFuture, Requested: from, Available: tail}
 		}
 	default:
 		from = tail

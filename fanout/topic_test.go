@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"testing"
 
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
@@ -26,9 +25,9 @@ func TestStartPositions(t *testing.T) {
 		{"oldest kept", at(50), 50, nil},
 		{"middle of a frame", at(63), 63, nil},
 		{"tail", at(105), 105, nil},
-		{"too old", at(49), 0, &CursorError{wire.CursorTooOld, 49, 50}},
-		{"zero", at(0), 0, &CursorError{wire.CursorTooOld, 0, 50}},
-		{"in the future", at(106), 0, &CursorError{wire.CursorInFuture, 106, 105}},
+		{"too old", at(49), 0, &CursorError{record.CursorTooOld, 49, 50}},
+		{"zero", at(0), 0, &CursorError{record.CursorTooOld, 0, 50}},
+		{"in the future", at(106), 0, &CursorError{record.CursorInFuture, 106, 105}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := &Subscription{}

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"unicode"
 
-	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // Bounds of a tenant; a Change beyond them is refused with a *LimitError.
@@ -95,7 +95,7 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 		have, what = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role), c.Grouping.Role+" of "+c.Grouping.User
 	case c.Key != nil:
 		k, known := t.Keys[c.Key.Name]
-		if err := wire.CheckName("key", c.Key.Name); err != nil || !c.Remove && len(c.Key.Hash) != sha256.Size {
+		if err := record.CheckName("key", c.Key.Name); err != nil || !c.Remove && len(c.Key.Hash) != sha256.Size {
 			return false, fmt.Errorf("%w key: %v; hash of %d bytes", ErrInvalid, err, len(c.Key.Hash))
 		}
 		if by.Tenant == t.Name && by.Principal == keyPrefix+c.Key.Name && c.Remove {
@@ -230,7 +230,7 @@ func (t *Tenant) checkGrouping(g *Grouping) error {
 func checkSubject(s string) error {
 	for _, prefix := range []string{rolePrefix, keyPrefix} {
 		if name, ok := strings.CutPrefix(s, prefix); ok {
-			if err := wire.CheckName(prefix[:len(prefix)-1], name); err != nil {
+			if err := record.CheckName(prefix[:len(prefix)-1], name); err != nil {
 				return fmt.Errorf("%w %w", ErrInvalid, err)
 			}
 		}

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // Errors of this package wrap one of these, name the object and say what to do.
@@ -113,7 +113,7 @@ func (o Object) String() string {
 func At[S ~string | ~[]byte](names ...S) Object {
 	var b strings.Builder
 	for _, name := range names {
-		if wire.CheckName("", string(name)) != nil {
+		if record.CheckName("", string(name)) != nil {
 			return everything
 		}
 		b.WriteString(string(name))
@@ -168,7 +168,7 @@ func parseObject(text string) (at Object, kind string, err error) {
 		case fixed < len(path):
 			return bad("%q follows a *; only another * may", name)
 		case kind != "key":
-			if err := wire.CheckName(what[names], name); err != nil {
+			if err := record.CheckName(what[names], name); err != nil {
 				return bad("%v", err)
 			}
 		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, keyEnd):

@@ -20,7 +20,7 @@ import (
 
 	"felix/broker/inner/admin"
 	"felix/broker/inner/auth"
-	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // Bounds of a request to the admin listener.
@@ -283,7 +283,7 @@ func explainRefusal(err error, what, noun, name string) error {
 		p.next = otherNamespace
 	case r.Code == "limit_exceeded":
 		p.code, p.next = exitFailure, removeOne
-	case p.code == exitConflict, p.code == exitUsage && wire.CheckName(noun, name) == nil:
+	case p.code == exitConflict, p.code == exitUsage && record.CheckName(noun, name) == nil:
 		p.next = "`felix " + noun + " info " + name + "`"
 	default:
 		p.next = "`felix " + noun + " ls`"

@@ -15,7 +15,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // A savedContext is a broker and who the user is there. Flags and the environment win over it.
@@ -161,7 +161,7 @@ func (a *app) contextCommand() *cobra.Command {
 }
 
 func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
-	switch err := wire.CheckName("context", args[0]); {
+	switch err := record.CheckName("context", args[0]); {
 	case err != nil:
 		return usage(cmd, err.Error())
 	case args[0] == localContext:

@@ -16,6 +16,7 @@ import (
 
 	"felix/client"
 	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // Exit codes.
@@ -166,7 +167,7 @@ func explainClient(err error) *problem {
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrUnsupported):
 		p.code = exitUsage
 		p.next = fmt.Sprintf("`felix %s info %s`", noun(refused), refused.Stream)
-		if wire.CheckName(noun(refused), refused.Stream) != nil {
+		if record.CheckName(noun(refused), refused.Stream) != nil {
 			p.next = "`felix " + noun(refused) + " ls`"
 		}
 	case errors.Is(err, client.ErrOutcomeUnknown) && noun(refused) == "cache":

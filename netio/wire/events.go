@@ -31,7 +31,7 @@ const (
 	// EventsHeadFlags is the standard layout: shared, with offsets.
 	EventsHeadFlags = FlagEventBatchShared | FlagEventOffsets
 	// MaxPublisherBytes bounds the publisher of an event frame.
-	MaxPublisherBytes = math.MaxUint8
+	MaxPublisherBytes = record.MaxPublisherBytes
 
 	timestampBytes = 8
 )

@@ -53,25 +53,9 @@ func (m *Subscribed) fields(f *fields) {
 	optNonzero(f, "shards", &m.Shards)
 }
 
-// CursorReason says why an offset cannot be a start.
-type CursorReason uint8
-
-const (
-	CursorTooOld   CursorReason = iota + 1 // Available is the oldest offset kept
-	CursorInFuture                         // Available is the tail
-)
-
-// String returns the name in JSON.
-func (r CursorReason) String() string {
-	if r == CursorInFuture {
-		return "in_future"
-	}
-	return "too_old"
-}
-
 // SubscribeCursorError refuses a start offset.
 type SubscribeCursorError struct {
-	Reason    CursorReason
+	Reason    record.CursorReason
 	Requested record.Offset
 	Available record.Offset
 }
@@ -79,7 +63,7 @@ type SubscribeCursorError struct {
 func (m *SubscribeCursorError) MessageType() string { return TypeSubscribeCursorError }
 
 func (m *SubscribeCursorError) fields(f *fields) {
-	either(f, "reason", &m.Reason, CursorTooOld, CursorInFuture)
+	either(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
 	num(f, "requested", &m.Requested)
 	num(f, "available", &m.Available)
 }

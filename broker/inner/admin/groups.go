@@ -292,7 +292,7 @@ func (c *groupCall) create() {
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
-	if err := wire.CheckName("group", body.Group); err != nil {
+	if err := record.CheckName("group", body.Group); err != nil {
 		c.bad("%v", err)
 		return
 	}

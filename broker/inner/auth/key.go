@@ -20,7 +20,7 @@ const (
 
 var secretText = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
 
-// NewKey returns the text of an API key with a secret of random bytes. Names are those that wire.CheckName allows.
+// NewKey returns the text of an API key with a secret of random bytes. Names are those that record.CheckName allows.
 func NewKey(tenant, name string, secret [32]byte) string {
 	text := keyHead + tenant + "/" + name + "_" + secretText.EncodeToString(secret[:])
 	return fmt.Sprintf("%s%08x", text, crc32.ChecksumIEEE([]byte(text)))

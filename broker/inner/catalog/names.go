@@ -10,7 +10,6 @@ import (
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/fanout"
-	"felix/netio/wire"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -39,7 +38,7 @@ type LimitError = rbac.LimitError
 
 // checkName returns an error that wraps ErrInvalid when name cannot name a what.
 func checkName(what, name string) error {
-	if err := wire.CheckName(what, name); err != nil {
+	if err := record.CheckName(what, name); err != nil {
 		return fmt.Errorf("%w %w", ErrInvalid, err)
 	}
 	return nil

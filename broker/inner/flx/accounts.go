@@ -12,7 +12,7 @@ import (
 
 	"felix/broker/rbac"
 	"felix/netio/flow"
-	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 const (
@@ -128,7 +128,7 @@ func (c QuotaConfig) Validate() error {
 		if err := q.validate(); err != nil {
 			problems = append(problems, fmt.Errorf("tenant_publish_quotas gives tenant %q %w", name, err))
 		}
-		if wire.CheckName("tenant", name) != nil {
+		if record.CheckName("tenant", name) != nil {
 			problems = append(problems, fmt.Errorf("tenant_publish_quotas names %q, and no tenant can have that name",
 				name))
 		}
@@ -202,7 +202,7 @@ func (a *accounts) enter(tenant string) *account {
 	defer a.mu.Unlock()
 	t := a.byName[tenant]
 	if t == nil {
-		if wire.CheckName("tenant", tenant) != nil {
+		if record.CheckName("tenant", tenant) != nil {
 			return a.overflow // nothing can be published to it, and it is no label
 		}
 		if len(a.byName) >= maxAccounts && !a.makeRoom() {

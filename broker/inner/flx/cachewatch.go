@@ -34,7 +34,7 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, judged: st.scope.epoch}
 	sub.ID, sub.Capacity = id, watchQueue
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, From: m.FromOffset, HasFrom: m.HasFromOffset,
-		Retained: m.Retained, Binary: st.features.Has(wire.FeatureBinaryChanges)}
+		Retained: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryChanges)}}
 	if m.HasPrefix {
 		sub.watch.Key, sub.watch.Prefix = m.Prefix, true
 	}

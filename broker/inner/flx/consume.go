@@ -118,7 +118,7 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	if st.drained.Load() {
 		return errDraining
 	}
-	if err := wire.CheckName("group", m.Group); err != nil {
+	if err := record.CheckName("group", m.Group); err != nil {
 		return invalid("%v", err)
 	}
 	if c.most < 1 || c.most > maxConsumerRecords {

@@ -118,7 +118,7 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 	if st.drained.Load() {
 		return errDraining
 	}
-	if err := wire.CheckName("group", g.Group); err != nil {
+	if err := record.CheckName("group", g.Group); err != nil {
 		return invalid("%v", err)
 	}
 	sh, refused := st.route(&st.need, groupOf(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))

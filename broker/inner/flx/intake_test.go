@@ -235,7 +235,7 @@ func TestBadInput(t *testing.T) {
 			k.login()
 			k.send(subscribeTo("updates", 3, record.Start{Kind: record.StartOffset, Offset: 77}))
 			e, ok := k.message().(*wire.SubscribeCursorError)
-			if !ok || e.Reason != wire.CursorInFuture || e.Requested != 77 || e.Available != 0 {
+			if !ok || e.Reason != record.CursorInFuture || e.Requested != 77 || e.Available != 0 {
 				t.Errorf("answer %+v", e)
 			}
 		}, false},

@@ -118,7 +118,7 @@ func TestStreamRead(t *testing.T) {
 	}
 
 	cursor, ok := p.request(&wire.StreamRead{Scope: scopeOf("updates"), From: 16}).(*wire.SubscribeCursorError)
-	if !ok || cursor.Reason != wire.CursorInFuture || cursor.Requested != 16 || cursor.Available != 15 {
+	if !ok || cursor.Reason != record.CursorInFuture || cursor.Requested != 16 || cursor.Available != 15 {
 		t.Errorf("in the future: %+v", cursor)
 	}
 	p.wantError(&wire.StreamRead{Scope: scopeOf("updates"), Shard: 2}, wire.CodeInvalidRequest, wire.RetryFatal, "shard 2 is out of range")

@@ -143,7 +143,7 @@ type Append struct {
 	Idempotent           bool
 	ProducerID, Sequence uint64
 	// Key is what the batch was routed by, nil for none, in at most MaxKeyBytes; Publisher who published it, empty for
-	// nobody, in at most wire.MaxPublisherBytes. Unless the batch is Attributed, the shard
+	// nobody, in at most record.MaxPublisherBytes. Unless the batch is Attributed, the shard
 	// stores the key with each record; KeyCopyBytes must not exceed MaxKeyCopyBytes.
 	Key       []byte
 	Publisher string

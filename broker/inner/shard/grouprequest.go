@@ -53,7 +53,7 @@ type GroupConfig = queue.Config
 // Shard.EndPoll before. It is used once.
 type GroupRequest struct {
 	Op    GroupOp
-	Group string         // as wire.CheckName allows
+	Group string         // as record.CheckName allows
 	Done  GroupCompleter `json:"-"`
 	// Relay has another node answer, if it serves the shard. Records of a poll are Cold then. For what may be asked twice.
 	Relay bool

@@ -9,7 +9,6 @@ import (
 
 	"felix/core"
 	"felix/fanout"
-	"felix/netio/wire"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -80,9 +79,9 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 	case err != nil:
 		return nil, from, err
 	case from < holds.Start:
-		return nil, from, &fanout.CursorError{Reason: wire.CursorTooOld, Requested: from, Available: holds.Start}
+		return nil, from, &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: holds.Start}
 	case from > holds.End:
-		return nil, from, &fanout.CursorError{Reason: wire.CursorInFuture, Requested: from, Available: holds.End}
+		return nil, from, &fanout.CursorError{Reason: record.CursorInFuture, Requested: from, Available: holds.End}
 	}
 	end = min(cmp.Or(end, holds.End), holds.End, from+record.Offset(maxRecords))
 	var page []Record

@@ -4,13 +4,16 @@ import (
 	"fmt"
 	"slices"
 
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
 // This file validates the requests of other brokers. Shards, the log and the wire encoders assume
 // valid input and panic otherwise. A client's request is validated by the broker that receives it,
 // but a faulty peer must not be able to crash this broker either.
+
+// maxForwardedPayloadBytes limits the records or the value of a forwarded request. It equals the
+// largest frame that a client may send.
+const maxForwardedPayloadBytes = 16 << 20
 
 // validate checks a forwarded append to shard s.
 func (a *Append) validate(s *Shard) error {
@@ -24,9 +27,9 @@ func (a *Append) validate(s *Shard) error {
 		return fmt.Errorf("key of %d bytes", len(a.Key))
 	case a.KeyCopyBytes() > MaxKeyCopyBytes:
 		return fmt.Errorf("key of %d bytes for each of %d records", len(a.Key), a.Count)
-	case len(a.Publisher) > wire.MaxPublisherBytes:
+	case len(a.Publisher) > record.MaxPublisherBytes:
 		return fmt.Errorf("publisher of %d bytes", len(a.Publisher))
-	case len(a.Records) > wire.MaxFrameBytes:
+	case len(a.Records) > maxForwardedPayloadBytes:
 		return fmt.Errorf("batch of %d bytes", len(a.Records))
 	}
 	size, err := record.Check(a.Records, a.Count)
@@ -49,7 +52,7 @@ func (r *KeyedRequest) validate() error {
 		return fmt.Errorf("operation %d with condition %d", r.Op, r.If)
 	case len(r.Key) > MaxKeyBytes:
 		return fmt.Errorf("key of %d bytes", len(r.Key))
-	case len(r.Value) > wire.MaxFrameBytes:
+	case len(r.Value) > maxForwardedPayloadBytes:
 		return fmt.Errorf("value of %d bytes", len(r.Value))
 	case r.TTL < 0 || r.TTL > MaxTTL:
 		return fmt.Errorf("time to live of %v", r.TTL)
@@ -107,5 +110,5 @@ func (q *Question) validate(s *Shard) error {
 			return fmt.Errorf("claim of offsets [%d, %d)", claim.From, claim.To)
 		}
 	}
-	return wire.CheckName("group", r.Group)
+	return record.CheckName("group", r.Group)
 }

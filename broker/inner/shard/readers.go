@@ -10,7 +10,6 @@ import (
 
 	"felix/core"
 	"felix/fanout"
-	"felix/netio/wire"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -260,7 +259,7 @@ func (s *Shard) readFrames(
 // readError returns what a read from an offset on ends with when the lane gives err. Damage is remembered.
 func (s *Shard) readError(from record.Offset, err error) error {
 	if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
-		return &fanout.CursorError{Reason: wire.CursorTooOld, Requested: from, Available: trimmed.Start}
+		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: trimmed.Start}
 	}
 	if found, ok := errors.AsType[*wal.DamageError](err); ok {
 		return s.log.lane.damaged(found, s.stream.ShardName(s.index))
@@ -367,9 +366,9 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 	visible = max(visible, start)
 	switch {
 	case from < start:
-		return nil, from, &fanout.CursorError{Reason: wire.CursorTooOld, Requested: from, Available: start}
+		return nil, from, &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: start}
 	case from > visible:
-		return nil, from, &fanout.CursorError{Reason: wire.CursorInFuture, Requested: from, Available: visible}
+		return nil, from, &fanout.CursorError{Reason: record.CursorInFuture, Requested: from, Available: visible}
 	}
 	if end == 0 || end > visible {
 		end = visible

@@ -14,7 +14,6 @@ import (
 	"felix/broker/inner/cache"
 	"felix/core"
 	"felix/fanout"
-	"felix/netio/wire"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -63,7 +62,7 @@ type Watch struct {
 	Key      string
 	Prefix   bool          // Key is a prefix
 	Retained bool          // the live values come first
-	Binary   bool          // events are encoded by CacheEvent.AppendFrame, not as messages
+	Encoder  EventEncoder  // encodes the events for the client's protocol; required
 	HasFrom  bool          // the changes since From come first
 	From     record.Offset // a version; 0 stands for the first change of the cache
 	Done     interface {
@@ -99,6 +98,8 @@ type watches struct {
 	book  *ledger
 	tree  watchNode
 	n     int
+
+	encoders []EventEncoder // the distinct encoders of all watches registered so far
 
 	// Events of changes that were committed in this pass. Those of to up to its end, and not of the one before, get each.
 	packer  *fanout.Packer
@@ -140,7 +141,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		w.Done.OnWatching(l, fanout.ErrTooMany)
 		return
 	case w.HasFrom && w.From > w.Base+end:
-		w.Done.OnWatching(l, &fanout.CursorError{Reason: wire.CursorInFuture, Requested: w.From,
+		w.Done.OnWatching(l, &fanout.CursorError{Reason: record.CursorInFuture, Requested: w.From,
 			Available: w.Base + end})
 		return
 	}
@@ -149,6 +150,9 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	s.host.local.Open(w.Queue, end)
 	ws.tree.add(w)
 	ws.n++
+	if !slices.Contains(ws.encoders, w.Encoder) {
+		ws.encoders = append(ws.encoders, w.Encoder)
+	}
 	s.store.OnCommitted = ws.onCommitted
 	w.From = cmp.Or(w.From, w.Base)
 	w.Resnapshot = w.HasFrom && w.From < w.Base+start // also if From is of an earlier incarnation
@@ -312,17 +316,17 @@ func (ws *watches) onCommitted(c *cache.Change) {
 		return
 	}
 	ws.found = ws.tree.find(ws.found[:0], c.Key)
-	for _, binary := range [...]bool{false, true} {
+	for _, encoder := range ws.encoders {
 		before := len(ws.to)
 		for _, w := range ws.found {
-			if w.Binary == binary {
+			if w.Encoder == encoder {
 				ws.to = append(ws.to, w.Queue)
 			}
 		}
 		if len(ws.to) == before {
 			continue
 		}
-		ws.encoded = appendEvent(ws.encoded[:0], c, ws.shard.versionBase, binary)
+		ws.encoded = encoder.AppendEvent(ws.encoded[:0], newCacheEvent(c, ws.shard.versionBase))
 		ws.packer.AddEncoded(c.At, ws.encoded, ws.bytes)
 		ws.bytes += len(ws.encoded)
 		ws.ends = append(ws.ends, len(ws.to))
@@ -335,13 +339,28 @@ func (ws *watches) onCommitted(c *cache.Change) {
 	}
 }
 
-func appendEvent(dst []byte, c *cache.Change, base record.Offset, binary bool) []byte {
-	e := wire.CacheEvent{Key: string(c.Key), Value: c.Value, HasValue: c.Op == cache.Put, Offset: base + c.Version,
-		ExpiresAtMillis: uint64(c.Expires)}
-	if binary {
-		return e.AppendFrame(dst)
+// A CacheEvent is a change of a key, as reported to a watch.
+type CacheEvent struct {
+	Key, Value      []byte        // valid only during the call of AppendEvent
+	HasValue        bool          // false if the key was deleted
+	Version         record.Offset // the version that clients see
+	ExpiresAtMillis uint64        // Unix time; 0 if the value does not expire
+}
+
+// An EventEncoder encodes cache events for a client protocol. Each event is encoded once for all
+// watches whose encoders are equal, so implementations must be comparable and have few distinct
+// values. They must be safe for concurrent use.
+type EventEncoder interface {
+	// AppendEvent appends e to dst as a complete frame.
+	AppendEvent(dst []byte, e CacheEvent) []byte
+}
+
+// newCacheEvent returns the event for c. base is the shard's version base.
+func newCacheEvent(c *cache.Change, base record.Offset) CacheEvent {
+	return CacheEvent{
+		Key: c.Key, Value: c.Value, HasValue: c.Op == cache.Put,
+		Version: base + c.Version, ExpiresAtMillis: uint64(c.Expires),
 	}
-	return wire.AppendMessage(dst, &e)
 }
 
 // deliverLater has Work deliver the events of ws.
@@ -400,7 +419,7 @@ func (w *Watch) FirstOffCore(write func(events []byte) error) error {
 			failed = err
 			break
 		}
-		events = appendEvent(events, c, w.Base, w.Binary)
+		events = w.Encoder.AppendEvent(events, newCacheEvent(c, w.Base))
 		if len(events) >= watchWriteBytes {
 			if err := write(events); err != nil {
 				return err

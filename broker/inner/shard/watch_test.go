@@ -27,6 +27,9 @@ func (w *watcher) OnWatching(_ *core.Loop, err error) { w.begun <- err }
 func (s *Shard) watchFor(l *core.Loop, w *Watch) *watcher {
 	t := &watcher{Watch: w, begun: make(chan error, 2)}
 	w.Queue, w.Done = &t.queue, t
+	if w.Encoder == nil {
+		w.Encoder = cacheEventEncoder{}
+	}
 	s.Watch(l, w)
 	return t
 }
@@ -111,7 +114,7 @@ func TestWatchTakesItsTime(t *testing.T) {
 			}
 			b.put(s, "other", "", 0)
 			w := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true})
-			other := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true, Binary: true})
+			other := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true, Encoder: cacheEventEncoder{binary: true}})
 			check(t, "values", w.Values, keys)
 			check(t, "values that the log is needed for", len(w.values) > 0, durableCache)
 			for i := range 100 {
@@ -268,4 +271,21 @@ func TestCompactionWaitsForWatches(t *testing.T) {
 	check(t, "resnapshot", again.Resnapshot, true)
 	got, err = again.first(t)
 	check(t, "live values in place of history", fmt.Sprint(len(got), err), "100 <nil>")
+}
+
+// cacheEventEncoder encodes watch events as FLX1 cache_event frames.
+type cacheEventEncoder struct {
+	binary bool // use the binary frame instead of the JSON message
+}
+
+// AppendEvent implements EventEncoder.
+func (enc cacheEventEncoder) AppendEvent(dst []byte, event CacheEvent) []byte {
+	e := wire.CacheEvent{
+		Key: string(event.Key), Value: event.Value, HasValue: event.HasValue,
+		Offset: event.Version, ExpiresAtMillis: event.ExpiresAtMillis,
+	}
+	if enc.binary {
+		return e.AppendFrame(dst)
+	}
+	return wire.AppendMessage(dst, &e)
 }
