@@ -399,7 +399,7 @@ func (m *membership) gate(c *auth.Credential) error {
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
 		if m.IsBarred(c.Tenant, subject) {
-			return fmt.Errorf("%w: %s is barred on this broker", auth.ErrRevoked, subject)
+			return fmt.Errorf("%w: %s is denied on this broker", auth.ErrRevoked, subject)
 		}
 	}
 	return nil
@@ -435,7 +435,7 @@ func (m *membership) setBar(tenant, subject string, barred bool) error {
 		return &rbac.LimitError{
 			What:  "local bars of a broker",
 			Limit: maxLocalBars,
-			Hint:  "lift one with `felix cluster bar --lift SUBJECT`, or use `felix access bar`",
+			Hint:  "lift one with `felix cluster deny --remove SUBJECT`, or use `felix access deny`",
 		}
 	default:
 		m.barred.Store(key, true)

@@ -549,7 +549,7 @@ func TestDamageIsHealed(t *testing.T) {
 	f.leadAll("c")
 	f.fill(f.dial("a"), 0, 50)
 	f.stop("c")
-	for _, want := range []string{`trouble="under_replicated"} 1`, `stream="orders"`,
+	for _, want := range []string{`health="under_replicated"} 1`, `stream="orders"`,
 		`felix_cluster_node_up{node="c"} 0`} {
 		f.await("the metrics say "+want, func() bool {
 			_, body := get(t, f.brokers["a"], "/metrics")
@@ -558,7 +558,7 @@ func TestDamageIsHealed(t *testing.T) {
 	}
 	f.await("/ready warns", func() bool {
 		status, body := get(t, f.brokers["a"], "/ready")
-		return status == 200 && strings.Contains(body, "node-gone")
+		return status == 200 && strings.Contains(body, "node-down")
 	})
 	segments, _ := filepath.Glob(f.config("c").DataDir + "/lanes/lane-*/*.seg")
 	for _, file := range segments {
@@ -570,7 +570,7 @@ func TestDamageIsHealed(t *testing.T) {
 	f.check(f.dial("c"), 50)
 	f.await("the damage is counted", func() bool {
 		_, body := get(t, f.brokers["c"], "/metrics")
-		return !strings.Contains(body, "felix_cluster_damage_total 0")
+		return !strings.Contains(body, "felix_cluster_corruptions_total 0")
 	})
 	f.awaitSaid("log: damage")
 }

@@ -154,9 +154,9 @@ func (b *Broker) ownMetrics(emit emitter) {
 	if b.open.Load() {
 		open = 1
 	}
-	emit("felix_auth_open", open)
+	emit("felix_auth_disabled", open)
 	waiting, lost := b.catalog.AuditBacklog()
-	emit("felix_audit_waiting", float64(waiting))
+	emit("felix_audit_pending", float64(waiting))
 	emit("felix_audit_lost_total", float64(lost))
 	emit("felix_certificate_expires_timestamp_seconds", float64(b.files.cert.Load().pair.Leaf.NotAfter.Unix()))
 	emit(fmt.Sprintf("felix_build_info{version=%q}", Version()), 1)

@@ -34,7 +34,7 @@ func trafficMetrics(streams []health.Stream, emit emitter) {
 		emit("felix_stream_in_bytes_per_second"+of, t.InBytes)
 		emit("felix_stream_out_records_per_second"+of, t.Out)
 		emit("felix_stream_ack_p99_seconds"+of, float64(t.AckP99))
-		emit("felix_stream_behind_seconds"+of, float64(t.Behind))
+		emit("felix_stream_lag_seconds"+of, float64(t.Behind))
 		emit("felix_stream_stored_bytes"+of, float64(t.StoredBytes))
 	}
 	var rest health.Traffic

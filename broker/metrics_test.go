@@ -76,7 +76,7 @@ func TestMetricsOf10000Streams(t *testing.T) {
 		t.Error("want at most 5,000")
 	}
 	for name, want := range map[string]int{
-		"stream_behind_seconds": 101, "stream_records": 127, "group_depth": 128, "cache_bytes": 100,
+		"stream_lag_seconds": 101, "stream_records": 127, "group_depth": 128, "cache_bytes": 100,
 	} {
 		if got := strings.Count(text, "\nfelix_"+name+"{"); got != want {
 			t.Errorf("%s has %d series, want %d", name, got, want)
@@ -125,7 +125,7 @@ func TestMetricsMergeTheRest(t *testing.T) {
 	got := map[string]float64{}
 	trafficMetrics(streams, func(series string, value float64) { got[series] = value })
 	const rest = `{tenant="_overflow",namespace="_overflow",stream="_overflow"}`
-	if got["felix_stream_in_records_per_second"+rest] != 6 || got["felix_stream_behind_seconds"+rest] != 7 {
+	if got["felix_stream_in_records_per_second"+rest] != 6 || got["felix_stream_lag_seconds"+rest] != 7 {
 		t.Errorf("want the sum of rates and the longest time: %v", got)
 	}
 }
@@ -140,7 +140,7 @@ func everySample(t *testing.T) (set sampleSet) {
 	await(t, "a stream with trouble, and cores with time", func() bool {
 		set = f.brokers["a"].samples()
 		maps.Copy(set, b.samples())
-		return set["felix_cluster_stream_trouble"] != nil && set["felix_cache_bytes"] != nil
+		return set["felix_cluster_stream_unhealthy_shards"] != nil && set["felix_cache_bytes"] != nil
 	})
 	return set
 }

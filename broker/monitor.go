@@ -52,7 +52,7 @@ const monitorPatience = 500 * time.Millisecond
 func (m *monitor) start(b *Broker) {
 	m.b, m.briefs = b, map[string]brief{}
 	m.openHistory()
-	m.machine.init(b, health.Seconds(m.history.Usual(b.config.Now())["usual_sync"]))
+	m.machine.init(b, health.Seconds(m.history.Usual(b.config.Now())["baseline_sync"]))
 	m.traffic.Store(new(traffic))
 	m.assess()
 	asks, judged := make(chan chan struct{}), make(chan *health.Status, 1)
@@ -108,7 +108,7 @@ func (m *monitor) assess() *health.Status {
 	s.Self, s.Time = own.Broker.Name, m.b.config.Now().UTC()
 	begun, ended := m.judge.Judge(s, m.b.elapsed())
 	m.history.Backdate(s.Problems)
-	s.Figures["problems"], s.Figures["usual_sync"] = float64(len(s.Problems)), float64(own.Broker.Disk.UsualSync)
+	s.Figures["problems"], s.Figures["baseline_sync"] = float64(len(s.Problems)), float64(own.Broker.Disk.UsualSync)
 	s.Usual = m.history.Usual(s.Time)
 	for _, p := range begun {
 		level := slog.LevelWarn
@@ -116,7 +116,7 @@ func (m *monitor) assess() *health.Status {
 			level = slog.LevelError
 		}
 		m.b.log.Log(context.Background(), level, "problem begins: "+p.Text, "code", p.Code, "severity", p.Severity,
-			"stake", p.Stake, "advice", p.Advice, "command", p.Command)
+			"impact", p.Stake, "advice", p.Advice, "command", p.Command)
 	}
 	for _, p := range ended {
 		m.b.log.Info("problem ends: "+p.Text, "code", p.Code, "lasted", p.Until.Sub(p.Since).Round(time.Second).String())

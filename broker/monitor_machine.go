@@ -79,14 +79,14 @@ func (g *machineGauge) figures(t *traffic, s *Stats, p *flx.Pressure) health.Fig
 	var used unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &used) // it fails for other arguments only
 	f := health.Figures{
-		"in": t.total.In, "in_bytes": t.total.InBytes, "out": t.total.Out, "behind": float64(t.total.Behind),
+		"in": t.total.In, "in_bytes": t.total.InBytes, "out": t.total.Out, "lag": float64(t.total.Behind),
 		"ack_p50": t.acks.Quantile(0.5).Seconds(), "ack_p99": t.acks.Quantile(0.99).Seconds(),
 		"stored": float64(t.total.StoredBytes), "subscribers": float64(len(t.subscribers)),
 		"clients": float64(s.Connections), "waiting": float64(s.SlotsWaiting), "memory": float64(p.Memory.Bytes),
 		"lag_records": 0, "dead_letters": 0,
 
 		"out_bytes": g.rate("sent", float64(p.SentBytes)),
-		"refused":   g.rate("refused", float64(s.PublishRefused+s.PublishDropped)),
+		"rejected":  g.rate("rejected", float64(s.PublishRefused+s.PublishDropped)),
 		"dropped":   g.rate("dropped", float64(s.EventsDropped)),
 		"cpus":      g.rate("cpu", float64(used.Utime.Nano()+used.Stime.Nano())/1e9),
 		"resident":  readWords("/proc/self/statm").number(1) * float64(os.Getpagesize()),

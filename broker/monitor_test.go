@@ -72,7 +72,7 @@ func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	}
 	since := awaitProblem(t, b, health.SubBehind, true).Since
 	years.Store(1)
-	if p := awaitProblem(t, b, health.ClockOff, true); p.Broker != "b" || b.monitor.newest().Figures["behind"] > 600 {
+	if p := awaitProblem(t, b, health.ClockOff, true); p.Broker != "b" || b.monitor.newest().Figures["lag"] > 600 {
 		t.Errorf("%+v", b.Problems())
 	}
 	years.Store(0)

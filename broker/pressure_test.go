@@ -99,7 +99,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 		t.Errorf("tenants %+v, %d records", s.Tenants, s.PublishRecords)
 	}
 	_, text := get(t, b, "/metrics")
-	if want := fmt.Sprintf("felix_tenant_publish_throttled_total{tenant=\"default\",action=\"refused\"} %d\n", s.Tenants[0].QuotaRefused); !strings.Contains(text, want) {
+	if want := fmt.Sprintf("felix_tenant_publish_throttled_total{tenant=\"default\",action=\"rejected\"} %d\n", s.Tenants[0].QuotaRefused); !strings.Contains(text, want) {
 		t.Errorf("the metrics lack %s", want)
 	}
 	if status, body := get(t, b, "/v1/tenants/default/quota"); status != 200 || !strings.Contains(body, `"msgs_per_sec":25,`) || !strings.Contains(body, `"from":"default"`) {

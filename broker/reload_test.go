@@ -120,7 +120,7 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 		})
 	}
 	refused("admin_key_file")
-	if !strings.Contains(metricsOf(b), `felix_problem{code="config-refused",severity="soon"} 1`) {
+	if !strings.Contains(metricsOf(b), `felix_problem{code="config-not-applied",severity="soon"} 1`) {
 		t.Error("the metrics lack the problem")
 	}
 

@@ -214,5 +214,5 @@ func (w *watchdog) metrics(emit func(name string, value float64)) {
 	emit("felix_core_stalls_total", float64(w.loopStalls.Load()))
 	emit("felix_broker_ingress_stalls_total", float64(w.queueStalls.Load()))
 	emit("felix_storage_stalls_total", float64(w.laneStalls.Load()))
-	emit("felix_storage_damage_total", float64(w.damages.Load()))
+	emit("felix_storage_corruptions_total", float64(w.damages.Load()))
 }

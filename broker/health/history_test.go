@@ -24,7 +24,7 @@ func TestHistoryOverRestarts(t *testing.T) {
 	hot := Problem{Code: ShardHot, Since: at(10), Text: strings.Repeat("<", 900), Keys: []Key{{"guest", 1}}}
 	full := Problem{Code: DiskFull, Since: at(steps - 50)}
 	for i := range steps {
-		s := &Status{Time: at(i), Figures: Figures{"in": float64(i), "behind": float64(i % 2)}}
+		s := &Status{Time: at(i), Figures: Figures{"in": float64(i), "lag": float64(i % 2)}}
 		if i >= 10 && i < 20 {
 			s.Problems = []Problem{hot}
 		} else if i >= steps-50 {
@@ -102,7 +102,7 @@ func TestOneTenantLeavesSlotsToOthers(t *testing.T) {
 	}
 	kept := summarize(append(problems, Problem{Code: SubBehind, Name: orders}))
 	if len(kept) != maxOfTenant+2 || kept[len(kept)-1].Name != orders ||
-		kept[maxOfStream].Text != "988 more of the kind sub-behind" {
+		kept[maxOfStream].Text != "988 more of the kind subscriber-lag" {
 		t.Errorf("%+v", kept)
 	}
 }

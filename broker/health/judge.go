@@ -25,7 +25,7 @@ type Problem struct {
 	Cause    Code      `json:"cause,omitempty"` // of a problem above it that may have brought it about
 
 	Text     string   `json:"text"`             // what is wrong: one line, without a full stop
-	Stake    string   `json:"stake,omitempty"`  // what follows from it
+	Stake    string   `json:"impact,omitempty"` // what follows from it
 	Advice   string   `json:"advice,omitempty"` // what to do, and where to type Command
 	Command  string   `json:"command"`
 	Evidence []string `json:"evidence,omitempty"`

@@ -223,7 +223,7 @@ func TestCauseStandsAboveItsEffects(t *testing.T) {
 	for _, p := range s.Problems {
 		got += fmt.Sprintf("%s(%s) ", p.Code, p.Cause)
 	}
-	if got != "node-gone() no-majority(node-gone) sub-behind() clock-off() copies-missing(node-gone) " {
+	if got != "node-down() no-quorum(node-down) subscriber-lag() clock-skew() under-replicated(node-down) " {
 		t.Error(got)
 	}
 }
@@ -249,14 +249,14 @@ func TestWhoSeesWhat(t *testing.T) {
 	})
 	sees := func(v any) string {
 		text, _ := json.Marshal(v)
-		return strings.Join(slices.DeleteFunc(strings.Fields("disk-full sub-behind orders billing guest /data"),
+		return strings.Join(slices.DeleteFunc(strings.Fields("disk-full subscriber-lag orders billing guest /data"),
 			func(word string) bool { return !strings.Contains(string(text), word) }), " ")
 	}
 	for who, want := range map[[2]string]string{
-		{"default", "operator"}:   "disk-full sub-behind orders billing /data",
-		{"default", "developer"}:  "disk-full sub-behind orders billing guest",
-		{"default", "subscriber"}: "disk-full sub-behind orders guest",
-		{"default", "viewer"}:     "disk-full sub-behind orders",
+		{"default", "operator"}:   "disk-full subscriber-lag orders billing /data",
+		{"default", "developer"}:  "disk-full subscriber-lag orders billing guest",
+		{"default", "subscriber"}: "disk-full subscriber-lag orders guest",
+		{"default", "viewer"}:     "disk-full subscriber-lag orders",
 		{"other", "admin"}:        "disk-full",
 	} {
 		tenant := rbac.NewTenant(who[0])
@@ -265,7 +265,7 @@ func TestWhoSeesWhat(t *testing.T) {
 			t.Errorf("%s sees %s, want %s", who, got, want)
 		}
 	}
-	if got := sees(ProblemsFor(nil, s.Problems)); got != "disk-full sub-behind" ||
+	if got := sees(ProblemsFor(nil, s.Problems)); got != "disk-full subscriber-lag" ||
 		!strings.Contains(sees(s.Streams), "guest") {
 		t.Errorf("a stranger sees %s, or the status was changed", got)
 	}

@@ -16,11 +16,11 @@ type Status struct {
 	Self    string    `json:"self"`
 	Time    time.Time `json:"time"`
 	// Past says that it comes from the history, which has problems and figures only.
-	Past bool `json:"past,omitempty"`
+	Past bool `json:"historical,omitempty"`
 
 	Problems []Problem `json:"problems"` // the most urgent first; those of one code stand together
-	Figures  Figures   `json:"figures"`
-	Usual    Figures   `json:"usual"` // medians of the history
+	Figures  Figures   `json:"metrics"`
+	Usual    Figures   `json:"baseline"` // medians of the history
 
 	Brokers     []Broker     `json:"brokers"`
 	Streams     []Stream     `json:"streams"`
@@ -136,7 +136,7 @@ func (s *Status) For(g *rbac.Grants) *Status {
 	seen.Brokers, seen.Subscribers, seen.Figures, seen.Usual = []Broker{}, nil, Figures{}, Figures{}
 	if !s.Past {
 		seen.Figures = Figures{
-			"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "behind": float64(total.Behind),
+			"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "lag": float64(total.Behind),
 		}
 	}
 	for _, sub := range s.Subscribers {
@@ -219,7 +219,7 @@ type Query struct {
 }
 
 // Sorts are the orders of a Query. Names rise, figures fall.
-var Sorts = []string{"name", "in", "out", "ack", "behind", "stored"}
+var Sorts = []string{"name", "in", "out", "ack", "lag", "stored"}
 
 // Check says what is wrong with q.
 func (q Query) Check() error {
@@ -287,7 +287,7 @@ func (s *Stream) figure(sort string) float64 {
 		return s.Out
 	case "ack":
 		return float64(s.AckP99)
-	case "behind":
+	case "lag":
 		return float64(s.Behind)
 	case "stored":
 		return float64(s.StoredBytes)

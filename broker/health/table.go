@@ -12,33 +12,33 @@ const (
 	CPUStarved    Code = "cpu-starved"
 	CoreStalled   Code = "core-stalled"
 	DiskLost      Code = "disk-lost"
-	DiskDamaged   Code = "disk-damaged"
+	DiskDamaged   Code = "disk-corrupt"
 	DiskFull      Code = "disk-full"
 	DiskSlow      Code = "disk-slow"
 	DiskFilling   Code = "disk-filling"
-	ClockOff      Code = "clock-off"
-	PeerRefused   Code = "peer-refused"
-	NodeGone      Code = "node-gone"
-	NoMajority    Code = "no-majority"
-	CopiesMissing Code = "copies-missing"
-	LeaderFlaps   Code = "leader-flaps"
+	ClockOff      Code = "clock-skew"
+	PeerRefused   Code = "peer-rejected"
+	NodeGone      Code = "node-down"
+	NoMajority    Code = "no-quorum"
+	CopiesMissing Code = "under-replicated"
+	LeaderFlaps   Code = "leader-flapping"
 	CertExpiring  Code = "cert-expiring"
 	IssuerDown    Code = "issuer-down"
 	UDPBlocked    Code = "udp-blocked"
 	UDPDrops      Code = "udp-drops"
-	LimitNear     Code = "limit-near"
+	LimitNear     Code = "near-limit"
 	ShardHot      Code = "shard-hot"
 	CoreHot       Code = "core-hot"
 	MemoryFull    Code = "memory-full"
-	QuotaReached  Code = "quota-reached"
-	ClientRefused Code = "client-refused"
+	QuotaReached  Code = "quota-exceeded"
+	ClientRefused Code = "client-rejected"
 	GroupStuck    Code = "group-stuck"
-	SubBehind     Code = "sub-behind"
-	SubLosing     Code = "sub-losing"
-	AuditWaiting  Code = "audit-waiting"
-	AccessOpen    Code = "access-open"
-	UpgradeHalf   Code = "upgrade-half"
-	ConfigRefused Code = "config-refused"
+	SubBehind     Code = "subscriber-lag"
+	SubLosing     Code = "retention-overrun"
+	AuditWaiting  Code = "audit-backlog"
+	AccessOpen    Code = "auth-disabled"
+	UpgradeHalf   Code = "upgrade-incomplete"
+	ConfigRefused Code = "config-not-applied"
 )
 
 // A Kind is one row of the table of problems.
@@ -272,14 +272,14 @@ A record that fails every attempt becomes a dead letter, which is kept. Mend the
 worker, then "felix group dead-letters redrive" hands them out again.`,
 }, {
 	Code: SubBehind, Title: "A subscriber is behind", Severity: ActNow, find: eachSubscriber(subBehind),
-	Begins: "later than its stream's --max-behind (1 min) and not catching up",
+	Begins: "later than its stream's --max-lag (1 min) and not catching up",
 	Ends:   "catching up, or within half of that", Clear: settle,
 	Causes: []Code{CPUStarved, CoreStalled, DiskDamaged, GroupStuck}, Cure: "restart it, or give it more workers",
 	Help: `Behind is the age of the first record that the subscriber has not been sent. What
 waits in the client's own buffers is not seen. One that reads nothing hangs or is
 stopped. One that reads less than arrives needs more workers.
 
-For a stream that is read in batches: "felix stream set STREAM --max-behind 25h".`,
+For a stream that is read in batches: "felix stream set STREAM --max-lag 25h".`,
 }, {
 	Code: SubLosing, Title: "Retention is about to delete unread records", Severity: Soon,
 	find: eachSubscriber(subLosing), Urgent: "records are being lost",

@@ -24,9 +24,9 @@ func (a *app) accessCommand() *cobra.Command {
 		a.rightCommand("revoke", "Take back what was granted; it is gone within a second",
 			http.MethodDelete, "%s no longer has %s\n"),
 		listVerb("List who has what in the tenant", a.listAccess), a.whyCommand(),
-		a.barCommand("bar", "Shut somebody out, whatever is shown; * voids all tokens of felix and all logins",
+		a.barCommand("deny", "Add a principal to the denylist; * revokes all felix tokens and logins",
 			http.MethodPost, "/refresh-tokens/revoke"),
-		a.barCommand("unbar", "Let somebody come back", http.MethodDelete, "/barred"))
+		a.barCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/barred"))
 	cmd.Long = "WHO is the name of an API key, a principal as felix whoami shows it, group:ISSUER#NAME, " +
 		"cert:SAN or role:NAME.\n" +
 		"WHAT is a role (" + standardRoles + ", or role:NAME of your own)\n" +
@@ -147,7 +147,7 @@ func (a *app) barCommand(name, short, method, path string) *cobra.Command {
 	return verb(name+" WHO", short, 1, func(cmd *cobra.Command, args []string) error {
 		body := admin.Barred{PrincipalID: subjectOf(args[0])}
 		return a.report(a.askAdmin(cmd, method, a.ofTenant(path), body, nil), body,
-			"%sred %s in tenant %s\n", name, body.PrincipalID, a.tenant)
+			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
 	})
 }
 
@@ -169,7 +169,7 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 	}
 	for _, b := range barred {
 		if b.PrincipalID != "*" {
-			rules = append(rules, rbac.Rule{Subject: b.PrincipalID, Action: "barred"})
+			rules = append(rules, rbac.Rule{Subject: b.PrincipalID, Action: "denied"})
 		}
 	}
 	slices.SortStableFunc(rules, func(x, y rbac.Rule) int { return cmp.Compare(x.Subject, y.Subject) })
@@ -206,9 +206,9 @@ func (a *app) whyCommand() *cobra.Command {
 			case v.UnknownKey:
 				text = fmt.Sprintf("no: tenant %s has no %s\nthis lists its keys: `felix key ls`", a.tenant, who)
 			case v.Barred != "":
-				text = fmt.Sprintf("no: %s is barred\nthis ends it: `felix access unbar %s`", v.Barred, quoted(v.Barred))
+				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.Barred, quoted(v.Barred))
 			case v.BarredLocally != "":
-				text = fmt.Sprintf("no: %s is barred on this broker\nthis ends it: `felix cluster bar --lift %s`",
+				text = fmt.Sprintf("no: %s is denied on this broker\nto undo: `felix cluster deny --remove %s`",
 					v.BarredLocally, quoted(v.BarredLocally))
 			case !v.KeyExpiredAt.IsZero():
 				text = fmt.Sprintf("no: %s expired at %s\nthis renews it: `felix key rotate %s`",

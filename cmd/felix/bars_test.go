@@ -62,12 +62,12 @@ func (f accessFixture) expect(code int, command string, phrases ...string) {
 func TestWhyReportsLocalBars(t *testing.T) {
 	f := newAccessFixture(t)
 	const why = "access why shop publish orders"
-	f.expect(0, "cluster bar key:shop", "is barred")
-	f.expect(0, why, "no: key:shop is barred on this broker", "cluster bar --lift key:shop")
-	f.expect(0, "cluster bar --lift key:shop", "no longer")
-	f.expect(0, "cluster bar group:idp#ops", "is barred")
+	f.expect(0, "cluster deny key:shop", "is denied")
+	f.expect(0, why, "no: key:shop is denied on this broker", "cluster deny --remove key:shop")
+	f.expect(0, "cluster deny --remove key:shop", "no longer")
+	f.expect(0, "cluster deny group:idp#ops", "is denied")
 	f.expect(0, why, "yes:")
-	f.expect(0, why+" --group group:idp#ops", "no: group:idp#ops is barred on this broker")
+	f.expect(0, why+" --group group:idp#ops", "no: group:idp#ops is denied on this broker")
 }
 
 func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
@@ -90,18 +90,18 @@ func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
 
 func TestBarRejectsUnknownKey(t *testing.T) {
 	f := newAccessFixture(t)
-	f.expect(exitNotFound, "access bar key:shpo", `"shpo"`, "not found")
-	f.expect(exitNotFound, "access unbar key:shpo", "not found")
+	f.expect(exitNotFound, "access deny key:shpo", `"shpo"`, "not found")
+	f.expect(exitNotFound, "access undeny key:shpo", "not found")
 
 	// A bar outlives its key and can still be lifted.
-	f.expect(0, "access bar shop", "barred key:shop")
+	f.expect(0, "access deny shop", "denied key:shop")
 	f.changeAccess(rbac.Change{Key: &rbac.Key{Name: "shop"}, Remove: true})
-	f.expect(0, "access unbar shop", "unbarred key:shop")
-	f.expect(exitNotFound, "access bar shop", "not found")
+	f.expect(0, "access undeny shop", "undenied key:shop")
+	f.expect(exitNotFound, "access deny shop", "not found")
 }
 
 func TestLocalBarReportsMistypedSubjects(t *testing.T) {
 	f := newAccessFixture(t)
-	f.expect(0, "cluster bar key:shpo", "this broker knows no key:shpo")
-	f.expect(exitNotFound, "cluster bar --lift key:shop", "key:shop", "not found")
+	f.expect(0, "cluster deny key:shpo", "this broker knows no key:shpo")
+	f.expect(exitNotFound, "cluster deny --remove key:shop", "key:shop", "not found")
 }

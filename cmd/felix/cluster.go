@@ -351,9 +351,9 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *admin.Invitation) error {
 
 func (a *app) localBarCommand() *cobra.Command {
 	var lift bool
-	cmd := verb("bar SUBJECT", "Have this one broker refuse somebody (key:NAME) until it ends; needs no majority", 1,
+	cmd := verb("deny SUBJECT", "Deny a subject (key:NAME) on this broker until it stops; needs no quorum", 1,
 		func(cmd *cobra.Command, args []string) error {
-			body, text := admin.BarRequest{Tenant: a.tenant, Subject: args[0], Barred: !lift}, "until it ends"
+			body, text := admin.BarRequest{Tenant: a.tenant, Subject: args[0], Barred: !lift}, "until it stops"
 			if lift {
 				text = "no longer"
 			}
@@ -363,8 +363,8 @@ func (a *app) localBarCommand() *cobra.Command {
 				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",
 					args[0], a.tenant)
 			}
-			return a.report(err, result, "%s is barred on this broker %s\n", args[0], text)
+			return a.report(err, result, "%s is denied on this broker %s\n", args[0], text)
 		})
-	cmd.Flags().BoolVar(&lift, "lift", false, "let it in again")
+	cmd.Flags().BoolVar(&lift, "remove", false, "remove the subject from this broker's denylist")
 	return cmd
 }

@@ -18,7 +18,7 @@
 //	felix tenant, issuer, audit, cluster  quotas, identity providers, who did what, the secret that signs
 //	felix doctor                          what is wrong, what is at stake, what to type; --only, --fix, --bundle
 //	felix top --at 02:50                  problems, streams, subscribers and brokers, live or in the past
-//	felix explain sub-behind              the page of help of a problem, without a broker
+//	felix explain subscriber-lag              the page of help of a problem, without a broker
 //	felix version
 //
 // Pub and sub talk to the broker with package client, the stream verbs to its admin listener over HTTP. Without --server

@@ -58,7 +58,7 @@ func (a *app) doctorCommand() *cobra.Command {
 	cmd.SuggestFor = []string{"status", "health"}
 	cmd.Long = "Doctor lists the problems of the cluster, tries TCP and UDP from here, and has the broker look at its\n" +
 		"machine. It exits with 1 while a problem says \"act now\", and with 5 when the broker does not answer."
-	cmd.Example = "  felix doctor\n  felix doctor --only sub-behind -o json\n  felix doctor --bundle felix-bundle.tar.gz"
+	cmd.Example = "  felix doctor\n  felix doctor --only subscriber-lag -o json\n  felix doctor --bundle felix-bundle.tar.gz"
 	cmd.Annotations[outputs] = "table wide json yaml"
 	flags := cmd.Flags()
 	flags.StringSliceVar(&d.only, "only", nil, "only the problems with these `codes`; prints nothing without one")

@@ -68,9 +68,9 @@ func TestDoctorTellsProblems(t *testing.T) {
 	}
 	wantAll(t, text, "prod-eu: 3 problems", hotKey, "this one: --context prod-eu", "Not known: the broker's machine")
 	wantNone(t, text, "\x1b", "open files")
-	wantNone(t, u.run(exitFailure, "doctor --only sub-behind,shard-hot"), "fx-2")
+	wantNone(t, u.run(exitFailure, "doctor --only subscriber-lag,shard-hot"), "fx-2")
 	wantAll(t, u.run(exitOK, "doctor --only disk-slow -o json"), `"problems":[{"code":"disk-slow"`)
-	wantAll(t, u.run(exitUsage, "doctor --only sub-behnd"), "did you mean sub-behind?")
+	wantAll(t, u.run(exitUsage, "doctor --only sub-behnd"), "did you mean subscriber-lag?")
 	if text := u.run(exitOK, "doctor --only disk-full"); text != "" {
 		t.Errorf("without such a problem: %q", text)
 	}
@@ -79,7 +79,7 @@ func TestDoctorTellsProblems(t *testing.T) {
 	if text := u.run(exitOK, "doctor"); strings.Count(text, "trouble") != 1000 || strings.Contains(text, "\x1b") {
 		t.Errorf("a file gets:\n%.2000s", text)
 	}
-	openTerminal(t, 80, 24, s.environ, "doctor").press("", "more problems like these: felix doctor --only config-refused")
+	openTerminal(t, 80, 24, s.environ, "doctor").press("", "more problems like these: felix doctor --only config-not-applied")
 }
 
 func TestExplain(t *testing.T) {
@@ -136,7 +136,7 @@ func TestDoctorWithoutABroker(t *testing.T) {
 	text := u.run(exitUnavailable, "doctor --admin %s/admin.sock --server 127.0.0.1:1", data)
 	wantAll(t, text, "no answer", "WARN  TCP", "systemctl status", "may NOT be the broker's", "last words")
 	wantNone(t, text, "no problems")
-	u.run(exitUnavailable, "doctor --only sub-behind --admin 127.0.0.1:1")
+	u.run(exitUnavailable, "doctor --only subscriber-lag --admin 127.0.0.1:1")
 
 	putFile(t, filepath.Join(data, broker.StallDir, "trace"), "of the stall")
 	wantAll(t, u.run(exitOK, "doctor --admin 127.0.0.1:1 --data %s --bundle %[1]s/b", data), "without all that")

@@ -70,7 +70,7 @@ func (p *promises) flags(cmd *cobra.Command) {
 	flags.StringVar(&p.slow, "on-slow", "", "a subscriber's queue is full: catch-up, drop, drop-oldest or block (default of a new stream: catch-up, in memory drop)")
 	flags.StringVar(&p.age, "retention", "", "age of the records that are kept, such as 12h or 7d; 0 = as the broker")
 	flags.StringVar(&p.settled, "retention-settled", "", "consumer groups, such as mail,audit: what all of them have finished goes; 0 = none")
-	flags.StringVar(&p.behind, "max-behind", "", "how late a subscriber may be before that is a problem; 0 = 1m")
+	flags.StringVar(&p.behind, "max-lag", "", "how late a subscriber may be before that is a problem; 0 = 1m")
 	flags.StringVar(&p.size, "retention-bytes", "", "size that each shard keeps, such as 10GiB; 0 = as the broker")
 }
 
@@ -319,7 +319,7 @@ func (a *app) streamSetCommand() *cobra.Command {
 	var p promises
 	cmd := a.onStream("set NAME", "Change what a stream promises and keeps", func(cmd *cobra.Command, name string) error {
 		if p == (promises{}) {
-			return usage(cmd, "nothing is to be changed; give --fsync, --on-slow, --max-behind, --retention, "+
+			return usage(cmd, "nothing is to be changed; give --fsync, --on-slow, --max-lag, --retention, "+
 				"--retention-bytes or --retention-settled")
 		}
 		c := a.adminClient(cmd, writes)

@@ -29,7 +29,7 @@ func (a *app) topCommand() *cobra.Command {
 	cmd := verb("top", "Watch problems, streams, subscribers and brokers", 0, func(cmd *cobra.Command, _ []string) error {
 		return a.top(cmd, o)
 	})
-	cmd.Example = "  felix top\n  felix top --at 02:50\n  felix top --once --sort behind -o json"
+	cmd.Example = "  felix top\n  felix top --at 02:50\n  felix top --once --sort lag -o json"
 	flags := cmd.Flags()
 	flags.BoolVar(&o.once, "once", false, "print the overview and end, as it does without a terminal")
 	flags.StringVar(&o.at, "at", "", "go back to 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")

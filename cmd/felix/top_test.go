@@ -41,7 +41,7 @@ func badNight(round int) *health.Status {
 	about := func(value float64) float64 { return value * float64(80+random.IntN(41)) / 100 }
 	s := &health.Status{
 		Self: "fx-1", Time: night.Add(time.Duration(round) * health.Interval),
-		Usual: health.Figures{"in": 740000, "out": 880000, "ack_p99": 0.0009, "behind": 0.2},
+		Usual: health.Figures{"in": 740000, "out": 880000, "ack_p99": 0.0009, "lag": 0.2},
 	}
 	var total health.Traffic
 	for i, name := range strings.Fields("telemetry clicks orders payments inventory mail audit") {
@@ -64,7 +64,7 @@ func badNight(round int) *health.Status {
 		s.Streams = append(s.Streams, stream)
 		total.Add(stream.Traffic)
 	}
-	s.Figures = health.Figures{"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "behind": 250}
+	s.Figures = health.Figures{"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "lag": 250}
 	for i, sync := range []health.Seconds{0.00034, 0.0084, 0.00031} {
 		b := health.Broker{
 			Name: fmt.Sprint("fx-", i+1), State: "active", Version: "1.0", Leads: 8, Clock: health.Seconds(i-1) / 1e4,
@@ -128,7 +128,7 @@ func newStage(t testing.TB, status *health.Status) *stage {
 	for step := -90; step <= 0; step++ {
 		past := badNight(5 * step)
 		past.Problems = slices.DeleteFunc(past.Problems, func(p health.Problem) bool { return p.Since.After(past.Time) })
-		if past.Figures["behind"] = max(float64(250+10*step), 0.2); len(past.Problems) == 1 {
+		if past.Figures["lag"] = max(float64(250+10*step), 0.2); len(past.Problems) == 1 {
 			past.Figures["ack_p99"] = 0.0009
 		}
 		history.Record(past)
@@ -175,7 +175,7 @@ func TestTopPicture(t *testing.T) {
 func TestTopKeys(t *testing.T) {
 	term := openTerminal(t, 80, 24, newStage(t, badNight(0)).environ, "top")
 	term.press("", lastLine)
-	term.press("\r", "sub-behind, act now", "Nothing is lost", "served by fx-1", "felix group info payments billing")
+	term.press("\r", "subscriber-lag, act now", "Nothing is lost", "served by fx-1", "felix group info payments billing")
 	term.press("c", "SUBSCRIBER", "billing")
 	term.press("b", "\n\nBROKER", "fx-3")
 	term.press("f", "USUAL", "740,000/s")

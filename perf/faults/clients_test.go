@@ -25,7 +25,7 @@ func (s *site) fanOut(shards int) {
 		n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB" // for short passes
 	}
 	s.startAll()
-	s.nodes[0].run(fmt.Sprint("felix stream create clicks --memory --max-behind 1h --tenant acme --shards ", shards))
+	s.nodes[0].run(fmt.Sprint("felix stream create clicks --memory --max-lag 1h --tenant acme --shards ", shards))
 }
 
 var acme = client.WithTenant("acme")
@@ -135,7 +135,7 @@ func slowSubscriber(t *testing.T) {
 	a, b, c := three(t)
 	a.startAll()
 	defer a.load()()
-	a.run("felix stream create payments --retention 20m --max-behind 20s")
+	a.run("felix stream create payments --retention 20m --max-lag 20s")
 	billing := b.spawn("felix sub payments")
 	a.await("it subscribes", 0, func() bool { return a.status("/v1/status?stream=payments").SubscriberCount == 1 })
 	billing.Signal(syscall.SIGSTOP)

@@ -279,7 +279,7 @@ func night(at time.Duration) *health.Status {
 	}
 	s.Subscribers = []health.Subscriber{billing}
 	s.Figures = health.Figures{
-		"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "behind": float64(total.Behind),
+		"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "lag": float64(total.Behind),
 	}
 	return s
 }

@@ -106,11 +106,11 @@ func TestConsoleWithAThousandProblems(t *testing.T) {
 	b := newBrowser(t)
 	b.open(s.url)
 	b.sees("h1", "1,000 problems")
-	b.sees(".problems", "996 more of the kind sub-behind")
+	b.sees(".problems", "996 more of the kind subscriber-lag")
 	b.sees("[data-code=disk-slow]", "<img src=x")
 	b.inspect("hostile")
 	for _, page := range [][3]string{
-		{"help?code=sub-behind&skip=950", "main", "951 to 998 of 998"}, {"subscribers", "#subscribers", "שלום"},
+		{"help?code=subscriber-lag&skip=950", "main", "951 to 998 of 998"}, {"subscribers", "#subscribers", "שלום"},
 		{"brokers", "h2", "שלום"}, {"streams", "#streams", "שלום"}, {"stream?stream=clicks", "#shards", "שלום"},
 		{"history", "main", "978 more"}, {"constructor?%", "main", "no such page"},
 	} {

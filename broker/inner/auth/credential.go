@@ -164,7 +164,7 @@ func (c *Credential) Check(t *rbac.Tenant) error {
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
 		if _, barred := t.Barred[subject]; barred && !c.Root {
-			return fmt.Errorf("%w: %s is barred", ErrRevoked, subject)
+			return fmt.Errorf("%w: %s is denied", ErrRevoked, subject)
 		}
 	}
 	return nil

@@ -120,8 +120,8 @@ func TestOurTokens(t *testing.T) {
 		"signing key is retired": func(b *broker) { delete(b.secrets, 2) },
 		"signing key 2.1":        func(b *broker) { b.change(t, rbac.Change{Sign: ptr(uint64(0))}); b.retire(t) },
 		"what vouched for p":     func(b *broker) { b.change(t, rbac.Change{Bar: "*"}) },
-		"p is barred":            func(b *broker) { b.change(t, rbac.Change{Bar: "p"}) },
-		"g is barred":            func(b *broker) { b.change(t, rbac.Change{Bar: "g"}) },
+		"p is denied":            func(b *broker) { b.change(t, rbac.Change{Bar: "p"}) },
+		"g is denied":            func(b *broker) { b.change(t, rbac.Change{Bar: "g"}) },
 		"signature of the token": func(b *broker) { b.secrets[2] = []byte("of another broker") },
 		"is wrong":               func(b *broker) { b.Born++ }, // a tenant that was made again
 		"for tenant \"t\"":       func(b *broker) { b.Name = "u" },

@@ -207,31 +207,31 @@ const maxStreamMetrics = 100
 // Metrics calls emit for each figure, with the name that users see. Those of one name add up.
 func (n *Node) Metrics(emit func(name string, value float64)) {
 	is := func(so bool) float64 { return float64(record.Flags(so)) }
-	emit("felix_cluster_elected_total", float64(n.elected.Load()))
+	emit("felix_cluster_elections_won_total", float64(n.elected.Load()))
 	emit("felix_cluster_fetched_bytes_total", float64(n.fetched.Load()))
-	emit("felix_cluster_damage_total", float64(n.damaged.Load()))
-	emit("felix_cluster_copies_lost_total", float64(n.lost.Load()))
+	emit("felix_cluster_corruptions_total", float64(n.damaged.Load()))
+	emit("felix_cluster_replicas_lost_total", float64(n.lost.Load()))
 	stale, _ := n.Stale()
 	emit("felix_cluster_catalog_stale_seconds", stale.Truncate(time.Second).Seconds())
 	r := n.Report()
-	emit("felix_cluster_at_rest", is(r.AtRest))
+	emit("felix_cluster_stable", is(r.AtRest))
 	for _, node := range r.Nodes {
 		of := fmt.Sprintf("{node=%q}", node.Name)
 		emit("felix_cluster_node_up"+of, is(node.AwayMillis == 0))
-		emit("felix_cluster_node_leads"+of, float64(node.Leads))
+		emit("felix_cluster_node_led_lanes"+of, float64(node.Leads))
 	}
 	named := map[uint64]bool{}
 	for _, lane := range r.Lanes {
 		of := fmt.Sprintf("{lane=%q", lane.Name)
 		emit("felix_cluster_lane_term"+of+"}", float64(lane.Term))
 		for _, health := range []string{Leaderless, Stalled, UnderReplicated, Lagging} {
-			emit(fmt.Sprintf("felix_cluster_lane_trouble%s,trouble=%q}", of, health), is(lane.Health == health))
+			emit(fmt.Sprintf("felix_cluster_lane_unhealthy%s,health=%q}", of, health), is(lane.Health == health))
 		}
 		for _, c := range lane.Copies {
 			of := fmt.Sprintf("%s,node=%q}", of, c.Node)
-			emit("felix_cluster_copy_whole"+of, is(c.State == "whole"))
-			emit("felix_cluster_copy_lag_entries"+of, float64(c.Behind))
-			emit("felix_cluster_copy_lacks_records"+of, float64(c.Lacks))
+			emit("felix_cluster_replica_in_sync"+of, is(c.State == "whole"))
+			emit("felix_cluster_replica_lag_entries"+of, float64(c.Behind))
+			emit("felix_cluster_replica_missing_records"+of, float64(c.Lacks))
 		}
 		if lane.Health == Healthy || lane.Health == Moving {
 			continue
@@ -239,7 +239,7 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 		for _, shard := range n.Catalog.ShardsIn(lane.ID) {
 			if s := shard.Stream(); named[s.ID] || len(named) < maxStreamMetrics {
 				named[s.ID] = true
-				emit(fmt.Sprintf("felix_cluster_stream_trouble{tenant=%q,namespace=%q,stream=%q,trouble=%q}", s.Config.Tenant,
+				emit(fmt.Sprintf("felix_cluster_stream_unhealthy_shards{tenant=%q,namespace=%q,stream=%q,health=%q}", s.Config.Tenant,
 					s.Config.Namespace, s.Config.Name, lane.Health), 1)
 			}
 		}

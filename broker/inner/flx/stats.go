@@ -158,12 +158,12 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	for core, n := range st.ConnectionsPerCore {
 		count(fmt.Sprintf(`felix_quic_connections_accepted_total{core="%d"}`, core), n)
 	}
-	count(`felix_quic_connections_refused_total{reason="limit"}`, st.RefusedLimit)
-	count(`felix_quic_connections_refused_total{reason="per_ip"}`, st.RefusedPerIP)
-	count(`felix_quic_connections_refused_total{reason="unauthenticated"}`, st.RefusedUnauthenticated)
+	count(`felix_quic_connections_rejected_total{reason="limit"}`, st.RefusedLimit)
+	count(`felix_quic_connections_rejected_total{reason="per_ip"}`, st.RefusedPerIP)
+	count(`felix_quic_connections_rejected_total{reason="unauthenticated"}`, st.RefusedUnauthenticated)
 	count("felix_quic_retries_total", st.RetriesAsked)
 	count("felix_quic_auth_timeout_total", st.AuthTimeouts)
-	count("felix_auth_refused_total", c.authFailures.Load())
+	count("felix_auth_rejected_total", c.authFailures.Load())
 	gauge("felix_quic_streams", st.Streams)
 	count("felix_quic_streams_abandoned_total", st.StreamsAbandoned)
 
@@ -187,9 +187,9 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 				count(fmt.Sprintf(`%s{tenant=%q,action=%q}`, name, t.Tenant, action), value)
 			}
 		}
-		tenant("felix_tenant_publish_queue_full_total", "refused", t.QueueRefused)
+		tenant("felix_tenant_publish_queue_full_total", "rejected", t.QueueRefused)
 		tenant("felix_tenant_publish_queue_full_total", "dropped", t.QueueShed)
-		tenant("felix_tenant_publish_throttled_total", "refused", t.QuotaRefused)
+		tenant("felix_tenant_publish_throttled_total", "rejected", t.QuotaRefused)
 		tenant("felix_tenant_publish_throttled_total", "waited", t.QuotaWaited)
 		tenant("felix_tenant_publish_throttled_total", "dropped", t.QuotaShed)
 	}
@@ -202,11 +202,11 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 		perSlot = float64(st.WaitersAdmitted) / float64(st.SlotsFreedWhileWaiting)
 	}
 	emit("felix_broker_admissions_per_freed_slot", perSlot)
-	count(`felix_frames_refused_total{reason="malformed"}`, st.MalformedFrames)
-	count(`felix_frames_refused_total{reason="unknown_flags"}`, st.UnknownFlags)
-	count(`felix_frames_refused_total{reason="oversized"}`, st.OversizedFrames)
-	count(`felix_frames_refused_total{reason="slow"}`, st.SlowFrames)
-	count("felix_requests_refused_total", st.RequestsRefused)
+	count(`felix_frames_rejected_total{reason="malformed"}`, st.MalformedFrames)
+	count(`felix_frames_rejected_total{reason="unknown_flags"}`, st.UnknownFlags)
+	count(`felix_frames_rejected_total{reason="oversized"}`, st.OversizedFrames)
+	count(`felix_frames_rejected_total{reason="slow"}`, st.SlowFrames)
+	count("felix_requests_rejected_total", st.RequestsRefused)
 	count("felix_log_lines_suppressed_total", st.LogLinesSuppressed)
 
 	inFlight := int64(0)
@@ -214,7 +214,7 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 		calls := &in.seen.calls
 		answered, lost := calls[callAnswered].Load(), calls[callLost].Load()
 		inFlight += int64(calls[callHeld].Load() - answered - lost)
-		count(`felix_service_requests_total{result="answered"}`, answered)
+		count(`felix_service_requests_total{result="ok"}`, answered)
 		count(`felix_service_requests_total{result="lost"}`, lost)
 		count(`felix_service_requests_total{result="busy"}`, calls[callBusy].Load())
 		count(`felix_service_requests_total{result="no_server"}`, calls[callUnserved].Load())
@@ -240,9 +240,9 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	gauge(`felix_memory_bytes{part="publishes"}`, m.Publishes)
 	gauge(`felix_memory_bytes{part="pages"}`, m.Pages)
 	gauge(`felix_memory_bytes{part="windows"}`, m.Windows)
-	count("felix_memory_window_growth_refused_total", m.GrowthRefused)
+	count("felix_memory_window_growth_rejected_total", m.GrowthRefused)
 	count("felix_memory_connections_closed_total", m.ConnectionsClosed)
-	count("felix_memory_connections_refused_total", m.ConnectionsRefused)
+	count("felix_memory_connections_rejected_total", m.ConnectionsRefused)
 
 	gro, gso, readBuffer, writeBuffer := true, true, 0, 0
 	for i, u := range s.socketStats() {

@@ -75,7 +75,7 @@ func (c *CacheCounters) Metrics(emit func(name string, value float64)) {
 	emit("felix_cache_misses_total", float64(c.Missed.Load()))
 	emit("felix_cache_disk_reads_total", float64(c.Read.Load()))
 	emit("felix_cache_expired_total", float64(c.Expired.Load()))
-	emit("felix_cache_keys_refused_total", float64(c.KeysFull.Load()))
+	emit("felix_cache_keys_rejected_total", float64(c.KeysFull.Load()))
 	emit("felix_cache_compacted_total", float64(c.Compacted.Load()))
 	emit("felix_cache_keys", float64(c.Keys.Load()))
 }

@@ -261,7 +261,7 @@ func (m *model) brokerRows() (rows []row) {
 
 // seriesCodes names the problems that show in a series.
 var seriesCodes = map[string]codes{
-	"ack_p99": {health.DiskSlow, health.MemoryFull}, "behind": lagging, "sync_p99": {health.DiskSlow},
+	"ack_p99": {health.DiskSlow, health.MemoryFull}, "lag": lagging, "sync_p99": {health.DiskSlow},
 	"disk_free": filling, "busiest_core": {health.CoreHot}, "starved": {health.CPUStarved},
 	"udp_drops": {health.UDPDrops}, "brokers": {health.NodeGone}, "leaderless": {health.NoMajority},
 }

@@ -422,7 +422,7 @@ What happens at a limit: [limits.md](limits.md).
 
 ` + "`felixd reload`, SIGHUP and `POST /v1/reload`" + ` read the file again, and the certificates and keys that it
 names. Each broker reads its own. A change is in force at once where the table says reload; any other waits for a
-restart, and is the problem config-refused until then. If a file is broken, or has become empty, nothing changes.
+restart, and is the problem config-not-applied until then. If a file is broken, or has become empty, nothing changes.
 A lower limit ends nothing that exists, and subscriptions keep their queues. A shorter retention deletes records.
 Without flags ` + "`felixd config check`" + ` asks the running broker what a reload would do.
 

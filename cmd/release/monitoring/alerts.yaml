@@ -12,14 +12,14 @@ groups:
             description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix doctor --bundle FILE`, then restart the broker. More in `felix explain core-stalled`.'
             runbook_url: docs/problems.md#core-stalled
             summary: A core has work and does none of it
-        - alert: FelixDiskDamaged
-          expr: max by (job, namespace) (felix_problem{code="disk-damaged", severity="act-now"}) > 0
+        - alert: FelixDiskCorrupt
+          expr: max by (job, namespace) (felix_problem{code="disk-corrupt", severity="act-now"}) > 0
           labels:
-            code: disk-damaged
+            code: disk-corrupt
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: heals from copies; alone: `felix wal verify DATA`. More in `felix explain disk-damaged`.'
-            runbook_url: docs/problems.md#disk-damaged
+            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: heals from copies; alone: `felix wal verify DATA`. More in `felix explain disk-corrupt`.'
+            runbook_url: docs/problems.md#disk-corrupt
             summary: 'A disk has failed or holds damaged records: no other copy serves these records'
         - alert: FelixDiskFull
           expr: max by (job, namespace) (felix_problem{code="disk-full", severity="act-now"}) > 0
@@ -39,14 +39,14 @@ groups:
             description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix cluster drain NODE`; alone: stop what else writes there. More in `felix explain disk-slow`.'
             runbook_url: docs/problems.md#disk-slow
             summary: 'A disk is slow: it does not answer at all'
-        - alert: FelixNoMajority
-          expr: max by (job, namespace) (felix_problem{code="no-majority", severity="act-now"}) > 0
+        - alert: FelixNoQuorum
+          expr: max by (job, namespace) (felix_problem{code="no-quorum", severity="act-now"}) > 0
           labels:
-            code: no-majority
+            code: no-quorum
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: bring back the brokers that it names. More in `felix explain no-majority`.'
-            runbook_url: docs/problems.md#no-majority
+            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: bring back the brokers that it names. More in `felix explain no-quorum`.'
+            runbook_url: docs/problems.md#no-quorum
             summary: Lanes have no leader
         - alert: FelixCertExpiring
           expr: max by (job, namespace) (felix_problem{code="cert-expiring", severity="act-now"}) > 0
@@ -57,14 +57,14 @@ groups:
             description: '`felix doctor` has the names, what is at stake and the command to type. Cure: replace the file; it is read again by itself. More in `felix explain cert-expiring`.'
             runbook_url: docs/problems.md#cert-expiring
             summary: 'A certificate expires: 2 days are left'
-        - alert: FelixLimitNear
-          expr: max by (job, namespace) (felix_problem{code="limit-near", severity="act-now"}) > 0
+        - alert: FelixNearLimit
+          expr: max by (job, namespace) (felix_problem{code="near-limit", severity="act-now"}) > 0
           labels:
-            code: limit-near
+            code: near-limit
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: raise the setting that it names. More in `felix explain limit-near`.'
-            runbook_url: docs/problems.md#limit-near
+            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: raise the setting that it names. More in `felix explain near-limit`.'
+            runbook_url: docs/problems.md#near-limit
             summary: 'A limit is near: it is reached'
         - alert: FelixMemoryFull
           expr: max by (job, namespace) (felix_problem{code="memory-full", severity="act-now"}) > 0
@@ -75,23 +75,23 @@ groups:
             description: '`felix doctor` has the names, what is at stake and the command to type. Cure: raise publish_inflight_bytes. More in `felix explain memory-full`.'
             runbook_url: docs/problems.md#memory-full
             summary: Publishes wait for memory
-        - alert: FelixSubBehind
-          expr: max by (job, namespace) (felix_problem{code="sub-behind", severity="act-now"}) > 0
+        - alert: FelixSubscriberLag
+          expr: max by (job, namespace) (felix_problem{code="subscriber-lag", severity="act-now"}) > 0
           labels:
-            code: sub-behind
+            code: subscriber-lag
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: restart it, or give it more workers. More in `felix explain sub-behind`.'
-            runbook_url: docs/problems.md#sub-behind
+            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: restart it, or give it more workers. More in `felix explain subscriber-lag`.'
+            runbook_url: docs/problems.md#subscriber-lag
             summary: A subscriber is behind
-        - alert: FelixSubLosing
-          expr: max by (job, namespace) (felix_problem{code="sub-losing", severity="act-now"}) > 0
+        - alert: FelixRetentionOverrun
+          expr: max by (job, namespace) (felix_problem{code="retention-overrun", severity="act-now"}) > 0
           labels:
-            code: sub-losing
+            code: retention-overrun
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix stream set STREAM --retention AGE`. More in `felix explain sub-losing`.'
-            runbook_url: docs/problems.md#sub-losing
+            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix stream set STREAM --retention AGE`. More in `felix explain retention-overrun`.'
+            runbook_url: docs/problems.md#retention-overrun
             summary: 'Retention is about to delete unread records: records are being lost'
         - alert: FelixSilent
           expr: |-

@@ -43,7 +43,7 @@ var rows = []struct {
 	}},
 	{"Streams: the top ten of each", []panel{
 		{"Acknowledged within, p99", units.Seconds, byStream, top("max", "felix_stream_ack_p99_seconds")},
-		{"Furthest behind", units.Seconds, byStream, top("max", "felix_stream_behind_seconds")},
+		{"Furthest behind", units.Seconds, byStream, top("max", "felix_stream_lag_seconds")},
 		{"Stored, one copy", units.BytesIEC, byStream, top("sum", "felix_stream_stored_bytes")},
 		{"Records in", units.CountsPerSecond, byStream, top("sum", "felix_stream_in_records_per_second")},
 		{"Records out", units.CountsPerSecond, byStream, top("sum", "felix_stream_out_records_per_second")},
@@ -65,9 +65,9 @@ var rows = []struct {
 			series("felix_certificate_expires_timestamp_seconds") + " - time()"},
 	}},
 	{"Cluster: empty for a broker that is alone", []panel{
-		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + series("felix_cluster_node_leads") + ")"},
-		{"Lanes in trouble", units.Short, "{{trouble}}",
-			"sum by (trouble) (max by (lane, trouble) (" + series("felix_cluster_lane_trouble") + "))"},
+		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + series("felix_cluster_node_led_lanes") + ")"},
+		{"Lanes in trouble", units.Short, "{{health}}",
+			"sum by (health) (max by (lane, health) (" + series("felix_cluster_lane_unhealthy") + "))"},
 		{"Fetched for copies", units.BytesPerSecondIEC, byBroker, rate("felix_cluster_fetched_bytes_total")},
 	}},
 }

@@ -127,6 +127,6 @@ func TestPrometheusScrapesACluster(t *testing.T) {
 	for range most {
 		dial() // the last ones are refused
 	}
-	await(`count(felix_problem{code="limit-near", severity="act-now"} > 0) == 3`)
-	await(`count(ALERTS{alertname="FelixLimitNear", alertstate="firing"}) == 1`)
+	await(`count(felix_problem{code="near-limit", severity="act-now"} > 0) == 3`)
+	await(`count(ALERTS{alertname="FelixNearLimit", alertstate="firing"}) == 1`)
 }

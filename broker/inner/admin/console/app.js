@@ -49,7 +49,7 @@ class Page {
     const at = this.hasPast ? this.params.at : ''
     this.follow('status', '/v1/status' + query({limit: 0, at, ...this.kind.select?.(this)}), (status, before) => {
       // A time that is still to come means now. Left in the address, it would freeze the page when it has passed.
-      if (at && !status.past) location.replace(href(this.name, {...this.params, at: ''}))
+      if (at && !status.historical) location.replace(href(this.name, {...this.params, at: ''}))
       if (!before) queueMicrotask(() => this.kind.load?.(this))
       return status
     })
@@ -136,7 +136,7 @@ function notices({status, errors, paused}) {
   return [
     messages && h('p', messages, '.', status && errors.has('status') && ` What you see is from ${when}.`),
     paused && h('p', `Paused at ${when}. Press p to go on.`),
-    status?.past && h('p.row', h('span', `This is ${when}.`), step(-1, '5 min earlier'), step(1, '5 min later'),
+    status?.historical && h('p.row', h('span', `This is ${when}.`), step(-1, '5 min earlier'), step(1, '5 min later'),
       choice(page, {at: ''}, 'Back to now')),
   ]
 }
@@ -158,7 +158,7 @@ function draw() {
   if (!status && !stranger && !errors.size) return // the page before stays until this one has something to show
   const state = stranger ? 'Sign in' : stale || !status ? 'No answer'
     : page.paused ? 'Paused' : summary(status.problems)
-  const title = [status?.past ? `At ${clock(status.time)}` : state, status?.cluster || status?.self, 'felix']
+  const title = [status?.historical ? `At ${clock(status.time)}` : state, status?.cluster || status?.self, 'felix']
   document.title = plain(title.filter(Boolean).join(' · '))
   const key = stranger ? 'stranger' : page.name + (page.params.stream ?? '') + (page.params.code ?? '')
   const place = key + (page.params.skip ?? '') + (page.params.cursor ?? ''), focused = document.activeElement
@@ -192,7 +192,7 @@ const keys = {
   j: () => moveFocus(1),
   k: () => moveFocus(-1),
   '[': () => page.status && travel(stepped(-1)),
-  ']': () => page.status?.past && travel(stepped(1)),
+  ']': () => page.status?.historical && travel(stepped(1)),
   n: () => page.params.at && travel(''),
   '?': () => $('#keys').togglePopover(),
   '/'() {

@@ -5,14 +5,14 @@ import {
   amount, clock, count, duration, empty, h, href, iso, link, name, number, percent, size, streamName, table,
 } from './view.js'
 
-const lagging = ['sub-behind', 'sub-losing', 'group-stuck']
+const lagging = ['subscriber-lag', 'retention-overrun', 'group-stuck']
 const diskSpace = ['disk-full', 'disk-filling']
 
 // shownBy names the problems whose colour a series takes.
 const shownBy = {
-  behind: ['sub-behind'], ack_p99: ['disk-slow'], sync_p99: ['disk-slow'], disk_free: diskSpace,
+  lag: ['subscriber-lag'], ack_p99: ['disk-slow'], sync_p99: ['disk-slow'], disk_free: diskSpace,
   dead_letters: ['group-stuck'], waiting: ['memory-full'], busiest_core: ['core-hot'], starved: ['cpu-starved'],
-  udp_drops: ['udp-drops'], brokers: ['node-gone'], leaderless: ['no-majority'],
+  udp_drops: ['udp-drops'], brokers: ['node-down'], leaderless: ['no-quorum'],
 }
 
 const formats = {
@@ -30,7 +30,7 @@ const curve = (values, top) => values.map((value, i) => {
 function plot({status, span, yesterday}, {name, title, unit, values}) {
   const write = value => value === undefined ? '–' : (formats[unit] ?? number)(value)
   const before = yesterday?.series.find(line => line.name === name)?.values ?? []
-  const top = Math.max(...values, ...before), severity = tone(status, shownBy[name] ?? []), usual = status.usual?.[name]
+  const top = Math.max(...values, ...before), severity = tone(status, shownBy[name] ?? []), usual = status.baseline?.[name]
   const timeAt = share => Date.parse(span.from) + Math.round(share * (values.length - 1)) * span.step_seconds * 1000
   const tick = share =>
     h('time', span.step_seconds > 3600 ? iso(timeAt(share)).slice(5, 10) : clock(timeAt(share)).slice(0, 5))
@@ -39,7 +39,7 @@ function plot({status, span, yesterday}, {name, title, unit, values}) {
     location.hash = href('overview', {at: iso(timeAt((event.clientX - box.left) / box.width))})
   }
   return h('figure', {'data-key': name},
-    h('figcaption.soft', title), h('b', amount(write(status.figures[name]), severity)),
+    h('figcaption.soft', title), h('b', amount(write(status.metrics[name]), severity)),
     h('svg', {viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', onclick},
       h('title', `From 0 to ${write(top)}${yesterday ? '; yesterday in grey' : ''}. Click to go back in time.`),
       h('path.yesterday', {d: curve(before, top || 1)}), h('path', {class: severity, d: curve(values, top || 1)})),
@@ -69,8 +69,8 @@ const scope = ({tenant_id, namespace, stream}) => ({tenant_id, namespace, stream
 
 export function kept(s) {
   if (!s.durable) return 'in memory'
-  if (s.kept_seconds) return amount(duration(s.kept_seconds))
-  return s.kept_bytes ? amount(size(s.kept_bytes * s.shards.length)) : 'all'
+  if (s.retention_seconds) return amount(duration(s.retention_seconds))
+  return s.retention_bytes ? amount(size(s.retention_bytes * s.shards.length)) : 'all'
 }
 
 function shardBars(status, s) {
@@ -93,8 +93,8 @@ export function streamTable(status, target, page) {
     ['Ack p99', 'medium', s => measured(s.ack_p99_seconds), 'ack'],
     ['Behind', '', s => {
       const severity = tone(status, lagging, scope(s))
-      return [severity && s.furthest && [name(s.furthest, 'clip medium'), ' '], measured(s.behind_seconds, severity)]
-    }, 'behind'],
+      return [severity && s.slowest_subscriber && [name(s.slowest_subscriber, 'clip medium'), ' '], measured(s.lag_seconds, severity)]
+    }, 'lag'],
     ['Stored', 'medium', s => amount(stored(status, s)), 'stored'],
     ['Kept', 'medium', kept],
   ], status.streams, streamName, page)
@@ -102,7 +102,7 @@ export function streamTable(status, target, page) {
 
 // Nobody tells the size of a shard without a leader.
 export const stored = (status, s) =>
-  status.figures?.leaderless && (s.shards ?? [s]).some(shard => !shard.broker) ? '?' : size(s.stored_bytes)
+  status.metrics?.leaderless && (s.shards ?? [s]).some(shard => !shard.broker) ? '?' : size(s.stored_bytes)
 
 export const shardTable = (status, stream) => table('shards', [
   ['Shard', 'left', (_, shard) => link('messages', {stream: streamName(stream), shard}, shard)],
@@ -111,7 +111,7 @@ export const shardTable = (status, stream) => table('shards', [
   ['In/s', '', (s, shard) => amount(number(s.in), tone(status, ['shard-hot'], {...scope(stream), shard}))],
   ['Out/s', 'medium', s => number(s.out)],
   ['Ack p99', 'medium', s => measured(s.ack_p99_seconds)],
-  ['Behind', '', (s, shard) => measured(s.behind_seconds, tone(status, lagging, {...scope(stream), shard}))],
+  ['Behind', '', (s, shard) => measured(s.lag_seconds, tone(status, lagging, {...scope(stream), shard}))],
   ['Stored', 'medium', s => amount(stored(status, s))],
 ], stream.shards, (_, shard) => shard)
 
@@ -127,13 +127,13 @@ export function subscriberTable(status, page) {
       link('stream', {stream: streamName(s)}, name(streamName(s))), h('small', `shard ${s.shard}`),
     ]],
     ['Broker', 'left wide', s => [name(s.broker, 'clip'), h('small', s.state)]],
-    ['Arrive/s', 'medium', s => number(s.arrives), 'in'],
-    ['Reads/s', 'medium', s => number(s.reads), 'out'],
+    ['Arrive/s', 'medium', s => number(s.arrival_rate), 'in'],
+    ['Reads/s', 'medium', s => number(s.read_rate), 'out'],
     ['Unread', 'medium', s => number(s.lag_records), 'stored'],
     ['Behind', '', s =>
-      [measured(s.behind_seconds, toneOf(s, lagging)), s.catching_up && h('small', 'catching up')], 'behind'],
-    ['Loses in', 'medium', s => s.losing ? amount('now', toneOf(s, ['sub-losing']))
-      : measured(s.loses_in_seconds, toneOf(s, ['sub-losing']))],
+      [measured(s.lag_seconds, toneOf(s, lagging)), s.catching_up && h('small', 'catching up')], 'lag'],
+    ['Loses in', 'medium', s => s.losing_records ? amount('now', toneOf(s, ['retention-overrun']))
+      : measured(s.time_to_loss_seconds, toneOf(s, ['retention-overrun']))],
     ['Dead letters', 'wide', s => s.group ? amount(number(s.dead_letters ?? 0), toneOf(s, ['group-stuck'])) : none()],
   ], status.subscribers, s => [streamName(s), s.shard, s.name, s.peer], page)
 }
@@ -141,21 +141,21 @@ export function subscriberTable(status, page) {
 export function brokerTable(status) {
   const toneOf = (b, ...codes) => tone(status, codes, {broker: b.name})
   const reported = cell => b => b.version ? cell(b) : none()
-  const up = b => b.away_seconds > 0 ? `away ${duration(b.away_seconds)}` : b.version ? duration(b.up_seconds) : '–'
+  const up = b => b.unreachable_seconds > 0 ? `away ${duration(b.unreachable_seconds)}` : b.version ? duration(b.uptime_seconds) : '–'
   return table('brokers', [
     ['Name', 'text name', b => [link('brokers', {}, name(b.name)), b.state !== 'active' && h('small', b.state)]],
     ['Zone', 'left wide', b => b.zone ? name(b.zone, 'clip') : none()],
-    ['Load by core', 'left wide', reported(({cores, ...b}) => cores && bars(cores, 1, core =>
+    ['Load by core', 'left wide', reported(({core_loads: cores, ...b}) => cores && bars(cores, 1, core =>
       cores[core] === Math.max(...cores) && toneOf(b, 'core-hot') || toneOf(b, 'cpu-starved', 'core-stalled')))],
-    ['Leads', 'medium', b => amount(count(b.leads, 'lane'), toneOf(b, 'leader-flaps'))],
+    ['Leads', 'medium', b => amount(count(b.led_lanes, 'lane'), toneOf(b, 'leader-flapping'))],
     ['Memory', 'medium', reported(b =>
       amount(`${size(b.memory.bytes)} of ${size(b.memory.budget_bytes)}`, toneOf(b, 'memory-full')))],
     ['Disk', 'medium', reported(({disk, ...b}) => [
-      amount(`${size(disk.bytes - disk.free_bytes)} of ${size(disk.bytes)}`, toneOf(b, ...diskSpace, 'disk-damaged')),
+      amount(`${size(disk.bytes - disk.free_bytes)} of ${size(disk.bytes)}`, toneOf(b, ...diskSpace, 'disk-corrupt')),
       gauge(1 - disk.free_bytes / disk.bytes),
     ])],
     ['Sync p99', '', b => measured(b.disk.sync_p99_seconds, toneOf(b, 'disk-slow'))],
-    ['Clock', 'medium', b => measured(b.clock_seconds, toneOf(b, 'clock-off'))],
-    ['Up', '', b => amount(up(b), toneOf(b, 'node-gone', 'disk-lost'))],
+    ['Clock', 'medium', b => measured(b.clock_skew_seconds, toneOf(b, 'clock-skew'))],
+    ['Up', '', b => amount(up(b), toneOf(b, 'node-down', 'disk-lost'))],
   ], status.brokers, b => b.name)
 }

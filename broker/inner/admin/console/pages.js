@@ -19,7 +19,7 @@ function loadHistory(page, seconds, series) {
     const to = Math.max(0, Date.parse(page.status.time) - ago * 1000)
     return ask('/v1/history' + query({from: iso(Math.max(0, to - seconds * 1000)), to: iso(to), points, series}))
   }
-  const everyMillis = !page.status.past && Math.min(seconds / (points - 1), 60) * 1000
+  const everyMillis = !page.status.historical && Math.min(seconds / (points - 1), 60) * 1000
   page.keep('span', before(0), everyMillis)
   if (series) page.keep('yesterday', before(day), everyMillis)
 }
@@ -35,12 +35,12 @@ export const listed = page => ({find: page.params.find, sort: page.params.sort, 
 
 export const overview = {
   select: () => ({limit: 10}),
-  load: page => loadHistory(page, spans['15m'], 'in,out,ack_p99,behind'),
+  load: page => loadHistory(page, spans['15m'], 'in,out,ack_p99,lag'),
   view(page) {
     const {status} = page, {stream_count: total, brokers} = status
-    const unknown = status.past && !status.problems.length && !Object.keys(status.figures).length
+    const unknown = status.historical && !status.problems.length && !Object.keys(status.metrics).length
     const top = [h('h1', unknown ? 'Nothing is recorded' : summary(status.problems)), problemGroups(page), plots(page)]
-    if (status.past) {
+    if (status.historical) {
       return [top, h('p.row.soft', 'The history has no single streams or brokers.',
         link('history', page.params, 'All figures'))]
     }
@@ -83,7 +83,7 @@ export const stream = {
 }
 
 export const subscribers = {
-  sort: 'behind',
+  sort: 'lag',
   select: listed,
   view: page => [
     heading('h1', 'Subscribers', number(page.status.subscriber_count)), finder(page),
@@ -93,16 +93,16 @@ export const subscribers = {
 
 const brokerFacts = ({disk, cpu, udp, certificate, ...b}) => facts([
   ['version', `${b.version}, process ${b.pid}`],
-  ['cores', b.cores?.map(percent).join(', ')],
+  ['cores', b.core_loads?.map(percent).join(', ')],
   ['CPU', `${percent(cpu.stolen)} stolen, ${percent(cpu.throttled)} throttled`],
   ['memory', `${size(b.memory.bytes)} of ${size(b.memory.budget_bytes)}`],
   ['disk', [`${size(disk.free_bytes)} free in ${disk.path}`,
     disk.full_in_seconds && `, full in ${duration(disk.full_in_seconds)}`]],
-  ['usual sync', disk.usual_sync_seconds > 0 && duration(disk.usual_sync_seconds)],
-  ['biggest', disk.biggest?.map(usage => `${streamName(usage)} ${size(usage.bytes)}`).join(', ')],
+  ['usual sync', disk.baseline_sync_seconds > 0 && duration(disk.baseline_sync_seconds)],
+  ['biggest', disk.largest?.map(usage => `${streamName(usage)} ${size(usage.bytes)}`).join(', ')],
   ['UDP', `${percent(udp.dropped)} dropped, buffers of ${size(udp.buffer_bytes)}`],
   ['certificate', certificate.expires && `${certificate.file}, until ${certificate.expires.slice(0, 10)}`],
-  ...(b.limits ?? []).map(limit => [limit.what, `${number(limit.used)} of ${number(limit.most)}`]),
+  ...(b.limits ?? []).map(limit => [limit.resource, `${number(limit.used)} of ${number(limit.max)}`]),
 ])
 
 const forOperators = what => empty(`You may not see ${what}. The role operator may: `,
@@ -155,7 +155,7 @@ export const settings = {
     const reload = () => page.act('reloaded', () => ask('/v1/reload', {method: 'POST'}).finally(() => this.load(page)))
     return [
       heading('h1', 'Settings', ['of ', name(page.status.self, '')]),
-      problemGroups(page, page.status.problems.filter(p => p.code === 'config-refused')),
+      problemGroups(page, page.status.problems.filter(p => p.code === 'config-not-applied')),
       h('div.row', finder(page),
         page.may.reload && h('button.end', {id: 'reload', onclick: reload}, 'Reload the configuration')),
       page.reloaded && [

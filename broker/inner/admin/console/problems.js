@@ -44,7 +44,7 @@ function item(p, now) {
   return h('li', {'data-code': p.code, 'data-key': [p.code, p.subject, p.since]}, mark(p.severity),
     h('details',
       h('summary', h('span', sentence(p)),
-        h('span.stake', p.stake, p.keys && [' Heaviest key: ', heaviest(p.keys.slice(0, 1)), '.']),
+        h('span.stake', p.impact, p.keys && [' Heaviest key: ', heaviest(p.keys.slice(0, 1)), '.']),
         p.advice && h('span.stake', withCode(p.advice))),
       p.evidence?.map(line => h('p', line)),
       p.cause && h('p', 'It may follow from ', link('help', {code: p.cause}, p.cause), '.'),
