@@ -398,7 +398,7 @@ func (m *membership) gate(c *auth.Credential) error {
 		return fmt.Errorf("%w: %s; %w", auth.ErrEnded, staleText, auth.ErrBusy)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
-		if m.IsBarred(c.Tenant, subject) {
+		if m.IsDenied(c.Tenant, subject) {
 			return fmt.Errorf("%w: %s is denied on this broker", auth.ErrRevoked, subject)
 		}
 	}
@@ -409,8 +409,8 @@ func (m *membership) gate(c *auth.Credential) error {
 // rights.MaxSubjectBytes, so they use about 1 MiB at most.
 const maxLocalBars = 1000
 
-// Bar implements admin.Cluster.
-func (m *membership) Bar(tenant, subject string, barred bool) error {
+// SetDenied implements admin.Cluster.
+func (m *membership) SetDenied(tenant, subject string, barred bool) error {
 	if err := m.setBar(tenant, subject, barred); err != nil {
 		return err
 	}
@@ -422,7 +422,7 @@ func (m *membership) setBar(tenant, subject string, barred bool) error {
 	m.barsMu.Lock()
 	defer m.barsMu.Unlock()
 	key := [2]string{tenant, subject}
-	exists := m.IsBarred(tenant, subject)
+	exists := m.IsDenied(tenant, subject)
 	switch {
 	case !barred && !exists:
 		return fmt.Errorf("bar of %.100q in tenant %.100q %w on this broker; check the subject and the broker",
@@ -444,8 +444,8 @@ func (m *membership) setBar(tenant, subject string, barred bool) error {
 	return nil
 }
 
-// IsBarred implements admin.Cluster.
-func (m *membership) IsBarred(tenant, subject string) bool {
+// IsDenied implements admin.Cluster.
+func (m *membership) IsDenied(tenant, subject string) bool {
 	_, barred := m.barred.Load([2]string{tenant, subject})
 	return barred
 }
@@ -501,7 +501,7 @@ func (m *membership) close() error {
 func (b *Broker) Removed() <-chan struct{} { return b.member.removed.Done() }
 
 // ClusterReport is the state of a cluster as one broker sees it.
-type ClusterReport = cluster.Report
+type ClusterReport = cluster.ClusterReport
 
 // Cluster returns the state of the broker's cluster, nil while it is alone.
 func (b *Broker) Cluster() *ClusterReport {

@@ -159,7 +159,7 @@ func (f *fleet) rest() {
 	f.t.Helper()
 	f.await("the cluster is at rest", func() bool {
 		for _, b := range f.brokers {
-			if r := b.Cluster(); r != nil && (!r.AtRest || len(r.Nodes) != len(f.brokers)) {
+			if r := b.Cluster(); r != nil && (!r.Stable || len(r.Nodes) != len(f.brokers)) {
 				return false
 			}
 		}
@@ -383,20 +383,20 @@ func TestJoinsThatAreRefused(t *testing.T) {
 func TestNothingIsReleasedBeforeTheYes(t *testing.T) {
 	f := newFleet(t, "a")
 	m := &f.brokers["a"].member
-	for _, verdict := range []admin.InvitationState{admin.Declined, admin.Accepted} {
+	for _, verdict := range []admin.InvitationState{admin.InvitationDeclined, admin.InvitationAccepted} {
 		v, err := m.Invite(false)
 		f.must(err)
 		joined, token, dir := make(chan error), f.file(v.Token), f.config("b").DataDir
 		go func() { joined <- f.join("b", token) }()
 		f.await("b asks", func() bool {
 			v, _ = m.Invitation(v.ID, "")
-			return v.State == admin.Asking && strings.Contains(f.said(), v.Key)
+			return v.State == admin.InvitationPending && strings.Contains(f.said(), v.Key)
 		})
 		if _, err := os.Stat(dir + "/meta/cluster"); err == nil || len(m.Node().Report().Nodes) > 1 {
 			t.Error("b is in, and nobody has said yes")
 		}
 		f.must(second(m.Invitation(v.ID, verdict)))
-		if err := <-joined; (err == nil) != (verdict == admin.Accepted) {
+		if err := <-joined; (err == nil) != (verdict == admin.InvitationAccepted) {
 			t.Errorf("%s: %v", verdict, err)
 		}
 	}
@@ -582,7 +582,7 @@ func TestClocksApart(t *testing.T) {
 	f.must(f.start("c"))
 	f.awaitSaid("the clock: it is 1h0m0s from that of")
 	f.fill(f.dial("c"), 0, 5)
-	if c := f.brokers["c"].Cluster().Nodes[2]; c.Leads > 0 {
+	if c := f.brokers["c"].Cluster().Nodes[2]; c.LeaderCount > 0 {
 		t.Errorf("%+v", c)
 	}
 	f.stop("c")
@@ -625,7 +625,7 @@ func TestAccessInACluster(t *testing.T) {
 
 	f.stop("a", "b")
 	for _, barred := range []bool{true, false} {
-		f.must(f.brokers["c"].member.Bar(DefaultName, "key:ann", barred))
+		f.must(f.brokers["c"].member.SetDenied(DefaultName, "key:ann", barred))
 		if letsIn("c") == barred {
 			t.Errorf("barred %v, and c does otherwise", barred)
 		}

@@ -16,7 +16,7 @@ import (
 func readStream(t *testing.T, b *Broker, name string) (s admin.Stream) {
 	t.Helper()
 	status, body := get(t, b, "/v1/tenants/default/namespaces/default/streams/"+name)
-	if err := json.Unmarshal([]byte(body), &s); status != 200 || err != nil || s.Holds == nil || len(s.ShardHolds) != int(s.Shards) {
+	if err := json.Unmarshal([]byte(body), &s); status != 200 || err != nil || s.Contents == nil || len(s.ShardContents) != int(s.Shards) {
 		t.Fatalf("%d %s: %v", status, body, err)
 	}
 	return s
@@ -38,14 +38,14 @@ func TestContents(t *testing.T) {
 			}
 		}
 		s := readStream(t, b, name)
-		for _, h := range []admin.Holding{*s.Holds, s.ShardHolds[1]} {
+		for _, h := range []admin.StreamContents{*s.Contents, s.ShardContents[1]} {
 			if h.Records != 3 || h.Bytes < 300 || h.Bytes > 1000 || h.FirstOffset != 0 || h.NextOffset != 3 ||
 				h.FirstTime.Before(began) || h.LastTime.Before(h.FirstTime) || h.LastTime.After(time.Now()) {
 				t.Errorf("%s: %+v", name, h)
 			}
 		}
-		if s.ShardHolds[0] != (admin.Holding{}) {
-			t.Errorf("%s: the empty shard: %+v", name, s.ShardHolds[0])
+		if s.ShardContents[0] != (admin.StreamContents{}) {
+			t.Errorf("%s: the empty shard: %+v", name, s.ShardContents[0])
 		}
 		_, text := get(t, b, "/metrics")
 		for _, want := range []string{"records{%s} 3", "next_offset{%s} 3", "first_offset{%s} 0", "first_timestamp_seconds{%s} 1"} {
@@ -63,7 +63,7 @@ func TestContents(t *testing.T) {
 				t.Fatal(err)
 			}
 			response.Body.Close()
-			h := readStream(t, b, name).ShardHolds[1]
+			h := readStream(t, b, name).ShardContents[1]
 			if response.StatusCode != 200 || h.FirstOffset != first || h.NextOffset != 3 || h.Records != 3-first || h.FirstTime.IsZero() != (first == 3) {
 				t.Errorf("%s after %s: %d, %+v", name, body, response.StatusCode, h)
 			}

@@ -95,12 +95,12 @@ func (m *membership) Invite(auto bool) (made admin.Invitation, err error) {
 		}
 	}
 	made = admin.Invitation{
-		ID: rand.Text(), State: admin.Open, Expires: now.Add(invitationLife).UTC(), Addr: m.addr,
-		Authority: peer.Fingerprint(m.charter.Authority.Cert),
+		ID: rand.Text(), State: admin.InvitationOpen, Expires: now.Add(invitationLife).UTC(), Addr: m.addr,
+		CAFingerprint: peer.Fingerprint(m.charter.Authority.Cert),
 	}
 	v := &invitation{made, []byte(rand.Text()), auto}
 	m.invitations[v.ID] = v
-	text, err := json.Marshal(peer.Pass{Addr: v.Addr, Ticket: v.ID, Secret: v.secret, Authority: v.Authority})
+	text, err := json.Marshal(peer.Pass{Addr: v.Addr, Ticket: v.ID, Secret: v.secret, Authority: v.CAFingerprint})
 	made.Token = tokenPrefix + base64.RawURLEncoding.EncodeToString(text)
 	return made, err
 }
@@ -113,7 +113,7 @@ func (m *membership) Invitation(id string, verdict admin.InvitationState) (admin
 	switch {
 	case v == nil:
 		return admin.Invitation{}, fmt.Errorf("invitation %w: %q; a restart of the broker ends them", catalog.ErrNotFound, id)
-	case verdict == admin.Accepted && v.State == admin.Asking, verdict == admin.Declined && v.State != admin.Joined:
+	case verdict == admin.InvitationAccepted && v.State == admin.InvitationPending, verdict == admin.InvitationDeclined && v.State != admin.InvitationJoined:
 		v.State = verdict
 	}
 	return v.Invitation, nil
@@ -185,8 +185,8 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if v := d.invitations[ticket]; v != nil {
-		if v.Trouble = w.Refusal + w.Wait; err == nil {
-			v.State = admin.Joined
+		if v.Error = w.Refusal + w.Wait; err == nil {
+			v.State = admin.InvitationJoined
 		}
 	}
 	return w
@@ -220,18 +220,18 @@ func (d *door) present(ticket string, guest *placement.Node, from string) (wait,
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	v := d.invitations[ticket]
-	if v.State == admin.Open || v.State == admin.Accepted && v.Key == guest.Key && v.Name != guest.Name {
-		if v.State, v.Name, v.Key, v.From = admin.Asking, guest.Name, guest.Key, from; v.auto {
-			v.State = admin.Accepted
+	if v.State == admin.InvitationOpen || v.State == admin.InvitationAccepted && v.Key == guest.Key && v.Name != guest.Name {
+		if v.State, v.Name, v.Key, v.From = admin.InvitationPending, guest.Name, guest.Key, from; v.auto {
+			v.State = admin.InvitationAccepted
 		}
 	}
 	switch {
-	case v.State == admin.Declined:
+	case v.State == admin.InvitationDeclined:
 		refusal = "the invitation was declined; get another one with `felix cluster invite`"
 	case v.Key != guest.Key:
 		refusal = fmt.Sprintf("the token was used already, by %s from %s; get another one with `felix cluster invite`",
 			v.Name, v.From)
-	case v.State == admin.Asking:
+	case v.State == admin.InvitationPending:
 		wait = "`felix cluster invite` asks its operator about the key " + guest.Key
 	}
 	return wait, refusal
@@ -440,7 +440,7 @@ func (m *membership) takePart(ctx context.Context, n *cluster.Node, how entrance
 	}
 	began := m.b.elapsed()
 	return m.persist(ctx, func() (wait string, _ error) {
-		if r := m.Node().Report(); (!r.AtRest || len(r.Nodes) < peers) && m.b.elapsed()-began < formWait {
+		if r := m.Node().Report(); (!r.Stable || len(r.Nodes) < peers) && m.b.elapsed()-began < formWait {
 			wait = "the lanes of the new cluster get their copies"
 		}
 		return wait, nil

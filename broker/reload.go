@@ -22,7 +22,7 @@ type (
 	// Setting is one value of a configuration as text, with where it comes from.
 	Setting = admin.Setting
 	// Reloaded says what a reload has changed, and what waits for a restart.
-	Reloaded = admin.Reloaded
+	Reloaded = admin.ReloadResult
 )
 
 // A Source is where a Config was read from. With the zero value a reload reads only certificates and keys.
@@ -82,9 +82,9 @@ func (b *Broker) Reload() (Reloaded, error) {
 		u.refused = strings.Split("a reload has failed: "+err.Error(), "\n")
 	} else {
 		b.apply(&plan)
-		b.log.Info("the configuration is reloaded", "changed", plan.Changed, "waiting", plan.Waiting, "notes", plan.Notes)
+		b.log.Info("the configuration is reloaded", "changed", plan.Changed, "waiting", plan.PendingRestart, "notes", plan.Notes)
 	}
-	for _, c := range plan.Waiting {
+	for _, c := range plan.PendingRestart {
 		u.pending = append(u.pending, fmt.Sprintf("%s waits for a restart, from %s to %s", c.Key, c.From, c.To))
 	}
 	b.reloads.unmet.Store(&u)
@@ -117,7 +117,7 @@ type reloadPlan struct {
 
 func (b *Broker) planReload() (_ reloadPlan, err error) {
 	plan, now := reloadPlan{config: *b.inForce()}, b.config.Now()
-	plan.Waiting = []admin.Change{}
+	plan.PendingRestart = []admin.SettingChange{}
 	if read := plan.config.Source.Read; read != nil {
 		wanted, err := read(b.Settings())
 		if err == nil {
@@ -133,7 +133,7 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 	plan.config = checked.Config
 	plan.files, err = readCredentials(&plan.config, now)
 	if err = errors.Join(invalid, tooLarge, err); err != nil {
-		for _, change := range plan.Waiting {
+		for _, change := range plan.PendingRestart {
 			err = errors.Join(err, fmt.Errorf("%s stays %s until a restart, which takes all of this configuration",
 				change.Key, change.From))
 		}
@@ -180,7 +180,7 @@ func (c *Config) checkWritable(key, path, inForce string) error {
 func (p *reloadPlan) merge(wanted *Config) {
 	settings := slices.Clone(wanted.Source.Settings)
 	for i, have := range p.config.Source.Settings {
-		change := admin.Change{Key: have.Key, From: have.Value, To: settings[i].Value}
+		change := admin.SettingChange{Key: have.Key, From: have.Value, To: settings[i].Value}
 		switch path := reloadable[have.Key]; {
 		case change.From == change.To:
 		case path != "":
@@ -188,7 +188,7 @@ func (p *reloadPlan) merge(wanted *Config) {
 			p.Changed = append(p.Changed, change)
 		default:
 			have.Pending = change.To
-			settings[i], p.Waiting = have, append(p.Waiting, change)
+			settings[i], p.PendingRestart = have, append(p.PendingRestart, change)
 		}
 	}
 	p.config.Source.Settings, p.Notes = settings, wanted.Source.Notes

@@ -30,7 +30,7 @@ func sourced(c *Config) Config {
 func mustReload(t *testing.T, b *Broker, keys ...string) {
 	t.Helper()
 	done, err := b.Reload()
-	if err != nil || !slices.EqualFunc(done.Changed, keys, func(c admin.Change, key string) bool { return c.Key == key }) {
+	if err != nil || !slices.EqualFunc(done.Changed, keys, func(c admin.SettingChange, key string) bool { return c.Key == key }) {
 		t.Fatalf("%+v, %v; want changes of %q", done, err, keys)
 	}
 }

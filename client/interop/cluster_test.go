@@ -38,7 +38,7 @@ func startTrio(t *testing.T) (brokers map[string]*brokerProcess, links map[strin
 
 func (b *brokerProcess) awaitRest() (r broker.ClusterReport) {
 	eventually(b.t, "the cluster to rest", func() bool {
-		return json.Unmarshal(b.rest(http.MethodGet, "/v1/cluster", nil, http.StatusOK), &r) == nil && r.AtRest
+		return json.Unmarshal(b.rest(http.MethodGet, "/v1/cluster", nil, http.StatusOK), &r) == nil && r.Stable
 	})
 	return r
 }

@@ -145,7 +145,7 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 
 func (a *app) barCommand(name, short, method, path string) *cobra.Command {
 	return verb(name+" WHO", short, 1, func(cmd *cobra.Command, args []string) error {
-		body := admin.Barred{PrincipalID: subjectOf(args[0])}
+		body := admin.DenylistEntry{PrincipalID: subjectOf(args[0])}
 		return a.report(a.askAdmin(cmd, method, a.ofTenant(path), body, nil), body,
 			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
 	})
@@ -160,7 +160,7 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	barred, err := askList[admin.Barred](a, cmd, "/barred")
+	barred, err := askList[admin.DenylistEntry](a, cmd, "/barred")
 	if r, ok := err.(*refusal); err != nil && (!ok || r.Status != http.StatusForbidden) { // who sees a part sees no bars
 		return err
 	}
@@ -195,7 +195,7 @@ func (a *app) whyCommand() *cobra.Command {
 			default:
 				object = a.inNamespace("stream", object)
 			}
-			var v admin.Verdict
+			var v admin.AccessCheck
 			query := url.Values{"subject": append([]string{who}, groups...), "action": {action}, "object": {object}}
 			err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/rbac/why?"+query.Encode()), nil, &v)
 			text := fmt.Sprintf("no: no rule gives %s %s on %s\nthis would: `felix access grant %s %[2]s --object %[5]s`",
@@ -205,11 +205,11 @@ func (a *app) whyCommand() *cobra.Command {
 				text = fmt.Sprintf("yes: %s has %s on %s", v.Rule.Subject, v.Rule.Action, v.Rule.Object)
 			case v.UnknownKey:
 				text = fmt.Sprintf("no: tenant %s has no %s\nthis lists its keys: `felix key ls`", a.tenant, who)
-			case v.Barred != "":
-				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.Barred, quoted(v.Barred))
-			case v.BarredLocally != "":
+			case v.Denied != "":
+				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.Denied, quoted(v.Denied))
+			case v.DeniedLocally != "":
 				text = fmt.Sprintf("no: %s is denied on this broker\nto undo: `felix cluster deny --remove %s`",
-					v.BarredLocally, quoted(v.BarredLocally))
+					v.DeniedLocally, quoted(v.DeniedLocally))
 			case !v.KeyExpiredAt.IsZero():
 				text = fmt.Sprintf("no: %s expired at %s\nthis renews it: `felix key rotate %s`",
 					who, v.KeyExpiredAt.Format(time.RFC3339), quoted(strings.TrimPrefix(who, "key:")))

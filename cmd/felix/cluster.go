@@ -36,7 +36,7 @@ func (a *app) clusterCommand() *cobra.Command {
 		a.recoverCommand(), a.localBarCommand(), a.rotateSecretCommand())
 }
 
-func (a *app) clusterReport(cmd *cobra.Command) (r cluster.Report, err error) {
+func (a *app) clusterReport(cmd *cobra.Command) (r cluster.ClusterReport, err error) {
 	err = a.askAdmin(cmd, http.MethodGet, "/v1/cluster", nil, &r)
 	return r, err
 }
@@ -54,7 +54,7 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 	var brokers int
 	cmd := verb("status", "Say whether all brokers and copies are there", 0, func(cmd *cobra.Command, _ []string) error {
 		r, err := a.clusterReport(cmd)
-		well := func() bool { return r.AtRest && len(r.Nodes) >= brokers }
+		well := func() bool { return r.Stable && len(r.Nodes) >= brokers }
 		for end := time.Now().Add(wait); err == nil && !well() && time.Now().Before(end); {
 			if err = pollAgain(cmd.Context()); err == nil {
 				r, err = a.clusterReport(cmd)
@@ -73,28 +73,28 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 	return cmd
 }
 
-func statusText(r *cluster.Report) string {
+func statusText(r *cluster.ClusterReport) string {
 	if r.Cluster == "" {
 		return r.Self + " is alone; `felix cluster invite` lets another broker join\n"
 	}
 	up, state := 0, "copies or leaders are on their way"
 	for _, n := range r.Nodes {
-		if n.AwayMillis == 0 {
+		if n.UnreachableMillis == 0 {
 			up++
 		}
 	}
 	switch {
-	case len(r.Troubles) > 0:
-		state = count(len(r.Troubles), "trouble")
-	case r.AtRest && len(r.Nodes) < 3:
+	case len(r.Faults) > 0:
+		state = count(len(r.Faults), "trouble")
+	case r.Stable && len(r.Nodes) < 3:
 		state = "at rest; it bears the loss of a broker once there are three"
-	case r.AtRest:
+	case r.Stable:
 		state = "all is well"
 	}
 	text := fmt.Sprintf("cluster %s, seen from %s: %d of %s up, %s, %s\n",
 		r.Cluster, r.Self, up, count(len(r.Nodes), "broker"),
 		count(len(r.Lanes)-1, "lane"), state)
-	for _, trouble := range r.Troubles {
+	for _, trouble := range r.Faults {
 		text += "  " + oneLine(trouble) + "\n"
 	}
 	if r.Paused {
@@ -111,11 +111,11 @@ func (a *app) nodesCommand() *cobra.Command {
 		}
 		return printRows(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADS COPIES NOTE",
 			func(n cluster.NodeReport) []string {
-				if n.AwayMillis > 0 {
-					n.Note = fmt.Sprint("away for ", (time.Duration(n.AwayMillis) * time.Millisecond).Round(time.Second))
+				if n.UnreachableMillis > 0 {
+					n.Note = fmt.Sprint("away for ", (time.Duration(n.UnreachableMillis) * time.Millisecond).Round(time.Second))
 				}
 				return []string{
-					n.Name, string(n.State), n.Zone, n.ClientAddr, n.PeerAddr, fmt.Sprint(n.Leads), fmt.Sprint(n.Copies), n.Note,
+					n.Name, string(n.State), n.Zone, n.ClientAddr, n.PeerAddr, fmt.Sprint(n.LeaderCount), fmt.Sprint(n.ReplicaCount), n.Note,
 				}
 			})
 	})
@@ -127,10 +127,10 @@ func (a *app) lanesCommand() *cobra.Command {
 	cmd := verb("lanes [LANE]", "List the lanes with their copies, or the shards of one", 0,
 		func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				var lane admin.Lane
+				var lane admin.LaneDetail
 				err := a.askAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
 				return a.report(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, lane.Health,
-					cmp.Or(lane.Leader, "nobody"), copiesText(lane.Copies), shardsText(lane.Holds))
+					cmp.Or(lane.Leader, "nobody"), copiesText(lane.Replicas), shardsText(lane.HostedShards))
 			}
 			r, err := a.clusterReport(cmd)
 			if err != nil {
@@ -139,7 +139,7 @@ func (a *app) lanesCommand() *cobra.Command {
 			return printRows(a, cmd, r.Lanes, strings.TrimSpace(statusText(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS COPIES",
 				func(l cluster.LaneReport) []string {
 					return []string{
-						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.Commit), fmt.Sprint(l.Shards), copiesText(l.Copies),
+						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.Commit), fmt.Sprint(l.Shards), copiesText(l.Replicas),
 					}
 				})
 		})
@@ -147,12 +147,12 @@ func (a *app) lanesCommand() *cobra.Command {
 	return cmd
 }
 
-func copiesText(copies []cluster.CopyReport) string {
+func copiesText(copies []cluster.ReplicaReport) string {
 	var all []string
 	for _, c := range copies {
 		switch {
-		case c.Lacks > 0:
-			c.Node += fmt.Sprintf(" (%s, %s to go)", c.State, count(int(c.Lacks), "record"))
+		case c.MissingRecords > 0:
+			c.Node += fmt.Sprintf(" (%s, %s to go)", c.State, count(int(c.MissingRecords), "record"))
 		case c.State != "whole":
 			c.Node += " (" + c.State + ")"
 		case c.Role != "voter":
@@ -166,8 +166,8 @@ func copiesText(copies []cluster.CopyReport) string {
 
 func shardsText(shards []admin.LaneShard) (text string) {
 	for _, s := range shards {
-		if text += "  " + s.Name; s.Sure != nil {
-			text += fmt.Sprintf(": what was acknowledged from offset %d on may be missing", *s.Sure)
+		if text += "  " + s.Name; s.IntactBelow != nil {
+			text += fmt.Sprintf(": what was acknowledged from offset %d on may be missing", *s.IntactBelow)
 		}
 		text += "\n"
 	}
@@ -182,7 +182,7 @@ const (
 // changeCommand is one that placement carries out. Its last argument is a node.
 func (a *app) changeCommand(use, short string) *cobra.Command {
 	words := strings.Fields(use)
-	c := admin.Command{Verb: words[0]}
+	c := admin.ClusterCommand{Verb: words[0]}
 	cmd := verb(use, short, len(words)-1, func(cmd *cobra.Command, args []string) (err error) {
 		if len(args) > 0 {
 			c.Node = args[len(args)-1]
@@ -192,11 +192,11 @@ func (a *app) changeCommand(use, short string) *cobra.Command {
 				return usage(cmd, fmt.Sprintf("the lane is %q; give its number, as `felix cluster lanes` lists it", args[0]))
 			}
 		}
-		var done admin.Done
+		var done admin.CommandResult
 		err = a.askAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
 		text := cmp.Or(done.Step, "it is so already") + "\n"
 		if c.Verb == "move" && len(done.Lanes) > 0 {
-			text += shardsText(done.Lanes[0].Holds)
+			text += shardsText(done.Lanes[0].HostedShards)
 		} else if len(done.Lanes) > 0 {
 			text += fmt.Sprintf("it has copies of %s\n", count(len(done.Lanes), "lane"))
 		}
@@ -228,17 +228,19 @@ func (a *app) agrees(ctx context.Context, question string) bool {
 }
 
 func (a *app) recoverCommand() *cobra.Command {
-	var c admin.Command
+	var c admin.ClusterCommand
 	var yes bool
 	cmd := verb("recover", "Go on without a majority that is gone for good; acknowledged records may be lost", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var done admin.Done
-			ask := func(c admin.Command) error { return a.askAdmin(cmd, http.MethodPost, "/v1/cluster/recover", c, &done) }
+			var done admin.CommandResult
+			ask := func(c admin.ClusterCommand) error {
+				return a.askAdmin(cmd, http.MethodPost, "/v1/cluster/recover", c, &done)
+			}
 			if !c.DryRun && !yes {
 				if !a.terminal {
 					return usage(cmd, "records may be lost, and there is no terminal to ask on; give --dry-run to look, then --yes")
 				}
-				if err := ask(admin.Command{Lost: c.Lost, DryRun: true}); err != nil {
+				if err := ask(admin.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
 					return err
 				}
 				if !a.agrees(cmd.Context(), recoveryText(&done)+"They must never run again. Go on?") {
@@ -257,23 +259,23 @@ func (a *app) recoverCommand() *cobra.Command {
 	return cmd
 }
 
-func recoveryText(done *admin.Done) (text string) {
+func recoveryText(done *admin.CommandResult) (text string) {
 	for _, lane := range done.Lanes {
 		text += "lane " + lane.Name + ":"
-		for _, c := range lane.Copies {
+		for _, c := range lane.Replicas {
 			if c.State != "away" {
-				text += fmt.Sprintf(" %s has %d entries (%s);", c.Node, c.Last, c.State)
+				text += fmt.Sprintf(" %s has %d entries (%s);", c.Node, c.LastEntry, c.State)
 			}
-			if c.Node == lane.Kept && c.Lacks > 0 {
-				text += fmt.Sprintf(" %d older records are lost unless another survivor has them;", c.Lacks)
+			if c.Node == lane.SourceNode && c.MissingRecords > 0 {
+				text += fmt.Sprintf(" %d older records are lost unless another survivor has them;", c.MissingRecords)
 			}
 		}
-		if lane.Kept == "" {
+		if lane.SourceNode == "" {
 			text += " no copy is left, so it begins empty, at offsets that were never used\n"
 		} else {
-			text += " it goes on with what " + lane.Kept + " has\n"
+			text += " it goes on with what " + lane.SourceNode + " has\n"
 		}
-		text += shardsText(lane.Holds)
+		text += shardsText(lane.HostedShards)
 	}
 	return text + done.Step + "\n"
 }
@@ -321,10 +323,10 @@ const invitations = "/v1/cluster/invitations"
 // awaitJoin follows an invitation to its end.
 func (a *app) awaitJoin(cmd *cobra.Command, v *admin.Invitation) error {
 	path, trouble := invitations+"/"+v.ID, ""
-	for v.State != admin.Joined {
+	for v.State != admin.InvitationJoined {
 		method, body := http.MethodGet, any(nil)
 		switch {
-		case v.State == admin.Declined:
+		case v.State == admin.InvitationDeclined:
 			return &problem{
 				exitFailure, v.Name + " was not let in", "the token is void", "`felix cluster invite` for another one",
 			}
@@ -332,14 +334,14 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *admin.Invitation) error {
 			return &problem{
 				exitFailure, "no broker has joined", "the token has expired", "`felix cluster invite` for another one",
 			}
-		case v.State == admin.Asking:
-			method, body = http.MethodPatch, admin.InvitationRequest{State: admin.Declined}
+		case v.State == admin.InvitationPending:
+			method, body = http.MethodPatch, admin.InvitationRequest{State: admin.InvitationDeclined}
 			if a.agrees(cmd.Context(), fmt.Sprintf("%s at %s wants to join, with the key\n%s, which it prints, too.\n"+
 				"It gets every record and secret. Let it in?", v.Name, v.From, v.Key)) {
-				body = admin.InvitationRequest{State: admin.Accepted}
+				body = admin.InvitationRequest{State: admin.InvitationAccepted}
 			}
-		case v.Trouble != trouble:
-			trouble = v.Trouble
+		case v.Error != trouble:
+			trouble = v.Error
 			fmt.Fprintf(a.stderr, "%s is not let in yet: %s\n", v.Name, oneLine(trouble))
 		}
 		if err := cmp.Or(pollAgain(cmd.Context()), a.askAdmin(cmd, method, path, body, v)); err != nil {
@@ -353,11 +355,11 @@ func (a *app) localBarCommand() *cobra.Command {
 	var lift bool
 	cmd := verb("deny SUBJECT", "Deny a subject (key:NAME) on this broker until it stops; needs no quorum", 1,
 		func(cmd *cobra.Command, args []string) error {
-			body, text := admin.BarRequest{Tenant: a.tenant, Subject: args[0], Barred: !lift}, "until it stops"
+			body, text := admin.LocalDenyRequest{Tenant: a.tenant, Subject: args[0], Denied: !lift}, "until it stops"
 			if lift {
 				text = "no longer"
 			}
-			var result admin.BarResult
+			var result admin.LocalDenyResult
 			err := a.askAdmin(cmd, http.MethodPost, "/v1/cluster/local-bars", body, &result)
 			if result.UnknownKey {
 				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",

@@ -170,7 +170,7 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 
 // reportUDP tells the broker, and waits until its status agrees. It may never, where another client is blocked.
 func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
-	code, err := d.broker.do(ctx, http.MethodPost, "/v1/udp-trials", admin.UDPTrial{Answers: !blocked}, nil)
+	code, err := d.broker.do(ctx, http.MethodPost, "/v1/udp-trials", admin.UDPProbe{Reachable: !blocked}, nil)
 	if code == http.StatusForbidden && !blocked {
 		return nil
 	}

@@ -64,11 +64,11 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 			return err
 		}
 	}
-	var trial admin.Trial
+	var trial admin.IssuerTestResult
 	err = a.askAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test",
 		map[string]string{"token": strings.TrimSpace(string(token))}, &trial)
 	text := oneLine(fmt.Sprintf("%s publishes %s: %s",
-		args[0], count(len(trial.Keys), "key"), strings.Join(trial.Keys, ", "))) + "\n"
+		args[0], count(len(trial.KeyIDs), "key"), strings.Join(trial.KeyIDs, ", "))) + "\n"
 	if trial.Caller != nil {
 		text += callerText(trial.Caller)
 	}

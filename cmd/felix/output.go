@@ -204,9 +204,9 @@ type receivedRecord struct {
 	Stream string        `json:"stream"`
 	Shard  uint32        `json:"shard"`
 	Offset client.Offset `json:"offset"`
-	admin.Content
+	admin.RecordContent
 }
 
 func newRecord(m *client.Msg) receivedRecord {
-	return receivedRecord{m.Stream, m.Shard, m.Offset, admin.NewContent(m.Key, m.Headers, m.Data)}
+	return receivedRecord{m.Stream, m.Shard, m.Offset, admin.NewRecordContent(m.Key, m.Headers, m.Data)}
 }

@@ -59,7 +59,7 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 				"QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
 			return printList(a, all, head, 2, noHeaders, func(s admin.Subscription) []string {
 				return []string{
-					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, onSlowFlag(s.Policy), s.Behind.String(),
+					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, onSlowFlag(s.Policy), s.Lag.String(),
 					humanize.Comma(int64(s.LagRecords)), bytesText(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.Depth, s.Capacity),
 					humanize.Comma(int64(s.Dropped)), durationText(time.Duration(s.AgeMillis) * time.Millisecond),
 					strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),

@@ -271,7 +271,7 @@ func TestJoinThatDies(t *testing.T) {
 	}
 	joined := start(t, nil, args...)
 	var r broker.ClusterReport
-	for end := time.Now().Add(patience); !r.AtRest || len(r.Nodes) != 2; <-time.After(10 * time.Millisecond) {
+	for end := time.Now().Add(patience); !r.Stable || len(r.Nodes) != 2; <-time.After(10 * time.Millisecond) {
 		if _, answer = joined.admin("GET", "/v1/cluster", ""); json.Unmarshal([]byte(answer), &r) != nil ||
 			time.Now().After(end) {
 			t.Fatal(answer, joined.stderr.String())

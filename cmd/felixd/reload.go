@@ -86,7 +86,7 @@ func printReloaded(w io.Writer, changed string, r broker.Reloaded) {
 	for _, c := range r.Changed {
 		fmt.Fprintf(w, "%s %s: %s -> %s\n", c.Key, changed, c.From, c.To)
 	}
-	for _, c := range r.Waiting {
+	for _, c := range r.PendingRestart {
 		fmt.Fprintf(w, "%s waits for a restart: %s -> %s\n", c.Key, c.From, c.To)
 	}
 	for _, note := range r.Notes {

@@ -326,7 +326,7 @@ func fullDisk(k *trio) {
 			_, err := c.Publish(k.ctx, "films", megabyte, client.ToShard(shard))
 			k.must(err)
 		}
-		return strings.Count(strings.Join(r.Troubles, "\n"), "c full") >= 3
+		return strings.Count(strings.Join(r.Faults, "\n"), "c full") >= 3
 	}))
 	k.gaps = append(k.gaps, k.flow())
 	k.must(ballast.Truncate(0))

@@ -83,7 +83,7 @@ func (k *Cluster) Start(ctx context.Context) error {
 	if wait.Wait(); errors.Join(errs...) != nil {
 		return errors.Join(errs...)
 	}
-	return k.Await(ctx, func(r *broker.ClusterReport) bool { return r.AtRest })
+	return k.Await(ctx, func(r *broker.ClusterReport) bool { return r.Stable })
 }
 
 // StartOne starts a broker, on the ports that it had unless somebody has taken them.

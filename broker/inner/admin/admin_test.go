@@ -351,7 +351,7 @@ func FuzzStreamBody(f *testing.F) {
 	f.Add([]byte("{\"stream\":\"q\",\"kind\":\"Queue\",\"shards\":8,\"retention\":{\"max_age_seconds\":60" +
 		",\"max_size_bytes\":1},\"routing\":\"jump_hash\",\"on_slow\":\"block\"}"))
 	f.Fuzz(func(t *testing.T, body []byte) {
-		var request streamRequest
+		var request StreamRequest
 		if json.Unmarshal(body, &request) != nil {
 			return
 		}

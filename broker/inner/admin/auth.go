@@ -136,12 +136,12 @@ func (s *Server) admit(r *http.Request, who *caller, session *auth.Session) (err
 	return err
 }
 
-type rotateRequest struct {
+type RotateSecretRequest struct {
 	Leaked bool `json:"leaked"`
 }
 
 func (s *Server) rotateSecret(w http.ResponseWriter, r *http.Request) {
-	var body rotateRequest
+	var body RotateSecretRequest
 	if readBody(w, r, &body) {
 		answerDeleted(w, s.config.RotateSecret(r.Context(), body.Leaked))
 	}

@@ -18,18 +18,18 @@ type Cache struct {
 	Durable           bool   `json:"durable"`
 	FsyncMode         string `json:"fsync_mode,omitempty"` // of a durable cache
 
-	Holds *CacheHolding `json:"holds,omitempty"` // answer to GET; absent while the cores have no time to tell
+	Contents *CacheContents `json:"holds,omitempty"` // answer to GET; absent while the cores have no time to tell
 }
 
-// CacheHolding is the JSON of what a cache holds.
-type CacheHolding struct {
+// CacheContents is the JSON of what a cache holds.
+type CacheContents struct {
 	Values   int   `json:"values"`
 	Counters int   `json:"counters"`
 	Bytes    int64 `json:"bytes"` // of values with their keys
 }
 
-// cacheRequest is the body of a POST or PATCH. Pointers tell what was left out.
-type cacheRequest struct {
+// CacheRequest is the body of a POST or PATCH. Pointers tell what was left out.
+type CacheRequest struct {
 	Cache             string  `json:"cache"`
 	DisplayName       *string `json:"display_name"`
 	Shards            *uint32 `json:"shards"`
@@ -40,8 +40,8 @@ type cacheRequest struct {
 }
 
 // stream is the part of the request that streams have as well.
-func (b *cacheRequest) stream() *streamRequest {
-	return &streamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
+func (b *CacheRequest) stream() *StreamRequest {
+	return &StreamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
 		Consistency: b.Consistency, Durable: b.Durable, FsyncMode: b.FsyncMode}
 }
 
@@ -54,7 +54,7 @@ func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
-	body := cacheRequest{Durable: new(true)}
+	body := CacheRequest{Durable: new(true)}
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -91,7 +91,7 @@ func (s *Server) cache(r *http.Request) (*shard.Stream, error) {
 }
 
 func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
-	var body cacheRequest
+	var body CacheRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -121,7 +121,7 @@ func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 func holdingJSON(ctx context.Context, cache *shard.Stream) Cache {
 	answer := cacheJSON(cache)
 	if c, err := cache.CacheContents(ctx); err == nil {
-		answer.Holds = &CacheHolding{c.Values, c.Counters, c.Bytes}
+		answer.Contents = &CacheContents{c.Values, c.Counters, c.Bytes}
 	}
 	return answer
 }

@@ -25,39 +25,39 @@ type Cluster interface {
 	Invite(auto bool) (Invitation, error)
 	// Invitation returns an invitation, after applying the verdict unless that is empty.
 	Invitation(id string, verdict InvitationState) (Invitation, error)
-	// Bar blocks or unblocks a principal on this broker only, until the broker stops.
+	// SetDenied blocks or unblocks a principal on this broker only, until the broker stops.
 	// It returns a *rights.LimitError if the broker has too many bars, and an error that wraps
 	// rights.ErrNotFound if the bar to lift does not exist.
-	Bar(tenant, subject string, barred bool) error
-	// IsBarred reports whether Bar has blocked a principal or group on this broker.
-	IsBarred(tenant, subject string) bool
+	SetDenied(tenant, subject string, barred bool) error
+	// IsDenied reports whether Bar has blocked a principal or group on this broker.
+	IsDenied(tenant, subject string) bool
 }
 
 // An InvitationState is how far an invitation has come.
 type InvitationState string
 
 const (
-	Open     InvitationState = "open"
-	Asking   InvitationState = "asking" // a broker has come, and waits for a verdict
-	Accepted InvitationState = "accepted"
-	Declined InvitationState = "declined"
-	Joined   InvitationState = "joined"
+	InvitationOpen     InvitationState = "open"
+	InvitationPending  InvitationState = "asking" // a broker has come, and waits for a verdict
+	InvitationAccepted InvitationState = "accepted"
+	InvitationDeclined InvitationState = "declined"
+	InvitationJoined   InvitationState = "joined"
 )
 
 // Invitation is the JSON form of an invitation to join.
 type Invitation struct {
-	ID        string          `json:"id"`
-	Token     string          `json:"token,omitempty"` // told once
-	State     InvitationState `json:"state"`
-	Expires   time.Time       `json:"expires"`
-	Addr      string          `json:"addr"`      // at which the new broker knocks
-	Authority string          `json:"authority"` // fingerprint of the cluster's
+	ID            string          `json:"id"`
+	Token         string          `json:"token,omitempty"` // told once
+	State         InvitationState `json:"state"`
+	Expires       time.Time       `json:"expires"`
+	Addr          string          `json:"addr"`      // at which the new broker knocks
+	CAFingerprint string          `json:"authority"` // fingerprint of the cluster's
 
 	// Of the broker that has come.
-	Name    string `json:"name,omitempty"`
-	From    string `json:"from,omitempty"`
-	Key     string `json:"key,omitempty"`
-	Trouble string `json:"trouble,omitempty"` // why it is not let in
+	Name  string `json:"name,omitempty"`
+	From  string `json:"from,omitempty"`
+	Key   string `json:"key,omitempty"`
+	Error string `json:"trouble,omitempty"` // why it is not let in
 }
 
 // InvitationRequest is the body that makes an invitation, or gives its verdict.
@@ -66,8 +66,8 @@ type InvitationRequest struct {
 	State InvitationState `json:"state,omitempty"`
 }
 
-// Command is the body of a change of the cluster.
-type Command struct {
+// ClusterCommand is the body of a change of the cluster.
+type ClusterCommand struct {
 	Verb   string   `json:"verb,omitempty"` // drain, undrain, remove, move, pause or resume
 	Node   string   `json:"node,omitempty"`
 	Lane   uint64   `json:"lane,omitempty"` // move
@@ -75,38 +75,38 @@ type Command struct {
 	DryRun bool     `json:"dry_run,omitempty"`
 }
 
-// Done is the JSON of what a Command has done, or would do.
-type Done struct {
-	Step   string `json:"step"` // empty when all was as asked
-	DryRun bool   `json:"dry_run"`
-	Lanes  []Lane `json:"lanes"` // that it is about, as they were
+// CommandResult is the JSON of what a Command has done, or would do.
+type CommandResult struct {
+	Step   string       `json:"step"` // empty when all was as asked
+	DryRun bool         `json:"dry_run"`
+	Lanes  []LaneDetail `json:"lanes"` // that it is about, as they were
 }
 
-// Lane is the JSON form of a lane and its shards.
-type Lane struct {
+// LaneDetail is the JSON form of a lane and its shards.
+type LaneDetail struct {
 	cluster.LaneReport
-	Holds []LaneShard `json:"holds"`
-	// Kept is the node whose log goes on after a recovery; empty when the lane begins anew.
-	Kept string `json:"kept,omitempty"`
+	HostedShards []LaneShard `json:"holds"`
+	// SourceNode is the node whose log goes on after a recovery; empty when the lane begins anew.
+	SourceNode string `json:"kept,omitempty"`
 }
 
 // LaneShard is the JSON of a shard in a Lane.
 type LaneShard struct {
 	Name string `json:"name"`
-	// Sure is, in a recovery, the offset from which on acknowledged records may be missing.
-	Sure *uint64 `json:"sure_below,omitempty"`
+	// IntactBelow is, in a recovery, the offset from which on acknowledged records may be missing.
+	IntactBelow *uint64 `json:"sure_below,omitempty"`
 }
 
-// BarRequest is the body that bars somebody on one broker.
-type BarRequest struct {
+// LocalDenyRequest is the body that bars somebody on one broker.
+type LocalDenyRequest struct {
 	Tenant  string `json:"tenant_id"`
 	Subject string `json:"subject"`
-	Barred  bool   `json:"barred"`
+	Denied  bool   `json:"barred"`
 }
 
-// BarResult is the response to a BarRequest.
-type BarResult struct {
-	BarRequest
+// LocalDenyResult is the response to a LocalDenyRequest.
+type LocalDenyResult struct {
+	LocalDenyRequest
 	// UnknownKey is set if the barred subject names an API key that is not in this broker's catalog.
 	UnknownKey bool `json:"unknown_key,omitempty"`
 }
@@ -132,13 +132,13 @@ func (s *Server) node() *cluster.Node {
 	return s.config.Cluster.Node()
 }
 
-func (s *Server) report() *cluster.Report {
+func (s *Server) report() *cluster.ClusterReport {
 	if n := s.node(); n != nil {
 		return n.Report()
 	}
 	own := s.config.Node()
-	return &cluster.Report{
-		Self: own.NodeID, AtRest: true, Lanes: []cluster.LaneReport{}, Troubles: []string{},
+	return &cluster.ClusterReport{
+		Self: own.NodeID, Stable: true, Lanes: []cluster.LaneReport{}, Faults: []string{},
 		Nodes: []cluster.NodeReport{{Name: own.NodeID, State: placement.State(own.Status.Lifecycle),
 			ClientAddr: own.Spec.ClientAddr}},
 	}
@@ -155,10 +155,10 @@ func answerWith(w http.ResponseWriter, body any, err error) {
 	}
 }
 
-func (s *Server) laneOf(v *placement.View, id uint64) Lane {
-	lane := Lane{LaneReport: cluster.ReportLane(v, v.Lane(id)), Holds: []LaneShard{}}
+func (s *Server) laneOf(v *placement.View, id uint64) LaneDetail {
+	lane := LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []LaneShard{}}
 	for _, shard := range s.config.Catalog.ShardsIn(id) {
-		lane.Holds = append(lane.Holds, LaneShard{Name: shard.Stream().ShardName(shard.Index())})
+		lane.HostedShards = append(lane.HostedShards, LaneShard{Name: shard.Stream().ShardName(shard.Index())})
 	}
 	return lane
 }
@@ -173,7 +173,7 @@ func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) command(w http.ResponseWriter, r *http.Request) {
-	var c Command
+	var c ClusterCommand
 	if readBody(w, r, &c) {
 		done, err := s.do(r.Context(), &c)
 		answerWith(w, done, err)
@@ -181,7 +181,7 @@ func (s *Server) command(w http.ResponseWriter, r *http.Request) {
 }
 
 // do carries a command out.
-func (s *Server) do(ctx context.Context, c *Command) (done Done, err error) {
+func (s *Server) do(ctx context.Context, c *ClusterCommand) (done CommandResult, err error) {
 	n := s.node()
 	if n == nil {
 		return done, errAlone
@@ -204,7 +204,7 @@ func (s *Server) do(ctx context.Context, c *Command) (done Done, err error) {
 			catalog.ErrInvalid, c.Verb)
 	})
 	step = cmp.Or(step, new(placement.Step))
-	done = Done{Step: step.Why, DryRun: c.DryRun, Lanes: []Lane{}}
+	done = CommandResult{Step: step.Why, DryRun: c.DryRun, Lanes: []LaneDetail{}}
 	for _, lane := range before.DataLanes() {
 		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.On(step.Nodes[0].ID) != nil {
 			done.Lanes = append(done.Lanes, s.laneOf(before, lane.ID))
@@ -214,7 +214,7 @@ func (s *Server) do(ctx context.Context, c *Command) (done Done, err error) {
 }
 
 func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
-	var c Command
+	var c ClusterCommand
 	if !readBody(w, r, &c) {
 		return
 	}
@@ -228,16 +228,16 @@ func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	done := Done{Step: step.Why, DryRun: c.DryRun}
+	done := CommandResult{Step: step.Why, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
 		lane, ends := s.laneOf(v, next.ID), map[uint64]uint64{}
 		if keeper := next.Leader; !next.Anew || next.ID == replicate.CatalogLane {
-			lane.Kept, ends = v.Name(keeper), n.Ends(r.Context(), keeper, next.ID)
+			lane.SourceNode, ends = v.Name(keeper), n.Ends(r.Context(), keeper, next.ID)
 		}
-		lane.Holds = lane.Holds[:0]
+		lane.HostedShards = lane.HostedShards[:0]
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
 			if shard.Stream().Config.Durable {
-				lane.Holds = append(lane.Holds, LaneShard{shard.Stream().ShardName(shard.Index()), new(ends[shard.ID()])})
+				lane.HostedShards = append(lane.HostedShards, LaneShard{shard.Stream().ShardName(shard.Index()), new(ends[shard.ID()])})
 			}
 		}
 		done.Lanes = append(done.Lanes, lane)
@@ -265,18 +265,18 @@ func (s *Server) invitation(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
-	var body BarRequest
+	var body LocalDenyRequest
 	if !readBody(w, r, &body) {
 		return
 	}
-	result := BarResult{BarRequest: body}
+	result := LocalDenyResult{LocalDenyRequest: body}
 	var err error
 	// Lifting is not validated, so that it works after the tenant or its keys have changed.
-	if body.Barred {
+	if body.Denied {
 		result.UnknownKey, err = s.checkLocalBar(body.Tenant, body.Subject)
 	}
 	if err == nil {
-		err = s.config.Cluster.Bar(body.Tenant, body.Subject, body.Barred)
+		err = s.config.Cluster.SetDenied(body.Tenant, body.Subject, body.Denied)
 	}
 	answerWith(w, result, err)
 }

@@ -84,7 +84,7 @@ type ProblemKind struct {
 }
 
 func listKinds(w http.ResponseWriter, _ *http.Request) {
-	var kinds list[ProblemKind]
+	var kinds List[ProblemKind]
 	for _, k := range health.Kinds {
 		kinds.Items = append(kinds.Items, ProblemKind{k.Code, k.Title, k.Page()})
 	}

@@ -20,21 +20,21 @@ import (
 // Group is the JSON of a consumer group, over all shards of its stream.
 type Group struct {
 	Group string `json:"group"`
-	GroupRecords
+	GroupCounts
 	MaxInFlight uint32       `json:"max_in_flight,omitempty"` // of each shard; absent: the broker's setting
 	RetryDelays []string     `json:"retry_delays,omitempty"`  // after the first, second, ... failed attempt
 	Shards      []GroupShard `json:"shards,omitempty"`        // in the answer about one group
 }
 
-// GroupRecords counts the records that a group has to do with.
-type GroupRecords struct {
-	Waiting         uint64    `json:"waiting"`   // never handed out
-	InFlight        uint64    `json:"in_flight"` // handed out, or delayed
-	Owed            uint64    `json:"owed"`      // to be handed out again
-	DeadLetters     uint64    `json:"dead_letters"`
-	DeadLetterBytes uint64    `json:"dead_letter_bytes"`
-	Lost            uint64    `json:"lost"`                 // retention or damage took them before they were finished
-	OldestTime      time.Time `json:"oldest_time,omitzero"` // when the oldest record was appended that is not finished
+// GroupCounts counts the records that a group has to do with.
+type GroupCounts struct {
+	Lag                uint64    `json:"waiting"`   // never handed out
+	InFlight           uint64    `json:"in_flight"` // handed out, or delayed
+	AwaitingRedelivery uint64    `json:"owed"`      // to be handed out again
+	DeadLetters        uint64    `json:"dead_letters"`
+	DeadLetterBytes    uint64    `json:"dead_letter_bytes"`
+	Lost               uint64    `json:"lost"`                 // retention or damage took them before they were finished
+	OldestTime         time.Time `json:"oldest_time,omitzero"` // when the oldest record was appended that is not finished
 }
 
 // GroupShard is where a group stands in a shard.
@@ -42,26 +42,26 @@ type GroupShard struct {
 	Shard    uint32 `json:"shard"`
 	Position uint64 `json:"position"` // everything below is finished
 	Tail     uint64 `json:"tail"`     // offset of the next record
-	GroupRecords
+	GroupCounts
 }
 
 // DeadLetter is the JSON of a record that a group has given up.
 type DeadLetter struct {
-	Shard     uint32    `json:"shard"`
-	Offset    uint64    `json:"offset"`
-	Attempts  uint16    `json:"attempts"`
-	Reason    string    `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so; too_large
-	Time      time.Time `json:"time,omitzero"`    // when it was given up
-	Appended  time.Time `json:"appended,omitzero"`
-	Publisher string    `json:"publisher,omitempty"`
-	Content             // empty if the record was lost to corruption
+	Shard         uint32    `json:"shard"`
+	Offset        uint64    `json:"offset"`
+	Attempts      uint16    `json:"attempts"`
+	Reason        string    `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so; too_large
+	Time          time.Time `json:"time,omitzero"`    // when it was given up
+	Appended      time.Time `json:"appended,omitzero"`
+	Publisher     string    `json:"publisher,omitempty"`
+	RecordContent           // empty if the record was lost to corruption
 }
 
 // shortDuration leaves out the zeros at the end of a duration.
 var shortDuration = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 
-// groupRequest is the body of a request that makes, changes or moves a group.
-type groupRequest struct {
+// GroupRequest is the body of a request that makes, changes or moves a group.
+type GroupRequest struct {
 	Group       string    `json:"group"`
 	Start       string    `json:"start"`  // earliest or latest, or one of the next two in its place
 	Offset      *uint64   `json:"offset"` // of one shard
@@ -237,13 +237,13 @@ func (c *groupCall) page(selection shard.GroupSelection) (groups []Group, next s
 
 // add takes up where the group stands in a shard.
 func (g *Group) add(shard *shard.Shard, i *shard.GroupInfo) {
-	records := GroupRecords{Waiting: uint64(i.Tail - i.Next), InFlight: i.InFlight, Owed: i.Owed,
+	records := GroupCounts{Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.Owed,
 		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadBytes, Lost: i.Lost}
 	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
 		records.OldestTime = time.UnixMicro(page[0].Micros).UTC()
 	}
 	g.Shards = append(g.Shards, GroupShard{shard.Index(), uint64(i.Position), uint64(i.Tail), records})
-	g.Waiting, g.InFlight, g.Owed = g.Waiting+records.Waiting, g.InFlight+i.InFlight, g.Owed+i.Owed
+	g.Lag, g.InFlight, g.AwaitingRedelivery = g.Lag+records.Lag, g.InFlight+i.InFlight, g.AwaitingRedelivery+i.Owed
 	g.DeadLetters, g.DeadLetterBytes, g.Lost = g.DeadLetters+i.DeadLetters, g.DeadLetterBytes+i.DeadBytes, g.Lost+i.Lost
 	if at := records.OldestTime; !at.IsZero() && (g.OldestTime.IsZero() || at.Before(g.OldestTime)) {
 		g.OldestTime = at
@@ -288,7 +288,7 @@ func (c *groupCall) requireGroup() bool {
 
 // create makes a group, or changes the settings of one that there is, which stays where it is.
 func (c *groupCall) create() {
-	body := groupRequest{Start: "earliest"}
+	body := GroupRequest{Start: "earliest"}
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
@@ -313,7 +313,7 @@ func (c *groupCall) create() {
 }
 
 func (c *groupCall) move() {
-	var body groupRequest
+	var body GroupRequest
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
@@ -323,7 +323,7 @@ func (c *groupCall) move() {
 }
 
 // seek has the group go on where the request says. moved is false when ifNew kept it in every shard.
-func (c *groupCall) seek(body *groupRequest, ifNew bool) (moved, ok bool) {
+func (c *groupCall) seek(body *GroupRequest, ifNew bool) (moved, ok bool) {
 	shards := c.stream.Shards
 	if body.Shard != nil {
 		if int(*body.Shard) >= len(shards) {
@@ -367,7 +367,7 @@ func (c *groupCall) seek(body *groupRequest, ifNew bool) (moved, ok bool) {
 }
 
 // retryDelays parses and validates the retry delays of a request.
-func (c *groupCall) retryDelays(body *groupRequest) (delays []time.Duration, ok bool) {
+func (c *groupCall) retryDelays(body *GroupRequest) (delays []time.Duration, ok bool) {
 	if body.RetryDelays != nil {
 		for _, text := range *body.RetryDelays {
 			delay, err := time.ParseDuration(text)
@@ -382,7 +382,7 @@ func (c *groupCall) retryDelays(body *groupRequest) (delays []time.Duration, ok 
 }
 
 // configure changes the settings that the request names.
-func (c *groupCall) configure(body *groupRequest, delays []time.Duration) (ok bool) {
+func (c *groupCall) configure(body *GroupRequest, delays []time.Duration) (ok bool) {
 	if body.MaxInFlight == nil && body.RetryDelays == nil {
 		return true
 	}
@@ -433,7 +433,7 @@ func (c *groupCall) letters() {
 	if !ok {
 		return
 	}
-	page := list[DeadLetter]{Items: []DeadLetter{}}
+	page := List[DeadLetter]{Items: []DeadLetter{}}
 	cursor := c.r.FormValue("cursor")
 	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
 	first, err1 := strconv.Atoi(afterShard)
@@ -462,7 +462,7 @@ func (c *groupCall) letters() {
 					item.Time = time.UnixMicro(d.Buried).UTC()
 				}
 				stored := shard.Record{Payload: d.Payload, Attributed: d.Attributed, Key: d.Key}
-				item.Content = NewContent(splitRecord(&stored))
+				item.RecordContent = NewRecordContent(splitRecord(&stored))
 				left -= len(d.Payload) + len(d.Key)
 			}
 			page.Items = append(page.Items, item)
@@ -478,22 +478,22 @@ func (c *groupCall) listed() (answers []*shard.GroupRequest, ok bool) {
 	})
 }
 
-// letterRequest names one dead letter, or all dead letters of a shard or of the stream.
-type letterRequest struct {
+// DeadLetterRequest names one dead letter, or all dead letters of a shard or of the stream.
+type DeadLetterRequest struct {
 	Shard  *uint32 `json:"shard"` // absent: shard 0 with an offset, and every shard with all
 	Offset *uint64 `json:"offset"`
 	All    bool    `json:"all"`
 }
 
-// Changed is the JSON of how many dead letters were taken off a list.
-type Changed struct {
+// DeadLetterResult is the JSON of how many dead letters were taken off a list.
+type DeadLetterResult struct {
 	Changed int `json:"changed"`
 }
 
 // unlist returns the handler of requests that take dead letters off the list: one, or all.
 func unlist(op shard.GroupOp) func(c *groupCall) {
 	return func(c *groupCall) {
-		var body letterRequest
+		var body DeadLetterRequest
 		if !readBody(c.w, c.r, &body) {
 			return
 		}
@@ -542,6 +542,6 @@ func unlist(op shard.GroupOp) func(c *groupCall) {
 			c.done = "" // one total replaces the counts of the batches
 			c.addProgress(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupChangeNames[op]))
 		}
-		writeJSON(c.w, http.StatusOK, Changed{len(offsets)})
+		writeJSON(c.w, http.StatusOK, DeadLetterResult{len(offsets)})
 	}
 }

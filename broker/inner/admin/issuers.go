@@ -44,19 +44,19 @@ func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
 	answerDeleted(w, err)
 }
 
-type trialRequest struct {
+type IssuerTestRequest struct {
 	Token string `json:"token"` // of the provider; may be left out
 }
 
-// Trial is the JSON of what an issuer publishes now, and of whom a token stands for.
-type Trial struct {
-	Keys   []string `json:"kids"`
+// IssuerTestResult is the JSON of what an issuer publishes now, and of whom a token stands for.
+type IssuerTestResult struct {
+	KeyIDs []string `json:"kids"`
 	Caller *Caller  `json:"token,omitempty"`
 }
 
 // tryIssuer fetches the keys of an issuer, which count from then on.
 func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
-	var body trialRequest
+	var body IssuerTestRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -73,9 +73,9 @@ func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
 		answerError(w, fmt.Errorf("%w; %w", err, errBusy))
 		return
 	}
-	answer := Trial{Keys: []string{}}
+	answer := IssuerTestResult{KeyIDs: []string{}}
 	for _, k := range keys {
-		answer.Keys = append(answer.Keys, k.KeyID)
+		answer.KeyIDs = append(answer.KeyIDs, k.KeyID)
 	}
 	if body.Token != "" {
 		who, err := s.verify(r, body.Token)

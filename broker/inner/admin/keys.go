@@ -31,8 +31,8 @@ type Key struct {
 	OldExpiresAt time.Time `json:"old_expires_at,omitzero"` // until then the secret before is good, too
 }
 
-// keyRequest is the body of a POST.
-type keyRequest struct {
+// KeyRequest is the body of a POST.
+type KeyRequest struct {
 	Name             string `json:"name"`
 	ExpiresInSeconds *int64 `json:"expires_in_seconds"` // 0: never; absent: 90 days
 	// OldExpiresInSeconds replaces the secret of a key that exists, and says how long the one before is good; with 0 it is
@@ -41,7 +41,7 @@ type keyRequest struct {
 }
 
 func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
-	var body keyRequest
+	var body KeyRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -98,28 +98,28 @@ func keysOf(t *rbac.Tenant, _ *rbac.Grants) (keys []Key) {
 	return keys
 }
 
-// Barred is the JSON of a principal that may do nothing, whatever it shows. The principal * stands for the tokens of
+// DenylistEntry is the JSON of a principal that may do nothing, whatever it shows. The principal * stands for the tokens of
 // felix that were made until the last time that it was barred.
-type Barred struct {
+type DenylistEntry struct {
 	PrincipalID string `json:"principal_id"`
 }
 
-func barredOf(t *rbac.Tenant, _ *rbac.Grants) (list []Barred) {
+func barredOf(t *rbac.Tenant, _ *rbac.Grants) (list []DenylistEntry) {
 	for _, principal := range slices.Sorted(maps.Keys(t.Barred)) {
-		list = append(list, Barred{principal})
+		list = append(list, DenylistEntry{principal})
 	}
 	return list
 }
 
-// Revoked is the JSON of what a revocation has changed.
-type Revoked struct {
+// RevokeResult is the JSON of what a revocation has changed.
+type RevokeResult struct {
 	Revoked uint64 `json:"revoked"`
 }
 
 // bar bars a principal or a group, or voids all tokens; DELETE lets it come back. The route of the POST is that of the
 // published API.
 func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
-	var body Barred
+	var body DenylistEntry
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -128,7 +128,7 @@ func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
 	if remove {
 		answerDeleted(w, err)
 	} else {
-		answerOne(w, Revoked{min(revision, 1)}, err)
+		answerOne(w, RevokeResult{min(revision, 1)}, err)
 	}
 }
 

@@ -71,17 +71,17 @@ func (s *Server) nodes() (all []NodeView) {
 	for _, n := range s.report().Nodes {
 		var v NodeView
 		v.Node.NodeID, v.Node.Spec.ClientAddr, v.Node.Spec.Zone = n.Name, n.ClientAddr, n.Zone
-		if v.Node.Status.Lifecycle = string(n.State); n.AwayMillis > 0 {
+		if v.Node.Status.Lifecycle = string(n.State); n.UnreachableMillis > 0 {
 			v.Node.Status.Lifecycle = "down"
 		}
-		v.Placement.Eligible, v.Placement.HeartbeatAgeMillis = v.Node.Status.Lifecycle == "active", n.AwayMillis
+		v.Placement.Eligible, v.Placement.HeartbeatAgeMillis = v.Node.Status.Lifecycle == "active", n.UnreachableMillis
 		all = append(all, v)
 	}
 	return all
 }
 
 func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
-	writeJSON(w, http.StatusOK, list[NodeView]{Items: s.nodes()})
+	writeJSON(w, http.StatusOK, List[NodeView]{Items: s.nodes()})
 }
 
 // nodeOf returns the broker that the path names.
@@ -105,7 +105,7 @@ func (s *Server) onNode(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v, err := s.nodeOf(r)
 		if err == nil {
-			_, err = s.do(r.Context(), &Command{Verb: verb, Node: v.Node.NodeID})
+			_, err = s.do(r.Context(), &ClusterCommand{Verb: verb, Node: v.Node.NodeID})
 		}
 		if now, gone := s.nodeOf(r); gone == nil {
 			v = now
@@ -133,12 +133,12 @@ func (s *Server) assignments() func(*shard.Shard) Assignment {
 		}
 		lane := lanes[shard.Lane()]
 		a.Lane, a.Leader, a.Generation, a.Replicas = &lane.ID, lane.Leader, flx.Generation(shard, lane.Term), []string{}
-		for _, copy := range lane.Copies {
+		for _, copy := range lane.Replicas {
 			if c.Durable || copy.Node == lane.Leader {
 				a.Replicas = append(a.Replicas, copy.Node)
 			}
 		}
-		if lane.Health != cluster.Healthy {
+		if lane.Health != cluster.LaneHealthy {
 			a.State = lane.Health
 		}
 		return a
@@ -161,8 +161,8 @@ func shardName(shard *shard.Shard) string {
 	return fmt.Sprintf("%s\n%s\n%s\n%s\n%04d", c.Tenant, c.Namespace, c.Kind.Noun(), c.Name, shard.Index())
 }
 
-// moveRequest is the body of a POST to shard-moves.
-type moveRequest struct {
+// MoveRequest is the body of a POST to shard-moves.
+type MoveRequest struct {
 	TenantID    string `json:"tenant_id"`
 	Namespace   string `json:"namespace"`
 	Stream      string `json:"stream"`
@@ -172,18 +172,18 @@ type moveRequest struct {
 	DryRun      bool   `json:"dry_run"`
 }
 
-// Move is the JSON of what has become of a move.
-type Move struct {
+// MoveResult is the JSON of what has become of a move.
+type MoveResult struct {
 	Assignment  Assignment  `json:"assignment"`
 	Step        string      `json:"step"`
 	DryRun      bool        `json:"dry_run"`
 	ZonesBefore []string    `json:"zones_before,omitempty"`
 	ZonesAfter  []string    `json:"zones_after,omitempty"`
-	Along       []LaneShard `json:"along,omitempty"` // the shards of its lane
+	LaneShards  []LaneShard `json:"along,omitempty"` // the shards of its lane
 }
 
 func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
-	var m moveRequest
+	var m MoveRequest
 	if !readBody(w, r, &m) {
 		return
 	}
@@ -196,11 +196,11 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	v := n.View()
-	done, err := s.do(r.Context(), &Command{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
-	move := Move{Assignment: s.assignments()(shard), Step: "it is there already", DryRun: m.DryRun}
+	done, err := s.do(r.Context(), &ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
+	move := MoveResult{Assignment: s.assignments()(shard), Step: "it is there already", DryRun: m.DryRun}
 	if lane := v.Lane(shard.Lane()); err == nil && len(done.Lanes) > 0 {
-		move.Along = done.Lanes[0].Holds
-		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.Along))
+		move.LaneShards = done.Lanes[0].HostedShards
+		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.LaneShards))
 		if to, _ := v.Named(m.Destination); to.Zone != "" && lane.On(to.ID) == nil {
 			move.ZonesBefore, move.ZonesAfter = v.Zones(lane, 0, 0), v.Zones(lane, v.Makeway(lane, to.ID), to.ID)
 		}
@@ -219,7 +219,7 @@ func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard
 		keepShard(w, shard, "not_moving", "is not moving, so there is nothing to cancel")
 		return
 	}
-	answerWith(w, Move{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Why}, err)
+	answerWith(w, MoveResult{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Why}, err)
 }
 
 // abandon gives up no single shard: it shares its fate with those of its lane.
@@ -239,7 +239,7 @@ func keepShard(w http.ResponseWriter, shard *shard.Shard, code, why string) {
 // onShard serves what is about the shard that the path names.
 func (s *Server) onShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		m := moveRequest{
+		m := MoveRequest{
 			TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
 			Kind: r.FormValue("kind"),
 		}
@@ -257,7 +257,7 @@ func (s *Server) onShard(handle func(http.ResponseWriter, *http.Request, *shard.
 }
 
 // shardOf returns the shard that a request names. If there is none, it writes the error response.
-func (s *Server) shardOf(w http.ResponseWriter, m *moveRequest) *shard.Shard {
+func (s *Server) shardOf(w http.ResponseWriter, m *MoveRequest) *shard.Shard {
 	names := s.config.Catalog
 	if m.Kind == shard.KindCache.Noun() {
 		names = names.Caches()
@@ -275,8 +275,8 @@ func (s *Server) shardOf(w http.ResponseWriter, m *moveRequest) *shard.Shard {
 	return nil
 }
 
-// Placement is the JSON of whether brokers may move shards by themselves.
-type Placement struct {
+// PlacementState is the JSON of whether brokers may move shards by themselves.
+type PlacementState struct {
 	Paused bool `json:"paused"`
 }
 
@@ -285,8 +285,8 @@ func (s *Server) pause(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var err error
 		if s.node() != nil {
-			_, err = s.do(r.Context(), &Command{Verb: verb})
+			_, err = s.do(r.Context(), &ClusterCommand{Verb: verb})
 		}
-		answerWith(w, Placement{verb == "pause"}, err)
+		answerWith(w, PlacementState{verb == "pause"}, err)
 	}
 }

@@ -137,7 +137,7 @@ func TestShardPages(t *testing.T) {
 	var got []string
 	for cursor, pages := "", 0; pages == 0 || cursor != ""; pages++ {
 		_, text := f.do("GET", "/v1/shard-assignments?limit=3&cursor="+strings.ReplaceAll(cursor, "\n", "%0A"), "")
-		var page list[Assignment]
+		var page List[Assignment]
 		if err := json.Unmarshal([]byte(text), &page); err != nil || pages > 5 {
 			t.Fatal(text, err)
 		}

@@ -11,15 +11,15 @@ import (
 type Quota struct {
 	TenantID string `json:"tenant_id"`
 	rbac.Quota
-	From string    `json:"from"` // default, configured, or set: by PUT, for all but the rates that it leaves out
-	Used flx.Usage `json:"used"`
+	Source string    `json:"from"` // default, configured, or set: by PUT, for all but the rates that it leaves out
+	Used   flx.Usage `json:"used"`
 }
 
 func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 	t, err := s.config.Catalog.Tenant(r.PathValue("tenant"))
 	answer := Quota{TenantID: t.Name}
 	if err == nil {
-		answer.Quota, answer.From, answer.Used = s.config.Quota(t.Name)
+		answer.Quota, answer.Source, answer.Used = s.config.Quota(t.Name)
 	}
 	answerOne(w, answer, err)
 }

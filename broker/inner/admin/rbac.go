@@ -21,7 +21,7 @@ func (s *Server) routeAccess(tenant string) {
 	s.serve("GET"+tenant+"/keys", listOf(s, func(k Key) string { return k.Name }, keysOf))
 	s.serve("POST"+tenant+"/keys", s.createKey)
 	s.serve("DELETE"+tenant+"/keys/{key}", s.deleteKey)
-	s.serve("GET"+tenant+"/barred", listOf(s, func(b Barred) string { return b.PrincipalID }, barredOf))
+	s.serve("GET"+tenant+"/barred", listOf(s, func(b DenylistEntry) string { return b.PrincipalID }, barredOf))
 	s.serve("DELETE"+tenant+"/barred", s.bar)
 	s.serve("POST"+tenant+"/refresh-tokens/revoke", s.bar)
 	s.serve("GET"+tenant+"/idp-issuers", listOf(s, func(i rbac.Issuer) string { return i.URL }, issuersOf))
@@ -94,15 +94,15 @@ func groupingsOf(t *rbac.Tenant, g *rbac.Grants) []rbac.Grouping {
 	return groupings
 }
 
-// Verdict is the JSON of whether somebody may do something.
-type Verdict struct {
+// AccessCheck is the JSON of whether somebody may do something.
+type AccessCheck struct {
 	Allowed bool `json:"allowed"`
 	// Rule is the one that allows it, else one that would.
 	Rule rbac.Rule `json:"rule"`
-	// Barred is who is barred of those asked about: then no rule helps.
-	Barred string `json:"barred,omitempty"`
-	// BarredLocally is the subject that is barred on the responding broker. Other brokers may accept it.
-	BarredLocally string `json:"barred_locally,omitempty"`
+	// Denied is who is barred of those asked about: then no rule helps.
+	Denied string `json:"barred,omitempty"`
+	// DeniedLocally is the subject that is barred on the responding broker. Other brokers may accept it.
+	DeniedLocally string `json:"barred_locally,omitempty"`
 	// KeyExpiredAt is when the principal's API key expired. It is zero while the key is valid.
 	KeyExpiredAt time.Time `json:"key_expired_at,omitzero"`
 	// UnknownKey is set if the principal names an API key that does not exist.
@@ -119,13 +119,13 @@ func (s *Server) why(w http.ResponseWriter, r *http.Request) {
 			"?subject=key:ci&action=stream.publish&object=stream:t1/default/orders"+because(err))
 		return
 	}
-	var v Verdict
+	var v AccessCheck
 	tenant := r.PathValue("tenant")
 	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
 		v.Rule, v.Allowed = t.Why(rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}, do, on)
 		for _, subject := range subjects {
 			if _, barred := t.Barred[subject]; barred {
-				v.Barred, v.Allowed = subject, false
+				v.Denied, v.Allowed = subject, false
 			}
 		}
 		v.UnknownKey = t.IsUnknownKey(subjects[0])
@@ -135,11 +135,11 @@ func (s *Server) why(w http.ResponseWriter, r *http.Request) {
 		}
 	})
 	for _, subject := range subjects {
-		if s.config.Cluster != nil && s.config.Cluster.IsBarred(tenant, subject) {
-			v.BarredLocally = subject
+		if s.config.Cluster != nil && s.config.Cluster.IsDenied(tenant, subject) {
+			v.DeniedLocally = subject
 		}
 	}
-	if v.UnknownKey || !v.KeyExpiredAt.IsZero() || v.BarredLocally != "" {
+	if v.UnknownKey || !v.KeyExpiredAt.IsZero() || v.DeniedLocally != "" {
 		v.Allowed = false
 	}
 	if !v.Allowed {

@@ -52,8 +52,8 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.publish"}`, 201, nil)
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.subscribe"}`, 403, nil)
 	f.as(admin.Key, "POST", t1+"/rbac/groupings", `{"user":"p:alice","role":"role:r"}`, 201, nil)
-	var rules list[rbac.Rule]
-	var groupings list[rbac.Grouping]
+	var rules List[rbac.Rule]
+	var groupings List[rbac.Grouping]
 	f.as(ci.Key, "GET", t1+"/rbac/policies", "", 200, &rules)
 	f.as(ci.Key, "GET", t1+"/rbac/groupings", "", 200, &groupings)
 	if fmt.Sprint(rules.Items, groupings.Items) != "[{key:ci stream:t1/n1/s rbac.policy.manage} {key:ci namespace:t1/n1 rbac.view} "+
@@ -62,7 +62,7 @@ func TestKeysAndRules(t *testing.T) {
 	}
 	seen := map[rbac.Rule]bool{}
 	for cursor := ""; ; cursor = rules.NextCursor {
-		rules = list[rbac.Rule]{}
+		rules = List[rbac.Rule]{}
 		f.as(admin.Key, "GET", t1+"/rbac/policies?limit=2&cursor="+url.QueryEscape(cursor), "", 200, &rules)
 		for _, r := range rules.Items {
 			if seen[r] {
@@ -78,7 +78,7 @@ func TestKeysAndRules(t *testing.T) {
 		t.Errorf("an administrator sees %v", seen)
 	}
 
-	why := func(query string) (v Verdict) {
+	why := func(query string) (v AccessCheck) {
 		t.Helper()
 		f.as(admin.Key, "GET", t1+"/rbac/why?"+query, "", 200, &v)
 		return v
@@ -111,10 +111,10 @@ func TestKeysAndRules(t *testing.T) {
 
 	f.as(admin.Key, "POST", t1+"/refresh-tokens/revoke", `{"principal_id":"key:ci"}`, 200, nil)
 	f.as(ci.Key, "GET", "/v1/whoami", "", 401, nil)
-	if v := why("subject=key:ci" + publish); v.Allowed || v.Barred != "key:ci" {
+	if v := why("subject=key:ci" + publish); v.Allowed || v.Denied != "key:ci" {
 		t.Errorf("%+v", v)
 	}
-	var barred list[Barred]
+	var barred List[DenylistEntry]
 	f.as(admin.Key, "GET", t1+"/barred", "", 200, &barred)
 	if len(barred.Items) != 1 || barred.Items[0].PrincipalID != "key:ci" {
 		t.Errorf("%+v", barred)
@@ -125,7 +125,7 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(ci.Key, "GET", "/v1/whoami", "", 401, nil)
 	f.as(admin.Key, "DELETE", t1+"/keys/ci", "", 404, nil)
 	f.as(admin.Key, "DELETE", t1+"/keys/admin", "", 409, nil)
-	var keys list[Key]
+	var keys List[Key]
 	f.as(admin.Key, "GET", t1+"/keys", "", 200, &keys)
 	if len(keys.Items) != 1 || keys.Items[0].Name != "admin" || keys.Items[0].Key != "" {
 		t.Errorf("%+v", keys)
@@ -140,7 +140,7 @@ func TestIssuers(t *testing.T) {
 	f.want("POST", path, idp, 201, idp)
 	f.want("POST", path, idp, 200, idp)
 	f.refused("POST", path, `{"issuer":"http://idp.example","audiences":["felix"]}`, 400, "invalid_request", "https")
-	var issuers list[rbac.Issuer]
+	var issuers List[rbac.Issuer]
 	f.as("", "GET", path, "", 200, &issuers)
 	if len(issuers.Items) != 1 || issuers.Items[0].Claims.Groups != "groups" {
 		t.Errorf("%+v", issuers)

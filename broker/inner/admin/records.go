@@ -42,9 +42,9 @@ type Records interface {
 	ChargeRead(tenant string, bytes int) error
 }
 
-// Content is the JSON of what a publisher gives a record. A key, header value or payload that
+// RecordContent is the JSON of what a publisher gives a record. A key, header value or payload that
 // is not valid UTF-8 is in the corresponding base64 field instead.
-type Content struct {
+type RecordContent struct {
 	Key           *string           `json:"key,omitempty"`
 	KeyBase64     []byte            `json:"key_base64,omitempty"`
 	Headers       map[string]string `json:"headers,omitempty"`
@@ -53,20 +53,20 @@ type Content struct {
 	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
 }
 
-// Position is the JSON of where a record is.
-type Position struct {
+// RecordPosition is the JSON of where a record is.
+type RecordPosition struct {
 	Shard  uint32 `json:"shard"`
 	Offset uint64 `json:"offset"`
 }
 
 // Record is the JSON of a record.
 type Record struct {
-	Position
+	RecordPosition
 	Time      time.Time `json:"time"`
 	Publisher string    `json:"publisher,omitempty"`
 	Bytes     int       `json:"bytes"`         // of the whole payload
-	Cut       bool      `json:"cut,omitempty"` // only its beginning is here
-	Content
+	Truncated bool      `json:"cut,omitempty"` // only its beginning is here
+	RecordContent
 }
 
 // RecordPage is the JSON of what one scan has found.
@@ -74,13 +74,13 @@ type RecordPage struct {
 	Items      []Record `json:"items"`
 	NextCursor string   `json:"next_cursor,omitempty"`
 	Scanned    uint64   `json:"scanned"` // records that this page has dealt with, found or not
-	Left       uint64   `json:"left"`    // records beyond it. A live tail skips them
-	Gone       uint64   `json:"gone"`    // records that were asked for and are no longer kept
+	Remaining  uint64   `json:"left"`    // records beyond it. A live tail skips them
+	Trimmed    uint64   `json:"gone"`    // records that were asked for and are no longer kept
 }
 
-type publishRequest struct {
+type PublishRequest struct {
 	Shard *uint32 `json:"shard"` // none: that of the key, else 0
-	Content
+	RecordContent
 }
 
 func (s *Server) routeRecords() {
@@ -153,24 +153,24 @@ func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload [
 func recordJSON(shard uint32, r *shard.Record, most int) Record {
 	key, headers, payload := splitRecord(r)
 	item := Record{
-		Position: Position{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.Micros).UTC(), Publisher: r.Publisher,
-		Bytes: len(payload), Cut: len(payload) > most,
+		RecordPosition: RecordPosition{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.Micros).UTC(), Publisher: r.Publisher,
+		Bytes: len(payload), Truncated: len(payload) > most,
 	}
-	if item.Cut {
+	if item.Truncated {
 		end := most
 		for end > most-utf8.UTFMax && !utf8.RuneStart(payload[end]) {
 			end--
 		}
 		payload = payload[:end]
 	}
-	item.Content = NewContent(key, headers, payload)
+	item.RecordContent = NewRecordContent(key, headers, payload)
 	return item
 }
 
-// NewContent returns a copy of a record's content. The key is nil if the record has none. If
+// NewRecordContent returns a copy of a record's content. The key is nil if the record has none. If
 // several headers have the same name, the last one is kept.
-func NewContent(key []byte, headers record.Headers, payload []byte) Content {
-	c := Content{Headers: maps.Collect(headers.All())}
+func NewRecordContent(key []byte, headers record.Headers, payload []byte) RecordContent {
+	c := RecordContent{Headers: maps.Collect(headers.All())}
 	for name, value := range c.Headers {
 		if utf8.ValidString(value) {
 			continue
@@ -234,7 +234,7 @@ func (s *Server) sendPayload(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
-	var body publishRequest
+	var body PublishRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -255,11 +255,11 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	writeJSON(w, http.StatusCreated, Position{a.Shard.Index(), uint64(a.Base)})
+	writeJSON(w, http.StatusCreated, RecordPosition{a.Shard.Index(), uint64(a.Base)})
 }
 
 // batch makes a batch of one record.
-func (b *publishRequest) batch(stream *shard.Stream) (a *shard.Append, err error) {
+func (b *PublishRequest) batch(stream *shard.Stream) (a *shard.Append, err error) {
 	key, payload := b.KeyBase64, b.PayloadBase64
 	if (b.Payload == nil) == (payload == nil) || b.Key != nil && key != nil {
 		return nil, errors.New("give one of payload and payload_base64, and at most one of key and key_base64")

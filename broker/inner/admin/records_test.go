@@ -176,7 +176,7 @@ func TestRecords(t *testing.T) {
 	sites[0].create("memory", 3, false)
 	await(t, func() string {
 		for _, s := range sites {
-			if _, err := s.Catalog().Stream("default", "default", "memory"); err != nil || !s.Cluster().AtRest {
+			if _, err := s.Catalog().Stream("default", "default", "memory"); err != nil || !s.Cluster().Stable {
 				return "the cluster is not at rest"
 			}
 		}
@@ -227,7 +227,7 @@ func TestSearchIsBounded(t *testing.T) {
 	}
 	s.want(200, "POST "+streams+"hay/trim", `{"before_offset":10000}`)
 	page := decode[admin.RecordPage](t, s.want(200, "GET "+streams+"hay/records?offset=1&limit=1", ""))
-	if page.Gone != 9_999 || page.Scanned != 1 || page.Left != 239_999 {
+	if page.Trimmed != 9_999 || page.Scanned != 1 || page.Remaining != 239_999 {
 		t.Errorf("after a trim: %+v", page)
 	}
 }
@@ -248,7 +248,7 @@ func TestLargeRecords(t *testing.T) {
 	if len(items) != 5 || pages < 2 {
 		t.Fatalf("%d records in %d pages", len(items), pages)
 	}
-	if r := items[2]; !r.Cut || r.Bytes != len(big) || len(r.PayloadBase64) > 4096 || string(r.KeyBase64) != "\xff" {
+	if r := items[2]; !r.Truncated || r.Bytes != len(big) || len(r.PayloadBase64) > 4096 || string(r.KeyBase64) != "\xff" {
 		t.Errorf("%d of %d bytes, key %q", len(r.PayloadBase64), r.Bytes, r.KeyBase64)
 	}
 	if items[1].Payload == nil {
@@ -339,7 +339,7 @@ func TestLiveTail(t *testing.T) {
 	for len(page.Items) == 0 {
 		page = decode[admin.RecordPage](t, next())
 	}
-	if len(page.Items) != 10 || page.Items[0].Offset != 27 || page.Left != 15 {
+	if len(page.Items) != 10 || page.Items[0].Offset != 27 || page.Remaining != 15 {
 		t.Errorf("%+v", page)
 	}
 	s.follow(path)

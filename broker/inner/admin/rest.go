@@ -40,27 +40,27 @@ type Namespace struct {
 
 // Stream is the JSON of a stream, as it is answered.
 type Stream struct {
-	Stream            string     `json:"stream"`
-	Kind              string     `json:"kind"`
-	Shards            uint32     `json:"shards"`
-	ReplicationFactor uint32     `json:"replication_factor"`
-	Retention         *Retention `json:"retention,omitempty"` // absent: the broker's setting
-	Consistency       string     `json:"consistency"`
-	Delivery          string     `json:"delivery"`
-	Durable           bool       `json:"durable"`
-	Region            string     `json:"region,omitempty"`
-	Routing           string     `json:"routing,omitempty"` // jump_hash; absent: modulo
-	OnSlow            string     `json:"on_slow"`
-	FsyncMode         string     `json:"fsync_mode,omitempty"`         // of a durable stream
-	MaxBehindSeconds  uint32     `json:"max_behind_seconds,omitempty"` // absent: 60
-	ShedFrames        uint64     `json:"shed_frames,omitempty"`        // publishes without ack dropped for want of room since the start, and their records
-	ShedRecords       uint64     `json:"shed_records,omitempty"`
-	Holds             *Holding   `json:"holds,omitempty"`       // answer to GET; absent while the cores have no time to tell
-	ShardHolds        []Holding  `json:"shard_holds,omitempty"` // by shard; in the answer about one stream
+	Stream            string           `json:"stream"`
+	Kind              string           `json:"kind"`
+	Shards            uint32           `json:"shards"`
+	ReplicationFactor uint32           `json:"replication_factor"`
+	Retention         *Retention       `json:"retention,omitempty"` // absent: the broker's setting
+	Consistency       string           `json:"consistency"`
+	Delivery          string           `json:"delivery"`
+	Durable           bool             `json:"durable"`
+	Region            string           `json:"region,omitempty"`
+	Routing           string           `json:"routing,omitempty"` // jump_hash; absent: modulo
+	OnSlow            string           `json:"on_slow"`
+	FsyncMode         string           `json:"fsync_mode,omitempty"`         // of a durable stream
+	MaxLagSeconds     uint32           `json:"max_behind_seconds,omitempty"` // absent: 60
+	ShedFrames        uint64           `json:"shed_frames,omitempty"`        // publishes without ack dropped for want of room since the start, and their records
+	ShedRecords       uint64           `json:"shed_records,omitempty"`
+	Contents          *StreamContents  `json:"holds,omitempty"`       // answer to GET; absent while the cores have no time to tell
+	ShardContents     []StreamContents `json:"shard_holds,omitempty"` // by shard; in the answer about one stream
 }
 
-// Holding is the JSON of what a shard holds, or all shards of a stream.
-type Holding struct {
+// StreamContents is the JSON of what a shard holds, or all shards of a stream.
+type StreamContents struct {
 	Records     uint64    `json:"records"`
 	Bytes       int64     `json:"bytes"`        // about what they take, with what is kept of each batch
 	FirstOffset uint64    `json:"first_offset"` // of all shards with records the least
@@ -76,13 +76,13 @@ type Retention struct {
 	Settled       []string `json:"settled,omitempty"` // groups: what all of them have finished goes
 }
 
-// streamRequest is the body of a POST. Pointers tell what was left out.
-type streamRequest struct {
+// StreamRequest is the body of a POST. Pointers tell what was left out.
+type StreamRequest struct {
 	Stream            string            `json:"stream"`
 	Kind              *string           `json:"kind"`
 	Shards            *uint32           `json:"shards"`
 	ReplicationFactor *uint32           `json:"replication_factor"`
-	Retention         *retentionRequest `json:"retention"`
+	Retention         *RetentionRequest `json:"retention"`
 	Consistency       *string           `json:"consistency"`
 	Delivery          *string           `json:"delivery"`
 	Durable           *bool             `json:"durable"`
@@ -90,17 +90,17 @@ type streamRequest struct {
 	Routing           *string           `json:"routing"`
 	OnSlow            *string           `json:"on_slow"`
 	FsyncMode         *string           `json:"fsync_mode"`
-	MaxBehindSeconds  *uint32           `json:"max_behind_seconds"`
+	MaxLagSeconds     *uint32           `json:"max_behind_seconds"`
 }
 
-type retentionRequest struct {
+type RetentionRequest struct {
 	MaxAgeSeconds *uint64  `json:"max_age_seconds"`
 	MaxSizeBytes  *uint64  `json:"max_size_bytes"`
 	Settled       []string `json:"settled"`
 }
 
-// list is the JSON of every list.
-type list[T any] struct {
+// List is the JSON of every list.
+type List[T any] struct {
 	Items      []T    `json:"items"`
 	NextCursor string `json:"next_cursor,omitempty"`
 }
@@ -163,13 +163,13 @@ func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
 		return s.config.Catalog.Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
 	}, func(stream *shard.Stream) Stream {
 		answer := contentsJSON(ctx, stream)
-		answer.ShardHolds = nil
+		answer.ShardContents = nil
 		return answer
 	})
 }
 
 func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
-	var body streamRequest
+	var body StreamRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -200,7 +200,7 @@ func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
-	var body streamRequest
+	var body StreamRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -226,8 +226,8 @@ func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
 	answerDeleted(w, s.config.Catalog.DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")))
 }
 
-// trimRequest is the body of a trim: one of the first three, and a shard unless all are meant.
-type trimRequest struct {
+// TrimRequest is the body of a trim: one of the first three, and a shard unless all are meant.
+type TrimRequest struct {
 	BeforeOffset *uint64    `json:"before_offset"`
 	BeforeTime   *time.Time `json:"before_time"`
 	All          bool       `json:"all"`
@@ -235,7 +235,7 @@ type trimRequest struct {
 }
 
 func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
-	var body trimRequest
+	var body TrimRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -294,7 +294,7 @@ func trimShard(ctx context.Context, shard *shard.Shard, below record.Offset, mic
 }
 
 // config makes a stream's configuration of a body. It names every problem.
-func (b *streamRequest) config() (shard.StreamConfig, error) {
+func (b *StreamRequest) config() (shard.StreamConfig, error) {
 	c := shard.StreamConfig{Name: b.Stream, Shards: 1, ReplicationFactor: 1}
 	var problems []string
 	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
@@ -313,8 +313,8 @@ func (b *streamRequest) config() (shard.StreamConfig, error) {
 	c.Durable = b.Durable != nil && *b.Durable
 	c.FsyncGiven = b.FsyncMode != nil
 	b.parseFsync(bad, c.Durable, &c.FsyncMode)
-	if b.MaxBehindSeconds != nil {
-		c.MaxBehind = time.Duration(*b.MaxBehindSeconds) * time.Second
+	if b.MaxLagSeconds != nil {
+		c.MaxBehind = time.Duration(*b.MaxLagSeconds) * time.Second
 	}
 	if b.Region != nil {
 		c.Region = *b.Region
@@ -340,7 +340,7 @@ const (
 )
 
 // patch makes a change of a body. A fixed field may be named with the value that it has.
-func (b *streamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
+func (b *StreamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
 	var patch catalog.Patch
 	var problems []string
 	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
@@ -355,8 +355,8 @@ func (b *streamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
 			return patch, fixed
 		}
 	}
-	if b.MaxBehindSeconds != nil {
-		patch.MaxBehind = new(time.Duration(*b.MaxBehindSeconds) * time.Second)
+	if b.MaxLagSeconds != nil {
+		patch.MaxBehind = new(time.Duration(*b.MaxLagSeconds) * time.Second)
 	}
 	if b.Consistency != nil {
 		patch.Consistency = new(shard.Consistency)
@@ -385,7 +385,7 @@ func (b *streamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
 }
 
 // streamName is the name in the body, nil when it was left out.
-func (b *streamRequest) streamName() *string {
+func (b *StreamRequest) streamName() *string {
 	if b.Stream == "" {
 		return nil
 	}
@@ -414,7 +414,7 @@ func parse[T any](bad func(string, ...any), name string, given *string, read fun
 }
 
 // parseOnSlow reads the rule for a full queue.
-func (b *streamRequest) parseOnSlow(bad func(string, ...any), durable bool, field *fanout.Policy) {
+func (b *StreamRequest) parseOnSlow(bad func(string, ...any), durable bool, field *fanout.Policy) {
 	if durable {
 		parse(bad, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
 	} else {
@@ -423,7 +423,7 @@ func (b *streamRequest) parseOnSlow(bad func(string, ...any), durable bool, fiel
 }
 
 // parseFsync reads what a record waits for. A stream in memory has nothing to wait for.
-func (b *streamRequest) parseFsync(bad func(string, ...any), durable bool, field *wal.Mode) {
+func (b *StreamRequest) parseFsync(bad func(string, ...any), durable bool, field *wal.Mode) {
 	if b.FsyncMode != nil && !durable {
 		bad("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true", *b.FsyncMode)
 		return
@@ -438,7 +438,7 @@ func parseMemoryPolicy(name string) (fanout.Policy, bool) {
 }
 
 // parse reads the bounds. Zero is refused: it could mean nothing as well as everything.
-func (r *retentionRequest) parse(bad func(string, ...any)) (retention shard.Retention) {
+func (r *RetentionRequest) parse(bad func(string, ...any)) (retention shard.Retention) {
 	if r.MaxAgeSeconds != nil {
 		const most = 100 * 365 * 24 * 3600
 		if n := *r.MaxAgeSeconds; n == 0 || n > most {
@@ -479,7 +479,7 @@ func streamJSON(s *shard.Stream) Stream {
 		Durable:           c.Durable,
 		Region:            c.Region,
 		OnSlow:            settings.OnSlow.String(),
-		MaxBehindSeconds:  uint32(settings.MaxBehind / time.Second),
+		MaxLagSeconds:     uint32(settings.MaxBehind / time.Second),
 	}
 	if c.Routing != record.RoutingModulo {
 		answer.Routing = c.Routing.String()
@@ -511,18 +511,18 @@ func contentsJSON(ctx context.Context, stream *shard.Stream) Stream {
 		return answer
 	}
 	for _, c := range contents {
-		h := Holding{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
+		h := StreamContents{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
 		if c.First != 0 {
 			h.FirstTime = time.UnixMicro(c.First).UTC()
 		}
 		if c.Last != 0 {
 			h.LastTime = time.UnixMicro(c.Last).UTC()
 		}
-		answer.ShardHolds = append(answer.ShardHolds, h)
-		all := answer.Holds
+		answer.ShardContents = append(answer.ShardContents, h)
+		all := answer.Contents
 		if all == nil || all.Records == 0 {
 			first := h
-			answer.Holds = &first
+			answer.Contents = &first
 			continue
 		}
 		if h.Records == 0 {
@@ -606,7 +606,7 @@ func answerList[E, J any](w http.ResponseWriter, r *http.Request, read func(cata
 		answerError(w, err)
 		return
 	}
-	answer := list[J]{Items: make([]J, 0, len(entries)), NextCursor: next}
+	answer := List[J]{Items: make([]J, 0, len(entries)), NextCursor: next}
 	for _, e := range entries {
 		answer.Items = append(answer.Items, toJSON(e))
 	}

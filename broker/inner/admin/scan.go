@@ -144,10 +144,10 @@ func (c *scan) run(ctx context.Context) error {
 		}
 	}
 	cursor := c.formatOffsets(c.unread)
-	if c.page.Left = c.left(); c.page.Left > 0 {
+	if c.page.Remaining = c.left(); c.page.Remaining > 0 {
 		c.page.NextCursor = cursor
 	}
-	c.page.Scanned = before - c.page.Left
+	c.page.Scanned = before - c.page.Remaining
 	return nil
 }
 
@@ -171,7 +171,7 @@ func (c *scan) open(ctx context.Context, p *shardScan) error {
 // skipTo leaves out what lies before the start of a shard.
 func (c *scan) skipTo(p *shardScan, start record.Offset) {
 	if p.exact && p.from < start && !record.LostBetween(p.from, start) {
-		c.page.Gone += uint64(start - p.from)
+		c.page.Trimmed += uint64(start - p.from)
 	}
 	p.from = min(max(p.from, start), p.to)
 }

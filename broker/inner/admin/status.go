@@ -27,9 +27,9 @@ type Health interface {
 	NoteUDP(from string, answers bool)
 }
 
-// UDPTrial is the body in which a client tells what it has found.
-type UDPTrial struct {
-	Answers bool `json:"answers"`
+// UDPProbe is the body in which a client tells what it has found.
+type UDPProbe struct {
+	Reachable bool `json:"answers"`
 }
 
 const (
@@ -113,13 +113,13 @@ func (s *Server) history(r *http.Request) (*health.Span, error) {
 }
 
 func (s *Server) noteUDP(w http.ResponseWriter, r *http.Request) {
-	var body UDPTrial
+	var body UDPProbe
 	if readBody(w, r, &body) {
 		from, _, err := net.SplitHostPort(r.RemoteAddr)
 		if err != nil {
 			from = "127.0.0.1" // the socket
 		}
-		s.config.Health.NoteUDP(from, body.Answers)
+		s.config.Health.NoteUDP(from, body.Reachable)
 		w.WriteHeader(http.StatusNoContent)
 	}
 }

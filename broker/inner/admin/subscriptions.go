@@ -31,8 +31,8 @@ type Subscription struct {
 	LagBytes       uint64 `json:"lag_bytes"` // an estimate
 	AgeMillis      uint64 `json:"age_ms"`
 
-	Name   string         `json:"name"`           // the client's own, else its principal and host
-	Behind health.Seconds `json:"behind_seconds"` // age of the record at position
+	Name string         `json:"name"`           // the client's own, else its principal and host
+	Lag  health.Seconds `json:"behind_seconds"` // age of the record at position
 }
 
 // listSubscriptions lists those of a namespace, or of one stream, in order of stream, shard and number.
@@ -76,7 +76,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	answer := list[Subscription]{Items: make([]Subscription, len(page))}
+	answer := List[Subscription]{Items: make([]Subscription, len(page))}
 	for i := range page {
 		answer.Items[i] = subscriptionJSON(&page[i])
 	}
@@ -91,7 +91,7 @@ func subscriptionJSON(i *flx.SubscriptionInfo) Subscription {
 		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID, Connection: i.Connection, Peer: i.Peer,
 		State: i.State, Policy: i.Policy.String(), Depth: i.Depth, Capacity: i.Capacity, Dropped: i.Dropped,
 		Position: uint64(i.Position), Tail: uint64(i.Tail), LagRecords: i.LagRecords, LagBytes: i.LagBytes, AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
-		Name: i.Name, Behind: health.SecondsOf(i.Behind),
+		Name: i.Name, Lag: health.SecondsOf(i.Behind),
 	}
 }
 

@@ -26,15 +26,15 @@ var chainCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCach
 // errBusy is wrapped by refusals after which nothing has changed, and that may pass.
 var errBusy = errors.New("nothing was done; try again")
 
-// exchangeRequest narrows a token; all of it may be left out.
-type exchangeRequest struct {
+// ExchangeRequest narrows a token; all of it may be left out.
+type ExchangeRequest struct {
 	Requested   []string          `json:"requested"` // actions
 	Resources   []string          `json:"resources"` // objects
 	Permissions []rbac.Permission `json:"permissions"`
 	Audience    string            `json:"audience"`
 }
 
-type refreshRequest struct {
+type RefreshRequest struct {
 	RefreshToken string `json:"refresh_token"`
 	Audience     string `json:"audience"`
 }
@@ -66,7 +66,7 @@ func onTokens[T any](s *Server, give func(*http.Request, *T) (*Tokens, error)) h
 	}
 }
 
-func (s *Server) exchange(r *http.Request, body *exchangeRequest) (*Tokens, error) {
+func (s *Server) exchange(r *http.Request, body *ExchangeRequest) (*Tokens, error) {
 	shown, err := s.verify(r, bearer(r))
 	if err != nil {
 		return nil, err
@@ -164,7 +164,7 @@ func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, en
 	return &Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
 }
 
-func (s *Server) refresh(r *http.Request, body *refreshRequest) (*Tokens, error) {
+func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
 	if err != nil || !s.config.Catalog.Secured() {
 		return nil, auth.ErrNoChain

@@ -57,7 +57,7 @@ func (n *Node) Describe(s *health.Status) {
 		if i := slices.IndexFunc(reported, func(o health.Broker) bool { return o.Name == node.Name }); i >= 0 {
 			b = reported[i]
 		}
-		b.Zone, b.State, b.Leads = node.Zone, string(node.State), reportNode(v, node).Leads
+		b.Zone, b.State, b.Leads = node.Zone, string(node.State), reportNode(v, node).LeaderCount
 		b.Away = health.SecondsOf(v.Away[node.ID])
 		n.mu.Lock()
 		p := n.peerLocked(node.ID)
@@ -75,8 +75,8 @@ func (n *Node) Describe(s *health.Status) {
 		}
 		r := ReportLane(v, &lane)
 		l := health.Lane{Name: r.Name, Leader: r.Leader, Wanted: wanted}
-		for _, c := range r.Copies {
-			if l.Lacks += c.Lacks; c.State == "whole" {
+		for _, c := range r.Replicas {
+			if l.Lacks += c.MissingRecords; c.State == "whole" {
 				l.Whole++
 			} else if c.State != "uncertain" { // an uncertain replica waits for the missing ones
 				l.Missing = append(l.Missing, c.Node)

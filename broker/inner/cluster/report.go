@@ -17,80 +17,80 @@ import (
 
 // What can be wrong with a lane, the worst first.
 const (
-	Leaderless      = "leaderless"       // nobody serves it
-	Stalled         = "stalled"          // a copy that lacks records gets none, or has no room
-	UnderReplicated = "under_replicated" // fewer whole copies run than there are nodes for
-	Lagging         = "lagging"          // a copy is more than laggingEntries behind
-	Moving          = "moving"
-	Healthy         = "ok"
+	LaneLeaderless      = "leaderless"       // nobody serves it
+	LaneStalled         = "stalled"          // a copy that lacks records gets none, or has no room
+	LaneUnderReplicated = "under_replicated" // fewer whole copies run than there are nodes for
+	LaneLagging         = "lagging"          // a copy is more than laggingEntries behind
+	LaneMoving          = "moving"
+	LaneHealthy         = "ok"
 )
 
 const laggingEntries = 1000
 
-// A Report is the state of a cluster as one node sees it, for people and their tools.
-type Report struct {
+// A ClusterReport is the state of a cluster as one node sees it, for people and their tools.
+type ClusterReport struct {
 	Cluster  string `json:"cluster"` // empty for a broker that is in none
 	Self     string `json:"self"`
 	Revision uint64 `json:"revision"`
 	Version  int    `json:"version"`
 	Paused   bool   `json:"paused"`
-	// AtRest says that every node is there, every lane well and led as wanted, and placement has nothing to do.
-	AtRest   bool         `json:"at_rest"`
-	Next     string       `json:"next,omitempty"` // step of placement
+	// Stable says that every node is there, every lane well and led as wanted, and placement has nothing to do.
+	Stable   bool         `json:"at_rest"`
+	NextStep string       `json:"next,omitempty"` // step of placement
 	Nodes    []NodeReport `json:"nodes"`
 	Lanes    []LaneReport `json:"lanes"`
-	Troubles []string     `json:"troubles"`
+	Faults   []string     `json:"troubles"`
 }
 
 // A NodeReport is a node in a Report.
 type NodeReport struct {
-	Name       string          `json:"name"`
-	State      placement.State `json:"state"`
-	Zone       string          `json:"zone,omitempty"`
-	PeerAddr   string          `json:"peer_addr"`
-	ClientAddr string          `json:"client_addr"`
-	Version    int             `json:"version,omitempty"`
-	AwayMillis int64           `json:"away_ms"` // 0 while it is heard
-	Leads      int             `json:"leads"`
-	Copies     int             `json:"copies"`
-	Note       string          `json:"note,omitempty"` // why it leads nothing, or gets no copy
+	Name              string          `json:"name"`
+	State             placement.State `json:"state"`
+	Zone              string          `json:"zone,omitempty"`
+	PeerAddr          string          `json:"peer_addr"`
+	ClientAddr        string          `json:"client_addr"`
+	Version           int             `json:"version,omitempty"`
+	UnreachableMillis int64           `json:"away_ms"` // 0 while it is heard
+	LeaderCount       int             `json:"leads"`
+	ReplicaCount      int             `json:"copies"`
+	Note              string          `json:"note,omitempty"` // why it leads nothing, or gets no copy
 }
 
 // A LaneReport is a lane in a Report.
 type LaneReport struct {
-	ID     uint64       `json:"id"`
-	Name   string       `json:"name"` // its id, or catalog
-	Health string       `json:"health"`
-	Leader string       `json:"leader"`
-	Wanted string       `json:"wanted_leader,omitempty"` // where that is another one
-	Term   uint64       `json:"term"`
-	Commit uint64       `json:"commit"`
-	Shards int          `json:"shards"`
-	Copies []CopyReport `json:"copies"`
+	ID              uint64          `json:"id"`
+	Name            string          `json:"name"` // its id, or catalog
+	Health          string          `json:"health"`
+	Leader          string          `json:"leader"`
+	PreferredLeader string          `json:"wanted_leader,omitempty"` // where that is another one
+	Term            uint64          `json:"term"`
+	Commit          uint64          `json:"commit"`
+	Shards          int             `json:"shards"`
+	Replicas        []ReplicaReport `json:"copies"`
 }
 
-// A CopyReport is a copy in a LaneReport.
-type CopyReport struct {
-	Node   string         `json:"node"`
-	Role   placement.Role `json:"role"`
-	State  string         `json:"state"` // whole, filling, uncertain, stalled, full, failed or away
-	Last   uint64         `json:"last_entry"`
-	Behind uint64         `json:"behind_entries"`
-	Lacks  uint64         `json:"lacks_records"`
+// A ReplicaReport is a copy in a LaneReport.
+type ReplicaReport struct {
+	Node           string         `json:"node"`
+	Role           placement.Role `json:"role"`
+	State          string         `json:"state"` // whole, filling, uncertain, stalled, full, failed or away
+	LastEntry      uint64         `json:"last_entry"`
+	LagEntries     uint64         `json:"behind_entries"`
+	MissingRecords uint64         `json:"lacks_records"`
 }
 
 // Report returns the state of the cluster. It asks nobody.
-func (n *Node) Report() *Report {
+func (n *Node) Report() *ClusterReport {
 	v := n.View()
-	r := &Report{
+	r := &ClusterReport{
 		Cluster: v.ID, Self: v.Name(n.Self), Revision: v.Revision - 1, Version: v.Version, Paused: v.IsPaused(),
-		Next: cmp.Or(placement.Next(v), new(placement.Step)).Why,
+		NextStep: cmp.Or(placement.Next(v), new(placement.Step)).Why,
 	}
-	r.AtRest = r.Next == "" && len(v.Away) == 0
+	r.Stable = r.NextStep == "" && len(v.Away) == 0
 	n.mu.Lock()
-	r.Troubles = []string{}
+	r.Faults = []string{}
 	for _, subject := range slices.Sorted(maps.Keys(n.troubles)) {
-		r.Troubles = append(r.Troubles, n.troubles[subject].Text)
+		r.Faults = append(r.Faults, n.troubles[subject].Text)
 	}
 	n.mu.Unlock()
 	for _, node := range v.Present() {
@@ -100,17 +100,17 @@ func (n *Node) Report() *Report {
 			if v.Leader(v.Lane(replicate.CatalogLane)).ID == 0 {
 				verb = "recover --lost"
 			}
-			r.Troubles = append(r.Troubles, fmt.Sprintf("the node %s at %s has been away for %v; start it, or if it is gone "+
+			r.Faults = append(r.Faults, fmt.Sprintf("the node %s at %s has been away for %v; start it, or if it is gone "+
 				"for good `felix cluster %s %[1]s`", node.Name, node.Addr, max(away.Round(time.Second), time.Second), verb))
 		} else if away == 0 && v.Said[node.ID].Revision != r.Revision {
-			r.AtRest = false
+			r.Stable = false
 		}
 	}
 	for _, lane := range v.Lanes {
 		l := ReportLane(v, &lane)
-		r.Lanes, r.AtRest = append(r.Lanes, l), r.AtRest && l.Health == Healthy && l.Wanted == ""
-		if l.Health != Healthy && l.Health != Moving {
-			r.Troubles = append(r.Troubles, n.describe(&lane, &l))
+		r.Lanes, r.Stable = append(r.Lanes, l), r.Stable && l.Health == LaneHealthy && l.PreferredLeader == ""
+		if l.Health != LaneHealthy && l.Health != LaneMoving {
+			r.Faults = append(r.Faults, n.describe(&lane, &l))
 		}
 	}
 	return r
@@ -119,16 +119,16 @@ func (n *Node) Report() *Report {
 func reportNode(v *placement.View, node placement.Node) NodeReport {
 	r := NodeReport{Name: node.Name, State: node.State, Zone: node.Zone, PeerAddr: node.Addr}
 	if said := v.Said[node.ID]; said == nil {
-		r.AwayMillis = max(v.Away[node.ID].Milliseconds(), 1)
+		r.UnreachableMillis = max(v.Away[node.ID].Milliseconds(), 1)
 	} else if r.Version, r.Note = said.Version, cmp.Or(said.Closed, said.Shy); len(said.Clients) > 0 {
 		r.ClientAddr = said.Clients[0]
 	}
 	for _, lane := range v.DataLanes() {
 		if lane.On(node.ID) != nil {
-			r.Copies++
+			r.ReplicaCount++
 		}
 		if replicate.NodeOf(v.Leader(&lane).ID) == node.ID {
-			r.Leads++
+			r.LeaderCount++
 		}
 	}
 	return r
@@ -139,17 +139,17 @@ func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 	leader := v.Leader(lane)
 	r := LaneReport{
 		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.Name(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
-		Commit: leader.Applied, Shards: v.Load[lane.ID], Health: Healthy,
+		Commit: leader.Applied, Shards: v.Load[lane.ID], Health: LaneHealthy,
 	}
 	if lane.ID == replicate.CatalogLane {
 		r.Name = "catalog"
 	} else if said := v.Said[lane.Leader]; v.Name(lane.Leader) != r.Leader && said != nil && said.Shy != shySlow {
-		r.Wanted = v.Name(lane.Leader)
+		r.PreferredLeader = v.Name(lane.Leader)
 	}
 	whole, stalled, lagging := 0, false, false
 	for _, c := range lane.Copies {
 		said := v.Copy(lane, c.ID)
-		one := CopyReport{v.Name(c.Node()), c.Role, "whole", said.Last.Index, leader.Behind[c.ID], said.Lacks}
+		one := ReplicaReport{v.Name(c.Node()), c.Role, "whole", said.Last.Index, leader.Behind[c.ID], said.Lacks}
 		switch {
 		case v.Said[c.Node()] == nil:
 			one.State = "away"
@@ -165,23 +165,23 @@ func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 			one.State = "filling"
 		default:
 			whole++
-			lagging = lagging || one.Behind > laggingEntries
+			lagging = lagging || one.LagEntries > laggingEntries
 		}
-		r.Copies = append(r.Copies, one)
+		r.Replicas = append(r.Replicas, one)
 	}
 	switch {
 	case !lane.Ready && len(v.In(placement.Active, placement.Draining)) >= placement.Copies:
-		r.Health = Moving // it has no shard yet
+		r.Health = LaneMoving // it has no shard yet
 	case leader.ID == 0:
-		r.Health = Leaderless
+		r.Health = LaneLeaderless
 	case stalled:
-		r.Health = Stalled
+		r.Health = LaneStalled
 	case whole < min(placement.Copies, len(v.In(placement.Active, placement.Draining))):
-		r.Health = UnderReplicated
+		r.Health = LaneUnderReplicated
 	case lagging:
-		r.Health = Lagging
+		r.Health = LaneLagging
 	case lane.Moving():
-		r.Health = Moving
+		r.Health = LaneMoving
 	}
 	return r
 }
@@ -189,11 +189,11 @@ func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 // describe says what is wrong with a lane. It names no stream: anybody may ask whether a broker is ready.
 func (n *Node) describe(lane *placement.Lane, r *LaneReport) string {
 	var copies []string
-	for _, c := range r.Copies {
+	for _, c := range r.Replicas {
 		copies = append(copies, c.Node+" "+c.State)
 	}
 	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"), strings.Join(copies, ", "))
-	if r.Health == Leaderless {
+	if r.Health == LaneLeaderless {
 		text += "; if that lasts and no missing broker can be started, `felix cluster recover --dry-run`"
 	} else if r.Shards > 0 {
 		text += fmt.Sprintf("; `felix cluster lanes %d` names its shards", lane.ID)
@@ -214,26 +214,26 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 	stale, _ := n.Stale()
 	emit("felix_cluster_catalog_stale_seconds", stale.Truncate(time.Second).Seconds())
 	r := n.Report()
-	emit("felix_cluster_stable", is(r.AtRest))
+	emit("felix_cluster_stable", is(r.Stable))
 	for _, node := range r.Nodes {
 		of := fmt.Sprintf("{node=%q}", node.Name)
-		emit("felix_cluster_node_up"+of, is(node.AwayMillis == 0))
-		emit("felix_cluster_node_led_lanes"+of, float64(node.Leads))
+		emit("felix_cluster_node_up"+of, is(node.UnreachableMillis == 0))
+		emit("felix_cluster_node_led_lanes"+of, float64(node.LeaderCount))
 	}
 	named := map[uint64]bool{}
 	for _, lane := range r.Lanes {
 		of := fmt.Sprintf("{lane=%q", lane.Name)
 		emit("felix_cluster_lane_term"+of+"}", float64(lane.Term))
-		for _, health := range []string{Leaderless, Stalled, UnderReplicated, Lagging} {
+		for _, health := range []string{LaneLeaderless, LaneStalled, LaneUnderReplicated, LaneLagging} {
 			emit(fmt.Sprintf("felix_cluster_lane_unhealthy%s,health=%q}", of, health), is(lane.Health == health))
 		}
-		for _, c := range lane.Copies {
+		for _, c := range lane.Replicas {
 			of := fmt.Sprintf("%s,node=%q}", of, c.Node)
 			emit("felix_cluster_replica_in_sync"+of, is(c.State == "whole"))
-			emit("felix_cluster_replica_lag_entries"+of, float64(c.Behind))
-			emit("felix_cluster_replica_missing_records"+of, float64(c.Lacks))
+			emit("felix_cluster_replica_lag_entries"+of, float64(c.LagEntries))
+			emit("felix_cluster_replica_missing_records"+of, float64(c.MissingRecords))
 		}
-		if lane.Health == Healthy || lane.Health == Moving {
+		if lane.Health == LaneHealthy || lane.Health == LaneMoving {
 			continue
 		}
 		for _, shard := range n.Catalog.ShardsIn(lane.ID) {

@@ -450,6 +450,6 @@ func (w *world) eventually(what string, so func() bool) {
 func (w *world) rest() {
 	w.t.Helper()
 	w.eventually("placement comes to rest", func() bool {
-		return !slices.ContainsFunc(w.running(), func(p *process) bool { return !p.node.Report().AtRest })
+		return !slices.ContainsFunc(w.running(), func(p *process) bool { return !p.node.Report().Stable })
 	})
 }
