@@ -160,11 +160,11 @@ func (b *Broker) snapshotOf(ctx context.Context, id uint64) (*wal.Snapshot, clus
 		return n.Snapshot(ctx, id)
 	}
 	lane := b.store.lanes[slices.IndexFunc(b.store.lanes, func(l brokerLane) bool { return l.begun.ID == id })]
-	return lane.SnapshotOffCore(), func(lack wal.Lack, hold bool) ([]byte, error) {
+	return lane.SnapshotOffCore(), func(lack wal.MissingRange, hold bool) ([]byte, error) {
 		if hold {
-			lane.HoldOffCore()
+			lane.PauseCompactionOffCore()
 		}
-		return lane.FetchOffCore([]wal.Lack{lack})
+		return lane.FetchOffCore([]wal.MissingRange{lack})
 	}, nil
 }
 
@@ -184,8 +184,8 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 		*list = append(*list, t)
 	}
 	for _, t := range slices.Concat(streams, ledgers) { // a hold keeps only those of ledgers
-		for _, r := range t.Registers {
-			piece, err := fetch(wal.Lack{Shard: t.ID, From: r.Offset, Slot: r.Slot}, true)
+		for _, r := range t.Slots {
+			piece, err := fetch(wal.MissingRange{Shard: t.ID, From: r.Offset, Slot: r.Slot}, true)
 			if len(piece) == 0 {
 				return cmp.Or(err, overtaken(t))
 			} else if err := writeFrame(w, framePiece, piece); err != nil {
@@ -195,7 +195,7 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 	}
 	for i, t := range append(ledgers, streams...) {
 		for at := t.Start; at < t.End; {
-			piece, err := fetch(wal.Lack{Shard: t.ID, From: at, To: t.End}, i < len(ledgers))
+			piece, err := fetch(wal.MissingRange{Shard: t.ID, From: at, To: t.End}, i < len(ledgers))
 			if err = cmp.Or(err, ctx.Err(), wal.CheckBatches(piece), writeFrame(w, framePiece, piece)); err != nil {
 				return err
 			}
@@ -288,7 +288,7 @@ func (f *BackupFile) count(snapshot []byte) error {
 	if err != nil {
 		return err
 	}
-	f.Commit = all.At().Index
+	f.Commit = all.LastEntry().Index
 	for _, t := range all.Shards {
 		f.Records += uint64(t.End - t.Start)
 	}
@@ -380,11 +380,11 @@ func Restore(backup, data string) (*Manifest, error) {
 
 // restoreLane makes a lane of a file that ends with a snapshot, an empty one without, and returns the id of its log.
 func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint64, err error) {
-	opts := wal.Options{Lane: id, Now: time.Now, ZeroAhead: -1}
+	opts := wal.Options{Lane: id, Now: time.Now, ZeroAheadBytes: -1}
 	if snapshot != nil {
 		all, err := wal.ParseSnapshot(snapshot)
 		if err == nil {
-			err = wal.Prepare(dir, opts, &wal.Write{Term: all.At().Term, Snapshot: snapshot})
+			err = wal.Prepare(dir, opts, &wal.Write{Term: all.LastEntry().Term, Snapshot: snapshot})
 		}
 		if err != nil {
 			return 0, err
@@ -397,15 +397,15 @@ func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint6
 	if snapshot != nil {
 		err = readFrames(file, func(kind byte, piece []byte) error {
 			for ; kind == framePiece; time.Sleep(time.Millisecond) { // the next segment is being made
-				if err := lane.FillOffCore(piece); !errors.Is(err, wal.ErrBusy) {
+				if err := lane.BackfillOffCore(piece); !errors.Is(err, wal.ErrBusy) {
 					return err
 				}
 			}
 			return nil
 		})
 	}
-	if lacks := lane.LacksOffCore(); err == nil && len(lacks) > 0 {
+	if lacks := lane.MissingRangesOffCore(); err == nil && len(lacks) > 0 {
 		err = fmt.Errorf("%s lacks what shard %d has at offset %d; take another backup", file, lacks[0].Shard, lacks[0].From)
 	}
-	return found.Log, errors.Join(err, lane.Close())
+	return found.LogID, errors.Join(err, lane.Close())
 }

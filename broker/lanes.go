@@ -181,7 +181,7 @@ func (s *store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 	}
 	wait.Wait()
 	for i, o := range opened {
-		if errs[i] == nil && recovered[i].Copy != 0 {
+		if errs[i] == nil && recovered[i].ReplicaID != 0 {
 			errs[i] = errors.Join(fmt.Errorf("lane %d is a copy in a cluster, and the catalog %s is of none; put the catalog "+
 				"back, or join again with an empty data directory", lanes[i].ID, s.journal.path), o.Close())
 		}
@@ -194,11 +194,11 @@ func (s *store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 			continue
 		}
 		r := recovered[i]
-		lanes[i].Log = r.Log
-		r.Log = lanes[i].Hashes()
+		lanes[i].Log = r.LogID
+		r.LogID = lanes[i].Hashes()
 		host(i).AddLane(o.begun.ID, o.Lane, r)
-		if r.Cut != nil {
-			o.begun.CutBytes = r.Cut.Bytes
+		if r.DiscardedTail != nil {
+			o.begun.CutBytes = r.DiscardedTail.Bytes
 		}
 		s.lanes = append(s.lanes, o)
 		s.reportRecovery(o.begun.ID, r, state)
@@ -245,7 +245,7 @@ func (s *store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *at
 		LogID:        lane.Log,
 		Now:          s.now,
 		Notify:       notify,
-		Lend:         lend,
+		RunOwner:     lend,
 		Backend:      c.Backend,
 		WrapBackend:  s.meter.wrap(unsynced),
 		SegmentBytes: c.SegmentBytes,
@@ -253,7 +253,7 @@ func (s *store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *at
 		Log:          func(line string) { s.log.Warn(line) },
 	}
 	if s.dir.temporary && o.SegmentBytes == 0 {
-		o.SegmentBytes, o.ZeroAhead = temporarySegmentBytes, temporaryZeroAhead
+		o.SegmentBytes, o.ZeroAheadBytes = temporarySegmentBytes, temporaryZeroAhead
 	}
 	return o
 }
@@ -262,7 +262,7 @@ func (s *store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *at
 func (s *store) copyOptions(id uint64, h *shard.Host) wal.Options {
 	o := s.laneOptions(catalog.Lane{ID: id}, h.Loop().WakeOffCore, h.Loop().LendOffCore, new(atomic.Int64))
 	if o.FS = (wal.OSFS{}); id == replicate.CatalogLane {
-		o.SegmentBytes, o.ZeroAhead, o.ReserveBytes = catalogSegmentBytes, -1, 1 // the reserve is for it
+		o.SegmentBytes, o.ZeroAheadBytes, o.ReserveBytes = catalogSegmentBytes, -1, 1 // the reserve is for it
 	}
 	return o
 }
@@ -276,7 +276,7 @@ func (s *store) opened() (lanes []brokerLane) {
 		return s.lanes
 	}
 	for _, lane := range layout.DataLanes() {
-		if log := s.catalog.Lane(&lane).Log(); !log.AbsentOffCore() {
+		if log := s.catalog.Lane(&lane).Log(); !log.IsPlaceholderOffCore() {
 			lanes = append(lanes, brokerLane{log, LaneStats{ID: lane.ID, Lost: lane.Lives}, new(atomic.Int64)})
 		}
 	}
@@ -285,15 +285,15 @@ func (s *store) opened() (lanes []brokerLane) {
 
 // reportRecovery tells what a lane's recovery found that an operator should know.
 func (s *store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State) {
-	for _, notice := range r.Notices {
+	for _, notice := range r.Warnings {
 		s.log.Warn("log: "+notice, "lane", id)
 	}
-	if r.Cut != nil {
-		s.log.Warn("log: discarded a torn or corrupt tail", "lane", id, "segment", r.Cut.Segment,
-			"byte", r.Cut.Byte, "bytes", r.Cut.Bytes)
+	if r.DiscardedTail != nil {
+		s.log.Warn("log: discarded a torn or corrupt tail", "lane", id, "segment", r.DiscardedTail.Segment,
+			"byte", r.DiscardedTail.Position, "bytes", r.DiscardedTail.Bytes)
 	}
-	for _, d := range r.Damage {
-		text := d.Text(func(shard uint64) string { return shardName(state, shard) })
+	for _, d := range r.Corruption {
+		text := d.Describe(func(shard uint64) string { return shardName(state, shard) })
 		s.log.Error("log: damage; the shards in it refuse what is lost and serve the rest", "damage", text)
 		s.damage = append(s.damage, foundDamage{text, d.Shards})
 	}

@@ -17,7 +17,7 @@ import (
 
 // A lane is lost when its directory is missing, empty, or has another log. A broker does not start then, unless
 // Log.AcceptLostLane names the loss. The shards of the lane go on in a new log with their next life of offsets
-// (record.LifeOffsets). The catalog counts the lives, so nobody has to know how far the shards had come.
+// (record.GenerationOffsets). The catalog counts the lives, so nobody has to know how far the shards had come.
 
 // maxLosses is how many lives fit below the offsets that the protocol keeps for itself (wire.LiveOffsetUnreached).
 const maxLosses = 15
@@ -58,9 +58,9 @@ func (s *store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64
 		case errors.Is(err, fs.ErrNotExist):
 		case err != nil:
 			return nil, err
-		case log.Log == lane.Log && log.Sequence > 0:
+		case log.LogID == lane.Log && log.Sequence > 0:
 			return refuse("and lane %d is not lost; leave it out", lane.ID)
-		case records > 0 || len(log.Damage) > 0 || log.Log == lane.Log:
+		case records > 0 || len(log.Corruption) > 0 || log.LogID == lane.Log:
 			return refuse("and %s is not empty; move what is there elsewhere first", log.Dir)
 		}
 		if len(lane.Lost) == maxLosses {
@@ -92,7 +92,7 @@ func (unheard) OnDurable(uint64, record.Offset, uint64, error) {}
 // the loss before anything is published (settle). Until then a start can do this again, with the same offsets.
 func (s *store) beginAnew(root string, lane *catalog.Lane, state *catalog.State) error {
 	lane.Lost, lane.Log = append(slices.Clone(lane.Lost), lane.Log), 0
-	start := record.Offset(len(lane.Lost)) * record.LifeOffsets
+	start := record.Offset(len(lane.Lost)) * record.GenerationOffsets
 	woken := make(chan struct{}, 1)
 	notify := func() {
 		select {
@@ -135,7 +135,7 @@ func (s *store) reportLoss(id uint64, shards []wal.ShardState, state *catalog.St
 	const named = 3
 	var names []string
 	for _, shard := range shards {
-		if stream, index, side := LogShard(shard.Shard); shard.Start >= record.LifeOffsets && !side {
+		if stream, index, side := LogShard(shard.Shard); shard.Start >= record.GenerationOffsets && !side {
 			names = append(names, state.ShardName(stream, index))
 		}
 	}

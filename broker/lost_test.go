@@ -149,14 +149,14 @@ func TestLostLane(t *testing.T) {
 		t.Errorf("a read of what is lost: %v", err)
 	}
 	lastOld := next[gone]
-	next[gone] = record.LifeOffsets
+	next[gone] = record.GenerationOffsets
 	publish(b)
 	for records := 0; records < shards; {
 		m, err := sub.Next(ctx)
 		var gap *client.GapError
 		switch {
 		case errors.As(err, &gap):
-			if !gap.LostLog() || gap.Shard != gone || gap.From != lastOld || gap.To != record.LifeOffsets {
+			if !gap.LostLog() || gap.Shard != gone || gap.From != lastOld || gap.To != record.GenerationOffsets {
 				t.Errorf("%+v", gap)
 			}
 			lastOld = 0
@@ -199,7 +199,7 @@ func TestLostLane(t *testing.T) {
 	refused(second, "is not empty")
 	remove(segments[1])
 	restart(start(second))
-	next[gone] = 2 * record.LifeOffsets
+	next[gone] = 2 * record.GenerationOffsets
 
 	// A catalog that is made anew still knows how often a lane was lost.
 	remove(journal)
@@ -214,12 +214,12 @@ func TestLostLane(t *testing.T) {
 	refused(third, "lane 1 is missing")
 	fourth := refused(third, "lane 1 is missing")
 	b = start(third + ", " + fourth)
-	next[gone], next[1-gone] = 3*record.LifeOffsets, record.LifeOffsets
+	next[gone], next[1-gone] = 3*record.GenerationOffsets, record.GenerationOffsets
 	publish(b)
 	restart(b)
 	log, err = wal.Inspect(nil, lane)
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused(lossName(0, log.Log), "lane 0 is not lost")
+	refused(lossName(0, log.LogID), "lane 0 is not lost")
 }

@@ -59,7 +59,7 @@ func openDataDir(path string) (*dataDir, error) {
 	d.lock, err = wal.OSFS{}.Lock(d.meta("lock"))
 	if held, ok := errors.AsType[*wal.LockedError](err); ok {
 		return nil, fmt.Errorf("data is %q, which another running broker uses (pid %s); stop that broker or give this one a directory of its own",
-			d.path, cmp.Or(held.Pid, "unknown"))
+			d.path, cmp.Or(held.PID, "unknown"))
 	}
 	if err != nil {
 		return nil, d.unusable(err)

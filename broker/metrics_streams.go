@@ -109,8 +109,8 @@ func shardMetrics(ctx context.Context, s *shard.Stream, labels string, room int,
 		emit("felix_stream_bytes"+of, float64(c.Bytes))
 		emit("felix_stream_first_offset"+of, float64(c.Start))
 		emit("felix_stream_next_offset"+of, float64(c.End))
-		emit("felix_stream_first_timestamp_seconds"+of, float64(c.First)/1e6)
-		emit("felix_stream_last_timestamp_seconds"+of, float64(c.Last)/1e6)
+		emit("felix_stream_first_timestamp_seconds"+of, float64(c.FirstTimeMicros)/1e6)
+		emit("felix_stream_last_timestamp_seconds"+of, float64(c.LastTimeMicros)/1e6)
 	}
 	return len(here)
 }

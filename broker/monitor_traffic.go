@@ -154,7 +154,7 @@ func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.Reading, secon
 func (g *trafficGauge) weigh(t *traffic, s *shard.Stream, readings []shard.Reading, past *trend) {
 	u, kept, newest := health.Usage{Name: nameOf(s), Room: math.Inf(1)}, readings[0].Retention, int64(0)
 	for _, r := range readings {
-		u.Bytes, newest = u.Bytes+r.Holds.Bytes, max(newest, r.Holds.Last)
+		u.Bytes, newest = u.Bytes+r.Holds.Bytes, max(newest, r.Holds.LastTimeMicros)
 		u.Shards, u.ShardBytes = len(readings), max(u.ShardBytes, r.Holds.Bytes)
 	}
 	if !s.Config.Durable || u.Bytes == 0 {

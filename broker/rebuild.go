@@ -63,15 +63,15 @@ func RebuildCatalog(path string, dryRun bool) (*Rebuilt, error) {
 		if err != nil {
 			return nil, withoutRights(err)
 		}
-		texts, err := wal.Registers(nil, laneDir(root, id), shard.SlotDescription)
+		texts, err := wal.ReadSnapshotSlots(nil, laneDir(root, id), shard.SlotDescription)
 		if err != nil {
 			return nil, withoutRights(err)
 		}
 		lives := record.Offset(0) // how often the lane was lost; which logs it had is not known any more
 		for _, shard := range log.Shards {
-			lives = max(lives, shard.Start/record.LifeOffsets)
+			lives = max(lives, shard.Start/record.GenerationOffsets)
 		}
-		lanes = append(lanes, catalog.Lane{ID: id, Log: log.Log, Lost: make([]uint64, lives)})
+		lanes = append(lanes, catalog.Lane{ID: id, Log: log.LogID, Lost: make([]uint64, lives)})
 		descriptions = slices.AppendSeq(descriptions, maps.Values(texts))
 		for _, shard := range log.Shards {
 			stream, _, side := LogShard(shard.Shard)

@@ -44,7 +44,7 @@ type snapshot struct {
 	loops  []core.LoopStats
 	queues []flx.QueueStats
 	lanes  []LaneStats
-	damage []*wal.DamageError // found by reads; in no order
+	damage []*wal.CorruptionError // found by reads; in no order
 }
 
 // A stall is what is logged, and shown by /ready, about something that is stalled.
@@ -108,15 +108,15 @@ func (w *watchdog) update(before, now snapshot) {
 	}
 	pending := int64(0)
 	for _, s := range now.lanes {
-		pending += s.Pending
+		pending += s.PendingBytes
 		var prev LaneStats // copies come and go
 		if i := slices.IndexFunc(before.lanes, func(o LaneStats) bool { return o.ID == s.ID }); i >= 0 {
 			prev = before.lanes[i]
 		}
-		w.note(fmt.Sprintf("lane %d", s.ID), s.Failed == nil && s.Pending > 0 && prev.Pending > 0 &&
+		w.note(fmt.Sprintf("lane %d", s.ID), s.Failed == nil && s.PendingBytes > 0 && prev.PendingBytes > 0 &&
 			s.Batches == prev.Batches && s.Groups == prev.Groups, &w.laneStalls,
 			stall{code: health.DiskSlow, text: fmt.Sprintf("lane %d has records to write and its disk does not answer", s.ID)},
-			"pending_bytes", s.Pending, "groups", s.Groups, "backend", s.Backend)
+			"pending_bytes", s.PendingBytes, "groups", s.Groups, "backend", s.Backend)
 	}
 	for _, s := range before.lanes {
 		if !slices.ContainsFunc(now.lanes, func(o LaneStats) bool { return o.ID == s.ID }) {

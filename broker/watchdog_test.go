@@ -38,7 +38,7 @@ func TestWatchdog(t *testing.T) {
 		return snapshot{
 			loops:  []core.LoopStats{{ID: 0, Passes: 1, Tasks: 1}, {ID: 1, Passes: 1, Tasks: 1}},
 			queues: []flx.QueueStats{{Core: 0, Waiting: 3, Freed: 1}, {Core: 1}},
-			lanes:  []LaneStats{{ID: 4}, {ID: 5, Stats: wal.Stats{Pending: 10, Batches: 1}}},
+			lanes:  []LaneStats{{ID: 4}, {ID: 5, Stats: wal.Stats{PendingBytes: 10, Batches: 1}}},
 		}
 	}
 	later := moving() // all that has work has moved
@@ -102,7 +102,7 @@ func TestWatchdogOutlastsADiskThatHangs(t *testing.T) {
 			w.mu.Unlock()
 		}
 	}
-	hung := snapshot{lanes: []LaneStats{{ID: 5, Stats: wal.Stats{Pending: 10}}}}
+	hung := snapshot{lanes: []LaneStats{{ID: 5, Stats: wal.Stats{PendingBytes: 10}}}}
 	if w.compare(hung, hung); !told || w.reasons() == nil {
 		t.Error("the stall is not told, or with the lock that /live takes")
 	}

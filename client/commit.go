@@ -72,7 +72,7 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 	m.Namespace = o.namespace
 	for _, data := range batch {
 		if m.Attributed = o.attributed(); m.Attributed {
-			m.Records = record.AppendAttributed(m.Records, o.key, o.keyed, o.headers, data)
+			m.Records = record.AppendWithAttributes(m.Records, o.key, o.keyed, o.headers, data)
 		} else {
 			m.Records = record.Append(m.Records, data)
 		}

@@ -100,7 +100,7 @@ func gathering(t *testing.T, shards int, then func(*fakePublish) fakeVerdict) (b
 	shut, arrived := make(chan struct{}), make(chan struct{})
 	b.refuse(func(p *fakePublish) fakeVerdict {
 		switch {
-		case string(p.Records[record.HeadBytes:]) == "first":
+		case string(p.Records[record.LengthPrefixBytes:]) == "first":
 			close(arrived)
 			return fakeVerdict{wait: shut}
 		case then == nil:

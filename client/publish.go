@@ -186,7 +186,7 @@ func (m *message) bytes() (n int) {
 		n = len(m.records) * record.AttributesBytes(m.key, m.keyed, m.headers)
 	}
 	for _, data := range m.records {
-		n += record.HeadBytes + len(data)
+		n += record.LengthPrefixBytes + len(data)
 	}
 	return n
 }

@@ -439,7 +439,7 @@ func TestRingNamesPublishers(t *testing.T) {
 		count := uint32(0)
 		for payload := range record.All(batch(g.Tail(), 1+rng.IntN(30))) {
 			if attributed {
-				records = record.AppendAttributed(records, "key", true, nil, payload)
+				records = record.AppendWithAttributes(records, "key", true, nil, payload)
 			} else {
 				records = record.Append(records, payload)
 			}

@@ -93,15 +93,15 @@ func New(lane *wal.Lane, found *wal.Recovered, machine Machine) (*Copy, error) {
 	if err != nil {
 		return nil, err
 	}
-	at := state.At()
+	at := state.LastEntry()
 	c := &Copy{
-		id: found.Copy, lane: lane, machine: machine, log: window{before: at}, members: members, applied: at.Index,
+		id: found.ReplicaID, lane: lane, machine: machine, log: window{before: at}, members: members, applied: at.Index,
 		hard: raftpb.HardState{Term: uint64(found.Term), Vote: found.Vote, Commit: at.Index},
 	}
 	change := at.Index
 	for _, e := range found.Pending {
 		c.log.append(toRaft(e))
-		if e.Members { // it was proposed when the one before was committed: nobody may campaign from further back
+		if e.IsConfChange { // it was proposed when the one before was committed: nobody may campaign from further back
 			c.hard.Commit, change = change, e.Index
 		}
 	}
@@ -162,12 +162,12 @@ func (c *Copy) Step(m *Message) {
 		}
 	}
 	if m.Type == raftpb.MsgHeartbeat {
-		if c.lane.Need(m.Reject || !slices.Contains(c.members.Voters, c.id)); !m.known {
+		if c.lane.SetNeededForQuorum(m.Reject || !slices.Contains(c.members.Voters, c.id)); !m.known {
 			m.Commit = 0
 		}
 	}
 	c.prompted = c.prompted || m.Type == raftpb.MsgHeartbeatResp || m.Reject
-	if m.Type == raftpb.MsgSnap && !c.lane.Wants(m.Snapshot.Data) {
+	if m.Type == raftpb.MsgSnap && !c.lane.AcceptsSnapshot(m.Snapshot.Data) {
 		c.declined = true
 		return // as if it were lost
 	}
@@ -176,7 +176,7 @@ func (c *Copy) Step(m *Message) {
 	if gap && c.declined {
 		return
 	}
-	if n := c.admit(m.Entries); n > 0 || len(m.Entries) == 0 || gap && c.lane.FullOffCore() {
+	if n := c.admit(m.Entries); n > 0 || len(m.Entries) == 0 || gap && c.lane.DiskFullOffCore() {
 		m.Entries = m.Entries[:n]
 		_ = c.raft.Step(m.Message) // an answer of somebody who is no member
 	}
@@ -226,10 +226,10 @@ func (c *Copy) contradicts(m *Message) string {
 func (c *Copy) admit(entries []raftpb.Entry) int {
 	for i := range entries {
 		if e := &entries[i]; hasBatches(e) {
-			if c.log.bytes > maxUnappliedBytes && c.machine.Paused() || c.lane.Admit(e.Data) != nil {
+			if c.log.bytes > maxUnappliedBytes && c.machine.Paused() || c.lane.ReserveEntry(e.Data) != nil {
 				return i
 			}
-			c.promised += wal.Cost(e.Data)
+			c.promised += wal.EntryCost(e.Data)
 		}
 	}
 	return len(entries)
@@ -242,7 +242,7 @@ func (c *Copy) Work() (did int) {
 	if c.Err() != nil {
 		return 0
 	}
-	did = c.lane.Stored()
+	did = c.lane.TakeStoredCount()
 	for _, w := range c.writes[:did] {
 		if w.Entry.Index != 0 {
 			c.stored = w.Entry.Index
@@ -270,12 +270,12 @@ func (c *Copy) Work() (did int) {
 
 // Propose makes entries of the groups that were appended to the lane while this copy leads in a term.
 func (c *Copy) Propose(term wal.Term) {
-	for !c.lane.Quiet() && c.Leads() == term && c.raft.BasicStatus().LeadTransferee == raft.None {
+	for !c.lane.AllCompleted() && c.Leads() == term && c.raft.BasicStatus().LeadTransferee == raft.None {
 		data := c.lane.Seal(len(c.writes) == 0)
 		if data == nil {
 			return
 		}
-		c.promised += wal.Cost(data)
+		c.promised += wal.EntryCost(data)
 		if err := c.raft.Propose(data); err != nil {
 			panic(fmt.Sprintf("BUG: consensus: the leader %x of term %d cannot propose: %v", c.id, term, err))
 		}
@@ -352,7 +352,7 @@ func (c *Copy) store(m *raftpb.Message) {
 	for i := range m.Entries {
 		e := &m.Entries[i]
 		if hasBatches(e) {
-			c.promised -= wal.Cost(e.Data)
+			c.promised -= wal.EntryCost(e.Data)
 		}
 		c.log.append(*e)
 		queue(wal.Write{Entry: toLog(e)})

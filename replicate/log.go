@@ -38,7 +38,7 @@ func (w *window) append(e raftpb.Entry) {
 	}
 	before, _ := w.at(e.Index - 1)
 	stored := toLog(&e)
-	w.entries, w.sums = append(w.entries, e), append(w.sums, stored.After(before.Sum).Sum)
+	w.entries, w.sums = append(w.entries, e), append(w.sums, stored.ID(before.Sum).Sum)
 	w.bytes += len(e.Data)
 }
 
@@ -53,12 +53,12 @@ func (w *window) shrink(upTo uint64, entries, bytes int) {
 }
 
 func toLog(e *raftpb.Entry) wal.Entry {
-	return wal.Entry{Index: e.Index, Term: wal.Term(e.Term), Data: e.Data, Members: e.Type != raftpb.EntryNormal}
+	return wal.Entry{Index: e.Index, Term: wal.Term(e.Term), Data: e.Data, IsConfChange: e.Type != raftpb.EntryNormal}
 }
 
 func toRaft(e wal.Entry) raftpb.Entry {
 	kind := raftpb.EntryNormal
-	if e.Members {
+	if e.IsConfChange {
 		kind = raftpb.EntryConfChangeV2
 	}
 	return raftpb.Entry{Index: e.Index, Term: uint64(e.Term), Type: kind, Data: e.Data}
@@ -103,7 +103,7 @@ func (s *storage) Snapshot() (raftpb.Snapshot, error) {
 		return raftpb.Snapshot{}, raft.ErrSnapshotTemporarilyUnavailable
 	}
 	all := s.lane.SnapshotOffCore()
-	at := all.At()
+	at := all.LastEntry()
 	return raftpb.Snapshot{
 		Data: all.Append(nil), Metadata: raftpb.SnapshotMetadata{Index: at.Index, Term: uint64(at.Term)},
 	}, nil

@@ -40,7 +40,7 @@ var errBadMessage = errors.New("consensus: a message does not parse, or its entr
 
 // ParseMessage reads b, which it keeps, into m, and checks every checksum in it.
 func ParseMessage(b []byte, m *Message) error {
-	f := record.FieldsOf(b)
+	f := record.NewFields(b)
 	*m = Message{Message: raftpb.Message{
 		Type: raftpb.MessageType(f.Number()), To: f.Number(), From: f.Number(), Term: f.Number(), LogTerm: f.Number(),
 		Index: f.Number(), Commit: f.Number(), RejectHint: f.Number(),
@@ -58,7 +58,7 @@ func ParseMessage(b []byte, m *Message) error {
 	rest, sum := f.Rest(), m.sum
 	for i := range uint64(n) {
 		e := wal.Entry{Index: m.Index + 1 + i, Term: wal.Term(heads.Number())}
-		heads.Flags(&e.Members)
+		heads.Flags(&e.IsConfChange)
 		size := heads.Number()
 		if size > uint64(len(rest)) {
 			return errBadMessage
@@ -67,7 +67,7 @@ func ParseMessage(b []byte, m *Message) error {
 		if err := check(&e); err != nil {
 			return err
 		}
-		m.Entries, sum = append(m.Entries, toRaft(e)), e.After(sum).Sum
+		m.Entries, sum = append(m.Entries, toRaft(e)), e.ID(sum).Sum
 	}
 	if m.Type == raftpb.MsgSnap {
 		return m.parseSnapshot(rest)
@@ -79,7 +79,7 @@ func ParseMessage(b []byte, m *Message) error {
 }
 
 func check(e *wal.Entry) error {
-	if !e.Members {
+	if !e.IsConfChange {
 		return wal.CheckBatches(e.Data)
 	}
 	_, err := ParseMembers(e.Data)
@@ -101,5 +101,5 @@ func placeOf(snapshot []byte) (wal.EntryID, Members, error) {
 		return wal.EntryID{}, Members{}, err
 	}
 	members, err := ParseMembers(s.Members)
-	return s.At(), members, err
+	return s.LastEntry(), members, err
 }

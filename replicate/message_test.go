@@ -22,7 +22,7 @@ func encode(m *Message) []byte {
 // appendOf returns a message with one group of a real lane.
 func appendOf(t testing.TB) *Message {
 	dir, opts := t.TempDir(), wal.Options{Now: time.Now, SegmentBytes: 1 << 20}
-	if err := wal.Prepare(dir, opts, &wal.Write{Copy: 1}); err != nil {
+	if err := wal.Prepare(dir, opts, &wal.Write{ReplicaID: 1}); err != nil {
 		t.Fatal(err)
 	}
 	lane, _, err := wal.Open(dir, opts)
@@ -35,7 +35,7 @@ func appendOf(t testing.TB) *Message {
 		t.Fatal(err)
 	}
 	e := wal.Entry{Index: 8, Term: 2, Data: lane.Seal(true)}
-	m := &Message{sum: 5, lastSum: e.After(5).Sum}
+	m := &Message{sum: 5, lastSum: e.ID(5).Sum}
 	m.Message = raftpb.Message{Type: raftpb.MsgApp, Term: 2, Index: 7, Entries: []raftpb.Entry{toRaft(e)}}
 	return m
 }

@@ -120,7 +120,7 @@ func (c *Copy) Steer(w Wish) {
 // changing says whether a change of members is in the log and not applied.
 func (c *Copy) changing() bool {
 	for i := c.applied - c.log.before.Index; i < uint64(len(c.log.entries)); i++ {
-		if toLog(&c.log.entries[i]).Members {
+		if toLog(&c.log.entries[i]).IsConfChange {
 			return true
 		}
 	}

@@ -38,10 +38,10 @@ func TestHeapOfAttachedLog(t *testing.T) {
 	opts.SegmentBytes, opts.Lane = segmentBytes, 1
 	r := openRig(t, dir, opts)
 	defer r.close()
-	if len(r.rec.Damage) > 0 || len(r.rec.Notices) > 0 || r.rec.Segments != int(segments)+1 ||
+	if len(r.rec.Corruption) > 0 || len(r.rec.Warnings) > 0 || r.rec.Segments != int(segments)+1 ||
 		len(r.rec.Shards) != shards {
 		t.Fatalf("%d segments, %d shards, damage %v, notices %.500v", r.rec.Segments, len(r.rec.Shards),
-			r.rec.Damage, r.rec.Notices)
+			r.rec.Corruption, r.rec.Warnings)
 	}
 	opened := heap() - before
 	start, end, _ := r.lane.RangeOffCore(1)
@@ -73,17 +73,17 @@ func TestHeapOfAttachedLog(t *testing.T) {
 // indexCacheOf is the number of indexes that a lane keeps.
 func indexCacheOf(o Options) int {
 	o, _ = o.withDefaults()
-	return o.IndexCache
+	return o.IndexCacheSegments
 }
 
 func lookUp(l *Lane, shard uint64, at record.Offset) (indexEntry, error) {
 	l.idx.mu.RLock()
-	e, _ := l.idx.shards[shard].find(at)
+	e, _ := l.idx.shards[shard].findExtent(at)
 	seg := e.seg
-	seg.hold()
+	seg.acquire()
 	l.idx.mu.RUnlock()
-	defer seg.letGo()
-	return l.sealedEntry(seg, shard, at)
+	defer seg.release()
+	return l.sealedIndexEntry(seg, shard, at)
 }
 
 const (
@@ -103,7 +103,7 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 	group := func(h *segmentHeader, batches ...*Batch) []byte {
 		sequence++
 		g := groupHeader{lane: h.lane, epoch: h.epoch, salt: h.salt, sequence: sequence,
-			durable: sequence - 1, written: now}
+			durableSequence: sequence - 1, writtenMicros: now}
 		var body []byte
 		for _, b := range batches {
 			from := len(body)
@@ -117,7 +117,7 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 	for epoch := uint64(1); epoch <= uint64(segments)+1; epoch++ {
 		now++
 		h := segmentHeader{version: formatVersion, lane: 1, epoch: epoch, salt: epoch * 0x9e3779b97f4a7c15,
-			size: segmentBytes, created: now, log: 77}
+			size: segmentBytes, createdMicros: now, logID: 77}
 		f, err := os.Create(filepath.Join(dir, segmentName(epoch)))
 		if err != nil {
 			t.Fatal(err)
@@ -137,15 +137,15 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 		table.segments = append(table.segments, epoch)
 		table.shards = table.shards[:0]
 		for shard := range uint64(shards) {
-			table.shards = append(table.shards, tableShard{id: shard + 1, end: base, lastTime: now})
+			table.shards = append(table.shards, checkpointShard{id: shard + 1, end: base, lastTime: now})
 		}
 		write(group(&h, &Batch{Kind: kindCheckpoint, Time: now, Records: appendCheckpoint(nil, &table)}),
 			segmentDataStart)
 		if epoch <= uint64(segments) {
-			var runs []run
+			var runs []offsetRun
 			var entries []indexEntry
 			for shard := range uint64(shards) {
-				runs = append(runs, run{shard + 1, base, base + recordsPerRun, segmentBytes / int64(shards), now, now,
+				runs = append(runs, offsetRun{shard + 1, base, base + recordsPerRun, segmentBytes / int64(shards), now, now,
 					false, uint32(entriesPerRun)})
 				for i := range entriesPerRun {
 					entries = append(entries, indexEntry{base + record.Offset(i*sparseRecords), now,

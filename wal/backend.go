@@ -22,10 +22,10 @@ type poller interface {
 	Poll()
 }
 
-// expecter is a Backend that chooses how to wait for the disk by the number of batches that wait with it.
-type expecter interface {
-	// Expect announces the next synced write: the batches in its group, and the time. The lane's goroutine calls it.
-	Expect(batches int, now time.Time)
+// syncHinter is a Backend that chooses how to wait for the disk by the number of batches that wait with it.
+type syncHinter interface {
+	// HintNextSync announces the next synced write: the batches in its group, and the time. The lane's goroutine calls it.
+	HintNextSync(batches int, now time.Time)
 }
 
 // BackendKind chooses a Backend.

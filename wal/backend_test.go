@@ -60,7 +60,7 @@ func TestBackendsWriteTheSame(t *testing.T) {
 func TestAdvance(t *testing.T) {
 	bufs := [][]byte{[]byte("abc"), []byte("de"), []byte("fgh")}
 	for n := range 9 {
-		if got := string(bytes.Join(advance(bufs, n), nil)); got != "abcdefgh"[n:] {
+		if got := string(bytes.Join(skipBytes(bufs, n), nil)); got != "abcdefgh"[n:] {
 			t.Errorf("after %d bytes %q is left", n, got)
 		}
 	}

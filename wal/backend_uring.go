@@ -44,17 +44,17 @@ type ringBackend struct {
 	waiting atomic.Bool   // a sync is out; Poll has nothing to look for otherwise
 
 	// Of the goroutine that writes.
-	alone  int // syncs in a row that one batch waits for, the next one included; 0 when it is not known
-	spare  spareProcessor
-	byCall bool // the next sync is made with a call
+	singleBatchSyncs int // syncs in a row that one batch waits for, the next one included; 0 when it is not known
+	idleCPU          idleCPUDetector
+	useSyscall       bool // the next sync is made with a call
 }
 
-// loneSyncs is how many syncs in a row one batch waits for before they are made with a call. A single one may be the
+// singleBatchSyncThreshold is how many syncs in a row one batch waits for before they are made with a call. A single one may be the
 // first of a burst.
-const loneSyncs = 2
+const singleBatchSyncThreshold = 2
 
-// submitTries bounds how often a submission is tried that the kernel has no memory for at the moment.
-const submitTries = 1000
+// maxSubmitAttempts bounds how often a submission is tried that the kernel has no memory for at the moment.
+const maxSubmitAttempts = 1000
 
 func newRingBackend() (*ringBackend, error) {
 	params := &iouring_syscall.IOURingParams{}
@@ -62,12 +62,12 @@ func newRingBackend() (*ringBackend, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &ringBackend{fd: fd, wake: make(chan struct{}, 1), spare: spareProcessor{cpu: processTime}}
+	r := &ringBackend{fd: fd, wake: make(chan struct{}, 1), idleCPU: idleCPUDetector{cpuTime: processCPUTime}}
 	if err := r.init(params); err != nil {
 		_ = r.Close()
 		return nil, err
 	}
-	go r.watch()
+	go r.watchEventFD()
 	return r, nil
 }
 
@@ -103,8 +103,8 @@ func (r *ringBackend) init(params *iouring_syscall.IOURingParams) (err error) {
 	return nil
 }
 
-// watch passes the event on. It ends when Close closes the event.
-func (r *ringBackend) watch() {
+// watchEventFD passes the event on. It ends when Close closes the event.
+func (r *ringBackend) watchEventFD() {
 	var count [8]byte
 	for {
 		if _, err := r.event.Read(count[:]); err != nil {
@@ -150,22 +150,22 @@ func (r *ringBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
 	return r.Sync(f)
 }
 
-// Expect implements expecter.
-func (r *ringBackend) Expect(batches int, now time.Time) {
+// HintNextSync implements expecter.
+func (r *ringBackend) HintNextSync(batches int, now time.Time) {
 	if batches != 1 {
-		r.alone, r.byCall = 0, false
+		r.singleBatchSyncs, r.useSyscall = 0, false
 		return
 	}
-	r.alone = min(r.alone+1, loneSyncs)
-	spare := r.spare.check(now)
-	r.byCall = spare && r.alone == loneSyncs
+	r.singleBatchSyncs = min(r.singleBatchSyncs+1, singleBatchSyncThreshold)
+	spare := r.idleCPU.hasIdleCPU(now)
+	r.useSyscall = spare && r.singleBatchSyncs == singleBatchSyncThreshold
 }
 
 // Sync submits one fdatasync and waits for it. One that has failed is not tried again.
 func (r *ringBackend) Sync(f File) error {
 	fd, ok := f.Fd()
-	if !ok || r.byCall {
-		r.byCall = false
+	if !ok || r.useSyscall {
+		r.useSyscall = false
 		return f.Datasync()
 	}
 	tail := *r.sqTail
@@ -186,11 +186,11 @@ func (r *ringBackend) Sync(f File) error {
 	}
 	result := r.cqes[head&r.cqMask].Result()
 	atomic.StoreUint32(r.cqHead, head+1)
-	return synced(f, result)
+	return handleSyncResult(f, result)
 }
 
-// synced is the outcome of a sync of f for which the kernel has answered result.
-func synced(f File, result int32) error {
+// handleSyncResult is the outcome of a sync of f for which the kernel has answered result.
+func handleSyncResult(f File, result int32) error {
 	switch errno := syscall.Errno(-result); {
 	case result >= 0:
 		return nil
@@ -207,7 +207,7 @@ func synced(f File, result int32) error {
 // submit hands the prepared entry to the kernel. A sync always goes to a worker of the kernel's, so the call is short
 // and is made without telling the runtime.
 func (r *ringBackend) submit() error {
-	for range submitTries {
+	for range maxSubmitAttempts {
 		n, _, errno := syscall.RawSyscall6(iouring_syscall.SYS_IO_URING_ENTER, uintptr(r.fd), 1, 0, 0, 0, 0)
 		switch {
 		case errno == 0 && n == 1:

@@ -53,15 +53,15 @@ func TestLoneSyncs(t *testing.T) {
 			t.Skipf("no io_uring here: %v", err)
 		}
 		now, used := time.Unix(1_800_000_000, 0), time.Duration(0)
-		r.spare.cpu = func() time.Duration { return used }
+		r.idleCPU.cpuTime = func() time.Duration { return used }
 		f := &callCount{File: file}
 		for _, batches := range c.batches {
-			now = now.Add(2 * spareCheck)
+			now = now.Add(2 * idleCheckInterval)
 			if !c.spare {
 				used += time.Hour
 			}
 			if batches != never {
-				r.Expect(batches, now)
+				r.HintNextSync(batches, now)
 			}
 			if err := r.Write(f, [][]byte{make([]byte, 4096)}, 0, true); err != nil {
 				t.Fatal(err)
@@ -96,7 +96,7 @@ func TestSyncThatTheKernelCancelled(t *testing.T) {
 		{"cancelled, then failed", -int32(syscall.ECANCELED), full, full, 1},
 	} {
 		f := &countedSync{err: c.then}
-		if err := synced(f, c.result); !errors.Is(err, c.want) || f.syncs != c.calls {
+		if err := handleSyncResult(f, c.result); !errors.Is(err, c.want) || f.syncs != c.calls {
 			t.Errorf("%s: %v after %d calls, want %v after %d", c.name, err, f.syncs, c.want, c.calls)
 		}
 	}

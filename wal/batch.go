@@ -15,24 +15,24 @@ const (
 	// offsets: whatever changes state is a record of some shard.
 	KindRecords Kind = 1
 
-	// KindRegister is a named value of a shard, latest wins: producer tables, checkpoints of folds.
+	// KindSnapshotSlot is a named value of a shard, latest wins: producer tables, checkpoints of folds.
 	// Batch.Slot names it.
-	KindRegister Kind = 64
+	KindSnapshotSlot Kind = 64
 
-	kindStart      Kind = 128 // base is the shard's first kept offset
-	kindTruncate   Kind = 129 // base is the shard's new end
-	kindDelete     Kind = 130 // the shard is gone
-	kindRelease    Kind = 131 // base is the epoch of a segment that holds nothing live any more
-	kindCheckpoint Kind = 132 // the lane's whole shard table
-	kindFooter     Kind = 133 // the runs of offsets a sealed segment holds
-	kindIndex      Kind = 134 // the sparse index of these runs
-	kindMembers    Kind = 135 // who has copies of the lane
-	kindShare      Kind = 136 // the lane is a copy from here on: shard is its id, base the term, the value its members
-	kindInstall    Kind = 137 // a Snapshot takes the place of all entries
+	kindSetStart        Kind = 128 // base is the shard's first kept offset
+	kindTruncate        Kind = 129 // base is the shard's new end
+	kindDelete          Kind = 130 // the shard is gone
+	kindReleaseSegment  Kind = 131 // base is the epoch of a segment that holds nothing live any more
+	kindCheckpoint      Kind = 132 // the lane's whole shard table
+	kindFooter          Kind = 133 // the runs of offsets a sealed segment holds
+	kindIndex           Kind = 134 // the sparse index of these runs
+	kindMembers         Kind = 135 // who has copies of the lane
+	kindBecomeReplica   Kind = 136 // the lane is a copy from here on: shard is its id, base the term, the value its members
+	kindInstallSnapshot Kind = 137 // a Snapshot takes the place of all entries
 )
 
-// takesOffsets says whether batches of kind k advance their shard's end.
-func (k Kind) takesOffsets() bool { return k == KindRecords }
+// hasOffsets says whether batches of kind k advance their shard's end.
+func (k Kind) hasOffsets() bool { return k == KindRecords }
 
 const (
 	flagProducer = 1 << iota // producer id and sequence are present
@@ -40,8 +40,8 @@ const (
 )
 
 const (
-	batchFixed   = 32
-	producerSize = 16
+	batchHeaderSize = 32
+	producerSize    = 16
 )
 
 // A Batch is one publish as the log keeps it. On append the caller owns the slices and they are copied; on read they
@@ -49,7 +49,7 @@ const (
 type Batch struct {
 	Kind  Kind
 	moved bool  // written again at the tail by retention; the original may still be there
-	Slot  uint8 // of a KindRegister: which value
+	Slot  uint8 // of a KindSnapshotSlot: which value
 	Shard uint64
 	// Base is the offset of the first record. On append it must be the shard's end. For a register it is the
 	// offset up to which the value folds.
@@ -65,18 +65,18 @@ type Batch struct {
 	Extensions []byte
 	// Records is count x (u32 length big-endian, payload), or the value of a register.
 	Records []byte
-	// Reserved is what Lane.Reserve has promised for an append.
-	Reserved int64
+	// ReservedBytes is what Lane.Reserve has promised for an append.
+	ReservedBytes int64
 }
 
 // End is the offset after the batch.
 func (b *Batch) End() record.Offset { return b.Base + record.Offset(b.Count) }
 
-// Starts reports whether b makes Base the first offset of its shard.
-func (b *Batch) Starts() bool { return b.Kind == kindStart }
+// IsSetStart reports whether b makes Base the first offset of its shard.
+func (b *Batch) IsSetStart() bool { return b.Kind == kindSetStart }
 
-// Deletes reports whether b deletes its shard.
-func (b *Batch) Deletes() bool { return b.Kind == kindDelete }
+// IsDelete reports whether b deletes its shard.
+func (b *Batch) IsDelete() bool { return b.Kind == kindDelete }
 
 // Extension types. 1-127 are felix's, others are free. Each holds for all records of the batch, as a batch is one
 // publish.
@@ -127,7 +127,7 @@ func validExtensions(e []byte) bool {
 
 // encodedSize is the length of b in a group's body.
 func (b *Batch) encodedSize() int {
-	n := batchFixed + len(b.Extensions) + len(b.Records)
+	n := batchHeaderSize + len(b.Extensions) + len(b.Records)
 	if b.Producer != 0 || b.Sequence != 0 {
 		n += producerSize
 	}
@@ -149,7 +149,7 @@ func appendBatch(dst []byte, b *Batch) []byte {
 	f := b.diskFlags()
 	dst = append(dst, byte(b.Kind), f)
 	dst = le.AppendUint16(dst, uint16(len(b.Extensions)))
-	if b.Kind == KindRegister {
+	if b.Kind == KindSnapshotSlot {
 		dst = le.AppendUint32(dst, uint32(b.Slot)<<24)
 	} else {
 		dst = le.AppendUint32(dst, b.Count)
@@ -169,20 +169,20 @@ var errBadBatch = errors.New("wal: batch does not parse")
 
 // parseBatch decodes the batch that fills p. Slices of b point into p.
 func parseBatch(p []byte, b *Batch) error {
-	if len(p) < batchFixed {
+	if len(p) < batchHeaderSize {
 		return errBadBatch
 	}
 	f := p[1]
 	*b = Batch{Kind: Kind(p[0]), moved: f&flagMoved != 0, Count: le.Uint32(p[4:]), Shard: le.Uint64(p[8:]),
 		Base: record.Offset(le.Uint64(p[16:])), Time: int64(le.Uint64(p[24:]))}
 	ext := int(le.Uint16(p[2:]))
-	if b.Kind == KindRegister {
+	if b.Kind == KindSnapshotSlot {
 		b.Slot, b.Count = uint8(b.Count>>24), b.Count&(1<<24-1)
 	}
-	if b.Kind == 0 || f&^(flagProducer|flagMoved) != 0 || b.Kind.takesOffsets() != (b.Count > 0) || b.End() < b.Base {
+	if b.Kind == 0 || f&^(flagProducer|flagMoved) != 0 || b.Kind.hasOffsets() != (b.Count > 0) || b.End() < b.Base {
 		return errBadBatch
 	}
-	p = p[batchFixed:]
+	p = p[batchHeaderSize:]
 	if f&flagProducer != 0 {
 		if len(p) < producerSize {
 			return errBadBatch
@@ -200,7 +200,7 @@ func parseBatch(p []byte, b *Batch) error {
 	return nil
 }
 
-// clip cuts b to the records with offsets in [from, to). The range must meet b's.
+// clip cuts b to the records with offsets in [source, to). The range must meet b's.
 func (b *Batch) clip(from, to record.Offset) error {
 	rec, n := b.Records, b.Count
 	for b.Base < from {

@@ -24,7 +24,7 @@ func TestBitRot(t *testing.T) {
 	for i := range 120 {
 		o.mustPublish(uint64(i%4+1), 1+i%5, 700)
 		if i%20 == 0 {
-			b := &wal.Batch{Kind: wal.KindRegister, Slot: 1, Shard: uint64(i%4 + 1), Records: le64(uint64(i))}
+			b := &wal.Batch{Kind: wal.KindSnapshotSlot, Slot: 1, Shard: uint64(i%4 + 1), Records: le64(uint64(i))}
 			if err := o.do(func(token uint64) error {
 				_, err := o.lane.Append(b, wal.OnCommit, token)
 				return err
@@ -42,10 +42,10 @@ func TestBitRot(t *testing.T) {
 	byWhat := map[string][]wal.DataRange{}
 	var kinds []string
 	for _, r := range ranges {
-		if byWhat[r.What] == nil {
-			kinds = append(kinds, r.What)
+		if byWhat[r.Description] == nil {
+			kinds = append(kinds, r.Description)
 		}
-		byWhat[r.What] = append(byWhat[r.What], r)
+		byWhat[r.Description] = append(byWhat[r.Description], r)
 	}
 	t.Logf("kinds of places: %v", kinds)
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -62,10 +62,10 @@ func TestBitRot(t *testing.T) {
 			bits[[2]int64{place.From + rng.Int64N(place.To-place.From), rng.Int64N(8)}] = true
 		}
 		for b := range bits {
-			image.Flip("l/"+place.Name, b[0], uint(b[1]))
+			image.FlipBit("l/"+place.Name, b[0], uint(b[1]))
 		}
 		if err := checkRotten(t, image, opts, place, ends); err != nil {
-			t.Fatalf("trial %d, %d bits in a %s of %s at [%d, %d): %v", trial, len(bits), place.What, place.Name,
+			t.Fatalf("trial %d, %d bits in a %s of %s at [%d, %d): %v", trial, len(bits), place.Description, place.Name,
 				place.From, place.To, err)
 		}
 	}
@@ -77,23 +77,23 @@ func checkRotten(t *testing.T, image *faultfs.Disk, opts wal.Options, place wal.
 	if err != nil {
 		return err
 	}
-	if len(v.Damage) == 0 && !place.Last {
+	if len(v.Corruption) == 0 && !place.Last {
 		return errors.New("verify sees nothing")
 	}
-	opts.FS, opts.MarkAfter = image, time.Hour
+	opts.FS, opts.IdleMarkDelay = image, time.Hour
 	o, err := tryOpen(t, "l", opts)
 	if err != nil {
 		return err
 	}
 	defer o.mustClose()
-	if o.rec.Cut != nil && !place.Last {
+	if o.rec.DiscardedTail != nil && !place.Last {
 		return errors.New("taken for a torn end")
 	}
 	for shard, want := range ends {
-		good, errs := readAll(t, o.lane, shard, 700, wal.Limits{})
+		good, errs := readAll(t, o.lane, shard, 700, wal.ReadLimits{})
 		lost := map[record.Offset]bool{}
 		for _, e := range errs {
-			var d *wal.DamageError
+			var d *wal.CorruptionError
 			if !errors.As(e, &d) {
 				return e
 			}

@@ -16,7 +16,7 @@ func groupsOf(t *testing.T, dir string) (list []groupHeader, names []string, at 
 	}
 	defer done()
 	for _, s := range r.segments {
-		sc, err := s.scanner()
+		sc, err := s.newScanner()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -29,7 +29,7 @@ func groupsOf(t *testing.T, dir string) (list []groupHeader, names []string, at 
 				break
 			}
 			h := g.groupHeader
-			h.dir, h.echo = append([]dirEntry(nil), g.dir...), append([]shardEnd(nil), g.echo...)
+			h.dir, h.prevEnds = append([]dirEntry(nil), g.dir...), append([]shardEnd(nil), g.prevEnds...)
 			list, names, at = append(list, h), append(names, s.name), append(at, g.pos)
 			pos = g.pos + g.diskLen()
 		}
@@ -42,7 +42,7 @@ func groupsOf(t *testing.T, dir string) (list []groupHeader, names []string, at 
 func TestTermsAndIndexes(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
-	opts.SegmentBytes, opts.SparseShare = 64<<10, -1
+	opts.SegmentBytes, opts.SparsePercent = 64<<10, -1
 	published := uint64(0)
 	for opening := range Term(12) {
 		r := openRig(t, dir, opts)
@@ -71,18 +71,18 @@ func TestTermsAndIndexes(t *testing.T) {
 		if own {
 			last.Index, last.Term = last.Index+1, h.term
 		}
-		if h.local == own || h.index != last.Index || h.wrote != last.Term || h.before != last.Sum {
+		if h.local == own || h.index != last.Index || h.entryTerm != last.Term || h.prevSum != last.Sum {
 			t.Fatalf("group %d of %s: %+v behind %+v", i, names[i], h, last)
 		}
-		last = h.newest()
+		last = h.lastEntry()
 		indexes = append(indexes, last.Index)
-		if h.sequence != uint64(i+1) || h.commit != indexes[h.durable] {
-			t.Fatalf("group %d of %s: %+v, and %d was durable", i, names[i], h, indexes[h.durable])
+		if h.sequence != uint64(i+1) || h.commit != indexes[h.durableSequence] {
+			t.Fatalf("group %d of %s: %+v, and %d was durable", i, names[i], h, indexes[h.durableSequence])
 		}
 		if i > 0 && h.term != groups[i-1].term {
 			fresh = append(fresh, h.sequence)
 		}
-		if n := len(fresh); h.term != Term(n) || h.sequence > fresh[n-1] && h.durable < fresh[n-1] {
+		if n := len(fresh); h.term != Term(n) || h.sequence > fresh[n-1] && h.durableSequence < fresh[n-1] {
 			t.Fatalf("group %d of %s: %+v, terms began with the groups %d", i, names[i], h, fresh)
 		}
 	}
@@ -115,21 +115,21 @@ func TestLostWrite(t *testing.T) {
 	if _, err := f.WriteAt(append(appendGroupHeader(nil, &h), body...), at[lost]); err != nil {
 		t.Fatal(err)
 	}
-	if v, err := Verify(nil, dir); err != nil || len(v.Damage) == 0 {
+	if v, err := Verify(nil, dir); err != nil || len(v.Corruption) == 0 {
 		t.Errorf("verify: %+v, %v", v, err)
 	}
 	r = openRig(t, dir, testOptions())
 	defer r.close()
-	if d := r.rec.Damage; len(d) != 1 || len(d[0].Shards) != 1 || d[0].Shards[0] != newShardRange(2, 0, 2) ||
-		d[0].Byte != at[lost] || r.rec.Cut != nil || len(r.rec.Notices) != 1 {
-		t.Errorf("damage %+v, cut %+v, notices %q", d, r.rec.Cut, r.rec.Notices)
+	if d := r.rec.Corruption; len(d) != 1 || len(d[0].Shards) != 1 || d[0].Shards[0] != newShardRange(2, 0, 2) ||
+		d[0].Position != at[lost] || r.rec.DiscardedTail != nil || len(r.rec.Warnings) != 1 {
+		t.Errorf("damage %+v, cut %+v, notices %q", d, r.rec.DiscardedTail, r.rec.Warnings)
 	}
 	if _, _, ok := r.lane.RangeOffCore(9); ok {
 		t.Error("the older group is served")
 	}
 	for _, shard := range []uint64{1, 3, 4} {
 		reader := r.lane.NewReaderOffCore(shard, 0)
-		if got, err := reader.Read(Limits{}); err != nil || len(got) != 1 ||
+		if got, err := reader.Read(ReadLimits{}); err != nil || len(got) != 1 ||
 			!bytes.Equal(got[0].Records, testBatch(shard, 0, 2, 100).Records) {
 			t.Errorf("shard %d: %v, %v", shard, got, err)
 		}

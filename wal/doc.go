@@ -57,7 +57,7 @@
 //	            132 checkpoint  133 footer  134 index;  of copies: 135 members  136 share  137 install
 //	extensions  1 publisher 2 trace 3 expiry (i64 ms) 4 key 5 headers; unknown ones are kept
 //
-//	checkpoint  u32 shards, segments, registers, 0; shards x (id start end lastTime); epochs;
+//	checkpoint  u32 shards, segments, registers, 0; shards x (id start end lastWriteMicros); epochs;
 //	            registers x (shard epoch position offset u16 entry u8 slot 5x0)
 //	footer      u32 runs, 0; runs x (shard from to bytes minTime maxTime u32 moved u32 entries)
 //	index       entries x (offset time u32 block u32 bytes before), the runs' one after the other; one per 256 KiB
@@ -74,12 +74,12 @@
 // the log is the durable mark. A group up to the mark that does not read back is damage; it is reported and never cut.
 // The first one after the mark is the torn end; it and all behind it are cut, and the cut is synced, before anything is
 // appended. A group whose sync returned, while no later group is on disk, cannot be told from a torn one: an idle lane
-// therefore writes a mark after MarkAfter, and a close writes one. Bit rot in the very last group before that is taken
-// for a torn end. Every discarded tail is reported as Recovered.Cut, including a group with an unreadable header.
+// therefore writes a mark after IdleMarkDelay, and a close writes one. Bit rot in the very last group before that is taken
+// for a torn end. Every discarded tail is reported as Recovered.DiscardedTail, including a group with an unreadable header.
 //
 // A segment is made before the one in front of it is sealed, and none behind it is. So a sealed segment without a whole
 // later one of that age has lost what followed, and the shards go on 2^40 offsets further, beyond all that can have
-// been there (lostEnd).
+// been there (skipLostOffsets).
 //
 // A lost group is named by its own directory, else by the next group's echo, else (two in a row) by the ends in a later
 // checkpoint; where none is left, shards that nothing later vouches for are Suspect and refuse appends.
@@ -146,7 +146,7 @@
 // # Limits
 //
 // 4,096 batches and MaxGroupBytes a group (one larger batch comes alone, MaxBatchBytes), Groups buffers (then ErrBusy),
-// an eighth of the free space a segment, SpareSegments spares, IndexCache sparse indexes, a bounded set of open files.
+// an eighth of the free space a segment, SpareSegments spares, IndexCacheSegments sparse indexes, a bounded set of open files.
 // A full disk refuses appends (ErrDiskFull) before they are written, those first that no segment is large enough for.
 // As soon as no next segment can be made, the rest of the last one is for registers and for batches that free room;
 // start, truncate and delete records have a reserve in each segment besides. Where the file system cannot preallocate,

@@ -35,7 +35,7 @@ const (
 
 // A durableEnd is the content of the END file.
 type durableEnd struct {
-	log      uint64 // Recovered.Log of the log that it describes
+	logID    uint64 // Recovered.LogID of the log that it describes
 	sequence uint64 // of the newest group known to be synced
 	term     Term
 	vote     uint64
@@ -45,7 +45,7 @@ type durableEnd struct {
 
 func (e *durableEnd) encode(b *[durableEndSize]byte) {
 	le.PutUint32(b[0:], durableEndMagic)
-	le.PutUint64(b[8:], e.log)
+	le.PutUint64(b[8:], e.logID)
 	le.PutUint64(b[16:], e.sequence)
 	le.PutUint64(b[24:], uint64(e.term))
 	le.PutUint64(b[32:], e.vote)
@@ -76,7 +76,7 @@ func readDurableEnd(fsys FS, dir string) (*durableEnd, error) {
 		return nil, nil
 	}
 	return &durableEnd{
-		log:      le.Uint64(b[8:]),
+		logID:    le.Uint64(b[8:]),
 		sequence: le.Uint64(b[16:]),
 		term:     Term(le.Uint64(b[24:])),
 		vote:     le.Uint64(b[32:]),
@@ -89,7 +89,7 @@ func readDurableEnd(fsys FS, dir string) (*durableEnd, error) {
 // after every sync of the log, and syncEndLoop syncs it later. On a standalone lane, syncEndLoop
 // does both, so that a publish costs no additional system call.
 type durableEndFile struct {
-	written  chan struct{} // signals that the file needs a write or a sync; capacity 1
+	dirty    chan struct{} // signals that the file needs a write or a sync; capacity 1
 	resolved chan struct{} // signals a call of ResolveUncertainty; capacity 1
 
 	syncedEntry atomic.Uint64 // sequence of a standalone lane's newest synced entry
@@ -150,8 +150,8 @@ func (l *Lane) openDurableEnd(record durableEnd) error {
 	if err != nil {
 		return fmt.Errorf("open %s: %w", path, err)
 	}
-	l.end.file = f
-	err = l.end.update(func(e *durableEnd) { *e = record })
+	l.endFile.file = f
+	err = l.endFile.update(func(e *durableEnd) { *e = record })
 	if err == nil {
 		err = f.Datasync()
 	}
@@ -159,17 +159,17 @@ func (l *Lane) openDurableEnd(record durableEnd) error {
 		err = l.fs.SyncDir(l.dir)
 	}
 	if err != nil {
-		l.end.file = nil
+		l.endFile.file = nil
 		return errors.Join(fmt.Errorf("write %s: %w", path, err), f.Close())
 	}
 	return nil
 }
 
-// noteStandaloneSync tells syncEndLoop that a standalone lane has synced its log.
-func (l *Lane) noteStandaloneSync() {
-	if l.end.file != nil && l.end.syncedEntry.Load() != l.w.lastEntry {
-		l.end.syncedEntry.Store(l.w.lastEntry)
-		signal(l.end.written)
+// recordStandaloneSync tells syncEndLoop that a standalone lane has synced its log.
+func (l *Lane) recordStandaloneSync() {
+	if l.endFile.file != nil && l.endFile.syncedEntry.Load() != l.w.lastEntrySequence {
+		l.endFile.syncedEntry.Store(l.w.lastEntrySequence)
+		signal(l.endFile.dirty)
 	}
 }
 
@@ -179,31 +179,31 @@ func (l *Lane) noteStandaloneSync() {
 // leaders in one term. If it returns an error, the lane is poisoned.
 func (l *Lane) recordDurableEnd() error {
 	w := &l.w
-	if l.end.file == nil {
-		record := durableEnd{log: l.keep.log, sequence: w.durable, term: w.term, vote: w.vote}
+	if l.endFile.file == nil {
+		record := durableEnd{logID: l.manager.logID, sequence: w.durableSequence, term: w.term, vote: w.vote}
 		if err := l.openDurableEnd(record); err != nil {
-			return l.fail(err)
+			return l.poison(err)
 		}
 		return nil
 	}
 	mustSync := false
-	err := l.end.update(func(e *durableEnd) {
+	err := l.endFile.update(func(e *durableEnd) {
 		flags := e.flags &^ endStandalone
 		if w.bootstrapped {
 			flags &^= endOffsetsSkipped
 		}
 		mustSync = e.flags != flags || e.term != w.term || e.vote != w.vote
 		e.flags = flags
-		e.sequence, e.term, e.vote = w.durable, w.term, w.vote
+		e.sequence, e.term, e.vote = w.durableSequence, w.term, w.vote
 	})
 	if err == nil && mustSync {
-		err = l.end.file.Datasync()
+		err = l.endFile.file.Datasync()
 	}
 	if err != nil {
-		return l.fail(fmt.Errorf("write %s/%s: %w", l.dir, durableEndName, err))
+		return l.poison(fmt.Errorf("write %s/%s: %w", l.dir, durableEndName, err))
 	}
 	if !mustSync {
-		signal(l.end.written)
+		signal(l.endFile.dirty)
 	}
 	return nil
 }
@@ -211,7 +211,7 @@ func (l *Lane) recordDurableEnd() error {
 // syncEndLoop syncs the END file at most durableEndSyncLag after it was written, and writes the file
 // of a standalone lane in the meantime. It has its own goroutine so that no append waits for it.
 func (l *Lane) syncEndLoop() {
-	defer l.ended.Done()
+	defer l.goroutines.Done()
 	timer := stoppedTimer()
 	defer timer.Stop()
 	for {
@@ -219,12 +219,12 @@ func (l *Lane) syncEndLoop() {
 		select {
 		case <-l.stop:
 			return
-		case <-l.end.resolved:
+		case <-l.endFile.resolved:
 			resolved = true
-		case <-l.end.written:
+		case <-l.endFile.dirty:
 		}
 		for left := durableEndSyncLag; left > 0 && !resolved; {
-			standalone, err := l.end.updateStandalone()
+			standalone, err := l.endFile.updateStandalone()
 			if err != nil {
 				l.failDurableEnd(err)
 				return
@@ -238,7 +238,7 @@ func (l *Lane) syncEndLoop() {
 			select {
 			case <-l.stop:
 				return
-			case <-l.end.resolved:
+			case <-l.endFile.resolved:
 				resolved = true
 			case <-timer.C:
 			}
@@ -253,12 +253,12 @@ func (l *Lane) syncDurableEnd(resolved bool) {
 	if l.Err() != nil {
 		return
 	}
-	_, err := l.end.updateStandalone()
+	_, err := l.endFile.updateStandalone()
 	if err == nil && resolved {
-		err = l.end.update(func(e *durableEnd) { e.limit = EntryID{} })
+		err = l.endFile.update(func(e *durableEnd) { e.limit = EntryID{} })
 	}
 	if err == nil {
-		err = l.end.file.Datasync()
+		err = l.endFile.file.Datasync()
 	}
 	if err != nil {
 		l.failDurableEnd(err)
@@ -267,11 +267,11 @@ func (l *Lane) syncDurableEnd(resolved bool) {
 
 // failDurableEnd poisons the lane after a failed write or sync of the END file, and wakes the owner.
 func (l *Lane) failDurableEnd(err error) {
-	_ = l.fail(fmt.Errorf("update %s/%s: %w", l.dir, durableEndName, err))
+	_ = l.poison(fmt.Errorf("update %s/%s: %w", l.dir, durableEndName, err))
 	l.opts.Notify()
 }
 
 // ResolveUncertainty records that the replica no longer needs Recovered.Uncertain, because its
 // synced log holds every committed entry that it may have acknowledged. It does not block. If the
 // process ends before the change is written, the replica is uncertain again at the next Open.
-func (l *Lane) ResolveUncertainty() { signal(l.end.resolved) }
+func (l *Lane) ResolveUncertainty() { signal(l.endFile.resolved) }

@@ -15,15 +15,17 @@ type Entry struct {
 	// Data is a u32 with the number of batches, their directory, and the batches; empty for an entry without any. It is
 	// never changed, so that log, consensus and folds share it.
 	Data []byte
-	// Members marks a configuration change: Data holds the lane's members in the caller's encoding, not batches.
-	Members bool
+	// IsConfChange marks a configuration change: Data holds the lane's members in the caller's encoding, not batches.
+	IsConfChange bool
 }
 
 // An EntryID identifies an entry and, by a chained checksum, all entries before it.
 type EntryID struct {
-	Index uint64 // from 1, one more per entry
-	Term  Term   // in which it was first written
-	Sum   uint32 // checksum of its content and of the sum of the entry before it, the same on every copy
+	Index uint64 `json:"index"` // Raft log index, starting at 1
+	Term  Term   `json:"term"`  // term in which the entry was created
+	// Sum is a checksum of the entry's content and the previous entry's Sum. It is the same on
+	// every replica.
+	Sum uint32 `json:"sum"`
 }
 
 var errBadEntry = errors.New("wal: the batches of an entry do not parse, or have other checksums than it names")
@@ -83,30 +85,30 @@ func Batches(data []byte) iter.Seq[*Batch] {
 	}
 }
 
-// batches returns Data as the log has it.
-func (e *Entry) batches() []byte {
-	if !e.Members {
+// packedBatches returns Data as the log has it.
+func (e *Entry) packedBatches() []byte {
+	if !e.IsConfChange {
 		return e.Data
 	}
-	return packOne(&Batch{Kind: kindMembers, Records: e.Data})
+	return packSingleBatch(&Batch{Kind: kindMembers, Records: e.Data})
 }
 
-func packOne(b *Batch) []byte {
+func packSingleBatch(b *Batch) []byte {
 	var g openGroup
 	g.add(b, OnCommit, 0)
 	return packBatches(g.dir, g.body)
 }
 
-// After returns the id of e, given the checksum of the preceding entry.
-func (e *Entry) After(before uint32) EntryID {
-	dir, _ := splitBatches(e.batches())
-	return EntryID{e.Index, e.Term, entrySum(e.Index, e.Term, before, dir)}
+// ID returns the id of e, given the checksum of the preceding entry.
+func (e *Entry) ID(prevSum uint32) EntryID {
+	dir, _ := splitBatches(e.packedBatches())
+	return EntryID{e.Index, e.Term, entrySum(e.Index, e.Term, prevSum, dir)}
 }
 
-// Cost is the most that the Data of an entry takes in a segment.
-func Cost(data []byte) int64 {
+// EntryCost is the most that the Data of an entry takes in a segment.
+func EntryCost(data []byte) int64 {
 	dir, body := splitBatches(data)
-	return int64(len(body) + len(dir)/dirEntrySize*batchCost + groupCost)
+	return int64(len(body) + len(dir)/dirEntrySize*batchOverhead + groupOverhead)
 }
 
 // A Snapshot is what a lane has at a committed entry, without the records and values themselves.
@@ -119,22 +121,22 @@ type Snapshot struct {
 
 // A SnapshotShard is a shard in a Snapshot.
 type SnapshotShard struct {
-	ID         uint64
-	Start, End record.Offset
-	LastTime   int64
-	Registers  []SnapshotRegister
+	ID             uint64
+	Start, End     record.Offset
+	LastTimeMicros int64
+	Slots          []SnapshotSlot
 }
 
-// A SnapshotRegister names a value by the offset up to which it folds.
-type SnapshotRegister struct {
+// A SnapshotSlot names a value by the offset up to which it folds.
+type SnapshotSlot struct {
 	Slot   uint8
 	Offset record.Offset
 }
 
-// At returns the newest entry that s stands for.
-func (s *Snapshot) At() EntryID { return lastOf(s.Terms) }
+// LastEntry returns the newest entry that s stands for.
+func (s *Snapshot) LastEntry() EntryID { return lastEntryID(s.Terms) }
 
-func lastOf(terms []EntryID) EntryID {
+func lastEntryID(terms []EntryID) EntryID {
 	if len(terms) == 0 {
 		return EntryID{}
 	}
@@ -146,9 +148,9 @@ func (s *Snapshot) Append(dst []byte) []byte {
 	dst = record.AppendBytes(appendTerms(dst, s.Terms), s.Members)
 	dst = record.AppendNumbers(dst, uint64(len(s.Shards)))
 	for _, t := range s.Shards {
-		dst = record.AppendNumbers(dst, t.ID, uint64(t.Start), uint64(t.End-t.Start), uint64(t.LastTime),
-			uint64(len(t.Registers)))
-		for _, r := range t.Registers {
+		dst = record.AppendNumbers(dst, t.ID, uint64(t.Start), uint64(t.End-t.Start), uint64(t.LastTimeMicros),
+			uint64(len(t.Slots)))
+		for _, r := range t.Slots {
 			dst = record.AppendNumbers(dst, uint64(r.Slot), uint64(r.Offset))
 		}
 	}
@@ -157,18 +159,18 @@ func (s *Snapshot) Append(dst []byte) []byte {
 
 // ParseSnapshot reads the snapshot that fills p. Nothing of it points into p.
 func ParseSnapshot(p []byte) (*Snapshot, error) {
-	f := record.FieldsOf(p)
+	f := record.NewFields(p)
 	s := &Snapshot{Terms: parseTerms(&f), Members: slices.Clone(f.Bytes())}
 	for range f.Count() {
 		t := SnapshotShard{ID: f.Number(), Start: f.Offset()}
-		t.End, t.LastTime = t.Start+f.Offset(), int64(f.Number())
+		t.End, t.LastTimeMicros = t.Start+f.Offset(), int64(f.Number())
 		for range f.Count() {
-			t.Registers = append(t.Registers, SnapshotRegister{uint8(f.Number()), f.Offset()})
+			t.Slots = append(t.Slots, SnapshotSlot{uint8(f.Number()), f.Offset()})
 		}
 		s.Shards = append(s.Shards, t)
 	}
 	if !f.Done() {
-		return nil, errBadTable
+		return nil, errBadMetadata
 	}
 	return s, nil
 }

@@ -38,43 +38,43 @@ func (e *TrimmedError) Error() string {
 	return fmt.Sprintf("wal: shard %d: offset %d is gone, the log starts at %d", e.Shard, e.Requested, e.Start)
 }
 
-// DamageError answers a read of records that were acknowledged and cannot be read back. Reading goes on at To.
-type DamageError struct {
+// CorruptionError answers a read of records that were acknowledged and cannot be read back. Reading goes on at To.
+type CorruptionError struct {
 	Shard    uint64
 	Name     string // of the shard, for people; empty: its number
 	From, To record.Offset
 	Segment  string // file name, empty when the segment is missing
-	Byte     int64
+	Position int64
 	Reason   string
 }
 
-func (e *DamageError) Error() string {
+func (e *CorruptionError) Error() string {
 	where := "in no segment of the lane"
 	if e.Segment != "" {
-		where = fmt.Sprintf("%s at byte %d", e.Segment, e.Byte)
+		where = fmt.Sprintf("%s at byte %d", e.Segment, e.Position)
 	}
 	return fmt.Sprintf("wal: %s: offsets [%d, %d) are damaged (%s, %s); "+
 		"restore the file from a backup, or move the shard's start past %d to give them up",
-		cmp.Or(e.Name, shardNumber(e.Shard)), e.From, e.To, where, e.Reason, e.To)
+		cmp.Or(e.Name, defaultShardName(e.Shard)), e.From, e.To, where, e.Reason, e.To)
 }
 
 // ShardRange is a range of offsets of one shard.
 type ShardRange struct {
 	Shard    uint64        `json:"shard"`
 	From, To record.Offset `json:"-"`
-	Offsets  string        `json:"offsets"` // "[from, to)"
+	Offsets  string        `json:"offsets"` // "[source, to)"
 }
 
 func newShardRange(shard uint64, from, to record.Offset) ShardRange {
 	return ShardRange{shard, from, to, fmt.Sprintf("[%d, %d)", from, to)}
 }
 
-// Damage is one place of the log that was durable and does not read back.
-type Damage struct {
-	Lane    uint64 `json:"lane"`
-	Segment string `json:"segment"` // file name, empty when no file is known to have held it
-	Byte    int64  `json:"byte"`
-	Bytes   int64  `json:"bytes"`
+// Corruption is one place of the log that was durable and does not read back.
+type Corruption struct {
+	Lane     uint64 `json:"lane"`
+	Segment  string `json:"segment"` // file name, empty when no file is known to have held it
+	Position int64  `json:"byte"`
+	Bytes    int64  `json:"bytes"`
 	// Shards names what is lost. Empty means that the place held control or derived data only, or, with
 	// Unattributed, that it cannot be told.
 	Shards       []ShardRange `json:"shards,omitempty"`
@@ -82,14 +82,14 @@ type Damage struct {
 	Reason       string       `json:"reason"`
 }
 
-func (d Damage) String() string { return d.Text(shardNumber) }
+func (d Corruption) String() string { return d.Describe(defaultShardName) }
 
-func shardNumber(shard uint64) string { return fmt.Sprintf("shard %d", shard) }
+func defaultShardName(shard uint64) string { return fmt.Sprintf("shard %d", shard) }
 
-// Text describes the damage with the names that name gives the shards.
-func (d Damage) Text(name func(shard uint64) string) string {
+// Describe describes the damage with the names that name gives the shards.
+func (d Corruption) Describe(name func(shard uint64) string) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "lane %d: %s byte %d, %d bytes: %s", d.Lane, cmp.Or(d.Segment, "(missing segment)"), d.Byte, d.Bytes,
+	fmt.Fprintf(&b, "lane %d: %s byte %d, %d bytes: %s", d.Lane, cmp.Or(d.Segment, "(missing segment)"), d.Position, d.Bytes,
 		d.Reason)
 	for _, s := range d.Shards {
 		fmt.Fprintf(&b, "; %s offsets %s", name(s.Shard), s.Offsets)

@@ -50,7 +50,7 @@ func ExampleOpen() {
 	fmt.Println("durable up to", s.durable)
 
 	reader := lane.NewReaderOffCore(shard, 0)
-	batches, err := reader.Read(wal.Limits{})
+	batches, err := reader.Read(wal.ReadLimits{})
 	if err != nil {
 		panic(err)
 	}

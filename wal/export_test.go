@@ -12,10 +12,10 @@ func WithVersion(content []byte, version uint16) []byte {
 
 // A DataRange is a place of a lane's files that holds data.
 type DataRange struct {
-	Name     string
-	From, To int64
-	What     string
-	Last     bool // belongs to the last group of the log, which nothing vouches for
+	Name        string
+	From, To    int64
+	Description string
+	Last        bool // belongs to the last group of the log, which nothing vouches for
 }
 
 // DataRanges lists every place that holds data.
@@ -32,7 +32,7 @@ func DataRanges(fsys FS, dir string) []DataRange {
 		}
 		out = append(out, DataRange{s.name, 0, segmentHeaderSize, "segment header", false},
 			DataRange{s.name, blockSize, blockSize + segmentHeaderSize, "segment header copy", false})
-		sc, err := s.scanner()
+		sc, err := s.newScanner()
 		if err != nil {
 			panic(err)
 		}
@@ -43,9 +43,9 @@ func DataRanges(fsys FS, dir string) []DataRange {
 			}
 			head := int64(g.headLen())
 			last := g.sequence == r.sequence
-			out = append(out, DataRange{s.name, g.pos, g.pos + groupFixed, "group header", last})
-			if head > groupFixed {
-				out = append(out, DataRange{s.name, g.pos + groupFixed, g.pos + head, "directory", last})
+			out = append(out, DataRange{s.name, g.pos, g.pos + groupHeaderSize, "group header", last})
+			if head > groupHeaderSize {
+				out = append(out, DataRange{s.name, g.pos + groupHeaderSize, g.pos + head, "directory", last})
 			}
 			for i := range g.dir {
 				from := g.pos + g.entryOffset(i)
@@ -63,5 +63,5 @@ func DataRanges(fsys FS, dir string) []DataRange {
 // RaceEnabled says that the race detector is on; long tests run shorter then.
 const RaceEnabled = raceEnabled
 
-// WakeKeeper has the keeper look for work.
-func (l *Lane) WakeKeeper() { l.keep.poke() }
+// WakeSegmentManager has the keeper look for work.
+func (l *Lane) WakeSegmentManager() { l.manager.wakeUp() }

@@ -23,7 +23,7 @@ func TestFailedSyncPoisons(t *testing.T) {
 	// A periodic group that was written and not synced counts as done until the sync fails.
 	opts.SyncInterval = time.Hour
 	var fail atomic.Bool
-	d.Fail(func(op faultfs.Op) error {
+	d.InjectFaults(func(op faultfs.Op) error {
 		if fail.Load() && op.Kind == faultfs.OpSync {
 			return syscall.EIO
 		}
@@ -46,7 +46,7 @@ func TestFailedSyncPoisons(t *testing.T) {
 	if _, end, _ := o.lane.RangeOffCore(1); end != 3 {
 		t.Fatalf("readers see up to %d, durable is 3", end)
 	}
-	if good, errs := readAll(t, o.lane, 1, 100, wal.Limits{}); len(errs) > 0 || len(good) != 3 {
+	if good, errs := readAll(t, o.lane, 1, 100, wal.ReadLimits{}); len(errs) > 0 || len(good) != 3 {
 		t.Fatalf("reads on a poisoned lane: %v %v", good, errs)
 	}
 	if err := o.lane.Close(); !errors.Is(err, wal.ErrPoisoned) {
@@ -55,8 +55,8 @@ func TestFailedSyncPoisons(t *testing.T) {
 	// The failed sync dropped the writes it covered; what was acknowledged before is there.
 	o = openOwner(t, "l", diskOptions(d.Crash(faultfs.DropAll, nil)))
 	defer o.mustClose()
-	if _, end, _ := o.lane.RangeOffCore(1); end != 3 || len(o.rec.Damage) > 0 {
-		t.Fatalf("end %d, damage %v", end, o.rec.Damage)
+	if _, end, _ := o.lane.RangeOffCore(1); end != 3 || len(o.rec.Corruption) > 0 {
+		t.Fatalf("end %d, damage %v", end, o.rec.Corruption)
 	}
 	o.mustPublish(1, 1, 100)
 }
@@ -67,7 +67,7 @@ func TestFailedSyncThenPowerCut(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	o := openOwner(t, "l", diskOptions(d))
 	o.mustPublish(1, 3, 100)
-	d.Fail(func(op faultfs.Op) error {
+	d.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpSync {
 			return syscall.EIO
 		}
@@ -87,9 +87,9 @@ func TestFailedSyncThenPowerCut(t *testing.T) {
 	o.mustClose()
 	o = openOwner(t, "l", diskOptions(d))
 	defer o.mustClose()
-	good, errs := readAll(t, o.lane, 1, 100, wal.Limits{})
-	if len(good) != 6 || len(errs) > 0 || len(o.rec.Damage) > 0 {
-		t.Fatalf("after the power cut: %d records, %v, damage %v", len(good), errs, o.rec.Damage)
+	good, errs := readAll(t, o.lane, 1, 100, wal.ReadLimits{})
+	if len(good) != 6 || len(errs) > 0 || len(o.rec.Corruption) > 0 {
+		t.Fatalf("after the power cut: %d records, %v, damage %v", len(good), errs, o.rec.Corruption)
 	}
 }
 
@@ -97,7 +97,7 @@ func TestFailedWritePoisons(t *testing.T) {
 	for _, kind := range []wal.BackendKind{wal.BackendSync, wal.BackendURing} {
 		dir := t.TempDir()
 		opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 1 << 20, Backend: kind,
-			ZeroAhead: -1, MarkAfter: time.Hour}
+			ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
 		opts.WrapBackend = func(b wal.Backend) wal.Backend {
 			return &failingBackend{Backend: b, fail: func(c backendCall) error {
 				if c.n == 3 {
@@ -117,8 +117,8 @@ func TestFailedWritePoisons(t *testing.T) {
 		}
 		opts.WrapBackend = nil
 		o = openOwner(t, dir, opts)
-		if _, end, _ := o.lane.RangeOffCore(1); end != 2 || len(o.rec.Damage) > 0 || o.rec.Cut == nil {
-			t.Errorf("end %d, want 2; damage %v, cut %v", end, o.rec.Damage, o.rec.Cut)
+		if _, end, _ := o.lane.RangeOffCore(1); end != 2 || len(o.rec.Corruption) > 0 || o.rec.DiscardedTail == nil {
+			t.Errorf("end %d, want 2; damage %v, cut %v", end, o.rec.Corruption, o.rec.DiscardedTail)
 		}
 		o.mustPublish(1, 1, 100)
 		o.mustClose()
@@ -144,22 +144,22 @@ func TestDiskFullRefusesThenResumes(t *testing.T) {
 	if o.lane.Err() != nil {
 		t.Fatalf("a full disk poisoned the lane: %v", o.lane.Err())
 	}
-	if good, errs := readAll(t, o.lane, 1, 1000, wal.Limits{}); len(errs) > 0 || len(good) != published {
+	if good, errs := readAll(t, o.lane, 1, 1000, wal.ReadLimits{}); len(errs) > 0 || len(good) != published {
 		t.Fatalf("%d of %d records read back on a full disk: %v", len(good), published, errs)
 	}
 	// A foreign file takes the rest; a restart with nothing free works and serves.
-	free, _ := d.Free("l")
-	d.Take(free)
+	free, _ := d.FreeBytes("l")
+	d.ConsumeSpace(free)
 	o.mustClose()
 	o = openOwner(t, "l", opts)
-	if _, end, _ := o.lane.RangeOffCore(1); int(end) != published || len(o.rec.Damage) > 0 {
-		t.Fatalf("end %d, want %d; %v", end, published, o.rec.Damage)
+	if _, end, _ := o.lane.RangeOffCore(1); int(end) != published || len(o.rec.Corruption) > 0 {
+		t.Fatalf("end %d, want %d; %v", end, published, o.rec.Corruption)
 	}
 	// Deleting still works, frees space, and appends go on by themselves.
 	if err := o.do(func(token uint64) error { return o.lane.SetStart(1, 1000, wal.OnCommit, token) }); err != nil {
 		t.Fatalf("retention on a full disk: %v", err)
 	}
-	d.Take(-free)
+	d.ConsumeSpace(-free)
 	deadline := time.After(time.Minute)
 	for {
 		err := o.publish(1, 1, 1000, wal.OnCommit)
@@ -185,14 +185,14 @@ func TestSecondOpenerIsToldThePid(t *testing.T) {
 	defer o.mustClose()
 	_, err := tryOpen(t, dir, opts)
 	var locked *wal.LockedError
-	if !errors.As(err, &locked) || locked.Pid == "" || !strings.Contains(err.Error(), locked.Pid) {
+	if !errors.As(err, &locked) || locked.PID == "" || !strings.Contains(err.Error(), locked.PID) {
 		t.Fatalf("second opener: %v", err)
 	}
 }
 
 func TestForeignFilesAndNames(t *testing.T) {
 	dir := t.TempDir()
-	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAhead: -1, SpareSegments: -1}
+	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, SpareSegments: -1}
 	o := openOwner(t, dir, opts)
 	for range 100 {
 		o.mustPublish(1, 2, 1000)
@@ -205,8 +205,8 @@ func TestForeignFilesAndNames(t *testing.T) {
 		}
 	}
 	o = openOwner(t, dir, opts)
-	if len(o.rec.Notices) != len(foreign) {
-		t.Errorf("notices %q", o.rec.Notices)
+	if len(o.rec.Warnings) != len(foreign) {
+		t.Errorf("notices %q", o.rec.Warnings)
 	}
 	o.mustClose()
 	for _, f := range foreign {
@@ -247,8 +247,8 @@ func TestForeignFilesAndNames(t *testing.T) {
 	refused("another lane", "belongs to lane 1", func() error { return nil }, func() error { return nil })
 	opts.Lane = 1
 	o = openOwner(t, dir, opts)
-	if len(o.rec.Damage) > 0 || len(o.rec.Notices) > 0 {
-		t.Errorf("after all that: %v %v", o.rec.Damage, o.rec.Notices)
+	if len(o.rec.Corruption) > 0 || len(o.rec.Warnings) > 0 {
+		t.Errorf("after all that: %v %v", o.rec.Corruption, o.rec.Warnings)
 	}
 	o.mustClose()
 }
@@ -264,7 +264,7 @@ func names(t *testing.T, dir string) string {
 
 func TestMissingAndTruncatedSegments(t *testing.T) {
 	dir := t.TempDir()
-	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAhead: -1, MarkAfter: time.Hour}
+	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
 	o := openOwner(t, dir, opts)
 	for range 60 {
 		o.mustPublish(1, 2, 1000)
@@ -280,22 +280,22 @@ func TestMissingAndTruncatedSegments(t *testing.T) {
 	check := func(what string) {
 		t.Helper()
 		o := openOwner(t, dir, opts)
-		if len(o.rec.Damage) == 0 {
+		if len(o.rec.Corruption) == 0 {
 			t.Fatalf("%s: no damage reported", what)
 		}
 		for shard, size := range map[uint64]int{1: 1000, 2: 100} {
-			good, errs := readAll(t, o.lane, shard, size, wal.Limits{})
+			good, errs := readAll(t, o.lane, shard, size, wal.ReadLimits{})
 			_, end, _ := o.lane.RangeOffCore(shard)
 			if len(errs) == 0 || len(good) == 0 || len(good) >= int(end) {
 				t.Errorf("%s: shard %d: %d of %d read, errors %v", what, shard, len(good), end, errs)
 			}
-			var d *wal.DamageError
+			var d *wal.CorruptionError
 			if !errors.As(errs[0], &d) {
 				t.Errorf("%s: %v is not a DamageError", what, errs[0])
 			}
 			o.mustPublish(shard, 1, size)
 		}
-		if good, errs := readAll(t, o.lane, 3, 1000, wal.Limits{}); len(good) == 0 || len(errs) > 0 {
+		if good, errs := readAll(t, o.lane, 3, 1000, wal.ReadLimits{}); len(good) == 0 || len(errs) > 0 {
 			t.Errorf("%s: a healthy shard: %v %v", what, good, errs)
 		}
 		o.mustClose()
@@ -319,15 +319,15 @@ func TestMissingAndTruncatedSegments(t *testing.T) {
 		t.Fatal(err)
 	}
 	o = openOwner(t, dir, opts)
-	if len(o.rec.Damage) > 0 {
-		t.Errorf("restored, and still %v", o.rec.Damage)
+	if len(o.rec.Corruption) > 0 {
+		t.Errorf("restored, and still %v", o.rec.Corruption)
 	}
 	o.mustClose()
 }
 
 func TestDirectoryWithoutRights(t *testing.T) {
 	d := faultfs.New(1 << 20)
-	d.Fail(func(op faultfs.Op) error {
+	d.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpCreate {
 			return fs.ErrPermission
 		}
@@ -337,7 +337,7 @@ func TestDirectoryWithoutRights(t *testing.T) {
 		!strings.Contains(err.Error(), ".new") {
 		t.Fatalf("open: %v", err)
 	}
-	d.Fail(nil)
+	d.InjectFaults(nil)
 	o := openOwner(t, "l", diskOptions(d))
 	o.mustClose()
 }

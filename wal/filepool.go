@@ -35,8 +35,8 @@ func (p *filePool) adopt(name string, f File, pinned bool) *pooledFile {
 	return &pooledFile{pool: p, name: name, f: f, pinned: pinned}
 }
 
-// opened counts the files that are open and may be closed between uses.
-func (p *filePool) opened() (n int) {
+// openCount counts the files that are open and may be closed between uses.
+func (p *filePool) openCount() (n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, f := range p.open {
@@ -108,7 +108,7 @@ func (p *filePool) touch(f *pooledFile) {
 	}
 	p.open = append(p.open, f)
 	for i := 0; i < len(p.open)-1 && len(p.open) > maxOpenSegments; {
-		if p.open[i].tryShut() {
+		if p.open[i].tryCloseIdle() {
 			p.open = slices.Delete(p.open, i, i+1)
 			continue
 		}
@@ -116,7 +116,7 @@ func (p *filePool) touch(f *pooledFile) {
 	}
 }
 
-func (f *pooledFile) tryShut() bool {
+func (f *pooledFile) tryCloseIdle() bool {
 	if !f.mu.TryLock() {
 		return false
 	}
@@ -141,25 +141,25 @@ func (f *pooledFile) ReadAt(b []byte, off int64) (int, error) {
 }
 
 func (f *pooledFile) Writev(bufs [][]byte, off int64) error {
-	return f.with(func(h File) error { return h.Writev(bufs, off) })
+	return f.withFile(func(h File) error { return h.Writev(bufs, off) })
 }
 
-func (f *pooledFile) Datasync() error { return f.with(File.Datasync) }
+func (f *pooledFile) Datasync() error { return f.withFile(File.Datasync) }
 
 func (f *pooledFile) Allocate(size int64) error {
-	return f.with(func(h File) error { return h.Allocate(size) })
+	return f.withFile(func(h File) error { return h.Allocate(size) })
 }
 
 func (f *pooledFile) Truncate(size int64) error {
-	return f.with(func(h File) error { return h.Truncate(size) })
+	return f.withFile(func(h File) error { return h.Truncate(size) })
 }
 
 func (f *pooledFile) Size() (n int64, err error) {
-	err = f.with(func(h File) error { n, err = h.Size(); return err })
+	err = f.withFile(func(h File) error { n, err = h.Size(); return err })
 	return n, err
 }
 
-func (f *pooledFile) with(fn func(File) error) error {
+func (f *pooledFile) withFile(fn func(File) error) error {
 	h, err := f.acquire()
 	if err != nil {
 		return err

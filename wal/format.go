@@ -16,20 +16,20 @@ const (
 	// formatVersion is written into every segment header. From version 2 on, each version reads the one before; others
 	// refuse the lane.
 	formatVersion = 2
-	// copyVersion is the format version of replicated lanes only, so that a standalone broker can still be downgraded.
-	copyVersion = 3
+	// replicaFormatVersion is the format version of replicated lanes only, so that a standalone broker can still be downgraded.
+	replicaFormatVersion = 3
 
 	// blockSize is the alignment of groups. It is the page size of the page cache and the largest unit a
 	// disk is assumed to tear, so no group shares such a unit with an acknowledged one.
 	blockSize = 4096
 
-	groupMagic   = 0x31475846 // "FXG1"
-	groupFixed   = 112        // bytes of the group header before its directory
-	groupEntry   = 88         // where in the header begins what a group's sum covers, up to the end of the directory
-	groupLocal   = 1          // flag: see groupHeader.local
-	groupShared  = 2          // flag: see groupHeader.shared
-	dirEntrySize = 32         // bytes of one directory entry
-	echoSize     = 16         // bytes of one entry of the previous group's ends
+	groupMagic          = 0x31475846 // "FXG1"
+	groupHeaderSize     = 112        // bytes of the group header before its directory
+	groupSumOffset      = 88         // where in the header begins what a group's sum covers, up to the end of the directory
+	groupFlagLocal      = 1          // flag: see groupHeader.local
+	groupFlagReplicated = 2          // flag: see groupHeader.replicated
+	dirEntrySize        = 32         // bytes of one directory entry
+	prevEndSize         = 16         // bytes of one entry of the previous group's ends
 
 	// maxGroupEntries bounds the batches of one group; later appends start the next group.
 	maxGroupEntries = 4096
@@ -52,13 +52,13 @@ type Term uint64
 
 // groupHeader is the decoded header of one group. A scan owns it until it moves to the next group.
 type groupHeader struct {
-	lane     uint64
-	epoch    uint64 // number of the segment, so that a recycled file's old groups are foreign
-	salt     uint64 // random per segment use; a payload cannot forge a group without knowing it
-	sequence uint64 // from 1, one more per group over the life of the lane
-	durable  uint64 // highest sequence known to be on disk when this group was written
-	written  int64  // microseconds since 1970
-	bodyLen  uint32
+	lane            uint64
+	epoch           uint64 // number of the segment, so that a recycled file's old groups are foreign
+	salt            uint64 // random per segment use; a payload cannot forge a group without knowing it
+	sequence        uint64 // from 1, one more per group over the life of the lane
+	durableSequence uint64 // highest sequence known to be on disk when this group was written
+	writtenMicros   int64  // microseconds since 1970
+	bodyLen         uint32
 
 	// Hard state of consensus when the group was written.
 	term   Term
@@ -67,30 +67,34 @@ type groupHeader struct {
 
 	// local says that the lane wrote the group for itself: marks, checkpoints, footers, moved batches, releases. It is
 	// no consensus entry and repeats index and term of the newest one.
-	local  bool
-	shared bool // the lane is one copy of several: an entry counts once a later commit covers it
-	index  uint64
-	wrote  Term   // term of the entry at index
-	before uint32 // sum of the newest entry before this group
-	sum    uint32 // of this group; derived
+	local      bool
+	replicated bool // the lane is one copy of several: an entry counts once a later commit covers it
+	index      uint64
+	entryTerm  Term   // term of the entry at index
+	prevSum    uint32 // sum of the newest entry before this group
+	sum        uint32 // of this group; derived
 
-	dir  []dirEntry
-	echo []shardEnd // ends after the previous group of the shards it touched
+	dir      []dirEntry
+	prevEnds []shardEnd // ends after the previous group of the shards it touched
 }
 
-// newest is the newest entry once h is written.
-func (h *groupHeader) newest() EntryID {
+// lastEntry is the newest entry once h is written.
+func (h *groupHeader) lastEntry() EntryID {
 	if h.local {
-		return EntryID{h.index, h.wrote, h.before}
+		return EntryID{h.index, h.entryTerm, h.prevSum}
 	}
-	return EntryID{h.index, h.wrote, h.sum}
+	return EntryID{h.index, h.entryTerm, h.sum}
 }
 
-// replaces says that h is an entry in the place of one up to the index newest.
-func (h *groupHeader) replaces(newest uint64) bool { return h.shared && !h.local && h.index <= newest }
+// replacesEntry says that h is an entry in the place of one up to the index newest.
+func (h *groupHeader) replacesEntry(newest uint64) bool {
+	return h.replicated && !h.local && h.index <= newest
+}
 
-// jumps says that the lane is at another entry behind h, which is none itself.
-func (h *groupHeader) jumps() bool { return len(h.dir) == 1 && h.dir[0].kind >= kindShare }
+// resetsLastEntry says that the lane is at another entry behind h, which is none itself.
+func (h *groupHeader) resetsLastEntry() bool {
+	return len(h.dir) == 1 && h.dir[0].kind >= kindBecomeReplica
+}
 
 // dirEntry describes one batch of a group's body.
 type dirEntry struct {
@@ -112,12 +116,12 @@ type shardEnd struct {
 	end   record.Offset
 }
 
-func groupHeadLen(entries, echoes int) int {
-	return groupFixed + entries*dirEntrySize + echoes*echoSize
+func groupHeadLen(entries, prevEnds int) int {
+	return groupHeaderSize + entries*dirEntrySize + prevEnds*prevEndSize
 }
 
 // headLen is the encoded length of the header with its directory and echo.
-func (h *groupHeader) headLen() int { return groupHeadLen(len(h.dir), len(h.echo)) }
+func (h *groupHeader) headLen() int { return groupHeadLen(len(h.dir), len(h.prevEnds)) }
 
 // diskLen is the room the group takes in its segment, padding included.
 func (h *groupHeader) diskLen() int64 { return alignUp(int64(h.headLen()) + int64(h.bodyLen)) }
@@ -125,8 +129,8 @@ func (h *groupHeader) diskLen() int64 { return alignUp(int64(h.headLen()) + int6
 // groupSums returns the sum of the group and the checksum of its header b, whose directory ends at dirEnd. Every byte
 // is read once for both.
 func groupSums(b []byte, dirEnd int) (sum, crc uint32) {
-	sum = checksum(b[groupEntry:dirEnd])
-	return sum, crc32.Update(crc32.Update(sum, castagnoli, b[8:groupEntry]), castagnoli, b[dirEnd:])
+	sum = checksum(b[groupSumOffset:dirEnd])
+	return sum, crc32.Update(crc32.Update(sum, castagnoli, b[8:groupSumOffset]), castagnoli, b[dirEnd:])
 }
 
 // appendGroupHeader appends the encoded header to dst and sets h.sum. parseGroupHeader reads it back.
@@ -138,27 +142,27 @@ func appendGroupHeader(dst []byte, h *groupHeader) []byte {
 	dst = le.AppendUint64(dst, h.epoch)
 	dst = le.AppendUint64(dst, h.salt)
 	dst = le.AppendUint64(dst, h.sequence)
-	dst = le.AppendUint64(dst, h.durable)
-	dst = le.AppendUint64(dst, uint64(h.written))
+	dst = le.AppendUint64(dst, h.durableSequence)
+	dst = le.AppendUint64(dst, uint64(h.writtenMicros))
 	dst = le.AppendUint32(dst, h.bodyLen)
 	dst = le.AppendUint16(dst, uint16(len(h.dir)))
-	dst = le.AppendUint16(dst, uint16(len(h.echo)))
+	dst = le.AppendUint16(dst, uint16(len(h.prevEnds)))
 	dst = le.AppendUint64(dst, uint64(h.term))
 	dst = le.AppendUint64(dst, h.vote)
 	dst = le.AppendUint64(dst, h.commit)
 	dst = le.AppendUint64(dst, h.index)
-	dst = le.AppendUint64(dst, uint64(h.wrote))
-	dst = le.AppendUint32(dst, h.before)
+	dst = le.AppendUint64(dst, uint64(h.entryTerm))
+	dst = le.AppendUint32(dst, h.prevSum)
 	flags := uint32(0)
 	if h.local {
-		flags = groupLocal
+		flags = groupFlagLocal
 	}
-	if h.shared {
-		flags |= groupShared
+	if h.replicated {
+		flags |= groupFlagReplicated
 	}
 	dst = le.AppendUint32(dst, flags)
 	dst = appendDirectory(dst, h.dir)
-	for _, p := range h.echo {
+	for _, p := range h.prevEnds {
 		dst = le.AppendUint64(dst, p.shard)
 		dst = le.AppendUint64(dst, uint64(p.end))
 	}
@@ -169,9 +173,9 @@ func appendGroupHeader(dst []byte, h *groupHeader) []byte {
 }
 
 // entrySum returns what groupSums finds for an entry of a shared lane with an encoded directory.
-func entrySum(index uint64, term Term, before uint32, dir []byte) uint32 {
-	b := le.AppendUint64(le.AppendUint64(make([]byte, 0, groupFixed-groupEntry), index), uint64(term))
-	return crc32.Update(checksum(le.AppendUint32(le.AppendUint32(b, before), groupShared)), castagnoli, dir)
+func entrySum(index uint64, term Term, prevSum uint32, dir []byte) uint32 {
+	b := le.AppendUint64(le.AppendUint64(make([]byte, 0, groupHeaderSize-groupSumOffset), index), uint64(term))
+	return crc32.Update(checksum(le.AppendUint32(le.AppendUint32(b, prevSum), groupFlagReplicated)), castagnoli, dir)
 }
 
 // setChecksums gives each entry of a directory that of its batch.
@@ -212,7 +216,7 @@ var (
 // peekGroupHeader reads the fixed part of a header in b and returns the length of the whole header. It allocates
 // nothing and checks only what it needs to know how much to read.
 func peekGroupHeader(b []byte) (headLen int, bodyLen uint32, err error) {
-	if len(b) < groupFixed {
+	if len(b) < groupHeaderSize {
 		return 0, 0, errShortGroup
 	}
 	if le.Uint32(b) != groupMagic {
@@ -237,20 +241,20 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 		return errShortGroup
 	}
 	b = b[:n]
-	entries, echoes := int(le.Uint16(b[60:])), int(le.Uint16(b[62:]))
+	entries, prevEnds := int(le.Uint16(b[60:])), int(le.Uint16(b[62:]))
 	sum, crc := groupSums(b, groupHeadLen(entries, 0))
 	flags := le.Uint32(b[108:])
-	if le.Uint32(b[4:]) != crc || flags&^(groupLocal|groupShared) != 0 {
+	if le.Uint32(b[4:]) != crc || flags&^(groupFlagLocal|groupFlagReplicated) != 0 {
 		return errNoGroup
 	}
 	h.lane, h.epoch, h.salt = le.Uint64(b[8:]), le.Uint64(b[16:]), le.Uint64(b[24:])
-	h.sequence, h.durable = le.Uint64(b[32:]), le.Uint64(b[40:])
-	h.written, h.bodyLen = int64(le.Uint64(b[48:])), bodyLen
+	h.sequence, h.durableSequence = le.Uint64(b[32:]), le.Uint64(b[40:])
+	h.writtenMicros, h.bodyLen = int64(le.Uint64(b[48:])), bodyLen
 	h.term, h.vote, h.commit = Term(le.Uint64(b[64:])), le.Uint64(b[72:]), le.Uint64(b[80:])
-	h.index, h.wrote, h.before = le.Uint64(b[88:]), Term(le.Uint64(b[96:])), le.Uint32(b[104:])
-	h.local, h.shared, h.sum = flags&groupLocal != 0, flags&groupShared != 0, sum
-	h.dir, h.echo = h.dir[:0], h.echo[:0]
-	b = b[groupFixed:]
+	h.index, h.entryTerm, h.prevSum = le.Uint64(b[88:]), Term(le.Uint64(b[96:])), le.Uint32(b[104:])
+	h.local, h.replicated, h.sum = flags&groupFlagLocal != 0, flags&groupFlagReplicated != 0, sum
+	h.dir, h.prevEnds = h.dir[:0], h.prevEnds[:0]
+	b = b[groupHeaderSize:]
 	var total uint64
 	for range entries {
 		e, ok := parseDirEntry(b)
@@ -261,9 +265,9 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 		h.dir = append(h.dir, e)
 		b = b[dirEntrySize:]
 	}
-	for range echoes {
-		h.echo = append(h.echo, shardEnd{le.Uint64(b), record.Offset(le.Uint64(b[8:]))})
-		b = b[echoSize:]
+	for range prevEnds {
+		h.prevEnds = append(h.prevEnds, shardEnd{le.Uint64(b), record.Offset(le.Uint64(b[8:]))})
+		b = b[prevEndSize:]
 	}
 	if total != uint64(bodyLen) {
 		return errNoGroup
@@ -284,15 +288,15 @@ const (
 
 // segmentHeader is the decoded header of a segment file.
 type segmentHeader struct {
-	version  uint16
-	flags    uint16
-	lane     uint64
-	epoch    uint64
-	salt     uint64
-	size     int64  // bytes of the file, a multiple of blockSize
-	recycled bool   // every block was written before, so the file needs no zeroing
-	created  int64  // microseconds since 1970
-	log      uint64 // the same in all segments of a log and drawn when its first one is made
+	version       uint16
+	flags         uint16
+	lane          uint64
+	epoch         uint64
+	salt          uint64
+	size          int64  // bytes of the file, a multiple of blockSize
+	recycled      bool   // every block was written before, so the file needs no zeroing
+	createdMicros int64  // microseconds since 1970
+	logID         uint64 // the same in all segments of a log and drawn when its first one is made
 }
 
 const segmentRecycled = 1 // flag: blocks were all written by an earlier use
@@ -312,8 +316,8 @@ func appendSegmentHeader(dst []byte, h *segmentHeader) []byte {
 	dst = le.AppendUint64(dst, h.epoch)
 	dst = le.AppendUint64(dst, h.salt)
 	dst = le.AppendUint64(dst, uint64(h.size))
-	dst = le.AppendUint64(dst, uint64(h.created))
-	dst = le.AppendUint64(dst, h.log)
+	dst = le.AppendUint64(dst, uint64(h.createdMicros))
+	dst = le.AppendUint64(dst, h.logID)
 	le.PutUint32(dst[start+4:], checksum(dst[start+8:]))
 	return dst
 }
@@ -330,15 +334,15 @@ func parseSegmentHeader(b []byte, h *segmentHeader) error {
 	}
 	h.version, h.flags = le.Uint16(b[8:]), le.Uint16(b[10:])
 	h.lane, h.epoch, h.salt = le.Uint64(b[16:]), le.Uint64(b[24:]), le.Uint64(b[32:])
-	h.size, h.created = int64(le.Uint64(b[40:])), int64(le.Uint64(b[48:]))
+	h.size, h.createdMicros = int64(le.Uint64(b[40:])), int64(le.Uint64(b[48:]))
 	h.recycled = h.flags&segmentRecycled != 0
-	if h.version != formatVersion && h.version != copyVersion {
+	if h.version != formatVersion && h.version != replicaFormatVersion {
 		return nil // the caller refuses it by number; other fields may mean something else
 	}
 	if h.size < segmentDataStart+2*blockSize || h.size%blockSize != 0 || le.Uint32(b[12:]) != 0 {
 		return errNoSegment
 	}
-	h.log = le.Uint64(b[56:])
+	h.logID = le.Uint64(b[56:])
 	return nil
 }
 
@@ -374,7 +378,7 @@ func parseSeal(b []byte, s *seal) error {
 
 const (
 	segmentSuffix = ".seg"   // holds log
-	freshSuffix   = ".new"   // being made; holds nothing
+	tempSuffix    = ".new"   // being made; holds nothing
 	spareSuffix   = ".spare" // holds nothing; its blocks wait for reuse
 	lockName      = "LOCK"
 )

@@ -8,10 +8,10 @@ import (
 )
 
 func sampleHeader() *groupHeader {
-	return &groupHeader{lane: 1, epoch: 2, salt: 3, sequence: 4, durable: 3, written: 5, bodyLen: 30,
-		term: 6, vote: 7, commit: 8, index: 9, wrote: 5, before: 10, local: true,
-		dir:  []dirEntry{{1, 10, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 10, 8, KindRegister, flagMoved}},
-		echo: []shardEnd{{1, 10}}}
+	return &groupHeader{lane: 1, epoch: 2, salt: 3, sequence: 4, durableSequence: 3, writtenMicros: 5, bodyLen: 30,
+		term: 6, vote: 7, commit: 8, index: 9, entryTerm: 5, prevSum: 10, local: true,
+		dir:      []dirEntry{{1, 10, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 10, 8, KindSnapshotSlot, flagMoved}},
+		prevEnds: []shardEnd{{1, 10}}}
 }
 
 func FuzzGroupHeader(f *testing.F) {
@@ -46,7 +46,7 @@ func FuzzGroupHeader(f *testing.F) {
 
 func FuzzSegmentHeader(f *testing.F) {
 	f.Add(appendSegmentHeader(nil, &segmentHeader{version: formatVersion, lane: 1, epoch: 2, salt: 3, size: 1 << 20,
-		recycled: true, created: 9}))
+		recycled: true, createdMicros: 9}))
 	f.Add([]byte("0"))
 	f.Add([]byte("FXS10000\x01\x00000000000000000000000000000000000000000000000000000000"))
 	f.Add([]byte("0000000000000000000000000000000000000000000000000000000000000000"))
@@ -93,8 +93,8 @@ func sampleBatches() []*Batch {
 		{Kind: KindRecords, moved: true, Shard: 2, Base: 1, Count: 1, Time: 5, Extensions: ext,
 			Records: testRecord(2, 1, 5)},
 		{Kind: KindRecords, Shard: 3, Base: 0, Count: 1, Producer: 8, Sequence: 2, Records: testRecord(3, 0, 0)},
-		{Kind: KindRegister, Slot: 200, Shard: 1, Base: 3, Records: []byte("state")},
-		{Kind: kindStart, Shard: 1, Base: 12},
+		{Kind: KindSnapshotSlot, Slot: 200, Shard: 1, Base: 3, Records: []byte("state")},
+		{Kind: kindSetStart, Shard: 1, Base: 12},
 	}
 }
 
@@ -166,8 +166,8 @@ func FuzzBatch(f *testing.F) {
 }
 
 func FuzzCheckpoint(f *testing.F) {
-	f.Add(appendCheckpoint(nil, &checkpoint{shards: []tableShard{{1, 2, 3, 4}}, segments: []uint64{1, 2},
-		registers: []tableRegister{{1, 2, 3, 4, 8192, 6}}}))
+	f.Add(appendCheckpoint(nil, &checkpoint{shards: []checkpointShard{{1, 2, 3, 4}}, segments: []uint64{1, 2},
+		slots: []checkpointSlot{{1, 2, 3, 4, 8192, 6}}}))
 	f.Add([]byte("0"))
 	f.Add([]byte("0000000000000000"))
 	f.Add([]byte("\x01\x00\x00\x00\x02\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x0000000000\x02\x00\x00\x00" +
@@ -187,7 +187,7 @@ func FuzzCheckpoint(f *testing.F) {
 }
 
 func FuzzFooter(f *testing.F) {
-	f.Add(appendRuns(nil, []run{{1, 2, 3, 100, 5, 6, true, 1}}), appendIndexEntries(nil, []indexEntry{{2, 5, 2, 0}}))
+	f.Add(appendRuns(nil, []offsetRun{{1, 2, 3, 100, 5, 6, true, 1}}), appendIndexEntries(nil, []indexEntry{{2, 5, 2, 0}}))
 	f.Add([]byte("0"), []byte("0"))
 	f.Add([]byte("0"), []byte("000000000000000000000000000000000000000000000000"))
 	f.Add([]byte("\x01\x00\x00\x00\x00\x00\x00\x000000000000000000000000000000000000000000000000000000000"+
@@ -258,7 +258,7 @@ func FuzzScan(f *testing.F) {
 			if g == nil {
 				break
 			}
-			_ = g.batches(func(i int, b *Batch, size uint32) error {
+			_ = g.forEachBatch(func(i int, b *Batch, size uint32) error {
 				if b.Shard != g.dir[i].shard || int(size) > len(file) {
 					t.Fatalf("entry %d of shard %d holds %+v", i, g.dir[i].shard, b)
 				}

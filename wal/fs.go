@@ -20,8 +20,8 @@ type FS interface {
 	ReadDir(dir string) ([]string, error)
 	// SyncDir makes creations, renames and removals in dir durable.
 	SyncDir(dir string) error
-	// Free returns the bytes an unprivileged process may still allocate in dir's file system.
-	Free(dir string) (int64, error)
+	// FreeBytes returns the bytes an unprivileged process may still allocate in dir's file system.
+	FreeBytes(dir string) (int64, error)
 	// Lock takes an exclusive lock on the file, making it if needed, and writes the holder's pid into it. A lock
 	// held elsewhere gives a *LockedError. Close releases it.
 	Lock(name string) (io.Closer, error)
@@ -50,9 +50,9 @@ var ErrNoAllocate = errors.New("wal: file system cannot preallocate")
 // LockedError says who holds a lane's directory.
 type LockedError struct {
 	Name string
-	Pid  string // as the holder wrote it; empty when unreadable
+	PID  string // as the holder wrote it; empty when unreadable
 }
 
 func (e *LockedError) Error() string {
-	return "wal: " + e.Name + " is in use by process " + cmp.Or(e.Pid, "unknown") + "; stop it or choose another directory"
+	return "wal: " + e.Name + " is in use by process " + cmp.Or(e.PID, "unknown") + "; stop it or choose another directory"
 }

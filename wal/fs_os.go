@@ -59,7 +59,7 @@ func (OSFS) SyncDir(dir string) error {
 	return d.Sync()
 }
 
-func (OSFS) Free(dir string) (int64, error) {
+func (OSFS) FreeBytes(dir string) (int64, error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(dir, &st); err != nil {
 		return 0, &os.PathError{Op: "statfs", Path: dir, Err: err}
@@ -112,12 +112,12 @@ func (f *osFile) Writev(bufs [][]byte, off int64) error {
 		if n == 0 {
 			return &os.PathError{Op: "pwritev", Path: f.Name(), Err: io.ErrShortWrite}
 		}
-		bufs = advance(bufs, n)
+		bufs = skipBytes(bufs, n)
 	}
 }
 
-// advance returns bufs without their first n bytes, leaving bufs itself as it was.
-func advance(bufs [][]byte, n int) [][]byte {
+// skipBytes returns bufs without their first n bytes, leaving bufs itself as it was.
+func skipBytes(bufs [][]byte, n int) [][]byte {
 	rest := make([][]byte, 0, len(bufs))
 	for _, b := range bufs {
 		k := min(n, len(b))

@@ -14,7 +14,7 @@ type tightFS struct {
 	free atomic.Int64
 }
 
-func (fs *tightFS) Free(string) (int64, error) { return fs.free.Load(), nil }
+func (fs *tightFS) FreeBytes(string) (int64, error) { return fs.free.Load(), nil }
 
 // TestFullDiskForOrdinarySegments has room for no more than what control records are given. Batches are refused.
 func TestFullDiskForOrdinarySegments(t *testing.T) {
@@ -108,7 +108,7 @@ func TestFullDiskForLargeBatches(t *testing.T) {
 	}
 	for range 5 {
 		// A small segment comes by itself, and takes what fits it.
-		for r.lane.roomNext.Load() == 0 {
+		for r.lane.nextCapacity.Load() == 0 {
 			r.wait()
 		}
 		for range 3 {
@@ -145,11 +145,11 @@ func TestLargeBatchBehindUsedReserve(t *testing.T) {
 	fs.free.Store(100 << 10)
 	r.publish(1, 1, 1000, OnCommit)
 	// Small batches go on until the segments of ordinary size are used up and the next one is a small one.
-	for next := int64(0); next == 0 || next > 64<<10; next = r.lane.roomNext.Load() {
+	for next := int64(0); next == 0 || next > 64<<10; next = r.lane.nextCapacity.Load() {
 		r.publish(1, 1, 4000, OnCommit)
 	}
-	for at := record.Offset(1); r.lane.roomActive.Load() >= 0; at++ {
-		if r.lane.roomActive.Load() > 2*blockSize {
+	for at := record.Offset(1); r.lane.activeCapacity.Load() >= 0; at++ {
+		if r.lane.activeCapacity.Load() > 2*blockSize {
 			r.publish(1, 1, 4000, OnCommit)
 			continue
 		}
@@ -158,8 +158,8 @@ func TestLargeBatchBehindUsedReserve(t *testing.T) {
 		}
 		r.settle()
 	}
-	if r.lane.promised.Load() != 0 || r.lane.roomNext.Load() == 0 {
-		t.Fatalf("%d bytes are promised, %d of room next", r.lane.promised.Load(), r.lane.roomNext.Load())
+	if r.lane.reservedBytes.Load() != 0 || r.lane.nextCapacity.Load() == 0 {
+		t.Fatalf("%d bytes are promised, %d of room next", r.lane.reservedBytes.Load(), r.lane.nextCapacity.Load())
 	}
 	fs.free.Store(1 << 30)
 	end, _ := r.lane.End(1)

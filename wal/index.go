@@ -17,31 +17,31 @@ import (
 type index struct {
 	mu     sync.RWMutex
 	shards map[uint64]*shardIndex
-	// unsynced holds, per shard, the end it had before the first group that was written without a sync since the
+	// syncedEnds holds, per shard, the end it had before the first group that was written without a sync since the
 	// last one. When the lane is poisoned the ends fall back to these.
-	unsynced map[uint64]record.Offset
+	syncedEnds map[uint64]record.Offset
 
 	// Of a lane that is one copy of several; see pending.go.
-	self    uint64          // id of the copy; 0 while the lane is alone
-	members []byte          // as committed
-	terms   []EntryID       // see Snapshot
-	pending []*pendingEntry // behind the last of terms, without gaps
-	known   atomic.Uint64   // committed, as the owner has said; the lane's goroutine follows
-	rotten  []Lack          // found by reads, which take mu to add to it
+	replicaID     uint64          // id of the copy; 0 while the lane is alone
+	members       []byte          // as committed
+	terms         []EntryID       // see Snapshot
+	pending       []*pendingEntry // behind the last of terms, without gaps
+	commitIndex   atomic.Uint64   // committed, as the owner has said; the lane's goroutine follows
+	corruptRanges []MissingRange  // found by reads, which take mu to add to it
 }
 
 // shardIndex is one shard's place in the lane.
 // Invariants: start <= end; extents are sorted, disjoint and within [.., end). A gap between them at or past start
 // is damage.
 type shardIndex struct {
-	id         uint64
-	start, end record.Offset
-	lastTime   int64
-	extents    []extent
-	cuts       uint64 // how often places of offsets were taken back; a Reader that stands over one looks again
-	registers  []register
-	echoed     uint64 // sequence of the group whose echo already names this shard
-	awaited    uint64 // and of the pending one that does
+	id                  uint64
+	start, end          record.Offset
+	lastTime            int64
+	extents             []extent
+	truncations         uint64 // how often places of offsets were taken back; a Reader that stands over one looks again
+	slots               []slotLocation
+	lastEndsSequence    uint64 // sequence of the group whose echo already names this shard
+	lastPendingSequence uint64 // and of the pending one that does
 }
 
 // extent is a range of offsets whose batches stand in one segment in order.
@@ -57,22 +57,22 @@ type extent struct {
 	entries []indexEntry
 }
 
-// register is where the latest value of a slot stands.
-type register struct {
-	slot   uint8
-	entry  uint16
-	size   uint32 // encoded bytes; 0 when read from a checkpoint
-	seg    *segment
-	pos    int64
-	offset record.Offset
+// slotLocation is where the latest value of a slot stands.
+type slotLocation struct {
+	slot     uint8
+	dirIndex uint16
+	size     uint32 // encoded bytes; 0 when read from a checkpoint
+	seg      *segment
+	pos      int64
+	offset   record.Offset
 }
 
 func newIndex() *index {
-	return &index{shards: map[uint64]*shardIndex{}, unsynced: map[uint64]record.Offset{}}
+	return &index{shards: map[uint64]*shardIndex{}, syncedEnds: map[uint64]record.Offset{}}
 }
 
-// shard returns the shard's entry, making it. Caller holds mu for writing.
-func (x *index) shard(id uint64) *shardIndex {
+// ensureShard returns the shard's entry, making it. Caller holds mu for writing.
+func (x *index) ensureShard(id uint64) *shardIndex {
 	s := x.shards[id]
 	if s == nil {
 		s = &shardIndex{id: id}
@@ -85,41 +85,41 @@ func (x *index) shard(id uint64) *shardIndex {
 // meaning the log has: recovery and the running lane both come here. Caller holds mu for writing.
 func (x *index) apply(b *Batch, size uint32, seg *segment, pos int64, i int) {
 	if b.moved {
-		x.healed(b)
+		x.markRepaired(b)
 	}
 	switch b.Kind {
 	case kindMembers:
 		x.members = b.Records
-	case kindShare:
-		x.share(b.Shard, Term(b.Base), b.Records)
-	case kindInstall:
+	case kindBecomeReplica:
+		x.becomeReplica(b.Shard, Term(b.Base), b.Records)
+	case kindInstallSnapshot:
 		if to, err := ParseSnapshot(b.Records); err == nil { // whoever stored it has parsed it
-			x.install(to)
+			x.installSnapshot(to)
 		}
-	case KindRegister:
-		s := x.shard(b.Shard)
-		r := register{b.Slot, uint16(i), size, seg, pos, b.Base}
-		if k := slices.IndexFunc(s.registers, func(o register) bool { return o.slot == b.Slot }); k >= 0 {
-			s.registers[k] = r
+	case KindSnapshotSlot:
+		s := x.ensureShard(b.Shard)
+		r := slotLocation{b.Slot, uint16(i), size, seg, pos, b.Base}
+		if k := slices.IndexFunc(s.slots, func(o slotLocation) bool { return o.slot == b.Slot }); k >= 0 {
+			s.slots[k] = r
 		} else {
-			s.registers = append(s.registers, r)
+			s.slots = append(s.slots, r)
 		}
-	case kindStart:
-		x.shard(b.Shard).setStart(b.Base)
+	case kindSetStart:
+		x.ensureShard(b.Shard).setStart(b.Base)
 	case kindTruncate:
-		s := x.shard(b.Shard)
-		s.cutFrom(b.Base)
+		s := x.ensureShard(b.Shard)
+		s.truncateExtents(b.Base)
 		s.end = min(s.end, b.Base)
 		s.start = min(s.start, s.end)
 	case kindDelete:
 		delete(x.shards, b.Shard)
-		delete(x.unsynced, b.Shard)
-	case kindRelease, kindCheckpoint, kindFooter, kindIndex:
+		delete(x.syncedEnds, b.Shard)
+	case kindReleaseSegment, kindCheckpoint, kindFooter, kindIndex:
 	default:
-		if !b.Kind.takesOffsets() {
+		if !b.Kind.hasOffsets() {
 			return
 		}
-		s := x.shard(b.Shard)
+		s := x.ensureShard(b.Shard)
 		if b.moved {
 			s.applyMoved(b, size, seg, pos)
 			return
@@ -141,15 +141,15 @@ func (s *shardIndex) setStart(start record.Offset) {
 	s.extents = slices.Delete(s.extents, 0, n)
 }
 
-// cutFrom forgets the places of offsets at and after from.
-func (s *shardIndex) cutFrom(from record.Offset) {
+// truncateExtents forgets the places of offsets at and after from.
+func (s *shardIndex) truncateExtents(from record.Offset) {
 	n := len(s.extents)
 	for n > 0 && s.extents[n-1].from >= from {
 		n--
 	}
 	clear(s.extents[n:])
 	if n < len(s.extents) || n > 0 && s.extents[n-1].to > from {
-		s.cuts++
+		s.truncations++
 	}
 	s.extents = s.extents[:n]
 	if n > 0 && s.extents[n-1].to > from {
@@ -161,14 +161,14 @@ func (s *shardIndex) cutFrom(from record.Offset) {
 func (s *shardIndex) applyAppend(b *Batch, size uint32, seg *segment, pos int64) {
 	if b.Base < s.end {
 		// A truncate record stands before this batch in the log unless it was lost to damage; the later batch wins.
-		s.cutFrom(b.Base)
+		s.truncateExtents(b.Base)
 	}
 	s.end = b.End()
 	s.start = min(s.start, b.Base)
 	s.lastTime = max(s.lastTime, b.Time)
 	if n := len(s.extents); n > 0 {
 		e := &s.extents[n-1]
-		if e.seg == seg && e.to == b.Base && !e.moved && !e.sealedAway() {
+		if e.seg == seg && e.to == b.Base && !e.moved && !e.isFrozen() {
 			e.extend(b, size, pos)
 			return
 		}
@@ -184,22 +184,22 @@ func (s *shardIndex) applyMoved(b *Batch, size uint32, seg *segment, pos int64) 
 	}
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > from })
 	if i > 0 {
-		if e := &s.extents[i-1]; e.seg == seg && e.moved && e.to == b.Base && !e.sealedAway() {
-			s.remove(from, to)
+		if e := &s.extents[i-1]; e.seg == seg && e.moved && e.to == b.Base && !e.isFrozen() {
+			s.removeRange(from, to)
 			s.extents[i-1].extend(b, size, pos)
 			s.extents[i-1].to = to
 			return
 		}
 	}
-	i = s.remove(from, to)
+	i = s.removeRange(from, to)
 	e := newExtent(b, size, seg, pos)
 	e.from, e.to, e.moved = from, to, true
 	s.extents = slices.Insert(s.extents, i, e)
 }
 
-// remove forgets the places of [from, to), splitting extents that reach beyond, and returns where an extent for the
+// removeRange forgets the places of [source, to), splitting extents that reach beyond, and returns where an extent for the
 // range belongs.
-func (s *shardIndex) remove(from, to record.Offset) int {
+func (s *shardIndex) removeRange(from, to record.Offset) int {
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > from })
 	if i < len(s.extents) && s.extents[i].from < from && from <= s.start {
 		s.extents[i].from = from // what is below the start has no place
@@ -228,7 +228,7 @@ func (s *shardIndex) remove(from, to record.Offset) int {
 
 func newExtent(b *Batch, size uint32, seg *segment, pos int64) extent {
 	e := extent{from: b.Base, to: b.Base, seg: seg, minTime: b.Time, maxTime: b.Time, moved: b.moved}
-	seg.touched[b.Shard] = struct{}{}
+	seg.shards[b.Shard] = struct{}{}
 	e.extend(b, size, pos)
 	return e
 }
@@ -245,15 +245,15 @@ func (e *extent) extend(b *Batch, size uint32, pos int64) {
 	e.minTime, e.maxTime = min(e.minTime, b.Time), max(e.maxTime, b.Time)
 }
 
-// sealedAway says that the extent cannot grow: it was cut, or its sparse index is in the footer.
-func (e *extent) sealedAway() bool { return e.entries == nil || e.closed }
+// isFrozen says that the extent cannot grow: it was cut, or its sparse index is in the footer.
+func (e *extent) isFrozen() bool { return e.entries == nil || e.closed }
 
 // indexSpacing is the distance in log bytes between the sparse index entries of a run. At 48 shards it costs 0.4 % of
 // the log, and a lookup reads at most this much to find its batch.
 const indexSpacing = 256 << 10
 
-// find returns the extent that holds offset. Caller holds mu.
-func (s *shardIndex) find(offset record.Offset) (*extent, bool) {
+// findExtent returns the extent that holds offset. Caller holds mu.
+func (s *shardIndex) findExtent(offset record.Offset) (*extent, bool) {
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > offset })
 	if i == len(s.extents) || s.extents[i].from > offset {
 		return nil, false
@@ -261,8 +261,8 @@ func (s *shardIndex) find(offset record.Offset) (*extent, bool) {
 	return &s.extents[i], true
 }
 
-// hole returns the damaged range around offset, which no extent holds. Caller holds mu.
-func (s *shardIndex) hole(offset record.Offset) (from, to record.Offset) {
+// holeAt returns the damaged range around offset, which no extent holds. Caller holds mu.
+func (s *shardIndex) holeAt(offset record.Offset) (from, to record.Offset) {
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > offset })
 	from, to = s.start, s.end
 	if i > 0 {
@@ -274,8 +274,8 @@ func (s *shardIndex) hole(offset record.Offset) (from, to record.Offset) {
 	return from, to
 }
 
-// records counts the offsets that are not lost. Caller holds mu.
-func (s *shardIndex) records() (n uint64) {
+// recordCount counts the offsets that are not lost. Caller holds mu.
+func (s *shardIndex) recordCount() (n uint64) {
 	for i := range s.extents {
 		n += uint64(s.extents[i].to - max(s.extents[i].from, s.start))
 	}
@@ -298,8 +298,8 @@ func (s *shardIndex) holes() []ShardRange {
 	return out
 }
 
-// entryAt returns the block of the group to start walking at for offset.
-func entryAt(entries []indexEntry, offset record.Offset) (indexEntry, bool) {
+// findIndexEntry returns the block of the group to start walking at for offset.
+func findIndexEntry(entries []indexEntry, offset record.Offset) (indexEntry, bool) {
 	i := sort.Search(len(entries), func(i int) bool { return entries[i].offset > offset })
 	if i == 0 {
 		return indexEntry{}, false
@@ -307,10 +307,10 @@ func entryAt(entries []indexEntry, offset record.Offset) (indexEntry, bool) {
 	return entries[i-1], true
 }
 
-// runsOf collects what seg holds for its footer, and the sparse entries of these runs one after the other.
+// segmentRuns collects what seg holds for its footer, and the sparse entries of these runs one after the other.
 // Caller holds mu.
-func (x *index) runsOf(seg *segment) (runs []run, entries []indexEntry) {
-	for _, id := range slices.Sorted(maps.Keys(seg.touched)) {
+func (x *index) segmentRuns(seg *segment) (runs []offsetRun, entries []indexEntry) {
+	for _, id := range slices.Sorted(maps.Keys(seg.shards)) {
 		s := x.shards[id]
 		if s == nil {
 			continue
@@ -320,16 +320,16 @@ func (x *index) runsOf(seg *segment) (runs []run, entries []indexEntry) {
 			if e.seg != seg || e.entries == nil {
 				continue
 			}
-			runs = append(runs, run{id, e.from, e.to, e.bytes, e.minTime, e.maxTime, e.moved, uint32(len(e.entries))})
+			runs = append(runs, offsetRun{id, e.from, e.to, e.bytes, e.minTime, e.maxTime, e.moved, uint32(len(e.entries))})
 			entries = append(entries, e.entries...)
 		}
 	}
 	return runs, entries
 }
 
-// dropEntries forgets the sparse entries of seg, which its footer holds from now on. Caller holds mu for writing.
-func (x *index) dropEntries(seg *segment) {
-	for id := range seg.touched {
+// dropSparseIndex forgets the sparse entries of seg, which its footer holds from now on. Caller holds mu for writing.
+func (x *index) dropSparseIndex(seg *segment) {
+	for id := range seg.shards {
 		if s := x.shards[id]; s != nil {
 			for i := range s.extents {
 				if s.extents[i].seg == seg {
@@ -340,24 +340,24 @@ func (x *index) dropEntries(seg *segment) {
 	}
 }
 
-// foldRuns applies the footer of an older segment, in epoch order.
-func (x *index) foldRuns(seg *segment, runs []run, keep func(shard uint64) bool) {
+// applyRuns applies the footer of an older segment, in epoch order.
+func (x *index) applyRuns(seg *segment, runs []offsetRun, keep func(shard uint64) bool) {
 	for _, moved := range []bool{false, true} {
 		for i := range runs {
 			r := &runs[i]
 			if r.moved != moved || !keep(r.shard) {
 				continue
 			}
-			s := x.shard(r.shard)
+			s := x.ensureShard(r.shard)
 			e := extent{from: r.from, to: r.to, seg: seg, bytes: r.bytes, minTime: r.minTime,
 				maxTime: r.maxTime, moved: r.moved}
-			seg.touched[r.shard] = struct{}{}
+			seg.shards[r.shard] = struct{}{}
 			if moved {
-				s.extents = slices.Insert(s.extents, s.remove(r.from, r.to), e)
+				s.extents = slices.Insert(s.extents, s.removeRange(r.from, r.to), e)
 				s.end = max(s.end, r.to)
 				continue
 			}
-			s.cutFrom(r.from)
+			s.truncateExtents(r.from)
 			s.end = r.to
 			s.lastTime = max(s.lastTime, r.maxTime)
 			s.extents = append(s.extents, e)
@@ -365,15 +365,15 @@ func (x *index) foldRuns(seg *segment, runs []run, keep func(shard uint64) bool)
 	}
 }
 
-// reconcile takes a checkpoint as the truth about starts, ends and which shards exist. What the fold before it does not
+// applyCheckpoint takes a checkpoint as the truth about starts, ends and which shards exist. What the fold before it does not
 // know of was lost to damage and shows as a hole. lookup finds segments by epoch; nil leaves registers alone.
-func (x *index) reconcile(c *checkpoint, lookup func(epoch uint64) *segment) {
+func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segment) {
 	have := make(map[uint64]struct{}, len(c.shards))
 	for i := range c.shards {
 		t := &c.shards[i]
 		have[t.id] = struct{}{}
-		s := x.shard(t.id)
-		s.cutFrom(t.end)
+		s := x.ensureShard(t.id)
+		s.truncateExtents(t.end)
 		s.end = t.end
 		s.start = 0
 		s.setStart(t.start)
@@ -388,70 +388,70 @@ func (x *index) reconcile(c *checkpoint, lookup func(epoch uint64) *segment) {
 		return
 	}
 	for _, s := range x.shards {
-		s.registers = nil // of a segment that was scanned
+		s.slots = nil // of a segment that was scanned
 	}
-	for i := range c.registers {
-		r := &c.registers[i]
-		s := x.shard(r.shard)
-		s.registers = append(s.registers, register{slot: r.slot, entry: r.entry, seg: lookup(r.epoch),
+	for i := range c.slots {
+		r := &c.slots[i]
+		s := x.ensureShard(r.shard)
+		s.slots = append(s.slots, slotLocation{slot: r.slot, dirIndex: r.dirIndex, seg: lookup(r.epoch),
 			pos: r.pos, offset: r.offset})
 	}
 }
 
-// table returns the lane's shard table for a checkpoint. Caller holds mu.
-func (x *index) table() *checkpoint {
+// buildCheckpoint returns the lane's shard table for a checkpoint. Caller holds mu.
+func (x *index) buildCheckpoint() *checkpoint {
 	c := &checkpoint{}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
 		s := x.shards[id]
-		c.shards = append(c.shards, tableShard{id, s.start, s.end, s.lastTime})
-		for _, r := range s.registers {
+		c.shards = append(c.shards, checkpointShard{id, s.start, s.end, s.lastTime})
+		for _, r := range s.slots {
 			if r.seg != nil {
-				c.registers = append(c.registers, tableRegister{id, r.slot, r.entry, r.seg.epoch, r.pos, r.offset})
-			} else if x.self != 0 { // another copy has it
-				c.registers = append(c.registers, tableRegister{shard: id, slot: r.slot, offset: r.offset})
+				c.slots = append(c.slots, checkpointSlot{id, r.slot, r.dirIndex, r.seg.epoch, r.pos, r.offset})
+			} else if x.replicaID != 0 { // another copy has it
+				c.slots = append(c.slots, checkpointSlot{shard: id, slot: r.slot, offset: r.offset})
 			}
 		}
 	}
-	if x.self != 0 {
-		c.copy = x.appendCopy(nil)
+	if x.replicaID != 0 {
+		c.replicaState = x.appendReplicaState(nil)
 	}
 	return c
 }
 
-// noteUnsynced remembers the shard's end before a group that is written without a sync. Caller holds mu for writing.
-func (x *index) noteUnsynced(id uint64) {
-	if _, ok := x.unsynced[id]; ok {
+// saveSyncedEnd remembers the shard's end before a group that is written without a sync. Caller holds mu for writing.
+func (x *index) saveSyncedEnd(id uint64) {
+	if _, ok := x.syncedEnds[id]; ok {
 		return
 	}
 	if s := x.shards[id]; s != nil {
-		x.unsynced[id] = s.end
+		x.syncedEnds[id] = s.end
 	} else {
-		x.unsynced[id] = 0
+		x.syncedEnds[id] = 0
 	}
 }
 
-// fallBack cuts every shard to what the last sync made durable. The lane is poisoned: readers stop there.
-func (x *index) fallBack() {
+// revertToSynced cuts every shard to what the last sync made durable. The lane is poisoned: readers stop there.
+func (x *index) revertToSynced() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for id, end := range x.unsynced {
+	for id, end := range x.syncedEnds {
 		if s := x.shards[id]; s != nil && s.end > end {
-			s.cutFrom(end)
+			s.truncateExtents(end)
 			s.end = end
 			s.start = min(s.start, end)
 		}
 	}
-	clear(x.unsynced)
+	clear(x.syncedEnds)
 }
 
-// echoOf appends the ends, after a group, of the shards in its directory, each once.
-func (x *index) echoOf(dst []shardEnd, dir []dirEntry, sequence uint64) []shardEnd {
+// appendShardEnds appends the ends, after a group, of the shards in its directory, each once.
+func (x *index) appendShardEnds(dst []shardEnd, dir []dirEntry, sequence uint64) []shardEnd {
 	for i := range dir {
 		s := x.shards[dir[i].shard]
-		if s == nil || s.echoed == sequence || dir[i].kind >= kindRelease {
+		if s == nil || s.lastEndsSequence == sequence || dir[i].kind >= kindReleaseSegment {
 			continue
 		}
-		s.echoed = sequence
+		s.lastEndsSequence = sequence
 		dst = append(dst, shardEnd{s.id, s.end})
 	}
 	return dst

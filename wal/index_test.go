@@ -9,7 +9,7 @@ import (
 // A batch that is moved while the shard's start lies inside of it leaves no extent below the start: its segment may be
 // released, and nobody may come back to it.
 func TestMovedAcrossTheStart(t *testing.T) {
-	from, to := &segment{touched: map[uint64]struct{}{}}, &segment{touched: map[uint64]struct{}{}}
+	from, to := &segment{shards: map[uint64]struct{}{}}, &segment{shards: map[uint64]struct{}{}}
 	batch := func(base record.Offset, n uint32, moved bool) *Batch {
 		return &Batch{Kind: KindRecords, Shard: 1, Base: base, Count: n, moved: moved}
 	}

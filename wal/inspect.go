@@ -40,7 +40,7 @@ func Inspect(fsys FS, dir string) (*Inspection, error) {
 		return nil, err
 	}
 	defer done()
-	out := &Inspection{Dir: dir, Lane: r.lane, Version: formatVersion, Spares: len(r.spares), Recovered: &r.rec}
+	out := &Inspection{Dir: dir, Lane: r.lane, Version: formatVersion, Spares: len(r.spares), Recovered: &r.result}
 	for _, s := range r.segments {
 		size, err := s.file.Size()
 		if err != nil {
@@ -48,8 +48,8 @@ func Inspect(fsys FS, dir string) (*Inspection, error) {
 		}
 		_, _, ok := readFooter(s.file, &s.segmentHeader, size)
 		out.Segments = append(out.Segments, SegmentInfo{Name: s.name, Bytes: size, Sealed: s.sealed, Footer: ok,
-			UsedBytes: s.pos, Shards: len(s.touched),
-			Created: time.UnixMicro(s.created).UTC().Format(time.RFC3339)})
+			UsedBytes: s.pos, Shards: len(s.shards),
+			Created: time.UnixMicro(s.createdMicros).UTC().Format(time.RFC3339)})
 	}
 	return out, nil
 }
@@ -73,15 +73,15 @@ func loadOffline(fsys FS, dir string) (*recovery, func(), error) {
 
 // Verification is the result of reading every byte that means something.
 type Verification struct {
-	Dir      string   `json:"dir"`
-	Lane     uint64   `json:"lane"`
-	Segments int      `json:"segments"`
-	Groups   int      `json:"groups"`
-	Batches  int      `json:"batches"`
-	Bytes    int64    `json:"bytes_read"`
-	Damage   []Damage `json:"damage,omitempty"`
-	Notices  []string `json:"notices,omitempty"`
-	Cut      *Cut     `json:"cut,omitempty"`
+	Dir           string         `json:"dir"`
+	Lane          uint64         `json:"lane"`
+	Segments      int            `json:"segments"`
+	Groups        int            `json:"groups"`
+	Batches       int            `json:"batches"`
+	Bytes         int64          `json:"bytes_read"`
+	Corruption    []Corruption   `json:"damage,omitempty"`
+	Warnings      []string       `json:"notices,omitempty"`
+	DiscardedTail *DiscardedTail `json:"cut,omitempty"`
 }
 
 // Verify reads every segment from front to back: both header copies, every group, batch, footer and seal, the order of
@@ -92,36 +92,36 @@ func Verify(fsys FS, dir string) (*Verification, error) {
 		return nil, err
 	}
 	defer done()
-	v := &Verification{Dir: dir, Lane: r.lane, Segments: len(r.segments), Damage: r.rec.Damage,
-		Notices: r.rec.Notices, Cut: r.rec.Cut}
+	v := &Verification{Dir: dir, Lane: r.lane, Segments: len(r.segments), Corruption: r.result.Corruption,
+		Warnings: r.result.Warnings, DiscardedTail: r.result.DiscardedTail}
 	for _, s := range r.segments {
 		_, bad, err := readSegmentHeader(s.file)
 		if err != nil {
 			return nil, fmt.Errorf("wal: read %s: %w", s.name, err)
 		}
 		if bad > 0 {
-			v.report(Damage{Lane: r.lane, Segment: s.name, Bytes: segmentDataStart,
+			v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Bytes: segmentDataStart,
 				Reason: "one of two copies of the segment header is unreadable; nothing is lost"})
 		}
-		if err := v.segment(r, s); err != nil {
+		if err := v.verifySegment(r, s); err != nil {
 			return nil, err
 		}
 	}
 	return v, nil
 }
 
-// report adds a place of damage unless recovery has named it.
-func (v *Verification) report(d Damage) {
-	for _, o := range v.Damage {
-		if o.Segment == d.Segment && o.Byte == d.Byte {
+// addCorruption adds a place of damage unless recovery has named it.
+func (v *Verification) addCorruption(d Corruption) {
+	for _, o := range v.Corruption {
+		if o.Segment == d.Segment && o.Position == d.Position {
 			return
 		}
 	}
-	v.Damage = append(v.Damage, d)
+	v.Corruption = append(v.Corruption, d)
 }
 
-func (v *Verification) segment(r *recovery, s *segment) error {
-	sc, err := s.scanner()
+func (v *Verification) verifySegment(r *recovery, s *segment) error {
+	sc, err := s.newScanner()
 	if err != nil {
 		return err
 	}
@@ -134,26 +134,26 @@ func (v *Verification) segment(r *recovery, s *segment) error {
 		if err != nil {
 			return fmt.Errorf("wal: read %s: %w", s.name, err)
 		}
-		if g == nil || r.cutBefore(s, g.pos) {
+		if g == nil || r.isDiscarded(s, g.pos) {
 			break
 		}
-		if g.skipped > 0 {
-			v.report(r.damageBefore(s, pos, g))
+		if g.skippedBytes > 0 {
+			v.addCorruption(r.corruptionBefore(s, pos, g))
 		}
-		behind := g.before == newest.Sum || g.replaces(newest.Index)
-		if sequence > 0 && g.skipped == 0 && (g.sequence != sequence+1 || !behind) {
-			v.report(Damage{Lane: r.lane, Segment: s.name, Byte: g.pos,
+		chained := g.prevSum == newest.Sum || g.replacesEntry(newest.Index)
+		if sequence > 0 && g.skippedBytes == 0 && (g.sequence != sequence+1 || !chained) {
+			v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
 				Reason: fmt.Sprintf("group %d was not written behind this group %d", g.sequence, sequence)})
 		}
-		if sequence, newest = g.sequence, g.newest(); g.jumps() {
+		if sequence, newest = g.sequence, g.lastEntry(); g.resetsLastEntry() {
 			sequence = 0
 		}
 		v.Groups++
-		_ = g.batches(func(_ int, b *Batch, _ uint32) error {
+		_ = g.forEachBatch(func(_ int, b *Batch, _ uint32) error {
 			v.Batches++
-			if b.Kind.takesOffsets() {
+			if b.Kind.hasOffsets() {
 				if _, err := record.Check(b.Records, b.Count); err != nil {
-					v.report(Damage{Lane: r.lane, Segment: s.name, Byte: g.pos,
+					v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
 						Reason: "records of a batch do not parse",
 						Shards: []ShardRange{newShardRange(b.Shard, b.Base, b.End())}})
 				}
@@ -161,29 +161,29 @@ func (v *Verification) segment(r *recovery, s *segment) error {
 			return nil
 		}, func(i int) error {
 			e := &g.dir[i]
-			d := Damage{Lane: r.lane, Segment: s.name, Byte: g.pos + g.entryOffset(i), Bytes: int64(e.size),
+			d := Corruption{Lane: r.lane, Segment: s.name, Position: g.pos + g.entryOffset(i), Bytes: int64(e.size),
 				Reason: "checksum of a batch does not match"}
-			if e.kind.takesOffsets() {
+			if e.kind.hasOffsets() {
 				d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.end())}
 			}
-			v.report(d)
+			v.addCorruption(d)
 			return nil
 		})
 		pos = g.pos + g.diskLen()
 		end = pos
 	}
-	v.Bytes += sc.read
+	v.Bytes += sc.bytesRead
 	// A segment before the last was sealed, unless its footer found no room.
 	if _, _, ok := readFooter(s.file, &s.segmentHeader, sc.end+blockSize); later && !ok &&
-		end+s.footerRoom(0) <= s.size-blockSize {
-		v.report(Damage{Lane: r.lane, Segment: s.name, Byte: end, Bytes: s.size - end,
+		end+s.maxFooterBytes(0) <= s.size-blockSize {
+		v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: end, Bytes: s.size - end,
 			Reason: "footer or seal of a full segment does not read back; nothing is lost, it is scanned instead"})
 	}
 	return nil
 }
 
 // entryOffset is where directory entry i starts in its group.
-func (g *group) entryOffset(i int) int64 {
+func (g *scannedGroup) entryOffset(i int) int64 {
 	off := int64(g.headLen())
 	for k := range i {
 		off += int64(g.dir[k].size)
@@ -191,9 +191,9 @@ func (g *group) entryOffset(i int) int64 {
 	return off
 }
 
-// cutBefore says whether the group at pos is behind the torn end.
-func (r *recovery) cutBefore(s *segment, pos int64) bool {
-	for _, g := range r.stale {
+// isDiscarded says whether the group at pos is behind the torn end.
+func (r *recovery) isDiscarded(s *segment, pos int64) bool {
+	for _, g := range r.discarded {
 		if g.seg == s && g.pos <= pos {
 			return true
 		}
@@ -211,23 +211,23 @@ type DumpOptions struct {
 
 // dumpLine is one batch as Dump prints it in JSON.
 type dumpLine struct {
-	Segment  string `json:"segment"`
-	Byte     int64  `json:"byte"`
-	Sequence uint64 `json:"group"`
-	Durable  uint64 `json:"durable"`
-	Index    uint64 `json:"index,omitempty"` // none in groups that the lane wrote for itself
-	Term     Term   `json:"term,omitempty"`
-	Kind     string `json:"kind,omitempty"`
-	Shard    uint64 `json:"shard,omitempty"`
-	Base     uint64 `json:"base"`
-	Count    uint32 `json:"count"`
-	Bytes    int    `json:"bytes"`
-	Time     string `json:"time,omitempty"`
-	Producer uint64 `json:"producer,omitempty"`
-	Seq      uint64 `json:"producer_sequence,omitempty"`
-	Moved    bool   `json:"moved,omitempty"`
-	Bad      string `json:"bad,omitempty"`
-	Records  []byte `json:"records,omitempty"`
+	Segment          string `json:"segment"`
+	Position         int64  `json:"byte"`
+	Sequence         uint64 `json:"group"`
+	Durable          uint64 `json:"durable"`
+	Index            uint64 `json:"index,omitempty"` // none in groups that the lane wrote for itself
+	Term             Term   `json:"term,omitempty"`
+	Kind             string `json:"kind,omitempty"`
+	Shard            uint64 `json:"shard,omitempty"`
+	Base             uint64 `json:"base"`
+	Count            uint32 `json:"count"`
+	Bytes            int    `json:"bytes"`
+	Time             string `json:"time,omitempty"`
+	Producer         uint64 `json:"producer,omitempty"`
+	ProducerSequence uint64 `json:"producer_sequence,omitempty"`
+	Moved            bool   `json:"moved,omitempty"`
+	Problem          string `json:"bad,omitempty"`
+	Records          []byte `json:"records,omitempty"`
 }
 
 // Dump prints every batch in log order. Nil fsys means OSFS.
@@ -242,11 +242,11 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 		if o.JSON {
 			return enc.Encode(d)
 		}
-		if d.Bad != "" {
-			_, err = fmt.Fprintf(w, "%s byte %d group %d: %s\n", d.Segment, d.Byte, d.Sequence, d.Bad)
+		if d.Problem != "" {
+			_, err = fmt.Fprintf(w, "%s byte %d group %d: %s\n", d.Segment, d.Position, d.Sequence, d.Problem)
 			return err
 		}
-		_, err = fmt.Fprintf(w, "%s byte %d group %d %s shard %d [%d, %d) %d bytes %s\n", d.Segment, d.Byte, d.Sequence,
+		_, err = fmt.Fprintf(w, "%s byte %d group %d %s shard %d [%d, %d) %d bytes %s\n", d.Segment, d.Position, d.Sequence,
 			d.Kind, d.Shard, d.Base, d.Base+uint64(d.Count), d.Bytes, d.Time)
 		if err == nil && o.Payloads {
 			_, err = fmt.Fprintf(w, "%q\n", d.Records)
@@ -254,7 +254,7 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 		return err
 	}
 	for _, s := range r.segments {
-		sc, err := s.scanner()
+		sc, err := s.newScanner()
 		if err != nil {
 			return err
 		}
@@ -266,16 +266,16 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 			if g == nil {
 				break
 			}
-			if g.skipped > 0 {
-				if err := put(dumpLine{Segment: s.name, Byte: pos, Sequence: g.sequence,
-					Bad: fmt.Sprintf("%d bytes before it hold no readable group", g.skipped)}); err != nil {
+			if g.skippedBytes > 0 {
+				if err := put(dumpLine{Segment: s.name, Position: pos, Sequence: g.sequence,
+					Problem: fmt.Sprintf("%d bytes before it hold no readable group", g.skippedBytes)}); err != nil {
 					return err
 				}
 			}
 			pos = g.pos + g.diskLen()
-			line := dumpLine{Segment: s.name, Byte: g.pos, Sequence: g.sequence, Durable: g.durable}
+			line := dumpLine{Segment: s.name, Position: g.pos, Sequence: g.sequence, Durable: g.durableSequence}
 			if !g.local {
-				line.Index, line.Term = g.index, g.wrote
+				line.Index, line.Term = g.index, g.entryTerm
 			}
 			if len(g.dir) == 0 {
 				line.Kind = "mark"
@@ -283,14 +283,14 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 					return err
 				}
 			}
-			err = g.batches(func(_ int, b *Batch, size uint32) error {
+			err = g.forEachBatch(func(_ int, b *Batch, size uint32) error {
 				if o.Shard != 0 && (b.Shard != o.Shard || b.End() < o.From || o.To > 0 && b.Base >= o.To) {
 					return nil
 				}
 				d := line
 				d.Kind, d.Shard, d.Base, d.Count, d.Bytes = b.Kind.String(), b.Shard, uint64(b.Base), b.Count, int(size)
 				d.Time = time.UnixMicro(b.Time).UTC().Format(time.RFC3339Nano)
-				d.Producer, d.Seq, d.Moved = b.Producer, b.Sequence, b.moved
+				d.Producer, d.ProducerSequence, d.Moved = b.Producer, b.Sequence, b.moved
 				if o.Payloads {
 					d.Records = b.Records
 				}
@@ -298,7 +298,7 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 			}, func(i int) error {
 				d := line
 				e := &g.dir[i]
-				d.Shard, d.Base, d.Count, d.Bad = e.shard, uint64(e.base), e.count, "checksum does not match"
+				d.Shard, d.Base, d.Count, d.Problem = e.shard, uint64(e.base), e.count, "checksum does not match"
 				return put(d)
 			})
 			if err != nil {
@@ -311,9 +311,9 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 
 // String names the kind as Dump prints it.
 func (k Kind) String() string {
-	names := map[Kind]string{KindRecords: "records", KindRegister: "register", kindStart: "start",
+	names := map[Kind]string{KindRecords: "records", KindSnapshotSlot: "register", kindSetStart: "start",
 		kindTruncate: "truncate", kindDelete: "delete",
-		kindRelease: "release", kindCheckpoint: "checkpoint", kindFooter: "footer", kindIndex: "index"}
+		kindReleaseSegment: "release", kindCheckpoint: "checkpoint", kindFooter: "footer", kindIndex: "index"}
 	if n, ok := names[k]; ok {
 		return n
 	}

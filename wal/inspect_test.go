@@ -18,7 +18,7 @@ func TestInspectVerifyDump(t *testing.T) {
 		o.mustPublish(2, 1, 10)
 	}
 	o.mustClose()
-	before := d.Ops()
+	before := d.OpCount()
 	in, err := wal.Inspect(d, "l")
 	if err != nil {
 		t.Fatal(err)
@@ -31,7 +31,7 @@ func TestInspectVerifyDump(t *testing.T) {
 		t.Error(err)
 	}
 	v, err := wal.Verify(d, "l")
-	if err != nil || len(v.Damage) > 0 || v.Cut != nil || v.Batches < 200 {
+	if err != nil || len(v.Corruption) > 0 || v.DiscardedTail != nil || v.Batches < 200 {
 		t.Errorf("%+v, %v", v, err)
 	}
 	var text, js bytes.Buffer
@@ -58,7 +58,7 @@ func TestInspectVerifyDump(t *testing.T) {
 	if n != 11 { // the batch that ends at 10 is shown too
 		t.Errorf("%d batches of [10, 20)", n)
 	}
-	if d.Ops() != before {
+	if d.OpCount() != before {
 		t.Error("an offline function changed the disk")
 	}
 }

@@ -14,7 +14,7 @@ func TestWithoutPreallocation(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	d.NoAllocate = true
 	opts := diskOptions(d)
-	opts.ZeroAhead = 32 << 10
+	opts.ZeroAheadBytes = 32 << 10
 	o := openOwner(t, "l", opts)
 	for range 100 {
 		o.mustPublish(1, 2, 1000)
@@ -31,7 +31,7 @@ func TestWithoutPreallocation(t *testing.T) {
 	}
 	o = openOwner(t, "l", opts)
 	defer o.mustClose()
-	if good, errs := readAll(t, o.lane, 1, 1000, wal.Limits{}); len(errs) > 0 || offsetsAre(good, 0, 200) != nil {
+	if good, errs := readAll(t, o.lane, 1, 1000, wal.ReadLimits{}); len(errs) > 0 || offsetsAre(good, 0, 200) != nil {
 		t.Errorf("%d records, %v", len(good), errs)
 	}
 }
@@ -39,7 +39,7 @@ func TestWithoutPreallocation(t *testing.T) {
 func TestZerosStayAheadOfTheGroups(t *testing.T) {
 	d := faultfs.New(32 << 20)
 	opts := diskOptions(d)
-	opts.SegmentBytes, opts.ZeroAhead, opts.ZeroRate = 1<<20, 256<<10, 1<<40
+	opts.SegmentBytes, opts.ZeroAheadBytes, opts.ZeroBytesPerSec = 1<<20, 256<<10, 1<<40
 	o := openOwner(t, "l", opts)
 	for o.lane.StatsOffCore().ZeroedBytes < 200<<10 {
 		select {
@@ -57,9 +57,9 @@ func TestZerosStayAheadOfTheGroups(t *testing.T) {
 	o.mustClose()
 	o = openOwner(t, "l", opts)
 	defer o.mustClose()
-	if good, errs := readAll(t, o.lane, 1, 1000, wal.Limits{}); len(errs) > 0 ||
-		offsetsAre(good, 0, 3000) != nil || len(o.rec.Damage) > 0 {
-		t.Errorf("%d records, %v %v", len(good), errs, o.rec.Damage)
+	if good, errs := readAll(t, o.lane, 1, 1000, wal.ReadLimits{}); len(errs) > 0 ||
+		offsetsAre(good, 0, 3000) != nil || len(o.rec.Corruption) > 0 {
+		t.Errorf("%d records, %v %v", len(good), errs, o.rec.Corruption)
 	}
 }
 
@@ -67,7 +67,7 @@ func TestZerosStayAheadOfTheGroups(t *testing.T) {
 func TestZerosRestWhileGroupsAreLarge(t *testing.T) {
 	d := faultfs.New(128 << 20)
 	opts := diskOptions(d)
-	opts.SegmentBytes, opts.MaxGroupBytes, opts.ZeroAhead, opts.ZeroRate = 16<<20, 1<<20, 4<<20, 1<<40
+	opts.SegmentBytes, opts.MaxGroupBytes, opts.ZeroAheadBytes, opts.ZeroBytesPerSec = 16<<20, 1<<20, 4<<20, 1<<40
 	o := openOwner(t, "l", opts)
 	defer o.mustClose()
 	publish := func() uint64 {
@@ -89,7 +89,7 @@ func TestSegmentsFitASmallDisk(t *testing.T) {
 	o := openOwner(t, "l", opts)
 	defer o.mustClose()
 	o.mustPublish(1, 10, 1000)
-	if size := len(d.Get("l/0000000000000001.seg")); size > 8<<20 {
+	if size := len(d.ReadFile("l/0000000000000001.seg")); size > 8<<20 {
 		t.Errorf("the first segment takes %d bytes of 64 MiB", size)
 	}
 }
@@ -101,7 +101,7 @@ func TestForgedGroupInAPayloadIsNotTaken(t *testing.T) {
 	opts := diskOptions(d)
 	o := openOwner(t, "l", opts)
 	o.mustPublish(1, 1, 100)
-	content := d.Get("l/0000000000000001.seg")
+	content := d.ReadFile("l/0000000000000001.seg")
 	block := content[3*4096 : 4*4096]
 	payload := append(make([]byte, 8192), block...)
 	for i := range 8 {
@@ -121,8 +121,8 @@ func TestForgedGroupInAPayloadIsNotTaken(t *testing.T) {
 	o.mustClose()
 	o = openOwner(t, "l", opts)
 	defer o.mustClose()
-	if _, end, _ := o.lane.RangeOffCore(1); end != 2 || len(o.rec.Damage) > 0 || o.rec.Cut != nil {
-		t.Errorf("end %d, %v, %v", end, o.rec.Damage, o.rec.Cut)
+	if _, end, _ := o.lane.RangeOffCore(1); end != 2 || len(o.rec.Corruption) > 0 || o.rec.DiscardedTail != nil {
+		t.Errorf("end %d, %v, %v", end, o.rec.Corruption, o.rec.DiscardedTail)
 	}
 }
 

@@ -85,7 +85,7 @@ func TestKillBetweenRenameAndDirectorySync(t *testing.T) {
 	// No further file may be created, because that would sync the directory. Creating the next
 	// segment fails only after the publish, which a lane with a full disk would reject.
 	published := make(chan struct{})
-	killed.Fail(func(op faultfs.Op) error {
+	killed.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind != faultfs.OpCreate {
 			return nil
 		}

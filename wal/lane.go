@@ -22,54 +22,54 @@ type Lane struct {
 	lock io.Closer
 
 	// Owner.
-	ends     map[uint64]*shardTail
-	open     *openGroup   // nil when every buffer is at the lane's goroutine
-	free     []*openGroup // emptied buffers
-	inFlight int          // groups handed over and not drained
-	closed   bool
+	tails      map[uint64]*shardTail
+	open       *openGroup   // nil when every buffer is at the lane's goroutine
+	freeGroups []*openGroup // emptied buffers
+	inFlight   int          // groups handed over and not drained
+	closed     bool
 
 	// Owner, of a lane that is one copy of several.
-	proposed []*openGroup // take no more, and are not completed; oldest first
-	sealed   int          // of these, consensus has the first so many
-	stored   int          // see Stored
-	crowded  bool         // see Crowd
-	needed   bool         // see Need
-	hold     atomic.Int64 // see HoldOffCore; until when, in Unix nanoseconds
+	proposed              []*openGroup // take no more, and are not completed; oldest first
+	sealedCount           int          // of these, consensus has the first so many
+	storedCount           int          // see Stored
+	quorumLowOnDisk       bool         // see Crowd
+	neededForQuorum       bool         // see Need
+	compactionPausedUntil atomic.Int64 // see PauseCompactionOffCore; until when, in Unix nanoseconds
 
-	shared  atomic.Bool   // it is such a lane
-	settled atomic.Uint64 // see Settled
+	replicated   atomic.Bool   // it is such a lane
+	settledIndex atomic.Uint64 // see Settled
 
 	// Between the owner and the lane's goroutine. Both channels hold every group there is, so sends never block.
 	work chan *openGroup
 	done chan *openGroup
 
 	// Room. Whoever wants to write adds to promised first and then looks, so that two can never count on the same
-	// bytes. Invariant: promised <= roomActive or promised <= roomNext when an append has been accepted.
-	promised   atomic.Int64
-	roomActive atomic.Int64
-	roomNext   atomic.Int64
-	wantRoom   atomic.Int64 // room a batch needs that no segment of ordinary size has
-	diskFull   atomic.Bool
-	noRoomFor  atomic.Int64 // cost of the smallest batch for which allocating a segment failed; 0 for none
+	// bytes. Invariant: promised <= activeCapacity or promised <= nextCapacity when an append has been accepted.
+	reservedBytes   atomic.Int64
+	activeCapacity  atomic.Int64
+	nextCapacity    atomic.Int64
+	wantedCapacity  atomic.Int64 // room a batch needs that no segment of ordinary size has
+	diskFull        atomic.Bool
+	minRejectedCost atomic.Int64 // cost of the smallest batch for which allocating a segment failed; 0 for none
 
-	idx    *index
-	w      writer
-	keep   keeper
-	end    durableEndFile
-	stats  laneStats
-	cache  indexCache
-	failed atomic.Pointer[error]
-	poller atomic.Pointer[poller] // set by the lane's goroutine where its backend has one
+	idx     *index
+	w       writer
+	manager segmentManager
+	endFile durableEndFile
+	stats   laneStats
+	cache   indexCache
+	failed  atomic.Pointer[error]
+	poller  atomic.Pointer[poller] // set by the lane's goroutine where its backend has one
 
-	stop  chan struct{}
-	ended sync.WaitGroup
+	stop       chan struct{}
+	goroutines sync.WaitGroup
 }
 
 // shardTail is the owner's view of a shard.
 type shardTail struct {
-	appended record.Offset
-	lastTime int64
-	suspect  bool // its true end is not known; appends are refused
+	end        record.Offset
+	lastTime   int64
+	endUnknown bool // its true end is not known; appends are refused
 }
 
 // Open recovers the lane in dir, making the directory if needed, and starts its goroutines. It blocks for as long as
@@ -86,12 +86,12 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, ends: map[uint64]*shardTail{}, stop: make(chan struct{}),
-		work: make(chan *openGroup, maxWrites), done: make(chan *openGroup, maxWrites)}
-	l.end.written = make(chan struct{}, 1)
-	l.end.resolved = make(chan struct{}, 1)
-	for range opts.Groups {
-		l.free = append(l.free, &openGroup{})
+	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, tails: map[uint64]*shardTail{}, stop: make(chan struct{}),
+		work: make(chan *openGroup, maxQueuedWrites), done: make(chan *openGroup, maxQueuedWrites)}
+	l.endFile.dirty = make(chan struct{}, 1)
+	l.endFile.resolved = make(chan struct{}, 1)
+	for range opts.GroupBuffers {
+		l.freeGroups = append(l.freeGroups, &openGroup{})
 	}
 	rec, err := l.recover()
 	if err != nil {
@@ -101,16 +101,16 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	}
 	for i := range rec.Shards {
 		s := &rec.Shards[i]
-		l.ends[s.Shard] = &shardTail{appended: s.End, lastTime: s.LastTime}
+		l.tails[s.Shard] = &shardTail{end: s.End, lastTime: s.LastTimeMicros}
 	}
-	for _, id := range rec.Suspect {
-		if t := l.ends[id]; t != nil {
-			t.suspect = true
+	for _, id := range rec.UnknownEndShards {
+		if t := l.tails[id]; t != nil {
+			t.endUnknown = true
 		}
 	}
-	l.ended.Add(3)
+	l.goroutines.Add(3)
 	go l.writeLoop()
-	go l.keepLoop()
+	go l.managerLoop()
 	go l.syncEndLoop()
 	return l, rec, nil
 }
@@ -119,59 +119,59 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 // what the batch waits for, token comes back with its completion. b.Base must be the shard's end (for a register, any
 // offset up to it), b.Kind one that the owner writes; anything else is a bug in the caller and panics.
 //
-// Errors: ErrBusy (try again after Notify), ErrDiskFull, ErrTooLarge, ErrPoisoned, ErrClosed, or a *DamageError for a
+// Errors: ErrBusy (try again after Notify), ErrDiskFull, ErrTooLarge, ErrPoisoned, ErrClosed, or a *CorruptionError for a
 // shard whose end is not known. A refused append changes nothing.
 func (l *Lane) Append(b *Batch, mode Mode, token uint64) (record.Offset, error) {
-	t, size, err := l.check(b)
+	t, size, err := l.validateBatch(b)
 	if err == nil {
-		err = l.makeRoom(1, size, b.Reserved, useOf(b))
+		err = l.prepareGroup(1, size, b.ReservedBytes, priorityOf(b))
 	}
 	if err != nil {
 		return 0, err
 	}
-	l.take(t, b, mode, token)
-	return t.appended, nil
+	l.addToGroup(t, b, mode, token)
+	return t.end, nil
 }
 
 // AppendPair appends two batches, of two shards, to one group: recovery finds both or, where the end was torn, neither.
 // It changes nothing when it refuses one of them. Otherwise it is Append for the first and then for the second.
 func (l *Lane) AppendPair(first, second *Batch, mode Mode, firstToken, secondToken uint64) error {
-	t, size, err := l.check(first)
+	t, size, err := l.validateBatch(first)
 	if err != nil {
 		return err
 	}
-	u, more, err := l.check(second)
+	u, more, err := l.validateBatch(second)
 	if err == nil {
-		err = l.makeRoom(2, size+more, first.Reserved+second.Reserved, forRecords)
+		err = l.prepareGroup(2, size+more, first.ReservedBytes+second.ReservedBytes, priorityRecords)
 	}
 	if err != nil {
 		return err
 	}
-	l.take(t, first, mode, firstToken)
-	l.take(u, second, mode, secondToken)
+	l.addToGroup(t, first, mode, firstToken)
+	l.addToGroup(u, second, mode, secondToken)
 	return nil
 }
 
-// Reserve promises room for bytes of a batch, which Append gets later with the sum in Batch.Reserved: it is not refused
+// Reserve promises room for bytes of a batch, which Append gets later with the sum in Batch.ReservedBytes: it is not refused
 // for want of room then. A batch takes BatchCost besides its records. frees says that the batch lets go of more than it
 // takes, now or later: such batches go on while the disk is full. The errors are those of Append. Unreserve gives back
 // what no batch needs.
-func (l *Lane) Reserve(bytes int, frees bool) error {
-	if err := l.usable(); err != nil {
+func (l *Lane) Reserve(bytes int, freesSpace bool) error {
+	if err := l.checkUsable(); err != nil {
 		return err
 	}
 	if bytes > l.opts.MaxBatchBytes {
 		return fmt.Errorf("%w: %d bytes, the limit is %d", ErrTooLarge, bytes, l.opts.MaxBatchBytes)
 	}
-	use := forRecords
-	if frees {
-		use = forUpkeep
+	priority := priorityRecords
+	if freesSpace {
+		priority = priorityMaintenance
 	}
-	return l.promise(int64(bytes), use)
+	return l.reserveSpace(int64(bytes), priority)
 }
 
-// usable says why the lane takes nothing any more.
-func (l *Lane) usable() error {
+// checkUsable says why the lane takes nothing any more.
+func (l *Lane) checkUsable() error {
 	if l.closed {
 		return ErrClosed
 	}
@@ -179,23 +179,23 @@ func (l *Lane) usable() error {
 }
 
 // Unreserve gives back what Reserve promised.
-func (l *Lane) Unreserve(bytes int64) { l.promised.Add(-bytes) }
+func (l *Lane) Unreserve(bytes int64) { l.reservedBytes.Add(-bytes) }
 
-// check returns the shard of a batch that may be appended, and the bytes that it takes encoded.
-func (l *Lane) check(b *Batch) (*shardTail, int, error) {
-	if b.Kind != KindRecords && b.Kind != KindRegister {
+// validateBatch returns the shard of a batch that may be appended, and the bytes that it takes encoded.
+func (l *Lane) validateBatch(b *Batch) (*shardTail, int, error) {
+	if b.Kind != KindRecords && b.Kind != KindSnapshotSlot {
 		panic(fmt.Sprintf("BUG: wal: append of kind %d", b.Kind))
 	}
-	if b.Kind.takesOffsets() != (b.Count > 0) {
+	if b.Kind.hasOffsets() != (b.Count > 0) {
 		panic(fmt.Sprintf("BUG: wal: append of kind %d with %d records", b.Kind, b.Count))
 	}
-	t := l.tail(b.Shard)
-	if t.suspect && b.Kind.takesOffsets() {
-		return nil, 0, &DamageError{Shard: b.Shard, From: t.appended, To: t.appended,
+	t := l.ensureTail(b.Shard)
+	if t.endUnknown && b.Kind.hasOffsets() {
+		return nil, 0, &CorruptionError{Shard: b.Shard, From: t.end, To: t.end,
 			Reason: "the log's end is not known after damage that named no shard"}
 	}
-	if b.Kind.takesOffsets() && b.Base != t.appended {
-		panic(fmt.Sprintf("BUG: wal: append to shard %d at %d, its end is %d", b.Shard, b.Base, t.appended))
+	if b.Kind.hasOffsets() && b.Base != t.end {
+		panic(fmt.Sprintf("BUG: wal: append to shard %d at %d, its end is %d", b.Shard, b.Base, t.end))
 	}
 	if len(b.Extensions) > 1<<16-1 || !validExtensions(b.Extensions) {
 		panic(fmt.Sprintf("BUG: wal: append to shard %d with malformed extensions of %d bytes",
@@ -209,12 +209,12 @@ func (l *Lane) check(b *Batch) (*shardTail, int, error) {
 	return t, size, nil
 }
 
-// take copies b into the open group, which has room.
-func (l *Lane) take(t *shardTail, b *Batch, mode Mode, token uint64) {
+// addToGroup copies b into the open group, which has room.
+func (l *Lane) addToGroup(t *shardTail, b *Batch, mode Mode, token uint64) {
 	b.Time = max(b.Time, t.lastTime)
 	l.open.add(b, mode, token)
-	if b.Kind.takesOffsets() {
-		t.appended = b.End()
+	if b.Kind.hasOffsets() {
+		t.end = b.End()
 		t.lastTime = b.Time
 	}
 }
@@ -223,134 +223,134 @@ func (l *Lane) take(t *shardTail, b *Batch, mode Mode, token uint64) {
 // is written, and their bytes follow. A start beyond the end moves the end too, which is how a damaged or replaced
 // shard goes on. A start at or below the present one changes nothing.
 func (l *Lane) SetStart(shard uint64, start record.Offset, mode Mode, token uint64) error {
-	t := l.tail(shard)
-	if err := l.control(kindStart, shard, start, mode, token); err != nil {
+	t := l.ensureTail(shard)
+	if err := l.appendControl(kindSetStart, shard, start, mode, token); err != nil {
 		return err
 	}
-	if start > t.appended {
-		t.appended, t.suspect = start, false
+	if start > t.end {
+		t.end, t.endUnknown = start, false
 	}
 	return nil
 }
 
 // Truncate forgets the shard's records from end on, so that the next append goes there.
 func (l *Lane) Truncate(shard uint64, end record.Offset, mode Mode, token uint64) error {
-	t := l.tail(shard)
-	if end > t.appended {
-		panic(fmt.Sprintf("BUG: wal: truncate shard %d to %d, its end is %d", shard, end, t.appended))
+	t := l.ensureTail(shard)
+	if end > t.end {
+		panic(fmt.Sprintf("BUG: wal: truncate shard %d to %d, its end is %d", shard, end, t.end))
 	}
-	if err := l.control(kindTruncate, shard, end, mode, token); err != nil {
+	if err := l.appendControl(kindTruncate, shard, end, mode, token); err != nil {
 		return err
 	}
-	t.appended = end
+	t.end = end
 	return nil
 }
 
 // Delete removes the shard. Its id must not be used again.
 func (l *Lane) Delete(shard uint64, mode Mode, token uint64) error {
-	if err := l.control(kindDelete, shard, 0, mode, token); err != nil {
+	if err := l.appendControl(kindDelete, shard, 0, mode, token); err != nil {
 		return err
 	}
-	delete(l.ends, shard)
+	delete(l.tails, shard)
 	return nil
 }
 
-func (l *Lane) control(kind Kind, shard uint64, base record.Offset, mode Mode, token uint64) error {
+func (l *Lane) appendControl(kind Kind, shard uint64, base record.Offset, mode Mode, token uint64) error {
 	b := Batch{Kind: kind, Shard: shard, Base: base, Time: l.opts.Now().UnixMicro()}
-	if err := l.makeRoom(1, b.encodedSize(), 0, forControl); err != nil {
+	if err := l.prepareGroup(1, b.encodedSize(), 0, priorityControl); err != nil {
 		return err
 	}
 	l.open.add(&b, mode, token)
 	return nil
 }
 
-func (l *Lane) tail(shard uint64) *shardTail {
-	t := l.ends[shard]
+func (l *Lane) ensureTail(shard uint64) *shardTail {
+	t := l.tails[shard]
 	if t == nil {
 		t = &shardTail{}
-		l.ends[shard] = t
+		l.tails[shard] = t
 	}
 	return t
 }
 
 // End returns the offset after the shard's last append, and false for a shard that the lane does not know.
 func (l *Lane) End(shard uint64) (record.Offset, bool) {
-	t := l.ends[shard]
+	t := l.tails[shard]
 	if t == nil {
 		return 0, false
 	}
-	return t.appended, true
+	return t.end, true
 }
 
-// makeRoom has an open group that takes n batches of size bytes in all, and promises what they cost. reserved is
+// prepareGroup has an open group that takes n batches of size bytes in all, and promises what they cost. reserved is
 // promised already.
-func (l *Lane) makeRoom(n, size int, reserved int64, use roomUse) error {
-	if err := l.usable(); err != nil {
+func (l *Lane) prepareGroup(n, size int, reserved int64, priority spacePriority) error {
+	if err := l.checkUsable(); err != nil {
 		return err
 	}
 	if g := l.open; g != nil && len(g.dir) > 0 &&
 		(len(g.body)+size > l.opts.MaxGroupBytes || len(g.dir)+n > maxGroupEntries) {
-		l.handOver()
+		l.submitOpenGroup()
 	}
 	if l.open == nil {
-		if len(l.free) == 0 {
+		if len(l.freeGroups) == 0 {
 			return ErrBusy
 		}
-		l.open = l.free[len(l.free)-1]
-		l.free = l.free[:len(l.free)-1]
+		l.open = l.freeGroups[len(l.freeGroups)-1]
+		l.freeGroups = l.freeGroups[:len(l.freeGroups)-1]
 	}
-	cost := int64(size) + int64(n)*batchCost
+	cost := int64(size) + int64(n)*batchOverhead
 	if len(l.open.dir) == 0 {
-		cost += groupCost
+		cost += groupOverhead
 	}
-	if err := l.promise(cost-reserved, use); err != nil {
+	if err := l.reserveSpace(cost-reserved, priority); err != nil {
 		return err
 	}
 	l.open.cost += cost
 	return nil
 }
 
-// A roomUse says how far a batch may go when there is little room.
-type roomUse uint8
+// A spacePriority says how far a batch may go when there is little room.
+type spacePriority uint8
 
 const (
-	// forRecords ends when no next segment can be made. That is found out as soon as the lane has gone on in the last
+	// priorityRecords ends when no next segment can be made. That is found out as soon as the lane has gone on in the last
 	// one, nearly all of which is then left for the others.
-	forRecords roomUse = iota
-	forUpkeep          // registers and batches that free room
-	forControl         // starts, truncations and deletions have the end of each segment besides
+	priorityRecords     spacePriority = iota
+	priorityMaintenance               // registers and batches that free room
+	priorityControl                   // starts, truncations and deletions have the end of each segment besides
 )
 
-func useOf(b *Batch) roomUse {
-	if b.Kind == KindRegister {
-		return forUpkeep
+func priorityOf(b *Batch) spacePriority {
+	if b.Kind == KindSnapshotSlot {
+		return priorityMaintenance
 	}
-	return forRecords
+	return priorityRecords
 }
 
-// promise reserves cost bytes of log, or says why not. A cost below 0 gives back.
-func (l *Lane) promise(cost int64, use roomUse) error {
-	if l.crowded && use == forRecords && cost > 0 {
+// reserveSpace reserves cost bytes of log, or says why not. A cost below 0 gives back.
+func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
+	if l.quorumLowOnDisk && priority == priorityRecords && cost > 0 {
 		return ErrDiskFull
 	}
-	total := l.promised.Add(cost)
+	total := l.reservedBytes.Add(cost)
 	extra := int64(0)
-	if use == forControl {
+	if priority == priorityControl {
 		extra = l.controlReserve()
 	}
 	// A next segment that is not there has no reserve either.
-	next, full := l.roomNext.Load(), l.diskFull.Load()
-	if cost <= 0 || (use != forRecords || !full) && total <= l.roomActive.Load()+extra || next > 0 && total <= next+extra {
+	next, full := l.nextCapacity.Load(), l.diskFull.Load()
+	if cost <= 0 || (priority != priorityRecords || !full) && total <= l.activeCapacity.Load()+extra || next > 0 && total <= next+extra {
 		return nil
 	}
-	l.promised.Add(-cost)
-	if least := l.noRoomFor.Load(); full || least > 0 && cost >= least {
+	l.reservedBytes.Add(-cost)
+	if minBytes := l.minRejectedCost.Load(); full || minBytes > 0 && cost >= minBytes {
 		return ErrDiskFull
 	}
 	ordinary := l.opts.SegmentBytes - segmentDataStart - 2*blockSize - l.controlReserve()
-	if next := l.roomNext.Load(); cost > next && (cost > ordinary || next > 0) {
-		l.wantRoom.Store(cost)
-		l.keep.poke()
+	if next := l.nextCapacity.Load(); cost > next && (cost > ordinary || next > 0) {
+		l.wantedCapacity.Store(cost)
+		l.manager.wakeUp()
 	}
 	return ErrBusy
 }
@@ -361,14 +361,14 @@ func (l *Lane) controlReserve() int64 { return min(64<<10, l.opts.SegmentBytes/1
 // Commit hands the open group to the lane's goroutine when nothing is there; otherwise what is appended meanwhile joins
 // the group, and the owner commits again after Drain, when it has appended what the completions let in.
 func (l *Lane) Commit() {
-	if l.open == nil || len(l.open.dir) == 0 || l.inFlight > 0 || l.shared.Load() {
+	if l.open == nil || len(l.open.dir) == 0 || l.inFlight > 0 || l.replicated.Load() {
 		return
 	}
-	l.handOver()
+	l.submitOpenGroup()
 }
 
-func (l *Lane) handOver() {
-	if l.shared.Load() {
+func (l *Lane) submitOpenGroup() {
+	if l.replicated.Load() {
 		l.proposed = append(l.proposed, l.open)
 	} else {
 		l.inFlight++
@@ -377,15 +377,15 @@ func (l *Lane) handOver() {
 	l.open = nil
 }
 
-// Sink takes completions. Err is nil when the batch has reached what its mode promises: then every offset of the shard
-// below upTo has. With an error the outcome of the batch is unknown until the next recovery.
-type Sink interface {
+// CompletionSink takes completions. Err is nil when the batch has reached what its mode promises: then every offset of the shard
+// below endOffsets has. With an error the outcome of the batch is unknown until the next recovery.
+type CompletionSink interface {
 	OnDurable(shard uint64, upTo record.Offset, token uint64, err error)
 }
 
 // Drain gives s the completions since the last call, in append order, and returns how many there were. It does not
 // block.
-func (l *Lane) Drain(s Sink) int {
+func (l *Lane) Drain(s CompletionSink) int {
 	if p := l.poller.Load(); p != nil && l.inFlight > 0 && !l.closed {
 		(*p).Poll()
 	}
@@ -396,9 +396,9 @@ func (l *Lane) Drain(s Sink) int {
 			l.inFlight--
 			if g.write == nil {
 				n += len(g.dir)
-				l.complete(g, s)
+				l.completeGroup(g, s)
 			} else if g.err == nil {
-				l.stored++
+				l.storedCount++
 			}
 			continue
 		default:
@@ -407,13 +407,13 @@ func (l *Lane) Drain(s Sink) int {
 	}
 }
 
-// complete gives s the completions of a group, whose buffer is free then.
-func (l *Lane) complete(g *openGroup, s Sink) {
+// completeGroup gives s the completions of a group, whose buffer is free then.
+func (l *Lane) completeGroup(g *openGroup, s CompletionSink) {
 	for i := range g.dir {
-		s.OnDurable(g.dir[i].shard, g.upTo[i], g.tokens[i], g.err)
+		s.OnDurable(g.dir[i].shard, g.endOffsets[i], g.tokens[i], g.err)
 	}
 	g.reset(l.opts.MaxGroupBytes)
-	l.free = append(l.free, g)
+	l.freeGroups = append(l.freeGroups, g)
 }
 
 // Err returns the error that poisoned the lane, nil while it works. Any goroutine may call it.
@@ -424,12 +424,12 @@ func (l *Lane) Err() error {
 	return nil
 }
 
-// fail poisons the lane. After a failed sync Linux may mark dirty pages clean, so that a retry would succeed without
+// poison poisons the lane. After a failed sync Linux may mark dirty pages clean, so that a retry would succeed without
 // writing them: the only state that can be trusted is what recovery reads back.
-func (l *Lane) fail(err error) error {
+func (l *Lane) poison(err error) error {
 	err = fmt.Errorf("%w: %w", ErrPoisoned, err)
 	if l.failed.CompareAndSwap(nil, &err) {
-		l.idx.fallBack()
+		l.idx.revertToSynced()
 		l.opts.Log(fmt.Sprintf("lane %d: %v", l.opts.Lane, err))
 	}
 	return *l.failed.Load()
@@ -443,16 +443,16 @@ func (l *Lane) Close() error {
 		return ErrClosed
 	}
 	if l.open != nil && len(l.open.dir) > 0 {
-		l.handOver()
+		l.submitOpenGroup()
 	}
 	l.closed = true
 	close(l.work)
 	close(l.stop)
-	l.ended.Wait()
-	if l.end.file != nil {
-		l.syncDurableEnd(len(l.end.resolved) > 0)
+	l.goroutines.Wait()
+	if l.endFile.file != nil {
+		l.syncDurableEnd(len(l.endFile.resolved) > 0)
 	}
-	if l.shared.Load() { // a copy can go while the broker runs, and readers with it
+	if l.replicated.Load() { // a copy can go while the broker runs, and readers with it
 		l.idx.mu.Lock()
 		clear(l.idx.shards)
 		l.idx.mu.Unlock()

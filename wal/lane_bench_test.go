@@ -33,7 +33,7 @@ func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
 		case <-time.After(10 * time.Millisecond):
 		}
 	}
-	batch := testBatch(1, 0, 1, size-groupFixed-dirEntrySize-batchFixed-echoSize-4)
+	batch := testBatch(1, 0, 1, size-groupHeaderSize-dirEntrySize-batchHeaderSize-prevEndSize-4)
 	stop, ended := make(chan struct{}), make(chan struct{})
 	if follow {
 		go func() {
@@ -46,7 +46,7 @@ func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
 					return
 				default:
 				}
-				got, err := reader.Read(Limits{})
+				got, err := reader.Read(ReadLimits{})
 				if err != nil || len(got) == 0 {
 					if start, _, ok := r.lane.RangeOffCore(1); ok {
 						reader.Seek(max(start, reader.Offset()))
@@ -123,7 +123,7 @@ func BenchmarkAppend(b *testing.B) {
 // BenchmarkScan is recovery's scan of a full segment in the page cache.
 func BenchmarkScan(b *testing.B) {
 	dir := b.TempDir()
-	opts := Options{Lane: 1, Now: time.Now, ZeroAhead: -1, SegmentBytes: 256 << 20, MarkAfter: time.Hour}
+	opts := Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1, SegmentBytes: 256 << 20, IdleMarkDelay: time.Hour}
 	r := openRig(b, dir, opts)
 	for range 200 {
 		r.publish(1, 64, 8<<10, None)
@@ -137,7 +137,7 @@ func BenchmarkScan(b *testing.B) {
 		if err := rc.load(); err != nil {
 			b.Fatal(err)
 		}
-		read += rc.rec.ScannedBytes
+		read += rc.result.ScannedBytes
 		for _, s := range rc.segments {
 			s.file.Close()
 		}
@@ -147,7 +147,7 @@ func BenchmarkScan(b *testing.B) {
 
 // BenchmarkRead reads a shard forward from the page cache.
 func BenchmarkRead(b *testing.B) {
-	r := openRig(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAhead: -1})
+	r := openRig(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1})
 	for range 2000 {
 		r.publish(1, 64, 256, None)
 	}
@@ -160,7 +160,7 @@ func BenchmarkRead(b *testing.B) {
 		if reader.Offset() == end {
 			reader.Seek(0)
 		}
-		if _, err := reader.Read(Limits{Records: 64 * 64}); err != nil {
+		if _, err := reader.Read(ReadLimits{Records: 64 * 64}); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -27,8 +27,8 @@ func TestBackendFaults(t *testing.T) {
 
 func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) {
 	var armed bool // set before the group that meets it is handed over
-	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 1 << 20, Backend: kind, ZeroAhead: -1,
-		MarkAfter: time.Hour, SyncInterval: time.Millisecond}
+	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 1 << 20, Backend: kind, ZeroAheadBytes: -1,
+		IdleMarkDelay: time.Hour, SyncInterval: time.Millisecond}
 	failed := 0
 	opts.WrapBackend = func(b wal.Backend) wal.Backend {
 		return &failingBackend{Backend: b, whole: call == "the sync of a write", fail: func(c backendCall) error {
@@ -72,7 +72,7 @@ func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) 
 		if _, end, _ := o.lane.RangeOffCore(shard); end != 2 {
 			t.Errorf("readers of shard %d see up to %d, durable are 2", shard, end)
 		}
-		if good, errs := readAll(t, o.lane, shard, 3000, wal.Limits{}); len(errs) > 0 || len(good) != 2 {
+		if good, errs := readAll(t, o.lane, shard, 3000, wal.ReadLimits{}); len(errs) > 0 || len(good) != 2 {
 			t.Errorf("shard %d on a stopped lane: %v %v", shard, good, errs)
 		}
 	}
@@ -85,8 +85,8 @@ func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) 
 	opts.WrapBackend = nil
 	o = openOwner(t, dir, opts)
 	defer o.mustClose()
-	if len(o.rec.Damage) > 0 {
-		t.Errorf("damage %v", o.rec.Damage)
+	if len(o.rec.Corruption) > 0 {
+		t.Errorf("damage %v", o.rec.Corruption)
 	}
 	for shard := uint64(1); shard <= 2; shard++ {
 		// The refused batch was written in part, or whole where only the sync failed: then it may be there, as a whole.
@@ -95,7 +95,7 @@ func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) 
 			call == "write and sync" || end != whole) {
 			t.Errorf("shard %d ends at %d", shard, end)
 		}
-		if _, errs := readAll(t, o.lane, shard, 3000, wal.Limits{}); len(errs) > 0 {
+		if _, errs := readAll(t, o.lane, shard, 3000, wal.ReadLimits{}); len(errs) > 0 {
 			t.Errorf("shard %d: %v", shard, errs)
 		}
 		o.mustPublish(shard, 1, 3000)

@@ -29,8 +29,8 @@ func (r *rig) OnDurable(_ uint64, upTo record.Offset, token uint64, err error) {
 }
 
 func testOptions() Options {
-	return Options{Lane: 7, Now: time.Now, SegmentBytes: 1 << 20, ZeroAhead: -1,
-		Backend: BackendSync, MarkAfter: time.Hour}
+	return Options{Lane: 7, Now: time.Now, SegmentBytes: 1 << 20, ZeroAheadBytes: -1,
+		Backend: BackendSync, IdleMarkDelay: time.Hour}
 }
 
 func openRig(t testing.TB, dir string, opts Options) *rig {
@@ -143,7 +143,7 @@ func TestAppendReopen(t *testing.T) {
 	r.close()
 	r = openRig(t, dir, testOptions())
 	defer r.close()
-	if len(r.rec.Shards) != 3 || r.rec.Cut != nil || len(r.rec.Damage) > 0 {
+	if len(r.rec.Shards) != 3 || r.rec.DiscardedTail != nil || len(r.rec.Corruption) > 0 {
 		t.Fatalf("recovered %+v", r.rec)
 	}
 	for _, s := range r.rec.Shards {
@@ -167,7 +167,7 @@ func TestRollReopen(t *testing.T) {
 	r.close()
 	r = openRig(t, dir, opts)
 	defer r.close()
-	if len(r.rec.Shards) != 3 || r.rec.Cut != nil || len(r.rec.Damage) > 0 || len(r.rec.Notices) > 0 {
+	if len(r.rec.Shards) != 3 || r.rec.DiscardedTail != nil || len(r.rec.Corruption) > 0 || len(r.rec.Warnings) > 0 {
 		t.Fatalf("recovered %+v", r.rec)
 	}
 }

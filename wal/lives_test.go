@@ -32,7 +32,7 @@ func (m *cutModel) learn(t *testing.T, l *wal.Lane, ids []uint64) {
 		m.shards[id] = s
 		r := l.NewReaderOffCore(id, start)
 		for r.Offset() < end {
-			batches, err := r.Read(wal.Limits{})
+			batches, err := r.Read(wal.ReadLimits{})
 			if err != nil || len(batches) == 0 {
 				t.Fatalf("shard %d at %d of [%d, %d): %v", id, r.Offset(), start, end, err)
 			}
@@ -44,7 +44,7 @@ func (m *cutModel) learn(t *testing.T, l *wal.Lane, ids []uint64) {
 			}
 		}
 		r.Close()
-		if v, _, ok, err := l.RegisterOffCore(id, 3); err != nil {
+		if v, _, ok, err := l.ReadSnapshotSlotOffCore(id, 3); err != nil {
 			t.Fatal(err)
 		} else if ok {
 			s.reg[0] = binary.LittleEndian.Uint64(v)
@@ -66,8 +66,8 @@ func TestManyLives(t *testing.T) {
 	var clock atomic.Int64
 	notify := make(chan struct{}, 1)
 	opts := wal.Options{Lane: 3, SegmentBytes: 64 << 10, MaxGroupBytes: 16 << 10, Backend: wal.BackendSync,
-		ZeroAhead: 32 << 10, SyncInterval: time.Millisecond, MarkAfter: time.Millisecond, SpareSegments: 2,
-		SparseShare: 30, CheckpointBytes: 32 << 10,
+		ZeroAheadBytes: 32 << 10, SyncInterval: time.Millisecond, IdleMarkDelay: time.Millisecond, SpareSegments: 2,
+		SparsePercent: 30, CheckpointBytes: 32 << 10,
 		Now: func() time.Time { return time.UnixMicro(clock.Add(7)) },
 		Notify: func() {
 			select {
@@ -107,7 +107,7 @@ func TestManyLives(t *testing.T) {
 			t.Fatalf("life %d: %v", life, err)
 		}
 		if operations.Load() < last {
-			opts.LogID = rec.Log // as the broker, which notes it once the lane is open
+			opts.LogID = rec.LogID // as the broker, which notes it once the lane is open
 		}
 		model.learn(t, l, ids)
 		running.Store(true)

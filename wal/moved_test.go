@@ -23,7 +23,7 @@ func TestMovedBatchesWithoutFooter(t *testing.T) {
 	home := func() *segment {
 		r.lane.idx.mu.RLock()
 		defer r.lane.idx.mu.RUnlock()
-		e, ok := r.lane.idx.shards[9].find(0)
+		e, ok := r.lane.idx.shards[9].findExtent(0)
 		if !ok {
 			t.Fatal("the quiet shard has no place")
 		}
@@ -74,12 +74,12 @@ func TestMovedBatchesWithoutFooter(t *testing.T) {
 
 	r = openRig(t, dir, opts)
 	defer r.close()
-	if len(r.rec.Damage) > 0 || len(r.rec.Notices) == 0 {
-		t.Errorf("damage %v, notices %v", r.rec.Damage, r.rec.Notices)
+	if len(r.rec.Corruption) > 0 || len(r.rec.Warnings) == 0 {
+		t.Errorf("damage %v, notices %v", r.rec.Corruption, r.rec.Warnings)
 	}
 	reader := r.lane.NewReaderOffCore(9, 0)
 	defer reader.Close()
-	got, err := reader.Read(Limits{})
+	got, err := reader.Read(ReadLimits{})
 	if err != nil || len(got) != 2 {
 		t.Fatalf("the quiet shard reads %v, %v", got, err)
 	}

@@ -10,79 +10,79 @@ import (
 // can be run again with the same result: it only clears headers of groups that the next run would cut as well.
 func (l *Lane) recover() (*Recovered, error) {
 	r := recovery{fs: l.fs, dir: l.dir, lane: l.opts.Lane}
-	l.keep.wake = make(chan struct{}, 1)
-	l.w.jobs, l.w.commits = make(chan *job), make(chan struct{}, 1)
+	l.manager.wake = make(chan struct{}, 1)
+	l.w.jobs, l.w.commitSignal = make(chan *writeJob), make(chan struct{}, 1)
 	l.w.backend = syncBackend{}
 	err := r.load()
-	l.idx, l.keep.pool = r.idx, r.pool
-	l.keep.segments = r.segments // so that an error closes them
+	l.idx, l.manager.pool = r.idx, r.pool
+	l.manager.segments = r.segments // so that an error closes them
 	for _, s := range r.segments {
-		s.released = l.retire
+		s.onReleased = l.retire
 	}
 	if err != nil {
 		return nil, err
 	}
 	switch want := l.opts.LogID; {
 	case want == 0:
-	case r.log != 0 && r.log != want:
+	case r.logID != 0 && r.logID != want:
 		return nil, fmt.Errorf("%w: %s holds the log %016x, and %016x was there; put that one back", ErrLostLog,
-			l.dir, r.log, want)
+			l.dir, r.logID, want)
 	case r.lastSegment == nil: // each opening writes one
 		return nil, fmt.Errorf("%w: %s has no group of the log %016x; put its segments back", ErrLostLog, l.dir, want)
 	}
 	if err := l.persistTail(&r); err != nil {
 		return nil, err
 	}
-	if err := l.cut(&r); err != nil {
+	if err := l.discardTail(&r); err != nil {
 		return nil, err
 	}
-	if r.log == 0 {
-		if r.rec.Log = l.opts.LogID; r.rec.Log == 0 {
-			r.rec.Log = l.opts.Rand()
+	if r.logID == 0 {
+		if r.result.LogID = l.opts.LogID; r.result.LogID == 0 {
+			r.result.LogID = l.opts.Rand()
 		}
 	}
-	l.keep.log = r.rec.Log
-	if l.w.shared = r.rec.Copy != 0; l.w.shared { // consensus begins its terms
-		l.becomeCopy()
-		l.w.vote, l.w.commit = r.rec.Vote, l.idx.committed().Index
-		l.settled.Store(l.w.commit)
+	l.manager.logID = r.result.LogID
+	if l.w.replicated = r.result.ReplicaID != 0; l.w.replicated { // consensus begins its terms
+		l.becomeReplica()
+		l.w.vote, l.w.commit = r.result.Vote, l.idx.lastCommitted().Index
+		l.settledIndex.Store(l.w.commit)
 	} else {
-		r.rec.Term++
+		r.result.Term++
 	}
-	l.keep.lastEpoch = 0
+	l.manager.lastEpoch = 0
 	for _, s := range r.segments {
-		l.keep.lastEpoch = max(l.keep.lastEpoch, s.epoch)
+		l.manager.lastEpoch = max(l.manager.lastEpoch, s.epoch)
 	}
 	for _, name := range r.missing {
 		if e, ok := parseSegmentName(name, segmentSuffix); ok {
-			l.keep.lastEpoch = max(l.keep.lastEpoch, e)
-			l.keep.missing = append(l.keep.missing, e)
+			l.manager.lastEpoch = max(l.manager.lastEpoch, e)
+			l.manager.missingEpochs = append(l.manager.missingEpochs, e)
 		}
 	}
 	for _, name := range r.spares {
 		if e, ok := parseSegmentName(name, spareSuffix); ok {
-			l.keep.lastEpoch = max(l.keep.lastEpoch, e)
+			l.manager.lastEpoch = max(l.manager.lastEpoch, e)
 		}
 	}
-	l.keep.spares = r.spares
+	l.manager.spares = r.spares
 	l.stats.spares.Store(int64(len(r.spares)))
-	if err := l.pickReserve(); err != nil {
+	if err := l.initDiskReserve(); err != nil {
 		return nil, err
 	}
-	if err := l.pickActive(&r); err != nil {
+	if err := l.initSegments(&r); err != nil {
 		return nil, err
 	}
-	l.keep.reclaim.Store(true)
-	if err := l.writeTable(true); err != nil {
+	l.manager.reclaimNeeded.Store(true)
+	if err := l.writeCheckpoint(true); err != nil {
 		return nil, err
 	}
-	return &r.rec, l.openStandaloneEnd(&r)
+	return &r.result, l.openStandaloneEnd(&r)
 }
 
-// cut clears the headers of groups behind the cut, and syncs everything that was kept. Groups that were only in the page
+// discardTail clears the headers of groups behind the cut, and syncs everything that was kept. Groups that were only in the page
 // cache are durable after it: it writes those again that nothing proves durable, since after a failed sync Linux takes
 // their pages for written, and another sync would pass over them.
-func (l *Lane) cut(r *recovery) error {
+func (l *Lane) discardTail(r *recovery) error {
 	dirty := map[*segment]bool{}
 	if r.lastSegment != nil {
 		dirty[r.lastSegment] = true
@@ -94,7 +94,7 @@ func (l *Lane) cut(r *recovery) error {
 		}
 		return nil
 	}
-	for _, g := range r.stale {
+	for _, g := range r.discarded {
 		if err := clearBlock(g.seg, g.pos); err != nil {
 			return err
 		}
@@ -105,8 +105,8 @@ func (l *Lane) cut(r *recovery) error {
 		}
 	}
 	var b []byte
-	for _, g := range r.refs[:len(r.refs)-len(r.stale)] {
-		if g.sequence <= r.durable || g.bad {
+	for _, g := range r.refs[:len(r.refs)-len(r.discarded)] {
+		if g.sequence <= r.durableSequence || g.bad {
 			continue
 		}
 		dirty[g.seg] = true
@@ -119,13 +119,13 @@ func (l *Lane) cut(r *recovery) error {
 			return fmt.Errorf("wal: write %s at byte %d again: %w", g.seg.name, g.pos, err)
 		}
 	}
-	if s := r.lastSegment; s != nil && !r.lastFooter && r.rec.Cut != nil {
+	if s := r.lastSegment; s != nil && !r.lastIsFooter && r.result.DiscardedTail != nil {
 		// The seal of a footer that was cut must not vouch for it.
 		if err := clearBlock(s, s.size-blockSize); err != nil {
 			return err
 		}
 	}
-	if s := r.lastSegment; s != nil && r.lastFooter && s.footerPos > 0 {
+	if s := r.lastSegment; s != nil && r.lastIsFooter && s.footerPos > 0 {
 		// The power may have gone between the footer and the seal that leads to it.
 		last := appendSeal(nil, &seal{epoch: s.epoch, salt: s.salt, footerPos: s.footerPos, lastSequence: r.sequence})
 		last = append(last, l.w.pad[:blockSize-len(last)]...)
@@ -138,7 +138,7 @@ func (l *Lane) cut(r *recovery) error {
 			return fmt.Errorf("wal: sync %s after recovery: %w", s.name, err)
 		}
 	}
-	for _, name := range r.fresh {
+	for _, name := range r.tempFiles {
 		if err := l.fs.Remove(l.dir + "/" + name); err != nil {
 			return fmt.Errorf("wal: remove unfinished %s: %w", name, err)
 		}
@@ -150,39 +150,39 @@ func (l *Lane) cut(r *recovery) error {
 	return nil
 }
 
-func (l *Lane) pickReserve() error {
-	l.keep.reserve = l.opts.ReserveBytes
-	if l.keep.reserve > 0 {
+func (l *Lane) initDiskReserve() error {
+	l.manager.reserveBytes = l.opts.ReserveBytes
+	if l.manager.reserveBytes > 0 {
 		return nil
 	}
-	free, err := l.fs.Free(l.dir)
+	free, err := l.fs.FreeBytes(l.dir)
 	if err != nil {
 		return fmt.Errorf("wal: free space of %s: %w", l.dir, err)
 	}
-	l.keep.reserve = min(free/64, 64<<20)
+	l.manager.reserveBytes = min(free/64, 64<<20)
 	return nil
 }
 
-// pickActive chooses where the log goes on and sorts the segments into live, next and dead.
-func (l *Lane) pickActive(r *recovery) error {
-	w, k := &l.w, &l.keep
-	w.sequence, w.opened, w.newest, w.term, w.echo = r.sequence, r.sequence, r.newest, r.rec.Term, r.echo
-	w.synced()
+// initSegments chooses where the log goes on and sorts the segments into live, next and dead.
+func (l *Lane) initSegments(r *recovery) error {
+	w, k := &l.w, &l.manager
+	w.sequence, w.recoveredSequence, w.lastEntry, w.term, w.prevEnds = r.sequence, r.sequence, r.lastEntry, r.result.Term, r.prevEnds
+	w.markAllDurable()
 	var live, empty []*segment
 	for _, s := range r.segments {
 		switch {
 		case r.released[s.epoch]:
-			s.letGo()
+			s.release()
 			l.stats.released.Add(1)
 		case r.lastSegment == nil || s.epoch > r.lastSegment.epoch:
 			empty = append(empty, s)
 		default:
-			s.sealed = s != r.lastSegment || r.lastFooter
+			s.sealed = s != r.lastSegment || r.lastIsFooter
 			live = append(live, s)
-			w.lastWritten = max(w.lastWritten, s.lastTime)
+			w.lastWriteMicros = max(w.lastWriteMicros, s.lastWriteMicros)
 		}
 	}
-	if r.lastSegment != nil && !r.lastFooter && !r.released[r.lastSegment.epoch] {
+	if r.lastSegment != nil && !r.lastIsFooter && !r.released[r.lastSegment.epoch] {
 		w.active = r.lastSegment
 		if err := w.active.file.pin(); err != nil {
 			return err
@@ -190,7 +190,7 @@ func (l *Lane) pickActive(r *recovery) error {
 	}
 	if w.active == nil {
 		if len(empty) == 0 {
-			s, err := l.makeSegment()
+			s, err := l.createSegment()
 			if err != nil {
 				return fmt.Errorf("wal: lane %d: %w", l.opts.Lane, err)
 			}
@@ -203,18 +203,18 @@ func (l *Lane) pickActive(r *recovery) error {
 		live = append(live, w.active)
 	}
 	for _, s := range append(empty[:len(empty):len(empty)], w.active) {
-		if err := s.extend(); err != nil {
+		if err := s.restoreSize(); err != nil {
 			return err
 		}
 	}
 	w.active.zero.restart(w.active.pos)
 	k.segments = live
-	l.publishRoom()
+	l.publishCapacity()
 	if len(empty) > 0 {
 		if err := empty[0].file.pin(); err != nil {
 			return err
 		}
-		l.setNext(empty[0])
+		l.setNextSegment(empty[0])
 		k.retired = append(k.retired, empty[1:]...)
 	}
 	for _, s := range live {
@@ -222,7 +222,7 @@ func (l *Lane) pickActive(r *recovery) error {
 			continue
 		}
 		if _, _, ok := readFooter(s.file, &s.segmentHeader, s.size); ok {
-			l.idx.dropEntries(s)
+			l.idx.dropSparseIndex(s)
 		} else {
 			s.footerPos = 0
 		}
@@ -230,8 +230,8 @@ func (l *Lane) pickActive(r *recovery) error {
 	return nil
 }
 
-// extend gives a segment that was cut short its size back: from then on a shorter one has lost something.
-func (s *segment) extend() error {
+// restoreSize gives a segment that was cut short its size back: from then on a shorter one has lost something.
+func (s *segment) restoreSize() error {
 	size, err := s.file.Size()
 	if err == nil && size < s.size {
 		err = s.file.Truncate(s.size)
@@ -246,7 +246,7 @@ func (s *segment) extend() error {
 // again from there.
 func (z *zeroState) restart(pos int64) {
 	z.mu.Lock()
-	z.used = pos
+	z.groupsEnd = pos
 	if z.zeroedTo < z.limit {
 		z.zeroedTo = pos
 	}
@@ -255,10 +255,10 @@ func (z *zeroState) restart(pos int64) {
 
 // closeFiles closes every segment file, those that a reader holds once it lets go.
 func (l *Lane) closeFiles() {
-	if l.end.file != nil {
-		l.end.file.Close()
+	if l.endFile.file != nil {
+		l.endFile.file.Close()
 	}
-	k := &l.keep
+	k := &l.manager
 	k.mu.Lock()
 	held := append([]*segment(nil), k.segments...)
 	if k.next != nil {
@@ -268,7 +268,7 @@ func (l *Lane) closeFiles() {
 	k.segments, k.next, k.retired, k.closed = nil, nil, nil, true
 	k.mu.Unlock()
 	for _, s := range held {
-		s.letGo()
+		s.release()
 	}
 	for _, s := range retired {
 		s.file.Close()

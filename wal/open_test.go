@@ -13,11 +13,11 @@ import (
 
 // TestLogThatWasThere opens directories that have to hold a certain log.
 func TestLogThatWasThere(t *testing.T) {
-	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAhead: -1, MarkAfter: time.Hour}
+	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
 	dir := t.TempDir()
 	o := openOwner(t, dir, opts)
 	o.mustPublish(1, 1, 1000)
-	log := o.rec.Log
+	log := o.rec.LogID
 	o.mustClose()
 
 	opts.LogID = log
@@ -54,10 +54,10 @@ func TestLogThatWasThere(t *testing.T) {
 
 // TestLostEnd takes away the segment in which the log ends, or a part of it. No offset that was in it is given out again.
 func TestLostEnd(t *testing.T) {
-	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAhead: -1, MarkAfter: time.Hour}
+	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
 	good := t.TempDir()
 	o := openOwner(t, good, opts)
-	opts.LogID = o.rec.Log
+	opts.LogID = o.rec.LogID
 	for {
 		o.mustPublish(1, 1, 1000)
 		if s := o.lane.StatsOffCore(); s.Segments == 3 {
@@ -105,8 +105,8 @@ func TestLostEnd(t *testing.T) {
 			}
 			o := openOwner(t, dir, opts)
 			from, _ := o.lane.End(1)
-			if lost := from != end; lost != test.lost || from < end || lost != (len(o.rec.Damage) > 0) {
-				t.Errorf("goes on at %d after %d; damage %v", from, end, o.rec.Damage)
+			if lost := from != end; lost != test.lost || from < end || lost != (len(o.rec.Corruption) > 0) {
+				t.Errorf("goes on at %d after %d; damage %v", from, end, o.rec.Corruption)
 			}
 			o.mustPublish(1, 1, 1000)
 			o.mustClose()
@@ -114,7 +114,7 @@ func TestLostEnd(t *testing.T) {
 			if again, _ := o.lane.End(1); again != from+1 {
 				t.Errorf("goes on at %d after %d", again, from)
 			}
-			read, errs := readAll(t, o.lane, 1, 1000, wal.Limits{})
+			read, errs := readAll(t, o.lane, 1, 1000, wal.ReadLimits{})
 			if len(read) == 0 || read[0] != 0 || read[len(read)-1] != from || test.lost != (len(errs) == 1) {
 				t.Errorf("%d records up to %d, %v", len(read), read[len(read)-1], errs)
 			}

@@ -34,7 +34,7 @@ func ParseMode(name string) (Mode, bool) { return record.ParseName[Mode](modeNam
 type Options struct {
 	// Lane is the lane's id. Segments of another lane in the directory refuse the start.
 	Lane uint64
-	// LogID is the Recovered.Log that the directory has to have. A directory without a log, or with another one,
+	// LogID is the Recovered.LogID that the directory has to have. A directory without a log, or with another one,
 	// refuses the start. Zero takes what is there and begins a log where there is none.
 	LogID uint64
 	// Now is the clock for append times, retention and the written times of groups. Required.
@@ -52,9 +52,9 @@ type Options struct {
 	// Notify is called, on a goroutine of the lane, whenever Drain may have something to give or a refused append may
 	// pass now. It must not block and must not call the lane. Nil means that the owner polls Drain.
 	Notify func()
-	// Lend takes the place of Notify when one batch was written alone. It may run the owner for a moment, except for
+	// RunOwner takes the place of Notify when one batch was written alone. It may run the owner for a moment, except for
 	// Close. Nil means Notify.
-	Lend func()
+	RunOwner func()
 	// Log gets one line for each thing an operator should know. Nil means silence. It may be called on any goroutine.
 	Log func(line string)
 
@@ -66,30 +66,30 @@ type Options struct {
 	MaxGroupBytes int
 	// MaxBatchBytes refuses larger batches with ErrTooLarge. Zero means 65 MiB; at most 255 MiB.
 	MaxBatchBytes int
-	// Groups is the number of group buffers: one open, the rest at the lane's goroutine. When all are full, Append
+	// GroupBuffers is the number of group buffers: one open, the rest at the lane's goroutine. When all are full, Append
 	// answers ErrBusy. Zero means 4; 2 to 64.
-	Groups int
+	GroupBuffers int
 	// SyncInterval bounds how long a written Periodic record stays unsynced. Zero means 250 ms.
 	SyncInterval time.Duration
-	// MarkAfter is the idle time after which a mark group proves the last group durable. Zero means 250 ms.
-	MarkAfter time.Duration
+	// IdleMarkDelay is the idle time after which a mark group proves the last group durable. Zero means 250 ms.
+	IdleMarkDelay time.Duration
 	// CheckpointBytes is the log written between checkpoints within a segment. Zero means 16 MiB.
 	CheckpointBytes int64
-	// ZeroAhead is the least distance in bytes that zeros run ahead of the groups in a fresh segment. Zero means
+	// ZeroAheadBytes is the least distance in bytes that zeros run ahead of the groups in a fresh segment. Zero means
 	// 32 MiB; negative turns zeroing off.
-	ZeroAhead int64
-	// ZeroRate bounds zeroing in bytes per second. Zero means 256 MiB.
-	ZeroRate int64
+	ZeroAheadBytes int64
+	// ZeroBytesPerSec bounds zeroing in bytes per second. Zero means 256 MiB.
+	ZeroBytesPerSec int64
 	// SpareSegments bounds the emptied segments kept for reuse; more are removed. Zero means 4, negative none.
 	SpareSegments int
 	// ReserveBytes of the disk are never taken by segments, so that deletion and the catalog can go on when it is
 	// full. Zero means 1/64 of the free space at open, at most 64 MiB.
 	ReserveBytes int64
-	// SparseShare is the live part of a sealed segment, in percent, below which its batches are moved to the tail so
+	// SparsePercent is the live part of a sealed segment, in percent, below which its batches are moved to the tail so
 	// that it can be freed. Zero means 12; negative turns moving off.
-	SparseShare int
-	// IndexCache bounds the sealed segments whose sparse index is kept in memory. Zero means 64.
-	IndexCache int
+	SparsePercent int
+	// IndexCacheSegments bounds the sealed segments whose sparse index is kept in memory. Zero means 64.
+	IndexCacheSegments int
 }
 
 // withDefaults returns o with its zero fields set, or an error that names every field out of bounds.
@@ -97,15 +97,15 @@ func (o Options) withDefaults() (Options, error) {
 	o.SegmentBytes = cmp.Or(o.SegmentBytes, 64<<20)
 	o.MaxGroupBytes = cmp.Or(o.MaxGroupBytes, int(min(1<<20, o.SegmentBytes/4)))
 	o.MaxBatchBytes = cmp.Or(o.MaxBatchBytes, 65<<20)
-	o.Groups = cmp.Or(o.Groups, 4)
+	o.GroupBuffers = cmp.Or(o.GroupBuffers, 4)
 	o.SyncInterval = cmp.Or(o.SyncInterval, 250*time.Millisecond)
-	o.MarkAfter = cmp.Or(o.MarkAfter, 250*time.Millisecond)
+	o.IdleMarkDelay = cmp.Or(o.IdleMarkDelay, 250*time.Millisecond)
 	o.CheckpointBytes = cmp.Or(o.CheckpointBytes, 16<<20)
-	o.ZeroAhead = cmp.Or(o.ZeroAhead, 32<<20)
-	o.ZeroRate = cmp.Or(o.ZeroRate, 256<<20)
+	o.ZeroAheadBytes = cmp.Or(o.ZeroAheadBytes, 32<<20)
+	o.ZeroBytesPerSec = cmp.Or(o.ZeroBytesPerSec, 256<<20)
 	o.SpareSegments = cmp.Or(o.SpareSegments, 4)
-	o.SparseShare = cmp.Or(o.SparseShare, 12)
-	o.IndexCache = cmp.Or(o.IndexCache, 64)
+	o.SparsePercent = cmp.Or(o.SparsePercent, 12)
+	o.IndexCacheSegments = cmp.Or(o.IndexCacheSegments, 64)
 	if o.openBackend == nil {
 		o.openBackend = newBackend
 	}
@@ -115,8 +115,8 @@ func (o Options) withDefaults() (Options, error) {
 	if o.Notify == nil {
 		o.Notify = func() {}
 	}
-	if o.Lend == nil {
-		o.Lend = o.Notify
+	if o.RunOwner == nil {
+		o.RunOwner = o.Notify
 	}
 	if o.Log == nil {
 		o.Log = func(string) {}
@@ -141,13 +141,13 @@ func (o Options) withDefaults() (Options, error) {
 		"MaxGroupBytes %d is not from 1 to a quarter of SegmentBytes %d", o.MaxGroupBytes, o.SegmentBytes)
 	check(o.MaxBatchBytes > 0 && o.MaxBatchBytes <= 255<<20,
 		"MaxBatchBytes %d is not from 1 to 267386880", o.MaxBatchBytes)
-	check(o.Groups >= 2 && o.Groups <= 64, "Groups %d is not from 2 to 64", o.Groups)
+	check(o.GroupBuffers >= 2 && o.GroupBuffers <= 64, "Groups %d is not from 2 to 64", o.GroupBuffers)
 	check(o.SyncInterval > 0, "SyncInterval %v is not positive", o.SyncInterval)
-	check(o.MarkAfter > 0, "MarkAfter %v is not positive", o.MarkAfter)
+	check(o.IdleMarkDelay > 0, "MarkAfter %v is not positive", o.IdleMarkDelay)
 	check(o.CheckpointBytes > 0, "CheckpointBytes %d is not positive", o.CheckpointBytes)
-	check(o.ZeroRate > 0, "ZeroRate %d is not positive", o.ZeroRate)
+	check(o.ZeroBytesPerSec > 0, "ZeroRate %d is not positive", o.ZeroBytesPerSec)
 	check(o.ReserveBytes >= 0, "ReserveBytes %d is negative", o.ReserveBytes)
-	check(o.SparseShare <= 50, "SparseShare %d is above 50", o.SparseShare)
-	check(o.IndexCache > 0, "IndexCache %d is not positive", o.IndexCache)
+	check(o.SparsePercent <= 50, "SparseShare %d is above 50", o.SparsePercent)
+	check(o.IndexCacheSegments > 0, "IndexCache %d is not positive", o.IndexCacheSegments)
 	return o, errors.Join(errs...)
 }

@@ -28,8 +28,8 @@ func (o *owner) OnDurable(_ uint64, _ record.Offset, token uint64, err error) { 
 func diskOptions(d *faultfs.Disk) wal.Options {
 	var clock atomic.Int64
 	return wal.Options{Lane: 9, FS: d, SegmentBytes: 64 << 10, MaxGroupBytes: 16 << 10,
-		Backend: wal.BackendSync, ZeroAhead: -1,
-		MarkAfter: time.Hour, Now: func() time.Time { return time.UnixMicro(clock.Add(1000)) }}
+		Backend: wal.BackendSync, ZeroAheadBytes: -1,
+		IdleMarkDelay: time.Hour, Now: func() time.Time { return time.UnixMicro(clock.Add(1000)) }}
 }
 
 func tryOpen(t testing.TB, dir string, opts wal.Options) (*owner, error) {
@@ -136,7 +136,7 @@ func (o *owner) mustClose() {
 }
 
 // readAll reads a shard from its start and returns the offsets that read back and the errors in between.
-func readAll(t testing.TB, l *wal.Lane, shard uint64, size int, lim wal.Limits) (good []record.Offset, errs []error) {
+func readAll(t testing.TB, l *wal.Lane, shard uint64, size int, lim wal.ReadLimits) (good []record.Offset, errs []error) {
 	t.Helper()
 	start, end, ok := l.RangeOffCore(shard)
 	if !ok {
@@ -148,7 +148,7 @@ func readAll(t testing.TB, l *wal.Lane, shard uint64, size int, lim wal.Limits) 
 		batches, err := r.Read(lim)
 		if err != nil {
 			errs = append(errs, err)
-			d, ok := err.(*wal.DamageError)
+			d, ok := err.(*wal.CorruptionError)
 			if !ok || d.To <= r.Offset() {
 				return good, errs
 			}

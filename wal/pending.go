@@ -19,21 +19,21 @@ type pendingEntry struct {
 	epoch    uint64
 	seg      *segment // of that epoch; nil in recovery when it has gone since
 	pos      int64
-	before   []shardEnd // where its records begin
+	prevEnds []shardEnd // where its records begin
 	deferred []deferredBatch
 }
 
 type deferredBatch struct {
-	Batch // without its value, but for the members
-	size  uint32
-	entry int
+	Batch    // without its value, but for the members
+	size     uint32
+	dirIndex int
 }
 
-// committed returns the newest entry that the index has taken up whole.
-func (x *index) committed() EntryID { return lastOf(x.terms) }
+// lastCommitted returns the newest entry that the index has taken up whole.
+func (x *index) lastCommitted() EntryID { return lastEntryID(x.terms) }
 
-// advance makes id the newest committed entry.
-func (x *index) advance(id EntryID) {
+// setLastCommitted makes id the newest committed entry.
+func (x *index) setLastCommitted(id EntryID) {
 	switch n := len(x.terms); {
 	case n > 0 && x.terms[n-1].Term == id.Term:
 		x.terms = x.terms[:n-1]
@@ -43,11 +43,11 @@ func (x *index) advance(id EntryID) {
 	x.terms = append(x.terms, id)
 }
 
-// begin takes up the header of a group, before its batches are given to take. It returns nil for a group that counts
+// beginGroup takes up the header of a group, before its batches are given to take. It returns nil for a group that counts
 // at once.
-func (x *index) begin(h *groupHeader, seg *segment, pos int64) *pendingEntry {
-	if !h.shared {
-		x.advance(h.newest())
+func (x *index) beginGroup(h *groupHeader, seg *segment, pos int64) *pendingEntry {
+	if !h.replicated {
+		x.setLastCommitted(h.lastEntry())
 		return nil
 	}
 	x.commit(h.commit)
@@ -55,12 +55,12 @@ func (x *index) begin(h *groupHeader, seg *segment, pos int64) *pendingEntry {
 		return nil
 	}
 	x.rollBack(h.index)
-	p := &pendingEntry{EntryID: h.newest(), epoch: seg.epoch, seg: seg, pos: pos}
+	p := &pendingEntry{EntryID: h.lastEntry(), epoch: seg.epoch, seg: seg, pos: pos}
 	for i := range h.dir {
-		if e := &h.dir[i]; e.kind.takesOffsets() {
-			if s := x.shard(e.shard); s.awaited != h.sequence {
-				s.awaited = h.sequence
-				p.before = append(p.before, shardEnd{e.shard, e.base})
+		if e := &h.dir[i]; e.kind.hasOffsets() {
+			if s := x.ensureShard(e.shard); s.lastPendingSequence != h.sequence {
+				s.lastPendingSequence = h.sequence
+				p.prevEnds = append(p.prevEnds, shardEnd{e.shard, e.base})
 			}
 		}
 	}
@@ -68,9 +68,9 @@ func (x *index) begin(h *groupHeader, seg *segment, pos int64) *pendingEntry {
 	return p
 }
 
-// take is apply for a batch of what begin has returned.
-func (x *index) take(p *pendingEntry, b *Batch, size uint32, seg *segment, pos int64, i int) {
-	if p == nil || b.Kind.takesOffsets() || b.Kind == kindStart && x.shard(b.Shard).end == 0 { // the last frees nothing
+// applyOrDefer is apply for a batch of what begin has returned.
+func (x *index) applyOrDefer(p *pendingEntry, b *Batch, size uint32, seg *segment, pos int64, i int) {
+	if p == nil || b.Kind.hasOffsets() || b.Kind == kindSetStart && x.ensureShard(b.Shard).end == 0 { // the last frees nothing
 		x.apply(b, size, seg, pos, i)
 		return
 	}
@@ -88,10 +88,10 @@ func (x *index) commit(index uint64) (freed bool) {
 		p := x.pending[n]
 		for i := range p.deferred {
 			d := &p.deferred[i]
-			x.apply(&d.Batch, d.size, p.seg, p.pos, d.entry)
+			x.apply(&d.Batch, d.size, p.seg, p.pos, d.dirIndex)
 		}
 		freed = freed || len(p.deferred) > 0 || p.seg != nil && p.seg.sealed
-		x.advance(p.EntryID)
+		x.setLastCommitted(p.EntryID)
 	}
 	x.pending = slices.Delete(x.pending, 0, n)
 	return freed
@@ -100,10 +100,10 @@ func (x *index) commit(index uint64) (freed bool) {
 // rollBack forgets the pending entries from an index on.
 func (x *index) rollBack(from uint64) {
 	for n := len(x.pending); n > 0 && x.pending[n-1].Index >= from; n-- {
-		for _, was := range x.pending[n-1].before {
-			s := x.shard(was.shard)
-			s.cutFrom(was.end)
-			s.end = max(s.start, was.end)
+		for _, prev := range x.pending[n-1].prevEnds {
+			s := x.ensureShard(prev.shard)
+			s.truncateExtents(prev.end)
+			s.end = max(s.start, prev.end)
 			for i := range s.extents {
 				s.extents[i].closed = true // a reader of one that grew on would come by the replaced records
 			}
@@ -112,17 +112,17 @@ func (x *index) rollBack(from uint64) {
 	}
 }
 
-// awaitsIn says whether a pending entry stands in a segment.
-func (x *index) awaitsIn(s *segment) bool {
+// hasPendingIn says whether a pending entry stands in a segment.
+func (x *index) hasPendingIn(s *segment) bool {
 	return slices.ContainsFunc(x.pending, func(p *pendingEntry) bool { return p.seg == s })
 }
 
 // sumBefore returns the sum of the entry before an index, which is above the committed one.
 func (x *index) sumBefore(index uint64) uint32 {
-	if at := x.committed(); index > at.Index+1 {
+	if at := x.lastCommitted(); index > at.Index+1 {
 		return x.pending[index-at.Index-2].Sum
 	}
-	return x.committed().Sum
+	return x.lastCommitted().Sum
 }
 
 // endAt returns the end of a shard when the entries up to an index count.
@@ -131,25 +131,25 @@ func (x *index) endAt(s *shardIndex, index uint64) record.Offset {
 		if p.Index <= index {
 			continue
 		}
-		for _, was := range p.before {
-			if was.shard == s.id {
-				return max(s.start, was.end)
+		for _, prev := range p.prevEnds {
+			if prev.shard == s.id {
+				return max(s.start, prev.end)
 			}
 		}
 	}
 	return s.end
 }
 
-// visible returns the first offset of a shard that readers may not see.
-func (x *index) visible(s *shardIndex) record.Offset { return x.endAt(s, x.known.Load()) }
+// visibleEnd returns the first offset of a shard that readers may not see.
+func (x *index) visibleEnd(s *shardIndex) record.Offset { return x.endAt(s, x.commitIndex.Load()) }
 
-// share makes the lane a copy. With members, all that it has counts from here on, and they are its next entry.
-func (x *index) share(self uint64, term Term, members []byte) {
-	x.self = self
+// becomeReplica makes the lane a copy. With members, all that it has counts from here on, and they are its next entry.
+func (x *index) becomeReplica(self uint64, term Term, members []byte) {
+	x.replicaID = self
 	if len(members) > 0 {
 		x.commit(1<<64 - 1)
-		at := x.committed()
-		x.advance(EntryID{at.Index + 1, term, at.Sum})
+		at := x.lastCommitted()
+		x.setLastCommitted(EntryID{at.Index + 1, term, at.Sum})
 		x.members = slices.Clone(members)
 	}
 }
@@ -158,21 +158,21 @@ func (x *index) share(self uint64, term Term, members []byte) {
 func (x *index) snapshot() *Snapshot {
 	all := &Snapshot{Terms: slices.Clone(x.terms), Members: x.members}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
-		all.Shards = append(all.Shards, x.snapshotOf(x.shards[id], 0))
+		all.Shards = append(all.Shards, x.shardSnapshot(x.shards[id], 0))
 	}
 	return all
 }
 
-func (x *index) snapshotOf(s *shardIndex, index uint64) SnapshotShard {
-	t := SnapshotShard{ID: s.id, Start: s.start, End: x.endAt(s, index), LastTime: s.lastTime}
-	for _, r := range s.registers {
-		t.Registers = append(t.Registers, SnapshotRegister{r.slot, r.offset})
+func (x *index) shardSnapshot(s *shardIndex, index uint64) SnapshotShard {
+	t := SnapshotShard{ID: s.id, Start: s.start, End: x.endAt(s, index), LastTimeMicros: s.lastTime}
+	for _, r := range s.slots {
+		t.Slots = append(t.Slots, SnapshotSlot{r.slot, r.offset})
 	}
 	return t
 }
 
-// install moves the index to a snapshot. Records that the lane already has stay; the rest are holes until backfilled.
-func (x *index) install(to *Snapshot) {
+// installSnapshot moves the index to a snapshot. Records that the lane already has stay; the rest are holes until backfilled.
+func (x *index) installSnapshot(to *Snapshot) {
 	for _, p := range slices.Backward(x.pending) {
 		// This copy may be one of the majority that has them.
 		if slices.ContainsFunc(to.Terms, func(t EntryID) bool { return t.Term == p.Term && t.Index >= p.Index }) {
@@ -184,37 +184,37 @@ func (x *index) install(to *Snapshot) {
 	x.terms, x.members = to.Terms, to.Members
 	shards := make(map[uint64]*shardIndex, len(to.Shards))
 	for _, t := range to.Shards {
-		s := x.shard(t.ID)
-		s.cutFrom(t.End)
-		s.start, s.end, s.lastTime = min(s.start, t.Start), t.End, t.LastTime
+		s := x.ensureShard(t.ID)
+		s.truncateExtents(t.End)
+		s.start, s.end, s.lastTime = min(s.start, t.Start), t.End, t.LastTimeMicros
 		s.setStart(t.Start)
-		had := s.registers
-		s.registers = nil
-		for _, want := range t.Registers {
-			r := register{slot: want.Slot, offset: want.Offset}
-			if i := slices.IndexFunc(had, func(o register) bool { return o.slot == r.slot && o.offset == r.offset }); i >= 0 {
+		had := s.slots
+		s.slots = nil
+		for _, want := range t.Slots {
+			r := slotLocation{slot: want.Slot, offset: want.Offset}
+			if i := slices.IndexFunc(had, func(o slotLocation) bool { return o.slot == r.slot && o.offset == r.offset }); i >= 0 {
 				r = had[i]
 			}
-			s.registers = append(s.registers, r)
+			s.slots = append(s.slots, r)
 		}
 		shards[t.ID] = s
 	}
 	x.shards = shards
 }
 
-// appendCopy appends what a checkpoint keeps of a copy besides its table. recovery.restoreCopy reads it back.
-func (x *index) appendCopy(dst []byte) []byte {
-	dst = record.AppendBytes(appendTerms(record.AppendNumbers(dst, x.self), x.terms), x.members)
+// appendReplicaState appends what a checkpoint keeps of a copy besides its table. recovery.restoreReplicaState reads it back.
+func (x *index) appendReplicaState(dst []byte) []byte {
+	dst = record.AppendBytes(appendTerms(record.AppendNumbers(dst, x.replicaID), x.terms), x.members)
 	dst = record.AppendNumbers(dst, uint64(len(x.pending)))
 	for _, p := range x.pending {
-		dst = record.AppendNumbers(dst, p.Index, uint64(p.Term), uint64(p.Sum), p.epoch, uint64(p.pos), uint64(len(p.before)))
-		for _, was := range p.before {
-			dst = record.AppendNumbers(dst, was.shard, uint64(was.end))
+		dst = record.AppendNumbers(dst, p.Index, uint64(p.Term), uint64(p.Sum), p.epoch, uint64(p.pos), uint64(len(p.prevEnds)))
+		for _, prev := range p.prevEnds {
+			dst = record.AppendNumbers(dst, prev.shard, uint64(prev.end))
 		}
 		dst = record.AppendNumbers(dst, uint64(len(p.deferred)))
 		for _, d := range p.deferred {
 			dst = record.AppendNumbers(dst, uint64(d.Kind), uint64(d.Slot), d.Shard, uint64(d.Base))
-			dst = record.AppendNumbers(record.AppendBytes(dst, d.Records), uint64(d.size), uint64(d.entry))
+			dst = record.AppendNumbers(record.AppendBytes(dst, d.Records), uint64(d.size), uint64(d.dirIndex))
 		}
 	}
 	// Footers may have replaced records where a snapshot has made a hole since.
@@ -226,16 +226,16 @@ func (x *index) appendCopy(dst []byte) []byte {
 	return dst
 }
 
-// restoreCopy takes up what appendCopy has written. The records of pending entries are in the index already.
-func (r *recovery) restoreCopy(b []byte) {
-	x, f := r.idx, record.FieldsOf(b)
-	x.self, x.terms, x.members, x.pending = f.Number(), parseTerms(&f), f.Bytes(), nil
-	r.rec.Broken = false // the table has all that older segments have said
+// restoreReplicaState takes up what appendReplicaState has written. The records of pending entries are in the index already.
+func (r *recovery) restoreReplicaState(b []byte) {
+	x, f := r.idx, record.NewFields(b)
+	x.replicaID, x.terms, x.members, x.pending = f.Number(), parseTerms(&f), f.Bytes(), nil
+	r.result.StateLost = false // the table has all that older segments have said
 	for range f.Count() {
 		p := &pendingEntry{EntryID: EntryID{f.Number(), Term(f.Number()), uint32(f.Number())}, epoch: f.Number()}
 		p.seg, p.pos = r.byEpoch[p.epoch], int64(f.Number())
 		for range f.Count() {
-			p.before = append(p.before, shardEnd{f.Number(), f.Offset()})
+			p.prevEnds = append(p.prevEnds, shardEnd{f.Number(), f.Offset()})
 		}
 		for range f.Count() {
 			b := Batch{Kind: Kind(f.Number()), Slot: uint8(f.Number()), Shard: f.Number(), Base: f.Offset(), Records: f.Bytes()}
@@ -244,41 +244,41 @@ func (r *recovery) restoreCopy(b []byte) {
 		x.pending = append(x.pending, p)
 	}
 	for len(f.Rest()) > 0 {
-		x.shard(f.Number()).remove(f.Offset(), f.Offset())
+		x.ensureShard(f.Number()).removeRange(f.Offset(), f.Offset())
 	}
 }
 
-// pendingGroup reads the group of a pending entry. Where it is not whole the result is nil, and the copy broken.
-func (r *recovery) pendingGroup(seg *segment, pos int64) (*group, error) {
+// readPendingGroup reads the group of a pending entry. Where it is not whole the result is nil, and the copy broken.
+func (r *recovery) readPendingGroup(seg *segment, pos int64) (*scannedGroup, error) {
 	if seg != nil {
-		sc := &scanner{f: seg.file, h: &seg.segmentHeader, end: seg.size - blockSize, win: make([]byte, blockSize)}
-		if g, ok, err := sc.at(pos); err != nil || ok && g.bad == 0 {
+		sc := &scanner{f: seg.file, header: &seg.segmentHeader, end: seg.size - blockSize, window: make([]byte, blockSize)}
+		if g, ok, err := sc.readGroup(pos); err != nil || ok && g.badBatches == 0 {
 			return g, err
 		}
 	}
-	r.rec.Broken = true
+	r.result.StateLost = true
 	return nil, nil
 }
 
-// reportCopy gives the caller what consensus begins with.
-func (r *recovery) reportCopy() error {
+// reportReplicaState gives the caller what consensus begins with.
+func (r *recovery) reportReplicaState() error {
 	x := r.idx
-	if r.rec.Copy = x.self; x.self == 0 {
+	if r.result.ReplicaID = x.replicaID; x.replicaID == 0 {
 		return nil
 	}
-	r.rec.Term = r.keptTerm // inspectTail raises it if the discarded tail had a later term
+	r.result.Term = r.keptTerm // inspectTail raises it if the discarded tail had a later term
 	for _, p := range x.pending {
-		g, err := r.pendingGroup(p.seg, p.pos)
+		g, err := r.readPendingGroup(p.seg, p.pos)
 		if g == nil {
 			return err
 		}
 		e := Entry{Index: p.Index, Term: p.Term}
-		if e.Members = len(g.dir) > 0 && g.dir[0].kind == kindMembers; e.Members {
+		if e.IsConfChange = len(g.dir) > 0 && g.dir[0].kind == kindMembers; e.IsConfChange {
 			e.Data = p.deferred[0].Records
 		} else if len(g.dir) > 0 {
 			e.Data = packBatches(g.dir, g.body)
 		}
-		r.rec.Pending = append(r.rec.Pending, e)
+		r.result.Pending = append(r.result.Pending, e)
 	}
 	return nil
 }

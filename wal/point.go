@@ -11,22 +11,22 @@ import (
 // Point reads take one batch of the log and no more than what leads to it.
 
 const (
-	// pointWindow is how much is read at once on the way to a group: eight groups of one small batch each.
-	pointWindow = 32 << 10
-	// maxKeptWindow bounds the window that is kept for the next read.
-	maxKeptWindow = 256 << 10
+	// pointReadWindow is how much is read at once on the way to a group: eight groups of one small batch each.
+	pointReadWindow = 32 << 10
+	// maxPooledWindow bounds the window that is kept for the next read.
+	maxPooledWindow = 256 << 10
 )
 
-var pointScanners = sync.Pool{New: func() any { return &scanner{win: make([]byte, pointWindow)} }}
+var pointScanners = sync.Pool{New: func() any { return &scanner{window: make([]byte, pointReadWindow)} }}
 
-// point runs f with a scanner of the segment for a point read.
-func (s *segment) point(f func(sc *scanner) error) error {
-	return s.file.with(func(file File) error {
+// withPointScanner runs f with a scanner of the segment for a point read.
+func (s *segment) withPointScanner(f func(sc *scanner) error) error {
+	return s.file.withFile(func(file File) error {
 		sc := pointScanners.Get().(*scanner)
-		sc.f, sc.h, sc.end, sc.base, sc.n = file, &s.segmentHeader, s.size-blockSize, 0, 0
+		sc.f, sc.header, sc.end, sc.windowPos, sc.windowLen = file, &s.segmentHeader, s.size-blockSize, 0, 0
 		err := f(sc)
-		sc.f, sc.h = nil, nil
-		if len(sc.win) <= maxKeptWindow {
+		sc.f, sc.header = nil, nil
+		if len(sc.window) <= maxPooledWindow {
 			pointScanners.Put(sc)
 		}
 		return err
@@ -36,7 +36,7 @@ func (s *segment) point(f func(sc *scanner) error) error {
 // ReadRecordOffCore returns the payload of one record, which is the caller's. BenchmarkReadRecord compares it with a
 // Reader, which prepares to go on. It blocks for the disk.
 //
-// Errors: *TrimmedError below the start, *DamageError, ErrUnknownShard, or the failed read.
+// Errors: *TrimmedError below the start, *CorruptionError, ErrUnknownShard, or the failed read.
 func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error) {
 	if payload := l.readPoint(shard, at); payload != nil {
 		return payload, nil
@@ -44,7 +44,7 @@ func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error)
 	// A Reader finds out what is wrong, if anything is: retention may have moved the record meanwhile.
 	r := l.NewReaderOffCore(shard, at)
 	defer r.Close()
-	batches, err := r.Read(Limits{Records: 1, To: at + 1})
+	batches, err := r.Read(ReadLimits{Records: 1, To: at + 1})
 	if err != nil {
 		return nil, err
 	}
@@ -62,32 +62,32 @@ func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
 	s := x.shards[shard]
 	var e *extent
 	if s != nil && at >= s.start && at < s.end {
-		e, _ = s.find(at)
+		e, _ = s.findExtent(at)
 	}
 	if e == nil {
 		x.mu.RUnlock()
 		return nil
 	}
 	seg := e.seg
-	place, likely := placeOf(e.entries, at)
-	seg.hold()
+	indexedPos, estimatedPos := estimatePosition(e.entries, at)
+	seg.acquire()
 	x.mu.RUnlock()
-	defer seg.letGo()
-	if place == 0 {
-		entries, err := l.sealedEntries(seg, shard, at)
+	defer seg.release()
+	if indexedPos == 0 {
+		entries, err := l.sealedIndexEntries(seg, shard, at)
 		if err != nil {
 			return nil
 		}
-		place, likely = placeOf(entries, at)
+		indexedPos, estimatedPos = estimatePosition(entries, at)
 	}
-	_ = seg.point(func(sc *scanner) error {
+	_ = seg.withPointScanner(func(sc *scanner) error {
 		var b Batch
 		var ok bool
 		var err error
-		for back := int64(pointWindow / 2); !ok && err == nil; back *= 4 {
-			pos := sc.groupFrom(max(likely-back, place))
-			b, ok, err = sc.find(pos, shard, at)
-			if pos <= place {
+		for back := int64(pointReadWindow / 2); !ok && err == nil; back *= 4 {
+			pos := sc.findGroupStart(max(estimatedPos-back, indexedPos))
+			b, ok, err = sc.findBatch(pos, shard, at)
+			if pos <= indexedPos {
 				break
 			}
 		}
@@ -100,9 +100,9 @@ func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
 	return payload
 }
 
-// placeOf returns the position of the group that a sparse index names for an offset, which is that of the offset or one
+// estimatePosition returns the position of the group that a sparse index names for an offset, which is that of the offset or one
 // before it, and where the offset is if records are spread evenly. Both are 0 when the index does not name one.
-func placeOf(entries []indexEntry, offset record.Offset) (known, likely int64) {
+func estimatePosition(entries []indexEntry, offset record.Offset) (known, likely int64) {
 	i := sort.Search(len(entries), func(i int) bool { return entries[i].offset > offset })
 	if i == 0 {
 		return 0, 0
@@ -116,35 +116,35 @@ func placeOf(entries []indexEntry, offset record.Offset) (known, likely int64) {
 	return known, known + int64(blocks*part)*blockSize
 }
 
-// groupFrom returns the position of the first group that begins at pos or in the window behind it, else pos.
-func (s *scanner) groupFrom(pos int64) int64 {
-	for near := pos; near < pos+pointWindow; near += blockSize {
-		head, _, err := s.head(near)
+// findGroupStart returns the position of the first group that begins at pos or in the window behind it, else pos.
+func (s *scanner) findGroupStart(pos int64) int64 {
+	for near := pos; near < pos+pointReadWindow; near += blockSize {
+		head, _, err := s.readRawHeader(near)
 		if err != nil {
 			break
 		}
-		if head != nil && parseGroupHeader(head, &s.g.groupHeader) == nil && s.g.epoch == s.h.epoch && s.g.salt == s.h.salt {
+		if head != nil && parseGroupHeader(head, &s.g.groupHeader) == nil && s.g.epoch == s.header.epoch && s.g.salt == s.header.salt {
 			return near
 		}
 	}
 	return pos
 }
 
-// find returns the batch with a shard's record, from the group at pos on. On the way it takes directories as they are;
+// findBatch returns the batch with a shard's record, from the group at pos on. On the way it takes directories as they are;
 // the group that it stops at is checked. It gives up where it sees a later record of the shard.
-func (s *scanner) find(pos int64, shard uint64, at record.Offset) (b Batch, ok bool, err error) {
+func (s *scanner) findBatch(pos int64, shard uint64, at record.Offset) (b Batch, ok bool, err error) {
 	for {
-		head, bodyLen, err := s.head(pos)
+		head, bodyLen, err := s.readRawHeader(pos)
 		if head == nil {
 			return b, false, err
 		}
 		for i := range int(le.Uint16(head[60:])) {
-			e := head[groupFixed+i*dirEntrySize:]
+			e := head[groupHeaderSize+i*dirEntrySize:]
 			base, count := record.Offset(le.Uint64(e[8:])), record.Offset(le.Uint32(e[16:]))
 			switch {
 			case le.Uint64(e) != shard || count == 0:
 			case at-base < count:
-				return s.entry(pos, i)
+				return s.readBatch(pos, i)
 			case at < base:
 				return b, false, nil
 			}
@@ -153,9 +153,9 @@ func (s *scanner) find(pos int64, shard uint64, at record.Offset) (b Batch, ok b
 	}
 }
 
-// head returns the encoded header of the group at pos, unchecked; nil when there is none.
-func (s *scanner) head(pos int64) (head []byte, bodyLen uint32, err error) {
-	b, err := s.need(pos, blockSize)
+// readRawHeader returns the encoded header of the group at pos, unchecked; nil when there is none.
+func (s *scanner) readRawHeader(pos int64) (head []byte, bodyLen uint32, err error) {
+	b, err := s.readBytes(pos, blockSize)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -164,27 +164,27 @@ func (s *scanner) head(pos int64) (head []byte, bodyLen uint32, err error) {
 		return nil, 0, nil
 	}
 	if len(b) < n {
-		if b, err = s.need(pos, n); len(b) < n {
+		if b, err = s.readBytes(pos, n); len(b) < n {
 			return nil, 0, err
 		}
 	}
 	return b[:n], bodyLen, nil
 }
 
-// entry reads one batch of the group at pos: that of directory entry i. The header and the batch are read and checked,
+// readBatch reads one batch of the group at pos: that of directory entry i. The header and the batch are read and checked,
 // the rest of the group is not. ok is false when they do not read back; err is a failed read only. The batch lives
 // until the scanner moves on.
-func (s *scanner) entry(pos int64, i int) (b Batch, ok bool, err error) {
-	head, _, err := s.head(pos)
+func (s *scanner) readBatch(pos int64, i int) (b Batch, ok bool, err error) {
+	head, _, err := s.readRawHeader(pos)
 	g := &s.g
-	if head == nil || parseGroupHeader(head, &g.groupHeader) != nil || g.epoch != s.h.epoch || g.salt != s.h.salt ||
+	if head == nil || parseGroupHeader(head, &g.groupHeader) != nil || g.epoch != s.header.epoch || g.salt != s.header.salt ||
 		i >= len(g.dir) {
 		return b, false, err
 	}
 	e := &g.dir[i]
-	body, err := s.need(pos+g.entryOffset(i), int(e.size))
+	body, err := s.readBytes(pos+g.entryOffset(i), int(e.size))
 	if len(body) < int(e.size) || checksum(body) != e.crc || parseBatch(body, &b) != nil ||
-		b.Kind.takesOffsets() && g.truncates(e.shard) {
+		b.Kind.hasOffsets() && g.truncatesShard(e.shard) {
 		return b, false, err
 	}
 	return b, true, nil

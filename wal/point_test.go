@@ -15,7 +15,7 @@ import (
 // truncated ones.
 func TestReadRecord(t *testing.T) {
 	opts := testOptions()
-	opts.SegmentBytes, opts.SparseShare = 256<<10, 30
+	opts.SegmentBytes, opts.SparsePercent = 256<<10, 30
 	r := openRig(t, t.TempDir(), opts)
 	defer r.close()
 	rng := rand.New(rand.NewPCG(1, 1))
@@ -54,7 +54,7 @@ func TestReadRecord(t *testing.T) {
 	for shard := uint64(1); shard <= 3; shard++ {
 		start, end, _ := r.lane.RangeOffCore(shard)
 		for at := start; at < end; at++ {
-			want := testRecord(shard, at, size(shard, at))[record.HeadBytes:]
+			want := testRecord(shard, at, size(shard, at))[record.LengthPrefixBytes:]
 			found, err := r.lane.ReadRecordOffCore(shard, at)
 			if err != nil || !bytes.Equal(found, want) {
 				t.Fatalf("shard %d offset %d: %d bytes %.20q, %v, want %d %.20q", shard, at, len(found), found, err, len(want), want)
@@ -97,7 +97,7 @@ func TestReadRecordDamaged(t *testing.T) {
 	}
 	for o := range record.Offset(3) {
 		got, err := r.lane.ReadRecordOffCore(1, o)
-		if damaged := errors.As(err, new(*DamageError)); damaged != (o == 1) || !damaged && len(got) != 100 {
+		if corrupt := errors.As(err, new(*CorruptionError)); corrupt != (o == 1) || !corrupt && len(got) != 100 {
 			t.Errorf("offset %d: %d bytes, %v", o, len(got), err)
 		}
 	}
@@ -170,7 +170,7 @@ func TestReserve(t *testing.T) {
 	append := func(reserved int64) error {
 		end, _ := r.lane.End(1)
 		b := testBatch(1, end, 1, size)
-		b.Reserved = reserved
+		b.ReservedBytes = reserved
 		_, err := r.lane.Append(b, OnCommit, 1)
 		r.lane.Commit()
 		return err
@@ -209,7 +209,7 @@ func TestReserve(t *testing.T) {
 	if n < 50 {
 		t.Errorf("a full disk takes %d batches that free room", n)
 	}
-	if p := r.lane.promised.Load(); p != 0 {
+	if p := r.lane.reservedBytes.Load(); p != 0 {
 		t.Errorf("%d bytes are promised to nobody", p)
 	}
 }
@@ -217,7 +217,7 @@ func TestReserve(t *testing.T) {
 // BenchmarkReadRecord reads records at random offsets from the page cache, with lone groups and with groups of 64.
 func BenchmarkReadRecord(b *testing.B) {
 	for _, group := range []int{1, 64} {
-		r := openRig(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAhead: -1})
+		r := openRig(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1})
 		for range 50000 / group {
 			for range group {
 				base, _ := r.lane.End(1)
@@ -240,7 +240,7 @@ func BenchmarkReadRecord(b *testing.B) {
 			reader := r.lane.NewReaderOffCore(1, 0)
 			for range b.N {
 				reader.Seek(record.Offset(rand.Uint64N(end)))
-				if _, err := reader.Read(Limits{Records: 1}); err != nil {
+				if _, err := reader.Read(ReadLimits{Records: 1}); err != nil {
 					b.Fatal(err)
 				}
 			}

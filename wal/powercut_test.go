@@ -63,8 +63,8 @@ func cutPayload(shard uint64, off record.Offset, version uint32, size int) []byt
 
 // checkLane compares an open lane with what was promised before (acked) and what was asked for by now (issued).
 func checkLane(l *wal.Lane, rec *wal.Recovered, acked, issued map[uint64]cutShard) error {
-	if len(rec.Damage) > 0 || len(rec.Suspect) > 0 {
-		return fmt.Errorf("damage after a power cut: %v %v %v", rec.Damage, rec.Suspect, rec.Notices)
+	if len(rec.Corruption) > 0 || len(rec.UnknownEndShards) > 0 {
+		return fmt.Errorf("damage after a power cut: %v %v %v", rec.Corruption, rec.UnknownEndShards, rec.Warnings)
 	}
 	for id, a := range acked {
 		i := issued[id]
@@ -93,7 +93,7 @@ func checkLane(l *wal.Lane, rec *wal.Recovered, acked, issued map[uint64]cutShar
 		if err := readBack(l, id, start, end, &a, &i); err != nil {
 			return err
 		}
-		if v, _, ok, err := l.RegisterOffCore(id, 3); err != nil {
+		if v, _, ok, err := l.ReadSnapshotSlotOffCore(id, 3); err != nil {
 			return err
 		} else if a.reg[0] > 0 && !ok {
 			return fmt.Errorf("shard %d lost its register", id)
@@ -110,7 +110,7 @@ func readBack(l *wal.Lane, id uint64, start, end record.Offset, a, i *cutShard) 
 	r := l.NewReaderOffCore(id, start)
 	defer r.Close()
 	for r.Offset() < end {
-		batches, err := r.Read(wal.Limits{})
+		batches, err := r.Read(wal.ReadLimits{})
 		if err != nil {
 			return fmt.Errorf("shard %d at %d of [%d, %d): %w", id, r.Offset(), start, end, err)
 		}
@@ -168,7 +168,7 @@ func (c *cutter) rand() *rand.Rand {
 	return rand.New(rand.NewPCG(c.rng.Uint64(), c.rng.Uint64()))
 }
 
-var survivals = []faultfs.Survival{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}
+var survivals = []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}
 
 // hook cuts the power at one operation of d.
 // acked is what was promised before the operation; the lane's other goroutine may go on meanwhile.
@@ -208,7 +208,7 @@ func (c *cutter) hook(d *faultfs.Disk, op faultfs.Op, acked map[uint64]cutShard,
 
 func (c *cutter) check(image *faultfs.Disk, acked, issued map[uint64]cutShard) error {
 	opts := c.opts
-	opts.FS, opts.Notify, opts.MarkAfter = image, nil, time.Hour
+	opts.FS, opts.Notify, opts.IdleMarkDelay = image, nil, time.Hour
 	l, rec, err := wal.Open("lane", opts)
 	if err != nil {
 		return fmt.Errorf("start refused: %w", err)
@@ -339,7 +339,7 @@ func (o *cutOwner) step(ids []uint64) []uint64 {
 		value := binary.LittleEndian.AppendUint64(nil, s.reg[1])
 		now := s.reg[1]
 		o.mu.Unlock()
-		b := &wal.Batch{Kind: wal.KindRegister, Slot: 3, Shard: id, Records: value}
+		b := &wal.Batch{Kind: wal.KindSnapshotSlot, Slot: 3, Shard: id, Records: value}
 		o.try(func(token uint64) error { _, err := o.lane.Append(b, wal.OnCommit, token); return err },
 			func() { s.reg[0] = max(s.reg[0], now) })
 	case p < 86 && s.mode == wal.OnCommit:
@@ -396,8 +396,8 @@ func powerCut(t *testing.T, ops int, zero int64) {
 	notify := make(chan struct{}, 1)
 	var clock atomic.Int64
 	opts := wal.Options{Lane: 3, FS: disk, SegmentBytes: 64 << 10, MaxGroupBytes: 16 << 10,
-		Backend: wal.BackendSync, ZeroAhead: zero,
-		SyncInterval: time.Millisecond, MarkAfter: time.Millisecond, SpareSegments: 2, SparseShare: 30,
+		Backend: wal.BackendSync, ZeroAheadBytes: zero,
+		SyncInterval: time.Millisecond, IdleMarkDelay: time.Millisecond, SpareSegments: 2, SparsePercent: 30,
 		CheckpointBytes: 32 << 10,
 		Now:             func() time.Time { return time.UnixMicro(clock.Add(7)) },
 		Notify: func() {
@@ -445,7 +445,7 @@ func powerCut(t *testing.T, ops int, zero int64) {
 	default:
 	}
 	t.Logf("%d operations, %d disk operations, %d cuts, %d cuts during recovery",
-		ops, disk.Ops(), c.cuts.Load(), c.again.Load())
+		ops, disk.OpCount(), c.cuts.Load(), c.again.Load())
 	t.Logf("%d groups, %d rolls, %d released, %d recycled, %d batches moved, %d marks",
 		stats.Groups, stats.Rolls, stats.Released, stats.Recycled, stats.MovedBatches, stats.Marks)
 	if c.cuts.Load() == 0 || c.again.Load() == 0 {

@@ -20,7 +20,7 @@ func TestReadLimits(t *testing.T) {
 	r := o.lane.NewReaderOffCore(1, 0)
 	defer r.Close()
 	next := record.Offset(0)
-	for _, lim := range []wal.Limits{{Records: 1}, {Records: 3}, {Records: 10}, {Bytes: 1}, {Bytes: 250}, {Bytes: 5000},
+	for _, lim := range []wal.ReadLimits{{Records: 1}, {Records: 3}, {Records: 10}, {Bytes: 1}, {Bytes: 250}, {Bytes: 5000},
 		{To: 68}, {To: 75, Records: 3}, {To: 76}, {}} {
 		batches, err := r.Read(lim)
 		if err != nil {
@@ -49,26 +49,26 @@ func TestReadLimits(t *testing.T) {
 	if next != 210 {
 		t.Fatalf("read up to %d, want 210", next)
 	}
-	if b, err := r.Read(wal.Limits{}); err != nil || len(b) != 0 {
+	if b, err := r.Read(wal.ReadLimits{}); err != nil || len(b) != 0 {
 		t.Errorf("at the end: %v %v", b, err)
 	}
 	o.mustPublish(1, 2, 100)
-	if b, err := r.Read(wal.Limits{}); err != nil || len(b) != 1 || b[0].Base != 210 {
+	if b, err := r.Read(wal.ReadLimits{}); err != nil || len(b) != 1 || b[0].Base != 210 {
 		t.Errorf("after an append: %v %v", b, err)
 	}
-	if _, err := o.lane.NewReaderOffCore(99, 0).Read(wal.Limits{}); !errors.Is(err, wal.ErrUnknownShard) {
+	if _, err := o.lane.NewReaderOffCore(99, 0).Read(wal.ReadLimits{}); !errors.Is(err, wal.ErrUnknownShard) {
 		t.Errorf("unknown shard: %v", err)
 	}
 }
 
 func TestReadAcrossSegmentsAndTrim(t *testing.T) {
 	opts := diskOptions(faultfs.New(16 << 20))
-	opts.IndexCache = 1
+	opts.IndexCacheSegments = 1
 	o := openOwner(t, "l", opts)
 	for i := range 300 {
 		o.mustPublish(uint64(i%3+1), 3, 500)
 	}
-	for _, lim := range []wal.Limits{{}, {Records: 2}, {Bytes: 2000}} {
+	for _, lim := range []wal.ReadLimits{{}, {Records: 2}, {Bytes: 2000}} {
 		for shard := uint64(1); shard <= 3; shard++ {
 			good, errs := readAll(t, o.lane, shard, 500, lim)
 			if err := offsetsAre(good, 0, 300); err != nil || len(errs) > 0 {
@@ -80,13 +80,13 @@ func TestReadAcrossSegmentsAndTrim(t *testing.T) {
 		t.Fatal(err)
 	}
 	var trimmed *wal.TrimmedError
-	if _, err := o.lane.NewReaderOffCore(1, 99).Read(wal.Limits{}); !errors.As(err, &trimmed) || trimmed.Start != 100 {
+	if _, err := o.lane.NewReaderOffCore(1, 99).Read(wal.ReadLimits{}); !errors.As(err, &trimmed) || trimmed.Start != 100 {
 		t.Errorf("read below the start: %v", err)
 	}
 	o.mustClose()
 	o = openOwner(t, "l", opts)
 	defer o.mustClose()
-	good, errs := readAll(t, o.lane, 1, 500, wal.Limits{})
+	good, errs := readAll(t, o.lane, 1, 500, wal.ReadLimits{})
 	if err := offsetsAre(good, 100, 300); err != nil || len(errs) > 0 {
 		t.Fatalf("after a restart: %v %v", err, errs)
 	}
@@ -100,11 +100,11 @@ func TestReaderKeepsItsSegment(t *testing.T) {
 		o.mustPublish(1, 2, 1000)
 	}
 	r := o.lane.NewReaderOffCore(1, 0)
-	first, err := r.Read(wal.Limits{Records: 2})
+	first, err := r.Read(wal.ReadLimits{Records: 2})
 	if err != nil || len(first) != 1 {
 		t.Fatal(first, err)
 	}
-	if _, err := r.Read(wal.Limits{Records: 2}); err != nil {
+	if _, err := r.Read(wal.ReadLimits{Records: 2}); err != nil {
 		t.Fatal(err)
 	}
 	if err := o.do(func(token uint64) error { return o.lane.SetStart(1, 100, wal.OnCommit, token) }); err != nil {
@@ -114,11 +114,11 @@ func TestReaderKeepsItsSegment(t *testing.T) {
 	for o.lane.StatsOffCore().Released == 0 {
 		o.mustPublish(2, 1, 10)
 	}
-	if d.Get("l/0000000000000001.seg") == nil {
+	if d.ReadFile("l/0000000000000001.seg") == nil {
 		t.Error("a segment went while a reader stood in it")
 	}
 	r.Close()
-	for d.Get("l/0000000000000001.seg") != nil {
+	for d.ReadFile("l/0000000000000001.seg") != nil {
 		o.mustPublish(2, 1, 10)
 	}
 }
@@ -156,7 +156,7 @@ func TestOffsetForTime(t *testing.T) {
 	}
 	check()
 	r := o.lane.NewReaderOffCore(1, 300)
-	if b, err := r.Read(wal.Limits{Records: 2}); err != nil || b[0].Time != 2490 {
+	if b, err := r.Read(wal.ReadLimits{Records: 2}); err != nil || b[0].Time != 2490 {
 		t.Errorf("a batch of a clock that stepped back has time %d, want the 2490 of the one before (%v)",
 			b[0].Time, err)
 	}
@@ -192,12 +192,12 @@ func TestRetentionStart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		least := int64(n-int(at)) * size
-		if keep > 0 && least < min(keep-keep/20-2*size, int64(n)*size*95/100) || keep == 0 && at != 0 {
-			t.Errorf("to keep %d bytes the start is %d, which keeps %d", keep, at, least)
+		minBytes := int64(n-int(at)) * size
+		if keep > 0 && minBytes < min(keep-keep/20-2*size, int64(n)*size*95/100) || keep == 0 && at != 0 {
+			t.Errorf("to keep %d bytes the start is %d, which keeps %d", keep, at, minBytes)
 		}
-		if keep > 0 && keep < 3<<20 && least > keep+1<<20 {
-			t.Errorf("to keep %d bytes the start is %d, which keeps %d", keep, at, least)
+		if keep > 0 && keep < 3<<20 && minBytes > keep+1<<20 {
+			t.Errorf("to keep %d bytes the start is %d, which keeps %d", keep, at, minBytes)
 		}
 	}
 	now := time.UnixMicro(int64(n) * 1e6)
@@ -250,7 +250,7 @@ func TestTruncateThenAppendReadsTheNewRecords(t *testing.T) {
 		got := ""
 		r := o.lane.NewReaderOffCore(1, 0)
 		for {
-			batches, err := r.Read(wal.Limits{Records: 2})
+			batches, err := r.Read(wal.ReadLimits{Records: 2})
 			if err != nil {
 				t.Fatal(err)
 			}

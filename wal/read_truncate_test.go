@@ -37,7 +37,7 @@ func (r *rig) settle() {
 func letters(t *testing.T, reader *Reader) (text string) {
 	t.Helper()
 	for {
-		batches, err := reader.Read(Limits{Records: 2})
+		batches, err := reader.Read(ReadLimits{Records: 2})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -94,7 +94,7 @@ func TestTruncateUnderAReader(t *testing.T) {
 	r.settle()
 	reader := r.lane.NewReaderOffCore(1, 0)
 	defer reader.Close()
-	if _, err := reader.Read(Limits{Records: 5}); err != nil {
+	if _, err := reader.Read(ReadLimits{Records: 5}); err != nil {
 		t.Fatal(err)
 	}
 	r.truncate(5)
@@ -106,15 +106,15 @@ func TestTruncateUnderAReader(t *testing.T) {
 	// The end goes back between the look at it and the read: that is no damage.
 	r.hold(7, "d", 5)
 	r.settle()
-	_, end, cuts, _ := r.lane.rangeAndCuts(1)
-	reader.leave()
-	reader.cuts = cuts
+	_, end, truncations, _ := r.lane.rangeAndTruncations(1)
+	reader.releaseSegment()
+	reader.truncations = truncations
 	r.truncate(7)
 	r.settle()
-	if err := reader.collect(end, Limits{Bytes: 1000, Records: 1000}); err != errTakenBack {
+	if err := reader.collect(end, ReadLimits{Bytes: 1000, Records: 1000}); err != errTruncatedDuringRead {
 		t.Errorf("a read up to %d of a shard that ends at 7 by now: %v", end, err)
 	}
-	if batches, err := reader.Read(Limits{}); err != nil || len(batches) > 0 {
+	if batches, err := reader.Read(ReadLimits{}); err != nil || len(batches) > 0 {
 		t.Errorf("the next one: %v, %v", batches, err)
 	}
 }
@@ -124,12 +124,12 @@ func TestFallBackUnderAReader(t *testing.T) {
 	r := openRig(t, t.TempDir(), testOptions())
 	r.publish(1, 5, 10, OnCommit)
 	r.publish(1, 5, 10, None)
-	_, end, cuts, _ := r.lane.rangeAndCuts(1)
+	_, end, truncations, _ := r.lane.rangeAndTruncations(1)
 	reader := r.lane.NewReaderOffCore(1, 5)
 	defer reader.Close()
-	reader.cuts = cuts
-	_ = r.lane.fail(errors.New("test"))
-	if err := reader.collect(end, Limits{Bytes: 1000, Records: 1000}); err != errTakenBack {
+	reader.truncations = truncations
+	_ = r.lane.poison(errors.New("test"))
+	if err := reader.collect(end, ReadLimits{Bytes: 1000, Records: 1000}); err != errTruncatedDuringRead {
 		t.Errorf("a read up to %d: %v", end, err)
 	}
 	if err := r.lane.Close(); !errors.Is(err, ErrPoisoned) {
@@ -149,7 +149,7 @@ func TestReadUpToTheMiddleOfAGroup(t *testing.T) {
 	r.settle()
 	reader := r.lane.NewReaderOffCore(1, 0)
 	defer reader.Close()
-	if batches, err := reader.Read(Limits{To: 2}); err != nil || len(batches) != 1 {
+	if batches, err := reader.Read(ReadLimits{To: 2}); err != nil || len(batches) != 1 {
 		t.Fatal(batches, err)
 	}
 	if reader.seg != nil {

@@ -35,8 +35,8 @@ func readersInTinySegments(t *testing.T, rounds int) {
 	const shards, quiet = 4, 3 // the quiet shard's batches are moved again and again
 	d := faultfs.New(16 << 20)
 	opts := diskOptions(d)
-	opts.SpareSegments, opts.SparseShare, opts.IndexCache, opts.ZeroAhead = 2, 40, 1, 16<<10
-	opts.MarkAfter, opts.SyncInterval = 2*time.Millisecond, time.Millisecond
+	opts.SpareSegments, opts.SparsePercent, opts.IndexCacheSegments, opts.ZeroAheadBytes = 2, 40, 1, 16<<10
+	opts.IdleMarkDelay, opts.SyncInterval = 2*time.Millisecond, time.Millisecond
 	var clock atomic.Int64
 	opts.Now = func() time.Time { return time.UnixMicro(clock.Add(50)) } // the lane, the keeper and the owner ask
 	o := openOwner(t, "l", opts)
@@ -130,7 +130,7 @@ func followAtRandom(l *wal.Lane, shard uint64, rng *rand.Rand, given *atomic.Int
 			}
 		}
 		start, end, _ := l.RangeOffCore(shard)
-		lim := wal.Limits{Bytes: 1 + rng.IntN(20000), Records: 1 + rng.IntN(30)}
+		lim := wal.ReadLimits{Bytes: 1 + rng.IntN(20000), Records: 1 + rng.IntN(30)}
 		if rng.IntN(2) == 0 && end > r.Offset() {
 			lim.To = r.Offset() + 1 + record.Offset(rng.Int64N(int64(end-r.Offset())))
 		}

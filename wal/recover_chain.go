@@ -11,19 +11,19 @@ import (
 // the rest of recovery.
 func (r *recovery) checkChain() error {
 	var last, first, footer groupHeader
-	var before *segment // the newest one so far whose end is known
+	var prev *segment // the newest one so far whose end is known
 	for _, s := range r.segments {
-		if r.headerAt(s, segmentDataStart, &first) && before != nil {
-			follows := first.sequence > last.sequence && first.written >= last.written
-			if before.epoch+1 == s.epoch {
+		if r.readHeaderAt(s, segmentDataStart, &first) && prev != nil {
+			follows := first.sequence > last.sequence && first.writtenMicros >= last.writtenMicros
+			if prev.epoch+1 == s.epoch {
 				follows = follows && first.sequence == last.sequence+1 &&
-					(first.before == last.before || first.replaces(footer.index))
+					(first.prevSum == last.prevSum || first.replacesEntry(footer.index))
 			}
 			if !follows {
 				return fmt.Errorf("wal: segment %s/%s begins with group %d of %s and %s ends with group %d of %s, so "+
 					"one of the two is from an older copy of the log; move that one elsewhere, or restore the whole "+
-					"directory from one backup", r.dir, s.name, first.sequence, microTime(first.written),
-					before.name, last.sequence, microTime(last.written))
+					"directory from one backup", r.dir, s.name, first.sequence, formatMicros(first.writtenMicros),
+					prev.name, last.sequence, formatMicros(last.writtenMicros))
 			}
 		}
 		var b [sealSize]byte
@@ -32,19 +32,19 @@ func (r *recovery) checkChain() error {
 			end.epoch != s.epoch || end.salt != s.salt {
 			continue
 		}
-		if r.headerAt(s, end.footerPos, &footer) && footer.sequence == end.lastSequence {
-			before = s
-			last.sequence, last.written, last.before = footer.sequence, footer.written, footer.before
+		if r.readHeaderAt(s, end.footerPos, &footer) && footer.sequence == end.lastSequence {
+			prev = s
+			last.sequence, last.writtenMicros, last.prevSum = footer.sequence, footer.writtenMicros, footer.prevSum
 		}
 	}
 	return nil
 }
 
-// microTime spells a time of the log for people.
-func microTime(us int64) string { return time.UnixMicro(us).UTC().Format(time.RFC3339Nano) }
+// formatMicros spells a time of the log for people.
+func formatMicros(us int64) string { return time.UnixMicro(us).UTC().Format(time.RFC3339Nano) }
 
-// headerAt reads the group header at pos of s. It returns false when there is none that belongs to the segment.
-func (r *recovery) headerAt(s *segment, pos int64, h *groupHeader) bool {
+// readHeaderAt reads the group header at pos of s. It returns false when there is none that belongs to the segment.
+func (r *recovery) readHeaderAt(s *segment, pos int64, h *groupHeader) bool {
 	if pos < segmentDataStart || pos%blockSize != 0 || pos >= s.size-blockSize {
 		return false
 	}

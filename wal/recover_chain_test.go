@@ -16,16 +16,16 @@ import (
 // TestSegmentsOfAnotherLog puts segments of another log of the same lane id, and of an older copy of the log, in the
 // place of its own and beside them. The start is refused with both files named, and nothing is changed.
 func TestSegmentsOfAnotherLog(t *testing.T) {
-	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAhead: -1,
-		SpareSegments: -1, MarkAfter: time.Hour}
+	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1,
+		SpareSegments: -1, IdleMarkDelay: time.Hour}
 	logs := map[string]uint64{}
 	fill := func(dir string, records, size int) {
 		t.Helper()
 		o := openOwner(t, dir, opts)
-		if known, ok := logs[dir]; o.rec.Log == 0 || ok && o.rec.Log != known {
-			t.Errorf("log %d, before %d", o.rec.Log, known)
+		if known, ok := logs[dir]; o.rec.LogID == 0 || ok && o.rec.LogID != known {
+			t.Errorf("log %d, before %d", o.rec.LogID, known)
 		}
-		logs[dir] = o.rec.Log
+		logs[dir] = o.rec.LogID
 		for range records {
 			o.mustPublish(1, 1, size)
 		}
@@ -78,7 +78,7 @@ func TestSegmentsOfAnotherLog(t *testing.T) {
 		o, err := tryOpen(t, dir, opts)
 		if err == nil {
 			o.mustClose()
-			t.Fatalf("%s: the start is not refused, damage %v", what, o.rec.Damage)
+			t.Fatalf("%s: the start is not refused, damage %v", what, o.rec.Corruption)
 		}
 		if !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), as) ||
 			!strings.Contains(err.Error(), "elsewhere") {
@@ -122,9 +122,9 @@ func TestSegmentsOfAnotherLog(t *testing.T) {
 	}
 	o = openOwner(t, dir, opts)
 	defer o.mustClose()
-	if good, errs := readAll(t, o.lane, 1, 1000, wal.Limits{}); len(errs) > 0 ||
-		offsetsAre(good, 0, 95) != nil || len(o.rec.Damage) > 0 {
-		t.Errorf("after all that: %d records, %v %v", len(good), errs, o.rec.Damage)
+	if good, errs := readAll(t, o.lane, 1, 1000, wal.ReadLimits{}); len(errs) > 0 ||
+		offsetsAre(good, 0, 95) != nil || len(o.rec.Corruption) > 0 {
+		t.Errorf("after all that: %d records, %v %v", len(good), errs, o.rec.Corruption)
 	}
 }
 
@@ -141,9 +141,9 @@ func segments(t *testing.T, dir string) (list []string) {
 // A keeper that is awake while a segment is sealed must not make one that passes for its successor.
 func TestLostEndWithAKeeperThatIsAwake(t *testing.T) {
 	var lane atomic.Pointer[wal.Lane]
-	opts := wal.Options{Lane: 1, SegmentBytes: 64 << 10, ZeroAhead: -1, Now: func() time.Time {
+	opts := wal.Options{Lane: 1, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, Now: func() time.Time {
 		if l := lane.Load(); l != nil && bytes.Contains(debug.Stack(), []byte("sealActive")) {
-			l.WakeKeeper()
+			l.WakeSegmentManager()
 			<-time.After(20 * time.Millisecond) // the lane's goroutine has lost its CPU
 		}
 		return time.Now()
@@ -158,7 +158,7 @@ func TestLostEndWithAKeeperThatIsAwake(t *testing.T) {
 		t.Fatal(err)
 	}
 	o = openOwner(t, dir, opts)
-	if o.mustClose(); len(o.rec.Damage) == 0 {
+	if o.mustClose(); len(o.rec.Corruption) == 0 {
 		t.Error("the newest records are gone, and the start does not say so")
 	}
 }

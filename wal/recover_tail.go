@@ -41,67 +41,67 @@ func (r *recovery) syncedEntry() uint64 {
 	return r.end.sequence
 }
 
-// inspectTail completes the report of the discarded tail. foldDamaged has already reported the
+// inspectTail completes the report of the discarded tail. replayAfterBreak has already reported the
 // groups with readable headers. inspectTail adds a last group with an unreadable header, and groups
 // that are missing although the END file lists them. It then decides whether a replica is uncertain.
 func (r *recovery) inspectTail() error {
 	if r.lastSegment == nil {
 		return nil
 	}
-	next := groupPlace{r.lastSegment.epoch, r.lastSegment.pos}
+	next := groupPosition{r.lastSegment.epoch, r.lastSegment.pos}
 	lastSeen := r.sequence
-	if n := len(r.stale); n > 0 {
-		last := &r.stale[n-1]
-		next = groupPlace{last.seg.epoch, last.pos + last.len}
+	if n := len(r.discarded); n > 0 {
+		last := &r.discarded[n-1]
+		next = groupPosition{last.seg.epoch, last.pos + last.len}
 		lastSeen = last.sequence
 	}
 	if err := r.findBadHeader(next); err != nil {
 		return err
 	}
 	if r.badHeader != nil {
-		r.noteCut().Bytes += blockSize
+		r.ensureDiscardedTail().Bytes += blockSize
 	}
 
 	if r.end == nil {
-		if r.rec.Copy != 0 || r.newest.Index > 0 {
-			r.notice("%s/%s is missing or corrupt, so this start cannot verify that the log is complete; "+
+		if r.result.ReplicaID != 0 || r.lastEntry.Index > 0 {
+			r.warnf("%s/%s is missing or corrupt, so this start cannot verify that the log is complete; "+
 				"the file is created again", r.dir, durableEndName)
 		}
 		// A zeroed tail may have held any number of terms, so the log's own term is no limit.
 		r.end = &durableEnd{limit: EntryID{Index: UnknownIndex, Term: UnknownTerm}}
 	}
 	if r.end.sequence > r.sequence {
-		r.noteCut().SyncedGroups = r.end.sequence - r.sequence
+		r.ensureDiscardedTail().SyncedGroups = r.end.sequence - r.sequence
 	}
-	if r.rec.Copy == 0 {
+	if r.result.ReplicaID == 0 {
 		return nil
 	}
 	if r.end.flags&endOffsetsSkipped != 0 {
-		r.rec.Broken = true
+		r.result.StateLost = true
 		r.offsetsSkipped = true
 	}
 	bounded := r.badHeader == nil && r.end.sequence <= lastSeen
 	return r.reportUncertainty(bounded)
 }
 
-// noteCut returns the report of the discarded tail, and creates it if there is none yet.
-func (r *recovery) noteCut() *Cut {
-	if r.rec.Cut == nil {
-		r.rec.Cut = &Cut{Segment: r.lastSegment.name, Byte: r.lastSegment.pos}
+// ensureDiscardedTail returns the report of the discarded tail, and creates it if there is none yet.
+func (r *recovery) ensureDiscardedTail() *DiscardedTail {
+	if r.result.DiscardedTail == nil {
+		r.result.DiscardedTail = &DiscardedTail{Segment: r.lastSegment.name, Position: r.lastSegment.pos}
 	}
-	return r.rec.Cut
+	return r.result.DiscardedTail
 }
 
 // findBadHeader looks for the remains of a group header where the next group would start: at next,
 // or at the start of a later segment. Recycled segments hold arbitrary old bytes, so a block counts
 // only if it has the segment's salt, or the group magic and the segment's epoch.
-func (r *recovery) findBadHeader(next groupPlace) error {
+func (r *recovery) findBadHeader(next groupPosition) error {
 	for _, s := range r.segments {
 		pos := int64(segmentDataStart)
 		if s.epoch == next.epoch {
 			pos = next.pos
 		}
-		if s.epoch < next.epoch || pos >= s.size-blockSize || r.outdated[groupPlace{s.epoch, pos}] {
+		if s.epoch < next.epoch || pos >= s.size-blockSize || r.outdated[groupPosition{s.epoch, pos}] {
 			continue
 		}
 		var b [32]byte
@@ -129,23 +129,23 @@ func (r *recovery) reportUncertainty(bounded bool) error {
 			limit = EntryID{Index: id.Index, Term: id.Term}
 		}
 	}
-	for i := range r.stale {
+	for i := range r.discarded {
 		var h groupHeader
-		if ref := &r.stale[i]; !r.headerAt(ref.seg, ref.pos, &h) {
+		if ref := &r.discarded[i]; !r.readHeaderAt(ref.seg, ref.pos, &h) {
 			return fmt.Errorf("wal: segment %s byte %d could not be read a second time; check the disk",
 				ref.seg.name, ref.pos)
 		}
 		r.restoreVote(h.term, h.vote)
-		raiseLimit(h.newest())
-		if h.jumps() {
+		raiseLimit(h.lastEntry())
+		if h.resetsLastEntry() {
 			bounded = false // the position of a snapshot is in the body
 		}
 	}
 	if !bounded {
-		raiseLimit(EntryID{Index: UnknownIndex, Term: r.rec.Term})
+		raiseLimit(EntryID{Index: UnknownIndex, Term: r.result.Term})
 	}
-	if r.newest.Before(limit) {
-		r.rec.Uncertain = &Uncertainty{Limit: limit}
+	if r.lastEntry.Before(limit) {
+		r.result.Uncertain = &Uncertainty{Limit: limit}
 	}
 	return nil
 }
@@ -153,28 +153,28 @@ func (r *recovery) reportUncertainty(bounded bool) error {
 // restoreVote adopts a term and vote if they are newer than those recovered so far. Adopting a
 // vote that was never sent is safe.
 func (r *recovery) restoreVote(term Term, vote uint64) {
-	if term > r.rec.Term || term == r.rec.Term && r.rec.Vote == 0 {
-		r.rec.Term, r.rec.Vote = term, vote
+	if term > r.result.Term || term == r.result.Term && r.result.Vote == 0 {
+		r.result.Term, r.result.Vote = term, vote
 	}
 }
 
 // persistTail writes the result of inspectTail to a replica's END file. It must be durable before
 // the tail is cut, because the cut destroys the evidence.
 func (l *Lane) persistTail(r *recovery) error {
-	if r.rec.Copy == 0 {
+	if r.result.ReplicaID == 0 {
 		return nil
 	}
 	record := durableEnd{
-		log:      r.log,
-		sequence: min(r.sequence, max(r.durable, r.end.sequence)),
-		term:     r.rec.Term,
-		vote:     r.rec.Vote,
+		logID:    r.logID,
+		sequence: min(r.sequence, max(r.durableSequence, r.end.sequence)),
+		term:     r.result.Term,
+		vote:     r.result.Vote,
 	}
 	if r.offsetsSkipped {
 		// Open extends a truncated segment, so the next Open would take the replica for intact.
 		record.flags = endOffsetsSkipped
 	}
-	if u := r.rec.Uncertain; u != nil {
+	if u := r.result.Uncertain; u != nil {
 		u.Nonce = l.opts.Rand()
 		record.limit = u.Limit
 	}
@@ -187,19 +187,19 @@ func (l *Lane) persistTail(r *recovery) error {
 // openStandaloneEnd opens a standalone lane's END file. It runs after the opening checkpoint, because
 // the file is the only evidence of a lost tail until a checkpoint has stored the skipped offsets.
 func (l *Lane) openStandaloneEnd(r *recovery) error {
-	if r.rec.Copy != 0 {
+	if r.result.ReplicaID != 0 {
 		return nil
 	}
 	sequence := r.syncedEntry()
 	if checkpointed := l.w.sequence > r.sequence; checkpointed {
 		sequence = min(sequence, r.sequence)
 	}
-	l.w.lastEntry = sequence
-	l.end.syncedEntry.Store(sequence)
-	err := l.openDurableEnd(durableEnd{log: r.rec.Log, sequence: sequence, flags: endStandalone})
-	if OutOfSpace(err) {
+	l.w.lastEntrySequence = sequence
+	l.endFile.syncedEntry.Store(sequence)
+	err := l.openDurableEnd(durableEnd{logID: r.result.LogID, sequence: sequence, flags: endStandalone})
+	if IsOutOfSpace(err) {
 		// The lane must open on a full disk, so that records can be read and deleted.
-		r.notice("%v; the next start cannot verify that the log is complete; free disk space and restart", err)
+		r.warnf("%v; the next start cannot verify that the log is complete; free disk space and restart", err)
 		return nil
 	}
 	if err != nil {

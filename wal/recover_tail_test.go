@@ -38,21 +38,21 @@ func storeSynced(t *testing.T, l *wal.Lane, w wal.Write) {
 	}
 	synctest.Wait()
 	l.Drain(nil)
-	if l.Stored() != 1 {
+	if l.TakeStoredCount() != 1 {
 		t.Fatalf("the write was not stored: %v", l.Err())
 	}
 }
 
 func storeEntry(t *testing.T, l *wal.Lane, index uint64, term wal.Term) {
 	t.Helper()
-	entry := wal.Entry{Index: index, Term: term, Members: true, Data: []byte("payload")}
+	entry := wal.Entry{Index: index, Term: term, IsConfChange: true, Data: []byte("payload")}
 	storeSynced(t, l, wal.Write{Term: term, Vote: 7, Entry: entry})
 }
 
 // newReplica returns an open replica with the entries 1 to 3 of term 1.
 func newReplica(t *testing.T, d *faultfs.Disk) *wal.Lane {
 	l, _ := openReplica(t, d)
-	storeSynced(t, l, wal.Write{Copy: 7})
+	storeSynced(t, l, wal.Write{ReplicaID: 7})
 	for index := range uint64(3) {
 		storeEntry(t, l, index+1, 1)
 	}
@@ -62,7 +62,7 @@ func newReplica(t *testing.T, d *faultfs.Disk) *wal.Lane {
 // lastGroup returns the segment and position of the last group in dir.
 func lastGroup(d *faultfs.Disk, dir string) (segment string, pos int64) {
 	for _, name := range d.Names() {
-		if i := bytes.LastIndex(d.Get(name), []byte("FXG1")); i >= 0 && strings.HasPrefix(name, dir) {
+		if i := bytes.LastIndex(d.ReadFile(name), []byte("FXG1")); i >= 0 && strings.HasPrefix(name, dir) {
 			segment, pos = name, int64(i)
 		}
 	}
@@ -71,9 +71,9 @@ func lastGroup(d *faultfs.Disk, dir string) (segment string, pos int64) {
 
 func zeroLastGroup(d *faultfs.Disk) {
 	segment, pos := lastGroup(d, replicaDir)
-	data := d.Get(segment)
+	data := d.ReadFile(segment)
 	clear(data[pos:])
-	d.Put(segment, data)
+	d.WriteFile(segment, data)
 }
 
 func afterPowerCut(d *faultfs.Disk) *faultfs.Disk {
@@ -84,7 +84,7 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 	flipAt := func(offset int64) func(*faultfs.Disk) {
 		return func(d *faultfs.Disk) {
 			segment, pos := lastGroup(d, replicaDir)
-			d.Flip(segment, pos+offset, 0)
+			d.FlipBit(segment, pos+offset, 0)
 		}
 	}
 	unknown := wal.EntryID{Index: wal.UnknownIndex, Term: 1}
@@ -99,7 +99,7 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 		{"bit in the magic", flipAt(0), true, unknown},
 		{"bit in the salt", flipAt(24), true, unknown},
 		{"zeroed group", zeroLastGroup, true, unknown},
-		{"bit in the END file", func(d *faultfs.Disk) { d.Flip(replicaEnd, 20, 0) }, false, anyTerm},
+		{"bit in the END file", func(d *faultfs.Disk) { d.FlipBit(replicaEnd, 20, 0) }, false, anyTerm},
 		{"no END file", func(d *faultfs.Disk) { d.Remove(replicaEnd) }, false, anyTerm},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -122,8 +122,8 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 				l, found := openReplica(t, d)
 				synctest.Wait()
 				recovering.Store(false)
-				if (found.Cut != nil) != test.cut || found.Uncertain == nil || found.Uncertain.Limit != test.limit {
-					t.Fatalf("cut %+v, uncertain %+v, want limit %+v", found.Cut, found.Uncertain, test.limit)
+				if (found.DiscardedTail != nil) != test.cut || found.Uncertain == nil || found.Uncertain.Limit != test.limit {
+					t.Fatalf("cut %+v, uncertain %+v, want limit %+v", found.DiscardedTail, found.Uncertain, test.limit)
 				}
 				for i, image := range images {
 					_, found := openReplica(t, image)
@@ -134,8 +134,8 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 
 				l.ResolveUncertainty()
 				synctest.Wait()
-				if _, found := openReplica(t, afterPowerCut(d)); found.Uncertain != nil || found.Cut != nil {
-					t.Errorf("after resolving: cut %+v, uncertain %+v", found.Cut, found.Uncertain)
+				if _, found := openReplica(t, afterPowerCut(d)); found.Uncertain != nil || found.DiscardedTail != nil {
+					t.Errorf("after resolving: cut %+v, uncertain %+v", found.DiscardedTail, found.Uncertain)
 				}
 			})
 		})
@@ -147,8 +147,8 @@ func TestIntactReplicaIsNotUncertainAfterCrash(t *testing.T) {
 		d := faultfs.New(64 << 20)
 		newReplica(t, d)
 		for _, image := range []*faultfs.Disk{d.Kill(), afterPowerCut(d)} {
-			if _, found := openReplica(t, image); found.Uncertain != nil || found.Cut != nil {
-				t.Errorf("cut %+v, uncertain %+v", found.Cut, found.Uncertain)
+			if _, found := openReplica(t, image); found.Uncertain != nil || found.DiscardedTail != nil {
+				t.Errorf("cut %+v, uncertain %+v", found.DiscardedTail, found.Uncertain)
 			}
 		}
 	})
@@ -174,8 +174,8 @@ func TestDurableEndIsSyncedLazily(t *testing.T) {
 		synctest.Wait()
 		image := afterPowerCut(d)
 		zeroLastGroup(image)
-		if _, found := openReplica(t, image); found.Uncertain == nil || found.Cut.SyncedGroups != 1 {
-			t.Errorf("cut %+v, uncertain %+v", found.Cut, found.Uncertain)
+		if _, found := openReplica(t, image); found.Uncertain == nil || found.DiscardedTail.SyncedGroups != 1 {
+			t.Errorf("cut %+v, uncertain %+v", found.DiscardedTail, found.Uncertain)
 		}
 	})
 }
@@ -199,11 +199,11 @@ func TestStandaloneLaneReportsCorruptLastHeader(t *testing.T) {
 	image := d.Kill()
 	o.mustClose()
 	segment, pos := lastGroup(image, "lane")
-	image.Flip(segment, pos+33, 0)
+	image.FlipBit(segment, pos+33, 0)
 	o = openOwner(t, "lane", diskOptions(image))
 	defer o.mustClose()
-	if o.rec.Cut == nil || o.rec.Cut.Byte != pos {
-		t.Errorf("cut %+v, want one at byte %d", o.rec.Cut, pos)
+	if o.rec.DiscardedTail == nil || o.rec.DiscardedTail.Position != pos {
+		t.Errorf("cut %+v, want one at byte %d", o.rec.DiscardedTail, pos)
 	}
 }
 
@@ -225,11 +225,11 @@ func TestStandaloneLaneDoesNotReuseOffsetsOfLostTail(t *testing.T) {
 		"zeroed group": zeroLastGroup,
 		"bit in the header": func(d *faultfs.Disk) {
 			segment, pos := lastGroup(d, replicaDir)
-			d.Flip(segment, pos+33, 0)
+			d.FlipBit(segment, pos+33, 0)
 		},
 		"bit in the record": func(d *faultfs.Disk) {
 			segment, pos := lastGroup(d, replicaDir)
-			d.Flip(segment, pos+250, 0)
+			d.FlipBit(segment, pos+250, 0)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -238,8 +238,8 @@ func TestStandaloneLaneDoesNotReuseOffsetsOfLostTail(t *testing.T) {
 				fault(d)
 				l, found := openReplica(t, d)
 				end := found.Shards[0].End
-				if len(found.Damage) == 0 || end < 3 {
-					t.Fatalf("the shard ends at %d, with corruption %v", end, found.Damage)
+				if len(found.Corruption) == 0 || end < 3 {
+					t.Fatalf("the shard ends at %d, with corruption %v", end, found.Corruption)
 				}
 				l.Close()
 				_, found = openReplica(t, d)
@@ -259,8 +259,8 @@ func TestStandaloneLaneIgnoresLostMark(t *testing.T) {
 		o.mustClose()
 		zeroLastGroup(d)
 		_, found := openReplica(t, d)
-		if len(found.Damage) > 0 || found.Shards[0].End != 1 {
-			t.Errorf("the shard ends at %d, with corruption %v", found.Shards[0].End, found.Damage)
+		if len(found.Corruption) > 0 || found.Shards[0].End != 1 {
+			t.Errorf("the shard ends at %d, with corruption %v", found.Shards[0].End, found.Corruption)
 		}
 	})
 }
@@ -289,7 +289,7 @@ func TestStandaloneLaneOpensWithoutSpaceForEndFile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := killedStandalone(t)
 		d.Remove(replicaEnd)
-		d.Fail(func(op faultfs.Op) error {
+		d.InjectFaults(func(op faultfs.Op) error {
 			if op.Name == replicaEnd && op.Kind == faultfs.OpWrite {
 				return syscall.ENOSPC
 			}
@@ -298,7 +298,7 @@ func TestStandaloneLaneOpensWithoutSpaceForEndFile(t *testing.T) {
 		o := openOwner(t, replicaDir, diskOptions(d))
 		defer o.mustClose()
 		o.mustPublish(1, 1, 100)
-		if notices := strings.Join(o.rec.Notices, "\n"); !strings.Contains(notices, "free disk space") {
+		if notices := strings.Join(o.rec.Warnings, "\n"); !strings.Contains(notices, "free disk space") {
 			t.Errorf("notices: %s", notices)
 		}
 	})

@@ -4,7 +4,7 @@ import "fmt"
 
 // openSpare takes a spare of the size that h asks for. Others are removed: the configuration has changed.
 func (l *Lane) openSpare(h *segmentHeader) (File, string, error) {
-	k := &l.keep
+	k := &l.manager
 	for len(k.spares) > 0 {
 		name := l.dir + "/" + k.spares[len(k.spares)-1]
 		k.spares = k.spares[:len(k.spares)-1]
@@ -28,7 +28,7 @@ func (l *Lane) openSpare(h *segmentHeader) (File, string, error) {
 
 // retire hands a segment that nobody holds any more to the keeper. It may run on a reader's goroutine.
 func (l *Lane) retire(s *segment) {
-	k := &l.keep
+	k := &l.manager
 	k.mu.Lock()
 	closed := k.closed
 	if !closed {
@@ -39,13 +39,13 @@ func (l *Lane) retire(s *segment) {
 		s.file.Close()
 		return
 	}
-	k.poke()
+	k.wakeUp()
 }
 
 // recycle makes spares of retired segments, or removes them. The records that released them are durable. One sync of
 // the directory serves all: whoever appends may be waiting for the next segment, which is made after this.
 func (l *Lane) recycle() {
-	k := &l.keep
+	k := &l.manager
 	k.mu.Lock()
 	retired := k.retired
 	k.retired = nil
@@ -58,7 +58,7 @@ func (l *Lane) recycle() {
 		s.file.Close()
 		from := l.dir + "/" + s.name
 		var err error
-		if len(k.spares) < l.opts.SpareSegments && s.size == l.opts.SegmentBytes && !k.noAllocate && s.written() {
+		if len(k.spares) < l.opts.SpareSegments && s.size == l.opts.SegmentBytes && !k.noAllocate && s.fullyWritten() {
 			spare := fmt.Sprintf("%016x%s", s.epoch, spareSuffix)
 			if err = l.fs.Rename(from, l.dir+"/"+spare); err == nil {
 				k.spares = append(k.spares, spare)
@@ -67,19 +67,19 @@ func (l *Lane) recycle() {
 			err = l.fs.Remove(from)
 		}
 		if err != nil {
-			l.note("retire", fmt.Errorf("retire %s: %w", from, err))
+			l.logFailureOnce("retire", fmt.Errorf("retire %s: %w", from, err))
 		}
 	}
 	// The names are gone for good before the files' blocks get another header.
 	if err := l.fs.SyncDir(l.dir); err != nil {
 		k.spares = k.spares[:before]
-		l.note("retire", fmt.Errorf("retire segments of %s: %w", l.dir, err))
+		l.logFailureOnce("retire", fmt.Errorf("retire segments of %s: %w", l.dir, err))
 	}
 	l.stats.spares.Store(int64(len(k.spares)))
 }
 
-// written says whether every block of the segment was written, so that its next use needs no zeroing.
-func (s *segment) written() bool {
+// fullyWritten says whether every block of the segment was written, so that its next use needs no zeroing.
+func (s *segment) fullyWritten() bool {
 	s.zero.mu.Lock()
 	defer s.zero.mu.Unlock()
 	return s.zero.zeroedTo >= s.size-blockSize || s.sealed

@@ -6,17 +6,17 @@ import (
 	"felix/wal/record"
 )
 
-// RegisterOffCore reads the latest durable value of a shard's slot and the offset up to which it folds. ok is false
+// ReadSnapshotSlotOffCore reads the latest durable value of a shard's slot and the offset up to which it folds. ok is false
 // when there is none. The value is the caller's. It blocks for the disk.
-func (l *Lane) RegisterOffCore(shard uint64, slot uint8) (value []byte, offset record.Offset, ok bool, err error) {
+func (l *Lane) ReadSnapshotSlotOffCore(shard uint64, slot uint8) (value []byte, offset record.Offset, ok bool, err error) {
 	l.idx.mu.RLock()
 	s := l.idx.shards[shard]
-	var at register
+	var at slotLocation
 	if s != nil {
-		for _, r := range s.registers {
+		for _, r := range s.slots {
 			if r.slot == slot && r.seg != nil {
 				at = r
-				at.seg.hold()
+				at.seg.acquire()
 				ok = true
 			}
 		}
@@ -25,12 +25,12 @@ func (l *Lane) RegisterOffCore(shard uint64, slot uint8) (value []byte, offset r
 	if !ok {
 		return nil, 0, false, nil
 	}
-	defer at.seg.letGo()
+	defer at.seg.release()
 	value, good, err := at.read(shard)
 	if err == nil && !good {
-		at.seg.damaged.Store(true)
-		l.noteRotten(Lack{Shard: shard, From: at.offset, Slot: slot})
-		err = &DamageError{Shard: shard, From: at.offset, To: at.offset, Segment: at.seg.name, Byte: at.pos,
+		at.seg.corrupt.Store(true)
+		l.recordCorruptRange(MissingRange{Shard: shard, From: at.offset, Slot: slot})
+		err = &CorruptionError{Shard: shard, From: at.offset, To: at.offset, Segment: at.seg.name, Position: at.pos,
 			Reason: fmt.Sprintf("register %d does not read back", slot)}
 	}
 	if err != nil {
@@ -40,10 +40,10 @@ func (l *Lane) RegisterOffCore(shard uint64, slot uint8) (value []byte, offset r
 }
 
 // read reads the value. good is false when it does not read back.
-func (r *register) read(shard uint64) (value []byte, good bool, err error) {
-	err = r.seg.point(func(sc *scanner) error {
-		b, ok, err := sc.entry(r.pos, int(r.entry))
-		if good = ok && b.Kind == KindRegister && b.Shard == shard && b.Slot == r.slot; good {
+func (r *slotLocation) read(shard uint64) (value []byte, good bool, err error) {
+	err = r.seg.withPointScanner(func(sc *scanner) error {
+		b, ok, err := sc.readBatch(r.pos, int(r.dirIndex))
+		if good = ok && b.Kind == KindSnapshotSlot && b.Shard == shard && b.Slot == r.slot; good {
 			value = append([]byte(nil), b.Records...)
 		}
 		return err
@@ -54,9 +54,9 @@ func (r *register) read(shard uint64) (value []byte, good bool, err error) {
 	return value, good, nil
 }
 
-// Registers reads a slot of every shard offline, as Inspect does. Values that do not read back are left out. Nil fsys
+// ReadSnapshotSlots reads a slot of every shard offline, as Inspect does. Values that do not read back are left out. Nil fsys
 // means OSFS.
-func Registers(fsys FS, dir string, slot uint8) (values map[uint64][]byte, err error) {
+func ReadSnapshotSlots(fsys FS, dir string, slot uint8) (values map[uint64][]byte, err error) {
 	r, done, err := loadOffline(fsys, dir)
 	if err != nil {
 		return nil, err
@@ -64,8 +64,8 @@ func Registers(fsys FS, dir string, slot uint8) (values map[uint64][]byte, err e
 	defer done()
 	values = make(map[uint64][]byte)
 	for shard, s := range r.idx.shards {
-		for i := range s.registers {
-			at := &s.registers[i]
+		for i := range s.slots {
+			at := &s.slots[i]
 			if at.slot != slot || at.seg == nil {
 				continue
 			}

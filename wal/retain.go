@@ -8,25 +8,25 @@ import (
 	"felix/wal/record"
 )
 
-// reclaim frees the segments that hold nothing live, and moves the live batches of sparse ones to the tail so that they
+// reclaimSegments frees the segments that hold nothing live, and moves the live batches of sparse ones to the tail so that they
 // can be freed too. It runs on the keeper goroutine. ErrBusy means that there was no room to write; it is tried again.
-func (l *Lane) reclaim() error {
-	if err := l.release(); err != nil {
+func (l *Lane) reclaimSegments() error {
+	if err := l.releaseEmptySegments(); err != nil {
 		return err
 	}
-	if l.opts.SparseShare <= 0 {
+	if l.opts.SparsePercent <= 0 {
 		return nil
 	}
 	moved := false
-	sealed := l.sealedSegments()
-	live := l.liveIn(sealed, nil)
+	sealed := l.reclaimCandidates()
+	live := l.liveBytes(sealed, nil)
 	for i, s := range sealed {
 		// The newest segments are left alone: what is sparse in them may be gone before it is worth moving.
-		if i >= len(sealed)-1 || live[i] == 0 || s.damaged.Load() || !l.sparse(s, live[i]) {
+		if i >= len(sealed)-1 || live[i] == 0 || s.corrupt.Load() || !l.isSparse(s, live[i]) {
 			continue
 		}
-		err := l.moveLive(s)
-		if errors.As(err, new(*DamageError)) {
+		err := l.moveLiveBatches(s)
+		if errors.As(err, new(*CorruptionError)) {
 			l.opts.Log(fmt.Sprintf("lane %d: %s is kept: %v", l.opts.Lane, s.name, err))
 			continue // the reader has marked it, so it is not tried again
 		}
@@ -36,37 +36,37 @@ func (l *Lane) reclaim() error {
 		moved = true
 	}
 	if moved {
-		return l.release()
+		return l.releaseEmptySegments()
 	}
 	return nil
 }
 
-// sparse reports whether a sealed segment with so many live bytes is worth moving.
-func (l *Lane) sparse(s *segment, live int64) bool {
-	return live*100 < s.held*int64(l.opts.SparseShare)
+// isSparse reports whether a sealed segment with so many live bytes is worth moving.
+func (l *Lane) isSparse(s *segment, live int64) bool {
+	return live*100 < s.contentBytes*int64(l.opts.SparsePercent)
 }
 
-// sealedSegments lists the segments that may be freed, oldest first. It is the one place that bounds what is freed and
+// reclaimCandidates lists the segments that may be freed, oldest first. It is the one place that bounds what is freed and
 // moved: a segment with damage stays while any shard of the lane misses offsets, and one with entries that are
 // not committed.
-func (l *Lane) sealedSegments() []*segment {
-	holes := l.idx.anyHole()
-	l.keep.mu.Lock()
+func (l *Lane) reclaimCandidates() []*segment {
+	holes := l.idx.hasHoles()
+	l.manager.mu.Lock()
 	var out []*segment
-	for _, s := range l.keep.segments[:len(l.keep.segments)-1] {
-		if !holes || !s.damaged.Load() {
+	for _, s := range l.manager.segments[:len(l.manager.segments)-1] {
+		if !holes || !s.corrupt.Load() {
 			out = append(out, s)
 		}
 	}
-	l.keep.mu.Unlock()
+	l.manager.mu.Unlock()
 
 	x := l.idx
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	return slices.DeleteFunc(out, func(s *segment) bool { return x.awaitsIn(s) })
+	return slices.DeleteFunc(out, func(s *segment) bool { return x.hasPendingIn(s) })
 }
 
-func (x *index) anyHole() bool {
+func (x *index) hasHoles() bool {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	for _, s := range x.shards {
@@ -77,10 +77,10 @@ func (x *index) anyHole() bool {
 	return false
 }
 
-// liveIn estimates the live bytes of each of these segments. Zero is exact and final for a sealed segment, since it
+// liveBytes estimates the live bytes of each of these segments. Zero is exact and final for a sealed segment, since it
 // takes no more records. The caller lists the segments first: one that was active during the count may have been sealed
 // since. With starts, it counts as if there were only these shards, and they began there.
-func (l *Lane) liveIn(sealed []*segment, starts map[uint64]record.Offset) []int64 {
+func (l *Lane) liveBytes(sealed []*segment, starts map[uint64]record.Offset) []int64 {
 	l.idx.mu.RLock()
 	live := make(map[*segment]int64, len(sealed))
 	for id, s := range l.idx.shards {
@@ -90,10 +90,10 @@ func (l *Lane) liveIn(sealed []*segment, starts map[uint64]record.Offset) []int6
 		}
 		for i := range s.extents {
 			e := &s.extents[i]
-			live[e.seg] += e.live(max(s.start, start))
+			live[e.seg] += e.liveBytes(max(s.start, start))
 		}
-		for i := range s.registers {
-			if r := &s.registers[i]; r.seg != nil {
+		for i := range s.slots {
+			if r := &s.slots[i]; r.seg != nil {
 				live[r.seg] += max(int64(r.size), 1)
 			}
 		}
@@ -106,8 +106,8 @@ func (l *Lane) liveIn(sealed []*segment, starts map[uint64]record.Offset) []int6
 	return bytes
 }
 
-// live estimates the bytes of what e has from start on. Zero is exact.
-func (e *extent) live(start record.Offset) int64 {
+// liveBytes estimates the bytes of what e has from start on. Zero is exact.
+func (e *extent) liveBytes(start record.Offset) int64 {
 	switch {
 	case e.to <= start:
 		return 0
@@ -117,37 +117,37 @@ func (e *extent) live(start record.Offset) int64 {
 	return max(e.bytes, 1)
 }
 
-// release writes release records for the segments without live data, syncs them, and retires the segments.
-func (l *Lane) release() error {
-	sealed := l.sealedSegments()
-	live := l.liveIn(sealed, nil)
+// releaseEmptySegments writes release records for the segments without live data, syncs them, and retires the segments.
+func (l *Lane) releaseEmptySegments() error {
+	sealed := l.reclaimCandidates()
+	live := l.liveBytes(sealed, nil)
 	var empty []*segment
-	j := &job{reserve: true, reply: make(chan error, 1)}
+	j := &writeJob{useControlReserve: true, reply: make(chan error, 1)}
 	for i, s := range sealed {
 		if live[i] == 0 && len(empty) < maxGroupEntries {
 			empty = append(empty, s)
-			j.batches = append(j.batches, Batch{Kind: kindRelease, Base: record.Offset(s.epoch),
+			j.batches = append(j.batches, Batch{Kind: kindReleaseSegment, Base: record.Offset(s.epoch),
 				Time: l.now().UnixMicro()})
 		}
 	}
 	if len(empty) == 0 {
 		return nil
 	}
-	if err := l.ask(j); err != nil {
+	if err := l.submitJob(j); err != nil {
 		return err
 	}
-	l.keep.mu.Lock()
-	l.keep.segments = slices.DeleteFunc(l.keep.segments, func(s *segment) bool { return slices.Contains(empty, s) })
-	l.keep.mu.Unlock()
+	l.manager.mu.Lock()
+	l.manager.segments = slices.DeleteFunc(l.manager.segments, func(s *segment) bool { return slices.Contains(empty, s) })
+	l.manager.mu.Unlock()
 	for _, s := range empty {
 		l.stats.released.Add(1)
-		s.letGo()
+		s.release()
 	}
 	return nil
 }
 
-// ask has the lane's goroutine do a job and waits for the result.
-func (l *Lane) ask(j *job) error {
+// submitJob has the lane's goroutine do a job and waits for the result.
+func (l *Lane) submitJob(j *writeJob) error {
 	select {
 	case l.w.jobs <- j:
 		return <-j.reply
@@ -162,9 +162,9 @@ type liveRange struct {
 	from, to record.Offset
 }
 
-// liveIn lists what is wanted of s. It goes by the index, not by what the segment holds: a truncated batch still stands
+// liveData lists what is wanted of s. It goes by the index, not by what the segment holds: a truncated batch still stands
 // there beside the one that replaced it.
-func (x *index) liveIn(s *segment) (ranges []liveRange, slots []tableRegister) {
+func (x *index) liveData(s *segment) (ranges []liveRange, slots []checkpointSlot) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	for id, sh := range x.shards {
@@ -173,38 +173,38 @@ func (x *index) liveIn(s *segment) (ranges []liveRange, slots []tableRegister) {
 				ranges = append(ranges, liveRange{id, max(e.from, sh.start), e.to})
 			}
 		}
-		for _, r := range sh.registers {
+		for _, r := range sh.slots {
 			if r.seg == s {
-				slots = append(slots, tableRegister{shard: id, slot: r.slot})
+				slots = append(slots, checkpointSlot{shard: id, slot: r.slot})
 			}
 		}
 	}
 	return ranges, slots
 }
 
-// mover collects moved batches into jobs for the lane's goroutine.
-type mover struct {
+// batchMover collects moved batches into jobs for the lane's goroutine.
+type batchMover struct {
 	l    *Lane
-	job  *job
+	job  *writeJob
 	size int
 }
 
-// moveLive writes the live batches of s again at the tail, with their times kept.
-func (l *Lane) moveLive(s *segment) error {
-	m := mover{l: l, job: &job{from: s, reply: make(chan error, 1)}}
-	ranges, slots := l.idx.liveIn(s)
+// moveLiveBatches writes the live batches of s again at the tail, with their times kept.
+func (l *Lane) moveLiveBatches(s *segment) error {
+	m := batchMover{l: l, job: &writeJob{source: s, reply: make(chan error, 1)}}
+	ranges, slots := l.idx.liveData(s)
 	for _, r := range ranges {
 		if err := m.moveRange(r); err != nil {
 			return fmt.Errorf("move shard %d out of %s: %w", r.shard, s.name, err)
 		}
 	}
 	for _, r := range slots {
-		value, offset, ok, err := l.RegisterOffCore(r.shard, r.slot)
+		value, offset, ok, err := l.ReadSnapshotSlotOffCore(r.shard, r.slot)
 		if err != nil {
 			return err
 		}
 		if ok {
-			b := Batch{Kind: KindRegister, Slot: r.slot, Shard: r.shard, Base: offset, Records: value,
+			b := Batch{Kind: KindSnapshotSlot, Slot: r.slot, Shard: r.shard, Base: offset, Records: value,
 				Time: l.now().UnixMicro()}
 			if err := m.add(&b); err != nil {
 				return err
@@ -214,11 +214,11 @@ func (l *Lane) moveLive(s *segment) error {
 	return m.flush()
 }
 
-func (m *mover) moveRange(r liveRange) error {
+func (m *batchMover) moveRange(r liveRange) error {
 	reader := m.l.NewReaderOffCore(r.shard, r.from)
 	defer reader.Close()
 	for reader.Offset() < r.to {
-		batches, err := reader.Read(Limits{Bytes: m.l.opts.MaxGroupBytes, Records: 1 << 30, To: r.to})
+		batches, err := reader.Read(ReadLimits{Bytes: m.l.opts.MaxGroupBytes, Records: 1 << 30, To: r.to})
 		var trimmed *TrimmedError
 		if errors.As(err, &trimmed) || errors.Is(err, ErrUnknownShard) {
 			return nil // gone since
@@ -238,7 +238,7 @@ func (m *mover) moveRange(r liveRange) error {
 	return nil
 }
 
-func (m *mover) add(b *Batch) error {
+func (m *batchMover) add(b *Batch) error {
 	n := b.encodedSize()
 	if m.size > 0 && m.size+n > m.l.opts.MaxGroupBytes || len(m.job.batches) >= maxGroupEntries {
 		if err := m.flush(); err != nil {
@@ -254,12 +254,12 @@ func (m *mover) add(b *Batch) error {
 	return nil
 }
 
-func (m *mover) flush() error {
+func (m *batchMover) flush() error {
 	if len(m.job.batches) == 0 {
 		return nil
 	}
 	n := len(m.job.batches)
-	err := m.l.ask(m.job)
+	err := m.l.submitJob(m.job)
 	if err == nil {
 		m.l.stats.movedBatches.Add(uint64(n))
 	}

@@ -16,38 +16,38 @@ type indexCache struct {
 	tick   atomic.Int64
 }
 
-// sealedEntry returns where to start walking in a sealed segment for the offset.
-func (l *Lane) sealedEntry(s *segment, shard uint64, at record.Offset) (indexEntry, error) {
-	entries, err := l.sealedEntries(s, shard, at)
-	e, _ := entryAt(entries, at)
+// sealedIndexEntry returns where to start walking in a sealed segment for the offset.
+func (l *Lane) sealedIndexEntry(s *segment, shard uint64, at record.Offset) (indexEntry, error) {
+	entries, err := l.sealedIndexEntries(s, shard, at)
+	e, _ := findIndexEntry(entries, at)
 	return e, err
 }
 
-// sealedEntries returns the sparse index of the run in a sealed segment that has the offset, reading the segment's footer
+// sealedIndexEntries returns the sparse index of the run in a sealed segment that has the offset, reading the segment's footer
 // when it is not in memory, and scanning the segment when the footer does not read back. The first entry is at the
 // offset or before.
-func (l *Lane) sealedEntries(s *segment, shard uint64, at record.Offset) ([]indexEntry, error) {
+func (l *Lane) sealedIndexEntries(s *segment, shard uint64, at record.Offset) ([]indexEntry, error) {
 	ix, err := l.loadIndex(s)
 	if err != nil {
 		return nil, err
 	}
-	ix.used.Store(l.cache.tick.Add(1))
+	ix.lastUsed.Store(l.cache.tick.Add(1))
 	for _, r := range ix.runs[shard] {
 		if r.from <= at && at < r.to && len(r.index) > 0 && r.index[0].offset <= at {
 			return r.index, nil
 		}
 	}
-	return nil, &DamageError{Shard: shard, From: at, To: at + 1, Segment: s.name,
+	return nil, &CorruptionError{Shard: shard, From: at, To: at + 1, Segment: s.name,
 		Reason: "the segment's index does not know the offset"}
 }
 
 func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
-	if ix := s.loaded.Load(); ix != nil {
+	if ix := s.cachedIndex.Load(); ix != nil {
 		return ix, nil
 	}
 	s.loadMu.Lock()
 	defer s.loadMu.Unlock()
-	if ix := s.loaded.Load(); ix != nil {
+	if ix := s.cachedIndex.Load(); ix != nil {
 		return ix, nil
 	}
 	size, err := s.file.Size()
@@ -57,7 +57,7 @@ func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 	ix := &segmentIndex{runs: map[uint64][]sparseRun{}}
 	runs, g, ok := readFooter(s.file, &s.segmentHeader, size)
 	if ok {
-		ok = ix.fill(runs, g)
+		ok = ix.loadFooter(runs, g)
 	}
 	if !ok {
 		if ix, err = l.rebuildIndex(s); err != nil {
@@ -66,20 +66,20 @@ func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 		l.opts.Log(fmt.Sprintf("lane %d: the footer of %s does not read back, its index was rebuilt from the log",
 			l.opts.Lane, s.name))
 	}
-	s.loaded.Store(ix)
-	l.cache.keep(s, l.opts.IndexCache)
+	s.cachedIndex.Store(ix)
+	l.cache.add(s, l.opts.IndexCacheSegments)
 	return ix, nil
 }
 
-// fill takes the runs and their entries from a footer group.
-func (ix *segmentIndex) fill(runs []run, g *group) bool {
+// loadFooter takes the runs and their entries from a footer group.
+func (ix *segmentIndex) loadFooter(runs []offsetRun, g *scannedGroup) bool {
 	var entries []indexEntry
-	err := g.batches(func(_ int, b *Batch, _ uint32) (err error) {
+	err := g.forEachBatch(func(_ int, b *Batch, _ uint32) (err error) {
 		if b.Kind == kindIndex {
 			entries, err = parseIndexEntries(b.Records)
 		}
 		return err
-	}, func(int) error { return errBadTable })
+	}, func(int) error { return errBadMetadata })
 	if err != nil {
 		return false
 	}
@@ -96,7 +96,7 @@ func (ix *segmentIndex) fill(runs []run, g *group) bool {
 // rebuildIndex scans a segment and makes every batch a run of its own, the last one first: where a truncated batch and
 // the one that replaced it stand in the same segment, the later is the one that the index means.
 func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
-	sc, err := s.scanner()
+	sc, err := s.newScanner()
 	if err != nil {
 		return nil, err
 	}
@@ -111,10 +111,10 @@ func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 		}
 		pos = g.pos + g.diskLen()
 		for i := range g.dir {
-			if e := &g.dir[i]; e.kind.takesOffsets() {
-				entry := indexEntry{offset: e.base, time: g.written, block: uint32(g.pos / blockSize)}
+			if e := &g.dir[i]; e.kind.hasOffsets() {
+				entry := indexEntry{offset: e.base, time: g.writtenMicros, block: uint32(g.pos / blockSize)}
 				ix.runs[e.shard] = append(ix.runs[e.shard],
-					sparseRun{run{shard: e.shard, from: e.base, to: e.end()}, []indexEntry{entry}})
+					sparseRun{offsetRun{shard: e.shard, from: e.base, to: e.end()}, []indexEntry{entry}})
 			}
 		}
 	}
@@ -124,20 +124,20 @@ func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 	return ix, nil
 }
 
-// keep counts s among the loaded and drops the longest unused one when there are too many.
-func (c *indexCache) keep(s *segment, limit int) {
+// add counts s among the loaded and drops the longest unused one when there are too many.
+func (c *indexCache) add(s *segment, limit int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.loaded = append(c.loaded, s)
 	for len(c.loaded) > limit {
 		oldest := 0
 		for i, o := range c.loaded {
-			if a, b := o.loaded.Load(), c.loaded[oldest].loaded.Load(); o != s &&
-				(a == nil || b != nil && a.used.Load() < b.used.Load()) {
+			if a, b := o.cachedIndex.Load(), c.loaded[oldest].cachedIndex.Load(); o != s &&
+				(a == nil || b != nil && a.lastUsed.Load() < b.lastUsed.Load()) {
 				oldest = i
 			}
 		}
-		c.loaded[oldest].loaded.Store(nil)
+		c.loaded[oldest].cachedIndex.Store(nil)
 		c.loaded = slices.Delete(c.loaded, oldest, oldest+1)
 	}
 }

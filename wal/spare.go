@@ -7,32 +7,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// spareCheck is how long an answer of spareProcessor holds. A check costs a microsecond.
-const spareCheck = 10 * time.Millisecond
+// idleCheckInterval is how long an answer of idleCPUDetector holds. A check costs a microsecond.
+const idleCheckInterval = 10 * time.Millisecond
 
-// spareProcessor says whether the process leaves one of the runtime's processors unused, so that a goroutine may keep
+// idleCPUDetector says whether the process leaves one of the runtime's processors unused, so that a goroutine may keep
 // one while it waits in a system call. One goroutine uses it.
-type spareProcessor struct {
-	cpu  func() time.Duration // time that the process has used on all CPUs
-	at   time.Time            // of the last check
-	used time.Duration        // by then
-	is   bool
+type idleCPUDetector struct {
+	cpuTime   func() time.Duration // time that the process has used on all CPUs
+	lastCheck time.Time            // of the last check
+	lastCPU   time.Duration        // by then
+	idle      bool
 }
 
-// check returns the answer for the time since the last check, which is at least spareCheck ago. The first answer is no.
-func (s *spareProcessor) check(now time.Time) bool {
-	elapsed := now.Sub(s.at)
-	if elapsed >= 0 && elapsed < spareCheck {
-		return s.is
+// hasIdleCPU returns the answer for the time since the last check, which is at least idleCheckInterval ago. The first answer is no.
+func (s *idleCPUDetector) hasIdleCPU(now time.Time) bool {
+	elapsed := now.Sub(s.lastCheck)
+	if elapsed >= 0 && elapsed < idleCheckInterval {
+		return s.idle
 	}
-	used := s.cpu()
-	s.is = !s.at.IsZero() && used-s.used < time.Duration(runtime.GOMAXPROCS(0)-1)*elapsed
-	s.at, s.used = now, used
-	return s.is
+	used := s.cpuTime()
+	s.idle = !s.lastCheck.IsZero() && used-s.lastCPU < time.Duration(runtime.GOMAXPROCS(0)-1)*elapsed
+	s.lastCheck, s.lastCPU = now, used
+	return s.idle
 }
 
-// processTime is the CPU time of this process, in user and kernel.
-func processTime() time.Duration {
+// processCPUTime is the CPU time of this process, in user and kernel.
+func processCPUTime() time.Duration {
 	var u unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
 		panic("BUG: wal: getrusage of this process: " + err.Error())

@@ -13,7 +13,7 @@ func TestSpareProcessor(t *testing.T) {
 	begin := time.Unix(1_800_000_000, 0)
 	var used time.Duration
 	looks := 0
-	s := spareProcessor{cpu: func() time.Duration { looks++; return used }}
+	s := idleCPUDetector{cpuTime: func() time.Duration { looks++; return used }}
 	for i, step := range []struct {
 		after time.Duration // the step before
 		used  time.Duration // meanwhile
@@ -32,11 +32,11 @@ func TestSpareProcessor(t *testing.T) {
 	} {
 		begin = begin.Add(step.after)
 		used += step.used
-		if got := s.check(begin); got != step.want || looks != step.looks {
+		if got := s.hasIdleCPU(begin); got != step.want || looks != step.looks {
 			t.Errorf("step %d: %v after %d looks, want %v after %d", i, got, looks, step.want, step.looks)
 		}
 	}
-	if before := processTime(); before <= 0 {
+	if before := processCPUTime(); before <= 0 {
 		t.Errorf("this process has used %v", before)
 	}
 }

@@ -16,27 +16,27 @@ type laneStats struct {
 	spares                           atomic.Int64 // kept now
 	backend                          atomic.Pointer[string]
 
-	rateAt    atomic.Int64 // clock of the last check, microseconds
-	rateBytes atomic.Uint64
+	sampleMicros atomic.Int64 // clock of the last check, microseconds
+	sampleBytes  atomic.Uint64
 }
 
-// rate estimates the bytes of two seconds at the present rate, updated once a second at most. Until then it is
+// recentLogBytes estimates the bytes of two seconds at the present rate, updated once a second at most. Until then it is
 // fallback. Only the keeper calls it.
-func (s *laneStats) rate(now time.Time, fallback int64) int64 {
-	at, us := s.rateAt.Load(), now.UnixMicro()
+func (s *laneStats) recentLogBytes(now time.Time, fallback int64) int64 {
+	at, us := s.sampleMicros.Load(), now.UnixMicro()
 	if at == 0 || us < at {
-		s.rateAt.Store(us)
-		s.rateBytes.Store(s.logBytes.Load())
+		s.sampleMicros.Store(us)
+		s.sampleBytes.Store(s.logBytes.Load())
 		return fallback
 	}
 	if us-at < 1e6 {
 		return fallback
 	}
 	n := s.logBytes.Load()
-	per := int64(n-s.rateBytes.Load()) * 2e6 / (us - at)
+	per := int64(n-s.sampleBytes.Load()) * 2e6 / (us - at)
 	if us-at > 2e6 {
-		s.rateAt.Store(us)
-		s.rateBytes.Store(n)
+		s.sampleMicros.Store(us)
+		s.sampleBytes.Store(n)
 	}
 	return per
 }
@@ -58,7 +58,7 @@ type Stats struct {
 	MovedBatches uint64
 	DiskFull     uint64 // failed tries to make a segment for want of space
 	Segments     int    // that hold log
-	Pending      int64  // bytes appended or kept free for upkeep, and not written; falls as groups are written
+	PendingBytes int64  // bytes appended or kept free for upkeep, and not written; falls as groups are written
 	OpenSegments int    // sealed ones whose file is open for reads
 	DiskBytes    int64  // of all segment files: those that hold log, the next one, those about to be freed, spares
 	Full         bool   // there is no room for the next segment, or for one that a batch needed
@@ -72,14 +72,14 @@ func (l *Lane) StatsOffCore() Stats {
 		Syncs: s.syncs.Load(), Marks: s.marks.Load(), Rolls: s.rolls.Load(), LogBytes: s.logBytes.Load(),
 		ZeroedGroups: s.zeroedGroups.Load(), ZeroedBytes: s.zeroedBytes.Load(), Recycled: s.recycled.Load(),
 		Released: s.released.Load(), MovedBatches: s.movedBatches.Load(), DiskFull: s.diskFull.Load(),
-		Full:   l.diskFull.Load() || l.noRoomFor.Load() > 0,
-		Failed: l.Err(), Pending: l.promised.Load()}
+		Full:   l.diskFull.Load() || l.minRejectedCost.Load() > 0,
+		Failed: l.Err(), PendingBytes: l.reservedBytes.Load()}
 	if p := s.backend.Load(); p != nil {
 		out.Backend = *p
 	}
-	out.OpenSegments = l.keep.pool.opened()
+	out.OpenSegments = l.manager.pool.openCount()
 	out.DiskBytes = s.spares.Load() * l.opts.SegmentBytes // others are not kept
-	k := &l.keep
+	k := &l.manager
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	out.Segments = len(k.segments)

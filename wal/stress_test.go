@@ -17,8 +17,8 @@ func TestReadersBesideTheLane(t *testing.T) {
 	for _, kind := range []BackendKind{BackendSync, BackendURing} {
 		opts := testOptions()
 		opts.SegmentBytes, opts.MaxGroupBytes = 64<<10, 16<<10
-		opts.SpareSegments, opts.SparseShare, opts.IndexCache = 2, 40, 2
-		opts.Backend, opts.ZeroAhead = kind, 64<<10
+		opts.SpareSegments, opts.SparsePercent, opts.IndexCacheSegments = 2, 40, 2
+		opts.Backend, opts.ZeroAheadBytes = kind, 64<<10
 		r := openRig(t, t.TempDir(), opts)
 		for shard := range uint64(3) {
 			r.publish(shard, 1, 50, OnCommit)
@@ -30,7 +30,7 @@ func TestReadersBesideTheLane(t *testing.T) {
 			readers.Add(1)
 			go func() {
 				defer readers.Done()
-				if err := follow(r.lane, uint64(i%3), Limits{Bytes: 3000 * (i + 1)}, turn); err != nil {
+				if err := follow(r.lane, uint64(i%3), ReadLimits{Bytes: 3000 * (i + 1)}, turn); err != nil {
 					errs <- err
 				}
 			}()
@@ -74,7 +74,7 @@ func TestReadersBesideTheLane(t *testing.T) {
 }
 
 // follow reads the shard from its start to its end, once a turn, until turn is closed.
-func follow(l *Lane, shard uint64, lim Limits, turn chan struct{}) error {
+func follow(l *Lane, shard uint64, lim ReadLimits, turn chan struct{}) error {
 	reader := l.NewReaderOffCore(shard, 0)
 	defer reader.Close()
 	for {

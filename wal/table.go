@@ -9,41 +9,41 @@ import (
 // A checkpoint is the lane's shard table as one batch. It stands first in every segment, so that recovery reads the
 // table and then only the groups after it.
 type checkpoint struct {
-	shards    []tableShard
-	segments  []uint64 // epochs that hold log, oldest first; one that is missing on disk is damage
-	registers []tableRegister
-	copy      []byte // see index.appendCopy; empty while the lane is alone
+	shards       []checkpointShard
+	segments     []uint64 // epochs that hold log, oldest first; one that is missing on disk is damage
+	slots        []checkpointSlot
+	replicaState []byte // see index.appendReplicaState; empty while the lane is alone
 }
 
-type tableShard struct {
+type checkpointShard struct {
 	id         uint64
 	start, end record.Offset
 	lastTime   int64
 }
 
-// tableRegister says where the latest value of a register is.
-type tableRegister struct {
-	shard  uint64
-	slot   uint8
-	entry  uint16 // its place in the group's directory
-	epoch  uint64
-	pos    int64
-	offset record.Offset
+// checkpointSlot says where the latest value of a register is.
+type checkpointSlot struct {
+	shard    uint64
+	slot     uint8
+	dirIndex uint16 // its place in the group's directory
+	epoch    uint64
+	pos      int64
+	offset   record.Offset
 }
 
 const (
-	checkpointFixed   = 16
-	tableShardSize    = 32
-	tableRegisterSize = 40
+	checkpointHeaderSize = 16
+	checkpointShardSize  = 32
+	checkpointSlotSize   = 40
 )
 
-var errBadTable = errors.New("wal: table does not parse")
+var errBadMetadata = errors.New("wal: table does not parse")
 
 func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 	dst = le.AppendUint32(dst, uint32(len(c.shards)))
 	dst = le.AppendUint32(dst, uint32(len(c.segments)))
-	dst = le.AppendUint32(dst, uint32(len(c.registers)))
-	dst = le.AppendUint32(dst, uint32(len(c.copy)))
+	dst = le.AppendUint32(dst, uint32(len(c.slots)))
+	dst = le.AppendUint32(dst, uint32(len(c.replicaState)))
 	for i := range c.shards {
 		s := &c.shards[i]
 		dst = le.AppendUint64(dst, s.id)
@@ -54,63 +54,63 @@ func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 	for _, e := range c.segments {
 		dst = le.AppendUint64(dst, e)
 	}
-	for i := range c.registers {
-		r := &c.registers[i]
+	for i := range c.slots {
+		r := &c.slots[i]
 		dst = le.AppendUint64(dst, r.shard)
 		dst = le.AppendUint64(dst, r.epoch)
 		dst = le.AppendUint64(dst, uint64(r.pos))
 		dst = le.AppendUint64(dst, uint64(r.offset))
-		dst = le.AppendUint16(dst, r.entry)
+		dst = le.AppendUint16(dst, r.dirIndex)
 		dst = append(dst, r.slot, 0, 0, 0, 0, 0)
 	}
-	return append(dst, c.copy...)
+	return append(dst, c.replicaState...)
 }
 
 // parseCheckpoint decodes p, which the checkpoint must fill. Memory is bounded by len(p).
 func parseCheckpoint(p []byte, c *checkpoint) error {
-	if len(p) < checkpointFixed {
-		return errBadTable
+	if len(p) < checkpointHeaderSize {
+		return errBadMetadata
 	}
-	shards, segments, registers := uint64(le.Uint32(p)), uint64(le.Uint32(p[4:])), uint64(le.Uint32(p[8:]))
-	lists := shards*tableShardSize + segments*8 + registers*tableRegisterSize
-	if uint64(len(p)) != checkpointFixed+lists+uint64(le.Uint32(p[12:])) {
-		return errBadTable
+	shards, segments, slots := uint64(le.Uint32(p)), uint64(le.Uint32(p[4:])), uint64(le.Uint32(p[8:]))
+	lists := shards*checkpointShardSize + segments*8 + slots*checkpointSlotSize
+	if uint64(len(p)) != checkpointHeaderSize+lists+uint64(le.Uint32(p[12:])) {
+		return errBadMetadata
 	}
-	p = p[checkpointFixed:]
+	p = p[checkpointHeaderSize:]
 	*c = checkpoint{
-		shards:    make([]tableShard, 0, shards),
-		segments:  make([]uint64, 0, segments),
-		registers: make([]tableRegister, 0, registers),
+		shards:   make([]checkpointShard, 0, shards),
+		segments: make([]uint64, 0, segments),
+		slots:    make([]checkpointSlot, 0, slots),
 	}
 	for range shards {
-		s := tableShard{le.Uint64(p), record.Offset(le.Uint64(p[8:])), record.Offset(le.Uint64(p[16:])),
+		s := checkpointShard{le.Uint64(p), record.Offset(le.Uint64(p[8:])), record.Offset(le.Uint64(p[16:])),
 			int64(le.Uint64(p[24:]))}
 		if s.start > s.end {
-			return errBadTable
+			return errBadMetadata
 		}
 		c.shards = append(c.shards, s)
-		p = p[tableShardSize:]
+		p = p[checkpointShardSize:]
 	}
 	for range segments {
 		c.segments = append(c.segments, le.Uint64(p))
 		p = p[8:]
 	}
-	for range registers {
+	for range slots {
 		if p[35]|p[36]|p[37]|p[38]|p[39] != 0 {
-			return errBadTable
+			return errBadMetadata
 		}
-		c.registers = append(c.registers, tableRegister{shard: le.Uint64(p), epoch: le.Uint64(p[8:]),
+		c.slots = append(c.slots, checkpointSlot{shard: le.Uint64(p), epoch: le.Uint64(p[8:]),
 			pos: int64(le.Uint64(p[16:])), offset: record.Offset(le.Uint64(p[24:])),
-			entry: le.Uint16(p[32:]), slot: p[34]})
-		p = p[tableRegisterSize:]
+			dirIndex: le.Uint16(p[32:]), slot: p[34]})
+		p = p[checkpointSlotSize:]
 	}
-	c.copy = append(c.copy, p...)
+	c.replicaState = append(c.replicaState, p...)
 	return nil
 }
 
-// A run is a range of one shard's offsets whose batches stand in one segment in this order. A footer lists the runs
+// A offsetRun is a range of one shard's offsets whose batches stand in one segment in this order. A footer lists the runs
 // of its segment as they were when it was sealed.
-type run struct {
+type offsetRun struct {
 	shard            uint64
 	from, to         record.Offset
 	bytes            int64 // encoded bytes of its batches
@@ -121,10 +121,10 @@ type run struct {
 
 // indexEntry says that the batch holding offset starts in the group at block.
 type indexEntry struct {
-	offset record.Offset
-	time   int64  // append time of that batch
-	block  uint32 // position of the group in blocks
-	before uint32 // bytes of the run before that batch
+	offset      record.Offset
+	time        int64  // append time of that batch
+	block       uint32 // position of the group in blocks
+	bytesBefore uint32 // bytes of the run before that batch
 }
 
 const (
@@ -132,7 +132,7 @@ const (
 	indexEntrySize = 24
 )
 
-func appendRuns(dst []byte, runs []run) []byte {
+func appendRuns(dst []byte, runs []offsetRun) []byte {
 	dst = le.AppendUint32(dst, uint32(len(runs)))
 	dst = le.AppendUint32(dst, 0)
 	for i := range runs {
@@ -153,19 +153,19 @@ func appendRuns(dst []byte, runs []run) []byte {
 	return dst
 }
 
-func parseRuns(p []byte) ([]run, error) {
+func parseRuns(p []byte) ([]offsetRun, error) {
 	if len(p) < 8 || le.Uint32(p[4:]) != 0 || uint64(len(p)) != 8+uint64(le.Uint32(p))*runSize {
-		return nil, errBadTable
+		return nil, errBadMetadata
 	}
-	runs := make([]run, le.Uint32(p))
+	runs := make([]offsetRun, le.Uint32(p))
 	p = p[8:]
 	for i := range runs {
 		r := &runs[i]
-		*r = run{shard: le.Uint64(p), from: record.Offset(le.Uint64(p[8:])), to: record.Offset(le.Uint64(p[16:])),
+		*r = offsetRun{shard: le.Uint64(p), from: record.Offset(le.Uint64(p[8:])), to: record.Offset(le.Uint64(p[16:])),
 			bytes: int64(le.Uint64(p[24:])), minTime: int64(le.Uint64(p[32:])), maxTime: int64(le.Uint64(p[40:])),
 			moved: le.Uint32(p[48:]) == 1, entries: le.Uint32(p[52:])}
 		if r.from >= r.to || le.Uint32(p[48:]) > 1 || r.bytes < 0 {
-			return nil, errBadTable
+			return nil, errBadMetadata
 		}
 		p = p[runSize:]
 	}
@@ -178,14 +178,14 @@ func appendIndexEntries(dst []byte, entries []indexEntry) []byte {
 		dst = le.AppendUint64(dst, uint64(e.offset))
 		dst = le.AppendUint64(dst, uint64(e.time))
 		dst = le.AppendUint32(dst, e.block)
-		dst = le.AppendUint32(dst, e.before)
+		dst = le.AppendUint32(dst, e.bytesBefore)
 	}
 	return dst
 }
 
 func parseIndexEntries(p []byte) ([]indexEntry, error) {
 	if len(p)%indexEntrySize != 0 {
-		return nil, errBadTable
+		return nil, errBadMetadata
 	}
 	entries := make([]indexEntry, len(p)/indexEntrySize)
 	for i := range entries {

@@ -13,22 +13,22 @@ import (
 // or its visible end when there is none. Within a shard append times never run backwards. It blocks for the disk and
 // reads at most about one index distance of log.
 func (l *Lane) OffsetForTimeOffCore(shard uint64, t int64) (record.Offset, error) {
-	from, end, err := l.beforeTime(shard, t)
+	from, end, err := l.seekIndexByTime(shard, t)
 	if err != nil {
 		return 0, err
 	}
 	r := l.NewReaderOffCore(shard, from)
 	defer r.Close()
 	for r.Offset() < end {
-		batches, err := r.Read(Limits{Bytes: 64 << 10, To: end})
+		batches, err := r.Read(ReadLimits{Bytes: 64 << 10, To: end})
 		var trimmed *TrimmedError
-		var damaged *DamageError
+		var corrupt *CorruptionError
 		switch {
 		case errors.As(err, &trimmed):
 			r.Seek(trimmed.Start) // retention went past it meanwhile
 			continue
-		case errors.As(err, &damaged):
-			r.Seek(damaged.To)
+		case errors.As(err, &corrupt):
+			r.Seek(corrupt.To)
 			continue
 		case err != nil:
 			return 0, err
@@ -42,8 +42,8 @@ func (l *Lane) OffsetForTimeOffCore(shard uint64, t int64) (record.Offset, error
 	return end, nil
 }
 
-// beforeTime returns an offset at or before the first record of time t or later, from the sparse index.
-func (l *Lane) beforeTime(shard uint64, t int64) (from, end record.Offset, err error) {
+// seekIndexByTime returns an offset at or before the first record of time t or later, from the sparse index.
+func (l *Lane) seekIndexByTime(shard uint64, t int64) (from, end record.Offset, err error) {
 	x := l.idx
 	x.mu.RLock()
 	s := x.shards[shard]
@@ -51,7 +51,7 @@ func (l *Lane) beforeTime(shard uint64, t int64) (from, end record.Offset, err e
 		x.mu.RUnlock()
 		return 0, 0, fmt.Errorf("%w: %d", ErrUnknownShard, shard)
 	}
-	start, end := s.start, l.idx.visible(s)
+	start, end := s.start, l.idx.visibleEnd(s)
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].maxTime >= t })
 	if i == len(s.extents) {
 		x.mu.RUnlock()
@@ -61,29 +61,29 @@ func (l *Lane) beforeTime(shard uint64, t int64) (from, end record.Offset, err e
 	from = max(start, e.from)
 	entries, seg := e.entries, e.seg
 	if entries == nil {
-		seg.hold()
+		seg.acquire()
 	}
-	from = lastBefore(entries, t, from, e.to)
+	from = lastOffsetBefore(entries, t, from, e.to)
 	to := e.to
 	x.mu.RUnlock()
 	if entries != nil {
 		return from, end, nil
 	}
-	defer seg.letGo()
+	defer seg.release()
 	ix, err := l.loadIndex(seg)
 	if err != nil {
 		return 0, 0, err
 	}
 	for _, r := range ix.runs[shard] {
 		if r.from <= from && from < r.to {
-			return lastBefore(r.index, t, from, to), end, nil
+			return lastOffsetBefore(r.index, t, from, to), end, nil
 		}
 	}
 	return from, end, nil
 }
 
-// lastBefore returns the offset of the last entry in [from, to) whose time is before t, at least from.
-func lastBefore(entries []indexEntry, t int64, from, to record.Offset) record.Offset {
+// lastOffsetBefore returns the offset of the last entry in [source, to) whose time is before t, at least from.
+func lastOffsetBefore(entries []indexEntry, t int64, from, to record.Offset) record.Offset {
 	for _, e := range entries {
 		if e.time >= t || e.offset >= to {
 			break
@@ -95,8 +95,8 @@ func lastBefore(entries []indexEntry, t int64, from, to record.Offset) record.Of
 
 // Retention bounds what a shard keeps. Zero fields do not bound.
 type Retention struct {
-	MaxAge   time.Duration
-	MaxBytes int64 // encoded bytes of its batches
+	MaxAge   time.Duration `json:"max_age_nanos"`
+	MaxBytes int64         `json:"max_bytes"` // total encoded size of the shard's batches
 }
 
 // RetentionStartOffCore returns where the shard may start under r at the given time: the owner passes it to SetStart
@@ -110,7 +110,7 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 		x.mu.RUnlock()
 		return 0, fmt.Errorf("%w: %d", ErrUnknownShard, shard)
 	}
-	start, end := s.start, l.idx.visible(s)
+	start, end := s.start, l.idx.visibleEnd(s)
 	to := start
 	var split *segment // holds the extent that the size bound falls into
 	var splitAt extent
@@ -129,7 +129,7 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 			if splitAt.entries != nil {
 				splitAt.entries = append([]indexEntry(nil), splitAt.entries...)
 			}
-			split.hold()
+			split.acquire()
 		}
 	}
 	if r.MaxAge > 0 {
@@ -137,7 +137,7 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 		for i := range s.extents {
 			e := &s.extents[i]
 			if e.maxTime >= oldest {
-				to = max(to, lastBefore(e.entries, oldest, e.from, e.to))
+				to = max(to, lastOffsetBefore(e.entries, oldest, e.from, e.to))
 				break
 			}
 			to = max(to, e.to)
@@ -145,8 +145,8 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 	}
 	x.mu.RUnlock()
 	if split != nil {
-		defer split.letGo()
-		at, err := l.bytesFromEnd(split, shard, &splitAt, keep)
+		defer split.release()
+		at, err := l.offsetKeepingBytes(split, shard, &splitAt, keep)
 		if err != nil {
 			return start, err
 		}
@@ -155,9 +155,9 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 	return min(to, end), nil
 }
 
-// bytesFromEnd returns the first index offset of the extent after which no more than keep bytes follow; the extent's
+// offsetKeepingBytes returns the first index offset of the extent after which no more than keep bytes follow; the extent's
 // last entry is as far as it goes.
-func (l *Lane) bytesFromEnd(s *segment, shard uint64, e *extent, keep int64) (record.Offset, error) {
+func (l *Lane) offsetKeepingBytes(s *segment, shard uint64, e *extent, keep int64) (record.Offset, error) {
 	entries := e.entries
 	if entries == nil {
 		ix, err := l.loadIndex(s)
@@ -173,7 +173,7 @@ func (l *Lane) bytesFromEnd(s *segment, shard uint64, e *extent, keep int64) (re
 	at := e.from
 	for i, en := range entries {
 		// Cutting at this entry keeps what follows it. Keep at least what was asked for.
-		if en.offset >= e.to || e.bytes-int64(en.before) < keep {
+		if en.offset >= e.to || e.bytes-int64(en.bytesBefore) < keep {
 			break
 		}
 		if i > 0 {

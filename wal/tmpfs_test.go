@@ -20,7 +20,7 @@ func TestFullTmpfs(t *testing.T) {
 		t.Skipf("no tmpfs here: %v", err)
 	}
 	defer func() { _ = unix.Unmount(root, unix.MNT_DETACH) }()
-	opts := wal.Options{Lane: 1, Now: time.Now, MarkAfter: time.Hour}
+	opts := wal.Options{Lane: 1, Now: time.Now, IdleMarkDelay: time.Hour}
 	dir := filepath.Join(root, "lane")
 	o := openOwner(t, dir, opts)
 	var err error
@@ -51,10 +51,10 @@ func TestFullTmpfs(t *testing.T) {
 	}
 	o.mustClose()
 	o = openOwner(t, dir, opts)
-	if end, _ := o.lane.End(1); end != n || len(o.rec.Damage) > 0 {
-		t.Fatalf("a restart with nothing free has %d of %d records, %v", end, n, o.rec.Damage)
+	if end, _ := o.lane.End(1); end != n || len(o.rec.Corruption) > 0 {
+		t.Fatalf("a restart with nothing free has %d of %d records, %v", end, n, o.rec.Corruption)
 	}
-	if _, errs := readAll(t, o.lane, 1, 32<<10, wal.Limits{}); len(errs) > 0 {
+	if _, errs := readAll(t, o.lane, 1, 32<<10, wal.ReadLimits{}); len(errs) > 0 {
 		t.Fatalf("reads on a full disk: %v", errs)
 	}
 	if err := o.do(func(token uint64) error { return o.lane.SetStart(1, n-10, wal.OnCommit, token) }); err != nil {

@@ -7,66 +7,66 @@ import (
 
 // writer is what the lane's goroutine owns: the tail of the log.
 type writer struct {
-	backend  Backend
-	expecter expecter // the backend below what wraps it, where it is one
-	active   *segment
-	sequence uint64 // of the last group written
-	durable  uint64 // highest sequence known to be on disk
-	opened   uint64 // sequence that recovery ended with
-	term     Term   // of this opening
-	newest   EntryID
-	commit   uint64 // highest index known to be committed: with one member, the newest one on disk
-	shared   bool   // see groupHeader
-	vote     uint64
-	entry    *Entry        // that is being stored; nil for a group of the owner
-	held     []*openGroup  // stored, and not synced
-	commits  chan struct{} // SetCommit has said more; holds one
-	echo     []shardEnd
-	// unproven says that the last group holds data and nothing after it on disk says that it was durable.
-	unproven    bool
-	sinceTable  int64 // log bytes since the last checkpoint
-	head        []byte
-	bufs        [3][]byte
-	pad         [blockSize]byte
-	syncTimer   *time.Timer
-	syncArmed   bool
-	idleTimer   *time.Timer
-	jobs        chan *job
-	jobBody     []byte
-	jobDir      []dirEntry
-	parsed      Batch
-	lastWritten int64 // written time of the last group; never runs backwards
+	backend           Backend
+	hinter            syncHinter // the backend below what wraps it, where it is one
+	active            *segment
+	sequence          uint64 // of the last group written
+	durableSequence   uint64 // highest sequence known to be on disk
+	recoveredSequence uint64 // sequence that recovery ended with
+	term              Term   // of this opening
+	lastEntry         EntryID
+	commit            uint64 // highest index known to be committed: with one member, the newest one on disk
+	replicated        bool   // see groupHeader
+	vote              uint64
+	entry             *Entry        // that is being stored; nil for a group of the owner
+	awaitingSync      []*openGroup  // stored, and not synced
+	commitSignal      chan struct{} // SetCommit has said more; holds one
+	prevEnds          []shardEnd
+	// needsMark says that the last group holds data and nothing after it on disk says that it was durable.
+	needsMark            bool
+	bytesSinceCheckpoint int64 // log bytes since the last checkpoint
+	headerBuf            []byte
+	bufs                 [3][]byte
+	pad                  [blockSize]byte
+	syncTimer            *time.Timer
+	syncArmed            bool
+	idleTimer            *time.Timer
+	jobs                 chan *writeJob
+	jobBody              []byte
+	jobDir               []dirEntry
+	parsed               Batch
+	lastWriteMicros      int64 // written time of the last group; never runs backwards
 
-	lastEntry uint64 // sequence of the newest group that is not local
+	lastEntrySequence uint64 // sequence of the newest group that is not local
 	// bootstrapped is set once this replica's log has been made the start of a new Raft group.
 	bootstrapped bool
 }
 
-// synced notes that every written group is on disk.
-func (w *writer) synced() {
-	if w.durable = w.sequence; !w.shared {
-		w.commit = w.newest.Index
+// markAllDurable notes that every written group is on disk.
+func (w *writer) markAllDurable() {
+	if w.durableSequence = w.sequence; !w.replicated {
+		w.commit = w.lastEntry.Index
 	}
 }
 
-// job is work that the keeper asks of the lane's goroutine: batches that it made (moved ones, releases), or a sync.
-type job struct {
-	batches []Batch
-	from    *segment // moved batches must still stand here, otherwise they are left out
-	fill    bool     // they come from another copy
-	reserve bool
-	reply   chan error // holds one
+// writeJob is work that the keeper asks of the lane's goroutine: batches that it made (moved ones, releases), or a sync.
+type writeJob struct {
+	batches           []Batch
+	source            *segment // moved batches must still stand here, otherwise they are left out
+	backfill          bool     // they come from another copy
+	useControlReserve bool
+	reply             chan error // holds one
 }
 
 // writeLoop is the lane's goroutine. It ends when the owner has closed work and every group is written.
 func (l *Lane) writeLoop() {
-	defer l.ended.Done()
+	defer l.goroutines.Done()
 	w := &l.w
 	w.backend = l.opts.openBackend(l.opts.Backend, l.opts.Log)
 	if p, ok := w.backend.(poller); ok {
 		l.poller.Store(&p)
 	}
-	w.expecter, _ = w.backend.(expecter) // what wraps it need not hand this on
+	w.hinter, _ = w.backend.(syncHinter) // what wraps it need not hand this on
 	if l.opts.WrapBackend != nil {
 		w.backend = l.opts.WrapBackend(w.backend)
 	}
@@ -78,44 +78,44 @@ func (l *Lane) writeLoop() {
 		select {
 		case g, ok := <-l.work:
 			if !ok {
-				l.mark() // proves the tail durable before the files are closed
+				l.writeMark() // proves the tail durable before the files are closed
 				return
 			}
-			l.writeOpen(g)
+			l.handleGroup(g)
 			continue
 		default:
 		}
-		if len(w.commits) > 0 { // before a job, whatever select would choose: a simulation runs the same way twice
-			<-w.commits
+		if len(w.commitSignal) > 0 { // before a job, whatever select would choose: a simulation runs the same way twice
+			<-w.commitSignal
 			l.onCommit()
 			continue
 		}
 		select {
 		case g, ok := <-l.work:
 			if !ok {
-				l.mark() // proves the tail durable before the files are closed
+				l.writeMark() // proves the tail durable before the files are closed
 				return
 			}
-			l.writeOpen(g)
+			l.handleGroup(g)
 		case j := <-w.jobs:
 			j.reply <- l.runJob(j)
-			l.armIdle()
+			l.armIdleTimer()
 			l.opts.Notify() // an append may have been refused for the room that this held for a moment
-		case <-w.commits:
+		case <-w.commitSignal:
 			l.onCommit()
 		case <-w.syncTimer.C:
 			w.syncArmed = false
 			l.syncActive()
 		case <-w.idleTimer.C:
-			l.mark()
+			l.writeMark()
 			l.opts.Notify()
 		}
 	}
 }
 
 func (l *Lane) onCommit() {
-	l.settle()
-	l.armIdle()
+	l.applyCommitIndex()
+	l.armIdleTimer()
 	l.opts.Notify()
 }
 
@@ -125,89 +125,89 @@ func stoppedTimer() *time.Timer {
 	return t
 }
 
-// writeOpen writes an owner's group and gives it back.
-func (l *Lane) writeOpen(g *openGroup) {
+// handleGroup writes an owner's group and gives it back.
+func (l *Lane) handleGroup(g *openGroup) {
 	if g.write != nil {
-		l.store(g)
+		l.persistWrite(g)
 		return
 	}
 	cost := g.cost
 	if err := l.Err(); err != nil {
 		g.err = err
 	} else {
-		g.err = l.writeGroup(g.dir, g.body, g.sync)
+		g.err = l.rollAndWriteGroup(g.dir, g.body, g.needsSync)
 		if g.err == nil {
 			l.stats.batches.Add(uint64(len(g.dir)))
 			l.stats.bodyBytes.Add(uint64(len(g.body)))
-			if g.timed && !g.sync && !l.w.syncArmed {
+			if g.hasPeriodic && !g.needsSync && !l.w.syncArmed {
 				l.w.syncArmed = true
 				l.w.syncTimer.Reset(l.opts.SyncInterval)
 			}
-			l.w.unproven = true
+			l.w.needsMark = true
 		}
 	}
-	lone := len(g.dir) == 1
+	single := len(g.dir) == 1
 	l.done <- g
-	l.promised.Add(-cost)
-	if lone {
-		l.opts.Lend()
+	l.reservedBytes.Add(-cost)
+	if single {
+		l.opts.RunOwner()
 	} else { // the next group is there soon, and the disk is not to wait for answers
 		l.opts.Notify()
 	}
-	l.armIdle()
+	l.armIdleTimer()
 }
 
-func (l *Lane) armIdle() {
-	if l.w.unproven && l.Err() == nil {
-		l.w.idleTimer.Reset(l.opts.MarkAfter)
+func (l *Lane) armIdleTimer() {
+	if l.w.needsMark && l.Err() == nil {
+		l.w.idleTimer.Reset(l.opts.IdleMarkDelay)
 	}
 }
 
-// writeGroup writes one group at the tail, rolling first when it does not fit, and applies it to the index. With sync
+// rollAndWriteGroup writes one group at the tail, rolling first when it does not fit, and applies it to the index. With sync
 // it returns after the group, and all before it, is on disk. An error has poisoned the lane.
-func (l *Lane) writeGroup(dir []dirEntry, body []byte, sync bool) error {
-	if err := l.rollFor(dir, body); err != nil {
+func (l *Lane) rollAndWriteGroup(dir []dirEntry, body []byte, sync bool) error {
+	if err := l.rollIfNeeded(dir, body); err != nil {
 		return err
 	}
-	return l.put(dir, body, sync, false)
+	return l.writeAndSyncGroup(dir, body, sync, false)
 }
 
-// rollFor goes on in the next segment if a group does not fit into the active one.
-func (l *Lane) rollFor(dir []dirEntry, body []byte) error {
+// rollIfNeeded goes on in the next segment if a group does not fit into the active one.
+func (l *Lane) rollIfNeeded(dir []dirEntry, body []byte) error {
 	w := &l.w
-	need := alignUp(int64(groupHeadLen(len(dir), len(w.echo))) + int64(len(body)))
-	if need+int64(len(dir))*echoSize > w.active.room(len(dir)) {
+	need := alignUp(int64(groupHeadLen(len(dir), len(w.prevEnds))) + int64(len(body)))
+	if need+int64(len(dir))*prevEndSize > w.active.freeBytes(len(dir)) {
 		if err := l.roll(); err != nil {
-			return l.fail(err)
+			return l.poison(err)
 		}
 	}
 	return nil
 }
 
-// put writes one group into the active segment, where the caller has seen that it fits. local is groupHeader.local.
-func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
+// writeAndSyncGroup writes one group into the active segment, where the caller has seen that it fits. local is groupHeader.local.
+func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, local bool) error {
 	w, seg := &l.w, l.w.active
-	sync = sync || w.durable == w.opened // nothing follows a new term before it is on disk
-	if w.entry == nil {                  // an entry comes with them
+	sync = sync || w.durableSequence == w.recoveredSequence // nothing follows a new term before it is on disk
+	if w.entry == nil {                                     // an entry comes with them
 		setChecksums(dir, body)
 	}
 	now := l.now()
-	w.lastWritten = max(w.lastWritten, now.UnixMicro())
-	h := groupHeader{lane: seg.lane, epoch: seg.epoch, salt: seg.salt, sequence: w.sequence + 1, durable: w.durable,
-		written: w.lastWritten, bodyLen: uint32(len(body)), term: w.term, commit: w.commit, local: local,
-		index: w.newest.Index, wrote: w.newest.Term, before: w.newest.Sum, dir: dir, echo: w.echo, vote: w.vote,
-		shared: w.shared}
+	w.lastWriteMicros = max(w.lastWriteMicros, now.UnixMicro())
+	h := groupHeader{lane: seg.lane, epoch: seg.epoch, salt: seg.salt, sequence: w.sequence + 1, durableSequence: w.durableSequence,
+		writtenMicros: w.lastWriteMicros, bodyLen: uint32(len(body)), term: w.term, commit: w.commit, local: local,
+		index: w.lastEntry.Index, entryTerm: w.lastEntry.Term, prevSum: w.lastEntry.Sum, dir: dir, prevEnds: w.prevEnds, vote: w.vote,
+		replicated: w.replicated}
 	switch {
 	case local:
-	case h.shared:
-		h.index, h.wrote, h.before = w.entry.Index, w.entry.Term, l.idx.sumBefore(w.entry.Index)
+	case h.replicated:
+		h.index, h.entryTerm, h.prevSum = w.entry.Index, w.entry.Term, l.idx.sumBefore(w.entry.Index)
 	default:
-		h.index, h.wrote = h.index+1, w.term
+		h.index, h.entryTerm = h.index+1, w.term
 	}
-	w.head = appendGroupHeader(w.head[:0], &h)
-	n := int64(len(w.head) + len(body))
+	w.headerBuf = appendGroupHeader(w.headerBuf[:0], &h)
+	n := int64(len(w.headerBuf) + len(body))
 	size := alignUp(n)
-	w.bufs = [3][]byte{w.head, body, w.pad[:size-n]}
+	w.bufs = [3][]byte{w.headerBuf, body, w.pad[:size-n]}
 	bufs := w.bufs[:]
 	if len(body) == 0 {
 		w.bufs[1] = w.bufs[2]
@@ -216,43 +216,43 @@ func (l *Lane) put(dir []dirEntry, body []byte, sync, local bool) error {
 	if size == n {
 		bufs = bufs[:len(bufs)-1]
 	}
-	zeroed, behind := seg.zero.claim(seg.pos, size, l.opts.ZeroAhead)
+	zeroed, needsZeroing := seg.zero.claim(seg.pos, size, l.opts.ZeroAheadBytes)
 	if zeroed {
 		l.stats.zeroedGroups.Add(1)
 	}
-	if behind {
-		l.keep.poke()
+	if needsZeroing {
+		l.manager.wakeUp()
 	}
-	if w.expecter != nil && sync && len(dir) > 0 {
-		w.expecter.Expect(len(dir), now)
+	if w.hinter != nil && sync && len(dir) > 0 {
+		w.hinter.HintNextSync(len(dir), now)
 	}
 	if err := w.backend.Write(seg.file, bufs, seg.pos, sync); err != nil {
-		return l.fail(fmt.Errorf("write group %d at byte %d of %s: %w", h.sequence, seg.pos, seg.name, err))
+		return l.poison(fmt.Errorf("write group %d at byte %d of %s: %w", h.sequence, seg.pos, seg.name, err))
 	}
 	l.stats.groups.Add(1)
 	l.stats.logBytes.Add(uint64(size))
 	pos := seg.pos
-	w.sequence, w.newest = h.sequence, h.newest()
+	w.sequence, w.lastEntry = h.sequence, h.lastEntry()
 	if !local {
-		w.lastEntry = h.sequence
+		w.lastEntrySequence = h.sequence
 	}
 	if sync {
 		l.stats.syncs.Add(1)
-		w.synced()
+		w.markAllDurable()
 	}
-	w.sinceTable += size
-	seg.lastTime = w.lastWritten
-	seg.count(&h)
+	w.bytesSinceCheckpoint += size
+	seg.lastWriteMicros = w.lastWriteMicros
+	seg.addContent(&h)
 	if err := l.applyGroup(&h, body, pos, sync); err != nil {
 		return err
 	}
 	seg.pos = pos + size
-	l.publishRoom()
-	if sync && w.shared {
+	l.publishCapacity()
+	if sync && w.replicated {
 		return l.recordDurableEnd()
 	}
 	if sync {
-		l.noteStandaloneSync()
+		l.recordStandaloneSync()
 	}
 	return nil
 }
@@ -262,66 +262,66 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) err
 	w, x := &l.w, l.idx
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	dir, pending := h.dir, x.begin(h, w.active, pos)
-	off, cleanup := 0, h.jumps()
+	dir, pending := h.dir, x.beginGroup(h, w.active, pos)
+	off, cleanup := 0, h.resetsLastEntry()
 	for i := range dir {
 		e := &dir[i]
 		if err := parseBatch(body[off:off+int(e.size)], &w.parsed); err != nil {
 			panic(fmt.Sprintf("BUG: wal: group %d entry %d written and not readable", w.sequence, i))
 		}
 		off += int(e.size)
-		if !sync && !h.shared && e.kind < kindRelease {
-			x.noteUnsynced(e.shard)
+		if !sync && !h.replicated && e.kind < kindReleaseSegment {
+			x.saveSyncedEnd(e.shard)
 		}
-		cleanup = cleanup || e.kind >= kindStart && e.kind <= kindDelete
-		x.take(pending, &w.parsed, e.size, w.active, pos, i)
+		cleanup = cleanup || e.kind >= kindSetStart && e.kind <= kindDelete
+		x.applyOrDefer(pending, &w.parsed, e.size, w.active, pos, i)
 	}
-	if h.jumps() {
-		w.newest, w.commit, w.shared = x.committed(), x.committed().Index, x.self != 0
-		l.settled.Store(w.commit)
+	if h.resetsLastEntry() {
+		w.lastEntry, w.commit, w.replicated = x.lastCommitted(), x.lastCommitted().Index, x.replicaID != 0
+		l.settledIndex.Store(w.commit)
 	}
 	if sync {
-		clear(x.unsynced)
+		clear(x.syncedEnds)
 	}
-	w.echo = x.echoOf(w.echo[:0], dir, w.sequence)
+	w.prevEnds = x.appendShardEnds(w.prevEnds[:0], dir, w.sequence)
 	if cleanup {
-		l.keep.reclaim.Store(true)
-		l.keep.poke()
+		l.manager.reclaimNeeded.Store(true)
+		l.manager.wakeUp()
 	}
 	return nil
 }
 
-// publishRoom tells the owner what the active segment still takes.
-func (l *Lane) publishRoom() {
-	l.roomActive.Store(l.w.active.room(0) - int64(len(l.w.echo))*echoSize - l.controlReserve())
+// publishCapacity tells the owner what the active segment still takes.
+func (l *Lane) publishCapacity() {
+	l.activeCapacity.Store(l.w.active.freeBytes(0) - int64(len(l.w.prevEnds))*prevEndSize - l.controlReserve())
 }
 
 // roll seals the active segment and goes on in the next one. The sealed segment is synced whole, so a group in a later
 // segment proves all of it durable.
 func (l *Lane) roll() error {
 	w := &l.w
-	next := l.takeNext()
+	next := l.takeNextSegment()
 	if next == nil {
 		// promise and claim let nothing in that would need a segment which is not there.
 		panic(fmt.Sprintf("BUG: wal: no segment after %s, %d bytes are promised of %d", w.active.name,
-			l.promised.Load(), l.roomActive.Load()))
+			l.reservedBytes.Load(), l.activeCapacity.Load()))
 	}
 	if err := l.sealActive(); err != nil {
 		return err
 	}
 	w.active = next
-	l.keep.add(next)
-	l.publishRoom()
+	l.manager.addActive(next)
+	l.publishCapacity()
 	l.stats.rolls.Add(1)
-	l.keep.poke()
-	return l.writeTable(false)
+	l.manager.wakeUp()
+	return l.writeCheckpoint(false)
 }
 
 // sealActive writes footer and seal and syncs the segment. Without room the footer is left out; it is derived.
 func (l *Lane) sealActive() error {
 	w, seg := &l.w, l.w.active
 	l.idx.mu.RLock()
-	runs, entries := l.idx.runsOf(seg)
+	runs, entries := l.idx.segmentRuns(seg)
 	l.idx.mu.RUnlock()
 	footer := Batch{Kind: kindFooter, Time: l.now().UnixMicro(), Records: appendRuns(nil, runs)}
 	index := Batch{Kind: kindIndex, Time: footer.Time, Records: appendIndexEntries(nil, entries)}
@@ -330,9 +330,9 @@ func (l *Lane) sealActive() error {
 	body = appendBatch(body, &index)
 	dir[1].size = uint32(len(body)) - dir[0].size
 	pos := seg.pos
-	fits := alignUp(int64(groupHeadLen(2, len(w.echo))+len(body))) <= seg.size-blockSize-seg.pos
+	fits := alignUp(int64(groupHeadLen(2, len(w.prevEnds))+len(body))) <= seg.size-blockSize-seg.pos
 	if fits {
-		if err := l.put(dir, body, false, true); err != nil {
+		if err := l.writeAndSyncGroup(dir, body, false, true); err != nil {
 			return err
 		}
 		last := appendSeal(nil, &seal{epoch: seg.epoch, salt: seg.salt, footerPos: pos, lastSequence: w.sequence})
@@ -345,119 +345,119 @@ func (l *Lane) sealActive() error {
 		return fmt.Errorf("seal %s: %w", seg.name, err)
 	}
 	l.stats.syncs.Add(1)
-	w.synced()
+	w.markAllDurable()
 	l.idx.mu.Lock()
-	clear(l.idx.unsynced)
+	clear(l.idx.syncedEnds)
 	seg.sealed = true
 	if fits {
 		seg.footerPos = pos
-		l.idx.dropEntries(seg)
+		l.idx.dropSparseIndex(seg)
 	}
 	l.idx.mu.Unlock()
 	seg.file.unpin()
 	return nil
 }
 
-// writeTable writes a checkpoint when there is room that nobody counts on. Without it recovery scans further back.
-func (l *Lane) writeTable(sync bool) error {
+// writeCheckpoint writes a checkpoint when there is room that nobody counts on. Without it recovery scans further back.
+func (l *Lane) writeCheckpoint(sync bool) error {
 	w := &l.w
 	l.idx.mu.RLock()
-	table := l.idx.table()
+	table := l.idx.buildCheckpoint()
 	l.idx.mu.RUnlock()
-	table.segments = l.epochs()
+	table.segments = l.segmentEpochs()
 	b := Batch{Kind: kindCheckpoint, Time: l.now().UnixMicro(), Records: appendCheckpoint(nil, table)}
-	cost := int64(b.encodedSize()) + batchCost + groupCost
-	if !l.claim(cost, false) {
+	cost := int64(b.encodedSize()) + batchOverhead + groupOverhead
+	if !l.claimLocalSpace(cost, false) {
 		return nil
 	}
 	body := appendBatch(nil, &b)
-	err := l.put([]dirEntry{{kind: kindCheckpoint, size: uint32(len(body))}}, body, sync, true)
-	l.promised.Add(-cost)
+	err := l.writeAndSyncGroup([]dirEntry{{kind: kindCheckpoint, size: uint32(len(body))}}, body, sync, true)
+	l.reservedBytes.Add(-cost)
 	if err == nil {
-		w.sinceTable = 0
+		w.bytesSinceCheckpoint = 0
 	}
 	return err
 }
 
-// claim reserves cost bytes of the active segment for a group of the lane's own. It fails rather than take room that an
+// claimLocalSpace reserves cost bytes of the active segment for a group of the lane's own. It fails rather than take room that an
 // accepted append counts on.
-func (l *Lane) claim(cost int64, reserve bool) bool {
-	total := l.promised.Add(cost)
+func (l *Lane) claimLocalSpace(cost int64, reserve bool) bool {
+	total := l.reservedBytes.Add(cost)
 	extra := int64(0)
 	if reserve {
 		extra = l.controlReserve()
 	}
-	active := l.roomActive.Load() + extra
-	if cost <= active && (total <= active || total-cost <= l.roomNext.Load()) {
+	active := l.activeCapacity.Load() + extra
+	if cost <= active && (total <= active || total-cost <= l.nextCapacity.Load()) {
 		return true
 	}
-	l.promised.Add(-cost)
+	l.reservedBytes.Add(-cost)
 	return false
 }
 
-// mark proves the tail durable: it syncs what is not, and writes a group that says so. After enough log the group is a
+// writeMark proves the tail durable: it syncs what is not, and writes a group that says so. After enough log the group is a
 // checkpoint.
-func (l *Lane) mark() {
+func (l *Lane) writeMark() {
 	w := &l.w
-	l.settle()
-	if l.Err() != nil || !w.unproven {
+	l.applyCommitIndex()
+	if l.Err() != nil || !w.needsMark {
 		return
 	}
-	if w.durable < w.sequence {
+	if w.durableSequence < w.sequence {
 		l.syncActive()
 		if l.Err() != nil {
 			return
 		}
 	}
-	if w.sinceTable >= l.opts.CheckpointBytes {
+	if w.bytesSinceCheckpoint >= l.opts.CheckpointBytes {
 		before := w.sequence
-		if l.writeTable(true) != nil {
+		if l.writeCheckpoint(true) != nil {
 			return
 		}
-		w.unproven = w.sequence == before
+		w.needsMark = w.sequence == before
 	}
-	if w.unproven && l.claim(groupCost, false) {
-		err := l.put(nil, nil, true, true)
-		l.promised.Add(-groupCost)
+	if w.needsMark && l.claimLocalSpace(groupOverhead, false) {
+		err := l.writeAndSyncGroup(nil, nil, true, true)
+		l.reservedBytes.Add(-groupOverhead)
 		if err != nil {
 			return
 		}
 		l.stats.marks.Add(1)
 	}
-	w.unproven = false
+	w.needsMark = false
 }
 
 // syncActive makes every written group durable.
 func (l *Lane) syncActive() {
 	w := &l.w
-	if l.Err() != nil || w.durable == w.sequence {
+	if l.Err() != nil || w.durableSequence == w.sequence {
 		return
 	}
 	if err := w.backend.Sync(w.active.file); err != nil {
-		_ = l.fail(fmt.Errorf("sync %s: %w", w.active.name, err))
+		_ = l.poison(fmt.Errorf("sync %s: %w", w.active.name, err))
 		return
 	}
 	l.stats.syncs.Add(1)
-	w.synced()
+	w.markAllDurable()
 	l.idx.mu.Lock()
-	clear(l.idx.unsynced)
+	clear(l.idx.syncedEnds)
 	l.idx.mu.Unlock()
-	if !w.shared {
-		l.noteStandaloneSync()
+	if !w.replicated {
+		l.recordStandaloneSync()
 	}
 }
 
 // runJob writes the keeper's batches as one synced group.
-func (l *Lane) runJob(j *job) error {
+func (l *Lane) runJob(j *writeJob) error {
 	if err := l.Err(); err != nil {
 		return err
 	}
 	w := &l.w
-	l.settle()
+	l.applyCommitIndex()
 	w.jobBody, w.jobDir = w.jobBody[:0], w.jobDir[:0]
 	for i := range j.batches {
 		b := &j.batches[i]
-		if j.from != nil && !l.standsIn(b, j.from) || j.fill && !l.wants(b) {
+		if j.source != nil && !l.isStoredIn(b, j.source) || j.backfill && !l.isCommittedBatch(b) {
 			continue
 		}
 		from := len(w.jobBody)
@@ -468,38 +468,38 @@ func (l *Lane) runJob(j *job) error {
 	if len(w.jobDir) == 0 {
 		return nil
 	}
-	cost := int64(len(w.jobBody)) + int64(len(w.jobDir))*batchCost + groupCost
-	if !l.claim(cost, j.reserve) {
+	cost := int64(len(w.jobBody)) + int64(len(w.jobDir))*batchOverhead + groupOverhead
+	if !l.claimLocalSpace(cost, j.useControlReserve) {
 		// Rolling makes room only when a whole next segment stands ready and nobody counts on this one.
-		if l.roomNext.Load() < cost+l.promised.Load() {
+		if l.nextCapacity.Load() < cost+l.reservedBytes.Load() {
 			return ErrBusy
 		}
 		if err := l.roll(); err != nil {
-			return l.fail(err)
+			return l.poison(err)
 		}
-		if !l.claim(cost, j.reserve) {
+		if !l.claimLocalSpace(cost, j.useControlReserve) {
 			return ErrBusy
 		}
 	}
-	err := l.put(w.jobDir, w.jobBody, true, true)
-	l.promised.Add(-cost)
+	err := l.writeAndSyncGroup(w.jobDir, w.jobBody, true, true)
+	l.reservedBytes.Add(-cost)
 	if cap(w.jobBody) > 4*l.opts.MaxGroupBytes {
 		w.jobBody = nil
 	}
-	w.unproven = true
+	w.needsMark = true
 	return err
 }
 
-// standsIn says whether seg is the place of every live offset, or of the register, that b was read from there.
-func (l *Lane) standsIn(b *Batch, seg *segment) bool {
+// isStoredIn says whether seg is the place of every live offset, or of the register, that b was read from there.
+func (l *Lane) isStoredIn(b *Batch, seg *segment) bool {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
 	s := l.idx.shards[b.Shard]
 	if s == nil {
 		return false
 	}
-	if b.Kind == KindRegister {
-		for _, r := range s.registers {
+	if b.Kind == KindSnapshotSlot {
+		for _, r := range s.slots {
 			if r.slot == b.Slot {
 				return r.seg == seg
 			}
@@ -511,7 +511,7 @@ func (l *Lane) standsIn(b *Batch, seg *segment) bool {
 		return false
 	}
 	for at < b.End() {
-		e, ok := s.find(at)
+		e, ok := s.findExtent(at)
 		if !ok || e.seg != seg {
 			return false
 		}

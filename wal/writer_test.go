@@ -60,7 +60,7 @@ type tellingBackend struct {
 	told []string
 }
 
-func (b *tellingBackend) Expect(batches int, now time.Time) {
+func (b *tellingBackend) HintNextSync(batches int, now time.Time) {
 	b.told = append(b.told, fmt.Sprint(batches, !now.IsZero()))
 }
 
@@ -101,7 +101,7 @@ func TestExpect(t *testing.T) {
 func TestBusyAndTooLarge(t *testing.T) {
 	slow := &slowBackend{gate: make(chan struct{}), calls: make(chan bool, 100)}
 	opts := testOptions()
-	opts.Groups, opts.MaxGroupBytes, opts.MaxBatchBytes = 2, 10000, 100000
+	opts.GroupBuffers, opts.MaxGroupBytes, opts.MaxBatchBytes = 2, 10000, 100000
 	opts.WrapBackend = func(b Backend) Backend { slow.Backend = b; return slow }
 	r := openRig(t, t.TempDir(), opts)
 	if _, err := r.lane.Append(testBatch(1, 0, 1, 200000), OnCommit, 1); !errors.Is(err, ErrTooLarge) ||
@@ -167,7 +167,7 @@ func TestModes(t *testing.T) {
 func TestIdleLaneMarks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		opts := testOptions()
-		opts.MarkAfter = time.Second
+		opts.IdleMarkDelay = time.Second
 		r := openRig(t, t.TempDir(), opts)
 		r.publish(1, 1, 10, OnCommit)
 		<-time.After(2 * time.Second)
@@ -198,7 +198,7 @@ func TestOversizeBatchGetsItsSegment(t *testing.T) {
 	defer r.close()
 	reader := r.lane.NewReaderOffCore(1, 0)
 	defer reader.Close()
-	got, err := reader.Read(Limits{Bytes: 1 << 30})
+	got, err := reader.Read(ReadLimits{Bytes: 1 << 30})
 	if err != nil || len(got) != 3 || len(got[1].Records) != 1<<20+4 {
 		t.Fatalf("%d batches, %v", len(got), err)
 	}
@@ -223,7 +223,7 @@ func TestControlRecordsSurvive(t *testing.T) {
 	do(r.lane.Truncate(3, 4, OnCommit, 0))
 	r.publish(4, 1, 10, OnCommit)
 	do(r.lane.Delete(4, OnCommit, 0))
-	b := &Batch{Kind: KindRegister, Slot: 0, Shard: 3, Base: 4, Records: []byte("vote")}
+	b := &Batch{Kind: KindSnapshotSlot, Slot: 0, Shard: 3, Base: 4, Records: []byte("vote")}
 	if _, err := r.append(b, OnCommit); err != nil {
 		t.Fatal(err)
 	}
@@ -240,7 +240,7 @@ func TestControlRecordsSurvive(t *testing.T) {
 				t.Errorf("shard %d has %v, want %v", s.Shard, got, want[s.Shard])
 			}
 		}
-		if v, off, ok, err := r.lane.RegisterOffCore(3, 0); err != nil || !ok || off != 4 ||
+		if v, off, ok, err := r.lane.ReadSnapshotSlotOffCore(3, 0); err != nil || !ok || off != 4 ||
 			!bytes.Equal(v, []byte("vote")) {
 			t.Errorf("register %q at %d, %v %v", v, off, ok, err)
 		}
@@ -263,8 +263,8 @@ func TestOneQuietShardDoesNotPinTheDisk(t *testing.T) {
 	}
 	for deadline := time.After(time.Minute); r.lane.StatsOffCore().Segments > 4; {
 		r.publish(1, 1, 10, OnCommit)
-		r.lane.keep.reclaim.Store(true)
-		r.lane.keep.poke()
+		r.lane.manager.reclaimNeeded.Store(true)
+		r.lane.manager.wakeUp()
 		select {
 		case <-deadline:
 			t.Fatalf("%d segments stay", r.lane.StatsOffCore().Segments)
@@ -277,7 +277,7 @@ func TestOneQuietShardDoesNotPinTheDisk(t *testing.T) {
 	}
 	for range 2 {
 		reader := r.lane.NewReaderOffCore(9, 0)
-		got, err := reader.Read(Limits{})
+		got, err := reader.Read(ReadLimits{})
 		if err != nil || len(got) != 1 || !bytes.Equal(got[0].Records, testBatch(9, 0, 2, 50).Records) {
 			t.Errorf("the quiet shard reads %v, %v", got, err)
 		}
@@ -326,7 +326,7 @@ type countSink struct{ n int }
 func (c *countSink) OnDurable(uint64, record.Offset, uint64, error) { c.n++ }
 
 func TestOptionsReportEveryProblem(t *testing.T) {
-	_, _, err := Open(t.TempDir(), Options{SegmentBytes: 1000, Groups: 1, IndexCache: -1})
+	_, _, err := Open(t.TempDir(), Options{SegmentBytes: 1000, GroupBuffers: 1, IndexCacheSegments: -1})
 	if err == nil {
 		t.Fatal("accepted")
 	}

@@ -9,18 +9,18 @@ import (
 // zeroState keeps the zeroing of a fresh segment and the groups written into it apart. Zeros go strictly ahead of the
 // groups, a chunk at a time; the lane's goroutine waits for at most one chunk, and only when its group would meet it.
 type zeroState struct {
-	mu       sync.Mutex
-	idle     sync.Cond
-	zeroedTo int64 // blocks before this were written since the file was made
-	busyFrom int64 // the chunk that is being zeroed, empty when equal
-	busyTo   int64
-	used     int64 // groups reach up to here
-	limit    int64 // no zeros at or past this: the seal block
+	mu        sync.Mutex
+	idle      sync.Cond
+	zeroedTo  int64 // blocks before this were written since the file was made
+	busyFrom  int64 // the chunk that is being zeroed, empty when equal
+	busyTo    int64
+	groupsEnd int64 // groups reach up to here
+	limit     int64 // no zeros at or past this: the seal block
 }
 
 func (z *zeroState) init(s *segment) {
 	z.idle.L = &z.mu
-	z.zeroedTo, z.used, z.limit = segmentDataStart, s.pos, s.size-blockSize
+	z.zeroedTo, z.groupsEnd, z.limit = segmentDataStart, s.pos, s.size-blockSize
 	if s.recycled {
 		z.zeroedTo = z.limit
 	}
@@ -28,24 +28,24 @@ func (z *zeroState) init(s *segment) {
 
 // claim reserves [pos, pos+n) for a group. It reports whether all of its blocks had been written before, and whether
 // the zeros are less than half of distance ahead.
-func (z *zeroState) claim(pos, n, distance int64) (zeroed, behind bool) {
+func (z *zeroState) claim(pos, n, distance int64) (zeroed, needsZeroing bool) {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	z.used = pos + n
+	z.groupsEnd = pos + n
 	for z.busyFrom < z.busyTo && pos+n > z.busyFrom {
 		z.idle.Wait()
 	}
 	zeroed = z.zeroedTo >= pos+n
 	z.zeroedTo = max(z.zeroedTo, pos+n)
-	return zeroed, z.zeroedTo < z.limit && z.zeroedTo-z.used < distance/2
+	return zeroed, z.zeroedTo < z.limit && z.zeroedTo-z.groupsEnd < distance/2
 }
 
-// next reserves the next chunk to zero, none when the zeros are distance ahead of the groups.
-func (z *zeroState) next(distance, chunk int64) (from, to int64) {
+// beginChunk reserves the next chunk to zero, none when the zeros are distance ahead of the groups.
+func (z *zeroState) beginChunk(distance, chunk int64) (from, to int64) {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	from = max(z.zeroedTo, z.used)
-	to = min(from+chunk, z.used+distance, z.limit)
+	from = max(z.zeroedTo, z.groupsEnd)
+	to = min(from+chunk, z.groupsEnd+distance, z.limit)
 	if from >= to {
 		return 0, 0
 	}
@@ -53,8 +53,8 @@ func (z *zeroState) next(distance, chunk int64) (from, to int64) {
 	return from, to
 }
 
-// done ends the chunk that next gave.
-func (z *zeroState) done(ok bool) {
+// finishChunk ends the chunk that next gave.
+func (z *zeroState) finishChunk(ok bool) {
 	z.mu.Lock()
 	if ok {
 		z.zeroedTo = max(z.zeroedTo, z.busyTo)
@@ -66,84 +66,84 @@ func (z *zeroState) done(ok bool) {
 	z.mu.Unlock()
 }
 
-// ahead is how far the zeros reach beyond the groups.
-func (z *zeroState) ahead() int64 {
+// bytesAhead is how far the zeros reach beyond the groups.
+func (z *zeroState) bytesAhead() int64 {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	return z.zeroedTo - z.used
+	return z.zeroedTo - z.groupsEnd
 }
 
 const (
-	// zeroUpTo is how much log a sync may make durable for zeros to be worth writing. A sync of fallocated blocks also
+	// maxSyncBytesForZeroing is how much log a sync may make durable for zeros to be worth writing. A sync of fallocated blocks also
 	// waits for the file system to note that they are written: about 100 us, which a small group feels. Above it the
 	// disk's bandwidth is what counts, of which zeros take as much as the log itself.
-	zeroUpTo = 128 << 10
-	// zeroRest is the idle time after which zeroing resumes.
-	zeroRest = time.Second
-	// syncShareOver is how many syncs, or how many times zeroUpTo without one, a syncShare looks back.
-	syncShareOver = 8
+	maxSyncBytesForZeroing = 128 << 10
+	// zeroResumeDelay is the idle time after which zeroing resumes.
+	zeroResumeDelay = time.Second
+	// syncSizeWindow is how many syncs, or how many times maxSyncBytesForZeroing without one, a syncSizeEstimator looks back.
+	syncSizeWindow = 8
 )
 
-// A syncShare follows how much log one sync makes durable.
-type syncShare struct {
-	bytes       int64 // 0 until it is known
-	syncs, seen uint64
+// A syncSizeEstimator follows how much log one sync makes durable.
+type syncSizeEstimator struct {
+	bytes           int64 // 0 until it is known
+	syncs, logBytes uint64
 }
 
 // update takes the counts of syncs and of bytes of log so far.
-func (s *syncShare) update(syncs, bytes uint64) {
-	n, grown := syncs-s.syncs, bytes-s.seen
-	if n >= syncShareOver || grown >= syncShareOver*zeroUpTo {
+func (s *syncSizeEstimator) update(syncs, bytes uint64) {
+	n, grown := syncs-s.syncs, bytes-s.logBytes
+	if n >= syncSizeWindow || grown >= syncSizeWindow*maxSyncBytesForZeroing {
 		s.bytes = int64(grown / max(n, 1))
-		s.syncs, s.seen = syncs, bytes
+		s.syncs, s.logBytes = syncs, bytes
 	}
 }
 
 // zeroAhead zeroes one chunk where the log will go and returns when to go on, 0 when the zeros are far enough ahead.
 // Within the active segment it works in idle time unless the zeros are about to be caught up with, since a sync of a
-// group also waits for zeros of the same file. While syncs are of much log each (zeroUpTo) it rests until the lane is
+// group also waits for zeros of the same file. While syncs are of much log each (maxSyncBytesForZeroing) it rests until the lane is
 // idle.
 func (l *Lane) zeroAhead() time.Duration {
-	k := &l.keep
-	if l.opts.ZeroAhead < 0 || k.noAllocate {
+	k := &l.manager
+	if l.opts.ZeroAheadBytes < 0 || k.noAllocate {
 		return 0
 	}
 	k.mu.Lock()
 	active, next := k.segments[len(k.segments)-1], k.next
 	k.mu.Unlock()
-	pace := time.Duration(int64(time.Second) * zeroChunk / l.opts.ZeroRate)
+	pace := time.Duration(int64(time.Second) * zeroChunkBytes / l.opts.ZeroBytesPerSec)
 	groups := l.stats.groups.Load()
-	busy := groups != k.lastSeen
-	k.lastSeen = groups
-	k.perSync.update(l.stats.syncs.Load(), l.stats.logBytes.Load())
-	if k.perSync.bytes > zeroUpTo {
+	busy := groups != k.lastGroupCount
+	k.lastGroupCount = groups
+	k.syncSize.update(l.stats.syncs.Load(), l.stats.logBytes.Load())
+	if k.syncSize.bytes > maxSyncBytesForZeroing {
 		now := l.now()
 		if busy {
-			k.restUntil = now.Add(zeroRest)
+			k.zeroPausedUntil = now.Add(zeroResumeDelay)
 		}
-		if left := k.restUntil.Sub(now); left > 0 && left <= zeroRest { // a clock that was set back ends the rest
+		if left := k.zeroPausedUntil.Sub(now); left > 0 && left <= zeroResumeDelay { // a clock that was set back ends the rest
 			return max(left/8, pace)
 		}
 	}
-	distance := max(l.opts.ZeroAhead, l.stats.rate(l.now(), l.opts.ZeroAhead))
+	distance := max(l.opts.ZeroAheadBytes, l.stats.recentLogBytes(l.now(), l.opts.ZeroAheadBytes))
 	target := active
-	if busy && active.zero.ahead() >= distance/4 {
+	if busy && active.zero.bytesAhead() >= distance/4 {
 		target = nil
 	}
 	var from, to int64
 	if target != nil {
-		from, to = target.zero.next(distance, zeroChunk)
+		from, to = target.zero.beginChunk(distance, zeroChunkBytes)
 	}
 	if from == to {
 		target = next
-		left := distance - max(0, active.size-active.zero.reached())
+		left := distance - max(0, active.size-active.zero.writtenTo())
 		if next == nil || left <= 0 {
 			if busy {
 				return 4 * pace
 			}
 			return 0
 		}
-		if from, to = next.zero.next(left, zeroChunk); from == to {
+		if from, to = next.zero.beginChunk(left, zeroChunkBytes); from == to {
 			return 0
 		}
 	}
@@ -151,9 +151,9 @@ func (l *Lane) zeroAhead() time.Duration {
 		k.zeros = make([]byte, to-from)
 	}
 	err := l.writeZeros(target.name, k.zeros[:to-from], from)
-	target.zero.done(err == nil)
+	target.zero.finishChunk(err == nil)
 	if err != nil {
-		l.note("zero", fmt.Errorf("zero %s at byte %d, the segment goes on without: %w", target.name, from, err))
+		l.logFailureOnce("zero", fmt.Errorf("zero %s at byte %d, the segment goes on without: %w", target.name, from, err))
 		return 0
 	}
 	l.stats.zeroedBytes.Add(uint64(to - from))
@@ -168,12 +168,12 @@ func (l *Lane) writeZeros(name string, zeros []byte, at int64) error {
 		return err
 	}
 	defer f.Close()
-	return l.keep.backend.Write(f, [][]byte{zeros}, at, true)
+	return l.manager.backend.Write(f, [][]byte{zeros}, at, true)
 }
 
-// reached is how far the segment has been written, by groups or zeros.
-func (z *zeroState) reached() int64 {
+// writtenTo is how far the segment has been written, by groups or zeros.
+func (z *zeroState) writtenTo() int64 {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	return max(z.zeroedTo, z.used)
+	return max(z.zeroedTo, z.groupsEnd)
 }

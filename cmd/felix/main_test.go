@@ -332,7 +332,7 @@ func TestNoGoErrorReachesAPerson(t *testing.T) {
 	if p := explain(cancelled, errors.New("x"), (&app{}).rootCommand()); p.what != "interrupted" || p.code != exitFailure {
 		t.Errorf("%+v", p)
 	}
-	lost := &client.CursorError{Op: "subscribe", Stream: "s", Requested: 5, Available: record.LifeOffsets}
+	lost := &client.CursorError{Op: "subscribe", Stream: "s", Requested: 5, Available: record.GenerationOffsets}
 	if p := explain(t.Context(), lost, (&app{}).rootCommand()); !strings.Contains(p.why, "has lost the log of shard 0") {
 		t.Errorf("%+v", p)
 	}

@@ -153,7 +153,7 @@ func (a *app) walInspectCommand() *cobra.Command {
 				if err != nil {
 					return unreadable(lane, err)
 				}
-				places += len(i.Damage)
+				places += len(i.Corruption)
 				found.Lanes = append(found.Lanes, i)
 			}
 			if a.asData() {
@@ -203,8 +203,8 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 				index += " groups, keys"
 			}
 			last := "-"
-			if s.LastTime > 0 {
-				last = time.UnixMicro(s.LastTime).UTC().Format(time.RFC3339)
+			if s.LastTimeMicros > 0 {
+				last = time.UnixMicro(s.LastTimeMicros).UTC().Format(time.RFC3339)
 			}
 			rows = append(rows, []string{"  " + strconv.FormatUint(s.Shard, 10), strconv.FormatUint(stream, 10), index, s.Offsets, bytesText(s.Bytes), last})
 		}
@@ -213,19 +213,19 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 				return err
 			}
 		}
-		a.printFindings(i.Damage, i.Notices, i.Cut)
+		a.printFindings(i.Corruption, i.Warnings, i.DiscardedTail)
 	}
 	return nil
 }
 
 // printFindings prints what an operator should know of a lane.
-func (a *app) printFindings(damage []wal.Damage, notices []string, cut *wal.Cut) {
+func (a *app) printFindings(damage []wal.Corruption, notices []string, cut *wal.DiscardedTail) {
 	for _, d := range damage {
 		fmt.Fprintf(a.stdout, "  damage: %s\n", oneLine(d.String()))
 	}
 	if cut != nil {
 		fmt.Fprintf(a.stdout, "  torn end: %s byte %d; an interrupted write or corruption, which the next start discards\n",
-			cut.Segment, cut.Byte)
+			cut.Segment, cut.Position)
 		if cut.SyncedGroups > 0 {
 			fmt.Fprintf(a.stdout, "  corruption: %d of the discarded commit groups had been synced\n", cut.SyncedGroups)
 		}
@@ -264,7 +264,7 @@ func (a *app) walVerifyCommand() *cobra.Command {
 				if err != nil {
 					return unreadable(lane, err)
 				}
-				places += len(v.Damage)
+				places += len(v.Corruption)
 				found.Lanes = append(found.Lanes, v)
 			}
 			if a.asData() {
@@ -274,12 +274,12 @@ func (a *app) walVerifyCommand() *cobra.Command {
 			} else {
 				for _, v := range found.Lanes {
 					verdict := "no damage"
-					if n := len(v.Damage); n > 0 {
+					if n := len(v.Corruption); n > 0 {
 						verdict = count(n, "place") + " damaged"
 					}
 					fmt.Fprintf(a.stdout, "lane %d in %s: %s, %s, %s, %s read: %s\n", v.Lane, v.Dir,
 						count(v.Segments, "segment"), count(v.Groups, "group"), countOf(v.Batches, "batch", "batches"), bytesText(v.Bytes), verdict)
-					a.printFindings(v.Damage, v.Notices, v.Cut)
+					a.printFindings(v.Corruption, v.Warnings, v.DiscardedTail)
 				}
 			}
 			if places > 0 {

@@ -163,7 +163,7 @@ func TestWalFindsDamage(t *testing.T) {
 	}
 	code, stdout, _ = call(t.Context(), nil, "", "wal", "verify", dir, "-o", "json")
 	var verified struct{ Lanes []wal.Verification }
-	if err := json.Unmarshal([]byte(stdout), &verified); err != nil || code != exitFailure || len(verified.Lanes[0].Damage)+len(verified.Lanes[1].Damage) != 1 {
+	if err := json.Unmarshal([]byte(stdout), &verified); err != nil || code != exitFailure || len(verified.Lanes[0].Corruption)+len(verified.Lanes[1].Corruption) != 1 {
 		t.Errorf("exit code %d, %v\n%s", code, err, stdout)
 	}
 }

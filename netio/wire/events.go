@@ -132,7 +132,7 @@ func (e *Events) Parse(flags Flags, body []byte) error {
 	if uint64(e.Base) > math.MaxUint64-uint64(e.Count) {
 		return fmt.Errorf("%w: %d events from offset %d go beyond the last offset", ErrMalformed, e.Count, e.Base)
 	}
-	n, err := record.CheckSpaced(r.b, e.Count, e.extraBytes())
+	n, err := record.CheckWithPrefix(r.b, e.Count, e.extraBytes())
 	if err != nil {
 		return err
 	}

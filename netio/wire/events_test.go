@@ -34,7 +34,7 @@ func attributedRecords() []byte {
 	if err != nil {
 		panic(err)
 	}
-	return record.AppendAttributed(record.AppendAttributed(nil, "", false, nil, []byte("hello")), "", true, headers, nil)
+	return record.AppendWithAttributes(record.AppendWithAttributes(nil, "", false, nil, []byte("hello")), "", true, headers, nil)
 }
 
 func TestEventsCut(t *testing.T) {

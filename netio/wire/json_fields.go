@@ -279,7 +279,7 @@ func (f *fields) records(name string, count *uint32, v *[]byte) {
 			f.fail(name, "must be an array of strings, element "+itoa(uint64(i))+" is none")
 			return false
 		}
-		size += record.HeadBytes + base64.StdEncoding.DecodedLen(len(raw)-2)
+		size += record.LengthPrefixBytes + base64.StdEncoding.DecodedLen(len(raw)-2)
 		return true
 	})
 	if f.problem != "" || n == 0 {
@@ -289,12 +289,12 @@ func (f *fields) records(name string, count *uint32, v *[]byte) {
 	elements(value, func(i int, raw []byte) bool {
 		at := len(records)
 		var ok bool
-		records, ok = decodeBase64(records[:at+record.HeadBytes], unescaped(raw[1:len(raw)-1]))
+		records, ok = decodeBase64(records[:at+record.LengthPrefixBytes], unescaped(raw[1:len(raw)-1]))
 		if !ok {
 			f.fail(name, "element "+itoa(uint64(i))+" "+notBase64)
 			return false
 		}
-		binary.BigEndian.PutUint32(records[at:], uint32(len(records)-at-record.HeadBytes))
+		binary.BigEndian.PutUint32(records[at:], uint32(len(records)-at-record.LengthPrefixBytes))
 		return true
 	})
 	if f.problem == "" {

@@ -87,9 +87,9 @@ const (
 //	u8 1 with a value, 2 when it expires  [u64 expires at]  u16 key bytes, key  value
 func (m *CacheEvent) AppendFrame(dst []byte) []byte {
 	start := len(dst)
-	dst = append(dst, make([]byte, EventsHeadBytes+record.HeadBytes+1)...)
+	dst = append(dst, make([]byte, EventsHeadBytes+record.LengthPrefixBytes+1)...)
 	records := start + EventsHeadBytes
-	bits := &dst[records+record.HeadBytes]
+	bits := &dst[records+record.LengthPrefixBytes]
 	if m.HasValue {
 		*bits |= changeHasValue
 	}
@@ -98,7 +98,7 @@ func (m *CacheEvent) AppendFrame(dst []byte) []byte {
 		dst = binary.BigEndian.AppendUint64(dst, m.ExpiresAtMillis)
 	}
 	dst = append(appendString16(dst, m.Key), m.Value...)
-	binary.BigEndian.PutUint32(dst[records:], uint32(len(dst)-records-record.HeadBytes))
+	binary.BigEndian.PutUint32(dst[records:], uint32(len(dst)-records-record.LengthPrefixBytes))
 	PutEventsHead(dst[start:], EventsHeadFlags, m.Offset, 1, len(dst)-records)
 	return dst
 }

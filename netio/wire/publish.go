@@ -94,7 +94,7 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 	if !utf8.Valid(p.Tenant) || !utf8.Valid(p.Namespace) || !utf8.Valid(p.Stream) {
 		return fmt.Errorf("%w: scope %q/%q/%q is not UTF-8", ErrMalformed, cut(p.Tenant), cut(p.Namespace), cut(p.Stream))
 	}
-	n, err := record.CheckSpaced(r.b, p.Count, 0)
+	n, err := record.CheckWithPrefix(r.b, p.Count, 0)
 	if err != nil {
 		return err
 	}

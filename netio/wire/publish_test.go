@@ -70,13 +70,13 @@ func TestPublishAttributes(t *testing.T) {
 	for want, r := range map[string][]byte{
 		"cut short":             record.Append(nil, nil),
 		"unknown kind":          record.Append(nil, []byte{4}),
-		"header 1 is cut short": record.AppendAttributed(nil, "", false, record.Headers("\x02h"), nil),
-		"key has 32769 bytes; give at most 32768":      record.AppendAttributed(nil, strings.Repeat("k", record.MaxKeyBytes+1), true, nil, nil),
-		"more than 64 headers":                         record.AppendAttributed(nil, "", false, record.Headers(headers), nil),
-		"headers have 16385 bytes; give at most 16384": record.AppendAttributed(nil, "", false, make([]byte, record.MaxHeadersBytes+1), nil),
-		`name of header 1 is ""`:                       record.AppendAttributed(nil, "", false, make([]byte, 3), nil),
+		"header 1 is cut short": record.AppendWithAttributes(nil, "", false, record.Headers("\x02h"), nil),
+		"key has 32769 bytes; give at most 32768":      record.AppendWithAttributes(nil, strings.Repeat("k", record.MaxKeyBytes+1), true, nil, nil),
+		"more than 64 headers":                         record.AppendWithAttributes(nil, "", false, record.Headers(headers), nil),
+		"headers have 16385 bytes; give at most 16384": record.AppendWithAttributes(nil, "", false, make([]byte, record.MaxHeadersBytes+1), nil),
+		`name of header 1 is ""`:                       record.AppendWithAttributes(nil, "", false, make([]byte, 3), nil),
 	} {
-		p.Records = append(record.AppendAttributed(nil, "fine", true, nil, nil), r...)
+		p.Records = append(record.AppendWithAttributes(nil, "fine", true, nil, nil), r...)
 		err := got.Parse(p.Flags, AppendPublish(nil, p)[HeaderBytes:])
 		if !errors.Is(err, ErrMalformed) || !strings.Contains(err.Error(), "record 1: ") || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)

@@ -300,11 +300,11 @@ func (r *run) offline() error {
 		if err != nil {
 			return fmt.Errorf("offline: %w", err)
 		}
-		if v.Cut != nil {
+		if v.DiscardedTail != nil {
 			r.report.TornEnds++
 		}
-		if len(v.Damage) > 0 {
-			return fmt.Errorf("offline: %s is damaged after a kill: %+v", lane, v.Damage)
+		if len(v.Corruption) > 0 {
+			return fmt.Errorf("offline: %s is damaged after a kill: %+v", lane, v.Corruption)
 		}
 	}
 	return nil

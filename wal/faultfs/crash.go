@@ -6,24 +6,24 @@ import (
 	"slices"
 )
 
-// Survival says what a power cut leaves of writes that were not synced.
-type Survival int
+// CrashMode says what a power cut leaves of writes that were not synced.
+type CrashMode int
 
 // The ways of losing power.
 const (
-	DropAll  Survival = iota // nothing unsynced survives
-	KeepAll                  // everything does
-	Torn512                  // everything but the last write, of which some sectors from the front survive
-	Torn4K                   // the same in blocks of 4 KiB
-	Shuffled                 // any set of sectors of any unsynced write survives
+	DropAll  CrashMode = iota // nothing unsynced survives
+	KeepAll                   // everything does
+	Torn512                   // everything but the last write, of which some sectors from the front survive
+	Torn4K                    // the same in blocks of 4 KiB
+	Shuffled                  // any set of sectors of any unsynced write survives
 )
 
 // Crash returns the disk as a machine could find it after losing power now.
-func (d *Disk) Crash(s Survival, rng *rand.Rand) *Disk {
+func (d *Disk) Crash(s CrashMode, rng *rand.Rand) *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	out := New(d.capacity)
-	out.foreign, out.NoAllocate = d.foreign, d.NoAllocate
+	out.externalBytes, out.NoAllocate = d.externalBytes, d.NoAllocate
 	names := maps.Clone(d.durable)
 	n := len(d.dirOps)
 	switch s {
@@ -49,8 +49,8 @@ func (d *Disk) Crash(s Survival, rng *rand.Rand) *Disk {
 	return out
 }
 
-func (ino *inode) crash(s Survival, rng *rand.Rand) *inode {
-	c := &inode{size: ino.durSize, blocks: slices.Clone(ino.durBlocks)}
+func (ino *inode) crash(s CrashMode, rng *rand.Rand) *inode {
+	c := &inode{size: ino.durableSize, blocks: slices.Clone(ino.durableBlocks)}
 	if s != DropAll && (s != Shuffled || rng.IntN(2) == 0) {
 		c.size = ino.size
 	}
@@ -65,19 +65,19 @@ func (ino *inode) crash(s Survival, rng *rand.Rand) *inode {
 				}
 			}
 		case last && s == Torn512:
-			writeBlocks(&c.blocks, w.off, w.data[:tear(len(w.data), sectorSize, rng)])
+			writeBlocks(&c.blocks, w.off, w.data[:tornLength(len(w.data), sectorSize, rng)])
 		case last && s == Torn4K:
-			writeBlocks(&c.blocks, w.off, w.data[:tear(len(w.data), blockSize, rng)])
+			writeBlocks(&c.blocks, w.off, w.data[:tornLength(len(w.data), blockSize, rng)])
 		default:
 			writeBlocks(&c.blocks, w.off, w.data)
 		}
 	}
 	c.size = max(c.size, 0)
-	c.durSize, c.durBlocks = c.size, slices.Clone(c.blocks)
+	c.durableSize, c.durableBlocks = c.size, slices.Clone(c.blocks)
 	return c
 }
 
-func tear(n, unit int, rng *rand.Rand) int {
+func tornLength(n, unit int, rng *rand.Rand) int {
 	units := (n + unit - 1) / unit
 	return min(rng.IntN(units+1)*unit, n)
 }
@@ -88,14 +88,14 @@ func (d *Disk) Kill() *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	out := New(d.capacity)
-	out.foreign, out.NoAllocate = d.foreign, d.NoAllocate
+	out.externalBytes, out.NoAllocate = d.externalBytes, d.NoAllocate
 	copies := map[*inode]*inode{nil: nil}
 	dup := func(ino *inode) *inode {
 		if c, ok := copies[ino]; ok {
 			return c
 		}
-		c := &inode{size: ino.size, blocks: slices.Clone(ino.blocks), durSize: ino.durSize,
-			durBlocks: slices.Clone(ino.durBlocks), pending: slices.Clone(ino.pending)}
+		c := &inode{size: ino.size, blocks: slices.Clone(ino.blocks), durableSize: ino.durableSize,
+			durableBlocks: slices.Clone(ino.durableBlocks), pending: slices.Clone(ino.pending)}
 		copies[ino] = c
 		return c
 	}

@@ -49,14 +49,14 @@ type Op struct {
 
 // Disk is a file system in memory. It implements wal.FS. Safe for concurrent use.
 type Disk struct {
-	mu       sync.Mutex
-	live     map[string]*inode
-	durable  map[string]*inode
-	dirOps   []dirOp
-	locks    map[string]bool
-	capacity int64
-	foreign  int64
-	ops      int
+	mu            sync.Mutex
+	live          map[string]*inode
+	durable       map[string]*inode
+	dirOps        []dirOp
+	locks         map[string]bool
+	capacity      int64
+	externalBytes int64
+	ops           int
 
 	onOp func(Op)
 	fail func(Op) error
@@ -72,11 +72,11 @@ type dirOp struct {
 }
 
 type inode struct {
-	size      int64
-	blocks    []*block // visible
-	durSize   int64
-	durBlocks []*block // on disk
-	pending   []write
+	size          int64
+	blocks        []*block // visible
+	durableSize   int64
+	durableBlocks []*block // on disk
+	pending       []write
 }
 
 type write struct {
@@ -92,15 +92,15 @@ func New(capacity int64) *Disk {
 // OnOp sets the function that is called after each operation, outside the disk's lock. Nil removes it.
 func (d *Disk) OnOp(fn func(Op)) { d.mu.Lock(); d.onOp = fn; d.mu.Unlock() }
 
-// Fail sets the function that is asked before each operation; what it returns is the operation's error, and a failing
+// InjectFaults sets the function that is asked before each operation; what it returns is the operation's error, and a failing
 // write leaves its first half. Nil removes it.
-func (d *Disk) Fail(fn func(Op) error) { d.mu.Lock(); d.fail = fn; d.mu.Unlock() }
+func (d *Disk) InjectFaults(fn func(Op) error) { d.mu.Lock(); d.fail = fn; d.mu.Unlock() }
 
-// Take makes a foreign file of n bytes; a negative n frees as much.
-func (d *Disk) Take(n int64) { d.mu.Lock(); d.foreign += n; d.mu.Unlock() }
+// ConsumeSpace makes a foreign file of n bytes; a negative n frees as much.
+func (d *Disk) ConsumeSpace(n int64) { d.mu.Lock(); d.externalBytes += n; d.mu.Unlock() }
 
-// Ops returns how many operations changed the disk so far.
-func (d *Disk) Ops() int { d.mu.Lock(); defer d.mu.Unlock(); return d.ops }
+// OpCount returns how many operations changed the disk so far.
+func (d *Disk) OpCount() int { d.mu.Lock(); defer d.mu.Unlock(); return d.ops }
 
 // Names returns the names of all files, sorted.
 func (d *Disk) Names() []string {
@@ -109,7 +109,7 @@ func (d *Disk) Names() []string {
 	return slices.Sorted(maps.Keys(d.live))
 }
 
-func (d *Disk) allowed(op Op) error {
+func (d *Disk) injectedError(op Op) error {
 	d.mu.Lock()
 	fn := d.fail
 	d.mu.Unlock()
@@ -122,7 +122,7 @@ func (d *Disk) allowed(op Op) error {
 	return nil
 }
 
-func (d *Disk) did(op Op) {
+func (d *Disk) recordOp(op Op) {
 	d.mu.Lock()
 	d.ops++
 	fn := d.onOp
@@ -139,7 +139,7 @@ func notExist(op, name string) error {
 // Create implements wal.FS.
 func (d *Disk) Create(name string) (wal.File, error) {
 	op := Op{Kind: OpCreate, Name: name}
-	if err := d.allowed(op); err != nil {
+	if err := d.injectedError(op); err != nil {
 		return nil, err
 	}
 	d.mu.Lock()
@@ -147,7 +147,7 @@ func (d *Disk) Create(name string) (wal.File, error) {
 	d.live[name] = ino
 	d.dirOps = append(d.dirOps, dirOp{name: name, ino: ino})
 	d.mu.Unlock()
-	d.did(op)
+	d.recordOp(op)
 	return &file{d, ino, name, false}, nil
 }
 
@@ -165,7 +165,7 @@ func (d *Disk) Open(name string, readOnly bool) (wal.File, error) {
 // Rename implements wal.FS.
 func (d *Disk) Rename(from, to string) error {
 	op := Op{Kind: OpRename, Name: from}
-	if err := d.allowed(op); err != nil {
+	if err := d.injectedError(op); err != nil {
 		return err
 	}
 	d.mu.Lock()
@@ -178,14 +178,14 @@ func (d *Disk) Rename(from, to string) error {
 	d.live[to] = ino
 	d.dirOps = append(d.dirOps, dirOp{name: to, ino: ino, from: from})
 	d.mu.Unlock()
-	d.did(op)
+	d.recordOp(op)
 	return nil
 }
 
 // Remove implements wal.FS.
 func (d *Disk) Remove(name string) error {
 	op := Op{Kind: OpRemove, Name: name}
-	if err := d.allowed(op); err != nil {
+	if err := d.injectedError(op); err != nil {
 		return err
 	}
 	d.mu.Lock()
@@ -196,7 +196,7 @@ func (d *Disk) Remove(name string) error {
 	delete(d.live, name)
 	d.dirOps = append(d.dirOps, dirOp{name: name})
 	d.mu.Unlock()
-	d.did(op)
+	d.recordOp(op)
 	return nil
 }
 
@@ -205,7 +205,7 @@ func (d *Disk) MkdirAll(string) error { return nil }
 
 // ReadDir implements wal.FS.
 func (d *Disk) ReadDir(dir string) ([]string, error) {
-	if err := d.allowed(Op{Kind: OpRead, Name: dir}); err != nil {
+	if err := d.injectedError(Op{Kind: OpRead, Name: dir}); err != nil {
 		return nil, err
 	}
 	d.mu.Lock()
@@ -223,26 +223,26 @@ func (d *Disk) ReadDir(dir string) ([]string, error) {
 // SyncDir implements wal.FS. The whole name space is one directory to it.
 func (d *Disk) SyncDir(dir string) error {
 	op := Op{Kind: OpSyncDir, Name: dir}
-	if err := d.allowed(op); err != nil {
+	if err := d.injectedError(op); err != nil {
 		return err
 	}
 	d.mu.Lock()
 	d.durable = maps.Clone(d.live)
 	d.dirOps = nil
 	d.mu.Unlock()
-	d.did(op)
+	d.recordOp(op)
 	return nil
 }
 
-// Free implements wal.FS.
-func (d *Disk) Free(string) (int64, error) {
+// FreeBytes implements wal.FS.
+func (d *Disk) FreeBytes(string) (int64, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return max(0, d.capacity-d.used()), nil
+	return max(0, d.capacity-d.usedBytes()), nil
 }
 
-func (d *Disk) used() int64 {
-	n := d.foreign
+func (d *Disk) usedBytes() int64 {
+	n := d.externalBytes
 	for _, ino := range d.live {
 		n += ino.size
 	}
@@ -254,7 +254,7 @@ func (d *Disk) Lock(name string) (io.Closer, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.locks[name] {
-		return nil, &wal.LockedError{Name: name, Pid: fmt.Sprint(os.Getpid())}
+		return nil, &wal.LockedError{Name: name, PID: fmt.Sprint(os.Getpid())}
 	}
 	d.locks[name] = true
 	return &lock{d, name}, nil
@@ -272,12 +272,12 @@ func (l *lock) Close() error {
 	return nil
 }
 
-// Flip turns over one bit of a file, in what is visible and what is durable.
-func (d *Disk) Flip(name string, at int64, bit uint) {
+// FlipBit turns over one bit of a file, in what is visible and what is durable.
+func (d *Disk) FlipBit(name string, at int64, bit uint) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	ino := d.live[name]
-	for _, blocks := range []*[]*block{&ino.blocks, &ino.durBlocks} {
+	for _, blocks := range []*[]*block{&ino.blocks, &ino.durableBlocks} {
 		i := int(at / blockSize)
 		if i >= len(*blocks) {
 			continue
@@ -291,18 +291,18 @@ func (d *Disk) Flip(name string, at int64, bit uint) {
 	}
 }
 
-// Put makes a file with the given content, durable.
-func (d *Disk) Put(name string, content []byte) {
+// WriteFile makes a file with the given content, durable.
+func (d *Disk) WriteFile(name string, content []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	ino := &inode{size: int64(len(content)), durSize: int64(len(content))}
+	ino := &inode{size: int64(len(content)), durableSize: int64(len(content))}
 	writeBlocks(&ino.blocks, 0, content)
-	ino.durBlocks = slices.Clone(ino.blocks)
+	ino.durableBlocks = slices.Clone(ino.blocks)
 	d.live[name], d.durable[name] = ino, ino
 }
 
-// Get returns the visible content of a file, nil when there is none.
-func (d *Disk) Get(name string) []byte {
+// ReadFile returns the visible content of a file, nil when there is none.
+func (d *Disk) ReadFile(name string) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	ino := d.live[name]
@@ -314,5 +314,5 @@ func (d *Disk) Get(name string) []byte {
 	return out
 }
 
-// errSpace is what a full disk answers.
-var errSpace error = syscall.ENOSPC
+// errNoSpace is what a full disk answers.
+var errNoSpace error = syscall.ENOSPC

@@ -25,26 +25,26 @@ func TestCrashKeepsWhatWasSyncedAndInventsNothing(t *testing.T) {
 		}
 	}
 	write(one, 0)
-	if d.Crash(DropAll, rng).Get("x/a") != nil {
+	if d.Crash(DropAll, rng).ReadFile("x/a") != nil {
 		t.Error("a name survives without a directory sync")
 	}
-	if d.Crash(KeepAll, rng).Get("x/a") == nil {
+	if d.Crash(KeepAll, rng).ReadFile("x/a") == nil {
 		t.Error("a name is lost where everything survives")
 	}
 	if err := errors.Join(f.Datasync(), d.SyncDir("x")); err != nil {
 		t.Fatal(err)
 	}
 	write(two, 5000)
-	if got := d.Crash(DropAll, rng).Get("x/a"); !bytes.Equal(got, one) {
+	if got := d.Crash(DropAll, rng).ReadFile("x/a"); !bytes.Equal(got, one) {
 		t.Error("what was synced changed")
 	}
-	if got := d.Crash(KeepAll, rng).Get("x/a"); !bytes.Equal(got[5000:], two) || !bytes.Equal(got[:5000], one[:5000]) {
+	if got := d.Crash(KeepAll, rng).ReadFile("x/a"); !bytes.Equal(got[5000:], two) || !bytes.Equal(got[:5000], one[:5000]) {
 		t.Error("what was written is not all there")
 	}
 	torn := map[int]bool{}
 	for range 200 {
-		for _, s := range []Survival{Torn512, Torn4K, Shuffled} {
-			got := d.Crash(s, rng).Get("x/a")
+		for _, s := range []CrashMode{Torn512, Torn4K, Shuffled} {
+			got := d.Crash(s, rng).ReadFile("x/a")
 			if !bytes.Equal(got[:5000], one[:5000]) {
 				t.Fatal("bytes outside the write changed")
 			}
@@ -71,7 +71,7 @@ func TestFailedSyncLosesItsWrites(t *testing.T) {
 	f, _ := d.Create("x/a")
 	_ = d.SyncDir("x")
 	fail := true
-	d.Fail(func(op Op) error {
+	d.InjectFaults(func(op Op) error {
 		if op.Kind == OpSync && fail {
 			return syscall.EIO
 		}
@@ -85,10 +85,10 @@ func TestFailedSyncLosesItsWrites(t *testing.T) {
 	if err := f.Datasync(); err != nil {
 		t.Fatal(err)
 	}
-	if got := d.Get("x/a"); string(got) != "lost" {
+	if got := d.ReadFile("x/a"); string(got) != "lost" {
 		t.Errorf("visible is %q", got)
 	}
-	if got := d.Crash(KeepAll, rand.New(rand.NewPCG(1, 1))).Get("x/a"); bytes.Contains(got, []byte("lost")) {
+	if got := d.Crash(KeepAll, rand.New(rand.NewPCG(1, 1))).ReadFile("x/a"); bytes.Contains(got, []byte("lost")) {
 		t.Error("a write whose sync failed is on disk")
 	}
 }
@@ -99,7 +99,7 @@ func TestSpace(t *testing.T) {
 	if err := f.Allocate(8000); err != nil {
 		t.Fatal(err)
 	}
-	if n, _ := d.Free("x"); n != 2000 {
+	if n, _ := d.FreeBytes("x"); n != 2000 {
 		t.Errorf("%d free", n)
 	}
 	g, _ := d.Create("x/b")

@@ -15,7 +15,7 @@ type file struct {
 }
 
 func (f *file) ReadAt(p []byte, off int64) (int, error) {
-	if err := f.d.allowed(Op{OpRead, f.name, off, len(p)}); err != nil {
+	if err := f.d.injectedError(Op{OpRead, f.name, off, len(p)}); err != nil {
 		return 0, err
 	}
 	f.d.mu.Lock()
@@ -40,40 +40,40 @@ func (f *file) Writev(bufs [][]byte, off int64) error {
 	if f.readOnly {
 		return &os.PathError{Op: "write", Path: f.name, Err: os.ErrPermission}
 	}
-	err := f.d.allowed(op)
+	err := f.d.injectedError(op)
 	if err != nil {
 		data = data[:len(data)/2]
 	}
 	f.d.mu.Lock()
-	if grow := off + int64(len(data)) - f.ino.size; err == nil && grow > 0 && f.d.used()+grow > f.d.capacity {
+	if grow := off + int64(len(data)) - f.ino.size; err == nil && grow > 0 && f.d.usedBytes()+grow > f.d.capacity {
 		f.d.mu.Unlock()
-		return &os.PathError{Op: "write", Path: f.name, Err: errSpace}
+		return &os.PathError{Op: "write", Path: f.name, Err: errNoSpace}
 	}
 	f.ino.size = max(f.ino.size, off+int64(len(data)))
 	writeBlocks(&f.ino.blocks, off, data)
 	f.ino.pending = append(f.ino.pending, write{off, data})
 	f.d.mu.Unlock()
 	if err == nil {
-		f.d.did(op)
+		f.d.recordOp(op)
 	}
 	return err
 }
 
 func (f *file) Datasync() error {
 	op := Op{Kind: OpSync, Name: f.name}
-	err := f.d.allowed(op)
+	err := f.d.injectedError(op)
 	f.d.mu.Lock()
 	if err == nil {
 		for _, w := range f.ino.pending {
-			writeBlocks(&f.ino.durBlocks, w.off, w.data)
+			writeBlocks(&f.ino.durableBlocks, w.off, w.data)
 		}
-		f.ino.durSize = f.ino.size
+		f.ino.durableSize = f.ino.size
 	}
 	// After a failure the kernel takes the pages for clean: they are never written, and the next sync succeeds.
 	f.ino.pending = nil
 	f.d.mu.Unlock()
 	if err == nil {
-		f.d.did(op)
+		f.d.recordOp(op)
 	}
 	return err
 }
@@ -90,20 +90,20 @@ func (f *file) Truncate(size int64) error {
 }
 
 func (f *file) resize(op Op, size int64, grow bool) error {
-	if err := f.d.allowed(op); err != nil {
+	if err := f.d.injectedError(op); err != nil {
 		return err
 	}
 	f.d.mu.Lock()
 	if grow && size < f.ino.size {
 		size = f.ino.size
 	}
-	if size > f.ino.size && f.d.used()+size-f.ino.size > f.d.capacity {
+	if size > f.ino.size && f.d.usedBytes()+size-f.ino.size > f.d.capacity {
 		f.d.mu.Unlock()
-		return &os.PathError{Op: string(op.Kind), Path: f.name, Err: errSpace}
+		return &os.PathError{Op: string(op.Kind), Path: f.name, Err: errNoSpace}
 	}
 	f.ino.size = size
 	f.d.mu.Unlock()
-	f.d.did(op)
+	f.d.recordOp(op)
 	return nil
 }
 

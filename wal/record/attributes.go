@@ -61,12 +61,12 @@ func (h Headers) Get(name string) (value string) {
 
 // next takes the first header off. name is nil when it is not whole.
 func (h Headers) next() (name, value []byte, rest Headers) {
-	value, ok := take(h[1:], int(h[0]))
+	value, ok := cutBytes(h[1:], int(h[0]))
 	if !ok {
 		return nil, nil, nil
 	}
 	name, rest = value, h[1+len(value):]
-	if value, ok = take16(rest); !ok {
+	if value, ok = cutLengthPrefixed(rest); !ok {
 		return nil, nil, nil
 	}
 	return name, value, rest[2+len(value):]
@@ -82,10 +82,10 @@ func AddHeader(h Headers, name, value string) (Headers, error) {
 	more := append(make(Headers, 0, len(h)+1+len(name)+2+len(value)), h...)
 	more = append(append(more, byte(len(name))), name...)
 	more = append(binary.BigEndian.AppendUint16(more, uint16(len(value))), value...)
-	return more, more.check()
+	return more, more.validate()
 }
 
-func (h Headers) check() error {
+func (h Headers) validate() error {
 	if len(h) > MaxHeadersBytes {
 		return fmt.Errorf("its headers have %d bytes; give at most %d", len(h), MaxHeadersBytes)
 	}
@@ -104,7 +104,7 @@ func (h Headers) check() error {
 	return nil
 }
 
-// AttributesBytes returns what AppendAttributed adds to a record.
+// AttributesBytes returns what AppendWithAttributes adds to a record.
 func AttributesBytes(key string, keyed bool, headers Headers) int {
 	n := 1
 	if keyed {
@@ -116,8 +116,8 @@ func AttributesBytes(key string, keyed bool, headers Headers) int {
 	return n
 }
 
-// AppendAttributed appends one record with its attributes to dst. Key and headers are within their bounds.
-func AppendAttributed(dst []byte, key string, keyed bool, headers Headers, payload []byte) []byte {
+// AppendWithAttributes appends one record with its attributes to dst. Key and headers are within their bounds.
+func AppendWithAttributes(dst []byte, key string, keyed bool, headers Headers, payload []byte) []byte {
 	dst = binary.BigEndian.AppendUint32(dst, uint32(AttributesBytes(key, keyed, headers)+len(payload)))
 	at := len(dst)
 	dst = append(dst, 0)
@@ -141,13 +141,13 @@ func Split(b []byte) (key []byte, headers Headers, payload []byte) {
 	parts, ok := b[0], true
 	b = b[1:]
 	if parts&hasKey != 0 {
-		if key, ok = take16(b); !ok {
+		if key, ok = cutLengthPrefixed(b); !ok {
 			return nil, nil, nil
 		}
 		b = b[2+len(key):]
 	}
 	if parts&hasHeaders != 0 {
-		if headers, ok = take16(b); !ok || len(headers) == 0 {
+		if headers, ok = cutLengthPrefixed(b); !ok || len(headers) == 0 {
 			return nil, nil, nil
 		}
 		b = b[2+len(headers):]
@@ -155,13 +155,13 @@ func Split(b []byte) (key []byte, headers Headers, payload []byte) {
 	return key, headers, b[:len(b):len(b)]
 }
 
-// CheckAttributes checks the attributes of records that CheckSpaced has checked. The error wraps ErrMalformed.
+// CheckAttributes checks the attributes of records that CheckWithPrefix has checked. The error wraps ErrMalformed.
 func CheckAttributes(records []byte, extra uint64) error {
 	for i := 0; len(records) > 0; i++ {
 		var b []byte
 		b, records = Next(records[extra:])
 		key, headers, payload := Split(b)
-		err := headers.check()
+		err := headers.validate()
 		switch {
 		case payload == nil:
 			err = errors.New("its attributes are cut short, or of an unknown kind")
@@ -175,15 +175,15 @@ func CheckAttributes(records []byte, extra uint64) error {
 	return nil
 }
 
-// take16 returns what follows a length of 16 bits at the front of b, without spare capacity.
-func take16(b []byte) ([]byte, bool) {
+// cutLengthPrefixed returns what follows a length of 16 bits at the front of b, without spare capacity.
+func cutLengthPrefixed(b []byte) ([]byte, bool) {
 	if len(b) < 2 {
 		return nil, false
 	}
-	return take(b[2:], int(binary.BigEndian.Uint16(b)))
+	return cutBytes(b[2:], int(binary.BigEndian.Uint16(b)))
 }
 
-func take(b []byte, n int) ([]byte, bool) {
+func cutBytes(b []byte, n int) ([]byte, bool) {
 	if len(b) < n {
 		return nil, false
 	}

@@ -38,7 +38,7 @@ func TestHeaders(t *testing.T) {
 // What CheckAttributes accepts comes apart without loss, and whatever it refuses does no harm.
 func FuzzAttributes(f *testing.F) {
 	h, _ := AddHeader(nil, "trace", "7")
-	f.Add(AppendAttributed(nil, "k", true, h, []byte("payload"))[HeadBytes:])
+	f.Add(AppendWithAttributes(nil, "k", true, h, []byte("payload"))[LengthPrefixBytes:])
 	f.Add([]byte{0})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		key, headers, payload := Split(b)
@@ -51,7 +51,7 @@ func FuzzAttributes(f *testing.F) {
 		if CheckAttributes(Append(nil, b), 0) != nil {
 			return
 		}
-		if again := AppendAttributed(nil, string(key), key != nil, headers, payload); !bytes.Equal(again, Append(nil, b)) {
+		if again := AppendWithAttributes(nil, string(key), key != nil, headers, payload); !bytes.Equal(again, Append(nil, b)) {
 			t.Fatalf("%x, again %x", b, again)
 		}
 	})

@@ -16,8 +16,8 @@ func AppendBytes[T ~string | ~[]byte](dst []byte, b T) []byte {
 }
 
 // Flags packs switches into a number, the first one into its lowest bit. Fields.Flags reads them back.
-func Flags(switches ...bool) (n uint64) {
-	for i, on := range switches {
+func Flags(flags ...bool) (n uint64) {
+	for i, on := range flags {
 		if on {
 			n |= 1 << i
 		}
@@ -28,18 +28,18 @@ func Flags(switches ...bool) (n uint64) {
 // Fields reads numbers and bytes one after the other. Behind one that is cut short all are zero, so that a parser asks
 // once, at its end, whether they were there.
 type Fields struct {
-	rest []byte
-	bad  bool
+	rest   []byte
+	failed bool
 }
 
-// FieldsOf begins to read b.
-func FieldsOf(b []byte) Fields { return Fields{rest: b} }
+// NewFields begins to read b.
+func NewFields(b []byte) Fields { return Fields{rest: b} }
 
 // Number reads a number.
 func (f *Fields) Number() uint64 {
 	n, size := binary.Uvarint(f.rest)
 	if size <= 0 {
-		*f = Fields{bad: true}
+		*f = Fields{failed: true}
 		return 0
 	}
 	f.rest = f.rest[size:]
@@ -50,9 +50,9 @@ func (f *Fields) Number() uint64 {
 func (f *Fields) Offset() Offset { return Offset(f.Number()) }
 
 // Flags reads switches.
-func (f *Fields) Flags(switches ...*bool) {
+func (f *Fields) Flags(flags ...*bool) {
 	n := f.Number()
-	for i, on := range switches {
+	for i, on := range flags {
 		*on = n&(1<<i) != 0
 	}
 }
@@ -61,7 +61,7 @@ func (f *Fields) Flags(switches ...*bool) {
 func (f *Fields) Count() int {
 	n := f.Number()
 	if n > uint64(len(f.rest)) {
-		*f = Fields{bad: true}
+		*f = Fields{failed: true}
 		return 0
 	}
 	return int(n)
@@ -79,4 +79,4 @@ func (f *Fields) Bytes() []byte {
 func (f *Fields) Rest() []byte { return f.rest }
 
 // Done reports that every field was there, and nothing else.
-func (f *Fields) Done() bool { return !f.bad && len(f.rest) == 0 }
+func (f *Fields) Done() bool { return !f.failed && len(f.rest) == 0 }

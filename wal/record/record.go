@@ -17,17 +17,17 @@ type Offset uint64
 // the same incarnation. Zero means unknown.
 type Incarnation uint64
 
-// LifeOffsets is how many offsets a shard has for each life of its log. When the log is lost, the shard goes on at the
+// GenerationOffsets is how many offsets a shard has for each life of its log. When the log is lost, the shard goes on at the
 // next multiple: no offset is used twice, though nobody knows the last one. A shard that takes a million records a second
 // has enough for nine years.
-const LifeOffsets Offset = 1 << 48
+const GenerationOffsets Offset = 1 << 48
 
 // LostBetween reports whether the log was lost between two offsets of a shard. Then nobody knows how many records there
 // were between them.
-func LostBetween(from, to Offset) bool { return from/LifeOffsets < to/LifeOffsets }
+func LostBetween(from, to Offset) bool { return from/GenerationOffsets < to/GenerationOffsets }
 
-// HeadBytes is what a record takes besides its payload.
-const HeadBytes = 4
+// LengthPrefixBytes is what a record takes besides its payload.
+const LengthPrefixBytes = 4
 
 // Append appends one record to dst.
 func Append(dst, payload []byte) []byte {
@@ -38,14 +38,14 @@ func Append(dst, payload []byte) []byte {
 // Next takes the first record off records, which a Parse or Check has checked. payload is a view without spare
 // capacity. At the end, and when the first record is not whole, both results are nil.
 func Next(records []byte) (payload, rest []byte) {
-	if len(records) < HeadBytes {
+	if len(records) < LengthPrefixBytes {
 		return nil, nil
 	}
-	end := HeadBytes + uint64(binary.BigEndian.Uint32(records))
+	end := LengthPrefixBytes + uint64(binary.BigEndian.Uint32(records))
 	if end > uint64(len(records)) {
 		return nil, nil
 	}
-	return records[HeadBytes:end:end], records[end:]
+	return records[LengthPrefixBytes:end:end], records[end:]
 }
 
 // All ranges over checked records. Payloads are views of records.
@@ -63,12 +63,12 @@ func All(records []byte) iter.Seq[[]byte] {
 
 // Check checks that b starts with count whole records and returns the bytes they take. The error wraps ErrMalformed.
 func Check(b []byte, count uint32) (sizeBytes int, err error) {
-	return CheckSpaced(b, count, 0)
+	return CheckWithPrefix(b, count, 0)
 }
 
-// CheckSpaced does the same for records with extra bytes in front of each length.
-func CheckSpaced(b []byte, count uint32, extra uint64) (int, error) {
-	head := extra + HeadBytes
+// CheckWithPrefix does the same for records with extra bytes in front of each length.
+func CheckWithPrefix(b []byte, count uint32, extra uint64) (int, error) {
+	head := extra + LengthPrefixBytes
 	if uint64(count) > uint64(len(b))/head {
 		return 0, fmt.Errorf("%w: %d records declared, %d bytes left", ErrMalformed, count, len(b))
 	}

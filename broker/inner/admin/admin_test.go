@@ -63,7 +63,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		if durable {
 			id := uint64(loop.ID())
 			lane, recovered, err := wal.Open(filepath.Join(t.TempDir(), fmt.Sprint(id)), wal.Options{
-				Lane: id, Now: time.Now, Notify: loop.WakeOffCore, SegmentBytes: 1 << 20, ZeroAhead: -1,
+				Lane: id, Now: time.Now, Notify: loop.WakeOffCore, SegmentBytes: 1 << 20, ZeroAheadBytes: -1,
 			})
 			if err != nil {
 				t.Fatal(err)

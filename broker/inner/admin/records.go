@@ -291,7 +291,7 @@ func (b *PublishRequest) batch(stream *shard.Stream) (a *shard.Append, err error
 	}
 	a = &shard.Append{Shard: stream.Shards[shardID], Count: 1, Key: key, Attributed: key != nil || headers != nil}
 	if a.Attributed {
-		a.Records = record.AppendAttributed(nil, string(key), key != nil, headers, payload)
+		a.Records = record.AppendWithAttributes(nil, string(key), key != nil, headers, payload)
 	} else {
 		a.Records = record.Append(nil, payload)
 	}

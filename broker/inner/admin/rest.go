@@ -512,11 +512,11 @@ func contentsJSON(ctx context.Context, stream *shard.Stream) Stream {
 	}
 	for _, c := range contents {
 		h := StreamContents{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
-		if c.First != 0 {
-			h.FirstTime = time.UnixMicro(c.First).UTC()
+		if c.FirstTimeMicros != 0 {
+			h.FirstTime = time.UnixMicro(c.FirstTimeMicros).UTC()
 		}
-		if c.Last != 0 {
-			h.LastTime = time.UnixMicro(c.Last).UTC()
+		if c.LastTimeMicros != 0 {
+			h.LastTime = time.UnixMicro(c.LastTimeMicros).UTC()
 		}
 		answer.ShardContents = append(answer.ShardContents, h)
 		all := answer.Contents

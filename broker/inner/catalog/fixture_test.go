@@ -75,13 +75,13 @@ func (f *fixture) start(cfg Config) *fixture {
 			}
 			id := uint64(len(lanes))
 			lane, recovered, err := wal.Open(filepath.Join(f.dir, fmt.Sprint(id)), wal.Options{
-				Lane: id, Now: time.Now, Notify: l.WakeOffCore, SegmentBytes: 1 << 20, ZeroAhead: -1, Backend: wal.BackendSync,
+				Lane: id, Now: time.Now, Notify: l.WakeOffCore, SegmentBytes: 1 << 20, ZeroAheadBytes: -1, Backend: wal.BackendSync,
 			})
 			if err != nil {
 				f.t.Fatal(err)
 			}
 			host.AddLane(id, lane, recovered)
-			lanes = append(lanes, Lane{ID: id, Log: recovered.Log})
+			lanes = append(lanes, Lane{ID: id, Log: recovered.LogID})
 		}
 		l.AddAgent(host.Lanes())
 		l.AddAgent(host)

@@ -10,7 +10,7 @@ import (
 
 // This file chooses the replicate.Origin of streams and caches. Offsets are divided as follows:
 //
-//	multiples of 2^48   a lane was lost (record.LifeOffsets)
+//	multiples of 2^48   a lane was lost (record.GenerationOffsets)
 //	multiples of 2^40   an in-memory stream lost its records (replicate.MemoryEpochOffsets)
 //	multiples of 2^32   a stream was deleted and created again (recreateStep)
 

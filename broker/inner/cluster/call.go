@@ -52,7 +52,7 @@ type request struct {
 
 type fetch struct {
 	Lane  uint64
-	Lacks []wal.Lack
+	Lacks []wal.MissingRange
 	Hold  bool `json:",omitempty"`
 }
 
@@ -110,7 +110,7 @@ func (n *Node) call(ctx context.Context, to NodeID, r request, result any) ([]by
 		c.end(number, to, nil)
 	}
 	if frame := <-reply; frame != nil {
-		f := record.FieldsOf(frame)
+		f := record.NewFields(frame)
 		if failure, text := f.Bytes(), f.Bytes(); len(failure) > 0 {
 			err = errors.New(string(failure))
 		} else if err = json.Unmarshal(text, &result); err == nil {
@@ -139,7 +139,7 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	if barred(n.Catalog.Layout().Node(from)) {
 		return peer.ErrStranger
 	}
-	f := record.FieldsOf(frame)
+	f := record.NewFields(frame)
 	switch kind := f.Number(); {
 	case kind < shard.LaneFrames:
 		return shard.ReceiveOffCore((*directory)(n), from, frame, more)
@@ -194,7 +194,7 @@ func (n *Node) answer(ctx context.Context, r *request) [][]byte {
 	case r.Fetch != nil:
 		log := n.logOf(r.Fetch.Lane)
 		if r.Fetch.Hold {
-			log.HoldOffCore()
+			log.PauseCompactionOffCore()
 		}
 		from := log.SettledOffCore()
 		bytes, err = log.FetchOffCore(r.Fetch.Lacks)
@@ -226,5 +226,5 @@ func (n *Node) logOf(id uint64) *wal.Lane {
 	if lane := (*directory)(n).Lane(id); lane != nil {
 		return lane.Log()
 	}
-	return wal.Absent()
+	return wal.NewPlaceholder()
 }

@@ -145,7 +145,7 @@ func (b *books) publisher(stream string, shardID int) {
 		}
 		end := record.Offset(0)
 		for i, o := range p.publish(p.shard(stream, shardID), batches...) {
-			switch payload := string(batches[i].Records[record.HeadBytes:]); o {
+			switch payload := string(batches[i].Records[record.LengthPrefixBytes:]); o {
 			case shard.Appended:
 				if batches[i].Base < end {
 					b.w.t.Errorf("%.20q has overtaken the record before it", payload)
@@ -285,7 +285,7 @@ func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []stri
 	r := log.NewReaderOffCore(id, start)
 	defer r.Close()
 	for r.Offset() < end {
-		batches, err := r.Read(wal.Limits{})
+		batches, err := r.Read(wal.ReadLimits{})
 		if err != nil {
 			return 0, nil, false
 		}

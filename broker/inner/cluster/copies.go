@@ -43,7 +43,7 @@ type held struct {
 	life     uint64 // to which the rest belongs
 	lacks    uint64
 	progress time.Duration
-	missing  []wal.Lack
+	missing  []wal.MissingRange
 	since    uint64 // entry by which they were
 	asOf     uint64 // entry by which no other copy had them
 	hopeless bool
@@ -159,7 +159,7 @@ func (n *Node) filesOf(lane *placement.Lane) (dir string, opts wal.Options) {
 // open gives a lane the copy that is wanted: the one on the disk, or a new one.
 func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy) error {
 	hl := n.Catalog.Lane(lane)
-	if hl.Log().AloneOffCore() {
+	if hl.Log().IsStandaloneOffCore() {
 		return hl.AdoptOffCore(lane.Members())
 	}
 	dir, opts := n.filesOf(lane)
@@ -187,9 +187,9 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 	var members replicate.Members
 	if err == nil {
 		members, err = replicate.ParseMembers(log.SnapshotOffCore().Members)
-		if err == nil && found.Copy == want.ID && !found.Broken && (!founds || members.Revision >= lane.Founded) {
+		if err == nil && found.ReplicaID == want.ID && !found.StateLost && (!founds || members.Revision >= lane.Founded) {
 			if members.Alone(want.ID) {
-				n.reportLostTail(lane, found.Cut)
+				n.reportLostTail(lane, found.DiscardedTail)
 				if mustSkipOffsets(lane, found) {
 					return n.attachWithSkippedOffsets(lane, log, found)
 				}
@@ -198,21 +198,21 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 		}
 		err = errors.Join(err, log.Close())
 	}
-	first := []*wal.Write{{Copy: want.ID}}
+	first := []*wal.Write{{ReplicaID: want.ID}}
 	switch {
 	case founds && lane.Anew:
 		err = n.wipe(lane)
-		first = []*wal.Write{{Snapshot: n.beginning(lane)}, {Copy: want.ID, Term: lane.Term + 1}}
+		first = []*wal.Write{{Snapshot: n.beginning(lane)}, {ReplicaID: want.ID, Term: lane.Term + 1}}
 		first[1].Members = lane.Members().Encode()
 	case err != nil && want.Role != placement.Learner:
 	case founds:
 		first[0].Term, first[0].Members = max(found.Term, lane.Term)+1, lane.Members().Encode()
-	case err == nil && found.Copy == want.ID && members.Alone(want.ID) && lane.Members().Alone(want.ID):
+	case err == nil && found.ReplicaID == want.ID && members.Alone(want.ID) && lane.Members().Alone(want.ID):
 		first[0].Term, first[0].Members = found.Term+1, members.Encode() // nobody knows better
-	case err == nil && found.Copy == want.ID:
+	case err == nil && found.ReplicaID == want.ID:
 		return errBroken
-	case err == nil && found.Copy == 0 && found.Index == 0:
-	case err == nil && found.Copy > want.ID, !v.Leader(lane).Whole:
+	case err == nil && found.ReplicaID == 0 && found.Index == 0:
+	case err == nil && found.ReplicaID > want.ID, !v.Leader(lane).Whole:
 		return errNotYet
 	default:
 		err = n.wipe(lane)
@@ -230,11 +230,11 @@ func (n *Node) open(v *placement.View, lane *placement.Lane, want placement.Copy
 }
 
 func (n *Node) attach(lane *placement.Lane, log *wal.Lane, found *wal.Recovered) error {
-	for _, notice := range found.Notices {
+	for _, notice := range found.Warnings {
 		n.Log.Warn("log: "+notice, "lane", lane.ID)
 	}
-	if len(log.LacksOffCore()) > 0 {
-		for _, d := range found.Damage {
+	if len(log.MissingRangesOffCore()) > 0 {
+		for _, d := range found.Corruption {
 			if d.Segment != "" {
 				n.damaged.Add(1)
 				n.Log.Warn("log: damage; the records are fetched from the other copies", "damage", d.String())
@@ -255,7 +255,7 @@ func (n *Node) beginning(lane *placement.Lane) []byte {
 	}
 	for _, shard := range n.Catalog.ShardsIn(lane.ID) {
 		if shard.Stream().Config.Durable {
-			at := record.Offset(lane.Lives)*record.LifeOffsets + shard.Stream().FirstOffset()
+			at := record.Offset(lane.Lives)*record.GenerationOffsets + shard.Stream().FirstOffset()
 			s.Shards = append(s.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
 		}
 	}
@@ -275,7 +275,7 @@ func (n *Node) lastOnDisk(lane *placement.Lane) wal.EntryID {
 	if n := len(found.Pending); n > 0 {
 		return wal.EntryID{Index: found.Pending[n-1].Index, Term: found.Pending[n-1].Term}
 	}
-	return log.SnapshotOffCore().At()
+	return log.SnapshotOffCore().LastEntry()
 }
 
 const lostPrefix = "lost-"
@@ -308,7 +308,7 @@ func (n *Node) wipe(lane *placement.Lane) error {
 		return errStillDiverged
 	}
 	for _, name := range names {
-		if wal.Owns(name) || strings.HasPrefix(name, lostPrefix) {
+		if wal.IsLaneFile(name) || strings.HasPrefix(name, lostPrefix) {
 			err = errors.Join(err, opts.FS.Remove(dir+"/"+name))
 		}
 	}

@@ -76,7 +76,7 @@ func (n *Node) entriesAfter(revision uint64) (entries []byte) {
 	}
 	r := n.logOf(replicate.CatalogLane).NewReaderOffCore(0, record.Offset(revision+1))
 	defer r.Close()
-	batches, _ := r.Read(wal.Limits{Records: 64}) // another node may have what this one has not
+	batches, _ := r.Read(wal.ReadLimits{Records: 64}) // another node may have what this one has not
 	for i := range batches {
 		entries = append(entries, batches[i].Records...)
 	}
@@ -117,7 +117,7 @@ func (n *Node) salvage(context.Context) (uint64, error) {
 	}
 	// Its log can be read, and nobody is a member with it.
 	nobody := replicate.Members{Voters: []uint64{c.id + 1<<62}}
-	err = errors.Join(log.Store(&wal.Write{Copy: c.id, Term: found.Term + 1, Members: nobody.Encode()}), log.Close())
+	err = errors.Join(log.Store(&wal.Write{ReplicaID: c.id, Term: found.Term + 1, Members: nobody.Encode()}), log.Close())
 	if err == nil {
 		err = n.open(n.View(), lane, placement.Copy{ID: c.id, Role: placement.Voter})
 	}

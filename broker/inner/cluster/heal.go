@@ -38,7 +38,7 @@ func (n *Node) heal() {
 // healPiece fetches a piece of what a copy lacks, and reports whether to go on at once.
 func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement.CopyStatus) bool {
 	log, began := n.Catalog.Lane(lane).Log(), n.Elapsed()
-	lacks, rotten := log.LacksOffCore(), log.RottenOffCore()
+	lacks, rotten := log.MissingRangesOffCore(), log.HasCorruptionOffCore()
 	at := log.SettledOffCore()
 	n.noteLacks(lane, mine.Life, lacks, at)
 	if len(lacks) == 0 {
@@ -71,7 +71,7 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 				}
 				continue
 			}
-			if err = log.FillOffCore(piece); errors.Is(err, wal.ErrBusy) {
+			if err = log.BackfillOffCore(piece); errors.Is(err, wal.ErrBusy) {
 				return pause(n.ctx, 10*time.Millisecond)
 			} else if err != nil {
 				n.Trouble(health.DiskDamaged, "the records of "+lane.Name(),
@@ -80,13 +80,13 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 				break
 			}
 			n.fetched.Add(uint64(len(piece)))
-			if rotten && !log.RottenOffCore() {
+			if rotten && !log.HasCorruptionOffCore() {
 				n.damaged.Add(1)
 				n.healed.Store(int64(n.Elapsed()))
 				n.Log.Warn("log: damage that a read has found is healed", "lane", lane.ID, "from", v.Name(replicate.NodeOf(id)))
 			}
 			due := time.Duration(len(piece)) * time.Second / time.Duration(n.CopyRate())
-			return pause(n.ctx, due-(n.Elapsed()-began)) && !slices.Equal(lacks, log.LacksOffCore())
+			return pause(n.ctx, due-(n.Elapsed()-began)) && !slices.Equal(lacks, log.MissingRangesOffCore())
 		}
 	}
 	if nobodyHas {
@@ -96,7 +96,7 @@ func (n *Node) healPiece(v *placement.View, lane *placement.Lane, mine placement
 }
 
 // noteLacks notes what a copy lacks at an entry.
-func (n *Node) noteLacks(lane *placement.Lane, life uint64, lacks []wal.Lack, at uint64) {
+func (n *Node) noteLacks(lane *placement.Lane, life uint64, lacks []wal.MissingRange, at uint64) {
 	before, _ := n.held(lane.ID)
 	if before.life == life && slices.Equal(before.missing, lacks) {
 		return
@@ -150,8 +150,8 @@ func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher,
 	if err == nil && len(s.Members) == 0 { // its copy has just gone
 		err = fmt.Errorf("lane %d: %w", id, shard.ErrNoLeader)
 	}
-	return s, func(lack wal.Lack, hold bool) ([]byte, error) {
-		piece, err := n.call(ctx, from, request{Fetch: &fetch{id, []wal.Lack{lack}, hold}}, nil)
+	return s, func(lack wal.MissingRange, hold bool) ([]byte, error) {
+		piece, err := n.call(ctx, from, request{Fetch: &fetch{id, []wal.MissingRange{lack}, hold}}, nil)
 		if err != nil {
 			err = fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
 		}
@@ -160,7 +160,7 @@ func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher,
 }
 
 // A Fetcher is wal.Lane.FetchOffCore, with hold after HoldOffCore.
-type Fetcher func(lack wal.Lack, hold bool) ([]byte, error)
+type Fetcher func(lack wal.MissingRange, hold bool) ([]byte, error)
 
 // Ends returns the end offsets of a lane's shards on a node, by shard id. The map is empty if the call fails.
 func (n *Node) Ends(ctx context.Context, node NodeID, lane uint64) map[uint64]uint64 {

@@ -15,7 +15,7 @@ import (
 func truncateNewestSegment(m *machine, lane uint64) {
 	groups := groupsOf(m, lane)
 	g := groups[len(groups)-1]
-	m.disk.Put(g.file, m.disk.Get(g.file)[:g.pos])
+	m.disk.WriteFile(g.file, m.disk.ReadFile(g.file)[:g.pos])
 }
 
 func deleteNewestSegment(m *machine, lane uint64) {
@@ -26,9 +26,9 @@ func deleteNewestSegment(m *machine, lane uint64) {
 func zeroNewestSegment(m *machine, lane uint64) {
 	groups := groupsOf(m, lane)
 	file := groups[len(groups)-1].file
-	data := m.disk.Get(file)
+	data := m.disk.ReadFile(file)
 	clear(data[8192:])
-	m.disk.Put(file, data)
+	m.disk.WriteFile(file, data)
 }
 
 func deleteLaneFiles(m *machine, lane uint64) {
@@ -101,7 +101,7 @@ func TestZeroedTermAndEndFileLoseNoAcknowledgedRecord(t *testing.T) {
 		w.publishAcknowledged(b, intact, 3)
 		w.killTogether(intact, corrupt)
 		zeroLast(len(groupsOf(corrupt, lane))-before)(corrupt, lane)
-		corrupt.disk.Put(cluster.LaneDir("lanes", lane)+"/END", make([]byte, 4096))
+		corrupt.disk.WriteFile(cluster.LaneDir("lanes", lane)+"/END", make([]byte, 4096))
 		w.boot(corrupt)
 		w.boot(lagging)
 		sleep(10 * time.Second)

@@ -352,7 +352,7 @@ func (n *Node) Trouble(code health.Code, subject string, err error) {
 	if n.troubles[subject].Text == "" && n.ctx.Err() == nil {
 		n.Log.Warn("cluster: " + subject + ": " + err.Error())
 	}
-	if wal.OutOfSpace(err) {
+	if wal.IsOutOfSpace(err) {
 		code = health.DiskFull // nothing is wrong with the disk itself
 	}
 	critical := errors.Is(err, errNoCopy) || errors.Is(err, replicate.ErrDiverged)

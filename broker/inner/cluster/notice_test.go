@@ -17,7 +17,7 @@ func (w *world) storeUnreadableProducers(m *machine, lane, shard uint64) {
 	options := wal.Options{Lane: lane, FS: m.disk, Now: time.Now}
 	log, _, err := wal.Open(cluster.LaneDir("lanes", lane), options)
 	w.must(err)
-	batch := wal.Batch{Kind: wal.KindRegister, Slot: producersSlot, Shard: shard, Records: []byte{0xff}}
+	batch := wal.Batch{Kind: wal.KindSnapshotSlot, Slot: producersSlot, Shard: shard, Records: []byte{0xff}}
 	_, err = log.Append(&batch, wal.OnCommit, 0)
 	w.must(errors.Join(err, log.Close()))
 }

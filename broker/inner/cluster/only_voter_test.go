@@ -25,7 +25,7 @@ func readLong(m *machine, at record.Offset) ([]wal.Batch, error) {
 	shard := p.shard("long", 0)
 	reader := p.catalog.Lane(p.catalog.Layout().Lane(shard.Lane())).Log().NewReaderOffCore(shard.ID(), at)
 	defer reader.Close()
-	return reader.Read(wal.Limits{})
+	return reader.Read(wal.ReadLimits{})
 }
 
 func TestOnlyVoterDoesNotReuseOffsetsOfLostTail(t *testing.T) {

@@ -230,9 +230,9 @@ func (w *world) stall(m *machine) func() {
 
 func (w *world) fill(m *machine) func() {
 	w.say("the disk of %s is full", m.name)
-	m.disk.Take(diskBytes)
+	m.disk.ConsumeSpace(diskBytes)
 	w.wait(15 * time.Second)
-	return func() { m.disk.Take(-diskBytes) }
+	return func() { m.disk.ConsumeSpace(-diskBytes) }
 }
 
 func (w *world) stepClock(m *machine) func() {
@@ -294,7 +294,7 @@ func (w *world) rot(_ *books, m *machine) {
 	for _, name := range m.disk.Names() {
 		if strings.HasPrefix(name, lane) && strings.HasSuffix(name, ".seg") && w.rng.IntN(2) == 0 && w.rotten == nil {
 			defer func() { w.rotten = m }() // some of it is never read, and stays
-			m.disk.Flip(name, 4096*(2+w.rng.Int64N(14))+w.rng.Int64N(300), 3)
+			m.disk.FlipBit(name, 4096*(2+w.rng.Int64N(14))+w.rng.Int64N(300), 3)
 		}
 	}
 	if w.rng.IntN(2) == 0 {

@@ -253,7 +253,7 @@ func (n *Node) copyStatus(lane *placement.Lane, c held, status replicate.CopySta
 		s.ID, s.Last, s.Opening = c.id, c.last, c.failed == "" && c.retry == 0
 		return s
 	}
-	if s.Full = n.Catalog.Lane(lane).Log().FullOffCore(); !s.Whole {
+	if s.Full = n.Catalog.Lane(lane).Log().DiskFullOffCore(); !s.Whole {
 		s.Lacks, s.Stalled = c.lacks, c.lacks > 0 && n.Elapsed()-c.progress > stalledAfter
 	}
 	if s.Members.Alone(s.ID) && s.Applied == s.Last.Index && s.Members.Revision < lane.Settled {

@@ -87,7 +87,7 @@ func TestDefect1416(t *testing.T) {
 		w.moveTo("other", leader)
 		w.rest()
 		via := followers[0].process
-		leader.disk.Fail(func(op faultfs.Op) error {
+		leader.disk.InjectFaults(func(op faultfs.Op) error {
 			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Name, cluster.LaneDir("lanes", via.shard("long", 0).Lane())) {
 				sleep(500 * time.Millisecond)
 			}
@@ -194,7 +194,7 @@ func TestDefect1447(t *testing.T) {
 func TestDefect1457(t *testing.T) {
 	tell(t, 3, func(w *world, _ *books) {
 		for _, m := range w.machines {
-			m.disk.Fail(func(op faultfs.Op) error {
+			m.disk.InjectFaults(func(op faultfs.Op) error {
 				if strings.Contains(op.Name, "catalog") && op.Kind == faultfs.OpSync {
 					sleep(time.Second)
 				}
@@ -281,8 +281,8 @@ func TestFullMajority(t *testing.T) {
 		for range 100 {
 			w.expect(leader, "short", large(), shard.Appended)
 		}
-		followers[0].disk.Take(diskBytes)
-		followers[1].disk.Take(diskBytes)
+		followers[0].disk.ConsumeSpace(diskBytes)
+		followers[1].disk.ConsumeSpace(diskBytes)
 		for i := 0; p.publish(p.shard("short", 0), large())[0] != shard.DiskFull; i++ {
 			if sleep(100 * time.Millisecond); i > 200 {
 				w.t.Fatal("nothing is refused")
@@ -302,7 +302,7 @@ func TestFullMinority(t *testing.T) {
 		p := leader.process
 		for i := range record.Offset(400) {
 			if i == 100 {
-				followers[0].disk.Take(diskBytes)
+				followers[0].disk.ConsumeSpace(diskBytes)
 			}
 			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
 			if sleep(200 * time.Millisecond); i > 100 && i%50 == 0 { // as retention does, which frees nothing yet
@@ -322,7 +322,7 @@ func TestFullCopyIsNeeded(t *testing.T) {
 		p := leader.process
 		for i := range 200 {
 			if i == 100 {
-				followers[0].disk.Take(diskBytes)
+				followers[0].disk.ConsumeSpace(diskBytes)
 			}
 			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
 			sleep(50 * time.Millisecond)
@@ -367,7 +367,7 @@ func TestRecover(t *testing.T) {
 		for i, s := range p.shard("wide", 0).Stream().Shards {
 			p.publish(s, one("before"))
 			if lane := w.layout().Lane(s.Lane()); lane.On(others[0].id) == nil && lane.On(others[1].id) == nil {
-				next[i] = record.LifeOffsets
+				next[i] = record.GenerationOffsets
 			} else {
 				next[i] = 1
 			}

@@ -18,9 +18,9 @@ import (
 
 // logDiscardedTail logs a tail that recovery has discarded, and the consequence for elections.
 func (n *Node) logDiscardedTail(lane uint64, found *wal.Recovered) {
-	if cut := found.Cut; cut != nil {
+	if cut := found.DiscardedTail; cut != nil {
 		n.Log.Warn("log: discarded a torn or corrupt tail", "lane", lane, "segment", cut.Segment,
-			"byte", cut.Byte, "bytes", cut.Bytes, "synced_groups", cut.SyncedGroups)
+			"byte", cut.Position, "bytes", cut.Bytes, "synced_groups", cut.SyncedGroups)
 	}
 	if found.Uncertain != nil {
 		n.Log.Warn("log: this replica may have lost acknowledged entries; it does not vote for a shorter "+
@@ -30,13 +30,13 @@ func (n *Node) logDiscardedTail(lane uint64, found *wal.Recovered) {
 
 // reportLostTail raises a problem if the only voter of a lane has discarded synced groups, which no
 // other voter can supply. The problem lasts until the broker restarts.
-func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.Cut) {
+func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
 	if cut == nil || cut.SyncedGroups == 0 {
 		return
 	}
 	err := fmt.Errorf("%d synced commit groups at byte %d of %s are unreadable and the lane has no other voter, "+
 		"so acknowledged records may be lost; check the disk, and restart the broker "+
-		"to clear this problem", cut.SyncedGroups, cut.Byte, cut.Segment)
+		"to clear this problem", cut.SyncedGroups, cut.Position, cut.Segment)
 	n.Trouble(health.DiskDamaged, "the log tail of "+lane.Name(), err)
 }
 
@@ -44,8 +44,8 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.Cut) {
 // groups with offsets of shards. The catalog must name no other voter either, because the lost tail
 // may have added one.
 func mustSkipOffsets(lane *placement.Lane, found *wal.Recovered) bool {
-	lostSynced := found.Cut != nil && found.Cut.SyncedGroups > 0
-	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().Alone(found.Copy)
+	lostSynced := found.DiscardedTail != nil && found.DiscardedTail.SyncedGroups > 0
+	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().Alone(found.ReplicaID)
 }
 
 // attachWithSkippedOffsets closes the log of a lane's only voter, moves its shards past the offsets
@@ -55,14 +55,14 @@ func mustSkipOffsets(lane *placement.Lane, found *wal.Recovered) bool {
 // a snapshot with the new offsets, or stops as diverged if it holds committed entries of the tail.
 func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, found *wal.Recovered) error {
 	dir, opts := n.filesOf(lane)
-	id, term, members := found.Copy, found.Term+1, log.SnapshotOffCore().Members
+	id, term, members := found.ReplicaID, found.Term+1, log.SnapshotOffCore().Members
 	err := log.Close()
 	if err != nil {
 		return err
 	}
 
 	// The first write commits the remaining entries, so that the snapshot includes them.
-	err = wal.Prepare(dir, opts, &wal.Write{Copy: id, Term: term, Members: members})
+	err = wal.Prepare(dir, opts, &wal.Write{ReplicaID: id, Term: term, Members: members})
 	if err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, fou
 	n.skipOffsets(lane, snapshot)
 	err = wal.Prepare(dir, opts,
 		&wal.Write{Term: term, Snapshot: snapshot.Append(nil)},
-		&wal.Write{Copy: id, Term: term + 1, Members: members})
+		&wal.Write{ReplicaID: id, Term: term + 1, Members: members})
 	if err != nil {
 		return err
 	}
@@ -104,7 +104,7 @@ func (n *Node) skipOffsets(lane *placement.Lane, snapshot *wal.Snapshot) {
 		if !shard.Stream().Config.Durable || stored[shard.ID()] {
 			continue
 		}
-		first := record.Offset(lane.Lives)*record.LifeOffsets + shard.Stream().FirstOffset()
+		first := record.Offset(lane.Lives)*record.GenerationOffsets + shard.Stream().FirstOffset()
 		at := first + wal.LostOffsets
 		snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
 	}

@@ -36,7 +36,7 @@ func groupsOf(m *machine, lane uint64) (groups []diskGroup) {
 		if !strings.HasPrefix(name, cluster.LaneDir("lanes", lane)+"/") || !strings.HasSuffix(name, ".seg") {
 			continue
 		}
-		data := m.disk.Get(name)
+		data := m.disk.ReadFile(name)
 		for pos := 8192; pos < len(data); pos += 4096 {
 			h := data[pos:]
 			if string(h[:4]) != "FXG1" || !bytes.Equal(h[16:32], data[24:40]) { // epoch and salt
@@ -59,13 +59,13 @@ type tailFault func(m *machine, lane uint64)
 func flipLastByte(m *machine, lane uint64) {
 	groups := groupsOf(m, lane)
 	g := groups[len(groups)-1]
-	m.disk.Flip(g.file, g.pos+g.headerBytes+g.bodyBytes-1, 3)
+	m.disk.FlipBit(g.file, g.pos+g.headerBytes+g.bodyBytes-1, 3)
 }
 
 func flipLastHeader(m *machine, lane uint64) {
 	groups := groupsOf(m, lane)
 	g := groups[len(groups)-1]
-	m.disk.Flip(g.file, g.pos+33, 3)
+	m.disk.FlipBit(g.file, g.pos+33, 3)
 }
 
 // zeroLast zeroes the last n groups, but never the first group of the log.
@@ -73,9 +73,9 @@ func zeroLast(n int) tailFault {
 	return func(m *machine, lane uint64) {
 		groups := groupsOf(m, lane)
 		for _, g := range groups[max(1, len(groups)-n):] {
-			data := m.disk.Get(g.file)
+			data := m.disk.ReadFile(g.file)
 			clear(data[g.pos:])
-			m.disk.Put(g.file, data)
+			m.disk.WriteFile(g.file, data)
 		}
 	}
 }
@@ -163,7 +163,7 @@ func (w *world) publishAcknowledged(b *books, via *machine, n int) {
 func TestCorruptTailLosesNoAcknowledgedRecord(t *testing.T) {
 	zeroEverything := func(m *machine, lane uint64) {
 		zeroLast(6)(m, lane)
-		m.disk.Put(cluster.LaneDir("lanes", lane)+"/END", make([]byte, 56))
+		m.disk.WriteFile(cluster.LaneDir("lanes", lane)+"/END", make([]byte, 56))
 	}
 	for _, test := range []struct {
 		name     string
@@ -236,7 +236,7 @@ func TestCorruptionBeforeLastGroupLosesNoAcknowledgedRecord(t *testing.T) {
 				g := groups[len(groups)-1]
 				sleep(time.Second)
 				w.killTogether(intact, corrupt)
-				corrupt.disk.Flip(g.file, g.pos+offset(g), 3)
+				corrupt.disk.FlipBit(g.file, g.pos+offset(g), 3)
 				w.boot(corrupt)
 				w.boot(lagging)
 				sleep(10 * time.Minute)
@@ -384,7 +384,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				w.killTogether(keeper, restored)
 				for _, name := range image.Names() {
 					if strings.HasPrefix(name, dir) {
-						restored.disk.Put(name, image.Get(name))
+						restored.disk.WriteFile(name, image.ReadFile(name))
 					}
 				}
 				w.boot(restored)
@@ -409,7 +409,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 						w.t.Fatalf("no critical problem is raised: %v", keeper.process.node.Faults())
 					}
 					if !slices.ContainsFunc(keeper.disk.Names(), func(name string) bool {
-						return bytes.Contains(keeper.disk.Get(name), []byte("the only instance"))
+						return bytes.Contains(keeper.disk.ReadFile(name), []byte("the only instance"))
 					}) {
 						w.t.Fatal("the records were deleted")
 					}
@@ -465,7 +465,7 @@ func (w *world) restartAllUncertain() {
 		w.powerCut(m)
 		for _, name := range m.disk.Names() {
 			if strings.HasSuffix(name, "/END") {
-				m.disk.Flip(name, 20, 0)
+				m.disk.FlipBit(name, 20, 0)
 			}
 		}
 	}

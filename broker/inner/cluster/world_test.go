@@ -153,7 +153,7 @@ func (w *world) boot(m *machine) *process {
 	var err error
 	p.group, err = core.NewGroup(core.Config{Cores: m.cores, Now: func() time.Duration { return time.Since(began) + 1 }})
 	w.must(err)
-	m.disk.Fail(func(op faultfs.Op) error {
+	m.disk.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind != faultfs.OpSync || p.ctx.Err() != nil {
 			return nil
 		}
@@ -179,7 +179,7 @@ func (w *world) boot(m *machine) *process {
 		log, found, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))
 		w.must(err)
 		p.hosts[i].AddLane(uint64(i), log, found)
-		lanes = append(lanes, catalog.Lane{ID: uint64(i), Log: found.Log})
+		lanes = append(lanes, catalog.Lane{ID: uint64(i), Log: found.LogID})
 	}
 	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p})
 	p.group.Start()
@@ -199,9 +199,9 @@ func (p *process) now() time.Time {
 func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
 	return func(lane uint64, h *shard.Host) wal.Options {
 		return wal.Options{
-			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore, Lend: h.Loop().LendOffCore,
-			SegmentBytes: 256 << 10, ZeroAhead: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
-			MarkAfter: 250*time.Millisecond + time.Duration(lane+1),
+			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore, RunOwner: h.Loop().LendOffCore,
+			SegmentBytes: 256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
+			IdleMarkDelay: 250*time.Millisecond + time.Duration(lane+1),
 		}
 	}
 }
@@ -292,7 +292,7 @@ func (w *world) stop(m *machine, power bool) {
 	}
 	w.locked(func() { p.end(); m.process = nil })
 	if power {
-		m.disk = m.disk.Crash(faultfs.Survival(w.rng.IntN(5)), w.rng)
+		m.disk = m.disk.Crash(faultfs.CrashMode(w.rng.IntN(5)), w.rng)
 	} else {
 		m.disk = m.disk.Kill()
 		for _, other := range w.running() {

@@ -71,7 +71,7 @@ func TestOthersSeeNoAttributes(t *testing.T) {
 				records := b.Records
 				b.Records = nil
 				for payload := range record.All(records) {
-					b.Records = record.AppendAttributed(b.Records, "k", i%3 == 1, headers, payload)
+					b.Records = record.AppendWithAttributes(b.Records, "k", i%3 == 1, headers, payload)
 				}
 			}
 			own.publish(b)

@@ -91,7 +91,7 @@ func TestStalledSubscribersShareOneEncoding(t *testing.T) {
 		t.Errorf("%d subscribers of one record hold %d bytes", subscribers, grown)
 	}
 	e := reader.acceptEvents().next()
-	if e.Count != 1 || len(e.Records) != record.HeadBytes+recordBytes {
+	if e.Count != 1 || len(e.Records) != record.LengthPrefixBytes+recordBytes {
 		t.Errorf("got %d records in %d bytes", e.Count, len(e.Records))
 	}
 	p.close()

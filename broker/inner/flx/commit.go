@@ -55,7 +55,7 @@ func (st *stream) commit(c *flow.Chunk, m *wire.Commit) error {
 			Key: []byte(change.Key), Value: change.Value, Delete: change.Delete,
 		}
 	}
-	p.Records = record.AppendAttributed(nil, string(m.EntityKey), true, nil, m.Event)
+	p.Records = record.AppendWithAttributes(nil, string(m.EntityKey), true, nil, m.Event)
 	p.Count, p.Attributed = 1, true
 	st.addressCommit(p, to, len(p.Records)+bytes)
 	return nil

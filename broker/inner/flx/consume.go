@@ -338,7 +338,7 @@ func (a *groupClaim) append(dst []byte, records []shard.GroupRecord) []byte {
 func (a *groupClaim) fetch() {
 	st := a.wait.consumer.stream
 	held := st.conn.server.beginFetch(st.send.Context(), 2*consumerBytes)
-	records, err := a.RecordsOffCore(a.records[:0], consumerBytes, record.HeadBytes)
+	records, err := a.RecordsOffCore(a.records[:0], consumerBytes, record.LengthPrefixBytes)
 	if len(records) == 1 && len(records[0].Payload) > maxRecordBytes {
 		a.RefuseOffCore(&records[0])
 		records = nil

@@ -120,7 +120,7 @@ var errDisk = errors.New("the disk is broken")
 func (f *fixture) addLane(host *shard.Host, l *core.Loop, disk func(wal.Backend) wal.Backend) {
 	f.t.Helper()
 	lane, recovered, err := wal.Open(filepath.Join(f.t.TempDir(), "lane"), wal.Options{
-		Lane: uint64(l.ID()), Now: time.Now, Notify: l.WakeOffCore, SegmentBytes: 8 << 20, ZeroAhead: -1, WrapBackend: disk,
+		Lane: uint64(l.ID()), Now: time.Now, Notify: l.WakeOffCore, SegmentBytes: 8 << 20, ZeroAheadBytes: -1, WrapBackend: disk,
 	})
 	if err != nil {
 		f.t.Fatal(err)

@@ -50,7 +50,7 @@ func (st *stream) address(p *publish, need *rbac.Need, to target, bytes int) {
 	// accept their event frame.
 	if most := st.conn.server.limits.Load().FrameBytes; p.failed == nil && len(p.Records) > most {
 		p.failed = invalid("the batch has %d bytes, with %d for the length of each record, and "+
-			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.HeadBytes, most)
+			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, most)
 	}
 	if p.failed == nil && st.account.full.Load() {
 		p.failed = st.account.noRoom(p.Shard.Stream())

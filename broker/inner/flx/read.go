@@ -178,7 +178,7 @@ func (st *stream) readFailed(shard *shard.Shard, err error) error {
 func unreadableLog(err error) *refusal {
 	r := &refusal{code: wire.CodeStorage, retry: wire.RetryRetry,
 		message: "the log cannot be read: " + strings.TrimPrefix(err.Error(), "wal: ")}
-	if errors.As(err, new(*wal.DamageError)) {
+	if errors.As(err, new(*wal.CorruptionError)) {
 		r.retry = wire.RetryFatal
 	}
 	return r

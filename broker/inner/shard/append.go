@@ -113,7 +113,7 @@ func (h *Host) storedRecords(a *Append) (records []byte, attributed bool) {
 	records = slices.Grow(h.keyedRecords[:0], len(a.Records)+growth)
 	key := string(a.Key)
 	for payload := range record.All(a.Records) {
-		records = record.AppendAttributed(records, key, true, nil, payload)
+		records = record.AppendWithAttributes(records, key, true, nil, payload)
 	}
 	if cap(records) <= maxKeptKeyedBytes {
 		h.keyedRecords = records

@@ -262,7 +262,7 @@ func (a *keyedAsk) OnConfirmed(l *core.Loop, ok bool) {
 
 // readOutcome says what a value is that could not be read from the log.
 func (c *keyedStore) readOutcome(err error) Outcome {
-	_, damaged := errors.AsType[*wal.DamageError](err)
+	_, damaged := errors.AsType[*wal.CorruptionError](err)
 	_, trimmed := errors.AsType[*wal.TrimmedError](err) // behind damage
 	switch {
 	case c.shard.gone:

@@ -233,8 +233,8 @@ func TestDamagedCache(t *testing.T) {
 	b.close()
 	for _, name := range disk.Names() {
 		for _, text := range []string{"bytes that rot", "a change that rots"} {
-			if at := bytes.Index(disk.Get(name), []byte(text)); at >= 0 {
-				disk.Flip(name, int64(at), 1)
+			if at := bytes.Index(disk.ReadFile(name), []byte(text)); at >= 0 {
+				disk.FlipBit(name, int64(at), 1)
 			}
 		}
 	}
@@ -260,7 +260,7 @@ func TestExpiry(t *testing.T) {
 	var wall atomic.Int64
 	wall.Store(time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC).UnixMicro())
 	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{
-		MarkAfter: time.Hour, Now: func() time.Time { return time.UnixMicro(wall.Load()) },
+		IdleMarkDelay: time.Hour, Now: func() time.Time { return time.UnixMicro(wall.Load()) },
 	}}
 	o := options{host: HostConfig{NowMicros: wall.Load}}
 	b := openBroker(t, o, d)
@@ -381,7 +381,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 				}
 				// Whoever has an answer by now must find it again.
 				cutAt.Store(now.Add(1))
-				survival := []faultfs.Survival{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K,
+				survival := []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K,
 					faultfs.Shuffled}[seed%5]
 				cut.Store(disk.Crash(survival, rand.New(rand.NewPCG(seed, 12))))
 			})

@@ -63,7 +63,7 @@ func (c *checkpoint) makeParts() {
 
 // save writes the next part of a checkpoint if it is due.
 func (g *ledger) save() {
-	if c := &g.checkpoint; g.lane.bytes >= c.due && !g.lane.Log().Held() && g.saveNext() != nil {
+	if c := &g.checkpoint; g.lane.bytes >= c.due && !g.lane.Log().CompactionPaused() && g.saveNext() != nil {
 		c.due = g.lane.bytes + 1 // the lane is busy until it has taken something
 	}
 }
@@ -104,7 +104,7 @@ func (g *ledger) saveNext() error {
 
 func (g *ledger) register(slot uint8, upTo record.Offset, value []byte) error {
 	hl := g.lane
-	hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: slot, Shard: g.id, Base: upTo, Records: value}
+	hl.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: g.id, Base: upTo, Records: value}
 	_, err := hl.Log().Append(&hl.batch, wal.None, hl.token(g.shard, tokenOther))
 	hl.batch.Records = nil
 	return err
@@ -113,7 +113,7 @@ func (g *ledger) register(slot uint8, upTo record.Offset, value []byte) error {
 // trim moves the start of the log up to what checkpoints and folds still need. Checkpoints call it; so does a fold that
 // has let go of old changes.
 func (g *ledger) trim() {
-	if g.lane == nil || g.failed || g.gone || !g.shard.Here() || g.lane.Log().Held() {
+	if g.lane == nil || g.failed || g.gone || !g.shard.Here() || g.lane.Log().CompactionPaused() {
 		return
 	}
 	start := min(g.checkpoint.saved, g.committed)
@@ -145,7 +145,7 @@ func (g *ledger) restore(state wal.ShardState, r restorer) {
 		if !slices.Contains(state.Slots, slot) {
 			return nil, 0, false
 		}
-		value, upTo, ok, err := r.log.RegisterOffCore(g.id, slot)
+		value, upTo, ok, err := r.log.ReadSnapshotSlotOffCore(g.id, slot)
 		if err == nil && !ok {
 			err = fmt.Errorf("register %d is in a segment that is missing", slot)
 		}
@@ -271,9 +271,9 @@ func (of restorer) replay(
 	r := of.log.NewReaderOffCore(shard, from)
 	defer r.Close()
 	for {
-		batches, err := r.Read(wal.Limits{Bytes: 1 << 20, Records: 1 << 20, To: to})
+		batches, err := r.Read(wal.ReadLimits{Bytes: 1 << 20, Records: 1 << 20, To: to})
 		var trimmed *wal.TrimmedError
-		var damaged *wal.DamageError
+		var damaged *wal.CorruptionError
 		switch {
 		case errors.As(err, &trimmed):
 			r.Seek(trimmed.Start)

@@ -76,7 +76,7 @@ func TestCommitsAreWhole(t *testing.T) {
 		disk.OnOp(func(faultfs.Op) {
 			if left.Add(-1) == 0 {
 				before = acked.Load()
-				cut.Store(disk.Crash(faultfs.Survival(seed%5), rand.New(rand.NewPCG(seed, 9))))
+				cut.Store(disk.Crash(faultfs.CrashMode(seed%5), rand.New(rand.NewPCG(seed, 9))))
 			}
 		})
 		var work sync.WaitGroup

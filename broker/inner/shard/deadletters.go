@@ -75,7 +75,7 @@ func (r *Record) letter() *DeadRecord {
 // isGone reports that a read will never succeed: retention or damage took the record.
 func isGone(err error) bool {
 	return errors.As(err, new(*fanout.CursorError)) || errors.As(err, new(*wal.TrimmedError)) ||
-		errors.As(err, new(*wal.DamageError))
+		errors.As(err, new(*wal.CorruptionError))
 }
 
 // read gets the record that r wants to be a dead letter, and goes on with r.

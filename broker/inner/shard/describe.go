@@ -33,7 +33,7 @@ func (s *Stream) Describe(text []byte) {
 // RestoreDescription has the lane take the text unless it has it. It runs before the loops do, and waits for the disk.
 func (s *Stream) RestoreDescription(text []byte) {
 	log := s.Shards[0].log
-	have, _, _, err := log.lane.Log().RegisterOffCore(log.id, SlotDescription)
+	have, _, _, err := log.lane.Log().ReadSnapshotSlotOffCore(log.id, SlotDescription)
 	if err != nil || !bytes.Equal(have, text) {
 		log.lane.describes = append(log.lane.describes, description{s.Shards[0], text})
 	}
@@ -46,7 +46,7 @@ func (hl *Lane) describe(l *core.Loop) (did int) {
 		if !d.shard.gone { // a register behind the deletion would bring the shard back
 			err := d.shard.startLog()
 			if err == nil {
-				hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: SlotDescription, Shard: d.shard.log.id,
+				hl.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: SlotDescription, Shard: d.shard.log.id,
 					Base: d.shard.appended, Records: d.text}
 				_, err = hl.Log().Append(&hl.batch, wal.Periodic, hl.token(d.shard, tokenOther))
 				hl.batch.Records = nil

@@ -94,7 +94,7 @@
 // # Invariants
 //
 //  1. Offsets of a shard start at 0 and have no gaps; a batch is contiguous and never split. A shard whose log was lost
-//     starts again at the next multiple of record.LifeOffsets. A stream that replaces a deleted one adds the Base of its
+//     starts again at the next multiple of record.GenerationOffsets. A stream that replaces a deleted one adds the Base of its
 //     Origin (origin.go) to both.
 //  2. ring start <= delivered <= committed <= appended. At the end of a pass all three are equal for a shard in memory.
 //  3. Append.Done is called exactly once, on the owner's loop, in order of the appends that were accepted. A Duplicate

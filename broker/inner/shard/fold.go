@@ -128,7 +128,7 @@ func (f *keptFold) save(mode wal.Mode) error {
 func (f *keptFold) write(slot uint8, value []byte, mode wal.Mode) error {
 	s := f.shard
 	hl := s.log.lane
-	hl.batch = wal.Batch{Kind: wal.KindRegister, Slot: slot, Shard: s.log.id, Base: s.appended, Records: value}
+	hl.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: s.log.id, Base: s.appended, Records: value}
 	_, err := hl.Log().Append(&hl.batch, mode, hl.token(s, tokenOther))
 	hl.batch.Records = nil
 	return err
@@ -150,12 +150,12 @@ func (f *keptFold) load(state wal.ShardState, r restorer) {
 				s.log.lane.id, s.stream.ShardName(s.index), s.readError(0, err)))
 		}
 	}
-	value, end, saved, failed := r.log.RegisterOffCore(s.log.id, f.slot)
+	value, end, saved, failed := r.log.ReadSnapshotSlotOffCore(s.log.id, f.slot)
 	if failed == nil && saved {
 		r.do(func() { failed = f.restore(value) })
 	}
 	saved = saved && failed == nil
-	_, mark, marked, err := r.log.RegisterOffCore(s.log.id, f.slot+1)
+	_, mark, marked, err := r.log.ReadSnapshotSlotOffCore(s.log.id, f.slot+1)
 	if err != nil {
 		mark, marked = end, true
 	}

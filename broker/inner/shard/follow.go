@@ -38,9 +38,9 @@ func (m *machine) OnEntry(term wal.Term, data []byte) {
 func (s *Shard) fold(l *core.Loop, b *wal.Batch) {
 	ofLedger := b.Shard&SideLog != 0 || s.stream.Config.Kind == KindCache
 	switch {
-	case b.Deletes():
+	case b.IsDelete():
 		s.unload(l) // the catalog is about to say so
-	case b.Starts() && !ofLedger:
+	case b.IsSetStart() && !ofLedger:
 		s.log.start = max(s.log.start, b.Base)
 	case b.Kind != wal.KindRecords:
 	case ofLedger:
@@ -150,7 +150,7 @@ func (s *Shard) restoreFrom(r restorer) {
 			continue
 		}
 		state := wal.ShardState{Shard: id, Start: t.Start, End: t.End}
-		for _, register := range t.Registers {
+		for _, register := range t.Slots {
 			state.Slots = append(state.Slots, register.Slot)
 		}
 		if id == s.log.id && s.stream.Config.Kind != KindCache {

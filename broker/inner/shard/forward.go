@@ -383,7 +383,7 @@ func (h *Host) sendAnswers() {
 // onAnswers ends the requests that a frame answers.
 func (hl *Lane) onAnswers(l *core.Loop, from NodeID, frame []byte) {
 	at := 0 // they come nearly in order
-	for f := record.FieldsOf(frame); len(f.Rest()) > 0 && from == hl.sentTo.Node && hl.sent > 0; {
+	for f := record.NewFields(frame); len(f.Rest()) > 0 && from == hl.sentTo.Node && hl.sent > 0; {
 		number, o, current, expected := f.Number(), Outcome(f.Number()), f.Offset(), f.Number()
 		size, sum := int(f.Number()), int64(f.Number())
 		var applied, found bool

@@ -50,7 +50,7 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 				at, err = cursor.Available, nil // the groups of the shard hear of it by themselves
 			} else if isGone(err) {
 				to := run.To
-				if damage, ok := errors.AsType[*wal.DamageError](err); ok && run.Copy == 0 {
+				if damage, ok := errors.AsType[*wal.CorruptionError](err); ok && run.Copy == 0 {
 					to = max(damage.To, at+1)
 				}
 				gone = append(gone, GroupClaim{From: at, To: to, Copy: run.Copy})
@@ -103,7 +103,7 @@ func (s *Shard) runOffCore(page []Record, at record.Offset, run GroupClaim, maxB
 			read, _, err = s.read(at, run.To, int(run.To-at), maxBytes)
 		}
 		if err == nil && len(read) == 0 {
-			err = &wal.DamageError{Shard: s.log.id, From: at, To: run.To}
+			err = &wal.CorruptionError{Shard: s.log.id, From: at, To: run.To}
 		}
 		return append(page, read...), err
 	}

@@ -555,7 +555,7 @@ func TestGroupHistories(t *testing.T) {
 				b.close()
 				killed = killed || !before.Exists
 			case 1: // the power goes
-				d.wal.FS = disk.Crash([]faultfs.Survival{faultfs.DropAll, faultfs.Torn4K, faultfs.Shuffled}[rng.IntN(3)], rng)
+				d.wal.FS = disk.Crash([]faultfs.CrashMode{faultfs.DropAll, faultfs.Torn4K, faultfs.Shuffled}[rng.IntN(3)], rng)
 				b.close()
 				killed = killed || !before.Exists
 			default:
@@ -601,8 +601,8 @@ func TestGroupsPassDamage(t *testing.T) {
 	}
 	b.close()
 	for _, name := range disk.Names() {
-		if at := bytes.Index(disk.Get(name), bytes.Repeat([]byte{17}, 100)); at > 0 {
-			disk.Flip(name, int64(at), 3)
+		if at := bytes.Index(disk.ReadFile(name), bytes.Repeat([]byte{17}, 100)); at > 0 {
+			disk.FlipBit(name, int64(at), 3)
 		}
 	}
 	b = openBroker(t, options{}, d)

@@ -75,7 +75,7 @@ func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 }
 
 func (s *Shard) ringContents() (c wal.Contents) {
-	c.Bytes, c.First, c.Last = s.ring.Contents()
+	c.Bytes, c.FirstTimeMicros, c.LastTimeMicros = s.ring.Contents()
 	c.Start, c.End = s.Bounds()
 	c.Records = uint64(c.End - c.Start)
 	return c
@@ -84,7 +84,7 @@ func (s *Shard) ringContents() (c wal.Contents) {
 // logContents reads the first record where the index does not have its time: once for each place where the shard starts.
 func (s *Shard) logContents() wal.Contents {
 	c := s.storedContents()
-	if c.First != 0 || c.Start == c.End {
+	if c.FirstTimeMicros != 0 || c.Start == c.End {
 		return c
 	}
 	first := s.log.first.Load()
@@ -96,7 +96,7 @@ func (s *Shard) logContents() wal.Contents {
 		first = &Record{Offset: c.Start, Micros: page[0].Micros}
 		s.log.first.Store(first)
 	}
-	c.First = first.Micros
+	c.FirstTimeMicros = first.Micros
 	return c
 }
 

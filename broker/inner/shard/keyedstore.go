@@ -233,8 +233,8 @@ func (c *keyedStore) compact() {
 	from, lane := c.floor, g.lane.Log()
 	h.readers.submit(func() {
 		reader := h.readers.take(lane, g.id, from)
-		batches, err := reader.Read(wal.Limits{Bytes: compactBytes, Records: compactKeys, To: to})
-		if damaged, ok := errors.AsType[*wal.DamageError](err); ok {
+		batches, err := reader.Read(wal.ReadLimits{Bytes: compactBytes, Records: compactKeys, To: to})
+		if damaged, ok := errors.AsType[*wal.CorruptionError](err); ok {
 			reader.Seek(damaged.To) // who reads a value from there is told
 			err = nil
 		}

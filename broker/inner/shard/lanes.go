@@ -63,9 +63,9 @@ const (
 // all hosts. The lane's Notify is the loop's WakeOffCore. It is called before streams are opened and before the group
 // starts; from then on the lane belongs to the host, which closes it.
 func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
-	hl := h.newLane(id, recovered.Log, lane)
-	hl.recovered, hl.suspect, hl.term = make(map[uint64]wal.ShardState), recovered.Suspect, recovered.Term
-	h.newest = max(h.newest, recovered.Written)
+	hl := h.newLane(id, recovered.LogID, lane)
+	hl.recovered, hl.suspect, hl.term = make(map[uint64]wal.ShardState), recovered.UnknownEndShards, recovered.Term
+	h.newest = max(h.newest, recovered.LastWriteMicros)
 	for _, s := range recovered.Shards {
 		hl.recovered[s.Shard] = s
 	}
@@ -84,7 +84,7 @@ func (h *Host) newLane(id, seed uint64, log *wal.Lane) *Lane {
 	return hl
 }
 
-// Log returns the lane's log on this broker, wal.Absent where it has no copy. Any goroutine may ask.
+// Log returns the lane's log on this broker, wal.NewPlaceholder where it has no copy. Any goroutine may ask.
 func (hl *Lane) Log() *wal.Lane { return hl.opened.Load() }
 
 // LaneIDs returns the ids of the host's lanes.
@@ -185,7 +185,7 @@ func (hl *Lane) answer(l *core.Loop) {
 	hl.completed = hl.completed[:0]
 }
 
-// OnDurable implements wal.Sink. It only records the completion: answering an append may append again, which the lane
+// OnDurable implements wal.CompletionSink. It only records the completion: answering an append may append again, which the lane
 // does not allow here.
 func (hl *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error) {
 	place := token >> tokenBits

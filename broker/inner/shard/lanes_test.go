@@ -54,7 +54,7 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 			if w.SegmentBytes == 0 {
 				w.SegmentBytes = 4 << 20
 			}
-			w.ZeroAhead, w.Backend = -1, wal.BackendSync
+			w.ZeroAheadBytes, w.Backend = -1, wal.BackendSync
 			opened, recovered, err := wal.Open(filepath.Join(d.dir, fmt.Sprint("lane-", lane)), w)
 			if err != nil {
 				t.Fatal(err)
@@ -161,7 +161,7 @@ func TestLaneFailure(t *testing.T) {
 	sub := &fanout.Subscription{Policy: fanout.CatchUp}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	check(t, "outcome", b.publish(s, &Append{Records: records(0, 2), Count: 2}).Outcome, Appended)
-	disk.Fail(func(op faultfs.Op) error {
+	disk.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpSync {
 			return syscall.EIO
 		}
@@ -184,7 +184,7 @@ func TestLaneFailure(t *testing.T) {
 	if err := b.close(); !errors.Is(err, wal.ErrPoisoned) {
 		t.Fatal(err)
 	}
-	disk.Fail(nil)
+	disk.InjectFaults(nil)
 	d.wal.FS = disk.Kill()
 	b = openBroker(t, options{}, d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -202,8 +202,8 @@ func TestFullDisk(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	payload := func() *Append { return &Append{Records: record.Append(nil, make([]byte, 100<<10)), Count: 1} }
 	check(t, "outcome", b.publish(s, payload()).Outcome, Appended)
-	free, _ := disk.Free("d")
-	disk.Take(free)
+	free, _ := disk.FreeBytes("d")
+	disk.ConsumeSpace(free)
 	n, outcome := record.Offset(1), Appended
 	for outcome == Appended && n < 1000 {
 		a := payload()
@@ -222,7 +222,7 @@ func TestFullDisk(t *testing.T) {
 		_ = s.setStart(l, n-1, wal.Periodic)
 		return s.log.start == n-1
 	})
-	disk.Take(-free)
+	disk.ConsumeSpace(-free)
 	deadline := time.Now().Add(30 * time.Second)
 	for outcome = DiskFull; outcome == DiskFull; {
 		a := payload()
@@ -258,7 +258,7 @@ func stuck(o *wal.Options) (gate chan struct{}) {
 }
 
 func TestBusyLaneHoldsAppendsInOrder(t *testing.T) {
-	d := durable{dir: t.TempDir(), wal: wal.Options{MaxGroupBytes: 4 << 10, Groups: 2}}
+	d := durable{dir: t.TempDir(), wal: wal.Options{MaxGroupBytes: 4 << 10, GroupBuffers: 2}}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{host: HostConfig{MaxHeld: 20}}, d)
 	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 2})
@@ -293,7 +293,7 @@ func TestBusyLaneHoldsAppendsInOrder(t *testing.T) {
 
 // Deleting a stream answers everything, whatever stage it is in, and is in the lane after.
 func TestDeletedDurableStream(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{MaxGroupBytes: 4 << 10, Groups: 2}}
+	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{MaxGroupBytes: 4 << 10, GroupBuffers: 2}}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]

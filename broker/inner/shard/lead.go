@@ -69,8 +69,8 @@ type membership struct {
 
 // agree drives raft and the lane's role for one pass of the loop.
 func (hl *Lane) agree(l *core.Loop) (did int) {
-	if hl.role == adopting && hl.copy == nil && hl.Log().Stored() > 0 {
-		first, err := replicate.New(hl.Log(), &wal.Recovered{Copy: hl.adopted, Term: hl.term}, (*machine)(hl))
+	if hl.role == adopting && hl.copy == nil && hl.Log().TakeStoredCount() > 0 {
+		first, err := replicate.New(hl.Log(), &wal.Recovered{ReplicaID: hl.adopted, Term: hl.term}, (*machine)(hl))
 		if hl.copy = first; err != nil {
 			panic(fmt.Sprintf("BUG: replicate: the members that were just written to lane %d: %v", hl.id, err))
 		}
@@ -92,7 +92,7 @@ func (hl *Lane) agree(l *core.Loop) (did int) {
 	}
 	hl.load()
 	if hl.role == following && term > hl.over && hl.whole && !hl.unfit && len(hl.unloaded) == 0 && hl.copy.Settled() {
-		hl.Log().Lead()
+		hl.Log().BecomeLeader()
 		hl.lead(l, term)
 		did++
 	}
@@ -155,7 +155,7 @@ func (s *Shard) serve(l *core.Loop) {
 func (g *ledger) takeOver(l *core.Loop) {
 	t, _ := g.lane.Log().ShardOffCore(g.id)
 	var saved [256]record.Offset
-	for _, r := range t.Registers {
+	for _, r := range t.Slots {
 		saved[r.Slot] = r.Offset
 	}
 	c := &g.checkpoint
@@ -187,7 +187,7 @@ func (hl *Lane) follow(l *core.Loop, undone Outcome) {
 		hl.resign(l)
 	}
 	hl.role, hl.undone = following, undone
-	hl.Log().Abandon()
+	hl.Log().DiscardUncommitted()
 	later := slices.Clone(hl.detours[hl.sent:])
 	hl.detours = hl.detours[:hl.sent]
 	for _, s := range hl.inOrder() {

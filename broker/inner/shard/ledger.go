@@ -54,7 +54,7 @@ const (
 )
 
 // changeBytes is what a change takes in a ledger besides its own bytes.
-const changeBytes = record.HeadBytes + 1
+const changeBytes = record.LengthPrefixBytes + 1
 
 // A committer waits until what it has seen in a ledger is committed.
 type committer interface {
@@ -162,7 +162,7 @@ func (s *Shard) ledger() *ledger {
 		if s.stream.Config.Kind != KindCache {
 			g.id |= SideLog
 			// A lane that was lost begins anew, and no offset is used twice.
-			first := s.log.start - s.log.start%record.LifeOffsets
+			first := s.log.start - s.log.start%record.GenerationOffsets
 			g.begin(first, first)
 		}
 		g.seed = mix(g.lane.log ^ mix(g.id))
@@ -407,7 +407,7 @@ func (g *ledger) batch(l *core.Loop) (*wal.Batch, error) {
 		}
 	}
 	hl.noted = wal.Batch{Kind: wal.KindRecords, Shard: g.id, Base: base, Count: g.count, Time: g.host.micros(l),
-		Records: g.records, Reserved: g.reserved}
+		Records: g.records, ReservedBytes: g.reserved}
 	return &hl.noted, nil
 }
 
@@ -505,7 +505,7 @@ func (g *ledger) drop(l *core.Loop, o Outcome) {
 }
 
 // ReadOffCore returns a committed change, as it was noted. It may be called from any goroutine but a loop's, and waits
-// for the disk. Errors: *wal.TrimmedError, *wal.DamageError, or the failed read.
+// for the disk. Errors: *wal.TrimmedError, *wal.CorruptionError, or the failed read.
 func (g *ledger) ReadOffCore(at record.Offset) (change []byte, err error) {
 	b, err := g.lane.Log().ReadRecordOffCore(g.id, at)
 	if err != nil {
@@ -516,7 +516,7 @@ func (g *ledger) ReadOffCore(at record.Offset) (change []byte, err error) {
 
 // readError names the ledger in damage that a read has found, and remembers it.
 func (g *ledger) readError(err error) error {
-	if found, ok := errors.AsType[*wal.DamageError](err); ok {
+	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
 		return g.lane.damaged(found, g.name())
 	}
 	return err

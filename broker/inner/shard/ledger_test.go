@@ -304,7 +304,7 @@ func TestLedgerHistories(t *testing.T) {
 			}
 			failed := rng.IntN(4) == 0
 			if failed {
-				disk.Fail(func(op faultfs.Op) error {
+				disk.InjectFaults(func(op faultfs.Op) error {
 					if op.Kind == faultfs.OpSync {
 						return syscall.EIO
 					}
@@ -325,7 +325,7 @@ func TestLedgerHistories(t *testing.T) {
 				if err := s.b.close(); err != nil && !failed {
 					t.Fatal(err)
 				}
-				disk.Fail(nil)
+				disk.InjectFaults(nil)
 				d.wal.FS = disk.Kill()
 			}
 			disk = d.wal.FS.(*faultfs.Disk)
@@ -366,7 +366,7 @@ func TestLedgerPowerCuts(t *testing.T) {
 		acked := uint64(0)
 		var left atomic.Int64
 		left.Store(int64(50 + rng.IntN(400)))
-		survival := []faultfs.Survival{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}[seed%5]
+		survival := []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}[seed%5]
 		disk.OnOp(func(faultfs.Op) {
 			if left.Add(-1) == 0 {
 				acked = s.acked.Load()
@@ -542,8 +542,8 @@ func TestLedgerWithAHole(t *testing.T) {
 	disk = disk.Kill()
 	b.close()
 	for _, name := range disk.Names() {
-		if at := bytes.Index(disk.Get(name), []byte("change of 3")); at >= 0 {
-			disk.Flip(name, int64(at), 1)
+		if at := bytes.Index(disk.ReadFile(name), []byte("change of 3")); at >= 0 {
+			disk.FlipBit(name, int64(at), 1)
 		}
 	}
 	d.wal.FS = disk
@@ -567,7 +567,7 @@ func TestSideLogOfALaterLife(t *testing.T) {
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.on(s, func(*core.Loop) { // as the start does that accepts the loss
-		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.LifeOffsets, wal.OnCommit,
+		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.GenerationOffsets, wal.OnCommit,
 			s.log.lane.token(s, tokenOther)); err != nil {
 			t.Error(err)
 		}
@@ -578,7 +578,7 @@ func TestSideLogOfALaterLife(t *testing.T) {
 		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
 		done := make(chan Outcome, 1)
 		b.on(s, func(l *core.Loop) {
-			check(t, "next", s.ledger().next(), 3*record.LifeOffsets+record.Offset(life))
+			check(t, "next", s.ledger().next(), 3*record.GenerationOffsets+record.Offset(life))
 			s.ledger().ask(l, &put{s.ledger(), 9, false, func(o Outcome) { done <- o }})
 		})
 		check(t, "outcome", <-done, Appended)

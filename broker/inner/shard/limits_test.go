@@ -21,7 +21,7 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	parse := func(isAppend bool, request []byte) error {
 		head := record.AppendNumbers(nil, 1, 1, s.ID(), record.Flags(isAppend, false))
-		fields := record.FieldsOf(append(head, request...))
+		fields := record.NewFields(append(head, request...))
 		_, err := s.home.Load().parseForwards(oneShard{s}, 1, &fields)
 		return err
 	}
@@ -78,7 +78,7 @@ func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	const count = 1000
 	b.publish(s, &Append{
-		Records: bytes.Repeat(record.AppendAttributed(nil, "", false, nil, nil), count), Count: count,
+		Records: bytes.Repeat(record.AppendWithAttributes(nil, "", false, nil, nil), count), Count: count,
 		Attributed: true, Key: make([]byte, MaxKeyBytes),
 	})
 	for at := record.Offset(0); at < count; {

@@ -297,7 +297,7 @@ func (s *Stream) OldestOffCore() (micros int64) {
 		if shard.log == nil {
 			break
 		}
-		if first := shard.logContents().First; first != 0 {
+		if first := shard.logContents().FirstTimeMicros; first != 0 {
 			micros = min(cmp.Or(micros, first), first)
 		}
 	}

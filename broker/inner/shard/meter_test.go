@@ -26,7 +26,7 @@ func TestLatencies(t *testing.T) {
 func keyedBatch(n uint32) *Append {
 	a := &Append{Count: n, Attributed: true}
 	for i := range n {
-		a.Records = record.AppendAttributed(a.Records, []string{fmt.Sprint(i), "guest"}[i%2], true, nil, nil)
+		a.Records = record.AppendWithAttributes(a.Records, []string{fmt.Sprint(i), "guest"}[i%2], true, nil, nil)
 	}
 	return a
 }

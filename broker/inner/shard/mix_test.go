@@ -283,7 +283,7 @@ func (m *mixture) run(disk *faultfs.Disk, seed uint64, cuts int) (all []powerCut
 			m.over.Store(true)
 			return
 		}
-		all = append(all, powerCut{disk.Crash(faultfs.Survival(rng.IntN(5)), rng), len(m.log)})
+		all = append(all, powerCut{disk.Crash(faultfs.CrashMode(rng.IntN(5)), rng), len(m.log)})
 	})
 	var wg sync.WaitGroup
 	for i, work := range []worker{m.writeKeys(0), m.writeKeys(1), m.publish(false), m.publish(false), m.publish(true),
@@ -494,7 +494,7 @@ func (m *mixture) judge(d durable, cut powerCut, rng *rand.Rand) {
 		mu.Lock()
 		defer mu.Unlock()
 		if left--; left == 0 {
-			again = cut.disk.Crash(faultfs.Survival(rng.IntN(5)), rng)
+			again = cut.disk.Crash(faultfs.CrashMode(rng.IntN(5)), rng)
 		}
 	})
 	d.wal.FS = cut.disk
@@ -547,7 +547,7 @@ func TestPowerCutsOfAMix(t *testing.T) {
 			compacted += m.cache.host.Caches().Compacted.Load()
 			fails := life%3 == 1
 			if fails {
-				disk.Fail(func(op faultfs.Op) error {
+				disk.InjectFaults(func(op faultfs.Op) error {
 					if op.Kind == faultfs.OpSync {
 						return syscall.EIO
 					}

@@ -125,7 +125,7 @@ func (h *Host) flush() {
 // LaneOffCore returns the host's lane of an id. A new one has no copy here. seed is the same on every node.
 func (h *Host) LaneOffCore(id, seed uint64) *Lane {
 	hl, known := h.byID.LoadOrCompute(id, func() *Lane {
-		hl := h.newLane(id, seed, wal.Absent())
+		hl := h.newLane(id, seed, wal.NewPlaceholder())
 		hl.role = following
 		return hl
 	})
@@ -148,7 +148,7 @@ func (hl *Lane) Route() Route { return *hl.route.Load() }
 func (hl *Lane) AdoptOffCore(members replicate.Members) (err error) {
 	failed := hl.host.call(func(*core.Loop) {
 		id := members.Voters[0]
-		if err = hl.Log().Store(&wal.Write{Term: hl.term, Copy: id, Members: members.Encode()}); err == nil {
+		if err = hl.Log().Store(&wal.Write{Term: hl.term, ReplicaID: id, Members: members.Encode()}); err == nil {
 			hl.role, hl.adopted, hl.whole = adopting, id, true
 		}
 	})
@@ -173,7 +173,7 @@ func (hl *Lane) DetachOffCore() error {
 	if err := hl.host.call(func(l *core.Loop) {
 		hl.forget(l)
 		hl.copy = nil
-		hl.opened.Store(wal.Absent())
+		hl.opened.Store(wal.NewPlaceholder())
 	}); err != nil {
 		return err
 	}
@@ -222,10 +222,10 @@ func (hl *Lane) steer(l *core.Loop, o *Order) replicate.CopyStatus {
 	log := hl.Log()
 	hl.unfit = o.Unfit
 	hl.hopeless.Store(o.Hopeless && o.Life == hl.life)
-	if (!hl.whole || log.RottenOffCore()) && !hl.loading {
-		hl.whole = hl.copy.Placed() && (len(log.LacksOffCore()) == 0 || hl.hopeless.Load())
+	if (!hl.whole || log.HasCorruptionOffCore()) && !hl.loading {
+		hl.whole = hl.copy.Placed() && (len(log.MissingRangesOffCore()) == 0 || hl.hopeless.Load())
 	}
-	log.Crowd(o.Crowded)
+	log.SetQuorumLowOnDisk(o.Crowded)
 	hl.copy.Steer(o.Wish)
 	return replicate.CopyStatus{
 		Status: hl.copy.Status(), Core: l.ID(), Serving: hl.role == leading && hl.copy.Leads() == hl.term, Life: hl.life,
@@ -285,7 +285,7 @@ var errBadFrame = errors.New("replicate: a frame of another node does not parse"
 // ReceiveOffCore takes a frame of a kind below LaneFrames, which it keeps. Without more behind it the caller's
 // goroutine may run the lane's loop for a moment. After an error the connection is of no use.
 func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err error) {
-	f := record.FieldsOf(frame)
+	f := record.NewFields(frame)
 	kind, hl := f.Number(), d.Lane(f.Number())
 	if hl == nil {
 		return nil // the catalog has not come that far

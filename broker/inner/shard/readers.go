@@ -42,7 +42,7 @@ const maxDamage = 100
 
 type damage struct {
 	lane *wal.Lane
-	*wal.DamageError
+	*wal.CorruptionError
 }
 
 type idleReader struct {
@@ -218,7 +218,7 @@ func (s *Shard) readFrames(
 	h, log := s.host, s.log
 	lane, limits := log.lane.Log(), h.local.Limits()
 	reader := h.readers.take(lane, log.id, from)
-	batches, err := reader.Read(wal.Limits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to})
+	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to})
 	if err == nil && len(batches) == 0 {
 		if err = lane.Err(); err == nil {
 			err = fmt.Errorf("lane %d has no record of %s from %d on, of which [.., %d) was delivered",
@@ -261,15 +261,15 @@ func (s *Shard) readError(from record.Offset, err error) error {
 	if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
 		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: trimmed.Start}
 	}
-	if found, ok := errors.AsType[*wal.DamageError](err); ok {
+	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
 		return s.log.lane.damaged(found, s.stream.ShardName(s.index))
 	}
 	return err
 }
 
-// damaged returns what a read ends with that has found damage. It is no *wal.DamageError, for which records are given
+// damaged returns what a read ends with that has found damage. It is no *wal.CorruptionError, for which records are given
 // up, while another copy may have them.
-func (hl *Lane) damaged(found *wal.DamageError, name string) error {
+func (hl *Lane) damaged(found *wal.CorruptionError, name string) error {
 	if peers := hl.host.cluster.Load(); peers != nil && !hl.hopeless.Load() {
 		(*peers).Changed()
 		return fmt.Errorf("%s: offsets [%d, %d) are damaged here and are being fetched from another copy; try again",
@@ -280,7 +280,7 @@ func (hl *Lane) damaged(found *wal.DamageError, name string) error {
 }
 
 // note remembers damage that a read has found, and whose it is.
-func (r *readers) note(lane *wal.Lane, found *wal.DamageError, name string) {
+func (r *readers) note(lane *wal.Lane, found *wal.CorruptionError, name string) {
 	found.Name = name
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -294,7 +294,7 @@ func (r *readers) note(lane *wal.Lane, found *wal.DamageError, name string) {
 
 // DamageOffCore returns the damage that reads have found, until its records are trimmed or deleted. It may be called from
 // any goroutine.
-func (h *Host) DamageOffCore() (list []*wal.DamageError) {
+func (h *Host) DamageOffCore() (list []*wal.CorruptionError) {
 	r := &h.readers
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -303,7 +303,7 @@ func (h *Host) DamageOffCore() (list []*wal.DamageError) {
 		return !known || start >= d.To
 	})
 	for _, d := range r.damage {
-		list = append(list, d.DamageError)
+		list = append(list, d.CorruptionError)
 	}
 	return list
 }
@@ -338,7 +338,7 @@ func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
 // one. next is where the next page begins. It never waits for records. It may be called from any goroutine but a
 // loop's, and waits for the disk.
 //
-// Errors: *fanout.CursorError below the start or beyond the high watermark, *wal.DamageError, or the failed read.
+// Errors: *fanout.CursorError below the start or beyond the high watermark, *wal.CorruptionError, or the failed read.
 func (s *Shard) ReadOffCore(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset,
 	err error) {
 	if !s.Here() {
@@ -378,7 +378,7 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 	}
 	reader := lane.NewReaderOffCore(s.log.id, from)
 	defer reader.Close()
-	batches, err := reader.Read(wal.Limits{Bytes: maxBytes, Records: maxRecords, To: end})
+	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxRecords, To: end})
 	if err != nil {
 		return nil, from, s.readError(from, err)
 	}

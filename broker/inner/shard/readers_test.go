@@ -322,8 +322,8 @@ func TestDamageEndsTheSubscription(t *testing.T) {
 	b.publish(other, &Append{Records: records(0, 5), Count: 5})
 	b.close()
 	for _, name := range disk.Names() {
-		if content := disk.Get(name); filepath.Ext(name) == ".seg" && len(content) > 300<<10 {
-			disk.Flip(name, 200<<10+5000, 3)
+		if content := disk.ReadFile(name); filepath.Ext(name) == ".seg" && len(content) > 300<<10 {
+			disk.FlipBit(name, 200<<10+5000, 3)
 			break
 		}
 	}
@@ -345,7 +345,7 @@ func TestDamageEndsTheSubscription(t *testing.T) {
 			break
 		}
 	}
-	if err := r.Err(); !errors.As(err, new(*wal.DamageError)) {
+	if err := r.Err(); !errors.As(err, new(*wal.CorruptionError)) {
 		t.Fatal(err)
 	}
 	if got == 0 || got > 60 {

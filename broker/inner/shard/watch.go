@@ -281,7 +281,7 @@ func (w *Watch) take(key []byte, e *cache.Entry) {
 
 // copy takes a live value along, in pieces of memory that grow with what there is.
 func (w *Watch) copy(c *cache.Change) {
-	need := record.HeadBytes + keyedOverhead + len(c.Key) + len(c.Value)
+	need := record.LengthPrefixBytes + keyedOverhead + len(c.Key) + len(c.Value)
 	last := len(w.copied) - 1
 	if last < 0 || cap(w.copied[last])-len(w.copied[last]) < need {
 		size := max(need, min(1<<10+w.copies, watchReadBytes))
@@ -292,8 +292,8 @@ func (w *Watch) copy(c *cache.Change) {
 	}
 	b := w.copied[last]
 	at := len(b)
-	b = c.Append(append(b, make([]byte, record.HeadBytes)...))
-	binary.BigEndian.PutUint32(b[at:], uint32(len(b)-at-record.HeadBytes))
+	b = c.Append(append(b, make([]byte, record.LengthPrefixBytes)...))
+	binary.BigEndian.PutUint32(b[at:], uint32(len(b)-at-record.LengthPrefixBytes))
 	w.copied[last] = b
 }
 
@@ -409,7 +409,7 @@ func (ws *watches) close(l *core.Loop, why fanout.EndReason) {
 
 // FirstOffCore gives write the events that come before the queue, about watchWriteBytes at a time, until it returns an
 // error. It waits for the disk and runs once, on any goroutine but a loop's. Errors: that of write, *fanout.CursorError
-// when compaction has overtaken the changes since From, of which those below Requested were written, *wal.DamageError,
+// when compaction has overtaken the changes since From, of which those below Requested were written, *wal.CorruptionError,
 // or the failed read.
 func (w *Watch) FirstOffCore(write func(events []byte) error) error {
 	var events []byte
