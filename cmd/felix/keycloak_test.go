@@ -3,8 +3,6 @@ package main
 import (
 	"encoding/json"
 	"errors"
-	"io"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -51,60 +49,19 @@ func TestRecordedKeycloak(t *testing.T) {
 	r.check(t, host, ann)
 }
 
-// TestKeycloak asks a Keycloak that .ci/keycloak has started, and then changes its keys and groups.
-func TestKeycloak(t *testing.T) {
-	base := os.Getenv("FELIX_KEYCLOAK")
-	if base == "" {
-		t.Skip(".ci/keycloak runs it")
-	}
-	var admin string
-	ask := func(method, path, body string, out any) {
-		t.Helper()
-		request, _ := http.NewRequest(method, base+path, strings.NewReader(body))
-		request.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-		if request.Close = true; strings.HasPrefix(path, "/admin") {
-			request.Header = http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + admin}}
-		}
-		response, err := http.DefaultClient.Do(request)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer response.Body.Close()
-		text, _ := io.ReadAll(response.Body)
-		if response.StatusCode >= 300 || out != nil && json.Unmarshal(text, out) != nil {
-			t.Fatalf("%s %s: %s %s", method, path, response.Status, text)
-		}
-	}
-	token := func(realm, kind, form string) string {
-		var answer map[string]any
-		ask("POST", "/realms/"+realm+"/protocol/openid-connect/token", form, &answer)
-		return answer[kind].(string)
-	}
-	const asAnn = "grant_type=password&client_id=felix-cli&username=ann&password=ann&scope=openid"
-	r := recording{
-		At: time.Now().UTC(), Issuer: base + "/realms/felix",
-		Access: token("felix", "access_token", asAnn), ID: token("felix", "id_token", asAnn),
-		OfService: token("felix", "access_token", "grant_type=client_credentials&client_id=service&client_secret=service"),
-	}
-	if ask("GET", "/realms/felix/protocol/openid-connect/certs", "", &r.Keys); *update {
-		text, _ := json.MarshalIndent(r, "", " ")
-		golden(t, "keycloak.json", string(text)+"\n")
-	}
-	host, ann := withIssuer(t, broker.Config{}, r.Issuer+" --audience felix")
-	r.check(t, host, ann)
+// withIssuer starts a broker that asks for tokens, and returns its owner and somebody who has a context for it.
+func withIssuer(t *testing.T, config broker.Config, issuer string) (host, ann user) {
+	config.Auth = broker.AuthTokens
+	b := newFixture(t, config).broker
+	host, ann = newUser(t, "FELIX_ADMIN="+b.Ready().AdminSocket), newUser(t)
+	host.run(exitOK, "issuer add %s --groups-claim groups", issuer)
+	ann.run(exitOK, "context add prod --server %s --admin %s --ca %s", b.Addr(), b.AdminAddr(), b.CAFile())
+	return host, ann
+}
 
-	admin = token("master", "access_token", "grant_type=password&client_id=admin-cli&username=admin&password=admin")
-	idOf := func(path string) string {
-		var found []struct{ ID string }
-		ask("GET", "/admin/realms/felix/"+path, "", &found)
-		return found[0].ID
+func says(t *testing.T, text, want string) {
+	t.Helper()
+	if !strings.Contains(text, want) {
+		t.Errorf("%q is not in:\n%s", want, text)
 	}
-	ask("POST", "/admin/realms/felix/components", `{"name":"next","providerId":"rsa-generated",`+
-		`"providerType":"org.keycloak.keys.KeyProvider","config":{"priority":["200"]}}`, nil)
-	ask("DELETE", "/admin/realms/felix/components/"+idOf("components?name=rsa-generated"), "", nil)
-	host.run(exitOK, "issuer test %s", r.Issuer)
-	ann.run(exitDenied, "pub orders x --token %s", r.Access)
-	ann.run(exitOK, "pub orders x --token %s", token("felix", "access_token", asAnn))
-	ask("DELETE", "/admin/realms/felix/groups/"+idOf("groups"), "", nil)
-	ann.run(exitDenied, "pub orders x --token %s", token("felix", "access_token", asAnn))
 }

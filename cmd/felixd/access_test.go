@@ -323,16 +323,18 @@ func (s *secured) refuseAll(nobody, foreign string) {
 	}
 }
 
+// startWithUnauthorizedKeys starts a broker and returns a key without permissions and a key of another tenant.
+func startWithUnauthorizedKeys(t *testing.T, data string, args ...string) (s *secured, nobody, foreign string) {
+	s = startSecured(t, data, args...)
+	s.must(201, s.root, "POST", "/v1/tenants", object{"tenant_id": "other"})
+	s.publish(s.root, "default", nil)
+	return s, s.key("default", "nobody", "empty"), s.key("other", "admin", "admin")
+}
+
 func TestEveryRouteRefuses(t *testing.T) {
 	t.Parallel()
-	prepare := func(t *testing.T, data string, args ...string) (s *secured, nobody, foreign string) {
-		s = startSecured(t, data, args...)
-		s.must(201, s.root, "POST", "/v1/tenants", object{"tenant_id": "other"})
-		s.publish(s.root, "default", nil)
-		return s, s.key("default", "nobody", "empty"), s.key("other", "admin", "admin")
-	}
 	t.Run("serving and draining", func(t *testing.T) {
-		s, nobody, foreign := prepare(t, t.TempDir(), "--shutdown-drain-timeout-ms", "120000")
+		s, nobody, foreign := startWithUnauthorizedKeys(t, t.TempDir(), "--shutdown-drain-timeout-ms", "120000")
 		s.refuseAll(nobody, foreign)
 		// A request that is being handled holds the drain up.
 		c, handling := s.dial(t.Context(), client.WithToken(s.root)), make(chan struct{})
@@ -359,23 +361,6 @@ func TestEveryRouteRefuses(t *testing.T) {
 		s.signal(syscall.SIGTERM)
 		eventually(t, "it drains", func() bool { status, _ := s.ask("", "GET", "/ready", nil); return status == 503 })
 		s.refuseAll(nobody, foreign)
-	})
-	t.Run("full disk", func(t *testing.T) {
-		disk := mountTmpfs(t, "96m")
-		s, nobody, foreign := prepare(t, disk+"/data", "--core-shards", "1")
-		s.audit()
-		takeAll(t, disk+"/foreign")
-		c := s.dial(t.Context(), client.WithToken(s.root), client.WithTuning(client.Tuning{Attempts: 1}))
-		defer c.Close()
-		eventually(t, "the log is full", func() bool {
-			_, err := c.Publish(t.Context(), "default", make([]byte, 256<<10))
-			return errors.Is(err, client.ErrOverloaded)
-		})
-		s.refuseAll(nobody, foreign)
-		s.publish(nobody, "default", client.ErrForbidden)
-		s.must(204, s.root, "DELETE", ofDefault+"/keys/nobody", nil) // no repair waits for the audit trail
-		os.Remove(disk + "/foreign")
-		eventually(t, "the change is audited", func() bool { return strings.Count(s.audit(), "remove_key") == 1 })
 	})
 }
 

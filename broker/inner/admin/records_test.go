@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"io"
 	"net/http"
@@ -31,6 +32,8 @@ const (
 	streams  = tenant + "/namespaces/default/streams/"
 	rootKey  = "the-key-of-the-administrator-of-these-tests"
 )
+
+var heavy = flag.Bool("heavy", false, "also run the slow tests")
 
 // A site is a real broker, with a client of its admin listener.
 type site struct {
@@ -354,7 +357,9 @@ func TestLiveTail(t *testing.T) {
 }
 
 func TestEventsOutlastTheTimeouts(t *testing.T) {
-	skipUnlessHeavy(t)
+	if !*heavy {
+		t.Skip("slow test; run it with -heavy")
+	}
 	t.Parallel()
 	next := newSite(t).follow("/v1/status")
 	for began := time.Now(); time.Since(began) < 34*time.Second; {

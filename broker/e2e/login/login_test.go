@@ -1,12 +1,10 @@
-package main
+package login
 
 import (
 	"context"
 	"crypto/rand"
 	"crypto/rsa"
-	"io"
 	"net/http/httptest"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -16,8 +14,7 @@ import (
 	example "github.com/zitadel/oidc/v3/example/server/storage"
 	"github.com/zitadel/oidc/v3/pkg/oidc"
 	"github.com/zitadel/oidc/v3/pkg/op"
-
-	"felix/broker"
+	"golang.org/x/oauth2"
 )
 
 // A zitadel is a certified OpenID provider in this process. Its user confirms every code at once.
@@ -50,7 +47,7 @@ func startZitadel(t *testing.T) *zitadel {
 	z.Storage = example.NewStorage(example.NewUserStore(issuer))
 	z.keys.Store(&[]signingKey{newSigningKey(t, "first")})
 	provider, err := op.NewProvider(&op.Config{CryptoKey: [32]byte{1}, DeviceAuthorization: op.DeviceAuthorizationConfig{
-		Lifetime: patience, PollInterval: time.Second, UserFormPath: "/device", UserCode: op.UserCodeBase20,
+		Lifetime: testTimeout, PollInterval: time.Second, UserFormPath: "/device", UserCode: op.UserCodeBase20,
 	}}, z, op.StaticIssuer(issuer), op.WithAllowInsecure())
 	if err != nil {
 		t.Fatal(err)
@@ -88,7 +85,7 @@ func (z *zitadel) StoreDeviceAuthorization(context.Context, string, string, stri
 
 func (z *zitadel) GetDeviceAuthorizatonState(_ context.Context, client, _ string) (*op.DeviceAuthorizationState, error) {
 	return &op.DeviceAuthorizationState{
-		ClientID: client, Subject: "id1", Scopes: []string{"openid"}, Done: true, Expires: time.Now().Add(patience),
+		ClientID: client, Subject: "id1", Scopes: []string{"openid"}, Done: true, Expires: time.Now().Add(testTimeout),
 	}, nil
 }
 
@@ -98,46 +95,39 @@ func (z *zitadel) SetUserinfoFromRequest(_ context.Context, info *oidc.UserInfo,
 	return nil
 }
 
-// idToken returns a token as a program gets it from the provider.
+// idToken obtains an ID token through the device flow, as an application would.
 func (z *zitadel) idToken(t *testing.T) string {
-	a := &app{surroundings: surroundings{stderr: io.Discard}}
-	token, err := a.deviceFlow(t.Context(), &login{Issuer: z.URL, ClientID: "felix-cli", Scopes: "openid"})
+	config := oauth2.Config{ClientID: "felix-cli", Scopes: []string{"openid"}, Endpoint: oauth2.Endpoint{
+		DeviceAuthURL: z.URL + "/device_authorization",
+		TokenURL:      z.URL + "/oauth/token",
+		AuthStyle:     oauth2.AuthStyleInParams,
+	}}
+	code, err := config.DeviceAuth(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	token, err := config.DeviceAccessToken(t.Context(), code)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return token.Extra("id_token").(string)
 }
 
-// withIssuer starts a broker that asks for tokens, and returns its owner and somebody who has a context for it.
-func withIssuer(t *testing.T, config broker.Config, issuer string) (host, ann user) {
-	config.Auth = broker.AuthTokens
-	b := newFixture(t, config).broker
-	host, ann = newUser(t, "FELIX_ADMIN="+b.Ready().AdminSocket), newUser(t)
-	host.run(exitOK, "issuer add %s --groups-claim groups", issuer)
-	ann.run(exitOK, "context add prod --server %s --admin %s --ca %s", b.Addr(), b.AdminAddr(), b.CAFile())
-	return host, ann
-}
-
-func says(t *testing.T, text, want string) {
-	t.Helper()
-	if !strings.Contains(text, want) {
-		t.Errorf("%q is not in:\n%s", want, text)
-	}
-}
-
 // TestLogin logs in while the provider changes groups, rotates and withdraws keys, and goes away.
 func TestLogin(t *testing.T) {
 	t.Parallel()
 	z := startZitadel(t)
-	host, ann := withIssuer(t, broker.Config{}, z.URL+" --audience felix-cli")
+	host, ann := startBroker(t, z.URL+" --audience felix-cli")
 	z.group.Store("staff")
 	login := "login --client-id felix-cli --issuer " + z.URL
-	says(t, ann.run(exitDenied, "%s", login), "group:"+z.URL+"#staff")
+	wantContains(t, ann.run(exitDenied, "%s", login), "group:"+z.URL+"#staff")
 	host.run(exitOK, "access grant group:%s#staff developer", z.URL)
-	says(t, ann.run(exitOK, "%s", login), "confirm the code")
+	wantContains(t, ann.run(exitOK, "%s", login), "confirm the code")
 	var wg sync.WaitGroup
 	for range 8 { // all need a token for the admin listener, and there is one refresh token
-		wg.Go(func() { says(t, ann.run(exitOK, "whoami"), "ns.manage on namespace:default/*, as role:developer") })
+		wg.Go(func() {
+			wantContains(t, ann.run(exitOK, "whoami"), "ns.manage on namespace:default/*, as role:developer")
+		})
 	}
 	wg.Wait()
 	ann.run(exitOK, "pub orders x")
@@ -147,15 +137,15 @@ func TestLogin(t *testing.T) {
 	ann.run(exitOK, "login")
 	ann.run(exitOK, "pub orders x --token %s", old)
 	z.keys.Store(&[]signingKey{second})
-	says(t, host.run(exitOK, "issuer test %s", z.URL), "1 key: second")
+	wantContains(t, host.run(exitOK, "issuer test %s", z.URL), "1 key: second")
 	ann.run(exitDenied, "pub orders x --token %s", old)
 
 	unseen := z.idToken(t)
 	z.group.Store("guests")
-	says(t, ann.run(exitDenied, "login"), "#guests")
+	wantContains(t, ann.run(exitDenied, "login"), "#guests")
 
 	z.Close()
-	says(t, host.run(exitUnavailable, "issuer test %s", z.URL), "cannot be fetched")
+	wantContains(t, host.run(exitUnavailable, "issuer test %s", z.URL), "cannot be fetched")
 	ann.run(exitOK, "pub orders x --token %s", unseen)
 	ann.run(exitOK, "pub orders x")
 	host.run(exitOK, "issuer rm %s", z.URL)

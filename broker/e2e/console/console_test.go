@@ -1,4 +1,4 @@
-package admin_test
+package console
 
 import (
 	"fmt"
@@ -9,7 +9,6 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
-	"os"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -27,25 +26,6 @@ import (
 
 // hostile is a name of 300 bytes with markup, right-to-left text and a mark that turns what follows around.
 var hostile = ("<img src=x onerror=alert(1)>\u202eשלום 12 (" + strings.Repeat("W", 300))[:300]
-
-func TestConsoleFiles(t *testing.T) {
-	t.Parallel()
-	s, total := newSite(t, secured(t)), 0
-	files, err := os.ReadDir("console")
-	check(t, err)
-	for _, file := range files {
-		total += len(s.want(200, "GET /console/"+file.Name(), "", as("")...))
-	}
-	if t.Logf("%d bytes", total); total > 100_000 {
-		t.Error("the console may have 100 KB")
-	}
-	page := s.send("GET /", "", "Authorization", "", "Accept", "text/html")
-	policy := page.Header.Get("Content-Security-Policy")
-	if page.Request.URL.Path != "/console/" || !strings.Contains(policy, "default-src 'none'; script-src 'self';") {
-		t.Errorf("a browser gets %s with the policy %q", page.Request.URL, policy)
-	}
-	s.want(304, "GET /console/app.js", "", "If-None-Match", page.Header.Get("ETag"))
-}
 
 func TestConsoleAtNight(t *testing.T) {
 	s := newStage(t, time.Hour, func(*health.Status) {})

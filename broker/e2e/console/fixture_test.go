@@ -1,0 +1,134 @@
+package console
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker"
+	"felix/broker/inner/admin"
+	"felix/broker/inner/shard"
+	"felix/client/clienttest"
+	"felix/wal/record"
+)
+
+const (
+	patience = 60 * time.Second
+	tenant   = "/v1/tenants/default"
+	streams  = tenant + "/namespaces/default/streams/"
+	rootKey  = "the-key-of-the-administrator-of-these-tests"
+)
+
+// A site is a real broker, with a client of its admin listener.
+type site struct {
+	*clienttest.Broker
+	t   testing.TB
+	url string
+	web *http.Client
+}
+
+func newSite(t testing.TB, configure ...func(*broker.Config)) *site {
+	small := func(c *broker.Config) { c.Admin, c.Cores, c.Log.SegmentBytes = "127.0.0.1:0", 1, 1<<20 }
+	b := clienttest.Run(t, slices.Insert(configure, 0, small)...)
+	s := &site{b, t, "http://" + b.AdminAddr().String(), &http.Client{Timeout: patience, Transport: new(http.Transport)}}
+	t.Cleanup(s.web.CloseIdleConnections)
+	return s
+}
+
+func secured(t testing.TB) func(*broker.Config) {
+	return func(c *broker.Config) { c.Auth, c.AdminKeyFile = broker.AuthTokens, fileOf(t, rootKey) }
+}
+
+func fileOf(t testing.TB, text string) string {
+	file := filepath.Join(t.TempDir(), "file")
+	check(t, os.WriteFile(file, []byte(text), 0o600))
+	return file
+}
+
+func check(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// await waits until so returns nothing to complain of.
+func await(t testing.TB, so func() (complaint string)) {
+	t.Helper()
+	for end := time.Now().Add(patience); ; <-time.After(40 * time.Millisecond) {
+		if complaint := so(); complaint == "" {
+			return
+		} else if time.Now().After(end) {
+			t.Fatal(complaint)
+		}
+	}
+}
+
+// send sends "METHOD path", as the administrator unless the headers say otherwise.
+func (s *site) send(line, body string, headers ...string) *http.Response {
+	s.t.Helper()
+	method, path, _ := strings.Cut(line, " ")
+	request, err := http.NewRequest(method, s.url+path, strings.NewReader(body))
+	check(s.t, err)
+	for pair := range slices.Chunk(append(as(rootKey), headers...), 2) {
+		request.Header.Set(pair[0], pair[1])
+	}
+	response, err := s.web.Do(request)
+	check(s.t, err)
+	s.t.Cleanup(func() { response.Body.Close() })
+	return response
+}
+
+func as(key string) []string { return []string{"Authorization", "Bearer " + key} }
+
+func (s *site) want(status int, line, body string, headers ...string) []byte {
+	s.t.Helper()
+	response := s.send(line, body, headers...)
+	answer, err := io.ReadAll(response.Body)
+	if err != nil || response.StatusCode != status {
+		s.t.Fatalf("%s: %d %.300s, %v; want %d", line, response.StatusCode, answer, err, status)
+	}
+	return answer
+}
+
+func decode[T any](t testing.TB, text []byte) (value T) {
+	t.Helper()
+	check(t, json.Unmarshal(text, &value))
+	return value
+}
+
+func (s *site) key(name, role string) string {
+	made := decode[admin.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
+	s.grant(made.Principal, role)
+	return made.Key
+}
+
+func (s *site) grant(user, role string) {
+	s.want(201, "POST "+tenant+"/rbac/groupings", fmt.Sprintf(`{"user":%q,"role":"role:%s"}`, user, role))
+}
+
+func (s *site) create(name string, shards uint32, durable bool) {
+	check(s.t, s.CreateStream(s.t.Context(), broker.StreamConfig{Name: name, Shards: shards, Durable: durable}))
+}
+
+// fill appends one batch of n equal records to the first shard.
+func (s *site) fill(name string, n int, payload string) {
+	stream, err := s.Catalog().Stream("default", "default", name)
+	check(s.t, err)
+	batch := &shard.Append{Count: uint32(n), Records: bytes.Repeat(record.Append(nil, []byte(payload)), n)}
+	done, err := stream.Shards[0].AppendOffCore(batch)
+	if check(s.t, err); <-done != shard.Appended {
+		s.t.Fatal(batch.Outcome)
+	}
+}
+
+// largest is nearly 16 MiB of terminal codes and invalid UTF-8.
+func largest() []byte { return bytes.Repeat([]byte("\x1b[2J\xff\x00<b"), 2<<20-32) }
