@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Allowed returns the CPU numbers this process may use, in ascending order: the affinity mask it was
-// started with. The slice belongs to the caller. It fails only where the system does not tell.
+// Allowed returns, in ascending order, the CPU numbers in the affinity mask that the process had
+// when it started. The caller owns the slice. It fails only if the mask could not be read.
 func Allowed() ([]int, error) {
 	if start.err != nil {
 		return nil, fmt.Errorf("affinity: read the CPU mask: %w", start.err)
@@ -16,15 +16,16 @@ func Allowed() ([]int, error) {
 	return slices.Clone(start.cpus), nil
 }
 
-// Pin ties the calling OS thread to one CPU. The caller has called runtime.LockOSThread. A CPU outside
-// the allowed set is refused with an error that names both and nothing is changed.
+// Pin restricts the calling OS thread to one CPU. The caller must have called runtime.LockOSThread.
+// If the CPU is not in the set that Allowed returns, Pin returns an error and changes nothing.
 func Pin(cpu int) error {
 	allowed, err := Allowed()
 	if err != nil {
 		return err
 	}
 	if !slices.Contains(allowed, cpu) {
-		return fmt.Errorf("affinity: CPU %d is not among the CPUs this process may use (%s): choose one of these, or start the process with a wider mask (taskset, cpuset)", cpu, ranges(allowed))
+		return fmt.Errorf("affinity: CPU %d is not among the CPUs this process may use (%s): "+
+			"choose one of these, or start the process with a wider mask (taskset, cpuset)", cpu, ranges(allowed))
 	}
 	if err := setThread([]int{cpu}); err != nil {
 		return fmt.Errorf("affinity: pin the thread to CPU %d: %w", cpu, err)
@@ -32,7 +33,8 @@ func Pin(cpu int) error {
 	return nil
 }
 
-// ranges writes ascending CPU numbers the way the kernel and taskset do: "0-3,8".
+// formatCPUList formats ascending CPU numbers in the list format of the kernel and taskset, such as
+// "0-3,8".
 func ranges(cpus []int) string {
 	if len(cpus) == 0 {
 		return "none"

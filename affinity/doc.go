@@ -1,41 +1,43 @@
-// Package affinity knows which CPUs this process may use, pins threads to them, and sets how exactly they sleep.
+// Package affinity reports which CPUs the process may use, pins threads to CPUs, and sets the timer
+// slack of the process.
 //
-// It owns one question and two acts:
+//	Allowed                lists the usable CPUs           sched_getaffinity at process start
+//	Pin                    pins the calling OS thread      sched_setaffinity
+//	RestartWithTimerSlack  sets the slack of all threads   prctl, execve
 //
-//	Allowed                which CPUs the scheduler may give us    sched_getaffinity at process start
-//	Pin                    tie the calling OS thread to one CPU    sched_setaffinity
-//	RestartWithTimerSlack  let short sleeps be longer              prctl, execve
-//
-// It does not decide how many cores run or which of them are pinned: package core does.
+// Package core decides how many cores run and which CPUs they use.
 //
 // # Threading
 //
-// Every function may be called from any goroutine. Pin acts on the OS thread that runs the call, so the
-// caller has called runtime.LockOSThread first and keeps the lock for as long as the pinning should last. Nothing is
-// cached but the mask of process start, which never changes afterwards.
+// Every function may be called from any goroutine. Pin affects the OS thread that runs the call, so
+// the caller must hold runtime.LockOSThread for as long as the pinning should last.
 //
 // # Invariants
 //
-//  1. Allowed does not depend on the calling thread. A pinned thread still sees the whole set, since
-//     the mask is taken before main runs. Threads that the Go runtime starts later inherit their mask from
-//     an unlocked thread, so pinning one locked thread pins no other.
-//  2. Pin changes nothing when it returns an error.
+//  1. The result of Allowed does not depend on the calling thread, because the mask is read before
+//     main runs. The Go runtime starts new threads from unlocked threads, so pinning a locked
+//     thread affects no other thread.
+//  2. Pin changes nothing if it returns an error.
 //
 // # Limits
 //
-// 65,536 CPU numbers (the kernel's own bound is 8,192).
+// CPU numbers must be below 65,536. The kernel supports at most 8,192 CPUs.
 //
 // # Decisions
 //
-// The mask is taken once, in a package variable: sched_getaffinity answers for a thread, and every
-// thread of a Go process, the first one included, may be pinned by somebody later on. A cpuset that is
-// changed while the process runs is therefore not seen; a pinned broker has to be restarted anyhow.
+// The affinity mask is read only once, during package initialization. sched_getaffinity reports the
+// mask of a thread, and any thread of a Go process may be pinned later. A cpuset that changes while
+// the process runs is therefore not noticed, but a pinned broker needs a restart in that case
+// anyway.
 //
-// A broker wants more timer slack than the kernel's 50 us. Idle threads of the Go runtime sleep for 3 us before they take over what
-// another is about to run, and its monitor for 20 us while there is work: with 50 us of slack both wake up in the middle of a publish,
-// on the CPU that the next process on its way needs. With 200 us the lone ack on disk takes 237 against 264 us, and the broker's CPU
-// per record is 5 to 25 % less; 500 us brings no more (2 vCPU EPYC, 2026-11-30). A prctl in main is too late for the threads that are
-// there by then, and other threads' slack needs a capability: so the process restarts itself before it has anything to lose.
+// A broker benefits from more timer slack than the kernel's default of 50 us. Idle threads of the
+// Go runtime sleep for 3 us before they steal work, and sysmon sleeps for 20 us while the process
+// is busy. With 50 us of slack, both wake up during a publish and occupy the CPU that the next
+// process needs. With 200 us, a single durable publish takes 237 us instead of 264 us, and the
+// broker uses 5 to 25 % less CPU per record. A slack of 500 us gains nothing further (2 vCPUs of an
+// AMD EPYC, 2026-11-30).
 //
-// Start reading at affinity.go.
+// Calling prctl in main is too late for the threads that already exist, and changing another
+// thread's slack requires a capability. The process therefore re-executes itself before it opens
+// anything.
 package affinity

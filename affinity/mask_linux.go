@@ -6,21 +6,24 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// maxCPUs bounds the CPU numbers a mask can hold. The kernel is built for at most 8,192.
+// maxCPUs is the size of the largest CPU mask that is tried. The kernel supports at most 8,192
+// CPUs.
 const maxCPUs = 65536
 
-// start is the mask of the thread that starts the process. It is read before any code of ours could have
-// pinned a thread, and only read afterwards.
+// initialMask is the affinity mask of the main thread, read before any thread could be pinned. It
+// is never modified.
 var start = currentMask()
 
+// A mask is the result of reading an affinity mask.
 type mask struct {
 	cpus []int // ascending
 	err  error
 }
 
-// currentMask reads the calling thread's mask.
+// currentMask reads the affinity mask of the calling thread.
 func currentMask() mask {
-	// The kernel refuses a set smaller than its own mask with EINVAL, so the size doubles until it fits.
+	// The kernel rejects a set that is smaller than its own mask with EINVAL, so double the size
+	// until it fits.
 	for n := 1024; n <= maxCPUs; n *= 2 {
 		set := unix.NewCPUSet(n)
 		err := unix.SchedGetaffinityDynamic(0, set)
@@ -38,10 +41,10 @@ func currentMask() mask {
 		}
 		return m
 	}
-	panic("BUG: affinity: the loop over mask sizes ended without an answer")
+	panic("BUG: affinity: no CPU mask size was tried")
 }
 
-// setThread gives the calling thread the mask cpus, which is ascending and not empty.
+// setThreadMask sets the affinity mask of the calling thread. cpus must be sorted and not empty.
 func setThread(cpus []int) error {
 	set := unix.NewCPUSet(cpus[len(cpus)-1] + 1)
 	for _, cpu := range cpus {

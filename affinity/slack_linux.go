@@ -9,19 +9,26 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// restartedEnv marks a process that RestartWithTimerSlack has started, so that it does so once wherever the slack is not kept.
+// restartedEnv marks a process that RestartWithTimerSlack has re-executed. It prevents an endless
+// restart loop on systems that do not preserve the slack across execve.
 const restartedEnv = "FELIXD_RESTARTED"
 
-// RestartWithTimerSlack gives every thread of this process the timer slack d: by how much the kernel may let a short sleep of a thread
-// last longer (50 us unless somebody said otherwise). Threads inherit the slack of the one that starts them, and the Go runtime has
-// threads of its own before main, so the process replaces itself with the same program, arguments, environment and process ID. Call it
-// before anything is open or running. It returns nil, in the second life, where the slack was d before and where d is 0, which leaves it as
-// it is; and an error when the slack could not be had: then the process goes on as it is.
+// RestartWithTimerSlack sets the timer slack of every thread in the process to d. Timer slack is
+// the amount by which the kernel may delay the end of a sleep; the default is 50 us.
+//
+// Threads inherit the slack from their creator, and the Go runtime starts threads before main. The
+// process therefore re-executes itself with the same arguments, environment and process ID. Call
+// this function before opening files or starting goroutines.
+//
+// It returns nil if d is 0, which keeps the current slack, or if the slack already equals d, as it
+// does after the restart. If the slack cannot be set, it returns an error and the process
+// continues.
 func RestartWithTimerSlack(d time.Duration) error {
 	if d == 0 {
 		return nil
 	}
-	runtime.LockOSThread() // the slack that the new program starts with is that of the thread which asks for it
+	// The new program inherits the slack of the thread that calls execve.
+	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	restarted := os.Getenv(restartedEnv) != ""
 	if err := os.Unsetenv(restartedEnv); err != nil {
@@ -32,7 +39,7 @@ func RestartWithTimerSlack(d time.Duration) error {
 		return nil
 	}
 	if restarted {
-		return fmt.Errorf("affinity: timer slack of %v: this system does not keep it over a restart", d)
+		return fmt.Errorf("affinity: timer slack of %v: this system does not preserve it across a restart", d)
 	}
 	if err := unix.Prctl(unix.PR_SET_TIMERSLACK, uintptr(d), 0, 0, 0); err != nil {
 		return fmt.Errorf("affinity: timer slack of %v: %w", d, err)
@@ -45,7 +52,7 @@ func RestartWithTimerSlack(d time.Duration) error {
 	return fmt.Errorf("affinity: timer slack of %v: restart %s: %w", d, program, err)
 }
 
-// timerSlack is that of the calling thread.
+// timerSlack returns the timer slack of the calling thread.
 func timerSlack() (time.Duration, error) {
 	ns, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0)
 	return time.Duration(ns), err

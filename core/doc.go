@@ -1,76 +1,93 @@
-// Package core runs the broker's state: a Group of cores, each a Loop that owns its state alone.
+// Package core provides the event loops that own the broker's state. A [Group] has one [Loop] per
+// core, and each piece of state belongs to exactly one loop.
 //
-// It owns the loops, the ways into them, timers, and the Slots that bound what is on its way. What runs on a loop comes in
-// through three interfaces: Task (work that crosses to a loop), Agent (work found by looking), and Admittee
-// (told that a slot is there). It knows nothing of publishes, sockets or disks.
+// Code runs on a loop as a [Task] (work that is sent to the loop), a [Poller] (work that the loop
+// checks for on every pass) or a [Timer] callback. [Slots] limits the number of publishes in flight
+// and queues the remaining publishes fairly. The package has no knowledge of sockets or disks.
 //
 // # Threading
 //
-// Everything a loop's tasks, timers and agents touch belongs to that loop: no locks, no atomics. Methods
-// without a suffix are called on the loop; methods ending in OffCore from any goroutine that is not a loop.
-// With Config.CheckOwner (tests) a call from the wrong place panics. NewGroup, Start, Close and StatsOffCore
-// are for other goroutines, too.
+// State that a loop's tasks, timers and pollers access belongs to that loop and needs no locks or
+// atomics. A method without a suffix must be called on the loop. A method that ends in OffCore may
+// be called from any goroutine that is not running a loop, and so may [NewGroup], [Group.Start] and
+// [Group.Close]. With Config.CheckOwner, a call from the wrong goroutine panics.
 //
-//	session goroutines                  core 0                        core 1
-//	PostOffCore ---- inbox (many to one) --> pass ---- ring 0 -> 1 ----> pass
-//	                                         pass <--- ring 1 -> 0 ----- pass
+//	other goroutines                    core 0                      core 1
+//	PostOffCore --- inbox (MPSC) -----> pass ---- ring 0 -> 1 ----> pass
+//	                                    pass <--- ring 1 -> 0 ----- pass
 //
-//	pass:  inbox | rings | own tasks | timers | agents | own tasks | push what was sent, signal once
+// A pass is one iteration of a loop. It processes, in order: the inbox, the inbound rings, tasks
+// that the loop sent to itself, expired timers, pollers, and self-sent tasks again. It then pushes
+// the tasks for other cores into their rings and wakes each destination at most once.
 //
-//	parked  -> running   work is there; by compare-and-swap, so one winner owns the loop
-//	running -> parked    nothing is left and the alarm is set for the next deadline; then look again
+// A loop is in one of two states:
 //
-// The winner wakes the loop's goroutine by a token (a channel of capacity 1), or with RunOffCore or LendOffCore runs the
-// loop itself for a few passes. Since the owner looks again after it has parked, posters signal only a parked loop: one
-// signal per batch.
+//	parked  -> running   Work has arrived. A compare-and-swap selects the goroutine that owns the loop.
+//	running -> parked    No work is left, and the wake-up timer is set for the next deadline.
 //
-// The inbox is many to one, hence not SPSC: every session of a core posts to it, and a goroutine per
-// session between them and the loop would cost the wake-up that batching saves. A ring i -> j is SPSC: whoever
-// owns loop i pushes, whoever owns loop j drains, and ownership moves only with a happens-before edge.
+// The goroutine that wins the compare-and-swap either transfers ownership to the loop's own
+// goroutine through a channel, or runs a few passes itself ([Loop.RunOffCore], [Loop.LendOffCore]).
+// The owner checks for work once more after it has parked the loop. Producers therefore need to
+// signal only a parked loop, which costs one wake-up per batch.
+//
+// The inbox has many producers, because every connection of a core posts to it. The ring from core
+// i to core j has a single producer and a single consumer (SPSC): the owners of the two loops.
+// Every transfer of ownership establishes a happens-before relationship.
 //
 // # Invariants
 //
-//  1. At most one goroutine owns a loop.
-//  2. Tasks of one poster run in the order of its posts; tasks from one core to another in the order of Send.
-//  3. What was accepted runs, also when the group closes meanwhile; what was refused (ErrClosed) never does.
-//  4. Rings are always drained. A loop whose own ring is full stops taking from its inbox, never from its
-//     rings, and parks if nothing else is left: no spin, and two cores that fill each other's rings go on.
-//  5. An idle loop makes no passes.
-//  6. A timer never fires in the pass that armed it, nor before its deadline on the group's clock.
-//  7. Slots: outside Release waiters exist only while no slot is free. k slots freed admit min(k, waiting)
-//     waiters, each tenant's oldest first. Admitted == FreedWhileWaiting.
+//  1. At most one goroutine owns a loop at a time.
+//  2. Tasks that one goroutine posts run in the order of posting. Tasks that one core sends to
+//     another core run in the order of sending.
+//  3. An accepted task runs even if the group closes in the meantime. A task that was rejected with
+//     [ErrClosed] never runs.
+//  4. A loop always drains its inbound rings. When an outbound ring is full, the loop stops reading
+//     only its inbox, and it parks if it has no other work. Two cores that fill each other's rings
+//     therefore neither spin nor deadlock.
+//  5. An idle loop runs no passes.
+//  6. A timer never fires before its deadline, nor in the pass that armed it.
+//  7. Outside Slots.Release, waiters exist only while no slot is free. Releasing k slots admits
+//     min(k, waiting) waiters, in arrival order within each tenant.
 //
 // # Limits
 //
-//	inbox          1,024 tasks posted, as many in the loop's hands   the poster waits, first come first served
-//	ring           1,024 tasks (8,192/Cores above 8 cores)           the rest waits at the sender (invariant 4)
-//	sender's rest  none here: each task belongs to a request that    the loop takes nothing from its inbox while a
-//	               was admitted under a limit                        ring is full or 65,536 own tasks wait
-//	pass           256 tasks per source, 256 timers                  the rest follows in the next pass, at once
-//	spin           Config.Spin, at most 1 ms                         parks
-//	lent goroutine 4 passes                                          the loop's goroutine goes on
-//	waiters        none here: each holds reserved bytes              -
-//	tenants        deficit round robin, 64 KiB a turn: while two wait, from the moment they both do, their bytes
-//	               differ by at most a quantum and the largest frame (twice the frame if others waited before)
-//	Close          none: it waits for tasks and agents to come to rest. Armed timers are dropped
+//   - The inbox holds 1,024 tasks, and the loop may have dequeued another 1,024. Further producers
+//     block and are served in arrival order.
+//   - A ring holds 1,024 tasks, or 8,192/Cores with more than 8 cores. Further tasks wait in a queue
+//     at the sender. That queue has no limit of its own, because each task belongs to a request that
+//     was admitted under a limit. The loop stops reading its inbox while a ring is full or while more
+//     than 65,536 self-sent tasks wait.
+//   - A pass runs at most 256 tasks per source and 256 timers. The next pass starts immediately if
+//     more are ready.
+//   - An idle loop spins for Config.Spin, at most 1 ms, and then parks.
+//   - A goroutine other than the loop's own runs at most 4 passes.
+//   - The number of slot waiters has no limit here, because each waiter holds reserved bytes.
+//   - Tenants are served by deficit round robin with a quantum of 64 KiB. While two tenants both
+//     wait, their admitted bytes differ by at most one quantum plus the largest frame, or plus twice
+//     that frame if other tenants were waiting before.
+//   - Close waits for tasks and pollers without a time limit. It discards armed timers.
 //
 // # Decisions
 //
-// Figures are ns per task on 2 vCPUs of an AMD EPYC, 2026-11-29; the benchmark is named.
+// The times below were measured on 2 vCPUs of an AMD EPYC on 2026-11-29.
 //
-//   - Own Ring, not xsync.SPSCQueueOf: a batch is one index store and at most two copies. Between two goroutines a task
-//     in a batch of 64 takes 1.1, there 20.6 (BenchmarkRing).
-//   - The inbox is a slice under a short lock, swapped whole by the loop: 41, 38, 62 with 1, 8, 64 posters, about as a
-//     channel or xsync.MPMCQueueOf, which has no way to wait when full (BenchmarkInbox).
-//   - A session posts to its own core and that hands on to the owner's: one inbox for a session, and its answers in one
-//     place. In batches the hop is nearly free; a lone task pays two more wake-ups (BenchmarkHop).
-//   - Spin is 0 by default: a spinner holds a CPU that the poster needs where both are in use. Waking a pinned loop and
-//     back took 33 k without and 101 k with it (BenchmarkWake).
-//   - Whoever would only wait next runs an idle loop itself (RunOffCore, LendOffCore). To wake a goroutine, the Go runtime
-//     wakes a second thread as well, in case there is more work, and on a small machine that one takes the CPU which the
-//     client needs: a lone publish takes 20 us more. With GOMAXPROCS=1 the difference is gone (2026-12-17).
-//   - Refused: a timer wheel (a few hundred timers per core do not pay for its ticks), recovering from panics in tasks
-//     (state would be half changed).
+//   - [Ring] replaces xsync.SPSCQueueOf because it transfers a batch with one index store and at most
+//     two memory copies. In batches of 64, a task costs 1.1 ns instead of 20.6 ns (BenchmarkRing).
+//   - The inbox is a slice under a mutex, and the loop swaps the entire slice. A task costs 41, 38
+//     and 62 ns with 1, 8 and 64 producers. A channel and xsync.MPMCQueueOf cost about the same, and
+//     the latter cannot block when it is full (BenchmarkInbox).
+//   - A connection posts to its own core, which forwards the task to the core that owns the shard.
+//     Each connection thus uses one inbox, and one loop orders its responses. The extra hop is almost
+//     free for batches, but costs a single task two more wake-ups (BenchmarkHop).
+//   - Spin is 0 by default, because a spinning loop occupies a CPU that the producer may need. A round
+//     trip to a pinned loop took 33 us without spinning and 101 us with it (BenchmarkWake).
+//   - A goroutine that is about to block runs an idle loop itself (RunOffCore, LendOffCore). When the
+//     Go runtime wakes a goroutine, it also wakes a second thread to look for more work. On a small
+//     machine that thread competes with the client for a CPU, which adds 20 us to a single publish.
+//     The difference disappears with GOMAXPROCS=1 (measured on 2026-12-17).
+//   - Timers use a binary heap. A core has only a few hundred timers, which does not justify the
+//     periodic ticks of a timer wheel.
+//   - A panic in a task is not recovered, because the task may have left its state half updated.
 //
-// Start reading at Loop.pass in pass.go, then park.go, Ring and Slots.Release.
+// Start reading at Loop.pass in pass.go, then read park.go, ring.go and slots.go.
 package core

@@ -12,49 +12,57 @@ import (
 	"felix/affinity"
 )
 
-// ErrClosed is returned by posts to a loop whose group is closing or closed. The task was not taken.
-var ErrClosed = errors.New("core: group is closed: no further work is taken")
+// ErrClosed is returned when a task is posted to a group that is closing or closed. The task does
+// not run.
+var ErrClosed = errors.New("core: event loop group is closed")
 
-// ID is the number of a core, from 0.
+// ID identifies a core. IDs start at 0.
 type ID uint16
 
-// Limits of a Config and its defaults.
+// Limits and defaults of a Config.
 const (
-	MaxCores = 64 // one bit per core in a word
-	// defaultInboxDepth bounds the tasks posted to a loop and not drained; a poster beyond it waits. As many more may be
-	// in the hands of the loop.
+	// MaxCores is the largest number of loops in a group. Sets of cores are stored as 64-bit masks.
+	MaxCores = 64
+	// defaultInboxDepth is the number of tasks that an inbox holds. Producers block while it is
+	// full.
 	defaultInboxDepth = 1024
-	// defaultRingDepth bounds the tasks on their way from one core to another. Beyond it they wait at the sender, which
-	// takes nothing from its inbox then. Above 8 cores it is 8,192/Cores, at least 128: rings grow with the square of Cores.
+	// defaultRingDepth is the number of tasks that a ring between two cores holds. The number of
+	// rings grows with the square of the number of cores, so groups with more than 8 cores use
+	// 8,192/Cores, but at least 128.
 	defaultRingDepth = 1024
 )
 
-// Config says how many loops run and how. It is copied by NewGroup and fixed from then on.
+// Config sets the number of loops and how they are scheduled. NewGroup copies it, so later changes
+// have no effect.
 type Config struct {
 	// Cores is the number of loops, 1 to 64.
 	Cores int
 	// Pinned locks each loop to a thread and pins the thread to a CPU. Otherwise loops are ordinary goroutines.
 	Pinned bool
-	// CPUs lists the CPU of each core when pinned. Cores beyond the list share in turn, with one warning.
-	// Empty means every CPU this process may use.
+	// CPUs lists the CPU of each core if Pinned is set. If the list is shorter than Cores, the CPUs
+	// are assigned round robin and a warning is logged. An empty list selects every CPU that the
+	// process may use.
 	CPUs []int
-	// Spin is how long an idle loop looks for work before it parks, 0 (default) to 1 ms. It holds its CPU
-	// meanwhile: worth it only where there are more CPUs than cores.
+	// Spin is how long an idle loop busy-waits for work before it parks, from 0 (the default) to 1
+	// ms. Spinning occupies a CPU, so it helps only if there are more CPUs than cores.
 	Spin time.Duration
-	// Now is the monotonic clock. Required; called from any goroutine that runs a loop.
+	// Now returns the time on a monotonic clock. It is required and must be safe for concurrent
+	// use.
 	Now func() time.Duration
-	// CheckOwner turns on AssertOwner and the check that no loop posts to a loop. For tests: a microsecond a call.
+	// CheckOwner enables AssertOwner and the check that a loop never calls an OffCore method. It is
+	// meant for tests, because each check costs about 1 us.
 	CheckOwner bool
-	// Logger takes the few lines this package has to say. Nil means none.
+	// Logger receives warnings about CPU pinning. If it is nil, they are discarded.
 	Logger *slog.Logger
 
-	// Set by tests; affinity's functions and the defaults otherwise.
+	// Tests override the following fields. They default to the functions of package affinity and to
+	// the default depths.
 	allowed               func() ([]int, error)
 	pin                   func(cpu int) error
 	inboxDepth, ringDepth int
 }
 
-// validate reports every problem at once.
+// validate returns an error that lists every invalid field.
 func (c *Config) validate() error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf("core: "+format, args...)) }
@@ -65,12 +73,12 @@ func (c *Config) validate() error {
 		bad("Spin is %v: use 0 to 1ms", c.Spin)
 	}
 	if c.Now == nil {
-		bad("Now is nil: give a monotonic clock")
+		bad("Now is nil: set it to a monotonic clock")
 	}
 	return errors.Join(errs...)
 }
 
-// Group is a fixed number of loops, each with a ring to each other one.
+// A Group is a fixed set of event loops with a ring between every ordered pair of loops.
 type Group struct {
 	cfg   Config
 	log   *slog.Logger
@@ -79,16 +87,16 @@ type Group struct {
 	mu      sync.Mutex
 	started bool
 	closing bool
-	closed  chan struct{} // closed when every loop has ended
-	probes  chan bool     // answers of the loops during Close: true from a loop that was at rest
+	closed  chan struct{} // closed after every loop has exited
+	probes  chan bool     // receives each loop's response to an idle probe; true means idle
 	running sync.WaitGroup
 }
 
-// NowOffCore returns the time on the group's clock. It reads the clock; on a loop use Loop.Now.
+// NowOffCore reads the group's clock. Code that runs on a loop should use the cached [Loop.Now].
 func (g *Group) NowOffCore() time.Duration { return g.cfg.Now() }
 
-// NewGroup makes the loops; none runs until Start. It fails when cfg is not valid, naming every
-// problem, or when the CPUs to pin to cannot be had.
+// NewGroup creates the loops, which do not run until Start is called. It returns an error if cfg is
+// invalid or names a CPU that the process may not use.
 func NewGroup(cfg Config) (*Group, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
@@ -125,14 +133,15 @@ func NewGroup(cfg Config) (*Group, error) {
 	return g, nil
 }
 
-// chooseCPUs settles cfg.CPUs for a pinned group.
+// chooseCPUs validates cfg.CPUs for a pinned group, or fills in the allowed CPUs if the list is
+// empty.
 func (g *Group) chooseCPUs() error {
 	allowed, err := g.cfg.allowed()
 	if err != nil {
-		return fmt.Errorf("core: CPUs of this process: %w", err)
+		return fmt.Errorf("core: list the CPUs of this process: %w", err)
 	}
 	if len(allowed) == 0 {
-		return errors.New("core: no CPU is known to pin to: run without Pinned")
+		return errors.New("core: no CPU is available for pinning; disable Pinned")
 	}
 	if len(g.cfg.CPUs) == 0 {
 		g.cfg.CPUs = allowed
@@ -141,22 +150,25 @@ func (g *Group) chooseCPUs() error {
 	}
 	for _, cpu := range g.cfg.CPUs {
 		if !slices.Contains(allowed, cpu) {
-			return fmt.Errorf("core: CPU %d is not among those this process may use, %v: change CPUs or the affinity mask", cpu, allowed)
+			return fmt.Errorf("core: CPU %d is not in this process's affinity mask %v; change CPUs or the mask",
+				cpu, allowed)
 		}
 	}
 	if len(g.cfg.CPUs) < g.cfg.Cores {
-		g.log.Warn("core: more pinned cores than CPUs; cores share CPUs in turn", "cores", g.cfg.Cores, "cpus", g.cfg.CPUs)
+		g.log.Warn("core: more pinned cores than CPUs; some cores share a CPU",
+			"cores", g.cfg.Cores, "cpus", g.cfg.CPUs)
 	}
 	return nil
 }
 
-// Loops returns the loops by ID. The slice is the group's own: do not change it.
+// Loops returns the loops, indexed by ID. The caller must not modify the slice.
 func (g *Group) Loops() []*Loop { return g.loops }
 
-// Loop returns the loop with that ID; it panics when there is none.
+// Loop returns the loop with the given ID. It panics if the ID is out of range.
 func (g *Group) Loop(id ID) *Loop { return g.loops[id] }
 
-// Start runs the loops. Agents and first timers are in place before.
+// Start starts one goroutine per loop. All pollers must have been added before. It panics if it is
+// called twice.
 func (g *Group) Start() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -170,11 +182,12 @@ func (g *Group) Start() {
 	}
 }
 
-// Close stops taking posts (ErrClosed, also for those who wait), runs everything that was posted and
-// everything that follows from it by Send, stops the loops and waits for them. Timers still armed then never
-// fire. A group that was not started is started first, so that nothing posted is lost. Close waits as long as
-// tasks and agents have work: a task that does not return holds it. It is not called from a loop; further calls
-// wait for the first.
+// Close shuts the group down. New and blocked posts fail with ErrClosed. Tasks that were already
+// accepted run, and so do the tasks that they send. Timers that are still armed afterwards never
+// fire. If the group was never started, Close starts it first so that no accepted task is lost.
+//
+// Close blocks until all tasks and pollers are idle and the loops have exited. It must not be
+// called on a loop. Concurrent calls wait for the first call to finish.
 func (g *Group) Close() {
 	if len(g.loops) > 0 {
 		g.loops[0].assertOffCore()
@@ -206,12 +219,12 @@ func (g *Group) Close() {
 	close(g.closed)
 }
 
-// drain returns when no loop has anything to do.
+// drain blocks until every loop is idle.
 //
-// In a round each loop answers at the end of a pass that began after the round did, and says whether it has
-// done or found anything since its last answer. All at rest in one round means that at the moment the round
-// began every loop was idle and every ring empty: what was in a ring then would have been drained in the
-// answering pass. Inboxes are closed, so nothing can begin after.
+// It probes the loops in rounds. Each loop responds at the end of a pass that started after the
+// round did, and reports whether it has done any work since its previous response. If all loops
+// report idle in the same round, then all rings were empty when the round started, because the
+// responding pass would have drained them. The inboxes are closed, so no new work can arrive.
 func (g *Group) drain() {
 	for rest := false; !rest; {
 		rest = true

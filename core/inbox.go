@@ -5,25 +5,27 @@ import (
 	"sync/atomic"
 )
 
-// inbox is the bounded way into a loop for goroutines that are not loops: many producers, one
-// consumer. Producers append to one slice under a short lock; the consumer swaps it against the empty
-// one it drained before, so its side takes the lock once per batch.
+// An inbox is a bounded multi-producer, single-consumer queue through which other goroutines send
+// tasks to a loop. Producers append to a slice under a mutex. The loop swaps that slice for an
+// empty slice, so it takes the mutex only once per batch.
 type inbox struct {
-	// length mirrors len(filling), so that the loop looks without the lock. Written under mu.
+	// length mirrors len(pending) so that the loop can read it without the mutex. It is written
+	// under mu.
 	length atomic.Int64
 	_      pad
 
 	mu      sync.Mutex
-	filling []Task // Invariant: len(filling) <= depth
+	filling []Task // Invariant: len(pending) <= depth
 	depth   int
-	// first..last are posters that found the inbox full, in order of arrival. There is one entry per
-	// blocked goroutine. Invariant: while there is one, len(filling) == depth.
+	// first and last delimit the list of producers that are blocked on a full inbox, in arrival
+	// order. Invariant: if the list is not empty, len(pending) == depth.
 	first, last *poster
 	closed      bool
-	idle        sync.Pool // of *poster
+	idle        sync.Pool // reusable *blockedProducer values
 }
 
-// poster is a goroutine that waits for room. Its task is moved for it: it need not fight for the lock.
+// A blockedProducer is a goroutine that waits for space in an inbox. The loop enqueues the task on
+// its behalf, so the goroutine does not need to acquire the mutex again.
 type poster struct {
 	task Task
 	next *poster
@@ -36,8 +38,8 @@ func newInbox(depth int) *inbox {
 	return b
 }
 
-// put appends t. When the inbox is full it waits for the loop to drain it (block) or returns false. Tasks enter
-// in the order of the calls, waiting or not.
+// put appends t. If the inbox is full, put waits for space if block is set, and returns false
+// otherwise. Tasks are enqueued in the order of the calls, including calls that block.
 func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 	b.mu.Lock()
 	if b.closed {
@@ -68,8 +70,8 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 	return err == nil, err
 }
 
-// swap returns everything posted so far and keeps empty, which has been drained, for what comes next,
-// beginning with the tasks of those who wait.
+// swap returns all pending tasks and reuses the drained slice empty for new tasks. It then enqueues
+// the tasks of as many blocked producers as fit, and wakes these producers.
 func (b *inbox) swap(empty []Task) []Task {
 	b.mu.Lock()
 	full := b.filling
@@ -89,7 +91,7 @@ func (b *inbox) swap(empty []Task) []Task {
 	return full
 }
 
-// close refuses further posts and sends those who wait away with ErrClosed. What was accepted stays.
+// close makes blocked and future calls to put fail with ErrClosed. Accepted tasks remain queued.
 func (b *inbox) close() {
 	b.mu.Lock()
 	b.closed = true
@@ -99,7 +101,8 @@ func (b *inbox) close() {
 	release(woken, nil, ErrClosed)
 }
 
-// release wakes the posters from first up to, not including, end. They are linked to nothing else any more.
+// wakeProducers sends err to the producers from first up to, but not including, end. The caller
+// must have removed them from the inbox's list.
 func release(first, end *poster, err error) {
 	for p := first; p != end; {
 		next := p.next

@@ -6,11 +6,12 @@ import (
 	"sync/atomic"
 )
 
-// owner remembers which goroutine runs a loop's pass. It is used only with Config.CheckOwner.
-type owner struct{ goid atomic.Uint64 } // 0: no pass is running
+// owner records which goroutine is running a loop. It is used only with Config.CheckOwner.
+type owner struct{ goid atomic.Uint64 } // 0 while no pass is running
 
-// goroutineID reads the number of the calling goroutine from its stack header, "goroutine 18 [".
-// The runtime offers no other way; about a microsecond, hence tests only.
+// goroutineID parses the ID of the calling goroutine from its stack trace header, such as
+// "goroutine 18 [". The runtime has no API for the ID. A call takes about 1 us, so only tests use
+// it.
 func goroutineID() uint64 {
 	var buf [64]byte
 	b := buf[:runtime.Stack(buf[:], false)]
@@ -24,8 +25,7 @@ func goroutineID() uint64 {
 	return id
 }
 
-// AssertOwner panics with Config.CheckOwner set when the caller is not the goroutine that is running
-// a pass of this loop. Without CheckOwner it does nothing.
+// AssertOwner panics if Config.CheckOwner is set and the caller is not running a pass of this loop.
 func (l *Loop) AssertOwner() {
 	if !l.g.cfg.CheckOwner {
 		return
@@ -36,8 +36,8 @@ func (l *Loop) AssertOwner() {
 	}
 }
 
-// assertOffCore panics with Config.CheckOwner set when the caller runs a pass of any loop of the
-// group: a loop that waits for another one can wait for itself.
+// assertOffCore panics if Config.CheckOwner is set and the caller is running a pass of any loop in
+// the group. A loop that blocks on another loop can deadlock.
 func (l *Loop) assertOffCore() {
 	if !l.g.cfg.CheckOwner {
 		return

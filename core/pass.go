@@ -1,13 +1,15 @@
 package core
 
-// pass is the duty cycle. The caller owns the loop.
+// pass runs one iteration of the loop. The caller must own the loop.
 func (l *Loop) pass() {
-	if l.now = l.g.cfg.Now(); !l.working {
+	l.now = l.g.cfg.Now()
+	if !l.working {
 		l.setWorking(true, l.now)
 	}
 	l.passCount++
 	l.stats.passes.Store(l.passCount)
-	// Lowered before anything is looked at, so that a wake-up that comes later finds or raises it again.
+	// Clear the flag before checking for work, so that a later wake-up sets it again and is not
+	// lost.
 	if l.woken.Load() {
 		l.woken.Swap(false)
 	}
@@ -39,7 +41,8 @@ func (l *Loop) pass() {
 	if tasks > 0 || did > 0 || sent > 0 || fired > 0 {
 		l.stats.progress.Store(int64(l.now))
 	}
-	// Timers alone do not keep a group open: one that arms itself again would do so for ever.
+	// Timers do not count as work here, because a periodic timer would prevent the group from
+	// closing.
 	l.dirty = l.dirty || tasks > 0 || did > 0 || sent > 0
 	if probed {
 		l.probe.Store(false)
@@ -48,8 +51,8 @@ func (l *Loop) pass() {
 	}
 }
 
-// drainInbox runs up to passTasks tasks from the inbox, none while a ring is full, while the loop has
-// a backlog of its own tasks, or for a guest.
+// drainInbox runs up to maxTasksPerPass tasks from the inbox and returns their number. It runs none
+// while an outbound ring is full, the backlog of self-sent tasks is too long, or skipInbox is set.
 func (l *Loop) drainInbox() int {
 	if l.blocked != 0 || l.guest || l.self.len() > maxBacklog {
 		return 0
@@ -71,7 +74,8 @@ func (l *Loop) drainInbox() int {
 	return n
 }
 
-// drainRing runs up to passTasks tasks from one other core. The ring has room again before they run.
+// drainRing runs up to maxTasksPerPass tasks from another core and returns their number. It frees
+// their space in the ring before it runs them.
 func (l *Loop) drainRing(in *inbound) int {
 	n := in.ring.Drain(l.scratch)
 	if n == 0 {
@@ -89,7 +93,8 @@ func (l *Loop) drainRing(in *inbound) int {
 	return n
 }
 
-// drainSelf runs what was sent to the own core, also what these tasks send, up to passTasks.
+// drainSelf runs up to maxTasksPerPass self-sent tasks, including tasks that are sent while it
+// runs.
 func (l *Loop) drainSelf() int {
 	n := 0
 	for ; n < passTasks && l.self.len() > 0; n++ {
@@ -100,7 +105,8 @@ func (l *Loop) drainSelf() int {
 	return n
 }
 
-// fireTimers runs the timers that are due, up to passTasks, but none that was armed during the pass.
+// fireTimers runs up to maxTasksPerPass expired timers. It skips timers that were armed during this
+// pass.
 func (l *Loop) fireTimers() int {
 	n := 0
 	for ; n < passTasks && len(l.timers.heap) > 0; n++ {
@@ -115,7 +121,8 @@ func (l *Loop) fireTimers() int {
 	return n
 }
 
-// flush pushes what was sent in this pass, one batch and at most one signal per destination.
+// flush pushes the tasks for other cores into their rings, with one batch and at most one wake-up
+// per destination. It returns the number of tasks pushed.
 func (l *Loop) flush() (sent int) {
 	for j := range l.out {
 		q := &l.out[j]
@@ -130,7 +137,8 @@ func (l *Loop) flush() (sent int) {
 		}
 		if q.len() > 0 {
 			l.blocked |= 1 << j
-			// Raised before park looks at the ring again; lowered by the consumer after it made room.
+			// The flag must be set before park checks the ring again. The consumer clears it after
+			// draining.
 			q.full.Store(true)
 		} else {
 			l.blocked &^= 1 << j

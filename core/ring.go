@@ -6,40 +6,43 @@ import (
 	"sync/atomic"
 )
 
-// pad keeps two fields written by different cores on different cache lines. 64 bytes is the line of
-// amd64 and most arm64; the neighbour-line prefetch of some CPUs is not worth twice the space here.
+// cacheLinePad separates fields that different cores write, to prevent false sharing. A cache line
+// has 64 bytes on amd64 and most arm64 CPUs. Some CPUs also prefetch the adjacent line, but that
+// does not justify twice the padding.
 type pad [64]byte
 
-// Ring is a bounded queue between one producing and one consuming goroutine.
+// A Ring is a bounded, lock-free, single-producer, single-consumer (SPSC) queue.
 //
-// Only the producer calls Push and only the consumer calls Drain. Each index has a single writer, so
-// neither side takes a lock. Both roles may move to another goroutine if something orders the move
-// (a loop's ownership does). Invariant: head <= tail <= head+len(slots).
+// Only the producer may call Push, and only the consumer may call Drain. Either role may move to
+// another goroutine if the move is synchronized, as it is when a loop changes its owner.
+//
+// Invariant: head <= tail <= head+len(slots).
 type Ring[T any] struct {
 	slots []T // length is a power of two; written by the producer, cleared by the consumer
 	mask  uint64
 	_     pad
 
 	tail     atomic.Uint64 // next slot to fill; written by the producer
-	headSeen uint64        // producer's last view of head; saves a cache miss per Push
+	headSeen uint64        // the producer's cached head; avoids a cache miss per Push
 	_        pad
 
 	head     atomic.Uint64 // next slot to drain; written by the consumer
-	tailSeen uint64        // consumer's last view of tail
+	tailSeen uint64        // the consumer's cached tail
 	_        pad
 }
 
-// NewRing returns a ring with room for at least depth items; depth is rounded up to a power of two.
+// NewRing returns a ring whose capacity is depth, rounded up to a power of two. It panics unless
+// depth is between 1 and 2^30.
 func NewRing[T any](depth int) *Ring[T] {
 	if depth < 1 || depth > 1<<30 {
-		panic(fmt.Sprintf("BUG: core: ring of depth %d", depth))
+		panic(fmt.Sprintf("BUG: core: invalid ring depth %d", depth))
 	}
 	n := uint64(1) << bits.Len64(uint64(depth-1))
 	return &Ring[T]{slots: make([]T, n), mask: n - 1}
 }
 
-// Push copies items into the ring, in order, and returns how many fitted (from the front of items).
-// It never blocks; the consumer sees the whole batch at once.
+// Push appends the longest prefix of items that fits and returns its length. It never blocks. The
+// consumer sees all pushed items at once.
 func (r *Ring[T]) Push(items []T) int {
 	tail := r.tail.Load()
 	room := uint64(len(r.slots)) - (tail - r.headSeen)
@@ -52,7 +55,7 @@ func (r *Ring[T]) Push(items []T) int {
 		return 0
 	}
 	at := tail & r.mask
-	if n == 1 { // copy of slices costs more than the rest of a lone Push
+	if n == 1 { // for one item, copy costs more than the rest of Push
 		r.slots[at] = items[0]
 	} else {
 		k := copy(r.slots[at:], items[:n])
@@ -62,8 +65,8 @@ func (r *Ring[T]) Push(items []T) int {
 	return int(n)
 }
 
-// Drain moves up to len(dst) items from the ring to dst, in order, and returns how many. It never
-// blocks. The slots are cleared, so the ring keeps nothing alive that has left it.
+// Drain moves up to len(dst) items into dst, in order, and returns their number. It never blocks.
+// It clears the vacated slots so that the garbage collector can free the items.
 func (r *Ring[T]) Drain(dst []T) int {
 	head := r.head.Load()
 	if r.tailSeen-head < uint64(len(dst)) {
@@ -89,12 +92,13 @@ func (r *Ring[T]) Drain(dst []T) int {
 	return int(n)
 }
 
-// Len returns the number of items in the ring. Called by neither producer nor consumer it is a
-// moment's estimate, never outside [0, Cap].
+// Len returns the number of items in the ring. With concurrent use the result is an estimate
+// between 0 and Cap.
 func (r *Ring[T]) Len() int {
-	head := r.head.Load() // first: tail only grows, so the difference cannot be negative
+	// Load head first. tail only grows, so the difference cannot be negative.
+	head := r.head.Load()
 	return int(min(r.tail.Load()-head, uint64(len(r.slots))))
 }
 
-// Cap returns the number of items that fit.
+// Cap returns the capacity of the ring.
 func (r *Ring[T]) Cap() int { return len(r.slots) }

@@ -2,54 +2,60 @@ package core
 
 import "fmt"
 
-// quantumBytes is what a tenant may be admitted per turn: deficit round robin, DESIGN section 4.
+// quantumBytes is the credit that a tenant receives in each round of deficit round robin (Shreedhar
+// and Varghese, SIGCOMM 1995).
 const quantumBytes = 64 << 10
 
-// Admittee is told that its waiter has a slot.
+// An AdmitHandler is notified when its Waiter has been given a slot.
 type Admittee interface {
-	// OnAdmit runs on the loop, inside the Release that freed the slot. It may call Acquire, Release
-	// and Cancel of the same Slots.
+	// OnAdmit is called on the loop, from the call to Release that freed the slot. It may call
+	// Acquire, Release and Cancel on the same Slots.
 	OnAdmit(l *Loop)
 }
 
-// Waiter is one publish that waits for a slot: an entry, not a goroutine. It is embedded in the
-// publish and owned by the loop from Acquire until OnAdmit or Cancel.
+// A Waiter is the queue entry of a publish that waits for a slot. It is embedded in the publish, so
+// waiting needs neither a goroutine nor an allocation. The exported fields must be set before
+// Acquire and must not change until OnAdmit or Cancel.
 type Waiter struct {
-	Tenant   uint64   // whose turn it takes; set before Acquire, not changed while queued
-	Bytes    int      // what it costs its tenant's turn; 0 counts as 1. Set before Acquire
-	Admittee Admittee // told when the slot is there; set before Acquire
+	Tenant   uint64   // the tenant whose queue the waiter joins
+	Bytes    int      // the cost for fair scheduling; 0 counts as 1
+	Admittee Admittee // notified when the waiter is admitted
 
-	turn       *turn // queue it stands in; nil when not queued
+	turn       *turn // nil while the waiter is not queued
 	prev, next *Waiter
 }
 
-// Queued reports whether w waits for a slot.
+// Queued reports whether w is waiting for a slot.
 func (w *Waiter) Queued() bool { return w.turn != nil }
 
-// turn is one tenant's queue, oldest first, linked into the ring of tenants that have waiters.
+// A tenantQueue holds one tenant's waiters in arrival order. The queues of all tenants with waiters
+// form a circular list.
 type turn struct {
 	tenant      uint64
 	first, last *Waiter
-	deficit     int  // bytes the tenant may still be admitted in this visit
-	visited     bool // the present visit has been given its quantum
+	deficit     int  // bytes that the tenant may still admit in this round
+	visited     bool // the tenant has received its quantum for this round
 	prev, next  *turn
 }
 
-// Slots is a fixed number of ingress places with a fair queue of waiters. It is owned by one loop.
+// Slots is a counting semaphore that limits the publishes in flight on one loop. Waiters are
+// admitted fairly across tenants, and each released slot admits exactly one waiter. It must be used
+// only on its loop.
 //
-// Invariants: inUse <= size; owed <= size-inUse; owed <= waiting. Outside Release owed is 0, and waiters exist
-// only while inUse == size.
+// Invariants: inUse <= size, reserved <= size-inUse, and reserved <= waiting. Outside Release,
+// reserved is 0 and waiters exist only while inUse == size.
 type Slots struct {
 	size, inUse int
 	waiting     int
-	// owed counts free slots that a waiter is about to get: nonzero only inside Release.
+	// reserved counts free slots that are about to be given to waiters. It is nonzero only during
+	// Release.
 	owed      int
-	admitting bool // a Release further up the stack is admitting
+	admitting bool // an outer call to Release is admitting waiters
 
-	turns   map[uint64]*turn // those in the ring: tenants with waiters, and serving
-	current *turn            // whose visit it is; ring of turns
-	serving *turn            // whose waiter is being told; stays in the ring until that returns
-	spare   *turn            // turns to use again, linked by next
+	turns   map[uint64]*turn // the queues in the circular list, by tenant
+	current *turn            // the queue that the round robin is visiting
+	serving *turn            // stays in the list while its waiter's OnAdmit runs
+	spare   *turn            // unused queues, linked by next
 
 	admitted         uint64
 	freedWhileWaited uint64
@@ -58,26 +64,27 @@ type Slots struct {
 
 // SlotStats is a snapshot of Slots.
 type SlotStats struct {
-	Size    int // slots in all
-	InUse   int // slots taken
-	Waiting int // waiters queued
-	// Admitted counts waiters that got a slot from the queue; FreedWhileWaiting counts slots freed while
-	// a waiter was there to take them. Their ratio must stay at 1.
+	Size    int // total number of slots
+	InUse   int // slots currently held
+	Waiting int // waiters currently queued
+	// Admitted counts waiters that received a slot. FreedWhileWaiting counts slots that were
+	// released while a waiter was queued for them. The two counters are equal unless a wake-up was
+	// lost or wasted.
 	Admitted, FreedWhileWaiting uint64
-	Freed                       uint64 // slots freed in all
+	Freed                       uint64 // total number of slots released
 }
 
-// NewSlots returns n free slots, n >= 1.
+// NewSlots returns a semaphore with n free slots. It panics if n is less than 1.
 func NewSlots(n int) *Slots {
 	if n < 1 {
-		panic(fmt.Sprintf("BUG: core: %d slots", n))
+		panic(fmt.Sprintf("BUG: core: invalid slot count %d", n))
 	}
 	return &Slots{size: n, turns: make(map[uint64]*turn)}
 }
 
-// Acquire takes a slot for w and returns true, or queues w and returns false; then w.Admittee is told
-// once it has one. w is queued when its tenant has waiters or no slot is free beyond those that waiters
-// are about to get.
+// Acquire takes a slot for w and returns true, or queues w and returns false. It never blocks. A
+// queued waiter is notified through w.Handler when it has a slot. The waiter is queued if its
+// tenant already has waiters or if every free slot is reserved for other waiters.
 func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 	l.AssertOwner()
 	if w.turn != nil {
@@ -90,7 +97,7 @@ func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 		return true
 	}
 	if w.Admittee == nil || w.Bytes < 0 {
-		panic(fmt.Sprintf("BUG: core: waiter of tenant %d with admittee %v and %d bytes", w.Tenant, w.Admittee, w.Bytes))
+		panic(fmt.Sprintf("BUG: core: waiter of tenant %d with handler %v and %d bytes", w.Tenant, w.Admittee, w.Bytes))
 	}
 	if q == nil {
 		q = s.joinTurns(w.Tenant)
@@ -109,7 +116,8 @@ func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 	return false
 }
 
-// TryAcquire takes a slot for a newcomer of tenant and returns true, where Acquire would not queue it.
+// TryAcquire takes a slot for the tenant and returns true if Acquire would not have to queue.
+// Otherwise it returns false and changes nothing.
 func (s *Slots) TryAcquire(l *Loop, tenant uint64) bool {
 	l.AssertOwner()
 	q := s.turns[tenant]
@@ -120,9 +128,9 @@ func (s *Slots) TryAcquire(l *Loop, tenant uint64) bool {
 	return true
 }
 
-// Release frees k slots and admits exactly as many waiters as there are slots for: the oldest of each
-// tenant, tenants in deficit round robin by bytes. Called from inside OnAdmit it only frees; the Release
-// that is admitting goes on with what was freed.
+// Release frees k slots and admits one waiter per freed slot. Tenants are served by deficit round
+// robin, and each tenant's waiters in arrival order. A call from within OnAdmit only frees the
+// slots; the outer call admits the waiters, which avoids unbounded recursion.
 func (s *Slots) Release(l *Loop, k int) {
 	l.AssertOwner()
 	if k < 0 || k > s.inUse {
@@ -141,7 +149,7 @@ func (s *Slots) Release(l *Loop, k int) {
 		s.inUse++
 		s.admitted++
 		w.Admittee.OnAdmit(l)
-		// A tenant that queued again from inside OnAdmit never stopped waiting: it keeps its turn.
+		// A tenant that queued another waiter during OnAdmit keeps its position and its deficit.
 		if q := s.serving; q.first == nil {
 			s.leaveTurns(q)
 		}
@@ -150,8 +158,8 @@ func (s *Slots) Release(l *Loop, k int) {
 	s.admitting = false
 }
 
-// Cancel removes w from the queue and returns true; false when w is not queued, because it has its
-// slot or never waited. A slot that was on its way to w goes to the next waiter.
+// Cancel removes w from the queue and reports whether it was queued. A slot that was reserved for w
+// goes to the next waiter.
 func (s *Slots) Cancel(w *Waiter) bool {
 	if w.turn == nil {
 		return false
@@ -164,7 +172,7 @@ func (s *Slots) Cancel(w *Waiter) bool {
 	return true
 }
 
-// Stats returns the counters.
+// Stats returns a snapshot of the counters.
 func (s *Slots) Stats() SlotStats {
 	return SlotStats{
 		Size: s.size, InUse: s.inUse, Waiting: s.waiting,
@@ -172,18 +180,20 @@ func (s *Slots) Stats() SlotStats {
 	}
 }
 
+// reserve sets k free slots aside for waiters.
 func (s *Slots) owe(k int) {
 	s.owed += k
 	s.freedWhileWaited += uint64(k)
 }
 
-// take removes and returns the waiter whose turn it is. There is one.
+// dequeue removes and returns the next waiter in deficit round robin order. At least one waiter
+// must be queued.
 func (s *Slots) take() *Waiter {
 	for {
 		q := s.current
 		w := q.first
 		if q.next == q {
-			// Alone there is nobody to be fair to.
+			// A single tenant needs no deficit accounting.
 			s.serving = q
 			s.remove(w)
 			return w
@@ -203,8 +213,8 @@ func (s *Slots) take() *Waiter {
 	}
 }
 
-// remove unlinks w. A tenant without waiters leaves the ring and loses what is left of its turn, unless it is
-// being served.
+// remove unlinks w. If its tenant has no other waiters, the tenant leaves the round robin and
+// forfeits its deficit, unless the tenant is currently being served.
 func (s *Slots) remove(w *Waiter) {
 	q := w.turn
 	if w.prev == nil {
@@ -224,7 +234,7 @@ func (s *Slots) remove(w *Waiter) {
 	}
 }
 
-// joinTurns gives tenant a queue, last in the present round.
+// addTenant creates an empty queue for the tenant at the end of the current round.
 func (s *Slots) joinTurns(tenant uint64) *turn {
 	q := s.spare
 	if q == nil {
@@ -238,7 +248,8 @@ func (s *Slots) joinTurns(tenant uint64) *turn {
 		s.current = q
 	} else {
 		if s.current.next == s.current {
-			// Whoever was alone carries nothing over: the two start level.
+			// Reset the tenant that had no competition, so that both tenants start without a
+			// deficit.
 			s.current.deficit, s.current.visited = 0, false
 		}
 		q.prev, q.next = s.current.prev, s.current
@@ -248,6 +259,7 @@ func (s *Slots) joinTurns(tenant uint64) *turn {
 	return q
 }
 
+// removeTenant takes an empty queue out of the round robin and keeps it for reuse.
 func (s *Slots) leaveTurns(q *turn) {
 	delete(s.turns, q.tenant)
 	if q.next == q {

@@ -5,26 +5,29 @@ import (
 	"time"
 )
 
-// counters are written by the owner of a loop (all but wakes) or by whoever signals it (wakes),
-// and read from anywhere.
+// counters holds a loop's statistics, which any goroutine may read. The loop's owner writes them,
+// except for wakes, which the signalling goroutine increments.
 type counters struct {
 	passes, tasks, steps atomic.Uint64
-	progress             atomic.Int64 // start of the last pass that did something
+	progress             atomic.Int64 // start time of the last pass that did any work
 	worked               atomic.Int64
 	wakes                atomic.Uint64
 }
 
-// setWorking starts or stops the count of the time worked. While it runs, the counter lacks the time of the reader's
-// clock, and its lowest bit says so. Passes that follow each other do not touch it.
+// setWorking starts or stops measuring busy time. The lowest bit of stats.busyTime is set during a
+// measurement. The other bits then hold the accumulated time minus the start time, so a reader adds
+// the current time. Consecutive passes do not update the counter.
 func (l *Loop) setWorking(working bool, now time.Duration) {
-	if l.working = working; working {
+	l.working = working
+	if working {
 		l.stats.worked.Add(1 - int64(now)<<1)
 	} else {
 		l.stats.worked.Add(int64(now)<<1 - 1)
 	}
 }
 
-// step is called after the task i of a batch. It shows that a long pass moves.
+// recordProgress is called after task i of a batch. It lets the watchdog distinguish a long pass
+// from a stuck pass.
 func (l *Loop) step(i int) {
 	if i%8 == 7 {
 		l.stats.steps.Add(1)
@@ -34,19 +37,20 @@ func (l *Loop) step(i int) {
 // LoopStats is a snapshot of a loop's counters for metrics and for the watchdog.
 type LoopStats struct {
 	ID     ID
-	Passes uint64        // begun
-	Tasks  uint64        // run, counted at the end of a pass
-	Steps  uint64        // rises within a pass that runs many tasks
-	Wakes  uint64        // signals to the loop's goroutine
-	Worked time.Duration // in passes; not parked or spinning
-	// LastProgress is the start of the last pass that ran, fired, did or sent anything, on the group's clock.
+	Passes uint64        // passes started
+	Tasks  uint64        // tasks run; updated at the end of each pass
+	Steps  uint64        // increases during a pass that runs many tasks
+	Wakes  uint64        // wake-ups of the loop's goroutine
+	Worked time.Duration // time spent in passes, excluding spinning
+	// LastProgress is the start time, on the group's clock, of the last pass that did any work.
 	LastProgress time.Duration
-	Inbox        int  // tasks posted and not drained
-	Rings        int  // tasks in the rings to this core
-	Busy         bool // a pass runs, or its goroutine is about to run one
+	Inbox        int  // tasks waiting in the inbox
+	Rings        int  // tasks waiting in the inbound rings
+	Busy         bool // a pass is running or about to start
 }
 
-// StatsOffCore returns a snapshot. The fields are read one by one, not at one moment.
+// StatsOffCore returns the loop's counters. The fields are read separately, so they may be slightly
+// inconsistent with each other.
 func (l *Loop) StatsOffCore() LoopStats {
 	s := LoopStats{
 		ID:           l.id,
@@ -59,7 +63,8 @@ func (l *Loop) StatsOffCore() LoopStats {
 		Busy:         l.state.Load() != parked,
 	}
 	worked := l.stats.worked.Load()
-	if s.Worked = time.Duration(worked >> 1); worked&1 != 0 {
+	s.Worked = time.Duration(worked >> 1)
+	if worked&1 != 0 {
 		s.Worked += l.g.cfg.Now()
 	}
 	for i := range l.in {
@@ -68,12 +73,12 @@ func (l *Loop) StatsOffCore() LoopStats {
 	return s
 }
 
-// StalledSince reports whether work waited and nothing moved between prev and s, two snapshots of one loop
-// that the caller took some time apart (the broker's watchdog: 2 s): a pass that does not end, a
-// goroutine that does not get to run, or tasks that wait while none runs.
+// StalledSince reports whether the loop had work but made no progress between the snapshots prev
+// and s. This detects a pass that never ends, a goroutine that is not scheduled, and queued tasks
+// that never run. The broker's watchdog takes snapshots 2 s apart.
 func (s LoopStats) StalledSince(prev LoopStats) bool {
 	if s.Steps != prev.Steps {
-		return false // swamped, and a restart would not help
+		return false // overloaded, but making progress
 	}
 	if s.Busy && prev.Busy && s.Passes == prev.Passes {
 		return true
@@ -82,7 +87,7 @@ func (s LoopStats) StalledSince(prev LoopStats) bool {
 	return waits && s.Tasks == prev.Tasks
 }
 
-// Metrics calls emit for each figure of s, with the name that users see.
+// Metrics calls emit with the exported name and the value of each metric in s.
 func (s LoopStats) Metrics(emit func(name string, value float64)) {
 	emit("felix_core_passes_total", float64(s.Passes))
 	emit("felix_core_tasks_total", float64(s.Tasks))

@@ -2,20 +2,20 @@ package core
 
 import "time"
 
-// Timer is one pending call on a loop. It is embedded in the struct it serves and owned by that
-// struct's loop; the zero value is not armed.
+// A Timer is a scheduled callback on a loop. Embed it in the struct that uses it, and access it
+// only on that struct's loop. The zero value is a timer that is not armed.
 type Timer struct {
 	at    time.Duration // deadline on the group's clock
-	seq   uint64        // order of arming: breaks ties, and keeps a sweep from running what it armed
-	place int           // place in the heap plus one; 0 when not armed
+	seq   uint64        // arming order; breaks ties between equal deadlines
+	place int           // index in the heap plus one; 0 while not armed
 	fire  func(l *Loop)
 }
 
 // Armed reports whether the timer is waiting for its deadline.
 func (t *Timer) Armed() bool { return t.place != 0 }
 
-// timers is a binary heap by deadline, then by order of arming. It holds pointers into the structs
-// that embed the timers, so arming allocates nothing once the heap has reached its size.
+// A timerHeap is a binary min-heap that is ordered by deadline and then by arming order. It stores
+// pointers to embedded timers, so arming does not allocate once the heap has grown.
 type timers struct {
 	heap []*Timer
 	seq  uint64
@@ -63,7 +63,7 @@ func (h *timers) before(a, b *Timer) bool {
 	return a.seq < b.seq
 }
 
-// fix moves t up or down to where its deadline belongs.
+// fix restores the heap order after t's deadline has changed.
 func (h *timers) fix(t *Timer) {
 	i := t.place - 1
 	for i > 0 {

@@ -1,7 +1,9 @@
-// Package machine checks whether a Linux machine is set up well for a broker: disk, buffers, limits, CPUs, kernel.
+// Package machine checks whether a Linux host is configured well for a broker. It inspects the
+// disk, socket buffers, resource limits, CPUs and kernel features.
 //
-// The broker runs the checks for `felix doctor`, since only its own process sees its mounts, limits and sandbox. They
-// are advice. What hurts users is a problem of package health, and no check changes an exit code.
+// The broker runs the checks on behalf of `felix doctor`, because only the broker's process sees
+// its own mounts, limits and sandbox. The results are advisory and never change an exit code.
+// Package health reports the conditions that affect users.
 package machine
 
 import (
@@ -21,30 +23,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A Mark says how a value compares with its limit.
+// A Status is the result of a check.
 type Mark string
 
+// The possible results of a check.
 const (
 	OK      Mark = "ok"
 	Warn    Mark = "WARN"
-	Unknown Mark = "-" // the machine does not show it
+	Unknown Mark = "-" // the host does not expose the value
 )
 
-// A Check is one thing that was looked at.
+// A Check is the result of inspecting one property of the host.
 type Check struct {
 	Name   string `json:"name"`
 	Mark   Mark   `json:"mark"`
 	Value  string `json:"value"`
-	Limit  string `json:"limit"`            // what is wanted
-	Remedy string `json:"remedy,omitempty"` // with Warn
-	Sysctl string `json:"sysctl,omitempty"` // name=value, where that is the remedy
+	Limit  string `json:"limit"`            // the recommended value
+	Remedy string `json:"remedy,omitempty"` // set if the status is Warn
+	Sysctl string `json:"sysctl,omitempty"` // name=value, if a sysctl is the remedy
 }
 
-// Judge returns c with its mark. One without a value is Unknown.
+// Evaluate returns c with the status OK if met is true, and with the status Warn and the given
+// remedy otherwise. A check without a value gets the status Unknown.
 func (c Check) Judge(met bool, remedy string) Check {
 	switch {
 	case c.Value == "":
-		return c.unknown("not shown")
+		return c.unknown("not available")
 	case met:
 		c.Mark = OK
 	default:
@@ -58,34 +62,36 @@ func (c Check) unknown(value string) Check {
 	return c
 }
 
-// A Report is the checks of one machine.
+// A Report holds the results of all checks on one host.
 type Report struct {
 	Host   string  `json:"host"`
-	Boot   string  `json:"boot_id"` // the same for all processes of a running kernel
+	Boot   string  `json:"boot_id"` // identifies the running kernel, also across containers
 	Checks []Check `json:"checks"`
 }
 
-// An Examiner looks at the machine of this process. It may be used from any goroutine.
+// An Inspector checks the host on which this process runs. It is safe for concurrent use.
 type Examiner struct {
 	root, data string
 	now        func() time.Time
-	syncing    chan struct{} // holds a token while syncs are timed, so that a hung disk costs one goroutine
+	// syncing is held while syncs are timed, so that a hung disk blocks at most one goroutine.
+	syncing chan struct{}
 }
 
-// NewExaminer returns one that finds /proc and /sys below root, which is empty but in tests. Without a data directory
-// it leaves the disk out.
+// NewInspector returns an Inspector that reads /proc and /sys below root, which is empty except in
+// tests. If the data directory is empty, the disk checks are skipped.
 func NewExaminer(root, data string, now func() time.Time) *Examiner {
 	return &Examiner{root, data, now, make(chan struct{}, 1)}
 }
 
-// Examine runs all checks. backend is how the broker writes its log, empty without a broker.
+// Inspect runs all checks. It blocks for up to 2 s while it times disk syncs. backend names the
+// broker's I/O backend and is empty if no broker is running.
 func (e *Examiner) Examine(backend string) *Report {
 	checks := append(e.disk(), e.buffer("receive buffer", "rmem_max"), e.buffer("send buffer", "wmem_max"),
 		e.openFiles(), e.governor(), e.numa(), aes(), e.cgroup(), e.kernel(), ring(backend))
 	return &Report{e.read("/proc/sys/kernel/hostname"), e.read("/proc/sys/kernel/random/boot_id"), checks}
 }
 
-// read returns the content of a small file, "" where there is none.
+// read returns the trimmed content of a small file, or "" if the file cannot be read.
 func (e *Examiner) read(path ...string) string {
 	content, _ := os.ReadFile(e.root + filepath.Join(path...))
 	return strings.TrimSpace(string(content))
@@ -101,36 +107,37 @@ func (e *Examiner) glob(pattern string) []string {
 
 func (e *Examiner) disk() []Check {
 	if e.data == "" {
-		return []Check{Check{Name: "disk"}.unknown("give --data DIRECTORY")}
+		return []Check{Check{Name: "disk"}.unknown("pass --data DIRECTORY")}
 	}
-	dir, _ := filepath.Abs(e.data) // what is wrong with it shows below
+	dir, _ := filepath.Abs(e.data) // an invalid path is reported below
 	dir, err := filepath.EvalSymlinks(dir)
 	var space unix.Statfs_t
 	if err := cmp.Or(err, unix.Statfs(dir, &space)); err != nil {
-		return []Check{Check{Name: "disk", Value: err.Error()}.Judge(false, "Look whether the disk is mounted.")}
+		return []Check{Check{Name: "disk", Value: err.Error()}.Judge(false, "Check that the disk is mounted.")}
 	}
 	size := func(blocks uint64) string { return humanize.IBytes(blocks * uint64(space.Bsize)) }
-	usable := space.Blocks - space.Bfree + space.Bavail // without what is reserved, as df and the problems count
+	usable := space.Blocks - space.Bfree + space.Bavail // excludes reserved blocks, as df does
 	free := Check{Name: "free", Value: size(space.Bavail) + " of " + size(usable), Limit: "at least 10 %"}
 	m := e.mountOf(dir)
 	system := Check{Name: "file system", Value: strings.TrimSpace(m.kind + " " + m.point), Limit: "ext4 or xfs"}
 	remedy := "Put " + dir + " on ext4 or xfs, which overwrite the log's files in place."
 	if m.kind == "tmpfs" || m.kind == "overlay" {
-		remedy = "Records go with the next boot or container. Put " + dir + " on a disk or a volume."
+		remedy = "Records are lost when the host reboots or the container is replaced. Put " + dir + " on a disk or a volume."
 	}
 	return []Check{
 		e.drive(m.device), system.Judge(m.kind == "ext4" || m.kind == "xfs", remedy), m.check(),
-		free.Judge(space.Bavail >= usable/10, "Make the disk larger, or give streams a retention."), e.sync(),
+		free.Judge(space.Bavail >= usable/10, "Enlarge the disk, or set retention limits on streams."), e.sync(),
 	}
 }
 
-// A mount is a line of mountinfo; see proc_pid_mountinfo(5).
+// A mount is a parsed line of /proc/self/mountinfo; see proc_pid_mountinfo(5).
 type mount struct {
 	device, point, kind string
-	own, super          string // options of the mount, and of its file system
+	own, super          string // per-mount and per-superblock options
 }
 
-// mountOf returns the innermost mount that holds dir; of several at one point the last.
+// mountOf returns the innermost mount that contains dir. If several mounts share a mount point, it
+// returns the last.
 func (e *Examiner) mountOf(dir string) (m mount) {
 	for line := range strings.Lines(e.read("/proc/self/mountinfo")) {
 		before, after, _ := strings.Cut(line, " - ")
@@ -146,20 +153,22 @@ func (e *Examiner) mountOf(dir string) (m mount) {
 	return m
 }
 
-// harmfulOptions are mount options with their remedies, the worst first.
+// harmfulOptions lists mount options that harm durability or latency, with their remedies, most
+// severe first.
 var harmfulOptions = [][2]string{
-	{"ro", "Nothing can be written. The kernel's log says whether an error has made it so: dmesg"},
+	{"ro", "The file system is read-only. Check dmesg for a disk error."},
 	{"nobarrier", "A power cut can lose acknowledged records. Mount without it."},
 	{"barrier=0", "A power cut can lose acknowledged records. Mount without it."},
 	{"sync", "Every write waits for the disk. Mount without it."},
 	{"data=journal", "Every record is written twice. Mount without it."},
-	{"discard", "Syncs can wait behind deleted files. Mount without it, and enable fstrim.timer."},
+	{"discard", "Syncs can be delayed by file deletions. Mount without it, and enable fstrim.timer."},
 }
 
 func (m mount) check() Check {
-	c := Check{Name: "mount options", Limit: "none that harms syncs"}
+	c := Check{Name: "mount options", Limit: "no harmful options"}
 	for _, harmful := range harmfulOptions {
-		if c.Value = harmful[0]; slices.Contains(strings.Split(m.own+","+m.super, ","), c.Value) {
+		c.Value = harmful[0]
+		if slices.Contains(strings.Split(m.own+","+m.super, ","), c.Value) {
 			return c.Judge(false, harmful[1])
 		}
 	}
@@ -168,35 +177,37 @@ func (m mount) check() Check {
 }
 
 func (e *Examiner) drive(device string) Check {
-	c := Check{Name: "disk", Limit: "SSD, best local NVMe"}
+	c := Check{Name: "disk", Limit: "SSD, ideally local NVMe"}
 	path, err := filepath.EvalSymlinks(e.root + "/sys/dev/block/" + device)
 	if err != nil || device == "" {
 		return c.unknown("no block device")
 	}
-	if path = strings.TrimPrefix(path, e.root); e.read(path, "partition") != "" {
+	path = strings.TrimPrefix(path, e.root)
+	if e.read(path, "partition") != "" {
 		path = filepath.Dir(path)
 	}
 	name := strings.TrimSpace(filepath.Base(path) + " " + e.read(path, "device/model"))
 	spins := e.read(path, "queue/rotational") == "1"
 	if spins && (strings.Contains(path, "/virt") || strings.Contains(name, "Virtual")) {
-		return c.unknown(name + ", virtual") // these claim to spin, whatever is behind them
+		return c.unknown(name + ", virtual") // virtual disks always claim to be rotational
 	}
-	if c.Value = name + ", SSD"; spins {
+	c.Value = name + ", SSD"
+	if spins {
 		c.Value = name + ", spinning"
 	}
-	return c.Judge(!spins, "Every durable ack waits for the platter. Move the data directory to an SSD.")
+	return c.Judge(!spins, "Every durable ack waits for a rotating disk. Move the data directory to an SSD.")
 }
 
-// Bounds of timing syncs, which competes with the log for the disk.
+// Limits of the sync measurement, which competes with the log for the disk.
 const (
 	syncRounds  = 15
-	syncBudget  = 200 * time.Millisecond // no round starts after it
+	syncBudget  = 200 * time.Millisecond // no round starts after this time
 	syncTimeout = 2 * time.Second
 )
 
 func (e *Examiner) sync() Check {
-	c := Check{Name: "sync", Value: "no answer in " + syncTimeout.String(), Limit: "at most 2 ms"}
-	const remedy = "Every durable ack takes as long. Stop what else writes there, or use a faster disk."
+	c := Check{Name: "sync", Value: "no response in " + syncTimeout.String(), Limit: "at most 2 ms"}
+	const remedy = "Every durable ack takes this long. Stop other writers on this disk, or use a faster disk."
 	done, timeout := make(chan Check, 1), time.After(syncTimeout)
 	select {
 	case e.syncing <- struct{}{}:
@@ -206,7 +217,8 @@ func (e *Examiner) sync() Check {
 	go func(c Check) {
 		median, err := e.timeSyncs()
 		<-e.syncing
-		if c.Value = fmt.Sprintf("%.2f ms for 4 KiB, median", median.Seconds()*1000); err != nil {
+		c.Value = fmt.Sprintf("%.2f ms for 4 KiB, median", median.Seconds()*1000)
+		if err != nil {
 			done <- c.unknown(cmp.Or(errors.Unwrap(err), err).Error())
 		} else {
 			done <- c.Judge(median <= 2*time.Millisecond, remedy)
@@ -220,7 +232,8 @@ func (e *Examiner) sync() Check {
 	}
 }
 
-// timeSyncs overwrites a block and syncs it, as the log does.
+// timeSyncs returns the median time to overwrite and sync a 4 KiB block, which resembles a log
+// write.
 func (e *Examiner) timeSyncs() (median time.Duration, err error) {
 	file, err := os.CreateTemp(e.data, ".sync-*")
 	if err != nil {
@@ -239,18 +252,20 @@ func (e *Examiner) timeSyncs() (median time.Duration, err error) {
 		}
 		took = append(took, e.now().Sub(start))
 	}
-	took = slices.Sorted(slices.Values(took[1:])) // the first one has allocated the block
+	took = slices.Sorted(slices.Values(took[1:])) // the first sync also allocated the block
 	return took[len(took)/2], nil
 }
 
 func (e *Examiner) buffer(name, key string) Check {
-	const asked, recommended = 7 << 20, 16 << 20 // by package udp and by quic-go; with room to spare
+	// Package udp and quic-go request 7 MiB. The recommendation leaves a margin.
+	const asked, recommended = 7 << 20, 16 << 20
 	c, setting := Check{Name: name, Limit: "at least 7 MiB"}, fmt.Sprintf("net.core.%s=%d", key, recommended)
 	most, err := strconv.ParseUint(e.read("/proc/sys/net/core", key), 10, 64)
 	if err == nil {
 		c.Value = humanize.IBytes(most)
 	}
-	if c = c.Judge(most >= asked, "As root, for "+setting+": felix doctor --fix"); c.Mark == Warn {
+	c = c.Judge(most >= asked, "To set "+setting+", run as root: felix doctor --fix")
+	if c.Mark == Warn {
 		c.Sysctl = setting
 	}
 	return c
@@ -263,7 +278,7 @@ func (e *Examiner) openFiles() Check {
 		c.Value = humanize.Comma(most) + " allowed"
 	}
 	return c.Judge(most >= 65535,
-		"Clients and segments take one each. In a shell: ulimit -n 1048576. In the unit: LimitNOFILE=1048576")
+		"Each connection and segment needs a file descriptor. In a shell: ulimit -n 1048576. In the unit: LimitNOFILE=1048576")
 }
 
 func (e *Examiner) governor() Check {
@@ -273,10 +288,10 @@ func (e *Examiner) governor() Check {
 	}
 	slices.Sort(all)
 	c := Check{Name: "CPU governor", Value: strings.Join(slices.Compact(all), ", "), Limit: "performance"}
-	return c.Judge(c.Value == c.Limit, "An idle CPU answers late. As root: cpupower frequency-set -g performance")
+	return c.Judge(c.Value == c.Limit, "An idle CPU responds slowly. As root: cpupower frequency-set -g performance")
 }
 
-// numa counts the nodes on whose CPUs the process may run.
+// checkNUMA counts the NUMA nodes on whose CPUs the process may run.
 func (e *Examiner) numa() Check {
 	_, list, _ := strings.Cut(e.read("/proc/self/status"), "Cpus_allowed_list:")
 	list, _, _ = strings.Cut(list, "\n")
@@ -290,10 +305,10 @@ func (e *Examiner) numa() Check {
 	if used > 0 {
 		c.Value = fmt.Sprintf("runs on %d of %d nodes", used, len(nodes))
 	}
-	return c.Judge(used == 1, "Records cross between sockets. In the unit: NUMAPolicy=bind, NUMAMask=0, CPUAffinity=numa")
+	return c.Judge(used == 1, "Memory access across NUMA nodes is slow. In the unit: NUMAPolicy=bind, NUMAMask=0, CPUAffinity=numa")
 }
 
-// cpuList reads a list such as 0-3,8.
+// parseCPUList parses a CPU list such as "0-3,8".
 func cpuList(text string) (cpus []int) {
 	for part := range strings.SplitSeq(text, ",") {
 		var first, last int
@@ -310,7 +325,7 @@ func aes() Check {
 	if cpu.X86.HasAES && cpu.X86.HasPCLMULQDQ || cpu.ARM64.HasAES && cpu.ARM64.HasPMULL {
 		c.Value = c.Limit
 	}
-	return c.Judge(c.Value == c.Limit, "TLS takes several times the CPU. Give a VM the CPU model of its host.")
+	return c.Judge(c.Value == c.Limit, "TLS needs several times more CPU. Give a VM the CPU model of its host.")
 }
 
 func (e *Examiner) cgroup() Check {
@@ -331,13 +346,15 @@ func (e *Examiner) cgroup() Check {
 	if memory < noLimit {
 		c.Value += ", " + humanize.IBytes(uint64(memory)) + " of memory"
 	}
-	return c.Judge(cpus == noLimit, "A used quota stops all threads. Take CPUQuota or limits.cpu out of the unit or pod.")
+	return c.Judge(cpus == noLimit, "An exhausted quota throttles all threads. Remove CPUQuota from the unit, or limits.cpu from the pod.")
 }
 
-// noLimit is below what version 1 of cgroups writes for none.
+// noLimit means that a cgroup has no limit. It is below the value that cgroup v1 reports in that
+// case.
 const noLimit = 1 << 62
 
-// cgroupLimit returns the least positive limit of the cgroup of the process and those above it, in either version.
+// cgroupLimit returns the smallest positive limit among the process's cgroup and its ancestors. It
+// supports cgroup v1 and v2.
 func (e *Examiner) cgroupLimit(controller string, limitOf func(dir string) float64) float64 {
 	least := float64(noLimit)
 	for _, dir := range CgroupDirs("/sys/fs/cgroup", e.read("/proc/self/cgroup"), controller) {
@@ -348,8 +365,8 @@ func (e *Examiner) cgroupLimit(controller string, limitOf func(dir string) float
 	return least
 }
 
-// CgroupDirs returns the directories under root of the cgroups that /proc/self/cgroup names for a controller, in either
-// version, and of those above them.
+// CgroupDirs returns the directories below root of the process's cgroup for a controller and of all
+// its ancestors. cgroups is the content of /proc/self/cgroup. It supports cgroup v1 and v2.
 func CgroupDirs(root, cgroups, controller string) (dirs []string) {
 	for line := range strings.Lines(cgroups) {
 		_, line, _ = strings.Cut(strings.TrimSpace(line), ":")
@@ -368,9 +385,9 @@ func CgroupDirs(root, cgroups, controller string) (dirs []string) {
 	return dirs
 }
 
-// kernel tries the socket options that package udp uses.
+// checkKernel tests whether the kernel supports the socket options that package udp uses.
 func (e *Examiner) kernel() Check {
-	c := Check{Name: "kernel", Value: e.read("/proc/sys/kernel/osrelease"), Limit: "GRO, GSO, steering"}
+	c := Check{Name: "kernel", Value: e.read("/proc/sys/kernel/osrelease"), Limit: "GRO, GSO, reuseport BPF"}
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return c.unknown(err.Error())
@@ -385,13 +402,14 @@ func (e *Examiner) kernel() Check {
 	try("GRO", unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO, 1))
 	try("GSO", unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_SEGMENT, 1200))
 	program := unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET}}
-	try("steering", unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
+	try("reuseport BPF", unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
 		unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_REUSEPORT_CBPF, &program))
-	return c.Judge(met, "QUIC takes more CPU. Linux has all three from 5.0 on, unless a sandbox hides them.")
+	return c.Judge(met, "QUIC needs more CPU. Linux 5.0 and later support all three features, unless a sandbox blocks them.")
 }
 
-// ring takes the broker's word for io_uring, since a seccomp filter may kill a process that tries it.
+// checkIOBackend evaluates the backend that the broker reports. It does not probe io_uring itself,
+// because a seccomp filter may kill a process that tries.
 func ring(backend string) Check {
 	return Check{Name: "log writes", Value: backend, Limit: "io_uring"}.Judge(backend != "sync",
-		"Each sync holds a thread. Look at storage_backend, kernel.io_uring_disabled and the seccomp profile.")
+		"Each sync blocks a thread. Check storage_backend, kernel.io_uring_disabled and the seccomp profile.")
 }
