@@ -10,10 +10,10 @@ import (
 // Allowed returns, in ascending order, the CPU numbers in the affinity mask that the process had
 // when it started. The caller owns the slice. It fails only if the mask could not be read.
 func Allowed() ([]int, error) {
-	if start.err != nil {
-		return nil, fmt.Errorf("affinity: read the CPU mask: %w", start.err)
+	if initialMask.err != nil {
+		return nil, fmt.Errorf("affinity: read the CPU mask: %w", initialMask.err)
 	}
-	return slices.Clone(start.cpus), nil
+	return slices.Clone(initialMask.cpus), nil
 }
 
 // Pin restricts the calling OS thread to one CPU. The caller must have called runtime.LockOSThread.
@@ -25,9 +25,9 @@ func Pin(cpu int) error {
 	}
 	if !slices.Contains(allowed, cpu) {
 		return fmt.Errorf("affinity: CPU %d is not among the CPUs this process may use (%s): "+
-			"choose one of these, or start the process with a wider mask (taskset, cpuset)", cpu, ranges(allowed))
+			"choose one of these, or start the process with a wider mask (taskset, cpuset)", cpu, formatCPUList(allowed))
 	}
-	if err := setThread([]int{cpu}); err != nil {
+	if err := setThreadMask([]int{cpu}); err != nil {
 		return fmt.Errorf("affinity: pin the thread to CPU %d: %w", cpu, err)
 	}
 	return nil
@@ -35,7 +35,7 @@ func Pin(cpu int) error {
 
 // formatCPUList formats ascending CPU numbers in the list format of the kernel and taskset, such as
 // "0-3,8".
-func ranges(cpus []int) string {
+func formatCPUList(cpus []int) string {
 	if len(cpus) == 0 {
 		return "none"
 	}

@@ -32,7 +32,7 @@ func TestRanges(t *testing.T) {
 		"0-3,8":     {0, 1, 2, 3, 8},
 		"1,3-5,7-8": {1, 3, 4, 5, 7, 8},
 	} {
-		if got := ranges(cpus); got != want {
+		if got := formatCPUList(cpus); got != want {
 			t.Errorf("ranges(%v) = %q, want %q", cpus, got, want)
 		}
 	}

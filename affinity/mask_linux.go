@@ -12,7 +12,7 @@ const maxCPUs = 65536
 
 // initialMask is the affinity mask of the main thread, read before any thread could be pinned. It
 // is never modified.
-var start = currentMask()
+var initialMask = currentMask()
 
 // A mask is the result of reading an affinity mask.
 type mask struct {
@@ -45,7 +45,7 @@ func currentMask() mask {
 }
 
 // setThreadMask sets the affinity mask of the calling thread. cpus must be sorted and not empty.
-func setThread(cpus []int) error {
+func setThreadMask(cpus []int) error {
 	set := unix.NewCPUSet(cpus[len(cpus)-1] + 1)
 	for _, cpu := range cpus {
 		set.Set(cpu)

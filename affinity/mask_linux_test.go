@@ -54,7 +54,7 @@ func TestPinOutsideTheAllowedSet(t *testing.T) {
 				t.Errorf("Pin(%d) succeeded", cpu)
 				continue
 			}
-			for _, want := range []string{"CPU " + map[int]string{-1: "-1", 1 << 20: "1048576"}[cpu], "(" + ranges(before.cpus) + ")", "taskset"} {
+			for _, want := range []string{"CPU " + map[int]string{-1: "-1", 1 << 20: "1048576"}[cpu], "(" + formatCPUList(before.cpus) + ")", "taskset"} {
 				if !strings.Contains(err.Error(), want) {
 					t.Errorf("Pin(%d): %q lacks %q", cpu, err, want)
 				}

@@ -286,13 +286,13 @@ func (b *Broker) node() (n admin.Node) {
 const StallDir = "stall"
 
 func (b *Broker) doctor() admin.Doctor {
-	examiner := machine.NewExaminer("", b.dir.path, time.Now)
+	examiner := machine.NewInspector("", b.dir.path, time.Now)
 	examine := func() *machine.Report {
 		backend := ""
 		for _, lane := range b.store.stats() {
 			backend = cmp.Or(backend, lane.Backend)
 		}
-		return examiner.Examine(backend)
+		return examiner.Inspect(backend)
 	}
 	return admin.Doctor{Examine: examine, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.path, StallDir)}
 }
@@ -351,9 +351,9 @@ func (b *Broker) makeCores() (err error) {
 // pass, and answers leave before records are offered to subscribers.
 func (b *Broker) addAgents() {
 	for i, loop := range b.group.Loops() {
-		loop.AddAgent(b.hosts[i].Lanes())
-		loop.AddAgent(b.server.Agent(loop.ID()))
-		loop.AddAgent(b.hosts[i])
+		loop.AddPoller(b.hosts[i].Lanes())
+		loop.AddPoller(b.server.Agent(loop.ID()))
+		loop.AddPoller(b.hosts[i])
 	}
 }
 

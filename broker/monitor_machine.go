@@ -65,7 +65,7 @@ func (g *machineGauge) measure(t *traffic) health.Broker {
 		},
 	}
 	for i, loop := range b.group.Loops() {
-		m.Cores = append(m.Cores, min(g.rate("core "+strconv.Itoa(i), loop.StatsOffCore().Worked.Seconds()), 1))
+		m.Cores = append(m.Cores, min(g.rate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds()), 1))
 	}
 	for tenant, times := range pressure.HeldBack {
 		m.Quotas = append(m.Quotas, health.Quota{Tenant: tenant, Times: float64(times) / (g.at - before).Seconds()})

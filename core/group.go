@@ -57,7 +57,7 @@ type Config struct {
 
 	// Tests override the following fields. They default to the functions of package affinity and to
 	// the default depths.
-	allowed               func() ([]int, error)
+	allowedCPUs           func() ([]int, error)
 	pin                   func(cpu int) error
 	inboxDepth, ringDepth int
 }
@@ -84,12 +84,12 @@ type Group struct {
 	log   *slog.Logger
 	loops []*Loop
 
-	mu      sync.Mutex
-	started bool
-	closing bool
-	closed  chan struct{} // closed after every loop has exited
-	probes  chan bool     // receives each loop's response to an idle probe; true means idle
-	running sync.WaitGroup
+	mu             sync.Mutex
+	started        bool
+	closing        bool
+	closed         chan struct{} // closed after every loop has exited
+	probeResponses chan bool     // receives each loop's response to an idle probe; true means idle
+	running        sync.WaitGroup
 }
 
 // NowOffCore reads the group's clock. Code that runs on a loop should use the cached [Loop.Now].
@@ -101,15 +101,15 @@ func NewGroup(cfg Config) (*Group, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	if cfg.allowed == nil {
-		cfg.allowed = affinity.Allowed
+	if cfg.allowedCPUs == nil {
+		cfg.allowedCPUs = affinity.Allowed
 	}
 	if cfg.pin == nil {
 		cfg.pin = affinity.Pin
 	}
 	cfg.inboxDepth = cmp.Or(cfg.inboxDepth, defaultInboxDepth)
 	cfg.ringDepth = cmp.Or(cfg.ringDepth, max(128, min(defaultRingDepth, 8*defaultRingDepth/cfg.Cores)))
-	g := &Group{cfg: cfg, log: cfg.Logger, closed: make(chan struct{}), probes: make(chan bool, cfg.Cores)}
+	g := &Group{cfg: cfg, log: cfg.Logger, closed: make(chan struct{}), probeResponses: make(chan bool, cfg.Cores)}
 	if g.log == nil {
 		g.log = slog.New(slog.DiscardHandler)
 	}
@@ -136,7 +136,7 @@ func NewGroup(cfg Config) (*Group, error) {
 // chooseCPUs validates cfg.CPUs for a pinned group, or fills in the allowed CPUs if the list is
 // empty.
 func (g *Group) chooseCPUs() error {
-	allowed, err := g.cfg.allowed()
+	allowed, err := g.cfg.allowedCPUs()
 	if err != nil {
 		return fmt.Errorf("core: list the CPUs of this process: %w", err)
 	}
@@ -178,7 +178,7 @@ func (g *Group) Start() {
 	g.started = true
 	for _, l := range g.loops {
 		g.running.Add(1)
-		go l.main()
+		go l.run()
 	}
 }
 
@@ -209,12 +209,12 @@ func (g *Group) Close() {
 	}
 	g.drain()
 	for _, l := range g.loops {
-		l.stop.Store(true)
+		l.stopping.Store(true)
 		l.WakeOffCore()
 	}
 	g.running.Wait()
 	for _, l := range g.loops {
-		l.alarm.Stop()
+		l.wakeTimer.Stop()
 	}
 	close(g.closed)
 }
@@ -226,15 +226,15 @@ func (g *Group) Close() {
 // report idle in the same round, then all rings were empty when the round started, because the
 // responding pass would have drained them. The inboxes are closed, so no new work can arrive.
 func (g *Group) drain() {
-	for rest := false; !rest; {
-		rest = true
+	for allIdle := false; !allIdle; {
+		allIdle = true
 		for _, l := range g.loops {
-			l.probe.Store(true)
+			l.probeRequested.Store(true)
 			l.WakeOffCore()
 		}
 		for range g.loops {
-			if !<-g.probes {
-				rest = false
+			if !<-g.probeResponses {
+				allIdle = false
 			}
 		}
 	}

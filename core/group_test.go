@@ -44,8 +44,8 @@ func TestPinning(t *testing.T) {
 	pins := make(chan int, 5)
 	cfg := Config{
 		Cores: 5, Pinned: true, Now: clock(), Logger: slog.New(slog.NewTextHandler(&log, nil)),
-		allowed: func() ([]int, error) { return []int{2, 3, 6}, nil },
-		pin:     func(cpu int) error { pins <- cpu; return nil },
+		allowedCPUs: func() ([]int, error) { return []int{2, 3, 6}, nil },
+		pin:         func(cpu int) error { pins <- cpu; return nil },
 	}
 	startGroup(t, cfg)
 	got := map[int]int{}
@@ -63,11 +63,11 @@ func TestPinning(t *testing.T) {
 	if _, err := NewGroup(cfg); err == nil || !strings.Contains(err.Error(), "CPU 7") || !strings.Contains(err.Error(), "[2 3 6]") {
 		t.Errorf("CPU 7: %v", err)
 	}
-	cfg.allowed = func() ([]int, error) { return nil, errors.New("no mask") }
+	cfg.allowedCPUs = func() ([]int, error) { return nil, errors.New("no mask") }
 	if _, err := NewGroup(cfg); err == nil || !strings.Contains(err.Error(), "no mask") {
 		t.Errorf("no mask: %v", err)
 	}
-	cfg.allowed = func() ([]int, error) { return nil, nil }
+	cfg.allowedCPUs = func() ([]int, error) { return nil, nil }
 	if _, err := NewGroup(cfg); err == nil {
 		t.Error("no CPUs: accepted")
 	}
@@ -78,8 +78,8 @@ func TestPinFails(t *testing.T) {
 	logged := make(chan string, 1)
 	cfg := Config{
 		Cores: 1, Pinned: true, Logger: slog.New(slog.NewTextHandler(lineWriter(logged), nil)),
-		allowed: func() ([]int, error) { return []int{0}, nil },
-		pin:     func(int) error { return errors.New("not permitted") },
+		allowedCPUs: func() ([]int, error) { return []int{0}, nil },
+		pin:         func(int) error { return errors.New("not permitted") },
 	}
 	g := startGroup(t, cfg)
 	do(t, g.Loop(0), func(*Loop) {})
@@ -96,7 +96,7 @@ func (w lineWriter) Write(p []byte) (int, error) { w <- string(p); return len(p)
 func TestStartTwice(t *testing.T) {
 	g := startGroup(t, Config{Cores: 1})
 	mustPanic(t, g.Start)
-	mustPanic(t, func() { g.Loop(0).AddAgent(&passAgent{}) })
+	mustPanic(t, func() { g.Loop(0).AddPoller(&passAgent{}) })
 }
 
 // Close runs all that was accepted and what follows from it over many hops, then refuses.

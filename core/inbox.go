@@ -12,29 +12,29 @@ type inbox struct {
 	// length mirrors len(pending) so that the loop can read it without the mutex. It is written
 	// under mu.
 	length atomic.Int64
-	_      pad
+	_      cacheLinePad
 
 	mu      sync.Mutex
-	filling []Task // Invariant: len(pending) <= depth
+	pending []Task // Invariant: len(pending) <= depth
 	depth   int
 	// first and last delimit the list of producers that are blocked on a full inbox, in arrival
 	// order. Invariant: if the list is not empty, len(pending) == depth.
-	first, last *poster
-	closed      bool
-	idle        sync.Pool // reusable *blockedProducer values
+	first, last  *blockedProducer
+	closed       bool
+	producerPool sync.Pool // reusable *blockedProducer values
 }
 
 // A blockedProducer is a goroutine that waits for space in an inbox. The loop enqueues the task on
 // its behalf, so the goroutine does not need to acquire the mutex again.
-type poster struct {
+type blockedProducer struct {
 	task Task
-	next *poster
+	next *blockedProducer
 	done chan error // capacity 1
 }
 
 func newInbox(depth int) *inbox {
-	b := &inbox{depth: depth, filling: make([]Task, 0, depth)}
-	b.idle.New = func() any { return &poster{done: make(chan error, 1)} }
+	b := &inbox{depth: depth, pending: make([]Task, 0, depth)}
+	b.producerPool.New = func() any { return &blockedProducer{done: make(chan error, 1)} }
 	return b
 }
 
@@ -46,9 +46,9 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 		b.mu.Unlock()
 		return false, ErrClosed
 	}
-	if len(b.filling) < b.depth {
-		b.filling = append(b.filling, t)
-		b.length.Store(int64(len(b.filling)))
+	if len(b.pending) < b.depth {
+		b.pending = append(b.pending, t)
+		b.length.Store(int64(len(b.pending)))
 		b.mu.Unlock()
 		return true, nil
 	}
@@ -56,7 +56,7 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 		b.mu.Unlock()
 		return false, nil
 	}
-	p := b.idle.Get().(*poster)
+	p := b.producerPool.Get().(*blockedProducer)
 	p.task = t
 	if b.last == nil {
 		b.first = p
@@ -66,7 +66,7 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 	b.last = p
 	b.mu.Unlock()
 	err = <-p.done
-	b.idle.Put(p)
+	b.producerPool.Put(p)
 	return err == nil, err
 }
 
@@ -74,20 +74,20 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 // the tasks of as many blocked producers as fit, and wakes these producers.
 func (b *inbox) swap(empty []Task) []Task {
 	b.mu.Lock()
-	full := b.filling
-	b.filling = empty[:0]
+	full := b.pending
+	b.pending = empty[:0]
 	woken := b.first
-	for b.first != nil && len(b.filling) < b.depth {
-		b.filling = append(b.filling, b.first.task)
+	for b.first != nil && len(b.pending) < b.depth {
+		b.pending = append(b.pending, b.first.task)
 		b.first = b.first.next
 	}
-	stay := b.first
-	if stay == nil {
+	stillBlocked := b.first
+	if stillBlocked == nil {
 		b.last = nil
 	}
-	b.length.Store(int64(len(b.filling)))
+	b.length.Store(int64(len(b.pending)))
 	b.mu.Unlock()
-	release(woken, stay, nil)
+	wakeProducers(woken, stillBlocked, nil)
 	return full
 }
 
@@ -98,12 +98,12 @@ func (b *inbox) close() {
 	woken := b.first
 	b.first, b.last = nil, nil
 	b.mu.Unlock()
-	release(woken, nil, ErrClosed)
+	wakeProducers(woken, nil, ErrClosed)
 }
 
 // wakeProducers sends err to the producers from first up to, but not including, end. The caller
 // must have removed them from the inbox's list.
-func release(first, end *poster, err error) {
+func wakeProducers(first, end *blockedProducer, err error) {
 	for p := first; p != end; {
 		next := p.next
 		p.task, p.next = nil, nil

@@ -15,7 +15,7 @@ func TestAgentsAndWake(t *testing.T) {
 		l := g.Loop(ID(cfg.Cores - 1))
 		var todo atomic.Int64
 		collected := make(chan int, 100)
-		l.AddAgent(&passAgent{func(*Loop) int {
+		l.AddPoller(&passAgent{func(*Loop) int {
 			if todo.Load() == 0 {
 				return 0
 			}
@@ -150,7 +150,7 @@ func TestLentGoroutineTakesNoPosts(t *testing.T) {
 	var lender atomic.Uint64
 	ran := make(chan uint64, 1)
 	visited := false
-	l.AddAgent(&passAgent{func(l *Loop) int {
+	l.AddPoller(&passAgent{func(l *Loop) int {
 		if visited || lender.Load() != goroutineID() {
 			return 0
 		}

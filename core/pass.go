@@ -10,15 +10,15 @@ func (l *Loop) pass() {
 	l.stats.passes.Store(l.passCount)
 	// Clear the flag before checking for work, so that a later wake-up sets it again and is not
 	// lost.
-	if l.woken.Load() {
-		l.woken.Swap(false)
+	if l.wakeRequested.Load() {
+		l.wakeRequested.Swap(false)
 	}
-	if l.rang.Load() {
-		l.rang.Swap(false)
-		l.alarmAt = 0
+	if l.wakeTimerFired.Load() {
+		l.wakeTimerFired.Swap(false)
+		l.wakeDeadline = 0
 	}
-	l.sweep = l.timers.seq
-	probed := l.probe.Load()
+	l.lastTimerSeq = l.timers.seq
+	probed := l.probeRequested.Load()
 
 	tasks := l.drainInbox()
 	for i := range l.in {
@@ -26,50 +26,50 @@ func (l *Loop) pass() {
 	}
 	tasks += l.drainSelf()
 	fired := l.fireTimers()
-	did := 0
-	for _, a := range l.agents {
-		did += a.Work(l)
+	polled := 0
+	for _, p := range l.pollers {
+		polled += p.Poll(l)
 	}
 	tasks += l.drainSelf()
-	l.again = did > 0
+	l.pollAgain = polled > 0
 	sent := l.flush()
 
 	if tasks > 0 {
 		l.taskCount += uint64(tasks)
 		l.stats.tasks.Store(l.taskCount)
 	}
-	if tasks > 0 || did > 0 || sent > 0 || fired > 0 {
-		l.stats.progress.Store(int64(l.now))
+	if tasks > 0 || polled > 0 || sent > 0 || fired > 0 {
+		l.stats.lastProgress.Store(int64(l.now))
 	}
 	// Timers do not count as work here, because a periodic timer would prevent the group from
 	// closing.
-	l.dirty = l.dirty || tasks > 0 || did > 0 || sent > 0
+	l.workedSinceProbe = l.workedSinceProbe || tasks > 0 || polled > 0 || sent > 0
 	if probed {
-		l.probe.Store(false)
-		l.g.probes <- !l.dirty && l.blocked == 0 && l.self.len() == 0 && l.next == len(l.taken)
-		l.dirty = false
+		l.probeRequested.Store(false)
+		l.g.probeResponses <- !l.workedSinceProbe && l.blocked == 0 && l.self.len() == 0 && l.next == len(l.batch)
+		l.workedSinceProbe = false
 	}
 }
 
 // drainInbox runs up to maxTasksPerPass tasks from the inbox and returns their number. It runs none
 // while an outbound ring is full, the backlog of self-sent tasks is too long, or skipInbox is set.
 func (l *Loop) drainInbox() int {
-	if l.blocked != 0 || l.guest || l.self.len() > maxBacklog {
+	if l.blocked != 0 || l.skipInbox || l.self.len() > maxBacklog {
 		return 0
 	}
-	if l.next == len(l.taken) {
+	if l.next == len(l.batch) {
 		if l.inbox.length.Load() == 0 {
 			return 0
 		}
-		l.taken, l.next = l.inbox.swap(l.taken), 0
+		l.batch, l.next = l.inbox.swap(l.batch), 0
 	}
-	n := min(passTasks, len(l.taken)-l.next)
+	n := min(maxTasksPerPass, len(l.batch)-l.next)
 	for i := range n {
-		t := l.taken[l.next]
-		l.taken[l.next] = nil
+		t := l.batch[l.next]
+		l.batch[l.next] = nil
 		l.next++
 		t.Run(l)
-		l.step(i)
+		l.recordProgress(i)
 	}
 	return n
 }
@@ -88,7 +88,7 @@ func (l *Loop) drainRing(in *inbound) int {
 		t := l.scratch[i]
 		l.scratch[i] = nil
 		t.Run(l)
-		l.step(i)
+		l.recordProgress(i)
 	}
 	return n
 }
@@ -97,7 +97,7 @@ func (l *Loop) drainRing(in *inbound) int {
 // runs.
 func (l *Loop) drainSelf() int {
 	n := 0
-	for ; n < passTasks && l.self.len() > 0; n++ {
+	for ; n < maxTasksPerPass && l.self.len() > 0; n++ {
 		t := l.self.items[l.self.head]
 		l.self.drop(1)
 		t.Run(l)
@@ -109,12 +109,12 @@ func (l *Loop) drainSelf() int {
 // pass.
 func (l *Loop) fireTimers() int {
 	n := 0
-	for ; n < passTasks && len(l.timers.heap) > 0; n++ {
+	for ; n < maxTasksPerPass && len(l.timers.heap) > 0; n++ {
 		t := l.timers.heap[0]
-		if t.at > l.now || t.seq > l.sweep {
+		if t.deadline > l.now || t.seq > l.lastTimerSeq {
 			break
 		}
-		f := t.fire
+		f := t.callback
 		l.timers.disarm(t)
 		f(l)
 	}

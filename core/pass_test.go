@@ -153,7 +153,7 @@ func TestFullRingStopsInbox(t *testing.T) {
 // passAgent notes what it sees.
 type passAgent struct{ work func(l *Loop) int }
 
-func (a *passAgent) Work(l *Loop) int { return a.work(l) }
+func (a *passAgent) Poll(l *Loop) int { return a.work(l) }
 
 // The order of a pass: inbox, rings, own tasks, timers, agents in order; a task for the own core runs in the same pass.
 func TestPassOrder(t *testing.T) {
@@ -166,13 +166,13 @@ func TestPassOrder(t *testing.T) {
 	var steps []step
 	note := func(name string) { steps = append(steps, step{name, l.passCount}) }
 	task := func(name string) Task { return Func(func(*Loop) { note(name) }) }
-	l.AddAgent(&passAgent{func(*Loop) int { note("agent a"); l.Send(0, task("from agent")); return 0 }})
-	l.AddAgent(&passAgent{func(*Loop) int { note("agent b"); return 0 }})
+	l.AddPoller(&passAgent{func(*Loop) int { note("agent a"); l.Send(0, task("from agent")); return 0 }})
+	l.AddPoller(&passAgent{func(*Loop) int { note("agent b"); return 0 }})
 	var tm Timer
 	l.Arm(&tm, 0, func(*Loop) { note("timer") })
 	post(t, l, func(l *Loop) { note("inbox"); l.Send(0, task("self")) })
 	l.in[0].ring.Push([]Task{task("ring")})
-	l.sweep = l.timers.seq
+	l.lastTimerSeq = l.timers.seq
 	l.pass() // the test owns a loop that has not started
 	want := []string{"inbox", "ring", "self", "timer", "agent a", "agent b", "from agent"}
 	for i, s := range steps {
@@ -196,10 +196,10 @@ func TestPassIsBounded(t *testing.T) {
 	l.Send(0, again)
 	for pass := 1; pass <= 3; pass++ {
 		l.pass()
-		if inbox != pass*passTasks || ring != pass*passTasks || self != 2*pass*passTasks {
+		if inbox != pass*maxTasksPerPass || ring != pass*maxTasksPerPass || self != 2*pass*maxTasksPerPass {
 			t.Fatalf("after pass %d: %d from the inbox, %d from the ring, %d own", pass, inbox, ring, self)
 		}
-		if !l.more() {
+		if !l.hasWork() {
 			t.Fatal("no further pass although work is left")
 		}
 	}
@@ -215,7 +215,7 @@ func TestBacklogStopsInbox(t *testing.T) {
 		l.Send(0, task)
 	}
 	post(t, l, func(*Loop) { ranBeforePost = ran })
-	for l.more() {
+	for l.hasWork() {
 		l.pass()
 	}
 	if ran != burst || ranBeforePost < burst-maxBacklog {

@@ -3,14 +3,14 @@ package core
 // A taskQueue is a FIFO queue that reuses its memory. It has no limit of its own: each task is an
 // object that the sender already holds, so the limits on requests also limit the queue. A loop with
 // a long queue accepts no new requests (see drainInbox).
-type queue struct {
+type taskQueue struct {
 	items []Task
 	head  int // index of the first queued item
 }
 
-func (q *queue) len() int { return len(q.items) - q.head }
+func (q *taskQueue) len() int { return len(q.items) - q.head }
 
-func (q *queue) push(t Task) {
+func (q *taskQueue) push(t Task) {
 	if q.head > 0 && len(q.items) == cap(q.items) {
 		// Compact instead of growing if at least half of the slice is unused. This keeps the
 		// amortized cost per task constant.
@@ -24,7 +24,7 @@ func (q *queue) push(t Task) {
 }
 
 // drop removes the first n items.
-func (q *queue) drop(n int) {
+func (q *taskQueue) drop(n int) {
 	clear(q.items[q.head : q.head+n])
 	q.head += n
 	if q.head == len(q.items) {

@@ -6,7 +6,7 @@ import (
 
 // Queue keeps order and its memory while it moves down.
 func TestQueue(t *testing.T) {
-	var q queue
+	var q taskQueue
 	pushed, popped := 0, 0
 	var got int
 	for round := range 3000 {

@@ -9,7 +9,7 @@ import (
 // cacheLinePad separates fields that different cores write, to prevent false sharing. A cache line
 // has 64 bytes on amd64 and most arm64 CPUs. Some CPUs also prefetch the adjacent line, but that
 // does not justify twice the padding.
-type pad [64]byte
+type cacheLinePad [64]byte
 
 // A Ring is a bounded, lock-free, single-producer, single-consumer (SPSC) queue.
 //
@@ -20,15 +20,15 @@ type pad [64]byte
 type Ring[T any] struct {
 	slots []T // length is a power of two; written by the producer, cleared by the consumer
 	mask  uint64
-	_     pad
+	_     cacheLinePad
 
-	tail     atomic.Uint64 // next slot to fill; written by the producer
-	headSeen uint64        // the producer's cached head; avoids a cache miss per Push
-	_        pad
+	tail       atomic.Uint64 // next slot to fill; written by the producer
+	cachedHead uint64        // the producer's cached head; avoids a cache miss per Push
+	_          cacheLinePad
 
-	head     atomic.Uint64 // next slot to drain; written by the consumer
-	tailSeen uint64        // the consumer's cached tail
-	_        pad
+	head       atomic.Uint64 // next slot to drain; written by the consumer
+	cachedTail uint64        // the consumer's cached tail
+	_          cacheLinePad
 }
 
 // NewRing returns a ring whose capacity is depth, rounded up to a power of two. It panics unless
@@ -45,20 +45,20 @@ func NewRing[T any](depth int) *Ring[T] {
 // consumer sees all pushed items at once.
 func (r *Ring[T]) Push(items []T) int {
 	tail := r.tail.Load()
-	room := uint64(len(r.slots)) - (tail - r.headSeen)
-	if room < uint64(len(items)) {
-		r.headSeen = r.head.Load()
-		room = uint64(len(r.slots)) - (tail - r.headSeen)
+	free := uint64(len(r.slots)) - (tail - r.cachedHead)
+	if free < uint64(len(items)) {
+		r.cachedHead = r.head.Load()
+		free = uint64(len(r.slots)) - (tail - r.cachedHead)
 	}
-	n := min(room, uint64(len(items)))
+	n := min(free, uint64(len(items)))
 	if n == 0 {
 		return 0
 	}
-	at := tail & r.mask
+	index := tail & r.mask
 	if n == 1 { // for one item, copy costs more than the rest of Push
-		r.slots[at] = items[0]
+		r.slots[index] = items[0]
 	} else {
-		k := copy(r.slots[at:], items[:n])
+		k := copy(r.slots[index:], items[:n])
 		copy(r.slots, items[k:n])
 	}
 	r.tail.Store(tail + n)
@@ -69,19 +69,19 @@ func (r *Ring[T]) Push(items []T) int {
 // It clears the vacated slots so that the garbage collector can free the items.
 func (r *Ring[T]) Drain(dst []T) int {
 	head := r.head.Load()
-	if r.tailSeen-head < uint64(len(dst)) {
-		r.tailSeen = r.tail.Load()
+	if r.cachedTail-head < uint64(len(dst)) {
+		r.cachedTail = r.tail.Load()
 	}
-	n := min(r.tailSeen-head, uint64(len(dst)))
+	n := min(r.cachedTail-head, uint64(len(dst)))
 	if n == 0 {
 		return 0
 	}
-	at := head & r.mask
+	index := head & r.mask
 	if n == 1 {
-		var none T
-		dst[0], r.slots[at] = r.slots[at], none
+		var zero T
+		dst[0], r.slots[index] = r.slots[index], zero
 	} else {
-		first := r.slots[at:min(at+n, uint64(len(r.slots)))]
+		first := r.slots[index:min(index+n, uint64(len(r.slots)))]
 		k := copy(dst, first)
 		clear(first)
 		second := r.slots[:n-uint64(k)]

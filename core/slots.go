@@ -7,7 +7,7 @@ import "fmt"
 const quantumBytes = 64 << 10
 
 // An AdmitHandler is notified when its Waiter has been given a slot.
-type Admittee interface {
+type AdmitHandler interface {
 	// OnAdmit is called on the loop, from the call to Release that freed the slot. It may call
 	// Acquire, Release and Cancel on the same Slots.
 	OnAdmit(l *Loop)
@@ -17,25 +17,25 @@ type Admittee interface {
 // waiting needs neither a goroutine nor an allocation. The exported fields must be set before
 // Acquire and must not change until OnAdmit or Cancel.
 type Waiter struct {
-	Tenant   uint64   // the tenant whose queue the waiter joins
-	Bytes    int      // the cost for fair scheduling; 0 counts as 1
-	Admittee Admittee // notified when the waiter is admitted
+	Tenant  uint64       // the tenant whose queue the waiter joins
+	Bytes   int          // the cost for fair scheduling; 0 counts as 1
+	Handler AdmitHandler // notified when the waiter is admitted
 
-	turn       *turn // nil while the waiter is not queued
+	queue      *tenantQueue // nil while the waiter is not queued
 	prev, next *Waiter
 }
 
 // Queued reports whether w is waiting for a slot.
-func (w *Waiter) Queued() bool { return w.turn != nil }
+func (w *Waiter) Queued() bool { return w.queue != nil }
 
 // A tenantQueue holds one tenant's waiters in arrival order. The queues of all tenants with waiters
 // form a circular list.
-type turn struct {
+type tenantQueue struct {
 	tenant      uint64
 	first, last *Waiter
 	deficit     int  // bytes that the tenant may still admit in this round
-	visited     bool // the tenant has received its quantum for this round
-	prev, next  *turn
+	hasQuantum  bool // the tenant has received its quantum for this round
+	prev, next  *tenantQueue
 }
 
 // Slots is a counting semaphore that limits the publishes in flight on one loop. Waiters are
@@ -49,17 +49,17 @@ type Slots struct {
 	waiting     int
 	// reserved counts free slots that are about to be given to waiters. It is nonzero only during
 	// Release.
-	owed      int
+	reserved  int
 	admitting bool // an outer call to Release is admitting waiters
 
-	turns   map[uint64]*turn // the queues in the circular list, by tenant
-	current *turn            // the queue that the round robin is visiting
-	serving *turn            // stays in the list while its waiter's OnAdmit runs
-	spare   *turn            // unused queues, linked by next
+	queues     map[uint64]*tenantQueue // the queues in the circular list, by tenant
+	current    *tenantQueue            // the queue that the round robin is visiting
+	serving    *tenantQueue            // stays in the list while its waiter's OnAdmit runs
+	freeQueues *tenantQueue            // unused queues, linked by next
 
-	admitted         uint64
-	freedWhileWaited uint64
-	freed            uint64
+	admitted          uint64
+	freedWhileWaiting uint64
+	freed             uint64
 }
 
 // SlotStats is a snapshot of Slots.
@@ -79,7 +79,7 @@ func NewSlots(n int) *Slots {
 	if n < 1 {
 		panic(fmt.Sprintf("BUG: core: invalid slot count %d", n))
 	}
-	return &Slots{size: n, turns: make(map[uint64]*turn)}
+	return &Slots{size: n, queues: make(map[uint64]*tenantQueue)}
 }
 
 // Acquire takes a slot for w and returns true, or queues w and returns false. It never blocks. A
@@ -87,22 +87,22 @@ func NewSlots(n int) *Slots {
 // tenant already has waiters or if every free slot is reserved for other waiters.
 func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 	l.AssertOwner()
-	if w.turn != nil {
+	if w.queue != nil {
 		panic(fmt.Sprintf("BUG: core: waiter of tenant %d acquires while it is queued", w.Tenant))
 	}
-	q := s.turns[w.Tenant]
-	spareSlots := s.size - s.inUse - s.owed
+	q := s.queues[w.Tenant]
+	spareSlots := s.size - s.inUse - s.reserved
 	if spareSlots > 0 && (q == nil || q.first == nil) {
 		s.inUse++
 		return true
 	}
-	if w.Admittee == nil || w.Bytes < 0 {
-		panic(fmt.Sprintf("BUG: core: waiter of tenant %d with handler %v and %d bytes", w.Tenant, w.Admittee, w.Bytes))
+	if w.Handler == nil || w.Bytes < 0 {
+		panic(fmt.Sprintf("BUG: core: waiter of tenant %d with handler %v and %d bytes", w.Tenant, w.Handler, w.Bytes))
 	}
 	if q == nil {
-		q = s.joinTurns(w.Tenant)
+		q = s.addTenant(w.Tenant)
 	}
-	w.turn, w.prev, w.next = q, q.last, nil
+	w.queue, w.prev, w.next = q, q.last, nil
 	if q.last == nil {
 		q.first = w
 	} else {
@@ -111,7 +111,7 @@ func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 	q.last = w
 	s.waiting++
 	if spareSlots > 0 {
-		s.owe(1)
+		s.reserve(1)
 	}
 	return false
 }
@@ -120,8 +120,8 @@ func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 // Otherwise it returns false and changes nothing.
 func (s *Slots) TryAcquire(l *Loop, tenant uint64) bool {
 	l.AssertOwner()
-	q := s.turns[tenant]
-	if s.size-s.inUse-s.owed <= 0 || q != nil && q.first != nil {
+	q := s.queues[tenant]
+	if s.size-s.inUse-s.reserved <= 0 || q != nil && q.first != nil {
 		return false
 	}
 	s.inUse++
@@ -138,20 +138,20 @@ func (s *Slots) Release(l *Loop, k int) {
 	}
 	s.inUse -= k
 	s.freed += uint64(k)
-	s.owe(min(k, s.waiting-s.owed))
+	s.reserve(min(k, s.waiting-s.reserved))
 	if s.admitting {
 		return
 	}
 	s.admitting = true
-	for s.owed > 0 {
-		w := s.take()
-		s.owed--
+	for s.reserved > 0 {
+		w := s.dequeue()
+		s.reserved--
 		s.inUse++
 		s.admitted++
-		w.Admittee.OnAdmit(l)
+		w.Handler.OnAdmit(l)
 		// A tenant that queued another waiter during OnAdmit keeps its position and its deficit.
 		if q := s.serving; q.first == nil {
-			s.leaveTurns(q)
+			s.removeTenant(q)
 		}
 		s.serving = nil
 	}
@@ -161,13 +161,13 @@ func (s *Slots) Release(l *Loop, k int) {
 // Cancel removes w from the queue and reports whether it was queued. A slot that was reserved for w
 // goes to the next waiter.
 func (s *Slots) Cancel(w *Waiter) bool {
-	if w.turn == nil {
+	if w.queue == nil {
 		return false
 	}
 	s.remove(w)
-	if s.owed > s.waiting {
-		s.owed--
-		s.freedWhileWaited--
+	if s.reserved > s.waiting {
+		s.reserved--
+		s.freedWhileWaiting--
 	}
 	return true
 }
@@ -176,19 +176,19 @@ func (s *Slots) Cancel(w *Waiter) bool {
 func (s *Slots) Stats() SlotStats {
 	return SlotStats{
 		Size: s.size, InUse: s.inUse, Waiting: s.waiting,
-		Admitted: s.admitted, FreedWhileWaiting: s.freedWhileWaited, Freed: s.freed,
+		Admitted: s.admitted, FreedWhileWaiting: s.freedWhileWaiting, Freed: s.freed,
 	}
 }
 
 // reserve sets k free slots aside for waiters.
-func (s *Slots) owe(k int) {
-	s.owed += k
-	s.freedWhileWaited += uint64(k)
+func (s *Slots) reserve(k int) {
+	s.reserved += k
+	s.freedWhileWaiting += uint64(k)
 }
 
 // dequeue removes and returns the next waiter in deficit round robin order. At least one waiter
 // must be queued.
-func (s *Slots) take() *Waiter {
+func (s *Slots) dequeue() *Waiter {
 	for {
 		q := s.current
 		w := q.first
@@ -198,8 +198,8 @@ func (s *Slots) take() *Waiter {
 			s.remove(w)
 			return w
 		}
-		if !q.visited {
-			q.visited = true
+		if !q.hasQuantum {
+			q.hasQuantum = true
 			q.deficit += quantumBytes
 		}
 		if cost := max(w.Bytes, 1); cost <= q.deficit {
@@ -208,7 +208,7 @@ func (s *Slots) take() *Waiter {
 			s.remove(w)
 			return w
 		}
-		q.visited = false
+		q.hasQuantum = false
 		s.current = q.next
 	}
 }
@@ -216,7 +216,7 @@ func (s *Slots) take() *Waiter {
 // remove unlinks w. If its tenant has no other waiters, the tenant leaves the round robin and
 // forfeits its deficit, unless the tenant is currently being served.
 func (s *Slots) remove(w *Waiter) {
-	q := w.turn
+	q := w.queue
 	if w.prev == nil {
 		q.first = w.next
 	} else {
@@ -227,22 +227,22 @@ func (s *Slots) remove(w *Waiter) {
 	} else {
 		w.next.prev = w.prev
 	}
-	w.turn, w.prev, w.next = nil, nil, nil
+	w.queue, w.prev, w.next = nil, nil, nil
 	s.waiting--
 	if q.first == nil && q != s.serving {
-		s.leaveTurns(q)
+		s.removeTenant(q)
 	}
 }
 
 // addTenant creates an empty queue for the tenant at the end of the current round.
-func (s *Slots) joinTurns(tenant uint64) *turn {
-	q := s.spare
+func (s *Slots) addTenant(tenant uint64) *tenantQueue {
+	q := s.freeQueues
 	if q == nil {
-		q = new(turn)
+		q = new(tenantQueue)
 	} else {
-		s.spare = q.next
+		s.freeQueues = q.next
 	}
-	*q = turn{tenant: tenant}
+	*q = tenantQueue{tenant: tenant}
 	if s.current == nil {
 		q.prev, q.next = q, q
 		s.current = q
@@ -250,18 +250,18 @@ func (s *Slots) joinTurns(tenant uint64) *turn {
 		if s.current.next == s.current {
 			// Reset the tenant that had no competition, so that both tenants start without a
 			// deficit.
-			s.current.deficit, s.current.visited = 0, false
+			s.current.deficit, s.current.hasQuantum = 0, false
 		}
 		q.prev, q.next = s.current.prev, s.current
 		q.prev.next, q.next.prev = q, q
 	}
-	s.turns[tenant] = q
+	s.queues[tenant] = q
 	return q
 }
 
 // removeTenant takes an empty queue out of the round robin and keeps it for reuse.
-func (s *Slots) leaveTurns(q *turn) {
-	delete(s.turns, q.tenant)
+func (s *Slots) removeTenant(q *tenantQueue) {
+	delete(s.queues, q.tenant)
 	if q.next == q {
 		s.current = nil
 	} else {
@@ -270,6 +270,6 @@ func (s *Slots) leaveTurns(q *turn) {
 			s.current = q.next
 		}
 	}
-	*q = turn{next: s.spare}
-	s.spare = q
+	*q = tenantQueue{next: s.freeQueues}
+	s.freeQueues = q
 }

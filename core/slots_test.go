@@ -17,7 +17,7 @@ func (e *entrant) OnAdmit(l *Loop) { e.onAdmit(l, e) }
 
 func newEntrant(tenant uint64, bytes, number int, f func(l *Loop, e *entrant)) *entrant {
 	e := &entrant{Waiter: Waiter{Tenant: tenant, Bytes: bytes}, onAdmit: f, number: number}
-	e.Admittee = e
+	e.Handler = e
 	return e
 }
 

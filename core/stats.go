@@ -9,8 +9,8 @@ import (
 // except for wakes, which the signalling goroutine increments.
 type counters struct {
 	passes, tasks, steps atomic.Uint64
-	progress             atomic.Int64 // start time of the last pass that did any work
-	worked               atomic.Int64
+	lastProgress         atomic.Int64 // start time of the last pass that did any work
+	busyTime             atomic.Int64
 	wakes                atomic.Uint64
 }
 
@@ -20,15 +20,15 @@ type counters struct {
 func (l *Loop) setWorking(working bool, now time.Duration) {
 	l.working = working
 	if working {
-		l.stats.worked.Add(1 - int64(now)<<1)
+		l.stats.busyTime.Add(1 - int64(now)<<1)
 	} else {
-		l.stats.worked.Add(int64(now)<<1 - 1)
+		l.stats.busyTime.Add(int64(now)<<1 - 1)
 	}
 }
 
 // recordProgress is called after task i of a batch. It lets the watchdog distinguish a long pass
 // from a stuck pass.
-func (l *Loop) step(i int) {
+func (l *Loop) recordProgress(i int) {
 	if i%8 == 7 {
 		l.stats.steps.Add(1)
 	}
@@ -36,12 +36,12 @@ func (l *Loop) step(i int) {
 
 // LoopStats is a snapshot of a loop's counters for metrics and for the watchdog.
 type LoopStats struct {
-	ID     ID
-	Passes uint64        // passes started
-	Tasks  uint64        // tasks run; updated at the end of each pass
-	Steps  uint64        // increases during a pass that runs many tasks
-	Wakes  uint64        // wake-ups of the loop's goroutine
-	Worked time.Duration // time spent in passes, excluding spinning
+	ID       ID
+	Passes   uint64        // passes started
+	Tasks    uint64        // tasks run; updated at the end of each pass
+	Steps    uint64        // increases during a pass that runs many tasks
+	Wakes    uint64        // wake-ups of the loop's goroutine
+	BusyTime time.Duration // time spent in passes, excluding spinning
 	// LastProgress is the start time, on the group's clock, of the last pass that did any work.
 	LastProgress time.Duration
 	Inbox        int  // tasks waiting in the inbox
@@ -58,14 +58,14 @@ func (l *Loop) StatsOffCore() LoopStats {
 		Tasks:        l.stats.tasks.Load(),
 		Wakes:        l.stats.wakes.Load(),
 		Steps:        l.stats.steps.Load(),
-		LastProgress: time.Duration(l.stats.progress.Load()),
+		LastProgress: time.Duration(l.stats.lastProgress.Load()),
 		Inbox:        int(l.inbox.length.Load()),
 		Busy:         l.state.Load() != parked,
 	}
-	worked := l.stats.worked.Load()
-	s.Worked = time.Duration(worked >> 1)
+	worked := l.stats.busyTime.Load()
+	s.BusyTime = time.Duration(worked >> 1)
 	if worked&1 != 0 {
-		s.Worked += l.g.cfg.Now()
+		s.BusyTime += l.g.cfg.Now()
 	}
 	for i := range l.in {
 		s.Rings += l.in[i].ring.Len()

@@ -61,7 +61,7 @@ func TestLongPassIsWorkAndNoStall(t *testing.T) {
 	g.Start()
 	g.Close()
 	if first, last := seen[0], seen[19]; last.Passes != first.Passes || last.StalledSince(first) ||
-		last.Worked != 20*time.Second || !last.StalledSince(last) {
+		last.BusyTime != 20*time.Second || !last.StalledSince(last) {
 		t.Errorf("%+v, then %+v", first, last)
 	}
 }

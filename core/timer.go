@@ -5,93 +5,93 @@ import "time"
 // A Timer is a scheduled callback on a loop. Embed it in the struct that uses it, and access it
 // only on that struct's loop. The zero value is a timer that is not armed.
 type Timer struct {
-	at    time.Duration // deadline on the group's clock
-	seq   uint64        // arming order; breaks ties between equal deadlines
-	place int           // index in the heap plus one; 0 while not armed
-	fire  func(l *Loop)
+	deadline time.Duration // deadline on the group's clock
+	seq      uint64        // arming order; breaks ties between equal deadlines
+	position int           // index in the heap plus one; 0 while not armed
+	callback func(l *Loop)
 }
 
 // Armed reports whether the timer is waiting for its deadline.
-func (t *Timer) Armed() bool { return t.place != 0 }
+func (t *Timer) Armed() bool { return t.position != 0 }
 
 // A timerHeap is a binary min-heap that is ordered by deadline and then by arming order. It stores
 // pointers to embedded timers, so arming does not allocate once the heap has grown.
-type timers struct {
+type timerHeap struct {
 	heap []*Timer
 	seq  uint64
 }
 
-func (h *timers) arm(t *Timer, at time.Duration, f func(l *Loop)) {
-	t.fire = f
+func (h *timerHeap) arm(t *Timer, deadline time.Duration, f func(l *Loop)) {
+	t.callback = f
 	h.seq++
-	t.at, t.seq = at, h.seq
-	if t.place == 0 {
+	t.deadline, t.seq = deadline, h.seq
+	if t.position == 0 {
 		h.heap = append(h.heap, t)
-		t.place = len(h.heap)
+		t.position = len(h.heap)
 	}
 	h.fix(t)
 }
 
-func (h *timers) disarm(t *Timer) {
-	if t.place == 0 {
+func (h *timerHeap) disarm(t *Timer) {
+	if t.position == 0 {
 		return
 	}
-	i, last := t.place-1, len(h.heap)-1
+	i, last := t.position-1, len(h.heap)-1
 	moved := h.heap[last]
 	h.heap[last] = nil
 	h.heap = h.heap[:last]
-	t.place, t.fire = 0, nil
+	t.position, t.callback = 0, nil
 	if i < last {
 		h.heap[i] = moved
-		moved.place = i + 1
+		moved.position = i + 1
 		h.fix(moved)
 	}
 }
 
 // next returns the earliest deadline.
-func (h *timers) next() (at time.Duration, ok bool) {
+func (h *timerHeap) next() (deadline time.Duration, ok bool) {
 	if len(h.heap) == 0 {
 		return 0, false
 	}
-	return h.heap[0].at, true
+	return h.heap[0].deadline, true
 }
 
-func (h *timers) before(a, b *Timer) bool {
-	if a.at != b.at {
-		return a.at < b.at
+func (h *timerHeap) before(a, b *Timer) bool {
+	if a.deadline != b.deadline {
+		return a.deadline < b.deadline
 	}
 	return a.seq < b.seq
 }
 
 // fix restores the heap order after t's deadline has changed.
-func (h *timers) fix(t *Timer) {
-	i := t.place - 1
+func (h *timerHeap) fix(t *Timer) {
+	i := t.position - 1
 	for i > 0 {
-		up := (i - 1) / 2
-		if !h.before(t, h.heap[up]) {
+		parent := (i - 1) / 2
+		if !h.before(t, h.heap[parent]) {
 			break
 		}
-		h.put(i, h.heap[up])
-		i = up
+		h.put(i, h.heap[parent])
+		i = parent
 	}
 	for {
-		down := 2*i + 1
-		if down >= len(h.heap) {
+		child := 2*i + 1
+		if child >= len(h.heap) {
 			break
 		}
-		if right := down + 1; right < len(h.heap) && h.before(h.heap[right], h.heap[down]) {
-			down = right
+		if right := child + 1; right < len(h.heap) && h.before(h.heap[right], h.heap[child]) {
+			child = right
 		}
-		if h.heap[down] == t || !h.before(h.heap[down], t) {
+		if h.heap[child] == t || !h.before(h.heap[child], t) {
 			break
 		}
-		h.put(i, h.heap[down])
-		i = down
+		h.put(i, h.heap[child])
+		i = child
 	}
 	h.put(i, t)
 }
 
-func (h *timers) put(i int, t *Timer) {
+func (h *timerHeap) put(i int, t *Timer) {
 	h.heap[i] = t
-	t.place = i + 1
+	t.position = i + 1
 }

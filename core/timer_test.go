@@ -14,7 +14,7 @@ import (
 // The heap against a sorted list, over random arming, moving and disarming.
 func TestTimerHeap(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(1, 2))
-	var h timers
+	var h timerHeap
 	all := make([]*Timer, 200)
 	for i := range all {
 		all[i] = new(Timer)
@@ -28,14 +28,14 @@ func TestTimerHeap(t *testing.T) {
 			h.arm(tm, time.Duration(rnd.IntN(50)), nil)
 		}
 		if len(h.heap) > 0 {
-			first := slices.MinFunc(h.heap, func(a, b *Timer) int { return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.seq, b.seq)) })
+			first := slices.MinFunc(h.heap, func(a, b *Timer) int { return cmp.Or(cmp.Compare(a.deadline, b.deadline), cmp.Compare(a.seq, b.seq)) })
 			if h.heap[0] != first {
 				t.Fatal("the earliest timer is not on top")
 			}
 		}
 		for i, tm := range h.heap {
-			if tm.place != i+1 {
-				t.Fatalf("timer at %d believes it is at %d", i, tm.place-1)
+			if tm.position != i+1 {
+				t.Fatalf("timer at %d believes it is at %d", i, tm.position-1)
 			}
 		}
 	}

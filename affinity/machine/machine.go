@@ -24,19 +24,19 @@ import (
 )
 
 // A Status is the result of a check.
-type Mark string
+type Status string
 
 // The possible results of a check.
 const (
-	OK      Mark = "ok"
-	Warn    Mark = "WARN"
-	Unknown Mark = "-" // the host does not expose the value
+	OK      Status = "ok"
+	Warn    Status = "WARN"
+	Unknown Status = "-" // the host does not expose the value
 )
 
 // A Check is the result of inspecting one property of the host.
 type Check struct {
 	Name   string `json:"name"`
-	Mark   Mark   `json:"mark"`
+	Status Status `json:"mark"`
 	Value  string `json:"value"`
 	Limit  string `json:"limit"`            // the recommended value
 	Remedy string `json:"remedy,omitempty"` // set if the status is Warn
@@ -45,59 +45,59 @@ type Check struct {
 
 // Evaluate returns c with the status OK if met is true, and with the status Warn and the given
 // remedy otherwise. A check without a value gets the status Unknown.
-func (c Check) Judge(met bool, remedy string) Check {
+func (c Check) Evaluate(met bool, remedy string) Check {
 	switch {
 	case c.Value == "":
 		return c.unknown("not available")
 	case met:
-		c.Mark = OK
+		c.Status = OK
 	default:
-		c.Mark, c.Remedy = Warn, remedy
+		c.Status, c.Remedy = Warn, remedy
 	}
 	return c
 }
 
 func (c Check) unknown(value string) Check {
-	c.Mark, c.Value = Unknown, value
+	c.Status, c.Value = Unknown, value
 	return c
 }
 
 // A Report holds the results of all checks on one host.
 type Report struct {
 	Host   string  `json:"host"`
-	Boot   string  `json:"boot_id"` // identifies the running kernel, also across containers
+	BootID string  `json:"boot_id"` // identifies the running kernel, also across containers
 	Checks []Check `json:"checks"`
 }
 
 // An Inspector checks the host on which this process runs. It is safe for concurrent use.
-type Examiner struct {
-	root, data string
-	now        func() time.Time
+type Inspector struct {
+	root, dataDir string
+	now           func() time.Time
 	// syncing is held while syncs are timed, so that a hung disk blocks at most one goroutine.
 	syncing chan struct{}
 }
 
 // NewInspector returns an Inspector that reads /proc and /sys below root, which is empty except in
 // tests. If the data directory is empty, the disk checks are skipped.
-func NewExaminer(root, data string, now func() time.Time) *Examiner {
-	return &Examiner{root, data, now, make(chan struct{}, 1)}
+func NewInspector(root, data string, now func() time.Time) *Inspector {
+	return &Inspector{root, data, now, make(chan struct{}, 1)}
 }
 
 // Inspect runs all checks. It blocks for up to 2 s while it times disk syncs. backend names the
 // broker's I/O backend and is empty if no broker is running.
-func (e *Examiner) Examine(backend string) *Report {
-	checks := append(e.disk(), e.buffer("receive buffer", "rmem_max"), e.buffer("send buffer", "wmem_max"),
-		e.openFiles(), e.governor(), e.numa(), aes(), e.cgroup(), e.kernel(), ring(backend))
+func (e *Inspector) Inspect(backend string) *Report {
+	checks := append(e.checkDisk(), e.checkSocketBuffer("receive buffer", "rmem_max"), e.checkSocketBuffer("send buffer", "wmem_max"),
+		e.checkOpenFiles(), e.checkGovernor(), e.checkNUMA(), checkAES(), e.checkCgroup(), e.checkKernel(), checkIOBackend(backend))
 	return &Report{e.read("/proc/sys/kernel/hostname"), e.read("/proc/sys/kernel/random/boot_id"), checks}
 }
 
 // read returns the trimmed content of a small file, or "" if the file cannot be read.
-func (e *Examiner) read(path ...string) string {
+func (e *Inspector) read(path ...string) string {
 	content, _ := os.ReadFile(e.root + filepath.Join(path...))
 	return strings.TrimSpace(string(content))
 }
 
-func (e *Examiner) glob(pattern string) []string {
+func (e *Inspector) glob(pattern string) []string {
 	paths, _ := filepath.Glob(e.root + pattern) // the patterns are valid
 	for i := range paths {
 		paths[i] = strings.TrimPrefix(paths[i], e.root)
@@ -105,40 +105,40 @@ func (e *Examiner) glob(pattern string) []string {
 	return paths
 }
 
-func (e *Examiner) disk() []Check {
-	if e.data == "" {
+func (e *Inspector) checkDisk() []Check {
+	if e.dataDir == "" {
 		return []Check{Check{Name: "disk"}.unknown("pass --data DIRECTORY")}
 	}
-	dir, _ := filepath.Abs(e.data) // an invalid path is reported below
+	dir, _ := filepath.Abs(e.dataDir) // an invalid path is reported below
 	dir, err := filepath.EvalSymlinks(dir)
 	var space unix.Statfs_t
 	if err := cmp.Or(err, unix.Statfs(dir, &space)); err != nil {
-		return []Check{Check{Name: "disk", Value: err.Error()}.Judge(false, "Check that the disk is mounted.")}
+		return []Check{Check{Name: "disk", Value: err.Error()}.Evaluate(false, "Check that the disk is mounted.")}
 	}
 	size := func(blocks uint64) string { return humanize.IBytes(blocks * uint64(space.Bsize)) }
 	usable := space.Blocks - space.Bfree + space.Bavail // excludes reserved blocks, as df does
 	free := Check{Name: "free", Value: size(space.Bavail) + " of " + size(usable), Limit: "at least 10 %"}
 	m := e.mountOf(dir)
-	system := Check{Name: "file system", Value: strings.TrimSpace(m.kind + " " + m.point), Limit: "ext4 or xfs"}
+	system := Check{Name: "file system", Value: strings.TrimSpace(m.fsType + " " + m.point), Limit: "ext4 or xfs"}
 	remedy := "Put " + dir + " on ext4 or xfs, which overwrite the log's files in place."
-	if m.kind == "tmpfs" || m.kind == "overlay" {
+	if m.fsType == "tmpfs" || m.fsType == "overlay" {
 		remedy = "Records are lost when the host reboots or the container is replaced. Put " + dir + " on a disk or a volume."
 	}
 	return []Check{
-		e.drive(m.device), system.Judge(m.kind == "ext4" || m.kind == "xfs", remedy), m.check(),
-		free.Judge(space.Bavail >= usable/10, "Enlarge the disk, or set retention limits on streams."), e.sync(),
+		e.checkDevice(m.device), system.Evaluate(m.fsType == "ext4" || m.fsType == "xfs", remedy), m.check(),
+		free.Evaluate(space.Bavail >= usable/10, "Enlarge the disk, or set retention limits on streams."), e.checkSyncLatency(),
 	}
 }
 
 // A mount is a parsed line of /proc/self/mountinfo; see proc_pid_mountinfo(5).
 type mount struct {
-	device, point, kind string
-	own, super          string // per-mount and per-superblock options
+	device, point, fsType      string
+	mountOptions, superOptions string // per-mount and per-superblock options
 }
 
 // mountOf returns the innermost mount that contains dir. If several mounts share a mount point, it
 // returns the last.
-func (e *Examiner) mountOf(dir string) (m mount) {
+func (e *Inspector) mountOf(dir string) (m mount) {
 	for line := range strings.Lines(e.read("/proc/self/mountinfo")) {
 		before, after, _ := strings.Cut(line, " - ")
 		own, super := strings.Fields(before), strings.Fields(after)
@@ -168,15 +168,15 @@ func (m mount) check() Check {
 	c := Check{Name: "mount options", Limit: "no harmful options"}
 	for _, harmful := range harmfulOptions {
 		c.Value = harmful[0]
-		if slices.Contains(strings.Split(m.own+","+m.super, ","), c.Value) {
-			return c.Judge(false, harmful[1])
+		if slices.Contains(strings.Split(m.mountOptions+","+m.superOptions, ","), c.Value) {
+			return c.Evaluate(false, harmful[1])
 		}
 	}
-	c.Value = m.own
-	return c.Judge(true, "")
+	c.Value = m.mountOptions
+	return c.Evaluate(true, "")
 }
 
-func (e *Examiner) drive(device string) Check {
+func (e *Inspector) checkDevice(device string) Check {
 	c := Check{Name: "disk", Limit: "SSD, ideally local NVMe"}
 	path, err := filepath.EvalSymlinks(e.root + "/sys/dev/block/" + device)
 	if err != nil || device == "" {
@@ -187,15 +187,15 @@ func (e *Examiner) drive(device string) Check {
 		path = filepath.Dir(path)
 	}
 	name := strings.TrimSpace(filepath.Base(path) + " " + e.read(path, "device/model"))
-	spins := e.read(path, "queue/rotational") == "1"
-	if spins && (strings.Contains(path, "/virt") || strings.Contains(name, "Virtual")) {
+	rotational := e.read(path, "queue/rotational") == "1"
+	if rotational && (strings.Contains(path, "/virt") || strings.Contains(name, "Virtual")) {
 		return c.unknown(name + ", virtual") // virtual disks always claim to be rotational
 	}
 	c.Value = name + ", SSD"
-	if spins {
+	if rotational {
 		c.Value = name + ", spinning"
 	}
-	return c.Judge(!spins, "Every durable ack waits for a rotating disk. Move the data directory to an SSD.")
+	return c.Evaluate(!rotational, "Every durable ack waits for a rotating disk. Move the data directory to an SSD.")
 }
 
 // Limits of the sync measurement, which competes with the log for the disk.
@@ -205,14 +205,14 @@ const (
 	syncTimeout = 2 * time.Second
 )
 
-func (e *Examiner) sync() Check {
+func (e *Inspector) checkSyncLatency() Check {
 	c := Check{Name: "sync", Value: "no response in " + syncTimeout.String(), Limit: "at most 2 ms"}
 	const remedy = "Every durable ack takes this long. Stop other writers on this disk, or use a faster disk."
 	done, timeout := make(chan Check, 1), time.After(syncTimeout)
 	select {
 	case e.syncing <- struct{}{}:
 	case <-timeout:
-		return c.Judge(false, remedy)
+		return c.Evaluate(false, remedy)
 	}
 	go func(c Check) {
 		median, err := e.timeSyncs()
@@ -221,21 +221,21 @@ func (e *Examiner) sync() Check {
 		if err != nil {
 			done <- c.unknown(cmp.Or(errors.Unwrap(err), err).Error())
 		} else {
-			done <- c.Judge(median <= 2*time.Millisecond, remedy)
+			done <- c.Evaluate(median <= 2*time.Millisecond, remedy)
 		}
 	}(c)
 	select {
 	case measured := <-done:
 		return measured
 	case <-timeout:
-		return c.Judge(false, remedy)
+		return c.Evaluate(false, remedy)
 	}
 }
 
 // timeSyncs returns the median time to overwrite and sync a 4 KiB block, which resembles a log
 // write.
-func (e *Examiner) timeSyncs() (median time.Duration, err error) {
-	file, err := os.CreateTemp(e.data, ".sync-*")
+func (e *Inspector) timeSyncs() (median time.Duration, err error) {
+	file, err := os.CreateTemp(e.dataDir, ".sync-*")
 	if err != nil {
 		return 0, err
 	}
@@ -243,61 +243,61 @@ func (e *Examiner) timeSyncs() (median time.Duration, err error) {
 	if err := os.Remove(file.Name()); err != nil {
 		return 0, err
 	}
-	var took []time.Duration
-	for first := e.now(); len(took) < 2 || len(took) <= syncRounds && e.now().Sub(first) < syncBudget; {
+	var durations []time.Duration
+	for first := e.now(); len(durations) < 2 || len(durations) <= syncRounds && e.now().Sub(first) < syncBudget; {
 		start := e.now()
 		_, err := file.WriteAt(make([]byte, 4096), 0)
 		if err := cmp.Or(err, unix.Fdatasync(int(file.Fd()))); err != nil {
 			return 0, err
 		}
-		took = append(took, e.now().Sub(start))
+		durations = append(durations, e.now().Sub(start))
 	}
-	took = slices.Sorted(slices.Values(took[1:])) // the first sync also allocated the block
-	return took[len(took)/2], nil
+	durations = slices.Sorted(slices.Values(durations[1:])) // the first sync also allocated the block
+	return durations[len(durations)/2], nil
 }
 
-func (e *Examiner) buffer(name, key string) Check {
+func (e *Inspector) checkSocketBuffer(name, key string) Check {
 	// Package udp and quic-go request 7 MiB. The recommendation leaves a margin.
-	const asked, recommended = 7 << 20, 16 << 20
+	const requested, recommended = 7 << 20, 16 << 20
 	c, setting := Check{Name: name, Limit: "at least 7 MiB"}, fmt.Sprintf("net.core.%s=%d", key, recommended)
-	most, err := strconv.ParseUint(e.read("/proc/sys/net/core", key), 10, 64)
+	limit, err := strconv.ParseUint(e.read("/proc/sys/net/core", key), 10, 64)
 	if err == nil {
-		c.Value = humanize.IBytes(most)
+		c.Value = humanize.IBytes(limit)
 	}
-	c = c.Judge(most >= asked, "To set "+setting+", run as root: felix doctor --fix")
-	if c.Mark == Warn {
+	c = c.Evaluate(limit >= requested, "To set "+setting+", run as root: felix doctor --fix")
+	if c.Status == Warn {
 		c.Sysctl = setting
 	}
 	return c
 }
 
-func (e *Examiner) openFiles() Check {
-	c, most := Check{Name: "open files", Limit: "at least 65,535"}, int64(0)
+func (e *Inspector) checkOpenFiles() Check {
+	c, limit := Check{Name: "open files", Limit: "at least 65,535"}, int64(0)
 	_, limits, _ := strings.Cut(e.read("/proc/self/limits"), "Max open files")
-	if _, err := fmt.Sscan(limits, &most); err == nil {
-		c.Value = humanize.Comma(most) + " allowed"
+	if _, err := fmt.Sscan(limits, &limit); err == nil {
+		c.Value = humanize.Comma(limit) + " allowed"
 	}
-	return c.Judge(most >= 65535,
+	return c.Evaluate(limit >= 65535,
 		"Each connection and segment needs a file descriptor. In a shell: ulimit -n 1048576. In the unit: LimitNOFILE=1048576")
 }
 
-func (e *Examiner) governor() Check {
+func (e *Inspector) checkGovernor() Check {
 	var all []string
 	for _, file := range e.glob("/sys/devices/system/cpu/cpufreq/policy*/scaling_governor") {
 		all = append(all, e.read(file))
 	}
 	slices.Sort(all)
 	c := Check{Name: "CPU governor", Value: strings.Join(slices.Compact(all), ", "), Limit: "performance"}
-	return c.Judge(c.Value == c.Limit, "An idle CPU responds slowly. As root: cpupower frequency-set -g performance")
+	return c.Evaluate(c.Value == c.Limit, "An idle CPU responds slowly. As root: cpupower frequency-set -g performance")
 }
 
 // checkNUMA counts the NUMA nodes on whose CPUs the process may run.
-func (e *Examiner) numa() Check {
+func (e *Inspector) checkNUMA() Check {
 	_, list, _ := strings.Cut(e.read("/proc/self/status"), "Cpus_allowed_list:")
 	list, _, _ = strings.Cut(list, "\n")
-	allowed, nodes, used := cpuList(list), e.glob("/sys/devices/system/node/node*/cpulist"), 0
+	allowed, nodes, used := parseCPUList(list), e.glob("/sys/devices/system/node/node*/cpulist"), 0
 	for _, file := range nodes {
-		if slices.ContainsFunc(cpuList(e.read(file)), func(cpu int) bool { return slices.Contains(allowed, cpu) }) {
+		if slices.ContainsFunc(parseCPUList(e.read(file)), func(cpu int) bool { return slices.Contains(allowed, cpu) }) {
 			used++
 		}
 	}
@@ -305,11 +305,11 @@ func (e *Examiner) numa() Check {
 	if used > 0 {
 		c.Value = fmt.Sprintf("runs on %d of %d nodes", used, len(nodes))
 	}
-	return c.Judge(used == 1, "Memory access across NUMA nodes is slow. In the unit: NUMAPolicy=bind, NUMAMask=0, CPUAffinity=numa")
+	return c.Evaluate(used == 1, "Memory access across NUMA nodes is slow. In the unit: NUMAPolicy=bind, NUMAMask=0, CPUAffinity=numa")
 }
 
 // parseCPUList parses a CPU list such as "0-3,8".
-func cpuList(text string) (cpus []int) {
+func parseCPUList(text string) (cpus []int) {
 	for part := range strings.SplitSeq(text, ",") {
 		var first, last int
 		n, _ := fmt.Sscanf(part, "%d-%d", &first, &last)
@@ -320,15 +320,15 @@ func cpuList(text string) (cpus []int) {
 	return cpus
 }
 
-func aes() Check {
+func checkAES() Check {
 	c := Check{Name: "AES", Value: "in software on " + runtime.GOARCH, Limit: "in hardware"}
 	if cpu.X86.HasAES && cpu.X86.HasPCLMULQDQ || cpu.ARM64.HasAES && cpu.ARM64.HasPMULL {
 		c.Value = c.Limit
 	}
-	return c.Judge(c.Value == c.Limit, "TLS needs several times more CPU. Give a VM the CPU model of its host.")
+	return c.Evaluate(c.Value == c.Limit, "TLS needs several times more CPU. Give a VM the CPU model of its host.")
 }
 
-func (e *Examiner) cgroup() Check {
+func (e *Inspector) checkCgroup() Check {
 	c := Check{Name: "cgroup", Value: "no CPU limit", Limit: "no CPU limit"}
 	cpus := e.cgroupLimit("cpu", func(dir string) (quota float64) {
 		period := 1.0
@@ -346,7 +346,7 @@ func (e *Examiner) cgroup() Check {
 	if memory < noLimit {
 		c.Value += ", " + humanize.IBytes(uint64(memory)) + " of memory"
 	}
-	return c.Judge(cpus == noLimit, "An exhausted quota throttles all threads. Remove CPUQuota from the unit, or limits.cpu from the pod.")
+	return c.Evaluate(cpus == noLimit, "An exhausted quota throttles all threads. Remove CPUQuota from the unit, or limits.cpu from the pod.")
 }
 
 // noLimit means that a cgroup has no limit. It is below the value that cgroup v1 reports in that
@@ -355,7 +355,7 @@ const noLimit = 1 << 62
 
 // cgroupLimit returns the smallest positive limit among the process's cgroup and its ancestors. It
 // supports cgroup v1 and v2.
-func (e *Examiner) cgroupLimit(controller string, limitOf func(dir string) float64) float64 {
+func (e *Inspector) cgroupLimit(controller string, limitOf func(dir string) float64) float64 {
 	least := float64(noLimit)
 	for _, dir := range CgroupDirs("/sys/fs/cgroup", e.read("/proc/self/cgroup"), controller) {
 		if limit := limitOf(dir); limit > 0 {
@@ -386,7 +386,7 @@ func CgroupDirs(root, cgroups, controller string) (dirs []string) {
 }
 
 // checkKernel tests whether the kernel supports the socket options that package udp uses.
-func (e *Examiner) kernel() Check {
+func (e *Inspector) checkKernel() Check {
 	c := Check{Name: "kernel", Value: e.read("/proc/sys/kernel/osrelease"), Limit: "GRO, GSO, reuseport BPF"}
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
@@ -404,12 +404,12 @@ func (e *Examiner) kernel() Check {
 	program := unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET}}
 	try("reuseport BPF", unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
 		unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_REUSEPORT_CBPF, &program))
-	return c.Judge(met, "QUIC needs more CPU. Linux 5.0 and later support all three features, unless a sandbox blocks them.")
+	return c.Evaluate(met, "QUIC needs more CPU. Linux 5.0 and later support all three features, unless a sandbox blocks them.")
 }
 
 // checkIOBackend evaluates the backend that the broker reports. It does not probe io_uring itself,
 // because a seccomp filter may kill a process that tries.
-func ring(backend string) Check {
-	return Check{Name: "log writes", Value: backend, Limit: "io_uring"}.Judge(backend != "sync",
+func checkIOBackend(backend string) Check {
+	return Check{Name: "log writes", Value: backend, Limit: "io_uring"}.Evaluate(backend != "sync",
 		"Each sync blocks a thread. Check storage_backend, kernel.io_uring_disabled and the seccomp profile.")
 }

@@ -74,9 +74,9 @@ func TestChecks(t *testing.T) {
 			}
 			var now time.Time
 			clock := func() time.Time { now = now.Add(100 * time.Millisecond); return now }
-			checks := NewExaminer(root, data, clock).Examine("sync").Checks
+			checks := NewInspector(root, data, clock).Inspect("sync").Checks
 			c := checks[slices.IndexFunc(checks, func(c Check) bool { return c.Name == tt.name })]
-			if string(c.Mark)+" "+strings.ReplaceAll(c.Value, data, "DATA") != tt.want || (c.Mark == Warn) != (c.Remedy != "") {
+			if string(c.Status)+" "+strings.ReplaceAll(c.Value, data, "DATA") != tt.want || (c.Status == Warn) != (c.Remedy != "") {
 				t.Errorf("%+v, want %s", c, tt.want)
 			}
 			if left, _ := os.ReadDir(data); len(left) > 0 {
@@ -90,9 +90,9 @@ func TestHungDiskHoldsOneGoroutine(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		entered, hung := make(chan bool, 100), make(chan struct{})
 		defer close(hung)
-		e := NewExaminer("", t.TempDir(), func() time.Time { entered <- true; <-hung; return time.Now() })
+		e := NewInspector("", t.TempDir(), func() time.Time { entered <- true; <-hung; return time.Now() })
 		for range 3 {
-			if c := e.sync(); c.Mark != Warn || c.Value != "no answer in 2s" || len(entered) != 1 {
+			if c := e.checkSyncLatency(); c.Status != Warn || c.Value != "no answer in 2s" || len(entered) != 1 {
 				t.Errorf("%+v, and %d wait for the disk", c, len(entered))
 			}
 		}

@@ -148,7 +148,7 @@ func (d *doctor) miss(what string, err error) {
 }
 
 func (d *doctor) examineHere(data string) *machine.Report {
-	return machine.NewExaminer(d.systemRoot, data, time.Now).Examine("")
+	return machine.NewInspector(d.systemRoot, data, time.Now).Inspect("")
 }
 
 // verdict returns the error with which the command ends. It repeats what is most urgent, which may have scrolled away.
@@ -235,7 +235,7 @@ func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check
 	if t.Width > 0 && len(d.Problems) > 0 && d.failure == nil && d.output != "wide" {
 		var unmet []string
 		for _, c := range checks {
-			if c.Mark == machine.Warn {
+			if c.Status == machine.Warn {
 				unmet = append(unmet, c.Name)
 			}
 		}
@@ -247,7 +247,7 @@ func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check
 	}
 	lines := t.Wrap(0, health.Plain(title))
 	for _, c := range checks {
-		lines = append(lines, health.Plain(fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Mark, c.Name, c.Value, c.Limit)))
+		lines = append(lines, health.Plain(fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Status, c.Name, c.Value, c.Limit)))
 		lines = append(lines, t.Wrap(8, health.Plain(c.Remedy))...)
 	}
 	return append(lines, "")
@@ -260,7 +260,7 @@ const sysctlFile = "/etc/sysctl.d/99-felix-doctor.conf"
 func (d *doctor) fixSysctls(ctx context.Context) error {
 	here := d.examineHere("")
 	var there machine.Report
-	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/machine", nil, &there); err == nil && there.Boot != here.Boot {
+	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/machine", nil, &there); err == nil && there.BootID != here.BootID {
 		return &problem{
 			exitFailure, "nothing was changed", "the broker runs on another machine, " + there.Host,
 			"the same command there, as root; with `--context local` it changes this machine",

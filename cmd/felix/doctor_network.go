@@ -142,7 +142,7 @@ func handshakeCheck(transport, address string, took time.Duration, err error) ma
 	} else if err != nil {
 		c.Value = address + ": " + deepest(err).Error()
 	}
-	return c.Judge(err == nil, "Open the port for "+transport+" in every firewall on the way.")
+	return c.Evaluate(err == nil, "Open the port for "+transport+" in every firewall on the way.")
 }
 
 // certificateCheck verifies a chain as a client on this machine does.
@@ -155,7 +155,7 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 	var err error
 	if ca != "" {
 		if options.Roots, err = readCA(ca); err != nil {
-			return c.Judge(false, err.Error())
+			return c.Evaluate(false, err.Error())
 		}
 	}
 	remedy := "Give --ca FILE, and in --server a name that the certificate has."
@@ -165,7 +165,7 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 	if _, err = leaf.Verify(options); err != nil {
 		remedy = "No client connects from here: " + cmp.Or(distrust(err), err.Error()) + ". " + remedy
 	}
-	return c.Judge(err == nil, remedy)
+	return c.Evaluate(err == nil, remedy)
 }
 
 // reportUDP tells the broker, and waits until its status agrees. It may never, where another client is blocked.

@@ -69,9 +69,9 @@ func startFixture(t *testing.T, durable bool) *fixture {
 				t.Fatal(err)
 			}
 			host.AddLane(id, lane, recovered)
-			loop.AddAgent(host.Lanes())
+			loop.AddPoller(host.Lanes())
 		}
-		loop.AddAgent(host)
+		loop.AddPoller(host)
 		hosts = append(hosts, host)
 	}
 	f := &fixture{t: t, group: group, ready: Readiness{Ready: true}}

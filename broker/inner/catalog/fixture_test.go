@@ -83,8 +83,8 @@ func (f *fixture) start(cfg Config) *fixture {
 			host.AddLane(id, lane, recovered)
 			lanes = append(lanes, Lane{ID: id, Log: recovered.LogID})
 		}
-		l.AddAgent(host.Lanes())
-		l.AddAgent(host)
+		l.AddPoller(host.Lanes())
+		l.AddPoller(host)
 		f.hosts = append(f.hosts, host)
 	}
 	cfg.Hosts = f.hosts

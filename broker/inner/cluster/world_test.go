@@ -168,8 +168,8 @@ func (w *world) boot(m *machine) *process {
 		h := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, NowMicros: func() int64 {
 			return p.now().UnixMicro()
 		}})
-		loop.AddAgent(h.Lanes())
-		loop.AddAgent(h)
+		loop.AddPoller(h.Lanes())
+		loop.AddPoller(h)
 		p.hosts = append(p.hosts, h)
 	}
 	state, err := catalog.Replay(m.journal)

@@ -38,7 +38,7 @@ func newIntake(t testing.TB) *intake {
 	t.Cleanup(group.Close)
 	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
 	host := shard.NewHost(group.Loop(0), shard.HostConfig{Slabs: slabs, Limits: fanout.Limits{RingBytes: 1 << 20}})
-	group.Loop(0).AddAgent(host)
+	group.Loop(0).AddPoller(host)
 	s := &Server{group: group}
 	s.limits.Store(new(Limits{}.WithDefaults()))
 	s.catalog = catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, DevShards: 48})
@@ -78,8 +78,8 @@ func (d *intake) pass(frames []byte) {
 	l, r := d.group.Loop(0), d.stream.run
 	d.stream.run = nil
 	r.Run(l)
-	d.hosts[0].Work(l)
-	d.ins[0].Work(l)
+	d.hosts[0].Poll(l)
+	d.ins[0].Poll(l)
 }
 
 // publishes are frames of batch records of 256 bytes each, with keys in turn.

@@ -103,8 +103,8 @@ func start(t *testing.T, o fixtureOptions) *fixture {
 		t.Fatal(err)
 	}
 	for i, l := range group.Loops() {
-		l.AddAgent(f.server.Agent(l.ID()))
-		l.AddAgent(hosts[i])
+		l.AddPoller(f.server.Agent(l.ID()))
+		l.AddPoller(hosts[i])
 	}
 	f.hosts = hosts
 	group.Start()
@@ -126,7 +126,7 @@ func (f *fixture) addLane(host *shard.Host, l *core.Loop, disk func(wal.Backend)
 		f.t.Fatal(err)
 	}
 	host.AddLane(uint64(l.ID()), lane, recovered)
-	l.AddAgent(host.Lanes())
+	l.AddPoller(host.Lanes())
 }
 
 func (f *fixture) close() {

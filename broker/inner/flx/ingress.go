@@ -174,8 +174,8 @@ func (in *ingress) settle(st *stream) {
 	}
 }
 
-// Work sends what the pass has for other cores, and its answers.
-func (in *ingress) Work(l *core.Loop) (did int) {
+// Poll sends what the pass has for other cores, and its answers.
+func (in *ingress) Poll(l *core.Loop) (did int) {
 	if in.coreBatches > 0 {
 		did += in.coreBatches
 		in.coreBatches = 0

@@ -132,7 +132,7 @@ func (r *run) Run(l *core.Loop) {
 			continue
 		}
 		p.Append.Done = p
-		p.Waiter.Tenant, p.Waiter.Bytes, p.Waiter.Admittee = p.tenantID, len(p.Append.Records), p
+		p.Waiter.Tenant, p.Waiter.Bytes, p.Waiter.Handler = p.tenantID, len(p.Append.Records), p
 		if p.acked {
 			p.Append.Deadline = deadline
 		}

@@ -157,7 +157,7 @@ func Listen(config Config) (*Server, error) {
 }
 
 // Agent returns the server's part of a core's loop: it hands publishes to their owners and writes answers.
-func (s *Server) Agent(c core.ID) core.Agent { return s.ingress[c] }
+func (s *Server) Agent(c core.ID) core.Poller { return s.ingress[c] }
 
 // listeners is the number of listening cores.
 func (c *Config) listeners() (int, error) {

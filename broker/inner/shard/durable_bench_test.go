@@ -47,8 +47,8 @@ func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h 
 		if wait {
 			<-notified
 		}
-		lanes.Work(l)
-		h.Work(l)
+		lanes.Poll(l)
+		h.Poll(l)
 	}
 }
 
@@ -148,8 +148,8 @@ func BenchmarkCatchUp(b *testing.B) {
 	h.AddLane(0, lane, recovered)
 	s := NewStream(1, StreamConfig{Shards: 1, Durable: true, FsyncMode: wal.None})
 	s.Open([]*Host{h}, make([]uint64, 1))
-	l.AddAgent(h.Lanes())
-	l.AddAgent(h)
+	l.AddPoller(h.Lanes())
+	l.AddPoller(h)
 	group.Start()
 	br := &broker{t: b, group: group, hosts: []*Host{h}}
 	defer br.close()

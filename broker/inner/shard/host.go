@@ -145,9 +145,9 @@ func (h *Host) Counters() *fanout.Counters { return &h.local.Counters }
 // Caches may be called and read from any goroutine.
 func (h *Host) Caches() *CacheCounters { return &h.caches }
 
-// Work seals the frames of the pass and offers them, goes on with appends that were held back, gives memory back when
+// Poll seals the frames of the pass and offers them, goes on with appends that were held back, gives memory back when
 // the budget is exceeded, and hands what was appended to the lanes. The loop calls it.
-func (h *Host) Work(l *core.Loop) (did int) {
+func (h *Host) Poll(l *core.Loop) (did int) {
 	h.worked = l.Now()
 	work := h.dirty
 	h.dirty, h.spare = h.spare[:0], work

@@ -103,8 +103,8 @@ type Lanes struct{ host *Host }
 // Lanes returns the agent. A host without lanes needs none.
 func (h *Host) Lanes() *Lanes { return &Lanes{h} }
 
-// Work is called by the loop.
-func (a *Lanes) Work(l *core.Loop) (did int) {
+// Poll is called by the loop.
+func (a *Lanes) Poll(l *core.Loop) (did int) {
 	a.host.runErrands(l)
 	for _, hl := range a.host.lanes {
 		did += hl.work(l)

@@ -62,8 +62,8 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 			host.AddLane(lane, opened, recovered)
 			lane++
 		}
-		l.AddAgent(host.Lanes())
-		l.AddAgent(host)
+		l.AddPoller(host.Lanes())
+		l.AddPoller(host)
 		b.hosts = append(b.hosts, host)
 	}
 	if b.shelf == nil {

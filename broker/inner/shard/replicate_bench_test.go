@@ -30,7 +30,7 @@ func idleStream(t testing.TB, cfg HostConfig, shards uint32) (*Host, *Stream) {
 	t.Cleanup(group.Close)
 	cfg.Slabs = fanout.NewSlabs(fanout.SlabsConfig{})
 	h := NewHost(group.Loop(0), cfg)
-	group.Loop(0).AddAgent(h)
+	group.Loop(0).AddPoller(h)
 	s := NewStream(1, StreamConfig{Shards: shards})
 	s.Open([]*Host{h}, nil)
 	return h, s
@@ -58,7 +58,7 @@ func TestAllocations(t *testing.T) {
 			shard.Append(h.loop, idem)
 			idem.Sequence++
 		}
-		h.Work(h.loop)
+		h.Poll(h.loop)
 	}
 	for range 2000 { // beyond the ring's bounds
 		pass()
@@ -101,7 +101,7 @@ func BenchmarkAppend(b *testing.B) {
 					a.Shard.Append(h.loop, a)
 					a.Sequence++
 					if i%64 == 63 {
-						h.Work(h.loop)
+						h.Poll(h.loop)
 					}
 				}
 				check(b, "refused", done.refused, 0)
@@ -127,7 +127,7 @@ func BenchmarkFanOut(b *testing.B) {
 			for i := 0; b.Loop(); i++ {
 				shard.Append(h.loop, a)
 				if i%16 == 15 {
-					h.Work(h.loop)
+					h.Poll(h.loop)
 					for k := range subs {
 						frames = subs[k].Take(frames[:0], 1<<20)
 						fanout.ReleaseAll(frames)

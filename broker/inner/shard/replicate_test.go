@@ -65,7 +65,7 @@ func newBroker(t testing.TB, o options) *broker {
 	o.host.Slabs = b.slabs
 	for _, l := range group.Loops() {
 		host := NewHost(l, o.host)
-		l.AddAgent(host)
+		l.AddPoller(host)
 		b.hosts = append(b.hosts, host)
 	}
 	group.Start()

@@ -57,9 +57,9 @@ func TestAppendAfterWorkIsDelivered(t *testing.T) {
 	t.Cleanup(group.Close)
 	l := group.Loop(0)
 	host := NewHost(l, HostConfig{Slabs: fanout.NewSlabs(fanout.SlabsConfig{})})
-	l.AddAgent(host)
+	l.AddPoller(host)
 	late := &lateAgent{}
-	l.AddAgent(late) // after the host
+	l.AddPoller(late) // after the host
 	group.Start()
 	b := &broker{t: t, group: group, hosts: []*Host{host}}
 	s := b.stream(StreamConfig{Name: "s"}).Shards[0]
@@ -76,7 +76,7 @@ func TestAppendAfterWorkIsDelivered(t *testing.T) {
 
 type lateAgent struct{ shard *Shard }
 
-func (a *lateAgent) Work(l *core.Loop) int {
+func (a *lateAgent) Poll(l *core.Loop) int {
 	if s := a.shard; s != nil {
 		a.shard = nil
 		s.Append(l, &Append{Records: records(0, 1), Count: 1, Done: make(completion, 1)})
