@@ -12,9 +12,9 @@ const DefaultMaxBehind = minute
 
 // A Report is what one broker has measured.
 type Report struct {
-	Broker      Broker
-	Streams     []Stream // with the traffic at this broker, and the contents of the shards that it leads
-	Subscribers []Subscriber
+	Broker      Broker       `json:"broker"`
+	Streams     []Stream     `json:"streams"` // with the traffic at this broker, and the contents of the shards that it leads
+	Subscribers []Subscriber `json:"subscribers"`
 }
 
 // A Name names a stream.

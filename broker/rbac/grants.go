@@ -11,14 +11,14 @@ import (
 
 // An Identity is who asks: what package identity makes of what a client presents.
 type Identity struct {
-	Tenant    string // whose rules say what it may do
-	Principal string
-	Groups    []string     // group:ISSUER#NAME, and the other names of a certificate
-	Bound     []Permission // what its token is narrowed to; nil: not narrowed
+	Tenant    string       `json:"tenant"` // whose rules say what it may do
+	Principal string       `json:"principal"`
+	Groups    []string     `json:"groups"` // group:ISSUER#NAME, and the other names of a certificate
+	Bound     []Permission `json:"scope"`  // what its token is narrowed to; nil: not narrowed
 	// Via is what vouches for it: key:NAME, or the URL of an issuer. Empty for a certificate and for root.
-	Via string
+	Via string `json:"via"`
 	// Chain is the id of the chain of refresh tokens by which its token was got; empty for none.
-	Chain string
+	Chain string `json:"chain_id"`
 	// Stands, unless it is nil, says why what was presented counts no more in its tenant. A change asks it once more.
 	Stands func(*Tenant) error `json:"-"`
 	// Root may do everything: whoever comes by the socket in the data directory, or with the key of admin_key_file.

@@ -3,8 +3,6 @@ package rbac
 import (
 	"fmt"
 	"strings"
-
-	"felix/netio/wire"
 )
 
 // A Need is what a request needs of whoever sends it.
@@ -17,58 +15,6 @@ type Need struct {
 	Operator bool
 	// Public requests need no token.
 	Public bool
-}
-
-// Requests are the messages and binary frames of clients. What has no row is refused.
-var Requests = map[string]Need{
-	wire.TypeTopology:     {},
-	wire.TypeProducerInit: {},
-	wire.TypeExtension:    {},
-	wire.TypeDeliver:      {},
-
-	wire.TypePublish:           {Do: StreamPublish, On: "stream"}, // binary ones too, and requests to those who serve
-	wire.TypePublishBatch:      {Do: StreamPublish, On: "stream"},
-	wire.TypePublishIdempotent: {Do: StreamPublish, On: "stream"},
-	wire.TypePublishIf:         {Do: StreamPublish, On: "stream"},
-	wire.TypePublishWidth:      {}, // a note about the client's own publishes
-	wire.TypeCommit:            {Do: StreamPublish, On: "stream"},
-	wire.TypeSubscribe:         {Do: StreamSubscribe, On: "stream"},
-	wire.TypeStreamRead:        {Do: StreamSubscribe, On: "stream"},
-	wire.TypeOffsetForTime:     {Do: StreamSubscribe, On: "stream"},
-	wire.TypeStateGet:          {Do: StreamSubscribe, On: "stream"},
-	"serve":                    {Do: StreamSubscribe | StreamPublish, On: "stream"},
-	wire.TypeStreamCreate:      {Do: StreamManage, On: "stream"},
-	wire.TypeStreamDelete:      {Do: StreamManage, On: "stream"},
-
-	wire.TypeStreamShards: {Do: OfStream | NamespaceView, On: "stream", See: true},
-	wire.TypeCacheShards:  {Do: OfCache | NamespaceView, On: "cache", See: true},
-	wire.TypeShardOwners:  {Do: OfStream | OfCache | NamespaceView, On: "stream", See: true}, // or a cache
-
-	// These are about an entry: the object is that of the cache with Key, or with Keys where a watch names a prefix.
-	wire.TypeCacheGet:      {Do: CacheRead, On: "cache"},
-	wire.TypeCounterGet:    {Do: CacheRead, On: "cache"},
-	wire.TypeCacheWatch:    {Do: CacheRead, On: "cache"},
-	wire.TypeCachePut:      {Do: CacheWrite, On: "cache"},
-	wire.TypeCachePutIf:    {Do: CacheWrite, On: "cache"},
-	wire.TypeCacheDelete:   {Do: CacheWrite, On: "cache"}, // without CacheRead the answer has no value
-	wire.TypeCacheDeleteIf: {Do: CacheWrite, On: "cache"},
-	wire.TypeCounterAdd:    {Do: CacheWrite, On: "cache"},
-
-	wire.TypeGroupPoll:        {Do: GroupConsume, On: "group"},
-	wire.TypeGroupConsume:     {Do: GroupConsume, On: "group"},
-	wire.TypeGroupAck:         {Do: GroupConsume, On: "group"},
-	wire.TypeGroupNack:        {Do: GroupConsume, On: "group"},
-	wire.TypeGroupExtend:      {Do: GroupConsume, On: "group"},
-	wire.TypeGroupDeadLetter:  {Do: GroupConsume, On: "group"},
-	wire.TypeGroupDeadLetters: {Do: GroupConsume, On: "group"},
-	wire.TypeGroupDescribe:    {Do: GroupConsume, On: "group"},
-	wire.TypeGroupDiscard:     {Do: GroupManage, On: "group"},
-	wire.TypeGroupRedrive:     {Do: GroupManage, On: "group"},
-	wire.TypeGroupSeek:        {Do: GroupManage, On: "group"},
-	wire.TypeGroupDelete:      {Do: GroupManage, On: "group"},
-
-	wire.TypeShardInspect:      {Do: NodeView, On: "cluster"},
-	wire.TypeSubscriptionsList: {Do: NodeView, On: "cluster"},
 }
 
 const (

@@ -12,25 +12,25 @@ import (
 // A Tenant is what the changes of one tenant have made. Its JSON is its snapshot. Only Apply changes it; whoever reads
 // it meanwhile needs the lock of whoever keeps it.
 type Tenant struct {
-	Name     string
-	Born     uint64                  // revision of its first change: a later tenant of that name has another
-	Revision uint64                  // of its last change; in the tokens that are made from it
-	Rules    map[string][]Permission `json:",omitempty"` // by subject
-	Roles    map[string][]string     `json:",omitempty"` // by subject
-	Keys     map[string]Key          `json:",omitempty"` // by name
-	Issuers  map[string]Issuer       `json:",omitempty"` // by URL
+	Name     string                  `json:"name"`
+	Born     uint64                  `json:"created_revision"`  // revision of its first change: a later tenant of that name has another
+	Revision uint64                  `json:"revision"`          // of its last change; in the tokens that are made from it
+	Rules    map[string][]Permission `json:"rules,omitempty"`   // by subject
+	Roles    map[string][]string     `json:"roles,omitempty"`   // by subject
+	Keys     map[string]Key          `json:"keys,omitempty"`    // by name
+	Issuers  map[string]Issuer       `json:"issuers,omitempty"` // by URL
 	// Barred principals may do nothing, whatever they present, by the revision that barred them. Tokens of felix that are
 	// older than that of * are void.
-	Barred map[string]uint64 `json:",omitempty"`
+	Barred map[string]uint64 `json:"denylist,omitempty"`
 	// Unbarred has the revisions of bars that were lifted: tokens of felix and refresh tokens that are older stay void.
 	// When they are too many, * stands for them.
-	Unbarred map[string]uint64 `json:",omitempty"`
+	Unbarred map[string]uint64 `json:"token_cutoffs,omitempty"`
 	// Replayed has the chains of refresh tokens that were ended, each until its tokens have expired, in Unix seconds.
-	Replayed map[string]int64 `json:",omitempty"`
+	Replayed map[string]int64 `json:"revoked_chains,omitempty"`
 	// Generations are those of the signing keys that verify, by the revisions that made them. Active signs.
-	Generations []uint64
-	Active      uint64
-	Quota       Quota `json:",omitzero"`
+	Generations []uint64 `json:"signing_generations"`
+	Active      uint64   `json:"active_generation"`
+	Quota       Quota    `json:"quota,omitzero"`
 }
 
 // NewTenant returns a tenant without changes. Its life begins with the first.
@@ -63,13 +63,13 @@ type Grouping struct {
 
 // A Key is an API key without its secret. Its principal is key:NAME.
 type Key struct {
-	Name    string
-	Hash    []byte // SHA-256 of the key's text
-	Expires int64  `json:",omitempty"` // Unix seconds; 0: never
+	Name    string `json:"name"`
+	Hash    []byte `json:"hash"`                   // SHA-256 of the key's text
+	Expires int64  `json:"expires_unix,omitempty"` // Unix seconds; 0: never
 	// Old is the hash before, until OldExpires. A Change gives OldExpires only.
-	Old        []byte `json:",omitempty"`
-	OldExpires int64  `json:",omitempty"`
-	Revision   uint64 `json:",omitempty"` // from which it vouches; not given in a Change
+	Old        []byte `json:"previous_hash,omitempty"`
+	OldExpires int64  `json:"previous_expires_unix,omitempty"`
+	Revision   uint64 `json:"revision,omitempty"` // from which it vouches; not given in a Change
 }
 
 // An Issuer is an identity provider whose tokens are accepted. Its JSON is that of the published API.
@@ -111,24 +111,25 @@ type Quota struct {
 
 // A Replay voids the tokens of a chain whose refresh token has come twice. Times are Unix seconds.
 type Replay struct {
-	Chain     string
-	At, Until int64
+	Chain string `json:"chain_id"`
+	At    int64  `json:"detected_unix"`
+	Until int64  `json:"until_unix"`
 }
 
 // A Change is one change of a tenant: one of its fields, which is taken away if Remove says so.
 type Change struct {
-	Rule     *Rule     `json:",omitempty"`
-	Grouping *Grouping `json:",omitempty"`
-	Key      *Key      `json:",omitempty"` // removed by its name
-	Issuer   *Issuer   `json:",omitempty"` // removed by its URL
-	Bar      string    `json:",omitempty"` // a principal; * voids the tokens of felix that exist
+	Rule     *Rule     `json:"rule,omitempty"`
+	Grouping *Grouping `json:"grouping,omitempty"`
+	Key      *Key      `json:"key,omitempty"`    // removed by its name
+	Issuer   *Issuer   `json:"issuer,omitempty"` // removed by its URL
+	Bar      string    `json:"deny,omitempty"`   // a principal; * voids the tokens of felix that exist
 	// Sign makes the generation sign that it names; 0 makes a new one that verifies and does not sign yet.
-	Sign   *uint64 `json:",omitempty"`
-	Quota  *Quota  `json:",omitempty"`
-	Replay *Replay `json:",omitempty"`
-	Remove bool    `json:",omitempty"`
+	Sign   *uint64 `json:"signing_generation,omitempty"`
+	Quota  *Quota  `json:"quota,omitempty"`
+	Replay *Replay `json:"replay,omitempty"`
+	Remove bool    `json:"remove,omitempty"`
 	// New refuses a key whose name is taken, in place of another secret for that one.
-	New bool `json:",omitempty"`
+	New bool `json:"create_only,omitempty"`
 }
 
 // Apply carries out a change that Check has let pass. The revision is above all before it.

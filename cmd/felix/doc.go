@@ -13,7 +13,7 @@
 //	felix subscription ls orders          who subscribes, in which state, how far behind
 //	felix wal verify ./felix-data         the log on disk, without a broker: inspect, verify, dump
 //	felix key create shop --role publisher   API keys: create, ls, rotate, rm
-//	felix access why shop publish orders  rights: grant, revoke, ls, why, bar, unbar
+//	felix access why shop publish orders  rights: grant, revoke, ls, why, deny, undeny
 //	felix context add prod --server ...   saved brokers: add, use, ls, rm; felix login, felix whoami
 //	felix tenant, issuer, audit, cluster  quotas, identity providers, who did what, the secret that signs
 //	felix doctor                          what is wrong, what is at stake, what to type; --only, --fix, --bundle

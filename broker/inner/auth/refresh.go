@@ -62,13 +62,13 @@ func (r RefreshToken) chain() string { return encoding.EncodeToString(digest(r.p
 // token's place; no token can be made of it.
 type Chain struct {
 	rbac.Identity
-	Audience string // of all its tokens; empty: either
-	Revision uint64 // of the tenant when it began
-	Ends     time.Time
+	Audience string    `json:"audience"` // of all its tokens; empty: either
+	Revision uint64    `json:"revision"` // of the tenant when it began
+	Ends     time.Time `json:"expires"`
 
-	Hash       []byte    // of the secret that is good
-	Salt       []byte    // with which that derived from the one before
-	RetryUntil time.Time // zero: the one before does not count any more
+	Hash       []byte    `json:"hash"`        // of the secret that is good
+	Salt       []byte    `json:"salt"`        // with which that derived from the one before
+	RetryUntil time.Time `json:"retry_until"` // zero: the one before does not count any more
 }
 
 // NewChain begins a chain for somebody whom a provider vouches for, with bytes that nobody can guess.

@@ -131,8 +131,8 @@ func (a *Sessions) Open(p Presented, now time.Time) (*Session, error) {
 // A caller is a session as another broker is told of it.
 type caller struct {
 	rbac.Identity
-	IsRoot   bool `json:",omitempty"`
-	Revision uint64
+	IsRoot   bool   `json:"root,omitempty"`
+	Revision uint64 `json:"revision"`
 }
 
 // Caller returns who the session is, for GrantsOf of another broker: tenant, principal, groups and bound.

@@ -116,24 +116,24 @@ func TestAccessSurvives(t *testing.T) {
 // TestAccessFormat holds what is on disk.
 func TestAccessFormat(t *testing.T) {
 	st, err := Replay([][]byte{
-		[]byte(`{"Revision":1,"Op":"access","Tenant":"t","Change":{"Rule":{"subject":"a","object":"stream:t/n/s","action":"stream.publish"}}}`),
-		[]byte(`{"Revision":2,"Op":"access","Tenant":"t","Change":{"Grouping":{"user":"a","role":"role:x"}}}`),
-		[]byte(`{"Revision":3,"Op":"access","Tenant":"t","Change":{"Key":{"Name":"k","Hash":"AQ==","Expires":5}}}`),
-		[]byte(`{"Revision":4,"Op":"access","Tenant":"t","Change":{"Issuer":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"}}}}`),
-		[]byte(`{"Revision":5,"Op":"access","Tenant":"t","Change":{"Bar":"b"}}`),
-		[]byte(`{"Revision":6,"Op":"access","Tenant":"t","Change":{"Sign":0}}`),
-		[]byte(`{"Revision":7,"Op":"access","Tenant":"t","Change":{"Sign":6}}`),
-		[]byte(`{"Revision":8,"Op":"access","Tenant":"t","Change":{"Quota":{"bytes_per_sec":9,"streams":2}},"Audit":{"principal":"p","action":"set_quota","revision":8}}`),
+		[]byte(`{"Revision":1,"Op":"access","Tenant":"t","Change":{"rule":{"subject":"a","object":"stream:t/n/s","action":"stream.publish"}}}`),
+		[]byte(`{"Revision":2,"Op":"access","Tenant":"t","Change":{"grouping":{"user":"a","role":"role:x"}}}`),
+		[]byte(`{"Revision":3,"Op":"access","Tenant":"t","Change":{"key":{"name":"k","hash":"AQ==","expires_unix":5}}}`),
+		[]byte(`{"Revision":4,"Op":"access","Tenant":"t","Change":{"issuer":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"}}}}`),
+		[]byte(`{"Revision":5,"Op":"access","Tenant":"t","Change":{"deny":"b"}}`),
+		[]byte(`{"Revision":6,"Op":"access","Tenant":"t","Change":{"signing_generation":0}}`),
+		[]byte(`{"Revision":7,"Op":"access","Tenant":"t","Change":{"signing_generation":6}}`),
+		[]byte(`{"Revision":8,"Op":"access","Tenant":"t","Change":{"quota":{"bytes_per_sec":9,"streams":2}},"Audit":{"principal":"p","action":"set_quota","revision":8}}`),
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	entries := st.snapshot().Entries
 	state := entries[slices.IndexFunc(entries, func(e entry) bool { return e.Op == opAccessState })]
-	want := `{"Revision":1,"Op":"access_state","Tenant":"t","Access":{"Name":"t","Born":1,"Revision":8,` +
-		`"Rules":{"a":["stream.publish:stream:t/n/s"]},"Roles":{"a":["role:x"]},"Keys":{"k":{"Name":"k","Hash":"AQ==","Expires":5,"Revision":3}},` +
-		`"Issuers":{"https://i":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"},"revision":4}},` +
-		`"Barred":{"b":5},"Generations":[1,6],"Active":6,"Quota":{"bytes_per_sec":9,"msgs_per_sec":0,"delivered_bytes_per_sec":0,` +
+	want := `{"Revision":1,"Op":"access_state","Tenant":"t","Access":{"name":"t","created_revision":1,"revision":8,` +
+		`"rules":{"a":["stream.publish:stream:t/n/s"]},"roles":{"a":["role:x"]},"keys":{"k":{"name":"k","hash":"AQ==","expires_unix":5,"revision":3}},` +
+		`"issuers":{"https://i":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"},"revision":4}},` +
+		`"denylist":{"b":5},"signing_generations":[1,6],"active_generation":6,"quota":{"bytes_per_sec":9,"msgs_per_sec":0,"delivered_bytes_per_sec":0,` +
 		`"connections":0,"subscriptions":0,"streams":2,"shards":0,"stored_bytes":0}}}`
 	check(t, "snapshot", string(state.encode()), want)
 }

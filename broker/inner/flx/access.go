@@ -26,9 +26,9 @@ import (
 
 // What is not looked up for each message, such as what binary frames need.
 var (
-	publishing = rbac.Requests[wire.TypePublish]
-	serving    = rbac.Requests["serve"]
-	reading    = rbac.Requests[wire.TypeCacheGet] // for the answer to cache_delete
+	publishing = requestRequirements[wire.TypePublish]
+	serving    = requestRequirements["serve"]
+	reading    = requestRequirements[wire.TypeCacheGet] // for the answer to cache_delete
 )
 
 var errSessionEnded = &refusal{
@@ -365,7 +365,7 @@ func (st *stream) judge() {
 	if st.calls.Load() > 0 {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			for a := range st.polls {
-				if grants.May(rbac.Requests[wire.TypeGroupPoll], objectOf(a.shard.Stream(), a.Group)) != nil {
+				if grants.May(requestRequirements[wire.TypeGroupPoll], objectOf(a.shard.Stream(), a.Group)) != nil {
 					a.end(l) // the next one is refused
 				}
 			}
@@ -395,7 +395,7 @@ func (st *stream) lost(judged *uint64, request string, on rbac.Object) *refusal 
 	switch refused {
 	case nil:
 		*judged = epoch
-		return forbidden(grants.May(rbac.Requests[request], on))
+		return forbidden(grants.May(requestRequirements[request], on))
 	case errSessionEnded:
 		return nil
 	}

@@ -71,7 +71,7 @@ func codeOf(answer wire.Message) wire.Code {
 // TestEveryRequestIsJudged sends each request that needs a right without one, for another tenant, and when its session has
 // ended: on a broker like any other, on one whose disk is broken, and on one that drains.
 func TestEveryRequestIsJudged(t *testing.T) {
-	for name, need := range rbac.Requests {
+	for name, need := range requestRequirements {
 		if _, ok := requestsAbout("t1")[name]; !ok && need.Do != 0 && name != "serve" {
 			t.Errorf("no request of type %s is sent here", name)
 		}
@@ -170,7 +170,7 @@ func TestEveryMessageNeedsAToken(t *testing.T) {
 	for _, m := range []wire.Message{&wire.ProducerInit{}, &wire.Extension{Name: "x"}, &wire.PublishWidth{}} {
 		all[m.MessageType()] = m
 	}
-	for name := range rbac.Requests {
+	for name := range requestRequirements {
 		m := all[name]
 		if m == nil {
 			m = &wire.Unknown{Type: name}

@@ -169,10 +169,10 @@ func (s *Server) MayForwarded(caller []byte, of *shard.Stream, r *shard.KeyedReq
 	case r == nil:
 		return grants.May(publishing, objectOf(of)) == nil
 	case of.Config.Kind != shard.KindCache:
-		return r.Op == shard.GetValue && grants.May(rbac.Requests[wire.TypeStateGet], objectOf(of)) == nil
+		return r.Op == shard.GetValue && grants.May(requestRequirements[wire.TypeStateGet], objectOf(of)) == nil
 	}
 	return int(r.Op) < len(keyedNeeds) &&
-		grants.May(rbac.Requests[keyedNeeds[r.Op]], objectOf(of).Key(string(r.Key))) == nil
+		grants.May(requestRequirements[keyedNeeds[r.Op]], objectOf(of).Key(string(r.Key))) == nil
 }
 
 // ShareUsage makes the quotas of tenants those of the whole cluster. exchange tells the other brokers a note and

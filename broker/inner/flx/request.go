@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"felix/broker/inner/shard"
-	"felix/broker/rbac"
 	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -20,7 +19,7 @@ func (st *stream) message(c *flow.Chunk, body []byte) error {
 		return st.malformedMessage(err)
 	}
 	var known bool
-	if st.need, known = rbac.Requests[m.MessageType()]; st.send == nil {
+	if st.need, known = requestRequirements[m.MessageType()]; st.send == nil {
 		return st.unidirectional(c, m)
 	}
 	if !known {
@@ -221,9 +220,9 @@ func (st *stream) cacheShards(m *wire.CacheShards) error {
 // owner's port. In a cluster the owner is on the node that leads the shard's lane.
 func (st *stream) shardOwners(m *wire.ShardOwners) error {
 	view := &wire.ShardOwnersView{RequestID: m.RequestID}
-	need := rbac.Requests[wire.TypeStreamShards]
+	need := requestRequirements[wire.TypeStreamShards]
 	if m.Kind == wire.ShardKindCache {
-		need = rbac.Requests[wire.TypeCacheShards]
+		need = requestRequirements[wire.TypeCacheShards]
 	}
 	s, refused := st.resolve(&need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
 	switch {
