@@ -210,9 +210,9 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 		}
 	}
 	if n := b.member.Node(); n != nil {
-		_, err := n.Do(ctx, false, func(*placement.View) (*placement.Step, error) {
+		_, err := n.Execute(ctx, false, func(*placement.View) (*placement.Step, error) {
 			sealed := b.signing.rotated(b.config.Now(), leaked).seal(b.member.charter.Secret)
-			return &placement.Step{Layout: placement.Layout{Secrets: sealed}, Why: "tokens get a new signing secret"}, nil
+			return &placement.Step{Layout: placement.Layout{Secrets: sealed}, Reason: "tokens get a new signing secret"}, nil
 		})
 		return err
 	}

@@ -578,7 +578,7 @@ func (b *Broker) Cores() (n int, pinned bool) { return len(b.hosts), b.config.Co
 
 // Durability says in a few words what an ack of a durable stream that names no mode means, and where streams of first use are.
 func (b *Broker) Durability() string {
-	if b.member.Node() != nil && len(b.catalog.Layout().Present()) >= placement.Copies {
+	if b.member.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.ReplicationFactor {
 		return "an ack means on the disks of a majority"
 	}
 	text := ""

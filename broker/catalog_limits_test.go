@@ -38,7 +38,7 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 	} {
 		body, err := json.Marshal(knock{Node: &node, Version: cluster.Version})
 		f.must(err)
-		response := (*door)(&f.brokers["a"].member).Open(f.ctx, "", name, "127.0.0.1:2", body)
+		response := (*door)(&f.brokers["a"].member).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
 		if response.(*welcome).Refusal == "" {
 			t.Errorf("a node with an oversized %s was not rejected", name)
 		}

@@ -160,7 +160,7 @@ func (m *membership) listen(before string) error {
 	if !addr.IsValid() {
 		addr = netip.AddrPortFrom(c.listen.Addr(), min(c.listen.Port(), 1)*(c.listen.Port()+peerPortAbove))
 	}
-	config := peer.Config{Key: key, Door: (*door)(m), Now: c.Now, Log: m.b.log}
+	config := peer.Config{Key: key, JoinHandler: (*door)(m), Now: c.Now, Log: m.b.log}
 	if had, _ := netip.ParseAddrPort(before); addr.Port() == 0 {
 		m.mesh, _ = peer.Listen(netip.AddrPortFrom(addr.Addr(), had.Port()), config) // where the others look first
 	}
@@ -189,7 +189,7 @@ func (m *membership) unreadable(name string, err error) error {
 func (m *membership) record() placement.Node {
 	c := &m.b.config.Cluster
 	return placement.Node{
-		Name: m.b.id.nodeID, Key: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
+		Name: m.b.id.nodeID, KeyFingerprint: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
 	}
 }
 
@@ -230,7 +230,7 @@ func (m *membership) resume(layout *placement.Layout) error {
 	}
 	self := layout.Node(m.charter.Node)
 	if err != nil || self == nil {
-		return m.unreadable("cluster", cmp.Or(err, placement.ErrUnknown))
+		return m.unreadable("cluster", cmp.Or(err, placement.ErrNotFound))
 	}
 	if _, err := os.Stat(b.dir.meta("removed")); err == nil {
 		return fmt.Errorf("%s says that the node %s %w", b.dir.meta("removed"), self.Name, peer.ErrRemoved)
@@ -243,7 +243,7 @@ func (m *membership) resume(layout *placement.Layout) error {
 			name, b.dir.path, self.Name)
 	}
 	if pass, err := readToken(b.config.Cluster.Join); err == nil &&
-		pass.Authority != peer.Fingerprint(m.charter.Authority.Cert) {
+		pass.AuthorityFingerprint != peer.Fingerprint(m.charter.Authority.Cert) {
 		return fmt.Errorf("%s is the data of the node %s in the cluster %s, and the token in %s is of another one; join "+
 			"with an empty data directory, or leave the token out", b.dir.path, self.Name, layout.ID, b.config.Cluster.Join)
 	}
@@ -253,9 +253,9 @@ func (m *membership) resume(layout *placement.Layout) error {
 		return err
 	}
 	// Peers would report a node with another key as removed. A recovery clears the key on purpose.
-	if key := m.mesh.Fingerprint(); self.Key != "" && key != self.Key {
+	if key := m.mesh.Fingerprint(); self.KeyFingerprint != "" && key != self.KeyFingerprint {
 		return m.unreadable("node-key", fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
-			key, self.Name, self.Key))
+			key, self.Name, self.KeyFingerprint))
 	}
 	return errors.Join(m.issueCertificate(), b.signing.share(m.charter.Secret, layout.Secrets))
 }
@@ -288,13 +288,13 @@ func (m *membership) newNode() *cluster.Node {
 	var process [8]byte
 	rand.Read(process[:])
 	return cluster.New(cluster.Config{
-		Self: m.charter.Node, Process: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
+		Self: m.charter.Node, ProcessID: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
 		Seeds: c.Cluster.peers(), Zone: c.Cluster.Zone, Hosts: b.hosts, Catalog: b.catalog, Network: m.mesh,
-		Dir: filepath.Join(b.dir.path, "lanes"), Options: b.store.copyOptions,
-		CopyRate: func() int64 { return b.inForce().Cluster.CopyRate },
-		Rejoin:   c.Cluster.Rejoin, May: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
-		Answer: b.answer,
-		Crowded: func() bool {
+		Dir: filepath.Join(b.dir.path, "lanes"), LogOptions: b.store.copyOptions,
+		RepairBytesPerSec: func() int64 { return b.inForce().Cluster.CopyRate },
+		Rejoin:            c.Cluster.Rejoin, AuthorizeForwarded: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
+		HandleQuery: b.answer,
+		LowOnDisk: func() bool {
 			var disk unix.Statfs_t
 			return unix.Statfs(b.dir.path, &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
 		},
@@ -307,8 +307,8 @@ func (m *membership) begin(n *cluster.Node) error {
 	n.Start()
 	m.b.server.Enter(n)
 	m.node.Store(n)
-	n.Serve(m.b.server.Addrs(advertiseHost(m.addr)))
-	return m.mesh.Enter(n, m.charter.Authority)
+	n.SetClientAddrs(m.b.server.Addrs(advertiseHost(m.addr)))
+	return m.mesh.SetHost(n, m.charter.Authority)
 }
 
 // issueCertificate issues the client-facing certificate from the cluster's CA, unless certificate files are configured.
@@ -369,15 +369,15 @@ func (m *membership) tend() {
 		m.remove()
 	}
 	m.savePeers()
-	m.b.server.ShareUsage(n.Exchange)
+	m.b.server.ShareUsage(n.ExchangeGossip)
 	if stale := most > 0 && m.staleFor(n) > most; m.stale.Swap(stale) != stale {
 		m.b.sessions.Changed("")
 	}
 }
 
-// staleFor is cluster.Node.Stale over restarts: the file meta/cluster has the time of the last news, to the minute.
+// staleFor is cluster.Node.CatalogStaleness over restarts: the file meta/cluster has the time of the last news, to the minute.
 func (m *membership) staleFor(n *cluster.Node) time.Duration {
-	stale, ever := n.Stale()
+	stale, ever := n.CatalogStaleness()
 	file, now := m.b.dir.meta("cluster"), m.b.config.Now()
 	switch info, err := os.Stat(file); {
 	case err != nil:
@@ -473,7 +473,7 @@ func (m *membership) handOver(ctx context.Context) {
 	if n := m.Node(); n != nil {
 		ctx, cancel := context.WithTimeout(ctx, handOverWait)
 		defer cancel()
-		if n.HandOver(ctx); len(n.Brokers()) > 0 {
+		if n.TransferLeadership(ctx); len(n.Brokers()) > 0 {
 			select {
 			case <-time.After(lingerWait):
 			case <-ctx.Done():

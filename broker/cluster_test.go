@@ -174,7 +174,7 @@ func (f *fleet) dial(name string, options ...client.Option) *client.Client {
 
 // tell gives a a command about a node.
 func (f *fleet) tell(command func(*placement.View, string) (*placement.Step, error), node string) error {
-	return second(f.brokers["a"].member.Node().Do(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
+	return second(f.brokers["a"].member.Node().Execute(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return command(v, node)
 	}))
 }
@@ -354,7 +354,7 @@ func TestJoinsThatAreRefused(t *testing.T) {
 		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
 	}), "replication_factor", "2")
 
-	hidden := (*door)(m).Open(f.ctx, "", "key", "192.0.2.7:40000",
+	hidden := (*door)(m).HandleJoin(f.ctx, "", "key", "192.0.2.7:40000",
 		[]byte(`{"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`))
 	f.refused(errors.New(hidden.(*welcome).Refusal), "127.0.0.1:5100", "--listen")
 	f.config("twin").Cluster.Name = "b"
@@ -503,7 +503,7 @@ func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 		f.fill(f.dial("a"), 20, 30)
 		f.await("b has it all", func() bool {
 			v := f.brokers["b"].member.Node().View()
-			return v.Said[2].Copies[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitOffCore()
+			return v.Statuses[2].Replicas[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitOffCore()
 		})
 		f.stop(names...)
 		f.config("a").DataDir = image

@@ -100,7 +100,7 @@ func (m *membership) Invite(auto bool) (made admin.Invitation, err error) {
 	}
 	v := &invitation{made, []byte(rand.Text()), auto}
 	m.invitations[v.ID] = v
-	text, err := json.Marshal(peer.Pass{Addr: v.Addr, Ticket: v.ID, Secret: v.secret, Authority: v.CAFingerprint})
+	text, err := json.Marshal(peer.JoinToken{Addr: v.Addr, Ticket: v.ID, Secret: v.secret, AuthorityFingerprint: v.CAFingerprint})
 	made.Token = tokenPrefix + base64.RawURLEncoding.EncodeToString(text)
 	return made, err
 }
@@ -119,10 +119,10 @@ func (m *membership) Invitation(id string, verdict admin.InvitationState) (admin
 	return v.Invitation, nil
 }
 
-// door adapts a membership to peer.Door, which serves join requests.
+// door adapts a membership to peer.JoinHandler, which serves join requests.
 type door membership
 
-// Secret implements peer.Door.
+// Secret implements peer.JoinHandler.
 func (d *door) Secret(ticket string) ([]byte, error) {
 	if ticket == refetchTicket {
 		if d.node.Load() == nil {
@@ -144,8 +144,8 @@ func (d *door) Secret(ticket string) ([]byte, error) {
 		"another one with `felix cluster invite`")
 }
 
-// Open implements peer.Door.
-func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) any {
+// HandleJoin implements peer.JoinHandler.
+func (d *door) HandleJoin(ctx context.Context, ticket, key, from string, body []byte) any {
 	if ticket == refetchTicket {
 		return (*membership)(d).serveCatalog(ctx, key, body)
 	}
@@ -155,7 +155,7 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 	if json.Unmarshal(body, &k) != nil || k.Node == nil {
 		return w
 	}
-	switch k.Node.Key = key; {
+	switch k.Node.KeyFingerprint = key; {
 	case n == nil:
 		w.Wait = "it starts"
 	case !validDNSName(k.Node.Name) || !validAdvertise(k.Node.Addr) || k.Node.Cores < 1 || k.Node.Cores > core.MaxCores:
@@ -169,7 +169,7 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 		w.Wait, w.Refusal = d.present(ticket, k.Node, from)
 	}
 	if w.Refusal != "" {
-		d.Denied(from, body)
+		d.OnAuthFailure(from, body)
 	}
 	if w.Wait != "" || w.Refusal != "" {
 		return w
@@ -177,7 +177,7 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 
 	err := d.admit(ctx, n, &k, from, w)
 	switch {
-	case errors.Is(err, placement.ErrRefused) && (ticket != "" || !errors.Is(err, placement.ErrNotNow)):
+	case errors.Is(err, placement.ErrRejected) && (ticket != "" || !errors.Is(err, placement.ErrRetryLater)):
 		w.Refusal = strings.TrimPrefix(err.Error(), "refused: ")
 	case err != nil:
 		w.Wait = strings.TrimPrefix(err.Error(), "refused: ")
@@ -194,9 +194,9 @@ func (d *door) Open(ctx context.Context, ticket, key, from string, body []byte) 
 
 func onLoopback(addr string) bool { return net.ParseIP(advertiseHost(addr)).IsLoopback() }
 
-// Denied implements peer.Door. A member that comes back with an empty disk shows the token that it once joined with.
+// OnAuthFailure implements peer.JoinHandler. A member that comes back with an empty disk shows the token that it once joined with.
 // Anybody could say so, hence only the word of its own machine counts, and only while it is away.
-func (d *door) Denied(from string, body []byte) {
+func (d *door) OnAuthFailure(from string, body []byte) {
 	var k knock
 	n := d.node.Load()
 	if n == nil || json.Unmarshal(body, &k) != nil || k.Node == nil {
@@ -205,7 +205,7 @@ func (d *door) Denied(from string, body []byte) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	v := n.View()
-	for id := range v.Away {
+	for id := range v.Unreachable {
 		if old := v.Node(id); old.Name == k.Node.Name || old.Addr == k.Node.Addr {
 			hosts, _ := net.DefaultResolver.LookupHost(ctx, advertiseHost(old.Addr)) // else it is only known to be gone
 			if slices.Contains(hosts, advertiseHost(from)) {
@@ -220,19 +220,19 @@ func (d *door) present(ticket string, guest *placement.Node, from string) (wait,
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	v := d.invitations[ticket]
-	if v.State == admin.InvitationOpen || v.State == admin.InvitationAccepted && v.Key == guest.Key && v.Name != guest.Name {
-		if v.State, v.Name, v.Key, v.From = admin.InvitationPending, guest.Name, guest.Key, from; v.auto {
+	if v.State == admin.InvitationOpen || v.State == admin.InvitationAccepted && v.Key == guest.KeyFingerprint && v.Name != guest.Name {
+		if v.State, v.Name, v.Key, v.From = admin.InvitationPending, guest.Name, guest.KeyFingerprint, from; v.auto {
 			v.State = admin.InvitationAccepted
 		}
 	}
 	switch {
 	case v.State == admin.InvitationDeclined:
 		refusal = "the invitation was declined; get another one with `felix cluster invite`"
-	case v.Key != guest.Key:
+	case v.Key != guest.KeyFingerprint:
 		refusal = fmt.Sprintf("the token was used already, by %s from %s; get another one with `felix cluster invite`",
 			v.Name, v.From)
 	case v.State == admin.InvitationPending:
-		wait = "`felix cluster invite` asks its operator about the key " + guest.Key
+		wait = "`felix cluster invite` asks its operator about the key " + guest.KeyFingerprint
 	}
 	return wait, refusal
 }
@@ -240,10 +240,10 @@ func (d *door) present(ticket string, guest *placement.Node, from string) (wait,
 // admit adds a node to the catalog and fills w with what the node needs to start.
 func (d *door) admit(ctx context.Context, n *cluster.Node, k *knock, from string, w *welcome) error {
 	if err := cluster.CheckVersion(d.b.catalog.Layout(), k.Version); err != nil {
-		return fmt.Errorf("%w: the new broker: %w", placement.ErrRefused, err)
+		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
 	}
 	ctx = catalog.WithCause(ctx, catalog.Cause{At: d.b.config.Now().UTC(), From: from})
-	if _, err := n.Do(ctx, false, func(v *placement.View) (*placement.Step, error) {
+	if _, err := n.Execute(ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return v.Admit(*k.Node)
 	}); err != nil {
 		return err
@@ -251,7 +251,7 @@ func (d *door) admit(ctx context.Context, n *cluster.Node, k *knock, from string
 	(*membership)(d).savePeers()
 	w.Charter, w.Catalog = new(d.charter), d.b.catalog.Snapshot()
 	nodes := d.b.catalog.Layout().Nodes
-	w.Charter.Node = nodes[slices.IndexFunc(nodes, func(o placement.Node) bool { return o.Key == k.Node.Key })].ID
+	w.Charter.Node = nodes[slices.IndexFunc(nodes, func(o placement.Node) bool { return o.KeyFingerprint == k.Node.KeyFingerprint })].ID
 	return nil
 }
 
@@ -292,7 +292,7 @@ func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 
 	var w *welcome
 	err = m.persist(ctx, func() (wait string, err error) {
-		var pass *peer.Pass
+		var pass *peer.JoinToken
 		if pass, wait, err = m.findPass(ctx); pass != nil {
 			w, wait, err = m.knock(ctx, *pass)
 		}
@@ -346,7 +346,7 @@ func (m *membership) persist(ctx context.Context, try func() (wait string, err e
 
 // findPass returns where to send the join request. If it returns neither a pass nor a reason to wait, this broker
 // bootstraps the cluster: every peer has answered, none is in a cluster, and this one has data or else the lowest key.
-func (m *membership) findPass(ctx context.Context) (_ *peer.Pass, wait string, err error) {
+func (m *membership) findPass(ctx context.Context) (_ *peer.JoinToken, wait string, err error) {
 	c := &m.b.config.Cluster
 	if c.Join != "" {
 		pass, err := readToken(c.Join)
@@ -359,9 +359,9 @@ func (m *membership) findPass(ctx context.Context) (_ *peer.Pass, wait string, e
 	own, listed := m.mesh.Fingerprint(), false
 	for _, addr := range c.peers() {
 		var w welcome
-		pass := peer.Pass{Addr: addr, Secret: m.secret}
-		switch key, err := m.mesh.Knock(ctx, pass, knock{}, &w); {
-		case errors.Is(err, peer.ErrRefused):
+		pass := peer.JoinToken{Addr: addr, Secret: m.secret}
+		switch key, err := m.mesh.Join(ctx, pass, knock{}, &w); {
+		case errors.Is(err, peer.ErrJoinRejected):
 			return nil, "", fmt.Errorf("the peer %s has %w", addr, err)
 		case err != nil:
 			wait = fmt.Sprintf("the peer %s does not answer (%v), and a cluster is formed only when all have", addr, err)
@@ -386,7 +386,7 @@ func (m *membership) findPass(ctx context.Context) (_ *peer.Pass, wait string, e
 	return nil, wait, nil
 }
 
-func readToken(file string) (pass *peer.Pass, err error) {
+func readToken(file string) (pass *peer.JoinToken, err error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("join is %q, which cannot be read: %w; give the file that `felix cluster invite` has written",
@@ -395,7 +395,7 @@ func readToken(file string) (pass *peer.Pass, err error) {
 	text, ok := bytes.CutPrefix(bytes.TrimSpace(text), []byte(tokenPrefix))
 	text, err = base64.RawURLEncoding.AppendDecode(nil, text)
 	if !ok || err != nil || json.Unmarshal(text, &pass) != nil || pass == nil || pass.Ticket == "" ||
-		pass.Authority == "" {
+		pass.AuthorityFingerprint == "" {
 		return nil, fmt.Errorf("join is %q, which holds no token; give the file that `felix cluster invite` has written",
 			file)
 	}
@@ -403,14 +403,14 @@ func readToken(file string) (pass *peer.Pass, err error) {
 }
 
 // knock asks to be let in.
-func (m *membership) knock(ctx context.Context, pass peer.Pass) (w *welcome, wait string, err error) {
+func (m *membership) knock(ctx context.Context, pass peer.JoinToken) (w *welcome, wait string, err error) {
 	if m.used {
 		return nil, "", fmt.Errorf("%s has streams or identities of its own, which the cluster at %s would not have; join "+
 			"with an empty data directory, or invite the others from this broker", m.b.dir.path, pass.Addr)
 	}
 	w = new(welcome)
-	switch _, err = m.mesh.Knock(ctx, pass, knock{new(m.record()), cluster.Version}, w); {
-	case errors.Is(err, peer.ErrRefused):
+	switch _, err = m.mesh.Join(ctx, pass, knock{new(m.record()), cluster.Version}, w); {
+	case errors.Is(err, peer.ErrJoinRejected):
 		return nil, "", fmt.Errorf("joining at %s is %w", pass.Addr, err)
 	case err != nil:
 		return nil, fmt.Sprintf("the broker at %s does not answer (%v); check its peer_advertise and the firewall",

@@ -55,7 +55,7 @@ type journal struct {
 const journalReserve = 64 << 10
 
 // journalHead is the first line and names the version of the format.
-const journalHead = "felix catalog 3\n"
+const journalHead = "felix catalog 4\n"
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 

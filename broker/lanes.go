@@ -277,7 +277,7 @@ func (s *store) opened() (lanes []brokerLane) {
 	}
 	for _, lane := range layout.DataLanes() {
 		if log := s.catalog.Lane(&lane).Log(); !log.IsPlaceholderOffCore() {
-			lanes = append(lanes, brokerLane{log, LaneStats{ID: lane.ID, Lost: lane.Lives}, new(atomic.Int64)})
+			lanes = append(lanes, brokerLane{log, LaneStats{ID: lane.ID, Lost: lane.OffsetGeneration}, new(atomic.Int64)})
 		}
 	}
 	return lanes

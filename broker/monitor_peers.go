@@ -45,7 +45,7 @@ type subscriptionPage struct {
 	More bool
 }
 
-// answer implements cluster.Config.Answer.
+// answer implements cluster.Config.HandleQuery.
 func (b *Broker) answer(ctx context.Context, question json.RawMessage) (any, error) {
 	var q inquiry
 	if err := json.Unmarshal(question, &q); err != nil {
@@ -76,17 +76,17 @@ func inquire[A any](ctx context.Context, n *cluster.Node, q inquiry, take func(f
 	var mu sync.Mutex
 	var asking sync.WaitGroup
 	v := n.View()
-	for id, said := range v.Said {
+	for id, said := range v.Statuses {
 		if id == n.Self || said.Version < 2 {
 			continue
 		}
 		asking.Go(func() {
 			var answer A
-			failed := n.Inquire(ctx, id, q, &answer)
+			failed := n.Query(ctx, id, q, &answer)
 			mu.Lock()
 			defer mu.Unlock()
 			if err = errors.Join(err, failed); failed == nil {
-				take(v.Name(id), answer)
+				take(v.NodeName(id), answer)
 			}
 		})
 	}
@@ -110,10 +110,10 @@ func (m *monitor) askPeers() {
 	})
 	maps.DeleteFunc(m.briefs, func(_ string, a brief) bool { return m.b.elapsed()-a.at > briefLife })
 	v := n.View()
-	for _, node := range v.In(placement.Active, placement.Draining) {
-		if v.Away[node.ID] == 0 {
+	for _, node := range v.NodesIn(placement.Active, placement.Draining) {
+		if v.Unreachable[node.ID] == 0 {
 			m.emptied.Delete(node.Name)
-		} else if v.Away[node.ID] > health.Interval && !m.isEmptied(node.Name) &&
+		} else if v.Unreachable[node.ID] > health.Interval && !m.isEmptied(node.Name) &&
 			runsAlone(ctx, node, n.ClientAddr(node.ID)) {
 			m.emptied.Store(node.Name, true)
 		}
@@ -155,7 +155,7 @@ func (m *monitor) mergePeers(own *health.Report) *health.Status {
 		s.Brokers[i].Clock = health.SecondsOf(m.briefs[s.Brokers[i].Name].ahead - median)
 	}
 	if n := m.b.member.Node(); n != nil {
-		n.Describe(s)
+		n.FillStatus(s)
 	}
 	var up, leaderless, lacks float64
 	for i, b := range s.Brokers {

@@ -79,7 +79,7 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 	}
 	layout := c.Layout()
 	node := layout.Node(request.Member)
-	if node == nil || node.State == placement.Removed || node.Key != key {
+	if node == nil || node.State == placement.Removed || node.KeyFingerprint != key {
 		return catalogResponse{Error: "this node is unknown or " + peer.ErrRemoved.Error(), Final: true}
 	}
 	if err := cluster.CheckVersion(layout, request.Version); err != nil {
@@ -94,7 +94,7 @@ func (m *membership) savePeers() {
 	m.peersMu.Lock()
 	defer m.peersMu.Unlock()
 	addrs := map[cluster.NodeID]string{}
-	for _, node := range m.b.catalog.Layout().Present() {
+	for _, node := range m.b.catalog.Layout().CurrentNodes() {
 		addrs[node.ID] = node.Addr
 	}
 	text, _ := json.Marshal(addrs) // numbers and strings always encode
@@ -228,18 +228,18 @@ func (m *membership) fetchFromAny(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, wait string, err error) {
 	request := catalogRequest{Member: m.charter.Node, Version: cluster.Version, MinRevision: minRevision}
-	pass := peer.Pass{
-		Ticket:    refetchTicket,
-		Secret:    m.charter.refetchSecret(),
-		Authority: peer.Fingerprint(m.charter.Authority.Cert),
+	pass := peer.JoinToken{
+		Ticket:               refetchTicket,
+		Secret:               m.charter.refetchSecret(),
+		AuthorityFingerprint: peer.Fingerprint(m.charter.Authority.Cert),
 	}
 	var reasons []string
 	for _, addr := range addrs {
 		pass.Addr = addr
 		var response catalogResponse
-		_, err := m.mesh.Knock(ctx, pass, request, &response)
+		_, err := m.mesh.Join(ctx, pass, request, &response)
 		switch {
-		case errors.Is(err, peer.ErrRefused):
+		case errors.Is(err, peer.ErrJoinRejected):
 			reasons = append(reasons, addr+": it is starting, or is not a member of this cluster")
 		case err != nil:
 			reasons = append(reasons, addr+": "+err.Error())

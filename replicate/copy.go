@@ -23,16 +23,16 @@ const TickInterval = 200 * time.Millisecond
 const (
 	electionTicks = 5
 
-	keptEntries, keptBytes = 256, 2 << 20
-	lateEntries, lateBytes = 16384, 32 << 20
-	maxUnappliedBytes      = 128 << 20
+	retainedEntries, retainedBytes       = 256, 2 << 20
+	maxRetainedEntries, maxRetainedBytes = 16384, 32 << 20
+	maxUnappliedBytes                    = 128 << 20
 )
 
-// ErrLost stops a copy that has lost state it had acknowledged. The copy must never rejoin its raft group.
-var ErrLost = errors.New("the copy has lost what it had answered for")
+// ErrStateLost stops a copy that has lost state it had acknowledged. The copy must never rejoin its raft group.
+var ErrStateLost = errors.New("the copy has lost what it had answered for")
 
-// A Machine is the replicated state machine of a lane, and its transport.
-type Machine interface {
+// A StateMachine is the replicated state machine of a lane, and its transport.
+type StateMachine interface {
 	// OnEntry takes a committed entry: its term, and batches as wal.Batches reads them, if it has any.
 	OnEntry(term wal.Term, data []byte)
 	// OnSnapshot reports that a snapshot replaces the log. All state derived from the log is invalid.
@@ -43,91 +43,91 @@ type Machine interface {
 	Send(m *Message) bool
 }
 
-// A Copy is a replica: one member of a lane's raft group. The lane's loop owns it.
-type Copy struct {
+// A Replica is a replica: one member of a lane's raft group. The lane's loop owns it.
+type Replica struct {
 	id      uint64
 	lane    *wal.Lane
-	machine Machine
+	machine StateMachine
 	raft    *raft.RawNode
 	err     error // that has ended it
 
-	log        window
-	hard       raftpb.HardState
-	soft       raft.SoftState
-	campaigned bool // see Status
-	members    Members
-	changed    uint64 // index of the entry that made them
+	log          logWindow
+	hardState    raftpb.HardState
+	softState    raft.SoftState
+	campaigned   bool // see Status
+	members      Members
+	membersIndex uint64 // index of the entry that made them
 
 	uncertain *uncertainty // nil unless the log may lack acknowledged entries
 
 	// Invariant: applied <= stored, applied <= hard.Commit.
-	stored, applied uint64
-	appliedTerm     uint64
+	storedIndex, appliedIndex uint64
+	appliedTerm               uint64
 
-	writes     []write          // not on disk yet, oldest first
-	handed     int              // of these, the lane has the first so many
-	installing int              // of these, snapshots
-	promised   int64            // room for entries that raft has not had stored yet
-	applies    []raftpb.Message // committed entries that wait for the machine
-	prompted   bool             // a message may need an answer without entries
-	out        Message          // scratch
+	writes              []pendingWrite   // not on disk yet, oldest first
+	submittedWrites     int              // of these, the lane has the first so many
+	pendingSnapshots    int              // of these, snapshots
+	reservedBytes       int64            // room for entries that raft has not had stored yet
+	pendingApplies      []raftpb.Message // committed entries that wait for the machine
+	mustSendEmptyAppend bool             // a message may need an answer without entries
+	outgoing            Message          // scratch
 
-	asked, confirmed uint64 // numbers of Confirm
-	lateness         int    // see watchDisk
-	rest             int    // ticks until it hands over again: a try that fails holds appends back for a second
-	stuck            int    // ticks for which the leader has had entries and committed none
-	declined         bool   // a snapshot, in this tick: the next one is not asked for yet
-	commitAtTick     uint64
+	lastReadRequest, confirmedReadRequest uint64 // numbers of Confirm
+	diskLagScore                          int    // see updateDiskLag
+	transferCooldownTicks                 int    // ticks until it hands over again: a try that fails holds appends back for a second
+	ticksWithoutCommit                    int    // ticks for which the leader has had entries and committed none
+	snapshotDeclined                      bool   // a snapshot, in this tick: the next one is not asked for yet
+	commitAtLastTick                      uint64
 }
 
-// A write is a pending disk write, with the responses to send once it is durable.
-type write struct {
+// A pendingWrite is a pending disk write, with the responses to send once it is durable.
+type pendingWrite struct {
 	*wal.Write
-	then []raftpb.Message
+	responses []raftpb.Message
 }
 
 // New starts a replica from the recovered state of its lane.
-func New(lane *wal.Lane, found *wal.Recovered, machine Machine) (*Copy, error) {
-	state := lane.SnapshotOffCore()
-	members, err := ParseMembers(state.Members)
+func New(lane *wal.Lane, recovered *wal.Recovered, machine StateMachine) (*Replica, error) {
+	snapshot := lane.SnapshotOffCore()
+	members, err := ParseMembers(snapshot.Members)
 	if err != nil {
 		return nil, err
 	}
-	at := state.LastEntry()
-	c := &Copy{
-		id: found.ReplicaID, lane: lane, machine: machine, log: window{before: at}, members: members, applied: at.Index,
-		hard: raftpb.HardState{Term: uint64(found.Term), Vote: found.Vote, Commit: at.Index},
+	snapshotEnd := snapshot.LastEntry()
+	c := &Replica{
+		id: recovered.ReplicaID, lane: lane, machine: machine, log: logWindow{prev: snapshotEnd}, members: members, appliedIndex: snapshotEnd.Index,
+		hardState: raftpb.HardState{Term: uint64(recovered.Term), Vote: recovered.Vote, Commit: snapshotEnd.Index},
 	}
-	change := at.Index
-	for _, e := range found.Pending {
-		c.log.append(toRaft(e))
+	lastConfChange := snapshotEnd.Index
+	for _, e := range recovered.Pending {
+		c.log.append(toRaftEntry(e))
 		if e.IsConfChange { // it was proposed when the one before was committed: nobody may campaign from further back
-			c.hard.Commit, change = change, e.Index
+			c.hardState.Commit, lastConfChange = lastConfChange, e.Index
 		}
 	}
-	c.stored = c.log.last()
-	if u := found.Uncertain; u != nil {
-		last, _ := c.log.at(c.stored)
-		c.uncertain = &uncertainty{limit: u.Limit, nonce: u.Nonce, synced: last, ends: map[uint64]wal.EntryID{}}
+	c.storedIndex = c.log.lastIndex()
+	if u := recovered.Uncertain; u != nil {
+		last, _ := c.log.entryID(c.storedIndex)
+		c.uncertain = &uncertainty{limit: u.Limit, nonce: u.Nonce, synced: last, peerEnds: map[uint64]wal.EntryID{}}
 	}
 	c.raft, err = raft.NewRawNode(&raft.Config{
-		ID: c.id, ElectionTick: electionTicks, HeartbeatTick: 1, Storage: (*storage)(c), Applied: at.Index,
+		ID: c.id, ElectionTick: electionTicks, HeartbeatTick: 1, Storage: (*raftStorage)(c), Applied: snapshotEnd.Index,
 		AsyncStorageWrites: true, PreVote: true, CheckQuorum: true, DisableProposalForwarding: true, StepDownOnRemoval: true,
 		MaxSizePerMsg: 1 << 20, MaxInflightMsgs: 32, MaxInflightBytes: 8 << 20, MaxCommittedSizePerReady: 64 << 20,
-		Logger: silence,
+		Logger: discardLogger,
 	})
-	if err == nil && members.Alone(c.id) {
+	if err == nil && members.IsSoleVoter(c.id) {
 		c.Campaign()
 	}
 	return c, err
 }
 
-// silence discards raft's log output. Callers, which know the names of nodes and lanes, log what operators need.
-var silence = &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)}
+// discardLogger discards raft's log output. Callers, which know the names of nodes and lanes, log what operators need.
+var discardLogger = &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)}
 
-// Err returns what has ended the copy: ErrLost, ErrDiverged, or the error of its lane. From then on
+// Err returns what has ended the copy: ErrStateLost, ErrDiverged, or the error of its lane. From then on
 // its methods do nothing.
-func (c *Copy) Err() error {
+func (c *Replica) Err() error {
 	if c.err == nil {
 		c.err = c.lane.Err()
 	}
@@ -135,12 +135,12 @@ func (c *Copy) Err() error {
 }
 
 // Step takes a message of another copy.
-func (c *Copy) Step(m *Message) {
-	if m.To == c.id && m.Type == raftpb.MsgAppResp && !c.hears(m) && c.members.Alone(c.id) &&
+func (c *Replica) Step(m *Message) {
+	if m.To == c.id && m.Type == raftpb.MsgAppResp && !c.shouldStep(m) && c.members.IsSoleVoter(c.id) &&
 		slices.Contains(c.members.Learners, m.From) { // a learner commits only what the one voter has synced
-		c.err = fmt.Errorf("%w: it ends at entry %d, and had entry %d", ErrLost, c.log.last(), m.Index)
+		c.err = fmt.Errorf("%w: it ends at entry %d, and had entry %d", ErrStateLost, c.log.lastIndex(), m.Index)
 	}
-	if c.Err() != nil || m.To != c.id || !c.hears(m) {
+	if c.Err() != nil || m.To != c.id || !c.shouldStep(m) {
 		return
 	}
 	switch m.Type {
@@ -151,85 +151,85 @@ func (c *Copy) Step(m *Message) {
 		c.onTailResponse(m)
 		return
 	}
-	if m.Term >= c.hard.Term {
+	if m.Term >= c.hardState.Term {
 		c.err = c.checkDivergence(m)
 		if c.err != nil {
 			return
 		}
-		if why := c.contradicts(m); why != "" {
-			c.err = fmt.Errorf("%w: %s", ErrLost, why)
+		if reason := c.detectLostEntries(m); reason != "" {
+			c.err = fmt.Errorf("%w: %s", ErrStateLost, reason)
 			return
 		}
 	}
 	if m.Type == raftpb.MsgHeartbeat {
-		if c.lane.SetNeededForQuorum(m.Reject || !slices.Contains(c.members.Voters, c.id)); !m.known {
+		if c.lane.SetNeededForQuorum(m.Reject || !slices.Contains(c.members.Voters, c.id)); !m.hasCommitSum {
 			m.Commit = 0
 		}
 	}
-	c.prompted = c.prompted || m.Type == raftpb.MsgHeartbeatResp || m.Reject
+	c.mustSendEmptyAppend = c.mustSendEmptyAppend || m.Type == raftpb.MsgHeartbeatResp || m.Reject
 	if m.Type == raftpb.MsgSnap && !c.lane.AcceptsSnapshot(m.Snapshot.Data) {
-		c.declined = true
+		c.snapshotDeclined = true
 		return // as if it were lost
 	}
 	// A full copy rejects what follows a snapshot that it has not taken, so that the leader offers a newer one.
-	gap := m.Type == raftpb.MsgApp && m.Index > c.log.last()
-	if gap && c.declined {
+	gap := m.Type == raftpb.MsgApp && m.Index > c.log.lastIndex()
+	if gap && c.snapshotDeclined {
 		return
 	}
-	if n := c.admit(m.Entries); n > 0 || len(m.Entries) == 0 || gap && c.lane.DiskFullOffCore() {
+	if n := c.reserveEntries(m.Entries); n > 0 || len(m.Entries) == 0 || gap && c.lane.DiskFullOffCore() {
 		m.Entries = m.Entries[:n]
 		_ = c.raft.Step(m.Message) // an answer of somebody who is no member
 	}
 	if !raft.IsResponseMsg(m.Type) {
-		c.ready() // the next message is compared with what this one has brought
+		c.processReady() // the next message is compared with what this one has brought
 	}
 }
 
-// hears reports whether m should be passed to raft.
-func (c *Copy) hears(m *Message) bool {
-	if c.abstains(&m.Message) {
+// shouldStep reports whether m should be passed to raft.
+func (c *Replica) shouldStep(m *Message) bool {
+	if c.mustAbstain(&m.Message) {
 		return false
 	}
 	switch m.Type {
 	case raftpb.MsgVote, raftpb.MsgPreVote, raftpb.MsgTimeoutNow:
 		return len(c.members.Voters) > 0
 	case raftpb.MsgAppResp:
-		return m.Reject || m.Index <= c.log.last() // else its sender has committed what never was, and finds that out
+		return m.Reject || m.Index <= c.log.lastIndex() // else its sender has committed what never was, and finds that out
 	}
 	return true
 }
 
-// contradicts returns how a leader's message proves that this copy's log has lost entries, or "" if it does not.
+// detectLostEntries returns how a leader's message proves that this copy's log has lost entries, or "" if it does not.
 // checkDivergence has already compared the committed entries.
-func (c *Copy) contradicts(m *Message) string {
+func (c *Replica) detectLostEntries(m *Message) string {
 	switch m.Type {
 	case raftpb.MsgSnap:
 		if len(c.members.Voters) == 0 && slices.Contains(m.Snapshot.Metadata.ConfState.Voters, c.id) {
 			return "it is empty, and was a voter"
 		}
 	case raftpb.MsgHeartbeat:
-		if m.Commit > c.log.last() {
-			return fmt.Sprintf("it ends at entry %d, and had entry %d", c.log.last(), m.Commit)
+		if m.Commit > c.log.lastIndex() {
+			return fmt.Sprintf("it ends at entry %d, and had entry %d", c.log.lastIndex(), m.Commit)
 		}
-		if have, ok := c.log.at(m.Commit); ok && m.known && have.Sum != m.sum {
+		if have, ok := c.log.entryID(m.Commit); ok && m.hasCommitSum && have.Sum != m.sum {
 			return fmt.Sprintf("its entry %d is not the leader's", m.Commit)
 		}
 	case raftpb.MsgApp:
-		if have, ok := c.log.at(m.Index); ok && have.Sum != m.sum && uint64(have.Term) == m.LogTerm {
+		if have, ok := c.log.entryID(m.Index); ok && have.Sum != m.sum && uint64(have.Term) == m.LogTerm {
 			return fmt.Sprintf("its entry %d is not the leader's", m.Index)
 		}
 	}
 	return ""
 }
 
-// admit reserves disk space for a prefix of entries and returns its length. The leader resends the rest.
-func (c *Copy) admit(entries []raftpb.Entry) int {
+// reserveEntries reserves disk space for a prefix of entries and returns its length. The leader resends the rest.
+func (c *Replica) reserveEntries(entries []raftpb.Entry) int {
 	for i := range entries {
 		if e := &entries[i]; hasBatches(e) {
 			if c.log.bytes > maxUnappliedBytes && c.machine.Paused() || c.lane.ReserveEntry(e.Data) != nil {
 				return i
 			}
-			c.promised += wal.EntryCost(e.Data)
+			c.reservedBytes += wal.EntryCost(e.Data)
 		}
 	}
 	return len(entries)
@@ -238,54 +238,54 @@ func (c *Copy) admit(entries []raftpb.Entry) int {
 func hasBatches(e *raftpb.Entry) bool { return e.Type == raftpb.EntryNormal && len(e.Data) > 0 }
 
 // Work acknowledges the writes that have become durable and applies committed entries. It is called after Lane.Drain.
-func (c *Copy) Work() (did int) {
+func (c *Replica) Work() (workDone int) {
 	if c.Err() != nil {
 		return 0
 	}
-	did = c.lane.TakeStoredCount()
-	for _, w := range c.writes[:did] {
+	workDone = c.lane.TakeStoredCount()
+	for _, w := range c.writes[:workDone] {
 		if w.Entry.Index != 0 {
-			c.stored = w.Entry.Index
+			c.storedIndex = w.Entry.Index
 		}
 		if w.Snapshot != nil {
-			c.installing--
+			c.pendingSnapshots--
 		}
 		c.onSynced(w.Write)
-		c.say(w.then)
+		c.deliverResponses(w.responses)
 	}
-	c.writes, c.handed = slices.Delete(c.writes, 0, did), c.handed-did
-	if did > 0 {
-		c.resolve()
+	c.writes, c.submittedWrites = slices.Delete(c.writes, 0, workDone), c.submittedWrites-workDone
+	if workDone > 0 {
+		c.tryResolveUncertainty()
 	}
-	for c.ready(); len(c.applies) > 0 && !c.machine.Paused(); c.ready() {
-		c.apply(&c.applies[0])
-		c.applies = slices.Delete(c.applies, 0, 1)
-		did++
+	for c.processReady(); len(c.pendingApplies) > 0 && !c.machine.Paused(); c.processReady() {
+		c.applyEntries(&c.pendingApplies[0])
+		c.pendingApplies = slices.Delete(c.pendingApplies, 0, 1)
+		workDone++
 	}
-	if did > 0 {
-		c.shrink()
+	if workDone > 0 {
+		c.compactLog()
 	}
-	return did
+	return workDone
 }
 
 // Propose makes entries of the groups that were appended to the lane while this copy leads in a term.
-func (c *Copy) Propose(term wal.Term) {
-	for !c.lane.AllCompleted() && c.Leads() == term && c.raft.BasicStatus().LeadTransferee == raft.None {
+func (c *Replica) Propose(term wal.Term) {
+	for !c.lane.AllCompleted() && c.LeaderTerm() == term && c.raft.BasicStatus().LeadTransferee == raft.None {
 		data := c.lane.Seal(len(c.writes) == 0)
 		if data == nil {
 			return
 		}
-		c.promised += wal.EntryCost(data)
+		c.reservedBytes += wal.EntryCost(data)
 		if err := c.raft.Propose(data); err != nil {
 			panic(fmt.Sprintf("BUG: consensus: the leader %x of term %d cannot propose: %v", c.id, term, err))
 		}
-		c.ready()
+		c.processReady()
 	}
 }
 
-// Leads returns the current term if this copy is the leader and has applied an entry of that term, else 0.
-func (c *Copy) Leads() wal.Term {
-	if c.soft.RaftState != raft.StateLeader || c.err != nil {
+// LeaderTerm returns the current term if this copy is the leader and has applied an entry of that term, else 0.
+func (c *Replica) LeaderTerm() wal.Term {
+	if c.softState.RaftState != raft.StateLeader || c.err != nil {
 		return 0
 	}
 	if now := c.raft.BasicStatus(); now.RaftState == raft.StateLeader && now.Term == c.appliedTerm {
@@ -294,182 +294,182 @@ func (c *Copy) Leads() wal.Term {
 	return 0
 }
 
-// Placed reports whether the copy is initialized: it knows its voters and is not installing a snapshot.
-func (c *Copy) Placed() bool { return c.installing == 0 && len(c.members.Voters) > 0 }
+// Initialized reports whether the copy is initialized: it knows its voters and is not installing a snapshot.
+func (c *Replica) Initialized() bool { return c.pendingSnapshots == 0 && len(c.members.Voters) > 0 }
 
 // Settled reports whether all applied entries have taken effect in the lane. If not, the lane calls Notify later.
-func (c *Copy) Settled() bool { return c.installing == 0 && c.lane.Settled(c.applied) }
+func (c *Replica) Settled() bool { return c.pendingSnapshots == 0 && c.lane.Settled(c.appliedIndex) }
 
-// ready processes raft's Ready batches and hands the queued writes to the lane.
-func (c *Copy) ready() {
+// processReady processes raft's Ready batches and hands the queued writes to the lane.
+func (c *Replica) processReady() {
 	for c.raft.HasReady() {
 		rd := c.raft.Ready()
 		if rd.SoftState != nil {
-			c.soft, c.rest = *rd.SoftState, 0
+			c.softState, c.transferCooldownTicks = *rd.SoftState, 0
 			// A copy that is handed the lane asks for no pre-vote.
-			c.campaigned = c.soft.RaftState == raft.StatePreCandidate || c.campaigned && c.soft.RaftState != raft.StateFollower
+			c.campaigned = c.softState.RaftState == raft.StatePreCandidate || c.campaigned && c.softState.RaftState != raft.StateFollower
 		}
 		for _, read := range rd.ReadStates {
-			c.confirmed = max(c.confirmed, binary.LittleEndian.Uint64(read.RequestCtx))
+			c.confirmedReadRequest = max(c.confirmedReadRequest, binary.LittleEndian.Uint64(read.RequestCtx))
 		}
 		for i := range rd.Messages {
 			if m := &rd.Messages[i]; m.Type == raftpb.MsgStorageAppend { // first: the others name its sums
-				c.store(m)
+				c.queueWrites(m)
 			}
 		}
 		for i := range rd.Messages {
 			if m := &rd.Messages[i]; m.Type == raftpb.MsgStorageApply {
-				c.applies = append(c.applies, *m)
+				c.pendingApplies = append(c.pendingApplies, *m)
 			} else if m.Type != raftpb.MsgStorageAppend {
 				c.send(m)
 			}
 		}
-		c.prompted = false
+		c.mustSendEmptyAppend = false
 	}
-	if c.promised != 0 {
-		c.lane.Unreserve(c.promised)
-		c.promised = 0
+	if c.reservedBytes != 0 {
+		c.lane.Unreserve(c.reservedBytes)
+		c.reservedBytes = 0
 	}
-	for c.handed < len(c.writes) && c.lane.Store(c.writes[c.handed].Write) == nil {
-		c.handed++
+	for c.submittedWrites < len(c.writes) && c.lane.Store(c.writes[c.submittedWrites].Write) == nil {
+		c.submittedWrites++
 	}
 }
 
-// store queues what has to be on disk before the responses of m leave.
-func (c *Copy) store(m *raftpb.Message) {
-	voted := m.Term != 0 && (m.Term != c.hard.Term || m.Vote != c.hard.Vote)
+// queueWrites queues what has to be on disk before the responses of m leave.
+func (c *Replica) queueWrites(m *raftpb.Message) {
+	voteChanged := m.Term != 0 && (m.Term != c.hardState.Term || m.Vote != c.hardState.Vote)
 	if m.Term != 0 {
-		c.hard = raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}
+		c.hardState = raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}
 	}
 	queue := func(w wal.Write) {
-		w.Term, w.Vote, voted = wal.Term(c.hard.Term), c.hard.Vote, false
-		c.writes = append(c.writes, write{Write: &w})
+		w.Term, w.Vote, voteChanged = wal.Term(c.hardState.Term), c.hardState.Vote, false
+		c.writes = append(c.writes, pendingWrite{Write: &w})
 	}
 	if m.Snapshot != nil {
-		c.install(m.Snapshot.Data)
+		c.installSnapshot(m.Snapshot.Data)
 		queue(wal.Write{Snapshot: m.Snapshot.Data})
 	}
 	for i := range m.Entries {
 		e := &m.Entries[i]
 		if hasBatches(e) {
-			c.promised -= wal.EntryCost(e.Data)
+			c.reservedBytes -= wal.EntryCost(e.Data)
 		}
 		c.log.append(*e)
-		queue(wal.Write{Entry: toLog(e)})
+		queue(wal.Write{Entry: toWALEntry(e)})
 	}
-	if voted {
+	if voteChanged {
 		queue(wal.Write{})
 	}
 	switch n := len(c.writes); {
 	case n == 0:
-		c.say(m.Responses)
-	case c.writes[n-1].then == nil:
-		c.writes[n-1].then = m.Responses
+		c.deliverResponses(m.Responses)
+	case c.writes[n-1].responses == nil:
+		c.writes[n-1].responses = m.Responses
 	default:
-		c.writes[n-1].then = append(c.writes[n-1].then, m.Responses...)
+		c.writes[n-1].responses = append(c.writes[n-1].responses, m.Responses...)
 	}
 }
 
-// install resets the log and the configuration to a snapshot.
-func (c *Copy) install(snapshot []byte) {
-	at, members, _ := placeOf(snapshot) // ParseMessage has read it
-	for i := range c.applies {
-		c.say(c.applies[i].Responses)
+// installSnapshot resets the log and the configuration to a snapshot.
+func (c *Replica) installSnapshot(snapshot []byte) {
+	at, members, _ := parseSnapshotMeta(snapshot) // ParseMessage has read it
+	for i := range c.pendingApplies {
+		c.deliverResponses(c.pendingApplies[i].Responses)
 	}
-	c.log, c.members, c.applies = window{before: at}, members, nil
-	c.stored, c.applied = at.Index, at.Index
-	c.installing++
+	c.log, c.members, c.pendingApplies = logWindow{prev: at}, members, nil
+	c.storedIndex, c.appliedIndex = at.Index, at.Index
+	c.pendingSnapshots++
 	c.machine.OnSnapshot()
 }
 
-// say delivers responses: to raft itself, or to other copies.
-func (c *Copy) say(responses []raftpb.Message) {
+// deliverResponses delivers responses: to raft itself, or to other copies.
+func (c *Replica) deliverResponses(responses []raftpb.Message) {
 	for i := range responses {
 		if m := &responses[i]; m.To != c.id {
 			c.send(m)
-		} else if !c.abstains(m) {
+		} else if !c.mustAbstain(m) {
 			_ = c.raft.Step(*m) // refused when this copy is no member any more
 		}
 	}
 }
 
 // send sends m with the sums of the entries that it names.
-func (c *Copy) send(m *raftpb.Message) {
-	if c.abstains(m) {
+func (c *Replica) send(m *raftpb.Message) {
+	if c.mustAbstain(m) {
 		return
 	}
-	c.out = Message{Message: *m}
+	c.outgoing = Message{Message: *m}
 	switch m.Type {
 	case raftpb.MsgApp:
 		// The first commit of a term is sent at once: the old leader holds its requests back until it knows of it.
-		earlier, _ := c.log.at(m.Commit - 1)
-		if m.Term != c.hard.Term || len(m.Entries) == 0 && !c.prompted && !c.changing() && uint64(earlier.Term) == m.Term &&
-			c.progress(m.To).State == tracker.StateReplicate {
+		earlier, _ := c.log.entryID(m.Commit - 1)
+		if m.Term != c.hardState.Term || len(m.Entries) == 0 && !c.mustSendEmptyAppend && !c.hasPendingConfChange() && uint64(earlier.Term) == m.Term &&
+			c.progressOf(m.To).State == tracker.StateReplicate {
 			return
 		}
-		before, _ := c.log.at(m.Index)
-		last, _ := c.log.at(m.Index + uint64(len(m.Entries)))
-		c.out.sum, c.out.lastSum = before.Sum, last.Sum
+		before, _ := c.log.entryID(m.Index)
+		last, _ := c.log.entryID(m.Index + uint64(len(m.Entries)))
+		c.outgoing.sum, c.outgoing.lastSum = before.Sum, last.Sum
 	case raftpb.MsgHeartbeat:
-		at, ok := c.log.at(m.Commit)
-		c.out.sum, c.out.known, c.out.Reject = at.Sum, ok, c.stuck >= stuckAfter
+		at, ok := c.log.entryID(m.Commit)
+		c.outgoing.sum, c.outgoing.hasCommitSum, c.outgoing.Reject = at.Sum, ok, c.ticksWithoutCommit >= stalledCommitTicks
 	case raftpb.MsgSnap:
 		defer c.raft.ReportSnapshot(m.To, raft.SnapshotFinish) // if it is lost the follower refuses what follows
 	}
-	if !c.machine.Send(&c.out) {
+	if !c.machine.Send(&c.outgoing) {
 		c.raft.ReportUnreachable(m.To)
 	}
 }
 
-// apply gives committed entries to the machine.
-func (c *Copy) apply(m *raftpb.Message) {
+// applyEntries gives committed entries to the machine.
+func (c *Replica) applyEntries(m *raftpb.Message) {
 	for i := range m.Entries {
 		e, data := &m.Entries[i], []byte(nil)
 		if e.Type == raftpb.EntryNormal {
 			data = e.Data
 		} else {
-			members, change, _ := parseChange(e.Data) // it was checked when it came
-			c.members, c.changed = members, e.Index
+			members, change, _ := parseConfChange(e.Data) // it was checked when it came
+			c.members, c.membersIndex = members, e.Index
 			c.raft.ApplyConfChange(change)
 			// The commit index is persisted: a copy that forgot it would still need a quorum of the old configuration.
-			c.writes = append(c.writes, write{Write: &wal.Write{Term: wal.Term(c.hard.Term), Vote: c.hard.Vote}})
+			c.writes = append(c.writes, pendingWrite{Write: &wal.Write{Term: wal.Term(c.hardState.Term), Vote: c.hardState.Vote}})
 		}
-		c.applied, c.appliedTerm = e.Index, e.Term
+		c.appliedIndex, c.appliedTerm = e.Index, e.Term
 		c.lane.SetCommit(e.Index)
 		c.machine.OnEntry(wal.Term(e.Term), data)
 	}
-	c.say(m.Responses)
+	c.deliverResponses(m.Responses)
 }
 
-// shrink compacts the entries that no follower is likely to need. Raft must hold no unsent messages.
-func (c *Copy) shrink() {
-	all := c.applied
-	if c.soft.RaftState == raft.StateLeader {
-		c.raft.WithProgress(func(_ uint64, _ raft.ProgressType, p tracker.Progress) { all = min(all, p.Match) })
+// compactLog compacts the entries that no follower is likely to need. Raft must hold no unsent messages.
+func (c *Replica) compactLog() {
+	replicated := c.appliedIndex
+	if c.softState.RaftState == raft.StateLeader {
+		c.raft.WithProgress(func(_ uint64, _ raft.ProgressType, p tracker.Progress) { replicated = min(replicated, p.Match) })
 	}
-	c.log.shrink(all, keptEntries, keptBytes)
-	c.log.shrink(c.applied, lateEntries, lateBytes)
+	c.log.compact(replicated, retainedEntries, retainedBytes)
+	c.log.compact(c.appliedIndex, maxRetainedEntries, maxRetainedBytes)
 }
 
-func (c *Copy) progress(of uint64) (found tracker.Progress) {
+func (c *Replica) progressOf(replicaID uint64) (found tracker.Progress) {
 	c.raft.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
-		if id == of {
+		if id == replicaID {
 			found = p
 		}
 	})
 	return found
 }
 
-// Confirm starts a ReadIndex request and returns its number. Leadership is confirmed once Confirmed reaches that
+// StartReadIndex starts a ReadIndex request and returns its number. Leadership is confirmed once Confirmed reaches that
 // number. A change of leader drops the pending requests.
-func (c *Copy) Confirm() uint64 {
-	c.asked++
-	if c.Leads() != 0 {
-		c.raft.ReadIndex(binary.LittleEndian.AppendUint64(nil, c.asked))
-		c.ready()
+func (c *Replica) StartReadIndex() uint64 {
+	c.lastReadRequest++
+	if c.LeaderTerm() != 0 {
+		c.raft.ReadIndex(binary.LittleEndian.AppendUint64(nil, c.lastReadRequest))
+		c.processReady()
 	}
-	return c.asked
+	return c.lastReadRequest
 }
 
-// Confirmed returns the number of the newest Confirm request that a quorum has acknowledged.
-func (c *Copy) Confirmed() uint64 { return c.confirmed }
+// ConfirmedReadIndex returns the number of the newest Confirm request that a quorum has acknowledged.
+func (c *Replica) ConfirmedReadIndex() uint64 { return c.confirmedReadRequest }

@@ -16,8 +16,8 @@ var ErrDiverged = errors.New("committed entries of this replica conflict with th
 
 // checkDivergence returns an error that wraps ErrDiverged if m, from a current leader, shows that
 // the leader lacks an entry which this replica knows to be committed.
-func (c *Copy) checkDivergence(m *Message) error {
-	committed, ok := c.log.at(c.hard.Commit)
+func (c *Replica) checkDivergence(m *Message) error {
+	committed, ok := c.log.entryID(c.hardState.Commit)
 	if !ok || committed.Index == 0 {
 		return nil
 	}
@@ -28,7 +28,7 @@ func (c *Copy) checkDivergence(m *Message) error {
 		if theirs.Index > committed.Index {
 			return false
 		}
-		ours, ok := c.log.at(theirs.Index)
+		ours, ok := c.log.entryID(theirs.Index)
 		if !ok {
 			return theirs.Term > committed.Term
 		}
@@ -37,8 +37,8 @@ func (c *Copy) checkDivergence(m *Message) error {
 	found := false
 	switch m.Type {
 	case raftpb.MsgHeartbeat:
-		ours, ok := c.log.at(m.Commit)
-		found = ok && m.known && m.Commit <= committed.Index && ours.Sum != m.sum
+		ours, ok := c.log.entryID(m.Commit)
+		found = ok && m.hasCommitSum && m.Commit <= committed.Index && ours.Sum != m.sum
 	case raftpb.MsgApp:
 		found = conflicts(wal.EntryID{Index: m.Index, Term: wal.Term(m.LogTerm), Sum: m.sum}, true) ||
 			slices.ContainsFunc(m.Entries, func(e raftpb.Entry) bool {

@@ -36,7 +36,7 @@
 //  1. No response is sent before the entries, term and vote that it covers are synced.
 //  2. An entry is applied when it is committed and on this copy's disk.
 //  3. A message carries the checksums of the entries around it. A copy that has another checksum for the same index and
-//     term, or is sent a commit index beyond its log, has lost acknowledged state: it stops with ErrLost before raft
+//     term, or is sent a commit index beyond its log, has lost acknowledged state: it stops with ErrStateLost before raft
 //     sees the message.
 //  4. A copy without members votes for nobody, and takes a snapshot only as a learner.
 //  5. The lane's log says who its members are. A wish older than their revision changes nothing.
@@ -56,7 +56,7 @@
 //     connections and the folds, and never marshalled. A number in its place would blind raft's flow control, and a
 //     payload could be gone before its entry.
 //   - A leader acknowledges what is committed and on its own disk, too, so that whatever was acknowledged can be read
-//     there. Its write begins first. One whose disk is late hands over (Status.Slow).
+//     there. Its write begins first. One whose disk is late hands over (Status.SlowDisk).
 //   - A new commit index alone is not sent: the next entry or heartbeat brings it.
 //
 // Start reading at Copy.Work.

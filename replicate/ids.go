@@ -3,9 +3,9 @@ package replicate
 // A NodeID identifies a node of a cluster. IDs start at 1 and are never reused.
 type NodeID = uint16
 
-// CopyID returns the ID of the replica that the given catalog revision assigned to node. The ID
+// ReplicaID returns the ID of the replica that the given catalog revision assigned to node. The ID
 // is also the replica's Raft ID. A replica that is rebuilt on the same node gets a higher ID.
-func CopyID(revision uint64, node NodeID) uint64 { return revision<<16 | uint64(node) }
+func ReplicaID(revision uint64, node NodeID) uint64 { return revision<<16 | uint64(node) }
 
 // NodeOf returns the node that holds the given replica. It returns 0 for replica ID 0.
 func NodeOf(replicaID uint64) NodeID { return NodeID(replicaID) }
@@ -20,6 +20,6 @@ const (
 	ChannelConsensus = 0 // Raft messages and node heartbeats
 	ChannelForward   = 1 // forwarded client requests and their responses
 	ChannelBulk      = 2 // RPCs, including the transfer of missing records
-	// Channels is the number of channels.
-	Channels = 3
+	// NumChannels is the number of channels.
+	NumChannels = 3
 )

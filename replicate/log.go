@@ -9,54 +9,54 @@ import (
 	"felix/wal"
 )
 
-// A window is the newest entries of a copy, stored or on their way to the disk.
-type window struct {
-	before  wal.EntryID // the entry in front of the first
+// A logWindow is the newest entries of a copy, stored or on their way to the disk.
+type logWindow struct {
+	prev    wal.EntryID // the entry in front of the first
 	entries []raftpb.Entry
 	sums    []uint32 // parallel to entries
 	bytes   int
 }
 
-func (w *window) last() uint64 { return w.before.Index + uint64(len(w.entries)) }
+func (w *logWindow) lastIndex() uint64 { return w.prev.Index + uint64(len(w.entries)) }
 
-// at names the entry at an index; ok is false outside the window.
-func (w *window) at(index uint64) (id wal.EntryID, ok bool) {
-	if index <= w.before.Index || index > w.last() {
-		return w.before, index == w.before.Index
+// entryID names the entry at an index; ok is false outside the window.
+func (w *logWindow) entryID(index uint64) (id wal.EntryID, ok bool) {
+	if index <= w.prev.Index || index > w.lastIndex() {
+		return w.prev, index == w.prev.Index
 	}
-	i := index - w.before.Index - 1
+	i := index - w.prev.Index - 1
 	return wal.EntryID{Index: index, Term: wal.Term(w.entries[i].Term), Sum: w.sums[i]}, true
 }
 
 // append truncates the window at e's index and appends e.
-func (w *window) append(e raftpb.Entry) {
-	if n := e.Index - w.before.Index - 1; e.Index <= w.last() {
+func (w *logWindow) append(e raftpb.Entry) {
+	if n := e.Index - w.prev.Index - 1; e.Index <= w.lastIndex() {
 		for _, gone := range w.entries[n:] {
 			w.bytes -= len(gone.Data)
 		}
 		w.entries, w.sums = slices.Clone(w.entries[:n]), w.sums[:n] // raft may hold the others
 	}
-	before, _ := w.at(e.Index - 1)
-	stored := toLog(&e)
+	before, _ := w.entryID(e.Index - 1)
+	stored := toWALEntry(&e)
 	w.entries, w.sums = append(w.entries, e), append(w.sums, stored.ID(before.Sum).Sum)
 	w.bytes += len(e.Data)
 }
 
-// shrink drops entries up to index upTo while the window exceeds either limit.
-func (w *window) shrink(upTo uint64, entries, bytes int) {
-	for w.before.Index < upTo && (len(w.entries) > entries || w.bytes > bytes) {
-		w.before, _ = w.at(w.before.Index + 1)
+// compact drops entries up to index upTo while the window exceeds either limit.
+func (w *logWindow) compact(upTo uint64, entries, bytes int) {
+	for w.prev.Index < upTo && (len(w.entries) > entries || w.bytes > bytes) {
+		w.prev, _ = w.entryID(w.prev.Index + 1)
 		w.bytes -= len(w.entries[0].Data)
 		w.entries[0].Data = nil
 		w.entries, w.sums = w.entries[1:], w.sums[1:]
 	}
 }
 
-func toLog(e *raftpb.Entry) wal.Entry {
+func toWALEntry(e *raftpb.Entry) wal.Entry {
 	return wal.Entry{Index: e.Index, Term: wal.Term(e.Term), Data: e.Data, IsConfChange: e.Type != raftpb.EntryNormal}
 }
 
-func toRaft(e wal.Entry) raftpb.Entry {
+func toRaftEntry(e wal.Entry) raftpb.Entry {
 	kind := raftpb.EntryNormal
 	if e.IsConfChange {
 		kind = raftpb.EntryConfChangeV2
@@ -64,28 +64,28 @@ func toRaft(e wal.Entry) raftpb.Entry {
 	return raftpb.Entry{Index: e.Index, Term: uint64(e.Term), Type: kind, Data: e.Data}
 }
 
-// storage implements raft.Storage for a Copy. It never reads the disk.
-type storage Copy
+// raftStorage implements raft.Storage for a Copy. It never reads the disk.
+type raftStorage Replica
 
-func (s *storage) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
-	return s.hard, s.members.state(), nil
+func (s *raftStorage) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
+	return s.hardState, s.members.confState(), nil
 }
 
-func (s *storage) FirstIndex() (uint64, error) { return s.log.before.Index + 1, nil }
-func (s *storage) LastIndex() (uint64, error)  { return s.log.last(), nil }
+func (s *raftStorage) FirstIndex() (uint64, error) { return s.log.prev.Index + 1, nil }
+func (s *raftStorage) LastIndex() (uint64, error)  { return s.log.lastIndex(), nil }
 
-func (s *storage) Term(index uint64) (uint64, error) {
-	switch id, ok := s.log.at(index); {
+func (s *raftStorage) Term(index uint64) (uint64, error) {
+	switch id, ok := s.log.entryID(index); {
 	case ok:
 		return uint64(id.Term), nil
-	case index > s.log.last():
+	case index > s.log.lastIndex():
 		return 0, raft.ErrUnavailable
 	}
 	return 0, raft.ErrCompacted
 }
 
-func (s *storage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error) {
-	first := s.log.before.Index + 1
+func (s *raftStorage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error) {
+	first := s.log.prev.Index + 1
 	if from < first {
 		return nil, raft.ErrCompacted
 	}
@@ -98,8 +98,8 @@ func (s *storage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error) {
 	return all[:n:n], nil
 }
 
-func (s *storage) Snapshot() (raftpb.Snapshot, error) {
-	if !s.lane.Settled(max(s.log.before.Index, s.changed)) {
+func (s *raftStorage) Snapshot() (raftpb.Snapshot, error) {
+	if !s.lane.Settled(max(s.log.prev.Index, s.membersIndex)) {
 		return raftpb.Snapshot{}, raft.ErrSnapshotTemporarilyUnavailable
 	}
 	all := s.lane.SnapshotOffCore()

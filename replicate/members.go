@@ -10,10 +10,10 @@ import (
 
 // Members is the raft configuration of a lane, as copy ids. Each list is sorted and immutable.
 type Members struct {
-	Revision uint64 // of the newest wish that was acted on
-	Voters   []uint64
-	Outgoing []uint64 `json:",omitempty"` // the voters before, while both need a majority
-	Learners []uint64 `json:",omitempty"`
+	Revision uint64   `json:"revision"` // of the newest wish that was acted on
+	Voters   []uint64 `json:"voters"`
+	Outgoing []uint64 `json:"outgoing,omitempty"` // the voters before, while both need a majority
+	Learners []uint64 `json:"learners,omitempty"`
 }
 
 // Equal reports whether m and o are the same.
@@ -27,15 +27,15 @@ func (m Members) All() []uint64 {
 	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.Voters, m.Outgoing, m.Learners))))
 }
 
-// Alone reports that a copy needs no other for a majority.
-func (m Members) Alone(id uint64) bool {
+// IsSoleVoter reports that a copy needs no other for a majority.
+func (m Members) IsSoleVoter(id uint64) bool {
 	return len(m.Voters) == 1 && m.Voters[0] == id && len(m.Outgoing) == 0
 }
 
-func (m Members) state() raftpb.ConfState {
-	now := without(m.Learners, m.Outgoing)
+func (m Members) confState() raftpb.ConfState {
+	learners := without(m.Learners, m.Outgoing)
 	return raftpb.ConfState{
-		Voters: m.Voters, VotersOutgoing: m.Outgoing, Learners: now, LearnersNext: without(m.Learners, now),
+		Voters: m.Voters, VotersOutgoing: m.Outgoing, Learners: learners, LearnersNext: without(m.Learners, learners),
 	}
 }
 
@@ -50,22 +50,22 @@ func without(all, others []uint64) (rest []uint64) {
 
 // Encode returns m in its log format: a ConfChangeV2 whose context is m. ParseMembers reads it back.
 func (m Members) Encode() []byte {
-	b, _ := m.after(raftpb.ConfChangeTransitionAuto).Marshal() // it has nothing that can fail
+	b, _ := m.confChange(raftpb.ConfChangeTransitionAuto).Marshal() // it has nothing that can fail
 	return b
 }
 
-func (m Members) after(how raftpb.ConfChangeTransition, steps ...raftpb.ConfChangeSingle) *raftpb.ConfChangeV2 {
-	result, _ := json.Marshal(m) // as above
-	return &raftpb.ConfChangeV2{Transition: how, Changes: steps, Context: result}
+func (m Members) confChange(transition raftpb.ConfChangeTransition, steps ...raftpb.ConfChangeSingle) *raftpb.ConfChangeV2 {
+	encoded, _ := json.Marshal(m) // as above
+	return &raftpb.ConfChangeV2{Transition: transition, Changes: steps, Context: encoded}
 }
 
 // ParseMembers decodes a configuration from the log. Empty input means no members.
 func ParseMembers(b []byte) (Members, error) {
-	m, _, err := parseChange(b)
+	m, _, err := parseConfChange(b)
 	return m, err
 }
 
-func parseChange(b []byte) (m Members, change raftpb.ConfChangeV2, err error) {
+func parseConfChange(b []byte) (m Members, change raftpb.ConfChangeV2, err error) {
 	if err = change.Unmarshal(b); err == nil && len(b) > 0 {
 		err = json.Unmarshal(change.Context, &m)
 	}
@@ -75,41 +75,41 @@ func parseChange(b []byte) (m Members, change raftpb.ConfChangeV2, err error) {
 	return m, change, err
 }
 
-// towards returns the next change on the way to the wanted members, nil when there is none for now. Copies come and go
+// nextChange returns the next change on the way to the wanted members, nil when there is none for now. Copies come and go
 // as learners, one at a time. Voters change in one joint step, when each new one is ready.
-func (m Members) towards(want Members, ready func(id uint64) bool) *raftpb.ConfChangeV2 {
+func (m Members) nextChange(want Members, isCaughtUp func(id uint64) bool) *raftpb.ConfChangeV2 {
 	if len(m.Outgoing) > 0 {
 		m.Outgoing = nil
-		return m.after(raftpb.ConfChangeTransitionAuto)
+		return m.confChange(raftpb.ConfChangeTransitionAuto)
 	}
 	if want.Revision < m.Revision || len(want.Voters) == 0 || m.Equal(want) {
 		return nil
 	}
 	next := m
 	next.Revision = want.Revision
-	one := func(kind raftpb.ConfChangeType, id uint64) *raftpb.ConfChangeV2 {
-		return next.after(raftpb.ConfChangeTransitionAuto, raftpb.ConfChangeSingle{Type: kind, NodeID: id})
+	singleChange := func(kind raftpb.ConfChangeType, id uint64) *raftpb.ConfChangeV2 {
+		return next.confChange(raftpb.ConfChangeTransitionAuto, raftpb.ConfChangeSingle{Type: kind, NodeID: id})
 	}
-	if gone := without(m.Learners, want.All()); len(gone) > 0 {
-		next.Learners = without(m.Learners, gone[:1])
-		return one(raftpb.ConfChangeRemoveNode, gone[0])
+	if removed := without(m.Learners, want.All()); len(removed) > 0 {
+		next.Learners = without(m.Learners, removed[:1])
+		return singleChange(raftpb.ConfChangeRemoveNode, removed[0])
 	}
 	if added := without(want.All(), m.All()); len(added) > 0 {
 		next.Learners = Members{Voters: added[:1], Learners: m.Learners}.All()
-		return one(raftpb.ConfChangeAddLearnerNode, added[0])
+		return singleChange(raftpb.ConfChangeAddLearnerNode, added[0])
 	}
 	if slices.Equal(m.Voters, want.Voters) {
-		return one(raftpb.ConfChangeUpdateNode, m.Voters[0]) // for the revision
+		return singleChange(raftpb.ConfChangeUpdateNode, m.Voters[0]) // for the revision
 	}
 
 	var steps []raftpb.ConfChangeSingle
 	for _, id := range without(want.Voters, m.Voters) {
-		if !ready(id) {
+		if !isCaughtUp(id) {
 			return nil
 		}
 		steps = append(steps, raftpb.ConfChangeSingle{Type: raftpb.ConfChangeAddNode, NodeID: id})
 	}
-	if 2*len(slices.DeleteFunc(slices.Clone(want.Voters), ready)) >= len(want.Voters) {
+	if 2*len(slices.DeleteFunc(slices.Clone(want.Voters), isCaughtUp)) >= len(want.Voters) {
 		return nil // they would have no majority
 	}
 	for _, id := range without(m.Voters, want.Voters) {
@@ -120,5 +120,5 @@ func (m Members) towards(want Members, ready func(id uint64) bool) *raftpb.ConfC
 		steps = append(steps, raftpb.ConfChangeSingle{Type: kind, NodeID: id})
 	}
 	want.Outgoing = m.Voters
-	return want.after(raftpb.ConfChangeTransitionJointExplicit, steps...)
+	return want.confChange(raftpb.ConfChangeTransitionJointExplicit, steps...)
 }

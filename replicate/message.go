@@ -17,13 +17,13 @@ type Message struct {
 	// sum is the sender's checksum of the entry at Index or, in a heartbeat, at Commit if known. lastSum is the checksum
 	// of the last of Entries.
 	sum, lastSum uint32
-	known        bool
+	hasCommitSum bool
 }
 
 // Append appends m to head, and to parts what follows it without being copied. ParseMessage reads both back as one.
 func (m *Message) Append(head []byte, parts [][]byte) ([]byte, [][]byte) {
 	head = record.AppendNumbers(head, uint64(m.Type), m.To, m.From, m.Term, m.LogTerm, m.Index, m.Commit, m.RejectHint,
-		record.Flags(m.Reject, m.known), uint64(m.sum), uint64(m.lastSum))
+		record.Flags(m.Reject, m.hasCommitSum), uint64(m.sum), uint64(m.lastSum))
 	head = record.AppendNumbers(record.AppendBytes(head, m.Context), uint64(len(m.Entries)))
 	for i := range m.Entries {
 		e := &m.Entries[i]
@@ -36,7 +36,7 @@ func (m *Message) Append(head []byte, parts [][]byte) ([]byte, [][]byte) {
 	return head, parts
 }
 
-var errBadMessage = errors.New("consensus: a message does not parse, or its entries have another sum than it names")
+var errMalformedMessage = errors.New("consensus: a message does not parse, or its entries have another sum than it names")
 
 // ParseMessage reads b, which it keeps, into m, and checks every checksum in it.
 func ParseMessage(b []byte, m *Message) error {
@@ -45,40 +45,40 @@ func ParseMessage(b []byte, m *Message) error {
 		Type: raftpb.MessageType(f.Number()), To: f.Number(), From: f.Number(), Term: f.Number(), LogTerm: f.Number(),
 		Index: f.Number(), Commit: f.Number(), RejectHint: f.Number(),
 	}}
-	f.Flags(&m.Reject, &m.known)
+	f.Flags(&m.Reject, &m.hasCommitSum)
 	m.sum, m.lastSum, m.Context = uint32(f.Number()), uint32(f.Number()), f.Bytes()
 	n := f.Count()
-	heads := f
+	entryHeaders := f
 	for range 3 * n {
 		f.Number()
 	}
 	if m.Term == 0 || m.Type < 0 || raft.IsLocalMsg(m.Type) || !f.Done() && len(f.Rest()) == 0 {
-		return errBadMessage
+		return errMalformedMessage
 	}
 	rest, sum := f.Rest(), m.sum
 	for i := range uint64(n) {
-		e := wal.Entry{Index: m.Index + 1 + i, Term: wal.Term(heads.Number())}
-		heads.Flags(&e.IsConfChange)
-		size := heads.Number()
+		e := wal.Entry{Index: m.Index + 1 + i, Term: wal.Term(entryHeaders.Number())}
+		entryHeaders.Flags(&e.IsConfChange)
+		size := entryHeaders.Number()
 		if size > uint64(len(rest)) {
-			return errBadMessage
+			return errMalformedMessage
 		}
 		e.Data, rest = rest[:size:size], rest[size:]
-		if err := check(&e); err != nil {
+		if err := validateEntry(&e); err != nil {
 			return err
 		}
-		m.Entries, sum = append(m.Entries, toRaft(e)), e.ID(sum).Sum
+		m.Entries, sum = append(m.Entries, toRaftEntry(e)), e.ID(sum).Sum
 	}
 	if m.Type == raftpb.MsgSnap {
 		return m.parseSnapshot(rest)
 	}
 	if len(rest) > 0 || n > 0 && sum != m.lastSum {
-		return errBadMessage
+		return errMalformedMessage
 	}
 	return nil
 }
 
-func check(e *wal.Entry) error {
+func validateEntry(e *wal.Entry) error {
 	if !e.IsConfChange {
 		return wal.CheckBatches(e.Data)
 	}
@@ -87,15 +87,15 @@ func check(e *wal.Entry) error {
 }
 
 func (m *Message) parseSnapshot(b []byte) error {
-	at, members, err := placeOf(b)
+	at, members, err := parseSnapshotMeta(b)
 	m.Snapshot = &raftpb.Snapshot{
-		Data: b, Metadata: raftpb.SnapshotMetadata{Index: at.Index, Term: uint64(at.Term), ConfState: members.state()},
+		Data: b, Metadata: raftpb.SnapshotMetadata{Index: at.Index, Term: uint64(at.Term), ConfState: members.confState()},
 	}
 	return err
 }
 
-// placeOf returns the last included entry and the configuration of an encoded snapshot.
-func placeOf(snapshot []byte) (wal.EntryID, Members, error) {
+// parseSnapshotMeta returns the last included entry and the configuration of an encoded snapshot.
+func parseSnapshotMeta(snapshot []byte) (wal.EntryID, Members, error) {
 	s, err := wal.ParseSnapshot(snapshot)
 	if err != nil {
 		return wal.EntryID{}, Members{}, err

@@ -36,7 +36,7 @@ func appendOf(t testing.TB) *Message {
 	}
 	e := wal.Entry{Index: 8, Term: 2, Data: lane.Seal(true)}
 	m := &Message{sum: 5, lastSum: e.ID(5).Sum}
-	m.Message = raftpb.Message{Type: raftpb.MsgApp, Term: 2, Index: 7, Entries: []raftpb.Entry{toRaft(e)}}
+	m.Message = raftpb.Message{Type: raftpb.MsgApp, Term: 2, Index: 7, Entries: []raftpb.Entry{toRaftEntry(e)}}
 	return m
 }
 

@@ -12,175 +12,175 @@ import (
 
 // This file handles ticks, elections, configuration changes and leadership transfer. Work is called after each of them.
 
-// slowAfter is the lateness from which on a leader's disk is too slow: 10 s behind the majority, or 1 s without a sync.
-const slowAfter = 50
+// slowDiskScore is the lateness from which on a leader's disk is too slow: 10 s behind the majority, or 1 s without a sync.
+const slowDiskScore = 50
 
-// stuckAfter is the ticks without a commit after which a leader calls on full copies. A slow disk should not do that.
-const stuckAfter = 10
+// stalledCommitTicks is the ticks without a commit after which a leader calls on full copies. A slow disk should not do that.
+const stalledCommitTicks = 10
 
 // Tick advances raft's clock by one TickInterval.
-func (c *Copy) Tick() {
+func (c *Replica) Tick() {
 	if c.Err() != nil {
 		return
 	}
 	c.raft.Tick()
 	c.requestTails()
-	c.lane.Settled(c.applied)
-	c.watchDisk()
-	if c.stuck++; c.soft.RaftState != raft.StateLeader || c.log.last() == c.hard.Commit || c.commitAtTick < c.hard.Commit {
-		c.stuck = 0
+	c.lane.Settled(c.appliedIndex)
+	c.updateDiskLag()
+	if c.ticksWithoutCommit++; c.softState.RaftState != raft.StateLeader || c.log.lastIndex() == c.hardState.Commit || c.commitAtLastTick < c.hardState.Commit {
+		c.ticksWithoutCommit = 0
 	}
-	c.rest, c.declined = max(c.rest-1, 0), false
-	c.commitAtTick = c.hard.Commit
+	c.transferCooldownTicks, c.snapshotDeclined = max(c.transferCooldownTicks-1, 0), false
+	c.commitAtLastTick = c.hardState.Commit
 }
 
-// watchDisk counts the ticks at which the others have committed what the leader's own disk has not.
-func (c *Copy) watchDisk() {
+// updateDiskLag counts the ticks at which the others have committed what the leader's own disk has not.
+func (c *Replica) updateDiskLag() {
 	switch {
-	case c.soft.RaftState != raft.StateLeader:
-		c.lateness = 0
-	case c.stored < c.commitAtTick:
-		c.lateness += 10
-	case c.stored < c.hard.Commit:
-		c.lateness++
+	case c.softState.RaftState != raft.StateLeader:
+		c.diskLagScore = 0
+	case c.storedIndex < c.commitAtLastTick:
+		c.diskLagScore += 10
+	case c.storedIndex < c.hardState.Commit:
+		c.diskLagScore++
 	default:
-		c.lateness = max(c.lateness-5, 0)
+		c.diskLagScore = max(c.diskLagScore-5, 0)
 	}
 }
 
 // Leader returns the copy that this one takes for the leader, 0 for none.
-func (c *Copy) Leader() uint64 { return c.soft.Lead }
+func (c *Replica) Leader() uint64 { return c.softState.Lead }
 
-// Forget gives up a leader that is known to be dead, and returns the voters that are left.
-func (c *Copy) Forget() []uint64 {
+// ForgetLeader gives up a leader that is known to be dead, and returns the voters that are left.
+func (c *Replica) ForgetLeader() []uint64 {
 	_ = c.raft.ForgetLeader() // it has no error for this
-	return without(c.members.Voters, []uint64{c.soft.Lead})
+	return without(c.members.Voters, []uint64{c.softState.Lead})
 }
 
 // Campaign asks for votes, unless there is a leader, or an election has begun whose votes are on their way to the disk.
-func (c *Copy) Campaign() {
+func (c *Replica) Campaign() {
 	if now := c.raft.BasicStatus(); c.Err() == nil && now.Lead == raft.None && len(c.writes) == 0 {
 		_ = c.raft.Campaign() // as above
 	}
 }
 
-// A Wish is the configuration and leadership that the leader should converge to.
-type Wish struct {
+// A DesiredState is the configuration and leadership that the leader should converge to.
+type DesiredState struct {
 	Members Members
-	// Whole are the copies that have every committed record, Full those without room.
-	Whole, Full []uint64
-	// Heirs are the targets of a leadership transfer, in order of preference.
-	Heirs []uint64
+	// InSync are the copies that have every committed record, Full those without room.
+	InSync, DiskFull []uint64
+	// Transferees are the targets of a leadership transfer, in order of preference.
+	Transferees []uint64
 	// Retired holds the last remaining log entry of each member that is lost or removed. An uncertain
 	// replica uses these entries instead of waiting for responses from those members.
 	Retired map[uint64]wal.EntryID
 }
 
-// Steer takes the next step towards w, if this copy leads. An uncertain replica stores w,
+// Reconcile takes the next step towards w, if this copy leads. An uncertain replica stores w,
 // which tells it whose responses to wait for.
-func (c *Copy) Steer(w Wish) {
+func (c *Replica) Reconcile(desired DesiredState) {
 	if c.uncertain != nil && c.Err() == nil {
-		retained := w
-		c.uncertain.wish = &retained
-		c.resolve()
+		retained := desired
+		c.uncertain.desired = &retained
+		c.tryResolveUncertainty()
 	}
 	if now := c.raft.BasicStatus(); c.Err() != nil || now.RaftState != raft.StateLeader ||
 		now.LeadTransferee != raft.None {
 		return
 	}
-	ready := func(id uint64) bool {
-		p := c.progress(id)
-		return slices.Contains(w.Whole, id) && p.State == tracker.StateReplicate && p.Match+keptEntries >= c.applied
+	isCaughtUp := func(id uint64) bool {
+		p := c.progressOf(id)
+		return slices.Contains(desired.InSync, id) && p.State == tracker.StateReplicate && p.Match+retainedEntries >= c.appliedIndex
 	}
 	leaving := !slices.Contains(c.members.Voters, c.id)
 	if leaving {
-		w.Heirs = slices.Concat(w.Heirs, c.members.Voters)
+		desired.Transferees = slices.Concat(desired.Transferees, c.members.Voters)
 	}
-	for _, id := range w.Heirs {
-		if c.rest == 0 && id != c.id && slices.Contains(c.members.Voters, id) && ready(id) {
+	for _, id := range desired.Transferees {
+		if c.transferCooldownTicks == 0 && id != c.id && slices.Contains(c.members.Voters, id) && isCaughtUp(id) {
 			c.raft.TransferLeader(id)
-			c.rest = 3 * electionTicks
+			c.transferCooldownTicks = 3 * electionTicks
 			return
 		}
 	}
-	if c.Leads() == 0 {
+	if c.LeaderTerm() == 0 {
 		return
 	}
-	c.ready()
-	for _, id := range w.Full { // a snapshot brings it the starts, ahead of the entries that do not fit
-		if match := c.progress(id).Match; match < c.commitAtTick {
-			c.log.shrink(min(match+1, c.applied), 0, 0)
+	c.processReady()
+	for _, id := range desired.DiskFull { // a snapshot brings it the starts, ahead of the entries that do not fit
+		if match := c.progressOf(id).Match; match < c.commitAtLastTick {
+			c.log.compact(min(match+1, c.appliedIndex), 0, 0)
 		}
 	}
-	if change := c.members.towards(w.Members, ready); change != nil && !leaving && !c.changing() {
+	if change := c.members.nextChange(desired.Members, isCaughtUp); change != nil && !leaving && !c.hasPendingConfChange() {
 		_ = c.raft.ProposeConfChange(*change) // the next call tries again
 	}
 }
 
-// changing says whether a change of members is in the log and not applied.
-func (c *Copy) changing() bool {
-	for i := c.applied - c.log.before.Index; i < uint64(len(c.log.entries)); i++ {
-		if toLog(&c.log.entries[i]).IsConfChange {
+// hasPendingConfChange says whether a change of members is in the log and not applied.
+func (c *Replica) hasPendingConfChange() bool {
+	for i := c.appliedIndex - c.log.prev.Index; i < uint64(len(c.log.entries)); i++ {
+		if toWALEntry(&c.log.entries[i]).IsConfChange {
 			return true
 		}
 	}
 	return false
 }
 
-// An Outline is a cheap, comparable summary of a copy. A change means that Status should be read again.
-type Outline struct {
-	changed, appliedTerm uint64
-	state                raft.StateType
-	placed, ended        bool
-	uncertain            bool
+// An Summary is a cheap, comparable summary of a copy. A change means that Status should be read again.
+type Summary struct {
+	membersIndex, appliedTerm uint64
+	state                     raft.StateType
+	initialized, stopped      bool
+	uncertain                 bool
 }
 
-// Outline returns the copy's current Outline.
-func (c *Copy) Outline() Outline {
-	return Outline{c.changed, c.appliedTerm, c.soft.RaftState, c.Placed(), c.err != nil, c.uncertain != nil}
+// Summary returns the copy's current Outline.
+func (c *Replica) Summary() Summary {
+	return Summary{c.membersIndex, c.appliedTerm, c.softState.RaftState, c.Initialized(), c.err != nil, c.uncertain != nil}
 }
 
 // Status is the raft state of a copy.
 type Status struct {
-	ID         uint64
-	Term       wal.Term
-	Last       wal.EntryID
-	Applied    uint64
-	Members    Members
-	Slow       bool `json:",omitempty"` // it leads, and its disk is behind those of the majority
-	Campaigned bool `json:",omitempty"` // it leads since it missed a leader, and not by a handover
+	ID         uint64      `json:"id"`
+	Term       wal.Term    `json:"term"`
+	Last       wal.EntryID `json:"last"`
+	Applied    uint64      `json:"applied"`
+	Members    Members     `json:"members"`
+	SlowDisk   bool        `json:"slow_disk,omitempty"`  // it leads, and its disk is behind those of the majority
+	Campaigned bool        `json:"campaigned,omitempty"` // it leads since it missed a leader, and not by a handover
 	// Uncertain is set while the replica may lack entries that it has acknowledged, and so cannot be
 	// counted on for an election.
-	Uncertain bool `json:",omitempty"`
-	// Behind holds, on a leader, the number of committed entries missing from each copy that lags by more than a tick.
-	Behind map[uint64]uint64 `json:",omitempty"`
+	Uncertain bool `json:"uncertain,omitempty"`
+	// LagEntries holds, on a leader, the number of committed entries missing from each copy that lags by more than a tick.
+	LagEntries map[uint64]uint64 `json:"lag_entries,omitempty"`
 }
 
 // Status returns the copy's raft state.
-func (c *Copy) Status() Status {
-	s := Status{ID: c.id, Term: wal.Term(c.hard.Term), Applied: c.applied, Members: c.members}
+func (c *Replica) Status() Status {
+	s := Status{ID: c.id, Term: wal.Term(c.hardState.Term), Applied: c.appliedIndex, Members: c.members}
 	s.Uncertain = c.uncertain != nil
-	s.Last, _ = c.log.at(c.log.last())
-	if c.soft.RaftState != raft.StateLeader {
+	s.Last, _ = c.log.entryID(c.log.lastIndex())
+	if c.softState.RaftState != raft.StateLeader {
 		return s
 	}
-	s.Slow, s.Campaigned, s.Behind = c.lateness >= slowAfter, c.campaigned, map[uint64]uint64{}
+	s.SlowDisk, s.Campaigned, s.LagEntries = c.diskLagScore >= slowDiskScore, c.campaigned, map[uint64]uint64{}
 	c.raft.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
-		if p.Match < c.commitAtTick {
-			s.Behind[id] = c.hard.Commit - p.Match
+		if p.Match < c.commitAtLastTick {
+			s.LagEntries[id] = c.hardState.Commit - p.Match
 		}
 	})
 	return s
 }
 
-// A CopyStatus is the Raft state of a replica together with the state of the lane that it serves.
+// A ReplicaStatus is the Raft state of a replica together with the state of the lane that it serves.
 // The owner of the lane fills it in.
-type CopyStatus struct {
+type ReplicaStatus struct {
 	Status
-	Core    core.ID `json:",omitempty"`
-	Serving bool    `json:",omitempty"`
-	Placed  bool    `json:",omitempty"` // it has a place in the log
-	Whole   bool    `json:",omitempty"` // it has every committed record, and could serve
-	Life    uint64  `json:"-"`
-	Err     error   `json:"-"` // that has ended it
+	Core        core.ID `json:"core,omitempty"`
+	Serving     bool    `json:"serving,omitempty"`
+	Initialized bool    `json:"initialized,omitempty"` // it has a place in the log
+	InSync      bool    `json:"in_sync,omitempty"`     // it has every committed record, and could serve
+	Generation  uint64  `json:"-"`
+	Err         error   `json:"-"` // that has ended it
 }

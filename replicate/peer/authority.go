@@ -18,14 +18,17 @@ import (
 
 const (
 	// Certificates begin a day early, for clocks that are behind.
-	early                     = 24 * time.Hour
-	leafYears, authorityYears = 10, 50
-	// peerUnit marks the certificates that are issued for peers.
-	peerUnit = "felix peer"
+	clockSkewAllowance                        = 24 * time.Hour
+	leafValidityYears, authorityValidityYears = 10, 50
+	// peerOrgUnit marks the certificates that are issued for peers.
+	peerOrgUnit = "felix peer"
 )
 
 // An Authority signs the certificates of a cluster. Both fields are DER.
-type Authority struct{ Cert, Key []byte }
+type Authority struct {
+	Cert []byte `json:"cert"`
+	Key  []byte `json:"key"`
+}
 
 // NewKey returns a private key as DER.
 func NewKey() ([]byte, error) {
@@ -42,14 +45,14 @@ func NewAuthority(cluster string, now time.Time) (Authority, error) {
 	if err != nil {
 		return Authority{}, err
 	}
-	made, err := Authority{}.Issue(key, now, &x509.Certificate{
-		Subject: pkix.Name{CommonName: "felix cluster " + cluster}, NotAfter: now.AddDate(authorityYears, 0, 0), IsCA: true,
+	cert, err := Authority{}.Issue(key, now, &x509.Certificate{
+		Subject: pkix.Name{CommonName: "felix cluster " + cluster}, NotAfter: now.AddDate(authorityValidityYears, 0, 0), IsCA: true,
 		MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign,
 	})
 	if err != nil {
 		return Authority{}, err
 	}
-	return Authority{made.Certificate[0], key}, nil
+	return Authority{cert.Certificate[0], key}, nil
 }
 
 // Issue signs a certificate for a key. With the zero Authority the key signs it itself.
@@ -58,9 +61,9 @@ func (a Authority) Issue(keyDER []byte, now time.Time, c *x509.Certificate) (*tl
 	if err != nil {
 		return nil, err
 	}
-	c.NotBefore, c.BasicConstraintsValid, c.KeyUsage = now.Add(-early), true, c.KeyUsage|x509.KeyUsageDigitalSignature
+	c.NotBefore, c.BasicConstraintsValid, c.KeyUsage = now.Add(-clockSkewAllowance), true, c.KeyUsage|x509.KeyUsageDigitalSignature
 	if c.NotAfter.IsZero() {
-		c.NotAfter = now.AddDate(leafYears, 0, 0)
+		c.NotAfter = now.AddDate(leafValidityYears, 0, 0)
 	}
 	parent, signer := c, crypto.Signer(key)
 	if a.Cert != nil {
@@ -81,14 +84,14 @@ func (a Authority) Issue(keyDER []byte, now time.Time, c *x509.Certificate) (*tl
 
 // issuePeer returns what a broker shows to the others, with the authority's certificate behind it.
 func (a Authority) issuePeer(key []byte, now time.Time) (*tls.Certificate, error) {
-	made, err := a.Issue(key, now, &x509.Certificate{
-		Subject:     pkix.Name{OrganizationalUnit: []string{peerUnit}},
+	cert, err := a.Issue(key, now, &x509.Certificate{
+		Subject:     pkix.Name{OrganizationalUnit: []string{peerOrgUnit}},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	})
 	if err == nil && a.Cert != nil {
-		made.Certificate = append(made.Certificate, a.Cert)
+		cert.Certificate = append(cert.Certificate, a.Cert)
 	}
-	return made, err
+	return cert, err
 }
 
 // verify returns the fingerprint of the key of a peer's certificate, or says what is wrong with it.
@@ -100,7 +103,7 @@ func (a Authority) verify(leaf *x509.Certificate, now time.Time) (key string, er
 	case leaf.CheckSignatureFrom(signer) != nil:
 		return "", fmt.Errorf("its certificate is of %.64q, not of %q; a node with another cluster's data joins with an "+
 			"empty data directory", leaf.Issuer.CommonName, signer.Subject.CommonName)
-	case !slices.Contains(leaf.Subject.OrganizationalUnit, peerUnit):
+	case !slices.Contains(leaf.Subject.OrganizationalUnit, peerOrgUnit):
 		return "", errors.New("its certificate was not issued for a peer; clients connect to the port of `listen`")
 	case now.Before(leaf.NotBefore) || now.After(leaf.NotAfter):
 		return "", fmt.Errorf("its certificate is good from %s to %s, and the other's clock says %s; set the wrong clock, "+

@@ -26,8 +26,8 @@
 //
 // # Limits
 //
-// maxQueued bytes wait for a connection, then Send refuses. maxGreeting connections are unknown at a time, each for
-// greetWait, with frames of maxGreetingBytes.
+// maxQueuedBytes bytes wait for a connection, then Send refuses. maxPendingHandshakes connections are unknown at a time, each for
+// handshakeTimeout, with frames of maxHandshakeBytes.
 //
 // # Decisions
 //

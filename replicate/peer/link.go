@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	maxQueued = 64 << 20
-	// Parts below copyBelow are copied, so that those of a pass leave in one write.
-	copyBelow = 32 << 10
+	maxQueuedBytes = 64 << 20
+	// Parts below copyThresholdBytes are copied, so that those of a pass leave in one write.
+	copyThresholdBytes = 32 << 10
 	// The wait between two tries to connect doubles from the first to the second.
-	leastRedial, mostRedial = 5 * time.Millisecond, 500 * time.Millisecond
+	minRedialDelay, maxRedialDelay = 5 * time.Millisecond, 500 * time.Millisecond
 )
 
 // A link is the connection of one channel to one node.
@@ -29,23 +29,23 @@ type link struct {
 	wake    chan struct{} // capacity 1: there is something to write, or a reason to dial
 	dirty   atomic.Bool   // something was sent since the last Flush
 
-	mu      sync.Mutex
-	conn    *tcp.Conn // nil while there is none
-	queue   [][]byte  // in front of tail
-	tail    []byte
-	queued  int  // bytes that are not written
-	writing bool // the link's goroutine has to, or does
+	mu          sync.Mutex
+	conn        *tcp.Conn // nil while there is none
+	queue       [][]byte  // in front of tail
+	tail        []byte
+	queuedBytes int  // bytes that are not written
+	writing     bool // the link's goroutine has to, or does
 }
 
-func (k *link) ring() {
+func (k *link) notify() {
 	select {
 	case k.wake <- struct{}{}:
 	default:
 	}
 }
 
-// link returns the link for a node and channel. The first use of a node starts dialling it.
-func (m *Mesh) link(node replicate.NodeID, channel int) *link {
+// linkTo returns the link for a node and channel. The first use of a node starts dialling it.
+func (m *Mesh) linkTo(node replicate.NodeID, channel int) *link {
 	for {
 		known := m.links.Load()
 		if i := slices.IndexFunc(*known, func(k *link) bool { return k.node == node }); i >= 0 {
@@ -53,10 +53,10 @@ func (m *Mesh) link(node replicate.NodeID, channel int) *link {
 		}
 		m.mu.Lock()
 		if all := slices.Clone(*known); known == m.links.Load() {
-			for channel := range replicate.Channels {
+			for channel := range replicate.NumChannels {
 				k := &link{node: node, channel: channel, wake: make(chan struct{}, 1)}
 				if all = append(all, k); m.ctx.Err() == nil {
-					m.tasks.Go(func() { m.keep(k) })
+					m.tasks.Go(func() { m.maintainLink(k) })
 				}
 			}
 			m.links.Store(&all)
@@ -65,33 +65,33 @@ func (m *Mesh) link(node replicate.NodeID, channel int) *link {
 	}
 }
 
-// hurry skips the reconnect backoff for a node that has just been heard from.
-func (m *Mesh) hurry(node replicate.NodeID) {
-	for channel := range replicate.Channels {
-		m.link(node, channel).ring()
+// resetBackoff skips the reconnect backoff for a node that has just been heard from.
+func (m *Mesh) resetBackoff(node replicate.NodeID) {
+	for channel := range replicate.NumChannels {
+		m.linkTo(node, channel).notify()
 	}
 }
 
 // Send implements cluster.Network.
 func (m *Mesh) Send(to replicate.NodeID, channel int, head []byte, parts ...[]byte) bool {
-	k, size := m.link(to, channel), len(head)
+	k, size := m.linkTo(to, channel), len(head)
 	for _, part := range parts {
 		size += len(part)
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.conn == nil || k.queued > maxQueued {
+	if k.conn == nil || k.queuedBytes > maxQueuedBytes {
 		return false
 	}
 	k.tail = append(binary.LittleEndian.AppendUint32(k.tail, uint32(size)), head...)
 	for _, part := range parts {
-		if len(part) < copyBelow {
+		if len(part) < copyThresholdBytes {
 			k.tail = append(k.tail, part...)
 		} else {
 			k.queue, k.tail = append(k.queue, k.tail, part), k.tail[len(k.tail):]
 		}
 	}
-	k.queued += 4 + size
+	k.queuedBytes += 4 + size
 	k.dirty.Store(true)
 	return true
 }
@@ -110,23 +110,23 @@ func (k *link) flush() {
 	defer k.mu.Unlock()
 	k.dirty.Store(false)
 	switch {
-	case k.writing || k.queued == 0:
+	case k.writing || k.queuedBytes == 0:
 	case len(k.queue) == 0 && k.conn.TryWriteAll(k.tail) != tcp.ErrWouldBlock: // any other error ends the connection
-		k.tail, k.queued = k.tail[:0], 0
+		k.tail, k.queuedBytes = k.tail[:0], 0
 	default:
 		k.writing = true
-		k.ring()
+		k.notify()
 	}
 }
 
-// write writes what Flush has left, until the connection ends.
-func (k *link) write(c *tcp.Conn) {
+// writeLoop writes what Flush has left, until the connection ends.
+func (k *link) writeLoop(c *tcp.Conn) {
 	var spare []byte
 	for written := 0; ; {
 		k.mu.Lock()
-		k.queued -= written
+		k.queuedBytes -= written
 		var queue [][]byte
-		if k.writing = k.queued > 0; k.writing {
+		if k.writing = k.queuedBytes > 0; k.writing {
 			queue, k.queue, k.tail, spare = append(k.queue, k.tail), nil, spare[:0], k.tail
 		}
 		k.mu.Unlock()
@@ -150,41 +150,41 @@ func (k *link) write(c *tcp.Conn) {
 	}
 }
 
-func (k *link) use(c *tcp.Conn) {
+func (k *link) setConn(c *tcp.Conn) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.conn, k.queue, k.tail, k.queued, k.writing = c, nil, nil, 0, false
+	k.conn, k.queue, k.tail, k.queuedBytes, k.writing = c, nil, nil, 0, false
 }
 
-// keep has a link connected until the mesh closes.
-func (m *Mesh) keep(k *link) {
+// maintainLink has a link connected until the mesh closes.
+func (m *Mesh) maintainLink(k *link) {
 	var process uint64 // that it was connected to last; 0 once that is known to be dead
-	for wait := time.Duration(0); ; wait = min(max(2*wait, leastRedial), mostRedial) {
+	for wait := time.Duration(0); ; wait = min(max(2*wait, minRedialDelay), maxRedialDelay) {
 		select {
 		case <-time.After(wait):
 		case <-k.wake:
 		case <-m.ctx.Done():
 			return
 		}
-		self := m.member.Load()
+		self := m.identity.Load()
 		for self.Host != nil && m.ctx.Err() == nil {
-			c := m.find(self, k, &process)
+			c := m.connect(self, k, &process)
 			if c == nil {
 				break
 			}
-			began := m.Now()
+			start := m.Now()
 			stop := context.AfterFunc(m.ctx, func() { c.Close() })
 			m.tasks.Go(func() {
 				c.Read(make([]byte, 1)) // nothing comes but the end
 				c.Close()
 			})
-			k.use(c)
-			self.Connected(k.node)
-			k.write(c)
-			k.use(nil)
+			k.setConn(c)
+			self.OnConnect(k.node)
+			k.writeLoop(c)
+			k.setConn(nil)
 			stop()
-			self.Lost(k.node, false)
-			if m.Now().Sub(began) < wait {
+			self.OnDisconnect(k.node, false)
+			if m.Now().Sub(start) < wait {
 				break
 			}
 			wait = 0 // at once: followers wait to know whether their leader is dead
@@ -192,51 +192,51 @@ func (m *Mesh) keep(k *link) {
 	}
 }
 
-// find connects to the node of a link wherever it may be, and returns nil when it is nowhere.
-func (m *Mesh) find(self *member, k *link, process *uint64) *tcp.Conn {
+// connect connects to the node of a link wherever it may be, and returns nil when it is nowhere.
+func (m *Mesh) connect(self *localIdentity, k *link, process *uint64) *tcp.Conn {
 	for i, addr := range self.Addrs(k.node) {
-		c, theirs, err := m.dial(self, k, addr)
-		tells := i == 0 && k.channel == replicate.ChannelConsensus
-		if tells && *process != 0 && (isHangup(err) || err == nil && theirs.Node == k.node && theirs.Process != *process) {
+		c, remote, err := m.dial(self, k, addr)
+		reports := i == 0 && k.channel == replicate.ChannelConsensus
+		if reports && *process != 0 && (isHangup(err) || err == nil && remote.Node == k.node && remote.ProcessID != *process) {
 			*process = 0
-			self.Lost(k.node, true)
+			self.OnDisconnect(k.node, true)
 		}
 		if err != nil {
 			continue
 		}
-		switch err = m.admit(self, c, theirs.Hello); {
-		case theirs.Removed && err == nil:
-			self.Refused(k.node, fmt.Errorf("it says that this node %w", ErrRemoved))
+		switch err = m.authenticate(self, c, remote.Hello); {
+		case remote.Removed && err == nil:
+			self.OnRejected(k.node, fmt.Errorf("it says that this node %w", ErrRemoved))
 			c.Close()
 			return nil
-		case theirs.Refusal != "":
-			err = fmt.Errorf("it refuses this node: %.512s", theirs.Refusal)
+		case remote.Rejection != "":
+			err = fmt.Errorf("it refuses this node: %.512s", remote.Rejection)
 		case errors.Is(err, ErrRemoved): // of the other one
 			err = errors.New(err.Error())
 		}
-		if err == nil && theirs.Node == k.node {
-			*process = theirs.Process
+		if err == nil && remote.Node == k.node {
+			*process = remote.ProcessID
 			return c
 		}
-		if c.Close(); tells && err != nil && !theirs.Early && !errors.Is(err, ErrStranger) {
-			self.Refused(k.node, err)
+		if c.Close(); reports && err != nil && !remote.Transient && !errors.Is(err, ErrUnknownPeer) {
+			self.OnRejected(k.node, err)
 		}
 	}
 	return nil
 }
 
-func (m *Mesh) dial(self *member, k *link, addr string) (c *tcp.Conn, theirs greeting, err error) {
-	ctx, cancel := context.WithTimeout(m.ctx, greetWait)
+func (m *Mesh) dial(self *localIdentity, k *link, addr string) (c *tcp.Conn, remote handshake, err error) {
+	ctx, cancel := context.WithTimeout(m.ctx, handshakeTimeout)
 	defer cancel()
 	if c, err = tcp.Dial(ctx, addr, self.tlsConfig(alpnPeer)); err != nil {
-		return nil, theirs, err
+		return nil, remote, err
 	}
 	defer context.AfterFunc(ctx, func() { c.Close() })()
-	if err = writeJSON(c, greeting{Hello: self.Hello(), To: k.node, Channel: k.channel}); err == nil {
-		err = readJSON(c, maxGreetingBytes, &theirs)
+	if err = writeJSON(c, handshake{Hello: self.Hello(), To: k.node, Channel: k.channel}); err == nil {
+		err = readJSON(c, maxHandshakeBytes, &remote)
 	}
 	if err != nil {
 		c.Close()
 	}
-	return c, theirs, err
+	return c, remote, err
 }

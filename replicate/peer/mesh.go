@@ -23,14 +23,14 @@ import (
 )
 
 const (
-	alpnPeer, alpnJoin = "felix-peer/1", "felix-join/1"
+	alpnPeer, alpnJoin = "felix-peer/4", "felix-join/4"
 
-	maxFrameBytes    = 272 << 20 // the largest group, and room besides
-	maxGreetingBytes = 8 << 10
-	maxGreeting      = 256
-	greetWait        = 2 * time.Second
-	// logInterval is the least time between two lines about connections that were refused.
-	logInterval = 10 * time.Second
+	maxFrameBytes        = 272 << 20 // the largest group, and room besides
+	maxHandshakeBytes    = 8 << 10
+	maxPendingHandshakes = 256
+	handshakeTimeout     = 2 * time.Second
+	// rejectionLogInterval is the least time between two lines about connections that were refused.
+	rejectionLogInterval = 10 * time.Second
 )
 
 // A Host is the member of a cluster that a Mesh is for. cluster.Node explains its methods.
@@ -38,28 +38,28 @@ type Host interface {
 	Hello() Hello
 	Admit(h Hello, key string) error
 	Addrs(replicate.NodeID) []string
-	Connected(replicate.NodeID)
-	Lost(node replicate.NodeID, dead bool)
+	OnConnect(replicate.NodeID)
+	OnDisconnect(node replicate.NodeID, dead bool)
 	Receive(from replicate.NodeID, frame []byte, more bool) error
-	Refused(node replicate.NodeID, why error)
+	OnRejected(node replicate.NodeID, why error)
 }
 
 // Config configures a Mesh.
 type Config struct {
-	Key  []byte // of this broker, as NewKey returns it
-	Door Door
-	Now  func() time.Time
-	Log  *slog.Logger
+	Key         []byte // of this broker, as NewKey returns it
+	JoinHandler JoinHandler
+	Now         func() time.Time
+	Log         *slog.Logger
 }
 
 // A Mesh is a broker's peer port and its connections to the others.
 type Mesh struct {
 	Config
-	listener *net.TCPListener
-	member   atomic.Pointer[member]
-	links    atomic.Pointer[[]*link] // replaced under mu
-	greeting chan struct{}           // a place for each connection that is not known yet
-	logged   atomic.Int64            // when a refusal was, in Unix nanoseconds
+	listener              *net.TCPListener
+	identity              atomic.Pointer[localIdentity]
+	links                 atomic.Pointer[[]*link] // replaced under mu
+	handshakeSlots        chan struct{}           // a place for each connection that is not known yet
+	lastRejectionLogNanos atomic.Int64            // when a refusal was, in Unix nanoseconds
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -67,28 +67,28 @@ type Mesh struct {
 	tasks  sync.WaitGroup
 }
 
-// A member is the broker's identity towards its peers. Before joining it has only a self-signed certificate.
-type member struct {
+// A localIdentity is the broker's identity towards its peers. Before joining it has only a self-signed certificate.
+type localIdentity struct {
 	Host
 	authority Authority
 	cert      *tls.Certificate
 }
 
-// A greeting is the first frame each way.
-type greeting struct {
+// A handshake is the first frame each way.
+type handshake struct {
 	Hello
-	To      replicate.NodeID `json:",omitempty"`
-	Channel int              `json:",omitempty"`
-	Refusal string           `json:",omitempty"`
-	Removed bool             `json:",omitempty"` // the refusal is ErrRemoved
-	Early   bool             `json:",omitempty"` // the refusal is likely to pass by itself
+	To        replicate.NodeID `json:"to,omitempty"`
+	Channel   int              `json:"channel,omitempty"`
+	Rejection string           `json:"rejection,omitempty"`
+	Removed   bool             `json:"removed,omitempty"`   // the refusal is ErrRemoved
+	Transient bool             `json:"transient,omitempty"` // the refusal is likely to pass by itself
 }
 
 // Listen binds the peer port. Until Enter it only answers knocks.
 func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
-	m := &Mesh{Config: c, greeting: make(chan struct{}, maxGreeting)}
+	m := &Mesh{Config: c, handshakeSlots: make(chan struct{}, maxPendingHandshakes)}
 	m.links.Store(new([]*link))
-	err := m.Enter(nil, Authority{})
+	err := m.SetHost(nil, Authority{})
 	if err == nil {
 		m.listener, err = net.ListenTCP("tcp", net.TCPAddrFromAddrPort(addr))
 	}
@@ -96,15 +96,15 @@ func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
 		return nil, err
 	}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
-	m.tasks.Go(m.accept)
+	m.tasks.Go(m.acceptLoop)
 	return m, nil
 }
 
-// Enter makes the broker a member.
-func (m *Mesh) Enter(h Host, a Authority) error {
+// SetHost makes the broker a member.
+func (m *Mesh) SetHost(h Host, a Authority) error {
 	cert, err := a.issuePeer(m.Key, m.Now())
 	if err == nil {
-		m.member.Store(&member{h, a, cert})
+		m.identity.Store(&localIdentity{h, a, cert})
 	}
 	return err
 }
@@ -114,7 +114,7 @@ func (m *Mesh) Port() uint16 { return m.listener.Addr().(*net.TCPAddr).AddrPort(
 
 // Fingerprint returns the fingerprint of the broker's key.
 func (m *Mesh) Fingerprint() string {
-	return Fingerprint(m.member.Load().cert.Leaf.RawSubjectPublicKeyInfo)
+	return Fingerprint(m.identity.Load().cert.Leaf.RawSubjectPublicKeyInfo)
 }
 
 // Close ends every connection, and returns when the Host is called no more.
@@ -127,7 +127,7 @@ func (m *Mesh) Close() {
 }
 
 // tlsConfig takes any certificate. It is verified behind the handshake, where the other side can be told what is wrong.
-func (m *member) tlsConfig(protocols ...string) *tls.Config {
+func (m *localIdentity) tlsConfig(protocols ...string) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{*m.cert}, NextProtos: protocols,
 		ClientAuth: tls.RequireAnyClientCert, InsecureSkipVerify: true, SessionTicketsDisabled: true,
@@ -135,41 +135,41 @@ func (m *member) tlsConfig(protocols ...string) *tls.Config {
 	}
 }
 
-func (m *Mesh) accept() {
+func (m *Mesh) acceptLoop() {
 	for {
-		m.greeting <- struct{}{}
+		m.handshakeSlots <- struct{}{}
 		raw, err := m.listener.AcceptTCP()
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
 		if err != nil { // the machine has nothing left for a connection
-			<-m.greeting
+			<-m.handshakeSlots
 			time.Sleep(100 * time.Millisecond)
 			continue
 		}
 		m.tasks.Go(func() {
 			defer raw.Close()
 			defer context.AfterFunc(m.ctx, func() { raw.Close() })()
-			m.complain(raw.RemoteAddr(), m.serve(raw))
+			m.logRejection(raw.RemoteAddr(), m.serve(raw))
 		})
 	}
 }
 
-// complain logs why a connection was refused.
-func (m *Mesh) complain(from net.Addr, err error) {
-	now, last := m.Now().UnixNano(), m.logged.Load()
-	if err != nil && m.ctx.Err() == nil && now-last > int64(logInterval) && m.logged.CompareAndSwap(last, now) {
+// logRejection logs why a connection was refused.
+func (m *Mesh) logRejection(from net.Addr, err error) {
+	now, last := m.Now().UnixNano(), m.lastRejectionLogNanos.Load()
+	if err != nil && m.ctx.Err() == nil && now-last > int64(rejectionLogInterval) && m.lastRejectionLogNanos.CompareAndSwap(last, now) {
 		m.Log.Warn("cluster: the peer port has refused a connection: "+err.Error(), "from", from)
 	}
 }
 
 // serve reads an accepted connection. The error is one that an operator should know.
 func (m *Mesh) serve(raw *net.TCPConn) error {
-	known := sync.OnceFunc(func() { <-m.greeting })
-	defer known()
-	late := time.AfterFunc(greetWait, func() { raw.Close() })
-	defer late.Stop()
-	self := m.member.Load()
+	releaseSlot := sync.OnceFunc(func() { <-m.handshakeSlots })
+	defer releaseSlot()
+	timeout := time.AfterFunc(handshakeTimeout, func() { raw.Close() })
+	defer timeout.Stop()
+	self := m.identity.Load()
 	c, err := tcp.Server(m.ctx, raw, self.tlsConfig(alpnPeer, alpnJoin), nil)
 	if isHangup(err) {
 		return nil // ports are probed
@@ -179,42 +179,42 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 	}
 	defer c.Close()
 	if c.State().NegotiatedProtocol == alpnJoin {
-		return m.answer(c, func() { late.Reset(knockWait) })
+		return m.serveJoin(c, func() { timeout.Reset(joinTimeout) })
 	}
 
-	var theirs greeting
-	if self.Host == nil || readJSON(c, maxGreetingBytes, &theirs) != nil {
+	var remote handshake
+	if self.Host == nil || readJSON(c, maxHandshakeBytes, &remote) != nil {
 		return nil
 	}
-	if err := m.admit(self, c, theirs.Hello); err != nil {
-		early := errors.Is(err, ErrStranger)
-		refusal := greeting{Refusal: err.Error(), Early: early, Removed: errors.Is(err, ErrRemoved)}
-		if refusal.Removed {
-			refusal.Hello = self.Hello() // only a member is believed
+	if err := m.authenticate(self, c, remote.Hello); err != nil {
+		transient := errors.Is(err, ErrUnknownPeer)
+		rejection := handshake{Rejection: err.Error(), Transient: transient, Removed: errors.Is(err, ErrRemoved)}
+		if rejection.Removed {
+			rejection.Hello = self.Hello() // only a member is believed
 		}
-		if _ = writeJSON(c, refusal); early {
+		if _ = writeJSON(c, rejection); transient {
 			return nil
 		}
 		return err
 	}
-	if writeJSON(c, greeting{Hello: self.Hello()}) != nil || theirs.To != self.Hello().Node || !late.Stop() {
+	if writeJSON(c, handshake{Hello: self.Hello()}) != nil || remote.To != self.Hello().Node || !timeout.Stop() {
 		return nil
 	}
-	known()
-	m.hurry(theirs.Node)
-	defer self.Lost(theirs.Node, false)
+	releaseSlot()
+	m.resetBackoff(remote.Node)
+	defer self.OnDisconnect(remote.Node, false)
 	for r := bufio.NewReaderSize(c, 32<<10); ; {
 		frame, err := readFrame(r, maxFrameBytes)
 		if err != nil {
 			return nil
 		}
-		if err := self.Receive(theirs.Node, frame, r.Buffered() > 0); err != nil {
+		if err := self.Receive(remote.Node, frame, r.Buffered() > 0); err != nil {
 			return err
 		}
 	}
 }
 
-func (m *Mesh) admit(self *member, c *tcp.Conn, h Hello) error {
+func (m *Mesh) authenticate(self *localIdentity, c *tcp.Conn, h Hello) error {
 	key, err := self.authority.verify(c.Certificates()[0], m.Now())
 	if err != nil {
 		return fmt.Errorf("the node at %.64q: %w", h.Addr, err)
@@ -229,22 +229,22 @@ func isHangup(err error) bool {
 		func(gone error) bool { return errors.Is(err, gone) })
 }
 
-func readFrame(r io.Reader, most uint32) ([]byte, error) {
+func readFrame(r io.Reader, maxBytes uint32) ([]byte, error) {
 	var head [4]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return nil, err
 	}
 	n := binary.LittleEndian.Uint32(head[:])
-	if n > most {
-		return nil, fmt.Errorf("a frame has %d bytes, and may have %d", n, most)
+	if n > maxBytes {
+		return nil, fmt.Errorf("a frame has %d bytes, and may have %d", n, maxBytes)
 	}
 	frame := make([]byte, n)
 	_, err := io.ReadFull(r, frame)
 	return frame, err
 }
 
-func readJSON(r io.Reader, most uint32, v any) error {
-	frame, err := readFrame(r, most)
+func readJSON(r io.Reader, maxBytes uint32, v any) error {
+	frame, err := readFrame(r, maxBytes)
 	if err != nil {
 		return err
 	}

@@ -18,7 +18,7 @@
 //  1. A lane wants one voter or three. With two nodes the second has learners.
 //  2. A copy stays in the layout until the lane's own log has let go of it. Its id is never used again.
 //  3. A node fills one new copy at a time, and none above 80 % of its disk.
-//  4. Copies of an absent node are made elsewhere after RestoreAfter, and only while no other node is absent.
+//  4. Copies of an absent node are made elsewhere after ReplaceAfter, and only while no other node is absent.
 //  5. Next comes to rest: each step that only spreads things makes zones, copies or leaders more even.
 //
 // # Limits

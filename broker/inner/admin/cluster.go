@@ -139,13 +139,13 @@ func (s *Server) report() *cluster.ClusterReport {
 	own := s.config.Node()
 	return &cluster.ClusterReport{
 		Self: own.NodeID, Stable: true, Lanes: []cluster.LaneReport{}, Faults: []string{},
-		Nodes: []cluster.NodeReport{{Name: own.NodeID, State: placement.State(own.Status.Lifecycle),
+		Nodes: []cluster.NodeReport{{Name: own.NodeID, State: placement.NodeState(own.Status.Lifecycle),
 			ClientAddr: own.Spec.ClientAddr}},
 	}
 }
 
 var errAlone = fmt.Errorf("%w: this is the only broker, so its shards have nowhere to go; let others join with "+
-	"`felix cluster invite`, or stop it with SIGTERM, which finishes what was accepted", placement.ErrRefused)
+	"`felix cluster invite`, or stop it with SIGTERM, which finishes what was accepted", placement.ErrRejected)
 
 func answerWith(w http.ResponseWriter, body any, err error) {
 	if err != nil {
@@ -169,7 +169,7 @@ func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 		writeJSON(w, http.StatusOK, s.laneOf(n.View(), id))
 		return
 	}
-	answerError(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrUnknown, r.PathValue("lane")))
+	answerError(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrNotFound, r.PathValue("lane")))
 }
 
 func (s *Server) command(w http.ResponseWriter, r *http.Request) {
@@ -187,7 +187,7 @@ func (s *Server) do(ctx context.Context, c *ClusterCommand) (done CommandResult,
 		return done, errAlone
 	}
 	before := n.View()
-	step, err := n.Do(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
+	step, err := n.Execute(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
 		switch c.Verb {
 		case "drain":
 			return v.Drain(c.Node)
@@ -198,15 +198,15 @@ func (s *Server) do(ctx context.Context, c *ClusterCommand) (done CommandResult,
 		case "move":
 			return v.Move(c.Lane, c.Node)
 		case "pause", "resume":
-			return v.Pause(c.Verb == "pause")
+			return v.SetPaused(c.Verb == "pause")
 		}
 		return nil, fmt.Errorf("%w: verb is %q; give drain, undrain, remove, move, pause or resume",
 			catalog.ErrInvalid, c.Verb)
 	})
 	step = cmp.Or(step, new(placement.Step))
-	done = CommandResult{Step: step.Why, DryRun: c.DryRun, Lanes: []LaneDetail{}}
+	done = CommandResult{Step: step.Reason, DryRun: c.DryRun, Lanes: []LaneDetail{}}
 	for _, lane := range before.DataLanes() {
-		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.On(step.Nodes[0].ID) != nil {
+		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.ReplicaOn(step.Nodes[0].ID) != nil {
 			done.Lanes = append(done.Lanes, s.laneOf(before, lane.ID))
 		}
 	}
@@ -228,11 +228,11 @@ func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	done := CommandResult{Step: step.Why, DryRun: c.DryRun}
+	done := CommandResult{Step: step.Reason, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
 		lane, ends := s.laneOf(v, next.ID), map[uint64]uint64{}
-		if keeper := next.Leader; !next.Anew || next.ID == replicate.CatalogLane {
-			lane.SourceNode, ends = v.Name(keeper), n.Ends(r.Context(), keeper, next.ID)
+		if keeper := next.Leader; !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
+			lane.SourceNode, ends = v.NodeName(keeper), n.EndOffsets(r.Context(), keeper, next.ID)
 		}
 		lane.HostedShards = lane.HostedShards[:0]
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {

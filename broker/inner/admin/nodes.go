@@ -26,7 +26,7 @@ type Node struct {
 		Region     string `json:"region"`
 	} `json:"spec"`
 	Status struct {
-		Lifecycle string `json:"lifecycle"` // a placement.State, or down
+		Lifecycle string `json:"lifecycle"` // a placement.NodeState, or down
 	} `json:"status"`
 }
 
@@ -93,7 +93,7 @@ func (s *Server) nodeOf(r *http.Request) (NodeView, error) {
 		}
 	}
 	return NodeView{}, fmt.Errorf("node %w: %q; there is %q, and no other",
-		placement.ErrUnknown, r.PathValue("node"), names)
+		placement.ErrNotFound, r.PathValue("node"), names)
 }
 
 func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
@@ -201,8 +201,8 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 	if lane := v.Lane(shard.Lane()); err == nil && len(done.Lanes) > 0 {
 		move.LaneShards = done.Lanes[0].HostedShards
 		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.LaneShards))
-		if to, _ := v.Named(m.Destination); to.Zone != "" && lane.On(to.ID) == nil {
-			move.ZonesBefore, move.ZonesAfter = v.Zones(lane, 0, 0), v.Zones(lane, v.Makeway(lane, to.ID), to.ID)
+		if to, _ := v.NodeByName(m.Destination); to.Zone != "" && lane.ReplicaOn(to.ID) == nil {
+			move.ZonesBefore, move.ZonesAfter = v.Zones(lane, 0, 0), v.Zones(lane, v.VoterToReplace(lane, to.ID), to.ID)
 		}
 	}
 	answerWith(w, move, err)
@@ -211,15 +211,15 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard.Shard) {
 	step, err := (*placement.Step)(nil), errAlone
 	if n := s.node(); n != nil {
-		step, err = n.Do(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
-			return v.Cancel(shard.Lane())
+		step, err = n.Execute(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
+			return v.CancelMove(shard.Lane())
 		})
 	}
-	if errors.Is(err, placement.ErrRefused) {
+	if errors.Is(err, placement.ErrRejected) {
 		keepShard(w, shard, "not_moving", "is not moving, so there is nothing to cancel")
 		return
 	}
-	answerWith(w, MoveResult{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Why}, err)
+	answerWith(w, MoveResult{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}, err)
 }
 
 // abandon gives up no single shard: it shares its fate with those of its lane.

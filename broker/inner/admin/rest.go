@@ -653,11 +653,11 @@ func answerError(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusConflict, "conflict", err.Error())
 	case errors.As(err, &limit):
 		writeError(w, http.StatusConflict, "limit_exceeded", err.Error())
-	case errors.Is(err, placement.ErrRefused):
+	case errors.Is(err, placement.ErrRejected):
 		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "refused: "))
 	case errors.Is(err, catalog.ErrNoMajority), errors.Is(err, shard.ErrNoLeader):
 		writeError(w, http.StatusServiceUnavailable, "no_majority", err.Error())
-	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrUnknown):
+	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrNotFound):
 		writeError(w, http.StatusNotFound, "not_found", err.Error())
 	case errors.Is(err, catalog.ErrInvalid):
 		writeError(w, http.StatusBadRequest, "invalid_request", strings.TrimPrefix(err.Error(), "invalid: "))

@@ -96,7 +96,7 @@ func (st *State) event(e *entry, cause Cause) *Event {
 	case opAccess:
 		v.Action, v.Object, before, after = st.accessOf(e.Tenant).Describe(e.Change)
 	case opLayout:
-		v.Action, v.Object = "change_cluster", e.Step.Why
+		v.Action, v.Object = "change_cluster", e.Step.Reason
 	case opCreateStream:
 		after = settingsOf(cfg, cfg.Settings())
 	case opPatchStream:
@@ -341,8 +341,8 @@ func (c *Catalog) CopyAudit(ctx context.Context) error {
 
 // tellAudited lets the other nodes of a cluster forget what this one has copied.
 func (c *Catalog) tellAudited(ctx context.Context) error {
-	step := &placement.Step{Layout: placement.Layout{Audited: c.state.trail.audited}}
-	if l := c.Layout(); l == nil || l.Audited >= step.Audited {
+	step := &placement.Step{Layout: placement.Layout{AuditedRevision: c.state.trail.audited}}
+	if l := c.Layout(); l == nil || l.AuditedRevision >= step.AuditedRevision {
 		return nil
 	}
 	_, err := c.ChangeLayout(withoutCause(ctx), func(*placement.Layout, uint64) (*placement.Step, error) {

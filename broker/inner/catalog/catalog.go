@@ -186,7 +186,7 @@ func (c *Catalog) draft(ctx context.Context, decide func() (*entry, error)) (*en
 	}
 	if layout, what := c.state.layout, e.ofVersion2(); layout != nil && layout.Version < 2 && what != "" {
 		return nil, fmt.Errorf("%w: a broker of the cluster does not know %s yet; finish the upgrade first",
-			placement.ErrRefused, what)
+			placement.ErrRejected, what)
 	}
 	if err := c.state.checkSize(e); err != nil {
 		return nil, err

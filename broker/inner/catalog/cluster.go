@@ -92,7 +92,7 @@ func (c *Catalog) ByID(id uint64) *shard.Stream {
 
 // Lane returns the host's side of a lane of the layout.
 func (c *Catalog) Lane(of *placement.Lane) *shard.Lane {
-	return c.cfg.Hosts[of.Place%len(c.cfg.Hosts)].LaneOffCore(of.ID, of.Seed)
+	return c.cfg.Hosts[of.Ordinal%len(c.cfg.Hosts)].LaneOffCore(of.ID, of.HashSeed)
 }
 
 // ShardsIn returns the shards that a lane of a cluster serves, the broker's own ones too, by stream and index.
@@ -158,16 +158,16 @@ func (c *Catalog) Found(id string, version int, first placement.Node, secrets []
 	var lanes []placement.Lane
 	next := uint64(0)
 	for _, l := range st.lanes {
-		lanes, next = append(lanes, placement.Lane{ID: l.ID, Seed: l.Hashes(), Lives: len(l.Lost)}), max(next, l.ID+1)
+		lanes, next = append(lanes, placement.Lane{ID: l.ID, HashSeed: l.Hashes(), OffsetGeneration: len(l.Lost)}), max(next, l.ID+1)
 	}
 	for ; len(lanes) < len(c.cfg.Hosts); next++ { // shards in memory stay with their cores
-		lanes = append(lanes, placement.Lane{ID: next, Seed: lanes[0].Seed + next, Anew: true})
+		lanes = append(lanes, placement.Lane{ID: next, HashSeed: lanes[0].HashSeed + next, BootstrapEmpty: true})
 	}
 	e := &entry{Revision: st.revision + 1, Op: opLayout}
-	e.Step = placement.Found(id, e.Revision, version, first, lanes)
-	e.Step.Secrets, e.Step.Audited = secrets, st.revision
+	e.Step = placement.Bootstrap(id, e.Revision, version, first, lanes)
+	e.Step.Secrets, e.Step.AuditedRevision = secrets, st.revision
 	if waiting := st.trail.uncopied(); len(waiting) > 0 {
-		e.Step.Audited = waiting[0].Audit.Revision - 1
+		e.Step.AuditedRevision = waiting[0].Audit.Revision - 1
 	}
 	ids := slices.Sorted(maps.Keys(st.streams))
 	for _, id := range ids {
@@ -339,7 +339,7 @@ func EntryOf(step *placement.Step, revision uint64) []byte {
 // spread chooses the lanes of a new stream in a cluster.
 func (c *Catalog) spread(e *entry) {
 	layout := c.state.layout
-	if e.Lanes = layout.Spread(int(e.Config.Shards), c.state.load); !e.Config.Durable {
+	if e.Lanes = layout.AssignShards(int(e.Config.Shards), c.state.load); !e.Config.Durable {
 		for _, id := range e.Lanes {
 			e.Born = append(e.Born, c.Lane(layout.Lane(id)).Route().Term)
 		}
@@ -367,7 +367,7 @@ func Alone(
 	if st.layout != nil {
 		st.lanes = nil
 		for _, l := range st.layout.DataLanes() {
-			st.lanes = append(st.lanes, Lane{ID: l.ID, Seed: l.Seed, Lost: make([]uint64, l.Lives)})
+			st.lanes = append(st.lanes, Lane{ID: l.ID, Seed: l.HashSeed, Lost: make([]uint64, l.OffsetGeneration)})
 		}
 	}
 	for i := range st.lanes {

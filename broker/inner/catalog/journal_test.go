@@ -338,7 +338,7 @@ func TestNewFieldsWaitForVersion2(t *testing.T) {
 			c := &Catalog{shared: &shared{state: new(State)}}
 			c.state.layout = &placement.Layout{Version: version}
 			_, err := c.draft(t.Context(), func() (*entry, error) { return &e, nil })
-			if errors.Is(err, placement.ErrRefused) != (i > 0 && version == 1) {
+			if errors.Is(err, placement.ErrRejected) != (i > 0 && version == 1) {
 				t.Errorf("entry %d in version %d: %v", i, version, err)
 			}
 		}

@@ -83,10 +83,10 @@ func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 		bad("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
 	}
 	if l := c.state.layout; l != nil {
-		nodes := len(l.In(placement.Active, placement.Draining))
-		if int(cfg.ReplicationFactor) > min(nodes, placement.Copies) {
+		nodes := len(l.NodesIn(placement.Active, placement.Draining))
+		if int(cfg.ReplicationFactor) > min(nodes, placement.ReplicationFactor) {
 			bad("replication_factor is %d, and the cluster has %d nodes and keeps up to %d copies; leave it out, or let more "+
-				"nodes join", cfg.ReplicationFactor, nodes, placement.Copies)
+				"nodes join", cfg.ReplicationFactor, nodes, placement.ReplicationFactor)
 		}
 	}
 	if cfg.Durable && !c.hasLog() {

@@ -113,7 +113,7 @@ func (st *State) renewRolledBack(step *placement.Step) {
 	}
 	for _, lane := range step.Lanes {
 		before := st.layout.Lane(lane.ID)
-		if before == nil || before.Founded == lane.Founded || lane.Anew {
+		if before == nil || before.BootstrapRevision == lane.BootstrapRevision || lane.BootstrapEmpty {
 			continue
 		}
 		for _, s := range st.streams {
@@ -121,7 +121,7 @@ func (st *State) renewRolledBack(step *placement.Step) {
 				continue
 			}
 			o := s.Origin()
-			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.Founded)) & incarnationMask
+			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & incarnationMask
 			if s.Config.Kind == shard.KindCache {
 				o.Base += rollbackStep
 			}

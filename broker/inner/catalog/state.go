@@ -175,8 +175,8 @@ func (st *State) change(e *entry) (created *stream, deleted []*shard.Stream, err
 	case opAudit:
 	case opLayout:
 		st.renewRolledBack(e.Step)
-		st.layout = st.layout.With(e.Step)
-		st.trail.copied(st.layout.Audited)
+		st.layout = st.layout.Apply(e.Step)
+		st.trail.copied(st.layout.AuditedRevision)
 		fallthrough
 	case opSnapshot, opSnapshotPart:
 		st.secured = st.secured || e.Secured

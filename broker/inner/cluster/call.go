@@ -24,92 +24,92 @@ import (
 //	call   number; request as JSON
 //	reply  number; error; result as JSON; bytes
 const (
-	frameBeat = shard.LaneFrames + iota
-	frameCall
-	frameReply
+	frameHeartbeat = shard.LaneFrames + iota
+	frameRPCRequest
+	frameRPCResponse
 )
 
 const (
-	callWait   = 10 * time.Second
-	maxServing = 1 << 16 // most are waiting consumers, with a poll and a watch for each shard
+	rpcTimeout        = 10 * time.Second
+	maxConcurrentRPCs = 1 << 16 // most are waiting consumers, with a poll and a watch for each shard
 )
 
 var (
-	errNoWay   = errors.New("there is no connection to it")
-	errNoReply = errors.New("it has not answered")
+	errNotConnected = errors.New("there is no connection to it")
+	errNoResponse   = errors.New("it has not answered")
 )
 
-// A request is a call to another node. One of its pointers says what for.
-type request struct {
-	Question *shard.Question `json:",omitempty"`
-	Fetch    *fetch          `json:",omitempty"`
-	Snapshot *uint64         `json:",omitempty"` // of this lane
-	After    *uint64         `json:",omitempty"` // the entries of the catalog behind this revision
-	Recover  *[]string       `json:",omitempty"` // without these nodes
-	Salvage  bool            `json:",omitempty"` // see Node.salvage
-	Inquiry  json.RawMessage `json:",omitempty"`
+// A rpcRequest is a call to another node. One of its pointers says what for.
+type rpcRequest struct {
+	Shard          *shard.Question `json:"shard,omitempty"`
+	Fetch          *fetchRequest   `json:"fetch,omitempty"`
+	SnapshotOfLane *uint64         `json:"snapshot_of_lane,omitempty"` // of this lane
+	CatalogAfter   *uint64         `json:"catalog_after,omitempty"`    // the entries of the catalog behind this revision
+	Recover        *[]string       `json:"recover,omitempty"`          // without these nodes
+	SalvageCatalog bool            `json:"salvage_catalog,omitempty"`  // see Node.salvageCatalog
+	Query          json.RawMessage `json:"query,omitempty"`
 }
 
-type fetch struct {
-	Lane  uint64
-	Lacks []wal.MissingRange
-	Hold  bool `json:",omitempty"`
+type fetchRequest struct {
+	Lane   uint64             `json:"lane"`
+	Ranges []wal.MissingRange `json:"ranges"`
+	Hold   bool               `json:"hold,omitempty"`
 }
 
-// calls tracks the RPCs in flight.
-type calls struct {
+// rpcTable tracks the RPCs in flight.
+type rpcTable struct {
 	mu      sync.Mutex
-	last    uint64
-	open    map[uint64]call
+	lastID  uint64
+	pending map[uint64]pendingRPC
 	serving atomic.Int32
 }
 
-type call struct {
-	to    NodeID
-	reply chan []byte // capacity 1; nil when there will be none
+type pendingRPC struct {
+	to       NodeID
+	response chan []byte // capacity 1; nil when there will be none
 }
 
-// end gives a call its reply.
-func (c *calls) end(number uint64, from NodeID, reply []byte) {
+// complete gives a call its reply.
+func (c *rpcTable) complete(id uint64, from NodeID, response []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if open, ok := c.open[number]; ok && open.to == from {
-		delete(c.open, number)
-		open.reply <- reply
+	if open, ok := c.pending[id]; ok && open.to == from {
+		delete(c.pending, id)
+		open.response <- response
 	}
 }
 
-// fail ends the calls to a node.
-func (c *calls) fail(to NodeID) {
+// failAll ends the calls to a node.
+func (c *rpcTable) failAll(to NodeID) {
 	c.mu.Lock()
-	numbers := slices.Sorted(maps.Keys(c.open))
+	numbers := slices.Sorted(maps.Keys(c.pending))
 	c.mu.Unlock()
 	for _, number := range numbers {
-		c.end(number, to, nil)
+		c.complete(number, to, nil)
 	}
 }
 
 // call asks a node, which may be this one. It reads the result into a value, and returns the bytes that come with it.
-func (n *Node) call(ctx context.Context, to NodeID, r request, result any) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, callWait)
+func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	defer context.AfterFunc(n.ctx, cancel)()
-	c, reply := &n.calls, make(chan []byte, 1)
+	c, response := &n.rpcs, make(chan []byte, 1)
 	c.mu.Lock()
-	c.last++
-	number := c.last
-	c.open[number] = call{to, reply}
+	c.lastID++
+	id := c.lastID
+	c.pending[id] = pendingRPC{to, response}
 	c.mu.Unlock()
-	defer context.AfterFunc(ctx, func() { c.end(number, to, nil) })()
+	defer context.AfterFunc(ctx, func() { c.complete(id, to, nil) })()
 
-	err := errNoReply
+	err := errNoResponse
 	if to == n.Self {
-		c.end(number, to, slices.Concat(n.answer(ctx, &r)...))
-	} else if !n.send(to, replicate.ChannelBulk, record.AppendNumbers(nil, frameCall, number), encode(r)) {
-		err = errNoWay
-		c.end(number, to, nil)
+		c.complete(id, to, slices.Concat(n.handleRPC(ctx, &r)...))
+	} else if !n.send(to, replicate.ChannelBulk, record.AppendNumbers(nil, frameRPCRequest, id), mustEncodeJSON(r)) {
+		err = errNotConnected
+		c.complete(id, to, nil)
 	}
-	if frame := <-reply; frame != nil {
+	if frame := <-response; frame != nil {
 		f := record.NewFields(frame)
 		if failure, text := f.Bytes(), f.Bytes(); len(failure) > 0 {
 			err = errors.New(string(failure))
@@ -117,7 +117,7 @@ func (n *Node) call(ctx context.Context, to NodeID, r request, result any) ([]by
 			return f.Rest(), nil
 		}
 	}
-	return nil, fmt.Errorf("node %s: %w", n.Catalog.Layout().Name(to), err)
+	return nil, fmt.Errorf("node %s: %w", n.Catalog.Layout().NodeName(to), err)
 }
 
 func (n *Node) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
@@ -125,7 +125,7 @@ func (n *Node) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
 	return n.Network.Send(to, channel, head, parts...)
 }
 
-func encode(v any) []byte {
+func mustEncodeJSON(v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
 		panic(fmt.Sprintf("BUG: cluster: %+v has no JSON: %v", v, err))
@@ -136,43 +136,43 @@ func encode(v any) []byte {
 // Receive takes a frame of a node that was admitted, and keeps it. more says that another one is there already. Frames
 // of a channel come one after the other. After an error the connection is to be closed.
 func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
-	if barred(n.Catalog.Layout().Node(from)) {
-		return peer.ErrStranger
+	if isRemoved(n.Catalog.Layout().Node(from)) {
+		return peer.ErrUnknownPeer
 	}
 	f := record.NewFields(frame)
 	switch kind := f.Number(); {
 	case kind < shard.LaneFrames:
 		return shard.ReceiveOffCore((*directory)(n), from, frame, more)
-	case kind == frameBeat:
-		return n.onBeat(from, &f)
-	case kind == frameCall:
-		return n.onCall(from, f.Number(), f.Rest())
-	case kind == frameReply:
-		n.calls.end(f.Number(), from, f.Rest())
+	case kind == frameHeartbeat:
+		return n.onHeartbeat(from, &f)
+	case kind == frameRPCRequest:
+		return n.onRPCRequest(from, f.Number(), f.Rest())
+	case kind == frameRPCResponse:
+		n.rpcs.complete(f.Number(), from, f.Rest())
 		return nil
 	default:
 		return fmt.Errorf("a frame of kind %d is not known", kind)
 	}
 }
 
-func (n *Node) onCall(from NodeID, number uint64, text []byte) error {
-	var r request
+func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
+	var r rpcRequest
 	if err := json.Unmarshal(text, &r); err != nil {
 		return err
 	}
-	head := record.AppendNumbers(nil, frameReply, number)
-	if n.calls.serving.Add(1) > maxServing {
-		n.calls.serving.Add(-1)
+	head := record.AppendNumbers(nil, frameRPCResponse, id)
+	if n.rpcs.serving.Add(1) > maxConcurrentRPCs {
+		n.rpcs.serving.Add(-1)
 		n.send(from, replicate.ChannelBulk, record.AppendBytes(head, "it has too many questions of other nodes; try again"))
 		return nil
 	}
 	n.tasks.Go(func() {
-		defer n.calls.serving.Add(-1)
-		ctx, cancel := context.WithTimeout(n.ctx, callWait)
+		defer n.rpcs.serving.Add(-1)
+		ctx, cancel := context.WithTimeout(n.ctx, rpcTimeout)
 		defer cancel()
 		// The outbound connection may come up a moment after the inbound one.
-		for reply := n.answer(ctx, &r); !n.send(from, replicate.ChannelBulk, head, reply...); {
-			if !pause(ctx, 10*time.Millisecond) {
+		for response := n.handleRPC(ctx, &r); !n.send(from, replicate.ChannelBulk, head, response...); {
+			if !sleep(ctx, 10*time.Millisecond) {
 				return
 			}
 		}
@@ -180,49 +180,49 @@ func (n *Node) onCall(from NodeID, number uint64, text []byte) error {
 	return nil
 }
 
-// answer returns the parts of a reply.
-func (n *Node) answer(ctx context.Context, r *request) [][]byte {
+// handleRPC returns the parts of a reply.
+func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	var result any
 	var bytes []byte
 	var err error
 	switch {
-	case r.Question != nil:
+	case r.Shard != nil:
 		result = shard.Answer{Away: true}
-		if shard, _ := (*directory)(n).Shard(r.Question.Stream, r.Question.Shard); shard != nil {
-			result, err = shard.AnswerOffCore(ctx, r.Question)
+		if shard, _ := (*directory)(n).Shard(r.Shard.Stream, r.Shard.Shard); shard != nil {
+			result, err = shard.AnswerOffCore(ctx, r.Shard)
 		}
 	case r.Fetch != nil:
-		log := n.logOf(r.Fetch.Lane)
+		log := n.laneLog(r.Fetch.Lane)
 		if r.Fetch.Hold {
 			log.PauseCompactionOffCore()
 		}
 		from := log.SettledOffCore()
-		bytes, err = log.FetchOffCore(r.Fetch.Lacks)
+		bytes, err = log.FetchOffCore(r.Fetch.Ranges)
 		result = [2]uint64{from, log.SettledOffCore()}
-	case r.Snapshot != nil:
-		log := n.logOf(*r.Snapshot)
-		for known := log.CommitOffCore(); !log.Settled(known) && pause(ctx, time.Millisecond); {
+	case r.SnapshotOfLane != nil:
+		log := n.laneLog(*r.SnapshotOfLane)
+		for known := log.CommitOffCore(); !log.Settled(known) && sleep(ctx, time.Millisecond); {
 		}
 		bytes, err = log.SnapshotOffCore().Append(nil), ctx.Err()
-	case r.After != nil:
-		bytes = n.entriesAfter(*r.After)
+	case r.CatalogAfter != nil:
+		bytes = n.catalogEntriesAfter(*r.CatalogAfter)
 	case r.Recover != nil:
 		_, _, err = n.Recover(ctx, *r.Recover, false)
-	case r.Inquiry != nil:
-		result, err = n.Answer(ctx, r.Inquiry)
-	case r.Salvage:
-		result, err = n.salvage(ctx)
+	case r.Query != nil:
+		result, err = n.HandleQuery(ctx, r.Query)
+	case r.SalvageCatalog:
+		result, err = n.salvageCatalog(ctx)
 	default:
 		err = errors.New("it does not know the question; upgrade it")
 	}
 	if err != nil {
 		return [][]byte{record.AppendBytes(nil, err.Error())}
 	}
-	return [][]byte{record.AppendBytes([]byte{0}, encode(result)), bytes}
+	return [][]byte{record.AppendBytes([]byte{0}, mustEncodeJSON(result)), bytes}
 }
 
-// logOf returns the log of a lane on this node, which has nothing where there is no copy.
-func (n *Node) logOf(id uint64) *wal.Lane {
+// laneLog returns the log of a lane on this node, which has nothing where there is no copy.
+func (n *Node) laneLog(id uint64) *wal.Lane {
 	if lane := (*directory)(n).Lane(id); lane != nil {
 		return lane.Log()
 	}

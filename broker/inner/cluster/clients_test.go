@@ -303,17 +303,17 @@ func (b *books) balance(stream string, shard int) {
 	var start record.Offset
 	var payloads []string
 	b.w.eventually(fmt.Sprintf("shard %d of %s is the same on all copies", shard, stream), func() bool {
-		copies := 0
+		replicas := 0
 		for _, p := range b.w.running() {
-			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.Lane()).On(p.m.id) != nil {
+			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.Lane()).ReplicaOn(p.m.id) != nil {
 				from, have, ok := p.contents(s)
-				if copies++; !ok || copies > 1 && (from != start || !slices.Equal(have, payloads)) {
+				if replicas++; !ok || replicas > 1 && (from != start || !slices.Equal(have, payloads)) {
 					return false
 				}
 				start, payloads = from, have
 			}
 		}
-		return copies == min(3, len(b.w.running()))
+		return replicas == min(3, len(b.w.running()))
 	})
 	t, seen := b.w.t, map[string]bool{}
 	if start > 0 && (stream != "short" || start > b.trimmed) {

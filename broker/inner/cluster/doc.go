@@ -28,7 +28,7 @@
 //
 // # Limits
 //
-// maxServing calls of other nodes are answered at a time, each within callWait. A node is away after awayAfter.
+// maxConcurrentRPCs calls of other nodes are answered at a time, each within rpcTimeout. A node is away after unreachableAfter.
 //
 // # Decisions
 //
@@ -37,5 +37,5 @@
 //     that way of the copy that takes its place.
 //   - A shard in memory is served by the leader of a lane, as a durable one is, and begins empty with the next one.
 //
-// Start reading at Node.steer.
+// Start reading at Node.reconcile.
 package cluster

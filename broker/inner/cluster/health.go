@@ -14,15 +14,15 @@ import (
 )
 
 const (
-	// failoversKept is how long a failover counts. Those within sameFailover are one: a node loses all its lanes.
-	failoversKept = 5 * time.Minute
-	sameFailover  = 3 * time.Second
-	// healedNotice is how long damage is told of that was healed, which takes milliseconds.
-	healedNotice = 30 * time.Second
+	// failoverWindow is how long a failover counts. Those within failoverMergeInterval are one: a node loses all its lanes.
+	failoverWindow        = 5 * time.Minute
+	failoverMergeInterval = 3 * time.Second
+	// repairNoticeDuration is how long damage is told of that was healed, which takes milliseconds.
+	repairNoticeDuration = 30 * time.Second
 )
 
-// noteFailovers notes the nodes that have lost a lane in an election that nobody asked for. The mutex is held.
-func (n *Node) noteFailovers(v *placement.View) {
+// recordFailoversLocked notes the nodes that have lost a lane in an election that nobody asked for. The mutex is held.
+func (n *Node) recordFailoversLocked(v *placement.View) {
 	now := n.Elapsed()
 	for i := range v.Lanes {
 		leader, before := v.Leader(&v.Lanes[i]), n.leaders[v.Lanes[i].ID]
@@ -31,34 +31,34 @@ func (n *Node) noteFailovers(v *placement.View) {
 		}
 		n.leaders[v.Lanes[i].ID] = shard.Route{Node: replicate.NodeOf(leader.ID), Term: leader.Term}
 		p := n.peers[before.Node]
-		if p == nil || p.stopped || !leader.Campaigned || len(leader.Members.Voters) < placement.Copies {
+		if p == nil || p.stopped || !leader.Campaigned || len(leader.Members.Voters) < placement.ReplicationFactor {
 			continue
 		}
-		if recent := p.recentFailovers(now); len(recent) == 0 || now-recent[len(recent)-1] > sameFailover {
+		if recent := p.recentFailovers(now); len(recent) == 0 || now-recent[len(recent)-1] > failoverMergeInterval {
 			p.failovers = append(recent, now)
 		}
 	}
 }
 
 func (p *peerState) recentFailovers(now time.Duration) []time.Duration {
-	first, _ := slices.BinarySearch(p.failovers, now-failoversKept)
+	first, _ := slices.BinarySearch(p.failovers, now-failoverWindow)
 	return p.failovers[first:]
 }
 
-// Describe adds to a status what this node knows of lanes and nodes, also of those that have not reported.
-func (n *Node) Describe(s *health.Status) {
+// FillStatus adds to a status what this node knows of lanes and nodes, also of those that have not reported.
+func (n *Node) FillStatus(s *health.Status) {
 	v, reported := n.View(), s.Brokers
 	s.Cluster, s.Paused, s.Brokers = v.ID, v.IsPaused(), nil
-	for _, node := range v.Present() {
+	for _, node := range v.CurrentNodes() {
 		b := health.Broker{Name: node.Name, Cores: []float64{}, Figures: health.Figures{}}
-		if newest, _ := v.Named(node.Name); newest.ID != node.ID {
+		if newest, _ := v.NodeByName(node.Name); newest.ID != node.ID {
 			continue // it has been replaced
 		}
 		if i := slices.IndexFunc(reported, func(o health.Broker) bool { return o.Name == node.Name }); i >= 0 {
 			b = reported[i]
 		}
 		b.Zone, b.State, b.Leads = node.Zone, string(node.State), reportNode(v, node).LeaderCount
-		b.Away = health.SecondsOf(v.Away[node.ID])
+		b.Away = health.SecondsOf(v.Unreachable[node.ID])
 		n.mu.Lock()
 		p := n.peerLocked(node.ID)
 		if b.Stopped, b.Failovers = p.stopped, len(p.recentFailovers(n.Elapsed())); b.Failovers > 0 {
@@ -68,7 +68,7 @@ func (n *Node) Describe(s *health.Status) {
 		s.Brokers = append(s.Brokers, b)
 	}
 	slices.SortFunc(s.Brokers, func(a, b health.Broker) int { return strings.Compare(a.Name, b.Name) })
-	wanted := min(placement.Copies, len(v.In(placement.Active, placement.Draining)))
+	wanted := min(placement.ReplicationFactor, len(v.NodesIn(placement.Active, placement.Draining)))
 	for _, lane := range v.Lanes {
 		if !lane.Ready {
 			continue // it has no shard yet
@@ -90,10 +90,10 @@ func (n *Node) Describe(s *health.Status) {
 func (n *Node) Faults() (faults []health.Fault) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for _, subject := range slices.Sorted(maps.Keys(n.troubles)) {
-		faults = append(faults, n.troubles[subject])
+	for _, subject := range slices.Sorted(maps.Keys(n.faults)) {
+		faults = append(faults, n.faults[subject])
 	}
-	if at := time.Duration(n.healed.Load()); at > 0 && n.Elapsed()-at < healedNotice {
+	if at := time.Duration(n.lastRepairAt.Load()); at > 0 && n.Elapsed()-at < repairNoticeDuration {
 		faults = append(faults, health.Fault{
 			Code: health.DiskDamaged, Text: "records did not read back, and were fetched from another copy",
 		})
@@ -108,8 +108,8 @@ func (n *Node) ClientAddr(id NodeID) string {
 	return n.peerLocked(id).clientAddr
 }
 
-// Inquire has Config.Answer of another node answer a question. Both travel as JSON.
-func (n *Node) Inquire(ctx context.Context, to NodeID, question, answer any) error {
-	_, err := n.call(ctx, to, request{Inquiry: encode(question)}, answer)
+// Query has Config.HandleQuery of another node answer a question. Both travel as JSON.
+func (n *Node) Query(ctx context.Context, to NodeID, query, answer any) error {
+	_, err := n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query)}, answer)
 	return err
 }

@@ -185,7 +185,7 @@ func TestEmptyVoterIsReplacedUnderNewLeader(t *testing.T) {
 		sleep(10 * time.Second)
 		w.rest()
 		for _, lane := range before {
-			if w.layout().Lane(lane.ID).On(emptied.id).ID == lane.On(emptied.id).ID {
+			if w.layout().Lane(lane.ID).ReplicaOn(emptied.id).ID == lane.ReplicaOn(emptied.id).ID {
 				w.t.Errorf("the replica of lane %d forgot its log and its vote, and is a voter again", lane.ID)
 			}
 		}

@@ -32,7 +32,7 @@ const CatalogLane = replicate.CatalogLane
 //	2  streams have max_behind, issuers a client for the console; Inquire
 //	3  replicas that have discarded a log tail ask their peers where their logs end
 //	   streams and caches have an origin
-const Version = 3
+const Version = 4
 
 // A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.
 type Network interface {
@@ -42,32 +42,32 @@ type Network interface {
 
 // Config configures a Node. Every field is required unless it says otherwise.
 type Config struct {
-	Self    NodeID
-	Process uint64 // random, another one at each start
-	Version int
-	Addr    string   // at which the other nodes reach this one
-	Seeds   []string // where others may be, besides what the catalog says; optional
-	Zone    string   // optional
+	Self      NodeID
+	ProcessID uint64 // random, another one at each start
+	Version   int
+	Addr      string   // at which the other nodes reach this one
+	Seeds     []string // where others may be, besides what the catalog says; optional
+	Zone      string   // optional
 
 	Hosts   []*shard.Host
 	Catalog *catalog.Catalog
 	Network Network
 
 	// Dir has a directory for each copy. Options returns those of a lane's log, with its FS.
-	Dir     string
-	Options func(lane uint64, host *shard.Host) wal.Options
-	// Crowded reports whether the disk is too full for a further copy.
-	Crowded func() bool
-	// CopyRate returns the bound on what is fetched, in bytes a second.
-	CopyRate func() int64
+	Dir        string
+	LogOptions func(lane uint64, host *shard.Host) wal.Options
+	// LowOnDisk reports whether the disk is too full for a further copy.
+	LowOnDisk func() bool
+	// RepairBytesPerSec returns the bound on what is fetched, in bytes a second.
+	RepairBytesPerSec func() int64
 	// Rejoin gives up every copy that is here: the disk is from an earlier time.
 	Rejoin bool
 
-	// May judges a forwarded request, as replicate.Directory says.
-	May func(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool
+	// AuthorizeForwarded judges a forwarded request, as replicate.Directory says.
+	AuthorizeForwarded func(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool
 
-	// Answer answers what another node asks with Inquire.
-	Answer func(ctx context.Context, question json.RawMessage) (any, error)
+	// HandleQuery answers what another node asks with Inquire.
+	HandleQuery func(ctx context.Context, question json.RawMessage) (any, error)
 
 	Now     func() time.Time     // the wall clock
 	Elapsed func() time.Duration // the monotonic one
@@ -81,53 +81,53 @@ type Node struct {
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 
-	steering, keeping, healing, following, placing alarm
+	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement wakeup
 
-	calls calls
-	told  told // owned by steer
+	rpcs rpcTable
+	sent sentState // owned by steer
 	// Locks that are held while the disk is waited for; capacity 1.
-	applying, files chan struct{}
+	applyLock, filesLock chan struct{}
 
-	elected, fetched, damaged, lost atomic.Uint64 // see Metrics
+	electionsWon, fetchedBytes, corruptionsFound, replicasLost atomic.Uint64 // see Metrics
 
-	stopping, crowded, removed, recovering atomic.Bool
-	impatient                              atomic.Int64 // see awaitNews
-	healed                                 atomic.Int64 // when damage was last
-	jump                                   atomic.Pointer[jump]
-	clients                                atomic.Pointer[[]string]
-	note                                   atomic.Pointer[[]byte]
+	stopping, lowOnDisk, removed, recovering atomic.Bool
+	noCatalogWaitUntil                       atomic.Int64 // see awaitCatalog
+	lastRepairAt                             atomic.Int64 // when damage was last
+	recoveryEntry                            atomic.Pointer[recoveryEntry]
+	clientAddrs                              atomic.Pointer[[]string]
+	gossip                                   atomic.Pointer[[]byte]
 
-	mu       sync.Mutex
-	peers    map[NodeID]*peerState   // this node, too
-	copies   map[uint64]held         // by lane
-	troubles map[string]health.Fault // by subject
-	leaders  map[uint64]shard.Route  // the last one of each lane
-	began    time.Duration
-	current  time.Duration // when the catalog was last known to lack nothing
-	sick     time.Duration // until when it takes no copy
-	slow     time.Duration // until when it leads nothing
+	mu               sync.Mutex
+	peers            map[NodeID]*peerState   // this node, too
+	replicas         map[uint64]localReplica // by lane
+	faults           map[string]health.Fault // by subject
+	leaders          map[uint64]shard.Route  // the last one of each lane
+	startedAt        time.Duration
+	catalogCurrentAt time.Duration // when the catalog was last known to lack nothing
+	diskFailedUntil  time.Duration // until when it takes no copy
+	slowDiskUntil    time.Duration // until when it leads nothing
 }
 
 // A peerState is what is known of a node.
 type peerState struct {
-	process uint64
-	addr    string
-	status  *placement.Status // never changed; nil before it is heard, and when it is known to be dead
-	note    []byte
-	heard   time.Duration
-	offset  time.Duration // of its clock from this node's
-	timed   bool          // offset is known
+	processID      uint64
+	addr           string
+	status         *placement.NodeStatus // never changed; nil before it is heard, and when it is known to be dead
+	gossip         []byte
+	lastHeard      time.Duration
+	clockOffset    time.Duration // of its clock from this node's
+	hasClockOffset bool          // offset is known
 
 	// These outlast its status.
 	stopped    bool // its last word was that it stops
 	clientAddr string
-	failovers  []time.Duration // see noteFailovers
+	failovers  []time.Duration // see recordFailoversLocked
 }
 
-// An alarm wakes a goroutine. Rings that it has not heard yet count as one.
-type alarm chan struct{}
+// An wakeup wakes a goroutine. Rings that it has not heard yet count as one.
+type wakeup chan struct{}
 
-func (a alarm) ring() {
+func (a wakeup) notify() {
 	select {
 	case a <- struct{}{}:
 	default:
@@ -137,49 +137,49 @@ func (a alarm) ring() {
 // New has the hosts join the cluster. The catalog has a layout by the time of Start.
 func New(c Config) *Node {
 	n := &Node{
-		Config: c, peers: map[NodeID]*peerState{}, copies: map[uint64]held{}, troubles: map[string]health.Fault{},
-		leaders: map[uint64]shard.Route{},
-		began:   c.Elapsed(), applying: make(chan struct{}, 1), files: make(chan struct{}, 1),
-		calls: calls{open: map[uint64]call{}, last: c.Process >> 1},
+		Config: c, peers: map[NodeID]*peerState{}, replicas: map[uint64]localReplica{}, faults: map[string]health.Fault{},
+		leaders:   map[uint64]shard.Route{},
+		startedAt: c.Elapsed(), applyLock: make(chan struct{}, 1), filesLock: make(chan struct{}, 1),
+		rpcs: rpcTable{pending: map[uint64]pendingRPC{}, lastID: c.ProcessID >> 1},
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
-	for _, a := range []*alarm{&n.steering, &n.keeping, &n.healing, &n.following, &n.placing} {
-		*a = make(alarm, 1)
+	for _, a := range []*wakeup{&n.wakeReconcile, &n.wakeReplicas, &n.wakeRepair, &n.wakeCatalog, &n.wakePlacement} {
+		*a = make(wakeup, 1)
 	}
 	for _, h := range c.Hosts {
-		h.JoinOffCore(link{n, c.Network})
+		h.JoinOffCore(hostPeers{n, c.Network})
 	}
 	return n
 }
 
 // Start opens the copies, waiting for the disk, and takes part from then on. The loops run.
 func (n *Node) Start() {
-	n.keep()
+	n.syncReplicas()
 	n.Rejoin = false
 	n.mu.Lock()
-	n.began = n.Elapsed() // while it read its logs back, it listened to nobody
+	n.startedAt = n.Elapsed() // while it read its logs back, it listened to nobody
 	for _, p := range n.peers {
-		p.heard = n.began
+		p.lastHeard = n.startedAt
 	}
 	n.mu.Unlock()
-	n.run(n.steering, n.steer)
-	n.run(n.keeping, n.keep)
-	n.run(n.healing, n.heal)
-	n.run(n.following, n.follow)
-	n.run(n.placing, n.place)
+	n.runWorker(n.wakeReconcile, n.reconcile)
+	n.runWorker(n.wakeReplicas, n.syncReplicas)
+	n.runWorker(n.wakeRepair, n.repairReplicas)
+	n.runWorker(n.wakeCatalog, n.followCatalog)
+	n.runWorker(n.wakePlacement, n.runPlacement)
 	n.tasks.Go(func() {
 		defer n.wakeAll()
 		// With the ticks of the cores, so that an idle node wakes seldom.
-		for beat := 1; pause(n.ctx, beatInterval-n.Elapsed()%beatInterval); beat++ {
-			if n.steering.ring(); beat%3 == 0 {
+		for beat := 1; sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); beat++ {
+			if n.wakeReconcile.notify(); beat%3 == 0 {
 				n.wakeAll()
 			}
 		}
 	})
 }
 
-// run does work at once, and again whenever a rings.
-func (n *Node) run(a alarm, work func()) {
+// runWorker does work at once, and again whenever a rings.
+func (n *Node) runWorker(a wakeup, work func()) {
 	n.tasks.Go(func() {
 		for ; n.ctx.Err() == nil; <-a {
 			work()
@@ -187,8 +187,8 @@ func (n *Node) run(a alarm, work func()) {
 	})
 }
 
-// pause waits for d, and reports whether ctx still goes on.
-func pause(ctx context.Context, d time.Duration) bool {
+// sleep waits for d, and reports whether ctx still goes on.
+func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -198,22 +198,22 @@ func pause(ctx context.Context, d time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// Serve says where clients reach this node, as placement.Status.Clients. No lane is handed to it before.
-func (n *Node) Serve(clients []string) {
-	n.clients.Store(&clients)
-	n.steering.ring()
+// SetClientAddrs says where clients reach this node, as placement.NodeStatus.ClientAddrs. No lane is handed to it before.
+func (n *Node) SetClientAddrs(clients []string) {
+	n.clientAddrs.Store(&clients)
+	n.wakeReconcile.notify()
 }
 
-// HandOver transfers the leadership of this node's lanes before a planned stop. It returns when that is done, no other
+// TransferLeadership transfers the leadership of this node's lanes before a planned stop. It returns when that is done, no other
 // node can lead, or ctx ends.
-func (n *Node) HandOver(ctx context.Context) {
+func (n *Node) TransferLeadership(ctx context.Context) {
 	n.stopping.Store(true)
-	for waits := true; waits && pause(ctx, 2*time.Millisecond); {
-		n.steering.ring()
+	for waiting := true; waiting && sleep(ctx, 2*time.Millisecond); {
+		n.wakeReconcile.notify()
 		v := n.View()
-		waits = slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {
+		waiting = slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {
 			leader := replicate.NodeOf(v.Leader(&lane).ID)
-			return lane.On(n.Self) != nil && (leader == n.Self || leader == 0) && len(n.heirs(v, &lane, true)) > 0
+			return lane.ReplicaOn(n.Self) != nil && (leader == n.Self || leader == 0) && len(n.transferees(v, &lane, true)) > 0
 		})
 	}
 }
@@ -224,7 +224,7 @@ func (n *Node) Close() error {
 	n.tasks.Wait()
 	var errs []error
 	for _, lane := range n.Catalog.Layout().Lanes {
-		errs = append(errs, n.close(&lane))
+		errs = append(errs, n.closeReplica(&lane))
 	}
 	return errors.Join(errs...)
 }
@@ -232,7 +232,7 @@ func (n *Node) Close() error {
 // Hello returns this node's handshake message.
 func (n *Node) Hello() peer.Hello {
 	return peer.Hello{
-		Cluster: n.Catalog.Layout().ID, Node: n.Self, Process: n.Process, Version: n.Version, Addr: n.Addr,
+		ClusterID: n.Catalog.Layout().ID, Node: n.Self, ProcessID: n.ProcessID, Version: n.Version, Addr: n.Addr,
 	}
 }
 
@@ -244,29 +244,29 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	switch {
-	case h.Cluster != layout.ID:
+	case h.ClusterID != layout.ID:
 		return fmt.Errorf("the node at %s has the data of the cluster %s, and this is %s; start it with an empty data "+
-			"directory to join", h.Addr, h.Cluster, layout.ID)
+			"directory to join", h.Addr, h.ClusterID, layout.ID)
 	case known == nil: // a certificate is not enough: the disk of a removed node has the authority's key
-		return fmt.Errorf("the node at %s is %w", h.Addr, peer.ErrStranger)
-	case barred(known) || known.Key != key:
+		return fmt.Errorf("the node at %s is %w", h.Addr, peer.ErrUnknownPeer)
+	case isRemoved(known) || known.KeyFingerprint != key:
 		return fmt.Errorf("the node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
 	}
 	if err := CheckVersion(layout, h.Version); err != nil {
 		return fmt.Errorf("the node at %s: %w", h.Addr, err)
 	}
 	p := n.peerLocked(h.Node)
-	if h.Node == n.Self && h.Process != n.Process || p.process != h.Process && n.hears(p) && h.Node != n.Self {
+	if h.Node == n.Self && h.ProcessID != n.ProcessID || p.processID != h.ProcessID && n.isReachable(p) && h.Node != n.Self {
 		return fmt.Errorf("the process at %s is the node %s, which runs already; stop it if it is a clone, and never start "+
-			"two from one disk", h.Addr, layout.Name(h.Node))
+			"two from one disk", h.Addr, layout.NodeName(h.Node))
 	}
-	p.process, p.addr = h.Process, h.Addr
+	p.processID, p.addr = h.ProcessID, h.Addr
 	return nil
 }
 
 // Removed reports that a member, or the catalog, has said so of this node. It then runs no copy: with other removed
 // nodes it could form a majority, and acknowledge what the cluster never gets.
-func (n *Node) Removed() bool { return n.removed.Load() || barred(n.Catalog.Layout().Node(n.Self)) }
+func (n *Node) Removed() bool { return n.removed.Load() || isRemoved(n.Catalog.Layout().Node(n.Self)) }
 
 // CheckVersion refuses a felix of a version that cannot take part in a cluster.
 func CheckVersion(layout *placement.Layout, version int) error {
@@ -284,12 +284,14 @@ func CheckVersion(layout *placement.Layout, version int) error {
 // peerLocked returns what is known of a node. The mutex is held.
 func (n *Node) peerLocked(id NodeID) *peerState {
 	if n.peers[id] == nil {
-		n.peers[id] = &peerState{heard: n.Elapsed()}
+		n.peers[id] = &peerState{lastHeard: n.Elapsed()}
 	}
 	return n.peers[id]
 }
 
-func (n *Node) hears(p *peerState) bool { return p.status != nil && n.Elapsed()-p.heard < awayAfter }
+func (n *Node) isReachable(p *peerState) bool {
+	return p.status != nil && n.Elapsed()-p.lastHeard < unreachableAfter
+}
 
 // Addrs returns where a node may be, the likeliest place first; nothing for one that is no member any more.
 func (n *Node) Addrs(id NodeID) (addrs []string) {
@@ -297,7 +299,7 @@ func (n *Node) Addrs(id NodeID) (addrs []string) {
 	hints := []string{n.peerLocked(id).addr}
 	n.mu.Unlock()
 	if known := n.Catalog.Layout().Node(id); known != nil {
-		if hints = append(hints, known.Addr); barred(known) {
+		if hints = append(hints, known.Addr); isRemoved(known) {
 			return nil
 		}
 	}
@@ -309,26 +311,28 @@ func (n *Node) Addrs(id NodeID) (addrs []string) {
 	return addrs
 }
 
-func barred(n *placement.Node) bool { return n == nil || n.State == placement.Removed || n.Key == "" }
+func isRemoved(n *placement.Node) bool {
+	return n == nil || n.State == placement.Removed || n.KeyFingerprint == ""
+}
 
-// Connected records that a connection to a node is up. That node has missed earlier messages.
-func (n *Node) Connected(id NodeID) {
-	n.Refused(id, nil)
-	n.told.again.Store(true)
+// OnConnect records that a connection to a node is up. That node has missed earlier messages.
+func (n *Node) OnConnect(id NodeID) {
+	n.OnRejected(id, nil)
+	n.sent.mustResend.Store(true)
 	n.wakeAll()
 }
 
-// Refused records why a connection to a node failed.
-func (n *Node) Refused(id NodeID, why error) {
-	n.Trouble(health.PeerRefused, "the node "+n.Catalog.Layout().Name(id), why)
-	if errors.Is(why, peer.ErrRemoved) {
+// OnRejected records why a connection to a node failed.
+func (n *Node) OnRejected(id NodeID, cause error) {
+	n.SetFault(health.PeerRefused, "the node "+n.Catalog.Layout().NodeName(id), cause)
+	if errors.Is(cause, peer.ErrRemoved) {
 		n.removed.Store(true)
-		n.keeping.ring()
+		n.wakeReplicas.notify()
 	}
 }
 
-// Lost says that a connection to or from a node has ended, and with dead that its process is gone.
-func (n *Node) Lost(id NodeID, dead bool) {
+// OnDisconnect says that a connection to or from a node has ended, and with dead that its process is gone.
+func (n *Node) OnDisconnect(id NodeID, dead bool) {
 	if dead {
 		n.mu.Lock()
 		n.peerLocked(id).status = nil
@@ -337,54 +341,54 @@ func (n *Node) Lost(id NodeID, dead bool) {
 	for _, h := range n.Hosts {
 		h.LostOffCore(id, dead)
 	}
-	n.calls.fail(id)
-	n.steering.ring()
+	n.rpcs.failAll(id)
+	n.wakeReconcile.notify()
 }
 
-// Trouble notes what is wrong about a subject, for Report and Faults, and logs it when it begins. Nil ends it.
-func (n *Node) Trouble(code health.Code, subject string, err error) {
+// SetFault notes what is wrong about a subject, for Report and Faults, and logs it when it begins. Nil ends it.
+func (n *Node) SetFault(code health.Code, subject string, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if err == nil {
-		delete(n.troubles, subject)
+		delete(n.faults, subject)
 		return
 	}
-	if n.troubles[subject].Text == "" && n.ctx.Err() == nil {
+	if n.faults[subject].Text == "" && n.ctx.Err() == nil {
 		n.Log.Warn("cluster: " + subject + ": " + err.Error())
 	}
 	if wal.IsOutOfSpace(err) {
 		code = health.DiskFull // nothing is wrong with the disk itself
 	}
-	critical := errors.Is(err, errNoCopy) || errors.Is(err, replicate.ErrDiverged)
-	n.troubles[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: critical}
+	critical := errors.Is(err, errNoIntactReplica) || errors.Is(err, replicate.ErrDiverged)
+	n.faults[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: critical}
 }
 
-// link is a Node as its hosts see it.
-type link struct {
+// hostPeers is a Node as its hosts see it.
+type hostPeers struct {
 	n *Node
 	Network
 }
 
-func (k link) Self() NodeID { return k.n.Self }
+func (k hostPeers) Self() NodeID { return k.n.Self }
 
-func (k link) Changed() {
-	k.n.steering.ring()
-	k.n.following.ring()
+func (k hostPeers) Changed() {
+	k.n.wakeReconcile.notify()
+	k.n.wakeCatalog.notify()
 }
 
-func (k link) Warn(message string) { k.n.Log.Warn(message) }
+func (k hostPeers) Warn(message string) { k.n.Log.Warn(message) }
 
-func (k link) Deleted(id uint64) *shard.Stream {
+func (k hostPeers) Deleted(id uint64) *shard.Stream {
 	if s := k.n.Catalog.ByID(id); s != nil && s.Gone() {
 		return s
 	}
 	return nil
 }
 
-func (k link) Ask(ctx context.Context, to NodeID, q *shard.Question) (*shard.Answer, error) {
+func (k hostPeers) Ask(ctx context.Context, to NodeID, q *shard.Question) (*shard.Answer, error) {
 	a := new(shard.Answer)
-	_, err := k.n.call(ctx, to, request{Question: q}, a)
-	if errors.Is(err, errNoWay) || errors.Is(err, errNoReply) && q.Repeatable() && ctx.Err() == nil {
+	_, err := k.n.call(ctx, to, rpcRequest{Shard: q}, a)
+	if errors.Is(err, errNotConnected) || errors.Is(err, errNoResponse) && q.Repeatable() && ctx.Err() == nil {
 		return &shard.Answer{Away: true}, nil
 	}
 	return a, err
@@ -402,7 +406,7 @@ func (d *directory) Lane(id uint64) *shard.Lane {
 
 func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
 	created := func(ctx context.Context) bool { return d.Catalog.Await(ctx, stream) == nil } // its id is that revision
-	if d.Catalog.Revision() < stream && !(*Node)(d).awaitNews(created) {
+	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
 		return nil, shard.NoLeader
 	}
 	if s := d.Catalog.ByID(stream); s != nil && !s.Gone() && int(index) < len(s.Shards) {
@@ -412,10 +416,10 @@ func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outc
 }
 
 func (d *directory) May(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool {
-	if d.Config.May(caller, of, r) {
+	if d.Config.AuthorizeForwarded(caller, of, r) {
 		return true
 	}
-	return (*Node)(d).awaitNews(func(ctx context.Context) bool { // the right may be newer than this node's catalog
-		return d.Catalog.CatchUp(ctx) == nil && d.Config.May(caller, of, r)
+	return (*Node)(d).awaitCatalog(func(ctx context.Context) bool { // the right may be newer than this node's catalog
+		return d.Catalog.CatchUp(ctx) == nil && d.Config.AuthorizeForwarded(caller, of, r)
 	})
 }

@@ -15,29 +15,29 @@ import (
 )
 
 const (
-	// keptEntries of the catalog stay in its lane behind those that every node has applied.
-	keptEntries = 10_000
-	// revisionsAhead is more than a lost majority can have used without a survivor hearing of it. Ids of streams are
+	// retainedCatalogEntries of the catalog stay in its lane behind those that every node has applied.
+	retainedCatalogEntries = 10_000
+	// recoveryRevisionGap is more than a lost majority can have used without a survivor hearing of it. Ids of streams are
 	// revisions, and lanes may have records under those.
-	revisionsAhead = 1 << 12
+	recoveryRevisionGap = 1 << 12
 )
 
-// place takes the steps of placement while this node leads the catalog's lane.
-func (n *Node) place() {
-	own := n.Catalog.ByID(0).Shards[0]
-	for own.Here() && placement.Next(n.View()) != nil {
-		step, err := n.Do(n.ctx, false, func(v *placement.View) (*placement.Step, error) { return placement.Next(v), nil })
+// runPlacement takes the steps of placement while this node leads the catalog's lane.
+func (n *Node) runPlacement() {
+	catalogShard := n.Catalog.ByID(0).Shards[0]
+	for catalogShard.Here() && placement.Next(n.View()) != nil {
+		step, err := n.Execute(n.ctx, false, func(v *placement.View) (*placement.Step, error) { return placement.Next(v), nil })
 		if step == nil || err != nil {
 			return // the next news or the next second tries again
 		}
 	}
-	if v := n.View(); own.Here() && len(v.Away) == 0 {
-		least := v.Revision
-		for _, said := range v.Said {
-			least = min(least, said.Revision)
+	if v := n.View(); catalogShard.Here() && len(v.Unreachable) == 0 {
+		minRevision := v.Revision
+		for _, status := range v.Statuses {
+			minRevision = min(minRevision, status.Revision)
 		}
-		if start, _, _ := n.logOf(replicate.CatalogLane).RangeOffCore(0); least > uint64(start)+2*keptEntries {
-			_ = own.TrimOffCore(n.ctx, record.Offset(least-keptEntries), shard.AnyTime) // likewise
+		if start, _, _ := n.laneLog(replicate.CatalogLane).RangeOffCore(0); minRevision > uint64(start)+2*retainedCatalogEntries {
+			_ = catalogShard.TrimOffCore(n.ctx, record.Offset(minRevision-retainedCatalogEntries), shard.AnyTime) // likewise
 		}
 	}
 }
@@ -45,8 +45,8 @@ func (n *Node) place() {
 // A Command is an operator command of placement.View.
 type Command func(*placement.View) (*placement.Step, error)
 
-// Do carries a command out, or with dryRun only says what it would do. The step is nil when all is as asked.
-func (n *Node) Do(ctx context.Context, dryRun bool, command Command) (*placement.Step, error) {
+// Execute carries a command out, or with dryRun only says what it would do. The step is nil when all is as asked.
+func (n *Node) Execute(ctx context.Context, dryRun bool, command Command) (*placement.Step, error) {
 	if dryRun {
 		return command(n.View())
 	}
@@ -54,7 +54,7 @@ func (n *Node) Do(ctx context.Context, dryRun bool, command Command) (*placement
 		return command(n.viewOf(layout, revision))
 	})
 	if step != nil && err == nil {
-		n.Log.Info("cluster: " + step.Why)
+		n.Log.Info("cluster: " + step.Reason)
 	}
 	return step, err
 }
@@ -63,77 +63,77 @@ func (n *Node) Do(ctx context.Context, dryRun bool, command Command) (*placement
 // view that the step was made from.
 func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placement.Step, *placement.View, error) {
 	n.mu.Lock()
-	began := n.began
+	start := n.startedAt
 	n.mu.Unlock()
-	if n.Elapsed()-began < awayAfter && !pause(ctx, awayAfter) { // those who run are heard first
+	if n.Elapsed()-start < unreachableAfter && !sleep(ctx, unreachableAfter) { // those who run are heard first
 		return nil, nil, ctx.Err()
 	}
 	v := n.View()
-	first := slices.Min(append(slices.Collect(maps.Keys(v.Said)), n.Self)) // two that recover would fork the catalog
-	command := func(v *placement.View) (*placement.Step, error) { return v.Recover(lost, first) }
+	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.Statuses)), n.Self)) // two that recover would fork the catalog
+	command := func(v *placement.View) (*placement.Step, error) { return v.Recover(lost, coordinator) }
 	step, err := command(v)
 	if err != nil || dryRun {
 		return step, v, err
 	}
-	if first != n.Self {
-		if _, err = n.call(ctx, first, request{Recover: new(append([]string{}, lost...))}, nil); err != nil {
-			err = fmt.Errorf("%w: %w", placement.ErrRefused, err)
+	if coordinator != n.Self {
+		if _, err = n.call(ctx, coordinator, rpcRequest{Recover: new(append([]string{}, lost...))}, nil); err != nil {
+			err = fmt.Errorf("%w: %w", placement.ErrRejected, err)
 		}
 		return step, v, err
 	}
 	if n.recovering.Swap(true) {
-		return nil, v, fmt.Errorf("%w: a recovery is under way; `felix cluster status` shows it", placement.ErrRefused)
+		return nil, v, fmt.Errorf("%w: a recovery is under way; `felix cluster status` shows it", placement.ErrRejected)
 	}
 	defer n.recovering.Store(false)
 	if step.Lanes[len(step.Lanes)-1].ID != replicate.CatalogLane {
-		step, err = n.Do(ctx, false, command)
+		step, err = n.Execute(ctx, false, command)
 		return step, v, err
 	}
 
-	if err := n.levelCatalogs(ctx, v); err != nil {
+	if err := n.syncSurvivorCatalogs(ctx, v); err != nil {
 		return nil, v, err
 	}
 	v = n.View()
-	v.Revision += revisionsAhead
+	v.Revision += recoveryRevisionGap
 	if step, err = command(v); err == nil {
-		n.Log.Warn("cluster: " + step.Why)
-		err = n.applyAll(record.Append(nil, catalog.EntryOf(step, v.Revision)))
+		n.Log.Warn("cluster: " + step.Reason)
+		err = n.applyCatalogEntries(record.Append(nil, catalog.EntryOf(step, v.Revision)))
 	}
 	if err == nil {
-		err = n.awaitLevel(ctx, v.Revision)
+		err = n.awaitRevisionOnAll(ctx, v.Revision)
 	}
 	return step, v, err
 }
 
-// levelCatalogs gives all survivors the longest catalog that one of them has.
-func (n *Node) levelCatalogs(ctx context.Context, v *placement.View) error {
+// syncSurvivorCatalogs gives all survivors the longest catalog that one of them has.
+func (n *Node) syncSurvivorCatalogs(ctx context.Context, v *placement.View) error {
 	lane := v.Lane(replicate.CatalogLane)
-	revision := v.Said[n.newest(v)].Revision
-	if best := v.Longest(lane, false); best.ID != 0 {
+	revision := v.Statuses[n.nodeWithNewestCatalog(v)].Revision
+	if best := v.LongestLog(lane, false); best.ID != 0 {
 		var salvaged uint64
-		if _, err := n.call(ctx, replicate.NodeOf(best.ID), request{Salvage: true}, &salvaged); err != nil {
+		if _, err := n.call(ctx, replicate.NodeOf(best.ID), rpcRequest{SalvageCatalog: true}, &salvaged); err != nil {
 			return err
 		}
 		revision = max(revision, salvaged)
 	}
-	return n.awaitLevel(ctx, revision)
+	return n.awaitRevisionOnAll(ctx, revision)
 }
 
-// awaitLevel returns when every node that is there has a revision of the catalog.
-func (n *Node) awaitLevel(ctx context.Context, revision uint64) error {
-	ctx, cancel := context.WithTimeout(ctx, callWait)
+// awaitRevisionOnAll returns when every node that is there has a revision of the catalog.
+func (n *Node) awaitRevisionOnAll(ctx context.Context, revision uint64) error {
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	for {
 		v := n.View()
-		late := slices.IndexFunc(v.Nodes, func(o placement.Node) bool {
-			return v.Said[o.ID] != nil && v.Said[o.ID].Revision < revision
+		lagging := slices.IndexFunc(v.Nodes, func(o placement.Node) bool {
+			return v.Statuses[o.ID] != nil && v.Statuses[o.ID].Revision < revision
 		})
-		if late < 0 {
+		if lagging < 0 {
 			return nil
 		}
-		if !pause(ctx, 10*time.Millisecond) {
+		if !sleep(ctx, 10*time.Millisecond) {
 			return fmt.Errorf("%w: the catalog of %s does not come up to revision %d; stop that node and name it as lost, too",
-				placement.ErrRefused, v.Nodes[late].Name, revision)
+				placement.ErrRejected, v.Nodes[lagging].Name, revision)
 		}
 	}
 }

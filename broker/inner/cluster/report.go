@@ -44,16 +44,16 @@ type ClusterReport struct {
 
 // A NodeReport is a node in a Report.
 type NodeReport struct {
-	Name              string          `json:"name"`
-	State             placement.State `json:"state"`
-	Zone              string          `json:"zone,omitempty"`
-	PeerAddr          string          `json:"peer_addr"`
-	ClientAddr        string          `json:"client_addr"`
-	Version           int             `json:"version,omitempty"`
-	UnreachableMillis int64           `json:"away_ms"` // 0 while it is heard
-	LeaderCount       int             `json:"leads"`
-	ReplicaCount      int             `json:"copies"`
-	Note              string          `json:"note,omitempty"` // why it leads nothing, or gets no copy
+	Name              string              `json:"name"`
+	State             placement.NodeState `json:"state"`
+	Zone              string              `json:"zone,omitempty"`
+	PeerAddr          string              `json:"peer_addr"`
+	ClientAddr        string              `json:"client_addr"`
+	Version           int                 `json:"version,omitempty"`
+	UnreachableMillis int64               `json:"away_ms"` // 0 while it is heard
+	LeaderCount       int                 `json:"leads"`
+	ReplicaCount      int                 `json:"copies"`
+	Note              string              `json:"note,omitempty"` // why it leads nothing, or gets no copy
 }
 
 // A LaneReport is a lane in a Report.
@@ -83,26 +83,26 @@ type ReplicaReport struct {
 func (n *Node) Report() *ClusterReport {
 	v := n.View()
 	r := &ClusterReport{
-		Cluster: v.ID, Self: v.Name(n.Self), Revision: v.Revision - 1, Version: v.Version, Paused: v.IsPaused(),
-		NextStep: cmp.Or(placement.Next(v), new(placement.Step)).Why,
+		Cluster: v.ID, Self: v.NodeName(n.Self), Revision: v.Revision - 1, Version: v.Version, Paused: v.IsPaused(),
+		NextStep: cmp.Or(placement.Next(v), new(placement.Step)).Reason,
 	}
-	r.Stable = r.NextStep == "" && len(v.Away) == 0
+	r.Stable = r.NextStep == "" && len(v.Unreachable) == 0
 	n.mu.Lock()
 	r.Faults = []string{}
-	for _, subject := range slices.Sorted(maps.Keys(n.troubles)) {
-		r.Faults = append(r.Faults, n.troubles[subject].Text)
+	for _, subject := range slices.Sorted(maps.Keys(n.faults)) {
+		r.Faults = append(r.Faults, n.faults[subject].Text)
 	}
 	n.mu.Unlock()
-	for _, node := range v.Present() {
+	for _, node := range v.CurrentNodes() {
 		r.Nodes = append(r.Nodes, reportNode(v, node))
-		if away := v.Away[node.ID]; away > 0 && node.State != placement.Joining {
+		if away := v.Unreachable[node.ID]; away > 0 && node.State != placement.Joining {
 			verb := "remove"
 			if v.Leader(v.Lane(replicate.CatalogLane)).ID == 0 {
 				verb = "recover --lost"
 			}
 			r.Faults = append(r.Faults, fmt.Sprintf("the node %s at %s has been away for %v; start it, or if it is gone "+
 				"for good `felix cluster %s %[1]s`", node.Name, node.Addr, max(away.Round(time.Second), time.Second), verb))
-		} else if away == 0 && v.Said[node.ID].Revision != r.Revision {
+		} else if away == 0 && v.Statuses[node.ID].Revision != r.Revision {
 			r.Stable = false
 		}
 	}
@@ -110,7 +110,7 @@ func (n *Node) Report() *ClusterReport {
 		l := ReportLane(v, &lane)
 		r.Lanes, r.Stable = append(r.Lanes, l), r.Stable && l.Health == LaneHealthy && l.PreferredLeader == ""
 		if l.Health != LaneHealthy && l.Health != LaneMoving {
-			r.Faults = append(r.Faults, n.describe(&lane, &l))
+			r.Faults = append(r.Faults, n.describeLaneProblem(&lane, &l))
 		}
 	}
 	return r
@@ -118,13 +118,13 @@ func (n *Node) Report() *ClusterReport {
 
 func reportNode(v *placement.View, node placement.Node) NodeReport {
 	r := NodeReport{Name: node.Name, State: node.State, Zone: node.Zone, PeerAddr: node.Addr}
-	if said := v.Said[node.ID]; said == nil {
-		r.UnreachableMillis = max(v.Away[node.ID].Milliseconds(), 1)
-	} else if r.Version, r.Note = said.Version, cmp.Or(said.Closed, said.Shy); len(said.Clients) > 0 {
-		r.ClientAddr = said.Clients[0]
+	if status := v.Statuses[node.ID]; status == nil {
+		r.UnreachableMillis = max(v.Unreachable[node.ID].Milliseconds(), 1)
+	} else if r.Version, r.Note = status.Version, cmp.Or(status.NoReplicaReason, status.NoLeadReason); len(status.ClientAddrs) > 0 {
+		r.ClientAddr = status.ClientAddrs[0]
 	}
 	for _, lane := range v.DataLanes() {
-		if lane.On(node.ID) != nil {
+		if lane.ReplicaOn(node.ID) != nil {
 			r.ReplicaCount++
 		}
 		if replicate.NodeOf(v.Leader(&lane).ID) == node.ID {
@@ -138,30 +138,30 @@ func reportNode(v *placement.View, node placement.Node) NodeReport {
 func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 	leader := v.Leader(lane)
 	r := LaneReport{
-		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.Name(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
-		Commit: leader.Applied, Shards: v.Load[lane.ID], Health: LaneHealthy,
+		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.NodeName(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
+		Commit: leader.Applied, Shards: v.ShardCounts[lane.ID], Health: LaneHealthy,
 	}
 	if lane.ID == replicate.CatalogLane {
 		r.Name = "catalog"
-	} else if said := v.Said[lane.Leader]; v.Name(lane.Leader) != r.Leader && said != nil && said.Shy != shySlow {
-		r.PreferredLeader = v.Name(lane.Leader)
+	} else if status := v.Statuses[lane.Leader]; v.NodeName(lane.Leader) != r.Leader && status != nil && status.NoLeadReason != reasonSlowDisk {
+		r.PreferredLeader = v.NodeName(lane.Leader)
 	}
 	whole, stalled, lagging := 0, false, false
-	for _, c := range lane.Copies {
-		said := v.Copy(lane, c.ID)
-		one := ReplicaReport{v.Name(c.Node()), c.Role, "whole", said.Last.Index, leader.Behind[c.ID], said.Lacks}
+	for _, c := range lane.Replicas {
+		status := v.Replica(lane, c.ID)
+		one := ReplicaReport{v.NodeName(c.Node()), c.Role, "whole", status.Last.Index, leader.LagEntries[c.ID], status.MissingRecords}
 		switch {
-		case v.Said[c.Node()] == nil:
+		case v.Statuses[c.Node()] == nil:
 			one.State = "away"
-		case said.Failed != "" || lane.On(c.Node()).ID != c.ID:
+		case status.Failure != "" || lane.ReplicaOn(c.Node()).ID != c.ID:
 			one.State = "failed"
-		case said.Full:
+		case status.DiskFull:
 			one.State, stalled = "full", true
-		case said.Stalled:
+		case status.Stalled:
 			one.State, stalled = "stalled", true
-		case said.Uncertain:
+		case status.Uncertain:
 			one.State = "uncertain"
-		case !said.Whole:
+		case !status.InSync:
 			one.State = "filling"
 		default:
 			whole++
@@ -170,29 +170,29 @@ func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 		r.Replicas = append(r.Replicas, one)
 	}
 	switch {
-	case !lane.Ready && len(v.In(placement.Active, placement.Draining)) >= placement.Copies:
+	case !lane.Ready && len(v.NodesIn(placement.Active, placement.Draining)) >= placement.ReplicationFactor:
 		r.Health = LaneMoving // it has no shard yet
 	case leader.ID == 0:
 		r.Health = LaneLeaderless
 	case stalled:
 		r.Health = LaneStalled
-	case whole < min(placement.Copies, len(v.In(placement.Active, placement.Draining))):
+	case whole < min(placement.ReplicationFactor, len(v.NodesIn(placement.Active, placement.Draining))):
 		r.Health = LaneUnderReplicated
 	case lagging:
 		r.Health = LaneLagging
-	case lane.Moving():
+	case lane.IsMoving():
 		r.Health = LaneMoving
 	}
 	return r
 }
 
-// describe says what is wrong with a lane. It names no stream: anybody may ask whether a broker is ready.
-func (n *Node) describe(lane *placement.Lane, r *LaneReport) string {
-	var copies []string
+// describeLaneProblem says what is wrong with a lane. It names no stream: anybody may ask whether a broker is ready.
+func (n *Node) describeLaneProblem(lane *placement.Lane, r *LaneReport) string {
+	var replicas []string
 	for _, c := range r.Replicas {
-		copies = append(copies, c.Node+" "+c.State)
+		replicas = append(replicas, c.Node+" "+c.State)
 	}
-	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"), strings.Join(copies, ", "))
+	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"), strings.Join(replicas, ", "))
 	if r.Health == LaneLeaderless {
 		text += "; if that lasts and no missing broker can be started, `felix cluster recover --dry-run`"
 	} else if r.Shards > 0 {
@@ -207,11 +207,11 @@ const maxStreamMetrics = 100
 // Metrics calls emit for each figure, with the name that users see. Those of one name add up.
 func (n *Node) Metrics(emit func(name string, value float64)) {
 	is := func(so bool) float64 { return float64(record.Flags(so)) }
-	emit("felix_cluster_elections_won_total", float64(n.elected.Load()))
-	emit("felix_cluster_fetched_bytes_total", float64(n.fetched.Load()))
-	emit("felix_cluster_corruptions_total", float64(n.damaged.Load()))
-	emit("felix_cluster_replicas_lost_total", float64(n.lost.Load()))
-	stale, _ := n.Stale()
+	emit("felix_cluster_elections_won_total", float64(n.electionsWon.Load()))
+	emit("felix_cluster_fetched_bytes_total", float64(n.fetchedBytes.Load()))
+	emit("felix_cluster_corruptions_total", float64(n.corruptionsFound.Load()))
+	emit("felix_cluster_replicas_lost_total", float64(n.replicasLost.Load()))
+	stale, _ := n.CatalogStaleness()
 	emit("felix_cluster_catalog_stale_seconds", stale.Truncate(time.Second).Seconds())
 	r := n.Report()
 	emit("felix_cluster_stable", is(r.Stable))
@@ -258,7 +258,7 @@ type Endpoint struct {
 
 // Broker returns who serves on a route, as clients know it: each core with a port of its own is a broker to them.
 func (n *Node) Broker(r shard.Route) Endpoint {
-	if all := n.brokersOf(r.Node, true); len(all) > 0 {
+	if all := n.endpointsOf(r.Node, true); len(all) > 0 {
 		return all[int(r.Core)%len(all)]
 	}
 	return Endpoint{}
@@ -266,26 +266,26 @@ func (n *Node) Broker(r shard.Route) Endpoint {
 
 // Brokers returns those that clients should dial, this node's first.
 func (n *Node) Brokers() (all []Endpoint) {
-	for _, node := range n.Catalog.Layout().In(placement.Joining, placement.Active) {
+	for _, node := range n.Catalog.Layout().NodesIn(placement.Joining, placement.Active) {
 		at := len(all)
 		if node.ID == n.Self {
 			at = 0
 		}
-		all = slices.Insert(all, at, n.brokersOf(node.ID, false)...)
+		all = slices.Insert(all, at, n.endpointsOf(node.ID, false)...)
 	}
 	return all
 }
 
-func (n *Node) brokersOf(id NodeID, stopping bool) (all []Endpoint) {
-	name := n.Catalog.Layout().Name(id)
+func (n *Node) endpointsOf(id NodeID, stopping bool) (all []Endpoint) {
+	name := n.Catalog.Layout().NodeName(id)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peers[id]
-	if p == nil || p.status == nil || n.Elapsed()-p.heard > clientsSilentAfter ||
-		p.status.Shy == ShyStopping && !stopping || p.status.Shy == shyDeaf && id != n.Self {
+	if p == nil || p.status == nil || n.Elapsed()-p.lastHeard > clientsSilentAfter ||
+		p.status.NoLeadReason == ReasonStopping && !stopping || p.status.NoLeadReason == reasonIsolated && id != n.Self {
 		return nil
 	}
-	for i, addr := range p.status.Clients[min(1, max(len(p.status.Clients)-1, 0)):] {
+	for i, addr := range p.status.ClientAddrs[min(1, max(len(p.status.ClientAddrs)-1, 0)):] {
 		all = append(all, Endpoint{NodeID: name + "." + strconv.Itoa(i), Addr: addr})
 	}
 	return all

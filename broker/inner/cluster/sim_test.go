@@ -185,7 +185,7 @@ func (w *world) plannedStop(m *machine) func() {
 		w.say("%s hands over", m.name)
 		ctx, cancel := context.WithTimeout(p.ctx, 3*time.Second+1)
 		defer cancel()
-		p.node.HandOver(ctx)
+		p.node.TransferLeadership(ctx)
 	}
 	return w.kill(m)
 }
@@ -244,7 +244,7 @@ func (w *world) stepClock(m *machine) func() {
 func (w *world) move(m *machine) func() {
 	if p := w.any(w.rng); p != nil {
 		lane := p.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).Lane()
-		_, err := p.node.Do(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
+		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
 		w.say("lane %d is to move to %s: %v", lane, m.name, err)
 		if w.wait(20 * time.Millisecond); w.rng.IntN(2) == 0 {
 			return w.powerCut(w.pick())
@@ -371,7 +371,7 @@ func (w *world) drain(_ *books, m *machine) {
 func (w *world) command(c cluster.Command) {
 	w.eventually("a command is taken", func() bool {
 		p := w.running()[0]
-		_, err := p.node.Do(p.ctx, false, c)
+		_, err := p.node.Execute(p.ctx, false, c)
 		return err == nil && p.catalog.CatchUp(p.ctx) == nil
 	})
 }

@@ -19,27 +19,27 @@ import (
 )
 
 const (
-	// A node sends a heartbeat every beatInterval. After silentAfter without one, others stop waiting for it where another
-	// node can serve. After awayAfter it counts as down (away).
-	beatInterval = 400 * time.Millisecond
-	silentAfter  = 900 * time.Millisecond
-	awayAfter    = 2 * time.Second
-	// figuresInterval is how often a status is sent when only its counters have changed.
-	figuresInterval = 800 * time.Millisecond
-	// repeatInterval is how often an unchanged status is resent, since a full connection may have dropped it.
-	repeatInterval = 5 * time.Second
+	// A node sends a heartbeat every heartbeatInterval. After silentAfter without one, others stop waiting for it where another
+	// node can serve. After unreachableAfter it counts as down (away).
+	heartbeatInterval = 400 * time.Millisecond
+	silentAfter       = 900 * time.Millisecond
+	unreachableAfter  = 2 * time.Second
+	// countersInterval is how often a status is sent when only its counters have changed.
+	countersInterval = 800 * time.Millisecond
+	// resendInterval is how often an unchanged status is resent, since a full connection may have dropped it.
+	resendInterval = 5 * time.Second
 
 	maxClockOffset = 10 * time.Second
-	// slowFor is how long a node gets no lane back after its disk was too slow to lead.
-	slowFor = 10 * time.Minute
+	// slowDiskCooldown is how long a node gets no lane back after its disk was too slow to lead.
+	slowDiskCooldown = 10 * time.Minute
 )
 
-// told is what the other nodes were told last.
-type told struct {
-	status              *placement.Status
-	text                []byte
-	beat, figure, whole time.Duration // when
-	again               atomic.Bool   // somebody has missed it
+// sentState is what the other nodes were told last.
+type sentState struct {
+	status                               *placement.NodeStatus
+	encodedStatus                        []byte
+	heartbeatAt, encodedAt, statusSentAt time.Duration // when
+	mustResend                           atomic.Bool   // somebody has missed it
 }
 
 // View returns the layout with what is known of its nodes now.
@@ -47,151 +47,151 @@ func (n *Node) View() *placement.View { return n.viewOf(n.Catalog.Layout(), n.Ca
 
 func (n *Node) viewOf(layout *placement.Layout, revision uint64) *placement.View {
 	v := &placement.View{
-		Layout: layout, Revision: revision, Load: n.Catalog.Load(),
-		Said: map[NodeID]*placement.Status{}, Away: map[NodeID]time.Duration{},
+		Layout: layout, Revision: revision, ShardCounts: n.Catalog.Load(),
+		Statuses: map[NodeID]*placement.NodeStatus{}, Unreachable: map[NodeID]time.Duration{},
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for id, p := range n.peers {
-		if (n.hears(p) || id == n.Self && p.status != nil) && !barred(layout.Node(id)) {
-			v.Said[id] = p.status
+		if (n.isReachable(p) || id == n.Self && p.status != nil) && !isRemoved(layout.Node(id)) {
+			v.Statuses[id] = p.status
 		}
 	}
-	for _, node := range layout.Present() {
-		if v.Said[node.ID] == nil {
-			v.Away[node.ID] = max(n.Elapsed()-n.peerLocked(node.ID).heard, 1)
+	for _, node := range layout.CurrentNodes() {
+		if v.Statuses[node.ID] == nil {
+			v.Unreachable[node.ID] = max(n.Elapsed()-n.peerLocked(node.ID).lastHeard, 1)
 		}
 	}
 	return v
 }
 
-// steer gives each lane its order, and tells the other nodes where they stand.
-func (n *Node) steer() {
+// reconcile gives each lane its order, and tells the other nodes where they stand.
+func (n *Node) reconcile() {
 	v := n.View()
-	clock := n.judgeClock(v)
-	mine := n.ownStatus(v, clock)
+	clock := n.checkClock(v)
+	local := n.ownStatus(v, clock)
 	n.mu.Lock()
-	n.noteFailovers(v)
-	copies := maps.Clone(n.copies)
+	n.recordFailoversLocked(v)
+	replicas := maps.Clone(n.replicas)
 	var silent []NodeID
 	for id, p := range n.peers {
-		if p.status == nil || p.status.Shy == shyDeaf && id != n.Self || n.Elapsed()-p.heard > silentAfter {
+		if p.status == nil || p.status.NoLeadReason == reasonIsolated && id != n.Self || n.Elapsed()-p.lastHeard > silentAfter {
 			silent = append(silent, id)
 		}
 	}
-	if v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && n.newest(v) == n.Self {
-		n.current = n.Elapsed()
+	if v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && n.nodeWithNewestCatalog(v) == n.Self {
+		n.catalogCurrentAt = n.Elapsed()
 	}
 	n.mu.Unlock()
-	for id := range v.Away {
-		n.calls.fail(id)
+	for id := range v.Unreachable {
+		n.rpcs.failAll(id)
 	}
 
 	for _, h := range n.Hosts {
-		var of []*placement.Lane
+		var placed []*placement.Lane
 		var lanes []*shard.Lane
 		var orders []shard.Order
 		for i := range v.Lanes {
 			if lane := n.Catalog.Lane(&v.Lanes[i]); lane.Host() == h {
-				o := n.order(v, &v.Lanes[i], copies[v.Lanes[i].ID], mine.Shy != "", silent)
-				o.Unfit = clock.off
-				of, lanes, orders = append(of, &v.Lanes[i]), append(lanes, lane), append(orders, o)
+				o := n.laneOrder(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.NoLeadReason != "", silent)
+				o.Unfit = clock.wrong
+				placed, lanes, orders = append(placed, &v.Lanes[i]), append(lanes, lane), append(orders, o)
 			}
 		}
-		all, _ := h.SteerOffCore(lanes, orders, clock.doubted) // the loops outlive the node
+		all, _ := h.SteerOffCore(lanes, orders, clock.suspect) // the loops outlive the node
 		for i, status := range all {
-			if c := copies[of[i].ID]; c.id != 0 {
-				mine.Copies[of[i].ID] = n.copyStatus(of[i], c, status)
+			if c := replicas[placed[i].ID]; c.id != 0 {
+				local.Replicas[placed[i].ID] = n.replicaStatus(placed[i], c, status)
 			}
 		}
 	}
-	n.tell(v, mine)
+	n.sendHeartbeat(v, local)
 }
 
-// A clockVerdict is what a node makes of its clock.
-type clockVerdict struct {
+// A clockState is what a node makes of its clock.
+type clockState struct {
 	trusted bool // a majority agrees
-	doubted bool // none does, and somebody disagrees
-	off     bool // somebody disagrees who is trusted
+	suspect bool // none does, and somebody disagrees
+	wrong   bool // somebody disagrees who is trusted
 }
 
-func (n *Node) judgeClock(v *placement.View) (verdict clockVerdict) {
-	nodes, agree, disagree := v.In(placement.Active, placement.Draining, placement.Leaving), 0, 0
-	var trouble error
+func (n *Node) checkClock(v *placement.View) (clock clockState) {
+	nodes, agree, disagree := v.NodesIn(placement.Active, placement.Draining, placement.Leaving), 0, 0
+	var fault error
 	n.mu.Lock()
 	for _, node := range nodes {
 		switch p := n.peerLocked(node.ID); {
-		case node.ID == n.Self || p.timed && p.offset.Abs() <= maxClockOffset:
+		case node.ID == n.Self || p.hasClockOffset && p.clockOffset.Abs() <= maxClockOffset:
 			agree++
-		case n.hears(p):
+		case n.isReachable(p):
 			disagree++
-			verdict.off = verdict.off || p.status.Trusted
-			trouble = fmt.Errorf("it is %v from that of %s, so nothing expires here, and other nodes lead where they can; set "+
-				"the wrong one (`chronyc makestep`) and restart its broker", (-p.offset).Round(time.Second), node.Name)
+			clock.wrong = clock.wrong || p.status.ClockTrusted
+			fault = fmt.Errorf("it is %v from that of %s, so nothing expires here, and other nodes lead where they can; set "+
+				"the wrong one (`chronyc makestep`) and restart its broker", (-p.clockOffset).Round(time.Second), node.Name)
 		}
 	}
-	unheard := n.Elapsed()-n.began < awayAfter
+	justStarted := n.Elapsed()-n.startedAt < unreachableAfter
 	n.mu.Unlock()
-	if verdict.trusted = 2*agree > len(nodes); verdict.trusted {
-		verdict.off, trouble = false, nil
+	if clock.trusted = 2*agree > len(nodes); clock.trusted {
+		clock.wrong, fault = false, nil
 	}
-	verdict.doubted = !verdict.trusted && (disagree > 0 || unheard)
-	n.Trouble(health.ClockOff, "the clock", trouble)
-	return verdict
+	clock.suspect = !clock.trusted && (disagree > 0 || justStarted)
+	n.SetFault(health.ClockOff, "the clock", fault)
+	return clock
 }
 
 // ownStatus returns what this node says about itself, without its copies.
-func (n *Node) ownStatus(v *placement.View, clock clockVerdict) *placement.Status {
-	s := &placement.Status{
-		Revision: v.Revision - 1, Version: n.Version, Addr: n.Addr, Zone: n.Zone, Trusted: clock.trusted,
-		Clients: *cmp.Or(n.clients.Load(), new([]string)), Copies: map[uint64]placement.CopyStatus{},
+func (n *Node) ownStatus(v *placement.View, clock clockState) *placement.NodeStatus {
+	s := &placement.NodeStatus{
+		Revision: v.Revision - 1, Version: n.Version, Addr: n.Addr, Zone: n.Zone, ClockTrusted: clock.trusted,
+		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	switch state := v.Node(n.Self).State; {
 	case n.stopping.Load():
-		s.Shy = ShyStopping
-	case s.Clients == nil:
-		s.Shy = "it starts"
-	case len(v.Present()) >= placement.Copies && n.deaf():
-		s.Shy = shyDeaf
-	case clock.off:
-		s.Shy = "its clock is wrong"
+		s.NoLeadReason = ReasonStopping
+	case s.ClientAddrs == nil:
+		s.NoLeadReason = "it starts"
+	case len(v.CurrentNodes()) >= placement.ReplicationFactor && n.isIsolatedLocked():
+		s.NoLeadReason = reasonIsolated
+	case clock.wrong:
+		s.NoLeadReason = "its clock is wrong"
 	case state != placement.Active:
-		s.Shy = "it is " + string(state)
-	case n.Elapsed() < n.slow:
-		s.Shy = shySlow
+		s.NoLeadReason = "it is " + string(state)
+	case n.Elapsed() < n.slowDiskUntil:
+		s.NoLeadReason = reasonSlowDisk
 	}
 	switch {
-	case n.Elapsed() < n.sick:
-		s.Closed = "its disk has failed"
-	case n.holdsDiverged():
-		s.Closed = "it holds a replica that conflicts with its leader"
-	case n.crowded.Load():
-		s.Closed = "its disk is more than 80 % full"
+	case n.Elapsed() < n.diskFailedUntil:
+		s.NoReplicaReason = "its disk has failed"
+	case n.hasDivergedReplicaLocked():
+		s.NoReplicaReason = "it holds a replica that conflicts with its leader"
+	case n.lowOnDisk.Load():
+		s.NoReplicaReason = "its disk is more than 80 % full"
 	}
 	return s
 }
 
-// deaf says that no other node is heard. The mutex is held.
-func (n *Node) deaf() bool {
+// isIsolatedLocked says that no other node is heard. The mutex is held.
+func (n *Node) isIsolatedLocked() bool {
 	for id, p := range n.peers {
-		if id != n.Self && n.Elapsed()-p.heard <= clientsSilentAfter {
+		if id != n.Self && n.Elapsed()-p.lastHeard <= clientsSilentAfter {
 			return false
 		}
 	}
 	return true
 }
 
-// Reasons of placement.Status.Shy that others act on.
+// Reasons of placement.NodeStatus.NoLeadReason that others act on.
 const (
-	ShyStopping = "it stops"
-	shyDeaf     = "it hears no other node"
-	shySlow     = "its disk was slower than the majority's"
+	ReasonStopping = "it stops"
+	reasonIsolated = "it hears no other node"
+	reasonSlowDisk = "its disk was slower than the majority's"
 )
 
-// order returns what a lane's host has to know.
-func (n *Node) order(v *placement.View, lane *placement.Lane, c held, shy bool, silent []NodeID) (o shard.Order) {
+// laneOrder returns what a lane's host has to know.
+func (n *Node) laneOrder(v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID) (o shard.Order) {
 	if leader := v.Leader(lane); replicate.NodeOf(leader.ID) != n.Self {
 		o.Route = shard.Route{Node: replicate.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
 	}
@@ -199,180 +199,180 @@ func (n *Node) order(v *placement.View, lane *placement.Lane, c held, shy bool, 
 	if c.id == 0 {
 		return o
 	}
-	o.Members, o.Hopeless, o.Life = lane.Members(), c.hopeless, c.life
-	mine, room := v.Copy(lane, c.id), 0
-	for _, id := range mine.Members.All() {
-		other := v.Copy(lane, id)
-		if other.Whole && !slices.Contains(silent, replicate.NodeOf(id)) {
-			o.Whole = append(o.Whole, id)
+	o.Members, o.Hopeless, o.Life = lane.Members(), c.unrecoverable, c.generation
+	local, votersWithSpace := v.Replica(lane, c.id), 0
+	for _, id := range local.Members.All() {
+		other := v.Replica(lane, id)
+		if other.InSync && !slices.Contains(silent, replicate.NodeOf(id)) {
+			o.InSync = append(o.InSync, id)
 		}
-		if other.Full {
-			o.Full = append(o.Full, id)
-		} else if other.ID != 0 && other.Failed == "" && other.Err == nil && slices.Contains(mine.Members.Voters, id) {
-			room++
+		if other.DiskFull {
+			o.DiskFull = append(o.DiskFull, id)
+		} else if other.ID != 0 && other.Failure == "" && other.Err == nil && slices.Contains(local.Members.Voters, id) {
+			votersWithSpace++
 		}
 	}
-	if mine.Uncertain {
-		o.Retired = retired(v, lane, slices.Concat(mine.Members.All(), o.Members.Voters))
+	if local.Uncertain {
+		o.Retired = retiredReplicas(v, lane, slices.Concat(local.Members.All(), o.Members.Voters))
 	}
-	o.Crowded = len(o.Full) > 0 && 2*room <= len(mine.Members.Voters)
-	o.Heirs = n.heirs(v, lane, shy || mine.Full || !mine.Whole && !mine.Serving)
+	o.Crowded = len(o.DiskFull) > 0 && 2*votersWithSpace <= len(local.Members.Voters)
+	o.Transferees = n.transferees(v, lane, mustNotLead || local.DiskFull || !local.InSync && !local.Serving)
 	return o
 }
 
-// heirs returns the targets of a leadership transfer: the copy that placement prefers, and the others too if
+// transferees returns the targets of a leadership transfer: the copy that placement prefers, and the others too if
 // this node must step down.
-func (n *Node) heirs(v *placement.View, lane *placement.Lane, must bool) (heirs []uint64) {
-	mine := cmp.Or(v.Said[n.Self], new(placement.Status))
-	own := mine.Copies[lane.ID]
+func (n *Node) transferees(v *placement.View, lane *placement.Lane, mustStepDown bool) (targets []uint64) {
+	local := cmp.Or(v.Statuses[n.Self], new(placement.NodeStatus))
+	own := local.Replicas[lane.ID]
 	voters := own.Members.Voters
-	var last []uint64 // better than none
+	var lastResort []uint64 // better than none
 	for i := range voters {
 		id := voters[(lane.ID+uint64(i))%uint64(len(voters))]
-		node, c := replicate.NodeOf(id), v.Copy(lane, id)
-		switch said := v.Said[node]; {
-		case node == n.Self || !c.Whole || said.Shy == ShyStopping || mine.Trusted && !said.Trusted:
-		case said.Shy != "" || c.Full:
-			if must && (n.stopping.Load() || !own.Serving && (!own.Whole || !mine.Trusted && said.Trusted)) {
-				last = append(last, id)
+		node, c := replicate.NodeOf(id), v.Replica(lane, id)
+		switch status := v.Statuses[node]; {
+		case node == n.Self || !c.InSync || status.NoLeadReason == ReasonStopping || local.ClockTrusted && !status.ClockTrusted:
+		case status.NoLeadReason != "" || c.DiskFull:
+			if mustStepDown && (n.stopping.Load() || !own.Serving && (!own.InSync || !local.ClockTrusted && status.ClockTrusted)) {
+				lastResort = append(lastResort, id)
 			}
 		case node == lane.Leader && lane.ID != replicate.CatalogLane:
-			heirs = slices.Insert(heirs, 0, id)
-		case must:
-			heirs = append(heirs, id)
+			targets = slices.Insert(targets, 0, id)
+		case mustStepDown:
+			targets = append(targets, id)
 		}
 	}
-	return append(heirs, last...)
+	return append(targets, lastResort...)
 }
 
-// copyStatus returns what the other nodes are told of a copy.
-func (n *Node) copyStatus(lane *placement.Lane, c held, status replicate.CopyStatus) placement.CopyStatus {
-	s := placement.CopyStatus{CopyStatus: status, Failed: c.failed}
-	if status.ID != c.id || c.failed != "" {
-		s.CopyStatus = replicate.CopyStatus{}
-		s.ID, s.Last, s.Opening = c.id, c.last, c.failed == "" && c.retry == 0
+// replicaStatus returns what the other nodes are told of a copy.
+func (n *Node) replicaStatus(lane *placement.Lane, c localReplica, status replicate.ReplicaStatus) placement.ReplicaStatus {
+	s := placement.ReplicaStatus{ReplicaStatus: status, Failure: c.failure}
+	if status.ID != c.id || c.failure != "" {
+		s.ReplicaStatus = replicate.ReplicaStatus{}
+		s.ID, s.Last, s.Opening = c.id, c.last, c.failure == "" && c.retryAt == 0
 		return s
 	}
-	if s.Full = n.Catalog.Lane(lane).Log().DiskFullOffCore(); !s.Whole {
-		s.Lacks, s.Stalled = c.lacks, c.lacks > 0 && n.Elapsed()-c.progress > stalledAfter
+	if s.DiskFull = n.Catalog.Lane(lane).Log().DiskFullOffCore(); !s.InSync {
+		s.MissingRecords, s.Stalled = c.missingRecords, c.missingRecords > 0 && n.Elapsed()-c.lastProgressAt > stalledAfter
 	}
-	if s.Members.Alone(s.ID) && s.Applied == s.Last.Index && s.Members.Revision < lane.Settled {
-		s.Err = errOutdated
+	if s.Members.IsSoleVoter(s.ID) && s.Applied == s.Last.Index && s.Members.Revision < lane.AppliedRevision {
+		s.Err = errStaleSoleVoter
 	}
 	if s.Err != nil {
-		s.Whole, s.Serving = false, false
+		s.InSync, s.Serving = false, false
 	}
-	if s.Slow {
+	if s.SlowDisk {
 		n.mu.Lock()
-		n.slow = n.Elapsed() + slowFor
+		n.slowDiskUntil = n.Elapsed() + slowDiskCooldown
 		n.mu.Unlock()
 	}
 	return s
 }
 
-// tell sends a beat when one is due, or the status has news.
-func (n *Node) tell(v *placement.View, mine *placement.Status) {
-	t, now := &n.told, n.Elapsed()
+// sendHeartbeat sends a beat when one is due, or the status has news.
+func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
+	t, now := &n.sent, n.Elapsed()
 	addrs := map[NodeID]string{}
 	n.mu.Lock()
 	self := n.peerLocked(n.Self)
-	self.status, self.heard = mine, now
+	self.status, self.lastHeard = local, now
 	to := slices.Sorted(maps.Keys(n.peers))
 	for id, p := range n.peers {
-		if known := v.Node(id); n.hears(p) && known != nil && known.Addr != p.status.Addr {
+		if known := v.Node(id); n.isReachable(p) && known != nil && known.Addr != p.status.Addr {
 			addrs[id] = p.status.Addr
 		}
 	}
 	n.mu.Unlock()
 
-	news := differ(t.status, mine)
-	if news {
-		n.logNews(v, t.status, mine)
+	changed := needsAttention(t.status, local)
+	if changed {
+		n.logStatusChanges(v, t.status, local)
 		n.wakeAll()
 	}
-	t.status = mine
-	urgent := t.again.Swap(false) || news
-	if !urgent && now-t.beat < beatInterval/2 {
+	t.status = local
+	urgent := t.mustResend.Swap(false) || changed
+	if !urgent && now-t.heartbeatAt < heartbeatInterval/2 {
 		return
 	}
 	var text []byte
-	if t.beat = now; urgent || now-t.figure >= figuresInterval {
-		if text, t.figure = encode(mine), now; !urgent && bytes.Equal(text, t.text) && now-t.whole < repeatInterval {
+	if t.heartbeatAt = now; urgent || now-t.encodedAt >= countersInterval {
+		if text, t.encodedAt = mustEncodeJSON(local), now; !urgent && bytes.Equal(text, t.encodedStatus) && now-t.statusSentAt < resendInterval {
 			text = nil
 		} else {
-			t.text, t.whole = text, now
+			t.encodedStatus, t.statusSentAt = text, now
 		}
 	}
-	frame := record.AppendBytes(record.AppendNumbers(nil, frameBeat, uint64(n.Now().UnixMicro())), text)
-	frame = record.AppendBytes(frame, *cmp.Or(n.note.Load(), new([]byte)))
+	frame := record.AppendBytes(record.AppendNumbers(nil, frameHeartbeat, uint64(n.Now().UnixMicro())), text)
+	frame = record.AppendBytes(frame, *cmp.Or(n.gossip.Load(), new([]byte)))
 	if len(addrs) > 0 {
-		frame = append(frame, encode(addrs)...)
+		frame = append(frame, mustEncodeJSON(addrs)...)
 	}
 	for _, id := range to {
-		if id != n.Self && !barred(v.Node(id)) {
+		if id != n.Self && !isRemoved(v.Node(id)) {
 			n.Network.Send(id, replicate.ChannelConsensus, frame)
 		}
 	}
 	n.Network.Flush()
 }
 
-// differ says whether anybody has to act on the difference between two statuses.
-func differ(a, b *placement.Status) bool {
-	return a == nil || a.Revision != b.Revision || a.Shy != b.Shy || a.Closed != b.Closed || a.Trusted != b.Trusted ||
-		!maps.EqualFunc(a.Copies, b.Copies, func(a, b placement.CopyStatus) bool {
-			return a.ID == b.ID && a.Term == b.Term && a.Serving == b.Serving && a.Whole == b.Whole && a.Full == b.Full &&
-				a.Failed == b.Failed && a.Stalled == b.Stalled && a.Life == b.Life && a.Err == b.Err && a.Placed == b.Placed &&
+// needsAttention says whether anybody has to act on the difference between two statuses.
+func needsAttention(a, b *placement.NodeStatus) bool {
+	return a == nil || a.Revision != b.Revision || a.NoLeadReason != b.NoLeadReason || a.NoReplicaReason != b.NoReplicaReason || a.ClockTrusted != b.ClockTrusted ||
+		!maps.EqualFunc(a.Replicas, b.Replicas, func(a, b placement.ReplicaStatus) bool {
+			return a.ID == b.ID && a.Term == b.Term && a.Serving == b.Serving && a.InSync == b.InSync && a.DiskFull == b.DiskFull &&
+				a.Failure == b.Failure && a.Stalled == b.Stalled && a.Generation == b.Generation && a.Err == b.Err && a.Initialized == b.Initialized &&
 				a.Opening == b.Opening && a.Uncertain == b.Uncertain && a.Members.Equal(b.Members)
 		})
 }
 
-// logNews says which lanes this node has begun to lead, and why it should not.
-func (n *Node) logNews(v *placement.View, before, now *placement.Status) {
-	before = cmp.Or(before, new(placement.Status))
+// logStatusChanges says which lanes this node has begun to lead, and why it should not.
+func (n *Node) logStatusChanges(v *placement.View, before, now *placement.NodeStatus) {
+	before = cmp.Or(before, new(placement.NodeStatus))
 	for _, lane := range v.Lanes {
-		if was, c := before.Copies[lane.ID], now.Copies[lane.ID]; c.Serving && (!was.Serving || was.Term != c.Term) {
-			n.elected.Add(1)
+		if was, c := before.Replicas[lane.ID], now.Replicas[lane.ID]; c.Serving && (!was.Serving || was.Term != c.Term) {
+			n.electionsWon.Add(1)
 			n.Log.Info("cluster: this node leads "+lane.Name(), "term", c.Term)
 		}
-		if c := now.Copies[lane.ID]; before.Copies[lane.ID].Uncertain && !c.Uncertain && c.Placed {
+		if c := now.Replicas[lane.ID]; before.Replicas[lane.ID].Uncertain && !c.Uncertain && c.Initialized {
 			n.Log.Info("cluster: this replica is no longer uncertain and takes part in elections again",
 				"lane", lane.ID)
 		}
 	}
-	if now.Shy == shySlow && before.Shy != shySlow {
-		n.Log.Warn("cluster: this node hands its lanes over, since "+shySlow, "for", slowFor)
+	if now.NoLeadReason == reasonSlowDisk && before.NoLeadReason != reasonSlowDisk {
+		n.Log.Warn("cluster: this node hands its lanes over, since "+reasonSlowDisk, "for", slowDiskCooldown)
 	}
 }
 
 func (n *Node) wakeAll() {
-	for _, a := range []alarm{n.steering, n.keeping, n.healing, n.following, n.placing} {
-		a.ring()
+	for _, a := range []wakeup{n.wakeReconcile, n.wakeReplicas, n.wakeRepair, n.wakeCatalog, n.wakePlacement} {
+		a.notify()
 	}
 }
 
-func (n *Node) onBeat(from NodeID, f *record.Fields) error {
-	sent, text, note := time.UnixMicro(int64(f.Number())), f.Bytes(), f.Bytes()
-	var status *placement.Status
+func (n *Node) onHeartbeat(from NodeID, f *record.Fields) error {
+	sent, text, gossip := time.UnixMicro(int64(f.Number())), f.Bytes(), f.Bytes()
+	var status *placement.NodeStatus
 	var addrs map[NodeID]string
-	if err := cmp.Or(decode(text, &status), decode(f.Rest(), &addrs)); err != nil {
+	if err := cmp.Or(decodeOptionalJSON(text, &status), decodeOptionalJSON(f.Rest(), &addrs)); err != nil {
 		return err
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peerLocked(from)
-	if !n.hears(p) || status != nil && differ(p.status, status) {
+	if !n.isReachable(p) || status != nil && needsAttention(p.status, status) {
 		n.wakeAll()
 	}
 	if status == nil && p.status == nil {
 		return errNoStatus
 	}
-	p.status, p.note, p.heard = cmp.Or(status, p.status), note, n.Elapsed()
-	if p.stopped = p.status.Shy == ShyStopping; len(p.status.Clients) > 0 {
-		p.clientAddr = p.status.Clients[0]
+	p.status, p.gossip, p.lastHeard = cmp.Or(status, p.status), gossip, n.Elapsed()
+	if p.stopped = p.status.NoLeadReason == ReasonStopping; len(p.status.ClientAddrs) > 0 {
+		p.clientAddr = p.status.ClientAddrs[0]
 	}
-	p.offset, p.timed = sent.Sub(n.Now()), true
+	p.clockOffset, p.hasClockOffset = sent.Sub(n.Now()), true
 	for id, addr := range addrs {
-		if other := n.peerLocked(id); !n.hears(other) {
+		if other := n.peerLocked(id); !n.isReachable(other) {
 			other.addr = addr
 		}
 	}
@@ -381,30 +381,30 @@ func (n *Node) onBeat(from NodeID, f *record.Fields) error {
 
 var errNoStatus = errors.New("its status was missed, and comes with the next connection")
 
-func decode(text []byte, v any) error {
+func decodeOptionalJSON(text []byte, v any) error {
 	if len(text) == 0 {
 		return nil
 	}
 	return json.Unmarshal(text, v)
 }
 
-// Exchange attaches the caller's note to this node's heartbeats and returns the notes of the other nodes.
-func (n *Node) Exchange(note []byte) (others [][]byte) {
-	n.note.Store(&note)
+// ExchangeGossip attaches the caller's note to this node's heartbeats and returns the notes of the other nodes.
+func (n *Node) ExchangeGossip(gossip []byte) (others [][]byte) {
+	n.gossip.Store(&gossip)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for id, p := range n.peers {
-		if id != n.Self && n.hears(p) {
-			others = append(others, p.note)
+		if id != n.Self && n.isReachable(p) {
+			others = append(others, p.gossip)
 		}
 	}
 	return others
 }
 
-// Stale returns how long this node may have been missing catalog changes, and whether it has been up to date at any
+// CatalogStaleness returns how long this node may have been missing catalog changes, and whether it has been up to date at any
 // time since it started.
-func (n *Node) Stale() (d time.Duration, ever bool) {
+func (n *Node) CatalogStaleness() (d time.Duration, ever bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.Elapsed() - max(n.current, n.began), n.current > 0
+	return n.Elapsed() - max(n.catalogCurrentAt, n.startedAt), n.catalogCurrentAt > 0
 }

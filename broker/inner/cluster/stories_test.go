@@ -36,7 +36,7 @@ func (w *world) roles(stream string) (leader *machine, followers, others []*mach
 		switch s := p.shard(stream, 0); {
 		case s.Here():
 			leader = p.m
-		case p.catalog.Layout().Lane(s.Lane()).On(p.m.id) != nil:
+		case p.catalog.Layout().Lane(s.Lane()).ReplicaOn(p.m.id) != nil:
 			followers = append(followers, p.m)
 		default:
 			others = append(others, p.m)
@@ -48,11 +48,11 @@ func (w *world) roles(stream string) (leader *machine, followers, others []*mach
 // expect publishes through a machine, and returns how long the answer took.
 func (w *world) expect(m *machine, stream string, a *shard.Append, want shard.Outcome) time.Duration {
 	w.t.Helper()
-	began := time.Now()
+	start := time.Now()
 	if got := m.process.publish(m.process.shard(stream, 0), a)[0]; got != want {
 		w.t.Fatalf("a publish to %s through %s ends with %v, want %v", stream, m.name, got, want)
 	}
-	return time.Since(began)
+	return time.Since(start)
 }
 
 func (w *world) create(name string, shards uint32) {
@@ -76,7 +76,7 @@ func (w *world) moveTo(stream string, m *machine) {
 func (w *world) layout() *placement.Layout { return w.running()[0].catalog.Layout() }
 
 func (w *world) hasCopies(m *machine) bool {
-	return slices.ContainsFunc(w.layout().Lanes, func(l placement.Lane) bool { return l.On(m.id) != nil })
+	return slices.ContainsFunc(w.layout().Lanes, func(l placement.Lane) bool { return l.ReplicaOn(m.id) != nil })
 }
 
 // A publish that waits for its lane holds up none of another lane on the same way.
@@ -119,14 +119,14 @@ func TestDefect1433(t *testing.T) {
 		leader, followers, _ := w.roles("long")
 		w.powerCut(leader)
 		w.powerCut(followers[0])
-		p, began := followers[1].process, time.Now()
+		p, start := followers[1].process, time.Now()
 		w.expect(p.m, "long", one("on its way"), shard.LeaderLost)
 		w.expect(p.m, "long", one("later"), shard.NoLeader)
 		if p.catalog.DeleteStream(p.ctx, "t", "n", "long") == nil {
 			w.t.Error("the catalog has changed without a majority")
 		}
-		if p.node.HandOver(p.ctx); time.Since(began) > 15*time.Second {
-			w.t.Errorf("all that took %v", time.Since(began))
+		if p.node.TransferLeadership(p.ctx); time.Since(start) > 15*time.Second {
+			w.t.Errorf("all that took %v", time.Since(start))
 		}
 	})
 }
@@ -135,17 +135,17 @@ func TestDefect1433(t *testing.T) {
 func TestDefect1434(t *testing.T) {
 	tell(t, 4, func(w *world, _ *books) {
 		leader, _, others := w.roles("long")
-		w.command(func(v *placement.View) (*placement.Step, error) { return v.Pause(true) })
+		w.command(func(v *placement.View) (*placement.Step, error) { return v.SetPaused(true) })
 		lane := leader.process.shard("long", 0).Lane()
 		others[0].stall.Store(int64(300 * time.Millisecond))
 		w.moveTo("long", others[0])
-		w.eventually("the move begins", func() bool { return w.layout().Lane(lane).Moving() })
+		w.eventually("the move begins", func() bool { return w.layout().Lane(lane).IsMoving() })
 		w.powerCut(others[0])
 		w.eventually("it is taken back", func() bool {
 			if took := w.expect(leader, "long", one("meanwhile"), shard.Appended); took > 10*time.Millisecond {
 				w.t.Errorf("a publish has waited for %v", took)
 			}
-			return w.layout().Lane(lane).On(others[0].id) == nil
+			return w.layout().Lane(lane).ReplicaOn(others[0].id) == nil
 		})
 	})
 }
@@ -247,7 +247,7 @@ func TestCopiesAreInThreeZonesAndAreRestored(t *testing.T) {
 		b.open()
 		gone := w.machines[0]
 		start := w.powerCut(gone)
-		if sleep(placement.RestoreAfter - 10*time.Second); !w.hasCopies(gone) {
+		if sleep(placement.ReplaceAfter - 10*time.Second); !w.hasCopies(gone) {
 			w.t.Error("copies are restored early")
 		}
 		startOther := w.powerCut(w.machines[3]) // of the same zone
@@ -265,8 +265,8 @@ func TestSlowLeaderHandsOver(t *testing.T) {
 	tell(t, 3, func(w *world, _ *books) {
 		leader, followers, _ := w.roles("long")
 		leader.stall.Store(int64(50 * time.Millisecond))
-		for began := time.Now(); w.expect(followers[0], "long", one("x"), shard.Appended) > 10*time.Millisecond; {
-			if time.Since(began) > 20*time.Second {
+		for start := time.Now(); w.expect(followers[0], "long", one("x"), shard.Appended) > 10*time.Millisecond; {
+			if time.Since(start) > 20*time.Second {
 				w.t.Fatal("the slow disk still leads")
 			}
 		}
@@ -366,7 +366,7 @@ func TestRecover(t *testing.T) {
 		p, next := others[0].process, map[int]record.Offset{}
 		for i, s := range p.shard("wide", 0).Stream().Shards {
 			p.publish(s, one("before"))
-			if lane := w.layout().Lane(s.Lane()); lane.On(others[0].id) == nil && lane.On(others[1].id) == nil {
+			if lane := w.layout().Lane(s.Lane()); lane.ReplicaOn(others[0].id) == nil && lane.ReplicaOn(others[1].id) == nil {
 				next[i] = record.GenerationOffsets
 			} else {
 				next[i] = 1
@@ -416,7 +416,7 @@ func TestRecoverFromTwoHalves(t *testing.T) {
 		sleep(2 * time.Second)
 		w.kill(followers[0])
 		publish(300)
-		if sleep(time.Second); fresh.process.node.View().Said[fresh.id].Copies[lane].Lacks == 0 {
+		if sleep(time.Second); fresh.process.node.View().Statuses[fresh.id].Replicas[lane].MissingRecords == 0 {
 			w.t.Fatal("the new copy is whole")
 		}
 		for _, m := range w.machines {
@@ -469,13 +469,13 @@ func TestSlowStartAccusesNobody(t *testing.T) {
 		m := w.machines[2]
 		w.stop(m, true)
 		m.stall.Store(int64(5 * time.Second))
-		began, p := time.Now(), w.boot(m)
+		start, p := time.Now(), w.boot(m)
 		<-p.started
 		m.stall.Store(0)
-		if time.Since(began) < 5*time.Second {
+		if time.Since(start) < 5*time.Second {
 			w.t.Fatal("the start was not slow")
 		}
-		for id, away := range p.node.View().Away {
+		for id, away := range p.node.View().Unreachable {
 			if away > time.Second {
 				w.t.Errorf("node %d counts as silent for %v", id, away)
 			}

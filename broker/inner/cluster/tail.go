@@ -17,12 +17,12 @@ import (
 // This file handles replicas that have discarded a log tail, and replicas that have diverged.
 
 // logDiscardedTail logs a tail that recovery has discarded, and the consequence for elections.
-func (n *Node) logDiscardedTail(lane uint64, found *wal.Recovered) {
-	if cut := found.DiscardedTail; cut != nil {
+func (n *Node) logDiscardedTail(lane uint64, recovered *wal.Recovered) {
+	if cut := recovered.DiscardedTail; cut != nil {
 		n.Log.Warn("log: discarded a torn or corrupt tail", "lane", lane, "segment", cut.Segment,
 			"byte", cut.Position, "bytes", cut.Bytes, "synced_groups", cut.SyncedGroups)
 	}
-	if found.Uncertain != nil {
+	if recovered.Uncertain != nil {
 		n.Log.Warn("log: this replica may have lost acknowledged entries; it does not vote for a shorter "+
 			"log until it has heard from a leader or from all other replicas", "lane", lane)
 	}
@@ -37,15 +37,15 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
 	err := fmt.Errorf("%d synced commit groups at byte %d of %s are unreadable and the lane has no other voter, "+
 		"so acknowledged records may be lost; check the disk, and restart the broker "+
 		"to clear this problem", cut.SyncedGroups, cut.Position, cut.Segment)
-	n.Trouble(health.DiskDamaged, "the log tail of "+lane.Name(), err)
+	n.SetFault(health.DiskDamaged, "the log tail of "+lane.Name(), err)
 }
 
 // mustSkipOffsets reports whether a replica that is the only voter by its own log has lost synced
 // groups with offsets of shards. The catalog must name no other voter either, because the lost tail
 // may have added one.
-func mustSkipOffsets(lane *placement.Lane, found *wal.Recovered) bool {
-	lostSynced := found.DiscardedTail != nil && found.DiscardedTail.SyncedGroups > 0
-	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().Alone(found.ReplicaID)
+func mustSkipOffsets(lane *placement.Lane, recovered *wal.Recovered) bool {
+	lostSynced := recovered.DiscardedTail != nil && recovered.DiscardedTail.SyncedGroups > 0
+	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().IsSoleVoter(recovered.ReplicaID)
 }
 
 // attachWithSkippedOffsets closes the log of a lane's only voter, moves its shards past the offsets
@@ -53,9 +53,9 @@ func mustSkipOffsets(lane *placement.Lane, found *wal.Recovered) bool {
 //
 // The log continues in a new term and has no earlier entries to send. A learner therefore receives
 // a snapshot with the new offsets, or stops as diverged if it holds committed entries of the tail.
-func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, found *wal.Recovered) error {
-	dir, opts := n.filesOf(lane)
-	id, term, members := found.ReplicaID, found.Term+1, log.SnapshotOffCore().Members
+func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, recovered *wal.Recovered) error {
+	dir, opts := n.laneFiles(lane)
+	id, term, members := recovered.ReplicaID, recovered.Term+1, log.SnapshotOffCore().Members
 	err := log.Close()
 	if err != nil {
 		return err
@@ -85,11 +85,11 @@ func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, fou
 	}
 	n.Log.Warn("log: new records skip the offsets that the lost tail may have held", "lane", lane.ID,
 		"skipped", uint64(wal.LostOffsets))
-	log, found, err = n.openLog(lane)
+	log, recovered, err = n.openLog(lane)
 	if err != nil {
 		return err
 	}
-	return n.attach(lane, log, found)
+	return n.attach(lane, log, recovered)
 }
 
 // skipOffsets moves the end of every shard in snapshot ahead by wal.LostOffsets. A durable shard that
@@ -104,7 +104,7 @@ func (n *Node) skipOffsets(lane *placement.Lane, snapshot *wal.Snapshot) {
 		if !shard.Stream().Config.Durable || stored[shard.ID()] {
 			continue
 		}
-		first := record.Offset(lane.Lives)*record.GenerationOffsets + shard.Stream().FirstOffset()
+		first := record.Offset(lane.OffsetGeneration)*record.GenerationOffsets + shard.Stream().FirstOffset()
 		at := first + wal.LostOffsets
 		snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
 	}
@@ -113,22 +113,22 @@ func (n *Node) skipOffsets(lane *placement.Lane, snapshot *wal.Snapshot) {
 
 // openLog opens the log of a lane's replica. It logs any tail that recovery discards.
 func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) {
-	log, found, err := wal.Open(n.filesOf(lane))
+	log, recovered, err := wal.Open(n.laneFiles(lane))
 	if err == nil {
-		n.logDiscardedTail(lane.ID, found)
+		n.logDiscardedTail(lane.ID, recovered)
 	}
-	return log, found, err
+	return log, recovered, err
 }
 
-// retired returns consensus.Wish.Retired for the given members of a lane. These are the replicas
+// retiredReplicas returns consensus.Wish.Retired for the given members of a lane. These are the replicas
 // that are marked as lost, and the replicas that the catalog has dropped or replaced.
-func retired(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
+func retiredReplicas(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
 	ends := map[uint64]wal.EntryID{}
 	for _, id := range members {
-		current := lane.On(replicate.NodeOf(id))
-		inCatalog := id < replicate.CopyID(lane.Revision+1, 0) // false if this node's catalog is older
-		switch status := v.Copy(lane, id); {
-		case status.Failed != "" && status.Last != unreadable:
+		current := lane.ReplicaOn(replicate.NodeOf(id))
+		inCatalog := id < replicate.ReplicaID(lane.Revision+1, 0) // false if this node's catalog is older
+		switch status := v.Replica(lane, id); {
+		case status.Failure != "" && status.Last != unreadableLogEnd:
 			ends[id] = status.Last
 		case status.ID == 0 && inCatalog && (current == nil || current.ID > id):
 			ends[id] = wal.EntryID{}
@@ -137,18 +137,18 @@ func retired(v *placement.View, lane *placement.Lane, members []uint64) map[uint
 	return ends
 }
 
-// divergedPrefix starts the name of an empty file that marks a replica as diverged. The node
+// divergedMarkerPrefix starts the name of an empty file that marks a replica as diverged. The node
 // neither opens nor deletes the log in a directory with such a file.
-const divergedPrefix = "diverged-"
+const divergedMarkerPrefix = "diverged-"
 
-func divergedName(id uint64) string { return fmt.Sprintf("%s%x", divergedPrefix, id) }
+func divergedMarkerName(id uint64) string { return fmt.Sprintf("%s%x", divergedMarkerPrefix, id) }
 
 // errStillDiverged is the error for a directory with a diverged marker.
 var errStillDiverged = fmt.Errorf("%w (detected before this start)", replicate.ErrDiverged)
 
 // hasDivergedMarker reports whether names, the files of a lane's directory, include the marker.
 func hasDivergedMarker(names []string) bool {
-	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, divergedPrefix) })
+	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, divergedMarkerPrefix) })
 }
 
 // withDivergedAdvice adds the remedy to an error that wraps consensus.ErrDiverged. It returns
@@ -162,9 +162,9 @@ func (n *Node) withDivergedAdvice(lane *placement.Lane, err error) error {
 		"broker to rebuild the replica", err, LaneDir(n.Dir, lane.ID))
 }
 
-// holdsDiverged reports whether a replica on this node has diverged. The caller holds n.mu.
-func (n *Node) holdsDiverged() bool {
-	for _, c := range n.copies {
+// hasDivergedReplicaLocked reports whether a replica on this node has diverged. The caller holds n.mu.
+func (n *Node) hasDivergedReplicaLocked() bool {
+	for _, c := range n.replicas {
 		if c.diverged {
 			return true
 		}

@@ -102,7 +102,7 @@ func (w *world) corruptTail(_ *books, victim *machine) {
 	}
 	var holders []*machine
 	for _, i := range w.rng.Perm(len(w.machines)) {
-		if m := w.machines[i]; w.layout().Lane(lane).On(m.id) != nil {
+		if m := w.machines[i]; w.layout().Lane(lane).ReplicaOn(m.id) != nil {
 			holders = append(holders, m)
 		}
 	}
@@ -136,9 +136,9 @@ func (w *world) corruptTail(_ *books, victim *machine) {
 	sleep(4 * time.Second)
 }
 
-func (w *world) logged(text string) (found bool) {
-	w.locked(func() { found = strings.Contains(w.log.String(), text) })
-	return found
+func (w *world) logged(text string) (recovered bool) {
+	w.locked(func() { recovered = strings.Contains(w.log.String(), text) })
+	return recovered
 }
 
 // laneRoles returns the leader of a lane and the two other machines of a cluster of three.
@@ -425,7 +425,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				w.boot(keeper)
 				sleep(5 * time.Second)
 				w.rest()
-				if got := len(w.layout().Lane(lane).Members().Voters); got != placement.Copies {
+				if got := len(w.layout().Lane(lane).Members().Voters); got != placement.ReplicationFactor {
 					w.t.Errorf("the lane has %d voters", got)
 				}
 			})

@@ -86,7 +86,7 @@ type process struct {
 // A link is the connections from one process to a node.
 type link struct {
 	to     *process // nil while there is none
-	queues [replicate.Channels]chan packet
+	queues [replicate.NumChannels]chan packet
 }
 
 type packet struct {
@@ -149,9 +149,9 @@ func (w *world) boot(m *machine) *process {
 	}
 	p.ctx, p.end = context.WithCancel(context.Background())
 	sleep(1 + w.chance(m.name, time.Millisecond))
-	began := time.Now()
+	start := time.Now()
 	var err error
-	p.group, err = core.NewGroup(core.Config{Cores: m.cores, Now: func() time.Duration { return time.Since(began) + 1 }})
+	p.group, err = core.NewGroup(core.Config{Cores: m.cores, Now: func() time.Duration { return time.Since(start) + 1 }})
 	w.must(err)
 	m.disk.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind != faultfs.OpSync || p.ctx.Err() != nil {
@@ -176,10 +176,10 @@ func (w *world) boot(m *machine) *process {
 	w.must(err)
 	var lanes []catalog.Lane
 	for i := 0; i < m.cores && state.Layout() == nil; i++ {
-		log, found, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))
+		log, recovered, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))
 		w.must(err)
-		p.hosts[i].AddLane(uint64(i), log, found)
-		lanes = append(lanes, catalog.Lane{ID: uint64(i), Log: found.LogID})
+		p.hosts[i].AddLane(uint64(i), log, recovered)
+		lanes = append(lanes, catalog.Lane{ID: uint64(i), Log: recovered.LogID})
 	}
 	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p})
 	p.group.Start()
@@ -208,7 +208,7 @@ func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Opti
 
 // enter makes the process a node, with something to do before it takes part.
 func (p *process) enter(first func()) {
-	w, m, began := p.w, p.m, time.Now()
+	w, m, start := p.w, p.m, time.Now()
 	var seeds []string
 	for _, other := range w.machines[:min(3, len(w.machines))] {
 		seeds = append(seeds, other.addr)
@@ -220,11 +220,11 @@ func (p *process) enter(first func()) {
 		return a
 	}
 	node := cluster.New(cluster.Config{
-		Self: m.id, Process: w.rng.Uint64(), Version: m.version, Addr: m.addr, Seeds: seeds, Zone: m.zone, Hosts: p.hosts,
-		Catalog: p.catalog, Network: p, Dir: "lanes", Options: p.options(m.disk), Crowded: func() bool { return false },
-		CopyRate: func() int64 { return cmp.Or(m.copyRate.Load(), 64<<20) },
-		Rejoin:   m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(began) + 1000 },
-		May: func(caller []byte, _ *shard.Stream, _ *shard.KeyedRequest) bool {
+		Self: m.id, ProcessID: w.rng.Uint64(), Version: m.version, Addr: m.addr, Seeds: seeds, Zone: m.zone, Hosts: p.hosts,
+		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
+		RepairBytesPerSec: func() int64 { return cmp.Or(m.copyRate.Load(), 64<<20) },
+		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
+		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ *shard.KeyedRequest) bool {
 			return string(caller) != "mallory"
 		},
 		Log: slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{ReplaceAttr: withoutTime})),
@@ -233,7 +233,7 @@ func (p *process) enter(first func()) {
 	w.locked(func() { p.node, m.rejoin = node, false })
 	w.tasks.Go(func() {
 		node.Start()
-		node.Serve([]string{"clients"})
+		node.SetClientAddrs([]string{"clients"})
 		close(p.started)
 	})
 }
@@ -246,7 +246,7 @@ func (w *world) found(m *machine) {
 }
 
 func (m *machine) record() placement.Node {
-	return placement.Node{Name: m.name, Key: fmt.Sprint("key", m.id), Addr: m.addr, Zone: m.zone, Cores: m.cores}
+	return placement.Node{Name: m.name, KeyFingerprint: fmt.Sprint("key", m.id), Addr: m.addr, Zone: m.zone, Cores: m.cores}
 }
 
 // join lets a machine with an empty disk in.
@@ -258,7 +258,7 @@ func (w *world) join(m *machine) {
 			return false
 		}
 		m.id = cmp.Or(m.id, cluster.NodeID(len(p.catalog.Layout().Nodes)+1))
-		_, err := p.node.Do(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Admit(m.record()) })
+		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Admit(m.record()) })
 		m.journal = [][]byte{p.catalog.Snapshot()}
 		return err == nil
 	})
@@ -298,7 +298,7 @@ func (w *world) stop(m *machine, power bool) {
 		for _, other := range w.running() {
 			if other.node != nil && other.m.id != m.id {
 				sleep(w.chance(other.m.name, time.Millisecond))
-				other.node.Lost(m.id, true)
+				other.node.OnDisconnect(m.id, true)
 			}
 		}
 	}
@@ -380,7 +380,7 @@ func (p *process) dial(to cluster.NodeID, k *link) {
 
 // connect carries frames until one of them is lost, as TCP does: then the connections end, after a while.
 func (p *process) connect(k *link, peer *process) {
-	w, broken := p.w, make(chan time.Duration, replicate.Channels+1)
+	w, broken := p.w, make(chan time.Duration, replicate.NumChannels+1)
 	var over atomic.Bool
 	w.locked(func() {
 		k.to = peer
@@ -399,7 +399,7 @@ func (p *process) connect(k *link, peer *process) {
 			})
 		}
 	})
-	p.node.Connected(peer.node.Self)
+	p.node.OnConnect(peer.node.Self)
 	stop := context.AfterFunc(p.ctx, func() { broken <- 0 })
 	sleep(<-broken)
 	stop()
@@ -409,7 +409,7 @@ func (p *process) connect(k *link, peer *process) {
 			close(queue)
 		}
 	})
-	p.node.Lost(peer.node.Self, false)
+	p.node.OnDisconnect(peer.node.Self, false)
 }
 
 func (p *process) deliver(peer *process, frame []byte) (ok bool) {
@@ -435,11 +435,11 @@ func (w *world) must(err error) {
 // eventually waits for three minutes at most.
 func (w *world) eventually(what string, so func() bool) {
 	w.t.Helper()
-	for began := time.Now(); !so(); sleep(50*time.Millisecond + time.Since(began)/10 + w.chance(what, time.Millisecond)) {
-		if time.Since(began) > 3*time.Minute {
+	for start := time.Now(); !so(); sleep(50*time.Millisecond + time.Since(start)/10 + w.chance(what, time.Millisecond)) {
+		if time.Since(start) > 3*time.Minute {
 			for _, p := range w.running() {
 				w.say("%s: %+v", p.m.name, p.node.Report())
-				w.say("%s: %+v", p.m.name, p.node.View().Said[p.m.id])
+				w.say("%s: %+v", p.m.name, p.node.View().Statuses[p.m.id])
 			}
 			w.t.Fatalf("in three minutes it has not happened that %s", what)
 		}

@@ -158,7 +158,7 @@ func (hl *Lane) AdoptOffCore(members replicate.Members) (err error) {
 // AttachOffCore attaches a copy, as returned by wal.Open, to a lane that has none.
 func (hl *Lane) AttachOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
 	failed := hl.host.call(func(*core.Loop) {
-		var made *replicate.Copy
+		var made *replicate.Replica
 		if made, err = replicate.New(log, found, (*machine)(hl)); err == nil {
 			hl.copy = made
 			hl.opened.Store(log)
@@ -182,7 +182,7 @@ func (hl *Lane) DetachOffCore() error {
 
 // An Order is what a node knows about a lane that its host does not.
 type Order struct {
-	replicate.Wish
+	replicate.DesiredState
 	Route Route // of another node
 	// Silent are the nodes that are not heard from.
 	Silent []NodeID
@@ -195,7 +195,7 @@ type Order struct {
 
 // SteerOffCore gives each of the host's lanes its Order and returns their statuses. doubted means that this node's
 // clock may be wrong, which suspends expiry by age.
-func (h *Host) SteerOffCore(lanes []*Lane, orders []Order, doubted bool) (all []replicate.CopyStatus, err error) {
+func (h *Host) SteerOffCore(lanes []*Lane, orders []Order, doubted bool) (all []replicate.ReplicaStatus, err error) {
 	err = h.call(func(l *core.Loop) {
 		h.doubted = doubted
 		for i, hl := range lanes {
@@ -205,7 +205,7 @@ func (h *Host) SteerOffCore(lanes []*Lane, orders []Order, doubted bool) (all []
 	return all, err
 }
 
-func (hl *Lane) steer(l *core.Loop, o *Order) replicate.CopyStatus {
+func (hl *Lane) steer(l *core.Loop, o *Order) replicate.ReplicaStatus {
 	if hl.role >= resigning {
 		route := o.Route
 		if route.Term <= hl.over {
@@ -217,19 +217,19 @@ func (hl *Lane) steer(l *core.Loop, o *Order) replicate.CopyStatus {
 		hl.recall()
 	}
 	if hl.copy == nil {
-		return replicate.CopyStatus{}
+		return replicate.ReplicaStatus{}
 	}
 	log := hl.Log()
 	hl.unfit = o.Unfit
 	hl.hopeless.Store(o.Hopeless && o.Life == hl.life)
 	if (!hl.whole || log.HasCorruptionOffCore()) && !hl.loading {
-		hl.whole = hl.copy.Placed() && (len(log.MissingRangesOffCore()) == 0 || hl.hopeless.Load())
+		hl.whole = hl.copy.Initialized() && (len(log.MissingRangesOffCore()) == 0 || hl.hopeless.Load())
 	}
 	log.SetQuorumLowOnDisk(o.Crowded)
-	hl.copy.Steer(o.Wish)
-	return replicate.CopyStatus{
-		Status: hl.copy.Status(), Core: l.ID(), Serving: hl.role == leading && hl.copy.Leads() == hl.term, Life: hl.life,
-		Whole: hl.whole && (len(hl.unloaded) == 0 || hl.role == leading), Placed: hl.copy.Placed(), Err: hl.copy.Err(),
+	hl.copy.Reconcile(o.DesiredState)
+	return replicate.ReplicaStatus{
+		Status: hl.copy.Status(), Core: l.ID(), Serving: hl.role == leading && hl.copy.LeaderTerm() == hl.term, Generation: hl.life,
+		InSync: hl.whole && (len(hl.unloaded) == 0 || hl.role == leading), Initialized: hl.copy.Initialized(), Err: hl.copy.Err(),
 	}
 }
 
@@ -253,7 +253,7 @@ func (h *Host) LostOffCore(node NodeID, dead bool) {
 
 // elect starts an election without waiting for the election timeout. The first candidate depends on the lane.
 func (hl *Lane) elect(l *core.Loop) {
-	left := hl.copy.Forget()
+	left := hl.copy.ForgetLeader()
 	place := slices.IndexFunc(left, func(id uint64) bool { return replicate.NodeOf(id) == hl.host.peers.Self() })
 	if place < 0 {
 		return

@@ -41,8 +41,8 @@ const MemoryEpochOffsets, MemoryEpochs = 1 << 40, 1<<12 - 1
 // A membership is what a Lane has in a cluster.
 type membership struct {
 	role     role
-	copy     *replicate.Copy // nil when there is none here
-	adopted  uint64          // id of the copy that the log becomes
+	copy     *replicate.Replica // nil when there is none here
+	adopted  uint64             // id of the copy that the log becomes
 	shards   map[uint64]*Shard
 	route    atomic.Pointer[Route]
 	over     wal.Term      // the newest term whose leader is known to serve no more
@@ -56,7 +56,7 @@ type membership struct {
 	hopeless atomic.Bool       // the latter
 	life     uint64            // counts the times that nothing known of the log held any more
 	unfit    bool              // see Order
-	told     replicate.Outline // when the node was last told of a change
+	told     replicate.Summary // when the node was last told of a change
 
 	detours  []detour // see forward.go
 	sent     int      // of these, the first so many were forwarded
@@ -80,7 +80,7 @@ func (hl *Lane) agree(l *core.Loop) (did int) {
 	}
 	did = hl.copy.Work()
 	hl.answer(l)
-	term, ended := hl.copy.Leads(), hl.copy.Err() != nil
+	term, ended := hl.copy.LeaderTerm(), hl.copy.Err() != nil
 	switch {
 	case hl.role == adopting && term != 0:
 		hl.lead(l, term)
@@ -96,7 +96,7 @@ func (hl *Lane) agree(l *core.Loop) (did int) {
 		hl.lead(l, term)
 		did++
 	}
-	if now := hl.copy.Outline(); now != hl.told {
+	if now := hl.copy.Summary(); now != hl.told {
 		hl.told = now
 		hl.host.peers.Changed()
 	}
@@ -299,12 +299,12 @@ func (hl *Lane) confirmReads(l *core.Loop) (n int) {
 	for ; n < len(hl.reads); n++ {
 		ok := hl.role == leading && hl.reads[n].term == hl.term
 		if ok && hl.reads[n].number == 0 {
-			number := hl.copy.Confirm()
+			number := hl.copy.StartReadIndex()
 			for i := range hl.reads[n:] {
 				hl.reads[n+i].number = number
 			}
 		}
-		if ok && hl.reads[n].number > hl.copy.Confirmed() {
+		if ok && hl.reads[n].number > hl.copy.ConfirmedReadIndex() {
 			break
 		}
 		hl.reads[n].then.OnConfirmed(l, ok)
