@@ -45,18 +45,18 @@ func (b *Broker) openSessions(state *catalog.State) error {
 		b.open.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
 	}
 	b.providers = jwks.New(jwks.Config{
-		Now: c.Now, Changed: func() { b.sessions.Changed("") }, Loopback: !c.public, Private: c.OIDCAllowPrivate,
+		Now: c.Now, OnKeysChanged: func() { b.sessions.Invalidate("") }, AllowLoopback: !c.public, AllowPrivate: c.OIDCAllowPrivate,
 	})
 	b.sessions = auth.NewSessions(auth.Config{
-		Any:          b.open.Load,
-		Gate:         b.member.gate,
-		Secrets:      b.signing.byNumber,
-		AdminKey:     func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
-		ClientCAs:    b.files.signers.Load,
-		ProviderKeys: b.providers.Keys,
-		Algorithms:   c.algorithms,
-		MaxAge:       max(c.SessionMaxAge, 0),
-		Turn:         verifyInTurn(runtime.GOMAXPROCS(0)),
+		AllowAll:          b.open.Load,
+		LocalCheck:        b.member.gate,
+		Secrets:           b.signing.byNumber,
+		AdminKeyHash:      func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
+		ClientCAs:         b.files.signers.Load,
+		ProviderKeys:      b.providers.Keys,
+		Algorithms:        c.algorithms,
+		ExpiryGrace:       max(c.SessionMaxAge, 0),
+		AcquireVerifySlot: verifyInTurn(runtime.GOMAXPROCS(0)),
 	}, func(tenant string, look func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, look) })
 	return nil
 }
@@ -105,7 +105,7 @@ func (b *Broker) accessChanged(tenant string) {
 			}
 		}
 	}
-	b.sessions.Changed(tenant)
+	b.sessions.Invalidate(tenant)
 	b.server.QuotaChanged(tenant)
 }
 
@@ -123,7 +123,7 @@ func (b *Broker) tend() {
 		b.sessions.Sweep(b.config.Now())
 		b.server.MeasureUsage()
 		b.member.tend()
-		b.providers.Keep(b.catalog.Issuers())
+		b.providers.Refresh(b.catalog.Issuers())
 		if b.elapsed()-read >= rereadInterval {
 			read = b.elapsed()
 			b.reread()
@@ -178,7 +178,7 @@ func (b *Broker) useCredentials(files credentialFiles, err error) {
 	}
 	if revokes {
 		b.log.Info("the signers of clients' certificates, or the administrator's key, have changed")
-		b.sessions.Changed("")
+		b.sessions.Invalidate("")
 	}
 	var trouble *string
 	if err != nil {
@@ -205,7 +205,7 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 	}
 	if !leaked && len(b.signing.byNumber()) >= maxSigningSecrets {
 		return &catalog.LimitError{
-			What: "signing secrets", Limit: maxSigningSecrets,
+			Resource: "signing secrets", Limit: maxSigningSecrets,
 			Hint: "wait until the older secrets expire, or rotate them as leaked, which drops them",
 		}
 	}
@@ -217,7 +217,7 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 		return err
 	}
 	err := b.signing.rotate(b.config.Now(), leaked)
-	b.sessions.Changed("")
+	b.sessions.Invalidate("")
 	return err
 }
 

@@ -166,8 +166,8 @@ func TestFirstIdentityClosesTheDoor(t *testing.T) {
 		b.Catalog().ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
 			now := b.config.Now()
 			var err error
-			text, err = b.sessions.Credentials().Mint(tenant, rbac.Identity{Principal: "key:ann", Via: "key:ann"},
-				[]string{auth.Broker}, now, now.Add(auth.Life))
+			text, err = b.sessions.Config().Mint(tenant, rbac.Identity{Principal: "key:ann", Via: "key:ann"},
+				[]string{auth.AudienceBroker}, now, now.Add(auth.TokenLifetime))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -175,7 +175,7 @@ func TestFirstIdentityClosesTheDoor(t *testing.T) {
 		return text
 	}
 	good := func(text string) bool {
-		s, err := b.sessions.Open(auth.Presented{Tenant: DefaultName, Token: text, Audience: auth.Broker}, b.config.Now())
+		s, err := b.sessions.Open(auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker}, b.config.Now())
 		if err == nil {
 			b.sessions.Close(s)
 		}
@@ -225,9 +225,9 @@ func TestSigningSecrets(t *testing.T) {
 	if len(one) != 32 || string(s.byNumber()[1]) != string(one) || string(s.byNumber()[2]) == string(one) {
 		t.Errorf("%v", s.byNumber())
 	}
-	check("before the end of its tokens", s.retire(certTime.Add(auth.Life-time.Second)), 2, 0)
-	check("after it", s.retire(certTime.Add(auth.Life)), 2, 1)
-	check("after the last session", s.retire(certTime.Add(auth.Life+time.Hour)), 1, 0)
+	check("before the end of its tokens", s.retire(certTime.Add(auth.TokenLifetime-time.Second)), 2, 0)
+	check("after it", s.retire(certTime.Add(auth.TokenLifetime)), 2, 1)
+	check("after the last session", s.retire(certTime.Add(auth.TokenLifetime+time.Hour)), 1, 0)
 	check("leaked", s.rotate(certTime, true), 1, 0)
 	if s.byNumber()[3] == nil {
 		t.Errorf("a number was used again: %v", s.byNumber())
@@ -291,7 +291,7 @@ func TestFilesAreReadAgain(t *testing.T) {
 		return string(chainPEM(tls.Certificate{Certificate: [][]byte{c.ConnectionState().PeerCertificates[0].Raw}}))
 	}
 	admin := func(key string) bool {
-		_, err := b.sessions.Open(auth.Presented{Token: strings.Repeat(key, 32)}, now)
+		_, err := b.sessions.Open(auth.Request{Token: strings.Repeat(key, 32)}, now)
 		return err == nil
 	}
 	if served() != string(pairs[0][0]) || !admin("a") || admin("b") || len(faultTexts(b)) != 0 {

@@ -258,7 +258,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	}
 	b.subscribers = &subscriberWatch{server: b.server, log: b.log}
 	b.watch = startWatchdog(b.snapshot, b.log, c.OnStall, b.subscribers.check)
-	b.providers.Keep(b.catalog.Issuers())
+	b.providers.Refresh(b.catalog.Issuers())
 	b.tending.Go(b.tend)
 	b.tending.Go(b.copyAudit)
 	b.monitor.start(b)

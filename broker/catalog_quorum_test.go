@@ -48,13 +48,13 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: shards,
 		}
 	}
-	bar := rbac.Change{Bar: "cert:shop"}
+	bar := rbac.Change{Deny: "cert:shop"}
 	before := f.brokers["c"].catalog
 	f.must(before.CreateWhole(f.ctx, stream("deleted", 1)))
 	f.must(second(before.ChangeAccess(f.ctx, root, DefaultName, bar)))
 	f.stop("c")
 	current := f.brokers["a"].catalog
-	unbar := rbac.Change{Bar: "cert:shop", Remove: true}
+	unbar := rbac.Change{Deny: "cert:shop", Remove: true}
 	f.must(second(current.ChangeAccess(f.ctx, root, DefaultName, unbar)))
 	f.must(current.DeleteStream(f.ctx, DefaultName, DefaultName, "deleted"))
 	f.must(current.CreateWhole(f.ctx, stream("created", 1)))

@@ -371,7 +371,7 @@ func (m *membership) tend() {
 	m.savePeers()
 	m.b.server.ShareUsage(n.ExchangeGossip)
 	if stale := most > 0 && m.staleFor(n) > most; m.stale.Swap(stale) != stale {
-		m.b.sessions.Changed("")
+		m.b.sessions.Invalidate("")
 	}
 }
 
@@ -392,10 +392,10 @@ func (m *membership) staleFor(n *cluster.Node) time.Duration {
 const staleText = "this broker has not heard of its cluster's majority for longer than access_stale_max, and lets " +
 	"nobody in whose rights may have been taken since"
 
-// gate is identity.Config.Gate.
+// gate is identity.Config.LocalCheck.
 func (m *membership) gate(c *auth.Credential) error {
 	if m.stale.Load() && !c.Root {
-		return fmt.Errorf("%w: %s; %w", auth.ErrEnded, staleText, auth.ErrBusy)
+		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleText, auth.ErrBusy)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
 		if m.IsDenied(c.Tenant, subject) {
@@ -414,7 +414,7 @@ func (m *membership) SetDenied(tenant, subject string, barred bool) error {
 	if err := m.setBar(tenant, subject, barred); err != nil {
 		return err
 	}
-	m.b.sessions.Changed(tenant)
+	m.b.sessions.Invalidate(tenant)
 	return nil
 }
 
@@ -433,9 +433,9 @@ func (m *membership) setBar(tenant, subject string, barred bool) error {
 	case exists:
 	case m.barCount >= maxLocalBars:
 		return &rbac.LimitError{
-			What:  "local bars of a broker",
-			Limit: maxLocalBars,
-			Hint:  "lift one with `felix cluster deny --remove SUBJECT`, or use `felix access deny`",
+			Resource: "local bars of a broker",
+			Limit:    maxLocalBars,
+			Hint:     "lift one with `felix cluster deny --remove SUBJECT`, or use `felix access deny`",
 		}
 	default:
 		m.barred.Store(key, true)

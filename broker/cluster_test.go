@@ -619,9 +619,9 @@ func TestAccessInACluster(t *testing.T) {
 	f.fill(f.dial("c", key), 0, 5)
 	f.must(change(rbac.Change{Key: &rbac.Key{Name: "eve", Hash: make([]byte, 32)}}))
 	f.must(change(rbac.Change{Grouping: &rbac.Grouping{User: "key:eve", Role: "role:admin"}}))
-	f.must(change(rbac.Change{Bar: "key:ann"}))
+	f.must(change(rbac.Change{Deny: "key:ann"}))
 	f.await("the bar holds at b", func() bool { return !letsIn("b") })
-	f.must(change(rbac.Change{Bar: "key:ann", Remove: true}))
+	f.must(change(rbac.Change{Deny: "key:ann", Remove: true}))
 
 	f.stop("a", "b")
 	for _, barred := range []bool{true, false} {
@@ -630,7 +630,7 @@ func TestAccessInACluster(t *testing.T) {
 			t.Errorf("barred %v, and c does otherwise", barred)
 		}
 	}
-	f.refused(change(rbac.Change{Bar: "key:bob"}), "majority")
+	f.refused(change(rbac.Change{Deny: "key:bob"}), "majority")
 	f.await("c has gone stale", func() bool { return !letsIn("c") })
 	f.must(f.start("a"))
 	f.await("c is current again", func() bool { return letsIn("c") })

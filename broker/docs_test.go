@@ -36,7 +36,7 @@ func problemsDocument() string {
 		"effects.\n`felix doctor` lists those of now with the commands to type. " +
 		"`felix explain CODE` prints a page of these.\n"
 	for _, k := range health.Kinds {
-		text += "\n## " + string(k.Code) + "\n\n" + k.Page()
+		text += "\n## " + string(k.Code) + "\n\n" + k.HelpPage()
 	}
 	return text
 }
@@ -51,7 +51,7 @@ func operationsDocument(t *testing.T) string {
 	text, _, _ := strings.Cut(string(page), head)
 	text += head
 	for _, k := range health.Kinds {
-		text += fmt.Sprintf("| [%s](problems.md#%[1]s) | %s | %s |\n", k.Code, k.Begins, k.Cure)
+		text += fmt.Sprintf("| [%s](problems.md#%[1]s) | %s | %s |\n", k.Code, k.Begins, k.Remediation)
 	}
 	return text
 }

@@ -87,7 +87,7 @@ func (m *membership) Invite(auto bool) (made admin.Invitation, err error) {
 	}
 	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool { return now.Sub(v.Expires) > invitationLife })
 	if len(m.invitations) >= maxInvitations {
-		return made, &catalog.LimitError{What: "invitations", Limit: maxInvitations, Hint: "use one, or wait for an hour"}
+		return made, &catalog.LimitError{Resource: "invitations", Limit: maxInvitations, Hint: "use one, or wait for an hour"}
 	}
 	if m.Node() == nil {
 		if err := m.found(); err != nil {

@@ -333,7 +333,7 @@ var defaults = Config{
 	Cluster:       Cluster{StaleMax: 12 * time.Hour, CopyRate: 256 << 20},
 	DrainTimeout:  25 * time.Second,
 	SessionMaxAge: 12 * time.Hour,
-	TokenLife:     auth.Life,
+	TokenLife:     auth.TokenLifetime,
 	DrainLinger:   100 * time.Millisecond,
 	Log:           Log{SyncInterval: 250 * time.Millisecond},
 	Limits:        Limits{}.WithDefaults(),

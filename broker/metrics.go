@@ -218,7 +218,7 @@ func (b *Broker) healthMetrics(emit emitter) {
 		}
 		emit("felix_disk_full_in_seconds", fullIn)
 	}
-	for core, load := range r.Broker.Cores {
+	for core, load := range r.Broker.CoreLoads {
 		labelled(emit, "core", uint64(core))("felix_core_load_ratio", load)
 	}
 	trafficMetrics(r.Streams, emit)

@@ -26,26 +26,26 @@ func streamLabels(tenant, namespace, stream string) string {
 	return fmt.Sprintf("tenant=%q,namespace=%q,stream=%q", tenant, namespace, stream)
 }
 
-// trafficMetrics names the first health.Busiest streams, and merges the others.
+// trafficMetrics names the first health.MaxBusiestStreams streams, and merges the others.
 func trafficMetrics(streams []health.Stream, emit emitter) {
 	traffic := func(labels string, t health.Traffic) {
 		of := "{" + labels + "}"
-		emit("felix_stream_in_records_per_second"+of, t.In)
-		emit("felix_stream_in_bytes_per_second"+of, t.InBytes)
-		emit("felix_stream_out_records_per_second"+of, t.Out)
+		emit("felix_stream_in_records_per_second"+of, t.InRecordsPerSec)
+		emit("felix_stream_in_bytes_per_second"+of, t.InBytesPerSec)
+		emit("felix_stream_out_records_per_second"+of, t.OutRecordsPerSec)
 		emit("felix_stream_ack_p99_seconds"+of, float64(t.AckP99))
-		emit("felix_stream_lag_seconds"+of, float64(t.Behind))
+		emit("felix_stream_lag_seconds"+of, float64(t.Lag))
 		emit("felix_stream_stored_bytes"+of, float64(t.StoredBytes))
 	}
 	var rest health.Traffic
 	for i := range streams {
-		if s := &streams[i]; i < health.Busiest {
+		if s := &streams[i]; i < health.MaxBusiestStreams {
 			traffic(streamLabels(s.Tenant, s.Namespace, s.Stream), s.Traffic)
 		} else {
 			rest.Add(s.Traffic)
 		}
 	}
-	if len(streams) > health.Busiest {
+	if len(streams) > health.MaxBusiestStreams {
 		traffic(streamLabels(flx.OverflowTenant, flx.OverflowTenant, flx.OverflowTenant), rest)
 	}
 }
@@ -76,10 +76,10 @@ func (b *Broker) contentMetrics(ctx context.Context, emit emitter) {
 // namedStreams returns the busiest streams. Where all fit, the oldest come first, so that series do not come and go.
 func (b *Broker) namedStreams() (named []*shard.Stream) {
 	measured := b.monitor.report().Streams
-	if len(measured) <= health.Busiest {
-		return oldest(b.catalog, health.Busiest)
+	if len(measured) <= health.MaxBusiestStreams {
+		return oldest(b.catalog, health.MaxBusiestStreams)
 	}
-	for _, m := range measured[:health.Busiest] {
+	for _, m := range measured[:health.MaxBusiestStreams] {
 		if s, err := b.catalog.Stream(m.Tenant, m.Namespace, m.Stream); err == nil { // else it was just deleted
 			named = append(named, s)
 		}

@@ -121,7 +121,7 @@ func TestScrapeTellsProblemsWithoutTheLog(t *testing.T) {
 }
 
 func TestMetricsMergeTheRest(t *testing.T) {
-	streams := slices.Repeat([]health.Stream{{Traffic: health.Traffic{In: 2, Behind: 7}}}, health.Busiest+3)
+	streams := slices.Repeat([]health.Stream{{Traffic: health.Traffic{InRecordsPerSec: 2, Lag: 7}}}, health.MaxBusiestStreams+3)
 	got := map[string]float64{}
 	trafficMetrics(streams, func(series string, value float64) { got[series] = value })
 	const rest = `{tenant="_overflow",namespace="_overflow",stream="_overflow"}`
@@ -148,7 +148,7 @@ func everySample(t *testing.T) (set sampleSet) {
 // metricsDocument lists the table with the labels that brokers emit. It fails for a row that nothing emits, and for a
 // series of ours without a row.
 func metricsDocument(t *testing.T) string {
-	set, text := everySample(t), fmt.Sprintf(metricsPreface, health.Busiest, maxShardMetrics, maxGroupMetrics,
+	set, text := everySample(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, maxShardMetrics, maxGroupMetrics,
 		maxCacheMetrics)
 	for _, section := range allMetrics {
 		text += "\n## " + section.subject + "\n\n| metric | labels | type | unit | what it is |\n|---|---|---|---|---|\n"

@@ -33,13 +33,13 @@ type monitor struct {
 	status  atomic.Pointer[health.Status] // of other brokers it has the brief reports only
 
 	// Owned by run.
-	judge   health.Judge
+	judge   health.Evaluator
 	machine machineGauge
 	briefs  map[string]brief // by broker
 	lacks   trend            // records that copies are still to fetch
 
 	blocked atomic.Pointer[blockedUDP]
-	emptied sync.Map // names of members, see health.Broker.Emptied
+	emptied sync.Map // names of members, see health.Broker.DataLost
 
 	wholeMu        sync.Mutex     // held while whole is made
 	whole, wholeOf *health.Status // with all streams and subscribers, and the status that it completes
@@ -52,7 +52,7 @@ const monitorPatience = 500 * time.Millisecond
 func (m *monitor) start(b *Broker) {
 	m.b, m.briefs = b, map[string]brief{}
 	m.openHistory()
-	m.machine.init(b, health.Seconds(m.history.Usual(b.config.Now())["baseline_sync"]))
+	m.machine.init(b, health.Seconds(m.history.Baseline(b.config.Now())["baseline_sync"]))
 	m.traffic.Store(new(traffic))
 	m.assess()
 	asks, judged := make(chan chan struct{}), make(chan *health.Status, 1)
@@ -106,17 +106,17 @@ func (m *monitor) assess() *health.Status {
 
 	s := m.mergePeers(own)
 	s.Self, s.Time = own.Broker.Name, m.b.config.Now().UTC()
-	begun, ended := m.judge.Judge(s, m.b.elapsed())
-	m.history.Backdate(s.Problems)
-	s.Figures["problems"], s.Figures["baseline_sync"] = float64(len(s.Problems)), float64(own.Broker.Disk.UsualSync)
-	s.Usual = m.history.Usual(s.Time)
+	begun, ended := m.judge.Evaluate(s, m.b.elapsed())
+	m.history.RestoreStartTimes(s.Problems)
+	s.Metrics["problems"], s.Metrics["baseline_sync"] = float64(len(s.Problems)), float64(own.Broker.Disk.BaselineSync)
+	s.Baseline = m.history.Baseline(s.Time)
 	for _, p := range begun {
 		level := slog.LevelWarn
 		if p.Severity == health.ActNow {
 			level = slog.LevelError
 		}
 		m.b.log.Log(context.Background(), level, "problem begins: "+p.Text, "code", p.Code, "severity", p.Severity,
-			"impact", p.Stake, "advice", p.Advice, "command", p.Command)
+			"impact", p.Impact, "advice", p.Advice, "command", p.Command)
 	}
 	for _, p := range ended {
 		m.b.log.Info("problem ends: "+p.Text, "code", p.Code, "lasted", p.Until.Sub(p.Since).Round(time.Second).String())
@@ -188,25 +188,25 @@ func (b *Broker) faults() []health.Fault {
 		}
 	}
 	add(health.CoreStalled, b.subscribers.warnings()...)
-	add(health.DiskDamaged, slices.Concat(b.store.troubles(), b.store.damaged())...)
-	add(health.IssuerDown, b.providers.Troubles(b.catalog.Issuers())...)
-	add(health.AuditWaiting, *cmp.Or(b.auditTrouble.Load(), new(string)))
+	add(health.DiskCorrupt, slices.Concat(b.store.troubles(), b.store.damaged())...)
+	add(health.IssuerDown, b.providers.FetchErrors(b.catalog.Issuers())...)
+	add(health.AuditBacklog, *cmp.Or(b.auditTrouble.Load(), new(string)))
 	if trouble := b.files.trouble.Load(); trouble != nil {
-		add(health.ConfigRefused, *trouble+"; the one before is still used")
+		add(health.ConfigNotApplied, *trouble+"; the one before is still used")
 	}
-	add(health.ConfigRefused, b.reloads.unmet.Load().refused...)
+	add(health.ConfigNotApplied, b.reloads.unmet.Load().refused...)
 	if b.open.Load() {
-		add(health.AccessOpen, b.openWarnings()...)
+		add(health.AuthDisabled, b.openWarnings()...)
 	} else {
-		add(health.ConfigRefused, b.openWarnings()...)
+		add(health.ConfigNotApplied, b.openWarnings()...)
 	}
 	for i := range faults {
-		faults[i].Grave = n == nil // no other copy stands in
+		faults[i].Critical = n == nil // no other copy stands in
 	}
 	if n != nil {
 		faults = append(faults, n.Faults()...)
 	}
-	return health.Abridge(faults, maxFaults)
+	return health.TruncateFaults(faults, maxFaults)
 }
 
 // Problem is something that is wrong with a broker or its cluster. docs/problems.md has the kinds.

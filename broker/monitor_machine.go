@@ -55,31 +55,31 @@ func (g *machineGauge) measure(t *traffic) health.Broker {
 	stats, pressure, cert := b.Stats(), b.server.Pressure(), b.files.cert.Load()
 	leaf := cert.pair.Leaf
 	m := health.Broker{
-		Name: b.id.nodeID, State: "active", Leads: len(stats.Lanes), Version: Version(), PID: os.Getpid(),
-		Up: health.SecondsOf(g.at), Figures: g.figures(t, &stats, &pressure), Memory: pressure.Memory, CPU: g.cpu(),
-		ClockStep: health.SecondsOf(b.wall().Round(0).Sub(b.config.Now())), Refusals: pressure.Refusals, Faults: b.faults(),
-		Limits: slices.Concat(pressure.Limits, t.limits, openFiles()), Pending: b.reloads.unmet.Load().pending,
+		Name: b.id.nodeID, State: "active", LedLanes: len(stats.Lanes), Version: Version(), PID: os.Getpid(),
+		Uptime: health.SecondsOf(g.at), Metrics: g.figures(t, &stats, &pressure), Memory: pressure.Memory, CPU: g.cpu(),
+		ClockStep: health.SecondsOf(b.wall().Round(0).Sub(b.config.Now())), Rejections: pressure.Refusals, Faults: b.faults(),
+		Limits: slices.Concat(pressure.Limits, t.limits, openFiles()), PendingSettings: b.reloads.unmet.Load().pending,
 		Certificate: health.Certificate{
 			File: cert.file, Name: append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0], Expires: leaf.NotAfter,
-			Own: b.config.TLSCert == "",
+			SelfSigned: b.config.TLSCert == "",
 		},
 	}
 	for i, loop := range b.group.Loops() {
-		m.Cores = append(m.Cores, min(g.rate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds()), 1))
+		m.CoreLoads = append(m.CoreLoads, min(g.rate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds()), 1))
 	}
 	for tenant, times := range pressure.HeldBack {
-		m.Quotas = append(m.Quotas, health.Quota{Tenant: tenant, Times: float64(times) / (g.at - before).Seconds()})
+		m.ThrottledTenants = append(m.ThrottledTenants, health.ThrottledTenant{Tenant: tenant, ThrottledPerSec: float64(times) / (g.at - before).Seconds()})
 	}
-	m.Disk, m.UDP = g.disk(t, stats.Lanes, m.Figures), g.udp(&pressure, m.Figures)
-	m.Figures["busiest_core"], m.Figures["starved"] = slices.Max(m.Cores), max(m.CPU.Stolen, m.CPU.Throttled)
+	m.Disk, m.UDP = g.disk(t, stats.Lanes, m.Metrics), g.udp(&pressure, m.Metrics)
+	m.Metrics["busiest_core"], m.Metrics["starved"] = slices.Max(m.CoreLoads), max(m.CPU.Stolen, m.CPU.Throttled)
 	return m
 }
 
-func (g *machineGauge) figures(t *traffic, s *Stats, p *flx.Pressure) health.Figures {
+func (g *machineGauge) figures(t *traffic, s *Stats, p *flx.Pressure) health.Metrics {
 	var used unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &used) // it fails for other arguments only
-	f := health.Figures{
-		"in": t.total.In, "in_bytes": t.total.InBytes, "out": t.total.Out, "lag": float64(t.total.Behind),
+	f := health.Metrics{
+		"in": t.total.InRecordsPerSec, "in_bytes": t.total.InBytesPerSec, "out": t.total.OutRecordsPerSec, "lag": float64(t.total.Lag),
 		"ack_p50": t.acks.Quantile(0.5).Seconds(), "ack_p99": t.acks.Quantile(0.99).Seconds(),
 		"stored": float64(t.total.StoredBytes), "subscribers": float64(len(t.subscribers)),
 		"clients": float64(s.Connections), "waiting": float64(s.SlotsWaiting), "memory": float64(p.Memory.Bytes),
@@ -98,8 +98,8 @@ func (g *machineGauge) figures(t *traffic, s *Stats, p *flx.Pressure) health.Fig
 	return f
 }
 
-func (g *machineGauge) disk(t *traffic, lanes []LaneStats, f health.Figures) health.Disk {
-	d := health.Disk{Path: g.b.dir.path, Biggest: t.biggest, Hung: g.b.watch.lasted(health.DiskSlow) > watchInterval}
+func (g *machineGauge) disk(t *traffic, lanes []LaneStats, f health.Metrics) health.Disk {
+	d := health.Disk{Path: g.b.dir.path, Largest: t.biggest, Hung: g.b.watch.lasted(health.DiskSlow) > watchInterval}
 	var written, syncs, own float64
 	for _, lane := range lanes {
 		written, syncs = written+float64(lane.LogBytes+lane.ZeroedBytes), syncs+float64(lane.Syncs)
@@ -142,14 +142,14 @@ func (g *machineGauge) timeSyncs(d *health.Disk, writtenRate float64) {
 	syncs, waited := g.b.store.meter.takeSyncs(), g.schedulingP99()
 	g.slowest.add(g.at, syncs.Quantile(1))
 	if p99 := health.SecondsOf(syncs.Quantile(0.99)); p99 > 0 {
-		g.lastSync = health.Disk{SyncP99: p99, UsualSync: g.usualSync, OwnLoad: health.Seconds(writtenRate*busyDisk + waited)}
+		g.lastSync = health.Disk{SyncP99: p99, BaselineSync: g.usualSync, LoadInducedSync: health.Seconds(writtenRate*busyDisk + waited)}
 		g.syncedAt = g.at
 		g.learnUsual()
 	}
 	if g.at-g.syncedAt <= 2*health.Interval { // a very slow disk finishes no sync in some measurements
-		d.SyncP99, d.OwnLoad = g.lastSync.SyncP99, g.lastSync.OwnLoad
+		d.SyncP99, d.LoadInducedSync = g.lastSync.SyncP99, g.lastSync.LoadInducedSync
 	}
-	d.UsualSync, d.Slowest = g.usualSync, health.SecondsOf(g.slowest.value)
+	d.BaselineSync, d.SlowestSync = g.usualSync, health.SecondsOf(g.slowest.value)
 }
 
 // learnUsual moves the usual time of a sync towards the median of all measurements. A disk that stays five times slower
@@ -160,7 +160,7 @@ func (g *machineGauge) learnUsual() {
 		if g.firstSyncs = append(g.firstSyncs, now); len(g.firstSyncs) == 5 {
 			g.usualSync = health.Median(g.firstSyncs)
 		}
-	case g.lastSync.Slow():
+	case g.lastSync.IsSlow():
 		g.usualSync *= 1.0001
 	case now > g.usualSync:
 		g.usualSync *= 1.01
@@ -185,7 +185,7 @@ func (g *machineGauge) schedulingP99() float64 {
 	return 0
 }
 
-func (g *machineGauge) udp(p *flx.Pressure, f health.Figures) health.UDP {
+func (g *machineGauge) udp(p *flx.Pressure, f health.Metrics) health.UDP {
 	u := p.UDP
 	u.Ports = strconv.Itoa(int(g.b.Addr().Port()))
 	for _, port := range g.b.Ports() {
@@ -193,7 +193,7 @@ func (g *machineGauge) udp(p *flx.Pressure, f health.Figures) health.UDP {
 	}
 	dropped, taken := g.rate("udp dropped", float64(p.Dropped)), g.rate("udp taken", float64(p.Datagrams))
 	if f["udp_drops"] = dropped; dropped > 0 {
-		if u.Dropped = dropped / (dropped + taken); u.BufferBytes < u.WantedBytes {
+		if u.Dropped = dropped / (dropped + taken); u.BufferBytes < u.RequestedBufferBytes {
 			g.b.server.GrowBuffers()
 		}
 	}
@@ -202,7 +202,7 @@ func (g *machineGauge) udp(p *flx.Pressure, f health.Figures) health.UDP {
 
 func (g *machineGauge) cpu() health.CPU {
 	const steal = 8 // of the first line of /proc/stat, and the last of its times that add up
-	cpu, stat, all := health.CPU{Paused: health.SecondsOf(g.pauses.value)}, readWords("/proc/stat"), 0.0
+	cpu, stat, all := health.CPU{LongestPause: health.SecondsOf(g.pauses.value)}, readWords("/proc/stat"), 0.0
 	for i := 1; i <= steal; i++ {
 		all += stat.number(i)
 	}
@@ -246,7 +246,7 @@ func openFiles() []health.Limit {
 			open = most // there is none left to look with
 		}
 	}
-	return []health.Limit{{What: "open files", Setting: health.OpenFiles, Used: open, Most: most}}
+	return []health.Limit{{Resource: "open files", Setting: health.OpenFiles, Used: open, Max: most}}
 }
 
 // words is the beginning of a file of the kernel. What is missing in it counts as 0.

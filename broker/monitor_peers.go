@@ -60,9 +60,9 @@ func (b *Broker) answer(ctx context.Context, question json.RawMessage) (any, err
 		return nil, errors.New("it starts")
 	}
 	if q.Whole {
-		a.Report = a.Report.Own()
+		a.Report = a.Report.WithoutRemoteStreams()
 	} else {
-		a.Report = a.Report.Brief()
+		a.Report = a.Report.Summary()
 	}
 	for name := range b.monitor.emptied.Range {
 		a.Emptied = append(a.Emptied, name.(string))
@@ -152,24 +152,24 @@ func (m *monitor) mergePeers(own *health.Report) *health.Status {
 	}
 	s, median := health.Merge(reports...), health.Median(clocks)
 	for i := range s.Brokers {
-		s.Brokers[i].Clock = health.SecondsOf(m.briefs[s.Brokers[i].Name].ahead - median)
+		s.Brokers[i].ClockSkew = health.SecondsOf(m.briefs[s.Brokers[i].Name].ahead - median)
 	}
 	if n := m.b.member.Node(); n != nil {
 		n.FillStatus(s)
 	}
 	var up, leaderless, lacks float64
 	for i, b := range s.Brokers {
-		if s.Brokers[i].Emptied = b.Away > 0 && m.isEmptied(b.Name); b.Away == 0 {
+		if s.Brokers[i].DataLost = b.UnreachableFor > 0 && m.isEmptied(b.Name); b.UnreachableFor == 0 {
 			up++
 		}
 	}
 	for _, lane := range s.Lanes {
-		if lacks += float64(lane.Lacks); lane.Leader == "" {
+		if lacks += float64(lane.MissingRecords); lane.Leader == "" {
 			leaderless++
 		}
 	}
-	s.Figures["brokers"], s.Figures["leaderless"] = up, leaderless
-	s.Figures["fetched"] = max(-m.lacks.add(m.b.elapsed(), lacks), 0)
+	s.Metrics["brokers"], s.Metrics["leaderless"] = up, leaderless
+	s.Metrics["fetched"] = max(-m.lacks.add(m.b.elapsed(), lacks), 0)
 	return s
 }
 

@@ -65,20 +65,20 @@ func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	f.must(err)
 	f.must(g.Create(ctx, client.FromEarliest()))
 	for name, b := range f.brokers {
-		if p := awaitProblem(t, b, health.SubBehind, true); p.Subscriber != "mail" ||
+		if p := awaitProblem(t, b, health.SubscriberLag, true); p.Subscriber != "mail" ||
 			len(b.monitor.Status(ctx).Subscribers) != 1 {
 			t.Errorf("%s: %+v", name, p)
 		}
 	}
-	since := awaitProblem(t, b, health.SubBehind, true).Since
+	since := awaitProblem(t, b, health.SubscriberLag, true).Since
 	years.Store(1)
-	if p := awaitProblem(t, b, health.ClockOff, true); p.Broker != "b" || b.monitor.newest().Figures["lag"] > 600 {
+	if p := awaitProblem(t, b, health.ClockSkew, true); p.Broker != "b" || b.monitor.newest().Metrics["lag"] > 600 {
 		t.Errorf("%+v", b.Problems())
 	}
 	years.Store(0)
 	f.stop("b")
 	f.must(f.start("b"))
-	if p := awaitProblem(t, f.brokers["b"], health.SubBehind, true); !p.Since.Equal(since) {
+	if p := awaitProblem(t, f.brokers["b"], health.SubscriberLag, true); !p.Since.Equal(since) {
 		t.Errorf("since %v, and before the restart %v", p.Since, since)
 	}
 }
@@ -93,7 +93,7 @@ func TestStrangerChoosesNoWordsOfAProblem(t *testing.T) {
 			t.Fatal("a forged token is accepted")
 		}
 	}
-	if p := awaitProblem(t, b, health.ClientRefused, true); p.Tenant != "" ||
+	if p := awaitProblem(t, b, health.ClientRejected, true); p.Tenant != "" ||
 		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was refused") {
 		t.Errorf("%q, of tenant %q", p.Text, p.Tenant)
 	}
@@ -104,10 +104,10 @@ func TestLossIsForecastByTheNearerRetention(t *testing.T) {
 		{}: 0, {MaxBytes: 100_000}: 90, {MaxAge: time.Hour}: 3580, {MaxAge: time.Minute, MaxBytes: 100_000}: 40,
 	} {
 		reading := shard.Reading{Holds: wal.Contents{Records: 500, Bytes: 50_000}, Retention: kept}
-		stands := health.Subscriber{LagRecords: 100, Behind: 20, Arrives: 10}
+		stands := health.Subscriber{LagRecords: 100, Lag: 20, ArrivalRate: 10}
 		s := sighting{stands, new(cursor), &measuredShard{reading: &reading}}
-		if s.forecastLoss(1); s.LosesIn != want || (s.NeedsBytes > 0) != (want == 90) {
-			t.Errorf("%+v: loses in %v, and needs %d bytes", kept, s.LosesIn, s.NeedsBytes)
+		if s.forecastLoss(1); s.TimeToLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {
+			t.Errorf("%+v: loses in %v, and needs %d bytes", kept, s.TimeToLoss, s.RequiredRetentionBytes)
 		}
 	}
 }

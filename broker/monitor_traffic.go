@@ -19,7 +19,7 @@ type traffic struct {
 	subscribers      []health.Subscriber
 	total            health.Traffic
 	acks             shard.Latencies
-	growing, biggest []health.Usage
+	growing, biggest []health.StreamUsage
 	limits           []health.Limit // of the catalog
 }
 
@@ -124,18 +124,18 @@ func (g *trafficGauge) measure() (*traffic, error) {
 	return t, nil
 }
 
-func nameOf(s *shard.Stream) health.Name {
-	return health.Name{Tenant: s.Config.Tenant, Namespace: s.Config.Namespace, Stream: s.Config.Name}
+func nameOf(s *shard.Stream) health.StreamName {
+	return health.StreamName{Tenant: s.Config.Tenant, Namespace: s.Config.Namespace, Stream: s.Config.Name}
 }
 
 func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.Reading, seconds float64) health.Stream {
 	stream := health.Stream{
-		Name: nameOf(s), Durable: s.Config.Durable, Shards: make([]health.Shard, len(readings)),
-		Kept: health.SecondsOf(readings[0].Retention.MaxAge), KeptBytes: readings[0].Retention.MaxBytes,
+		StreamName: nameOf(s), Durable: s.Config.Durable, Shards: make([]health.Shard, len(readings)),
+		Retention: health.SecondsOf(readings[0].Retention.MaxAge), RetentionBytes: readings[0].Retention.MaxBytes,
 	}
 	for i, r := range readings {
 		shard, one := s.Shards[i], &stream.Shards[i]
-		one.In, one.InBytes, one.AckP99 = float64(r.Records)/seconds, float64(r.Bytes)/seconds, health.SecondsOf(r.AckP99)
+		one.InRecordsPerSec, one.InBytesPerSec, one.AckP99 = float64(r.Records)/seconds, float64(r.Bytes)/seconds, health.SecondsOf(r.AckP99)
 		if shard.Here() {
 			one.Broker, one.Core, one.StoredBytes = g.b.id.nodeID, int(shard.Owner()), r.Holds.Bytes
 		}
@@ -143,7 +143,7 @@ func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.Reading, secon
 			one.Lane = shard.Lane()
 		}
 		for _, k := range r.Keys {
-			one.Keys = append(one.Keys, health.Key{Key: health.Plain(k.Key), Share: k.Share})
+			one.Keys = append(one.Keys, health.HotKey{Key: health.Sanitize(k.Key), Share: k.Share})
 		}
 		stream.Add(one.Traffic)
 	}
@@ -152,7 +152,7 @@ func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.Reading, secon
 
 // weigh notes what a stream takes of this broker's disk, and may still take.
 func (g *trafficGauge) weigh(t *traffic, s *shard.Stream, readings []shard.Reading, past *trend) {
-	u, kept, newest := health.Usage{Name: nameOf(s), Room: math.Inf(1)}, readings[0].Retention, int64(0)
+	u, kept, newest := health.StreamUsage{StreamName: nameOf(s), HeadroomBytes: math.Inf(1)}, readings[0].Retention, int64(0)
 	for _, r := range readings {
 		u.Bytes, newest = u.Bytes+r.Holds.Bytes, max(newest, r.Holds.LastTimeMicros)
 		u.Shards, u.ShardBytes = len(readings), max(u.ShardBytes, r.Holds.Bytes)
@@ -163,17 +163,17 @@ func (g *trafficGauge) weigh(t *traffic, s *shard.Stream, readings []shard.Readi
 	if past == nil {
 		past = new(trend)
 	}
-	g.stored[s.ID], u.Growth, u.Newest = past, past.add(g.at, float64(u.Bytes)), g.age(newest)
+	g.stored[s.ID], u.GrowthBytesPerSec, u.NewestAge = past, past.add(g.at, float64(u.Bytes)), g.age(newest)
 	if kept.MaxAge > 0 {
-		u.Room = u.Growth*kept.MaxAge.Seconds() - float64(u.Bytes)
+		u.HeadroomBytes = u.GrowthBytesPerSec*kept.MaxAge.Seconds() - float64(u.Bytes)
 	}
 	if kept.MaxBytes > 0 {
-		u.Room = min(u.Room, float64(kept.MaxBytes)*float64(len(readings))-float64(u.Bytes))
+		u.HeadroomBytes = min(u.HeadroomBytes, float64(kept.MaxBytes)*float64(len(readings))-float64(u.Bytes))
 	}
-	if u.Growth > 0 && u.Room > 0 {
+	if u.GrowthBytesPerSec > 0 && u.HeadroomBytes > 0 {
 		t.growing = append(t.growing, u)
 	}
-	at, _ := slices.BinarySearchFunc(t.biggest, u, func(a, b health.Usage) int { return cmp.Compare(b.Bytes, a.Bytes) })
+	at, _ := slices.BinarySearchFunc(t.biggest, u, func(a, b health.StreamUsage) int { return cmp.Compare(b.Bytes, a.Bytes) })
 	t.biggest = slices.Insert(t.biggest, at, u)[:min(len(t.biggest)+1, 3)]
 }
 
@@ -181,7 +181,7 @@ func (g *trafficGauge) weigh(t *traffic, s *shard.Stream, readings []shard.Readi
 func (g *trafficGauge) dateBiggest(t *traffic) {
 	for i, u := range t.biggest {
 		if s, err := g.b.catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
-			t.biggest[i].Oldest = g.age(s.OldestOffCore())
+			t.biggest[i].OldestAge = g.age(s.OldestOffCore())
 		}
 	}
 }
@@ -200,7 +200,7 @@ func (g *trafficGauge) subscribersOf(shards map[*shard.Shard]*measuredShard) ([]
 	err := g.b.server.EachSubscription(context.Background(), func(shard *shard.Shard, sub flx.SubscriptionInfo) {
 		if in := shards[shard]; in != nil {
 			s := g.sight(cursorID{shard, "", sub.SubscriberID}, in, sub.Taken, sub.Dropped, sub.Position, sub.Tail, sub.Micros)
-			s.Who, s.Peer, s.State = sub.Name, sub.Peer, sub.State
+			s.DisplayName, s.Peer, s.State = sub.Name, sub.Peer, sub.State
 			seen = append(seen, s)
 		}
 	})
@@ -237,30 +237,30 @@ func (g *trafficGauge) sight(
 	if c.seen = g.at; waits != c.waits || c.waitsMicros == 0 {
 		c.waits, c.waitsMicros = waits, micros
 	}
-	out := health.Traffic{Out: c.taken.step(g.at, float64(taken))}
+	out := health.Traffic{OutRecordsPerSec: c.taken.step(g.at, float64(taken))}
 	in.stream.Add(out)
 	in.stream.Shards[in.Index()].Add(out)
 	return sighting{cursor: c, shard: in, Subscriber: health.Subscriber{
-		Name: in.stream.Name, Shard: in.Index(), Broker: g.b.id.nodeID, LagRecords: uint64(max(tail, waits) - waits),
-		Reads: max(c.taken.slope(0, c.taken.n-1), 0), Arrives: max(c.tail.add(g.at, float64(tail)), 0),
-		Losing:    c.lost.add(g.at, float64(lost)) > 0,
-		MaxBehind: cmp.Or(health.SecondsOf(in.Stream().Settings().MaxBehind), health.DefaultMaxBehind),
+		StreamName: in.stream.StreamName, Shard: in.Index(), Broker: g.b.id.nodeID, LagRecords: uint64(max(tail, waits) - waits),
+		ReadRate: max(c.taken.slope(0, c.taken.n-1), 0), ArrivalRate: max(c.tail.add(g.at, float64(tail)), 0),
+		LosingRecords: c.lost.add(g.at, float64(lost)) > 0,
+		MaxLag:        cmp.Or(health.SecondsOf(in.Stream().Settings().MaxBehind), health.DefaultMaxLag),
 	}}
 }
 
 func (g *trafficGauge) addGroup(s *sighting, r *shard.GroupReading) {
-	s.Who, s.Group, s.State = health.Plain(r.Name), true, "idle"
-	if r.InFlight > 0 || s.Reads > 0 {
+	s.DisplayName, s.IsGroup, s.State = health.Sanitize(r.Name), true, "idle"
+	if r.InFlight > 0 || s.ReadRate > 0 {
 		s.State = "working"
 	}
 	s.dead = append(s.dead[max(len(s.dead)-int(time.Minute/health.Interval), 0):], r.DeadLetters)
-	s.DeadLetters, s.NewlyDead = r.DeadLetters, r.DeadLetters-slices.Min(s.dead)
+	s.DeadLetters, s.RecentDeadLetters = r.DeadLetters, r.DeadLetters-slices.Min(s.dead)
 	if r.Delivery != s.delivery || r.ClaimLeft <= 0 {
 		s.delivery, s.claimed, s.claimGrant = r.Delivery, g.at, time.Second
 	}
 	// The log does not keep how long a claim was given for. The most that was seen to be left of it comes near.
 	if s.claimGrant = max(s.claimGrant, r.ClaimLeft); g.at > s.claimed {
-		s.ClaimAge, s.ClaimTime = health.SecondsOf(g.at-s.claimed), health.SecondsOf(s.claimGrant)
+		s.ClaimAge, s.LeaseDuration = health.SecondsOf(g.at-s.claimed), health.SecondsOf(s.claimGrant)
 	}
 }
 
@@ -290,16 +290,16 @@ func (g *trafficGauge) addLag(s *sighting) {
 	case s.waitsMicros != 0: // else it counts as it was
 		past.add(g.at, float64(g.age(s.waitsMicros)))
 	}
-	s.Behind = health.Seconds(past.value[0])
+	s.Lag = health.Seconds(past.value[0])
 	slips := past.slope(0, max(past.n-1, 0)) // seconds in a second
 	// One that has just come is given the benefit of the doubt.
-	s.CatchingUp = s.LagRecords > 0 && (past.n < 3 || s.Reads > 1.05*s.Arrives)
+	s.CatchingUp = s.LagRecords > 0 && (past.n < 3 || s.ReadRate > 1.05*s.ArrivalRate)
 
 	stream := s.shard.stream
-	if s.Behind > stream.Behind {
-		stream.Behind, stream.Furthest = s.Behind, s.Who
+	if s.Lag > stream.Lag {
+		stream.Lag, stream.SlowestSubscriber = s.Lag, s.DisplayName
 	}
-	stream.Shards[s.Shard].Add(health.Traffic{Behind: s.Behind})
+	stream.Shards[s.Shard].Add(health.Traffic{Lag: s.Lag})
 	if stream.Durable && past.full() {
 		s.forecastLoss(slips)
 	}
@@ -308,23 +308,23 @@ func (g *trafficGauge) addLag(s *sighting) {
 // forecastLoss says when retention reaches a subscriber that has been slipping for 10 s.
 func (s *sighting) forecastLoss(slips float64) {
 	holds, kept := s.shard.reading.Holds, s.shard.reading.Retention
-	overtaken := s.Group && s.Losing || !s.Group && s.waits < holds.Start && s.Behind >= 10
-	if !overtaken && (s.Behind < 10 || s.CatchingUp && float64(s.LagRecords) < 60*(s.Reads-s.Arrives)) {
+	overtaken := s.IsGroup && s.LosingRecords || !s.IsGroup && s.waits < holds.Start && s.Lag >= 10
+	if !overtaken && (s.Lag < 10 || s.CatchingUp && float64(s.LagRecords) < 60*(s.ReadRate-s.ArrivalRate)) {
 		return
 	}
 	byAge, bySize := math.Inf(1), math.Inf(1)
-	if left := kept.MaxAge.Seconds() - float64(s.Behind); kept.MaxAge > 0 && (slips > 0.05 || overtaken) {
+	if left := kept.MaxAge.Seconds() - float64(s.Lag); kept.MaxAge > 0 && (slips > 0.05 || overtaken) {
 		byAge = left / min(max(slips, 0.05), 1)
 	}
 	each := float64(holds.Bytes) / float64(max(holds.Records, 1))
-	unread, growth := each*float64(s.LagRecords), each*(s.Arrives-s.Reads)
+	unread, growth := each*float64(s.LagRecords), each*(s.ArrivalRate-s.ReadRate)
 	if kept.MaxBytes > 0 && growth > 0 {
 		bySize = (float64(kept.MaxBytes) - unread) / growth
 	}
 	if bySize < byAge {
-		s.NeedsBytes = int64(unread + growth*(4*time.Hour).Seconds())
+		s.RequiredRetentionBytes = int64(unread + growth*(4*time.Hour).Seconds())
 	}
 	if in := min(byAge, bySize); !math.IsInf(in, 1) {
-		s.LosesIn, s.Losing = health.Seconds(max(in, 1)), s.Losing || overtaken && in < 10
+		s.TimeToLoss, s.LosingRecords = health.Seconds(max(in, 1)), s.LosingRecords || overtaken && in < 10
 	}
 }

@@ -115,7 +115,7 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 		t.Helper()
 		await(t, "a problem with "+text, func() bool {
 			return slices.ContainsFunc(b.Problems(), func(p Problem) bool {
-				return p.Code == health.ConfigRefused && strings.Contains(p.Text, text)
+				return p.Code == health.ConfigNotApplied && strings.Contains(p.Text, text)
 			})
 		})
 	}
@@ -127,7 +127,7 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 	renew(minAdminKey + 1)
 	mustReload(t, b, "tls_cert", "admin_key_file", "max_client_connections")
 	roundTrip(t, b, "orders", "trusts only the new certificate")
-	if l := b.server.Pressure().Limits[0]; l.Most != 7 || b.limits().Slots == 7 {
+	if l := b.server.Pressure().Limits[0]; l.Max != 7 || b.limits().Slots == 7 {
 		t.Errorf("in force: %+v of %+v", l, b.limits())
 	}
 	refused("pub_queue_depth waits for a restart")

@@ -85,7 +85,7 @@ func (s *signing) rotated(now time.Time, leaked bool) *secrets {
 	for number := range next.ByNumber {
 		newest = max(newest, number)
 		if _, followed := next.Until[number]; !followed {
-			next.Until[number] = now.Add(auth.Life).Unix()
+			next.Until[number] = now.Add(auth.TokenLifetime).Unix()
 		}
 	}
 	if leaked {

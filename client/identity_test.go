@@ -50,7 +50,7 @@ func (b guarded) change(c rbac.Change) {
 func (b guarded) key(name, role string) string {
 	text := auth.NewKey("acme", name, sha256.Sum256([]byte(rand.Text())))
 	hash := sha256.Sum256([]byte(text))
-	b.change(rbac.Change{Key: &rbac.Key{Name: name, Hash: hash[:], OldExpires: time.Now().Add(time.Hour).Unix()}})
+	b.change(rbac.Change{Key: &rbac.Key{Name: name, Hash: hash[:], PreviousExpiresUnix: time.Now().Add(time.Hour).Unix()}})
 	b.change(rbac.Change{Grouping: &rbac.Grouping{User: "key:" + name, Role: "role:" + role}})
 	return text
 }
@@ -156,7 +156,7 @@ func TestManyIdentities(t *testing.T) {
 			t.Errorf("%d connections, and %d before", now, before)
 		}
 		check(t, bob.Close())
-		b.change(rbac.Change{Bar: "key:ann"})
+		b.change(rbac.Change{Deny: "key:ann"})
 		publish(ann, ErrUnauthenticated)
 		publish(gateway, nil)
 	})

@@ -6,8 +6,8 @@
 //
 //	Report of this broker  --+
 //	                         +--> Merge --> Status --> Judge --> Status.Problems --> History
-//	Report.Brief of others --+                |
-//	                                          +--> Status.For (rights) --> Status.Select (a page)
+//	Report.Summary of others --+                |
+//	                                          +--> Status.VisibleTo (rights) --> Status.Select (a page)
 //
 // # Threads
 //
@@ -16,8 +16,8 @@
 //
 // # Invariants
 //
-//  1. A problem begins when its condition has held for Kind.Hold, and ends when a weaker condition has failed for
-//     Kind.Clear. Both are counted on the monotonic clock. That of a subscriber lasts while a lane has no leader.
+//  1. A problem begins when its condition has held for Kind.RaiseAfter, and ends when a weaker condition has failed for
+//     Kind.ClearAfter. Both are counted on the monotonic clock. That of a subscriber lasts while a lane has no leader.
 //  2. A cause stands above its effects.
 //  3. Record keys are only in fields named Keys, never in a sentence. For removes them, and the history has none.
 //  4. Sentences and names hold no control characters, and commands are quoted for a shell.

@@ -2,8 +2,8 @@ package health
 
 import "math"
 
-// Figures are values of AllSeries, by name.
-type Figures map[string]float64
+// Metrics are values of AllSeries, by name.
+type Metrics map[string]float64
 
 // A Series is a figure that the history keeps.
 type Series struct {
@@ -50,8 +50,8 @@ var AllSeries = [30]Series{
 	{"problems", "", "Problems", nil},
 }
 
-// add merges the figures of another broker into f.
-func (f Figures) add(other Figures) {
+// merge merges the figures of another broker into f.
+func (f Metrics) merge(other Metrics) {
 	for _, s := range AllSeries {
 		value, measured := other[s.Name]
 		if !measured || s.merge == nil {

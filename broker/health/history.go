@@ -32,12 +32,12 @@ const (
 	problemBytes = 1024
 	problemSlots = (HistoryBytes - pointSlots*pointBytes) / problemBytes
 
-	problemsKept = 30 * 24 * time.Hour
-	// maxOfCode bounds the open problems of one code that get a slot, so that one bad night does not push out a month.
+	problemRetention = 30 * 24 * time.Hour
+	// maxSlotsPerCode bounds the open problems of one code that get a slot, so that one bad night does not push out a month.
 	// Nor does one tenant or one stream take all of them.
-	maxOfCode, maxOfTenant, maxOfStream = 20, 12, 4
-	// sameWithin is how soon after a restart a problem that was open has to be back, to count as the same.
-	sameWithin = 3 * time.Minute
+	maxSlotsPerCode, maxSlotsPerTenant, maxSlotsPerStream = 20, 12, 4
+	// restartMergeWindow is how soon after a restart a problem that was open has to be back, to count as the same.
+	restartMergeWindow = 3 * time.Minute
 )
 
 type point struct {
@@ -49,25 +49,25 @@ type point struct {
 type History struct {
 	file io.WriterAt
 
-	mu       sync.Mutex
-	points   map[int]point     // by slot
-	problems []Problem         // by slot, as far as they are used
-	open     map[problemID]int // slots of the problems that last
-	cut      map[problemID]int // and of those that did when the last process ended
-	usual    Figures
-	usualAt  time.Time
+	mu          sync.Mutex
+	points      map[int]point     // by slot
+	problems    []Problem         // by slot, as far as they are used
+	open        map[problemID]int // slots of the problems that last
+	interrupted map[problemID]int // and of those that did when the last process ended
+	baseline    Metrics
+	baselineAt  time.Time
 }
 
 // OpenHistory returns the history of a file with that content, which may be empty, short or damaged.
 func OpenHistory(content []byte, file io.WriterAt) *History {
 	h := &History{
 		file: file, points: map[int]point{},
-		open: map[problemID]int{}, cut: map[problemID]int{},
+		open: map[problemID]int{}, interrupted: map[problemID]int{},
 	}
 	var times []int64
 	for slot := range pointSlots {
 		var p point
-		if body := unseal(content, slot*pointBytes, pointBytes); body != nil {
+		if body := readSlot(content, slot*pointBytes, pointBytes); body != nil {
 			binary.Decode(body, binary.LittleEndian, &p) // it has the size
 			h.points[slot], times = p, append(times, p.Unix)
 		}
@@ -75,12 +75,12 @@ func OpenHistory(content []byte, file io.WriterAt) *History {
 	slices.Sort(times)
 	for slot := range problemSlots {
 		var p Problem
-		if body := unseal(content, problemAt(slot), problemBytes); body == nil || json.Unmarshal(body, &p) != nil {
+		if body := readSlot(content, problemOffset(slot), problemBytes); body == nil || json.Unmarshal(body, &p) != nil {
 			continue
 		}
 		if p.Until.IsZero() {
-			p.Until, h.cut[p.id()] = lastSeen(times, p.Since).Add(Step).UTC(), slot
-			_, _ = file.WriteAt(sealProblem(p), int64(problemAt(slot))) // else the next start ends it later
+			p.Until, h.interrupted[p.id()] = lastSeen(times, p.Since).Add(Step).UTC(), slot
+			_, _ = file.WriteAt(encodeProblemSlot(p), int64(problemOffset(slot))) // else the next start ends it later
 		}
 		h.problems = append(append(h.problems, make([]Problem, slot-len(h.problems))...), p)
 	}
@@ -98,16 +98,18 @@ func lastSeen(times []int64, since time.Time) time.Time {
 	return time.Unix(max(times[end-1], since.Unix()), 0)
 }
 
-func problemAt(slot int) int { return pointSlots*pointBytes + slot*problemBytes }
+func problemOffset(slot int) int { return pointSlots*pointBytes + slot*problemBytes }
 
-func slotOf(unix int64) int { return int(uint64(unix) / uint64(Step.Seconds()) % uint64(pointSlots)) }
+func pointSlot(unix int64) int {
+	return int(uint64(unix) / uint64(Step.Seconds()) % uint64(pointSlots))
+}
 
-func seal(body []byte) []byte {
+func appendChecksum(body []byte) []byte {
 	return binary.LittleEndian.AppendUint32(body, crc32.ChecksumIEEE(body))
 }
 
-// unseal returns the body of a slot, nil unless it is whole.
-func unseal(content []byte, at, n int) []byte {
+// readSlot returns the body of a slot, nil unless it is whole.
+func readSlot(content []byte, at, n int) []byte {
 	end := at + n - 4
 	if at+n > len(content) || crc32.ChecksumIEEE(content[at:end]) != binary.LittleEndian.Uint32(content[end:]) {
 		return nil
@@ -115,44 +117,44 @@ func unseal(content []byte, at, n int) []byte {
 	return content[at:end]
 }
 
-// sealProblem returns the slot of a problem. What does not fit is left out, the least important first.
-func sealProblem(p Problem) []byte {
+// encodeProblemSlot returns the slot of a problem. What does not fit is left out, the least important first.
+func encodeProblemSlot(p Problem) []byte {
 	body, _ := json.Marshal(p) // strings and times
 	for _, shorten := range []func(){
 		func() { p.Evidence = nil },
-		func() { p.Advice, p.Stake, p.Subscriber = "", "", "" },
+		func() { p.Advice, p.Impact, p.Subscriber = "", "", "" },
 		func() { p.Command, p.Subject = "felix explain "+string(p.Code), "" },
-		func() { p.Name, p.Broker, p.Text = Name{}, "", fmt.Sprintf("%.120s...", p.Text) },
+		func() { p.StreamName, p.Broker, p.Text = StreamName{}, "", fmt.Sprintf("%.120s...", p.Text) },
 	} {
 		if len(body) > problemBytes-4 {
 			shorten()
 			body, _ = json.Marshal(p)
 		}
 	}
-	return seal(append(body, bytes.Repeat([]byte{' '}, problemBytes)...)[:problemBytes-4])
+	return appendChecksum(append(body, bytes.Repeat([]byte{' '}, problemBytes)...)[:problemBytes-4])
 }
 
-// Backdate gives the problems that were open before a restart the time at which they began.
-func (h *History) Backdate(problems []Problem) {
+// RestoreStartTimes gives the problems that were open before a restart the time at which they began.
+func (h *History) RestoreStartTimes(problems []Problem) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for i := range problems {
-		if slot, ok := h.slotOf(&problems[i]); ok {
+		if slot, ok := h.findProblemSlot(&problems[i]); ok {
 			problems[i].Since = h.problems[slot].Since
 		}
 	}
 }
 
-// slotOf returns the slot that an open problem has already. The mutex is held.
-func (h *History) slotOf(p *Problem) (slot int, ok bool) {
+// findProblemSlot returns the slot that an open problem has already. The mutex is held.
+func (h *History) findProblemSlot(p *Problem) (slot int, ok bool) {
 	if slot, ok = h.open[p.id()]; ok {
 		return slot, true
 	}
-	if slot, ok = h.cut[p.id()]; !ok {
+	if slot, ok = h.interrupted[p.id()]; !ok {
 		return 0, false
 	}
-	was := &h.problems[slot]
-	return slot, was.id() == p.id() && p.Since.Sub(was.Until) < sameWithin && was.Since.Sub(p.Since) < sameWithin
+	previous := &h.problems[slot]
+	return slot, previous.id() == p.id() && p.Since.Sub(previous.Until) < restartMergeWindow && previous.Since.Sub(p.Since) < restartMergeWindow
 }
 
 // Record keeps the figures of a status if a point is due, and the problems that have begun or ended. It may wait for
@@ -161,15 +163,15 @@ func (h *History) Record(s *Status) error {
 	writes := map[int][]byte{} // by place in the file
 	h.mu.Lock()
 	p := point{Unix: s.Time.Truncate(Step).Unix()}
-	if slot := slotOf(p.Unix); h.points[slot].Unix != p.Unix {
+	if slot := pointSlot(p.Unix); h.points[slot].Unix != p.Unix {
 		for i, series := range AllSeries {
-			p.Values[i] = float32(s.Figures[series.Name])
+			p.Values[i] = float32(s.Metrics[series.Name])
 		}
 		body, _ := binary.Append(nil, binary.LittleEndian, p) // it has a fixed size
-		h.points[slot], writes[slot*pointBytes] = p, seal(body)
+		h.points[slot], writes[slot*pointBytes] = p, appendChecksum(body)
 	}
-	for _, slot := range h.follow(s) {
-		writes[problemAt(slot)] = sealProblem(h.problems[slot])
+	for _, slot := range h.updateProblems(s) {
+		writes[problemOffset(slot)] = encodeProblemSlot(h.problems[slot])
 	}
 	h.mu.Unlock()
 	var errs []error
@@ -180,22 +182,22 @@ func (h *History) Record(s *Status) error {
 	return errors.Join(errs...)
 }
 
-// follow brings the problems up to date, and returns the slots that have changed. A problem keeps the words with which
+// updateProblems brings the problems up to date, and returns the slots that have changed. A problem keeps the words with which
 // it began or became urgent. The mutex is held.
-func (h *History) follow(s *Status) (changed []int) {
+func (h *History) updateProblems(s *Status) (changed []int) {
 	open := map[problemID]int{}
-	for _, p := range summarize(s.Problems) {
-		slot, known := h.slotOf(&p)
-		var was Problem
+	for _, p := range limitProblems(s.Problems) {
+		slot, known := h.findProblemSlot(&p)
+		var previous Problem
 		if known {
-			was = h.problems[slot]
-			p.Since = was.Since
+			previous = h.problems[slot]
+			p.Since = previous.Since
 		} else {
-			slot = h.freeSlot()
+			slot = h.allocateSlot()
 		}
-		delete(h.cut, p.id())
+		delete(h.interrupted, p.id())
 		open[p.id()] = slot
-		if !known || !was.Until.IsZero() || p.Severity < was.Severity || p.Subject == others && p.Text != was.Text {
+		if !known || !previous.Until.IsZero() || p.Severity < previous.Severity || p.Subject == overflowSubject && p.Text != previous.Text {
 			p.Keys = nil
 			h.problems[slot], changed = p, append(changed, slot)
 		}
@@ -209,46 +211,48 @@ func (h *History) follow(s *Status) (changed []int) {
 	return changed
 }
 
-// others is the subject of a problem that stands for those without a slot.
-const others = "*"
+// overflowSubject is the subject of a problem that stands for those without a slot.
+const overflowSubject = "*"
 
-// A share is the problems of a code: all, those of a tenant, or those of a stream.
-type share struct {
+// A problemGroup is the problems of a code: all, those of a tenant, or those of a stream.
+type problemGroup struct {
 	Code
-	Name
+	StreamName
 }
 
-func (p *Problem) ofTenant() share { return share{p.Code, Name{Tenant: p.Tenant}} }
+func (p *Problem) tenantGroup() problemGroup {
+	return problemGroup{p.Code, StreamName{Tenant: p.Tenant}}
+}
 
-func summarize(problems []Problem) (kept []Problem) {
-	taken, left := map[share]int{}, map[Code]int{}
+func limitProblems(problems []Problem) (kept []Problem) {
+	taken, left := map[problemGroup]int{}, map[Code]int{}
 	for _, p := range problems {
-		all, tenant, stream := share{Code: p.Code}, p.ofTenant(), share{p.Code, p.Name}
-		if taken[all] < maxOfCode && (tenant == all || taken[tenant] < maxOfTenant) &&
-			(stream == tenant || taken[stream] < maxOfStream) {
+		all, tenant, stream := problemGroup{Code: p.Code}, p.tenantGroup(), problemGroup{p.Code, p.StreamName}
+		if taken[all] < maxSlotsPerCode && (tenant == all || taken[tenant] < maxSlotsPerTenant) &&
+			(stream == tenant || taken[stream] < maxSlotsPerStream) {
 			taken[all], taken[tenant], taken[stream] = taken[all]+1, taken[tenant]+1, taken[stream]+1
 			kept = append(kept, p)
 		} else if left[p.Code]++; left[p.Code] == 1 {
-			kept = append(kept, Problem{Code: p.Code, Severity: p.Severity, Subject: others, Since: p.Since})
+			kept = append(kept, Problem{Code: p.Code, Severity: p.Severity, Subject: overflowSubject, Since: p.Since})
 		}
 	}
 	for i, p := range kept {
-		if p.Subject == others {
-			kept[i].Text = fmt.Sprintf("%s more of the kind %s", number(left[p.Code]), p.Code)
+		if p.Subject == overflowSubject {
+			kept[i].Text = fmt.Sprintf("%s more of the kind %s", formatNumber(left[p.Code]), p.Code)
 			kept[i].Command = "felix explain " + string(p.Code)
 		}
 	}
 	return kept
 }
 
-// freeSlot returns one that is unused. Else the code and tenant with the most problems that have ended give up their
+// allocateSlot returns one that is unused. Else the code and tenant with the most problems that have ended give up their
 // oldest, so that nobody can push out those of others. The mutex is held.
-func (h *History) freeSlot() (free int) {
+func (h *History) allocateSlot() (free int) {
 	if len(h.problems) < problemSlots {
 		h.problems = append(h.problems, Problem{})
 		return len(h.problems) - 1
 	}
-	ended, oldest, most := map[share]int{}, map[share]int{}, 0
+	ended, oldest, most := map[problemGroup]int{}, map[problemGroup]int{}, 0
 	for slot := range h.problems {
 		p := &h.problems[slot]
 		if p.Code == "" { // damaged
@@ -256,7 +260,7 @@ func (h *History) freeSlot() (free int) {
 		} else if p.Until.IsZero() {
 			continue
 		}
-		of := p.ofTenant()
+		of := p.tenantGroup()
 		if ended[of]++; ended[of] == 1 || p.Until.Before(h.problems[oldest[of]].Until) {
 			oldest[of] = slot
 		}
@@ -271,27 +275,27 @@ func (h *History) freeSlot() (free int) {
 func (h *History) At(t time.Time) *Status {
 	t = t.Truncate(Step)
 	span := h.Span(t, t.Add(Step-1), 1)
-	s := &Status{Time: t.UTC(), Past: true, Problems: span.Problems, Figures: Figures{}, Brokers: []Broker{}}
+	s := &Status{Time: t.UTC(), Historical: true, Problems: span.Problems, Metrics: Metrics{}, Brokers: []Broker{}}
 	for _, line := range span.Series {
 		if value := line.Values[0]; value != nil {
-			s.Figures[line.Name] = float64(*value)
+			s.Metrics[line.Name] = float64(*value)
 		}
 	}
-	rank(s.Problems)
+	rankProblems(s.Problems)
 	return s
 }
 
 // A Span is a stretch of the history.
 type Span struct {
-	From     time.Time `json:"from"`         // of the first value
-	Step     Seconds   `json:"step_seconds"` // between two values
-	Series   []Line    `json:"series"`
-	Problems []Problem `json:"problems"` // that were open at some time in it, the newest first
+	From     time.Time      `json:"from"`         // of the first value
+	Step     Seconds        `json:"step_seconds"` // between two values
+	Series   []SeriesValues `json:"series"`
+	Problems []Problem      `json:"problems"` // that were open at some time in it, the newest first
 }
 
-// A Line is the values of a series; null where there is none. Where one stands for several points it is their mean, and
+// A SeriesValues is the values of a series; null where there is none. Where one stands for several points it is their mean, and
 // of times the worst.
-type Line struct {
+type SeriesValues struct {
 	Series
 	Values []*float32 `json:"values"`
 }
@@ -301,19 +305,19 @@ const MaxPoints = pointSlots
 
 // Span returns the history between two times, of 30 days at most, in 1 to MaxPoints values or fewer.
 func (h *History) Span(from, to time.Time, points int) *Span {
-	from = to.Add(-min(max(to.Sub(from), 0), problemsKept)).Truncate(Step)
+	from = to.Add(-min(max(to.Sub(from), 0), problemRetention)).Truncate(Step)
 	steps := int(to.Sub(from)/Step) + 1
 	stride := (steps + points - 1) / points
 	counts := make([]float32, (steps+stride-1)/stride)
 	span := &Span{From: from.UTC(), Step: SecondsOf(Step) * Seconds(stride), Problems: []Problem{}}
 	for _, series := range AllSeries {
-		span.Series = append(span.Series, Line{series, make([]*float32, len(counts))})
+		span.Series = append(span.Series, SeriesValues{series, make([]*float32, len(counts))})
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for step := range steps {
 		unix, at := from.Add(time.Duration(step)*Step).Unix(), step/stride
-		p, ok := h.points[slotOf(unix)]
+		p, ok := h.points[pointSlot(unix)]
 		if !ok || p.Unix != unix {
 			continue
 		}
@@ -340,14 +344,14 @@ func (h *History) Span(from, to time.Time, points int) *Span {
 	return span
 }
 
-// Usual returns the medians of the last 24 h, as of at most a minute ago; none in the first minute. The caller does
+// Baseline returns the medians of the last 24 h, as of at most a minute ago; none in the first minute. The caller does
 // not change them.
-func (h *History) Usual(now time.Time) Figures {
+func (h *History) Baseline(now time.Time) Metrics {
 	const least, enough = 6, 300 // points, evenly spread
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if len(h.points) > enough && now.Sub(h.usualAt).Abs() < time.Minute || now.Sub(h.usualAt).Abs() < Step {
-		return h.usual
+	if len(h.points) > enough && now.Sub(h.baselineAt).Abs() < time.Minute || now.Sub(h.baselineAt).Abs() < Step {
+		return h.baseline
 	}
 	var sample []point
 	for slot, p := range h.points {
@@ -355,15 +359,15 @@ func (h *History) Usual(now time.Time) Figures {
 			sample = append(sample, p)
 		}
 	}
-	h.usual, h.usualAt = Figures{}, now
+	h.baseline, h.baselineAt = Metrics{}, now
 	values := make([]float32, len(sample))
 	for i := 0; i < len(AllSeries) && len(sample) >= least; i++ {
 		for j := range sample {
 			values[j] = sample[j].Values[i]
 		}
-		h.usual[AllSeries[i].Name] = float64(Median(values))
+		h.baseline[AllSeries[i].Name] = float64(Median(values))
 	}
-	return h.usual
+	return h.baseline
 }
 
 // Median sorts values, of which there is one at least, and returns the middle one; of two the lower.

@@ -17,14 +17,14 @@ func (f memoryFile) WriteAt(b []byte, at int64) (int, error) {
 
 func (f memoryFile) open() *History { return OpenHistory(bytes.Clone(f), f) }
 
-func TestHistoryOverRestarts(t *testing.T) {
+func TestHistorySurvivesRestart(t *testing.T) {
 	file := make(memoryFile, HistoryBytes)
-	h, at := file.open(), func(step int) time.Time { return night.Add(time.Duration(step) * Step) }
+	h, at := file.open(), func(step int) time.Time { return baseTime.Add(time.Duration(step) * Step) }
 	const steps = 30 * 360
-	hot := Problem{Code: ShardHot, Since: at(10), Text: strings.Repeat("<", 900), Keys: []Key{{"guest", 1}}}
+	hot := Problem{Code: ShardHot, Since: at(10), Text: strings.Repeat("<", 900), Keys: []HotKey{{"guest", 1}}}
 	full := Problem{Code: DiskFull, Since: at(steps - 50)}
 	for i := range steps {
-		s := &Status{Time: at(i), Figures: Figures{"in": float64(i), "lag": float64(i % 2)}}
+		s := &Status{Time: at(i), Metrics: Metrics{"in": float64(i), "lag": float64(i % 2)}}
 		if i >= 10 && i < 20 {
 			s.Problems = []Problem{hot}
 		} else if i >= steps-50 {
@@ -32,51 +32,51 @@ func TestHistoryOverRestarts(t *testing.T) {
 		}
 		h.Record(s)
 	}
-	file[slotOf(at(9000).Unix())*pointBytes+9]++
+	file[pointSlot(at(9000).Unix())*pointBytes+9]++
 	h = file.open()
-	if old := h.At(at(15)); len(old.Figures) != 0 || len(old.Problems) != 1 || bytes.Contains(file, []byte("guest")) {
+	if old := h.At(at(15)); len(old.Metrics) != 0 || len(old.Problems) != 1 || bytes.Contains(file, []byte("guest")) {
 		t.Errorf("30 h ago: %+v", old)
 	}
-	if s := h.At(at(steps - 24*360)); s.Figures["in"] != steps-24*360 || len(s.Problems) != 0 {
+	if s := h.At(at(steps - 24*360)); s.Metrics["in"] != steps-24*360 || len(s.Problems) != 0 {
 		t.Errorf("24 h ago: %+v", s)
 	}
-	if s := h.At(at(9000)); len(s.Figures) != 0 {
+	if s := h.At(at(9000)); len(s.Metrics) != 0 {
 		t.Errorf("a rotten point: %+v", s)
 	}
 	if lines := h.Span(at(5000), at(5003), 2).Series; *lines[0].Values[1] != 5002.5 || *lines[3].Values[1] != 1 {
 		t.Errorf("two points in one: %v, %v", *lines[0].Values[1], *lines[3].Values[1])
 	}
-	if in := h.Usual(at(steps))["in"]; in < steps-12.5*360 || in > steps-11.5*360 {
+	if in := h.Baseline(at(steps))["in"]; in < steps-12.5*360 || in > steps-11.5*360 {
 		t.Errorf("usual is %v", in)
 	}
 
 	again := []Problem{{Code: DiskFull, Since: at(steps + 3)}}
-	h.Backdate(again)
+	h.RestoreStartTimes(again)
 	h.Record(&Status{Time: at(steps + 3), Problems: again})
-	if all := h.Span(night, at(steps+9), 1).Problems; again[0].Since != full.Since ||
+	if all := h.Span(baseTime, at(steps+9), 1).Problems; again[0].Since != full.Since ||
 		len(all) != 2 || !all[0].Until.IsZero() {
 		t.Errorf("a problem that outlasts a restart: %+v", all)
 	}
 }
 
-func TestThousandProblems(t *testing.T) {
-	var c court
+func TestHistoryLimitsOpenProblems(t *testing.T) {
+	var c testEvaluator
 	h := make(memoryFile, HistoryBytes).open()
-	s := c.sit(0, func(s *Status) {
+	s := c.run(0, func(s *Status) {
 		for i := range 1000 {
-			s.Subscribers = append(s.Subscribers, Subscriber{Who: fmt.Sprint(i), Behind: hour, MaxBehind: minute})
+			s.Subscribers = append(s.Subscribers, Subscriber{DisplayName: fmt.Sprint(i), Lag: hour, MaxLag: minute})
 		}
 	})
 	h.Record(s)
-	if past := fmt.Sprint(texts(h.At(night).Problems)); len(s.Problems) != 1000 || !strings.Contains(past, "980 more") {
+	if past := fmt.Sprint(texts(h.At(baseTime).Problems)); len(s.Problems) != 1000 || !strings.Contains(past, "980 more") {
 		t.Errorf("%d problems, and in the history %s", len(s.Problems), past)
 	}
 	for i := range problemSlots { // the newest stay, and so does what lasts
-		at := night.Add(time.Duration(i) * Step)
+		at := baseTime.Add(time.Duration(i) * Step)
 		h.Record(&Status{Time: at, Problems: []Problem{s.Problems[0], {Code: DiskFull, Subject: fmt.Sprint(i), Since: at}}})
 	}
-	if all := h.Span(night.Add(-Step), night.AddDate(0, 0, 1), 1).Problems; len(all) != problemSlots ||
-		all[0].Subject != fmt.Sprint(problemSlots-1) || all[len(all)-1].Code != SubBehind {
+	if all := h.Span(baseTime.Add(-Step), baseTime.AddDate(0, 0, 1), 1).Problems; len(all) != problemSlots ||
+		all[0].Subject != fmt.Sprint(problemSlots-1) || all[len(all)-1].Code != SubscriberLag {
 		t.Errorf("%d problems from %+v to %+v", len(all), all[0], all[len(all)-1])
 	}
 }
@@ -88,7 +88,7 @@ func texts(problems []Problem) (list []string) {
 	return list
 }
 
-func TestSeconds(t *testing.T) {
+func TestSecondsString(t *testing.T) {
 	got := fmt.Sprint([]Seconds{0, 0.00034, 0.0096, 0.8, 59.9, 250, -hour, 51 * hour})
 	if got != "[0 s 0.34 ms 9.6 ms 0.8 s 59 s 4 min 10 s -1 h 2 d 3 h]" {
 		t.Error(got)
@@ -98,37 +98,37 @@ func TestSeconds(t *testing.T) {
 func TestOneTenantLeavesSlotsToOthers(t *testing.T) {
 	var problems []Problem
 	for i := range 1000 {
-		problems = append(problems, Problem{Code: SubBehind, Name: Name{"loud", "n", fmt.Sprint(i / 100)}})
+		problems = append(problems, Problem{Code: SubscriberLag, StreamName: StreamName{"loud", "n", fmt.Sprint(i / 100)}})
 	}
-	kept := summarize(append(problems, Problem{Code: SubBehind, Name: orders}))
-	if len(kept) != maxOfTenant+2 || kept[len(kept)-1].Name != orders ||
-		kept[maxOfStream].Text != "988 more of the kind subscriber-lag" {
+	kept := limitProblems(append(problems, Problem{Code: SubscriberLag, StreamName: orders}))
+	if len(kept) != maxSlotsPerTenant+2 || kept[len(kept)-1].StreamName != orders ||
+		kept[maxSlotsPerStream].Text != "988 more of the kind subscriber-lag" {
 		t.Errorf("%+v", kept)
 	}
 }
 
-func TestNobodyPushesOutTheProblemsOfOthers(t *testing.T) {
+func TestFrequentProblemDoesNotEvictOtherCodes(t *testing.T) {
 	h := make(memoryFile, HistoryBytes).open()
-	h.Record(&Status{Time: night, Problems: []Problem{{Code: DiskFull, Since: night}}})
+	h.Record(&Status{Time: baseTime, Problems: []Problem{{Code: DiskFull, Since: baseTime}}})
 	for i := range problemSlots + 10 {
-		at := night.Add(time.Duration(i+1) * Step)
-		h.Record(&Status{Time: at, Problems: []Problem{{Code: SubBehind, Name: orders, Subject: fmt.Sprint(i), Since: at}}})
+		at := baseTime.Add(time.Duration(i+1) * Step)
+		h.Record(&Status{Time: at, Problems: []Problem{{Code: SubscriberLag, StreamName: orders, Subject: fmt.Sprint(i), Since: at}}})
 	}
-	if got := h.At(night).Problems; len(got) != 1 {
+	if got := h.At(baseTime).Problems; len(got) != 1 {
 		t.Errorf("the first night had %v", got)
 	}
 }
 
-func TestHistoryAfterAStartAYearAhead(t *testing.T) {
+func TestHistoryAfterClockWasAYearAhead(t *testing.T) {
 	file := make(memoryFile, HistoryBytes)
-	for _, start := range []time.Time{night.AddDate(1, 0, 0), night} {
+	for _, start := range []time.Time{baseTime.AddDate(1, 0, 0), baseTime} {
 		h, open := file.open(), []Problem{{Code: DiskFull, Since: start}}
-		if h.Backdate(open); !open[0].Since.Equal(start) {
+		if h.RestoreStartTimes(open); !open[0].Since.Equal(start) {
 			t.Errorf("it began at %v, and is dated %v", start, open[0].Since)
 		}
 		h.Record(&Status{Time: start, Problems: open})
 	}
-	if got := file.open().At(night.Add(time.Hour)).Problems; len(got) != 0 {
+	if got := file.open().At(baseTime.Add(time.Hour)).Problems; len(got) != 0 {
 		t.Errorf("an hour after the broker has ended: %v", got)
 	}
 }

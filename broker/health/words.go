@@ -56,8 +56,8 @@ func (s Seconds) String() string {
 	return two(day, hour, "d", "h")
 }
 
-// flag writes s as the felix command reads it, rounded down to a unit of which it has several.
-func (s Seconds) flag() string {
+// flagValue writes s as the felix command reads it, rounded down to a unit of which it has several.
+func (s Seconds) flagValue() string {
 	switch {
 	case s >= 2*day:
 		return fmt.Sprintf("%dd", int(s/day))
@@ -71,8 +71,8 @@ func (s Seconds) flag() string {
 
 func (s Seconds) abs() Seconds { return max(s, -s) }
 
-// Plain replaces what a terminal or a browser would act on: control characters, marks of direction, invalid UTF-8.
-func Plain(text string) string {
+// Sanitize replaces what a terminal or a browser would act on: control characters, marks of direction, invalid UTF-8.
+func Sanitize(text string) string {
 	return strings.Map(func(r rune) rune {
 		switch {
 		case unicode.IsSpace(r):
@@ -84,29 +84,29 @@ func Plain(text string) string {
 	}, text)
 }
 
-var bareWord = regexp.MustCompile(`^[\w/.:@=,+-]+$`)
+var shellSafeWord = regexp.MustCompile(`^[\w/.:@=,+-]+$`)
 
-// quote makes one word of a shell of text.
-func quote(text string) string {
-	if bareWord.MatchString(text) {
+// shellQuote makes one word of a shell of text.
+func shellQuote(text string) string {
+	if shellSafeWord.MatchString(text) {
 		return text
 	}
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
 // Command returns a felix command in the tenant and namespace of n. The names go between the verb and the flags.
-func (n Name) Command(verb, flags string, names ...string) string {
+func (n StreamName) Command(verb, flags string, names ...string) string {
 	// What deletes records names its stream in full: whoever types it may have another namespace as the default.
 	deletes := verb == "stream trim" || verb == "stream set"
 	if deletes || n.Tenant != "default" {
-		flags += " --tenant " + quote(n.Tenant)
+		flags += " --tenant " + shellQuote(n.Tenant)
 	}
 	if deletes || n.Namespace != "default" && n.Namespace != "" {
-		flags += " -n " + quote(n.Namespace)
+		flags += " -n " + shellQuote(n.Namespace)
 	}
 	args, dashed := "", false
 	for _, name := range names {
-		args, dashed = args+" "+quote(name), dashed || strings.HasPrefix(name, "-")
+		args, dashed = args+" "+shellQuote(name), dashed || strings.HasPrefix(name, "-")
 	}
 	if dashed { // it would be taken for a flag
 		return "felix " + verb + flags + " --" + args
@@ -114,27 +114,27 @@ func (n Name) Command(verb, flags string, names ...string) string {
 	return "felix " + verb + args + flags
 }
 
-func size[N int | int64 | float64](n N) string { return humanize.IBytes(uint64(max(n, 0))) }
+func formatBytes[N int | int64 | float64](n N) string { return humanize.IBytes(uint64(max(n, 0))) }
 
-func number[N int | int64 | uint64 | float64](n N) string {
+func formatNumber[N int | int64 | uint64 | float64](n N) string {
 	if f := float64(n); f < 10 {
 		return humanize.FtoaWithDigits(f, 1)
 	}
 	return humanize.Comma(int64(math.Round(float64(n))))
 }
 
-func percent(share float64) string { return number(100*share) + " %" }
+func formatPercent(share float64) string { return formatNumber(100*share) + " %" }
 
-// count is a number with its noun: 1 lane, 8 lanes.
-func count[N int | uint64](n N, noun string) string {
+// formatCount is a number with its noun: 1 lane, 8 lanes.
+func formatCount[N int | uint64](n N, noun string) string {
 	if n != 1 {
 		noun += "s"
 	}
-	return number(n) + " " + noun
+	return formatNumber(n) + " " + noun
 }
 
-// moment names a time to somebody who reads it at now.
-func moment(now time.Time, in Seconds) string {
+// formatTime names a time to somebody who reads it at now.
+func formatTime(now time.Time, in Seconds) string {
 	then := now.Add(min(in, 36500*day).Duration()).UTC()
 	switch {
 	case then.Format(time.DateOnly) == now.UTC().Format(time.DateOnly):

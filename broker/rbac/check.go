@@ -17,14 +17,14 @@ import (
 
 // Bounds of a tenant; a Change beyond them is refused with a *LimitError.
 const (
-	MaxRules       = 10_000 // and as many groupings
-	MaxKeys        = 1_000
-	MaxIssuers     = 16
-	MaxBarred      = 10_000
-	MaxGenerations = 8
+	MaxRules           = 10_000 // and as many groupings
+	MaxKeys            = 1_000
+	MaxIssuers         = 16
+	MaxDenylistEntries = 10_000
+	MaxSigningKeys     = 8
 
-	maxSubject = 1 << 10 // bytes
-	maxJWKS    = 32 << 10
+	maxSubject   = 1 << 10 // bytes
+	maxJWKSBytes = 32 << 10
 )
 
 // Limits of the other fields of a Change. A Change beyond them is rejected with ErrInvalid.
@@ -38,37 +38,37 @@ const (
 // and snapshots nest it further, and encoding/json cannot read more than 10,000 levels.
 const maxJWKSDepth = 16
 
-// maxUnbarredBytes limits the names in Tenant.Unbarred, as MaxBarred limits their number.
-const maxUnbarredBytes = 1 << 20
+// maxTokenCutoffBytes limits the names in Tenant.TokenCutoffs, as MaxDenylistEntries limits their number.
+const maxTokenCutoffBytes = 1 << 20
 
 // LimitError refuses what would exceed a bound.
 type LimitError struct {
-	What  string // such as "streams"
-	Limit int
-	Hint  string // what to do
+	Resource string // such as "streams"
+	Limit    int
+	Hint     string // what to do
 }
 
 func (e *LimitError) Error() string {
-	return fmt.Sprintf("limit of %d %s is reached: %s", e.Limit, e.What, e.Hint)
+	return fmt.Sprintf("limit of %d %s is reached: %s", e.Limit, e.Resource, e.Hint)
 }
 
 const (
 	rolePrefix, keyPrefix = "role:", "key:"
 
-	// administrator is what it takes to give back whatever was taken.
-	administrator = TenantManage | RBACPolicyManage | RBACAssignmentManage
+	// adminActions is what it takes to give back whatever was taken.
+	adminActions = TenantManage | RBACPolicyManage | RBACAssignmentManage
 )
 
 // Check judges a change that by asks for. done is true when all is as it asks. It only reads.
-func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
+func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 	var (
-		home  = At(t.Name)
-		need  = RBACAssignmentManage
-		on    = home    // where it is needed; everything: where each of moved is
-		moved []grant   // the rights that change hands
-		have  bool      // it is there
-		taken bool      // there is another one of that name
-		what  = "there" // for messages
+		tenantObject = ObjectAt(t.Name)
+		required     = RBACAssignmentManage
+		requiredOn   = tenantObject // where it is needed; everything: where each of moved is
+		affected     []grant        // the rights that change hands
+		exists       bool           // it is there
+		nameTaken    bool           // there is another one of that name
+		description  = "there"      // for messages
 	)
 	switch {
 	case c.Rule != nil:
@@ -83,119 +83,119 @@ func (t *Tenant) Check(by *Grants, c *Change) (done bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		need, on, moved, what = RBACPolicyManage, everything, []grant{g}, c.Rule.String()
-		have = slices.Contains(t.Rules[c.Rule.Subject], c.Rule.permission())
+		required, requiredOn, affected, description = RBACPolicyManage, rootObject, []grant{g}, c.Rule.String()
+		exists = slices.Contains(t.Rules[c.Rule.Subject], c.Rule.permission())
 	case c.Grouping != nil:
 		if err := t.checkGrouping(c.Grouping); err != nil {
 			return false, err
 		}
-		if moved = t.grantsOf(c.Grouping.Role); len(moved) > 0 {
-			on = everything
+		if affected = t.grantsOf(c.Grouping.Role); len(affected) > 0 {
+			requiredOn = rootObject
 		}
-		have, what = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role), c.Grouping.Role+" of "+c.Grouping.User
+		exists, description = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role), c.Grouping.Role+" of "+c.Grouping.User
 	case c.Key != nil:
 		k, known := t.Keys[c.Key.Name]
 		if err := record.CheckName("key", c.Key.Name); err != nil || !c.Remove && len(c.Key.Hash) != sha256.Size {
 			return false, fmt.Errorf("%w key: %v; hash of %d bytes", ErrInvalid, err, len(c.Key.Hash))
 		}
-		if by.Tenant == t.Name && by.Principal == keyPrefix+c.Key.Name && c.Remove {
+		if caller.Tenant == t.Name && caller.Principal == keyPrefix+c.Key.Name && c.Remove {
 			return false, fmt.Errorf("%w: key %q is the one that asks; remove it with another", ErrConflict, c.Key.Name)
 		}
-		moved, what = t.grantsOf(keyPrefix+c.Key.Name), fmt.Sprintf("key %q", c.Key.Name)
-		taken = known && c.New
-		have = known && (c.Remove || string(k.Hash) == string(c.Key.Hash) && k.Expires == c.Key.Expires)
+		affected, description = t.grantsOf(keyPrefix+c.Key.Name), fmt.Sprintf("key %q", c.Key.Name)
+		nameTaken = known && c.CreateOnly
+		exists = known && (c.Remove || string(k.Hash) == string(c.Key.Hash) && k.ExpiresUnix == c.Key.ExpiresUnix)
 	case c.Issuer != nil:
-		_, have = t.Issuers[c.Issuer.URL]
+		_, exists = t.Issuers[c.Issuer.URL]
 		if !c.Remove {
-			have, err = false, c.Issuer.check()
+			exists, err = false, c.Issuer.check()
 		}
 		if err != nil {
 			return false, err
 		}
-		need, moved, what = TenantManage, t.grantsBy(c.Issuer.URL), fmt.Sprintf("issuer %q", c.Issuer.URL)
-	case c.Bar != "":
-		if err := checkSubject(c.Bar); err != nil || strings.HasPrefix(c.Bar, rolePrefix) || c.Bar == "*" && c.Remove {
-			return false, fmt.Errorf("%w principal %q: name one that was barred, or * to void all tokens", ErrInvalid, c.Bar)
+		required, affected, description = TenantManage, t.grantsViaIssuer(c.Issuer.URL), fmt.Sprintf("issuer %q", c.Issuer.URL)
+	case c.Deny != "":
+		if err := checkSubject(c.Deny); err != nil || strings.HasPrefix(c.Deny, rolePrefix) || c.Deny == "*" && c.Remove {
+			return false, fmt.Errorf("%w principal %q: name one that was barred, or * to void all tokens", ErrInvalid, c.Deny)
 		}
-		_, have = t.Barred[c.Bar]
-		have = have && c.Bar != "*"
-		moved, what = t.grantsOf(c.Bar), fmt.Sprintf("bar of %q", c.Bar)
-		if c.Bar == "*" || len(c.Bar) == 2*sha256.Size { // only the provider knows in which groups somebody is
-			moved = append(moved, grant{action: TenantManage, at: home})
+		_, exists = t.Denylist[c.Deny]
+		exists = exists && c.Deny != "*"
+		affected, description = t.grantsOf(c.Deny), fmt.Sprintf("bar of %q", c.Deny)
+		if c.Deny == "*" || len(c.Deny) == 2*sha256.Size { // only the provider knows in which groups somebody is
+			affected = append(affected, grant{action: TenantManage, object: tenantObject})
 			if c.Remove {
-				moved = append(moved, t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "group:") })...)
+				affected = append(affected, t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "group:") })...)
 			}
 		}
-	case c.Sign != nil:
-		need, what = TenantManage, fmt.Sprintf("signing key %d", *c.Sign)
-		have = slices.Contains(t.Generations, *c.Sign)
+	case c.SigningGeneration != nil:
+		required, description = TenantManage, fmt.Sprintf("signing key %d", *c.SigningGeneration)
+		exists = slices.Contains(t.SigningGenerations, *c.SigningGeneration)
 		switch {
-		case c.Remove && *c.Sign == t.Active:
-			return false, fmt.Errorf("%w: %s signs; activate another first", ErrConflict, what)
-		case !c.Remove && *c.Sign > 0 && !have:
-			return false, fmt.Errorf("%s %w", what, ErrNotFound)
+		case c.Remove && *c.SigningGeneration == t.ActiveGeneration:
+			return false, fmt.Errorf("%w: %s signs; activate another first", ErrConflict, description)
+		case !c.Remove && *c.SigningGeneration > 0 && !exists:
+			return false, fmt.Errorf("%s %w", description, ErrNotFound)
 		case !c.Remove:
-			have = *c.Sign == t.Active && t.Active > 0
+			exists = *c.SigningGeneration == t.ActiveGeneration && t.ActiveGeneration > 0
 		}
 	case c.Quota != nil:
 		q := c.Quota
-		if min(q.PublishBytes, q.PublishRecords, q.DeliverBytes, q.Connections, q.Subscriptions, q.Streams, q.Shards,
+		if min(q.PublishBytesPerSec, q.PublishRecordsPerSec, q.DeliverBytesPerSec, q.Connections, q.Subscriptions, q.Streams, q.Shards,
 			q.StoredBytes) < 0 {
 			return false, fmt.Errorf("%w quota %+v: give numbers from 0, which bounds nothing", ErrInvalid, *q)
 		}
-		need, on, have = TenantManage, Cluster, c.Remove || *q == t.Quota
+		required, requiredOn, exists = TenantManage, Cluster, c.Remove || *q == t.Quota
 	case c.Replay != nil:
-		need, on, have = ClusterManage, Cluster, t.Replayed[c.Replay.Chain] > 0
+		required, requiredOn, exists = ClusterManage, Cluster, t.RevokedChains[c.Replay.ChainID] > 0
 	default:
 		return false, fmt.Errorf("%w change: it is empty", ErrInvalid)
 	}
-	if err := by.mayMove(need, on, moved); err != nil {
+	if err := caller.authorizeDelegation(required, requiredOn, affected); err != nil {
 		return false, err
 	}
 	switch {
-	case taken:
-		return false, fmt.Errorf("%w: there is a %s; replace its secret, or choose another name", ErrConflict, what)
-	case c.Remove && !have:
-		return false, fmt.Errorf("%s %w", what, ErrNotFound)
-	case !c.Remove && have:
+	case nameTaken:
+		return false, fmt.Errorf("%w: there is a %s; replace its secret, or choose another name", ErrConflict, description)
+	case c.Remove && !exists:
+		return false, fmt.Errorf("%s %w", description, ErrNotFound)
+	case !c.Remove && exists:
 		return true, nil
-	case !c.Remove && t.IsUnknownKey(c.Bar):
+	case !c.Remove && t.IsUnknownKey(c.Deny):
 		// Removing a key revokes its tokens and sessions too, so a removed key needs no bar.
 		return false, fmt.Errorf("key %w: %q; check the name; a removed key and its tokens are already revoked",
-			ErrNotFound, strings.TrimPrefix(c.Bar, keyPrefix))
-	case (c.Remove || c.Bar != "") && union(moved, home, false)&administrator != 0 && t.administered() &&
-		!t.after(c).administered():
+			ErrNotFound, strings.TrimPrefix(c.Deny, keyPrefix))
+	case (c.Remove || c.Deny != "") && allowedBy(affected, tenantObject, false)&adminActions != 0 && t.hasAdmin() &&
+		!t.previewChange(c).hasAdmin():
 		return false, fmt.Errorf("%w: after this nobody administers tenant %q (%s); make another administrator first",
-			ErrConflict, t.Name, what)
+			ErrConflict, t.Name, description)
 	case c.Remove:
 		return false, nil
 	}
-	return false, t.room(c)
+	return false, t.checkLimits(c)
 }
 
-// mayMove judges who changes the rights of others.
-func (g *Grants) mayMove(need Action, on Object, moved []grant) error {
-	if on != everything && g.Rights(on)&need == 0 {
-		return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, need, on)
+// authorizeDelegation judges who changes the rights of others.
+func (g *Grants) authorizeDelegation(required Action, on Object, affected []grant) error {
+	if on != rootObject && g.Allowed(on)&required == 0 {
+		return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, on)
 	}
-	for _, m := range moved {
-		rights := g.Rights(m.at)
-		if on == everything && rights&need == 0 {
-			return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, need, m.at)
+	for _, m := range affected {
+		allowed := g.Allowed(m.object)
+		if on == rootObject && allowed&required == 0 {
+			return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, m.object)
 		}
-		if rights&m.action == 0 {
+		if allowed&m.action == 0 {
 			return fmt.Errorf("%w: %s lacks %s on %s, and nobody gives or takes what he has not; ask an administrator",
-				ErrForbidden, g.Principal, m.action, m.at)
+				ErrForbidden, g.Principal, m.action, m.object)
 		}
 	}
 	return nil
 }
 
 func (t *Tenant) checkRule(r *Rule, g grant) error {
-	if _, fixed := roles[r.Subject]; fixed {
+	if _, fixed := standardRoles[r.Subject]; fixed {
 		return fmt.Errorf("%w subject %q: this role is the same in every tenant; make one of your own", ErrInvalid, r.Subject)
 	}
-	if !At(t.Name).contains(g.at) && !Cluster.contains(g.at) && g.at != everything {
+	if !ObjectAt(t.Name).contains(g.object) && !Cluster.contains(g.object) && g.object != rootObject {
 		return fmt.Errorf("%w object %q: it is of another tenant than %q", ErrInvalid, r.Object, t.Name)
 	}
 	return checkSubject(r.Subject)
@@ -205,7 +205,7 @@ func (t *Tenant) checkGrouping(g *Grouping) error {
 	if !strings.HasPrefix(g.Role, rolePrefix) {
 		return fmt.Errorf("%w role %q: the names of roles begin with role:, as in role:reader", ErrInvalid, g.Role)
 	}
-	if _, fixed := roles[g.User]; fixed {
+	if _, fixed := standardRoles[g.User]; fixed {
 		return fmt.Errorf("%w user %q: this role is the same in every tenant; make one of your own", ErrInvalid, g.User)
 	}
 	for _, name := range []string{g.User, g.Role} {
@@ -213,14 +213,14 @@ func (t *Tenant) checkGrouping(g *Grouping) error {
 			return err
 		}
 	}
-	above, seen := []string{g.Role}, map[string]bool{}
-	for i := 0; i < len(above); i++ {
-		if above[i] == g.User {
+	inherited, seen := []string{g.Role}, map[string]bool{}
+	for i := 0; i < len(inherited); i++ {
+		if inherited[i] == g.User {
 			return fmt.Errorf("%w role %q: it has %q already, and a role cannot have itself", ErrInvalid, g.Role, g.User)
 		}
-		for _, role := range t.Roles[above[i]] {
+		for _, role := range t.Roles[inherited[i]] {
 			if !seen[role] {
-				above, seen[role] = append(above, role), true
+				inherited, seen[role] = append(inherited, role), true
 			}
 		}
 	}
@@ -241,8 +241,8 @@ func checkSubject(s string) error {
 	return nil
 }
 
-// mutable are claims that people can change themselves, or that pass to others.
-var mutable = []string{"email", "name", "nickname", "preferred_username", "upn", "unique_name", "phone_number"}
+// mutableClaims are claims that people can change themselves, or that pass to others.
+var mutableClaims = []string{"email", "name", "nickname", "preferred_username", "upn", "unique_name", "phone_number"}
 
 func (i *Issuer) check() error {
 	bad := func(format string, args ...any) error {
@@ -278,11 +278,11 @@ func (i *Issuer) check() error {
 			}
 		}
 	}
-	if slices.Contains(mutable, i.Claims.Subject[strings.LastIndexByte(i.Claims.Subject, '.')+1:]) {
+	if slices.Contains(mutableClaims, i.Claims.Subject[strings.LastIndexByte(i.Claims.Subject, '.')+1:]) {
 		return bad("claim %q can change; use sub, or oid with Entra", i.Claims.Subject)
 	}
-	if len(i.JWKS) > maxJWKS {
-		return bad("jwks has %d bytes; give at most %d", len(i.JWKS), maxJWKS)
+	if len(i.JWKS) > maxJWKSBytes {
+		return bad("jwks has %d bytes; give at most %d", len(i.JWKS), maxJWKSBytes)
 	}
 	if depth := jsonDepth(i.JWKS); depth > maxJWKSDepth {
 		return bad("jwks has %d levels of nesting; use at most %d", depth, maxJWKSDepth)
@@ -318,13 +318,13 @@ func CheckURL(text string) error {
 		return fmt.Errorf("%.200q is no URL of a provider; give https://HOST/PATH", text)
 	case strings.ContainsAny(text, "{}"):
 		return errors.New("it is a template; put the id of your directory in the place of {...}")
-	case u.Scheme != "https" && !(u.Scheme == "http" && loopback(u.Hostname())):
+	case u.Scheme != "https" && !(u.Scheme == "http" && isLoopback(u.Hostname())):
 		return fmt.Errorf("%q is not https, so that whoever is on the way could replace the keys", text)
 	}
 	return nil
 }
 
-func loopback(host string) bool {
+func isLoopback(host string) bool {
 	ip, err := netip.ParseAddr(host)
 	return host == "localhost" || err == nil && ip.IsLoopback()
 }
@@ -332,28 +332,28 @@ func loopback(host string) bool {
 // grantsOf returns what subjects have together.
 func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
 	for _, p := range t.permissions(subjects...) {
-		list = add(list, p)
+		list = appendGrant(list, p)
 	}
 	return list
 }
 
 // grantsWhere is grantsOf for the subjects for which the function returns true.
-func (t *Tenant) grantsWhere(is func(subject string) bool) []grant {
-	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.subjects), func(s string) bool { return !is(s) })...)
+func (t *Tenant) grantsWhere(match func(subject string) bool) []grant {
+	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.subjects), func(s string) bool { return !match(s) })...)
 }
 
-// grantsBy returns what somebody can have whom an issuer vouches for.
-func (t *Tenant) grantsBy(issuer string) []grant {
+// grantsViaIssuer returns what somebody can have whom an issuer vouches for.
+func (t *Tenant) grantsViaIssuer(issuer string) []grant {
 	return t.grantsWhere(func(s string) bool {
 		return !strings.Contains(s, ":") || strings.HasPrefix(s, "group:"+issuer+"#")
 	})
 }
 
-// CheckEnd judges who deletes the tenant, and so takes away what its people may do outside of it.
-func (t *Tenant) CheckEnd(by *Grants) error {
+// CheckDelete judges who deletes the tenant, and so takes away what its people may do outside of it.
+func (t *Tenant) CheckDelete(caller *Grants) error {
 	outside := slices.DeleteFunc(t.grantsOf(slices.Collect(t.subjects)...),
-		func(g grant) bool { return At(t.Name).contains(g.at) })
-	return by.mayMove(TenantManage, Cluster, outside)
+		func(g grant) bool { return ObjectAt(t.Name).contains(g.object) })
+	return caller.authorizeDelegation(TenantManage, Cluster, outside)
 }
 
 // subjects ranges over those that have anything; some come twice.
@@ -370,21 +370,21 @@ func (t *Tenant) subjects(yield func(string) bool) {
 	}
 }
 
-// administered reports whether somebody who can come has every right of an administrator.
-func (t *Tenant) administered() bool {
-	home := At(t.Name)
-	has := t.inherited(func(g grant) Action { return union([]grant{g}, home, false) })
+// hasAdmin reports whether somebody who can come has every right of an administrator.
+func (t *Tenant) hasAdmin() bool {
+	tenantObject := ObjectAt(t.Name)
+	has := t.inheritedActions(func(g grant) Action { return allowedBy([]grant{g}, tenantObject, false) })
 	for subject := range t.subjects {
-		if t.canCome(subject) && has(subject)&administrator == administrator {
+		if t.canAuthenticate(subject) && has(subject)&adminActions == adminActions {
 			return true
 		}
 	}
 	return false
 }
 
-// canCome reports whether something vouches for a subject.
-func (t *Tenant) canCome(subject string) bool {
-	if _, barred := t.Barred[subject]; barred {
+// canAuthenticate reports whether something vouches for a subject.
+func (t *Tenant) canAuthenticate(subject string) bool {
+	if _, denied := t.Denylist[subject]; denied {
 		return false
 	}
 	kind, name, named := strings.Cut(subject, ":")
@@ -400,38 +400,38 @@ func (t *Tenant) canCome(subject string) bool {
 	return kind == "cert"
 }
 
-// room refuses what would exceed a bound.
-func (t *Tenant) room(c *Change) error {
-	var what string
-	var have, limit int
+// checkLimits refuses what would exceed a bound.
+func (t *Tenant) checkLimits(c *Change) error {
+	var resource string
+	var used, limit int
 	switch {
 	case c.Rule != nil:
-		what, have, limit = "rules", count(t.Rules), MaxRules
+		resource, used, limit = "rules", countValues(t.Rules), MaxRules
 	case c.Grouping != nil:
-		what, have, limit = "groupings", count(t.Roles), MaxRules
+		resource, used, limit = "groupings", countValues(t.Roles), MaxRules
 	case c.Key != nil && t.Keys[c.Key.Name].Name == "":
-		what, have, limit = "keys", len(t.Keys), MaxKeys
+		resource, used, limit = "keys", len(t.Keys), MaxKeys
 	case c.Issuer != nil && t.Issuers[c.Issuer.URL].URL == "":
-		what, have, limit = "issuers", len(t.Issuers), MaxIssuers
-	case c.Bar != "" && c.Bar != "*":
-		what, have, limit = "barred principals", len(t.Barred), MaxBarred
+		resource, used, limit = "issuers", len(t.Issuers), MaxIssuers
+	case c.Deny != "" && c.Deny != "*":
+		resource, used, limit = "barred principals", len(t.Denylist), MaxDenylistEntries
 	case c.Replay != nil:
-		what, limit = "replayed refresh tokens", MaxBarred
-		for _, until := range t.Replayed {
-			if until >= c.Replay.At {
-				have++
+		resource, limit = "replayed refresh tokens", MaxDenylistEntries
+		for _, until := range t.RevokedChains {
+			if until >= c.Replay.DetectedUnix {
+				used++
 			}
 		}
-	case c.Sign != nil && *c.Sign == 0:
-		what, have, limit = "signing keys", len(t.Generations), MaxGenerations
+	case c.SigningGeneration != nil && *c.SigningGeneration == 0:
+		resource, used, limit = "signing keys", len(t.SigningGenerations), MaxSigningKeys
 	}
-	if have < limit || what == "" {
+	if used < limit || resource == "" {
 		return nil
 	}
-	return &LimitError{What: what + " of a tenant", Limit: limit, Hint: "remove some that nobody uses"}
+	return &LimitError{Resource: resource + " of a tenant", Limit: limit, Hint: "remove some that nobody uses"}
 }
 
-func count[V any](m map[string][]V) (n int) {
+func countValues[V any](m map[string][]V) (n int) {
 	for _, list := range m {
 		n += len(list)
 	}

@@ -15,25 +15,25 @@ func (t *Tenant) Describe(c *Change) (action, object string, before, after any) 
 	case c.Grouping != nil:
 		action, object, after = "grouping", c.Grouping.User, c.Grouping
 	case c.Key != nil:
-		action, object, after = "key", keyPrefix+c.Key.Name, c.Key.times()
+		action, object, after = "key", keyPrefix+c.Key.Name, c.Key.expiryTimes()
 		if k, ok := t.Keys[c.Key.Name]; ok {
-			verbs[0], before = "rotate_", k.times()
+			verbs[0], before = "rotate_", k.expiryTimes()
 		}
 	case c.Issuer != nil:
 		action, object, after = "issuer", c.Issuer.URL, c.Issuer
 		if i, ok := t.Issuers[c.Issuer.URL]; ok {
 			verbs[0], before = "change_", i
 		}
-	case c.Bar != "":
-		verbs, object = [2]string{"bar", "unbar"}, c.Bar
-	case c.Sign != nil && *c.Sign == 0:
+	case c.Deny != "":
+		verbs, object = [2]string{"bar", "unbar"}, c.Deny
+	case c.SigningGeneration != nil && *c.SigningGeneration == 0:
 		return "stage_signing_key", "", nil, nil
-	case c.Sign != nil:
-		verbs, action, object = [2]string{"activate_", "retire_"}, "signing_key", fmt.Sprint(*c.Sign)
+	case c.SigningGeneration != nil:
+		verbs, action, object = [2]string{"activate_", "retire_"}, "signing_key", fmt.Sprint(*c.SigningGeneration)
 	case c.Quota != nil:
 		return "set_quota", t.Name, t.Quota, c.Quota
 	case c.Replay != nil:
-		return "end_replayed_login", c.Replay.Chain, nil, nil
+		return "end_replayed_login", c.Replay.ChainID, nil, nil
 	}
 	if !c.Remove {
 		return verbs[0] + action, object, before, after
@@ -44,9 +44,9 @@ func (t *Tenant) Describe(c *Change) (action, object string, before, after any) 
 	return verbs[1] + action, object, before, nil
 }
 
-func (k Key) times() map[string]time.Time {
+func (k Key) expiryTimes() map[string]time.Time {
 	times := map[string]time.Time{}
-	for name, at := range map[string]int64{"expires_at": k.Expires, "old_expires_at": k.OldExpires} {
+	for name, at := range map[string]int64{"expires_at": k.ExpiresUnix, "old_expires_at": k.PreviousExpiresUnix} {
 		if at > 0 {
 			times[name] = time.Unix(at, 0).UTC()
 		}

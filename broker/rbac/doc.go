@@ -39,7 +39,7 @@
 // # Invariants
 //
 //  1. Nothing given is nothing allowed; no rule takes away. Grants have what rules and bound have in common.
-//  2. Nobody can give more than they have, by any sequence of changes (TestNobodyGivesMoreThanHeHas).
+//  2. Nobody can give more than they have, by any sequence of changes (TestNoPrivilegeEscalation).
 //  3. The same changes with the same revisions make the same Tenant, and so does its JSON, which is its snapshot.
 //  4. A tenant that has an administrator keeps one. Only a key's expiry takes the last away: then there is the socket.
 //  5. Revisions are not used again, so neither are signing keys (Generations) nor the life of a tenant (Born).
@@ -54,7 +54,7 @@
 //
 // An evaluator of our own: with 1,000 rules Casbin takes 1 ms for a decision and cedar-go 0.2 ms; neither can tell
 // whether one pattern contains another, which delegation needs. Grants compiled for a session answer in a
-// hundredth of the time of a signature (BenchmarkRights), and a publish asks only when its session's epoch has moved
+// hundredth of the time of a signature (BenchmarkAllowed), and a publish asks only when its session's epoch has moved
 // (package identity).
 //
 // The roles in roles.go are the same in every tenant and cannot be changed: a tenant makes its own beside them.

@@ -15,14 +15,14 @@ var includes = map[string]string{
 	"cache.manage": "cache.read cache.write", "node.manage": "node.view",
 }
 
-const rbac = "tenant namespace stream group" // or a cache, which has the same names
+const rbacObjectKinds = "tenant namespace stream group" // or a cache, which has the same names
 
-// about says what kind of object each action is done to.
-var about = map[string]string{
+// actionObjectKinds says what kind of object each action is done to.
+var actionObjectKinds = map[string]string{
 	"stream.publish": "stream", "stream.subscribe": "stream", "stream.manage": "stream", "group.consume": "group",
 	"group.manage": "group", "cache.read": "key", "cache.write": "key", "cache.manage": "cache", "ns.view": "namespace",
 	"ns.manage": "namespace", "tenant.manage": "tenant cluster", "node.view": "node cluster", "node.manage": "node cluster",
-	"rbac.view": rbac, "rbac.policy.manage": rbac, "rbac.assignment.manage": rbac, "cluster.manage": "cluster",
+	"rbac.view": rbacObjectKinds, "rbac.policy.manage": rbacObjectKinds, "rbac.assignment.manage": rbacObjectKinds, "cluster.manage": "cluster",
 }
 
 // A request is one thing that somebody does to one object.
@@ -38,9 +38,9 @@ func (r request) object() Object {
 	case "node":
 		return Node(r.names[0])
 	case "key":
-		return At(r.names[:3]...).Key(r.names[3])
+		return ObjectAt(r.names[:3]...).Key(r.names[3])
 	}
-	return At(r.names...)
+	return ObjectAt(r.names...)
 }
 
 func includesAction(given, asked string) bool {
@@ -75,8 +75,8 @@ func allows(p Permission, r request) bool {
 	return true
 }
 
-// requests returns all that can be done to objects with the names in some texts, and with others.
-func requests(texts ...Permission) (all []request) {
+// possibleRequests returns all that can be done to objects with the names in some texts, and with others.
+func possibleRequests(texts ...Permission) (all []request) {
 	names, keys := []string{"other"}, []string{"other"}
 	for _, text := range texts {
 		_, object, _ := strings.Cut(string(text), ":")
@@ -86,7 +86,7 @@ func requests(texts ...Permission) (all []request) {
 			if i == 3 {
 				keys = append(keys, name, name+"x")
 			}
-			if At(name) != everything {
+			if ObjectAt(name) != rootObject {
 				names = append(names, name)
 			}
 		}
@@ -94,15 +94,15 @@ func requests(texts ...Permission) (all []request) {
 	slices.Sort(names)
 	slices.Sort(keys)
 	names, keys = slices.Compact(names), slices.Compact(keys)
-	for action, kinds := range about {
+	for action, kinds := range actionObjectKinds {
 		for _, kind := range strings.Fields(kinds) {
 			depth := map[string]int{"cluster": 0, "node": 1, "tenant": 1, "namespace": 2, "stream": 3, "cache": 3, "group": 4, "key": 3}
 			paths := [][]string{nil}
 			for range depth[kind] {
-				paths = times(paths, names)
+				paths = extendPaths(paths, names)
 			}
 			if kind == "key" {
-				paths = times(paths, keys)
+				paths = extendPaths(paths, keys)
 			}
 			for _, path := range paths {
 				all = append(all, request{action, kind, path})
@@ -112,7 +112,7 @@ func requests(texts ...Permission) (all []request) {
 	return all
 }
 
-func times(paths [][]string, names []string) (longer [][]string) {
+func extendPaths(paths [][]string, names []string) (longer [][]string) {
 	for _, path := range paths {
 		for _, name := range names {
 			longer = append(longer, append(slices.Clone(path), name))
@@ -121,11 +121,11 @@ func times(paths [][]string, names []string) (longer [][]string) {
 	return longer
 }
 
-// do is the bit of an action.
-func do(action string) Action { return actions[action].action }
+// actionBit is the bit of an action.
+func actionBit(action string) Action { return actions[action].action }
 
-// somePermissions returns every permission of a tenant t with the names a and b, and those of the cluster.
-func somePermissions() (all []Permission) {
+// samplePermissions returns every permission of a tenant t with the names a and b, and those of the cluster.
+func samplePermissions() (all []Permission) {
 	for action, a := range actions {
 		for _, object := range strings.Fields("cluster:* node:a tenant:t namespace:t/a namespace:t/* stream:t/a/a stream:t/a/b " +
 			"stream:t/a/* stream:t/*/* cache:t/a/a cache:t/a/* cache:t/a/a/a cache:t/a/a/a* cache:t/a/a/ab* group:t/a/a/a group:t/a/a/* group:t/*/*/*") {

@@ -5,46 +5,46 @@ import (
 	"strings"
 )
 
-// A Need is what a request needs of whoever sends it.
-type Need struct {
-	Do Action // all of these; 0: to be let in
-	On string // kind of the object, whose names the request has
-	// See: one of Do will do, on the object or a part of it. For requests that only tell what is there.
-	See bool
-	// Operator: or tenant.manage on cluster:*.
-	Operator bool
+// A Requirement is what a request needs of whoever sends it.
+type Requirement struct {
+	Actions    Action // all of these; 0: to be let in
+	ObjectKind string // kind of the object, whose names the request has
+	// AnyAction: one of Do will do, on the object or a part of it. For requests that only tell what is there.
+	AnyAction bool
+	// AllowOperator: or tenant.manage on cluster:*.
+	AllowOperator bool
 	// Public requests need no token.
 	Public bool
 }
 
 const (
-	ofTenant     = " /v1/tenants/{tenant}"
-	ofNamespaces = ofTenant + "/namespaces"
-	ofNamespace  = ofNamespaces + "/{namespace}"
-	ofStream     = ofNamespace + "/streams/{stream}"
-	ofGroup      = ofStream + "/groups/{group}"
-	ofCache      = ofNamespace + "/caches/{cache}"
+	tenantPath     = " /v1/tenants/{tenant}"
+	namespacesPath = tenantPath + "/namespaces"
+	namespacePath  = namespacesPath + "/{namespace}"
+	streamPath     = namespacePath + "/streams/{stream}"
+	groupPath      = streamPath + "/groups/{group}"
+	cachePath      = namespacePath + "/caches/{cache}"
 )
 
-// Routes are the requests of the admin listener, as http.ServeMux writes them. A route without a row cannot be served.
+// RouteRequirements are the requests of the admin listener, as http.ServeMux writes them. A route without a row cannot be served.
 // The names in braces are those of the object.
-var Routes = map[string]Need{
+var RouteRequirements = map[string]Requirement{
 	"GET /live":  {Public: true},
 	"GET /ready": {Public: true}, // the reasons are for NodeView
 	"GET /{$}":   {},
 
 	"GET /v1/openapi.json": {},
 	"GET /v1/whoami":       {},
-	"GET /metrics":         {Do: NodeView, On: "cluster"},
-	"GET /v1/machine":      {Do: NodeView, On: "cluster"},
-	"GET /debug/log":       {Do: NodeManage, On: "cluster"},
-	"GET /debug/stall":     {Do: NodeManage, On: "cluster"},
-	"GET /debug/pprof/":    {Do: NodeManage, On: "cluster"}, // profiles cost CPU and show the command line
-	"POST /debug/pprof/":   {Do: NodeManage, On: "cluster"},
+	"GET /metrics":         {Actions: NodeView, ObjectKind: "cluster"},
+	"GET /v1/machine":      {Actions: NodeView, ObjectKind: "cluster"},
+	"GET /debug/log":       {Actions: NodeManage, ObjectKind: "cluster"},
+	"GET /debug/stall":     {Actions: NodeManage, ObjectKind: "cluster"},
+	"GET /debug/pprof/":    {Actions: NodeManage, ObjectKind: "cluster"}, // profiles cost CPU and show the command line
+	"POST /debug/pprof/":   {Actions: NodeManage, ObjectKind: "cluster"},
 
-	"GET /v1/status":      {}, // has what health.Status.For lets see
+	"GET /v1/status":      {}, // has what health.Status.VisibleTo lets see
 	"GET /v1/history":     {},
-	"POST /v1/udp-trials": {Do: NodeView, On: "cluster"},
+	"POST /v1/udp-trials": {Actions: NodeView, ObjectKind: "cluster"},
 
 	"GET /v1/problem-kinds":            {},
 	"GET /console/":                    {Public: true}, // its files, which hold no data
@@ -54,165 +54,165 @@ var Routes = map[string]Need{
 	"POST /console/authorize/{tenant}": {Public: true},
 	"POST /console/redeem/{tenant}":    {Public: true}, // it has a code of the provider
 
-	"GET" + ofStream + "/records":                          {Do: StreamSubscribe, On: "stream"},
-	"GET" + ofStream + "/records/{shard}/{offset}/payload": {Do: StreamSubscribe, On: "stream"},
-	"POST" + ofStream + "/records":                         {Do: StreamPublish, On: "stream"},
+	"GET" + streamPath + "/records":                          {Actions: StreamSubscribe, ObjectKind: "stream"},
+	"GET" + streamPath + "/records/{shard}/{offset}/payload": {Actions: StreamSubscribe, ObjectKind: "stream"},
+	"POST" + streamPath + "/records":                         {Actions: StreamPublish, ObjectKind: "stream"},
 
-	"GET /v1/tenants":              {Do: TenantManage, On: "cluster"},
-	"POST /v1/tenants":             {Do: TenantManage, On: "cluster"},
-	"GET" + ofTenant:               {Do: anything, On: "tenant", See: true, Operator: true},
-	"DELETE" + ofTenant:            {Do: TenantManage, On: "cluster"},
-	"GET" + ofTenant + "/quota":    {Do: anything, On: "tenant", See: true, Operator: true},
-	"PUT" + ofTenant + "/quota":    {Do: TenantManage, On: "cluster"},
-	"DELETE" + ofTenant + "/quota": {Do: TenantManage, On: "cluster"},
+	"GET /v1/tenants":                {Actions: TenantManage, ObjectKind: "cluster"},
+	"POST /v1/tenants":               {Actions: TenantManage, ObjectKind: "cluster"},
+	"GET" + tenantPath:               {Actions: allActions, ObjectKind: "tenant", AnyAction: true, AllowOperator: true},
+	"DELETE" + tenantPath:            {Actions: TenantManage, ObjectKind: "cluster"},
+	"GET" + tenantPath + "/quota":    {Actions: allActions, ObjectKind: "tenant", AnyAction: true, AllowOperator: true},
+	"PUT" + tenantPath + "/quota":    {Actions: TenantManage, ObjectKind: "cluster"},
+	"DELETE" + tenantPath + "/quota": {Actions: TenantManage, ObjectKind: "cluster"},
 
-	"GET" + ofNamespaces:                   {Do: NamespaceView, On: "tenant"},
-	"POST" + ofNamespaces:                  {Do: NamespaceManage, On: "tenant"},
-	"GET" + ofNamespace:                    {Do: NamespaceView, On: "namespace"},
-	"DELETE" + ofNamespace:                 {Do: NamespaceManage, On: "namespace"},
-	"GET" + ofNamespace + "/subscriptions": {Do: StreamManage, On: "namespace"},
-	"GET" + ofNamespace + "/streams":       {Do: NamespaceView, On: "namespace"},
-	"POST" + ofNamespace + "/streams":      {Do: StreamManage, On: "namespace"},
-	"GET" + ofStream:                       {Do: OfStream | NamespaceView, On: "stream", See: true},
-	"PATCH" + ofStream:                     {Do: StreamManage, On: "stream"},
-	"DELETE" + ofStream:                    {Do: StreamManage, On: "stream"},
-	"POST" + ofStream + "/trim":            {Do: StreamManage, On: "stream"},
-	"GET" + ofStream + "/subscriptions":    {Do: StreamManage, On: "stream"},
-	"GET" + ofStream + "/groups":           {Do: GroupConsume, On: "stream"},
-	"POST" + ofStream + "/groups":          {Do: GroupManage, On: "stream"},
-	"GET" + ofGroup:                        {Do: GroupConsume, On: "group"},
-	"DELETE" + ofGroup:                     {Do: GroupManage, On: "group"},
-	"POST" + ofGroup + "/seek":             {Do: GroupManage, On: "group"},
-	"GET" + ofGroup + "/dead-letters":      {Do: GroupConsume, On: "group"},
+	"GET" + namespacesPath:                   {Actions: NamespaceView, ObjectKind: "tenant"},
+	"POST" + namespacesPath:                  {Actions: NamespaceManage, ObjectKind: "tenant"},
+	"GET" + namespacePath:                    {Actions: NamespaceView, ObjectKind: "namespace"},
+	"DELETE" + namespacePath:                 {Actions: NamespaceManage, ObjectKind: "namespace"},
+	"GET" + namespacePath + "/subscriptions": {Actions: StreamManage, ObjectKind: "namespace"},
+	"GET" + namespacePath + "/streams":       {Actions: NamespaceView, ObjectKind: "namespace"},
+	"POST" + namespacePath + "/streams":      {Actions: StreamManage, ObjectKind: "namespace"},
+	"GET" + streamPath:                       {Actions: AllStreamActions | NamespaceView, ObjectKind: "stream", AnyAction: true},
+	"PATCH" + streamPath:                     {Actions: StreamManage, ObjectKind: "stream"},
+	"DELETE" + streamPath:                    {Actions: StreamManage, ObjectKind: "stream"},
+	"POST" + streamPath + "/trim":            {Actions: StreamManage, ObjectKind: "stream"},
+	"GET" + streamPath + "/subscriptions":    {Actions: StreamManage, ObjectKind: "stream"},
+	"GET" + streamPath + "/groups":           {Actions: GroupConsume, ObjectKind: "stream"},
+	"POST" + streamPath + "/groups":          {Actions: GroupManage, ObjectKind: "stream"},
+	"GET" + groupPath:                        {Actions: GroupConsume, ObjectKind: "group"},
+	"DELETE" + groupPath:                     {Actions: GroupManage, ObjectKind: "group"},
+	"POST" + groupPath + "/seek":             {Actions: GroupManage, ObjectKind: "group"},
+	"GET" + groupPath + "/dead-letters":      {Actions: GroupConsume, ObjectKind: "group"},
 
-	"POST" + ofGroup + "/dead-letters/redrive": {Do: GroupManage, On: "group"},
-	"POST" + ofGroup + "/dead-letters/discard": {Do: GroupManage, On: "group"},
+	"POST" + groupPath + "/dead-letters/redrive": {Actions: GroupManage, ObjectKind: "group"},
+	"POST" + groupPath + "/dead-letters/discard": {Actions: GroupManage, ObjectKind: "group"},
 
-	"GET" + ofNamespace + "/caches":  {Do: NamespaceView, On: "namespace"},
-	"POST" + ofNamespace + "/caches": {Do: CacheManage, On: "namespace"},
-	"GET" + ofCache:                  {Do: OfCache | NamespaceView, On: "cache", See: true},
-	"PATCH" + ofCache:                {Do: CacheManage, On: "cache"},
-	"DELETE" + ofCache:               {Do: CacheManage, On: "cache"},
+	"GET" + namespacePath + "/caches":  {Actions: NamespaceView, ObjectKind: "namespace"},
+	"POST" + namespacePath + "/caches": {Actions: CacheManage, ObjectKind: "namespace"},
+	"GET" + cachePath:                  {Actions: AllCacheActions | NamespaceView, ObjectKind: "cache", AnyAction: true},
+	"PATCH" + cachePath:                {Actions: CacheManage, ObjectKind: "cache"},
+	"DELETE" + cachePath:               {Actions: CacheManage, ObjectKind: "cache"},
 
-	"GET /v1/audit":    {Do: ClusterManage, On: "cluster"},
-	"GET /v1/settings": {Do: NodeView, On: "cluster"},
-	"GET /v1/reload":   {Do: NodeManage, On: "cluster"},
-	"POST /v1/reload":  {Do: NodeManage, On: "cluster"},
+	"GET /v1/audit":    {Actions: ClusterManage, ObjectKind: "cluster"},
+	"GET /v1/settings": {Actions: NodeView, ObjectKind: "cluster"},
+	"GET /v1/reload":   {Actions: NodeManage, ObjectKind: "cluster"},
+	"POST /v1/reload":  {Actions: NodeManage, ObjectKind: "cluster"},
 
-	"POST /v1/cluster/rotate-secret": {Do: ClusterManage, On: "cluster"},
+	"POST /v1/cluster/rotate-secret": {Actions: ClusterManage, ObjectKind: "cluster"},
 
 	// Who lets a broker in, or takes a backup, gets every record.
-	"GET /v1/backup":                             {Do: ClusterManage, On: "cluster"},
-	"POST /v1/cluster/invitations":               {Do: ClusterManage, On: "cluster"},
-	"GET /v1/cluster/invitations/{invitation}":   {Do: ClusterManage, On: "cluster"},
-	"PATCH /v1/cluster/invitations/{invitation}": {Do: ClusterManage, On: "cluster"},
-	"POST /v1/cluster/recover":                   {Do: ClusterManage, On: "cluster"},
-	"POST /v1/cluster/local-bars":                {Do: ClusterManage, On: "cluster"},
+	"GET /v1/backup":                             {Actions: ClusterManage, ObjectKind: "cluster"},
+	"POST /v1/cluster/invitations":               {Actions: ClusterManage, ObjectKind: "cluster"},
+	"GET /v1/cluster/invitations/{invitation}":   {Actions: ClusterManage, ObjectKind: "cluster"},
+	"PATCH /v1/cluster/invitations/{invitation}": {Actions: ClusterManage, ObjectKind: "cluster"},
+	"POST /v1/cluster/recover":                   {Actions: ClusterManage, ObjectKind: "cluster"},
+	"POST /v1/cluster/local-bars":                {Actions: ClusterManage, ObjectKind: "cluster"},
 
-	"GET /v1/cluster":                  {Do: NodeView, On: "cluster"},
-	"GET /v1/cluster/lanes/{lane}":     {Do: NodeView, On: "cluster"},
-	"POST /v1/cluster/commands":        {Do: NodeManage, On: "cluster"},
-	"GET /v1/nodes":                    {Do: NodeView, On: "cluster"},
-	"GET /v1/nodes/{node}":             {Do: NodeView, On: "node"},
-	"POST /v1/nodes/{node}/drain":      {Do: NodeManage, On: "node"},
-	"POST /v1/nodes/{node}/deregister": {Do: NodeManage, On: "node"},
-	"GET /v1/shard-assignments":        {Do: NodeView, On: "cluster"},
-	"POST /v1/shard-moves":             {Do: NodeManage, On: "cluster"},
-	"POST /v1/placement/pause":         {Do: NodeManage, On: "cluster"},
-	"POST /v1/placement/resume":        {Do: NodeManage, On: "cluster"},
+	"GET /v1/cluster":                  {Actions: NodeView, ObjectKind: "cluster"},
+	"GET /v1/cluster/lanes/{lane}":     {Actions: NodeView, ObjectKind: "cluster"},
+	"POST /v1/cluster/commands":        {Actions: NodeManage, ObjectKind: "cluster"},
+	"GET /v1/nodes":                    {Actions: NodeView, ObjectKind: "cluster"},
+	"GET /v1/nodes/{node}":             {Actions: NodeView, ObjectKind: "node"},
+	"POST /v1/nodes/{node}/drain":      {Actions: NodeManage, ObjectKind: "node"},
+	"POST /v1/nodes/{node}/deregister": {Actions: NodeManage, ObjectKind: "node"},
+	"GET /v1/shard-assignments":        {Actions: NodeView, ObjectKind: "cluster"},
+	"POST /v1/shard-moves":             {Actions: NodeManage, ObjectKind: "cluster"},
+	"POST /v1/placement/pause":         {Actions: NodeManage, ObjectKind: "cluster"},
+	"POST /v1/placement/resume":        {Actions: NodeManage, ObjectKind: "cluster"},
 
-	"DELETE /v1/shard-moves/{tenant}/{namespace}/{stream}/{shard}":     {Do: NodeManage, On: "cluster"},
-	"POST /v1/placement/abandon/{tenant}/{namespace}/{stream}/{shard}": {Do: NodeManage, On: "cluster"},
+	"DELETE /v1/shard-moves/{tenant}/{namespace}/{stream}/{shard}":     {Actions: NodeManage, ObjectKind: "cluster"},
+	"POST /v1/placement/abandon/{tenant}/{namespace}/{stream}/{shard}": {Actions: NodeManage, ObjectKind: "cluster"},
 
-	// Tenant.Check judges these again, for what they change; lists have what Grants.Rights lets see.
-	"GET" + ofTenant + "/rbac/policies":     {Do: RBACView, On: "tenant", See: true},
-	"POST" + ofTenant + "/rbac/policies":    {Do: RBACPolicyManage, On: "tenant", See: true},
-	"DELETE" + ofTenant + "/rbac/policies":  {Do: RBACPolicyManage, On: "tenant", See: true},
-	"GET" + ofTenant + "/rbac/groupings":    {Do: RBACView, On: "tenant", See: true},
-	"POST" + ofTenant + "/rbac/groupings":   {Do: RBACAssignmentManage, On: "tenant", See: true},
-	"DELETE" + ofTenant + "/rbac/groupings": {Do: RBACAssignmentManage, On: "tenant", See: true},
-	"GET" + ofTenant + "/rbac/why":          {Do: RBACView, On: "tenant"},
-	"GET" + ofTenant + "/barred":            {Do: RBACView, On: "tenant"},
-	"DELETE" + ofTenant + "/barred":         {Do: RBACAssignmentManage, On: "tenant"},
-	"GET" + ofTenant + "/keys":              {Do: RBACView, On: "tenant"},
-	"POST" + ofTenant + "/keys":             {Do: RBACAssignmentManage, On: "tenant"},
-	"DELETE" + ofTenant + "/keys/{key}":     {Do: RBACAssignmentManage, On: "tenant"},
-	"GET" + ofTenant + "/audit":             {Do: RBACView, On: "tenant"},
+	// Tenant.Check judges these again, for what they change; lists have what Grants.Allowed lets see.
+	"GET" + tenantPath + "/rbac/policies":     {Actions: RBACView, ObjectKind: "tenant", AnyAction: true},
+	"POST" + tenantPath + "/rbac/policies":    {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyAction: true},
+	"DELETE" + tenantPath + "/rbac/policies":  {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyAction: true},
+	"GET" + tenantPath + "/rbac/groupings":    {Actions: RBACView, ObjectKind: "tenant", AnyAction: true},
+	"POST" + tenantPath + "/rbac/groupings":   {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyAction: true},
+	"DELETE" + tenantPath + "/rbac/groupings": {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyAction: true},
+	"GET" + tenantPath + "/rbac/why":          {Actions: RBACView, ObjectKind: "tenant"},
+	"GET" + tenantPath + "/barred":            {Actions: RBACView, ObjectKind: "tenant"},
+	"DELETE" + tenantPath + "/barred":         {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
+	"GET" + tenantPath + "/keys":              {Actions: RBACView, ObjectKind: "tenant"},
+	"POST" + tenantPath + "/keys":             {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
+	"DELETE" + tenantPath + "/keys/{key}":     {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
+	"GET" + tenantPath + "/audit":             {Actions: RBACView, ObjectKind: "tenant"},
 
-	"POST" + ofTenant + "/refresh-tokens/revoke":       {Do: RBACAssignmentManage, On: "tenant"},
-	"POST" + ofTenant + "/token/exchange":              {Public: true}, // it has a token of the provider
-	"POST" + ofTenant + "/token/refresh":               {Public: true},
-	"GET" + ofTenant + "/.well-known/jwks.json":        {Public: true},
-	"GET" + ofTenant + "/idp-issuers":                  {Do: TenantManage, On: "tenant"},
-	"POST" + ofTenant + "/idp-issuers":                 {Do: TenantManage, On: "tenant"},
-	"DELETE" + ofTenant + "/idp-issuers/{issuer}":      {Do: TenantManage, On: "tenant"},
-	"POST" + ofTenant + "/idp-issuers/{issuer}/test":   {Do: TenantManage, On: "tenant"},
-	"GET" + ofTenant + "/signing-keys":                 {Do: TenantManage, On: "tenant"},
-	"POST" + ofTenant + "/signing-keys":                {Do: TenantManage, On: "tenant"},
-	"POST" + ofTenant + "/signing-keys/{kid}/activate": {Do: TenantManage, On: "tenant"},
-	"DELETE" + ofTenant + "/signing-keys/{kid}":        {Do: TenantManage, On: "tenant"},
+	"POST" + tenantPath + "/refresh-tokens/revoke":       {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
+	"POST" + tenantPath + "/token/exchange":              {Public: true}, // it has a token of the provider
+	"POST" + tenantPath + "/token/refresh":               {Public: true},
+	"GET" + tenantPath + "/.well-known/jwks.json":        {Public: true},
+	"GET" + tenantPath + "/idp-issuers":                  {Actions: TenantManage, ObjectKind: "tenant"},
+	"POST" + tenantPath + "/idp-issuers":                 {Actions: TenantManage, ObjectKind: "tenant"},
+	"DELETE" + tenantPath + "/idp-issuers/{issuer}":      {Actions: TenantManage, ObjectKind: "tenant"},
+	"POST" + tenantPath + "/idp-issuers/{issuer}/test":   {Actions: TenantManage, ObjectKind: "tenant"},
+	"GET" + tenantPath + "/signing-keys":                 {Actions: TenantManage, ObjectKind: "tenant"},
+	"POST" + tenantPath + "/signing-keys":                {Actions: TenantManage, ObjectKind: "tenant"},
+	"POST" + tenantPath + "/signing-keys/{kid}/activate": {Actions: TenantManage, ObjectKind: "tenant"},
+	"DELETE" + tenantPath + "/signing-keys/{kid}":        {Actions: TenantManage, ObjectKind: "tenant"},
 }
 
 // String says what is needed.
-func (n Need) String() string {
+func (n Requirement) String() string {
 	switch {
 	case n.Public:
 		return "needs no token"
-	case n.Do == 0:
+	case n.Actions == 0:
 		return "needs a token"
-	case n.Do == anything:
-		return "needs any right in the " + n.On
-	case n.See:
-		return fmt.Sprintf("needs one of %s in the %s", n.Do, n.On)
+	case n.Actions == allActions:
+		return "needs any right in the " + n.ObjectKind
+	case n.AnyAction:
+		return fmt.Sprintf("needs one of %s in the %s", n.Actions, n.ObjectKind)
 	}
-	return fmt.Sprintf("needs %s on the %s", n.Do, n.On)
+	return fmt.Sprintf("needs %s on the %s", n.Actions, n.ObjectKind)
 }
 
 // Object returns what a request is about, whose names name returns, as http.Request.PathValue does.
-func (n Need) Object(name func(string) string) Object {
-	if n.On == "" || n.On == "cluster" {
+func (n Requirement) Object(name func(string) string) Object {
+	if n.ObjectKind == "" || n.ObjectKind == "cluster" {
 		return Cluster
 	}
 	var names []string
-	for _, what := range kinds[n.On] {
-		if what != "key" {
-			names = append(names, name(what))
+	for _, part := range objectPathParts[n.ObjectKind] {
+		if part != "key" {
+			names = append(names, name(part))
 		}
 	}
-	if n.On == "node" {
+	if n.ObjectKind == "node" {
 		return Node(names[0])
 	}
-	return At(names...)
+	return ObjectAt(names...)
 }
 
-// May returns nil when a need is met on an object, else an error that wraps ErrForbidden and does not tell whether the
+// Authorize returns nil when a need is met on an object, else an error that wraps ErrForbidden and does not tell whether the
 // object exists.
-func (g *Grants) May(n Need, on Object) error {
+func (g *Grants) Authorize(n Requirement, on Object) error {
 	switch {
-	case n.Do == 0, n.See && g.Touches(on)&n.Do != 0, !n.See && g.Rights(on)&n.Do == n.Do,
-		n.Operator && g.Rights(Cluster)&TenantManage != 0:
+	case n.Actions == 0, n.AnyAction && g.AllowedWithin(on)&n.Actions != 0, !n.AnyAction && g.Allowed(on)&n.Actions == n.Actions,
+		n.AllowOperator && g.Allowed(Cluster)&TenantManage != 0:
 		return nil
 	}
-	what := n.Do.String()
-	if n.See {
-		what = "any right"
+	missing := n.Actions.String()
+	if n.AnyAction {
+		missing = "any right"
 	}
-	giver := "an administrator"
-	if !At(g.Tenant).contains(on) {
-		giver = "the cluster's administrator"
+	grantor := "an administrator"
+	if !ObjectAt(g.Tenant).contains(on) {
+		grantor = "the cluster's administrator"
 	}
 	return fmt.Errorf("%w: %s lacks %s on %s; %s can give it (felix access grant)",
-		ErrForbidden, g.Principal, what, on, giver)
+		ErrForbidden, g.Principal, missing, on, grantor)
 }
 
-// Words names a need as `felix access why` takes it: its first action, and the object without the key of a cache.
-func (n Need) Words(on Object) (action, object string) {
+// ActionAndObject names a need as `felix access why` takes it: its first action, and the object without the key of a cache.
+func (n Requirement) ActionAndObject(on Object) (action, object string) {
 	object = on.String()
-	if names := strings.SplitN(object, "/", 4); n.On == "cache" && len(names) == 4 {
+	if names := strings.SplitN(object, "/", 4); n.ObjectKind == "cache" && len(names) == 4 {
 		object = strings.Join(names[:3], "/")
 	}
-	if n.On != "cluster" {
-		object = n.On + ":" + object
+	if n.ObjectKind != "cluster" {
+		object = n.ObjectKind + ":" + object
 	}
-	return (n.Do & -n.Do).String(), fmt.Sprintf("%.1024s", object) // a request may name anything
+	return (n.Actions & -n.Actions).String(), fmt.Sprintf("%.1024s", object) // a request may name anything
 }

@@ -8,8 +8,8 @@ import (
 // TestStandardRoles checks which admin routes each standard role may call.
 func TestStandardRoles(t *testing.T) {
 	path := map[string]string{"tenant": "t", "namespace": "n", "stream": "s", "cache": "c", "group": "g", "node": "b"}
-	may := func(role string, n Need) bool {
-		return NewTenant("t").Grants(Identity{Principal: role}).May(n, n.Object(func(name string) string { return path[name] })) == nil
+	may := func(role string, n Requirement) bool {
+		return NewTenant("t").Grants(Identity{Principal: role}).Authorize(n, n.Object(func(name string) string { return path[name] })) == nil
 	}
 	for _, tt := range []struct{ need, roles string }{
 		{"GET /v1/tenants/{tenant}", "admin developer publisher subscriber viewer operator"},
@@ -21,8 +21,8 @@ func TestStandardRoles(t *testing.T) {
 		{"DELETE /v1/tenants/{tenant}", "operator"},
 		{"GET /debug/pprof/", "operator"},
 	} {
-		n, ok := Routes[tt.need]
-		for role := range roles {
+		n, ok := RouteRequirements[tt.need]
+		for role := range standardRoles {
 			want := strings.Contains(" "+tt.roles+" ", " "+strings.TrimPrefix(role, "role:")+" ")
 			if !ok || may(role, n) != want {
 				t.Errorf("%s: %s: got %v, want %v", tt.need, role, !want, want)
@@ -33,19 +33,19 @@ func TestStandardRoles(t *testing.T) {
 
 // TestRoutePatternsNameTheirObjects checks that each route has the path parameters of its object.
 func TestRoutePatternsNameTheirObjects(t *testing.T) {
-	for pattern, n := range Routes {
+	for pattern, n := range RouteRequirements {
 		on := n.Object(func(name string) string {
 			if !strings.Contains(pattern, "{"+name+"}") {
-				t.Errorf("%s acts on a %s but has no {%s} parameter", pattern, n.On, name)
+				t.Errorf("%s acts on a %s but has no {%s} parameter", pattern, n.ObjectKind, name)
 			}
 			return "x"
 		})
-		if n.Do != 0 && on == everything {
-			t.Errorf("%s has the unknown object kind %q", pattern, n.On)
+		if n.Actions != 0 && on == rootObject {
+			t.Errorf("%s has the unknown object kind %q", pattern, n.ObjectKind)
 		}
 		anonymous := &Grants{Principal: "anonymous"}
-		if (anonymous.May(n, on) == nil) != (n.Do == 0) {
-			t.Errorf("%s: %v", pattern, anonymous.May(n, on))
+		if (anonymous.Authorize(n, on) == nil) != (n.Actions == 0) {
+			t.Errorf("%s: %v", pattern, anonymous.Authorize(n, on))
 		}
 	}
 }

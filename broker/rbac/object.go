@@ -41,12 +41,12 @@ const (
 	NodeManage
 	ClusterManage
 
-	// OfStream and OfCache are what there is to do with one: whoever may do any of it may know that it is there.
-	OfStream = StreamPublish | StreamSubscribe | StreamManage | GroupConsume | GroupManage
-	OfCache  = CacheRead | CacheWrite | CacheManage
+	// AllStreamActions and AllCacheActions are what there is to do with one: whoever may do any of it may know that it is there.
+	AllStreamActions = StreamPublish | StreamSubscribe | StreamManage | GroupConsume | GroupManage
+	AllCacheActions  = CacheRead | CacheWrite | CacheManage
 
-	inNamespace = OfStream | OfCache | NamespaceView
-	anything    = ClusterManage<<1 - 1
+	namespaceContentActions = AllStreamActions | AllCacheActions | NamespaceView
+	allActions              = ClusterManage<<1 - 1
 )
 
 // actions says what each action includes, itself too, and the kinds of objects on which it can be given.
@@ -56,28 +56,28 @@ var actions = map[string]struct {
 }{
 	"stream.publish":         {StreamPublish, StreamPublish, "stream namespace tenant"},
 	"stream.subscribe":       {StreamSubscribe, StreamSubscribe | GroupConsume, "stream namespace tenant"},
-	"stream.manage":          {StreamManage, OfStream, "stream namespace tenant"},
+	"stream.manage":          {StreamManage, AllStreamActions, "stream namespace tenant"},
 	"group.consume":          {GroupConsume, GroupConsume, "group stream namespace tenant"},
 	"group.manage":           {GroupManage, GroupManage, "group stream namespace tenant"},
 	"cache.read":             {CacheRead, CacheRead, "key cache namespace tenant"},
 	"cache.write":            {CacheWrite, CacheWrite, "key cache namespace tenant"},
-	"cache.manage":           {CacheManage, OfCache, "cache namespace tenant"},
+	"cache.manage":           {CacheManage, AllCacheActions, "cache namespace tenant"},
 	"ns.view":                {NamespaceView, NamespaceView, "namespace tenant"},
-	"ns.manage":              {NamespaceManage, NamespaceManage | inNamespace, "namespace tenant"},
-	"tenant.manage":          {TenantManage, TenantManage | NamespaceManage | inNamespace, "tenant cluster"},
+	"ns.manage":              {NamespaceManage, NamespaceManage | namespaceContentActions, "namespace tenant"},
+	"tenant.manage":          {TenantManage, TenantManage | NamespaceManage | namespaceContentActions, "tenant cluster"},
 	"rbac.view":              {RBACView, RBACView, "group stream cache namespace tenant"},
 	"rbac.policy.manage":     {RBACPolicyManage, RBACPolicyManage, "group stream cache namespace tenant"},
 	"rbac.assignment.manage": {RBACAssignmentManage, RBACAssignmentManage, "group stream cache namespace tenant"},
 	"node.view":              {NodeView, NodeView, "node cluster"},
 	"node.manage":            {NodeManage, NodeManage | NodeView, "node cluster"},
-	"cluster.manage":         {ClusterManage, anything, "cluster"},
+	"cluster.manage":         {ClusterManage, allActions, "cluster"},
 }
 
 // String names the actions of a set, in alphabetical order.
 func (a Action) String() string {
 	var names []string
-	for name, is := range actions {
-		if a&is.action != 0 {
+	for name, def := range actions {
+		if a&def.action != 0 {
 			names = append(names, name)
 		}
 	}
@@ -92,29 +92,29 @@ const (
 	// Cluster is cluster:*, with the nodes. No tenant has such a name.
 	Cluster Object = "*/"
 
-	everything Object = "" // of cluster.manage
+	rootObject Object = "" // of cluster.manage
 
-	keyEnd = "\xff"
+	keyTerminator = "\xff"
 )
 
 // String is for messages.
 func (o Object) String() string {
 	switch o {
-	case everything:
+	case rootObject:
 		return "everything"
 	case Cluster:
 		return "cluster:*"
 	}
-	return strings.TrimSuffix(strings.TrimSuffix(string(o), keyEnd), "/")
+	return strings.TrimSuffix(strings.TrimSuffix(string(o), keyTerminator), "/")
 }
 
-// At names a tenant, a namespace of it, a stream or cache there, a group of the stream. What is no name gives an object
+// ObjectAt names a tenant, a namespace of it, a stream or cache there, a group of the stream. What is no name gives an object
 // that only cluster.manage is allowed to touch, and that does not exist.
-func At[S ~string | ~[]byte](names ...S) Object {
+func ObjectAt[S ~string | ~[]byte](names ...S) Object {
 	var b strings.Builder
 	for _, name := range names {
 		if record.CheckName("", string(name)) != nil {
-			return everything
+			return rootObject
 		}
 		b.WriteString(string(name))
 		b.WriteByte('/')
@@ -123,19 +123,19 @@ func At[S ~string | ~[]byte](names ...S) Object {
 }
 
 // Node names a broker.
-func Node(id string) Object { return Cluster + At(id) }
+func Node(id string) Object { return Cluster + ObjectAt(id) }
 
-// Key names an entry of a cache. Keys are UTF-8, which has no keyEnd.
-func (o Object) Key(key string) Object { return o + Object(key) + keyEnd }
+// Key names an entry of a cache. Keys are UTF-8, which has no keyTerminator.
+func (o Object) Key(key string) Object { return o + Object(key) + keyTerminator }
 
-// Keys names the entries of a cache whose keys begin with a prefix.
-func (o Object) Keys(prefix string) Object { return o + Object(prefix) }
+// KeyPrefix names the entries of a cache whose keys begin with a prefix.
+func (o Object) KeyPrefix(prefix string) Object { return o + Object(prefix) }
 
 // contains reports whether other is o or a part of it.
 func (o Object) contains(other Object) bool { return strings.HasPrefix(string(other), string(o)) }
 
-// kinds says which names the objects of a kind have.
-var kinds = map[string][]string{
+// objectPathParts says which names the objects of a kind have.
+var objectPathParts = map[string][]string{
 	"tenant": {"tenant"}, "namespace": {"tenant", "namespace"}, "stream": {"tenant", "namespace", "stream"},
 	"group": {"tenant", "namespace", "stream", "group"}, "cache": {"tenant", "namespace", "cache", "key"},
 	"node": {"node"},
@@ -150,14 +150,14 @@ func parseObject(text string) (at Object, kind string, err error) {
 	if kind == "cluster" && path == "*" {
 		return Cluster, kind, nil
 	}
-	what, names := kinds[kind], 0
+	parts, names := objectPathParts[kind], 0
 	fixed := len(path) // what stands in front of the first *
 	for rest, more := path, true; more; names++ {
 		from, name := len(path)-len(rest), rest
 		switch {
-		case names == len(what):
+		case names == len(parts):
 			return bad(objectForms)
-		case what[names] == "key":
+		case parts[names] == "key":
 			kind, more = "key", false
 		default:
 			name, rest, more = strings.Cut(rest, "/")
@@ -168,23 +168,23 @@ func parseObject(text string) (at Object, kind string, err error) {
 		case fixed < len(path):
 			return bad("%q follows a *; only another * may", name)
 		case kind != "key":
-			if err := record.CheckName(what[names], name); err != nil {
+			if err := record.CheckName(parts[names], name); err != nil {
 				return bad("%v", err)
 			}
-		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, keyEnd):
+		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, keyTerminator):
 			return bad("a key is text without *; one * at its end stands for the rest")
 		}
 	}
 	open, prefix := strings.CutSuffix(path, "*")
 	switch {
-	case names < len(what) && !(kind == "cache" && names == 3):
+	case names < len(parts) && !(kind == "cache" && names == 3):
 		return bad(objectForms)
 	case fixed < len(path):
 		at = Object(path[:fixed])
 	case kind == "key" && prefix:
 		at = Object(open)
 	case kind == "key":
-		at = Object(path) + keyEnd
+		at = Object(path) + keyTerminator
 	default:
 		at = Object(path) + "/"
 	}
@@ -202,15 +202,15 @@ type Permission string
 
 // A grant is a permission that was read.
 type grant struct {
-	action Action // as it was given
-	all    Action // with what it includes
-	at     Object
+	action  Action // as it was given
+	implied Action // with what it includes
+	object  Object
 }
 
 // Parse returns what a permission allows, without what that includes, and where.
 func (p Permission) Parse() (do Action, on Object, err error) {
 	g, err := p.parse()
-	return g.action, g.at, err
+	return g.action, g.object, err
 }
 
 func (p Permission) parse() (g grant, err error) {
@@ -228,7 +228,7 @@ func (p Permission) parse() (g grant, err error) {
 		return g, fmt.Errorf("%w object %q: %s is given on one of these: %s", ErrInvalid, object, name, a.on)
 	}
 	if a.action == ClusterManage {
-		at = everything
+		at = rootObject
 	}
 	return grant{a.action, a.all, at}, nil
 }

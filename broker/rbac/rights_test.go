@@ -15,23 +15,23 @@ import (
 func checkContains(t *testing.T, p, q Permission) {
 	t.Helper()
 	a, err := p.parse()
-	b, failed := q.parse()
-	if err != nil || failed != nil {
+	b, otherErr := q.parse()
+	if err != nil || otherErr != nil {
 		return
 	}
 	want := true
-	for _, r := range requests(p, q) {
-		one := union([]grant{a}, r.object(), false)&do(r.action) != 0
+	for _, r := range possibleRequests(p, q) {
+		one := allowedBy([]grant{a}, r.object(), false)&actionBit(r.action) != 0
 		if one != allows(p, r) {
 			t.Fatalf("%s allows %v: got %v", p, r, one)
 		}
 		want = want && (allows(p, r) || !allows(q, r))
 	}
-	if got := union([]grant{a}, b.at, false)&b.action != 0; got != want {
+	if got := allowedBy([]grant{a}, b.object, false)&b.action != 0; got != want {
 		t.Fatalf("%s contains %s: got %v, want %v", p, q, got, want)
 	}
-	both, ok := p.and(q)
-	for _, r := range requests(p, q) {
+	both, ok := p.intersect(q)
+	for _, r := range possibleRequests(p, q) {
 		if ok && allows(both, r) != (allows(p, r) && allows(q, r)) || !ok && allows(p, r) && allows(q, r) {
 			t.Fatalf("%s and %s are %q, %v, which is wrong for %v", p, q, both, ok, r)
 		}
@@ -39,7 +39,7 @@ func checkContains(t *testing.T, p, q Permission) {
 }
 
 func TestContainment(t *testing.T) {
-	all := somePermissions()
+	all := samplePermissions()
 	for range 300 {
 		checkContains(t, all[rand.IntN(len(all))], all[rand.IntN(len(all))])
 	}
@@ -52,7 +52,7 @@ func FuzzContainment(f *testing.F) {
 	f.Fuzz(func(t *testing.T, p, q string) { checkContains(t, Permission(p), Permission(q)) })
 }
 
-func TestPermissions(t *testing.T) {
+func TestParsePermission(t *testing.T) {
 	for p, want := range map[Permission]string{
 		"stream.publish:stream:t/*/*":          "",
 		"cache.read:cache:t/n/c/user:7/x*":     "",
@@ -82,29 +82,29 @@ func TestPermissions(t *testing.T) {
 		}
 	}
 	for _, names := range [][]string{{"*"}, {"t", "a/b"}, {"t", ""}, {"t", "a", "*"}} {
-		if at := At(names...); at != everything {
+		if at := ObjectAt(names...); at != rootObject {
 			t.Errorf("%q is the object %q", names, string(at))
 		}
 	}
 }
 
-// A world is a tenant with a random history.
-type world struct {
+// A testTenant is a tenant with a random history.
+type testTenant struct {
 	*Tenant
 	revision uint64
 	history  []Change
-	people   []string
+	subjects []string
 }
 
-func newWorld(t *testing.T) *world {
-	w := &world{Tenant: NewTenant("t"), people: strings.Fields("key:a key:b key:c role:x role:y")}
+func newTestTenant(t *testing.T) *testTenant {
+	w := &testTenant{Tenant: NewTenant("t"), subjects: strings.Fields("key:a key:b key:c role:x role:y")}
 	for _, name := range []string{"a", "b", "c"} {
-		w.must(t, Change{Key: &Key{Name: name, Hash: make([]byte, 32)}})
+		w.mustChange(t, Change{Key: &Key{Name: name, Hash: make([]byte, 32)}})
 	}
 	return w
 }
 
-func (w *world) try(by Identity, c Change) error {
+func (w *testTenant) tryChange(by Identity, c Change) error {
 	done, err := w.Check(w.Grants(by), &c)
 	if err == nil && !done {
 		w.revision++
@@ -114,16 +114,16 @@ func (w *world) try(by Identity, c Change) error {
 	return err
 }
 
-func (w *world) must(t *testing.T, c Change) {
+func (w *testTenant) mustChange(t *testing.T, c Change) {
 	t.Helper()
-	if err := w.try(Identity{Root: true}, c); err != nil {
+	if err := w.tryChange(Identity{Root: true}, c); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// random returns a change about rights.
-func (w *world) random(all []Permission) Change {
-	someone := func() string { return w.people[rand.IntN(len(w.people))] }
+// randomChange returns a change about rights.
+func (w *testTenant) randomChange(all []Permission) Change {
+	someone := func() string { return w.subjects[rand.IntN(len(w.subjects))] }
 	c := Change{Remove: rand.IntN(3) == 0}
 	switch rand.IntN(8) {
 	case 0, 1, 2:
@@ -131,7 +131,7 @@ func (w *world) random(all []Permission) Change {
 	case 3:
 		c.Key = &Key{Name: someone()[4:], Hash: make([]byte, 32)}
 	case 4:
-		c.Bar = someone()
+		c.Deny = someone()
 	default:
 		r := ruleOf(someone(), all[rand.IntN(len(all))])
 		c.Rule = &r
@@ -139,47 +139,47 @@ func (w *world) random(all []Permission) Change {
 	return c
 }
 
-// TestNobodyGivesMoreThanHeHas has people with random rights, and tokens narrowed at random, change the rights of
+// TestNoPrivilegeEscalation has people with random rights, and tokens narrowed at random, change the rights of
 // others.
-func TestNobodyGivesMoreThanHeHas(t *testing.T) {
-	all := somePermissions()
-	asked := requests("x.y:group:t/a/a/a", "x.y:cache:t/a/a/ab")
+func TestNoPrivilegeEscalation(t *testing.T) {
+	all := samplePermissions()
+	asked := possibleRequests("x.y:group:t/a/a/a", "x.y:cache:t/a/a/ab")
 	var objects []Object
 	for _, r := range asked {
 		objects = append(objects, r.object())
 	}
 	accepted := 0
 	for range 15 {
-		w := newWorld(t)
-		w.must(t, Change{Grouping: &Grouping{"key:a", "role:admin"}})
+		w := newTestTenant(t)
+		w.mustChange(t, Change{Grouping: &Grouping{"key:a", "role:admin"}})
 		for range 12 {
-			w.try(Identity{Root: true}, w.random(all))
+			w.tryChange(Identity{Root: true}, w.randomChange(all))
 		}
 		for range 60 {
-			by := Identity{Principal: w.people[rand.IntN(3)]}
+			by := Identity{Principal: w.subjects[rand.IntN(3)]}
 			if rand.IntN(4) == 0 {
-				by.Bound = []Permission{all[rand.IntN(len(all))], all[rand.IntN(len(all))]}
+				by.Scope = []Permission{all[rand.IntN(len(all))], all[rand.IntN(len(all))]}
 			}
-			before, giver, administered := *w.after(&Change{}), w.Grants(by), w.administered()
-			c := w.random(all)
-			if w.try(by, c) != nil {
+			before, giver, administered := *w.previewChange(&Change{}), w.Grants(by), w.hasAdmin()
+			c := w.randomChange(all)
+			if w.tryChange(by, c) != nil {
 				continue
 			}
 			accepted++
-			if administered && !w.administered() {
+			if administered && !w.hasAdmin() {
 				t.Fatalf("%+v left tenant without administrator: %+v", by, w.history)
 			}
 			if c.Key != nil && !c.Remove { // whoever makes a key can speak as it
 				before.Rules, before.Roles = nil, nil
 			}
-			for _, who := range w.people {
+			for _, who := range w.subjects {
 				if c.Key != nil && who != "key:"+c.Key.Name {
 					continue
 				}
 				had, has := before.Grants(Identity{Principal: who}), w.Grants(Identity{Principal: who})
 				for i, r := range asked {
-					may, could := has.Rights(objects[i])&do(r.action), had.Rights(objects[i])&do(r.action)
-					if may != could && giver.Rights(objects[i])&do(r.action) == 0 {
+					may, could := has.Allowed(objects[i])&actionBit(r.action), had.Allowed(objects[i])&actionBit(r.action)
+					if may != could && giver.Allowed(objects[i])&actionBit(r.action) == 0 {
 						t.Fatalf("%+v changed %v for %s with %+v, and lacks it himself", by, r, who, c)
 					}
 				}
@@ -193,16 +193,16 @@ func TestNobodyGivesMoreThanHeHas(t *testing.T) {
 }
 
 // checkSnapshot compares a tenant with what its changes make again, and with what its JSON holds.
-func checkSnapshot(t *testing.T, w *world) {
+func checkSnapshot(t *testing.T, w *testTenant) {
 	t.Helper()
 	again := NewTenant("t")
 	for i := range w.history {
 		again.Apply(&w.history[i], uint64(i+1))
 	}
 	text, err := json.Marshal(w.Tenant)
-	other, failed := json.Marshal(again)
-	if err != nil || failed != nil || string(text) != string(other) {
-		t.Fatalf("%v %v: the same changes make\n%s\nand\n%s", err, failed, text, other)
+	other, otherErr := json.Marshal(again)
+	if err != nil || otherErr != nil || string(text) != string(other) {
+		t.Fatalf("%v %v: the same changes make\n%s\nand\n%s", err, otherErr, text, other)
 	}
 	read := new(Tenant)
 	if err := json.Unmarshal(text, read); err != nil {
@@ -213,13 +213,13 @@ func checkSnapshot(t *testing.T, w *world) {
 	}
 }
 
-// TestGrants compares what somebody may do, by rules, roles, groups and bound, with the naive model.
-func TestGrants(t *testing.T) {
-	all := somePermissions()
+// TestGrantsMatchReferenceModel compares what somebody may do, by rules, roles, groups and bound, with the naive model.
+func TestGrantsMatchReferenceModel(t *testing.T) {
+	all := samplePermissions()
 	for range 40 {
-		w := newWorld(t)
+		w := newTestTenant(t)
 		for range 20 {
-			w.try(Identity{Root: true}, w.random(all))
+			w.tryChange(Identity{Root: true}, w.randomChange(all))
 		}
 		id := Identity{Principal: "key:a", Groups: []string{"key:b"}}
 		var given []Permission
@@ -227,45 +227,45 @@ func TestGrants(t *testing.T) {
 			given = append(given, p)
 		}
 		if rand.IntN(2) == 0 {
-			id.Bound = all[rand.IntN(len(all)):][:1]
+			id.Scope = all[rand.IntN(len(all)):][:1]
 		}
 		g := w.Grants(id)
-		for _, r := range requests(append(given, id.Bound...)...) {
+		for _, r := range possibleRequests(append(given, id.Scope...)...) {
 			allow := func(p Permission) bool { return allows(p, r) }
-			want := slices.ContainsFunc(given, allow) && (id.Bound == nil || slices.ContainsFunc(id.Bound, allow))
-			if got := g.Rights(r.object())&do(r.action) != 0; got != want {
-				t.Fatalf("%v with %v, bound to %v: got %v, want %v", r, given, id.Bound, got, want)
+			want := slices.ContainsFunc(given, allow) && (id.Scope == nil || slices.ContainsFunc(id.Scope, allow))
+			if got := g.Allowed(r.object())&actionBit(r.action) != 0; got != want {
+				t.Fatalf("%v with %v, bound to %v: got %v, want %v", r, given, id.Scope, got, want)
 			}
-			if _, why := w.Why(id, do(r.action), r.object()); why != want {
+			if _, why := w.FindAllowingRule(id, actionBit(r.action), r.object()); why != want {
 				t.Fatalf("%v with %v: why says %v, want %v", r, given, why, want)
 			}
 		}
 	}
 }
 
-func TestChanges(t *testing.T) {
-	w := newWorld(t)
+func TestCheckAndApplyChanges(t *testing.T) {
+	w := newTestTenant(t)
 	rule := func(subject, object, action string) Change { return Change{Rule: &Rule{subject, object, action}} }
 	role := func(user, role string) Change { return Change{Grouping: &Grouping{user, role}} }
 	remove := func(c Change) Change { c.Remove = true; return c }
-	sign := func(generation uint64) Change { return Change{Sign: &generation} }
+	sign := func(generation uint64) Change { return Change{SigningGeneration: &generation} }
 	idp := func(change func(*Issuer)) Change {
 		i := Issuer{URL: "https://idp.example/realm", Audiences: []string{"felix"}}
 		change(&i)
 		return Change{Issuer: &i}
 	}
-	w.must(t, role("key:a", "role:admin"))
-	w.must(t, role("role:y", "role:x"))
-	w.must(t, rule("key:b", "stream:t/n/s", "stream.publish"))
-	w.must(t, rule("key:b", "namespace:t/n", "rbac.policy.manage"))
-	w.must(t, rule("role:x", "cluster:*", "cluster.manage"))
+	w.mustChange(t, role("key:a", "role:admin"))
+	w.mustChange(t, role("role:y", "role:x"))
+	w.mustChange(t, rule("key:b", "stream:t/n/s", "stream.publish"))
+	w.mustChange(t, rule("key:b", "namespace:t/n", "rbac.policy.manage"))
+	w.mustChange(t, rule("role:x", "cluster:*", "cluster.manage"))
 	same := w.revision
-	w.must(t, role("key:a", "role:admin"))
+	w.mustChange(t, role("key:a", "role:admin"))
 	if w.revision != same {
 		t.Error("a change that asks for what is there was made")
 	}
 	root, admin, publisher := Identity{Root: true}, Identity{Principal: "key:a"}, Identity{Principal: "key:b"}
-	narrow := Identity{Principal: "key:a", Bound: []Permission{"rbac.policy.manage:tenant:t", "stream.publish:stream:t/n/s"}}
+	narrow := Identity{Principal: "key:a", Scope: []Permission{"rbac.policy.manage:tenant:t", "stream.publish:stream:t/n/s"}}
 	for i, tt := range []struct {
 		by   Identity
 		c    Change
@@ -283,13 +283,13 @@ func TestChanges(t *testing.T) {
 		{root, role("role:x", "role:x"), ErrInvalid, "cannot have itself"},
 		{root, Change{Key: &Key{Name: "d"}}, ErrInvalid, "hash of 0 bytes"},
 		{root, remove(Change{Key: &Key{Name: "d"}}), ErrNotFound, `key "d"`},
-		{root, Change{Key: &Key{Name: "a", Hash: make([]byte, 32)}, New: true}, ErrConflict, "another name"},
+		{root, Change{Key: &Key{Name: "a", Hash: make([]byte, 32)}, CreateOnly: true}, ErrConflict, "another name"},
 		{root, remove(role("key:a", "role:admin")), ErrConflict, "nobody administers"},
 		{root, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "nobody administers"},
-		{root, Change{Bar: "key:a"}, ErrConflict, "nobody administers"},
-		{root, Change{Bar: "role:x"}, ErrInvalid, "principal"},
-		{root, remove(Change{Bar: "*"}), ErrInvalid, "principal"},
-		{root, remove(sign(w.Active)), ErrConflict, "activate another"},
+		{root, Change{Deny: "key:a"}, ErrConflict, "nobody administers"},
+		{root, Change{Deny: "role:x"}, ErrInvalid, "principal"},
+		{root, remove(Change{Deny: "*"}), ErrInvalid, "principal"},
+		{root, remove(sign(w.ActiveGeneration)), ErrConflict, "activate another"},
 		{root, sign(99), ErrNotFound, "99"},
 		{root, idp(func(i *Issuer) { i.URL = "http://idp.example" }), ErrInvalid, "https"},
 		{root, idp(func(i *Issuer) { i.URL = "https://login.example/{tenantid}/v2.0" }), ErrInvalid, "template"},
@@ -313,7 +313,7 @@ func TestChanges(t *testing.T) {
 		{Identity{Principal: "nobody"}, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "nobody"},
 	} {
 		before, _ := json.Marshal(w.Tenant)
-		err := w.try(tt.by, tt.c)
+		err := w.tryChange(tt.by, tt.c)
 		after, _ := json.Marshal(w.Tenant)
 		if !errors.Is(err, tt.is) || !strings.Contains(err.Error(), tt.want) || string(before) != string(after) {
 			t.Errorf("%d: got %v, want %v: %s", i, err, tt.is, tt.want)
@@ -321,87 +321,87 @@ func TestChanges(t *testing.T) {
 	}
 	for i, c := range []Change{rule("key:c", "stream:t/n/s", "stream.publish"), remove(rule("key:c", "stream:t/n/s", "stream.publish"))} {
 		for _, by := range []Identity{publisher, narrow} {
-			if err := w.try(by, c); err != nil && !(errors.Is(err, ErrNotFound) && c.Remove) {
+			if err := w.tryChange(by, c); err != nil && !(errors.Is(err, ErrNotFound) && c.Remove) {
 				t.Errorf("%d: %v: %v", i, by, err)
 			}
 		}
 	}
 
 	// Whoever changes an issuer has all that its people have.
-	w.must(t, idp(func(*Issuer) {}))
+	w.mustChange(t, idp(func(*Issuer) {}))
 	group := "group:https://idp.example/realm#ops"
-	w.must(t, role(group, "role:operator"))
-	if err := w.try(admin, idp(func(i *Issuer) { i.JWKSURL = "https://evil.example" })); !errors.Is(err, ErrForbidden) {
+	w.mustChange(t, role(group, "role:operator"))
+	if err := w.tryChange(admin, idp(func(i *Issuer) { i.JWKSURL = "https://evil.example" })); !errors.Is(err, ErrForbidden) {
 		t.Errorf("an administrator of the tenant could speak as an operator: %v", err)
 	}
-	w.must(t, remove(role(group, "role:operator")))
-	if err := w.try(admin, idp(func(i *Issuer) { i.JWKSURL = "https://new.example" })); err != nil {
+	w.mustChange(t, remove(role(group, "role:operator")))
+	if err := w.tryChange(admin, idp(func(i *Issuer) { i.JWKSURL = "https://new.example" })); err != nil {
 		t.Error(err)
 	}
 
 	// A key's secret can be replaced, with or without time for the old one; its rules go with it.
 	fresh := []byte(strings.Repeat("n", 32))
-	w.must(t, Change{Key: &Key{Name: "b", Hash: fresh, OldExpires: 7}})
-	if k := w.Keys["b"]; string(k.Old) != string(make([]byte, 32)) || string(k.Hash) != string(fresh) {
+	w.mustChange(t, Change{Key: &Key{Name: "b", Hash: fresh, PreviousExpiresUnix: 7}})
+	if k := w.Keys["b"]; string(k.PreviousHash) != string(make([]byte, 32)) || string(k.Hash) != string(fresh) {
 		t.Errorf("%+v", k)
 	}
-	w.must(t, remove(Change{Key: &Key{Name: "b"}}))
-	w.must(t, Change{Key: &Key{Name: "b", Hash: fresh}})
-	if g := w.Grants(publisher); g.Touches(everything) != 0 {
+	w.mustChange(t, remove(Change{Key: &Key{Name: "b"}}))
+	w.mustChange(t, Change{Key: &Key{Name: "b", Hash: fresh}})
+	if g := w.Grants(publisher); g.AllowedWithin(rootObject) != 0 {
 		t.Errorf("a key of an old name has old rights: %+v", g)
 	}
 
 	// Signing keys: staged, active, retired, and never again.
-	first := w.Active
-	w.must(t, sign(0))
+	first := w.ActiveGeneration
+	w.mustChange(t, sign(0))
 	staged := w.revision
-	w.must(t, sign(staged))
-	w.must(t, remove(sign(first)))
-	if !reflect.DeepEqual(w.Generations, []uint64{staged}) || w.Active != staged {
-		t.Errorf("%v, active %d", w.Generations, w.Active)
+	w.mustChange(t, sign(staged))
+	w.mustChange(t, remove(sign(first)))
+	if !reflect.DeepEqual(w.SigningGenerations, []uint64{staged}) || w.ActiveGeneration != staged {
+		t.Errorf("%v, active %d", w.SigningGenerations, w.ActiveGeneration)
 	}
-	for i := range MaxGenerations - 1 {
-		w.must(t, sign(0))
-		if i == MaxGenerations-2 {
-			if _, ok := errors.AsType[*LimitError](w.try(root, sign(0))); !ok {
+	for i := range MaxSigningKeys - 1 {
+		w.mustChange(t, sign(0))
+		if i == MaxSigningKeys-2 {
+			if _, ok := errors.AsType[*LimitError](w.tryChange(root, sign(0))); !ok {
 				t.Error("signing keys have no bound")
 			}
 		}
 	}
 	for i := range MaxIssuers - 1 {
-		w.must(t, idp(func(x *Issuer) { x.URL += fmt.Sprint(i) }))
+		w.mustChange(t, idp(func(x *Issuer) { x.URL += fmt.Sprint(i) }))
 	}
-	if _, ok := errors.AsType[*LimitError](w.try(root, idp(func(i *Issuer) { i.URL += "x" }))); !ok {
+	if _, ok := errors.AsType[*LimitError](w.tryChange(root, idp(func(i *Issuer) { i.URL += "x" }))); !ok {
 		t.Error("issuers have no bound")
 	}
-	w.must(t, Change{Bar: "key:b"})
-	w.must(t, remove(Change{Bar: "key:b"}))
-	w.must(t, Change{Bar: "*"})
-	w.must(t, Change{Quota: &Quota{Streams: 5}})
+	w.mustChange(t, Change{Deny: "key:b"})
+	w.mustChange(t, remove(Change{Deny: "key:b"}))
+	w.mustChange(t, Change{Deny: "*"})
+	w.mustChange(t, Change{Quota: &Quota{Streams: 5}})
 	checkSnapshot(t, w)
 }
 
-func BenchmarkRights(b *testing.B) {
-	g, at := someGrants(b), At("t", "n", "s99")
+func BenchmarkAllowed(b *testing.B) {
+	g, at := sampleGrants(b), ObjectAt("t", "n", "s99")
 	b.ReportAllocs()
 	for b.Loop() {
-		if g.Rights(at)&StreamPublish == 0 {
+		if g.Allowed(at)&StreamPublish == 0 {
 			b.Fatal("forbidden")
 		}
 	}
 }
 
 func BenchmarkCompile(b *testing.B) {
-	t := someTenant()
+	t := sampleTenant()
 	b.ReportAllocs()
 	for b.Loop() {
 		t.Grants(Identity{Principal: "p"})
 	}
 }
 
-func someGrants(testing.TB) *Grants { return someTenant().Grants(Identity{Principal: "p"}) }
+func sampleGrants(testing.TB) *Grants { return sampleTenant().Grants(Identity{Principal: "p"}) }
 
-func someTenant() *Tenant {
+func sampleTenant() *Tenant {
 	t := NewTenant("t")
 	for i := range 100 {
 		t.Apply(&Change{Rule: &Rule{"p", fmt.Sprintf("stream:t/n/s%d", i), "stream.publish"}}, uint64(i+1))

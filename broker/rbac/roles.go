@@ -2,8 +2,8 @@ package rbac
 
 import "strings"
 
-// roles are in every tenant, whose name stands for the %.
-var roles = map[string][]Permission{
+// standardRoles are in every tenant, whose name stands for the %.
+var standardRoles = map[string][]Permission{
 	"role:admin": {
 		"tenant.manage:tenant:%", "rbac.view:tenant:%", "rbac.policy.manage:tenant:%", "rbac.assignment.manage:tenant:%",
 	},
@@ -16,7 +16,7 @@ var roles = map[string][]Permission{
 
 // StandardRole returns what one of these roles has in a tenant, nil for another.
 func StandardRole(role, tenant string) (list []Permission) {
-	for _, p := range roles[role] {
+	for _, p := range standardRoles[role] {
 		list = append(list, Permission(strings.Replace(string(p), "%", tenant, 1)))
 	}
 	return list

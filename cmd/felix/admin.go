@@ -125,7 +125,7 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 
 // RoundTrip sends a request with the user's token. It follows no redirect, so the token goes nowhere else.
 func (c *adminClient) RoundTrip(r *http.Request) (*http.Response, error) {
-	token, err := c.token(r.Context(), auth.ControlPlane)
+	token, err := c.token(r.Context(), auth.AudienceControlPlane)
 	if err != nil {
 		return nil, err
 	}

@@ -74,14 +74,14 @@ func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
 	f := newAccessFixture(t)
 	const why = "access why shop publish orders"
 	future := time.Now().Add(time.Hour).Unix()
-	f.putKey("second secret", rbac.Key{Name: "shop", Expires: future})
+	f.putKey("second secret", rbac.Key{Name: "shop", ExpiresUnix: future})
 	f.expect(0, why, "yes:")
 
 	// The previous secret is still accepted during the overlap of a rotation.
-	f.putKey("third secret", rbac.Key{Name: "shop", Expires: 60, OldExpires: future})
+	f.putKey("third secret", rbac.Key{Name: "shop", ExpiresUnix: 60, PreviousExpiresUnix: future})
 	f.expect(0, why, "yes:")
 
-	f.putKey("fourth secret", rbac.Key{Name: "shop", Expires: 60})
+	f.putKey("fourth secret", rbac.Key{Name: "shop", ExpiresUnix: 60})
 	f.expect(0, why, "no: key:shop expired at 1970-01-01T00:01:00Z", "key rotate shop")
 
 	f.changeAccess(rbac.Change{Grouping: &rbac.Grouping{User: "key:new", Role: "role:publisher"}})

@@ -264,7 +264,7 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 	if o.data != "" {
 		return nil, usage(cmd, "--data is for a broker that is started, and --server or --stream names one that runs; leave one of them out")
 	}
-	token, err := a.tokenFor(cmd.Context(), auth.Broker)
+	token, err := a.tokenFor(cmd.Context(), auth.AudienceBroker)
 	if err != nil {
 		return nil, err
 	}

@@ -160,7 +160,7 @@ func (d *doctor) verdict() error {
 	case len(urgent) > 0:
 		return &problem{
 			exitFailure, "act now: " + countOf(len(urgent), "problem hurts", "problems hurt") + " users",
-			health.Plain(urgent[0].Text), "what the first problem above says; `felix explain " +
+			health.Sanitize(urgent[0].Text), "what the first problem above says; `felix explain " +
 				string(d.Problems[0].Code) + "` tells more",
 		}
 	case d.broker.err != nil && d.admin == "" && d.server == "":
@@ -185,12 +185,12 @@ func (d *doctor) lines(t top.Terminal) []string {
 	} else if len(d.Problems) == 0 {
 		summary = "no problems"
 	}
-	name := health.Plain(cmp.Or(d.context, d.Broker, d.broker.at, "broker"))
+	name := health.Sanitize(cmp.Or(d.context, d.Broker, d.broker.at, "broker"))
 	lines = append([]string{name + ": " + summary + " at " + d.Time.Format("15:04:05 UTC"), ""}, lines...)
 	if len(d.Earlier) > 0 {
 		lines = append(lines, "The last problems that it has noted in "+d.data)
 		for _, p := range d.Earlier {
-			lines = append(lines, t.Wrap(2, p.Since.UTC().Format("15:04 UTC  ")+health.Plain(p.Text))...)
+			lines = append(lines, t.Wrap(2, p.Since.UTC().Format("15:04 UTC  ")+health.Sanitize(p.Text))...)
 		}
 		lines = append(lines, "")
 	}
@@ -203,7 +203,7 @@ func (d *doctor) lines(t top.Terminal) []string {
 		lines = append(lines, d.checkLines(t, title, m.Checks)...)
 	}
 	for _, text := range d.Unknown {
-		lines = append(append(lines, t.Wrap(0, "Not known: "+health.Plain(text))...), "")
+		lines = append(append(lines, t.Wrap(0, "Not known: "+health.Sanitize(text))...), "")
 	}
 	return lines[:len(lines)-1]
 }
@@ -213,7 +213,7 @@ func (d *doctor) problemLines(t top.Terminal) (lines []string) {
 		for i, p := range problems {
 			if i == describedOfCode && t.Width > 0 && len(d.only) == 0 {
 				rest := count(len(problems)-i, "more problem")
-				lines = append(lines, health.Plain("  "+rest+" like these: felix doctor --only "+string(p.Code)), "")
+				lines = append(lines, health.Sanitize("  "+rest+" like these: felix doctor --only "+string(p.Code)), "")
 				break
 			}
 			lines = append(append(lines, t.Describe(&p, d.Time)...), "")
@@ -243,12 +243,12 @@ func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check
 		if unmet != nil {
 			sum = "WARN " + strings.Join(unmet, ", ") + "; -o wide has values and remedies"
 		}
-		return append(t.Wrap(0, health.Plain(title+": "+sum)), "")
+		return append(t.Wrap(0, health.Sanitize(title+": "+sum)), "")
 	}
-	lines := t.Wrap(0, health.Plain(title))
+	lines := t.Wrap(0, health.Sanitize(title))
 	for _, c := range checks {
-		lines = append(lines, health.Plain(fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Status, c.Name, c.Value, c.Limit)))
-		lines = append(lines, t.Wrap(8, health.Plain(c.Remedy))...)
+		lines = append(lines, health.Sanitize(fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Status, c.Name, c.Value, c.Limit)))
+		lines = append(lines, t.Wrap(8, health.Sanitize(c.Remedy))...)
 	}
 	return append(lines, "")
 }
@@ -326,7 +326,7 @@ func (a *app) explainCode(_ *cobra.Command, args []string) error {
 	if kind == nil {
 		return unknownCode(args[0])
 	}
-	_, err := fmt.Fprintf(a.stdout, "%s: %s", kind.Code, kind.Page())
+	_, err := fmt.Fprintf(a.stdout, "%s: %s", kind.Code, kind.HelpPage())
 	return err
 }
 

@@ -84,7 +84,7 @@ func (d *doctor) pack(ctx context.Context, to io.Writer) (*bundle, error) {
 
 func (b *bundle) lacks() (lines string) {
 	for _, why := range b.Missing {
-		lines += "  without " + health.Plain(why) + "\n"
+		lines += "  without " + health.Sanitize(why) + "\n"
 	}
 	return lines
 }

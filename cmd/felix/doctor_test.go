@@ -64,7 +64,7 @@ func TestDoctorTellsProblems(t *testing.T) {
 	u := user{t, s.environ}
 	text := u.run(exitFailure, "doctor --context prod-eu")
 	for _, p := range badNight(0).Problems {
-		wantAll(t, text, append(p.Evidence, string(p.Code), p.Text, p.Stake, p.Advice, "\n    "+p.Command+"\n")...)
+		wantAll(t, text, append(p.Evidence, string(p.Code), p.Text, p.Impact, p.Advice, "\n    "+p.Command+"\n")...)
 	}
 	wantAll(t, text, "prod-eu: 3 problems", hotKey, "this one: --context prod-eu", "Not known: the broker's machine")
 	wantNone(t, text, "\x1b", "open files")
@@ -86,7 +86,7 @@ func TestExplain(t *testing.T) {
 	u := newUser(t, "FELIX_CLI_CONTEXT=none-such")
 	for _, k := range health.Kinds {
 		wantAll(t, u.run(exitOK, "explain"), string(k.Code), k.Title)
-		wantAll(t, u.run(exitOK, "explain %s", k.Code), k.Page())
+		wantAll(t, u.run(exitOK, "explain %s", k.Code), k.HelpPage())
 	}
 	u.run(exitUsage, "explain nothing")
 }
@@ -156,7 +156,7 @@ func TestDoctorWithAnExpiredCertificate(t *testing.T) {
 		wantNone(t, r.Header.Get("Authorization"), "secret")
 		w.WriteHeader(http.StatusServiceUnavailable)
 		problems := []health.Problem{{Code: health.CertExpiring, Severity: health.ActNow}}
-		json.NewEncoder(w).Encode(admin.Readiness{Problems: health.ProblemsFor(nil, problems)})
+		json.NewEncoder(w).Encode(admin.Readiness{Problems: health.VisibleProblems(nil, problems)})
 	}))
 	server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	server.TLS = &tls.Config{

@@ -168,7 +168,7 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 		p.next = "the same command again, once an administrator has seen the line above"
 		return p
 	}
-	l.take(auth.Broker, tokens)
+	l.take(auth.AudienceBroker, tokens)
 	a.token, a.keyFile = "", ""
 	a.login.Store(l)
 	return err

@@ -159,7 +159,7 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
 	}
-	token, err := a.tokenFor(cmd.Context(), auth.Broker)
+	token, err := a.tokenFor(cmd.Context(), auth.AudienceBroker)
 	if err != nil {
 		return err
 	}

@@ -560,5 +560,5 @@ func retentionText(s stream) string {
 }
 
 func maxBehind(s stream) health.Seconds {
-	return cmp.Or(health.Seconds(s.MaxBehindSeconds), health.DefaultMaxBehind)
+	return cmp.Or(health.Seconds(s.MaxBehindSeconds), health.DefaultMaxLag)
 }

@@ -137,7 +137,7 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	}
 	options := []client.Option{
 		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithTransport(a.over),
-		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, auth.Broker) }),
+		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, auth.AudienceBroker) }),
 	}
 	if ca != "" {
 		if _, err := readCA(ca); err != nil {

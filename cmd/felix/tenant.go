@@ -49,9 +49,9 @@ type quotaRow struct {
 
 func quotaRows(q *admin.Quota) []quotaRow {
 	return []quotaRow{
-		{"publish-bytes", "published a second", &q.PublishBytes, q.Used.PublishBytes},
-		{"publish-records", "records published a second", &q.PublishRecords, q.Used.PublishRecords},
-		{"deliver-bytes", "delivered a second", &q.DeliverBytes, q.Used.DeliverBytes},
+		{"publish-bytes", "published a second", &q.PublishBytesPerSec, q.Used.PublishBytes},
+		{"publish-records", "records published a second", &q.PublishRecordsPerSec, q.Used.PublishRecords},
+		{"deliver-bytes", "delivered a second", &q.DeliverBytesPerSec, q.Used.DeliverBytes},
 		{"connections", "connections", &q.Connections, q.Used.Connections},
 		{"subscriptions", "subscriptions", &q.Subscriptions, q.Used.Subscriptions},
 		{"streams", "streams and caches", &q.Streams, q.Used.Streams},

@@ -34,7 +34,7 @@ func (a *app) topCommand() *cobra.Command {
 	flags.BoolVar(&o.once, "once", false, "print the overview and end, as it does without a terminal")
 	flags.StringVar(&o.at, "at", "", "go back to 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")
 	flags.StringVar(&o.Find, "find", "", "only streams and subscribers with this in their name")
-	flags.StringVar(&o.Sort, "sort", "", "order: "+strings.Join(health.Sorts, ", "))
+	flags.StringVar(&o.Sort, "sort", "", "order: "+strings.Join(health.SortOrders, ", "))
 	return cmd
 }
 
@@ -42,7 +42,7 @@ func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
 	if o.at != "" {
 		o.At, err = parseMoment(o.at, time.Now())
 	}
-	if err := cmp.Or(err, o.Check()); err != nil {
+	if err := cmp.Or(err, o.Validate()); err != nil {
 		return usage(cmd, err.Error())
 	}
 	ctx, c := cmd.Context(), a.adminClient(cmd, reads)

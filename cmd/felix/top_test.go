@@ -31,8 +31,8 @@ const (
 
 var night = time.Date(2026, 1, 31, 3, 12, 7, 0, time.UTC)
 
-func streamName(name string) health.Name {
-	return health.Name{Tenant: "default", Namespace: "default", Stream: name}
+func streamName(name string) health.StreamName {
+	return health.StreamName{Tenant: "default", Namespace: "default", Stream: name}
 }
 
 // badNight returns a cluster with three problems. Every rate, latency and bar is another in each round.
@@ -41,22 +41,22 @@ func badNight(round int) *health.Status {
 	about := func(value float64) float64 { return value * float64(80+random.IntN(41)) / 100 }
 	s := &health.Status{
 		Self: "fx-1", Time: night.Add(time.Duration(round) * health.Interval),
-		Usual: health.Figures{"in": 740000, "out": 880000, "ack_p99": 0.0009, "lag": 0.2},
+		Baseline: health.Metrics{"in": 740000, "out": 880000, "ack_p99": 0.0009, "lag": 0.2},
 	}
 	var total health.Traffic
 	for i, name := range strings.Fields("telemetry clicks orders payments inventory mail audit") {
-		stream := health.Stream{Name: streamName(name), Durable: true}
+		stream := health.Stream{StreamName: streamName(name), Durable: true}
 		for shard := range []int{16, 16, 16, 16, 8, 4, 1}[i] {
 			in := math.Round(about([]float64{40007, 2368, 1138, 301, 289, 19, 46}[i]))
 			if name == "clicks" && shard == 5 {
 				in = 49062
 			}
 			traffic := health.Traffic{
-				In: in, Out: in * float64(1+i%3), AckP99: health.Seconds(about(0.008)), Behind: health.Seconds(about(0.2)),
+				InRecordsPerSec: in, OutRecordsPerSec: in * float64(1+i%3), AckP99: health.Seconds(about(0.008)), Lag: health.Seconds(about(0.2)),
 				StoredBytes: int64(28-4*i) << 30,
 			}
 			if name == "payments" && shard == 3 {
-				traffic.Behind = 250
+				traffic.Lag = 250
 			}
 			stream.Shards = append(stream.Shards, health.Shard{Traffic: traffic, Broker: "fx-1"})
 			stream.Add(traffic)
@@ -64,33 +64,33 @@ func badNight(round int) *health.Status {
 		s.Streams = append(s.Streams, stream)
 		total.Add(stream.Traffic)
 	}
-	s.Figures = health.Figures{"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "lag": 250}
+	s.Metrics = health.Metrics{"in": total.InRecordsPerSec, "out": total.OutRecordsPerSec, "ack_p99": float64(total.AckP99), "lag": 250}
 	for i, sync := range []health.Seconds{0.00034, 0.0084, 0.00031} {
 		b := health.Broker{
-			Name: fmt.Sprint("fx-", i+1), State: "active", Version: "1.0", Leads: 8, Clock: health.Seconds(i-1) / 1e4,
+			Name: fmt.Sprint("fx-", i+1), State: "active", Version: "1.0", LedLanes: 8, ClockSkew: health.Seconds(i-1) / 1e4,
 			Disk:   health.Disk{Bytes: 2500 << 30, FreeBytes: 955 << 30, SyncP99: sync},
 			Memory: health.Memory{Bytes: int64(about(35)), BudgetBytes: 100},
 		}
 		for range 8 {
-			b.Cores = append(b.Cores, about(0.4))
+			b.CoreLoads = append(b.CoreLoads, about(0.4))
 		}
 		s.Brokers = append(s.Brokers, b)
 	}
-	keys := []health.Key{{Key: hotKey, Share: 0.9}}
-	s.Streams[1].Shards[5].Keys, s.Brokers[0].Cores[5] = keys, 0.8
-	s.Subscribers = []health.Subscriber{{Name: streamName("payments"), Shard: 3, Who: "billing", Behind: 250}}
+	keys := []health.HotKey{{Key: hotKey, Share: 0.9}}
+	s.Streams[1].Shards[5].Keys, s.Brokers[0].CoreLoads[5] = keys, 0.8
+	s.Subscribers = []health.Subscriber{{StreamName: streamName("payments"), Shard: 3, DisplayName: "billing", Lag: 250}}
 	s.Problems = []health.Problem{{
-		Code: health.SubBehind, Severity: health.ActNow, Since: night.Add(-3 * time.Minute),
-		Name: streamName("payments"), Shard: new(uint32(3)), Subscriber: "billing",
+		Code: health.SubscriberLag, Severity: health.ActNow, Since: night.Add(-3 * time.Minute),
+		StreamName: streamName("payments"), Shard: new(uint32(3)), Subscriber: "billing",
 		Text:   "billing is 4 min 10 s behind on payments, shard 3",
-		Stake:  "It reads 0 records/s where 301 arrive. Nothing is lost before Sunday 03:07 UTC, when retention reaches it.",
+		Impact: "It reads 0 records/s where 301 arrive. Nothing is lost before Sunday 03:07 UTC, when retention reaches it.",
 		Advice: "Start more workers of billing.", Evidence: []string{"consumer group, served by fx-1"},
 		Command: "felix group info payments billing",
 	}, {
 		Code: health.DiskSlow, Severity: health.Soon, Since: night.Add(-7 * time.Minute), Broker: "fx-2",
 		Text: "disk of fx-2 needs 8.4 ms for a sync, usually 0.30 ms", Command: "felix cluster drain fx-2",
 	}, {
-		Code: health.ShardHot, Severity: health.Soon, Since: night.Add(-3 * time.Hour), Name: streamName("clicks"),
+		Code: health.ShardHot, Severity: health.Soon, Since: night.Add(-3 * time.Hour), StreamName: streamName("clicks"),
 		Shard: new(uint32(5)), Keys: keys, Text: "shard 5 of clicks takes 58 % of its records",
 		Command: "felix stream info clicks",
 	}}
@@ -111,7 +111,7 @@ func flood() *health.Status {
 		s.Streams[i].Stream = name
 	}
 	for i := len(s.Streams); i < 10000; i++ {
-		s.Streams = append(s.Streams, health.Stream{Name: streamName(fmt.Sprintf("s%04d", i))})
+		s.Streams = append(s.Streams, health.Stream{StreamName: streamName(fmt.Sprintf("s%04d", i))})
 	}
 	return s
 }
@@ -128,8 +128,8 @@ func newStage(t testing.TB, status *health.Status) *stage {
 	for step := -90; step <= 0; step++ {
 		past := badNight(5 * step)
 		past.Problems = slices.DeleteFunc(past.Problems, func(p health.Problem) bool { return p.Since.After(past.Time) })
-		if past.Figures["lag"] = max(float64(250+10*step), 0.2); len(past.Problems) == 1 {
-			past.Figures["ack_p99"] = 0.0009
+		if past.Metrics["lag"] = max(float64(250+10*step), 0.2); len(past.Problems) == 1 {
+			past.Metrics["ack_p99"] = 0.0009
 		}
 		history.Record(past)
 	}

@@ -307,10 +307,10 @@ func (s *secured) refuseAll(nobody, foreign string) {
 		return bytes.Count(journal, []byte(`"Audit"`))
 	}
 	before, expired := changes(), s.vouch(object{"exp": time.Now().Add(-time.Hour).Unix()})
-	for route, need := range rbac.Routes {
+	for route, need := range rbac.RouteRequirements {
 		method, path, _ := strings.Cut(regexp.MustCompile(`\{.*?\}`).ReplaceAllString(route, "default"), " ")
 		for token, code := range map[string]string{"": "unauthenticated", expired: "unauthenticated", nobody: "forbidden", foreign: "forbidden"} {
-			if need.Do == 0 {
+			if need.Actions == 0 {
 				break
 			}
 			if status, text := s.ask(token, method, path, object{}); status/100 != 4 || decoded[object](text)["code"] != code {

@@ -43,9 +43,9 @@ func (n *node) crowd(opts ...client.SubscribeOption) {
 
 // holdBackCrowd keeps sending from taking the CPUs that the core needs.
 func (n *node) holdBackCrowd() {
-	n.await("records come", 0, func() bool { return n.status("/v1/status").Figures["in_bytes"] > 100_000 })
+	n.await("records come", 0, func() bool { return n.status("/v1/status").Metrics["in_bytes"] > 100_000 })
 	n.obey("felix tenant quota acme --deliver-bytes 100KiB")
-	n.allowed[health.QuotaReached] = "acme"
+	n.allowed[health.QuotaExceeded] = "acme"
 }
 
 // hotCore has one core lead two busy lanes, while other brokers idle.
@@ -87,11 +87,11 @@ func hotCore(t *testing.T) {
 	// Just enough to fill the core, so that half of it fills none.
 	steady := a.every(2*health.Interval, func(context.Context) {
 		s := a.status("/v1/status")
-		if load := s.Brokers[0].Cores[0]; load < 0.92 {
+		if load := s.Brokers[0].CoreLoads[0]; load < 0.92 {
 			rate.Store(int64(float64(rate.Load()) / max(load, 0.5)))
 		}
 	})
-	a.await("the core is full", patience, func() bool { return a.status("/v1/status").Figures["busiest_core"] > 0.92 })
+	a.await("the core is full", patience, func() bool { return a.status("/v1/status").Metrics["busiest_core"] > 0.92 })
 	a.mark()
 	hot := a.expect(health.CoreHot, "fx-1", 0)
 	if steady(); !strings.Contains(hot.Command, "cluster move") {
@@ -141,18 +141,18 @@ func slowSubscriber(t *testing.T) {
 	billing.Signal(syscall.SIGSTOP)
 	a.run("head -c 24000000 /dev/zero | base64 -w 65536 | felix pub payments") // more than sockets hold
 	a.pour("payments", 100)
-	losing := c.expect(health.SubLosing, "felix@", 10*time.Second)
-	behind := a.expect(health.SubBehind, "felix@", 20*time.Second)
-	a.above(health.SubBehind, health.SubLosing)
+	losing := c.expect(health.RetentionOverrun, "felix@", 10*time.Second)
+	behind := a.expect(health.SubscriberLag, "felix@", 20*time.Second)
+	a.above(health.SubscriberLag, health.RetentionOverrun)
 	c.obey(losing.Command)
-	c.gone(health.SubLosing, 0)
+	c.gone(health.RetentionOverrun, 0)
 	for _, n := range a.nodes {
 		if out := n.obey(behind.Command); !strings.Contains(out, behind.Subscriber) {
 			t.Errorf("%s lists\n%s", n.name, out)
 		}
 	}
 	billing.Signal(syscall.SIGCONT)
-	a.gone(health.SubBehind, 0)
+	a.gone(health.SubscriberLag, 0)
 }
 
 func stuckGroup(t *testing.T) {
@@ -235,8 +235,8 @@ func refusedClient(t *testing.T) {
 	shop := n.dial("webshop", client.WithKeyFile(n.file("shop.key")))
 	n.mark()
 	n.every(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
-	n.obey(quoted(n.obey(n.expect(health.ClientRefused, "webshop", 2*time.Second).Command)))
-	n.gone(health.ClientRefused, 20*time.Second)
+	n.obey(quoted(n.obey(n.expect(health.ClientRejected, "webshop", 2*time.Second).Command)))
+	n.gone(health.ClientRejected, 20*time.Second)
 }
 
 func reachedQuota(t *testing.T) {
@@ -246,10 +246,10 @@ func reachedQuota(t *testing.T) {
 	n.obey("felix tenant create acme && felix tenant quota acme --publish-records 5")
 	c := n.dial("acme", client.WithTenant("acme"))
 	n.every(20*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, "events", nil) })
-	p := n.expect(health.QuotaReached, "acme", 0)
+	p := n.expect(health.QuotaExceeded, "acme", 0)
 	t.Log(n.obey(p.Command))
 	n.obey(p.Command + " --publish-records 1000")
-	n.gone(health.QuotaReached, 0)
+	n.gone(health.QuotaExceeded, 0)
 }
 
 func nearLimits(t *testing.T) {
@@ -262,15 +262,15 @@ func nearLimits(t *testing.T) {
 		n.must(err)
 	}
 	n.mark()
-	n.allowed[health.LimitNear] = "fx-1"
-	n.obeySetting(n.expect(health.LimitNear, "70 clients", 0))
-	n.gone(health.LimitNear, 0)
+	n.allowed[health.NearLimit] = "fx-1"
+	n.obeySetting(n.expect(health.NearLimit, "70 clients", 0))
+	n.gone(health.NearLimit, 0)
 
 	for _, l := range n.status("/v1/status").Brokers[0].Limits {
-		if l.What == "TCP connections" {
+		if l.Resource == "TCP connections" {
 			n.obey(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.ready.PID, 2*l.Used+12))
 		}
 	}
-	n.obey(n.expect(health.LimitNear, "TCP connections", 0).Command)
-	n.gone(health.LimitNear, 0)
+	n.obey(n.expect(health.NearLimit, "TCP connections", 0).Command)
+	n.gone(health.NearLimit, 0)
 }

@@ -49,7 +49,7 @@ func slowDisk(t *testing.T) {
 	a.startAll()
 	defer a.load()()
 	a.await("the usual sync is known", 10*time.Second, func() bool {
-		return a.status("/v1/status").Brokers[1].Disk.UsualSync > 0
+		return a.status("/v1/status").Brokers[1].Disk.BaselineSync > 0
 	})
 	device = strings.TrimSpace(device)
 	b.confine("blkio", "blkio.throttle.write_iops_device "+device+" 20", "io.max "+device+" wiops=20")
@@ -106,13 +106,13 @@ func fullCopy(t *testing.T) {
 	a.mark()
 	a.expect(health.DiskFull, "fx-3", 0)
 	stop()
-	if p := a.expect(health.CopiesMissing, "fx-3", time.Minute); !strings.Contains(p.Advice, "Make room") {
+	if p := a.expect(health.UnderReplicated, "fx-3", time.Minute); !strings.Contains(p.Advice, "Make room") {
 		t.Error(p.Advice)
 	}
-	a.above(health.DiskFull, health.CopiesMissing)
+	a.above(health.DiskFull, health.UnderReplicated)
 	a.obey(a.problem(health.DiskFull).Command)
 	a.gone(health.DiskFull, 0)
-	a.gone(health.CopiesMissing, 0)
+	a.gone(health.UnderReplicated, 0)
 }
 
 // rot changes a byte of the record "rotten" on the node's disk, and has it read.
@@ -137,14 +137,14 @@ func damagedDisk(t *testing.T) {
 	if n.rot() == nil {
 		t.Fatal("a rotten record is read")
 	}
-	p := n.expect(health.DiskDamaged, "fx-1", 0)
+	p := n.expect(health.DiskCorrupt, "fx-1", 0)
 	n.stop(syscall.SIGTERM)
 	if out, _ := n.shell(p.Command).CombinedOutput(); !strings.Contains(string(out), "damage") {
 		t.Errorf("%s", out)
 	}
 	n.start()
 	n.obey(quoted(n.problem(p.Code).Evidence[0]))
-	n.gone(health.DiskDamaged, 0)
+	n.gone(health.DiskCorrupt, 0)
 }
 
 func damagedCopy(t *testing.T) {
@@ -162,8 +162,8 @@ func damagedCopy(t *testing.T) {
 		return leader != nil
 	})
 	leader.rot()
-	a.obey(a.expect(health.DiskDamaged, leader.name, 0).Command)
-	a.gone(health.DiskDamaged, 30*time.Second)
+	a.obey(a.expect(health.DiskCorrupt, leader.name, 0).Command)
+	a.gone(health.DiskCorrupt, 30*time.Second)
 	if got := a.run("felix sub old --until-end"); !strings.Contains(got, "rotten") {
 		t.Errorf("the stream has %q", got)
 	}
@@ -174,7 +174,7 @@ func lostDisk(t *testing.T) {
 	a, _, c := three(t)
 	a.startAll()
 	defer a.load()()
-	a.allowed[health.NodeGone] = "fx-3"
+	a.allowed[health.NodeDown] = "fx-3"
 	for _, comeBack := range []func(){
 		func() { c.shell("felixd --config felix.yaml --join felix.join").Run() }, func() { c.start() },
 	} {
@@ -196,18 +196,18 @@ func brokersGone(t *testing.T) {
 	a, b, c := three(t)
 	a.startAll()
 	defer a.load()()
-	a.allowed[health.NodeGone], a.allowed[health.LeaderFlaps] = "", "" // in the end each has lost its lanes
+	a.allowed[health.NodeDown], a.allowed[health.LeaderFlapping] = "", "" // in the end each has lost its lanes
 	c.signal(syscall.SIGSTOP)
 	a.mark()
-	a.expect(health.NodeGone, "fx-3", 5*time.Second)
-	b.expect(health.CopiesMissing, "fx-3", time.Minute)
-	b.above(health.NodeGone, health.CopiesMissing)
+	a.expect(health.NodeDown, "fx-3", 5*time.Second)
+	b.expect(health.UnderReplicated, "fx-3", time.Minute)
+	b.above(health.NodeDown, health.UnderReplicated)
 	a.wantReady(http.StatusOK)
 
 	b.stop(syscall.SIGKILL)
 	a.mark()
-	p := a.expect(health.NoMajority, "no leader", 3*time.Second)
-	a.above(health.NodeGone, health.NoMajority)
+	p := a.expect(health.NoQuorum, "no leader", 3*time.Second)
+	a.above(health.NodeDown, health.NoQuorum)
 	a.wantReady(http.StatusServiceUnavailable)
 	if !strings.Contains(p.Advice, "Bring back fx-2 or fx-3") {
 		t.Error(p.Advice)
@@ -215,7 +215,7 @@ func brokersGone(t *testing.T) {
 	b.start()
 	c.signal(syscall.SIGCONT)
 	a.obey(p.Command)
-	for _, code := range []health.Code{health.NodeGone, health.NoMajority, health.CopiesMissing} {
+	for _, code := range []health.Code{health.NodeDown, health.NoQuorum, health.UnderReplicated} {
 		a.gone(code, 0)
 	}
 }
@@ -224,21 +224,21 @@ func flappingLeader(t *testing.T) {
 	a, _, c := three(t)
 	a.startAll()
 	defer a.load()()
-	a.allowed[health.NodeGone], a.allowed[health.LeaderFlaps] = "fx-3", "fx-3"
+	a.allowed[health.NodeDown], a.allowed[health.LeaderFlapping] = "fx-3", "fx-3"
 	for i := range 3 {
 		c.signal(syscall.SIGSTOP)
 		a.mark()
 		a.await("others lead", 0, func() bool {
 			b := a.status("/v1/status").Brokers[2]
-			return b.Failovers > i && b.Away > 3
+			return b.Failovers > i && b.UnreachableFor > 3
 		})
 		c.signal(syscall.SIGCONT)
 		a.rest()
 	}
-	p := a.expect(health.LeaderFlaps, "fx-3", 0)
+	p := a.expect(health.LeaderFlapping, "fx-3", 0)
 	a.await("it names the cause", 0, func() bool { return strings.Contains(a.problem(p.Code).Text, "no CPU") })
 	a.obey(p.Command)
-	a.gone(health.LeaderFlaps, 0)
+	a.gone(health.LeaderFlapping, 0)
 }
 
 func wrongClock(t *testing.T) {
@@ -260,8 +260,8 @@ func wrongClock(t *testing.T) {
 	defer a.load()()
 	c.run(`printf '#!/bin/sh\n[ "$1" = makestep ] && rm ahead' > chronyc && chmod +x chronyc && touch ahead`)
 	a.mark()
-	c.obey(a.expect(health.ClockOff, "fx-3", 0).Command)
-	a.gone(health.ClockOff, 0)
+	c.obey(a.expect(health.ClockSkew, "fx-3", 0).Command)
+	a.gone(health.ClockSkew, 0)
 }
 
 // certify gives the node a certificate that lasts so long.
@@ -295,7 +295,7 @@ func oldCertificate(t *testing.T) {
 	n.certify(10 * time.Second)
 	n.run("felixd reload")
 	n.await("it expires", 0, func() bool { return strings.Contains(n.problem(health.CertExpiring).Text, "expired") })
-	n.allowed[health.ConfigRefused] = "has expired"
+	n.allowed[health.ConfigNotApplied] = "has expired"
 	n.mark()
 	p := n.expect(health.CertExpiring, "expired", 0)
 	n.wantReady(http.StatusServiceUnavailable)
@@ -374,22 +374,22 @@ func brokenConfiguration(t *testing.T) {
 	n.mark()
 	n.signal(syscall.SIGHUP)
 	n.signal(syscall.SIGHUP)
-	p := n.expect(health.ConfigRefused, "fx-1", 0)
+	p := n.expect(health.ConfigNotApplied, "fx-1", 0)
 	if out, err := n.shell(p.Command).CombinedOutput(); err == nil || !strings.Contains(string(out), "mean log_level") {
 		t.Errorf("%v: %s", err, out)
 	}
 	delete(n.settings, "log_levle")
 	n.configure()
 	n.obey(quoted(p.Advice))
-	n.gone(health.ConfigRefused, 0)
+	n.gone(health.ConfigNotApplied, 0)
 
 	n.settings["dev_shards"] = "2"
 	n.configure()
 	n.obey("felixd reload")
-	if p := n.expect(health.ConfigRefused, "dev_shards", 0); p.Command != "systemctl restart felixd" {
+	if p := n.expect(health.ConfigNotApplied, "dev_shards", 0); p.Command != "systemctl restart felixd" {
 		t.Error(p.Command)
 	}
 	n.stop(syscall.SIGTERM)
 	n.start()
-	n.gone(health.ConfigRefused, 0)
+	n.gone(health.ConfigNotApplied, 0)
 }

@@ -79,10 +79,10 @@ func TestHalfUpgrade(t *testing.T) {
 	b.command = a.command
 	b.restart()
 	a.mark()
-	a.obey(a.expect(health.UpgradeHalf, "fx-3 runs", time.Hour).Command)
+	a.obey(a.expect(health.UpgradeIncomplete, "fx-3 runs", time.Hour).Command)
 	c.command = a.command
 	c.restart()
-	a.gone(health.UpgradeHalf, 0)
+	a.gone(health.UpgradeIncomplete, 0)
 	if got := a.run("felix sub orders --until-end"); !strings.Contains(got, "before") {
 		t.Errorf("the stream has %q", got)
 	}
@@ -168,7 +168,7 @@ func TestOperations(t *testing.T) {
 			n.start()
 		case "systemctl stop felixd":
 			n.stop(syscall.SIGTERM)
-			a.await(n.name+" is missed", 0, func() bool { return a.status("/v1/status").Figures["brokers"] == 2 })
+			a.await(n.name+" is missed", 0, func() bool { return a.status("/v1/status").Metrics["brokers"] == 2 })
 			n.run("rm -r data") // the new machine, on which the package has started a broker
 			n.start("--listen", "127.0.0.1:0", "--admin", "off")
 			n.settings["join"] = a.file("felix.join")

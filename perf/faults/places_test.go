@@ -75,7 +75,7 @@ func (n *node) expect(code health.Code, name string, limit time.Duration) (p *he
 		}
 	}
 	n.Logf("%s begins after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.since).Seconds(), limit, p.Text,
-		p.Stake, p.Advice, p.Command)
+		p.Impact, p.Advice, p.Command)
 	doctor, _ := n.shell("felix doctor --only " + string(code)).CombinedOutput() // it ends with 1 for act now
 	live, _ := n.get("/live")
 	for place, there := range map[string]bool{

@@ -199,19 +199,19 @@ func newStage(t testing.TB, length time.Duration, edit func(*health.Status)) *st
 	file, err := os.Create(filepath.Join(t.TempDir(), "history"))
 	check(t, err)
 	defer file.Close()
-	s, judge := &stage{history: health.OpenHistory(nil, file)}, new(health.Judge)
+	s, judge := &stage{history: health.OpenHistory(nil, file)}, new(health.Evaluator)
 	for _, end := range []time.Duration{-24 * time.Hour, 0} {
 		for at := end - length; at <= end; at += health.Step {
 			s.status = night(at)
 			edit(s.status)
-			judge.Judge(s.status, 48*time.Hour+at)
+			judge.Evaluate(s.status, 48*time.Hour+at)
 			check(t, s.history.Record(s.status))
 		}
 	}
-	s.status.Usual = s.history.Usual(s.status.Time)
+	s.status.Baseline = s.history.Baseline(s.status.Time)
 	server, err := admin.Listen(admin.Config{
 		Listen: netip.MustParseAddrPort("127.0.0.1:0"), Health: s, Now: time.Now,
-		Sessions: auth.NewSessions(auth.Config{Any: func() bool { return true }},
+		Sessions: auth.NewSessions(auth.Config{AllowAll: func() bool { return true }},
 			func(name string, look func(*rbac.Tenant)) { look(rbac.NewTenant(name)) }),
 	})
 	check(t, err)
@@ -228,15 +228,15 @@ func night(at time.Duration) *health.Status {
 	s := &health.Status{Cluster: "prod-eu", Self: "fx-1", Time: time.Date(2026, 12, 17, 3, 12, 7, 0, time.UTC).Add(at)}
 	for i, zone := range strings.Fields("a b c") {
 		b := health.Broker{
-			Name: fmt.Sprint("fx-", i+1), Zone: zone, State: "active", Leads: 8, Version: "1", PID: 1, Up: 41 * 86400,
-			Clock:  health.Seconds(i-1) / 5000,
-			Memory: health.Memory{Bytes: int64(about(11 << 30)), BudgetBytes: 32 << 30},
+			Name: fmt.Sprint("fx-", i+1), Zone: zone, State: "active", LedLanes: 8, Version: "1", PID: 1, Uptime: 41 * 86400,
+			ClockSkew: health.Seconds(i-1) / 5000,
+			Memory:    health.Memory{Bytes: int64(about(11 << 30)), BudgetBytes: 32 << 30},
 			Disk: health.Disk{
-				Path: "/data", Bytes: 3500 << 30, FreeBytes: 1660 << 30, SyncP99: health.Seconds(about(3e-4)), UsualSync: 3e-4,
+				Path: "/data", Bytes: 3500 << 30, FreeBytes: 1660 << 30, SyncP99: health.Seconds(about(3e-4)), BaselineSync: 3e-4,
 			},
 		}
 		for range 8 {
-			b.Cores = append(b.Cores, about(0.55))
+			b.CoreLoads = append(b.CoreLoads, about(0.55))
 		}
 		s.Brokers = append(s.Brokers, b)
 	}
@@ -244,11 +244,11 @@ func night(at time.Duration) *health.Status {
 		s.Brokers[1].Disk.SyncP99 = health.Seconds(about(0.0084))
 	}
 	if at > -12*time.Minute {
-		s.Brokers[0].Cores[0] = 0.85
+		s.Brokers[0].CoreLoads[0] = 0.85
 	}
 	billing := health.Subscriber{
-		Shard: 3, Who: "billing", Group: true, Broker: "fx-1", Reads: 40, Arrives: 300, LagRecords: 75_000,
-		Behind: max(0.1, 250+0.87*health.SecondsOf(at)), MaxBehind: 60, LosesIn: 199_000,
+		Shard: 3, DisplayName: "billing", IsGroup: true, Broker: "fx-1", ReadRate: 40, ArrivalRate: 300, LagRecords: 75_000,
+		Lag: max(0.1, 250+0.87*health.SecondsOf(at)), MaxLag: 60, TimeToLoss: 199_000,
 	}
 	var total health.Traffic
 	for _, row := range []struct {
@@ -259,18 +259,18 @@ func night(at time.Duration) *health.Status {
 		{"telemetry", 32, 640_000, 1, 442, 2}, {"clicks", 16, 38_000, 2, 329, 6}, {"orders", 16, 18_000, 3, 645, 24},
 		{"payments", 16, 4800, 3, 265, 48}, {"inventory", 8, 2300, 2, 156, 72},
 	} {
-		stream := health.Stream{Durable: true, Kept: health.Seconds(3600 * row.age)}
-		stream.Name = health.Name{Tenant: "default", Namespace: "default", Stream: row.name}
+		stream := health.Stream{Durable: true, Retention: health.Seconds(3600 * row.age)}
+		stream.StreamName = health.StreamName{Tenant: "default", Namespace: "default", Stream: row.name}
 		for i := range row.shards {
 			shard := health.Shard{Broker: "fx-1"}
-			shard.In = about(row.in/float64(row.shards)) * (1 + 0.04*math.Sin(at.Minutes()/2) + at.Hours()/200)
-			shard.AckP99, shard.Behind = s.Brokers[1].Disk.SyncP99+health.Seconds(about(0.001)), 0.1
+			shard.InRecordsPerSec = about(row.in/float64(row.shards)) * (1 + 0.04*math.Sin(at.Minutes()/2) + at.Hours()/200)
+			shard.AckP99, shard.Lag = s.Brokers[1].Disk.SyncP99+health.Seconds(about(0.001)), 0.1
 			if row.name == "clicks" && i == 5 {
-				shard.In, shard.Keys = 20*shard.In, []health.Key{{Key: "guest", Share: 0.94}}
+				shard.InRecordsPerSec, shard.Keys = 20*shard.InRecordsPerSec, []health.HotKey{{Key: "guest", Share: 0.94}}
 			} else if row.name == "payments" && i == 3 {
-				shard.Behind, stream.Furthest, billing.Name = billing.Behind, billing.Who, stream.Name
+				shard.Lag, stream.SlowestSubscriber, billing.StreamName = billing.Lag, billing.DisplayName, stream.StreamName
 			}
-			shard.Out, shard.StoredBytes = row.readers*shard.In, int64(row.gib)<<30/int64(row.shards)
+			shard.OutRecordsPerSec, shard.StoredBytes = row.readers*shard.InRecordsPerSec, int64(row.gib)<<30/int64(row.shards)
 			stream.Add(shard.Traffic)
 			stream.Shards = append(stream.Shards, shard)
 		}
@@ -278,8 +278,8 @@ func night(at time.Duration) *health.Status {
 		s.Streams = append(s.Streams, stream)
 	}
 	s.Subscribers = []health.Subscriber{billing}
-	s.Figures = health.Figures{
-		"in": total.In, "out": total.Out, "ack_p99": float64(total.AckP99), "lag": float64(total.Behind),
+	s.Metrics = health.Metrics{
+		"in": total.InRecordsPerSec, "out": total.OutRecordsPerSec, "ack_p99": float64(total.AckP99), "lag": float64(total.Lag),
 	}
 	return s
 }

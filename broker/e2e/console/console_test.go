@@ -34,11 +34,11 @@ func TestConsoleAtNight(t *testing.T) {
 	b.until("document.title == '3 problems · prod-eu · felix' && !!document.querySelector('.yesterday[d]')")
 	for i, p := range s.status.Problems {
 		item := fmt.Sprintf("li:nth-child(%d)[data-code=%s] ", i+1, p.Code)
-		b.sees(item, p.Text+" "+p.Stake)
+		b.sees(item, p.Text+" "+p.Impact)
 		b.sees(item+".command", p.Command)
 	}
 	for _, row := range s.status.Streams {
-		b.sees("#streams td", fmt.Sprintf("%s||%s|%s|%v|", row.Name, whole(row.In), whole(row.Out), row.AckP99))
+		b.sees("#streams td", fmt.Sprintf("%s||%s|%s|%v|", row.StreamName, whole(row.InRecordsPerSec), whole(row.OutRecordsPerSec), row.AckP99))
 	}
 	b.until(textOf+" == %q", "td span:is(.act-now, .soon)", "4 min 10 s|"+s.status.Brokers[1].Disk.SyncP99.String())
 	b.inspect("night")
@@ -46,14 +46,14 @@ func TestConsoleAtNight(t *testing.T) {
 	b.press("j\r")
 	b.sees("details[open]", s.status.Problems[0].Evidence[0])
 	b.click("details[open] a")
-	b.sees("main dd", health.KindOf(health.SubBehind).Begins)
+	b.sees("main dd", health.KindOf(health.SubscriberLag).Begins)
 	b.inspect("help")
 	b.visit("stream?stream=clicks", "#shards", "guest 94 %")
 	b.inspect("stream")
 	b.press("[")
 	b.sees("#notice", "This is 2026-12-17 03:07:00 UTC")
 	b.sees("h1", "2 problems")
-	b.sees("figure b", whole(s.history.At(s.status.Time.Add(-5 * time.Minute)).Figures["in"]))
+	b.sees("figure b", whole(s.history.At(s.status.Time.Add(-5 * time.Minute)).Metrics["in"]))
 	b.inspect("past")
 	b.visit("overview?at=2026-12-17T02:50:00Z", "h1", "No problems")
 	b.until("!document.querySelector('.act-now, .soon')")
@@ -74,12 +74,12 @@ func whole(n float64) string { return humanize.Comma(int64(math.Round(n))) }
 func TestConsoleWithAThousandProblems(t *testing.T) {
 	skipUnlessHeavy(t)
 	s := newStage(t, time.Minute, func(s *health.Status) {
-		s.Cluster, s.Brokers[1].Name, s.Brokers[1].Zone, s.Streams[3].Furthest = hostile, hostile, hostile, hostile
+		s.Cluster, s.Brokers[1].Name, s.Brokers[1].Zone, s.Streams[3].SlowestSubscriber = hostile, hostile, hostile, hostile
 		s.Streams[1].Shards[5].Keys[0].Key, s.Streams[1].Shards[0].Broker, s.Streams[3].Stream = hostile, hostile, hostile
 		s.Streams[0].Shards = make([]health.Shard, 1024)
 		for i := range 997 {
 			late := s.Subscribers[0]
-			late.Who, late.Broker, late.Stream, late.Shard = hostile, hostile, hostile, uint32(i)
+			late.DisplayName, late.Broker, late.Stream, late.Shard = hostile, hostile, hostile, uint32(i)
 			s.Subscribers = append(s.Subscribers, late)
 		}
 	})
@@ -142,11 +142,11 @@ func TestConsoleOfABroker(t *testing.T) {
 	b.press("gu")
 	b.sees("#subscribers td", "|1,234|")
 	equals("#subscribers td", func(s health.Status) string {
-		return fmt.Sprintf("|%s|%v|", whole(float64(s.Subscribers[0].LagRecords)), s.Subscribers[0].Behind)
+		return fmt.Sprintf("|%s|%v|", whole(float64(s.Subscribers[0].LagRecords)), s.Subscribers[0].Lag)
 	})
 	b.inspect("subscribers")
 	b.press("gb")
-	equals("#brokers td", func(s health.Status) string { return "|" + s.Brokers[0].Up.String() })
+	equals("#brokers td", func(s health.Status) string { return "|" + s.Brokers[0].Uptime.String() })
 	b.inspect("brokers")
 	b.visit(fmt.Sprint("streams?sort=name&skip=", total-50), "main", whole(total-49)+" to "+whole(total))
 	b.sees("#streams tr:last-child", fmt.Sprintf("s%05.0f", total-2))

@@ -63,7 +63,7 @@ type Config struct {
 	Health  Health
 	Records Records
 	// Refused, unless it is nil, hears of each request that was refused for who has sent it.
-	Refused func(health.Refusal)
+	Refused func(health.Rejection)
 	// Readiness answers /ready. It must not block.
 	Readiness func() Readiness
 	// WriteMetrics writes Prometheus text.
@@ -363,10 +363,10 @@ func (s *Server) ready(w http.ResponseWriter, r *http.Request) {
 	if s.identify(r, who) != nil {
 		who.grants = nil
 	}
-	if answer.Reasons == nil || !health.Operates(who.grants) {
+	if answer.Reasons == nil || !health.CanViewCluster(who.grants) {
 		answer.Reasons = []string{} // they name files and addresses
 	}
-	answer.Problems = health.ProblemsFor(who.grants, answer.Problems)
+	answer.Problems = health.VisibleProblems(who.grants, answer.Problems)
 	writeJSON(w, statusOf(answer.Ready), answer)
 }
 

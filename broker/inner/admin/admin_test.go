@@ -76,11 +76,11 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	}
 	f := &fixture{t: t, group: group, ready: Readiness{Ready: true}}
 	sessions := auth.NewSessions(auth.Config{
-		Any: f.open.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
+		AllowAll: f.open.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
 	}, func(tenant string, look func(*rbac.Tenant)) { f.catalog.ViewAccess(tenant, look) })
-	f.catalog = catalog.New(catalog.Config{Hosts: hosts, Changed: sessions.Changed})
+	f.catalog = catalog.New(catalog.Config{Hosts: hosts, Changed: sessions.Invalidate})
 	f.open.Store(true)
-	providers := jwks.New(jwks.Config{Now: time.Now, Loopback: true})
+	providers := jwks.New(jwks.Config{Now: time.Now, AllowLoopback: true})
 	t.Cleanup(providers.Close)
 	f.server, err = Listen(Config{
 		Listen:    netip.MustParseAddrPort("127.0.0.1:0"),

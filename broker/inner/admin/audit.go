@@ -35,7 +35,7 @@ type outcome struct {
 	status  int
 	failure failure
 	body    any
-	lacks   health.Refusal // action and object, where the caller may not use the route
+	lacks   health.Rejection // action and object, where the caller may not use the route
 }
 
 // Unwrap is for http.ResponseController.
@@ -64,9 +64,9 @@ func (s *Server) noteRefusal(o *outcome, r *http.Request, route string) {
 		if s.config.Refused != nil {
 			host, _, _ := net.SplitHostPort(r.RemoteAddr)
 			counted := o.lacks
-			counted.Who = health.Plain(cmp.Or(v.Principal, "a client") + " at " + host)
+			counted.Client = health.Sanitize(cmp.Or(v.Principal, "a client") + " at " + host)
 			// The route, since a stranger does not choose what operators read.
-			counted.Tenant, counted.Principal, counted.Why = v.Of, v.Principal, o.failure.Code+" for "+route
+			counted.Tenant, counted.Principal, counted.Reason = v.Of, v.Principal, o.failure.Code+" for "+route
 			s.config.Refused(counted)
 		}
 	}

@@ -33,7 +33,7 @@ func callerOf(r *http.Request) *caller { return r.Context().Value(callerKey{}).(
 // serve answers requests that rights.Routes has a row for, when their caller may send them. callerOf tells the handler
 // who that is, and what a handler changes in the catalog is kept with its cause.
 func (s *Server) serve(pattern string, handle http.HandlerFunc) {
-	need, ok := rbac.Routes[pattern]
+	need, ok := rbac.RouteRequirements[pattern]
 	if !ok {
 		panic(fmt.Sprintf("BUG: admin: %q has no row in rights.Routes", pattern))
 	}
@@ -57,7 +57,7 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 				err = s.authorize(r, need)
 			}
 			if err != nil {
-				w.lacks.Action, w.lacks.Object = need.Words(need.Object(r.PathValue))
+				w.lacks.Action, w.lacks.Object = need.ActionAndObject(need.Object(r.PathValue))
 				answerError(w, err)
 				return
 			}
@@ -72,13 +72,13 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 	}
 }
 
-func (s *Server) authorize(r *http.Request, need rbac.Need) error {
+func (s *Server) authorize(r *http.Request, need rbac.Requirement) error {
 	who := callerOf(r)
 	if err := s.identify(r, who); err != nil {
 		who.Principal = auth.PrincipalOf(err)
 		return err
 	}
-	return who.grants.May(need, need.Object(r.PathValue))
+	return who.grants.Authorize(need, need.Object(r.PathValue))
 }
 
 func bearer(r *http.Request) string {
@@ -111,12 +111,12 @@ func (s *Server) identify(r *http.Request, who *caller) error {
 }
 
 // presented returns the token and the certificates of a request.
-func presented(r *http.Request) auth.Presented {
+func presented(r *http.Request) auth.Request {
 	token := bearer(r)
-	shown := auth.Presented{
+	shown := auth.Request{
 		Tenant:   cmp.Or(auth.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
 		Token:    token,
-		Audience: auth.ControlPlane,
+		Audience: auth.AudienceControlPlane,
 	}
 	if len(shown.Tenant) > wire.MaxNameBytes {
 		shown.Tenant = "" // there is no such tenant, and a session would keep the name
@@ -130,8 +130,8 @@ func presented(r *http.Request) auth.Presented {
 // admit makes the owner of a session the caller of a request.
 func (s *Server) admit(r *http.Request, who *caller, session *auth.Session) (err error) {
 	s.places.know(placeOf(r), session.Tenant)
-	who.Identity, who.expires, who.encoded = session.Identity, session.Expires, session.Caller()
-	who.Stands = session.Check
+	who.Identity, who.expires, who.encoded = session.Identity, session.Expires, session.EncodedIdentity()
+	who.Revalidate = session.Check
 	who.grants, _, err = session.Grants()
 	return err
 }

@@ -62,13 +62,13 @@ func TestEveryRouteAsks(t *testing.T) {
 			if strings.Contains(route, "/token/") {
 				continue // they judge what they are shown themselves
 			}
-			need := rbac.Routes[method+" "+route]
+			need := rbac.RouteRequirements[method+" "+route]
 			at := strings.NewReplacer("{", "", "}", "").Replace(path.Replace(route))
 			status, text := f.do(method, at, "{}")
 			if (status == http.StatusUnauthorized) == need.Public {
 				t.Errorf("%s %s without a token: %d %s", method, at, status, text)
 			}
-			if status, text = f.do(method, at, "{}", "Authorization", nobody); (status == http.StatusForbidden) != (need.Do != 0) {
+			if status, text = f.do(method, at, "{}", "Authorization", nobody); (status == http.StatusForbidden) != (need.Actions != 0) {
 				t.Errorf("%s %s without rights: %d %s", method, at, status, text)
 			}
 		}

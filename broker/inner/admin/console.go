@@ -86,7 +86,7 @@ type ProblemKind struct {
 func listKinds(w http.ResponseWriter, _ *http.Request) {
 	var kinds List[ProblemKind]
 	for _, k := range health.Kinds {
-		kinds.Items = append(kinds.Items, ProblemKind{k.Code, k.Title, k.Page()})
+		kinds.Items = append(kinds.Items, ProblemKind{k.Code, k.Title, k.HelpPage()})
 	}
 	writeJSON(w, http.StatusOK, kinds)
 }
@@ -155,7 +155,7 @@ func (s *Server) followed(interval time.Duration, next eventSource) http.Handler
 			case <-s.closing.Done():
 				return
 			}
-			if err = s.authorize(r, rbac.Routes["GET "+r.Pattern]); err == nil {
+			if err = s.authorize(r, rbac.RouteRequirements["GET "+r.Pattern]); err == nil {
 				body, id, err = next(r, id)
 			}
 		}

@@ -32,7 +32,7 @@ func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 		_, err = t.Check(callerOf(r).grants, &change)
 	})
 	if err == nil {
-		if _, err = s.config.Providers.Try(r.Context(), &body); !errors.Is(err, rbac.ErrInvalid) {
+		if _, err = s.config.Providers.FetchNow(r.Context(), &body); !errors.Is(err, rbac.ErrInvalid) {
 			_, err = s.change(r, change)
 		}
 	}
@@ -68,7 +68,7 @@ func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
 		answerError(w, fmt.Errorf("issuer %w: %q", rbac.ErrNotFound, r.PathValue("issuer")))
 		return
 	}
-	keys, err := s.config.Providers.Try(r.Context(), &issuer)
+	keys, err := s.config.Providers.FetchNow(r.Context(), &issuer)
 	if err != nil {
 		answerError(w, fmt.Errorf("%w; %w", err, errBusy))
 		return

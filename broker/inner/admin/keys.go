@@ -63,12 +63,12 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	hash, now := sha256.Sum256([]byte(text)), s.config.Now().Unix()
 	k := rbac.Key{Name: body.Name, Hash: hash[:]}
 	if life > 0 {
-		k.Expires = now + life
+		k.ExpiresUnix = now + life
 	}
 	if old > 0 {
-		k.OldExpires = min(now+old, cmp.Or(have.Expires, now+old))
+		k.PreviousExpiresUnix = min(now+old, cmp.Or(have.ExpiresUnix, now+old))
 	}
-	_, err := s.change(r, rbac.Change{Key: &k, New: body.OldExpiresInSeconds == nil})
+	_, err := s.change(r, rbac.Change{Key: &k, CreateOnly: body.OldExpiresInSeconds == nil})
 	answer := keyJSON(k)
 	answer.Key = text
 	answerCreated(w, true, answer, err)
@@ -80,7 +80,7 @@ func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
 }
 
 func keyJSON(k rbac.Key) Key {
-	return Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: timeOf(k.Expires), OldExpiresAt: timeOf(k.OldExpires)}
+	return Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: timeOf(k.ExpiresUnix), OldExpiresAt: timeOf(k.PreviousExpiresUnix)}
 }
 
 // timeOf returns a time of the catalog, the zero one for 0.
@@ -105,7 +105,7 @@ type DenylistEntry struct {
 }
 
 func barredOf(t *rbac.Tenant, _ *rbac.Grants) (list []DenylistEntry) {
-	for _, principal := range slices.Sorted(maps.Keys(t.Barred)) {
+	for _, principal := range slices.Sorted(maps.Keys(t.Denylist)) {
 		list = append(list, DenylistEntry{principal})
 	}
 	return list
@@ -124,7 +124,7 @@ func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	remove := r.Method == http.MethodDelete
-	revision, err := s.change(r, rbac.Change{Bar: body.PrincipalID, Remove: remove})
+	revision, err := s.change(r, rbac.Change{Deny: body.PrincipalID, Remove: remove})
 	if remove {
 		answerDeleted(w, err)
 	} else {
@@ -139,9 +139,9 @@ type SigningKey struct {
 }
 
 func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []SigningKey) {
-	keys := s.config.Sessions.Credentials()
+	keys := s.config.Sessions.Config()
 	for _, k := range keys.SigningKeys(t).Keys {
-		list = append(list, SigningKey{k.KeyID, k.KeyID == keys.KeyID(t.Active)})
+		list = append(list, SigningKey{k.KeyID, k.KeyID == keys.KeyID(t.ActiveGeneration)})
 	}
 	slices.SortFunc(list, func(a, b SigningKey) int { return cmp.Compare(a.KID, b.KID) })
 	return list
@@ -150,9 +150,9 @@ func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []SigningKe
 // stageKey makes a signing key that verifies and does not sign yet, so that others can learn of it before. The first
 // one of a tenant signs at once.
 func (s *Server) stageKey(w http.ResponseWriter, r *http.Request) {
-	generation, err := s.change(r, rbac.Change{Sign: new(uint64)})
-	answer := SigningKey{KID: s.config.Sessions.Credentials().KeyID(generation)}
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { answer.Active = t.Active == generation })
+	generation, err := s.change(r, rbac.Change{SigningGeneration: new(uint64)})
+	answer := SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { answer.Active = t.ActiveGeneration == generation })
 	answerCreated(w, true, answer, err)
 }
 
@@ -160,12 +160,12 @@ func (s *Server) stageKey(w http.ResponseWriter, r *http.Request) {
 func (s *Server) changeKey(w http.ResponseWriter, r *http.Request) {
 	generation, err := auth.GenerationOf(r.PathValue("kid"))
 	if err == nil {
-		_, err = s.change(r, rbac.Change{Sign: &generation, Remove: r.Method == http.MethodDelete})
+		_, err = s.change(r, rbac.Change{SigningGeneration: &generation, Remove: r.Method == http.MethodDelete})
 	}
 	if r.Method == http.MethodDelete {
 		answerDeleted(w, err)
 	} else {
-		answerOne(w, SigningKey{s.config.Sessions.Credentials().KeyID(generation), true}, err)
+		answerOne(w, SigningKey{s.config.Sessions.Config().KeyID(generation), true}, err)
 	}
 }
 
@@ -173,7 +173,7 @@ func (s *Server) changeKey(w http.ResponseWriter, r *http.Request) {
 func (s *Server) jwks(w http.ResponseWriter, r *http.Request) {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-		set.Keys = append(set.Keys, s.config.Sessions.Credentials().SigningKeys(t).Keys...)
+		set.Keys = append(set.Keys, s.config.Sessions.Config().SigningKeys(t).Keys...)
 	})
 	writeJSON(w, http.StatusOK, set)
 }

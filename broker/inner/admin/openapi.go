@@ -91,7 +91,7 @@ func (s *Server) openapi(w http.ResponseWriter, r *http.Request) {
 		}
 		operations := object{"parameters": names}
 		for method := range methods {
-			operations[strings.ToLower(method)] = describe(method, place, named, rbac.Routes[method+" "+path])
+			operations[strings.ToLower(method)] = describe(method, place, named, rbac.RouteRequirements[method+" "+path])
 		}
 		paths[path] = operations
 	}
@@ -103,7 +103,7 @@ func (s *Server) openapi(w http.ResponseWriter, r *http.Request) {
 }
 
 // describe describes the requests to a place, or to one thing there that is named.
-func describe(method, place string, named bool, need rbac.Need) object {
+func describe(method, place string, named bool, need rbac.Requirement) object {
 	body := bodies[place]
 	gives := schemaOf(reflect.TypeOf(body.gives))
 	answers := object{"default": answer("an error", schemaOf(reflect.TypeFor[failure]()))}

@@ -41,7 +41,7 @@ const accessCheckRoute = "GET /v1/tenants/{tenant}/rbac/why"
 // report that an object in the path does not exist. Handlers use the local catalog, so without this
 // barrier a broker that is cut off would respond from stale state.
 func (s *Server) withCurrentCatalog(
-	pattern string, need rbac.Need, handle http.HandlerFunc,
+	pattern string, need rbac.Requirement, handle http.HandlerFunc,
 ) http.HandlerFunc {
 	if need.Public {
 		return handle

@@ -85,12 +85,12 @@ func ruleName(r rbac.Rule) string         { return r.Subject + "\n" + r.Action +
 func groupingName(g rbac.Grouping) string { return g.User + "\n" + g.Role }
 
 func rulesOf(t *rbac.Tenant, g *rbac.Grants) []rbac.Rule {
-	rules, _ := t.SeenBy(g)
+	rules, _ := t.VisibleRules(g)
 	return rules
 }
 
 func groupingsOf(t *rbac.Tenant, g *rbac.Grants) []rbac.Grouping {
-	_, groupings := t.SeenBy(g)
+	_, groupings := t.VisibleRules(g)
 	return groupings
 }
 
@@ -122,9 +122,9 @@ func (s *Server) why(w http.ResponseWriter, r *http.Request) {
 	var v AccessCheck
 	tenant := r.PathValue("tenant")
 	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
-		v.Rule, v.Allowed = t.Why(rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}, do, on)
+		v.Rule, v.Allowed = t.FindAllowingRule(rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}, do, on)
 		for _, subject := range subjects {
-			if _, barred := t.Barred[subject]; barred {
+			if _, barred := t.Denylist[subject]; barred {
 				v.Denied, v.Allowed = subject, false
 			}
 		}
@@ -174,10 +174,10 @@ func (s *Server) whoami(w http.ResponseWriter, r *http.Request) {
 func (s *Server) callerJSON(who rbac.Identity, expires time.Time) *Caller {
 	answer := &Caller{
 		TenantID: who.Tenant, Principal: who.Principal, Groups: who.Groups, Via: who.Via, ExpiresAt: expires,
-		LimitedTo: who.Bound, Rules: []rbac.Rule{},
+		LimitedTo: who.Scope, Rules: []rbac.Rule{},
 	}
 	s.config.Catalog.ViewAccess(who.Tenant, func(t *rbac.Tenant) {
-		answer.Rules = append(answer.Rules, t.Held(who)...)
+		answer.Rules = append(answer.Rules, t.EffectiveRules(who)...)
 	})
 	return answer
 }

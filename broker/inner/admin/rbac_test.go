@@ -34,7 +34,7 @@ func TestKeysAndRules(t *testing.T) {
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 201, nil)
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 200, nil)
 	f.open.Store(false)
-	f.server.config.Sessions.Changed("")
+	f.server.config.Sessions.Invalidate("")
 
 	f.as("", "GET", t1+"/keys", "", 401, nil)
 	f.as(admin.Key, "POST", t1+"/keys", `{"name":"ci"}`, 201, &ci)
@@ -210,7 +210,7 @@ func TestRemovedKeyNeedsNoBar(t *testing.T) {
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 201, nil)
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:ci","role":"role:viewer"}`, 201, nil)
 	f.open.Store(false)
-	f.server.config.Sessions.Changed("")
+	f.server.config.Sessions.Invalidate("")
 	var tokens Tokens
 	f.as(ci.Key, "POST", t1+"/token/exchange", `{"audience":"felix-controlplane"}`, 200, &tokens)
 	f.as(tokens.FelixToken, "GET", "/v1/whoami", "", 200, nil)

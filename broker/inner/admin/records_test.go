@@ -305,8 +305,8 @@ func TestRecordsShowInTheStatus(t *testing.T) {
 		s.want(201, "POST"+path, `{"payload":"more than a second's worth"}`)
 		s.send("GET"+path, "").Body.Close()
 		got := decode[health.Status](t, s.want(200, "GET /v1/status?stream=orders", ""))
-		if len(got.Streams) == 0 || got.Streams[0].In == 0 || len(got.Brokers[0].Quotas) == 0 {
-			return fmt.Sprintf("streams %+v, quotas %+v", got.Streams, got.Brokers[0].Quotas)
+		if len(got.Streams) == 0 || got.Streams[0].InRecordsPerSec == 0 || len(got.Brokers[0].ThrottledTenants) == 0 {
+			return fmt.Sprintf("streams %+v, quotas %+v", got.Streams, got.Brokers[0].ThrottledTenants)
 		}
 		return ""
 	})
@@ -321,7 +321,7 @@ func TestRefusedRequestsAreAProblem(t *testing.T) {
 		s.want(401, "GET /metrics", "", as("forged")...)
 		told := ""
 		for _, p := range s.Problems() {
-			told += fmt.Sprintln(p, p.Stake, p.Command)
+			told += fmt.Sprintln(p, p.Impact, p.Command)
 		}
 		if !strings.Contains(told, "subscribe stream:default/default/orders") || !strings.Contains(told, "GET /metrics") {
 			return "the problems are " + told
@@ -375,7 +375,7 @@ func TestGarbageAtEveryRoute(t *testing.T) {
 	s := newSite(t, secured(t))
 	s.create("default", 2, true)
 	names := regexp.MustCompile(`\{\w+\}`)
-	for route := range rbac.Routes {
+	for route := range rbac.RouteRequirements {
 		method, pattern, _ := strings.Cut(strings.TrimSuffix(route, "{$}"), " ")
 		path := names.ReplaceAllString(pattern, "default")
 		s.want(405, "BREW "+path, "")

@@ -125,7 +125,7 @@ func (s *Server) getTenant(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
 	var err error
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { err = t.CheckEnd(callerOf(r).grants) })
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { err = t.CheckDelete(callerOf(r).grants) })
 	if err == nil {
 		err = s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant"))
 	}
@@ -664,7 +664,7 @@ func answerError(w http.ResponseWriter, err error) {
 	case errors.Is(err, rbac.ErrForbidden):
 		writeError(w, http.StatusForbidden, "forbidden", err.Error())
 	case errors.Is(err, auth.ErrUnauthenticated), errors.Is(err, auth.ErrRevoked),
-		errors.Is(err, auth.ErrEnded):
+		errors.Is(err, auth.ErrSessionExpired):
 		w.Header().Set("WWW-Authenticate", "Bearer")
 		writeError(w, http.StatusUnauthorized, "unauthenticated", err.Error())
 	case errors.Is(err, errBusy), errors.Is(err, auth.ErrBusy):

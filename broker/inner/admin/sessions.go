@@ -129,13 +129,13 @@ func (s *Server) identifyLogin(r *http.Request, who *caller) error {
 	}
 	var until time.Time
 	if session.Kind != auth.ProviderToken {
-		s.config.Catalog.ViewAccess(session.Tenant, func(t *rbac.Tenant) { until = session.Until(t) })
+		s.config.Catalog.ViewAccess(session.Tenant, func(t *rbac.Tenant) { until = session.ExpiresAt(t) })
 	}
 	err := errSignedOut
 	if until.IsZero() || now.Before(until) {
 		err = s.admit(r, who, session)
 	}
-	if err == errSignedOut || errors.Is(err, auth.ErrRevoked) || errors.Is(err, auth.ErrEnded) {
+	if err == errSignedOut || errors.Is(err, auth.ErrRevoked) || errors.Is(err, auth.ErrSessionExpired) {
 		s.logins.end(id)
 	}
 	return err
@@ -172,8 +172,8 @@ func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 	} else {
 		answer.Known, answer.Principal = true, who.Principal
 		for offer, route := range offers {
-			need := rbac.Routes[route]
-			answer.May[offer] = who.grants.May(need, need.Object(name)) == nil
+			need := rbac.RouteRequirements[route]
+			answer.May[offer] = who.grants.Authorize(need, need.Object(name)) == nil
 		}
 	}
 	w.Header().Set(versionHeader, assetsVersion())
@@ -186,13 +186,13 @@ func (s *Server) signInByKey(w http.ResponseWriter, r *http.Request) {
 }
 
 // signIn begins a session in place of the one that the request has. It sets the cookie and returns the proof.
-func (s *Server) signIn(w http.ResponseWriter, r *http.Request, shown auth.Presented) (any, error) {
+func (s *Server) signIn(w http.ResponseWriter, r *http.Request, shown auth.Request) (any, error) {
 	session, err := s.config.Sessions.Open(shown, s.config.Now())
 	if err != nil {
 		return nil, err
 	}
 	who := callerOf(r)
-	if err = s.admit(r, who, session); err == nil && session.Kind == auth.ProviderToken && who.grants.Empty() {
+	if err = s.admit(r, who, session); err == nil && session.Kind == auth.ProviderToken && who.grants.IsEmpty() {
 		err = nothingGranted(&session.Credential, false) // a provider may vouch for the whole world
 	}
 	if err != nil {
@@ -277,5 +277,5 @@ func (s *Server) signInByCode(w http.ResponseWriter, r *http.Request, flow *jwks
 	if err != nil {
 		return nil, err
 	}
-	return s.signIn(w, r, auth.Presented{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.ControlPlane})
+	return s.signIn(w, r, auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane})
 }

@@ -56,20 +56,20 @@ func (s *Server) status(r *http.Request) (*health.Status, error) {
 	q.Tenant, q.Namespace, q.Stream = r.FormValue("tenant_id"), r.FormValue("namespace"), r.FormValue("stream")
 	var at time.Time
 	if err := errors.Join(formTime(r, "at", &at), formNumber(r, "offset", 0, 1<<30, &q.Offset),
-		formNumber(r, "limit", 0, catalog.MaxPage, &q.Limit), q.Check()); err != nil {
+		formNumber(r, "limit", 0, catalog.MaxPage, &q.Limit), q.Validate()); err != nil {
 		return nil, fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
 	status := s.config.Health.Status(r.Context())
 	if !at.IsZero() && at.Before(status.Time) {
 		past := s.config.Health.History().At(at)
-		past.Cluster, past.Self, past.Usual = status.Cluster, status.Self, status.Usual
+		past.Cluster, past.Self, past.Baseline = status.Cluster, status.Self, status.Baseline
 		status = past
 	}
 	grants := callerOf(r).grants
-	if health.Operates(grants) && !status.Past { // sees every row, so the page can be cut first, once for all
-		return s.selections.get(status, q).For(grants), nil
+	if health.CanViewCluster(grants) && !status.Historical { // sees every row, so the page can be cut first, once for all
+		return s.selections.get(status, q).VisibleTo(grants), nil
 	}
-	return status.For(grants).Select(q), nil
+	return status.VisibleTo(grants).Select(q), nil
 }
 
 // selections keeps pages of the newest status, so that consoles which show the same share the sorting of 10,000 streams
@@ -105,10 +105,10 @@ func (s *Server) history(r *http.Request) (*health.Span, error) {
 	}
 	span, grants := s.config.Health.History().Span(from, to, points), callerOf(r).grants
 	names := strings.Fields(strings.ReplaceAll(r.FormValue("series"), ",", " "))
-	span.Series = slices.DeleteFunc(span.Series, func(line health.Line) bool {
-		return !health.Operates(grants) || len(names) > 0 && !slices.Contains(names, line.Name)
+	span.Series = slices.DeleteFunc(span.Series, func(line health.SeriesValues) bool {
+		return !health.CanViewCluster(grants) || len(names) > 0 && !slices.Contains(names, line.Name)
 	})
-	span.Problems = health.ProblemsFor(grants, span.Problems)
+	span.Problems = health.VisibleProblems(grants, span.Problems)
 	return span, nil
 }
 

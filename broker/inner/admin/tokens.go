@@ -77,7 +77,7 @@ func (s *Server) exchange(r *http.Request, body *ExchangeRequest) (*Tokens, erro
 		return nil, fmt.Errorf("%w: only the token of an identity provider or an API key is exchanged; send one as "+
 			"Authorization: Bearer", auth.ErrUnauthenticated)
 	}
-	if id.Bound, err = rbac.Bound(id.Tenant, body.Requested, body.Resources, body.Permissions); err != nil {
+	if id.Scope, err = rbac.BuildScope(id.Tenant, body.Requested, body.Resources, body.Permissions); err != nil {
 		return nil, err
 	}
 	const tries = 16 // for a free place; later ones take that of another login of the principal
@@ -88,15 +88,15 @@ func (s *Server) exchange(r *http.Request, body *ExchangeRequest) (*Tokens, erro
 		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
 			switch err = shown.Check(t); { // again: what is made here has the revision of now
 			case err != nil:
-			case t.Grants(id).Empty():
-				err = nothingGranted(shown, id.Bound != nil)
+			case t.Grants(id).IsEmpty():
+				err = nothingGranted(shown, id.Scope != nil)
 			case shown.Kind == auth.APIKey:
-				tokens, err = s.mint(t, id, body.Audience, now, shown.Until(t))
+				tokens, err = s.mint(t, id, body.Audience, now, shown.ExpiresAt(t))
 			default:
 				var random [64]byte
 				rand.Read(random[:])
 				chain, first = auth.NewChain(t, id, body.Audience, random, now)
-				tokens, err = s.mint(t, chain.Identity, body.Audience, now, chain.Ends)
+				tokens, err = s.mint(t, chain.Identity, body.Audience, now, chain.Expires)
 			}
 		})
 		if err != nil || chain == nil {
@@ -113,14 +113,14 @@ func (s *Server) exchange(r *http.Request, body *ExchangeRequest) (*Tokens, erro
 		}
 	}
 	return nil, &rbac.LimitError{
-		What: "logins of a tenant", Limit: auth.MaxChains, Hint: "show the provider's token as it is",
+		Resource: "logins of a tenant", Limit: auth.MaxChains, Hint: "show the provider's token as it is",
 	}
 }
 
 // nothingGranted tells somebody what an administrator needs to write a rule.
 func nothingGranted(who *auth.Credential, narrowed bool) error {
 	groups, what := fmt.Sprintf("groups %q", who.Groups), "anything"
-	if who.NoGroups {
+	if who.GroupsOmitted {
 		groups = "the groups are not in the token, since they are too many: use app roles, with groups_claim roles"
 	}
 	if narrowed {
@@ -132,7 +132,7 @@ func nothingGranted(who *auth.Credential, narrowed bool) error {
 
 // verify verifies a token for the tenant of the path. Unlike an auth it waits for the keys of a provider.
 func (s *Server) verify(r *http.Request, token string) (*auth.Credential, error) {
-	shown := auth.Presented{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.ControlPlane}
+	shown := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
 	session, err := s.config.Sessions.Open(shown, s.config.Now())
 	if unknown, ok := errors.AsType[*auth.UnknownKeyError](err); ok {
 		if s.config.Providers.Await(r.Context(), &unknown.Issuer) != nil { // why is for administrators
@@ -151,23 +151,23 @@ func (s *Server) verify(r *http.Request, token string) (*auth.Credential, error)
 
 // mint makes a token that does not outlive what it was given for, whose end is zero where it has none.
 func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*Tokens, error) {
-	if audience = cmp.Or(audience, auth.Broker); audience != auth.Broker && audience != auth.ControlPlane {
-		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.Broker,
-			auth.ControlPlane)
+	if audience = cmp.Or(audience, auth.AudienceBroker); audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
+		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.AudienceBroker,
+			auth.AudienceControlPlane)
 	}
 	now = now.Truncate(time.Second)
 	expires := now.Add(s.config.TokenLife)
 	if !end.IsZero() && end.Before(expires) {
 		expires = end
 	}
-	token, err := s.config.Sessions.Credentials().Mint(t, id, []string{audience}, now, expires)
+	token, err := s.config.Sessions.Config().Mint(t, id, []string{audience}, now, expires)
 	return &Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
 }
 
 func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
 	if err != nil || !s.config.Catalog.Secured() {
-		return nil, auth.ErrNoChain
+		return nil, auth.ErrInvalidRefreshToken
 	}
 	for { // until the request's time is over; each turn that is lost has spent the token for somebody else
 		chain, version, err := s.readChain(r, token)
@@ -178,19 +178,19 @@ func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error)
 		var next auth.RefreshToken
 		now, audience := s.config.Now(), cmp.Or(body.Audience, chain.Audience)
 		s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-			switch next, err = chain.Use(t, token, []byte(rand.Text()), now); {
+			switch next, err = chain.Rotate(t, token, []byte(rand.Text()), now); {
 			case err != nil:
-			case chain.Audience != "" && audience != chain.Audience || t.Grants(chain.Identity).Empty():
-				err = auth.ErrNoChain
+			case chain.Audience != "" && audience != chain.Audience || t.Grants(chain.Identity).IsEmpty():
+				err = auth.ErrInvalidRefreshToken
 			default:
-				tokens, err = s.mint(t, chain.Identity, audience, now, chain.Ends)
+				tokens, err = s.mint(t, chain.Identity, audience, now, chain.Expires)
 			}
 		})
 		if err != nil && err != auth.ErrReplayed {
 			return nil, err
 		}
 		if callerOf(r).Identity = chain.Identity; err != nil {
-			return nil, cmp.Or(s.endChain(r, chain, token), auth.ErrNoChain)
+			return nil, cmp.Or(s.endChain(r, chain, token), auth.ErrInvalidRefreshToken)
 		}
 		put := &shard.KeyedRequest{If: shard.IfVersion, Version: version}
 		if err := s.keep(r, put, chain, next, tokens, now); err != nil || put.Applied {
@@ -201,12 +201,12 @@ func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error)
 
 // readChain returns the chain at the place of a token, and its version.
 func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chain, record.Offset, error) {
-	chain, get := new(auth.Chain), &shard.KeyedRequest{Op: shard.GetValue, Key: token.Place}
+	chain, get := new(auth.Chain), &shard.KeyedRequest{Op: shard.GetValue, Key: token.StorageKey}
 	if err := s.askChains(r.Context(), get); err != nil {
 		return nil, 0, err
 	}
 	if !get.Found || json.Unmarshal(get.Result, chain) != nil {
-		return nil, 0, auth.ErrNoChain
+		return nil, 0, auth.ErrInvalidRefreshToken
 	}
 	return chain, get.Current, nil
 }
@@ -216,7 +216,7 @@ func (s *Server) keep(
 	r *http.Request, put *shard.KeyedRequest, c *auth.Chain, token auth.RefreshToken,
 	to *Tokens, now time.Time,
 ) (err error) {
-	put.Op, put.Key, put.TTL = shard.PutValue, token.Place, max(c.Ends.Sub(now), time.Millisecond)
+	put.Op, put.Key, put.TTL = shard.PutValue, token.StorageKey, max(c.Expires.Sub(now), time.Millisecond)
 	to.RefreshToken, to.RefreshExpiresIn = token.Text(), int64(put.TTL.Seconds())
 	if put.Value, err = json.Marshal(c); err != nil {
 		return err
@@ -231,13 +231,13 @@ func (s *Server) endChain(r *http.Request, c *auth.Chain, token auth.RefreshToke
 	soon, cancel := context.WithTimeout(ctx, bodyTimeout)
 	defer cancel()
 	now := s.config.Now()
-	replay := &rbac.Replay{Chain: c.Chain, At: now.Unix(), Until: now.Add(2 * auth.Life).Unix()}
-	if s.askChains(soon, &shard.KeyedRequest{Op: shard.DeleteValue, Key: token.Place}) != nil {
-		replay.Until = max(replay.Until, c.Ends.Unix())
+	replay := &rbac.Replay{ChainID: c.ChainID, DetectedUnix: now.Unix(), UntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
+	if s.askChains(soon, &shard.KeyedRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
+		replay.UntilUnix = max(replay.UntilUnix, c.Expires.Unix())
 	}
 	_, err := s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Replay: replay})
 	if errors.As(err, new(*rbac.LimitError)) {
-		_, err = s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Bar: c.Principal})
+		_, err = s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Deny: c.Principal})
 	}
 	return err
 }

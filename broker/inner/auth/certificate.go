@@ -11,27 +11,27 @@ import (
 
 // verifyCertificate takes a client for its certificate: its URIs and DNS names, exactly, and not its subject.
 func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*Credential, error) {
-	own, found := chain[0], &Credential{Expires: chain[0].NotAfter}
-	for _, uri := range own.URIs {
-		found.Groups = append(found.Groups, "cert:"+uri.String())
+	leaf, cred := chain[0], &Credential{Expires: chain[0].NotAfter}
+	for _, uri := range leaf.URIs {
+		cred.Groups = append(cred.Groups, "cert:"+uri.String())
 	}
-	for _, name := range own.DNSNames {
-		found.Groups = append(found.Groups, "cert:"+name)
+	for _, name := range leaf.DNSNames {
+		cred.Groups = append(cred.Groups, "cert:"+name)
 	}
-	if len(found.Groups) == 0 {
-		return nil, refuse("the certificate has no URI and no DNS name; its subject %q names nobody", own.Subject)
+	if len(cred.Groups) == 0 {
+		return nil, unauthenticatedf("the certificate has no URI and no DNS name; its subject %q names nobody", leaf.Subject)
 	}
-	found.Principal, found.Groups = found.Groups[0], found.Groups[1:]
+	cred.Principal, cred.Groups = cred.Groups[0], cred.Groups[1:]
 
 	options := x509.VerifyOptions{Intermediates: x509.NewCertPool(), CurrentTime: now,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}
 	for _, other := range chain[1:] {
 		options.Intermediates.AddCert(other)
-		if other.NotAfter.After(now) && other.NotAfter.Before(found.Expires) {
-			found.Expires = other.NotAfter
+		if other.NotAfter.After(now) && other.NotAfter.Before(cred.Expires) {
+			cred.Expires = other.NotAfter
 		}
 	}
-	var known atomic.Pointer[x509.CertPool] // by which it is good
+	var verifiedRoots atomic.Pointer[x509.CertPool] // by which it is good
 	verify := func() (err error) {
 		options := options
 		if c.ClientCAs != nil {
@@ -40,17 +40,17 @@ func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*C
 		switch options.Roots {
 		case nil: // which would mean those of the system
 			return errors.New("certificates of clients are not taken here (tls_client_ca); give an API key")
-		case known.Load():
+		case verifiedRoots.Load():
 			return nil
 		}
-		if _, err = own.Verify(options); err == nil {
-			known.Store(options.Roots)
+		if _, err = leaf.Verify(options); err == nil {
+			verifiedRoots.Store(options.Roots)
 		}
 		return err
 	}
 	if err := verify(); err != nil {
-		return nil, refuse("the certificate of %s: %v", found.Principal, err)
+		return nil, unauthenticatedf("the certificate of %s: %v", cred.Principal, err)
 	}
-	found.stands = func(*rbac.Tenant) bool { return verify() == nil }
-	return found, nil
+	cred.stillValid = func(*rbac.Tenant) bool { return verify() == nil }
+	return cred, nil
 }

@@ -27,8 +27,8 @@ import (
 
 var start = time.Date(2026, 12, 17, 12, 0, 0, 0, time.UTC)
 
-// A broker is a tenant with what its credentials are verified with.
-type broker struct {
+// A fixture is a tenant with what its credentials are verified with.
+type fixture struct {
 	Config
 	*rbac.Tenant
 	revision uint64
@@ -39,18 +39,18 @@ type broker struct {
 
 const provider = "https://idp.example/realm"
 
-func newBroker(t testing.TB) *broker {
-	b := &broker{Tenant: rbac.NewTenant("t"), secrets: map[uint32][]byte{1: []byte("one"), 2: []byte("two")}}
+func newFixture(t testing.TB) *fixture {
+	b := &fixture{Tenant: rbac.NewTenant("t"), secrets: map[uint32][]byte{1: []byte("one"), 2: []byte("two")}}
 	b.Config = Config{
-		Any: func() bool { return b.any }, Secrets: func() map[uint32][]byte { return b.secrets },
-		ProviderKeys: func(*rbac.Issuer, string) []jose.JSONWebKey { return b.keys }, MaxAge: time.Hour,
+		AllowAll: func() bool { return b.any }, Secrets: func() map[uint32][]byte { return b.secrets },
+		ProviderKeys: func(*rbac.Issuer, string) []jose.JSONWebKey { return b.keys }, ExpiryGrace: time.Hour,
 	}
 	b.change(t, rbac.Change{Issuer: &rbac.Issuer{URL: provider, Audiences: []string{"felix"},
 		Claims: rbac.ClaimMappings{Groups: "realm_access.roles"}}})
 	return b
 }
 
-func (b *broker) change(t testing.TB, c rbac.Change) {
+func (b *fixture) change(t testing.TB, c rbac.Change) {
 	t.Helper()
 	if _, err := b.Check(b.Grants(rbac.Identity{Root: true}), &c); err != nil {
 		t.Fatal(err)
@@ -59,13 +59,13 @@ func (b *broker) change(t testing.TB, c rbac.Change) {
 	b.Apply(&c, b.revision)
 }
 
-func (b *broker) verify(token string, now time.Time) (*Credential, error) {
-	return b.Verify(b.Tenant, Presented{Tenant: "t", Token: token, Audience: Broker}, now)
+func (b *fixture) verify(token string, now time.Time) (*Credential, error) {
+	return b.Verify(b.Tenant, Request{Tenant: "t", Token: token, Audience: AudienceBroker}, now)
 }
 
-func (b *broker) mint(t testing.TB, id rbac.Identity) string {
+func (b *fixture) mint(t testing.TB, id rbac.Identity) string {
 	t.Helper()
-	token, err := b.Mint(b.Tenant, id, []string{Broker}, start, start.Add(15*time.Minute))
+	token, err := b.Mint(b.Tenant, id, []string{AudienceBroker}, start, start.Add(15*time.Minute))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +73,7 @@ func (b *broker) mint(t testing.TB, id rbac.Identity) string {
 }
 
 // newKey makes an API key of the tenant.
-func (b *broker) newKey(t testing.TB, name string, secret byte, key rbac.Key) string {
+func (b *fixture) newKey(t testing.TB, name string, secret byte, key rbac.Key) string {
 	t.Helper()
 	text := NewKey("t", name, [32]byte{secret})
 	_, _, hash, err := ParseKey(text)
@@ -85,14 +85,14 @@ func (b *broker) newKey(t testing.TB, name string, secret byte, key rbac.Key) st
 	return text
 }
 
-func TestOurTokens(t *testing.T) {
-	b := newBroker(t)
-	id := rbac.Identity{Tenant: "t", Principal: "p", Groups: []string{"g"}, Bound: []rbac.Permission{}}
+func TestFelixTokens(t *testing.T) {
+	b := newFixture(t)
+	id := rbac.Identity{Tenant: "t", Principal: "p", Groups: []string{"g"}, Scope: []rbac.Permission{}}
 	token := b.mint(t, id)
-	found, err := b.verify(token, start)
-	if err != nil || found.Principal != "p" || !slices.Equal(found.Groups, id.Groups) || found.Bound == nil || len(found.Bound) > 0 ||
-		!found.Expires.Equal(start.Add(15*time.Minute)) || found.Tenant != "t" {
-		t.Fatalf("%+v, %v", found, err)
+	cred, err := b.verify(token, start)
+	if err != nil || cred.Principal != "p" || !slices.Equal(cred.Groups, id.Groups) || cred.Scope == nil || len(cred.Scope) > 0 ||
+		!cred.Expires.Equal(start.Add(15*time.Minute)) || cred.Tenant != "t" {
+		t.Fatalf("%+v, %v", cred, err)
 	}
 	// Others read it with the published keys, and find the claims of the protocol.
 	published, _ := json.Marshal(b.SigningKeys(b.Tenant))
@@ -116,56 +116,56 @@ func TestOurTokens(t *testing.T) {
 	}
 
 	// What takes the ground away from a token.
-	for name, break_ := range map[string]func(b *broker){
-		"signing key is retired": func(b *broker) { delete(b.secrets, 2) },
-		"signing key 2.1":        func(b *broker) { b.change(t, rbac.Change{Sign: ptr(uint64(0))}); b.retire(t) },
-		"what vouched for p":     func(b *broker) { b.change(t, rbac.Change{Bar: "*"}) },
-		"p is denied":            func(b *broker) { b.change(t, rbac.Change{Bar: "p"}) },
-		"g is denied":            func(b *broker) { b.change(t, rbac.Change{Bar: "g"}) },
-		"signature of the token": func(b *broker) { b.secrets[2] = []byte("of another broker") },
-		"is wrong":               func(b *broker) { b.Born++ }, // a tenant that was made again
-		"for tenant \"t\"":       func(b *broker) { b.Name = "u" },
+	for name, invalidate := range map[string]func(b *fixture){
+		"signing key is retired": func(b *fixture) { delete(b.secrets, 2) },
+		"signing key 2.1":        func(b *fixture) { b.change(t, rbac.Change{SigningGeneration: ptr(uint64(0))}); b.retire(t) },
+		"what vouched for p":     func(b *fixture) { b.change(t, rbac.Change{Deny: "*"}) },
+		"p is denied":            func(b *fixture) { b.change(t, rbac.Change{Deny: "p"}) },
+		"g is denied":            func(b *fixture) { b.change(t, rbac.Change{Deny: "g"}) },
+		"signature of the token": func(b *fixture) { b.secrets[2] = []byte("of another broker") },
+		"is wrong":               func(b *fixture) { b.CreatedRevision++ }, // a tenant that was made again
+		"for tenant \"t\"":       func(b *fixture) { b.Name = "u" },
 		"expired 5s ago":         nil,
 	} {
-		b, now := newBroker(t), start
-		if break_ == nil {
+		b, now := newFixture(t), start
+		if invalidate == nil {
 			now = start.Add(15*time.Minute + 5*time.Second)
 		} else {
-			break_(b)
+			invalidate(b)
 		}
 		if _, err := b.verify(token, now); err == nil || !strings.Contains(err.Error(), strings.TrimPrefix(name, "signing key is ")) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := b.Verify(b.Tenant, Presented{Token: token, Audience: ControlPlane}, start); !errors.Is(err, ErrUnauthenticated) {
+	if _, err := b.Verify(b.Tenant, Request{Token: token, Audience: AudienceControlPlane}, start); !errors.Is(err, ErrUnauthenticated) {
 		t.Errorf("a token for brokers is taken by the control plane: %v", err)
 	}
 }
 
-func (b *broker) retire(t testing.TB) {
-	first := b.Active
-	b.change(t, rbac.Change{Sign: ptr(b.revision)})
-	b.change(t, rbac.Change{Sign: &first, Remove: true})
+func (b *fixture) retire(t testing.TB) {
+	first := b.ActiveGeneration
+	b.change(t, rbac.Change{SigningGeneration: ptr(b.revision)})
+	b.change(t, rbac.Change{SigningGeneration: &first, Remove: true})
 }
 
 func ptr[T any](v T) *T { return &v }
 
-// part is one part of a JWT.
-func part(text string) string { return base64.RawURLEncoding.EncodeToString([]byte(text)) }
+// encodePart is one part of a JWT.
+func encodePart(text string) string { return base64.RawURLEncoding.EncodeToString([]byte(text)) }
 
-// TestForgedTokens has a coded refusal for each way to make one.
-func TestForgedTokens(t *testing.T) {
-	b := newBroker(t)
+// TestForgedTokensAreRejected has a coded refusal for each way to make one.
+func TestForgedTokensAreRejected(t *testing.T) {
+	b := newFixture(t)
 	rsaKey, _ := rsa.GenerateKey(rand.Reader, 2048)
 	b.keys = []jose.JSONWebKey{{Key: rsaKey.Public(), KeyID: "r"}}
 	good := b.mint(t, rbac.Identity{Principal: "p"})
 	parts := strings.Split(good, ".")
 	ours := `{"iss":"felix-auth","sub":"root","aud":"felix-broker","tid":"t","exp":1797509700}`
 	theirs := `{"iss":"` + provider + `","sub":"x","aud":"felix","exp":1797509700}`
-	_, stranger, _ := ed25519.GenerateKey(rand.Reader)
+	_, attackerKey, _ := ed25519.GenerateKey(rand.Reader)
 	sign := func(head, body string) string {
-		text := part(head) + "." + part(body)
-		return text + "." + part(string(ed25519.Sign(stranger, []byte(text))))
+		text := encodePart(head) + "." + encodePart(body)
+		return text + "." + encodePart(string(ed25519.Sign(attackerKey, []byte(text))))
 	}
 	public, _ := json.Marshal(b.keys[0])
 	mac := func(key []byte, body string) string {
@@ -181,12 +181,12 @@ func TestForgedTokens(t *testing.T) {
 		return text
 	}
 	for name, token := range map[string]string{
-		"empty": "", "word": "token", "dots": strings.Repeat(".", 10_000), "two dots": "..", "too long": strings.Repeat("a", maxToken+1),
-		"encrypted": "a.b.c.d.e", "no JSON": part("{}") + "." + part("x") + "." + part("x"), "null": part("null") + "." + part("null") + ".",
-		"none, ours":             part(`{"alg":"none"}`) + "." + part(ours) + ".",
-		"none, with kid":         part(`{"alg":"none","typ":"JWT","kid":"2.1"}`) + "." + part(ours) + ".",
-		"none, theirs":           part(`{"alg":"none","kid":"r"}`) + "." + part(theirs) + ".",
-		"HS256, ours":            mac([]byte(part(string(public))+strings.Repeat("x", 32)), ours),
+		"empty": "", "word": "token", "dots": strings.Repeat(".", 10_000), "two dots": "..", "too long": strings.Repeat("a", maxTokenBytes+1),
+		"encrypted": "a.b.c.d.e", "no JSON": encodePart("{}") + "." + encodePart("x") + "." + encodePart("x"), "null": encodePart("null") + "." + encodePart("null") + ".",
+		"none, ours":             encodePart(`{"alg":"none"}`) + "." + encodePart(ours) + ".",
+		"none, with kid":         encodePart(`{"alg":"none","typ":"JWT","kid":"2.1"}`) + "." + encodePart(ours) + ".",
+		"none, theirs":           encodePart(`{"alg":"none","kid":"r"}`) + "." + encodePart(theirs) + ".",
+		"HS256, ours":            mac([]byte(encodePart(string(public))+strings.Repeat("x", 32)), ours),
 		"HS256 with public key":  mac(public, theirs),
 		"stranger's key":         sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1"}`, ours),
 		"stranger's key, theirs": sign(`{"alg":"EdDSA","kid":"r"}`, theirs),
@@ -195,7 +195,7 @@ func TestForgedTokens(t *testing.T) {
 		"another generation":     sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.9"}`, ours),
 		"kid with more":          sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1 "}`, ours),
 		"no kid":                 sign(`{"alg":"EdDSA","typ":"JWT"}`, ours),
-		"other claims":           parts[0] + "." + part(ours) + "." + parts[2],
+		"other claims":           parts[0] + "." + encodePart(ours) + "." + parts[2],
 		"no signature":           parts[0] + "." + parts[1] + ".",
 		"cut signature":          good[:len(good)-2],
 		"unknown issuer":         sign(`{"alg":"EdDSA"}`, `{"iss":"https://evil.example"}`),
@@ -203,9 +203,9 @@ func TestForgedTokens(t *testing.T) {
 		"key of nobody":          NewKey("t", "nobody", [32]byte{}),
 		"half a key":             NewKey("t", "nobody", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
 	} {
-		found, err := b.verify(token, start)
+		cred, err := b.verify(token, start)
 		if err == nil || !errors.Is(err, ErrUnauthenticated) || len(err.Error()) > 500 {
-			t.Errorf("%s: %+v, %v", name, found, err)
+			t.Errorf("%s: %+v, %v", name, cred, err)
 		}
 	}
 	if _, err := b.verify(good, start); err != nil {
@@ -240,8 +240,8 @@ func issue(t testing.TB, alg jose.SignatureAlgorithm, key crypto.PrivateKey, kid
 	return text
 }
 
-func TestProviders(t *testing.T) {
-	b := newBroker(t)
+func TestProviderTokens(t *testing.T) {
+	b := newFixture(t)
 	rsaKey, _ := rsa.GenerateKey(rand.Reader, 2048)
 	ecKey, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	_, edKey, _ := ed25519.GenerateKey(rand.Reader)
@@ -251,10 +251,10 @@ func TestProviders(t *testing.T) {
 		{Key: ecKey.Public(), KeyID: "e", Algorithm: "ES256", Use: "sig"},
 		{Key: edKey.Public(), KeyID: "d"},
 	}
-	found, err := b.verify(issue(t, jose.RS256, rsaKey, "r", nil), start)
-	if err != nil || found.Principal != "bf216ed80f89930802e33f24046367f9d977866c5efa82c42d0d6f63278dab75" ||
-		!slices.Equal(found.Groups, []string{"group:" + provider + "#ops", "group:" + provider + "#dev"}) {
-		t.Fatalf("%+v, %v", found, err)
+	cred, err := b.verify(issue(t, jose.RS256, rsaKey, "r", nil), start)
+	if err != nil || cred.Principal != "bf216ed80f89930802e33f24046367f9d977866c5efa82c42d0d6f63278dab75" ||
+		!slices.Equal(cred.Groups, []string{"group:" + provider + "#ops", "group:" + provider + "#dev"}) {
+		t.Fatalf("%+v, %v", cred, err)
 	}
 	later := func(d time.Duration) int64 { return start.Add(d).Unix() }
 	type claims = map[string]any
@@ -285,14 +285,14 @@ func TestProviders(t *testing.T) {
 		{jose.EdDSA, edKey, "d", nil, "allowed"},
 		{jose.RS256, rsaKey, "e", nil, "does not publish"}, // a key of another type
 	} {
-		found, err := b.verify(issue(t, tt.alg, tt.key, tt.kid, tt.with), start)
-		if (err == nil) != (tt.want == "") || err != nil && !strings.Contains(err.Error(), tt.want) || err == nil && found.Principal == "" {
-			t.Errorf("%d: %+v, %v, want %q", i, found, err, tt.want)
+		cred, err := b.verify(issue(t, tt.alg, tt.key, tt.kid, tt.with), start)
+		if (err == nil) != (tt.want == "") || err != nil && !strings.Contains(err.Error(), tt.want) || err == nil && cred.Principal == "" {
+			t.Errorf("%d: %+v, %v, want %q", i, cred, err, tt.want)
 		}
 	}
 	overage := claims{"realm_access": nil, "_claim_names": claims{"realm_access.roles": "src1"}}
-	if found, err := b.verify(issue(t, jose.RS256, rsaKey, "r", overage), start); err != nil || !found.NoGroups {
-		t.Errorf("%+v, %v", found, err)
+	if cred, err := b.verify(issue(t, jose.RS256, rsaKey, "r", overage), start); err != nil || !cred.GroupsOmitted {
+		t.Errorf("%+v, %v", cred, err)
 	}
 	b.keys = nil
 	if _, err := b.verify(issue(t, jose.RS256, rsaKey, "r", nil), start); err == nil || !strings.Contains(err.Error(), "try again") {
@@ -300,15 +300,15 @@ func TestProviders(t *testing.T) {
 	}
 }
 
-func TestKeys(t *testing.T) {
-	b := newBroker(t)
+func TestAPIKeys(t *testing.T) {
+	b := newFixture(t)
 	text := b.newKey(t, "a.b_c", 1, rbac.Key{})
 	if want := "fxk_t/a.b_c_aeaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"; text[:len(text)-8] != want {
 		t.Errorf("%s, want %s", text, want)
 	}
-	found, err := b.verify(text, start)
-	if err != nil || found.Principal != "key:a.b_c" || !found.Expires.IsZero() {
-		t.Errorf("%+v, %v", found, err)
+	cred, err := b.verify(text, start)
+	if err != nil || cred.Principal != "key:a.b_c" || !cred.Expires.IsZero() {
+		t.Errorf("%+v, %v", cred, err)
 	}
 	for i := range text { // every single mistake is found before anything is looked up
 		wrong := text[:i] + "x" + text[i+1:]
@@ -319,11 +319,11 @@ func TestKeys(t *testing.T) {
 			t.Errorf("%s is taken for a key", wrong)
 		}
 	}
-	if _, err := b.Verify(rbac.NewTenant("u"), Presented{Token: text}, start); !errors.Is(err, rbac.ErrForbidden) {
+	if _, err := b.Verify(rbac.NewTenant("u"), Request{Token: text}, start); !errors.Is(err, rbac.ErrForbidden) {
 		t.Error(err)
 	}
 	// Replaced: the old secret goes on for its time.
-	fresh := b.newKey(t, "a.b_c", 2, rbac.Key{Expires: start.Add(time.Hour).Unix(), OldExpires: start.Add(time.Minute).Unix()})
+	fresh := b.newKey(t, "a.b_c", 2, rbac.Key{ExpiresUnix: start.Add(time.Hour).Unix(), PreviousExpiresUnix: start.Add(time.Minute).Unix()})
 	for i, tt := range []struct {
 		token string
 		after time.Duration
@@ -356,47 +356,47 @@ func sign(t *testing.T, c *x509.Certificate, by *x509.Certificate, private ed255
 }
 
 func TestCertificates(t *testing.T) {
-	b := newBroker(t)
+	b := newFixture(t)
 	private := ed25519.NewKeyFromSeed(make([]byte, 32))
 	ca := sign(t, &x509.Certificate{Subject: pkix.Name{CommonName: "ca"}, NotAfter: start.Add(24 * time.Hour)}, nil, private)
 	end := start.Add(time.Hour)
-	client := func(c x509.Certificate) Presented {
+	client := func(c x509.Certificate) Request {
 		c.NotAfter = end
-		return Presented{Tenant: "t", Certificates: []*x509.Certificate{sign(t, &c, ca, private)}}
+		return Request{Tenant: "t", Certificates: []*x509.Certificate{sign(t, &c, ca, private)}}
 	}
 	usage := []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	p := client(x509.Certificate{ExtKeyUsage: usage, DNSNames: []string{"payments.example"},
 		URIs: []*url.URL{{Scheme: "spiffe", Host: "x", Path: "/payments"}}})
-	refused := func(what string, p Presented, now time.Time) {
+	wantRejected := func(what string, p Request, now time.Time) {
 		t.Helper()
-		if found, err := b.Verify(b.Tenant, p, now); !errors.Is(err, ErrUnauthenticated) {
-			t.Errorf("%s: %+v, %v", what, found, err)
+		if cred, err := b.Verify(b.Tenant, p, now); !errors.Is(err, ErrUnauthenticated) {
+			t.Errorf("%s: %+v, %v", what, cred, err)
 		}
 	}
-	refused("without CAs", p, start)
+	wantRejected("without CAs", p, start)
 	pool := x509.NewCertPool()
 	pool.AddCert(ca)
 	b.ClientCAs = func() *x509.CertPool { return pool }
-	found, err := b.Verify(b.Tenant, p, start)
-	if err != nil || found.Principal != "cert:spiffe://x/payments" || !slices.Equal(found.Groups, []string{"cert:payments.example"}) {
-		t.Fatalf("%+v, %v", found, err)
+	cred, err := b.Verify(b.Tenant, p, start)
+	if err != nil || cred.Principal != "cert:spiffe://x/payments" || !slices.Equal(cred.Groups, []string{"cert:payments.example"}) {
+		t.Fatalf("%+v, %v", cred, err)
 	}
-	refused("expired", p, end)
-	refused("no name but the subject", client(x509.Certificate{ExtKeyUsage: usage, Subject: pkix.Name{CommonName: "payments.example"}}), start)
-	refused("of a server", client(x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}, DNSNames: []string{"x"}}), start)
+	wantRejected("expired", p, end)
+	wantRejected("no name but the subject", client(x509.Certificate{ExtKeyUsage: usage, Subject: pkix.Name{CommonName: "payments.example"}}), start)
+	wantRejected("of a server", client(x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}, DNSNames: []string{"x"}}), start)
 
-	sessions := NewSessions(b.Config, func(_ string, look func(*rbac.Tenant)) { look(b.Tenant) })
+	sessions := NewSessions(b.Config, func(_ string, read func(*rbac.Tenant)) { read(b.Tenant) })
 	if _, err := sessions.Open(p, start); !errors.Is(err, rbac.ErrForbidden) {
 		t.Errorf("without a rule in the tenant: %v", err)
 	}
 	b.change(t, rbac.Change{Grouping: &rbac.Grouping{User: "cert:spiffe://x/payments", Role: "role:viewer"}})
-	sessions.Changed("")
+	sessions.Invalidate("")
 	s, err := sessions.Open(p, start)
 	if err != nil {
 		t.Fatal(err)
 	}
 	pool = x509.NewCertPool()
-	sessions.Changed("")
+	sessions.Invalidate("")
 	if _, _, err := s.Grants(); !errors.Is(err, ErrRevoked) {
 		t.Errorf("its CA is gone: %v", err)
 	}
@@ -404,9 +404,9 @@ func TestCertificates(t *testing.T) {
 
 // A secret that is retired ends no session, one that is gone ends all.
 func TestRetiredSecret(t *testing.T) {
-	b := newBroker(t)
+	b := newFixture(t)
 	token := b.mint(t, rbac.Identity{Principal: "p"})
-	found, err := b.verify(token, start)
+	cred, err := b.verify(token, start)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -414,53 +414,53 @@ func TestRetiredSecret(t *testing.T) {
 	if _, err := b.verify(token, start); !errors.Is(err, ErrUnauthenticated) {
 		t.Errorf("retired: %v", err)
 	}
-	if err := found.Check(b.Tenant); err != nil {
+	if err := cred.Check(b.Tenant); err != nil {
 		t.Error(err)
 	}
 	delete(b.secrets, 2)
-	if err := found.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
+	if err := cred.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
 		t.Errorf("gone: %v", err)
 	}
 }
 
 func TestAdminKey(t *testing.T) {
-	b := newBroker(t)
+	b := newFixture(t)
 	hash := sha256.Sum256([]byte("a long secret"))
-	b.AdminKey = func() []byte { return hash[:] }
-	b.change(t, rbac.Change{Bar: "root"})
-	found, err := b.verify("a long secret", start)
-	if err != nil || !found.Root {
-		t.Fatalf("%+v, %v", found, err)
+	b.AdminKeyHash = func() []byte { return hash[:] }
+	b.change(t, rbac.Change{Deny: "root"})
+	cred, err := b.verify("a long secret", start)
+	if err != nil || !cred.Root {
+		t.Fatalf("%+v, %v", cred, err)
 	}
-	if found, err := b.verify("a long secreT", start); err == nil {
-		t.Errorf("another key: %+v", found)
+	if cred, err := b.verify("a long secreT", start); err == nil {
+		t.Errorf("another key: %+v", cred)
 	}
 	hash = sha256.Sum256(nil)
-	if err := found.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
+	if err := cred.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
 		t.Errorf("it was replaced: %v", err)
 	}
-	b.AdminKey = func() []byte { return nil }
-	if found, err := b.verify("", start); err == nil {
-		t.Errorf("no key: %+v", found)
+	b.AdminKeyHash = func() []byte { return nil }
+	if cred, err := b.verify("", start); err == nil {
+		t.Errorf("no key: %+v", cred)
 	}
 }
 
 func FuzzVerify(f *testing.F) {
-	b := newBroker(f)
+	b := newFixture(f)
 	good := b.mint(f, rbac.Identity{Principal: "p"})
 	key := b.newKey(f, "k", 1, rbac.Key{})
 	f.Add(good)
 	f.Add(key)
-	f.Add(part(`{"alg":"RS256"}`) + "." + part(`{"iss":"`+provider+`"}`) + ".")
+	f.Add(encodePart(`{"alg":"RS256"}`) + "." + encodePart(`{"iss":"`+provider+`"}`) + ".")
 	f.Fuzz(func(t *testing.T, token string) {
-		if found, err := b.verify(token, start); err == nil && token != good && token != key {
-			t.Fatalf("%q is taken for %+v", token, found)
+		if cred, err := b.verify(token, start); err == nil && token != good && token != key {
+			t.Fatalf("%q is taken for %+v", token, cred)
 		}
 	})
 }
 
 func BenchmarkVerify(b *testing.B) {
-	x := newBroker(b)
+	x := newFixture(b)
 	token := x.mint(b, rbac.Identity{Principal: "p", Groups: []string{"g"}})
 	private := ed25519.NewKeyFromSeed(make([]byte, 32))
 	public, signature := private.Public().(ed25519.PublicKey), ed25519.Sign(private, []byte(token))
@@ -477,9 +477,9 @@ func BenchmarkVerify(b *testing.B) {
 		}
 	})
 	b.Run("seen", func(b *testing.B) {
-		all := NewSessions(x.Config, func(_ string, look func(*rbac.Tenant)) { look(x.Tenant) })
+		all := NewSessions(x.Config, func(_ string, read func(*rbac.Tenant)) { read(x.Tenant) })
 		for b.Loop() {
-			s, err := all.Open(Presented{Tenant: "t", Token: token, Audience: Broker}, start)
+			s, err := all.Open(Request{Tenant: "t", Token: token, Audience: AudienceBroker}, start)
 			if err != nil {
 				b.Fatal(err)
 			}

@@ -19,7 +19,7 @@
 //	publish   scope.epoch == session.Epoch()            the one comparison; the rest only when it fails
 //	judge     grants, epoch, err := session.Grants()    compiled once for an epoch, by all streams together
 //	          rights := grants.Rights(rights.At(tenant, namespace, stream))
-//	change    catalog: Apply, then Sessions.Changed     a rule, key, issuer, bar, signing key; the tenant deleted
+//	change    catalog: Apply, then Sessions.Invalidate     a rule, key, issuer, bar, signing key; the tenant deleted
 //	clock     Sessions.Sweep, each second               expiry
 //
 // Subscriptions, watches, polls and services have no publish that would ask: whoever holds them judges them again when
@@ -30,8 +30,8 @@
 //  1. Rules change before epochs move; Grants reads the epoch before the rules and returns that one. So a right that
 //     was taken is gone with the next publish after Changed.
 //  2. A session is listed before it is checked for revocation, so that none slips between the two.
-//  3. A token must be valid when a stream opens. Open streams go on for Config.MaxAge after it, with the rights of the
-//     moment; then ErrEnded (draining). ErrRevoked ends them at once: key, issuer, signing key, tenant gone, or barred.
+//  3. A token must be valid when a stream opens. Open streams go on for Config.ExpiryGrace after it, with the rights of the
+//     moment; then ErrSessionExpired (draining). ErrRevoked ends them at once: key, issuer, signing key, tenant gone, or barred.
 //  4. Nothing asks the network: a provider whose keys are not cached is unknown for now.
 //  5. Nothing symmetric verifies, and no algorithm that its key is not for.
 //

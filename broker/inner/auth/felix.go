@@ -17,10 +17,10 @@ import (
 	"felix/broker/rbac"
 )
 
-const issuer = "felix-auth" // of our tokens
+const felixIssuer = "felix-auth" // of our tokens
 
-// Life is how long a token is good at most. A secret outlives those who sign with it by as much.
-const Life = 15 * time.Minute
+// TokenLifetime is how long a token is good at most. A secret outlives those who sign with it by as much.
+const TokenLifetime = 15 * time.Minute
 
 // A signingKey is derived: nobody keeps it.
 type signingKey struct {
@@ -33,16 +33,16 @@ func (k signingKey) id() string { return fmt.Sprintf("%d.%d", k.secret, k.genera
 
 // header is the first part of a token, which has one form.
 func (k signingKey) header() string {
-	return encoding.EncodeToString(fmt.Appendf(nil, `{"alg":"EdDSA","typ":"JWT","kid":%q}`, k.id()))
+	return base64URL.EncodeToString(fmt.Appendf(nil, `{"alg":"EdDSA","typ":"JWT","kid":%q}`, k.id()))
 }
 
-// derive returns the key of a tenant, nil when its secret is gone.
-func (c *Config) derive(t *rbac.Tenant, k signingKey) ed25519.PrivateKey {
+// derivePrivateKey returns the key of a tenant, nil when its secret is gone.
+func (c *Config) derivePrivateKey(t *rbac.Tenant, k signingKey) ed25519.PrivateKey {
 	secret := c.Secrets()[k.secret]
-	if len(secret) == 0 || !slices.Contains(t.Generations, k.generation) {
+	if len(secret) == 0 || !slices.Contains(t.SigningGenerations, k.generation) {
 		return nil
 	}
-	seed, err := hkdf.Key(sha256.New, secret, nil, fmt.Sprintf("felix token %d %d", t.Born, k.generation),
+	seed, err := hkdf.Key(sha256.New, secret, nil, fmt.Sprintf("felix token %d %d", t.CreatedRevision, k.generation),
 		ed25519.SeedSize)
 	if err != nil {
 		panic(fmt.Sprintf("BUG: identity: a seed of %d bytes: %v", ed25519.SeedSize, err))
@@ -53,9 +53,9 @@ func (c *Config) derive(t *rbac.Tenant, k signingKey) ed25519.PrivateKey {
 // SigningKeys returns the public keys of a tenant, by which others can verify its tokens.
 func (c *Config) SigningKeys(t *rbac.Tenant) (set jose.JSONWebKeySet) {
 	for _, number := range slices.Sorted(maps.Keys(c.Secrets())) {
-		for _, generation := range t.Generations {
+		for _, generation := range t.SigningGenerations {
 			k := signingKey{number, generation}
-			if private := c.derive(t, k); private != nil {
+			if private := c.derivePrivateKey(t, k); private != nil {
 				set.Keys = append(set.Keys, jose.JSONWebKey{Key: private.Public(), KeyID: k.id(), Algorithm: "EdDSA", Use: "sig"})
 			}
 		}
@@ -90,72 +90,72 @@ func parseKeyID(kid string) (k signingKey, err error) {
 // Mint makes a token for somebody who was verified, within the same bound.
 func (c *Config) Mint(t *rbac.Tenant, id rbac.Identity, audience []string, now, expires time.Time) (string, error) {
 	numbers := slices.Sorted(maps.Keys(c.Secrets()))
-	if len(numbers) == 0 || t.Active == 0 {
+	if len(numbers) == 0 || t.ActiveGeneration == 0 {
 		return "", fmt.Errorf("tenant %q has no signing key: no identity was ever made in it", t.Name)
 	}
-	k := signingKey{numbers[len(numbers)-1], t.Active}
-	private := c.derive(t, k)
+	k := signingKey{numbers[len(numbers)-1], t.ActiveGeneration}
+	private := c.derivePrivateKey(t, k)
 	if private == nil {
 		return "", fmt.Errorf("%w: the secret was replaced at this moment", ErrBusy)
 	}
 	body, err := json.Marshal(claims{
-		Claims: jwt.Claims{Issuer: issuer, Subject: id.Principal, Audience: audience, IssuedAt: jwt.NewNumericDate(now),
+		Claims: jwt.Claims{Issuer: felixIssuer, Subject: id.Principal, Audience: audience, IssuedAt: jwt.NewNumericDate(now),
 			Expiry: jwt.NewNumericDate(expires)},
-		Tenant: t.Name, Permissions: id.Bound, Groups: id.Groups, Via: id.Via,
-		Chain: id.Chain, Revision: t.Revision,
+		Tenant: t.Name, Permissions: id.Scope, Groups: id.Groups, Via: id.Via,
+		ChainID: id.ChainID, Revision: t.Revision,
 	})
 	if err != nil {
 		return "", err
 	}
-	text := k.header() + "." + encoding.EncodeToString(body)
-	if len(text) > maxToken-100 {
+	text := k.header() + "." + base64URL.EncodeToString(body)
+	if len(text) > maxTokenBytes-100 {
 		return "", fmt.Errorf("%w token for %s: it would have more than %d bytes; ask for less, or have the provider "+
-			"name fewer groups", rbac.ErrInvalid, id.Principal, maxToken)
+			"name fewer groups", rbac.ErrInvalid, id.Principal, maxTokenBytes)
 	}
-	return text + "." + encoding.EncodeToString(ed25519.Sign(private, []byte(text))), nil
+	return text + "." + base64URL.EncodeToString(ed25519.Sign(private, []byte(text))), nil
 }
 
-func (c *Config) verifyOurs(t *rbac.Tenant, p Presented, parts []string, of *claims) (*Credential, error) {
-	if of.Tenant != t.Name {
-		return nil, fmt.Errorf("%w: the token is for tenant %.200q, not %q", rbac.ErrForbidden, of.Tenant, t.Name)
+func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tokenClaims *claims) (*Credential, error) {
+	if tokenClaims.Tenant != t.Name {
+		return nil, fmt.Errorf("%w: the token is for tenant %.200q, not %q", rbac.ErrForbidden, tokenClaims.Tenant, t.Name)
 	}
 	var head struct{ Kid string }
-	text, err := encoding.DecodeString(parts[0])
+	text, err := base64URL.DecodeString(parts[0])
 	if err == nil {
 		err = json.Unmarshal(text, &head)
 	}
-	k, failed := parseKeyID(head.Kid)
-	if err != nil || failed != nil || parts[0] != k.header() {
-		return nil, refuse("the header of the token is not one of ours")
+	k, kidErr := parseKeyID(head.Kid)
+	if err != nil || kidErr != nil || parts[0] != k.header() {
+		return nil, unauthenticatedf("the header of the token is not one of ours")
 	}
-	private := c.derive(t, k)
+	private := c.derivePrivateKey(t, k)
 	if private == nil {
-		return nil, refuse("the token's signing key %s is retired; get another token", k.id())
+		return nil, unauthenticatedf("the token's signing key %s is retired; get another token", k.id())
 	}
-	signature, err := encoding.DecodeString(parts[2])
+	signature, err := base64URL.DecodeString(parts[2])
 	signed, _ := strings.CutSuffix(p.Token, "."+parts[2])
 	if err != nil || !ed25519.Verify(private.Public().(ed25519.PublicKey), []byte(signed), signature) {
-		return nil, refuse("the signature of the token is wrong")
+		return nil, unauthenticatedf("the signature of the token is wrong")
 	}
-	if of.Expiry == nil || !of.Audience.Contains(p.Audience) {
-		return nil, refuse("the token is for %v, and this is %s; exchange or refresh it with that audience", of.Audience,
+	if tokenClaims.Expiry == nil || !tokenClaims.Audience.Contains(p.Audience) {
+		return nil, unauthenticatedf("the token is for %v, and this is %s; exchange or refresh it with that audience", tokenClaims.Audience,
 			p.Audience)
 	}
-	found := &Credential{Expires: of.Expiry.Time(), revision: of.Revision, Identity: rbac.Identity{
-		Principal: of.Subject, Groups: of.Groups, Bound: of.Permissions, Via: of.Via, Chain: of.Chain,
+	cred := &Credential{Expires: tokenClaims.Expiry.Time(), revision: tokenClaims.Revision, Identity: rbac.Identity{
+		Principal: tokenClaims.Subject, Groups: tokenClaims.Groups, Scope: tokenClaims.Permissions, Via: tokenClaims.Via, ChainID: tokenClaims.ChainID,
 	}}
-	found.stands = func(t *rbac.Tenant) bool {
+	cred.stillValid = func(t *rbac.Tenant) bool {
 		_, known := c.Secrets()[k.secret]
-		return known && of.Revision >= cutoff(t, &found.Identity) && slices.Contains(t.Generations, k.generation)
+		return known && tokenClaims.Revision >= tokenCutoff(t, &cred.Identity) && slices.Contains(t.SigningGenerations, k.generation)
 	}
-	return found, nil
+	return cred, nil
 }
 
-// cutoff returns the revision before which somebody's tokens are void. To lift a bar brings none back.
-func cutoff(t *rbac.Tenant, id *rbac.Identity) uint64 {
-	revision := max(t.Barred["*"], t.Unbarred["*"], t.Unbarred[id.Principal])
+// tokenCutoff returns the revision before which somebody's tokens are void. To lift a bar brings none back.
+func tokenCutoff(t *rbac.Tenant, id *rbac.Identity) uint64 {
+	revision := max(t.Denylist["*"], t.TokenCutoffs["*"], t.TokenCutoffs[id.Principal])
 	for _, group := range id.Groups {
-		revision = max(revision, t.Unbarred[group])
+		revision = max(revision, t.TokenCutoffs[group])
 	}
 	return revision
 }

@@ -14,24 +14,24 @@ import (
 
 // An API key is fxk_TENANT/NAME_, its secret in base32, and 8 digits of the CRC-32 of all that.
 const (
-	keyHead   = "fxk_"
-	sumDigits = 8
+	apiKeyPrefix   = "fxk_"
+	checksumDigits = 8
 )
 
-var secretText = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
+var secretEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
 
 // NewKey returns the text of an API key with a secret of random bytes. Names are those that record.CheckName allows.
 func NewKey(tenant, name string, secret [32]byte) string {
-	text := keyHead + tenant + "/" + name + "_" + secretText.EncodeToString(secret[:])
+	text := apiKeyPrefix + tenant + "/" + name + "_" + secretEncoding.EncodeToString(secret[:])
 	return fmt.Sprintf("%s%08x", text, crc32.ChecksumIEEE([]byte(text)))
 }
 
 // ParseKey returns whose key a text is, and the hash by which the tenant knows it.
 func ParseKey(text string) (tenant, name string, hash []byte, err error) {
-	cut := max(len(text)-sumDigits, 0)
-	whose, ok := strings.CutPrefix(text[:cut], keyHead)
+	cut := max(len(text)-checksumDigits, 0)
+	whose, ok := strings.CutPrefix(text[:cut], apiKeyPrefix)
 	if !ok || fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(text[:cut]))) != text[cut:] {
-		return "", "", nil, refuse("the API key is cut short or mistyped: its checksum does not fit")
+		return "", "", nil, unauthenticatedf("the API key is cut short or mistyped: its checksum does not fit")
 	}
 	tenant, name, _ = strings.Cut(whose[:max(strings.LastIndexByte(whose, '_'), 0)], "/")
 	sum := sha256.Sum256([]byte(text))
@@ -48,25 +48,25 @@ func verifyKey(t *rbac.Tenant, text string) (*Credential, error) {
 	}
 	// In constant time, so that nobody finds a hash bit by bit.
 	k := t.Keys[name]
-	if subtle.ConstantTimeCompare(k.Hash, hash)|subtle.ConstantTimeCompare(k.Old, hash) == 0 {
-		return nil, refuse("API key %s/%s is not known: it was removed or replaced", tenant, name)
+	if subtle.ConstantTimeCompare(k.Hash, hash)|subtle.ConstantTimeCompare(k.PreviousHash, hash) == 0 {
+		return nil, unauthenticatedf("API key %s/%s is not known: it was removed or replaced", tenant, name)
 	}
-	found := &Credential{Kind: APIKey, Identity: rbac.Identity{Principal: "key:" + name, Via: "key:" + name}}
-	found.stands = func(t *rbac.Tenant) bool {
+	cred := &Credential{Kind: APIKey, Identity: rbac.Identity{Principal: "key:" + name, Via: "key:" + name}}
+	cred.stillValid = func(t *rbac.Tenant) bool {
 		k := t.Keys[name]
-		return string(k.Hash) == string(hash) || string(k.Old) == string(hash)
+		return string(k.Hash) == string(hash) || string(k.PreviousHash) == string(hash)
 	}
-	found.until = func(t *rbac.Tenant) time.Time {
+	cred.currentExpiry = func(t *rbac.Tenant) time.Time {
 		k := t.Keys[name]
-		expires := k.Expires
-		if string(k.Old) == string(hash) {
-			expires = k.OldExpires
+		expires := k.ExpiresUnix
+		if string(k.PreviousHash) == string(hash) {
+			expires = k.PreviousExpiresUnix
 		}
 		if expires == 0 {
 			return time.Time{}
 		}
 		return time.Unix(expires, 0)
 	}
-	found.Expires = found.until(t)
-	return found, nil
+	cred.Expires = cred.currentExpiry(t)
+	return cred, nil
 }

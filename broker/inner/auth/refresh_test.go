@@ -8,7 +8,7 @@ import (
 	"felix/broker/rbac"
 )
 
-func TestChains(t *testing.T) {
+func TestRefreshTokenRotation(t *testing.T) {
 	type use struct {
 		token int // 0 is the first, n the successor of n-1
 		after time.Duration
@@ -21,29 +21,29 @@ func TestChains(t *testing.T) {
 		changes []rbac.Change
 		uses    []use
 	}{
-		"in turn":          {uses: []use{{0, 0, nil}, {1, day, nil}, {2, 29 * day, nil}, {3, 30 * day, ErrNoChain}}},
-		"with groups":      {groups: []string{"g"}, uses: []use{{0, day - 1, nil}, {1, day, ErrNoChain}}},
+		"in turn":          {uses: []use{{0, 0, nil}, {1, day, nil}, {2, 29 * day, nil}, {3, 30 * day, ErrInvalidRefreshToken}}},
+		"with groups":      {groups: []string{"g"}, uses: []use{{0, day - 1, nil}, {1, day, ErrInvalidRefreshToken}}},
 		"one retry":        {uses: []use{{0, 0, nil}, {0, 29 * time.Second, nil}, {1, day, nil}}},
 		"two retries":      {uses: []use{{0, 0, nil}, {0, 0, nil}, {0, 0, ErrReplayed}}},
 		"a late retry":     {uses: []use{{0, 0, nil}, {0, 30 * time.Second, ErrReplayed}}},
 		"an older token":   {uses: []use{{0, 0, nil}, {1, 0, nil}, {0, 0, ErrReplayed}}},
-		"barred":           {changes: []rbac.Change{{Bar: "ann"}}},
-		"all are void":     {changes: []rbac.Change{{Bar: "*"}}},
-		"barred once":      {changes: []rbac.Change{{Bar: "ann"}, {Bar: "ann", Remove: true}}},
-		"its group was":    {groups: []string{"g"}, changes: []rbac.Change{{Bar: "g"}, {Bar: "g", Remove: true}}},
+		"barred":           {changes: []rbac.Change{{Deny: "ann"}}},
+		"all are void":     {changes: []rbac.Change{{Deny: "*"}}},
+		"barred once":      {changes: []rbac.Change{{Deny: "ann"}, {Deny: "ann", Remove: true}}},
+		"its group was":    {groups: []string{"g"}, changes: []rbac.Change{{Deny: "g"}, {Deny: "g", Remove: true}}},
 		"issuer made anew": {changes: []rbac.Change{{Issuer: provider, Remove: true}, {Issuer: provider}}},
 	} {
 		tenant := rbac.NewTenant("t")
 		tenant.Apply(&rbac.Change{Issuer: provider}, 1)
 		id := rbac.Identity{Tenant: "t", Principal: "ann", Groups: tt.groups, Via: provider.URL}
 		chain, first := NewChain(tenant, id, "", [64]byte{1}, start)
-		_, strangers := NewChain(tenant, id, "", [64]byte{2}, start)
-		if _, err := chain.Use(tenant, strangers, nil, start); err != ErrNoChain {
+		_, otherChainToken := NewChain(tenant, id, "", [64]byte{2}, start)
+		if _, err := chain.Rotate(tenant, otherChainToken, nil, start); err != ErrInvalidRefreshToken {
 			t.Errorf("%s: a token of another chain at the same place: %v", name, err)
 		}
 		for _, c := range tt.changes {
 			tenant.Apply(&c, tenant.Revision+1)
-			tt.uses = []use{{0, 0, ErrNoChain}}
+			tt.uses = []use{{0, 0, ErrInvalidRefreshToken}}
 		}
 		texts := map[int]string{0: first.Text()}
 		for i, u := range tt.uses {
@@ -51,7 +51,7 @@ func TestChains(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			next, err := chain.Use(tenant, token, []byte(rand.Text()), start.Add(u.after))
+			next, err := chain.Rotate(tenant, token, []byte(rand.Text()), start.Add(u.after))
 			if before := texts[u.token+1]; err != u.want || err == nil && before != "" && before != next.Text() {
 				t.Errorf("%s, use %d: %v, want %v and one successor", name, i, err, u.want)
 			}

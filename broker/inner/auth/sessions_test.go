@@ -15,42 +15,42 @@ import (
 	"felix/broker/rbac"
 )
 
-// guarded is a broker whose tenant has a lock, as the catalog has.
-type guarded struct {
-	*broker
-	mu   sync.RWMutex
-	read func() // called once, after the tenant was read
+// lockedFixture is a broker whose tenant has a lock, as the catalog has.
+type lockedFixture struct {
+	*fixture
+	mu        sync.RWMutex
+	afterRead func() // called once, after the tenant was read
 	*Sessions
 }
 
-func newGuarded(t testing.TB) *guarded {
-	g := &guarded{broker: newBroker(t)}
-	g.Sessions = NewSessions(g.Config, func(_ string, look func(*rbac.Tenant)) {
+func newLockedFixture(t testing.TB) *lockedFixture {
+	g := &lockedFixture{fixture: newFixture(t)}
+	g.Sessions = NewSessions(g.fixture.Config, func(_ string, read func(*rbac.Tenant)) {
 		g.mu.RLock()
-		look(g.Tenant)
+		read(g.Tenant)
 		g.mu.RUnlock()
-		if read := g.read; read != nil {
-			g.read = nil
+		if read := g.afterRead; read != nil {
+			g.afterRead = nil
 			read()
 		}
 	})
 	return g
 }
 
-func (g *guarded) do(t testing.TB, c rbac.Change) {
+func (g *lockedFixture) apply(t testing.TB, c rbac.Change) {
 	t.Helper()
 	g.mu.Lock()
 	g.change(t, c)
 	g.mu.Unlock()
-	g.Changed("t")
+	g.Invalidate("t")
 }
 
-func (g *guarded) open(token string, now time.Time) (*Session, error) {
-	return g.Open(Presented{Tenant: "t", Token: token, Audience: Broker}, now)
+func (g *lockedFixture) open(token string, now time.Time) (*Session, error) {
+	return g.Open(Request{Tenant: "t", Token: token, Audience: AudienceBroker}, now)
 }
 
 func TestSessions(t *testing.T) {
-	g := newGuarded(t)
+	g := newLockedFixture(t)
 	rule := rbac.Change{Rule: &rbac.Rule{Subject: "p", Object: "stream:t/n/s", Action: "stream.publish"}}
 	token := g.mint(t, rbac.Identity{Principal: "p"})
 	s, err := g.open(token, start)
@@ -65,14 +65,14 @@ func TestSessions(t *testing.T) {
 		if epoch != s.Epoch() || err != nil {
 			t.Errorf("epoch %d, now %d: %v", epoch, s.Epoch(), err)
 		}
-		return grants.Rights(rbac.At("t", "n", "s"))&rbac.StreamPublish != 0
+		return grants.Allowed(rbac.ObjectAt("t", "n", "s"))&rbac.StreamPublish != 0
 	}
 	for _, want := range []bool{false, true, false} {
 		if may() != want {
 			t.Errorf("may publish: %v", !want)
 		}
 		before := s.Epoch()
-		g.do(t, rule)
+		g.apply(t, rule)
 		if s.Epoch() == before {
 			t.Error("the epoch has not moved")
 		}
@@ -89,24 +89,24 @@ func TestSessions(t *testing.T) {
 	g.Sweep(dead.Add(59 * time.Minute))
 	may()
 	g.Sweep(dead.Add(time.Hour))
-	if _, _, err := s.Grants(); !errors.Is(err, ErrEnded) {
+	if _, _, err := s.Grants(); !errors.Is(err, ErrSessionExpired) {
 		t.Error(err)
 	}
 	g.Close(s)
 	g.Close(s)
 	g.Sweep(dead)
-	if len(g.all) != 0 || g.used != 0 {
-		t.Errorf("%d sessions are left, %d used", len(g.all), g.used)
+	if len(g.byKey) != 0 || g.inUse != 0 {
+		t.Errorf("%d sessions are left, %d used", len(g.byKey), g.inUse)
 	}
 }
 
 func TestRevocation(t *testing.T) {
-	for name, end := range map[string]func(g *guarded){
-		"barred": func(g *guarded) { g.do(t, rbac.Change{Bar: "key:k"}) },
-		"gone":   func(g *guarded) { g.do(t, rbac.Change{Key: &rbac.Key{Name: "k"}, Remove: true}) },
-		"any":    func(g *guarded) { g.any = false; g.Changed("") },
+	for name, end := range map[string]func(g *lockedFixture){
+		"barred": func(g *lockedFixture) { g.apply(t, rbac.Change{Deny: "key:k"}) },
+		"gone":   func(g *lockedFixture) { g.apply(t, rbac.Change{Key: &rbac.Key{Name: "k"}, Remove: true}) },
+		"any":    func(g *lockedFixture) { g.any = false; g.Invalidate("") },
 	} {
-		g := newGuarded(t)
+		g := newLockedFixture(t)
 		g.any = name == "any"
 		token := g.newKey(t, "k", 1, rbac.Key{})
 		s, err := g.open(token, start)
@@ -125,15 +125,15 @@ func TestRevocation(t *testing.T) {
 			g.Close(again)
 		}
 		g.Close(s)
-		if name != "any" && len(g.all) != 0 {
+		if name != "any" && len(g.byKey) != 0 {
 			t.Errorf("%s: a revoked session is remembered", name)
 		}
 	}
 }
 
-// TestWhatVouchesIsTaken has tokens end with the key or the issuer by which they were got, and not with corrections.
-func TestWhatVouchesIsTaken(t *testing.T) {
-	g := newGuarded(t)
+// TestTokensAreRevokedWithTheirKeyOrIssuer has tokens end with the key or the issuer by which they were got, and not with corrections.
+func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
+	g := newLockedFixture(t)
 	_, private, _ := ed25519.GenerateKey(rand.Reader)
 	g.Algorithms = []jose.SignatureAlgorithm{jose.EdDSA}
 	g.Sessions.config.Algorithms = g.Algorithms
@@ -163,34 +163,34 @@ func TestWhatVouchesIsTaken(t *testing.T) {
 	}
 	issuer := g.Issuers[provider]
 	issuer.Audiences = append(issuer.Audiences, "more")
-	g.do(t, rbac.Change{Issuer: &issuer})
-	g.newKey(t, "k", 2, rbac.Key{OldExpires: start.Add(time.Minute).Unix()})
-	g.Changed("t")
+	g.apply(t, rbac.Change{Issuer: &issuer})
+	g.newKey(t, "k", 2, rbac.Key{PreviousExpiresUnix: start.Add(time.Minute).Unix()})
+	g.Invalidate("t")
 	expect("corrected", "")
 	g.newKey(t, "k", 3, rbac.Key{})
-	g.Changed("t")
+	g.Invalidate("t")
 	expect("key replaced at once", "key;by key;")
 	known := g.keys
 	g.keys = []jose.JSONWebKey{{Key: ed25519.PublicKey(make([]byte, 32)), KeyID: "d"}}
-	g.Changed("t")
+	g.Invalidate("t")
 	expect("provider's key withdrawn", "key;by key;theirs;")
 	g.keys = known
-	g.do(t, rbac.Change{Issuer: &issuer, Remove: true})
+	g.apply(t, rbac.Change{Issuer: &issuer, Remove: true})
 	expect("issuer removed", "key;by key;theirs;by theirs;")
-	g.do(t, rbac.Change{Issuer: &issuer})
+	g.apply(t, rbac.Change{Issuer: &issuer})
 	expect("issuer made again", "key;by key;theirs;by theirs;")
 }
 
-// TestAReplacedKeyEnds holds the remembered session of an old secret to the time that is left for it.
-func TestAReplacedKeyEnds(t *testing.T) {
-	g := newGuarded(t)
+// TestCachedSessionOfRotatedKeyExpires holds the remembered session of an old secret to the time that is left for it.
+func TestCachedSessionOfRotatedKeyExpires(t *testing.T) {
+	g := newLockedFixture(t)
 	old := g.newKey(t, "k", 1, rbac.Key{})
 	s, err := g.open(old, start)
 	if err != nil {
 		t.Fatal(err)
 	}
-	g.newKey(t, "k", 2, rbac.Key{OldExpires: start.Add(time.Minute).Unix()})
-	g.Changed("t")
+	g.newKey(t, "k", 2, rbac.Key{PreviousExpiresUnix: start.Add(time.Minute).Unix()})
+	g.Invalidate("t")
 	if again, err := g.open(old, start); again != s || err != nil {
 		t.Error(err)
 	}
@@ -199,47 +199,47 @@ func TestAReplacedKeyEnds(t *testing.T) {
 	}
 }
 
-// TestNothingSlipsBetween changes the tenant at the worst moment: just after a session has read it.
-func TestNothingSlipsBetween(t *testing.T) {
-	g := newGuarded(t)
+// TestConcurrentRevocationIsNotMissed changes the tenant at the worst moment: just after a session has read it.
+func TestConcurrentRevocationIsNotMissed(t *testing.T) {
+	g := newLockedFixture(t)
 	token := g.newKey(t, "k", 1, rbac.Key{})
 	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:k", Object: "stream:t/n/s", Action: "stream.publish"}}
-	g.do(t, rule)
+	g.apply(t, rule)
 	s, err := g.open(token, start)
 	if err != nil {
 		t.Fatal(err)
 	}
-	g.Changed("t")
+	g.Invalidate("t")
 	rule.Remove = true
-	g.read = func() { g.do(t, rule) }
+	g.afterRead = func() { g.apply(t, rule) }
 	grants, epoch, err := s.Grants()
-	if err != nil || grants.Rights(rbac.At("t", "n", "s")) == 0 || epoch == s.Epoch() {
+	if err != nil || grants.Allowed(rbac.ObjectAt("t", "n", "s")) == 0 || epoch == s.Epoch() {
 		t.Errorf("a right that was taken stays: epoch %d, now %d, %v", epoch, s.Epoch(), err)
 	}
-	if grants, _, _ := s.Grants(); grants.Rights(rbac.At("t", "n", "s")) != 0 {
+	if grants, _, _ := s.Grants(); grants.Allowed(rbac.ObjectAt("t", "n", "s")) != 0 {
 		t.Error("a right that was taken is there again")
 	}
 	g.Close(s)
 
 	// Verified, then barred, then listed.
 	fresh := g.newKey(t, "l", 2, rbac.Key{})
-	g.read = func() { g.do(t, rbac.Change{Bar: "key:l"}) }
+	g.afterRead = func() { g.apply(t, rbac.Change{Deny: "key:l"}) }
 	if _, err := g.open(fresh, start); !errors.Is(err, ErrRevoked) {
 		t.Errorf("somebody barred came in: %v", err)
 	}
 }
 
-func TestUnusedSessionsAreBounded(t *testing.T) {
-	g := newGuarded(t)
+func TestIdleSessionsAreLimited(t *testing.T) {
+	g := newLockedFixture(t)
 	g.any = true
-	for i := range maxUnused + 10 {
+	for i := range maxIdleSessions + 10 {
 		s, err := g.open(fmt.Sprint(i), start)
 		if err != nil {
 			t.Fatal(err)
 		}
 		g.Close(s)
 	}
-	if len(g.all) > maxUnused {
-		t.Errorf("%d sessions that nobody uses", len(g.all))
+	if len(g.byKey) > maxIdleSessions {
+		t.Errorf("%d sessions that nobody uses", len(g.byKey))
 	}
 }

@@ -15,8 +15,8 @@ func (c *Catalog) ChangeAccess(
 ) (revision uint64, err error) {
 	return c.do(ctx, func() (*entry, error) {
 		t, err := c.state.findTenant(tenant)
-		if err == nil && by.Stands != nil {
-			err = by.Stands(c.state.accessOf(by.Tenant))
+		if err == nil && by.Revalidate != nil {
+			err = by.Revalidate(c.state.accessOf(by.Tenant))
 		}
 		if err != nil {
 			return nil, err

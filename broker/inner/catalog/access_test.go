@@ -84,7 +84,7 @@ func TestAccessSurvives(t *testing.T) {
 	must(err)
 	for i, name := range []string{"wide", "s", "second"} {
 		_, _, err := f.CreateStream(ctx, shard.StreamConfig{Tenant: "u", Namespace: "n", Name: name, Shards: uint32(4 - i)})
-		if limit, ok := errors.AsType[*LimitError](err); name == "wide" && !(ok && strings.Contains(limit.What, "shards")) {
+		if limit, ok := errors.AsType[*LimitError](err); name == "wide" && !(ok && strings.Contains(limit.Resource, "shards")) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

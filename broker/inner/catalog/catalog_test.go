@@ -326,7 +326,7 @@ func TestCatalogLimits(t *testing.T) {
 	limit := func(what string, err error) {
 		t.Helper()
 		var l *LimitError
-		if !errors.As(err, &l) || l.What != what || l.Error() == "" {
+		if !errors.As(err, &l) || l.Resource != what || l.Error() == "" {
 			t.Fatalf("want the limit of %s, got %v", what, err)
 		}
 	}

@@ -230,9 +230,9 @@ func (c *Catalog) roomForStream(cfg *shard.StreamConfig) error {
 func (c *Catalog) Limits() []health.Limit {
 	n := c.Counts()
 	return []health.Limit{
-		{What: "streams and caches", Used: int64(n.Streams + n.Caches), Most: int64(c.cfg.MaxStreams)},
-		{What: "streams made by first use", Used: int64(n.AutoStreams), Most: int64(c.cfg.MaxAutoStreams)},
-		{What: "shards", Used: int64(n.Shards), Most: int64(c.cfg.MaxAllShards)},
+		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
+		{Resource: "streams made by first use", Used: int64(n.AutoStreams), Max: int64(c.cfg.MaxAutoStreams)},
+		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxAllShards)},
 	}
 }
 
@@ -241,7 +241,7 @@ func withinQuota(what string, want int, quota int64, hint string) error {
 	if quota == 0 || int64(want) <= quota {
 		return nil
 	}
-	return &LimitError{What: what, Limit: int(quota), Hint: hint}
+	return &LimitError{Resource: what, Limit: int(quota), Hint: hint}
 }
 
 // atLimit refuses one more.
@@ -249,7 +249,7 @@ func atLimit(what string, have, limit int, hint string) error {
 	if have < limit {
 		return nil
 	}
-	return &LimitError{What: what, Limit: limit, Hint: hint}
+	return &LimitError{Resource: what, Limit: limit, Hint: hint}
 }
 
 // Patch changes a stream or a cache. Nil fields stay as they are.

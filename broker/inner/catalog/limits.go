@@ -81,9 +81,9 @@ func (st *State) checkSize(e *entry) error {
 		return nil
 	}
 	return &LimitError{
-		What:  "bytes of display names, regions and settled groups",
-		Limit: maxTextBytes,
-		Hint:  "leave this text out, or delete objects that have such text",
+		Resource: "bytes of display names, regions and settled groups",
+		Limit:    maxTextBytes,
+		Hint:     "leave this text out, or delete objects that have such text",
 	}
 }
 
@@ -111,12 +111,12 @@ func (st *State) accessBytes() (n int) {
 
 // checkAccessSize is checkSize for a change of access. It may tighten the cached bounds.
 func (st *State) checkAccessSize(t *tenant, c *rbac.Change) error {
-	if c.Remove || c.Bar == "*" || c.Quota != nil || c.Sign != nil {
+	if c.Remove || c.Deny == "*" || c.Quota != nil || c.SigningGeneration != nil {
 		return nil // these changes add at most a few numbers to a tenant
 	}
 	tenantLimit, totalLimit := maxTenantAccessBytes, maxAccessBytes
 	replacesKey := c.Key != nil && t.rights().Keys[c.Key.Name].Name != ""
-	if c.Bar != "" || c.Replay != nil || replacesKey {
+	if c.Deny != "" || c.Replay != nil || replacesKey {
 		tenantLimit += tenantLimit / 4
 		totalLimit += totalLimit / 4
 	}
@@ -127,7 +127,7 @@ func (st *State) checkAccessSize(t *tenant, c *rbac.Change) error {
 		t.measureAccess()
 	}
 	if t.accessSize.bytes+added > tenantLimit {
-		return &LimitError{What: fmt.Sprintf("%s of tenant %q", what, t.Name), Limit: tenantLimit, Hint: hint}
+		return &LimitError{Resource: fmt.Sprintf("%s of tenant %q", what, t.Name), Limit: tenantLimit, Hint: hint}
 	}
 	if st.accessBytes()+added <= totalLimit {
 		return nil
@@ -136,7 +136,7 @@ func (st *State) checkAccessSize(t *tenant, c *rbac.Change) error {
 		other.measureAccess()
 	}
 	if st.accessBytes()+added > totalLimit {
-		return &LimitError{What: what + " of all tenants", Limit: totalLimit, Hint: hint}
+		return &LimitError{Resource: what + " of all tenants", Limit: totalLimit, Hint: hint}
 	}
 	return nil
 }

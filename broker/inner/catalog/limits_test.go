@@ -106,7 +106,7 @@ func TestTotalAccessStateIsLimited(t *testing.T) {
 		}
 	}
 	check(t, "the last limit is the total", strings.Contains(err.Error(), "all tenants"), true)
-	check(t, "bar in a full catalog", change("a", rbac.Change{Bar: "x" + text}), nil)
+	check(t, "bar in a full catalog", change("a", rbac.Change{Deny: "x" + text}), nil)
 	for i := range 3 {
 		check(t, "remove", change("a", rbac.Change{Rule: rule("a", i), Remove: true}), nil)
 	}
@@ -118,8 +118,8 @@ func TestLiftedBarsDoNotFillATenant(t *testing.T) {
 	access := rbac.NewTenant("t")
 	for i := range uint64(3000) {
 		subject := fmt.Sprintf("%01000d", i)
-		access.Apply(&rbac.Change{Bar: subject}, 2*i+1)
-		access.Apply(&rbac.Change{Bar: subject, Remove: true}, 2*i+2)
+		access.Apply(&rbac.Change{Deny: subject}, 2*i+1)
+		access.Apply(&rbac.Change{Deny: subject, Remove: true}, 2*i+2)
 	}
 	if size := len(encode(access)); size > maxTenantAccessBytes/4 {
 		t.Errorf("lifted bars take %d bytes", size)
@@ -147,7 +147,7 @@ func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 			check(t, "delete", f.DeleteStream(t.Context(), "t", "n", name), nil)
 		}
 	}
-	_, err := f.ChangeAccess(t.Context(), superuser, "t", rbac.Change{Bar: "cert:a"})
+	_, err := f.ChangeAccess(t.Context(), superuser, "t", rbac.Change{Deny: "cert:a"})
 	check(t, "bar", err, nil)
 	want := f.Snapshot()
 	entries := slices.Collect(f.state.SnapshotEntries())

@@ -121,7 +121,7 @@ func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 			n.mu.Unlock()
 		}
 	}
-	n.SetFault(health.DiskDamaged, "the copy of "+lane.Name(), err)
+	n.SetFault(health.DiskCorrupt, "the copy of "+lane.Name(), err)
 	n.updateReplica(lane.ID, func(h *localReplica) { *h = c })
 }
 
@@ -139,7 +139,7 @@ func (n *Node) dropReplica(v *placement.View, lane *placement.Lane) {
 	_ = n.closeReplica(lane) // nothing of it is needed
 	if v.Leader(lane).InSync && n.nodeWithNewestCatalog(v) == n.Self {
 		err := n.deleteReplicaFiles(lane)
-		n.SetFault(health.DiskDamaged, "the copy of "+lane.Name(), n.withDivergedAdvice(lane, err))
+		n.SetFault(health.DiskCorrupt, "the copy of "+lane.Name(), n.withDivergedAdvice(lane, err))
 		n.updateReplica(lane.ID, func(c *localReplica) { *c = localReplica{diverged: errors.Is(err, replicate.ErrDiverged)} })
 	}
 }

@@ -64,7 +64,7 @@ func (n *Node) applyCatalogEntries(entries []byte) (err error) {
 			n.recoveryEntry.Store(&recoveryEntry{before, entry})
 		}
 	}
-	n.SetFault(health.DiskDamaged, "the catalog", err)
+	n.SetFault(health.DiskCorrupt, "the catalog", err)
 	n.wakeAll()
 	return err
 }

@@ -74,7 +74,7 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 			if err = log.BackfillOffCore(chunk); errors.Is(err, wal.ErrBusy) {
 				return sleep(n.ctx, 10*time.Millisecond)
 			} else if err != nil {
-				n.SetFault(health.DiskDamaged, "the records of "+lane.Name(),
+				n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
 					fmt.Errorf("those from %s: %w", v.NodeName(replicate.NodeOf(id)), err))
 				unavailable = false
 				break
@@ -107,7 +107,7 @@ func (n *Node) recordMissing(lane *placement.Lane, generation uint64, missing []
 			c.missingRecords += uint64(max(k.To, k.From+1) - k.From)
 		}
 	})
-	n.SetFault(health.DiskDamaged, "the records of "+lane.Name(), nil)
+	n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(), nil)
 	if len(missing) == 0 {
 		n.wakeReconcile.notify()
 	}
@@ -129,7 +129,7 @@ func (n *Node) markUnrecoverable(lane *placement.Lane, generation, at, asOf uint
 		}
 	})
 	if lost > 0 {
-		n.SetFault(health.DiskDamaged, "the records of "+lane.Name(),
+		n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
 			fmt.Errorf("%d are %w", lost, errNoIntactReplica))
 		n.wakeReconcile.notify()
 	}

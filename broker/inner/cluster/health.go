@@ -48,20 +48,20 @@ func (p *peerState) recentFailovers(now time.Duration) []time.Duration {
 // FillStatus adds to a status what this node knows of lanes and nodes, also of those that have not reported.
 func (n *Node) FillStatus(s *health.Status) {
 	v, reported := n.View(), s.Brokers
-	s.Cluster, s.Paused, s.Brokers = v.ID, v.IsPaused(), nil
+	s.Cluster, s.PlacementPaused, s.Brokers = v.ID, v.IsPaused(), nil
 	for _, node := range v.CurrentNodes() {
-		b := health.Broker{Name: node.Name, Cores: []float64{}, Figures: health.Figures{}}
+		b := health.Broker{Name: node.Name, CoreLoads: []float64{}, Metrics: health.Metrics{}}
 		if newest, _ := v.NodeByName(node.Name); newest.ID != node.ID {
 			continue // it has been replaced
 		}
 		if i := slices.IndexFunc(reported, func(o health.Broker) bool { return o.Name == node.Name }); i >= 0 {
 			b = reported[i]
 		}
-		b.Zone, b.State, b.Leads = node.Zone, string(node.State), reportNode(v, node).LeaderCount
-		b.Away = health.SecondsOf(v.Unreachable[node.ID])
+		b.Zone, b.State, b.LedLanes = node.Zone, string(node.State), reportNode(v, node).LeaderCount
+		b.UnreachableFor = health.SecondsOf(v.Unreachable[node.ID])
 		n.mu.Lock()
 		p := n.peerLocked(node.ID)
-		if b.Stopped, b.Failovers = p.stopped, len(p.recentFailovers(n.Elapsed())); b.Failovers > 0 {
+		if b.StoppedCleanly, b.Failovers = p.stopped, len(p.recentFailovers(n.Elapsed())); b.Failovers > 0 {
 			b.LastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failovers))
 		}
 		n.mu.Unlock()
@@ -74,12 +74,12 @@ func (n *Node) FillStatus(s *health.Status) {
 			continue // it has no shard yet
 		}
 		r := ReportLane(v, &lane)
-		l := health.Lane{Name: r.Name, Leader: r.Leader, Wanted: wanted}
+		l := health.Lane{Name: r.Name, Leader: r.Leader, DesiredReplicas: wanted}
 		for _, c := range r.Replicas {
-			if l.Lacks += c.MissingRecords; c.State == "whole" {
-				l.Whole++
+			if l.MissingRecords += c.MissingRecords; c.State == "whole" {
+				l.InSyncReplicas++
 			} else if c.State != "uncertain" { // an uncertain replica waits for the missing ones
-				l.Missing = append(l.Missing, c.Node)
+				l.OutOfSyncNodes = append(l.OutOfSyncNodes, c.Node)
 			}
 		}
 		s.Lanes = append(s.Lanes, l)
@@ -95,7 +95,7 @@ func (n *Node) Faults() (faults []health.Fault) {
 	}
 	if at := time.Duration(n.lastRepairAt.Load()); at > 0 && n.Elapsed()-at < repairNoticeDuration {
 		faults = append(faults, health.Fault{
-			Code: health.DiskDamaged, Text: "records did not read back, and were fetched from another copy",
+			Code: health.DiskCorrupt, Text: "records did not read back, and were fetched from another copy",
 		})
 	}
 	return faults

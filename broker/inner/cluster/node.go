@@ -324,7 +324,7 @@ func (n *Node) OnConnect(id NodeID) {
 
 // OnRejected records why a connection to a node failed.
 func (n *Node) OnRejected(id NodeID, cause error) {
-	n.SetFault(health.PeerRefused, "the node "+n.Catalog.Layout().NodeName(id), cause)
+	n.SetFault(health.PeerRejected, "the node "+n.Catalog.Layout().NodeName(id), cause)
 	if errors.Is(cause, peer.ErrRemoved) {
 		n.removed.Store(true)
 		n.wakeReplicas.notify()
@@ -360,7 +360,7 @@ func (n *Node) SetFault(code health.Code, subject string, err error) {
 		code = health.DiskFull // nothing is wrong with the disk itself
 	}
 	critical := errors.Is(err, errNoIntactReplica) || errors.Is(err, replicate.ErrDiverged)
-	n.faults[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Grave: critical}
+	n.faults[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Critical: critical}
 }
 
 // hostPeers is a Node as its hosts see it.

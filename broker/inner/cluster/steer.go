@@ -136,7 +136,7 @@ func (n *Node) checkClock(v *placement.View) (clock clockState) {
 		clock.wrong, fault = false, nil
 	}
 	clock.suspect = !clock.trusted && (disagree > 0 || justStarted)
-	n.SetFault(health.ClockOff, "the clock", fault)
+	n.SetFault(health.ClockSkew, "the clock", fault)
 	return clock
 }
 

@@ -37,7 +37,7 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
 	err := fmt.Errorf("%d synced commit groups at byte %d of %s are unreadable and the lane has no other voter, "+
 		"so acknowledged records may be lost; check the disk, and restart the broker "+
 		"to clear this problem", cut.SyncedGroups, cut.Position, cut.Segment)
-	n.SetFault(health.DiskDamaged, "the log tail of "+lane.Name(), err)
+	n.SetFault(health.DiskCorrupt, "the log tail of "+lane.Name(), err)
 }
 
 // mustSkipOffsets reports whether a replica that is the only voter by its own log has lost synced

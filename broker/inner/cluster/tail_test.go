@@ -404,7 +404,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 					w.boot(keeper)
 					sleep(time.Minute)
 					if !slices.ContainsFunc(keeper.process.node.Faults(), func(f health.Fault) bool {
-						return f.Grave && strings.Contains(f.Text, "conflict with the leader's log")
+						return f.Critical && strings.Contains(f.Text, "conflict with the leader's log")
 					}) {
 						w.t.Fatalf("no critical problem is raised: %v", keeper.process.node.Faults())
 					}

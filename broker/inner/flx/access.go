@@ -42,7 +42,7 @@ func (st *stream) grants() (*rbac.Grants, uint64, *refusal) {
 	switch {
 	case err == nil:
 		return grants, epoch, nil
-	case errors.Is(err, auth.ErrEnded):
+	case errors.Is(err, auth.ErrSessionExpired):
 		st.conn.renew()
 		return nil, 0, errSessionEnded
 	}
@@ -50,18 +50,18 @@ func (st *stream) grants() (*rbac.Grants, uint64, *refusal) {
 }
 
 // may refuses what the stream's client may not do.
-func (st *stream) may(need *rbac.Need, on rbac.Object) *refusal {
+func (st *stream) may(need *rbac.Requirement, on rbac.Object) *refusal {
 	grants, _, refused := st.grants()
 	if refused != nil {
 		return refused
 	}
-	return st.audited(forbidden(grants.May(*need, on)), need, on)
+	return st.audited(forbidden(grants.Authorize(*need, on)), need, on)
 }
 
 // could reports whether the stream's client may do something that it has not asked for.
-func (st *stream) could(need rbac.Need, on rbac.Object) bool {
+func (st *stream) could(need rbac.Requirement, on rbac.Object) bool {
 	grants, _, refused := st.grants()
-	return refused == nil && grants.May(need, on) == nil
+	return refused == nil && grants.Authorize(need, on) == nil
 }
 
 // cause says who the stream's client is, as far as that is known.
@@ -74,15 +74,15 @@ func (st *stream) cause() catalog.Cause {
 
 // audited adds a refusal, if there is one, to the audit trail and to those of its client. need is nil where no right
 // would help.
-func (st *stream) audited(r *refusal, need *rbac.Need, on rbac.Object) *refusal {
+func (st *stream) audited(r *refusal, need *rbac.Requirement, on rbac.Object) *refusal {
 	if r == nil {
 		return nil
 	}
 	st.audit(catalog.Event{Tenant: st.tenant, Action: r.code.String(), Reason: r.message})
-	counted := health.Refusal{Tenant: st.tenant, Principal: st.principal, Why: r.message}
+	counted := health.Rejection{Tenant: st.tenant, Principal: st.principal, Reason: r.message}
 	if need != nil {
-		counted.Action, counted.Object = need.Words(on)
-		counted.Why = fmt.Sprintf("%s lacks %s on %s", st.principal, counted.Action, counted.Object)
+		counted.Action, counted.Object = need.ActionAndObject(on)
+		counted.Reason = fmt.Sprintf("%s lacks %s on %s", st.principal, counted.Action, counted.Object)
 	}
 	st.countRefusal(counted)
 	return r
@@ -160,14 +160,14 @@ func (s *Server) names(caches bool) *catalog.Catalog {
 type part func(whole rbac.Object) rbac.Object
 
 func groupOf(name string) part {
-	return func(stream rbac.Object) rbac.Object { return stream + rbac.At(name) }
+	return func(stream rbac.Object) rbac.Object { return stream + rbac.ObjectAt(name) }
 }
 
 // keysOf is one entry of a cache, or those whose keys begin with a prefix.
 func keysOf(key string, isPrefix bool) part {
 	return func(cache rbac.Object) rbac.Object {
 		if isPrefix {
-			return cache.Keys(key)
+			return cache.KeyPrefix(key)
 		}
 		return cache.Key(key)
 	}
@@ -175,14 +175,14 @@ func keysOf(key string, isPrefix bool) part {
 
 // find returns the stream or cache that a request names, nil when there is none. What was allowed to the whole of it is
 // not judged again before the session's epoch moves.
-func (st *stream) find(need *rbac.Need, of part, tenant, namespace, name []byte) (*shard.Stream, *refusal) {
+func (st *stream) find(need *rbac.Requirement, of part, tenant, namespace, name []byte) (*shard.Stream, *refusal) {
 	s := &st.scope
 	same := s.stream != nil && !s.stream.Gone() && bytes.Equal(name, s.name) && bytes.Equal(namespace, s.namespace) &&
 		bytes.Equal(tenant, s.tenant)
-	if same && s.rights&need.Do == need.Do && s.epoch == st.session.Load().Epoch() {
+	if same && s.rights&need.Actions == need.Actions && s.epoch == st.session.Load().Epoch() {
 		return s.stream, nil
 	}
-	caches := need.On == "cache"
+	caches := need.ObjectKind == "cache"
 	same = same && s.caches == caches
 	grants, epoch, refused := st.grants()
 	if refused == nil {
@@ -191,12 +191,12 @@ func (st *stream) find(need *rbac.Need, of part, tenant, namespace, name []byte)
 	if refused != nil {
 		return nil, refused
 	}
-	whole := rbac.At(tenant, namespace, name)
+	whole := rbac.ObjectAt(tenant, namespace, name)
 	on := whole
 	if of != nil && whole != "" {
 		on = of(whole)
 	}
-	if refused := forbidden(grants.May(*need, on)); refused != nil {
+	if refused := forbidden(grants.Authorize(*need, on)); refused != nil {
 		if whole == "" {
 			return nil, invalid("nothing can have the name %s/%s", brief(namespace), brief(name))
 		}
@@ -209,29 +209,29 @@ func (st *stream) find(need *rbac.Need, of part, tenant, namespace, name []byte)
 		}
 		st.remember(caches, found, tenant, namespace, name)
 	}
-	s.rights, s.epoch = grants.Rights(whole), epoch
+	s.rights, s.epoch = grants.Allowed(whole), epoch
 	if caches {
-		s.rights &= rbac.OfCache
+		s.rights &= rbac.AllCacheActions
 	} else {
-		s.rights &^= rbac.OfCache
+		s.rights &^= rbac.AllCacheActions
 	}
 	return s.stream, nil
 }
 
 // resolve is find for requests upon which the catalog may create the stream or cache.
-func (st *stream) resolve(need *rbac.Need, of part, tenant, namespace, name []byte) (*shard.Stream, *refusal) {
+func (st *stream) resolve(need *rbac.Requirement, of part, tenant, namespace, name []byte) (*shard.Stream, *refusal) {
 	found, refused := st.find(need, of, tenant, namespace, name)
 	if found != nil || refused != nil {
 		return found, refused
 	}
-	if need.See { // for whoever will use it, and not for those who only look
+	if need.AnyAction { // for whoever will use it, and not for those who only look
 		uses := *need
-		uses.Do &^= rbac.NamespaceView
-		if !st.could(uses, rbac.At(tenant, namespace, name)) {
-			return nil, notFound(need.On, string(tenant), string(namespace), string(name))
+		uses.Actions &^= rbac.NamespaceView
+		if !st.could(uses, rbac.ObjectAt(tenant, namespace, name)) {
+			return nil, notFound(need.ObjectKind, string(tenant), string(namespace), string(name))
 		}
 	}
-	caches := need.On == "cache"
+	caches := need.ObjectKind == "cache"
 	names := st.conn.server.names(caches)
 	ctx := catalog.WithCause(st.conn.session.Context(), st.cause())
 	found, err := names.Ensure(ctx, string(tenant), string(namespace), string(name))
@@ -256,7 +256,7 @@ func (st *stream) inspected(m *wire.ShardInspect) (*shard.Stream, *refusal) {
 
 // change serves the requests that create and delete a stream.
 func (st *stream) change(s wire.Scope, request wire.Message) error {
-	refused := st.may(&st.need, rbac.At(s.TenantID, s.Namespace, s.Stream))
+	refused := st.may(&st.need, rbac.ObjectAt(s.TenantID, s.Namespace, s.Stream))
 	if refused == nil {
 		refused = st.isForeign([]byte(s.TenantID))
 	}
@@ -365,7 +365,7 @@ func (st *stream) judge() {
 	if st.calls.Load() > 0 {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			for a := range st.polls {
-				if grants.May(requestRequirements[wire.TypeGroupPoll], objectOf(a.shard.Stream(), a.Group)) != nil {
+				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], objectOf(a.shard.Stream(), a.Group)) != nil {
 					a.end(l) // the next one is refused
 				}
 			}
@@ -395,7 +395,7 @@ func (st *stream) lost(judged *uint64, request string, on rbac.Object) *refusal 
 	switch refused {
 	case nil:
 		*judged = epoch
-		return forbidden(grants.May(requestRequirements[request], on))
+		return forbidden(grants.Authorize(requestRequirements[request], on))
 	case errSessionEnded:
 		return nil
 	}
@@ -405,7 +405,7 @@ func (st *stream) lost(judged *uint64, request string, on rbac.Object) *refusal 
 // objectOf names a stream or cache, or a group of the stream.
 func objectOf(s *shard.Stream, group ...string) rbac.Object {
 	c := &s.Config
-	return rbac.At(append([]string{c.Tenant, c.Namespace, c.Name}, group...)...)
+	return rbac.ObjectAt(append([]string{c.Tenant, c.Namespace, c.Name}, group...)...)
 }
 
 // cut ends the stream, and tells its client why.

@@ -72,7 +72,7 @@ func codeOf(answer wire.Message) wire.Code {
 // ended: on a broker like any other, on one whose disk is broken, and on one that drains.
 func TestEveryRequestIsJudged(t *testing.T) {
 	for name, need := range requestRequirements {
-		if _, ok := requestsAbout("t1")[name]; !ok && need.Do != 0 && name != "serve" {
+		if _, ok := requestsAbout("t1")[name]; !ok && need.Actions != 0 && name != "serve" {
 			t.Errorf("no request of type %s is sent here", name)
 		}
 	}
@@ -243,7 +243,7 @@ func TestRightsAreTaken(t *testing.T) {
 			if want == wire.CodeForbidden {
 				r.rule(rule, true)
 			} else {
-				r.change(&rbac.Change{Bar: "ann"})
+				r.change(&rbac.Change{Deny: "ann"})
 			}
 			// The stream may have been ended just before.
 			other.s.Write(wire.AppendPublish(nil, batch(2, "updates", "", "b")))

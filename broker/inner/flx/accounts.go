@@ -152,9 +152,9 @@ func (a *accounts) quotaOf(tenant string) (q rbac.Quota, from string) {
 	if a.view(tenant, func(t *rbac.Tenant) { q = t.Quota }); q != (rbac.Quota{}) {
 		from = QuotaSet
 	}
-	q.PublishBytes = min(cmp.Or(q.PublishBytes, given.BytesPerSec), MaxQuota)
-	q.PublishRecords = min(cmp.Or(q.PublishRecords, given.MsgsPerSec), MaxQuota)
-	q.DeliverBytes = min(q.DeliverBytes, MaxQuota)
+	q.PublishBytesPerSec = min(cmp.Or(q.PublishBytesPerSec, given.BytesPerSec), MaxQuota)
+	q.PublishRecordsPerSec = min(cmp.Or(q.PublishRecordsPerSec, given.MsgsPerSec), MaxQuota)
+	q.DeliverBytesPerSec = min(q.DeliverBytesPerSec, MaxQuota)
 	return q, from
 }
 
@@ -173,8 +173,8 @@ func (s *Server) QuotaChanged(tenant string) {
 func (a *accounts) bound(t *account) {
 	q, _ := a.quotaOf(t.name)
 	t.bounds.Store(&q)
-	a.replace(&t.quota, flow.Volume{Bytes: q.PublishBytes, Records: q.PublishRecords})
-	a.replace(&t.reads, flow.Volume{Bytes: q.DeliverBytes})
+	a.replace(&t.quota, flow.Volume{Bytes: q.PublishBytesPerSec, Records: q.PublishRecordsPerSec})
+	a.replace(&t.reads, flow.Volume{Bytes: q.DeliverBytesPerSec})
 	if q.StoredBytes == 0 {
 		t.full.Store(false)
 	}

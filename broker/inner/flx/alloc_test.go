@@ -52,7 +52,7 @@ func newIntake(t testing.TB) *intake {
 	d := &intake{t: t, stream: newStream(c, nil, &quicStream{Stream: &quic.Stream{}}), hosts: []*shard.Host{host}, ins: s.ingress, group: group}
 	d.stream.tenant, d.stream.tenantID, d.stream.flags = "default", 1, wire.DefaultClientFlags
 	d.stream.account = s.accounts.enter("default")
-	session, err := anybody().Open(auth.Presented{Tenant: "default"}, time.Time{})
+	session, err := anybody().Open(auth.Request{Tenant: "default"}, time.Time{})
 	if err != nil {
 		t.Fatal(err)
 	}

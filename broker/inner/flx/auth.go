@@ -81,7 +81,7 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 		st.refuse(wire.CodeOverloaded, err.Error())
 		return errEndStream
 	}
-	st.tenant, st.principal, st.caller = auth.TenantID, session.Principal, session.Caller()
+	st.tenant, st.principal, st.caller = auth.TenantID, session.Principal, session.EncodedIdentity()
 	st.nameClient(auth.ClientName, session.Principal)
 	st.tenantID = record.KeyHash([]byte(auth.TenantID))
 	st.authenticated.Store(true)
@@ -127,7 +127,7 @@ func (s *Server) checkIdentity(auth *wire.Auth) *refusal {
 const maxAuthFailures = 3
 
 // identify returns the session of what a client shows, or says why it has none. A connection is identified once at a
-// time: credentials that were not seen before may have to wait (identity.Config.Turn), and there each connection is in
+// time: credentials that were not seen before may have to wait (identity.Config.AcquireVerifySlot), and there each connection is in
 // line once.
 func (st *stream) identify(authn *wire.Auth) (*auth.Session, *refusal) {
 	c, server := st.conn, st.conn.server
@@ -142,7 +142,7 @@ func (st *stream) identify(authn *wire.Auth) (*auth.Session, *refusal) {
 		return nil, st.authRefused(wire.CodeInvalidRequest,
 			"tenant_id has %d bytes, and names have at most %d", n, wire.MaxNameBytes)
 	}
-	shown := auth.Presented{Tenant: authn.TenantID, Token: authn.Token, Audience: auth.Broker}
+	shown := auth.Request{Tenant: authn.TenantID, Token: authn.Token, Audience: auth.AudienceBroker}
 	if authn.Token == "" {
 		shown.Certificates = c.session.Certificates()
 	}
@@ -167,7 +167,7 @@ func (st *stream) identify(authn *wire.Auth) (*auth.Session, *refusal) {
 		if v.Principal == "" {
 			v.Tenant = "" // nor whose problem it is
 		}
-		st.countRefusal(health.Refusal{Tenant: v.Tenant, Principal: v.Principal, Why: v.Reason})
+		st.countRefusal(health.Rejection{Tenant: v.Tenant, Principal: v.Principal, Reason: v.Reason})
 		return nil, st.authRefused(code, "%v", err)
 	}
 	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {
@@ -190,7 +190,7 @@ func (st *stream) renew(auth *wire.Auth) error {
 		return nil
 	}
 	if auth.TenantID == st.tenant && session.Principal == st.principal {
-		st.caller = session.Caller()
+		st.caller = session.EncodedIdentity()
 		session = st.session.Swap(session)
 	} else {
 		st.say(logAuth, "a stream of %s cannot go on with a token of %s", st.principal, session.Principal)

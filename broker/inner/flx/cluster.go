@@ -167,12 +167,12 @@ func (s *Server) MayForwarded(caller []byte, of *shard.Stream, r *shard.KeyedReq
 	case err != nil || grants.Tenant != of.Config.Tenant:
 		return false
 	case r == nil:
-		return grants.May(publishing, objectOf(of)) == nil
+		return grants.Authorize(publishing, objectOf(of)) == nil
 	case of.Config.Kind != shard.KindCache:
-		return r.Op == shard.GetValue && grants.May(requestRequirements[wire.TypeStateGet], objectOf(of)) == nil
+		return r.Op == shard.GetValue && grants.Authorize(requestRequirements[wire.TypeStateGet], objectOf(of)) == nil
 	}
 	return int(r.Op) < len(keyedNeeds) &&
-		grants.May(requestRequirements[keyedNeeds[r.Op]], objectOf(of).Key(string(r.Key))) == nil
+		grants.Authorize(requestRequirements[keyedNeeds[r.Op]], objectOf(of).Key(string(r.Key))) == nil
 }
 
 // ShareUsage makes the quotas of tenants those of the whole cluster. exchange tells the other brokers a note and

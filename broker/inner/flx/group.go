@@ -101,7 +101,7 @@ func (st *stream) askGroup(m wire.Message) {
 	if a.refused == nil {
 		a.refused = a.route(g)
 	}
-	if a.refused == nil && st.need.Do == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
+	if a.refused == nil && st.need.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
 		st.audit(catalog.Event{
 			Tenant: st.tenant, Action: "ask_" + m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String(),
 			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],

@@ -43,7 +43,7 @@ func (st *stream) publishFrame(c *flow.Chunk, flags wire.Flags, body []byte) err
 }
 
 // address gives p its key and its shard, and takes an acked one of so many bytes out of the tenant's quota.
-func (st *stream) address(p *publish, need *rbac.Need, to target, bytes int) {
+func (st *stream) address(p *publish, need *rbac.Requirement, to target, bytes int) {
 	p.Key = to.key
 	p.Shard, p.failed = st.route(need, nil, to)
 	// Records that came as JSON can be a third larger than their frame, and no subscriber would
@@ -143,7 +143,7 @@ func checkIncarnation(s *shard.Stream, expected record.Incarnation) *refusal {
 }
 
 // route picks the shard. An explicit shard beats the key; no key is shard 0.
-func (st *stream) route(need *rbac.Need, of part, to target) (*shard.Shard, *refusal) {
+func (st *stream) route(need *rbac.Requirement, of part, to target) (*shard.Shard, *refusal) {
 	s, refused := st.resolve(need, of, to.tenant, to.namespace, to.stream)
 	if refused == nil {
 		refused = checkIncarnation(s, to.incarnation)

@@ -668,7 +668,7 @@ func TestRefusalsOfTheCatalog(t *testing.T) {
 	}{
 		{fmt.Errorf("%w: name", catalog.ErrInvalid), wire.CodeInvalidRequest, wire.RetryFatal},
 		{fmt.Errorf("%w: name", catalog.ErrNotFound), wire.CodeNotFound, wire.RetryAfter},
-		{&catalog.LimitError{What: "streams"}, wire.CodeLimitExceeded, wire.RetryFatal},
+		{&catalog.LimitError{Resource: "streams"}, wire.CodeLimitExceeded, wire.RetryFatal},
 		{fmt.Errorf("%w: disk", catalog.ErrJournal), wire.CodeStorage, wire.RetryRetry},
 		{context.Canceled, wire.CodeInternal, wire.RetryRetry},
 	} {

@@ -23,7 +23,7 @@ func (st *stream) nameClient(own, principal string) {
 		host, _, _ := net.SplitHostPort(st.conn.session.RemoteAddr().String())
 		own = cmp.Or(principal, "a client") + " at " + host
 	}
-	st.name = health.Plain(fmt.Sprintf("%.*s", maxClientName, own))
+	st.name = health.Sanitize(fmt.Sprintf("%.*s", maxClientName, own))
 }
 
 // refusals counts, by client, the requests of the last minute that were refused for who has sent them. It may be used
@@ -37,7 +37,7 @@ type refusals struct {
 const maxRefused = 256
 
 type refused struct {
-	last   health.Refusal
+	last   health.Rejection
 	lastAt time.Duration
 	counts [12]int // of 5 s each, a ring
 	at     int64   // the 5 s that it was last turned to
@@ -54,20 +54,20 @@ func (r *refused) turn(now time.Duration) {
 }
 
 // countRefusal counts one of the stream's client.
-func (st *stream) countRefusal(r health.Refusal) {
-	r.Who = st.name
+func (st *stream) countRefusal(r health.Rejection) {
+	r.Client = st.name
 	st.conn.server.CountRefusal(r)
 }
 
 // CountRefusal counts a request that was refused for who has sent it.
-func (s *Server) CountRefusal(r health.Refusal) {
+func (s *Server) CountRefusal(r health.Rejection) {
 	all := &s.refusals
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	r.Why = health.Plain(fmt.Sprintf("%.*s", logTextBytes, r.Why))
-	key := [2]string{r.Tenant, r.Who}
+	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", logTextBytes, r.Reason))
+	key := [2]string{r.Tenant, r.Client}
 	if all.byClient[key] == nil && len(all.byClient) >= maxRefused {
-		key, r = [2]string{}, health.Refusal{Who: "a crowd of further clients", Why: r.Why}
+		key, r = [2]string{}, health.Rejection{Client: "a crowd of further clients", Reason: r.Reason}
 	}
 	one := cmp.Or(all.byClient[key], new(refused))
 	one.lastAt = s.peers.now()
@@ -76,20 +76,20 @@ func (s *Server) CountRefusal(r health.Refusal) {
 	one.last, all.byClient[key] = r, one
 }
 
-func (all *refusals) list(now time.Duration) (list []health.Refusal) {
+func (all *refusals) list(now time.Duration) (list []health.Rejection) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	maps.DeleteFunc(all.byClient, func(_ [2]string, one *refused) bool {
 		one.turn(now)
 		r := one.last
-		r.Quiet = health.SecondsOf(now - one.lastAt)
+		r.SinceLast = health.SecondsOf(now - one.lastAt)
 		for _, n := range one.counts {
-			r.Times += n
+			r.Count += n
 		}
-		if r.Times > 1 {
+		if r.Count > 1 {
 			list = append(list, r)
 		}
-		return r.Times == 0
+		return r.Count == 0
 	})
 	return list
 }
@@ -98,7 +98,7 @@ func (all *refusals) list(now time.Duration) (list []health.Refusal) {
 type Pressure struct {
 	Memory   health.Memory
 	Limits   []health.Limit
-	Refusals []health.Refusal
+	Refusals []health.Rejection
 	HeldBack map[string]uint64 // by tenant: times that its quota has held it back since the last call
 
 	UDP                           health.UDP // its buffers
@@ -111,24 +111,24 @@ func (s *Server) Pressure() Pressure {
 	p := Pressure{
 		Memory: health.Memory{
 			Bytes: s.memory.stats().Held(), BudgetBytes: s.memory.budget, LimitBytes: limits.IngressBytes,
-			Waiting: s.bytes.Waiting() + s.large.Waiting() + s.huge.Waiting(),
+			WaitingPublishers: s.bytes.Waiting() + s.large.Waiting() + s.huge.Waiting(),
 		},
 		Limits: []health.Limit{
-			{What: "clients", Setting: "max_client_connections", Used: s.limiter.connections.Load(),
-				Most: int64(limits.Connections)},
-			{What: "clients of one address", Setting: "max_connections_per_ip", Used: s.limiter.mostOfOne(),
-				Most: int64(limits.ConnectionsPerIP)},
-			{What: "TCP connections", Setting: health.OpenFiles, Used: s.openTCP.Load(), Most: mostTCP()},
+			{Resource: "clients", Setting: "max_client_connections", Used: s.limiter.connections.Load(),
+				Max: int64(limits.Connections)},
+			{Resource: "clients of one address", Setting: "max_connections_per_ip", Used: s.limiter.mostOfOne(),
+				Max: int64(limits.ConnectionsPerIP)},
+			{Resource: "TCP connections", Setting: health.OpenFiles, Used: s.openTCP.Load(), Max: mostTCP()},
 		},
 		Refusals: s.refusals.list(s.peers.now()), HeldBack: s.accounts.heldBack(),
 	}
-	if p.Memory.Waiting > 0 {
-		p.Memory.Holder, p.Memory.HolderBytes = s.holder()
-		p.Memory.HolderBytes = min(p.Memory.HolderBytes, s.bytes.Held()) // a connection is charged while it waits
+	if p.Memory.WaitingPublishers > 0 {
+		p.Memory.TopClient, p.Memory.TopClientBytes = s.holder()
+		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.bytes.Held()) // a connection is charged while it waits
 	}
 	for _, u := range s.socketStats() {
 		p.Datagrams, p.Dropped = p.Datagrams+u.PacketsReceived, p.Dropped+u.KernelDrops
-		p.UDP = health.UDP{BufferBytes: u.ReadBufferBytes / 2, WantedBytes: udp.DefaultBufferBytes}
+		p.UDP = health.UDP{BufferBytes: u.ReadBufferBytes / 2, RequestedBufferBytes: udp.DefaultBufferBytes}
 	}
 	for i := range s.counts.events {
 		p.SentBytes += s.counts.events[i].bytes.Load()

@@ -69,7 +69,7 @@ func TestQuotaRefusesAckedPublishes(t *testing.T) {
 			t.Fatalf("%+v", e)
 		}
 	}
-	f.setQuota(rbac.Quota{PublishRecords: MaxQuota})
+	f.setQuota(rbac.Quota{PublishRecordsPerSec: MaxQuota})
 	k.publish(idempotent(6, 7, 2))
 	if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
 		t.Fatalf("%+v, want the refusal of the batch before", e)
@@ -89,11 +89,11 @@ func TestQuotaRefusesAckedPublishes(t *testing.T) {
 	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRefused != 4 || s.PublishRefused != 6 {
 		t.Errorf("stats %+v", s)
 	}
-	if q, from, _ := f.server.Quota("t1"); q != (rbac.Quota{PublishRecords: MaxQuota}) || from != QuotaSet {
+	if q, from, _ := f.server.Quota("t1"); q != (rbac.Quota{PublishRecordsPerSec: MaxQuota}) || from != QuotaSet {
 		t.Errorf("quota %+v from %s", q, from)
 	}
 	f.setQuota(rbac.Quota{})
-	if q, from, _ := f.server.Quota("t1"); q.PublishRecords != 1 || from != QuotaConfigured {
+	if q, from, _ := f.server.Quota("t1"); q.PublishRecordsPerSec != 1 || from != QuotaConfigured {
 		t.Errorf("quota %+v from %s", q, from)
 	}
 }
@@ -142,7 +142,7 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 	if n := f.server.Stats().PublishRecords; n >= uint64(len(payloads)) {
 		t.Fatalf("%d records went through", n)
 	}
-	f.setQuota(rbac.Quota{PublishBytes: 16 << 20, PublishRecords: 1 << 30}) // a few waits more
+	f.setQuota(rbac.Quota{PublishBytesPerSec: 16 << 20, PublishRecordsPerSec: 1 << 30}) // a few waits more
 	if err := <-wrote; err != nil {
 		t.Fatal(err)
 	}
@@ -257,7 +257,7 @@ func TestQuotaOfDeliveries(t *testing.T) {
 	k.message()
 	e := p.acceptEvents()
 	const size, perSec = 1 << 10, 20 << 10
-	f.setQuota(rbac.Quota{DeliverBytes: perSec})
+	f.setQuota(rbac.Quota{DeliverBytesPerSec: perSec})
 	began := time.Now()
 	for i := range uint64(4) {
 		k.publish(batch(i, "updates", "", strings.Repeat("x", size)))

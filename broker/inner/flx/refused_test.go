@@ -27,7 +27,7 @@ func TestRefusedBatchesAreForgotten(t *testing.T) {
 			t.Fatalf("producer %d: %+v", id, e)
 		}
 	}
-	f.setQuota(rbac.Quota{PublishRecords: MaxQuota})
+	f.setQuota(rbac.Quota{PublishRecordsPerSec: MaxQuota})
 	behind := func(producer uint64, remembered bool) {
 		t.Helper()
 		k.publish(idempotent(0, producer, 1))

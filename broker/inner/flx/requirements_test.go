@@ -47,7 +47,7 @@ func TestEveryRequestTypeHasRequirement(t *testing.T) {
 
 func TestRequirementsWithActionsHaveObjectKind(t *testing.T) {
 	for name, n := range requestRequirements {
-		if (n.Do == 0) != (n.On == "") {
+		if (n.Actions == 0) != (n.ObjectKind == "") {
 			t.Errorf("%s: %+v", name, n)
 		}
 	}
@@ -74,7 +74,7 @@ func TestRequestsAllowedForStandardRoles(t *testing.T) {
 		for role := range strings.FieldsSeq("admin developer publisher subscriber viewer operator") {
 			grants := rbac.NewTenant("t").Grants(rbac.Identity{Principal: "role:" + role})
 			want := slices.Contains(strings.Fields(tt.roles), role)
-			if got := grants.May(n, object) == nil; got != want {
+			if got := grants.Authorize(n, object) == nil; got != want {
 				t.Errorf("%s as %s: allowed = %v, want %v", tt.request, role, got, want)
 			}
 		}

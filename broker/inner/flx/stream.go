@@ -55,7 +55,7 @@ type stream struct {
 
 	widths    map[string]width // by scope; from publish_width
 	requestID uint64           // request id of the message that is being served; 0 when it has none
-	need      rbac.Need        // of that message
+	need      rbac.Requirement // of that message
 
 	asks, lastAsk *cacheAsk // requests to caches that were parsed and not yet posted
 	last          core.Task // of postTask, not yet posted

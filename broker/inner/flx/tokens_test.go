@@ -19,13 +19,13 @@ var signing = auth.Config{Secrets: func() map[uint32][]byte { return map[uint32]
 
 func tenantOf(name string) *rbac.Tenant {
 	t := rbac.NewTenant(name)
-	t.Apply(&rbac.Change{Sign: new(uint64)}, 1)
+	t.Apply(&rbac.Change{SigningGeneration: new(uint64)}, 1)
 	return t
 }
 
 // anybody returns sessions for whoever comes.
 func anybody() *auth.Sessions {
-	return auth.NewSessions(auth.Config{Any: func() bool { return true }},
+	return auth.NewSessions(auth.Config{AllowAll: func() bool { return true }},
 		func(tenant string, look func(*rbac.Tenant)) { look(tenantOf(tenant)) })
 }
 
@@ -41,7 +41,7 @@ func known(principals ...string) *auth.Sessions {
 // tokenOf returns a token for tenant t1.
 func tokenOf(t *testing.T, principal string, now time.Time, lasts time.Duration) string {
 	t.Helper()
-	token, err := signing.Mint(tenantOf("t1"), rbac.Identity{Principal: principal}, []string{auth.Broker}, now, now.Add(lasts))
+	token, err := signing.Mint(tenantOf("t1"), rbac.Identity{Principal: principal}, []string{auth.AudienceBroker}, now, now.Add(lasts))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func (r *ruled) change(c *rbac.Change) {
 	r.mu.Lock()
 	r.tenant.Apply(c, r.tenant.Revision+1)
 	r.mu.Unlock()
-	r.Changed("t1")
+	r.Invalidate("t1")
 }
 
 func TestTokensAreAsked(t *testing.T) {

@@ -14,7 +14,7 @@
 //
 //  1. Only a problem of the status gives a colour. The package compares no figure with a limit.
 //  2. What does not fit is counted, and a key leads to it.
-//  3. Every text from a broker passes health.Plain.
+//  3. Every text from a broker passes health.Sanitize.
 //  4. Figures that are not of the present say so in the first line.
 //
 // # Decisions

@@ -71,10 +71,10 @@ func (p page) hasCursor() bool { return p == overviewPage || p == problemsPage |
 // A place is a page and a position in it.
 type place struct {
 	page          page
-	first, cursor int            // rows. Invariant: first <= cursor < first+visible
-	moved         bool           // the cursor is drawn
-	problem       health.Problem // of problemPage
-	stream        health.Name    // of shardsPage
+	first, cursor int               // rows. Invariant: first <= cursor < first+visible
+	moved         bool              // the cursor is drawn
+	problem       health.Problem    // of problemPage
+	stream        health.StreamName // of shardsPage
 }
 
 type model struct {
@@ -226,7 +226,7 @@ func (m *model) request() Request {
 	r := Request{health.Query{Find: m.Find, Sort: m.Sort, Limit: 2 * m.Height}, m.At}
 	switch {
 	case m.page == shardsPage:
-		r.Name = m.stream
+		r.StreamName = m.stream
 	case m.page.isPaged():
 		r.Offset = m.first - m.first%m.Height
 	}
@@ -257,7 +257,7 @@ func (m *model) onAnswer(a answer) {
 		m.stood = 0
 	}
 	m.status, m.history, m.answered, m.failure = a.status, a.history, m.asked, ""
-	if !m.status.Past {
+	if !m.status.Historical {
 		m.At = time.Time{}
 	}
 }
@@ -304,7 +304,7 @@ func (m *model) onKey(press tea.KeyPressMsg) tea.Cmd {
 	case key == "n":
 		m.At = time.Time{}
 	case key == "o":
-		m.Sort = health.Sorts[(slices.Index(health.Sorts, m.Sort)+1)%len(health.Sorts)]
+		m.Sort = health.SortOrders[(slices.Index(health.SortOrders, m.Sort)+1)%len(health.SortOrders)]
 		m.first, m.cursor = 0, 0
 	case key == "/":
 		if m.typing = true; !m.page.isPaged() {
@@ -353,7 +353,7 @@ func (m *model) open() {
 	case m.page == problemsPage:
 		m.place = place{page: problemPage, problem: m.status.Problems[m.cursor]}
 	case m.page == streamsPage && i >= 0 && i < len(m.status.Streams):
-		m.place = place{page: shardsPage, stream: m.status.Streams[i].Name}
+		m.place = place{page: shardsPage, stream: m.status.Streams[i].StreamName}
 	default:
 		return
 	}

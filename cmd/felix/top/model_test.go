@@ -27,14 +27,14 @@ func hostile(n int) *health.Status {
 	s := &health.Status{Self: texts[0], Time: time.Unix(1e9, 0)}
 	for i := range n {
 		text := texts[i%len(texts)]
-		name, keys := health.Name{Tenant: "default", Namespace: "default", Stream: text}, []health.Key{{Key: text}}
+		name, keys := health.StreamName{Tenant: "default", Namespace: "default", Stream: text}, []health.HotKey{{Key: text}}
 		s.Problems = append(s.Problems, health.Problem{
-			Code: health.Kinds[i*len(health.Kinds)/n].Code, Subject: fmt.Sprint(i), Name: name, Keys: keys,
-			Text: text, Stake: text, Advice: text, Command: text, Evidence: texts,
+			Code: health.Kinds[i*len(health.Kinds)/n].Code, Subject: fmt.Sprint(i), StreamName: name, Keys: keys,
+			Text: text, Impact: text, Advice: text, Command: text, Evidence: texts,
 		})
 		shards := []health.Shard{{Broker: text, Keys: keys}}
-		s.Streams = append(s.Streams, health.Stream{Name: name, Furthest: text, Shards: shards})
-		s.Subscribers = append(s.Subscribers, health.Subscriber{Name: name, Who: text, Peer: text, Reads: 1e15})
+		s.Streams = append(s.Streams, health.Stream{StreamName: name, SlowestSubscriber: text, Shards: shards})
+		s.Subscribers = append(s.Subscribers, health.Subscriber{StreamName: name, DisplayName: text, Peer: text, ReadRate: 1e15})
 		s.Brokers = append(s.Brokers, health.Broker{Name: text, State: text, Version: text})
 	}
 	return s
@@ -69,7 +69,7 @@ func TestAnyKeysAtAnySize(t *testing.T) {
 			m.Update(tea.WindowSizeMsg{Width: random.IntN(170), Height: random.IntN(30)})
 		case n < 9:
 			s := statuses[n%3].Select(m.asked.Query)
-			s.Past = !m.At.IsZero()
+			s.Historical = !m.At.IsZero()
 			m.Update(answer{m.turn, s, m.history, nil})
 		default:
 			m.Update(key(keys[random.IntN(len(keys))]))
@@ -154,11 +154,11 @@ func TestLongTableStands(t *testing.T) {
 		m, shown := modelOf(t, hostile(100), 200, height), ""
 		for round := 1; round <= 6; round++ {
 			s := hostile(100).Select(m.asked.Query)
-			if s.Streams[0].In = float64(round); round >= 5 {
+			if s.Streams[0].InRecordsPerSec = float64(round); round >= 5 {
 				s.Problems = s.Problems[round:]
 			}
 			m.onAnswer(answer{status: s, history: new(health.Span)})
-			shown += fmt.Sprint(m.status.Streams[0].In)
+			shown += fmt.Sprint(m.status.Streams[0].InRecordsPerSec)
 		}
 		if shown != want {
 			t.Errorf("%d lines show the rounds %s, want %s", height, shown, want)

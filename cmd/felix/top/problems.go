@@ -41,7 +41,7 @@ var measurement = regexp.MustCompile(`( -?\d[\d.,]* (%|(ms|s|min|h|d|[KMGT]iB)\b
 
 // sentence returns the text of a problem with its first measurement in colour.
 func sentence(p *health.Problem) string {
-	text := health.Plain(p.Text)
+	text := health.Sanitize(p.Text)
 	if at := measurement.FindStringIndex(text); at != nil {
 		return text[:at[0]] + colourOf(p).of(text[at[0]:at[1]]) + text[at[1]:]
 	}
@@ -63,12 +63,12 @@ func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
 	}
 	lines := strings.Split(markOf(p)+strings.TrimSpace(strings.Join(t.Wrap(2, sentence(p)), "\n")), "\n")
 	add := func(look style, indent int, text string) {
-		for _, line := range t.Wrap(indent, health.Plain(text)) {
+		for _, line := range t.Wrap(indent, health.Sanitize(text)) {
 			lines = append(lines, look.of(line))
 		}
 	}
 	add(quiet, 2, about)
-	add(normal, 2, p.Stake)
+	add(normal, 2, p.Impact)
 	for _, evidence := range p.Evidence {
 		add(quiet, 2, "- "+evidence)
 	}
@@ -76,10 +76,10 @@ func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
 		add(normal, 2, "Heaviest keys: "+keysText(p.Keys))
 	}
 	add(normal, 2, p.Advice)
-	return append(lines, spaces(4)+bold.of(health.Plain(p.Command)))
+	return append(lines, spaces(4)+bold.of(health.Sanitize(p.Command)))
 }
 
-func keysText(keys []health.Key) string {
+func keysText(keys []health.HotKey) string {
 	var texts []string
 	for _, k := range keys {
 		texts = append(texts, fmt.Sprintf("%q %s", k.Key, percent(k.Share)))
@@ -129,7 +129,7 @@ func (m *model) problemLine(problems []health.Problem) string {
 		text = cut(text, m.Width-len(more)) + bold.of(more)
 	}
 	if m.once || m.Width >= wide {
-		when = health.Plain(string(p.Code)) + "   " + when
+		when = health.Sanitize(string(p.Code)) + "   " + when
 	}
 	if line := spread(text, quiet.of(when), m.Width); m.once || widthOf(line) <= m.Width {
 		return line
@@ -140,14 +140,14 @@ func (m *model) problemLine(problems []health.Problem) string {
 // allClear is the line in the place of the problems. It tells who was woken by one that it has ended.
 func (m *model) allClear() string {
 	switch {
-	case m.status.Past && len(m.status.Figures) == 0:
+	case m.status.Historical && len(m.status.Metrics) == 0:
 		return "No figures of that time: the broker did not run, or does not show them to you."
-	case m.status.Past:
+	case m.status.Historical:
 		return quiet.of("Nothing was wrong.")
 	}
 	for _, p := range m.history.Problems {
 		if !p.Until.IsZero() {
-			return quiet.of("Nothing is wrong. Until " + clock(p.Until, m.status.Time) + ": " + health.Plain(p.Text))
+			return quiet.of("Nothing is wrong. Until " + clock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Text))
 		}
 	}
 	return quiet.of("Nothing is wrong.")
@@ -167,17 +167,17 @@ func (m *model) openProblem() *health.Problem {
 func (m *model) problemText() []string {
 	p := m.openProblem()
 	if p == nil {
-		return m.Wrap(0, "This has ended: "+health.Plain(m.problem.Text))
+		return m.Wrap(0, "This has ended: "+health.Sanitize(m.problem.Text))
 	}
 	lines := m.Describe(p, m.status.Time)
 	lines[len(lines)-1] = "" // a screen has to wrap the command
-	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Plain(p.Command), m.Width, true), "\n") {
+	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Sanitize(p.Command), m.Width, true), "\n") {
 		lines = append(lines, bold.of(line))
 	}
 	if kind := health.KindOf(p.Code); kind != nil {
 		for paragraph := range strings.SplitSeq(kind.Help, "\n\n") {
 			lines = append(lines, "")
-			for _, line := range m.Wrap(2, health.Plain(paragraph)) {
+			for _, line := range m.Wrap(2, health.Sanitize(paragraph)) {
 				lines = append(lines, quiet.of(line))
 			}
 		}

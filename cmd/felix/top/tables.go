@@ -53,7 +53,7 @@ const (
 func (m *model) nameWidth(t *table, rows []row) int {
 	longest, left := t.name.width, m.Width
 	for _, r := range rows {
-		longest = max(longest, widthOf(health.Plain(r.name)))
+		longest = max(longest, widthOf(health.Sanitize(r.name)))
 	}
 	for _, c := range t.columns {
 		if m.Width >= c.from {
@@ -72,10 +72,10 @@ func (m *model) nameWidth(t *table, rows []row) int {
 // draw returns the heading of a table and a line for each row.
 func (m *model) draw(t *table, rows []row, nameWidth int) []string {
 	line := func(r row) string {
-		name := cutMiddle(health.Plain(r.name), nameWidth)
+		name := cutMiddle(health.Sanitize(r.name), nameWidth)
 		text := alignLeft(m.colourFor(t.name.codes, r.about).of(name), nameWidth)
 		for i, c := range t.columns {
-			switch cell := health.Plain(r.cells[i]); {
+			switch cell := health.Sanitize(r.cells[i]); {
 			case m.Width < c.from:
 			case c.width < 0:
 				text += "  " + alignLeft(cutMiddle(cell, -c.width-2), -c.width-2)
@@ -101,11 +101,11 @@ func (m *model) draw(t *table, rows []row, nameWidth int) []string {
 
 func anything(*health.Problem) bool { return true }
 
-func ofShard(p *health.Problem, stream health.Name, shard int) bool {
-	return p.Shard != nil && int(*p.Shard) == shard && p.Name == stream
+func ofShard(p *health.Problem, stream health.StreamName, shard int) bool {
+	return p.Shard != nil && int(*p.Shard) == shard && p.StreamName == stream
 }
 
-var lagging = codes{health.SubBehind, health.SubLosing}
+var lagging = codes{health.SubscriberLag, health.RetentionOverrun}
 
 // The columns of streams and of brokers have the same widths, so that their figures end in one line.
 var trafficColumns = []column{
@@ -115,20 +115,20 @@ var trafficColumns = []column{
 
 // trafficCells has no sizes where one of the shards has no leader to tell them.
 func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...string) []string {
-	behind, stored := duration(t.Behind), size(t.StoredBytes)
+	behind, stored := duration(t.Lag), size(t.StoredBytes)
 	unled := func(s health.Shard) bool { return s.Broker == "" }
-	if m.status.Figures["leaderless"] > 0 && slices.ContainsFunc(shards, unled) {
+	if m.status.Metrics["leaderless"] > 0 && slices.ContainsFunc(shards, unled) {
 		behind, stored = "?", "?"
 	}
 	return append([]string{
-		number(t.In), number(t.Out), duration(t.AckP99), behind, stored, size(t.InBytes) + "/s",
+		number(t.InRecordsPerSec), number(t.OutRecordsPerSec), duration(t.AckP99), behind, stored, size(t.InBytesPerSec) + "/s",
 	}, more...)
 }
 
 var streamTable = table{
 	name: column{head: "STREAM", width: 10, codes: codes{health.GroupStuck}}, tail: "BY SHARD",
 	columns: slices.Concat(trafficColumns, []column{
-		{"KEPT", 13, wide, codes{health.SubLosing}}, {"SHARDS", 12, widest, nil}, {"FURTHEST BEHIND", -26, widest, nil},
+		{"KEPT", 13, wide, codes{health.RetentionOverrun}}, {"SHARDS", 12, widest, nil}, {"FURTHEST BEHIND", -26, widest, nil},
 	}),
 }
 
@@ -138,28 +138,28 @@ func (m *model) streamRows() (rows []row) {
 		switch {
 		case !s.Durable:
 			kept = "in memory"
-		case s.Kept > 0:
-			kept = s.Kept.String()
-		case s.KeptBytes > 0:
-			kept = size(s.KeptBytes * int64(len(s.Shards)))
+		case s.Retention > 0:
+			kept = s.Retention.String()
+		case s.RetentionBytes > 0:
+			kept = size(s.RetentionBytes * int64(len(s.Shards)))
 		}
 		byShard := func(width int) string {
 			rates := make([]float64, len(s.Shards))
 			for i := range rates {
-				rates[i] = s.Shards[i].In
+				rates[i] = s.Shards[i].InRecordsPerSec
 			}
 			hot := map[int]style{}
 			for i := range m.status.Problems {
-				if p := &m.status.Problems[i]; p.Code == health.ShardHot && p.Name == s.Name && p.Shard != nil {
+				if p := &m.status.Problems[i]; p.Code == health.ShardHot && p.StreamName == s.StreamName && p.Shard != nil {
 					hot[int(*p.Shard)] = colourOf(p)
 				}
 			}
 			return bars(rates, scaleOf(rates), width, func(i int) style { return hot[i] })
 		}
 		rows = append(rows, row{
-			name: s.Name.String(), tail: byShard,
-			cells: m.trafficCells(s.Traffic, s.Shards, kept, number(len(s.Shards)), s.Furthest),
-			about: func(p *health.Problem) bool { return p.Name == s.Name },
+			name: s.StreamName.String(), tail: byShard,
+			cells: m.trafficCells(s.Traffic, s.Shards, kept, number(len(s.Shards)), s.SlowestSubscriber),
+			about: func(p *health.Problem) bool { return p.StreamName == s.StreamName },
 		})
 	}
 	return rows
@@ -171,14 +171,14 @@ var shardTable = table{
 }
 
 func (m *model) shardRows() (rows []row) {
-	at := slices.IndexFunc(m.status.Streams, func(s health.Stream) bool { return s.Name == m.stream })
+	at := slices.IndexFunc(m.status.Streams, func(s health.Stream) bool { return s.StreamName == m.stream })
 	if at < 0 {
 		return nil
 	}
 	for i, s := range m.status.Streams[at].Shards {
 		rows = append(rows, row{
 			name: fmt.Sprint(i), cells: m.trafficCells(s.Traffic, []health.Shard{s}, fmt.Sprint(s.Lane), fmt.Sprint(s.Core)),
-			tail:  func(int) string { return health.Plain(s.Broker + " " + keysText(s.Keys)) },
+			tail:  func(int) string { return health.Sanitize(s.Broker + " " + keysText(s.Keys)) },
 			about: func(p *health.Problem) bool { return ofShard(p, m.stream, i) },
 		})
 	}
@@ -190,7 +190,7 @@ var subscriberTable = table{
 	columns: []column{
 		{"STREAM", -14, narrow, nil}, {"SHARD", 6, narrow, nil}, {"IN/S", 10, standard, nil},
 		{"OUT/S", 10, standard, nil}, {"BEHIND", 12, 0, lagging}, {"RECORDS", 12, 80, nil},
-		{"LOSES IN", 12, wide, codes{health.SubLosing}}, {"DEAD", 8, widest, codes{health.GroupStuck}},
+		{"LOSES IN", 12, wide, codes{health.RetentionOverrun}}, {"DEAD", 8, widest, codes{health.GroupStuck}},
 		{"STATE", -13, wide, nil}, {"BROKER", -16, widest, nil}, {"FROM", -23, widest, nil},
 	},
 }
@@ -198,12 +198,12 @@ var subscriberTable = table{
 func (m *model) subscriberRows() (rows []row) {
 	for _, s := range m.status.Subscribers {
 		rows = append(rows, row{
-			name: s.Who, cells: []string{
-				s.Name.String(), fmt.Sprint(s.Shard), number(s.Arrives), number(s.Reads), duration(s.Behind),
-				number(s.LagRecords), duration(s.LosesIn), number(s.DeadLetters), s.State, s.Broker, cmp.Or(s.Peer, "group"),
+			name: s.DisplayName, cells: []string{
+				s.StreamName.String(), fmt.Sprint(s.Shard), number(s.ArrivalRate), number(s.ReadRate), duration(s.Lag),
+				number(s.LagRecords), duration(s.TimeToLoss), number(s.DeadLetters), s.State, s.Broker, cmp.Or(s.Peer, "group"),
 			},
 			about: func(p *health.Problem) bool { // two clients can have one name, and the subject ends in the address
-				return p.Subscriber == s.Who && ofShard(p, s.Name, int(s.Shard)) && strings.HasSuffix(p.Subject, s.Peer)
+				return p.Subscriber == s.DisplayName && ofShard(p, s.StreamName, int(s.Shard)) && strings.HasSuffix(p.Subject, s.Peer)
 			},
 		})
 	}
@@ -214,13 +214,13 @@ var filling = codes{health.DiskFull, health.DiskFilling}
 
 var brokerTable = table{
 	name: column{head: "BROKER", width: 10, codes: codes{
-		health.NodeGone, health.DiskLost, health.DiskDamaged, health.CoreStalled, health.CPUStarved,
+		health.NodeDown, health.DiskLost, health.DiskCorrupt, health.CoreStalled, health.CPUStarved,
 	}},
 	tail: "BY CORE",
 	columns: []column{
 		{"MEMORY", 10, standard, codes{health.MemoryFull}}, {"DISK", 10, 0, filling},
-		{"SYNC P99", 10, narrow, codes{health.DiskSlow}}, {"CLOCK", 12, 32, codes{health.ClockOff}},
-		{"LEADS", 9, standard, codes{health.LeaderFlaps}}, {"DISK FREE", 12, wide, filling},
+		{"SYNC P99", 10, narrow, codes{health.DiskSlow}}, {"CLOCK", 12, 32, codes{health.ClockSkew}},
+		{"LEADS", 9, standard, codes{health.LeaderFlapping}}, {"DISK FREE", 12, wide, filling},
 		{"USUAL SYNC", 13, wide, nil}, {"UP", 12, widest, nil}, {"VERSION, ZONE", -26, widest, nil},
 	},
 }
@@ -228,27 +228,27 @@ var brokerTable = table{
 func (m *model) brokerRows() (rows []row) {
 	share := func(part, whole int64) string { return percent(float64(part) / float64(max(whole, 1))) }
 	for _, b := range m.status.Brokers {
-		offset := fmt.Sprintf("%+.1f ms", float64(b.Clock)*1000)
-		if max(b.Clock, -b.Clock) >= 1 {
-			offset = b.Clock.String()
+		offset := fmt.Sprintf("%+.1f ms", float64(b.ClockSkew)*1000)
+		if max(b.ClockSkew, -b.ClockSkew) >= 1 {
+			offset = b.ClockSkew.String()
 		}
 		r := row{name: b.Name, about: func(p *health.Problem) bool { return p.Broker == b.Name }, cells: []string{
 			share(b.Memory.Bytes, b.Memory.BudgetBytes), share(b.Disk.Bytes-b.Disk.FreeBytes, b.Disk.Bytes),
-			duration(b.Disk.SyncP99), offset, number(b.Leads), size(b.Disk.FreeBytes), duration(b.Disk.UsualSync),
-			duration(b.Up), b.Version + " " + b.Zone,
+			duration(b.Disk.SyncP99), offset, number(b.LedLanes), size(b.Disk.FreeBytes), duration(b.Disk.BaselineSync),
+			duration(b.Uptime), b.Version + " " + b.Zone,
 		}}
 		if b.Version == "" { // it has not reported
 			r.cells = slices.Repeat([]string{"-"}, len(r.cells))
 		}
 		r.tail = func(width int) string {
 			switch {
-			case b.Away > 0:
-				return "away " + b.Away.String()
+			case b.UnreachableFor > 0:
+				return "away " + b.UnreachableFor.String()
 			case b.State != "active":
-				return health.Plain(b.State)
+				return health.Sanitize(b.State)
 			}
-			return bars(b.Cores, 1, width, func(i int) style {
-				if b.Cores[i] < slices.Max(b.Cores) {
+			return bars(b.CoreLoads, 1, width, func(i int) style {
+				if b.CoreLoads[i] < slices.Max(b.CoreLoads) {
 					return normal
 				}
 				return m.colourFor(codes{health.CoreHot}, r.about)
@@ -263,7 +263,7 @@ func (m *model) brokerRows() (rows []row) {
 var seriesCodes = map[string]codes{
 	"ack_p99": {health.DiskSlow, health.MemoryFull}, "lag": lagging, "sync_p99": {health.DiskSlow},
 	"disk_free": filling, "busiest_core": {health.CoreHot}, "starved": {health.CPUStarved},
-	"udp_drops": {health.UDPDrops}, "brokers": {health.NodeGone}, "leaderless": {health.NoMajority},
+	"udp_drops": {health.UDPDrops}, "brokers": {health.NodeDown}, "leaderless": {health.NoQuorum},
 }
 
 var figureTable = table{
@@ -276,7 +276,7 @@ var figureTable = table{
 func (m *model) figureRows() (rows []row) {
 	for _, s := range health.AllSeries {
 		rows = append(rows, row{
-			name: s.Title, cells: []string{figure(m.status.Figures, s), figure(m.status.Usual, s)},
+			name: s.Title, cells: []string{figure(m.status.Metrics, s), figure(m.status.Baseline, s)},
 			tail:  func(width int) string { return m.sparkline(s.Name, width) },
 			about: func(p *health.Problem) bool { return slices.Contains(seriesCodes[s.Name], p.Code) },
 		})

@@ -170,7 +170,7 @@ func duration(s health.Seconds) string {
 }
 
 // figure writes the value that figures have for a series.
-func figure(figures health.Figures, s health.Series) string {
+func figure(figures health.Metrics, s health.Series) string {
 	value, known := figures[s.Name]
 	switch {
 	case !known:

@@ -30,7 +30,7 @@ func (m *model) View() tea.View {
 func (m *model) lines() []string {
 	lines := []string{m.header()}
 	if m.Height >= airyHeight {
-		lines = append(lines, health.Plain(m.failure))
+		lines = append(lines, health.Sanitize(m.failure))
 	}
 	body := m.body()
 	for _, line := range body[:min(len(body), m.room())] {
@@ -59,14 +59,14 @@ func (m *model) header() string {
 	switch {
 	case m.failure != "":
 		state = "no answer"
-	case s.Past:
+	case s.Historical:
 		state, notes[0] = "past", s.Time.UTC().Format("Mon 2 Jan 15:04:05 UTC")
 	case m.paused:
 		state = "paused"
 	}
 	if up := len(s.Brokers); up > 1 {
 		for _, b := range s.Brokers {
-			if b.Away > 0 {
+			if b.UnreachableFor > 0 {
 				up--
 			}
 		}
@@ -77,12 +77,12 @@ func (m *model) header() string {
 		worst := slices.MinFunc(s.Problems, func(a, b health.Problem) int { return cmp.Compare(a.Severity, b.Severity) })
 		notes = slices.Insert(notes, 1, markOf(&worst)+number(len(s.Problems)))
 	}
-	left := bold.of(cutMiddle(health.Plain(cmp.Or(m.Name, s.Self)), m.Width/2))
+	left := bold.of(cutMiddle(health.Sanitize(cmp.Or(m.Name, s.Self)), m.Width/2))
 	if state != "" {
 		left += " " + selected.of(state)
 	}
 	if m.page == shardsPage {
-		left += "   " + cutMiddle(health.Plain(m.stream.String()), m.Width/3)
+		left += "   " + cutMiddle(health.Sanitize(m.stream.String()), m.Width/3)
 	}
 	line, right := left, ""
 	for _, note := range notes {
@@ -96,7 +96,7 @@ func (m *model) header() string {
 // footer says which rows are shown, and names as many keys as fit.
 func (m *model) footer() string {
 	if m.typing {
-		return "find: " + health.Plain(m.Find) + selected.of(" ")
+		return "find: " + health.Sanitize(m.Find) + selected.of(" ")
 	}
 	enter := "↵"
 	if m.ASCII {
@@ -106,7 +106,7 @@ func (m *model) footer() string {
 	switch {
 	case m.page == problemPage:
 		hints = append(hints, "q quit and keep the command")
-	case m.status.Past:
+	case m.status.Historical:
 		hints = []string{", earlier", ". later", "n now", "f figures"}
 	case m.page == overviewPage:
 		hints = []string{"s streams", "c subscribers", "b brokers", "/ find", "p pause", "q quit"}
@@ -226,7 +226,7 @@ func (m *model) whyEmpty() string {
 	switch {
 	case m.page == problemsPage:
 		return m.allClear()
-	case m.status.Past:
+	case m.status.Historical:
 		return "The history has problems and figures only. n returns to the present."
 	case m.page == brokersPage:
 		return "You may not view brokers: felix whoami"
@@ -254,7 +254,7 @@ func (m *model) overview() (lines []string) {
 		}
 		return m.room() - len(lines)
 	}
-	if m.status.Past {
+	if m.status.Historical {
 		rows := m.figureRows()
 		return append(lines, m.excerpt(&figureTable, rows, len(rows), m.nameWidth(&figureTable, rows), left(), "f")...)
 	}
@@ -298,10 +298,10 @@ func (m *model) mainFigures() (lines []string) {
 	}
 	for i, s := range health.AllSeries[:4] {
 		label := quiet.of(strings.ReplaceAll(s.Name, "_", " "))
-		value := cmp.Or(m.colourFor(seriesCodes[s.Name], anything), bold).of(figure(m.status.Figures, s))
+		value := cmp.Or(m.colourFor(seriesCodes[s.Name], anything), bold).of(figure(m.status.Metrics, s))
 		text, usual := spread(label, value, widths[i%len(widths)]), ""
 		if m.Width >= wide {
-			usual = quiet.of(alignLeft("  usually "+figure(m.status.Usual, s), 21))
+			usual = quiet.of(alignLeft("  usually "+figure(m.status.Baseline, s), 21))
 		}
 		if left := share - widths[0] - widthOf(usual) - tailGap; left > 0 {
 			text += usual + spaces(tailGap) + alignLeft(m.sparkline(s.Name, left), left)
@@ -317,7 +317,7 @@ func (m *model) mainFigures() (lines []string) {
 
 // sparkline draws the history of a series, in colour from where a problem that shows in it began.
 func (m *model) sparkline(name string, width int) string {
-	at := slices.IndexFunc(m.history.Series, func(l health.Line) bool { return l.Name == name })
+	at := slices.IndexFunc(m.history.Series, func(l health.SeriesValues) bool { return l.Name == name })
 	if at < 0 {
 		return ""
 	}
@@ -329,7 +329,7 @@ func (m *model) sparkline(name string, width int) string {
 			values = append(values, float64(*value))
 		}
 	}
-	return bars(values, max(scaleOf(values), m.status.Usual[name]), width, func(i int) style {
+	return bars(values, max(scaleOf(values), m.status.Baseline[name]), width, func(i int) style {
 		end := m.history.From.Add(time.Duration(i+1) * m.history.Step.Duration())
 		return m.colourFor(seriesCodes[name], func(p *health.Problem) bool { return p.Since.Before(end) })
 	})

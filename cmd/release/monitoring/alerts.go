@@ -37,15 +37,15 @@ unless group by (job, namespace) (felix_ready_state)`,
 // problemRules returns a rule for each kind of problem that can be "act now".
 func problemRules() (rules []rule) {
 	for _, kind := range health.Kinds {
-		if !kind.Pages() {
+		if !kind.CanBeUrgent() {
 			continue
 		}
 		name, summary, code := "Felix", kind.Title, string(kind.Code)
 		for word := range strings.SplitSeq(code, "-") {
 			name += strings.ToUpper(word[:1]) + word[1:]
 		}
-		if kind.Urgent != "" {
-			summary += ": " + kind.Urgent
+		if kind.UrgentWhen != "" {
+			summary += ": " + kind.UrgentWhen
 		}
 		rules = append(rules, rule{
 			Alert:  name,
@@ -54,7 +54,7 @@ func problemRules() (rules []rule) {
 			Annotations: map[string]string{
 				"summary": summary,
 				"description": fmt.Sprintf("`felix doctor` has the names, what is at stake and the command to type. "+
-					"Cure: %s. More in `felix explain %s`.", kind.Cure, code),
+					"Cure: %s. More in `felix explain %s`.", kind.Remediation, code),
 				"runbook_url": "docs/problems.md#" + code,
 			},
 		})

@@ -15,28 +15,28 @@ import (
 )
 
 const (
-	renewInterval = 10 * time.Minute
-	fetchInterval = 30 * time.Second
-	maxFetches    = 8
+	refreshInterval      = 10 * time.Minute
+	minFetchInterval     = 30 * time.Second
+	maxConcurrentFetches = 8
 )
 
 // Config is what a Cache is given.
 type Config struct {
 	Now func() time.Time
-	// Changed is called, without a lock, when a provider has other keys than before.
-	Changed func()
-	// Loopback and Private let providers have such addresses.
-	Loopback, Private bool
+	// OnKeysChanged is called, without a lock, when a provider has other keys than before.
+	OnKeysChanged func()
+	// AllowLoopback and Private let providers have such addresses.
+	AllowLoopback, AllowPrivate bool
 }
 
 // A Cache holds the keys of providers.
 type Cache struct {
-	config   Config
-	http     *http.Client
-	ctx      context.Context // ends with Close
-	cancel   context.CancelFunc
-	places   chan struct{} // one for each fetch that runs
-	fetchers sync.WaitGroup
+	config     Config
+	http       *http.Client
+	ctx        context.Context // ends with Close
+	cancel     context.CancelFunc
+	fetchSlots chan struct{} // one for each fetch that runs
+	fetchers   sync.WaitGroup
 
 	mu        sync.Mutex
 	providers map[source]*provider
@@ -51,16 +51,16 @@ func sourceOf(i *rbac.Issuer) source {
 
 // A provider is what is known of a source. Cache.mu guards it.
 type provider struct {
-	keys     []jose.JSONWebKey // replaced, never changed
-	err      error             // of the last fetch
-	fetched  time.Time         // when that began
-	asked    time.Time         // when a token has last caused one
-	fetching chan struct{}     // closed when the fetch ends that is under way; nil without one
+	keys                    []jose.JSONWebKey // replaced, never changed
+	err                     error             // of the last fetch
+	lastFetchStart          time.Time         // when that began
+	lastTokenTriggeredFetch time.Time         // when a token has last caused one
+	fetchDone               chan struct{}     // closed when the fetch ends that is under way; nil without one
 }
 
 // New returns an empty cache. Close must follow.
 func New(config Config) *Cache {
-	c := &Cache{config: config, places: make(chan struct{}, maxFetches), providers: make(map[source]*provider)}
+	c := &Cache{config: config, fetchSlots: make(chan struct{}, maxConcurrentFetches), providers: make(map[source]*provider)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.http = c.newClient()
 	return c
@@ -80,10 +80,10 @@ func (c *Cache) Keys(i *rbac.Issuer, kid string) []jose.JSONWebKey {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := sourceOf(i)
-	p := c.provider(s)
+	p := c.getOrCreateProvider(s)
 	if kid != "" && !slices.ContainsFunc(p.keys, func(k jose.JSONWebKey) bool { return k.KeyID == kid }) {
-		if now := c.config.Now(); now.Sub(p.asked) >= fetchInterval && c.start(s, p) {
-			p.asked = now
+		if now := c.config.Now(); now.Sub(p.lastTokenTriggeredFetch) >= minFetchInterval && c.startFetch(s, p) {
+			p.lastTokenTriggeredFetch = now
 		}
 	}
 	return p.keys
@@ -92,8 +92,8 @@ func (c *Cache) Keys(i *rbac.Issuer, kid string) []jose.JSONWebKey {
 // Await waits for a fetch of an issuer's keys that is under way, and returns the error of the last one.
 func (c *Cache) Await(ctx context.Context, i *rbac.Issuer) error {
 	c.mu.Lock()
-	p := c.provider(sourceOf(i))
-	fetching := p.fetching
+	p := c.getOrCreateProvider(sourceOf(i))
+	fetching := p.fetchDone
 	c.mu.Unlock()
 	if fetching != nil {
 		select {
@@ -107,38 +107,38 @@ func (c *Cache) Await(ctx context.Context, i *rbac.Issuer) error {
 	return p.err
 }
 
-// Try fetches an issuer's keys now. The error wraps rights.ErrInvalid when the issuer has to be corrected, and does not
+// FetchNow fetches an issuer's keys now. The error wraps rights.ErrInvalid when the issuer has to be corrected, and does not
 // when the provider is away.
-func (c *Cache) Try(ctx context.Context, i *rbac.Issuer) ([]jose.JSONWebKey, error) {
+func (c *Cache) FetchNow(ctx context.Context, i *rbac.Issuer) ([]jose.JSONWebKey, error) {
 	c.mu.Lock()
-	c.start(sourceOf(i), c.provider(sourceOf(i)))
+	c.startFetch(sourceOf(i), c.getOrCreateProvider(sourceOf(i)))
 	c.mu.Unlock()
 	err := c.Await(ctx, i)
 	return c.Keys(i, ""), err
 }
 
-// Keep renews the keys of these issuers where that is due, and forgets those of others. It is called every second.
-func (c *Cache) Keep(issuers []rbac.Issuer) {
+// Refresh renews the keys of these issuers where that is due, and forgets those of others. It is called every second.
+func (c *Cache) Refresh(issuers []rbac.Issuer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now, wanted := c.config.Now(), make(map[source]bool, len(issuers))
 	for i := range issuers {
 		s := sourceOf(&issuers[i])
 		wanted[s] = true
-		p := c.provider(s)
-		if age := now.Sub(p.fetched); age >= renewInterval || p.err != nil && age >= fetchInterval {
-			c.start(s, p)
+		p := c.getOrCreateProvider(s)
+		if age := now.Sub(p.lastFetchStart); age >= refreshInterval || p.err != nil && age >= minFetchInterval {
+			c.startFetch(s, p)
 		}
 	}
 	for s, p := range c.providers {
-		if !wanted[s] && now.Sub(p.fetched) >= fetchInterval { // one that was just tried is about to be added
+		if !wanted[s] && now.Sub(p.lastFetchStart) >= minFetchInterval { // one that was just tried is about to be added
 			delete(c.providers, s)
 		}
 	}
 }
 
-// Troubles names those of the issuers whose last fetch has failed.
-func (c *Cache) Troubles(issuers []rbac.Issuer) (list []string) {
+// FetchErrors names those of the issuers whose last fetch has failed.
+func (c *Cache) FetchErrors(issuers []rbac.Issuer) (list []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range issuers {
@@ -150,40 +150,40 @@ func (c *Cache) Troubles(issuers []rbac.Issuer) (list []string) {
 	return slices.Compact(list)
 }
 
-// provider returns that of a source; a new one has its keys on their way. The mutex is held.
-func (c *Cache) provider(s source) *provider {
+// getOrCreateProvider returns that of a source; a new one has its keys on their way. The mutex is held.
+func (c *Cache) getOrCreateProvider(s source) *provider {
 	p := c.providers[s]
 	if p == nil {
-		p = &provider{fetched: c.config.Now()}
+		p = &provider{lastFetchStart: c.config.Now()}
 		c.providers[s] = p
 		if s.inline != "" {
 			p.keys, p.err = s.parseKeys([]byte(s.inline))
 		}
-		c.start(s, p)
+		c.startFetch(s, p)
 	}
 	return p
 }
 
-// start begins a fetch, and returns false when there is none to make or one under way. The mutex is held.
-func (c *Cache) start(s source, p *provider) bool {
-	if s.inline != "" || p.fetching != nil || c.ctx.Err() != nil {
+// startFetch begins a fetch, and returns false when there is none to make or one under way. The mutex is held.
+func (c *Cache) startFetch(s source, p *provider) bool {
+	if s.inline != "" || p.fetchDone != nil || c.ctx.Err() != nil {
 		return false
 	}
 	done := make(chan struct{})
-	p.fetching, p.fetched = done, c.config.Now()
+	p.fetchDone, p.lastFetchStart = done, c.config.Now()
 	c.fetchers.Go(func() {
 		defer close(done)
-		c.places <- struct{}{}
+		c.fetchSlots <- struct{}{}
 		keys, err := c.fetch(s)
-		<-c.places
+		<-c.fetchSlots
 		c.mu.Lock()
 		changed := err == nil && p.keys != nil && !reflect.DeepEqual(keys, p.keys)
-		if p.fetching, p.err = nil, err; err == nil {
+		if p.fetchDone, p.err = nil, err; err == nil {
 			p.keys = keys
 		}
 		c.mu.Unlock()
 		if changed {
-			c.config.Changed()
+			c.config.OnKeysChanged()
 		}
 	})
 	return true

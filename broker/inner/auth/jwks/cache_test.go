@@ -28,8 +28,8 @@ func setOf(key any, kid string) string {
 	return fmt.Sprintf(`{"keys":[{"kty":"of a later age"},%s]}`, text)
 }
 
-// TestKeysFollowTheProvider has a provider change its key and go away, while forged tokens name other keys.
-func TestKeysFollowTheProvider(t *testing.T) {
+// TestCacheTracksKeyRotationAndOutages has a provider change its key and go away, while forged tokens name other keys.
+func TestCacheTracksKeyRotationAndOutages(t *testing.T) {
 	var published atomic.Value // its kid; "" while it is away
 	var now, fetches, changes atomic.Int64
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -39,7 +39,7 @@ func TestKeysFollowTheProvider(t *testing.T) {
 		fmt.Fprint(w, setOf(private.Public(), published.Load().(string)))
 	}))
 	defer server.Close()
-	c := New(Config{Loopback: true, Now: func() time.Time { return time.Unix(0, now.Load()) }, Changed: func() { changes.Add(1) }})
+	c := New(Config{AllowLoopback: true, Now: func() time.Time { return time.Unix(0, now.Load()) }, OnKeysChanged: func() { changes.Add(1) }})
 	defer c.Close()
 	all := []rbac.Issuer{{URL: server.URL, JWKSURL: server.URL}}
 	for _, step := range []struct {
@@ -53,37 +53,37 @@ func TestKeysFollowTheProvider(t *testing.T) {
 		{"a token names a new key", time.Second, "b", "b", "b", 2, 1},
 		{"forged ones name others", 29 * time.Second, "c", "x", "b", 2, 1},
 		{"30 s later", time.Second, "b", "x", "b", 3, 1},
-		{"before the renewal", renewInterval - 1, "c", "b", "b", 3, 1},
+		{"before the renewal", refreshInterval - 1, "c", "b", "b", 3, 1},
 		{"a withdrawn key goes by itself", 1, "c", "", "c", 4, 2},
-		{"away", renewInterval, "", "", "c", 5, 2},
-		{"back", fetchInterval, "d", "", "d", 6, 3},
+		{"away", refreshInterval, "", "", "c", 5, 2},
+		{"back", minFetchInterval, "d", "", "d", 6, 3},
 	} {
 		published.Store(step.published)
 		now.Add(int64(step.after))
-		c.Keep(all)
+		c.Refresh(all)
 		for range 100 {
 			c.Keys(&all[0], step.named)
 			c.fetchers.Wait()
 		}
 		keys := c.Keys(&all[0], "")
 		if len(keys) != 1 || keys[0].KeyID != step.known || fetches.Load() != step.fetches || changes.Load() != step.changes ||
-			(len(c.Troubles(all)) > 0) != (step.published == "") {
-			t.Errorf("%s: %v after %d fetches and %d changes; %q", step.what, keys, fetches.Load(), changes.Load(), c.Troubles(all))
+			(len(c.FetchErrors(all)) > 0) != (step.published == "") {
+			t.Errorf("%s: %v after %d fetches and %d changes; %q", step.what, keys, fetches.Load(), changes.Load(), c.FetchErrors(all))
 		}
 	}
-	now.Add(int64(fetchInterval))
-	if c.Keep(nil); len(c.providers) > 0 {
+	now.Add(int64(minFetchInterval))
+	if c.Refresh(nil); len(c.providers) > 0 {
 		t.Error("a provider that no tenant has is remembered")
 	}
 }
 
-func TestBadProviders(t *testing.T) {
+func TestMisconfiguredProvidersAreRejected(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch name := strings.Split(r.URL.Path, "/")[1]; name {
 		case "redirect":
 			http.Redirect(w, r, "/keys", http.StatusFound)
 		case "large":
-			w.Write(make([]byte, 2*maxAnswerBytes))
+			w.Write(make([]byte, 2*maxResponseBytes))
 		case "other":
 			fmt.Fprint(w, `{"issuer":"https://other.invalid"}`)
 		case "plain":
@@ -99,7 +99,7 @@ func TestBadProviders(t *testing.T) {
 		config.Now = time.Now
 		c := New(config)
 		defer c.Close()
-		if _, err := c.Try(t.Context(), &i); !errors.Is(err, rbac.ErrInvalid) || !strings.Contains(err.Error(), want) {
+		if _, err := c.FetchNow(t.Context(), &i); !errors.Is(err, rbac.ErrInvalid) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", i.URL, err, want)
 		}
 	}
@@ -107,7 +107,7 @@ func TestBadProviders(t *testing.T) {
 		"redirect": "is not followed", "large": "more than 1048576 bytes", "other": "describes the issuer",
 		"plain": "is not https", "nokeys": "its keys are not", "missing": "there is nothing at",
 	} {
-		check(Config{Loopback: true}, rbac.Issuer{URL: server.URL + "/" + path}, want)
+		check(Config{AllowLoopback: true}, rbac.Issuer{URL: server.URL + "/" + path}, want)
 	}
 	check(Config{}, rbac.Issuer{URL: strings.Replace(server.URL, "127.0.0.1", "localhost", 1)}, "is a private address")
 	for _, key := range []string{`{"kty":"oct","k":"c2VjcmV0"}`, `{"kty":"RSA","d":"c2VjcmV0"}`} {
@@ -115,7 +115,7 @@ func TestBadProviders(t *testing.T) {
 	}
 }
 
-func TestAddresses(t *testing.T) {
+func TestAddressFilter(t *testing.T) {
 	for addresses, want := range map[string][3]bool{ // by default, with Loopback, with Private
 		"192.0.2.1 2001:db8::1": {true, true, true},
 		"127.0.0.1 ::1":         {false, true, true},
@@ -124,7 +124,7 @@ func TestAddresses(t *testing.T) {
 		"fe80::1%eth0 fd00:ec2::254 fd00:ec2::254%1 0.0.0.0 224.0.0.1": {},
 	} {
 		for address := range strings.FieldsSeq(addresses) {
-			for i, c := range []Config{{}, {Loopback: true}, {Private: true}} {
+			for i, c := range []Config{{}, {AllowLoopback: true}, {AllowPrivate: true}} {
 				if err := c.checkAddress(netip.MustParseAddr(address)); (err == nil) != want[i] {
 					t.Errorf("%s with %+v: %v", address, c, err)
 				}

@@ -25,7 +25,7 @@ type Flow struct {
 func (c *Cache) AuthorizeURL(ctx context.Context, f *Flow, state string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
-	client, err := c.clientOf(ctx, f)
+	client, err := c.oauthConfig(ctx, f)
 	if err != nil {
 		return "", err
 	}
@@ -36,14 +36,14 @@ func (c *Cache) AuthorizeURL(ctx context.Context, f *Flow, state string) (string
 func (c *Cache) Redeem(ctx context.Context, f *Flow) (accessToken, idToken string, err error) {
 	ctx, cancel := context.WithTimeout(context.WithValue(ctx, oauth2.HTTPClient, c.http), fetchTimeout)
 	defer cancel()
-	client, err := c.clientOf(ctx, f)
+	client, err := c.oauthConfig(ctx, f)
 	if err != nil {
 		return "", "", err
 	}
 	token, err := client.Exchange(ctx, f.Code, oauth2.VerifierOption(f.Verifier))
-	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
+	if rejection, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
 		return "", "", fmt.Errorf("issuer %q refuses the code (%.40q); sign in again, or check that %q is a public client",
-			f.Issuer.URL, refused.ErrorCode, client.ClientID)
+			f.Issuer.URL, rejection.ErrorCode, client.ClientID)
 	} else if err != nil {
 		return "", "", fmt.Errorf("issuer %q gives no token; try again, or use an API key", f.Issuer.URL)
 	}
@@ -51,14 +51,14 @@ func (c *Cache) Redeem(ctx context.Context, f *Flow) (accessToken, idToken strin
 	return token.AccessToken, idToken, nil
 }
 
-func (c *Cache) clientOf(ctx context.Context, f *Flow) (*oauth2.Config, error) {
+func (c *Cache) oauthConfig(ctx context.Context, f *Flow) (*oauth2.Config, error) {
 	found, err := c.discover(ctx, source{issuer: f.Issuer.URL, discoveryURL: f.Issuer.DiscoveryURL})
-	if cmp.Or(err, rbac.CheckURL(found.Authorize), rbac.CheckURL(found.Token)) != nil {
+	if cmp.Or(err, rbac.CheckURL(found.AuthorizationURL), rbac.CheckURL(found.TokenURL)) != nil {
 		return nil, fmt.Errorf("issuer %q is away or offers no code flow (felix issuer test says more)", f.Issuer.URL)
 	}
 	return &oauth2.Config{
 		ClientID: f.Issuer.Console.ClientID, Scopes: strings.Fields(cmp.Or(f.Issuer.Console.Scopes, "openid")),
 		RedirectURL: f.RedirectURI,
-		Endpoint:    oauth2.Endpoint{AuthURL: found.Authorize, TokenURL: found.Token, AuthStyle: oauth2.AuthStyleInParams},
+		Endpoint:    oauth2.Endpoint{AuthURL: found.AuthorizationURL, TokenURL: found.TokenURL, AuthStyle: oauth2.AuthStyleInParams},
 	}, nil
 }

@@ -21,14 +21,14 @@ import (
 )
 
 const (
-	fetchTimeout   = 5 * time.Second
-	maxAnswerBytes = 1 << 20
-	maxKeys        = 64
+	fetchTimeout     = 5 * time.Second
+	maxResponseBytes = 1 << 20
+	maxKeys          = 64
 )
 
 var (
-	// metadata are the services of clouds that hand out a machine's credentials at addresses that are not link-local.
-	metadata = []netip.Addr{
+	// cloudMetadataAddrs are the services of clouds that hand out a machine's credentials at addresses that are not link-local.
+	cloudMetadataAddrs = []netip.Addr{
 		netip.MustParseAddr("fd00:ec2::254"), netip.MustParseAddr("100.100.100.200"), netip.MustParseAddr("168.63.129.16"),
 	}
 	carrierNAT = netip.MustParsePrefix("100.64.0.0/10")
@@ -46,9 +46,9 @@ func (c *Config) checkAddress(ip netip.Addr) error {
 		ip = netip.AddrFrom4([4]byte(ip.AsSlice()[12:]))
 	}
 	switch {
-	case !ip.IsGlobalUnicast() && !ip.IsLoopback() || slices.Contains(metadata, ip):
+	case !ip.IsGlobalUnicast() && !ip.IsLoopback() || slices.Contains(cloudMetadataAddrs, ip):
 		return addressError(fmt.Sprintf("%s is an address that is never asked for keys; give that of the provider", ip))
-	case !c.Private && (ip.IsPrivate() || carrierNAT.Contains(ip) || ip.IsLoopback() && !c.Loopback):
+	case !c.AllowPrivate && (ip.IsPrivate() || carrierNAT.Contains(ip) || ip.IsLoopback() && !c.AllowLoopback):
 		return addressError(fmt.Sprintf("%s is a private address; the operator can allow these with oidc_allow_private", ip))
 	}
 	return nil
@@ -69,7 +69,7 @@ func (c *Cache) newClient() *http.Client {
 	}
 }
 
-func (s source) invalid(format string, args ...any) error {
+func (s source) invalidf(format string, args ...any) error {
 	return fmt.Errorf("%w issuer %q: %s", rbac.ErrInvalid, s.issuer, fmt.Sprintf(format, args...))
 }
 
@@ -83,61 +83,63 @@ func (c *Cache) fetch(s source) ([]jose.JSONWebKey, error) {
 		if err != nil {
 			return nil, err
 		}
-		url = document.Keys
+		url = document.JWKSURL
 	}
-	answer, err := c.get(ctx, s, url)
+	body, err := c.get(ctx, s, url)
 	if err != nil {
 		return nil, err
 	}
-	return s.parseKeys(answer)
+	return s.parseKeys(body)
 }
 
-// A discovery is what a provider says of itself.
-type discovery struct {
-	Issuer    string `json:"issuer"`
-	Keys      string `json:"jwks_uri"`
-	Authorize string `json:"authorization_endpoint"`
-	Token     string `json:"token_endpoint"`
+// A discoveryDocument is what a provider says of itself.
+type discoveryDocument struct {
+	Issuer           string `json:"issuer"`
+	JWKSURL          string `json:"jwks_uri"`
+	AuthorizationURL string `json:"authorization_endpoint"`
+	TokenURL         string `json:"token_endpoint"`
 }
 
-func (c *Cache) discover(ctx context.Context, s source) (document discovery, err error) {
+func (c *Cache) discover(ctx context.Context, s source) (document discoveryDocument, err error) {
 	url := cmp.Or(s.discoveryURL, strings.TrimSuffix(s.issuer, "/")+"/.well-known/openid-configuration")
-	answer, err := c.get(ctx, s, url)
-	if err == nil && (json.Unmarshal(answer, &document) != nil || document.Issuer != s.issuer) {
-		err = s.invalid("%s describes the issuer %.200q; give the issuer exactly as its tokens name it",
+	body, err := c.get(ctx, s, url)
+	if err == nil && (json.Unmarshal(body, &document) != nil || document.Issuer != s.issuer) {
+		err = s.invalidf("%s describes the issuer %.200q; give the issuer exactly as its tokens name it",
 			url, document.Issuer)
 	}
 	return document, err
 }
 
 func (c *Cache) get(ctx context.Context, s source, url string) ([]byte, error) {
-	away := func(why any) error { return fmt.Errorf("the keys of issuer %q cannot be fetched: %v", s.issuer, why) }
+	fetchError := func(cause any) error {
+		return fmt.Errorf("the keys of issuer %q cannot be fetched: %v", s.issuer, cause)
+	}
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err := cmp.Or(rbac.CheckURL(url), err); err != nil {
-		return nil, s.invalid("%v", err)
+		return nil, s.invalidf("%v", err)
 	}
 	response, err := c.http.Do(request)
-	if refused, ok := errors.AsType[addressError](err); ok {
-		return nil, s.invalid("%v", refused)
+	if rejection, ok := errors.AsType[addressError](err); ok {
+		return nil, s.invalidf("%v", rejection)
 	}
 	if err != nil {
-		return nil, away(err)
+		return nil, fetchError(err)
 	}
 	defer response.Body.Close()
-	answer, err := io.ReadAll(io.LimitReader(response.Body, maxAnswerBytes+1))
+	body, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes+1))
 	switch status := response.StatusCode; {
 	case status/100 == 3:
-		return nil, s.invalid("%s redirects, which is not followed; give the final URL as discovery_url or jwks_url", url)
+		return nil, s.invalidf("%s redirects, which is not followed; give the final URL as discovery_url or jwks_url", url)
 	case status == http.StatusNotFound:
-		return nil, s.invalid("there is nothing at %s; check the URL", url)
+		return nil, s.invalidf("there is nothing at %s; check the URL", url)
 	case status != http.StatusOK:
-		return nil, away(fmt.Sprintf("%s answers %d", url, status))
+		return nil, fetchError(fmt.Sprintf("%s answers %d", url, status))
 	case err != nil:
-		return nil, away(err)
-	case len(answer) > maxAnswerBytes:
-		return nil, s.invalid("%s answers with more than %d bytes; check the URL", url, maxAnswerBytes)
+		return nil, fetchError(err)
+	case len(body) > maxResponseBytes:
+		return nil, s.invalidf("%s answers with more than %d bytes; check the URL", url, maxResponseBytes)
 	}
-	return answer, nil
+	return body, nil
 }
 
 // parseKeys reads a set of keys. It leaves out those that are not public or of a kind that is not known, as RFC 7517
@@ -145,7 +147,7 @@ func (c *Cache) get(ctx context.Context, s source, url string) ([]byte, error) {
 func (s source) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
 	var set struct{ Keys []json.RawMessage }
 	if json.Unmarshal(text, &set) != nil || set.Keys == nil || len(set.Keys) > maxKeys {
-		return nil, s.invalid(`its keys are not {"keys": [...]} with at most %d; check jwks or jwks_url`, maxKeys)
+		return nil, s.invalidf(`its keys are not {"keys": [...]} with at most %d; check jwks or jwks_url`, maxKeys)
 	}
 	keys := []jose.JSONWebKey{}
 	for i, raw := range set.Keys {
@@ -154,7 +156,7 @@ func (s source) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
 		case k.UnmarshalJSON(raw) == nil && k.IsPublic():
 			keys = append(keys, jose.JSONWebKey{Key: k.Key, KeyID: k.KeyID, Algorithm: k.Algorithm, Use: k.Use})
 		case s.inline != "": // the catalog and the audit trail would keep it
-			return nil, s.invalid("key %d of jwks is a secret, or cannot be read; give public keys only", i+1)
+			return nil, s.invalidf("key %d of jwks is a secret, or cannot be read; give public keys only", i+1)
 		}
 	}
 	return keys, nil
