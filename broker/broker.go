@@ -351,7 +351,7 @@ func (b *Broker) makeCores() (err error) {
 // pass, and answers leave before records are offered to subscribers.
 func (b *Broker) addAgents() {
 	for i, loop := range b.group.Loops() {
-		loop.AddPoller(b.hosts[i].Lanes())
+		loop.AddPoller(b.hosts[i].LaneAgent())
 		loop.AddPoller(b.server.Agent(loop.ID()))
 		loop.AddPoller(b.hosts[i])
 	}
@@ -401,7 +401,7 @@ func (b *Broker) snapshot() snapshot {
 		s.loops = append(s.loops, loop.StatsOffCore())
 	}
 	for _, host := range b.hosts {
-		s.damage = append(s.damage, host.DamageOffCore()...)
+		s.damage = append(s.damage, host.CorruptionOffCore()...)
 	}
 	return s
 }

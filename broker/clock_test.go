@@ -63,7 +63,7 @@ func TestClockSteps(t *testing.T) {
 	ctx := longContext(t)
 	streams := []StreamConfig{
 		{Name: "kept", Durable: true, Retention: Retention{MaxAge: time.Hour}},
-		{Name: "periodic", Durable: true, FsyncMode: Periodic, FsyncGiven: true},
+		{Name: "periodic", Durable: true, FsyncMode: Periodic, HasFsyncMode: true},
 		{Name: "memory", Retention: Retention{MaxAge: time.Hour}},
 		// Old within the test, in real time: every round goes on until records have expired.
 		{Name: "short", Durable: true, Retention: Retention{MaxAge: time.Second}},

@@ -126,7 +126,7 @@
 //	a record becomes durable
 //	    put in wal/writer.go writes and syncs its group; synced notes how far the disk is
 //	a cluster acknowledges, elects, or moves a copy
-//	    Lane.agree in replicate/lead.go; Lane.elect in peers.go; the rules of Next in replicate/placement/next.go
+//	    Lane.stepRaft in replicate/lead.go; Lane.startElection in peers.go; the rules of Next in replicate/placement/next.go
 //	add a limit
 //	    a field with its default (WithDefaults) where it is used, and its row in limits.go; a Key makes it a setting
 //	let a limit reload

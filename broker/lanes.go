@@ -343,7 +343,7 @@ func (s *store) troubles() []string {
 func (s *store) damaged() (list []string) {
 	found := slices.Clone(s.damage)
 	for _, host := range s.hosts {
-		for _, d := range host.DamageOffCore() {
+		for _, d := range host.CorruptionOffCore() {
 			text := strings.TrimPrefix(d.Error(), "wal: ")
 			found = append(found, foundDamage{text, []wal.ShardRange{{Shard: d.Shard, To: d.To}}})
 		}

@@ -113,7 +113,7 @@ func (b *Broker) samples() sampleSet {
 	for _, host := range b.hosts {
 		host.Counters().Metrics(emit)
 		host.GroupCounters().Metrics(emit)
-		host.Caches().Metrics(emit)
+		host.CacheCounters().Metrics(emit)
 	}
 	for _, loop := range b.group.Loops() {
 		s := loop.StatsOffCore()
@@ -169,7 +169,7 @@ func (b *Broker) ownMetrics(emit emitter) {
 	if records, err := b.server.MaxLag(ctx); err == nil {
 		emit("felix_sub_lag_records_max", float64(records))
 	}
-	collectInTime(b.scraping, func(emit emitter) { b.contentMetrics(shard.OnlyHere(ctx), emit) }, emit)
+	collectInTime(b.scraping, func(emit emitter) { b.contentMetrics(shard.LocalOnly(ctx), emit) }, emit)
 }
 
 // collectInTime emits what collect does, unless that takes twice lagTimeout. It reads the log, and a disk that hangs

@@ -95,7 +95,7 @@ func oldest(c *Catalog, n int) (list []*shard.Stream) {
 
 // shardMetrics names the shards of s that this broker leads, if there is room for them, and returns their number.
 func shardMetrics(ctx context.Context, s *shard.Stream, labels string, room int, emit emitter) int {
-	here := slices.DeleteFunc(slices.Clone(s.Shards), func(shard *shard.Shard) bool { return !shard.Here() })
+	here := slices.DeleteFunc(slices.Clone(s.Shards), func(shard *shard.Shard) bool { return !shard.ServedLocally() })
 	if len(here) == 0 || len(here) > room {
 		return 0
 	}
@@ -132,10 +132,10 @@ func groupMetrics(ctx context.Context, s *shard.Stream, labels string, room int,
 		for _, g := range byName[name] {
 			used++
 			of := fmt.Sprintf(`{%s,group=%q,shard="%d"}`, labels, name, g.Shard)
-			emit("felix_group_depth"+of, float64(uint64(g.Tail-g.Next)+g.InFlight+g.Owed))
+			emit("felix_group_depth"+of, float64(uint64(g.Tail-g.Next)+g.InFlight+g.AwaitingRedelivery))
 			emit("felix_group_in_flight"+of, float64(g.InFlight))
 			emit("felix_group_dead_letters"+of, float64(g.DeadLetters))
-			emit("felix_group_oldest_timestamp_seconds"+of, float64(s.Shards[g.Shard].MicrosOffCore(g.Position))/1e6)
+			emit("felix_group_oldest_timestamp_seconds"+of, float64(s.Shards[g.Shard].AppendMicrosOffCore(g.Position))/1e6)
 		}
 	}
 	return used

@@ -55,7 +55,7 @@ func crowded(t testing.TB, streams int) *Broker {
 		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: shard.KindCache}))
 		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
 		must(err)
-		must(shard.AskGroupsOffCore(ctx, s.Shards, []*shard.GroupRequest{
+		must(shard.DoGroupsOffCore(ctx, s.Shards, []*shard.GroupRequest{
 			{Op: shard.GroupSeek, Group: "mail"}, {Op: shard.GroupSeek, Group: "mail"},
 		}))
 	}

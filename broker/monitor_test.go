@@ -59,7 +59,7 @@ func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	f.config("b").Now = func() time.Time { return time.Now().AddDate(int(years.Load()), 0, 0) }
 	f.grow("b", "c")
 	b, c := f.brokers["b"], f.dial("a")
-	f.must(b.CreateStream(ctx, StreamConfig{Name: "jobs", Durable: true, MaxBehind: time.Second}))
+	f.must(b.CreateStream(ctx, StreamConfig{Name: "jobs", Durable: true, MaxLag: time.Second}))
 	f.must(second(c.Publish(ctx, "jobs", nil)))
 	g, err := c.Group("jobs", "mail")
 	f.must(err)
@@ -103,7 +103,7 @@ func TestLossIsForecastByTheNearerRetention(t *testing.T) {
 	for kept, want := range map[wal.Retention]health.Seconds{
 		{}: 0, {MaxBytes: 100_000}: 90, {MaxAge: time.Hour}: 3580, {MaxAge: time.Minute, MaxBytes: 100_000}: 40,
 	} {
-		reading := shard.Reading{Holds: wal.Contents{Records: 500, Bytes: 50_000}, Retention: kept}
+		reading := shard.TrafficSample{Contents: wal.Contents{Records: 500, Bytes: 50_000}, Retention: kept}
 		stands := health.Subscriber{LagRecords: 100, Lag: 20, ArrivalRate: 10}
 		s := sighting{stands, new(cursor), &measuredShard{reading: &reading}}
 		if s.forecastLoss(1); s.TimeToLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {

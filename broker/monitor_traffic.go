@@ -18,7 +18,7 @@ type traffic struct {
 	streams          []health.Stream
 	subscribers      []health.Subscriber
 	total            health.Traffic
-	acks             shard.Latencies
+	acks             shard.LatencyHistogram
 	growing, biggest []health.StreamUsage
 	limits           []health.Limit // of the catalog
 }
@@ -68,7 +68,7 @@ type sighting struct {
 
 type measuredShard struct {
 	*shard.Shard
-	reading *shard.Reading
+	reading *shard.TrafficSample
 	stream  *health.Stream
 }
 
@@ -93,7 +93,7 @@ func (g *trafficGauge) measure() (*traffic, error) {
 		streams, shards = append(streams, s), append(shards, s.Shards...)
 	}
 	t := &traffic{streams: make([]health.Stream, len(streams)), limits: g.b.catalog.Limits()}
-	readings, err := shard.ReadMetersOffCore(shards, &t.acks)
+	readings, err := shard.SampleTrafficOffCore(shards, &t.acks)
 	if err != nil {
 		return nil, err
 	}
@@ -128,7 +128,7 @@ func nameOf(s *shard.Stream) health.StreamName {
 	return health.StreamName{Tenant: s.Config.Tenant, Namespace: s.Config.Namespace, Stream: s.Config.Name}
 }
 
-func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.Reading, seconds float64) health.Stream {
+func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.TrafficSample, seconds float64) health.Stream {
 	stream := health.Stream{
 		StreamName: nameOf(s), Durable: s.Config.Durable, Shards: make([]health.Shard, len(readings)),
 		Retention: health.SecondsOf(readings[0].Retention.MaxAge), RetentionBytes: readings[0].Retention.MaxBytes,
@@ -136,13 +136,13 @@ func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.Reading, secon
 	for i, r := range readings {
 		shard, one := s.Shards[i], &stream.Shards[i]
 		one.InRecordsPerSec, one.InBytesPerSec, one.AckP99 = float64(r.Records)/seconds, float64(r.Bytes)/seconds, health.SecondsOf(r.AckP99)
-		if shard.Here() {
-			one.Broker, one.Core, one.StoredBytes = g.b.id.nodeID, int(shard.Owner()), r.Holds.Bytes
+		if shard.ServedLocally() {
+			one.Broker, one.Core, one.StoredBytes = g.b.id.nodeID, int(shard.Owner()), r.Contents.Bytes
 		}
 		if _, clustered := shard.Route(); clustered {
 			one.Lane = shard.Lane()
 		}
-		for _, k := range r.Keys {
+		for _, k := range r.HotKeys {
 			one.Keys = append(one.Keys, health.HotKey{Key: health.Sanitize(k.Key), Share: k.Share})
 		}
 		stream.Add(one.Traffic)
@@ -151,11 +151,11 @@ func (g *trafficGauge) streamOf(s *shard.Stream, readings []shard.Reading, secon
 }
 
 // weigh notes what a stream takes of this broker's disk, and may still take.
-func (g *trafficGauge) weigh(t *traffic, s *shard.Stream, readings []shard.Reading, past *trend) {
+func (g *trafficGauge) weigh(t *traffic, s *shard.Stream, readings []shard.TrafficSample, past *trend) {
 	u, kept, newest := health.StreamUsage{StreamName: nameOf(s), HeadroomBytes: math.Inf(1)}, readings[0].Retention, int64(0)
 	for _, r := range readings {
-		u.Bytes, newest = u.Bytes+r.Holds.Bytes, max(newest, r.Holds.LastTimeMicros)
-		u.Shards, u.ShardBytes = len(readings), max(u.ShardBytes, r.Holds.Bytes)
+		u.Bytes, newest = u.Bytes+r.Contents.Bytes, max(newest, r.Contents.LastTimeMicros)
+		u.Shards, u.ShardBytes = len(readings), max(u.ShardBytes, r.Contents.Bytes)
 	}
 	if !s.Config.Durable || u.Bytes == 0 {
 		return
@@ -181,7 +181,7 @@ func (g *trafficGauge) weigh(t *traffic, s *shard.Stream, readings []shard.Readi
 func (g *trafficGauge) dateBiggest(t *traffic) {
 	for i, u := range t.biggest {
 		if s, err := g.b.catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
-			t.biggest[i].OldestAge = g.age(s.OldestOffCore())
+			t.biggest[i].OldestAge = g.age(s.OldestMicrosOffCore())
 		}
 	}
 }
@@ -206,7 +206,7 @@ func (g *trafficGauge) subscribersOf(shards map[*shard.Shard]*measuredShard) ([]
 	})
 	for shard, in := range shards {
 		for _, r := range in.reading.Groups {
-			s := g.sight(cursorID{shard, r.Name, 0}, in, uint64(r.Next)-r.Lost, r.Lost, r.Waits, r.Tail, r.Micros)
+			s := g.sight(cursorID{shard, r.Name, 0}, in, uint64(r.Next)-r.Lost, r.Lost, r.OldestWaiting, r.Tail, r.OldestWaitingMicros)
 			g.addGroup(&s, &r)
 			seen = append(seen, s)
 		}
@@ -244,22 +244,22 @@ func (g *trafficGauge) sight(
 		StreamName: in.stream.StreamName, Shard: in.Index(), Broker: g.b.id.nodeID, LagRecords: uint64(max(tail, waits) - waits),
 		ReadRate: max(c.taken.slope(0, c.taken.n-1), 0), ArrivalRate: max(c.tail.add(g.at, float64(tail)), 0),
 		LosingRecords: c.lost.add(g.at, float64(lost)) > 0,
-		MaxLag:        cmp.Or(health.SecondsOf(in.Stream().Settings().MaxBehind), health.DefaultMaxLag),
+		MaxLag:        cmp.Or(health.SecondsOf(in.Stream().Settings().MaxLag), health.DefaultMaxLag),
 	}}
 }
 
-func (g *trafficGauge) addGroup(s *sighting, r *shard.GroupReading) {
+func (g *trafficGauge) addGroup(s *sighting, r *shard.GroupSample) {
 	s.DisplayName, s.IsGroup, s.State = health.Sanitize(r.Name), true, "idle"
 	if r.InFlight > 0 || s.ReadRate > 0 {
 		s.State = "working"
 	}
 	s.dead = append(s.dead[max(len(s.dead)-int(time.Minute/health.Interval), 0):], r.DeadLetters)
 	s.DeadLetters, s.RecentDeadLetters = r.DeadLetters, r.DeadLetters-slices.Min(s.dead)
-	if r.Delivery != s.delivery || r.ClaimLeft <= 0 {
+	if r.Delivery != s.delivery || r.LeaseRemaining <= 0 {
 		s.delivery, s.claimed, s.claimGrant = r.Delivery, g.at, time.Second
 	}
 	// The log does not keep how long a claim was given for. The most that was seen to be left of it comes near.
-	if s.claimGrant = max(s.claimGrant, r.ClaimLeft); g.at > s.claimed {
+	if s.claimGrant = max(s.claimGrant, r.LeaseRemaining); g.at > s.claimed {
 		s.ClaimAge, s.LeaseDuration = health.SecondsOf(g.at-s.claimed), health.SecondsOf(s.claimGrant)
 	}
 }
@@ -275,7 +275,7 @@ func (g *trafficGauge) readTimes(seen []sighting) {
 	slices.SortFunc(unknown, func(a, b *sighting) int { return cmp.Compare(a.readAt, b.readAt) })
 	began := g.b.elapsed()
 	for _, s := range unknown {
-		if s.waitsMicros, s.readAt = s.shard.MicrosOffCore(s.waits), g.at; g.b.elapsed()-began > lagReadTime {
+		if s.waitsMicros, s.readAt = s.shard.AppendMicrosOffCore(s.waits), g.at; g.b.elapsed()-began > lagReadTime {
 			return
 		}
 	}
@@ -307,7 +307,7 @@ func (g *trafficGauge) addLag(s *sighting) {
 
 // forecastLoss says when retention reaches a subscriber that has been slipping for 10 s.
 func (s *sighting) forecastLoss(slips float64) {
-	holds, kept := s.shard.reading.Holds, s.shard.reading.Retention
+	holds, kept := s.shard.reading.Contents, s.shard.reading.Retention
 	overtaken := s.IsGroup && s.LosingRecords || !s.IsGroup && s.waits < holds.Start && s.Lag >= 10
 	if !overtaken && (s.Lag < 10 || s.CatchingUp && float64(s.LagRecords) < 60*(s.ReadRate-s.ArrivalRate)) {
 		return

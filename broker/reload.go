@@ -201,11 +201,11 @@ func (b *Broker) apply(plan *reloadPlan) {
 	b.server.SetLimits(b.limits())
 	b.server.SetQuotas(c.Quotas)
 	for _, host := range b.hosts {
-		host.SetBoundsOffCore(c.Log.Retention, c.Groups)
+		host.SetLimitsOffCore(c.Log.Retention, c.Groups)
 	}
 	if c.Log.Retention != before.Log.Retention {
 		b.catalog.EachStream(func(s *shard.Stream) bool {
-			s.RetainSoon()
+			s.ScheduleRetention()
 			return true
 		})
 	}

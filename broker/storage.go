@@ -46,7 +46,7 @@ type storageMeter struct {
 	now     func() time.Duration         // never goes back
 
 	mu     sync.Mutex
-	recent shard.Latencies // of syncs, since takeSyncs; guarded by mu
+	recent shard.LatencyHistogram // of syncs, since takeSyncs; guarded by mu
 }
 
 func (m *storageMeter) synced(took time.Duration) {
@@ -57,7 +57,7 @@ func (m *storageMeter) synced(took time.Duration) {
 }
 
 // takeSyncs returns how long the syncs since the last call have taken.
-func (m *storageMeter) takeSyncs() (syncs shard.Latencies) {
+func (m *storageMeter) takeSyncs() (syncs shard.LatencyHistogram) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	syncs, m.recent = m.recent, syncs

@@ -18,7 +18,7 @@ func lag(t *testing.T, b *clienttest.Broker, over client.Option) (sub *client.Su
 	t.Helper()
 	ctx := within(t)
 	check(t, b.CreateStream(ctx, broker.StreamConfig{
-		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: true, OnSlow: broker.DropNew, OnSlowGiven: true,
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: true, OnSlow: broker.DropNew, HasOnSlow: true,
 	}))
 	sub, err := b.Client(over).Subscribe(ctx, "orders", client.QueueCapacity(1))
 	check(t, err)

@@ -48,9 +48,10 @@ var (
 
 // CursorError refuses a start offset.
 type CursorError struct {
-	Reason record.CursorReason
+	Reason record.CursorReason `json:"reason"`
 	// Requested is the refused offset. Available is the oldest offset kept, or the tail when Requested is beyond it.
-	Requested, Available record.Offset
+	Requested record.Offset `json:"requested"`
+	Available record.Offset `json:"available"`
 }
 
 func (e *CursorError) Error() string {

@@ -125,7 +125,7 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 		return &problem{exitFailure, "the broker of the demo did not start", strings.ReplaceAll(err.Error(), "\n", "; "), "the same command once that is mended"}
 	}
 	defer server.Close()
-	config := broker.StreamConfig{Name: demoStream, Shards: demoShards, Durable: true, FsyncMode: broker.OnCommit, FsyncGiven: true}
+	config := broker.StreamConfig{Name: demoStream, Shards: demoShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true}
 	if memory {
 		config = broker.StreamConfig{Name: demoStream, Shards: demoShards, OnSlow: broker.Block}
 	}

@@ -88,7 +88,7 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 
 // workOff publishes jobs, kills a worker in the middle of them, and has others finish the rest.
 func (d *demoRun) workOff(ctx context.Context) (*queueResult, error) {
-	if err := d.broker.CreateStream(ctx, broker.StreamConfig{Name: demoQueue, Shards: demoQueueShards, Durable: true, FsyncMode: broker.OnCommit, FsyncGiven: true}); err != nil {
+	if err := d.broker.CreateStream(ctx, broker.StreamConfig{Name: demoQueue, Shards: demoQueueShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true}); err != nil {
 		return nil, err
 	}
 	c, err := d.dial(ctx)

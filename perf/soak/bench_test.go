@@ -28,7 +28,7 @@ func startBench(ctx context.Context, stream broker.StreamConfig, change func(*br
 	if err != nil {
 		return bench{}, err
 	}
-	stream.OnSlowGiven = true
+	stream.HasOnSlow = true
 	if err := b.CreateStream(ctx, stream); err != nil {
 		return bench{}, fmt.Errorf("%w; %v", err, b.Close())
 	}

@@ -69,7 +69,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 				t.Fatal(err)
 			}
 			host.AddLane(id, lane, recovered)
-			loop.AddPoller(host.Lanes())
+			loop.AddPoller(host.LaneAgent())
 		}
 		loop.AddPoller(host)
 		hosts = append(hosts, host)

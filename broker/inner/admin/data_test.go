@@ -22,8 +22,8 @@ func (f *fixture) askGroup(sh *shard.Shard, r shard.GroupRequest) {
 	f.t.Helper()
 	r.Group = "g"
 	shards, requests := []*shard.Shard{sh}, []*shard.GroupRequest{&r}
-	err := shard.AskGroupsOffCore(f.t.Context(), shards, requests)
-	if err != nil || r.Outcome != shard.Answered {
+	err := shard.DoGroupsOffCore(f.t.Context(), shards, requests)
+	if err != nil || r.Outcome != shard.Succeeded {
 		f.t.Fatal(err, r.Outcome)
 	}
 }
@@ -40,7 +40,7 @@ func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 	f.wantText("GET", streams+"/s/groups", "", `"group":"g","waiting":3,`, `"max_in_flight":7`)
 	f.wantText("GET", streams+"/s/groups/g", "", `{"shard":0,"position":1,"tail":4,"waiting":3,`)
 
-	readings, err := shard.ReadMetersOffCore(sh.Stream().Shards, new(shard.Latencies))
+	readings, err := shard.SampleTrafficOffCore(sh.Stream().Shards, new(shard.LatencyHistogram))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,9 +76,9 @@ func TestPartlyAppliedSeekSaysSo(t *testing.T) {
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	sh := f.publish("s", "a")
 	// Shard 0 has no capacity for another group.
-	for i := range sh.GroupLimits().Groups {
+	for i := range sh.GroupLimits().MaxPerShard {
 		r := &shard.GroupRequest{Op: shard.GroupSeek, Group: "full" + strconv.Itoa(i)}
-		err := shard.AskGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{r})
+		err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{r})
 		if err != nil {
 			t.Fatal(err)
 		}

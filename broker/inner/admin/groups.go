@@ -114,8 +114,8 @@ func (c *groupCall) ask(shards []*shard.Shard, request func(i int) shard.GroupRe
 		return nil, true
 	}
 	op := answers[0].Op
-	changes := op != shard.GroupDescribe && op != shard.GroupDeadLetters
-	if err := shard.AskGroupsOffCore(c.r.Context(), shards, answers); err != nil {
+	changes := op != shard.GroupDescribe && op != shard.GroupListDeadLetters
+	if err := shard.DoGroupsOffCore(c.r.Context(), shards, answers); err != nil {
 		if changes {
 			c.addProgress("the change may have been applied to some shards")
 		}
@@ -126,7 +126,7 @@ func (c *groupCall) ask(shards []*shard.Shard, request func(i int) shard.GroupRe
 		c.countProgress(answers)
 	}
 	for i, r := range answers {
-		if r.Outcome == shard.Answered {
+		if r.Outcome == shard.Succeeded {
 			continue
 		}
 		if c.done != "" {
@@ -154,7 +154,7 @@ func (c *groupCall) countProgress(requests []*shard.GroupRequest) {
 	applied, unknown := 0, 0
 	for _, r := range requests {
 		switch r.Outcome {
-		case shard.Answered:
+		case shard.Succeeded:
 			if r.Applied || r.Op != shard.GroupSeek && r.Op != shard.GroupDelete {
 				applied++
 			}
@@ -237,14 +237,14 @@ func (c *groupCall) page(selection shard.GroupSelection) (groups []Group, next s
 
 // add takes up where the group stands in a shard.
 func (g *Group) add(shard *shard.Shard, i *shard.GroupInfo) {
-	records := GroupCounts{Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.Owed,
-		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadBytes, Lost: i.Lost}
+	records := GroupCounts{Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
+		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, Lost: i.Lost}
 	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
-		records.OldestTime = time.UnixMicro(page[0].Micros).UTC()
+		records.OldestTime = time.UnixMicro(page[0].AppendMicros).UTC()
 	}
 	g.Shards = append(g.Shards, GroupShard{shard.Index(), uint64(i.Position), uint64(i.Tail), records})
-	g.Lag, g.InFlight, g.AwaitingRedelivery = g.Lag+records.Lag, g.InFlight+i.InFlight, g.AwaitingRedelivery+i.Owed
-	g.DeadLetters, g.DeadLetterBytes, g.Lost = g.DeadLetters+i.DeadLetters, g.DeadLetterBytes+i.DeadBytes, g.Lost+i.Lost
+	g.Lag, g.InFlight, g.AwaitingRedelivery = g.Lag+records.Lag, g.InFlight+i.InFlight, g.AwaitingRedelivery+i.AwaitingRedelivery
+	g.DeadLetters, g.DeadLetterBytes, g.Lost = g.DeadLetters+i.DeadLetters, g.DeadLetterBytes+i.DeadLetterBytes, g.Lost+i.Lost
 	if at := records.OldestTime; !at.IsZero() && (g.OldestTime.IsZero() || at.Before(g.OldestTime)) {
 		g.OldestTime = at
 	}
@@ -444,7 +444,7 @@ func (c *groupCall) letters() {
 	}
 	left := maxLetterBytes
 	for i, r := range answers {
-		for _, letter := range r.Letters {
+		for _, letter := range r.DeadLetters {
 			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
 				continue
 			}
@@ -474,7 +474,7 @@ func (c *groupCall) letters() {
 // listed asks each shard for its dead letters.
 func (c *groupCall) listed() (answers []*shard.GroupRequest, ok bool) {
 	return c.ask(c.stream.Shards, func(int) shard.GroupRequest {
-		return shard.GroupRequest{Op: shard.GroupDeadLetters}
+		return shard.GroupRequest{Op: shard.GroupListDeadLetters}
 	})
 }
 
@@ -519,7 +519,7 @@ func unlist(op shard.GroupOp) func(c *groupCall) {
 				if body.Shard != nil && i != index {
 					continue
 				}
-				for _, letter := range r.Letters {
+				for _, letter := range r.DeadLetters {
 					shards, offsets = append(shards, c.stream.Shards[i]), append(offsets, letter.Offset)
 				}
 			}

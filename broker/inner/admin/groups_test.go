@@ -96,13 +96,13 @@ func TestGroups(t *testing.T) {
 		t.Helper()
 		for _, r := range requests {
 			r.Group = "g"
-			if err := shard.AskGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{&r}); err != nil || r.Outcome != shard.Answered {
+			if err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{&r}); err != nil || r.Outcome != shard.Succeeded {
 				t.Fatal(err, r.Outcome)
 			}
 		}
 	}
 	ask(shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 3}, shard.GroupRequest{Op: shard.GroupAck, Offset: 0},
-		shard.GroupRequest{Op: shard.GroupBury, Offset: 1}, shard.GroupRequest{Op: shard.GroupBury, Offset: 2})
+		shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 1}, shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 2})
 	check("described", still("GET", groups+"/g", "", 200),
 		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","max_in_flight":9,"retry_delays":["1s"],"shards":[`+
 			`{"dead_letter_bytes":8192,"dead_letters":2,"position":3,"tail":4,"waiting":1},{"shard":1}],"waiting":1}`)

@@ -58,9 +58,9 @@ func TestParametersAreNotReadFromTheBody(t *testing.T) {
 func (f *fixture) claim(sh *shard.Shard, n int) *shard.GroupRequest {
 	f.t.Helper()
 	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: n}
-	err := shard.AskGroupsOffCore(f.t.Context(), []*shard.Shard{sh},
+	err := shard.DoGroupsOffCore(f.t.Context(), []*shard.Shard{sh},
 		[]*shard.GroupRequest{poll})
-	if err != nil || poll.Outcome != shard.Answered {
+	if err != nil || poll.Outcome != shard.Succeeded {
 		f.t.Fatal(poll.Outcome, err)
 	}
 	f.t.Cleanup(poll.Release)
@@ -79,7 +79,7 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 		t.Fatal(len(records), err)
 	}
 	for i := range records {
-		poll.RefuseOffCore(&records[i])
+		poll.RejectOversizedOffCore(&records[i])
 	}
 	const path = streams + "/s/groups/g/dead-letters"
 	if status, text := f.do("GET", path, ""); status != 200 || !strings.Contains(text, `"too_large"`) {

@@ -153,7 +153,7 @@ func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload [
 func recordJSON(shard uint32, r *shard.Record, most int) Record {
 	key, headers, payload := splitRecord(r)
 	item := Record{
-		RecordPosition: RecordPosition{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.Micros).UTC(), Publisher: r.Publisher,
+		RecordPosition: RecordPosition{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.AppendMicros).UTC(), Publisher: r.Publisher,
 		Bytes: len(payload), Truncated: len(payload) > most,
 	}
 	if item.Truncated {

@@ -311,10 +311,10 @@ func (b *StreamRequest) config() (shard.StreamConfig, error) {
 		}
 	}
 	c.Durable = b.Durable != nil && *b.Durable
-	c.FsyncGiven = b.FsyncMode != nil
+	c.HasFsyncMode = b.FsyncMode != nil
 	b.parseFsync(bad, c.Durable, &c.FsyncMode)
 	if b.MaxLagSeconds != nil {
-		c.MaxBehind = time.Duration(*b.MaxLagSeconds) * time.Second
+		c.MaxLag = time.Duration(*b.MaxLagSeconds) * time.Second
 	}
 	if b.Region != nil {
 		c.Region = *b.Region
@@ -324,7 +324,7 @@ func (b *StreamRequest) config() (shard.StreamConfig, error) {
 	parse(bad, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, deliveries)
 	parse(bad, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
 	b.parseOnSlow(bad, c.Durable, &c.OnSlow)
-	c.OnSlowGiven = b.OnSlow != nil
+	c.HasOnSlow = b.OnSlow != nil
 	if b.Retention != nil {
 		c.Retention = b.Retention.parse(bad)
 	}
@@ -455,7 +455,7 @@ func (r *RetentionRequest) parse(bad func(string, ...any)) (retention shard.Rete
 			retention.MaxSizeBytes = int64(n)
 		}
 	}
-	retention.Settled = strings.Join(r.Settled, ",")
+	retention.SettledGroups = strings.Join(r.Settled, ",")
 	return retention
 }
 
@@ -479,7 +479,7 @@ func streamJSON(s *shard.Stream) Stream {
 		Durable:           c.Durable,
 		Region:            c.Region,
 		OnSlow:            settings.OnSlow.String(),
-		MaxLagSeconds:     uint32(settings.MaxBehind / time.Second),
+		MaxLagSeconds:     uint32(settings.MaxLag / time.Second),
 	}
 	if c.Routing != record.RoutingModulo {
 		answer.Routing = c.Routing.String()
@@ -490,8 +490,8 @@ func streamJSON(s *shard.Stream) Stream {
 	}
 	if r := settings.Retention; r != (shard.Retention{}) {
 		answer.Retention = &Retention{MaxAgeSeconds: uint64(r.MaxAge / time.Second), MaxSizeBytes: uint64(r.MaxSizeBytes)}
-		if r.Settled != "" {
-			answer.Retention.Settled = strings.Split(r.Settled, ",")
+		if r.SettledGroups != "" {
+			answer.Retention.Settled = strings.Split(r.SettledGroups, ",")
 		}
 	}
 	return answer

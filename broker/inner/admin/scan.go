@@ -186,9 +186,9 @@ func (c *scan) left() (records uint64) {
 // rank rises in the order of the scan.
 func (c *scan) rank(r *shard.Record) int64 {
 	if c.forward {
-		return r.Micros
+		return r.AppendMicros
 	}
-	return -r.Micros
+	return -r.AppendMicros
 }
 
 // next returns the shard that has the next record, or has to be read to know; nil when there is none.

@@ -102,10 +102,10 @@ func (s *Server) exchange(r *http.Request, body *ExchangeRequest) (*Tokens, erro
 		if err != nil || chain == nil {
 			return tokens, err
 		}
-		put := &shard.KeyedRequest{If: shard.IfAbsent}
+		put := &shard.CacheRequest{Condition: shard.IfAbsent}
 		if try >= tries/2 {
 			if other, version, err := s.readChain(r, first); err == nil && other.Principal == id.Principal {
-				put.If, put.Version = shard.IfVersion, version
+				put.Condition, put.Version = shard.IfVersion, version
 			}
 		}
 		if err := s.keep(r, put, chain, first, tokens, now); err != nil || put.Applied {
@@ -192,7 +192,7 @@ func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error)
 		if callerOf(r).Identity = chain.Identity; err != nil {
 			return nil, cmp.Or(s.endChain(r, chain, token), auth.ErrInvalidRefreshToken)
 		}
-		put := &shard.KeyedRequest{If: shard.IfVersion, Version: version}
+		put := &shard.CacheRequest{Condition: shard.IfVersion, Version: version}
 		if err := s.keep(r, put, chain, next, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
@@ -201,19 +201,19 @@ func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error)
 
 // readChain returns the chain at the place of a token, and its version.
 func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chain, record.Offset, error) {
-	chain, get := new(auth.Chain), &shard.KeyedRequest{Op: shard.GetValue, Key: token.StorageKey}
+	chain, get := new(auth.Chain), &shard.CacheRequest{Op: shard.GetValue, Key: token.StorageKey}
 	if err := s.askChains(r.Context(), get); err != nil {
 		return nil, 0, err
 	}
 	if !get.Found || json.Unmarshal(get.Result, chain) != nil {
 		return nil, 0, auth.ErrInvalidRefreshToken
 	}
-	return chain, get.Current, nil
+	return chain, get.CurrentVersion, nil
 }
 
 // keep puts a chain on the condition that put has, and adds its token to an answer.
 func (s *Server) keep(
-	r *http.Request, put *shard.KeyedRequest, c *auth.Chain, token auth.RefreshToken,
+	r *http.Request, put *shard.CacheRequest, c *auth.Chain, token auth.RefreshToken,
 	to *Tokens, now time.Time,
 ) (err error) {
 	put.Op, put.Key, put.TTL = shard.PutValue, token.StorageKey, max(c.Expires.Sub(now), time.Millisecond)
@@ -232,7 +232,7 @@ func (s *Server) endChain(r *http.Request, c *auth.Chain, token auth.RefreshToke
 	defer cancel()
 	now := s.config.Now()
 	replay := &rbac.Replay{ChainID: c.ChainID, DetectedUnix: now.Unix(), UntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
-	if s.askChains(soon, &shard.KeyedRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
+	if s.askChains(soon, &shard.CacheRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
 		replay.UntilUnix = max(replay.UntilUnix, c.Expires.Unix())
 	}
 	_, err := s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Replay: replay})
@@ -242,15 +242,15 @@ func (s *Server) endChain(r *http.Request, c *auth.Chain, token auth.RefreshToke
 	return err
 }
 
-func (s *Server) askChains(ctx context.Context, q *shard.KeyedRequest) error {
+func (s *Server) askChains(ctx context.Context, q *shard.CacheRequest) error {
 	sh, err := s.config.Catalog.Internal(ctx, chainCache)
 	if err == nil {
-		err = sh.AskKeyedOffCore(ctx, q)
+		err = sh.DoCacheOffCore(ctx, q)
 	}
 	switch {
 	case err != nil:
 		return err
-	case q.Outcome == shard.Answered, q.Outcome == shard.Doubtful: // then nothing was found or applied
+	case q.Outcome == shard.Succeeded, q.Outcome == shard.PossiblyStale: // then nothing was found or applied
 		return nil
 	case q.Outcome == shard.OutcomeUnknown, q.Outcome == shard.LeaderLost:
 		return errors.New("the disk, or another broker, has failed under a refresh token")

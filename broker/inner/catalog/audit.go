@@ -120,8 +120,8 @@ func settingsOf(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
 	all := map[string]any{
 		"shards": cfg.Shards, "durable": cfg.Durable, "on_slow": s.OnSlow.String(), "display_name": s.DisplayName,
 		"max_age_seconds": int64(s.Retention.MaxAge.Seconds()), "max_size_bytes": s.Retention.MaxSizeBytes,
-		"settled": s.Retention.Settled, "consistency": s.Consistency, "delivery": s.Delivery,
-		"max_behind_seconds": int64(s.MaxBehind.Seconds()),
+		"settled": s.Retention.SettledGroups, "consistency": s.Consistency, "delivery": s.Delivery,
+		"max_behind_seconds": int64(s.MaxLag.Seconds()),
 	}
 	if cfg.Durable {
 		all["fsync_mode"] = s.FsyncMode.String()
@@ -310,7 +310,7 @@ func (c *Catalog) CopyAudit(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			a := t.nextBatch(shard.Here()) // every node has the events of the journal, and one copies them
+			a := t.nextBatch(shard.ServedLocally()) // every node has the events of the journal, and one copies them
 			if a.Count == 0 {
 				return c.tellAudited(ctx)
 			}

@@ -104,9 +104,9 @@ func TestConfigurationsAreChecked(t *testing.T) {
 		"delivery is 7":             {Name: "s", Delivery: 7},
 		"use at least 1s":           {Name: "s", Retention: shard.Retention{MaxAge: time.Millisecond}},
 		"max size is -1 bytes":      {Name: "s", Retention: shard.Retention{MaxSizeBytes: -1}},
-		"has no groups":             {Name: "s", Retention: shard.Retention{Settled: "a"}},
-		"names 17 groups":           {Name: "s", Retention: shard.Retention{Settled: "a" + strings.Repeat(",a", 16)}},
-		"group name: it is empty":   {Name: "s", Retention: shard.Retention{Settled: "a,"}},
+		"has no groups":             {Name: "s", Retention: shard.Retention{SettledGroups: "a"}},
+		"names 17 groups":           {Name: "s", Retention: shard.Retention{SettledGroups: "a" + strings.Repeat(",a", 16)}},
+		"group name: it is empty":   {Name: "s", Retention: shard.Retention{SettledGroups: "a,"}},
 		"retention is for records":  {Name: "s", Kind: shard.KindCache, Retention: shard.Retention{MaxAge: time.Hour}},
 		"which shard of a cache":    {Name: "s", Kind: shard.KindCache, Routing: record.RoutingJumpHash},
 		"it is empty":               {Name: ""},
@@ -495,7 +495,7 @@ func TestDeleteIsBoundedByTheContext(t *testing.T) {
 	}
 	close(release)
 	b.on(s, func(*core.Loop) {})
-	check(t, "outcome", b.publish(s, 1), shard.StreamGone)
+	check(t, "outcome", b.publish(s, 1), shard.StreamDeleted)
 	if err := b.DeleteTenant(ctx, "t"); !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
 	}

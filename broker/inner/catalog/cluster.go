@@ -130,7 +130,7 @@ func (c *Catalog) enter(s *stream) {
 	for i, id := range s.lanes {
 		lanes[i] = c.Lane(c.state.layout.Lane(id))
 	}
-	s.Enter(lanes, s.born)
+	s.OpenInCluster(lanes, s.born)
 	c.byID.Store(s.ID, s.Stream)
 }
 
@@ -211,7 +211,7 @@ func (c *Catalog) Apply(encoded []byte) error {
 	ctx := context.Background() // with which neither of the two fails
 	_ = c.follow(ctx, e, gone)
 	if s := c.ByID(e.Stream); e.Op == opPatchStream && s != nil {
-		_ = s.Retain(ctx)
+		_ = s.ApplyRetention(ctx)
 	}
 	c.reach(e.Revision)
 	return nil

@@ -138,7 +138,7 @@ func (c *Catalog) newStream(cfg *shard.StreamConfig) *entry {
 func (c *Catalog) place(shards uint32) []uint64 {
 	lanes, added := make([]uint64, shards), make(map[uint64]int)
 	for i := range lanes {
-		ids := c.lanes[shard.Deal(c.state.revision+1, i, len(c.lanes))]
+		ids := c.lanes[shard.Assign(c.state.revision+1, i, len(c.lanes))]
 		best := ids[0]
 		for _, id := range ids[1:] {
 			if c.state.load[id]+added[id] < c.state.load[best]+added[best] {
@@ -283,7 +283,7 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 			set.Retention = *p.Retention
 		}
 		if p.MaxBehind != nil {
-			set.MaxBehind = *p.MaxBehind
+			set.MaxLag = *p.MaxBehind
 		}
 		if p.DisplayName != nil {
 			set.DisplayName = *p.DisplayName
@@ -307,7 +307,7 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		return s.Stream, nil
 	}
 	c.describe(s.Stream)
-	return s.Stream, s.Retain(ctx)
+	return s.Stream, s.ApplyRetention(ctx)
 }
 
 // DeleteStream deletes a stream and returns when every shard has ended its subscriptions with fanout.Deleted, answers

@@ -25,7 +25,7 @@ func (c *Catalog) Internal(ctx context.Context, cfg shard.StreamConfig) (*shard.
 		if c.state.internal[cfg.Name] != nil {
 			return nil, nil
 		}
-		cfg.Tenant, cfg.Namespace, cfg.Durable, cfg.FsyncGiven = "felix", "felix", true, true
+		cfg.Tenant, cfg.Namespace, cfg.Durable, cfg.HasFsyncMode = "felix", "felix", true, true
 		if err := c.normalize(&cfg); err != nil {
 			return nil, err
 		}

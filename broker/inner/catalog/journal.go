@@ -92,7 +92,7 @@ type entry struct {
 // ofVersion2 names what e has that a broker of version 1 would refuse; "" for nothing.
 func (e *entry) ofVersion2() string {
 	switch {
-	case e.Config != nil && e.Config.MaxBehind != 0, e.Settings != nil && e.Settings.MaxBehind != 0:
+	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
 		return "max_behind"
 	case e.Change != nil && e.Change.Issuer != nil && e.Change.Issuer.Console != (rbac.ConsoleClient{}):
 		return "the console's client"

@@ -56,7 +56,7 @@ func TestCatalogSurvives(t *testing.T) {
 		Region: "eu", ReplicationFactor: 3, Retention: shard.Retention{MaxAge: time.Hour, MaxSizeBytes: 5}})
 	check(t, "fsync mode", s.Settings().FsyncMode, wal.Periodic)
 	check(t, "shards by lane", fmt.Sprint(f.state.load), "map[0:2 1:2 2:2 3:2 4:2 5:2]")
-	s = f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, FsyncGiven: true, OnSlowGiven: true})
+	s = f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, HasFsyncMode: true, HasOnSlow: true})
 	check(t, "settings", fmt.Sprint(s.Settings().OnSlow, s.Settings().FsyncMode), "drop_new on_commit")
 	memory := f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
 	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &shard.Retention{MaxAge: time.Minute}},
@@ -136,10 +136,10 @@ func TestJournalFormat(t *testing.T) {
 		[]byte(`{"Revision":1,"Op":"set_lanes","LaneSet":[{"ID":0,"Log":18446744073709551615,"Lost":[7,8]}]}`),
 		[]byte(`{"Revision":2,"Op":"create_tenant","Tenant":"t","DisplayName":"T"}`),
 		[]byte(`{"Revision":3,"Op":"create_namespace","Tenant":"t","Namespace":"n"}`),
-		[]byte(`{"Revision":4,"Op":"create_stream","Config":{"Tenant":"t","Namespace":"n","Name":"s","Shards":2,"Routing":1,"Kind":1,"Durable":true,` +
-			`"OnSlow":3,"OnSlowGiven":true,"FsyncMode":1,"FsyncGiven":true,"Retention":{"MaxAge":1000000000,"MaxSizeBytes":5},"ReplicationFactor":3,` +
-			`"Consistency":1,"Delivery":1,"Region":"eu"},"Auto":true,"Lanes":[0,0]}`),
-		[]byte(`{"Revision":5,"Op":"patch_stream","Stream":4,"Settings":{"OnSlow":2,"FsyncMode":2,"Retention":{"MaxAge":0,"MaxSizeBytes":7}}}`),
+		[]byte(`{"Revision":4,"Op":"create_stream","Config":{"tenant":"t","namespace":"n","name":"s","shards":2,"routing":1,"kind":1,"durable":true,` +
+			`"on_slow":3,"has_on_slow":true,"fsync_mode":1,"has_fsync_mode":true,"retention":{"max_age_ns":1000000000,"max_size_bytes":5},"replication_factor":3,` +
+			`"consistency":1,"delivery":1,"region":"eu"},"Auto":true,"Lanes":[0,0]}`),
+		[]byte(`{"Revision":5,"Op":"patch_stream","Stream":4,"Settings":{"on_slow":2,"fsync_mode":2,"retention":{"max_age_ns":0,"max_size_bytes":7}}}`),
 		[]byte(`{"Revision":6,"Op":"snapshot","Entries":[{"Revision":0,"Op":"delete_stream","Stream":3},{"Revision":0,"Op":"deleted_names","Names":["t/n/x"]}]}`),
 		[]byte(`{"Revision":7,"Op":"delete_stream","Stream":9}`),
 		[]byte(`{"Revision":8,"Op":"delete_namespace","Tenant":"t","Namespace":"m"}`),
@@ -330,8 +330,8 @@ func TestDeletedNamespaceOfFirstUse(t *testing.T) {
 func TestNewFieldsWaitForVersion2(t *testing.T) {
 	for i, e := range []entry{
 		{Settings: &shard.Settings{}, Change: &rbac.Change{Issuer: &rbac.Issuer{}}},
-		{Config: &shard.StreamConfig{MaxBehind: time.Second}},
-		{Settings: &shard.Settings{MaxBehind: time.Second}},
+		{Config: &shard.StreamConfig{MaxLag: time.Second}},
+		{Settings: &shard.Settings{MaxLag: time.Second}},
 		{Change: &rbac.Change{Issuer: &rbac.Issuer{Console: rbac.ConsoleClient{ClientID: "console"}}}},
 	} {
 		for _, version := range []int{1, 2} {

@@ -59,7 +59,7 @@ func textBytes(fields ...string) (n int) {
 }
 
 func streamTextBytes(cfg *shard.StreamConfig, set shard.Settings) int {
-	return textBytes(cfg.Region, set.DisplayName, set.Retention.Settled)
+	return textBytes(cfg.Region, set.DisplayName, set.Retention.SettledGroups)
 }
 
 // checkSize returns a *LimitError if e would take the catalog over a limit in bytes. An entry that

@@ -52,16 +52,16 @@ func checkNames(kind shard.Kind, tenant, namespace, name string) error {
 func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 	set(&cfg.Shards, 1)
 	set(&cfg.ReplicationFactor, 1)
-	if cfg.OnSlow == 0 && !cfg.OnSlowGiven {
+	if cfg.OnSlow == 0 && !cfg.HasOnSlow {
 		cfg.OnSlow = c.cfg.MemoryOnSlow
 		if cfg.Durable {
 			cfg.OnSlow = fanout.CatchUp
 		}
 	}
-	if cfg.Durable && cfg.FsyncMode == 0 && !cfg.FsyncGiven {
+	if cfg.Durable && cfg.FsyncMode == 0 && !cfg.HasFsyncMode {
 		cfg.FsyncMode = c.cfg.DefaultFsync
 	}
-	cfg.OnSlowGiven, cfg.FsyncGiven = true, true
+	cfg.HasOnSlow, cfg.HasFsyncMode = true, true
 	errs := []error{checkNames(cfg.Kind, cfg.Tenant, cfg.Namespace, cfg.Name)}
 	bad := func(format string, args ...any) { errs = append(errs, invalid(cfg, format, args...)) }
 	if cfg.Shards > shard.MaxShards {
@@ -132,11 +132,11 @@ func checkSettings(cfg *shard.StreamConfig, set shard.Settings) error {
 	if r != (shard.Retention{}) && cfg.Kind == shard.KindCache {
 		bad("retention is for records; leave it out: an entry stays until it expires or is deleted")
 	}
-	if r.Settled != "" {
-		groups := strings.Split(r.Settled, ",")
+	if r.SettledGroups != "" {
+		groups := strings.Split(r.SettledGroups, ",")
 		if !durable {
 			bad("retention settled is %q, and a stream in memory has no groups; leave it out, or create the stream durable",
-				r.Settled)
+				r.SettledGroups)
 		}
 		if len(groups) > maxSettled {
 			bad("retention settled names %d groups; use at most %d", len(groups), maxSettled)
@@ -163,12 +163,12 @@ func conflict(object string, have, want shard.StreamConfig) error {
 		{"fsync mode", have.FsyncMode, want.FsyncMode},
 		{"max age", have.Retention.MaxAge, want.Retention.MaxAge},
 		{"max size", have.Retention.MaxSizeBytes, want.Retention.MaxSizeBytes},
-		{"retention settled", have.Retention.Settled, want.Retention.Settled},
+		{"retention settled", have.Retention.SettledGroups, want.Retention.SettledGroups},
 		{"replication factor", have.ReplicationFactor, want.ReplicationFactor},
 		{"consistency", have.Consistency, want.Consistency},
 		{"delivery", have.Delivery, want.Delivery},
 		{"region", have.Region, want.Region},
-		{"max_behind", have.MaxBehind, cmp.Or(want.MaxBehind, have.MaxBehind)},
+		{"max_behind", have.MaxLag, cmp.Or(want.MaxLag, have.MaxLag)},
 		{"display name", have.DisplayName, cmp.Or(want.DisplayName, have.DisplayName)},
 	} {
 		if f.have != f.want {

@@ -85,7 +85,7 @@ type (
 		*shard.Stream
 		auto  bool
 		lanes []uint64   // of the shards of a durable stream; in a cluster of any
-		born  []wal.Term // see replicate.Stream.Enter
+		born  []wal.Term // see replicate.Stream.OpenInCluster
 	}
 )
 
@@ -103,7 +103,7 @@ func (n *namespace) of(kind shard.Kind) *table[*stream] {
 func (s *stream) current() shard.StreamConfig {
 	cfg, set := s.Config, s.Settings()
 	cfg.OnSlow, cfg.FsyncMode, cfg.Retention, cfg.DisplayName = set.OnSlow, set.FsyncMode, set.Retention, set.DisplayName
-	cfg.MaxBehind = set.MaxBehind
+	cfg.MaxLag = set.MaxLag
 	if set.Consistency != "" {
 		cfg.Consistency, _ = shard.ParseConsistency(set.Consistency)
 	}
@@ -203,7 +203,7 @@ func (st *State) change(e *entry) (created *stream, deleted []*shard.Stream, err
 	case opPatchStream:
 		if s := st.streams[e.Stream]; s != nil {
 			st.textBytes -= streamTextBytes(&s.Config, s.Settings())
-			s.Set(*e.Settings)
+			s.SetSettings(*e.Settings)
 			st.textBytes += streamTextBytes(&s.Config, s.Settings())
 		}
 	case opDeleteStream:
@@ -211,7 +211,7 @@ func (st *State) change(e *entry) (created *stream, deleted []*shard.Stream, err
 			return nil, st.deleteStream(s, nil), nil
 		}
 		s := shard.NewStream(e.Stream, shard.StreamConfig{}) // of a snapshot
-		s.Delete()
+		s.MarkDeleted()
 		st.deleted[s.ID] = s
 	case opDeleteNamespace:
 		if t := st.tenants.byName[e.Tenant]; t != nil && t.namespaces.byName[e.Namespace] != nil {
@@ -338,7 +338,7 @@ func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Strea
 	if s.Config.Durable {
 		st.deleted[s.ID] = s.Stream
 	}
-	s.Delete()
+	s.MarkDeleted()
 	return append(deleted, s.Stream)
 }
 

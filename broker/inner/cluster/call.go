@@ -24,7 +24,7 @@ import (
 //	call   number; request as JSON
 //	reply  number; error; result as JSON; bytes
 const (
-	frameHeartbeat = shard.LaneFrames + iota
+	frameHeartbeat = shard.NumLaneFrameKinds + iota
 	frameRPCRequest
 	frameRPCResponse
 )
@@ -41,13 +41,13 @@ var (
 
 // A rpcRequest is a call to another node. One of its pointers says what for.
 type rpcRequest struct {
-	Shard          *shard.Question `json:"shard,omitempty"`
-	Fetch          *fetchRequest   `json:"fetch,omitempty"`
-	SnapshotOfLane *uint64         `json:"snapshot_of_lane,omitempty"` // of this lane
-	CatalogAfter   *uint64         `json:"catalog_after,omitempty"`    // the entries of the catalog behind this revision
-	Recover        *[]string       `json:"recover,omitempty"`          // without these nodes
-	SalvageCatalog bool            `json:"salvage_catalog,omitempty"`  // see Node.salvageCatalog
-	Query          json.RawMessage `json:"query,omitempty"`
+	Shard          *shard.RPCRequest `json:"shard,omitempty"`
+	Fetch          *fetchRequest     `json:"fetch,omitempty"`
+	SnapshotOfLane *uint64           `json:"snapshot_of_lane,omitempty"` // of this lane
+	CatalogAfter   *uint64           `json:"catalog_after,omitempty"`    // the entries of the catalog behind this revision
+	Recover        *[]string         `json:"recover,omitempty"`          // without these nodes
+	SalvageCatalog bool              `json:"salvage_catalog,omitempty"`  // see Node.salvageCatalog
+	Query          json.RawMessage   `json:"query,omitempty"`
 }
 
 type fetchRequest struct {
@@ -141,7 +141,7 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	}
 	f := record.NewFields(frame)
 	switch kind := f.Number(); {
-	case kind < shard.LaneFrames:
+	case kind < shard.NumLaneFrameKinds:
 		return shard.ReceiveOffCore((*directory)(n), from, frame, more)
 	case kind == frameHeartbeat:
 		return n.onHeartbeat(from, &f)
@@ -187,9 +187,9 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	var err error
 	switch {
 	case r.Shard != nil:
-		result = shard.Answer{Away: true}
+		result = shard.RPCResponse{NotLeader: true}
 		if shard, _ := (*directory)(n).Shard(r.Shard.Stream, r.Shard.Shard); shard != nil {
-			result, err = shard.AnswerOffCore(ctx, r.Shard)
+			result, err = shard.HandleRPCOffCore(ctx, r.Shard)
 		}
 	case r.Fetch != nil:
 		log := n.laneLog(r.Fetch.Lane)

@@ -179,11 +179,11 @@ func (b *books) subscriber(shard int) {
 		s, sub, here := p.shard("long", shard), &fanout.Subscription{Policy: fanout.CatchUp}, make(chan bool, 1)
 		loop := p.group.Loop(s.Owner())
 		if loop.PostOffCore(core.Func(func(l *core.Loop) {
-			if s.Here() {
+			if s.ServedLocally() {
 				s.Topic().Subscribe(l, sub, record.Start{Kind: record.StartLatest})
 				s.Topic().Start(l, sub)
 			}
-			here <- s.Here()
+			here <- s.ServedLocally()
 		})) != nil || !<-here {
 			return true
 		}
@@ -204,23 +204,23 @@ func (b *books) subscriber(shard int) {
 	})
 }
 
-func (p *process) ask(r *shard.KeyedRequest) bool {
+func (p *process) ask(r *shard.CacheRequest) bool {
 	r.Key = []byte("key")
-	return p.shard("cache", 0).AskKeyedOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == shard.Answered
+	return p.shard("cache", 0).DoCacheOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
 }
 
 // counter adds one at a time, each until it is acknowledged.
 func (b *books) counter() {
 	sum := int64(0)
 	b.run(func(p *process, _ *rand.Rand) bool {
-		r := &shard.KeyedRequest{
+		r := &shard.CacheRequest{
 			Op: shard.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
 		}
 		if !p.ask(r) {
 			return false
 		}
-		if sum++; r.Sum != sum {
-			b.w.t.Errorf("the counter is %d after %d additions", r.Sum, sum)
+		if sum++; r.Counter != sum {
+			b.w.t.Errorf("the counter is %d after %d additions", r.Counter, sum)
 		}
 		b.note(func() { b.sum = sum })
 		return true
@@ -233,8 +233,8 @@ func (b *books) reader() {
 		var sum int64
 		var version record.Offset
 		b.note(func() { sum, version = b.sum, b.version })
-		r := &shard.KeyedRequest{
-			Op: []shard.KeyedOp{shard.GetCounter, shard.GetValue, shard.PutValue}[rng.IntN(3)],
+		r := &shard.CacheRequest{
+			Op: []shard.CacheOp{shard.GetCounter, shard.GetValue, shard.PutValue}[rng.IntN(3)],
 		}
 		if r.Op == shard.PutValue {
 			r.Value, r.TTL = []byte("value"), 24*time.Hour
@@ -242,12 +242,12 @@ func (b *books) reader() {
 		switch {
 		case !p.ask(r):
 			return false
-		case r.Op == shard.GetCounter && r.Sum < sum:
-			b.w.t.Errorf("the counter has gone back from %d to %d", sum, r.Sum)
-		case r.Op != shard.GetCounter && r.Current < version:
-			b.w.t.Errorf("the version has gone back from %d to %d", version, r.Current)
+		case r.Op == shard.GetCounter && r.Counter < sum:
+			b.w.t.Errorf("the counter has gone back from %d to %d", sum, r.Counter)
+		case r.Op != shard.GetCounter && r.CurrentVersion < version:
+			b.w.t.Errorf("the version has gone back from %d to %d", version, r.CurrentVersion)
 		case r.Op != shard.GetCounter:
-			b.note(func() { b.version = max(b.version, r.Current) })
+			b.note(func() { b.version = max(b.version, r.CurrentVersion) })
 		}
 		return true
 	})
@@ -257,8 +257,8 @@ func (b *books) reader() {
 func (b *books) worker(shardID int) {
 	ask := func(p *process, r *shard.GroupRequest) bool {
 		r.Group = "workers"
-		err := shard.AskGroupsOffCore(p.ctx, []*shard.Shard{p.shard("long", shardID)}, []*shard.GroupRequest{r})
-		return err == nil && p.ctx.Err() == nil && r.Outcome == shard.Answered
+		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{p.shard("long", shardID)}, []*shard.GroupRequest{r})
+		return err == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
 	}
 	ask(b.w.running()[0], &shard.GroupRequest{
 		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 1},

@@ -64,7 +64,7 @@ type Config struct {
 	Rejoin bool
 
 	// AuthorizeForwarded judges a forwarded request, as replicate.Directory says.
-	AuthorizeForwarded func(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool
+	AuthorizeForwarded func(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool
 
 	// HandleQuery answers what another node asks with Inquire.
 	HandleQuery func(ctx context.Context, question json.RawMessage) (any, error)
@@ -339,7 +339,7 @@ func (n *Node) OnDisconnect(id NodeID, dead bool) {
 		n.mu.Unlock()
 	}
 	for _, h := range n.Hosts {
-		h.LostOffCore(id, dead)
+		h.PeerLostOffCore(id, dead)
 	}
 	n.rpcs.failAll(id)
 	n.wakeReconcile.notify()
@@ -371,25 +371,25 @@ type hostPeers struct {
 
 func (k hostPeers) Self() NodeID { return k.n.Self }
 
-func (k hostPeers) Changed() {
+func (k hostPeers) NotifyChanged() {
 	k.n.wakeReconcile.notify()
 	k.n.wakeCatalog.notify()
 }
 
 func (k hostPeers) Warn(message string) { k.n.Log.Warn(message) }
 
-func (k hostPeers) Deleted(id uint64) *shard.Stream {
-	if s := k.n.Catalog.ByID(id); s != nil && s.Gone() {
+func (k hostPeers) DeletedStream(id uint64) *shard.Stream {
+	if s := k.n.Catalog.ByID(id); s != nil && s.Deleted() {
 		return s
 	}
 	return nil
 }
 
-func (k hostPeers) Ask(ctx context.Context, to NodeID, q *shard.Question) (*shard.Answer, error) {
-	a := new(shard.Answer)
+func (k hostPeers) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*shard.RPCResponse, error) {
+	a := new(shard.RPCResponse)
 	_, err := k.n.call(ctx, to, rpcRequest{Shard: q}, a)
-	if errors.Is(err, errNotConnected) || errors.Is(err, errNoResponse) && q.Repeatable() && ctx.Err() == nil {
-		return &shard.Answer{Away: true}, nil
+	if errors.Is(err, errNotConnected) || errors.Is(err, errNoResponse) && q.Retryable() && ctx.Err() == nil {
+		return &shard.RPCResponse{NotLeader: true}, nil
 	}
 	return a, err
 }
@@ -409,13 +409,13 @@ func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outc
 	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
 		return nil, shard.NoLeader
 	}
-	if s := d.Catalog.ByID(stream); s != nil && !s.Gone() && int(index) < len(s.Shards) {
+	if s := d.Catalog.ByID(stream); s != nil && !s.Deleted() && int(index) < len(s.Shards) {
 		return s.Shards[index], shard.Pending
 	}
-	return nil, shard.StreamGone
+	return nil, shard.StreamDeleted
 }
 
-func (d *directory) May(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool {
+func (d *directory) Authorize(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool {
 	if d.Config.AuthorizeForwarded(caller, of, r) {
 		return true
 	}

@@ -120,16 +120,16 @@ func TestCachesAndGroupsWorkAfterOnlyVoterSkippedOffsets(t *testing.T) {
 	tell(t, 1, func(w *world, b *books) {
 		m := w.machines[0]
 		put := func() record.Offset {
-			r := &shard.KeyedRequest{Op: shard.PutValue, Value: []byte("value")}
+			r := &shard.CacheRequest{Op: shard.PutValue, Value: []byte("value")}
 			if !m.process.ask(r) {
 				w.t.Fatalf("the put ended with %v", r.Outcome)
 			}
-			return r.Current
+			return r.CurrentVersion
 		}
 		poll := func() *shard.GroupRequest {
 			r := &shard.GroupRequest{Op: shard.GroupPoll, Group: "workers", MaxRecords: 1}
 			shards := []*shard.Shard{m.process.shard("long", 0)}
-			w.must(shard.AskGroupsOffCore(m.process.ctx, shards, []*shard.GroupRequest{r}))
+			w.must(shard.DoGroupsOffCore(m.process.ctx, shards, []*shard.GroupRequest{r}))
 			return r
 		}
 		lane := m.process.shard("cache", 0).Lane()

@@ -25,13 +25,13 @@ const (
 // runPlacement takes the steps of placement while this node leads the catalog's lane.
 func (n *Node) runPlacement() {
 	catalogShard := n.Catalog.ByID(0).Shards[0]
-	for catalogShard.Here() && placement.Next(n.View()) != nil {
+	for catalogShard.ServedLocally() && placement.Next(n.View()) != nil {
 		step, err := n.Execute(n.ctx, false, func(v *placement.View) (*placement.Step, error) { return placement.Next(v), nil })
 		if step == nil || err != nil {
 			return // the next news or the next second tries again
 		}
 	}
-	if v := n.View(); catalogShard.Here() && len(v.Unreachable) == 0 {
+	if v := n.View(); catalogShard.ServedLocally() && len(v.Unreachable) == 0 {
 		minRevision := v.Revision
 		for _, status := range v.Statuses {
 			minRevision = min(minRevision, status.Revision)

@@ -150,7 +150,7 @@ func (w *world) wait(most time.Duration) {
 // pick returns a machine, mostly the one that leads a lane with clients.
 func (w *world) pick() *machine {
 	for _, p := range w.running() {
-		if p.shard("long", 0).Here() && w.rng.IntN(2) == 0 {
+		if p.shard("long", 0).ServedLocally() && w.rng.IntN(2) == 0 {
 			return p.m
 		}
 	}

@@ -90,15 +90,15 @@ func (n *Node) reconcile() {
 	for _, h := range n.Hosts {
 		var placed []*placement.Lane
 		var lanes []*shard.Lane
-		var orders []shard.Order
+		var orders []shard.LaneDirective
 		for i := range v.Lanes {
 			if lane := n.Catalog.Lane(&v.Lanes[i]); lane.Host() == h {
 				o := n.laneOrder(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.NoLeadReason != "", silent)
-				o.Unfit = clock.wrong
+				o.MustNotServe = clock.wrong
 				placed, lanes, orders = append(placed, &v.Lanes[i]), append(lanes, lane), append(orders, o)
 			}
 		}
-		all, _ := h.SteerOffCore(lanes, orders, clock.suspect) // the loops outlive the node
+		all, _ := h.ReconcileOffCore(lanes, orders, clock.suspect) // the loops outlive the node
 		for i, status := range all {
 			if c := replicas[placed[i].ID]; c.id != 0 {
 				local.Replicas[placed[i].ID] = n.replicaStatus(placed[i], c, status)
@@ -191,15 +191,15 @@ const (
 )
 
 // laneOrder returns what a lane's host has to know.
-func (n *Node) laneOrder(v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID) (o shard.Order) {
+func (n *Node) laneOrder(v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID) (o shard.LaneDirective) {
 	if leader := v.Leader(lane); replicate.NodeOf(leader.ID) != n.Self {
 		o.Route = shard.Route{Node: replicate.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
 	}
-	o.Silent = slices.DeleteFunc(slices.Clone(silent), func(id NodeID) bool { return id == o.Route.Node })
+	o.Unreachable = slices.DeleteFunc(slices.Clone(silent), func(id NodeID) bool { return id == o.Route.Node })
 	if c.id == 0 {
 		return o
 	}
-	o.Members, o.Hopeless, o.Life = lane.Members(), c.unrecoverable, c.generation
+	o.Members, o.Unrecoverable, o.Generation = lane.Members(), c.unrecoverable, c.generation
 	local, votersWithSpace := v.Replica(lane, c.id), 0
 	for _, id := range local.Members.All() {
 		other := v.Replica(lane, id)
@@ -215,7 +215,7 @@ func (n *Node) laneOrder(v *placement.View, lane *placement.Lane, c localReplica
 	if local.Uncertain {
 		o.Retired = retiredReplicas(v, lane, slices.Concat(local.Members.All(), o.Members.Voters))
 	}
-	o.Crowded = len(o.DiskFull) > 0 && 2*votersWithSpace <= len(local.Members.Voters)
+	o.LowOnDisk = len(o.DiskFull) > 0 && 2*votersWithSpace <= len(local.Members.Voters)
 	o.Transferees = n.transferees(v, lane, mustNotLead || local.DiskFull || !local.InSync && !local.Serving)
 	return o
 }

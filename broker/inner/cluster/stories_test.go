@@ -34,7 +34,7 @@ func tell(t *testing.T, nodes int, story func(*world, *books)) {
 func (w *world) roles(stream string) (leader *machine, followers, others []*machine) {
 	for _, p := range w.running() {
 		switch s := p.shard(stream, 0); {
-		case s.Here():
+		case s.ServedLocally():
 			leader = p.m
 		case p.catalog.Layout().Lane(s.Lane()).ReplicaOn(p.m.id) != nil:
 			followers = append(followers, p.m)
@@ -106,7 +106,7 @@ func TestDefect1429(t *testing.T) {
 		w.create("wide", 12)
 		for _, p := range w.running() {
 			all := slices.Clone(p.shard("wide", 0).Stream().Shards)
-			if leads := 12 - len(slices.DeleteFunc(all, (*shard.Shard).Here)); leads != 4 {
+			if leads := 12 - len(slices.DeleteFunc(all, (*shard.Shard).ServedLocally)); leads != 4 {
 				w.t.Errorf("%s leads %d of 12 shards", p.m.name, leads)
 			}
 		}
@@ -163,7 +163,7 @@ func TestDefect1435(t *testing.T) {
 				w.t.Errorf("offset %d, forwarded %v", a.Base, a.Forwarded)
 			}
 			w.recreate("short")
-			if o := p.publish(old, one("late"))[0]; o != shard.StreamGone {
+			if o := p.publish(old, one("late"))[0]; o != shard.StreamDeleted {
 				w.t.Errorf("the deleted stream says %v", o)
 			}
 		}

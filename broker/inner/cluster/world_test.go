@@ -168,7 +168,7 @@ func (w *world) boot(m *machine) *process {
 		h := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, NowMicros: func() int64 {
 			return p.now().UnixMicro()
 		}})
-		loop.AddPoller(h.Lanes())
+		loop.AddPoller(h.LaneAgent())
 		loop.AddPoller(h)
 		p.hosts = append(p.hosts, h)
 	}
@@ -224,7 +224,7 @@ func (p *process) enter(first func()) {
 		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
 		RepairBytesPerSec: func() int64 { return cmp.Or(m.copyRate.Load(), 64<<20) },
 		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
-		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ *shard.KeyedRequest) bool {
+		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ *shard.CacheRequest) bool {
 			return string(caller) != "mallory"
 		},
 		Log: slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{ReplaceAttr: withoutTime})),

@@ -177,7 +177,7 @@ func keysOf(key string, isPrefix bool) part {
 // not judged again before the session's epoch moves.
 func (st *stream) find(need *rbac.Requirement, of part, tenant, namespace, name []byte) (*shard.Stream, *refusal) {
 	s := &st.scope
-	same := s.stream != nil && !s.stream.Gone() && bytes.Equal(name, s.name) && bytes.Equal(namespace, s.namespace) &&
+	same := s.stream != nil && !s.stream.Deleted() && bytes.Equal(name, s.name) && bytes.Equal(namespace, s.namespace) &&
 		bytes.Equal(tenant, s.tenant)
 	if same && s.rights&need.Actions == need.Actions && s.epoch == st.session.Load().Epoch() {
 		return s.stream, nil

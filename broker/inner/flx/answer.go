@@ -181,7 +181,7 @@ func (p *publish) outcome(client wire.Features) *refusal {
 		if p.Outcome == shard.SequenceReused && !client.Has(wire.FeatureSequenceReused) {
 			return nil // as older clients expect; nothing was appended
 		}
-		return numberRefusal(p.Outcome, p.ProducerID, p.Sequence, p.Expected)
+		return numberRefusal(p.Outcome, p.ProducerID, p.Sequence, p.ExpectedSequence)
 	case shard.OffsetMismatch:
 		return outOfOrder(wire.RefusalReason{Kind: wire.RefusalOffsetMismatch, Tail: p.Base},
 			"the shard's next offset is %d, not %d; nothing was appended", p.Base, p.Commit.Expected)
@@ -220,7 +220,7 @@ func numberRefusal(o shard.Outcome, producer, sequence, expected uint64) *refusa
 // logRefusal says why the log of a stream or a cache has not taken a change.
 func logRefusal(o shard.Outcome, s *shard.Shard) *refusal {
 	switch o {
-	case shard.StreamGone:
+	case shard.StreamDeleted:
 		config := &s.Stream().Config
 		return notFound(config.Kind.Noun(), config.Tenant, config.Namespace, config.Name)
 	case shard.DiskFull:
@@ -229,7 +229,7 @@ func logRefusal(o shard.Outcome, s *shard.Shard) *refusal {
 			message:          "the broker's disk is full: nothing was appended; free space on it or delete records, and it goes on by itself",
 			retryAfterMillis: diskFullRetryMillis,
 		}
-	case shard.KeysFull:
+	case shard.KeyMemoryFull:
 		return &refusal{
 			code: wire.CodeOverloaded,
 			message: "keys take all the memory that they may have, and this one is new; delete some or let them expire, " +

@@ -17,7 +17,7 @@ import (
 // arrives and answered when it is done, also before an earlier one that waits for the disk.
 //
 //	reader            rights, bounds, shard; those of one read cross to the loop together
-//	owner's loop      replicate.Shard.AskKeyed, which calls cacheAsk.OnAnswered
+//	owner's loop      replicate.Shard.SubmitCache, which calls cacheAsk.OnAnswered
 //	session's loop    the answer leaves with what the pass writes
 //	a goroutine       for a value above smallValue: waits for memory, asks again, and encodes the answer
 //
@@ -33,7 +33,7 @@ const smallKey = 512
 
 // A cacheAsk is a request to a cache on its way. Whoever runs it owns it.
 type cacheAsk struct {
-	shard.KeyedRequest
+	shard.CacheRequest
 	stream  *stream
 	request wire.Message // whose names the answer repeats
 	id      uint64
@@ -56,7 +56,7 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 	if a == nil {
 		a = new(cacheAsk)
 	}
-	a.stream, a.request, a.hasID, a.Done, a.MaxResult, a.Caller = st, m, true, a, smallValue, st.caller
+	a.stream, a.request, a.hasID, a.Done, a.MaxResultBytes, a.Caller = st, m, true, a, smallValue, st.caller
 	var key *wire.CacheKey
 	var ttl uint64
 	var expires bool
@@ -69,13 +69,13 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 		a.Op, key, a.id, a.hasID = shard.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
 		a.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 	case *wire.CachePutIf:
-		a.Op, key, a.id, a.If, a.Version = shard.PutValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
+		a.Op, key, a.id, a.Condition, a.Version = shard.PutValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
 		a.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 		if m.Absent {
-			a.If = shard.IfAbsent
+			a.Condition = shard.IfAbsent
 		}
 	case *wire.CacheDeleteIf:
-		a.Op, key, a.id, a.If, a.Version = shard.DeleteValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
+		a.Op, key, a.id, a.Condition, a.Version = shard.DeleteValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
 	case *wire.CounterGet:
 		a.Op, key, a.id = shard.GetCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterAdd:
@@ -172,14 +172,14 @@ func (a *cacheAsk) Run(l *core.Loop) {
 		case a.Shard.Owner() != l.ID():
 			l.Send(a.Shard.Owner(), a)
 		default:
-			a.Shard.AskKeyed(l, &a.KeyedRequest)
+			a.Shard.SubmitCache(l, &a.CacheRequest)
 		}
 		a = next
 	}
 }
 
-// OnAnswered implements replicate.KeyedCompleter.
-func (a *cacheAsk) OnAnswered(l *core.Loop, _ *shard.KeyedRequest) {
+// OnCacheResponse implements replicate.KeyedCompleter.
+func (a *cacheAsk) OnCacheResponse(l *core.Loop, _ *shard.CacheRequest) {
 	if _, ok := a.request.(*wire.StateGet); ok {
 		a.asOf = a.Shard.Stats().Committed
 	}
@@ -203,7 +203,7 @@ func (a *cacheAsk) deliver(l *core.Loop) {
 		a.release()
 		return
 	}
-	if a.refused == nil && a.Outcome == shard.TooLarge && a.Size > a.MaxResult && !st.answers.broken {
+	if a.refused == nil && a.Outcome == shard.TooLarge && a.ValueBytes > a.MaxResultBytes && !st.answers.broken {
 		a.done, a.again = false, make(chan struct{}, 1)
 		st.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the answer
 		return
@@ -243,15 +243,15 @@ func (a *cacheAsk) fetch() {
 	limit := server.limits.Load().AckWait
 	late := time.NewTimer(limit)
 	defer late.Stop()
-	for size := 0; a.Outcome == shard.TooLarge && a.Size > size; {
+	for size := 0; a.Outcome == shard.TooLarge && a.ValueBytes > size; {
 		server.pages.Release(held)
-		size = a.Size
+		size = a.ValueBytes
 		held = 3 * int64(size) // as read and, with a third more, as JSON
 		err := server.pages.Reserve(gone, held)
 		if err != nil {
 			held = 0
 		} else {
-			a.MaxResult = size
+			a.MaxResultBytes = size
 			err = st.conn.postTo(a.Shard.Owner(), a)
 		}
 		if err != nil {
@@ -303,7 +303,7 @@ func (a *cacheAsk) answer() wire.Message {
 	case *wire.CacheGet:
 		return &wire.CacheValue{
 			CacheKey: m.CacheKey, Value: a.Result, HasValue: a.Found, RequestID: a.id, HasRequestID: a.hasID,
-			Version: a.Current, HasVersion: a.Found && a.stream.features.Has(wire.FeatureCacheConditional),
+			Version: a.CurrentVersion, HasVersion: a.Found && a.stream.features.Has(wire.FeatureCacheConditional),
 		}
 	case *wire.CacheDelete:
 		return &wire.CacheValue{
@@ -311,23 +311,23 @@ func (a *cacheAsk) answer() wire.Message {
 		}
 	case *wire.StateGet:
 		return &wire.StateValue{
-			Value: a.Result, HasValue: a.Found, Version: a.Current, HasVersion: a.Found, AsOf: a.asOf - 1, HasAsOf: a.asOf > 0,
+			Value: a.Result, HasValue: a.Found, Version: a.CurrentVersion, HasVersion: a.Found, AsOf: a.asOf - 1, HasAsOf: a.asOf > 0,
 			RequestID: a.id,
 		}
 	case *wire.CounterGet, *wire.CounterAdd:
-		return &wire.CounterValue{Value: a.Sum, HasValue: a.Found || a.Applied, RequestID: a.id}
+		return &wire.CounterValue{Value: a.Counter, HasValue: a.Found || a.Applied, RequestID: a.id}
 	}
 	there := a.Found // as it was; a put has made it so, a delete has ended it
 	if a.Applied {
 		there = a.Op == shard.PutValue
 	}
-	return &wire.CacheConditionResult{Applied: a.Applied, Version: a.Current, HasVersion: there, RequestID: a.id}
+	return &wire.CacheConditionResult{Applied: a.Applied, Version: a.CurrentVersion, HasVersion: there, RequestID: a.id}
 }
 
 // outcome says why the shard has not done what was asked; nil when it has.
 func (a *cacheAsk) outcome() *refusal {
 	switch a.Outcome {
-	case shard.Answered:
+	case shard.Succeeded:
 		return nil
 	case shard.Overloaded:
 		return &refusal{
@@ -335,7 +335,7 @@ func (a *cacheAsk) outcome() *refusal {
 			message: "the log of this shard is busy; nothing was changed, try again",
 			reason:  wire.ReasonPublishQueueFull,
 		}
-	case shard.Doubtful:
+	case shard.PossiblyStale:
 		return &refusal{
 			code: wire.CodeStorage, retry: wire.RetryFatal,
 			message: fmt.Sprintf("%s has lost changes to damage on its disk, perhaps to this key, which has not been "+
@@ -343,10 +343,10 @@ func (a *cacheAsk) outcome() *refusal {
 		}
 	case shard.TooLarge:
 		return invalid("the value has %d bytes, more than the log takes at once", len(a.Value))
-	case shard.SumOverflow:
+	case shard.CounterOverflow:
 		return invalid("%d more would take the counter out of the range of 64 bits; it is as it was", a.Delta)
 	}
-	if refused := numberRefusal(a.Outcome, a.ProducerID, a.Sequence, a.Expected); refused != nil {
+	if refused := numberRefusal(a.Outcome, a.ProducerID, a.Sequence, a.ExpectedSequence); refused != nil {
 		return refused
 	}
 	return logRefusal(a.Outcome, a.Shard)

@@ -49,7 +49,7 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 	}
 	server.counts.subscribes.Add(1)
 	answer := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Base + sub.watch.Resume,
-		Resnapshot: sub.watch.Resnapshot, RetainedCount: sub.watch.Values, HasRetainedCount: m.Retained}
+		Resnapshot: sub.watch.Resnapshot, RetainedCount: sub.watch.InitialValues, HasRetainedCount: m.Retained}
 	if st.features.Has(wire.FeatureIncarnations) {
 		answer.Shards = sh.Stream().Config.Shards
 	}
@@ -123,7 +123,7 @@ func (sub *subscription) startWatch() error {
 
 // writeFirst writes what comes before the changes in the queue. finished says that the watch has ended there.
 func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err error) {
-	failed := sub.watch.FirstOffCore(func(events []byte) error {
+	failed := sub.watch.InitialEventsOffCore(func(events []byte) error {
 		if err = ctx.Err(); err != nil {
 			return err
 		}

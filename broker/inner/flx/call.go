@@ -292,7 +292,7 @@ func (r *responder) join(l *core.Loop) {
 	config := &r.shard.Stream().Config
 	s, _ := r.shard.Attached.(*service)
 	switch {
-	case r.shard.Stream().Gone() || !r.shard.Here():
+	case r.shard.Stream().Deleted() || !r.shard.ServedLocally():
 		r.evict(l)
 		return
 	case s == nil:
@@ -341,8 +341,8 @@ func (r *responder) end(l *core.Loop) {
 	}
 }
 
-// OnGone implements replicate.Attachment.
-func (s *service) OnGone(l *core.Loop) {
+// OnDetached implements replicate.Attachment.
+func (s *service) OnDetached(l *core.Loop) {
 	for _, r := range s.responders {
 		r.evict(l)
 	}
@@ -351,8 +351,8 @@ func (s *service) OnGone(l *core.Loop) {
 // evict has a responder leave whose stream is deleted, or served by another broker.
 func (r *responder) evict(l *core.Loop) {
 	why := shard.NotLeader
-	if r.shard.Stream().Gone() {
-		why = shard.StreamGone
+	if r.shard.Stream().Deleted() {
+		why = shard.StreamDeleted
 	}
 	r.leave(l, logRefusal(why, r.shard))
 }

@@ -91,10 +91,10 @@ const maxOwners = 1024
 
 // here refuses what is not forwarded, unless this broker serves the shard. It waits while nobody does.
 func (st *stream) here(sh *shard.Shard) *refusal {
-	if sh.Here() {
+	if sh.ServedLocally() {
 		return nil
 	}
-	switch node, err := sh.AwaitOffCore(st.conn.session.Context()); {
+	switch node, err := sh.AwaitLeaderOffCore(st.conn.session.Context()); {
 	case err != nil:
 		return logRefusal(shard.NoLeader, sh)
 	case node != 0:
@@ -141,7 +141,7 @@ func (st *stream) refusalMessage(r *refusal, id uint64) wire.Message {
 
 // finishMoved ends the events of a shard that another broker serves now.
 func (sub *subscription) finishMoved() {
-	_, _ = sub.shard.AwaitOffCore(sub.events.Context()) // else the client asks
+	_, _ = sub.shard.AwaitLeaderOffCore(sub.events.Context()) // else the client asks
 	if !sub.client.features.Has(wire.FeatureShardMoved) {
 		sub.close(sub.client.errorFor(logRefusal(shard.NotLeader, sub.shard)))
 		return
@@ -161,7 +161,7 @@ var keyedNeeds = [...]string{
 }
 
 // MayForwarded authorizes a request that another broker has forwarded; see replicate.Directory.
-func (s *Server) MayForwarded(caller []byte, of *shard.Stream, r *shard.KeyedRequest) bool {
+func (s *Server) MayForwarded(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool {
 	grants, err := s.config.Sessions.GrantsOf(caller)
 	switch {
 	case err != nil || grants.Tenant != of.Config.Tenant:

@@ -157,14 +157,14 @@ func (w *shardWait) wait(l *core.Loop, others bool) {
 	c := w.consumer
 	w.GroupRequest = shard.GroupRequest{
 		Op: shard.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: others, Done: w, Relay: true,
-		Existing: true,
+		MustExist: true,
 	}
 	w.told, w.others, w.passed = false, others, false
 	l.Send(w.shard.Owner(), w)
 }
 
-// OnGroup implements replicate.GroupCompleter.
-func (w *shardWait) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
+// OnGroupResponse implements replicate.GroupCompleter.
+func (w *shardWait) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
 	w.told = true
 	l.Send(w.consumer.stream.conn.core, w)
 }
@@ -174,9 +174,9 @@ func (w *shardWait) Run(l *core.Loop) {
 	c := w.consumer
 	switch {
 	case !w.told:
-		w.shard.AskGroup(l, &w.GroupRequest)
+		w.shard.SubmitGroup(l, &w.GroupRequest)
 	case c.over:
-	case w.Outcome != shard.Answered:
+	case w.Outcome != shard.Succeeded:
 		c.fail(groupRefusal(w.shard, &w.GroupRequest))
 	default:
 		c.ready = append(c.ready, w)
@@ -186,7 +186,7 @@ func (w *shardWait) Run(l *core.Loop) {
 
 // end has the wait end, or others get what the consumer was told of.
 func (w *shardWait) end(l *core.Loop) {
-	l.Send(w.shard.Owner(), core.Func(func(l *core.Loop) { w.shard.EndPoll(l, &w.GroupRequest) }))
+	l.Send(w.shard.Owner(), core.Func(func(l *core.Loop) { w.shard.CancelPoll(l, &w.GroupRequest) }))
 }
 
 // next claims records, if there are some and the client may hold more.
@@ -217,11 +217,11 @@ func (c *consumer) next(l *core.Loop) {
 		a.wait, a.busy, a.done = w, true, false
 		a.GroupRequest = shard.GroupRequest{
 			Op: shard.GroupPoll, Group: c.group, Member: c.member, Busy: holds > 0, Delay: c.visibility,
-			MaxRecords: min(c.most-holds, max(w.Share, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0], Done: a,
-			Relay: true, Prefetch: true, Existing: true,
+			MaxRecords: min(c.most-holds, max(w.Offered, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0], Done: a,
+			Relay: true, Prefetch: true, MustExist: true,
 		}
 		if !w.passed {
-			a.Share = w.Share
+			a.Offered = w.Offered
 		}
 		l.Send(w.shard.Owner(), a)
 	}
@@ -238,8 +238,8 @@ type groupClaim struct {
 	bytes   uint64 // of the records that append has encoded and arrived has not counted yet
 }
 
-// OnGroup implements replicate.GroupCompleter.
-func (a *groupClaim) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
+// OnGroupResponse implements replicate.GroupCompleter.
+func (a *groupClaim) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
 	a.done = true
 	l.Send(a.wait.consumer.stream.conn.core, a)
 }
@@ -250,22 +250,22 @@ func (a *groupClaim) Run(l *core.Loop) {
 	out := &c.stream.answers
 	switch {
 	case !a.done:
-		a.wait.shard.AskGroup(l, &a.GroupRequest)
+		a.wait.shard.SubmitGroup(l, &a.GroupRequest)
 		return
-	case a.Outcome != shard.Answered:
+	case a.Outcome != shard.Succeeded:
 		c.fail(groupRefusal(a.wait.shard, &a.GroupRequest))
 	case len(a.Claims) == 0:
 	case c.over || out.over || out.broken:
 		a.Return(l)
 	default:
 		size := 0
-		if !a.Cold {
-			a.records = a.HeldRecords(a.records[:0])
+		if !a.NeedsRead {
+			a.records = a.RecordsInMemory(a.records[:0])
 			for i := range a.records {
 				size += len(a.records[i].Payload)
 			}
 		}
-		if a.Cold || size > 2*consumerBytes {
+		if a.NeedsRead || size > 2*consumerBytes {
 			c.stream.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the consumer to leave
 			return
 		}
@@ -285,7 +285,7 @@ func (a *groupClaim) arrived(l *core.Loop, n int) {
 	c.sentBytes += a.bytes
 	a.bytes = 0
 	most := c.shards[0].GroupLimits().MaxAttempts
-	c.apart = c.apart || a.Come || n == 1 && a.Claims[0].Attempts > 1 && int(a.Claims[0].Attempts) >= most
+	c.apart = c.apart || a.SoloReserved || n == 1 && a.Claims[0].Attempts > 1 && int(a.Claims[0].Attempts) >= most
 	if n > 0 {
 		c.stream.conn.ingress.settle(c.stream)
 		if len(c.stream.answers.encoded) > consumerBytes {
@@ -296,7 +296,7 @@ func (a *groupClaim) arrived(l *core.Loop, n int) {
 		c.leave(l)
 		return
 	}
-	a.wait.wait(l, a.Alone)
+	a.wait.wait(l, a.SoloPending)
 	c.next(l)
 }
 
@@ -311,7 +311,7 @@ func (a *groupClaim) append(dst []byte, records []shard.GroupRecord) []byte {
 				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == a.FirstNew {
 				break
 			}
-			a.timed = wire.AppendTimedRecord(a.timed, uint64(max(r.Micros, 0)), r.Payload)
+			a.timed = wire.AppendTimedRecord(a.timed, uint64(max(r.AppendMicros, 0)), r.Payload)
 		}
 		e := wire.Events{
 			Flags: wire.EventsHeadFlags | wire.FlagEventTimestamps | wire.FlagEventPublisher,
@@ -340,7 +340,7 @@ func (a *groupClaim) fetch() {
 	held := st.conn.server.beginFetch(st.send.Context(), 2*consumerBytes)
 	records, err := a.RecordsOffCore(a.records[:0], consumerBytes, record.LengthPrefixBytes)
 	if len(records) == 1 && len(records[0].Payload) > maxRecordBytes {
-		a.RefuseOffCore(&records[0])
+		a.RejectOversizedOffCore(&records[0])
 		records = nil
 	}
 	frames := a.append(nil, records)
@@ -405,17 +405,17 @@ func (c *consumer) leave(l *core.Loop) {
 func (c *consumer) askShards(l *core.Loop, op shard.GroupOp, member uint32, done shard.GroupCompleter) {
 	for _, sh := range c.shards {
 		r := &shard.GroupRequest{Op: op, Group: c.group, Member: member, Done: done, Relay: true}
-		l.Send(sh.Owner(), core.Func(func(l *core.Loop) { sh.AskGroup(l, r) }))
+		l.Send(sh.Owner(), core.Func(func(l *core.Loop) { sh.SubmitGroup(l, r) }))
 	}
 }
 
 // ignoreResponse completes a request whose failure only delays a redelivery.
 type ignoreResponse struct{}
 
-func (ignoreResponse) OnGroup(*core.Loop, *shard.GroupRequest) {}
+func (ignoreResponse) OnGroupResponse(*core.Loop, *shard.GroupRequest) {}
 
-// OnGroup implements replicate.GroupCompleter for leave.
-func (c *consumer) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
+// OnGroupResponse implements replicate.GroupCompleter for leave.
+func (c *consumer) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
 	l.Send(c.stream.conn.core, core.Func(func(*core.Loop) {
 		if c.leaving--; c.leaving == 0 {
 			c.left()
@@ -454,7 +454,7 @@ type settlePart struct {
 }
 
 var settleOps = [...]shard.GroupOp{
-	wire.SettleAck: shard.GroupAck, wire.SettleNack: shard.GroupNack, wire.SettleDeadLetter: shard.GroupBury,
+	wire.SettleAck: shard.GroupAck, wire.SettleNack: shard.GroupNack, wire.SettleDeadLetter: shard.GroupDeadLetter,
 	wire.SettleExtend: shard.GroupExtend, wire.SettleStart: shard.GroupStart,
 	wire.SettleRelease: shard.GroupRelease,
 }
@@ -579,7 +579,7 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 		return p
 	}
 	to := m.From + record.Offset(m.Records)
-	if op == shard.GroupBury {
+	if op == shard.GroupDeadLetter {
 		p := part(op)
 		p.Offset, p.Delivery, p.frames = m.From, m.Delivery, []int{frame}
 		p.Resent = m.Resent
@@ -595,7 +595,7 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 		p = part(shard.GroupSettle)
 	}
 	p.frames = append(p.frames, frame)
-	p.Settles = append(p.Settles, shard.GroupSettlement{
+	p.Settlements = append(p.Settlements, shard.GroupSettlement{
 		Op: op, Member: c.member, Delivery: m.Delivery, From: m.From, To: to, Delay: millis(uint64(m.DelayMillis)),
 		Resent: m.Resent,
 	})
@@ -621,16 +621,16 @@ func (s *settleRun) Run(l *core.Loop) {
 // Run does with the part what is next where it has arrived.
 func (p *settlePart) Run(l *core.Loop) {
 	if !p.done {
-		p.shard.AskGroup(l, &p.GroupRequest)
+		p.shard.SubmitGroup(l, &p.GroupRequest)
 		return
 	}
 	s := p.settling
 	for i, frame := range p.frames {
 		r := &p.GroupRequest
-		if r.Outcome == shard.Answered && p.Op == shard.GroupSettle {
-			r = p.Settles[i].Refused
+		if r.Outcome == shard.Succeeded && p.Op == shard.GroupSettle {
+			r = p.Settlements[i].Rejected
 		}
-		if r == nil || r.Outcome == shard.Answered {
+		if r == nil || r.Outcome == shard.Succeeded {
 			continue
 		}
 		// A stale claim means that the other records are settled, so any other failure replaces it.
@@ -643,8 +643,8 @@ func (p *settlePart) Run(l *core.Loop) {
 	s.consumer.leave(l)
 }
 
-// OnGroup implements replicate.GroupCompleter.
-func (p *settlePart) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
+// OnGroupResponse implements replicate.GroupCompleter.
+func (p *settlePart) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
 	p.done = true
 	if session := p.settling.consumer.stream.conn.core; session != l.ID() {
 		l.Send(session, p)

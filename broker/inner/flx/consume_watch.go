@@ -22,16 +22,16 @@ func (r *shardRequest) send(l *core.Loop) {
 	r.Group = r.consumer.group
 	r.Relay = true
 	r.Done = r
-	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.AskGroup(l, &r.GroupRequest) }))
+	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, &r.GroupRequest) }))
 }
 
-// OnGroup implements replicate.GroupCompleter.
-func (r *shardRequest) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
+// OnGroupResponse implements replicate.GroupCompleter.
+func (r *shardRequest) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
 	c := r.consumer
 	l.Send(c.stream.conn.core, core.Func(func(l *core.Loop) {
 		switch {
 		case c.over:
-		case r.Outcome != shard.Answered:
+		case r.Outcome != shard.Succeeded:
 			c.fail(groupRefusal(r.shard, &r.GroupRequest))
 		default:
 			r.handle(l)
@@ -41,7 +41,7 @@ func (r *shardRequest) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
 
 // end ends the request if it is waiting.
 func (r *shardRequest) end(l *core.Loop) {
-	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.EndPoll(l, &r.GroupRequest) }))
+	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.CancelPoll(l, &r.GroupRequest) }))
 }
 
 // createGroup creates the group in every shard that does not have it, and then attaches c.
@@ -76,7 +76,7 @@ func (c *consumer) attach(l *core.Loop) {
 func (c *consumer) watch(l *core.Loop, sh *shard.Shard, known uint64) {
 	r := &shardRequest{consumer: c, shard: sh}
 	r.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupWatch, Wait: true, Existing: true, RevokedBelow: known,
+		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelow: known,
 	}
 	r.handle = func(l *core.Loop) {
 		if r.RevokedBelow > known {

@@ -21,7 +21,7 @@ import (
 //
 //	reader            rights, bounds, shard
 //	session's loop    a poll that may wait gets its timer
-//	owner's loop      replicate.Shard.AskGroup, which calls groupAsk.OnGroup
+//	owner's loop      replicate.Shard.SubmitGroup, which calls groupAsk.OnGroup
 //	session's loop    the answer leaves with what the pass writes
 //	a goroutine       for records of more than smallPoll bytes, or in the log: reads them, and writes the answer while it
 //	                  is made, if the stream has no other one to write
@@ -60,10 +60,10 @@ type groupAsk struct {
 var groupOps = map[string]shard.GroupOp{
 	wire.TypeGroupAck:         shard.GroupAck,
 	wire.TypeGroupNack:        shard.GroupNack,
-	wire.TypeGroupDeadLetter:  shard.GroupBury,
+	wire.TypeGroupDeadLetter:  shard.GroupDeadLetter,
 	wire.TypeGroupDiscard:     shard.GroupDiscard,
 	wire.TypeGroupRedrive:     shard.GroupRedrive,
-	wire.TypeGroupDeadLetters: shard.GroupDeadLetters,
+	wire.TypeGroupDeadLetters: shard.GroupListDeadLetters,
 	wire.TypeGroupDescribe:    shard.GroupDescribe,
 	wire.TypeGroupDelete:      shard.GroupDelete,
 }
@@ -186,13 +186,13 @@ func (a *groupAsk) Run(l *core.Loop) {
 	case a.shard.Owner() != l.ID():
 		l.Send(a.shard.Owner(), a)
 	default:
-		a.shard.AskGroup(l, &a.GroupRequest)
+		a.shard.SubmitGroup(l, &a.GroupRequest)
 	}
 }
 
 // end has a poll answered that waits.
 func (a *groupAsk) end(l *core.Loop) {
-	l.Send(a.shard.Owner(), core.Func(func(l *core.Loop) { a.shard.EndPoll(l, &a.GroupRequest) }))
+	l.Send(a.shard.Owner(), core.Func(func(l *core.Loop) { a.shard.CancelPoll(l, &a.GroupRequest) }))
 }
 
 // endPolls ends the polls of the stream that wait.
@@ -202,8 +202,8 @@ func (st *stream) endPolls(l *core.Loop) {
 	}
 }
 
-// OnGroup implements replicate.GroupCompleter.
-func (a *groupAsk) OnGroup(l *core.Loop, _ *shard.GroupRequest) {
+// OnGroupResponse implements replicate.GroupCompleter.
+func (a *groupAsk) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
 	a.done = true
 	if session := a.stream.conn.core; session != l.ID() {
 		l.Send(session, a)
@@ -233,16 +233,16 @@ func (a *groupAsk) deliver(l *core.Loop) {
 	}
 	out := &st.answers
 	held := int64(0)
-	if len(a.Letters) > smallLetterList {
-		held = int64(len(a.Letters) * listedLetterBytes)
+	if len(a.DeadLetters) > smallLetterList {
+		held = int64(len(a.DeadLetters) * listedLetterBytes)
 		if !st.conn.server.pages.Try(held) {
 			held = 0
 			a.refused = refusef(wire.CodeOverloaded,
-				"group %s: no memory to list %d dead letters now; try again", a.Group, len(a.Letters))
+				"group %s: no memory to list %d dead letters now; try again", a.Group, len(a.DeadLetters))
 		}
 	}
 	switch {
-	case len(a.Claims) == 0 || a.Outcome != shard.Answered:
+	case len(a.Claims) == 0 || a.Outcome != shard.Succeeded:
 		a.Release()
 		out.encoded = wire.AppendMessage(out.encoded, a.answer())
 	case out.over || out.broken:
@@ -251,7 +251,7 @@ func (a *groupAsk) deliver(l *core.Loop) {
 		st.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the answer
 		return
 	default:
-		out.encoded = wire.AppendMessage(out.encoded, a.shown(a.HeldRecords(nil)))
+		out.encoded = wire.AppendMessage(out.encoded, a.shown(a.RecordsInMemory(nil)))
 		a.Release()
 	}
 	st.delivered(held)
@@ -259,11 +259,11 @@ func (a *groupAsk) deliver(l *core.Loop) {
 
 // answer is the message that answers the request when it brings no records.
 func (a *groupAsk) answer() wire.Message {
-	if a.mustExist && a.Outcome == shard.Answered && !a.Applied {
-		a.Outcome = shard.NoDeadLetter
+	if a.mustExist && a.Outcome == shard.Succeeded && !a.Applied {
+		a.Outcome = shard.DeadLetterNotFound
 	}
 	moved := a.Op == shard.GroupPoll && a.Outcome == shard.NotLeader // while it waited: the next one is redirected
-	if a.refused == nil && a.Outcome != shard.Answered && !moved {
+	if a.refused == nil && a.Outcome != shard.Succeeded && !moved {
 		a.refused = groupRefusal(a.shard, &a.GroupRequest)
 	}
 	if a.refused != nil {
@@ -273,18 +273,18 @@ func (a *groupAsk) answer() wire.Message {
 	case shard.GroupPoll:
 		return &wire.GroupRecords{RequestID: a.id}
 	case shard.GroupExtend:
-		return &wire.GroupExtended{VisibleMillis: uint64(a.Granted.Milliseconds()), RequestID: a.id}
+		return &wire.GroupExtended{VisibleMillis: uint64(a.GrantedDelay.Milliseconds()), RequestID: a.id}
 	case shard.GroupSeek:
-		position := &wire.GroupPosition{Offset: a.At, Moved: a.Applied, RequestID: a.id}
+		position := &wire.GroupPosition{Offset: a.Position, Moved: a.Applied, RequestID: a.id}
 		if a.stream.features.Has(wire.FeatureConsumers) {
 			position.RevokedBelow = a.RevokedBelow
 		}
 		return position
 	case shard.GroupDelete:
 		return &wire.GroupDeleted{Existed: a.Applied, RequestID: a.id}
-	case shard.GroupDeadLetters:
-		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(a.Letters)), RequestID: a.id}
-		for i, letter := range a.Letters {
+	case shard.GroupListDeadLetters:
+		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(a.DeadLetters)), RequestID: a.id}
+		for i, letter := range a.DeadLetters {
 			list.Offsets[i] = letter.Offset
 		}
 		if a.stream.features.Has(wire.FeatureIncarnations) {
@@ -294,7 +294,7 @@ func (a *groupAsk) answer() wire.Message {
 	case shard.GroupDescribe:
 		i := &a.Info
 		return &wire.GroupInfo{
-			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight, Owed: i.Owed,
+			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight, Owed: i.AwaitingRedelivery,
 			DeadLetters: i.DeadLetters, RequestID: a.id,
 		}
 	}
@@ -316,7 +316,7 @@ func (a *groupAsk) shown(records []shard.GroupRecord) *wire.GroupRecords {
 			to.Publisher = r.Publisher
 		}
 		if features.Has(wire.FeatureRecordTimestamps) {
-			to.TimestampMicros = uint64(max(r.Micros, 0))
+			to.TimestampMicros = uint64(max(r.AppendMicros, 0))
 		}
 	}
 	return answer
@@ -324,18 +324,18 @@ func (a *groupAsk) shown(records []shard.GroupRecord) *wire.GroupRecords {
 
 // isSmall reports that a loop may encode the answer to a poll.
 func (a *groupAsk) isSmall() bool {
-	bytes := a.Bytes
+	bytes := a.MemoryBytes
 	for _, run := range a.Claims {
 		bytes += int(run.To-run.From) * pageRecordBytes
 	}
-	return !a.Cold && bytes <= min(smallPoll, a.stream.conn.server.limits.Load().FrameBytes/2)
+	return !a.NeedsRead && bytes <= min(smallPoll, a.stream.conn.server.limits.Load().FrameBytes/2)
 }
 
 // fetch answers a poll whose records are many, large or in the log.
 func (a *groupAsk) fetch() {
 	st, server := a.stream, a.stream.conn.server
 	held, most := int64(0), server.limits.Load().FrameBytes
-	if a.Cold {
+	if a.NeedsRead {
 		held = server.beginFetch(st.send.Context(), pageMakeBytes/2)
 	}
 	records, err := a.RecordsOffCore(nil, min(shard.MaxReadBytes, most/4*3), pageRecordBytes)
@@ -343,7 +343,7 @@ func (a *groupAsk) fetch() {
 	for i := range records {
 		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + pageRecordBytes)
 	}
-	if a.Cold {
+	if a.NeedsRead {
 		server.endFetch(held, 2*size) // as read and as encoded
 		held = 2 * size
 	}
@@ -353,7 +353,7 @@ func (a *groupAsk) fetch() {
 	records = slices.DeleteFunc(records, func(r shard.GroupRecord) bool {
 		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+pageRecordBytes > most
 		if tooLarge {
-			a.RefuseOffCore(&r)
+			a.RejectOversizedOffCore(&r)
 		}
 		return tooLarge
 	})
@@ -375,12 +375,12 @@ func (a *groupAsk) fetch() {
 		a.refused = unreadableLog(err)
 		message = a.answer()
 	}
-	if !a.Cold { // until here the records were shared with the ring
+	if !a.NeedsRead { // until here the records were shared with the ring
 		held = server.beginFetch(st.send.Context(), size)
 	}
 	frame := wire.AppendMessage(nil, message)
 	a.Release()
-	if a.Cold {
+	if a.NeedsRead {
 		server.pages.Take(int64(len(frame)))
 		server.pages.Release(held)
 	} else {
@@ -432,26 +432,26 @@ func groupRefusal(sh *shard.Shard, r *shard.GroupRequest) *refusal {
 			message: fmt.Sprintf("group %s, %s: ", r.Group, name) + fmt.Sprintf(format, args...)}
 	}
 	switch r.Outcome {
-	case shard.OffsetOutside:
+	case shard.OffsetOutOfRange:
 		offset := r.Offset
 		if r.Op == shard.GroupSeek {
 			offset = r.Start.Offset
 		}
 		return refuse(wire.CodeInvalidRequest, 0, "offset %d is outside of the log, which has offsets from %d to below %d",
 			offset, r.Oldest, r.Tail)
-	case shard.NotHandedOut:
+	case shard.NotDelivered:
 		return refuse(wire.CodeStaleClaim, 0, "offset %d was not handed out; the group goes on at %d: poll it first",
-			r.Offset, r.At)
+			r.Offset, r.Position)
 	case shard.StaleClaim:
 		return refuse(wire.CodeStaleClaim, wire.RetryFatal,
 			"delivery %d of offset %d is no longer current: the record was finished, returned or redelivered",
 			cmp.Or(r.Delivery, uint64(r.Attempts)), r.Offset)
-	case shard.GroupGone:
+	case shard.GroupNotFound:
 		refused := refuse(wire.CodeNotFound, wire.RetryFatal,
 			"the group was deleted; create it again, or start a new consumer to read from the oldest record")
 		refused.reason = wire.ReasonGroupDeleted
 		return refused
-	case shard.NoDeadLetter:
+	case shard.DeadLetterNotFound:
 		return refuse(wire.CodeInvalidRequest, 0, "offset %d is no dead letter; list them first", r.Offset)
 	case shard.TooManyGroups:
 		if r.CoreLimit > 0 {
@@ -460,8 +460,8 @@ func groupRefusal(sh *shard.Shard, r *shard.GroupRequest) *refusal {
 					"delete unused groups of any stream, or raise group_max_per_core", r.CoreLimit)
 		}
 		return refuse(wire.CodeLimitExceeded, 0, "the shard has %d groups, as many as it may; delete some",
-			sh.GroupLimits().Groups)
-	case shard.LettersFull:
+			sh.GroupLimits().MaxPerShard)
+	case shard.DeadLettersFull:
 		return refuse(wire.CodeLimitExceeded, 0, "its dead letters have %d bytes, as many as they may; discard or redrive some",
 			sh.GroupLimits().DeadLetterBytes)
 	case shard.Overloaded:

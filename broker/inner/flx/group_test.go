@@ -207,7 +207,7 @@ func TestGroupBadInput(t *testing.T) {
 
 // TestGroupsAreBounded makes as many groups as a shard may have.
 func TestGroupsAreBounded(t *testing.T) {
-	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{Groups: 2}})
+	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{MaxPerShard: 2}})
 	p.publish("a")
 	for _, name := range []string{"a", "b", "c"} {
 		request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
@@ -437,7 +437,7 @@ func TestAckOfAnOffsetOfADeletedStreamIsStale(t *testing.T) {
 }
 
 func TestCoreGroupLimitNamesItsSetting(t *testing.T) {
-	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{CoreGroups: 1}})
+	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{MaxPerCore: 1}})
 	p.publish("a")
 	request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
 	p.records(p.request(request))

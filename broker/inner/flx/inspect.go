@@ -119,7 +119,7 @@ func (s *Server) Subscriptions(ctx context.Context, q SubscriptionQuery) (page [
 	for i := range page {
 		sub := &page[i]
 		if sub.LagRecords > 0 && sub.Micros == 0 && ctx.Err() == nil {
-			sub.Micros = subs[i].shard.MicrosOffCore(sub.Position)
+			sub.Micros = subs[i].shard.AppendMicrosOffCore(sub.Position)
 		}
 		if sub.Micros != 0 {
 			sub.Behind = max(s.config.Now().Sub(time.UnixMicro(sub.Micros)), 0)
@@ -198,7 +198,7 @@ func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) Subsc
 	return SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
 		SubscriptionID:     sub.ID, Connection: sub.conn.number, Peer: sub.conn.session.RemoteAddr().String(),
-		Principal: sub.client.principal, Name: sub.client.name, Taken: v.Taken, Micros: v.Micros,
+		Principal: sub.client.principal, Name: sub.client.name, Taken: v.Taken, Micros: v.OldestLagMicros,
 		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
 		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.since,
 	}
@@ -384,9 +384,9 @@ func (st *stream) shardInspect(m *wire.ShardInspect) error {
 	view := wire.ShardView{NodeID: st.conn.server.config.NodeID, Shards: uint32(len(found.Shards)), Role: "leader",
 		Phase: "active", Serving: true, Tail: tail, HasTail: true}
 	switch err := shard.LogErr(); {
-	case found.Gone():
+	case found.Deleted():
 		view.Phase, view.Serving, view.Reason = "closed", false, "deleted"
-	case !shard.Here():
+	case !shard.ServedLocally():
 		view.Role, view.Serving, view.Reason = "follower", false, "not_leader"
 	case err != nil:
 		view.Phase, view.Serving, view.Reason, view.Detail = "failed", false, "storage", err.Error()

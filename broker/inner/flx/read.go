@@ -63,7 +63,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 	}
 	defer func() { server.pages.Release(held) }()
 	page, next, err := sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
-	if err != nil || sh.Stream().Gone() {
+	if err != nil || sh.Stream().Deleted() {
 		return st.readFailed(sh, err)
 	}
 	if !st.features.Has(wire.FeatureRecordKey) {
@@ -95,7 +95,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 			key = r.Key
 		}
 		answer.Records[i] = wire.StreamRecord{
-			Offset: r.Offset, Payload: payload, Publisher: r.Publisher, TimestampMicros: uint64(max(r.Micros, 0)),
+			Offset: r.Offset, Payload: payload, Publisher: r.Publisher, TimestampMicros: uint64(max(r.AppendMicros, 0)),
 			Key: key, HasKey: key != nil, Headers: headers,
 		}
 	}
@@ -137,7 +137,7 @@ func (st *stream) offsetForTime(m *wire.OffsetForTime) error {
 		return st.refuseFor(refused)
 	}
 	offset, ok, err := shard.OffsetForTimeOffCore(int64(min(m.AtMicros, math.MaxInt64)))
-	if err != nil || shard.Stream().Gone() {
+	if err != nil || shard.Stream().Deleted() {
 		return st.readFailed(shard, err)
 	}
 	return st.reply(&wire.OffsetValue{Offset: offset, HasOffset: ok, RequestID: m.RequestID})
@@ -153,7 +153,7 @@ func (st *stream) logOf(request string, s wire.Scope, shardID uint32) (*shard.Sh
 	if refused != nil {
 		return nil, refused
 	}
-	if _, clustered := found.Route(); clustered && found.Here() { // where the log ends is for the present leader to say
+	if _, clustered := found.Route(); clustered && found.ServedLocally() { // where the log ends is for the present leader to say
 		if _, err := found.EndOffCore(st.conn.session.Context()); err != nil {
 			return nil, logRefusal(shard.NoLeader, found)
 		}
@@ -163,7 +163,7 @@ func (st *stream) logOf(request string, s wire.Scope, shardID uint32) (*shard.Sh
 
 // readFailed answers a read that brought nothing.
 func (st *stream) readFailed(shard *shard.Shard, err error) error {
-	if s := shard.Stream(); s.Gone() {
+	if s := shard.Stream(); s.Deleted() {
 		return st.refuseFor(notFound("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
 	}
 	var cursor *fanout.CursorError

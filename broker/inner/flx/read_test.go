@@ -320,7 +320,7 @@ func TestRefusalsOfTheLog(t *testing.T) {
 func TestFitPage(t *testing.T) {
 	page := func(sizes ...int) (p []shard.Record) {
 		for _, size := range sizes {
-			p = append(p, shard.Record{Payload: bytes.Repeat([]byte("x"), size), Offset: 1<<64 - 1 - record.Offset(len(sizes)), Micros: 1<<63 - 1})
+			p = append(p, shard.Record{Payload: bytes.Repeat([]byte("x"), size), Offset: 1<<64 - 1 - record.Offset(len(sizes)), AppendMicros: 1<<63 - 1})
 		}
 		return p
 	}
@@ -343,7 +343,7 @@ func TestFitPage(t *testing.T) {
 		}
 		m := &wire.StreamRecords{NextOffset: 1<<64 - 1, RequestID: 1<<64 - 1}
 		for _, r := range p[:n] {
-			m.Records = append(m.Records, wire.StreamRecord{Offset: r.Offset, Payload: r.Payload, TimestampMicros: uint64(r.Micros)})
+			m.Records = append(m.Records, wire.StreamRecord{Offset: r.Offset, Payload: r.Payload, TimestampMicros: uint64(r.AppendMicros)})
 		}
 		if size := len(wire.AppendMessage(nil, m)) - wire.HeaderBytes; size > tt.limit {
 			t.Errorf("%v: the frame has %d bytes, %d are allowed", tt.sizes, size, tt.limit)

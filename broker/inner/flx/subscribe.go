@@ -150,7 +150,7 @@ func (sub *subscription) register(start record.Start) (from, tail record.Offset,
 	ctx := sub.conn.session.Context()
 	done := make(chan struct{})
 	post := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
-		if err = shard.ErrAway; sub.shard.Here() {
+		if err = shard.ErrNotLeader; sub.shard.ServedLocally() {
 			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
 		}
 		sub.since = l.Now()
@@ -215,13 +215,13 @@ func (st *stream) subscribeFailed(err error, s *shard.Stream) error {
 	case errors.Is(err, fanout.ErrDeleted):
 		gone := notFound(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
 		return st.refuse(gone.code, gone.message)
-	case errors.Is(err, shard.ErrAway):
+	case errors.Is(err, shard.ErrNotLeader):
 		return st.refuse(wire.CodeNotLeader, err.Error())
 	case errors.Is(err, fanout.ErrTooMany):
 		return st.refuse(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, shard.ErrLogFailed):
 		return st.refuseFor(&refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()})
-	case errors.Is(err, shard.ErrDoubtful):
+	case errors.Is(err, shard.ErrPossiblyStale):
 		return st.refuseFor(&refusal{code: wire.CodeStorage, retry: wire.RetryFatal, message: err.Error()})
 	case errors.Is(err, shard.ErrTooManyKeys):
 		return st.refuse(wire.CodeLimitExceeded, err.Error())

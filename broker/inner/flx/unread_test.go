@@ -40,13 +40,13 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	p.publish(make([]string, letters)...)
 	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards[0]
 	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: letters}
-	err := shard.AskGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{poll})
+	err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{poll})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer poll.Release()
-	for _, r := range poll.HeldRecords(nil) {
-		poll.RefuseOffCore(&r)
+	for _, r := range poll.RecordsInMemory(nil) {
+		poll.RejectOversizedOffCore(&r)
 	}
 	waitFor(t, "the dead letters", func() bool { return p.info().DeadLetters == letters })
 

@@ -13,67 +13,67 @@ type Outcome uint8
 
 const (
 	// Pending: Done has not been called.
-	Pending Outcome = iota
+	Pending Outcome = 0
 	// Appended: the records are at Base, Base+1, ...; for an empty batch Base is the tail.
-	Appended
+	Appended Outcome = 1
 	// Duplicate: the batch was appended before, at Base; nothing was appended.
-	Duplicate
+	Duplicate Outcome = 2
 	// SequenceGap: Sequence is above the expected one, which is in Expected.
-	SequenceGap
+	SequenceGap Outcome = 3
 	// UnknownProducer: the shard knows no batch of the producer, and Sequence is not 0.
-	UnknownProducer
+	UnknownProducer Outcome = 4
 	// SequenceExpired: the batch is older than those remembered.
-	SequenceExpired
+	SequenceExpired Outcome = 5
 	// SequenceReused: the sequence is remembered with other payloads, at Base; nothing was appended.
-	SequenceReused
-	// StreamGone: the stream was deleted.
-	StreamGone
+	SequenceReused Outcome = 6
+	// StreamDeleted: the stream was deleted.
+	StreamDeleted Outcome = 7
 	// Overloaded: too many appends wait at the shard, or this one waited until its Deadline, or an earlier batch of its
 	// producer was refused and may be retried; nothing was appended.
-	Overloaded
+	Overloaded Outcome = 8
 	// DiskFull: the log has no room on its disk; nothing was appended. It resumes by itself.
-	DiskFull
+	DiskFull Outcome = 9
 	// TooLarge: the batch is beyond what the log takes at once; nothing was appended.
-	TooLarge
+	TooLarge Outcome = 10
 	// StorageFailed: the log has stopped after a disk error, or its end is not known after damage; nothing was
 	// appended.
-	StorageFailed
+	StorageFailed Outcome = 11
 	// OutcomeUnknown: the disk failed after the log had taken the batch. The next start finds out whether it was
 	// written.
-	OutcomeUnknown
+	OutcomeUnknown Outcome = 12
 	// OffsetMismatch: the shard's next offset, which is in Base, is not the one that Commit.Expected names.
-	OffsetMismatch
-	// Answered: a KeyedRequest or a GroupRequest has its answer.
-	Answered
-	// KeysFull: the keys of all caches take the memory that they may, and this one is new.
-	KeysFull
-	// Doubtful: the log has lost changes, perhaps to this key, which has not been written since.
-	Doubtful
-	// SumOverflow: the sum would leave the range of 64 bits; the counter is as it was.
-	SumOverflow
-	// OffsetOutside: the shard has no such offset, not yet or no more.
-	OffsetOutside
-	// NotHandedOut: the group has not handed out the record, or has forgotten that in a crash.
-	NotHandedOut
+	OffsetMismatch Outcome = 13
+	// Succeeded: a CacheRequest or a GroupRequest has its answer.
+	Succeeded Outcome = 14
+	// KeyMemoryFull: the keys of all caches take the memory that they may, and this one is new.
+	KeyMemoryFull Outcome = 15
+	// PossiblyStale: the log has lost changes, perhaps to this key, which has not been written since.
+	PossiblyStale Outcome = 16
+	// CounterOverflow: the sum would leave the range of 64 bits; the counter is as it was.
+	CounterOverflow Outcome = 17
+	// OffsetOutOfRange: the shard has no such offset, not yet or no more.
+	OffsetOutOfRange Outcome = 18
+	// NotDelivered: the group has not handed out the record, or has forgotten that in a crash.
+	NotDelivered Outcome = 19
 	// StaleClaim: the delivery that the request names does not stand any more.
-	StaleClaim
-	// NoDeadLetter: the record is no dead letter of the group.
-	NoDeadLetter
+	StaleClaim Outcome = 20
+	// DeadLetterNotFound: the record is no dead letter of the group.
+	DeadLetterNotFound Outcome = 21
 	// TooManyGroups: the group is new, and the shard or its core has reached its limit of groups.
-	TooManyGroups
-	// LettersFull: the group has as many bytes of dead letters as it may.
-	LettersFull
+	TooManyGroups Outcome = 22
+	// DeadLettersFull: the group has as many bytes of dead letters as it may.
+	DeadLettersFull Outcome = 23
 
 	// NotLeader: another node serves the shard, and the request is none that is forwarded; nothing was changed.
-	NotLeader
+	NotLeader Outcome = 24
 	// NoLeader: nobody has served the shard for as long as requests wait; nothing was changed.
-	NoLeader
+	NoLeader Outcome = 25
 	// LeaderLost: the leader has gone, or lost its majority, with the request under way. It may have been applied.
-	LeaderLost
+	LeaderLost Outcome = 26
 	// Forbidden: the node that serves the shard does not allow the caller what this one has.
-	Forbidden
-	// GroupGone: the request needs an existing group, and the shard does not have it.
-	GroupGone
+	Forbidden Outcome = 27
+	// GroupNotFound: the request needs an existing group, and the shard does not have it.
+	GroupNotFound Outcome = 28
 )
 
 var outcomeNames = []string{
@@ -110,19 +110,19 @@ func (h *Host) storedRecords(a *Append) (records []byte, attributed bool) {
 	if growth == 0 {
 		return a.Records, a.Attributed
 	}
-	records = slices.Grow(h.keyedRecords[:0], len(a.Records)+growth)
+	records = slices.Grow(h.keyedRecordsBuf[:0], len(a.Records)+growth)
 	key := string(a.Key)
 	for payload := range record.All(a.Records) {
 		records = record.AppendWithAttributes(records, key, true, nil, payload)
 	}
-	if cap(records) <= maxKeptKeyedBytes {
-		h.keyedRecords = records
+	if cap(records) <= maxKeyedRecordsBufferBytes {
+		h.keyedRecordsBuf = records
 	}
 	return records, true
 }
 
-// maxKeptKeyedBytes limits the buffer that storedRecords reuses. Larger batches allocate.
-const maxKeptKeyedBytes = 1 << 20
+// maxKeyedRecordsBufferBytes limits the buffer that storedRecords reuses. Larger batches allocate.
+const maxKeyedRecordsBufferBytes = 1 << 20
 
 // Completer receives the outcome of an Append.
 type Completer interface {
@@ -153,21 +153,21 @@ type Append struct {
 	// Deadline is when, on the clock of the loops, the batch is refused as Overloaded if it still waits to be appended:
 	// held back by a subscriber or by a busy log. Zero means never.
 	Deadline time.Duration
-	Passage
+	ForwardState
 
 	// The answer.
-	Outcome  Outcome
-	Base     record.Offset // Appended, Duplicate, SequenceReused, OffsetMismatch
-	Expected uint64        // SequenceGap
+	Outcome          Outcome
+	Base             record.Offset // Appended, Duplicate, SequenceReused, OffsetMismatch
+	ExpectedSequence uint64        // SequenceGap
 
-	at   *Shard  // that holds its answer back
-	next *Append // in appendQueue
-	then Outcome // the answer, once what it speaks of is durable
+	heldBy          *Shard  // that holds its answer back
+	next            *Append // in appendQueue
+	deferredOutcome Outcome // the answer, once what it speaks of is durable
 }
 
-// end returns one past the last record; of a refused one what its refusal speaks of.
-func (a *Append) end() record.Offset {
-	if a.then == OffsetMismatch {
+// endOffset returns one past the last record; of a refused one what its refusal speaks of.
+func (a *Append) endOffset() record.Offset {
+	if a.deferredOutcome == OffsetMismatch {
 		return a.Base
 	}
 	return a.Base + record.Offset(a.Count)
@@ -175,7 +175,7 @@ func (a *Append) end() record.Offset {
 
 // finish gives the answer. a is not touched after.
 func (a *Append) finish(l *core.Loop, o Outcome) {
-	a.Outcome = a.outcome(o)
+	a.Outcome = a.finalOutcome(o)
 	a.Done.OnAppended(l, a)
 }
 

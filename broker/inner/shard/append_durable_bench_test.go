@@ -38,11 +38,11 @@ func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h 
 		if err := h.CloseLanes(l); err != nil {
 			t.Error(err)
 		}
-		h.readers.ended.Wait()
+		h.readers.goroutines.Wait()
 	})
 	s = NewStream(1, StreamConfig{Shards: shards, Durable: true, FsyncMode: mode})
 	s.Open([]*Host{h}, make([]uint64, shards))
-	lanes := h.Lanes()
+	lanes := h.LaneAgent()
 	return h, s, func(wait bool) {
 		if wait {
 			<-notified
@@ -148,7 +148,7 @@ func BenchmarkCatchUp(b *testing.B) {
 	h.AddLane(0, lane, recovered)
 	s := NewStream(1, StreamConfig{Shards: 1, Durable: true, FsyncMode: wal.None})
 	s.Open([]*Host{h}, make([]uint64, 1))
-	l.AddPoller(h.Lanes())
+	l.AddPoller(h.LaneAgent())
 	l.AddPoller(h)
 	group.Start()
 	br := &broker{t: b, group: group, hosts: []*Host{h}}

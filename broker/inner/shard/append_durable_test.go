@@ -58,7 +58,7 @@ func TestDurableRecordsSurvive(t *testing.T) {
 						check(t, "start", start, 0)
 						check(t, "end", end, each)
 						check(t, "producers", s.Stats().Producers, 1)
-						check(t, "producers were read from batches", s.log.producers.place > 0, kill) // a close writes the table
+						check(t, "producers were read from batches", s.log.producers.staleIndex > 0, kill) // a close writes the table
 					})
 					checkReads(t, s, 0, each)
 					// Batch 19 of the producer was the 38th, of 4 records; before it are 146.
@@ -161,7 +161,7 @@ func TestFsyncModeOfAStream(t *testing.T) {
 	}
 	check(t, "syncs of 10 publishes on_commit", syncs(), 10)
 	for _, mode := range []wal.Mode{wal.None, wal.Periodic} {
-		s.stream.Set(Settings{FsyncMode: mode})
+		s.stream.SetSettings(Settings{FsyncMode: mode})
 		check(t, "syncs of 10 publishes "+mode.String(), syncs(), 0)
 	}
 }

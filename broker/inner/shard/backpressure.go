@@ -6,29 +6,29 @@ import (
 	"felix/core"
 )
 
-// watchDeadline has a, which s holds, refused at its deadline.
-func (h *Host) watchDeadline(l *core.Loop, s *Shard, a *Append) {
+// trackDeadline has a, which s holds, refused at its deadline.
+func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 	if a.Deadline == 0 {
 		return
 	}
-	if !s.timed {
-		s.timed = true
-		h.timed = append(h.timed, s)
+	if !s.hasDeadlines {
+		s.hasDeadlines = true
+		h.deadlineShards = append(h.deadlineShards, s)
 	}
-	if !h.deadline.Armed() {
-		l.Arm(&h.deadline, a.Deadline-l.Now(), h.expireHeldFn)
+	if !h.deadlineTimer.Armed() {
+		l.Arm(&h.deadlineTimer, a.Deadline-l.Now(), h.expireHeldFn)
 	}
 }
 
-// expiryInterval is the least time between two checks of held appends, each of which walks all of them.
-const expiryInterval = 10 * time.Millisecond
+// deadlineCheckInterval is the least time between two checks of held appends, each of which walks all of them.
+const deadlineCheckInterval = 10 * time.Millisecond
 
 // expireHeld refuses held appends whose deadline is over.
 func (h *Host) expireHeld(l *core.Loop) {
-	timed, next := h.timed, time.Duration(0)
-	h.timed = nil
+	timed, next := h.deadlineShards, time.Duration(0)
+	h.deadlineShards = nil
 	for _, s := range timed {
-		s.timed = false
+		s.hasDeadlines = false
 		earliest := s.expireHeld(l)
 		if earliest == 0 {
 			continue
@@ -36,26 +36,26 @@ func (h *Host) expireHeld(l *core.Loop) {
 		if next == 0 || earliest < next {
 			next = earliest
 		}
-		if !s.timed {
-			s.timed = true
-			h.timed = append(h.timed, s)
+		if !s.hasDeadlines {
+			s.hasDeadlines = true
+			h.deadlineShards = append(h.deadlineShards, s)
 		}
 	}
 	if next != 0 {
-		l.Arm(&h.deadline, max(next-l.Now(), expiryInterval), h.expireHeldFn)
+		l.Arm(&h.deadlineTimer, max(next-l.Now(), deadlineCheckInterval), h.expireHeldFn)
 	}
 }
 
 // expireHeld refuses what s has held for too long, in order, and returns the earliest deadline that is left; 0 when
 // there is none.
 func (s *Shard) expireHeld(l *core.Loop) (earliest time.Duration) {
-	var over appendQueue
+	var expired appendQueue
 	held := s.held
 	s.held = appendQueue{}
 	for held.n > 0 {
 		a := held.pop()
 		if a.Deadline != 0 && a.Deadline <= l.Now() {
-			over.push(a)
+			expired.push(a)
 			continue
 		}
 		if a.Deadline != 0 && (earliest == 0 || a.Deadline < earliest) {
@@ -63,8 +63,8 @@ func (s *Shard) expireHeld(l *core.Loop) (earliest time.Duration) {
 		}
 		s.held.push(a)
 	}
-	for over.n > 0 {
-		over.pop().finish(l, Overloaded) // may append again: behind what is held
+	for expired.n > 0 {
+		expired.pop().finish(l, Overloaded) // may append again: behind what is held
 	}
 	return earliest
 }

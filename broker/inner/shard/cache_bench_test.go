@@ -13,12 +13,12 @@ import (
 	"felix/wal"
 )
 
-// keyedCounter is a KeyedCompleter that counts.
+// keyedCounter is a CacheCompleter that counts.
 type keyedCounter struct{ n, refused int }
 
-func (c *keyedCounter) OnAnswered(_ *core.Loop, r *KeyedRequest) {
+func (c *keyedCounter) OnCacheResponse(_ *core.Loop, r *CacheRequest) {
 	c.n++
-	if r.Outcome != Answered {
+	if r.Outcome != Succeeded {
 		c.refused++
 	}
 }
@@ -26,23 +26,23 @@ func (c *keyedCounter) OnAnswered(_ *core.Loop, r *KeyedRequest) {
 // Requests with values of 256 B for 10,000 keys, 64 in flight, through to their answer; beside BenchmarkDurableAppend.
 func BenchmarkCache(b *testing.B) {
 	for _, mode := range []wal.Mode{wal.OnCommit, wal.Periodic} {
-		for op, name := range map[KeyedOp]string{GetValue: "get", PutValue: "put", AddCounter: "add"} {
+		for op, name := range map[CacheOp]string{GetValue: "get", PutValue: "put", AddCounter: "add"} {
 			b.Run(fmt.Sprintf("%s/mode=%v", name, mode), func(b *testing.B) {
 				h, _, pass := idleDurable(b, HostConfig{}, mode, 1)
 				s := NewStream(2, StreamConfig{Kind: KindCache, Shards: 1, Durable: true, FsyncMode: mode})
 				s.Open([]*Host{h}, []uint64{0})
 				done := &keyedCounter{}
 				const keys = 10_000
-				asks := make([]KeyedRequest, 64)
+				asks := make([]CacheRequest, 64)
 				value := make([]byte, 256)
 				n := 0
-				round := func(op KeyedOp) {
+				round := func(op CacheOp) {
 					want := done.n + len(asks)
 					for i := range asks {
 						r := &asks[i]
 						r.Op, r.Done, r.Value, r.Delta, n = op, done, value, 1, n+1
 						r.Key = fmt.Appendf(r.Key[:0], "key-%012d", n%keys)
-						s.Shards[0].AskKeyed(h.loop, r)
+						s.Shards[0].SubmitCache(h.loop, r)
 					}
 					pass(false)
 					for done.n < want {
@@ -68,7 +68,7 @@ func BenchmarkCache(b *testing.B) {
 // What compaction costs those who use a cache meanwhile: 16 clients overwrite and read values of 4 KiB, whose log is never
 // compacted, or as soon as half of it is dead. The 99th percentiles are of single requests, with the way to the loop and
 // back: 0.2 and 0.9 ms for a get, 3.6 and 7.8 ms for a put (2-vCPU EPYC, 2026-12-17). Usually the log may grow by
-// compactAbove more, so that there is less to copy.
+// compactSlackBytes more, so that there is less to copy.
 func BenchmarkCompaction(b *testing.B) {
 	for _, compacts := range []bool{false, true} {
 		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {
@@ -76,10 +76,10 @@ func BenchmarkCompaction(b *testing.B) {
 			s := broker.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards[0]
 			const keys, clients = 4096, 16
 			broker.on(s, func(*core.Loop) {
-				if s.ledger(); !compacts {
-					s.store.spare = math.MaxInt64 / 2
+				if s.ensureChangelog(); !compacts {
+					s.store.compactSlackBytes = math.MaxInt64 / 2
 				} else {
-					s.store.spare = 0
+					s.store.compactSlackBytes = 0
 				}
 			})
 			value := make([]byte, 4096)
@@ -89,9 +89,9 @@ func BenchmarkCompaction(b *testing.B) {
 				rng := rand.New(rand.NewPCG(seed, 0))
 				var mine [2][]time.Duration
 				for i := range n {
-					r := &KeyedRequest{Op: KeyedOp(i % 2), Key: fmt.Append(nil, rng.IntN(keys)), Value: value}
+					r := &CacheRequest{Op: CacheOp(i % 2), Key: fmt.Append(nil, rng.IntN(keys)), Value: value}
 					began := time.Now()
-					if broker.askKeyed(s, r); r.Outcome != Answered {
+					if broker.askKeyed(s, r); r.Outcome != Succeeded {
 						b.Error(r.Outcome)
 						return
 					}
@@ -105,7 +105,7 @@ func BenchmarkCompaction(b *testing.B) {
 			}
 			work(8*keys, 0) // some of the log is dead
 			took = [2][]time.Duration{}
-			before := s.host.Caches().Compacted.Load()
+			before := s.host.CacheCounters().Compacted.Load()
 			b.ResetTimer()
 			var wg sync.WaitGroup
 			for i := range uint64(clients) {
@@ -117,7 +117,7 @@ func BenchmarkCompaction(b *testing.B) {
 				slices.Sort(took[op])
 				b.ReportMetric(float64(took[op][len(took[op])*99/100].Microseconds()), name+"-p99-us")
 			}
-			b.ReportMetric(float64(s.host.Caches().Compacted.Load()-before), "copies")
+			b.ReportMetric(float64(s.host.CacheCounters().Compacted.Load()-before), "copies")
 		})
 	}
 }

@@ -12,142 +12,142 @@ import (
 
 // This file answers requests about keys.
 
-// A keyedAsk is a KeyedRequest on its way.
-type keyedAsk KeyedRequest
+// A cacheCall is a CacheRequest on its way.
+type cacheCall CacheRequest
 
-// AskKeyed answers r, which the shard of a cache takes on its loop. Requests are carried out in the order in which they
+// SubmitCache answers r, which the shard of a cache takes on its loop. Requests are carried out in the order in which they
 // come; an answer waits until what it speaks of is committed, and for nothing else.
-func (s *Shard) AskKeyed(l *core.Loop, r *KeyedRequest) {
+func (s *Shard) SubmitCache(l *core.Loop, r *CacheRequest) {
 	l.AssertOwner()
-	if hl := s.elsewhere(); hl != nil {
-		hl.detour(l, detour{shard: s, keyed: r})
+	if ln := s.forwardingLane(); ln != nil {
+		ln.queueOutbound(l, outboundRequest{shard: s, cache: r})
 		return
 	}
-	s.askHere(l, r)
+	s.submitCacheLocal(l, r)
 }
 
-func (s *Shard) askHere(l *core.Loop, r *KeyedRequest) {
-	r.Outcome, r.Applied, r.Found, r.Current, r.Result, r.Sum, r.Size = Pending, false, false, 0, r.Result[:0], 0, 0
-	g := s.ledger()
-	r.store, r.noted, r.cold, r.failed = s.store, false, false, nil
-	g.ask(l, (*keyedAsk)(r))
+func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
+	r.Outcome, r.Applied, r.Found, r.CurrentVersion, r.Result, r.Counter, r.ValueBytes = Pending, false, false, 0, r.Result[:0], 0, 0
+	cl := s.ensureChangelog()
+	r.store, r.wroteChange, r.onDisk, r.readErr = s.store, false, false, nil
+	cl.submit(l, (*cacheCall)(r))
 }
 
 // Needs implements asker.
-func (a *keyedAsk) Needs() (bytes int, frees bool) {
-	if a.Op == GetValue || a.Op == GetCounter {
+func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
+	if r.Op == GetValue || r.Op == GetCounter {
 		return 0, false
 	}
-	if a.Idempotent {
-		bytes = changeBytes + writeBytes
+	if r.Idempotent {
+		bytes = changeHeaderBytes + writeResultBytes
 	}
-	return bytes + len(a.Key) + len(a.Value) + keyedOverhead, a.Op == DeleteValue
+	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op == DeleteValue
 }
 
 // Serve implements asker.
-func (a *keyedAsk) Serve(l *core.Loop, o Outcome) {
+func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	if o != Pending {
-		a.finish(l, o)
+		r.finish(l, o)
 		return
 	}
-	c := a.store
-	a.served = c.shard.term()
+	c := r.store
+	r.servedTerm = c.shard.term()
 	digest := uint64(0)
-	if a.Idempotent {
-		digest = a.digest()
-		if w, expected, o := c.writers.judge(a.ProducerID, a.Sequence, digest); o != Appended {
-			a.repeat(l, &w, expected, o)
+	if r.Idempotent {
+		digest = r.digest()
+		if w, expected, o := c.writers.checkSequence(r.ProducerID, r.Sequence, digest); o != Appended {
+			r.respondOutOfSequence(l, &w, expected, o)
 			return
 		}
 	}
 	now := c.shard.host.steadyMicros(l) / 1000
-	e := c.Look(a.Op == GetCounter || a.Op == AddCounter, a.Key, now)
-	a.Outcome = Answered
+	e := c.Look(r.Op == GetCounter || r.Op == AddCounter, r.Key, now)
+	r.Outcome = Succeeded
 	if e.Found && !e.Doubtful {
-		a.Found, a.Current, a.Size = true, e.Version+c.shard.versionBase, e.Size
+		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.Size
 	}
 	wait := e.Wait
-	change := cache.Change{Key: a.Key}
+	change := cache.Change{Key: r.Key}
 	switch {
-	case e.Doubtful && (a.If != Always || a.Op != PutValue && a.Op != DeleteValue):
-		a.Outcome = Doubtful
-	case a.If == IfAbsent && e.Found, a.If == IfVersion && (!e.Found || a.Current != a.Version):
+	case e.Doubtful && (r.Condition != Always || r.Op != PutValue && r.Op != DeleteValue):
+		r.Outcome = PossiblyStale
+	case r.Condition == IfAbsent && e.Found, r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version):
 		// The answer says what is there instead.
-	case !e.Found && (a.Op == PutValue || a.Op == AddCounter) && c.full():
-		a.Outcome = KeysFull
-	case a.returnsValue() && a.Found && a.MaxResult > 0 && e.Size > a.MaxResult:
-		a.finish(l, TooLarge)
+	case !e.Found && (r.Op == PutValue || r.Op == AddCounter) && c.keyMemoryFull():
+		r.Outcome = KeyMemoryFull
+	case r.returnsValue() && r.Found && r.MaxResultBytes > 0 && e.Size > r.MaxResultBytes:
+		r.finish(l, TooLarge)
 		return
-	case a.Op == GetValue && e.Found:
-		a.take(&e)
-	case a.Op == GetCounter, a.Op == GetValue:
-		a.Sum = e.Sum
-	case a.Op == PutValue:
-		change.Op, change.Value = cache.Put, a.Value
-		if a.TTL > 0 {
-			change.Expires = now + a.TTL.Milliseconds()
-			c.expireBy(l, a.TTL)
+	case r.Op == GetValue && e.Found:
+		r.fetchValue(&e)
+	case r.Op == GetCounter, r.Op == GetValue:
+		r.Counter = e.Sum
+	case r.Op == PutValue:
+		change.Op, change.Value = cache.Put, r.Value
+		if r.TTL > 0 {
+			change.Expires = now + r.TTL.Milliseconds()
+			c.scheduleExpiry(l, r.TTL)
 		}
-	case a.Op == DeleteValue:
-		a.Applied = true
-		if a.Found && a.returnsValue() {
-			a.take(&e)
+	case r.Op == DeleteValue:
+		r.Applied = true
+		if r.Found && r.returnsValue() {
+			r.fetchValue(&e)
 		}
 		if e.Found || e.Doubtful {
 			change.Op = cache.Delete
 		}
-	case a.Op == AddCounter:
-		change.Op, change.Sum = cache.SetSum, e.Sum+a.Delta
-		if (change.Sum > e.Sum) != (a.Delta > 0) && a.Delta != 0 {
-			change.Op, a.Outcome = 0, SumOverflow
+	case r.Op == AddCounter:
+		change.Op, change.Sum = cache.SetSum, e.Sum+r.Delta
+		if (change.Sum > e.Sum) != (r.Delta > 0) && r.Delta != 0 {
+			change.Op, r.Outcome = 0, CounterOverflow
 		}
 	}
 	if change.Op != 0 {
-		at := c.note(l, &change)
-		a.noted, a.Applied, a.Sum, wait = true, true, change.Sum, at+1
+		at := c.appendChange(l, &change)
+		r.wroteChange, r.Applied, r.Counter, wait = true, true, change.Sum, at+1
 		if change.Op != cache.Delete {
-			a.Current = at + c.shard.versionBase
+			r.CurrentVersion = at + c.shard.versionBase
 		}
 	}
-	if a.Idempotent && (a.Outcome == Answered || a.Outcome == SumOverflow) {
-		w := write{digest: digest, value: uint64(a.Current), flags: flag(a.Applied, writeApplied) | flag(a.Found, writeFound) |
-			flag(a.Outcome == SumOverflow, writeOverflowed)}
-		if a.Op == AddCounter {
-			w.value = uint64(a.Sum)
+	if r.Idempotent && (r.Outcome == Succeeded || r.Outcome == CounterOverflow) {
+		w := writeResult{digest: digest, value: uint64(r.CurrentVersion), flags: bitIf(r.Applied, writeApplied) | bitIf(r.Found, writeFound) |
+			bitIf(r.Outcome == CounterOverflow, writeOverflowed)}
+		if r.Op == AddCounter {
+			w.value = uint64(r.Counter)
 		}
-		a.noted, wait = true, c.writers.note(l, c.ledger, a.ProducerID, a.Sequence, w)+1
+		r.wroteChange, wait = true, c.writers.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w)+1
 	}
-	if a.cold && !c.Committed(a.at) {
-		wait = max(wait, a.at+1) // a copy, which cannot be read before
+	if r.onDisk && !c.Committed(r.valueOffset) {
+		wait = max(wait, r.valueOffset+1) // a copy, which cannot be read before
 	}
-	if wait == 0 && !a.cold {
-		a.finish(l, a.Outcome)
+	if wait == 0 && !r.onDisk {
+		r.finish(l, r.Outcome)
 		return
 	}
-	c.ledger.wait(l, wait, a)
+	c.changelog.waitForCommit(l, wait, r)
 }
 
 // repeat answers a write that is not the next one of its producer: with what the first try was told.
-func (a *keyedAsk) repeat(l *core.Loop, w *write, expected uint64, o Outcome) {
+func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected uint64, o Outcome) {
 	if o != Duplicate {
-		a.Expected = expected
-		a.finish(l, o)
+		r.ExpectedSequence = expected
+		r.finish(l, o)
 		return
 	}
-	a.Outcome, a.Applied, a.Found = Answered, w.flags&writeApplied != 0, w.flags&writeFound != 0
+	r.Outcome, r.Applied, r.Found = Succeeded, w.flags&writeApplied != 0, w.flags&writeFound != 0
 	if w.flags&writeOverflowed != 0 {
-		a.Outcome = SumOverflow
+		r.Outcome = CounterOverflow
 	}
-	if a.Op == AddCounter {
-		a.Sum = int64(w.value)
+	if r.Op == AddCounter {
+		r.Counter = int64(w.value)
 	} else {
-		a.Current = record.Offset(w.value)
+		r.CurrentVersion = record.Offset(w.value)
 	}
-	a.noted = true
-	a.store.ledger.wait(l, w.at+1, a)
+	r.wroteChange = true
+	r.store.changelog.waitForCommit(l, w.offset+1, r)
 }
 
-func flag(set bool, bit uint8) uint8 {
+func bitIf(set bool, bit uint8) uint8 {
 	if set {
 		return bit
 	}
@@ -155,120 +155,120 @@ func flag(set bool, bit uint8) uint8 {
 }
 
 // returnsValue says that the answer has the value which was found.
-func (a *keyedAsk) returnsValue() bool {
-	return a.Op == GetValue || a.Op == DeleteValue && a.If == Always && !a.Idempotent
+func (r *cacheCall) returnsValue() bool {
+	return r.Op == GetValue || r.Op == DeleteValue && r.Condition == Always && !r.Idempotent
 }
 
 // take has the answer get the value of an entry: now, or from the log once the answer has nothing else to wait for.
-func (a *keyedAsk) take(e *cache.Entry) {
-	if value, ok := a.store.Value(e); ok {
-		a.Result = append(a.Result, value...)
+func (r *cacheCall) fetchValue(e *cache.Entry) {
+	if value, ok := r.store.Value(e); ok {
+		r.Result = append(r.Result, value...)
 		return
 	}
-	a.cold, a.at, a.place = true, e.At, len(a.store.reads)
-	a.store.reads = append(a.store.reads, a)
+	r.onDisk, r.valueOffset, r.readIndex = true, e.At, len(r.store.diskReads)
+	r.store.diskReads = append(r.store.diskReads, r)
 }
 
 // OnCommitted implements committer.
-func (a *keyedAsk) OnCommitted(l *core.Loop, ok bool) {
+func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 	switch {
-	case !ok && a.noted:
-		a.Outcome = a.store.shard.lost()
-	case !ok && !a.store.shard.Here():
-		a.Outcome = NotLeader
+	case !ok && r.wroteChange:
+		r.Outcome = r.store.shard.abandonedOutcome()
+	case !ok && !r.store.shard.ServedLocally():
+		r.Outcome = NotLeader
 	case !ok:
-		a.Outcome = StorageFailed
-	case a.cold:
-		a.store.shard.host.readers.submit(a.read)
+		r.Outcome = StorageFailed
+	case r.onDisk:
+		r.store.shard.host.readers.submit(r.readValueOffCore)
 		return
 	}
-	a.unpin()
-	a.finish(l, a.Outcome)
+	r.unpinValue()
+	r.finish(l, r.Outcome)
 }
 
 // read waits for the disk in the loop's place.
-func (a *keyedAsk) read() {
-	change, err := a.store.ledger.ReadOffCore(a.at)
-	if c := (cache.Change{}); err == nil && c.Parse(a.at, change) {
-		a.Result = append(a.Result, c.Value...)
+func (r *cacheCall) readValueOffCore() {
+	change, err := r.store.changelog.ReadOffCore(r.valueOffset)
+	if c := (cache.Change{}); err == nil && c.Parse(r.valueOffset, change) {
+		r.Result = append(r.Result, c.Value...)
 	} else if err == nil {
-		err = fmt.Errorf("the change at %d is not the value that was there", a.at)
+		err = fmt.Errorf("the change at %d is not the value that was there", r.valueOffset)
 	}
-	a.failed = err
-	_ = a.store.shard.host.loop.PostOffCore(a) // an error means that nobody waits any more
+	r.readErr = err
+	_ = r.store.shard.host.loop.PostOffCore(r) // an error means that nobody waits any more
 }
 
 // Run takes the value over on the loop.
-func (a *keyedAsk) Run(l *core.Loop) {
-	a.unpin()
-	if a.failed != nil {
-		a.Outcome = a.store.readOutcome(a.failed)
-	} else if !a.store.ledger.gone {
-		a.store.Keep(a.Key, a.at, a.Result)
-		a.store.charge()
+func (r *cacheCall) Run(l *core.Loop) {
+	r.unpinValue()
+	if r.readErr != nil {
+		r.Outcome = r.store.readErrorOutcome(r.readErr)
+	} else if !r.store.changelog.closed {
+		r.store.Keep(r.Key, r.valueOffset, r.Result)
+		r.store.updateMemoryUsage()
 	}
-	a.finish(l, a.Outcome)
+	r.finish(l, r.Outcome)
 }
 
 // unpin ends the claim on a value in the log.
-func (a *keyedAsk) unpin() {
-	if !a.cold {
+func (r *cacheCall) unpinValue() {
+	if !r.onDisk {
 		return
 	}
-	reads := a.store.reads
+	reads := r.store.diskReads
 	last := len(reads) - 1
-	reads[a.place], reads[last].place = reads[last], a.place
+	reads[r.readIndex], reads[last].readIndex = reads[last], r.readIndex
 	reads[last] = nil
-	a.store.reads = reads[:last]
+	r.store.diskReads = reads[:last]
 }
 
-func (a *keyedAsk) finish(l *core.Loop, o Outcome) {
-	s := a.store.shard
-	switch a.Outcome = o; {
+func (r *cacheCall) finish(l *core.Loop, o Outcome) {
+	s := r.store.shard
+	switch r.Outcome = o; {
 	case o == NotLeader || o == LeaderLost:
-		s.home.Load().detour(l, detour{shard: s, keyed: (*KeyedRequest)(a), unsure: o == LeaderLost})
-	case !a.noted && (o == Answered || o == SumOverflow || o == SequenceGap || o == UnknownProducer):
+		s.raftLane.Load().queueOutbound(l, outboundRequest{shard: s, cache: (*CacheRequest)(r), maybeApplied: o == LeaderLost})
+	case !r.wroteChange && (o == Succeeded || o == CounterOverflow || o == SequenceGap || o == UnknownProducer):
 		// A change is confirmed by its commit.
-		s.confirm(l, a.served, a)
+		s.checkLeadership(l, r.servedTerm, r)
 	default:
-		a.OnConfirmed(l, true)
+		r.OnLeadershipChecked(l, true)
 	}
 }
 
-// OnConfirmed implements confirmer.
-func (a *keyedAsk) OnConfirmed(l *core.Loop, ok bool) {
+// OnLeadershipChecked implements confirmer.
+func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if !ok {
-		a.finish(l, NotLeader)
+		r.finish(l, NotLeader)
 		return
 	}
-	o := a.outcome(a.Outcome)
-	a.Outcome = o
-	switch counters := &a.store.shard.host.caches; {
-	case o == KeysFull:
-		counters.KeysFull.Add(1)
-	case o == Answered:
-		counters.Answered[a.Op].Add(1)
-		if a.Op == GetValue && !a.Found {
-			counters.Missed.Add(1)
-		} else if a.Op == GetValue {
+	o := r.finalOutcome(r.Outcome)
+	r.Outcome = o
+	switch counters := &r.store.shard.host.cacheCounters; {
+	case o == KeyMemoryFull:
+		counters.KeysRejected.Add(1)
+	case o == Succeeded:
+		counters.Requests[r.Op].Add(1)
+		if r.Op == GetValue && !r.Found {
+			counters.Misses.Add(1)
+		} else if r.Op == GetValue {
 			counters.Hits.Add(1)
 		}
-		if a.cold {
-			counters.Read.Add(1)
+		if r.onDisk {
+			counters.DiskReads.Add(1)
 		}
 	}
-	a.Done.OnAnswered(l, (*KeyedRequest)(a))
+	r.Done.OnCacheResponse(l, (*CacheRequest)(r))
 }
 
-// readOutcome says what a value is that could not be read from the log.
-func (c *keyedStore) readOutcome(err error) Outcome {
-	_, damaged := errors.AsType[*wal.CorruptionError](err)
+// readErrorOutcome says what a value is that could not be read from the log.
+func (c *cacheStore) readErrorOutcome(err error) Outcome {
+	_, corrupt := errors.AsType[*wal.CorruptionError](err)
 	_, trimmed := errors.AsType[*wal.TrimmedError](err) // behind damage
 	switch {
-	case c.shard.gone:
-		return StreamGone
-	case damaged || trimmed:
-		return Doubtful
+	case c.shard.deleted:
+		return StreamDeleted
+	case corrupt || trimmed:
+		return PossiblyStale
 	}
 	return StorageFailed
 }

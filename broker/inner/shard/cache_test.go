@@ -20,35 +20,35 @@ import (
 	"felix/wal/record"
 )
 
-type keyedAnswers chan *KeyedRequest
+type keyedAnswers chan *CacheRequest
 
-func (c keyedAnswers) OnAnswered(_ *core.Loop, r *KeyedRequest) { c <- r }
+func (c keyedAnswers) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r }
 
 // askKeyed asks the shard of a cache and waits for the answer.
-func (b *broker) askKeyed(s *Shard, r *KeyedRequest) *KeyedRequest {
+func (b *broker) askKeyed(s *Shard, r *CacheRequest) *CacheRequest {
 	done := make(keyedAnswers, 1)
 	r.Done = done
-	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.AskKeyed(l, r) })); err != nil {
+	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitCache(l, r) })); err != nil {
 		b.t.Error(err)
 		return r
 	}
 	return <-done
 }
 
-func (b *broker) get(s *Shard, key string) *KeyedRequest {
-	return b.askKeyed(s, &KeyedRequest{Op: GetValue, Key: []byte(key)})
+func (b *broker) get(s *Shard, key string) *CacheRequest {
+	return b.askKeyed(s, &CacheRequest{Op: GetValue, Key: []byte(key)})
 }
 
 func (b *broker) put(s *Shard, key, value string, ttl time.Duration) record.Offset {
-	r := b.askKeyed(s, &KeyedRequest{Op: PutValue, Key: []byte(key), Value: []byte(value), TTL: ttl})
-	check(b.t, "outcome of a put", r.Outcome, Answered)
-	return r.Current
+	r := b.askKeyed(s, &CacheRequest{Op: PutValue, Key: []byte(key), Value: []byte(value), TTL: ttl})
+	check(b.t, "outcome of a put", r.Outcome, Succeeded)
+	return r.CurrentVersion
 }
 
 // said is what an answer says.
-func said(r *KeyedRequest) string {
-	return fmt.Sprintf("%v applied=%v found=%v version=%d value=%q sum=%d", r.Outcome, r.Applied, r.Found, r.Current,
-		r.Result, r.Sum)
+func said(r *CacheRequest) string {
+	return fmt.Sprintf("%v applied=%v found=%v version=%d value=%q sum=%d", r.Outcome, r.Applied, r.Found, r.CurrentVersion,
+		r.Result, r.Counter)
 }
 
 func TestCacheRequests(t *testing.T) {
@@ -59,44 +59,44 @@ func TestCacheRequests(t *testing.T) {
 			key := []byte("k")
 			first := b.put(s, "start", "", 0) // versions of a cache in memory begin at the clock
 			for i, step := range []struct {
-				ask  KeyedRequest
+				ask  CacheRequest
 				want string
 			}{
-				{KeyedRequest{Op: GetValue}, "answered applied=false found=false version=0 value=\"\" sum=0"},
-				{KeyedRequest{Op: PutValue, Value: []byte("a")}, "answered applied=true found=false version=1 value=\"\" sum=0"},
-				{KeyedRequest{Op: GetValue}, "answered applied=false found=true version=1 value=\"a\" sum=0"},
-				{KeyedRequest{Op: PutValue, Value: []byte("b"), If: IfAbsent}, "answered applied=false found=true version=1 value=\"\" sum=0"},
-				{KeyedRequest{Op: PutValue, Value: []byte("b"), If: IfVersion, Version: 7}, "answered applied=false found=true version=1 value=\"\" sum=0"},
-				{KeyedRequest{Op: PutValue, Value: []byte("b"), If: IfVersion, Version: 1}, "answered applied=true found=true version=2 value=\"\" sum=0"},
-				{KeyedRequest{Op: GetCounter}, "answered applied=false found=false version=0 value=\"\" sum=0"},
-				{KeyedRequest{Op: AddCounter, Delta: 5}, "answered applied=true found=false version=3 value=\"\" sum=5"},
-				{KeyedRequest{Op: AddCounter, Delta: -7}, "answered applied=true found=true version=4 value=\"\" sum=-2"},
-				{KeyedRequest{Op: AddCounter, Delta: math.MinInt64}, "sum_overflow applied=false found=true version=4 value=\"\" sum=0"},
-				{KeyedRequest{Op: AddCounter, Delta: math.MaxInt64}, "answered applied=true found=true version=5 value=\"\" sum=9223372036854775805"},
-				{KeyedRequest{Op: AddCounter, Delta: 3}, "sum_overflow applied=false found=true version=5 value=\"\" sum=0"},
-				{KeyedRequest{Op: GetCounter}, "answered applied=false found=true version=5 value=\"\" sum=9223372036854775805"},
-				{KeyedRequest{Op: GetValue, MaxResult: 1}, "answered applied=false found=true version=2 value=\"b\" sum=0"},
-				{KeyedRequest{Op: DeleteValue, If: IfVersion, Version: 1}, "answered applied=false found=true version=2 value=\"\" sum=0"},
-				{KeyedRequest{Op: DeleteValue}, "answered applied=true found=true version=2 value=\"b\" sum=0"},
-				{KeyedRequest{Op: DeleteValue}, "answered applied=true found=false version=0 value=\"\" sum=0"},
-				{KeyedRequest{Op: GetValue}, "answered applied=false found=false version=0 value=\"\" sum=0"},
-				{KeyedRequest{Op: PutValue, Value: []byte("long"), If: IfAbsent}, "answered applied=true found=false version=7 value=\"\" sum=0"},
-				{KeyedRequest{Op: DeleteValue, MaxResult: 3}, "too_large applied=false found=true version=7 value=\"\" sum=0"},
-				{KeyedRequest{Op: GetValue, MaxResult: 4}, "answered applied=false found=true version=7 value=\"long\" sum=0"},
+				{CacheRequest{Op: GetValue}, "answered applied=false found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("a")}, "answered applied=true found=false version=1 value=\"\" sum=0"},
+				{CacheRequest{Op: GetValue}, "answered applied=false found=true version=1 value=\"a\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfAbsent}, "answered applied=false found=true version=1 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfVersion, Version: 7}, "answered applied=false found=true version=1 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfVersion, Version: 1}, "answered applied=true found=true version=2 value=\"\" sum=0"},
+				{CacheRequest{Op: GetCounter}, "answered applied=false found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: AddCounter, Delta: 5}, "answered applied=true found=false version=3 value=\"\" sum=5"},
+				{CacheRequest{Op: AddCounter, Delta: -7}, "answered applied=true found=true version=4 value=\"\" sum=-2"},
+				{CacheRequest{Op: AddCounter, Delta: math.MinInt64}, "sum_overflow applied=false found=true version=4 value=\"\" sum=0"},
+				{CacheRequest{Op: AddCounter, Delta: math.MaxInt64}, "answered applied=true found=true version=5 value=\"\" sum=9223372036854775805"},
+				{CacheRequest{Op: AddCounter, Delta: 3}, "sum_overflow applied=false found=true version=5 value=\"\" sum=0"},
+				{CacheRequest{Op: GetCounter}, "answered applied=false found=true version=5 value=\"\" sum=9223372036854775805"},
+				{CacheRequest{Op: GetValue, MaxResultBytes: 1}, "answered applied=false found=true version=2 value=\"b\" sum=0"},
+				{CacheRequest{Op: DeleteValue, Condition: IfVersion, Version: 1}, "answered applied=false found=true version=2 value=\"\" sum=0"},
+				{CacheRequest{Op: DeleteValue}, "answered applied=true found=true version=2 value=\"b\" sum=0"},
+				{CacheRequest{Op: DeleteValue}, "answered applied=true found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: GetValue}, "answered applied=false found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("long"), Condition: IfAbsent}, "answered applied=true found=false version=7 value=\"\" sum=0"},
+				{CacheRequest{Op: DeleteValue, MaxResultBytes: 3}, "too_large applied=false found=true version=7 value=\"\" sum=0"},
+				{CacheRequest{Op: GetValue, MaxResultBytes: 4}, "answered applied=false found=true version=7 value=\"long\" sum=0"},
 			} {
 				r := step.ask
-				if r.Key = key; r.If == IfVersion {
+				if r.Key = key; r.Condition == IfVersion {
 					r.Version += first
 				}
-				if b.askKeyed(s, &r); r.Current != 0 {
-					r.Current -= first
+				if b.askKeyed(s, &r); r.CurrentVersion != 0 {
+					r.CurrentVersion -= first
 				}
 				if got := said(&r); got != step.want {
 					t.Errorf("step %d:\ngot  %s\nwant %s", i, got, step.want)
 				}
 			}
 			b.delete("c")
-			check(t, "outcome after the deletion", b.get(s, "k").Outcome, StreamGone)
+			check(t, "outcome after the deletion", b.get(s, "k").Outcome, StreamDeleted)
 			check(t, "memory of caches after the deletion", b.slabs.Charged() < 1<<20, true)
 		})
 	}
@@ -109,8 +109,8 @@ func TestAnswersWaitForTheirKey(t *testing.T) {
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards[0]
 	done := make(keyedAnswers, 10)
-	ask := func(l *core.Loop, op KeyedOp, key string) {
-		s.AskKeyed(l, &KeyedRequest{Op: op, Key: []byte(key), Value: []byte("v"), Done: done})
+	ask := func(l *core.Loop, op CacheOp, key string) {
+		s.SubmitCache(l, &CacheRequest{Op: op, Key: []byte(key), Value: []byte("v"), Done: done})
 	}
 	b.on(s, func(l *core.Loop) {
 		ask(l, PutValue, "a")
@@ -146,7 +146,7 @@ func TestCacheSurvives(t *testing.T) {
 			latest[k]++
 			versions[k] = b.put(s, fmt.Sprint(k), value(k, latest[k]), 0)
 		}
-		b.askKeyed(s, &KeyedRequest{Op: AddCounter, Key: []byte("n"), Delta: int64(puts)})
+		b.askKeyed(s, &CacheRequest{Op: AddCounter, Key: []byte("n"), Delta: int64(puts)})
 	}
 	checkAll := func(what string, puts int64) {
 		t.Helper()
@@ -154,17 +154,17 @@ func TestCacheSurvives(t *testing.T) {
 			got := b.get(s, fmt.Sprint(k))
 			switch {
 			case latest[k] == 0 && !got.Found:
-			case string(got.Result) != value(k, latest[k]) || got.Current != versions[k]:
-				t.Fatalf("%s: key %d has version %d: %.40q, want %d: %.40q", what, k, got.Current, got.Result, versions[k],
+			case string(got.Result) != value(k, latest[k]) || got.CurrentVersion != versions[k]:
+				t.Fatalf("%s: key %d has version %d: %.40q, want %d: %.40q", what, k, got.CurrentVersion, got.Result, versions[k],
 					value(k, latest[k]))
 			}
 		}
-		check(t, what+": the counter", b.askKeyed(s, &KeyedRequest{Op: GetCounter, Key: []byte("n")}).Sum, puts)
+		check(t, what+": the counter", b.askKeyed(s, &CacheRequest{Op: GetCounter, Key: []byte("n")}).Counter, puts)
 	}
 	write(15000) // 45 MB in all, of which 6 live
 	checkAll("at once", 15000)
 	b.eventually(s, "the log is compacted", func(*core.Loop) bool {
-		return s.book.start > 0 && s.book.lane.Log().ContentsOffCore(s.book.id).Bytes < 40<<20
+		return s.changelog.start > 0 && s.changelog.lane.Log().ContentsOffCore(s.changelog.id).Bytes < 40<<20
 	})
 	checkAll("after compaction", 15000)
 	killed := copyDir(t, d.dir) // as after a kill: the writes have reached the files
@@ -195,13 +195,13 @@ func TestPurgedKeyStaysAway(t *testing.T) {
 		b.put(s, fmt.Sprint("stays", i), "value", 0)
 	}
 	for i := range 100 {
-		b.askKeyed(s, &KeyedRequest{Op: DeleteValue, Key: fmt.Append(nil, "gone", i)})
+		b.askKeyed(s, &CacheRequest{Op: DeleteValue, Key: fmt.Append(nil, "gone", i)})
 	}
 	big := make([]byte, 64<<10)
-	for range 2 * (compactAbove + 2*snapshotEvery) / len(big) { // checkpoints of all parts, and compaction behind them
+	for range 2 * (compactSlackBytes + 2*snapshotIntervalBytes) / len(big) { // checkpoints of all parts, and compaction behind them
 		b.put(s, "churn", string(big), 0)
 	}
-	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.book.start > 300 })
+	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.changelog.start > 300 })
 	for restart := range 3 {
 		d.dir = copyDir(t, d.dir) // a kill
 		b.close()
@@ -226,7 +226,7 @@ func TestDamagedCache(t *testing.T) {
 	s := b.stream(cfg).Shards[0]
 	b.put(s, "before", "is well", 0)
 	b.put(s, "rotten", "bytes that rot", 0)
-	b.on(s, func(*core.Loop) { s.ledger().finish() })
+	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
 	b.put(s, "before", "a change that rots", 0)
 	b.put(s, "behind", "is well", 0)
 	disk = disk.Kill()
@@ -244,15 +244,15 @@ func TestDamagedCache(t *testing.T) {
 	check(t, "outcome of a key written behind the damage", said(b.get(s, "behind")),
 		`answered applied=false found=true version=3 value="is well" sum=0`)
 	for _, key := range []string{"before", "rotten", "never there"} {
-		check(t, "outcome of "+key, b.get(s, key).Outcome, Doubtful)
-		check(t, "condition on "+key, b.askKeyed(s, &KeyedRequest{Op: PutValue, Key: []byte(key), If: IfAbsent}).Outcome, Doubtful)
-		check(t, "counter of "+key, b.askKeyed(s, &KeyedRequest{Op: AddCounter, Key: []byte(key)}).Outcome, Doubtful)
+		check(t, "outcome of "+key, b.get(s, key).Outcome, PossiblyStale)
+		check(t, "condition on "+key, b.askKeyed(s, &CacheRequest{Op: PutValue, Key: []byte(key), Condition: IfAbsent}).Outcome, PossiblyStale)
+		check(t, "counter of "+key, b.askKeyed(s, &CacheRequest{Op: AddCounter, Key: []byte(key)}).Outcome, PossiblyStale)
 	}
 	b.put(s, "before", "new", 0)
 	check(t, "value after a put", string(b.get(s, "before").Result), "new")
-	check(t, "outcome of a delete", said(b.askKeyed(s, &KeyedRequest{Op: DeleteValue, Key: []byte("rotten")})),
+	check(t, "outcome of a delete", said(b.askKeyed(s, &CacheRequest{Op: DeleteValue, Key: []byte("rotten")})),
 		`answered applied=true found=false version=0 value="" sum=0`)
-	check(t, "outcome after it", b.get(s, "rotten").Outcome, Answered)
+	check(t, "outcome after it", b.get(s, "rotten").Outcome, Succeeded)
 }
 
 // TestExpiry lets nothing expire early, whatever the wall clock does, and writes the deletes a second later.
@@ -280,7 +280,7 @@ func TestExpiry(t *testing.T) {
 	check(t, "found after 59 s", b.get(s, "0").Found, true)
 	pass(time.Second)
 	check(t, "found after 60 s", b.get(s, "0").Found, false)
-	check(t, "put if absent", b.askKeyed(s, &KeyedRequest{Op: PutValue, Key: []byte("0"), If: IfAbsent}).Applied, true)
+	check(t, "put if absent", b.askKeyed(s, &CacheRequest{Op: PutValue, Key: []byte("0"), Condition: IfAbsent}).Applied, true)
 	for range 5 {
 		pass(time.Second)
 	}
@@ -305,18 +305,18 @@ func TestKeysAreRefused(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards[0]
 	n := 0
 	for ; ; n++ {
-		r := b.askKeyed(s, &KeyedRequest{Op: PutValue, Key: fmt.Appendf(nil, "%01000d", n)})
-		if r.Outcome == KeysFull {
+		r := b.askKeyed(s, &CacheRequest{Op: PutValue, Key: fmt.Appendf(nil, "%01000d", n)})
+		if r.Outcome == KeyMemoryFull {
 			break
 		}
-		if check(t, "outcome", r.Outcome, Answered); n > 10000 {
+		if check(t, "outcome", r.Outcome, Succeeded); n > 10000 {
 			t.Fatal("keys of 10 MB are taken, with a budget of 4 MiB")
 		}
 	}
 	check(t, "at least 1500 keys of 1000 bytes", n > 1500, true)
 	last := fmt.Appendf(nil, "%01000d", n-1)
-	check(t, "outcome of a put of a key that is there", b.askKeyed(s, &KeyedRequest{Op: PutValue, Key: last}).Outcome, Answered)
-	check(t, "outcome of a new counter", b.askKeyed(s, &KeyedRequest{Op: AddCounter, Key: last, Delta: 1}).Outcome, KeysFull)
+	check(t, "outcome of a put of a key that is there", b.askKeyed(s, &CacheRequest{Op: PutValue, Key: last}).Outcome, Succeeded)
+	check(t, "outcome of a new counter", b.askKeyed(s, &CacheRequest{Op: AddCounter, Key: last, Delta: 1}).Outcome, KeyMemoryFull)
 	check(t, "the first key is there", b.get(s, fmt.Sprintf("%01000d", 0)).Found, true)
 }
 
@@ -331,20 +331,20 @@ type keyState struct {
 var linearizable = porcupine.Model{
 	Init: func() any { return keyState{} },
 	Step: func(state, input, output any) (bool, any) {
-		s, r, unknown := state.(keyState), input.(*KeyedRequest), output == nil
-		holds := r.If == Always || r.If == IfAbsent && !s.found || r.If == IfVersion && s.found && s.version == r.Version
+		s, r, unknown := state.(keyState), input.(*CacheRequest), output == nil
+		holds := r.Condition == Always || r.Condition == IfAbsent && !s.found || r.Condition == IfVersion && s.found && s.version == r.Version
 		next := s
 		switch {
 		case r.Op == PutValue && holds:
-			next = keyState{true, string(r.Value), r.Current}
+			next = keyState{true, string(r.Value), r.CurrentVersion}
 		case r.Op == DeleteValue && holds:
 			next = keyState{}
 		}
 		if unknown {
 			return true, next
 		}
-		found := r.Found == s.found && (!s.found || r.Op == PutValue && r.Applied || r.Current == s.version)
-		returned := r.Op == PutValue || r.If != Always || string(r.Result) == s.value
+		found := r.Found == s.found && (!s.found || r.Op == PutValue && r.Applied || r.CurrentVersion == s.version)
+		returned := r.Op == PutValue || r.Condition != Always || string(r.Result) == s.value
 		return found && returned && (r.Op == GetValue || r.Applied == holds), next
 	},
 }
@@ -395,23 +395,23 @@ func TestCacheIsLinearizable(t *testing.T) {
 						if rng.IntN(8) == 0 {
 							key = rng.IntN(keys)
 						}
-						r := &KeyedRequest{Op: KeyedOp(rng.IntN(3)), Key: fmt.Append(nil, key),
-							Value: fmt.Append(nil, life, client, i), If: KeyedCondition(rng.IntN(3)), Version: version}
+						r := &CacheRequest{Op: CacheOp(rng.IntN(3)), Key: fmt.Append(nil, key),
+							Value: fmt.Append(nil, life, client, i), Condition: CacheCondition(rng.IntN(3)), Version: version}
 						if key >= busy && i > 0 && rng.IntN(8) > 0 {
 							r.Op = GetValue
 						}
 						if r.Op == GetValue {
-							r.If = Always
+							r.Condition = Always
 						}
-						if r.Op == DeleteValue && r.If == IfAbsent {
-							r.If = IfVersion
+						if r.Op == DeleteValue && r.Condition == IfAbsent {
+							r.Condition = IfVersion
 						}
 						op := porcupine.Operation{ClientId: life*clients + client, Input: r, Call: now.Add(1)}
-						if b.askKeyed(s, r); r.Outcome != Answered {
+						if b.askKeyed(s, r); r.Outcome != Succeeded {
 							t.Errorf("seed %d: %s", seed, said(r))
 							return
 						}
-						version = r.Current
+						version = r.CurrentVersion
 						op.Output, op.Return = r, now.Add(1)
 						mu.Lock()
 						histories[key] = append(histories[key], op)
@@ -422,8 +422,8 @@ func TestCacheIsLinearizable(t *testing.T) {
 			work.Go(func() {
 				for cut.Load() == nil && !t.Failed() {
 					b.on(s, func(*core.Loop) {
-						s.ledger().checkpoint.due = 0
-						s.store.spare = 0
+						s.ensureChangelog().checkpoint.dueLaneBytes = 0
+						s.store.compactSlackBytes = 0
 						s.store.compact()
 					})
 				}
@@ -432,9 +432,9 @@ func TestCacheIsLinearizable(t *testing.T) {
 			if t.Failed() {
 				return
 			}
-			compacted += s.host.Caches().Compacted.Load()
+			compacted += s.host.CacheCounters().Compacted.Load()
 			b.close()
-			trimmed += s.book.start
+			trimmed += s.changelog.start
 			disk = cut.Load()
 			d.wal.FS = disk
 			for k := range histories {
@@ -445,7 +445,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 						continue
 					case op.Return > at:
 						op.Output, op.Return = nil, math.MaxInt64
-						if op.Input.(*KeyedRequest).Op == GetValue {
+						if op.Input.(*CacheRequest).Op == GetValue {
 							continue
 						}
 					}

@@ -76,7 +76,7 @@ func events(t testing.TB, frames []byte) (list []string) {
 // first returns what comes before the queue.
 func (w *watcher) first(t testing.TB) (list []string, err error) {
 	t.Helper()
-	err = w.FirstOffCore(func(b []byte) error {
+	err = w.InitialEventsOffCore(func(b []byte) error {
 		list = append(list, events(t, b)...)
 		return nil
 	})
@@ -115,10 +115,10 @@ func TestWatchTakesItsTime(t *testing.T) {
 			b.put(s, "other", "", 0)
 			w := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true})
 			other := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true, Encoder: cacheEventEncoder{binary: true}})
-			check(t, "values", w.Values, keys)
-			check(t, "values that the log is needed for", len(w.values) > 0, durableCache)
+			check(t, "values", w.InitialValues, keys)
+			check(t, "values that the log is needed for", len(w.valueOffsets) > 0, durableCache)
 			for i := range 100 {
-				b.askKeyed(s, &KeyedRequest{Op: DeleteValue, Key: fmt.Append(nil, "k", i)})
+				b.askKeyed(s, &CacheRequest{Op: DeleteValue, Key: fmt.Append(nil, "k", i)})
 			}
 			b.put(s, "k100", "new", 0)
 			got, err := w.first(t)
@@ -154,7 +154,7 @@ func TestWatchWaitsForWhatItSaw(t *testing.T) {
 	done := make(keyedAnswers, 1)
 	var live, key, other, all *watcher
 	b.on(s, func(l *core.Loop) {
-		s.AskKeyed(l, &KeyedRequest{Op: PutValue, Key: []byte("a"), Value: []byte("v"), Done: done})
+		s.SubmitCache(l, &CacheRequest{Op: PutValue, Key: []byte("a"), Value: []byte("v"), Done: done})
 		live = s.watchFor(l, &Watch{Prefix: true})
 		key = s.watchFor(l, &Watch{Key: "a", Retained: true})
 		other = s.watchFor(l, &Watch{Key: "b", Retained: true})
@@ -165,7 +165,7 @@ func TestWatchWaitsForWhatItSaw(t *testing.T) {
 	check(t, "others have begun", len(key.begun)+len(all.begun), 0)
 	check(t, "changes before the commit", live.queued(t), "")
 	close(gate)
-	check(t, "outcome of the put", (<-done).Outcome, Answered)
+	check(t, "outcome of the put", (<-done).Outcome, Succeeded)
 	for _, w := range []*watcher{key, all} {
 		if err := <-w.begun; err != nil {
 			t.Fatal(err)
@@ -186,12 +186,12 @@ func TestWatchesShareLaps(t *testing.T) {
 	done := make(keyedAnswers, keys)
 	b.on(s, func(l *core.Loop) {
 		for i := range keys {
-			s.AskKeyed(l, &KeyedRequest{Op: PutValue, Key: fmt.Append(nil, i%10, "/", i), Done: done})
+			s.SubmitCache(l, &CacheRequest{Op: PutValue, Key: fmt.Append(nil, i%10, "/", i), Done: done})
 		}
 	})
 	begin := func() (all []*watcher) {
 		b.on(s, func(l *core.Loop) {
-			for i := range 3 * lapWatches {
+			for i := range 3 * maxWatchesPerScan {
 				all = append(all, s.watchFor(l, &Watch{Key: fmt.Sprint(i%10, "/"), Prefix: true, Retained: true}))
 			}
 			for i := 0; i < len(all); i += 5 {
@@ -202,23 +202,23 @@ func TestWatchesShareLaps(t *testing.T) {
 	}
 	all := begin()
 	b.eventually(s, "all have begun", func(*core.Loop) bool {
-		b.clock.Add(int64(lapInterval))
-		return len(s.watches.lap)+len(s.watches.waiting) == 0
+		b.clock.Add(int64(scanStepInterval))
+		return len(s.watches.scanning)+len(s.watches.waiting) == 0
 	})
 	for i, w := range all {
 		check(t, fmt.Sprint("begun: ", i), len(w.begun), min(i%5, 1))
 		if i%5 != 0 {
 			check(t, "outcome", <-w.begun, nil)
-			check(t, "live values", w.Values, keys/10)
+			check(t, "live values", w.InitialValues, keys/10)
 		}
 	}
 	all = append(all, begin()...)
 	b.delete("c")
 	for i, w := range all {
 		switch reason, ended := w.queue.End(); {
-		case i%5 == 0 && i < 3*lapWatches || (i-3*lapWatches)%5 == 0:
+		case i%5 == 0 && i < 3*maxWatchesPerScan || (i-3*maxWatchesPerScan)%5 == 0:
 			check(t, "what one that left has heard", len(w.begun), 0)
-		case i < 3*lapWatches:
+		case i < 3*maxWatchesPerScan:
 			check(t, "ended", ended, true)
 			check(t, "reason", reason, fanout.Deleted)
 		default:
@@ -240,26 +240,26 @@ func TestCompactionWaitsForWatches(t *testing.T) {
 	}
 	slow, quick := b.watch(s, &Watch{Prefix: true, Retained: true}), b.watch(s, &Watch{Prefix: true, Retained: true})
 	history := b.watch(s, &Watch{HasFrom: true, Prefix: true})
-	check(t, "live values of a start from the first change", history.Values, 0)
-	oldest := slow.values[0]
-	for _, at := range slow.values {
+	check(t, "live values of a start from the first change", history.InitialValues, 0)
+	oldest := slow.valueOffsets[0]
+	for _, at := range slow.valueOffsets {
 		oldest = min(oldest, at)
 	}
 	overwrite := func() {
-		for i := range 2 * (compactAbove + 2*snapshotEvery) / len(big) {
+		for i := range 2 * (compactSlackBytes + 2*snapshotIntervalBytes) / len(big) {
 			b.put(s, fmt.Sprint("k", i%100), big, 0)
 		}
 	}
 	overwrite()
 	var start record.Offset
-	b.on(s, func(*core.Loop) { start = s.book.start })
+	b.on(s, func(*core.Loop) { start = s.changelog.start })
 	check(t, "the log begins at or below what the watches need", start <= oldest, true)
 	got, err := quick.first(t)
 	check(t, "live values", fmt.Sprint(len(got), err), "100 <nil>")
 
-	b.advance(watchHold)
+	b.advance(watchPinTimeout)
 	overwrite()
-	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.book.start > oldest })
+	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.changelog.start > oldest })
 	if got, err := slow.first(t); err == nil || !strings.Contains(err.Error(), "watch again") || len(got) == 100 {
 		t.Errorf("%d live values, and %v", len(got), err)
 	}

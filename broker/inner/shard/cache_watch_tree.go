@@ -39,8 +39,8 @@ func (n *watchNode) child(first byte) (i int, ok bool) {
 	})
 }
 
-// list is where n keeps a watch.
-func (n *watchNode) list(w *Watch) *[]*Watch {
+// listFor is where n keeps a watch.
+func (n *watchNode) listFor(w *Watch) *[]*Watch {
 	if w.Prefix {
 		return &n.prefixes
 	}
@@ -68,18 +68,18 @@ func (n *watchNode) add(w *Watch) {
 		}
 		n, text = next, text[same:]
 	}
-	list := n.list(w)
-	w.node, w.place = n, len(*list)
+	list := n.listFor(w)
+	w.node, w.nodeIndex = n, len(*list)
 	*list = append(*list, w)
 }
 
-// remove takes w out, and the nodes that only it needed.
-func (w *Watch) remove() {
+// removeFromTree takes w out, and the nodes that only it needed.
+func (w *Watch) removeFromTree() {
 	n := w.node
-	list := n.list(w)
+	list := n.listFor(w)
 	last := len(*list) - 1
-	(*list)[w.place] = (*list)[last]
-	(*list)[w.place].place = w.place
+	(*list)[w.nodeIndex] = (*list)[last]
+	(*list)[w.nodeIndex].nodeIndex = w.nodeIndex
 	(*list)[last] = nil
 	*list = (*list)[:last]
 	w.node = nil

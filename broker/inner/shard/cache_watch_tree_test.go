@@ -36,7 +36,7 @@ func TestWatchTree(t *testing.T) {
 	hits := 0
 	for range 50_000 {
 		if i := r.IntN(300); i < len(all) {
-			all[i].remove()
+			all[i].removeFromTree()
 			all = slices.Delete(all, i, i+1)
 		} else {
 			w := &Watch{Key: text(), Prefix: r.IntN(2) == 0}
@@ -65,7 +65,7 @@ func TestWatchTree(t *testing.T) {
 	root.each(func(*Watch) { n++ })
 	check(t, "watches", n, len(all))
 	for _, w := range all {
-		w.remove()
+		w.removeFromTree()
 	}
 	check(t, "nodes at the end", len(root.children), 0)
 }

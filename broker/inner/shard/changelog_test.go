@@ -43,7 +43,7 @@ type tallyUndo struct {
 
 func newTally() *tally { return &tally{entries: map[byte]tallied{}, lost: map[int]record.Offset{}} }
 
-func tallyPart(key byte) int { return int(key) * 7 % ledgerParts }
+func tallyPart(key byte) int { return int(key) * 7 % partsPerMachine }
 
 func (f *tally) set(key byte, e tallied) {
 	if e.number == 0 {
@@ -122,7 +122,7 @@ func (f *tally) Oldest() record.Offset {
 }
 
 // tallies has ledgers with a tally as their fold of keyed state.
-func tallies(g *ledger) { g.folds[changeKeyed] = newTally() }
+func tallies(g *changelog) { g.machines[changeCache] = newTally() }
 
 // waited is a committer that tells a channel. Asked, it reads everything, behind all requests before it.
 type waited chan bool
@@ -131,12 +131,12 @@ func (w waited) OnCommitted(_ *core.Loop, ok bool) { w <- ok }
 
 type settled struct {
 	waited
-	g *ledger
+	g *changelog
 }
 
-func (settled) Needs() (int, bool) { return 0, false }
+func (settled) SpaceNeeded() (int, bool) { return 0, false }
 
-func (w settled) Serve(l *core.Loop, _ Outcome) { w.g.wait(l, w.g.next(), w) }
+func (w settled) Serve(l *core.Loop, _ Outcome) { w.g.waitForCommit(l, w.g.nextOffset(), w) }
 
 // A sharedSource is drawn from by the test and, for a request that has waited, by the loop.
 type sharedSource struct {
@@ -160,9 +160,9 @@ type ledgerStory struct {
 	acked atomic.Uint64
 }
 
-func (s *ledgerStory) ledger() *ledger { return s.shard.ledger() }
+func (s *ledgerStory) ledger() *changelog { return s.shard.ensureChangelog() }
 
-func (s *ledgerStory) fold() *tally { return s.ledger().folds[changeKeyed].(*tally) }
+func (s *ledgerStory) fold() *tally { return s.ledger().machines[changeCache].(*tally) }
 
 // committing notes how far the ledger is committed.
 type committing struct {
@@ -180,7 +180,7 @@ func (c *committing) OnCommitted(_ *core.Loop, ok bool) {
 	}
 }
 
-func (c *committing) Needs() (int, bool) { return 5 * (1000 + changeBytes), false }
+func (c *committing) SpaceNeeded() (int, bool) { return 5 * (1000 + changeHeaderBytes), false }
 
 // Serve notes a few changes and waits for some of them.
 func (c *committing) Serve(l *core.Loop, o Outcome) {
@@ -201,21 +201,21 @@ func (c *committing) Serve(l *core.Loop, o Outcome) {
 	}
 	switch s.rng.IntN(3) {
 	case 0:
-		c.upTo = g.next()
+		c.upTo = g.nextOffset()
 	case 1:
-		c.upTo = g.next() - 1 // of an earlier change: out of order
+		c.upTo = g.nextOffset() - 1 // of an earlier change: out of order
 	default:
 		return
 	}
-	g.wait(l, c.upTo, c)
+	g.waitForCommit(l, c.upTo, c)
 }
 
-func (s *ledgerStory) note(l *core.Loop, g *ledger, change []byte, lazily bool) {
+func (s *ledgerStory) note(l *core.Loop, g *changelog, change []byte, lazily bool) {
 	var at record.Offset
 	if lazily {
-		at = g.noteLazily(l, changeKeyed, tallyPart(change[0]), change)
+		at = g.appendLazy(l, changeCache, tallyPart(change[0]), change)
 	} else {
-		at = g.note(l, changeKeyed, tallyPart(change[0]), change)
+		at = g.append(l, changeCache, tallyPart(change[0]), change)
 	}
 	for record.Offset(len(s.log)) < at {
 		s.log = append(s.log, nil) // the ledger notes nothing where somebody waits
@@ -229,9 +229,9 @@ func (s *ledgerStory) step() {
 		g := s.ledger()
 		switch s.rng.IntN(10) {
 		case 0:
-			g.checkpoint.due = 0
+			g.checkpoint.dueLaneBytes = 0
 		case 1: // compaction: what lies at the front is written again
-			if g.admit(l, 40*(9+changeBytes), true) != Pending {
+			if g.reserveInternal(l, 40*(9+changeHeaderBytes), true) != Pending {
 				return
 			}
 			for key, e := range maps.Clone(s.fold().stands()) {
@@ -243,7 +243,7 @@ func (s *ledgerStory) step() {
 		case 2:
 			g.trim()
 		default:
-			g.ask(l, &committing{s: s})
+			g.submit(l, &committing{s: s})
 		}
 	})
 }
@@ -315,7 +315,7 @@ func TestLedgerHistories(t *testing.T) {
 				}
 			}
 			done := make(waited, 1)
-			s.b.on(s.shard, func(l *core.Loop) { s.ledger().ask(l, settled{done, s.ledger()}) })
+			s.b.on(s.shard, func(l *core.Loop) { s.ledger().submit(l, settled{done, s.ledger()}) })
 			<-done
 			s.check(fmt.Sprintf("seed %d, before", seed))
 			if rng.IntN(2) == 0 && !failed {
@@ -393,13 +393,13 @@ func TestLedgerPowerCuts(t *testing.T) {
 
 // put is a request for one change of a given size.
 type put struct {
-	g     *ledger
+	g     *changelog
 	bytes int
 	frees bool
 	done  func(o Outcome)
 }
 
-func (p *put) Needs() (int, bool) { return p.bytes + changeBytes, p.frees }
+func (p *put) SpaceNeeded() (int, bool) { return p.bytes + changeHeaderBytes, p.frees }
 
 func (p *put) Serve(l *core.Loop, o Outcome) {
 	if o != Pending {
@@ -408,7 +408,7 @@ func (p *put) Serve(l *core.Loop, o Outcome) {
 	}
 	change := make([]byte, p.bytes)
 	change[8] = 1
-	p.g.wait(l, p.g.note(l, changeKeyed, 0, change)+1, p)
+	p.g.waitForCommit(l, p.g.append(l, changeCache, 0, change)+1, p)
 }
 
 func (p *put) OnCommitted(_ *core.Loop, ok bool) {
@@ -430,7 +430,7 @@ func TestLedgerOfABusyLane(t *testing.T) {
 	refused, all := 0, 0
 	b.on(s, func(l *core.Loop) {
 		for ; refused == 0; all++ {
-			s.ledger().ask(l, &put{s.ledger(), 5000, false, func(o Outcome) {
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 5000, false, func(o Outcome) {
 				switch o {
 				case Appended:
 					served = append(served, all)
@@ -441,12 +441,12 @@ func TestLedgerOfABusyLane(t *testing.T) {
 				}
 			}})
 		}
-		check(t, "held", len(s.ledger().held), 50)
+		check(t, "held", len(s.ensureChangelog().held), 50)
 		check(t, "served while the disk is stuck", len(served), 0)
 	})
 	close(gate)
 	b.eventually(s, "all are served", func(*core.Loop) bool { return len(served) == all-1 })
-	b.on(s, func(*core.Loop) { check(t, "in the log", int(s.ledger().committed), all-1) })
+	b.on(s, func(*core.Loop) { check(t, "in the log", int(s.ensureChangelog().committed), all-1) })
 }
 
 // On a full disk puts are refused, and what frees room goes on. Once a fold needs less, there is room for puts again.
@@ -456,15 +456,15 @@ func TestLedgerOnAFullDisk(t *testing.T) {
 		wal: wal.Options{FS: disk, SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	ask := func(frees bool) Outcome {
+	ask := func(mayUseReserve bool) Outcome {
 		done := make(chan Outcome, 1)
 		b.on(s, func(l *core.Loop) {
-			s.ledger().checkpoint.due = math.MaxUint64
+			s.ensureChangelog().checkpoint.dueLaneBytes = math.MaxUint64
 			bytes := 20000
-			if frees {
+			if mayUseReserve {
 				bytes = 100
 			}
-			s.ledger().ask(l, &put{s.ledger(), bytes, frees, func(o Outcome) { done <- o }})
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), bytes, mayUseReserve, func(o Outcome) { done <- o }})
 		})
 		return <-done
 	}
@@ -479,7 +479,7 @@ func TestLedgerOnAFullDisk(t *testing.T) {
 		check(t, "outcome of what frees room", ask(true), Appended)
 		check(t, "outcome", ask(false), DiskFull)
 	}
-	b.on(s, func(*core.Loop) { s.ledger().finish() }) // everything before the last put can go
+	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() }) // everything before the last put can go
 	b.eventually(s, "there is room again", func(*core.Loop) bool {
 		return !s.log.lane.Log().StatsOffCore().Full
 	})
@@ -496,7 +496,9 @@ func TestSideLogsAreDeleted(t *testing.T) {
 		if records > 0 {
 			check(t, "outcome", b.publish(s, payloads("x")).Outcome, Appended)
 		}
-		b.on(s, func(l *core.Loop) { s.ledger().ask(l, &put{s.ledger(), 9, false, func(o Outcome) { done <- o }}) })
+		b.on(s, func(l *core.Loop) {
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o Outcome) { done <- o }})
+		})
 		check(t, "outcome", <-done, Appended)
 		return s.stream
 	}
@@ -527,15 +529,15 @@ func TestLedgerWithAHole(t *testing.T) {
 	note := func(key byte) {
 		done := make(waited, 1)
 		b.on(s, func(l *core.Loop) {
-			g := s.ledger()
-			check(t, "admitted", g.admit(l, 100, false), Pending)
-			at := g.note(l, changeKeyed, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
-			g.wait(l, at+1, done)
+			g := s.ensureChangelog()
+			check(t, "admitted", g.reserveInternal(l, 100, false), Pending)
+			at := g.append(l, changeCache, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
+			g.waitForCommit(l, at+1, done)
 		})
 		check(t, "committed", <-done, true)
 	}
 	note(1)
-	b.on(s, func(*core.Loop) { s.ledger().finish() })
+	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
 	note(2)
 	note(3)
 	note(4)
@@ -550,14 +552,14 @@ func TestLedgerWithAHole(t *testing.T) {
 	b = openBroker(t, options{}, d)
 	s = b.stream(StreamConfig{Name: "s"}).Shards[0]
 	b.on(s, func(*core.Loop) {
-		f := s.ledger().folds[changeKeyed].(*tally)
+		f := s.ensureChangelog().machines[changeCache].(*tally)
 		check(t, "keys", len(f.entries), 3)
-		check(t, "parts that lack changes", len(f.lost), ledgerParts)
+		check(t, "parts that lack changes", len(f.lost), partsPerMachine)
 		check(t, "lost below", f.lost[tallyPart(1)], 3)
 		check(t, "number of the key behind the hole", f.entries[4].number, 1)
 	})
-	if len(b.notices) != 1 || len(b.hosts[0].DamageOffCore()) != 1 {
-		t.Errorf("notices %q, damage %v", b.notices, b.hosts[0].DamageOffCore())
+	if len(b.notices) != 1 || len(b.hosts[0].CorruptionOffCore()) != 1 {
+		t.Errorf("notices %q, damage %v", b.notices, b.hosts[0].CorruptionOffCore())
 	}
 }
 
@@ -578,8 +580,8 @@ func TestSideLogOfALaterLife(t *testing.T) {
 		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
 		done := make(chan Outcome, 1)
 		b.on(s, func(l *core.Loop) {
-			check(t, "next", s.ledger().next(), 3*record.GenerationOffsets+record.Offset(life))
-			s.ledger().ask(l, &put{s.ledger(), 9, false, func(o Outcome) { done <- o }})
+			check(t, "next", s.ensureChangelog().nextOffset(), 3*record.GenerationOffsets+record.Offset(life))
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o Outcome) { done <- o }})
 		})
 		check(t, "outcome", <-done, Appended)
 	}

@@ -18,7 +18,7 @@ type Commit struct {
 	Expected    record.Offset
 	HasExpected bool
 	// Changes are made with the records. What they write has the offset of the first record as its version, and is read
-	// as the values of a cache are (AskKeyed). Readers who see the records find the changes. The Append waits for the
+	// as the values of a cache are (SubmitCache). Readers who see the records find the changes. The Append waits for the
 	// disk, whatever the stream's mode is. Nil, which no changes are not, leaves a publish that is only conditional.
 	Changes []StateChange
 	// KeyPrefix is put in front of the key of every change. It is kept apart so that a commit holds
@@ -32,28 +32,28 @@ type StateChange struct {
 	Delete     bool
 }
 
-func (c *Commit) mismatch(next record.Offset) bool {
+func (c *Commit) offsetMismatch(next record.Offset) bool {
 	return c != nil && c.HasExpected && c.Expected != next
 }
 
-var errKeysFull = errors.New("replicate: keys have all the memory that they may")
+var errKeyMemoryFull = errors.New("replicate: keys have all the memory that they may")
 
-// answerCommit answers a numbered commit that is not to be appended: since it was before, or since the shard is not where
+// checkIdempotentCommit answers a numbered commit that is not to be appended: since it was before, or since the shard is not where
 // it expects it to be, which takes its number, too. It returns false for done when the lane is busy, and next for one
 // that is to be appended.
-func (s *Shard) answerCommit(l *core.Loop, a *Append) (next, done bool) {
-	g, digest := s.ledger(), a.digest()
-	w, expected, o := s.store.writers.judge(a.ProducerID, a.Sequence, digest)
+func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
+	cl, digest := s.ensureChangelog(), a.digest()
+	w, expected, o := s.store.writers.checkSequence(a.ProducerID, a.Sequence, digest)
 	switch {
 	case o == Duplicate:
 	case o != Appended:
-		a.Expected = expected
-		s.tell(l, a, o)
+		a.ExpectedSequence = expected
+		s.finishWithoutAppend(l, a, o)
 		return false, true
-	case !a.Commit.mismatch(s.appended):
+	case !a.Commit.offsetMismatch(s.appended):
 		return true, false
 	default:
-		o, busy := g.reserve(l, changeBytes+writeBytes, false)
+		o, busy := cl.reserve(l, changeHeaderBytes+writeResultBytes, false)
 		if busy {
 			return false, false
 		}
@@ -61,39 +61,39 @@ func (s *Shard) answerCommit(l *core.Loop, a *Append) (next, done bool) {
 			a.finish(l, o)
 			return false, true
 		}
-		w = write{digest: digest, value: uint64(s.appended)}
-		w.at = s.store.writers.note(l, g, a.ProducerID, a.Sequence, w)
+		w = writeResult{digest: digest, value: uint64(s.appended)}
+		w.offset = s.store.writers.appendResult(l, cl, a.ProducerID, a.Sequence, w)
 	}
-	a.Base, a.then = record.Offset(w.value), OffsetMismatch
+	a.Base, a.deferredOutcome = record.Offset(w.value), OffsetMismatch
 	if w.flags&writeApplied != 0 {
-		a.then = Duplicate
+		a.deferredOutcome = Duplicate
 	}
-	a.at = s
-	g.wait(l, w.at+1, a)
+	a.heldBy = s
+	cl.waitForCommit(l, w.offset+1, a)
 	return false, true
 }
 
 // OnCommitted implements committer, for the answer to a numbered commit that was not appended now.
 func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	if !ok {
-		a.then = a.at.lost()
+		a.deferredOutcome = a.heldBy.abandonedOutcome()
 	}
-	a.finish(l, a.then)
+	a.finish(l, a.deferredOutcome)
 }
 
 // appendCommit appends a batch of the shard in one group with its changes, which stand before it.
 func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
-	hl, c := s.log.lane, a.Commit
+	ln, c := s.log.lane, a.Commit
 	if len(c.Changes) == 0 && !a.Idempotent {
-		_, err := hl.Log().Append(b, wal.OnCommit, hl.token(s, tokenAppend))
+		_, err := ln.Log().Append(b, wal.OnCommit, ln.token(s, tokenAppend))
 		return err
 	}
-	g := s.ledger()
-	if g.failed {
+	cl := s.ensureChangelog()
+	if cl.failed {
 		return wal.ErrPoisoned
 	}
-	full := s.store.full()
-	bytes, count, first := len(g.records), g.count, g.appended
+	full := s.store.keyMemoryFull()
+	bytes, count, first := len(cl.buffer), cl.bufferCount, cl.appended
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		from := &c.Changes[i]
@@ -102,29 +102,29 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		if from.Delete {
 			change.Op, change.Value = cache.Delete, nil
 		} else if full && !s.store.Look(false, key, 0).Found {
-			g.records, g.count, g.appended = g.records[:bytes], count, first
-			return errKeysFull
+			cl.buffer, cl.bufferCount, cl.appended = cl.buffer[:bytes], count, first
+			return errKeyMemoryFull
 		}
-		s.host.change = change.Append(s.host.change[:0])
-		g.gather(slotOf(changeKeyed, s.store.PartOf(&change)), s.host.change)
+		s.host.changeBuf = change.Append(s.host.changeBuf[:0])
+		cl.bufferChange(slotOf(changeCache, s.store.PartOf(&change)), s.host.changeBuf)
 	}
 	if a.Idempotent {
-		w := write{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}
-		s.host.change = appendWrite(s.host.change[:0], a.ProducerID, a.Sequence, &w)
-		g.gather(slotOf(changeWriter, 0), s.host.change)
+		w := writeResult{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}
+		s.host.changeBuf = appendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
+		cl.bufferChange(slotOf(changeWriter, 0), s.host.changeBuf)
 	}
-	changes, err := g.batch(l)
+	changes, err := cl.buildBatch(l)
 	if err == nil {
-		err = hl.Log().AppendPair(changes, b, wal.OnCommit, hl.token(s, tokenLedger), hl.token(s, tokenAppend))
+		err = ln.Log().AppendPair(changes, b, wal.OnCommit, ln.token(s, tokenChangelog), ln.token(s, tokenAppend))
 	}
 	if err != nil {
-		g.records, g.count, g.appended = g.records[:bytes], count, first
+		cl.buffer, cl.bufferCount, cl.appended = cl.buffer[:bytes], count, first
 		return err
 	}
-	for change := range record.All(g.records[bytes:]) {
-		g.folds[kindOf(change[0])].Apply(first, change[1:])
+	for change := range record.All(cl.buffer[bytes:]) {
+		cl.machines[kindOf(change[0])].Apply(first, change[1:])
 		first++
 	}
-	g.written(true)
+	cl.onBatchWritten(true)
 	return nil
 }

@@ -42,7 +42,7 @@ func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 		at = next
 	}
 	b.on(s, func(*core.Loop) {
-		store := s.ledger().shard.store
+		store := s.ensureChangelog().shard.store
 		for key := range 20 {
 			e := store.Look(false, fmt.Append(nil, key), 0)
 			r, ok := last[key]

@@ -17,9 +17,9 @@ const MaxShards = 1024
 type Kind uint8
 
 const (
-	KindStream Kind = iota
-	KindQueue
-	KindCache
+	KindStream Kind = 0
+	KindQueue  Kind = 1
+	KindCache  Kind = 2
 )
 
 var kindNames = []string{"Stream", "Queue", "Cache"}
@@ -44,8 +44,8 @@ func ParseKind(name string) (Kind, bool) {
 type Consistency uint8
 
 const (
-	ConsistencyLeader Consistency = iota
-	ConsistencyQuorum
+	ConsistencyLeader Consistency = 0
+	ConsistencyQuorum Consistency = 1
 )
 
 var consistencyNames = []string{"Leader", "Quorum"}
@@ -62,8 +62,8 @@ func ParseConsistency(name string) (Consistency, bool) {
 type Delivery uint8
 
 const (
-	AtLeastOnce Delivery = iota
-	AtMostOnce
+	AtLeastOnce Delivery = 0
+	AtMostOnce  Delivery = 1
 )
 
 var deliveryNames = []string{"AtLeastOnce", "AtMostOnce"}
@@ -78,50 +78,53 @@ func ParseDelivery(name string) (Delivery, bool) {
 
 // Retention bounds what a stream keeps, besides the bounds of its rings. Zero fields bound nothing.
 type Retention struct {
-	MaxAge       time.Duration // of a record; looked at about once a second. At least one second
-	MaxSizeBytes int64         // of each shard, encoded; the newest frame stays. A log keeps up to 256 KiB more
-	// Settled names groups, with commas between them: what all of them have finished goes, and nothing while one of them
+	MaxAge       time.Duration `json:"max_age_ns"`     // of a record; looked at about once a second. At least one second
+	MaxSizeBytes int64         `json:"max_size_bytes"` // of each shard, encoded; the newest frame stays. A log keeps up to 256 KiB more
+	// SettledGroups names groups, with commas between them: what all of them have finished goes, and nothing while one of them
 	// does not exist. Of durable streams. The other bounds hold besides.
-	Settled string `json:",omitempty"`
+	SettledGroups string `json:"settled_groups,omitempty"`
 }
 
 // StreamConfig is what a stream or a cache is created with. Everything but its Settings is fixed for its life.
 type StreamConfig struct {
-	Tenant, Namespace, Name string
+	Tenant    string `json:"tenant"`
+	Namespace string `json:"namespace"`
+	Name      string `json:"name"`
 
-	Shards            uint32 // 1 to MaxShards; 0 means 1
-	Routing           record.Routing
-	Kind              Kind
-	Durable           bool          // records are kept in the log of a lane
-	OnSlow            fanout.Policy // what happens to a frame for a subscriber whose queue is full
-	OnSlowGiven       bool          // OnSlow holds. Otherwise the zero value means catch_up, in memory the broker's rule
-	FsyncMode         wal.Mode      // of a durable stream: what a record waits for
-	FsyncGiven        bool          // FsyncMode holds. Otherwise the zero value means the broker's default
-	Retention         Retention
-	MaxBehind         time.Duration `json:",omitempty"` // how late a subscriber may be; 0 means 1 min
-	ReplicationFactor uint32        // recorded; 0 means 1
-	Consistency       Consistency
-	Delivery          Delivery
-	Region            string // recorded
-	DisplayName       string `json:",omitempty"` // of a cache
+	Shards            uint32         `json:"shards"` // 1 to MaxShards; 0 means 1
+	Routing           record.Routing `json:"routing"`
+	Kind              Kind           `json:"kind"`
+	Durable           bool           `json:"durable"`        // records are kept in the log of a lane
+	OnSlow            fanout.Policy  `json:"on_slow"`        // what happens to a frame for a subscriber whose queue is full
+	HasOnSlow         bool           `json:"has_on_slow"`    // OnSlow holds. Otherwise the zero value means catch_up, in memory the broker's rule
+	FsyncMode         wal.Mode       `json:"fsync_mode"`     // of a durable stream: what a record waits for
+	HasFsyncMode      bool           `json:"has_fsync_mode"` // FsyncMode holds. Otherwise the zero value means the broker's default
+	Retention         Retention      `json:"retention"`
+	MaxLag            time.Duration  `json:"max_lag_ns,omitempty"` // how late a subscriber may be; 0 means 1 min
+	ReplicationFactor uint32         `json:"replication_factor"`   // recorded; 0 means 1
+	Consistency       Consistency    `json:"consistency"`
+	Delivery          Delivery       `json:"delivery"`
+	Region            string         `json:"region"`                 // recorded
+	DisplayName       string         `json:"display_name,omitempty"` // of a cache
 }
 
 // Settings are the fields of a StreamConfig that a Patch changes.
 type Settings struct {
-	OnSlow    fanout.Policy // holds for subscriptions made from now on
-	FsyncMode wal.Mode      // holds for appends from now on
-	Retention Retention
-	MaxBehind time.Duration `json:",omitempty"`
+	OnSlow    fanout.Policy `json:"on_slow"`    // holds for subscriptions made from now on
+	FsyncMode wal.Mode      `json:"fsync_mode"` // holds for appends from now on
+	Retention Retention     `json:"retention"`
+	MaxLag    time.Duration `json:"max_lag_ns,omitempty"`
 
-	DisplayName string `json:",omitempty"`
+	DisplayName string `json:"display_name,omitempty"`
 	// Consistency and Delivery are names; empty is what the stream was created with.
-	Consistency, Delivery string `json:",omitempty"`
+	Consistency string `json:"consistency,omitempty"`
+	Delivery    string `json:"delivery,omitempty"`
 }
 
 // Settings returns those that a stream begins with.
 func (c *StreamConfig) Settings() Settings {
 	return Settings{
-		OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, MaxBehind: c.MaxBehind, DisplayName: c.DisplayName,
+		OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, MaxLag: c.MaxLag, DisplayName: c.DisplayName,
 	}
 }
 
@@ -140,12 +143,12 @@ type GroupLimits struct {
 	// DeadLetterBytes bounds the dead letters that a shard keeps for a group, 1 GiB by default. Beyond it records stay
 	// owed, at the longest delay.
 	DeadLetterBytes int64
-	// Groups is how many a shard may have, 1,024 by default.
-	Groups int
-	// CoreGroups is how many groups all shards of one core may have together, 100,000 by default. A
+	// MaxPerShard is how many a shard may have, 1,024 by default.
+	MaxPerShard int
+	// MaxPerCore is how many groups all shards of one core may have together, 100,000 by default. A
 	// group counts once for each shard in which it has a position, also on a follower. The limit
 	// rejects only requests that would add a position; recovery and replication may exceed it.
-	CoreGroups int
+	MaxPerCore int
 }
 
 // WithDefaults returns l with its zero fields filled in.
@@ -156,7 +159,7 @@ func (l GroupLimits) WithDefaults() GroupLimits {
 	l.MaxInFlight = cmp.Or(l.MaxInFlight, 10_000)
 	l.MaxAttempts = cmp.Or(l.MaxAttempts, 5)
 	l.DeadLetterBytes = cmp.Or(l.DeadLetterBytes, 1<<30)
-	l.Groups = cmp.Or(l.Groups, 1024)
-	l.CoreGroups = cmp.Or(l.CoreGroups, 100_000)
+	l.MaxPerShard = cmp.Or(l.MaxPerShard, 1024)
+	l.MaxPerCore = cmp.Or(l.MaxPerCore, 100_000)
 	return l
 }

@@ -8,8 +8,8 @@ import (
 	"felix/wal"
 )
 
-// A description is on its way into the lane.
-type description struct {
+// A pendingDescription is on its way into the lane.
+type pendingDescription struct {
 	shard *Shard
 	text  []byte
 }
@@ -20,13 +20,13 @@ type description struct {
 func (s *Stream) Describe(text []byte) {
 	shard := s.Shards[0]
 	_ = shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { // a closed loop has closed its lanes
-		hl := shard.log.lane
-		if hl.role != alone {
+		ln := shard.log.lane
+		if ln.role != standalone {
 			return // every node has the catalog
 		}
-		hl.describes = append(hl.describes, description{shard, text})
-		hl.describe(l)
-		shard.host.commitLater(l)
+		ln.descriptions = append(ln.descriptions, pendingDescription{shard, text})
+		ln.writeDescriptions(l)
+		shard.host.scheduleCommit(l)
 	}))
 }
 
@@ -35,30 +35,30 @@ func (s *Stream) RestoreDescription(text []byte) {
 	log := s.Shards[0].log
 	have, _, _, err := log.lane.Log().ReadSnapshotSlotOffCore(log.id, SlotDescription)
 	if err != nil || !bytes.Equal(have, text) {
-		log.lane.describes = append(log.lane.describes, description{s.Shards[0], text})
+		log.lane.descriptions = append(log.lane.descriptions, pendingDescription{s.Shards[0], text})
 	}
 }
 
 // describe appends what Describe was given, oldest first.
-func (hl *Lane) describe(l *core.Loop) (did int) {
-	for len(hl.describes) > 0 {
-		d := &hl.describes[0]
-		if !d.shard.gone { // a register behind the deletion would bring the shard back
+func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
+	for len(ln.descriptions) > 0 {
+		d := &ln.descriptions[0]
+		if !d.shard.deleted { // a register behind the deletion would bring the shard back
 			err := d.shard.startLog()
 			if err == nil {
-				hl.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: SlotDescription, Shard: d.shard.log.id,
+				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: SlotDescription, Shard: d.shard.log.id,
 					Base: d.shard.appended, Records: d.text}
-				_, err = hl.Log().Append(&hl.batch, wal.Periodic, hl.token(d.shard, tokenOther))
-				hl.batch.Records = nil
+				_, err = ln.Log().Append(&ln.batch, wal.Periodic, ln.token(d.shard, tokenOther))
+				ln.batch.Records = nil
 			}
 			if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
-				hl.host.retryLater(l)
+				ln.host.scheduleRetry(l)
 				break
 			}
 		}
-		*d = description{}
-		hl.describes = hl.describes[1:]
-		did++
+		*d = pendingDescription{}
+		ln.descriptions = ln.descriptions[1:]
+		progress++
 	}
-	return did
+	return progress
 }

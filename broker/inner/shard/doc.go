@@ -16,13 +16,13 @@
 //	Shard.Append   refuse (deleted), wait (held back), or judge (idempotent)
 //	  lane.Append  durable: copy into the group, or refuse, or wait (busy)
 //	  ring.Append  copy, give offsets                                     => appended
-//	  commitMark   in memory: at once; durable: pending until Lanes.Work  => committed, the high watermark
+//	  commitOffset   in memory: at once; durable: pending until Lanes.Work  => committed, the high watermark
 //	  mayAck       Append.Done: in memory in the same call
 //	Host.Work      at the end of the pass: seal the frame, commit the lanes
-//	  mayDeliver   offer it to the topic, whole                           => delivered
+//	  visibleEnd   offer it to the topic, whole                           => delivered
 //	  ring.Trim    drop the oldest records beyond the bounds
 //
-//	agents of a pass:  Host.Lanes (completions) | sessions' answers | Host (delivery, commit)
+//	agents of a pass:  Host.LaneAgent (completions) | sessions' answers | Host (delivery, commit)
 //
 // A batch can come with the key it was routed by and with its publisher's name. The log keeps both as extensions of the
 // batch, the ring keeps the name; Record has them back, frames have the name. Attributes of records are part of them, and
@@ -104,7 +104,7 @@
 //     queued, and its memory is back. A stream id is never used again.
 //  6. A shard lives in one lane for life, under stream id * 1024 + index, and its side log with it. What a lane holds of
 //     an unknown stream is left alone.
-//  7. An answer about a ledger leaves when all it has seen is committed. Only hand-outs do not wait (noteLazily).
+//  7. An answer about a ledger leaves when all it has seen is committed. Only hand-outs do not wait (appendLazy).
 //
 // # Limits
 //

@@ -11,116 +11,116 @@ import (
 
 // This file keeps the shards of a lane up with its committed entries, so that a follower can lead at once.
 
-// machine is a Lane as consensus sees it.
-type machine Lane
+// raftMachine is a Lane as consensus sees it.
+type raftMachine Lane
 
 // OnEntry implements consensus.Machine.
-func (m *machine) OnEntry(term wal.Term, data []byte) {
-	hl, l := (*Lane)(m), m.host.loop
-	if hl.id == replicate.CatalogLane {
-		hl.host.peers.Changed()
+func (m *raftMachine) OnEntry(term wal.Term, data []byte) {
+	ln, l := (*Lane)(m), m.host.loop
+	if ln.id == replicate.CatalogLane {
+		ln.host.peers.NotifyChanged()
 	}
-	if hl.role == adopting || hl.role != following && term == hl.term {
+	if ln.role == adopting || ln.role != following && term == ln.term {
 		if len(data) > 0 {
-			hl.Log().Complete(hl)
+			ln.Log().Complete(ln)
 		}
 		return
 	}
-	hl.follow(l, NotLeader) // no entry of an older term is committed behind this one
+	ln.becomeFollower(l, NotLeader) // no entry of an older term is committed behind this one
 	for b := range wal.Batches(data) {
-		if s := hl.shards[b.Shard&^SideLog]; s != nil && s.loaded && s.log != nil {
-			s.fold(l, b)
+		if s := ln.shards[b.Shard&^SideLog]; s != nil && s.loaded && s.log != nil {
+			s.applyReplicated(l, b)
 		}
 	}
 }
 
-// fold applies a committed batch that another copy has appended.
-func (s *Shard) fold(l *core.Loop, b *wal.Batch) {
-	ofLedger := b.Shard&SideLog != 0 || s.stream.Config.Kind == KindCache
+// applyReplicated applies a committed batch that another copy has appended.
+func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
+	isChangelog := b.Shard&SideLog != 0 || s.stream.Config.Kind == KindCache
 	switch {
 	case b.IsDelete():
 		s.unload(l) // the catalog is about to say so
-	case b.IsSetStart() && !ofLedger:
+	case b.IsSetStart() && !isChangelog:
 		s.log.start = max(s.log.start, b.Base)
 	case b.Kind != wal.KindRecords:
-	case ofLedger:
-		g := s.ledger()
-		g.checkpoint.makeParts()
-		g.begin(g.start, b.End())
-		g.reapply(b)
+	case isChangelog:
+		cl := s.ensureChangelog()
+		cl.checkpoint.allocateParts()
+		cl.resetOffsets(cl.start, b.End())
+		cl.replayBatch(b)
 	default:
-		s.reach(b.End())
+		s.resetEnd(b.End())
 		s.producers.apply(b)
 	}
 }
 
 // OnSnapshot implements consensus.Machine.
-func (m *machine) OnSnapshot() { (*Lane)(m).forget(m.host.loop) }
+func (m *raftMachine) OnSnapshot() { (*Lane)(m).unloadShards(m.host.loop) }
 
 // Paused implements consensus.Machine. Applying pauses while shard state is loaded from the log.
-func (m *machine) Paused() bool { return m.whole && len(m.unloaded) > 0 }
+func (m *raftMachine) Paused() bool { return m.inSync && len(m.unloaded) > 0 }
 
 // Send implements consensus.Machine.
-func (m *machine) Send(message *replicate.Message) bool {
+func (m *raftMachine) Send(message *replicate.Message) bool {
 	h := m.host
-	h.head = record.AppendNumbers(h.head[:0], frameConsensus, m.id)
-	h.head, h.parts = message.Append(h.head, h.parts[:0])
-	defer clear(h.parts)
-	return h.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, h.head, h.parts...)
+	h.frameHeaderBuf = record.AppendNumbers(h.frameHeaderBuf[:0], frameConsensus, m.id)
+	h.frameHeaderBuf, h.framePartsBuf = message.Append(h.frameHeaderBuf, h.framePartsBuf[:0])
+	defer clear(h.framePartsBuf)
+	return h.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, h.frameHeaderBuf, h.framePartsBuf...)
 }
 
 // forget lets go of all that is known of the log. It is read again when the copy is whole.
-func (hl *Lane) forget(l *core.Loop) {
-	hl.follow(l, LeaderLost)
-	hl.unloaded, hl.loading, hl.whole = nil, false, false
-	hl.life++
-	for _, s := range hl.inOrder() {
+func (ln *Lane) unloadShards(l *core.Loop) {
+	ln.becomeFollower(l, LeaderLost)
+	ln.unloaded, ln.loading, ln.inSync = nil, false, false
+	ln.generation++
+	for _, s := range ln.sortedShards() {
 		if s.log != nil {
 			s.unload(l)
-			hl.unloaded = append(hl.unloaded, s)
+			ln.unloaded = append(ln.unloaded, s)
 		}
 	}
-	hl.host.peers.Changed()
+	ln.host.peers.NotifyChanged()
 }
 
 // unload frees the state derived from the shard's log.
 func (s *Shard) unload(l *core.Loop) {
-	if s.book != nil {
-		s.book.close(l)
+	if s.changelog != nil {
+		s.changelog.close(l)
 	}
-	s.uncountGroups()
-	s.book, s.groups, s.store, s.loaded = nil, nil, nil, false
-	s.producers.forget()
+	s.releaseGroupCount()
+	s.changelog, s.groups, s.store, s.loaded = nil, nil, nil, false
+	s.producers.reset()
 }
 
 // arrive takes in a shard of a stream that was opened.
-func (hl *Lane) arrive(l *core.Loop, s *Shard) {
-	if s.gone {
+func (ln *Lane) addShard(l *core.Loop, s *Shard) {
+	if s.deleted {
 		return
 	}
-	hl.shards[s.ID()] = s
-	if s.loaded = s.Here() || s.log == nil; !s.loaded {
-		hl.unloaded = append(hl.unloaded, s)
+	ln.shards[s.ID()] = s
+	if s.loaded = s.ServedLocally() || s.log == nil; !s.loaded {
+		ln.unloaded = append(ln.unloaded, s)
 	}
-	s.serve(l)
+	s.startServing(l)
 }
 
 // load restores the state of unloaded shards. It reads the disk off the loop and applies each piece on the loop.
-func (hl *Lane) load() {
-	if hl.loading || !hl.whole || len(hl.unloaded) == 0 || !hl.copy.Settled() {
+func (ln *Lane) loadShards() {
+	if ln.loading || !ln.inSync || len(ln.unloaded) == 0 || !ln.replica.Settled() {
 		return
 	}
-	hl.loading = true
-	h, log, life, shards := hl.host, hl.Log(), hl.life, slices.Clone(hl.unloaded)
-	peers, logged := h.peers, hl.notices
+	ln.loading = true
+	h, log, life, shards := ln.host, ln.Log(), ln.generation, slices.Clone(ln.unloaded)
+	peers, logged := h.peers, ln.loadWarnings
 	h.readers.spawn(func() {
-		var notices []string
+		var warnings []string
 		for _, s := range shards {
 			s.restoreFrom(restorer{
-				log: log, notice: func(line string) { notices = append(notices, line) },
-				do: func(f func()) {
-					_ = h.call(func(*core.Loop) {
-						if hl.life == life && !s.gone {
+				log: log, warn: func(line string) { warnings = append(warnings, line) },
+				mutate: func(f func()) {
+					_ = h.runOnLoop(func(*core.Loop) {
+						if ln.generation == life && !s.deleted {
 							f()
 						}
 					})
@@ -128,15 +128,15 @@ func (hl *Lane) load() {
 			})
 		}
 		// A failed load is retried, so only new notices are logged.
-		for _, notice := range notices {
-			if !slices.Contains(logged, notice) {
-				peers.Warn(notice)
+		for _, warn := range warnings {
+			if !slices.Contains(logged, warn) {
+				peers.Warn(warn)
 			}
 		}
-		_ = h.call(func(l *core.Loop) {
-			hl.notices = notices
-			if hl.life == life {
-				hl.onLoaded(l, shards, len(notices) == 0 || hl.hopeless.Load())
+		_ = h.runOnLoop(func(l *core.Loop) {
+			ln.loadWarnings = warnings
+			if ln.generation == life {
+				ln.onLoaded(l, shards, len(warnings) == 0 || ln.unrecoverable.Load())
 			}
 		})
 	})
@@ -154,31 +154,31 @@ func (s *Shard) restoreFrom(r restorer) {
 			state.Slots = append(state.Slots, register.Slot)
 		}
 		if id == s.log.id && s.stream.Config.Kind != KindCache {
-			r.do(func() { s.resumeAt(t.Start, t.End) })
+			r.mutate(func() { s.setBounds(t.Start, t.End) })
 			s.log.producers.load(state, r)
 			continue
 		}
-		var g *ledger
-		if r.do(func() { g = s.ledger() }); g != nil {
-			g.restore(state, r)
+		var cl *changelog
+		if r.mutate(func() { cl = s.ensureChangelog() }); cl != nil {
+			cl.restore(state, r)
 		}
 	}
 }
 
 // onLoaded finishes a load. ok is false if the load met damage, which is repaired before the next attempt.
-func (hl *Lane) onLoaded(l *core.Loop, shards []*Shard, ok bool) {
-	hl.loading, hl.whole = false, ok
+func (ln *Lane) onLoaded(l *core.Loop, shards []*Shard, ok bool) {
+	ln.loading, ln.inSync = false, ok
 	if ok {
-		hl.unloaded = hl.unloaded[len(shards):]
+		ln.unloaded = ln.unloaded[len(shards):]
 	}
 	for _, s := range shards {
-		if s.loaded = ok && !s.gone; s.loaded {
-			s.serve(l)
-		} else if !s.gone {
+		if s.loaded = ok && !s.deleted; s.loaded {
+			s.startServing(l)
+		} else if !s.deleted {
 			s.unload(l)
 		}
 	}
-	if ok && hl.role == following {
-		hl.host.peers.Changed()
+	if ok && ln.role == following {
+		ln.host.peers.NotifyChanged()
 	}
 }

@@ -13,169 +13,169 @@ import (
 
 // This file takes publishes and requests to caches to the node that serves their shard.
 //
-//	Shard.Append, AskKeyed -> Lane.detours -> one frame for a pass -> the owner judges, and asks its shard
-//	Done                   <- onAnswers    <- one frame for a pass <-
+//	Shard.Append, SubmitCache -> Lane.detours -> one frame for a pass -> the owner judges, and asks its shard
+//	Done                   <- onResponses    <- one frame for a pass <-
 //
 // Ordering: a frame carries the term of its target leader, which never resumes serving in a term once it has stopped.
 // So a leader that refuses one request refuses all later ones. Nothing is sent to the next leader until all requests to
 // the previous one are resolved.
 
 const (
-	// holdWait is how long a request waits for its lane to have a leader; answerWait how long for that one's answer.
-	holdWait   = 2500 * time.Millisecond
-	answerWait = 5500 * time.Millisecond
-	// forwardBytes is the approximate size limit of a frame.
-	forwardBytes = 256 << 10
+	// leaderWait is how long a request waits for its lane to have a leader; forwardTimeout how long for that one's answer.
+	leaderWait     = 2500 * time.Millisecond
+	forwardTimeout = 5500 * time.Millisecond
+	// forwardFrameBytes is the approximate size limit of a frame.
+	forwardFrameBytes = 256 << 10
 )
 
-// A detour is a request whose shard is not served here, or not yet. Their number is bounded as that of the requests.
-type detour struct {
+// A outboundRequest is a request whose shard is not served here, or not yet. Their number is bounded as that of the requests.
+type outboundRequest struct {
 	shard  *Shard
 	append *Append // or
-	keyed  *KeyedRequest
+	cache  *CacheRequest
 
-	since  time.Duration
-	number uint64 // while it is with another node
-	unsure bool   // it may have been applied
+	queuedAt     time.Duration
+	id           uint64 // while it is with another node
+	maybeApplied bool   // it may have been applied
 }
 
-// Passage holds the forwarding state of a request.
-type Passage struct {
-	// Caller is who asks, in a form that Directory.May reads; nil for the broker itself.
+// ForwardState holds the forwarding state of a request.
+type ForwardState struct {
+	// Caller is who asks, in a form that Directory.Authorize reads; nil for the broker itself.
 	Caller []byte
 	// Forwarded is set in the answer if another node served the request.
 	Forwarded bool
 
-	term   wal.Term // of a request that another node has forwarded: of the leader that it is for
-	unsure bool     // an earlier try may have been applied
+	leaderTerm   wal.Term // of a request that another node has forwarded: of the leader that it is for
+	maybeApplied bool     // an earlier try may have been applied
 }
 
-// outcome returns o, unless that says that nothing was applied and an earlier try may have been.
-func (p *Passage) outcome(o Outcome) Outcome {
-	unsure := p.unsure
-	if p.unsure = false; unsure && o != Appended && o != Duplicate && o != Answered && o != SumOverflow {
+// finalOutcome returns o, unless that says that nothing was applied and an earlier try may have been.
+func (p *ForwardState) finalOutcome(o Outcome) Outcome {
+	maybeApplied := p.maybeApplied
+	if p.maybeApplied = false; maybeApplied && o != Appended && o != Duplicate && o != Succeeded && o != CounterOverflow {
 		return LeaderLost
 	}
 	return o
 }
 
-func (d *detour) passage() *Passage {
-	if d.append != nil {
-		return &d.append.Passage
+func (req *outboundRequest) forwardState() *ForwardState {
+	if req.append != nil {
+		return &req.append.ForwardState
 	}
-	return &d.keyed.Passage
+	return &req.cache.ForwardState
 }
 
 // repeatable reports whether the request is safe to retry when it may have been applied.
-func (d *detour) repeatable() bool {
-	if d.append != nil {
-		return d.append.Idempotent && d.append.Commit == nil && d.shard.log != nil
+func (req *outboundRequest) retryable() bool {
+	if req.append != nil {
+		return req.append.Idempotent && req.append.Commit == nil && req.shard.log != nil
 	}
-	return d.keyed.Idempotent && d.shard.log != nil || d.keyed.reads()
+	return req.cache.Idempotent && req.shard.log != nil || req.cache.isRead()
 }
 
-func (r *KeyedRequest) reads() bool { return r.Op == GetValue || r.Op == GetCounter }
+func (r *CacheRequest) isRead() bool { return r.Op == GetValue || r.Op == GetCounter }
 
 // end gives the answer, and empties d.
-func (d *detour) end(l *core.Loop, o Outcome) {
-	a, r := d.append, d.keyed
-	if *d = (detour{}); a != nil {
+func (req *outboundRequest) finish(l *core.Loop, o Outcome) {
+	a, r := req.append, req.cache
+	if *req = (outboundRequest{}); a != nil {
 		a.finish(l, o)
 		return
 	}
-	r.Outcome = r.outcome(o)
-	r.Done.OnAnswered(l, r)
+	r.Outcome = r.finalOutcome(o)
+	r.Done.OnCacheResponse(l, r)
 }
 
-// elsewhere returns the lane of a shard whose requests have to wait or go to another node, else nil.
-func (s *Shard) elsewhere() *Lane {
-	if hl := s.home.Load(); hl != nil && (len(hl.detours) > 0 || !s.Here()) && !s.gone {
-		return hl
+// forwardingLane returns the lane of a shard whose requests have to wait or go to another node, else nil.
+func (s *Shard) forwardingLane() *Lane {
+	if ln := s.raftLane.Load(); ln != nil && (len(ln.outbound) > 0 || !s.ServedLocally()) && !s.deleted {
+		return ln
 	}
 	return nil
 }
 
-func (hl *Lane) detour(l *core.Loop, d detour) {
-	d.since = l.Now()
-	hl.detours = append(hl.detours, d)
-	hl.host.again(l)
+func (ln *Lane) queueOutbound(l *core.Loop, req outboundRequest) {
+	req.queuedAt = l.Now()
+	ln.outbound = append(ln.outbound, req)
+	ln.host.requestPass(l)
 }
 
 // recall gives up waiting for the node that has the forwarded requests.
-func (hl *Lane) recall() {
-	for i := range hl.detours[:hl.sent] {
-		if d := &hl.detours[i]; d.number != 0 {
-			d.number, d.unsure, hl.refused = 0, true, true
+func (ln *Lane) abandonInFlight() {
+	for i := range ln.outbound[:ln.dispatched] {
+		if req := &ln.outbound[i]; req.id != 0 {
+			req.id, req.maybeApplied, ln.needsResend = 0, true, true
 		}
 	}
 }
 
 // pump sends, serves or refuses the requests that wait, oldest first.
-func (hl *Lane) pump(l *core.Loop) (did int) {
-	if len(hl.detours) == 0 {
+func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
+	if len(ln.outbound) == 0 {
 		return 0
 	}
-	out := slices.IndexFunc(hl.detours[:hl.sent], func(d detour) bool { return d.number != 0 })
-	if out >= 0 && l.Now()-hl.detours[out].since > answerWait {
-		hl.recall()
-		out = -1
+	inFlight := slices.IndexFunc(ln.outbound[:ln.dispatched], func(req outboundRequest) bool { return req.id != 0 })
+	if inFlight >= 0 && l.Now()-ln.outbound[inFlight].queuedAt > forwardTimeout {
+		ln.abandonInFlight()
+		inFlight = -1
 	}
-	if out < 0 {
-		hl.sent, hl.refused, hl.sentTo = 0, false, hl.Route()
+	if inFlight < 0 {
+		ln.dispatched, ln.needsResend, ln.sentTo = 0, false, ln.Route()
 	}
-	open := !hl.refused && hl.sentTo == hl.Route() && hl.role != resigning
+	canSend := !ln.needsResend && ln.sentTo == ln.Route() && ln.role != steppingDown
 	var frame forwardFrame
-	for ; hl.sent < len(hl.detours); hl.sent++ {
-		d := &hl.detours[hl.sent]
-		if d.shard == nil {
+	for ; ln.dispatched < len(ln.outbound); ln.dispatched++ {
+		req := &ln.outbound[ln.dispatched]
+		if req.shard == nil {
 			continue
 		}
-		if o := hl.refusal(l, d); o != Pending {
-			d.end(l, o)
-			did++
-		} else if open && d.shard.Here() {
-			d.serve(l)
-			did++
-		} else if !open || hl.role != following || hl.sentTo.Node == 0 || !frame.add(hl, d) {
+		if o := ln.checkOutbound(l, req); o != Pending {
+			req.finish(l, o)
+			progress++
+		} else if canSend && req.shard.ServedLocally() {
+			req.serveLocally(l)
+			progress++
+		} else if !canSend || ln.role != following || ln.sentTo.Node == 0 || !frame.add(ln, req) {
 			break
 		}
 	}
-	frame.send(hl)
+	frame.send(ln)
 
 	done := 0
-	for done < hl.sent && hl.detours[done].shard == nil {
+	for done < ln.dispatched && ln.outbound[done].shard == nil {
 		done++
 	}
-	hl.detours, hl.sent = slices.Delete(hl.detours, 0, done), hl.sent-done
-	return did
+	ln.outbound, ln.dispatched = slices.Delete(ln.outbound, 0, done), ln.dispatched-done
+	return progress
 }
 
 // refusal returns why d goes no further; Pending when it does.
-func (hl *Lane) refusal(l *core.Loop, d *detour) Outcome {
-	p := d.passage()
-	p.unsure = p.unsure || d.unsure && (d.keyed == nil || !d.keyed.reads())
+func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) Outcome {
+	p := req.forwardState()
+	p.maybeApplied = p.maybeApplied || req.maybeApplied && (req.cache == nil || !req.cache.isRead())
 	switch {
-	case d.shard.gone:
-		return StreamGone
-	case p.unsure && !d.repeatable():
+	case req.shard.deleted:
+		return StreamDeleted
+	case p.maybeApplied && !req.retryable():
 		return LeaderLost
-	case p.term != 0 && (hl.role != leading || hl.term != p.term):
+	case p.leaderTerm != 0 && (ln.role != leading || ln.term != p.leaderTerm):
 		return NotLeader
-	case d.append != nil && d.append.Commit != nil && d.append.Commit.Changes != nil && hl.role == following:
+	case req.append != nil && req.append.Commit != nil && req.append.Commit.Changes != nil && ln.role == following:
 		return NotLeader
-	case l.Now()-d.since > holdWait:
+	case l.Now()-req.queuedAt > leaderWait:
 		return NoLeader
 	}
 	return Pending
 }
 
 // serve hands d to its shard, and empties it.
-func (d *detour) serve(l *core.Loop) {
-	s, a, r := d.shard, d.append, d.keyed
-	if *d = (detour{}); a != nil {
-		s.appendHere(l, a)
+func (req *outboundRequest) serveLocally(l *core.Loop) {
+	s, a, r := req.shard, req.append, req.cache
+	if *req = (outboundRequest{}); a != nil {
+		s.appendLocal(l, a)
 	} else {
-		s.askHere(l, r)
+		s.submitCacheLocal(l, r)
 	}
 }
 
@@ -187,37 +187,37 @@ type forwardFrame struct {
 }
 
 // add adds the next request of the lane. It returns false when there is no way to the leader.
-func (f *forwardFrame) add(hl *Lane, d *detour) bool {
-	if len(f.bytes) >= forwardBytes && !f.send(hl) {
+func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
+	if len(f.bytes) >= forwardFrameBytes && !f.send(ln) {
 		return false
 	}
 	if f.bytes == nil {
-		f.bytes, f.first = record.AppendNumbers(hl.host.head[:0], frameForward, hl.id, uint64(hl.sentTo.Term)), hl.sent
+		f.bytes, f.first = record.AppendNumbers(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.sentTo.Term)), ln.dispatched
 	}
-	hl.lastSent++
-	d.number = hl.lastSent
-	caller := d.passage().Caller
-	another := !slices.Equal(caller, f.caller)
-	f.bytes = record.AppendNumbers(f.bytes, d.number, d.shard.ID(), record.Flags(d.append != nil, another))
-	if f.caller = caller; another {
+	ln.lastRequestID++
+	req.id = ln.lastRequestID
+	caller := req.forwardState().Caller
+	newCaller := !slices.Equal(caller, f.caller)
+	f.bytes = record.AppendNumbers(f.bytes, req.id, req.shard.ID(), record.Flags(req.append != nil, newCaller))
+	if f.caller = caller; newCaller {
 		f.bytes = record.AppendBytes(f.bytes, caller)
 	}
-	if d.append != nil {
-		f.bytes = d.append.appendRequest(f.bytes)
+	if req.append != nil {
+		f.bytes = req.append.appendRequest(f.bytes)
 	} else {
-		f.bytes = d.keyed.appendRequest(f.bytes)
+		f.bytes = req.cache.appendRequest(f.bytes)
 	}
 	return true
 }
 
 // send sends the frame. If the leader is unreachable, its requests are queued again.
-func (f *forwardFrame) send(hl *Lane) bool {
-	sent := f.bytes == nil || hl.host.send(hl.sentTo.Node, replicate.ChannelForward, f.bytes)
-	for ; !sent && hl.sent > f.first; hl.sent-- {
-		hl.detours[hl.sent-1].number = 0
+func (f *forwardFrame) send(ln *Lane) bool {
+	sent := f.bytes == nil || ln.host.send(ln.sentTo.Node, replicate.ChannelForward, f.bytes)
+	for ; !sent && ln.dispatched > f.first; ln.dispatched-- {
+		ln.outbound[ln.dispatched-1].id = 0
 	}
-	if f.bytes != nil && cap(f.bytes) <= maxKeptSnapshot {
-		hl.host.head = f.bytes
+	if f.bytes != nil && cap(f.bytes) <= maxScratchBytes {
+		ln.host.frameHeaderBuf = f.bytes
 	}
 	*f = forwardFrame{}
 	return sent
@@ -248,165 +248,165 @@ func (a *Append) parseRequest(f *record.Fields) {
 		a.Publisher = string(name)
 	}
 	if a.Records = f.Bytes(); timed {
-		a.Deadline = holdWait
+		a.Deadline = leaderWait
 	}
 }
 
-func (r *KeyedRequest) appendRequest(dst []byte) []byte {
+func (r *CacheRequest) appendRequest(dst []byte) []byte {
 	dst = record.AppendNumbers(dst, record.Flags(r.Idempotent),
-		uint64(r.Op), uint64(r.If), uint64(r.TTL), uint64(r.Version),
-		uint64(r.Delta), r.ProducerID, r.Sequence, uint64(r.MaxResult))
+		uint64(r.Op), uint64(r.Condition), uint64(r.TTL), uint64(r.Version),
+		uint64(r.Delta), r.ProducerID, r.Sequence, uint64(r.MaxResultBytes))
 	return record.AppendBytes(record.AppendBytes(dst, r.Key), r.Value)
 }
 
-func (r *KeyedRequest) parseRequest(f *record.Fields) {
+func (r *CacheRequest) parseRequest(f *record.Fields) {
 	f.Flags(&r.Idempotent)
-	r.Op, r.If, r.TTL, r.Version = KeyedOp(f.Number()), KeyedCondition(f.Number()), time.Duration(f.Number()), f.Offset()
-	r.Delta, r.ProducerID, r.Sequence, r.MaxResult = int64(f.Number()), f.Number(), f.Number(), int(f.Number())
+	r.Op, r.Condition, r.TTL, r.Version = CacheOp(f.Number()), CacheCondition(f.Number()), time.Duration(f.Number()), f.Offset()
+	r.Delta, r.ProducerID, r.Sequence, r.MaxResultBytes = int64(f.Number()), f.Number(), f.Number(), int(f.Number())
 	r.Key, r.Value = f.Bytes(), f.Bytes()
 }
 
-// A guest is a request that another node has forwarded.
-type guest struct {
+// A inboundRequest is a request that another node has forwarded.
+type inboundRequest struct {
 	Append
-	keyed  *KeyedRequest // in its place
-	from   NodeID
-	lane   *Lane
-	number uint64
-	behind *guest // in its frame
+	cache       *CacheRequest // in its place
+	from        NodeID
+	lane        *Lane
+	id          uint64
+	nextInFrame *inboundRequest // in its frame
 }
 
-// parseForwards reads and judges the requests of a frame, off the loop.
-func (hl *Lane) parseForwards(d Directory, from NodeID, f *record.Fields) (core.Task, error) {
+// parseForwardFrame reads and judges the requests of a frame, off the loop.
+func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Fields) (core.Task, error) {
 	term := wal.Term(f.Number())
 	var caller []byte
 	var allowed *Stream // to publish to, for caller
-	first := new(guest)
-	for last := first; len(f.Rest()) > 0; last = last.behind {
-		g := &guest{from: from, lane: hl, number: f.Number()}
+	first := new(inboundRequest)
+	for last := first; len(f.Rest()) > 0; last = last.nextInFrame {
+		in := &inboundRequest{from: from, lane: ln, id: f.Number()}
 		id := f.Number()
-		var publishes, another bool
-		if f.Flags(&publishes, &another); another {
+		var publishes, newCaller bool
+		if f.Flags(&publishes, &newCaller); newCaller {
 			caller, allowed = f.Bytes(), nil
 		}
 		if publishes {
-			g.Publisher, g.Done, g.term = last.Publisher, g, term
-			g.parseRequest(f)
+			in.Publisher, in.Done, in.leaderTerm = last.Publisher, in, term
+			in.parseRequest(f)
 		} else {
-			g.keyed = &KeyedRequest{Done: g, Passage: Passage{term: term}}
-			g.keyed.parseRequest(f)
+			in.cache = &CacheRequest{Done: in, ForwardState: ForwardState{leaderTerm: term}}
+			in.cache.parseRequest(f)
 		}
-		g.Shard, g.Outcome = d.Shard(id/MaxShards, uint32(id%MaxShards))
+		in.Shard, in.Outcome = d.Shard(id/MaxShards, uint32(id%MaxShards))
 		switch {
-		case g.Shard == nil, publishes && g.Shard.stream == allowed:
-		case len(caller) > 0 && !d.May(caller, g.Shard.stream, g.keyed):
-			g.Outcome = Forbidden
+		case in.Shard == nil, publishes && in.Shard.stream == allowed:
+		case len(caller) > 0 && !d.Authorize(caller, in.Shard.stream, in.cache):
+			in.Outcome = Forbidden
 		case publishes:
-			allowed = g.Shard.stream
+			allowed = in.Shard.stream
 		}
-		if g.Shard != nil && g.Shard.home.Load() != hl {
+		if in.Shard != nil && in.Shard.raftLane.Load() != ln {
 			return nil, errBadFrame
 		}
-		if err := g.validate(); err != nil {
+		if err := in.validate(); err != nil {
 			return nil, fmt.Errorf("%w: forwarded request: %w", errBadFrame, err)
 		}
-		last.behind = g
+		last.nextInFrame = in
 	}
-	if !f.Done() || first.behind == nil || term == 0 {
+	if !f.Done() || first.nextInFrame == nil || term == 0 {
 		return nil, errBadFrame
 	}
-	return first.behind, nil
+	return first.nextInFrame, nil
 }
 
 // Run hands g, and those behind it, to their shards.
-func (g *guest) Run(l *core.Loop) {
-	for ; g != nil; g = g.behind {
-		term := g.term
-		if g.keyed != nil {
-			term = g.keyed.term
+func (in *inboundRequest) Run(l *core.Loop) {
+	for ; in != nil; in = in.nextInFrame {
+		term := in.leaderTerm
+		if in.cache != nil {
+			term = in.cache.leaderTerm
 		}
-		switch hl := g.lane; {
-		case hl.role != leading || hl.term != term:
-			g.answer(l, &KeyedRequest{Outcome: NotLeader})
-		case g.Outcome != Pending:
-			g.answer(l, &KeyedRequest{Outcome: g.Outcome})
-		case g.keyed != nil:
-			g.Shard.AskKeyed(l, g.keyed)
+		switch ln := in.lane; {
+		case ln.role != leading || ln.term != term:
+			in.respond(l, &CacheRequest{Outcome: NotLeader})
+		case in.Outcome != Pending:
+			in.respond(l, &CacheRequest{Outcome: in.Outcome})
+		case in.cache != nil:
+			in.Shard.SubmitCache(l, in.cache)
 		default:
-			if g.Deadline != 0 {
-				g.Deadline += l.Now()
+			if in.Deadline != 0 {
+				in.Deadline += l.Now()
 			}
-			g.Shard.Append(l, &g.Append)
+			in.Shard.Append(l, &in.Append)
 		}
 	}
 }
 
 // OnAppended implements Completer.
-func (g *guest) OnAppended(l *core.Loop, a *Append) {
-	g.answer(l, &KeyedRequest{Outcome: a.Outcome, Current: a.Base, Expected: a.Expected})
+func (in *inboundRequest) OnAppended(l *core.Loop, a *Append) {
+	in.respond(l, &CacheRequest{Outcome: a.Outcome, CurrentVersion: a.Base, ExpectedSequence: a.ExpectedSequence})
 }
 
-// OnAnswered implements KeyedCompleter.
-func (g *guest) OnAnswered(l *core.Loop, r *KeyedRequest) { g.answer(l, r) }
+// OnCacheResponse implements CacheCompleter.
+func (in *inboundRequest) OnCacheResponse(l *core.Loop, r *CacheRequest) { in.respond(l, r) }
 
-// An answerFrame gathers the answers of a pass for one node and lane.
-type answerFrame struct {
+// An responseFrame gathers the answers of a pass for one node and lane.
+type responseFrame struct {
 	to    NodeID
 	lane  *Lane
 	bytes []byte
 }
 
 // answer has one form for both kinds of requests.
-func (g *guest) answer(l *core.Loop, r *KeyedRequest) {
-	h := g.lane.host
-	i := slices.IndexFunc(h.answers, func(f answerFrame) bool {
-		return f.to == g.from && f.lane == g.lane && len(f.bytes) < forwardBytes
+func (in *inboundRequest) respond(l *core.Loop, r *CacheRequest) {
+	h := in.lane.host
+	i := slices.IndexFunc(h.responses, func(f responseFrame) bool {
+		return f.to == in.from && f.lane == in.lane && len(f.bytes) < forwardFrameBytes
 	})
 	if i < 0 {
-		i = len(h.answers)
-		head := record.AppendNumbers(make([]byte, 0, 512), frameAnswers, g.lane.id)
-		h.answers = append(h.answers, answerFrame{g.from, g.lane, head})
-		h.again(l)
+		i = len(h.responses)
+		head := record.AppendNumbers(make([]byte, 0, 512), frameResponses, in.lane.id)
+		h.responses = append(h.responses, responseFrame{in.from, in.lane, head})
+		h.requestPass(l)
 	}
-	f := &h.answers[i]
-	f.bytes = record.AppendBytes(record.AppendNumbers(f.bytes, g.number, uint64(r.Outcome), uint64(r.Current), r.Expected,
-		uint64(r.Size), uint64(r.Sum), record.Flags(r.Applied, r.Found)), r.Result)
+	f := &h.responses[i]
+	f.bytes = record.AppendBytes(record.AppendNumbers(f.bytes, in.id, uint64(r.Outcome), uint64(r.CurrentVersion), r.ExpectedSequence,
+		uint64(r.ValueBytes), uint64(r.Counter), record.Flags(r.Applied, r.Found)), r.Result)
 }
 
-func (h *Host) sendAnswers() {
-	for _, f := range h.answers {
+func (h *Host) sendResponses() {
+	for _, f := range h.responses {
 		h.send(f.to, replicate.ChannelForward, nil, f.bytes) // without a way the other node gives up by itself
 	}
-	h.answers = slices.Delete(h.answers, 0, len(h.answers))
+	h.responses = slices.Delete(h.responses, 0, len(h.responses))
 }
 
-// onAnswers ends the requests that a frame answers.
-func (hl *Lane) onAnswers(l *core.Loop, from NodeID, frame []byte) {
+// onResponses ends the requests that a frame answers.
+func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 	at := 0 // they come nearly in order
-	for f := record.NewFields(frame); len(f.Rest()) > 0 && from == hl.sentTo.Node && hl.sent > 0; {
+	for f := record.NewFields(frame); len(f.Rest()) > 0 && from == ln.sentTo.Node && ln.dispatched > 0; {
 		number, o, current, expected := f.Number(), Outcome(f.Number()), f.Offset(), f.Number()
 		size, sum := int(f.Number()), int64(f.Number())
 		var applied, found bool
 		f.Flags(&applied, &found)
 		result := f.Bytes()
-		for looked := 0; looked < hl.sent && hl.detours[at].number != number; looked++ {
-			at = (at + 1) % hl.sent
+		for looked := 0; looked < ln.dispatched && ln.outbound[at].id != number; looked++ {
+			at = (at + 1) % ln.dispatched
 		}
-		switch d := &hl.detours[at]; {
-		case d.number != number || number == 0: // it was recalled
+		switch req := &ln.outbound[at]; {
+		case req.id != number || number == 0: // it was recalled
 		case o == NotLeader || o == LeaderLost:
-			d.number, d.unsure, hl.refused = 0, d.unsure || o == LeaderLost, true
-			if hl.over = max(hl.over, hl.sentTo.Term); hl.Route() == hl.sentTo {
-				hl.route.Store(&Route{Term: hl.over})
+			req.id, req.maybeApplied, ln.needsResend = 0, req.maybeApplied || o == LeaderLost, true
+			if ln.endedTerm = max(ln.endedTerm, ln.sentTo.Term); ln.Route() == ln.sentTo {
+				ln.route.Store(&Route{Term: ln.endedTerm})
 			}
-		case d.append != nil:
-			d.append.Base, d.append.Expected, d.append.Forwarded = current, expected, true
-			d.end(l, o)
+		case req.append != nil:
+			req.append.Base, req.append.ExpectedSequence, req.append.Forwarded = current, expected, true
+			req.finish(l, o)
 		default:
-			r := d.keyed
-			r.Current, r.Expected, r.Size, r.Sum, r.Applied, r.Found = current, expected, size, sum, applied, found
+			r := req.cache
+			r.CurrentVersion, r.ExpectedSequence, r.ValueBytes, r.Counter, r.Applied, r.Found = current, expected, size, sum, applied, found
 			r.Result, r.Forwarded = append(r.Result[:0], result...), true
-			d.end(l, o)
+			req.finish(l, o)
 		}
 	}
 }

@@ -104,7 +104,7 @@ func (b *broker) stream(cfg StreamConfig) *Stream {
 func (b *broker) open(k *kept) *Stream {
 	s := NewStream(k.id, k.cfg)
 	if k.deleted {
-		s.Delete()
+		s.MarkDeleted()
 	} else {
 		s.Open(b.hosts, k.lanes)
 	}
@@ -121,7 +121,7 @@ func (b *broker) delete(name string) {
 	k := b.shelf.byName[name]
 	k.deleted = true
 	delete(b.shelf.byName, name)
-	b.streams[k.id].Delete()
+	b.streams[k.id].MarkDeleted()
 	if err := b.streams[k.id].Close(b.t.Context()); err != nil {
 		b.t.Fatal(err)
 	}

@@ -18,13 +18,13 @@ import (
 // hold takes its number, too. Otherwise a try that was held up on its way could still be carried out after a later one
 // was refused.
 
-// A write is what a shard keeps of a numbered write.
-type write struct {
+// A writeResult is what a shard keeps of a numbered write.
+type writeResult struct {
 	digest uint64 // of all that was asked
 	flags  uint8
 	value  uint64 // the version, the sum, or the offset of a commit
 
-	at record.Offset // in the ledger
+	offset record.Offset // in the ledger
 }
 
 // Flags of a write.
@@ -34,108 +34,108 @@ const (
 	writeOverflowed
 )
 
-// writers is the fold that knows them. It is bounded as the producers of a shard are.
-type writers struct {
-	producers
+// writerTable is the fold that knows them. It is bounded as the producers of a shard are.
+type writerTable struct {
+	producerTable
 	committed record.Offset
 }
 
-var _ fold = (*writers)(nil)
+var _ stateMachine = (*writerTable)(nil)
 
-// judge says whether a write is the next one of its writer: Appended. A Duplicate has its answer in w.
-func (ws *writers) judge(id, sequence, digest uint64) (w write, expected uint64, o Outcome) {
+// checkSequence says whether a write is the next one of its writer: Appended. A Duplicate has its answer in w.
+func (ws *writerTable) checkSequence(id, sequence, digest uint64) (w writeResult, expected uint64, o Outcome) {
 	p := ws.byID[id]
 	switch {
-	case p == nil && sequence == 0, p != nil && sequence == p.expected:
+	case p == nil && sequence == 0, p != nil && sequence == p.nextSequence:
 		return w, sequence, Appended
 	case p == nil:
 		return w, 0, UnknownProducer
-	case sequence > p.expected:
-		return w, p.expected, SequenceGap
-	case sequence+1 < p.expected:
-		return w, p.expected, SequenceExpired
-	case p.write.digest != digest:
-		return w, p.expected, SequenceReused
+	case sequence > p.nextSequence:
+		return w, p.nextSequence, SequenceGap
+	case sequence+1 < p.nextSequence:
+		return w, p.nextSequence, SequenceExpired
+	case p.lastWrite.digest != digest:
+		return w, p.nextSequence, SequenceReused
 	}
-	return p.write, p.expected, Duplicate
+	return p.lastWrite, p.nextSequence, Duplicate
 }
 
-// writeBytes is what a write takes in a ledger, and in a snapshot:
+// writeResultBytes is what a write takes in a ledger, and in a snapshot:
 //
 //	u64 writer  u64 sequence  u64 digest  u8 flags  u64 value
-const writeBytes = 8 + 8 + 8 + 1 + 8
+const writeResultBytes = 8 + 8 + 8 + 1 + 8
 
-func appendWrite(dst []byte, id, sequence uint64, w *write) []byte {
+func appendWriteResult(dst []byte, id, sequence uint64, w *writeResult) []byte {
 	le := binary.LittleEndian
 	dst = le.AppendUint64(le.AppendUint64(le.AppendUint64(dst, id), sequence), w.digest)
 	return le.AppendUint64(append(dst, w.flags), w.value)
 }
 
-// note writes the answer to a write, which whoever waits for it gets once it is committed.
-func (ws *writers) note(l *core.Loop, g *ledger, id, sequence uint64, w write) record.Offset {
-	var b [writeBytes]byte
-	return g.note(l, changeWriter, 0, appendWrite(b[:0], id, sequence, &w))
+// appendResult writes the answer to a write, which whoever waits for it gets once it is committed.
+func (ws *writerTable) appendResult(l *core.Loop, cl *changelog, id, sequence uint64, w writeResult) record.Offset {
+	var b [writeResultBytes]byte
+	return cl.append(l, changeWriter, 0, appendWriteResult(b[:0], id, sequence, &w))
 }
 
 // Apply implements fold.
-func (ws *writers) Apply(at record.Offset, b []byte) {
-	if len(b) != writeBytes {
+func (ws *writerTable) Apply(at record.Offset, b []byte) {
+	if len(b) != writeResultBytes {
 		ws.Lose(0, at)
 		return
 	}
 	le := binary.LittleEndian
 	p := ws.touch(le.Uint64(b))
-	p.expected = le.Uint64(b[8:]) + 1
-	p.write = write{digest: le.Uint64(b[16:]), flags: b[24], value: le.Uint64(b[25:]), at: at}
+	p.nextSequence = le.Uint64(b[8:]) + 1
+	p.lastWrite = writeResult{digest: le.Uint64(b[16:]), flags: b[24], value: le.Uint64(b[25:]), offset: at}
 }
 
 // Commit implements fold.
-func (ws *writers) Commit(upTo record.Offset) { ws.committed = upTo }
+func (ws *writerTable) Commit(upTo record.Offset) { ws.committed = upTo }
 
 // Rollback implements fold. What came before a write that is undone had its answer: nobody asks for it again.
-func (ws *writers) Rollback(from record.Offset) {
-	for p := ws.list.newest; p != nil && p.write.at >= from; {
-		older := p.links[inShard].older
-		if p.expected--; p.expected == 0 {
-			p.forget()
+func (ws *writerTable) Rollback(from record.Offset) {
+	for p := ws.list.newest; p != nil && p.lastWrite.offset >= from; {
+		older := p.links[shardLinks].older
+		if p.nextSequence--; p.nextSequence == 0 {
+			p.remove()
 		} else {
-			p.write = write{}
+			p.lastWrite = writeResult{}
 		}
 		p = older
 	}
 }
 
 // AppendPart implements fold.
-func (ws *writers) AppendPart(dst []byte, _ int) []byte {
-	for p := ws.list.oldest; p != nil; p = p.links[inShard].newer {
-		sequence, w := p.expected-1, p.write
-		if w.at >= ws.committed {
+func (ws *writerTable) AppendPart(dst []byte, _ int) []byte {
+	for p := ws.list.oldest; p != nil; p = p.links[shardLinks].newer {
+		sequence, w := p.nextSequence-1, p.lastWrite
+		if w.offset >= ws.committed {
 			if sequence == 0 {
 				continue
 			}
-			sequence, w = sequence-1, write{}
+			sequence, w = sequence-1, writeResult{}
 		}
-		dst = appendWrite(dst, p.id, sequence, &w)
+		dst = appendWriteResult(dst, p.id, sequence, &w)
 	}
 	return dst
 }
 
 // RestorePart implements fold.
-func (ws *writers) RestorePart(_ int, b []byte) error {
-	if len(b)%writeBytes != 0 {
+func (ws *writerTable) RestorePart(_ int, b []byte) error {
+	if len(b)%writeResultBytes != 0 {
 		return errors.New("the table of writers does not parse")
 	}
-	for ; len(b) > 0; b = b[writeBytes:] {
-		ws.Apply(0, b[:writeBytes])
+	for ; len(b) > 0; b = b[writeResultBytes:] {
+		ws.Apply(0, b[:writeResultBytes])
 	}
 	return nil
 }
 
 // Lose implements fold. Writers who are not known begin anew.
-func (ws *writers) Lose(int, record.Offset) { ws.forget() }
+func (ws *writerTable) Lose(int, record.Offset) { ws.reset() }
 
 // Oldest implements fold.
-func (ws *writers) Oldest() record.Offset { return math.MaxUint64 }
+func (ws *writerTable) Oldest() record.Offset { return math.MaxUint64 }
 
 // digestOf returns the digest of what is asked behind that of something else, which may be 0.
 func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {
@@ -147,19 +147,19 @@ func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {
 	return extendDigest(extendDigest(extendDigest(sum, b[:]), key), value)
 }
 
-func (a *keyedAsk) digest() uint64 {
-	return digestOf(0, [4]uint64{uint64(a.Op) | uint64(a.If)<<8, uint64(a.TTL), uint64(a.Version), uint64(a.Delta)},
-		a.Key, a.Value)
+func (r *cacheCall) digest() uint64 {
+	return digestOf(0, [4]uint64{uint64(r.Op) | uint64(r.Condition)<<8, uint64(r.TTL), uint64(r.Version), uint64(r.Delta)},
+		r.Key, r.Value)
 }
 
 func (a *Append) digest() uint64 {
 	c := a.Commit
-	sum := digestOf(0, [4]uint64{uint64(c.Expected), uint64(flag(c.HasExpected, 1))}, nil, a.Records)
+	sum := digestOf(0, [4]uint64{uint64(c.Expected), uint64(bitIf(c.HasExpected, 1))}, nil, a.Records)
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		change := &c.Changes[i]
 		key = append(key[:len(c.KeyPrefix)], change.Key...)
-		sum = digestOf(sum, [4]uint64{uint64(flag(change.Delete, 1))}, key, change.Value)
+		sum = digestOf(sum, [4]uint64{uint64(bitIf(change.Delete, 1))}, key, change.Value)
 	}
 	return sum
 }

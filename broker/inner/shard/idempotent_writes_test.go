@@ -19,22 +19,22 @@ func TestNumberedWrites(t *testing.T) {
 	memory := b.stream(StreamConfig{Name: "m", Kind: KindCache}).Shards[0]
 	first := b.put(cache, "k", "v", 0)
 
-	writes := []KeyedRequest{
+	writes := []CacheRequest{
 		{Op: PutValue, Value: []byte("a")},
-		{Op: PutValue, Value: []byte("b"), If: IfAbsent},
-		{Op: PutValue, Value: []byte("b"), If: IfVersion, Version: first + 1},
-		{Op: DeleteValue, If: IfVersion, Version: first},
+		{Op: PutValue, Value: []byte("b"), Condition: IfAbsent},
+		{Op: PutValue, Value: []byte("b"), Condition: IfVersion, Version: first + 1},
+		{Op: DeleteValue, Condition: IfVersion, Version: first},
 		{Op: AddCounter, Delta: math.MaxInt64},
 		{Op: AddCounter, Delta: 1},
 		{Op: DeleteValue},
-		{Op: DeleteValue, If: IfVersion, Version: first},
+		{Op: DeleteValue, Condition: IfVersion, Version: first},
 		{Op: AddCounter, Delta: math.MinInt64},
 	}
 	write := func(s *Shard, i int) string {
 		r := writes[i]
 		r.Key, r.Idempotent, r.ProducerID = []byte("k"), true, uint64(i)
 		if b.askKeyed(s, &r); r.Op == AddCounter {
-			r.Current = 0 // which no answer has
+			r.CurrentVersion = 0 // which no answer has
 		}
 		return said(&r)
 	}
@@ -75,7 +75,7 @@ func TestNumberedWrites(t *testing.T) {
 			}
 		}
 		b.on(events, func(*core.Loop) { check(t, "events "+when, events.appended, 2) })
-		check(t, "the sum "+when, b.askKeyed(cache, &KeyedRequest{Op: GetCounter, Key: []byte("k")}).Sum, -1)
+		check(t, "the sum "+when, b.askKeyed(cache, &CacheRequest{Op: GetCounter, Key: []byte("k")}).Counter, -1)
 	}
 	ask("at first")
 	check(t, "an overflow", want["c 5"], "sum_overflow applied=false found=true version=0 value=\"\" sum=0")
@@ -88,12 +88,12 @@ func TestNumberedWrites(t *testing.T) {
 	check(t, "another write under a number", b.askKeyed(cache, &other).Outcome, SequenceReused)
 	other.Sequence = 2
 	check(t, "a number that is ahead", b.askKeyed(cache, &other).Outcome, SequenceGap)
-	check(t, "the next number", other.Expected, 1)
+	check(t, "the next number", other.ExpectedSequence, 1)
 	other.ProducerID = 77
 	check(t, "a writer who is not known", b.askKeyed(cache, &other).Outcome, UnknownProducer)
 	other.ProducerID, other.Sequence = 0, 1
-	check(t, "the next write", b.askKeyed(cache, &other).Outcome, Answered)
-	writes[0] = KeyedRequest{Op: PutValue, Key: []byte("k")}
+	check(t, "the next write", b.askKeyed(cache, &other).Outcome, Succeeded)
+	writes[0] = CacheRequest{Op: PutValue, Key: []byte("k")}
 	other = writes[0]
 	other.Key, other.Idempotent = []byte("k"), true
 	check(t, "one before the last", b.askKeyed(cache, &other).Outcome, SequenceExpired)
@@ -111,8 +111,8 @@ func TestNumberedWrites(t *testing.T) {
 	ask("after a restart")
 	for _, s := range []*Shard{cache, events} {
 		b.eventually(s, "a checkpoint has all", func(*core.Loop) bool {
-			s.ledger().finish()
-			return s.ledger().checkpoint.saved == s.ledger().committed
+			s.ensureChangelog().writeFullCheckpoint()
+			return s.ensureChangelog().checkpoint.completeUpTo == s.ensureChangelog().committed
 		})
 	}
 	ask("after a checkpoint")

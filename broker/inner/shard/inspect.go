@@ -15,17 +15,17 @@ import (
 // A SubscriptionView is where a subscription stands in its shard.
 type SubscriptionView struct {
 	fanout.Stats
-	Tail       record.Offset // first offset readers may not see
-	LagRecords uint64        // between Position and Tail
-	LagBytes   uint64        // of these: what is queued; the rest by the mean size of the records in memory
-	Micros     int64         // when the first of them was appended; 0 when only Shard.MicrosOffCore can tell
+	Tail            record.Offset // first offset readers may not see
+	LagRecords      uint64        // between Position and Tail
+	LagBytes        uint64        // of these: what is queued; the rest by the mean size of the records in memory
+	OldestLagMicros int64         // when the first of them was appended; 0 when only Shard.AppendMicrosOffCore can tell
 }
 
 // Inspect looks at a subscription of the shard. It is for use on the shard's loop and takes well under a microsecond.
 func (s *Shard) Inspect(sub *fanout.Subscription) SubscriptionView {
-	v := SubscriptionView{Stats: sub.Stats(), Tail: s.mayDeliver()}
+	v := SubscriptionView{Stats: sub.Stats(), Tail: s.visibleEnd()}
 	if v.Position < v.Tail {
-		v.LagRecords, v.Micros = uint64(v.Tail-v.Position), s.microsOf(v.Position)
+		v.LagRecords, v.OldestLagMicros = uint64(v.Tail-v.Position), s.ringAppendMicros(v.Position)
 	}
 	v.LagBytes = uint64(max(sub.QueuedBytes(), 0))
 	if v.Next < v.Tail {
@@ -46,7 +46,7 @@ func (s *Shard) LogErr() error {
 // StoredBytesOffCore returns about what the shard takes in the log; 0 in memory, and where another node serves it.
 // It waits for nobody.
 func (s *Shard) StoredBytesOffCore() int64 {
-	if s.log == nil || !s.Here() {
+	if s.log == nil || !s.ServedLocally() {
 		return 0
 	}
 	return s.log.lane.Log().ContentsOffCore(s.log.id).Bytes
@@ -56,14 +56,14 @@ func (s *Shard) StoredBytesOffCore() int64 {
 // the disk. When ctx ends before the loops have answered, its error is returned.
 func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 	all := make([]wal.Contents, len(s.Shards))
-	take := func(i uint32, a *Answer) { all[i] = a.Contents }
+	store := func(i uint32, resp *RPCResponse) { all[i] = resp.Contents }
 	if s.Config.Durable {
 		for i, shard := range s.Shards {
 			all[i] = shard.logContents()
 		}
-		return all, s.lookElsewhere(ctx, GroupSelection{}, take)
+		return all, s.inspectRemote(ctx, GroupSelection{}, store)
 	}
-	err := s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
+	err := s.onEachHost(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			all[shard.index] = shard.ringContents()
 		}
@@ -71,7 +71,7 @@ func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 	if err != nil {
 		return nil, err // the loops may still write to all
 	}
-	return all, s.lookElsewhere(ctx, GroupSelection{}, take)
+	return all, s.inspectRemote(ctx, GroupSelection{}, store)
 }
 
 func (s *Shard) ringContents() (c wal.Contents) {
@@ -87,23 +87,23 @@ func (s *Shard) logContents() wal.Contents {
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
 		return c
 	}
-	first := s.log.first.Load()
+	first := s.log.oldestRecord.Load()
 	if first == nil || first.Offset != c.Start {
-		page, _, err := s.read(c.Start, 0, 1, 1)
+		page, _, err := s.readLocal(c.Start, 0, 1, 1)
 		if err != nil || len(page) == 0 {
 			return c // damaged, or trimmed meanwhile
 		}
-		first = &Record{Offset: c.Start, Micros: page[0].Micros}
-		s.log.first.Store(first)
+		first = &Record{Offset: c.Start, AppendMicros: page[0].AppendMicros}
+		s.log.oldestRecord.Store(first)
 	}
-	c.FirstTimeMicros = first.Micros
+	c.FirstTimeMicros = first.AppendMicros
 	return c
 }
 
 // A GroupView is where a consumer group stands in a shard.
 type GroupView struct {
-	Name  string
-	Shard uint32
+	Name  string `json:"name,omitzero"`
+	Shard uint32 `json:"shard,omitzero"`
 	GroupInfo
 }
 
@@ -112,9 +112,9 @@ const maxGroupViews = 1 << 15
 
 // A GroupSelection selects consumer groups in the order of their names. The zero value selects none.
 type GroupSelection struct {
-	Name  string // if not empty, only this group
-	After string // only groups with a greater name
-	Limit int    // the maximum number of groups
+	Name  string `json:"name,omitzero"`  // if not empty, only this group
+	After string `json:"after,omitzero"` // only groups with a greater name
+	Limit int    `json:"limit,omitzero"` // the maximum number of groups
 }
 
 // Groups returns a page of the stream's consumer groups, sorted by name and then by shard. The page
@@ -129,18 +129,18 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 	selection.Limit = limit + 1 // One more shows whether another page follows.
 	all := make([][]GroupView, len(s.Shards))
 	unused := make([]*GroupInfo, len(s.Shards)) // nil for shards that were left out
-	err = s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
+	err = s.onEachHost(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			all[shard.index] = shard.groupViews(selection)
-			unused[shard.index] = shard.unusedGroup()
+			unused[shard.index] = shard.defaultGroupInfo()
 		}
 	})
 	if err != nil {
 		return nil, "", err // the loops may still write to all
 	}
-	err = s.lookElsewhere(ctx, selection, func(i uint32, a *Answer) {
-		all[i] = a.Groups
-		unused[i] = a.UnusedGroup
+	err = s.inspectRemote(ctx, selection, func(i uint32, resp *RPCResponse) {
+		all[i] = resp.Groups
+		unused[i] = resp.DefaultGroup
 	})
 	found := make(map[string]bool)
 	for _, views := range all {
@@ -167,9 +167,9 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 	return page, next, err
 }
 
-// unusedGroup returns the state of a group that has never polled the shard, or nil if the shard
+// defaultGroupInfo returns the state of a group that has never polled the shard, or nil if the shard
 // cannot have groups.
-func (s *Shard) unusedGroup() *GroupInfo {
+func (s *Shard) defaultGroupInfo() *GroupInfo {
 	if s.log == nil {
 		return nil
 	}
@@ -209,7 +209,7 @@ type CacheContents = cache.Counts
 // ctx ends before the loops have answered, its error is returned.
 func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err error) {
 	parts := make([]CacheContents, len(s.Shards))
-	err = s.eachOwner(ctx, func(_ *core.Loop, shards []*Shard) {
+	err = s.onEachHost(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			parts[shard.index] = shard.keyCounts()
 		}
@@ -217,7 +217,7 @@ func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err erro
 	if err != nil {
 		return all, err // the loops may still write to parts
 	}
-	err = s.lookElsewhere(ctx, GroupSelection{}, func(i uint32, a *Answer) { parts[i] = a.Cache })
+	err = s.inspectRemote(ctx, GroupSelection{}, func(i uint32, resp *RPCResponse) { parts[i] = resp.Cache })
 	for _, p := range parts {
 		all.Values, all.Counters, all.Bytes = all.Values+p.Values, all.Counters+p.Counters, all.Bytes+p.Bytes
 	}

@@ -22,7 +22,7 @@ type durable struct {
 	lanes   int // per core; 0 means 1
 	wal     wal.Options
 	streams *shelf
-	folds   func(*ledger)
+	folds   func(*changelog)
 }
 
 // openBroker is newBroker with lanes and the streams of a shelf.
@@ -43,7 +43,7 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 	for _, l := range group.Loops() {
 		host := NewHost(l, o.host)
 		if d.folds != nil {
-			host.newFolds = d.folds
+			host.newStateMachines = d.folds
 		}
 		for range max(d.lanes, 1) {
 			w := d.wal
@@ -62,7 +62,7 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 			host.AddLane(lane, opened, recovered)
 			lane++
 		}
-		l.AddPoller(host.Lanes())
+		l.AddPoller(host.LaneAgent())
 		l.AddPoller(host)
 		b.hosts = append(b.hosts, host)
 	}
@@ -306,13 +306,13 @@ func TestDeletedDurableStream(t *testing.T) {
 	b.delete("s")
 	check(t, "answers", len(done), 40)
 	for range 40 {
-		check(t, "outcome", (<-done).Outcome, StreamGone)
+		check(t, "outcome", (<-done).Outcome, StreamDeleted)
 	}
 	close(gate)
 	b.eventually(s, "deleted in the lane", func(*core.Loop) bool { return s.stream.unpurged.Load() == 0 })
 	b.on(s, func(*core.Loop) {
 		_, known := s.log.lane.Log().End(s.log.id)
 		check(t, "known to the lane", known, false)
-		check(t, "places free", len(s.log.lane.free), 1)
+		check(t, "places free", len(s.log.lane.freeSlots), 1)
 	})
 }

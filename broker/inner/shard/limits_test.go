@@ -12,9 +12,9 @@ import (
 // oneShard is a Directory that finds one shard and permits everything.
 type oneShard struct{ shard *Shard }
 
-func (oneShard) Lane(uint64) *Lane                        { return nil }
-func (d oneShard) Shard(uint64, uint32) (*Shard, Outcome) { return d.shard, Pending }
-func (oneShard) May([]byte, *Stream, *KeyedRequest) bool  { return true }
+func (oneShard) Lane(uint64) *Lane                             { return nil }
+func (d oneShard) Shard(uint64, uint32) (*Shard, Outcome)      { return d.shard, Pending }
+func (oneShard) Authorize([]byte, *Stream, *CacheRequest) bool { return true }
 
 func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
@@ -22,7 +22,7 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 	parse := func(isAppend bool, request []byte) error {
 		head := record.AppendNumbers(nil, 1, 1, s.ID(), record.Flags(isAppend, false))
 		fields := record.NewFields(append(head, request...))
-		_, err := s.home.Load().parseForwards(oneShard{s}, 1, &fields)
+		_, err := s.raftLane.Load().parseForwardFrame(oneShard{s}, 1, &fields)
 		return err
 	}
 	one := record.Append(nil, []byte("payload"))
@@ -40,7 +40,7 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 			t.Errorf("an append with %s is accepted", name)
 		}
 	}
-	for name, r := range map[string]*KeyedRequest{
+	for name, r := range map[string]*CacheRequest{
 		"an unknown operation": {Op: 200},
 		"a long key":           {Key: make([]byte, 1<<16)},
 	} {
@@ -57,16 +57,16 @@ func TestInvalidRemoteCallsAreRejected(t *testing.T) {
 	endless := []GroupSettlement{{Op: GroupAck, From: 1}}
 	for i, test := range []struct {
 		shard *Shard
-		q     Question
+		q     RPCRequest
 	}{
-		{stored, Question{Method: "group"}},
-		{stored, Question{Method: "group", Group: &GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}}},
-		{stored, Question{Method: "group", Group: &GroupRequest{Op: groupMove, Group: "g"}}},
-		{stored, Question{Method: "relay", Group: &GroupRequest{Op: GroupSettle, Group: "g", Settles: endless}}},
-		{inMemory, Question{Method: "group", Group: &GroupRequest{Group: "g"}}},
-		{inMemory, Question{Method: "letter", To: 1}},
+		{stored, RPCRequest{Method: "group"}},
+		{stored, RPCRequest{Method: "group", Group: &GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}}},
+		{stored, RPCRequest{Method: "group", Group: &GroupRequest{Op: groupMoveDeadLetter, Group: "g"}}},
+		{stored, RPCRequest{Method: "relay", Group: &GroupRequest{Op: GroupSettle, Group: "g", Settlements: endless}}},
+		{inMemory, RPCRequest{Method: "group", Group: &GroupRequest{Group: "g"}}},
+		{inMemory, RPCRequest{Method: "letter", To: 1}},
 	} {
-		if _, err := test.shard.AnswerOffCore(t.Context(), &test.q); err == nil {
+		if _, err := test.shard.HandleRPCOffCore(t.Context(), &test.q); err == nil {
 			t.Errorf("call %d is accepted", i)
 		}
 	}
@@ -105,21 +105,21 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.publish(s, payloads(strings.Repeat("x", 1<<20), strings.Repeat("y", 1<<20)))
 	b.must(s, GroupRequest{MaxRecords: 2}).Release()
-	if r := b.must(s, GroupRequest{Op: GroupBury}); r.letter != nil {
+	if r := b.must(s, GroupRequest{Op: GroupDeadLetter}); r.deadRecord != nil {
 		t.Error("a finished request still holds its record")
 	}
 
 	// While requests wait for a busy log, further records are not kept in memory.
 	done := make(groupDone, 1)
-	r := &GroupRequest{Op: GroupBury, Group: "g", Offset: 1, Done: done, shard: s}
-	r.letter = &DeadRecord{Payload: make([]byte, 1<<20)}
+	r := &GroupRequest{Op: GroupDeadLetter, Group: "g", Offset: 1, Done: done, shard: s}
+	r.deadRecord = &DeadRecord{Payload: make([]byte, 1<<20)}
 	b.on(s, func(l *core.Loop) {
-		side := s.ledger()
-		side.held = make([]asker, maxHeldLetterBytes>>20+1)
-		s.groups.submitLetter(l, r)
+		side := s.ensureChangelog()
+		side.held = make([]changelogRequest, maxHeldDeadLetterBytes>>20+1)
+		s.groups.submitDeadLetter(l, r)
 		side.held = nil
 	})
-	if len(done) == 0 || r.Outcome != Overloaded || r.letter != nil {
+	if len(done) == 0 || r.Outcome != Overloaded || r.deadRecord != nil {
 		t.Errorf("the outcome is %v, want overloaded", r.Outcome)
 	}
 }

@@ -18,33 +18,33 @@ import (
 // AppendOffCore hands a to the shard. The channel gets its outcome; until then the shard owns a. The error is
 // core.ErrClosed.
 func (s *Shard) AppendOffCore(a *Append) (<-chan Outcome, error) {
-	done := make(outcomes, 1)
+	done := make(outcomeChan, 1)
 	return done, s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		a.Done = observed{s, l.Now(), done}
+		a.Done = observingCompleter{s, l.Now(), done}
 		s.Append(l, a)
 	}))
 }
 
-// observed counts a batch in the traffic of its shard, and passes its outcome on.
-type observed struct {
+// observingCompleter counts a batch in the traffic of its shard, and passes its outcome on.
+type observingCompleter struct {
 	shard   *Shard
 	arrived time.Duration
-	done    outcomes
+	done    outcomeChan
 }
 
-func (o observed) OnAppended(l *core.Loop, a *Append) {
+func (o observingCompleter) OnAppended(l *core.Loop, a *Append) {
 	if a.Outcome == Appended {
 		o.shard.Observe(a, l.Now()-o.arrived)
 	}
 	o.done <- a.Outcome
 }
 
-// AskKeyedOffCore hands r to the shard and returns when it has its answer. With an error, which is that of ctx or
+// DoCacheOffCore hands r to the shard and returns when it has its answer. With an error, which is that of ctx or
 // core.ErrClosed, the shard may still own r.
-func (s *Shard) AskKeyedOffCore(ctx context.Context, r *KeyedRequest) error {
-	done := make(outcomes, 1)
+func (s *Shard) DoCacheOffCore(ctx context.Context, r *CacheRequest) error {
+	done := make(outcomeChan, 1)
 	r.Done = done
-	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.AskKeyed(l, r) })); err != nil {
+	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitCache(l, r) })); err != nil {
 		return err
 	}
 	select {
@@ -55,38 +55,38 @@ func (s *Shard) AskKeyedOffCore(ctx context.Context, r *KeyedRequest) error {
 	}
 }
 
-// outcomes has room for the one answer, so that it never blocks a loop.
-type outcomes chan Outcome
+// outcomeChan has room for the one answer, so that it never blocks a loop.
+type outcomeChan chan Outcome
 
-func (c outcomes) OnAnswered(_ *core.Loop, r *KeyedRequest) { c <- r.Outcome }
+func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Outcome }
 
 // ContentsOffCore returns what the shard holds, wherever it is served.
 func (s *Shard) ContentsOffCore(ctx context.Context) (wal.Contents, error) {
-	a, err := s.ask(ctx, Question{Method: "look"})
-	return a.Contents, err
+	resp, err := s.callLeader(ctx, RPCRequest{Method: "look"})
+	return resp.Contents, err
 }
 
 // readRing is read for a shard in memory. The loop only lends the frames; they are copied off it.
 func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]Record, record.Offset, error) {
 	var frames []*fanout.Frame
-	var holds wal.Contents
-	err := s.host.call(func(*core.Loop) {
-		holds = s.ringContents()
+	var contents wal.Contents
+	err := s.host.runOnLoop(func(*core.Loop) {
+		contents = s.ringContents()
 		frames = s.ring.ReadFrames(nil, from, maxRecords, maxBytes)
 	})
 	defer fanout.ReleaseAll(frames)
 	switch {
 	case err != nil:
 		return nil, from, err
-	case from < holds.Start:
-		return nil, from, &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: holds.Start}
-	case from > holds.End:
-		return nil, from, &fanout.CursorError{Reason: record.CursorInFuture, Requested: from, Available: holds.End}
+	case from < contents.Start:
+		return nil, from, &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: contents.Start}
+	case from > contents.End:
+		return nil, from, &fanout.CursorError{Reason: record.CursorInFuture, Requested: from, Available: contents.End}
 	}
-	end = min(cmp.Or(end, holds.End), holds.End, from+record.Offset(maxRecords))
+	end = min(cmp.Or(end, contents.End), contents.End, from+record.Offset(maxRecords))
 	var page []Record
 	for _, f := range frames {
-		r := Record{Offset: f.Base, Attributed: f.Attributed(), Micros: f.AppendMicros, Publisher: string(f.Publisher())}
+		r := Record{Offset: f.Base, Attributed: f.Attributed(), AppendMicros: f.AppendMicros, Publisher: string(f.Publisher())}
 		for rest := f.Records(); r.Offset < min(f.End(), end); r.Offset++ {
 			if r.Payload, rest = record.Next(rest); r.Offset >= from {
 				r.Payload = slices.Clone(r.Payload)
@@ -99,14 +99,14 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 
 // searchRing is OffsetForTimeOffCore for a shard in memory.
 func (s *Shard) searchRing(micros int64) (offset record.Offset, ok bool, err error) {
-	err = s.host.call(func(*core.Loop) {
-		holds := s.ringContents()
-		offset = holds.Start + record.Offset(sort.Search(int(holds.Records), func(i int) bool {
-			frames := s.ring.ReadFrames(nil, holds.Start+record.Offset(i), 1, 0)
+	err = s.host.runOnLoop(func(*core.Loop) {
+		contents := s.ringContents()
+		offset = contents.Start + record.Offset(sort.Search(int(contents.Records), func(i int) bool {
+			frames := s.ring.ReadFrames(nil, contents.Start+record.Offset(i), 1, 0)
 			defer fanout.ReleaseAll(frames)
 			return len(frames) > 0 && frames[0].AppendMicros >= micros
 		}))
-		ok = offset < holds.End
+		ok = offset < contents.End
 	})
 	return offset, ok, err
 }

@@ -12,11 +12,11 @@ import (
 type Origin struct {
 	// Incarnation is a random number that changes whenever offsets may be used for a second time.
 	// Clients send it with a position, and the broker rejects the request if it differs.
-	Incarnation record.Incarnation `json:",omitempty"`
+	Incarnation record.Incarnation `json:"incarnation,omitempty"`
 	// Base keeps positions of different incarnations apart for clients that cannot send an
 	// incarnation. For a stream it is the offset of the first record of each shard. For a durable
 	// cache it is added to the offset of a change to form the version that clients see.
-	Base record.Offset `json:",omitempty"`
+	Base record.Offset `json:"base,omitempty"`
 }
 
 // Origin returns the origin that SetOrigin stored. Any goroutine may call it.
@@ -61,7 +61,7 @@ const deliveryTagShift = 48
 // match a claim even if offset and term are equal.
 func (s *Stream) deliveryID(at record.Offset, term wal.Term) uint64 {
 	unique := uint64(uint32(at))<<16 | uint64(uint16(term))
-	return unique ^ (mix(uint64(s.Incarnation())) | 1<<63)
+	return unique ^ (mix64(uint64(s.Incarnation())) | 1<<63)
 }
 
 // ownsDelivery reports whether id has the tag of the current incarnation. The tag rejects a resent
@@ -77,12 +77,12 @@ func (s *Shard) startLog() error {
 	if first == 0 || s.appended != first {
 		return nil
 	}
-	hl := s.log.lane
-	end, _ := hl.Log().End(s.log.id)
+	ln := s.log.lane
+	end, _ := ln.Log().End(s.log.id)
 	if end >= first {
 		return nil
 	}
-	return hl.Log().SetStart(s.log.id, first, wal.None, hl.token(s, tokenOther))
+	return ln.Log().SetStart(s.log.id, first, wal.None, ln.token(s, tokenOther))
 }
 
 // storedContents returns what the lane holds of a durable shard. A shard that has not been written
@@ -95,9 +95,9 @@ func (s *Shard) storedContents() wal.Contents {
 	return c
 }
 
-// resumeAt sets the bounds of a durable shard to those that its lane reports.
-func (s *Shard) resumeAt(start, end record.Offset) {
+// setBounds sets the bounds of a durable shard to those that its lane reports.
+func (s *Shard) setBounds(start, end record.Offset) {
 	first := s.stream.FirstOffset()
 	s.log.start = max(start, first)
-	s.reach(max(end, first))
+	s.resetEnd(max(end, first))
 }

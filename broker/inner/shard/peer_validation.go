@@ -46,10 +46,10 @@ func (a *Append) validate(s *Shard) error {
 }
 
 // validate checks a forwarded request for a key.
-func (r *KeyedRequest) validate() error {
+func (r *CacheRequest) validate() error {
 	switch {
-	case r.Op > AddCounter || r.If > IfVersion:
-		return fmt.Errorf("operation %d with condition %d", r.Op, r.If)
+	case r.Op > AddCounter || r.Condition > IfVersion:
+		return fmt.Errorf("operation %d with condition %d", r.Op, r.Condition)
 	case len(r.Key) > MaxKeyBytes:
 		return fmt.Errorf("key of %d bytes", len(r.Key))
 	case len(r.Value) > maxForwardedPayloadBytes:
@@ -61,21 +61,21 @@ func (r *KeyedRequest) validate() error {
 }
 
 // validate checks a forwarded request. A request without a shard is only rejected, never applied.
-func (g *guest) validate() error {
+func (in *inboundRequest) validate() error {
 	switch {
-	case g.Shard == nil:
+	case in.Shard == nil:
 		return nil
-	case g.keyed != nil:
-		return g.keyed.validate()
+	case in.cache != nil:
+		return in.cache.validate()
 	}
-	return g.Append.validate(g.Shard)
+	return in.Append.validate(in.Shard)
 }
 
 // settleOps are the operations of a GroupSettlement.
 var settleOps = []GroupOp{GroupAck, GroupNack, GroupExtend, GroupStart, GroupRelease}
 
 // validate checks a remote call to shard s.
-func (q *Question) validate(s *Shard) error {
+func (q *RPCRequest) validate(s *Shard) error {
 	aboutGroup := q.Method == "group" || q.Method == "relay"
 	if !aboutGroup && q.Method != "letter" {
 		return nil
@@ -90,14 +90,14 @@ func (q *Question) validate(s *Shard) error {
 	switch {
 	case r == nil:
 		return fmt.Errorf("method %s without a group request", q.Method)
-	case r.Op == groupMove:
+	case r.Op == groupMoveDeadLetter:
 		return fmt.Errorf("group operation %d", r.Op)
 	case r.MaxRecords < 0 || r.MaxBytes < 0:
 		return fmt.Errorf("poll for %d records and %d bytes", r.MaxRecords, r.MaxBytes)
 	case len(r.Config.RetryDelays) > MaxRetryDelays:
 		return fmt.Errorf("%d retry delays", len(r.Config.RetryDelays))
 	}
-	for _, settle := range r.Settles {
+	for _, settle := range r.Settlements {
 		if !slices.Contains(settleOps, settle.Op) {
 			return fmt.Errorf("settle operation %d", settle.Op)
 		}

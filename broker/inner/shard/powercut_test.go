@@ -137,7 +137,7 @@ func TestPowerCuts(t *testing.T) {
 				have := uint64(0)
 				b.on(s, func(*core.Loop) {
 					if known := s.producers.byID[uint64(p)+1]; known != nil {
-						have = known.expected
+						have = known.nextSequence
 					}
 				})
 				if have < ackedAtCut[p] {

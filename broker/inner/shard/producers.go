@@ -23,16 +23,16 @@ func extendDigest(before uint64, records []byte) uint64 {
 
 // A producer is what a shard knows of one idempotent producer. It is owned by the shard's loop.
 type producer struct {
-	id       uint64
-	expected uint64 // sequence of the next batch
-	first    uint64 // nothing is known of sequences below; above 0 where the log has lost earlier batches
+	id            uint64
+	nextSequence  uint64 // sequence of the next batch
+	firstSequence uint64 // nothing is known of sequences below; above 0 where the log has lost earlier batches
 	// batches holds the newest, sequence n at n mod rememberedBatches. Sequences count from 0, so it grows by
 	// appending.
 	batches []rememberedBatch
 	// Of a writer to keys, the newest write in place of batches.
-	write write
+	lastWrite writeResult
 
-	of    *producers
+	table *producerTable
 	links [2]struct{ older, newer *producer } // in the shard's list and in the host's
 }
 
@@ -43,8 +43,8 @@ type rememberedBatch struct {
 
 // Which of the links a list uses.
 const (
-	inShard = iota
-	inHost
+	shardLinks = iota
+	sharedLinks
 )
 
 // A producerList is ordered by the newest batch, oldest first.
@@ -53,53 +53,53 @@ type producerList struct {
 	n              int
 }
 
-func (list *producerList) push(p *producer, by int) {
-	p.links[by].older, p.links[by].newer = list.newest, nil
+func (list *producerList) push(p *producer, link int) {
+	p.links[link].older, p.links[link].newer = list.newest, nil
 	if list.newest == nil {
 		list.oldest = p
 	} else {
-		list.newest.links[by].newer = p
+		list.newest.links[link].newer = p
 	}
 	list.newest = p
 	list.n++
 }
 
-func (list *producerList) remove(p *producer, by int) {
-	older, newer := p.links[by].older, p.links[by].newer
+func (list *producerList) remove(p *producer, link int) {
+	older, newer := p.links[link].older, p.links[link].newer
 	if older == nil {
 		list.oldest = newer
 	} else {
-		older.links[by].newer = newer
+		older.links[link].newer = newer
 	}
 	if newer == nil {
 		list.newest = older
 	} else {
-		newer.links[by].older = older
+		newer.links[link].older = older
 	}
 	list.n--
 }
 
-// producers is the part of a shard that makes appends idempotent.
-type producers struct {
-	host *Host
-	all  *producerList        // of its lane, or in memory of its host
-	byID map[uint64]*producer // nil before the first
-	list producerList
+// producerTable is the part of a shard that makes appends idempotent.
+type producerTable struct {
+	host       *Host
+	sharedList *producerList        // of its lane, or in memory of its host
+	byID       map[uint64]*producer // nil before the first
+	list       producerList
 }
 
-// judge looks up an idempotent batch. It returns Appended when the batch is the next one, and otherwise fills in a's
+// checkSequence looks up an idempotent batch. It returns Appended when the batch is the next one, and otherwise fills in a's
 // answer. It compares the stored form of the records, because recovery reads that from the log.
-func (ps *producers) judge(a *Append, stored []byte) Outcome {
+func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
 	p := ps.byID[a.ProducerID]
 	switch {
-	case p == nil && a.Sequence == 0, p != nil && a.Sequence == p.expected:
+	case p == nil && a.Sequence == 0, p != nil && a.Sequence == p.nextSequence:
 		return Appended
 	case p == nil:
 		return UnknownProducer
-	case a.Sequence > p.expected:
-		a.Expected = p.expected
+	case a.Sequence > p.nextSequence:
+		a.ExpectedSequence = p.nextSequence
 		return SequenceGap
-	case p.expected-a.Sequence > rememberedBatches || a.Sequence < p.first:
+	case p.nextSequence-a.Sequence > rememberedBatches || a.Sequence < p.firstSequence:
 		return SequenceExpired
 	}
 	b := p.batches[a.Sequence%rememberedBatches]
@@ -110,19 +110,19 @@ func (ps *producers) judge(a *Append, stored []byte) Outcome {
 	return Duplicate
 }
 
-// remember notes a batch that judge let pass.
-func (ps *producers) remember(a *Append, stored []byte) {
-	ps.note(a.ProducerID, a.Sequence, rememberedBatch{digest: digest(stored), base: a.Base})
+// rememberAppend notes a batch that judge let pass.
+func (ps *producerTable) rememberAppend(a *Append, stored []byte) {
+	ps.recordBatch(a.ProducerID, a.Sequence, rememberedBatch{digest: digest(stored), base: a.Base})
 }
 
-// note records a batch. Batches read from the log may repeat, and some may be missing: then earlier ones are forgotten.
-func (ps *producers) note(id, sequence uint64, b rememberedBatch) {
-	if p := ps.byID[id]; p != nil && sequence < p.expected {
+// recordBatch records a batch. Batches read from the log may repeat, and some may be missing: then earlier ones are forgotten.
+func (ps *producerTable) recordBatch(id, sequence uint64, b rememberedBatch) {
+	if p := ps.byID[id]; p != nil && sequence < p.nextSequence {
 		return
 	}
 	p := ps.touch(id)
-	if sequence > p.expected {
-		p.first = sequence
+	if sequence > p.nextSequence {
+		p.firstSequence = sequence
 		p.batches = append(p.batches, make([]rememberedBatch, rememberedBatches-len(p.batches))...)
 	}
 	if len(p.batches) < rememberedBatches {
@@ -130,49 +130,49 @@ func (ps *producers) note(id, sequence uint64, b rememberedBatch) {
 	} else {
 		p.batches[sequence%rememberedBatches] = b
 	}
-	p.expected = sequence + 1
+	p.nextSequence = sequence + 1
 }
 
 // touch returns a producer, which becomes the newest one. At a bound a new one takes the place of that whose newest
 // batch is oldest.
-func (ps *producers) touch(id uint64) *producer {
+func (ps *producerTable) touch(id uint64) *producer {
 	h, p := ps.host, ps.byID[id]
 	if p == nil {
-		if ps.list.n >= h.cfg.ShardProducers {
-			ps.list.oldest.forget()
+		if ps.list.n >= h.cfg.MaxProducersPerShard {
+			ps.list.oldest.remove()
 		}
-		if ps.all.n >= h.cfg.Producers {
-			ps.all.oldest.forget()
+		if ps.sharedList.n >= h.cfg.MaxProducers {
+			ps.sharedList.oldest.remove()
 		}
 		if ps.byID == nil {
 			ps.byID = make(map[uint64]*producer)
 		}
-		p = &producer{id: id, of: ps}
+		p = &producer{id: id, table: ps}
 		ps.byID[p.id] = p
 	} else {
-		ps.list.remove(p, inShard)
-		ps.all.remove(p, inHost)
+		ps.list.remove(p, shardLinks)
+		ps.sharedList.remove(p, sharedLinks)
 	}
-	ps.list.push(p, inShard)
-	ps.all.push(p, inHost)
+	ps.list.push(p, shardLinks)
+	ps.sharedList.push(p, sharedLinks)
 	return p
 }
 
 // oldestSequence returns the first sequence that is remembered.
 func (p *producer) oldestSequence() uint64 {
-	return max(p.first, p.expected-min(p.expected, rememberedBatches))
+	return max(p.firstSequence, p.nextSequence-min(p.nextSequence, rememberedBatches))
 }
 
-func (p *producer) forget() {
-	delete(p.of.byID, p.id)
-	p.of.list.remove(p, inShard)
-	p.of.all.remove(p, inHost)
+func (p *producer) remove() {
+	delete(p.table.byID, p.id)
+	p.table.list.remove(p, shardLinks)
+	p.table.sharedList.remove(p, sharedLinks)
 }
 
-// forget frees all, of a deleted shard.
-func (ps *producers) forget() {
+// reset frees all, of a deleted shard.
+func (ps *producerTable) reset() {
 	for p := ps.list.oldest; p != nil; p = ps.list.oldest {
-		p.forget()
+		p.remove()
 	}
 	ps.byID = nil
 }

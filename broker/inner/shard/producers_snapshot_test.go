@@ -29,7 +29,7 @@ func TestProducersSurviveKills(t *testing.T) {
 			}
 			check(t, "outcome", b.publish(s, a).Outcome, Appended)
 			check(t, "base", a.Base, base)
-			base = a.end()
+			base = a.endOffset()
 			check(t, "outcome of a copy", b.publish(s, a).Outcome, Duplicate)
 			if life == 2 && i == 10 {
 				b.on(s, func(*core.Loop) {
@@ -65,41 +65,41 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.on(s, func(*core.Loop) {
-		s.producers.note(1, 10, rememberedBatch{digest: 1, base: 5}) // as after retention has taken the first
-		s.producers.note(1, 11, rememberedBatch{digest: 2, base: 6})
-		s.producers.note(1, 11, rememberedBatch{digest: 9, base: 9}) // twice in the log
-		s.producers.note(1, 90, rememberedBatch{digest: 3, base: 7}) // lost to damage in between
-		s.producers.note(2, 0, rememberedBatch{digest: 1})
+		s.producers.recordBatch(1, 10, rememberedBatch{digest: 1, base: 5}) // as after retention has taken the first
+		s.producers.recordBatch(1, 11, rememberedBatch{digest: 2, base: 6})
+		s.producers.recordBatch(1, 11, rememberedBatch{digest: 9, base: 9}) // twice in the log
+		s.producers.recordBatch(1, 90, rememberedBatch{digest: 3, base: 7}) // lost to damage in between
+		s.producers.recordBatch(2, 0, rememberedBatch{digest: 1})
 		for seq, want := range map[uint64]Outcome{9: SequenceExpired, 11: SequenceExpired, 89: SequenceExpired, 90: SequenceReused, 91: Appended, 92: SequenceGap} {
-			check(t, fmt.Sprint("outcome of ", seq), s.producers.judge(&Append{ProducerID: 1, Sequence: seq}, nil), want)
+			check(t, fmt.Sprint("outcome of ", seq), s.producers.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
-		again := &producers{host: s.host, all: new(producerList)}
+		again := &producerTable{host: s.host, sharedList: new(producerList)}
 		if err := again.restore(s.producers.appendSnapshot(nil)); err != nil {
 			t.Error(err)
 		}
 		for seq, want := range map[uint64]Outcome{89: SequenceExpired, 90: SequenceReused, 91: Appended} {
-			check(t, fmt.Sprint("outcome of ", seq, " after a restart"), again.judge(&Append{ProducerID: 1, Sequence: seq}, nil), want)
+			check(t, fmt.Sprint("outcome of ", seq, " after a restart"), again.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
 	})
 }
 
 func FuzzParseTable(f *testing.F) {
-	f.Add((&producers{}).appendSnapshot(nil))
-	ps := &producers{all: new(producerList), host: &Host{cfg: HostConfig{ShardProducers: 10, Producers: 10}}}
+	f.Add((&producerTable{}).appendSnapshot(nil))
+	ps := &producerTable{sharedList: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 10, MaxProducers: 10}}}
 	for i := range uint64(3) {
 		for seq := range 30 * i {
-			ps.note(i, seq, rememberedBatch{digest: seq, base: record.Offset(seq)})
+			ps.recordBatch(i, seq, rememberedBatch{digest: seq, base: record.Offset(seq)})
 		}
 	}
 	f.Add(ps.appendSnapshot(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		ps := &producers{all: new(producerList), host: &Host{cfg: HostConfig{ShardProducers: 1 << 20, Producers: 1 << 20}}}
+		ps := &producerTable{sharedList: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 1 << 20, MaxProducers: 1 << 20}}}
 		if ps.restore(b) != nil {
 			return
 		}
 		// What was taken up comes out the same again.
 		once := ps.appendSnapshot(nil)
-		again := &producers{all: new(producerList), host: &Host{cfg: ps.host.cfg}}
+		again := &producerTable{sharedList: new(producerList), host: &Host{cfg: ps.host.cfg}}
 		if err := again.restore(once); err != nil {
 			t.Fatal(err)
 		}

@@ -41,7 +41,7 @@ func TestIdempotentProducer(t *testing.T) {
 	for _, sequence := range []uint64{101, 1 << 63, 1<<64 - 1} {
 		a := b.idem(s, 1, sequence, "x")
 		check(t, "above", a.Outcome, SequenceGap)
-		check(t, "expected", a.Expected, 100)
+		check(t, "expected", a.ExpectedSequence, 100)
 	}
 	b.on(s, func(*core.Loop) { check(t, "appended", s.appended, 100) })
 
@@ -60,7 +60,7 @@ func TestIdempotentProducer(t *testing.T) {
 }
 
 func TestProducersAreBounded(t *testing.T) {
-	b := newBroker(t, options{host: HostConfig{ShardProducers: 10, Producers: 15}})
+	b := newBroker(t, options{host: HostConfig{MaxProducersPerShard: 10, MaxProducers: 15}})
 	s := b.stream(StreamConfig{Name: "s"}).Shards[0]
 	for id := range uint64(10) {
 		b.idem(s, id, 0, "x")

@@ -13,7 +13,7 @@ import (
 // answers counts what is answered.
 type answers struct{ n int }
 
-func (a *answers) OnGroup(_ *core.Loop, r *GroupRequest) {
+func (a *answers) OnGroupResponse(_ *core.Loop, r *GroupRequest) {
 	r.Release()
 	a.n++
 }
@@ -39,7 +39,7 @@ func BenchmarkGroup(b *testing.B) {
 						pass(true)
 					}
 					want := done.n + 1
-					s.AskGroup(l, &GroupRequest{Group: "g", MaxRecords: inFlight, Done: done})
+					s.SubmitGroup(l, &GroupRequest{Group: "g", MaxRecords: inFlight, Done: done})
 					if done.n != want {
 						b.Fatal("a poll waits")
 					}
@@ -47,7 +47,7 @@ func BenchmarkGroup(b *testing.B) {
 					for i := range acks {
 						acks[i] = GroupRequest{Op: GroupAck, Group: "g", Offset: next, Done: done}
 						next++
-						s.AskGroup(l, &acks[i])
+						s.SubmitGroup(l, &acks[i])
 					}
 					pass(false)
 					for done.n < want {

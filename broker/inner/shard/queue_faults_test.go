@@ -33,14 +33,14 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 	poll.Release()
 	done := make(groupDone, 1)
 	b.on(s, func(l *core.Loop) {
-		s.groups.Group("g").Lapse(s.groups.now(l) + time.Hour.Microseconds())
-		s.groups.buryAll(l)
-		s.AskGroup(l, &GroupRequest{
+		s.groups.Group("g").Lapse(s.groups.nowMicros(l) + time.Hour.Microseconds())
+		s.groups.deadLetterExhausted(l)
+		s.SubmitGroup(l, &GroupRequest{
 			Op: GroupExtend, Group: "g", Delivery: poll.Delivery, Delay: time.Minute, Done: done,
 		})
 	})
-	check(t, "extend", b.answer(done).Outcome, Answered)
-	b.eventually(s, "the record is read", func(*core.Loop) bool { return s.groups.burying == 0 })
+	check(t, "extend", b.answer(done).Outcome, Succeeded)
+	b.eventually(s, "the record is read", func(*core.Loop) bool { return s.groups.deadLettersInProgress == 0 })
 	check(t, "dead letters", b.info(s).DeadLetters, 0)
 }
 
@@ -51,13 +51,13 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 	}
 	for name, write := range map[string]func(*core.Loop, *Shard){
 		"operation": func(l *core.Loop, s *Shard) {
-			s.ledger().gather(slotOf(changeGroup, queue.PartOf("g")), []byte{200, 1, 'g'})
+			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartOf("g")), []byte{200, 1, 'g'})
 		},
 		"mode in the log": func(l *core.Loop, s *Shard) {
-			s.ledger().gather(slotOf(changeGroup, queue.PartOf("g")), unknownMode(s))
+			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartOf("g")), unknownMode(s))
 		},
 		"mode in a checkpoint": func(l *core.Loop, s *Shard) {
-			s.ledger().note(l, changeGroup, queue.PartOf("g"), unknownMode(s))
+			s.ensureChangelog().append(l, changeGroup, queue.PartOf("g"), unknownMode(s))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -66,16 +66,16 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 			s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 			b.fill(s, 0, 1)
 			b.on(s, func(l *core.Loop) {
-				side := s.ledger()
+				side := s.ensureChangelog()
 				if name != "mode in a checkpoint" {
-					side.checkpoint.due = 1 << 62
+					side.checkpoint.dueLaneBytes = 1 << 62
 				}
-				side.admit(l, 1000, true)
+				side.reserveInternal(l, 1000, true)
 				write(l, s)
 			})
 			b.info(s) // waits for the commit
 			if name != "mode in a checkpoint" {
-				b.on(s, func(*core.Loop) { s.ledger().failed = true }) // prevents a checkpoint
+				b.on(s, func(*core.Loop) { s.ensureChangelog().failed = true }) // prevents a checkpoint
 			}
 			for range 2 { // the second start shows that the first one has overwritten nothing
 				if err := b.close(); err != nil {

@@ -11,11 +11,11 @@ func (b *broker) settleOne(s *Shard, poll *GroupRequest, one GroupSettlement) Ou
 	one.Delivery = poll.Delivery
 	one.From = poll.Claims[0].From
 	one.To = one.From + 1
-	r := b.must(s, GroupRequest{Op: GroupSettle, Settles: []GroupSettlement{one}})
-	if rejected := r.Settles[0].Refused; rejected != nil {
+	r := b.must(s, GroupRequest{Op: GroupSettle, Settlements: []GroupSettlement{one}})
+	if rejected := r.Settlements[0].Rejected; rejected != nil {
 		return rejected.Outcome
 	}
-	return Answered
+	return Succeeded
 }
 
 func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
@@ -83,7 +83,7 @@ func TestRenewalDoesNotShortenALease(t *testing.T) {
 	b.settleOne(s, r, GroupSettlement{Op: GroupExtend, Delay: time.Second})
 	b.later(s, 9*time.Minute)
 	check(t, "polled", b.poll(s, 1), "")
-	check(t, "ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), Answered)
-	check(t, "resent ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck, Resent: true}), Answered)
+	check(t, "ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), Succeeded)
+	check(t, "resent ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck, Resent: true}), Succeeded)
 	check(t, "new ack of a finished record", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), StaleClaim)
 }

@@ -8,7 +8,7 @@ import (
 	"felix/core"
 )
 
-func coreGroupLimit(n int) options { return realTime(GroupLimits{CoreGroups: n}) }
+func coreGroupLimit(n int) options { return realTime(GroupLimits{MaxPerCore: n}) }
 
 func (b *broker) createGroup(s *Shard, name string, want Outcome) *GroupRequest {
 	b.t.Helper()
@@ -23,17 +23,17 @@ func TestGroupsOfACoreAreLimited(t *testing.T) {
 	b := openBroker(t, coreGroupLimit(2), durable{dir: t.TempDir()})
 	first := b.stream(StreamConfig{Name: "first", Durable: true}).Shards[0]
 	second := b.stream(StreamConfig{Name: "second", Durable: true}).Shards[0]
-	b.createGroup(first, "a", Answered)
-	b.createGroup(second, "a", Answered)
+	b.createGroup(first, "a", Succeeded)
+	b.createGroup(second, "a", Succeeded)
 	rejected := b.createGroup(second, "b", TooManyGroups)
 	check(t, "reported limit", rejected.CoreLimit, 2)
-	b.createGroup(second, "a", Answered)
+	b.createGroup(second, "a", Succeeded)
 
 	b.must(second, GroupRequest{Op: GroupDelete, Group: "a"})
-	b.createGroup(second, "b", Answered)
+	b.createGroup(second, "b", Succeeded)
 	b.createGroup(second, "c", TooManyGroups)
 	b.delete("first")
-	b.createGroup(second, "c", Answered)
+	b.createGroup(second, "c", Succeeded)
 	b.createGroup(second, "d", TooManyGroups)
 
 	b.on(second, second.unload)
@@ -47,20 +47,20 @@ func TestRecoveryKeepsGroupsAboveTheCoreLimit(t *testing.T) {
 	b.fill(s, 0, 1)
 	names := []string{"a", "b", "c"}
 	for _, name := range names {
-		b.createGroup(s, name, Answered)
+		b.createGroup(s, name, Succeeded)
 	}
 	check(t, "error of close", b.close(), nil)
 	b = openBroker(t, coreGroupLimit(1), d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for _, name := range names {
-		poll := b.must(s, GroupRequest{Group: name, MaxRecords: 1, Existing: true})
+		poll := b.must(s, GroupRequest{Group: name, MaxRecords: 1, MustExist: true})
 		check(t, "records of group "+name, b.polled(poll), "0/1")
 	}
 	b.createGroup(s, "d", TooManyGroups)
 }
 
 func TestWaitingPollsCannotExceedGroupLimits(t *testing.T) {
-	for _, limits := range []GroupLimits{{Groups: 2}, {CoreGroups: 2}} {
+	for _, limits := range []GroupLimits{{MaxPerShard: 2}, {MaxPerCore: 2}} {
 		b := openBroker(t, realTime(limits), durable{dir: t.TempDir()})
 		s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 		var polls []groupDone
@@ -75,7 +75,7 @@ func TestWaitingPollsCannotExceedGroupLimits(t *testing.T) {
 			outcomes[r.Outcome]++
 			r.Release()
 		}
-		if outcomes[Answered] != 2 || outcomes[TooManyGroups] != 3 {
+		if outcomes[Succeeded] != 2 || outcomes[TooManyGroups] != 3 {
 			t.Errorf("limits %+v: outcomes %v", limits, outcomes)
 		}
 	}
@@ -91,7 +91,7 @@ func TestGroupPagesLimitGroupsTimesShards(t *testing.T) {
 		created = append(created, b.asking(stream.Shards[i%shards], r))
 	}
 	for _, done := range created {
-		check(t, "outcome", b.answer(done).Outcome, Answered)
+		check(t, "outcome", b.answer(done).Outcome, Succeeded)
 	}
 	selection, seen := GroupSelection{Limit: groups}, 0
 	for {
@@ -123,7 +123,7 @@ func TestRelayedPollHasAByteLimit(t *testing.T) {
 		b.publish(s, &Append{Records: large, Count: 1})
 	}
 	poll := &GroupRequest{Group: "g", MaxRecords: 1 << 30, MaxBytes: 1 << 30}
-	a, err := s.AnswerOffCore(t.Context(), &Question{Method: "relay", Group: poll})
+	a, err := s.HandleRPCOffCore(t.Context(), &RPCRequest{Method: "relay", Group: poll})
 	if err != nil {
 		t.Fatal(err)
 	}

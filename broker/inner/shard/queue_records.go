@@ -16,8 +16,8 @@ import (
 // A GroupRecord is a record that a poll has got.
 type GroupRecord struct {
 	Record
-	Attempts uint16 // deliveries, this one included
-	Skipped  uint64 // offsets just below it whose records were gone before they were finished
+	Attempts uint16 `json:"attempts,omitzero"` // deliveries, this one included
+	Skipped  uint64 `json:"skipped,omitzero"`  // offsets just below it whose records were gone before they were finished
 }
 
 // RecordsOffCore appends the records of a poll to dst: from shared frames, or from the log, for which it waits. They
@@ -34,8 +34,8 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 	for _, run := range r.Claims {
 		at, skipped := run.From, run.Skipped
 		for at < run.To && left > 0 && err == nil {
-			if page, frames = framePage(page[:0], frames, at, run); len(page) == 0 {
-				page, err = r.shard.runOffCore(page, at, run, left)
+			if page, frames = recordsFromFrames(page[:0], frames, at, run); len(page) == 0 {
+				page, err = r.shard.readRunOffCore(page, at, run, left)
 			}
 			for i := range page {
 				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
@@ -48,10 +48,10 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 			}
 			if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > at {
 				at, err = cursor.Available, nil // the groups of the shard hear of it by themselves
-			} else if isGone(err) {
+			} else if isRecordLost(err) {
 				to := run.To
-				if damage, ok := errors.AsType[*wal.CorruptionError](err); ok && run.Copy == 0 {
-					to = max(damage.To, at+1)
+				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.Copy == 0 {
+					to = max(corrupt.To, at+1)
 				}
 				gone = append(gone, GroupClaim{From: at, To: to, Copy: run.Copy})
 				at, skipped, err = to, skipped+uint64(to-at), nil
@@ -62,18 +62,18 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 		}
 	}
 	if len(gone) > 0 {
-		r.ask(&GroupRequest{Op: groupLose, Group: r.Group, Claims: gone})
+		r.submitFollowUp(&GroupRequest{Op: groupSkipLost, Group: r.Group, Claims: gone})
 	}
-	r.returnOffCore(back)
+	r.returnClaimsOffCore(back)
 	if len(dst) > 0 {
 		err = nil
 	}
 	return dst, err
 }
 
-// framePage appends the records of a run from at on that the first frame with it has to page. It returns the frames
+// recordsFromFrames appends the records of a run from at on that the first frame with it has to page. It returns the frames
 // from that one on.
-func framePage(page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim) ([]Record, []*fanout.Frame) {
+func recordsFromFrames(page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim) ([]Record, []*fanout.Frame) {
 	for i, f := range frames {
 		if run.Copy != 0 || at < f.Base || at >= f.End() {
 			continue
@@ -83,7 +83,7 @@ func framePage(page []Record, frames []*fanout.Frame, at record.Offset, run Grou
 			var payload []byte
 			if payload, left = record.Next(left); o >= at {
 				page = append(page, Record{
-					Offset: o, Payload: payload, Attributed: f.Attributed(), Micros: f.AppendMicros, Publisher: publisher,
+					Offset: o, Payload: payload, Attributed: f.Attributed(), AppendMicros: f.AppendMicros, Publisher: publisher,
 				})
 			}
 		}
@@ -92,33 +92,33 @@ func framePage(page []Record, frames []*fanout.Frame, at record.Offset, run Grou
 	return page, frames
 }
 
-// runOffCore appends records of a run from at on to page: at least one, or an error.
-func (s *Shard) runOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
+// readRunOffCore appends records of a run from at on to page: at least one, or an error.
+func (s *Shard) readRunOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
 	if run.Copy == 0 {
 		var read []Record
 		var err error
 		if run.Attempts == 1 {
 			read, err = s.readAheadOffCore(at, run.To)
 		} else {
-			read, _, err = s.read(at, run.To, int(run.To-at), maxBytes)
+			read, _, err = s.readLocal(at, run.To, int(run.To-at), maxBytes)
 		}
 		if err == nil && len(read) == 0 {
 			err = &wal.CorruptionError{Shard: s.log.id, From: at, To: run.To}
 		}
 		return append(page, read...), err
 	}
-	d, err := s.recordOffCore(at, run.Copy)
+	d, err := s.readDeadRecordOffCore(at, run.Copy)
 	if err != nil {
 		return page, err
 	}
 	return append(page, Record{
-		Offset: at, Payload: d.Payload, Attributed: d.Attributed, Micros: d.Appended, Key: d.Key, Publisher: d.Publisher,
+		Offset: at, Payload: d.Payload, Attributed: d.Attributed, AppendMicros: d.Appended, Key: d.Key, Publisher: d.Publisher,
 	}), nil
 }
 
-// HeldRecords appends the records of a poll that is not Cold to records, however many bytes they have. They are good
+// RecordsInMemory appends the records of a poll that is not Cold to records, however many bytes they have. They are good
 // until Release. Any goroutine may call it.
-func (r *GroupRequest) HeldRecords(records []GroupRecord) []GroupRecord {
+func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 	n := 0
 	for _, run := range r.Claims {
 		n += int(run.To - run.From)
@@ -128,7 +128,7 @@ func (r *GroupRequest) HeldRecords(records []GroupRecord) []GroupRecord {
 	for _, run := range r.Claims {
 		skipped := run.Skipped
 		for at := run.From; at < run.To; at = page[len(page)-1].Offset + 1 {
-			page, frames = framePage(page[:0], frames, at, run)
+			page, frames = recordsFromFrames(page[:0], frames, at, run)
 			for i := range page {
 				records = append(records, GroupRecord{page[i], run.Attempts, skipped})
 				skipped = 0
@@ -143,41 +143,41 @@ func (r *GroupRequest) Release() {
 	fanout.ReleaseAll(r.frames)
 	r.frames = nil
 	r.relayed = nil
-	if r.hasSlot {
-		r.hasSlot = false
+	if r.hasRelaySlot {
+		r.hasRelaySlot = false
 		<-r.shard.host.relayedPolls
 	}
 }
 
 // ReturnOffCore gives back what a poll has got, when its answer did not reach the consumer. No attempt is counted.
-func (r *GroupRequest) ReturnOffCore() { r.returnOffCore(r.Claims) }
+func (r *GroupRequest) ReturnOffCore() { r.returnClaimsOffCore(r.Claims) }
 
 // Return is ReturnOffCore for a loop.
 func (r *GroupRequest) Return(l *core.Loop) {
 	r.Release()
-	next := &GroupRequest{Op: GroupReturn, Group: r.Group, Claims: r.Claims, Delivery: r.Delivery, Done: nobody{}, Relay: r.Relay}
-	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.AskGroup(l, next) }))
+	next := &GroupRequest{Op: GroupReturn, Group: r.Group, Claims: r.Claims, Delivery: r.Delivery, Done: discardResponse{}, Relay: r.Relay}
+	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, next) }))
 }
 
-func (r *GroupRequest) returnOffCore(claims []GroupClaim) {
+func (r *GroupRequest) returnClaimsOffCore(claims []GroupClaim) {
 	if len(claims) > 0 {
-		r.ask(&GroupRequest{Op: GroupReturn, Group: r.Group, Claims: claims, Delivery: r.Delivery})
+		r.submitFollowUp(&GroupRequest{Op: GroupReturn, Group: r.Group, Claims: claims, Delivery: r.Delivery})
 	}
 }
 
-// RefuseOffCore makes a record a dead letter that is larger than what its consumer can read.
-func (r *GroupRequest) RefuseOffCore(rec *GroupRecord) {
-	letter := rec.letter()
+// RejectOversizedOffCore makes a record a dead letter that is larger than what its consumer can read.
+func (r *GroupRequest) RejectOversizedOffCore(rec *GroupRecord) {
+	letter := rec.toDeadRecord()
 	letter.Reason, letter.Payload = queue.TooLarge, slices.Clone(rec.Payload)
-	r.ask(&GroupRequest{Op: GroupBury, Group: r.Group, Offset: rec.Offset, letter: letter})
+	r.submitFollowUp(&GroupRequest{Op: GroupDeadLetter, Group: r.Group, Offset: rec.Offset, deadRecord: letter})
 }
 
-// ask asks for something that follows from what became of a poll. Nobody waits for it.
-func (r *GroupRequest) ask(next *GroupRequest) {
-	next.Done = nobody{}
-	_ = r.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { r.shard.AskGroup(l, next) }))
+// submitFollowUp asks for something that follows from what became of a poll. Nobody waits for it.
+func (r *GroupRequest) submitFollowUp(next *GroupRequest) {
+	next.Done = discardResponse{}
+	_ = r.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, next) }))
 }
 
-type nobody struct{}
+type discardResponse struct{}
 
-func (nobody) OnGroup(*core.Loop, *GroupRequest) {}
+func (discardResponse) OnGroupResponse(*core.Loop, *GroupRequest) {}

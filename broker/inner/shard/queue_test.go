@@ -18,7 +18,7 @@ import (
 // groupDone is a GroupCompleter that hands on what is answered.
 type groupDone chan *GroupRequest
 
-func (d groupDone) OnGroup(_ *core.Loop, r *GroupRequest) { d <- r }
+func (d groupDone) OnGroupResponse(_ *core.Loop, r *GroupRequest) { d <- r }
 
 // asking has the shard serve r and returns where the answer comes.
 func (b *broker) asking(s *Shard, r *GroupRequest) groupDone {
@@ -28,7 +28,7 @@ func (b *broker) asking(s *Shard, r *GroupRequest) groupDone {
 	if r.Group == "" {
 		r.Group = "g"
 	}
-	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.AskGroup(l, r) })); err != nil {
+	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitGroup(l, r) })); err != nil {
 		b.t.Fatal(err)
 	}
 	return done
@@ -54,7 +54,7 @@ func (b *broker) askGroup(s *Shard, r GroupRequest) *GroupRequest {
 func (b *broker) must(s *Shard, r GroupRequest) *GroupRequest {
 	b.t.Helper()
 	a := b.askGroup(s, r)
-	if a.Outcome != Answered {
+	if a.Outcome != Succeeded {
 		b.t.Fatalf("request %d about offset %d: %v", r.Op, r.Offset, a.Outcome)
 	}
 	return a
@@ -63,7 +63,7 @@ func (b *broker) must(s *Shard, r GroupRequest) *GroupRequest {
 // polled returns the records of a poll as "offset/attempts", and checks their payloads.
 func (b *broker) polled(r *GroupRequest) string {
 	b.t.Helper()
-	if r.Outcome != Answered {
+	if r.Outcome != Succeeded {
 		b.t.Fatalf("a poll ends with %v", r.Outcome)
 	}
 	list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
@@ -85,9 +85,9 @@ func (b *broker) polled(r *GroupRequest) string {
 	return strings.Join(all, " ")
 }
 
-func (b *broker) poll(s *Shard, most int) string {
+func (b *broker) poll(s *Shard, limit int) string {
 	b.t.Helper()
-	return b.polled(b.askGroup(s, GroupRequest{MaxRecords: most}))
+	return b.polled(b.askGroup(s, GroupRequest{MaxRecords: limit}))
 }
 
 func (b *broker) info(s *Shard) GroupInfo {
@@ -108,7 +108,7 @@ func (b *broker) trim(s *Shard, start record.Offset) {
 func (b *broker) buried(s *Shard, want int) {
 	b.t.Helper()
 	b.eventually(s, fmt.Sprint(want, " dead letters"), func(*core.Loop) bool {
-		b.clock.Add(int64(lapseInterval)) // they are made a few at a time
+		b.clock.Add(int64(leaseCheckInterval)) // they are made a few at a time
 		n, _ := s.groups.Group("g").Dead()
 		return n == want
 	})
@@ -155,14 +155,14 @@ func TestGroup(t *testing.T) {
 	check(t, "the first poll", b.poll(s, 3), "0/1 1/1 2/1")
 	check(t, "another one", b.poll(s, 2), "3/1 4/1")
 
-	refused(OffsetOutside, GroupRequest{Op: GroupAck, Offset: 10})
-	check(t, "next", refused(NotHandedOut, GroupRequest{Op: GroupAck, Offset: 7}).At, 5)
-	refused(NotHandedOut, GroupRequest{Op: GroupNack, Offset: 0, Group: "unknown"})
+	refused(OffsetOutOfRange, GroupRequest{Op: GroupAck, Offset: 10})
+	check(t, "next", refused(NotDelivered, GroupRequest{Op: GroupAck, Offset: 7}).Position, 5)
+	refused(NotDelivered, GroupRequest{Op: GroupNack, Offset: 0, Group: "unknown"})
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 1})
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 1}) // again
 	refused(StaleClaim, GroupRequest{Op: GroupNack, Offset: 1, Attempts: 1})
 	refused(StaleClaim, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 2, Delay: time.Minute})
-	check(t, "granted", b.must(s, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 1, Delay: 100 * time.Hour}).Granted, 12*time.Hour)
+	check(t, "granted", b.must(s, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 1, Delay: 100 * time.Hour}).GrantedDelay, 12*time.Hour)
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 4, Attempts: 1})
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 0, Delay: time.Second})
 	check(t, "owed before new", b.poll(s, 2), "4/2 5/1")
@@ -176,10 +176,10 @@ func TestGroup(t *testing.T) {
 	b.later(s, 30*time.Second)
 	check(t, "after the visibility timeout", b.poll(s, 100), "0/3 3/2 4/3 5/2 6/1 7/1 8/1 9/1") // 2 is extended
 
-	refused(OffsetOutside, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 11}})
+	refused(OffsetOutOfRange, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 11}})
 	a := b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, IfNew: true})
 	check(t, "moved", a.Applied, false)
-	check(t, "at", a.At, 0)
+	check(t, "at", a.Position, 0)
 	a = b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 8}})
 	check(t, "moved", a.Applied, true)
 	check(t, "after a seek", b.poll(s, 100), "8/1 9/1")
@@ -200,9 +200,9 @@ func TestWaitingPollsShare(t *testing.T) {
 			first = r
 		}
 	}
-	b.on(s, func(l *core.Loop) { s.EndPoll(l, first) })
+	b.on(s, func(l *core.Loop) { s.CancelPoll(l, first) })
 	check(t, "the one that is ended", b.polled(b.answer(polls[0])), "")
-	b.on(s, func(l *core.Loop) { s.EndPoll(l, first) }) // has its answer
+	b.on(s, func(l *core.Loop) { s.CancelPoll(l, first) }) // has its answer
 	b.fill(s, 0, 2)
 	check(t, "the oldest", b.polled(b.answer(polls[1])), "0/1")
 	check(t, "the next", b.polled(b.answer(polls[2])), "1/1")
@@ -210,7 +210,7 @@ func TestWaitingPollsShare(t *testing.T) {
 	check(t, "half of what may be in flight", b.polled(b.answer(polls[3])), "2/1 3/1 4/1 5/1 6/1")
 	check(t, "the other half", b.polled(b.answer(polls[4])), "7/1 8/1 9/1 10/1 11/1")
 	check(t, "at the cap", b.poll(s, 1), "")
-	check(t, "polls at the cap", s.host.GroupCounters().Capped.Load(), 1)
+	check(t, "polls at the cap", s.host.GroupCounters().PollsCapped.Load(), 1)
 	waiting := b.asking(s, &GroupRequest{MaxRecords: 100, Wait: true})
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 3})
 	check(t, "when there is room", b.polled(b.answer(waiting)), "12/1")
@@ -226,7 +226,7 @@ func TestWaitingPollsShare(t *testing.T) {
 	b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, Group: "idle"})
 	waiting = b.asking(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "idle"})
 	b.delete("s")
-	check(t, "when the stream is deleted", b.answer(waiting).Outcome, StreamGone)
+	check(t, "when the stream is deleted", b.answer(waiting).Outcome, StreamDeleted)
 }
 
 // A poll for no records says that there are some. When nobody takes them the next one is told.
@@ -240,17 +240,17 @@ func TestPollsThatClaimNothing(t *testing.T) {
 	b.fill(s, 0, 1)
 	b.answer(polls[0])
 	b.on(s, func(*core.Loop) { check(t, "others are told", len(polls[1]), 0) })
-	b.later(s, lapseInterval)
+	b.later(s, leaseCheckInterval)
 	b.answer(polls[1])
 	check(t, "one takes it", b.poll(s, 1), "0/1")
-	b.later(s, lapseInterval)
+	b.later(s, leaseCheckInterval)
 	b.on(s, func(*core.Loop) { check(t, "others are told", len(polls[2]), 0) })
 	b.fill(s, 1, 10)
 	b.answer(polls[2])
 	b.answer(polls[3])
 	last := b.asking(s, &GroupRequest{Wait: true})
 	b.on(s, func(*core.Loop) { check(t, "it is told of what others have", len(last), 0) })
-	b.later(s, lapseInterval)
+	b.later(s, leaseCheckInterval)
 	b.answer(last)
 }
 
@@ -261,7 +261,7 @@ func TestDeadLetters(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	letters := func() (all []record.Offset) {
 		t.Helper()
-		for _, letter := range b.must(s, GroupRequest{Op: GroupDeadLetters}).Letters {
+		for _, letter := range b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters {
 			r, err := s.DeadLetterOffCore(letter)
 			want, _ := record.Next(records(letter.Offset, 1))
 			if err != nil || r.Offset != letter.Offset || !bytes.Equal(r.Payload, want) {
@@ -273,7 +273,7 @@ func TestDeadLetters(t *testing.T) {
 	}
 	b.fill(s, 0, 10)
 	check(t, "polled", b.poll(s, 4), "0/1 1/1 2/1 3/1")
-	b.must(s, GroupRequest{Op: GroupBury, Offset: 2})
+	b.must(s, GroupRequest{Op: GroupDeadLetter, Offset: 2})
 	check(t, "dead", fmt.Sprint(letters()), "[2]")
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 3})
@@ -294,7 +294,7 @@ func TestDeadLetters(t *testing.T) {
 	check(t, "after a restart, without their records", fmt.Sprint(letters()), "[1 2 3]")
 	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2})
 	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2}) // again
-	check(t, "no dead letter", b.askGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, NoDeadLetter)
+	check(t, "no dead letter", b.askGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, DeadLetterNotFound)
 	b.must(s, GroupRequest{Op: GroupRedrive, Offset: 1})
 	check(t, "a letter that is owed again", b.poll(s, 2), "1/1 5/1(1)")
 	i := b.info(s)
@@ -321,11 +321,11 @@ func TestDeadLettersAreBounded(t *testing.T) {
 		return n == 3 && all == 2 && owing == 0
 	})
 	check(t, "nothing is handed out", b.poll(s, 5), "")
-	check(t, "a consumer hears of it", b.askGroup(s, GroupRequest{Op: GroupBury, Offset: b.info(s).Position}).Outcome, LettersFull)
-	b.later(s, longestDelay)
+	check(t, "a consumer hears of it", b.askGroup(s, GroupRequest{Op: GroupDeadLetter, Offset: b.info(s).Position}).Outcome, DeadLettersFull)
+	b.later(s, deadLettersFullDelay)
 	left := b.poll(s, 5)
 	check(t, "the last attempt again", strings.Count(left, "/1"), 2)
-	for _, letter := range b.must(s, GroupRequest{Op: GroupDeadLetters}).Letters[:2] {
+	for _, letter := range b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters[:2] {
 		b.must(s, GroupRequest{Op: GroupDiscard, Offset: letter.Offset})
 	}
 	b.later(s, 30*time.Second)
@@ -347,11 +347,11 @@ func TestGapsSurvive(t *testing.T) {
 	done := make(groupDone, n)
 	b.on(s, func(l *core.Loop) {
 		for o := record.Offset(0); o < n; o += 2 {
-			s.AskGroup(l, &GroupRequest{Op: GroupAck, Group: "g", Offset: o, Done: done})
+			s.SubmitGroup(l, &GroupRequest{Op: GroupAck, Group: "g", Offset: o, Done: done})
 		}
 	})
 	for range n / 2 {
-		check(t, "outcome", b.answer(done).Outcome, Answered)
+		check(t, "outcome", b.answer(done).Outcome, Succeeded)
 	}
 	before := b.info(s)
 	d.dir = copyDir(t, d.dir) // what a kill leaves
@@ -392,9 +392,9 @@ func TestReclaim(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 6)
-	poll := func(name string, connection uint64, most int) string {
+	poll := func(name string, connection uint64, limit int) string {
 		t.Helper()
-		return b.polled(b.askGroup(s, GroupRequest{MaxRecords: most, Member: GroupMember("me", name), Reclaim: true, Connection: connection}))
+		return b.polled(b.askGroup(s, GroupRequest{MaxRecords: limit, Member: GroupMember("me", name), Reclaim: true, Connection: connection}))
 	}
 	check(t, "a", poll("a", 1, 2), "0/1 1/1")
 	check(t, "b", poll("b", 2, 1), "2/1")
@@ -441,19 +441,19 @@ func TestGroupsAndRetention(t *testing.T) {
 	check(t, "lost", i.Lost, 7)
 	check(t, "position", i.Position, 7)
 
-	stream.Set(Settings{Retention: Retention{Settled: "g,other"}})
+	stream.SetSettings(Settings{Retention: Retention{SettledGroups: "g,other"}})
 	sweep := func(what string, want record.Offset) {
 		t.Helper()
 		b.eventually(s, what, func(l *core.Loop) bool {
-			b.clock.Add(int64(agingInterval))
-			s.host.age(l, s)
+			b.clock.Add(int64(retentionInterval))
+			s.host.trackRetention(l, s)
 			return s.log.start == want
 		})
 	}
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 7})
 	for range 10 {
-		b.on(s, func(l *core.Loop) { s.host.age(l, s) })
-		b.later(s, agingInterval)
+		b.on(s, func(l *core.Loop) { s.host.trackRetention(l, s) })
+		b.later(s, retentionInterval)
 	}
 	b.on(s, func(*core.Loop) { check(t, "start while a group is missing", s.log.start, 7) })
 	b.must(s, GroupRequest{Op: GroupSeek, Group: "other", Start: record.Start{Kind: record.StartLatest}})
@@ -466,11 +466,11 @@ func TestTooManyGroups(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 1)
 	const n = 100_000
-	done, most := make(groupDone, n), s.GroupLimits().Groups
+	done, limit := make(groupDone, n), s.GroupLimits().MaxPerShard
 	for from := 0; from < n; from += 1000 {
 		b.on(s, func(l *core.Loop) {
 			for i := from; i < from+1000; i++ {
-				s.AskGroup(l, &GroupRequest{Op: GroupPoll, Group: fmt.Sprint(i), MaxRecords: 1, Wait: true, Done: done})
+				s.SubmitGroup(l, &GroupRequest{Op: GroupPoll, Group: fmt.Sprint(i), MaxRecords: 1, Wait: true, Done: done})
 			}
 		})
 	}
@@ -480,8 +480,8 @@ func TestTooManyGroups(t *testing.T) {
 		outcomes[r.Outcome]++
 		r.Release()
 	}
-	if outcomes[Answered] != most || outcomes[TooManyGroups] != n-most || len(s.groups.Groups()) != most || len(s.groups.polls) > 0 {
-		t.Errorf("%v, %d groups, %d polls wait", outcomes, len(s.groups.Groups()), len(s.groups.polls))
+	if outcomes[Succeeded] != limit || outcomes[TooManyGroups] != n-limit || len(s.groups.Groups()) != limit || len(s.groups.waitingPolls) > 0 {
+		t.Errorf("%v, %d groups, %d polls wait", outcomes, len(s.groups.Groups()), len(s.groups.waitingPolls))
 	}
 }
 
@@ -529,7 +529,7 @@ func TestGroupHistories(t *testing.T) {
 				o := held[i]
 				held = slices.Delete(held, i, i+1)
 				switch r := b.askGroup(s, GroupRequest{Op: GroupAck, Offset: o, Attempts: uint32(attempts[o])}); r.Outcome {
-				case Answered:
+				case Succeeded:
 					finished[o] = true
 				case StaleClaim: // it is a dead letter, or a kill has forgotten the hand-out
 				default:
@@ -578,7 +578,7 @@ func TestGroupHistories(t *testing.T) {
 				step()
 			}
 		}
-		letters := b.must(s, GroupRequest{Op: GroupDeadLetters}).Letters
+		letters := b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters
 		for _, letter := range letters {
 			if finished[letter.Offset] {
 				t.Errorf("seed %d: offset %d was finished and is a dead letter", seed, letter.Offset)
@@ -609,8 +609,8 @@ func TestGroupsPassDamage(t *testing.T) {
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	seen := map[string][]byte{}
 	for range total {
-		for name, most := range map[string]int{"slow": 1, "g": 7} {
-			r := b.must(s, GroupRequest{Group: name, MaxRecords: most})
+		for name, limit := range map[string]int{"slow": 1, "g": 7} {
+			r := b.must(s, GroupRequest{Group: name, MaxRecords: limit})
 			list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
 			check(t, "error", err, nil)
 			for _, rec := range list {

@@ -20,7 +20,7 @@ type groupWatches struct {
 func (w *groupWatches) add(l *core.Loop, r *GroupRequest) {
 	if revoked := w.revoked[r.Group]; revoked > r.RevokedBelow || !r.Wait {
 		r.RevokedBelow = max(r.RevokedBelow, revoked)
-		r.finish(l, Answered)
+		r.finish(l, Succeeded)
 		return
 	}
 	if w.waiting == nil {
@@ -29,8 +29,8 @@ func (w *groupWatches) add(l *core.Loop, r *GroupRequest) {
 	w.waiting[r.Group] = append(w.waiting[r.Group], r)
 }
 
-// end responds to r if it is still waiting.
-func (w *groupWatches) end(l *core.Loop, r *GroupRequest) {
+// cancel responds to r if it is still waiting.
+func (w *groupWatches) cancel(l *core.Loop, r *GroupRequest) {
 	waiting := w.waiting[r.Group]
 	i := slices.Index(waiting, r)
 	switch {
@@ -41,21 +41,21 @@ func (w *groupWatches) end(l *core.Loop, r *GroupRequest) {
 	default:
 		w.waiting[r.Group] = slices.Delete(waiting, i, i+1)
 	}
-	r.finish(l, Answered)
+	r.finish(l, Succeeded)
 }
 
-// committed notifies the watches of a group that a seek or a deletion has been committed.
-func (w *groupWatches) committed(l *core.Loop, change *GroupRequest) {
+// onCommitted notifies the watches of a group that a seek or a deletion has been committed.
+func (w *groupWatches) onCommitted(l *core.Loop, change *GroupRequest) {
 	if change.Op == GroupDelete {
 		delete(w.revoked, change.Group)
-		w.finishAll(l, change.Group, GroupGone)
+		w.finishAll(l, change.Group, GroupNotFound)
 		return
 	}
 	if w.revoked == nil {
 		w.revoked = make(map[string]uint64)
 	}
 	w.revoked[change.Group] = change.RevokedBelow
-	w.finishAll(l, change.Group, Answered)
+	w.finishAll(l, change.Group, Succeeded)
 }
 
 func (w *groupWatches) finishAll(l *core.Loop, group string, o Outcome) {
@@ -68,9 +68,9 @@ func (w *groupWatches) finishAll(l *core.Loop, group string, o Outcome) {
 }
 
 // close ends all watches when this broker stops serving the shard.
-func (w *groupWatches) close(l *core.Loop, why Outcome) {
+func (w *groupWatches) close(l *core.Loop, outcome Outcome) {
 	w.revoked = nil
 	for group := range w.waiting {
-		w.finishAll(l, group, why)
+		w.finishAll(l, group, outcome)
 	}
 }

@@ -41,7 +41,7 @@ type mixed struct {
 
 	key, value string // what is under a key, with its version; "" for nothing
 	version    record.Offset
-	write      *KeyedRequest // numbered, with its answer
+	write      *CacheRequest // numbered, with its answer
 
 	published bool // record is at offset
 	record    string
@@ -49,7 +49,7 @@ type mixed struct {
 
 	polled   bool
 	claims   []GroupClaim
-	settled  GroupOp // of [offset, to): GroupAck, GroupNack, GroupBury, GroupRedrive or GroupDiscard
+	settled  GroupOp // of [offset, to): GroupAck, GroupNack, GroupDeadLetter, GroupRedrive or GroupDiscard
 	to       record.Offset
 	attempts uint16
 	passed   bool // over some of them
@@ -65,7 +65,7 @@ func (m *mixture) open(d durable) {
 	check(m.t, m.name+": notices", fmt.Sprint(m.b.notices), "[]")
 	m.jobs = m.b.stream(StreamConfig{Name: "jobs", Durable: true}).Shards[0]
 	m.cache = m.b.stream(StreamConfig{Name: "cache", Kind: KindCache, Durable: true}).Shards[0]
-	m.jobs.stream.Set(Settings{Retention: Retention{Settled: "g"}})
+	m.jobs.stream.SetSettings(Settings{Retention: Retention{SettledGroups: "g"}})
 }
 
 func (m *mixture) note(e mixed) {
@@ -86,7 +86,7 @@ func (m *mixture) note(e mixed) {
 
 // look returns what is under a key: s... of commits, n... of counters, others of the cache.
 func (m *mixture) look(key string) string {
-	r := &KeyedRequest{Op: GetValue, Key: []byte(key)}
+	r := &CacheRequest{Op: GetValue, Key: []byte(key)}
 	s := m.cache
 	switch key[0] {
 	case 's':
@@ -94,22 +94,22 @@ func (m *mixture) look(key string) string {
 	case 'n':
 		r.Op = GetCounter
 	}
-	if m.b.askKeyed(s, r); r.Outcome != Answered {
+	if m.b.askKeyed(s, r); r.Outcome != Succeeded {
 		return r.Outcome.String()
 	}
 	return under(r)
 }
 
-func under(r *KeyedRequest) string {
+func under(r *CacheRequest) string {
 	switch {
 	case !r.Found && !r.Applied:
 		return ""
 	case r.Op == GetCounter || r.Op == AddCounter:
-		return fmt.Sprintf("%d@%d", r.Sum, r.Current)
+		return fmt.Sprintf("%d@%d", r.Counter, r.CurrentVersion)
 	case r.Op == PutValue:
-		return fmt.Sprintf("%s@%d", r.Value, r.Current)
+		return fmt.Sprintf("%s@%d", r.Value, r.CurrentVersion)
 	}
-	return fmt.Sprintf("%s@%d", r.Result, r.Current)
+	return fmt.Sprintf("%s@%d", r.Result, r.CurrentVersion)
 }
 
 // A worker makes one request and returns what came of it.
@@ -120,7 +120,7 @@ func (m *mixture) writeKeys(worker int) worker {
 	n, id := 0, rand.Uint64()
 	return func(rng *rand.Rand) mixed {
 		n++
-		r := &KeyedRequest{Op: PutValue, Key: fmt.Appendf(nil, "k%d.%d", worker, rng.IntN(8)),
+		r := &CacheRequest{Op: PutValue, Key: fmt.Appendf(nil, "k%d.%d", worker, rng.IntN(8)),
 			Value:      fmt.Appendf(nil, "%d%s", n, strings.Repeat("x", rng.IntN(1500))),
 			Idempotent: true, ProducerID: id, Sequence: uint64(n - 1)}
 		switch rng.IntN(4) {
@@ -130,10 +130,10 @@ func (m *mixture) writeKeys(worker int) worker {
 			r.Op, r.Key, r.Delta = AddCounter, fmt.Appendf(nil, "n%d", worker), rng.Int64N(100)
 		}
 		e := mixed{key: string(r.Key), write: r}
-		if m.b.askKeyed(m.cache, r); r.Outcome != Answered {
+		if m.b.askKeyed(m.cache, r); r.Outcome != Succeeded {
 			e.unknown = true
 		} else if r.Op != DeleteValue {
-			e.value, e.version = under(r), r.Current
+			e.value, e.version = under(r), r.CurrentVersion
 		}
 		return e
 	}
@@ -173,7 +173,7 @@ func (m *mixture) consume() worker {
 					held, attempts[o] = append(held, o), run.Attempts
 				}
 			}
-			return mixed{polled: true, claims: r.Claims, unknown: r.Outcome != Answered}
+			return mixed{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
 		}
 		i := rng.IntN(len(held))
 		r := GroupRequest{Op: GroupAck, Offset: held[i], Attempts: uint32(attempts[held[i]])}
@@ -181,7 +181,7 @@ func (m *mixture) consume() worker {
 		case k < 6:
 			r.Op, r.Delay = GroupNack, time.Duration(k/3)*time.Second
 		case k < 8:
-			r.Op = GroupBury
+			r.Op = GroupDeadLetter
 		case k < 10 && len(buried) > 0:
 			r.Op, r.Offset, r.Attempts = []GroupOp{GroupRedrive, GroupDiscard}[k-8], buried[0], 0
 			buried = buried[1:]
@@ -191,8 +191,8 @@ func (m *mixture) consume() worker {
 		}
 		e := mixed{settled: r.Op, offset: r.Offset, to: r.Offset + 1, attempts: uint16(r.Attempts)}
 		switch m.b.askGroup(m.jobs, r).Outcome {
-		case Answered:
-			if r.Op == GroupBury {
+		case Succeeded:
+			if r.Op == GroupDeadLetter {
 				buried = append(buried, r.Offset)
 			}
 			return e
@@ -213,11 +213,11 @@ func (m *mixture) consumeRuns(member uint32) worker {
 			r := m.b.askGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(20), Member: member})
 			r.Release()
 			held, delivery = slices.Clone(r.Claims), r.Delivery
-			return mixed{polled: true, claims: r.Claims, unknown: r.Outcome != Answered}
+			return mixed{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
 		}
 		if rng.IntN(20) == 0 {
 			held = nil
-			return mixed{unknown: m.b.askGroup(m.jobs, GroupRequest{Op: GroupLeave, Member: member}).Outcome != Answered}
+			return mixed{unknown: m.b.askGroup(m.jobs, GroupRequest{Op: GroupLeave, Member: member}).Outcome != Succeeded}
 		}
 		run := &held[0]
 		s := []GroupSettlement{{Op: GroupAck, Member: member, Delivery: delivery, From: run.From,
@@ -229,8 +229,8 @@ func (m *mixture) consumeRuns(member uint32) worker {
 		if run.From = s[0].To; run.From == run.To {
 			held = held[1:]
 		}
-		e.unknown = m.b.askGroup(m.jobs, GroupRequest{Op: GroupSettle, Settles: s}).Outcome != Answered
-		e.passed = s[0].Refused != nil
+		e.unknown = m.b.askGroup(m.jobs, GroupRequest{Op: GroupSettle, Settlements: s}).Outcome != Succeeded
+		e.passed = s[0].Rejected != nil
 		return e
 	}
 }
@@ -238,7 +238,7 @@ func (m *mixture) consumeRuns(member uint32) worker {
 // tidy has time pass and logs get shorter, at the pace of the disk.
 func (m *mixture) tidy() worker {
 	return func(rng *rand.Rand) mixed {
-		if m.b.askKeyed(m.cache, &KeyedRequest{Op: PutValue, Key: []byte("pace")}).Outcome != Answered {
+		if m.b.askKeyed(m.cache, &CacheRequest{Op: PutValue, Key: []byte("pace")}).Outcome != Succeeded {
 			return mixed{unknown: true}
 		}
 		switch rng.IntN(12) {
@@ -256,8 +256,8 @@ func (m *mixture) tidy() worker {
 		default:
 			for _, s := range []*Shard{m.jobs, m.cache} {
 				m.b.on(s, func(*core.Loop) {
-					g := s.ledger()
-					g.checkpoint.due, s.store.spare = 0, 0
+					g := s.ensureChangelog()
+					g.checkpoint.dueLaneBytes, s.store.compactSlackBytes = 0, 0
 					s.store.compact()
 				})
 			}
@@ -371,10 +371,10 @@ func (m *mixture) checkWrites(n int) {
 			continue
 		}
 		r, was := *e.write, e.write
-		if m.b.askKeyed(m.cache, &r); r.Outcome != Answered || !e.unknown && (r.Sum != was.Sum || r.Applied != was.Applied) {
+		if m.b.askKeyed(m.cache, &r); r.Outcome != Succeeded || !e.unknown && (r.Counter != was.Counter || r.Applied != was.Applied) {
 			m.t.Errorf("%s: write %d to %s says %.90s, and said %.90s", m.name, r.Sequence, r.Key, said(&r), said(was))
 		}
-		if got := m.look(e.key); r.Op == AddCounter && !strings.HasPrefix(got, fmt.Sprint(r.Sum, "@")) {
+		if got := m.look(e.key); r.Op == AddCounter && !strings.HasPrefix(got, fmt.Sprint(r.Counter, "@")) {
 			m.t.Errorf("%s: under %s is %s after write %d, which says %s", m.name, r.Key, got, r.Sequence, said(&r))
 		}
 	}
@@ -411,7 +411,7 @@ func (m *mixture) checkGroup(n int, start, tail record.Offset) {
 	m.t.Helper()
 	type fate struct {
 		done, dead, doubt, redriven bool
-		least, most                 uint16 // attempts
+		least, limit                uint16 // attempts
 	}
 	fates := make([]fate, tail)
 	trimmed := record.Offset(0)
@@ -427,13 +427,13 @@ func (m *mixture) checkGroup(n int, start, tail record.Offset) {
 			case e.settled == GroupNack:
 				f.least = max(f.least, e.attempts)
 			default:
-				f.dead = e.settled == GroupBury
+				f.dead = e.settled == GroupDeadLetter
 			}
 			f.done = f.done || e.settled == GroupDiscard && !f.doubt
 		}
 		for _, run := range e.claims {
 			for o := run.From; o < min(run.To, tail); o++ {
-				fates[o].most = max(fates[o].most, run.Attempts)
+				fates[o].limit = max(fates[o].limit, run.Attempts)
 			}
 		}
 		trimmed = max(trimmed, e.trimmed)
@@ -456,23 +456,23 @@ func (m *mixture) checkGroup(n int, start, tail record.Offset) {
 					if f.done || f.dead && !f.doubt || seen[o] {
 						m.t.Errorf("%s: record %d comes again as attempt %d: %+v", m.name, o, run.Attempts, *f)
 					}
-					if !f.redriven && (run.Attempts <= f.least || run.Attempts > f.most+2) {
+					if !f.redriven && (run.Attempts <= f.least || run.Attempts > f.limit+2) {
 						m.t.Errorf("%s: record %d comes as attempt %d: %+v", m.name, o, run.Attempts, *f)
 					}
 					seen[o] = true
 					all++
-					m.jobs.AskGroup(l, &GroupRequest{Op: GroupAck, Group: "g", Offset: o, Attempts: uint32(run.Attempts), Done: done})
+					m.jobs.SubmitGroup(l, &GroupRequest{Op: GroupAck, Group: "g", Offset: o, Attempts: uint32(run.Attempts), Done: done})
 				}
 			}
 		})
 		for range all {
-			check(m.t, m.name+": outcome of an ack", m.b.answer(done).Outcome, Answered)
+			check(m.t, m.name+": outcome of an ack", m.b.answer(done).Outcome, Succeeded)
 		}
 		if all == 0 {
 			m.b.later(m.jobs, time.Minute)
 		}
 	}
-	for _, letter := range m.b.must(m.jobs, GroupRequest{Op: GroupDeadLetters}).Letters {
+	for _, letter := range m.b.must(m.jobs, GroupRequest{Op: GroupListDeadLetters}).DeadLetters {
 		if f := fates[letter.Offset]; f.done || seen[letter.Offset] {
 			m.t.Errorf("%s: record %d is a dead letter: %+v", m.name, letter.Offset, f)
 		}
@@ -543,8 +543,8 @@ func TestPowerCutsOfAMix(t *testing.T) {
 			m.checkValues(len(m.log))
 			info := m.b.info(m.jobs)
 			letters, lost = letters+info.DeadLetters, lost+info.Lost
-			m.b.on(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.ledger().start) })
-			compacted += m.cache.host.Caches().Compacted.Load()
+			m.b.on(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.ensureChangelog().start) })
+			compacted += m.cache.host.CacheCounters().Compacted.Load()
 			fails := life%3 == 1
 			if fails {
 				disk.InjectFaults(func(op faultfs.Op) error {

@@ -20,27 +20,27 @@ const (
 	// maxIdleReaders bounds the readers kept between the reads of subscriptions that catch up: each holds about 600 KiB
 	// and a segment, and saves finding its place again.
 	maxIdleReaders = 16
-	// readerIdle is how long one is kept.
-	readerIdle = time.Second
+	// readerIdleTimeout is how long one is kept.
+	readerIdleTimeout = time.Second
 )
 
-// readers is the pool of goroutines that read a host's lanes, with the readers it keeps for the next read. Its lock is
+// readPool is the pool of goroutines that read a host's lanes, with the readers it keeps for the next read. Its lock is
 // taken once per read, never by a publish. Goroutines start with work and end without it.
-type readers struct {
-	mu      sync.Mutex
-	queue   []func() // Bound: one read per subscription and one look for retention
-	running int      // at most readerGoroutines
-	closed  bool
-	idle    []idleReader // at most maxIdleReaders
-	round   uint64       // of expire
-	damage  []damage     // found by reads and still there; at most maxDamage
-	ended   sync.WaitGroup
+type readPool struct {
+	mu          sync.Mutex
+	queue       []func() // Bound: one read per subscription and one look for retention
+	running     int      // at most readerGoroutines
+	closed      bool
+	idle        []idleReader // at most maxIdleReaders
+	round       uint64       // of expire
+	corruptions []corruption // found by reads and still there; at most maxTrackedCorruptions
+	goroutines  sync.WaitGroup
 }
 
-// maxDamage bounds the damaged places that a host remembers. A read that finds one more is told so all the same.
-const maxDamage = 100
+// maxTrackedCorruptions bounds the damaged places that a host remembers. A read that finds one more is told so all the same.
+const maxTrackedCorruptions = 100
 
-type damage struct {
+type corruption struct {
 	lane *wal.Lane
 	*wal.CorruptionError
 }
@@ -53,7 +53,7 @@ type idleReader struct {
 }
 
 // submit has job run on a goroutine of the pool, in order of submission. It does nothing once the pool is closed.
-func (r *readers) submit(job func()) {
+func (r *readPool) submit(job func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.closed {
@@ -62,20 +62,20 @@ func (r *readers) submit(job func()) {
 	r.queue = append(r.queue, job)
 	if r.running < readerGoroutines {
 		r.running++
-		r.ended.Go(r.work)
+		r.goroutines.Go(r.work)
 	}
 }
 
 // spawn runs a long job on a goroutine of its own, unless the pool is closed.
-func (r *readers) spawn(job func()) {
+func (r *readPool) spawn(job func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.closed {
-		r.ended.Go(job)
+		r.goroutines.Go(job)
 	}
 }
 
-func (r *readers) work() {
+func (r *readPool) work() {
 	for {
 		r.mu.Lock()
 		if len(r.queue) == 0 || r.closed {
@@ -92,7 +92,7 @@ func (r *readers) work() {
 }
 
 // close drops what has not begun and lets go of the segments.
-func (r *readers) close() {
+func (r *readPool) close() {
 	r.mu.Lock()
 	r.closed, r.queue = true, nil
 	idle := r.idle
@@ -103,8 +103,8 @@ func (r *readers) close() {
 	}
 }
 
-// take returns a reader of the shard that stands at offset from.
-func (r *readers) take(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
+// acquireReader returns a reader of the shard that stands at offset from.
+func (r *readPool) acquireReader(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for i, have := range r.idle {
@@ -116,8 +116,8 @@ func (r *readers) take(lane *wal.Lane, shard uint64, from record.Offset) *wal.Re
 	return lane.NewReaderOffCore(shard, from)
 }
 
-// put keeps a reader for the next read from where it stands. The one that has waited longest makes room.
-func (r *readers) put(lane *wal.Lane, shard uint64, reader *wal.Reader) {
+// releaseReader keeps a reader for the next read from where it stands. The one that has waited longest makes room.
+func (r *readPool) releaseReader(lane *wal.Lane, shard uint64, reader *wal.Reader) {
 	r.mu.Lock()
 	var out *wal.Reader
 	switch {
@@ -136,8 +136,8 @@ func (r *readers) put(lane *wal.Lane, shard uint64, reader *wal.Reader) {
 	}
 }
 
-// expire lets go of readers that have waited for a whole round. It returns whether there are others.
-func (r *readers) expire() bool {
+// closeIdleReaders lets go of readers that have waited for a whole round. It returns whether there are others.
+func (r *readPool) closeIdleReaders() bool {
 	r.mu.Lock()
 	n := 0
 	for n < len(r.idle) && r.idle[n].round < r.round {
@@ -155,8 +155,8 @@ func (r *readers) expire() bool {
 }
 
 func (h *Host) expireReaders(l *core.Loop) {
-	if h.readers.expire() {
-		l.Arm(&h.readerTimer, readerIdle, h.expireReadersFunc)
+	if h.readers.closeIdleReaders() {
+		l.Arm(&h.readerTimer, readerIdleTimeout, h.expireReadersFn)
 	}
 }
 
@@ -169,7 +169,7 @@ func (s *Shard) ReadArchive(
 		panic(fmt.Sprintf("BUG: replicate: shard in memory with [%d, ..) is read at %d from a log", s.ring.Start(),
 			from))
 	}
-	for _, r := range s.log.reads {
+	for _, r := range s.log.archiveReads {
 		if r.from == from && r.wholeBatches == wholeBatches {
 			r.done = append(r.done, done)
 			return
@@ -177,7 +177,7 @@ func (s *Shard) ReadArchive(
 	}
 	h, to := s.host, s.delivered
 	r := &archiveRead{from: from, wholeBatches: wholeBatches, done: []func(*core.Loop, []*fanout.Frame, error){done}}
-	s.log.reads = append(s.log.reads, r)
+	s.log.archiveReads = append(s.log.archiveReads, r)
 	h.readers.submit(func() {
 		frames, err := s.readFrames(from, to, wholeBatches, maxFrames, maxBytes)
 		if h.loop.PostOffCore(core.Func(func(l *core.Loop) { s.onRead(l, r, frames, err) })) != nil {
@@ -195,7 +195,7 @@ type archiveRead struct {
 }
 
 func (s *Shard) onRead(l *core.Loop, r *archiveRead, frames []*fanout.Frame, err error) {
-	s.log.reads = slices.DeleteFunc(s.log.reads, func(other *archiveRead) bool { return other == r })
+	s.log.archiveReads = slices.DeleteFunc(s.log.archiveReads, func(other *archiveRead) bool { return other == r })
 	for _, done := range r.done[1:] {
 		for _, f := range frames {
 			f.Retain(1)
@@ -204,20 +204,20 @@ func (s *Shard) onRead(l *core.Loop, r *archiveRead, frames []*fanout.Frame, err
 	}
 	r.done[0](l, frames, err)
 	if h := s.host; !h.readerTimer.Armed() {
-		l.Arm(&h.readerTimer, readerIdle, h.expireReadersFunc)
+		l.Arm(&h.readerTimer, readerIdleTimeout, h.expireReadersFn)
 	}
 }
 
 // Committed implements fanout.Archive.
-func (s *Shard) Committed() record.Offset { return s.mayDeliver() }
+func (s *Shard) Committed() record.Offset { return s.visibleEnd() }
 
-// readFrames reads at least one record of [from, to). It waits for the disk.
+// readFrames reads at least one record of [replayFrom, to). It waits for the disk.
 func (s *Shard) readFrames(
 	from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
 	h, log := s.host, s.log
 	lane, limits := log.lane.Log(), h.local.Limits()
-	reader := h.readers.take(lane, log.id, from)
+	reader := h.readers.acquireReader(lane, log.id, from)
 	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to})
 	if err == nil && len(batches) == 0 {
 		if err = lane.Err(); err == nil {
@@ -252,7 +252,7 @@ func (s *Shard) readFrames(
 		p.Add(b.Base, b.Records, b.Count, b.Time, publisher, attributed, left)
 		left -= len(b.Records)
 	}
-	h.readers.put(lane, log.id, reader)
+	h.readers.releaseReader(lane, log.id, reader)
 	return p.Take(), nil
 }
 
@@ -262,47 +262,47 @@ func (s *Shard) readError(from record.Offset, err error) error {
 		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: trimmed.Start}
 	}
 	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
-		return s.log.lane.damaged(found, s.stream.ShardName(s.index))
+		return s.log.lane.corruptionError(found, s.stream.ShardName(s.index))
 	}
 	return err
 }
 
 // damaged returns what a read ends with that has found damage. It is no *wal.CorruptionError, for which records are given
 // up, while another copy may have them.
-func (hl *Lane) damaged(found *wal.CorruptionError, name string) error {
-	if peers := hl.host.cluster.Load(); peers != nil && !hl.hopeless.Load() {
-		(*peers).Changed()
+func (ln *Lane) corruptionError(found *wal.CorruptionError, name string) error {
+	if peers := ln.host.sharedPeers.Load(); peers != nil && !ln.unrecoverable.Load() {
+		(*peers).NotifyChanged()
 		return fmt.Errorf("%s: offsets [%d, %d) are damaged here and are being fetched from another copy; try again",
 			name, found.From, found.To)
 	}
-	hl.host.readers.note(hl.Log(), found, name)
+	ln.host.readers.recordCorruption(ln.Log(), found, name)
 	return found
 }
 
-// note remembers damage that a read has found, and whose it is.
-func (r *readers) note(lane *wal.Lane, found *wal.CorruptionError, name string) {
+// recordCorruption remembers damage that a read has found, and whose it is.
+func (r *readPool) recordCorruption(lane *wal.Lane, found *wal.CorruptionError, name string) {
 	found.Name = name
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	known := slices.ContainsFunc(r.damage, func(d damage) bool {
+	known := slices.ContainsFunc(r.corruptions, func(d corruption) bool {
 		return d.Shard == found.Shard && d.From < found.To && found.From < d.To
 	})
-	if !known && found.From < found.To && len(r.damage) < maxDamage {
-		r.damage = append(r.damage, damage{lane, found})
+	if !known && found.From < found.To && len(r.corruptions) < maxTrackedCorruptions {
+		r.corruptions = append(r.corruptions, corruption{lane, found})
 	}
 }
 
-// DamageOffCore returns the damage that reads have found, until its records are trimmed or deleted. It may be called from
+// CorruptionOffCore returns the damage that reads have found, until its records are trimmed or deleted. It may be called from
 // any goroutine.
-func (h *Host) DamageOffCore() (list []*wal.CorruptionError) {
+func (h *Host) CorruptionOffCore() (list []*wal.CorruptionError) {
 	r := &h.readers
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.damage = slices.DeleteFunc(r.damage, func(d damage) bool {
+	r.corruptions = slices.DeleteFunc(r.corruptions, func(d corruption) bool {
 		start, _, known := d.lane.RangeOffCore(d.Shard)
 		return !known || start >= d.To
 	})
-	for _, d := range r.damage {
+	for _, d := range r.corruptions {
 		list = append(list, d.CorruptionError)
 	}
 	return list
@@ -316,13 +316,13 @@ const (
 
 // A Record is one record as it was appended.
 type Record struct {
-	Offset  record.Offset
-	Payload []byte // the caller's, as is Key
+	Offset  record.Offset `json:"offset,omitzero"`
+	Payload []byte        `json:"payload,omitzero"` // the caller's, as is Key
 	// Attributed says that the payload begins with attributes. Whoever shows it takes them off: see Split.
-	Attributed bool
-	Micros     int64  // append time, microseconds since 1970
-	Key        []byte // of the batch, which only the log has; nil when it had none
-	Publisher  string // of the batch; empty when nobody was named
+	Attributed   bool   `json:"attributed,omitzero"`
+	AppendMicros int64  `json:"append_micros,omitzero"` // append time, microseconds since 1970
+	Key          []byte `json:"key,omitzero"`           // of the batch, which only the log has; nil when it had none
+	Publisher    string `json:"publisher,omitzero"`     // of the batch; empty when nobody was named
 }
 
 // Split returns what was published, with the key and the headers of the record itself.
@@ -341,16 +341,16 @@ func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
 // Errors: *fanout.CursorError below the start or beyond the high watermark, *wal.CorruptionError, or the failed read.
 func (s *Shard) ReadOffCore(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset,
 	err error) {
-	if !s.Here() {
-		a, err := s.ask(context.Background(),
-			Question{Method: "read", From: from, To: end, Records: maxRecords, Bytes: maxBytes})
-		return a.Page, a.Offset, err
+	if !s.ServedLocally() {
+		resp, err := s.callLeader(context.Background(),
+			RPCRequest{Method: "read", From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes})
+		return resp.Page, resp.Offset, err
 	}
-	return s.read(from, end, maxRecords, maxBytes)
+	return s.readLocal(from, end, maxRecords, maxBytes)
 }
 
-// read is ReadOffCore from the copy that is here.
-func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset, err error) {
+// readLocal is ReadOffCore from the copy that is here.
+func (s *Shard) readLocal(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset, err error) {
 	if maxRecords <= 0 || maxRecords > MaxReadRecords {
 		maxRecords = MaxReadRecords
 	}
@@ -398,7 +398,7 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 			var payload []byte
 			payload, rest = record.Next(rest)
 			page = append(page, Record{
-				Offset: o, Payload: payload, Attributed: attributed, Micros: b.Time, Key: key, Publisher: string(publisher),
+				Offset: o, Payload: payload, Attributed: attributed, AppendMicros: b.Time, Key: key, Publisher: string(publisher),
 			})
 		}
 	}
@@ -409,9 +409,9 @@ func (s *Shard) read(from, end record.Offset, maxRecords, maxBytes int) (page []
 // microseconds since 1970; ok is false when there is none yet. It may be called from any goroutine but a loop's, and
 // waits for the disk.
 func (s *Shard) OffsetForTimeOffCore(micros int64) (offset record.Offset, ok bool, err error) {
-	if !s.Here() {
-		a, err := s.ask(context.Background(), Question{Method: "time", Micros: micros})
-		return a.Offset, a.OK, err
+	if !s.ServedLocally() {
+		resp, err := s.callLeader(context.Background(), RPCRequest{Method: "time", Micros: micros})
+		return resp.Offset, resp.Found, err
 	}
 	if s.log == nil {
 		return s.searchRing(micros)
@@ -428,17 +428,17 @@ func (s *Shard) OffsetForTimeOffCore(micros int64) (offset record.Offset, ok boo
 	return offset, offset < end, nil
 }
 
-// A retainee is a shard whose retention is being checked.
-type retainee struct {
+// A retentionCheck is a shard whose retention is being checked.
+type retentionCheck struct {
 	shard     *Shard
 	retention wal.Retention
 	start     record.Offset // the answer
 }
 
-// sweepLogs applies the retention of durable shards. The lane is asked off the loop, since its index may be on disk;
+// applyLogRetention applies the retention of durable shards. The lane is asked off the loop, since its index may be on disk;
 // one check runs at a time.
-func (h *Host) sweepLogs(list []retainee, nowMicros int64) {
-	h.sweeping = true
+func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
+	h.checkingRetention = true
 	h.readers.submit(func() {
 		now := time.UnixMicro(nowMicros)
 		for i := range list {
@@ -447,9 +447,9 @@ func (h *Host) sweepLogs(list []retainee, nowMicros int64) {
 			r.start, _ = r.shard.log.lane.Log().RetentionStartOffCore(r.shard.log.id, r.retention, now)
 		}
 		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			h.sweeping = false
+			h.checkingRetention = false
 			for _, r := range list {
-				_ = r.shard.setStart(l, max(r.start, r.shard.settled()), wal.Periodic) // the next look comes in about a second
+				_ = r.shard.setStart(l, max(r.start, r.shard.settledOffset()), wal.Periodic) // the next look comes in about a second
 			}
 		}))
 	})

@@ -253,7 +253,7 @@ func TestLogRetention(t *testing.T) {
 				return start
 			}
 			b.eventually(s, "the start moved", func(*core.Loop) bool {
-				b.advance(agingInterval)
+				b.advance(retentionInterval)
 				first, _ := s.Bounds()
 				return first > 40
 			})
@@ -299,7 +299,7 @@ func TestLogRetention(t *testing.T) {
 				// Everything goes, also without appends, and offsets go on.
 				now.Add((3 * time.Hour).Microseconds())
 				b.eventually(s, "all gone", func(*core.Loop) bool {
-					b.advance(agingInterval)
+					b.advance(retentionInterval)
 					first, _ := s.Bounds()
 					return first == 120
 				})
@@ -386,7 +386,7 @@ func TestOffsetForTime(t *testing.T) {
 		t.Fatal(ok, err)
 	}
 	page, next, err := s.ReadOffCore(3, 8, 0, 0)
-	if err != nil || len(page) != 5 || next != 8 || page[1].Micros != 1020 {
+	if err != nil || len(page) != 5 || next != 8 || page[1].AppendMicros != 1020 {
 		t.Fatal(page, next, err)
 	}
 	if page, next, _ := s.ReadOffCore(3, 0, 2, 0); len(page) != 2 || next != 5 {
@@ -417,7 +417,7 @@ func TestReadersShareReads(t *testing.T) {
 			subs[i] = &fanout.Subscription{Policy: fanout.CatchUp, Capacity: 2 + i}
 			subscribe(t, l, s, subs[i], record.StartEarliest)
 		}
-		check(t, "reads", len(s.log.reads), 1)
+		check(t, "reads", len(s.log.archiveReads), 1)
 	})
 	first := make([]*fanout.Frame, len(subs))
 	for i, sub := range subs {

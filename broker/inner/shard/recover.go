@@ -21,7 +21,7 @@ type Orphan struct {
 // loops run, and waits for the disk. stream returns the stream of an id, from any goroutine: of one that is deleted the
 // lanes delete what they have. Shards of others are returned, sorted by lane, stream and index. notices are what an
 // operator should know, one line each.
-func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, notices []string) {
+func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, warnings []string) {
 	var wait sync.WaitGroup
 	var mu sync.Mutex
 	for _, h := range hosts { // the shards of a host share its list of producers; hosts share nothing
@@ -29,58 +29,58 @@ func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, n
 			unknown, more := h.recover(stream)
 			mu.Lock()
 			defer mu.Unlock()
-			orphans, notices = append(orphans, unknown...), append(notices, more...)
+			orphans, warnings = append(orphans, unknown...), append(warnings, more...)
 		})
 	}
 	wait.Wait()
 	slices.SortFunc(orphans, func(a, b Orphan) int {
-		return cmp.Or(cmp.Compare(a.Lane, b.Lane), cmp.Compare(walShard(a.Stream, a.Index), walShard(b.Stream,
+		return cmp.Or(cmp.Compare(a.Lane, b.Lane), cmp.Compare(walShardID(a.Stream, a.Index), walShardID(b.Stream,
 			b.Index)))
 	})
-	return orphans, notices
+	return orphans, warnings
 }
 
-func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, notices []string) {
-	notice := func(line string) { notices = append(notices, line) }
-	from := func(hl *Lane) restorer { return restorer{hl.Log(), notice, func(f func()) { f() }} }
-	for _, hl := range h.lanes {
-		for _, number := range slices.Sorted(maps.Keys(hl.recovered)) { // side logs come last
-			state, id := hl.recovered[number], number&^SideLog
+func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, warnings []string) {
+	warn := func(line string) { warnings = append(warnings, line) }
+	from := func(ln *Lane) restorer { return restorer{ln.Log(), warn, func(f func()) { f() }} }
+	for _, ln := range h.lanes {
+		for _, number := range slices.Sorted(maps.Keys(ln.recovered)) { // side logs come last
+			state, id := ln.recovered[number], number&^SideLog
 			s, index := stream(id/MaxShards), uint32(id%MaxShards)
-			if _, both := hl.recovered[id]; both && number != id && (s == nil || s.Gone()) {
+			if _, both := ln.recovered[id]; both && number != id && (s == nil || s.Deleted()) {
 				continue // its shard was here
 			}
 			switch {
-			case s != nil && s.Gone():
+			case s != nil && s.Deleted():
 				s.unpurged.Add(1)
-				hl.deletes = append(hl.deletes, &Shard{stream: s, host: h, index: index, gone: true,
-					log: &shardLog{lane: hl, id: id}})
-			case s != nil && int(index) < len(s.Shards) && s.Shards[index].log != nil && s.Shards[index].log.lane == hl:
+				ln.deletes = append(ln.deletes, &Shard{stream: s, host: h, index: index, deleted: true,
+					log: &shardLog{lane: ln, id: id}})
+			case s != nil && int(index) < len(s.Shards) && s.Shards[index].log != nil && s.Shards[index].log.lane == ln:
 				shard := s.Shards[index]
 				if number != id || s.Config.Kind == KindCache {
-					shard.ledger().restore(state, from(hl))
-					h.restored = true
+					shard.ensureChangelog().restore(state, from(ln))
+					h.needsResume = true
 				} else {
 					shard.recover(state)
-					shard.log.producers.load(state, from(hl))
+					shard.log.producers.load(state, from(ln))
 				}
 			default:
-				orphans = append(orphans, Orphan{Lane: hl.id, Stream: id / MaxShards, Index: index, Start: state.Start,
+				orphans = append(orphans, Orphan{Lane: ln.id, Stream: id / MaxShards, Index: index, Start: state.Start,
 					End: state.End})
 			}
 		}
-		hl.recovered = nil
+		ln.recovered = nil
 	}
-	return orphans, notices
+	return orphans, warnings
 }
 
 // recover takes up what the lane has of the shard. It runs before the loops do.
 func (s *Shard) recover(state wal.ShardState) {
-	s.resumeAt(state.Start, state.End)
+	s.setBounds(state.Start, state.End)
 	s.ring.Init(s.host.local, nil, s.appended)
-	if s.ages() {
-		s.aging = true
-		s.host.aging = append(s.host.aging, s)
-		s.host.restored = true
+	if s.needsRetentionCheck() {
+		s.retentionTracked = true
+		s.host.retentionShards = append(s.host.retentionShards, s)
+		s.host.needsResume = true
 	}
 }

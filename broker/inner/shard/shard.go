@@ -18,46 +18,46 @@ type Shard struct {
 	host   *Host
 	index  uint32
 
-	stages
+	watermarks
 	ring      fanout.Ring  // the log, or its tail when there is one on disk. Invariant: ring.Tail() == appended
 	topic     fanout.Topic // who reads it
-	producers producers
+	producers producerTable
 	held      appendQueue
-	log       *shardLog // of a durable stream; nil in memory
-	book      *ledger   // see ledger; nil before its first use. The ring and the topic of a cache stay empty
-	groups    *groups   // over book, of a durable stream
+	log       *shardLog       // of a durable stream; nil in memory
+	changelog *changelog      // see ledger; nil before its first use. The ring and the topic of a cache stay empty
+	groups    *consumerGroups // over book, of a durable stream
 
-	store *keyedStore // of book
+	store *cacheStore // of book
 	// versionBase is added to the offset of a change of a cache to form its version; see Origin.
 	versionBase record.Offset
 
-	meter   *meter   // nil before the first publish
-	watches *watches // of a cache; nil before the first
+	meter   *trafficMeter // nil before the first publish
+	watches *watchSet     // of a cache; nil before the first
 
 	// Attached is what another part keeps with the shard, for use on its loop; nil when there is nothing.
 	Attached Attachment
 
 	// In a cluster.
-	home   atomic.Pointer[Lane] // whose leader serves it, in memory too; nil outside
-	away   atomic.Bool          // not this broker, or not yet
-	loaded bool                 // its state follows from what the lane has applied
-	born   wal.Term             // of home, in which the offsets of a shard in memory begin at 0
+	raftLane     atomic.Pointer[Lane] // whose leader serves it, in memory too; nil outside
+	notServing   atomic.Bool          // not this broker, or not yet
+	loaded       bool                 // its state follows from what the lane has applied
+	creationTerm wal.Term             // of home, in which the offsets of a shard in memory begin at 0
 
-	dirty  bool // in host.dirty
-	resume bool // the topic has stopped holding back: take from held
-	timed  bool // in host.timed
-	aging  bool // in host.aging
-	gone   bool // the stream was deleted
+	dirty            bool // in host.dirty
+	resumeHeld       bool // the topic has stopped holding back: take from held
+	hasDeadlines     bool // in host.timed
+	retentionTracked bool // in host.aging
+	deleted          bool // the stream was deleted
 }
 
 // An Attachment is told when the stream of its shard is deleted, or another broker serves the shard.
-type Attachment interface{ OnGone(l *core.Loop) }
+type Attachment interface{ OnDetached(l *core.Loop) }
 
 var _ fanout.Archive = (*Shard)(nil) // a topic looks for it
 
-// stages are offsets, each one past the last record that has come that far.
+// watermarks are offsets, each one past the last record that has come that far.
 // Invariant: ring start <= delivered <= committed <= appended. Delivered is the end of a frame.
-type stages struct {
+type watermarks struct {
 	appended  record.Offset // in the log: has an offset
 	committed record.Offset // at the level its mode promises: the high watermark. May be acknowledged and delivered
 	delivered record.Offset // offered to the topic
@@ -70,7 +70,7 @@ func (s *Shard) Stream() *Stream { return s.stream }
 func (s *Shard) Index() uint32 { return s.index }
 
 // ID returns the number under which a lane keeps the shard.
-func (s *Shard) ID() uint64 { return walShard(s.stream.ID, s.index) }
+func (s *Shard) ID() uint64 { return walShardID(s.stream.ID, s.index) }
 
 // Owner returns the core that owns the shard.
 func (s *Shard) Owner() core.ID { return s.host.loop.ID() }
@@ -98,7 +98,7 @@ func (s *Shard) Stats() ShardStats {
 		st.Pending = s.log.pending.n
 	}
 	if s.groups != nil {
-		for _, polls := range s.groups.polls {
+		for _, polls := range s.groups.waitingPolls {
 			st.Polls += len(polls)
 		}
 	}
@@ -111,44 +111,44 @@ func (s *Shard) Stats() ShardStats {
 func (s *Shard) Append(l *core.Loop, a *Append) {
 	l.AssertOwner()
 	a.Outcome, a.next = Pending, nil
-	if hl := s.elsewhere(); hl != nil {
-		hl.detour(l, detour{shard: s, append: a})
+	if ln := s.forwardingLane(); ln != nil {
+		ln.queueOutbound(l, outboundRequest{shard: s, append: a})
 		return
 	}
-	s.appendHere(l, a)
+	s.appendLocal(l, a)
 }
 
-func (s *Shard) appendHere(l *core.Loop, a *Append) {
+func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	switch {
-	case s.gone:
-		a.finish(l, StreamGone)
+	case s.deleted:
+		a.finish(l, StreamDeleted)
 	case s.held.n == 0 && !s.topic.Holding():
-		s.tryApply(l, a)
+		s.tryAppend(l, a)
 	case s.held.n < s.host.cfg.MaxHeld:
 		s.held.push(a)
-		s.host.watchDeadline(l, s, a)
+		s.host.trackDeadline(l, s, a)
 	default:
 		a.finish(l, Overloaded)
 	}
 }
 
-// tryApply appends a, or puts it in front of those held when the log is busy. The call of Done is the last thing it
+// tryAppend appends a, or puts it in front of those held when the log is busy. The call of Done is the last thing it
 // does, since that may append again.
-func (s *Shard) tryApply(l *core.Loop, a *Append) {
+func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 	if s.log == nil {
-		s.apply(l, a)
-	} else if !s.applyDurable(l, a) {
+		s.appendInMemory(l, a)
+	} else if !s.appendDurable(l, a) {
 		s.held.pushFront(a)
-		s.host.watchDeadline(l, s, a)
-		s.log.block(l, s)
+		s.host.trackDeadline(l, s, a)
+		s.log.markBlocked(l, s)
 	}
 }
 
-// apply appends a in memory.
-func (s *Shard) apply(l *core.Loop, a *Append) {
+// appendInMemory appends a in memory.
+func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	records, attributed := s.host.storedRecords(a)
 	if a.Idempotent {
-		if o := s.producers.judge(a, records); o != Appended {
+		if o := s.producers.checkSequence(a, records); o != Appended {
 			a.finish(l, o)
 			return
 		}
@@ -159,23 +159,23 @@ func (s *Shard) apply(l *core.Loop, a *Append) {
 			// Offer first, so that the ring can let go of its oldest slab.
 			s.flush(l)
 		}
-		s.ring.Append(records, a.Count, s.host.micros(l), a.Publisher, attributed)
+		s.ring.Append(records, a.Count, s.host.appendMicros(l), a.Publisher, attributed)
 		s.appended = s.ring.Tail()
 		s.markDirty(l)
 	}
 	if a.Idempotent {
-		s.producers.remember(a, records)
+		s.producers.rememberAppend(a, records)
 	}
-	s.committed = s.commitMark()
+	s.committed = s.commitOffset()
 	if !s.mayAck(s.appended) {
 		panic(fmt.Sprintf("BUG: replicate: in-memory shard with [.., %d) committed at %d", s.appended, s.committed))
 	}
 	a.finish(l, Appended)
 }
 
-// commitMark returns how far the records have reached the level that the stream's mode promises: in memory at once,
-// with a log what it has completed. It, mayAck and mayDeliver are all that consensus changes.
-func (s *Shard) commitMark() record.Offset {
+// commitOffset returns how far the records have reached the level that the stream's mode promises: in memory at once,
+// with a log what it has completed. It, mayAck and visibleEnd are all that consensus changes.
+func (s *Shard) commitOffset() record.Offset {
 	if s.log != nil {
 		return s.log.durable
 	}
@@ -185,8 +185,8 @@ func (s *Shard) commitMark() record.Offset {
 // mayAck decides whether a batch that ends at end may be acknowledged.
 func (s *Shard) mayAck(end record.Offset) bool { return end <= s.committed }
 
-// mayDeliver decides how far readers may see.
-func (s *Shard) mayDeliver() record.Offset { return s.committed }
+// visibleEnd decides how far readers may see.
+func (s *Shard) visibleEnd() record.Offset { return s.committed }
 
 // Bounds implements fanout.Log. In memory what may be delivered is in sealed frames, or in the open one that ReadFrames
 // seals. With a log a frame can hold records beyond, so readers see what has been delivered: whole frames.
@@ -194,7 +194,7 @@ func (s *Shard) Bounds() (start, end record.Offset) {
 	if s.log != nil {
 		return s.log.start, s.delivered
 	}
-	return s.ring.Start(), s.mayDeliver()
+	return s.ring.Start(), s.visibleEnd()
 }
 
 // ReadFrames implements fanout.Log. With a log it returns nothing for what the ring has let go of.
@@ -210,7 +210,7 @@ func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, m
 
 // OnResume implements fanout.Gate.
 func (s *Shard) OnResume(l *core.Loop) {
-	s.resume = true
+	s.resumeHeld = true
 	s.markDirty(l)
 }
 
@@ -218,28 +218,28 @@ func (s *Shard) OnResume(l *core.Loop) {
 func (s *Shard) markDirty(l *core.Loop) {
 	if !s.dirty {
 		s.dirty = true
-		s.host.add(l, s)
+		s.host.addDirty(l, s)
 	}
 }
 
 // work is the shard's part of Host.Work.
 func (s *Shard) work(l *core.Loop) {
 	s.dirty = false // whatever comes up from here on makes another pass
-	if s.resume {
-		s.resume = false
+	if s.resumeHeld {
+		s.resumeHeld = false
 		// A batch that starts a new slab offers the one before and may bring the next hold.
-		s.goOn(l)
+		s.appendHeld(l)
 	}
 	s.flush(l)
 	if s.groups != nil {
-		s.groups.deliverAll(l)
+		s.groups.serveAllPolls(l)
 	}
 }
 
-// goOn makes the held appends, until something holds them back again.
-func (s *Shard) goOn(l *core.Loop) {
-	for s.held.n > 0 && s.Here() && !s.topic.Holding() && (s.log == nil || !s.log.blocked) {
-		s.tryApply(l, s.held.pop())
+// appendHeld makes the held appends, until something holds them back again.
+func (s *Shard) appendHeld(l *core.Loop) {
+	for s.held.n > 0 && s.ServedLocally() && !s.topic.Holding() && (s.log == nil || !s.log.blocked) {
+		s.tryAppend(l, s.held.pop())
 	}
 }
 
@@ -249,13 +249,13 @@ func (s *Shard) flush(l *core.Loop) {
 		return // it follows another node, and its ring does not
 	}
 	s.ring.Seal()
-	to := s.ring.FrameEnd(s.mayDeliver())
+	to := s.ring.FrameEnd(s.visibleEnd())
 	if len(s.topic.Subscriptions()) == 0 {
 		s.delivered = max(s.delivered, to)
 	}
 	for s.delivered < to {
-		frames := s.ring.ReadFramesTo(s.host.scratch[:0], s.delivered, to, flushFrames, math.MaxInt)
-		s.host.scratch = frames
+		frames := s.ring.ReadFramesTo(s.host.frameBuf[:0], s.delivered, to, flushFrames, math.MaxInt)
+		s.host.frameBuf = frames
 		// Before they are offered: a subscription that falls behind meanwhile reads up to here.
 		s.delivered = frames[len(frames)-1].End()
 		s.topic.OfferAll(l, frames)
@@ -263,7 +263,7 @@ func (s *Shard) flush(l *core.Loop) {
 	}
 	s.ring.Offered(s.delivered)
 	// With a log nothing that the ring lets go of is lost, so nothing is held back for it.
-	if s.ring.Trim(s.host.micros(l)) && s.log == nil {
+	if s.ring.Trim(s.host.appendMicros(l)) && s.log == nil {
 		s.topic.Guard(l)
 	}
 }
@@ -271,63 +271,63 @@ func (s *Shard) flush(l *core.Loop) {
 // flushFrames is how many frames are offered at a time.
 const flushFrames = 256
 
-// retain applies the stream's retention.
-func (s *Shard) retain(l *core.Loop, r Retention) {
+// applyRetention applies the stream's retention.
+func (s *Shard) applyRetention(l *core.Loop, r Retention) {
 	if s.log != nil {
-		s.host.age(l, s)
+		s.host.trackRetention(l, s)
 		return
 	}
 	s.ring.Retain(r.MaxSizeBytes, r.MaxAge.Microseconds())
 	if s.ring.Memory() > 0 {
-		s.ring.Trim(s.host.micros(l))
-		s.host.age(l, s)
+		s.ring.Trim(s.host.appendMicros(l))
+		s.host.trackRetention(l, s)
 	}
 }
 
 // close ends the shard of a deleted stream.
 func (s *Shard) close(l *core.Loop) {
 	s.flush(l)
-	s.gone = true
-	s.dismiss(l, fanout.Deleted)
-	if hl := s.home.Load(); hl != nil {
-		delete(hl.shards, s.ID())
+	s.deleted = true
+	s.disconnectClients(l, fanout.Deleted)
+	if ln := s.raftLane.Load(); ln != nil {
+		delete(ln.shards, s.ID())
 	}
 	for s.held.n > 0 {
-		s.held.pop().finish(l, StreamGone)
+		s.held.pop().finish(l, StreamDeleted)
 	}
-	if s.book != nil {
-		s.book.close(l)
+	if s.changelog != nil {
+		s.changelog.close(l)
 	}
 	if s.log != nil {
 		s.log.close(l, s)
 	}
 	s.ring.Free()
-	s.producers.forget()
-	s.uncountGroups()
+	s.producers.reset()
+	s.releaseGroupCount()
 }
 
-// dismiss ends the subscriptions, watches, polls and services of the shard.
-func (s *Shard) dismiss(l *core.Loop, why fanout.EndReason) {
-	s.topic.End(l, why)
+// disconnectClients ends the subscriptions, watches, polls and services of the shard.
+func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
+	s.topic.End(l, reason)
 	if s.watches != nil {
-		s.watches.close(l, why)
+		s.watches.close(l, reason)
 		s.watches, s.store.OnCommitted = nil, nil
 	}
 	if s.Attached != nil {
-		s.Attached.OnGone(l)
+		s.Attached.OnDetached(l)
 	}
 	if s.groups != nil {
 		s.groups.close(l)
 	}
 }
 
-// absence says why the shard takes no request; nil when it does.
-func (s *Shard) absence() error {
+// unavailableErr says why the shard takes no request; nil when it does.
+func (s *Shard) unavailableErr() error {
 	switch {
-	case s.gone:
+	case s.deleted:
 		return fanout.ErrDeleted
-	case !s.Here():
-		return ErrAway
+	case !s.ServedLocally():
+		return ErrNotLeader
 	}
 	return nil
 }

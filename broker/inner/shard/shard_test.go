@@ -189,9 +189,9 @@ func TestDeletedStream(t *testing.T) {
 		b.delete("s")
 		check(t, "answers", len(held), 8)
 		for range 8 {
-			check(t, "outcome", (<-held).Outcome, StreamGone)
+			check(t, "outcome", (<-held).Outcome, StreamDeleted)
 		}
-		check(t, "gone", stream.Gone(), true)
+		check(t, "gone", stream.Deleted(), true)
 		for i, s := range stream.Shards {
 			if reason, ended := subs[i].End(); reason != fanout.Deleted || ended {
 				t.Fatalf("%v %v with a frame queued", reason, ended)
@@ -200,7 +200,7 @@ func TestDeletedStream(t *testing.T) {
 			if _, ended := subs[i].End(); !ended {
 				t.Fatal("not ended")
 			}
-			check(t, "outcome", b.append(s, &Append{Records: records(0, 1), Count: 1}).Outcome, StreamGone)
+			check(t, "outcome", b.append(s, &Append{Records: records(0, 1), Count: 1}).Outcome, StreamDeleted)
 			b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, subs[i]) })
 			check(t, "producers", s.Stats().Producers, 0)
 		}
@@ -263,7 +263,7 @@ func TestRetentionByAge(t *testing.T) {
 	}
 	check(t, "kept at the end", kept(), 0)
 	check(t, "bytes held", b.slabs.Held(), 0)
-	check(t, "shards to look at", len(b.hosts[0].aging), 0)
+	check(t, "shards to look at", len(b.hosts[0].retentionShards), 0)
 
 	// Patched while it holds records: from then on it is looked at.
 	other := b.stream(StreamConfig{Name: "other"})
@@ -271,8 +271,8 @@ func TestRetentionByAge(t *testing.T) {
 	b.append(s, &Append{Records: records(0, 1), Count: 1})
 	b.advance(time.Hour)
 	check(t, "kept without a bound", kept(), 1)
-	other.Set(Settings{Retention: Retention{MaxAge: 2 * time.Hour}})
-	if err := other.Retain(t.Context()); err != nil {
+	other.SetSettings(Settings{Retention: Retention{MaxAge: 2 * time.Hour}})
+	if err := other.ApplyRetention(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	check(t, "kept", kept(), 1)

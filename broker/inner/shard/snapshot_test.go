@@ -16,7 +16,7 @@ type total struct{ records, bytes uint64 }
 func (f *total) apply(b *wal.Batch) {
 	f.records, f.bytes = f.records+uint64(b.Count), f.bytes+uint64(len(b.Records))
 }
-func (f *total) size() int { return 16 }
+func (f *total) snapshotBytes() int { return 16 }
 
 func (f *total) appendSnapshot(dst []byte) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, f.records), f.bytes)
@@ -36,9 +36,9 @@ func TestFoldsSurviveKills(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &shelf{}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	attach := func(s *Shard) (one, two *total, kept []*keptFold) {
+	attach := func(s *Shard) (one, two *total, kept []*snapshotter) {
 		one, two = &total{}, &total{}
-		return one, two, []*keptFold{{batchFold: one, shard: s, slot: 11}, {batchFold: two, shard: s, slot: 13}}
+		return one, two, []*snapshotter{{batchStateMachine: one, shard: s, slot: 11}, {batchStateMachine: two, shard: s, slot: 13}}
 	}
 	one, _, kept := attach(s)
 	for i := range 9 {
@@ -46,7 +46,7 @@ func TestFoldsSurviveKills(t *testing.T) {
 		batch := wal.Batch{Count: uint32(n), Records: records(record.Offset(one.records), n)}
 		b.on(s, func(*core.Loop) {
 			for _, f := range kept {
-				if err := f.mark(); err != nil {
+				if err := f.writeReplayMark(); err != nil {
 					t.Error(err)
 				}
 			}
@@ -117,6 +117,6 @@ func TestFoldsOfDeletedShards(t *testing.T) {
 			continue
 		}
 		b.delete(name)
-		b.on(s, func(*core.Loop) { check(t, "folds of the lane", len(s.log.lane.folds), i/2) })
+		b.on(s, func(*core.Loop) { check(t, "folds of the lane", len(s.log.lane.staleSnapshots), i/2) })
 	}
 }

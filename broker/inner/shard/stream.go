@@ -21,7 +21,7 @@ type Stream struct {
 	Shards []*Shard
 
 	settings atomic.Pointer[Settings]
-	gone     atomic.Bool
+	deleted  atomic.Bool
 	unpurged atomic.Int32 // shards that their lanes still have to delete
 
 	shedFrames, shedRecords atomic.Uint64
@@ -40,7 +40,7 @@ func (s *Stream) Shed() (frames, records uint64) { return s.shedFrames.Load(), s
 // NewStream returns a stream without shards. cfg is complete: no field stands for a default.
 func NewStream(id uint64, cfg StreamConfig) *Stream {
 	s := &Stream{ID: id, Config: cfg}
-	s.Set(cfg.Settings())
+	s.SetSettings(cfg.Settings())
 	return s
 }
 
@@ -51,23 +51,23 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 	s.Shards = make([]*Shard, s.Config.Shards)
 	for i := range s.Shards {
 		if s.Config.Durable {
-			hl := findLane(hosts, lanes[i])
-			s.openShard(i, hl.host, hl)
+			ln := findLane(hosts, lanes[i])
+			s.openShard(i, ln.host, ln)
 		} else {
-			s.openShard(i, hosts[Deal(s.ID, i, len(hosts))], nil)
+			s.openShard(i, hosts[Assign(s.ID, i, len(hosts))], nil)
 		}
 	}
 }
 
-func (s *Stream) openShard(i int, h *Host, hl *Lane) *Shard {
-	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producers{host: h, all: &h.producers}}
+func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
+	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producerTable{host: h, sharedList: &h.producers}}
 	first := s.FirstOffset()
-	shard.stages = stages{first, first, first}
+	shard.watermarks = watermarks{first, first, first}
 	shard.versionBase = s.versionBase()
 	if s.Config.Durable {
-		shard.log, shard.producers.all = &shardLog{lane: hl, id: shard.ID()}, &hl.producers
-		shard.log.producers = keptFold{batchFold: &shard.producers, shard: shard, slot: slotProducers}
-		shard.resumeAt(first, first)
+		shard.log, shard.producers.sharedList = &shardLog{lane: ln, id: shard.ID()}, &ln.producers
+		shard.log.producers = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: slotProducers}
+		shard.setBounds(first, first)
 		shard.ring.Init(h.local, nil, first) // what its subscriptions have not read is in the log
 	} else {
 		shard.ring.Init(h.local, &shard.topic, first)
@@ -79,38 +79,38 @@ func (s *Stream) openShard(i int, h *Host, hl *Lane) *Shard {
 	return shard
 }
 
-// Enter is Open in a cluster, where each shard has a lane and is served by its leader. A stream that is open goes on,
+// OpenInCluster is Open in a cluster, where each shard has a lane and is served by its leader. A stream that is open goes on,
 // with lanes of the hosts that it has. born has, of a new stream in memory, the terms of the lanes.
-func (s *Stream) Enter(lanes []*Lane, born []wal.Term) {
+func (s *Stream) OpenInCluster(lanes []*Lane, creationTerms []wal.Term) {
 	if s.Shards == nil {
 		s.Shards = make([]*Shard, s.Config.Shards)
-		for i, hl := range lanes {
-			s.openShard(i, hl.host, hl).away.Store(true)
+		for i, ln := range lanes {
+			s.openShard(i, ln.host, ln).notServing.Store(true)
 		}
 	}
 	for i, shard := range s.Shards {
-		if i < len(born) {
-			shard.born = born[i]
+		if i < len(creationTerms) {
+			shard.creationTerm = creationTerms[i]
 		}
-		shard.home.Store(lanes[i])
-		shard.host.later(func(l *core.Loop) { lanes[i].arrive(l, shard) })
+		shard.raftLane.Store(lanes[i])
+		shard.host.enqueueTask(func(l *core.Loop) { lanes[i].addShard(l, shard) })
 	}
 }
 
 func findLane(hosts []*Host, id uint64) *Lane {
 	for _, h := range hosts {
-		if hl, ok := h.byID.Load(id); ok {
-			return hl
+		if ln, ok := h.lanesByID.Load(id); ok {
+			return ln
 		}
 	}
 	panic(fmt.Sprintf("BUG: replicate: a shard is opened in lane %d, which no host has", id))
 }
 
-// Deal returns which of n places shard index of a stream is dealt to.
-func Deal(stream uint64, index, n int) int { return int((mix(stream) + uint64(index)) % uint64(n)) }
+// Assign returns which of n places shard index of a stream is dealt to.
+func Assign(stream uint64, index, n int) int { return int((mix64(stream) + uint64(index)) % uint64(n)) }
 
-// mix spreads ids that follow each other over 64 bits: the finisher of splitmix64.
-func mix(x uint64) uint64 {
+// mix64 spreads ids that follow each other over 64 bits: the finisher of splitmix64.
+func mix64(x uint64) uint64 {
 	x ^= x >> 30
 	x *= 0xbf58476d1ce4e5b9
 	x ^= x >> 27
@@ -132,54 +132,54 @@ func (s *Stream) ShardName(index uint32) string {
 // Settings returns the settings in force.
 func (s *Stream) Settings() Settings { return *s.settings.Load() }
 
-// Gone reports whether the stream was deleted. Its shards learn it a moment later, each on its loop.
-func (s *Stream) Gone() bool { return s.gone.Load() }
+// Deleted reports whether the stream was deleted. Its shards learn it a moment later, each on its loop.
+func (s *Stream) Deleted() bool { return s.deleted.Load() }
 
-// Set changes the settings. Retain has the shards act on them.
-func (s *Stream) Set(set Settings) { s.settings.Store(&set) }
+// SetSettings changes the settings. Retain has the shards act on them.
+func (s *Stream) SetSettings(set Settings) { s.settings.Store(&set) }
 
-// Retain returns when every shard has let go of what the retention in force does not keep. When ctx ends first, its
+// ApplyRetention returns when every shard has let go of what the retention in force does not keep. When ctx ends first, its
 // error is returned and they go on.
-func (s *Stream) Retain(ctx context.Context) error {
-	return s.eachOwner(ctx, func(l *core.Loop, shards []*Shard) {
+func (s *Stream) ApplyRetention(ctx context.Context) error {
+	return s.onEachHost(ctx, func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
-			shard.retain(l, s.settings.Load().Retention)
+			shard.applyRetention(l, s.settings.Load().Retention)
 		}
 	})
 }
 
-// RetainSoon has the shards act on their hosts' retention. It waits for no loop.
-func (s *Stream) RetainSoon() {
+// ScheduleRetention has the shards act on their hosts' retention. It waits for no loop.
+func (s *Stream) ScheduleRetention() {
 	for _, shard := range s.Shards {
-		shard.host.later(func(l *core.Loop) { shard.host.age(l, shard) })
+		shard.host.enqueueTask(func(l *core.Loop) { shard.host.trackRetention(l, shard) })
 	}
 }
 
-// Delete marks the stream as deleted. Close ends its shards.
-func (s *Stream) Delete() {
+// MarkDeleted marks the stream as deleted. Close ends its shards.
+func (s *Stream) MarkDeleted() {
 	if s.Config.Durable {
 		s.unpurged.Store(int32(len(s.Shards)))
 	}
-	s.gone.Store(true)
+	s.deleted.Store(true)
 }
 
 // Purged reports that no lane has shards of the deleted stream any more.
 func (s *Stream) Purged() bool { return s.unpurged.Load() <= 0 }
 
 // Close returns when every shard of the deleted stream has ended its subscriptions with fanout.Deleted, answers appends
-// with StreamGone and has given its memory back. When ctx ends first, its error is returned and they go on.
+// with StreamDeleted and has given its memory back. When ctx ends first, its error is returned and they go on.
 func (s *Stream) Close(ctx context.Context) error {
-	return s.eachOwner(ctx, func(l *core.Loop, shards []*Shard) {
+	return s.onEachHost(ctx, func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			shard.close(l)
 		}
 	})
 }
 
-// eachOwner calls f with every host that has shards of the stream, on the host's loop, and returns when all calls have.
+// onEachHost calls f with every host that has shards of the stream, on the host's loop, and returns when all calls have.
 // Loops that are closed are left out: nothing runs on them any more. When ctx ends first the calls go on without the
 // caller.
-func (s *Stream) eachOwner(ctx context.Context, f func(l *core.Loop, shards []*Shard)) error {
+func (s *Stream) onEachHost(ctx context.Context, f func(l *core.Loop, shards []*Shard)) error {
 	byHost := make(map[*Host][]*Shard)
 	for _, shard := range s.Shards {
 		byHost[shard.host] = append(byHost[shard.host], shard)

@@ -10,7 +10,7 @@ import (
 
 func TestLatencies(t *testing.T) {
 	for d := 20 * time.Microsecond; d < 30*time.Second; d += d / 10 {
-		var h Latencies
+		var h LatencyHistogram
 		for range 98 {
 			h.Add(-1)
 		}
@@ -32,19 +32,19 @@ func keyedBatch(n uint32) *Append {
 }
 
 func TestHeaviestKeys(t *testing.T) {
-	s, a := &Shard{meter: &meter{keys: &keySample{gap: 1}}}, keyedBatch(100)
+	s, a := &Shard{meter: &trafficMeter{keys: &keySampler{gap: 1}}}, keyedBatch(100)
 	if n := testing.AllocsPerRun(1000, func() { s.Observe(a, time.Millisecond) }); n != 0 {
 		t.Errorf("%v allocations", n)
 	}
 	k := s.meter.keys
-	if keys := k.heaviest(); len(keys) != 1 || keys[0].Key != "guest" || keys[0].Share < 0.4 || keys[0].Share > 0.6 ||
-		k.taken > 5000 {
-		t.Errorf("%v of %d samples", keys, k.taken)
+	if keys := k.hotKeys(); len(keys) != 1 || keys[0].Key != "guest" || keys[0].Share < 0.4 || keys[0].Share > 0.6 ||
+		k.samples > 5000 {
+		t.Errorf("%v of %d samples", keys, k.samples)
 	}
 }
 
 func BenchmarkObserve(b *testing.B) {
-	s, a := &Shard{meter: &meter{keys: &keySample{gap: 4000}}}, keyedBatch(1)
+	s, a := &Shard{meter: &trafficMeter{keys: &keySampler{gap: 4000}}}, keyedBatch(1)
 	b.ReportAllocs()
 	for b.Loop() {
 		s.Observe(a, time.Millisecond)

@@ -11,8 +11,8 @@ import (
 	"felix/wal/record"
 )
 
-// trimRetry is how often a trim looks whether its lane has done what it was asked.
-const trimRetry = 5 * time.Millisecond
+// trimPollInterval is how often a trim looks whether its lane has done what it was asked.
+const trimPollInterval = 5 * time.Millisecond
 
 // AnyTime has TrimOffCore go by offsets alone.
 const AnyTime = math.MaxInt64
@@ -21,8 +21,8 @@ const AnyTime = math.MaxInt64
 // microseconds since 1970. In memory whole frames go, and none that holds publishers back for a subscription. It
 // returns once readers miss the records and the disk knows it. It may be called from any goroutine but a loop's.
 func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int64) error {
-	if !s.Here() {
-		_, err := s.ask(ctx, Question{Method: "trim", To: below, Micros: micros})
+	if !s.ServedLocally() {
+		_, err := s.callLeader(ctx, RPCRequest{Method: "trim", To: below, Micros: micros})
 		return err
 	}
 	if s.log != nil && micros != AnyTime {
@@ -48,14 +48,14 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 		if err == nil {
 			err = lane.Err()
 		}
-		if !s.Here() {
-			err = ErrAway
+		if !s.ServedLocally() {
+			err = ErrNotLeader
 		}
 		start, _, known := lane.RangeOffCore(s.log.id)
 		if errors.Is(err, wal.ErrBusy) || err == nil && known && start < below {
 			err = ctx.Err()
 			if err == nil {
-				l.Arm(&timer, trimRetry, try)
+				l.Arm(&timer, trimPollInterval, try)
 				return
 			}
 		}
