@@ -427,30 +427,3 @@ func (s *Shard) OffsetForTimeOffCore(micros int64) (offset record.Offset, ok boo
 	_, end, _ := lane.RangeOffCore(s.log.id)
 	return offset, offset < end, nil
 }
-
-// A retentionCheck is a shard whose retention is being checked.
-type retentionCheck struct {
-	shard     *Shard
-	retention wal.Retention
-	start     record.Offset // the answer
-}
-
-// applyLogRetention applies the retention of durable shards. The lane is asked off the loop, since its index may be on disk;
-// one check runs at a time.
-func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
-	h.checkingRetention = true
-	h.readers.submit(func() {
-		now := time.UnixMicro(nowMicros)
-		for i := range list {
-			r := &list[i]
-			// An error leaves the start at 0, below any: the next look comes in about a second.
-			r.start, _ = r.shard.log.lane.Log().RetentionStartOffCore(r.shard.log.id, r.retention, now)
-		}
-		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			h.checkingRetention = false
-			for _, r := range list {
-				_ = r.shard.setStart(l, max(r.start, r.shard.settledOffset()), wal.Periodic) // the next look comes in about a second
-			}
-		}))
-	})
-}

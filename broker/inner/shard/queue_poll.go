@@ -1,0 +1,209 @@
+package shard
+
+import (
+	"cmp"
+	"math"
+
+	"felix/broker/inner/queue"
+	"felix/core"
+)
+
+// tryClaim gives up to most records to a poll and answers it. It returns false when there are none.
+func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest, limit int) bool {
+	s, limits := gs.shard, &gs.shard.host.limits.Load().groups
+	if r.MaxRecords == 0 && g.Available(s.delivered, gs.maxInFlight(g), r.Busy) > 0 {
+		r.Offered = limit
+		gs.offered[r.Group] += limit
+		r.finish(l, Succeeded)
+		return true
+	}
+	gs.releaseOffer(r)
+	if r.SoloPending = r.Busy && g.Alone() > 0; r.SoloPending && gs.soloReservations[r.Group] == 0 {
+		r.SoloReserved = true
+		gs.soloReservations[r.Group] = r.Member
+		return false
+	}
+	if !r.Busy && gs.soloReservations[r.Group] == r.Member {
+		delete(gs.soloReservations, r.Group)
+	}
+	if mean := int(s.ring.MeanRecordBytes()); mean > 0 {
+		limit = min(limit, r.byteLimit()/mean+1)
+	}
+	p := queue.Poll{Max: min(limit, r.MaxRecords, MaxPollRecords), End: s.delivered, InFlight: gs.maxInFlight(g), Busy: r.Busy}
+	if r.Reclaim && r.Member != 0 {
+		r.Reclaim = false
+		m := groupMember{r.Group, r.Member}
+		if gs.reclaimedOn[m] != r.Connection {
+			if len(gs.reclaimedOn) >= maxTrackedReclaims {
+				clear(gs.reclaimedOn)
+			}
+			gs.reclaimedOn[m] = r.Connection
+			p.Reclaim = r.Member
+		}
+	}
+	r.Claims = g.Plan(r.Claims[:0], p)
+	if len(r.Claims) == 0 {
+		if g.Next < s.delivered && p.Max > 0 {
+			gs.counters.PollsCapped.Add(1)
+		}
+		return false
+	}
+	for _, run := range r.Claims {
+		gs.retainFrames(r, run)
+		gs.counters.Delivered.Add(uint64(run.To - run.From))
+		if run.Attempts > 1 {
+			gs.counters.Redelivered.Add(uint64(run.To - run.From))
+		}
+	}
+	due := gs.nowMicros(l) + min(cmp.Or(r.Delay, limits.Visibility), limits.MaxVisibility).Microseconds()
+	r.Delivery = s.stream.deliveryID(s.ensureChangelog().nextOffset(), s.log.lane.term)
+	r.Sequence = uint64(s.ensureChangelog().nextOffset())
+	r.FirstNew = g.Next
+	lease := queue.Claim{Member: r.Member, Due: due, Delivery: r.Delivery}
+	if r.Prefetch {
+		lease.Mode = queue.Unstarted | queue.Backoff
+	}
+	gs.changeBuf = g.AppendLease(gs.changeBuf[:0], r.Claims, lease)
+	at := s.ensureChangelog().appendLazy(l, changeGroup, g.Part, gs.changeBuf)
+	gs.scheduleExpiry(l, due)
+	if p.InFlight == 1 {
+		// Otherwise a crash could hand out the record behind this one while its consumer still works.
+		r.Outcome = Succeeded
+		s.ensureChangelog().waitForCommit(l, at+1, (*groupCall)(r))
+		return true
+	}
+	r.finish(l, Succeeded)
+	return true
+}
+
+// maxInFlight returns how many records of a group may be in flight.
+func (gs *consumerGroups) maxInFlight(g *queue.Group) int {
+	limit := gs.shard.host.limits.Load().groups.MaxInFlight
+	if own := int(g.Config.MaxInFlight); own > 0 {
+		limit = min(limit, own)
+	}
+	return limit
+}
+
+// retainFrames keeps the frames that the ring has of a run.
+func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.Run) {
+	ring, to := &gs.shard.ring, gs.shard.delivered
+	r.NeedsRead = r.NeedsRead || run.Copy != 0
+	for at := run.From; at < run.To && run.Copy == 0; {
+		if n := len(r.frames); n > 0 && r.frames[n-1].Base <= at && at < r.frames[n-1].End() {
+			at = r.frames[n-1].End()
+			continue
+		}
+		n := len(r.frames)
+		r.frames = ring.ReadFramesTo(r.frames, at, to, 8, math.MaxInt)
+		if len(r.frames) == n {
+			r.NeedsRead = true
+			return
+		}
+		last := len(r.frames) - 1
+		for ; r.frames[last].Base >= run.To; last-- {
+			r.frames[last].Release()
+			r.frames[last] = nil
+		}
+		r.frames = r.frames[:last+1]
+		for _, f := range r.frames[n:] {
+			r.MemoryBytes += f.Size()
+		}
+		at = r.frames[last].End()
+	}
+}
+
+// waitOrRespond queues a poll that found nothing, or answers it.
+func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
+	if !r.Wait {
+		r.finish(l, Succeeded)
+		return
+	}
+	gs.waitingPolls[r.Group] = append(gs.waitingPolls[r.Group], r)
+}
+
+// servePolls serves the polls that wait for a group, oldest first. They share what there is. Those for no records are told
+// that there are some, and what their part is; the next ones hear of it later, if somebody leaves them.
+func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
+	for len(gs.waitingPolls[name]) > 0 && gs.active() {
+		g := gs.Group(name)
+		if g == nil && gs.atGroupLimit() { // The limit was reached while the poll waited.
+			r := gs.waitingPolls[name][0]
+			gs.removePoll(name, 0)
+			gs.rejectNewGroup(l, r)
+			continue
+		}
+		if g == nil {
+			g = gs.Blank(name, gs.shard.log.start)
+		}
+		polls := gs.waitingPolls[name]
+		r, available := polls[0], g.Available(gs.shard.delivered, gs.maxInFlight(g), polls[0].Busy)
+		if available == 0 {
+			return
+		}
+		left := available - gs.offered[name]
+		if left <= 0 {
+			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
+			return
+		}
+		if bytes, mayUseReserve := (*groupCall)(r).SpaceNeeded(); gs.shard.ensureChangelog().reserveInternal(l, bytes, mayUseReserve) != Pending {
+			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
+			return
+		}
+		gs.removePoll(name, 0)
+		if !gs.tryClaim(l, g, r, (left+len(polls)-1)/len(polls)) {
+			gs.waitOrRespond(l, r)
+			return
+		}
+	}
+}
+
+// serveAllPolls serves the polls of all groups, when the shard has new records.
+func (gs *consumerGroups) serveAllPolls(l *core.Loop) {
+	for name := range gs.waitingPolls {
+		gs.servePolls(l, name)
+	}
+}
+
+// CancelPoll answers a poll that waits without records. One that has its answer leaves what it was told of to others.
+func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
+	r.Wait = false // it may be on its way to the groups
+	if r.cancelRelay != nil {
+		r.cancelRelay()
+	}
+	if s.groups == nil {
+		return
+	}
+	if r.Op == GroupWatch {
+		s.groups.watches.cancel(l, r)
+		return
+	}
+	for i, p := range s.groups.waitingPolls[r.Group] {
+		if p == r {
+			s.groups.removePoll(r.Group, i)
+			r.finish(l, Succeeded)
+			return
+		}
+	}
+	s.groups.releaseOffer(r)
+	s.groups.servePolls(l, r.Group)
+}
+
+// releaseOffer notes that r has what it was told of, or leaves it to others.
+func (gs *consumerGroups) releaseOffer(r *GroupRequest) {
+	if r.Offered > 0 {
+		gs.offered[r.Group] = max(gs.offered[r.Group]-r.Offered, 0)
+	}
+}
+
+// removePoll takes a poll out of its queue.
+func (gs *consumerGroups) removePoll(name string, i int) {
+	polls := gs.waitingPolls[name]
+	copy(polls[i:], polls[i+1:])
+	polls[len(polls)-1] = nil
+	if len(polls) == 1 {
+		delete(gs.waitingPolls, name)
+		return
+	}
+	gs.waitingPolls[name] = polls[:len(polls)-1]
+}

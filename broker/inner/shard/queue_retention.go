@@ -1,0 +1,49 @@
+package shard
+
+import (
+	"math"
+	"strings"
+
+	"felix/broker/inner/queue"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// skipTrimmed settles what groups had not finished when the log let go of it.
+func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
+	start := gs.shard.log.start
+	if start == gs.trimmedUpTo {
+		return
+	}
+	for _, g := range gs.Groups() {
+		if g.Next >= start && g.Loses(0, start, false) == 0 {
+			continue
+		}
+		if gs.shard.ensureChangelog().reserveInternal(l, groupChangeBytes+len(g.Name), true) != Pending {
+			gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
+			return
+		}
+		gs.skipLost(l, g, 0, start, false)
+	}
+	gs.trimmedUpTo = start
+}
+
+// skipLost settles what a group had not finished of [replayFrom, to), whose records are gone.
+func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record.Offset, copied bool) {
+	gs.counters.Lost.Add(g.Loses(from, to, copied))
+	gs.appendChange(l, g, g.AppendLose(gs.changeBuf[:0], from, to, copied))
+}
+
+// settledOffset returns how far all groups have finished that the stream's retention names; 0 while one of them is not there.
+func (s *Shard) settledOffset() record.Offset {
+	names := s.settledGroups()
+	if names == "" || s.groups == nil || s.ensureChangelog().formatErr != nil {
+		return 0
+	}
+	least := record.Offset(math.MaxUint64)
+	for name := range strings.SplitSeq(names, ",") {
+		o, _ := s.groups.Finished(name)
+		least = min(least, o)
+	}
+	return least
+}

@@ -1,0 +1,213 @@
+package shard
+
+import (
+	"cmp"
+	"time"
+
+	"felix/broker/inner/queue"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// validateClaim looks up the claim on o that r is about. The outcome is Pending when r can be served, and Answered when the
+// record is finished already.
+func (gs *consumerGroups) validateClaim(l *core.Loop, g *queue.Group, r *GroupRequest, o record.Offset) (queue.Claim, Outcome) {
+	s := gs.shard
+	c, ok := g.Claim(o)
+	named := r.Attempts != 0 || r.Op == GroupExtend
+	current := uint32(c.Attempts) == r.Attempts && (c.Held && gs.nowMicros(l) < c.Due || r.Op == GroupAck || r.Op == GroupDeadLetter)
+	if r.Delivery != 0 {
+		named, current = o < g.Next, ok && c.Delivery == r.Delivery
+	}
+	_, dead := g.Letter(o)
+	switch {
+	case o < s.stream.FirstOffset(), r.Delivery != 0 && !s.stream.ownsDelivery(r.Delivery):
+		return c, StaleClaim // The record belongs to an earlier incarnation of the stream.
+	case o >= s.committed:
+		r.Oldest, r.Tail = s.log.start, s.committed
+		return c, OffsetOutOfRange
+	case !ok && o < g.Next && (r.Delivery == 0 || r.Resent) && (r.Op == GroupAck && !dead || r.Op == GroupDeadLetter && dead):
+		return c, Succeeded // as when it is sent again after a lost answer
+	case named && !current:
+		return c, StaleClaim
+	case !named && r.Op == GroupNack && c.Held && c.Mode != 0:
+		// Only a consumer that names its deliveries gets a lease with a mode, so this nack is about
+		// an earlier delivery. It must not end the current one or use its attempt.
+		return c, Succeeded
+	case r.Done == gs && r.Op == GroupDeadLetter && ok && (c.Held || c.Attempts < gs.MaxAttempts):
+		return c, Succeeded // extended, released or moved by a seek while the shard was reading the record
+	case ok:
+		return c, Pending
+	case o >= g.Next:
+		r.Position = g.Next
+		return c, NotDelivered
+	}
+	return c, Succeeded
+}
+
+// settle does with the records [replayFrom, to) what r says, as far as it may. The outcome is that of the first one that is
+// passed over, which r names then.
+func (gs *consumerGroups) settle(l *core.Loop, g *queue.Group, r *GroupRequest, from, to record.Offset) (outcome Outcome) {
+	outcome = Succeeded
+	var run queue.Run // records with the same claim, which share one change
+	var held queue.Claim
+	flushRun := func() {
+		if run.From != run.To {
+			gs.settleRun(l, g, r, run, held)
+		}
+	}
+	for o := from; o < to; o++ {
+		c, result := gs.validateClaim(l, g, r, o)
+		if result != Pending {
+			if result != Succeeded && outcome == Succeeded {
+				outcome, r.Offset = result, o
+			}
+			continue
+		}
+		if o != run.To || c.Copy != 0 || c.Attempts != run.Attempts || c.Delivery != run.Delivery ||
+			r.Op != GroupAck && c != held {
+			flushRun()
+			run = queue.Run{From: o, Attempts: c.Attempts, Copy: c.Copy, Delivery: c.Delivery}
+			held = c
+		}
+		run.To = o + 1
+	}
+	flushRun()
+	return outcome
+}
+
+// settleRun applies r to a run of records whose claim is c.
+func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupRequest, run queue.Run, c queue.Claim) {
+	buf := gs.changeBuf[:0]
+	r.GrantedDelay = min(r.Delay, gs.shard.GroupLimits().MaxVisibility)
+	if r.Delivery != 0 {
+		c.Mode |= queue.Backoff // an expired lease has no mode
+	}
+	switch r.Op {
+	case GroupAck:
+		gs.counters.Settled.Add(uint64(run.To - run.From))
+		gs.appendChange(l, g, g.AppendSettle(buf, run.From, run.To))
+	case GroupNack:
+		r.GrantedDelay = gs.failAttempt(l, g, run, cmp.Or(r.GrantedDelay, g.RetryDelay(run.Attempts, c.Mode)))
+	case GroupRelease:
+		gs.releaseUnstarted(l, g, run)
+	case GroupStart:
+		if c.Mode&queue.Unstarted != 0 {
+			c.Mode &^= queue.Unstarted
+			gs.changeBuf = g.AppendLease(buf, []queue.Run{run}, c)
+			gs.shard.ensureChangelog().appendLazy(l, changeGroup, g.Part, gs.changeBuf)
+		}
+	case GroupExtend:
+		due := gs.nowMicros(l) + r.GrantedDelay.Microseconds()
+		if r.Delivery != 0 && c.Held {
+			due = max(due, c.Due) // a periodic renewal must not shorten a longer lease
+		}
+		c.Due = due
+		c.Member = cmp.Or(r.Member, c.Member)
+		gs.scheduleExpiry(l, due)
+		gs.appendChange(l, g, g.AppendLease(buf, []queue.Run{run}, c))
+	}
+}
+
+// failAttempt ends a failed attempt. The records are delivered again after the delay, or become dead letters at once if the
+// attempt was the last. It returns the delay that applies.
+func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.Run, delay time.Duration) time.Duration {
+	due := int64(0)
+	switch {
+	case run.Attempts >= gs.MaxAttempts:
+		delay = 0
+		gs.scheduleExpiry(l, gs.nowMicros(l))
+	case delay > 0:
+		due = gs.nowMicros(l) + delay.Microseconds()
+		gs.scheduleExpiry(l, due)
+	}
+	gs.appendChange(l, g, g.AppendRelease(gs.changeBuf[:0], run, due))
+	return delay
+}
+
+// releaseUnstarted makes records that no program has received available at once, without counting their delivery.
+func (gs *consumerGroups) releaseUnstarted(l *core.Loop, g *queue.Group, run queue.Run) {
+	run.Attempts = max(run.Attempts, 1) - 1
+	run.Delivery = 0
+	gs.appendChange(l, g, g.AppendRelease(gs.changeBuf[:0], run, 0))
+}
+
+// settleAll applies the settlements of r in order. Adjacent acks share one change if none of them is rejected.
+func (gs *consumerGroups) settleAll(l *core.Loop, g *queue.Group, r *GroupRequest) {
+	for all := r.Settlements; len(all) > 0; {
+		n := countAdjacentAcks(all)
+		if n > 1 && isCurrentDelivery(g, all[0].Delivery, all[0].From, all[n-1].To) {
+			gs.settle(l, g, all[0].request(r.Group), all[0].From, all[n-1].To)
+			all = all[n:]
+			continue
+		}
+		for i := range all[:n] {
+			s := &all[i]
+			request := s.request(r.Group)
+			request.Outcome = gs.settle(l, g, request, s.From, s.To)
+			if request.Outcome != Succeeded {
+				rejected := *request // only a rejection allocates
+				s.Rejected = &rejected
+			}
+		}
+		all = all[n:]
+	}
+}
+
+// isCurrentDelivery reports whether delivery is the latest delivery of every record in [replayFrom, to), and none is finished.
+func isCurrentDelivery(g *queue.Group, delivery uint64, from, to record.Offset) bool {
+	for o := from; o < to; o++ {
+		c, ok := g.Claim(o)
+		if !ok || c.Delivery != delivery {
+			return false
+		}
+	}
+	return true
+}
+
+func (s *GroupSettlement) request(name string) *GroupRequest {
+	return &GroupRequest{Op: s.Op, Group: name, Member: s.Member, Delivery: s.Delivery, Delay: s.Delay, Resent: s.Resent}
+}
+
+// countAdjacentAcks returns how many of the first settlements finish records side by side.
+func countAdjacentAcks(all []GroupSettlement) int {
+	n := 1
+	for ; n < len(all) && all[0].Op == GroupAck; n++ {
+		if s := &all[n]; s.Op != GroupAck || s.Delivery != all[0].Delivery || s.From != all[n-1].To {
+			break
+		}
+	}
+	return n
+}
+
+// endMemberLeases ends the leases of a member: the unstarted ones, and for GroupLeave also the started ones. It handles
+// MaxPollRecords records at a time.
+func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queue.Group, r *GroupRequest) {
+	held := g.Held(nil, r.Member, true, MaxPollRecords)
+	left := MaxPollRecords
+	for _, run := range held {
+		gs.releaseUnstarted(l, g, run)
+		left -= int(run.To - run.From)
+	}
+	if r.Op == GroupLeave {
+		held = g.Held(held[:0], r.Member, false, left)
+		for _, run := range held {
+			gs.failAttempt(l, g, run, g.RetryDelay(run.Attempts, queue.Backoff))
+			left -= int(run.To - run.From)
+		}
+	}
+	gs.disconnect(r)
+	if left == 0 {
+		more := &GroupRequest{Op: r.Op, Group: r.Group, Member: r.Member, Done: discardResponse{}}
+		l.Send(l.ID(), core.Func(func(l *core.Loop) { gs.shard.SubmitGroup(l, more) }))
+	}
+	gs.servePolls(l, r.Group)
+}
+
+// disconnect cancels the reservation of a last attempt (see comes) if the member of r has it, so that
+// another member can make the reservation.
+func (gs *consumerGroups) disconnect(r *GroupRequest) {
+	if gs.soloReservations[r.Group] == r.Member {
+		delete(gs.soloReservations, r.Group)
+	}
+}
