@@ -23,7 +23,7 @@ func TestAllowedBelongsToTheCaller(t *testing.T) {
 	}
 }
 
-func TestRanges(t *testing.T) {
+func TestFormatCPUList(t *testing.T) {
 	for want, cpus := range map[string][]int{
 		"none":      nil,
 		"0":         {0},

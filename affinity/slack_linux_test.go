@@ -27,7 +27,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// printSlacks prints the slack of several threads at once, and of the process what a restart must not change.
+// printSlacks prints the timer slack of several threads, and the process attributes that a restart
+// must preserve.
 func printSlacks() {
 	const threads = 8
 	all, release := make(chan time.Duration), make(chan struct{})
@@ -49,7 +50,8 @@ func printSlacks() {
 	fmt.Println("pid:", os.Getpid(), "mark:", os.Getenv(restartedEnv))
 }
 
-// Every thread has the slack, also one that the runtime started before main, in the same process. Nobody else sees the mark.
+// After the restart, every thread has the new slack, the process ID is unchanged, and the marker
+// variable is gone.
 func TestRestartWithTimerSlack(t *testing.T) {
 	run := func(d time.Duration, env ...string) string {
 		cmd := exec.Command(os.Args[0], slackHelper, d.String())
@@ -73,9 +75,9 @@ func TestRestartWithTimerSlack(t *testing.T) {
 	if out := run(0); !strings.Contains(out, "error: <nil>") || strings.Contains(out, "slack: 0s") {
 		t.Errorf("with 0 it says\n%s", out)
 	}
-	// Where a restart has not helped there is no second one.
+	// The process does not restart a second time if the first restart had no effect.
 	out := run(300*time.Microsecond, restartedEnv+"=1")
-	if !strings.Contains(out, "this system does not keep it over a restart") || strings.Contains(out, "slack: 300") {
-		t.Errorf("after a restart in vain it says\n%s", out)
+	if !strings.Contains(out, "this system does not preserve it over a restart") || strings.Contains(out, "slack: 300") {
+		t.Errorf("output after an ineffective restart:\n%s", out)
 	}
 }

@@ -13,7 +13,7 @@ type counter struct {
 	done  chan int
 }
 
-// add is one request. It crosses from the poster to core 0, from there to core 1, and is answered there.
+// add is a request. It is posted to core 0, which forwards it to core 1 for processing.
 type add struct {
 	to *counter
 	n  int
@@ -45,7 +45,7 @@ func ExampleGroup() {
 			fmt.Println(err)
 		}
 	}
-	group.Close() // runs what was posted, on both cores
+	group.Close() // waits for the posted tasks on both cores
 	fmt.Println(<-c.done, <-c.done, <-c.done)
 	// Output: 1 3 6
 }

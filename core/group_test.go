@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// Every problem of a Config is named at once, with its value.
-func TestConfigProblems(t *testing.T) {
+// The error lists every invalid field with its value.
+func TestInvalidConfig(t *testing.T) {
 	_, err := NewGroup(Config{
 		Cores: 65, Spin: time.Second, Pinned: true,
 	})
@@ -38,7 +38,8 @@ func TestDefaults(t *testing.T) {
 	}
 }
 
-// Pinned cores take the CPUs in turn, with one warning when they share; a CPU out of reach is refused.
+// CPUs are assigned round robin, with one warning if cores share a CPU. A CPU outside the mask is
+// rejected.
 func TestPinning(t *testing.T) {
 	var log bytes.Buffer
 	pins := make(chan int, 5)
@@ -73,7 +74,7 @@ func TestPinning(t *testing.T) {
 	}
 }
 
-// A pin that fails once the group runs is told, and the core works without it.
+// If pinning fails after Start, the failure is logged and the core runs unpinned.
 func TestPinFails(t *testing.T) {
 	logged := make(chan string, 1)
 	cfg := Config{
@@ -96,10 +97,11 @@ func (w lineWriter) Write(p []byte) (int, error) { w <- string(p); return len(p)
 func TestStartTwice(t *testing.T) {
 	g := startGroup(t, Config{Cores: 1})
 	mustPanic(t, g.Start)
-	mustPanic(t, func() { g.Loop(0).AddPoller(&passAgent{}) })
+	mustPanic(t, func() { g.Loop(0).AddPoller(&funcPoller{}) })
 }
 
-// Close runs all that was accepted and what follows from it over many hops, then refuses.
+// Close runs all accepted tasks and the tasks that they send, over many hops, and then rejects new
+// tasks.
 func TestCloseDrains(t *testing.T) {
 	eachMode(t, func(t *testing.T, cfg Config) {
 		cfg.ringDepth, cfg.inboxDepth = 4, 64
@@ -149,13 +151,14 @@ func TestCloseDrains(t *testing.T) {
 		if l.TryPostOffCore(hop(1)) {
 			t.Error("TryPostOffCore after Close")
 		}
-		l.WakeOffCore() // harmless
-		g.Close()       // also
+		l.WakeOffCore() // allowed after Close
+		g.Close()       // a second Close is allowed
 	})
 }
 
-// A post that waits for room when the group closes is not taken, and says so.
-func TestCloseFreesWaitingPosters(t *testing.T) {
+// A post that is blocked on a full inbox fails with ErrClosed when the group closes, and its task
+// does not run.
+func TestCloseUnblocksProducers(t *testing.T) {
 	g := newGroup(t, Config{Cores: 1, inboxDepth: 1})
 	g.Start()
 	l := g.Loop(0)
@@ -166,7 +169,7 @@ func TestCloseFreesWaitingPosters(t *testing.T) {
 	post(t, l, func(*Loop) { ran = true })
 	failed := make(chan error, 1)
 	go func() { failed <- l.PostOffCore(Func(func(*Loop) { t.Error("a refused task ran") })) }()
-	until(t, waitingAre(l.inbox, 1), "a waiting poster")
+	until(t, hasBlockedProducers(l.inbox, 1), "a waiting poster")
 	closed := make(chan struct{})
 	go func() { g.Close(); close(closed) }()
 	select {
@@ -174,7 +177,7 @@ func TestCloseFreesWaitingPosters(t *testing.T) {
 		if !errors.Is(err, ErrClosed) {
 			t.Errorf("waiting post: %v", err)
 		}
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		t.Fatal("the waiting post hangs")
 	}
 	select {
@@ -200,8 +203,8 @@ func TestCloseWithoutStart(t *testing.T) {
 	mustPanic(t, g.Start)
 }
 
-// A timer that arms itself for ever does not hold Close, and an armed one does not fire after it.
-func TestCloseLeavesTimers(t *testing.T) {
+// A periodic timer does not block Close, and an armed timer does not fire after Close.
+func TestCloseDiscardsTimers(t *testing.T) {
 	g := newGroup(t, Config{Cores: 1})
 	g.Start()
 	var busy, far Timer

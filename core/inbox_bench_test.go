@@ -10,7 +10,7 @@ import (
 	"github.com/puzpuzpuz/xsync/v3"
 )
 
-// mailbox is what the benchmark needs of a way in: many put, one takes what is there.
+// A mailbox is a multi-producer, single-consumer queue under benchmark.
 type mailbox interface {
 	put(t Task)
 	take(f func(Task)) int
@@ -48,7 +48,7 @@ func (m chanMailbox) take(f func(Task)) int {
 	}
 }
 
-// mpmcMailbox is a lock-free ring with a turn per slot. A full one is polled: it has no way to wait.
+// mpmcMailbox wraps a lock-free ring. It cannot block, so producers poll while it is full.
 type mpmcMailbox struct{ *xsync.MPMCQueueOf[Task] }
 
 func (m mpmcMailbox) put(t Task) {
@@ -67,8 +67,8 @@ func (m mpmcMailbox) take(f func(Task)) int {
 	}
 }
 
-// BenchmarkInbox is the time per task from posters to one consumer: alone in one goroutine in batches of 16, and
-// with 1, 8 and 64 posting goroutines.
+// BenchmarkInbox measures the time per task with a single goroutine in batches of 16, and with 1, 8
+// and 64 producers.
 func BenchmarkInbox(b *testing.B) {
 	makers := []struct {
 		name string

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func waitingAre(b *inbox, n int) func() bool {
+func hasBlockedProducers(b *inbox, n int) func() bool {
 	return func() bool {
 		b.mu.Lock()
 		defer b.mu.Unlock()
@@ -18,7 +18,7 @@ func waitingAre(b *inbox, n int) func() bool {
 	}
 }
 
-// Tasks of posters that wait enter in the order in which they came, and a newcomer overtakes none of them.
+// Blocked producers enqueue their tasks in arrival order, and a new producer cannot overtake them.
 func TestInboxFullIsFair(t *testing.T) {
 	b := newInbox(2)
 	order := make(chan int, 16)
@@ -34,12 +34,12 @@ func TestInboxFullIsFair(t *testing.T) {
 	done := make(chan error, 5)
 	for i := 2; i < 7; i++ {
 		go func() { _, err := b.put(num(i), true); done <- err }()
-		until(t, waitingAre(b, i-1), "a waiting poster")
+		until(t, hasBlockedProducers(b, i-1), "a waiting poster")
 	}
 	spare := make([]Task, 0, 2)
 	for got := 0; got < 7; {
 		taken := b.swap(spare)
-		if got < 4 { // every place that was freed went to one who waits
+		if got < 4 { // each freed position went to a blocked producer
 			if ok, _ := b.put(num(99), false); ok {
 				t.Fatal("a newcomer overtook those who wait")
 			}
@@ -66,7 +66,7 @@ func TestInboxClose(t *testing.T) {
 	failed := make(chan error, 3)
 	for i := range 3 {
 		go func() { _, err := b.put(Func(nil), true); failed <- err }()
-		until(t, waitingAre(b, i+1), "a waiting poster")
+		until(t, hasBlockedProducers(b, i+1), "a waiting poster")
 	}
 	b.close()
 	for range 3 {
@@ -75,7 +75,7 @@ func TestInboxClose(t *testing.T) {
 			if !errors.Is(err, ErrClosed) {
 				t.Errorf("waiting post: %v", err)
 			}
-		case <-time.After(patience):
+		case <-time.After(testTimeout):
 			t.Fatal("a waiting post was not sent away")
 		}
 	}

@@ -12,8 +12,8 @@ var benchModes = append(modes[:2:2], mode{"pinned-spin", func(c *Config) {
 	c.Pinned, c.Spin = true, 50*time.Microsecond
 }})
 
-// BenchmarkWake is the way of one task to a parked loop and of its answer back to the poster, one at a time.
-// wakes/op near 1 says that the loop was parked each time.
+// BenchmarkWake measures the round trip of a single task to a parked loop. A wakes/op value near 1
+// confirms that the loop was parked each time.
 func BenchmarkWake(b *testing.B) {
 	for _, m := range benchModes {
 		b.Run(m.name, func(b *testing.B) {
@@ -34,10 +34,11 @@ func BenchmarkWake(b *testing.B) {
 	}
 }
 
-// trip is a task that is answered on the loop it was posted to, by way of core 1 when it must hop.
+// A trip is a task that completes on the loop to which it was posted, optionally after a visit to
+// core 1.
 type trip struct {
 	hop, back bool
-	done      chan *trip // has room for every trip of its poster
+	done      chan *trip // buffered for all of the producer's trips
 }
 
 func (p *trip) Run(l *Loop) {
@@ -55,9 +56,9 @@ func (p *trip) Run(l *Loop) {
 	}
 }
 
-// BenchmarkHop compares posting to the owner core directly with posting to the session's core, which passes
-// the task on over the ring and gets the answer back over the other: alone, and with 16 posters that keep 64
-// each in flight.
+// BenchmarkHop compares posting directly to the owning core with posting to another core that
+// forwards the task and receives the response. It runs with one task, and with 16 producers that
+// each keep 64 tasks in flight.
 func BenchmarkHop(b *testing.B) {
 	for _, m := range benchModes {
 		for _, load := range []struct{ posters, flight int }{{1, 1}, {16, 64}} {
@@ -102,14 +103,15 @@ func BenchmarkHop(b *testing.B) {
 	}
 }
 
-// BenchmarkSlots is one slot taken and freed, free at once and through the queue of waiters of 16 tenants.
+// BenchmarkSlots measures acquiring and releasing a slot, both without contention and with waiters
+// from 16 tenants.
 func BenchmarkSlots(b *testing.B) {
 	for _, queued := range []bool{false, true} {
 		b.Run(map[bool]string{false: "free", true: "queued"}[queued], func(b *testing.B) {
 			l, s := bareLoop(b), NewSlots(512)
-			entrants := make([]*entrant, 1024)
+			entrants := make([]*testWaiter, 1024)
 			for i := range entrants {
-				entrants[i] = newEntrant(uint64(i%16), 256, i, func(*Loop, *entrant) {})
+				entrants[i] = newTestWaiter(uint64(i%16), 256, i, func(*Loop, *testWaiter) {})
 			}
 			if queued {
 				for _, e := range entrants[1:] {

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Tasks of one poster run in its order, on the loop they were posted to, none lost.
+// All tasks of a producer run in order on the loop to which they were posted.
 func TestPostOrder(t *testing.T) {
 	eachMode(t, func(t *testing.T, cfg Config) {
 		cfg.inboxDepth = 16
@@ -49,12 +49,12 @@ func TestPostOrder(t *testing.T) {
 	})
 }
 
-// tick is a task that says when it ran.
+// A tick is a task that signals a channel when it runs.
 type tick struct{ ran chan struct{} }
 
 func (k *tick) Run(*Loop) { k.ran <- struct{}{} }
 
-// relay goes to core 1 and back before it says so.
+// A relay is a task that visits core 1 and returns before it signals completion.
 type relay struct {
 	back bool
 	ran  chan struct{}
@@ -73,7 +73,7 @@ func (r *relay) Run(l *Loop) {
 	}
 }
 
-// rearm moves one timer and disarms another.
+// rearm reschedules a timer and disarms another timer.
 type rearm struct {
 	a, b Timer
 	ran  chan struct{}

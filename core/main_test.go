@@ -11,16 +11,16 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience bounds waits that end at once unless something is broken.
-const patience = 30 * time.Second
+// testTimeout limits waits that end immediately unless the code is broken.
+const testTimeout = 30 * time.Second
 
-// clock returns a monotonic clock from the real one, or from the bubble's inside synctest.
+// clock returns a monotonic clock, which is the fake clock inside a synctest bubble.
 func clock() func() time.Duration {
 	start := time.Now()
 	return func() time.Duration { return time.Since(start) }
 }
 
-// mode is one way to run a group.
+// A mode is a scheduling configuration of a group.
 type mode struct {
 	name   string
 	change func(*Config)
@@ -76,7 +76,7 @@ func post(t testing.TB, l *Loop, f Func) {
 	}
 }
 
-// run is post that lends the loop the caller's goroutine.
+// run is like post, but uses RunOffCore.
 func run(t testing.TB, l *Loop, f Func) {
 	t.Helper()
 	if err := l.RunOffCore(f); err != nil {
@@ -96,8 +96,8 @@ func wait(t testing.TB, done <-chan struct{}, what string) {
 	t.Helper()
 	select {
 	case <-done:
-	case <-time.After(patience):
-		t.Fatalf("%s did not happen within %v", what, patience)
+	case <-time.After(testTimeout):
+		t.Fatalf("%s did not happen within %v", what, testTimeout)
 	}
 }
 
@@ -110,15 +110,15 @@ func idle(t testing.TB, l *Loop) {
 // until polls cond, yielding in between.
 func until(t testing.TB, cond func() bool, what string) {
 	t.Helper()
-	for end := time.Now().Add(patience); !cond(); {
+	for end := time.Now().Add(testTimeout); !cond(); {
 		if time.Now().After(end) {
-			t.Fatalf("%s: not within %v", what, patience)
+			t.Fatalf("%s: not within %v", what, testTimeout)
 		}
 		<-time.After(50 * time.Microsecond)
 	}
 }
 
-// mustPanic runs f and returns what it panicked with.
+// mustPanic runs f and returns its panic value.
 func mustPanic(t testing.TB, f func()) (v any) {
 	t.Helper()
 	defer func() {

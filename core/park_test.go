@@ -8,14 +8,14 @@ import (
 	"time"
 )
 
-// An agent that did something is visited again at once; WakeOffCore makes a pass at any time.
-func TestAgentsAndWake(t *testing.T) {
+// A poller that did work is polled again immediately, and WakeOffCore always causes a pass.
+func TestPollersAndWake(t *testing.T) {
 	eachMode(t, func(t *testing.T, cfg Config) {
 		g := newGroup(t, cfg)
 		l := g.Loop(ID(cfg.Cores - 1))
 		var todo atomic.Int64
 		collected := make(chan int, 100)
-		l.AddPoller(&passAgent{func(*Loop) int {
+		l.AddPoller(&funcPoller{func(*Loop) int {
 			if todo.Load() == 0 {
 				return 0
 			}
@@ -33,7 +33,7 @@ func TestAgentsAndWake(t *testing.T) {
 					if got != want {
 						t.Fatalf("collected %d, want %d", got, want)
 					}
-				case <-time.After(patience):
+				case <-time.After(testTimeout):
 					t.Fatal("the agent was not visited")
 				}
 			}
@@ -42,7 +42,7 @@ func TestAgentsAndWake(t *testing.T) {
 	})
 }
 
-// An idle group makes no passes, in an hour of time.
+// An idle group runs no passes during an hour of fake time.
 func TestIdleMakesNoPasses(t *testing.T) {
 	for _, m := range modes[:2] {
 		t.Run(m.name, func(t *testing.T) {
@@ -76,8 +76,9 @@ func TestIdleMakesNoPasses(t *testing.T) {
 	}
 }
 
-// A poster that finds the loop idle runs it on its own goroutine; other loops that get work run on theirs.
-func TestRunsOnPoster(t *testing.T) {
+// RunOffCore runs an idle loop on the caller's goroutine. Other loops still run on their own
+// goroutines.
+func TestRunOffCoreUsesCallerGoroutine(t *testing.T) {
 	g := startGroup(t, Config{Cores: 2, CheckOwner: true})
 	l := g.Loop(0)
 	idle(t, l)
@@ -96,13 +97,13 @@ func TestRunsOnPoster(t *testing.T) {
 		if id == me {
 			t.Error("the other loop ran on the poster, too")
 		}
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		t.Fatal("the other loop did not run")
 	}
 }
 
-// A poster that meets endless work leaves it to the loop's goroutine.
-func TestPosterRunsLittle(t *testing.T) {
+// RunOffCore transfers the loop to its own goroutine if the work does not end.
+func TestRunOffCoreLimitsItsPasses(t *testing.T) {
 	g := startGroup(t, Config{Cores: 1})
 	l := g.Loop(0)
 	idle(t, l)
@@ -122,8 +123,8 @@ func TestPosterRunsLittle(t *testing.T) {
 	idle(t, l)
 }
 
-// Posters that keep a loop busy do not keep its timers from firing.
-func TestPostersLeaveTimers(t *testing.T) {
+// Timers fire even while producers keep the loop busy.
+func TestProducersDoNotStarveTimers(t *testing.T) {
 	g := startGroup(t, Config{Cores: 1})
 	l := g.Loop(0)
 	fired := make(chan struct{})
@@ -143,14 +144,14 @@ func TestPostersLeaveTimers(t *testing.T) {
 	posters.Wait()
 }
 
-// What is posted while somebody lends the loop a goroutine runs on the loop's own.
+// A task that is posted during LendOffCore runs on the loop's own goroutine.
 func TestLentGoroutineTakesNoPosts(t *testing.T) {
 	g := newGroup(t, Config{Cores: 1, CheckOwner: true})
 	l := g.Loop(0)
 	var lender atomic.Uint64
 	ran := make(chan uint64, 1)
 	visited := false
-	l.AddPoller(&passAgent{func(l *Loop) int {
+	l.AddPoller(&funcPoller{func(l *Loop) int {
 		if visited || lender.Load() != goroutineID() {
 			return 0
 		}
@@ -173,7 +174,7 @@ func TestLentGoroutineTakesNoPosts(t *testing.T) {
 		if id == lender.Load() {
 			t.Error("the task ran on the goroutine that was lent")
 		}
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		t.Fatal("the task did not run")
 	}
 	do(t, l, func(*Loop) {

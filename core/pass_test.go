@@ -7,16 +7,16 @@ import (
 	"testing"
 )
 
-// letter is a numbered task from one core to another.
-type letter struct {
+// A message is a task with a sequence number that one core sends to another core.
+type message struct {
 	from ID
 	n    int
-	book *letters
-	hops int // answers still to come
+	book *messageChecker
+	hops int // remaining replies
 }
 
-// letters checks order per (from, to) and counts.
-type letters struct {
+// A messageChecker counts messages and checks their order for each pair of cores.
+type messageChecker struct {
 	t    *testing.T
 	next [][]int // [to][from], each row owned by its core
 	sent [][]int // [from][to], likewise
@@ -24,8 +24,8 @@ type letters struct {
 	done chan struct{}
 }
 
-func newLetters(t *testing.T, cores, total int) *letters {
-	b := &letters{t: t, next: make([][]int, cores), sent: make([][]int, cores), done: make(chan struct{})}
+func newMessageChecker(t *testing.T, cores, total int) *messageChecker {
+	b := &messageChecker{t: t, next: make([][]int, cores), sent: make([][]int, cores), done: make(chan struct{})}
 	for i := range cores {
 		b.next[i], b.sent[i] = make([]int, cores), make([]int, cores)
 	}
@@ -33,13 +33,13 @@ func newLetters(t *testing.T, cores, total int) *letters {
 	return b
 }
 
-func (b *letters) send(l *Loop, to ID, hops int) {
+func (b *messageChecker) send(l *Loop, to ID, hops int) {
 	n := b.sent[l.id][to]
 	b.sent[l.id][to]++
-	l.Send(to, &letter{from: l.id, n: n, book: b, hops: hops})
+	l.Send(to, &message{from: l.id, n: n, book: b, hops: hops})
 }
 
-func (m *letter) Run(l *Loop) {
+func (m *message) Run(l *Loop) {
 	b := m.book
 	if want := b.next[l.id][m.from]; m.n != want {
 		b.t.Errorf("core %d got %d from core %d, want %d", l.id, m.n, m.from, want)
@@ -53,15 +53,15 @@ func (m *letter) Run(l *Loop) {
 	}
 }
 
-// All cores send to all, themselves included, over rings far too small, and answer what they get: nothing is
-// lost or reordered and nothing deadlocks.
+// Every core sends to every core, including itself, through very small rings and replies to each
+// message. No message is lost or reordered, and the cores do not deadlock.
 func TestAllToAllThroughFullRings(t *testing.T) {
 	eachMode(t, func(t *testing.T, cfg Config) {
 		cfg.inboxDepth, cfg.ringDepth = 4, 2
 		cfg.CheckOwner = true
 		g := startGroup(t, cfg)
 		const posts, burst, hops = 20, 10, 3
-		book := newLetters(t, cfg.Cores, cfg.Cores*cfg.Cores*posts*burst*(hops+1))
+		book := newMessageChecker(t, cfg.Cores, cfg.Cores*cfg.Cores*posts*burst*(hops+1))
 		var wg sync.WaitGroup
 		for _, l := range g.Loops() {
 			wg.Add(1)
@@ -92,8 +92,8 @@ func TestAllToAllThroughFullRings(t *testing.T) {
 	})
 }
 
-// With the ring to a busy core full, a loop leaves its inbox alone, goes on draining its rings, parks instead
-// of spinning, and goes on when there is room.
+// While the ring to a busy core is full, a loop stops reading its inbox but keeps draining its
+// rings. It parks instead of spinning and resumes when the ring has space.
 func TestFullRingStopsInbox(t *testing.T) {
 	g := startGroup(t, Config{Cores: 3, ringDepth: 2, inboxDepth: 4})
 	sender, busy, third := g.Loop(0), g.Loop(1), g.Loop(2)
@@ -119,7 +119,7 @@ func TestFullRingStopsInbox(t *testing.T) {
 	if sender.TryPostOffCore(Func(func(*Loop) {})) {
 		t.Error("the inbox takes more than its depth")
 	}
-	// Rings go on.
+	// Inbound rings are still drained.
 	through := make(chan struct{})
 	post(t, third, func(l *Loop) {
 		l.Send(sender.id, Func(func(l *Loop) {
@@ -150,12 +150,13 @@ func TestFullRingStopsInbox(t *testing.T) {
 	}, "all ten in order")
 }
 
-// passAgent notes what it sees.
-type passAgent struct{ work func(l *Loop) int }
+// A funcPoller adapts a function to the Poller interface.
+type funcPoller struct{ work func(l *Loop) int }
 
-func (a *passAgent) Poll(l *Loop) int { return a.work(l) }
+func (a *funcPoller) Poll(l *Loop) int { return a.work(l) }
 
-// The order of a pass: inbox, rings, own tasks, timers, agents in order; a task for the own core runs in the same pass.
+// A pass processes the inbox, rings, self-sent tasks, timers and pollers in that order. A self-sent
+// task runs in the same pass.
 func TestPassOrder(t *testing.T) {
 	g := newGroup(t, Config{Cores: 2})
 	l := g.Loop(0)
@@ -166,8 +167,8 @@ func TestPassOrder(t *testing.T) {
 	var steps []step
 	note := func(name string) { steps = append(steps, step{name, l.passCount}) }
 	task := func(name string) Task { return Func(func(*Loop) { note(name) }) }
-	l.AddPoller(&passAgent{func(*Loop) int { note("agent a"); l.Send(0, task("from agent")); return 0 }})
-	l.AddPoller(&passAgent{func(*Loop) int { note("agent b"); return 0 }})
+	l.AddPoller(&funcPoller{func(*Loop) int { note("agent a"); l.Send(0, task("from agent")); return 0 }})
+	l.AddPoller(&funcPoller{func(*Loop) int { note("agent b"); return 0 }})
 	var tm Timer
 	l.Arm(&tm, 0, func(*Loop) { note("timer") })
 	post(t, l, func(l *Loop) { note("inbox"); l.Send(0, task("self")) })
@@ -182,7 +183,8 @@ func TestPassOrder(t *testing.T) {
 	}
 }
 
-// One pass takes a bounded number from each source, so that a flood on one does not starve the others.
+// A pass takes a limited number of tasks from each source, so that a flooded source cannot starve
+// the others.
 func TestPassIsBounded(t *testing.T) {
 	g := newGroup(t, Config{Cores: 2, inboxDepth: 1024, ringDepth: 1024})
 	l := g.Loop(0)

@@ -4,7 +4,7 @@ import (
 	"testing"
 )
 
-// Queue keeps order and its memory while it moves down.
+// The queue preserves order and reuses its memory when it compacts.
 func TestQueue(t *testing.T) {
 	var q taskQueue
 	pushed, popped := 0, 0

@@ -8,8 +8,8 @@ import (
 	"github.com/puzpuzpuz/xsync/v3"
 )
 
-// pipe is what the benchmark needs of a ring. push and drain are methods of concrete types below, so that the
-// interface costs both the same.
+// A pipe is an SPSC queue under benchmark. Both implementations pay the same cost for the interface
+// call.
 type pipe interface {
 	push(items []Task) int
 	drain(dst []Task) int

@@ -6,22 +6,22 @@ import (
 	"testing"
 )
 
-// entrant is a waiter as its users embed it.
-type entrant struct {
+// A testWaiter embeds a Waiter as a publish does.
+type testWaiter struct {
 	Waiter
-	onAdmit func(l *Loop, e *entrant)
+	onAdmit func(l *Loop, e *testWaiter)
 	number  int
 }
 
-func (e *entrant) OnAdmit(l *Loop) { e.onAdmit(l, e) }
+func (e *testWaiter) OnAdmit(l *Loop) { e.onAdmit(l, e) }
 
-func newEntrant(tenant uint64, bytes, number int, f func(l *Loop, e *entrant)) *entrant {
-	e := &entrant{Waiter: Waiter{Tenant: tenant, Bytes: bytes}, onAdmit: f, number: number}
+func newTestWaiter(tenant uint64, bytes, number int, f func(l *Loop, e *testWaiter)) *testWaiter {
+	e := &testWaiter{Waiter: Waiter{Tenant: tenant, Bytes: bytes}, onAdmit: f, number: number}
 	e.Handler = e
 	return e
 }
 
-// bareLoop is a loop that does not run, for tests of what a loop owns.
+// bareLoop returns a loop that is not running, for tests of loop-owned types.
 func bareLoop(t testing.TB) *Loop {
 	return newGroup(t, Config{Cores: 1}).Loop(0)
 }
@@ -35,13 +35,13 @@ func checkStats(t *testing.T, s *Slots, want SlotStats) {
 	}
 }
 
-// k slots freed are exactly k admissions, the oldest first.
+// Releasing k slots admits exactly the k oldest waiters.
 func TestReleaseAdmitsExactly(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(10)
 	var admitted []int
-	note := func(_ *Loop, e *entrant) { admitted = append(admitted, e.number) }
+	note := func(_ *Loop, e *testWaiter) { admitted = append(admitted, e.number) }
 	for i := range 30 {
-		if got := s.Acquire(l, &newEntrant(7, 100, i, note).Waiter); got != (i < 10) {
+		if got := s.Acquire(l, &newTestWaiter(7, 100, i, note).Waiter); got != (i < 10) {
 			t.Fatalf("arrival %d: slot %v", i, got)
 		}
 	}
@@ -66,7 +66,7 @@ func TestReleaseAdmitsExactly(t *testing.T) {
 		t.Fatalf("%d admitted, want 2", len(admitted))
 	}
 	checkStats(t, s, SlotStats{Size: 10, InUse: 2, Admitted: 20, FreedWhileWaiting: 20})
-	if !s.Acquire(l, &newEntrant(7, 1, 0, note).Waiter) {
+	if !s.Acquire(l, &newTestWaiter(7, 1, 0, note).Waiter) {
 		t.Error("no slot although eight are free")
 	}
 }
@@ -93,22 +93,23 @@ func TestTenantsShareByBytes(t *testing.T) {
 			sizeOf := func(tenant uint64) int { return 1 + rnd.IntN([2]int{c.a, c.b}[tenant-1]) }
 			counting := false
 			var arrive func(tenant uint64)
-			admit := func(l *Loop, e *entrant) {
+			admit := func(l *Loop, e *testWaiter) {
 				if counting {
 					bytes[e.Tenant-1] += e.Bytes
 					if d := bytes[0] - bytes[1]; max(d, -d) > quantumBytes+largest {
 						t.Fatalf("admitted %d and %d bytes: %d apart", bytes[0], bytes[1], d)
 					}
 				}
-				arrive(e.Tenant) // its publisher comes back at once: each tenant always waits
+				// re-queue immediately, so that each tenant always has a waiter
+				arrive(e.Tenant)
 			}
 			arrive = func(tenant uint64) {
-				if s.Acquire(l, &newEntrant(tenant, sizeOf(tenant), 0, admit).Waiter) {
+				if s.Acquire(l, &newTestWaiter(tenant, sizeOf(tenant), 0, admit).Waiter) {
 					t.Fatal("a slot although others wait")
 				}
 			}
 			for range 8 {
-				s.Acquire(l, &newEntrant(9, 1, 0, nil).Waiter)
+				s.Acquire(l, &newTestWaiter(9, 1, 0, nil).Waiter)
 			}
 			for range c.publishers[0] {
 				arrive(1)
@@ -130,16 +131,16 @@ func TestTenantsShareByBytes(t *testing.T) {
 	}
 }
 
-// A tenant that left and comes back starts level with the one that stayed, whatever that one had left of its
-// turn: the bound of TestTenantsShareByBytes holds from each return on.
-func TestReturningTenantStartsLevel(t *testing.T) {
+// When a tenant returns, both tenants start without a deficit, so the limit checked by
+// TestTenantsShareByBytes holds after every return.
+func TestReturningTenantStartsWithoutDeficit(t *testing.T) {
 	const largest = 60 << 10
 	rnd := rand.New(rand.NewPCG(6, 7))
 	l, s := bareLoop(t), NewSlots(1)
 	var bytes [2]int
-	var queued [2]map[*entrant]bool
+	var queued [2]map[*testWaiter]bool
 	var arrive func(tenant uint64)
-	admit := func(l *Loop, e *entrant) {
+	admit := func(l *Loop, e *testWaiter) {
 		delete(queued[e.Tenant], e)
 		bytes[e.Tenant] += e.Bytes
 		if d := bytes[0] - bytes[1]; len(queued[1]) > 0 && max(d, -d) > quantumBytes+largest {
@@ -148,12 +149,12 @@ func TestReturningTenantStartsLevel(t *testing.T) {
 		arrive(e.Tenant)
 	}
 	arrive = func(tenant uint64) {
-		e := newEntrant(tenant, largest/2+rnd.IntN(largest/2), 0, admit)
+		e := newTestWaiter(tenant, largest/2+rnd.IntN(largest/2), 0, admit)
 		s.Acquire(l, &e.Waiter)
 		queued[tenant][e] = true
 	}
-	queued[0], queued[1] = map[*entrant]bool{}, map[*entrant]bool{}
-	s.Acquire(l, &newEntrant(9, 1, 0, nil).Waiter)
+	queued[0], queued[1] = map[*testWaiter]bool{}, map[*testWaiter]bool{}
+	s.Acquire(l, &newTestWaiter(9, 1, 0, nil).Waiter)
 	arrive(0)
 	arrive(0)
 	for range 500 {
@@ -173,24 +174,26 @@ func TestReturningTenantStartsLevel(t *testing.T) {
 	}
 }
 
-// A newcomer of a tenant with waiters queues behind them; one of another tenant queues, too.
+// A new waiter never overtakes queued waiters, whether they belong to its own tenant or to another
+// tenant.
 func TestArrivalsDoNotOvertake(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(1)
 	var admitted []int
-	note := func(_ *Loop, e *entrant) { admitted = append(admitted, e.number) }
-	var second *entrant
-	first := newEntrant(1, 10, 1, func(l *Loop, e *entrant) {
+	note := func(_ *Loop, e *testWaiter) { admitted = append(admitted, e.number) }
+	var second *testWaiter
+	first := newTestWaiter(1, 10, 1, func(l *Loop, e *testWaiter) {
 		admitted = append(admitted, e.number)
-		// Inside the admission of the first, its slot is taken and second waits: nobody may pass.
-		if s.Acquire(l, &newEntrant(1, 10, 3, note).Waiter) || s.Acquire(l, &newEntrant(2, 10, 4, note).Waiter) {
+		// While the first waiter is being admitted, the slot is taken and the second waiter is
+		// queued, so new waiters must queue too.
+		if s.Acquire(l, &newTestWaiter(1, 10, 3, note).Waiter) || s.Acquire(l, &newTestWaiter(2, 10, 4, note).Waiter) {
 			t.Error("a newcomer overtook a waiter")
 		}
 		if !second.Queued() {
 			t.Error("second is not queued")
 		}
 	})
-	second = newEntrant(1, 10, 2, note)
-	s.Acquire(l, &newEntrant(1, 1, 0, nil).Waiter)
+	second = newTestWaiter(1, 10, 2, note)
+	s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
 	s.Acquire(l, &first.Waiter)
 	s.Acquire(l, &second.Waiter)
 	for range 4 {
@@ -207,21 +210,22 @@ func TestArrivalsDoNotOvertake(t *testing.T) {
 func TestCancelKeepsSlots(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(4)
 	admitted := 0
-	count := func(*Loop, *entrant) { admitted++ }
+	count := func(*Loop, *testWaiter) { admitted++ }
 	for range 4 {
-		s.Acquire(l, &newEntrant(1, 1, 0, nil).Waiter)
+		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
 	}
-	waiters := make([]*entrant, 6)
+	waiters := make([]*testWaiter, 6)
 	for i := range waiters {
-		waiters[i] = newEntrant(uint64(i%2), 10, i, count)
+		waiters[i] = newTestWaiter(uint64(i%2), 10, i, count)
 		s.Acquire(l, &waiters[i].Waiter)
 	}
 	if !s.Cancel(&waiters[0].Waiter) || !s.Cancel(&waiters[3].Waiter) || s.Cancel(&waiters[3].Waiter) {
 		t.Fatal("a queued waiter cancels once")
 	}
-	// An admitted waiter cancels the one that was to have the next slot: the slot goes on to the last.
-	waiters[1].onAdmit = func(*Loop, *entrant) { admitted++; s.Cancel(&waiters[2].Waiter); s.Cancel(&waiters[4].Waiter) }
-	waiters[2].onAdmit = func(*Loop, *entrant) { admitted++; s.Cancel(&waiters[1].Waiter); s.Cancel(&waiters[4].Waiter) }
+	// An admitted waiter cancels the waiter for which the next slot is reserved. The slot goes to
+	// the last waiter.
+	waiters[1].onAdmit = func(*Loop, *testWaiter) { admitted++; s.Cancel(&waiters[2].Waiter); s.Cancel(&waiters[4].Waiter) }
+	waiters[2].onAdmit = func(*Loop, *testWaiter) { admitted++; s.Cancel(&waiters[1].Waiter); s.Cancel(&waiters[4].Waiter) }
 	s.Release(l, 3)
 	if admitted != 2 {
 		t.Fatalf("%d admitted, want 2", admitted)
@@ -234,22 +238,22 @@ func TestCancelKeepsSlots(t *testing.T) {
 	checkStats(t, s, SlotStats{Size: 4, Admitted: 2, FreedWhileWaiting: 2})
 }
 
-// 100,000 waiters that finish as soon as they are admitted run in one loop, not in 100,000 frames.
+// 100,000 waiters that release their slot during OnAdmit are admitted iteratively, not recursively.
 func TestImmediateCompletionsDoNotRecurse(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(3)
 	const total = 100_000
 	for range 3 {
-		s.Acquire(l, &newEntrant(1, 1, 0, nil).Waiter)
+		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
 	}
 	admitted, deepest := 0, 0
 	pcs := make([]uintptr, 64)
-	finish := func(l *Loop, e *entrant) {
+	finish := func(l *Loop, e *testWaiter) {
 		admitted++
 		deepest = max(deepest, runtime.Callers(0, pcs))
 		s.Release(l, 1)
 	}
 	for i := range total {
-		s.Acquire(l, &newEntrant(uint64(i%10), i%1000, i, finish).Waiter)
+		s.Acquire(l, &newTestWaiter(uint64(i%10), i%1000, i, finish).Waiter)
 	}
 	s.Release(l, 1)
 	if admitted != total || deepest >= 40 {
@@ -258,18 +262,18 @@ func TestImmediateCompletionsDoNotRecurse(t *testing.T) {
 	checkStats(t, s, SlotStats{Size: 3, InUse: 2, Admitted: total, FreedWhileWaiting: total})
 }
 
-// A free slot that no waiter is about to get goes to a newcomer even while others are being admitted.
+// A free slot that is not reserved can be acquired while other waiters are being admitted.
 func TestFreeSlotWhileAdmitting(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(3)
 	for range 3 {
-		s.Acquire(l, &newEntrant(1, 1, 0, nil).Waiter)
+		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
 	}
 	admitted := 0
-	last := newEntrant(1, 1, 2, func(*Loop, *entrant) { admitted++ })
-	sameTenant := newEntrant(1, 1, 3, func(*Loop, *entrant) { admitted++ })
-	first := newEntrant(1, 1, 1, func(l *Loop, _ *entrant) {
+	last := newTestWaiter(1, 1, 2, func(*Loop, *testWaiter) { admitted++ })
+	sameTenant := newTestWaiter(1, 1, 3, func(*Loop, *testWaiter) { admitted++ })
+	first := newTestWaiter(1, 1, 1, func(l *Loop, _ *testWaiter) {
 		admitted++
-		if !s.Acquire(l, &newEntrant(2, 1, 4, nil).Waiter) {
+		if !s.Acquire(l, &newTestWaiter(2, 1, 4, nil).Waiter) {
 			t.Error("the third slot is free")
 		}
 		if s.Acquire(l, &sameTenant.Waiter) {
@@ -289,16 +293,16 @@ func TestFreeSlotWhileAdmitting(t *testing.T) {
 	checkStats(t, s, SlotStats{Size: 3, InUse: 3, Admitted: 3, FreedWhileWaiting: 3})
 }
 
-// Random arrivals, releases, cancellations and re-entrant calls keep the books balanced.
-func TestSlotsBooks(t *testing.T) {
+// The counters stay consistent under random arrivals, releases, cancellations and re-entrant calls.
+func TestSlotCountersStayConsistent(t *testing.T) {
 	for seed := range uint64(20) {
 		rnd := rand.New(rand.NewPCG(seed, 5))
 		l, s := bareLoop(t), NewSlots(1+rnd.IntN(6))
 		held, arrived, canceled, admissions, direct := 0, 0, 0, 0, 0
-		var queued []*entrant
+		var queued []*testWaiter
 		lastOf := map[uint64]int{}
 		var step func(depth int)
-		admit := func(_ *Loop, e *entrant) {
+		admit := func(_ *Loop, e *testWaiter) {
 			admissions++
 			held++
 			if e.number < lastOf[e.Tenant] {
@@ -311,7 +315,7 @@ func TestSlotsBooks(t *testing.T) {
 			switch rnd.IntN(4) {
 			case 0, 1:
 				arrived++
-				e := newEntrant(uint64(rnd.IntN(4)), rnd.IntN(100<<10), arrived, admit)
+				e := newTestWaiter(uint64(rnd.IntN(4)), rnd.IntN(100<<10), arrived, admit)
 				if s.Acquire(l, &e.Waiter) {
 					direct++
 					held++
@@ -357,14 +361,14 @@ func TestSlotsBooks(t *testing.T) {
 	}
 }
 
-// TryAcquire takes what Acquire would take at once, and leaves no trace otherwise.
+// TryAcquire succeeds exactly when Acquire would not queue, and has no effect otherwise.
 func TestTryAcquire(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(2)
 	if !s.TryAcquire(l, 1) || !s.TryAcquire(l, 2) || s.TryAcquire(l, 1) {
 		t.Fatal("there are two slots")
 	}
 	admitted := false
-	w := newEntrant(1, 1, 0, func(l *Loop, _ *entrant) {
+	w := newTestWaiter(1, 1, 0, func(l *Loop, _ *testWaiter) {
 		admitted = true
 		if s.TryAcquire(l, 2) {
 			t.Error("a slot that the waiter got")
@@ -379,28 +383,29 @@ func TestTryAcquire(t *testing.T) {
 	checkStats(t, s, SlotStats{Size: 2, Admitted: 1, FreedWhileWaiting: 1})
 }
 
-// Every freed slot counts, whoever gets it: the watchdog sees that a queue moves.
+// Freed counts every released slot, which shows the watchdog that the queue makes progress.
 func TestFreed(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(2)
-	w := newEntrant(1, 1, 0, func(l *Loop, _ *entrant) { s.Release(l, 1) })
+	w := newTestWaiter(1, 1, 0, func(l *Loop, _ *testWaiter) { s.Release(l, 1) })
 	s.TryAcquire(l, 1)
 	s.TryAcquire(l, 1)
 	s.Acquire(l, &w.Waiter)
-	for i, want := range []uint64{2, 3} { // the first one lets the waiter in, which frees its slot at once
+	// the first release admits the waiter, which releases its slot immediately
+	for i, want := range []uint64{2, 3} {
 		if s.Release(l, 1); s.Stats().Freed != want {
 			t.Errorf("after %d: %d freed, want %d", i+1, s.Stats().Freed, want)
 		}
 	}
 }
 
-func TestSlotsBugs(t *testing.T) {
+func TestSlotsPanicOnMisuse(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(1)
 	mustPanic(t, func() { NewSlots(0) })
 	mustPanic(t, func() { s.Release(l, 1) })
 	s.Acquire(l, &Waiter{})
-	mustPanic(t, func() { s.Acquire(l, &Waiter{}) }) // must wait, but nobody is to be told
+	mustPanic(t, func() { s.Acquire(l, &Waiter{}) }) // must queue, but has no handler
 	mustPanic(t, func() { s.Release(l, -1) })
-	e := newEntrant(1, 1, 1, nil)
+	e := newTestWaiter(1, 1, 1, nil)
 	s.Acquire(l, &e.Waiter)
 	mustPanic(t, func() { s.Acquire(l, &e.Waiter) })
 }
@@ -410,10 +415,10 @@ func TestSlotsAllocs(t *testing.T) {
 		t.Skip("allocations are counted without the race detector")
 	}
 	l, s := bareLoop(t), NewSlots(2)
-	ignore := func(*Loop, *entrant) {}
-	var es [4]*entrant
+	ignore := func(*Loop, *testWaiter) {}
+	var es [4]*testWaiter
 	for i := range es {
-		es[i] = newEntrant(uint64(i), 10, i, ignore)
+		es[i] = newTestWaiter(uint64(i), 10, i, ignore)
 	}
 	if n := testing.AllocsPerRun(1000, func() {
 		for _, e := range es {

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// What the watchdog sees: a task that does not end, and nothing of the kind in an idle or a working loop.
+// A task that never returns counts as a stall. An idle loop and a working loop do not.
 func TestStalledSince(t *testing.T) {
 	g := startGroup(t, Config{Cores: 1})
 	l := g.Loop(0)
@@ -34,7 +34,7 @@ func TestStalledSince(t *testing.T) {
 	if l.StatsOffCore().StalledSince(third) {
 		t.Error("still stalled")
 	}
-	// Work that waits while none runs, although passes are made.
+	// Queued tasks that never run count as a stall, even though passes continue.
 	waiting := LoopStats{Passes: 5, Tasks: 7, Inbox: 1}
 	later := waiting
 	later.Passes = 9
@@ -43,7 +43,7 @@ func TestStalledSince(t *testing.T) {
 	}
 }
 
-// A pass that takes long counts as work while it lasts, and is no stall as long as its tasks end.
+// A long pass counts as busy time, and it is not a stall as long as its tasks complete.
 func TestLongPassIsWorkAndNoStall(t *testing.T) {
 	var clock atomic.Int64
 	g, err := NewGroup(Config{Cores: 1, Now: func() time.Duration { return time.Duration(clock.Load()) }})

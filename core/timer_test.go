@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// The heap against a sorted list, over random arming, moving and disarming.
+// The heap matches a sorted list under random arming, rescheduling and disarming.
 func TestTimerHeap(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(1, 2))
 	var h timerHeap
@@ -59,7 +59,7 @@ func TestTimerHeap(t *testing.T) {
 	}
 }
 
-// Timers fire at their deadline in time that only the test moves, in every mode, whoever armed them.
+// Timers fire exactly at their deadlines on a fake clock, in every mode.
 func TestTimersFireOnTime(t *testing.T) {
 	for _, m := range modes {
 		t.Run(m.name, func(t *testing.T) {
@@ -106,7 +106,7 @@ func TestTimersFireOnTime(t *testing.T) {
 	}
 }
 
-// A deadline earlier than the one the loop sleeps for moves the alarm, also when a poster's goroutine ran the pass.
+// An earlier deadline resets the wake-up timer, even if the pass ran on a producer's goroutine.
 func TestEarlierDeadline(t *testing.T) {
 	for _, m := range modes[:2] {
 		t.Run(m.name, func(t *testing.T) {
@@ -134,7 +134,7 @@ func TestEarlierDeadline(t *testing.T) {
 	}
 }
 
-// The clock is the given one alone: a timer is due when that clock says so, whatever real time does.
+// Timers follow the injected clock and ignore real time.
 func TestTimerByInjectedClock(t *testing.T) {
 	var now atomic.Int64
 	g := startGroup(t, Config{Cores: 1, Now: func() time.Duration { return time.Duration(now.Load()) }})
@@ -142,7 +142,7 @@ func TestTimerByInjectedClock(t *testing.T) {
 	fired := make(chan time.Duration, 1)
 	var tm Timer
 	do(t, l, func(l *Loop) { l.Arm(&tm, time.Millisecond, func(l *Loop) { fired <- l.Now() }) })
-	// In real time the alarm goes off several times meanwhile.
+	// The wake-up timer expires several times in real time during this wait.
 	passes := l.StatsOffCore().Passes
 	until(t, func() bool { return l.StatsOffCore().Passes >= passes+3 }, "passes after alarms")
 	if len(fired) != 0 {
@@ -155,12 +155,13 @@ func TestTimerByInjectedClock(t *testing.T) {
 		if at != time.Millisecond {
 			t.Errorf("fired at %v", at)
 		}
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		t.Fatal("did not fire")
 	}
 }
 
-// What a pass arms fires in a later pass, so a timer that arms itself with 0 lets other work in between.
+// A timer never fires in the pass that armed it, so a periodic timer with zero delay cannot starve
+// other work.
 func TestTimerNeverInItsOwnPass(t *testing.T) {
 	g := startGroup(t, Config{Cores: 1})
 	l := g.Loop(0)

@@ -2,17 +2,19 @@ package fanout
 
 import "felix/wal/record"
 
-// This file is for subscriptions without a topic. Whoever owns them chooses who gets a frame, such as the watches of a
-// cache. The offsets of their records have holes, so Stats counts what was taken and not what was passed over.
+// This file implements subscriptions without a topic, such as cache watches. Their owner decides
+// which subscriptions receive each frame. The offsets that a subscription sees therefore have gaps,
+// which Stats does not count as drops.
 
-// Open makes s ready for Deliver. It stands at offset next.
+// Open prepares s for Deliver and sets its position to the offset next.
 func (c *Local) Open(s *Subscription, next record.Offset) {
 	s.open(next)
 	s.state.Store(uint32(Live))
 }
 
-// Deliver queues f for each of subs, which are open. The caller keeps its reference. A subscription without room ends
-// as Lagged behind what is queued, and stands at f. Wake lets the writers know.
+// Deliver queues f for each of the open subscriptions in subs. The caller keeps its own reference
+// to f. A subscription whose queue is full ends as Lagged after its queued frames, with its
+// position at f. Call Wake afterwards to wake the writers.
 func (c *Local) Deliver(f *Frame, subs []*Subscription) {
 	f.Retain(int32(len(subs)))
 	unused, size := int32(0), f.Size()
@@ -38,17 +40,18 @@ func (c *Local) Deliver(f *Frame, subs []*Subscription) {
 	}
 }
 
-// Wake wakes the writers of what was delivered.
+// Wake wakes the writers of the subscriptions that Deliver or End has changed.
 func (c *Local) Wake() { c.burst.wake() }
 
-// End ends s behind what is queued. What has ended stays so.
+// End ends s after its queued frames. If s has already ended, it keeps its original reason.
 func (c *Local) End(s *Subscription, reason EndReason) {
 	s.state.Store(uint32(Ended))
 	s.ended.CompareAndSwap(uint32(NotEnded), uint32(reason))
 	c.burst.add(s)
 }
 
-// Leave ends s at once: what is queued is gone. Its writer calls for it when it leaves.
+// Unsubscribe ends s immediately and discards its queued frames. It is called after the writer has
+// stopped.
 func (c *Local) Leave(s *Subscription) {
 	c.End(s, Unsubscribed)
 	s.discard()

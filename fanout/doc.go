@@ -1,91 +1,109 @@
-// Package fanout keeps the records of a shard in memory and hands them to its subscribers: encoded once, kept once, shared by all.
+// Package fanout keeps a shard's recent records in memory and delivers them to subscribers. Each
+// record is encoded once and stored once, and all subscribers share that memory.
 //
-// It owns the frames (Frame, Slabs, Packer), the replay ring of a shard (Ring), its subscriptions (Topic, Subscription) and the rules for
-// a full queue (Policy). It knows a shard only through Log, Archive and Gate: offsets, watermarks, streams and disks are replicate's, the
-// socket side is netio's.
+// The package provides encoded frames and their memory ([Frame], [SlabPool], [Packer]), a shard's
+// replay buffer ([Ring]), its subscriptions ([Topic], [Subscription]), and the policies for slow
+// subscribers ([Policy]). It accesses a shard only through the interfaces [Log], [Archive] and [Gate].
+// It does not write to sockets or disks.
 //
 // # Threading
 //
-// Ring, Topic and Local belong to one core's loop. Slabs, Frame and the queue of a Subscription are shared: a frame may be released on any
-// goroutine, and each subscription has one writer goroutine that calls Take, WantsFeed, Wait, End and Err. The loop never waits
-// for a writer, nor for an Archive: its answer comes back as a call on the loop. Stats may be called from anywhere.
+// A Ring, a Topic and a [Local] belong to one core's loop. A SlabPool is safe for concurrent use, and
+// any goroutine may release a Frame. Each subscription has one writer goroutine, which sends its
+// frames to the client and is the only caller of Take, NeedsRefill, Wait, End and Err. Any goroutine
+// may call Stats. The loop never blocks on a writer or on an Archive.
 //
-// # A record's way
+// # Frames
 //
-// Ring.Append copies a batch behind the 24 bytes reserved for the head of an event frame. What is appended in one pass of the loop goes
-// into the same frame, up to Limits.FrameRecords and FrameBytes; Seal fills the head in, and the frame is what replay, delivery and
-// the socket use from then on: nothing is encoded again.
+// Ring.Append copies a batch into a slab, after 24 bytes that are reserved for the frame header.
+// Batches that are appended in the same pass of the loop share a frame, up to Limits.FrameRecords
+// and Limits.FrameBytes. Ring.Seal then writes the header. Replay, live delivery and the socket all
+// use these bytes without encoding them again.
 //
-// A publisher's name, where there is one, stands once at the end of the slab for all frames in a row that are its own. A new frame
-// begins where the publisher changes. Batches without a name pay nothing for it. Records with attributes are in frames of their own, too:
-// their flag tells the writers who may send them as they are.
+//	slab         | header r r r | header r | header r r r r r |  free  | publisher names |
+//	frame table  |    Frame     |  Frame   |      Frame       |
 //
-//	slab    | head r r r | head r | head r r r r r |  free   |    frames lie side by side, so a reader that is
-//	table   |  Frame     |  Frame |     Frame      |         |    behind gets many of them in one write (Coalesce)
+// Frames are contiguous, so a lagging subscriber receives many frames in one write (see [Coalesce]).
 //
-// A subscription is a cursor, next: the offset to be offered to it.
+// A frame has a single publisher. The publisher's name is stored at the end of the slab, once for
+// each run of frames. Records with attributes are kept in separate frames, whose header flag lets a
+// writer decide whether its client can receive the frame unchanged.
 //
-//	            Subscribe         Start              next == high watermark
-//	(nothing) ------------> Joining ------> CatchingUp ----------------------> Live <---+
-//	                                          ^    frames read from the Log     |        | frame offered
-//	                                          |                                 |        | and queued
-//	                                          +--- Blocked <--------------------+--------+
-//	                                               queue full: CatchUp, Block
+// # Subscription states
 //
-// Joining and falling behind are the same thing: the loop reads frames from the Log into the queue as far as there is room, and when
-// next reaches the high watermark the subscription is live in the same pass. Nothing lies between, so there is no gap and
-// no duplicate to look for. Only the first frame after a start in its middle is made anew.
+// A subscription is a cursor: next is the first offset that has not been offered to it.
 //
-// What the ring of a Log with an Archive has let go of is read from there, one read per subscription at a time, until next is in the
-// ring; then as above. A subscription that is gone or live when the answer comes releases it. One whose log cannot be read
-// ends as Failed after what is queued. One with EndOnDrop ends as Lagged where it would lose its first record: its reader
-// is told, and can subscribe again where it stood.
+//	Subscribe           Start              next reaches the high watermark
+//	--------> Joining ---------> CatchingUp -------------------------------> Live
+//	                                 ^                                       |  ^
+//	                                 +------ queue full, policy CatchUp -----+  |
+//	                              Blocked <- queue full, policy Block -------+  |
+//	                                 +--- next reaches the high watermark ------+
 //
-// A subscription can do without a topic and a log: its owner then chooses the frames (direct.go), as the watches of caches
-// do. It ends as Lagged where there is no room.
+// A new subscription and a lagging subscription catch up in the same way. The loop reads frames from
+// the Log into the queue while the queue has space. When next reaches the high watermark, the
+// subscription becomes live in the same pass, so the transition cannot lose or duplicate a record.
+// Only a frame that a subscription enters in the middle is encoded again.
+//
+// Records that the ring has evicted are read from the Archive, with one read in flight per
+// subscription. If a read fails, the subscription ends as Failed after its queued frames. A
+// subscription with EndOnDrop ends as Lagged instead of losing a record, and its client can resume
+// at that offset.
+//
+// Cache watches use subscriptions without a topic or a log. Their owner selects the frames (see
+// direct.go), and they end as Lagged when their queue is full.
 //
 // # Invariants
 //
-//  1. A sealed frame never changes. A slab is reused only when its last reference is gone: the ring's, or that of a held frame.
-//  2. Per subscription, in records: next - from = taken + dropped + discarded + queued. A drop is always an offset jump and a count.
-//  3. Live subscriptions have next == the end of the last frame offered, or a later offset that they reached by reading the Log.
-//  4. One push into a parked writer's queue is followed by exactly one wake-up (wake.go); a stop for want of room by exactly one
-//     WantsFeed (Subscription.stop). Neither can be lost.
-//  5. Ring: start <= offered <= sealed <= tail, and what a subscription with the policy Block has not read is not dropped before
-//     its time is up.
-//  6. Slabs.Held counts every slab in use once, whoever holds it.
+//  1. A sealed frame is immutable. A slab is reused only after the ring and all holders of its frames
+//     have released it.
+//  2. For each subscription, counted in records: next - from = taken + dropped + discarded + queued.
+//     Every drop is counted and is visible to the client as a gap in the offsets.
+//  3. For a live subscription, next is the end of the last offered frame, or a later offset that the
+//     subscription reached by reading the Log.
+//  4. A push into the queue of a parked writer causes exactly one wake-up (wake.go). Each pause for
+//     lack of queue space causes NeedsRefill to return true exactly once.
+//  5. In a Ring, start <= offered <= sealed <= tail. The ring does not evict records that a
+//     subscription with the policy Block has not read until Limits.MaxBlock has passed.
+//  6. SlabPool.Held counts each slab in use once, regardless of how many references it has.
 //
 // # Limits
 //
-// Limits and the fields of Subscription say what happens at each bound. A queue is bounded in frames and bytes; at the bound Policy decides.
-// A ring is bounded in records and bytes, all rings together by Limits.BudgetBytes. Unused slabs are pooled up to SlabsConfig.PoolBytes.
-// Frames from an Archive are the subscription's own, so 1 MiB of its queue and 256 KiB a read is what they may take.
+// [Limits] and the fields of Subscription describe each limit and its effect. A queue is limited in
+// frames and in bytes, and its Policy applies when it is full. A ring is limited in records and in
+// bytes, and all rings together are limited by Limits.BudgetBytes. Frames from an Archive are not
+// shared, so they are limited to 256 KiB per read and 1 MiB per queue.
 //
 // # Decisions
 //
-// Slabs grow 1, 4, 16, 64, 256 KiB per ring, so that a quiet stream costs 1 KiB and a busy one a pool operation per 256 KiB; batches
-// that need more get 1 MiB. The table of frames is part of the slab (40 bytes per 256), so that a frame costs no allocation; with
-// frames of 64 KiB most of it is never touched. A slab is dropped as a whole; a ring's start moves by frames.
+// A ring's slabs grow through 1, 4, 16, 64 and 256 KiB. An idle stream therefore uses 1 KiB, and a
+// busy stream needs one pool operation per 256 KiB. Larger batches get a 1 MiB slab. The frame table
+// is part of the slab (40 bytes per 256 bytes of data), so creating a frame does not allocate.
 //
-// A ring holds 16 MiB by default. With 64 MiB records went into memory that was never touched before for as long as it took
-// to fill 3 GiB, at half the rate: 48 shards, 4 KiB x 64 without acks, 156 -> 200 k records/s (busy 2-vCPU EPYC, 2026-12-17).
+// A ring holds 16 MiB by default. With 64 MiB, the broker ran at half speed until it had touched
+// 3 GiB of fresh memory. The smaller ring raised throughput from 156,000 to 200,000 records/s (48
+// shards, batches of 64 x 4 KiB without acks, loaded 2-vCPU EPYC, 2026-12-17).
 //
-// Queues have a single pusher and lock-free takers: the loop may take the oldest frame from under the writer (DropOld). They start with
-// 16 slots; an idle subscription takes 1 KiB.
+// A queue has one producer and lock-free consumers, because the loop removes the oldest frame
+// concurrently with the writer under the policy DropOld. A queue starts with 16 slots, and an idle
+// subscription uses 1 KiB.
 //
-// A subscription that Block held appends back for in vain is live again without what it missed, as drop_new would have left it, and
-// does not go on reading history: it would be behind for as long as publishers are faster, and would never pace them again. One
-// that is still reading history at that time keeps reading.
+// If a subscription with the policy Block is still lagging after MaxBlock, it skips the records that
+// it missed and becomes live. Otherwise it would lag for as long as publishers are faster, and it
+// would never apply backpressure again. A subscription that is still reading its initial history
+// continues to read.
 //
-// A subscription with Block holds appends back at 2 MiB of its queue. With 32 MiB publishers took the time of its reader: 48 shards,
-// 4 KiB x 64 without acks, one subscriber: 35 -> 60 k records/s out, half of them there after 430 ms in place of 1.4 s (busy 2-vCPU
-// EPYC, medians of three in turn, 2026-12-17).
+// The queue of a subscription with the policy Block holds 2 MiB. With 32 MiB, publishers used the CPU
+// time that the subscriber needed. The smaller queue raised delivery from 35,000 to 60,000 records/s
+// and cut the median latency from 1.4 s to 430 ms (same load, one subscriber, 2026-12-17).
 //
-// The loop wakes at most 8 writers; they wake the others: with 500 of them an append takes 132 in place of 300 us (BenchmarkDeliver).
+// The loop wakes at most 8 writers, and these writers wake the others. With 500 subscribers, an
+// append takes 132 us instead of 300 us (BenchmarkDeliver).
 //
-// References are counted per slab, not per frame: one atomic operation for a frame offered to any number of subscriptions, and one
-// to release a run of frames (ReleaseAll). The price is that one held frame keeps its whole slab.
+// References are counted per slab instead of per frame. Offering a frame to any number of
+// subscriptions takes one atomic operation, and so does releasing a run of frames. The disadvantage
+// is that a single held frame keeps its entire slab alive.
 //
-// Start reading at slab.go (memory), ring.go (what is kept), topic.go (who gets it), then subscription.go, queue.go and wake.go (how it
-// crosses to the writer).
+// Start reading at slab.go, ring.go and topic.go. Then read subscription.go, queue.go and wake.go,
+// which pass frames to the writer.
 package fanout

@@ -9,27 +9,33 @@ import (
 	"felix/core"
 )
 
-// Limits bounds the rings and topics of a core. Zero fields have the defaults named.
+// Limits holds the limits of a core's rings and topics. A zero field selects the default.
 type Limits struct {
-	// FrameRecords and FrameBytes bound what is merged into one frame in a pass of the loop: 64 records and 64 KiB, at
-	// most 65,536 and 1 MiB. A batch that is larger by itself is a frame of its own.
+	// FrameRecords and FrameBytes limit how many batches of one pass are merged into a frame. The
+	// defaults are 64 records and 64 KiB, and the maximums are 65,536 records and 1 MiB. A larger
+	// batch gets its own frame.
 	FrameRecords, FrameBytes int
-	// RingRecords and RingBytes bound what a shard keeps: 65,536 records and 16 MiB of slabs. At the bound the oldest go;
-	// a single batch beyond it stays until the next one.
+	// RingRecords and RingBytes limit the records that a shard keeps in memory. The defaults are
+	// 65,536 records and 16 MiB of slabs. The oldest records are evicted at the limit, but the
+	// newest batch is always kept.
 	RingRecords int
 	RingBytes   int64
-	// LeastRecords is what a shard keeps while the budget is short and RingRecords would allow less: 1,024.
+	// MinRecords is the number of records that a shard keeps while memory is over budget. The
+	// default is 1,024.
 	LeastRecords int
-	// BudgetBytes bounds Slabs.Budgeted over all cores, as far as rings can: beyond it the oldest slabs go, down to LeastRecords
-	// per shard, and below that while the rings alone exceed it. 512 MiB.
+	// BudgetBytes limits SlabPool.Budgeted across all cores. Above it, the oldest slabs are evicted
+	// until each shard has MinRecords left, and even further if the rings alone exceed the budget.
+	// The default is 512 MiB.
 	BudgetBytes int64
-	// Subscriptions bounds those of one shard: 65,536. Beyond it Subscribe fails with ErrTooMany.
+	// Subscriptions is the largest number of subscriptions on one shard. Beyond it, Subscribe fails
+	// with ErrTooManySubscriptions. The default is 65,536.
 	Subscriptions int
-	// MaxBlock bounds how long one stall of a subscription with the policy Block holds back appends: 5 s.
+	// MaxBlock is the longest time for which a lagging subscription with the policy Block may block
+	// appends. The default is 5 s.
 	MaxBlock time.Duration
 }
 
-// WithDefaults returns l with its zero fields filled in.
+// WithDefaults returns l with each zero field set to its default.
 func (l Limits) WithDefaults() Limits {
 	l.FrameRecords = cmp.Or(l.FrameRecords, 64)
 	l.FrameBytes = cmp.Or(l.FrameBytes, 64<<10)
@@ -44,18 +50,18 @@ func (l Limits) WithDefaults() Limits {
 
 // Counters are written by one core's loop and may be read from any goroutine.
 type Counters struct {
-	FramesSealed    atomic.Uint64 // frames made from appended batches
-	Encodes         atomic.Uint64 // frames encoded: FramesSealed, and those made for a start in the middle of a frame
-	FramesDelivered atomic.Uint64 // queued, once per subscription
-	EventsDelivered atomic.Uint64 // records of these
-	FramesDropped   atomic.Uint64 // skipped, or dropped from a queue
-	EventsDropped   atomic.Uint64 // records of these, and those overtaken by the ring
-	Stalls          atomic.Uint64 // times a subscription began to hold back appends
-	StallsExpired   atomic.Uint64 // times it did so for MaxBlock
-	Lagged          atomic.Uint64 // subscriptions that ended in place of a drop (Subscription.EndOnDrop)
+	FramesSealed    atomic.Uint64 // frames built from appended batches
+	Encodes         atomic.Uint64 // sealed frames, partial frames and frames read from disk
+	FramesDelivered atomic.Uint64 // frames queued, counted once per subscription
+	EventsDelivered atomic.Uint64 // records in the delivered frames
+	FramesDropped   atomic.Uint64 // frames skipped or removed from a full queue
+	EventsDropped   atomic.Uint64 // records dropped, or evicted before they were read
+	Stalls          atomic.Uint64 // times that a subscription started to block appends
+	StallsExpired   atomic.Uint64 // times that such blocking lasted for MaxBlock
+	Lagged          atomic.Uint64 // subscriptions ended by EndOnDrop
 }
 
-// Metrics calls emit for each counter, with the name that users see.
+// Metrics calls emit with the exported name and the value of each metric.
 func (c *Counters) Metrics(emit func(name string, value float64)) {
 	emit("felix_event_frames_sealed_total", float64(c.FramesSealed.Load()))
 	emit("felix_event_encodes_total", float64(c.Encodes.Load()))
@@ -67,8 +73,8 @@ func (c *Counters) Metrics(emit func(name string, value float64)) {
 	emit("felix_sub_lagged_total", float64(c.Lagged.Load()))
 }
 
-// A Local is what the rings and topics of one core share: limits, counters and the order in which slabs go when memory is short. It is
-// owned by the core's loop.
+// A Local holds the state that the rings and topics of one core share: limits, counters and the
+// eviction order of slabs. It belongs to the core's loop.
 type Local struct {
 	Counters Counters
 
@@ -76,20 +82,24 @@ type Local struct {
 	slabs  *Slabs
 	limits Limits
 
-	// Every slab in a ring of this core is in one of the lists, oldest first. spared holds those whose ring had nothing to
-	// spare when their turn came. They go, before the younger ones of their ring, when one of these has its turn.
+	// Each slab in this core's rings is in one of these two lists, oldest first. A slab moves from
+	// candidates to skipped if its ring could not shrink when the slab was due for eviction. It is
+	// evicted when a younger slab of the same ring becomes due.
 	aged, spared ageList
 
-	// oldest is when the first slab of aged was begun, in microseconds since 1970; noSlab when there is none. Other cores read it.
+	// oldest is the creation time of the first candidate in Unix microseconds, or noSlab. Other
+	// cores read it.
 	oldest atomic.Int64
 
-	scratch []*Frame // what a Topic reads from a log at a time
+	scratch []*Frame // buffer for the frames that a Topic reads from its log
 	burst   burst
 }
 
+// noSlab is the value of Local.oldest when a core has no slab to evict.
 const noSlab = math.MaxInt64
 
-// NewLocal makes the Local of one core. slabs is shared by all cores. Whoever gives limits has checked them.
+// NewLocal returns the Local for a loop. All cores share the same slab pool. The caller must have
+// validated limits.
 func NewLocal(loop *core.Loop, slabs *Slabs, limits Limits) *Local {
 	c := &Local{loop: loop, slabs: slabs, limits: limits.WithDefaults()}
 	c.oldest.Store(noSlab)
@@ -97,17 +107,18 @@ func NewLocal(loop *core.Loop, slabs *Slabs, limits Limits) *Local {
 	return c
 }
 
-// Slabs returns where the slabs come from.
+// SlabPool returns the pool that allocates this core's slabs.
 func (c *Local) Slabs() *Slabs { return c.slabs }
 
-// Limits returns the limits, defaults filled in.
+// Limits returns the limits with defaults applied.
 func (c *Local) Limits() Limits { return c.limits }
 
-// OverBudget reports whether Trim has something to do.
+// OverBudget reports whether memory use exceeds Limits.BudgetBytes.
 func (c *Local) OverBudget() bool { return c.slabs.Budgeted() > c.limits.BudgetBytes }
 
-// Trim releases the oldest slabs of this core's rings while the budget is exceeded. When another core has an older one, that core is
-// woken to do it instead; up to a sixteenth above the budget this one then keeps its own.
+// Trim evicts this core's oldest slabs while memory use exceeds the budget. If another core has an
+// older slab and the excess is at most a sixteenth of the budget, Trim wakes that core to evict
+// instead.
 func (c *Local) Trim() {
 	budget := c.limits.BudgetBytes
 	for {
@@ -123,7 +134,8 @@ func (c *Local) Trim() {
 			break
 		}
 	}
-	// The least a shard keeps gives way only where that brings memory back: when rings alone exceed the budget.
+	// Go below MinRecords only if the rings alone exceed the budget, because only then does
+	// eviction help.
 	for c.slabs.rings.Load() > budget {
 		if !c.evictAny() {
 			return
@@ -131,10 +143,11 @@ func (c *Local) Trim() {
 	}
 }
 
-// evictSpare drops the oldest slab of which the ring keeps LeastRecords without it.
+// evictAboveMinimum evicts the oldest slab whose ring keeps MinRecords without it. It reports
+// whether it found such a slab.
 func (c *Local) evictSpare() bool {
 	for s := c.aged.first; s != nil; s = c.aged.first {
-		// The oldest slab of the ring goes first; it may be in spared.
+		// A ring always evicts its oldest slab, which may be in the skipped list.
 		if s.ring.canSpare() {
 			s.ring.dropOldest()
 			return true
@@ -144,7 +157,8 @@ func (c *Local) evictSpare() bool {
 	return false
 }
 
-// evictAny drops the oldest slab that has been offered whole.
+// evictAny evicts the oldest slab whose frames have all been offered. It reports whether it found
+// such a slab.
 func (c *Local) evictAny() bool {
 	for _, list := range []*ageList{&c.spared, &c.aged} {
 		for s := list.first; s != nil; s = s.next {
@@ -163,6 +177,7 @@ func (c *Local) moveToSpared(s *slab) {
 	c.noteOldest()
 }
 
+// publishOldest updates c.oldest after the candidates have changed.
 func (c *Local) noteOldest() {
 	at := int64(noSlab)
 	if s := c.aged.first; s != nil {
@@ -173,7 +188,7 @@ func (c *Local) noteOldest() {
 	}
 }
 
-// An ageList is a doubly linked list of slabs through their prev and next.
+// A slabList is an intrusive doubly linked list of slabs.
 type ageList struct{ first, last *slab }
 
 func (a *ageList) pushBack(s *slab) {

@@ -2,26 +2,31 @@ package fanout
 
 import "sync/atomic"
 
-// initialQueue is the number of slots a queue starts with: 128 bytes for a subscriber that never falls behind a wake-up.
+// initialQueueSlots is the initial size of a queue. A subscriber that keeps up needs only these 128
+// bytes.
 const initialQueue = 16
 
-// A queue holds the frames of one subscription between the loop and its writer. The loop alone pushes. Frames are
-// taken by whoever moves head over them: the writer, or the loop when it drops the oldest or ends the subscription.
+// A queue passes the frames of one subscription from the loop to the writer. Only the loop pushes.
+// The writer pops frames, and so does the loop when it drops the oldest frame or ends the
+// subscription.
 //
 //	          head               tail
-//	slots   .  |  f  f  f  f  f  |  .  .     slot of index i is i mod the number of slots
+//	slots   .  |  f  f  f  f  f  |  .  .     index i is stored in slot i mod len(slots)
 //
-// Invariants: head <= tail <= head+capacity; slots[head, tail) hold frames of which the queue owns one reference each; a
-// slot is written only while its index is outside [head, tail). A taker reads slot h and then moves head from h to h+1 in
-// one compare-and-swap. Since head never goes back, success means that nobody took h in between, so the slot was not
-// reused and the frame with its reference now belongs to the taker. Before that the frame may not be looked into.
+// Invariants: head <= tail <= head+capacity. The queue owns one reference to each frame in [head,
+// tail). A slot is written only while its index is outside that range.
+//
+// A consumer reads slot h and then advances head from h to h+1 with a compare-and-swap. head never
+// decreases, so success proves that no other consumer took index h and that the slot was not
+// reused. The consumer must not dereference the frame before the swap succeeds.
 type queue struct {
 	tail  atomic.Uint64         // next index to fill; written by the loop
-	slots atomic.Pointer[slots] // replaced by the loop when it grows; the old slots stay as they are
+	slots atomic.Pointer[slots] // replaced on growth; the old array is not modified
 	_     [56]byte
 	head  atomic.Uint64 // next index to take
 }
 
+// slots is the circular array of a queue.
 type slots struct {
 	mask   uint64 // the number of slots is a power of two
 	frames []atomic.Pointer[Frame]
@@ -33,13 +38,14 @@ func newSlots(n int) *slots {
 
 func (q *queue) init() { q.slots.Store(newSlots(initialQueue)) }
 
-// depth returns the number of frames queued. Off the loop it may be one step old.
+// depth returns the number of queued frames. Off the loop, the result may be slightly stale.
 func (q *queue) depth() int {
-	head := q.head.Load() // first, so that the difference is never negative
+	head := q.head.Load() // Load head first, so that the difference cannot be negative.
 	return int(q.tail.Load() - head)
 }
 
-// push appends f and its reference. The caller is the loop and has checked the bound.
+// push appends f and takes over its reference. It runs on the loop, and the caller has checked the
+// capacity.
 func (q *queue) push(f *Frame) {
 	tail, s := q.tail.Load(), q.slots.Load()
 	if head := q.head.Load(); tail-head > s.mask {
@@ -49,7 +55,8 @@ func (q *queue) push(f *Frame) {
 	q.tail.Store(tail + 1)
 }
 
-// grow doubles the slots. A taker that still reads the old ones finds there what it looks for: it has loaded a tail from before.
+// grow doubles the array. A consumer that still uses the old array finds its frame there, because
+// it loaded tail before the array was replaced.
 func (q *queue) grow(old *slots, head, tail uint64) *slots {
 	s := newSlots(2 * len(old.frames))
 	for i := head; i != tail; i++ {
@@ -59,14 +66,15 @@ func (q *queue) grow(old *slots, head, tail uint64) *slots {
 	return s
 }
 
-// pop takes the oldest frame, nil when there is none. It may be called from any goroutine.
+// pop removes and returns the oldest frame, or nil if the queue is empty. It may be called from any
+// goroutine.
 func (q *queue) pop() *Frame {
 	for {
 		head := q.head.Load()
 		if head == q.tail.Load() {
 			return nil
 		}
-		// After tail: slots that hold every index below a tail are visible with it.
+		// Load the array after tail, so that it contains every index below that tail.
 		s := q.slots.Load()
 		f := s.frames[head&s.mask].Load()
 		if q.head.CompareAndSwap(head, head+1) {

@@ -10,39 +10,44 @@ import (
 	"felix/wal/record"
 )
 
-// A Ring is the frames that a shard keeps in memory, oldest first, in slabs. It is owned by the shard's loop. The zero value needs
-// Init; it holds no memory before its first record.
+// A Ring is a shard's replay buffer: the most recent frames, stored in slabs, oldest first. It
+// belongs to the shard's loop. Call Init before use. It holds no memory until the first append.
 //
 //	slabs[0]              slabs[1]            slabs[len-1]
 //	.  .  F  F  F  F      F  F  F  F  F       F  F  F  o
 //	      first: start                               open: [sealed, tail)
 //
-// Invariants: start <= offered <= sealed <= tail. Frames follow each other without holes. open is the last frame of the last
-// slab, and nil exactly when sealed == tail.
+// Invariants: start <= offered <= sealed <= tail. The frames have contiguous offsets. open is the
+// last frame of the last slab, and it is nil exactly when sealed == tail.
 type Ring struct {
 	local *Local
-	topic *Topic // what its subscriptions protect is not dropped; may be nil
+	topic *Topic // its blocking subscriptions prevent eviction; may be nil
 	slabs []*slab
-	first int    // index in slabs[0] of the oldest frame kept
-	open  *Frame // takes the next batch; sealed at the end of the pass
-	class int    // of the next slab
+	first int    // index in slabs[0] of the oldest retained frame
+	open  *Frame // receives the next batch; sealed at the end of the pass
+	class int    // size class of the next slab
 
 	start, offered, sealed, tail record.Offset
 
-	memory  int64 // of slabs
-	encoded int64 // bytes of sealed frames kept
+	memory  int64 // bytes of all slabs
+	encoded int64 // bytes of the retained sealed frames
 
-	maxEncoded int64 // bound of encoded
+	maxEncoded int64 // limit on encoded
 	maxAge     int64 // microseconds
 }
 
-// Init prepares the ring of the shard that topic belongs to; topic may be nil. Its first record gets offset next.
+// Init prepares an empty ring whose first record will have the offset next. topic is the shard's
+// topic and may be nil.
 func (r *Ring) Init(local *Local, topic *Topic, next record.Offset) {
-	*r = Ring{local: local, topic: topic, start: next, offered: next, sealed: next, tail: next, maxEncoded: math.MaxInt64, maxAge: math.MaxInt64}
+	*r = Ring{
+		local: local, topic: topic,
+		start: next, offered: next, sealed: next, tail: next,
+		maxEncoded: math.MaxInt64, maxAge: math.MaxInt64,
+	}
 }
 
-// Retain sets bounds besides those of Limits: encoded bytes, and age in microseconds. Zero means none. They hold from the
-// next Trim on.
+// SetRetention limits the encoded bytes and the age of the records, in addition to Limits. Zero
+// means no limit. The next call to Trim applies the new limits.
 func (r *Ring) Retain(maxBytes, maxAgeMicros int64) {
 	r.maxEncoded, r.maxAge = maxBytes, maxAgeMicros
 	if maxBytes == 0 {
@@ -53,19 +58,21 @@ func (r *Ring) Retain(maxBytes, maxAgeMicros int64) {
 	}
 }
 
-// Start returns the oldest offset kept; the tail when nothing is.
+// Start returns the oldest retained offset, or the tail if the ring is empty.
 func (r *Ring) Start() record.Offset { return r.start }
 
 // Tail returns the offset of the next record.
 func (r *Ring) Tail() record.Offset { return r.tail }
 
-// Sealed returns one past the last record that ReadFrames can reach; what follows waits for Seal.
+// Sealed returns the offset after the last sealed record. ReadFrames cannot return later records
+// until Seal is called.
 func (r *Ring) Sealed() record.Offset { return r.sealed }
 
-// Memory returns the bytes of the slabs held.
+// Memory returns the total size of the ring's slabs in bytes.
 func (r *Ring) Memory() int64 { return r.memory }
 
-// MeanRecordBytes returns the mean size of the sealed records kept, with their share of the frames' heads; 0 when there are none.
+// MeanRecordBytes returns the mean size of the retained sealed records, including frame headers. It
+// returns 0 if there are none.
 func (r *Ring) MeanRecordBytes() int64 {
 	if r.sealed == r.start {
 		return 0
@@ -73,8 +80,8 @@ func (r *Ring) MeanRecordBytes() int64 {
 	return r.encoded / int64(r.sealed-r.start)
 }
 
-// Contents returns the encoded bytes of the frames kept, the open one sealed, and when the oldest and the newest were
-// appended, in microseconds.
+// Contents seals the open frame. It returns the encoded size of the retained frames and the append
+// times of the oldest and newest frame in Unix microseconds.
 func (r *Ring) Contents() (bytes, first, last int64) {
 	r.Seal()
 	if r.start == r.tail {
@@ -84,13 +91,16 @@ func (r *Ring) Contents() (bytes, first, last int64) {
 	return r.encoded, r.slabs[0].frames[r.first].AppendMicros, s.frames[s.n-1].AppendMicros
 }
 
-// NeedsSlab reports whether a batch of that size would start a new slab. What is sealed should be offered before, so that
-// Trim can let go of it.
+// NeedsSlab reports whether appending the batch would start a new slab. If so, the caller should
+// first offer the sealed frames, so that Trim can evict them.
 func (r *Ring) NeedsSlab(records []byte, count uint32, publisher string, attributed bool) bool {
-	return r.joins(len(records), count, publisher, attributed) == nil && r.current(frameSize(len(records), publisher)) == nil
+	if r.joins(len(records), count, publisher, attributed) != nil {
+		return false
+	}
+	return r.current(frameSize(len(records), publisher)) == nil
 }
 
-// joins returns the open frame when the batch can become a part of it.
+// extendableFrame returns the open frame if the batch can be added to it, and nil otherwise.
 func (r *Ring) joins(size int, count uint32, publisher string, attributed bool) *Frame {
 	f := r.open
 	if f == nil || uint64(f.Count)+uint64(count) > uint64(r.local.limits.FrameRecords) ||
@@ -101,7 +111,7 @@ func (r *Ring) joins(size int, count uint32, publisher string, attributed bool) 
 	return f
 }
 
-// current returns the slab that takes a new frame of that size, nil when a new one is due.
+// slabWithSpace returns the last slab if it has space for a frame of size bytes, and nil otherwise.
 func (r *Ring) current(size int) *slab {
 	if len(r.slabs) == 0 {
 		return nil
@@ -113,9 +123,10 @@ func (r *Ring) current(size int) *slab {
 	return s
 }
 
-// Append copies a batch of count records, at least one, and returns the offset of the first. The bytes of records are
-// not kept. A batch is never split. The publisher has at most wire.MaxPublisherBytes bytes, none when nobody is named;
-// a frame has one. Attributed says that every record begins with its attributes, and holds for all in a frame as well.
+// Append copies a batch of count records, at least one, into a single frame and returns the offset
+// of its first record. It does not retain the records slice. publisher may be empty and has at most
+// wire.MaxPublisherBytes bytes. attributed means that every record starts with its attributes.
+// Batches share a frame only if they agree in publisher and attributed.
 func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher string, attributed bool) record.Offset {
 	base := r.tail
 	f := r.joins(len(records), count, publisher, attributed)
@@ -150,7 +161,7 @@ func (r *Ring) rotate(needBytes int, nowMicros int64) *slab {
 	return s
 }
 
-// Seal finishes the open frame, if any: its head is filled in and it can be read.
+// Seal writes the header of the open frame, if there is any, which makes the frame readable.
 func (r *Ring) Seal() {
 	if r.open == nil {
 		return
@@ -163,12 +174,12 @@ func (r *Ring) Seal() {
 	r.local.Counters.Encodes.Add(1)
 }
 
-// ReadFrames is Log.ReadFrames over the sealed frames.
+// ReadFrames implements Log.ReadFrames for the sealed frames.
 func (r *Ring) ReadFrames(dst []*Frame, from record.Offset, maxFrames, maxBytes int) []*Frame {
 	return r.ReadFramesTo(dst, from, r.sealed, maxFrames, maxBytes)
 }
 
-// ReadFramesTo is ReadFrames without the frames that end after to.
+// ReadFramesTo is like ReadFrames, but omits frames that end after the offset to.
 func (r *Ring) ReadFramesTo(dst []*Frame, from, to record.Offset, maxFrames, maxBytes int) []*Frame {
 	if from < r.start || from >= min(to, r.sealed) {
 		return dst
@@ -199,7 +210,7 @@ func (r *Ring) ReadFramesTo(dst []*Frame, from, to record.Offset, maxFrames, max
 	}
 }
 
-// sealedIn returns the number of sealed frames of slabs[i], those no longer kept included.
+// sealedIn returns the number of sealed frames in slabs[i], including evicted frames.
 func (r *Ring) sealedIn(i int) int {
 	n := r.slabs[i].n
 	if r.open != nil && i == len(r.slabs)-1 {
@@ -208,7 +219,7 @@ func (r *Ring) sealedIn(i int) int {
 	return n
 }
 
-// FrameEnd returns the largest offset up to upTo at which a sealed frame ends, or the first that is kept.
+// FrameEnd rounds upTo down to a boundary between sealed frames. The result is at least Start.
 func (r *Ring) FrameEnd(upTo record.Offset) record.Offset {
 	if upTo >= r.sealed {
 		return r.sealed
@@ -222,7 +233,8 @@ func (r *Ring) FrameEnd(upTo record.Offset) record.Offset {
 	return s.frames[j].Base
 }
 
-// Offered says that everything below upTo has been offered, so that it may be dropped.
+// MarkOffered records that all records below upTo have been offered to the subscriptions, which
+// allows their eviction.
 func (r *Ring) Offered(upTo record.Offset) {
 	if upTo < r.offered || upTo > r.sealed {
 		panic(fmt.Sprintf("BUG: fanout: offered up to %d, was %d, sealed %d", upTo, r.offered, r.sealed))
@@ -230,7 +242,8 @@ func (r *Ring) Offered(upTo record.Offset) {
 	r.offered = upTo
 }
 
-// droppable returns the offset up to which frames may be dropped: those that were offered and that no subscription protects.
+// evictableEnd returns the offset below which frames may be evicted. These frames have been
+// offered, and no blocking subscription needs them.
 func (r *Ring) droppable() record.Offset {
 	if r.topic == nil {
 		return r.offered
@@ -238,8 +251,9 @@ func (r *Ring) droppable() record.Offset {
 	return min(r.offered, r.topic.floor())
 }
 
-// Trim drops the oldest frames while a bound of the shard is exceeded. It returns true when what it had to leave because subscriptions
-// protect it exceeds a bound: no more should be appended before Topic.Guard has had its say.
+// Trim evicts the oldest frames while the ring exceeds a limit. It returns true if the ring is
+// still over a size limit because blocking subscriptions need the frames. The caller must then call
+// Topic.BlockAppends before it appends more.
 func (r *Ring) Trim(nowMicros int64) (short bool) {
 	limits := &r.local.limits
 	for r.memory > limits.RingBytes && len(r.slabs) > 1 {
@@ -252,8 +266,10 @@ func (r *Ring) Trim(nowMicros int64) (short bool) {
 	for r.start < r.offered {
 		f := &r.slabs[0].frames[r.first]
 		left := uint64(r.tail - f.End())
-		over := uint64(r.tail-r.start) > uint64(limits.RingRecords) && left >= uint64(min(limits.LeastRecords, limits.RingRecords)) ||
-			r.encoded > r.maxEncoded && left > 0
+		tooManyRecords := uint64(r.tail-r.start) > uint64(limits.RingRecords) &&
+			left >= uint64(min(limits.LeastRecords, limits.RingRecords))
+		tooManyBytes := r.encoded > r.maxEncoded && left > 0
+		over := tooManyRecords || tooManyBytes
 		if !over && nowMicros-f.AppendMicros <= r.maxAge {
 			return false
 		}
@@ -265,7 +281,8 @@ func (r *Ring) Trim(nowMicros int64) (short bool) {
 	return false
 }
 
-// DropBefore drops the oldest frames that end by upTo and were appended before a time in microseconds, as far as Trim may.
+// DropBefore evicts the oldest frames that end at or before upTo and were appended before the given
+// time in Unix microseconds. Like Trim, it keeps frames that subscriptions still need.
 func (r *Ring) DropBefore(upTo record.Offset, micros int64) {
 	upTo = min(upTo, r.droppable())
 	for r.start < upTo {
@@ -277,7 +294,7 @@ func (r *Ring) DropBefore(upTo record.Offset, micros int64) {
 	}
 }
 
-// dropFrame drops the oldest frame f, and its slab with the last of its frames.
+// dropFrame evicts the oldest frame f, and also its slab if f is the slab's last frame.
 func (r *Ring) dropFrame(f *Frame) {
 	r.start = f.End()
 	r.encoded -= int64(f.Size())
@@ -287,19 +304,19 @@ func (r *Ring) dropFrame(f *Frame) {
 	}
 }
 
-// canDrop reports whether every frame of the oldest slab may be dropped.
+// canDrop reports whether every frame of the oldest slab may be evicted.
 func (r *Ring) canDrop() bool {
 	s := r.slabs[0]
 	return s.frames[s.n-1].End() <= r.droppable()
 }
 
-// canSpare reports whether the ring can drop its oldest slab and keep LeastRecords.
+// canShrink reports whether the ring can evict its oldest slab and still keep MinRecords.
 func (r *Ring) canSpare() bool {
 	s := r.slabs[0]
 	return r.canDrop() && uint64(r.tail-s.frames[s.n-1].End()) >= uint64(r.local.limits.LeastRecords)
 }
 
-// dropOldest gives up the oldest slab.
+// dropOldest evicts the oldest slab.
 func (r *Ring) dropOldest() {
 	c, s := r.local, r.slabs[0]
 	for i := r.first; i < s.n; i++ {
@@ -319,7 +336,7 @@ func (r *Ring) dropOldest() {
 	s.release(1)
 }
 
-// Free gives up everything. The ring may be used again and goes on at the same offset.
+// Free evicts all frames. The ring remains usable and continues at the same offset.
 func (r *Ring) Free() {
 	r.Seal()
 	r.offered = r.sealed

@@ -12,50 +12,60 @@ import (
 	"felix/wal/record"
 )
 
-// Sizes of slabs by class. A shard's slabs grow from the first class to the last; a batch that fits none gets a slab of
-// its own size.
+// Slab size classes. Each class is four times as large as the previous class. A batch that fits no
+// class gets a slab of exactly its size.
 const (
-	slabClasses  = 6
-	grownClass   = 4                                       // 256 KiB: what a busy ring takes by itself; the largest class is for batches that need it
-	ownSize      = slabClasses                             // class of a slab that was made for one batch; never pooled
-	minSlabBytes = 1 << 10                                 // all that a quiet stream holds: with its entry in the catalog 2.4 KiB
+	slabClasses = 6
+	// busyClass (256 KiB) is the class up to which a ring's slabs grow. Only large batches use a
+	// larger class.
+	grownClass = 4
+	// oversizeClass marks a slab that was allocated for a single batch. It is never pooled.
+	ownSize = slabClasses
+	// minSlabBytes is all that a mostly idle stream holds. With its catalog entry, such a stream
+	// uses 2.4 KiB.
+	minSlabBytes = 1 << 10
 	maxSlabBytes = minSlabBytes << (2 * (slabClasses - 1)) // 1 MiB
 
-	// A slab's table has one entry per frameShare bytes, at least minFrames: 284 bytes is the frame of one 256 B record.
+	// A slab's frame table has one entry per bytesPerFrameEntry bytes, and at least minFrames
+	// entries. For comparison, a frame with one 256-byte record has 284 bytes.
 	frameShare = 256
 	minFrames  = 4
 )
 
-// flagsAt is where the header of a frame has its flags.
+// flagsOffset is the position of the flags in a frame header.
 const flagsAt = 6
 
+// frameEntryBytes is the size of one entry of a slab's frame table.
 const frameBytes = int64(unsafe.Sizeof(Frame{}))
 
-// A Frame is one encoded event frame with the standard layout (shared, with offsets), inside a slab, or that with
-// attributes. It is immutable once sealed. Whoever holds a *Frame holds a reference on its slab and releases it exactly once.
+// A Frame is an FLX1 event frame, in the shared layout with offsets, that is stored in a slab. It
+// is immutable once it is sealed. Each holder of a *Frame owns one reference to the slab and must
+// release it exactly once.
 type Frame struct {
-	Base         record.Offset // of the first record
-	Count        uint32        // records
+	Base         record.Offset // offset of the first record
+	Count        uint32        // number of records
 	from, to     uint32        // the frame is slab.buf[from:to]
-	publisher    uint32        // slab.buf[publisher:] begins with u8 len, publisher; 0 when nobody is named
-	AppendMicros int64         // when the first of its records was appended, microseconds since 1970
+	publisher    uint32        // position in slab.buf of the length-prefixed name, or 0
+	AppendMicros int64         // append time of the first record, in Unix microseconds
 	slab         *slab
 }
 
-// Bytes returns the whole frame, header first. It is valid until Release.
+// Bytes returns the encoded frame, including its header. The slice is valid until Release.
 func (f *Frame) Bytes() []byte { return f.slab.buf[f.from:f.to:f.to] }
 
-// Attributed reports whether every record begins with its attributes (record.Split). The head says so.
+// Attributed reports whether every record starts with its attributes (see record.Split).
 func (f *Frame) Attributed() bool { return f.flags()&wire.FlagEventAttributes != 0 }
 
 func (f *Frame) flags() wire.Flags {
 	return wire.Flags(binary.BigEndian.Uint16(f.slab.buf[f.from+flagsAt:]))
 }
 
-// Records returns what follows the head: Count x (u32 len, payload). It is valid until Release.
+// Records returns the frame without its header: Count records, each a 32-bit length and a payload.
+// The slice is valid until Release.
 func (f *Frame) Records() []byte { return f.slab.buf[f.from+wire.EventsHeadBytes : f.to : f.to] }
 
-// Publisher returns who published the records, as Ring.Append was told. It is valid until Release.
+// Publisher returns the name of the records' publisher, or nil if it is unknown. The slice is valid
+// until Release.
 func (f *Frame) Publisher() []byte {
 	if f.publisher == 0 {
 		return nil
@@ -67,17 +77,18 @@ func (f *Frame) Publisher() []byte {
 // Size returns len(Bytes()).
 func (f *Frame) Size() int { return int(f.to - f.from) }
 
-// End returns one past the offset of the last record.
+// End returns the offset that follows the last record.
 func (f *Frame) End() record.Offset { return f.Base + record.Offset(f.Count) }
 
-// Retain adds n references. The caller holds one already.
+// Retain adds n references. The caller must already hold a reference.
 func (f *Frame) Retain(n int32) { f.slab.retain(n) }
 
-// Release gives one reference back. The frame may not be used after. It may be called from any goroutine; the last reader's
-// call recycles the slab.
+// Release releases one reference, after which the caller must not use the frame. It may be called
+// from any goroutine. Releasing the last reference recycles the slab.
 func (f *Frame) Release() { f.slab.release(1) }
 
-// ReleaseAll releases the frames and clears the slice, one atomic operation per run of frames of one slab.
+// ReleaseAll releases the frames and sets the elements to nil. It needs one atomic operation per
+// run of frames in the same slab.
 func ReleaseAll(frames []*Frame) {
 	for i := 0; i < len(frames); {
 		s, n := frames[i].slab, int32(0)
@@ -89,11 +100,12 @@ func ReleaseAll(frames []*Frame) {
 	}
 }
 
-// Joinable reports whether b begins where a ends in memory, so that one write can carry both.
+// Adjacent reports whether b directly follows a in memory, so that a single write can send both.
 func Joinable(a, b *Frame) bool { return a.slab == b.slab && a.to == b.from }
 
-// Coalesce returns the bytes of the first n frames, the longest run at the front of frames that lies side by side in
-// memory. It returns nil, 0 for no frames. The bytes are valid until any of the n frames is released.
+// Coalesce returns the bytes of the longest prefix of frames that is contiguous in memory, and the
+// number n of frames in that prefix. It returns nil and 0 if frames is empty. The bytes are valid
+// until any of the n frames is released.
 func Coalesce(frames []*Frame) (bytes []byte, n int) {
 	if len(frames) == 0 {
 		return nil, 0
@@ -106,37 +118,40 @@ func Coalesce(frames []*Frame) (bytes []byte, n int) {
 	return frames[0].slab.buf[frames[0].from:to:to], n
 }
 
-// A slab is memory for consecutive frames of one shard. It is written by the loop that owns the shard and read by
-// anyone who holds a reference: sealed frames never change, and new ones take bytes nobody reads yet.
+// A slab is a reference-counted buffer for consecutive frames of one shard. The shard's loop writes
+// it, and any holder of a reference may read it. No lock is needed, because sealed frames never
+// change and new frames use only unread bytes.
 type slab struct {
-	buf    []byte  // frames side by side from 0, publishers from the end down
-	frames []Frame // frames[:n] are sealed or open; the table does not grow
+	buf    []byte  // frames grow from the start, publisher names from the end
+	frames []Frame // fixed-size table; frames[:n] are in use
 	n      int     // written by the owner only
-	used   uint32  // bytes of buf taken by frames; written by the owner only. Invariant: used == frames[n-1].to
-	names  uint32  // bytes of buf taken by publishers; written by the owner only
+	used   uint32  // bytes of buf used by frames; equals frames[n-1].to
+	names  uint32  // bytes of buf used by publisher names
 
 	class uint8
 	pool  *Slabs
 
-	// refs counts the ring (one) and every frame held elsewhere. The slab is recycled when it reaches 0.
+	// refs counts one reference for the ring and one for each frame that is held elsewhere. The
+	// slab is recycled when refs reaches 0.
 	refs atomic.Int64
 
-	// While the slab is in a ring: the ring, when it began (microseconds since 1970), and its place in an age list. Owned by the loop.
+	// The following fields belong to the loop and are valid while the slab is in a ring.
+	// createdMicros is in Unix microseconds.
 	ring       *Ring
 	born       int64
 	list       *ageList
 	prev, next *slab
 }
 
-// room returns the bytes left.
+// freeBytes returns the unused space in buf.
 func (s *slab) room() int { return len(s.buf) - int(s.used) - int(s.names) }
 
-// memory returns what the slab is accounted for.
+// memory returns the bytes that the slab counts against the memory budget.
 func (s *slab) memory() int64 { return int64(len(s.buf)) + int64(len(s.frames))*frameBytes }
 
 func (s *slab) retain(n int32) {
 	if refs := s.refs.Add(int64(n)); refs <= int64(n) {
-		panic(fmt.Sprintf("BUG: fanout: slab with %d references retained: its frames were released before", refs-int64(n)))
+		panic(fmt.Sprintf("BUG: fanout: retained a released slab (%d references)", refs-int64(n)))
 	}
 }
 
@@ -151,26 +166,28 @@ func (s *slab) release(n int32) {
 	s.pool.put(s)
 }
 
-// SlabsConfig bounds a Slabs.
+// SlabPoolConfig configures a SlabPool.
 type SlabsConfig struct {
-	// PoolBytes bounds the memory of unused slabs kept for reuse, shared evenly by the size classes; beyond it they
-	// go to the garbage collector. Zero means 32 MiB. Negative means none is kept.
+	// PoolBytes limits the memory of unused slabs that are kept for reuse. It is divided evenly
+	// among the size classes, and further slabs are left to the garbage collector. Zero means 32
+	// MiB, and a negative value disables pooling.
 	PoolBytes int64
 }
 
-// Slabs is where slabs come from and go back to, and their account. One serves all cores; every method may be called from
-// any goroutine.
+// A SlabPool allocates and recycles slabs and accounts for their memory. All cores share one pool.
+// It is safe for concurrent use.
 type Slabs struct {
 	held    atomic.Int64
-	rings   atomic.Int64            // part of held that rings hold
-	charged atomic.Int64            // see Charge
-	free    [slabClasses]chan *slab // bounded; a full channel drops the slab
+	rings   atomic.Int64 // the part of held that is in rings
+	charged atomic.Int64 // see Charge
+	// unused slabs by class; a slab is discarded if its channel is full
+	free [slabClasses]chan *slab
 
 	mu     sync.Mutex
 	locals atomic.Pointer[[]*Local] // replaced under mu
 }
 
-// NewSlabs makes an empty pool.
+// NewSlabPool returns an empty pool.
 func NewSlabs(cfg SlabsConfig) *Slabs {
 	if cfg.PoolBytes == 0 {
 		cfg.PoolBytes = 32 << 20
@@ -184,7 +201,7 @@ func NewSlabs(cfg SlabsConfig) *Slabs {
 	return p
 }
 
-// join makes a core known to the others. Cores join at start and stay.
+// register adds a core's Local to the pool. Cores register at startup and never leave.
 func (p *Slabs) join(c *Local) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -192,7 +209,7 @@ func (p *Slabs) join(c *Local) {
 	p.locals.Store(&list)
 }
 
-// oldest returns the core with the oldest slab to spare, nil when none has one.
+// oldest returns the Local that has the oldest eviction candidate, or nil if there is no candidate.
 func (p *Slabs) oldest() (found *Local) {
 	least := int64(noSlab)
 	for _, c := range *p.locals.Load() {
@@ -203,27 +220,27 @@ func (p *Slabs) oldest() (found *Local) {
 	return found
 }
 
-// Charge adds memory to the budget's sum that is not for frames, and for which rings give up theirs: that of caches.
-// Bytes below 0 are given back.
+// Charge counts memory other than slabs, such as cache values, against the budget, which makes the
+// rings shrink. A negative value releases memory.
 func (p *Slabs) Charge(bytes int64) { p.charged.Add(bytes) }
 
-// Charged returns what Charge has added.
+// Charged returns the sum of all calls to Charge, in bytes.
 func (p *Slabs) Charged() int64 { return p.charged.Load() }
 
-// Budgeted returns all that Limits.BudgetBytes bounds.
+// Budgeted returns the bytes that count against Limits.BudgetBytes.
 func (p *Slabs) Budgeted() int64 { return p.held.Load() + p.charged.Load() }
 
-// Cores returns how many cores share the slabs.
+// Cores returns the number of cores that share the pool.
 func (p *Slabs) Cores() int { return len(*p.locals.Load()) }
 
-// Held returns the bytes of all slabs in use, each counted once however many frames of it are held: rings, queues,
-// and what writers have taken. Pooled slabs are not in it.
+// Held returns the bytes of all slabs that rings, queues or writers reference. Each slab counts
+// once, and unused slabs in the pool do not count.
 func (p *Slabs) Held() int64 { return p.held.Load() }
 
-// InRings returns the part of Held that rings hold.
+// InRings returns the part of Held that is in rings.
 func (p *Slabs) InRings() int64 { return p.rings.Load() }
 
-// Metrics calls emit for what event frames hold, with the name that users see.
+// Metrics calls emit with the exported name and the value of each memory metric.
 func (p *Slabs) Metrics(emit func(name string, value float64)) {
 	held, rings := float64(p.Held()), float64(p.InRings())
 	emit("felix_event_bytes_held", held)
@@ -241,7 +258,8 @@ func classMemory(class int) int64 {
 	return int64(classBytes(class)) + int64(classFrames(class))*frameBytes
 }
 
-// get returns an empty slab with one reference: of the given class, or of a larger one when needBytes asks for it.
+// get returns an empty slab with one reference. The slab has the given class, or a larger class if
+// needBytes requires it.
 func (p *Slabs) get(class, needBytes int) *slab {
 	for class < slabClasses && classBytes(class) < needBytes {
 		class++
@@ -251,7 +269,12 @@ func (p *Slabs) get(class, needBytes int) *slab {
 		select {
 		case s = <-p.free[class]:
 		default:
-			s = &slab{buf: make([]byte, classBytes(class)), frames: make([]Frame, classFrames(class)), class: uint8(class), pool: p}
+			s = &slab{
+				buf:    make([]byte, classBytes(class)),
+				frames: make([]Frame, classFrames(class)),
+				class:  uint8(class),
+				pool:   p,
+			}
 		}
 	} else {
 		s = &slab{buf: make([]byte, needBytes), frames: make([]Frame, 1), class: ownSize, pool: p}
@@ -262,7 +285,7 @@ func (p *Slabs) get(class, needBytes int) *slab {
 	return s
 }
 
-// put takes back a slab nobody holds.
+// put recycles a slab that has no references.
 func (p *Slabs) put(s *slab) {
 	p.held.Add(-s.memory())
 	if s.class != ownSize {
@@ -272,12 +295,13 @@ func (p *Slabs) put(s *slab) {
 		default:
 		}
 	}
-	// Old entries of queues may still point to frames of this slab: they must not keep its memory alive.
+	// Stale queue slots may still point to frames of this slab, and they must not keep the buffer
+	// alive.
 	s.buf = nil
 }
 
-// cut returns a frame of its own with the records of f from offset from on, for a subscription that starts in the middle
-// of f. The caller holds its only reference.
+// copySuffix returns a new frame with the records of f from the offset from onward. It is used when
+// a subscription starts in the middle of f. The caller owns the new frame's only reference.
 func (p *Slabs) cut(f *Frame, from record.Offset) *Frame {
 	skip := from - f.Base
 	if skip == 0 || skip >= record.Offset(f.Count) {
@@ -295,7 +319,8 @@ func (p *Slabs) cut(f *Frame, from record.Offset) *Frame {
 	return c
 }
 
-// frameSize returns the most that a frame takes in a slab, with records of so many bytes.
+// frameSize returns the most bytes that a frame with recordBytes of records and the given publisher
+// needs in a slab.
 func frameSize(recordBytes int, publisher string) int {
 	size := wire.EventsHeadBytes + recordBytes
 	if publisher != "" {
@@ -304,8 +329,8 @@ func frameSize(recordBytes int, publisher string) int {
 	return size
 }
 
-// begin opens the next frame: its head is reserved and, but for the flags, filled in by seal. The caller has checked
-// that there is room.
+// begin opens a new frame. It reserves the header and writes only its flags; seal writes the rest.
+// The caller has checked that the slab has space.
 func (s *slab) begin(base record.Offset, micros int64, publisher string, attributed bool) *Frame {
 	f := &s.frames[s.n]
 	*f = Frame{Base: base, from: s.used, to: s.used + wire.EventsHeadBytes, AppendMicros: micros, slab: s}
@@ -336,7 +361,7 @@ func (s *slab) extend(f *Frame, records []byte, count uint32) {
 	s.used = f.to
 }
 
-// seal fills the head in. From here on the frame does not change.
+// seal writes the frame's header. The frame is immutable afterwards.
 func (f *Frame) seal() {
 	wire.PutEventsHead(f.slab.buf[f.from:f.to], f.flags(), f.Base, f.Count, f.Size()-wire.EventsHeadBytes)
 }

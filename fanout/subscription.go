@@ -8,15 +8,15 @@ import (
 	"felix/wal/record"
 )
 
-// Bounds and defaults of a subscription's queue.
+// Limits and defaults of a subscription's queue.
 const (
 	DefaultCapacity   = 512      // frames
 	MaxCapacity       = 4096     // frames
-	DefaultQueueBytes = 32 << 20 // what 512 frames of 64 KiB take
-	BlockQueueBytes   = 2 << 20  // with the policy Block: what waits here only makes records older
+	DefaultQueueBytes = 32 << 20 // 512 frames of 64 KiB
+	BlockQueueBytes   = 2 << 20  // for the policy Block, where a longer queue only adds latency
 )
 
-// Policy is what happens to a frame that finds the queue of a subscription full.
+// A Policy determines how a subscription handles a frame when its queue is full.
 type Policy uint8
 
 const (
@@ -24,92 +24,94 @@ const (
 	DropNew Policy = iota
 	// DropOld drops the oldest queued frame.
 	DropOld
-	// Block makes the subscription read the log from there on and holds back further appends to its shard until it is
-	// live again, at most Limits.MaxBlock per stall; then frames are skipped until one fits.
+	// Block makes the subscription catch up from the log, and blocks appends to its shard until it
+	// is live again. After Limits.MaxBlock, appends resume and frames are skipped until a frame
+	// fits.
 	Block
-	// CatchUp makes the subscription read the log from there on, at its own pace.
+	// CatchUp makes the subscription catch up from the log at its own pace, without affecting
+	// publishers.
 	CatchUp
 )
 
 var policyNames = []string{"drop_new", "drop_old", "block", "catch_up"}
 
-// String returns the name in catalog entries.
+// String returns the policy's name as it is stored in the catalog.
 func (p Policy) String() string { return record.NameOf(policyNames, p) }
 
-// ParsePolicy reads a name in a catalog entry.
+// ParsePolicy is the inverse of Policy.String. It reports whether the name is valid.
 func ParsePolicy(name string) (Policy, bool) { return record.ParseName[Policy](policyNames, name) }
 
-// State is where a subscription stands.
+// State is the delivery state of a subscription.
 type State uint32
 
 const (
-	Joining    State = iota // registered; nothing is queued before Topic.Start
+	Joining    State = iota // registered; nothing is queued until Topic.Start
 	Live                    // frames are queued as they are offered
-	CatchingUp              // reads the log
-	Blocked                 // reads the log and holds back appends
-	Ended                   // nothing is queued any more
+	CatchingUp              // reading from the log
+	Blocked                 // reading from the log and blocking appends
+	Ended                   // no further frames will be queued
 )
 
 var stateNames = []string{"joining", "live", "catching_up", "blocked", "ended"}
 
-// String returns the name in listings.
+// String returns the state's name as it appears in the REST API.
 func (s State) String() string { return record.NameOf(stateNames, s) }
 
-// EndReason says why a subscription ended.
+// An EndReason is the reason why a subscription ended.
 type EndReason uint32
 
 const (
 	NotEnded     EndReason = iota
-	Deleted                // its stream was deleted
-	Unsubscribed           // Topic.Unsubscribe; what was queued is gone
-	Failed                 // the log cannot be read from where it stands: Subscription.Err
-	Lagged                 // EndOnDrop, and a frame found no room; it begins at Stats.Next
-	Moved                  // another broker serves the shard, from Stats.Next on
+	Deleted                // the stream was deleted
+	Unsubscribed           // the client left; queued frames were discarded
+	Failed                 // reading the log failed; see Subscription.Err
+	Lagged                 // the queue overflowed with EndOnDrop; resume at Stats.Next
+	Moved                  // the shard has another leader; resume there at Stats.Next
 )
 
 var reasonNames = []string{"not_ended", "deleted", "unsubscribed", "failed", "lagged", "moved"}
 
-// String returns the name in log lines.
+// String returns the reason's name as it appears in the log.
 func (r EndReason) String() string { return record.NameOf(reasonNames, r) }
 
-// A Subscription is a cursor on one shard and a bounded queue of frames. The exported fields are set before
-// Topic.Subscribe and fixed from then on. The loop of the shard fills the queue; one writer goroutine takes from it. It
-// serves one Subscribe.
+// A Subscription is a cursor on one shard with a bounded queue of frames. The shard's loop fills
+// the queue, and one writer goroutine drains it. Set the exported fields before Topic.Subscribe and
+// do not change them afterwards. A Subscription cannot be reused.
 type Subscription struct {
-	// ID is the owner's number for it.
+	// ID is an identifier that the caller chooses.
 	ID uint64
-	// Capacity bounds the frames in the queue. Zero means DefaultCapacity; more than MaxCapacity means MaxCapacity. At
-	// the bound Policy decides.
+	// Capacity limits the number of queued frames. Zero means DefaultCapacity, and larger values
+	// than MaxCapacity are clamped. Policy applies when the queue is full.
 	Capacity int
-	// QueueBytes bounds the bytes in the queue in the same way; one frame always fits. Zero means DefaultQueueBytes,
-	// or BlockQueueBytes.
+	// QueueBytes limits the queued bytes, except that an empty queue accepts a frame of any size.
+	// Zero means DefaultQueueBytes, or BlockQueueBytes for the policy Block.
 	QueueBytes int
-	// Policy is the rule of the stream.
+	// Policy is the stream's policy for slow subscribers.
 	Policy Policy
-	// EndOnDrop ends the subscription as Lagged, behind what is queued, where Policy would leave out the first record
-	// for want of room. It is for a reader that can be told and can have the record from the log. What a log has let go
-	// of does not end it.
+	// EndOnDrop ends the subscription as Lagged, after its queued frames, when Policy would
+	// otherwise drop a record. It suits clients that can resubscribe and read the record from the
+	// log. Records that retention has removed do not end the subscription.
 	EndOnDrop bool
-	// WholeBatches has frames that are read from an archive end where a batch does, so that Frame.AppendMicros and
-	// Frame.Publisher hold for all their records, as they do for the frames of a Ring.
+	// WholeBatches prevents batches that are read from an archive from being merged into one frame,
+	// so that Frame.AppendMicros and Frame.Publisher are correct for every record.
 	WholeBatches bool
 
 	// Owned by the loop.
 	topic *Topic        // nil when not registered
-	place int           // in topic.subs
-	from  record.Offset // first offset it was to see; fixed by Subscribe
-	// What was ever queued, and what of it the loop took out again.
+	place int           // index in topic.subs
+	from  record.Offset // start offset, set by Subscribe
+	// Totals that were pushed into the queue, and totals that the loop removed again.
 	inBytes, inRecords   uint64
 	cutBytes, cutRecords uint64
 	started              bool
-	holds                bool // holds back appends. Invariant: state is not Live
-	fell                 bool // was live and fell behind; false while it joins
-	spent                bool // held back appends for MaxBlock: it does not again before a frame fits, or it is live
+	holds                bool // the subscription is blocking appends; implies that it is not Live
+	fell                 bool // it was live before and then lagged
+	spent                bool // MaxBlock expired; no blocking until a frame fits or it is live again
 	timer                core.Timer
 	expire               func(*core.Loop)
-	reading              bool                              // an Archive has been asked and has not answered
-	answer               func(*core.Loop, []*Frame, error) // what it calls; made once
-	failure              error                             // set before ended is Failed; read after
+	reading              bool                              // an archive read is in flight
+	answer               func(*core.Loop, []*Frame, error) // the callback for archive reads; allocated once
+	failure              error                             // written before ended becomes Failed
 
 	// Written by the loop, read from anywhere.
 	// Invariant, in records: next - from = taken + dropped + discarded + queued.
@@ -118,25 +120,26 @@ type Subscription struct {
 	discarded atomic.Uint64
 	state     atomic.Uint32
 	ended     atomic.Uint32 // EndReason; set after the last push
-	// The loop stopped feeding for want of room and wants to be told once head and outBytes have come this far.
+	// wantsRefill is set when the loop has paused because the queue is full. The writer requests a
+	// refill once q.head reaches refillHead and takenBytes reaches refillBytes.
 	hungry    atomic.Bool
 	feedHead  atomic.Uint64
 	feedBytes atomic.Uint64
-	token     chan struct{}    // ends a wait of the writer; capacity 1. See wakeRoots
-	wakes     [2]*Subscription // whom the writer wakes when it is; written by whoever has claimed s, then by the writer
+	token     chan struct{}    // wakes the writer; capacity 1; see wakeRoots
+	wakes     [2]*Subscription // the writers that this writer wakes in turn
 
 	q queue
 
-	// Written by the writer, read from anywhere; beside q.head, which the writer moves, so that the loop misses one
-	// line, not two.
+	// Written by the writer and read from anywhere. These fields share a cache line with q.head,
+	// which the writer also updates, so that the loop has only one cache miss.
 	taken    atomic.Uint64 // records
 	outBytes atomic.Uint64
-	position atomic.Uint64 // one past the last record taken
-	parked   atomic.Bool   // the writer waits; lowered by whoever ends that
+	position atomic.Uint64 // offset after the last record taken
+	parked   atomic.Bool   // the writer is waiting for a token
 	_        [28]byte
 }
 
-// open prepares the queue of s, which stands at offset from.
+// open applies the defaults, creates the queue and sets the start offset.
 func (s *Subscription) open(from record.Offset) {
 	if s.token != nil {
 		panic(fmt.Sprintf("BUG: fanout: subscription %d used twice", s.ID))
@@ -159,20 +162,21 @@ func (s *Subscription) open(from record.Offset) {
 	s.position.Store(uint64(from))
 }
 
-// Stats is a view of a subscription. Its fields are read one after the other, so they fit together exactly only while
-// nothing moves.
+// Stats is a snapshot of a subscription. The fields are read separately, so they are exactly
+// consistent only while the subscription is idle.
 type Stats struct {
 	State     State
 	Depth     int           // frames queued
-	From      record.Offset // first offset it was to see
-	Next      record.Offset // next offset to offer: Next - From records were offered
-	Position  record.Offset // one past the last record the writer took; From before that
-	Taken     uint64        // records
-	Dropped   uint64        // records
-	Discarded uint64        // records that were queued when it was unsubscribed
+	From      record.Offset // start offset
+	Next      record.Offset // next offset to offer
+	Position  record.Offset // offset after the last record that the writer took; initially From
+	Taken     uint64        // records that the writer took
+	Dropped   uint64        // records lost because the subscriber lagged
+	Discarded uint64        // records that were still queued at Unsubscribe
 }
 
-// Stats may be called from any goroutine, once Topic.Subscribe has returned.
+// Stats returns a snapshot of s. It may be called from any goroutine after Topic.Subscribe has
+// returned.
 func (s *Subscription) Stats() Stats {
 	return Stats{
 		State: State(s.state.Load()), Depth: s.q.depth(),
@@ -181,11 +185,13 @@ func (s *Subscription) Stats() Stats {
 	}
 }
 
-// QueuedBytes returns the bytes in the queue, or a little more. It is for use on the loop.
+// QueuedBytes returns the bytes in the queue, possibly slightly overestimated. It must be called on
+// the loop.
 func (s *Subscription) QueuedBytes() int { return s.queued() }
 
-// Take appends queued frames to dst, oldest first, until maxBytes are reached (the frame that reaches them included) or
-// the queue is empty. The caller releases each of them. It never blocks. Only the writer calls it.
+// Take moves queued frames to dst, oldest first, until the queue is empty or the frames total at
+// least maxBytes. The caller must release each frame. Take never blocks, and only the writer may
+// call it.
 func (s *Subscription) Take(dst []*Frame, maxBytes int) []*Frame {
 	var size int
 	var records uint64
@@ -208,20 +214,23 @@ func (s *Subscription) Take(dst []*Frame, maxBytes int) []*Frame {
 	return dst
 }
 
-// WantsFeed reports, once per stop, that the loop stopped feeding for want of room and that half of the queue is free
-// again: the writer then has Topic.Feed run on the loop. It is asked after each Take, before Wait.
+// NeedsRefill reports whether the loop paused because the queue was full and half of the queue is
+// now free. It returns true once per pause, and the writer must then arrange for Topic.Refill to
+// run on the loop. Call it after each Take and before Wait.
 func (s *Subscription) WantsFeed() bool {
 	return s.hungry.Load() && s.q.head.Load() >= s.feedHead.Load() && s.outBytes.Load() >= s.feedBytes.Load() &&
 		s.hungry.CompareAndSwap(true, false)
 }
 
-// End returns why the subscription has ended, and true once that is so and the queue is empty: nothing follows.
+// End returns the reason why the subscription ended. The boolean is true once it has ended and its
+// queue is empty.
 func (s *Subscription) End() (EndReason, bool) {
-	reason := EndReason(s.ended.Load()) // first: nothing is pushed after it is set
+	// Load the reason first: nothing is pushed after it is set.
+	reason := EndReason(s.ended.Load())
 	return reason, reason != NotEnded && s.q.depth() == 0
 }
 
-// Err returns why the log could not be read, once End has returned Failed; nil before.
+// Err returns the read error of a subscription that ended as Failed, and nil otherwise.
 func (s *Subscription) Err() error {
 	if EndReason(s.ended.Load()) != Failed {
 		return nil
@@ -229,7 +238,7 @@ func (s *Subscription) Err() error {
 	return s.failure
 }
 
-// Ready reports whether Take would return something or the subscription has ended.
+// Ready reports whether a frame is queued or the subscription has ended.
 func (s *Subscription) Ready() bool { return s.q.depth() > 0 || s.ended.Load() != 0 }
 
 func (s *Subscription) offset() record.Offset { return record.Offset(s.next.Load()) }
@@ -238,16 +247,17 @@ func (s *Subscription) hasEnded() bool { return State(s.state.Load()) == Ended }
 
 func (s *Subscription) isLive() bool { return State(s.state.Load()) == Live }
 
-// queued returns the bytes in the queue, or a little more: the writer counts them out after it took them.
+// queuedBytes returns the bytes in the queue. It may overestimate, because the writer updates its
+// counter after it has popped the frames.
 func (s *Subscription) queued() int { return int(s.inBytes - s.cutBytes - s.outBytes.Load()) }
 
-// fits reports whether a frame of that size may be queued.
+// fits reports whether the queue has space for a frame of size bytes.
 func (s *Subscription) fits(size int) bool {
 	depth := s.q.depth()
 	return depth == 0 || depth < s.Capacity && s.queued()+size <= s.QueueBytes
 }
 
-// push queues f, whose reference goes to the queue, and moves on.
+// push queues f, takes over its reference and advances the cursor.
 func (s *Subscription) push(f *Frame) {
 	s.inBytes += uint64(f.Size())
 	s.inRecords += uint64(f.Count)
@@ -255,7 +265,7 @@ func (s *Subscription) push(f *Frame) {
 	s.q.push(f)
 }
 
-// skip moves on to offset to without queueing what lies before it.
+// skip advances the cursor to the offset to, and counts and returns the skipped records as dropped.
 func (s *Subscription) skip(to record.Offset) (records uint64) {
 	records = uint64(to - s.offset())
 	s.dropped.Add(records)
@@ -263,14 +273,16 @@ func (s *Subscription) skip(to record.Offset) (records uint64) {
 	return records
 }
 
-// stop notes that a frame of that size does not fit. It returns true when the writer has made room meanwhile and will
-// not tell: the frame fits now.
+// pauseRefill records that a frame of size bytes does not fit, so that the writer requests a refill
+// later. It returns true if the writer has already freed enough space; the caller must then
+// continue immediately.
 func (s *Subscription) stop(size int) bool { return s.stopAt(size, s.QueueBytes) }
 
-// stopAt is stop with another bound on the bytes in the queue.
+// pauseRefillAt is like pauseRefill, but with the given limit on queued bytes.
 func (s *Subscription) stopAt(size, queueBytes int) bool {
 	head, out := s.q.tail.Load(), s.inBytes-s.cutBytes
-	// What is asked for makes the frame fit: half of either bound, or everything for a frame beyond that.
+	// Resume when the queue is half empty, or completely empty if the frame is larger than half of
+	// the queue.
 	if size <= queueBytes/2 {
 		head = max(head, uint64(s.Capacity/2)) - uint64(s.Capacity/2)
 		out = max(out, uint64(queueBytes/2)) - uint64(queueBytes/2)
@@ -278,17 +290,18 @@ func (s *Subscription) stopAt(size, queueBytes int) bool {
 	s.feedHead.Store(head)
 	s.feedBytes.Store(out)
 	s.hungry.Store(true)
-	// Raised before this look, while the writer moves on before it looks at the flag: one of the two sees the other.
+	// The flag is set before this check, and the writer advances before it reads the flag, so at
+	// least one side sees the other side's write.
 	return s.WantsFeed()
 }
 
-// cut notes that the loop took f out of the queue.
+// countRemoved records that the loop removed f from the queue.
 func (s *Subscription) cut(f *Frame) {
 	s.cutBytes += uint64(f.Size())
 	s.cutRecords += uint64(f.Count)
 }
 
-// discard empties the queue of a subscription whose writer is gone.
+// discard empties the queue after the writer has stopped.
 func (s *Subscription) discard() {
 	for f := s.q.pop(); f != nil; f = s.q.pop() {
 		s.cut(f)

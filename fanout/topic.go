@@ -9,94 +9,107 @@ import (
 	"felix/wal/record"
 )
 
-// Log is what a topic reads of its shard. The loop that owns the shard calls it.
+// A Log gives a topic access to the records of its shard. Its methods are called on the shard's
+// loop.
 type Log interface {
-	// Bounds returns the oldest offset kept and the high watermark: readers see [start, end).
+	// Bounds returns the oldest retained offset and the high watermark. Readers see the offsets in
+	// [start, end).
 	Bounds() (start, end record.Offset)
-	// ReadFrames appends frames that hold records from offset from on, in order, without holes, up to maxFrames frames and about
-	// maxBytes bytes, and at least one frame when start <= from < end. The first may begin below from. Each
-	// is retained for the caller.
+	// ReadFrames appends to dst consecutive frames, starting with the frame that contains the
+	// offset from. It appends at most maxFrames frames and about maxBytes bytes, but at least one
+	// frame if start <= from < end. The caller owns one reference to each frame.
 	ReadFrames(dst []*Frame, from record.Offset, maxFrames, maxBytes int) []*Frame
 }
 
-// An Archive is a Log whose older records lie where the loop must not wait for them, on a disk. Its ReadFrames returns nothing for
-// those; ReadArchive gets them. A topic whose Log is an Archive uses it as one.
+// An Archive is a Log whose older records are on disk. Its ReadFrames returns no frames for these
+// records, because the loop must not block; the topic then calls ReadArchive.
 type Archive interface {
 	Log
-	// Committed returns one past the last record that may be acknowledged. It may be above the end of Bounds, which moves by whole
-	// frames: a start offset between the two is none in the future, and "latest" is Committed.
+	// Committed returns the offset after the last committed record, where a subscription from
+	// "latest" starts. It may exceed the end that Bounds returns, which advances by whole frames.
+	// Offsets between the two are valid start offsets.
 	Committed() record.Offset
-	// ReadArchive reads frames as ReadFrames does and gives them to done on the loop, possibly much later, exactly once unless the
-	// loop is closed before. The frames are retained for done, which has copied what it needs of the slice when it returns. The first
-	// may begin above from where records between are gone. err is a *CursorError when from is below the start by now; any
-	// other one ends the subscription. With whole batches no frame holds records of two.
-	ReadArchive(l *core.Loop, from record.Offset, wholeBatches bool, maxFrames, maxBytes int, done func(l *core.Loop, frames []*Frame, err error))
+	// ReadArchive is an asynchronous ReadFrames. It calls done on the loop exactly once, unless the
+	// loop closes first. done receives one reference to each frame and must not retain the slice.
+	// The first frame may start after from if records are missing. If from is no longer retained,
+	// err is a *CursorError; any other error ends the subscription. If wholeBatches is set, each
+	// frame holds a single batch.
+	ReadArchive(
+		l *core.Loop, from record.Offset, wholeBatches bool, maxFrames, maxBytes int,
+		done func(l *core.Loop, frames []*Frame, err error),
+	)
 }
 
-// Gate is told when a topic stops holding back appends.
+// A Gate is notified when a topic stops blocking appends.
 type Gate interface {
-	// OnResume runs on the loop once no subscription holds back appends any more. It may not call the topic:
-	// it notes that there is work.
+	// OnResume is called on the loop when the last subscription stops blocking appends. It must not
+	// call the topic and should only schedule work.
 	OnResume(l *core.Loop)
 }
 
-// Errors of Subscribe besides *CursorError.
+// Errors that Subscribe returns, in addition to *CursorError.
 var (
 	ErrDeleted = errors.New("fanout: the stream was deleted")
-	ErrTooMany = errors.New("fanout: the shard has as many subscriptions as it may: unsubscribe others or raise Limits.Subscriptions")
+	ErrTooMany = errors.New("fanout: too many subscriptions on this shard; close some or raise Limits.Subscriptions")
 )
 
-// CursorError refuses a start offset.
+// A CursorError reports a start offset that is outside the retained range.
 type CursorError struct {
 	Reason record.CursorReason `json:"reason"`
-	// Requested is the refused offset. Available is the oldest offset kept, or the tail when Requested is beyond it.
+	// Requested is the rejected offset. Available is the nearest valid offset: the oldest retained
+	// offset, or the tail if Requested is in the future.
 	Requested record.Offset `json:"requested"`
 	Available record.Offset `json:"available"`
 }
 
 func (e *CursorError) Error() string {
 	if e.Reason == record.CursorInFuture {
-		return fmt.Sprintf("start offset %d is in the future: the next record gets offset %d; start at or below it", e.Requested, e.Available)
+		return fmt.Sprintf("start offset %d is in the future: the next record gets offset %d; start at or below it",
+			e.Requested, e.Available)
 	}
-	return fmt.Sprintf("start offset %d is too old: the oldest record kept is %d; start there or at \"earliest\"", e.Requested, e.Available)
+	return fmt.Sprintf("start offset %d is too old: the oldest record kept is %d; start there or at \"earliest\"",
+		e.Requested, e.Available)
 }
 
-// A Topic is the subscriptions of one shard. It is owned by the shard's loop; every method runs there.
+// A Topic manages the subscriptions of one shard. All methods must be called on the shard's loop.
 type Topic struct {
 	local   *Local
 	log     Log
-	archive Archive // log, if it is one
+	archive Archive // log as an Archive, or nil
 	gate    Gate
 	subs    []*Subscription // at most Limits.Subscriptions
 
-	cursors int // of subs that are not live
-	holding int // of subs that hold back appends. Invariant: holding <= cursors
+	cursors int // number of subscriptions that are not live
+	holding int // number of subscriptions that block appends; at most notLive
 	closed  bool
 
-	refeed []*Subscription // fell behind in this Offer, and their writers have made room since
-	left   Books           // of subscriptions that have left
+	// subscriptions that lagged during this offer and already have space again
+	refeed []*Subscription
+	left   Books // totals of the subscriptions that have been removed
 }
 
-// Books are the records of a topic's subscriptions, those that have left included.
-// Invariant: Offered = Taken + Dropped + Discarded + Queued.
+// Totals counts the records of all past and present subscriptions of a topic. Invariant: Offered =
+// Taken + Dropped + Discarded + Queued.
 type Books struct {
 	Offered, Taken, Dropped, Discarded, Queued uint64
 }
 
-// Init prepares the zero value. gate may be nil when no subscription has the policy Block.
+// Init prepares a zero Topic for use. gate may be nil if no subscription uses the policy Block.
 func (t *Topic) Init(local *Local, log Log, gate Gate) {
 	t.local, t.log, t.gate = local, log, gate
 	t.archive, _ = log.(Archive)
 }
 
-// Subscriptions returns the subscriptions in no particular order. The slice is the topic's own and changes with the next call.
+// Subscriptions returns the subscriptions in no particular order. The caller must not modify the
+// slice, which is valid only until the next call on the topic.
 func (t *Topic) Subscriptions() []*Subscription { return t.subs }
 
-// Holding reports whether a subscription holds back appends.
+// BlocksAppends reports whether any subscription is blocking appends.
 func (t *Topic) Holding() bool { return t.holding > 0 }
 
-// Subscribe registers s and returns the first offset it will see and the high watermark. Until Start nothing is queued; what is
-// appended meanwhile is read from the log then. It fails with *CursorError, ErrDeleted or ErrTooMany.
+// Subscribe registers s and returns its start offset and the high watermark. No frames are queued
+// until Start is called; records that are appended in between are then read from the log. It fails
+// with *CursorError, ErrDeleted or ErrTooManySubscriptions.
 func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (from, tail record.Offset, err error) {
 	l.AssertOwner()
 	if t.closed {
@@ -130,7 +143,8 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 	return from, tail, nil
 }
 
-// Start lets s have what it asked for: history first, then live. For others than those that are joining it does nothing.
+// Start begins delivery to s, first from the log and then live. It does nothing if s was already
+// started or removed.
 func (t *Topic) Start(l *core.Loop, s *Subscription) {
 	l.AssertOwner()
 	if s.topic != t || s.started {
@@ -143,7 +157,8 @@ func (t *Topic) Start(l *core.Loop, s *Subscription) {
 	t.feed(l, s)
 }
 
-// Feed goes on with a subscription that reads the log, after its writer made room. For others it does nothing.
+// Refill continues to read the log for a lagging subscription after its writer has freed queue
+// space. It does nothing for other subscriptions.
 func (t *Topic) Feed(l *core.Loop, s *Subscription) {
 	l.AssertOwner()
 	if s.topic != t || !s.started || s.isLive() {
@@ -152,9 +167,9 @@ func (t *Topic) Feed(l *core.Loop, s *Subscription) {
 	t.feed(l, s)
 }
 
-// feed queues what the log has, as far as there is room. A subscription that has everything below the high watermark is live
-// from then on: the next frame offered begins where it stands, or holds it. While an archive is being read, its answer goes on
-// from here.
+// refill queues frames from the log while the queue has space. When s reaches the high watermark,
+// it becomes live, and the next offered frame contains its next offset. If an archive read is in
+// flight, the read's callback continues instead.
 func (t *Topic) feed(l *core.Loop, s *Subscription) {
 	if s.reading || s.hasEnded() {
 		return
@@ -188,17 +203,19 @@ func (t *Topic) feed(l *core.Loop, s *Subscription) {
 	t.wake(s)
 }
 
-// feedFrames is how many frames feed reads at a time.
+// refillBatchFrames is the largest number of frames that refill reads at a time.
 const feedFrames = 128
 
-// What a subscription takes from an archive at a time, and what it may have queued for more of it: these frames are its own, so that
-// a slow reader of history must not fill QueueBytes with them.
+// Limits on the bytes of one archive read and on the queued bytes at which further reads pause.
+// Frames from an archive are not shared, so a slow subscriber must not fill all of QueueBytes with
+// them.
 const (
 	archiveReadBytes  = 256 << 10
 	archiveQueueBytes = 1 << 20
 )
 
-// readArchive asks for what comes next, or stops feeding until there is room. It returns false when the writer made room meanwhile.
+// readArchive starts an archive read, or pauses the refill if the queue is full. It returns false
+// if the writer freed space concurrently and the caller should retry.
 func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
 	bound := min(s.QueueBytes, archiveQueueBytes)
 	frames, bytes := s.Capacity-s.q.depth(), bound-s.queued()
@@ -213,7 +230,8 @@ func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
 	return true
 }
 
-// onArchive takes the answer of an archive. The subscription may have left since, and may even be live.
+// onArchiveRead handles the result of an archive read. The subscription may have ended or become
+// live in the meantime.
 func (t *Topic) onArchive(l *core.Loop, s *Subscription, frames []*Frame, err error) {
 	l.AssertOwner()
 	s.reading = false
@@ -243,20 +261,21 @@ func (t *Topic) onArchive(l *core.Loop, s *Subscription, frames []*Frame, err er
 	t.feed(l, s)
 }
 
-// fail ends s, whose log cannot be read.
+// fail ends s because its log cannot be read.
 func (t *Topic) fail(l *core.Loop, s *Subscription, err error) {
 	s.failure = err
 	t.end(l, s, Failed)
 	t.local.burst.wake()
 }
 
-// lag ends s, for which there is no room. Whoever calls it wakes the writers.
+// endLagged ends s because its queue is full. The caller must wake the writers.
 func (t *Topic) lag(l *core.Loop, s *Subscription) {
 	t.local.Counters.Lagged.Add(1)
 	t.end(l, s, Lagged)
 }
 
-// end ends s after what is queued. It stays registered, as one that is not live, until its writer leaves.
+// end ends s after its queued frames. It remains registered, and counts as not live, until
+// Unsubscribe.
 func (t *Topic) end(l *core.Loop, s *Subscription, reason EndReason) {
 	t.unhold(l, s)
 	s.spent = true
@@ -265,7 +284,8 @@ func (t *Topic) end(l *core.Loop, s *Subscription, reason EndReason) {
 	t.local.burst.add(s)
 }
 
-// feedFrames queues frames read from the log. It returns the size of the first that does not fit, 0 when all do.
+// pushFrames queues frames that were read from the log and releases the frames that it does not
+// queue. It returns the size of the first frame that did not fit, or 0 if all fit.
 func (t *Topic) feedFrames(s *Subscription, frames []*Frame) (size int) {
 	for i, f := range frames {
 		frames[i] = nil
@@ -282,7 +302,8 @@ func (t *Topic) feedFrames(s *Subscription, frames []*Frame) (size int) {
 	return size
 }
 
-// from returns f, or in its place a frame with those records of it that are not below next. The reference moves along.
+// frameFrom returns a frame with the records of f from the offset next onward. It consumes the
+// reference to f and returns a reference to the result.
 func (t *Topic) from(f *Frame, next record.Offset) *Frame {
 	if f.Base == next {
 		return f
@@ -302,7 +323,7 @@ func (t *Topic) push(s *Subscription, f *Frame) {
 	s.push(f)
 }
 
-// goLive ends reading the log.
+// goLive switches s from reading the log to live delivery.
 func (t *Topic) goLive(l *core.Loop, s *Subscription) {
 	s.state.Store(uint32(Live))
 	s.fell, s.spent = false, false
@@ -311,7 +332,8 @@ func (t *Topic) goLive(l *core.Loop, s *Subscription) {
 	t.unhold(l, s)
 }
 
-// OfferAll gives sealed frames, the next ones in order, to every live subscription, with one wake-up per writer.
+// OfferAll offers the next sealed frames, in offset order, to every live subscription. It wakes
+// each writer at most once.
 func (t *Topic) OfferAll(l *core.Loop, frames []*Frame) {
 	l.AssertOwner()
 	for _, f := range frames {
@@ -325,19 +347,20 @@ func (t *Topic) OfferAll(l *core.Loop, frames []*Frame) {
 	t.local.burst.wake()
 }
 
-// wake wakes the writer of s if it waits.
+// wake wakes the writer of s if it is parked.
 func (t *Topic) wake(s *Subscription) {
 	t.local.burst.add(s)
 	t.local.burst.wake()
 }
 
-// offer pushes f. With last the writers that wait are noted on the way.
+// offer offers f to every live subscription. If collectWriters is set, it also adds parked writers
+// to the wake list, which saves a second iteration.
 func (t *Topic) offer(l *core.Loop, f *Frame, last bool) {
 	live := int32(len(t.subs) - t.cursors)
 	if live == 0 {
 		return
 	}
-	// One atomic operation for all references; those not used go back with another.
+	// Take all references in one atomic operation, and release the unused references in another.
 	f.Retain(live)
 	pushed, size := int32(0), f.Size()
 	for _, s := range t.subs {
@@ -366,11 +389,12 @@ func (t *Topic) offer(l *core.Loop, f *Frame, last bool) {
 	t.refeed = t.refeed[:0]
 }
 
-// offerSlow is offer where the frame does not simply follow, or does not fit. It reports whether a reference was used.
+// offerSlow handles a frame that does not fit or does not start at the subscription's next offset.
+// It reports whether it used a reference to f.
 func (t *Topic) offerSlow(l *core.Loop, s *Subscription, f *Frame) (used bool) {
 	next := s.offset()
 	if f.End() <= next {
-		return false // s has it from the log
+		return false // s already read these records from the log
 	}
 	part, queued := f, true
 	if f.Base != next {
@@ -409,12 +433,12 @@ func (t *Topic) offerSlow(l *core.Loop, s *Subscription, f *Frame) (used bool) {
 	return true
 }
 
-// dropOld drops from the front of the queue until a frame of that size fits.
+// dropOld removes the oldest queued frames until a frame of size bytes fits.
 func (t *Topic) dropOld(s *Subscription, size int) {
 	for !s.fits(size) {
 		f := s.q.pop()
 		if f == nil {
-			return // the writer was faster
+			return // the writer emptied the queue concurrently
 		}
 		s.cut(f)
 		s.dropped.Add(uint64(f.Count))
@@ -424,7 +448,8 @@ func (t *Topic) dropOld(s *Subscription, size int) {
 	}
 }
 
-// fallBehind makes a live subscription read the log from where it stands. A frame of that size did not fit.
+// fallBehind switches a live subscription to reading the log, because a frame of size bytes did not
+// fit.
 func (t *Topic) fallBehind(l *core.Loop, s *Subscription, size int) {
 	s.state.Store(uint32(CatchingUp))
 	s.fell = true
@@ -437,7 +462,7 @@ func (t *Topic) fallBehind(l *core.Loop, s *Subscription, size int) {
 	}
 }
 
-// hold makes s hold back appends until it is live or its time is up.
+// startBlocking makes s block appends until it is live again or MaxBlock expires.
 func (t *Topic) hold(l *core.Loop, s *Subscription) {
 	s.holds = true
 	s.state.Store(uint32(Blocked))
@@ -461,8 +486,10 @@ func (t *Topic) unhold(l *core.Loop, s *Subscription) {
 	}
 }
 
-// onExpired lets appends go on although s is not live. One that fell behind is live again without what it missed, and skips frames
-// until one fits. One that is still reading history goes on with that, at the risk that the ring overtakes it.
+// onBlockTimeout lets appends resume although s has not caught up. A subscription that was live
+// before skips the missed records, becomes live and drops frames until a frame fits. A subscription
+// that is still reading its initial history continues, but the ring may now evict records that it
+// has not read.
 func (t *Topic) onExpired(l *core.Loop, s *Subscription) {
 	t.local.Counters.StallsExpired.Add(1)
 	_, end := t.log.Bounds()
@@ -485,7 +512,8 @@ func (t *Topic) onExpired(l *core.Loop, s *Subscription) {
 	s.spent = true
 }
 
-// floor returns the lowest offset that a subscription with the policy Block still has to read and may hold appends back for.
+// lowestPinnedOffset returns the lowest offset that a subscription with the policy Block prevents
+// the ring from evicting, or the largest offset if there is none.
 func (t *Topic) floor() record.Offset {
 	lowest := record.Offset(math.MaxUint64)
 	if t.cursors == 0 {
@@ -499,8 +527,8 @@ func (t *Topic) floor() record.Offset {
 	return lowest
 }
 
-// Guard makes the subscriptions for which Ring.Trim came out short hold back appends, at most MaxBlock, so that the ring
-// does not grow on.
+// BlockAppends is called when Ring.Trim could not get below its limits. It makes the subscriptions
+// that prevent eviction block appends for up to MaxBlock, so that the ring stops growing.
 func (t *Topic) Guard(l *core.Loop) {
 	for _, s := range t.subs {
 		if s.protects() && !s.holds {
@@ -509,11 +537,11 @@ func (t *Topic) Guard(l *core.Loop) {
 	}
 }
 
-// protects reports whether the ring keeps what s has not read.
+// pinsRing reports whether the ring must retain the records that s has not read.
 func (s *Subscription) protects() bool { return s.Policy == Block && !s.spent && !s.isLive() }
 
-// Unsubscribe removes s. What is queued is released and counted as discarded. It may be called again, and after Close. The books
-// are exact when the writer has stopped before.
+// Unsubscribe removes s and counts its queued frames as discarded. It may be called repeatedly and
+// after Close. The totals are exact only if the writer has already stopped.
 func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 	l.AssertOwner()
 	registered := s.topic == t
@@ -538,10 +566,12 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 	t.wake(s)
 }
 
-// Close ends every subscription with Deleted, after what is queued. Appends are no longer held back; the gate is not told.
+// Close ends every subscription as Deleted after its queued frames. The topic stops blocking
+// appends without notifying the gate.
 func (t *Topic) Close(l *core.Loop) { t.End(l, Deleted) }
 
-// End ends every subscription behind what is queued. Unless the stream was deleted there may be others later.
+// End ends every subscription after its queued frames. New subscriptions are accepted afterwards
+// unless the reason is Deleted.
 func (t *Topic) End(l *core.Loop, why EndReason) {
 	l.AssertOwner()
 	for i, s := range t.subs {
@@ -553,10 +583,13 @@ func (t *Topic) End(l *core.Loop, why EndReason) {
 		t.local.burst.add(s)
 	}
 	t.local.burst.wake()
-	t.subs, t.cursors, t.holding, t.closed = nil, 0, 0, why == Deleted
+	t.subs = nil
+	t.cursors, t.holding = 0, 0
+	t.closed = why == Deleted
 }
 
-// Books adds up the records of all subscriptions so far. They balance exactly only while no writer takes.
+// Totals returns the record counts of all past and present subscriptions. They are exactly
+// consistent only while no writer is taking frames.
 func (t *Topic) Books() Books {
 	sum := t.left
 	for _, s := range t.subs {

@@ -2,23 +2,30 @@ package fanout
 
 import "context"
 
-// wakeRoots is how many writers the loop wakes by itself after a burst of frames. Each of them wakes two more, and so on: with 500
-// subscribers the loop pays for 8 wake-ups, and the last writer is seven hops away.
+// wakeRoots is the number of writers that the loop wakes directly. Each woken writer wakes two more
+// writers, forming a tree. With 500 subscribers the loop pays for 8 wake-ups, and the last writer
+// is seven steps away.
 //
-// A wait goes through these steps. Since a claim is made once per park, and each claim brings one token that the writer takes
-// before it parks again, a token never meets a full channel and is never left over.
+// The protocol is as follows:
 //
-//	writer: raise parked, look           nothing ready: wait for the token
-//	                                     ready, or ctx done: lower parked; if it was lowered already, a token is on its way: take it
-//	loop:   push, then lower parked      it was raised: the writer is claimed; a token follows, from the loop or from another writer
-//	writer: token                        hand on to the two writers that the loop noted at the claim
+//  1. The writer sets parked and checks its queue again. If the queue is empty, it waits for a
+//     token.
+//  2. The loop pushes a frame and then clears parked. If the flag was set, the loop has claimed the
+//     writer, and the loop or another writer will send it a token.
+//  3. A writer that stops waiting for another reason clears parked. If the flag was already clear,
+//     it has been claimed and must still receive the token.
+//  4. A writer that receives a token wakes its two children.
+//
+// Each park is claimed at most once, and its token is received before the next park, so the token
+// channel never overflows.
 const wakeRoots = 8
 
-// Wait parks until something is queued, the subscription has ended or ctx is done, whose error it returns. Only the writer
-// calls it.
+// Wait blocks until a frame is queued or the subscription has ended. If ctx is done first, it
+// returns ctx.Err(). Only the writer may call it.
 func (s *Subscription) Wait(ctx context.Context) error {
 	for !s.Ready() {
-		// Raised before the last look, while the loop pushes before it looks at the flag: one of the two sees the other.
+		// Set the flag before the final check. The loop pushes before it reads the flag, so at
+		// least one side sees the other side's write.
 		s.parked.Store(true)
 		if s.Ready() {
 			s.unpark()
@@ -35,7 +42,8 @@ func (s *Subscription) Wait(ctx context.Context) error {
 	return nil
 }
 
-// unpark ends a wait that was not ended by a token.
+// unpark ends a wait that received no token. If the writer was claimed concurrently, it consumes
+// the token.
 func (s *Subscription) unpark() {
 	if !s.parked.Swap(false) {
 		<-s.token
@@ -43,7 +51,7 @@ func (s *Subscription) unpark() {
 	}
 }
 
-// handOn passes the wake-up on to the writers that depend on this one.
+// wakeChildren wakes the writers below s in the wake-up tree.
 func (s *Subscription) handOn() {
 	for i, next := range s.wakes {
 		if next != nil {
@@ -53,7 +61,7 @@ func (s *Subscription) handOn() {
 	}
 }
 
-// give ends a wait that was claimed.
+// sendToken wakes a writer that has been claimed.
 func (s *Subscription) give() {
 	select {
 	case s.token <- struct{}{}:
@@ -62,26 +70,28 @@ func (s *Subscription) give() {
 	}
 }
 
-// claim reports whether the writer waits and is now the caller's to wake.
+// claimWakeup reports whether the writer was parked. If so, the caller is responsible for waking
+// it.
 func (s *Subscription) claim() bool { return s.parked.Load() && s.parked.Swap(false) }
 
-// A burst is the writers to wake after frames have been pushed. It is owned by the loop and empty between uses.
+// A wakeList collects the writers to wake after frames have been pushed. It belongs to the loop and
+// is empty between uses.
 type burst struct{ claimed []*Subscription }
 
-// add notes s if its writer waits.
+// add adds s to the list if its writer is parked.
 func (b *burst) add(s *Subscription) {
 	if s.claim() {
 		b.claimed = append(b.claimed, s)
 	}
 }
 
-// wake wakes them all.
+// wake wakes all collected writers and empties the list.
 func (b *burst) wake() {
 	list := b.claimed
 	if len(list) == 0 {
 		return
 	}
-	// Every link stands before the first token is given.
+	// Build the entire tree before the first writer starts to run.
 	for i := wakeRoots; i < len(list); i++ {
 		k := i - wakeRoots
 		list[k/2].wakes[k%2] = list[i]

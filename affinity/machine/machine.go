@@ -36,7 +36,7 @@ const (
 // A Check is the result of inspecting one property of the host.
 type Check struct {
 	Name   string `json:"name"`
-	Status Status `json:"mark"`
+	Status Status `json:"status"`
 	Value  string `json:"value"`
 	Limit  string `json:"limit"`            // the recommended value
 	Remedy string `json:"remedy,omitempty"` // set if the status is Warn

@@ -41,7 +41,7 @@ func TestChecks(t *testing.T) {
 		{"mount options", "WARN nobarrier", files{mounts: "1 0 8:1 / / rw - ext4 /dev/sda1 rw,discard,nobarrier"}},
 		{"receive buffer", "ok 7.0 MiB", nil},
 		{"receive buffer", "WARN 208 KiB", files{"proc/sys/net/core/rmem_max": "212992"}},
-		{"send buffer", "- not shown", nil},
+		{"send buffer", "- not available", nil},
 		{"open files", "ok 1,048,576 allowed", nil},
 		{"open files", "WARN 1,024 allowed", files{"proc/self/limits": "Max open files  1024  524288  files"}},
 		{"CPU governor", "ok performance", nil},
@@ -92,7 +92,7 @@ func TestHungDiskHoldsOneGoroutine(t *testing.T) {
 		defer close(hung)
 		e := NewInspector("", t.TempDir(), func() time.Time { entered <- true; <-hung; return time.Now() })
 		for range 3 {
-			if c := e.checkSyncLatency(); c.Status != Warn || c.Value != "no answer in 2s" || len(entered) != 1 {
+			if c := e.checkSyncLatency(); c.Status != Warn || c.Value != "no response in 2s" || len(entered) != 1 {
 				t.Errorf("%+v, and %d wait for the disk", c, len(entered))
 			}
 		}
