@@ -1,0 +1,35 @@
+package api
+
+// A Cache describes the settings and contents of a key-value cache. It is the response of
+// /v1/tenants/{tenant}/namespaces/{namespace}/caches.
+type Cache struct {
+	Cache             string `json:"cache"`
+	DisplayName       string `json:"display_name"`
+	Shards            uint32 `json:"shards"`
+	ReplicationFactor uint32 `json:"replication_factor"`
+	Consistency       string `json:"consistency"`
+	Durable           bool   `json:"durable"`
+	FsyncMode         string `json:"fsync_mode,omitempty"` // empty for an in-memory cache
+
+	// Contents is set in responses to GET, unless the broker could not collect the numbers in time.
+	Contents *CacheContents `json:"contents,omitempty"`
+}
+
+// CacheContents counts the entries in a cache.
+type CacheContents struct {
+	Values   int   `json:"values"`
+	Counters int   `json:"counters"`
+	Bytes    int64 `json:"bytes"` // total size of the values and their keys
+}
+
+// A CacheRequest creates a cache (POST) or changes its settings (PATCH). The fields have the same
+// meaning as in [StreamRequest], except that a new cache is durable by default.
+type CacheRequest struct {
+	Cache             string  `json:"cache,omitempty"`
+	DisplayName       *string `json:"display_name,omitempty"`
+	Shards            *uint32 `json:"shards,omitempty"`
+	ReplicationFactor *uint32 `json:"replication_factor,omitempty"`
+	Consistency       *string `json:"consistency,omitempty"`
+	Durable           *bool   `json:"durable,omitempty"`
+	FsyncMode         *string `json:"fsync_mode,omitempty"`
+}

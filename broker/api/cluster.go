@@ -1,0 +1,178 @@
+package api
+
+import "time"
+
+// CatalogLane is the ID of the lane that replicates the catalog, which is the cluster's metadata.
+const CatalogLane = 1 << 20
+
+// A ClusterReport is the state of a cluster as one node sees it. It is the response of GET /v1/cluster.
+type ClusterReport struct {
+	Cluster  string `json:"cluster"`  // cluster ID; empty for a standalone broker
+	Self     string `json:"self"`     // name of the responding node
+	Revision uint64 `json:"revision"` // catalog revision that the node has applied
+	Version  int    `json:"version"`  // protocol version in effect in the cluster
+	Paused   bool   `json:"paused"`   // automatic placement of replicas and leaders is paused
+	// Stable is set if every node is reachable and up to date, every lane is healthy and led by its
+	// preferred leader, and no placement change is pending.
+	Stable bool `json:"stable"`
+	// NextStep describes the next placement change, if any.
+	NextStep string       `json:"next_step,omitempty"`
+	Nodes    []NodeReport `json:"nodes"`
+	Lanes    []LaneReport `json:"lanes"`
+	// Faults describes each current fault and its remedy, for operators.
+	Faults []string `json:"faults"`
+}
+
+// A NodeReport describes one member of a cluster.
+type NodeReport struct {
+	Name string `json:"name"`
+	// State is "joining", "active", "draining" or "leaving".
+	State      string `json:"state"`
+	Zone       string `json:"zone,omitempty"`
+	PeerAddr   string `json:"peer_addr"`         // address for other nodes
+	ClientAddr string `json:"client_addr"`       // address for clients
+	Version    int    `json:"version,omitempty"` // protocol version that the node supports
+	// UnreachableMillis is how long the node has been unreachable, or zero if it is reachable.
+	UnreachableMillis int64 `json:"unreachable_ms"`
+	LeaderCount       int   `json:"leader_count"`  // number of data lanes that the node leads
+	ReplicaCount      int   `json:"replica_count"` // number of data lanes with a replica on the node
+	// Note explains why the node currently accepts no leadership or no new replicas.
+	Note string `json:"note,omitempty"`
+}
+
+// Values of [LaneReport.Health], from the most to the least severe.
+const (
+	LaneLeaderless      = "leaderless"       // the lane has no leader and serves no requests
+	LaneStalled         = "stalled"          // a replica cannot fetch missing records, or its disk is full
+	LaneUnderReplicated = "under_replicated" // fewer replicas are in sync than the cluster could provide
+	LaneLagging         = "lagging"          // a replica lags by more than 1,000 log entries
+	LaneMoving          = "moving"           // a replica is being added or moved
+	LaneHealthy         = "ok"
+)
+
+// A LaneReport describes one lane. A lane is a log that several shards share. Each lane is
+// replicated by its own Raft group.
+type LaneReport struct {
+	ID     uint64 `json:"id"`
+	Name   string `json:"name"`   // the ID in decimal, or "catalog"
+	Health string `json:"health"` // one of the Lane constants
+	Leader string `json:"leader"` // name of the leading node; empty if there is no leader
+	// PreferredLeader is the node that should lead the lane. It is set only if it differs from Leader.
+	PreferredLeader string          `json:"preferred_leader,omitempty"`
+	Term            uint64          `json:"term"`   // Raft term of the leader
+	Commit          uint64          `json:"commit"` // index of the last entry that the leader has applied
+	Shards          int             `json:"shards"` // number of shards in the lane
+	Replicas        []ReplicaReport `json:"replicas"`
+}
+
+// Values of [ReplicaReport.State].
+const (
+	ReplicaInSync      = "in_sync"     // the replica has all the lane's records
+	ReplicaCatchingUp  = "catching_up" // the replica is fetching records that it is missing
+	ReplicaUncertain   = "uncertain"   // the replica may have lost entries that it acknowledged
+	ReplicaStalled     = "stalled"     // the replica is missing records and cannot fetch them
+	ReplicaFull        = "full"        // the replica's disk is full
+	ReplicaFailed      = "failed"      // the replica has stopped after an error, or is being replaced
+	ReplicaUnreachable = "unreachable" // the replica's node is unreachable
+)
+
+// A ReplicaReport describes one replica of a lane.
+type ReplicaReport struct {
+	Node           string `json:"node"`
+	Role           string `json:"role"`            // "voter", "learner" or "leaving"
+	State          string `json:"state"`           // one of the Replica constants
+	LastEntry      uint64 `json:"last_entry"`      // index of the replica's last log entry
+	LagEntries     uint64 `json:"lag_entries"`     // number of entries by which it trails the leader
+	MissingRecords uint64 `json:"missing_records"` // number of records that it still has to fetch
+}
+
+// A LaneDetail describes a lane and lists its shards. It is the response of
+// GET /v1/cluster/lanes/{lane}.
+type LaneDetail struct {
+	LaneReport
+	HostedShards []LaneShard `json:"hosted_shards"`
+	// SourceNode is set by a recovery and names the node whose log the lane continues from. It is empty
+	// if the lane restarts with an empty log.
+	SourceNode string `json:"source_node,omitempty"`
+}
+
+// A LaneShard names a shard that is stored in a lane.
+type LaneShard struct {
+	Name string `json:"name"`
+	// IntactBelow is set by a recovery. Acknowledged records at this offset or above may have been lost.
+	IntactBelow *uint64 `json:"intact_below,omitempty"`
+}
+
+// A ClusterCommand changes the membership or placement of a cluster (POST /v1/cluster/commands), or
+// recovers it from the permanent loss of a quorum (POST /v1/cluster/recover).
+type ClusterCommand struct {
+	// Verb is "drain", "undrain", "remove", "move", "pause" or "resume". A recovery ignores it.
+	Verb   string   `json:"verb,omitempty"`
+	Node   string   `json:"node,omitempty"`    // node to act on, or the destination of a move
+	Lane   uint64   `json:"lane,omitempty"`    // lane to move
+	Lost   []string `json:"lost,omitempty"`    // for a recovery, the nodes that are permanently lost
+	DryRun bool     `json:"dry_run,omitempty"` // report the effect without changing anything
+}
+
+// A CommandResult describes the effect of a [ClusterCommand].
+type CommandResult struct {
+	// Step describes the change. It is empty if the cluster was already in the requested state.
+	Step   string `json:"step"`
+	DryRun bool   `json:"dry_run"`
+	// Lanes lists the affected lanes, in their state before the command.
+	Lanes []LaneDetail `json:"lanes"`
+}
+
+// An InvitationState is the stage that an [Invitation] has reached.
+type InvitationState string
+
+// The states of an invitation.
+const (
+	InvitationOpen     InvitationState = "open"     // no broker has presented the token yet
+	InvitationPending  InvitationState = "pending"  // a broker is waiting for an operator's approval
+	InvitationAccepted InvitationState = "accepted" // the broker may join
+	InvitationDeclined InvitationState = "declined" // the invitation can no longer be used
+	InvitationJoined   InvitationState = "joined"   // the broker is a member of the cluster
+)
+
+// An Invitation allows one broker to join a cluster. It is the response of /v1/cluster/invitations.
+type Invitation struct {
+	ID string `json:"id"`
+	// Token is the secret join token. It is returned only by the request that creates the invitation.
+	Token   string          `json:"token,omitempty"`
+	State   InvitationState `json:"state"`
+	Expires time.Time       `json:"expires"`
+	// Addr is the address to which the new broker sends its join request.
+	Addr string `json:"addr"`
+	// CAFingerprint is the fingerprint of the cluster's certificate authority.
+	CAFingerprint string `json:"ca_fingerprint"`
+
+	// The remaining fields describe the broker that has presented the token.
+	Name  string `json:"name,omitempty"`  // its node name
+	From  string `json:"from,omitempty"`  // its network address
+	Key   string `json:"key,omitempty"`   // the fingerprint of its public key
+	Error string `json:"error,omitempty"` // why it cannot join
+}
+
+// An InvitationRequest creates an [Invitation] (POST), or accepts or declines one (PATCH).
+type InvitationRequest struct {
+	// Auto, in a POST, lets the broker join without an operator's approval.
+	Auto bool `json:"auto,omitempty"`
+	// State, in a PATCH, is [InvitationAccepted] or [InvitationDeclined].
+	State InvitationState `json:"state,omitempty"`
+}
+
+// A LocalDenyRequest changes the local denylist of one broker (POST /v1/cluster/local-denylist). Unlike
+// a [DenylistEntry], the change needs no quorum, and it lasts only until the broker stops.
+type LocalDenyRequest struct {
+	Tenant  string `json:"tenant_id"`
+	Subject string `json:"subject"` // principal or group
+	Denied  bool   `json:"denied"`  // true adds the subject, and false removes it
+}
+
+// A LocalDenyResult is the response to a [LocalDenyRequest].
+type LocalDenyResult struct {
+	LocalDenyRequest
+	// UnknownKey is set if the denied subject names an API key that is not in this broker's catalog.
+	UnknownKey bool `json:"unknown_key,omitempty"`
+}

@@ -1,0 +1,88 @@
+package api
+
+import "time"
+
+// A Group describes a consumer group, with its counts summed over all shards of the stream. It is the
+// response of .../streams/{stream}/groups.
+type Group struct {
+	Group string `json:"group"`
+	GroupCounts
+	MaxInFlight uint32       `json:"max_in_flight,omitempty"` // per shard; zero means the broker's default
+	RetryDelays []string     `json:"retry_delays,omitempty"`  // see [GroupRequest.RetryDelays]
+	Shards      []GroupShard `json:"shards,omitempty"`        // omitted from lists
+}
+
+// GroupCounts counts the records of a consumer group by delivery state.
+type GroupCounts struct {
+	// Lag is the number of records that have not been delivered yet.
+	Lag uint64 `json:"lag"`
+	// InFlight is the number of records that are leased to a consumer or waiting out a retry delay.
+	InFlight uint64 `json:"in_flight"`
+	// AwaitingRedelivery is the number of records that are due to be delivered again.
+	AwaitingRedelivery uint64 `json:"awaiting_redelivery"`
+	// DeadLetters and DeadLetterBytes are the number and total size of the dead-lettered records.
+	DeadLetters     uint64 `json:"dead_letters"`
+	DeadLetterBytes uint64 `json:"dead_letter_bytes"`
+	// Lost is the number of records that retention or corruption removed before they were processed.
+	Lost uint64 `json:"lost"`
+	// OldestTime is the append time of the oldest unprocessed record, or zero if there is none.
+	OldestTime time.Time `json:"oldest_time,omitzero"`
+}
+
+// A GroupShard describes a consumer group's progress in one shard.
+type GroupShard struct {
+	Shard    uint32 `json:"shard"`
+	Position uint64 `json:"position"` // all records below this offset have been processed
+	Tail     uint64 `json:"tail"`     // offset that the next published record will get
+	GroupCounts
+}
+
+// A GroupRequest creates or reconfigures a consumer group (POST .../groups), or moves its position
+// (POST .../groups/{group}/seek). Creating a group that already exists does not move it.
+type GroupRequest struct {
+	// Group is the name of the group to create. A seek ignores it.
+	Group string `json:"group,omitempty"`
+	// Start is "earliest" or "latest". Offset or Time takes precedence over it. A new group starts at
+	// "earliest" by default.
+	Start string `json:"start,omitempty"`
+	// Offset is the offset to start at. It requires Shard if the stream has several shards.
+	Offset *uint64 `json:"offset,omitempty"`
+	// Time starts the group at the first record that was appended at or after this time.
+	Time time.Time `json:"time,omitzero"`
+	// Shard restricts the start position to one shard. Nil means all shards.
+	Shard *uint32 `json:"shard,omitempty"`
+	// MaxInFlight limits the records in flight per shard. A seek ignores it.
+	MaxInFlight *uint32 `json:"max_in_flight,omitempty"`
+	// RetryDelays are the delays after the first, second and later failed deliveries, as Go durations
+	// such as "10s". A seek ignores them.
+	RetryDelays *[]string `json:"retry_delays,omitempty"`
+}
+
+// A DeadLetter is a record that a consumer group no longer tries to deliver. It is an item of
+// GET .../groups/{group}/dead-letters. If the record cannot be read, for example because of
+// corruption, only Shard and Offset are set.
+type DeadLetter struct {
+	Shard    uint32 `json:"shard"`
+	Offset   uint64 `json:"offset"`
+	Attempts uint16 `json:"attempts"` // number of delivery attempts
+	// Reason is "attempts" (all attempts failed), "consumer" (a consumer dead-lettered the record) or
+	// "too_large" (the record is too large to deliver).
+	Reason    string    `json:"reason,omitempty"`
+	Time      time.Time `json:"time,omitzero"`       // when the record was dead-lettered
+	Appended  time.Time `json:"appended,omitzero"`   // when the record was published
+	Publisher string    `json:"publisher,omitempty"` // principal that published the record
+	RecordContent
+}
+
+// A DeadLetterRequest selects the dead letters to redrive or discard (POST .../dead-letters/redrive
+// or .../dead-letters/discard). Exactly one of Offset and All must be set.
+type DeadLetterRequest struct {
+	Shard  *uint32 `json:"shard,omitempty"` // nil means shard 0 with Offset, and every shard with All
+	Offset *uint64 `json:"offset,omitempty"`
+	All    bool    `json:"all,omitempty"`
+}
+
+// A DeadLetterResult is the response to a [DeadLetterRequest].
+type DeadLetterResult struct {
+	Changed int `json:"changed"` // number of dead letters that were redriven or discarded
+}

@@ -1,0 +1,88 @@
+package api
+
+import (
+	"iter"
+	"maps"
+	"slices"
+	"time"
+	"unicode/utf8"
+)
+
+// RecordContent is the key, headers and payload of a record. A key, header value or payload that is
+// not valid UTF-8 appears in the corresponding Base64 field instead of the text field.
+type RecordContent struct {
+	Key           *string           `json:"key,omitempty"`
+	KeyBase64     []byte            `json:"key_base64,omitempty"`
+	Headers       map[string]string `json:"headers,omitempty"`
+	HeadersBase64 map[string][]byte `json:"headers_base64,omitempty"`
+	Payload       *string           `json:"payload,omitempty"`
+	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
+}
+
+// NewRecordContent copies a record's key, headers and payload into the text or Base64 fields. A nil
+// key means that the record has no key. If several headers have the same name, the last is kept.
+func NewRecordContent(key []byte, headers iter.Seq2[string, string], payload []byte) RecordContent {
+	c := RecordContent{Headers: maps.Collect(headers)}
+	for name, value := range c.Headers {
+		if utf8.ValidString(value) {
+			continue
+		}
+		if c.HeadersBase64 == nil {
+			c.HeadersBase64 = make(map[string][]byte)
+		}
+		c.HeadersBase64[name] = []byte(value)
+		delete(c.Headers, name)
+	}
+	if key != nil {
+		c.Key, c.KeyBase64 = textOrBytes(key)
+	}
+	c.Payload, c.PayloadBase64 = textOrBytes(payload)
+	return c
+}
+
+// textOrBytes returns a copy of b: as a string if b is valid UTF-8, and as bytes otherwise.
+func textOrBytes(b []byte) (*string, []byte) {
+	if utf8.Valid(b) {
+		return new(string(b)), nil
+	}
+	return nil, slices.Clone(b)
+}
+
+// A RecordPosition locates a record in a stream. It is the response to a [PublishRequest].
+type RecordPosition struct {
+	Shard  uint32 `json:"shard"`
+	Offset uint64 `json:"offset"`
+}
+
+// A Record is a stored record in a [RecordPage].
+type Record struct {
+	RecordPosition
+	Time      time.Time `json:"time"`                // when the record was appended
+	Publisher string    `json:"publisher,omitempty"` // principal that published the record
+	Bytes     int       `json:"bytes"`               // size of the complete payload
+	// Truncated is set if only the beginning of the payload is included.
+	// GET .../records/{shard}/{offset}/payload returns the complete payload.
+	Truncated bool `json:"truncated,omitempty"`
+	RecordContent
+}
+
+// A RecordPage is the response of GET .../streams/{stream}/records. A search reads a limited amount of
+// data per request, so a page may have no items and still have a NextCursor.
+type RecordPage struct {
+	Items      []Record `json:"items"`
+	NextCursor string   `json:"next_cursor,omitempty"` // empty on the last page
+	// Scanned is the number of records that this page covers, whether or not they matched.
+	Scanned uint64 `json:"scanned"`
+	// Remaining is the number of records after this page. A live tail skips them.
+	Remaining uint64 `json:"remaining"`
+	// Trimmed is the number of requested records that had already been deleted.
+	Trimmed uint64 `json:"trimmed"`
+}
+
+// A PublishRequest publishes one record (POST .../streams/{stream}/records). It must have exactly one
+// of Payload and PayloadBase64, and at most one of Key and KeyBase64.
+type PublishRequest struct {
+	// Shard is the destination. Nil selects the shard by the key, or shard 0 if there is no key.
+	Shard *uint32 `json:"shard,omitempty"`
+	RecordContent
+}

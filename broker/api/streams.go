@@ -1,0 +1,137 @@
+package api
+
+import (
+	"time"
+
+	"felix/broker/health"
+)
+
+// A Stream describes the settings and contents of a stream. It is the response of
+// /v1/tenants/{tenant}/namespaces/{namespace}/streams. [StreamRequest] explains the settings.
+type Stream struct {
+	Stream            string     `json:"stream"`
+	Kind              string     `json:"kind"`
+	Shards            uint32     `json:"shards"`
+	ReplicationFactor uint32     `json:"replication_factor"`
+	Retention         *Retention `json:"retention,omitempty"` // nil if the broker's default applies
+	Consistency       string     `json:"consistency"`
+	Delivery          string     `json:"delivery"`
+	Durable           bool       `json:"durable"`
+	Region            string     `json:"region,omitempty"`
+	Routing           string     `json:"routing,omitempty"` // empty means "modulo"
+	OnSlow            string     `json:"on_slow"`
+	FsyncMode         string     `json:"fsync_mode,omitempty"`      // empty for an in-memory stream
+	MaxLagSeconds     uint32     `json:"max_lag_seconds,omitempty"` // zero means 60
+
+	// ShedFrames counts the unacknowledged publishes that the broker has dropped under overload since
+	// it started. ShedRecords counts the records in those publishes.
+	ShedFrames  uint64 `json:"shed_frames,omitempty"`
+	ShedRecords uint64 `json:"shed_records,omitempty"`
+
+	// Contents summarizes the records in all shards. It is set in responses to GET and trim requests,
+	// unless the broker could not collect the numbers in time.
+	Contents *StreamContents `json:"contents,omitempty"`
+	// ShardContents has the contents of each shard, indexed by shard. It is omitted from lists.
+	ShardContents []StreamContents `json:"shard_contents,omitempty"`
+}
+
+// StreamContents summarizes the records stored in one shard, or in all shards of a stream.
+type StreamContents struct {
+	Records uint64 `json:"records"`
+	// Bytes is the approximate size of the records, including per-batch overhead.
+	Bytes int64 `json:"bytes"`
+	// FirstOffset is the offset of the oldest record. For a whole stream, it is the minimum over the
+	// non-empty shards.
+	FirstOffset uint64 `json:"first_offset"`
+	// NextOffset is one past the offset of the newest record. For a whole stream, it is the maximum
+	// over the non-empty shards.
+	NextOffset uint64 `json:"next_offset"`
+	// FirstTime and LastTime are the append times of the oldest and the newest record.
+	FirstTime time.Time `json:"first_time,omitzero"`
+	LastTime  time.Time `json:"last_time,omitzero"`
+}
+
+// Retention determines when a stream deletes its oldest records. A limit of zero means that the
+// broker's default applies.
+type Retention struct {
+	MaxAgeSeconds uint64 `json:"max_age_seconds,omitempty"`
+	MaxSizeBytes  uint64 `json:"max_size_bytes,omitempty"`
+	// Settled lists consumer groups. A record is deleted once all these groups have processed it.
+	Settled []string `json:"settled,omitempty"`
+}
+
+// A StreamRequest creates a stream (POST) or changes its settings (PATCH). A PATCH may include
+// Stream, Kind, Shards, ReplicationFactor, Durable, Region and Routing only with their current values.
+type StreamRequest struct {
+	// Stream is the name of the stream.
+	Stream string `json:"stream,omitempty"`
+	// Kind is "Stream" or "Queue". The broker stores it but does not act on it.
+	Kind *string `json:"kind,omitempty"`
+	// Shards is the shard count. The default is 1.
+	Shards *uint32 `json:"shards,omitempty"`
+	// ReplicationFactor must be 1 if it is given. A cluster replicates durable streams regardless.
+	ReplicationFactor *uint32 `json:"replication_factor,omitempty"`
+	// Retention replaces all retention limits of the stream.
+	Retention *RetentionRequest `json:"retention,omitempty"`
+	// Consistency is "Leader" or "Quorum". The broker stores it but does not act on it.
+	Consistency *string `json:"consistency,omitempty"`
+	// Delivery is "AtLeastOnce" or "AtMostOnce". The broker stores it but does not act on it.
+	Delivery *string `json:"delivery,omitempty"`
+	// Durable stores the records on disk. By default they are kept in memory only.
+	Durable *bool `json:"durable,omitempty"`
+	// Region is a free-form label. The broker stores it but does not act on it.
+	Region *string `json:"region,omitempty"`
+	// Routing selects how keys are mapped to shards: "modulo" (the default) or "jump_hash".
+	Routing *string `json:"routing,omitempty"`
+	// OnSlow is the policy for a subscriber whose queue is full: "drop_new", "drop_old", "block" or
+	// "catch_up". The last reads from the log, so it needs a durable stream and is the default there.
+	OnSlow *string `json:"on_slow,omitempty"`
+	// FsyncMode selects when a durable stream is synced to disk: "on_commit", "periodic" or "none".
+	FsyncMode *string `json:"fsync_mode,omitempty"`
+	// MaxLagSeconds is the consumer lag above which the broker reports a problem. The default is 60.
+	MaxLagSeconds *uint32 `json:"max_lag_seconds,omitempty"`
+}
+
+// A RetentionRequest sets the [Retention] of a stream. A nil limit selects the broker's default. Zero
+// is rejected because it could mean either "keep nothing" or "keep everything".
+type RetentionRequest struct {
+	MaxAgeSeconds *uint64  `json:"max_age_seconds,omitempty"`
+	MaxSizeBytes  *uint64  `json:"max_size_bytes,omitempty"`
+	Settled       []string `json:"settled,omitempty"`
+}
+
+// A TrimRequest deletes the oldest records of a stream (POST .../streams/{stream}/trim). Exactly one
+// of BeforeOffset, BeforeTime and All must be set.
+type TrimRequest struct {
+	BeforeOffset *uint64    `json:"before_offset,omitempty"` // delete records with a lower offset
+	BeforeTime   *time.Time `json:"before_time,omitempty"`   // delete records appended earlier
+	All          bool       `json:"all,omitempty"`           // delete all records
+	Shard        *uint32    `json:"shard,omitempty"`         // nil trims every shard
+}
+
+// A Subscription describes one client's subscription to one shard. It is an item of
+// GET .../namespaces/{namespace}/subscriptions and GET .../streams/{stream}/subscriptions.
+type Subscription struct {
+	Stream         string `json:"stream"`
+	Shard          uint32 `json:"shard"`
+	SubscriberID   uint64 `json:"subscriber_id"`   // identifies the subscription within its shard
+	SubscriptionID uint64 `json:"subscription_id"` // identifies the subscription within its connection
+	Connection     uint64 `json:"connection"`      // ID of the client's connection
+	Peer           string `json:"peer"`            // network address of the client
+	// State is "joining", "live", "catching_up", "blocked", "blocked_by_peer" or "ended".
+	State      string `json:"state"`
+	Policy     string `json:"policy"`      // slow-subscriber policy; see [StreamRequest.OnSlow]
+	Depth      int    `json:"depth"`       // number of frames in the send queue
+	Capacity   int    `json:"capacity"`    // maximum number of frames in the send queue
+	Dropped    uint64 `json:"dropped"`     // number of records dropped because the queue was full
+	Position   uint64 `json:"position"`    // offset of the next record to send
+	Tail       uint64 `json:"tail"`        // offset that the next published record will get
+	LagRecords uint64 `json:"lag_records"` // number of records not yet sent
+	LagBytes   uint64 `json:"lag_bytes"`   // estimated size of the records not yet sent
+	AgeMillis  uint64 `json:"age_ms"`      // time since the subscription began
+
+	// Name is the name that the client gave itself, or else its principal and host.
+	Name string `json:"name"`
+	// Lag is the age of the record at Position.
+	Lag health.Seconds `json:"lag_seconds"`
+}
