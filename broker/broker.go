@@ -72,7 +72,7 @@ type Broker struct {
 	member  membership
 	group   *core.Group
 	running bool // group was started
-	slabs   *fanout.Slabs
+	slabs   *fanout.SlabPool
 	hosts   []*shard.Host
 	store   *store
 	catalog *catalog.Catalog
@@ -334,7 +334,7 @@ func (b *Broker) makeCores() (err error) {
 	}
 	delivery := c.Delivery
 	delivery.BudgetBytes = b.memoryBudget / 2 // the other half is for publishes, windows and what clients are sent
-	b.slabs = fanout.NewSlabs(fanout.SlabsConfig{})
+	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	for _, loop := range b.group.Loops() {
 		b.hosts = append(b.hosts, shard.NewHost(loop, shard.HostConfig{
 			Slabs:        b.slabs,

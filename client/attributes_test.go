@@ -33,7 +33,7 @@ func testAttributes(t *testing.T, over client.Option) {
 	for _, durable := range []bool{true, false} {
 		t.Run(fmt.Sprintf("durable=%v", durable), func(t *testing.T) {
 			config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), AutoCreateMemory: !durable}
-			config.Delivery.RingRecords, config.Delivery.LeastRecords = 256, 1 // the log has the rest
+			config.Delivery.RingRecords, config.Delivery.MinRecords = 256, 1 // the log has the rest
 			if !durable {
 				config.Delivery.RingRecords = 0
 			}

@@ -66,7 +66,7 @@ func (g *archiveLog) answer(rng *rand.Rand) {
 		n := record.Offset(1 + rng.IntN(20))
 		n = min(n, r.to-at)
 		b := batch(at, int(n))
-		if p.Frames() >= r.maxFrames && !p.Joins(at, len(b), uint32(n), false) {
+		if p.Frames() >= r.maxFrames && !p.CanExtend(at, len(b), uint32(n), false) {
 			break
 		}
 		p.Add(at, b, uint32(n), 0, "", false, rng.IntN(10000))
@@ -93,7 +93,7 @@ func (g *archiveLog) deliver(committed record.Offset) {
 		g.topic.OfferAll(g.l, frames)
 		ReleaseAll(frames)
 	}
-	g.Offered(g.delivered)
+	g.MarkOffered(g.delivered)
 	g.Trim(0)
 }
 
@@ -111,7 +111,7 @@ func TestArchiveInterleavings(t *testing.T) {
 	}
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 3))
-		g := newArchiveLog(t, Limits{RingRecords: 5 + rng.IntN(200), LeastRecords: 1, RingBytes: 1 << (12 + rng.IntN(6)),
+		g := newArchiveLog(t, Limits{RingRecords: 5 + rng.IntN(200), MinRecords: 1, RingBytes: 1 << (12 + rng.IntN(6)),
 			FrameRecords: 1 + rng.IntN(30), FrameBytes: 100 + rng.IntN(2000)})
 		retention := seed%4 == 0
 		type reader struct {
@@ -130,8 +130,8 @@ func TestArchiveInterleavings(t *testing.T) {
 				r.next = f.End()
 				f.Release()
 			}
-			if r.WantsFeed() {
-				g.topic.Feed(g.l, r.Subscription)
+			if r.NeedsRefill() {
+				g.topic.Refill(g.l, r.Subscription)
 			}
 		}
 		for range 1500 {
@@ -162,9 +162,9 @@ func TestArchiveInterleavings(t *testing.T) {
 					lives++
 				}
 			case k < 20:
-				if s := readers[rng.IntN(len(readers))]; s.holds {
+				if s := readers[rng.IntN(len(readers))]; s.blocking {
 					g.l.Disarm(&s.timer)
-					s.expire(g.l)
+					s.onBlockTimeout(g.l)
 				}
 			case k < 21:
 				if retention && rng.IntN(20) == 0 {
@@ -205,7 +205,7 @@ func TestArchiveInterleavings(t *testing.T) {
 				t.Fatalf("seed %d: gaps of %d, %d counted as dropped", seed, r.gaps, st.Dropped)
 			}
 		}
-		check(t, "holding", g.topic.Holding(), false)
+		check(t, "holding", g.topic.BlocksAppends(), false)
 		if seed%2 == 0 {
 			g.topic.Close(g.l)
 		}
@@ -223,7 +223,7 @@ func TestArchiveInterleavings(t *testing.T) {
 }
 
 func TestFailedArchive(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, LeastRecords: 1})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1})
 	for range 20 {
 		g.add(2)
 		g.deliver(g.Tail())
@@ -231,21 +231,21 @@ func TestFailedArchive(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 1))
 	s := g.subscribe(&Subscription{Policy: Block}, earliest)
 	check(t, "reads", len(g.asked), 1)
-	g.topic.Feed(g.l, s)
+	g.topic.Refill(g.l, s)
 	check(t, "reads while one is on its way", len(g.asked), 1)
-	g.topic.hold(g.l, s)
+	g.topic.startBlocking(g.l, s)
 	g.fail = errors.New("rotten")
 	g.answer(rng)
-	check(t, "holding", g.topic.Holding(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "timer armed", s.timer.Armed(), false)
 	if reason, ended := s.End(); reason != Failed || !ended || reason.String() != "failed" {
 		t.Fatal(reason, ended)
 	}
 	check(t, "error", s.Err(), g.fail)
-	g.topic.Feed(g.l, s)
+	g.topic.Refill(g.l, s)
 	g.add(1)
 	g.deliver(g.Tail())
-	g.topic.Guard(g.l)
+	g.topic.BlockAppends(g.l)
 	check(t, "reads", len(g.asked), 0)
 	check(t, "depth", s.Stats().Depth, 0)
 	g.checkBooks()
@@ -259,7 +259,7 @@ func TestFailedArchive(t *testing.T) {
 
 // Records that are missing in front of an answer are counted.
 func TestArchiveAnswersAboveWhatWasAsked(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, LeastRecords: 1})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1})
 	for range 20 {
 		g.add(2)
 		g.deliver(g.Tail())
@@ -279,7 +279,7 @@ func TestArchiveAnswersAboveWhatWasAsked(t *testing.T) {
 
 // A slow reader of history holds little memory of its own.
 func TestArchiveQueueIsBounded(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, LeastRecords: 1, RingBytes: 1 << 12})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1, RingBytes: 1 << 12})
 	for range 3000 {
 		g.add(50)
 		g.deliver(g.Tail())
@@ -305,8 +305,8 @@ func TestArchiveQueueIsBounded(t *testing.T) {
 			next = f.End()
 			f.Release()
 		}
-		if s.WantsFeed() {
-			g.topic.Feed(g.l, s)
+		if s.NeedsRefill() {
+			g.topic.Refill(g.l, s)
 		}
 	}
 	check(t, "state", s.Stats().State, Live)
@@ -337,7 +337,7 @@ func TestRingFrameEnd(t *testing.T) {
 }
 
 func TestPacker(t *testing.T) {
-	slabs := NewSlabs(SlabsConfig{})
+	slabs := NewSlabPool(SlabPoolConfig{})
 	p := NewPacker(slabs, Limits{FrameRecords: 4, FrameBytes: 300})
 	for _, b := range [][2]int{{0, 2}, {2, 2}, {4, 1}, {5, 9}, {14, 1}, {20, 1}, {21, 1}} {
 		p.Add(record.Offset(b[0]), batch(record.Offset(b[0]), b[1]), uint32(b[1]), int64(b[0]), "", false, 0)

@@ -30,7 +30,7 @@ func (c *Local) Deliver(f *Frame, subs []*Subscription) {
 			c.Counters.Lagged.Add(1)
 			c.End(s, Lagged)
 		}
-		c.burst.add(s)
+		c.wakeups.add(s)
 	}
 	pushed := uint64(len(subs)) - uint64(unused)
 	c.Counters.FramesDelivered.Add(pushed)
@@ -41,19 +41,19 @@ func (c *Local) Deliver(f *Frame, subs []*Subscription) {
 }
 
 // Wake wakes the writers of the subscriptions that Deliver or End has changed.
-func (c *Local) Wake() { c.burst.wake() }
+func (c *Local) Wake() { c.wakeups.wake() }
 
 // End ends s after its queued frames. If s has already ended, it keeps its original reason.
 func (c *Local) End(s *Subscription, reason EndReason) {
 	s.state.Store(uint32(Ended))
 	s.ended.CompareAndSwap(uint32(NotEnded), uint32(reason))
-	c.burst.add(s)
+	c.wakeups.add(s)
 }
 
 // Unsubscribe ends s immediately and discards its queued frames. It is called after the writer has
 // stopped.
-func (c *Local) Leave(s *Subscription) {
+func (c *Local) Unsubscribe(s *Subscription) {
 	c.End(s, Unsubscribed)
 	s.discard()
-	c.burst.wake()
+	c.wakeups.wake()
 }

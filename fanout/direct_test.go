@@ -63,7 +63,7 @@ func TestDeliver(t *testing.T) {
 	g.local.Deliver(frames[0], all)
 	ReleaseAll(frames)
 	for _, s := range all {
-		g.local.Leave(s)
+		g.local.Unsubscribe(s)
 	}
 	check(t, "discarded", all[0].Stats().Discarded, 1)
 	if reason, ended := all[0].End(); reason != Unsubscribed || !ended {

@@ -37,8 +37,8 @@ func TestAllocations(t *testing.T) {
 		take := func() {
 			dst = s.Take(dst[:0], 1<<20)
 			ReleaseAll(dst)
-			if s.WantsFeed() {
-				g.topic.Feed(g.l, s)
+			if s.NeedsRefill() {
+				g.topic.Refill(g.l, s)
 			}
 		}
 		for range 100 {
@@ -68,11 +68,11 @@ func (g *testLog) pass() {
 	for g.offered < g.Sealed() {
 		g.frames = g.Ring.ReadFrames(g.frames[:0], g.offered, 64, 1<<30)
 		g.topic.OfferAll(g.l, g.frames)
-		g.Offered(g.frames[len(g.frames)-1].End())
+		g.MarkOffered(g.frames[len(g.frames)-1].End())
 		ReleaseAll(g.frames)
 	}
 	if g.Trim(g.micros) {
-		g.topic.Guard(g.l)
+		g.topic.BlockAppends(g.l)
 	}
 }
 
@@ -134,7 +134,7 @@ func BenchmarkDeliver(b *testing.B) {
 					for {
 						dst = s.Take(dst[:0], 64<<10)
 						ReleaseAll(dst)
-						if s.WantsFeed() {
+						if s.NeedsRefill() {
 							feed <- s
 						}
 						if len(dst) > 0 {
@@ -150,13 +150,13 @@ func BenchmarkDeliver(b *testing.B) {
 			records := batchOf(1, 256)
 			b.ReportAllocs()
 			for b.Loop() {
-				for g.topic.Holding() {
-					g.topic.Feed(g.l, <-feed)
+				for g.topic.BlocksAppends() {
+					g.topic.Refill(g.l, <-feed)
 				}
 				g.Append(records, 1, 0, "", false)
 				g.pass()
 				if len(feed) > 0 {
-					g.topic.Feed(g.l, <-feed)
+					g.topic.Refill(g.l, <-feed)
 				}
 				if n > 1 {
 					runtime.Gosched()

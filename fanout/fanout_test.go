@@ -82,7 +82,7 @@ type testLog struct {
 	Ring
 	t       testing.TB
 	l       *core.Loop
-	slabs   *Slabs
+	slabs   *SlabPool
 	local   *Local
 	topic   Topic
 	micros  int64
@@ -91,7 +91,7 @@ type testLog struct {
 }
 
 func newTestLog(t testing.TB, limits Limits) *testLog {
-	g := &testLog{t: t, l: testLoop(t), slabs: NewSlabs(SlabsConfig{})}
+	g := &testLog{t: t, l: testLoop(t), slabs: NewSlabPool(SlabPoolConfig{})}
 	g.local = NewLocal(g.l, g.slabs, limits)
 	g.Init(g.local, &g.topic, 0)
 	g.topic.Init(g.local, g, g)
@@ -123,9 +123,9 @@ func (g *testLog) flush() {
 	frames := g.Ring.ReadFrames(nil, g.offered, 1<<30, 1<<30)
 	g.topic.OfferAll(g.l, frames)
 	ReleaseAll(frames)
-	g.Offered(g.Sealed())
+	g.MarkOffered(g.Sealed())
 	if g.Trim(g.micros) {
-		g.topic.Guard(g.l)
+		g.topic.BlockAppends(g.l)
 	}
 }
 
@@ -177,8 +177,8 @@ func (g *testLog) take(s *Subscription, n int) string {
 		checkFrame(g.t, frames[0])
 		got = append(got, fmt.Sprintf("%d-%d", frames[0].Base, frames[0].End()))
 		ReleaseAll(frames)
-		if s.WantsFeed() {
-			g.topic.Feed(g.l, s)
+		if s.NeedsRefill() {
+			g.topic.Refill(g.l, s)
 		}
 	}
 	return strings.Join(got, " ")
@@ -186,13 +186,13 @@ func (g *testLog) take(s *Subscription, n int) string {
 
 func (g *testLog) checkBooks() {
 	g.t.Helper()
-	b := g.topic.Books()
+	b := g.topic.Totals()
 	if b.Offered != b.Taken+b.Dropped+b.Discarded+b.Queued {
 		g.t.Fatalf("books do not balance: %+v", b)
 	}
 	for _, s := range g.topic.Subscriptions() {
 		st := s.Stats()
-		if queued := s.inRecords - s.cutRecords - st.Taken; uint64(st.Next-st.From) != st.Taken+st.Dropped+queued {
+		if queued := s.pushedRecords - s.removedRecords - st.Taken; uint64(st.Next-st.From) != st.Taken+st.Dropped+queued {
 			g.t.Fatalf("books of %d do not balance: %+v, queued %d", s.ID, st, queued)
 		}
 	}

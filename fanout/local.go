@@ -22,7 +22,7 @@ type Limits struct {
 	RingBytes   int64
 	// MinRecords is the number of records that a shard keeps while memory is over budget. The
 	// default is 1,024.
-	LeastRecords int
+	MinRecords int
 	// BudgetBytes limits SlabPool.Budgeted across all cores. Above it, the oldest slabs are evicted
 	// until each shard has MinRecords left, and even further if the rings alone exceed the budget.
 	// The default is 512 MiB.
@@ -41,7 +41,7 @@ func (l Limits) WithDefaults() Limits {
 	l.FrameBytes = cmp.Or(l.FrameBytes, 64<<10)
 	l.RingRecords = cmp.Or(l.RingRecords, 65536)
 	l.RingBytes = cmp.Or(l.RingBytes, 16<<20)
-	l.LeastRecords = cmp.Or(l.LeastRecords, 1024)
+	l.MinRecords = cmp.Or(l.MinRecords, 1024)
 	l.BudgetBytes = cmp.Or(l.BudgetBytes, 512<<20)
 	l.Subscriptions = cmp.Or(l.Subscriptions, 65536)
 	l.MaxBlock = cmp.Or(l.MaxBlock, 5*time.Second)
@@ -79,20 +79,20 @@ type Local struct {
 	Counters Counters
 
 	loop   *core.Loop
-	slabs  *Slabs
+	slabs  *SlabPool
 	limits Limits
 
 	// Each slab in this core's rings is in one of these two lists, oldest first. A slab moves from
 	// candidates to skipped if its ring could not shrink when the slab was due for eviction. It is
 	// evicted when a younger slab of the same ring becomes due.
-	aged, spared ageList
+	candidates, skipped slabList
 
 	// oldest is the creation time of the first candidate in Unix microseconds, or noSlab. Other
 	// cores read it.
 	oldest atomic.Int64
 
 	scratch []*Frame // buffer for the frames that a Topic reads from its log
-	burst   burst
+	wakeups wakeList
 }
 
 // noSlab is the value of Local.oldest when a core has no slab to evict.
@@ -100,15 +100,15 @@ const noSlab = math.MaxInt64
 
 // NewLocal returns the Local for a loop. All cores share the same slab pool. The caller must have
 // validated limits.
-func NewLocal(loop *core.Loop, slabs *Slabs, limits Limits) *Local {
+func NewLocal(loop *core.Loop, slabs *SlabPool, limits Limits) *Local {
 	c := &Local{loop: loop, slabs: slabs, limits: limits.WithDefaults()}
 	c.oldest.Store(noSlab)
-	slabs.join(c)
+	slabs.register(c)
 	return c
 }
 
 // SlabPool returns the pool that allocates this core's slabs.
-func (c *Local) Slabs() *Slabs { return c.slabs }
+func (c *Local) SlabPool() *SlabPool { return c.slabs }
 
 // Limits returns the limits with defaults applied.
 func (c *Local) Limits() Limits { return c.limits }
@@ -130,7 +130,7 @@ func (c *Local) Trim() {
 			peer.loop.WakeOffCore()
 			return
 		}
-		if !c.evictSpare() {
+		if !c.evictAboveMinimum() {
 			break
 		}
 	}
@@ -145,14 +145,14 @@ func (c *Local) Trim() {
 
 // evictAboveMinimum evicts the oldest slab whose ring keeps MinRecords without it. It reports
 // whether it found such a slab.
-func (c *Local) evictSpare() bool {
-	for s := c.aged.first; s != nil; s = c.aged.first {
+func (c *Local) evictAboveMinimum() bool {
+	for s := c.candidates.first; s != nil; s = c.candidates.first {
 		// A ring always evicts its oldest slab, which may be in the skipped list.
-		if s.ring.canSpare() {
+		if s.ring.canShrink() {
 			s.ring.dropOldest()
 			return true
 		}
-		c.moveToSpared(s)
+		c.moveToSkipped(s)
 	}
 	return false
 }
@@ -160,7 +160,7 @@ func (c *Local) evictSpare() bool {
 // evictAny evicts the oldest slab whose frames have all been offered. It reports whether it found
 // such a slab.
 func (c *Local) evictAny() bool {
-	for _, list := range []*ageList{&c.spared, &c.aged} {
+	for _, list := range []*slabList{&c.skipped, &c.candidates} {
 		for s := list.first; s != nil; s = s.next {
 			if s.ring.canDrop() {
 				s.ring.dropOldest()
@@ -171,27 +171,27 @@ func (c *Local) evictAny() bool {
 	return false
 }
 
-func (c *Local) moveToSpared(s *slab) {
-	c.aged.remove(s)
-	c.spared.pushBack(s)
-	c.noteOldest()
+func (c *Local) moveToSkipped(s *slab) {
+	c.candidates.remove(s)
+	c.skipped.pushBack(s)
+	c.publishOldest()
 }
 
 // publishOldest updates c.oldest after the candidates have changed.
-func (c *Local) noteOldest() {
-	at := int64(noSlab)
-	if s := c.aged.first; s != nil {
-		at = s.born
+func (c *Local) publishOldest() {
+	createdMicros := int64(noSlab)
+	if s := c.candidates.first; s != nil {
+		createdMicros = s.createdMicros
 	}
-	if at != c.oldest.Load() {
-		c.oldest.Store(at)
+	if createdMicros != c.oldest.Load() {
+		c.oldest.Store(createdMicros)
 	}
 }
 
 // A slabList is an intrusive doubly linked list of slabs.
-type ageList struct{ first, last *slab }
+type slabList struct{ first, last *slab }
 
-func (a *ageList) pushBack(s *slab) {
+func (a *slabList) pushBack(s *slab) {
 	s.list, s.prev, s.next = a, a.last, nil
 	if a.last == nil {
 		a.first = s
@@ -201,7 +201,7 @@ func (a *ageList) pushBack(s *slab) {
 	a.last = s
 }
 
-func (a *ageList) remove(s *slab) {
+func (a *slabList) remove(s *slab) {
 	if s.prev == nil {
 		a.first = s.next
 	} else {

@@ -4,7 +4,7 @@ import "sync/atomic"
 
 // initialQueueSlots is the initial size of a queue. A subscriber that keeps up needs only these 128
 // bytes.
-const initialQueue = 16
+const initialQueueSlots = 16
 
 // A queue passes the frames of one subscription from the loop to the writer. Only the loop pushes.
 // The writer pops frames, and so does the loop when it drops the oldest frame or ends the
@@ -36,7 +36,7 @@ func newSlots(n int) *slots {
 	return &slots{mask: uint64(n - 1), frames: make([]atomic.Pointer[Frame], n)}
 }
 
-func (q *queue) init() { q.slots.Store(newSlots(initialQueue)) }
+func (q *queue) init() { q.slots.Store(newSlots(initialQueueSlots)) }
 
 // depth returns the number of queued frames. Off the loop, the result may be slightly stale.
 func (q *queue) depth() int {

@@ -44,7 +44,7 @@ func TestQueueOrderAndGrowth(t *testing.T) {
 // nobody looks into a frame it does not own.
 func TestQueueTakersNeverShareAFrame(t *testing.T) {
 	const total, capacity = 100_000, 20
-	p := NewSlabs(SlabsConfig{PoolBytes: 1 << 20})
+	p := NewSlabPool(SlabPoolConfig{PoolBytes: 1 << 20})
 	var q queue
 	q.init()
 	done := make(chan struct{})

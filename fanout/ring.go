@@ -48,7 +48,7 @@ func (r *Ring) Init(local *Local, topic *Topic, next record.Offset) {
 
 // SetRetention limits the encoded bytes and the age of the records, in addition to Limits. Zero
 // means no limit. The next call to Trim applies the new limits.
-func (r *Ring) Retain(maxBytes, maxAgeMicros int64) {
+func (r *Ring) SetRetention(maxBytes, maxAgeMicros int64) {
 	r.maxEncoded, r.maxAge = maxBytes, maxAgeMicros
 	if maxBytes == 0 {
 		r.maxEncoded = math.MaxInt64
@@ -94,17 +94,17 @@ func (r *Ring) Contents() (bytes, first, last int64) {
 // NeedsSlab reports whether appending the batch would start a new slab. If so, the caller should
 // first offer the sealed frames, so that Trim can evict them.
 func (r *Ring) NeedsSlab(records []byte, count uint32, publisher string, attributed bool) bool {
-	if r.joins(len(records), count, publisher, attributed) != nil {
+	if r.extendableFrame(len(records), count, publisher, attributed) != nil {
 		return false
 	}
-	return r.current(frameSize(len(records), publisher)) == nil
+	return r.slabWithSpace(frameSize(len(records), publisher)) == nil
 }
 
 // extendableFrame returns the open frame if the batch can be added to it, and nil otherwise.
-func (r *Ring) joins(size int, count uint32, publisher string, attributed bool) *Frame {
+func (r *Ring) extendableFrame(size int, count uint32, publisher string, attributed bool) *Frame {
 	f := r.open
 	if f == nil || uint64(f.Count)+uint64(count) > uint64(r.local.limits.FrameRecords) ||
-		f.Size()-wire.EventsHeadBytes+size > r.local.limits.FrameBytes || f.slab.room() < size ||
+		f.Size()-wire.EventsHeadBytes+size > r.local.limits.FrameBytes || f.slab.freeBytes() < size ||
 		string(f.Publisher()) != publisher || f.Attributed() != attributed {
 		return nil
 	}
@@ -112,12 +112,12 @@ func (r *Ring) joins(size int, count uint32, publisher string, attributed bool) 
 }
 
 // slabWithSpace returns the last slab if it has space for a frame of size bytes, and nil otherwise.
-func (r *Ring) current(size int) *slab {
+func (r *Ring) slabWithSpace(size int) *slab {
 	if len(r.slabs) == 0 {
 		return nil
 	}
 	s := r.slabs[len(r.slabs)-1]
-	if s.n == len(s.frames) || s.room() < size {
+	if s.n == len(s.frames) || s.freeBytes() < size {
 		return nil
 	}
 	return s
@@ -129,11 +129,11 @@ func (r *Ring) current(size int) *slab {
 // Batches share a frame only if they agree in publisher and attributed.
 func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher string, attributed bool) record.Offset {
 	base := r.tail
-	f := r.joins(len(records), count, publisher, attributed)
+	f := r.extendableFrame(len(records), count, publisher, attributed)
 	if f == nil {
 		r.Seal()
 		size := frameSize(len(records), publisher)
-		s := r.current(size)
+		s := r.slabWithSpace(size)
 		if s == nil {
 			s = r.rotate(size, nowMicros)
 		}
@@ -149,15 +149,15 @@ func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher s
 func (r *Ring) rotate(needBytes int, nowMicros int64) *slab {
 	c := r.local
 	s := c.slabs.get(r.class, needBytes)
-	if s.class < ownSize {
-		r.class = min(int(s.class)+1, grownClass)
+	if s.class < oversizeClass {
+		r.class = min(int(s.class)+1, busyClass)
 	}
-	s.ring, s.born = r, nowMicros
+	s.ring, s.createdMicros = r, nowMicros
 	r.slabs = append(r.slabs, s)
 	r.memory += s.memory()
 	c.slabs.rings.Add(s.memory())
-	c.aged.pushBack(s)
-	c.noteOldest()
+	c.candidates.pushBack(s)
+	c.publishOldest()
 	return s
 }
 
@@ -189,7 +189,7 @@ func (r *Ring) ReadFramesTo(dst []*Frame, from, to record.Offset, maxFrames, max
 	j := sort.Search(s.n, func(j int) bool { return s.frames[j].Base > from }) - 1
 	taken, size := 0, 0
 	for {
-		n, was := r.sealedIn(i), j
+		n, firstIndex := r.sealedIn(i), j
 		for ; j < n && taken < maxFrames && (taken == 0 || size+s.frames[j].Size() <= maxBytes); j++ {
 			f := &s.frames[j]
 			if f.End() > to {
@@ -199,8 +199,8 @@ func (r *Ring) ReadFramesTo(dst []*Frame, from, to record.Offset, maxFrames, max
 			size += f.Size()
 			taken++
 		}
-		if j > was {
-			s.retain(int32(j - was))
+		if j > firstIndex {
+			s.retain(int32(j - firstIndex))
 		}
 		if j < n || i+1 == len(r.slabs) {
 			return dst
@@ -235,7 +235,7 @@ func (r *Ring) FrameEnd(upTo record.Offset) record.Offset {
 
 // MarkOffered records that all records below upTo have been offered to the subscriptions, which
 // allows their eviction.
-func (r *Ring) Offered(upTo record.Offset) {
+func (r *Ring) MarkOffered(upTo record.Offset) {
 	if upTo < r.offered || upTo > r.sealed {
 		panic(fmt.Sprintf("BUG: fanout: offered up to %d, was %d, sealed %d", upTo, r.offered, r.sealed))
 	}
@@ -244,17 +244,17 @@ func (r *Ring) Offered(upTo record.Offset) {
 
 // evictableEnd returns the offset below which frames may be evicted. These frames have been
 // offered, and no blocking subscription needs them.
-func (r *Ring) droppable() record.Offset {
+func (r *Ring) evictableEnd() record.Offset {
 	if r.topic == nil {
 		return r.offered
 	}
-	return min(r.offered, r.topic.floor())
+	return min(r.offered, r.topic.lowestPinnedOffset())
 }
 
 // Trim evicts the oldest frames while the ring exceeds a limit. It returns true if the ring is
 // still over a size limit because blocking subscriptions need the frames. The caller must then call
 // Topic.BlockAppends before it appends more.
-func (r *Ring) Trim(nowMicros int64) (short bool) {
+func (r *Ring) Trim(nowMicros int64) (overLimit bool) {
 	limits := &r.local.limits
 	for r.memory > limits.RingBytes && len(r.slabs) > 1 {
 		if !r.canDrop() {
@@ -262,12 +262,12 @@ func (r *Ring) Trim(nowMicros int64) (short bool) {
 		}
 		r.dropOldest()
 	}
-	upTo := r.droppable()
+	upTo := r.evictableEnd()
 	for r.start < r.offered {
 		f := &r.slabs[0].frames[r.first]
 		left := uint64(r.tail - f.End())
 		tooManyRecords := uint64(r.tail-r.start) > uint64(limits.RingRecords) &&
-			left >= uint64(min(limits.LeastRecords, limits.RingRecords))
+			left >= uint64(min(limits.MinRecords, limits.RingRecords))
 		tooManyBytes := r.encoded > r.maxEncoded && left > 0
 		over := tooManyRecords || tooManyBytes
 		if !over && nowMicros-f.AppendMicros <= r.maxAge {
@@ -284,7 +284,7 @@ func (r *Ring) Trim(nowMicros int64) (short bool) {
 // DropBefore evicts the oldest frames that end at or before upTo and were appended before the given
 // time in Unix microseconds. Like Trim, it keeps frames that subscriptions still need.
 func (r *Ring) DropBefore(upTo record.Offset, micros int64) {
-	upTo = min(upTo, r.droppable())
+	upTo = min(upTo, r.evictableEnd())
 	for r.start < upTo {
 		f := &r.slabs[0].frames[r.first]
 		if f.End() > upTo || f.AppendMicros >= micros {
@@ -307,13 +307,13 @@ func (r *Ring) dropFrame(f *Frame) {
 // canDrop reports whether every frame of the oldest slab may be evicted.
 func (r *Ring) canDrop() bool {
 	s := r.slabs[0]
-	return s.frames[s.n-1].End() <= r.droppable()
+	return s.frames[s.n-1].End() <= r.evictableEnd()
 }
 
 // canShrink reports whether the ring can evict its oldest slab and still keep MinRecords.
-func (r *Ring) canSpare() bool {
+func (r *Ring) canShrink() bool {
 	s := r.slabs[0]
-	return r.canDrop() && uint64(r.tail-s.frames[s.n-1].End()) >= uint64(r.local.limits.LeastRecords)
+	return r.canDrop() && uint64(r.tail-s.frames[s.n-1].End()) >= uint64(r.local.limits.MinRecords)
 }
 
 // dropOldest evicts the oldest slab.
@@ -332,7 +332,7 @@ func (r *Ring) dropOldest() {
 	c.slabs.rings.Add(-s.memory())
 	s.list.remove(s)
 	s.ring = nil
-	c.noteOldest()
+	c.publishOldest()
 	s.release(1)
 }
 

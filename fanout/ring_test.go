@@ -67,7 +67,7 @@ func TestRingSlabsGrowAndLargeBatchesGetTheirOwn(t *testing.T) {
 	check(t, "bytes for a large batch", len(last.buf), len(huge)+wire.EventsHeadBytes)
 	g.Append(batchOf(1, 1), 1, 0, "", false)
 	g.flush()
-	check(t, "bytes after it", len(g.Ring.slabs[len(g.Ring.slabs)-1].buf), classBytes(grownClass))
+	check(t, "bytes after it", len(g.Ring.slabs[len(g.Ring.slabs)-1].buf), classBytes(busyClass))
 	check(t, "held", g.slabs.Held(), g.Memory())
 	check(t, "in rings", g.slabs.InRings(), g.Memory())
 	g.close()
@@ -93,7 +93,7 @@ func TestRingTableRunsOutBeforeTheBytes(t *testing.T) {
 }
 
 func TestRingReadsFromEveryOffset(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 700, LeastRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 700, MinRecords: 1})
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 400 {
 		for range 1 + rng.IntN(3) {
@@ -144,7 +144,7 @@ func TestRingReadsFromEveryOffset(t *testing.T) {
 
 func TestRingBounds(t *testing.T) {
 	t.Run("records", func(t *testing.T) {
-		g := newTestLog(t, Limits{RingRecords: 100, LeastRecords: 10})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 10})
 		for range 300 {
 			g.publish(1, 7)
 			if kept := g.Tail() - g.Start(); kept > 100 || kept < 94 && g.Tail() > 100 {
@@ -154,7 +154,7 @@ func TestRingBounds(t *testing.T) {
 		g.close()
 	})
 	t.Run("one batch beyond the bound stays", func(t *testing.T) {
-		g := newTestLog(t, Limits{RingRecords: 100, LeastRecords: 10})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 10})
 		g.publish(3, 7)
 		g.publish(1, 500)
 		check(t, "start", g.Start(), 21)
@@ -179,7 +179,7 @@ func TestRingBounds(t *testing.T) {
 	})
 	t.Run("age", func(t *testing.T) {
 		g := newTestLog(t, Limits{})
-		g.Ring.Retain(0, 1000)
+		g.Ring.SetRetention(0, 1000)
 		for g.micros = 0; g.micros < 20000; g.micros += 100 {
 			g.publish(1, 1)
 			check(t, "kept", g.Tail()-g.Start(), min(11, g.Tail()))
@@ -193,7 +193,7 @@ func TestRingBounds(t *testing.T) {
 	})
 	t.Run("encoded size", func(t *testing.T) {
 		g := newTestLog(t, Limits{})
-		g.Ring.Retain(10_000, 0)
+		g.Ring.SetRetention(10_000, 0)
 		for range 100 {
 			g.Append(batchOf(1, 972), 1, 0, "", false)
 			g.flush()
@@ -210,7 +210,7 @@ func TestRingBounds(t *testing.T) {
 }
 
 func TestRingKeepsWhatWasNotOffered(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 10, RingBytes: 1, LeastRecords: 1, BudgetBytes: 1})
+	g := newTestLog(t, Limits{RingRecords: 10, RingBytes: 1, MinRecords: 1, BudgetBytes: 1})
 	for range 50 {
 		g.Append(batchOf(2, 100), 2, 0, "", false)
 		g.Seal()
@@ -219,7 +219,7 @@ func TestRingKeepsWhatWasNotOffered(t *testing.T) {
 	check(t, "start", g.Start(), 0)
 	g.local.Trim()
 	check(t, "start under pressure", g.Start(), 0)
-	g.Offered(60)
+	g.MarkOffered(60)
 	g.Trim(0)
 	if g.Start() == 0 || g.Start() > 60 {
 		t.Fatalf("start %d", g.Start())
@@ -261,13 +261,13 @@ func rings(local *Local, n int) []*Ring {
 func (r *Ring) put(size int, micros int64) {
 	r.Append(batchOf(1, size), 1, micros, "", false)
 	r.Seal()
-	r.Offered(r.Sealed())
+	r.MarkOffered(r.Sealed())
 }
 
 func TestBudgetTakesTheOldestButLeavesTheLeast(t *testing.T) {
 	const budget = 2 << 20
-	slabs := NewSlabs(SlabsConfig{})
-	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: budget, LeastRecords: 64})
+	slabs := NewSlabPool(SlabPoolConfig{})
+	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: budget, MinRecords: 64})
 	all := rings(local, 5)
 	quiet, busy := all[:4], all[4]
 	for i, r := range quiet {
@@ -302,15 +302,15 @@ func TestBudgetTakesTheOldestButLeavesTheLeast(t *testing.T) {
 		r.Free()
 	}
 	check(t, "held at the end", slabs.Held(), 0)
-	check(t, "first of aged", local.aged.first, nil)
-	check(t, "first of spared", local.spared.first, nil)
+	check(t, "first of aged", local.candidates.first, nil)
+	check(t, "first of spared", local.skipped.first, nil)
 	check(t, "oldest", local.oldest.Load(), noSlab)
 }
 
 // A ring that was spared gives way once it has grown.
 func TestBudgetComesBackToSparedRings(t *testing.T) {
-	slabs := NewSlabs(SlabsConfig{})
-	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, LeastRecords: 100})
+	slabs := NewSlabPool(SlabPoolConfig{})
+	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
 	all := rings(local, 2)
 	small, big := all[0], all[1]
 	for range 90 {
@@ -321,7 +321,7 @@ func TestBudgetComesBackToSparedRings(t *testing.T) {
 		local.Trim()
 	}
 	check(t, "start of the small ring", small.Start(), 0)
-	if local.spared.first == nil {
+	if local.skipped.first == nil {
 		t.Fatal("nothing was spared")
 	}
 	for range 900 {
@@ -340,7 +340,7 @@ func TestBudgetComesBackToSparedRings(t *testing.T) {
 
 // Bytes win over the least number of records where rings alone exceed the budget.
 func TestBudgetWinsOverTheLeast(t *testing.T) {
-	slabs := NewSlabs(SlabsConfig{})
+	slabs := NewSlabPool(SlabPoolConfig{})
 	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20})
 	all := rings(local, 20)
 	for range 300 {
@@ -359,8 +359,8 @@ func TestBudgetWinsOverTheLeast(t *testing.T) {
 
 // What readers hold shrinks rings to the least, not below: dropping more would bring nothing back.
 func TestBudgetHeldByReadersLeavesTheLeast(t *testing.T) {
-	slabs := NewSlabs(SlabsConfig{})
-	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, LeastRecords: 100})
+	slabs := NewSlabPool(SlabPoolConfig{})
+	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
 	r := rings(local, 1)[0]
 	var held []*Frame
 	for i := range 4000 {
@@ -389,8 +389,8 @@ func TestBudgetIsSharedByCores(t *testing.T) {
 	}
 	t.Cleanup(g.Close)
 	const budget = 4 << 20
-	slabs := NewSlabs(SlabsConfig{})
-	limits := Limits{BudgetBytes: budget, LeastRecords: 10}
+	slabs := NewSlabPool(SlabPoolConfig{})
+	limits := Limits{BudgetBytes: budget, MinRecords: 10}
 	old, young := NewLocal(g.Loop(0), slabs, limits), NewLocal(g.Loop(1), slabs, limits)
 	a, b := rings(old, 1)[0], rings(young, 1)[0]
 	for slabs.Held() <= budget*7/8 {
@@ -467,7 +467,7 @@ func TestRingNamesPublishers(t *testing.T) {
 			}
 		}
 		if f.Count > 1 {
-			c := g.slabs.cut(f, f.Base+1)
+			c := g.slabs.copySuffix(f, f.Base+1)
 			check(t, "label of a part", label{string(c.Publisher()), c.Attributed()}, want[f.Base])
 			c.Release()
 		}

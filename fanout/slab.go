@@ -18,9 +18,9 @@ const (
 	slabClasses = 6
 	// busyClass (256 KiB) is the class up to which a ring's slabs grow. Only large batches use a
 	// larger class.
-	grownClass = 4
+	busyClass = 4
 	// oversizeClass marks a slab that was allocated for a single batch. It is never pooled.
-	ownSize = slabClasses
+	oversizeClass = slabClasses
 	// minSlabBytes is all that a mostly idle stream holds. With its catalog entry, such a stream
 	// uses 2.4 KiB.
 	minSlabBytes = 1 << 10
@@ -28,15 +28,15 @@ const (
 
 	// A slab's frame table has one entry per bytesPerFrameEntry bytes, and at least minFrames
 	// entries. For comparison, a frame with one 256-byte record has 284 bytes.
-	frameShare = 256
-	minFrames  = 4
+	bytesPerFrameEntry = 256
+	minFrames          = 4
 )
 
 // flagsOffset is the position of the flags in a frame header.
-const flagsAt = 6
+const flagsOffset = 6
 
 // frameEntryBytes is the size of one entry of a slab's frame table.
-const frameBytes = int64(unsafe.Sizeof(Frame{}))
+const frameEntryBytes = int64(unsafe.Sizeof(Frame{}))
 
 // A Frame is an FLX1 event frame, in the shared layout with offsets, that is stored in a slab. It
 // is immutable once it is sealed. Each holder of a *Frame owns one reference to the slab and must
@@ -44,7 +44,7 @@ const frameBytes = int64(unsafe.Sizeof(Frame{}))
 type Frame struct {
 	Base         record.Offset // offset of the first record
 	Count        uint32        // number of records
-	from, to     uint32        // the frame is slab.buf[from:to]
+	from, to     uint32        // the frame is slab.buf[frameFrom:to]
 	publisher    uint32        // position in slab.buf of the length-prefixed name, or 0
 	AppendMicros int64         // append time of the first record, in Unix microseconds
 	slab         *slab
@@ -57,7 +57,7 @@ func (f *Frame) Bytes() []byte { return f.slab.buf[f.from:f.to:f.to] }
 func (f *Frame) Attributed() bool { return f.flags()&wire.FlagEventAttributes != 0 }
 
 func (f *Frame) flags() wire.Flags {
-	return wire.Flags(binary.BigEndian.Uint16(f.slab.buf[f.from+flagsAt:]))
+	return wire.Flags(binary.BigEndian.Uint16(f.slab.buf[f.from+flagsOffset:]))
 }
 
 // Records returns the frame without its header: Count records, each a 32-bit length and a payload.
@@ -101,7 +101,7 @@ func ReleaseAll(frames []*Frame) {
 }
 
 // Adjacent reports whether b directly follows a in memory, so that a single write can send both.
-func Joinable(a, b *Frame) bool { return a.slab == b.slab && a.to == b.from }
+func Adjacent(a, b *Frame) bool { return a.slab == b.slab && a.to == b.from }
 
 // Coalesce returns the bytes of the longest prefix of frames that is contiguous in memory, and the
 // number n of frames in that prefix. It returns nil and 0 if frames is empty. The bytes are valid
@@ -111,7 +111,7 @@ func Coalesce(frames []*Frame) (bytes []byte, n int) {
 		return nil, 0
 	}
 	n = 1
-	for n < len(frames) && Joinable(frames[n-1], frames[n]) {
+	for n < len(frames) && Adjacent(frames[n-1], frames[n]) {
 		n++
 	}
 	to := frames[n-1].to
@@ -122,14 +122,14 @@ func Coalesce(frames []*Frame) (bytes []byte, n int) {
 // it, and any holder of a reference may read it. No lock is needed, because sealed frames never
 // change and new frames use only unread bytes.
 type slab struct {
-	buf    []byte  // frames grow from the start, publisher names from the end
-	frames []Frame // fixed-size table; frames[:n] are in use
-	n      int     // written by the owner only
-	used   uint32  // bytes of buf used by frames; equals frames[n-1].to
-	names  uint32  // bytes of buf used by publisher names
+	buf       []byte  // frames grow from the start, publisher names from the end
+	frames    []Frame // fixed-size table; frames[:n] are in use
+	n         int     // written by the owner only
+	used      uint32  // bytes of buf used by frames; equals frames[n-1].to
+	nameBytes uint32  // bytes of buf used by publisher names
 
 	class uint8
-	pool  *Slabs
+	pool  *SlabPool
 
 	// refs counts one reference for the ring and one for each frame that is held elsewhere. The
 	// slab is recycled when refs reaches 0.
@@ -137,17 +137,17 @@ type slab struct {
 
 	// The following fields belong to the loop and are valid while the slab is in a ring.
 	// createdMicros is in Unix microseconds.
-	ring       *Ring
-	born       int64
-	list       *ageList
-	prev, next *slab
+	ring          *Ring
+	createdMicros int64
+	list          *slabList
+	prev, next    *slab
 }
 
 // freeBytes returns the unused space in buf.
-func (s *slab) room() int { return len(s.buf) - int(s.used) - int(s.names) }
+func (s *slab) freeBytes() int { return len(s.buf) - int(s.used) - int(s.nameBytes) }
 
 // memory returns the bytes that the slab counts against the memory budget.
-func (s *slab) memory() int64 { return int64(len(s.buf)) + int64(len(s.frames))*frameBytes }
+func (s *slab) memory() int64 { return int64(len(s.buf)) + int64(len(s.frames))*frameEntryBytes }
 
 func (s *slab) retain(n int32) {
 	if refs := s.refs.Add(int64(n)); refs <= int64(n) {
@@ -167,7 +167,7 @@ func (s *slab) release(n int32) {
 }
 
 // SlabPoolConfig configures a SlabPool.
-type SlabsConfig struct {
+type SlabPoolConfig struct {
 	// PoolBytes limits the memory of unused slabs that are kept for reuse. It is divided evenly
 	// among the size classes, and further slabs are left to the garbage collector. Zero means 32
 	// MiB, and a negative value disables pooling.
@@ -176,7 +176,7 @@ type SlabsConfig struct {
 
 // A SlabPool allocates and recycles slabs and accounts for their memory. All cores share one pool.
 // It is safe for concurrent use.
-type Slabs struct {
+type SlabPool struct {
 	held    atomic.Int64
 	rings   atomic.Int64 // the part of held that is in rings
 	charged atomic.Int64 // see Charge
@@ -188,11 +188,11 @@ type Slabs struct {
 }
 
 // NewSlabPool returns an empty pool.
-func NewSlabs(cfg SlabsConfig) *Slabs {
+func NewSlabPool(cfg SlabPoolConfig) *SlabPool {
 	if cfg.PoolBytes == 0 {
 		cfg.PoolBytes = 32 << 20
 	}
-	p := &Slabs{}
+	p := &SlabPool{}
 	p.locals.Store(new([]*Local))
 	for c := range p.free {
 		n := max(0, cfg.PoolBytes/slabClasses/classMemory(c))
@@ -202,7 +202,7 @@ func NewSlabs(cfg SlabsConfig) *Slabs {
 }
 
 // register adds a core's Local to the pool. Cores register at startup and never leave.
-func (p *Slabs) join(c *Local) {
+func (p *SlabPool) register(c *Local) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	list := append(slices.Clone(*p.locals.Load()), c)
@@ -210,11 +210,11 @@ func (p *Slabs) join(c *Local) {
 }
 
 // oldest returns the Local that has the oldest eviction candidate, or nil if there is no candidate.
-func (p *Slabs) oldest() (found *Local) {
-	least := int64(noSlab)
+func (p *SlabPool) oldest() (found *Local) {
+	oldestMicros := int64(noSlab)
 	for _, c := range *p.locals.Load() {
-		if at := c.oldest.Load(); at < least {
-			least, found = at, c
+		if at := c.oldest.Load(); at < oldestMicros {
+			oldestMicros, found = at, c
 		}
 	}
 	return found
@@ -222,26 +222,26 @@ func (p *Slabs) oldest() (found *Local) {
 
 // Charge counts memory other than slabs, such as cache values, against the budget, which makes the
 // rings shrink. A negative value releases memory.
-func (p *Slabs) Charge(bytes int64) { p.charged.Add(bytes) }
+func (p *SlabPool) Charge(bytes int64) { p.charged.Add(bytes) }
 
 // Charged returns the sum of all calls to Charge, in bytes.
-func (p *Slabs) Charged() int64 { return p.charged.Load() }
+func (p *SlabPool) Charged() int64 { return p.charged.Load() }
 
 // Budgeted returns the bytes that count against Limits.BudgetBytes.
-func (p *Slabs) Budgeted() int64 { return p.held.Load() + p.charged.Load() }
+func (p *SlabPool) Budgeted() int64 { return p.held.Load() + p.charged.Load() }
 
 // Cores returns the number of cores that share the pool.
-func (p *Slabs) Cores() int { return len(*p.locals.Load()) }
+func (p *SlabPool) Cores() int { return len(*p.locals.Load()) }
 
 // Held returns the bytes of all slabs that rings, queues or writers reference. Each slab counts
 // once, and unused slabs in the pool do not count.
-func (p *Slabs) Held() int64 { return p.held.Load() }
+func (p *SlabPool) Held() int64 { return p.held.Load() }
 
 // InRings returns the part of Held that is in rings.
-func (p *Slabs) InRings() int64 { return p.rings.Load() }
+func (p *SlabPool) InRings() int64 { return p.rings.Load() }
 
 // Metrics calls emit with the exported name and the value of each memory metric.
-func (p *Slabs) Metrics(emit func(name string, value float64)) {
+func (p *SlabPool) Metrics(emit func(name string, value float64)) {
 	held, rings := float64(p.Held()), float64(p.InRings())
 	emit("felix_event_bytes_held", held)
 	emit("felix_replay_ring_bytes", rings)
@@ -252,15 +252,15 @@ func (p *Slabs) Metrics(emit func(name string, value float64)) {
 
 func classBytes(class int) int { return minSlabBytes << (2 * class) }
 
-func classFrames(class int) int { return max(minFrames, classBytes(class)/frameShare) }
+func classFrames(class int) int { return max(minFrames, classBytes(class)/bytesPerFrameEntry) }
 
 func classMemory(class int) int64 {
-	return int64(classBytes(class)) + int64(classFrames(class))*frameBytes
+	return int64(classBytes(class)) + int64(classFrames(class))*frameEntryBytes
 }
 
 // get returns an empty slab with one reference. The slab has the given class, or a larger class if
 // needBytes requires it.
-func (p *Slabs) get(class, needBytes int) *slab {
+func (p *SlabPool) get(class, needBytes int) *slab {
 	for class < slabClasses && classBytes(class) < needBytes {
 		class++
 	}
@@ -277,18 +277,18 @@ func (p *Slabs) get(class, needBytes int) *slab {
 			}
 		}
 	} else {
-		s = &slab{buf: make([]byte, needBytes), frames: make([]Frame, 1), class: ownSize, pool: p}
+		s = &slab{buf: make([]byte, needBytes), frames: make([]Frame, 1), class: oversizeClass, pool: p}
 	}
-	s.n, s.used, s.names = 0, 0, 0
+	s.n, s.used, s.nameBytes = 0, 0, 0
 	s.refs.Store(1)
 	p.held.Add(s.memory())
 	return s
 }
 
 // put recycles a slab that has no references.
-func (p *Slabs) put(s *slab) {
+func (p *SlabPool) put(s *slab) {
 	p.held.Add(-s.memory())
-	if s.class != ownSize {
+	if s.class != oversizeClass {
 		select {
 		case p.free[s.class] <- s:
 			return
@@ -302,7 +302,7 @@ func (p *Slabs) put(s *slab) {
 
 // copySuffix returns a new frame with the records of f from the offset from onward. It is used when
 // a subscription starts in the middle of f. The caller owns the new frame's only reference.
-func (p *Slabs) cut(f *Frame, from record.Offset) *Frame {
+func (p *SlabPool) copySuffix(f *Frame, from record.Offset) *Frame {
 	skip := from - f.Base
 	if skip == 0 || skip >= record.Offset(f.Count) {
 		panic(fmt.Sprintf("BUG: fanout: frame [%d, %d) cut at %d", f.Base, f.End(), from))
@@ -338,14 +338,14 @@ func (s *slab) begin(base record.Offset, micros int64, publisher string, attribu
 	if attributed {
 		flags |= wire.FlagEventAttributes
 	}
-	binary.BigEndian.PutUint16(s.buf[f.from+flagsAt:], uint16(flags))
+	binary.BigEndian.PutUint16(s.buf[f.from+flagsOffset:], uint16(flags))
 	switch {
 	case publisher == "":
 	case s.n > 0 && string(s.frames[s.n-1].Publisher()) == publisher:
 		f.publisher = s.frames[s.n-1].publisher
 	default:
-		s.names += 1 + uint32(len(publisher))
-		f.publisher = uint32(len(s.buf)) - s.names
+		s.nameBytes += 1 + uint32(len(publisher))
+		f.publisher = uint32(len(s.buf)) - s.nameBytes
 		s.buf[f.publisher] = byte(len(publisher))
 		copy(s.buf[f.publisher+1:], publisher)
 	}

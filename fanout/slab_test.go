@@ -14,14 +14,14 @@ func TestSlabClassesGrowFourfold(t *testing.T) {
 		check(t, "frames", classFrames(class), want/256)
 	}
 	check(t, "largest", maxSlabBytes, 1<<20)
-	check(t, "after which a busy ring stays", classBytes(grownClass), 256<<10)
+	check(t, "after which a busy ring stays", classBytes(busyClass), 256<<10)
 	if classMemory(0) > 2<<10 {
 		t.Errorf("a quiet stream's slab takes %d bytes", classMemory(0))
 	}
 }
 
 func TestSlabsAreReusedAndCountedOnce(t *testing.T) {
-	p := NewSlabs(SlabsConfig{})
+	p := NewSlabPool(SlabPoolConfig{})
 	a := p.get(0, 100)
 	check(t, "held", p.Held(), classMemory(0))
 	f := a.begin(5, 1, "", false)
@@ -41,7 +41,7 @@ func TestSlabsAreReusedAndCountedOnce(t *testing.T) {
 	}
 	big := p.get(0, 1200<<10)
 	check(t, "size of a slab for one batch", len(big.buf), 1200<<10)
-	check(t, "held", p.Held(), classMemory(0)+1200<<10+frameBytes)
+	check(t, "held", p.Held(), classMemory(0)+1200<<10+frameEntryBytes)
 	big.release(1)
 	check(t, "pooled", p.Pooled(), 0)
 	if big.buf != nil {
@@ -50,7 +50,7 @@ func TestSlabsAreReusedAndCountedOnce(t *testing.T) {
 }
 
 func TestSlabsPoolIsBounded(t *testing.T) {
-	p := NewSlabs(SlabsConfig{PoolBytes: slabClasses * 3 * classMemory(3)})
+	p := NewSlabPool(SlabPoolConfig{PoolBytes: slabClasses * 3 * classMemory(3)})
 	var all []*slab
 	for range 8 {
 		all = append(all, p.get(3, 0))
@@ -59,13 +59,13 @@ func TestSlabsPoolIsBounded(t *testing.T) {
 		s.release(1)
 	}
 	check(t, "pooled", p.Pooled(), 3*classMemory(3))
-	none := NewSlabs(SlabsConfig{PoolBytes: -1})
+	none := NewSlabPool(SlabPoolConfig{PoolBytes: -1})
 	none.get(0, 0).release(1)
 	check(t, "pooled", none.Pooled(), 0)
 }
 
 func TestFrameReleasedTooOftenPanics(t *testing.T) {
-	s := NewSlabs(SlabsConfig{PoolBytes: -1}).get(0, 0)
+	s := NewSlabPool(SlabPoolConfig{PoolBytes: -1}).get(0, 0)
 	f := s.begin(0, 0, "", false)
 	f.Release()
 	for _, misuse := range []func(){f.Release, func() { f.Retain(1) }} {
@@ -95,7 +95,7 @@ func TestFramesLieSideBySide(t *testing.T) {
 	for left := frames; len(left) > 0; {
 		b, n := Coalesce(left)
 		for i := 1; i < n; i++ {
-			if !Joinable(left[i-1], left[i]) {
+			if !Adjacent(left[i-1], left[i]) {
 				t.Fatalf("frame %d of a run is not joinable", i)
 			}
 		}
@@ -125,7 +125,7 @@ func TestCutEncodesTheRest(t *testing.T) {
 	g.publish(1, 10)
 	f := g.ReadFrames(nil, 0, 1, 1)[0]
 	for from := record.Offset(1); from < 10; from++ {
-		c := g.slabs.cut(f, from)
+		c := g.slabs.copySuffix(f, from)
 		checkFrame(t, c)
 		check(t, "base", c.Base, from)
 		check(t, "end", c.End(), 10)
@@ -153,7 +153,7 @@ func TestFramesAreReleasedFromAnyGoroutine(t *testing.T) {
 }
 
 // Pooled returns the bytes of unused slabs kept for reuse. It is exact only while nothing moves.
-func (p *Slabs) Pooled() int64 {
+func (p *SlabPool) Pooled() int64 {
 	var sum int64
 	for c := range p.free {
 		sum += int64(len(p.free[c])) * classMemory(c)

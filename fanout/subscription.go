@@ -98,20 +98,20 @@ type Subscription struct {
 
 	// Owned by the loop.
 	topic *Topic        // nil when not registered
-	place int           // index in topic.subs
+	index int           // index in topic.subs
 	from  record.Offset // start offset, set by Subscribe
 	// Totals that were pushed into the queue, and totals that the loop removed again.
-	inBytes, inRecords   uint64
-	cutBytes, cutRecords uint64
-	started              bool
-	holds                bool // the subscription is blocking appends; implies that it is not Live
-	fell                 bool // it was live before and then lagged
-	spent                bool // MaxBlock expired; no blocking until a frame fits or it is live again
-	timer                core.Timer
-	expire               func(*core.Loop)
-	reading              bool                              // an archive read is in flight
-	answer               func(*core.Loop, []*Frame, error) // the callback for archive reads; allocated once
-	failure              error                             // written before ended becomes Failed
+	pushedBytes, pushedRecords   uint64
+	removedBytes, removedRecords uint64
+	started                      bool
+	blocking                     bool // the subscription is blocking appends; implies that it is not Live
+	wasLive                      bool // it was live before and then lagged
+	blockTimedOut                bool // MaxBlock expired; no blocking until a frame fits or it is live again
+	timer                        core.Timer
+	onBlockTimeout               func(*core.Loop)
+	reading                      bool                              // an archive read is in flight
+	onArchiveRead                func(*core.Loop, []*Frame, error) // the callback for archive reads; allocated once
+	failure                      error                             // written before ended becomes Failed
 
 	// Written by the loop, read from anywhere.
 	// Invariant, in records: next - from = taken + dropped + discarded + queued.
@@ -122,21 +122,21 @@ type Subscription struct {
 	ended     atomic.Uint32 // EndReason; set after the last push
 	// wantsRefill is set when the loop has paused because the queue is full. The writer requests a
 	// refill once q.head reaches refillHead and takenBytes reaches refillBytes.
-	hungry    atomic.Bool
-	feedHead  atomic.Uint64
-	feedBytes atomic.Uint64
-	token     chan struct{}    // wakes the writer; capacity 1; see wakeRoots
-	wakes     [2]*Subscription // the writers that this writer wakes in turn
+	wantsRefill atomic.Bool
+	refillHead  atomic.Uint64
+	refillBytes atomic.Uint64
+	token       chan struct{}    // children the writer; capacity 1; see wakeRoots
+	children    [2]*Subscription // the writers that this writer wakes in turn
 
 	q queue
 
 	// Written by the writer and read from anywhere. These fields share a cache line with q.head,
 	// which the writer also updates, so that the loop has only one cache miss.
-	taken    atomic.Uint64 // records
-	outBytes atomic.Uint64
-	position atomic.Uint64 // offset after the last record taken
-	parked   atomic.Bool   // the writer is waiting for a token
-	_        [28]byte
+	taken      atomic.Uint64 // records
+	takenBytes atomic.Uint64
+	position   atomic.Uint64 // offset after the last record taken
+	parked     atomic.Bool   // the writer is waiting for a token
+	_          [28]byte
 }
 
 // open applies the defaults, creates the queue and sets the start offset.
@@ -187,7 +187,7 @@ func (s *Subscription) Stats() Stats {
 
 // QueuedBytes returns the bytes in the queue, possibly slightly overestimated. It must be called on
 // the loop.
-func (s *Subscription) QueuedBytes() int { return s.queued() }
+func (s *Subscription) QueuedBytes() int { return s.queuedBytes() }
 
 // Take moves queued frames to dst, oldest first, until the queue is empty or the frames total at
 // least maxBytes. The caller must release each frame. Take never blocks, and only the writer may
@@ -208,7 +208,7 @@ func (s *Subscription) Take(dst []*Frame, maxBytes int) []*Frame {
 	}
 	if size > 0 {
 		s.taken.Add(records)
-		s.outBytes.Add(uint64(size))
+		s.takenBytes.Add(uint64(size))
 		s.position.Store(uint64(end))
 	}
 	return dst
@@ -217,9 +217,9 @@ func (s *Subscription) Take(dst []*Frame, maxBytes int) []*Frame {
 // NeedsRefill reports whether the loop paused because the queue was full and half of the queue is
 // now free. It returns true once per pause, and the writer must then arrange for Topic.Refill to
 // run on the loop. Call it after each Take and before Wait.
-func (s *Subscription) WantsFeed() bool {
-	return s.hungry.Load() && s.q.head.Load() >= s.feedHead.Load() && s.outBytes.Load() >= s.feedBytes.Load() &&
-		s.hungry.CompareAndSwap(true, false)
+func (s *Subscription) NeedsRefill() bool {
+	return s.wantsRefill.Load() && s.q.head.Load() >= s.refillHead.Load() && s.takenBytes.Load() >= s.refillBytes.Load() &&
+		s.wantsRefill.CompareAndSwap(true, false)
 }
 
 // End returns the reason why the subscription ended. The boolean is true once it has ended and its
@@ -249,18 +249,20 @@ func (s *Subscription) isLive() bool { return State(s.state.Load()) == Live }
 
 // queuedBytes returns the bytes in the queue. It may overestimate, because the writer updates its
 // counter after it has popped the frames.
-func (s *Subscription) queued() int { return int(s.inBytes - s.cutBytes - s.outBytes.Load()) }
+func (s *Subscription) queuedBytes() int {
+	return int(s.pushedBytes - s.removedBytes - s.takenBytes.Load())
+}
 
 // fits reports whether the queue has space for a frame of size bytes.
 func (s *Subscription) fits(size int) bool {
 	depth := s.q.depth()
-	return depth == 0 || depth < s.Capacity && s.queued()+size <= s.QueueBytes
+	return depth == 0 || depth < s.Capacity && s.queuedBytes()+size <= s.QueueBytes
 }
 
 // push queues f, takes over its reference and advances the cursor.
 func (s *Subscription) push(f *Frame) {
-	s.inBytes += uint64(f.Size())
-	s.inRecords += uint64(f.Count)
+	s.pushedBytes += uint64(f.Size())
+	s.pushedRecords += uint64(f.Count)
 	s.next.Store(uint64(f.End()))
 	s.q.push(f)
 }
@@ -276,35 +278,35 @@ func (s *Subscription) skip(to record.Offset) (records uint64) {
 // pauseRefill records that a frame of size bytes does not fit, so that the writer requests a refill
 // later. It returns true if the writer has already freed enough space; the caller must then
 // continue immediately.
-func (s *Subscription) stop(size int) bool { return s.stopAt(size, s.QueueBytes) }
+func (s *Subscription) pauseRefill(size int) bool { return s.pauseRefillAt(size, s.QueueBytes) }
 
 // pauseRefillAt is like pauseRefill, but with the given limit on queued bytes.
-func (s *Subscription) stopAt(size, queueBytes int) bool {
-	head, out := s.q.tail.Load(), s.inBytes-s.cutBytes
+func (s *Subscription) pauseRefillAt(size, queueBytes int) bool {
+	head, out := s.q.tail.Load(), s.pushedBytes-s.removedBytes
 	// Resume when the queue is half empty, or completely empty if the frame is larger than half of
 	// the queue.
 	if size <= queueBytes/2 {
 		head = max(head, uint64(s.Capacity/2)) - uint64(s.Capacity/2)
 		out = max(out, uint64(queueBytes/2)) - uint64(queueBytes/2)
 	}
-	s.feedHead.Store(head)
-	s.feedBytes.Store(out)
-	s.hungry.Store(true)
+	s.refillHead.Store(head)
+	s.refillBytes.Store(out)
+	s.wantsRefill.Store(true)
 	// The flag is set before this check, and the writer advances before it reads the flag, so at
 	// least one side sees the other side's write.
-	return s.WantsFeed()
+	return s.NeedsRefill()
 }
 
 // countRemoved records that the loop removed f from the queue.
-func (s *Subscription) cut(f *Frame) {
-	s.cutBytes += uint64(f.Size())
-	s.cutRecords += uint64(f.Count)
+func (s *Subscription) countRemoved(f *Frame) {
+	s.removedBytes += uint64(f.Size())
+	s.removedRecords += uint64(f.Count)
 }
 
 // discard empties the queue after the writer has stopped.
 func (s *Subscription) discard() {
 	for f := s.q.pop(); f != nil; f = s.q.pop() {
-		s.cut(f)
+		s.countRemoved(f)
 		s.discarded.Add(uint64(f.Count))
 		f.Release()
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestSubscriptionIsSmallWhileIdle(t *testing.T) {
-	const slotBytes, signalBytes = initialQueue * 8, 96
+	const slotBytes, signalBytes = initialQueueSlots * 8, 96
 	if size := unsafe.Sizeof(Subscription{}) + slotBytes + signalBytes; size > 8<<10 {
 		t.Fatalf("%d bytes", size)
 	}
@@ -77,7 +77,7 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 						sum += uint64(f.Count)
 						f.Release()
 					}
-					if s.WantsFeed() {
+					if s.NeedsRefill() {
 						feed <- struct{}{}
 					}
 					if len(frames) > 0 {
@@ -96,13 +96,13 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 			for i := range total {
 				g.Append(batchOf(1, 8), 1, 0, "", false)
 				g.flush()
-				for policy == Block && g.topic.Holding() {
+				for policy == Block && g.topic.BlocksAppends() {
 					<-feed
-					g.topic.Feed(g.l, s)
+					g.topic.Refill(g.l, s)
 				}
 				select {
 				case <-feed:
-					g.topic.Feed(g.l, s)
+					g.topic.Refill(g.l, s)
 				default:
 				}
 				if i%7 == 0 {
@@ -111,7 +111,7 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 			}
 			for !s.isLive() { // a lost feed hangs here
 				<-feed
-				g.topic.Feed(g.l, s)
+				g.topic.Refill(g.l, s)
 			}
 			g.topic.Close(g.l)
 			for range feed {
@@ -134,18 +134,18 @@ func TestFeedIsNotLostBetweenTheLooks(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	s := g.subscribe(&Subscription{Capacity: 4, Policy: CatchUp}, latest)
 	g.publish(4, 1)
-	check(t, "asked while full", s.WantsFeed(), false)
-	check(t, "stopped while full", s.stop(100), false)
+	check(t, "asked while full", s.NeedsRefill(), false)
+	check(t, "stopped while full", s.pauseRefill(100), false)
 	g.take(s, 1)
-	check(t, "asked with a quarter free", s.WantsFeed(), false)
+	check(t, "asked with a quarter free", s.NeedsRefill(), false)
 	g.take(s, 1) // asks, and is fed: nothing to do
-	check(t, "asked twice", s.WantsFeed(), false)
-	check(t, "stopped with room for the frame", s.stop(100), true)
-	check(t, "asked after that", s.WantsFeed(), false)
-	check(t, "stopped with a frame that needs the whole queue", s.stop(DefaultQueueBytes), false)
+	check(t, "asked twice", s.NeedsRefill(), false)
+	check(t, "stopped with room for the frame", s.pauseRefill(100), true)
+	check(t, "asked after that", s.NeedsRefill(), false)
+	check(t, "stopped with a frame that needs the whole queue", s.pauseRefill(DefaultQueueBytes), false)
 	g.take(s, 2)
-	check(t, "asked when empty", s.WantsFeed(), false) // take has
-	check(t, "stopped when empty", s.stop(DefaultQueueBytes), true)
+	check(t, "asked when empty", s.NeedsRefill(), false) // take has
+	check(t, "stopped when empty", s.pauseRefill(DefaultQueueBytes), true)
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }

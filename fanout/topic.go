@@ -49,8 +49,8 @@ type Gate interface {
 
 // Errors that Subscribe returns, in addition to *CursorError.
 var (
-	ErrDeleted = errors.New("fanout: the stream was deleted")
-	ErrTooMany = errors.New("fanout: too many subscriptions on this shard; close some or raise Limits.Subscriptions")
+	ErrDeleted              = errors.New("fanout: the stream was deleted")
+	ErrTooManySubscriptions = errors.New("fanout: too many subscriptions on this shard; close some or raise Limits.Subscriptions")
 )
 
 // A CursorError reports a start offset that is outside the retained range.
@@ -79,18 +79,18 @@ type Topic struct {
 	gate    Gate
 	subs    []*Subscription // at most Limits.Subscriptions
 
-	cursors int // number of subscriptions that are not live
-	holding int // number of subscriptions that block appends; at most notLive
-	closed  bool
+	notLive  int // number of subscriptions that are not live
+	blocking int // number of subscriptions that block appends; at most notLive
+	closed   bool
 
 	// subscriptions that lagged during this offer and already have space again
-	refeed []*Subscription
-	left   Books // totals of the subscriptions that have been removed
+	needRefill []*Subscription
+	removed    Totals // totals of the subscriptions that have been removed
 }
 
 // Totals counts the records of all past and present subscriptions of a topic. Invariant: Offered =
 // Taken + Dropped + Discarded + Queued.
-type Books struct {
+type Totals struct {
 	Offered, Taken, Dropped, Discarded, Queued uint64
 }
 
@@ -105,7 +105,7 @@ func (t *Topic) Init(local *Local, log Log, gate Gate) {
 func (t *Topic) Subscriptions() []*Subscription { return t.subs }
 
 // BlocksAppends reports whether any subscription is blocking appends.
-func (t *Topic) Holding() bool { return t.holding > 0 }
+func (t *Topic) BlocksAppends() bool { return t.blocking > 0 }
 
 // Subscribe registers s and returns its start offset and the high watermark. No frames are queued
 // until Start is called; records that are appended in between are then read from the log. It fails
@@ -116,7 +116,7 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 		return 0, 0, ErrDeleted
 	}
 	if len(t.subs) >= t.local.limits.Subscriptions {
-		return 0, 0, ErrTooMany
+		return 0, 0, ErrTooManySubscriptions
 	}
 	first, tail := t.log.Bounds()
 	if t.archive != nil {
@@ -137,9 +137,9 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 		from = tail
 	}
 	s.open(from)
-	s.topic, s.place = t, len(t.subs)
+	s.topic, s.index = t, len(t.subs)
 	t.subs = append(t.subs, s)
-	t.cursors++
+	t.notLive++
 	return from, tail, nil
 }
 
@@ -151,26 +151,26 @@ func (t *Topic) Start(l *core.Loop, s *Subscription) {
 		return
 	}
 	s.started = true
-	if !s.holds {
+	if !s.blocking {
 		s.state.Store(uint32(CatchingUp))
 	}
-	t.feed(l, s)
+	t.refill(l, s)
 }
 
 // Refill continues to read the log for a lagging subscription after its writer has freed queue
 // space. It does nothing for other subscriptions.
-func (t *Topic) Feed(l *core.Loop, s *Subscription) {
+func (t *Topic) Refill(l *core.Loop, s *Subscription) {
 	l.AssertOwner()
 	if s.topic != t || !s.started || s.isLive() {
 		return
 	}
-	t.feed(l, s)
+	t.refill(l, s)
 }
 
 // refill queues frames from the log while the queue has space. When s reaches the high watermark,
 // it becomes live, and the next offered frame contains its next offset. If an archive read is in
 // flight, the read's callback continues instead.
-func (t *Topic) feed(l *core.Loop, s *Subscription) {
+func (t *Topic) refill(l *core.Loop, s *Subscription) {
 	if s.reading || s.hasEnded() {
 		return
 	}
@@ -183,8 +183,8 @@ func (t *Topic) feed(l *core.Loop, s *Subscription) {
 			t.goLive(l, s)
 			break
 		}
-		room := min(max(s.Capacity-s.q.depth(), 1), feedFrames)
-		frames := t.log.ReadFrames(t.local.scratch[:0], s.offset(), room, max(s.QueueBytes-s.queued(), 0))
+		maxFrames := min(max(s.Capacity-s.q.depth(), 1), refillBatchFrames)
+		frames := t.log.ReadFrames(t.local.scratch[:0], s.offset(), maxFrames, max(s.QueueBytes-s.queuedBytes(), 0))
 		if len(frames) == 0 {
 			if t.archive == nil {
 				panic(fmt.Sprintf("BUG: fanout: log with [%d, %d) has no frame for %d", start, end, s.offset()))
@@ -195,8 +195,8 @@ func (t *Topic) feed(l *core.Loop, s *Subscription) {
 			continue
 		}
 		t.local.scratch = frames
-		size := t.feedFrames(s, frames)
-		if size > 0 && !s.stop(size) {
+		size := t.pushFrames(s, frames)
+		if size > 0 && !s.pauseRefill(size) {
 			break
 		}
 	}
@@ -204,7 +204,7 @@ func (t *Topic) feed(l *core.Loop, s *Subscription) {
 }
 
 // refillBatchFrames is the largest number of frames that refill reads at a time.
-const feedFrames = 128
+const refillBatchFrames = 128
 
 // Limits on the bytes of one archive read and on the queued bytes at which further reads pause.
 // Frames from an archive are not shared, so a slow subscriber must not fill all of QueueBytes with
@@ -217,22 +217,22 @@ const (
 // readArchive starts an archive read, or pauses the refill if the queue is full. It returns false
 // if the writer freed space concurrently and the caller should retry.
 func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
-	bound := min(s.QueueBytes, archiveQueueBytes)
-	frames, bytes := s.Capacity-s.q.depth(), bound-s.queued()
+	limit := min(s.QueueBytes, archiveQueueBytes)
+	frames, bytes := s.Capacity-s.q.depth(), limit-s.queuedBytes()
 	if s.q.depth() > 0 && (frames <= 0 || bytes <= 0) {
-		return !s.stopAt(1, bound)
+		return !s.pauseRefillAt(1, limit)
 	}
-	if s.answer == nil {
-		s.answer = func(l *core.Loop, frames []*Frame, err error) { t.onArchive(l, s, frames, err) }
+	if s.onArchiveRead == nil {
+		s.onArchiveRead = func(l *core.Loop, frames []*Frame, err error) { t.onArchiveRead(l, s, frames, err) }
 	}
 	s.reading = true
-	t.archive.ReadArchive(l, s.offset(), s.WholeBatches, max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.answer)
+	t.archive.ReadArchive(l, s.offset(), s.WholeBatches, max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.onArchiveRead)
 	return true
 }
 
 // onArchiveRead handles the result of an archive read. The subscription may have ended or become
 // live in the meantime.
-func (t *Topic) onArchive(l *core.Loop, s *Subscription, frames []*Frame, err error) {
+func (t *Topic) onArchiveRead(l *core.Loop, s *Subscription, frames []*Frame, err error) {
 	l.AssertOwner()
 	s.reading = false
 	if s.topic != t || s.isLive() || s.hasEnded() {
@@ -243,10 +243,10 @@ func (t *Topic) onArchive(l *core.Loop, s *Subscription, frames []*Frame, err er
 	if len(frames) > 0 && frames[0].Base > s.offset() {
 		t.local.Counters.EventsDropped.Add(s.skip(frames[0].Base))
 	}
-	size := t.feedFrames(s, frames)
-	if gone := (*CursorError)(nil); errors.As(err, &gone) {
-		if gone.Available > s.offset() {
-			t.local.Counters.EventsDropped.Add(s.skip(gone.Available))
+	size := t.pushFrames(s, frames)
+	if cursorErr := (*CursorError)(nil); errors.As(err, &cursorErr) {
+		if cursorErr.Available > s.offset() {
+			t.local.Counters.EventsDropped.Add(s.skip(cursorErr.Available))
 		}
 		err = nil
 	}
@@ -254,22 +254,22 @@ func (t *Topic) onArchive(l *core.Loop, s *Subscription, frames []*Frame, err er
 		t.fail(l, s, err)
 		return
 	}
-	if size > 0 && !s.stop(size) {
+	if size > 0 && !s.pauseRefill(size) {
 		t.wake(s)
 		return
 	}
-	t.feed(l, s)
+	t.refill(l, s)
 }
 
 // fail ends s because its log cannot be read.
 func (t *Topic) fail(l *core.Loop, s *Subscription, err error) {
 	s.failure = err
 	t.end(l, s, Failed)
-	t.local.burst.wake()
+	t.local.wakeups.wake()
 }
 
 // endLagged ends s because its queue is full. The caller must wake the writers.
-func (t *Topic) lag(l *core.Loop, s *Subscription) {
+func (t *Topic) endLagged(l *core.Loop, s *Subscription) {
 	t.local.Counters.Lagged.Add(1)
 	t.end(l, s, Lagged)
 }
@@ -277,20 +277,20 @@ func (t *Topic) lag(l *core.Loop, s *Subscription) {
 // end ends s after its queued frames. It remains registered, and counts as not live, until
 // Unsubscribe.
 func (t *Topic) end(l *core.Loop, s *Subscription, reason EndReason) {
-	t.unhold(l, s)
-	s.spent = true
+	t.stopBlocking(l, s)
+	s.blockTimedOut = true
 	s.state.Store(uint32(Ended))
 	s.ended.Store(uint32(reason))
-	t.local.burst.add(s)
+	t.local.wakeups.add(s)
 }
 
 // pushFrames queues frames that were read from the log and releases the frames that it does not
 // queue. It returns the size of the first frame that did not fit, or 0 if all fit.
-func (t *Topic) feedFrames(s *Subscription, frames []*Frame) (size int) {
+func (t *Topic) pushFrames(s *Subscription, frames []*Frame) (size int) {
 	for i, f := range frames {
 		frames[i] = nil
 		if size == 0 && f.End() > s.offset() {
-			f = t.from(f, s.offset())
+			f = t.frameFrom(f, s.offset())
 			if s.fits(f.Size()) {
 				t.push(s, f)
 				continue
@@ -304,14 +304,14 @@ func (t *Topic) feedFrames(s *Subscription, frames []*Frame) (size int) {
 
 // frameFrom returns a frame with the records of f from the offset next onward. It consumes the
 // reference to f and returns a reference to the result.
-func (t *Topic) from(f *Frame, next record.Offset) *Frame {
+func (t *Topic) frameFrom(f *Frame, next record.Offset) *Frame {
 	if f.Base == next {
 		return f
 	}
 	if f.Base > next {
 		panic(fmt.Sprintf("BUG: fanout: frame [%d, %d) follows %d", f.Base, f.End(), next))
 	}
-	part := t.local.slabs.cut(f, next)
+	part := t.local.slabs.copySuffix(f, next)
 	t.local.Counters.Encodes.Add(1)
 	f.Release()
 	return part
@@ -326,10 +326,10 @@ func (t *Topic) push(s *Subscription, f *Frame) {
 // goLive switches s from reading the log to live delivery.
 func (t *Topic) goLive(l *core.Loop, s *Subscription) {
 	s.state.Store(uint32(Live))
-	s.fell, s.spent = false, false
-	s.hungry.Store(false)
-	t.cursors--
-	t.unhold(l, s)
+	s.wasLive, s.blockTimedOut = false, false
+	s.wantsRefill.Store(false)
+	t.notLive--
+	t.stopBlocking(l, s)
 }
 
 // OfferAll offers the next sealed frames, in offset order, to every live subscription. It wakes
@@ -341,22 +341,22 @@ func (t *Topic) OfferAll(l *core.Loop, frames []*Frame) {
 	}
 	if len(frames) > 1 {
 		for _, s := range t.subs {
-			t.local.burst.add(s)
+			t.local.wakeups.add(s)
 		}
 	}
-	t.local.burst.wake()
+	t.local.wakeups.wake()
 }
 
 // wake wakes the writer of s if it is parked.
 func (t *Topic) wake(s *Subscription) {
-	t.local.burst.add(s)
-	t.local.burst.wake()
+	t.local.wakeups.add(s)
+	t.local.wakeups.wake()
 }
 
 // offer offers f to every live subscription. If collectWriters is set, it also adds parked writers
 // to the wake list, which saves a second iteration.
-func (t *Topic) offer(l *core.Loop, f *Frame, last bool) {
-	live := int32(len(t.subs) - t.cursors)
+func (t *Topic) offer(l *core.Loop, f *Frame, collectWriters bool) {
+	live := int32(len(t.subs) - t.notLive)
 	if live == 0 {
 		return
 	}
@@ -367,14 +367,14 @@ func (t *Topic) offer(l *core.Loop, f *Frame, last bool) {
 		if !s.isLive() {
 			continue
 		}
-		if s.offset() == f.Base && !s.spent && s.fits(size) {
+		if s.offset() == f.Base && !s.blockTimedOut && s.fits(size) {
 			s.push(f)
 			pushed++
 		} else if t.offerSlow(l, s, f) {
 			pushed++
 		}
-		if last {
-			t.local.burst.add(s)
+		if collectWriters {
+			t.local.wakeups.add(s)
 		}
 	}
 	t.local.Counters.FramesDelivered.Add(uint64(pushed))
@@ -382,11 +382,11 @@ func (t *Topic) offer(l *core.Loop, f *Frame, last bool) {
 	if pushed < live {
 		f.slab.release(live - pushed)
 	}
-	for i, s := range t.refeed {
-		t.refeed[i] = nil
-		t.feed(l, s)
+	for i, s := range t.needRefill {
+		t.needRefill[i] = nil
+		t.refill(l, s)
 	}
-	t.refeed = t.refeed[:0]
+	t.needRefill = t.needRefill[:0]
 }
 
 // offerSlow handles a frame that does not fit or does not start at the subscription's next offset.
@@ -399,17 +399,17 @@ func (t *Topic) offerSlow(l *core.Loop, s *Subscription, f *Frame) (used bool) {
 	part, queued := f, true
 	if f.Base != next {
 		f.Retain(1)
-		part = t.from(f, next)
+		part = t.frameFrom(f, next)
 	}
 	switch {
 	case s.fits(part.Size()):
-		s.spent = false
-	case s.Policy == CatchUp, s.Policy == Block && !s.spent:
+		s.blockTimedOut = false
+	case s.Policy == CatchUp, s.Policy == Block && !s.blockTimedOut:
 		t.fallBehind(l, s, part.Size())
 		queued = false
 	case s.EndOnDrop:
-		t.cursors++
-		t.lag(l, s)
+		t.notLive++
+		t.endLagged(l, s)
 		queued = false
 	case s.Policy == DropOld:
 		t.dropOld(s, part.Size())
@@ -440,7 +440,7 @@ func (t *Topic) dropOld(s *Subscription, size int) {
 		if f == nil {
 			return // the writer emptied the queue concurrently
 		}
-		s.cut(f)
+		s.countRemoved(f)
 		s.dropped.Add(uint64(f.Count))
 		t.local.Counters.FramesDropped.Add(1)
 		t.local.Counters.EventsDropped.Add(uint64(f.Count))
@@ -452,36 +452,36 @@ func (t *Topic) dropOld(s *Subscription, size int) {
 // fit.
 func (t *Topic) fallBehind(l *core.Loop, s *Subscription, size int) {
 	s.state.Store(uint32(CatchingUp))
-	s.fell = true
-	t.cursors++
+	s.wasLive = true
+	t.notLive++
 	if s.Policy == Block {
-		t.hold(l, s)
+		t.startBlocking(l, s)
 	}
-	if s.stop(size) {
-		t.refeed = append(t.refeed, s)
+	if s.pauseRefill(size) {
+		t.needRefill = append(t.needRefill, s)
 	}
 }
 
 // startBlocking makes s block appends until it is live again or MaxBlock expires.
-func (t *Topic) hold(l *core.Loop, s *Subscription) {
-	s.holds = true
+func (t *Topic) startBlocking(l *core.Loop, s *Subscription) {
+	s.blocking = true
 	s.state.Store(uint32(Blocked))
-	t.holding++
+	t.blocking++
 	t.local.Counters.Stalls.Add(1)
-	if s.expire == nil {
-		s.expire = func(l *core.Loop) { t.onExpired(l, s) }
+	if s.onBlockTimeout == nil {
+		s.onBlockTimeout = func(l *core.Loop) { t.onBlockTimeout(l, s) }
 	}
-	l.Arm(&s.timer, t.local.limits.MaxBlock, s.expire)
+	l.Arm(&s.timer, t.local.limits.MaxBlock, s.onBlockTimeout)
 }
 
-func (t *Topic) unhold(l *core.Loop, s *Subscription) {
-	if !s.holds {
+func (t *Topic) stopBlocking(l *core.Loop, s *Subscription) {
+	if !s.blocking {
 		return
 	}
-	s.holds = false
+	s.blocking = false
 	l.Disarm(&s.timer)
-	t.holding--
-	if t.holding == 0 && t.gate != nil {
+	t.blocking--
+	if t.blocking == 0 && t.gate != nil {
 		t.gate.OnResume(l)
 	}
 }
@@ -490,14 +490,14 @@ func (t *Topic) unhold(l *core.Loop, s *Subscription) {
 // before skips the missed records, becomes live and drops frames until a frame fits. A subscription
 // that is still reading its initial history continues, but the ring may now evict records that it
 // has not read.
-func (t *Topic) onExpired(l *core.Loop, s *Subscription) {
+func (t *Topic) onBlockTimeout(l *core.Loop, s *Subscription) {
 	t.local.Counters.StallsExpired.Add(1)
 	_, end := t.log.Bounds()
 	switch {
-	case s.fell && s.EndOnDrop && s.offset() < end:
-		t.lag(l, s)
-		t.local.burst.wake()
-	case s.fell:
+	case s.wasLive && s.EndOnDrop && s.offset() < end:
+		t.endLagged(l, s)
+		t.local.wakeups.wake()
+	case s.wasLive:
 		if s.offset() < end {
 			t.local.Counters.EventsDropped.Add(s.skip(end))
 		}
@@ -507,20 +507,20 @@ func (t *Topic) onExpired(l *core.Loop, s *Subscription) {
 		if s.started {
 			s.state.Store(uint32(CatchingUp))
 		}
-		t.unhold(l, s)
+		t.stopBlocking(l, s)
 	}
-	s.spent = true
+	s.blockTimedOut = true
 }
 
 // lowestPinnedOffset returns the lowest offset that a subscription with the policy Block prevents
 // the ring from evicting, or the largest offset if there is none.
-func (t *Topic) floor() record.Offset {
+func (t *Topic) lowestPinnedOffset() record.Offset {
 	lowest := record.Offset(math.MaxUint64)
-	if t.cursors == 0 {
+	if t.notLive == 0 {
 		return lowest
 	}
 	for _, s := range t.subs {
-		if s.protects() {
+		if s.pinsRing() {
 			lowest = min(lowest, s.offset())
 		}
 	}
@@ -529,16 +529,16 @@ func (t *Topic) floor() record.Offset {
 
 // BlockAppends is called when Ring.Trim could not get below its limits. It makes the subscriptions
 // that prevent eviction block appends for up to MaxBlock, so that the ring stops growing.
-func (t *Topic) Guard(l *core.Loop) {
+func (t *Topic) BlockAppends(l *core.Loop) {
 	for _, s := range t.subs {
-		if s.protects() && !s.holds {
-			t.hold(l, s)
+		if s.pinsRing() && !s.blocking {
+			t.startBlocking(l, s)
 		}
 	}
 }
 
 // pinsRing reports whether the ring must retain the records that s has not read.
-func (s *Subscription) protects() bool { return s.Policy == Block && !s.spent && !s.isLive() }
+func (s *Subscription) pinsRing() bool { return s.Policy == Block && !s.blockTimedOut && !s.isLive() }
 
 // Unsubscribe removes s and counts its queued frames as discarded. It may be called repeatedly and
 // after Close. The totals are exact only if the writer has already stopped.
@@ -547,21 +547,21 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 	registered := s.topic == t
 	if registered {
 		last := len(t.subs) - 1
-		t.subs[s.place] = t.subs[last]
-		t.subs[s.place].place = s.place
+		t.subs[s.index] = t.subs[last]
+		t.subs[s.index].index = s.index
 		t.subs[last] = nil
 		t.subs = t.subs[:last]
 		if !s.isLive() {
-			t.cursors--
+			t.notLive--
 		}
 		s.topic = nil
-		t.unhold(l, s)
+		t.stopBlocking(l, s)
 	}
 	s.ended.CompareAndSwap(uint32(NotEnded), uint32(Unsubscribed))
 	s.state.Store(uint32(Ended))
 	s.discard()
 	if registered {
-		t.left.add(s.Stats())
+		t.removed.add(s.Stats())
 	}
 	t.wake(s)
 }
@@ -572,35 +572,35 @@ func (t *Topic) Close(l *core.Loop) { t.End(l, Deleted) }
 
 // End ends every subscription after its queued frames. New subscriptions are accepted afterwards
 // unless the reason is Deleted.
-func (t *Topic) End(l *core.Loop, why EndReason) {
+func (t *Topic) End(l *core.Loop, reason EndReason) {
 	l.AssertOwner()
 	for i, s := range t.subs {
 		t.subs[i] = nil
-		s.topic, s.holds = nil, false
+		s.topic, s.blocking = nil, false
 		l.Disarm(&s.timer)
-		s.ended.Store(uint32(why))
+		s.ended.Store(uint32(reason))
 		s.state.Store(uint32(Ended))
-		t.local.burst.add(s)
+		t.local.wakeups.add(s)
 	}
-	t.local.burst.wake()
+	t.local.wakeups.wake()
 	t.subs = nil
-	t.cursors, t.holding = 0, 0
-	t.closed = why == Deleted
+	t.notLive, t.blocking = 0, 0
+	t.closed = reason == Deleted
 }
 
 // Totals returns the record counts of all past and present subscriptions. They are exactly
 // consistent only while no writer is taking frames.
-func (t *Topic) Books() Books {
-	sum := t.left
+func (t *Topic) Totals() Totals {
+	sum := t.removed
 	for _, s := range t.subs {
 		st := s.Stats()
 		sum.add(st)
-		sum.Queued += s.inRecords - s.cutRecords - st.Taken
+		sum.Queued += s.pushedRecords - s.removedRecords - st.Taken
 	}
 	return sum
 }
 
-func (b *Books) add(s Stats) {
+func (b *Totals) add(s Stats) {
 	b.Offered += uint64(s.Next - s.From)
 	b.Taken += s.Taken
 	b.Dropped += s.Dropped

@@ -10,7 +10,7 @@ import (
 )
 
 func TestStartPositions(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 50, LeastRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 50, MinRecords: 1})
 	g.publish(10, 10) // [0, 100), [50, 100) kept
 	g.add(5)          // and five in the open frame
 	for _, c := range []struct {
@@ -155,9 +155,9 @@ func TestEndOnDrop(t *testing.T) {
 		if tt.expire {
 			check(t, "state", s.Stats().State, Blocked)
 			g.l.Disarm(&s.timer)
-			s.expire(g.l)
+			s.onBlockTimeout(g.l)
 		}
-		check(t, "holding", g.topic.Holding(), false)
+		check(t, "holding", g.topic.BlocksAppends(), false)
 		check(t, "state", s.Stats().State, Ended)
 		g.publish(2, 2) // passes it by
 		g.checkBooks()
@@ -181,7 +181,7 @@ func TestEndOnDrop(t *testing.T) {
 
 // What the log has let go of is a jump for everyone: to subscribe again would not bring it back.
 func TestEndOnDropIsNotForRetention(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 4, LeastRecords: 1, FrameRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 4, MinRecords: 1, FrameRecords: 1})
 	s := &Subscription{EndOnDrop: true}
 	if _, _, err := g.topic.Subscribe(g.l, s, latest); err != nil {
 		t.Fatal(err)
@@ -232,8 +232,8 @@ func TestCatchUpReadsTheLogAndComesBack(t *testing.T) {
 	check(t, "state", st.State, CatchingUp)
 	check(t, "dropped", st.Dropped, 0)
 	check(t, "depth", st.Depth, 4)
-	check(t, "holding", g.topic.Holding(), false)
-	check(t, "wants to be fed while full", s.WantsFeed(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
+	check(t, "wants to be fed while full", s.NeedsRefill(), false)
 	check(t, "frames", g.take(s, 19), "0-2 2-4 4-6 6-8 8-10 10-12 12-14 14-16 16-18 18-20 20-22 22-24 24-26 26-28 28-30 30-32 32-34 34-36 36-38")
 	check(t, "state", s.Stats().State, Live)
 	g.publish(1, 2)
@@ -256,8 +256,8 @@ func TestFeedOfLargeFrames(t *testing.T) {
 			ends = append(ends, f.End())
 			f.Release()
 		}
-		if s.WantsFeed() {
-			g.topic.Feed(g.l, s)
+		if s.NeedsRefill() {
+			g.topic.Refill(g.l, s)
 		}
 	}
 	check(t, "frames", fmt.Sprint(ends), "[1 2 3 4 5 6 7]")
@@ -271,16 +271,16 @@ func TestBlockHoldsUntilLiveAgain(t *testing.T) {
 	s := g.subscribe(&Subscription{Capacity: 4, Policy: Block}, latest)
 	other := g.subscribe(&Subscription{Policy: Block}, latest)
 	g.publish(4, 2)
-	check(t, "holding", g.topic.Holding(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	g.publish(3, 2)
-	check(t, "holding", g.topic.Holding(), true)
+	check(t, "holding", g.topic.BlocksAppends(), true)
 	check(t, "state", s.Stats().State, Blocked)
 	check(t, "state of the other", other.Stats().State, Live)
 	check(t, "timer armed", s.timer.Armed(), true)
 	check(t, "frames", g.take(s, 2), "0-2 2-4") // half is free: fed with 8-10, 10-12; 12-14 is left
-	check(t, "holding", g.topic.Holding(), true)
+	check(t, "holding", g.topic.BlocksAppends(), true)
 	check(t, "frames", g.take(s, 2), "4-6 6-8")
-	check(t, "holding", g.topic.Holding(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "resumed", g.resumed, 1)
 	check(t, "timer armed", s.timer.Armed(), false)
 	check(t, "state", s.Stats().State, Live)
@@ -297,24 +297,24 @@ func TestBlockGivesUpAfterMaxBlock(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	s := g.subscribe(&Subscription{Capacity: 4, Policy: Block}, latest)
 	g.publish(6, 2)
-	check(t, "holding", g.topic.Holding(), true)
+	check(t, "holding", g.topic.BlocksAppends(), true)
 	g.l.Disarm(&s.timer) // it fires
-	s.expire(g.l)
-	check(t, "holding", g.topic.Holding(), false)
+	s.onBlockTimeout(g.l)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "resumed", g.resumed, 1)
 	check(t, "state", s.Stats().State, Live)
 	check(t, "dropped", s.Stats().Dropped, 4)
 	g.publish(3, 2) // as drop_new
-	check(t, "holding", g.topic.Holding(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "dropped", s.Stats().Dropped, 10)
 	check(t, "frames", g.take(s, 1), "0-2")
 	g.publish(1, 2) // fits: the stall is over
 	g.publish(1, 2)
-	check(t, "holding", g.topic.Holding(), true)
+	check(t, "holding", g.topic.BlocksAppends(), true)
 	check(t, "stalls", g.local.Counters.Stalls.Load(), 2)
 	check(t, "expired", g.local.Counters.StallsExpired.Load(), 1)
 	check(t, "frames", g.take(s, 99), "2-4 4-6 6-8 18-20 20-22")
-	check(t, "holding", g.topic.Holding(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	g.checkBooks()
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
@@ -324,38 +324,38 @@ func TestBlockGivesUpAfterMaxBlock(t *testing.T) {
 // that would begin.
 func TestBlockWhileReadingHistory(t *testing.T) {
 	for _, budget := range []int64{0, 1} {
-		g := newTestLog(t, Limits{RingRecords: 100, LeastRecords: 1, BudgetBytes: budget})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 1, BudgetBytes: budget})
 		g.publish(40, 1)
 		s := g.subscribe(&Subscription{Capacity: 4, Policy: Block}, earliest)
 		check(t, "state", s.Stats().State, CatchingUp)
 		g.publish(64, 1) // four are queued, so that many may go
 		g.local.Trim()
 		check(t, "start", g.Start(), 4)
-		check(t, "holding", g.topic.Holding(), false)
+		check(t, "holding", g.topic.BlocksAppends(), false)
 		g.publish(1, 1)
-		check(t, "holding", g.topic.Holding(), true)
+		check(t, "holding", g.topic.BlocksAppends(), true)
 		check(t, "state", s.Stats().State, Blocked)
 		g.publish(20, 1)
 		g.local.Trim()
 		check(t, "start", g.Start(), 4)
 		g.l.Disarm(&s.timer) // it fires
-		s.expire(g.l)
-		check(t, "holding", g.topic.Holding(), false)
+		s.onBlockTimeout(g.l)
+		check(t, "holding", g.topic.BlocksAppends(), false)
 		check(t, "state", s.Stats().State, CatchingUp)
 		check(t, "dropped", s.Stats().Dropped, 0)
 		g.publish(55, 1) // overtakes it
 		check(t, "start", g.Start(), 80)
-		check(t, "holding in the same stall", g.topic.Holding(), false)
+		check(t, "holding in the same stall", g.topic.BlocksAppends(), false)
 		for s.Stats().State != Live {
 			g.take(s, 1)
 		}
 		check(t, "dropped", s.Stats().Dropped, 76)
 		check(t, "depth", s.Stats().Depth, 4)
 		g.publish(1, 1)
-		check(t, "holding in the next stall", g.topic.Holding(), true)
+		check(t, "holding in the next stall", g.topic.BlocksAppends(), true)
 		g.take(s, 99)
 		check(t, "taken", s.Stats().Taken, 105)
-		check(t, "holding", g.topic.Holding(), false)
+		check(t, "holding", g.topic.BlocksAppends(), false)
 		g.checkBooks()
 		g.topic.Unsubscribe(g.l, s)
 		g.close()
@@ -363,7 +363,7 @@ func TestBlockWhileReadingHistory(t *testing.T) {
 }
 
 func TestRingOvertakesASlowReader(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 20, LeastRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 20, MinRecords: 1})
 	s := g.subscribe(&Subscription{Capacity: 4, Policy: CatchUp}, latest)
 	g.publish(50, 2)
 	// The last two of the first four are still queued when half of the queue is free.
@@ -383,9 +383,9 @@ func TestClosedTopic(t *testing.T) {
 		t.Fatal(err)
 	}
 	g.publish(3, 1)
-	check(t, "holding", g.topic.Holding(), true)
+	check(t, "holding", g.topic.BlocksAppends(), true)
 	g.topic.Close(g.l)
-	check(t, "holding", g.topic.Holding(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "timer armed", live.timer.Armed(), false)
 	if reason, ended := live.End(); reason != Deleted || ended {
 		t.Fatalf("%v %v with frames queued", reason, ended)
@@ -399,7 +399,7 @@ func TestClosedTopic(t *testing.T) {
 	}
 	check(t, "state", live.Stats().State, Ended)
 	g.topic.Start(g.l, joining)
-	g.topic.Feed(g.l, live)
+	g.topic.Refill(g.l, live)
 	g.topic.Unsubscribe(g.l, live)
 	if reason, _ := live.End(); reason != Deleted {
 		t.Fatal(reason)
@@ -417,7 +417,7 @@ func TestUnsubscribe(t *testing.T) {
 	for i := range 3 {
 		subs = append(subs, g.subscribe(&Subscription{ID: uint64(i), Capacity: 2, Policy: Block}, latest))
 	}
-	if _, _, err := g.topic.Subscribe(g.l, &Subscription{}, latest); !errors.Is(err, ErrTooMany) {
+	if _, _, err := g.topic.Subscribe(g.l, &Subscription{}, latest); !errors.Is(err, ErrTooManySubscriptions) {
 		t.Fatal(err)
 	}
 	g.publish(2, 5)
@@ -428,15 +428,15 @@ func TestUnsubscribe(t *testing.T) {
 		t.Fatalf("%v %v", reason, ended)
 	}
 	g.publish(2, 5)
-	check(t, "holding", g.topic.Holding(), true)
+	check(t, "holding", g.topic.BlocksAppends(), true)
 	g.topic.Unsubscribe(g.l, subs[2])
-	check(t, "holding", g.topic.Holding(), true) // subs[1] is full as well
+	check(t, "holding", g.topic.BlocksAppends(), true) // subs[1] is full as well
 	g.topic.Unsubscribe(g.l, subs[1])
-	check(t, "holding", g.topic.Holding(), false)
+	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "resumed", g.resumed, 1)
 	g.topic.Unsubscribe(g.l, subs[1])
 	g.checkBooks()
-	check(t, "books", g.topic.Books().Discarded, uint64(10+10+10))
+	check(t, "books", g.topic.Totals().Discarded, uint64(10+10+10))
 	check(t, "subscriptions", len(g.topic.Subscriptions()), 0)
 	g.topic.Unsubscribe(g.l, &Subscription{}) // never registered
 	g.publish(1, 1)
@@ -452,7 +452,7 @@ func TestRandomInterleavings(t *testing.T) {
 	}
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 7))
-		g := newTestLog(t, Limits{RingRecords: 20 + rng.IntN(500), LeastRecords: 1 + rng.IntN(50), RingBytes: 1 << (14 + rng.IntN(6)),
+		g := newTestLog(t, Limits{RingRecords: 20 + rng.IntN(500), MinRecords: 1 + rng.IntN(50), RingBytes: 1 << (14 + rng.IntN(6)),
 			BudgetBytes: 1 << (15 + rng.IntN(6)), FrameRecords: 1 + rng.IntN(30), FrameBytes: 100 + rng.IntN(2000)})
 		type reader struct {
 			*Subscription
@@ -493,13 +493,13 @@ func TestRandomInterleavings(t *testing.T) {
 			case k < 18:
 				r := readers[rng.IntN(len(readers))]
 				read(r, r.Take(nil, 1<<rng.IntN(14)))
-				if r.WantsFeed() {
-					g.topic.Feed(g.l, r.Subscription)
+				if r.NeedsRefill() {
+					g.topic.Refill(g.l, r.Subscription)
 				}
 			case k < 19:
-				if s := readers[rng.IntN(len(readers))]; s.holds && rng.IntN(3) == 0 {
+				if s := readers[rng.IntN(len(readers))]; s.blocking && rng.IntN(3) == 0 {
 					g.l.Disarm(&s.timer)
-					s.expire(g.l)
+					s.onBlockTimeout(g.l)
 				}
 			case rng.IntN(10) == 0:
 				i := rng.IntN(len(readers))
@@ -516,8 +516,8 @@ func TestRandomInterleavings(t *testing.T) {
 		for _, r := range readers {
 			for !r.isLive() && !r.hasEnded() || r.Stats().Depth > 0 {
 				read(r, r.Take(nil, 1000))
-				if r.WantsFeed() {
-					g.topic.Feed(g.l, r.Subscription)
+				if r.NeedsRefill() {
+					g.topic.Refill(g.l, r.Subscription)
 				}
 			}
 			st := r.Stats()
@@ -537,7 +537,7 @@ func TestRandomInterleavings(t *testing.T) {
 				t.Fatalf("seed %d: gaps of %d, %d counted as dropped", seed, r.gaps, st.Dropped)
 			}
 		}
-		check(t, "holding", g.topic.Holding(), false)
+		check(t, "holding", g.topic.BlocksAppends(), false)
 		g.topic.Close(g.l)
 		g.close()
 	}

@@ -33,7 +33,7 @@ func (s *Subscription) Wait(ctx context.Context) error {
 		}
 		select {
 		case <-s.token:
-			s.handOn()
+			s.wakeChildren()
 		case <-ctx.Done():
 			s.unpark()
 			return ctx.Err()
@@ -47,22 +47,22 @@ func (s *Subscription) Wait(ctx context.Context) error {
 func (s *Subscription) unpark() {
 	if !s.parked.Swap(false) {
 		<-s.token
-		s.handOn()
+		s.wakeChildren()
 	}
 }
 
 // wakeChildren wakes the writers below s in the wake-up tree.
-func (s *Subscription) handOn() {
-	for i, next := range s.wakes {
+func (s *Subscription) wakeChildren() {
+	for i, next := range s.children {
 		if next != nil {
-			s.wakes[i] = nil
-			next.give()
+			s.children[i] = nil
+			next.sendToken()
 		}
 	}
 }
 
 // sendToken wakes a writer that has been claimed.
-func (s *Subscription) give() {
+func (s *Subscription) sendToken() {
 	select {
 	case s.token <- struct{}{}:
 	default:
@@ -72,21 +72,21 @@ func (s *Subscription) give() {
 
 // claimWakeup reports whether the writer was parked. If so, the caller is responsible for waking
 // it.
-func (s *Subscription) claim() bool { return s.parked.Load() && s.parked.Swap(false) }
+func (s *Subscription) claimWakeup() bool { return s.parked.Load() && s.parked.Swap(false) }
 
 // A wakeList collects the writers to wake after frames have been pushed. It belongs to the loop and
 // is empty between uses.
-type burst struct{ claimed []*Subscription }
+type wakeList struct{ claimed []*Subscription }
 
 // add adds s to the list if its writer is parked.
-func (b *burst) add(s *Subscription) {
-	if s.claim() {
+func (b *wakeList) add(s *Subscription) {
+	if s.claimWakeup() {
 		b.claimed = append(b.claimed, s)
 	}
 }
 
 // wake wakes all collected writers and empties the list.
-func (b *burst) wake() {
+func (b *wakeList) wake() {
 	list := b.claimed
 	if len(list) == 0 {
 		return
@@ -94,10 +94,10 @@ func (b *burst) wake() {
 	// Build the entire tree before the first writer starts to run.
 	for i := wakeRoots; i < len(list); i++ {
 		k := i - wakeRoots
-		list[k/2].wakes[k%2] = list[i]
+		list[k/2].children[k%2] = list[i]
 	}
 	for _, s := range list[:min(len(list), wakeRoots)] {
-		s.give()
+		s.sendToken()
 	}
 	clear(list)
 	b.claimed = list[:0]

@@ -11,7 +11,7 @@ import (
 
 func TestBurstLinksEveryWriterOnce(t *testing.T) {
 	for n := range 60 {
-		var b burst
+		var b wakeList
 		subs := make([]Subscription, n)
 		for i := range subs {
 			subs[i].token = make(chan struct{}, 1)
@@ -26,7 +26,7 @@ func TestBurstLinksEveryWriterOnce(t *testing.T) {
 			for i := range subs {
 				if len(subs[i].token) == 1 {
 					<-subs[i].token
-					subs[i].handOn()
+					subs[i].wakeChildren()
 					given++
 					more = true
 				}
@@ -34,7 +34,7 @@ func TestBurstLinksEveryWriterOnce(t *testing.T) {
 		}
 		check(t, "woken", given, n-n/7)
 		for i := range subs {
-			check(t, "links left", subs[i].wakes, [2]*Subscription{})
+			check(t, "links left", subs[i].children, [2]*Subscription{})
 			check(t, "parked", subs[i].parked.Load(), false)
 		}
 		check(t, "claimed", len(b.claimed), 0)
@@ -44,7 +44,7 @@ func TestBurstLinksEveryWriterOnce(t *testing.T) {
 // A writer that was claimed and leaves its wait for another reason takes its token and hands the wake-up on.
 func TestUnparkHandsOn(t *testing.T) {
 	subs := make([]Subscription, wakeRoots+1)
-	var b burst
+	var b wakeList
 	for i := range subs {
 		subs[i].token = make(chan struct{}, 1)
 		subs[i].parked.Store(true)

@@ -56,7 +56,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	if err != nil {
 		t.Fatal(err)
 	}
-	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
+	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	var hosts []*shard.Host
 	for _, loop := range group.Loops() {
 		host := shard.NewHost(loop, shard.HostConfig{Slabs: slabs})

@@ -65,7 +65,7 @@ func (f *fixture) start(cfg Config) *fixture {
 		}
 	}
 	f.group, f.hosts = group, nil
-	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
+	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	var lanes []Lane
 	for _, l := range group.Loops() {
 		host := shard.NewHost(l, shard.HostConfig{Slabs: slabs})

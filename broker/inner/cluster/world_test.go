@@ -163,7 +163,7 @@ func (w *world) boot(m *machine) *process {
 		}
 		return nil
 	})
-	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
+	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	for _, loop := range p.group.Loops() {
 		h := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, NowMicros: func() int64 {
 			return p.now().UnixMicro()

@@ -36,7 +36,7 @@ func newIntake(t testing.TB) *intake {
 		t.Fatal(err)
 	}
 	t.Cleanup(group.Close)
-	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
+	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	host := shard.NewHost(group.Loop(0), shard.HostConfig{Slabs: slabs, Limits: fanout.Limits{RingBytes: 1 << 20}})
 	group.Loop(0).AddPoller(host)
 	s := &Server{group: group}

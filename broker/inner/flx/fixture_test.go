@@ -77,7 +77,7 @@ func start(t *testing.T, o fixtureOptions) *fixture {
 	}
 	f := &fixture{t: t, group: group, tcp: strings.HasPrefix(t.Name(), "TestOverTCP/")}
 	var hosts []*shard.Host
-	slabs := fanout.NewSlabs(fanout.SlabsConfig{})
+	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	for _, l := range group.Loops() {
 		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Limits: o.ring, Groups: o.groups, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
 		if o.log {

@@ -217,7 +217,7 @@ func (st *stream) subscribeFailed(err error, s *shard.Stream) error {
 		return st.refuse(gone.code, gone.message)
 	case errors.Is(err, shard.ErrNotLeader):
 		return st.refuse(wire.CodeNotLeader, err.Error())
-	case errors.Is(err, fanout.ErrTooMany):
+	case errors.Is(err, fanout.ErrTooManySubscriptions):
 		return st.refuse(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, shard.ErrLogFailed):
 		return st.refuseFor(&refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()})
@@ -248,7 +248,7 @@ func (sub *subscription) write() {
 			break
 		}
 		sub.frames = sub.Take(sub.frames[:0], eventWriteBytes)
-		if sub.WantsFeed() && sub.conn.postTo(sub.shard.Owner(), &sub.feed) != nil {
+		if sub.NeedsRefill() && sub.conn.postTo(sub.shard.Owner(), &sub.feed) != nil {
 			break
 		}
 		if err = sub.writeFrames(); err != nil {
@@ -406,5 +406,5 @@ func (sub *subscription) close(last wire.Message) {
 type feedTask struct{ sub *subscription }
 
 func (t *feedTask) Run(l *core.Loop) {
-	t.sub.shard.Topic().Feed(l, &t.sub.Subscription)
+	t.sub.shard.Topic().Refill(l, &t.sub.Subscription)
 }

@@ -28,7 +28,7 @@ func idleStream(t testing.TB, cfg HostConfig, shards uint32) (*Host, *Stream) {
 		t.Fatal(err)
 	}
 	t.Cleanup(group.Close)
-	cfg.Slabs = fanout.NewSlabs(fanout.SlabsConfig{})
+	cfg.Slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	h := NewHost(group.Loop(0), cfg)
 	group.Loop(0).AddPoller(h)
 	s := NewStream(1, StreamConfig{Shards: shards})

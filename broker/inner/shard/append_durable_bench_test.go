@@ -20,7 +20,7 @@ func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h 
 		t.Fatal(err)
 	}
 	t.Cleanup(group.Close)
-	cfg.Slabs = fanout.NewSlabs(fanout.SlabsConfig{})
+	cfg.Slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	l := group.Loop(0)
 	h = NewHost(l, cfg)
 	notified := make(chan struct{}, 1)
@@ -140,7 +140,7 @@ func BenchmarkCatchUp(b *testing.B) {
 		b.Fatal(err)
 	}
 	l := group.Loop(0)
-	h := NewHost(l, HostConfig{Slabs: fanout.NewSlabs(fanout.SlabsConfig{}), Limits: fanout.Limits{RingBytes: 1 << 20}})
+	h := NewHost(l, HostConfig{Slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{}), Limits: fanout.Limits{RingBytes: 1 << 20}})
 	lane, recovered, err := wal.Open(b.TempDir(), wal.Options{Now: time.Now, Notify: l.WakeOffCore})
 	if err != nil {
 		b.Fatal(err)
@@ -175,8 +175,8 @@ func BenchmarkCatchUp(b *testing.B) {
 				b.Fatal(err)
 			}
 			records += drain(sub)
-			if sub.WantsFeed() {
-				_ = l.PostOffCore(core.Func(func(l *core.Loop) { shard.Topic().Feed(l, sub) }))
+			if sub.NeedsRefill() {
+				_ = l.PostOffCore(core.Func(func(l *core.Loop) { shard.Topic().Refill(l, sub) }))
 			}
 		}
 		br.on(shard, func(l *core.Loop) { shard.Topic().Unsubscribe(l, sub) })

@@ -49,7 +49,7 @@ func TestHeldAppendsHaveADeadline(t *testing.T) {
 	b.on(s, func(*core.Loop) { check(t, "held", s.Stats().Held, 4) })
 	feed := func() {
 		drain(sub)
-		b.on(s, func(l *core.Loop) { s.Topic().Feed(l, sub) })
+		b.on(s, func(l *core.Loop) { s.Topic().Refill(l, sub) })
 	}
 	for range 4 {
 		feed()

@@ -88,7 +88,7 @@ func newCacheStore(cl *changelog) *cacheStore {
 	h := cl.host
 	if h.values == nil {
 		// Of what caches and event frames share, values have a quarter; and of that, those of each core the same part.
-		h.values = cache.NewValues(h.local.Limits().BudgetBytes / 4 / int64(h.local.Slabs().Cores()))
+		h.values = cache.NewValues(h.local.Limits().BudgetBytes / 4 / int64(h.local.SlabPool().Cores()))
 	}
 	c := &cacheStore{Store: cache.New(cl.hashSeed, h.values, cl.lane == nil), shard: cl.shard, changelog: cl,
 		writers: &writerTable{producerTable: producerTable{host: h, sharedList: cl.shard.producers.sharedList}}, nextExpirySeconds: math.MaxInt64,
@@ -152,14 +152,14 @@ func (c *cacheStore) updateMemoryUsage() {
 		h.valueBytes = values
 	}
 	if delta != 0 {
-		h.local.Slabs().Charge(delta)
+		h.local.SlabPool().Charge(delta)
 	}
 }
 
 // keyMemoryFull reports that no further key may come. Of the memory that caches and event frames share, frames keep a quarter.
 func (c *cacheStore) keyMemoryFull() bool {
 	h := c.shard.host
-	return h.local.Slabs().Charged() > h.local.Limits().BudgetBytes/4*3 || c.Memory() > cache.MaxMemory
+	return h.local.SlabPool().Charged() > h.local.Limits().BudgetBytes/4*3 || c.Memory() > cache.MaxMemory
 }
 
 // scheduleExpiry has the deletes written that are due after a time.

@@ -127,7 +127,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		return
 	}
 	if s.watches == nil {
-		s.watches = &watchSet{shard: s, changelog: s.ensureChangelog(), packer: fanout.NewPacker(s.host.local.Slabs(), fanout.Limits{}),
+		s.watches = &watchSet{shard: s, changelog: s.ensureChangelog(), packer: fanout.NewPacker(s.host.local.SlabPool(), fanout.Limits{}),
 			pinning: make(map[*Watch]struct{})}
 	}
 	ws := s.watches
@@ -138,7 +138,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	w.Base = s.versionBase
 	switch {
 	case ws.count >= s.host.local.Limits().Subscriptions:
-		w.Done.OnWatching(l, fanout.ErrTooMany)
+		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
 		return
 	case w.HasFrom && w.From > w.Base+end:
 		w.Done.OnWatching(l, &fanout.CursorError{Reason: record.CursorInFuture, Requested: w.From,
@@ -208,7 +208,7 @@ func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
 			s.store.OnCommitted = nil
 		}
 	}
-	s.host.local.Leave(w.Queue)
+	s.host.local.Unsubscribe(w.Queue)
 }
 
 // releaseInitialValues gives back the memory of what was copied. InitialEventsOffCore has returned, or never runs.
@@ -219,7 +219,7 @@ func (w *Watch) releaseInitialValues() {
 
 func (h *Host) chargeWatchCopy(bytes int) {
 	h.watchCopyBytes.Add(int64(bytes))
-	h.local.Slabs().Charge(int64(bytes))
+	h.local.SlabPool().Charge(int64(bytes))
 }
 
 // continueScan looks at the next keys of the lap, or begins one.

@@ -99,8 +99,8 @@ func (r *reader) join(t *testing.T, start func() record.Start) bool {
 // read takes once and checks what comes. It returns false when nothing was queued.
 func (r *reader) read(t *testing.T, maxBytes int) bool {
 	r.dst = r.Take(r.dst[:0], maxBytes)
-	if r.WantsFeed() {
-		if err := r.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { r.shard.Topic().Feed(l, &r.Subscription) })); err != nil {
+	if r.NeedsRefill() {
+		if err := r.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { r.shard.Topic().Refill(l, &r.Subscription) })); err != nil {
 			t.Error(err)
 		}
 	}
@@ -156,7 +156,7 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		for _, policy := range []fanout.Policy{fanout.DropNew, fanout.DropOld, fanout.Block, fanout.CatchUp} {
 			t.Run(fmt.Sprintf("cores=%d/%v", cores, policy), func(t *testing.T) {
-				b := newBroker(t, options{cores: cores, host: HostConfig{Limits: fanout.Limits{RingRecords: 4000, LeastRecords: 100, RingBytes: 1 << 20}}})
+				b := newBroker(t, options{cores: cores, host: HostConfig{Limits: fanout.Limits{RingRecords: 4000, MinRecords: 100, RingBytes: 1 << 20}}})
 				stream := b.stream(StreamConfig{Name: "s", Shards: 4})
 				var publishers, readers sync.WaitGroup
 				totals := make([]atomic.Uint64, len(stream.Shards))
@@ -240,7 +240,7 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 						check(t, "delivered", st.Delivered, st.Appended)
 						check(t, "held", st.Held, 0)
 						check(t, "subscriptions", st.Subscriptions, 0)
-						books := s.Topic().Books()
+						books := s.Topic().Totals()
 						check(t, "books", books.Offered, books.Taken+books.Dropped+books.Discarded)
 					})
 				}

@@ -20,7 +20,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 type broker struct {
 	t       testing.TB
 	group   *core.Group
-	slabs   *fanout.Slabs
+	slabs   *fanout.SlabPool
 	hosts   []*Host
 	shelf   *shelf
 	streams map[uint64]*Stream
@@ -52,7 +52,7 @@ type options struct {
 
 func newBroker(t testing.TB, o options) *broker {
 	t.Helper()
-	b := &broker{t: t, slabs: fanout.NewSlabs(fanout.SlabsConfig{})}
+	b := &broker{t: t, slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{})}
 	b.clock.Store(int64(time.Second))
 	group, err := core.NewGroup(core.Config{
 		Cores: max(o.cores, 1), CheckOwner: !o.unowned,

@@ -16,7 +16,7 @@ import (
 // HostConfig is what a Host is given. It is copied by NewHost.
 type HostConfig struct {
 	// Slabs is shared by all hosts. Required.
-	Slabs *fanout.Slabs
+	Slabs *fanout.SlabPool
 	// Limits bounds rings and topics.
 	Limits fanout.Limits
 	// NowMicros returns the wall clock in microseconds since 1970, for append times. It is called on the loop, about

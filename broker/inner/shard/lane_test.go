@@ -28,7 +28,7 @@ type durable struct {
 // openBroker is newBroker with lanes and the streams of a shelf.
 func openBroker(t testing.TB, o options, d durable) *broker {
 	t.Helper()
-	b := &broker{t: t, slabs: fanout.NewSlabs(fanout.SlabsConfig{}), shelf: d.streams}
+	b := &broker{t: t, slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{}), shelf: d.streams}
 	b.clock.Store(int64(time.Second))
 	group, err := core.NewGroup(core.Config{
 		Cores: max(o.cores, 1), CheckOwner: !o.unowned,

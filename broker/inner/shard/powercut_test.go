@@ -28,7 +28,7 @@ func TestPowerCuts(t *testing.T) {
 		mode := []wal.Mode{wal.OnCommit, wal.OnCommit, wal.Periodic}[seed%3]
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		o := options{cores: 1 + int(seed%2), unowned: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, LeastRecords: 1}}}
+		o := options{cores: 1 + int(seed%2), unowned: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRecords: 1}}}
 		b := openBroker(t, o, d)
 		const shards, perShard = 4, 2
 		stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
@@ -100,8 +100,8 @@ func TestPowerCuts(t *testing.T) {
 						seen[i].Store(uint64(f.End()))
 						f.Release()
 					}
-					if sub.WantsFeed() {
-						b.on(s, func(l *core.Loop) { s.Topic().Feed(l, sub) })
+					if sub.NeedsRefill() {
+						b.on(s, func(l *core.Loop) { s.Topic().Refill(l, sub) })
 					}
 				}
 				b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, sub) })

@@ -236,11 +236,11 @@ func (s *Shard) readFrames(
 	if wholeBatches {
 		limits.FrameRecords = 1 // then no batch joins another
 	}
-	p := fanout.NewPacker(h.local.Slabs(), limits)
+	p := fanout.NewPacker(h.local.SlabPool(), limits)
 	for i := range batches {
 		b := &batches[i]
 		_, attributed := b.Extension(wal.ExtAttributes)
-		if p.Frames() >= maxFrames && !p.Joins(b.Base, len(b.Records), b.Count, attributed) {
+		if p.Frames() >= maxFrames && !p.CanExtend(b.Base, len(b.Records), b.Count, attributed) {
 			reader.Seek(b.Base)
 			break
 		}

@@ -51,8 +51,8 @@ func takeWait(t testing.TB, b *broker, r *reader) []*fanout.Frame {
 		t.Fatalf("nothing to read at %d: %v", r.Stats().Next, err)
 	}
 	frames := r.Take(nil, 256<<10)
-	if r.WantsFeed() {
-		b.on(r.shard, func(l *core.Loop) { r.shard.Topic().Feed(l, &r.Subscription) })
+	if r.NeedsRefill() {
+		b.on(r.shard, func(l *core.Loop) { r.shard.Topic().Refill(l, &r.Subscription) })
 	}
 	return frames
 }
@@ -66,7 +66,7 @@ func TestDurableJoins(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		t.Run(fmt.Sprint("cores=", cores), func(t *testing.T) {
 			// The ring holds less than a join goes back.
-			limits := fanout.Limits{RingRecords: 300, LeastRecords: 1, RingBytes: 64 << 10}
+			limits := fanout.Limits{RingRecords: 300, MinRecords: 1, RingBytes: 64 << 10}
 			d := durable{dir: t.TempDir(), wal: wal.Options{SegmentBytes: 8 << 20}}
 			b := openBroker(t, options{cores: cores, unowned: true, host: HostConfig{Limits: limits}}, d)
 			stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: uint32(cores)})
@@ -132,7 +132,7 @@ func TestDurableJoins(t *testing.T) {
 // A live subscription that stalls falls behind the ring, reads the log, and comes back without loss.
 func TestStalledSubscriberCatchesUp(t *testing.T) {
 	for _, policy := range []fanout.Policy{fanout.CatchUp, fanout.Block} {
-		limits := fanout.Limits{RingRecords: 100, LeastRecords: 1, RingBytes: 32 << 10}
+		limits := fanout.Limits{RingRecords: 100, MinRecords: 1, RingBytes: 32 << 10}
 		b := openBroker(t, options{host: HostConfig{Limits: limits}}, durable{dir: t.TempDir()})
 		s := b.stream(StreamConfig{Name: "s", Durable: true, OnSlow: policy}).Shards[0]
 		r := &reader{shard: s}
@@ -157,7 +157,7 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 		if policy == fanout.CatchUp {
 			<-appended
 			b.on(s, func(*core.Loop) {
-				check(t, "holding", s.Topic().Holding(), false)
+				check(t, "holding", s.Topic().BlocksAppends(), false)
 				if s.ring.Start() <= r.Stats().Next {
 					t.Errorf("the ring begins at %d, the subscription stands at %d", s.ring.Start(), r.Stats().Next)
 				}
@@ -182,7 +182,7 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 
 // A subscription that leaves, and a stream that goes, while the log is being read: late answers are released.
 func TestLeavingWhileReading(t *testing.T) {
-	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, LeastRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := record.Offset(0); n < 3000; n += 30 {
 		b.publish(s, &Append{Records: records(n, 30), Count: 30})
@@ -233,7 +233,7 @@ func TestLogRetention(t *testing.T) {
 			if c.name == "default" {
 				defaults = Retention{MaxAge: time.Second, MaxSizeBytes: 1 << 20}
 			}
-			o := options{host: HostConfig{NowMicros: now.Load, LogRetention: defaults, Limits: fanout.Limits{RingRecords: 50, LeastRecords: 1, RingBytes: 4096}}}
+			o := options{host: HostConfig{NowMicros: now.Load, LogRetention: defaults, Limits: fanout.Limits{RingRecords: 50, MinRecords: 1, RingBytes: 4096}}}
 			b := openBroker(t, o, d)
 			s := b.stream(StreamConfig{Name: "s", Durable: true, Retention: c.r}).Shards[0]
 			slow := &fanout.Subscription{Policy: fanout.CatchUp, Capacity: 1}
@@ -280,8 +280,8 @@ func TestLogRetention(t *testing.T) {
 					next = f.End()
 					f.Release()
 				}
-				if slow.WantsFeed() {
-					b.on(s, func(l *core.Loop) { s.Topic().Feed(l, slow) })
+				if slow.NeedsRefill() {
+					b.on(s, func(l *core.Loop) { s.Topic().Refill(l, slow) })
 				}
 			}
 			check(t, "dropped", slow.Stats().Dropped, gaps)
@@ -351,7 +351,7 @@ func TestDamageEndsTheSubscription(t *testing.T) {
 	if got == 0 || got > 60 {
 		t.Fatalf("read up to %d", got)
 	}
-	b.on(s, func(l *core.Loop) { s.Topic().Feed(l, &r.Subscription) }) // does nothing
+	b.on(s, func(l *core.Loop) { s.Topic().Refill(l, &r.Subscription) }) // does nothing
 	r.next = got
 	r.leave(b)
 	check(t, "reason", fmt.Sprint(r.End()), "failed true")
@@ -406,7 +406,7 @@ func TestOffsetForTime(t *testing.T) {
 
 // Subscriptions that stand at the same offset share a read and its frames.
 func TestReadersShareReads(t *testing.T) {
-	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, LeastRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := record.Offset(0); n < 300; n += 30 {
 		b.publish(s, &Append{Records: records(n, 30), Count: 30})
@@ -434,8 +434,8 @@ func TestReadersShareReads(t *testing.T) {
 				got = f.End()
 				f.Release()
 			}
-			if sub.WantsFeed() {
-				b.on(s, func(l *core.Loop) { s.Topic().Feed(l, sub) })
+			if sub.NeedsRefill() {
+				b.on(s, func(l *core.Loop) { s.Topic().Refill(l, sub) })
 			}
 			if got < 300 {
 				if err := sub.Wait(t.Context()); err != nil {

@@ -122,7 +122,7 @@ func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	switch {
 	case s.deleted:
 		a.finish(l, StreamDeleted)
-	case s.held.n == 0 && !s.topic.Holding():
+	case s.held.n == 0 && !s.topic.BlocksAppends():
 		s.tryAppend(l, a)
 	case s.held.n < s.host.cfg.MaxHeld:
 		s.held.push(a)
@@ -238,7 +238,7 @@ func (s *Shard) work(l *core.Loop) {
 
 // appendHeld makes the held appends, until something holds them back again.
 func (s *Shard) appendHeld(l *core.Loop) {
-	for s.held.n > 0 && s.ServedLocally() && !s.topic.Holding() && (s.log == nil || !s.log.blocked) {
+	for s.held.n > 0 && s.ServedLocally() && !s.topic.BlocksAppends() && (s.log == nil || !s.log.blocked) {
 		s.tryAppend(l, s.held.pop())
 	}
 }
@@ -261,10 +261,10 @@ func (s *Shard) flush(l *core.Loop) {
 		s.topic.OfferAll(l, frames)
 		fanout.ReleaseAll(frames)
 	}
-	s.ring.Offered(s.delivered)
+	s.ring.MarkOffered(s.delivered)
 	// With a log nothing that the ring lets go of is lost, so nothing is held back for it.
 	if s.ring.Trim(s.host.appendMicros(l)) && s.log == nil {
-		s.topic.Guard(l)
+		s.topic.BlockAppends(l)
 	}
 }
 
@@ -277,7 +277,7 @@ func (s *Shard) applyRetention(l *core.Loop, r Retention) {
 		s.host.trackRetention(l, s)
 		return
 	}
-	s.ring.Retain(r.MaxSizeBytes, r.MaxAge.Microseconds())
+	s.ring.SetRetention(r.MaxSizeBytes, r.MaxAge.Microseconds())
 	if s.ring.Memory() > 0 {
 		s.ring.Trim(s.host.appendMicros(l))
 		s.host.trackRetention(l, s)

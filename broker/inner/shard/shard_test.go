@@ -56,7 +56,7 @@ func TestAppendAfterWorkIsDelivered(t *testing.T) {
 	}
 	t.Cleanup(group.Close)
 	l := group.Loop(0)
-	host := NewHost(l, HostConfig{Slabs: fanout.NewSlabs(fanout.SlabsConfig{})})
+	host := NewHost(l, HostConfig{Slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{})})
 	l.AddPoller(host)
 	late := &lateAgent{}
 	l.AddPoller(late) // after the host
@@ -119,10 +119,10 @@ func TestHeldAppendsGoOnInOrder(t *testing.T) {
 	})
 	check(t, "outcome of the one too many", (<-done).Outcome, Overloaded)
 	check(t, "answers while held", len(done), 0)
-	if n := drain(sub); n != 4 || !sub.WantsFeed() {
+	if n := drain(sub); n != 4 || !sub.NeedsRefill() {
 		t.Fatalf("%d records", n)
 	}
-	b.on(s, func(l *core.Loop) { s.Topic().Feed(l, sub) })
+	b.on(s, func(l *core.Loop) { s.Topic().Refill(l, sub) })
 	for i := range 50 {
 		a := <-done
 		check(t, "outcome", a.Outcome, Appended)

@@ -72,7 +72,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
 	} else {
 		shard.ring.Init(h.local, &shard.topic, first)
 		retention := s.settings.Load().Retention
-		shard.ring.Retain(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
+		shard.ring.SetRetention(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
 	}
 	shard.topic.Init(h.local, shard, shard)
 	s.Shards[i] = shard
