@@ -13,7 +13,7 @@ var update = flag.Bool("update", false, "put the numbers of the recorded session
 func TestNumbers(t *testing.T) {
 	page, err := os.ReadFile("results/session.md")
 	if err != nil {
-		t.Fatalf("%v; go test -C perf/matrix -timeout 0 -record records a session", err)
+		t.Fatalf("%v; go run -C perf/harness ./matrix records a session", err)
 	}
 	for file, marker := range map[string]string{"../README.md": "peers", "../docs/comparison.md": "pairs"} {
 		text, err := os.ReadFile(file)

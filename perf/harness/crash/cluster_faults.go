@@ -1,0 +1,299 @@
+package main
+
+import (
+	"bytes"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	mathrand "math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"felix/client"
+	"felix/perf/load"
+)
+
+// mixedFaultsPerCluster limits how long one cluster runs under mixed faults. Longer runs use
+// several clusters in turn, which limits the disk space that the logs take.
+const mixedFaultsPerCluster = 3 * time.Minute
+
+// mixedFaults injects randomly chosen faults, one at a time, until duration has passed.
+func (n *network) mixedFaults(k *trio, duration time.Duration) {
+	faults := []struct {
+		name   string
+		inject func(broker int)
+	}{
+		{"kill", func(i int) { k.must(k.End(i, syscall.SIGKILL)) }},
+		{"restart", func(i int) { k.must(k.End(i, syscall.SIGTERM)) }},
+		{"random kills", func(int) { randomKills(k) }},
+		{"quorum loss", func(i int) { loseQuorum(k, i) }},
+		{"catalog commands in a partition", func(i int) { n.catalogInPartition(k, i) }},
+		{"stream recreated during a freeze", func(i int) { recreateWhileFrozen(k, i) }},
+		{"bit flip in the log tail", func(i int) { corruptTail(k, i, 0, flipBits) }},
+		{"zeroed log tail", func(i int) { corruptTail(k, i, durableEndDelay, zeroGroups) }},
+	}
+	end := time.Now().Add(duration)
+	for time.Now().Before(end) && !k.sc.Failed() {
+		fault := faults[mathrand.N(len(faults))]
+		broker := mathrand.N(len(k.Brokers))
+		k.sc.Logf("fault: %s, broker %s", fault.name, load.NodeName(broker))
+		fault.inject(broker)
+		k.must(k.Start(k.ctx))
+		k.flow()
+	}
+}
+
+// loseQuorum kills every broker except survivor and keeps them down for the outage.
+func loseQuorum(k *trio, survivor int) {
+	k.must(k.End((survivor+1)%3, syscall.SIGKILL))
+	k.must(k.End((survivor+2)%3, syscall.SIGKILL))
+	<-time.After(*outage)
+}
+
+const namespacesPath = "/v1/tenants/default/namespaces"
+
+// catalogInPartition isolates a broker, changes the catalog through the other two, and sends the
+// isolated broker commands that its stale catalog could answer. Such an answer would be false.
+func (n *network) catalogInPartition(k *trio, isolated int) {
+	connected := (isolated + 1) % 3
+	deleted, created := uniqueName("deleted"), uniqueName("created")
+	k.awaitStatus(isolated, http.MethodPost, namespacesPath, deleted, http.StatusCreated, http.StatusOK)
+
+	partition := &cut{isolated, k.Brokers[isolated].PID, true, true, make(chan struct{})}
+	n.cut.Store(partition)
+	defer close(partition.mended)
+	k.flow()
+	k.awaitStatus(connected, http.MethodDelete, namespacesPath+"/"+deleted, "", http.StatusNoContent, http.StatusNotFound)
+	k.awaitStatus(connected, http.MethodPost, namespacesPath, created, http.StatusCreated, http.StatusOK)
+
+	expectNoResult := func(method, path, namespace string) {
+		status, err := k.request(isolated, method, path, namespace)
+		if err != nil {
+			k.sc.Errorf("%s %s %s: %v", method, path, namespace, err)
+		} else if status < http.StatusInternalServerError {
+			k.sc.Errorf("%s %s %s: isolated broker %s responded with status %d from its stale catalog",
+				method, path, namespace, load.NodeName(isolated), status)
+		}
+	}
+	var requests sync.WaitGroup
+	requests.Go(func() { expectNoResult(http.MethodPost, namespacesPath, deleted) })
+	requests.Go(func() { expectNoResult(http.MethodDelete, namespacesPath+"/"+created, "") })
+	requests.Wait()
+}
+
+func uniqueName(prefix string) string { return prefix + "-" + strings.ToLower(rand.Text()) }
+
+// request sends a REST request to a broker and returns the response's status. If namespace is not
+// empty, the body of the request describes that namespace.
+func (k *trio) request(broker int, method, path, namespace string) (int, error) {
+	body := ""
+	if namespace != "" {
+		body = fmt.Sprintf(`{"namespace":%q}`, namespace)
+	}
+	url := "http://" + k.Brokers[broker].Admin + path
+	request, err := http.NewRequestWithContext(k.ctx, method, url, strings.NewReader(body))
+	if err != nil {
+		return 0, err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	request.Close = true
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return 0, err
+	}
+	return response.StatusCode, response.Body.Close()
+}
+
+// awaitStatus repeats a request while the broker is unavailable. The final status must be applied,
+// or alreadyApplied if an earlier attempt took effect.
+func (k *trio) awaitStatus(broker int, method, path, namespace string, applied, alreadyApplied int) {
+	for {
+		status, err := k.request(broker, method, path, namespace)
+		k.must(err)
+		if status == applied || status == alreadyApplied {
+			return
+		}
+		if status < http.StatusInternalServerError {
+			k.sc.Fatalf("%s %s %s: status %d, want %d", method, path, namespace, status, applied)
+		}
+		<-time.After(pollInterval)
+	}
+}
+
+// recreateWhileFrozen deletes, recreates and refills a stream while a broker is frozen. The
+// subscribers that this broker serves miss the deletion. When they reconnect, they must get an
+// error instead of the new stream's records.
+func recreateWhileFrozen(k *trio, frozen int) {
+	const shards, oldRecords, newRecords = 6, 3, 5
+	connected := (frozen + 1) % 3
+	stream := uniqueName("recreated")
+	path := namespacesPath + "/default/streams/" + stream
+	fill := func(payload string, records int) {
+		c := k.dial(connected)
+		defer c.Close()
+		k.createStream(c, stream, shards)
+		for i := range shards * records {
+			_, err := c.Publish(k.ctx, stream, []byte(payload), client.ToShard(uint32(i%shards)))
+			k.must(err)
+		}
+	}
+
+	fill("old", oldRecords)
+	subscriber := k.dial(connected)
+	defer subscriber.Close()
+	var subscriptions []*client.Subscription
+	for shard := range uint32(shards) {
+		sub, err := subscriber.Subscribe(k.ctx, stream, client.Shard(shard), client.FromEarliest())
+		k.must(err)
+		for range oldRecords {
+			_, err := sub.Next(k.ctx)
+			k.must(err)
+		}
+		subscriptions = append(subscriptions, sub)
+	}
+
+	pid := k.Brokers[frozen].PID
+	k.must(syscall.Kill(pid, syscall.SIGSTOP))
+	k.flow()
+	k.awaitStatus(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
+	fill("new", newRecords)
+	// The kill discards the notification that the broker would send after SIGCONT.
+	k.must(k.End(frozen, syscall.SIGKILL))
+
+	for shard, sub := range subscriptions {
+		m, err := sub.Next(k.ctx)
+		k.must(k.ctx.Err())
+		if err == nil {
+			k.sc.Errorf("shard %d: a subscriber of the deleted stream received %q at offset %d", shard, m.Data, m.Offset)
+		}
+	}
+	k.awaitStatus(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
+}
+
+// createStream creates a stream and repeats the request if a leader change interrupts it.
+func (k *trio) createStream(c *client.Client, stream string, shards uint32) {
+	for {
+		err := c.CreateStream(k.ctx, stream, client.StreamOptions{Shards: shards})
+		if k.ctx.Err() != nil || !errors.Is(err, client.ErrOutcomeUnknown) {
+			k.must(err)
+			return
+		}
+	}
+}
+
+const (
+	// durableEndDelay is longer than a broker takes to record the durable end of an idle log.
+	durableEndDelay = 2 * time.Second
+	// electionWindow is longer than two brokers need to elect a leader, if they are willing to.
+	electionWindow = 4 * time.Second
+)
+
+// corruptTail has two brokers acknowledge records while the third is down, and corrupts the end of
+// the victim's logs. It then starts the victim and the outdated broker before the broker with the
+// intact logs. If those two elect a leader, the witness sees an offset that is used twice.
+// The victim outlives the intact broker by delay.
+func corruptTail(k *trio, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
+	intact, outdated := (victim+1)%3, (victim+2)%3
+	k.must(k.End(outdated, syscall.SIGKILL))
+	k.flow()
+	k.must(k.End(intact, syscall.SIGKILL))
+	<-time.After(delay)
+	k.must(k.End(victim, syscall.SIGKILL))
+
+	lanes, err := filepath.Glob(filepath.Join(k.Configs[victim].DataDir, "lanes", "lane-*"))
+	k.must(err)
+	if len(lanes) == 0 {
+		k.sc.Fatalf("no lanes in %s", k.Configs[victim].DataDir)
+	}
+	for _, lane := range lanes {
+		k.must(corruptNewestSegment(lane, corrupt))
+	}
+
+	errs := make([]error, len(k.Brokers))
+	var starts sync.WaitGroup
+	starts.Go(func() { errs[victim] = k.StartOne(k.ctx, victim) })
+	starts.Go(func() { errs[outdated] = k.StartOne(k.ctx, outdated) })
+	<-time.After(electionWindow)
+	errs[intact] = k.StartOne(k.ctx, intact)
+	starts.Wait()
+	k.must(errors.Join(errs...))
+}
+
+// These constants describe the log format; see package wal.
+const (
+	logBlockBytes    = 4096
+	groupMagic       = "FXG1"
+	groupSequenceAt  = 32
+	groupHeaderBytes = 112
+)
+
+// corruptNewestSegment applies corrupt to the segment that holds the lane's newest commit group.
+// It passes the positions of the segment's groups in log order.
+func corruptNewestSegment(lane string, corrupt func(segment []byte, groups []int)) error {
+	paths, err := filepath.Glob(filepath.Join(lane, "*.seg"))
+	if err != nil {
+		return err
+	}
+	var (
+		newestPath     string
+		newestData     []byte
+		newestGroups   []int
+		newestSequence uint64
+	)
+	for _, path := range paths {
+		data, err := os.ReadFile(path)
+		if err != nil {
+			return err
+		}
+		groups, sequence := findGroups(data)
+		if sequence > newestSequence {
+			newestPath = path
+			newestData = data
+			newestGroups = groups
+			newestSequence = sequence
+		}
+	}
+	if newestPath == "" {
+		return fmt.Errorf("no commit group in %s", lane)
+	}
+	corrupt(newestData, newestGroups)
+	return os.WriteFile(newestPath, newestData, 0o600)
+}
+
+// findGroups returns the positions of a segment's commit groups and the last sequence number. It
+// ignores the older groups that remain at the end of a recycled file.
+func findGroups(segment []byte) (positions []int, lastSequence uint64) {
+	for at := 0; at+logBlockBytes <= len(segment); at += logBlockBytes {
+		if !bytes.HasPrefix(segment[at:], []byte(groupMagic)) {
+			continue
+		}
+		sequence := binary.LittleEndian.Uint64(segment[at+groupSequenceAt:])
+		if sequence > lastSequence {
+			positions = append(positions, at)
+			lastSequence = sequence
+		}
+	}
+	return positions, lastSequence
+}
+
+// flipBits flips one bit in the header of each of the last commit groups. The very last group may
+// not have been acknowledged yet, so corrupting only that group would rarely put a record at risk.
+func flipBits(segment []byte, groups []int) {
+	const corruptGroups = 3
+	for _, at := range groups[max(0, len(groups)-corruptGroups):] {
+		segment[at+mathrand.N(groupHeaderBytes)] ^= 1 << mathrand.N(8)
+	}
+}
+
+// zeroGroups overwrites the last commit groups with zeros, as if the disk had lost the writes.
+func zeroGroups(segment []byte, groups []int) {
+	const zeroedGroups = 8
+	first := groups[max(0, len(groups)-zeroedGroups)]
+	clear(segment[first:])
+}

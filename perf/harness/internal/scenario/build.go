@@ -1,0 +1,69 @@
+package scenario
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+
+	"felix/perf/load"
+)
+
+// RepoRoot returns the root directory of the felix source tree. The working directory must be
+// inside that tree.
+var RepoRoot = sync.OnceValues(func() (string, error) {
+	out, err := exec.Command("go", "list", "-f", "{{.Module.Dir}}", "felix/perf/load").CombinedOutput()
+	if err != nil {
+		return "", fmt.Errorf("find the felix source tree: %w: %s", err, out)
+	}
+	lines := strings.Split(strings.TrimSpace(string(out)), "\n")
+	return lines[len(lines)-1], nil // earlier lines report module downloads
+})
+
+// RepoRoot returns the root directory of the felix source tree, or fails the scenario.
+func (r *Run) RepoRoot() string {
+	root, err := RepoRoot()
+	r.Must(err)
+	return root
+}
+
+// A builder holds the executables that all scenarios of a program share.
+type builder struct {
+	prebuiltDir string // value of -programs
+
+	mu  sync.Mutex
+	dir string // temporary directory, created by the first build
+}
+
+// Executable returns the absolute path of felixd or felix. Unless -programs is set, the first call
+// builds it in the root module, so that it has the same dependency versions as a release. All
+// executables are in the same directory.
+func (r *Run) Executable(name string) string {
+	b := r.programs
+	if b.prebuiltDir != "" {
+		path, err := filepath.Abs(filepath.Join(b.prebuiltDir, name))
+		r.Must(err)
+		return path
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.dir == "" {
+		dir, err := os.MkdirTemp("", "felix-programs-")
+		r.Must(err)
+		b.dir = dir
+	}
+	path := filepath.Join(b.dir, name)
+	if _, err := os.Stat(path); err != nil {
+		r.Must(load.Build(r.ctx, r.RepoRoot(), path, "./cmd/"+name))
+	}
+	return path
+}
+
+// close removes the executables that were built.
+func (b *builder) close() {
+	if b.dir != "" {
+		os.RemoveAll(b.dir)
+	}
+}

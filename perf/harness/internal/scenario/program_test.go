@@ -1,0 +1,60 @@
+package scenario
+
+import (
+	"errors"
+	"flag"
+	"io"
+	"strings"
+	"testing"
+)
+
+func TestSelectionAndExitCode(t *testing.T) {
+	var trace []string
+	note := func(r *Run) { trace = append(trace, r.Name()) }
+	program := Program{Name: "demo", Scenarios: []Scenario{
+		{Name: "parallel", Run: note, Parallel: true},
+		{Name: "group/a", Run: note},
+		{Name: "group/slow", Run: note, OnRequest: true},
+		{Name: "skip", OnRequest: true, Run: func(r *Run) { r.Skipf("unsupported") }},
+		{Name: "hang", OnRequest: true, Run: func(r *Run) { <-r.Context().Done() }},
+		{Name: "error", OnRequest: true, Run: func(r *Run) {
+			r.Errorf("failed")
+			note(r)
+		}},
+		{Name: "fatal", OnRequest: true, Run: func(r *Run) {
+			r.Cleanup(func() { trace = append(trace, "first") })
+			r.Cleanup(func() { trace = append(trace, r.Context().Err().Error()) })
+			r.Must(errors.New("failed"))
+			note(r)
+		}},
+		{Name: "panic", OnRequest: true, Run: func(r *Run) {
+			r.Cleanup(func() { note(r) })
+			panic("failed")
+		}},
+	}}
+	for _, test := range []struct {
+		args  string
+		code  int
+		trace string
+	}{
+		{"", exitOK, "group/a, parallel"},
+		{"group", exitOK, "group/a"},
+		{"group/slow group", exitOK, "group/a, group/slow"},
+		{"skip", exitOK, ""},
+		{"-h", exitOK, ""},
+		{"error", exitFailure, "error"},
+		{"fatal parallel", exitFailure, "context canceled, first, parallel"},
+		{"panic", exitFailure, "panic"},
+		{"-timeout 1ms hang", exitFailure, ""},
+		{"gro", exitUsage, ""},
+		{"-unknown", exitUsage, ""},
+	} {
+		trace = nil
+		flags := flag.NewFlagSet("demo", flag.ContinueOnError)
+		flags.SetOutput(io.Discard)
+		code := program.run(t.Context(), flags, strings.Fields(test.args), io.Discard)
+		if got := strings.Join(trace, ", "); code != test.code || got != test.trace {
+			t.Errorf("%q: exit code %d, ran %q; want %d, %q", test.args, code, got, test.code, test.trace)
+		}
+	}
+}

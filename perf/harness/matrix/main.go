@@ -1,0 +1,58 @@
+package main
+
+import (
+	"errors"
+	"flag"
+	"os"
+	"regexp"
+	"strconv"
+	"time"
+
+	"felix/perf/harness/internal/scenario"
+)
+
+// options are the command-line flags.
+type options struct {
+	only     *regexp.Regexp
+	runs     int
+	duration time.Duration
+	outDir   string
+}
+
+var opts = options{only: regexp.MustCompile("")}
+
+func main() {
+	runServerIfRequested()
+
+	flag.Func("only", "nats, cells, cluster: measure only the workloads that match this `regexp`", func(text string) (err error) {
+		opts.only, err = regexp.Compile(text)
+		return err
+	})
+	opts.runs = 10
+	flag.Func("runs", "`number` of runs of each workload (default 10); a significance test needs 6", func(text string) (err error) {
+		opts.runs, err = strconv.Atoi(text)
+		if err == nil && opts.runs < 1 {
+			return errors.New("must be at least 1")
+		}
+		return err
+	})
+	flag.DurationVar(&opts.duration, "duration", time.Second,
+		"measured time of a run; nats triples it for workloads without acks or with an fsync per commit")
+	flag.StringVar(&opts.outDir, "o", "",
+		"nats: `directory` below which perf/results/ and docs/nats.svg are written (default: the source tree)")
+	os.Exit(scenario.Program{
+		Name: "matrix",
+		Description: "Matrix benchmarks felix against NATS and against the limits of the machine. Run it on an idle\n" +
+			"machine. The nats scenario overwrites the recorded results unless -o is set.",
+		CheckLeaks: true,
+		Scenarios: []scenario.Scenario{
+			{Name: "nats", Summary: "felix over TCP and QUIC against NATS; 45 minutes", Run: compareWithNATS},
+			{Name: "cluster", Summary: "three brokers against one, and against NATS R3; 15 minutes", Run: measureClusters, OnRequest: true},
+			{Name: "cells", Summary: "queues, caches and tokens against plain streams", Run: measureCells, OnRequest: true},
+			{Name: "watch-start", Summary: "time until a watch has all values of a cache", Run: measureWatchStart, OnRequest: true},
+			{Name: "idle-connections", Summary: "broker memory per idle client", Run: measureIdleConnections, OnRequest: true},
+			{Name: "recovery", Summary: "restart time after a crash; writes 4 GiB", Run: measureRecovery, OnRequest: true},
+			{Name: "access", Summary: "cost of token exchange, revocation and forged tokens", Run: measureAccess, OnRequest: true},
+		},
+	}.Main())
+}

@@ -1,0 +1,104 @@
+package main
+
+import (
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+
+	"felix/perf/load"
+)
+
+// TestMain lets the test binary act as the servers that the tests start.
+func TestMain(m *testing.M) {
+	runServerIfRequested()
+	goleak.VerifyTestMain(m)
+}
+
+// TestPairs wants every pair to be a load that both sides can be asked for, and those of the front page to be there.
+func TestPairs(t *testing.T) {
+	seen := map[string]bool{}
+	for _, p := range pairs() {
+		if err := p.config.Validate(target{}); err != nil || seen[p.name] {
+			t.Errorf("%s: %v, twice %v", p.name, err, seen[p.name])
+		}
+		seen[p.name] = true
+		if kept := p.config.Durability != load.Memory; kept != slices.Contains([]mode{file, fileKeys, plainAck, doubleAck}, p.mode) {
+			t.Errorf("%s: NATS as %s against %s", p.name, p.mode, p.config.Durability)
+		}
+	}
+	for name := range front {
+		if !seen[name] {
+			t.Errorf("there is no pair %s for the front page", name)
+		}
+	}
+	if len(seen) != 30 {
+		t.Errorf("%d pairs", len(seen))
+	}
+}
+
+// TestPage gives felix twice the rate in one pair, half of it in another, and the same in a third, and over QUIC always
+// a third.
+func TestPage(t *testing.T) {
+	s := &session{ceilings: []ceilings{{1e6}, {3e6}, {2e6}}}
+	for i, factor := range []float64{2, 0.5, 1} {
+		r := &result{pair: pairs()[i]}
+		random := rand.New(rand.NewPCG(0, uint64(i)))
+		for range 10 {
+			for side, rate := range [len(sides)]float64{factor * 1e6, 0.3e6, 1e6} {
+				r.runs[side] = append(r.runs[side], load.Figures{AckedPerSec: rate * (1 + 0.02*random.Float64())})
+			}
+		}
+		s.pairs = append(s.pairs, r)
+	}
+	lost := &result{pair: pairs()[3], givenUp: "felix: it lies"}
+	s.pairs = append(s.pairs, lost)
+	rows := s.rows()
+	if len(rows) != 3 || rows[0].times > 0.6 || !rows[0].shown || rows[1].shown || rows[2].times < 1.8 || !rows[2].shown || rows[0].medians[1] > 0.4e6 {
+		t.Errorf("%+v", rows)
+	}
+	page := s.page()
+	for _, want := range []string{"| 0.5 x |", "| not told apart |", "| 2 x |", "256 B | 2 M | 1 M | 3 M |", lost.name + " was given up: felix: it lies"} {
+		if !strings.Contains(page, want) {
+			t.Errorf("%q is missing in\n%s", want, page)
+		}
+	}
+	if n := strings.Count(s.benchmarks(), "\nBenchmarkPair/"); n != 90 {
+		t.Errorf("%d runs are written", n)
+	}
+}
+
+// TestSession makes a session of a moment with a pair of every way to use NATS. It must leave its files, whatever their
+// figures: runs without acks that are so short may say nothing, and are left out then.
+func TestSession(t *testing.T) {
+	dir := t.TempDir()
+	felixd := filepath.Join(dir, "felixd")
+	if err := load.Build(t.Context(), "../../..", felixd, "./cmd/felixd"); err != nil {
+		t.Fatal(err)
+	}
+	err := runSession(t.Context(), felixd, options{
+		only: regexp.MustCompile("^(core-256B-64|jetstream-memory-256B-64|waiting-sync-1KiB|" +
+			"lone-request-1|fanout10-256B-64|queue-acks-answered|get-64|watch-50)$"),
+		runs: 1, duration: 300 * time.Millisecond, outDir: dir,
+	})
+	want := 24
+	if err != nil {
+		want -= 3 // of the one pair without acks
+		if !strings.Contains(err.Error(), "core-256B-64") || !strings.Contains(err.Error(), "buffers on the way") {
+			t.Error(err)
+		}
+	}
+	text, err := os.ReadFile(filepath.Join(dir, "perf/results/session.txt"))
+	if n := strings.Count(string(text), "\nBenchmarkPair/"); err != nil || n < want || !strings.Contains(string(text), "\nBenchmarkCeiling 1 ") {
+		t.Errorf("%v, %d runs:\n%s", err, n, text)
+	}
+	if _, err := os.Stat(filepath.Join(dir, "docs/nats.svg")); err != nil {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,149 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"felix/perf/load"
+)
+
+// worker is one of the workers of a consumer, which has a connection of its own and one of the streams: that no two
+// share a stream is more than felix is given.
+func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error) {
+	if index%s.config.Workers == 0 {
+		nc, err := s.connect()
+		if err != nil {
+			return nil, err
+		}
+		s.own = append(s.own, nc)
+		js, err := jetstream.New(nc)
+		if err != nil {
+			return nil, err
+		}
+		stream := fmt.Sprintf("%s-%d", s.name, index/s.config.Workers%s.config.Shards)
+		consumer, err := js.CreateOrUpdateConsumer(ctx, stream, jetstream.ConsumerConfig{
+			Durable: "workers", AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: 10_000,
+		})
+		if err != nil {
+			return nil, err
+		}
+		jobs := make(chan jetstream.Msg, s.config.Workers)
+		closed := make(chan struct{})
+		nc.SetClosedHandler(func(*nats.Conn) { close(closed) })
+		if _, err := consumer.Consume(func(m jetstream.Msg) {
+			select {
+			case jobs <- m:
+			case <-closed:
+			}
+		}, jetstream.PullMaxMessages(2*s.config.Workers)); err != nil {
+			return nil, err
+		}
+		s.jobs = jobs
+	}
+	jobs := s.jobs
+	return func(ctx context.Context, take func(load.Record)) error {
+		select {
+		case m := <-jobs:
+			taken := time.Now()
+			var err error
+			if s.mode == doubleAck {
+				err = m.DoubleAck(ctx)
+			} else {
+				err = m.Ack()
+			}
+			if err == nil {
+				take(load.Record{Payload: m.Data(), Taken: taken})
+			}
+			return err
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}, nil
+}
+
+// openBucket makes the bucket of a run.
+func (s *natsStream) openBucket(ctx context.Context) error {
+	js, err := jetstream.New(s.conns[0])
+	if err != nil {
+		return err
+	}
+	c := jetstream.KeyValueConfig{Bucket: s.name, Storage: jetstream.FileStorage}
+	if s.mode == memoryKeys {
+		c.Storage = jetstream.MemoryStorage
+	}
+	s.bucket, err = js.CreateKeyValue(ctx, c)
+	return err
+}
+
+// useBucket has p put values, or get those that it puts before.
+func (s *natsStream) useBucket(ctx context.Context, p *publisher, keys []string) error {
+	js, err := jetstream.New(p.conn)
+	if err != nil {
+		return err
+	}
+	bucket, err := js.KeyValue(ctx, s.name)
+	if err != nil {
+		return err
+	}
+	p.subjects = append([]string{""}, keys...)
+	p.call(func(ctx context.Context, key string, value []byte) error {
+		_, err := bucket.Put(ctx, key, value)
+		return err
+	})
+	if !s.config.Get {
+		return nil
+	}
+	value := make([]byte, s.config.Size)
+	for _, key := range keys {
+		if _, err := bucket.Put(ctx, key, value); err != nil {
+			return err
+		}
+	}
+	p.call(func(ctx context.Context, key string, _ []byte) error {
+		entry, err := bucket.Get(ctx, key)
+		if err == nil && !bytes.Equal(entry.Value(), value) {
+			err = errors.New("another value is there")
+		}
+		return err
+	})
+	return nil
+}
+
+// watch follows all changes of the bucket, on a connection of its own.
+func (s *natsStream) watch(ctx context.Context) (load.Receive, error) {
+	nc, err := s.connect()
+	if err != nil {
+		return nil, err
+	}
+	s.own = append(s.own, nc)
+	js, err := jetstream.New(nc)
+	if err != nil {
+		return nil, err
+	}
+	bucket, err := js.KeyValue(ctx, s.name)
+	if err != nil {
+		return nil, err
+	}
+	watcher, err := bucket.WatchAll(context.WithoutCancel(ctx))
+	if err != nil {
+		return nil, err
+	}
+	if first := <-watcher.Updates(); first != nil {
+		return nil, fmt.Errorf("a new bucket has the key %q", first.Key())
+	}
+	return func(ctx context.Context, take func(load.Record)) error {
+		select {
+		case change := <-watcher.Updates():
+			take(load.Record{Payload: change.Value()})
+			return nil
+		case <-ctx.Done():
+			return errors.Join(ctx.Err(), watcher.Stop()) // it would leave a goroutine behind
+		}
+	}, nil
+}

@@ -1,0 +1,171 @@
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"flag"
+	"fmt"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/VictoriaMetrics/metrics"
+	"github.com/nats-io/nats-server/v2/server"
+
+	"felix/broker"
+	"felix/perf/load"
+)
+
+// servers are what this program is when it starts itself, by its first argument.
+var servers = map[string]func(ctx context.Context, s serverFlags) error{
+	"serve-ceiling": serveCeiling,
+	"serve-nats":    serveNATS,
+}
+
+// runServerIfRequested runs this process as a server and exits, if the first argument names a server.
+func runServerIfRequested() {
+	if len(os.Args) < 2 || servers[os.Args[1]] == nil {
+		return
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	s, err := parseServerFlags(os.Args[2:])
+	if err == nil {
+		err = servers[os.Args[1]](ctx, s)
+	}
+	stop()
+	if err != nil {
+		log.Fatalf("matrix %s: %v", os.Args[1], err)
+	}
+	os.Exit(0)
+}
+
+// serverProcess is this program as one of the servers.
+func serverProcess(name string, args ...string) load.ProcessConfig {
+	return load.ProcessConfig{Command: []string{"/proc/self/exe", name}, Args: args}
+}
+
+// serverFlags are what load.StartProcess gives a broker, and what serveNATS wants besides.
+type serverFlags struct {
+	data, readyFile string
+	routes          string
+	syncAlways      bool
+}
+
+func parseServerFlags(args []string) (s serverFlags, err error) {
+	flags := flag.NewFlagSet("server", flag.ContinueOnError)
+	flags.String("listen", "", "not looked at: a free port of loopback is taken")
+	flags.String("admin", "", "likewise")
+	flags.StringVar(&s.data, "data", "", "directory")
+	flags.StringVar(&s.readyFile, "ready-file", "", "file")
+	flags.BoolVar(&s.syncAlways, "sync-always", false, "JetStream syncs before each answer")
+	flags.StringVar(&s.routes, "routes", "", "addresses of a cluster, this server's first")
+	err = flags.Parse(args)
+	return s, errors.Join(err, os.MkdirAll(s.data, 0o700))
+}
+
+func (s serverFlags) caFile() string { return filepath.Join(s.data, "cert.pem") }
+
+// ready says that clients can connect.
+func (s serverFlags) ready(listen, admin string) error {
+	return broker.Ready{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
+}
+
+// certificate is that of Go's test servers, which names loopback. It is left where clients find it.
+func (s serverFlags) certificate() (tls.Certificate, error) {
+	web := httptest.NewTLSServer(nil)
+	defer web.Close()
+	c := web.TLS.Certificates[0]
+	text := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.Certificate[0]})
+	return c, os.WriteFile(s.caFile(), text, 0o600)
+}
+
+// roots are the certificates of a file.
+func roots(file string) (*x509.CertPool, error) {
+	text, err := os.ReadFile(file)
+	pool := x509.NewCertPool()
+	if err == nil && !pool.AppendCertsFromPEM(text) {
+		err = fmt.Errorf("%s holds no certificate", file)
+	}
+	return pool, err
+}
+
+// serveNATS is a nats-server with TLS and JetStream until ctx ends. What it counts is told as felix tells it, so that
+// the same code reads both.
+func serveNATS(ctx context.Context, s serverFlags) error {
+	certificate, err := s.certificate()
+	if err != nil {
+		return err
+	}
+	options := &server.Options{
+		ServerName: "peer", Host: "127.0.0.1", Port: server.RANDOM_PORT, NoSigs: true,
+		TLS: true, TLSConfig: &tls.Config{Certificates: []tls.Certificate{certificate}, MinVersion: tls.VersionTLS13},
+		JetStream: true, StoreDir: filepath.Join(s.data, "store"), SyncAlways: s.syncAlways,
+		JetStreamMaxMemory: 8 << 30, JetStreamMaxStore: 64 << 30,
+	}
+	if own, _, _ := strings.Cut(s.routes, ","); own != "" {
+		port := int(netip.MustParseAddrPort(own).Port())
+		options.ServerName = fmt.Sprint("peer", port)
+		options.Routes = server.RoutesFromStr("nats://" + strings.ReplaceAll(s.routes, ",", ",nats://"))
+		options.Cluster = server.ClusterOpts{
+			Name: "three", Host: options.Host, Port: port, TLSConfig: options.TLSConfig.Clone(),
+		}
+		options.Cluster.TLSConfig.InsecureSkipVerify = true
+	}
+	ns, err := server.NewServer(options)
+	if err != nil {
+		return err
+	}
+	ns.Start()
+	if !ns.ReadyForConnections(time.Minute) {
+		return errors.New("nats-server is not ready after a minute")
+	}
+	for s.routes != "" && ctx.Err() == nil &&
+		(!ns.JetStreamIsCurrent() || ns.JetStreamIsLeader() && len(ns.JetStreamClusterPeers()) < 3) {
+		<-time.After(10 * time.Millisecond)
+	}
+	admin := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		metrics.WriteProcessMetrics(w)
+		if n, err := recordsOf(ns); err == nil {
+			fmt.Fprintf(w, "felix_publish_records_total %d\n", n)
+		}
+	}))
+	defer admin.Close()
+	if err := s.ready(ns.Addr().String(), admin.URL); err != nil {
+		return err
+	}
+	<-ctx.Done()
+	ns.Shutdown()
+	ns.WaitForShutdown()
+	return nil
+}
+
+// recordsOf is how many records a server took: into the streams of JetStream where there are some, else all messages.
+func recordsOf(ns *server.Server) (n uint64, err error) {
+	js, err := ns.Jsz(&server.JSzOptions{Accounts: true, Streams: true, Limit: 1024})
+	if err != nil {
+		return 0, err
+	}
+	if js.Streams == 0 {
+		v, err := ns.Varz(nil)
+		if err != nil {
+			return 0, err
+		}
+		return uint64(v.InMsgs), nil
+	}
+	for _, account := range js.AccountDetails {
+		for _, stream := range account.Streams {
+			n += stream.State.LastSeq // sequences begin at 1 and have no holes
+		}
+	}
+	return n, nil
+}
