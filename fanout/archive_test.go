@@ -9,14 +9,15 @@ import (
 	"felix/wal/record"
 )
 
-// An archiveLog is a testLog whose ring drops what was offered; what it dropped is read back when the test says so.
+// An archiveLog is a testLog whose ring evicts all offered frames. The test decides when archive
+// reads complete.
 type archiveLog struct {
 	*testLog
-	start     record.Offset // oldest offset kept
-	delivered record.Offset
-	committed record.Offset // may be in the middle of a frame
-	asked     []archiveRead
-	fail      error
+	start        record.Offset // oldest offset kept
+	delivered    record.Offset
+	committed    record.Offset // may be in the middle of a frame
+	pendingReads []archiveRead
+	fail         error
 }
 
 type archiveRead struct {
@@ -45,14 +46,14 @@ func (g *archiveLog) ReadArchive(_ *core.Loop, from record.Offset, _ bool, maxFr
 	if from < g.start || from >= g.Start() || maxFrames < 1 || maxBytes < 1 {
 		g.t.Errorf("archive asked for %d frames, %d bytes from %d; the log has [%d, ..), the ring [%d, ..)", maxFrames, maxBytes, from, g.start, g.Start())
 	}
-	g.asked = append(g.asked, archiveRead{from, g.delivered, maxFrames, maxBytes, done})
+	g.pendingReads = append(g.pendingReads, archiveRead{from, g.delivered, maxFrames, maxBytes, done})
 }
 
-// answer answers one read, in batches of random sizes.
-func (g *archiveLog) answer(rng *rand.Rand) {
-	i := rng.IntN(len(g.asked))
-	r := g.asked[i]
-	g.asked = append(g.asked[:i], g.asked[i+1:]...)
+// completeRead completes one pending read with batches of random sizes.
+func (g *archiveLog) completeRead(rng *rand.Rand) {
+	i := rng.IntN(len(g.pendingReads))
+	r := g.pendingReads[i]
+	g.pendingReads = append(g.pendingReads[:i], g.pendingReads[i+1:]...)
 	switch {
 	case g.fail != nil:
 		r.done(g.l, nil, g.fail)
@@ -102,8 +103,8 @@ func (g *archiveLog) add(count int) {
 	g.Append(b, uint32(count), 0, "", false)
 }
 
-// Random interleavings with a log that answers late and out of order: each subscription sees every offset from its start on, except
-// those its counter says were dropped, and nothing is dropped under CatchUp but for retention.
+// Archive reads complete late and out of order. Each subscription still sees every offset from its
+// start, except for counted drops, and under CatchUp only retention causes drops.
 func TestArchiveInterleavings(t *testing.T) {
 	reads, lives, seeds := 0, 0, uint64(80)
 	if testing.Short() {
@@ -149,9 +150,9 @@ func TestArchiveInterleavings(t *testing.T) {
 				}
 				r.next = from
 				readers = append(readers, r)
-			case k < 15 && len(g.asked) > 0:
+			case k < 15 && len(g.pendingReads) > 0:
 				reads++
-				g.answer(rng)
+				g.completeRead(rng)
 			case len(readers) == 0:
 			case k < 16:
 				g.topic.Start(g.l, readers[rng.IntN(len(readers))].Subscription)
@@ -176,7 +177,7 @@ func TestArchiveInterleavings(t *testing.T) {
 				gone = append(gone, readers[i])
 				readers = append(readers[:i], readers[i+1:]...)
 			}
-			g.checkBooks()
+			g.checkTotals()
 		}
 		for _, r := range readers {
 			g.topic.Start(g.l, r.Subscription)
@@ -184,8 +185,8 @@ func TestArchiveInterleavings(t *testing.T) {
 		g.deliver(g.Tail())
 		for _, r := range readers {
 			for n := 0; !r.isLive() || r.Stats().Depth > 0; n++ {
-				if len(g.asked) > 0 {
-					g.answer(rng)
+				if len(g.pendingReads) > 0 {
+					g.completeRead(rng)
 				}
 				read(r, 1000)
 				if n > 1e6 {
@@ -209,8 +210,8 @@ func TestArchiveInterleavings(t *testing.T) {
 		if seed%2 == 0 {
 			g.topic.Close(g.l)
 		}
-		for len(g.asked) > 0 {
-			g.answer(rng)
+		for len(g.pendingReads) > 0 {
+			g.completeRead(rng)
 		}
 		for _, r := range readers {
 			g.topic.Unsubscribe(g.l, r.Subscription)
@@ -230,12 +231,12 @@ func TestFailedArchive(t *testing.T) {
 	}
 	rng := rand.New(rand.NewPCG(1, 1))
 	s := g.subscribe(&Subscription{Policy: Block}, earliest)
-	check(t, "reads", len(g.asked), 1)
+	check(t, "reads", len(g.pendingReads), 1)
 	g.topic.Refill(g.l, s)
-	check(t, "reads while one is on its way", len(g.asked), 1)
+	check(t, "reads in flight", len(g.pendingReads), 1)
 	g.topic.startBlocking(g.l, s)
-	g.fail = errors.New("rotten")
-	g.answer(rng)
+	g.fail = errors.New("corrupt")
+	g.completeRead(rng)
 	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "timer armed", s.timer.Armed(), false)
 	if reason, ended := s.End(); reason != Failed || !ended || reason.String() != "failed" {
@@ -246,19 +247,19 @@ func TestFailedArchive(t *testing.T) {
 	g.add(1)
 	g.deliver(g.Tail())
 	g.topic.BlockAppends(g.l)
-	check(t, "reads", len(g.asked), 0)
+	check(t, "reads", len(g.pendingReads), 0)
 	check(t, "depth", s.Stats().Depth, 0)
-	g.checkBooks()
+	g.checkTotals()
 	g.topic.Unsubscribe(g.l, s)
 	if reason, _ := s.End(); reason != Failed {
 		t.Fatal(reason)
 	}
-	g.checkBooks()
+	g.checkTotals()
 	g.close()
 }
 
-// Records that are missing in front of an answer are counted.
-func TestArchiveAnswersAboveWhatWasAsked(t *testing.T) {
+// Records that are missing before the first frame of an archive read are counted as dropped.
+func TestArchiveGapIsCountedAsDropped(t *testing.T) {
 	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1})
 	for range 20 {
 		g.add(2)
@@ -267,17 +268,17 @@ func TestArchiveAnswersAboveWhatWasAsked(t *testing.T) {
 	s := g.subscribe(&Subscription{Policy: CatchUp}, earliest)
 	p := NewPacker(g.slabs, Limits{})
 	p.Add(7, batch(7, 3), 3, 0, "", false, 0)
-	g.asked[0].done(g.l, p.Take(), nil)
+	g.pendingReads[0].done(g.l, p.Take(), nil)
 	check(t, "frames", g.take(s, 99), "7-10")
 	check(t, "dropped", s.Stats().Dropped, 7)
 	check(t, "counter", g.local.Counters.EventsDropped.Load(), 7)
-	check(t, "asked next", g.asked[1].from, 10)
-	g.checkBooks()
+	check(t, "asked next", g.pendingReads[1].from, 10)
+	g.checkTotals()
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
 
-// A slow reader of history holds little memory of its own.
+// A slow subscriber that reads from the archive holds a limited amount of memory.
 func TestArchiveQueueIsBounded(t *testing.T) {
 	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1, RingBytes: 1 << 12})
 	for range 3000 {
@@ -286,15 +287,15 @@ func TestArchiveQueueIsBounded(t *testing.T) {
 	}
 	s := g.subscribe(&Subscription{Policy: CatchUp, Capacity: MaxCapacity}, earliest)
 	rng := rand.New(rand.NewPCG(1, 1))
-	for len(g.asked) > 0 {
-		g.answer(rng)
+	for len(g.pendingReads) > 0 {
+		g.completeRead(rng)
 	}
 	if held := g.slabs.Held() - g.slabs.InRings(); held > 2*archiveQueueBytes || held < archiveQueueBytes/2 {
 		t.Fatalf("%d bytes are held", held)
 	}
 	for next := record.Offset(0); next < g.Tail(); {
-		for len(g.asked) > 0 {
-			g.answer(rng)
+		for len(g.pendingReads) > 0 {
+			g.completeRead(rng)
 		}
 		frames := s.Take(nil, 10000)
 		if len(frames) == 0 {

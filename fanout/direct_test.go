@@ -7,7 +7,8 @@ import (
 	"felix/wal/record"
 )
 
-// Frames chosen for some subscriptions reach these, in order. One that has no room ends there and keeps what it has.
+// Each subscription receives its frames in order. A subscription with a full queue ends and keeps
+// its queued frames.
 func TestDeliver(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	p := NewPacker(g.slabs, Limits{})
@@ -29,7 +30,7 @@ func TestDeliver(t *testing.T) {
 	for i, f := range frames {
 		to := all
 		if i%2 == 1 {
-			to = all[1:] // the first has every other one
+			to = all[1:] // the first subscription gets every second frame
 		}
 		g.local.Deliver(f, to)
 	}

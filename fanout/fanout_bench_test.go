@@ -62,7 +62,7 @@ func TestAllocations(t *testing.T) {
 	}
 }
 
-// pass is flush without allocations of its own.
+// pass is like flush, but does not allocate.
 func (g *testLog) pass() {
 	g.Seal()
 	for g.offered < g.Sealed() {
@@ -92,8 +92,8 @@ func BenchmarkRingAppend(b *testing.B) {
 	}
 }
 
-// One frame offered to n subscriptions whose queues are then emptied by the same goroutine: what the loop and the writers do
-// without the cost of waking up.
+// BenchmarkOffer offers a frame to n subscriptions and drains their queues on the same goroutine,
+// which excludes the cost of wake-ups.
 func BenchmarkOffer(b *testing.B) {
 	for _, n := range []int{1, 10, 500} {
 		for _, records := range []int{1, 64} {
@@ -120,7 +120,8 @@ func BenchmarkOffer(b *testing.B) {
 	}
 }
 
-// The same with a goroutine per subscription that parks and is woken, policy Block: everything arrives.
+// BenchmarkDeliver is like BenchmarkOffer, but each subscription has a writer goroutine and the
+// policy Block.
 func BenchmarkDeliver(b *testing.B) {
 	for _, n := range []int{1, 10, 500} {
 		b.Run(fmt.Sprintf("subs=%d", n), func(b *testing.B) {

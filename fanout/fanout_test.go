@@ -40,7 +40,7 @@ func batchOf(count, size int) []byte {
 	return b
 }
 
-// checkFrame parses f with the wire package and compares it with what payloadAt says.
+// checkFrame parses f with package wire and compares its records with payloadAt.
 func checkFrame(t testing.TB, f *Frame) {
 	t.Helper()
 	h, body, rest, ok, err := wire.SplitFrame(f.Bytes(), 1<<30)
@@ -66,7 +66,8 @@ func checkFrame(t testing.TB, f *Frame) {
 	}
 }
 
-// A testLoop is a loop that the test runs: it is never started, so the test's goroutine owns it. Timers do not fire.
+// testLoop returns a loop that is never started, so the test's goroutine owns it. Its timers do not
+// fire.
 func testLoop(t testing.TB) *core.Loop {
 	t.Helper()
 	g, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
@@ -77,7 +78,7 @@ func testLoop(t testing.TB) *core.Loop {
 	return g.Loop(0)
 }
 
-// A testLog is a shard reduced to what a topic needs.
+// A testLog is a minimal shard for testing a topic.
 type testLog struct {
 	Ring
 	t       testing.TB
@@ -137,7 +138,7 @@ func (g *testLog) publish(frames, count int) {
 	}
 }
 
-// close checks that nothing is held any more once the ring is empty.
+// close frees the ring and checks that no slab is still referenced.
 func (g *testLog) close() {
 	g.t.Helper()
 	g.Free()
@@ -165,7 +166,8 @@ func at(o record.Offset) record.Start {
 	return record.Start{Kind: record.StartOffset, Offset: o}
 }
 
-// take takes up to n frames, checks and releases them, and returns their ranges. It tells the loop when it wants to be fed.
+// take takes up to n frames, checks and releases them, and returns their offset ranges. It refills
+// the subscription when necessary.
 func (g *testLog) take(s *Subscription, n int) string {
 	g.t.Helper()
 	var got []string
@@ -184,7 +186,7 @@ func (g *testLog) take(s *Subscription, n int) string {
 	return strings.Join(got, " ")
 }
 
-func (g *testLog) checkBooks() {
+func (g *testLog) checkTotals() {
 	g.t.Helper()
 	b := g.topic.Totals()
 	if b.Offered != b.Taken+b.Dropped+b.Discarded+b.Queued {

@@ -40,9 +40,9 @@ func TestQueueOrderAndGrowth(t *testing.T) {
 	check(t, "taken", taken, next)
 }
 
-// The loop pushes and drops the oldest while the writer takes: each frame ends up with exactly one of them, in order, and
-// nobody looks into a frame it does not own.
-func TestQueueTakersNeverShareAFrame(t *testing.T) {
+// The loop pushes and drops the oldest frames while the writer pops. Each frame goes to exactly one
+// consumer, in order, and no consumer reads a frame that it does not own.
+func TestQueueConsumersNeverShareAFrame(t *testing.T) {
 	const total, capacity = 100_000, 20
 	p := NewSlabPool(SlabPoolConfig{PoolBytes: 1 << 20})
 	var q queue

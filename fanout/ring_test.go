@@ -19,7 +19,8 @@ func TestRingMergesThePassIntoOneFrame(t *testing.T) {
 	}
 	check(t, "readable before the frame is sealed", g.Sealed(), 8)
 	g.Seal()
-	g.Append(batch(g.Tail(), 25), 25, 7, "", false) // larger than a frame may be by merging: not split, and nothing joins it
+	// exceeds the merge limit, so it gets its own frame
+	g.Append(batch(g.Tail(), 25), 25, 7, "", false)
 	g.Append(batch(g.Tail(), 1), 1, 7, "", false)
 	g.Seal()
 	g.Append(batchOf(1, 900), 1, 7, "", false)
@@ -73,7 +74,7 @@ func TestRingSlabsGrowAndLargeBatchesGetTheirOwn(t *testing.T) {
 	g.close()
 }
 
-// A batch larger than the slab in turn, but not than the largest class, takes a slab of a class that holds it.
+// A batch that is too large for the next size class gets the smallest class that fits.
 func TestRingSkipsClassesThatAreTooSmall(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	g.Append(batchOf(1, 30<<10), 1, 0, "", false)
@@ -209,7 +210,7 @@ func TestRingBounds(t *testing.T) {
 	})
 }
 
-func TestRingKeepsWhatWasNotOffered(t *testing.T) {
+func TestRingKeepsUnofferedFrames(t *testing.T) {
 	g := newTestLog(t, Limits{RingRecords: 10, RingBytes: 1, MinRecords: 1, BudgetBytes: 1})
 	for range 50 {
 		g.Append(batchOf(2, 100), 2, 0, "", false)
@@ -264,14 +265,14 @@ func (r *Ring) put(size int, micros int64) {
 	r.MarkOffered(r.Sealed())
 }
 
-func TestBudgetTakesTheOldestButLeavesTheLeast(t *testing.T) {
+func TestBudgetEvictsOldestAndKeepsMinRecords(t *testing.T) {
 	const budget = 2 << 20
 	slabs := NewSlabPool(SlabPoolConfig{})
 	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: budget, MinRecords: 64})
 	all := rings(local, 5)
 	quiet, busy := all[:4], all[4]
 	for i, r := range quiet {
-		for range 30 + 40*i { // the first two have less than the least
+		for range 30 + 40*i { // the first two rings stay below MinRecords
 			r.put(1000, 1)
 		}
 	}
@@ -307,8 +308,8 @@ func TestBudgetTakesTheOldestButLeavesTheLeast(t *testing.T) {
 	check(t, "oldest", local.oldest.Load(), noSlab)
 }
 
-// A ring that was spared gives way once it has grown.
-func TestBudgetComesBackToSparedRings(t *testing.T) {
+// A ring that eviction skipped is evicted from once it has grown.
+func TestBudgetRevisitsSkippedRings(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
 	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
 	all := rings(local, 2)
@@ -338,8 +339,8 @@ func TestBudgetComesBackToSparedRings(t *testing.T) {
 	big.Free()
 }
 
-// Bytes win over the least number of records where rings alone exceed the budget.
-func TestBudgetWinsOverTheLeast(t *testing.T) {
+// If the rings alone exceed the budget, they shrink below MinRecords.
+func TestBudgetOverridesMinRecords(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
 	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20})
 	all := rings(local, 20)
@@ -357,8 +358,9 @@ func TestBudgetWinsOverTheLeast(t *testing.T) {
 	}
 }
 
-// What readers hold shrinks rings to the least, not below: dropping more would bring nothing back.
-func TestBudgetHeldByReadersLeavesTheLeast(t *testing.T) {
+// Memory that subscribers hold shrinks the rings only to MinRecords, because further eviction would
+// free nothing.
+func TestMemoryHeldByReadersKeepsMinRecords(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
 	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
 	r := rings(local, 1)[0]
@@ -381,7 +383,7 @@ func TestBudgetHeldByReadersLeavesTheLeast(t *testing.T) {
 	check(t, "held", slabs.Held(), 0)
 }
 
-// The core with the oldest slab gives it up, wherever the memory is needed.
+// The core with the oldest slab evicts it, regardless of which core needs the memory.
 func TestBudgetIsSharedByCores(t *testing.T) {
 	g, err := core.NewGroup(core.Config{Cores: 2, Now: func() time.Duration { return 0 }})
 	if err != nil {
@@ -408,7 +410,8 @@ func TestBudgetIsSharedByCores(t *testing.T) {
 	if old.OverBudget() || a.Start() == 0 {
 		t.Fatal("the old core gave nothing back")
 	}
-	// When the old core does not come to it, the young one helps itself, a sixteenth above.
+	// If the other core does not react, a core evicts its own slabs once the excess reaches a
+	// sixteenth.
 	for range 4000 {
 		b.put(1000, 2)
 		young.Trim()
@@ -423,8 +426,7 @@ func TestBudgetIsSharedByCores(t *testing.T) {
 	b.Free()
 }
 
-// Records of different publishers, and those with attributes and without, share slabs and no frame. Every frame says
-// what its own are.
+// Records with different publishers, or with and without attributes, share slabs but never frames.
 func TestRingNamesPublishers(t *testing.T) {
 	g := newTestLog(t, Limits{RingBytes: 1 << 30})
 	rng := rand.New(rand.NewPCG(1, 2))

@@ -81,7 +81,7 @@ func TestFrameReleasedTooOftenPanics(t *testing.T) {
 	}
 }
 
-func TestFramesLieSideBySide(t *testing.T) {
+func TestFramesAreContiguous(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	g.publish(200, 3) // fills the first slab and more
 	frames := g.ReadFrames(nil, 0, 1<<30, 1<<30)
@@ -120,7 +120,7 @@ func TestFramesLieSideBySide(t *testing.T) {
 	g.close()
 }
 
-func TestCutEncodesTheRest(t *testing.T) {
+func TestCopySuffix(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	g.publish(1, 10)
 	f := g.ReadFrames(nil, 0, 1, 1)[0]
@@ -152,7 +152,8 @@ func TestFramesAreReleasedFromAnyGoroutine(t *testing.T) {
 	g.close()
 }
 
-// Pooled returns the bytes of unused slabs kept for reuse. It is exact only while nothing moves.
+// Pooled returns the bytes of the unused slabs in the pool. It is exact only while the pool is
+// idle.
 func (p *SlabPool) Pooled() int64 {
 	var sum int64
 	for c := range p.free {

@@ -128,9 +128,9 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 	}
 }
 
-// The writer empties the queue and looks whether it should ask for more just before the loop notes that the queue is full: the
-// loop then finds the room itself.
-func TestFeedIsNotLostBetweenTheLooks(t *testing.T) {
+// If the writer empties the queue just before the loop records that the queue is full, the loop
+// notices the free space itself.
+func TestRefillIsNotLostInARace(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	s := g.subscribe(&Subscription{Capacity: 4, Policy: CatchUp}, latest)
 	g.publish(4, 1)
@@ -138,13 +138,14 @@ func TestFeedIsNotLostBetweenTheLooks(t *testing.T) {
 	check(t, "stopped while full", s.pauseRefill(100), false)
 	g.take(s, 1)
 	check(t, "asked with a quarter free", s.NeedsRefill(), false)
-	g.take(s, 1) // asks, and is fed: nothing to do
+	g.take(s, 1) // requests a refill, which finds nothing
 	check(t, "asked twice", s.NeedsRefill(), false)
 	check(t, "stopped with room for the frame", s.pauseRefill(100), true)
 	check(t, "asked after that", s.NeedsRefill(), false)
 	check(t, "stopped with a frame that needs the whole queue", s.pauseRefill(DefaultQueueBytes), false)
 	g.take(s, 2)
-	check(t, "asked when empty", s.NeedsRefill(), false) // take has
+	// take has already consumed the request
+	check(t, "asked when empty", s.NeedsRefill(), false)
 	check(t, "stopped when empty", s.pauseRefill(DefaultQueueBytes), true)
 	g.topic.Unsubscribe(g.l, s)
 	g.close()

@@ -67,7 +67,8 @@ func TestStartPositions(t *testing.T) {
 	g.close()
 }
 
-// What is appended between Subscribe and Start, and between Start and the end of the pass, comes once.
+// Records that are appended between Subscribe and Start, or between Start and the end of the pass,
+// are delivered exactly once.
 func TestJoiningLeavesNoGapAndNoDuplicate(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	g.publish(3, 2)
@@ -83,7 +84,7 @@ func TestJoiningLeavesNoGapAndNoDuplicate(t *testing.T) {
 	g.topic.Start(g.l, s) // seals and reads the open frame
 	g.add(1)
 	check(t, "state", s.Stats().State, Live)
-	g.flush() // offers a frame that s has, and one that it has not
+	g.flush() // offers a frame that s already has and a new frame
 	check(t, "frames", g.take(s, 99), "3-4 4-6 6-8 8-10 10-11")
 	g.publish(1, 2)
 	check(t, "frames", g.take(s, 99), "11-13")
@@ -119,7 +120,7 @@ func TestDropNewSkipsFrames(t *testing.T) {
 	check(t, "counter", g.local.Counters.EventsDropped.Load(), 6)
 	check(t, "counter", g.local.Counters.FramesDropped.Load(), 3)
 	check(t, "counter", g.local.Counters.EventsDelivered.Load(), 8)
-	g.checkBooks()
+	g.checkTotals()
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
@@ -129,14 +130,14 @@ func TestDropOldDropsQueuedFrames(t *testing.T) {
 	s := g.subscribe(&Subscription{Capacity: 3, Policy: DropOld}, latest)
 	g.publish(5, 2)
 	check(t, "dropped", s.Stats().Dropped, 4)
-	g.checkBooks()
+	g.checkTotals()
 	check(t, "frames", g.take(s, 99), "4-6 6-8 8-10")
 	check(t, "taken", s.Stats().Taken, 6)
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
 
-// A reader that can be told loses nothing: where the first record would be left out its subscription ends, behind what is queued.
+// With EndOnDrop, a subscription ends after its queued frames instead of losing a record.
 func TestEndOnDrop(t *testing.T) {
 	for _, tt := range []struct {
 		policy Policy
@@ -159,8 +160,8 @@ func TestEndOnDrop(t *testing.T) {
 		}
 		check(t, "holding", g.topic.BlocksAppends(), false)
 		check(t, "state", s.Stats().State, Ended)
-		g.publish(2, 2) // passes it by
-		g.checkBooks()
+		g.publish(2, 2) // s receives nothing further
+		g.checkTotals()
 		_, ended := s.End()
 		check(t, "ended before it is read", ended, false)
 		check(t, "frames", g.take(s, 99), tt.frames)
@@ -173,13 +174,14 @@ func TestEndOnDrop(t *testing.T) {
 		check(t, "dropped in all", g.local.Counters.EventsDropped.Load(), 0)
 		g.topic.Unsubscribe(g.l, s)
 		check(t, "frames of the other", g.take(other, 99), "0-2 2-4 4-6 6-8 8-10 10-12 12-14")
-		g.checkBooks()
+		g.checkTotals()
 		g.topic.Unsubscribe(g.l, other)
 		g.close()
 	}
 }
 
-// What the log has let go of is a jump for everyone: to subscribe again would not bring it back.
+// Records removed by retention cause a gap even with EndOnDrop, because resubscribing could not
+// recover them.
 func TestEndOnDropIsNotForRetention(t *testing.T) {
 	g := newTestLog(t, Limits{RingRecords: 4, MinRecords: 1, FrameRecords: 1})
 	s := &Subscription{EndOnDrop: true}
@@ -191,7 +193,7 @@ func TestEndOnDropIsNotForRetention(t *testing.T) {
 	}
 	start := g.Start()
 	if start == 0 {
-		t.Fatal("the ring let go of nothing")
+		t.Fatal("the ring evicted nothing")
 	}
 	g.topic.Start(g.l, s)
 	check(t, "state", s.Stats().State, Live)
@@ -219,7 +221,7 @@ func TestQueueIsBoundedInBytesToo(t *testing.T) {
 		check(t, "depth with a large frame", s.Stats().Depth, 1)
 		g.topic.Unsubscribe(g.l, s)
 		check(t, "discarded", s.Stats().Discarded, 1)
-		g.checkBooks()
+		g.checkTotals()
 		g.close()
 	}
 }
@@ -243,7 +245,7 @@ func TestCatchUpReadsTheLogAndComesBack(t *testing.T) {
 }
 
 // A large frame, beyond half of the queue's bytes, is fed once the queue is empty.
-func TestFeedOfLargeFrames(t *testing.T) {
+func TestRefillWithLargeFrames(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	s := g.subscribe(&Subscription{QueueBytes: 1000, Policy: CatchUp}, latest)
 	for _, size := range []int{300, 5000, 600, 900, 10, 5000, 10} {
@@ -277,7 +279,8 @@ func TestBlockHoldsUntilLiveAgain(t *testing.T) {
 	check(t, "state", s.Stats().State, Blocked)
 	check(t, "state of the other", other.Stats().State, Live)
 	check(t, "timer armed", s.timer.Armed(), true)
-	check(t, "frames", g.take(s, 2), "0-2 2-4") // half is free: fed with 8-10, 10-12; 12-14 is left
+	// half of the queue is free and is refilled with 8-10 and 10-12
+	check(t, "frames", g.take(s, 2), "0-2 2-4")
 	check(t, "holding", g.topic.BlocksAppends(), true)
 	check(t, "frames", g.take(s, 2), "4-6 6-8")
 	check(t, "holding", g.topic.BlocksAppends(), false)
@@ -287,7 +290,7 @@ func TestBlockHoldsUntilLiveAgain(t *testing.T) {
 	check(t, "stalls", g.local.Counters.Stalls.Load(), 1)
 	check(t, "frames", g.take(s, 99), "8-10 10-12 12-14")
 	check(t, "dropped", s.Stats().Dropped, 0)
-	g.checkBooks()
+	g.checkTotals()
 	g.topic.Close(g.l)
 	g.take(other, 99)
 	g.close()
@@ -315,13 +318,13 @@ func TestBlockGivesUpAfterMaxBlock(t *testing.T) {
 	check(t, "expired", g.local.Counters.StallsExpired.Load(), 1)
 	check(t, "frames", g.take(s, 99), "2-4 4-6 6-8 18-20 20-22")
 	check(t, "holding", g.topic.BlocksAppends(), false)
-	g.checkBooks()
+	g.checkTotals()
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
 
-// A subscription with the policy Block that reads history is not overtaken by the ring: it holds back appends from where
-// that would begin.
+// A subscription with the policy Block that reads history blocks appends before the ring would
+// evict its records.
 func TestBlockWhileReadingHistory(t *testing.T) {
 	for _, budget := range []int64{0, 1} {
 		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 1, BudgetBytes: budget})
@@ -356,7 +359,7 @@ func TestBlockWhileReadingHistory(t *testing.T) {
 		g.take(s, 99)
 		check(t, "taken", s.Stats().Taken, 105)
 		check(t, "holding", g.topic.BlocksAppends(), false)
-		g.checkBooks()
+		g.checkTotals()
 		g.topic.Unsubscribe(g.l, s)
 		g.close()
 	}
@@ -370,7 +373,7 @@ func TestRingOvertakesASlowReader(t *testing.T) {
 	check(t, "frames", g.take(s, 99), "0-2 2-4 4-6 6-8 80-82 82-84 84-86 86-88 88-90 90-92 92-94 94-96 96-98 98-100")
 	check(t, "taken + dropped", s.Stats().Taken+s.Stats().Dropped, 100)
 	check(t, "counter", g.local.Counters.EventsDropped.Load(), s.Stats().Dropped)
-	g.checkBooks()
+	g.checkTotals()
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
@@ -407,7 +410,7 @@ func TestClosedTopic(t *testing.T) {
 	if _, _, err := g.topic.Subscribe(g.l, &Subscription{}, latest); !errors.Is(err, ErrDeleted) {
 		t.Fatal(err)
 	}
-	g.topic.OfferAll(g.l, []*Frame{nil}) // nobody is there
+	g.topic.OfferAll(g.l, []*Frame{nil}) // there are no subscriptions
 	g.close()
 }
 
@@ -435,7 +438,7 @@ func TestUnsubscribe(t *testing.T) {
 	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "resumed", g.resumed, 1)
 	g.topic.Unsubscribe(g.l, subs[1])
-	g.checkBooks()
+	g.checkTotals()
 	check(t, "books", g.topic.Totals().Discarded, uint64(10+10+10))
 	check(t, "subscriptions", len(g.topic.Subscriptions()), 0)
 	g.topic.Unsubscribe(g.l, &Subscription{}) // never registered
@@ -443,8 +446,8 @@ func TestUnsubscribe(t *testing.T) {
 	g.close()
 }
 
-// Random interleavings of everything, on one goroutine: each subscription sees every offset from its start on, except those that its
-// counter says were dropped, in order, and the books balance at every step.
+// Under random interleavings of all operations, each subscription sees every offset from its start
+// in order, except for counted drops, and the totals are consistent at every step.
 func TestRandomInterleavings(t *testing.T) {
 	lagged, seeds := 0, uint64(60)
 	if testing.Short() {
@@ -507,7 +510,7 @@ func TestRandomInterleavings(t *testing.T) {
 				gone = append(gone, readers[i])
 				readers = append(readers[:i], readers[i+1:]...)
 			}
-			g.checkBooks()
+			g.checkTotals()
 		}
 		for _, r := range readers {
 			g.topic.Start(g.l, r.Subscription)

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-func TestBurstLinksEveryWriterOnce(t *testing.T) {
+func TestWakeListLinksEveryWriterOnce(t *testing.T) {
 	for n := range 60 {
 		var b wakeList
 		subs := make([]Subscription, n)
@@ -41,8 +41,9 @@ func TestBurstLinksEveryWriterOnce(t *testing.T) {
 	}
 }
 
-// A writer that was claimed and leaves its wait for another reason takes its token and hands the wake-up on.
-func TestUnparkHandsOn(t *testing.T) {
+// A claimed writer that stops waiting for another reason still consumes its token and wakes its
+// children.
+func TestUnparkWakesChildren(t *testing.T) {
 	subs := make([]Subscription, wakeRoots+1)
 	var b wakeList
 	for i := range subs {
@@ -64,8 +65,8 @@ func TestUnparkHandsOn(t *testing.T) {
 	check(t, "parked", subs[0].parked.Load(), false)
 }
 
-// Many writers that wait, are cancelled, take and wait again while the loop pushes: whoever leaves a wait early hands the wake-up
-// on all the same, so that in the end all of them have seen every frame.
+// Many writers wait, are cancelled and wait again while the loop pushes. No wake-up is lost, so
+// every writer sees every frame.
 func TestWakeUpsOfManyWriters(t *testing.T) {
 	const writers, frames = 60, 2000
 	g := newTestLog(t, Limits{})
