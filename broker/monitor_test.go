@@ -17,7 +17,7 @@ import (
 	"felix/wal"
 )
 
-// perf/faults makes every fault. These are the ones that it cannot make, and one that needs no root.
+// perf/harness/faults makes every fault. These are the ones that it cannot make, and one that needs no root.
 
 func awaitProblem(t *testing.T, b *Broker, code health.Code, there bool) (p Problem) {
 	f := &fleet{t: t, ctx: testContext(t)}
