@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/auth"
 	"felix/broker/rbac"
@@ -26,7 +27,7 @@ var root = rbac.Identity{Root: true, Principal: "root"}
 // newKey makes an API key that is an administrator of the default tenant.
 func newKey(t *testing.T, b *Broker) string {
 	t.Helper()
-	text := auth.NewKey(DefaultName, "ann", [32]byte{1})
+	text := api.FormatKey(DefaultName, "ann", [32]byte{1})
 	hash := sha256.Sum256([]byte(text))
 	for _, change := range []rbac.Change{{Key: &rbac.Key{Name: "ann", Hash: hash[:]}},
 		{Grouping: &rbac.Grouping{User: "key:ann", Role: "role:admin"}}} {

@@ -23,6 +23,7 @@ import (
 	"github.com/VictoriaMetrics/metrics"
 
 	"felix/affinity/machine"
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/admin"
 	"felix/broker/inner/auth"
@@ -270,7 +271,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 }
 
 // node describes this broker for the admin API's cluster routes.
-func (b *Broker) node() (n admin.Node) {
+func (b *Broker) node() (n api.Node) {
 	addr := b.config.Advertise
 	if _, _, err := net.SplitHostPort(addr); err != nil {
 		addr = net.JoinHostPort(cmp.Or(addr, b.Addr().Addr().String()), strconv.Itoa(int(b.Addr().Port())))
@@ -460,8 +461,8 @@ const deadAfter = 10 * time.Second
 func (b *Broker) Live() bool { return b.watch.lasted(health.CoreStalled) < deadAfter }
 
 // readiness is what /ready answers. Its reasons are why clients should go to another broker now.
-func (b *Broker) readiness() admin.Readiness {
-	r := admin.Readiness{Problems: b.monitor.newest().Problems}
+func (b *Broker) readiness() api.Readiness {
+	r := api.Readiness{Problems: b.monitor.newest().Problems}
 	switch state(b.state.Load()) {
 	case starting:
 		r.Reasons = append(r.Reasons, "starting")

@@ -18,7 +18,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/client"
 	"felix/netio/wire"
 )
@@ -299,7 +299,7 @@ func TestConfiguredCertificateServes(t *testing.T) {
 }
 
 // readiness reads /ready.
-func readReady(t *testing.T, b *Broker) (status int, r admin.Readiness) {
+func readReady(t *testing.T, b *Broker) (status int, r api.Readiness) {
 	t.Helper()
 	status, body := get(t, b, "/ready")
 	if err := json.Unmarshal([]byte(body), &r); err != nil {

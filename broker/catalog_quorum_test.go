@@ -102,7 +102,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 		// An operator needs these during an outage.
 		{"GET", streams, "", 200},
 		{"GET", "/v1/cluster", "", 200},
-		{"POST", "/v1/cluster/local-bars", `{"tenant_id":"default","subject":"key:x","barred":true}`, 200},
+		{"POST", "/v1/cluster/local-denylist", `{"tenant_id":"default","subject":"key:x","denied":true}`, 200},
 	} {
 		commands.Go(func() {
 			status, body, err := requestOverSocket(c, r.method, r.path, r.body)

@@ -13,7 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 )
 
 const rereadInterval = 30 * time.Second
@@ -89,18 +89,18 @@ func (k *credentials) differs(files credentialFiles) (signers, adminKey bool) {
 }
 
 // changes says what use would change.
-func (k *credentials) changes(files credentialFiles) []admin.SettingChange {
-	list := []admin.SettingChange{}
+func (k *credentials) changes(files credentialFiles) []api.SettingChange {
+	list := []api.SettingChange{}
 	if have := k.cert.Load(); files.cert != nil && !bytes.Equal(have.pem, files.cert.pem) {
 		until := func(c *certificate) string { return "valid until " + c.pair.Leaf.NotAfter.Format(time.DateTime) }
-		list = append(list, admin.SettingChange{Key: "tls_cert", From: until(have), To: until(files.cert)})
+		list = append(list, api.SettingChange{Key: "tls_cert", From: until(have), To: until(files.cert)})
 	}
 	signers, adminKey := k.differs(files)
 	if signers {
-		list = append(list, admin.SettingChange{Key: "tls_client_ca", From: "old signers", To: "new signers"})
+		list = append(list, api.SettingChange{Key: "tls_client_ca", From: "old signers", To: "new signers"})
 	}
 	if adminKey {
-		list = append(list, admin.SettingChange{Key: "admin_key_file", From: "old key", To: "new key"})
+		list = append(list, api.SettingChange{Key: "admin_key_file", From: "old key", To: "new key"})
 	}
 	return list
 }

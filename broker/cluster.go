@@ -26,6 +26,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/cluster"
 	"felix/broker/rbac"
@@ -460,7 +461,7 @@ func (m *membership) readiness() (reasons []string) {
 		return []string{"this broker " + peer.ErrRemoved.Error()}
 	}
 	r := n.Report()
-	if !slices.ContainsFunc(r.Lanes, func(l cluster.LaneReport) bool { return l.Leader != "" }) {
+	if !slices.ContainsFunc(r.Lanes, func(l api.LaneReport) bool { return l.Leader != "" }) {
 		reasons = append(reasons, "no lane has a leader that this broker can reach")
 	}
 	if m.stale.Load() {
@@ -501,7 +502,7 @@ func (m *membership) close() error {
 func (b *Broker) Removed() <-chan struct{} { return b.member.removed.Done() }
 
 // ClusterReport is the state of a cluster as one broker sees it.
-type ClusterReport = cluster.ClusterReport
+type ClusterReport = api.ClusterReport
 
 // Cluster returns the state of the broker's cluster, nil while it is alone.
 func (b *Broker) Cluster() *ClusterReport {

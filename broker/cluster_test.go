@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/client"
@@ -383,20 +383,20 @@ func TestJoinsThatAreRefused(t *testing.T) {
 func TestNothingIsReleasedBeforeTheYes(t *testing.T) {
 	f := newFleet(t, "a")
 	m := &f.brokers["a"].member
-	for _, verdict := range []admin.InvitationState{admin.InvitationDeclined, admin.InvitationAccepted} {
+	for _, verdict := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
 		v, err := m.Invite(false)
 		f.must(err)
 		joined, token, dir := make(chan error), f.file(v.Token), f.config("b").DataDir
 		go func() { joined <- f.join("b", token) }()
 		f.await("b asks", func() bool {
 			v, _ = m.Invitation(v.ID, "")
-			return v.State == admin.InvitationPending && strings.Contains(f.said(), v.Key)
+			return v.State == api.InvitationPending && strings.Contains(f.said(), v.Key)
 		})
 		if _, err := os.Stat(dir + "/meta/cluster"); err == nil || len(m.Node().Report().Nodes) > 1 {
 			t.Error("b is in, and nobody has said yes")
 		}
 		f.must(second(m.Invitation(v.ID, verdict)))
-		if err := <-joined; (err == nil) != (verdict == admin.InvitationAccepted) {
+		if err := <-joined; (err == nil) != (verdict == api.InvitationAccepted) {
 			t.Errorf("%s: %v", verdict, err)
 		}
 	}

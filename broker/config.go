@@ -56,6 +56,8 @@ type (
 	Catalog = catalog.Catalog
 	// StreamConfig is what a stream is created with.
 	StreamConfig = shard.StreamConfig
+	// StreamPatch lists the settings that Catalog.PatchStream changes.
+	StreamPatch = catalog.Patch
 	// Policy is what happens to a record that finds the queue of a subscriber full.
 	Policy = fanout.Policy
 	// Delivery bounds event frames and replay rings. Zero fields are defaults; BudgetBytes is set by the broker.
@@ -69,6 +71,9 @@ type (
 	// StorageBackend is how groups of records are written.
 	StorageBackend = wal.BackendKind
 )
+
+// KindCache is the StreamConfig.Kind of a cache.
+const KindCache = shard.KindCache
 
 const (
 	OnCommit = wal.OnCommit // until it is on disk; nothing is lost on kill or power cut

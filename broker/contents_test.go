@@ -8,12 +8,12 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/client"
 )
 
 // readStream asks the admin listener for one stream.
-func readStream(t *testing.T, b *Broker, name string) (s admin.Stream) {
+func readStream(t *testing.T, b *Broker, name string) (s api.Stream) {
 	t.Helper()
 	status, body := get(t, b, "/v1/tenants/default/namespaces/default/streams/"+name)
 	if err := json.Unmarshal([]byte(body), &s); status != 200 || err != nil || s.Contents == nil || len(s.ShardContents) != int(s.Shards) {
@@ -38,13 +38,13 @@ func TestContents(t *testing.T) {
 			}
 		}
 		s := readStream(t, b, name)
-		for _, h := range []admin.StreamContents{*s.Contents, s.ShardContents[1]} {
+		for _, h := range []api.StreamContents{*s.Contents, s.ShardContents[1]} {
 			if h.Records != 3 || h.Bytes < 300 || h.Bytes > 1000 || h.FirstOffset != 0 || h.NextOffset != 3 ||
 				h.FirstTime.Before(began) || h.LastTime.Before(h.FirstTime) || h.LastTime.After(time.Now()) {
 				t.Errorf("%s: %+v", name, h)
 			}
 		}
-		if s.ShardContents[0] != (admin.StreamContents{}) {
+		if s.ShardContents[0] != (api.StreamContents{}) {
 			t.Errorf("%s: the empty shard: %+v", name, s.ShardContents[0])
 		}
 		_, text := get(t, b, "/metrics")

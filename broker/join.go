@@ -17,7 +17,7 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
 	"felix/core"
@@ -65,7 +65,7 @@ type welcome struct {
 
 // An invitation is a token that was given out. It is gone with the process.
 type invitation struct {
-	admin.Invitation
+	api.Invitation
 	secret []byte
 	auto   bool
 }
@@ -78,7 +78,7 @@ func (b *Broker) Invite() (token string, err error) {
 }
 
 // Invite implements admin.Cluster.
-func (m *membership) Invite(auto bool) (made admin.Invitation, err error) {
+func (m *membership) Invite(auto bool) (made api.Invitation, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.b.config.Now()
@@ -94,8 +94,8 @@ func (m *membership) Invite(auto bool) (made admin.Invitation, err error) {
 			return made, err
 		}
 	}
-	made = admin.Invitation{
-		ID: rand.Text(), State: admin.InvitationOpen, Expires: now.Add(invitationLife).UTC(), Addr: m.addr,
+	made = api.Invitation{
+		ID: rand.Text(), State: api.InvitationOpen, Expires: now.Add(invitationLife).UTC(), Addr: m.addr,
 		CAFingerprint: peer.Fingerprint(m.charter.Authority.Cert),
 	}
 	v := &invitation{made, []byte(rand.Text()), auto}
@@ -106,14 +106,14 @@ func (m *membership) Invite(auto bool) (made admin.Invitation, err error) {
 }
 
 // Invitation implements admin.Cluster.
-func (m *membership) Invitation(id string, verdict admin.InvitationState) (admin.Invitation, error) {
+func (m *membership) Invitation(id string, verdict api.InvitationState) (api.Invitation, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	v := m.invitations[id]
 	switch {
 	case v == nil:
-		return admin.Invitation{}, fmt.Errorf("invitation %w: %q; a restart of the broker ends them", catalog.ErrNotFound, id)
-	case verdict == admin.InvitationAccepted && v.State == admin.InvitationPending, verdict == admin.InvitationDeclined && v.State != admin.InvitationJoined:
+		return api.Invitation{}, fmt.Errorf("invitation %w: %q; a restart of the broker ends them", catalog.ErrNotFound, id)
+	case verdict == api.InvitationAccepted && v.State == api.InvitationPending, verdict == api.InvitationDeclined && v.State != api.InvitationJoined:
 		v.State = verdict
 	}
 	return v.Invitation, nil
@@ -186,7 +186,7 @@ func (d *door) HandleJoin(ctx context.Context, ticket, key, from string, body []
 	defer d.mu.Unlock()
 	if v := d.invitations[ticket]; v != nil {
 		if v.Error = w.Refusal + w.Wait; err == nil {
-			v.State = admin.InvitationJoined
+			v.State = api.InvitationJoined
 		}
 	}
 	return w
@@ -220,18 +220,18 @@ func (d *door) present(ticket string, guest *placement.Node, from string) (wait,
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	v := d.invitations[ticket]
-	if v.State == admin.InvitationOpen || v.State == admin.InvitationAccepted && v.Key == guest.KeyFingerprint && v.Name != guest.Name {
-		if v.State, v.Name, v.Key, v.From = admin.InvitationPending, guest.Name, guest.KeyFingerprint, from; v.auto {
-			v.State = admin.InvitationAccepted
+	if v.State == api.InvitationOpen || v.State == api.InvitationAccepted && v.Key == guest.KeyFingerprint && v.Name != guest.Name {
+		if v.State, v.Name, v.Key, v.From = api.InvitationPending, guest.Name, guest.KeyFingerprint, from; v.auto {
+			v.State = api.InvitationAccepted
 		}
 	}
 	switch {
-	case v.State == admin.InvitationDeclined:
+	case v.State == api.InvitationDeclined:
 		refusal = "the invitation was declined; get another one with `felix cluster invite`"
 	case v.Key != guest.KeyFingerprint:
 		refusal = fmt.Sprintf("the token was used already, by %s from %s; get another one with `felix cluster invite`",
 			v.Name, v.From)
-	case v.State == admin.InvitationPending:
+	case v.State == api.InvitationPending:
 		wait = "`felix cluster invite` asks its operator about the key " + guest.KeyFingerprint
 	}
 	return wait, refusal

@@ -11,8 +11,8 @@ func TestLocalBarsAreLimited(t *testing.T) {
 	b := f.brokers["a"]
 	request := func(tenant, subject string, barred bool, want int, phrase string) {
 		t.Helper()
-		body := fmt.Sprintf(`{"tenant_id":%q,"subject":%q,"barred":%t}`, tenant, subject, barred)
-		status, text, err := requestOverSocket(b, "POST", "/v1/cluster/local-bars", body)
+		body := fmt.Sprintf(`{"tenant_id":%q,"subject":%q,"denied":%t}`, tenant, subject, barred)
+		status, text, err := requestOverSocket(b, "POST", "/v1/cluster/local-denylist", body)
 		if err != nil || status != want || !strings.Contains(text, phrase) {
 			t.Errorf("%.80s: got %d %.200s (%v), want %d %s", body, status, text, err, want, phrase)
 		}

@@ -14,15 +14,15 @@ import (
 	"golang.org/x/sys/unix"
 
 	"felix/affinity"
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/broker/inner/shard"
 )
 
 type (
 	// Setting is one value of a configuration as text, with where it comes from.
-	Setting = admin.Setting
+	Setting = api.Setting
 	// Reloaded says what a reload has changed, and what waits for a restart.
-	Reloaded = admin.ReloadResult
+	Reloaded = api.ReloadResult
 )
 
 // A Source is where a Config was read from. With the zero value a reload reads only certificates and keys.
@@ -117,7 +117,7 @@ type reloadPlan struct {
 
 func (b *Broker) planReload() (_ reloadPlan, err error) {
 	plan, now := reloadPlan{config: *b.inForce()}, b.config.Now()
-	plan.PendingRestart = []admin.SettingChange{}
+	plan.PendingRestart = []api.SettingChange{}
 	if read := plan.config.Source.Read; read != nil {
 		wanted, err := read(b.Settings())
 		if err == nil {
@@ -180,7 +180,7 @@ func (c *Config) checkWritable(key, path, inForce string) error {
 func (p *reloadPlan) merge(wanted *Config) {
 	settings := slices.Clone(wanted.Source.Settings)
 	for i, have := range p.config.Source.Settings {
-		change := admin.SettingChange{Key: have.Key, From: have.Value, To: settings[i].Value}
+		change := api.SettingChange{Key: have.Key, From: have.Value, To: settings[i].Value}
 		switch path := reloadable[have.Key]; {
 		case change.From == change.To:
 		case path != "":

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/admin"
 	"felix/broker/inner/shard"
 )
 
@@ -30,7 +30,7 @@ func sourced(c *Config) Config {
 func mustReload(t *testing.T, b *Broker, keys ...string) {
 	t.Helper()
 	done, err := b.Reload()
-	if err != nil || !slices.EqualFunc(done.Changed, keys, func(c admin.SettingChange, key string) bool { return c.Key == key }) {
+	if err != nil || !slices.EqualFunc(done.Changed, keys, func(c api.SettingChange, key string) bool { return c.Key == key }) {
 		t.Fatalf("%+v, %v; want changes of %q", done, err, keys)
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -48,7 +48,7 @@ func (b guarded) change(c rbac.Change) {
 
 // key makes a key with a role, or gives it another secret. Only the one before stays good.
 func (b guarded) key(name, role string) string {
-	text := auth.NewKey("acme", name, sha256.Sum256([]byte(rand.Text())))
+	text := api.FormatKey("acme", name, sha256.Sum256([]byte(rand.Text())))
 	hash := sha256.Sum256([]byte(text))
 	b.change(rbac.Change{Key: &rbac.Key{Name: name, Hash: hash[:], PreviousExpiresUnix: time.Now().Add(time.Hour).Unix()}})
 	b.change(rbac.Change{Grouping: &rbac.Grouping{User: "key:" + name, Role: "role:" + role}})

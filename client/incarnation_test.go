@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/inner/shard"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -36,7 +35,7 @@ func newSite(t *testing.T, durable bool) *site {
 	}
 	s.cache = s.stream
 	s.cache.Name = "locks"
-	s.cache.Kind = shard.KindCache
+	s.cache.Kind = broker.KindCache
 	s.start(s.config.Listen)
 	t.Cleanup(func() { check(t, s.broker.Close()) })
 	s.create()

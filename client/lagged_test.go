@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"felix/broker"
-	"felix/broker/inner/catalog"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -72,7 +71,7 @@ func testLaggedSubscriptionBehindRetention(t *testing.T, over client.Option) {
 	ctx := within(t)
 	prober := b.Client()
 	retention := broker.Retention{MaxSizeBytes: 1 << 20}
-	_, err := b.Catalog().PatchStream(ctx, broker.DefaultName, broker.DefaultName, "orders", catalog.Patch{Retention: &retention})
+	_, err := b.Catalog().PatchStream(ctx, broker.DefaultName, broker.DefaultName, "orders", broker.StreamPatch{Retention: &retention})
 	check(t, err)
 	for tooOld := false; !tooOld; { // retention is looked at once a second
 		probe, err := prober.Subscribe(ctx, "orders", client.FromOffset(n-lagTail/2))

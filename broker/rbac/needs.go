@@ -44,7 +44,7 @@ var RouteRequirements = map[string]Requirement{
 
 	"GET /v1/status":      {}, // has what health.Status.VisibleTo lets see
 	"GET /v1/history":     {},
-	"POST /v1/udp-trials": {Actions: NodeView, ObjectKind: "cluster"},
+	"POST /v1/udp-probes": {Actions: NodeView, ObjectKind: "cluster"},
 
 	"GET /v1/problem-kinds":            {},
 	"GET /console/":                    {Public: true}, // its files, which hold no data
@@ -107,7 +107,7 @@ var RouteRequirements = map[string]Requirement{
 	"GET /v1/cluster/invitations/{invitation}":   {Actions: ClusterManage, ObjectKind: "cluster"},
 	"PATCH /v1/cluster/invitations/{invitation}": {Actions: ClusterManage, ObjectKind: "cluster"},
 	"POST /v1/cluster/recover":                   {Actions: ClusterManage, ObjectKind: "cluster"},
-	"POST /v1/cluster/local-bars":                {Actions: ClusterManage, ObjectKind: "cluster"},
+	"POST /v1/cluster/local-denylist":            {Actions: ClusterManage, ObjectKind: "cluster"},
 
 	"GET /v1/cluster":                  {Actions: NodeView, ObjectKind: "cluster"},
 	"GET /v1/cluster/lanes/{lane}":     {Actions: NodeView, ObjectKind: "cluster"},
@@ -132,8 +132,8 @@ var RouteRequirements = map[string]Requirement{
 	"POST" + tenantPath + "/rbac/groupings":   {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyAction: true},
 	"DELETE" + tenantPath + "/rbac/groupings": {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyAction: true},
 	"GET" + tenantPath + "/rbac/why":          {Actions: RBACView, ObjectKind: "tenant"},
-	"GET" + tenantPath + "/barred":            {Actions: RBACView, ObjectKind: "tenant"},
-	"DELETE" + tenantPath + "/barred":         {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
+	"GET" + tenantPath + "/denylist":          {Actions: RBACView, ObjectKind: "tenant"},
+	"DELETE" + tenantPath + "/denylist":       {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
 	"GET" + tenantPath + "/keys":              {Actions: RBACView, ObjectKind: "tenant"},
 	"POST" + tenantPath + "/keys":             {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
 	"DELETE" + tenantPath + "/keys/{key}":     {Actions: RBACAssignmentManage, ObjectKind: "tenant"},

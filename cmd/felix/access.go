@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -26,7 +26,7 @@ func (a *app) accessCommand() *cobra.Command {
 		listVerb("List who has what in the tenant", a.listAccess), a.whyCommand(),
 		a.barCommand("deny", "Add a principal to the denylist; * revokes all felix tokens and logins",
 			http.MethodPost, "/refresh-tokens/revoke"),
-		a.barCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/barred"))
+		a.barCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/denylist"))
 	cmd.Long = "WHO is the name of an API key, a principal as felix whoami shows it, group:ISSUER#NAME, " +
 		"cert:SAN or role:NAME.\n" +
 		"WHAT is a role (" + standardRoles + ", or role:NAME of your own)\n" +
@@ -124,8 +124,8 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 			return err
 		}
 		if who := subjectOf(args[0]); who != args[0] && method == http.MethodPost {
-			keys, err := askList[admin.Key](a, cmd, "/keys") // who may not see them is not told
-			if err == nil && !slices.ContainsFunc(keys, func(k admin.Key) bool { return k.Principal == who }) {
+			keys, err := askList[api.Key](a, cmd, "/keys") // who may not see them is not told
+			if err == nil && !slices.ContainsFunc(keys, func(k api.Key) bool { return k.Principal == who }) {
 				return &problem{exitNotFound, "nothing was granted", "tenant " + a.tenant + " has no " + who, "`felix key ls`"}
 			}
 		}
@@ -145,7 +145,7 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 
 func (a *app) barCommand(name, short, method, path string) *cobra.Command {
 	return verb(name+" WHO", short, 1, func(cmd *cobra.Command, args []string) error {
-		body := admin.DenylistEntry{PrincipalID: subjectOf(args[0])}
+		body := api.DenylistEntry{PrincipalID: subjectOf(args[0])}
 		return a.report(a.askAdmin(cmd, method, a.ofTenant(path), body, nil), body,
 			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
 	})
@@ -160,8 +160,8 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	barred, err := askList[admin.DenylistEntry](a, cmd, "/barred")
-	if r, ok := err.(*refusal); err != nil && (!ok || r.Status != http.StatusForbidden) { // who sees a part sees no bars
+	barred, err := askList[api.DenylistEntry](a, cmd, "/denylist")
+	if r, ok := err.(*api.Error); err != nil && (!ok || r.Status != http.StatusForbidden) { // who sees a part sees no bars
 		return err
 	}
 	for _, g := range groupings {
@@ -195,7 +195,7 @@ func (a *app) whyCommand() *cobra.Command {
 			default:
 				object = a.inNamespace("stream", object)
 			}
-			var v admin.AccessCheck
+			var v api.AccessCheck
 			query := url.Values{"subject": append([]string{who}, groups...), "action": {action}, "object": {object}}
 			err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/rbac/why?"+query.Encode()), nil, &v)
 			text := fmt.Sprintf("no: no rule gives %s %s on %s\nthis would: `felix access grant %s %[2]s --object %[5]s`",

@@ -1,14 +1,11 @@
 package main
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"net"
 	"net/http"
@@ -18,61 +15,29 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/admin"
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 	"felix/wal/record"
 )
 
-// Bounds of a request to the admin listener.
-const (
-	adminTimeout = 10 * time.Second
-	maxAnswer    = 256 << 20 // a trace, or the status of 10,000 streams, is far below
-)
+// adminTimeout limits each request to the admin listener.
+const adminTimeout = 10 * time.Second
 
-// stream is a stream as the admin listener tells it; the order of the fields is that of --output json.
-type stream struct {
-	Stream            string           `json:"stream"`
-	Kind              string           `json:"kind"`
-	Shards            uint32           `json:"shards"`
-	ReplicationFactor uint32           `json:"replication_factor"`
-	Retention         *admin.Retention `json:"retention,omitempty"`
-	Consistency       string           `json:"consistency"`
-	Delivery          string           `json:"delivery"`
-	Durable           bool             `json:"durable"`
-	Region            string           `json:"region,omitempty"`
-	Routing           string           `json:"routing,omitempty"`
-	OnSlow            string           `json:"on_slow"`
-	FsyncMode         string           `json:"fsync_mode,omitempty"`
-	MaxBehindSeconds  uint32           `json:"max_behind_seconds,omitempty"`
-	Holds             *holding         `json:"holds,omitempty"`
-	ShardHolds        []holding        `json:"shard_holds,omitempty"`
-}
-
-type holding struct {
-	Records     uint64 `json:"records"`
-	Bytes       int64  `json:"bytes"`
-	FirstOffset uint64 `json:"first_offset"`
-	NextOffset  uint64 `json:"next_offset"`
-	FirstTime   string `json:"first_time,omitempty"`
-	LastTime    string `json:"last_time,omitempty"`
-}
-
-// adminClient speaks to the admin listener of a broker.
+// An adminClient is an api.Client that converts connection failures to problems for the user.
 type adminClient struct {
-	base  string // of URLs
-	where string // base, or the path of the socket
-	at    string // the broker, for answers: where clients find it when that is known, and else the admin listener
-	err   error  // why it is not known whom to ask; do returns it
-	token func(ctx context.Context, audience string) (string, error)
-
-	transport http.Transport
+	client    api.Client
+	transport http.Transport // used by client
+	where     string         // the base URL or the socket path, for error messages
+	at        string         // the broker's client address if it is known, or else its admin address
+	err       error          // why no admin listener was found; every request returns it
 }
 
 // adminClient finds the admin listener. It makes a connection for each request, so that none is left.
 func (a *app) adminClient(cmd *cobra.Command, how access) *adminClient {
-	c := &adminClient{
-		token:     a.tokenFor,
-		transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
+	c := &adminClient{transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
+	c.client = api.Client{
+		Token:     func(ctx context.Context) (string, error) { return a.tokenFor(ctx, api.AudienceControlPlane) },
+		Transport: &c.transport,
+		Timeout:   adminTimeout,
 	}
 	c.err = a.findAdmin(cmd, how, c)
 	return c
@@ -96,23 +61,23 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 			"`felixd` if no broker runs; else add `--admin HOST:PORT`; felixd prints HOST:PORT when it starts",
 		}
 	case strings.Contains(address, "://"):
-		c.base = address
+		c.client.BaseURL = address
 	case strings.HasPrefix(address, "/") || strings.HasSuffix(address, ".sock"):
-		c.base, c.where, c.transport.Proxy = "http://localhost", address, nil
+		c.client.BaseURL, c.where, c.transport.Proxy = "http://localhost", address, nil
 		c.transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "unix", address)
 		}
 		return nil
 	case note.Admin != fromHere(note.Admin) && sameAddress(address, note.Admin): // other machines reach it, too
-		c.base = "https://" + fromHere(address)
+		c.client.BaseURL = "https://" + fromHere(address)
 	case host == "localhost" || net.ParseIP(host).IsLoopback():
-		c.base = "http://" + address
+		c.client.BaseURL = "http://" + address
 	default: // off loopback the listener speaks TLS
-		c.base = "https://" + fromHere(address)
+		c.client.BaseURL = "https://" + fromHere(address)
 	}
-	c.base = strings.TrimSuffix(c.base, "/")
-	c.where = c.base
-	u, err := url.Parse(c.base)
+	c.client.BaseURL = strings.TrimSuffix(c.client.BaseURL, "/")
+	c.where = c.client.BaseURL
+	u, err := url.Parse(c.client.BaseURL)
 	if err != nil || u.Host == "" || u.Port() == "" {
 		return usage(cmd, fmt.Sprintf("admin is %q; give HOST:PORT", address))
 	}
@@ -123,30 +88,10 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 	return err
 }
 
-// RoundTrip sends a request with the user's token. It follows no redirect, so the token goes nowhere else.
-func (c *adminClient) RoundTrip(r *http.Request) (*http.Response, error) {
-	token, err := c.token(r.Context(), auth.AudienceControlPlane)
-	if err != nil {
-		return nil, err
-	}
-	if r = r.Clone(r.Context()); token != "" {
-		r.Header.Set("Authorization", "Bearer "+token)
-	}
-	return c.transport.RoundTrip(r)
-}
-
-// refusal is an error that the admin listener answered.
-type refusal struct {
-	Status  int    `json:"-"`
-	Code    string `json:"code"`
-	Message string `json:"message"`
-}
-
-func (r *refusal) Error() string { return r.Message }
-
-// problem returns what the status says by itself. next is empty where that depends on the command.
-func (r *refusal) problem(what string) *problem {
-	if r.Code == admin.CodeIncomplete {
+// rejectionProblem converts an error response to a problem with the given headline. The advice is
+// left empty if it depends on the command.
+func rejectionProblem(r *api.Error, what string) *problem {
+	if r.Code == api.CodeIncomplete {
 		// The caller's headline would claim that nothing was changed.
 		return &problem{
 			exitUnavailable, "the change is incomplete", r.Message,
@@ -171,72 +116,39 @@ func (r *refusal) problem(what string) *problem {
 	return p
 }
 
-// do sends one request and reads the answer into out, unless that is nil; into a *[]byte as it is.
-// The error is a *refusal or a *problem.
+// do is api.Client.Do, except that failures other than an *api.Error are returned as a *problem.
 func (c *adminClient) do(ctx context.Context, method, path string, body, out any) (status int, err error) {
 	if c.err != nil {
 		return 0, c.err
 	}
-	var content io.Reader
-	if body != nil {
-		encoded, err := json.Marshal(body)
-		if err != nil {
-			return 0, err
-		}
-		if replacedInvalidText(encoded) {
-			return 0, &problem{
-				exitUsage, "an argument is not valid UTF-8", "names and descriptions are text",
-				"check the encoding of the arguments",
-			}
-		}
-		content = bytes.NewReader(encoded)
-	}
-	soon, cancel := context.WithTimeout(ctx, adminTimeout)
-	defer cancel()
-	request, err := http.NewRequestWithContext(soon, method, c.base+path, content)
-	if err != nil {
-		return 0, err
-	}
-	if body != nil {
-		request.Header.Set("Content-Type", "application/json")
-	}
-	response, err := c.RoundTrip(request)
-	if err != nil {
-		return 0, c.unreachable(ctx, err)
-	}
-	defer response.Body.Close()
-	answer, err := io.ReadAll(io.LimitReader(response.Body, maxAnswer))
-	if err != nil {
-		return 0, c.unreachable(ctx, err)
-	}
-	if response.StatusCode >= 300 {
-		r := &refusal{Status: response.StatusCode}
-		if bytes.Contains(answer, []byte("HTTP request to an HTTPS server")) && !json.Valid(answer) {
-			return 0, &problem{
-				exitUsage, "the admin listener speaks TLS", c.where + " is open to other machines, too",
-				"the same command with `--admin https://" + request.URL.Host + "`",
-			}
-		}
-		if json.Unmarshal(answer, r) != nil || r.Message == "" {
-			return 0, c.notFelix(fmt.Sprintf("it answered %s to %s", response.Status, request.URL.Path))
-		}
-		return r.Status, r
-	}
-	if raw, ok := out.(*[]byte); ok {
-		*raw = answer
-	} else if out != nil {
-		if err := json.Unmarshal(answer, out); err != nil {
-			return 0, c.notFelix("its answer to " + path + " is not the JSON of a felix broker")
-		}
-	}
-	return response.StatusCode, nil
+	status, err = c.client.Do(ctx, method, path, body, out)
+	return status, c.explainFailure(ctx, err)
 }
 
-// replacedInvalidText reports whether json.Marshal replaced invalid UTF-8 in its output. It writes
-// the escape \ufffd only for an invalid byte; a real U+FFFD is written unescaped.
-func replacedInvalidText(encoded []byte) bool {
-	withoutBackslashes := bytes.ReplaceAll(encoded, []byte(`\\`), nil)
-	return bytes.Contains(withoutBackslashes, []byte(`\ufffd`))
+// explainFailure converts an error from the api.Client to a *problem. It returns nil and an *api.Error
+// unchanged.
+func (c *adminClient) explainFailure(ctx context.Context, err error) error {
+	var unexpected *api.UnexpectedResponseError
+	switch {
+	case err == nil, errors.As(err, new(*api.Error)):
+		return err
+	case errors.Is(err, api.ErrInvalidUTF8):
+		return &problem{
+			exitUsage, "an argument is not valid UTF-8", "names and descriptions are text",
+			"check the encoding of the arguments",
+		}
+	case errors.Is(err, api.ErrTLSRequired):
+		return &problem{
+			exitUsage, "the admin listener speaks TLS", c.where + " is open to other machines, too",
+			"the same command with `--admin https://" + strings.TrimPrefix(c.client.BaseURL, "http://") + "`",
+		}
+	case !errors.As(err, &unexpected):
+		return c.unreachable(ctx, err)
+	case unexpected.Status < http.StatusMultipleChoices:
+		return c.notFelix("its answer to " + unexpected.Path + " is not the JSON of a felix broker")
+	}
+	status := unexpected.Status
+	return c.notFelix(fmt.Sprintf("it answered %d %s to %s", status, http.StatusText(status), unexpected.Path))
 }
 
 // unreachable says that there was no answer.
@@ -248,7 +160,7 @@ func (c *adminClient) unreachable(ctx context.Context, err error) error {
 	var operation *net.OpError
 	var timeout net.Error
 	switch {
-	case errors.As(err, new(*problem)), errors.As(err, new(*refusal)), errors.As(err, new(*fs.PathError)):
+	case errors.As(err, new(*problem)), errors.As(err, new(*fs.PathError)):
 		return err // there was no token to send
 	case distrust(err) != "":
 		return &problem{exitUnavailable, "the admin listener cannot be trusted", c.where + ": " + distrust(err), giveCA}
@@ -272,16 +184,16 @@ func (c *adminClient) notFelix(why string) error {
 
 // explainRefusal makes three lines of what the admin listener refused about a stream, or with noun "cache" about a cache.
 func explainRefusal(err error, what, noun, name string) error {
-	var r *refusal
+	var r *api.Error
 	if !errors.As(err, &r) {
 		return err
 	}
-	p := r.problem(what)
+	p := rejectionProblem(r, what)
 	switch {
 	case p.next != "":
-	case p.code == exitNotFound && lacksNamespace(r.Message):
+	case r.Reason == api.ReasonTenantNotFound, r.Reason == api.ReasonNamespaceNotFound:
 		p.next = otherNamespace
-	case r.Code == "limit_exceeded":
+	case r.Code == api.CodeLimitExceeded:
 		p.code, p.next = exitFailure, removeOne
 	case p.code == exitConflict, p.code == exitUsage && record.CheckName(noun, name) == nil:
 		p.next = "`felix " + noun + " info " + name + "`"
@@ -308,24 +220,14 @@ func (a *app) named(noun string, name ...string) string {
 
 // listAll reads every page of a list.
 func listAll[T any](ctx context.Context, c *adminClient, path string, query url.Values) ([]T, error) {
-	all := []T{}
-	for {
-		var page struct {
-			Items      []T    `json:"items"`
-			NextCursor string `json:"next_cursor"`
-		}
-		if _, err := c.do(ctx, http.MethodGet, path+"?"+query.Encode(), nil, &page); err != nil {
-			return nil, err
-		}
-		all = append(all, page.Items...)
-		if page.NextCursor == "" {
-			return all, nil
-		}
-		query.Set("cursor", page.NextCursor)
+	if c.err != nil {
+		return nil, c.err
 	}
+	all, err := api.ListAll[T](ctx, &c.client, path, query)
+	return all, c.explainFailure(ctx, err)
 }
 
-func (a *app) listStreams(ctx context.Context, c *adminClient) ([]stream, error) {
-	all, err := listAll[stream](ctx, c, a.streams(), url.Values{})
+func (a *app) listStreams(ctx context.Context, c *adminClient) ([]api.Stream, error) {
+	all, err := listAll[api.Stream](ctx, c, a.streams(), url.Values{})
 	return all, explainRefusal(err, "the streams cannot be listed", "stream", "")
 }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/catalog"
+	"felix/broker/api"
 )
 
 func (a *app) auditCommand() *cobra.Command {
@@ -20,21 +20,21 @@ func (a *app) auditCommand() *cobra.Command {
 			path = "/v1/audit"
 		}
 		query := url.Values{"since": {time.Now().Add(-since).Format(time.RFC3339)}}
-		events, err := listAll[catalog.Event](cmd.Context(), a.adminClient(cmd, reads), path, query)
+		events, err := listAll[api.AuditEvent](cmd.Context(), a.adminClient(cmd, reads), path, query)
 		if err != nil {
 			return err
 		}
 		return printRows(a, cmd, events,
 			fmt.Sprintf("No events within %v. Look further back: `felix audit --since 720h`", since),
-			"TIME TENANT WHO FROM ACTION OBJECT DETAIL", func(v catalog.Event) []string {
+			"TIME TENANT WHO FROM ACTION OBJECT DETAIL", func(v api.AuditEvent) []string {
 				detail := cmp.Or(v.Reason, string(v.After), string(v.Before))
-				if v.Of != "" && v.Of != v.Tenant {
-					v.Principal += " of " + v.Of
+				if v.PrincipalTenant != "" && v.PrincipalTenant != v.Tenant {
+					v.Principal += " of " + v.PrincipalTenant
 				}
 				if v.Count > 0 {
 					detail = fmt.Sprintf("%d more such; the last: %s", v.Count, detail)
 				}
-				return []string{v.At.Format(time.RFC3339), v.Tenant, v.Principal, v.From, v.Action, v.Object, detail}
+				return []string{v.Time.Format(time.RFC3339), v.Tenant, v.Principal, v.From, v.Action, v.Object, detail}
 			})
 	})
 	cmd.Use, cmd.Aliases = "audit", nil

@@ -2,10 +2,7 @@ package main
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
-	"io"
-	"net/http"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -18,22 +15,15 @@ func (a *app) backupCommand() *cobra.Command {
 		"Copy all durable streams, caches, groups and rights into a new directory, while they are served", 1,
 		func(cmd *cobra.Command, args []string) error {
 			c := a.adminClient(cmd, reads)
-			request, err := http.NewRequestWithContext(cmd.Context(), http.MethodGet, c.base+"/v1/backup", nil)
-			if err = cmp.Or(c.err, err); err != nil {
-				return err
+			if c.err != nil {
+				return c.err
 			}
-			response, err := c.RoundTrip(request)
+			body, err := c.client.Open(cmd.Context(), "/v1/backup")
 			if err != nil {
-				return c.unreachable(cmd.Context(), err)
+				return c.explainFailure(cmd.Context(), err)
 			}
-			defer response.Body.Close()
-			if r := (&refusal{Status: response.StatusCode}); r.Status != http.StatusOK {
-				if json.NewDecoder(io.LimitReader(response.Body, maxAnswer)).Decode(r) != nil {
-					return c.notFelix("it answered " + response.Status)
-				}
-				return r
-			}
-			m, err := broker.SaveBackup(args[0], response.Body)
+			defer body.Close()
+			m, err := broker.SaveBackup(args[0], body)
 			if err != nil {
 				return backupProblem("no backup was made", err)
 			}

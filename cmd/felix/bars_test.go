@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
-var operatorKey = auth.NewKey("default", "operator", [32]byte{1})
+var operatorKey = api.FormatKey("default", "operator", [32]byte{1})
 
 // accessFixture is a broker whose keys are changed directly in its catalog.
 type accessFixture struct {

@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 	"felix/perf/load"
 )
 
@@ -264,7 +264,7 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 	if o.data != "" {
 		return nil, usage(cmd, "--data is for a broker that is started, and --server or --stream names one that runs; leave one of them out")
 	}
-	token, err := a.tokenFor(cmd.Context(), auth.AudienceBroker)
+	token, err := a.tokenFor(cmd.Context(), api.AudienceBroker)
 	if err != nil {
 		return nil, err
 	}
@@ -285,7 +285,7 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 		if admin.err != nil {
 			return nil, admin.err
 		}
-		c.Admin, c.AdminTransport = admin.base, admin
+		c.Admin, c.AdminTransport, c.AdminToken = admin.client.BaseURL, admin.client.Transport, admin.client.Token
 	} else if o.Stream == "" {
 		return nil, &problem{
 			exitUsage, "a stream is to be made for the run, which the admin listener does", "--admin is not given, FELIX_ADMIN is not set, and --stream names none that exists",

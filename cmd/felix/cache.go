@@ -13,32 +13,17 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"felix/broker/api"
 	"felix/client"
 	"felix/netio/wire"
 )
 
-// cache is a cache as the admin listener tells it; the order of the fields is that of --output json.
-type cache struct {
-	Cache             string `json:"cache"`
-	DisplayName       string `json:"display_name"`
-	Shards            uint32 `json:"shards"`
-	ReplicationFactor uint32 `json:"replication_factor"`
-	Consistency       string `json:"consistency"`
-	Durable           bool   `json:"durable"`
-	FsyncMode         string `json:"fsync_mode,omitempty"`
-	Holds             *struct {
-		Values   int   `json:"values"`
-		Counters int   `json:"counters"`
-		Bytes    int64 `json:"bytes"`
-	} `json:"holds,omitempty"`
-}
-
-func (c cache) texts() []string {
+func cacheTexts(c api.Cache) []string {
 	held := []string{"-", "-", "-"}
-	if h := c.Holds; h != nil {
+	if h := c.Contents; h != nil {
 		held = []string{humanize.Comma(int64(h.Values)), humanize.Comma(int64(h.Counters)), bytesText(h.Bytes)}
 	}
-	storage := storageText(stream{Durable: c.Durable, FsyncMode: c.FsyncMode})
+	storage := storageText(api.Stream{Durable: c.Durable, FsyncMode: c.FsyncMode})
 	return append(append([]string{c.Cache, strconv.Itoa(int(c.Shards))}, held...), storage, c.DisplayName)
 }
 
@@ -57,12 +42,12 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 		if fsync != "" {
 			body["fsync_mode"] = fsync
 		}
-		var made cache
+		var made api.Cache
 		text, err := a.create(cmd.Context(), a.adminClient(cmd, writes), "cache", name, body, &made)
 		if err != nil {
 			return err
 		}
-		return a.print(made, "%s (%s, %s)\n", text, count(int(made.Shards), "shard"), made.texts()[5])
+		return a.print(made, "%s (%s, %s)\n", text, count(int(made.Shards), "shard"), cacheTexts(made)[5])
 	})
 	flags := cmd.Flags()
 	flags.Uint32Var(&shards, "shards", 1, "number of shards, fixed for life")
@@ -82,7 +67,7 @@ func (a *app) cacheListCommand() *cobra.Command {
 		Annotations: map[string]string{outputs: lists},
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c := a.adminClient(cmd, reads)
-			all, err := listAll[cache](cmd.Context(), c, a.named("cache"), url.Values{})
+			all, err := listAll[api.Cache](cmd.Context(), c, a.named("cache"), url.Values{})
 			if err != nil {
 				return explainRefusal(err, "the caches cannot be listed", "cache", "")
 			}
@@ -90,7 +75,7 @@ func (a *app) cacheListCommand() *cobra.Command {
 				_, err := fmt.Fprintf(a.stderr, "No caches in namespace %s of tenant %s at %s. Create one: `felix cache create sessions`\n", a.namespace, a.tenant, c.at)
 				return err
 			}
-			return printList(a, all, []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}, 1, noHeaders, cache.texts)
+			return printList(a, all, []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}, 1, noHeaders, cacheTexts)
 		},
 	}
 	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "leave the heading out")
@@ -100,14 +85,14 @@ func (a *app) cacheListCommand() *cobra.Command {
 func (a *app) cacheInfoCommand() *cobra.Command {
 	return a.onNamed("cache", "info NAME", "Show a cache", func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, reads)
-		var found cache
+		var found api.Cache
 		if err := a.get(cmd.Context(), c, "cache", name, &found); err != nil {
 			return err
 		}
 		if a.asData() {
 			return a.printData(found)
 		}
-		t := found.texts()
+		t := cacheTexts(found)
 		return printTable(a.stdout, nil, [][]string{{"cache", t[0]}, {"broker", c.at}, {"namespace", a.namespace}, {"tenant", a.tenant},
 			{"shards", t[1]}, {"values", t[2]}, {"counters", t[3]}, {"size", t[4]}, {"storage", t[5]}, {"display name", t[6]}})
 	})

@@ -17,8 +17,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/admin"
-	"felix/broker/inner/cluster"
+	"felix/broker/api"
 )
 
 // clusterPoll is how often a command that waits asks again.
@@ -36,7 +35,7 @@ func (a *app) clusterCommand() *cobra.Command {
 		a.recoverCommand(), a.localBarCommand(), a.rotateSecretCommand())
 }
 
-func (a *app) clusterReport(cmd *cobra.Command) (r cluster.ClusterReport, err error) {
+func (a *app) clusterReport(cmd *cobra.Command) (r api.ClusterReport, err error) {
 	err = a.askAdmin(cmd, http.MethodGet, "/v1/cluster", nil, &r)
 	return r, err
 }
@@ -73,7 +72,7 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 	return cmd
 }
 
-func statusText(r *cluster.ClusterReport) string {
+func statusText(r *api.ClusterReport) string {
 	if r.Cluster == "" {
 		return r.Self + " is alone; `felix cluster invite` lets another broker join\n"
 	}
@@ -110,12 +109,12 @@ func (a *app) nodesCommand() *cobra.Command {
 			return err
 		}
 		return printRows(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADS COPIES NOTE",
-			func(n cluster.NodeReport) []string {
+			func(n api.NodeReport) []string {
 				if n.UnreachableMillis > 0 {
 					n.Note = fmt.Sprint("away for ", (time.Duration(n.UnreachableMillis) * time.Millisecond).Round(time.Second))
 				}
 				return []string{
-					n.Name, string(n.State), n.Zone, n.ClientAddr, n.PeerAddr, fmt.Sprint(n.LeaderCount), fmt.Sprint(n.ReplicaCount), n.Note,
+					n.Name, n.State, n.Zone, n.ClientAddr, n.PeerAddr, fmt.Sprint(n.LeaderCount), fmt.Sprint(n.ReplicaCount), n.Note,
 				}
 			})
 	})
@@ -127,7 +126,7 @@ func (a *app) lanesCommand() *cobra.Command {
 	cmd := verb("lanes [LANE]", "List the lanes with their copies, or the shards of one", 0,
 		func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				var lane admin.LaneDetail
+				var lane api.LaneDetail
 				err := a.askAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
 				return a.report(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, lane.Health,
 					cmp.Or(lane.Leader, "nobody"), copiesText(lane.Replicas), shardsText(lane.HostedShards))
@@ -137,7 +136,7 @@ func (a *app) lanesCommand() *cobra.Command {
 				return err
 			}
 			return printRows(a, cmd, r.Lanes, strings.TrimSpace(statusText(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS COPIES",
-				func(l cluster.LaneReport) []string {
+				func(l api.LaneReport) []string {
 					return []string{
 						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.Commit), fmt.Sprint(l.Shards), copiesText(l.Replicas),
 					}
@@ -147,16 +146,16 @@ func (a *app) lanesCommand() *cobra.Command {
 	return cmd
 }
 
-func copiesText(copies []cluster.ReplicaReport) string {
+func copiesText(copies []api.ReplicaReport) string {
 	var all []string
 	for _, c := range copies {
 		switch {
 		case c.MissingRecords > 0:
 			c.Node += fmt.Sprintf(" (%s, %s to go)", c.State, count(int(c.MissingRecords), "record"))
-		case c.State != "whole":
+		case c.State != api.ReplicaInSync:
 			c.Node += " (" + c.State + ")"
 		case c.Role != "voter":
-			c.Node += " (" + string(c.Role) + ")"
+			c.Node += " (" + c.Role + ")"
 		}
 		all = append(all, c.Node)
 	}
@@ -164,7 +163,7 @@ func copiesText(copies []cluster.ReplicaReport) string {
 	return strings.Join(all, ", ")
 }
 
-func shardsText(shards []admin.LaneShard) (text string) {
+func shardsText(shards []api.LaneShard) (text string) {
 	for _, s := range shards {
 		if text += "  " + s.Name; s.IntactBelow != nil {
 			text += fmt.Sprintf(": what was acknowledged from offset %d on may be missing", *s.IntactBelow)
@@ -182,7 +181,7 @@ const (
 // changeCommand is one that placement carries out. Its last argument is a node.
 func (a *app) changeCommand(use, short string) *cobra.Command {
 	words := strings.Fields(use)
-	c := admin.ClusterCommand{Verb: words[0]}
+	c := api.ClusterCommand{Verb: words[0]}
 	cmd := verb(use, short, len(words)-1, func(cmd *cobra.Command, args []string) (err error) {
 		if len(args) > 0 {
 			c.Node = args[len(args)-1]
@@ -192,7 +191,7 @@ func (a *app) changeCommand(use, short string) *cobra.Command {
 				return usage(cmd, fmt.Sprintf("the lane is %q; give its number, as `felix cluster lanes` lists it", args[0]))
 			}
 		}
-		var done admin.CommandResult
+		var done api.CommandResult
 		err = a.askAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
 		text := cmp.Or(done.Step, "it is so already") + "\n"
 		if c.Verb == "move" && len(done.Lanes) > 0 {
@@ -228,19 +227,19 @@ func (a *app) agrees(ctx context.Context, question string) bool {
 }
 
 func (a *app) recoverCommand() *cobra.Command {
-	var c admin.ClusterCommand
+	var c api.ClusterCommand
 	var yes bool
 	cmd := verb("recover", "Go on without a majority that is gone for good; acknowledged records may be lost", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var done admin.CommandResult
-			ask := func(c admin.ClusterCommand) error {
+			var done api.CommandResult
+			ask := func(c api.ClusterCommand) error {
 				return a.askAdmin(cmd, http.MethodPost, "/v1/cluster/recover", c, &done)
 			}
 			if !c.DryRun && !yes {
 				if !a.terminal {
 					return usage(cmd, "records may be lost, and there is no terminal to ask on; give --dry-run to look, then --yes")
 				}
-				if err := ask(admin.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
+				if err := ask(api.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
 					return err
 				}
 				if !a.agrees(cmd.Context(), recoveryText(&done)+"They must never run again. Go on?") {
@@ -259,11 +258,11 @@ func (a *app) recoverCommand() *cobra.Command {
 	return cmd
 }
 
-func recoveryText(done *admin.CommandResult) (text string) {
+func recoveryText(done *api.CommandResult) (text string) {
 	for _, lane := range done.Lanes {
 		text += "lane " + lane.Name + ":"
 		for _, c := range lane.Replicas {
-			if c.State != "away" {
+			if c.State != api.ReplicaUnreachable {
 				text += fmt.Sprintf(" %s has %d entries (%s);", c.Node, c.LastEntry, c.State)
 			}
 			if c.Node == lane.SourceNode && c.MissingRecords > 0 {
@@ -295,8 +294,8 @@ func (a *app) inviteCommand() *cobra.Command {
 			}
 			defer os.Remove(draft.Name())
 			defer draft.Close()
-			var made admin.Invitation
-			if err := a.askAdmin(cmd, http.MethodPost, invitations, admin.InvitationRequest{Auto: auto}, &made); err != nil {
+			var made api.Invitation
+			if err := a.askAdmin(cmd, http.MethodPost, invitations, api.InvitationRequest{Auto: auto}, &made); err != nil {
 				return err
 			}
 			if _, err = fmt.Fprintln(draft, made.Token); err == nil {
@@ -321,12 +320,12 @@ func (a *app) inviteCommand() *cobra.Command {
 const invitations = "/v1/cluster/invitations"
 
 // awaitJoin follows an invitation to its end.
-func (a *app) awaitJoin(cmd *cobra.Command, v *admin.Invitation) error {
+func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
 	path, trouble := invitations+"/"+v.ID, ""
-	for v.State != admin.InvitationJoined {
+	for v.State != api.InvitationJoined {
 		method, body := http.MethodGet, any(nil)
 		switch {
-		case v.State == admin.InvitationDeclined:
+		case v.State == api.InvitationDeclined:
 			return &problem{
 				exitFailure, v.Name + " was not let in", "the token is void", "`felix cluster invite` for another one",
 			}
@@ -334,11 +333,11 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *admin.Invitation) error {
 			return &problem{
 				exitFailure, "no broker has joined", "the token has expired", "`felix cluster invite` for another one",
 			}
-		case v.State == admin.InvitationPending:
-			method, body = http.MethodPatch, admin.InvitationRequest{State: admin.InvitationDeclined}
+		case v.State == api.InvitationPending:
+			method, body = http.MethodPatch, api.InvitationRequest{State: api.InvitationDeclined}
 			if a.agrees(cmd.Context(), fmt.Sprintf("%s at %s wants to join, with the key\n%s, which it prints, too.\n"+
 				"It gets every record and secret. Let it in?", v.Name, v.From, v.Key)) {
-				body = admin.InvitationRequest{State: admin.InvitationAccepted}
+				body = api.InvitationRequest{State: api.InvitationAccepted}
 			}
 		case v.Error != trouble:
 			trouble = v.Error
@@ -355,12 +354,12 @@ func (a *app) localBarCommand() *cobra.Command {
 	var lift bool
 	cmd := verb("deny SUBJECT", "Deny a subject (key:NAME) on this broker until it stops; needs no quorum", 1,
 		func(cmd *cobra.Command, args []string) error {
-			body, text := admin.LocalDenyRequest{Tenant: a.tenant, Subject: args[0], Denied: !lift}, "until it stops"
+			body, text := api.LocalDenyRequest{Tenant: a.tenant, Subject: args[0], Denied: !lift}, "until it stops"
 			if lift {
 				text = "no longer"
 			}
-			var result admin.LocalDenyResult
-			err := a.askAdmin(cmd, http.MethodPost, "/v1/cluster/local-bars", body, &result)
+			var result api.LocalDenyResult
+			err := a.askAdmin(cmd, http.MethodPost, "/v1/cluster/local-denylist", body, &result)
 			if result.UnknownKey {
 				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",
 					args[0], a.tenant)

@@ -16,8 +16,8 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/admin"
 	"felix/cmd/felix/top"
 )
 
@@ -110,7 +110,7 @@ func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
 	if status.Cluster != "" {
 		parts = append(parts, [2]string{"cluster.json", "/v1/cluster"})
 	}
-	for _, name := range admin.StallFiles {
+	for _, name := range api.StallFiles() {
 		parts = append(parts, [2]string{"stall/" + name, "/debug/stall?file=" + name})
 	}
 	for _, part := range parts {
@@ -130,7 +130,7 @@ func (b *bundle) readData(dir string) {
 	if dir == "" {
 		return
 	}
-	for _, name := range admin.StallFiles {
+	for _, name := range api.StallFiles() {
 		if content, err := os.ReadFile(filepath.Join(dir, broker.StallDir, name)); !errors.Is(err, os.ErrNotExist) {
 			b.add("stall/"+name, content, err)
 		}

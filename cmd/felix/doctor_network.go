@@ -5,9 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/json"
 	"errors"
-	"io"
 	"net"
 	"net/http"
 	"net/url"
@@ -19,8 +17,8 @@ import (
 	"github.com/quic-go/quic-go"
 
 	"felix/affinity/machine"
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/admin"
 	"felix/cmd/felix/top"
 )
 
@@ -124,12 +122,12 @@ func (d *doctor) tryNetwork(ctx context.Context) {
 
 // advertised returns where the broker says that clients find it, "" if it does not.
 func (d *doctor) advertised(ctx context.Context) string {
-	var view admin.NodeView
+	var view api.NodeView
 	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.Self), nil, &view); err != nil {
 		return ""
 	}
 	host, port, _ := net.SplitHostPort(view.Node.Spec.ClientAddr)
-	if base, err := url.Parse(d.broker.base); err == nil && net.ParseIP(host).IsUnspecified() {
+	if base, err := url.Parse(d.broker.client.BaseURL); err == nil && net.ParseIP(host).IsUnspecified() {
 		return net.JoinHostPort(base.Hostname(), port)
 	}
 	return view.Node.Spec.ClientAddr
@@ -170,7 +168,7 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 
 // reportUDP tells the broker, and waits until its status agrees. It may never, where another client is blocked.
 func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
-	code, err := d.broker.do(ctx, http.MethodPost, "/v1/udp-trials", admin.UDPProbe{Reachable: !blocked}, nil)
+	code, err := d.broker.do(ctx, http.MethodPost, "/v1/udp-probes", api.UDPProbe{Reachable: !blocked}, nil)
 	if code == http.StatusForbidden && !blocked {
 		return nil
 	}
@@ -190,23 +188,15 @@ func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
 func (d *doctor) publicProblems(ctx context.Context) []health.Problem {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, d.broker.base+"/ready", nil)
-	if err != nil {
-		return nil
-	}
 	transport := d.broker.transport.Clone()
-	response, err := transport.RoundTrip(request)
+	anonymous := api.Client{BaseURL: d.broker.client.BaseURL, Transport: transport}
+	ready, err := anonymous.Readiness(ctx)
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
 		transport.TLSClientConfig = cmp.Or(transport.TLSClientConfig, new(tls.Config))
 		transport.TLSClientConfig.Time = func() time.Time { return invalid.Cert.NotAfter }
-		response, err = transport.RoundTrip(request)
+		ready, err = anonymous.Readiness(ctx)
 	}
 	if err != nil {
-		return nil
-	}
-	defer response.Body.Close()
-	var ready admin.Readiness
-	if json.NewDecoder(io.LimitReader(response.Body, maxAnswer)).Decode(&ready) != nil {
 		return nil
 	}
 	return ready.Problems

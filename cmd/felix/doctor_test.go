@@ -25,8 +25,8 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/admin"
 	"felix/cmd/internal/settings"
 )
 
@@ -156,7 +156,7 @@ func TestDoctorWithAnExpiredCertificate(t *testing.T) {
 		wantNone(t, r.Header.Get("Authorization"), "secret")
 		w.WriteHeader(http.StatusServiceUnavailable)
 		problems := []health.Problem{{Code: health.CertExpiring, Severity: health.ActNow}}
-		json.NewEncoder(w).Encode(admin.Readiness{Problems: health.VisibleProblems(nil, problems)})
+		json.NewEncoder(w).Encode(api.Readiness{Problems: health.VisibleProblems(nil, problems)})
 	}))
 	server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	server.TLS = &tls.Config{

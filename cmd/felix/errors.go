@@ -147,9 +147,6 @@ func explainClient(err error) *problem {
 	case errors.Is(err, client.ErrNotFound):
 		p.code = exitNotFound
 		p.next = fmt.Sprintf("`felix %s ls`, or `felix %[1]s create %s`", noun(refused), refused.Stream)
-		if lacksNamespace(refused.Message) {
-			p.next = otherNamespace
-		}
 	case errors.Is(err, client.ErrUnauthenticated):
 		p.code, p.what, p.next = exitDenied, "the broker does not let you in", giveKey
 	case errors.Is(err, client.ErrForbidden):
@@ -157,10 +154,10 @@ func explainClient(err error) *problem {
 	case distrust(err) != "":
 		p.code = exitUnavailable
 		p.next = giveCA
-	case strings.Contains(refused.Message, "its quota raised"):
+	case refused.Reason == wire.ReasonTenantQuota:
 		p.next = "`felix tenant describe`"
 	case refused.Code == wire.CodeLimitExceeded:
-		p.next = removeOne
+		p.next = "`felix tenant describe` to see the quota, or `felix stream ls` to find a stream to remove"
 	case errors.Is(err, client.ErrOverloaded):
 		p.code = exitUnavailable
 		p.next = "the same command in a moment"
@@ -263,11 +260,6 @@ func distrust(err error) string {
 		return "the broker's certificate is not valid for a server"
 	}
 	return ""
-}
-
-// lacksNamespace reports whether a broker missed more than a stream.
-func lacksNamespace(message string) bool {
-	return strings.Contains(message, "namespace not found") || strings.Contains(message, "tenant not found")
 }
 
 func quoteStream(name string) string {

@@ -12,33 +12,9 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
+
+	"felix/broker/api"
 )
-
-// consumerGroup is a consumer group as the admin listener tells it; the order of the fields is that of --output json.
-type consumerGroup struct {
-	Group string `json:"group"`
-	groupRecords
-	MaxInFlight uint32       `json:"max_in_flight,omitempty"`
-	RetryDelays []string     `json:"retry_delays,omitempty"`
-	Shards      []groupShard `json:"shards,omitempty"`
-}
-
-type groupShard struct {
-	Shard    uint32 `json:"shard"`
-	Position uint64 `json:"position"`
-	Tail     uint64 `json:"tail"`
-	groupRecords
-}
-
-type groupRecords struct {
-	Waiting         uint64 `json:"waiting"`
-	InFlight        uint64 `json:"in_flight"`
-	Owed            uint64 `json:"owed"`
-	DeadLetters     uint64 `json:"dead_letters"`
-	DeadLetterBytes uint64 `json:"dead_letter_bytes"`
-	Lost            uint64 `json:"lost"`
-	OldestTime      string `json:"oldest_time,omitempty"`
-}
 
 // deadLetter is a record that a group has given up.
 type deadLetter struct {
@@ -82,7 +58,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 		if cmd.Flags().Changed("retry-delays") {
 			body["retry_delays"] = delays
 		}
-		var made consumerGroup
+		var made api.Group
 		status, err := c.do(cmd.Context(), http.MethodPost, a.streams(stream)+"/groups", body, &made)
 		if err != nil {
 			return explainRefusal(err, fmt.Sprintf("group %q was not created", name), "stream", stream)
@@ -91,7 +67,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 		if status == http.StatusOK {
 			text = "group %s of stream %s exists already at %s (%s)\n"
 		}
-		return a.print(made, text, name, stream, c.at, made.settings())
+		return a.print(made, text, name, stream, c.at, groupSettingsText(made))
 	})
 	cmd.Long = "Create makes a group that begins where --from says. The first consumer of a group makes it, too, with the oldest record.\n" +
 		"A group that exists stays where it is; its settings change as the flags say."
@@ -119,7 +95,7 @@ func startOf(cmd *cobra.Command, flag, text string, body map[string]any) error {
 	return nil
 }
 
-func (g consumerGroup) settings() string {
+func groupSettingsText(g api.Group) string {
 	var parts []string
 	if g.MaxInFlight > 0 {
 		parts = append(parts, fmt.Sprintf("at most %d in flight", g.MaxInFlight))
@@ -131,13 +107,13 @@ func (g consumerGroup) settings() string {
 }
 
 // texts are the records for a table, under groupHead.
-func (g *groupRecords) texts() []string {
+func groupCountTexts(g api.GroupCounts) []string {
 	age := "-"
-	if at, err := time.Parse(time.RFC3339, g.OldestTime); err == nil {
+	if at := g.OldestTime; !at.IsZero() {
 		age = durationText(time.Since(at))
 	}
 	number := func(n uint64) string { return humanize.Comma(int64(n)) }
-	return []string{number(g.Waiting), number(g.InFlight), number(g.Owed), age, number(g.DeadLetters), number(g.Lost)}
+	return []string{number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.Lost)}
 }
 
 var groupHead = []string{"WAITING", "IN FLIGHT", "OWED", "OLDEST", "DEAD LETTERS", "LOST"}
@@ -155,7 +131,7 @@ func (a *app) groupListCommand() *cobra.Command {
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c := a.adminClient(cmd, reads)
-			all, err := listAll[consumerGroup](cmd.Context(), c, a.streams(args[0])+"/groups", url.Values{})
+			all, err := listAll[api.Group](cmd.Context(), c, a.streams(args[0])+"/groups", url.Values{})
 			if err != nil {
 				return explainRefusal(err, "the groups cannot be listed", "stream", args[0])
 			}
@@ -163,8 +139,8 @@ func (a *app) groupListCommand() *cobra.Command {
 				_, err := fmt.Fprintf(a.stderr, "No groups of stream %s at %s. Create one: `felix group create %[1]s mail`\n", args[0], c.at)
 				return err
 			}
-			return printList(a, all, append([]string{"GROUP"}, groupHead...), 0, noHeaders, func(g consumerGroup) []string {
-				return append([]string{g.Group}, g.texts()...)
+			return printList(a, all, append([]string{"GROUP"}, groupHead...), 0, noHeaders, func(g api.Group) []string {
+				return append([]string{g.Group}, groupCountTexts(g.GroupCounts)...)
 			})
 		},
 	}
@@ -174,22 +150,22 @@ func (a *app) groupListCommand() *cobra.Command {
 
 func (a *app) groupDescribeCommand() *cobra.Command {
 	return a.onGroup("describe", "Show where a consumer group stands in each shard", reads, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		var g consumerGroup
+		var g api.Group
 		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &g); err != nil {
 			return explainGroup(err, "was not found", stream, name)
 		}
 		if a.asData() {
 			return a.printData(g)
 		}
-		if err := printTable(a.stdout, nil, [][]string{{"group", g.Group}, {"stream", stream}, {"broker", c.at}, {"settings", g.settings()}}); err != nil {
+		if err := printTable(a.stdout, nil, [][]string{{"group", g.Group}, {"stream", stream}, {"broker", c.at}, {"settings", groupSettingsText(g)}}); err != nil {
 			return err
 		}
 		var rows [][]string
 		for _, s := range g.Shards {
-			rows = append(rows, append([]string{strconv.Itoa(int(s.Shard)), strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10)}, s.texts()...))
+			rows = append(rows, append([]string{strconv.Itoa(int(s.Shard)), strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10)}, groupCountTexts(s.GroupCounts)...))
 		}
 		if len(rows) > 1 {
-			rows = append(rows, append([]string{"all", "", ""}, g.texts()...))
+			rows = append(rows, append([]string{"all", "", ""}, groupCountTexts(g.GroupCounts)...))
 		}
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, append([]string{"SHARD", "POSITION", "TAIL"}, groupHead...), rows)
@@ -216,11 +192,11 @@ func (a *app) groupSeekCommand() *cobra.Command {
 		if cmd.Flags().Changed("shard") {
 			body["shard"] = shard
 		}
-		var g consumerGroup
+		var g api.Group
 		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/seek", body, &g); err != nil {
 			return explainGroup(err, "was not moved", stream, name)
 		}
-		return a.print(g, "group %s of stream %s goes on at %s; records that wait for it: %s\n", name, stream, to, humanize.Comma(int64(g.Waiting)))
+		return a.print(g, "group %s of stream %s goes on at %s; records that wait for it: %s\n", name, stream, to, humanize.Comma(int64(g.Lag)))
 	})
 	cmd.Long = "Seek moves a group. What its consumers hold is theirs no more; dead letters stay."
 	cmd.Example = "  felix group seek orders mail --to latest\n  felix group seek orders mail --to -2h"

@@ -11,7 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -64,7 +64,7 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 			return err
 		}
 	}
-	var trial admin.IssuerTestResult
+	var trial api.IssuerTestResult
 	err = a.askAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test",
 		map[string]string{"token": strings.TrimSpace(string(token))}, &trial)
 	text := oneLine(fmt.Sprintf("%s publishes %s: %s",

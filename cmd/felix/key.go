@@ -11,8 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/admin"
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 )
 
 func (a *app) keyCommand() *cobra.Command {
@@ -35,7 +34,7 @@ func (o *keyOptions) addFlags(cmd *cobra.Command) {
 
 // issueKey has the broker make a secret, which is shown this once. finish may refuse the key before anybody has it.
 func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, finish func() error) error {
-	var key admin.Key
+	var key api.Key
 	body["expires_in_seconds"] = int64(o.days) * 24 * 3600
 	issue := func() ([]byte, error) {
 		if err := a.askAdmin(cmd, http.MethodPost, a.ofTenant("/keys"), body, &key); err != nil {
@@ -54,7 +53,7 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 		return usage(cmd, fmt.Sprintf("out is %q, which is no plain file", o.out))
 	}
 	if old, _ := os.ReadFile(o.out); len(old) > 0 {
-		if tenant, name, _, _ := auth.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
+		if tenant, name, _, _ := api.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
 			return usage(cmd, fmt.Sprintf("out is %q, which holds something else than this key; give another file", o.out))
 		}
 	}
@@ -101,7 +100,7 @@ func (a *app) keyCreateCommand() *cobra.Command {
 
 // checkWayBack refuses to make the first identity over the network: the next request would need a token.
 func (a *app) checkWayBack(cmd *cobra.Command) error {
-	var who admin.Caller
+	var who api.Caller
 	err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
 	if err != nil || who.Principal != "" {
 		return err
@@ -134,10 +133,10 @@ func (a *app) removeKey(cmd *cobra.Command, args []string) error {
 }
 
 func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
-	keys, err := askList[admin.Key](a, cmd, "/keys")
+	keys, err := askList[api.Key](a, cmd, "/keys")
 	if err != nil {
 		return err
 	}
 	return printRows(a, cmd, keys, "No keys in tenant "+a.tenant+". Make one: `felix key create shop --role publisher`",
-		"NAME PRINCIPAL EXPIRES", func(k admin.Key) []string { return []string{k.Name, k.Principal, endText(k.ExpiresAt)} })
+		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, endText(k.ExpiresAt)} })
 }

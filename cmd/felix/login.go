@@ -17,10 +17,12 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/oauth2"
 
-	"felix/broker/inner/admin"
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
+
+// maxDiscoveryBytes limits the discovery document that is read from an identity provider.
+const maxDiscoveryBytes = 256 << 20
 
 // A login is what a context keeps of a visit to an identity provider.
 type login struct {
@@ -37,7 +39,7 @@ type savedToken struct {
 }
 
 // take keeps an answer. Its token is used for half of its life.
-func (l *login) take(audience string, t *admin.Tokens) {
+func (l *login) take(audience string, t *api.Tokens) {
 	if l.RefreshToken = t.RefreshToken; l.Tokens == nil {
 		l.Tokens = map[string]savedToken{}
 	}
@@ -75,7 +77,7 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 		// The answer is awaited even if the command ends: the token that was sent is spent.
 		tokens, err := a.getTokens(context.WithoutCancel(ctx), c.Tenant, "refresh", "",
 			map[string]string{"refresh_token": l.RefreshToken, "audience": audience})
-		if r, ok := errors.AsType[*refusal](err); ok && r.Status == http.StatusForbidden {
+		if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusForbidden {
 			return ended
 		}
 		l.take(audience, tokens)
@@ -89,9 +91,9 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 }
 
 // getTokens asks for an exchange or a refresh.
-func (a *app) getTokens(ctx context.Context, tenant, how, bearer string, body any) (*admin.Tokens, error) {
-	c, tokens := a.adminClient(a.root, writes), new(admin.Tokens)
-	c.token = func(context.Context, string) (string, error) { return bearer, nil }
+func (a *app) getTokens(ctx context.Context, tenant, how, bearer string, body any) (*api.Tokens, error) {
+	c, tokens := a.adminClient(a.root, writes), new(api.Tokens)
+	c.client.Token = api.StaticToken(bearer)
 	_, err := c.do(ctx, http.MethodPost, "/v1/tenants/"+url.PathEscape(tenant)+"/token/"+how, body, tokens)
 	return tokens, err
 }
@@ -158,17 +160,17 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 	}
 	// Which of the two is a JWT for the broker depends on the provider.
 	tokens, err := a.getTokens(cmd.Context(), a.tenant, "exchange", given.AccessToken, nil)
-	if r, ok := errors.AsType[*refusal](err); ok && r.Status == http.StatusUnauthorized {
+	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusUnauthorized {
 		if id, _ := given.Extra("id_token").(string); id != "" {
 			tokens, err = a.getTokens(cmd.Context(), a.tenant, "exchange", id, nil)
 		}
 	}
-	if r, ok := errors.AsType[*refusal](err); ok {
-		p := r.problem("the broker has not taken the provider's token")
+	if r, ok := errors.AsType[*api.Error](err); ok {
+		p := rejectionProblem(r, "the broker has not taken the provider's token")
 		p.next = "the same command again, once an administrator has seen the line above"
 		return p
 	}
-	l.take(auth.AudienceBroker, tokens)
+	l.take(api.AudienceBroker, tokens)
 	a.token, a.keyFile = "", ""
 	a.login.Store(l)
 	return err
@@ -195,7 +197,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 		Device string `json:"device_authorization_endpoint"`
 		Token  string `json:"token_endpoint"`
 	}
-	if json.NewDecoder(io.LimitReader(response.Body, maxAnswer)).Decode(&document) != nil || document.Device == "" {
+	if json.NewDecoder(io.LimitReader(response.Body, maxDiscoveryBytes)).Decode(&document) != nil || document.Device == "" {
 		return nil, fmt.Errorf("%s (%s) names no device_authorization_endpoint", where, response.Status)
 	}
 	if err := cmp.Or(rbac.CheckURL(document.Device), rbac.CheckURL(document.Token)); err != nil {
@@ -216,13 +218,13 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 func (a *app) whoamiCommand() *cobra.Command {
 	return verb("whoami", "Show who the broker takes you for, and what you may do", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var who admin.Caller
+			var who api.Caller
 			err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
 			return a.report(err, who, "%s", callerText(&who))
 		})
 }
 
-func callerText(who *admin.Caller) string {
+func callerText(who *api.Caller) string {
 	var text strings.Builder
 	line := func(name, value string) { fmt.Fprintf(&text, "%-11s %s\n", name, oneLine(value)) }
 	line("principal", cmp.Or(who.Principal, "anybody: this broker asks for no token"))

@@ -19,7 +19,7 @@ import (
 
 	"felix/affinity"
 	"felix/broker"
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 	"felix/client"
 )
 
@@ -159,11 +159,11 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
 	}
-	token, err := a.tokenFor(cmd.Context(), auth.AudienceBroker)
+	token, err := a.tokenFor(cmd.Context(), api.AudienceBroker)
 	if err != nil {
 		return err
 	}
-	a.tenant = cmp.Or(a.tenant, auth.TenantOf(token))
+	a.tenant = cmp.Or(a.tenant, api.TenantOf(token))
 	// These need no broker, or start their own: a load is not put on the one of the context by accident.
 	alone := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerName, benchBrokerName}
 	path := strings.Fields(cmd.CommandPath())

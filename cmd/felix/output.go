@@ -17,7 +17,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"go.yaml.in/yaml/v3"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/client"
 )
 
@@ -204,9 +204,9 @@ type receivedRecord struct {
 	Stream string        `json:"stream"`
 	Shard  uint32        `json:"shard"`
 	Offset client.Offset `json:"offset"`
-	admin.RecordContent
+	api.RecordContent
 }
 
 func newRecord(m *client.Msg) receivedRecord {
-	return receivedRecord{m.Stream, m.Shard, m.Offset, admin.NewRecordContent(m.Key, m.Headers, m.Data)}
+	return receivedRecord{m.Stream, m.Shard, m.Offset, api.NewRecordContent(m.Key, m.Headers.All(), m.Data)}
 }

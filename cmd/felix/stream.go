@@ -19,8 +19,8 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/admin"
 	"felix/cmd/internal/settings"
 )
 
@@ -75,7 +75,7 @@ func (p *promises) flags(cmd *cobra.Command) {
 }
 
 // into adds what was given to the body of a request. Retention is one value over there: a bound that is not named stays as in kept.
-func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*admin.Retention, error)) error {
+func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*api.Retention, error)) error {
 	if p.slow != "" {
 		i := slices.IndexFunc(onSlow[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.slow })
 		if i < 0 {
@@ -90,7 +90,7 @@ func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*a
 		body["fsync_mode"] = p.fsync
 	}
 	if behind, ok := parseAge(p.behind); ok {
-		body["max_behind_seconds"] = int64(behind.Seconds())
+		body["max_lag_seconds"] = int64(behind.Seconds())
 	} else if p.behind != "" {
 		return usage(cmd, fmt.Sprintf("max-behind %q is not an age in whole seconds; give one such as 30s or 25h", p.behind))
 	}
@@ -105,7 +105,7 @@ func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*a
 	if p.size == "" && p.age == "" && p.settled == "" {
 		return nil
 	}
-	keep := admin.Retention{}
+	keep := api.Retention{}
 	if before, err := kept(); err != nil {
 		return err
 	} else if before != nil {
@@ -169,11 +169,11 @@ func (a *app) streamCreateCommand() *cobra.Command {
 			if routing != "" {
 				body["routing"] = routing
 			}
-			if err := p.into(cmd, body, func() (*admin.Retention, error) { return nil, nil }); err != nil {
+			if err := p.into(cmd, body, func() (*api.Retention, error) { return nil, nil }); err != nil {
 				return err
 			}
 			c := a.adminClient(cmd, writes)
-			var made stream
+			var made api.Stream
 			text, err := a.create(cmd.Context(), c, "stream", args[0], body, &made)
 			if err != nil {
 				return err
@@ -238,8 +238,8 @@ func (a *app) streamListCommand() *cobra.Command {
 			}
 			head := []string{"STREAM", "SHARDS", "RECORDS", "SIZE", "STORAGE", "FSYNC", "ON SLOW", "ROUTING", "RETENTION",
 				"FIRST", "LAST", "OLDEST", "NEWEST", "KIND", "CONSISTENCY", "DELIVERY"}
-			return printList(a, all, head, 7, noHeaders, func(s stream) []string {
-				held := s.Holds.texts()
+			return printList(a, all, head, 7, noHeaders, func(s api.Stream) []string {
+				held := contentsTexts(s.Contents)
 				row := append([]string{s.Stream, strconv.Itoa(int(s.Shards))}, held[:2]...)
 				row = append(row, storage(s), cmp.Or(s.FsyncMode, "-"), onSlowFlag(s.OnSlow), routing(s), retentionText(s))
 				return append(append(row, held[2:]...), s.Kind, s.Consistency, s.Delivery)
@@ -276,23 +276,23 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"consistency", s.Consistency},
 			{"delivery", s.Delivery},
 		})
-		if err != nil || s.Holds == nil {
+		if err != nil || s.Contents == nil {
 			return err
 		}
 		var rows [][]string
-		for i, h := range s.ShardHolds {
-			rows = append(rows, append([]string{strconv.Itoa(i)}, h.texts()...))
+		for i, h := range s.ShardContents {
+			rows = append(rows, append([]string{strconv.Itoa(i)}, contentsTexts(&h)...))
 		}
 		if len(rows) > 1 {
-			rows = append(rows, append([]string{"all"}, s.Holds.texts()...))
+			rows = append(rows, append([]string{"all"}, contentsTexts(s.Contents)...))
 		}
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, []string{"SHARD", "RECORDS", "SIZE", "FIRST", "LAST", "OLDEST", "NEWEST"}, rows)
 	})
 }
 
-// texts are records, size, first and last offset, and first and last time for a table.
-func (h *holding) texts() []string {
+// contentsTexts returns records, size, first and last offset, and first and last time for a table.
+func contentsTexts(h *api.StreamContents) []string {
 	switch {
 	case h == nil:
 		return []string{"-", "-", "-", "-", "-", "-"}
@@ -300,11 +300,19 @@ func (h *holding) texts() []string {
 		return []string{"0", "0 B", "-", "-", "-", "-"}
 	}
 	return []string{humanize.Comma(int64(h.Records)), bytesText(h.Bytes), strconv.FormatUint(h.FirstOffset, 10),
-		strconv.FormatUint(h.NextOffset-1, 10), cmp.Or(h.FirstTime, "-"), cmp.Or(h.LastTime, "-")}
+		strconv.FormatUint(h.NextOffset-1, 10), appendTimeText(h.FirstTime), appendTimeText(h.LastTime)}
+}
+
+// appendTimeText formats the append time of a record for a table.
+func appendTimeText(t time.Time) string {
+	if t.IsZero() {
+		return "-"
+	}
+	return t.Format(time.RFC3339Nano)
 }
 
 // getStream reads one stream.
-func (a *app) getStream(ctx context.Context, c *adminClient, name string) (s stream, err error) {
+func (a *app) getStream(ctx context.Context, c *adminClient, name string) (s api.Stream, err error) {
 	err = a.get(ctx, c, "stream", name, &s)
 	return s, err
 }
@@ -324,14 +332,14 @@ func (a *app) streamSetCommand() *cobra.Command {
 		}
 		c := a.adminClient(cmd, writes)
 		body := map[string]any{}
-		err := p.into(cmd, body, func() (*admin.Retention, error) {
+		err := p.into(cmd, body, func() (*api.Retention, error) {
 			s, err := a.getStream(cmd.Context(), c, name)
 			return s.Retention, err
 		})
 		if err != nil {
 			return err
 		}
-		var changed stream
+		var changed api.Stream
 		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streams(name), body, &changed); err != nil {
 			return explainRefusal(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
@@ -352,7 +360,7 @@ func (a *app) removeCommand(noun, contents string) *cobra.Command {
 	cmd := a.onNamed(noun, "rm NAME", "Remove a "+noun+" with its "+contents, func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, writes)
 		if dryRun || !yes {
-			var s stream // of a cache, too, what is shown
+			var s api.Stream // of a cache, too, what is shown
 			if err := a.get(cmd.Context(), c, noun, name, &s); err != nil {
 				return err
 			}
@@ -416,7 +424,7 @@ func (a *app) streamPurgeCommand() *cobra.Command {
 		if !yes {
 			s, err := a.getStream(cmd.Context(), c, name)
 			if err == nil {
-				err = a.confirm(cmd, name, fmt.Sprintf("all records (%s) of stream %s at %s", s.Holds.texts()[0], name, c.at))
+				err = a.confirm(cmd, name, fmt.Sprintf("all records (%s) of stream %s at %s", contentsTexts(s.Contents)[0], name, c.at))
 			}
 			if err != nil {
 				return err
@@ -430,11 +438,11 @@ func (a *app) streamPurgeCommand() *cobra.Command {
 
 // trimStream has the broker delete records and tells what is left.
 func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body map[string]any) error {
-	var s stream
+	var s api.Stream
 	if _, err := c.do(cmd.Context(), http.MethodPost, a.streams(name)+"/trim", body, &s); err != nil {
 		return explainRefusal(err, fmt.Sprintf("stream %q was not trimmed", name), "stream", name)
 	}
-	left := s.Holds.texts()
+	left := contentsTexts(s.Contents)
 	return a.print(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.at, left[0], left[1])
 }
 
@@ -479,7 +487,7 @@ func (a *app) firstUse(cmd *cobra.Command, noun, name string) (used func(), err 
 		}
 	}
 	return sync.OnceFunc(func() {
-		var s stream // of a cache, too, what is shown
+		var s api.Stream // of a cache, too, what is shown
 		if a.get(cmd.Context(), c, noun, name, &s) == nil {
 			fmt.Fprintf(a.stderr, "felix: created %s %s (%s, %s)\n", noun, name, count(int(s.Shards), "shard"), storageText(s))
 		}
@@ -525,7 +533,7 @@ func (a *app) names(ctx context.Context, c *adminClient, noun string) (names []s
 	return names
 }
 
-func storage(s stream) string {
+func storage(s api.Stream) string {
 	if s.Durable {
 		return "disk"
 	}
@@ -533,16 +541,16 @@ func storage(s stream) string {
 }
 
 // storageText is storage with what an ack means.
-func storageText(s stream) string {
+func storageText(s api.Stream) string {
 	if s.Durable {
 		return "disk, fsync " + s.FsyncMode
 	}
 	return "memory"
 }
 
-func routing(s stream) string { return cmp.Or(s.Routing, "modulo") }
+func routing(s api.Stream) string { return cmp.Or(s.Routing, "modulo") }
 
-func retentionText(s stream) string {
+func retentionText(s api.Stream) string {
 	if s.Retention == nil {
 		return "as the broker"
 	}
@@ -559,6 +567,6 @@ func retentionText(s stream) string {
 	return strings.Join(parts, ", ")
 }
 
-func maxBehind(s stream) health.Seconds {
-	return cmp.Or(health.Seconds(s.MaxBehindSeconds), health.DefaultMaxLag)
+func maxBehind(s api.Stream) health.Seconds {
+	return cmp.Or(health.Seconds(s.MaxLagSeconds), health.DefaultMaxLag)
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 )
 
 func (a *app) subscriptionCommand() *cobra.Command {
@@ -57,7 +57,7 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 			}
 			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "BEHIND", "LAG", "SIZE",
 				"QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
-			return printList(a, all, head, 2, noHeaders, func(s admin.Subscription) []string {
+			return printList(a, all, head, 2, noHeaders, func(s api.Subscription) []string {
 				return []string{
 					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, onSlowFlag(s.Policy), s.Lag.String(),
 					humanize.Comma(int64(s.LagRecords)), bytesText(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.Depth, s.Capacity),
@@ -73,7 +73,7 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 }
 
 // listSubscriptions reads every page of the namespace, or of a stream.
-func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, dropping bool) ([]admin.Subscription, error) {
+func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, dropping bool) ([]api.Subscription, error) {
 	path := a.namespaces() + "/" + url.PathEscape(a.namespace) + "/subscriptions"
 	if name != "" {
 		path = a.streams(name) + "/subscriptions"
@@ -82,6 +82,6 @@ func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string
 	if dropping {
 		query.Set("dropping", "true")
 	}
-	all, err := listAll[admin.Subscription](ctx, c, path, query)
+	all, err := listAll[api.Subscription](ctx, c, path, query)
 	return all, explainRefusal(err, "the subscriptions cannot be listed", "stream", name)
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"felix/broker"
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/client"
 )
 
@@ -45,7 +45,7 @@ func TestSubscriptionList(t *testing.T) {
 	if got := strings.Count(f.ok("", "subscriptions", "ls", "prices", "--no-headers"), "\n"); got != 1 {
 		t.Errorf("%d lines for prices", got)
 	}
-	var list []admin.Subscription
+	var list []api.Subscription
 	if err := json.Unmarshal([]byte(f.ok("", "subscription", "ls", "prices", "-o", "json")), &list); err != nil || len(list) != 1 ||
 		list[0].Stream != "prices" || list[0].State != "live" || list[0].Policy != "drop_new" || list[0].Capacity != 512 {
 		t.Errorf("%+v, %v", list, err)

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/inner/auth"
+	"felix/broker/api"
 	"felix/client"
 )
 
@@ -137,7 +137,7 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	}
 	options := []client.Option{
 		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithTransport(a.over),
-		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, auth.AudienceBroker) }),
+		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, api.AudienceBroker) }),
 	}
 	if ca != "" {
 		if _, err := readCA(ca); err != nil {

@@ -10,13 +10,13 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 )
 
 func (a *app) tenantCommand() *cobra.Command {
 	quota := verb("quota [NAME]", "Change what a tenant may use, and show it; 0 bounds nothing", 0, a.tenantQuota)
 	quota.Example = "  felix tenant quota acme --publish-bytes 50MiB --streams 100 --stored-bytes 1TiB"
-	for _, q := range quotaRows(new(admin.Quota)) {
+	for _, q := range quotaRows(new(api.Quota)) {
 		quota.Flags().String(q.flag, "", q.what)
 	}
 	return group("tenant", "Make tenants, and bound what they use",
@@ -25,19 +25,19 @@ func (a *app) tenantCommand() *cobra.Command {
 }
 
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
-	var t admin.Tenant
+	var t api.Tenant
 	err := a.askAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
 	return a.report(err, t, "tenant %s is there; the cluster's administrator makes its first key: %s\n", args[0],
 		a.aimed(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
 }
 
 func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
-	all, err := listAll[admin.Tenant](cmd.Context(), a.adminClient(cmd, reads), "/v1/tenants", url.Values{})
+	all, err := listAll[api.Tenant](cmd.Context(), a.adminClient(cmd, reads), "/v1/tenants", url.Values{})
 	if err != nil {
 		return err
 	}
 	return printRows(a, cmd, all, "No tenants. Make one: `felix tenant create acme`", "TENANT NAME",
-		func(t admin.Tenant) []string { return []string{t.TenantID, t.DisplayName} })
+		func(t api.Tenant) []string { return []string{t.TenantID, t.DisplayName} })
 }
 
 // A quotaRow is one bound of a tenant.
@@ -47,7 +47,7 @@ type quotaRow struct {
 	used       int64
 }
 
-func quotaRows(q *admin.Quota) []quotaRow {
+func quotaRows(q *api.Quota) []quotaRow {
 	return []quotaRow{
 		{"publish-bytes", "published a second", &q.PublishBytesPerSec, q.Used.PublishBytes},
 		{"publish-records", "records published a second", &q.PublishRecordsPerSec, q.Used.PublishRecords},
@@ -71,7 +71,7 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		a.tenant = args[0]
 	}
-	var q admin.Quota
+	var q api.Quota
 	if err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/quota"), nil, &q); err != nil {
 		return err
 	}

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"felix/broker"
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 )
 
 func TestBinaryHeaderValuesAreNotChanged(t *testing.T) {
@@ -26,7 +26,9 @@ func TestBinaryHeaderValuesAreNotChanged(t *testing.T) {
 }
 
 func TestIncompleteChangeIsNotReportedAsNoChange(t *testing.T) {
-	r := &refusal{http.StatusServiceUnavailable, admin.CodeIncomplete, "1 of 2 shards have the new position"}
+	r := &api.Error{
+		Status: http.StatusServiceUnavailable, Code: api.CodeIncomplete, Message: "1 of 2 shards have the new position",
+	}
 	text := explainGroup(r, "was not moved", "jobs", "mail").Error()
 	if strings.Contains(text, "not moved") || !strings.Contains(text, "1 of 2") {
 		t.Errorf("got %q", text)

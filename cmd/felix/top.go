@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/catalog"
 	"felix/cmd/felix/top"
 )
 
@@ -109,7 +109,7 @@ func (c *adminClient) status(ctx context.Context, r top.Request) (*health.Status
 
 // wholeStatus reads every page of the streams and subscribers.
 func (c *adminClient) wholeStatus(ctx context.Context, r top.Request) (*health.Status, error) {
-	r.Limit = catalog.MaxPage
+	r.Limit = api.MaxPageSize
 	all, err := c.status(ctx, r)
 	for r.Offset = r.Limit; err == nil && r.Offset < max(all.StreamCount, all.SubscriberCount); r.Offset += r.Limit {
 		var page *health.Status

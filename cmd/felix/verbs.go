@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+
+	"felix/broker/api"
 )
 
 // This file is what the commands about access share: each asks the admin listener and tells the answer.
@@ -71,11 +73,11 @@ func askList[T any](a *app, cmd *cobra.Command, path string) ([]T, error) {
 
 // explainVerb makes three lines of a refusal that no command has explained; nil for other errors.
 func explainVerb(err error, cmd *cobra.Command) *problem {
-	r, ok := errors.AsType[*refusal](err)
+	r, ok := errors.AsType[*api.Error](err)
 	if !ok {
 		return nil
 	}
-	p := r.problem(strings.TrimPrefix(cmd.CommandPath(), "felix ") + " was refused")
+	p := rejectionProblem(r, strings.TrimPrefix(cmd.CommandPath(), "felix ")+" was refused")
 	if ls, _, _ := cmd.Parent().Find([]string{"ls"}); ls.Name() == "ls" && ls != cmd && p.code != exitUsage {
 		p.next = cmp.Or(p.next, "`"+ls.CommandPath()+"`")
 	}

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"felix/broker"
-	"felix/broker/inner/cluster"
+	"felix/broker/api"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -64,7 +64,7 @@ func findLanes(dir string) ([]laneDir, error) {
 		if ok && err == nil && e.IsDir() {
 			lanes = append(lanes, laneDir{id, filepath.Join(root, e.Name())})
 		} else if e.Name() == "catalog" && e.IsDir() {
-			lanes = append(lanes, laneDir{cluster.CatalogLane, filepath.Join(root, e.Name())})
+			lanes = append(lanes, laneDir{api.CatalogLane, filepath.Join(root, e.Name())})
 		}
 	}
 	if len(lanes) == 0 {

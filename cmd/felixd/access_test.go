@@ -30,7 +30,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/broker/rbac"
 	"felix/client"
 )
@@ -114,19 +114,19 @@ func (s *secured) vouch(claims object) string {
 	return token
 }
 
-func (s *secured) exchange(token string, body object) admin.Tokens {
+func (s *secured) exchange(token string, body object) api.Tokens {
 	s.t.Helper()
-	return decoded[admin.Tokens](s.must(200, token, "POST", ofDefault+"/token/exchange", body))
+	return decoded[api.Tokens](s.must(200, token, "POST", ofDefault+"/token/exchange", body))
 }
 
-func (s *secured) refresh(want int, token string) admin.Tokens {
+func (s *secured) refresh(want int, token string) api.Tokens {
 	s.t.Helper()
-	return decoded[admin.Tokens](s.must(want, "", "POST", ofDefault+"/token/refresh", object{"refresh_token": token}))
+	return decoded[api.Tokens](s.must(want, "", "POST", ofDefault+"/token/refresh", object{"refresh_token": token}))
 }
 
 func (s *secured) key(tenant, name, role string) string {
 	s.t.Helper()
-	key := decoded[admin.Key](s.must(201, s.root, "POST", "/v1/tenants/"+tenant+"/keys", object{"name": name}))
+	key := decoded[api.Key](s.must(201, s.root, "POST", "/v1/tenants/"+tenant+"/keys", object{"name": name}))
 	s.must(201, s.root, "POST", "/v1/tenants/"+tenant+"/rbac/groupings", object{"user": key.Principal, "role": "role:" + role})
 	return key.Key
 }
@@ -170,7 +170,7 @@ func TestExchangeOnlyNarrows(t *testing.T) {
 		{"requested": []string{"stream.publish"}, "permissions": []string{"stream.manage:" + orders}},
 	} {
 		first := s.exchange(ann, body)
-		for _, tokens := range []admin.Tokens{first, s.refresh(200, first.RefreshToken), s.exchange(shop, body)} {
+		for _, tokens := range []api.Tokens{first, s.refresh(200, first.RefreshToken), s.exchange(shop, body)} {
 			s.publish(tokens.FelixToken, "orders", nil)
 			s.publish(tokens.FelixToken, "payments", client.ErrForbidden)
 		}
@@ -226,7 +226,7 @@ func TestReplayEndsTheLogin(t *testing.T) {
 	for range cap(successors) {
 		wg.Go(func() {
 			if status, text := s.ask("", "POST", ofDefault+"/token/refresh", object{"refresh_token": stolen.RefreshToken}); status != 403 {
-				successors <- decoded[admin.Tokens](text).RefreshToken
+				successors <- decoded[api.Tokens](text).RefreshToken
 			}
 		})
 	}
@@ -275,9 +275,9 @@ func TestAnswersHoldOverKills(t *testing.T) {
 		repeat(s.root, "/rbac/groupings", func(i int) object { return object{"user": fmt.Sprint("p:", name, "-", i), "role": "role:viewer"} },
 			func(text string) { granted = append(granted, decoded[rbac.Grouping](text).User) })
 		repeat(s.root, "/keys", func(int) object { return object{"name": name, "old_expires_in_seconds": 600} },
-			func(text string) { secrets = append(secrets, decoded[admin.Key](text).Key) })
+			func(text string) { secrets = append(secrets, decoded[api.Key](text).Key) })
 		repeat("", "/token/refresh", func(i int) object { return object{"refresh_token": chain[i]} },
-			func(text string) { chain = append(chain, decoded[admin.Tokens](text).RefreshToken) })
+			func(text string) { chain = append(chain, decoded[api.Tokens](text).RefreshToken) })
 		eventually(t, "all are at work", func() bool { return busy.Load() == 3 })
 		s.signal(syscall.SIGKILL)
 		s.end()
@@ -442,16 +442,16 @@ func TestWhatIsTakenStaysAway(t *testing.T) {
 			t.Fatalf("%+v, %v; want %d", response, err, want)
 		}
 	}
-	send(fmt.Sprintf("DELETE %s/barred HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\n"+
+	send(fmt.Sprintf("DELETE %s/denylist HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\n"+
 		"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n", ofDefault, bob, len(body)), 100)
 	s.must(200, s.root, "POST", ofDefault+"/refresh-tokens/revoke", barred)
 	send(body, 401)
-	s.must(204, s.root, "DELETE", ofDefault+"/barred", barred)
+	s.must(204, s.root, "DELETE", ofDefault+"/denylist", barred)
 	s.publish(stolen, "orders", client.ErrUnauthenticated)
 	s.publish(s.exchange(bob, nil).FelixToken, "orders", nil)
 
 	// An expired secret gets no overlap.
-	short := decoded[admin.Key](s.must(201, bob, "POST", ofDefault+"/keys", object{"name": "short", "expires_in_seconds": 1})).Key
+	short := decoded[api.Key](s.must(201, bob, "POST", ofDefault+"/keys", object{"name": "short", "expires_in_seconds": 1})).Key
 	eventually(t, "the key expires", func() bool { status, _ := s.ask(short, "GET", "/v1/whoami", nil); return status == 401 })
 	s.must(201, bob, "POST", ofDefault+"/keys", object{"name": "short", "old_expires_in_seconds": 3600})
 	s.must(401, short, "GET", "/v1/whoami", nil)

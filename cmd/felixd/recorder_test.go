@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"felix/broker"
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 )
 
 func TestRecentLogIsBounded(t *testing.T) {
@@ -55,7 +55,7 @@ func TestStallIsKept(t *testing.T) {
 			return strings.Contains(string(body), text)
 		}
 		want := map[string]string{"goroutines.txt": "TestStallIsKept", "log": "core 0 is stalled", "trace": " trace\x00"}
-		for _, name := range admin.StallFiles {
+		for _, name := range api.StallFiles() {
 			if !has("/debug/stall?file="+name, want[name]) {
 				t.Errorf("%s lacks %q", name, want[name])
 			}

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -17,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker"
+	"felix/broker/api"
 	"felix/cmd/internal/settings"
 )
 
@@ -135,10 +135,6 @@ func findSocket(p process, settled *settings.Settled, invalid error) (string, er
 
 // askBroker sends a request for /v1/reload to an admin socket. A signal ends the wait.
 func askBroker(p process, method, socket string) (broker.Reloaded, error) {
-	var answer struct {
-		broker.Reloaded
-		Message string `json:"message"`
-	}
 	fail := func(format string, args ...any) (broker.Reloaded, error) {
 		return broker.Reloaded{}, failure{fmt.Errorf(format, args...)}
 	}
@@ -151,7 +147,7 @@ func askBroker(p process, method, socket string) (broker.Reloaded, error) {
 			"--config, --data or --admin-socket", socket, errors.Unwrap(err))
 	}
 	defer conn.Close()
-	client := http.Client{Timeout: reloadPatience, Transport: &http.Transport{
+	client := api.Client{BaseURL: "http://localhost", Timeout: reloadPatience, Transport: &http.Transport{
 		DialContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil },
 	}}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -163,17 +159,13 @@ func askBroker(p process, method, socket string) (broker.Reloaded, error) {
 		case <-ctx.Done():
 		}
 	}()
-	request, _ := http.NewRequestWithContext(ctx, method, "http://localhost/v1/reload", nil) // both are constants
-	response, err := client.Do(request)
-	if err == nil {
-		defer response.Body.Close()
-		err = json.NewDecoder(response.Body).Decode(&answer)
+	var result broker.Reloaded
+	_, err = client.Do(ctx, method, "/v1/reload", nil, &result)
+	if rejection, ok := errors.AsType[*api.Error](err); ok {
+		return fail("%s\nthe broker runs as before; mend this, then `felixd reload`", rejection.Message)
 	}
-	switch {
-	case err != nil:
+	if err != nil {
 		return fail("the broker at %s has not answered (%w); its log says what it has done", socket, err)
-	case response.StatusCode != http.StatusOK:
-		return fail("%s\nthe broker runs as before; mend this, then `felixd reload`", answer.Message)
 	}
-	return answer.Reloaded, nil
+	return result, nil
 }

@@ -79,7 +79,7 @@ func TestReload(t *testing.T) {
 
 	// A change that is taken back waits no more, and other spellings of a value are no change.
 	rewrite(t, d.ConfigFile, "max_client_connections: 0\nmax_frame_bytes: 16777216\nauto_create: yes")
-	if _, answer := d.admin("POST", "/v1/reload", ""); strings.TrimSpace(answer) != `{"changed":[],"waiting":[]}` {
+	if _, answer := d.admin("POST", "/v1/reload", ""); strings.TrimSpace(answer) != `{"changed":[],"pending_restart":[]}` {
 		t.Error(answer)
 	}
 	if s := d.setting("dev_shards"); s.Pending != "" {

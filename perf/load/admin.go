@@ -3,12 +3,9 @@ package load
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"os"
@@ -16,54 +13,41 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"felix/broker/api"
 )
 
-const (
-	adminTimeout = 10 * time.Second
-	maxAnswer    = 64 << 20 // profiles are a few MiB
-)
+const adminTimeout = 10 * time.Second
 
 var errForbidden = errors.New("not allowed")
 
 // Ask asks the admin listener and returns the body of its answer. body is sent as JSON unless it is nil.
 func (f Felix) Ask(ctx context.Context, method, path string, body any) (answer []byte, err error) {
-	address := f.Admin
-	var content []byte
-	if body != nil {
-		if content, err = json.Marshal(body); err != nil {
-			return nil, err
-		}
+	_, err = f.adminClient().Do(ctx, method, path, body, &answer)
+	rejection, ok := errors.AsType[*api.Error](err)
+	if !ok {
+		return answer, err
 	}
-	if !strings.Contains(address, "://") {
-		address = "http://" + address
+	err = fmt.Errorf("the admin listener answered %d to %s %s: %w", rejection.Status, method, path, err)
+	switch rejection.Code {
+	case api.CodeForbidden:
+		err = fmt.Errorf("%w: %w", errForbidden, err)
+	case api.CodeNotFound:
+		err = fmt.Errorf("%w: %w", ErrNoStream, err)
 	}
-	r, err := http.NewRequestWithContext(ctx, method, strings.TrimSuffix(address, "/")+path, bytes.NewReader(content))
-	if err != nil {
-		return nil, err
+	return nil, err
+}
+
+// adminClient returns a REST client for f.Admin that leaves no idle connection behind.
+func (f Felix) adminClient() *api.Client {
+	c := &api.Client{BaseURL: f.Admin, Token: f.AdminToken, Transport: f.AdminTransport, DisableKeepAlives: true}
+	if !strings.Contains(c.BaseURL, "://") {
+		c.BaseURL = "http://" + c.BaseURL
 	}
-	r.Header.Set("Content-Type", "application/json")
-	r.Close = true // a connection of its own for each question leaves no goroutine behind
-	r.Header.Set("Authorization", "Bearer "+f.Token)
-	response, err := cmp.Or(f.AdminTransport, http.DefaultTransport).RoundTrip(r)
-	if err != nil {
-		return nil, err
+	if c.Token == nil {
+		c.Token = api.StaticToken(f.Token)
 	}
-	defer response.Body.Close()
-	answer, err = io.ReadAll(io.LimitReader(response.Body, maxAnswer))
-	if err == nil && response.StatusCode >= 300 {
-		var told struct{ Message string }
-		if json.Unmarshal(answer, &told) != nil || told.Message == "" {
-			told.Message = http.StatusText(response.StatusCode)
-		}
-		err = fmt.Errorf("the admin listener answered %d to %s %s: %s", response.StatusCode, method, path, told.Message)
-		switch response.StatusCode {
-		case http.StatusForbidden:
-			err = fmt.Errorf("%w: %w", errForbidden, err)
-		case http.StatusNotFound:
-			err = fmt.Errorf("%w: %w", ErrNoStream, err)
-		}
-	}
-	return answer, err
+	return c
 }
 
 // CreateStream makes a stream, or a cache, as c describes it, with its tenant and namespace where they are not there.
@@ -82,7 +66,7 @@ func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 	default: // a full subscriber holds publishers back, so that nothing is lost
 		stream["on_slow"] = "block"
 	}
-	tenant := "/v1/tenants/" + url.PathEscape(f.Tenant)
+	tenant := api.TenantPath(f.Tenant)
 	for _, step := range []struct {
 		path string
 		body any
@@ -115,7 +99,7 @@ func (s Scenario) kind() string {
 
 // all is the path of all streams or caches.
 func (f Felix) all(kind string) string {
-	return "/v1/tenants/" + url.PathEscape(f.Tenant) + "/namespaces/" + url.PathEscape(f.Namespace) + "/" + kind + "s"
+	return api.NamespacePath(f.Tenant, f.Namespace) + "/" + kind + "s"
 }
 
 // metricNames are the broker's metrics by what they count here. Those of several cores and lanes are summed.

@@ -5,12 +5,10 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/binary"
-	"encoding/json"
 	"errors"
 	"fmt"
 	mathrand "math/rand/v2"
 	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -120,18 +118,7 @@ func (k *Cluster) Close() (err error) {
 
 // Report asks a broker about its cluster.
 func (p *Process) Report(ctx context.Context) (*broker.ClusterReport, error) {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+p.Admin+"/v1/cluster", nil)
-	if err != nil {
-		return nil, err
-	}
-	request.Close = true
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		return nil, err
-	}
-	defer response.Body.Close()
-	r := new(broker.ClusterReport)
-	return r, json.NewDecoder(response.Body).Decode(r)
+	return Felix{Admin: p.Admin}.adminClient().Cluster(ctx)
 }
 
 // Await returns when every broker that runs says that something is so. It waits for two minutes at most.

@@ -25,8 +25,10 @@ type Felix struct {
 	// Admin is the HOST:PORT or http://HOST:PORT of its admin listener. Without it no stream can be made, so that one
 	// must exist, and nothing is compared with the broker's counts.
 	Admin string
-	// AdminTransport carries requests to Admin. Nil means that of net/http, with Token.
+	// AdminTransport sends the requests to Admin. Nil means http.DefaultTransport.
 	AdminTransport http.RoundTripper
+	// AdminToken returns the bearer token for a request to Admin. Nil means Token.
+	AdminToken func(context.Context) (string, error)
 	// CAFile is a PEM file with the certificates to trust. Without it those of the system are trusted.
 	CAFile string
 	// Tenant and Namespace of the stream; "default" without them.

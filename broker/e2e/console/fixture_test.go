@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/inner/admin"
+	"felix/broker/api"
 	"felix/broker/inner/shard"
 	"felix/client/clienttest"
 	"felix/wal/record"
@@ -106,7 +106,7 @@ func decode[T any](t testing.TB, text []byte) (value T) {
 }
 
 func (s *site) key(name, role string) string {
-	made := decode[admin.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
+	made := decode[api.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
 	s.grant(made.Principal, role)
 	return made.Key
 }

@@ -18,6 +18,7 @@ import (
 	"syscall"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/auth/jwks"
@@ -65,7 +66,7 @@ type Config struct {
 	// Refused, unless it is nil, hears of each request that was refused for who has sent it.
 	Refused func(health.Rejection)
 	// Readiness answers /ready. It must not block.
-	Readiness func() Readiness
+	Readiness func() api.Readiness
 	// WriteMetrics writes Prometheus text.
 	WriteMetrics func(w io.Writer)
 	// RotateSecret gives tokens another signing key. Those of a leaked one are void at once.
@@ -73,7 +74,7 @@ type Config struct {
 	// Quota returns what bounds a tenant, where that comes from, and what the tenant uses; see netio.Server.Quota.
 	Quota func(tenant string) (q rbac.Quota, from string, used flx.Usage)
 	// Node returns what this broker is.
-	Node          func() Node
+	Node          func() api.Node
 	Cluster       Cluster
 	Doctor        Doctor
 	Configuration Configuration
@@ -81,13 +82,6 @@ type Config struct {
 	Backup func(context.Context, io.Writer) error
 	// Logger gets what goes wrong inside net/http. Nil means none.
 	Logger *slog.Logger
-}
-
-// Readiness is the answer to /ready.
-type Readiness struct {
-	Ready    bool             `json:"ready"`
-	Reasons  []string         `json:"reasons"`  // why not; empty when ready
-	Problems []health.Problem `json:"problems"` // of the whole cluster
 }
 
 // Server is the admin listener. Its methods may be called from any goroutine.
@@ -209,7 +203,7 @@ func (s *Server) Close() error {
 // route names what is served.
 func (s *Server) route() {
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		writeError(w, http.StatusNotFound, "not_found",
+		writeError(w, http.StatusNotFound, api.CodeNotFound,
 			fmt.Sprintf("there is nothing at %s; GET / lists what there is", r.URL.Path))
 	})
 	s.serve("GET /{$}", s.index)
@@ -280,11 +274,11 @@ func (s *Server) guard(next http.Handler) http.Handler {
 			return
 		}
 		if loopback && !localHost(r.Host) {
-			writeError(w, http.StatusForbidden, "forbidden", fmt.Sprintf("host %q is a name; ask for this listener by its address, http://%s", r.Host, s.Addr()))
+			writeError(w, http.StatusForbidden, api.CodeForbidden, fmt.Sprintf("host %q is a name; ask for this listener by its address, http://%s", r.Host, s.Addr()))
 			return
 		}
 		if err := origin.Check(r); err != nil {
-			writeError(w, http.StatusForbidden, "forbidden", "this request comes from another web site; send it from a tool, or from a page of this listener")
+			writeError(w, http.StatusForbidden, api.CodeForbidden, "this request comes from another web site; send it from a tool, or from a page of this listener")
 			return
 		}
 		if r.URL.Path == "/" && accepts(r, "text/html") {
@@ -302,7 +296,7 @@ func limitBody(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/") {
 			w.Header().Set("Connection", "close") // so that the body is not read
-			writeError(w, http.StatusBadRequest, "invalid_request",
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
 				"multipart bodies are not accepted; send JSON, and put parameters in the URL")
 			return
 		}
@@ -343,7 +337,7 @@ func (m methods) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	w.Header().Set("Allow", strings.Join(allowed, ", "))
-	writeError(w, http.StatusMethodNotAllowed, "method_not_allowed", fmt.Sprintf("%s takes %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
+	writeError(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed, fmt.Sprintf("%s takes %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
 }
 
 func (s *Server) index(w http.ResponseWriter, r *http.Request) {
@@ -388,13 +382,13 @@ func profile(w http.ResponseWriter, r *http.Request) {
 	if text := r.FormValue("seconds"); text != "" {
 		seconds, err := strconv.ParseFloat(text, 64)
 		if err != nil || !(seconds > 0 && seconds <= maxProfile.Seconds()) {
-			writeError(w, http.StatusBadRequest, "invalid_request",
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
 				fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfile.Seconds()))
 			return
 		}
 	}
 	if err := http.NewResponseController(w).SetReadDeadline(time.Time{}); err != nil {
-		writeError(w, http.StatusInternalServerError, "internal",
+		writeError(w, http.StatusInternalServerError, api.CodeInternal,
 			"the time limit of this connection cannot be lifted: "+err.Error())
 		return
 	}
@@ -421,15 +415,13 @@ func writeJSON(w http.ResponseWriter, status int, body any) {
 	encoder.Encode(body)
 }
 
-// failure is the body of every error.
-type failure struct {
-	Code    string `json:"code"`
-	Message string `json:"message"`
-}
-
 func writeError(w http.ResponseWriter, status int, code, message string) {
+	body := api.Error{Code: code, Message: message}
 	if o, ok := w.(*outcome); ok {
-		o.status, o.failure = status, failure{code, message}
+		if code == api.CodeNotFound && o.notFoundReason != nil {
+			body.Reason = o.notFoundReason()
+		}
+		o.status, o.failure = status, body
 	}
-	writeJSON(w, status, failure{code, message})
+	writeJSON(w, status, body)
 }

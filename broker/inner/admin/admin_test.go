@@ -16,6 +16,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/auth/jwks"
@@ -39,7 +40,7 @@ type fixture struct {
 	server  *Server
 	catalog *catalog.Catalog
 	group   *core.Group
-	ready   Readiness
+	ready   api.Readiness
 	open    atomic.Bool // any token is accepted
 
 	subscriptions func(flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error)
@@ -74,7 +75,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		loop.AddPoller(host)
 		hosts = append(hosts, host)
 	}
-	f := &fixture{t: t, group: group, ready: Readiness{Ready: true}}
+	f := &fixture{t: t, group: group, ready: api.Readiness{Ready: true}}
 	sessions := auth.NewSessions(auth.Config{
 		AllowAll: f.open.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
 	}, func(tenant string, look func(*rbac.Tenant)) { f.catalog.ViewAccess(tenant, look) })
@@ -92,7 +93,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { q = t.Quota })
 			return q, flx.QuotaSet, flx.Usage{Streams: 3}
 		},
-		Node: func() (n Node) {
+		Node: func() (n api.Node) {
 			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"
 			return n
 		},
@@ -103,7 +104,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		},
 		Health:       wellness{health.OpenHistory(nil, nil)},
 		Live:         func() bool { return true },
-		Readiness:    func() Readiness { return f.ready },
+		Readiness:    func() api.Readiness { return f.ready },
 		WriteMetrics: func(w io.Writer) { io.WriteString(w, "felix_test 1\n") },
 	})
 	if err != nil {
@@ -165,7 +166,7 @@ func (f *fixture) want(method, path, body string, status int, answer string) {
 func (f *fixture) refused(method, path, body string, status int, code string, words ...string) {
 	f.t.Helper()
 	got, text := f.do(method, path, body)
-	var answer failure
+	var answer api.Error
 	if err := json.Unmarshal([]byte(text), &answer); err != nil || got != status || answer.Code != code {
 		f.t.Errorf("%s %s %s: %d %s, want %d %s", method, path, body, got, text, status, code)
 	}
@@ -181,7 +182,7 @@ func TestHealth(t *testing.T) {
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 	f.want("HEAD", "/live", "", 200, "")
 	f.want("GET", "/ready", "", 200, `{"ready":true,"reasons":[],"problems":[]}`)
-	f.ready = Readiness{Reasons: []string{"draining"}}
+	f.ready = api.Readiness{Reasons: []string{"draining"}}
 	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":["draining"],"problems":[]}`)
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 	f.want("GET", "/metrics", "", 200, "felix_test 1")
@@ -351,11 +352,11 @@ func FuzzStreamBody(f *testing.F) {
 	f.Add([]byte("{\"stream\":\"q\",\"kind\":\"Queue\",\"shards\":8,\"retention\":{\"max_age_seconds\":60" +
 		",\"max_size_bytes\":1},\"routing\":\"jump_hash\",\"on_slow\":\"block\"}"))
 	f.Fuzz(func(t *testing.T, body []byte) {
-		var request StreamRequest
+		var request api.StreamRequest
 		if json.Unmarshal(body, &request) != nil {
 			return
 		}
-		config, err := request.config()
+		config, err := parseStreamConfig(&request)
 		if err == nil && (config.Shards < 1 || config.Shards > shard.MaxShards || config.Retention.MaxAge < 0 || config.Retention.MaxSizeBytes < 0 || config.OnSlow == fanout.CatchUp || config.Durable) {
 			t.Errorf("%s became %+v", body, config)
 		}

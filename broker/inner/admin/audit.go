@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/catalog"
 )
@@ -33,9 +34,13 @@ func (s *Server) event(r *http.Request, action string) catalog.Event {
 type outcome struct {
 	http.ResponseWriter
 	status  int
-	failure failure
+	failure api.Error
 	body    any
 	lacks   health.Rejection // action and object, where the caller may not use the route
+
+	// notFoundReason returns the api.Error.Reason for a not_found response. It is nil until the request
+	// has been authorized, so that unauthorized callers cannot learn which tenants exist.
+	notFoundReason func() string
 }
 
 // Unwrap is for http.ResponseController.
@@ -83,5 +88,13 @@ func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
 		defer cancel()
 		_ = s.config.Catalog.CopyAudit(ctx) // what the log has can be read all the same, and /ready tells of the rest
 		return s.config.Catalog.ReadAudit(r.PathValue("tenant"), since, p)
-	}, func(v catalog.Event) catalog.Event { return v })
+	}, auditEventJSON)
+}
+
+func auditEventJSON(e catalog.Event) api.AuditEvent {
+	return api.AuditEvent{
+		Time: e.At, Principal: e.Principal, PrincipalTenant: e.Of, From: e.From,
+		Tenant: e.Tenant, Action: e.Action, Object: e.Object, Before: e.Before, After: e.After,
+		Reason: e.Reason, Count: e.Count, Revision: e.Revision,
+	}
 }

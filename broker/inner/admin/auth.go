@@ -11,6 +11,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
 	"felix/broker/rbac"
@@ -61,10 +62,11 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 				answerError(w, err)
 				return
 			}
+			w.notFoundReason = func() string { return s.notFoundReason(r) }
 		}
 		if !utf8.ValidString(r.URL.Path) {
 			// Path values such as principals are stored as JSON, which would change them.
-			writeError(w, http.StatusBadRequest, "invalid_request",
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
 				fmt.Sprintf("the path %.200q is not valid UTF-8; check its escapes", r.URL.Path))
 			return
 		}
@@ -114,7 +116,7 @@ func (s *Server) identify(r *http.Request, who *caller) error {
 func presented(r *http.Request) auth.Request {
 	token := bearer(r)
 	shown := auth.Request{
-		Tenant:   cmp.Or(auth.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
+		Tenant:   cmp.Or(api.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
 		Token:    token,
 		Audience: auth.AudienceControlPlane,
 	}
@@ -136,12 +138,8 @@ func (s *Server) admit(r *http.Request, who *caller, session *auth.Session) (err
 	return err
 }
 
-type RotateSecretRequest struct {
-	Leaked bool `json:"leaked"`
-}
-
 func (s *Server) rotateSecret(w http.ResponseWriter, r *http.Request) {
-	var body RotateSecretRequest
+	var body api.RotateSecretRequest
 	if readBody(w, r, &body) {
 		answerDeleted(w, s.config.RotateSecret(r.Context(), body.Leaked))
 	}

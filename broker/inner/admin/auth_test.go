@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/auth"
 	"felix/broker/rbac"
 )
 
@@ -35,7 +35,7 @@ func (f *fixture) key(name string, grant ...rbac.Rule) string {
 	if _, _, err := f.catalog.CreateTenant(ctx, "default", ""); err != nil {
 		f.t.Fatal(err)
 	}
-	text := auth.NewKey("default", name, [32]byte{1})
+	text := api.FormatKey("default", name, [32]byte{1})
 	hash := sha256.Sum256([]byte(text))
 	changes := []rbac.Change{{Key: &rbac.Key{Name: name, Hash: hash[:]}}}
 	for _, r := range grant {
@@ -73,7 +73,7 @@ func TestEveryRouteAsks(t *testing.T) {
 			}
 		}
 	}
-	f.ready = Readiness{Reasons: []string{"lane 1"}, Problems: []health.Problem{{Code: health.DiskFull, Text: "a name"}}}
+	f.ready = api.Readiness{Reasons: []string{"lane 1"}, Problems: []health.Problem{{Code: health.DiskFull, Text: "a name"}}}
 	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":[],"problems":[{"code":"disk-full","severity":"",`+
 		`"since":"0001-01-01T00:00:00Z","text":"A disk is full","command":"felix explain disk-full"}]}`)
 	viewer := "Bearer " + f.key("viewer", rbac.Rule{Object: "cluster:*", Action: "node.view"})
@@ -190,7 +190,7 @@ func TestSessionsEnd(t *testing.T) {
 	var hours atomic.Int64
 	f.server.config.Now = func() time.Time { return time.Now().Add(time.Duration(hours.Load()) * time.Hour) }
 	lasting, greedy := f.key("lasting"), f.key("greedy")
-	var brief Key
+	var brief api.Key
 	f.as("", "POST", "/v1/tenants/default/keys", `{"name":"brief","expires_in_seconds":3600}`, 201, &brief)
 	f.open.Store(false)
 	signIn := func(key string) (stands func() bool) {

@@ -4,44 +4,14 @@ import (
 	"context"
 	"net/http"
 
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/shard"
 )
 
-// Cache is the JSON of a cache, as it is answered.
-type Cache struct {
-	Cache             string `json:"cache"`
-	DisplayName       string `json:"display_name"`
-	Shards            uint32 `json:"shards"`
-	ReplicationFactor uint32 `json:"replication_factor"`
-	Consistency       string `json:"consistency"`
-	Durable           bool   `json:"durable"`
-	FsyncMode         string `json:"fsync_mode,omitempty"` // of a durable cache
-
-	Contents *CacheContents `json:"holds,omitempty"` // answer to GET; absent while the cores have no time to tell
-}
-
-// CacheContents is the JSON of what a cache holds.
-type CacheContents struct {
-	Values   int   `json:"values"`
-	Counters int   `json:"counters"`
-	Bytes    int64 `json:"bytes"` // of values with their keys
-}
-
-// CacheRequest is the body of a POST or PATCH. Pointers tell what was left out.
-type CacheRequest struct {
-	Cache             string  `json:"cache"`
-	DisplayName       *string `json:"display_name"`
-	Shards            *uint32 `json:"shards"`
-	ReplicationFactor *uint32 `json:"replication_factor"`
-	Consistency       *string `json:"consistency"`
-	Durable           *bool   `json:"durable"` // a new cache is, where the body says nothing
-	FsyncMode         *string `json:"fsync_mode"`
-}
-
 // stream is the part of the request that streams have as well.
-func (b *CacheRequest) stream() *StreamRequest {
-	return &StreamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
+func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
+	return &api.StreamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
 		Consistency: b.Consistency, Durable: b.Durable, FsyncMode: b.FsyncMode}
 }
 
@@ -50,17 +20,17 @@ func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
 	defer cancel()
 	answerList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
 		return s.config.Catalog.Caches().Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
-	}, func(cache *shard.Stream) Cache { return holdingJSON(ctx, cache) })
+	}, func(cache *shard.Stream) api.Cache { return holdingJSON(ctx, cache) })
 }
 
 func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
-	body := CacheRequest{Durable: new(true)}
+	body := api.CacheRequest{Durable: new(true)}
 	if !readBody(w, r, &body) {
 		return
 	}
-	config, err := body.stream().config()
+	config, err := parseStreamConfig(toStreamRequest(&body))
 	if err != nil {
-		writeError(w, http.StatusBadRequest, "invalid_request", err.Error())
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
 		return
 	}
 	config.Tenant, config.Namespace, config.Kind = r.PathValue("tenant"), r.PathValue("namespace"), shard.KindCache
@@ -91,7 +61,7 @@ func (s *Server) cache(r *http.Request) (*shard.Stream, error) {
 }
 
 func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
-	var body CacheRequest
+	var body api.CacheRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -100,7 +70,7 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	patch, err := body.stream().patch(cache)
+	patch, err := parseStreamPatch(toStreamRequest(&body), cache)
 	if err == nil {
 		patch.DisplayName = body.DisplayName
 		c := &cache.Config
@@ -118,16 +88,16 @@ func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 }
 
 // holdingJSON is cacheJSON with what the cache holds.
-func holdingJSON(ctx context.Context, cache *shard.Stream) Cache {
+func holdingJSON(ctx context.Context, cache *shard.Stream) api.Cache {
 	answer := cacheJSON(cache)
 	if c, err := cache.CacheContents(ctx); err == nil {
-		answer.Contents = &CacheContents{c.Values, c.Counters, c.Bytes}
+		answer.Contents = &api.CacheContents{c.Values, c.Counters, c.Bytes}
 	}
 	return answer
 }
 
-func cacheJSON(cache *shard.Stream) Cache {
+func cacheJSON(cache *shard.Stream) api.Cache {
 	s := streamJSON(cache)
-	return Cache{Cache: s.Stream, DisplayName: cache.Settings().DisplayName, Shards: s.Shards,
+	return api.Cache{Cache: s.Stream, DisplayName: cache.Settings().DisplayName, Shards: s.Shards,
 		ReplicationFactor: s.ReplicationFactor, Consistency: s.Consistency, Durable: s.Durable, FsyncMode: s.FsyncMode}
 }

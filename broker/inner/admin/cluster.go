@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
 	"felix/broker/rbac"
@@ -22,93 +23,15 @@ type Cluster interface {
 	// Node returns nil while the broker is alone.
 	Node() *cluster.Node
 	// Invite creates a join token for one broker. With auto the join needs no operator approval.
-	Invite(auto bool) (Invitation, error)
+	Invite(auto bool) (api.Invitation, error)
 	// Invitation returns an invitation, after applying the verdict unless that is empty.
-	Invitation(id string, verdict InvitationState) (Invitation, error)
+	Invitation(id string, verdict api.InvitationState) (api.Invitation, error)
 	// SetDenied blocks or unblocks a principal on this broker only, until the broker stops.
 	// It returns a *rights.LimitError if the broker has too many bars, and an error that wraps
 	// rights.ErrNotFound if the bar to lift does not exist.
 	SetDenied(tenant, subject string, barred bool) error
 	// IsDenied reports whether Bar has blocked a principal or group on this broker.
 	IsDenied(tenant, subject string) bool
-}
-
-// An InvitationState is how far an invitation has come.
-type InvitationState string
-
-const (
-	InvitationOpen     InvitationState = "open"
-	InvitationPending  InvitationState = "asking" // a broker has come, and waits for a verdict
-	InvitationAccepted InvitationState = "accepted"
-	InvitationDeclined InvitationState = "declined"
-	InvitationJoined   InvitationState = "joined"
-)
-
-// Invitation is the JSON form of an invitation to join.
-type Invitation struct {
-	ID            string          `json:"id"`
-	Token         string          `json:"token,omitempty"` // told once
-	State         InvitationState `json:"state"`
-	Expires       time.Time       `json:"expires"`
-	Addr          string          `json:"addr"`      // at which the new broker knocks
-	CAFingerprint string          `json:"authority"` // fingerprint of the cluster's
-
-	// Of the broker that has come.
-	Name  string `json:"name,omitempty"`
-	From  string `json:"from,omitempty"`
-	Key   string `json:"key,omitempty"`
-	Error string `json:"trouble,omitempty"` // why it is not let in
-}
-
-// InvitationRequest is the body that makes an invitation, or gives its verdict.
-type InvitationRequest struct {
-	Auto  bool            `json:"auto,omitempty"`
-	State InvitationState `json:"state,omitempty"`
-}
-
-// ClusterCommand is the body of a change of the cluster.
-type ClusterCommand struct {
-	Verb   string   `json:"verb,omitempty"` // drain, undrain, remove, move, pause or resume
-	Node   string   `json:"node,omitempty"`
-	Lane   uint64   `json:"lane,omitempty"` // move
-	Lost   []string `json:"lost,omitempty"` // of a recovery
-	DryRun bool     `json:"dry_run,omitempty"`
-}
-
-// CommandResult is the JSON of what a Command has done, or would do.
-type CommandResult struct {
-	Step   string       `json:"step"` // empty when all was as asked
-	DryRun bool         `json:"dry_run"`
-	Lanes  []LaneDetail `json:"lanes"` // that it is about, as they were
-}
-
-// LaneDetail is the JSON form of a lane and its shards.
-type LaneDetail struct {
-	cluster.LaneReport
-	HostedShards []LaneShard `json:"holds"`
-	// SourceNode is the node whose log goes on after a recovery; empty when the lane begins anew.
-	SourceNode string `json:"kept,omitempty"`
-}
-
-// LaneShard is the JSON of a shard in a Lane.
-type LaneShard struct {
-	Name string `json:"name"`
-	// IntactBelow is, in a recovery, the offset from which on acknowledged records may be missing.
-	IntactBelow *uint64 `json:"sure_below,omitempty"`
-}
-
-// LocalDenyRequest is the body that bars somebody on one broker.
-type LocalDenyRequest struct {
-	Tenant  string `json:"tenant_id"`
-	Subject string `json:"subject"`
-	Denied  bool   `json:"barred"`
-}
-
-// LocalDenyResult is the response to a LocalDenyRequest.
-type LocalDenyResult struct {
-	LocalDenyRequest
-	// UnknownKey is set if the barred subject names an API key that is not in this broker's catalog.
-	UnknownKey bool `json:"unknown_key,omitempty"`
 }
 
 func (s *Server) routeCluster() {
@@ -119,7 +42,7 @@ func (s *Server) routeCluster() {
 	s.serve("POST /v1/cluster/invitations", s.audited("invite", s.invite))
 	s.serve("GET /v1/cluster/invitations/{invitation}", s.invitation)
 	s.serve("PATCH /v1/cluster/invitations/{invitation}", s.audited("answer_invitation", s.invitation))
-	s.serve("POST /v1/cluster/local-bars", s.audited("bar_locally", s.barLocally))
+	s.serve("POST /v1/cluster/local-denylist", s.audited("bar_locally", s.barLocally))
 	s.serve("GET /v1/backup", s.audited("backup", s.backup))
 	s.routeNodes()
 }
@@ -132,14 +55,14 @@ func (s *Server) node() *cluster.Node {
 	return s.config.Cluster.Node()
 }
 
-func (s *Server) report() *cluster.ClusterReport {
+func (s *Server) report() *api.ClusterReport {
 	if n := s.node(); n != nil {
 		return n.Report()
 	}
 	own := s.config.Node()
-	return &cluster.ClusterReport{
-		Self: own.NodeID, Stable: true, Lanes: []cluster.LaneReport{}, Faults: []string{},
-		Nodes: []cluster.NodeReport{{Name: own.NodeID, State: placement.NodeState(own.Status.Lifecycle),
+	return &api.ClusterReport{
+		Self: own.NodeID, Stable: true, Lanes: []api.LaneReport{}, Faults: []string{},
+		Nodes: []api.NodeReport{{Name: own.NodeID, State: own.Status.Lifecycle,
 			ClientAddr: own.Spec.ClientAddr}},
 	}
 }
@@ -155,10 +78,10 @@ func answerWith(w http.ResponseWriter, body any, err error) {
 	}
 }
 
-func (s *Server) laneOf(v *placement.View, id uint64) LaneDetail {
-	lane := LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []LaneShard{}}
+func (s *Server) laneOf(v *placement.View, id uint64) api.LaneDetail {
+	lane := api.LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []api.LaneShard{}}
 	for _, shard := range s.config.Catalog.ShardsIn(id) {
-		lane.HostedShards = append(lane.HostedShards, LaneShard{Name: shard.Stream().ShardName(shard.Index())})
+		lane.HostedShards = append(lane.HostedShards, api.LaneShard{Name: shard.Stream().ShardName(shard.Index())})
 	}
 	return lane
 }
@@ -173,7 +96,7 @@ func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) command(w http.ResponseWriter, r *http.Request) {
-	var c ClusterCommand
+	var c api.ClusterCommand
 	if readBody(w, r, &c) {
 		done, err := s.do(r.Context(), &c)
 		answerWith(w, done, err)
@@ -181,7 +104,7 @@ func (s *Server) command(w http.ResponseWriter, r *http.Request) {
 }
 
 // do carries a command out.
-func (s *Server) do(ctx context.Context, c *ClusterCommand) (done CommandResult, err error) {
+func (s *Server) do(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
 	n := s.node()
 	if n == nil {
 		return done, errAlone
@@ -204,7 +127,7 @@ func (s *Server) do(ctx context.Context, c *ClusterCommand) (done CommandResult,
 			catalog.ErrInvalid, c.Verb)
 	})
 	step = cmp.Or(step, new(placement.Step))
-	done = CommandResult{Step: step.Reason, DryRun: c.DryRun, Lanes: []LaneDetail{}}
+	done = api.CommandResult{Step: step.Reason, DryRun: c.DryRun, Lanes: []api.LaneDetail{}}
 	for _, lane := range before.DataLanes() {
 		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.ReplicaOn(step.Nodes[0].ID) != nil {
 			done.Lanes = append(done.Lanes, s.laneOf(before, lane.ID))
@@ -214,7 +137,7 @@ func (s *Server) do(ctx context.Context, c *ClusterCommand) (done CommandResult,
 }
 
 func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
-	var c ClusterCommand
+	var c api.ClusterCommand
 	if !readBody(w, r, &c) {
 		return
 	}
@@ -228,7 +151,7 @@ func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	done := CommandResult{Step: step.Reason, DryRun: c.DryRun}
+	done := api.CommandResult{Step: step.Reason, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
 		lane, ends := s.laneOf(v, next.ID), map[uint64]uint64{}
 		if keeper := next.Leader; !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
@@ -237,7 +160,7 @@ func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
 		lane.HostedShards = lane.HostedShards[:0]
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
 			if shard.Stream().Config.Durable {
-				lane.HostedShards = append(lane.HostedShards, LaneShard{shard.Stream().ShardName(shard.Index()), new(ends[shard.ID()])})
+				lane.HostedShards = append(lane.HostedShards, api.LaneShard{shard.Stream().ShardName(shard.Index()), new(ends[shard.ID()])})
 			}
 		}
 		done.Lanes = append(done.Lanes, lane)
@@ -249,7 +172,7 @@ func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) invite(w http.ResponseWriter, r *http.Request) {
-	var body InvitationRequest
+	var body api.InvitationRequest
 	if readBody(w, r, &body) {
 		made, err := s.config.Cluster.Invite(body.Auto)
 		answerWith(w, made, err)
@@ -257,7 +180,7 @@ func (s *Server) invite(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) invitation(w http.ResponseWriter, r *http.Request) {
-	var body InvitationRequest
+	var body api.InvitationRequest
 	if r.Method != http.MethodPatch || readBody(w, r, &body) {
 		found, err := s.config.Cluster.Invitation(r.PathValue("invitation"), body.State)
 		answerWith(w, found, err)
@@ -265,11 +188,11 @@ func (s *Server) invitation(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
-	var body LocalDenyRequest
+	var body api.LocalDenyRequest
 	if !readBody(w, r, &body) {
 		return
 	}
-	result := LocalDenyResult{LocalDenyRequest: body}
+	result := api.LocalDenyResult{LocalDenyRequest: body}
 	var err error
 	// Lifting is not validated, so that it works after the tenant or its keys have changed.
 	if body.Denied {

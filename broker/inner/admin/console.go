@@ -14,6 +14,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/rbac"
 )
@@ -65,7 +66,7 @@ func serveAsset(w http.ResponseWriter, r *http.Request) {
 	}
 	content, err := assets.ReadFile("console/" + name)
 	if err != nil {
-		writeError(w, http.StatusNotFound, "not_found", fmt.Sprintf("the console has no file %.100q; open /console/", name))
+		writeError(w, http.StatusNotFound, api.CodeNotFound, fmt.Sprintf("the console has no file %.100q; open /console/", name))
 		return
 	}
 	w.Header().Set("Content-Security-Policy", contentPolicy)
@@ -76,17 +77,10 @@ func serveAsset(w http.ResponseWriter, r *http.Request) {
 	http.ServeContent(w, r, name, time.Time{}, bytes.NewReader(content))
 }
 
-// ProblemKind is the JSON of a row of the table of problems.
-type ProblemKind struct {
-	Code  health.Code `json:"code"`
-	Title string      `json:"title"`
-	Page  string      `json:"page"` // Markdown
-}
-
 func listKinds(w http.ResponseWriter, _ *http.Request) {
-	var kinds List[ProblemKind]
+	var kinds api.List[api.ProblemKind]
 	for _, k := range health.Kinds {
-		kinds.Items = append(kinds.Items, ProblemKind{k.Code, k.Title, k.HelpPage()})
+		kinds.Items = append(kinds.Items, api.ProblemKind{k.Code, k.Title, k.HelpPage()})
 	}
 	writeJSON(w, http.StatusOK, kinds)
 }

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/api"
 	"felix/broker/inner/shard"
 )
 
@@ -37,8 +38,8 @@ func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 	f.askGroup(sh.Stream().Shards[1], shard.GroupRequest{
 		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 7},
 	})
-	f.wantText("GET", streams+"/s/groups", "", `"group":"g","waiting":3,`, `"max_in_flight":7`)
-	f.wantText("GET", streams+"/s/groups/g", "", `{"shard":0,"position":1,"tail":4,"waiting":3,`)
+	f.wantText("GET", streams+"/s/groups", "", `"group":"g","lag":3,`, `"max_in_flight":7`)
+	f.wantText("GET", streams+"/s/groups/g", "", `{"shard":0,"position":1,"tail":4,"lag":3,`)
 
 	readings, err := shard.SampleTrafficOffCore(sh.Stream().Shards, new(shard.LatencyHistogram))
 	if err != nil {
@@ -84,7 +85,7 @@ func TestPartlyAppliedSeekSaysSo(t *testing.T) {
 		}
 	}
 	f.refused("POST", streams+"/s/groups/g/seek", `{"start":"latest"}`,
-		503, CodeIncomplete, "1 of 2", "shard 0")
+		503, api.CodeIncomplete, "1 of 2", "shard 0")
 }
 
 func TestGroupListFollowsItsCursor(t *testing.T) {

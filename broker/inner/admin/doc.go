@@ -6,7 +6,7 @@
 //
 //	GET /live                  503 only where a restart helps: a core stands still
 //	GET /ready                 503 when clients should go elsewhere; JSON {ready, reasons, problems}
-//	GET /v1/status, /v1/history   problems and figures, now and before; see status.go. POST /v1/udp-trials
+//	GET /v1/status, /v1/history   problems and figures, now and before; see status.go. POST /v1/udp-probes
 //	GET /                      what is here; a browser is sent to the console
 //	GET /console/              the console, see console.go; /session, /authorize/T and /redeem/T sign in, see sessions.go
 //	GET /v1/problem-kinds      the page of help of each problem
@@ -19,7 +19,7 @@
 //	/v1/tenants/T/rbac/policies, /rbac/groupings   GET, POST, DELETE; all name the rule in their body
 //	/v1/tenants/T/rbac/why     GET; the rule by which somebody may do something, or one that would allow it
 //	/v1/tenants/T/keys[/K]     GET, POST, DELETE; API keys, whose text is in the answer to the POST only
-//	/v1/tenants/T/barred       GET, DELETE; POST is /refresh-tokens/revoke
+//	/v1/tenants/T/denylist       GET, DELETE; POST is /refresh-tokens/revoke
 //	/v1/tenants/T/idp-issuers[/URL], /signing-keys[/KID], /.well-known/jwks.json
 //	/v1/tenants/T/token/exchange, /token/refresh   POST; tokens of felix, see tokens.go
 //	/v1/tenants/T/audit, /v1/audit                 GET; since=TIME
@@ -29,7 +29,7 @@
 //	/v1/openapi.json           GET; all of this for machines
 //	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   what published tools ask clusters; see nodes.go
 //	/v1/cluster[/lanes/L]      GET; the cluster as this broker sees it, see cluster.go
-//	/v1/cluster/commands, /recover, /local-bars   POST
+//	/v1/cluster/commands, /recover, /local-denylist   POST
 //	/v1/cluster/invitations[/I]                   POST; GET and PATCH for one invitation
 //	/v1/backup                 GET; streams a backup
 //	/v1/tenants/T/namespaces[/N]                GET, POST, DELETE

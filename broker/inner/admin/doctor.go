@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"felix/affinity/machine"
+	"felix/broker/api"
 )
 
 // Doctor is what `felix doctor` asks for beyond the status.
@@ -23,9 +24,6 @@ type Doctor struct {
 	StallDir string
 }
 
-// StallFiles are what felixd keeps of a stall.
-var StallFiles = []string{"goroutines.txt", "log", "trace"}
-
 func (s *Server) routeDoctor() {
 	s.serve("GET /v1/machine", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, http.StatusOK, s.config.Doctor.Examine())
@@ -36,7 +34,7 @@ func (s *Server) routeDoctor() {
 
 func (s *Server) recentLog(w http.ResponseWriter, _ *http.Request) {
 	if s.config.Doctor.RecentLog == nil {
-		writeError(w, http.StatusNotFound, "not_found", "this broker is part of another program; read that one's log")
+		writeError(w, http.StatusNotFound, api.CodeNotFound, "this broker is part of another program; read that one's log")
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
@@ -46,16 +44,16 @@ func (s *Server) recentLog(w http.ResponseWriter, _ *http.Request) {
 // stallFile answers 204 where there has been no stall.
 func (s *Server) stallFile(w http.ResponseWriter, r *http.Request) {
 	name := r.FormValue("file")
-	if !slices.Contains(StallFiles, name) {
-		writeError(w, http.StatusBadRequest, "invalid_request",
-			fmt.Sprintf("file is %.40q; give one of %s", name, strings.Join(StallFiles, ", ")))
+	if !slices.Contains(api.StallFiles(), name) {
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
+			fmt.Sprintf("file is %.40q; give one of %s", name, strings.Join(api.StallFiles(), ", ")))
 		return
 	}
 	switch file, err := os.Open(filepath.Join(s.config.Doctor.StallDir, name)); {
 	case errors.Is(err, os.ErrNotExist):
 		w.WriteHeader(http.StatusNoContent)
 	case err != nil:
-		writeError(w, http.StatusInternalServerError, "internal", err.Error())
+		writeError(w, http.StatusInternalServerError, api.CodeInternal, err.Error())
 	default:
 		defer file.Close()
 		w.Header().Set("Content-Type", "application/octet-stream")

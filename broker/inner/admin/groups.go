@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/flx"
 	"felix/broker/inner/shard"
@@ -17,59 +18,8 @@ import (
 	"felix/wal/record"
 )
 
-// Group is the JSON of a consumer group, over all shards of its stream.
-type Group struct {
-	Group string `json:"group"`
-	GroupCounts
-	MaxInFlight uint32       `json:"max_in_flight,omitempty"` // of each shard; absent: the broker's setting
-	RetryDelays []string     `json:"retry_delays,omitempty"`  // after the first, second, ... failed attempt
-	Shards      []GroupShard `json:"shards,omitempty"`        // in the answer about one group
-}
-
-// GroupCounts counts the records that a group has to do with.
-type GroupCounts struct {
-	Lag                uint64    `json:"waiting"`   // never handed out
-	InFlight           uint64    `json:"in_flight"` // handed out, or delayed
-	AwaitingRedelivery uint64    `json:"owed"`      // to be handed out again
-	DeadLetters        uint64    `json:"dead_letters"`
-	DeadLetterBytes    uint64    `json:"dead_letter_bytes"`
-	Lost               uint64    `json:"lost"`                 // retention or damage took them before they were finished
-	OldestTime         time.Time `json:"oldest_time,omitzero"` // when the oldest record was appended that is not finished
-}
-
-// GroupShard is where a group stands in a shard.
-type GroupShard struct {
-	Shard    uint32 `json:"shard"`
-	Position uint64 `json:"position"` // everything below is finished
-	Tail     uint64 `json:"tail"`     // offset of the next record
-	GroupCounts
-}
-
-// DeadLetter is the JSON of a record that a group has given up.
-type DeadLetter struct {
-	Shard         uint32    `json:"shard"`
-	Offset        uint64    `json:"offset"`
-	Attempts      uint16    `json:"attempts"`
-	Reason        string    `json:"reason,omitempty"` // attempts: they are used up; consumer: it has said so; too_large
-	Time          time.Time `json:"time,omitzero"`    // when it was given up
-	Appended      time.Time `json:"appended,omitzero"`
-	Publisher     string    `json:"publisher,omitempty"`
-	RecordContent           // empty if the record was lost to corruption
-}
-
 // shortDuration leaves out the zeros at the end of a duration.
 var shortDuration = strings.NewReplacer("h0m0s", "h", "m0s", "m")
-
-// GroupRequest is the body of a request that makes, changes or moves a group.
-type GroupRequest struct {
-	Group       string    `json:"group"`
-	Start       string    `json:"start"`  // earliest or latest, or one of the next two in its place
-	Offset      *uint64   `json:"offset"` // of one shard
-	Time        time.Time `json:"time"`   // of the first record
-	Shard       *uint32   `json:"shard"`  // none: all
-	MaxInFlight *uint32   `json:"max_in_flight"`
-	RetryDelays *[]string `json:"retry_delays"`
-}
 
 // A groupCall is a request about the groups of a stream, or one of them. When a method fails it has answered.
 type groupCall struct {
@@ -98,7 +48,7 @@ func (s *Server) onGroups(serve func(c *groupCall)) http.HandlerFunc {
 }
 
 func (c *groupCall) bad(format string, args ...any) {
-	writeError(c.w, http.StatusBadRequest, "invalid_request", fmt.Sprintf(format, args...))
+	writeError(c.w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
 }
 
 // ask asks each of the shards, all at once.
@@ -136,13 +86,13 @@ func (c *groupCall) ask(shards []*shard.Shard, request func(i int) shard.GroupRe
 		}
 		switch code, message := flx.GroupRefusal(shards[i], r); code {
 		case wire.CodeNotFound:
-			writeError(c.w, http.StatusNotFound, "not_found", message)
+			writeError(c.w, http.StatusNotFound, api.CodeNotFound, message)
 		case wire.CodeInvalidRequest:
-			writeError(c.w, http.StatusBadRequest, "invalid_request", message)
+			writeError(c.w, http.StatusBadRequest, api.CodeInvalidRequest, message)
 		case wire.CodeLimitExceeded:
-			writeError(c.w, http.StatusConflict, "limit_exceeded", message)
+			writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, message)
 		default:
-			writeError(c.w, http.StatusServiceUnavailable, "busy", message)
+			writeError(c.w, http.StatusServiceUnavailable, api.CodeBusy, message)
 		}
 		return nil, false
 	}
@@ -195,16 +145,12 @@ func (c *groupCall) fail(err error) {
 	writeIncomplete(c.w, c.done, err.Error())
 }
 
-// CodeIncomplete is the error code of a request that failed after it had changed something, or
-// may have. The message describes the progress.
-const CodeIncomplete = "incomplete"
-
 func writeIncomplete(w http.ResponseWriter, progress, cause string) {
-	writeError(w, http.StatusServiceUnavailable, CodeIncomplete, progress+"; then: "+cause)
+	writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, progress+"; then: "+cause)
 }
 
 // views returns the group that is named, or no group if it does not exist.
-func (c *groupCall) views() (groups []Group, ok bool) {
+func (c *groupCall) views() (groups []api.Group, ok bool) {
 	groups, _, err := c.page(shard.GroupSelection{Name: c.group, Limit: 1})
 	if err != nil {
 		c.fail(err)
@@ -214,14 +160,14 @@ func (c *groupCall) views() (groups []Group, ok bool) {
 }
 
 // page returns the selected groups of the stream by name, and the cursor of the next page.
-func (c *groupCall) page(selection shard.GroupSelection) (groups []Group, next string, err error) {
+func (c *groupCall) page(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
 	views, next, err := c.stream.Groups(c.r.Context(), selection)
 	if err != nil {
 		return nil, "", err
 	}
 	for _, v := range views {
 		if n := len(groups); n == 0 || groups[n-1].Group != v.Name {
-			groups = append(groups, Group{Group: v.Name})
+			groups = append(groups, api.Group{Group: v.Name})
 		}
 		g := &groups[len(groups)-1]
 		if g.MaxInFlight == 0 && g.RetryDelays == nil {
@@ -230,19 +176,19 @@ func (c *groupCall) page(selection shard.GroupSelection) (groups []Group, next s
 				g.RetryDelays = append(g.RetryDelays, shortDuration.Replace(delay.String()))
 			}
 		}
-		g.add(c.stream.Shards[v.Shard], &v.GroupInfo)
+		addGroupShard(g, c.stream.Shards[v.Shard], &v.GroupInfo)
 	}
 	return groups, next, nil
 }
 
 // add takes up where the group stands in a shard.
-func (g *Group) add(shard *shard.Shard, i *shard.GroupInfo) {
-	records := GroupCounts{Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
+func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
+	records := api.GroupCounts{Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
 		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, Lost: i.Lost}
 	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
 		records.OldestTime = time.UnixMicro(page[0].AppendMicros).UTC()
 	}
-	g.Shards = append(g.Shards, GroupShard{shard.Index(), uint64(i.Position), uint64(i.Tail), records})
+	g.Shards = append(g.Shards, api.GroupShard{shard.Index(), uint64(i.Position), uint64(i.Tail), records})
 	g.Lag, g.InFlight, g.AwaitingRedelivery = g.Lag+records.Lag, g.InFlight+i.InFlight, g.AwaitingRedelivery+i.AwaitingRedelivery
 	g.DeadLetters, g.DeadLetterBytes, g.Lost = g.DeadLetters+i.DeadLetters, g.DeadLetterBytes+i.DeadLetterBytes, g.Lost+i.Lost
 	if at := records.OldestTime; !at.IsZero() && (g.OldestTime.IsZero() || at.Before(g.OldestTime)) {
@@ -251,9 +197,9 @@ func (g *Group) add(shard *shard.Shard, i *shard.GroupInfo) {
 }
 
 func (c *groupCall) list() {
-	answerList(c.w, c.r, func(p catalog.Page) ([]Group, string, error) {
+	answerList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
 		return c.page(shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPage)})
-	}, func(g Group) Group {
+	}, func(g api.Group) api.Group {
 		g.Shards = nil
 		return g
 	})
@@ -288,7 +234,7 @@ func (c *groupCall) requireGroup() bool {
 
 // create makes a group, or changes the settings of one that there is, which stays where it is.
 func (c *groupCall) create() {
-	body := GroupRequest{Start: "earliest"}
+	body := api.GroupRequest{Start: "earliest"}
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
@@ -313,7 +259,7 @@ func (c *groupCall) create() {
 }
 
 func (c *groupCall) move() {
-	var body GroupRequest
+	var body api.GroupRequest
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
@@ -323,7 +269,7 @@ func (c *groupCall) move() {
 }
 
 // seek has the group go on where the request says. moved is false when ifNew kept it in every shard.
-func (c *groupCall) seek(body *GroupRequest, ifNew bool) (moved, ok bool) {
+func (c *groupCall) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool) {
 	shards := c.stream.Shards
 	if body.Shard != nil {
 		if int(*body.Shard) >= len(shards) {
@@ -367,7 +313,7 @@ func (c *groupCall) seek(body *GroupRequest, ifNew bool) (moved, ok bool) {
 }
 
 // retryDelays parses and validates the retry delays of a request.
-func (c *groupCall) retryDelays(body *GroupRequest) (delays []time.Duration, ok bool) {
+func (c *groupCall) retryDelays(body *api.GroupRequest) (delays []time.Duration, ok bool) {
 	if body.RetryDelays != nil {
 		for _, text := range *body.RetryDelays {
 			delay, err := time.ParseDuration(text)
@@ -382,7 +328,7 @@ func (c *groupCall) retryDelays(body *GroupRequest) (delays []time.Duration, ok 
 }
 
 // configure changes the settings that the request names.
-func (c *groupCall) configure(body *GroupRequest, delays []time.Duration) (ok bool) {
+func (c *groupCall) configure(body *api.GroupRequest, delays []time.Duration) (ok bool) {
 	if body.MaxInFlight == nil && body.RetryDelays == nil {
 		return true
 	}
@@ -425,7 +371,7 @@ const maxLetterBytes = 4 << 20
 const unlistBatch = 512
 
 // reasons are those of replicate.DeadRecord, by number.
-var reasons = [...]string{"", "attempts", "consumer", "too_large"}
+var reasons = [...]string{"", "attempts", "consumer", api.CodeTooLarge}
 
 // letters lists the dead letters of a group, by shard and offset.
 func (c *groupCall) letters() {
@@ -433,7 +379,7 @@ func (c *groupCall) letters() {
 	if !ok {
 		return
 	}
-	page := List[DeadLetter]{Items: []DeadLetter{}}
+	page := api.List[api.DeadLetter]{Items: []api.DeadLetter{}}
 	cursor := c.r.FormValue("cursor")
 	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
 	first, err1 := strconv.Atoi(afterShard)
@@ -454,7 +400,7 @@ func (c *groupCall) letters() {
 				writeJSON(c.w, http.StatusOK, page)
 				return
 			}
-			item := DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
+			item := api.DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
 			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
 				item.Attempts, item.Reason, item.Publisher = d.Attempts, record.NameOf(reasons[:], d.Reason), d.Publisher
 				item.Appended = time.UnixMicro(d.Appended).UTC()
@@ -462,7 +408,8 @@ func (c *groupCall) letters() {
 					item.Time = time.UnixMicro(d.Buried).UTC()
 				}
 				stored := shard.Record{Payload: d.Payload, Attributed: d.Attributed, Key: d.Key}
-				item.RecordContent = NewRecordContent(splitRecord(&stored))
+				key, headers, payload := splitRecord(&stored)
+				item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
 				left -= len(d.Payload) + len(d.Key)
 			}
 			page.Items = append(page.Items, item)
@@ -478,22 +425,10 @@ func (c *groupCall) listed() (answers []*shard.GroupRequest, ok bool) {
 	})
 }
 
-// DeadLetterRequest names one dead letter, or all dead letters of a shard or of the stream.
-type DeadLetterRequest struct {
-	Shard  *uint32 `json:"shard"` // absent: shard 0 with an offset, and every shard with all
-	Offset *uint64 `json:"offset"`
-	All    bool    `json:"all"`
-}
-
-// DeadLetterResult is the JSON of how many dead letters were taken off a list.
-type DeadLetterResult struct {
-	Changed int `json:"changed"`
-}
-
 // unlist returns the handler of requests that take dead letters off the list: one, or all.
 func unlist(op shard.GroupOp) func(c *groupCall) {
 	return func(c *groupCall) {
-		var body DeadLetterRequest
+		var body api.DeadLetterRequest
 		if !readBody(c.w, c.r, &body) {
 			return
 		}
@@ -542,6 +477,6 @@ func unlist(op shard.GroupOp) func(c *groupCall) {
 			c.done = "" // one total replaces the counts of the batches
 			c.addProgress(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupChangeNames[op]))
 		}
-		writeJSON(c.w, http.StatusOK, DeadLetterResult{len(offsets)})
+		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{len(offsets)})
 	}
 }

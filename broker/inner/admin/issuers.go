@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"slices"
 
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -44,19 +45,9 @@ func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
 	answerDeleted(w, err)
 }
 
-type IssuerTestRequest struct {
-	Token string `json:"token"` // of the provider; may be left out
-}
-
-// IssuerTestResult is the JSON of what an issuer publishes now, and of whom a token stands for.
-type IssuerTestResult struct {
-	KeyIDs []string `json:"kids"`
-	Caller *Caller  `json:"token,omitempty"`
-}
-
 // tryIssuer fetches the keys of an issuer, which count from then on.
 func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
-	var body IssuerTestRequest
+	var body api.IssuerTestRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -73,7 +64,7 @@ func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
 		answerError(w, fmt.Errorf("%w; %w", err, errBusy))
 		return
 	}
-	answer := IssuerTestResult{KeyIDs: []string{}}
+	answer := api.IssuerTestResult{KeyIDs: []string{}}
 	for _, k := range keys {
 		answer.KeyIDs = append(answer.KeyIDs, k.KeyID)
 	}

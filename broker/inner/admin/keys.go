@@ -12,6 +12,7 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 
+	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/rbac"
 )
@@ -22,32 +23,14 @@ const (
 	maxKeyLife     = 100 * 365 * 24 * 3600
 )
 
-// Key is the JSON of an API key.
-type Key struct {
-	Name         string    `json:"name"`
-	Principal    string    `json:"principal"`               // whom rules and groupings name
-	Key          string    `json:"key,omitempty"`           // its text: only in the answer to its POST
-	ExpiresAt    time.Time `json:"expires_at,omitzero"`     // absent: never
-	OldExpiresAt time.Time `json:"old_expires_at,omitzero"` // until then the secret before is good, too
-}
-
-// KeyRequest is the body of a POST.
-type KeyRequest struct {
-	Name             string `json:"name"`
-	ExpiresInSeconds *int64 `json:"expires_in_seconds"` // 0: never; absent: 90 days
-	// OldExpiresInSeconds replaces the secret of a key that exists, and says how long the one before is good; with 0 it is
-	// void at once, with all that was made with it. Absent: there must be no such key.
-	OldExpiresInSeconds *int64 `json:"old_expires_in_seconds"`
-}
-
 func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
-	var body KeyRequest
+	var body api.KeyRequest
 	if !readBody(w, r, &body) {
 		return
 	}
 	life, old := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyLife))), *cmp.Or(body.OldExpiresInSeconds, new(int64))
 	if min(life, old) < 0 || max(life, old) > maxKeyLife {
-		writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf(
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(
 			"expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", life, old, maxKeyLife))
 		return
 	}
@@ -59,7 +42,7 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	}
 	var secret [32]byte
 	rand.Read(secret[:])
-	text := auth.NewKey(r.PathValue("tenant"), body.Name, secret)
+	text := api.FormatKey(r.PathValue("tenant"), body.Name, secret)
 	hash, now := sha256.Sum256([]byte(text)), s.config.Now().Unix()
 	k := rbac.Key{Name: body.Name, Hash: hash[:]}
 	if life > 0 {
@@ -79,8 +62,8 @@ func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
 	answerDeleted(w, err)
 }
 
-func keyJSON(k rbac.Key) Key {
-	return Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: timeOf(k.ExpiresUnix), OldExpiresAt: timeOf(k.PreviousExpiresUnix)}
+func keyJSON(k rbac.Key) api.Key {
+	return api.Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: timeOf(k.ExpiresUnix), OldExpiresAt: timeOf(k.PreviousExpiresUnix)}
 }
 
 // timeOf returns a time of the catalog, the zero one for 0.
@@ -91,35 +74,24 @@ func timeOf(seconds int64) time.Time {
 	return time.Unix(seconds, 0).UTC()
 }
 
-func keysOf(t *rbac.Tenant, _ *rbac.Grants) (keys []Key) {
+func keysOf(t *rbac.Tenant, _ *rbac.Grants) (keys []api.Key) {
 	for _, name := range slices.Sorted(maps.Keys(t.Keys)) {
 		keys = append(keys, keyJSON(t.Keys[name]))
 	}
 	return keys
 }
 
-// DenylistEntry is the JSON of a principal that may do nothing, whatever it shows. The principal * stands for the tokens of
-// felix that were made until the last time that it was barred.
-type DenylistEntry struct {
-	PrincipalID string `json:"principal_id"`
-}
-
-func barredOf(t *rbac.Tenant, _ *rbac.Grants) (list []DenylistEntry) {
+func barredOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.DenylistEntry) {
 	for _, principal := range slices.Sorted(maps.Keys(t.Denylist)) {
-		list = append(list, DenylistEntry{principal})
+		list = append(list, api.DenylistEntry{principal})
 	}
 	return list
-}
-
-// RevokeResult is the JSON of what a revocation has changed.
-type RevokeResult struct {
-	Revoked uint64 `json:"revoked"`
 }
 
 // bar bars a principal or a group, or voids all tokens; DELETE lets it come back. The route of the POST is that of the
 // published API.
 func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
-	var body DenylistEntry
+	var body api.DenylistEntry
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -128,22 +100,16 @@ func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
 	if remove {
 		answerDeleted(w, err)
 	} else {
-		answerOne(w, RevokeResult{min(revision, 1)}, err)
+		answerOne(w, api.RevokeResult{min(revision, 1)}, err)
 	}
 }
 
-// SigningKey is the JSON of a key that signs the tokens of a tenant, or did. Nobody is told more of it.
-type SigningKey struct {
-	KID    string `json:"kid"`
-	Active bool   `json:"active"` // it signs; the others verify
-}
-
-func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []SigningKey) {
+func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.SigningKey) {
 	keys := s.config.Sessions.Config()
 	for _, k := range keys.SigningKeys(t).Keys {
-		list = append(list, SigningKey{k.KeyID, k.KeyID == keys.KeyID(t.ActiveGeneration)})
+		list = append(list, api.SigningKey{k.KeyID, k.KeyID == keys.KeyID(t.ActiveGeneration)})
 	}
-	slices.SortFunc(list, func(a, b SigningKey) int { return cmp.Compare(a.KID, b.KID) })
+	slices.SortFunc(list, func(a, b api.SigningKey) int { return cmp.Compare(a.KID, b.KID) })
 	return list
 }
 
@@ -151,7 +117,7 @@ func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []SigningKe
 // one of a tenant signs at once.
 func (s *Server) stageKey(w http.ResponseWriter, r *http.Request) {
 	generation, err := s.change(r, rbac.Change{SigningGeneration: new(uint64)})
-	answer := SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
+	answer := api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { answer.Active = t.ActiveGeneration == generation })
 	answerCreated(w, true, answer, err)
 }
@@ -165,7 +131,7 @@ func (s *Server) changeKey(w http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodDelete {
 		answerDeleted(w, err)
 	} else {
-		answerOne(w, SigningKey{s.config.Sessions.Config().KeyID(generation), true}, err)
+		answerOne(w, api.SigningKey{s.config.Sessions.Config().KeyID(generation), true}, err)
 	}
 }
 

@@ -91,6 +91,6 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 func TestLocalBarLimitsItsSubject(t *testing.T) {
 	f := newFixture(t)
 	f.scope()
-	body := fmt.Sprintf(`{"tenant_id":"t1","barred":true,"subject":%q}`, strings.Repeat("s", 1025))
-	f.refused("POST", "/v1/cluster/local-bars", body, 400, "invalid_request", "1025 bytes")
+	body := fmt.Sprintf(`{"tenant_id":"t1","denied":true,"subject":%q}`, strings.Repeat("s", 1025))
+	f.refused("POST", "/v1/cluster/local-denylist", body, 400, "invalid_request", "1025 bytes")
 }

@@ -8,50 +8,14 @@ import (
 	"slices"
 	"strconv"
 
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/cluster"
 	"felix/broker/inner/flx"
 	"felix/broker/inner/shard"
 	"felix/replicate/placement"
 )
 
 // This file answers what the published tools ask of a cluster. They speak of shards; here their whole lanes move.
-
-// Node is the JSON of a broker.
-type Node struct {
-	NodeID string `json:"node_id"`
-	Spec   struct {
-		ClientAddr string `json:"client_addr"`
-		Zone       string `json:"zone,omitempty"`
-		Region     string `json:"region"`
-	} `json:"spec"`
-	Status struct {
-		Lifecycle string `json:"lifecycle"` // a placement.NodeState, or down
-	} `json:"status"`
-}
-
-// NodeView is the JSON of a broker and of what placement thinks of it.
-type NodeView struct {
-	Node      Node `json:"node"`
-	Placement struct {
-		Eligible           bool  `json:"eligible"`
-		HeartbeatAgeMillis int64 `json:"heartbeat_age_ms"`
-	} `json:"placement"`
-}
-
-// Assignment is the JSON of who has a shard.
-type Assignment struct {
-	TenantID   string   `json:"tenant_id"`
-	Namespace  string   `json:"namespace"`
-	Stream     string   `json:"stream"` // or the cache
-	Kind       string   `json:"kind"`   // stream or cache
-	Shard      uint32   `json:"shard"`
-	Leader     string   `json:"leader"`
-	Replicas   []string `json:"replicas"`
-	Generation uint64   `json:"generation"`
-	Lane       *uint64  `json:"lane,omitempty"` // in a cluster
-	State      string   `json:"state"`
-}
 
 func (s *Server) routeNodes() {
 	s.serve("GET /v1/nodes", s.listNodes)
@@ -67,11 +31,11 @@ func (s *Server) routeNodes() {
 	s.serve("POST /v1/placement/resume", s.pause("resume"))
 }
 
-func (s *Server) nodes() (all []NodeView) {
+func (s *Server) nodes() (all []api.NodeView) {
 	for _, n := range s.report().Nodes {
-		var v NodeView
+		var v api.NodeView
 		v.Node.NodeID, v.Node.Spec.ClientAddr, v.Node.Spec.Zone = n.Name, n.ClientAddr, n.Zone
-		if v.Node.Status.Lifecycle = string(n.State); n.UnreachableMillis > 0 {
+		if v.Node.Status.Lifecycle = n.State; n.UnreachableMillis > 0 {
 			v.Node.Status.Lifecycle = "down"
 		}
 		v.Placement.Eligible, v.Placement.HeartbeatAgeMillis = v.Node.Status.Lifecycle == "active", n.UnreachableMillis
@@ -81,18 +45,18 @@ func (s *Server) nodes() (all []NodeView) {
 }
 
 func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
-	writeJSON(w, http.StatusOK, List[NodeView]{Items: s.nodes()})
+	writeJSON(w, http.StatusOK, api.List[api.NodeView]{Items: s.nodes()})
 }
 
 // nodeOf returns the broker that the path names.
-func (s *Server) nodeOf(r *http.Request) (NodeView, error) {
+func (s *Server) nodeOf(r *http.Request) (api.NodeView, error) {
 	var names []string
 	for _, v := range slices.Backward(s.nodes()) {
 		if names = append(names, v.Node.NodeID); v.Node.NodeID == r.PathValue("node") {
 			return v, nil
 		}
 	}
-	return NodeView{}, fmt.Errorf("node %w: %q; there is %q, and no other",
+	return api.NodeView{}, fmt.Errorf("node %w: %q; there is %q, and no other",
 		placement.ErrNotFound, r.PathValue("node"), names)
 }
 
@@ -105,7 +69,7 @@ func (s *Server) onNode(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v, err := s.nodeOf(r)
 		if err == nil {
-			_, err = s.do(r.Context(), &ClusterCommand{Verb: verb, Node: v.Node.NodeID})
+			_, err = s.do(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
 		}
 		if now, gone := s.nodeOf(r); gone == nil {
 			v = now
@@ -117,14 +81,14 @@ func (s *Server) onNode(verb string) http.HandlerFunc {
 }
 
 // assignments returns a function that says who has a shard, as of now.
-func (s *Server) assignments() func(*shard.Shard) Assignment {
-	report, lanes := s.report(), map[uint64]cluster.LaneReport{}
+func (s *Server) assignments() func(*shard.Shard) api.Assignment {
+	report, lanes := s.report(), map[uint64]api.LaneReport{}
 	for _, lane := range report.Lanes {
 		lanes[lane.ID] = lane
 	}
-	return func(shard *shard.Shard) Assignment {
+	return func(shard *shard.Shard) api.Assignment {
 		c := &shard.Stream().Config
-		a := Assignment{
+		a := api.Assignment{
 			TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name, Kind: c.Kind.Noun(), Shard: shard.Index(),
 			Leader: report.Self, Replicas: []string{report.Self}, Generation: 1, State: "active",
 		}
@@ -138,7 +102,7 @@ func (s *Server) assignments() func(*shard.Shard) Assignment {
 				a.Replicas = append(a.Replicas, copy.Node)
 			}
 		}
-		if lane.Health != cluster.LaneHealthy {
+		if lane.Health != api.LaneHealthy {
 			a.State = lane.Health
 		}
 		return a
@@ -161,29 +125,8 @@ func shardName(shard *shard.Shard) string {
 	return fmt.Sprintf("%s\n%s\n%s\n%s\n%04d", c.Tenant, c.Namespace, c.Kind.Noun(), c.Name, shard.Index())
 }
 
-// MoveRequest is the body of a POST to shard-moves.
-type MoveRequest struct {
-	TenantID    string `json:"tenant_id"`
-	Namespace   string `json:"namespace"`
-	Stream      string `json:"stream"`
-	Shard       uint32 `json:"shard"`
-	Kind        string `json:"kind"`
-	Destination string `json:"destination"`
-	DryRun      bool   `json:"dry_run"`
-}
-
-// MoveResult is the JSON of what has become of a move.
-type MoveResult struct {
-	Assignment  Assignment  `json:"assignment"`
-	Step        string      `json:"step"`
-	DryRun      bool        `json:"dry_run"`
-	ZonesBefore []string    `json:"zones_before,omitempty"`
-	ZonesAfter  []string    `json:"zones_after,omitempty"`
-	LaneShards  []LaneShard `json:"along,omitempty"` // the shards of its lane
-}
-
 func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
-	var m MoveRequest
+	var m api.MoveRequest
 	if !readBody(w, r, &m) {
 		return
 	}
@@ -191,13 +134,13 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 	if shard == nil {
 		return
 	} else if n == nil {
-		keepShard(w, shard, "conflict", fmt.Sprintf("cannot move to %q: %q is the only broker",
+		keepShard(w, shard, api.CodeConflict, fmt.Sprintf("cannot move to %q: %q is the only broker",
 			m.Destination, s.report().Self))
 		return
 	}
 	v := n.View()
-	done, err := s.do(r.Context(), &ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
-	move := MoveResult{Assignment: s.assignments()(shard), Step: "it is there already", DryRun: m.DryRun}
+	done, err := s.do(r.Context(), &api.ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
+	move := api.MoveResult{Assignment: s.assignments()(shard), Step: "it is there already", DryRun: m.DryRun}
 	if lane := v.Lane(shard.Lane()); err == nil && len(done.Lanes) > 0 {
 		move.LaneShards = done.Lanes[0].HostedShards
 		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.LaneShards))
@@ -216,19 +159,19 @@ func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard
 		})
 	}
 	if errors.Is(err, placement.ErrRejected) {
-		keepShard(w, shard, "not_moving", "is not moving, so there is nothing to cancel")
+		keepShard(w, shard, api.CodeNotMoving, "is not moving, so there is nothing to cancel")
 		return
 	}
-	answerWith(w, MoveResult{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}, err)
+	answerWith(w, api.MoveResult{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}, err)
 }
 
 // abandon gives up no single shard: it shares its fate with those of its lane.
 func (s *Server) abandon(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
 	if leader := s.assignments()(shard).Leader; leader != "" {
-		keepShard(w, shard, "not_stranded", "is served by "+leader+", so its records are not abandoned")
+		keepShard(w, shard, api.CodeNotStranded, "is served by "+leader+", so its records are not abandoned")
 		return
 	}
-	keepShard(w, shard, "conflict", "is in a lane without a majority; bring its brokers back, or keep what the others "+
+	keepShard(w, shard, api.CodeConflict, "is in a lane without a majority; bring its brokers back, or keep what the others "+
 		"have with `felix cluster recover --lost NODES`")
 }
 
@@ -239,13 +182,13 @@ func keepShard(w http.ResponseWriter, shard *shard.Shard, code, why string) {
 // onShard serves what is about the shard that the path names.
 func (s *Server) onShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		m := MoveRequest{
+		m := api.MoveRequest{
 			TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
 			Kind: r.FormValue("kind"),
 		}
 		index, err := strconv.ParseUint(r.PathValue("shard"), 10, 32)
 		if err != nil {
-			writeError(w, http.StatusBadRequest, "invalid_request",
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
 				fmt.Sprintf("shard is %q; give a number", r.PathValue("shard")))
 			return
 		}
@@ -257,7 +200,7 @@ func (s *Server) onShard(handle func(http.ResponseWriter, *http.Request, *shard.
 }
 
 // shardOf returns the shard that a request names. If there is none, it writes the error response.
-func (s *Server) shardOf(w http.ResponseWriter, m *MoveRequest) *shard.Shard {
+func (s *Server) shardOf(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard {
 	names := s.config.Catalog
 	if m.Kind == shard.KindCache.Noun() {
 		names = names.Caches()
@@ -267,7 +210,7 @@ func (s *Server) shardOf(w http.ResponseWriter, m *MoveRequest) *shard.Shard {
 	case err != nil:
 		answerError(w, err)
 	case m.Shard >= stream.Config.Shards:
-		writeError(w, http.StatusNotFound, "not_found",
+		writeError(w, http.StatusNotFound, api.CodeNotFound,
 			fmt.Sprintf("shard %d not found: there are %d, from 0", m.Shard, stream.Config.Shards))
 	default:
 		return stream.Shards[m.Shard]
@@ -275,18 +218,13 @@ func (s *Server) shardOf(w http.ResponseWriter, m *MoveRequest) *shard.Shard {
 	return nil
 }
 
-// PlacementState is the JSON of whether brokers may move shards by themselves.
-type PlacementState struct {
-	Paused bool `json:"paused"`
-}
-
 // pause has nothing to do for a broker that is alone.
 func (s *Server) pause(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var err error
 		if s.node() != nil {
-			_, err = s.do(r.Context(), &ClusterCommand{Verb: verb})
+			_, err = s.do(r.Context(), &api.ClusterCommand{Verb: verb})
 		}
-		answerWith(w, PlacementState{verb == "pause"}, err)
+		answerWith(w, api.PlacementState{verb == "pause"}, err)
 	}
 }

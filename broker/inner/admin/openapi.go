@@ -8,9 +8,8 @@ import (
 	"time"
 
 	"felix/affinity/machine"
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/cluster"
 	"felix/broker/rbac"
 )
 
@@ -20,53 +19,53 @@ var bodies = map[string]struct {
 	takes, gives any
 	many         bool
 }{
-	"tenants":           {Tenant{}, Tenant{}, true},
-	"quota":             {rbac.Quota{}, Quota{}, false},
-	"namespaces":        {Namespace{}, Namespace{}, true},
-	"streams":           {StreamRequest{}, Stream{}, true},
-	"trim":              {TrimRequest{}, Stream{}, false},
-	"subscriptions":     {nil, Subscription{}, true},
-	"records":           {PublishRequest{}, RecordPage{}, false},
+	"tenants":           {api.Tenant{}, api.Tenant{}, true},
+	"quota":             {rbac.Quota{}, api.Quota{}, false},
+	"namespaces":        {api.Namespace{}, api.Namespace{}, true},
+	"streams":           {api.StreamRequest{}, api.Stream{}, true},
+	"trim":              {api.TrimRequest{}, api.Stream{}, false},
+	"subscriptions":     {nil, api.Subscription{}, true},
+	"records":           {api.PublishRequest{}, api.RecordPage{}, false},
 	"payload":           {nil, nil, false},
-	"problem-kinds":     {nil, ProblemKind{}, true},
-	"groups":            {GroupRequest{}, Group{}, true},
-	"seek":              {GroupRequest{}, Group{}, false},
-	"dead-letters":      {nil, DeadLetter{}, true},
-	"redrive":           {DeadLetterRequest{}, DeadLetterResult{}, false},
-	"discard":           {DeadLetterRequest{}, DeadLetterResult{}, false},
-	"caches":            {CacheRequest{}, Cache{}, true},
+	"problem-kinds":     {nil, api.ProblemKind{}, true},
+	"groups":            {api.GroupRequest{}, api.Group{}, true},
+	"seek":              {api.GroupRequest{}, api.Group{}, false},
+	"dead-letters":      {nil, api.DeadLetter{}, true},
+	"redrive":           {api.DeadLetterRequest{}, api.DeadLetterResult{}, false},
+	"discard":           {api.DeadLetterRequest{}, api.DeadLetterResult{}, false},
+	"caches":            {api.CacheRequest{}, api.Cache{}, true},
 	"policies":          {rbac.Rule{}, rbac.Rule{}, true},
 	"groupings":         {rbac.Grouping{}, rbac.Grouping{}, true},
-	"why":               {nil, AccessCheck{}, false},
-	"whoami":            {nil, Caller{}, false},
-	"keys":              {KeyRequest{}, Key{}, true},
-	"barred":            {DenylistEntry{}, DenylistEntry{}, true},
-	"revoke":            {DenylistEntry{}, RevokeResult{}, false},
+	"why":               {nil, api.AccessCheck{}, false},
+	"whoami":            {nil, api.Caller{}, false},
+	"keys":              {api.KeyRequest{}, api.Key{}, true},
+	"denylist":          {api.DenylistEntry{}, api.DenylistEntry{}, true},
+	"revoke":            {api.DenylistEntry{}, api.RevokeResult{}, false},
 	"idp-issuers":       {rbac.Issuer{}, rbac.Issuer{}, true},
-	"test":              {IssuerTestRequest{}, IssuerTestResult{}, false},
-	"exchange":          {ExchangeRequest{}, Tokens{}, false},
-	"refresh":           {RefreshRequest{}, Tokens{}, false},
-	"audit":             {nil, catalog.Event{}, true},
-	"signing-keys":      {nil, SigningKey{}, true},
-	"activate":          {nil, SigningKey{}, false},
-	"rotate-secret":     {RotateSecretRequest{}, nil, false},
-	"settings":          {nil, List[Setting]{}, false},
-	"reload":            {nil, ReloadResult{}, false},
-	"nodes":             {nil, NodeView{}, true},
-	"shard-assignments": {nil, Assignment{}, true},
-	"shard-moves":       {MoveRequest{}, MoveResult{}, false},
-	"cluster":           {nil, cluster.ClusterReport{}, false},
+	"test":              {api.IssuerTestRequest{}, api.IssuerTestResult{}, false},
+	"exchange":          {api.ExchangeRequest{}, api.Tokens{}, false},
+	"refresh":           {api.RefreshRequest{}, api.Tokens{}, false},
+	"audit":             {nil, api.AuditEvent{}, true},
+	"signing-keys":      {nil, api.SigningKey{}, true},
+	"activate":          {nil, api.SigningKey{}, false},
+	"rotate-secret":     {api.RotateSecretRequest{}, nil, false},
+	"settings":          {nil, api.List[api.Setting]{}, false},
+	"reload":            {nil, api.ReloadResult{}, false},
+	"nodes":             {nil, api.NodeView{}, true},
+	"shard-assignments": {nil, api.Assignment{}, true},
+	"shard-moves":       {api.MoveRequest{}, api.MoveResult{}, false},
+	"cluster":           {nil, api.ClusterReport{}, false},
 	"machine":           {nil, machine.Report{}, false},
-	"lanes":             {nil, LaneDetail{}, false},
-	"commands":          {ClusterCommand{}, CommandResult{}, false},
-	"recover":           {ClusterCommand{}, CommandResult{}, false},
-	"invitations":       {InvitationRequest{}, Invitation{}, false},
-	"local-bars":        {LocalDenyRequest{}, LocalDenyResult{}, false},
+	"lanes":             {nil, api.LaneDetail{}, false},
+	"commands":          {api.ClusterCommand{}, api.CommandResult{}, false},
+	"recover":           {api.ClusterCommand{}, api.CommandResult{}, false},
+	"invitations":       {api.InvitationRequest{}, api.Invitation{}, false},
+	"local-denylist":    {api.LocalDenyRequest{}, api.LocalDenyResult{}, false},
 	"status":            {nil, health.Status{}, false},
 	"history":           {nil, health.Span{}, false},
-	"udp-trials":        {UDPProbe{}, nil, false},
-	"pause":             {nil, PlacementState{}, false},
-	"resume":            {nil, PlacementState{}, false},
+	"udp-probes":        {api.UDPProbe{}, nil, false},
+	"pause":             {nil, api.PlacementState{}, false},
+	"resume":            {nil, api.PlacementState{}, false},
 }
 
 type object = map[string]any
@@ -106,7 +105,7 @@ func (s *Server) openapi(w http.ResponseWriter, r *http.Request) {
 func describe(method, place string, named bool, need rbac.Requirement) object {
 	body := bodies[place]
 	gives := schemaOf(reflect.TypeOf(body.gives))
-	answers := object{"default": answer("an error", schemaOf(reflect.TypeFor[failure]()))}
+	answers := object{"default": answer("an error", schemaOf(reflect.TypeFor[api.Error]()))}
 	operation := object{"summary": need.String(), "responses": answers}
 	if need.Public {
 		operation["security"] = []object{}
@@ -126,7 +125,7 @@ func describe(method, place string, named bool, need rbac.Requirement) object {
 	case place == "payload":
 		answers["200"] = object{"description": "as published", "content": object{"application/octet-stream": object{}}}
 	case method == http.MethodPost && place == "records":
-		answers["201"] = answer("acknowledged", schemaOf(reflect.TypeFor[RecordPosition]()))
+		answers["201"] = answer("acknowledged", schemaOf(reflect.TypeFor[api.RecordPosition]()))
 	case method == http.MethodPost:
 		answers["201"] = answer("made", gives)
 		fallthrough

@@ -6,6 +6,8 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+
+	"felix/broker/api"
 )
 
 // published are the requests of the published command line, version 0.6.2, in an order in which they are allowed: each
@@ -105,7 +107,7 @@ func TestPublishedCommands(t *testing.T) {
 	f.open.Store(false)
 	for _, p := range published {
 		for token, want := range map[string]int{"": 401, nobody: 403} {
-			var refused failure
+			var refused api.Error
 			if status, text := f.do(p.method, p.path, p.body, "Authorization", token); status != want || json.Unmarshal([]byte(text), &refused) != nil || refused.Message == "" {
 				t.Errorf("%s: %d %s, want %d", p.command, status, text, want)
 			}
@@ -135,7 +137,7 @@ func TestShardPages(t *testing.T) {
 	var got []string
 	for cursor, pages := "", 0; pages == 0 || cursor != ""; pages++ {
 		_, text := f.do("GET", "/v1/shard-assignments?limit=3&cursor="+strings.ReplaceAll(cursor, "\n", "%0A"), "")
-		var page List[Assignment]
+		var page api.List[api.Assignment]
 		if err := json.Unmarshal([]byte(text), &page); err != nil || pages > 5 {
 			t.Fatal(text, err)
 		}

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"strings"
 
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/rbac"
 )
@@ -16,9 +17,9 @@ var localCommands = map[string]bool{
 	"POST /debug/pprof/":                                               true,
 	"POST /console/session":                                            true,
 	"POST /v1/reload":                                                  true,
-	"POST /v1/udp-trials":                                              true,
+	"POST /v1/udp-probes":                                              true,
 	"POST /v1/cluster/recover":                                         true,
-	"POST /v1/cluster/local-bars":                                      true,
+	"POST /v1/cluster/local-denylist":                                  true,
 	"POST /v1/cluster/invitations":                                     true,
 	"PATCH /v1/cluster/invitations/{invitation}":                       true,
 	"POST /v1/tenants/{tenant}/idp-issuers/{issuer}/test":              true,
@@ -86,4 +87,23 @@ func (s *Server) namesUnknownObject(r *http.Request) bool {
 		_, err = c.Tenant(tenant)
 	}
 	return errors.Is(err, catalog.ErrNotFound)
+}
+
+// notFoundReason returns the api.Error.Reason for a request whose path names a tenant or namespace
+// that does not exist. It returns "" for other requests.
+func (s *Server) notFoundReason(r *http.Request) string {
+	tenant, namespace := r.PathValue("tenant"), r.PathValue("namespace")
+	if tenant == "" {
+		return ""
+	}
+	if _, err := s.config.Catalog.Tenant(tenant); errors.Is(err, catalog.ErrNotFound) {
+		return api.ReasonTenantNotFound
+	}
+	if namespace == "" {
+		return ""
+	}
+	if _, err := s.config.Catalog.Namespace(tenant, namespace); errors.Is(err, catalog.ErrNotFound) {
+		return api.ReasonNamespaceNotFound
+	}
+	return ""
 }

@@ -3,23 +3,16 @@ package admin
 import (
 	"net/http"
 
-	"felix/broker/inner/flx"
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
-// Quota is the JSON of what a tenant may use of each broker, and what it uses of this one. 0 bounds nothing.
-type Quota struct {
-	TenantID string `json:"tenant_id"`
-	rbac.Quota
-	Source string    `json:"from"` // default, configured, or set: by PUT, for all but the rates that it leaves out
-	Used   flx.Usage `json:"used"`
-}
-
 func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 	t, err := s.config.Catalog.Tenant(r.PathValue("tenant"))
-	answer := Quota{TenantID: t.Name}
+	answer := api.Quota{TenantID: t.Name}
 	if err == nil {
-		answer.Quota, answer.Source, answer.Used = s.config.Quota(t.Name)
+		quota, source, used := s.config.Quota(t.Name)
+		answer.Quota, answer.Source, answer.Used = quota, source, api.Usage(used)
 	}
 	answerOne(w, answer, err)
 }

@@ -34,7 +34,7 @@ func TestQuota(t *testing.T) {
 	}
 	f.scope()
 	quota := func(fields string) string {
-		return `{"tenant_id":"t1",` + fields + `,"from":"set","used":{"connections":0,"subscriptions":0,"streams":3,"shards":0,"stored_bytes":0}}`
+		return `{"tenant_id":"t1",` + fields + `,"source":"set","used":{"connections":0,"subscriptions":0,"streams":3,"shards":0,"stored_bytes":0}}`
 	}
 	const none = `"bytes_per_sec":0,"msgs_per_sec":0,"delivered_bytes_per_sec":0,"connections":0,"subscriptions":0,"streams":0,"shards":0,"stored_bytes":0`
 	const some = `"bytes_per_sec":1000,"msgs_per_sec":10,"delivered_bytes_per_sec":5,"connections":4,"subscriptions":3,"streams":2,"shards":9,"stored_bytes":1`

@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/rbac"
 )
@@ -18,11 +19,11 @@ func (s *Server) routeAccess(tenant string) {
 	s.serve("POST"+tenant+"/rbac/groupings", groupings)
 	s.serve("DELETE"+tenant+"/rbac/groupings", groupings)
 	s.serve("GET"+tenant+"/rbac/why", s.why)
-	s.serve("GET"+tenant+"/keys", listOf(s, func(k Key) string { return k.Name }, keysOf))
+	s.serve("GET"+tenant+"/keys", listOf(s, func(k api.Key) string { return k.Name }, keysOf))
 	s.serve("POST"+tenant+"/keys", s.createKey)
 	s.serve("DELETE"+tenant+"/keys/{key}", s.deleteKey)
-	s.serve("GET"+tenant+"/barred", listOf(s, func(b DenylistEntry) string { return b.PrincipalID }, barredOf))
-	s.serve("DELETE"+tenant+"/barred", s.bar)
+	s.serve("GET"+tenant+"/denylist", listOf(s, func(b api.DenylistEntry) string { return b.PrincipalID }, barredOf))
+	s.serve("DELETE"+tenant+"/denylist", s.bar)
 	s.serve("POST"+tenant+"/refresh-tokens/revoke", s.bar)
 	s.serve("GET"+tenant+"/idp-issuers", listOf(s, func(i rbac.Issuer) string { return i.URL }, issuersOf))
 	s.serve("POST"+tenant+"/idp-issuers", s.createIssuer)
@@ -32,7 +33,7 @@ func (s *Server) routeAccess(tenant string) {
 	s.serve("POST"+tenant+"/token/refresh", onTokens(s, s.refresh))
 	s.serve("GET"+tenant+"/audit", s.listAudit)
 	s.serve("GET"+tenant+"/.well-known/jwks.json", s.jwks)
-	s.serve("GET"+tenant+"/signing-keys", listOf(s, func(k SigningKey) string { return k.KID }, s.signingKeysOf))
+	s.serve("GET"+tenant+"/signing-keys", listOf(s, func(k api.SigningKey) string { return k.KID }, s.signingKeysOf))
 	s.serve("POST"+tenant+"/signing-keys", s.stageKey)
 	s.serve("POST"+tenant+"/signing-keys/{kid}/activate", s.changeKey)
 	s.serve("DELETE"+tenant+"/signing-keys/{kid}", s.changeKey)
@@ -94,32 +95,17 @@ func groupingsOf(t *rbac.Tenant, g *rbac.Grants) []rbac.Grouping {
 	return groupings
 }
 
-// AccessCheck is the JSON of whether somebody may do something.
-type AccessCheck struct {
-	Allowed bool `json:"allowed"`
-	// Rule is the one that allows it, else one that would.
-	Rule rbac.Rule `json:"rule"`
-	// Denied is who is barred of those asked about: then no rule helps.
-	Denied string `json:"barred,omitempty"`
-	// DeniedLocally is the subject that is barred on the responding broker. Other brokers may accept it.
-	DeniedLocally string `json:"barred_locally,omitempty"`
-	// KeyExpiredAt is when the principal's API key expired. It is zero while the key is valid.
-	KeyExpiredAt time.Time `json:"key_expired_at,omitzero"`
-	// UnknownKey is set if the principal names an API key that does not exist.
-	UnknownKey bool `json:"unknown_key,omitempty"`
-}
-
 // why tells why a subject may do something, or why not. Further subjects are its groups.
 func (s *Server) why(w http.ResponseWriter, r *http.Request) {
 	subjects := r.URL.Query()["subject"]
 	action, object := r.FormValue("action"), r.FormValue("object")
 	do, on, err := rbac.Permission(action + ":" + object).Parse()
 	if err != nil || len(subjects) == 0 {
-		writeError(w, http.StatusBadRequest, "invalid_request", "give subject, action and object, as in "+
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "give subject, action and object, as in "+
 			"?subject=key:ci&action=stream.publish&object=stream:t1/default/orders"+because(err))
 		return
 	}
-	var v AccessCheck
+	var v api.AccessCheck
 	tenant := r.PathValue("tenant")
 	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
 		v.Rule, v.Allowed = t.FindAllowingRule(rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}, do, on)
@@ -155,24 +141,13 @@ func because(err error) string {
 	return ": " + err.Error()
 }
 
-// Caller is the JSON of who asks.
-type Caller struct {
-	TenantID  string            `json:"tenant_id,omitempty"`
-	Principal string            `json:"principal"` // what rules name
-	Groups    []string          `json:"groups,omitempty"`
-	Via       string            `json:"via,omitempty"`       // the key or the issuer that vouches for it
-	ExpiresAt time.Time         `json:"expires_at,omitzero"` // of its token; absent: never
-	LimitedTo []rbac.Permission `json:"limited_to,omitzero"` // what its token is narrowed to; absent: not narrowed
-	Rules     []rbac.Rule       `json:"rules"`               // what it may do, with the subject or role that has it
-}
-
 func (s *Server) whoami(w http.ResponseWriter, r *http.Request) {
 	who := callerOf(r)
 	writeJSON(w, http.StatusOK, s.callerJSON(who.Identity, who.expires))
 }
 
-func (s *Server) callerJSON(who rbac.Identity, expires time.Time) *Caller {
-	answer := &Caller{
+func (s *Server) callerJSON(who rbac.Identity, expires time.Time) *api.Caller {
+	answer := &api.Caller{
 		TenantID: who.Tenant, Principal: who.Principal, Groups: who.Groups, Via: who.Via, ExpiresAt: expires,
 		LimitedTo: who.Scope, Rules: []rbac.Rule{},
 	}

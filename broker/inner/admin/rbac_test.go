@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -26,7 +27,7 @@ func TestKeysAndRules(t *testing.T) {
 	f := newFixture(t)
 	f.scope()
 	const t1 = "/v1/tenants/t1"
-	var admin, ci, replaced Key
+	var admin, ci, replaced api.Key
 	f.as("", "POST", t1+"/keys", `{"name":"admin","expires_in_seconds":0}`, 201, &admin)
 	if !strings.HasPrefix(admin.Key, "fxk_t1/admin_") || admin.Principal != "key:admin" || !admin.ExpiresAt.IsZero() {
 		t.Fatalf("%+v", admin)
@@ -52,8 +53,8 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.publish"}`, 201, nil)
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.subscribe"}`, 403, nil)
 	f.as(admin.Key, "POST", t1+"/rbac/groupings", `{"user":"p:alice","role":"role:r"}`, 201, nil)
-	var rules List[rbac.Rule]
-	var groupings List[rbac.Grouping]
+	var rules api.List[rbac.Rule]
+	var groupings api.List[rbac.Grouping]
 	f.as(ci.Key, "GET", t1+"/rbac/policies", "", 200, &rules)
 	f.as(ci.Key, "GET", t1+"/rbac/groupings", "", 200, &groupings)
 	if fmt.Sprint(rules.Items, groupings.Items) != "[{key:ci stream:t1/n1/s rbac.policy.manage} {key:ci namespace:t1/n1 rbac.view} "+
@@ -62,7 +63,7 @@ func TestKeysAndRules(t *testing.T) {
 	}
 	seen := map[rbac.Rule]bool{}
 	for cursor := ""; ; cursor = rules.NextCursor {
-		rules = List[rbac.Rule]{}
+		rules = api.List[rbac.Rule]{}
 		f.as(admin.Key, "GET", t1+"/rbac/policies?limit=2&cursor="+url.QueryEscape(cursor), "", 200, &rules)
 		for _, r := range rules.Items {
 			if seen[r] {
@@ -78,7 +79,7 @@ func TestKeysAndRules(t *testing.T) {
 		t.Errorf("an administrator sees %v", seen)
 	}
 
-	why := func(query string) (v AccessCheck) {
+	why := func(query string) (v api.AccessCheck) {
 		t.Helper()
 		f.as(admin.Key, "GET", t1+"/rbac/why?"+query, "", 200, &v)
 		return v
@@ -95,7 +96,7 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(admin.Key, "GET", t1+"/rbac/why?subject=p:bob&action=stream.fly&object=stream:t1/n1/s", "", 400, nil)
 	f.as(admin.Key, "GET", t1+"/rbac/why?action=stream.publish&object=stream:t1/n1/s", "", 400, nil)
 
-	var who Caller
+	var who api.Caller
 	f.as(ci.Key, "GET", "/v1/whoami", "", 200, &who)
 	if who.TenantID != "t1" || who.Principal != "key:ci" || who.Via != "key:ci" || len(who.Rules) != 3 || !who.ExpiresAt.Equal(ci.ExpiresAt) || ci.ExpiresAt.IsZero() {
 		t.Errorf("%+v, of %+v", who, ci)
@@ -114,18 +115,18 @@ func TestKeysAndRules(t *testing.T) {
 	if v := why("subject=key:ci" + publish); v.Allowed || v.Denied != "key:ci" {
 		t.Errorf("%+v", v)
 	}
-	var barred List[DenylistEntry]
-	f.as(admin.Key, "GET", t1+"/barred", "", 200, &barred)
+	var barred api.List[api.DenylistEntry]
+	f.as(admin.Key, "GET", t1+"/denylist", "", 200, &barred)
 	if len(barred.Items) != 1 || barred.Items[0].PrincipalID != "key:ci" {
 		t.Errorf("%+v", barred)
 	}
-	f.as(admin.Key, "DELETE", t1+"/barred", `{"principal_id":"key:ci"}`, 204, nil)
+	f.as(admin.Key, "DELETE", t1+"/denylist", `{"principal_id":"key:ci"}`, 204, nil)
 	f.as(ci.Key, "GET", "/v1/whoami", "", 200, nil)
 	f.as(admin.Key, "DELETE", t1+"/keys/ci", "", 204, nil)
 	f.as(ci.Key, "GET", "/v1/whoami", "", 401, nil)
 	f.as(admin.Key, "DELETE", t1+"/keys/ci", "", 404, nil)
 	f.as(admin.Key, "DELETE", t1+"/keys/admin", "", 409, nil)
-	var keys List[Key]
+	var keys api.List[api.Key]
 	f.as(admin.Key, "GET", t1+"/keys", "", 200, &keys)
 	if len(keys.Items) != 1 || keys.Items[0].Name != "admin" || keys.Items[0].Key != "" {
 		t.Errorf("%+v", keys)
@@ -140,7 +141,7 @@ func TestIssuers(t *testing.T) {
 	f.want("POST", path, idp, 201, idp)
 	f.want("POST", path, idp, 200, idp)
 	f.refused("POST", path, `{"issuer":"http://idp.example","audiences":["felix"]}`, 400, "invalid_request", "https")
-	var issuers List[rbac.Issuer]
+	var issuers api.List[rbac.Issuer]
 	f.as("", "GET", path, "", 200, &issuers)
 	if len(issuers.Items) != 1 || issuers.Items[0].Claims.Groups != "groups" {
 		t.Errorf("%+v", issuers)
@@ -156,7 +157,7 @@ func TestSigningKeys(t *testing.T) {
 	const path, jwks = "/v1/tenants/t1/signing-keys", "/v1/tenants/t1/.well-known/jwks.json"
 	f.want("GET", jwks, "", 200, `{"keys":[]}`)
 	f.want("GET", "/v1/tenants/none/.well-known/jwks.json", "", 200, `{"keys":[]}`)
-	var first, second SigningKey
+	var first, second api.SigningKey
 	f.as("", "POST", path, "", 201, &first)
 	f.as("", "POST", path, "", 201, &second)
 	if !first.Active || second.Active || first.KID == second.KID {
@@ -204,14 +205,14 @@ func TestRemovedKeyNeedsNoBar(t *testing.T) {
 	f := newFixture(t)
 	f.scope()
 	const t1 = "/v1/tenants/t1"
-	var admin, ci Key
+	var admin, ci api.Key
 	f.as("", "POST", t1+"/keys", `{"name":"admin"}`, 201, &admin)
 	f.as("", "POST", t1+"/keys", `{"name":"ci"}`, 201, &ci)
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 201, nil)
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:ci","role":"role:viewer"}`, 201, nil)
 	f.open.Store(false)
 	f.server.config.Sessions.Invalidate("")
-	var tokens Tokens
+	var tokens api.Tokens
 	f.as(ci.Key, "POST", t1+"/token/exchange", `{"audience":"felix-controlplane"}`, 200, &tokens)
 	f.as(tokens.FelixToken, "GET", "/v1/whoami", "", 200, nil)
 

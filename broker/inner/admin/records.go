@@ -13,6 +13,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/flx"
 	"felix/broker/inner/shard"
@@ -40,47 +41,6 @@ const (
 type Records interface {
 	Publish(context.Context, *shard.Append) error
 	ChargeRead(tenant string, bytes int) error
-}
-
-// RecordContent is the JSON of what a publisher gives a record. A key, header value or payload that
-// is not valid UTF-8 is in the corresponding base64 field instead.
-type RecordContent struct {
-	Key           *string           `json:"key,omitempty"`
-	KeyBase64     []byte            `json:"key_base64,omitempty"`
-	Headers       map[string]string `json:"headers,omitempty"`
-	HeadersBase64 map[string][]byte `json:"headers_base64,omitempty"`
-	Payload       *string           `json:"payload,omitempty"`
-	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
-}
-
-// RecordPosition is the JSON of where a record is.
-type RecordPosition struct {
-	Shard  uint32 `json:"shard"`
-	Offset uint64 `json:"offset"`
-}
-
-// Record is the JSON of a record.
-type Record struct {
-	RecordPosition
-	Time      time.Time `json:"time"`
-	Publisher string    `json:"publisher,omitempty"`
-	Bytes     int       `json:"bytes"`         // of the whole payload
-	Truncated bool      `json:"cut,omitempty"` // only its beginning is here
-	RecordContent
-}
-
-// RecordPage is the JSON of what one scan has found.
-type RecordPage struct {
-	Items      []Record `json:"items"`
-	NextCursor string   `json:"next_cursor,omitempty"`
-	Scanned    uint64   `json:"scanned"` // records that this page has dealt with, found or not
-	Remaining  uint64   `json:"left"`    // records beyond it. A live tail skips them
-	Trimmed    uint64   `json:"gone"`    // records that were asked for and are no longer kept
-}
-
-type PublishRequest struct {
-	Shard *uint32 `json:"shard"` // none: that of the key, else 0
-	RecordContent
 }
 
 func (s *Server) routeRecords() {
@@ -150,10 +110,10 @@ func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload [
 }
 
 // recordJSON copies a record, with at most so many bytes of its payload.
-func recordJSON(shard uint32, r *shard.Record, most int) Record {
+func recordJSON(shard uint32, r *shard.Record, most int) api.Record {
 	key, headers, payload := splitRecord(r)
-	item := Record{
-		RecordPosition: RecordPosition{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.AppendMicros).UTC(), Publisher: r.Publisher,
+	item := api.Record{
+		RecordPosition: api.RecordPosition{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.AppendMicros).UTC(), Publisher: r.Publisher,
 		Bytes: len(payload), Truncated: len(payload) > most,
 	}
 	if item.Truncated {
@@ -163,36 +123,8 @@ func recordJSON(shard uint32, r *shard.Record, most int) Record {
 		}
 		payload = payload[:end]
 	}
-	item.RecordContent = NewRecordContent(key, headers, payload)
+	item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
 	return item
-}
-
-// NewRecordContent returns a copy of a record's content. The key is nil if the record has none. If
-// several headers have the same name, the last one is kept.
-func NewRecordContent(key []byte, headers record.Headers, payload []byte) RecordContent {
-	c := RecordContent{Headers: maps.Collect(headers.All())}
-	for name, value := range c.Headers {
-		if utf8.ValidString(value) {
-			continue
-		}
-		if c.HeadersBase64 == nil {
-			c.HeadersBase64 = make(map[string][]byte)
-		}
-		c.HeadersBase64[name] = []byte(value)
-		delete(c.Headers, name)
-	}
-	if key != nil {
-		c.Key, c.KeyBase64 = textOrBytes(key)
-	}
-	c.Payload, c.PayloadBase64 = textOrBytes(payload)
-	return c
-}
-
-func textOrBytes(b []byte) (*string, []byte) {
-	if utf8.Valid(b) {
-		return new(string(b)), nil
-	}
-	return nil, slices.Clone(b)
 }
 
 // sendPayload answers with the whole payload of a record, in a form that no browser runs.
@@ -234,7 +166,7 @@ func (s *Server) sendPayload(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
-	var body PublishRequest
+	var body api.PublishRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -243,9 +175,9 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	a, err := body.batch(stream)
+	a, err := newAppend(&body, stream)
 	if err != nil {
-		writeError(w, http.StatusBadRequest, "invalid_request", err.Error())
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
 		return
 	}
 	a.Publisher, a.Caller = callerOf(r).Principal, callerOf(r).encoded
@@ -255,11 +187,11 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	writeJSON(w, http.StatusCreated, RecordPosition{a.Shard.Index(), uint64(a.Base)})
+	writeJSON(w, http.StatusCreated, api.RecordPosition{a.Shard.Index(), uint64(a.Base)})
 }
 
 // batch makes a batch of one record.
-func (b *PublishRequest) batch(stream *shard.Stream) (a *shard.Append, err error) {
+func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, err error) {
 	key, payload := b.KeyBase64, b.PayloadBase64
 	if (b.Payload == nil) == (payload == nil) || b.Key != nil && key != nil {
 		return nil, errors.New("give one of payload and payload_base64, and at most one of key and key_base64")
@@ -300,18 +232,18 @@ func (b *PublishRequest) batch(stream *shard.Stream) (a *shard.Append, err error
 
 // answerRefused answers with a refusal of the data path, whose message says whether anything was kept.
 func answerRefused(w http.ResponseWriter, refused *flx.RefusedError) {
-	status, code := http.StatusServiceUnavailable, "unavailable"
+	status, code := http.StatusServiceUnavailable, api.CodeUnavailable
 	switch {
 	case refused.Quota:
-		status, code = http.StatusTooManyRequests, "quota_reached"
+		status, code = http.StatusTooManyRequests, api.CodeQuotaReached
 	case refused.Code == wire.CodeOverloaded:
-		code = "busy"
+		code = api.CodeBusy
 	case refused.Code == wire.CodeInvalidRequest:
-		status, code = http.StatusBadRequest, "invalid_request"
+		status, code = http.StatusBadRequest, api.CodeInvalidRequest
 	case refused.Code == wire.CodeForbidden:
-		status, code = http.StatusForbidden, "forbidden"
+		status, code = http.StatusForbidden, api.CodeForbidden
 	case refused.Code == wire.CodeNotFound:
-		status, code = http.StatusNotFound, "not_found"
+		status, code = http.StatusNotFound, api.CodeNotFound
 	}
 	writeError(w, status, code, refused.Message)
 }

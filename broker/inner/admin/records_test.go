@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/admin"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/client"
@@ -114,7 +114,7 @@ func decode[T any](t testing.TB, text []byte) (value T) {
 }
 
 func (s *site) key(name, role string) string {
-	made := decode[admin.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
+	made := decode[api.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
 	s.grant(made.Principal, role)
 	return made.Key
 }
@@ -139,10 +139,10 @@ func (s *site) fill(name string, n int, payload string) {
 }
 
 // scan follows the cursors of a query to their end.
-func (s *site) scan(name, query string) (items []admin.Record, pages int) {
+func (s *site) scan(name, query string) (items []api.Record, pages int) {
 	s.t.Helper()
 	for cursor := ""; pages == 0 || cursor != ""; pages++ {
-		page := decode[admin.RecordPage](s.t, s.want(200, "GET "+streams+name+"/records?"+query+"&cursor="+cursor, ""))
+		page := decode[api.RecordPage](s.t, s.want(200, "GET "+streams+name+"/records?"+query+"&cursor="+cursor, ""))
 		items, cursor = append(items, page.Items...), page.NextCursor
 	}
 	return items, pages
@@ -229,7 +229,7 @@ func TestSearchIsBounded(t *testing.T) {
 		}
 	}
 	s.want(200, "POST "+streams+"hay/trim", `{"before_offset":10000}`)
-	page := decode[admin.RecordPage](t, s.want(200, "GET "+streams+"hay/records?offset=1&limit=1", ""))
+	page := decode[api.RecordPage](t, s.want(200, "GET "+streams+"hay/records?offset=1&limit=1", ""))
 	if page.Trimmed != 9_999 || page.Scanned != 1 || page.Remaining != 239_999 {
 		t.Errorf("after a trim: %+v", page)
 	}
@@ -338,9 +338,9 @@ func TestLiveTail(t *testing.T) {
 	next := s.follow(path, as(s.key("ann", "subscriber"))...)
 	next()
 	s.fill("orders", 25, "new")
-	var page admin.RecordPage
+	var page api.RecordPage
 	for len(page.Items) == 0 {
-		page = decode[admin.RecordPage](t, next())
+		page = decode[api.RecordPage](t, next())
 	}
 	if len(page.Items) != 10 || page.Items[0].Offset != 27 || page.Remaining != 15 {
 		t.Errorf("%+v", page)
@@ -348,7 +348,7 @@ func TestLiveTail(t *testing.T) {
 	s.follow(path)
 	s.follow(path)
 	fourth := s.follow(path, "Last-Event-ID", "q") // 26
-	if page = decode[admin.RecordPage](t, fourth()); len(page.Items) != 2 || fourth() != nil {
+	if page = decode[api.RecordPage](t, fourth()); len(page.Items) != 2 || fourth() != nil {
 		t.Errorf("the fourth stream of a host stays open, or does not resume: %+v", page)
 	}
 	s.want(204, "DELETE "+tenant+"/keys/ann", "")

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/flx"
@@ -26,91 +27,12 @@ import (
 	"felix/wal/record"
 )
 
-// Tenant is the JSON of a tenant.
-type Tenant struct {
-	TenantID    string `json:"tenant_id"`
-	DisplayName string `json:"display_name"`
-}
-
-// Namespace is the JSON of a namespace.
-type Namespace struct {
-	Namespace   string `json:"namespace"`
-	DisplayName string `json:"display_name"`
-}
-
-// Stream is the JSON of a stream, as it is answered.
-type Stream struct {
-	Stream            string           `json:"stream"`
-	Kind              string           `json:"kind"`
-	Shards            uint32           `json:"shards"`
-	ReplicationFactor uint32           `json:"replication_factor"`
-	Retention         *Retention       `json:"retention,omitempty"` // absent: the broker's setting
-	Consistency       string           `json:"consistency"`
-	Delivery          string           `json:"delivery"`
-	Durable           bool             `json:"durable"`
-	Region            string           `json:"region,omitempty"`
-	Routing           string           `json:"routing,omitempty"` // jump_hash; absent: modulo
-	OnSlow            string           `json:"on_slow"`
-	FsyncMode         string           `json:"fsync_mode,omitempty"`         // of a durable stream
-	MaxLagSeconds     uint32           `json:"max_behind_seconds,omitempty"` // absent: 60
-	ShedFrames        uint64           `json:"shed_frames,omitempty"`        // publishes without ack dropped for want of room since the start, and their records
-	ShedRecords       uint64           `json:"shed_records,omitempty"`
-	Contents          *StreamContents  `json:"holds,omitempty"`       // answer to GET; absent while the cores have no time to tell
-	ShardContents     []StreamContents `json:"shard_holds,omitempty"` // by shard; in the answer about one stream
-}
-
-// StreamContents is the JSON of what a shard holds, or all shards of a stream.
-type StreamContents struct {
-	Records     uint64    `json:"records"`
-	Bytes       int64     `json:"bytes"`        // about what they take, with what is kept of each batch
-	FirstOffset uint64    `json:"first_offset"` // of all shards with records the least
-	NextOffset  uint64    `json:"next_offset"`  // one past the last record; of all these shards the highest
-	FirstTime   time.Time `json:"first_time,omitzero"`
-	LastTime    time.Time `json:"last_time,omitzero"`
-}
-
-// Retention is the JSON of what a stream keeps. An absent bound is the broker's setting.
-type Retention struct {
-	MaxAgeSeconds uint64   `json:"max_age_seconds,omitempty"`
-	MaxSizeBytes  uint64   `json:"max_size_bytes,omitempty"`
-	Settled       []string `json:"settled,omitempty"` // groups: what all of them have finished goes
-}
-
-// StreamRequest is the body of a POST. Pointers tell what was left out.
-type StreamRequest struct {
-	Stream            string            `json:"stream"`
-	Kind              *string           `json:"kind"`
-	Shards            *uint32           `json:"shards"`
-	ReplicationFactor *uint32           `json:"replication_factor"`
-	Retention         *RetentionRequest `json:"retention"`
-	Consistency       *string           `json:"consistency"`
-	Delivery          *string           `json:"delivery"`
-	Durable           *bool             `json:"durable"`
-	Region            *string           `json:"region"`
-	Routing           *string           `json:"routing"`
-	OnSlow            *string           `json:"on_slow"`
-	FsyncMode         *string           `json:"fsync_mode"`
-	MaxLagSeconds     *uint32           `json:"max_behind_seconds"`
-}
-
-type RetentionRequest struct {
-	MaxAgeSeconds *uint64  `json:"max_age_seconds"`
-	MaxSizeBytes  *uint64  `json:"max_size_bytes"`
-	Settled       []string `json:"settled"`
-}
-
-// List is the JSON of every list.
-type List[T any] struct {
-	Items      []T    `json:"items"`
-	NextCursor string `json:"next_cursor,omitempty"`
-}
-
 func (s *Server) listTenants(w http.ResponseWriter, r *http.Request) {
 	answerList(w, r, s.config.Catalog.Tenants, tenantJSON)
 }
 
 func (s *Server) createTenant(w http.ResponseWriter, r *http.Request) {
-	var body Tenant
+	var body api.Tenant
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -139,7 +61,7 @@ func (s *Server) listNamespaces(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) createNamespace(w http.ResponseWriter, r *http.Request) {
-	var body Namespace
+	var body api.Namespace
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -161,7 +83,7 @@ func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
 	defer cancel()
 	answerList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
 		return s.config.Catalog.Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
-	}, func(stream *shard.Stream) Stream {
+	}, func(stream *shard.Stream) api.Stream {
 		answer := contentsJSON(ctx, stream)
 		answer.ShardContents = nil
 		return answer
@@ -169,13 +91,13 @@ func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
-	var body StreamRequest
+	var body api.StreamRequest
 	if !readBody(w, r, &body) {
 		return
 	}
-	config, err := body.config()
+	config, err := parseStreamConfig(&body)
 	if err != nil {
-		writeError(w, http.StatusBadRequest, "invalid_request", err.Error())
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
 		return
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
@@ -200,7 +122,7 @@ func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
-	var body StreamRequest
+	var body api.StreamRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -209,7 +131,7 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	patch, err := body.patch(have)
+	patch, err := parseStreamPatch(&body, have)
 	if err != nil {
 		answerError(w, err)
 		return
@@ -226,16 +148,8 @@ func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
 	answerDeleted(w, s.config.Catalog.DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")))
 }
 
-// TrimRequest is the body of a trim: one of the first three, and a shard unless all are meant.
-type TrimRequest struct {
-	BeforeOffset *uint64    `json:"before_offset"`
-	BeforeTime   *time.Time `json:"before_time"`
-	All          bool       `json:"all"`
-	Shard        *uint32    `json:"shard"`
-}
-
 func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
-	var body TrimRequest
+	var body api.TrimRequest
 	if !readBody(w, r, &body) {
 		return
 	}
@@ -251,12 +165,12 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	case body.BeforeTime != nil && body.BeforeOffset == nil && !body.All:
 		micros = body.BeforeTime.UnixMicro()
 	case !body.All || body.BeforeOffset != nil || body.BeforeTime != nil:
-		writeError(w, http.StatusBadRequest, "invalid_request", "give one of before_offset, before_time and all")
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "give one of before_offset, before_time and all")
 		return
 	}
 	if body.Shard != nil {
 		if *body.Shard >= stream.Config.Shards {
-			writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("shard is %d; give a number from 0 to %d", *body.Shard, stream.Config.Shards-1))
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf("shard is %d; give a number from 0 to %d", *body.Shard, stream.Config.Shards-1))
 			return
 		}
 		shards = shards[*body.Shard : *body.Shard+1]
@@ -294,7 +208,7 @@ func trimShard(ctx context.Context, shard *shard.Shard, below record.Offset, mic
 }
 
 // config makes a stream's configuration of a body. It names every problem.
-func (b *StreamRequest) config() (shard.StreamConfig, error) {
+func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 	c := shard.StreamConfig{Name: b.Stream, Shards: 1, ReplicationFactor: 1}
 	var problems []string
 	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
@@ -312,7 +226,7 @@ func (b *StreamRequest) config() (shard.StreamConfig, error) {
 	}
 	c.Durable = b.Durable != nil && *b.Durable
 	c.HasFsyncMode = b.FsyncMode != nil
-	b.parseFsync(bad, c.Durable, &c.FsyncMode)
+	parseFsyncMode(b, bad, c.Durable, &c.FsyncMode)
 	if b.MaxLagSeconds != nil {
 		c.MaxLag = time.Duration(*b.MaxLagSeconds) * time.Second
 	}
@@ -323,10 +237,10 @@ func (b *StreamRequest) config() (shard.StreamConfig, error) {
 	parse(bad, "consistency", b.Consistency, shard.ParseConsistency, &c.Consistency, consistencies)
 	parse(bad, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, deliveries)
 	parse(bad, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
-	b.parseOnSlow(bad, c.Durable, &c.OnSlow)
+	parseOnSlow(b, bad, c.Durable, &c.OnSlow)
 	c.HasOnSlow = b.OnSlow != nil
 	if b.Retention != nil {
-		c.Retention = b.Retention.parse(bad)
+		c.Retention = parseRetention(b.Retention, bad)
 	}
 	if len(problems) > 0 {
 		return c, errors.New(strings.Join(problems, "; "))
@@ -340,14 +254,14 @@ const (
 )
 
 // patch makes a change of a body. A fixed field may be named with the value that it has.
-func (b *StreamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
+func parseStreamPatch(b *api.StreamRequest, have *shard.Stream) (catalog.Patch, error) {
 	var patch catalog.Patch
 	var problems []string
 	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
 	now := streamJSON(have)
 	routing := have.Config.Routing.String()
 	for _, fixed := range []error{
-		same("stream", b.streamName(), now.Stream), same("kind", b.Kind, now.Kind), same("shards", b.Shards, now.Shards),
+		same("stream", optionalStreamName(b), now.Stream), same("kind", b.Kind, now.Kind), same("shards", b.Shards, now.Shards),
 		same("replication_factor", b.ReplicationFactor, now.ReplicationFactor), same("durable", b.Durable, now.Durable),
 		same("region", b.Region, now.Region), same("routing", b.Routing, routing),
 	} {
@@ -368,14 +282,14 @@ func (b *StreamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
 	}
 	if b.FsyncMode != nil {
 		patch.FsyncMode = new(wal.Mode)
-		b.parseFsync(bad, have.Config.Durable, patch.FsyncMode)
+		parseFsyncMode(b, bad, have.Config.Durable, patch.FsyncMode)
 	}
 	if b.OnSlow != nil {
 		patch.OnSlow = new(fanout.Policy)
-		b.parseOnSlow(bad, have.Config.Durable, patch.OnSlow)
+		parseOnSlow(b, bad, have.Config.Durable, patch.OnSlow)
 	}
 	if b.Retention != nil {
-		retention := b.Retention.parse(bad)
+		retention := parseRetention(b.Retention, bad)
 		patch.Retention = &retention
 	}
 	if len(problems) > 0 {
@@ -385,7 +299,7 @@ func (b *StreamRequest) patch(have *shard.Stream) (catalog.Patch, error) {
 }
 
 // streamName is the name in the body, nil when it was left out.
-func (b *StreamRequest) streamName() *string {
+func optionalStreamName(b *api.StreamRequest) *string {
 	if b.Stream == "" {
 		return nil
 	}
@@ -414,7 +328,7 @@ func parse[T any](bad func(string, ...any), name string, given *string, read fun
 }
 
 // parseOnSlow reads the rule for a full queue.
-func (b *StreamRequest) parseOnSlow(bad func(string, ...any), durable bool, field *fanout.Policy) {
+func parseOnSlow(b *api.StreamRequest, bad func(string, ...any), durable bool, field *fanout.Policy) {
 	if durable {
 		parse(bad, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
 	} else {
@@ -423,7 +337,7 @@ func (b *StreamRequest) parseOnSlow(bad func(string, ...any), durable bool, fiel
 }
 
 // parseFsync reads what a record waits for. A stream in memory has nothing to wait for.
-func (b *StreamRequest) parseFsync(bad func(string, ...any), durable bool, field *wal.Mode) {
+func parseFsyncMode(b *api.StreamRequest, bad func(string, ...any), durable bool, field *wal.Mode) {
 	if b.FsyncMode != nil && !durable {
 		bad("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true", *b.FsyncMode)
 		return
@@ -438,7 +352,7 @@ func parseMemoryPolicy(name string) (fanout.Policy, bool) {
 }
 
 // parse reads the bounds. Zero is refused: it could mean nothing as well as everything.
-func (r *RetentionRequest) parse(bad func(string, ...any)) (retention shard.Retention) {
+func parseRetention(r *api.RetentionRequest, bad func(string, ...any)) (retention shard.Retention) {
 	if r.MaxAgeSeconds != nil {
 		const most = 100 * 365 * 24 * 3600
 		if n := *r.MaxAgeSeconds; n == 0 || n > most {
@@ -459,17 +373,17 @@ func (r *RetentionRequest) parse(bad func(string, ...any)) (retention shard.Rete
 	return retention
 }
 
-func tenantJSON(t catalog.Tenant) Tenant {
-	return Tenant{TenantID: t.Name, DisplayName: t.DisplayName}
+func tenantJSON(t catalog.Tenant) api.Tenant {
+	return api.Tenant{TenantID: t.Name, DisplayName: t.DisplayName}
 }
 
-func namespaceJSON(n catalog.Namespace) Namespace {
-	return Namespace{Namespace: n.Name, DisplayName: n.DisplayName}
+func namespaceJSON(n catalog.Namespace) api.Namespace {
+	return api.Namespace{Namespace: n.Name, DisplayName: n.DisplayName}
 }
 
-func streamJSON(s *shard.Stream) Stream {
+func streamJSON(s *shard.Stream) api.Stream {
 	c, settings := s.Config, s.Settings()
-	answer := Stream{
+	answer := api.Stream{
 		Stream:            c.Name,
 		Kind:              c.Kind.String(),
 		Shards:            c.Shards,
@@ -489,7 +403,7 @@ func streamJSON(s *shard.Stream) Stream {
 		answer.FsyncMode = settings.FsyncMode.String()
 	}
 	if r := settings.Retention; r != (shard.Retention{}) {
-		answer.Retention = &Retention{MaxAgeSeconds: uint64(r.MaxAge / time.Second), MaxSizeBytes: uint64(r.MaxSizeBytes)}
+		answer.Retention = &api.Retention{MaxAgeSeconds: uint64(r.MaxAge / time.Second), MaxSizeBytes: uint64(r.MaxSizeBytes)}
 		if r.SettledGroups != "" {
 			answer.Retention.Settled = strings.Split(r.SettledGroups, ",")
 		}
@@ -504,14 +418,14 @@ const contentsTimeout = 2 * time.Second
 const trimTimeout = 8 * time.Second
 
 // contentsJSON is streamJSON with what the stream holds.
-func contentsJSON(ctx context.Context, stream *shard.Stream) Stream {
+func contentsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
 	answer := streamJSON(stream)
 	contents, err := stream.Contents(ctx)
 	if err != nil {
 		return answer
 	}
 	for _, c := range contents {
-		h := StreamContents{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
+		h := api.StreamContents{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
 		if c.FirstTimeMicros != 0 {
 			h.FirstTime = time.UnixMicro(c.FirstTimeMicros).UTC()
 		}
@@ -561,10 +475,10 @@ func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
 		err = errors.New("something follows the object")
 	}
 	if errors.As(err, new(*http.MaxBytesError)) {
-		writeError(w, http.StatusRequestEntityTooLarge, "too_large", fmt.Sprintf("the body is larger than %d bytes; no request here needs that much", maxBodyBytes))
+		writeError(w, http.StatusRequestEntityTooLarge, api.CodeTooLarge, fmt.Sprintf("the body is larger than %d bytes; no request here needs that much", maxBodyBytes))
 		return false
 	}
-	writeError(w, http.StatusBadRequest, "invalid_request", "the body is no good: "+bodyProblem(err))
+	writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "the body is no good: "+bodyProblem(err))
 	return false
 }
 
@@ -596,7 +510,7 @@ func answerList[E, J any](w http.ResponseWriter, r *http.Request, read func(cata
 	if text := r.FormValue("limit"); text != "" {
 		limit, err := strconv.Atoi(text)
 		if err != nil || limit < 1 || limit > catalog.MaxPage {
-			writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf("limit is %q; give a number from 1 to %d", text, catalog.MaxPage))
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf("limit is %q; give a number from 1 to %d", text, catalog.MaxPage))
 			return
 		}
 		page.Limit = limit
@@ -606,7 +520,7 @@ func answerList[E, J any](w http.ResponseWriter, r *http.Request, read func(cata
 		answerError(w, err)
 		return
 	}
-	answer := List[J]{Items: make([]J, 0, len(entries)), NextCursor: next}
+	answer := api.List[J]{Items: make([]J, 0, len(entries)), NextCursor: next}
 	for _, e := range entries {
 		answer.Items = append(answer.Items, toJSON(e))
 	}
@@ -650,32 +564,32 @@ func answerError(w http.ResponseWriter, err error) {
 	case errors.As(err, &refused):
 		answerRefused(w, refused)
 	case errors.As(err, &conflict):
-		writeError(w, http.StatusConflict, "conflict", err.Error())
+		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
 	case errors.As(err, &limit):
-		writeError(w, http.StatusConflict, "limit_exceeded", err.Error())
+		writeError(w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
 	case errors.Is(err, placement.ErrRejected):
-		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "refused: "))
+		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), "refused: "))
 	case errors.Is(err, catalog.ErrNoMajority), errors.Is(err, shard.ErrNoLeader):
-		writeError(w, http.StatusServiceUnavailable, "no_majority", err.Error())
+		writeError(w, http.StatusServiceUnavailable, api.CodeNoQuorum, err.Error())
 	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrNotFound):
-		writeError(w, http.StatusNotFound, "not_found", err.Error())
+		writeError(w, http.StatusNotFound, api.CodeNotFound, err.Error())
 	case errors.Is(err, catalog.ErrInvalid):
-		writeError(w, http.StatusBadRequest, "invalid_request", strings.TrimPrefix(err.Error(), "invalid: "))
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, strings.TrimPrefix(err.Error(), "invalid: "))
 	case errors.Is(err, rbac.ErrForbidden):
-		writeError(w, http.StatusForbidden, "forbidden", err.Error())
+		writeError(w, http.StatusForbidden, api.CodeForbidden, err.Error())
 	case errors.Is(err, auth.ErrUnauthenticated), errors.Is(err, auth.ErrRevoked),
 		errors.Is(err, auth.ErrSessionExpired):
 		w.Header().Set("WWW-Authenticate", "Bearer")
-		writeError(w, http.StatusUnauthorized, "unauthenticated", err.Error())
+		writeError(w, http.StatusUnauthorized, api.CodeUnauthenticated, err.Error())
 	case errors.Is(err, errBusy), errors.Is(err, auth.ErrBusy):
-		writeError(w, http.StatusServiceUnavailable, "busy", err.Error())
+		writeError(w, http.StatusServiceUnavailable, api.CodeBusy, err.Error())
 	case errors.Is(err, rbac.ErrConflict):
-		writeError(w, http.StatusConflict, "conflict", strings.TrimPrefix(err.Error(), "conflict: "))
+		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), "conflict: "))
 	case errors.Is(err, core.ErrClosed):
-		writeError(w, http.StatusServiceUnavailable, "unavailable",
+		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable,
 			"the broker is shutting down; ask another one, or this one later")
 	default:
-		writeError(w, http.StatusServiceUnavailable, "unavailable",
+		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable,
 			"the request was not finished ("+err.Error()+"); look whether it is done, then try again")
 	}
 }

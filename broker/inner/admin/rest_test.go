@@ -18,9 +18,9 @@ func (f *fixture) scope() {
 // holdsNothing is the answer to GET about an empty stream; a list leaves the shards out.
 func holdsNothing(stream string, shards int) string {
 	const none = `{"records":0,"bytes":0,"first_offset":0,"next_offset":0}`
-	stream = strings.TrimSuffix(stream, "}") + `,"holds":` + none
+	stream = strings.TrimSuffix(stream, "}") + `,"contents":` + none
 	if shards > 0 {
-		stream += `,"shard_holds":[` + none + strings.Repeat(","+none, shards-1) + "]"
+		stream += `,"shard_contents":[` + none + strings.Repeat(","+none, shards-1) + "]"
 	}
 	return stream + "}"
 }
@@ -122,7 +122,7 @@ func TestCaches(t *testing.T) {
 	f.refused("POST", caches, `{"cache":"d","shards":0}`, 400, "invalid_request", "shards is 0")
 	f.refused("POST", caches, `{"cache":"d","on_slow":"block"}`, 400, "invalid_request", "on_slow")
 	holds := func(cache string) string {
-		return strings.TrimSuffix(cache, "}") + `,"holds":{"values":0,"counters":0,"bytes":0}}`
+		return strings.TrimSuffix(cache, "}") + `,"contents":{"values":0,"counters":0,"bytes":0}}`
 	}
 	f.want("GET", caches, "", 200, `{"items":[`+holds(made)+`]}`)
 	f.want("PATCH", caches+"/c", `{"display_name":"D"}`, 200, strings.Replace(made, `"C"`, `"D"`, 1))

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/inner/shard"
 	"felix/fanout"
 	"felix/wal/record"
@@ -36,7 +37,7 @@ type scan struct {
 	limit   int
 
 	readRecords, readBytes, sentBytes int
-	page                              RecordPage
+	page                              api.RecordPage
 }
 
 // A shardScan is a scan's progress in one shard.
@@ -130,7 +131,7 @@ func (c *scan) run(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, maxScanTime)
 	defer cancel()
 	before, most := c.left(), pagePayloadBytes/c.limit
-	for c.page.Items = []Record{}; len(c.page.Items) < c.limit && c.sentBytes < maxPageBytes; {
+	for c.page.Items = []api.Record{}; len(c.page.Items) < c.limit && c.sentBytes < maxPageBytes; {
 		p := c.next(c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil)
 		if p == nil {
 			break

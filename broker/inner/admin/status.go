@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/catalog"
 )
@@ -25,11 +26,6 @@ type Health interface {
 	History() *health.History
 	// NoteUDP takes a client's word on whether its datagrams reach this broker.
 	NoteUDP(from string, answers bool)
-}
-
-// UDPProbe is the body in which a client tells what it has found.
-type UDPProbe struct {
-	Reachable bool `json:"answers"`
 }
 
 const (
@@ -46,7 +42,7 @@ func (s *Server) routeStatus() {
 		span, err := s.history(r)
 		answerWith(w, span, err)
 	})
-	s.serve("POST /v1/udp-trials", s.noteUDP)
+	s.serve("POST /v1/udp-probes", s.noteUDP)
 }
 
 // status returns what the caller may see of the status, by the parameters at, tenant_id, namespace, stream, find, sort,
@@ -113,7 +109,7 @@ func (s *Server) history(r *http.Request) (*health.Span, error) {
 }
 
 func (s *Server) noteUDP(w http.ResponseWriter, r *http.Request) {
-	var body UDPProbe
+	var body api.UDPProbe
 	if readBody(w, r, &body) {
 		from, _, err := net.SplitHostPort(r.RemoteAddr)
 		if err != nil {

@@ -7,33 +7,11 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/flx"
 	"felix/netio/wire"
 )
-
-// Subscription is the JSON of a subscription. Dropped, position, tail and lag_records count records.
-type Subscription struct {
-	Stream         string `json:"stream"`
-	Shard          uint32 `json:"shard"`
-	SubscriberID   uint64 `json:"subscriber_id"`
-	SubscriptionID uint64 `json:"subscription_id"` // on its connection
-	Connection     uint64 `json:"connection"`
-	Peer           string `json:"peer"`
-	State          string `json:"state"`  // joining, live, catching_up, blocked, blocked_by_peer or ended
-	Policy         string `json:"policy"` // the rule for a full queue, by its name in the catalog
-	Depth          int    `json:"depth"`  // frames queued
-	Capacity       int    `json:"capacity"`
-	Dropped        uint64 `json:"dropped"`
-	Position       uint64 `json:"position"`
-	Tail           uint64 `json:"tail"`
-	LagRecords     uint64 `json:"lag_records"`
-	LagBytes       uint64 `json:"lag_bytes"` // an estimate
-	AgeMillis      uint64 `json:"age_ms"`
-
-	Name string         `json:"name"`           // the client's own, else its principal and host
-	Lag  health.Seconds `json:"behind_seconds"` // age of the record at position
-}
 
 // listSubscriptions lists those of a namespace, or of one stream, in order of stream, shard and number.
 func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
@@ -50,7 +28,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	bad := func(format string, args ...any) {
-		writeError(w, http.StatusBadRequest, "invalid_request", fmt.Sprintf(format, args...))
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
 	}
 	if text := r.FormValue("limit"); text != "" {
 		if q.Limit, err = strconv.Atoi(text); err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPage {
@@ -76,7 +54,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		answerError(w, err)
 		return
 	}
-	answer := List[Subscription]{Items: make([]Subscription, len(page))}
+	answer := api.List[api.Subscription]{Items: make([]api.Subscription, len(page))}
 	for i := range page {
 		answer.Items[i] = subscriptionJSON(&page[i])
 	}
@@ -86,8 +64,8 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, answer)
 }
 
-func subscriptionJSON(i *flx.SubscriptionInfo) Subscription {
-	return Subscription{
+func subscriptionJSON(i *flx.SubscriptionInfo) api.Subscription {
+	return api.Subscription{
 		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID, Connection: i.Connection, Peer: i.Peer,
 		State: i.State, Policy: i.Policy.String(), Depth: i.Depth, Capacity: i.Capacity, Dropped: i.Dropped,
 		Position: uint64(i.Position), Tail: uint64(i.Tail), LagRecords: i.LagRecords, LagBytes: i.LagBytes, AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),

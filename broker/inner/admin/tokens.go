@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/shard"
@@ -26,31 +27,8 @@ var chainCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCach
 // errBusy is wrapped by refusals after which nothing has changed, and that may pass.
 var errBusy = errors.New("nothing was done; try again")
 
-// ExchangeRequest narrows a token; all of it may be left out.
-type ExchangeRequest struct {
-	Requested   []string          `json:"requested"` // actions
-	Resources   []string          `json:"resources"` // objects
-	Permissions []rbac.Permission `json:"permissions"`
-	Audience    string            `json:"audience"`
-}
-
-type RefreshRequest struct {
-	RefreshToken string `json:"refresh_token"`
-	Audience     string `json:"audience"`
-}
-
-// Tokens is the JSON of what an exchange or a refresh gives. Times are seconds. An API key gets no refresh token: it is
-// exchanged again.
-type Tokens struct {
-	FelixToken       string `json:"felix_token"`
-	ExpiresIn        int64  `json:"expires_in"`
-	TokenType        string `json:"token_type"`
-	RefreshToken     string `json:"refresh_token,omitempty"`
-	RefreshExpiresIn int64  `json:"refresh_expires_in,omitempty"`
-}
-
 // onTokens serves a request whose answer is Tokens. Its body may be left out.
-func onTokens[T any](s *Server, give func(*http.Request, *T) (*Tokens, error)) http.HandlerFunc {
+func onTokens[T any](s *Server, give func(*http.Request, *T) (*api.Tokens, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body := new(T)
 		if r.ContentLength != 0 && !readBody(w, r, body) {
@@ -66,7 +44,7 @@ func onTokens[T any](s *Server, give func(*http.Request, *T) (*Tokens, error)) h
 	}
 }
 
-func (s *Server) exchange(r *http.Request, body *ExchangeRequest) (*Tokens, error) {
+func (s *Server) exchange(r *http.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
 	shown, err := s.verify(r, bearer(r))
 	if err != nil {
 		return nil, err
@@ -82,7 +60,7 @@ func (s *Server) exchange(r *http.Request, body *ExchangeRequest) (*Tokens, erro
 	}
 	const tries = 16 // for a free place; later ones take that of another login of the principal
 	for try := range tries {
-		var tokens *Tokens
+		var tokens *api.Tokens
 		var chain *auth.Chain
 		var first auth.RefreshToken
 		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
@@ -150,7 +128,7 @@ func (s *Server) verify(r *http.Request, token string) (*auth.Credential, error)
 }
 
 // mint makes a token that does not outlive what it was given for, whose end is zero where it has none.
-func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*Tokens, error) {
+func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*api.Tokens, error) {
 	if audience = cmp.Or(audience, auth.AudienceBroker); audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
 		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.AudienceBroker,
 			auth.AudienceControlPlane)
@@ -161,10 +139,10 @@ func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, en
 		expires = end
 	}
 	token, err := s.config.Sessions.Config().Mint(t, id, []string{audience}, now, expires)
-	return &Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
+	return &api.Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
 }
 
-func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error) {
+func (s *Server) refresh(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
 	if err != nil || !s.config.Catalog.Secured() {
 		return nil, auth.ErrInvalidRefreshToken
@@ -174,7 +152,7 @@ func (s *Server) refresh(r *http.Request, body *RefreshRequest) (*Tokens, error)
 		if err != nil {
 			return nil, err
 		}
-		var tokens *Tokens
+		var tokens *api.Tokens
 		var next auth.RefreshToken
 		now, audience := s.config.Now(), cmp.Or(body.Audience, chain.Audience)
 		s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
@@ -214,7 +192,7 @@ func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chai
 // keep puts a chain on the condition that put has, and adds its token to an answer.
 func (s *Server) keep(
 	r *http.Request, put *shard.CacheRequest, c *auth.Chain, token auth.RefreshToken,
-	to *Tokens, now time.Time,
+	to *api.Tokens, now time.Time,
 ) (err error) {
 	put.Op, put.Key, put.TTL = shard.PutValue, token.StorageKey, max(c.Expires.Sub(now), time.Millisecond)
 	to.RefreshToken, to.RefreshExpiresIn = token.Text(), int64(put.TTL.Seconds())

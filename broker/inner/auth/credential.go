@@ -16,6 +16,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -30,12 +31,12 @@ var (
 
 // Audiences of tokens. API keys, certificates and tokens of providers are for both.
 const (
-	AudienceBroker       = "felix-broker"
-	AudienceControlPlane = "felix-controlplane"
+	AudienceBroker       = api.AudienceBroker
+	AudienceControlPlane = api.AudienceControlPlane
 )
 
 const (
-	maxTokenBytes            = 16 << 10
+	maxTokenBytes            = api.MaxTokenBytes
 	maxClockSkew             = time.Minute // of the clocks of providers
 	maxProviderTokenLifetime = 24 * time.Hour
 )
@@ -114,7 +115,7 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 		hash := sha256.Sum256([]byte(token))
 		cred = &Credential{Identity: rbac.Identity{Root: true, Principal: "root"},
 			stillValid: func(*rbac.Tenant) bool { return c.isAdminKey(hash) }}
-	case strings.HasPrefix(token, apiKeyPrefix):
+	case strings.HasPrefix(token, api.KeyPrefix):
 		cred, err = verifyKey(t, token)
 	default:
 		cred, err = c.verifyJWT(t, p, now)
@@ -191,21 +192,6 @@ type claims struct {
 	Via         string            `json:"via,omitempty"`
 	ChainID     string            `json:"sid,omitempty"`
 	Revision    uint64            `json:"rev"` // of the tenant when it was made
-}
-
-// TenantOf returns the tenant that an API key or a token of felix names, empty when there is none. Nothing is verified.
-func TenantOf(token string) string {
-	if tenant, _, _, err := ParseKey(token); err == nil {
-		return tenant
-	}
-	var of claims
-	if parts := strings.SplitN(token, ".", 4); len(parts) == 3 && len(token) <= maxTokenBytes {
-		body, err := base64URL.DecodeString(parts[1])
-		if err == nil && json.Unmarshal(body, &of) == nil && of.Issuer == felixIssuer {
-			return of.Tenant
-		}
-	}
-	return ""
 }
 
 // verifyJWT finds out who has signed a token.

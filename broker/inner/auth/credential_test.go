@@ -22,6 +22,7 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -75,8 +76,8 @@ func (b *fixture) mint(t testing.TB, id rbac.Identity) string {
 // newKey makes an API key of the tenant.
 func (b *fixture) newKey(t testing.TB, name string, secret byte, key rbac.Key) string {
 	t.Helper()
-	text := NewKey("t", name, [32]byte{secret})
-	_, _, hash, err := ParseKey(text)
+	text := api.FormatKey("t", name, [32]byte{secret})
+	_, _, hash, err := api.ParseKey(text)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -200,8 +201,8 @@ func TestForgedTokensAreRejected(t *testing.T) {
 		"cut signature":          good[:len(good)-2],
 		"unknown issuer":         sign(`{"alg":"EdDSA"}`, `{"iss":"https://evil.example"}`),
 		"issuer twice":           sign(`{"alg":"EdDSA","kid":"2.1"}`, `{"iss":"felix-auth","iss":"x","tid":"t"}`),
-		"key of nobody":          NewKey("t", "nobody", [32]byte{}),
-		"half a key":             NewKey("t", "nobody", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
+		"key of nobody":          api.FormatKey("t", "nobody", [32]byte{}),
+		"half a key":             api.FormatKey("t", "nobody", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
 	} {
 		cred, err := b.verify(token, start)
 		if err == nil || !errors.Is(err, ErrUnauthenticated) || len(err.Error()) > 500 {
@@ -315,7 +316,7 @@ func TestAPIKeys(t *testing.T) {
 		if text[i] == 'x' {
 			continue
 		}
-		if _, _, _, err := ParseKey(wrong); err == nil {
+		if _, _, _, err := api.ParseKey(wrong); err == nil {
 			t.Errorf("%s is taken for a key", wrong)
 		}
 	}

@@ -14,10 +14,11 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
-const felixIssuer = "felix-auth" // of our tokens
+const felixIssuer = api.TokenIssuer // of our tokens
 
 // TokenLifetime is how long a token is good at most. A secret outlives those who sign with it by as much.
 const TokenLifetime = 15 * time.Minute

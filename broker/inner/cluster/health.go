@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/inner/shard"
 	"felix/replicate"
@@ -76,9 +77,9 @@ func (n *Node) FillStatus(s *health.Status) {
 		r := ReportLane(v, &lane)
 		l := health.Lane{Name: r.Name, Leader: r.Leader, DesiredReplicas: wanted}
 		for _, c := range r.Replicas {
-			if l.MissingRecords += c.MissingRecords; c.State == "whole" {
+			if l.MissingRecords += c.MissingRecords; c.State == api.ReplicaInSync {
 				l.InSyncReplicas++
-			} else if c.State != "uncertain" { // an uncertain replica waits for the missing ones
+			} else if c.State != api.ReplicaUncertain { // an uncertain replica waits for the missing ones
 				l.OutOfSyncNodes = append(l.OutOfSyncNodes, c.Node)
 			}
 		}

@@ -9,80 +9,22 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/inner/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
 
-// What can be wrong with a lane, the worst first.
-const (
-	LaneLeaderless      = "leaderless"       // nobody serves it
-	LaneStalled         = "stalled"          // a copy that lacks records gets none, or has no room
-	LaneUnderReplicated = "under_replicated" // fewer whole copies run than there are nodes for
-	LaneLagging         = "lagging"          // a copy is more than laggingEntries behind
-	LaneMoving          = "moving"
-	LaneHealthy         = "ok"
-)
+// The public API repeats the ID of the catalog lane. This fails to compile if the two differ.
+var _ = [1]struct{}{}[api.CatalogLane-CatalogLane]
 
 const laggingEntries = 1000
 
-// A ClusterReport is the state of a cluster as one node sees it, for people and their tools.
-type ClusterReport struct {
-	Cluster  string `json:"cluster"` // empty for a broker that is in none
-	Self     string `json:"self"`
-	Revision uint64 `json:"revision"`
-	Version  int    `json:"version"`
-	Paused   bool   `json:"paused"`
-	// Stable says that every node is there, every lane well and led as wanted, and placement has nothing to do.
-	Stable   bool         `json:"at_rest"`
-	NextStep string       `json:"next,omitempty"` // step of placement
-	Nodes    []NodeReport `json:"nodes"`
-	Lanes    []LaneReport `json:"lanes"`
-	Faults   []string     `json:"troubles"`
-}
-
-// A NodeReport is a node in a Report.
-type NodeReport struct {
-	Name              string              `json:"name"`
-	State             placement.NodeState `json:"state"`
-	Zone              string              `json:"zone,omitempty"`
-	PeerAddr          string              `json:"peer_addr"`
-	ClientAddr        string              `json:"client_addr"`
-	Version           int                 `json:"version,omitempty"`
-	UnreachableMillis int64               `json:"away_ms"` // 0 while it is heard
-	LeaderCount       int                 `json:"leads"`
-	ReplicaCount      int                 `json:"copies"`
-	Note              string              `json:"note,omitempty"` // why it leads nothing, or gets no copy
-}
-
-// A LaneReport is a lane in a Report.
-type LaneReport struct {
-	ID              uint64          `json:"id"`
-	Name            string          `json:"name"` // its id, or catalog
-	Health          string          `json:"health"`
-	Leader          string          `json:"leader"`
-	PreferredLeader string          `json:"wanted_leader,omitempty"` // where that is another one
-	Term            uint64          `json:"term"`
-	Commit          uint64          `json:"commit"`
-	Shards          int             `json:"shards"`
-	Replicas        []ReplicaReport `json:"copies"`
-}
-
-// A ReplicaReport is a copy in a LaneReport.
-type ReplicaReport struct {
-	Node           string         `json:"node"`
-	Role           placement.Role `json:"role"`
-	State          string         `json:"state"` // whole, filling, uncertain, stalled, full, failed or away
-	LastEntry      uint64         `json:"last_entry"`
-	LagEntries     uint64         `json:"behind_entries"`
-	MissingRecords uint64         `json:"lacks_records"`
-}
-
 // Report returns the state of the cluster. It asks nobody.
-func (n *Node) Report() *ClusterReport {
+func (n *Node) Report() *api.ClusterReport {
 	v := n.View()
-	r := &ClusterReport{
+	r := &api.ClusterReport{
 		Cluster: v.ID, Self: v.NodeName(n.Self), Revision: v.Revision - 1, Version: v.Version, Paused: v.IsPaused(),
 		NextStep: cmp.Or(placement.Next(v), new(placement.Step)).Reason,
 	}
@@ -108,16 +50,16 @@ func (n *Node) Report() *ClusterReport {
 	}
 	for _, lane := range v.Lanes {
 		l := ReportLane(v, &lane)
-		r.Lanes, r.Stable = append(r.Lanes, l), r.Stable && l.Health == LaneHealthy && l.PreferredLeader == ""
-		if l.Health != LaneHealthy && l.Health != LaneMoving {
+		r.Lanes, r.Stable = append(r.Lanes, l), r.Stable && l.Health == api.LaneHealthy && l.PreferredLeader == ""
+		if l.Health != api.LaneHealthy && l.Health != api.LaneMoving {
 			r.Faults = append(r.Faults, n.describeLaneProblem(&lane, &l))
 		}
 	}
 	return r
 }
 
-func reportNode(v *placement.View, node placement.Node) NodeReport {
-	r := NodeReport{Name: node.Name, State: node.State, Zone: node.Zone, PeerAddr: node.Addr}
+func reportNode(v *placement.View, node placement.Node) api.NodeReport {
+	r := api.NodeReport{Name: node.Name, State: string(node.State), Zone: node.Zone, PeerAddr: node.Addr}
 	if status := v.Statuses[node.ID]; status == nil {
 		r.UnreachableMillis = max(v.Unreachable[node.ID].Milliseconds(), 1)
 	} else if r.Version, r.Note = status.Version, cmp.Or(status.NoReplicaReason, status.NoLeadReason); len(status.ClientAddrs) > 0 {
@@ -135,11 +77,11 @@ func reportNode(v *placement.View, node placement.Node) NodeReport {
 }
 
 // ReportLane returns the state of a lane.
-func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
+func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 	leader := v.Leader(lane)
-	r := LaneReport{
+	r := api.LaneReport{
 		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.NodeName(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
-		Commit: leader.Applied, Shards: v.ShardCounts[lane.ID], Health: LaneHealthy,
+		Commit: leader.Applied, Shards: v.ShardCounts[lane.ID], Health: api.LaneHealthy,
 	}
 	if lane.ID == replicate.CatalogLane {
 		r.Name = "catalog"
@@ -149,20 +91,23 @@ func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 	whole, stalled, lagging := 0, false, false
 	for _, c := range lane.Replicas {
 		status := v.Replica(lane, c.ID)
-		one := ReplicaReport{v.NodeName(c.Node()), c.Role, "whole", status.Last.Index, leader.LagEntries[c.ID], status.MissingRecords}
+		one := api.ReplicaReport{
+			Node: v.NodeName(c.Node()), Role: string(c.Role), State: api.ReplicaInSync,
+			LastEntry: status.Last.Index, LagEntries: leader.LagEntries[c.ID], MissingRecords: status.MissingRecords,
+		}
 		switch {
 		case v.Statuses[c.Node()] == nil:
-			one.State = "away"
+			one.State = api.ReplicaUnreachable
 		case status.Failure != "" || lane.ReplicaOn(c.Node()).ID != c.ID:
-			one.State = "failed"
+			one.State = api.ReplicaFailed
 		case status.DiskFull:
-			one.State, stalled = "full", true
+			one.State, stalled = api.ReplicaFull, true
 		case status.Stalled:
-			one.State, stalled = "stalled", true
+			one.State, stalled = api.ReplicaStalled, true
 		case status.Uncertain:
-			one.State = "uncertain"
+			one.State = api.ReplicaUncertain
 		case !status.InSync:
-			one.State = "filling"
+			one.State = api.ReplicaCatchingUp
 		default:
 			whole++
 			lagging = lagging || one.LagEntries > laggingEntries
@@ -171,29 +116,29 @@ func ReportLane(v *placement.View, lane *placement.Lane) LaneReport {
 	}
 	switch {
 	case !lane.Ready && len(v.NodesIn(placement.Active, placement.Draining)) >= placement.ReplicationFactor:
-		r.Health = LaneMoving // it has no shard yet
+		r.Health = api.LaneMoving // it has no shard yet
 	case leader.ID == 0:
-		r.Health = LaneLeaderless
+		r.Health = api.LaneLeaderless
 	case stalled:
-		r.Health = LaneStalled
+		r.Health = api.LaneStalled
 	case whole < min(placement.ReplicationFactor, len(v.NodesIn(placement.Active, placement.Draining))):
-		r.Health = LaneUnderReplicated
+		r.Health = api.LaneUnderReplicated
 	case lagging:
-		r.Health = LaneLagging
+		r.Health = api.LaneLagging
 	case lane.IsMoving():
-		r.Health = LaneMoving
+		r.Health = api.LaneMoving
 	}
 	return r
 }
 
 // describeLaneProblem says what is wrong with a lane. It names no stream: anybody may ask whether a broker is ready.
-func (n *Node) describeLaneProblem(lane *placement.Lane, r *LaneReport) string {
+func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) string {
 	var replicas []string
 	for _, c := range r.Replicas {
 		replicas = append(replicas, c.Node+" "+c.State)
 	}
 	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"), strings.Join(replicas, ", "))
-	if r.Health == LaneLeaderless {
+	if r.Health == api.LaneLeaderless {
 		text += "; if that lasts and no missing broker can be started, `felix cluster recover --dry-run`"
 	} else if r.Shards > 0 {
 		text += fmt.Sprintf("; `felix cluster lanes %d` names its shards", lane.ID)
@@ -224,16 +169,16 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 	for _, lane := range r.Lanes {
 		of := fmt.Sprintf("{lane=%q", lane.Name)
 		emit("felix_cluster_lane_term"+of+"}", float64(lane.Term))
-		for _, health := range []string{LaneLeaderless, LaneStalled, LaneUnderReplicated, LaneLagging} {
+		for _, health := range []string{api.LaneLeaderless, api.LaneStalled, api.LaneUnderReplicated, api.LaneLagging} {
 			emit(fmt.Sprintf("felix_cluster_lane_unhealthy%s,health=%q}", of, health), is(lane.Health == health))
 		}
 		for _, c := range lane.Replicas {
 			of := fmt.Sprintf("%s,node=%q}", of, c.Node)
-			emit("felix_cluster_replica_in_sync"+of, is(c.State == "whole"))
+			emit("felix_cluster_replica_in_sync"+of, is(c.State == api.ReplicaInSync))
 			emit("felix_cluster_replica_lag_entries"+of, float64(c.LagEntries))
 			emit("felix_cluster_replica_missing_records"+of, float64(c.MissingRecords))
 		}
-		if lane.Health == LaneHealthy || lane.Health == LaneMoving {
+		if lane.Health == api.LaneHealthy || lane.Health == api.LaneMoving {
 			continue
 		}
 		for _, shard := range n.Catalog.ShardsIn(lane.ID) {

@@ -61,15 +61,15 @@ function searchForm(page) {
 
 // extent says what was looked at and what was not, so that an empty list is not taken for an empty stream.
 function extent(page) {
-  const {items, scanned, left, gone, next_cursor: cursor} = page.records, {live, offset, time, key, find} = page.params
+  const {items, scanned, remaining, trimmed, next_cursor: cursor} = page.records, {live, offset, time, key, find} = page.params
   const [first, further] = offset || time ? ['oldest', 'newer'] : ['newest', 'older']
-  if (live) return h('span', 'Live, newest first.', left > 0 && ` Skipped to keep up: ${count(left, 'record')}.`)
+  if (live) return h('span', 'Live, newest first.', remaining > 0 && ` Skipped to keep up: ${count(remaining, 'record')}.`)
   return [
     h('span',
       key || find ? `${number(items.length)} found in ${count(scanned, 'record')}` : count(items.length, 'record'),
       key && !page.params.shard && ' of the key’s shard', `, ${first} first.`,
-      gone > 0 && ` No longer kept: ${count(gone, 'record')}.`),
-    cursor && choice(page, {cursor}, `${key || find ? 'Search' : 'Go'} on: ${number(left)} ${further}`),
+      trimmed > 0 && ` No longer kept: ${count(trimmed, 'record')}.`),
+    cursor && choice(page, {cursor}, `${key || find ? 'Search' : 'Go'} on: ${number(remaining)} ${further}`),
   ]
 }
 
@@ -120,7 +120,7 @@ export const messages = {
     if (!live) return page.keep('records', () => ask(path))
     page.follow('records', path, (event, have) => ({
       items: [...event.items, ...have?.items ?? []].slice(0, tailRows),
-      left: have ? have.left + event.left + event.gone : 0,
+      remaining: have ? have.remaining + event.remaining + event.trimmed : 0,
     }))
   },
   view(page) {
@@ -167,7 +167,7 @@ export const record = {
       r && [
         facts([
           ['Time', `${timeOf(r).join(' ')} UTC`], ['Key', keyOf(r)], ['Publisher', r.publisher],
-          ['Size', [count(r.bytes, 'byte'), r.cut && `; the first ${size(bytesOf(r).length)} are shown`]],
+          ['Size', [count(r.bytes, 'byte'), r.truncated && `; the first ${size(bytesOf(r).length)} are shown`]],
           ...Object.entries(r.headers ?? {}).map(([header, value]) => [h('code', header), h('bdi', value)]),
           ...Object.entries(r.headers_base64 ?? {}).map(([header, value]) => [h('code', header), h('bdi', hex(decode(value)))]),
         ]),

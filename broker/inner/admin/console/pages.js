@@ -159,7 +159,7 @@ export const settings = {
       h('div.row', finder(page),
         page.may.reload && h('button.end', {id: 'reload', onclick: reload}, 'Reload the configuration')),
       page.reloaded && [
-        changes(page.reloaded.changed, 'changed'), changes(page.reloaded.waiting, 'waiting for a restart'),
+        changes(page.reloaded.changed, 'changed'), changes(page.reloaded.pending_restart, 'waiting for a restart'),
         page.reloaded.notes?.map(note => h('p', note)),
       ],
       found && table('settings', [
