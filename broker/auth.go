@@ -252,9 +252,9 @@ func (b *Broker) adminSocket() (path, trouble string) {
 	switch {
 	case b.config.AdminSocket == "" && b.config.Admin == "" && b.open.Load():
 		return "", "" // embedded in a program, which needs none
-	case len(path) > admin.MaxSocketPath:
+	case len(path) > admin.MaxSocketPathBytes:
 		return "", fmt.Sprintf("there is no admin socket: %s has %d bytes, and the path of a socket can have %d; "+
-			"set admin_socket to a shorter one", path, len(path), admin.MaxSocketPath)
+			"set admin_socket to a shorter one", path, len(path), admin.MaxSocketPathBytes)
 	}
 	return path, ""
 }

@@ -217,17 +217,17 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		b.admin, err = admin.Listen(admin.Config{
 			Listen:        c.admin,
 			TLS:           secure,
-			Socket:        socket,
+			SocketPath:    socket,
 			Catalog:       b.catalog,
 			Sessions:      b.sessions,
 			Now:           c.Now,
 			Providers:     b.providers,
-			TokenLife:     c.TokenLife,
+			TokenTTL:      c.TokenLife,
 			Subscriptions: b.subscriptions,
 			Health:        &b.monitor,
 			Live:          b.Live,
 			Records:       b.server,
-			Refused:       b.server.CountRefusal,
+			OnRejected:    b.server.CountRefusal,
 			Readiness:     b.readiness,
 			WriteMetrics:  b.WriteMetrics,
 			RotateSecret:  b.rotateSecret,
@@ -295,7 +295,7 @@ func (b *Broker) doctor() admin.Doctor {
 		}
 		return examiner.Inspect(backend)
 	}
-	return admin.Doctor{Examine: examine, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.path, StallDir)}
+	return admin.Doctor{CheckMachine: examine, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.path, StallDir)}
 }
 
 // tryPorts fails on a port that cannot be had, while nothing is made yet: a new data directory takes 257 MB.

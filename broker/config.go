@@ -313,8 +313,8 @@ func (c Config) check() (checkedConfig, error) {
 		bad("auth is any, and other machines can reach %s: they could read, write and delete every stream; "+
 			"leave auth out, so that tokens are asked for, or let them with `--insecure-open`", reached)
 	}
-	if n := len(c.AdminSocket); n > admin.MaxSocketPath {
-		bad("admin_socket has %d bytes, and the path of a socket can have %d; give a shorter one", n, admin.MaxSocketPath)
+	if n := len(c.AdminSocket); n > admin.MaxSocketPathBytes {
+		bad("admin_socket has %d bytes, and the path of a socket can have %d; give a shorter one", n, admin.MaxSocketPathBytes)
 	}
 	switch {
 	case c.TLSCert != "" && c.TLSKey == "":

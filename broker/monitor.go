@@ -164,8 +164,8 @@ type blockedUDP struct {
 	until time.Duration
 }
 
-// NoteUDP implements admin.Health.
-func (m *monitor) NoteUDP(from string, answers bool) {
+// RecordUDPProbe implements admin.Health.
+func (m *monitor) RecordUDPProbe(from string, answers bool) {
 	if !answers {
 		m.blocked.Store(&blockedUDP{from, m.b.elapsed() + time.Hour})
 	} else if u := m.blocked.Load(); u != nil && u.from == from {

@@ -30,15 +30,15 @@ import (
 
 // Bounds of the listener.
 const (
-	maxConnections  = 64
-	maxHeaderBytes  = 16 << 10 // and 4 KiB that net/http adds: room for the largest token
-	maxBodyBytes    = 64 << 10
-	maxProfile      = 60 * time.Second
-	headerTimeout   = 5 * time.Second
-	bodyTimeout     = 10 * time.Second
-	answerTimeout   = 30 * time.Second // of everything but profiles
-	idleTimeout     = 60 * time.Second
-	shutdownTimeout = 2 * time.Second // for requests that are in work when Close is called
+	maxConnections     = 64
+	maxHeaderBytes     = 16 << 10 // and 4 KiB that net/http adds: room for the largest token
+	maxBodyBytes       = 64 << 10
+	maxProfileDuration = 60 * time.Second
+	headerTimeout      = 5 * time.Second
+	bodyTimeout        = 10 * time.Second
+	responseTimeout    = 30 * time.Second // of everything but profiles
+	idleTimeout        = 60 * time.Second
+	shutdownTimeout    = 2 * time.Second // for requests that are in work when Close is called
 )
 
 // Config is what a Server is built from.
@@ -46,8 +46,8 @@ type Config struct {
 	// Listen is the address to bind, if it is valid. Port 0 takes a free one.
 	Listen netip.AddrPort
 	TLS    *tls.Config // of that address; nil: none
-	// Socket is the path of a unix socket whose clients may do everything. Empty means none.
-	Socket string
+	// SocketPath is the path of a unix socket whose clients may do everything. Empty means none.
+	SocketPath string
 	// Catalog is what the REST verbs read and change.
 	Catalog *catalog.Catalog
 	// Sessions say who sends a request, by Now.
@@ -55,16 +55,16 @@ type Config struct {
 	Now      func() time.Time
 	// Providers has the keys of identity providers.
 	Providers *jwks.Cache
-	// TokenLife is how long the tokens are good that are given out.
-	TokenLife time.Duration
+	// TokenTTL is how long the tokens are good that are given out.
+	TokenTTL time.Duration
 	// Subscriptions lists subscriptions; see netio.Server.Subscriptions.
 	Subscriptions func(context.Context, flx.SubscriptionQuery) (page []flx.SubscriptionInfo, more bool, err error)
 	// Live answers /live. It must not block.
 	Live    func() bool
 	Health  Health
 	Records Records
-	// Refused, unless it is nil, hears of each request that was refused for who has sent it.
-	Refused func(health.Rejection)
+	// OnRejected, unless it is nil, hears of each request that was refused for who has sent it.
+	OnRejected func(health.Rejection)
 	// Readiness answers /ready. It must not block.
 	Readiness func() api.Readiness
 	// WriteMetrics writes Prometheus text.
@@ -86,29 +86,29 @@ type Config struct {
 
 // Server is the admin listener. Its methods may be called from any goroutine.
 type Server struct {
-	config    Config
-	listeners []net.Listener // the address, if there is one, first
-	http      http.Server
-	mux       http.ServeMux
-	routes    map[string]methods // by path; for the mux
-	places    places
-	served    sync.WaitGroup
+	config          Config
+	listeners       []net.Listener // the address, if there is one, first
+	http            http.Server
+	mux             http.ServeMux
+	routes          map[string]methodHandlers // by path; for the mux
+	conns           connTable
+	serveGoroutines sync.WaitGroup
 
-	closing    context.Context // ends the event streams, for which Shutdown would wait
-	followers  followers
-	selections selections
-	logins     logins
+	closing         context.Context // ends the event streams, for which Shutdown would wait
+	eventStreams    eventStreamLimiter
+	statusPages     statusPageCache
+	consoleSessions sessionTable
 
-	scans, downloads *readers
+	scans, downloads *readLimiter
 	providerCalls    chan struct{} // a semaphore
 }
 
 // Listen binds the address and the socket. The error says what to do when one cannot be had. Nothing is answered before
 // Start.
 func Listen(config Config) (*Server, error) {
-	s := &Server{config: config, routes: map[string]methods{}, places: places{all: map[net.Conn]*place{}}}
-	s.followers.byHost, s.logins.all, s.logins.sessions = map[string]int{}, map[loginID]*login{}, config.Sessions
-	s.scans, s.downloads = newReaders(), newReaders()
+	s := &Server{config: config, routes: map[string]methodHandlers{}, conns: connTable{byConn: map[net.Conn]*connInfo{}}}
+	s.eventStreams.byHost, s.consoleSessions.byID, s.consoleSessions.sessions = map[string]int{}, map[sessionID]*consoleSession{}, config.Sessions
+	s.scans, s.downloads = newReadLimiter(), newReadLimiter()
 	s.providerCalls = make(chan struct{}, maxProviderCalls)
 	if config.Listen.IsValid() {
 		listener, err := net.Listen("tcp", config.Listen.String())
@@ -120,8 +120,8 @@ func Listen(config Config) (*Server, error) {
 		}
 		s.listeners = append(s.listeners, listener)
 	}
-	if config.Socket != "" {
-		socket, err := listenSocket(config.Socket)
+	if config.SocketPath != "" {
+		socket, err := listenSocket(config.SocketPath)
 		if err != nil {
 			s.Close()
 			return nil, err
@@ -132,19 +132,19 @@ func Listen(config Config) (*Server, error) {
 	if logger == nil {
 		logger = slog.New(slog.DiscardHandler)
 	}
-	s.route()
+	s.registerRoutes()
 	s.http = http.Server{
-		Handler:           s.guard(limitBody(&s.mux)),
+		Handler:           s.guardBrowsers(limitBody(&s.mux)),
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       bodyTimeout,
-		WriteTimeout:      answerTimeout,
+		WriteTimeout:      responseTimeout,
 		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    maxHeaderBytes,
 		ErrorLog:          slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
-		ConnContext:       s.places.take,
-		ConnState:         s.places.note,
+		ConnContext:       s.conns.add,
+		ConnState:         s.conns.setState,
 	}
-	s.http.RegisterOnShutdown(s.places.endSilent)
+	s.http.RegisterOnShutdown(s.conns.closeUnused)
 	closing, endEvents := context.WithCancel(context.Background())
 	s.closing = closing
 	s.http.RegisterOnShutdown(endEvents)
@@ -167,7 +167,7 @@ func bindError(addr netip.AddrPort, err error) error {
 // Start answers requests until Close.
 func (s *Server) Start() {
 	for _, l := range s.listeners {
-		s.served.Go(func() {
+		s.serveGoroutines.Go(func() {
 			if err := s.http.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) && s.config.Logger != nil {
 				s.config.Logger.Error("admin: a listener ended; what it served is gone until a restart",
 					"address", l.Addr(), "error", err)
@@ -196,84 +196,84 @@ func (s *Server) Close() error {
 	for _, l := range s.listeners {
 		l.Close() // when Start was never called, Shutdown did not know of it
 	}
-	s.served.Wait()
+	s.serveGoroutines.Wait()
 	return err
 }
 
-// route names what is served.
-func (s *Server) route() {
+// registerRoutes names what is served.
+func (s *Server) registerRoutes() {
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusNotFound, api.CodeNotFound,
 			fmt.Sprintf("there is nothing at %s; GET / lists what there is", r.URL.Path))
 	})
-	s.serve("GET /{$}", s.index)
-	s.serve("GET /live", s.live)
-	s.serve("GET /ready", s.ready)
-	s.serve("GET /metrics", s.metrics)
-	s.serve("GET /debug/pprof/", profile)
-	s.serve("POST /debug/pprof/", pprof.Symbol)
-	s.serve("POST /v1/cluster/rotate-secret", s.audited("rotate_secret", s.rotateSecret))
-	s.serve("GET /v1/audit", s.listAudit)
-	s.routeSettings()
-	s.routeDoctor()
-	s.routeCluster()
-	s.routeStatus()
-	s.routeConsole()
-	s.routeRecords()
-	s.serve("GET /v1/openapi.json", s.openapi)
-	s.serve("GET /v1/whoami", s.whoami)
-	s.serve("GET /v1/tenants", s.listTenants)
-	s.serve("POST /v1/tenants", s.createTenant)
+	s.handle("GET /{$}", s.getIndex)
+	s.handle("GET /live", s.getLive)
+	s.handle("GET /ready", s.getReady)
+	s.handle("GET /metrics", s.getMetrics)
+	s.handle("GET /debug/pprof/", getProfile)
+	s.handle("POST /debug/pprof/", pprof.Symbol)
+	s.handle("POST /v1/cluster/rotate-secret", s.audited("rotate_secret", s.rotateSecret))
+	s.handle("GET /v1/audit", s.listAudit)
+	s.registerSettingsRoutes()
+	s.registerDoctorRoutes()
+	s.registerClusterRoutes()
+	s.registerStatusRoutes()
+	s.registerConsoleRoutes()
+	s.registerRecordRoutes()
+	s.handle("GET /v1/openapi.json", s.getOpenAPI)
+	s.handle("GET /v1/whoami", s.whoami)
+	s.handle("GET /v1/tenants", s.listTenants)
+	s.handle("POST /v1/tenants", s.createTenant)
 	const tenant = " /v1/tenants/{tenant}"
-	s.serve("GET"+tenant, s.getTenant)
-	s.serve("DELETE"+tenant, s.deleteTenant)
-	s.serve("GET"+tenant+"/quota", s.getQuota)
-	s.serve("PUT"+tenant+"/quota", s.putQuota)
-	s.serve("DELETE"+tenant+"/quota", s.putQuota)
-	s.routeAccess(tenant)
+	s.handle("GET"+tenant, s.getTenant)
+	s.handle("DELETE"+tenant, s.deleteTenant)
+	s.handle("GET"+tenant+"/quota", s.getQuota)
+	s.handle("PUT"+tenant+"/quota", s.putQuota)
+	s.handle("DELETE"+tenant+"/quota", s.putQuota)
+	s.registerAccessRoutes(tenant)
 	const namespaces = tenant + "/namespaces"
-	s.serve("GET"+namespaces, s.listNamespaces)
-	s.serve("POST"+namespaces, s.createNamespace)
+	s.handle("GET"+namespaces, s.listNamespaces)
+	s.handle("POST"+namespaces, s.createNamespace)
 	const namespace = namespaces + "/{namespace}"
-	s.serve("GET"+namespace, s.getNamespace)
-	s.serve("DELETE"+namespace, s.deleteNamespace)
-	s.serve("GET"+namespace+"/subscriptions", s.listSubscriptions)
-	s.serve("GET"+namespace+"/streams", s.listStreams)
-	s.serve("POST"+namespace+"/streams", s.createStream)
+	s.handle("GET"+namespace, s.getNamespace)
+	s.handle("DELETE"+namespace, s.deleteNamespace)
+	s.handle("GET"+namespace+"/subscriptions", s.listSubscriptions)
+	s.handle("GET"+namespace+"/streams", s.listStreams)
+	s.handle("POST"+namespace+"/streams", s.createStream)
 	const stream = namespace + "/streams/{stream}"
-	s.serve("GET"+stream, s.getStream)
-	s.serve("PATCH"+stream, s.patchStream)
-	s.serve("DELETE"+stream, s.deleteStream)
-	s.serve("POST"+stream+"/trim", s.audited("trim_stream", s.trimStream))
-	s.serve("GET"+stream+"/subscriptions", s.listSubscriptions)
-	s.serve("GET"+stream+"/groups", s.onGroups((*groupCall).list))
-	s.serve("POST"+stream+"/groups", s.audited("create_group", s.onGroups((*groupCall).create)))
+	s.handle("GET"+stream, s.getStream)
+	s.handle("PATCH"+stream, s.patchStream)
+	s.handle("DELETE"+stream, s.deleteStream)
+	s.handle("POST"+stream+"/trim", s.audited("trim_stream", s.trimStream))
+	s.handle("GET"+stream+"/subscriptions", s.listSubscriptions)
+	s.handle("GET"+stream+"/groups", s.withGroups((*groupHandler).list))
+	s.handle("POST"+stream+"/groups", s.audited("create_group", s.withGroups((*groupHandler).create)))
 	const group = stream + "/groups/{group}"
-	s.serve("GET"+group, s.onGroups((*groupCall).describe))
-	s.serve("DELETE"+group, s.audited("delete_group", s.onGroups((*groupCall).remove)))
-	s.serve("POST"+group+"/seek", s.audited("seek_group", s.onGroups((*groupCall).move)))
-	s.serve("GET"+group+"/dead-letters", s.onGroups((*groupCall).letters))
-	s.serve("POST"+group+"/dead-letters/redrive", s.audited("redrive", s.onGroups(unlist(shard.GroupRedrive))))
-	s.serve("POST"+group+"/dead-letters/discard", s.audited("discard", s.onGroups(unlist(shard.GroupDiscard))))
-	s.serve("GET"+namespace+"/caches", s.listCaches)
-	s.serve("POST"+namespace+"/caches", s.createCache)
+	s.handle("GET"+group, s.withGroups((*groupHandler).describe))
+	s.handle("DELETE"+group, s.audited("delete_group", s.withGroups((*groupHandler).remove)))
+	s.handle("POST"+group+"/seek", s.audited("seek_group", s.withGroups((*groupHandler).seekGroup)))
+	s.handle("GET"+group+"/dead-letters", s.withGroups((*groupHandler).listDeadLetters))
+	s.handle("POST"+group+"/dead-letters/redrive", s.audited("redrive", s.withGroups(removeDeadLetters(shard.GroupRedrive))))
+	s.handle("POST"+group+"/dead-letters/discard", s.audited("discard", s.withGroups(removeDeadLetters(shard.GroupDiscard))))
+	s.handle("GET"+namespace+"/caches", s.listCaches)
+	s.handle("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"
-	s.serve("GET"+cache, s.getCache)
-	s.serve("PATCH"+cache, s.patchCache)
-	s.serve("DELETE"+cache, s.deleteCache)
+	s.handle("GET"+cache, s.getCache)
+	s.handle("PATCH"+cache, s.patchCache)
+	s.handle("DELETE"+cache, s.deleteCache)
 }
 
-// guard refuses what a browser brings from elsewhere (doc.go says why), and sends one that asks for / to the console.
-func (s *Server) guard(next http.Handler) http.Handler {
+// guardBrowsers refuses what a browser brings from elsewhere (doc.go says why), and sends one that asks for / to the console.
+func (s *Server) guardBrowsers(next http.Handler) http.Handler {
 	origin := http.NewCrossOriginProtection()
 	loopback := s.Addr().Addr().IsLoopback()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Content-Type-Options", "nosniff")
-		if placeOf(r).local {
+		if connOf(r).viaSocket {
 			next.ServeHTTP(w, r)
 			return
 		}
-		if loopback && !localHost(r.Host) {
+		if loopback && !isAddressOrLocalhost(r.Host) {
 			writeError(w, http.StatusForbidden, api.CodeForbidden, fmt.Sprintf("host %q is a name; ask for this listener by its address, http://%s", r.Host, s.Addr()))
 			return
 		}
@@ -308,8 +308,8 @@ func limitBody(next http.Handler) http.Handler {
 	})
 }
 
-// localHost reports whether the Host of a request is an IP address or localhost.
-func localHost(host string) bool {
+// isAddressOrLocalhost reports whether the Host of a request is an IP address or localhost.
+func isAddressOrLocalhost(host string) bool {
 	if name, _, err := net.SplitHostPort(host); err == nil {
 		host = name
 	}
@@ -318,10 +318,10 @@ func localHost(host string) bool {
 	return err == nil || strings.EqualFold(host, "localhost")
 }
 
-// methods routes a path by method and answers others in JSON.
-type methods map[string]http.HandlerFunc
+// methodHandlers routes a path by method and answers others in JSON.
+type methodHandlers map[string]http.HandlerFunc
 
-func (m methods) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (m methodHandlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	method := r.Method
 	if method == http.MethodHead {
 		method = http.MethodGet // net/http leaves the body out
@@ -340,50 +340,50 @@ func (m methods) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	writeError(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed, fmt.Sprintf("%s takes %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
 }
 
-func (s *Server) index(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getIndex(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	io.WriteString(w, "felix\n\n/live\n/ready\n/metrics\n/debug/pprof/\n/v1/openapi.json\n/v1/whoami\n/v1/tenants\n"+
 		"/v1/tenants/default/quota\n/v1/tenants/default/namespaces\n/v1/tenants/default/namespaces/default/streams\n"+
 		"/v1/tenants/default/namespaces/default/caches\n/console/\n")
 }
 
-func (s *Server) live(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getLive(w http.ResponseWriter, r *http.Request) {
 	live := s.config.Live()
-	writeJSON(w, statusOf(live), map[string]bool{"live": live})
+	writeJSON(w, probeStatus(live), map[string]bool{"live": live})
 }
 
-func (s *Server) ready(w http.ResponseWriter, r *http.Request) {
-	answer, who := s.config.Readiness(), callerOf(r)
-	if s.identify(r, who) != nil {
-		who.grants = nil
+func (s *Server) getReady(w http.ResponseWriter, r *http.Request) {
+	response, caller := s.config.Readiness(), callerOf(r)
+	if s.authenticate(r, caller) != nil {
+		caller.grants = nil
 	}
-	if answer.Reasons == nil || !health.CanViewCluster(who.grants) {
-		answer.Reasons = []string{} // they name files and addresses
+	if response.Reasons == nil || !health.CanViewCluster(caller.grants) {
+		response.Reasons = []string{} // they name files and addresses
 	}
-	answer.Problems = health.VisibleProblems(who.grants, answer.Problems)
-	writeJSON(w, statusOf(answer.Ready), answer)
+	response.Problems = health.VisibleProblems(caller.grants, response.Problems)
+	writeJSON(w, probeStatus(response.Ready), response)
 }
 
-func statusOf(well bool) int {
-	if well {
+func probeStatus(healthy bool) int {
+	if healthy {
 		return http.StatusOK
 	}
 	return http.StatusServiceUnavailable
 }
 
-func (s *Server) metrics(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getMetrics(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
 	s.config.WriteMetrics(w)
 }
 
-// profile bounds the seconds of a profile. pprof itself moves the deadline for writing as far as it needs; the one for
+// getProfile bounds the seconds of a profile. pprof itself moves the deadline for writing as far as it needs; the one for
 // reading is lifted here, since it would end the request's context in the middle.
-func profile(w http.ResponseWriter, r *http.Request) {
+func getProfile(w http.ResponseWriter, r *http.Request) {
 	if text := r.FormValue("seconds"); text != "" {
 		seconds, err := strconv.ParseFloat(text, 64)
-		if err != nil || !(seconds > 0 && seconds <= maxProfile.Seconds()) {
+		if err != nil || !(seconds > 0 && seconds <= maxProfileDuration.Seconds()) {
 			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
-				fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfile.Seconds()))
+				fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfileDuration.Seconds()))
 			return
 		}
 	}
@@ -417,11 +417,11 @@ func writeJSON(w http.ResponseWriter, status int, body any) {
 
 func writeError(w http.ResponseWriter, status int, code, message string) {
 	body := api.Error{Code: code, Message: message}
-	if o, ok := w.(*outcome); ok {
+	if o, ok := w.(*auditWriter); ok {
 		if code == api.CodeNotFound && o.notFoundReason != nil {
 			body.Reason = o.notFoundReason()
 		}
-		o.status, o.failure = status, body
+		o.status, o.errorBody = status, body
 	}
 	writeJSON(w, status, body)
 }

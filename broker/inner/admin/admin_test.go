@@ -88,7 +88,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		Catalog:   f.catalog,
 		Sessions:  sessions,
 		Providers: providers,
-		TokenLife: time.Hour,
+		TokenTTL:  time.Hour,
 		Quota: func(tenant string) (q rbac.Quota, from string, used flx.Usage) {
 			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { q = t.Quota })
 			return q, flx.QuotaSet, flx.Usage{Streams: 3}
@@ -97,8 +97,8 @@ func startFixture(t *testing.T, durable bool) *fixture {
 			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"
 			return n
 		},
-		Socket: filepath.Join(t.TempDir(), "admin.sock"),
-		Now:    time.Now,
+		SocketPath: filepath.Join(t.TempDir(), "admin.sock"),
+		Now:        time.Now,
 		Subscriptions: func(_ context.Context, q flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error) {
 			return f.subscriptions(q)
 		},
@@ -368,4 +368,4 @@ type wellness struct{ history *health.History }
 
 func (wellness) Status(context.Context) *health.Status { return health.Merge() }
 func (w wellness) History() *health.History            { return w.history }
-func (wellness) NoteUDP(string, bool)                  {}
+func (wellness) RecordUDPProbe(string, bool)           {}

@@ -18,22 +18,22 @@ import (
 	"felix/netio/wire"
 )
 
-// A caller is who has sent a request.
-type caller struct {
+// A callerInfo is who has sent a request.
+type callerInfo struct {
 	rbac.Identity
-	grants  *rbac.Grants
-	expires time.Time // zero: never
-	encoded []byte    // for another broker that judges the request; nil for the socket
+	grants            *rbac.Grants
+	expires           time.Time // zero: never
+	forwardedIdentity []byte    // for another broker that judges the request; nil for the socket
 }
 
 type callerKey struct{}
 
 // callerOf returns who has sent a request. For a public route that is nobody, until its handler finds out.
-func callerOf(r *http.Request) *caller { return r.Context().Value(callerKey{}).(*caller) }
+func callerOf(r *http.Request) *callerInfo { return r.Context().Value(callerKey{}).(*callerInfo) }
 
-// serve answers requests that rights.Routes has a row for, when their caller may send them. callerOf tells the handler
+// handle answers requests that rights.Routes has a row for, when their caller may send them. callerOf tells the handler
 // who that is, and what a handler changes in the catalog is kept with its cause.
-func (s *Server) serve(pattern string, handle http.HandlerFunc) {
+func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 	need, ok := rbac.RouteRequirements[pattern]
 	if !ok {
 		panic(fmt.Sprintf("BUG: admin: %q has no row in rights.Routes", pattern))
@@ -41,13 +41,13 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 	handle = s.withCurrentCatalog(pattern, need, handle)
 	method, path, _ := strings.Cut(pattern, " ")
 	if s.routes[path] == nil {
-		s.routes[path] = methods{}
+		s.routes[path] = methodHandlers{}
 		s.mux.Handle(path, s.routes[path])
 	}
 	s.routes[path][method] = func(plain http.ResponseWriter, r *http.Request) {
-		w, who := &outcome{ResponseWriter: plain}, new(caller)
-		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, who))
-		defer s.noteRefusal(w, r, pattern)
+		w, caller := &auditWriter{ResponseWriter: plain}, new(callerInfo)
+		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
+		defer s.auditRejection(w, r, pattern)
 		w.Header().Set("Cache-Control", "no-store")
 		if !need.Public {
 			err := s.authorize(r, need)
@@ -58,8 +58,8 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 				err = s.authorize(r, need)
 			}
 			if err != nil {
-				w.lacks.Action, w.lacks.Object = need.ActionAndObject(need.Object(r.PathValue))
-				answerError(w, err)
+				w.requiredPermission.Action, w.requiredPermission.Object = need.ActionAndObject(need.Object(r.PathValue))
+				writeFailure(w, err)
 				return
 			}
 			w.notFoundReason = func() string { return s.notFoundReason(r) }
@@ -70,77 +70,77 @@ func (s *Server) serve(pattern string, handle http.HandlerFunc) {
 				fmt.Sprintf("the path %.200q is not valid UTF-8; check its escapes", r.URL.Path))
 			return
 		}
-		handle(w, r.WithContext(catalog.WithCause(r.Context(), s.cause(r))))
+		handle(w, r.WithContext(catalog.WithCause(r.Context(), s.auditCause(r))))
 	}
 }
 
 func (s *Server) authorize(r *http.Request, need rbac.Requirement) error {
-	who := callerOf(r)
-	if err := s.identify(r, who); err != nil {
-		who.Principal = auth.PrincipalOf(err)
+	caller := callerOf(r)
+	if err := s.authenticate(r, caller); err != nil {
+		caller.Principal = auth.PrincipalOf(err)
 		return err
 	}
-	return who.grants.Authorize(need, need.Object(r.PathValue))
+	return caller.grants.Authorize(need, need.Object(r.PathValue))
 }
 
-func bearer(r *http.Request) string {
+func bearerToken(r *http.Request) string {
 	if scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); strings.EqualFold(scheme, "Bearer") {
 		return token
 	}
 	return ""
 }
 
-func placeOf(r *http.Request) *place { return r.Context().Value(placeKey{}).(*place) }
+func connOf(r *http.Request) *connInfo { return r.Context().Value(connInfoKey{}).(*connInfo) }
 
-// root is whoever comes by the socket.
-var root = rbac.Identity{Root: true, Principal: "root"}
+// rootIdentity is whoever comes by the socket.
+var rootIdentity = rbac.Identity{Root: true, Principal: "root"}
 
-// identify finds out who has sent a request.
-func (s *Server) identify(r *http.Request, who *caller) error {
-	if placeOf(r).local {
-		*who = caller{Identity: root, grants: rbac.NewTenant("").Grants(root)}
+// authenticate finds out who has sent a request.
+func (s *Server) authenticate(r *http.Request, caller *callerInfo) error {
+	if connOf(r).viaSocket {
+		*caller = callerInfo{Identity: rootIdentity, grants: rbac.NewTenant("").Grants(rootIdentity)}
 		return nil
 	}
-	if bearer(r) == "" && r.Header.Get(proofHeader) != "" {
-		return s.identifyLogin(r, who)
+	if bearerToken(r) == "" && r.Header.Get(proofHeader) != "" {
+		return s.authenticateSession(r, caller)
 	}
-	session, err := s.config.Sessions.Open(presented(r), s.config.Now())
+	session, err := s.config.Sessions.Open(presentedCredentials(r), s.config.Now())
 	if err != nil {
 		return err
 	}
 	defer s.config.Sessions.Close(session)
-	return s.admit(r, who, session)
+	return s.setCaller(r, caller, session)
 }
 
-// presented returns the token and the certificates of a request.
-func presented(r *http.Request) auth.Request {
-	token := bearer(r)
-	shown := auth.Request{
+// presentedCredentials returns the token and the certificates of a request.
+func presentedCredentials(r *http.Request) auth.Request {
+	token := bearerToken(r)
+	credentials := auth.Request{
 		Tenant:   cmp.Or(api.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
 		Token:    token,
 		Audience: auth.AudienceControlPlane,
 	}
-	if len(shown.Tenant) > wire.MaxNameBytes {
-		shown.Tenant = "" // there is no such tenant, and a session would keep the name
+	if len(credentials.Tenant) > wire.MaxNameBytes {
+		credentials.Tenant = "" // there is no such tenant, and a session would keep the name
 	}
 	if r.TLS != nil {
-		shown.Certificates = r.TLS.PeerCertificates
+		credentials.Certificates = r.TLS.PeerCertificates
 	}
-	return shown
+	return credentials
 }
 
-// admit makes the owner of a session the caller of a request.
-func (s *Server) admit(r *http.Request, who *caller, session *auth.Session) (err error) {
-	s.places.know(placeOf(r), session.Tenant)
-	who.Identity, who.expires, who.encoded = session.Identity, session.Expires, session.EncodedIdentity()
-	who.Revalidate = session.Check
-	who.grants, _, err = session.Grants()
+// setCaller makes the owner of a session the caller of a request.
+func (s *Server) setCaller(r *http.Request, caller *callerInfo, session *auth.Session) (err error) {
+	s.conns.markAuthenticated(connOf(r), session.Tenant)
+	caller.Identity, caller.expires, caller.forwardedIdentity = session.Identity, session.Expires, session.EncodedIdentity()
+	caller.Revalidate = session.Check
+	caller.grants, _, err = session.Grants()
 	return err
 }
 
 func (s *Server) rotateSecret(w http.ResponseWriter, r *http.Request) {
 	var body api.RotateSecretRequest
 	if readBody(w, r, &body) {
-		answerDeleted(w, s.config.RotateSecret(r.Context(), body.Leaked))
+		writeNoContent(w, s.config.RotateSecret(r.Context(), body.Leaked))
 	}
 }

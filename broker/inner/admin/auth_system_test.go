@@ -20,7 +20,7 @@ func TestSocketIsItsOwners(t *testing.T) {
 		t.Skip("only root can be somebody else")
 	}
 	f := newFixture(t)
-	socket := f.server.config.Socket
+	socket := f.server.config.SocketPath
 	for _, path := range []string{socket, filepath.Dir(socket), filepath.Dir(filepath.Dir(socket))} {
 		if err := os.Chmod(path, 0o777); err != nil {
 			t.Fatal(err)

@@ -22,7 +22,7 @@ import (
 // bySocket is a client of the unix socket.
 func bySocket(t *testing.T, f *fixture) *http.Client {
 	transport := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-		return new(net.Dialer).DialContext(ctx, "unix", f.server.config.Socket)
+		return new(net.Dialer).DialContext(ctx, "unix", f.server.config.SocketPath)
 	}}
 	t.Cleanup(transport.CloseIdleConnections)
 	return &http.Client{Timeout: patience, Transport: transport}
@@ -43,7 +43,7 @@ func (f *fixture) key(name string, grant ...rbac.Rule) string {
 		changes = append(changes, rbac.Change{Rule: &r})
 	}
 	for _, change := range changes {
-		if _, err := f.catalog.ChangeAccess(ctx, root, "default", change); err != nil {
+		if _, err := f.catalog.ChangeAccess(ctx, rootIdentity, "default", change); err != nil {
 			f.t.Fatal(err)
 		}
 	}
@@ -100,12 +100,12 @@ func TestSocketPath(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Listen(Config{Socket: path}); err == nil || !strings.Contains(err.Error(), "another process serves it") {
+	if _, err := Listen(Config{SocketPath: path}); err == nil || !strings.Contains(err.Error(), "another process serves it") {
 		t.Error(err)
 	}
 	left.SetUnlinkOnClose(false)
 	left.Close()
-	s, err := Listen(Config{Socket: path})
+	s, err := Listen(Config{SocketPath: path})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -118,7 +118,7 @@ func TestSocketPath(t *testing.T) {
 	if err := os.WriteFile(path, []byte("mine"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Listen(Config{Socket: path}); err == nil || !strings.Contains(err.Error(), "something else is there") {
+	if _, err := Listen(Config{SocketPath: path}); err == nil || !strings.Contains(err.Error(), "something else is there") {
 		t.Error(err)
 	}
 }
@@ -205,7 +205,7 @@ func TestSessionsEnd(t *testing.T) {
 		}
 	}
 	used, idle, expiring, crowded := signIn(lasting), signIn(lasting), signIn(brief.Key), signIn(greedy)
-	for range maxLogins {
+	for range maxConsoleSessions {
 		signIn(greedy)
 	}
 	if crowded() || !idle() || !expiring() {

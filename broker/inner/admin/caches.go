@@ -18,9 +18,9 @@ func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
 func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
 	defer cancel()
-	answerList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
+	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
 		return s.config.Catalog.Caches().Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
-	}, func(cache *shard.Stream) api.Cache { return holdingJSON(ctx, cache) })
+	}, func(cache *shard.Stream) api.Cache { return cacheWithContentsJSON(ctx, cache) })
 }
 
 func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
@@ -39,24 +39,24 @@ func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
 	}
 	cache, created, err := s.config.Catalog.CreateStream(r.Context(), config)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
-	answerCreated(w, created, cacheJSON(cache), nil)
+	writeCreated(w, created, cacheJSON(cache), nil)
 }
 
 func (s *Server) getCache(w http.ResponseWriter, r *http.Request) {
-	cache, err := s.cache(r)
+	cache, err := s.findCache(r)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
 	defer cancel()
-	writeJSON(w, http.StatusOK, holdingJSON(ctx, cache))
+	writeJSON(w, http.StatusOK, cacheWithContentsJSON(ctx, cache))
 }
 
-func (s *Server) cache(r *http.Request) (*shard.Stream, error) {
+func (s *Server) findCache(r *http.Request) (*shard.Stream, error) {
 	return s.config.Catalog.Caches().Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache"))
 }
 
@@ -65,9 +65,9 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	cache, err := s.cache(r)
+	cache, err := s.findCache(r)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	patch, err := parseStreamPatch(toStreamRequest(&body), cache)
@@ -77,23 +77,23 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 		cache, err = s.config.Catalog.Caches().PatchStream(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
 	}
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	writeJSON(w, http.StatusOK, cacheJSON(cache))
 }
 
 func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
-	answerDeleted(w, s.config.Catalog.Caches().DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")))
+	writeNoContent(w, s.config.Catalog.Caches().DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")))
 }
 
-// holdingJSON is cacheJSON with what the cache holds.
-func holdingJSON(ctx context.Context, cache *shard.Stream) api.Cache {
-	answer := cacheJSON(cache)
+// cacheWithContentsJSON is cacheJSON with what the cache holds.
+func cacheWithContentsJSON(ctx context.Context, cache *shard.Stream) api.Cache {
+	response := cacheJSON(cache)
 	if c, err := cache.CacheContents(ctx); err == nil {
-		answer.Contents = &api.CacheContents{c.Values, c.Counters, c.Bytes}
+		response.Contents = &api.CacheContents{c.Values, c.Counters, c.Bytes}
 	}
-	return answer
+	return response
 }
 
 func cacheJSON(cache *shard.Stream) api.Cache {

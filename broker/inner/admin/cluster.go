@@ -34,29 +34,29 @@ type Cluster interface {
 	IsDenied(tenant, subject string) bool
 }
 
-func (s *Server) routeCluster() {
-	s.serve("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, s.report()) })
-	s.serve("GET /v1/cluster/lanes/{lane}", s.getLane)
-	s.serve("POST /v1/cluster/commands", s.command)
-	s.serve("POST /v1/cluster/recover", s.audited("recover_cluster", s.recover))
-	s.serve("POST /v1/cluster/invitations", s.audited("invite", s.invite))
-	s.serve("GET /v1/cluster/invitations/{invitation}", s.invitation)
-	s.serve("PATCH /v1/cluster/invitations/{invitation}", s.audited("answer_invitation", s.invitation))
-	s.serve("POST /v1/cluster/local-denylist", s.audited("bar_locally", s.barLocally))
-	s.serve("GET /v1/backup", s.audited("backup", s.backup))
-	s.routeNodes()
+func (s *Server) registerClusterRoutes() {
+	s.handle("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, s.clusterReport()) })
+	s.handle("GET /v1/cluster/lanes/{lane}", s.getLane)
+	s.handle("POST /v1/cluster/commands", s.postCommand)
+	s.handle("POST /v1/cluster/recover", s.audited("recover_cluster", s.recoverCluster))
+	s.handle("POST /v1/cluster/invitations", s.audited("invite", s.createInvitation))
+	s.handle("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
+	s.handle("PATCH /v1/cluster/invitations/{invitation}", s.audited("answer_invitation", s.getOrPatchInvitation))
+	s.handle("POST /v1/cluster/local-denylist", s.audited("bar_locally", s.changeLocalDenylist))
+	s.handle("GET /v1/backup", s.audited("backup", s.streamBackup))
+	s.registerNodeRoutes()
 }
 
-// node returns the broker's, nil while it is alone.
-func (s *Server) node() *cluster.Node {
+// clusterNode returns the broker's, nil while it is alone.
+func (s *Server) clusterNode() *cluster.Node {
 	if s.config.Cluster == nil {
 		return nil
 	}
 	return s.config.Cluster.Node()
 }
 
-func (s *Server) report() *api.ClusterReport {
-	if n := s.node(); n != nil {
+func (s *Server) clusterReport() *api.ClusterReport {
+	if n := s.clusterNode(); n != nil {
 		return n.Report()
 	}
 	own := s.config.Node()
@@ -67,18 +67,10 @@ func (s *Server) report() *api.ClusterReport {
 	}
 }
 
-var errAlone = fmt.Errorf("%w: this is the only broker, so its shards have nowhere to go; let others join with "+
+var errStandalone = fmt.Errorf("%w: this is the only broker, so its shards have nowhere to go; let others join with "+
 	"`felix cluster invite`, or stop it with SIGTERM, which finishes what was accepted", placement.ErrRejected)
 
-func answerWith(w http.ResponseWriter, body any, err error) {
-	if err != nil {
-		answerError(w, err)
-	} else {
-		writeJSON(w, http.StatusOK, body)
-	}
-}
-
-func (s *Server) laneOf(v *placement.View, id uint64) api.LaneDetail {
+func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
 	lane := api.LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []api.LaneShard{}}
 	for _, shard := range s.config.Catalog.ShardsIn(id) {
 		lane.HostedShards = append(lane.HostedShards, api.LaneShard{Name: shard.Stream().ShardName(shard.Index())})
@@ -88,26 +80,26 @@ func (s *Server) laneOf(v *placement.View, id uint64) api.LaneDetail {
 
 func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 	id, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
-	if n := s.node(); err == nil && n != nil && n.Catalog.Layout().Lane(id) != nil {
-		writeJSON(w, http.StatusOK, s.laneOf(n.View(), id))
+	if n := s.clusterNode(); err == nil && n != nil && n.Catalog.Layout().Lane(id) != nil {
+		writeJSON(w, http.StatusOK, s.laneDetail(n.View(), id))
 		return
 	}
-	answerError(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrNotFound, r.PathValue("lane")))
+	writeFailure(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrNotFound, r.PathValue("lane")))
 }
 
-func (s *Server) command(w http.ResponseWriter, r *http.Request) {
+func (s *Server) postCommand(w http.ResponseWriter, r *http.Request) {
 	var c api.ClusterCommand
 	if readBody(w, r, &c) {
-		done, err := s.do(r.Context(), &c)
-		answerWith(w, done, err)
+		done, err := s.runCommand(r.Context(), &c)
+		writeResult(w, done, err)
 	}
 }
 
-// do carries a command out.
-func (s *Server) do(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
-	n := s.node()
+// runCommand carries a command out.
+func (s *Server) runCommand(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
+	n := s.clusterNode()
 	if n == nil {
-		return done, errAlone
+		return done, errStandalone
 	}
 	before := n.View()
 	step, err := n.Execute(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
@@ -130,30 +122,30 @@ func (s *Server) do(ctx context.Context, c *api.ClusterCommand) (done api.Comman
 	done = api.CommandResult{Step: step.Reason, DryRun: c.DryRun, Lanes: []api.LaneDetail{}}
 	for _, lane := range before.DataLanes() {
 		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.ReplicaOn(step.Nodes[0].ID) != nil {
-			done.Lanes = append(done.Lanes, s.laneOf(before, lane.ID))
+			done.Lanes = append(done.Lanes, s.laneDetail(before, lane.ID))
 		}
 	}
 	return done, err
 }
 
-func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
+func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 	var c api.ClusterCommand
 	if !readBody(w, r, &c) {
 		return
 	}
-	n := s.node()
+	n := s.clusterNode()
 	if n == nil {
-		answerError(w, errAlone)
+		writeFailure(w, errStandalone)
 		return
 	}
 	step, v, err := n.Recover(r.Context(), c.Lost, true)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	done := api.CommandResult{Step: step.Reason, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
-		lane, ends := s.laneOf(v, next.ID), map[uint64]uint64{}
+		lane, ends := s.laneDetail(v, next.ID), map[uint64]uint64{}
 		if keeper := next.Leader; !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
 			lane.SourceNode, ends = v.NodeName(keeper), n.EndOffsets(r.Context(), keeper, next.ID)
 		}
@@ -168,26 +160,26 @@ func (s *Server) recover(w http.ResponseWriter, r *http.Request) {
 	if !c.DryRun {
 		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.Lost, false)
 	}
-	answerWith(w, done, err)
+	writeResult(w, done, err)
 }
 
-func (s *Server) invite(w http.ResponseWriter, r *http.Request) {
+func (s *Server) createInvitation(w http.ResponseWriter, r *http.Request) {
 	var body api.InvitationRequest
 	if readBody(w, r, &body) {
 		made, err := s.config.Cluster.Invite(body.Auto)
-		answerWith(w, made, err)
+		writeResult(w, made, err)
 	}
 }
 
-func (s *Server) invitation(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getOrPatchInvitation(w http.ResponseWriter, r *http.Request) {
 	var body api.InvitationRequest
 	if r.Method != http.MethodPatch || readBody(w, r, &body) {
 		found, err := s.config.Cluster.Invitation(r.PathValue("invitation"), body.State)
-		answerWith(w, found, err)
+		writeResult(w, found, err)
 	}
 }
 
-func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
+func (s *Server) changeLocalDenylist(w http.ResponseWriter, r *http.Request) {
 	var body api.LocalDenyRequest
 	if !readBody(w, r, &body) {
 		return
@@ -196,17 +188,17 @@ func (s *Server) barLocally(w http.ResponseWriter, r *http.Request) {
 	var err error
 	// Lifting is not validated, so that it works after the tenant or its keys have changed.
 	if body.Denied {
-		result.UnknownKey, err = s.checkLocalBar(body.Tenant, body.Subject)
+		result.UnknownKey, err = s.validateLocalDeny(body.Tenant, body.Subject)
 	}
 	if err == nil {
 		err = s.config.Cluster.SetDenied(body.Tenant, body.Subject, body.Denied)
 	}
-	answerWith(w, result, err)
+	writeResult(w, result, err)
 }
 
-// checkLocalBar validates a new local bar. An unknown key is reported but is not an error: a broker
+// validateLocalDeny validates a new local bar. An unknown key is reported but is not an error: a broker
 // without a quorum may not have received the key yet.
-func (s *Server) checkLocalBar(tenant, subject string) (unknownKey bool, err error) {
+func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err error) {
 	if _, err := s.config.Catalog.Tenant(tenant); err != nil {
 		return false, err
 	}
@@ -226,18 +218,18 @@ func (s *Server) checkLocalBar(tenant, subject string) (unknownKey bool, err err
 	return unknownKey, err
 }
 
-func (s *Server) backup(w http.ResponseWriter, r *http.Request) {
+func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/octet-stream")
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // else the backup says that it was cut short
-	_ = s.config.Backup(r.Context(), patientWriter{w})             // it has told its error
+	_ = s.config.Backup(r.Context(), perWriteTimeoutWriter{w})     // it has told its error
 }
 
-// A patientWriter applies answerTimeout to each write instead of the whole response.
-type patientWriter struct{ w http.ResponseWriter }
+// A perWriteTimeoutWriter applies responseTimeout to each write instead of the whole response.
+type perWriteTimeoutWriter struct{ w http.ResponseWriter }
 
-func (p patientWriter) Write(b []byte) (int, error) {
-	late := time.AfterFunc(answerTimeout, func() { http.NewResponseController(p.w).SetWriteDeadline(time.Unix(1, 0)) })
-	defer late.Stop()
+func (p perWriteTimeoutWriter) Write(b []byte) (int, error) {
+	timeout := time.AfterFunc(responseTimeout, func() { http.NewResponseController(p.w).SetWriteDeadline(time.Unix(1, 0)) })
+	defer timeout.Stop()
 	if err := http.NewResponseController(p.w).SetWriteDeadline(time.Time{}); err != nil {
 		return 0, err
 	}

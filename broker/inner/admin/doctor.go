@@ -16,23 +16,23 @@ import (
 
 // Doctor is what `felix doctor` asks for beyond the status.
 type Doctor struct {
-	// Examine checks the broker's machine. It waits 2 s at most for the disk.
-	Examine func() *machine.Report
+	// CheckMachine checks the broker's machine. It waits 2 s at most for the disk.
+	CheckMachine func() *machine.Report
 	// RecentLog returns the last lines of the log. Nil means that none are kept.
 	RecentLog func() []byte
 	// StallDir has StallFiles once a watchdog has fired.
 	StallDir string
 }
 
-func (s *Server) routeDoctor() {
-	s.serve("GET /v1/machine", func(w http.ResponseWriter, _ *http.Request) {
-		writeJSON(w, http.StatusOK, s.config.Doctor.Examine())
+func (s *Server) registerDoctorRoutes() {
+	s.handle("GET /v1/machine", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, http.StatusOK, s.config.Doctor.CheckMachine())
 	})
-	s.serve("GET /debug/log", s.recentLog)
-	s.serve("GET /debug/stall", s.stallFile)
+	s.handle("GET /debug/log", s.getRecentLog)
+	s.handle("GET /debug/stall", s.getStallFile)
 }
 
-func (s *Server) recentLog(w http.ResponseWriter, _ *http.Request) {
+func (s *Server) getRecentLog(w http.ResponseWriter, _ *http.Request) {
 	if s.config.Doctor.RecentLog == nil {
 		writeError(w, http.StatusNotFound, api.CodeNotFound, "this broker is part of another program; read that one's log")
 		return
@@ -41,8 +41,8 @@ func (s *Server) recentLog(w http.ResponseWriter, _ *http.Request) {
 	w.Write(s.config.Doctor.RecentLog())
 }
 
-// stallFile answers 204 where there has been no stall.
-func (s *Server) stallFile(w http.ResponseWriter, r *http.Request) {
+// getStallFile answers 204 where there has been no stall.
+func (s *Server) getStallFile(w http.ResponseWriter, r *http.Request) {
 	name := r.FormValue("file")
 	if !slices.Contains(api.StallFiles(), name) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,

@@ -21,51 +21,51 @@ import (
 // shortDuration leaves out the zeros at the end of a duration.
 var shortDuration = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 
-// A groupCall is a request about the groups of a stream, or one of them. When a method fails it has answered.
-type groupCall struct {
-	w      http.ResponseWriter
-	r      *http.Request // its context ends after trimTimeout
-	stream *shard.Stream
-	group  string // empty: none is named
-	done   string // describes the changes that were applied so far; empty for none
+// A groupHandler is a request about the groups of a stream, or one of them. When a method fails it has answered.
+type groupHandler struct {
+	w        http.ResponseWriter
+	r        *http.Request // its context ends after trimTimeout
+	stream   *shard.Stream
+	group    string // empty: none is named
+	progress string // describes the changes that were applied so far; empty for none
 }
 
-// onGroups routes requests about the groups of a durable stream.
-func (s *Server) onGroups(serve func(c *groupCall)) http.HandlerFunc {
+// withGroups routes requests about the groups of a durable stream.
+func (s *Server) withGroups(serve func(c *groupHandler)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 		if err == nil && !stream.Config.Durable {
 			err = fmt.Errorf("%w stream %q: it is in memory, and groups need a durable one", catalog.ErrInvalid, stream.Config.Name)
 		}
 		if err != nil {
-			answerError(w, err)
+			writeFailure(w, err)
 			return
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
 		defer cancel()
-		serve(&groupCall{w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
+		serve(&groupHandler{w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
 	}
 }
 
-func (c *groupCall) bad(format string, args ...any) {
+func (c *groupHandler) rejectInvalid(format string, args ...any) {
 	writeError(c.w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
 }
 
-// ask asks each of the shards, all at once.
-func (c *groupCall) ask(shards []*shard.Shard, request func(i int) shard.GroupRequest) (
-	answers []*shard.GroupRequest, ok bool,
+// sendToShards asks each of the shards, all at once.
+func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) shard.GroupRequest) (
+	responses []*shard.GroupRequest, ok bool,
 ) {
 	for i := range shards {
 		r := request(i)
 		r.Group = c.group
-		answers = append(answers, &r)
+		responses = append(responses, &r)
 	}
-	if len(answers) == 0 {
+	if len(responses) == 0 {
 		return nil, true
 	}
-	op := answers[0].Op
+	op := responses[0].Op
 	changes := op != shard.GroupDescribe && op != shard.GroupListDeadLetters
-	if err := shard.DoGroupsOffCore(c.r.Context(), shards, answers); err != nil {
+	if err := shard.DoGroupsOffCore(c.r.Context(), shards, responses); err != nil {
 		if changes {
 			c.addProgress("the change may have been applied to some shards")
 		}
@@ -73,15 +73,15 @@ func (c *groupCall) ask(shards []*shard.Shard, request func(i int) shard.GroupRe
 		return nil, false
 	}
 	if changes {
-		c.countProgress(answers)
+		c.countProgress(responses)
 	}
-	for i, r := range answers {
+	for i, r := range responses {
 		if r.Outcome == shard.Succeeded {
 			continue
 		}
-		if c.done != "" {
+		if c.progress != "" {
 			_, message := flx.GroupRefusal(shards[i], r)
-			writeIncomplete(c.w, c.done, message)
+			writeIncomplete(c.w, c.progress, message)
 			return nil, false
 		}
 		switch code, message := flx.GroupRefusal(shards[i], r); code {
@@ -96,11 +96,11 @@ func (c *groupCall) ask(shards []*shard.Shard, request func(i int) shard.GroupRe
 		}
 		return nil, false
 	}
-	return answers, true
+	return responses, true
 }
 
 // countProgress records how many of the requests for one change took effect, or may have.
-func (c *groupCall) countProgress(requests []*shard.GroupRequest) {
+func (c *groupHandler) countProgress(requests []*shard.GroupRequest) {
 	applied, unknown := 0, 0
 	for _, r := range requests {
 		switch r.Outcome {
@@ -129,29 +129,29 @@ var groupChangeNames = map[shard.GroupOp]string{
 	shard.GroupDiscard:   "dead letters were discarded",
 }
 
-func (c *groupCall) addProgress(text string) {
-	if c.done != "" {
-		c.done += "; "
+func (c *groupHandler) addProgress(text string) {
+	if c.progress != "" {
+		c.progress += "; "
 	}
-	c.done += text
+	c.progress += text
 }
 
 // fail responds with err, and with the changes that were applied before it.
-func (c *groupCall) fail(err error) {
-	if c.done == "" {
-		answerError(c.w, err)
+func (c *groupHandler) fail(err error) {
+	if c.progress == "" {
+		writeFailure(c.w, err)
 		return
 	}
-	writeIncomplete(c.w, c.done, err.Error())
+	writeIncomplete(c.w, c.progress, err.Error())
 }
 
 func writeIncomplete(w http.ResponseWriter, progress, cause string) {
 	writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, progress+"; then: "+cause)
 }
 
-// views returns the group that is named, or no group if it does not exist.
-func (c *groupCall) views() (groups []api.Group, ok bool) {
-	groups, _, err := c.page(shard.GroupSelection{Name: c.group, Limit: 1})
+// findGroup returns the group that is named, or no group if it does not exist.
+func (c *groupHandler) findGroup() (groups []api.Group, ok bool) {
+	groups, _, err := c.readPage(shard.GroupSelection{Name: c.group, Limit: 1})
 	if err != nil {
 		c.fail(err)
 		return nil, false
@@ -159,8 +159,8 @@ func (c *groupCall) views() (groups []api.Group, ok bool) {
 	return groups, true
 }
 
-// page returns the selected groups of the stream by name, and the cursor of the next page.
-func (c *groupCall) page(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
+// readPage returns the selected groups of the stream by name, and the cursor of the next page.
+func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
 	views, next, err := c.stream.Groups(c.r.Context(), selection)
 	if err != nil {
 		return nil, "", err
@@ -196,54 +196,54 @@ func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
 	}
 }
 
-func (c *groupCall) list() {
-	answerList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
-		return c.page(shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPage)})
+func (c *groupHandler) list() {
+	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
+		return c.readPage(shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPage)})
 	}, func(g api.Group) api.Group {
 		g.Shards = nil
 		return g
 	})
 }
 
-// answer answers with the group as it is now.
-func (c *groupCall) answer(status int) {
-	switch groups, ok := c.views(); {
+// writeGroup answers with the group as it is now.
+func (c *groupHandler) writeGroup(status int) {
+	switch groups, ok := c.findGroup(); {
 	case !ok:
 	case len(groups) == 0:
-		c.missing()
+		c.writeNotFound()
 	default:
 		writeJSON(c.w, status, groups[0])
 	}
 }
 
-func (c *groupCall) describe() { c.answer(http.StatusOK) }
+func (c *groupHandler) describe() { c.writeGroup(http.StatusOK) }
 
-func (c *groupCall) missing() {
-	answerError(c.w, fmt.Errorf("group %w: %q of stream %q", catalog.ErrNotFound, c.group, c.stream.Config.Name))
+func (c *groupHandler) writeNotFound() {
+	writeFailure(c.w, fmt.Errorf("group %w: %q of stream %q", catalog.ErrNotFound, c.group, c.stream.Config.Name))
 }
 
 // requireGroup reports whether the group exists in any shard. If not, it responds with an error.
-func (c *groupCall) requireGroup() bool {
-	groups, ok := c.views()
+func (c *groupHandler) requireGroup() bool {
+	groups, ok := c.findGroup()
 	if ok && len(groups) == 0 {
-		c.missing()
+		c.writeNotFound()
 		return false
 	}
 	return ok
 }
 
 // create makes a group, or changes the settings of one that there is, which stays where it is.
-func (c *groupCall) create() {
+func (c *groupHandler) create() {
 	body := api.GroupRequest{Start: "earliest"}
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
 	if err := record.CheckName("group", body.Group); err != nil {
-		c.bad("%v", err)
+		c.rejectInvalid("%v", err)
 		return
 	}
 	c.group = body.Group
-	delays, ok := c.retryDelays(&body)
+	delays, ok := c.parseRetryDelays(&body)
 	if !ok {
 		return
 	}
@@ -255,25 +255,25 @@ func (c *groupCall) create() {
 	if moved {
 		status = http.StatusCreated
 	}
-	c.answer(status)
+	c.writeGroup(status)
 }
 
-func (c *groupCall) move() {
+func (c *groupHandler) seekGroup() {
 	var body api.GroupRequest
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
 	if _, ok := c.seek(&body, false); ok {
-		c.answer(http.StatusOK)
+		c.writeGroup(http.StatusOK)
 	}
 }
 
 // seek has the group go on where the request says. moved is false when ifNew kept it in every shard.
-func (c *groupCall) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool) {
+func (c *groupHandler) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool) {
 	shards := c.stream.Shards
 	if body.Shard != nil {
 		if int(*body.Shard) >= len(shards) {
-			c.bad("shard is %d; give a number from 0 to %d", *body.Shard, len(shards)-1)
+			c.rejectInvalid("shard is %d; give a number from 0 to %d", *body.Shard, len(shards)-1)
 			return false, false
 		}
 		shards = shards[*body.Shard : *body.Shard+1]
@@ -281,14 +281,14 @@ func (c *groupCall) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool) {
 	start := record.Start{Kind: record.StartLatest}
 	switch {
 	case body.Offset != nil && len(shards) > 1:
-		c.bad("offset is %d, and the stream has %d shards with offsets of their own; name the shard, too", *body.Offset, len(shards))
+		c.rejectInvalid("offset is %d, and the stream has %d shards with offsets of their own; name the shard, too", *body.Offset, len(shards))
 		return false, false
 	case body.Offset != nil:
 		start = record.Start{Kind: record.StartOffset, Offset: record.Offset(*body.Offset)}
 	case body.Time.IsZero() && body.Start == "earliest":
 		start.Kind = record.StartEarliest
 	case body.Time.IsZero() && body.Start != "latest":
-		c.bad("start is %q; give earliest or latest, or in its place an offset or a time", body.Start)
+		c.rejectInvalid("start is %q; give earliest or latest, or in its place an offset or a time", body.Start)
 		return false, false
 	}
 	// Resolve all times first, so that a failed lookup moves no shard.
@@ -306,19 +306,19 @@ func (c *groupCall) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool) {
 			starts[i] = record.Start{Kind: record.StartOffset, Offset: first}
 		}
 	}
-	answers, ok := c.ask(shards, func(i int) shard.GroupRequest {
+	responses, ok := c.sendToShards(shards, func(i int) shard.GroupRequest {
 		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], IfNew: ifNew}
 	})
-	return slices.ContainsFunc(answers, func(r *shard.GroupRequest) bool { return r.Applied }), ok
+	return slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }), ok
 }
 
-// retryDelays parses and validates the retry delays of a request.
-func (c *groupCall) retryDelays(body *api.GroupRequest) (delays []time.Duration, ok bool) {
+// parseRetryDelays parses and validates the retry delays of a request.
+func (c *groupHandler) parseRetryDelays(body *api.GroupRequest) (delays []time.Duration, ok bool) {
 	if body.RetryDelays != nil {
 		for _, text := range *body.RetryDelays {
 			delay, err := time.ParseDuration(text)
 			if err != nil || delay < 0 || len(*body.RetryDelays) > shard.MaxRetryDelays {
-				c.bad("retry_delays is %q; give up to %d times such as 1s, 10s and 1m", *body.RetryDelays, shard.MaxRetryDelays)
+				c.rejectInvalid("retry_delays is %q; give up to %d times such as 1s, 10s and 1m", *body.RetryDelays, shard.MaxRetryDelays)
 				return nil, false
 			}
 			delays = append(delays, delay)
@@ -328,18 +328,18 @@ func (c *groupCall) retryDelays(body *api.GroupRequest) (delays []time.Duration,
 }
 
 // configure changes the settings that the request names.
-func (c *groupCall) configure(body *api.GroupRequest, delays []time.Duration) (ok bool) {
+func (c *groupHandler) configure(body *api.GroupRequest, delays []time.Duration) (ok bool) {
 	if body.MaxInFlight == nil && body.RetryDelays == nil {
 		return true
 	}
-	have, ok := c.ask(c.stream.Shards, func(int) shard.GroupRequest {
+	current, ok := c.sendToShards(c.stream.Shards, func(int) shard.GroupRequest {
 		return shard.GroupRequest{Op: shard.GroupDescribe}
 	})
 	if !ok {
 		return false
 	}
-	_, ok = c.ask(c.stream.Shards, func(i int) shard.GroupRequest {
-		r := shard.GroupRequest{Op: shard.GroupConfigure, Config: have[i].Info.Config}
+	_, ok = c.sendToShards(c.stream.Shards, func(i int) shard.GroupRequest {
+		r := shard.GroupRequest{Op: shard.GroupConfigure, Config: current[i].Info.Config}
 		if body.MaxInFlight != nil {
 			r.Config.MaxInFlight = *body.MaxInFlight
 		}
@@ -351,31 +351,31 @@ func (c *groupCall) configure(body *api.GroupRequest, delays []time.Duration) (o
 	return ok
 }
 
-func (c *groupCall) remove() {
-	answers, ok := c.ask(c.stream.Shards, func(int) shard.GroupRequest {
+func (c *groupHandler) remove() {
+	responses, ok := c.sendToShards(c.stream.Shards, func(int) shard.GroupRequest {
 		return shard.GroupRequest{Op: shard.GroupDelete}
 	})
 	switch {
 	case !ok:
-	case slices.ContainsFunc(answers, func(r *shard.GroupRequest) bool { return r.Applied }):
+	case slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }):
 		c.w.WriteHeader(http.StatusNoContent)
 	default:
-		c.missing()
+		c.writeNotFound()
 	}
 }
 
-// maxLetterBytes bounds the payloads and keys of a page of dead letters, besides the last one.
-const maxLetterBytes = 4 << 20
+// maxDeadLetterPageBytes bounds the payloads and keys of a page of dead letters, besides the last one.
+const maxDeadLetterPageBytes = 4 << 20
 
-// unlistBatch is how many dead letters are redriven or discarded at a time.
-const unlistBatch = 512
+// deadLetterBatchSize is how many dead letters are redriven or discarded at a time.
+const deadLetterBatchSize = 512
 
-// reasons are those of replicate.DeadRecord, by number.
-var reasons = [...]string{"", "attempts", "consumer", api.CodeTooLarge}
+// deadLetterReasons are those of replicate.DeadRecord, by number.
+var deadLetterReasons = [...]string{"", "attempts", "consumer", api.CodeTooLarge}
 
-// letters lists the dead letters of a group, by shard and offset.
-func (c *groupCall) letters() {
-	answers, ok := c.listed()
+// listDeadLetters lists the dead letters of a group, by shard and offset.
+func (c *groupHandler) listDeadLetters() {
+	responses, ok := c.fetchDeadLetters()
 	if !ok {
 		return
 	}
@@ -385,11 +385,11 @@ func (c *groupCall) letters() {
 	first, err1 := strconv.Atoi(afterShard)
 	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
 	if cursor != "" && (err1 != nil || err2 != nil) {
-		c.bad("cursor is %q; give the next_cursor of a page of this list", cursor)
+		c.rejectInvalid("cursor is %q; give the next_cursor of a page of this list", cursor)
 		return
 	}
-	left := maxLetterBytes
-	for i, r := range answers {
+	left := maxDeadLetterPageBytes
+	for i, r := range responses {
 		for _, letter := range r.DeadLetters {
 			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
 				continue
@@ -402,7 +402,7 @@ func (c *groupCall) letters() {
 			}
 			item := api.DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
 			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
-				item.Attempts, item.Reason, item.Publisher = d.Attempts, record.NameOf(reasons[:], d.Reason), d.Publisher
+				item.Attempts, item.Reason, item.Publisher = d.Attempts, record.NameOf(deadLetterReasons[:], d.Reason), d.Publisher
 				item.Appended = time.UnixMicro(d.Appended).UTC()
 				if d.Buried != 0 {
 					item.Time = time.UnixMicro(d.Buried).UTC()
@@ -418,27 +418,27 @@ func (c *groupCall) letters() {
 	writeJSON(c.w, http.StatusOK, page)
 }
 
-// listed asks each shard for its dead letters.
-func (c *groupCall) listed() (answers []*shard.GroupRequest, ok bool) {
-	return c.ask(c.stream.Shards, func(int) shard.GroupRequest {
+// fetchDeadLetters asks each shard for its dead letters.
+func (c *groupHandler) fetchDeadLetters() (responses []*shard.GroupRequest, ok bool) {
+	return c.sendToShards(c.stream.Shards, func(int) shard.GroupRequest {
 		return shard.GroupRequest{Op: shard.GroupListDeadLetters}
 	})
 }
 
-// unlist returns the handler of requests that take dead letters off the list: one, or all.
-func unlist(op shard.GroupOp) func(c *groupCall) {
-	return func(c *groupCall) {
+// removeDeadLetters returns the handler of requests that take dead letters off the list: one, or all.
+func removeDeadLetters(op shard.GroupOp) func(c *groupHandler) {
+	return func(c *groupHandler) {
 		var body api.DeadLetterRequest
 		if !readBody(c.w, c.r, &body) {
 			return
 		}
 		if body.All == (body.Offset != nil) {
-			c.bad("give offset and shard of a dead letter, or all: true")
+			c.rejectInvalid("give offset and shard of a dead letter, or all: true")
 			return
 		}
 		index := int(*cmp.Or(body.Shard, new(uint32)))
 		if index >= len(c.stream.Shards) {
-			c.bad("shard is %d; give a number from 0 to %d", index, len(c.stream.Shards)-1)
+			c.rejectInvalid("shard is %d; give a number from 0 to %d", index, len(c.stream.Shards)-1)
 			return
 		}
 		var shards []*shard.Shard
@@ -446,11 +446,11 @@ func unlist(op shard.GroupOp) func(c *groupCall) {
 		if body.Offset != nil {
 			shards, offsets = c.stream.Shards[index:index+1], []record.Offset{record.Offset(*body.Offset)}
 		} else {
-			answers, ok := c.listed()
+			responses, ok := c.fetchDeadLetters()
 			if !ok {
 				return
 			}
-			for i, r := range answers {
+			for i, r := range responses {
 				if body.Shard != nil && i != index {
 					continue
 				}
@@ -462,19 +462,19 @@ func unlist(op shard.GroupOp) func(c *groupCall) {
 		if len(offsets) == 0 && !c.requireGroup() {
 			return
 		}
-		for first := 0; first < len(offsets); first += unlistBatch {
-			batch := shards[first:min(first+unlistBatch, len(shards))]
-			responses, ok := c.ask(batch, func(i int) shard.GroupRequest {
+		for first := 0; first < len(offsets); first += deadLetterBatchSize {
+			batch := shards[first:min(first+deadLetterBatchSize, len(shards))]
+			responses, ok := c.sendToShards(batch, func(i int) shard.GroupRequest {
 				return shard.GroupRequest{Op: op, Offset: offsets[first+i]}
 			})
 			if !ok {
 				return
 			}
 			if body.Offset != nil && !responses[0].Applied {
-				c.bad("shard %d has no dead letter at offset %d; list them first", index, *body.Offset)
+				c.rejectInvalid("shard %d has no dead letter at offset %d; list them first", index, *body.Offset)
 				return
 			}
-			c.done = "" // one total replaces the counts of the batches
+			c.progress = "" // one total replaces the counts of the batches
 			c.addProgress(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupChangeNames[op]))
 		}
 		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{len(offsets)})

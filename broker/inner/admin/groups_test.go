@@ -87,10 +87,10 @@ func TestGroups(t *testing.T) {
 		}
 	}
 	check("created", still("POST", groups, `{"group":"g","retry_delays":["10s","1m","2h"]}`, 201),
-		`{"group":"g","retry_delays":["10s","1m","2h"],"shards":[{"tail":4,"lag":4},{"shard":1}],"lag":4}`)
+		`{"group":"g","lag":4,"retry_delays":["10s","1m","2h"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
 	check("configured", still("POST", groups, `{"group":"g","max_in_flight":9,"retry_delays":["1s"]}`, 200),
-		`{"group":"g","max_in_flight":9,"retry_delays":["1s"],"shards":[{"tail":4,"lag":4},{"shard":1}],"lag":4}`)
-	check("listed", still("GET", groups, "", 200), `{"items":[{"group":"g","max_in_flight":9,"retry_delays":["1s"],"lag":4}]}`)
+		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
+	check("listed", still("GET", groups, "", 200), `{"items":[{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"]}]}`)
 
 	ask := func(requests ...shard.GroupRequest) {
 		t.Helper()
@@ -104,8 +104,8 @@ func TestGroups(t *testing.T) {
 	ask(shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 3}, shard.GroupRequest{Op: shard.GroupAck, Offset: 0},
 		shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 1}, shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 2})
 	check("described", still("GET", groups+"/g", "", 200),
-		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","max_in_flight":9,"retry_delays":["1s"],"shards":[`+
-			`{"dead_letter_bytes":8192,"dead_letters":2,"position":3,"tail":4,"lag":1},{"shard":1}],"lag":1}`)
+		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","lag":1,"max_in_flight":9,"retry_delays":["1s"],"shards":[`+
+			`{"dead_letter_bytes":8192,"dead_letters":2,"lag":1,"position":3,"tail":4},{"shard":1}]}`)
 	check("dead letters", still("GET", groups+"/g/dead-letters", "", 200),
 		`{"items":[{"attempts":1,"offset":1,"payload":"b","reason":"consumer"},{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
 	check("behind a cursor", still("GET", groups+"/g/dead-letters?cursor=0/1", "", 200),
@@ -118,9 +118,9 @@ func TestGroups(t *testing.T) {
 	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":1}`)
 	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":0}`)
 	check("moved", still("POST", groups+"/g/seek", `{"offset":2,"shard":0}`, 200),
-		`{"group":"g","max_in_flight":9,"retry_delays":["1s"],"shards":[{"position":2,"tail":4,"lag":2},{"shard":1}],"lag":2}`)
+		`{"group":"g","lag":2,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":2,"position":2,"tail":4},{"shard":1}]}`)
 	check("moved to a time", still("POST", groups+"/g/seek", `{"time":"1970-01-01T00:00:00Z"}`, 200),
-		`{"group":"g","max_in_flight":9,"retry_delays":["1s"],"shards":[{"tail":4,"lag":4},{"shard":1}],"lag":4}`)
+		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
 
 	for _, refused := range []struct{ path, body, word string }{
 		{"", `{"group":"a/b"}`, "group name"},

@@ -25,28 +25,28 @@ func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	body.Revision = 0
-	var before bool
+	var existed bool
 	var err error
 	change := rbac.Change{Issuer: &body}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-		_, before = t.Issuers[body.URL]
+		_, existed = t.Issuers[body.URL]
 		_, err = t.Check(callerOf(r).grants, &change)
 	})
 	if err == nil {
 		if _, err = s.config.Providers.FetchNow(r.Context(), &body); !errors.Is(err, rbac.ErrInvalid) {
-			_, err = s.change(r, change)
+			_, err = s.changeAccess(r, change)
 		}
 	}
-	answerCreated(w, !before, body, err)
+	writeCreated(w, !existed, body, err)
 }
 
 func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
-	_, err := s.change(r, rbac.Change{Issuer: &rbac.Issuer{URL: r.PathValue("issuer")}, Remove: true})
-	answerDeleted(w, err)
+	_, err := s.changeAccess(r, rbac.Change{Issuer: &rbac.Issuer{URL: r.PathValue("issuer")}, Remove: true})
+	writeNoContent(w, err)
 }
 
-// tryIssuer fetches the keys of an issuer, which count from then on.
-func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
+// testIssuer fetches the keys of an issuer, which count from then on.
+func (s *Server) testIssuer(w http.ResponseWriter, r *http.Request) {
 	var body api.IssuerTestRequest
 	if !readBody(w, r, &body) {
 		return
@@ -56,25 +56,25 @@ func (s *Server) tryIssuer(w http.ResponseWriter, r *http.Request) {
 		issuer = t.Issuers[r.PathValue("issuer")]
 	})
 	if issuer.URL == "" {
-		answerError(w, fmt.Errorf("issuer %w: %q", rbac.ErrNotFound, r.PathValue("issuer")))
+		writeFailure(w, fmt.Errorf("issuer %w: %q", rbac.ErrNotFound, r.PathValue("issuer")))
 		return
 	}
 	keys, err := s.config.Providers.FetchNow(r.Context(), &issuer)
 	if err != nil {
-		answerError(w, fmt.Errorf("%w; %w", err, errBusy))
+		writeFailure(w, fmt.Errorf("%w; %w", err, errBusy))
 		return
 	}
-	answer := api.IssuerTestResult{KeyIDs: []string{}}
+	response := api.IssuerTestResult{KeyIDs: []string{}}
 	for _, k := range keys {
-		answer.KeyIDs = append(answer.KeyIDs, k.KeyID)
+		response.KeyIDs = append(response.KeyIDs, k.KeyID)
 	}
 	if body.Token != "" {
-		who, err := s.verify(r, body.Token)
+		caller, err := s.verifyToken(r, body.Token)
 		if err != nil {
-			answerError(w, fmt.Errorf("%w token: %v", rbac.ErrInvalid, err))
+			writeFailure(w, fmt.Errorf("%w token: %v", rbac.ErrInvalid, err))
 			return
 		}
-		answer.Caller = s.callerJSON(who.Identity, who.Expires)
+		response.Caller = s.callerJSON(caller.Identity, caller.Expires)
 	}
-	writeJSON(w, http.StatusOK, answer)
+	writeJSON(w, http.StatusOK, response)
 }

@@ -19,8 +19,8 @@ import (
 
 // How long an API key is good, in seconds: when its maker does not say, and at most.
 const (
-	defaultKeyLife = 90 * 24 * 3600
-	maxKeyLife     = 100 * 365 * 24 * 3600
+	defaultKeyTTLSeconds = 90 * 24 * 3600
+	maxKeyTTLSeconds     = 100 * 365 * 24 * 3600
 )
 
 func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
@@ -28,16 +28,16 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	life, old := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyLife))), *cmp.Or(body.OldExpiresInSeconds, new(int64))
-	if min(life, old) < 0 || max(life, old) > maxKeyLife {
+	ttlSeconds, oldTTLSeconds := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyTTLSeconds))), *cmp.Or(body.OldExpiresInSeconds, new(int64))
+	if min(ttlSeconds, oldTTLSeconds) < 0 || max(ttlSeconds, oldTTLSeconds) > maxKeyTTLSeconds {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(
-			"expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", life, old, maxKeyLife))
+			"expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", ttlSeconds, oldTTLSeconds, maxKeyTTLSeconds))
 		return
 	}
-	var have rbac.Key
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { have = t.Keys[body.Name] })
-	if have.Name == "" && body.OldExpiresInSeconds != nil {
-		answerError(w, fmt.Errorf("key %w: %q; only one that exists gets another secret", rbac.ErrNotFound, body.Name))
+	var current rbac.Key
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { current = t.Keys[body.Name] })
+	if current.Name == "" && body.OldExpiresInSeconds != nil {
+		writeFailure(w, fmt.Errorf("key %w: %q; only one that exists gets another secret", rbac.ErrNotFound, body.Name))
 		return
 	}
 	var secret [32]byte
@@ -45,29 +45,29 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	text := api.FormatKey(r.PathValue("tenant"), body.Name, secret)
 	hash, now := sha256.Sum256([]byte(text)), s.config.Now().Unix()
 	k := rbac.Key{Name: body.Name, Hash: hash[:]}
-	if life > 0 {
-		k.ExpiresUnix = now + life
+	if ttlSeconds > 0 {
+		k.ExpiresUnix = now + ttlSeconds
 	}
-	if old > 0 {
-		k.PreviousExpiresUnix = min(now+old, cmp.Or(have.ExpiresUnix, now+old))
+	if oldTTLSeconds > 0 {
+		k.PreviousExpiresUnix = min(now+oldTTLSeconds, cmp.Or(current.ExpiresUnix, now+oldTTLSeconds))
 	}
-	_, err := s.change(r, rbac.Change{Key: &k, CreateOnly: body.OldExpiresInSeconds == nil})
-	answer := keyJSON(k)
-	answer.Key = text
-	answerCreated(w, true, answer, err)
+	_, err := s.changeAccess(r, rbac.Change{Key: &k, CreateOnly: body.OldExpiresInSeconds == nil})
+	response := keyJSON(k)
+	response.Key = text
+	writeCreated(w, true, response, err)
 }
 
 func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
-	_, err := s.change(r, rbac.Change{Key: &rbac.Key{Name: r.PathValue("key")}, Remove: true})
-	answerDeleted(w, err)
+	_, err := s.changeAccess(r, rbac.Change{Key: &rbac.Key{Name: r.PathValue("key")}, Remove: true})
+	writeNoContent(w, err)
 }
 
 func keyJSON(k rbac.Key) api.Key {
-	return api.Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: timeOf(k.ExpiresUnix), OldExpiresAt: timeOf(k.PreviousExpiresUnix)}
+	return api.Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: unixTimeOrZero(k.ExpiresUnix), OldExpiresAt: unixTimeOrZero(k.PreviousExpiresUnix)}
 }
 
-// timeOf returns a time of the catalog, the zero one for 0.
-func timeOf(seconds int64) time.Time {
+// unixTimeOrZero returns a time of the catalog, the zero one for 0.
+func unixTimeOrZero(seconds int64) time.Time {
 	if seconds == 0 {
 		return time.Time{}
 	}
@@ -81,26 +81,26 @@ func keysOf(t *rbac.Tenant, _ *rbac.Grants) (keys []api.Key) {
 	return keys
 }
 
-func barredOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.DenylistEntry) {
+func denylistOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.DenylistEntry) {
 	for _, principal := range slices.Sorted(maps.Keys(t.Denylist)) {
 		list = append(list, api.DenylistEntry{principal})
 	}
 	return list
 }
 
-// bar bars a principal or a group, or voids all tokens; DELETE lets it come back. The route of the POST is that of the
+// changeDenylist bars a principal or a group, or voids all tokens; DELETE lets it come back. The route of the POST is that of the
 // published API.
-func (s *Server) bar(w http.ResponseWriter, r *http.Request) {
+func (s *Server) changeDenylist(w http.ResponseWriter, r *http.Request) {
 	var body api.DenylistEntry
 	if !readBody(w, r, &body) {
 		return
 	}
 	remove := r.Method == http.MethodDelete
-	revision, err := s.change(r, rbac.Change{Deny: body.PrincipalID, Remove: remove})
+	revision, err := s.changeAccess(r, rbac.Change{Deny: body.PrincipalID, Remove: remove})
 	if remove {
-		answerDeleted(w, err)
+		writeNoContent(w, err)
 	} else {
-		answerOne(w, api.RevokeResult{min(revision, 1)}, err)
+		writeResult(w, api.RevokeResult{min(revision, 1)}, err)
 	}
 }
 
@@ -113,30 +113,30 @@ func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.Signi
 	return list
 }
 
-// stageKey makes a signing key that verifies and does not sign yet, so that others can learn of it before. The first
+// createSigningKey makes a signing key that verifies and does not sign yet, so that others can learn of it before. The first
 // one of a tenant signs at once.
-func (s *Server) stageKey(w http.ResponseWriter, r *http.Request) {
-	generation, err := s.change(r, rbac.Change{SigningGeneration: new(uint64)})
-	answer := api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { answer.Active = t.ActiveGeneration == generation })
-	answerCreated(w, true, answer, err)
+func (s *Server) createSigningKey(w http.ResponseWriter, r *http.Request) {
+	generation, err := s.changeAccess(r, rbac.Change{SigningGeneration: new(uint64)})
+	response := api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { response.Active = t.ActiveGeneration == generation })
+	writeCreated(w, true, response, err)
 }
 
-// changeKey has the signing key of the path sign, or forgets it.
-func (s *Server) changeKey(w http.ResponseWriter, r *http.Request) {
+// activateOrDeleteSigningKey has the signing key of the path sign, or forgets it.
+func (s *Server) activateOrDeleteSigningKey(w http.ResponseWriter, r *http.Request) {
 	generation, err := auth.GenerationOf(r.PathValue("kid"))
 	if err == nil {
-		_, err = s.change(r, rbac.Change{SigningGeneration: &generation, Remove: r.Method == http.MethodDelete})
+		_, err = s.changeAccess(r, rbac.Change{SigningGeneration: &generation, Remove: r.Method == http.MethodDelete})
 	}
 	if r.Method == http.MethodDelete {
-		answerDeleted(w, err)
+		writeNoContent(w, err)
 	} else {
-		answerOne(w, api.SigningKey{s.config.Sessions.Config().KeyID(generation), true}, err)
+		writeResult(w, api.SigningKey{s.config.Sessions.Config().KeyID(generation), true}, err)
 	}
 }
 
-// jwks answers with the public keys that verify a tenant's tokens. It does not tell which tenants there are.
-func (s *Server) jwks(w http.ResponseWriter, r *http.Request) {
+// getJWKS answers with the public keys that verify a tenant's tokens. It does not tell which tenants there are.
+func (s *Server) getJWKS(w http.ResponseWriter, r *http.Request) {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
 		set.Keys = append(set.Keys, s.config.Sessions.Config().SigningKeys(t).Keys...)

@@ -71,7 +71,7 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 	f := startFixture(t, true)
 	f.scope()
 	f.do("POST", streams, `{"stream":"s","durable":true}`)
-	const letters = unlistBatch + 1
+	const letters = deadLetterBatchSize + 1
 	sh := f.publish("s", make([]string, letters)...)
 	poll := f.claim(sh, letters)
 	records, err := poll.RecordsOffCore(nil, shard.MaxReadBytes, 0)

@@ -17,22 +17,22 @@ import (
 
 // This file answers what the published tools ask of a cluster. They speak of shards; here their whole lanes move.
 
-func (s *Server) routeNodes() {
-	s.serve("GET /v1/nodes", s.listNodes)
-	s.serve("GET /v1/nodes/{node}", s.getNode)
-	s.serve("POST /v1/nodes/{node}/drain", s.onNode("drain"))
-	s.serve("POST /v1/nodes/{node}/deregister", s.onNode("remove"))
-	s.serve("GET /v1/shard-assignments", s.listShards)
-	s.serve("POST /v1/shard-moves", s.moveShard)
+func (s *Server) registerNodeRoutes() {
+	s.handle("GET /v1/nodes", s.listNodes)
+	s.handle("GET /v1/nodes/{node}", s.getNode)
+	s.handle("POST /v1/nodes/{node}/drain", s.nodeCommand("drain"))
+	s.handle("POST /v1/nodes/{node}/deregister", s.nodeCommand("remove"))
+	s.handle("GET /v1/shard-assignments", s.listShards)
+	s.handle("POST /v1/shard-moves", s.moveShard)
 	const shard = "/{tenant}/{namespace}/{stream}/{shard}"
-	s.serve("DELETE /v1/shard-moves"+shard, s.onShard(s.cancelMove))
-	s.serve("POST /v1/placement/abandon"+shard, s.onShard(s.abandon))
-	s.serve("POST /v1/placement/pause", s.pause("pause"))
-	s.serve("POST /v1/placement/resume", s.pause("resume"))
+	s.handle("DELETE /v1/shard-moves"+shard, s.withShard(s.cancelMove))
+	s.handle("POST /v1/placement/abandon"+shard, s.withShard(s.abandonShard))
+	s.handle("POST /v1/placement/pause", s.placementCommand("pause"))
+	s.handle("POST /v1/placement/resume", s.placementCommand("resume"))
 }
 
-func (s *Server) nodes() (all []api.NodeView) {
-	for _, n := range s.report().Nodes {
+func (s *Server) nodeViews() (all []api.NodeView) {
+	for _, n := range s.clusterReport().Nodes {
 		var v api.NodeView
 		v.Node.NodeID, v.Node.Spec.ClientAddr, v.Node.Spec.Zone = n.Name, n.ClientAddr, n.Zone
 		if v.Node.Status.Lifecycle = n.State; n.UnreachableMillis > 0 {
@@ -45,13 +45,13 @@ func (s *Server) nodes() (all []api.NodeView) {
 }
 
 func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
-	writeJSON(w, http.StatusOK, api.List[api.NodeView]{Items: s.nodes()})
+	writeJSON(w, http.StatusOK, api.List[api.NodeView]{Items: s.nodeViews()})
 }
 
-// nodeOf returns the broker that the path names.
-func (s *Server) nodeOf(r *http.Request) (api.NodeView, error) {
+// findNode returns the broker that the path names.
+func (s *Server) findNode(r *http.Request) (api.NodeView, error) {
 	var names []string
-	for _, v := range slices.Backward(s.nodes()) {
+	for _, v := range slices.Backward(s.nodeViews()) {
 		if names = append(names, v.Node.NodeID); v.Node.NodeID == r.PathValue("node") {
 			return v, nil
 		}
@@ -61,28 +61,28 @@ func (s *Server) nodeOf(r *http.Request) (api.NodeView, error) {
 }
 
 func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
-	v, err := s.nodeOf(r)
-	answerWith(w, v, err)
+	v, err := s.findNode(r)
+	writeResult(w, v, err)
 }
 
-func (s *Server) onNode(verb string) http.HandlerFunc {
+func (s *Server) nodeCommand(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		v, err := s.nodeOf(r)
+		v, err := s.findNode(r)
 		if err == nil {
-			_, err = s.do(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
+			_, err = s.runCommand(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
 		}
-		if now, gone := s.nodeOf(r); gone == nil {
+		if now, gone := s.findNode(r); gone == nil {
 			v = now
 		} else {
 			v.Node.Status.Lifecycle = string(placement.Removed)
 		}
-		answerWith(w, v.Node, err)
+		writeResult(w, v.Node, err)
 	}
 }
 
-// assignments returns a function that says who has a shard, as of now.
-func (s *Server) assignments() func(*shard.Shard) api.Assignment {
-	report, lanes := s.report(), map[uint64]api.LaneReport{}
+// assignmentLookup returns a function that says who has a shard, as of now.
+func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
+	report, lanes := s.clusterReport(), map[uint64]api.LaneReport{}
 	for _, lane := range report.Lanes {
 		lanes[lane.ID] = lane
 	}
@@ -110,17 +110,17 @@ func (s *Server) assignments() func(*shard.Shard) api.Assignment {
 }
 
 func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
-	of, leader := s.assignments(), r.FormValue("leader")
-	answerList(w, r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
+	assignmentOf, leader := s.assignmentLookup(), r.FormValue("leader")
+	writeList(w, r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
 		page, next = catalog.Cut(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
-			return leader != "" && of(shard).Leader != leader
-		}), p, shardName)
+			return leader != "" && assignmentOf(shard).Leader != leader
+		}), p, shardCursor)
 		return page, next, nil
-	}, of)
+	}, assignmentOf)
 }
 
-// shardName is the cursor behind a shard. Its parts are in the order of the catalog's list, and names have no newline.
-func shardName(shard *shard.Shard) string {
+// shardCursor is the cursor behind a shard. Its parts are in the order of the catalog's list, and names have no newline.
+func shardCursor(shard *shard.Shard) string {
 	c := &shard.Stream().Config
 	return fmt.Sprintf("%s\n%s\n%s\n%s\n%04d", c.Tenant, c.Namespace, c.Kind.Noun(), c.Name, shard.Index())
 }
@@ -130,17 +130,17 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &m) {
 		return
 	}
-	shard, n := s.shardOf(w, &m), s.node()
+	shard, n := s.findShard(w, &m), s.clusterNode()
 	if shard == nil {
 		return
 	} else if n == nil {
-		keepShard(w, shard, api.CodeConflict, fmt.Sprintf("cannot move to %q: %q is the only broker",
-			m.Destination, s.report().Self))
+		writeShardConflict(w, shard, api.CodeConflict, fmt.Sprintf("cannot move to %q: %q is the only broker",
+			m.Destination, s.clusterReport().Self))
 		return
 	}
 	v := n.View()
-	done, err := s.do(r.Context(), &api.ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
-	move := api.MoveResult{Assignment: s.assignments()(shard), Step: "it is there already", DryRun: m.DryRun}
+	done, err := s.runCommand(r.Context(), &api.ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
+	move := api.MoveResult{Assignment: s.assignmentLookup()(shard), Step: "it is there already", DryRun: m.DryRun}
 	if lane := v.Lane(shard.Lane()); err == nil && len(done.Lanes) > 0 {
 		move.LaneShards = done.Lanes[0].HostedShards
 		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.LaneShards))
@@ -148,39 +148,39 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 			move.ZonesBefore, move.ZonesAfter = v.Zones(lane, 0, 0), v.Zones(lane, v.VoterToReplace(lane, to.ID), to.ID)
 		}
 	}
-	answerWith(w, move, err)
+	writeResult(w, move, err)
 }
 
 func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard.Shard) {
-	step, err := (*placement.Step)(nil), errAlone
-	if n := s.node(); n != nil {
+	step, err := (*placement.Step)(nil), errStandalone
+	if n := s.clusterNode(); n != nil {
 		step, err = n.Execute(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
 			return v.CancelMove(shard.Lane())
 		})
 	}
 	if errors.Is(err, placement.ErrRejected) {
-		keepShard(w, shard, api.CodeNotMoving, "is not moving, so there is nothing to cancel")
+		writeShardConflict(w, shard, api.CodeNotMoving, "is not moving, so there is nothing to cancel")
 		return
 	}
-	answerWith(w, api.MoveResult{Assignment: s.assignments()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}, err)
+	writeResult(w, api.MoveResult{Assignment: s.assignmentLookup()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}, err)
 }
 
-// abandon gives up no single shard: it shares its fate with those of its lane.
-func (s *Server) abandon(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
-	if leader := s.assignments()(shard).Leader; leader != "" {
-		keepShard(w, shard, api.CodeNotStranded, "is served by "+leader+", so its records are not abandoned")
+// abandonShard gives up no single shard: it shares its fate with those of its lane.
+func (s *Server) abandonShard(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
+	if leader := s.assignmentLookup()(shard).Leader; leader != "" {
+		writeShardConflict(w, shard, api.CodeNotStranded, "is served by "+leader+", so its records are not abandoned")
 		return
 	}
-	keepShard(w, shard, api.CodeConflict, "is in a lane without a majority; bring its brokers back, or keep what the others "+
+	writeShardConflict(w, shard, api.CodeConflict, "is in a lane without a majority; bring its brokers back, or keep what the others "+
 		"have with `felix cluster recover --lost NODES`")
 }
 
-func keepShard(w http.ResponseWriter, shard *shard.Shard, code, why string) {
+func writeShardConflict(w http.ResponseWriter, shard *shard.Shard, code, why string) {
 	writeError(w, http.StatusConflict, code, shard.Stream().ShardName(shard.Index())+" "+why)
 }
 
-// onShard serves what is about the shard that the path names.
-func (s *Server) onShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
+// withShard serves what is about the shard that the path names.
+func (s *Server) withShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		m := api.MoveRequest{
 			TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
@@ -193,22 +193,22 @@ func (s *Server) onShard(handle func(http.ResponseWriter, *http.Request, *shard.
 			return
 		}
 		m.Shard = uint32(index)
-		if shard := s.shardOf(w, &m); shard != nil {
+		if shard := s.findShard(w, &m); shard != nil {
 			handle(w, r, shard)
 		}
 	}
 }
 
-// shardOf returns the shard that a request names. If there is none, it writes the error response.
-func (s *Server) shardOf(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard {
-	names := s.config.Catalog
+// findShard returns the shard that a request names. If there is none, it writes the error response.
+func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard {
+	view := s.config.Catalog
 	if m.Kind == shard.KindCache.Noun() {
-		names = names.Caches()
+		view = view.Caches()
 	}
-	stream, err := names.Stream(m.TenantID, m.Namespace, m.Stream)
+	stream, err := view.Stream(m.TenantID, m.Namespace, m.Stream)
 	switch {
 	case err != nil:
-		answerError(w, err)
+		writeFailure(w, err)
 	case m.Shard >= stream.Config.Shards:
 		writeError(w, http.StatusNotFound, api.CodeNotFound,
 			fmt.Sprintf("shard %d not found: there are %d, from 0", m.Shard, stream.Config.Shards))
@@ -218,13 +218,13 @@ func (s *Server) shardOf(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard
 	return nil
 }
 
-// pause has nothing to do for a broker that is alone.
-func (s *Server) pause(verb string) http.HandlerFunc {
+// placementCommand has nothing to do for a broker that is alone.
+func (s *Server) placementCommand(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var err error
-		if s.node() != nil {
-			_, err = s.do(r.Context(), &api.ClusterCommand{Verb: verb})
+		if s.clusterNode() != nil {
+			_, err = s.runCommand(r.Context(), &api.ClusterCommand{Verb: verb})
 		}
-		answerWith(w, api.PlacementState{verb == "pause"}, err)
+		writeResult(w, api.PlacementState{verb == "pause"}, err)
 	}
 }

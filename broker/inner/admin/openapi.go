@@ -13,9 +13,9 @@ import (
 	"felix/broker/rbac"
 )
 
-// bodies are what requests take and give, by the last part of their path that is no name. Where many is set, GET
+// resourceBodies are what requests take and give, by the last part of their path that is no name. Where many is set, GET
 // without a name gives a list.
-var bodies = map[string]struct {
+var resourceBodies = map[string]struct {
 	takes, gives any
 	many         bool
 }{
@@ -70,27 +70,27 @@ var bodies = map[string]struct {
 
 type object = map[string]any
 
-// openapi answers with a description of the REST API, made of the routes that are served.
-func (s *Server) openapi(w http.ResponseWriter, r *http.Request) {
+// getOpenAPI answers with a description of the REST API, made of the routes that are served.
+func (s *Server) getOpenAPI(w http.ResponseWriter, r *http.Request) {
 	paths := object{}
 	for path, methods := range s.routes {
 		if !strings.HasPrefix(path, "/v1/") {
 			continue
 		}
-		place, named, names := "", false, []object{}
+		resource, named, parameters := "", false, []object{}
 		for part := range strings.SplitSeq(path, "/") {
 			name, ok := strings.CutPrefix(part, "{")
 			if named = ok; named {
-				names = append(names, object{
+				parameters = append(parameters, object{
 					"name": strings.TrimSuffix(name, "}"), "in": "path", "required": true, "schema": object{"type": "string"},
 				})
 			} else {
-				place = part
+				resource = part
 			}
 		}
-		operations := object{"parameters": names}
+		operations := object{"parameters": parameters}
 		for method := range methods {
-			operations[strings.ToLower(method)] = describe(method, place, named, rbac.RouteRequirements[method+" "+path])
+			operations[strings.ToLower(method)] = describeOperation(method, resource, named, rbac.RouteRequirements[method+" "+path])
 		}
 		paths[path] = operations
 	}
@@ -101,42 +101,42 @@ func (s *Server) openapi(w http.ResponseWriter, r *http.Request) {
 	})
 }
 
-// describe describes the requests to a place, or to one thing there that is named.
-func describe(method, place string, named bool, need rbac.Requirement) object {
-	body := bodies[place]
-	gives := schemaOf(reflect.TypeOf(body.gives))
-	answers := object{"default": answer("an error", schemaOf(reflect.TypeFor[api.Error]()))}
-	operation := object{"summary": need.String(), "responses": answers}
+// describeOperation describes the requests to a place, or to one thing there that is named.
+func describeOperation(method, resource string, named bool, need rbac.Requirement) object {
+	body := resourceBodies[resource]
+	responseSchema := schemaOf(reflect.TypeOf(body.gives))
+	responses := object{"default": describeBody("an error", schemaOf(reflect.TypeFor[api.Error]()))}
+	operation := object{"summary": need.String(), "responses": responses}
 	if need.Public {
 		operation["security"] = []object{}
 	}
-	if body.takes != nil && method != http.MethodGet && (method != http.MethodDelete || !named && place != "quota") {
-		operation["requestBody"] = answer("", schemaOf(reflect.TypeOf(body.takes)))
+	if body.takes != nil && method != http.MethodGet && (method != http.MethodDelete || !named && resource != "quota") {
+		operation["requestBody"] = describeBody("", schemaOf(reflect.TypeOf(body.takes)))
 	}
 	switch {
-	case method == http.MethodDelete || gives == nil && method != http.MethodGet:
-		answers["204"] = object{"description": "done"}
+	case method == http.MethodDelete || responseSchema == nil && method != http.MethodGet:
+		responses["204"] = object{"description": "done"}
 	case method == http.MethodGet && body.many && !named:
-		answers["200"] = answer("a page", object{"type": "object", "properties": object{
-			"items": object{"type": "array", "items": gives}, "next_cursor": object{"type": "string"}}})
+		responses["200"] = describeBody("a page", object{"type": "object", "properties": object{
+			"items": object{"type": "array", "items": responseSchema}, "next_cursor": object{"type": "string"}}})
 		operation["parameters"] = []object{
 			{"name": "limit", "in": "query", "schema": object{"type": "integer"}},
 			{"name": "cursor", "in": "query", "schema": object{"type": "string"}}}
-	case place == "payload":
-		answers["200"] = object{"description": "as published", "content": object{"application/octet-stream": object{}}}
-	case method == http.MethodPost && place == "records":
-		answers["201"] = answer("acknowledged", schemaOf(reflect.TypeFor[api.RecordPosition]()))
+	case resource == "payload":
+		responses["200"] = object{"description": "as published", "content": object{"application/octet-stream": object{}}}
+	case method == http.MethodPost && resource == "records":
+		responses["201"] = describeBody("acknowledged", schemaOf(reflect.TypeFor[api.RecordPosition]()))
 	case method == http.MethodPost:
-		answers["201"] = answer("made", gives)
+		responses["201"] = describeBody("made", responseSchema)
 		fallthrough
 	default:
-		answers["200"] = answer("as it is now", gives)
+		responses["200"] = describeBody("as it is now", responseSchema)
 	}
 	return operation
 }
 
-// answer describes a body in JSON. Without a schema it can be any.
-func answer(description string, schema object) object {
+// describeBody describes a body in JSON. Without a schema it can be any.
+func describeBody(description string, schema object) object {
 	if schema == nil {
 		schema = object{}
 	}

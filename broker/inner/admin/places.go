@@ -15,110 +15,110 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// places are the connections of the listener. When all are taken, the oldest goes that has shown no valid token, or
-// else the oldest that is idle. Tokens keep at most maxKnown places, so nobody can silence the listener by holding
+// connTable are the connections of the listener. When all are taken, the oldest goes that has shown no valid token, or
+// else the oldest that is idle. Tokens keep at most maxProtectedConns places, so nobody can silence the listener by holding
 // connections.
-type places struct {
-	mu  sync.Mutex
-	all map[net.Conn]*place
-	n   uint64 // connections so far
+type connTable struct {
+	mu       sync.Mutex
+	byConn   map[net.Conn]*connInfo
+	accepted uint64 // connections so far
 }
 
-// A place is one connection. Its fields are guarded by places.mu, but for local, which does not change.
-type place struct {
-	born   uint64
-	state  http.ConnState
-	known  bool   // somebody was identified on it
-	tenant string // of that one
-	local  bool   // it came by the socket, from its owner or root
+// A connInfo is one connection. Its fields are guarded by places.mu, but for local, which does not change.
+type connInfo struct {
+	sequence  uint64
+	state     http.ConnState
+	protected bool   // somebody was identified on it
+	tenant    string // of that one
+	viaSocket bool   // it came by the socket, from its owner or root
 }
 
 // Bounds on the places that tokens keep. A connection beyond them is served, and goes as early as that of a stranger.
 const (
-	maxKnown         = maxConnections * 3 / 4
-	maxKnownOfTenant = maxKnown / 2
+	maxProtectedConns          = maxConnections * 3 / 4
+	maxProtectedConnsPerTenant = maxProtectedConns / 2
 )
 
-type placeKey struct{}
+type connInfoKey struct{}
 
-// take gives a new connection its place. It is http.Server's ConnContext.
-func (p *places) take(ctx context.Context, c net.Conn) context.Context {
+// add gives a new connection its place. It is http.Server's ConnContext.
+func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.n++
-	mine := &place{born: p.n}
+	p.accepted++
+	added := &connInfo{sequence: p.accepted}
 	if socket, ok := c.(*net.UnixConn); ok {
-		if mine.local = ownPeer(socket); !mine.local {
+		if added.viaSocket = isOwnerOrRoot(socket); !added.viaSocket {
 			c.Close()
 		}
-		mine.known = true
+		added.protected = true
 	}
-	if len(p.all) >= maxConnections {
-		leaver := c // when the socket has all the other places
-		var worst *place
-		for other, its := range p.all {
-			if (!its.known || its.state == http.StateIdle) &&
-				(worst == nil || !its.known && worst.known || its.known == worst.known && its.born < worst.born) {
-				leaver, worst = other, its
+	if len(p.byConn) >= maxConnections {
+		victim := c // when the socket has all the other places
+		var victimInfo *connInfo
+		for other, info := range p.byConn {
+			if (!info.protected || info.state == http.StateIdle) &&
+				(victimInfo == nil || !info.protected && victimInfo.protected || info.protected == victimInfo.protected && info.sequence < victimInfo.sequence) {
+				victim, victimInfo = other, info
 			}
 		}
-		hangUp(leaver)
-		delete(p.all, leaver)
+		abortConn(victim)
+		delete(p.byConn, victim)
 	}
-	p.all[c] = mine
-	return context.WithValue(ctx, placeKey{}, mine)
+	p.byConn[c] = added
+	return context.WithValue(ctx, connInfoKey{}, added)
 }
 
-// note keeps the state of a connection. It is http.Server's ConnState.
-func (p *places) note(c net.Conn, state http.ConnState) {
+// setState keeps the state of a connection. It is http.Server's ConnState.
+func (p *connTable) setState(c net.Conn, state http.ConnState) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if its := p.all[c]; its != nil {
-		its.state = state
+	if info := p.byConn[c]; info != nil {
+		info.state = state
 	}
 	if state == http.StateClosed {
-		delete(p.all, c)
+		delete(p.byConn, c)
 	}
 }
 
-// know keeps the place of a connection whose client has said who it is.
-func (p *places) know(its *place, tenant string) {
+// markAuthenticated keeps the place of a connection whose client has said who it is.
+func (p *connTable) markAuthenticated(info *connInfo, tenant string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	all, ofTenant := 0, 0
-	for _, other := range p.all {
-		if other.known {
+	for _, other := range p.byConn {
+		if other.protected {
 			if all++; other.tenant == tenant {
 				ofTenant++
 			}
 		}
 	}
-	if !its.known && all < maxKnown && ofTenant < maxKnownOfTenant {
-		its.known, its.tenant = true, tenant
+	if !info.protected && all < maxProtectedConns && ofTenant < maxProtectedConnsPerTenant {
+		info.protected, info.tenant = true, tenant
 	}
 }
 
-// endSilent ends connections that have not begun a request: Shutdown would wait 5 s for one (Go 1.26).
-func (p *places) endSilent() {
+// closeUnused ends connections that have not begun a request: Shutdown would wait 5 s for one (Go 1.26).
+func (p *connTable) closeUnused() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for c, its := range p.all {
-		if its.state == http.StateNew {
-			hangUp(c)
+	for c, info := range p.byConn {
+		if info.state == http.StateNew {
+			abortConn(c)
 		}
 	}
 }
 
-// hangUp ends a connection without a word, for which TLS would wait.
-func hangUp(c net.Conn) {
+// abortConn ends a connection without a word, for which TLS would wait.
+func abortConn(c net.Conn) {
 	if secure, ok := c.(*tls.Conn); ok {
 		c = secure.NetConn()
 	}
 	c.Close()
 }
 
-// ownPeer reports whether the other end of a socket belongs to the user of this process, or to root.
-func ownPeer(c *net.UnixConn) bool {
+// isOwnerOrRoot reports whether the other end of a socket belongs to the user of this process, or to root.
+func isOwnerOrRoot(c *net.UnixConn) bool {
 	raw, err := c.SyscallConn()
 	if err != nil {
 		return false
@@ -130,12 +130,12 @@ func ownPeer(c *net.UnixConn) bool {
 	return controlled == nil && err == nil && (peer.Uid == 0 || int(peer.Uid) == os.Geteuid())
 }
 
-// MaxSocketPath is how long the path of a unix socket can be.
-const MaxSocketPath = 107
+// MaxSocketPathBytes is how long the path of a unix socket can be.
+const MaxSocketPathBytes = 107
 
 // listenSocket makes the socket, in the place of one that nobody serves any more.
 func listenSocket(path string) (net.Listener, error) {
-	bad := func(err error) error {
+	wrap := func(err error) error {
 		if errno, ok := errors.AsType[syscall.Errno](err); ok {
 			err = errno
 		}
@@ -144,23 +144,23 @@ func listenSocket(path string) (net.Listener, error) {
 	}
 	if info, err := os.Lstat(path); err == nil {
 		if info.Mode().Type() != fs.ModeSocket {
-			return nil, bad(errors.New("something else is there"))
+			return nil, wrap(errors.New("something else is there"))
 		}
 		if c, err := net.Dial("unix", path); err == nil {
 			c.Close()
-			return nil, bad(errors.New("another process serves it"))
+			return nil, wrap(errors.New("another process serves it"))
 		}
 		if err := os.Remove(path); err != nil {
-			return nil, bad(err)
+			return nil, wrap(err)
 		}
 	}
 	l, err := net.Listen("unix", path)
 	if err != nil {
-		return nil, bad(err)
+		return nil, wrap(err)
 	}
-	if err := os.Chmod(path, 0o600); err != nil { // until then ownPeer decides alone
+	if err := os.Chmod(path, 0o600); err != nil { // until then isOwnerOrRoot decides alone
 		l.Close()
-		return nil, bad(err)
+		return nil, wrap(err)
 	}
 	return l, nil
 }

@@ -49,7 +49,7 @@ func (s *Server) withCurrentCatalog(
 	}
 	needsQuorum := changesCatalog(pattern) || pattern == accessCheckRoute
 	return func(w http.ResponseWriter, r *http.Request) {
-		if s.node() == nil || !needsQuorum && !s.namesUnknownObject(r) {
+		if s.clusterNode() == nil || !needsQuorum && !s.namesUnknownObject(r) {
 			handle(w, r)
 			return
 		}
@@ -63,7 +63,7 @@ func (s *Server) withCurrentCatalog(
 			err = s.authorize(r, need)
 		}
 		if err != nil {
-			answerError(w, err)
+			writeFailure(w, err)
 			return
 		}
 		handle(w, r)

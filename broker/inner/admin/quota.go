@@ -9,12 +9,12 @@ import (
 
 func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 	t, err := s.config.Catalog.Tenant(r.PathValue("tenant"))
-	answer := api.Quota{TenantID: t.Name}
+	response := api.Quota{TenantID: t.Name}
 	if err == nil {
 		quota, source, used := s.config.Quota(t.Name)
-		answer.Quota, answer.Source, answer.Used = quota, source, api.Usage(used)
+		response.Quota, response.Source, response.Used = quota, source, api.Usage(used)
 	}
-	answerOne(w, answer, err)
+	writeResult(w, response, err)
 }
 
 // putQuota replaces the quota of a tenant; DELETE leaves what is configured.
@@ -23,10 +23,10 @@ func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodDelete && !readBody(w, r, &body) {
 		return
 	}
-	_, err := s.change(r, rbac.Change{Quota: &body})
+	_, err := s.changeAccess(r, rbac.Change{Quota: &body})
 	switch {
 	case err != nil || r.Method == http.MethodDelete:
-		answerDeleted(w, err)
+		writeNoContent(w, err)
 	default:
 		s.getQuota(w, r)
 	}

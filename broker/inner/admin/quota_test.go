@@ -10,11 +10,11 @@ import (
 
 func TestOneTenantLeavesReadersToOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		rs := newReaders()
+		rs := newReadLimiter()
 		read := func(tenant string, work func()) error {
 			r := httptest.NewRequest("GET", "/", nil)
 			r.SetPathValue("tenant", tenant)
-			return rs.do(r, func(context.Context) error { work(); return nil })
+			return rs.run(r, func(context.Context) error { work(); return nil })
 		}
 		for range maxReaders {
 			go read("greedy", func() { <-t.Context().Done() })

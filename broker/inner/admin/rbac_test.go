@@ -96,10 +96,10 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(admin.Key, "GET", t1+"/rbac/why?subject=p:bob&action=stream.fly&object=stream:t1/n1/s", "", 400, nil)
 	f.as(admin.Key, "GET", t1+"/rbac/why?action=stream.publish&object=stream:t1/n1/s", "", 400, nil)
 
-	var who api.Caller
-	f.as(ci.Key, "GET", "/v1/whoami", "", 200, &who)
-	if who.TenantID != "t1" || who.Principal != "key:ci" || who.Via != "key:ci" || len(who.Rules) != 3 || !who.ExpiresAt.Equal(ci.ExpiresAt) || ci.ExpiresAt.IsZero() {
-		t.Errorf("%+v, of %+v", who, ci)
+	var caller api.Caller
+	f.as(ci.Key, "GET", "/v1/whoami", "", 200, &caller)
+	if caller.TenantID != "t1" || caller.Principal != "key:ci" || caller.Via != "key:ci" || len(caller.Rules) != 3 || !caller.ExpiresAt.Equal(ci.ExpiresAt) || ci.ExpiresAt.IsZero() {
+		t.Errorf("%+v, of %+v", caller, ci)
 	}
 
 	// Another secret, with time for the one before; then none.

@@ -27,7 +27,7 @@ import (
 const (
 	recordsPath = " /v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}/records"
 
-	defaultRecords, maxRecords = 50, 200 // of a page
+	defaultPageRecords, maxPageRecords = 50, 200 // of a page
 	// pagePayloadBytes, divided by the limit of a page, is where its payloads are cut.
 	pagePayloadBytes = 128 << 10
 	// maxReaders bounds the scans, and apart from them the downloads, which last as long as their client takes. Both
@@ -43,36 +43,36 @@ type Records interface {
 	ChargeRead(tenant string, bytes int) error
 }
 
-func (s *Server) routeRecords() {
-	s.serve("GET"+recordsPath, s.followed(tailInterval, s.listRecords))
-	s.serve("POST"+recordsPath, s.publishRecord)
-	s.serve("GET"+recordsPath+"/{shard}/{offset}/payload", s.sendPayload)
+func (s *Server) registerRecordRoutes() {
+	s.handle("GET"+recordsPath, s.serveEvents(tailInterval, s.listRecords))
+	s.handle("POST"+recordsPath, s.publishRecord)
+	s.handle("GET"+recordsPath+"/{shard}/{offset}/payload", s.getPayload)
 }
 
-func (s *Server) streamOf(r *http.Request) (*shard.Stream, error) {
+func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
 	return s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 }
 
-// readers are the semaphores of requests that read records. Tenants with the same hash share one.
-type readers struct {
-	all      chan struct{}
+// readLimiter are the semaphores of requests that read records. Tenants with the same hash share one.
+type readLimiter struct {
+	total    chan struct{}
 	byTenant [64]chan struct{}
 }
 
-func newReaders() *readers {
-	rs := &readers{all: make(chan struct{}, maxReaders)}
+func newReadLimiter() *readLimiter {
+	rs := &readLimiter{total: make(chan struct{}, maxReaders)}
 	for i := range rs.byTenant {
 		rs.byTenant[i] = make(chan struct{}, maxTenantReaders)
 	}
 	return rs
 }
 
-// do runs read when it is the request's turn.
-func (rs *readers) do(r *http.Request, read func(context.Context) error) error {
+// run runs read when it is the request's turn.
+func (rs *readLimiter) run(r *http.Request, read func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
 	defer cancel()
 	tenant := crc32.ChecksumIEEE([]byte(r.PathValue("tenant"))) % uint32(len(rs.byTenant))
-	for _, slots := range []chan struct{}{rs.byTenant[tenant], rs.all} {
+	for _, slots := range []chan struct{}{rs.byTenant[tenant], rs.total} {
 		select {
 		case slots <- struct{}{}:
 			defer func() { <-slots }()
@@ -86,7 +86,7 @@ func (rs *readers) do(r *http.Request, read func(context.Context) error) error {
 // listRecords returns a page; newScan has the parameters. Its id is where the shards ended, so that the next event of a
 // live tail has the newest records since.
 func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error) {
-	stream, err := s.streamOf(r)
+	stream, err := s.findStream(r)
 	if err != nil {
 		return nil, "", err
 	}
@@ -94,7 +94,7 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 	if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
-	if err := s.scans.do(r, c.run); err != nil {
+	if err := s.scans.run(r, c.run); err != nil {
 		return nil, "", err
 	}
 	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.end })
@@ -110,15 +110,15 @@ func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload [
 }
 
 // recordJSON copies a record, with at most so many bytes of its payload.
-func recordJSON(shard uint32, r *shard.Record, most int) api.Record {
+func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
 	key, headers, payload := splitRecord(r)
 	item := api.Record{
 		RecordPosition: api.RecordPosition{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.AppendMicros).UTC(), Publisher: r.Publisher,
-		Bytes: len(payload), Truncated: len(payload) > most,
+		Bytes: len(payload), Truncated: len(payload) > maxPayloadBytes,
 	}
 	if item.Truncated {
-		end := most
-		for end > most-utf8.UTFMax && !utf8.RuneStart(payload[end]) {
+		end := maxPayloadBytes
+		for end > maxPayloadBytes-utf8.UTFMax && !utf8.RuneStart(payload[end]) {
 			end--
 		}
 		payload = payload[:end]
@@ -127,10 +127,10 @@ func recordJSON(shard uint32, r *shard.Record, most int) api.Record {
 	return item
 }
 
-// sendPayload answers with the whole payload of a record, in a form that no browser runs.
-func (s *Server) sendPayload(w http.ResponseWriter, r *http.Request) {
-	err := s.downloads.do(r, func(context.Context) error {
-		stream, err := s.streamOf(r)
+// getPayload answers with the whole payload of a record, in a form that no browser runs.
+func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
+	err := s.downloads.run(r, func(context.Context) error {
+		stream, err := s.findStream(r)
 		if err != nil {
 			return err
 		}
@@ -161,7 +161,7 @@ func (s *Server) sendPayload(w http.ResponseWriter, r *http.Request) {
 		return nil
 	})
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 	}
 }
 
@@ -170,9 +170,9 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	stream, err := s.streamOf(r)
+	stream, err := s.findStream(r)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	a, err := newAppend(&body, stream)
@@ -180,11 +180,11 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
 		return
 	}
-	a.Publisher, a.Caller = callerOf(r).Principal, callerOf(r).encoded
+	a.Publisher, a.Caller = callerOf(r).Principal, callerOf(r).forwardedIdentity
 	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
 	defer cancel()
 	if err := s.config.Records.Publish(ctx, a); err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	writeJSON(w, http.StatusCreated, api.RecordPosition{a.Shard.Index(), uint64(a.Base)})
@@ -230,8 +230,8 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	return a, nil
 }
 
-// answerRefused answers with a refusal of the data path, whose message says whether anything was kept.
-func answerRefused(w http.ResponseWriter, refused *flx.RefusedError) {
+// writeRejection answers with a refusal of the data path, whose message says whether anything was kept.
+func writeRejection(w http.ResponseWriter, refused *flx.RefusedError) {
 	status, code := http.StatusServiceUnavailable, api.CodeUnavailable
 	switch {
 	case refused.Quota:

@@ -28,7 +28,7 @@ import (
 )
 
 func (s *Server) listTenants(w http.ResponseWriter, r *http.Request) {
-	answerList(w, r, s.config.Catalog.Tenants, tenantJSON)
+	writeList(w, r, s.config.Catalog.Tenants, tenantJSON)
 }
 
 func (s *Server) createTenant(w http.ResponseWriter, r *http.Request) {
@@ -37,12 +37,12 @@ func (s *Server) createTenant(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	t, created, err := s.config.Catalog.CreateTenant(r.Context(), body.TenantID, body.DisplayName)
-	answerCreated(w, created, tenantJSON(t), err)
+	writeCreated(w, created, tenantJSON(t), err)
 }
 
 func (s *Server) getTenant(w http.ResponseWriter, r *http.Request) {
 	t, err := s.config.Catalog.Tenant(r.PathValue("tenant"))
-	answerOne(w, tenantJSON(t), err)
+	writeResult(w, tenantJSON(t), err)
 }
 
 func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
@@ -51,11 +51,11 @@ func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		err = s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant"))
 	}
-	answerDeleted(w, err)
+	writeNoContent(w, err)
 }
 
 func (s *Server) listNamespaces(w http.ResponseWriter, r *http.Request) {
-	answerList(w, r, func(p catalog.Page) ([]catalog.Namespace, string, error) {
+	writeList(w, r, func(p catalog.Page) ([]catalog.Namespace, string, error) {
 		return s.config.Catalog.Namespaces(r.PathValue("tenant"), p)
 	}, namespaceJSON)
 }
@@ -66,27 +66,27 @@ func (s *Server) createNamespace(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	n, created, err := s.config.Catalog.CreateNamespace(r.Context(), r.PathValue("tenant"), body.Namespace, body.DisplayName)
-	answerCreated(w, created, namespaceJSON(n), err)
+	writeCreated(w, created, namespaceJSON(n), err)
 }
 
 func (s *Server) getNamespace(w http.ResponseWriter, r *http.Request) {
 	n, err := s.config.Catalog.Namespace(r.PathValue("tenant"), r.PathValue("namespace"))
-	answerOne(w, namespaceJSON(n), err)
+	writeResult(w, namespaceJSON(n), err)
 }
 
 func (s *Server) deleteNamespace(w http.ResponseWriter, r *http.Request) {
-	answerDeleted(w, s.config.Catalog.DeleteNamespace(r.Context(), r.PathValue("tenant"), r.PathValue("namespace")))
+	writeNoContent(w, s.config.Catalog.DeleteNamespace(r.Context(), r.PathValue("tenant"), r.PathValue("namespace")))
 }
 
 func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
 	defer cancel()
-	answerList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
+	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
 		return s.config.Catalog.Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
 	}, func(stream *shard.Stream) api.Stream {
-		answer := contentsJSON(ctx, stream)
-		answer.ShardContents = nil
-		return answer
+		response := streamWithContentsJSON(ctx, stream)
+		response.ShardContents = nil
+		return response
 	})
 }
 
@@ -103,21 +103,21 @@ func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
 	stream, created, err := s.config.Catalog.CreateStream(r.Context(), config)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
-	answerCreated(w, created, streamJSON(stream), nil)
+	writeCreated(w, created, streamJSON(stream), nil)
 }
 
 func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
 	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
 	defer cancel()
-	writeJSON(w, http.StatusOK, contentsJSON(ctx, stream))
+	writeJSON(w, http.StatusOK, streamWithContentsJSON(ctx, stream))
 }
 
 func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
@@ -126,26 +126,26 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	have, err := s.config.Catalog.Stream(tenant, namespace, name)
+	current, err := s.config.Catalog.Stream(tenant, namespace, name)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
-	patch, err := parseStreamPatch(&body, have)
+	patch, err := parseStreamPatch(&body, current)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	stream, err := s.config.Catalog.PatchStream(r.Context(), tenant, namespace, name, patch)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	writeJSON(w, http.StatusOK, streamJSON(stream))
 }
 
 func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
-	answerDeleted(w, s.config.Catalog.DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")))
+	writeNoContent(w, s.config.Catalog.DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")))
 }
 
 func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
@@ -155,7 +155,7 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	}
 	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	below, micros, shards := record.Offset(math.MaxUint64), int64(shard.AnyTime), stream.Shards
@@ -180,7 +180,7 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	if !stream.Config.Durable {
 		// An in-memory shard has no quorum of its own, so the catalog's shows whether this broker is cut off.
 		if err := s.config.Catalog.RequireQuorum(ctx); err != nil {
-			answerError(w, err)
+			writeFailure(w, err)
 			return
 		}
 	}
@@ -193,7 +193,7 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
-	writeJSON(w, http.StatusOK, contentsJSON(ctx, stream))
+	writeJSON(w, http.StatusOK, streamWithContentsJSON(ctx, stream))
 }
 
 // trimShard trims a shard. In a cluster, a quorum first confirms the leader of a durable shard: one
@@ -211,36 +211,36 @@ func trimShard(ctx context.Context, shard *shard.Shard, below record.Offset, mic
 func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 	c := shard.StreamConfig{Name: b.Stream, Shards: 1, ReplicationFactor: 1}
 	var problems []string
-	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+	reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
 	if b.Shards != nil {
 		c.Shards = *b.Shards
 		if c.Shards < 1 || c.Shards > shard.MaxShards {
-			bad("shards is %d; give a number from 1 to %d", c.Shards, shard.MaxShards)
+			reject("shards is %d; give a number from 1 to %d", c.Shards, shard.MaxShards)
 		}
 	}
 	if b.ReplicationFactor != nil {
 		c.ReplicationFactor = *b.ReplicationFactor
 		if c.ReplicationFactor != 1 {
-			bad("replication_factor is %d, but this is one broker; give 1 or leave it out", c.ReplicationFactor)
+			reject("replication_factor is %d, but this is one broker; give 1 or leave it out", c.ReplicationFactor)
 		}
 	}
 	c.Durable = b.Durable != nil && *b.Durable
 	c.HasFsyncMode = b.FsyncMode != nil
-	parseFsyncMode(b, bad, c.Durable, &c.FsyncMode)
+	parseFsyncMode(b, reject, c.Durable, &c.FsyncMode)
 	if b.MaxLagSeconds != nil {
 		c.MaxLag = time.Duration(*b.MaxLagSeconds) * time.Second
 	}
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
-	parse(bad, "kind", b.Kind, shard.ParseKind, &c.Kind, "Stream or Queue")
-	parse(bad, "consistency", b.Consistency, shard.ParseConsistency, &c.Consistency, consistencies)
-	parse(bad, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, deliveries)
-	parse(bad, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
-	parseOnSlow(b, bad, c.Durable, &c.OnSlow)
+	parseEnum(reject, "kind", b.Kind, shard.ParseKind, &c.Kind, "Stream or Queue")
+	parseEnum(reject, "consistency", b.Consistency, shard.ParseConsistency, &c.Consistency, validConsistencies)
+	parseEnum(reject, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, validDeliveries)
+	parseEnum(reject, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
+	parseOnSlow(b, reject, c.Durable, &c.OnSlow)
 	c.HasOnSlow = b.OnSlow != nil
 	if b.Retention != nil {
-		c.Retention = parseRetention(b.Retention, bad)
+		c.Retention = parseRetention(b.Retention, reject)
 	}
 	if len(problems) > 0 {
 		return c, errors.New(strings.Join(problems, "; "))
@@ -249,21 +249,21 @@ func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 }
 
 const (
-	consistencies = "Leader or Quorum"
-	deliveries    = "AtLeastOnce or AtMostOnce"
+	validConsistencies = "Leader or Quorum"
+	validDeliveries    = "AtLeastOnce or AtMostOnce"
 )
 
 // patch makes a change of a body. A fixed field may be named with the value that it has.
-func parseStreamPatch(b *api.StreamRequest, have *shard.Stream) (catalog.Patch, error) {
+func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patch, error) {
 	var patch catalog.Patch
 	var problems []string
-	bad := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
-	now := streamJSON(have)
-	routing := have.Config.Routing.String()
+	reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+	now := streamJSON(current)
+	routing := current.Config.Routing.String()
 	for _, fixed := range []error{
-		same("stream", optionalStreamName(b), now.Stream), same("kind", b.Kind, now.Kind), same("shards", b.Shards, now.Shards),
-		same("replication_factor", b.ReplicationFactor, now.ReplicationFactor), same("durable", b.Durable, now.Durable),
-		same("region", b.Region, now.Region), same("routing", b.Routing, routing),
+		checkUnchanged("stream", optionalStreamName(b), now.Stream), checkUnchanged("kind", b.Kind, now.Kind), checkUnchanged("shards", b.Shards, now.Shards),
+		checkUnchanged("replication_factor", b.ReplicationFactor, now.ReplicationFactor), checkUnchanged("durable", b.Durable, now.Durable),
+		checkUnchanged("region", b.Region, now.Region), checkUnchanged("routing", b.Routing, routing),
 	} {
 		if fixed != nil {
 			return patch, fixed
@@ -274,22 +274,22 @@ func parseStreamPatch(b *api.StreamRequest, have *shard.Stream) (catalog.Patch, 
 	}
 	if b.Consistency != nil {
 		patch.Consistency = new(shard.Consistency)
-		parse(bad, "consistency", b.Consistency, shard.ParseConsistency, patch.Consistency, consistencies)
+		parseEnum(reject, "consistency", b.Consistency, shard.ParseConsistency, patch.Consistency, validConsistencies)
 	}
 	if b.Delivery != nil {
 		patch.Delivery = new(shard.Delivery)
-		parse(bad, "delivery", b.Delivery, shard.ParseDelivery, patch.Delivery, deliveries)
+		parseEnum(reject, "delivery", b.Delivery, shard.ParseDelivery, patch.Delivery, validDeliveries)
 	}
 	if b.FsyncMode != nil {
 		patch.FsyncMode = new(wal.Mode)
-		parseFsyncMode(b, bad, have.Config.Durable, patch.FsyncMode)
+		parseFsyncMode(b, reject, current.Config.Durable, patch.FsyncMode)
 	}
 	if b.OnSlow != nil {
 		patch.OnSlow = new(fanout.Policy)
-		parseOnSlow(b, bad, have.Config.Durable, patch.OnSlow)
+		parseOnSlow(b, reject, current.Config.Durable, patch.OnSlow)
 	}
 	if b.Retention != nil {
-		retention := parseRetention(b.Retention, bad)
+		retention := parseRetention(b.Retention, reject)
 		patch.Retention = &retention
 	}
 	if len(problems) > 0 {
@@ -306,43 +306,43 @@ func optionalStreamName(b *api.StreamRequest) *string {
 	return &b.Stream
 }
 
-// same refuses a fixed field that was given with another value than it has.
-func same[T comparable](field string, given *T, have T) error {
-	if given == nil || *given == have {
+// checkUnchanged refuses a fixed field that was given with another value than it has.
+func checkUnchanged[T comparable](field string, given *T, current T) error {
+	if given == nil || *given == current {
 		return nil
 	}
-	return &catalog.ConflictError{Object: "the stream", Field: field, Have: fmt.Sprint(have), Want: fmt.Sprint(*given)}
+	return &catalog.ConflictError{Object: "the stream", Field: field, Have: fmt.Sprint(current), Want: fmt.Sprint(*given)}
 }
 
-// parse reads an optional word of a body into field.
-func parse[T any](bad func(string, ...any), name string, given *string, read func(string) (T, bool), field *T, words string) {
+// parseEnum reads an optional word of a body into field.
+func parseEnum[T any](reject func(string, ...any), name string, given *string, parseValue func(string) (T, bool), field *T, validValues string) {
 	if given == nil {
 		return
 	}
-	value, ok := read(*given)
+	value, ok := parseValue(*given)
 	if !ok {
-		bad("%s is %q; give %s", name, *given, words)
+		reject("%s is %q; give %s", name, *given, validValues)
 		return
 	}
 	*field = value
 }
 
 // parseOnSlow reads the rule for a full queue.
-func parseOnSlow(b *api.StreamRequest, bad func(string, ...any), durable bool, field *fanout.Policy) {
+func parseOnSlow(b *api.StreamRequest, reject func(string, ...any), durable bool, field *fanout.Policy) {
 	if durable {
-		parse(bad, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
+		parseEnum(reject, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
 	} else {
-		parse(bad, "on_slow", b.OnSlow, parseMemoryPolicy, field, "drop_new, drop_old or block; catch_up reads the log of a durable stream")
+		parseEnum(reject, "on_slow", b.OnSlow, parseMemoryPolicy, field, "drop_new, drop_old or block; catch_up reads the log of a durable stream")
 	}
 }
 
 // parseFsync reads what a record waits for. A stream in memory has nothing to wait for.
-func parseFsyncMode(b *api.StreamRequest, bad func(string, ...any), durable bool, field *wal.Mode) {
+func parseFsyncMode(b *api.StreamRequest, reject func(string, ...any), durable bool, field *wal.Mode) {
 	if b.FsyncMode != nil && !durable {
-		bad("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true", *b.FsyncMode)
+		reject("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true", *b.FsyncMode)
 		return
 	}
-	parse(bad, "fsync_mode", b.FsyncMode, wal.ParseMode, field, "on_commit, periodic or none")
+	parseEnum(reject, "fsync_mode", b.FsyncMode, wal.ParseMode, field, "on_commit, periodic or none")
 }
 
 // parseMemoryPolicy reads a rule that an in-memory stream can have.
@@ -352,11 +352,11 @@ func parseMemoryPolicy(name string) (fanout.Policy, bool) {
 }
 
 // parse reads the bounds. Zero is refused: it could mean nothing as well as everything.
-func parseRetention(r *api.RetentionRequest, bad func(string, ...any)) (retention shard.Retention) {
+func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (retention shard.Retention) {
 	if r.MaxAgeSeconds != nil {
 		const most = 100 * 365 * 24 * 3600
 		if n := *r.MaxAgeSeconds; n == 0 || n > most {
-			bad("retention.max_age_seconds is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
+			reject("retention.max_age_seconds is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
 		} else {
 			retention.MaxAge = time.Duration(n) * time.Second
 		}
@@ -364,7 +364,7 @@ func parseRetention(r *api.RetentionRequest, bad func(string, ...any)) (retentio
 	if r.MaxSizeBytes != nil {
 		const most = 1 << 50
 		if n := *r.MaxSizeBytes; n == 0 || n > most {
-			bad("retention.max_size_bytes is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
+			reject("retention.max_size_bytes is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
 		} else {
 			retention.MaxSizeBytes = int64(n)
 		}
@@ -383,7 +383,7 @@ func namespaceJSON(n catalog.Namespace) api.Namespace {
 
 func streamJSON(s *shard.Stream) api.Stream {
 	c, settings := s.Config, s.Settings()
-	answer := api.Stream{
+	response := api.Stream{
 		Stream:            c.Name,
 		Kind:              c.Kind.String(),
 		Shards:            c.Shards,
@@ -396,19 +396,19 @@ func streamJSON(s *shard.Stream) api.Stream {
 		MaxLagSeconds:     uint32(settings.MaxLag / time.Second),
 	}
 	if c.Routing != record.RoutingModulo {
-		answer.Routing = c.Routing.String()
+		response.Routing = c.Routing.String()
 	}
-	answer.ShedFrames, answer.ShedRecords = s.Shed()
+	response.ShedFrames, response.ShedRecords = s.Shed()
 	if c.Durable {
-		answer.FsyncMode = settings.FsyncMode.String()
+		response.FsyncMode = settings.FsyncMode.String()
 	}
 	if r := settings.Retention; r != (shard.Retention{}) {
-		answer.Retention = &api.Retention{MaxAgeSeconds: uint64(r.MaxAge / time.Second), MaxSizeBytes: uint64(r.MaxSizeBytes)}
+		response.Retention = &api.Retention{MaxAgeSeconds: uint64(r.MaxAge / time.Second), MaxSizeBytes: uint64(r.MaxSizeBytes)}
 		if r.SettledGroups != "" {
-			answer.Retention.Settled = strings.Split(r.SettledGroups, ",")
+			response.Retention.Settled = strings.Split(r.SettledGroups, ",")
 		}
 	}
-	return answer
+	return response
 }
 
 // contentsTimeout bounds how long a request waits for the cores to tell what streams in memory hold.
@@ -417,12 +417,12 @@ const contentsTimeout = 2 * time.Second
 // trimTimeout bounds how long a trim waits for the disk; the shards that are done stay trimmed.
 const trimTimeout = 8 * time.Second
 
-// contentsJSON is streamJSON with what the stream holds.
-func contentsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
-	answer := streamJSON(stream)
+// streamWithContentsJSON is streamJSON with what the stream holds.
+func streamWithContentsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
+	response := streamJSON(stream)
 	contents, err := stream.Contents(ctx)
 	if err != nil {
-		return answer
+		return response
 	}
 	for _, c := range contents {
 		h := api.StreamContents{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
@@ -432,11 +432,11 @@ func contentsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
 		if c.LastTimeMicros != 0 {
 			h.LastTime = time.UnixMicro(c.LastTimeMicros).UTC()
 		}
-		answer.ShardContents = append(answer.ShardContents, h)
-		all := answer.Contents
+		response.ShardContents = append(response.ShardContents, h)
+		all := response.Contents
 		if all == nil || all.Records == 0 {
 			first := h
-			answer.Contents = &first
+			response.Contents = &first
 			continue
 		}
 		if h.Records == 0 {
@@ -451,13 +451,13 @@ func contentsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
 			all.LastTime = h.LastTime
 		}
 	}
-	return answer
+	return response
 }
 
 // readBody reads one JSON object into body. It has answered when it returns false.
 func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
-	if o, ok := w.(*outcome); ok {
-		o.body = body
+	if o, ok := w.(*auditWriter); ok {
+		o.auditBody = body
 	}
 	text, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBodyBytes))
 	if err == nil {
@@ -478,12 +478,12 @@ func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
 		writeError(w, http.StatusRequestEntityTooLarge, api.CodeTooLarge, fmt.Sprintf("the body is larger than %d bytes; no request here needs that much", maxBodyBytes))
 		return false
 	}
-	writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "the body is no good: "+bodyProblem(err))
+	writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "the body is no good: "+describeBodyError(err))
 	return false
 }
 
-// bodyProblem says what is wrong with a body in words of the sender.
-func bodyProblem(err error) string {
+// describeBodyError says what is wrong with a body in words of the sender.
+func describeBodyError(err error) string {
 	var syntax *json.SyntaxError
 	var kind *json.UnmarshalTypeError
 	switch {
@@ -504,8 +504,8 @@ func bodyProblem(err error) string {
 	return strings.TrimPrefix(err.Error(), "json: ")
 }
 
-// answerList answers with a page of what read returns.
-func answerList[E, J any](w http.ResponseWriter, r *http.Request, read func(catalog.Page) ([]E, string, error), toJSON func(E) J) {
+// writeList answers with a page of what read returns.
+func writeList[E, J any](w http.ResponseWriter, r *http.Request, read func(catalog.Page) ([]E, string, error), toJSON func(E) J) {
 	page := catalog.Page{After: r.FormValue("cursor")}
 	if text := r.FormValue("limit"); text != "" {
 		limit, err := strconv.Atoi(text)
@@ -517,28 +517,28 @@ func answerList[E, J any](w http.ResponseWriter, r *http.Request, read func(cata
 	}
 	entries, next, err := read(page)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
-	answer := api.List[J]{Items: make([]J, 0, len(entries)), NextCursor: next}
+	response := api.List[J]{Items: make([]J, 0, len(entries)), NextCursor: next}
 	for _, e := range entries {
-		answer.Items = append(answer.Items, toJSON(e))
+		response.Items = append(response.Items, toJSON(e))
 	}
-	writeJSON(w, http.StatusOK, answer)
+	writeJSON(w, http.StatusOK, response)
 }
 
-func answerOne(w http.ResponseWriter, body any, err error) {
+func writeResult(w http.ResponseWriter, body any, err error) {
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	writeJSON(w, http.StatusOK, body)
 }
 
-func answerCreated(w http.ResponseWriter, created bool, body any, err error) {
+func writeCreated(w http.ResponseWriter, created bool, body any, err error) {
 	switch {
 	case err != nil:
-		answerError(w, err)
+		writeFailure(w, err)
 	case created:
 		writeJSON(w, http.StatusCreated, body)
 	default:
@@ -546,23 +546,23 @@ func answerCreated(w http.ResponseWriter, created bool, body any, err error) {
 	}
 }
 
-func answerDeleted(w http.ResponseWriter, err error) {
+func writeNoContent(w http.ResponseWriter, err error) {
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
 	w.WriteHeader(http.StatusNoContent)
 }
 
-// answerError answers with what the catalog returned. Published tools repeat by themselves what was busy, so that is
+// writeFailure answers with what the catalog returned. Published tools repeat by themselves what was busy, so that is
 // only said where nothing can have changed.
-func answerError(w http.ResponseWriter, err error) {
+func writeFailure(w http.ResponseWriter, err error) {
 	var conflict *catalog.ConflictError
 	var limit *catalog.LimitError
 	var refused *flx.RefusedError
 	switch {
 	case errors.As(err, &refused):
-		answerRefused(w, refused)
+		writeRejection(w, refused)
 	case errors.As(err, &conflict):
 		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
 	case errors.As(err, &limit):

@@ -29,12 +29,12 @@ const (
 // A scan finds one page of records in some shards of a stream, merged by append time. Pages that follow each other have
 // every record once, and those of a shard in order. The order between shards is exact until a bound is reached.
 type scan struct {
-	shards  []*shardScan
-	forward bool // else the newest come first
-	since   time.Time
-	key     string // empty: any
-	find    []byte // a part of the key, the headers or the payload
-	limit   int
+	shards     []*shardScan
+	forward    bool // else the newest come first
+	since      time.Time
+	key        string // empty: any
+	searchText []byte // a part of the key, the headers or the payload
+	limit      int
 
 	readRecords, readBytes, sentBytes int
 	page                              api.RecordPage
@@ -43,51 +43,51 @@ type scan struct {
 // A shardScan is a scan's progress in one shard.
 type shardScan struct {
 	*shard.Shard
-	end      record.Offset  // of the shard when the scan began
-	from, to record.Offset  // not read yet. Invariant, once open: from <= to
-	exact    bool           // from was asked for, so a later start of the shard is worth telling
-	found    []shard.Record // read and not yet on the page, in the order of the scan
-	reached  int64          // rank of the last record read
-	stride   int            // records of the next read; grows from 1, since one may have 16 MiB
+	end           record.Offset  // of the shard when the scan began
+	from, to      record.Offset  // not read yet. Invariant, once open: from <= to
+	explicitStart bool           // from was asked for, so a later start of the shard is worth telling
+	matches       []shard.Record // read and not yet on the page, in the order of the scan
+	lastRank      int64          // rank of the last record read
+	readSize      int            // records of the next read; grows from 1, since one may have 16 MiB
 }
 
 // newScan reads the parameters shard, key, find, limit, cursor, and offset or time. It goes forward from an
 // offset or a time, else back from the end, as far as the offsets in floor. A key is looked for in its own shard.
-func newScan(stream *shard.Stream, r *http.Request, floor string) (*scan, error) {
-	c := &scan{key: r.FormValue("key"), find: []byte(r.FormValue("find")), limit: defaultRecords}
-	only := -1
+func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*scan, error) {
+	c := &scan{key: r.FormValue("key"), searchText: []byte(r.FormValue("find")), limit: defaultPageRecords}
+	onlyShard := -1
 	if c.key != "" {
-		only = int(stream.ShardFor([]byte(c.key), true).Index())
+		onlyShard = int(stream.ShardFor([]byte(c.key), true).Index())
 	}
-	err := errors.Join(formNumber(r, "shard", 0, len(stream.Shards)-1, &only), formTime(r, "time", &c.since),
-		formNumber(r, "limit", 1, maxRecords, &c.limit))
+	err := errors.Join(formNumber(r, "shard", 0, len(stream.Shards)-1, &onlyShard), formTime(r, "time", &c.since),
+		formNumber(r, "limit", 1, maxPageRecords, &c.limit))
 	if err != nil {
 		return nil, err
 	}
 	for i, shard := range stream.Shards {
-		if only < 0 || i == only {
-			c.shards = append(c.shards, &shardScan{Shard: shard, to: math.MaxUint64, reached: math.MinInt64, stride: 1})
+		if onlyShard < 0 || i == onlyShard {
+			c.shards = append(c.shards, &shardScan{Shard: shard, to: math.MaxUint64, lastRank: math.MinInt64, readSize: 1})
 		}
 	}
 	offset, cursor := r.FormValue("offset"), r.FormValue("cursor")
 	c.forward = offset != "" || !c.since.IsZero()
-	from := func(p *shardScan, o record.Offset) { p.from, p.exact = o, true }
+	setStart := func(p *shardScan, o record.Offset) { p.from, p.explicitStart = o, true }
 	switch {
-	case (c.forward || cursor != "") && (floor != "" || accepts(r, "text/event-stream")):
+	case (c.forward || cursor != "") && (lastEventID != "" || accepts(r, "text/event-stream")):
 		err = errors.New("a live tail begins at the end; leave out offset, time and cursor")
 	case offset != "" && !c.since.IsZero():
 		err = errors.New("give an offset or a time, not both")
 	case offset != "" && len(c.shards) > 1:
 		err = fmt.Errorf("the stream has %d shards with offsets of their own; name the shard, too", len(c.shards))
-	case floor != "":
-		err = c.parseOffsets(floor, from)
+	case lastEventID != "":
+		err = c.parseOffsets(lastEventID, setStart)
 	case cursor != "" && c.forward:
-		err = c.parseOffsets(cursor, from)
+		err = c.parseOffsets(cursor, setStart)
 	case cursor != "":
 		err = c.parseOffsets(cursor, func(p *shardScan, o record.Offset) { p.to = o })
 	case offset != "":
 		c.shards[0].from, err = parseOffset(offset)
-		c.shards[0].exact = true
+		c.shards[0].explicitStart = true
 	}
 	return c, err
 }
@@ -101,10 +101,10 @@ func parseOffset(text string) (record.Offset, error) {
 }
 
 // formatOffsets writes an offset for each shard, in base 36 so that 1,024 of them fit into a request.
-func (c *scan) formatOffsets(of func(*shardScan) record.Offset) string {
+func (c *scan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
 	var words []string
 	for _, p := range c.shards {
-		words = append(words, strconv.FormatUint(uint64(of(p)), 36))
+		words = append(words, strconv.FormatUint(uint64(offsetOf(p)), 36))
 	}
 	return strings.Join(words, ".")
 }
@@ -130,22 +130,22 @@ func (c *scan) run(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxScanTime)
 	defer cancel()
-	before, most := c.left(), pagePayloadBytes/c.limit
+	before, maxPayloadBytes := c.remaining(), pagePayloadBytes/c.limit
 	for c.page.Items = []api.Record{}; len(c.page.Items) < c.limit && c.sentBytes < maxPageBytes; {
-		p := c.next(c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil)
+		p := c.nextShard(c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil)
 		if p == nil {
 			break
 		}
-		if len(p.found) > 0 {
-			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.found[0], most))
-			key, headers, payload := splitRecord(&p.found[0])
-			c.sentBytes, p.found = c.sentBytes+len(key)+len(headers)+min(len(payload), most), p.found[1:]
+		if len(p.matches) > 0 {
+			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.matches[0], maxPayloadBytes))
+			key, headers, payload := splitRecord(&p.matches[0])
+			c.sentBytes, p.matches = c.sentBytes+len(key)+len(headers)+min(len(payload), maxPayloadBytes), p.matches[1:]
 		} else if err := c.read(p); err != nil {
 			return err
 		}
 	}
-	cursor := c.formatOffsets(c.unread)
-	if c.page.Remaining = c.left(); c.page.Remaining > 0 {
+	cursor := c.formatOffsets(c.rewind)
+	if c.page.Remaining = c.remaining(); c.page.Remaining > 0 {
 		c.page.NextCursor = cursor
 	}
 	c.page.Scanned = before - c.page.Remaining
@@ -154,30 +154,30 @@ func (c *scan) run(ctx context.Context) error {
 
 // open narrows p to the records that its shard has.
 func (c *scan) open(ctx context.Context, p *shardScan) error {
-	holds, err := p.ContentsOffCore(ctx)
+	contents, err := p.ContentsOffCore(ctx)
 	if err != nil {
 		return err
 	}
-	if !c.since.IsZero() && !p.exact {
+	if !c.since.IsZero() && !p.explicitStart {
 		var found bool
 		if p.from, found, err = p.OffsetForTimeOffCore(c.since.UnixMicro()); !found {
-			p.from = holds.End
+			p.from = contents.End
 		}
 	}
-	p.end, p.to = holds.End, min(p.to, holds.End)
-	c.skipTo(p, holds.Start)
+	p.end, p.to = contents.End, min(p.to, contents.End)
+	c.skipTo(p, contents.Start)
 	return err
 }
 
 // skipTo leaves out what lies before the start of a shard.
 func (c *scan) skipTo(p *shardScan, start record.Offset) {
-	if p.exact && p.from < start && !record.LostBetween(p.from, start) {
+	if p.explicitStart && p.from < start && !record.LostBetween(p.from, start) {
 		c.page.Trimmed += uint64(start - p.from)
 	}
 	p.from = min(max(p.from, start), p.to)
 }
 
-func (c *scan) left() (records uint64) {
+func (c *scan) remaining() (records uint64) {
 	for _, p := range c.shards {
 		records += uint64(p.to - p.from)
 	}
@@ -192,13 +192,13 @@ func (c *scan) rank(r *shard.Record) int64 {
 	return -r.AppendMicros
 }
 
-// next returns the shard that has the next record, or has to be read to know; nil when there is none.
-func (c *scan) next(mayRead bool) (first *shardScan) {
+// nextShard returns the shard that has the next record, or has to be read to know; nil when there is none.
+func (c *scan) nextShard(mayRead bool) (first *shardScan) {
 	least := int64(math.MaxInt64)
 	for _, p := range c.shards {
-		rank := p.reached
-		if len(p.found) > 0 {
-			rank = c.rank(&p.found[0])
+		rank := p.lastRank
+		if len(p.matches) > 0 {
+			rank = c.rank(&p.matches[0])
 		} else if !mayRead || p.from == p.to {
 			continue
 		}
@@ -214,9 +214,9 @@ func (c *scan) next(mayRead bool) (first *shardScan) {
 func (c *scan) read(p *shardScan) error {
 	from := p.from
 	if !c.forward {
-		from = p.to - min(record.Offset(p.stride), p.to-p.from)
+		from = p.to - min(record.Offset(p.readSize), p.to-p.from)
 	}
-	page, next, err := p.ReadOffCore(from, p.to, p.stride, 0)
+	page, next, err := p.ReadOffCore(from, p.to, p.readSize, 0)
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
 		c.skipTo(p, trimmed.Available)
 		return nil
@@ -234,34 +234,34 @@ func (c *scan) read(p *shardScan) error {
 	case c.forward:
 		p.from = next
 	case next < p.to:
-		p.stride = int(p.to - next)
+		p.readSize = int(p.to - next)
 		return nil
 	default:
 		p.to = from
 		slices.Reverse(page)
 	}
 	if size < shard.MaxReadBytes/8 {
-		p.stride = min(4*p.stride, shard.MaxReadRecords/len(c.shards))
+		p.readSize = min(4*p.readSize, shard.MaxReadRecords/len(c.shards))
 	}
-	p.reached = c.rank(&page[len(page)-1])
-	p.found = slices.DeleteFunc(page, func(r shard.Record) bool {
+	p.lastRank = c.rank(&page[len(page)-1])
+	p.matches = slices.DeleteFunc(page, func(r shard.Record) bool {
 		key, headers, payload := splitRecord(&r)
 		return c.key != "" && string(key) != c.key ||
-			!bytes.Contains(payload, c.find) && !bytes.Contains(key, c.find) && !bytes.Contains(headers, c.find)
+			!bytes.Contains(payload, c.searchText) && !bytes.Contains(key, c.searchText) && !bytes.Contains(headers, c.searchText)
 	})
 	return nil
 }
 
-// unread gives back what was found and has no room on the page, and returns where the next page goes on.
-func (c *scan) unread(p *shardScan) record.Offset {
+// rewind gives back what was found and has no room on the page, and returns where the next page goes on.
+func (c *scan) rewind(p *shardScan) record.Offset {
 	if c.forward {
-		if len(p.found) > 0 {
-			p.from = p.found[0].Offset
+		if len(p.matches) > 0 {
+			p.from = p.matches[0].Offset
 		}
 		return p.from
 	}
-	if len(p.found) > 0 {
-		p.to = p.found[0].Offset + 1
+	if len(p.matches) > 0 {
+		p.to = p.matches[0].Offset + 1
 	}
 	return p.to
 }

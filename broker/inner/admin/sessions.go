@@ -24,10 +24,10 @@ import (
 
 const (
 	proofHeader = "Felix-Session"
-	// maxLogins bounds the sessions. Beyond it one ends of the tenant and the principal that have most.
-	maxLogins = 1024
-	// loginIdle is how long a session lasts without a request.
-	loginIdle = 12 * time.Hour
+	// maxConsoleSessions bounds the sessions. Beyond it one ends of the tenant and the principal that have most.
+	maxConsoleSessions = 1024
+	// sessionIdleTimeout is how long a session lasts without a request.
+	sessionIdleTimeout = 12 * time.Hour
 	// maxProviderCalls bounds the calls to identity providers for people who are not signed in. Others are refused.
 	maxProviderCalls = 4
 )
@@ -35,68 +35,70 @@ const (
 var errSignedOut = fmt.Errorf("%w: the session has ended, or the broker has restarted; sign in again",
 	auth.ErrUnauthenticated)
 
-// A loginID is the hash of a session's cookie and proof.
-type loginID [sha256.Size]byte
+// A sessionID is the hash of a session's cookie and proof.
+type sessionID [sha256.Size]byte
 
-func loginIDOf(cookie, proof string) loginID { return sha256.Sum256([]byte(cookie + "\n" + proof)) }
-
-// A login is a console session. It holds its identity.Session open as a stream does, so revocation reaches it.
-type login struct {
-	*auth.Session
-	used time.Time
+func newSessionID(cookie, proof string) sessionID {
+	return sha256.Sum256([]byte(cookie + "\n" + proof))
 }
 
-// logins are the console sessions of this broker.
-type logins struct {
+// A consoleSession is a console session. It holds its identity.Session open as a stream does, so revocation reaches it.
+type consoleSession struct {
+	*auth.Session
+	lastUsed time.Time
+}
+
+// sessionTable are the console sessions of this broker.
+type sessionTable struct {
 	sessions *auth.Sessions
 	mu       sync.Mutex
-	all      map[loginID]*login
+	byID     map[sessionID]*consoleSession
 }
 
 // add takes over an open session.
-func (l *logins) add(id loginID, session *auth.Session, now time.Time) {
+func (l *sessionTable) add(id sessionID, session *auth.Session, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	tenants, principals := map[string]int{}, map[string]int{}
-	for other, its := range l.all {
-		if now.Sub(its.used) > loginIdle {
-			l.endLocked(other)
+	for other, info := range l.byID {
+		if now.Sub(info.lastUsed) > sessionIdleTimeout {
+			l.removeLocked(other)
 			continue
 		}
-		tenants[its.Tenant]++
-		principals[its.Principal]++
+		tenants[info.Tenant]++
+		principals[info.Principal]++
 	}
-	if len(l.all) == maxLogins {
-		l.endLocked(slices.MaxFunc(slices.Collect(maps.Keys(l.all)), func(i, j loginID) int {
-			a, b := l.all[i], l.all[j]
+	if len(l.byID) == maxConsoleSessions {
+		l.removeLocked(slices.MaxFunc(slices.Collect(maps.Keys(l.byID)), func(i, j sessionID) int {
+			a, b := l.byID[i], l.byID[j]
 			return cmp.Or(tenants[a.Tenant]-tenants[b.Tenant], principals[a.Principal]-principals[b.Principal],
-				b.used.Compare(a.used))
+				b.lastUsed.Compare(a.lastUsed))
 		}))
 	}
-	l.all[id] = &login{session, now}
+	l.byID[id] = &consoleSession{session, now}
 }
 
 // use returns the session of a login, nil when there is none.
-func (l *logins) use(id loginID, now time.Time) *auth.Session {
+func (l *sessionTable) use(id sessionID, now time.Time) *auth.Session {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	found := l.all[id]
-	if found == nil || now.Sub(found.used) > loginIdle {
+	found := l.byID[id]
+	if found == nil || now.Sub(found.lastUsed) > sessionIdleTimeout {
 		return nil
 	}
-	found.used = now
+	found.lastUsed = now
 	return found.Session
 }
 
-func (l *logins) end(id loginID) {
+func (l *sessionTable) remove(id sessionID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.endLocked(id)
+	l.removeLocked(id)
 }
 
-func (l *logins) endLocked(id loginID) {
-	if found := l.all[id]; found != nil {
-		delete(l.all, id)
+func (l *sessionTable) removeLocked(id sessionID) {
+	if found := l.byID[id]; found != nil {
+		delete(l.byID, id)
 		l.sessions.Close(found.Session)
 	}
 }
@@ -111,19 +113,19 @@ func sessionCookie(r *http.Request) *http.Cookie {
 	}
 }
 
-func loginOf(r *http.Request) loginID {
+func sessionIDOf(r *http.Request) sessionID {
 	cookie, err := r.Cookie(sessionCookie(r).Name)
 	if err != nil {
-		return loginID{}
+		return sessionID{}
 	}
-	return loginIDOf(cookie.Value, r.Header.Get(proofHeader))
+	return newSessionID(cookie.Value, r.Header.Get(proofHeader))
 }
 
-// identifyLogin finds out whose session a request has. That of a key ends with the key. That of a provider's token,
+// authenticateSession finds out whose session a request has. That of a key ends with the key. That of a provider's token,
 // which is good for minutes, goes on for as long as open streams do.
-func (s *Server) identifyLogin(r *http.Request, who *caller) error {
-	id, now := loginOf(r), s.config.Now()
-	session := s.logins.use(id, now)
+func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error {
+	id, now := sessionIDOf(r), s.config.Now()
+	session := s.consoleSessions.use(id, now)
 	if session == nil {
 		return errSignedOut
 	}
@@ -133,67 +135,67 @@ func (s *Server) identifyLogin(r *http.Request, who *caller) error {
 	}
 	err := errSignedOut
 	if until.IsZero() || now.Before(until) {
-		err = s.admit(r, who, session)
+		err = s.setCaller(r, caller, session)
 	}
 	if err == errSignedOut || errors.Is(err, auth.ErrRevoked) || errors.Is(err, auth.ErrSessionExpired) {
-		s.logins.end(id)
+		s.consoleSessions.remove(id)
 	}
 	return err
 }
 
-// offers are the routes that a page offers only to those who may use them.
-var offers = map[string]string{
+// consoleFeatures are the routes that a page offers only to those who may use them.
+var consoleFeatures = map[string]string{
 	"read": "GET" + recordsPath, "publish": "POST" + recordsPath,
 	"settings": "GET /v1/settings", "reload": "POST /v1/reload",
 }
 
-// A visitor is what a page is told of its user.
-type visitor struct {
-	Known     bool            `json:"known"`
+// A sessionInfo is what a page is told of its user.
+type sessionInfo struct {
+	SignedIn  bool            `json:"known"`
 	Principal string          `json:"principal,omitempty"`
-	May       map[string]bool `json:"may,omitempty"`     // of offers
-	Why       string          `json:"why,omitempty"`     // the user is not known
+	Allowed   map[string]bool `json:"may,omitempty"`     // of offers
+	Error     string          `json:"why,omitempty"`     // the user is not known
 	Issuers   []string        `json:"issuers,omitempty"` // at which the user can sign in
 }
 
 // getSession says who the user is, and what they may do with the parameters tenant, namespace and stream.
 func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
-	who, answer := callerOf(r), visitor{May: map[string]bool{}}
+	caller, response := callerOf(r), sessionInfo{Allowed: map[string]bool{}}
 	name := func(what string) string { return cmp.Or(r.FormValue(what), "default") }
-	if err := s.identify(r, who); err != nil {
-		answer.Why = err.Error()
+	if err := s.authenticate(r, caller); err != nil {
+		response.Error = err.Error()
 		s.config.Catalog.ViewAccess(name("tenant"), func(t *rbac.Tenant) {
 			for _, issuer := range issuersOf(t, nil) {
 				if issuer.Console.ClientID != "" {
-					answer.Issuers = append(answer.Issuers, issuer.URL)
+					response.Issuers = append(response.Issuers, issuer.URL)
 				}
 			}
 		})
 	} else {
-		answer.Known, answer.Principal = true, who.Principal
-		for offer, route := range offers {
+		response.SignedIn, response.Principal = true, caller.Principal
+		for feature, route := range consoleFeatures {
 			need := rbac.RouteRequirements[route]
-			answer.May[offer] = who.grants.Authorize(need, need.Object(name)) == nil
+			response.Allowed[feature] = caller.grants.Authorize(need, need.Object(name)) == nil
 		}
 	}
 	w.Header().Set(versionHeader, assetsVersion())
-	writeJSON(w, http.StatusOK, answer)
+	writeJSON(w, http.StatusOK, response)
 }
 
 func (s *Server) signInByKey(w http.ResponseWriter, r *http.Request) {
-	answer, err := s.signIn(w, r, presented(r))
-	answerWith(w, answer, err)
+	response, err := s.signIn(w, r, presentedCredentials(r))
+	writeResult(w, response, err)
 }
 
 // signIn begins a session in place of the one that the request has. It sets the cookie and returns the proof.
-func (s *Server) signIn(w http.ResponseWriter, r *http.Request, shown auth.Request) (any, error) {
-	session, err := s.config.Sessions.Open(shown, s.config.Now())
+func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth.Request) (any, error) {
+	session, err := s.config.Sessions.Open(credentials, s.config.Now())
 	if err != nil {
 		return nil, err
 	}
-	who := callerOf(r)
-	if err = s.admit(r, who, session); err == nil && session.Kind == auth.ProviderToken && who.grants.IsEmpty() {
-		err = nothingGranted(&session.Credential, false) // a provider may vouch for the whole world
+	caller := callerOf(r)
+	if err = s.setCaller(r, caller, session); err == nil && session.Kind == auth.ProviderToken && caller.grants.IsEmpty() {
+		err = noPermissionsError(&session.Credential, false) // a provider may vouch for the whole world
 	}
 	if err != nil {
 		s.config.Sessions.Close(session)
@@ -201,55 +203,55 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, shown auth.Reque
 	}
 	cookie, proof := sessionCookie(r), rand.Text()
 	cookie.Value = rand.Text()
-	s.logins.end(loginOf(r))
-	s.logins.add(loginIDOf(cookie.Value, proof), session, s.config.Now())
+	s.consoleSessions.remove(sessionIDOf(r))
+	s.consoleSessions.add(newSessionID(cookie.Value, proof), session, s.config.Now())
 	http.SetCookie(w, cookie)
-	event := s.event(r, "sign_in")
+	event := s.auditEvent(r, "sign_in")
 	event.Tenant = session.Tenant
 	s.config.Catalog.NoteRepeated(event)
 	return object{"proof": proof}, nil
 }
 
 func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
-	s.logins.end(loginOf(r))
+	s.consoleSessions.remove(sessionIDOf(r))
 	cookie := sessionCookie(r)
 	cookie.MaxAge = -1
 	http.SetCookie(w, cookie)
 	w.WriteHeader(http.StatusNoContent)
 }
 
-// codeRequest is the body of both steps of the code flow. The page keeps state and verifier between them, so that
+// codeFlowRequest is the body of both steps of the code flow. The page keeps state and verifier between them, so that
 // strangers cost the broker no memory.
-type codeRequest struct {
+type codeFlowRequest struct {
 	Issuer   string `json:"issuer"`
 	Code     string `json:"code"`
 	Verifier string `json:"verifier"`
 }
 
-// onProvider serves a step of the code flow. Each tenant has a redirect URI of its own: with a shared one, the provider
+// codeFlowHandler serves a step of the code flow. Each tenant has a redirect URI of its own: with a shared one, the provider
 // of one tenant could pass a browser on to that of another and be handed the code (RFC 9700, 4.4).
-func (s *Server) onProvider(step func(http.ResponseWriter, *http.Request, *jwks.Flow) (any, error)) http.HandlerFunc {
+func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *jwks.Flow) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		var body codeRequest
+		var body codeFlowRequest
 		if !readBody(w, r, &body) {
 			return
 		}
 		tenant := r.PathValue("tenant")
-		flow := jwks.Flow{RedirectURI: r.Header.Get("Origin") + returnPath + tenant, Code: body.Code, Verifier: body.Verifier}
+		flow := jwks.Flow{RedirectURI: r.Header.Get("Origin") + redirectPathPrefix + tenant, Code: body.Code, Verifier: body.Verifier}
 		s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) { flow.Issuer = t.Issuers[body.Issuer] })
 		if flow.Issuer.Console.ClientID == "" {
-			answerError(w, fmt.Errorf("issuer %w: %.200q; an administrator can add it: felix issuer add --console-client-id",
+			writeFailure(w, fmt.Errorf("issuer %w: %.200q; an administrator can add it: felix issuer add --console-client-id",
 				rbac.ErrNotFound, body.Issuer))
 			return
 		}
 		select {
 		case s.providerCalls <- struct{}{}:
 			defer func() { <-s.providerCalls }()
-			answer, err := step(w, r, &flow)
-			answerWith(w, answer, err)
+			response, err := step(w, r, &flow)
+			writeResult(w, response, err)
 		case <-r.Context().Done(): // the connection was closed, perhaps to make room for another
 		case <-time.After(headerTimeout): // in line, so that strangers who keep asking do not take every turn
-			answerError(w, fmt.Errorf("%d people are signing in: %w", maxProviderCalls, errBusy))
+			writeFailure(w, fmt.Errorf("%d people are signing in: %w", maxProviderCalls, errBusy))
 		}
 	}
 }
@@ -270,9 +272,9 @@ func (s *Server) signInByCode(w http.ResponseWriter, r *http.Request, flow *jwks
 		return nil, fmt.Errorf("%w: %w", auth.ErrUnauthenticated, err)
 	}
 	// Which of the two is a JWT for the broker depends on the provider.
-	if _, err = s.verify(r, token); err != nil && idToken != "" {
+	if _, err = s.verifyToken(r, token); err != nil && idToken != "" {
 		token = idToken
-		_, err = s.verify(r, token)
+		_, err = s.verifyToken(r, token)
 	}
 	if err != nil {
 		return nil, err

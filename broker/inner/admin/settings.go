@@ -13,12 +13,12 @@ type Configuration interface {
 	CheckReload() (api.ReloadResult, error)
 }
 
-func (s *Server) routeSettings() {
-	s.serve("GET /v1/settings", func(w http.ResponseWriter, _ *http.Request) {
+func (s *Server) registerSettingsRoutes() {
+	s.handle("GET /v1/settings", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, http.StatusOK, api.List[api.Setting]{Items: s.config.Configuration.Settings()})
 	})
-	s.serve("GET /v1/reload", s.reload(Configuration.CheckReload))
-	s.serve("POST /v1/reload", s.audited("reload", s.reload(Configuration.Reload)))
+	s.handle("GET /v1/reload", s.reload(Configuration.CheckReload))
+	s.handle("POST /v1/reload", s.audited("reload", s.reload(Configuration.Reload)))
 }
 
 func (s *Server) reload(do func(Configuration) (api.ReloadResult, error)) http.HandlerFunc {
@@ -28,7 +28,7 @@ func (s *Server) reload(do func(Configuration) (api.ReloadResult, error)) http.H
 			writeError(w, http.StatusConflict, api.CodeConfigRejected, err.Error())
 			return
 		}
-		w.(*outcome).body = done // the audit trail says what has changed
+		w.(*auditWriter).auditBody = done // the audit trail says what has changed
 		writeJSON(w, http.StatusOK, done)
 	}
 }

@@ -24,31 +24,31 @@ type Health interface {
 	// Status returns the newest status; the same one for a health.Interval. It waits for other brokers, 1 s at most.
 	Status(context.Context) *health.Status
 	History() *health.History
-	// NoteUDP takes a client's word on whether its datagrams reach this broker.
-	NoteUDP(from string, answers bool)
+	// RecordUDPProbe takes a client's word on whether its datagrams reach this broker.
+	RecordUDPProbe(from string, answers bool)
 }
 
 const (
-	defaultRows = 100
-	defaultSpan = 15 * time.Minute
+	defaultStatusRows  = 100
+	defaultHistorySpan = 15 * time.Minute
 )
 
-func (s *Server) routeStatus() {
-	s.serve("GET /v1/status", s.followed(health.Interval, func(r *http.Request, _ string) (any, string, error) {
-		status, err := s.status(r)
+func (s *Server) registerStatusRoutes() {
+	s.handle("GET /v1/status", s.serveEvents(health.Interval, func(r *http.Request, _ string) (any, string, error) {
+		status, err := s.selectStatus(r)
 		return status, "", err
 	}))
-	s.serve("GET /v1/history", func(w http.ResponseWriter, r *http.Request) {
-		span, err := s.history(r)
-		answerWith(w, span, err)
+	s.handle("GET /v1/history", func(w http.ResponseWriter, r *http.Request) {
+		span, err := s.selectHistory(r)
+		writeResult(w, span, err)
 	})
-	s.serve("POST /v1/udp-probes", s.noteUDP)
+	s.handle("POST /v1/udp-probes", s.postUDPProbe)
 }
 
-// status returns what the caller may see of the status, by the parameters at, tenant_id, namespace, stream, find, sort,
+// selectStatus returns what the caller may see of the status, by the parameters at, tenant_id, namespace, stream, find, sort,
 // offset and limit.
-func (s *Server) status(r *http.Request) (*health.Status, error) {
-	q := health.Query{Find: r.FormValue("find"), Sort: r.FormValue("sort"), Limit: defaultRows}
+func (s *Server) selectStatus(r *http.Request) (*health.Status, error) {
+	q := health.Query{Find: r.FormValue("find"), Sort: r.FormValue("sort"), Limit: defaultStatusRows}
 	q.Tenant, q.Namespace, q.Stream = r.FormValue("tenant_id"), r.FormValue("namespace"), r.FormValue("stream")
 	var at time.Time
 	if err := errors.Join(formTime(r, "at", &at), formNumber(r, "offset", 0, 1<<30, &q.Offset),
@@ -63,26 +63,26 @@ func (s *Server) status(r *http.Request) (*health.Status, error) {
 	}
 	grants := callerOf(r).grants
 	if health.CanViewCluster(grants) && !status.Historical { // sees every row, so the page can be cut first, once for all
-		return s.selections.get(status, q).VisibleTo(grants), nil
+		return s.statusPages.get(status, q).VisibleTo(grants), nil
 	}
 	return status.VisibleTo(grants).Select(q), nil
 }
 
-// selections keeps pages of the newest status, so that consoles which show the same share the sorting of 10,000 streams
+// statusPageCache keeps pages of the newest status, so that consoles which show the same share the sorting of 10,000 streams
 // (BenchmarkTenPages).
-type selections struct {
-	mu    sync.Mutex
-	of    *health.Status
-	pages map[health.Query]*health.Status // at most maxSelections; then it begins anew
+type statusPageCache struct {
+	mu     sync.Mutex
+	status *health.Status
+	pages  map[health.Query]*health.Status // at most maxCachedStatusPages; then it begins anew
 }
 
-const maxSelections = 16
+const maxCachedStatusPages = 16
 
-func (c *selections) get(status *health.Status, q health.Query) *health.Status {
+func (c *statusPageCache) get(status *health.Status, q health.Query) *health.Status {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.of != status || len(c.pages) == maxSelections {
-		c.of, c.pages = status, map[health.Query]*health.Status{}
+	if c.status != status || len(c.pages) == maxCachedStatusPages {
+		c.status, c.pages = status, map[health.Query]*health.Status{}
 	}
 	if c.pages[q] == nil {
 		c.pages[q] = status.Select(q)
@@ -90,11 +90,11 @@ func (c *selections) get(status *health.Status, q health.Query) *health.Status {
 	return c.pages[q]
 }
 
-// history returns what the caller may see of the history, by the parameters from, to, points and series.
-func (s *Server) history(r *http.Request) (*health.Span, error) {
-	to, points := s.config.Now(), int(defaultSpan/health.Step)+1
+// selectHistory returns what the caller may see of the history, by the parameters from, to, points and series.
+func (s *Server) selectHistory(r *http.Request) (*health.Span, error) {
+	to, points := s.config.Now(), int(defaultHistorySpan/health.Step)+1
 	err := formTime(r, "to", &to)
-	from := to.Add(-defaultSpan)
+	from := to.Add(-defaultHistorySpan)
 	err = errors.Join(err, formTime(r, "from", &from), formNumber(r, "points", 1, health.MaxPoints, &points))
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
@@ -108,14 +108,14 @@ func (s *Server) history(r *http.Request) (*health.Span, error) {
 	return span, nil
 }
 
-func (s *Server) noteUDP(w http.ResponseWriter, r *http.Request) {
+func (s *Server) postUDPProbe(w http.ResponseWriter, r *http.Request) {
 	var body api.UDPProbe
 	if readBody(w, r, &body) {
 		from, _, err := net.SplitHostPort(r.RemoteAddr)
 		if err != nil {
 			from = "127.0.0.1" // the socket
 		}
-		s.config.Health.NoteUDP(from, body.Reachable)
+		s.config.Health.RecordUDPProbe(from, body.Reachable)
 		w.WriteHeader(http.StatusNoContent)
 	}
 }

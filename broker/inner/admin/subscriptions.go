@@ -24,44 +24,44 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		_, err = s.config.Catalog.Namespace(q.TenantID, q.Namespace)
 	}
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
-	bad := func(format string, args ...any) {
+	reject := func(format string, args ...any) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
 	}
 	if text := r.FormValue("limit"); text != "" {
 		if q.Limit, err = strconv.Atoi(text); err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPage {
-			bad("limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPage)
+			reject("limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPage)
 			return
 		}
 	}
 	if text := r.FormValue("dropping"); text != "" {
 		if q.Dropping, err = strconv.ParseBool(text); err != nil {
-			bad("dropping is %q; give true or false", text)
+			reject("dropping is %q; give true or false", text)
 			return
 		}
 	}
 	if text := r.FormValue("cursor"); text != "" {
 		if q.HasAfter = parseCursor(text, &q.After); !q.HasAfter {
-			bad("cursor is %q; give the next_cursor of a page of this list", text)
+			reject("cursor is %q; give the next_cursor of a page of this list", text)
 			return
 		}
 		q.After.TenantID, q.After.Namespace = q.TenantID, q.Namespace
 	}
 	page, more, err := s.config.Subscriptions(r.Context(), q)
 	if err != nil {
-		answerError(w, err)
+		writeFailure(w, err)
 		return
 	}
-	answer := api.List[api.Subscription]{Items: make([]api.Subscription, len(page))}
+	response := api.List[api.Subscription]{Items: make([]api.Subscription, len(page))}
 	for i := range page {
-		answer.Items[i] = subscriptionJSON(&page[i])
+		response.Items[i] = subscriptionJSON(&page[i])
 	}
 	if more {
-		answer.NextCursor = formatCursor(page[len(page)-1].SubscriptionCursor)
+		response.NextCursor = formatCursor(page[len(page)-1].SubscriptionCursor)
 	}
-	writeJSON(w, http.StatusOK, answer)
+	writeJSON(w, http.StatusOK, response)
 }
 
 func subscriptionJSON(i *flx.SubscriptionInfo) api.Subscription {

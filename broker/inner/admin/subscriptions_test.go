@@ -50,8 +50,8 @@ func TestSubscriptions(t *testing.T) {
 	f.do("GET", all+"?cursor=s/2/7", "")
 	want(flx.SubscriptionQuery{Limit: 1000, After: cursor, HasAfter: true})
 
-	for _, bad := range []string{"limit=0", "limit=1001", "limit=x", "cursor=s", "cursor=s/x/1", "cursor=s/1/-1", "cursor=s/4294967296/1", "dropping=maybe"} {
-		f.refused("GET", all+"?"+bad, "", 400, "invalid_request", "give")
+	for _, reject := range []string{"limit=0", "limit=1001", "limit=x", "cursor=s", "cursor=s/x/1", "cursor=s/1/-1", "cursor=s/4294967296/1", "dropping=maybe"} {
+		f.refused("GET", all+"?"+reject, "", 400, "invalid_request", "give")
 	}
 	failed = fmt.Errorf("%w", core.ErrClosed)
 	f.refused("GET", all, "", 503, "unavailable")

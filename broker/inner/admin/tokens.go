@@ -22,13 +22,13 @@ import (
 // Chains of refresh tokens are values of an internal cache. A token is spent by a put on the condition that its chain
 // is as it was read, so of two who come together one reads again.
 
-var chainCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
+var refreshTokenCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
 
 // errBusy is wrapped by refusals after which nothing has changed, and that may pass.
 var errBusy = errors.New("nothing was done; try again")
 
-// onTokens serves a request whose answer is Tokens. Its body may be left out.
-func onTokens[T any](s *Server, give func(*http.Request, *T) (*api.Tokens, error)) http.HandlerFunc {
+// tokenHandler serves a request whose answer is Tokens. Its body may be left out.
+func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body := new(T)
 		if r.ContentLength != 0 && !readBody(w, r, body) {
@@ -36,22 +36,22 @@ func onTokens[T any](s *Server, give func(*http.Request, *T) (*api.Tokens, error
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), bodyTimeout)
 		defer cancel()
-		tokens, err := give(r.WithContext(ctx), body)
+		tokens, err := issue(r.WithContext(ctx), body)
 		if err == nil {
-			s.config.Catalog.NoteRepeated(s.event(r, "issue_token"))
+			s.config.Catalog.NoteRepeated(s.auditEvent(r, "issue_token"))
 		}
-		answerOne(w, tokens, err)
+		writeResult(w, tokens, err)
 	}
 }
 
-func (s *Server) exchange(r *http.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
-	shown, err := s.verify(r, bearer(r))
+func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
+	credentials, err := s.verifyToken(r, bearerToken(r))
 	if err != nil {
 		return nil, err
 	}
-	id, now := shown.Identity, s.config.Now()
+	id, now := credentials.Identity, s.config.Now()
 	callerOf(r).Identity = id
-	if shown.Kind != auth.ProviderToken && shown.Kind != auth.APIKey {
+	if credentials.Kind != auth.ProviderToken && credentials.Kind != auth.APIKey {
 		return nil, fmt.Errorf("%w: only the token of an identity provider or an API key is exchanged; send one as "+
 			"Authorization: Bearer", auth.ErrUnauthenticated)
 	}
@@ -64,17 +64,17 @@ func (s *Server) exchange(r *http.Request, body *api.ExchangeRequest) (*api.Toke
 		var chain *auth.Chain
 		var first auth.RefreshToken
 		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
-			switch err = shown.Check(t); { // again: what is made here has the revision of now
+			switch err = credentials.Check(t); { // again: what is made here has the revision of now
 			case err != nil:
 			case t.Grants(id).IsEmpty():
-				err = nothingGranted(shown, id.Scope != nil)
-			case shown.Kind == auth.APIKey:
-				tokens, err = s.mint(t, id, body.Audience, now, shown.ExpiresAt(t))
+				err = noPermissionsError(credentials, id.Scope != nil)
+			case credentials.Kind == auth.APIKey:
+				tokens, err = s.issueToken(t, id, body.Audience, now, credentials.ExpiresAt(t))
 			default:
 				var random [64]byte
 				rand.Read(random[:])
 				chain, first = auth.NewChain(t, id, body.Audience, random, now)
-				tokens, err = s.mint(t, chain.Identity, body.Audience, now, chain.Expires)
+				tokens, err = s.issueToken(t, chain.Identity, body.Audience, now, chain.Expires)
 			}
 		})
 		if err != nil || chain == nil {
@@ -86,7 +86,7 @@ func (s *Server) exchange(r *http.Request, body *api.ExchangeRequest) (*api.Toke
 				put.Condition, put.Version = shard.IfVersion, version
 			}
 		}
-		if err := s.keep(r, put, chain, first, tokens, now); err != nil || put.Applied {
+		if err := s.storeChain(r, put, chain, first, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
 	}
@@ -95,46 +95,46 @@ func (s *Server) exchange(r *http.Request, body *api.ExchangeRequest) (*api.Toke
 	}
 }
 
-// nothingGranted tells somebody what an administrator needs to write a rule.
-func nothingGranted(who *auth.Credential, narrowed bool) error {
-	groups, what := fmt.Sprintf("groups %q", who.Groups), "anything"
-	if who.GroupsOmitted {
+// noPermissionsError tells somebody what an administrator needs to write a rule.
+func noPermissionsError(caller *auth.Credential, restricted bool) error {
+	groups, what := fmt.Sprintf("groups %q", caller.Groups), "anything"
+	if caller.GroupsOmitted {
 		groups = "the groups are not in the token, since they are too many: use app roles, with groups_claim roles"
 	}
-	if narrowed {
+	if restricted {
 		what = "anything of what was asked for"
 	}
 	return fmt.Errorf("%w: no rule of tenant %q gives principal %s (%s) %s; an administrator can: felix access grant "+
-		"%[3]s ROLE", rbac.ErrForbidden, who.Tenant, who.Principal, groups, what)
+		"%[3]s ROLE", rbac.ErrForbidden, caller.Tenant, caller.Principal, groups, what)
 }
 
-// verify verifies a token for the tenant of the path. Unlike an auth it waits for the keys of a provider.
-func (s *Server) verify(r *http.Request, token string) (*auth.Credential, error) {
-	shown := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
-	session, err := s.config.Sessions.Open(shown, s.config.Now())
+// verifyToken verifies a token for the tenant of the path. Unlike an auth it waits for the keys of a provider.
+func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, error) {
+	credentials := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
+	session, err := s.config.Sessions.Open(credentials, s.config.Now())
 	if unknown, ok := errors.AsType[*auth.UnknownKeyError](err); ok {
 		if s.config.Providers.Await(r.Context(), &unknown.Issuer) != nil { // why is for administrators
 			return nil, fmt.Errorf("the keys of issuer %q cannot be fetched (felix issuer test says why): %w",
 				unknown.Issuer.URL, errBusy)
 		}
-		session, err = s.config.Sessions.Open(shown, s.config.Now())
+		session, err = s.config.Sessions.Open(credentials, s.config.Now())
 	}
 	if err != nil {
 		return nil, err
 	}
-	s.places.know(placeOf(r), session.Tenant)
+	s.conns.markAuthenticated(connOf(r), session.Tenant)
 	defer s.config.Sessions.Close(session)
 	return &session.Credential, nil
 }
 
-// mint makes a token that does not outlive what it was given for, whose end is zero where it has none.
-func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*api.Tokens, error) {
+// issueToken makes a token that does not outlive what it was given for, whose end is zero where it has none.
+func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*api.Tokens, error) {
 	if audience = cmp.Or(audience, auth.AudienceBroker); audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
 		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.AudienceBroker,
 			auth.AudienceControlPlane)
 	}
 	now = now.Truncate(time.Second)
-	expires := now.Add(s.config.TokenLife)
+	expires := now.Add(s.config.TokenTTL)
 	if !end.IsZero() && end.Before(expires) {
 		expires = end
 	}
@@ -142,7 +142,7 @@ func (s *Server) mint(t *rbac.Tenant, id rbac.Identity, audience string, now, en
 	return &api.Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
 }
 
-func (s *Server) refresh(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
+func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
 	if err != nil || !s.config.Catalog.Secured() {
 		return nil, auth.ErrInvalidRefreshToken
@@ -161,17 +161,17 @@ func (s *Server) refresh(r *http.Request, body *api.RefreshRequest) (*api.Tokens
 			case chain.Audience != "" && audience != chain.Audience || t.Grants(chain.Identity).IsEmpty():
 				err = auth.ErrInvalidRefreshToken
 			default:
-				tokens, err = s.mint(t, chain.Identity, audience, now, chain.Expires)
+				tokens, err = s.issueToken(t, chain.Identity, audience, now, chain.Expires)
 			}
 		})
 		if err != nil && err != auth.ErrReplayed {
 			return nil, err
 		}
 		if callerOf(r).Identity = chain.Identity; err != nil {
-			return nil, cmp.Or(s.endChain(r, chain, token), auth.ErrInvalidRefreshToken)
+			return nil, cmp.Or(s.revokeChain(r, chain, token), auth.ErrInvalidRefreshToken)
 		}
 		put := &shard.CacheRequest{Condition: shard.IfVersion, Version: version}
-		if err := s.keep(r, put, chain, next, tokens, now); err != nil || put.Applied {
+		if err := s.storeChain(r, put, chain, next, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
 	}
@@ -180,7 +180,7 @@ func (s *Server) refresh(r *http.Request, body *api.RefreshRequest) (*api.Tokens
 // readChain returns the chain at the place of a token, and its version.
 func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chain, record.Offset, error) {
 	chain, get := new(auth.Chain), &shard.CacheRequest{Op: shard.GetValue, Key: token.StorageKey}
-	if err := s.askChains(r.Context(), get); err != nil {
+	if err := s.doChainRequest(r.Context(), get); err != nil {
 		return nil, 0, err
 	}
 	if !get.Found || json.Unmarshal(get.Result, chain) != nil {
@@ -189,39 +189,39 @@ func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chai
 	return chain, get.CurrentVersion, nil
 }
 
-// keep puts a chain on the condition that put has, and adds its token to an answer.
-func (s *Server) keep(
+// storeChain puts a chain on the condition that put has, and adds its token to an answer.
+func (s *Server) storeChain(
 	r *http.Request, put *shard.CacheRequest, c *auth.Chain, token auth.RefreshToken,
-	to *api.Tokens, now time.Time,
+	response *api.Tokens, now time.Time,
 ) (err error) {
 	put.Op, put.Key, put.TTL = shard.PutValue, token.StorageKey, max(c.Expires.Sub(now), time.Millisecond)
-	to.RefreshToken, to.RefreshExpiresIn = token.Text(), int64(put.TTL.Seconds())
+	response.RefreshToken, response.RefreshExpiresIn = token.Text(), int64(put.TTL.Seconds())
 	if put.Value, err = json.Marshal(c); err != nil {
 		return err
 	}
-	return s.askChains(r.Context(), put)
+	return s.doChainRequest(r.Context(), put)
 }
 
-// endChain deletes a chain whose token was replayed, and voids the tokens that it has given. A thief does not stop it
+// revokeChain deletes a chain whose token was replayed, and voids the tokens that it has given. A thief does not stop it
 // by hanging up.
-func (s *Server) endChain(r *http.Request, c *auth.Chain, token auth.RefreshToken) error {
-	ctx := catalog.WithCause(context.WithoutCancel(r.Context()), s.cause(r))
-	soon, cancel := context.WithTimeout(ctx, bodyTimeout)
+func (s *Server) revokeChain(r *http.Request, c *auth.Chain, token auth.RefreshToken) error {
+	ctx := catalog.WithCause(context.WithoutCancel(r.Context()), s.auditCause(r))
+	deleteCtx, cancel := context.WithTimeout(ctx, bodyTimeout)
 	defer cancel()
 	now := s.config.Now()
 	replay := &rbac.Replay{ChainID: c.ChainID, DetectedUnix: now.Unix(), UntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
-	if s.askChains(soon, &shard.CacheRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
+	if s.doChainRequest(deleteCtx, &shard.CacheRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
 		replay.UntilUnix = max(replay.UntilUnix, c.Expires.Unix())
 	}
-	_, err := s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Replay: replay})
+	_, err := s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{Replay: replay})
 	if errors.As(err, new(*rbac.LimitError)) {
-		_, err = s.config.Catalog.ChangeAccess(ctx, root, c.Tenant, rbac.Change{Deny: c.Principal})
+		_, err = s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{Deny: c.Principal})
 	}
 	return err
 }
 
-func (s *Server) askChains(ctx context.Context, q *shard.CacheRequest) error {
-	sh, err := s.config.Catalog.Internal(ctx, chainCache)
+func (s *Server) doChainRequest(ctx context.Context, q *shard.CacheRequest) error {
+	sh, err := s.config.Catalog.Internal(ctx, refreshTokenCache)
 	if err == nil {
 		err = sh.DoCacheOffCore(ctx, q)
 	}
