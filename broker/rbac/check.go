@@ -15,16 +15,15 @@ import (
 	"felix/wal/record"
 )
 
-// Bounds of a tenant; a Change beyond them is refused with a *LimitError.
+// Per-tenant limits. Check rejects a Change that would exceed a count limit with a *LimitError.
 const (
-	MaxRules           = 10_000 // and as many groupings
+	MaxRules           = 10_000 // also the limit on groupings
 	MaxKeys            = 1_000
 	MaxIssuers         = 16
 	MaxDenylistEntries = 10_000
 	MaxSigningKeys     = 8
 
-	maxSubject   = 1 << 10 // bytes
-	maxJWKSBytes = 32 << 10
+	maxJWKSBytes = 32 << 10 // limits an issuer's inline key set
 )
 
 // Limits of the other fields of a Change. A Change beyond them is rejected with ErrInvalid.
@@ -38,14 +37,15 @@ const (
 // and snapshots nest it further, and encoding/json cannot read more than 10,000 levels.
 const maxJWKSDepth = 16
 
-// maxTokenCutoffBytes limits the names in Tenant.TokenCutoffs, as MaxDenylistEntries limits their number.
+// maxTokenCutoffBytes limits the total length of the subject names in Tenant.TokenCutoffs.
+// MaxDenylistEntries limits their number.
 const maxTokenCutoffBytes = 1 << 20
 
-// LimitError refuses what would exceed a bound.
+// A LimitError reports that a request would exceed a limit.
 type LimitError struct {
-	Resource string // such as "streams"
+	Resource string // the counted resource, such as "streams"
 	Limit    int
-	Hint     string // what to do
+	Hint     string // remedy for the caller
 }
 
 func (e *LimitError) Error() string {
@@ -55,20 +55,23 @@ func (e *LimitError) Error() string {
 const (
 	rolePrefix, keyPrefix = "role:", "key:"
 
-	// adminActions is what it takes to give back whatever was taken.
+	// adminActions are the actions that make a subject a tenant administrator. Together they
+	// suffice to restore any permission within the tenant.
 	adminActions = TenantManage | RBACPolicyManage | RBACAssignmentManage
 )
 
-// Check judges a change that by asks for. done is true when all is as it asks. It only reads.
+// Check validates a change and authorizes it for the caller, without modifying the tenant. done is
+// true if the tenant is already in the requested state, so that the change need not be applied.
+// The error is a *LimitError or wraps one of the package's sentinel errors.
 func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 	var (
 		tenantObject = ObjectAt(t.Name)
 		required     = RBACAssignmentManage
-		requiredOn   = tenantObject // where it is needed; everything: where each of moved is
-		affected     []grant        // the rights that change hands
-		exists       bool           // it is there
-		nameTaken    bool           // there is another one of that name
-		description  = "there"      // for messages
+		requiredOn   = tenantObject // rootObject means the object of each affected grant
+		affected     []grant        // permissions that the change grants or revokes
+		exists       bool           // the entry that the change names is present
+		nameTaken    bool           // a create-only key conflicts with an existing key
+		description  = "entry"      // names the entry in error messages
 	)
 	switch {
 	case c.Rule != nil:
@@ -83,69 +86,85 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		required, requiredOn, affected, description = RBACPolicyManage, rootObject, []grant{g}, c.Rule.String()
+		required, requiredOn = RBACPolicyManage, rootObject
+		affected = []grant{g}
+		description = c.Rule.String()
 		exists = slices.Contains(t.Rules[c.Rule.Subject], c.Rule.permission())
 	case c.Grouping != nil:
 		if err := t.checkGrouping(c.Grouping); err != nil {
 			return false, err
 		}
-		if affected = t.grantsOf(c.Grouping.Role); len(affected) > 0 {
+		affected = t.grantsOf(c.Grouping.Role)
+		if len(affected) > 0 {
 			requiredOn = rootObject
 		}
-		exists, description = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role), c.Grouping.Role+" of "+c.Grouping.User
+		exists = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role)
+		description = c.Grouping.Role + " of " + c.Grouping.User
 	case c.Key != nil:
 		k, known := t.Keys[c.Key.Name]
 		if err := record.CheckName("key", c.Key.Name); err != nil || !c.Remove && len(c.Key.Hash) != sha256.Size {
 			return false, fmt.Errorf("%w key: %v; hash of %d bytes", ErrInvalid, err, len(c.Key.Hash))
 		}
 		if caller.Tenant == t.Name && caller.Principal == keyPrefix+c.Key.Name && c.Remove {
-			return false, fmt.Errorf("%w: key %q is the one that asks; remove it with another", ErrConflict, c.Key.Name)
+			return false, fmt.Errorf("%w: key %q cannot remove itself; authenticate with another key",
+				ErrConflict, c.Key.Name)
 		}
-		affected, description = t.grantsOf(keyPrefix+c.Key.Name), fmt.Sprintf("key %q", c.Key.Name)
+		affected = t.grantsOf(keyPrefix + c.Key.Name)
+		description = fmt.Sprintf("key %q", c.Key.Name)
 		nameTaken = known && c.CreateOnly
-		exists = known && (c.Remove || string(k.Hash) == string(c.Key.Hash) && k.ExpiresUnix == c.Key.ExpiresUnix)
+		unchanged := string(k.Hash) == string(c.Key.Hash) && k.ExpiresUnix == c.Key.ExpiresUnix
+		exists = known && (c.Remove || unchanged)
 	case c.Issuer != nil:
-		_, exists = t.Issuers[c.Issuer.URL]
-		if !c.Remove {
-			exists, err = false, c.Issuer.check()
-		}
-		if err != nil {
+		if c.Remove {
+			_, exists = t.Issuers[c.Issuer.URL]
+		} else if err := c.Issuer.check(); err != nil {
 			return false, err
 		}
-		required, affected, description = TenantManage, t.grantsViaIssuer(c.Issuer.URL), fmt.Sprintf("issuer %q", c.Issuer.URL)
+		required = TenantManage
+		affected = t.grantsViaIssuer(c.Issuer.URL)
+		description = fmt.Sprintf("issuer %q", c.Issuer.URL)
 	case c.Deny != "":
-		if err := checkSubject(c.Deny); err != nil || strings.HasPrefix(c.Deny, rolePrefix) || c.Deny == "*" && c.Remove {
-			return false, fmt.Errorf("%w principal %q: name one that was barred, or * to void all tokens", ErrInvalid, c.Deny)
+		if checkSubject(c.Deny) != nil || strings.HasPrefix(c.Deny, rolePrefix) || c.Deny == "*" && c.Remove {
+			return false, fmt.Errorf("%w principal %q: name a principal or group, or deny * to revoke all tokens",
+				ErrInvalid, c.Deny)
 		}
 		_, exists = t.Denylist[c.Deny]
 		exists = exists && c.Deny != "*"
-		affected, description = t.grantsOf(c.Deny), fmt.Sprintf("bar of %q", c.Deny)
-		if c.Deny == "*" || len(c.Deny) == 2*sha256.Size { // only the provider knows in which groups somebody is
+		affected = t.grantsOf(c.Deny)
+		description = fmt.Sprintf("denylist entry %q", c.Deny)
+		// Only the identity provider knows which groups its users belong to, so denying such a
+		// user requires tenant.manage. Undenying may restore the permissions of any group.
+		if c.Deny == "*" || len(c.Deny) == 2*sha256.Size {
 			affected = append(affected, grant{action: TenantManage, object: tenantObject})
 			if c.Remove {
-				affected = append(affected, t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "group:") })...)
+				isGroup := func(s string) bool { return strings.HasPrefix(s, "group:") }
+				affected = append(affected, t.grantsWhere(isGroup)...)
 			}
 		}
 	case c.SigningGeneration != nil:
-		required, description = TenantManage, fmt.Sprintf("signing key %d", *c.SigningGeneration)
-		exists = slices.Contains(t.SigningGenerations, *c.SigningGeneration)
+		generation := *c.SigningGeneration
+		required = TenantManage
+		description = fmt.Sprintf("signing key %d", generation)
+		exists = slices.Contains(t.SigningGenerations, generation)
 		switch {
-		case c.Remove && *c.SigningGeneration == t.ActiveGeneration:
-			return false, fmt.Errorf("%w: %s signs; activate another first", ErrConflict, description)
-		case !c.Remove && *c.SigningGeneration > 0 && !exists:
+		case c.Remove && generation == t.ActiveGeneration:
+			return false, fmt.Errorf("%w: %s is active; activate another key first", ErrConflict, description)
+		case !c.Remove && generation > 0 && !exists:
 			return false, fmt.Errorf("%s %w", description, ErrNotFound)
 		case !c.Remove:
-			exists = *c.SigningGeneration == t.ActiveGeneration && t.ActiveGeneration > 0
+			exists = generation == t.ActiveGeneration && t.ActiveGeneration > 0
 		}
 	case c.Quota != nil:
 		q := c.Quota
-		if min(q.PublishBytesPerSec, q.PublishRecordsPerSec, q.DeliverBytesPerSec, q.Connections, q.Subscriptions, q.Streams, q.Shards,
-			q.StoredBytes) < 0 {
-			return false, fmt.Errorf("%w quota %+v: give numbers from 0, which bounds nothing", ErrInvalid, *q)
+		if min(q.PublishBytesPerSec, q.PublishRecordsPerSec, q.DeliverBytesPerSec, q.Connections,
+			q.Subscriptions, q.Streams, q.Shards, q.StoredBytes) < 0 {
+			return false, fmt.Errorf("%w quota %+v: values must not be negative; 0 means unlimited", ErrInvalid, *q)
 		}
-		required, requiredOn, exists = TenantManage, Cluster, c.Remove || *q == t.Quota
+		required, requiredOn = TenantManage, Cluster
+		exists = c.Remove || *q == t.Quota
 	case c.Replay != nil:
-		required, requiredOn, exists = ClusterManage, Cluster, t.RevokedChains[c.Replay.ChainID] > 0
+		required, requiredOn = ClusterManage, Cluster
+		exists = t.RevokedChains[c.Replay.ChainID] > 0
 	default:
 		return false, fmt.Errorf("%w change: it is empty", ErrInvalid)
 	}
@@ -154,18 +173,19 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 	}
 	switch {
 	case nameTaken:
-		return false, fmt.Errorf("%w: there is a %s; replace its secret, or choose another name", ErrConflict, description)
+		return false, fmt.Errorf("%w: %s already exists; rotate its secret or choose another name",
+			ErrConflict, description)
 	case c.Remove && !exists:
 		return false, fmt.Errorf("%s %w", description, ErrNotFound)
 	case !c.Remove && exists:
 		return true, nil
 	case !c.Remove && t.IsUnknownKey(c.Deny):
-		// Removing a key revokes its tokens and sessions too, so a removed key needs no bar.
+		// Removing a key also revokes its tokens and sessions, so it needs no denylist entry.
 		return false, fmt.Errorf("key %w: %q; check the name; a removed key and its tokens are already revoked",
 			ErrNotFound, strings.TrimPrefix(c.Deny, keyPrefix))
-	case (c.Remove || c.Deny != "") && allowedBy(affected, tenantObject, false)&adminActions != 0 && t.hasAdmin() &&
-		!t.previewChange(c).hasAdmin():
-		return false, fmt.Errorf("%w: after this nobody administers tenant %q (%s); make another administrator first",
+	case (c.Remove || c.Deny != "") && allowedBy(affected, tenantObject, false)&adminActions != 0 &&
+		t.hasAdmin() && !t.previewChange(c).hasAdmin():
+		return false, fmt.Errorf("%w: tenant %q would lose its last administrator (%s); add another administrator first",
 			ErrConflict, t.Name, description)
 	case c.Remove:
 		return false, nil
@@ -173,7 +193,9 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 	return false, t.checkLimits(c)
 }
 
-// authorizeDelegation judges who changes the rights of others.
+// authorizeDelegation checks that the caller may grant or revoke the affected permissions. The
+// caller must hold each of them, and must hold the required action on the object on. If on is
+// rootObject, the action is required on the object of each affected permission instead.
 func (g *Grants) authorizeDelegation(required Action, on Object, affected []grant) error {
 	if on != rootObject && g.Allowed(on)&required == 0 {
 		return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, on)
@@ -184,7 +206,7 @@ func (g *Grants) authorizeDelegation(required Action, on Object, affected []gran
 			return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, m.object)
 		}
 		if allowed&m.action == 0 {
-			return fmt.Errorf("%w: %s lacks %s on %s, and nobody gives or takes what he has not; ask an administrator",
+			return fmt.Errorf("%w: %s lacks %s on %s and so cannot grant or revoke it; ask an administrator",
 				ErrForbidden, g.Principal, m.action, m.object)
 		}
 	}
@@ -193,20 +215,20 @@ func (g *Grants) authorizeDelegation(required Action, on Object, affected []gran
 
 func (t *Tenant) checkRule(r *Rule, g grant) error {
 	if _, fixed := standardRoles[r.Subject]; fixed {
-		return fmt.Errorf("%w subject %q: this role is the same in every tenant; make one of your own", ErrInvalid, r.Subject)
+		return fmt.Errorf("%w subject %q: standard roles cannot be changed; create a custom role", ErrInvalid, r.Subject)
 	}
 	if !ObjectAt(t.Name).contains(g.object) && !Cluster.contains(g.object) && g.object != rootObject {
-		return fmt.Errorf("%w object %q: it is of another tenant than %q", ErrInvalid, r.Object, t.Name)
+		return fmt.Errorf("%w object %q: it belongs to another tenant, not to %q", ErrInvalid, r.Object, t.Name)
 	}
 	return checkSubject(r.Subject)
 }
 
 func (t *Tenant) checkGrouping(g *Grouping) error {
 	if !strings.HasPrefix(g.Role, rolePrefix) {
-		return fmt.Errorf("%w role %q: the names of roles begin with role:, as in role:reader", ErrInvalid, g.Role)
+		return fmt.Errorf("%w role %q: role names begin with \"role:\", as in role:reader", ErrInvalid, g.Role)
 	}
 	if _, fixed := standardRoles[g.User]; fixed {
-		return fmt.Errorf("%w user %q: this role is the same in every tenant; make one of your own", ErrInvalid, g.User)
+		return fmt.Errorf("%w user %q: standard roles cannot be changed; create a custom role", ErrInvalid, g.User)
 	}
 	for _, name := range []string{g.User, g.Role} {
 		if err := checkSubject(name); err != nil {
@@ -216,11 +238,12 @@ func (t *Tenant) checkGrouping(g *Grouping) error {
 	inherited, seen := []string{g.Role}, map[string]bool{}
 	for i := 0; i < len(inherited); i++ {
 		if inherited[i] == g.User {
-			return fmt.Errorf("%w role %q: it has %q already, and a role cannot have itself", ErrInvalid, g.Role, g.User)
+			return fmt.Errorf("%w role %q: assigning it to %q would create a cycle of roles", ErrInvalid, g.Role, g.User)
 		}
 		for _, role := range t.Roles[inherited[i]] {
 			if !seen[role] {
-				inherited, seen[role] = append(inherited, role), true
+				seen[role] = true
+				inherited = append(inherited, role)
 			}
 		}
 	}
@@ -235,13 +258,14 @@ func checkSubject(s string) error {
 			}
 		}
 	}
-	if s == "" || len(s) > maxSubject || strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) {
-		return fmt.Errorf("%w subject %.80q: use 1 to %d bytes of printable text", ErrInvalid, s, maxSubject)
+	if s == "" || len(s) > MaxSubjectBytes || strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) {
+		return fmt.Errorf("%w subject %.80q: use 1 to %d bytes of printable text", ErrInvalid, s, MaxSubjectBytes)
 	}
 	return nil
 }
 
-// mutableClaims are claims that people can change themselves, or that pass to others.
+// mutableClaims are unsafe as the subject claim, because users can change them or they can be
+// reassigned to another user.
 var mutableClaims = []string{"email", "name", "nickname", "preferred_username", "upn", "unique_name", "phone_number"}
 
 func (i *Issuer) check() error {
@@ -257,7 +281,7 @@ func (i *Issuer) check() error {
 		}
 	}
 	if len(i.Audiences) == 0 || slices.Contains(i.Audiences, "") {
-		return bad("it has no audience; name the client id or API that its tokens are for")
+		return bad("audience is missing; set the client ID or API that its tokens are issued for")
 	}
 	if len(i.Audiences) > maxAudiences {
 		return bad("it has %d audiences; give at most %d", len(i.Audiences), maxAudiences)
@@ -310,16 +334,17 @@ func jsonDepth(text []byte) (deepest int) {
 	}
 }
 
-// CheckURL refuses a URL at which no provider is asked.
+// CheckURL returns an error unless text is acceptable as the URL of an identity provider. It must
+// use HTTPS, or HTTP to a loopback host, and have no user information or fragment.
 func CheckURL(text string) error {
 	u, err := url.Parse(text)
 	switch {
-	case err != nil || u.Host == "" || u.User != nil || strings.ContainsAny(text, "#|") || len(text) > maxSubject/2:
-		return fmt.Errorf("%.200q is no URL of a provider; give https://HOST/PATH", text)
+	case err != nil || u.Host == "" || u.User != nil || strings.ContainsAny(text, "#|") || len(text) > MaxSubjectBytes/2:
+		return fmt.Errorf("%.200q is not a valid provider URL; use https://HOST/PATH", text)
 	case strings.ContainsAny(text, "{}"):
-		return errors.New("it is a template; put the id of your directory in the place of {...}")
+		return errors.New("the URL is a template; replace {...} with the ID of your directory")
 	case u.Scheme != "https" && !(u.Scheme == "http" && isLoopback(u.Hostname())):
-		return fmt.Errorf("%q is not https, so that whoever is on the way could replace the keys", text)
+		return fmt.Errorf("%q is not https, so an attacker on the network could replace the keys", text)
 	}
 	return nil
 }
@@ -329,7 +354,7 @@ func isLoopback(host string) bool {
 	return host == "localhost" || err == nil && ip.IsLoopback()
 }
 
-// grantsOf returns what subjects have together.
+// grantsOf returns the combined grants of the subjects, including inherited grants.
 func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
 	for _, p := range t.permissions(subjects...) {
 		list = appendGrant(list, p)
@@ -337,26 +362,29 @@ func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
 	return list
 }
 
-// grantsWhere is grantsOf for the subjects for which the function returns true.
+// grantsWhere returns the combined grants of all subjects that match.
 func (t *Tenant) grantsWhere(match func(subject string) bool) []grant {
 	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.subjects), func(s string) bool { return !match(s) })...)
 }
 
-// grantsViaIssuer returns what somebody can have whom an issuer vouches for.
+// grantsViaIssuer returns every grant that a user of the issuer could hold. Principals of identity
+// providers are hashes that do not reveal their issuer, so all of them are included.
 func (t *Tenant) grantsViaIssuer(issuer string) []grant {
 	return t.grantsWhere(func(s string) bool {
 		return !strings.Contains(s, ":") || strings.HasPrefix(s, "group:"+issuer+"#")
 	})
 }
 
-// CheckDelete judges who deletes the tenant, and so takes away what its people may do outside of it.
+// CheckDelete authorizes the deletion of the tenant. Deletion revokes the permissions that the
+// tenant's subjects hold outside the tenant, so the caller must hold these as well.
 func (t *Tenant) CheckDelete(caller *Grants) error {
 	outside := slices.DeleteFunc(t.grantsOf(slices.Collect(t.subjects)...),
 		func(g grant) bool { return ObjectAt(t.Name).contains(g.object) })
 	return caller.authorizeDelegation(TenantManage, Cluster, outside)
 }
 
-// subjects ranges over those that have anything; some come twice.
+// subjects iterates over every subject that has a rule or a role. A subject with both is yielded
+// twice.
 func (t *Tenant) subjects(yield func(string) bool) {
 	for subject := range t.Rules {
 		if !yield(subject) {
@@ -370,7 +398,7 @@ func (t *Tenant) subjects(yield func(string) bool) {
 	}
 }
 
-// hasAdmin reports whether somebody who can come has every right of an administrator.
+// hasAdmin reports whether a subject that can authenticate holds all of adminActions.
 func (t *Tenant) hasAdmin() bool {
 	tenantObject := ObjectAt(t.Name)
 	has := t.inheritedActions(func(g grant) Action { return allowedBy([]grant{g}, tenantObject, false) })
@@ -382,14 +410,15 @@ func (t *Tenant) hasAdmin() bool {
 	return false
 }
 
-// canAuthenticate reports whether something vouches for a subject.
+// canAuthenticate reports whether a client could authenticate as the subject: it is not on the
+// denylist, and its API key or identity provider exists. Certificates are assumed to exist.
 func (t *Tenant) canAuthenticate(subject string) bool {
 	if _, denied := t.Denylist[subject]; denied {
 		return false
 	}
 	kind, name, named := strings.Cut(subject, ":")
 	switch {
-	case !named: // the hash of an issuer and its subject
+	case !named: // a user of an identity provider
 		return len(subject) == 2*sha256.Size && len(t.Issuers) > 0
 	case kind == "group":
 		issuer, _, _ := strings.Cut(name, "#")
@@ -400,7 +429,7 @@ func (t *Tenant) canAuthenticate(subject string) bool {
 	return kind == "cert"
 }
 
-// checkLimits refuses what would exceed a bound.
+// checkLimits returns a *LimitError if applying c would exceed a per-tenant limit.
 func (t *Tenant) checkLimits(c *Change) error {
 	var resource string
 	var used, limit int
@@ -414,7 +443,7 @@ func (t *Tenant) checkLimits(c *Change) error {
 	case c.Issuer != nil && t.Issuers[c.Issuer.URL].URL == "":
 		resource, used, limit = "issuers", len(t.Issuers), MaxIssuers
 	case c.Deny != "" && c.Deny != "*":
-		resource, used, limit = "barred principals", len(t.Denylist), MaxDenylistEntries
+		resource, used, limit = "denylist entries", len(t.Denylist), MaxDenylistEntries
 	case c.Replay != nil:
 		resource, limit = "replayed refresh tokens", MaxDenylistEntries
 		for _, until := range t.RevokedChains {
@@ -428,7 +457,7 @@ func (t *Tenant) checkLimits(c *Change) error {
 	if used < limit || resource == "" {
 		return nil
 	}
-	return &LimitError{Resource: resource + " of a tenant", Limit: limit, Hint: "remove some that nobody uses"}
+	return &LimitError{Resource: resource + " of a tenant", Limit: limit, Hint: "remove unused entries"}
 }
 
 func countValues[V any](m map[string][]V) (n int) {
@@ -438,5 +467,5 @@ func countValues[V any](m map[string][]V) (n int) {
 	return n
 }
 
-// MaxSubjectBytes limits the name of a principal, a group or a role in a rule or a bar.
-const MaxSubjectBytes = maxSubject
+// MaxSubjectBytes limits the name of a principal, group or role in a rule or denylist entry.
+const MaxSubjectBytes = 1 << 10

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// Describe says what a change is about to do, for the audit trail. before and after are nil where there is nothing, and
-// hold no hash of a key.
+// Describe returns the audit log fields for a change that is about to be applied. before is nil for
+// a new entry, and after is nil for a removal. Neither contains the hash of an API key.
 func (t *Tenant) Describe(c *Change) (action, object string, before, after any) {
 	verbs := [2]string{"add_", "remove_"}
 	switch {
@@ -17,15 +17,17 @@ func (t *Tenant) Describe(c *Change) (action, object string, before, after any) 
 	case c.Key != nil:
 		action, object, after = "key", keyPrefix+c.Key.Name, c.Key.expiryTimes()
 		if k, ok := t.Keys[c.Key.Name]; ok {
-			verbs[0], before = "rotate_", k.expiryTimes()
+			verbs[0] = "rotate_"
+			before = k.expiryTimes()
 		}
 	case c.Issuer != nil:
 		action, object, after = "issuer", c.Issuer.URL, c.Issuer
 		if i, ok := t.Issuers[c.Issuer.URL]; ok {
-			verbs[0], before = "change_", i
+			verbs[0] = "change_"
+			before = i
 		}
 	case c.Deny != "":
-		verbs, object = [2]string{"bar", "unbar"}, c.Deny
+		verbs, object = [2]string{"deny", "undeny"}, c.Deny
 	case c.SigningGeneration != nil && *c.SigningGeneration == 0:
 		return "stage_signing_key", "", nil, nil
 	case c.SigningGeneration != nil:

@@ -1,63 +1,89 @@
-// Package rbac decides who may do what. It has no socket, disk, clock or lock: a tenant's rules, keys, issuers and
-// quotas are a value (Tenant) that only Apply changes, and what somebody may do is compiled from it (Grants).
+// Package rbac implements role-based access control. A [Tenant] holds one tenant's rules, API keys,
+// issuers and quota, and [Grants] are the permissions compiled from it for one caller.
 //
-// It leaves to others: who shows a token (package identity), keeping and locking the value (broker/internal/catalog, whose
-// journal holds the changes), and asking before each request (netio, broker/internal/admin, by the table in needs.go).
+// The package does no I/O and has no clock or lock. Package auth authenticates callers, package
+// catalog stores tenants and synchronizes access to them, and the protocol handlers authorize each
+// request against a [Requirement].
 //
-// # Words
+// # Terms
 //
-//	subject     who has rights: a principal, group:ISSUER#NAME, or role:NAME
-//	principal   hex SHA-256 of an issuer and its subject; key:NAME; cert:SAN; any other word, such as p:alice
-//	permission  action:object, as in stream.publish:stream:t1/default/orders; in rules and in tokens
-//	rule        gives a subject a permission; grouping: gives a subject a role with everything the role has
-//	bound       permissions that a token is narrowed to
+//	subject     holder of permissions: a principal, group:ISSUER#NAME or role:NAME
+//	principal   key:NAME, cert:SAN, the hex SHA-256 of an issuer and its subject claim, or any
+//	            other name, such as p:alice
+//	permission  action:object, such as stream.publish:stream:t1/default/orders
+//	rule        grants a permission to a subject
+//	grouping    assigns a role to a subject
+//	scope       the permissions that a token is restricted to
 //
 // # Objects
 //
-//	tenant:T  namespace:T/N  stream:T/N/S  group:T/N/S/G  cache:T/N/C  cache:T/N/C/KEY  cache:T/N/C/PREFIX*
-//	node:ID   cluster:*
+//	tenant:T  namespace:T/N  stream:T/N/S  group:T/N/S/G
+//	cache:T/N/C  cache:T/N/C/KEY  cache:T/N/C/PREFIX*
+//	node:ID  cluster:*
 //
-// A * stands for a whole name, and only others follow it: stream:T/N/*, stream:T/*/*, namespace:T/*. An Object is the
-// path of names in front of the first *, so that one contains another if it is its prefix. The kind is not in it: each
-// action is about one kind. cluster:* contains nodes and no tenant, and no tenant contains it.
+// The wildcard * replaces a whole name, and only further wildcards may follow it: stream:T/N/*,
+// stream:T/*/*, namespace:T/*. An [Object] is the path before the first wildcard, so containment is
+// a prefix test. The path omits the kind of object, because the action implies it. cluster:*
+// contains the nodes and does not overlap with any tenant.
 //
 // # Actions
 //
-//	tenant.manage > ns.manage > stream.manage > stream.publish, stream.subscribe > group.consume; group.manage
-//	                            cache.manage  > cache.read, cache.write
-//	                            ns.view: names and settings, no payload
-//	rbac.view, rbac.policy.manage, rbac.assignment.manage: on the part of the tenant whose rules they are about
-//	node.manage > node.view; tenant.manage on cluster:*: to make and delete tenants, and to set their quotas
-//	cluster.manage: everything everywhere
+// Each action implies the actions that are indented below it.
 //
-// # A change
+//	tenant.manage          on cluster:*, it creates and deletes tenants and sets their quotas
+//	  ns.manage
+//	    ns.view            names and settings, but no payloads
+//	    stream.manage
+//	      stream.publish
+//	      stream.subscribe
+//	        group.consume
+//	      group.manage
+//	    cache.manage
+//	      cache.read
+//	      cache.write
+//	node.manage
+//	  node.view
+//	cluster.manage         implies every action on every object
 //
-// Check judges a Change against the value as it is, inside the command that makes it; Apply carries it out and is all
-// that does. Whoever gives or takes rights must have them: by a rule, by a role, by a key in whose name they are, by
-// barring whom they belong to. Whoever changes an issuer can speak as any of its people, and must have what they have.
+// rbac.view, rbac.policy.manage and rbac.assignment.manage apply to the rules of the part of the
+// tenant on which they are granted.
+//
+// # Changes
+//
+// The catalog calls [Tenant.Check] on the current state and then [Tenant.Apply], within a single
+// command. A caller can grant or revoke only permissions that it holds itself. This covers rules,
+// role assignments, API keys and denylist entries. A caller that changes an issuer could
+// impersonate any of the issuer's users, and so must hold all their permissions.
+//
+// The JSON forms of [Change] and [Tenant] are part of the catalog journal format. The files in
+// testdata pin them.
 //
 // # Invariants
 //
-//  1. Nothing given is nothing allowed; no rule takes away. Grants have what rules and bound have in common.
-//  2. Nobody can give more than they have, by any sequence of changes (TestNoPrivilegeEscalation).
-//  3. The same changes with the same revisions make the same Tenant, and so does its JSON, which is its snapshot.
-//  4. A tenant that has an administrator keeps one. Only a key's expiry takes the last away: then there is the socket.
-//  5. Revisions are not used again, so neither are signing keys (Generations) nor the life of a tenant (Born).
+//  1. Access is denied by default, and rules only add permissions. Grants are the intersection of
+//     the rules and the token's scope.
+//  2. No sequence of changes lets a caller grant more than it holds (TestNoPrivilegeEscalation).
+//  3. The same changes at the same revisions produce the same Tenant, as does decoding its snapshot.
+//  4. No change removes a tenant's last administrator. That administrator's key can still expire;
+//     access is then restored through the Unix socket in the data directory.
+//  5. Revisions are never reused, so neither are signing key generations or CreatedRevision.
 //
 // # Limits
 //
-// A tenant has 10,000 rules and as many groupings, 1,000 keys, 16 issuers, 10,000 barred principals and 8 generations
-// of signing keys: then *LimitError. Subjects, objects of rules and the text fields of an issuer have
-// at most 1,024 bytes each, and an issuer has at most 32 audiences. Package catalog limits the total.
+// A tenant has at most 10,000 rules, 10,000 groupings, 1,000 API keys, 16 issuers, 10,000 denylist
+// entries and 8 signing keys. Beyond these, Check returns a *[LimitError]. Subjects, objects of rules
+// and the text fields of an issuer have at most 1,024 bytes each, and an issuer has at most 32
+// audiences. Package catalog limits the total size.
 //
 // # Decisions
 //
-// An evaluator of our own: with 1,000 rules Casbin takes 1 ms for a decision and cedar-go 0.2 ms; neither can tell
-// whether one pattern contains another, which delegation needs. Grants compiled for a session answer in a
-// hundredth of the time of a signature (BenchmarkAllowed), and a publish asks only when its session's epoch has moved
-// (package identity).
+// The evaluator is custom. With 1,000 rules, Casbin takes 1 ms per decision and cedar-go 0.2 ms, and
+// neither can decide whether one pattern contains another, which delegation requires. A check
+// against compiled Grants costs about 1 % of a signature verification (BenchmarkAllowed), and a
+// publish repeats it only after its session's epoch has changed (see package auth).
 //
-// The roles in roles.go are the same in every tenant and cannot be changed: a tenant makes its own beside them.
+// The standard roles in roles.go are identical in every tenant and cannot be changed. Tenants can
+// define additional roles.
 //
-// Start reading at object.go, then grants.go, tenant.go, check.go, needs.go.
+// Start reading at object.go, then grants.go, tenant.go, check.go and requirements.go.
 package rbac

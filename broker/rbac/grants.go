@@ -9,30 +9,37 @@ import (
 	"strings"
 )
 
-// An Identity is who asks: what package identity makes of what a client presents.
+// An Identity describes an authenticated caller. Package auth derives it from the client's
+// credentials. Its JSON form is stored with refresh token chains and sent to other brokers.
 type Identity struct {
-	Tenant    string       `json:"tenant"` // whose rules say what it may do
+	Tenant    string       `json:"tenant"` // tenant whose rules apply
 	Principal string       `json:"principal"`
-	Groups    []string     `json:"groups"` // group:ISSUER#NAME, and the other names of a certificate
-	Scope     []Permission `json:"scope"`  // what its token is narrowed to; nil: not narrowed
-	// Via is what vouches for it: key:NAME, or the URL of an issuer. Empty for a certificate and for root.
+	Groups    []string     `json:"groups"` // group:ISSUER#NAME, and a certificate's additional names
+	Scope     []Permission `json:"scope"`  // nil is unrestricted; empty allows nothing
+	// Via is the source of the authentication: key:NAME for an API key, or the URL of an issuer. It
+	// is empty for certificates and for root.
 	Via string `json:"via"`
-	// ChainID is the id of the chain of refresh tokens by which its token was got; empty for none.
+	// ChainID identifies the refresh token chain that issued the caller's token, if any.
 	ChainID string `json:"chain_id"`
-	// Revalidate, unless it is nil, says why what was presented counts no more in its tenant. A change asks it once more.
+	// Revalidate, if not nil, returns an error once the credential has been revoked. The catalog
+	// calls it immediately before it applies a change on the caller's behalf.
 	Revalidate func(*Tenant) error `json:"-"`
-	// Root may do everything: whoever comes by the socket in the data directory, or with the key of admin_key_file.
+	// Root grants every permission. It is set for callers on the Unix socket in the data directory
+	// and for the key in admin_key_file.
 	Root bool `json:"-"`
 }
 
-// Grants are what somebody may do, compiled from the rules as they were. They do not change.
+// Grants are the effective permissions of an identity, compiled from one revision of the tenant's
+// rules. They are immutable and safe for concurrent use.
 type Grants struct {
-	Tenant, Principal string // whose they are
-	granted, scope    []grant
-	scoped            bool
+	Tenant, Principal string
+
+	granted []grant // from rules and roles
+	scope   []grant // from the token; restricts granted if scoped is set
+	scoped  bool
 }
 
-// Grants compiles what an identity of this tenant may do.
+// Grants compiles the effective permissions of an identity in this tenant.
 func (t *Tenant) Grants(id Identity) *Grants {
 	g := &Grants{Tenant: t.Name, Principal: id.Principal, scoped: id.Scope != nil}
 	if id.Root {
@@ -47,7 +54,8 @@ func (t *Tenant) Grants(id Identity) *Grants {
 	return g
 }
 
-// appendGrant leaves out what it cannot read, such as an action of a later version in a token: it gives nothing.
+// appendGrant parses p and appends it to list. An invalid permission, such as an action from a
+// later version in a token, is skipped and so allows nothing.
 func appendGrant(list []grant, p Permission) []grant {
 	if g, err := p.parse(); err == nil {
 		list = append(list, g)
@@ -55,7 +63,8 @@ func appendGrant(list []grant, p Permission) []grant {
 	return list
 }
 
-// permissions ranges over what subjects have, by themselves and by their roles, with the subject or role that has it.
+// permissions iterates over the direct and inherited permissions of the subjects. Each permission
+// is yielded with the subject or role that holds it directly.
 func (t *Tenant) permissions(subjects ...string) iter.Seq2[string, Permission] {
 	return func(yield func(string, Permission) bool) {
 		seen := make(map[string]bool)
@@ -77,12 +86,14 @@ func (t *Tenant) permissions(subjects ...string) iter.Seq2[string, Permission] {
 	}
 }
 
-// Allowed returns what may be done with an object and all its parts.
+// Allowed returns the actions that are allowed on the object and on everything that it contains.
 func (g *Grants) Allowed(at Object) Action { return g.allowed(at, false) }
 
-// AllowedWithin returns what may be done with an object or with some part of it: who reads one key may know of the cache.
+// AllowedWithin returns the actions that are allowed on the object or on any part of it. It decides
+// visibility: a caller that may read a single key may know that the cache exists.
 func (g *Grants) AllowedWithin(at Object) Action { return g.allowed(at, true) }
 
+// allowed intersects the granted actions with the token's scope. See allowedBy for parts.
 func (g *Grants) allowed(at Object, parts bool) Action {
 	allowed := allowedBy(g.granted, at, parts)
 	if g.scoped {
@@ -91,13 +102,15 @@ func (g *Grants) allowed(at Object, parts bool) Action {
 	return allowed
 }
 
-// IsEmpty reports whether nothing at all may be done.
+// IsEmpty reports whether the grants allow no action on any object.
 func (g *Grants) IsEmpty() bool {
 	return !slices.ContainsFunc(g.granted, func(have grant) bool {
 		return !g.scoped || allowedBy(g.scope, have.object, true)&have.implied != 0
 	})
 }
 
+// allowedBy returns the actions that list allows on the object. If parts is set, it includes
+// actions that are allowed on only a part of the object.
 func allowedBy(list []grant, at Object, parts bool) (all Action) {
 	for i := range list {
 		if g := &list[i]; g.object.contains(at) || parts && at.contains(g.object) {
@@ -107,7 +120,8 @@ func allowedBy(list []grant, at Object, parts bool) (all Action) {
 	return all
 }
 
-// FindAllowingRule returns the rule that lets an identity do one of several things, false when there is none.
+// FindAllowingRule returns a rule that allows the identity at least one of the wanted actions on
+// the object. It returns false if no rule does.
 func (t *Tenant) FindAllowingRule(id Identity, wanted Action, at Object) (Rule, bool) {
 	if t.Grants(id).Allowed(at)&wanted == 0 {
 		return Rule{}, false
@@ -120,7 +134,8 @@ func (t *Tenant) FindAllowingRule(id Identity, wanted Action, at Object) (Rule, 
 	return Rule{}, false
 }
 
-// EffectiveRules returns the rules that an identity has, by itself, its groups and its roles.
+// EffectiveRules returns the rules that apply to an identity directly or through its groups and
+// roles.
 func (t *Tenant) EffectiveRules(id Identity) (rules []Rule) {
 	if id.Root {
 		rules = []Rule{{Subject: id.Principal, Object: "cluster:*", Action: "cluster.manage"}}
@@ -131,8 +146,9 @@ func (t *Tenant) EffectiveRules(id Identity) (rules []Rule) {
 	return rules
 }
 
-// VisibleRules returns the rules and groupings that somebody may see, those of the standard roles too, in order. Whoever may
-// see the rules of a part sees who has which role there.
+// VisibleRules returns the sorted rules and groupings that g may view, including the rules of the
+// standard roles. A grouping is visible if g has rbac.view on the object of any of the role's
+// permissions.
 func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []Grouping) {
 	all := g.Allowed(ObjectAt(t.Name))&RBACView != 0
 	sees := func(p Permission) bool {
@@ -157,8 +173,8 @@ func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []Grouping) {
 	return rules, groupings
 }
 
-// inheritedActions returns a function that unites the results of(g) for all grants g of a subject. However often that is
-// called, it looks at each role once.
+// inheritedActions returns a function that computes the union of actionsOf over a subject's direct
+// and inherited grants. Results are memoized, so each role is visited only once.
 func (t *Tenant) inheritedActions(actionsOf func(grant) Action) (resolve func(subject string) Action) {
 	known := make(map[string]Action)
 	return func(subject string) Action {
@@ -171,7 +187,7 @@ func (t *Tenant) inheritedActions(actionsOf func(grant) Action) (resolve func(su
 				all |= actionsOf(g)
 			}
 		}
-		for _, role := range t.Roles[subject] { // which make no circle
+		for _, role := range t.Roles[subject] { // Check rejects cycles, so the recursion ends
 			all |= resolve(role)
 		}
 		known[subject] = all
@@ -179,7 +195,7 @@ func (t *Tenant) inheritedActions(actionsOf func(grant) Action) (resolve func(su
 	}
 }
 
-// sortedKeys returns the keys of maps, each once.
+// sortedKeys returns the distinct keys of the maps in order.
 func sortedKeys[V any](all ...map[string]V) (keys []string) {
 	for _, m := range all {
 		keys = slices.AppendSeq(keys, maps.Keys(m))
@@ -188,19 +204,22 @@ func sortedKeys[V any](all ...map[string]V) (keys []string) {
 	return slices.Compact(keys)
 }
 
-// maxScopePermissions bounds the pairs of actions and objects that Bound makes, times its permissions; maxScopeItemBytes each of
-// these.
-const maxScopePermissions, maxScopeItemBytes = 1024, 1024
+// Limits of a requested token scope.
+const (
+	maxScopePermissions = 1024 // actions times objects times permissions
+	maxScopeItemBytes   = 1024 // each object or permission
+)
 
-// BuildScope returns what a token of a tenant is narrowed to when its owner asks for some actions, some objects and some
-// permissions: what the three have in common. A nil list narrows nothing. The error wraps ErrInvalid.
+// BuildScope returns the scope of a token for which the caller requests the given action names,
+// objects and permissions. The scope is the intersection of the three lists, and a nil list does
+// not restrict it. The error wraps ErrInvalid.
 func BuildScope(tenant string, names, objects []string, permissions []Permission) ([]Permission, error) {
 	n := len(permissions)
 	if names != nil || objects != nil {
 		n = max(n, 1) * cmp.Or(len(names), len(actions)) * cmp.Or(len(objects), 2)
 	}
 	if n > maxScopePermissions || slices.ContainsFunc(objects, isTooLong) || slices.ContainsFunc(permissions, isTooLong) {
-		return nil, fmt.Errorf("%w request: it makes %d permissions; ask for at most %d, of %d bytes each", ErrInvalid, n,
+		return nil, fmt.Errorf("%w request: the scope has %d permissions; request at most %d, of %d bytes each", ErrInvalid, n,
 			maxScopePermissions, maxScopeItemBytes)
 	}
 	for _, p := range permissions {
@@ -211,7 +230,7 @@ func BuildScope(tenant string, names, objects []string, permissions []Permission
 	if names == nil && objects == nil {
 		return permissions, nil
 	}
-	if names == nil { // cluster.manage would reach beyond any object
+	if names == nil { // omit cluster.manage, which no object can restrict
 		names = without(sortedKeys(actions), "cluster.manage")
 	}
 	if objects == nil {
@@ -236,7 +255,7 @@ func BuildScope(tenant string, names, objects []string, permissions []Permission
 
 func isTooLong[S ~string](s S) bool { return len(s) > maxScopeItemBytes }
 
-// IntersectScopes returns what two bounds have in common. Nil bounds nothing.
+// IntersectScopes returns the permissions that both scopes allow. A nil scope is unrestricted.
 func IntersectScopes(scope, requested []Permission) []Permission {
 	if scope == nil {
 		return requested
@@ -255,7 +274,8 @@ func IntersectScopes(scope, requested []Permission) []Permission {
 	return common
 }
 
-// intersect returns the narrower action on the narrower object, if one includes the other.
+// intersect returns the narrower of the two actions on the narrower of the two objects. ok is false
+// if the permissions do not overlap or either is invalid.
 func (p Permission) intersect(q Permission) (both Permission, ok bool) {
 	a, err := p.parse()
 	b, otherErr := q.parse()

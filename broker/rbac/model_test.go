@@ -6,18 +6,18 @@ import (
 	"strings"
 )
 
-// The naive model: a permission is read as text, request by request.
+// This file is a naive reference model that evaluates the text of a permission for each request.
 
-// includes are the actions that one gives besides itself, directly.
+// includes maps an action to the other actions that it directly implies.
 var includes = map[string]string{
 	"tenant.manage": "ns.manage", "ns.manage": "ns.view stream.manage cache.manage",
 	"stream.manage": "stream.publish stream.subscribe group.manage", "stream.subscribe": "group.consume",
 	"cache.manage": "cache.read cache.write", "node.manage": "node.view",
 }
 
-const rbacObjectKinds = "tenant namespace stream group" // or a cache, which has the same names
+const rbacObjectKinds = "tenant namespace stream group" // a cache has the same path as a stream
 
-// actionObjectKinds says what kind of object each action is done to.
+// actionObjectKinds maps each action to the kinds of objects that it is performed on.
 var actionObjectKinds = map[string]string{
 	"stream.publish": "stream", "stream.subscribe": "stream", "stream.manage": "stream", "group.consume": "group",
 	"group.manage": "group", "cache.read": "key", "cache.write": "key", "cache.manage": "cache", "ns.view": "namespace",
@@ -25,7 +25,7 @@ var actionObjectKinds = map[string]string{
 	"rbac.view": rbacObjectKinds, "rbac.policy.manage": rbacObjectKinds, "rbac.assignment.manage": rbacObjectKinds, "cluster.manage": "cluster",
 }
 
-// A request is one thing that somebody does to one object.
+// A request is a single action on a single object.
 type request struct {
 	action, kind string
 	names        []string
@@ -48,7 +48,7 @@ func includesAction(given, asked string) bool {
 		slices.ContainsFunc(strings.Fields(includes[given]), func(a string) bool { return includesAction(a, asked) })
 }
 
-// allows reads a permission that parses.
+// allows reports whether the valid permission p allows r.
 func allows(p Permission, r request) bool {
 	action, object, _ := strings.Cut(string(p), ":")
 	if action == "cluster.manage" {
@@ -65,7 +65,8 @@ func allows(p Permission, r request) bool {
 		prefix, open := strings.CutSuffix(name, "*")
 		switch {
 		case i == len(r.names):
-			return open && prefix == "" && i > 0 // all groups of a stream are what the stream has
+			// a wildcard over all groups covers the stream
+			return open && prefix == "" && i > 0
 		case open:
 			return strings.HasPrefix(r.names[i], prefix)
 		case name != r.names[i]:
@@ -75,7 +76,7 @@ func allows(p Permission, r request) bool {
 	return true
 }
 
-// possibleRequests returns all that can be done to objects with the names in some texts, and with others.
+// possibleRequests returns every request on objects whose names occur in texts or are "other".
 func possibleRequests(texts ...Permission) (all []request) {
 	names, keys := []string{"other"}, []string{"other"}
 	for _, text := range texts {
@@ -121,10 +122,11 @@ func extendPaths(paths [][]string, names []string) (longer [][]string) {
 	return longer
 }
 
-// actionBit is the bit of an action.
+// actionBit returns the Action with the given name.
 func actionBit(action string) Action { return actions[action].action }
 
-// samplePermissions returns every permission of a tenant t with the names a and b, and those of the cluster.
+// samplePermissions returns the valid permissions on a fixed set of objects in tenant t and in the
+// cluster.
 func samplePermissions() (all []Permission) {
 	for action, a := range actions {
 		for _, object := range strings.Fields("cluster:* node:a tenant:t namespace:t/a namespace:t/* stream:t/a/a stream:t/a/b " +

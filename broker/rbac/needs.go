@@ -5,13 +5,14 @@ import (
 	"strings"
 )
 
-// A Requirement is what a request needs of whoever sends it.
+// A Requirement describes the permissions that a type of request requires.
 type Requirement struct {
-	Actions    Action // all of these; 0: to be let in
-	ObjectKind string // kind of the object, whose names the request has
-	// AnyAction: one of Do will do, on the object or a part of it. For requests that only tell what is there.
+	Actions    Action // all are required; 0 requires only authentication
+	ObjectKind string // kind of the object that the request names
+	// AnyAction accepts any one of Actions, on the object or on a part of it. It is used for
+	// requests that only reveal what exists, and for requests that are authorized again in detail.
 	AnyAction bool
-	// AllowOperator: or tenant.manage on cluster:*.
+	// AllowOperator also accepts tenant.manage on cluster:*.
 	AllowOperator bool
 	// Public requests need no token.
 	Public bool
@@ -26,11 +27,12 @@ const (
 	cachePath      = namespacePath + "/caches/{cache}"
 )
 
-// RouteRequirements are the requests of the admin listener, as http.ServeMux writes them. A route without a row cannot be served.
-// The names in braces are those of the object.
+// RouteRequirements maps each route of the admin listener, as an http.ServeMux pattern, to the
+// permissions that it requires. A route without an entry cannot be served. The path parameters name
+// the object.
 var RouteRequirements = map[string]Requirement{
 	"GET /live":  {Public: true},
-	"GET /ready": {Public: true}, // the reasons are for NodeView
+	"GET /ready": {Public: true}, // details require NodeView
 	"GET /{$}":   {},
 
 	"GET /v1/openapi.json": {},
@@ -42,17 +44,17 @@ var RouteRequirements = map[string]Requirement{
 	"GET /debug/pprof/":    {Actions: NodeManage, ObjectKind: "cluster"}, // profiles cost CPU and show the command line
 	"POST /debug/pprof/":   {Actions: NodeManage, ObjectKind: "cluster"},
 
-	"GET /v1/status":      {}, // has what health.Status.VisibleTo lets see
+	"GET /v1/status":      {}, // filtered by health.Status.VisibleTo
 	"GET /v1/history":     {},
 	"POST /v1/udp-probes": {Actions: NodeView, ObjectKind: "cluster"},
 
 	"GET /v1/problem-kinds":            {},
-	"GET /console/":                    {Public: true}, // its files, which hold no data
+	"GET /console/":                    {Public: true}, // static files without data
 	"GET /console/session":             {Public: true},
 	"POST /console/session":            {},
 	"DELETE /console/session":          {Public: true},
 	"POST /console/authorize/{tenant}": {Public: true},
-	"POST /console/redeem/{tenant}":    {Public: true}, // it has a code of the provider
+	"POST /console/redeem/{tenant}":    {Public: true}, // carries an authorization code
 
 	"GET" + streamPath + "/records":                          {Actions: StreamSubscribe, ObjectKind: "stream"},
 	"GET" + streamPath + "/records/{shard}/{offset}/payload": {Actions: StreamSubscribe, ObjectKind: "stream"},
@@ -101,7 +103,7 @@ var RouteRequirements = map[string]Requirement{
 
 	"POST /v1/cluster/rotate-secret": {Actions: ClusterManage, ObjectKind: "cluster"},
 
-	// Who lets a broker in, or takes a backup, gets every record.
+	// A caller that can add a broker or take a backup can read every record.
 	"GET /v1/backup":                             {Actions: ClusterManage, ObjectKind: "cluster"},
 	"POST /v1/cluster/invitations":               {Actions: ClusterManage, ObjectKind: "cluster"},
 	"GET /v1/cluster/invitations/{invitation}":   {Actions: ClusterManage, ObjectKind: "cluster"},
@@ -124,7 +126,8 @@ var RouteRequirements = map[string]Requirement{
 	"DELETE /v1/shard-moves/{tenant}/{namespace}/{stream}/{shard}":     {Actions: NodeManage, ObjectKind: "cluster"},
 	"POST /v1/placement/abandon/{tenant}/{namespace}/{stream}/{shard}": {Actions: NodeManage, ObjectKind: "cluster"},
 
-	// Tenant.Check judges these again, for what they change; lists have what Grants.Allowed lets see.
+	// Tenant.Check authorizes the specific change again, and lists are filtered by the caller's
+	// permissions.
 	"GET" + tenantPath + "/rbac/policies":     {Actions: RBACView, ObjectKind: "tenant", AnyAction: true},
 	"POST" + tenantPath + "/rbac/policies":    {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyAction: true},
 	"DELETE" + tenantPath + "/rbac/policies":  {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyAction: true},
@@ -140,7 +143,7 @@ var RouteRequirements = map[string]Requirement{
 	"GET" + tenantPath + "/audit":             {Actions: RBACView, ObjectKind: "tenant"},
 
 	"POST" + tenantPath + "/refresh-tokens/revoke":       {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
-	"POST" + tenantPath + "/token/exchange":              {Public: true}, // it has a token of the provider
+	"POST" + tenantPath + "/token/exchange":              {Public: true}, // carries a provider token
 	"POST" + tenantPath + "/token/refresh":               {Public: true},
 	"GET" + tenantPath + "/.well-known/jwks.json":        {Public: true},
 	"GET" + tenantPath + "/idp-issuers":                  {Actions: TenantManage, ObjectKind: "tenant"},
@@ -153,7 +156,7 @@ var RouteRequirements = map[string]Requirement{
 	"DELETE" + tenantPath + "/signing-keys/{kid}":        {Actions: TenantManage, ObjectKind: "tenant"},
 }
 
-// String says what is needed.
+// String describes the requirement for API documentation.
 func (n Requirement) String() string {
 	switch {
 	case n.Public:
@@ -161,14 +164,15 @@ func (n Requirement) String() string {
 	case n.Actions == 0:
 		return "needs a token"
 	case n.Actions == allActions:
-		return "needs any right in the " + n.ObjectKind
+		return "needs any permission in the " + n.ObjectKind
 	case n.AnyAction:
 		return fmt.Sprintf("needs one of %s in the %s", n.Actions, n.ObjectKind)
 	}
 	return fmt.Sprintf("needs %s on the %s", n.Actions, n.ObjectKind)
 }
 
-// Object returns what a request is about, whose names name returns, as http.Request.PathValue does.
+// Object returns the object of a request. name looks up the request's path components, like
+// http.Request.PathValue.
 func (n Requirement) Object(name func(string) string) Object {
 	if n.ObjectKind == "" || n.ObjectKind == "cluster" {
 		return Cluster
@@ -185,8 +189,8 @@ func (n Requirement) Object(name func(string) string) Object {
 	return ObjectAt(names...)
 }
 
-// Authorize returns nil when a need is met on an object, else an error that wraps ErrForbidden and does not tell whether the
-// object exists.
+// Authorize returns nil if the grants satisfy the requirement on the given object. Otherwise it
+// returns an error that wraps ErrForbidden and does not reveal whether the object exists.
 func (g *Grants) Authorize(n Requirement, on Object) error {
 	switch {
 	case n.Actions == 0, n.AnyAction && g.AllowedWithin(on)&n.Actions != 0, !n.AnyAction && g.Allowed(on)&n.Actions == n.Actions,
@@ -195,17 +199,18 @@ func (g *Grants) Authorize(n Requirement, on Object) error {
 	}
 	missing := n.Actions.String()
 	if n.AnyAction {
-		missing = "any right"
+		missing = "any permission"
 	}
 	grantor := "an administrator"
 	if !ObjectAt(g.Tenant).contains(on) {
 		grantor = "the cluster's administrator"
 	}
-	return fmt.Errorf("%w: %s lacks %s on %s; %s can give it (felix access grant)",
+	return fmt.Errorf("%w: %s lacks %s on %s; %s can grant it (felix access grant)",
 		ErrForbidden, g.Principal, missing, on, grantor)
 }
 
-// ActionAndObject names a need as `felix access why` takes it: its first action, and the object without the key of a cache.
+// ActionAndObject formats the requirement as arguments for `felix access why`: its first action,
+// and the object without any cache key.
 func (n Requirement) ActionAndObject(on Object) (action, object string) {
 	object = on.String()
 	if names := strings.SplitN(object, "/", 4); n.ObjectKind == "cache" && len(names) == 4 {
@@ -214,5 +219,6 @@ func (n Requirement) ActionAndObject(on Object) (action, object string) {
 	if n.ObjectKind != "cluster" {
 		object = n.ObjectKind + ":" + object
 	}
-	return (n.Actions & -n.Actions).String(), fmt.Sprintf("%.1024s", object) // a request may name anything
+	// the client controls the length
+	return (n.Actions & -n.Actions).String(), fmt.Sprintf("%.1024s", object)
 }

@@ -10,18 +10,20 @@ import (
 	"felix/wal/record"
 )
 
-// Errors of this package wrap one of these, name the object and say what to do.
+// Errors returned by this package wrap these sentinel errors, except for *LimitError.
 var (
 	ErrInvalid   = errors.New("invalid")
 	ErrNotFound  = errors.New("not found")
 	ErrForbidden = errors.New("forbidden")
-	ErrConflict  = errors.New("conflict") // with what is there, such as the last administrator
+	ErrConflict  = errors.New("conflict") // conflicts with existing state
 )
 
-// An Action is something to do with an object. Several are a set.
+// An Action is an operation on an object. Actions are bit flags, so a value can also be a set of
+// actions. Only their names are stored or sent, never the bits.
 type Action uint32
 
-// The actions. They have the names of the published API; ns.view and cluster.manage are felix's own.
+// All actions. Their names follow the published API, except for ns.view and cluster.manage, which
+// felix adds.
 const (
 	StreamPublish Action = 1 << iota
 	StreamSubscribe
@@ -41,7 +43,8 @@ const (
 	NodeManage
 	ClusterManage
 
-	// AllStreamActions and AllCacheActions are what there is to do with one: whoever may do any of it may know that it is there.
+	// AllStreamActions and AllCacheActions are the actions on a stream and on a cache. A caller
+	// that holds any of them may know that the stream or cache exists.
 	AllStreamActions = StreamPublish | StreamSubscribe | StreamManage | GroupConsume | GroupManage
 	AllCacheActions  = CacheRead | CacheWrite | CacheManage
 
@@ -49,7 +52,8 @@ const (
 	allActions              = ClusterManage<<1 - 1
 )
 
-// actions says what each action includes, itself too, and the kinds of objects on which it can be given.
+// actions defines each action by name: its bit, all actions that it implies (including itself), and
+// the space-separated kinds of objects on which it can be granted.
 var actions = map[string]struct {
 	action, all Action
 	on          string
@@ -73,7 +77,7 @@ var actions = map[string]struct {
 	"cluster.manage":         {ClusterManage, allActions, "cluster"},
 }
 
-// String names the actions of a set, in alphabetical order.
+// String returns the names of the actions in the set, in alphabetical order.
 func (a Action) String() string {
 	var names []string
 	for name, def := range actions {
@@ -85,19 +89,23 @@ func (a Action) String() string {
 	return strings.Join(names, ", ")
 }
 
-// An Object is what a permission or a request is about. It contains every object that it is a prefix of.
+// An Object is the resource that a permission or request refers to, encoded as a path such as
+// "tenant/namespace/". It contains every object whose path it is a prefix of.
 type Object string
 
 const (
-	// Cluster is cluster:*, with the nodes. No tenant has such a name.
+	// Cluster is the object cluster:*, which contains the nodes. "*" is not a valid tenant name, so
+	// it overlaps with no tenant.
 	Cluster Object = "*/"
 
-	rootObject Object = "" // of cluster.manage
+	// rootObject contains every object. Only cluster.manage is granted on it.
+	rootObject Object = ""
 
+	// keyTerminator ends a complete cache key, so that a key does not contain longer keys.
 	keyTerminator = "\xff"
 )
 
-// String is for messages.
+// String formats the object for error messages.
 func (o Object) String() string {
 	switch o {
 	case rootObject:
@@ -108,8 +116,9 @@ func (o Object) String() string {
 	return strings.TrimSuffix(strings.TrimSuffix(string(o), keyTerminator), "/")
 }
 
-// ObjectAt names a tenant, a namespace of it, a stream or cache there, a group of the stream. What is no name gives an object
-// that only cluster.manage is allowed to touch, and that does not exist.
+// ObjectAt returns the object with the given path: a tenant, optionally followed by a namespace, a
+// stream or cache, and a consumer group. If a name is invalid, it returns an object that only
+// cluster.manage can access.
 func ObjectAt[S ~string | ~[]byte](names ...S) Object {
 	var b strings.Builder
 	for _, name := range names {
@@ -122,26 +131,28 @@ func ObjectAt[S ~string | ~[]byte](names ...S) Object {
 	return Object(b.String())
 }
 
-// Node names a broker.
+// Node returns the object for the broker with the given ID.
 func Node(id string) Object { return Cluster + ObjectAt(id) }
 
-// Key names an entry of a cache. Keys are UTF-8, which has no keyTerminator.
+// Key returns the object for an entry of the cache o. Keys are UTF-8, so they cannot contain
+// keyTerminator.
 func (o Object) Key(key string) Object { return o + Object(key) + keyTerminator }
 
-// KeyPrefix names the entries of a cache whose keys begin with a prefix.
+// KeyPrefix returns the object for all entries of the cache o whose keys begin with prefix.
 func (o Object) KeyPrefix(prefix string) Object { return o + Object(prefix) }
 
 // contains reports whether other is o or a part of it.
 func (o Object) contains(other Object) bool { return strings.HasPrefix(string(other), string(o)) }
 
-// objectPathParts says which names the objects of a kind have.
+// objectPathParts lists the path components of each kind of object.
 var objectPathParts = map[string][]string{
 	"tenant": {"tenant"}, "namespace": {"tenant", "namespace"}, "stream": {"tenant", "namespace", "stream"},
 	"group": {"tenant", "namespace", "stream", "group"}, "cache": {"tenant", "namespace", "cache", "key"},
 	"node": {"node"},
 }
 
-// parseObject reads an object as rules write it. The kind of an entry of a cache is key.
+// parseObject parses an object in rule syntax, such as stream:T/N/*. For a cache entry or key
+// prefix, the returned kind is "key".
 func parseObject(text string) (at Object, kind string, err error) {
 	bad := func(format string, args ...any) (Object, string, error) {
 		return "", "", fmt.Errorf("%w object %q: %s", ErrInvalid, text, fmt.Sprintf(format, args...))
@@ -150,8 +161,9 @@ func parseObject(text string) (at Object, kind string, err error) {
 	if kind == "cluster" && path == "*" {
 		return Cluster, kind, nil
 	}
-	parts, names := objectPathParts[kind], 0
-	fixed := len(path) // what stands in front of the first *
+	parts := objectPathParts[kind]
+	names := 0
+	fixed := len(path) // length of the path before the first wildcard
 	for rest, more := path, true; more; names++ {
 		from, name := len(path)-len(rest), rest
 		switch {
@@ -172,7 +184,7 @@ func parseObject(text string) (at Object, kind string, err error) {
 				return bad("%v", err)
 			}
 		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, keyTerminator):
-			return bad("a key is text without *; one * at its end stands for the rest")
+			return bad("a key must not be empty and may contain * only as its last character")
 		}
 	}
 	open, prefix := strings.CutSuffix(path, "*")
@@ -197,17 +209,18 @@ func parseObject(text string) (at Object, kind string, err error) {
 const objectForms = "use tenant:T, namespace:T/N, stream:T/N/S, group:T/N/S/G, cache:T/N/C, cache:T/N/C/KEY, " +
 	"node:ID or cluster:*"
 
-// A Permission is action:object.
+// A Permission is an action on an object, written action:object.
 type Permission string
 
-// A grant is a permission that was read.
+// A grant is a parsed Permission.
 type grant struct {
-	action  Action // as it was given
-	implied Action // with what it includes
+	action  Action // the action that was granted
+	implied Action // action and all actions that it implies
 	object  Object
 }
 
-// Parse returns what a permission allows, without what that includes, and where.
+// Parse returns the permission's action, without the actions that it implies, and its object. The
+// error wraps ErrInvalid.
 func (p Permission) Parse() (do Action, on Object, err error) {
 	g, err := p.parse()
 	return g.action, g.object, err
@@ -216,7 +229,7 @@ func (p Permission) Parse() (do Action, on Object, err error) {
 func (p Permission) parse() (g grant, err error) {
 	name, object, _ := strings.Cut(string(p), ":")
 	a, ok := actions[name]
-	if !ok { // published tools look for "invalid action"
+	if !ok { // published tools match on "invalid action"
 		return g, fmt.Errorf("%w action %q: use one of %s", ErrInvalid, name,
 			strings.Join(slices.Sorted(maps.Keys(actions)), ", "))
 	}
@@ -225,7 +238,7 @@ func (p Permission) parse() (g grant, err error) {
 		return g, err
 	}
 	if !strings.Contains(a.on, kind) {
-		return g, fmt.Errorf("%w object %q: %s is given on one of these: %s", ErrInvalid, object, name, a.on)
+		return g, fmt.Errorf("%w object %q: %s can be granted only on: %s", ErrInvalid, object, name, a.on)
 	}
 	if a.action == ClusterManage {
 		at = rootObject

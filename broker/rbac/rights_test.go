@@ -11,7 +11,8 @@ import (
 	"testing"
 )
 
-// checkContains compares containment, by which rights are handed on, with the requests that two permissions allow.
+// checkContains compares containment and intersection, on which delegation relies, with the
+// reference model.
 func checkContains(t *testing.T, p, q Permission) {
 	t.Helper()
 	a, err := p.parse()
@@ -70,8 +71,8 @@ func TestParsePermission(t *testing.T) {
 		"stream.publish:cache:t/n/c":           "stream namespace tenant",
 		"tenant.manage:stream:t/n/c":           "tenant cluster",
 		"cache.manage:cache:t/n/c/k":           "cache namespace tenant",
-		"cache.read:cache:t/n/c/a*b":           "a key is text without *",
-		"cache.read:cache:t/n/c/":              "a key is text without *",
+		"cache.read:cache:t/n/c/a*b":           "only as its last character",
+		"cache.read:cache:t/n/c/":              "must not be empty",
 		"node.view:node:*":                     "node name",
 		"node.view:cluster:a":                  "use tenant:T",
 		"stream.publish:everything:t/n/stream": "use tenant:T",
@@ -88,7 +89,7 @@ func TestParsePermission(t *testing.T) {
 	}
 }
 
-// A testTenant is a tenant with a random history.
+// A testTenant is a tenant that records its changes.
 type testTenant struct {
 	*Tenant
 	revision uint64
@@ -121,7 +122,7 @@ func (w *testTenant) mustChange(t *testing.T, c Change) {
 	}
 }
 
-// randomChange returns a change about rights.
+// randomChange returns a random change to rules, groupings, keys or the denylist.
 func (w *testTenant) randomChange(all []Permission) Change {
 	someone := func() string { return w.subjects[rand.IntN(len(w.subjects))] }
 	c := Change{Remove: rand.IntN(3) == 0}
@@ -139,8 +140,8 @@ func (w *testTenant) randomChange(all []Permission) Change {
 	return c
 }
 
-// TestNoPrivilegeEscalation has people with random rights, and tokens narrowed at random, change the rights of
-// others.
+// TestNoPrivilegeEscalation lets principals with random permissions and token scopes change the
+// permissions of others. No accepted change may affect a permission that its caller lacks.
 func TestNoPrivilegeEscalation(t *testing.T) {
 	all := samplePermissions()
 	asked := possibleRequests("x.y:group:t/a/a/a", "x.y:cache:t/a/a/ab")
@@ -169,7 +170,7 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 			if administered && !w.hasAdmin() {
 				t.Fatalf("%+v left tenant without administrator: %+v", by, w.history)
 			}
-			if c.Key != nil && !c.Remove { // whoever makes a key can speak as it
+			if c.Key != nil && !c.Remove { // the creator of a key can authenticate as that key
 				before.Rules, before.Roles = nil, nil
 			}
 			for _, who := range w.subjects {
@@ -180,7 +181,7 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 				for i, r := range asked {
 					may, could := has.Allowed(objects[i])&actionBit(r.action), had.Allowed(objects[i])&actionBit(r.action)
 					if may != could && giver.Allowed(objects[i])&actionBit(r.action) == 0 {
-						t.Fatalf("%+v changed %v for %s with %+v, and lacks it himself", by, r, who, c)
+						t.Fatalf("%+v changed %v for %s with %+v, without holding that permission", by, r, who, c)
 					}
 				}
 			}
@@ -188,11 +189,12 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 		checkSnapshot(t, w)
 	}
 	if accepted < 50 {
-		t.Errorf("only %d changes were accepted: the test shows little", accepted)
+		t.Errorf("only %d changes were accepted: too few for a meaningful test", accepted)
 	}
 }
 
-// checkSnapshot compares a tenant with what its changes make again, and with what its JSON holds.
+// checkSnapshot checks that replaying the changes and decoding the snapshot both reproduce the
+// tenant.
 func checkSnapshot(t *testing.T, w *testTenant) {
 	t.Helper()
 	again := NewTenant("t")
@@ -213,7 +215,8 @@ func checkSnapshot(t *testing.T, w *testTenant) {
 	}
 }
 
-// TestGrantsMatchReferenceModel compares what somebody may do, by rules, roles, groups and bound, with the naive model.
+// TestGrantsMatchReferenceModel compares the effect of rules, roles, groups and scopes with the
+// reference model.
 func TestGrantsMatchReferenceModel(t *testing.T) {
 	all := samplePermissions()
 	for range 40 {
@@ -234,10 +237,10 @@ func TestGrantsMatchReferenceModel(t *testing.T) {
 			allow := func(p Permission) bool { return allows(p, r) }
 			want := slices.ContainsFunc(given, allow) && (id.Scope == nil || slices.ContainsFunc(id.Scope, allow))
 			if got := g.Allowed(r.object())&actionBit(r.action) != 0; got != want {
-				t.Fatalf("%v with %v, bound to %v: got %v, want %v", r, given, id.Scope, got, want)
+				t.Fatalf("%v with %v, scope %v: got %v, want %v", r, given, id.Scope, got, want)
 			}
 			if _, why := w.FindAllowingRule(id, actionBit(r.action), r.object()); why != want {
-				t.Fatalf("%v with %v: why says %v, want %v", r, given, why, want)
+				t.Fatalf("%v with %v: FindAllowingRule returned %v, want %v", r, given, why, want)
 			}
 		}
 	}
@@ -262,7 +265,7 @@ func TestCheckAndApplyChanges(t *testing.T) {
 	same := w.revision
 	w.mustChange(t, role("key:a", "role:admin"))
 	if w.revision != same {
-		t.Error("a change that asks for what is there was made")
+		t.Error("a redundant change was applied")
 	}
 	root, admin, publisher := Identity{Root: true}, Identity{Principal: "key:a"}, Identity{Principal: "key:b"}
 	narrow := Identity{Principal: "key:a", Scope: []Permission{"rbac.policy.manage:tenant:t", "stream.publish:stream:t/n/s"}}
@@ -274,43 +277,43 @@ func TestCheckAndApplyChanges(t *testing.T) {
 	}{
 		{root, Change{}, ErrInvalid, "empty"},
 		{root, rule("key:a", "stream:u/n/s", "stream.publish"), ErrInvalid, "another tenant"},
-		{root, rule("role:admin", "stream:t/n/s", "stream.publish"), ErrInvalid, "same in every tenant"},
+		{root, rule("role:admin", "stream:t/n/s", "stream.publish"), ErrInvalid, "standard roles cannot be changed"},
 		{root, rule("key:a b", "stream:t/n/s", "stream.publish"), ErrInvalid, "key name"},
 		{root, rule("a\nb", "stream:t/n/s", "stream.publish"), ErrInvalid, "printable"},
 		{root, remove(rule("key:a", "stream:t/n/s", "stream.publish")), ErrNotFound, "stream.publish"},
 		{root, role("key:a", "admin"), ErrInvalid, "role:reader"},
-		{root, role("role:x", "role:y"), ErrInvalid, "cannot have itself"},
-		{root, role("role:x", "role:x"), ErrInvalid, "cannot have itself"},
+		{root, role("role:x", "role:y"), ErrInvalid, "cycle"},
+		{root, role("role:x", "role:x"), ErrInvalid, "cycle"},
 		{root, Change{Key: &Key{Name: "d"}}, ErrInvalid, "hash of 0 bytes"},
 		{root, remove(Change{Key: &Key{Name: "d"}}), ErrNotFound, `key "d"`},
 		{root, Change{Key: &Key{Name: "a", Hash: make([]byte, 32)}, CreateOnly: true}, ErrConflict, "another name"},
-		{root, remove(role("key:a", "role:admin")), ErrConflict, "nobody administers"},
-		{root, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "nobody administers"},
-		{root, Change{Deny: "key:a"}, ErrConflict, "nobody administers"},
+		{root, remove(role("key:a", "role:admin")), ErrConflict, "last administrator"},
+		{root, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "last administrator"},
+		{root, Change{Deny: "key:a"}, ErrConflict, "last administrator"},
 		{root, Change{Deny: "role:x"}, ErrInvalid, "principal"},
 		{root, remove(Change{Deny: "*"}), ErrInvalid, "principal"},
 		{root, remove(sign(w.ActiveGeneration)), ErrConflict, "activate another"},
 		{root, sign(99), ErrNotFound, "99"},
 		{root, idp(func(i *Issuer) { i.URL = "http://idp.example" }), ErrInvalid, "https"},
 		{root, idp(func(i *Issuer) { i.URL = "https://login.example/{tenantid}/v2.0" }), ErrInvalid, "template"},
-		{root, idp(func(i *Issuer) { i.URL = "https://u:p@idp.example" }), ErrInvalid, "no URL"},
-		{root, idp(func(i *Issuer) { i.JWKSURL = "file:///etc/passwd" }), ErrInvalid, "no URL"},
+		{root, idp(func(i *Issuer) { i.URL = "https://u:p@idp.example" }), ErrInvalid, "not a valid provider URL"},
+		{root, idp(func(i *Issuer) { i.JWKSURL = "file:///etc/passwd" }), ErrInvalid, "not a valid provider URL"},
 		{root, idp(func(i *Issuer) { i.Audiences = nil }), ErrInvalid, "audience"},
 		{root, idp(func(i *Issuer) { i.Claims.Subject = "email" }), ErrInvalid, "can change"},
-		{admin, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "the one that asks"},
+		{admin, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "cannot remove itself"},
 		{admin, rule("key:a", "cluster:*", "node.view"), ErrForbidden, "rbac.policy.manage"},
 		{admin, role("key:b", "role:y"), ErrForbidden, "everything"},
 		{admin, role("key:b", "role:operator"), ErrForbidden, "cluster:*"},
 		{admin, Change{Quota: &Quota{Streams: 5}}, ErrForbidden, "cluster:*"},
-		{publisher, rule("key:c", "stream:t/n/s", "stream.subscribe"), ErrForbidden, "has not"},
+		{publisher, rule("key:c", "stream:t/n/s", "stream.subscribe"), ErrForbidden, "cannot grant or revoke"},
 		{publisher, rule("key:c", "stream:t/m/s", "stream.publish"), ErrForbidden, "rbac.policy.manage"},
 		{publisher, role("key:c", "role:empty"), ErrForbidden, "rbac.assignment.manage"},
 		{publisher, Change{Key: &Key{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
 		{publisher, sign(0), ErrForbidden, "tenant.manage"},
 		{publisher, idp(func(*Issuer) {}), ErrForbidden, "tenant.manage"},
-		{narrow, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "has not"},
+		{narrow, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "cannot grant or revoke"},
 		{narrow, Change{Key: &Key{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
-		{Identity{Principal: "nobody"}, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "nobody"},
+		{Identity{Principal: "mallory"}, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "mallory"},
 	} {
 		before, _ := json.Marshal(w.Tenant)
 		err := w.tryChange(tt.by, tt.c)
@@ -327,19 +330,19 @@ func TestCheckAndApplyChanges(t *testing.T) {
 		}
 	}
 
-	// Whoever changes an issuer has all that its people have.
+	// Changing an issuer requires every permission that its users hold.
 	w.mustChange(t, idp(func(*Issuer) {}))
 	group := "group:https://idp.example/realm#ops"
 	w.mustChange(t, role(group, "role:operator"))
 	if err := w.tryChange(admin, idp(func(i *Issuer) { i.JWKSURL = "https://evil.example" })); !errors.Is(err, ErrForbidden) {
-		t.Errorf("an administrator of the tenant could speak as an operator: %v", err)
+		t.Errorf("a tenant administrator could impersonate an operator: %v", err)
 	}
 	w.mustChange(t, remove(role(group, "role:operator")))
 	if err := w.tryChange(admin, idp(func(i *Issuer) { i.JWKSURL = "https://new.example" })); err != nil {
 		t.Error(err)
 	}
 
-	// A key's secret can be replaced, with or without time for the old one; its rules go with it.
+	// A key's secret can be rotated with or without an overlap. Removing the key removes its rules.
 	fresh := []byte(strings.Repeat("n", 32))
 	w.mustChange(t, Change{Key: &Key{Name: "b", Hash: fresh, PreviousExpiresUnix: 7}})
 	if k := w.Keys["b"]; string(k.PreviousHash) != string(make([]byte, 32)) || string(k.Hash) != string(fresh) {
@@ -348,10 +351,10 @@ func TestCheckAndApplyChanges(t *testing.T) {
 	w.mustChange(t, remove(Change{Key: &Key{Name: "b"}}))
 	w.mustChange(t, Change{Key: &Key{Name: "b", Hash: fresh}})
 	if g := w.Grants(publisher); g.AllowedWithin(rootObject) != 0 {
-		t.Errorf("a key of an old name has old rights: %+v", g)
+		t.Errorf("a recreated key inherited old permissions: %+v", g)
 	}
 
-	// Signing keys: staged, active, retired, and never again.
+	// A signing key is staged, activated and finally retired.
 	first := w.ActiveGeneration
 	w.mustChange(t, sign(0))
 	staged := w.revision
@@ -364,7 +367,7 @@ func TestCheckAndApplyChanges(t *testing.T) {
 		w.mustChange(t, sign(0))
 		if i == MaxSigningKeys-2 {
 			if _, ok := errors.AsType[*LimitError](w.tryChange(root, sign(0))); !ok {
-				t.Error("signing keys have no bound")
+				t.Error("signing keys have no limit")
 			}
 		}
 	}
@@ -372,7 +375,7 @@ func TestCheckAndApplyChanges(t *testing.T) {
 		w.mustChange(t, idp(func(x *Issuer) { x.URL += fmt.Sprint(i) }))
 	}
 	if _, ok := errors.AsType[*LimitError](w.tryChange(root, idp(func(i *Issuer) { i.URL += "x" }))); !ok {
-		t.Error("issuers have no bound")
+		t.Error("issuers have no limit")
 	}
 	w.mustChange(t, Change{Deny: "key:b"})
 	w.mustChange(t, remove(Change{Deny: "key:b"}))

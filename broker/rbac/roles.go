@@ -2,7 +2,7 @@ package rbac
 
 import "strings"
 
-// standardRoles are in every tenant, whose name stands for the %.
+// standardRoles are the built-in roles of every tenant. The % stands for the tenant's name.
 var standardRoles = map[string][]Permission{
 	"role:admin": {
 		"tenant.manage:tenant:%", "rbac.view:tenant:%", "rbac.policy.manage:tenant:%", "rbac.assignment.manage:tenant:%",
@@ -11,10 +11,12 @@ var standardRoles = map[string][]Permission{
 	"role:publisher":  {"stream.publish:stream:%/*/*"},
 	"role:subscriber": {"stream.subscribe:stream:%/*/*", "cache.read:cache:%/*/*"},
 	"role:viewer":     {"ns.view:namespace:%/*"},
-	"role:operator":   {"node.manage:cluster:*", "tenant.manage:cluster:*"}, // no payload
+	// cannot read records
+	"role:operator": {"node.manage:cluster:*", "tenant.manage:cluster:*"},
 }
 
-// StandardRole returns what one of these roles has in a tenant, nil for another.
+// StandardRole returns the permissions of a built-in role in the given tenant, or nil if role is
+// not a built-in role.
 func StandardRole(role, tenant string) (list []Permission) {
 	for _, p := range standardRoles[role] {
 		list = append(list, Permission(strings.Replace(string(p), "%", tenant, 1)))

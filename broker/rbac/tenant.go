@@ -9,41 +9,47 @@ import (
 	"strings"
 )
 
-// A Tenant is what the changes of one tenant have made. Its JSON is its snapshot. Only Apply changes it; whoever reads
-// it meanwhile needs the lock of whoever keeps it.
+// A Tenant is the access control state of a tenant: the result of applying its changes in order.
+// Its JSON form is its snapshot in the catalog journal. Only Apply modifies it, and its owner must
+// synchronize Apply with readers.
 type Tenant struct {
 	Name            string                  `json:"name"`
-	CreatedRevision uint64                  `json:"created_revision"`  // revision of its first change: a later tenant of that name has another
-	Revision        uint64                  `json:"revision"`          // of its last change; in the tokens that are made from it
+	CreatedRevision uint64                  `json:"created_revision"`  // differs if the tenant is recreated
+	Revision        uint64                  `json:"revision"`          // latest change; recorded in tokens
 	Rules           map[string][]Permission `json:"rules,omitempty"`   // by subject
 	Roles           map[string][]string     `json:"roles,omitempty"`   // by subject
 	Keys            map[string]Key          `json:"keys,omitempty"`    // by name
 	Issuers         map[string]Issuer       `json:"issuers,omitempty"` // by URL
-	// Denylist principals may do nothing, whatever they present, by the revision that barred them. Tokens of felix that are
-	// older than that of * are void.
+	// Denylist maps each denied principal or group to the revision that denied it. A denied subject
+	// is rejected whatever credential it presents. The entry "*" instead revokes all felix tokens
+	// that were issued before its revision.
 	Denylist map[string]uint64 `json:"denylist,omitempty"`
-	// TokenCutoffs has the revisions of bars that were lifted: tokens of felix and refresh tokens that are older stay void.
-	// When they are too many, * stands for them.
+	// TokenCutoffs maps each subject that was removed from the denylist to the revision of the
+	// removal. Its older felix tokens and refresh tokens stay revoked. When the map exceeds its
+	// limits, it collapses into the single entry "*", which applies to all subjects.
 	TokenCutoffs map[string]uint64 `json:"token_cutoffs,omitempty"`
-	// RevokedChains has the chains of refresh tokens that were ended, each until its tokens have expired, in Unix seconds.
+	// RevokedChains maps the ID of each refresh token chain that was revoked after a replay to the
+	// time, in Unix seconds, by which all its tokens have expired.
 	RevokedChains map[string]int64 `json:"revoked_chains,omitempty"`
-	// SigningGenerations are those of the signing keys that verify, by the revisions that made them. Active signs.
+	// SigningGenerations lists the signing keys whose tokens are accepted, each identified by the
+	// revision that created it. ActiveGeneration is the key that signs new tokens.
 	SigningGenerations []uint64 `json:"signing_generations"`
 	ActiveGeneration   uint64   `json:"active_generation"`
 	Quota              Quota    `json:"quota,omitzero"`
 }
 
-// NewTenant returns a tenant without changes. Its life begins with the first.
+// NewTenant returns an empty tenant. Its first change sets CreatedRevision and creates its first
+// signing key.
 func NewTenant(name string) *Tenant { return &Tenant{Name: name} }
 
-// A Rule gives a subject a permission.
+// A Rule grants a permission to a subject.
 type Rule struct {
 	Subject string `json:"subject"`
 	Object  string `json:"object"`
 	Action  string `json:"action"`
 }
 
-// String is for messages.
+// String formats the rule for error messages.
 func (r *Rule) String() string {
 	return fmt.Sprintf("rule for %s with %s on %s", r.Subject, r.Action, r.Object)
 }
@@ -55,7 +61,7 @@ func ruleOf(subject string, p Permission) Rule {
 	return Rule{Subject: subject, Object: object, Action: action}
 }
 
-// A Grouping gives a subject what a role has.
+// A Grouping assigns a role to a subject, which inherits the role's permissions.
 type Grouping struct {
 	User string `json:"user"`
 	Role string `json:"role"`
@@ -66,38 +72,44 @@ type Key struct {
 	Name        string `json:"name"`
 	Hash        []byte `json:"hash"`                   // SHA-256 of the key's text
 	ExpiresUnix int64  `json:"expires_unix,omitempty"` // Unix seconds; 0: never
-	// PreviousHash is the hash before, until PreviousExpiresUnix. A Change gives PreviousExpiresUnix only.
+	// PreviousHash is the hash of the secret before the last rotation, which stays valid until
+	// PreviousExpiresUnix. A Change sets only PreviousExpiresUnix.
 	PreviousHash        []byte `json:"previous_hash,omitempty"`
 	PreviousExpiresUnix int64  `json:"previous_expires_unix,omitempty"`
-	Revision            uint64 `json:"revision,omitempty"` // from which it vouches; not given in a Change
+	Revision            uint64 `json:"revision,omitempty"` // older tokens are revoked; set by Apply
 }
 
-// An Issuer is an identity provider whose tokens are accepted. Its JSON is that of the published API.
+// An Issuer is an identity provider whose tokens the tenant accepts. Its JSON form is defined by
+// the published API.
 type Issuer struct {
-	URL          string          `json:"issuer"`
-	Audiences    []string        `json:"audiences"`
-	DiscoveryURL string          `json:"discovery_url,omitempty"` // none: URL/.well-known/openid-configuration
-	JWKSURL      string          `json:"jwks_url,omitempty"`
-	JWKS         json.RawMessage `json:"jwks,omitempty"` // the keys themselves, for providers that cannot be asked
-	Claims       ClaimMappings   `json:"claim_mappings,omitzero"`
-	Console      ConsoleClient   `json:"console,omitzero"`
-	Revision     uint64          `json:"revision,omitempty"` // from which it vouches; not given in a Change
+	URL       string   `json:"issuer"`
+	Audiences []string `json:"audiences"`
+	// default: URL/.well-known/openid-configuration
+	DiscoveryURL string `json:"discovery_url,omitempty"`
+	JWKSURL      string `json:"jwks_url,omitempty"`
+	// inline keys, for providers that are not reachable
+	JWKS     json.RawMessage `json:"jwks,omitempty"`
+	Claims   ClaimMappings   `json:"claim_mappings,omitzero"`
+	Console  ConsoleClient   `json:"console,omitzero"`
+	Revision uint64          `json:"revision,omitempty"` // older tokens are revoked; set by Apply
 }
 
-// A ConsoleClient is the public client at a provider as which the console signs people in.
+// A ConsoleClient is the public OAuth client that the web console uses to sign users in with a
+// provider.
 type ConsoleClient struct {
-	ClientID string `json:"client_id"`        // none: the console does not offer this provider
-	Scopes   string `json:"scopes,omitempty"` // with spaces between them; none: openid
+	ClientID string `json:"client_id"`        // if empty, the console does not offer this provider
+	Scopes   string `json:"scopes,omitempty"` // space-separated; default: openid
 }
 
-// ClaimMappings name the claims that say who somebody is. A path into nested claims has dots.
+// ClaimMappings name the token claims that identify a user. Dots separate the path of a nested
+// claim.
 type ClaimMappings struct {
-	Subject string `json:"subject_claim,omitempty"` // none: sub
-	Groups  string `json:"groups_claim,omitempty"`  // none: the tokens name no groups
+	Subject string `json:"subject_claim,omitempty"` // default: sub
+	Groups  string `json:"groups_claim,omitempty"`  // if empty, groups are ignored
 }
 
-// A Quota bounds what a tenant uses of all brokers. Zero fields bound nothing, except that publishing is then bounded
-// as the broker is configured.
+// A Quota limits a tenant's resource use across all brokers. A zero field means unlimited, except
+// that the publish rates then fall back to the broker's configuration.
 type Quota struct {
 	PublishBytesPerSec   int64 `json:"bytes_per_sec"`
 	PublishRecordsPerSec int64 `json:"msgs_per_sec"`
@@ -109,33 +121,39 @@ type Quota struct {
 	StoredBytes          int64 `json:"stored_bytes"`
 }
 
-// A Replay voids the tokens of a chain whose refresh token has come twice. Times are Unix seconds.
+// A Replay revokes a refresh token chain after one of its tokens was used twice. The revocation can
+// be forgotten after UntilUnix, when all tokens of the chain have expired.
 type Replay struct {
 	ChainID      string `json:"chain_id"`
 	DetectedUnix int64  `json:"detected_unix"`
 	UntilUnix    int64  `json:"until_unix"`
 }
 
-// A Change is one change of a tenant: one of its fields, which is taken away if Remove says so.
+// A Change adds, updates or removes one entry of a Tenant. Exactly one of the fields from Rule to
+// Replay is set. Its JSON form is stored in the catalog journal.
 type Change struct {
 	Rule     *Rule     `json:"rule,omitempty"`
 	Grouping *Grouping `json:"grouping,omitempty"`
-	Key      *Key      `json:"key,omitempty"`    // removed by its name
-	Issuer   *Issuer   `json:"issuer,omitempty"` // removed by its URL
-	Deny     string    `json:"deny,omitempty"`   // a principal; * voids the tokens of felix that exist
-	// SigningGeneration makes the generation sign that it names; 0 makes a new one that verifies and does not sign yet.
+	Key      *Key      `json:"key,omitempty"`    // removal needs only the name
+	Issuer   *Issuer   `json:"issuer,omitempty"` // removal needs only the URL
+	Deny     string    `json:"deny,omitempty"`   // principal or group; "*" revokes all existing felix tokens
+	// SigningGeneration activates the given signing key, or retires it if Remove is set. The value
+	// 0 stages a new key, which is published but does not sign yet.
 	SigningGeneration *uint64 `json:"signing_generation,omitempty"`
 	Quota             *Quota  `json:"quota,omitempty"`
 	Replay            *Replay `json:"replay,omitempty"`
 	Remove            bool    `json:"remove,omitempty"`
-	// CreateOnly refuses a key whose name is taken, in place of another secret for that one.
+	// CreateOnly rejects a Key whose name exists, instead of rotating that key's secret.
 	CreateOnly bool `json:"create_only,omitempty"`
 }
 
-// Apply carries out a change that Check has let pass. The revision is above all before it.
+// Apply applies a change that Check has accepted. revision must be greater than all earlier
+// revisions.
 func (t *Tenant) Apply(c *Change, revision uint64) {
 	if t.CreatedRevision == 0 {
-		t.CreatedRevision, t.ActiveGeneration, t.SigningGenerations = revision, revision, []uint64{revision}
+		t.CreatedRevision = revision
+		t.ActiveGeneration = revision
+		t.SigningGenerations = []uint64{revision}
 	}
 	t.Revision = revision
 	switch {
@@ -145,26 +163,36 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		updateList(&t.Roles, c.Grouping.User, c.Grouping.Role, c.Remove)
 	case c.Key != nil && c.Remove:
 		delete(t.Keys, c.Key.Name)
-		delete(t.Rules, keyPrefix+c.Key.Name) // so that the next key of that name begins with nothing
+		delete(t.Rules, keyPrefix+c.Key.Name) // a new key with this name must inherit nothing
 		delete(t.Roles, keyPrefix+c.Key.Name)
 	case c.Key != nil:
-		k, existing := *c.Key, t.Keys[c.Key.Name]
-		switch k.Revision = existing.Revision; {
+		k := *c.Key
+		existing := t.Keys[k.Name]
+		k.Revision = existing.Revision
+		switch {
 		case string(k.Hash) == string(existing.Hash):
-			k.PreviousHash, k.PreviousExpiresUnix = existing.PreviousHash, existing.PreviousExpiresUnix
+			k.PreviousHash = existing.PreviousHash
+			k.PreviousExpiresUnix = existing.PreviousExpiresUnix
 		case k.PreviousExpiresUnix > 0:
-			k.PreviousHash, k.PreviousExpiresUnix = existing.Hash, min(k.PreviousExpiresUnix, cmp.Or(existing.ExpiresUnix, k.PreviousExpiresUnix))
+			// The overlap never extends the life of the old secret.
+			k.PreviousHash = existing.Hash
+			k.PreviousExpiresUnix = min(k.PreviousExpiresUnix, cmp.Or(existing.ExpiresUnix, k.PreviousExpiresUnix))
 		default:
-			k.Revision = revision // what was made with the old secret is void
+			k.Revision = revision // revokes tokens that were obtained with the old secret
 		}
 		setEntry(&t.Keys, k.Name, k)
 	case c.Issuer != nil && c.Remove:
 		delete(t.Issuers, c.Issuer.URL)
 	case c.Issuer != nil:
-		// A correction throws nobody out, unless tokens that were accepted would not be now, or for somebody else.
-		i, existing := *c.Issuer, t.Issuers[c.Issuer.URL]
-		audienceRemoved := slices.ContainsFunc(existing.Audiences, func(a string) bool { return !slices.Contains(i.Audiences, a) })
-		if i.Revision = existing.Revision; i.Revision == 0 || audienceRemoved || i.Claims != existing.Claims {
+		// An update keeps existing sessions, unless it removes an audience or changes the claim
+		// mappings. Accepted tokens could then be invalid or identify a different user.
+		i := *c.Issuer
+		existing := t.Issuers[i.URL]
+		audienceRemoved := slices.ContainsFunc(existing.Audiences, func(a string) bool {
+			return !slices.Contains(i.Audiences, a)
+		})
+		i.Revision = existing.Revision
+		if i.Revision == 0 || audienceRemoved || i.Claims != existing.Claims {
 			i.Revision = revision
 		}
 		setEntry(&t.Issuers, i.URL, i)
@@ -179,7 +207,7 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 	case c.SigningGeneration != nil && c.Remove:
 		t.SigningGenerations = without(t.SigningGenerations, *c.SigningGeneration)
 	case c.SigningGeneration != nil && *c.SigningGeneration == 0:
-		if t.CreatedRevision < revision { // else it has just got its first
+		if t.CreatedRevision < revision { // otherwise the first key was created above
 			t.SigningGenerations = append(t.SigningGenerations, revision)
 		}
 	case c.SigningGeneration != nil:
@@ -192,7 +220,9 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 	}
 }
 
-// ValidFrom returns the revision from which something vouches for identities (see Identity.Via), false when it does not.
+// ValidFrom returns the oldest tenant revision at which credentials from the given API key or
+// issuer (see Identity.Via) are valid. ok is false if the key or issuer does not exist. An empty
+// via is always valid.
 func (t *Tenant) ValidFrom(via string) (revision uint64, ok bool) {
 	if name, isKey := strings.CutPrefix(via, keyPrefix); isKey {
 		k, ok := t.Keys[name]
@@ -234,7 +264,8 @@ func setEntry[V any](m *map[string]V, key string, v V) {
 	(*m)[key] = v
 }
 
-// updateList changes one of the lists of m. What is in a list is never overwritten, so that a copy of m can share them.
+// updateList adds v to the list at key, or removes it. It never overwrites existing elements, so a
+// shallow copy of m can share the lists.
 func updateList[V comparable](m *map[string][]V, key string, v V, remove bool) {
 	if !remove {
 		setEntry(m, key, append((*m)[key], v))
@@ -249,7 +280,8 @@ func without[V comparable](list []V, v V) []V {
 	return slices.DeleteFunc(slices.Clone(list), func(other V) bool { return other == v })
 }
 
-// previewChange returns what a change would make.
+// previewChange returns a copy of the tenant with c applied. It supports only removals and denials,
+// because the copy shares the remaining state with t.
 func (t *Tenant) previewChange(c *Change) *Tenant {
 	next := *t
 	next.Rules, next.Roles, next.Keys = maps.Clone(t.Rules), maps.Clone(t.Roles), maps.Clone(t.Keys)

@@ -9,9 +9,12 @@ import (
 	"felix/broker/rbac"
 )
 
-// verifyCertificate takes a client for its certificate: its URIs and DNS names, exactly, and not its subject.
+// verifyCertificate authenticates a client by its TLS certificate chain. The leaf's URI and DNS
+// subject alternative names identify the client, without wildcard matching. The first name is the
+// principal and the others act as groups. The certificate's subject is ignored.
 func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*Credential, error) {
-	leaf, cred := chain[0], &Credential{Expires: chain[0].NotAfter}
+	leaf := chain[0]
+	cred := &Credential{Expires: leaf.NotAfter}
 	for _, uri := range leaf.URIs {
 		cred.Groups = append(cred.Groups, "cert:"+uri.String())
 	}
@@ -19,7 +22,7 @@ func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*C
 		cred.Groups = append(cred.Groups, "cert:"+name)
 	}
 	if len(cred.Groups) == 0 {
-		return nil, unauthenticatedf("the certificate has no URI and no DNS name; its subject %q names nobody", leaf.Subject)
+		return nil, unauthenticatedf("client certificate %q has no URI or DNS subject alternative name", leaf.Subject)
 	}
 	cred.Principal, cred.Groups = cred.Groups[0], cred.Groups[1:]
 
@@ -31,25 +34,26 @@ func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*C
 			cred.Expires = other.NotAfter
 		}
 	}
-	var verifiedRoots atomic.Pointer[x509.CertPool] // by which it is good
+	var verifiedRoots atomic.Pointer[x509.CertPool] // the CA pool that last verified the chain
 	verify := func() (err error) {
 		options := options
 		if c.ClientCAs != nil {
 			options.Roots = c.ClientCAs()
 		}
 		switch options.Roots {
-		case nil: // which would mean those of the system
-			return errors.New("certificates of clients are not taken here (tls_client_ca); give an API key")
+		case nil: // x509 would fall back to the system roots
+			return errors.New("client certificates are not enabled (tls_client_ca); use an API key")
 		case verifiedRoots.Load():
 			return nil
 		}
-		if _, err = leaf.Verify(options); err == nil {
+		_, err = leaf.Verify(options)
+		if err == nil {
 			verifiedRoots.Store(options.Roots)
 		}
 		return err
 	}
 	if err := verify(); err != nil {
-		return nil, unauthenticatedf("the certificate of %s: %v", cred.Principal, err)
+		return nil, unauthenticatedf("verify certificate of %s: %v", cred.Principal, err)
 	}
 	cred.stillValid = func(*rbac.Tenant) bool { return verify() == nil }
 	return cred, nil

@@ -20,86 +20,97 @@ import (
 	"felix/broker/rbac"
 )
 
-// Errors of this package wrap one of these, or rights.ErrForbidden for a token of another tenant. They hold nothing
-// secret.
+// Authentication errors wrap these sentinel errors, or rbac.ErrForbidden for a token of another
+// tenant. Their messages contain no secrets.
 var (
 	ErrUnauthenticated = errors.New("unauthenticated")
 	ErrRevoked         = errors.New("revoked")
 	ErrBusy            = errors.New("try again")
-	ErrSessionExpired  = errors.New("the session has ended") // by its age: another stream gets another one
+	// ErrSessionExpired ends a session whose token expired more than Config.ExpiryGrace ago. The
+	// client can reconnect with a new token.
+	ErrSessionExpired = errors.New("session expired")
 )
 
-// Audiences of tokens. API keys, certificates and tokens of providers are for both.
+// Audiences of felix tokens. API keys, certificates and provider tokens are valid for both.
 const (
 	AudienceBroker       = api.AudienceBroker
 	AudienceControlPlane = api.AudienceControlPlane
 )
 
 const (
-	maxTokenBytes            = api.MaxTokenBytes
-	maxClockSkew             = time.Minute // of the clocks of providers
+ maxTokenBytes = api . MaxTokenBytes
+ maxClockSkew = time . Minute // tolerated between a provider and this broker
 	maxProviderTokenLifetime = 24 * time.Hour
 )
 
-// Config is what credentials are verified with. Its functions may be called from any goroutine and must not block.
+// Config holds the keys and policies for verifying credentials and issuing tokens. Its functions
+// may be called from any goroutine and, except for AcquireVerifySlot, must not block.
 type Config struct {
-	// AllowAll reports whether whoever comes may do everything (auth: any). Where it changes, Sessions.Invalidate("") follows. Nil
-	// means never.
+	// AllowAll reports whether authentication is disabled, so that every client has all
+	// permissions. Call Sessions.Invalidate("") when its result changes. Nil means false.
 	AllowAll func() bool
-	// LocalCheck returns why this broker rejects a credential regardless of the catalog. Sessions.Invalidate must be called when
-	// its answers change. Nil accepts all.
+	// LocalCheck returns an error if this broker rejects a credential regardless of the catalog.
+	// Call Sessions.Invalidate when its results change. Nil accepts all credentials.
 	LocalCheck func(*Credential) error
-	// Secrets are what the keys of our tokens derive from, by number. The highest signs, the others still verify. One that
-	// is empty is retired: sessions that are open go on, which end when its number is gone.
+	// Secrets returns the numbered secrets from which token signing keys are derived. The highest
+	// number signs, and all of them verify. An empty secret is retired: it no longer verifies
+	// tokens, but their open sessions continue until its number is removed from the map.
 	Secrets func() map[uint32][]byte
-	// AdminKeyHash returns the SHA-256 of a key that may do everything, nil when there is none.
+	// AdminKeyHash returns the SHA-256 hash of the root key, or nil if none is configured.
 	AdminKeyHash func() []byte
-	// ClientCAs returns those who sign the certificates of clients, nil when there are none.
+	// ClientCAs returns the CAs that sign client certificates, or nil if none are configured.
 	ClientCAs func() *x509.CertPool
-	// ProviderKeys returns the cached keys of an issuer, nil when there are none yet. Where they lack the one that a token
-	// names, it has them fetched again; kid is empty when there is no token. The last keys count while a provider is away.
+	// ProviderKeys returns the cached keys of an issuer, or nil before the first fetch. If they do
+	// not include the key ID kid, it starts a fetch in the background; an empty kid does not. The
+	// cached keys stay valid while the provider is unreachable.
 	ProviderKeys func(i *rbac.Issuer, kid string) []jose.JSONWebKey
-	// Algorithms of providers' tokens. Nil means RS256 and ES256.
+	// Algorithms lists the accepted signature algorithms of provider tokens. Nil means RS256 and
+	// ES256.
 	Algorithms []jose.SignatureAlgorithm
-	// ExpiryGrace is how long open streams go on when their token has expired.
+	// ExpiryGrace is how long open client streams continue after their token has expired.
 	ExpiryGrace time.Duration
-	// AcquireVerifySlot waits until there is time to verify something that was not seen before, and is told how that went, so that
-	// forged tokens cannot have all the time there is. Nil: there always is. This one may block; it returns nil
-	// when too many wait.
+	// AcquireVerifySlot limits the CPU time spent on uncached credentials, so that forged tokens
+	// cannot exhaust it. It blocks until a verification may start, and returns a function to call
+	// with the result. It returns nil if too many callers are waiting. A nil AcquireVerifySlot
+	// imposes no limit.
 	AcquireVerifySlot func() (done func(error))
 }
 
-// Request is what a client shows for a tenant.
+// A Request holds the unverified credentials that a client presents for a tenant.
 type Request struct {
 	Tenant, Token string
-	Audience      string // Broker or AudienceControlPlane: what it is shown to
-	// Certificates are its own, whose key TLS has seen, and those behind it. They count without a token.
+	Audience      string // AudienceBroker or AudienceControlPlane
+	// Certificates is the client's chain, leaf first. The TLS handshake must have proved possession
+	// of the leaf's key. It is used only if Token is empty.
 	Certificates []*x509.Certificate
 }
 
-// A Kind is what was presented.
+// A Kind is the type of a credential.
 type Kind uint8
 
-// The kinds that can be exchanged for a token of felix. The others have the zero Kind.
+// Kinds of credentials that can be exchanged for a felix token. All others have the zero Kind.
 const (
-	APIKey Kind = iota + 1
-	ProviderToken
+	APIKey        Kind = 1
+	ProviderToken Kind = 2
 )
 
-// A Credential is what was presented, verified.
+// A Credential is a verified API key, token or certificate.
 type Credential struct {
 	rbac.Identity
 	Kind    Kind
-	Expires time.Time // zero: never
-	// GroupsOmitted: the provider has left out the groups because they are too many.
+	Expires time.Time // zero means never
+	// GroupsOmitted reports that the provider left the groups out of the token because there are
+	// too many.
 	GroupsOmitted bool
 
-	revision      uint64                         // of the tenant when the token was made, or was seen
-	stillValid    func(t *rbac.Tenant) bool      // nil: as long as Via vouches for it
-	currentExpiry func(t *rbac.Tenant) time.Time // Expires, where it can change; nil where it cannot
+	revision   uint64                    // tenant revision when the token was issued or first verified
+	stillValid func(t *rbac.Tenant) bool // extra revocation check; may be nil
+	// overrides Expires if the expiry can change; may be nil
+	currentExpiry func(t *rbac.Tenant) time.Time
 }
 
-// Verify checks what is presented against its tenant.
+// Verify authenticates a request against the tenant t. It does no I/O and does not cache the
+// result.
 func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credential, err error) {
 	token := p.Token
 	switch {
@@ -108,9 +119,9 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 	case token == "" && len(p.Certificates) > 0:
 		cred, err = c.verifyCertificate(p.Certificates, now)
 	case token == "":
-		err = unauthenticatedf("no token; give an API key (felix key create) or the token of an identity provider")
+		err = unauthenticatedf("no token; provide an API key (felix key create) or a token from an identity provider")
 	case len(token) > maxTokenBytes:
-		err = unauthenticatedf("the token has %d bytes, and may have %d", len(token), maxTokenBytes)
+		err = unauthenticatedf("the token has %d bytes; the limit is %d", len(token), maxTokenBytes)
 	case c.isAdminKey(sha256.Sum256([]byte(token))):
 		hash := sha256.Sum256([]byte(token))
 		cred = &Credential{Identity: rbac.Identity{Root: true, Principal: "root"},
@@ -123,14 +134,15 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 	if err != nil {
 		return nil, err
 	}
-	cred.Tenant, cred.revision = t.Name, cmp.Or(cred.revision, t.Revision)
+	cred.Tenant = t.Name
+	cred.revision = cmp.Or(cred.revision, t.Revision)
 	if err := cmp.Or(cred.Check(t), checkExpiry(cred.Expires, now)); err != nil {
 		return nil, principalError{err, cred.Principal}
 	}
 	return cred, nil
 }
 
-// A principalError refuses somebody whose credential is genuine.
+// A principalError rejects a caller whose credential is authentic, and records its principal.
 type principalError struct {
 	error
 	principal string
@@ -138,27 +150,32 @@ type principalError struct {
 
 func (e principalError) Unwrap() error { return e.error }
 
-// PrincipalOf returns whom an error refuses, "" where that is not proven.
+// PrincipalOf returns the principal that err rejects, or "" if the caller's identity was not
+// verified.
 func PrincipalOf(err error) string {
 	known, _ := errors.AsType[principalError](err)
 	return known.principal
 }
 
+// checkExpiry returns an error if the expiry time at has passed. The zero time never expires.
 func checkExpiry(at, now time.Time) error {
 	if at.IsZero() || now.Before(at) {
 		return nil
 	}
-	return unauthenticatedf("what was presented expired %v ago; get another one", now.Sub(at).Round(time.Second))
+	return unauthenticatedf("the credential expired %v ago; obtain a new one", now.Sub(at).Round(time.Second))
 }
 
+// unauthenticatedf formats an error that wraps ErrUnauthenticated.
 func unauthenticatedf(format string, args ...any) error {
 	return fmt.Errorf("%w: "+format, append([]any{ErrUnauthenticated}, args...)...)
 }
 
-// Check reports whether a credential that was verified is still good.
+// Check returns an error that wraps ErrRevoked if the credential has been revoked since it was
+// verified. It does not check expiry.
 func (c *Credential) Check(t *rbac.Tenant) error {
 	if since, ok := t.ValidFrom(c.Via); !ok || since > c.revision || c.stillValid != nil && !c.stillValid(t) {
-		return fmt.Errorf("%w: what vouched for %s is gone", ErrRevoked, cmp.Or(c.Principal, "clients without a token"))
+		return fmt.Errorf("%w: the credential of %s is no longer valid", ErrRevoked,
+			cmp.Or(c.Principal, "clients without a token"))
 	}
 	if _, revoked := t.RevokedChains[c.ChainID]; revoked {
 		return fmt.Errorf("%w: a refresh token of this login was used twice; log in again", ErrRevoked)
@@ -171,7 +188,8 @@ func (c *Credential) Check(t *rbac.Tenant) error {
 	return nil
 }
 
-// ExpiresAt returns when it expires, zero for never. For an API key that can change.
+// ExpiresAt returns the credential's current expiry time, or the zero time if it never expires. The
+// expiry of an API key changes when the key is rotated.
 func (c *Credential) ExpiresAt(t *rbac.Tenant) time.Time {
 	if c.currentExpiry != nil {
 		return c.currentExpiry(t)
@@ -183,25 +201,29 @@ func (c *Config) isAdminKey(hash [sha256.Size]byte) bool {
 	return c.AdminKeyHash != nil && subtle.ConstantTimeCompare(c.AdminKeyHash(), hash[:]) == 1
 }
 
-// claims are those of our tokens, and what tells whose a token is.
+// claims is the payload of a felix token. Provider tokens are also decoded into it, to find their
+// issuer.
 type claims struct {
 	jwt.Claims
-	Tenant      string            `json:"tid"`
-	Permissions []rbac.Permission `json:"perms,omitzero"` // its bound
+	Tenant string `json:"tid"`
+	// token scope; absent means unrestricted
+	Permissions []rbac.Permission `json:"perms,omitzero"`
 	Groups      []string          `json:"groups,omitempty"`
 	Via         string            `json:"via,omitempty"`
 	ChainID     string            `json:"sid,omitempty"`
-	Revision    uint64            `json:"rev"` // of the tenant when it was made
+	Revision    uint64            `json:"rev"` // tenant revision when the token was issued
 }
 
-// verifyJWT finds out who has signed a token.
+// verifyJWT verifies a felix token or a provider token, depending on its issuer claim.
 func (c *Config) verifyJWT(t *rbac.Tenant, p Request, now time.Time) (*Credential, error) {
 	parts := strings.SplitN(p.Token, ".", 6)
 	if len(parts) == 5 {
-		return nil, unauthenticatedf("the token is encrypted; send the ID token, or have the provider give signed access tokens (JWT)")
+		return nil, unauthenticatedf("the token is encrypted; send the ID token, " +
+			"or configure the provider to issue signed access tokens (JWT)")
 	}
 	if len(parts) != 3 {
-		return nil, unauthenticatedf("this is no API key and no signed JWT; an opaque token cannot be read: send the ID token")
+		return nil, unauthenticatedf("the token is neither an API key nor a signed JWT; " +
+			"if it is opaque, send the ID token instead")
 	}
 	var tokenClaims claims
 	body, err := base64URL.DecodeString(parts[1])
@@ -209,26 +231,27 @@ func (c *Config) verifyJWT(t *rbac.Tenant, p Request, now time.Time) (*Credentia
 		err = json.Unmarshal(body, &tokenClaims)
 	}
 	if err != nil && tokenClaims.Issuer != felixIssuer {
-		err = json.Unmarshal(body, &tokenClaims.Claims) // a provider may mean something else by the names of our claims
+		// a provider may use felix's claim names with other types
+		err = json.Unmarshal(body, &tokenClaims.Claims)
 	}
 	switch {
 	case err != nil:
-		return nil, unauthenticatedf("the token is no JWT")
+		return nil, unauthenticatedf("the token is not a valid JWT")
 	case tokenClaims.Issuer == felixIssuer:
 		return c.verifyFelixToken(t, p, parts, &tokenClaims)
 	}
 	i, ok := t.Issuers[tokenClaims.Issuer]
 	if !ok {
-		return nil, unauthenticatedf("the token is from %.200q, and tenant %q does not know that issuer; its administrator can "+
-			"add it, exactly so (felix issuer add)", tokenClaims.Issuer, t.Name)
+		return nil, unauthenticatedf("the token's issuer %.200q is not configured in tenant %q; "+
+			"an administrator can add this exact URL (felix issuer add)", tokenClaims.Issuer, t.Name)
 	}
 	return c.verifyProviderToken(t, &i, p.Token, now)
 }
 
-// base64URL refuses trailing bits, so that a token has one text.
+// base64URL rejects non-zero padding bits, so that each token has a single valid encoding.
 var base64URL = base64.RawURLEncoding.Strict()
 
-// containsAny reports whether two lists have something in common.
+// containsAny reports whether a and b have a common element.
 func containsAny(a, b []string) bool {
 	return slices.ContainsFunc(a, func(s string) bool { return slices.Contains(b, s) })
 }

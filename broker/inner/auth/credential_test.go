@@ -28,13 +28,13 @@ import (
 
 var start = time.Date(2026, 12, 17, 12, 0, 0, 0, time.UTC)
 
-// A fixture is a tenant with what its credentials are verified with.
+// A fixture is a tenant with the configuration that verifies its credentials.
 type fixture struct {
 	Config
 	*rbac.Tenant
 	revision uint64
 	secrets  map[uint32][]byte
-	keys     []jose.JSONWebKey // of the provider
+	keys     []jose.JSONWebKey // the provider's keys
 	any      bool
 }
 
@@ -73,7 +73,7 @@ func (b *fixture) mint(t testing.TB, id rbac.Identity) string {
 	return token
 }
 
-// newKey makes an API key of the tenant.
+// newKey creates an API key in the tenant and returns its text.
 func (b *fixture) newKey(t testing.TB, name string, secret byte, key rbac.Key) string {
 	t.Helper()
 	text := api.FormatKey("t", name, [32]byte{secret})
@@ -95,7 +95,7 @@ func TestFelixTokens(t *testing.T) {
 		!cred.Expires.Equal(start.Add(15*time.Minute)) || cred.Tenant != "t" {
 		t.Fatalf("%+v, %v", cred, err)
 	}
-	// Others read it with the published keys, and find the claims of the protocol.
+	// A third party can verify the token with the published keys, and finds the documented claims.
 	published, _ := json.Marshal(b.SigningKeys(b.Tenant))
 	var set jose.JSONWebKeySet
 	if err := json.Unmarshal(published, &set); err != nil || len(set.Keys) != 2 {
@@ -116,15 +116,15 @@ func TestFelixTokens(t *testing.T) {
 		}
 	}
 
-	// What takes the ground away from a token.
+	// Each case invalidates the token. Its name is part of the expected error.
 	for name, invalidate := range map[string]func(b *fixture){
 		"signing key is retired": func(b *fixture) { delete(b.secrets, 2) },
 		"signing key 2.1":        func(b *fixture) { b.change(t, rbac.Change{SigningGeneration: ptr(uint64(0))}); b.retire(t) },
-		"what vouched for p":     func(b *fixture) { b.change(t, rbac.Change{Deny: "*"}) },
+		"the credential of p":    func(b *fixture) { b.change(t, rbac.Change{Deny: "*"}) },
 		"p is denied":            func(b *fixture) { b.change(t, rbac.Change{Deny: "p"}) },
 		"g is denied":            func(b *fixture) { b.change(t, rbac.Change{Deny: "g"}) },
-		"signature of the token": func(b *fixture) { b.secrets[2] = []byte("of another broker") },
-		"is wrong":               func(b *fixture) { b.CreatedRevision++ }, // a tenant that was made again
+		"token's signature":      func(b *fixture) { b.secrets[2] = []byte("of another broker") },
+		"is invalid":             func(b *fixture) { b.CreatedRevision++ }, // a recreated tenant
 		"for tenant \"t\"":       func(b *fixture) { b.Name = "u" },
 		"expired 5s ago":         nil,
 	} {
@@ -139,7 +139,7 @@ func TestFelixTokens(t *testing.T) {
 		}
 	}
 	if _, err := b.Verify(b.Tenant, Request{Token: token, Audience: AudienceControlPlane}, start); !errors.Is(err, ErrUnauthenticated) {
-		t.Errorf("a token for brokers is taken by the control plane: %v", err)
+		t.Errorf("the control plane accepted a broker token: %v", err)
 	}
 }
 
@@ -151,10 +151,10 @@ func (b *fixture) retire(t testing.TB) {
 
 func ptr[T any](v T) *T { return &v }
 
-// encodePart is one part of a JWT.
+// encodePart encodes one part of a JWT.
 func encodePart(text string) string { return base64.RawURLEncoding.EncodeToString([]byte(text)) }
 
-// TestForgedTokensAreRejected has a coded refusal for each way to make one.
+// TestForgedTokensAreRejected expects ErrUnauthenticated for each kind of forgery.
 func TestForgedTokensAreRejected(t *testing.T) {
 	b := newFixture(t)
 	rsaKey, _ := rsa.GenerateKey(rand.Reader, 2048)
@@ -189,8 +189,8 @@ func TestForgedTokensAreRejected(t *testing.T) {
 		"none, theirs":           encodePart(`{"alg":"none","kid":"r"}`) + "." + encodePart(theirs) + ".",
 		"HS256, ours":            mac([]byte(encodePart(string(public))+strings.Repeat("x", 32)), ours),
 		"HS256 with public key":  mac(public, theirs),
-		"stranger's key":         sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1"}`, ours),
-		"stranger's key, theirs": sign(`{"alg":"EdDSA","kid":"r"}`, theirs),
+		"attacker's key":         sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1"}`, ours),
+		"attacker's key, theirs": sign(`{"alg":"EdDSA","kid":"r"}`, theirs),
 		"own key in the header":  sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.1","jwk":{}}`, ours),
 		"another secret":         sign(`{"alg":"EdDSA","typ":"JWT","kid":"9.1"}`, ours),
 		"another generation":     sign(`{"alg":"EdDSA","typ":"JWT","kid":"2.9"}`, ours),
@@ -201,8 +201,8 @@ func TestForgedTokensAreRejected(t *testing.T) {
 		"cut signature":          good[:len(good)-2],
 		"unknown issuer":         sign(`{"alg":"EdDSA"}`, `{"iss":"https://evil.example"}`),
 		"issuer twice":           sign(`{"alg":"EdDSA","kid":"2.1"}`, `{"iss":"felix-auth","iss":"x","tid":"t"}`),
-		"key of nobody":          api.FormatKey("t", "nobody", [32]byte{}),
-		"half a key":             api.FormatKey("t", "nobody", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
+		"unknown key":            api.FormatKey("t", "missing", [32]byte{}),
+		"half a key":             api.FormatKey("t", "missing", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
 	} {
 		cred, err := b.verify(token, start)
 		if err == nil || !errors.Is(err, ErrUnauthenticated) || len(err.Error()) > 500 {
@@ -228,7 +228,8 @@ func issue(t testing.TB, alg jose.SignatureAlgorithm, key crypto.PrivateKey, kid
 	all := map[string]any{"iss": provider, "sub": "alice", "aud": []string{"account", "felix"}, "exp": start.Add(time.Hour).Unix(),
 		"realm_access": map[string]any{"roles": []string{"ops", "dev"}}}
 	for name, v := range claims {
-		if all[name] = v; v == nil {
+		all[name] = v
+		if v == nil {
 			delete(all, name)
 		}
 	}
@@ -247,8 +248,9 @@ func TestProviderTokens(t *testing.T) {
 	ecKey, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	_, edKey, _ := ed25519.GenerateKey(rand.Reader)
 	b.keys = []jose.JSONWebKey{
-		{Key: rsaKey.Public(), KeyID: "r", Algorithm: "RSA-OAEP", Use: "enc"}, // as Keycloak has beside the other
-		{Key: rsaKey.Public(), KeyID: "r"},                                    // as Entra sends it, without alg
+		// Keycloak also publishes an encryption key
+		{Key: rsaKey.Public(), KeyID: "r", Algorithm: "RSA-OAEP", Use: "enc"},
+		{Key: rsaKey.Public(), KeyID: "r"}, // Entra omits alg
 		{Key: ecKey.Public(), KeyID: "e", Algorithm: "ES256", Use: "sig"},
 		{Key: edKey.Public(), KeyID: "d"},
 	}
@@ -264,22 +266,22 @@ func TestProviderTokens(t *testing.T) {
 		key  crypto.PrivateKey
 		kid  string
 		with claims
-		want string // in the refusal; empty: none
+		want string // part of the error; empty for success
 	}{
 		{jose.ES256, ecKey, "e", nil, ""},
 		{jose.RS256, rsaKey, "", nil, ""},
 		{jose.RS256, rsaKey, "r", claims{"aud": "felix", "nbf": later(30 * time.Second)}, ""},
 		{jose.RS256, rsaKey, "r", claims{"exp": later(-30 * time.Second)}, ""}, // clocks differ
 		{jose.RS256, rsaKey, "r", claims{"exp": later(-2 * time.Minute)}, "expired 1m0s ago"},
-		{jose.RS256, rsaKey, "r", claims{"exp": nil}, "no end"},
-		{jose.RS256, rsaKey, "r", claims{"exp": 10413792000}, "no end"}, // in 2300
-		{jose.RS256, rsaKey, "r", claims{"exp": 1e300}, "no JWT"},
+		{jose.RS256, rsaKey, "r", claims{"exp": nil}, "does not expire"},
+		{jose.RS256, rsaKey, "r", claims{"exp": 10413792000}, "does not expire"}, // in 2300
+		{jose.RS256, rsaKey, "r", claims{"exp": 1e300}, "not a valid JWT"},
 		{jose.RS256, rsaKey, "r", claims{"nbf": later(2 * time.Minute)}, "not valid yet"},
 		{jose.RS256, rsaKey, "r", claims{"iat": later(2 * time.Minute)}, "not valid yet"},
 		{jose.RS256, rsaKey, "r", claims{"aud": "other"}, `for ["other"]`},
 		{jose.RS256, rsaKey, "r", claims{"sub": nil}, `no claim "sub"`},
-		{jose.RS256, rsaKey, "r", claims{"sub": 7}, "no JWT"},
-		{jose.RS256, rsaKey, "r", claims{"iss": "https://other.example"}, "does not know that issuer"},
+		{jose.RS256, rsaKey, "r", claims{"sub": 7}, "not a valid JWT"},
+		{jose.RS256, rsaKey, "r", claims{"iss": "https://other.example"}, "is not configured in tenant"},
 		{jose.RS256, rsaKey, "gone", nil, "does not publish"},
 		{jose.RS384, rsaKey, "r", nil, "allowed"},
 		{jose.PS256, rsaKey, "r", nil, "allowed"},
@@ -311,19 +313,19 @@ func TestAPIKeys(t *testing.T) {
 	if err != nil || cred.Principal != "key:a.b_c" || !cred.Expires.IsZero() {
 		t.Errorf("%+v, %v", cred, err)
 	}
-	for i := range text { // every single mistake is found before anything is looked up
+	for i := range text { // the checksum detects any single wrong character
 		wrong := text[:i] + "x" + text[i+1:]
 		if text[i] == 'x' {
 			continue
 		}
 		if _, _, _, err := api.ParseKey(wrong); err == nil {
-			t.Errorf("%s is taken for a key", wrong)
+			t.Errorf("%s was accepted as a key", wrong)
 		}
 	}
 	if _, err := b.Verify(rbac.NewTenant("u"), Request{Token: text}, start); !errors.Is(err, rbac.ErrForbidden) {
 		t.Error(err)
 	}
-	// Replaced: the old secret goes on for its time.
+	// After a rotation, the old secret stays valid during the overlap.
 	fresh := b.newKey(t, "a.b_c", 2, rbac.Key{ExpiresUnix: start.Add(time.Hour).Unix(), PreviousExpiresUnix: start.Add(time.Minute).Unix()})
 	for i, tt := range []struct {
 		token string
@@ -338,7 +340,7 @@ func TestAPIKeys(t *testing.T) {
 	}
 }
 
-// sign returns a certificate that a CA has signed, or one that signs itself.
+// sign returns c signed by the given CA, or self-signed if by is nil.
 func sign(t *testing.T, c *x509.Certificate, by *x509.Certificate, private ed25519.PrivateKey) *x509.Certificate {
 	t.Helper()
 	c.SerialNumber, c.NotBefore = big.NewInt(1), start.Add(-time.Hour)
@@ -403,7 +405,7 @@ func TestCertificates(t *testing.T) {
 	}
 }
 
-// A secret that is retired ends no session, one that is gone ends all.
+// Retiring a secret keeps its sessions open. Removing it revokes them.
 func TestRetiredSecret(t *testing.T) {
 	b := newFixture(t)
 	token := b.mint(t, rbac.Identity{Principal: "p"})
@@ -455,7 +457,7 @@ func FuzzVerify(f *testing.F) {
 	f.Add(encodePart(`{"alg":"RS256"}`) + "." + encodePart(`{"iss":"`+provider+`"}`) + ".")
 	f.Fuzz(func(t *testing.T, token string) {
 		if cred, err := b.verify(token, start); err == nil && token != good && token != key {
-			t.Fatalf("%q is taken for %+v", token, cred)
+			t.Fatalf("%q was accepted as %+v", token, cred)
 		}
 	})
 }

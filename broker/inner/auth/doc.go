@@ -1,52 +1,69 @@
-// Package auth turns what a client presents into a session: principal, groups, expiry, bound. It has no socket,
-// disk or clock: keys of providers, secrets and the time are handed in, rules and keys are read from a rights.Tenant.
+// Package auth authenticates clients. It turns a credential into a [Session] with a principal,
+// groups, an expiry time and a scope, and it issues felix tokens and refresh tokens.
 //
-//	presented                                     principal              checked by
-//	token of felix (felix.go)                     its sub                Ed25519, keys derived from a secret
-//	API key fxk_TENANT/NAME_SECRET (key.go)       key:NAME               SHA-256 in the tenant
-//	token of a provider (provider.go)             hash of iss and sub    go-jose, keys that the caller has cached
-//	certificate, with an empty token              cert:SAN               crypto/x509, signers that are handed in
-//	the administrator's key                       root                   SHA-256, handed in
+// The package does no I/O and reads no clock. The caller supplies provider keys, secrets and the
+// time, and rules and API keys are read from an rbac.Tenant.
 //
-// A login with a provider is kept alive by a chain of refresh tokens, each good once (refresh.go).
+//	Credential                             Principal            Verification
+//	felix token (token.go)                 its sub claim        Ed25519 key derived from a secret
+//	API key fxk_TENANT/NAME_... (key.go)   key:NAME             SHA-256 stored in the tenant
+//	provider token (provider.go)           hash of iss and sub  the issuer's cached keys
+//	client certificate (certificate.go)    cert:SAN             Config.ClientCAs
+//	root key                               root                 Config.AdminKeyHash
 //
-// # A session and its epoch
+// A chain of single-use refresh tokens keeps a login with a provider alive (refresh.go).
 //
-// Sessions remembers what was verified, since clients show one token on 41 streams, and lists who is there. Each
-// Session has an epoch, which moves when its rights may have changed. A stream of the broker keeps, beside the scope
-// that it resolved last, what may be done there and the epoch for which that holds:
+// # Sessions and epochs
 //
-//	publish   scope.epoch == session.Epoch()            the one comparison; the rest only when it fails
-//	judge     grants, epoch, err := session.Grants()    compiled once for an epoch, by all streams together
-//	          rights := grants.Rights(rights.At(tenant, namespace, stream))
-//	change    catalog: Apply, then Sessions.Invalidate     a rule, key, issuer, bar, signing key; the tenant deleted
-//	clock     Sessions.Sweep, each second               expiry
+// A client presents the same token on dozens of client streams, so [Sessions] caches verified
+// credentials. Sessions and Session are safe for concurrent use. Each session has an epoch that
+// advances whenever its permissions may have changed. A client stream caches its last
+// authorization result together with the epoch:
 //
-// Subscriptions, watches, polls and services have no publish that would ask: whoever holds them judges them again when
-// the epoch has moved, within a second.
+//	publish      compares the cached epoch with Session.Epoch, and stops there if they match
+//	on mismatch  calls Session.Grants, which compiles the rules once per epoch for all streams
+//	rule change  the catalog calls Tenant.Apply and then Sessions.Invalidate
+//	expiry       Sessions.Sweep runs every second
+//
+// Subscriptions, watches, polls and services outlive the request that was authorized. Their owners
+// authorize them again within a second after the epoch changes.
+//
+// # Formats
+//
+// Clients hold API keys, felix tokens and refresh tokens. A [Chain] is stored as JSON, and
+// [Session.EncodedIdentity] is sent to other brokers. The files in testdata pin all five formats.
 //
 // # Invariants
 //
-//  1. Rules change before epochs move; Grants reads the epoch before the rules and returns that one. So a right that
-//     was taken is gone with the next publish after Changed.
-//  2. A session is listed before it is checked for revocation, so that none slips between the two.
-//  3. A token must be valid when a stream opens. Open streams go on for Config.ExpiryGrace after it, with the rights of the
-//     moment; then ErrSessionExpired (draining). ErrRevoked ends them at once: key, issuer, signing key, tenant gone, or barred.
-//  4. Nothing asks the network: a provider whose keys are not cached is unknown for now.
-//  5. Nothing symmetric verifies, and no algorithm that its key is not for.
+//  1. Rules change before epochs advance, and Session.Grants reads the epoch before the rules. A
+//     revoked permission therefore fails the first publish after Invalidate.
+//  2. A session is registered before it is checked for revocation, so it cannot miss a concurrent
+//     revocation.
+//  3. A token must be valid when a client stream opens. After it expires, open streams continue
+//     with the current permissions for Config.ExpiryGrace and then fail with ErrSessionExpired.
+//     They fail at once with ErrRevoked if the API key, issuer, signing key or tenant is removed,
+//     or if the principal is denied.
+//  4. Verification never waits for the network. A token whose provider key is not cached is
+//     rejected for now.
+//  5. Symmetric algorithms are never accepted, nor is an algorithm that does not match its key.
 //
 // # Limits
 //
-// A token has 16 KiB, 3 parts and the life that its kind allows; 16 keys of a provider are tried where a token names
-// none; 65,536 sessions that no stream uses are remembered.
+// A token has at most 16 KiB. A felix token lives for at most 15 minutes and a provider token for at
+// most 24 hours. At most 16 provider keys are tried for a token without a key ID. At most 65,536
+// idle sessions are cached.
 //
 // # Decisions
 //
-// Our tokens are compact JWS with one header, read with crypto/ed25519 alone: a parser for other forms would only add
-// some. Private keys are derived (HKDF over the secret, Born of the tenant, generation), so journal and backups
-// hold nothing that signs, and a tenant that is made again never meets old tokens. The brokers of a cluster share the
-// secrets. An API key says whose it is, so that people can tell which one they have found, and the broker needs no
-// index.
+// Felix tokens are compact JWS with a fixed header and are verified with crypto/ed25519 directly. A
+// general parser would only add forms to attack.
+//
+// Private keys are derived with HKDF from a secret that all brokers of a cluster share, the tenant's
+// CreatedRevision and the key's generation. The journal and backups therefore contain no signing
+// key, and a recreated tenant does not accept old tokens.
+//
+// An API key includes its tenant and name, so that people can identify a key that they find and the
+// broker needs no index.
 //
 // Start reading at credential.go, then sessions.go.
 package auth

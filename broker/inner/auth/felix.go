@@ -18,26 +18,29 @@ import (
 	"felix/broker/rbac"
 )
 
-const felixIssuer = api.TokenIssuer // of our tokens
+const felixIssuer = api.TokenIssuer // the iss claim of felix tokens
 
-// TokenLifetime is how long a token is good at most. A secret outlives those who sign with it by as much.
+// TokenLifetime is the maximum lifetime of a felix token. A replaced secret must keep verifying for
+// this long after it last signed.
 const TokenLifetime = 15 * time.Minute
 
-// A signingKey is derived: nobody keeps it.
+// A signingKey identifies a token signing key. The private key is derived on demand and never
+// stored.
 type signingKey struct {
-	secret     uint32 // number of the secret that it derives from
+	secret     uint32 // key in Config.Secrets
 	generation uint64
 }
 
-// id is the kid.
+// id returns the key ID (kid) that appears in token headers.
 func (k signingKey) id() string { return fmt.Sprintf("%d.%d", k.secret, k.generation) }
 
-// header is the first part of a token, which has one form.
+// header returns the encoded JWT header for this key. No other header is accepted.
 func (k signingKey) header() string {
 	return base64URL.EncodeToString(fmt.Appendf(nil, `{"alg":"EdDSA","typ":"JWT","kid":%q}`, k.id()))
 }
 
-// derivePrivateKey returns the key of a tenant, nil when its secret is gone.
+// derivePrivateKey returns the tenant's private key k, or nil if its secret or generation has been
+// retired.
 func (c *Config) derivePrivateKey(t *rbac.Tenant, k signingKey) ed25519.PrivateKey {
 	secret := c.Secrets()[k.secret]
 	if len(secret) == 0 || !slices.Contains(t.SigningGenerations, k.generation) {
@@ -46,12 +49,13 @@ func (c *Config) derivePrivateKey(t *rbac.Tenant, k signingKey) ed25519.PrivateK
 	seed, err := hkdf.Key(sha256.New, secret, nil, fmt.Sprintf("felix token %d %d", t.CreatedRevision, k.generation),
 		ed25519.SeedSize)
 	if err != nil {
-		panic(fmt.Sprintf("BUG: identity: a seed of %d bytes: %v", ed25519.SeedSize, err))
+		panic(fmt.Sprintf("BUG: auth: derive a seed of %d bytes: %v", ed25519.SeedSize, err))
 	}
 	return ed25519.NewKeyFromSeed(seed)
 }
 
-// SigningKeys returns the public keys of a tenant, by which others can verify its tokens.
+// SigningKeys returns the tenant's public keys, with which third parties can verify its felix
+// tokens.
 func (c *Config) SigningKeys(t *rbac.Tenant) (set jose.JSONWebKeySet) {
 	for _, number := range slices.Sorted(maps.Keys(c.Secrets())) {
 		for _, generation := range t.SigningGenerations {
@@ -64,8 +68,8 @@ func (c *Config) SigningKeys(t *rbac.Tenant) (set jose.JSONWebKeySet) {
 	return set
 }
 
-// KeyID names a generation of a tenant's signing keys, as new tokens do when it signs. It is empty before there is a
-// secret.
+// KeyID returns the key ID of a signing key generation under the newest secret. It returns "" if
+// there is no secret yet or generation is 0.
 func (c *Config) KeyID(generation uint64) string {
 	numbers := slices.Sorted(maps.Keys(c.Secrets()))
 	if len(numbers) == 0 || generation == 0 {
@@ -74,7 +78,8 @@ func (c *Config) KeyID(generation uint64) string {
 	return signingKey{numbers[len(numbers)-1], generation}.id()
 }
 
-// GenerationOf reads the kid of a signing key. Generations of different secrets are one.
+// GenerationOf returns the signing key generation in a key ID, ignoring the secret's number. The
+// error wraps rbac.ErrNotFound.
 func GenerationOf(kid string) (uint64, error) {
 	k, err := parseKeyID(kid)
 	if err != nil || k.generation == 0 {
@@ -88,16 +93,17 @@ func parseKeyID(kid string) (k signingKey, err error) {
 	return k, err
 }
 
-// Mint makes a token for somebody who was verified, within the same bound.
+// Mint issues a felix token for an identity that the caller has verified. The token keeps the
+// identity's groups and scope.
 func (c *Config) Mint(t *rbac.Tenant, id rbac.Identity, audience []string, now, expires time.Time) (string, error) {
 	numbers := slices.Sorted(maps.Keys(c.Secrets()))
 	if len(numbers) == 0 || t.ActiveGeneration == 0 {
-		return "", fmt.Errorf("tenant %q has no signing key: no identity was ever made in it", t.Name)
+		return "", fmt.Errorf("tenant %q has no signing key; create an API key or add an issuer first", t.Name)
 	}
 	k := signingKey{numbers[len(numbers)-1], t.ActiveGeneration}
 	private := c.derivePrivateKey(t, k)
 	if private == nil {
-		return "", fmt.Errorf("%w: the secret was replaced at this moment", ErrBusy)
+		return "", fmt.Errorf("%w: the signing secret is being rotated", ErrBusy)
 	}
 	body, err := json.Marshal(claims{
 		Claims: jwt.Claims{Issuer: felixIssuer, Subject: id.Principal, Audience: audience, IssuedAt: jwt.NewNumericDate(now),
@@ -109,13 +115,15 @@ func (c *Config) Mint(t *rbac.Tenant, id rbac.Identity, audience []string, now, 
 		return "", err
 	}
 	text := k.header() + "." + base64URL.EncodeToString(body)
+	// leave space for the signature
 	if len(text) > maxTokenBytes-100 {
-		return "", fmt.Errorf("%w token for %s: it would have more than %d bytes; ask for less, or have the provider "+
-			"name fewer groups", rbac.ErrInvalid, id.Principal, maxTokenBytes)
+		return "", fmt.Errorf("%w token for %s: it would exceed %d bytes; request a smaller scope, "+
+			"or configure the provider to send fewer groups", rbac.ErrInvalid, id.Principal, maxTokenBytes)
 	}
 	return text + "." + base64URL.EncodeToString(ed25519.Sign(private, []byte(text))), nil
 }
 
+// verifyFelixToken verifies a token that Mint issued. parts are its three encoded parts.
 func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tokenClaims *claims) (*Credential, error) {
 	if tokenClaims.Tenant != t.Name {
 		return nil, fmt.Errorf("%w: the token is for tenant %.200q, not %q", rbac.ErrForbidden, tokenClaims.Tenant, t.Name)
@@ -127,32 +135,42 @@ func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tok
 	}
 	k, kidErr := parseKeyID(head.Kid)
 	if err != nil || kidErr != nil || parts[0] != k.header() {
-		return nil, unauthenticatedf("the header of the token is not one of ours")
+		return nil, unauthenticatedf("the token's header was not issued by felix")
 	}
 	private := c.derivePrivateKey(t, k)
 	if private == nil {
-		return nil, unauthenticatedf("the token's signing key %s is retired; get another token", k.id())
+		return nil, unauthenticatedf("the token's signing key %s is retired; obtain a new token", k.id())
 	}
 	signature, err := base64URL.DecodeString(parts[2])
 	signed, _ := strings.CutSuffix(p.Token, "."+parts[2])
 	if err != nil || !ed25519.Verify(private.Public().(ed25519.PublicKey), []byte(signed), signature) {
-		return nil, unauthenticatedf("the signature of the token is wrong")
+		return nil, unauthenticatedf("the token's signature is invalid")
 	}
 	if tokenClaims.Expiry == nil || !tokenClaims.Audience.Contains(p.Audience) {
-		return nil, unauthenticatedf("the token is for %v, and this is %s; exchange or refresh it with that audience", tokenClaims.Audience,
-			p.Audience)
+		return nil, unauthenticatedf("the token's audience is %v, not %s; exchange or refresh it for that audience",
+			tokenClaims.Audience, p.Audience)
 	}
-	cred := &Credential{Expires: tokenClaims.Expiry.Time(), revision: tokenClaims.Revision, Identity: rbac.Identity{
-		Principal: tokenClaims.Subject, Groups: tokenClaims.Groups, Scope: tokenClaims.Permissions, Via: tokenClaims.Via, ChainID: tokenClaims.ChainID,
-	}}
+	cred := &Credential{
+		Identity: rbac.Identity{
+			Principal: tokenClaims.Subject,
+			Groups:    tokenClaims.Groups,
+			Scope:     tokenClaims.Permissions,
+			Via:       tokenClaims.Via,
+			ChainID:   tokenClaims.ChainID,
+		},
+		Expires:  tokenClaims.Expiry.Time(),
+		revision: tokenClaims.Revision,
+	}
 	cred.stillValid = func(t *rbac.Tenant) bool {
 		_, known := c.Secrets()[k.secret]
-		return known && tokenClaims.Revision >= tokenCutoff(t, &cred.Identity) && slices.Contains(t.SigningGenerations, k.generation)
+		return known && tokenClaims.Revision >= tokenCutoff(t, &cred.Identity) &&
+			slices.Contains(t.SigningGenerations, k.generation)
 	}
 	return cred, nil
 }
 
-// tokenCutoff returns the revision before which somebody's tokens are void. To lift a bar brings none back.
+// tokenCutoff returns the tenant revision before which the identity's tokens are revoked. Removing
+// a subject from the denylist does not make its old tokens valid again.
 func tokenCutoff(t *rbac.Tenant, id *rbac.Identity) uint64 {
 	revision := max(t.Denylist["*"], t.TokenCutoffs["*"], t.TokenCutoffs[id.Principal])
 	for _, group := range id.Groups {

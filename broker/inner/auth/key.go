@@ -17,10 +17,10 @@ func verifyKey(t *rbac.Tenant, text string) (*Credential, error) {
 	if tenant != t.Name {
 		return nil, fmt.Errorf("%w: the API key is for tenant %q, not %q", rbac.ErrForbidden, tenant, t.Name)
 	}
-	// In constant time, so that nobody finds a hash bit by bit.
+	// Compare in constant time, so that timing does not reveal the stored hash.
 	k := t.Keys[name]
 	if subtle.ConstantTimeCompare(k.Hash, hash)|subtle.ConstantTimeCompare(k.PreviousHash, hash) == 0 {
-		return nil, unauthenticatedf("API key %s/%s is not known: it was removed or replaced", tenant, name)
+		return nil, unauthenticatedf("API key %s/%s is unknown; it may have been removed or rotated", tenant, name)
 	}
 	cred := &Credential{Kind: APIKey, Identity: rbac.Identity{Principal: "key:" + name, Via: "key:" + name}}
 	cred.stillValid = func(t *rbac.Tenant) bool {

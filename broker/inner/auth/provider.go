@@ -19,22 +19,24 @@ import (
 	"felix/broker/rbac"
 )
 
-// maxKeysTried bounds the keys that are tried for a token that names none.
+// maxKeysTried limits how many keys are tried for a token without a key ID.
 const maxKeysTried = 16
 
-// ParseAlgorithms reads Config.Algorithms from names with commas between them. None that is symmetric can be named.
+// ParseAlgorithms parses a comma-separated list for Config.Algorithms. It rejects symmetric
+// algorithms.
 func ParseAlgorithms(text string) (list []jose.SignatureAlgorithm, err error) {
 	const known = "RS256 RS384 RS512 PS256 PS384 PS512 ES256 ES384 ES512 EdDSA"
 	for name := range strings.FieldsSeq(strings.ReplaceAll(text, ",", " ")) {
 		if !slices.Contains(strings.Fields(known), name) {
-			return nil, fmt.Errorf("%q is no signature with a public key; give some of %s", name, known)
+			return nil, fmt.Errorf("%q is not a supported public-key algorithm; choose from %s", name, known)
 		}
 		list = append(list, jose.SignatureAlgorithm(name))
 	}
 	return list, nil
 }
 
-// An UnknownKeyError refuses a token whose key may be on its way. It wraps ErrUnauthenticated.
+// An UnknownKeyError rejects a token whose signing key is not cached. A retry may succeed after the
+// issuer's keys have been fetched. It wraps ErrUnauthenticated.
 type UnknownKeyError struct {
 	Issuer rbac.Issuer
 	error
@@ -42,6 +44,7 @@ type UnknownKeyError struct {
 
 func (e *UnknownKeyError) Unwrap() error { return e.error }
 
+// verifyProviderToken verifies a token of the issuer i against the issuer's cached keys.
 func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string, now time.Time) (*Credential, error) {
 	algorithms := c.Algorithms
 	if algorithms == nil {
@@ -49,14 +52,15 @@ func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string
 	}
 	token, err := jwt.ParseSigned(text, algorithms)
 	if err != nil {
-		return nil, unauthenticatedf("the token of %s cannot be read, or is signed in a way that is not allowed (allowed: %v)", i.URL,
-			algorithms)
+		return nil, unauthenticatedf("the token from %s is malformed or uses another algorithm (allowed: %v)",
+			i.URL, algorithms)
 	}
-	head, tried := token.Headers[0], 0
+	head := token.Headers[0]
+	tried := 0
 	keys := c.ProviderKeys(i, head.KeyID)
 	if len(keys) == 0 {
 		return nil, &UnknownKeyError{*i,
-			unauthenticatedf("the keys of %s are not here yet; try again, and see `felix issuer test` if it stays so", i.URL)}
+			unauthenticatedf("the keys of %s are not fetched yet; try again, or run `felix issuer test`", i.URL)}
 	}
 	var standard jwt.Claims
 	var all map[string]any
@@ -76,20 +80,21 @@ func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string
 	}
 	if tried == 0 {
 		return nil, &UnknownKeyError{*i,
-			unauthenticatedf("the token is signed with key %.100q, which %s does not publish; get another one", head.KeyID, i.URL)}
+			unauthenticatedf("the token is signed with key %.100q, which %s does not publish; obtain a new token",
+				head.KeyID, i.URL)}
 	}
-	return nil, unauthenticatedf("the signature of the token is wrong")
+	return nil, unauthenticatedf("the token's signature is invalid")
 }
 
-// providerPublishesKey reports whether a provider has not withdrawn a key.
+// providerPublishesKey reports whether key is still among the issuer's cached keys.
 func (c *Config) providerPublishesKey(i rbac.Issuer, key any) bool {
 	public, ok := key.(interface{ Equal(crypto.PublicKey) bool })
 	return ok && slices.ContainsFunc(c.ProviderKeys(&i, ""),
 		func(k jose.JSONWebKey) bool { return public.Equal(k.Key) })
 }
 
-// keyMatchesHeader reports whether a key may have signed a token: by its id, its use, and the algorithm it is for or, where it
-// names none, its type.
+// keyMatchesHeader reports whether k could have signed a token with the given header, judging by
+// the key's ID, use, algorithm and type.
 func keyMatchesHeader(k *jose.JSONWebKey, head jose.Header) bool {
 	if k.Use == "enc" || head.KeyID != "" && head.KeyID != k.KeyID || k.Algorithm != "" && k.Algorithm != head.Algorithm {
 		return false
@@ -105,28 +110,31 @@ func keyMatchesHeader(k *jose.JSONWebKey, head jose.Header) bool {
 	return false
 }
 
-// credentialFromClaims reads the claims of a token whose signature is good.
+// credentialFromClaims validates the claims of a provider token whose signature has been verified,
+// and maps them to a principal and groups.
 func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]any, now time.Time) (*Credential, error) {
 	expires := standard.Expiry.Time()
 	switch {
 	case standard.Issuer != i.URL:
-		return nil, unauthenticatedf("the token names another issuer than %s", i.URL)
+		return nil, unauthenticatedf("the token's issuer is not %s", i.URL)
 	case !containsAny(standard.Audience, i.Audiences):
-		return nil, unauthenticatedf("the token is for %.300q, and this tenant takes tokens of %s for %q; ask the provider for that "+
-			"audience, or add this one to the issuer", standard.Audience, i.URL, i.Audiences)
+		return nil, unauthenticatedf("the token is for %.300q, but this tenant accepts tokens from %s only for %q; "+
+			"request that audience, or add the token's audience to the issuer", standard.Audience, i.URL, i.Audiences)
 	case standard.Expiry == nil || expires.Sub(now) > maxProviderTokenLifetime+maxClockSkew:
-		return nil, unauthenticatedf("the token has no end within %v; have the provider give shorter ones", maxProviderTokenLifetime)
+		return nil, unauthenticatedf("the token does not expire within %v; configure a shorter lifetime at the provider",
+			maxProviderTokenLifetime)
 	case standard.NotBefore.Time().After(now.Add(maxClockSkew)) || standard.IssuedAt.Time().After(now.Add(maxClockSkew)):
 		return nil, unauthenticatedf("the token is not valid yet; compare the clocks of the provider and of this broker")
 	}
 	name := cmp.Or(i.Claims.Subject, "sub")
 	subject, _ := lookupClaim(all, name).(string)
 	if subject == "" {
-		return nil, unauthenticatedf("the token has no claim %q, which says who it is for", name)
+		return nil, unauthenticatedf("the token has no claim %q to identify its user", name)
 	}
 	sum := sha256.Sum256([]byte(i.URL + "|" + subject))
 	cred := &Credential{Kind: ProviderToken, Expires: expires.Add(maxClockSkew)}
-	cred.Principal, cred.Via = hex.EncodeToString(sum[:]), i.URL
+	cred.Principal = hex.EncodeToString(sum[:])
+	cred.Via = i.URL
 	if i.Claims.Groups != "" {
 		switch groups := lookupClaim(all, i.Claims.Groups).(type) {
 		case string:
@@ -143,7 +151,8 @@ func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]a
 	return cred, nil
 }
 
-// lookupClaim finds a claim by its name or, where there is none of that name, by its path with dots.
+// lookupClaim returns the claim with the given name. If there is none, it treats the name as a
+// dot-separated path into nested claims.
 func lookupClaim(claims map[string]any, path string) any {
 	if v, ok := claims[path]; ok {
 		return v

@@ -13,34 +13,48 @@ import (
 	"felix/broker/rbac"
 )
 
-// A refresh token is fxr_ and three parts in base64:
+// A refresh token is "fxr_" followed by the base64url encoding of three fields:
 //
-//	place   where its chain is kept: one of maxChainsPerPrincipal for its principal, among the MaxChains of the tenant
-//	proof   the same in all tokens of the chain. Only their holders know it, so a stranger cannot end a chain
-//	secret  good once; the next one derives from it and from a salt that only the chain has
+//	storage key  locates the chain. It is one of the tenant's MaxChains slots, of which each
+//	             principal can use maxChainsPerPrincipal.
+//	proof        is the same in all tokens of a chain and known only to their holders, so that
+//	             a third party cannot trigger replay detection and revoke the chain.
+//	secret       is valid once. The next secret is derived from it and a salt stored in the chain.
 const (
-	refreshTokenPrefix                       = "fxr_"
-	storageKeyBytes, proofBytes, secretBytes = 16, 16, sha256.Size
+	refreshTokenPrefix = "fxr_"
+	storageKeyBytes    = 16
+	proofBytes         = 16
+	secretBytes        = sha256.Size
+)
 
-	// MaxChains bounds the chains of a tenant, maxChainsPerPrincipal those of a principal.
-	MaxChains, maxChainsPerPrincipal = 1 << 18, 4096
-	// A chain cannot learn that a provider has taken somebody out of a group, so one with groups is short.
-	chainLifetime, chainLifetimeWithGroups = 30 * 24 * time.Hour, 24 * time.Hour
-	// refreshRetryWindow is how long a token that was used may come once more: a lost answer is no theft.
+const (
+	// MaxChains is the number of storage slots for the refresh token chains of a tenant.
+	MaxChains             = 1 << 18
+	maxChainsPerPrincipal = 4096
+
+	chainLifetime = 30 * 24 * time.Hour
+	// chainLifetimeWithGroups is shorter because a chain keeps the groups from the time of the
+	// login, even if the provider later removes the user from a group.
+	chainLifetimeWithGroups = 24 * time.Hour
+
+	// refreshRetryWindow is how long a used token may be presented one more time, so that a retry
+	// after a lost response is not mistaken for theft.
 	refreshRetryWindow = 30 * time.Second
 )
 
 var (
-	// ErrInvalidRefreshToken refuses a refresh token without saying why, since whoever asks may be a thief.
+	// ErrInvalidRefreshToken rejects a refresh token. It gives no reason, because the token may be
+	// stolen.
 	ErrInvalidRefreshToken = fmt.Errorf("%w: the refresh token is not valid; log in again", rbac.ErrForbidden)
-	// ErrReplayed says that two have had the same token. The caller ends the chain and its sessions.
+	// ErrReplayed reports that a refresh token was reused, which suggests theft. The caller must
+	// revoke the chain and its sessions.
 	ErrReplayed = errors.New("a refresh token was used again")
 )
 
-// A RefreshToken is what its text says.
+// A RefreshToken is a decoded refresh token.
 type RefreshToken struct{ StorageKey, proof, secret []byte }
 
-// ParseRefreshToken reads one. The error is ErrInvalidRefreshToken.
+// ParseRefreshToken decodes a refresh token. The only error is ErrInvalidRefreshToken.
 func ParseRefreshToken(text string) (RefreshToken, error) {
 	text, ok := strings.CutPrefix(text, refreshTokenPrefix)
 	b, err := base64URL.DecodeString(text)
@@ -50,28 +64,30 @@ func ParseRefreshToken(text string) (RefreshToken, error) {
 	return RefreshToken{b[:storageKeyBytes], b[storageKeyBytes:][:proofBytes], b[storageKeyBytes+proofBytes:]}, nil
 }
 
-// Text is what its owner is given.
+// Text returns the encoded token for the client.
 func (r RefreshToken) Text() string {
 	return refreshTokenPrefix + base64URL.EncodeToString(slices.Concat(r.StorageKey, r.proof, r.secret))
 }
 
-// chainID is the id of its chain.
+// chainID returns the ID of the token's chain, which is derived from the proof.
 func (r RefreshToken) chainID() string { return base64URL.EncodeToString(digest(r.proof)[:proofBytes]) }
 
-// A Chain is one login, which refresh tokens keep alive one after the other. Its JSON is what the caller keeps at the
-// token's place; no token can be made of it.
+// A Chain is the server-side state of a login that successive single-use refresh tokens keep alive.
+// The caller stores its JSON form under the token's StorageKey. No token can be reconstructed from
+// it.
 type Chain struct {
 	rbac.Identity
-	Audience string    `json:"audience"` // of all its tokens; empty: either
-	Revision uint64    `json:"revision"` // of the tenant when it began
+	Audience string    `json:"audience"` // audience of all its tokens; empty allows both
+	Revision uint64    `json:"revision"` // tenant revision at login
 	Expires  time.Time `json:"expires"`
 
-	Hash       []byte    `json:"hash"`        // of the secret that is good
-	Salt       []byte    `json:"salt"`        // with which that derived from the one before
-	RetryUntil time.Time `json:"retry_until"` // zero: the one before does not count any more
+	Hash       []byte    `json:"hash"`        // SHA-256 of the current secret
+	Salt       []byte    `json:"salt"`        // derived the current secret from the previous secret
+	RetryUntil time.Time `json:"retry_until"` // end of the previous token's retry window; zero if used up
 }
 
-// NewChain begins a chain for somebody whom a provider vouches for, with bytes that nobody can guess.
+// NewChain starts a chain for a user whom an identity provider has authenticated, and returns it
+// with its first token. random must come from a cryptographically secure source.
 func NewChain(
 	t *rbac.Tenant, id rbac.Identity, audience string, random [64]byte, now time.Time,
 ) (*Chain, RefreshToken) {
@@ -83,31 +99,37 @@ func NewChain(
 	}
 	id.ChainID = token.chainID()
 	c := &Chain{Identity: id, Audience: audience, Revision: t.Revision, Expires: now.Add(chainLifetime)}
-	if c.Hash = digest(token.secret); len(id.Groups) > 0 {
+	c.Hash = digest(token.secret)
+	if len(id.Groups) > 0 {
 		c.Expires = now.Add(chainLifetimeWithGroups)
 	}
 	return c, token
 }
 
-// Rotate spends a token and returns its successor, which counts once the caller has kept the changed chain. The error is
-// ErrInvalidRefreshToken or ErrReplayed.
+// Rotate consumes a token, updates the chain and returns the next token. The caller must store the
+// updated chain before it releases that token. The error is ErrInvalidRefreshToken or ErrReplayed.
 func (c *Chain) Rotate(t *rbac.Tenant, token RefreshToken, salt []byte, now time.Time) (RefreshToken, error) {
 	if !hmac.Equal([]byte(token.chainID()), []byte(c.ChainID)) || !now.Before(c.Expires) || !c.isValid(t) {
 		return RefreshToken{}, ErrInvalidRefreshToken
 	}
 	if hmac.Equal(digest(token.secret), c.Hash) {
 		next := token.successor(salt)
-		c.Hash, c.Salt, c.RetryUntil = digest(next.secret), salt, now.Add(refreshRetryWindow)
+		c.Hash = digest(next.secret)
+		c.Salt = salt
+		c.RetryUntil = now.Add(refreshRetryWindow)
 		return next, nil
 	}
-	if next := token.successor(c.Salt); hmac.Equal(digest(next.secret), c.Hash) && now.Before(c.RetryUntil) {
-		c.Salt, c.RetryUntil = nil, time.Time{}
+	// The previous token may be retried once, and yields the same successor.
+	next := token.successor(c.Salt)
+	if hmac.Equal(digest(next.secret), c.Hash) && now.Before(c.RetryUntil) {
+		c.Salt = nil
+		c.RetryUntil = time.Time{}
 		return next, nil
 	}
 	return RefreshToken{}, ErrReplayed
 }
 
-// isValid reports whether nothing has revoked the chain.
+// isValid reports whether the chain belongs to the tenant and has not been revoked.
 func (c *Chain) isValid(t *rbac.Tenant) bool {
 	as := Credential{Identity: c.Identity, revision: c.Revision}
 	return c.Tenant == t.Name && c.Revision >= tokenCutoff(t, &c.Identity) && as.Check(t) == nil

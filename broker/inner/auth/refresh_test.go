@@ -27,11 +27,11 @@ func TestRefreshTokenRotation(t *testing.T) {
 		"two retries":      {uses: []use{{0, 0, nil}, {0, 0, nil}, {0, 0, ErrReplayed}}},
 		"a late retry":     {uses: []use{{0, 0, nil}, {0, 30 * time.Second, ErrReplayed}}},
 		"an older token":   {uses: []use{{0, 0, nil}, {1, 0, nil}, {0, 0, ErrReplayed}}},
-		"barred":           {changes: []rbac.Change{{Deny: "ann"}}},
-		"all are void":     {changes: []rbac.Change{{Deny: "*"}}},
-		"barred once":      {changes: []rbac.Change{{Deny: "ann"}, {Deny: "ann", Remove: true}}},
-		"its group was":    {groups: []string{"g"}, changes: []rbac.Change{{Deny: "g"}, {Deny: "g", Remove: true}}},
-		"issuer made anew": {changes: []rbac.Change{{Issuer: provider, Remove: true}, {Issuer: provider}}},
+		"denied":           {changes: []rbac.Change{{Deny: "ann"}}},
+		"all revoked":      {changes: []rbac.Change{{Deny: "*"}}},
+		"denied once":      {changes: []rbac.Change{{Deny: "ann"}, {Deny: "ann", Remove: true}}},
+		"group denied":     {groups: []string{"g"}, changes: []rbac.Change{{Deny: "g"}, {Deny: "g", Remove: true}}},
+		"issuer recreated": {changes: []rbac.Change{{Issuer: provider, Remove: true}, {Issuer: provider}}},
 	} {
 		tenant := rbac.NewTenant("t")
 		tenant.Apply(&rbac.Change{Issuer: provider}, 1)
@@ -39,7 +39,7 @@ func TestRefreshTokenRotation(t *testing.T) {
 		chain, first := NewChain(tenant, id, "", [64]byte{1}, start)
 		_, otherChainToken := NewChain(tenant, id, "", [64]byte{2}, start)
 		if _, err := chain.Rotate(tenant, otherChainToken, nil, start); err != ErrInvalidRefreshToken {
-			t.Errorf("%s: a token of another chain at the same place: %v", name, err)
+			t.Errorf("%s: a token of another chain in the same slot: %v", name, err)
 		}
 		for _, c := range tt.changes {
 			tenant.Apply(&c, tenant.Revision+1)

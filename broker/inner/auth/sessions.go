@@ -11,64 +11,70 @@ import (
 	"felix/broker/rbac"
 )
 
-// maxIdleSessions bounds the sessions that are remembered while no stream uses them.
+// maxIdleSessions limits the cached sessions that no client stream uses. Beyond it, a session is
+// evicted when its last user closes it.
 const maxIdleSessions = 65_536
 
-// Sessions knows who is there. Its methods may be called from any goroutine; they hold a lock for the time of a map's
-// access, and for Changed and Sweep of a walk.
+// Sessions caches verified credentials and invalidates their permissions when the rules change. It
+// is safe for concurrent use. Its mutex is held for a single map operation, except in Invalidate
+// and Sweep, which scan all sessions.
 type Sessions struct {
 	config     Config
 	viewTenant func(tenant string, look func(*rbac.Tenant))
 
 	mu        sync.Mutex
-	byKey     map[[sha256.Size]byte]*Session // by what was presented
-	inUse     int                            // of them, by streams
-	lastEpoch uint64                         // the last one given: no two sessions ever have the same
+	byKey     map[[sha256.Size]byte]*Session // keyed by a hash of the credentials
+	inUse     int                            // number of sessions with refs > 0
+	lastEpoch uint64                         // epochs are unique across all sessions
 }
 
-// NewSessions returns an empty list. view has look read a tenant under the lock of whoever keeps it, and gives an empty
-// one where there is none.
+// NewSessions returns an empty session cache. view must call read with the named tenant while
+// holding the lock that protects it, and must pass an empty tenant if there is none.
 func NewSessions(c Config, view func(tenant string, read func(*rbac.Tenant))) *Sessions {
 	return &Sessions{config: c, viewTenant: view, byKey: make(map[[sha256.Size]byte]*Session)}
 }
 
-// Config returns the Config with which credentials are verified and tokens are made.
+// Config returns the configuration that verifies credentials and issues tokens.
 func (a *Sessions) Config() *Config { return &a.config }
 
-// A Session is a credential in use. Streams that present the same share it. Its methods may be called from any
-// goroutine.
+// A Session is a verified credential with its cached permissions. Client streams that present the
+// same credential share a Session. It is safe for concurrent use.
 type Session struct {
-	epoch        atomic.Uint64 // not 0; read for each publish, written when rights may have changed
+	epoch        atomic.Uint64 // never 0; read on every publish
 	cached       atomic.Pointer[cachedGrants]
 	graceExpired atomic.Bool
-	_            [40]byte // what follows is written when streams open and close
+	_            [40]byte // keeps the fields above off the cache line of refs
 
 	Credential
 	encodedIdentity []byte
 	localCheck      func(*Credential) error
 	viewTenant      func(tenant string, look func(*rbac.Tenant))
 	key             [sha256.Size]byte
-	refs            int // streams that use it; guarded by Sessions.mu
+	refs            int // unmatched Open calls; guarded by Sessions.mu
 }
 
+// cachedGrants is the result of evaluating a session at one epoch.
 type cachedGrants struct {
 	epoch   uint64
-	expires time.Time // zero: never
+	expires time.Time // zero means never
 	grants  *rbac.Grants
 	err     error
 }
 
-// Epoch returns the present one: what was allowed for another one has to be asked again.
+// Epoch returns the session's epoch. Cached permissions are invalid once it changes.
 func (s *Session) Epoch() uint64 { return s.epoch.Load() }
 
-// Grants returns what the session may do, and the epoch for which that holds. The error wraps ErrRevoked or ErrSessionExpired.
+// Grants returns the session's permissions and the epoch for which they are valid. The error wraps
+// ErrRevoked or ErrSessionExpired.
 func (s *Session) Grants() (*rbac.Grants, uint64, error) {
-	epoch := s.epoch.Load() // before the rules are read: a change that is missed here moves it
+	// Load the epoch before reading the rules, so that a concurrent change invalidates the result.
+	epoch := s.epoch.Load()
 	entry := s.cached.Load()
 	if entry == nil || entry.epoch != epoch {
 		entry = &cachedGrants{epoch: epoch}
 		s.viewTenant(s.Tenant, func(t *rbac.Tenant) {
-			if entry.err = s.Check(t); entry.err == nil {
+			entry.err = s.Check(t)
+			if entry.err == nil {
 				entry.grants = t.Grants(s.Identity)
 			}
 			entry.expires = s.ExpiresAt(t)
@@ -77,14 +83,15 @@ func (s *Session) Grants() (*rbac.Grants, uint64, error) {
 			entry.err = s.localCheck(&s.Credential)
 		}
 		if entry.err == nil && s.graceExpired.Load() {
-			entry.err = fmt.Errorf("%w: its token expired long ago; connect again", ErrSessionExpired)
+			entry.err = fmt.Errorf("%w: its token is past the grace period; reconnect with a new token", ErrSessionExpired)
 		}
 		s.cached.Store(entry)
 	}
 	return entry.grants, entry.epoch, entry.err
 }
 
-// Open returns the session of what a stream presents. Close must follow, once.
+// Open authenticates a request and returns its session, from the cache if possible. It may block in
+// Config.AcquireVerifySlot. The caller must call Close exactly once for each successful Open.
 func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 	key := sha256.Sum256(fmt.Appendf(nil, "%s\x00%s\x00%s", p.Tenant, p.Audience, p.Token))
 	if p.Token == "" && len(p.Certificates) > 0 {
@@ -96,8 +103,9 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 		var err error
 		done := func(error) {}
 		if a.config.AcquireVerifySlot != nil && (p.Token != "" || len(p.Certificates) > 0) {
-			if done = a.config.AcquireVerifySlot(); done == nil {
-				return nil, fmt.Errorf("too many tokens wait to be verified; %w", ErrBusy)
+			done = a.config.AcquireVerifySlot()
+			if done == nil {
+				return nil, fmt.Errorf("too many tokens are waiting for verification; %w", ErrBusy)
 			}
 		}
 		a.viewTenant(p.Tenant, func(t *rbac.Tenant) { cred, err = a.config.Verify(t, p, now) })
@@ -106,17 +114,20 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 			return nil, err
 		}
 		s = &Session{Credential: *cred, key: key, viewTenant: a.viewTenant, localCheck: a.config.LocalCheck}
-		s.encodedIdentity, _ = json.Marshal(forwardedIdentity{s.Identity, s.Root, s.revision}) // as in a Chain
+		s.encodedIdentity, _ = json.Marshal(forwardedIdentity{s.Identity, s.Root, s.revision}) // cannot fail
 		if !s.Expires.IsZero() {
-			s.Expires = now.Add(s.Expires.Sub(now)) // with the monotonic clock of now, which nobody sets
+			// use now's monotonic clock, which never steps
+			s.Expires = now.Add(s.Expires.Sub(now))
 		}
-		s.cached.Store(&cachedGrants{expires: s.Expires}) // of epoch 0
+		s.cached.Store(&cachedGrants{expires: s.Expires}) // epoch 0 is never current
 		s = a.acquire(key, s)
 	}
-	// It is listed: what is revoked from here on moves its epoch.
+	// The session is registered, so any revocation from here on advances its epoch.
 	grants, _, err := s.Grants()
-	if err == nil && p.Token == "" && grants.IsEmpty() { // a certificate is good for all tenants, and would use their quotas
-		err = fmt.Errorf("%w: no rule of tenant %q gives %s anything", rbac.ErrForbidden, p.Tenant, s.Principal)
+	// A certificate is valid for every tenant. Reject it where it has no permissions, or it could
+	// consume the quotas of any tenant.
+	if err == nil && p.Token == "" && grants.IsEmpty() {
+		err = fmt.Errorf("%w: %s has no permissions in tenant %q", rbac.ErrForbidden, s.Principal, p.Tenant)
 	}
 	if err == nil {
 		err = checkExpiry(s.cached.Load().expires, now)
@@ -128,19 +139,22 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 	return s, nil
 }
 
-// A forwardedIdentity is a session as another broker is told of it.
+// A forwardedIdentity is the JSON form of a session in requests that are forwarded to another
+// broker.
 type forwardedIdentity struct {
 	rbac.Identity
 	IsRoot   bool   `json:"root,omitempty"`
 	Revision uint64 `json:"revision"`
 }
 
-// EncodedIdentity returns who the session is, for GrantsOf of another broker: tenant, principal, groups and bound.
+// EncodedIdentity returns the session's identity in the form that GrantsOf accepts on another
+// broker. The caller must not modify it.
 func (s *Session) EncodedIdentity() []byte { return s.encodedIdentity }
 
-// GrantsOf judges somebody whose credential another broker has verified, by the rules that this one knows.
+// GrantsOf returns the permissions of an identity that another broker has authenticated, according
+// to this broker's rules. encoded comes from Session.EncodedIdentity and is trusted.
 func (a *Sessions) GrantsOf(encoded []byte) (*rbac.Grants, error) {
-	key := sha256.Sum256(encoded) // what Open hashes has NULs, which JSON has not
+	key := sha256.Sum256(encoded) // cannot collide with Open's keys: JSON has no NUL bytes
 	s := a.acquire(key, nil)
 	if s == nil {
 		var c forwardedIdentity
@@ -158,7 +172,8 @@ func (a *Sessions) GrantsOf(encoded []byte) (*rbac.Grants, error) {
 	return grants, err
 }
 
-// acquire returns the session of a key for one more stream: the one that is there, else made.
+// acquire returns the session for key and adds a reference to it. If there is none, it registers
+// created, or returns nil if created is nil.
 func (a *Sessions) acquire(key [sha256.Size]byte, created *Session) *Session {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -167,26 +182,29 @@ func (a *Sessions) acquire(key [sha256.Size]byte, created *Session) *Session {
 		return nil
 	}
 	if s == nil {
-		s, a.byKey[key] = created, created
+		s = created
+		a.byKey[key] = s
 		a.advanceEpoch(s)
 	}
-	if s.refs++; s.refs == 1 {
+	s.refs++
+	if s.refs == 1 {
 		a.inUse++
 	}
 	return s
 }
 
-// advanceEpoch gives a session its next epoch. The caller holds mu.
+// advanceEpoch invalidates the session's cached permissions. The caller must hold mu.
 func (a *Sessions) advanceEpoch(s *Session) {
 	a.lastEpoch++
 	s.epoch.Store(a.lastEpoch)
 }
 
-// Close ends the use of a session by a stream.
+// Close releases a reference that Open returned. The session usually stays cached.
 func (a *Sessions) Close(s *Session) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if s.refs--; s.refs == 0 {
+	s.refs--
+	if s.refs == 0 {
 		a.inUse--
 		if len(a.byKey)-a.inUse > maxIdleSessions || s.cached.Load().err != nil {
 			delete(a.byKey, s.key)
@@ -194,8 +212,8 @@ func (a *Sessions) Close(s *Session) {
 	}
 }
 
-// Invalidate has the sessions of a tenant judged again, with "" those of all. It is called after each change of the
-// tenant, and when it is deleted.
+// Invalidate advances the epoch of the tenant's sessions, or of all sessions if tenant is "". It
+// must be called after every change to the tenant, including its deletion.
 func (a *Sessions) Invalidate(tenant string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -206,17 +224,23 @@ func (a *Sessions) Invalidate(tenant string) {
 	}
 }
 
-// Sweep ends what is over, and forgets what is expired and unused. It is called every second.
+// Sweep evicts idle sessions that have expired, and ends sessions in use whose grace period is
+// over. The owner calls it every second.
 func (a *Sessions) Sweep(now time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for key, s := range a.byKey {
-		switch at := s.cached.Load().expires; {
-		case checkExpiry(at, now) == nil:
-		case s.refs == 0:
+		expires := s.cached.Load().expires
+		if checkExpiry(expires, now) == nil {
+			continue
+		}
+		if s.refs == 0 {
 			delete(a.byKey, key)
-		case checkExpiry(at.Add(a.config.ExpiryGrace), now) != nil && !s.graceExpired.Swap(true):
-			a.advanceEpoch(s)
+		} else if checkExpiry(expires.Add(a.config.ExpiryGrace), now) != nil {
+			alreadyEnded := s.graceExpired.Swap(true)
+			if !alreadyEnded {
+				a.advanceEpoch(s)
+			}
 		}
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"felix/broker/rbac"
 )
 
-// lockedFixture is a broker whose tenant has a lock, as the catalog has.
+// A lockedFixture is a fixture whose tenant is guarded by a lock, as in the catalog.
 type lockedFixture struct {
 	*fixture
 	mu        sync.RWMutex
@@ -74,16 +74,16 @@ func TestSessions(t *testing.T) {
 		before := s.Epoch()
 		g.apply(t, rule)
 		if s.Epoch() == before {
-			t.Error("the epoch has not moved")
+			t.Error("the epoch did not advance")
 		}
 		rule.Remove = !rule.Remove
 	}
 
-	// Expired: no new stream; those that are open go on for an hour.
+	// An expired token opens no new streams, but open streams continue for an hour.
 	dead := start.Add(15 * time.Minute)
 	g.Sweep(dead)
 	if _, err := g.open(token, dead); !errors.Is(err, ErrUnauthenticated) {
-		t.Errorf("a new stream with a dead token: %v", err)
+		t.Errorf("a new stream with an expired token: %v", err)
 	}
 	may()
 	g.Sweep(dead.Add(59 * time.Minute))
@@ -102,7 +102,7 @@ func TestSessions(t *testing.T) {
 
 func TestRevocation(t *testing.T) {
 	for name, end := range map[string]func(g *lockedFixture){
-		"barred": func(g *lockedFixture) { g.apply(t, rbac.Change{Deny: "key:k"}) },
+		"denied": func(g *lockedFixture) { g.apply(t, rbac.Change{Deny: "key:k"}) },
 		"gone":   func(g *lockedFixture) { g.apply(t, rbac.Change{Key: &rbac.Key{Name: "k"}, Remove: true}) },
 		"any":    func(g *lockedFixture) { g.any = false; g.Invalidate("") },
 	} {
@@ -126,12 +126,13 @@ func TestRevocation(t *testing.T) {
 		}
 		g.Close(s)
 		if name != "any" && len(g.byKey) != 0 {
-			t.Errorf("%s: a revoked session is remembered", name)
+			t.Errorf("%s: a revoked session is still cached", name)
 		}
 	}
 }
 
-// TestTokensAreRevokedWithTheirKeyOrIssuer has tokens end with the key or the issuer by which they were got, and not with corrections.
+// Tokens are revoked with the API key or issuer that they were obtained from, but survive harmless
+// updates to it.
 func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
 	g := newLockedFixture(t)
 	_, private, _ := ed25519.GenerateKey(rand.Reader)
@@ -181,7 +182,7 @@ func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
 	expect("issuer made again", "key;by key;theirs;by theirs;")
 }
 
-// TestCachedSessionOfRotatedKeyExpires holds the remembered session of an old secret to the time that is left for it.
+// The cached session of a rotated secret expires when the overlap ends.
 func TestCachedSessionOfRotatedKeyExpires(t *testing.T) {
 	g := newLockedFixture(t)
 	old := g.newKey(t, "k", 1, rbac.Key{})
@@ -199,7 +200,7 @@ func TestCachedSessionOfRotatedKeyExpires(t *testing.T) {
 	}
 }
 
-// TestConcurrentRevocationIsNotMissed changes the tenant at the worst moment: just after a session has read it.
+// TestConcurrentRevocationIsNotMissed changes the tenant immediately after a session has read it.
 func TestConcurrentRevocationIsNotMissed(t *testing.T) {
 	g := newLockedFixture(t)
 	token := g.newKey(t, "k", 1, rbac.Key{})
@@ -214,18 +215,18 @@ func TestConcurrentRevocationIsNotMissed(t *testing.T) {
 	g.afterRead = func() { g.apply(t, rule) }
 	grants, epoch, err := s.Grants()
 	if err != nil || grants.Allowed(rbac.ObjectAt("t", "n", "s")) == 0 || epoch == s.Epoch() {
-		t.Errorf("a right that was taken stays: epoch %d, now %d, %v", epoch, s.Epoch(), err)
+		t.Errorf("a revoked permission is still cached: epoch %d, now %d, %v", epoch, s.Epoch(), err)
 	}
 	if grants, _, _ := s.Grants(); grants.Allowed(rbac.ObjectAt("t", "n", "s")) != 0 {
-		t.Error("a right that was taken is there again")
+		t.Error("a revoked permission reappeared")
 	}
 	g.Close(s)
 
-	// Verified, then barred, then listed.
+	// The key is denied after it is verified but before its session is registered.
 	fresh := g.newKey(t, "l", 2, rbac.Key{})
 	g.afterRead = func() { g.apply(t, rbac.Change{Deny: "key:l"}) }
 	if _, err := g.open(fresh, start); !errors.Is(err, ErrRevoked) {
-		t.Errorf("somebody barred came in: %v", err)
+		t.Errorf("a denied key was accepted: %v", err)
 	}
 }
 
@@ -240,6 +241,6 @@ func TestIdleSessionsAreLimited(t *testing.T) {
 		g.Close(s)
 	}
 	if len(g.byKey) > maxIdleSessions {
-		t.Errorf("%d sessions that nobody uses", len(g.byKey))
+		t.Errorf("%d idle sessions are cached", len(g.byKey))
 	}
 }

@@ -15,50 +15,53 @@ import (
 )
 
 const (
-	refreshInterval      = 10 * time.Minute
-	minFetchInterval     = 30 * time.Second
+	refreshInterval      = 10 * time.Minute // between periodic fetches
+	minFetchInterval     = 30 * time.Second // between retries, and between fetches that tokens trigger
 	maxConcurrentFetches = 8
 )
 
-// Config is what a Cache is given.
+// Config configures a Cache.
 type Config struct {
 	Now func() time.Time
-	// OnKeysChanged is called, without a lock, when a provider has other keys than before.
+	// OnKeysChanged is called, with no lock held, when a fetch replaces a provider's keys with
+	// different keys.
 	OnKeysChanged func()
-	// AllowLoopback and Private let providers have such addresses.
+	// AllowLoopback permits providers on loopback addresses. AllowPrivate permits private and
+	// loopback addresses.
 	AllowLoopback, AllowPrivate bool
 }
 
-// A Cache holds the keys of providers.
+// A Cache fetches and caches the public keys of identity providers. It is safe for concurrent use.
 type Cache struct {
 	config     Config
 	http       *http.Client
-	ctx        context.Context // ends with Close
+	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
-	fetchSlots chan struct{} // one for each fetch that runs
+	fetchSlots chan struct{} // semaphore for running fetches
 	fetchers   sync.WaitGroup
 
 	mu        sync.Mutex
 	providers map[source]*provider
 }
 
-// A source is all that says where the keys of an issuer come from. Tenants that agree on it share them.
+// A source identifies where an issuer's keys come from. Tenants that configure the same source
+// share its cache entry.
 type source struct{ issuer, discoveryURL, keysURL, inline string }
 
 func sourceOf(i *rbac.Issuer) source {
 	return source{i.URL, i.DiscoveryURL, i.JWKSURL, string(i.JWKS)}
 }
 
-// A provider is what is known of a source. Cache.mu guards it.
+// A provider is the cache entry of a source. Cache.mu guards it.
 type provider struct {
-	keys                    []jose.JSONWebKey // replaced, never changed
-	err                     error             // of the last fetch
-	lastFetchStart          time.Time         // when that began
-	lastTokenTriggeredFetch time.Time         // when a token has last caused one
-	fetchDone               chan struct{}     // closed when the fetch ends that is under way; nil without one
+	keys                    []jose.JSONWebKey // replaced as a whole, never modified
+	err                     error             // result of the last fetch
+	lastFetchStart          time.Time
+	lastTokenTriggeredFetch time.Time
+	fetchDone               chan struct{} // closed when the running fetch ends; nil if none runs
 }
 
-// New returns an empty cache. Close must follow.
+// New returns an empty cache. The caller must call Close.
 func New(config Config) *Cache {
 	c := &Cache{config: config, fetchSlots: make(chan struct{}, maxConcurrentFetches), providers: make(map[source]*provider)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
@@ -66,7 +69,7 @@ func New(config Config) *Cache {
 	return c
 }
 
-// Close ends the fetches and waits for them.
+// Close cancels all fetches and waits for them to end.
 func (c *Cache) Close() {
 	c.mu.Lock()
 	c.cancel()
@@ -74,22 +77,29 @@ func (c *Cache) Close() {
 	c.fetchers.Wait()
 }
 
-// Keys returns what is known of an issuer's keys. It has them fetched when they lack the one with the id kid, unless
-// that is empty.
+// Keys returns the issuer's cached keys without blocking. The caller must not modify them. If kid
+// is not empty and matches no key, Keys starts a background fetch, at most once per
+// minFetchInterval.
 func (c *Cache) Keys(i *rbac.Issuer, kid string) []jose.JSONWebKey {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := sourceOf(i)
 	p := c.getOrCreateProvider(s)
 	if kid != "" && !slices.ContainsFunc(p.keys, func(k jose.JSONWebKey) bool { return k.KeyID == kid }) {
-		if now := c.config.Now(); now.Sub(p.lastTokenTriggeredFetch) >= minFetchInterval && c.startFetch(s, p) {
+		now := c.config.Now()
+		if now.Sub(p.lastTokenTriggeredFetch) < minFetchInterval {
+			return p.keys
+		}
+		started := c.startFetch(s, p)
+		if started {
 			p.lastTokenTriggeredFetch = now
 		}
 	}
 	return p.keys
 }
 
-// Await waits for a fetch of an issuer's keys that is under way, and returns the error of the last one.
+// Await waits for a running fetch of the issuer's keys, if any, and returns the error of the most
+// recent fetch.
 func (c *Cache) Await(ctx context.Context, i *rbac.Issuer) error {
 	c.mu.Lock()
 	p := c.getOrCreateProvider(sourceOf(i))
@@ -107,8 +117,8 @@ func (c *Cache) Await(ctx context.Context, i *rbac.Issuer) error {
 	return p.err
 }
 
-// FetchNow fetches an issuer's keys now. The error wraps rights.ErrInvalid when the issuer has to be corrected, and does not
-// when the provider is away.
+// FetchNow fetches the issuer's keys and waits for the result. The error wraps rbac.ErrInvalid if
+// the issuer is misconfigured, but not if the provider is merely unreachable.
 func (c *Cache) FetchNow(ctx context.Context, i *rbac.Issuer) ([]jose.JSONWebKey, error) {
 	c.mu.Lock()
 	c.startFetch(sourceOf(i), c.getOrCreateProvider(sourceOf(i)))
@@ -117,11 +127,13 @@ func (c *Cache) FetchNow(ctx context.Context, i *rbac.Issuer) ([]jose.JSONWebKey
 	return c.Keys(i, ""), err
 }
 
-// Refresh renews the keys of these issuers where that is due, and forgets those of others. It is called every second.
+// Refresh starts the periodic fetches that are due for the given issuers, and evicts all other
+// issuers. The owner calls it every second.
 func (c *Cache) Refresh(issuers []rbac.Issuer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	now, wanted := c.config.Now(), make(map[source]bool, len(issuers))
+	now := c.config.Now()
+	wanted := make(map[source]bool, len(issuers))
 	for i := range issuers {
 		s := sourceOf(&issuers[i])
 		wanted[s] = true
@@ -131,26 +143,28 @@ func (c *Cache) Refresh(issuers []rbac.Issuer) {
 		}
 	}
 	for s, p := range c.providers {
-		if !wanted[s] && now.Sub(p.lastFetchStart) >= minFetchInterval { // one that was just tried is about to be added
+		// a recently tested issuer may be added soon
+		if !wanted[s] && now.Sub(p.lastFetchStart) >= minFetchInterval {
 			delete(c.providers, s)
 		}
 	}
 }
 
-// FetchErrors names those of the issuers whose last fetch has failed.
+// FetchErrors returns a sorted description of each given issuer whose last fetch failed.
 func (c *Cache) FetchErrors(issuers []rbac.Issuer) (list []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range issuers {
 		if p := c.providers[sourceOf(&issuers[i])]; p != nil && p.err != nil {
-			list = append(list, fmt.Sprintf("%v; its last %d keys still count", p.err, len(p.keys)))
+			list = append(list, fmt.Sprintf("%v; its %d cached keys remain valid", p.err, len(p.keys)))
 		}
 	}
 	slices.Sort(list)
 	return slices.Compact(list)
 }
 
-// getOrCreateProvider returns that of a source; a new one has its keys on their way. The mutex is held.
+// getOrCreateProvider returns the cache entry of a source. For a new entry it parses the inline
+// keys or starts a fetch. The caller must hold mu.
 func (c *Cache) getOrCreateProvider(s source) *provider {
 	p := c.providers[s]
 	if p == nil {
@@ -164,13 +178,15 @@ func (c *Cache) getOrCreateProvider(s source) *provider {
 	return p
 }
 
-// startFetch begins a fetch, and returns false when there is none to make or one under way. The mutex is held.
+// startFetch starts a background fetch. It returns false if the keys are inline, a fetch is already
+// running or the cache is closed. The caller must hold mu.
 func (c *Cache) startFetch(s source, p *provider) bool {
 	if s.inline != "" || p.fetchDone != nil || c.ctx.Err() != nil {
 		return false
 	}
 	done := make(chan struct{})
-	p.fetchDone, p.lastFetchStart = done, c.config.Now()
+	p.fetchDone = done
+	p.lastFetchStart = c.config.Now()
 	c.fetchers.Go(func() {
 		defer close(done)
 		c.fetchSlots <- struct{}{}
@@ -178,7 +194,9 @@ func (c *Cache) startFetch(s source, p *provider) bool {
 		<-c.fetchSlots
 		c.mu.Lock()
 		changed := err == nil && p.keys != nil && !reflect.DeepEqual(keys, p.keys)
-		if p.fetchDone, p.err = nil, err; err == nil {
+		p.fetchDone = nil
+		p.err = err
+		if err == nil {
 			p.keys = keys
 		}
 		c.mu.Unlock()

@@ -25,15 +25,17 @@ var private = ed25519.NewKeyFromSeed(make([]byte, 32))
 
 func setOf(key any, kid string) string {
 	text, _ := json.Marshal(jose.JSONWebKey{Key: key, KeyID: kid})
-	return fmt.Sprintf(`{"keys":[{"kty":"of a later age"},%s]}`, text)
+	return fmt.Sprintf(`{"keys":[{"kty":"unknown-type"},%s]}`, text)
 }
 
-// TestCacheTracksKeyRotationAndOutages has a provider change its key and go away, while forged tokens name other keys.
+// TestCacheTracksKeyRotationAndOutages rotates a provider's key and takes the provider down, while
+// forged tokens name unknown keys.
 func TestCacheTracksKeyRotationAndOutages(t *testing.T) {
-	var published atomic.Value // its kid; "" while it is away
+	var published atomic.Value // current key ID; "" during an outage
 	var now, fetches, changes atomic.Int64
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		if fetches.Add(1); published.Load() == "" {
+		fetches.Add(1)
+		if published.Load() == "" {
 			w.WriteHeader(http.StatusBadGateway)
 		}
 		fmt.Fprint(w, setOf(private.Public(), published.Load().(string)))
@@ -51,11 +53,11 @@ func TestCacheTracksKeyRotationAndOutages(t *testing.T) {
 	}{
 		{"at first", 0, "a", "", "a", 1, 0},
 		{"a token names a new key", time.Second, "b", "b", "b", 2, 1},
-		{"forged ones name others", 29 * time.Second, "c", "x", "b", 2, 1},
+		{"forged tokens name unknown keys", 29 * time.Second, "c", "x", "b", 2, 1},
 		{"30 s later", time.Second, "b", "x", "b", 3, 1},
 		{"before the renewal", refreshInterval - 1, "c", "b", "b", 3, 1},
-		{"a withdrawn key goes by itself", 1, "c", "", "c", 4, 2},
-		{"away", refreshInterval, "", "", "c", 5, 2},
+		{"a withdrawn key is dropped without a token", 1, "c", "", "c", 4, 2},
+		{"outage", refreshInterval, "", "", "c", 5, 2},
 		{"back", minFetchInterval, "d", "", "d", 6, 3},
 	} {
 		published.Store(step.published)
@@ -72,8 +74,9 @@ func TestCacheTracksKeyRotationAndOutages(t *testing.T) {
 		}
 	}
 	now.Add(int64(minFetchInterval))
-	if c.Refresh(nil); len(c.providers) > 0 {
-		t.Error("a provider that no tenant has is remembered")
+	c.Refresh(nil)
+	if len(c.providers) > 0 {
+		t.Error("an unused provider was not evicted")
 	}
 }
 
@@ -105,7 +108,7 @@ func TestMisconfiguredProvidersAreRejected(t *testing.T) {
 	}
 	for path, want := range map[string]string{
 		"redirect": "is not followed", "large": "more than 1048576 bytes", "other": "describes the issuer",
-		"plain": "is not https", "nokeys": "its keys are not", "missing": "there is nothing at",
+		"plain": "is not https", "nokeys": "the key set must be", "missing": "returned 404",
 	} {
 		check(Config{AllowLoopback: true}, rbac.Issuer{URL: server.URL + "/" + path}, want)
 	}
@@ -116,7 +119,8 @@ func TestMisconfiguredProvidersAreRejected(t *testing.T) {
 }
 
 func TestAddressFilter(t *testing.T) {
-	for addresses, want := range map[string][3]bool{ // by default, with Loopback, with Private
+	// allowed by default, with AllowLoopback, with AllowPrivate
+	for addresses, want := range map[string][3]bool{
 		"192.0.2.1 2001:db8::1": {true, true, true},
 		"127.0.0.1 ::1":         {false, true, true},
 		"10.0.0.1 ::ffff:10.0.0.1 100.64.0.1 fd00::1 64:ff9b::a00:1":   {false, false, true},

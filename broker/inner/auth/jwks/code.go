@@ -12,16 +12,18 @@ import (
 	"felix/broker/rbac"
 )
 
-// A Flow is one sign-in by the authorization code flow with PKCE (RFC 7636), as the issuer's console client. Its errors
-// are shown to strangers, so they tell nothing of the broker's network.
+// A Flow is a console sign-in that uses the OAuth authorization code flow with PKCE (RFC 7636). Its
+// errors are shown to unauthenticated users, so they reveal nothing about the broker's network.
 type Flow struct {
 	Issuer      rbac.Issuer
 	RedirectURI string
-	Verifier    string
-	Code        string // for Redeem
+	// PKCE code verifier
+	Verifier string
+	Code     string // authorization code; used only by Redeem
 }
 
-// AuthorizeURL returns where the browser goes to sign in.
+// AuthorizeURL returns the provider's sign-in URL for the browser. It blocks while it fetches the
+// discovery document.
 func (c *Cache) AuthorizeURL(ctx context.Context, f *Flow, state string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
@@ -32,7 +34,7 @@ func (c *Cache) AuthorizeURL(ctx context.Context, f *Flow, state string) (string
 	return client.AuthCodeURL(state, oauth2.S256ChallengeOption(f.Verifier)), nil
 }
 
-// Redeem returns the tokens that the provider gives for a code. It verifies neither.
+// Redeem exchanges the authorization code for the provider's tokens. It does not verify them.
 func (c *Cache) Redeem(ctx context.Context, f *Flow) (accessToken, idToken string, err error) {
 	ctx, cancel := context.WithTimeout(context.WithValue(ctx, oauth2.HTTPClient, c.http), fetchTimeout)
 	defer cancel()
@@ -42,10 +44,10 @@ func (c *Cache) Redeem(ctx context.Context, f *Flow) (accessToken, idToken strin
 	}
 	token, err := client.Exchange(ctx, f.Code, oauth2.VerifierOption(f.Verifier))
 	if rejection, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
-		return "", "", fmt.Errorf("issuer %q refuses the code (%.40q); sign in again, or check that %q is a public client",
+		return "", "", fmt.Errorf("issuer %q rejected the code (%.40q); sign in again, or check that %q is a public client",
 			f.Issuer.URL, rejection.ErrorCode, client.ClientID)
 	} else if err != nil {
-		return "", "", fmt.Errorf("issuer %q gives no token; try again, or use an API key", f.Issuer.URL)
+		return "", "", fmt.Errorf("issuer %q did not return a token; try again, or use an API key", f.Issuer.URL)
 	}
 	idToken, _ = token.Extra("id_token").(string)
 	return token.AccessToken, idToken, nil
@@ -54,7 +56,8 @@ func (c *Cache) Redeem(ctx context.Context, f *Flow) (accessToken, idToken strin
 func (c *Cache) oauthConfig(ctx context.Context, f *Flow) (*oauth2.Config, error) {
 	found, err := c.discover(ctx, source{issuer: f.Issuer.URL, discoveryURL: f.Issuer.DiscoveryURL})
 	if cmp.Or(err, rbac.CheckURL(found.AuthorizationURL), rbac.CheckURL(found.TokenURL)) != nil {
-		return nil, fmt.Errorf("issuer %q is away or offers no code flow (felix issuer test says more)", f.Issuer.URL)
+		return nil, fmt.Errorf("issuer %q is unreachable or does not support the code flow; run felix issuer test",
+			f.Issuer.URL)
 	}
 	return &oauth2.Config{
 		ClientID: f.Issuer.Console.ClientID, Scopes: strings.Fields(cmp.Or(f.Issuer.Console.Scopes, "openid")),

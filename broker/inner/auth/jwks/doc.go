@@ -1,30 +1,33 @@
-// Package jwks keeps the public keys of identity providers. It is the only part of a broker that calls an address which
-// somebody else has chosen.
+// Package jwks fetches and caches the public keys of identity providers. It is the only part of the
+// broker that connects to addresses chosen by tenants.
 //
-// It leaves to package identity what a key may verify, and to the catalog which providers there are.
-// The console's sign-in calls providers through it too (code.go), so that invariant 3 holds there.
+// Package auth verifies tokens with these keys, and the catalog stores the list of issuers. The
+// console's sign-in flow (oauth.go) also lives here, so that invariant 3 covers its requests.
 //
-// # Threads
+// # Threading
 //
-// A Cache may be used from any goroutine. Keys never waits: it answers from memory and starts a fetch, which has a
-// goroutine of its own. Await and Try wait for the network.
+// A [Cache] is safe for concurrent use. Keys never blocks: it returns cached keys and may start a
+// fetch on another goroutine. Await, FetchNow, AuthorizeURL and Redeem wait for the network.
 //
 // # Invariants
 //
-//  1. A fetch that succeeds replaces all keys of its provider, so a withdrawn key stops verifying. One that fails
-//     changes nothing: the last keys count while a provider is away.
-//  2. Tokens cause one fetch in 30 s for each provider, whatever keys they name.
-//  3. The address is checked when it is dialled, after the name is resolved. No proxy is used and no redirect followed.
-//     Link-local addresses, where clouds keep their secrets, are never dialled; private ones only by Config.
+//  1. A successful fetch replaces all keys of its provider, so a withdrawn key stops verifying. A
+//     failed fetch changes nothing, so the last keys stay valid during an outage.
+//  2. Tokens with unknown key IDs trigger at most one fetch per provider every 30 s.
+//  3. The address is checked when it is dialed, after name resolution. No proxy is used and no
+//     redirect is followed. Link-local addresses, where clouds serve machine credentials, are never
+//     dialed. Private and loopback addresses are dialed only if Config allows them.
 //
 // # Limits
 //
-// A fetch has 5 s, answers of 1 MiB and 64 keys; 8 run at a time, others wait. Keys are renewed every 10 minutes, after
-// a failure every 30 s.
+// A fetch times out after 5 s and accepts at most 1 MiB per response and 64 keys. At most 8 fetches
+// run at a time, and the others wait. Keys are refreshed every 10 minutes, or every 30 s after a
+// failure.
 //
 // # Decisions
 //
-// A cache of our own: that of go-oidc (v3.22) asks the provider again for every forged token, and keeps withdrawn keys.
+// The cache is custom because the cache in go-oidc v3.22 contacts the provider for every forged
+// token and keeps withdrawn keys.
 //
 // Start reading at Cache.Keys, then fetch.go.
 package jwks
