@@ -190,7 +190,7 @@ func TestExchangeOnlyNarrows(t *testing.T) {
 		{forAPI.FelixToken, nil, 401, "only the token of an identity provider"},
 		{s.root, nil, 401, "only the token of an identity provider"},
 		{ann + strings.Repeat("x", 16<<10), nil, 401, "may have 16384"},
-		{s.vouch(object{"iss": "https://other.invalid"}), nil, 401, "does not know that issuer"},
+		{s.vouch(object{"iss": "https://other.invalid"}), nil, 401, "is not configured in tenant"},
 		{s.vouch(object{"exp": 10413792000}), nil, 401, "no end within"},
 		{s.vouch(object{"nbf": time.Now().Add(time.Hour).Unix()}), nil, 401, "not valid yet"},
 		{s.vouch(object{"groups": "guests"}), nil, 403, "id.invalid#guests"},

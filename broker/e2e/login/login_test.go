@@ -145,7 +145,7 @@ func TestLogin(t *testing.T) {
 	wantContains(t, ann.run(exitDenied, "login"), "#guests")
 
 	z.Close()
-	wantContains(t, host.run(exitUnavailable, "issuer test %s", z.URL), "cannot be fetched")
+	wantContains(t, host.run(exitUnavailable, "issuer test %s", z.URL), "fetch keys of issuer")
 	ann.run(exitOK, "pub orders x --token %s", unseen)
 	ann.run(exitOK, "pub orders x")
 	host.run(exitOK, "issuer rm %s", z.URL)
