@@ -34,6 +34,7 @@ import (
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio"
 	"felix/replicate/placement"
 )
 
@@ -197,7 +198,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Now:            c.Now,
 		Limits:         b.limits(),
 		Quotas:         c.Quotas,
-		Memory:         flx.MemoryConfig{Budget: b.memoryBudget, Frames: b.slabs.Budgeted},
+		Memory:         netio.MemoryConfig{BudgetBytes: b.memoryBudget, FrameBytes: b.slabs.Budgeted},
 		DrainLinger:    c.DrainLinger,
 		Rand:           rand.Reader,
 		Logger:         c.Logger,
@@ -301,7 +302,7 @@ func (b *Broker) doctor() admin.Doctor {
 // tryPorts fails on a port that cannot be had, while nothing is made yet: a new data directory takes 257 MB.
 func (b *Broker) tryPorts() error {
 	c := b.config
-	err := flx.TryPorts(flx.Config{Group: b.group, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts})
+	err := netio.CheckPorts(netio.Config{Group: b.group, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts})
 	if err != nil || !c.admin.IsValid() {
 		return err
 	}

@@ -73,7 +73,7 @@ func TestSmallestBudgetLeavesRoomForWindows(t *testing.T) {
 	record := make([]byte, 64<<10)
 	const first = 32 << 10 // of a connection; the client has one to each core
 	for m := b.Stats().Memory; m.Windows <= 8*first; m = b.Stats().Memory {
-		if m.GrowthRefused > 0 {
+		if m.GrowthDenied > 0 {
 			t.Fatalf("a window may not grow: %+v", m)
 		}
 		for range 64 {

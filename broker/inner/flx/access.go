@@ -68,7 +68,7 @@ func (st *stream) could(need rbac.Requirement, on rbac.Object) bool {
 func (st *stream) cause() catalog.Cause {
 	return catalog.Cause{
 		At: st.conn.server.config.Now().UTC(), Principal: st.principal, Of: st.tenant,
-		From: st.conn.session.RemoteAddr().String(),
+		From: st.conn.transport.RemoteAddr().String(),
 	}
 }
 
@@ -119,7 +119,7 @@ func (c *conn) renew() {
 	if c.renewing.Swap(true) {
 		return
 	}
-	ctx, due := c.session.Context(), make(chan struct{})
+	ctx, due := c.transport.Context(), make(chan struct{})
 	err := c.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		l.Arm(new(core.Timer), renewAfter, func(*core.Loop) { close(due) })
 	}))
@@ -233,7 +233,7 @@ func (st *stream) resolve(need *rbac.Requirement, of part, tenant, namespace, na
 	}
 	caches := need.ObjectKind == "cache"
 	names := st.conn.server.names(caches)
-	ctx := catalog.WithCause(st.conn.session.Context(), st.cause())
+	ctx := catalog.WithCause(st.conn.transport.Context(), st.cause())
 	found, err := names.Ensure(ctx, string(tenant), string(namespace), string(name))
 	if err != nil {
 		return nil, refusalFor(err)
@@ -260,7 +260,7 @@ func (st *stream) change(s wire.Scope, request wire.Message) error {
 	if refused == nil {
 		refused = st.isForeign([]byte(s.TenantID))
 	}
-	ctx, streams := catalog.WithCause(st.conn.session.Context(), st.cause()), st.conn.server.catalog
+	ctx, streams := catalog.WithCause(st.conn.transport.Context(), st.cause()), st.conn.server.catalog
 	if refused == nil && !streams.AutoCreates() {
 		refused = refusef(wire.CodeForbidden,
 			"clients may not create or delete streams here: auto_create is off; use the admin listener")

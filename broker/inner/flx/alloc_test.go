@@ -6,14 +6,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/quic-go/quic-go"
-
 	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -43,13 +42,13 @@ func newIntake(t testing.TB) *intake {
 	s.limits.Store(new(Limits{}.WithDefaults()))
 	s.catalog = catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, DevShards: 48})
 	s.bytes, s.large, s.huge = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
-	s.memory = newMemory(MemoryConfig{}, *s.limits.Load(), s.bytes, flow.NewBudget(1), flow.NewBudget(1))
+	s.memory = netio.NewMemory(netio.MemoryConfig{}, netio.MemoryUsage{}, 0)
 	if err := s.accounts.init(QuotaConfig{}, group.NowOffCore, func(string, func(*rbac.Tenant)) {}); err != nil {
 		t.Fatal(err)
 	}
 	s.ingress = []*ingress{newIngress(s, 1)}
 	c := &conn{server: s, loop: group.Loop(0), ingress: s.ingress[0], bytes: flow.NewBudget(1 << 30)}
-	d := &intake{t: t, stream: newStream(c, nil, &quicStream{Stream: &quic.Stream{}}), hosts: []*shard.Host{host}, ins: s.ingress, group: group}
+	d := &intake{t: t, stream: newStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.ingress, group: group}
 	d.stream.tenant, d.stream.tenantID, d.stream.flags = "default", 1, wire.DefaultClientFlags
 	d.stream.account = s.accounts.enter("default")
 	session, err := anybody().Open(auth.Request{Tenant: "default"}, time.Time{})
@@ -149,3 +148,6 @@ func BenchmarkIntake(b *testing.B) {
 		})
 	}
 }
+
+// unusedSendStream makes a stream bidirectional. Calling any of its methods panics.
+type unusedSendStream struct{ netio.SendStream }

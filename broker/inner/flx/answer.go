@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/inner/shard"
 	"felix/core"
+	"felix/netio"
 	"felix/netio/wire"
 )
 
@@ -63,7 +64,7 @@ func (st *stream) write() {
 		if !a.broken {
 			switch err := st.send.TryWriteAll(a.encoded); err {
 			case nil:
-			case errWouldBlock:
+			case netio.ErrWouldBlock:
 				st.writeBlocked()
 				return
 			default:

@@ -54,7 +54,7 @@ func TestAnswersDoNotPileUp(t *testing.T) {
 	k.publish(batch(1, "updates", "", "x"))
 	k.ack()
 	st := f.onlyStream()
-	if f.write(st, maxQueuedAnswers) {
+	if f.write(st, 64<<10) {
 		t.Error("the first answers wait although the peer has room for them")
 	}
 	if !f.write(st, 1) {

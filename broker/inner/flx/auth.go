@@ -10,6 +10,7 @@ import (
 	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
 	"felix/broker/rbac"
+	"felix/netio"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -76,7 +77,9 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	st.session.Store(session)
 	st.uses.Store(1)
 	st.account = server.enter(auth.TenantID)
-	secret, err := st.conn.slot.join(st.account, auth.TenantID, session.Principal, auth.Session, server.secret)
+	secret, err := st.conn.transport.Authenticate(netio.Identity{
+		Tenant: auth.TenantID, Principal: session.Principal, Secret: auth.Session, Quota: st.account,
+	}, server.secret)
 	if err != nil {
 		st.refuse(wire.CodeOverloaded, err.Error())
 		return errEndStream
@@ -136,7 +139,7 @@ func (st *stream) identify(authn *wire.Auth) (*auth.Session, *refusal) {
 	switch n := len(authn.TenantID); {
 	case server.draining.Load():
 		return nil, refusef(wire.CodeDraining, "broker is shutting down; connect to another one")
-	case c.renewing.Load() || c.session.Context().Err() != nil:
+	case c.renewing.Load() || c.transport.Context().Err() != nil:
 		return nil, refusef(wire.CodeDraining, "this connection is about to be closed; open another one")
 	case n > wire.MaxNameBytes:
 		return nil, st.authRefused(wire.CodeInvalidRequest,
@@ -144,14 +147,14 @@ func (st *stream) identify(authn *wire.Auth) (*auth.Session, *refusal) {
 	}
 	shown := auth.Request{Tenant: authn.TenantID, Token: authn.Token, Audience: auth.AudienceBroker}
 	if authn.Token == "" {
-		shown.Certificates = c.session.Certificates()
+		shown.Certificates = c.transport.Certificates()
 	}
 	session, err := server.config.Sessions.Open(shown, server.config.Now())
 	if errors.Is(err, auth.ErrBusy) {
 		return nil, st.authRefused(wire.CodeOverloaded, "%v", err)
 	}
 	if err != nil {
-		if c.strangers++; c.strangers >= maxAuthFailures && !c.slot.authenticated.Load() {
+		if c.strangers++; c.strangers >= maxAuthFailures && !c.transport.Authenticated() {
 			c.renew()
 		}
 		code := wire.CodeUnauthenticated
@@ -193,7 +196,7 @@ func (st *stream) renew(auth *wire.Auth) error {
 		st.caller = session.EncodedIdentity()
 		session = st.session.Swap(session)
 	} else {
-		st.say(logAuth, "a stream of %s cannot go on with a token of %s", st.principal, session.Principal)
+		st.conn.warn(netio.LogAuthFailed, "a stream of %s cannot go on with a token of %s", st.principal, session.Principal)
 	}
 	st.conn.server.config.Sessions.Close(session)
 	return nil
@@ -209,7 +212,7 @@ func (st *stream) authFailed(code wire.Code, why string) error {
 func (st *stream) authRefused(code wire.Code, format string, args ...any) *refusal {
 	refused := refusef(code, format, args...)
 	st.conn.server.counts.authFailures.Add(1)
-	st.say(logAuth, "%s", refused.message)
+	st.conn.warn(netio.LogAuthFailed, "%s", refused.message)
 	return refused
 }
 
@@ -218,7 +221,7 @@ func (st *stream) authOK(auth *wire.Auth) *wire.AuthOK {
 	server := st.conn.server
 	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
 	if server.announced() {
-		m.ListenerPorts = server.ports
+		m.ListenerPorts = server.listener.Ports()
 	}
 	if !auth.HasClientFeatures {
 		return m

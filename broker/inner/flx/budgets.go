@@ -68,7 +68,7 @@ func (st *stream) reserveAuthFrame(bytes int64) (release func(), err error) {
 	if bytes <= smallAuthBytes {
 		return func() {}, nil
 	}
-	if err := server.authFrames.Reserve(st.conn.session.Context(), bytes); err != nil {
+	if err := server.authFrames.Reserve(st.conn.transport.Context(), bytes); err != nil {
 		return nil, err
 	}
 	late := time.AfterFunc(server.limits.Load().FrameTimeout, st.recv.CancelRead)

@@ -238,7 +238,7 @@ func (st *stream) delivered(pages int64) {
 // fetch answers a request whose value is large. It waits for memory first, and asks again: nothing was done yet.
 func (a *cacheAsk) fetch() {
 	st := a.stream
-	server, gone := st.conn.server, st.conn.session.Context()
+	server, gone := st.conn.server, st.conn.transport.Context()
 	held := int64(0)
 	limit := server.limits.Load().AckWait
 	late := time.NewTimer(limit)

@@ -103,7 +103,7 @@ func (w watching) OnWatching(_ *core.Loop, err error) { w <- err }
 
 // startWatch registers the watch, and waits until it is known what comes first.
 func (sub *subscription) startWatch() error {
-	ctx, done := sub.conn.session.Context(), make(watching, 1)
+	ctx, done := sub.conn.transport.Context(), make(watching, 1)
 	sub.watch.Done = done
 	err := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		sub.since = l.Now()
@@ -128,13 +128,13 @@ func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err err
 			return err
 		}
 		held := 2 * len(events) // the page that they were encoded from is in memory too
-		sub.conn.server.memory.encoded.Add(int64(held))
-		sub.conn.beginWrite(held)
+		sub.conn.server.memory.AddEncodedEvents(int64(held))
+		sub.conn.transport.BeginWrite(held)
 		sub.beginWrite()
 		_, err = sub.events.Write(events)
 		sub.endWrite()
-		sub.conn.endWrite(held)
-		sub.conn.server.memory.encoded.Add(-int64(held))
+		sub.conn.transport.EndWrite(held)
+		sub.conn.server.memory.AddEncodedEvents(-int64(held))
 		return err
 	})
 	if failed == nil || err != nil {

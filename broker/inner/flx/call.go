@@ -175,7 +175,7 @@ func (st *stream) awaitPlace() error {
 	if !st.crowded() {
 		return nil
 	}
-	if err := st.conn.calls.Reserve(st.conn.session.Context(), 1); err != nil {
+	if err := st.conn.calls.Reserve(st.conn.transport.Context(), 1); err != nil {
 		return err
 	}
 	st.conn.calls.Release(1)

@@ -32,15 +32,15 @@ func (s *Server) Enter(c Cluster) { s.cluster.Store(&c) }
 // Addrs returns where clients reach this broker: the shared port, then those of the listening cores. host is for a
 // broker that has not been told its own.
 func (s *Server) Addrs(host string) []string {
-	if !s.addr.Addr().IsUnspecified() {
-		host = s.addr.Addr().String()
+	if !s.listener.Addr().Addr().IsUnspecified() {
+		host = s.listener.Addr().Addr().String()
 	}
-	host, port := cmp.Or(s.config.Advertise, host), strconv.Itoa(int(s.addr.Port()))
+	host, port := cmp.Or(s.config.Advertise, host), strconv.Itoa(int(s.listener.Addr().Port()))
 	if h, p, err := net.SplitHostPort(host); err == nil {
 		host, port = h, p
 	}
 	addrs := []string{net.JoinHostPort(host, port)}
-	for _, own := range s.ports {
+	for _, own := range s.listener.Ports() {
 		addrs = append(addrs, net.JoinHostPort(host, strconv.Itoa(int(own))))
 	}
 	return addrs
@@ -94,7 +94,7 @@ func (st *stream) here(sh *shard.Shard) *refusal {
 	if sh.ServedLocally() {
 		return nil
 	}
-	switch node, err := sh.AwaitLeaderOffCore(st.conn.session.Context()); {
+	switch node, err := sh.AwaitLeaderOffCore(st.conn.transport.Context()); {
 	case err != nil:
 		return logRefusal(shard.NoLeader, sh)
 	case node != 0:

@@ -12,6 +12,7 @@ import (
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/shard"
 	"felix/core"
+	"felix/netio"
 	"felix/netio/wire"
 )
 
@@ -45,7 +46,7 @@ type Config struct {
 	Now      func() time.Time // what tokens expire by
 
 	Limits Limits
-	Memory MemoryConfig
+	Memory netio.MemoryConfig
 	Quotas QuotaConfig // of tenants for whom the catalog has none: see QuotaChanged
 
 	Rand        io.Reader // for producer ids; nil means crypto/rand
@@ -56,8 +57,8 @@ type Config struct {
 // Limits bounds what peers can make the server hold. A zero field has the default of WithDefaults; -1 switches a limit
 // off where the field says so. The bounds of each, and what happens there, are in felix's table of limits.
 type Limits struct {
-	// Connections are clients, ConnectionsPerIP those of one source address; -1 means no limit. See client for who counts
-	// as one.
+	// Connections are clients, ConnectionsPerIP those of one source address; -1 means no limit. See
+	// netio.Conn.Authenticate for the definition of a client.
 	Connections, ConnectionsPerIP int
 	// UnauthenticatedPerIP and Unauthenticated are connections without an authenticated stream.
 	UnauthenticatedPerIP, Unauthenticated int
@@ -145,11 +146,31 @@ func (l Limits) WithDefaults() Limits {
 func (s *Server) SetLimits(l Limits) {
 	l = l.WithDefaults()
 	s.limits.Store(&l)
-	s.memory.setAside(l.IngressBytes)
+	s.listener.SetLimits(l.listenerLimits())
+	s.memory.SetPublishBytes(l.IngressBytes)
 	s.bytes.SetLimit(l.IngressBytes)
 	s.large.SetLimit(l.IngressBytes / 4)
 	s.huge.SetLimit(l.IngressBytes / 4)
 	for _, c := range s.connections() {
 		c.bytes.SetLimit(l.ConnectionBytes)
+	}
+}
+
+// listenerLimits returns the limits that package netio enforces.
+func (l *Limits) listenerLimits() netio.Limits {
+	return netio.Limits{
+		Clients:                  l.Connections,
+		ClientsPerIP:             l.ConnectionsPerIP,
+		Unauthenticated:          l.Unauthenticated,
+		UnauthenticatedPerIP:     l.UnauthenticatedPerIP,
+		HandshakesPerSecond:      l.HandshakesPerSecond,
+		AuthTimeout:              l.AuthTimeout,
+		Streams:                  l.Streams,
+		UniStreams:               l.UniStreams,
+		InitialStreamWindowBytes: l.InitialStreamWindow,
+		MaxStreamWindowBytes:     l.MaxStreamWindow,
+		InitialConnWindowBytes:   l.InitialConnectionWindow,
+		MaxConnWindowBytes:       l.MaxConnectionWindow,
+		LogLinesPerMinute:        l.LogLines,
 	}
 }

@@ -9,19 +9,20 @@ import (
 	"time"
 
 	"felix/core"
+	"felix/netio"
 	"felix/netio/flow"
+	"felix/netio/wire"
 )
 
 // A conn is one client connection. It belongs to the core whose socket accepted it, and lives until the connection
 // ends and every goroutine of its streams has returned.
 type conn struct {
-	server  *Server
-	number  uint64 // from 1
-	session session
-	slot    *connSlot
-	core    core.ID    // whose socket accepted it
-	loop    *core.Loop // of core
-	ingress *ingress   // of core
+	server    *Server
+	number    uint64 // from 1
+	transport *netio.Conn
+	core      core.ID    // whose socket accepted it
+	loop      *core.Loop // of core
+	ingress   *ingress   // of core
 
 	requests    flow.RequestRate // of what is no publish
 	renewing    atomic.Bool      // see renew
@@ -34,7 +35,6 @@ type conn struct {
 	preauth chan struct{} // one place per unauthenticated stream that is read
 
 	shardWaits *flow.Budget // waits of its consumers and polls for records
-	unread     atomic.Int64 // bytes of its large writes that have not finished
 
 	mu            sync.Mutex
 	streams       map[*stream]struct{} // every stream with a reader; guarded by mu
@@ -48,42 +48,37 @@ type conn struct {
 	goroutines sync.WaitGroup // readers, event writers, blocked answers
 }
 
-// serve is the goroutine of a connection that core id has accepted.
-func (s *Server) serve(client session, slot *connSlot, id core.ID) {
+// connHandler implements netio.Handler for a Server.
+type connHandler struct{ server *Server }
+
+// CloseMessage encodes the goodbye frame that ends a TCP connection.
+func (connHandler) CloseMessage(code netio.CloseCode, reason string) []byte {
+	return wire.AppendMessage(nil, &wire.Goodbye{CloseCode: uint64(code), Message: reason})
+}
+
+// ServeConn starts a reader for each stream of the connection, and returns when all have finished.
+func (h connHandler) ServeConn(transport *netio.Conn) {
+	s, id := h.server, transport.Core()
 	c := &conn{
-		server:  s,
-		number:  s.counts.connNumber.Add(1),
-		session: client,
-		slot:    slot,
-		core:    id,
-		loop:    s.group.Loop(id),
-		ingress: s.ingress[id],
-		bytes:   flow.NewBudget(s.limits.Load().ConnectionBytes),
-		calls:   flow.NewBudget(int64(s.limits.Load().Calls)),
-		settles: flow.NewBudget(maxPendingRangesPerConn),
-		preauth: make(chan struct{}, s.limits.Load().PreauthStreams),
-		streams: make(map[*stream]struct{}),
-		ids:     make(map[uint64]*account),
-		quiet:   make(chan struct{}),
+		server:    s,
+		number:    s.counts.connNumber.Add(1),
+		transport: transport,
+		core:      id,
+		loop:      s.group.Loop(id),
+		ingress:   s.ingress[id],
+		bytes:     flow.NewBudget(s.limits.Load().ConnectionBytes),
+		calls:     flow.NewBudget(int64(s.limits.Load().Calls)),
+		settles:   flow.NewBudget(maxPendingRangesPerConn),
+		preauth:   make(chan struct{}, s.limits.Load().PreauthStreams),
+		streams:   make(map[*stream]struct{}),
+		ids:       make(map[uint64]*account),
+		quiet:     make(chan struct{}),
 
 		shardWaits: flow.NewBudget(maxShardWaitsPerConn),
 	}
-	if !s.add(c) {
-		client.Close(closeShutdown, "broker shutting down")
-		return
-	}
+	s.add(c)
 	defer s.remove(c)
-	if timeout := s.limits.Load().AuthTimeout; timeout > 0 {
-		deadline := time.AfterFunc(timeout-slot.handshake, func() {
-			if !slot.authenticated.Load() {
-				s.counts.authTimeouts.Add(1)
-				c.say(logAuthTimeout, "no stream authenticated within %s", timeout)
-				client.Close(closeAuthTimeout, "authentication timeout")
-			}
-		})
-		defer deadline.Stop()
-	}
-	client.AcceptStreams(func(recv receiver, send sender) bool {
+	transport.AcceptStreams(func(recv netio.ReceiveStream, send netio.SendStream) bool {
 		if !c.admit() {
 			return false
 		}
@@ -112,7 +107,7 @@ func (c *conn) admit() bool {
 	select {
 	case c.preauth <- struct{}{}:
 		return true
-	case <-c.session.Context().Done():
+	case <-c.transport.Context().Done():
 		return false
 	}
 }
@@ -225,13 +220,13 @@ func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 			if quiet != nil && c.busy(ctx) {
 				continue
 			}
-		case <-c.session.Context().Done():
+		case <-c.transport.Context().Done():
 		case <-ctx.Done():
 		}
 		pause.Stop()
 		break
 	}
-	c.session.Close(closeShutdown, "broker shutting down")
+	c.transport.Close(netio.CloseShutdown, "broker shutting down")
 }
 
 // busy reports whether a publish or a request of the connection is still on its way.
@@ -259,4 +254,9 @@ func (c *conn) busy(ctx context.Context) bool {
 	case <-ctx.Done():
 		return false
 	}
+}
+
+// warn writes a rate-limited log line about the connection's client.
+func (c *conn) warn(cause netio.LogCause, format string, args ...any) {
+	c.server.listener.PeerLog().Warn(cause, c.transport.RemoteAddr(), format, args...)
 }

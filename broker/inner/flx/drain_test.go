@@ -11,6 +11,7 @@ import (
 	"github.com/quic-go/quic-go"
 
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/wire"
 )
 
@@ -72,7 +73,7 @@ func TestDrainAnswersWhatItAccepted(t *testing.T) {
 	if f.tcp {
 		return // TestGoodbye
 	}
-	if err := context.Cause(p.conn.Context()); !errors.As(err, &closed) || closeCode(closed.ErrorCode) != closeShutdown {
+	if err := context.Cause(p.conn.Context()); !errors.As(err, &closed) || netio.CloseCode(closed.ErrorCode) != netio.CloseShutdown {
 		t.Errorf("connection closed with %v, want code 0", err)
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/netio"
 	"felix/netio/wire"
 )
 
@@ -15,7 +16,7 @@ const maxJoinedBytes = 16 << 10
 // A feed carries the events of the subscriptions that were made on a stream, among its answers: always over TCP, and over
 // QUIC for clients that offer wire.FeatureFeeds. Others get the events of each subscription on a stream of its own.
 type feed struct {
-	send          sender
+	send          netio.SendStream
 	ctx           context.Context // ends with the stream
 	cancel        context.CancelFunc
 	delivering    chan struct{} // closed by the stream's reader when the client takes events
@@ -28,7 +29,7 @@ type feed struct {
 
 // theFeed returns the stream's feed, which is made on first use; nil where events come on streams of their own.
 func (st *stream) theFeed() *feed {
-	_, ok := st.conn.session.(eventOpener)
+	_, ok := st.conn.transport.Transport.(netio.StreamOpener)
 	if st.feed == nil && (!ok || st.features.Has(wire.FeatureFeeds)) {
 		st.feed = &feed{send: st.send, delivering: make(chan struct{})}
 		st.feed.ctx, st.feed.cancel = context.WithCancel(st.send.Context())
@@ -37,10 +38,16 @@ func (st *stream) theFeed() *feed {
 }
 
 // openEvents opens a way for the events of a subscription that was made on the stream.
-func (st *stream) openEvents(ctx context.Context, id uint64) (eventSender, error) {
+func (st *stream) openEvents(ctx context.Context, id uint64) (netio.PushStream, error) {
 	f := st.theFeed()
 	if f == nil {
-		return st.conn.session.(eventOpener).OpenEvents(ctx, id)
+		events, err := st.conn.transport.Transport.(netio.StreamOpener).OpenPushStream(ctx)
+		if err != nil {
+			return nil, err
+		}
+		// An open stream without a hello would block every later event stream of the connection.
+		_, err = events.Write(wire.AppendMessage(nil, &wire.EventStreamHello{SubscriptionID: id}))
+		return events, err
 	}
 	f.subscriptions.Add(1)
 	return &feedEvents{f, id, wire.AppendMessage(nil, &wire.EventStreamHello{SubscriptionID: id})}, nil

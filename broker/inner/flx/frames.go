@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/netio"
 	"felix/netio/flow"
 	"felix/netio/wire"
 )
@@ -152,7 +153,7 @@ func (st *stream) borrow(size int) (*flow.Chunk, error) {
 			return nil, err
 		}
 	}
-	return c.server.chunks.Borrow(c.session.Context(), c.budgets(), size)
+	return c.server.chunks.Borrow(c.transport.Context(), c.budgets(), size)
 }
 
 // tryBorrow returns a chunk, nil when there is no room for one now.
@@ -235,7 +236,7 @@ func (st *stream) checkPart() {
 func (st *stream) refuseLate(part []byte) error {
 	const why = "the rest of a frame did not come in time, and nothing of it was kept; send smaller ones"
 	st.conn.server.counts.slowFrames.Add(1)
-	st.say(logSlowFrame, why)
+	st.conn.warn(netio.LogSlowFrame, why)
 	if len(part) < wire.HeaderBytes {
 		return errEndStream
 	}
@@ -324,18 +325,18 @@ func (st *stream) unreadable(h wire.Header, b []byte, err error) error {
 // sawMalformed and sawOversized count what a peer sent, and log it within the bound of its cause.
 func (st *stream) sawMalformed(err error) {
 	st.conn.server.counts.malformed.Add(1)
-	st.say(logMalformed, "%v", err)
+	st.conn.warn(netio.LogMalformedFrame, "%v", err)
 }
 
 func (st *stream) sawOversized(h wire.Header) {
 	st.conn.server.counts.oversized.Add(1)
-	st.say(logOversized, "a frame of %d bytes", h.Length)
+	st.conn.warn(netio.LogOversizedFrame, "a frame of %d bytes", h.Length)
 }
 
 // unknownFlags refuses a whole frame of a kind that the broker does not take.
 func (st *stream) unknownFlags(h wire.Header, body []byte) error {
 	st.conn.server.counts.unknownFlags.Add(1)
-	st.say(logFlags, "flags %#04x", uint16(h.Flags))
+	st.conn.warn(netio.LogUnknownFlags, "flags %#04x", uint16(h.Flags))
 	if st.send == nil {
 		return errEndStream
 	}

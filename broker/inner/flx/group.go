@@ -155,8 +155,8 @@ func millis(n uint64) time.Duration {
 
 // identity tells connections of different clients apart, those of one client over TCP not.
 func (c *conn) identity() uint64 {
-	if c.slot.client != nil {
-		return record.KeyHash([]byte(c.slot.client.secret))
+	if secret := c.transport.ClientSecret(); secret != "" {
+		return record.KeyHash([]byte(secret))
 	}
 	return c.number
 }

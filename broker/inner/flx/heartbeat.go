@@ -3,15 +3,9 @@ package flx
 import (
 	"time"
 
+	"felix/netio"
 	"felix/netio/wire"
 )
-
-// A heartbeater is a session whose transport needs heartbeat frames. QUIC does not, because its
-// keep-alives are encrypted and therefore end to end.
-type heartbeater interface {
-	SendHeartbeats(interval time.Duration, frame []byte)
-	ExpectHeartbeats(interval time.Duration, missed int)
-}
 
 // heartbeatInterval returns the interval that a client requests, and whether it requests one.
 func heartbeatInterval(auth *wire.Auth) (time.Duration, bool) {
@@ -32,7 +26,7 @@ func checkHeartbeat(auth *wire.Auth) *refusal {
 // startHeartbeats starts heartbeats in both directions if the client has requested them.
 func (st *stream) startHeartbeats(auth *wire.Auth) {
 	interval, requested := heartbeatInterval(auth)
-	transport, needed := st.conn.session.(heartbeater)
+	transport, needed := st.conn.transport.Transport.(netio.Heartbeater)
 	if !requested || !needed {
 		return
 	}

@@ -186,9 +186,7 @@ func (in *ingress) Poll(l *core.Loop) (did int) {
 	if did > 0 || in.stale || len(in.dirty) > 0 {
 		in.stale = false
 		in.publishCounts()
-		if in.server.memory.over() {
-			in.server.memory.press()
-		}
+		in.server.memory.CheckBudget()
 	}
 	if len(in.dirty) > 0 {
 		did += len(in.dirty)

@@ -197,7 +197,7 @@ func (sub *subscription) cursor() wire.SubscriptionCursor {
 func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) SubscriptionInfo {
 	return SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
-		SubscriptionID:     sub.ID, Connection: sub.conn.number, Peer: sub.conn.session.RemoteAddr().String(),
+		SubscriptionID:     sub.ID, Connection: sub.conn.number, Peer: sub.conn.transport.RemoteAddr().String(),
 		Principal: sub.client.principal, Name: sub.client.name, Taken: v.Taken, Micros: v.OldestLagMicros,
 		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
 		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.since,
@@ -306,7 +306,7 @@ func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
 		q.Limit = int(m.Limit)
 	}
 	q.Limit = max(min(q.Limit, server.limits.Load().FrameBytes/inspectEntryBytes-1), 1)
-	ctx := st.conn.session.Context()
+	ctx := st.conn.transport.Context()
 	held := int64(q.Limit * 2 * inspectEntryBytes) // as entries and as JSON
 	if err := server.pages.Reserve(ctx, held); err != nil {
 		return err
@@ -370,7 +370,7 @@ func (st *stream) shardInspect(m *wire.ShardInspect) error {
 	}
 	shard := found.Shards[m.Shard]
 	answer := make(chan record.Offset, 1)
-	ctx := st.conn.session.Context()
+	ctx := st.conn.transport.Context()
 	if st.conn.server.post(ctx, shard.Owner(),
 		core.Func(func(*core.Loop) { answer <- shard.Stats().Appended })) != nil {
 		return st.refuse(wire.CodeDraining, "broker is shutting down; ask another one")

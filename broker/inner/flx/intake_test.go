@@ -14,6 +14,7 @@ import (
 
 	"felix/broker/inner/catalog"
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -412,7 +413,7 @@ func TestAuthTimeout(t *testing.T) {
 		err = context.Cause(conn.Context())
 	}
 	var closed *quic.ApplicationError
-	if !errors.As(err, &closed) || closeCode(closed.ErrorCode) != closeAuthTimeout || closed.ErrorMessage != "authentication timeout" {
+	if !errors.As(err, &closed) || netio.CloseCode(closed.ErrorCode) != netio.CloseAuthTimeout || closed.ErrorMessage != "authentication timeout" {
 		t.Fatalf("closed with %v", err)
 	}
 	waitFor(t, "the connection to leave", func() bool { return f.server.Stats().Connections == 0 })

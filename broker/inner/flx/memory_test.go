@@ -12,6 +12,7 @@ import (
 	"github.com/quic-go/quic-go"
 
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/wire"
 )
 
@@ -19,7 +20,7 @@ import (
 func tight(t *testing.T, frames func() int64) *fixture {
 	f := start(t, fixtureOptions{change: func(c *Config) {
 		c.Limits.FrameBytes, c.Limits.ConnectionBytes, c.Limits.IngressBytes = 1<<20, 1<<20, 4<<20
-		c.Memory = MemoryConfig{Budget: 16 << 20, Frames: frames}
+		c.Memory = netio.MemoryConfig{BudgetBytes: 16 << 20, FrameBytes: frames}
 	}})
 	f.createStream("updates", 4, fanout.DropNew)
 	return f
@@ -64,8 +65,8 @@ func TestMemoryIsBounded(t *testing.T) {
 			return false
 		}
 	})
-	if m := f.server.Stats().Memory; m.GrowthRefused == 0 || most.Load() <= peers*32<<10 {
-		t.Errorf("windows grew to %d, %d times they did not: the test shows nothing", most.Load(), m.GrowthRefused)
+	if m := f.server.Stats().Memory; m.GrowthDenied == 0 || most.Load() <= peers*32<<10 {
+		t.Errorf("windows grew to %d, %d times they did not: the test shows nothing", most.Load(), m.GrowthDenied)
 	}
 	var free []func()
 	for id := range f.server.ingress {
@@ -81,7 +82,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	}
 	wait.Wait()
 	waitFor(t, "the rest", func() bool { look(); return f.server.Stats().PublishRecords == 2*peers*streams*each })
-	if s := f.server.Stats(); s.Memory.ConnectionsClosed != 0 || s.Memory.ConnectionsRefused != 0 {
+	if s := f.server.Stats(); s.Memory.ConnectionsClosed != 0 || s.Memory.ConnectionsRejected != 0 {
 		t.Errorf("memory %+v", s.Memory)
 	}
 }
@@ -110,13 +111,13 @@ func TestMemoryHardLimit(t *testing.T) {
 	look := small.authed()
 	look.publish(batch(1, "updates", "", "x")) // a pass
 	waitFor(t, "a connection to be closed", func() bool { return f.server.Stats().Memory.ConnectionsClosed == 1 })
-	waitFor(t, "its memory", func() bool { return !f.server.memory.over() })
+	waitFor(t, "its memory", func() bool { m := f.server.memory.Stats(); return m.Held() <= m.Budget })
 	closed := 0
 	for _, p := range peers {
 		var e *quic.ApplicationError
 		select {
 		case <-p.conn.Context().Done():
-			if _, err := p.conn.OpenStream(); !errors.As(err, &e) || closeCode(e.ErrorCode) != closeOverloaded || e.ErrorMessage != "overloaded" {
+			if _, err := p.conn.OpenStream(); !errors.As(err, &e) || netio.CloseCode(e.ErrorCode) != netio.CloseOverloaded || e.ErrorMessage != "overloaded" {
 				t.Errorf("closed with %v", err)
 			}
 			closed++
@@ -136,7 +137,7 @@ func TestMemoryHardLimit(t *testing.T) {
 		t.Error("a connection was let in")
 	}
 	m := f.server.Stats().Memory
-	if m.ConnectionsClosed != 3 || m.ConnectionsRefused == 0 {
+	if m.ConnectionsClosed != 3 || m.ConnectionsRejected == 0 {
 		t.Errorf("memory %+v", m)
 	}
 	frames.Store(0)

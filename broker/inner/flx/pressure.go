@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/netio"
 	"felix/netio/udp"
 )
 
@@ -20,7 +21,7 @@ const maxClientName = 128
 // nameClient names the stream's client to people: as it names itself, else by its principal and its host.
 func (st *stream) nameClient(own, principal string) {
 	if own == "" {
-		host, _, _ := net.SplitHostPort(st.conn.session.RemoteAddr().String())
+		host, _, _ := net.SplitHostPort(st.conn.transport.RemoteAddr().String())
 		own = cmp.Or(principal, "a client") + " at " + host
 	}
 	st.name = health.Sanitize(fmt.Sprintf("%.*s", maxClientName, own))
@@ -64,13 +65,13 @@ func (s *Server) CountRefusal(r health.Rejection) {
 	all := &s.refusals
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", logTextBytes, r.Reason))
+	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", 256, r.Reason))
 	key := [2]string{r.Tenant, r.Client}
 	if all.byClient[key] == nil && len(all.byClient) >= maxRefused {
 		key, r = [2]string{}, health.Rejection{Client: "a crowd of further clients", Reason: r.Reason}
 	}
 	one := cmp.Or(all.byClient[key], new(refused))
-	one.lastAt = s.peers.now()
+	one.lastAt = s.group.NowOffCore()
 	one.turn(one.lastAt)
 	one.counts[one.at%int64(len(one.counts))]++
 	one.last, all.byClient[key] = r, one
@@ -107,26 +108,26 @@ type Pressure struct {
 
 // Pressure returns the pressure now. One goroutine calls it. It waits for nobody.
 func (s *Server) Pressure() Pressure {
-	limits := s.limits.Load()
+	limits, conns, memory := s.limits.Load(), s.listener.Stats(), s.memory.Stats()
 	p := Pressure{
 		Memory: health.Memory{
-			Bytes: s.memory.stats().Held(), BudgetBytes: s.memory.budget, LimitBytes: limits.IngressBytes,
+			Bytes: memory.Held(), BudgetBytes: memory.Budget, LimitBytes: limits.IngressBytes,
 			WaitingPublishers: s.bytes.Waiting() + s.large.Waiting() + s.huge.Waiting(),
 		},
 		Limits: []health.Limit{
-			{Resource: "clients", Setting: "max_client_connections", Used: s.limiter.connections.Load(),
+			{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients,
 				Max: int64(limits.Connections)},
-			{Resource: "clients of one address", Setting: "max_connections_per_ip", Used: s.limiter.mostOfOne(),
+			{Resource: "clients of one address", Setting: "max_connections_per_ip", Used: s.listener.BusiestIPClients(),
 				Max: int64(limits.ConnectionsPerIP)},
-			{Resource: "TCP connections", Setting: health.OpenFiles, Used: s.openTCP.Load(), Max: mostTCP()},
+			{Resource: "TCP connections", Setting: health.OpenFiles, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
 		},
-		Refusals: s.refusals.list(s.peers.now()), HeldBack: s.accounts.heldBack(),
+		Refusals: s.refusals.list(s.group.NowOffCore()), HeldBack: s.accounts.heldBack(),
 	}
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.holder()
 		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.bytes.Held()) // a connection is charged while it waits
 	}
-	for _, u := range s.socketStats() {
+	for _, u := range s.listener.UDPStats() {
 		p.Datagrams, p.Dropped = p.Datagrams+u.PacketsReceived, p.Dropped+u.KernelDrops
 		p.UDP = health.UDP{BufferBytes: u.ReadBufferBytes / 2, RequestedBufferBytes: udp.DefaultBufferBytes}
 	}
@@ -156,18 +157,7 @@ func (s *Server) holder() (name string, bytes int64) {
 
 // GrowBuffers asks the kernel again for the receive buffers of the UDP sockets: its limit may have been raised.
 func (s *Server) GrowBuffers() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, sock := range s.sockets {
-		sock.conn.GrowReadBuffer(udp.DefaultBufferBytes)
-	}
-}
-
-func (c *connLimiter) mostOfOne() (most int64) {
-	for _, count := range c.perIP.Range {
-		most = max(most, int64(count.connections))
-	}
-	return most
+	s.listener.GrowUDPBuffers()
 }
 
 func (a *accounts) heldBack() map[string]uint64 {

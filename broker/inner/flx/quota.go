@@ -158,7 +158,9 @@ func (t *account) take(open *atomic.Int64, elsewhere, most int64, what string) e
 	return nil
 }
 
-func (t *account) connect() error {
+func (t *account) ReleaseConnection() { t.connections.Add(-1) }
+
+func (t *account) AcquireConnection() error {
 	return t.take(&t.connections, t.others().Connections, t.bounds.Load().Connections, "connections")
 }
 func (t *account) subscribe() error {
@@ -242,14 +244,14 @@ func (st *stream) behind() bool {
 // holds no chunk, which is memory that others wait for. A stream that drains goes on at once.
 func (st *stream) throttle() {
 	if n := st.owed.Swap(0); n > 0 {
-		st.account.payReads(st.conn.session.Context(), st.stop, n)
+		st.account.payReads(st.conn.transport.Context(), st.stop, n)
 	}
 	if !st.behind() {
 		return
 	}
 	if q := st.account.quota.Load(); q != nil {
 		st.account.counts.quotaWaited.Add(1)
-		q.Pay(st.conn.session.Context(), st.stop, st.unpaid)
+		q.Pay(st.conn.transport.Context(), st.stop, st.unpaid)
 	}
 	st.unpaid = flow.Volume{}
 }

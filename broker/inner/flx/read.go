@@ -58,7 +58,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 		maxBytes = int(min(uint64(maxBytes), m.MaxBytes))
 	}
 	held := int64(pageMakeBytes)
-	if err := server.pages.Reserve(st.conn.session.Context(), held); err != nil {
+	if err := server.pages.Reserve(st.conn.transport.Context(), held); err != nil {
 		return err
 	}
 	defer func() { server.pages.Release(held) }()
@@ -154,7 +154,7 @@ func (st *stream) logOf(request string, s wire.Scope, shardID uint32) (*shard.Sh
 		return nil, refused
 	}
 	if _, clustered := found.Route(); clustered && found.ServedLocally() { // where the log ends is for the present leader to say
-		if _, err := found.EndOffCore(st.conn.session.Context()); err != nil {
+		if _, err := found.EndOffCore(st.conn.transport.Context()); err != nil {
 			return nil, logRefusal(shard.NoLeader, found)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/inner/shard"
+	"felix/netio"
 	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -119,7 +120,7 @@ func (st *stream) mayAsk() *refusal {
 	server.counts.requestsRefused.Add(1)
 	why := fmt.Sprintf("more than %d requests a second on one connection; ask less often, or over more connections",
 		limit)
-	st.say(logRequests, "%s", why)
+	st.conn.warn(netio.LogRequestRate, "%s", why)
 	return &refusal{
 		code: wire.CodeLimitExceeded, retry: wire.RetryAfter, message: why,
 		retryAfterMillis: uint64((wait + time.Millisecond - 1) / time.Millisecond),

@@ -1,14 +1,9 @@
 package flx
 
 import (
-	"cmp"
 	"context"
-	"crypto/hmac"
 	"crypto/rand"
-	"crypto/sha256"
-	"crypto/tls"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -17,15 +12,17 @@ import (
 	"strconv"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"felix/broker/inner/catalog"
 	"felix/core"
+	"felix/netio"
 	"felix/netio/flow"
-	"felix/netio/udp"
 	"felix/netio/wire"
 )
+
+// ALPN names FLX1 in the TLS handshake.
+const ALPN = "felix/1"
 
 // Server is the client side of a broker: its sockets, connections and streams. Its methods may be called from any
 // goroutine.
@@ -39,9 +36,8 @@ type Server struct {
 	log     *slog.Logger
 
 	ingress  []*ingress // by core
-	limiter  *connLimiter
-	limiters []*coreLimiter // by listening core
-	memory   *memory
+	listener *netio.Server
+	memory   *netio.Memory
 	bytes    *flow.Budget // publish bytes in chunks of all connections
 	large    *flow.Budget // of them, in chunks for large frames
 	huge     *flow.Budget // of them, in chunks for the largest frames
@@ -61,33 +57,23 @@ type Server struct {
 	callFrames  sync.Pool
 	cacheAsks   sync.Pool
 
-	peers       peerLog       // lines that clients cause
 	subscribers subscribers   // who subscribes
 	inspecting  chan struct{} // the place of the one list of them that is made at a time
 
-	tls     *tls.Config // of every socket, so that a session ticket is good at each
-	sockets []*socket   // guarded by mu once accepting; nil after Close
-	tcp     []tcpPort   // beside each UDP port
-	openTCP atomic.Int64
-
 	refusals refusals
-	steered  bool
-	addr     netip.AddrPort
-	ports    []uint16      // own ports, by listening core
 	brokers  []wire.Broker // what clients are told about the listening cores; empty when not announced
 
 	cluster atomic.Pointer[Cluster] // nil outside one
 
 	instanceID string // see wire.BrokerIdentity
 
-	ctx      context.Context // ends with Close; accepting hangs on it
+	ctx      context.Context // canceled by Close
 	cancel   context.CancelFunc
 	draining atomic.Bool
 
 	mu         sync.Mutex
 	conns      map[*conn]struct{} // guarded by mu
-	closed     bool               // guarded by mu
-	goroutines sync.WaitGroup     // accept loops and connections
+	goroutines sync.WaitGroup     // background tasks; the listener waits for the connections
 
 	counts serverCounts
 }
@@ -118,37 +104,45 @@ func Listen(config Config) (*Server, error) {
 		s.config.DrainLinger = 100 * time.Millisecond
 	}
 	cores := len(s.group.Loops())
-	listeners, err := config.listeners()
-	if err != nil {
-		return nil, err
-	}
+
 	if err := s.accounts.init(config.Quotas, s.group.NowOffCore, config.Catalog.ViewAccess); err != nil {
 		return nil, err
 	}
-	s.peers = peerLog{log: s.log, now: s.group.NowOffCore, lines: limits.LogLines}
+
 	s.bytes = flow.NewBudget(limits.IngressBytes)
 	s.large, s.huge = flow.NewBudget(limits.IngressBytes/4), flow.NewBudget(limits.IngressBytes/4)
 	s.pages = flow.NewBudget(pageBytes)
 	s.calls = flow.NewBudget(callBytes)
 	s.settles = flow.NewBudget(maxPendingRanges)
-	s.shardWaits = flow.NewBudget(max(minShardWaits, config.Memory.Budget/shardWaitShare))
+	s.shardWaits = flow.NewBudget(max(minShardWaits, config.Memory.BudgetBytes/shardWaitShare))
 	s.authFrames = flow.NewBudget(largeAuthBytes)
 	s.fetches = make(chan struct{}, maxFetches)
-	s.memory = newMemory(config.Memory, limits, s.bytes, s.pages, s.calls)
-	s.limiter = newConnLimiter(&s.limits, s.memory)
-	s.limiter.refused = func(ip netip.Addr, why error) { s.peers.say(logRefused, ip, "%v", why) }
-	for range listeners {
-		s.limiters = append(s.limiters, s.limiter.forCore(s.group.NowOffCore))
-	}
+	usage := netio.MemoryUsage{Publishes: s.bytes, Pages: s.pages, Calls: s.calls}
+	s.memory = netio.NewMemory(config.Memory, usage, limits.IngressBytes)
 	s.inspecting = make(chan struct{}, 1)
-	s.counts.accepted = make([]atomic.Uint64, cores)
 	s.counts.events = make([]eventCounts, cores)
-	s.ctx, s.cancel = context.WithCancel(context.Background())
-	s.tls, s.refusals.byClient = s.tlsConfig(), map[[2]string]*refused{}
-	if err := s.bind(listeners); err != nil {
-		s.closeSockets()
+	s.refusals.byClient = map[[2]string]*refused{}
+	listener, err := netio.Listen(netio.Config{
+		Group:          config.Group,
+		Handler:        connHandler{s},
+		Listen:         config.Listen,
+		Listeners:      config.Listeners,
+		ListenerPorts:  config.ListenerPorts,
+		TLS:            config.TLS,
+		ALPN:           ALPN,
+		RequireALPN:    config.RequireALPN,
+		MaxPacketBytes: config.MaxPacketBytes,
+		ResetSecret:    config.ResetSecret,
+		TokenKey:       config.TokenKey,
+		Limits:         limits.listenerLimits(),
+		Memory:         s.memory,
+		Logger:         s.log,
+	})
+	if err != nil {
 		return nil, err
 	}
+	s.listener = listener
+	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.announce()
 	for range cores {
 		s.ingress = append(s.ingress, newIngress(s, cores))
@@ -159,141 +153,10 @@ func Listen(config Config) (*Server, error) {
 // Agent returns the server's part of a core's loop: it hands publishes to their owners and writes answers.
 func (s *Server) Agent(c core.ID) core.Poller { return s.ingress[c] }
 
-// listeners is the number of listening cores.
-func (c *Config) listeners() (int, error) {
-	cores := len(c.Group.Loops())
-	n := cmp.Or(c.Listeners, cores)
-	if n < 1 || n > cores {
-		return 0, fmt.Errorf("listeners is %d; give a number from 1 to the number of cores (%d)", n, cores)
-	}
-	if ports := len(c.ListenerPorts); ports != 0 && ports != n {
-		return 0, fmt.Errorf("listener_ports names %d ports for %d listeners; give one per listener", ports, n)
-	}
-	return n, nil
-}
-
-// TryPorts binds each port that config names and lets go of it, so that a caller learns of a taken one before it makes
-// anything.
-func TryPorts(config Config) error {
-	s := Server{config: config}
-	listeners, err := config.listeners()
-	if err != nil {
-		return err
-	}
-	var c *udp.Conn
-	l, err := listenBoth(config.Listen, func(addr netip.AddrPort) (err error) {
-		c, err = udp.Listen(addr, udp.Options{})
-		return err
-	})
-	if err != nil {
-		return listenError(err)
-	}
-	c.Close()
-	l.Close()
-	for i := 0; i < listeners && listeners > 1; i++ {
-		if c, l, err = s.listenOwn(i, config.Listen.Addr(), udp.Options{}); err != nil {
-			return err
-		}
-		c.Close()
-		l.Close()
-	}
-	return nil
-}
-
-// listenError names the option with which another port is chosen.
-func listenError(err error) error { return fmt.Errorf("%w (--listen)", err) }
-
-// bind opens the shared port's sockets and, with more than one listener, each listening core's own port.
-func (s *Server) bind(listeners int) error {
-	options := udp.Options{Logger: s.log}
-	var shared []*udp.Conn
-	l, err := listenBoth(s.config.Listen, func(addr netip.AddrPort) (err error) {
-		shared, s.steered, err = udp.ListenShared(addr, listeners, options)
-		return err
-	})
-	if err != nil {
-		return listenError(err)
-	}
-	all := make([]core.ID, listeners)
-	for i := range all {
-		all[i] = core.ID(i)
-	}
-	s.tcp = append(s.tcp, tcpPort{l, all})
-	s.addr = shared[0].AddrPort()
-	for i, c := range shared {
-		if err := s.listen(c, core.ID(i), "shared"); err != nil {
-			for _, rest := range shared[i+1:] {
-				rest.Close()
-			}
-			return err
-		}
-	}
-	if listeners == 1 {
-		return nil
-	}
-	for i := range listeners {
-		c, l, err := s.listenOwn(i, s.addr.Addr(), options)
-		if err != nil {
-			return err
-		}
-		s.tcp = append(s.tcp, tcpPort{l, all[i : i+1]})
-		s.ports = append(s.ports, c.AddrPort().Port())
-		if err := s.listen(c, core.ID(i), "own"); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// listenOwn binds the own port of listening core i.
-func (s *Server) listenOwn(i int, addr netip.Addr, options udp.Options) (c *udp.Conn, l *net.TCPListener, err error) {
-	port, err := s.ownPort(i)
-	if err != nil {
-		return nil, nil, err
-	}
-	listen := func(addr netip.AddrPort) (err error) {
-		c, err = udp.Listen(addr, options)
-		return err
-	}
-	l, err = listenBoth(netip.AddrPortFrom(addr, port), listen)
-	if s.config.Listen.Port() == 0 && len(s.config.ListenerPorts) == 0 && errors.Is(err, syscall.EADDRINUSE) {
-		l, err = listenBoth(netip.AddrPortFrom(addr, 0), listen)
-	}
-	if err != nil {
-		return nil, nil, fmt.Errorf("own port of core %d: %w (--listener-ports)", i, err)
-	}
-	return c, l, nil
-}
-
-// ownPort is the port of listening core i: as configured, or behind the shared port, so that a broker that comes back to
-// that one finds its others, too. 0 is any.
-func (s *Server) ownPort(i int) (uint16, error) {
-	if len(s.config.ListenerPorts) > 0 {
-		return s.config.ListenerPorts[i], nil
-	}
-	shared := int(cmp.Or(s.config.Listen.Port(), s.addr.Port()))
-	if shared == 0 {
-		return 0, nil
-	}
-	port := shared + 1 + i
-	if port > 1<<16-1 {
-		return 0, fmt.Errorf("own port of core %d would be %d; choose a lower listen port, fewer listeners, "+
-			"or set listener_ports", i, port)
-	}
-	return uint16(port), nil
-}
-
-func (s *Server) derive(label string) (key [32]byte) {
-	mac := hmac.New(sha256.New, s.config.ResetSecret[:])
-	mac.Write([]byte(label))
-	mac.Sum(key[:0])
-	return key
-}
-
 // announce decides what clients are told about the cores' own ports. An address that a client cannot reach costs it six
 // seconds, so nothing is said unless the bind address, or advertise, names a host.
 func (s *Server) announce() {
-	if len(s.ports) == 0 {
+	if len(s.listener.Ports()) == 0 {
 		return
 	}
 	host := s.config.Advertise
@@ -301,18 +164,18 @@ func (s *Server) announce() {
 		host = h
 	}
 	if host == "" {
-		if s.addr.Addr().IsUnspecified() {
+		if s.listener.Addr().Addr().IsUnspecified() {
 			s.log.Info("netio: the own ports of the cores are not announced: the bind address names no host; set advertise",
-				"listen", s.addr)
+				"listen", s.listener.Addr())
 			return
 		}
-		host = s.addr.Addr().String()
+		host = s.listener.Addr().Addr().String()
 	}
 	node := s.config.NodeID
 	if node == "" {
 		node = "felix"
 	}
-	for i, port := range s.ports {
+	for i, port := range s.listener.Ports() {
 		s.brokers = append(s.brokers, wire.Broker{
 			NodeID: node + "." + strconv.Itoa(i),
 			Addr:   net.JoinHostPort(host, strconv.Itoa(int(port))),
@@ -324,29 +187,19 @@ func (s *Server) announced() bool { return len(s.brokers) > 0 }
 
 // Start accepts connections. Group.Start must have been called.
 func (s *Server) Start() {
-	s.goroutines.Go(func() { s.relieve(s.ctx) })
 	s.goroutines.Go(s.judge)
-	for _, sock := range s.sockets {
-		s.goroutines.Go(func() { s.accept(sock) })
-	}
-	for _, port := range s.tcp {
-		s.goroutines.Go(func() { s.acceptTCP(port) })
-	}
+	s.listener.Start()
 }
 
-// add registers a connection; false when the server has closed or drained.
-func (s *Server) add(c *conn) bool {
+// add registers a connection. If the server is draining, the connection drains too.
+func (s *Server) add(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed {
-		return false
-	}
 	if s.draining.Load() {
 		c.drain()
 	}
 	c.bytes.SetLimit(s.limits.Load().ConnectionBytes) // SetLimits may have run since c was made
 	s.conns[c] = struct{}{}
-	return true
 }
 
 func (s *Server) remove(c *conn) {
@@ -381,40 +234,17 @@ func (s *Server) Drain(ctx context.Context) error {
 
 // Close ends every connection and releases the sockets. It waits for every goroutine of the server.
 func (s *Server) Close() error {
-	s.mu.Lock()
-	s.closed = true
-	s.mu.Unlock()
 	s.cancel()
-	var wait sync.WaitGroup
-	for _, c := range s.connections() {
-		wait.Go(func() { c.session.Close(closeShutdown, "broker shutting down") })
-	}
-	wait.Wait()
-	err := s.closeSockets()
+	err := s.listener.Close()
 	s.goroutines.Wait()
 	return err
 }
 
-func (s *Server) closeSockets() error {
-	s.mu.Lock()
-	sockets := s.sockets
-	s.sockets = nil // their counters go with them
-	s.mu.Unlock()
-	var errs []error
-	for _, sock := range sockets {
-		errs = append(errs, sock.close())
-	}
-	for _, port := range s.tcp {
-		port.Close()
-	}
-	return errors.Join(errs...)
-}
-
 // Addr is the address of the shared port.
-func (s *Server) Addr() netip.AddrPort { return s.addr }
+func (s *Server) Addr() netip.AddrPort { return s.listener.Addr() }
 
 // Ports are the own ports of the listening cores, in order; empty when there is only the shared port.
-func (s *Server) Ports() []uint16 { return s.ports }
+func (s *Server) Ports() []uint16 { return s.listener.Ports() }
 
 // window is the bound on unanswered publishes of a stream, whether it is granted or not.
 func (s *Server) window() int {

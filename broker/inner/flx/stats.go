@@ -6,16 +6,15 @@ import (
 
 	"felix/core"
 	"felix/fanout"
-	"felix/netio/udp"
+	"felix/netio"
 )
 
 // serverCounts are what goroutines off the loops count.
 type serverCounts struct {
-	accepted []atomic.Uint64 // by core
-	events   []eventCounts   // by session core
+	events []eventCounts // by session core
 
 	streams, subscriptions                         atomic.Int64
-	authTimeouts, authFailures                     atomic.Uint64
+	authFailures                                   atomic.Uint64
 	malformed, unknownFlags, oversized, slowFrames atomic.Uint64
 	subscribes, subscribeRefused                   atomic.Uint64
 	abandoned                                      atomic.Uint64 // streams given up by Close
@@ -60,24 +59,24 @@ type Stats struct {
 	RequestsRefused                                            uint64 // for their rate
 	LogLinesSuppressed                                         uint64 // about clients, beyond the bound of their cause
 
-	Memory  MemoryStats
+	Memory  netio.MemoryStats
 	Tenants []TenantStats // those that have counted something, by name
 }
 
 // Stats is a snapshot of the server's counters. The counters rise only; gauges are named in Stats.
 func (s *Server) Stats() Stats {
-	c := &s.counts
+	c, conns := &s.counts, s.listener.Stats()
 	st := Stats{
-		Connections:            s.limiter.connections.Load(),
-		Unauthenticated:        s.limiter.unauthenticated.Load(),
+		Connections:            conns.Clients,
+		Unauthenticated:        conns.Unauthenticated,
 		Streams:                c.streams.Load(),
 		Subscriptions:          c.subscriptions.Load(),
 		IngressBytes:           s.bytes.Held(),
-		RefusedLimit:           s.limiter.refusedLimit.Load(),
-		RefusedPerIP:           s.limiter.refusedPerIP.Load(),
-		RefusedUnauthenticated: s.limiter.refusedUnauthenticated.Load(),
-		RetriesAsked:           s.limiter.retries.Load(),
-		AuthTimeouts:           c.authTimeouts.Load(),
+		RefusedLimit:           conns.RejectedTotalLimit,
+		RefusedPerIP:           conns.RejectedPerIPLimit,
+		RefusedUnauthenticated: conns.RejectedUnauthenticated,
+		RetriesAsked:           conns.RetriesSent,
+		AuthTimeouts:           conns.AuthTimeouts,
 		MalformedFrames:        c.malformed.Load(),
 		UnknownFlags:           c.unknownFlags.Load(),
 		OversizedFrames:        c.oversized.Load(),
@@ -86,11 +85,10 @@ func (s *Server) Stats() Stats {
 		StreamsAbandoned:       c.abandoned.Load(),
 		SubscriberStalls:       c.subscriberStalls.Load(),
 		RequestsRefused:        c.requestsRefused.Load(),
-		LogLinesSuppressed:     s.peers.suppressed.Load(),
+		LogLinesSuppressed:     conns.SuppressedLogLines,
 	}
-	for i := range c.accepted {
-		n := c.accepted[i].Load()
-		st.ConnectionsPerCore = append(st.ConnectionsPerCore, n)
+	st.ConnectionsPerCore = conns.AcceptedPerCore
+	for _, n := range conns.AcceptedPerCore {
 		st.ConnectionsAccepted += n
 	}
 	for _, in := range s.ingress {
@@ -110,17 +108,8 @@ func (s *Server) Stats() Stats {
 	st.PublishDropped += shed
 	st.PublishShed += shed
 	st.Tenants = s.accounts.stats()
-	st.Memory = s.memory.stats()
+	st.Memory = s.memory.Stats()
 	return st
-}
-
-func (s *Server) socketStats() (list []udp.Stats) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, sock := range s.sockets {
-		list = append(list, sock.conn.Stats())
-	}
-	return list
 }
 
 // QueueStats is a core's queue for a slot, for the broker's watchdog.
@@ -150,11 +139,11 @@ func (s *Server) Queues() []QueueStats {
 func (s *Server) Metrics(emit func(name string, value float64)) {
 	count := func(name string, value uint64) { emit(name, float64(value)) }
 	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
-	st, c := s.Stats(), &s.counts
+	st, c, conns := s.Stats(), &s.counts, s.listener.Stats()
 
 	gauge("felix_quic_connections", st.Connections)
 	gauge("felix_quic_connections_unauthenticated", st.Unauthenticated)
-	gauge("felix_tcp_connections", s.openTCP.Load())
+	gauge("felix_tcp_connections", conns.TCPConnections)
 	for core, n := range st.ConnectionsPerCore {
 		count(fmt.Sprintf(`felix_quic_connections_accepted_total{core="%d"}`, core), n)
 	}
@@ -240,12 +229,12 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	gauge(`felix_memory_bytes{part="publishes"}`, m.Publishes)
 	gauge(`felix_memory_bytes{part="pages"}`, m.Pages)
 	gauge(`felix_memory_bytes{part="windows"}`, m.Windows)
-	count("felix_memory_window_growth_rejected_total", m.GrowthRefused)
+	count("felix_memory_window_growth_rejected_total", m.GrowthDenied)
 	count("felix_memory_connections_closed_total", m.ConnectionsClosed)
-	count("felix_memory_connections_rejected_total", m.ConnectionsRefused)
+	count("felix_memory_connections_rejected_total", m.ConnectionsRejected)
 
 	gro, gso, readBuffer, writeBuffer := true, true, 0, 0
-	for i, u := range s.socketStats() {
+	for i, u := range s.listener.UDPStats() {
 		count("felix_udp_packets_received_total", u.PacketsReceived)
 		count("felix_udp_packets_sent_total", u.PacketsSent)
 		count("felix_udp_bytes_received_total", u.BytesReceived)
@@ -272,5 +261,5 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	}
 	flag("felix_udp_gro", gro)
 	flag("felix_udp_gso", gso)
-	flag("felix_udp_steered", s.steered)
+	flag("felix_udp_steered", conns.Steered)
 }

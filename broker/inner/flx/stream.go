@@ -12,6 +12,7 @@ import (
 	"felix/broker/inner/auth"
 	"felix/broker/rbac"
 	"felix/core"
+	"felix/netio"
 	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -25,9 +26,9 @@ const maxWidths = 1024
 // which the session's loop owns, and the two windows between them.
 type stream struct {
 	conn *conn
-	recv receiver
-	send sender // nil on a unidirectional stream, which is never answered
-	feed *feed  // of subscriptions that were made on it; nil before the first
+	recv netio.ReceiveStream
+	send netio.SendStream // nil on a unidirectional stream, which is never answered
+	feed *feed            // of subscriptions that were made on it; nil before the first
 
 	// Who it is and what it can read; fixed by its auth.
 	authenticated atomic.Bool // read by drain
@@ -80,7 +81,7 @@ type width struct {
 // errEndStream ends a stream after its answers; the peer has been told why if it could be.
 var errEndStream = errors.New("netio: stream is over")
 
-func newStream(c *conn, recv receiver, send sender) *stream {
+func newStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *stream {
 	st := &stream{
 		conn:    c,
 		recv:    recv,
@@ -252,9 +253,9 @@ func (st *stream) writeWaiting(b []byte) error {
 		st.send.CancelWrite()
 	})
 	defer late.Stop()
-	st.conn.beginWrite(len(b))
+	st.conn.transport.BeginWrite(len(b))
 	_, err := st.send.Write(b)
-	st.conn.endWrite(len(b))
+	st.conn.transport.EndWrite(len(b))
 	st.sent(len(b))
 	return err
 }
@@ -265,7 +266,7 @@ func (st *stream) room(w *flow.Window) error {
 		return nil
 	}
 	st.post()
-	return w.Wait(st.conn.session.Context())
+	return w.Wait(st.conn.transport.Context())
 }
 
 func (st *stream) openRun() *run {

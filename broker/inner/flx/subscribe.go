@@ -11,6 +11,7 @@ import (
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -31,7 +32,7 @@ type subscription struct {
 	shard  *shard.Shard
 	watch  *shard.Watch // that it carries; nil for records
 	client *stream      // on which it was made
-	events eventSender
+	events netio.PushStream
 	feed   feedTask
 	frames []*fanout.Frame // taken and not yet written
 	buffer []byte          // frames in another layout than the stored one
@@ -147,7 +148,7 @@ func (st *stream) reserve(want uint64, given bool) (uint64, *refusal) {
 
 // register makes the subscription known to its shard. Nothing is queued before open.
 func (sub *subscription) register(start record.Start) (from, tail record.Offset, err error) {
-	ctx := sub.conn.session.Context()
+	ctx := sub.conn.transport.Context()
 	done := make(chan struct{})
 	post := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		if err = shard.ErrNotLeader; sub.shard.ServedLocally() {
@@ -171,7 +172,7 @@ func (sub *subscription) register(start record.Start) (from, tail record.Offset,
 // open lists the subscription, opens its event stream and lets the shard deliver.
 func (sub *subscription) open() error {
 	sub.conn.server.subscribers.add(sub)
-	ctx, cancel := context.WithTimeout(sub.conn.session.Context(), openEventStream)
+	ctx, cancel := context.WithTimeout(sub.conn.transport.Context(), openEventStream)
 	defer cancel()
 	events, err := sub.client.openEvents(ctx, sub.ID)
 	if err == nil {
@@ -290,11 +291,11 @@ func (sub *subscription) writeFrames() error {
 			b, n, shared = sub.reencode(frames)
 		}
 		sub.beginWrite()
-		sub.conn.beginWrite(len(b))
+		sub.conn.transport.BeginWrite(len(b))
 		sub.client.account.admit(sub.events.Context(), len(b)) // while it waits, the peer counts as one that does not read
 		_, err := sub.events.Write(b)
 		sub.endWrite()
-		sub.conn.endWrite(len(b))
+		sub.conn.transport.EndWrite(len(b))
 		if shared != nil {
 			sub.conn.server.encodings.release(shared)
 		}

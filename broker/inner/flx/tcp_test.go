@@ -9,14 +9,13 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"net/netip"
 	"strings"
 	"testing"
 	"time"
 
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/tcp"
-	"felix/netio/udp"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -101,7 +100,7 @@ func overTCP(t *testing.T, change func(*Config)) *fixture {
 }
 
 // goodbye reads the last frame of a connection and its end.
-func (k *talk) goodbye(want closeCode) {
+func (k *talk) goodbye(want netio.CloseCode) {
 	k.t.Helper()
 	b, err := io.ReadAll(k.s) // an error would be a lost connection
 	var h wire.Header
@@ -127,7 +126,7 @@ func TestGoodbye(t *testing.T) {
 	drained := make(chan error, 1)
 	go func() { drained <- f.server.Drain(t.Context()) }()
 	idle.mustEnd() // in order: it has every answer
-	subscriber.goodbye(closeShutdown)
+	subscriber.goodbye(netio.CloseShutdown)
 	if err := <-drained; err != nil {
 		t.Error(err)
 	}
@@ -138,7 +137,7 @@ func TestGoodbye(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer silent.Close()
-	f.connect().open().goodbye(closeAuthTimeout)
+	f.connect().open().goodbye(netio.CloseAuthTimeout)
 	if _, err := silent.Read(make([]byte, 1)); err == nil {
 		t.Error("a connection without a handshake was answered")
 	}
@@ -225,7 +224,7 @@ func TestHandshakesThatFail(t *testing.T) {
 func TestClientsCount(t *testing.T) {
 	f := overTCP(t, func(c *Config) { c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2 })
 	first, second := f.connect(), f.connect()
-	for range maxJoined + 1 { // one too many for one client
+	for range netio.MaxConnsPerClient + 1 { // one too many for one client
 		first.authed()
 	}
 	if n := f.server.Stats().Connections; n != 2 {
@@ -285,14 +284,6 @@ func TestConnectionFlood(t *testing.T) {
 	waitFor(t, "room", func() bool { return f.server.Stats().Unauthenticated == 0 })
 	f.connect().alive()
 
-	f.server.openTCP.Add(mostTCP()) // as if there were no file left for another one
-	defer f.server.openTCP.Add(-mostTCP())
-	if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil {
-		defer c.Close()
-		if _, err := c.Read(make([]byte, 1)); err == nil {
-			t.Error("a connection was taken that leaves no file for the log")
-		}
-	}
 }
 
 // TestCutFrames ends connections behind every byte of a frame, half of them in order.
@@ -375,48 +366,6 @@ func TestSharedEvents(t *testing.T) {
 	}
 	k.s.Close()
 	waitFor(t, "the subscriptions to end", func() bool { return f.server.Stats().Subscriptions == 0 })
-}
-
-// TestPortsForBoth has the TCP or the UDP side of a port taken. Each side has an address that nobody else uses, as the
-// other side of the same port may be another program's on 127.0.0.1.
-func TestPortsForBoth(t *testing.T) {
-	f := start(t, fixtureOptions{})
-	config := f.server.config
-	hold, err := net.Listen("tcp", "127.18.6.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer hold.Close()
-	socket, err := udp.Listen(netip.MustParseAddrPort("127.17.6.1:0"), udp.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer socket.Close()
-	for side, addr := range map[string]netip.AddrPort{"TCP": hold.Addr().(*net.TCPAddr).AddrPort(), "UDP": socket.AddrPort()} {
-		config.Listen = addr
-		_, listen := Listen(config)
-		for _, err := range []error{TryPorts(config), listen} {
-			if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("address already in use for %s, and the broker needs the port for both UDP and TCP", side)) {
-				t.Errorf("%s is taken: %v", side, err)
-			}
-		}
-	}
-	// Any port: the first choice is taken for UDP.
-	tries := 0
-	l, err := listenBoth(netip.MustParseAddrPort("127.17.6.1:0"), func(addr netip.AddrPort) error {
-		if tries++; tries == 1 {
-			addr = socket.AddrPort()
-		}
-		c, err := udp.Listen(addr, udp.Options{})
-		if err == nil {
-			c.Close()
-		}
-		return err
-	})
-	if err != nil || tries < 2 {
-		t.Fatalf("%v after %d tries", err, tries)
-	}
-	l.Close()
 }
 
 // TestTCPSpreads has connections to the shared port go to every core, and those to a core's own port to that one.

@@ -9,7 +9,7 @@ import (
 
 func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
 	const valueBytes, watches = 1 << 20, 48
-	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Memory.Budget = 32 << 20 }})
+	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Memory.BudgetBytes = 32 << 20 }})
 	f.createCache()
 	writer := f.connect().authed()
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k"), Value: make([]byte, valueBytes)})
@@ -24,9 +24,9 @@ func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
 		requests = wire.AppendMessage(requests, watch)
 	}
 	k.raw(requests)
-	waitFor(t, "a connection to be closed", func() bool { return f.server.memory.closed.Load() > 0 })
+	waitFor(t, "a connection to be closed", func() bool { return f.server.memory.Stats().ConnectionsClosed > 0 })
 	p.awaitEnd()
-	waitFor(t, "the memory to be released", func() bool { return f.server.memory.encoded.Load() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.memory.Stats().Frames == 0 })
 
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k")})
 	if m, ok := writer.message().(*wire.OK); !ok {

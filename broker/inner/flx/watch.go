@@ -89,7 +89,7 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 				s.counts.subscriberStalls.Add(1)
 			}
 			stalled = append(stalled, StalledSubscriber{
-				SubscriptionCursor: sub.cursor(), Peer: sub.conn.session.RemoteAddr().String(), State: st.State.String(),
+				SubscriptionCursor: sub.cursor(), Peer: sub.conn.transport.RemoteAddr().String(), State: st.State.String(),
 				Depth: st.Depth, Next: st.Next, Taken: st.Taken, New: !before.stalled,
 			})
 		}
@@ -101,7 +101,7 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 
 // FlushLog logs how many lines about clients were left out in the last minute or longer. It is called every few
 // seconds.
-func (s *Server) FlushLog() { s.peers.flush() }
+func (s *Server) FlushLog() { s.listener.PeerLog().Flush() }
 
 // hasWork reports that something should happen: there is something to take, or the log is to be read, or the writer is
 // to leave.

@@ -1,0 +1,174 @@
+package netio
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"syscall"
+
+	"felix/core"
+	"felix/netio/udp"
+)
+
+const (
+	// maxPortAttempts limits the search for a port number that is free for both UDP and TCP.
+	maxPortAttempts = 64
+	// firstRandomPort and lastRandomPort are the range of that search. It lies below the ephemeral
+	// ports of Linux, so that no outgoing connection takes the port while the broker restarts.
+	firstRandomPort, lastRandomPort = 20000, 32767
+)
+
+// CheckPorts binds and releases every port that config names, so that a broker can report a port
+// that is in use before it creates any files. It reads only Group, Listen, Listeners and ListenerPorts.
+func CheckPorts(config Config) error {
+	listeners, err := config.listenerCount()
+	if err != nil {
+		return err
+	}
+	udpConn, tcpListener, err := listenPair(config.Listen, udp.Options{})
+	if err != nil {
+		return sharedPortError(err)
+	}
+	udpConn.Close()
+	tcpListener.Close()
+	for i := 0; i < listeners && listeners > 1; i++ {
+		udpConn, tcpListener, err = config.listenDedicated(i, config.Listen, udp.Options{})
+		if err != nil {
+			return err
+		}
+		udpConn.Close()
+		tcpListener.Close()
+	}
+	return nil
+}
+
+// sharedPortError adds the option that selects another shared port to err.
+func sharedPortError(err error) error { return fmt.Errorf("%w (--listen)", err) }
+
+// bind opens the sockets of the shared port and, if several cores listen, their dedicated ports.
+func (s *Server) bind(listeners int) error {
+	options := udp.Options{Logger: s.log}
+	var shared []*udp.Conn
+	tcpListener, err := listenTCPAndUDP(s.config.Listen, func(addr netip.AddrPort) (err error) {
+		shared, s.steered, err = udp.ListenShared(addr, listeners, options)
+		return err
+	})
+	if err != nil {
+		return sharedPortError(err)
+	}
+	cores := make([]core.ID, listeners)
+	for i := range cores {
+		cores[i] = core.ID(i)
+	}
+	s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores})
+	s.addr = shared[0].AddrPort()
+	for i, udpConn := range shared {
+		if err := s.listenQUIC(udpConn, core.ID(i), sharedSocketLabel); err != nil {
+			for _, unused := range shared[i+1:] {
+				unused.Close()
+			}
+			return err
+		}
+	}
+	if listeners == 1 {
+		return nil
+	}
+	for i := range listeners {
+		udpConn, tcpListener, err := s.config.listenDedicated(i, s.addr, options)
+		if err != nil {
+			return err
+		}
+		s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores[i : i+1]})
+		s.ports = append(s.ports, udpConn.AddrPort().Port())
+		if err := s.listenQUIC(udpConn, core.ID(i), dedicatedSocketLabel); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// listenDedicated binds the dedicated port of listening core i, given the address of the shared
+// port. If the configuration names no port at all and the default is in use, any free port will do.
+func (c *Config) listenDedicated(
+	i int, shared netip.AddrPort, options udp.Options,
+) (*udp.Conn, *net.TCPListener, error) {
+	port, err := c.dedicatedPort(i, shared.Port())
+	if err != nil {
+		return nil, nil, err
+	}
+	udpConn, tcpListener, err := listenPair(netip.AddrPortFrom(shared.Addr(), port), options)
+	if c.Listen.Port() == 0 && len(c.ListenerPorts) == 0 && errors.Is(err, syscall.EADDRINUSE) {
+		udpConn, tcpListener, err = listenPair(netip.AddrPortFrom(shared.Addr(), 0), options)
+	}
+	if err != nil {
+		return nil, nil, fmt.Errorf("dedicated port of core %d: %w (--listener-ports)", i, err)
+	}
+	return udpConn, tcpListener, nil
+}
+
+// dedicatedPort returns the port number for listening core i, or 0 for any free port. By default
+// the dedicated ports follow the shared port, so that they stay the same across restarts.
+func (c *Config) dedicatedPort(i int, boundPort uint16) (uint16, error) {
+	if len(c.ListenerPorts) > 0 {
+		return c.ListenerPorts[i], nil
+	}
+	shared := int(cmp.Or(c.Listen.Port(), boundPort))
+	if shared == 0 {
+		return 0, nil
+	}
+	port := shared + 1 + i
+	if port > math.MaxUint16 {
+		return 0, fmt.Errorf("dedicated port of core %d would be %d; choose a lower listen port, "+
+			"fewer listeners, or set listener_ports", i, port)
+	}
+	return uint16(port), nil
+}
+
+// listenPair binds one UDP socket and one TCP listener with the same port number.
+func listenPair(addr netip.AddrPort, options udp.Options) (*udp.Conn, *net.TCPListener, error) {
+	var udpConn *udp.Conn
+	tcpListener, err := listenTCPAndUDP(addr, func(addr netip.AddrPort) (err error) {
+		udpConn, err = udp.Listen(addr, options)
+		return err
+	})
+	return udpConn, tcpListener, err
+}
+
+// listenTCPAndUDP binds a TCP port and calls listenUDP to bind the UDP port with the same number.
+// For port 0 it searches for a number that is free for both.
+func listenTCPAndUDP(addr netip.AddrPort, listenUDP func(netip.AddrPort) error) (*net.TCPListener, error) {
+	network := "tcp"
+	if addr.Addr().Is4() {
+		network = "tcp4"
+	}
+	for attempt := 1; ; attempt++ {
+		candidate := addr
+		if addr.Port() == 0 {
+			port := firstRandomPort + rand.N[uint16](lastRandomPort-firstRandomPort+1)
+			candidate = netip.AddrPortFrom(addr.Addr(), port)
+		}
+		failedProtocol := "TCP"
+		listener, err := net.ListenTCP(network, net.TCPAddrFromAddrPort(candidate))
+		if err != nil {
+			err = udp.ListenError(addr, err)
+		} else {
+			failedProtocol = "UDP"
+			err = listenUDP(candidate)
+			if err == nil {
+				return listener, nil
+			}
+			listener.Close()
+		}
+		switch {
+		case !errors.Is(err, syscall.EADDRINUSE) || attempt == maxPortAttempts:
+			return nil, err
+		case addr.Port() != 0:
+			return nil, fmt.Errorf("listen on %s: %w for %s, and the broker needs the port for both UDP and TCP; "+
+				"stop the process that holds it or choose another port", addr, syscall.EADDRINUSE, failedProtocol)
+		}
+	}
+}

@@ -1,0 +1,235 @@
+package netio
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/quic-go/quic-go"
+
+	"felix/core"
+	"felix/netio/udp"
+)
+
+const (
+	// quicIdleTimeout and quicKeepAlive match the values of the published clients, so that both
+	// sides detect a dead connection within 6 s.
+	quicIdleTimeout = 6 * time.Second
+	quicKeepAlive   = 2 * time.Second
+
+	// sharedSocketLabel and dedicatedSocketLabel are inputs to the stateless reset keys. If they
+	// change, clients no longer recognize the resets of a restarted broker.
+	sharedSocketLabel    = "shared"
+	dedicatedSocketLabel = "own"
+
+	// cancelCode is the error code for a canceled direction of a stream. Clients ignore its value.
+	cancelCode quic.StreamErrorCode = 1
+
+	// maxQueuedBytes limits the bytes that TryWriteAll accepts before the caller must use a blocking
+	// Write, which waits until all queued data is in packets. quic-go v0.65.0 queues as much as the
+	// peer's window allows, so a peer with a large window that acknowledges no packets could
+	// otherwise make responses accumulate without limit.
+	maxQueuedBytes = 64 << 10
+)
+
+// A quicSocket is a UDP socket with its QUIC transport and listener.
+type quicSocket struct {
+	core      core.ID // core that the socket's connections are assigned to
+	conn      *udp.Conn
+	transport *quic.Transport
+	listener  *quic.Listener
+}
+
+// slotKey is the context key of a QUIC connection's *connSlot.
+type slotKey struct{}
+
+// listenQUIC starts a QUIC listener on conn. The server owns conn afterwards, even on error.
+func (s *Server) listenQUIC(conn *udp.Conn, owner core.ID, label string) error {
+	resetKey := s.resetKey(label, owner)
+	tokenKey := quic.TokenGeneratorKey(s.config.TokenKey)
+	limiter := s.coreLimiters[owner]
+	sock := &quicSocket{core: owner, conn: conn}
+	sock.transport = &quic.Transport{
+		Conn:                  conn,
+		ConnectionIDGenerator: udp.ConnectionIDs(uint8(owner)),
+		StatelessResetKey:     &resetKey,
+		TokenGeneratorKey:     &tokenKey,
+		ConnContext: func(ctx context.Context, info *quic.ClientInfo) (context.Context, error) {
+			slot, err := limiter.admitQUIC(info.RemoteAddr)
+			if err != nil {
+				return nil, err // the client receives CONNECTION_REFUSED
+			}
+			context.AfterFunc(ctx, slot.release)
+			return context.WithValue(ctx, slotKey{}, slot), nil
+		},
+		// quic-go calls this function for Initial packets that carry no token.
+		VerifySourceAddress: func(net.Addr) bool { return limiter.requireRetry() },
+	}
+	s.sockets = append(s.sockets, sock)
+	listener, err := sock.transport.Listen(s.tls, s.quicConfig())
+	if err != nil {
+		return fmt.Errorf("listen for QUIC on %s: %w", conn.AddrPort(), err)
+	}
+	sock.listener = listener
+	return nil
+}
+
+// resetKey derives the stateless reset key of one socket. If sockets shared a key, a datagram that
+// reached the wrong socket would trigger a valid reset and end a healthy connection.
+func (s *Server) resetKey(label string, owner core.ID) (key quic.StatelessResetKey) {
+	mac := hmac.New(sha256.New, s.config.ResetSecret[:])
+	fmt.Fprintf(mac, "reset %s %d", label, owner)
+	mac.Sum(key[:0])
+	return key
+}
+
+func (s *Server) quicConfig() *quic.Config {
+	limits := s.limits.Load()
+	config := &quic.Config{
+		MaxIdleTimeout:                 quicIdleTimeout,
+		KeepAlivePeriod:                quicKeepAlive,
+		MaxIncomingStreams:             int64(limits.Streams),
+		MaxIncomingUniStreams:          int64(limits.UniStreams),
+		InitialStreamReceiveWindow:     uint64(limits.InitialStreamWindowBytes),
+		MaxStreamReceiveWindow:         uint64(limits.MaxStreamWindowBytes),
+		InitialConnectionReceiveWindow: uint64(limits.InitialConnWindowBytes),
+		MaxConnectionReceiveWindow:     uint64(limits.MaxConnWindowBytes),
+		// quic-go calls this function while it holds the lock of its flow controller.
+		AllowConnectionWindowIncrease: func(q *quic.Conn, delta uint64) bool {
+			slot, ok := q.Context().Value(slotKey{}).(*connSlot)
+			return ok && s.memory.tryGrowWindow(slot, delta)
+		},
+	}
+	config.InitialPacketSize, config.DisablePathMTUDiscovery =
+		udp.PacketSizes(s.config.MaxPacketBytes, s.config.Listen.Addr().IsLoopback())
+	return config
+}
+
+// acceptQUIC accepts connections from sock until the server closes.
+func (s *Server) acceptQUIC(sock *quicSocket) {
+	for {
+		q, err := sock.listener.Accept(s.ctx)
+		if err != nil {
+			if s.ctx.Err() == nil && !errors.Is(err, quic.ErrServerClosed) {
+				s.log.Error("netio: QUIC listener failed; its core accepts no more connections on this port",
+					"core", sock.core, "address", sock.conn.AddrPort(), "err", err)
+			}
+			return
+		}
+		slot, ok := q.Context().Value(slotKey{}).(*connSlot)
+		if !ok {
+			panic("BUG: netio: accepted a QUIC connection that has no limiter slot")
+		}
+		s.accepted[sock.core].Add(1)
+		s.goroutines.Go(func() { s.serve(quicTransport{q}, slot, sock.core) })
+	}
+}
+
+func (sock *quicSocket) close() error {
+	if sock.listener != nil {
+		sock.listener.Close()
+	}
+	return errors.Join(sock.transport.Close(), sock.conn.Close())
+}
+
+// quicTransport implements Transport and StreamOpener for a QUIC connection.
+type quicTransport struct{ *quic.Conn }
+
+func (q quicTransport) Close(code CloseCode, reason string) {
+	q.CloseWithError(quic.ApplicationErrorCode(code), reason)
+}
+
+func (q quicTransport) Certificates() []*x509.Certificate {
+	return q.ConnectionState().TLS.PeerCertificates
+}
+
+func (q quicTransport) AcceptStreams(serve func(ReceiveStream, SendStream) bool) {
+	var unidirectional sync.WaitGroup
+	unidirectional.Go(func() {
+		for {
+			accepted, err := q.AcceptUniStream(q.Context())
+			if err != nil || !serve(quicReceiveStream{accepted}, nil) {
+				return
+			}
+		}
+	})
+	for {
+		accepted, err := q.AcceptStream(q.Context())
+		if err != nil {
+			break
+		}
+		stream := &quicStream{Stream: accepted}
+		if !serve(stream, stream) {
+			break
+		}
+	}
+	unidirectional.Wait()
+}
+
+func (q quicTransport) OpenPushStream(ctx context.Context) (PushStream, error) {
+	stream, err := q.OpenUniStreamSync(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return quicPushStream{stream}, nil
+}
+
+// quicStream implements ReceiveStream and SendStream for a bidirectional QUIC stream.
+type quicStream struct {
+	*quic.Stream
+	queuedBytes atomic.Int64 // accepted by TryWriteAll since the last Write
+}
+
+func (s *quicStream) Peek(b []byte) (int, error) { return peekQUIC(s.Stream, b) }
+func (s *quicStream) CancelRead()                { s.Stream.CancelRead(cancelCode) }
+func (s *quicStream) CancelWrite()               { s.Stream.CancelWrite(cancelCode) }
+
+func (s *quicStream) Write(b []byte) (int, error) {
+	n, err := s.Stream.Write(b)
+	s.queuedBytes.Store(0)
+	return n, err
+}
+
+func (s *quicStream) TryWriteAll(b []byte) error {
+	if s.queuedBytes.Load() >= maxQueuedBytes {
+		return ErrWouldBlock
+	}
+	err := s.Stream.TryWriteAll(b)
+	if err == quic.ErrWouldBlock {
+		return ErrWouldBlock
+	}
+	s.queuedBytes.Add(int64(len(b)))
+	return err
+}
+
+// quicReceiveStream implements ReceiveStream for a unidirectional stream that the client opened.
+type quicReceiveStream struct{ *quic.ReceiveStream }
+
+func (s quicReceiveStream) Peek(b []byte) (int, error) { return peekQUIC(s.ReceiveStream, b) }
+func (s quicReceiveStream) CancelRead()                { s.ReceiveStream.CancelRead(cancelCode) }
+
+// peekQUIC calls Peek, and also Read if Peek reports the end of the stream. quic-go v0.65.0 returns
+// the stream's credit to the client only after Read has returned io.EOF.
+func peekQUIC(s interface {
+	io.Reader
+	Peek(b []byte) (int, error)
+}, b []byte) (int, error) {
+	n, err := s.Peek(b)
+	if n == 0 && errors.Is(err, io.EOF) {
+		s.Read(b)
+	}
+	return n, err
+}
+
+// quicPushStream implements PushStream for a unidirectional stream that the server opened.
+type quicPushStream struct{ *quic.SendStream }
+
+func (s quicPushStream) CancelWrite() { s.SendStream.CancelWrite(cancelCode) }

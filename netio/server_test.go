@@ -1,0 +1,144 @@
+package netio
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+
+	"felix/core"
+	"felix/netio/flow"
+	"felix/netio/udp"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+func newTestMemory(config MemoryConfig) *Memory {
+	usage := MemoryUsage{Publishes: flow.NewBudget(1), Pages: flow.NewBudget(1), Calls: flow.NewBudget(1)}
+	return NewMemory(config, usage, 0)
+}
+
+// greeter is a Handler that writes "hello " on every stream and then closes the connection.
+type greeter struct{}
+
+func (greeter) ServeConn(c *Conn) {
+	c.AcceptStreams(func(_ ReceiveStream, send SendStream) bool {
+		send.Write([]byte("hello "))
+		c.Close(CloseOverloaded, "bye")
+		return false
+	})
+}
+
+func (greeter) CloseMessage(code CloseCode, reason string) []byte {
+	return fmt.Appendf(nil, "%d %s", code, reason)
+}
+
+// startServer starts a server with a greeter on a free loopback port.
+func startServer(t *testing.T) *Server {
+	t.Helper()
+	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(group.Close)
+	public, private, err := ed25519.GenerateKey(nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, public, private)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, err := Listen(Config{
+		Group:   group,
+		Handler: greeter{},
+		Listen:  netip.MustParseAddrPort("127.0.0.1:0"),
+		TLS:     &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}}},
+		ALPN:    "test/1",
+		Limits:  Limits{Clients: -1, ClientsPerIP: -1, Unauthenticated: 8, InitialConnWindowBytes: 32 << 10},
+		Memory:  newTestMemory(MemoryConfig{}),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.Start()
+	t.Cleanup(func() { s.Close() })
+	return s
+}
+
+func dialTCP(s *Server) (*tls.Conn, error) {
+	return tls.Dial("tcp", s.Addr().String(), &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"test/1"}})
+}
+
+func TestTCPConnectionEndsWithTheHandlersCloseMessage(t *testing.T) {
+	conn, err := dialTCP(startServer(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	got, err := io.ReadAll(conn)
+	if want := "hello 2 bye"; err != nil || string(got) != want {
+		t.Errorf("read %q, %v; want %q", got, err, want)
+	}
+}
+
+func TestTCPConnectionIsRejectedAtTheOpenFileLimit(t *testing.T) {
+	s := startServer(t)
+	s.tcpConns.Add(MaxTCPConnections())
+	conn, err := dialTCP(s)
+	if err == nil {
+		conn.Close()
+		t.Error("the server accepted a connection that uses a file descriptor reserved for storage")
+	}
+}
+
+// Each protocol gets a loopback address of its own, because on 127.0.0.1 another program may hold
+// the same port number for the other protocol.
+func TestListenNeedsThePortForBothTCPAndUDP(t *testing.T) {
+	config := startServer(t).config
+	hold, err := net.Listen("tcp", "127.18.6.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer hold.Close()
+	socket, err := udp.Listen(netip.MustParseAddrPort("127.17.6.1:0"), udp.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer socket.Close()
+	for side, addr := range map[string]netip.AddrPort{"TCP": hold.Addr().(*net.TCPAddr).AddrPort(), "UDP": socket.AddrPort()} {
+		config.Listen = addr
+		_, listen := Listen(config)
+		for _, err := range []error{CheckPorts(config), listen} {
+			if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("address already in use for %s, and the broker needs the port for both UDP and TCP", side)) {
+				t.Errorf("%s is taken: %v", side, err)
+			}
+		}
+	}
+	// With port 0, the search continues if the first number is in use for UDP.
+	tries := 0
+	l, err := listenTCPAndUDP(netip.MustParseAddrPort("127.17.6.1:0"), func(addr netip.AddrPort) error {
+		tries++
+		if tries == 1 {
+			addr = socket.AddrPort()
+		}
+		c, err := udp.Listen(addr, udp.Options{})
+		if err == nil {
+			c.Close()
+		}
+		return err
+	})
+	if err != nil || tries < 2 {
+		t.Fatalf("%v after %d tries", err, tries)
+	}
+	l.Close()
+}
