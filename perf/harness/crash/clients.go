@@ -12,49 +12,50 @@ import (
 	"felix/wal/record"
 )
 
-// The load of one publisher.
+// These constants shape the load of one publisher.
 const (
-	window        = 8  // batches under way
-	maxBatch      = 32 // records
-	smallRecord   = 600
-	largeRecord   = 200_000 // one in largeEvery batches has one
-	largeEvery    = 100
-	keysPerSender = 16
+	publishWindow       = 8  // batches in flight
+	maxBatchRecords     = 32 // records
+	maxSmallRecordBytes = 600
+	maxLargeRecordBytes = 200_000 // maximum bytes; one in largeEvery batches has a large record
+	largeEvery          = 100
+	keysPerSender       = 16
 )
 
-// settleTimeout bounds how long publishes wait for a broker that was started again.
+// settleTimeout limits how long a publish waits for the broker to restart.
 const settleTimeout = 2 * time.Minute
 
-// A flight is a batch under way.
-type flight struct {
-	ended chan outcome // capacity 1
-	first uint32
-	n     int
+// A pendingBatch is a batch in flight. It holds the sender's records [first, first+n).
+type pendingBatch struct {
+	result chan outcome // capacity 1
+	first  uint32
+	n      int
 }
 
-// An outcome is how a publish has ended.
+// An outcome is the result of a publish.
 type outcome struct {
 	ack client.Ack
 	err error
 }
 
-// A publisher sends batches and keeps the ledger's books. Its methods belong to one goroutine at a time.
+// A publisher sends random batches and records them in the oracle. It is not safe for concurrent
+// use.
 type publisher struct {
-	ledger  *ledger
-	manner  manner
-	id      uint32
-	p       *client.Publisher
-	rand    *rand.Rand
-	keys    [][]byte
-	pending []flight // oldest first
+	oracle    *oracle
+	guarantee guarantee
+	id        uint32
+	p         *client.Publisher
+	rand      *rand.Rand
+	keys      [][]byte
+	pending   []pendingBatch // oldest first
 
-	mustAnswer bool // an unknown outcome is an error
+	mustSucceed bool // every batch must be acknowledged, even across a kill
 }
 
-func newPublisher(l *ledger, c *client.Client, stream string, m manner, source *rand.Rand) (*publisher, error) {
+func newPublisher(l *oracle, c *client.Client, stream string, m guarantee, source *rand.Rand) (*publisher, error) {
 	var opts []client.PublishOption
 	switch m {
-	case plain:
+	case atMostOnce:
 		opts = append(opts, client.AtMostOnce())
 	case atLeastOnce:
 		opts = append(opts, client.AtLeastOnce())
@@ -63,7 +64,7 @@ func newPublisher(l *ledger, c *client.Client, stream string, m manner, source *
 	if err != nil {
 		return nil, err
 	}
-	pub := &publisher{ledger: l, manner: m, id: l.newSender(stream, m), p: p,
+	pub := &publisher{oracle: l, guarantee: m, id: l.newSender(stream, m), p: p,
 		rand: rand.New(rand.NewPCG(source.Uint64(), source.Uint64()))}
 	for i := range keysPerSender {
 		pub.keys = append(pub.keys, fmt.Appendf(nil, "key-%d-%d", pub.id, i))
@@ -71,47 +72,48 @@ func newPublisher(l *ledger, c *client.Client, stream string, m manner, source *
 	return pub, nil
 }
 
-// send starts one batch, with any of the keys.
+// send publishes one batch with a random key, without waiting for the result.
 func (p *publisher) send(ctx context.Context) { p.sendTo(ctx, p.rand.IntN(len(p.keys))) }
 
-// sendTo starts one batch with a key.
+// sendTo publishes one batch with the key at the given index, without waiting for the result.
 func (p *publisher) sendTo(ctx context.Context, key int) {
 	n := 1
 	if p.rand.IntN(3) > 0 {
-		n += p.rand.IntN(maxBatch)
+		n += p.rand.IntN(maxBatchRecords)
 	}
 	large := p.rand.IntN(largeEvery) == 0
-	f := flight{ended: make(chan outcome, 1), n: n}
+	f := pendingBatch{result: make(chan outcome, 1), n: n}
 	batch := make([][]byte, n)
 	for i := range batch {
-		size := p.rand.IntN(smallRecord)
+		size := p.rand.IntN(maxSmallRecordBytes)
 		if large && i == 0 {
-			size = p.rand.IntN(largeRecord)
+			size = p.rand.IntN(maxLargeRecordBytes)
 		}
 		batch[i] = make([]byte, headerBytes+size)
 		for at := headerBytes; at < len(batch[i]); at += 8 {
 			batch[i][at] = byte(p.rand.Uint32())
 		}
-		number := p.ledger.send(p.id, batch[i])
+		number := p.oracle.send(p.id, batch[i])
 		if i == 0 {
 			f.first = number
 		}
 	}
-	p.p.PublishBatchAsync(ctx, batch, func(ack client.Ack, err error) { f.ended <- outcome{ack, err} }, client.Key(p.keys[key]))
+	p.p.PublishBatchAsync(ctx, batch, func(ack client.Ack, err error) { f.result <- outcome{ack, err} }, client.Key(p.keys[key]))
 	p.pending = append(p.pending, f)
 }
 
-// run publishes until stop ends, and calls acked for each batch that is acknowledged. What is under way then stays so.
-// A publish that waits for room or for a connection ends with stop, and was then not sent.
+// run publishes until stop is cancelled, and calls acked for each acknowledged batch. It leaves the
+// remaining batches in flight. Cancelling stop also aborts publishes that are still waiting for
+// buffer space or a connection; those were never sent.
 func (p *publisher) run(ctx, stop context.Context, acked func()) error {
 	for stop.Err() == nil {
-		for len(p.pending) < window && stop.Err() == nil {
+		for len(p.pending) < publishWindow && stop.Err() == nil {
 			p.send(stop)
 		}
 		select {
-		case o := <-p.pending[0].ended:
-			p.pending[0].ended <- o
-			ok, err := p.reap(ctx)
+		case o := <-p.pending[0].result:
+			p.pending[0].result <- o
+			ok, err := p.awaitOldest(ctx)
 			if err != nil {
 				return err
 			}
@@ -124,100 +126,103 @@ func (p *publisher) run(ctx, stop context.Context, acked func()) error {
 	return nil
 }
 
-// settle waits for everything under way.
+// settle waits for all batches in flight.
 func (p *publisher) settle(ctx context.Context) error {
 	for len(p.pending) > 0 {
-		if _, err := p.reap(ctx); err != nil {
+		if _, err := p.awaitOldest(ctx); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// reap waits for the oldest batch and books what came of it. ok says that it was acknowledged.
-func (p *publisher) reap(ctx context.Context) (ok bool, err error) {
+// awaitOldest waits for the oldest batch and records its result in the oracle. ok reports whether
+// the batch was acknowledged.
+func (p *publisher) awaitOldest(ctx context.Context) (ok bool, err error) {
 	f := p.pending[0]
 	var ack client.Ack
 	select {
-	case o := <-f.ended:
+	case o := <-f.result:
 		ack, err = o.ack, o.err
 	case <-ctx.Done():
-		return false, fmt.Errorf("a publish of sender %d has no answer: %w", p.id, ctx.Err())
+		return false, fmt.Errorf("sender %d: wait for a publish response: %w", p.id, ctx.Err())
 	}
 	p.pending = p.pending[1:]
 	if err == nil {
-		return true, p.ledger.ack(p.id, f.first, f.n, ack)
+		return true, p.oracle.ack(p.id, f.first, f.n, ack)
 	}
-	refusal := new(client.Error)
-	withdrawn := errors.Is(err, context.Canceled) && !errors.Is(err, client.ErrOutcomeUnknown) // unsent, as the load ended
+	rejection := new(client.Error)
+	// cancelled before it was sent
+	withdrawn := errors.Is(err, context.Canceled) && !errors.Is(err, client.ErrOutcomeUnknown)
 	switch {
-	case p.mustAnswer && !withdrawn:
-		return false, fmt.Errorf("record %d of sender %d, which lives through the kill: %w", f.first, p.id, err)
+	case p.mustSucceed && !withdrawn:
+		return false, fmt.Errorf("record %d of surviving sender %d: %w", f.first, p.id, err)
 	case errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrClosed):
-	case errors.As(err, &refusal): // nothing was sent, or nothing applied
-		p.ledger.refuse(p.id, f.first, f.n)
+	case errors.As(err, &rejection): // not sent, or not applied
+		p.oracle.reject(p.id, f.first, f.n)
 	default:
 		return false, fmt.Errorf("record %d of sender %d: %w", f.first, p.id, err)
 	}
 	return false, nil
 }
 
-// A follower is a subscription to all shards of a stream that lives through the kills.
-type follower struct {
+// A survivingSubscriber reads all shards of a stream across broker restarts.
+type survivingSubscriber struct {
 	sub    *client.Subscription
-	ledger *ledger
+	oracle *oracle
 	stream string
-	passes map[uint32]*pass
+	scans  map[uint32]*scan
 
-	ended chan struct{}
-	err   error // set before ended is closed; nil after close
+	done chan struct{}
+	err  error // set before done is closed; nil if close stopped the subscriber
 }
 
-func follow(ctx context.Context, l *ledger, c *client.Client, stream string) (*follower, error) {
+func startSubscriber(ctx context.Context, l *oracle, c *client.Client, stream string) (*survivingSubscriber, error) {
 	sub, err := c.Subscribe(ctx, stream, client.FromEarliest())
 	if err != nil {
 		return nil, fmt.Errorf("subscribe to %s: %w", stream, err)
 	}
-	f := &follower{sub: sub, ledger: l, stream: stream, passes: make(map[uint32]*pass), ended: make(chan struct{})}
+	f := &survivingSubscriber{sub: sub, oracle: l, stream: stream, scans: make(map[uint32]*scan), done: make(chan struct{})}
 	go func() {
-		defer close(f.ended)
+		defer close(f.done)
 		f.err = f.run()
 	}()
 	return f, nil
 }
 
-func (f *follower) run() error {
+func (f *survivingSubscriber) run() error {
 	for {
 		m, err := f.sub.Next(context.Background())
 		if errors.Is(err, client.ErrClosed) {
 			return nil
 		}
 		if err != nil {
-			return fmt.Errorf("the subscription of %s, which lives through the kill: %w", f.stream, err)
+			return fmt.Errorf("surviving subscription to %s: %w", f.stream, err)
 		}
-		p := f.passes[m.Shard]
+		p := f.scans[m.Shard]
 		if p == nil {
-			p = f.ledger.newPass(place{f.stream, m.Shard}, seen)
-			f.passes[m.Shard] = p
+			p = f.oracle.newScan(shardID{f.stream, m.Shard}, delivered)
+			f.scans[m.Shard] = p
 		}
-		if err := p.record(m.Offset, m.Data); err != nil {
+		if err := p.checkNext(m.Offset, m.Data); err != nil {
 			return fmt.Errorf("subscription: %w", err)
 		}
 	}
 }
 
-// close ends the subscription. It returns what was wrong with it.
-func (f *follower) close() error {
+// close stops the subscriber and returns any violation that it found.
+func (f *survivingSubscriber) close() error {
 	err := f.sub.Close()
-	<-f.ended
+	<-f.done
 	return errors.Join(err, f.err)
 }
 
-// verify reads every shard of a stream from the start to a marker that it publishes, and holds it against the ledger.
-func verify(ctx context.Context, l *ledger, c *client.Client, stream string, shards uint32) error {
+// verifyStream publishes a marker to every shard of a stream, reads each shard from offset 0 to its
+// marker, and checks the records against the oracle.
+func verifyStream(ctx context.Context, l *oracle, c *client.Client, stream string, shards uint32) error {
 	var wait sync.WaitGroup
 	errs := make([]error, shards)
-	id := l.newSender(stream, plain)
+	id := l.newSender(stream, atMostOnce)
 	keys := make([][]byte, shards)
 	for i, found := 0, uint32(0); found < shards; i++ {
 		key := fmt.Appendf(nil, "marker-%d", i)
@@ -227,13 +232,13 @@ func verify(ctx context.Context, l *ledger, c *client.Client, stream string, sha
 		}
 	}
 	for shard := range shards {
-		wait.Go(func() { errs[shard] = verifyShard(ctx, l, c, place{stream, shard}, id, keys[shard]) })
+		wait.Go(func() { errs[shard] = verifyShard(ctx, l, c, shardID{stream, shard}, id, keys[shard]) })
 	}
 	wait.Wait()
 	return errors.Join(errs...)
 }
 
-func verifyShard(ctx context.Context, l *ledger, c *client.Client, p place, id uint32, key []byte) error {
+func verifyShard(ctx context.Context, l *oracle, c *client.Client, p shardID, id uint32, key []byte) error {
 	marker := make([]byte, headerBytes)
 	number := l.send(id, marker)
 	ack, err := c.Publish(ctx, p.stream, marker, client.Key(key))
@@ -241,7 +246,7 @@ func verifyShard(ctx context.Context, l *ledger, c *client.Client, p place, id u
 		return fmt.Errorf("%v: publish a marker: %w", p, err)
 	}
 	if !ack.HasOffset || ack.Shard != p.shard {
-		return fmt.Errorf("%v: the marker's ack is %+v", p, ack)
+		return fmt.Errorf("%v: unexpected ack for the marker: %+v", p, ack)
 	}
 	if err := l.ack(id, number, 1, ack); err != nil {
 		return err
@@ -251,13 +256,13 @@ func verifyShard(ctx context.Context, l *ledger, c *client.Client, p place, id u
 		return fmt.Errorf("%v: read back: %w", p, err)
 	}
 	defer sub.Close()
-	reading := l.newPass(p, read)
+	reading := l.newScan(p, readBack)
 	for reading.next <= ack.Offset {
 		m, err := sub.Next(ctx)
 		if err != nil {
 			return fmt.Errorf("%v: read back at %d of %d: %w", p, reading.next, ack.Offset, err)
 		}
-		if err := reading.record(m.Offset, m.Data); err != nil {
+		if err := reading.checkNext(m.Offset, m.Data); err != nil {
 			return fmt.Errorf("read back: %w", err)
 		}
 	}

@@ -28,19 +28,21 @@ import (
 	"felix/perf/load"
 )
 
-// A trio is three brokers under load.
-type trio struct {
+// A cluster is three brokers under continuous load.
+type cluster struct {
 	*load.Cluster
 	sc      *scenario.Run
 	ctx     context.Context
 	witness *load.Witness
-	gaps    []time.Duration
+	stalls  []time.Duration
 }
 
-func (k *trio) must(err error) { k.sc.Must(err) }
+func (k *cluster) must(err error) { k.sc.Must(err) }
 
-// onTrio runs a story, and balances the books. prepare may change the brokers before they start.
-func onTrio(sc *scenario.Run, prepare, story func(*trio)) {
+// runOnCluster starts a cluster and its workloads, calls inject, and then verifies the streams, the
+// cache and the work queue. If prepare is not nil, it is called before the brokers start and may
+// change their configuration.
+func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	felixd := sc.Executable("felixd")
 	timeout := 3*time.Minute + *outage + time.Duration(*rounds)*10*time.Second + min(*mixed, mixedFaultsPerCluster)
 	ctx, cancel := context.WithTimeout(sc.Context(), timeout)
@@ -48,12 +50,12 @@ func onTrio(sc *scenario.Run, prepare, story func(*trio)) {
 	brokers, err := load.NewCluster(load.ProcessConfig{
 		Command: []string{felixd}, Env: []string{"GOMAXPROCS=2", "FELIX_DURABLE_SEGMENT_BYTES=8MiB"},
 	}, 3)
-	k := &trio{Cluster: brokers, sc: sc, ctx: ctx}
+	k := &cluster{Cluster: brokers, sc: sc, ctx: ctx}
 	k.must(err)
 	defer func() {
 		for i, b := range k.Brokers {
 			if b != nil && sc.Failed() {
-				sc.Logf("%s said:\n%s", load.NodeName(i), b.Said())
+				sc.Logf("log of broker %s:\n%s", load.NodeName(i), b.Said())
 			}
 		}
 		k.must(k.Close())
@@ -64,27 +66,29 @@ func onTrio(sc *scenario.Run, prepare, story func(*trio)) {
 	k.must(k.Start(ctx))
 	k.witness, err = load.StartWitness(ctx, k.dial(0), "orders", 6)
 	k.must(err)
-	check := k.useCache()
+	check := k.startCacheLoad()
 	queue := k.startQueue()
-	k.flow()
+	k.awaitProgress()
 
-	story(k)
+	inject(k)
 
 	k.must(k.Start(ctx))
-	k.flow()
+	k.awaitProgress()
 	calls := check()
 	jobs := queue.check()
 	acked, err := k.witness.Balance(ctx)
 	k.must(err)
 	sc.Logf("%d records acknowledged and read back, %d calls to a cache linearizable, %d queued records finished",
 		acked, calls, jobs)
-	if slices.Sort(k.gaps); len(k.gaps) > 0 {
-		n := len(k.gaps)
-		sc.Logf("longest wait for an ack, %d times: median %v, p90 %v, most %v", n, k.gaps[n/2], k.gaps[n*9/10], k.gaps[n-1])
+	slices.Sort(k.stalls)
+	if len(k.stalls) > 0 {
+		n := len(k.stalls)
+		sc.Logf("longest wait for an ack in %d rounds: median %v, p90 %v, max %v", n, k.stalls[n/2], k.stalls[n*9/10], k.stalls[n-1])
 	}
 }
 
-func (k *trio) dial(i int) *client.Client {
+// dial connects a client to broker i. The client retries for longer than any outage lasts.
+func (k *cluster) dial(i int) *client.Client {
 	c, err := client.Dial(k.ctx, k.Brokers[i].Listen, client.WithCAFile(k.Brokers[i].CAFile), client.WithTransport(transport),
 		client.WithTuning(client.Tuning{Deadline: *outage + time.Minute, Attempts: 1000}))
 	k.must(err)
@@ -92,37 +96,43 @@ func (k *trio) dial(i int) *client.Client {
 	return c
 }
 
-// flow returns when every shard has taken some more records, with the longest wait for one.
-func (k *trio) flow() time.Duration {
+// awaitProgress blocks until every shard has acknowledged 20 more records, and returns the longest
+// wait for an acknowledgement.
+func (k *cluster) awaitProgress() time.Duration {
 	gap, err := k.witness.Gap(k.ctx, 20)
 	k.must(err)
 	return gap
 }
 
-// strike does something to each broker in turn, notes how long that holds publishers up, and has it mended.
-func (k *trio) strike(do func(round, broker int) (mend func())) {
+// injectInTurn injects a fault into each broker in turn, -rounds times in total, and records how
+// long publishers stall. After each round it calls the repair function, if inject returned one, and
+// restarts the brokers that are down.
+func (k *cluster) injectInTurn(inject func(round, broker int) (repair func())) {
 	for round := range *rounds {
-		k.flow()
-		mend := do(round, round%3)
-		if k.gaps = append(k.gaps, k.flow()); mend != nil {
-			mend()
+		k.awaitProgress()
+		repair := inject(round, round%3)
+		k.stalls = append(k.stalls, k.awaitProgress())
+		if repair != nil {
+			repair()
 		}
 		k.must(k.Start(k.ctx))
 	}
 }
 
-func (k *trio) end(signal syscall.Signal) {
-	k.strike(func(_, i int) func() {
+// stopInTurn sends the signal to each broker in turn and restarts it.
+func (k *cluster) stopInTurn(signal syscall.Signal) {
+	k.injectInTurn(func(_, i int) func() {
 		k.must(k.End(i, signal))
 		return nil
 	})
 }
 
-// A cacheCall puts a value, or without one gets it.
+// A cacheCall is the input of a cache operation: a put, or a get if value is empty.
 type cacheCall struct{ key, value string }
 
-// useCache has a caller at each broker put and get a few keys. check ends that, and judges what they saw.
-func (k *trio) useCache() (check func() (calls int)) {
+// startCacheLoad starts one client per broker that puts and gets a few keys. The returned function
+// stops the clients, checks that their history is linearizable, and returns the number of calls.
+func (k *cluster) startCacheLoad() (check func() (calls int)) {
 	ctx, stop := context.WithCancel(k.ctx)
 	var callers sync.WaitGroup
 	var histories [3][]porcupine.Operation
@@ -133,7 +143,8 @@ func (k *trio) useCache() (check func() (calls int)) {
 		callers.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				<-time.After(rand.N(10 * time.Millisecond))
-				// Keys are left after a while, since the checker's time grows fast with the history of one.
+				// Switch to new keys every 20 s, because the cost of the check grows quickly with
+				// the length of a key's history.
 				call := cacheCall{key: fmt.Sprint(time.Since(began).Truncate(20*time.Second), rand.N(4))}
 				op := porcupine.Operation{ClientId: i, Call: int64(time.Since(began))}
 				var got []byte
@@ -144,8 +155,11 @@ func (k *trio) useCache() (check func() (calls int)) {
 				} else if got, _, err = cache.Get(ctx, call.key); err != nil {
 					continue
 				}
-				if op.Input, op.Output, op.Return = call, string(got), int64(time.Since(began)); err != nil {
-					op.Return = math.MaxInt64
+				op.Input = call
+				op.Output = string(got)
+				op.Return = int64(time.Since(began))
+				if err != nil {
+					op.Return = math.MaxInt64 // a failed put may take effect at any later time
 				}
 				histories[i] = append(histories[i], op)
 			}
@@ -160,7 +174,8 @@ func (k *trio) useCache() (check func() (calls int)) {
 			byKey[key] = append(byKey[key], op)
 		}
 		for key, history := range byKey {
-			if calls += len(history); !porcupine.CheckOperations(register, history) {
+			calls += len(history)
+			if !porcupine.CheckOperations(registerModel, history) {
 				k.sc.Errorf("the %d calls for the key %q are not linearizable", len(history), key)
 			}
 		}
@@ -168,7 +183,8 @@ func (k *trio) useCache() (check func() (calls int)) {
 	}
 }
 
-var register = porcupine.Model{
+// registerModel is the sequential specification of one cache key.
+var registerModel = porcupine.Model{
 	Init: func() any { return "" },
 	Step: func(state, input, output any) (bool, any) {
 		if value := input.(cacheCall).value; value != "" {
@@ -181,51 +197,52 @@ var register = porcupine.Model{
 // clusterScenarios returns the scenarios that run on three brokers.
 func clusterScenarios() []scenario.Scenario {
 	var proxy network
-	define := func(name, summary string, prepare, inject func(*trio)) scenario.Scenario {
-		run := func(sc *scenario.Run) { onTrio(sc, prepare, inject) }
+	define := func(name, summary string, prepare, inject func(*cluster)) scenario.Scenario {
+		run := func(sc *scenario.Run) { runOnCluster(sc, prepare, inject) }
 		return scenario.Scenario{Name: "cluster/" + name, Summary: summary, Run: run}
 	}
 	return []scenario.Scenario{
-		define("leader-killed", "kill each broker in turn", nil, func(k *trio) { k.end(syscall.SIGKILL) }),
-		define("rolling-restart", "drain and restart each broker in turn", nil, func(k *trio) { k.end(syscall.SIGTERM) }),
+		define("leader-killed", "kill each broker in turn", nil, func(k *cluster) { k.stopInTurn(syscall.SIGKILL) }),
+		define("rolling-restart", "drain and restart each broker in turn", nil, func(k *cluster) { k.stopInTurn(syscall.SIGTERM) }),
 		define("random-kills", "kill up to three brokers at random moments", nil, randomKills),
-		define("freeze", "freeze each broker in turn with SIGSTOP", nil, silence),
-		define("quorum-loss", "kill two brokers", nil, majorityGone),
-		define("cpu-starvation", "saturate the CPUs and count elections", nil, burningCPUs),
-		define("full-disk", "fill one broker's disk; skipped unless run as root", smallDisk, fullDisk),
-		define("partition", "isolate each broker in one or both directions", proxy.interpose, proxy.partition),
+		define("freeze", "freeze each broker in turn with SIGSTOP", nil, freezeInTurn),
+		define("quorum-loss", "kill two brokers", nil, killQuorum),
+		define("cpu-starvation", "saturate the CPUs and count elections", nil, starveCPUs),
+		define("full-disk", "fill one broker's disk; skipped unless run as root", mountSmallDisk, fillDisk),
+		define("partition", "isolate each broker in one or both directions", proxy.interpose, proxy.partitionInTurn),
 		define("catalog-in-partition", "send catalog commands to an isolated broker", proxy.interpose,
-			func(k *trio) { proxy.catalogInPartition(k, 0) }),
+			func(k *cluster) { proxy.catalogInPartition(k, 0) }),
 		define("recreated-stream", "recreate a stream while its subscribers' broker is frozen", nil,
-			func(k *trio) { recreateWhileFrozen(k, 0) }),
+			func(k *cluster) { recreateWhileFrozen(k, 0) }),
 		define("bit-flip-in-tail", "flip bits at the end of one broker's logs", nil,
-			func(k *trio) { corruptTail(k, 1, 0, flipBits) }),
+			func(k *cluster) { corruptTail(k, 1, 0, flipBits) }),
 		define("zeroed-tail", "zero the end of one broker's logs", nil,
-			func(k *trio) { corruptTail(k, 1, durableEndDelay, zeroGroups) }),
+			func(k *cluster) { corruptTail(k, 1, durableEndDelay, zeroGroups) }),
 		{Name: "cluster/mixed", Summary: "inject random faults for the time given by -mixed", OnRequest: true,
 			Run: func(sc *scenario.Run) {
 				for left := *mixed; left > 0 && !sc.Failed(); left -= mixedFaultsPerCluster {
 					sc.Scope(func(sc *scenario.Run) {
-						onTrio(sc, proxy.interpose, func(k *trio) { proxy.mixedFaults(k, min(left, mixedFaultsPerCluster)) })
+						runOnCluster(sc, proxy.interpose, func(k *cluster) { proxy.mixedFaults(k, min(left, mixedFaultsPerCluster)) })
 					})
 				}
 			}},
 		{Name: "cluster/upgrade", Summary: "rolling upgrade from the revision given by -old", OnRequest: true,
-			Run: func(sc *scenario.Run) { onTrio(sc, commitBefore, rollingUpgrade) }},
+			Run: func(sc *scenario.Run) { runOnCluster(sc, useOldRevision, rollingUpgrade) }},
 	}
 }
 
 // rollingUpgrade restarts each broker in turn with the current build.
-func rollingUpgrade(k *trio) {
-	k.strike(func(_, i int) func() {
+func rollingUpgrade(k *cluster) {
+	k.injectInTurn(func(_, i int) func() {
 		k.must(k.End(i, syscall.SIGTERM))
 		k.Configs[i].Command = []string{k.sc.Executable("felixd")}
 		return nil
 	})
 }
 
-// randomKills waits for nothing: brokers die while they catch up, hand over and elect, and some times all of them.
-func randomKills(k *trio) {
+// randomKills kills one to three brokers at a time, usually without waiting for the cluster to
+// recover. Brokers therefore die during catch-up, leadership transfers and elections.
+func randomKills(k *cluster) {
 	for kills := 0; kills < *rounds; {
 		victims := rand.Perm(3)[:max(1, rand.N(10)-6)]
 		for _, i := range victims {
@@ -237,18 +254,19 @@ func randomKills(k *trio) {
 			k.must(k.StartOne(k.ctx, i))
 		}
 		if rand.N(3) == 0 {
-			k.flow()
+			k.awaitProgress()
 		}
 	}
 }
 
-// silence also has a client that only listens, and knows another broker than the first to fall silent.
-func silence(k *trio) {
+// freezeInTurn freezes each broker in turn. It also checks that a client that only subscribes, and
+// whose seed address is not the first frozen broker, keeps receiving records.
+func freezeInTurn(k *cluster) {
 	k.must(k.dial(1).CreateStream(k.ctx, "news", client.StreamOptions{Shards: 3}))
 	sub, err := k.dial(1).Subscribe(k.ctx, "news")
 	k.must(err)
-	listen := sync.OnceFunc(func() {
-		defer func(began time.Time) { k.sc.Logf("the listener took %v more", time.Since(began)) }(time.Now())
+	checkSubscriber := sync.OnceFunc(func() {
+		defer func(began time.Time) { k.sc.Logf("the subscriber needed another %v to catch up", time.Since(began)) }(time.Now())
 		c := k.dial(1)
 		for shard := range uint32(3) {
 			_, err := c.Publish(k.ctx, "news", nil, client.ToShard(shard))
@@ -257,26 +275,27 @@ func silence(k *trio) {
 			k.must(err)
 		}
 	})
-	k.strike(func(_, i int) func() {
+	k.injectInTurn(func(_, i int) func() {
 		k.must(syscall.Kill(k.Brokers[i].PID, syscall.SIGSTOP))
 		return func() {
-			listen()
+			checkSubscriber()
 			k.must(syscall.Kill(k.Brokers[i].PID, syscall.SIGCONT))
 		}
 	})
 }
 
-func majorityGone(k *trio) {
+// killQuorum kills two brokers and checks that no publish is acknowledged during the outage.
+func killQuorum(k *cluster) {
 	k.must(errors.Join(k.End(0, syscall.SIGKILL), k.End(1, syscall.SIGKILL)))
 	ctx, cancel := context.WithTimeout(k.ctx, *outage)
 	defer cancel()
 	if _, err := k.witness.Gap(ctx, 3); !errors.Is(err, context.DeadlineExceeded) {
-		k.sc.Errorf("publishers did not wait for the majority: %v", err)
+		k.sc.Errorf("publishing without a quorum: got %v, want a timeout", err)
 	}
 }
 
-// burningCPUs says how many elections there are while four processes take all they can.
-func burningCPUs(k *trio) {
+// starveCPUs runs four busy loops during the outage and logs the number of elections.
+func starveCPUs(k *cluster) {
 	terms := func() (sum int) {
 		k.must(k.Start(k.ctx))
 		r, err := k.Brokers[0].Report(k.ctx)
@@ -294,20 +313,23 @@ func burningCPUs(k *trio) {
 		burners.Go(func() { exec.CommandContext(ctx, "sh", "-c", "while :; do :; done").Run() })
 	}
 	burners.Wait()
-	k.gaps = append(k.gaps, k.flow())
+	k.stalls = append(k.stalls, k.awaitProgress())
 	k.sc.Logf("%d elections in %v", terms()-before, *outage)
 }
 
-func smallDisk(k *trio) {
+// mountSmallDisk puts the data of the third broker on a small tmpfs. It skips the scenario if
+// mounting is not permitted.
+func mountSmallDisk(k *cluster) {
 	dir := k.sc.TempDir()
 	if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=600m"); err != nil {
-		k.sc.Skipf("no tmpfs can be mounted here: %v", err)
+		k.sc.Skipf("mount tmpfs: %v", err)
 	}
 	k.sc.Cleanup(func() { syscall.Unmount(dir, syscall.MNT_DETACH) })
 	k.Configs[2].DataDir = filepath.Join(dir, "data")
 }
 
-func fullDisk(k *trio) {
+// fillDisk fills the third broker's disk, checks that publishing continues, and frees the space.
+func fillDisk(k *cluster) {
 	ballast, err := os.Create(filepath.Join(k.Configs[2].DataDir, "../ballast"))
 	k.must(err)
 	defer ballast.Close()
@@ -324,12 +346,12 @@ func fullDisk(k *trio) {
 		}
 		return strings.Count(strings.Join(r.Faults, "\n"), "c full") >= 3
 	}))
-	k.gaps = append(k.gaps, k.flow())
+	k.stalls = append(k.stalls, k.awaitProgress())
 	k.must(ballast.Truncate(0))
 }
 
-// commitBefore has the brokers begin as those of the commit before this one.
-func commitBefore(k *trio) {
+// useOldRevision builds felixd from the revision given by -old and starts the brokers with it.
+func useOldRevision(k *cluster) {
 	dir := k.sc.TempDir()
 	unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, k.sc.RepoRoot(), *oldRev, dir)
 	if out, err := unpack.CombinedOutput(); err != nil {
@@ -341,18 +363,21 @@ func commitBefore(k *trio) {
 	}
 }
 
-// A network is a proxy in front of each peer port. Over a way that is cut nothing arrives, and nobody is told.
+// A network is a TCP proxy in front of each broker's peer port. A partition blocks traffic
+// silently, without closing connections.
 type network struct {
-	cut atomic.Pointer[cut]
+	current atomic.Pointer[partition]
 }
 
-type cut struct {
-	broker, pid int
-	in, out     bool
-	mended      chan struct{}
+// A partition isolates one broker's inbound connections, its outbound connections, or both.
+type partition struct {
+	broker, pid       int
+	inbound, outbound bool
+	repaired          chan struct{}
 }
 
-func (n *network) interpose(k *trio) {
+// interpose starts the proxies and configures the brokers to reach each other through them.
+func (n *network) interpose(k *cluster) {
 	var addrs []string
 	var tasks sync.WaitGroup
 	k.sc.Cleanup(tasks.Wait)
@@ -363,7 +388,7 @@ func (n *network) interpose(k *trio) {
 		addrs = append(addrs, l.Addr().String())
 		tasks.Go(func() {
 			for front, err := l.Accept(); err == nil; front, err = l.Accept() {
-				tasks.Go(func() { n.carry(k, front, to) })
+				tasks.Go(func() { n.forward(k, front, to) })
 			}
 		})
 	}
@@ -372,7 +397,9 @@ func (n *network) interpose(k *trio) {
 	}
 }
 
-func (n *network) carry(k *trio, front net.Conn, to int) {
+// forward copies data from an accepted connection to broker "to", pausing while a partition affects
+// the connection.
+func (n *network) forward(k *cluster, front net.Conn, to int) {
 	defer front.Close()
 	back, err := net.Dial("tcp", k.Peers[to])
 	if err != nil {
@@ -383,13 +410,14 @@ func (n *network) carry(k *trio, front net.Conn, to int) {
 		io.Copy(front, back)
 		front.Close()
 	}()
-	var judged *cut
+	var checked *partition
 	for b := make([]byte, 64<<10); err == nil; {
 		read, readErr := front.Read(b)
-		if c := n.cut.Load(); c != judged && c != nil {
-			if judged = c; c.in && c.broker == to || c.out && hasPort(c.pid, front.RemoteAddr().(*net.TCPAddr).Port) {
+		if c := n.current.Load(); c != checked && c != nil {
+			checked = c
+			if c.inbound && c.broker == to || c.outbound && hasPort(c.pid, front.RemoteAddr().(*net.TCPAddr).Port) {
 				select {
-				case <-c.mended:
+				case <-c.repaired:
 				case <-k.ctx.Done():
 				}
 			}
@@ -399,7 +427,7 @@ func (n *network) carry(k *trio, front net.Conn, to int) {
 	}
 }
 
-// hasPort says whether a process has a connection from a port.
+// hasPort reports whether the process owns a TCP socket with the given local port.
 func hasPort(pid, port int) bool {
 	table, _ := os.ReadFile("/proc/net/tcp")
 	sockets := regexp.MustCompile(fmt.Sprintf(`: \w+:%04X(?: +\S+){7} +(\d+)`, port)).FindAllSubmatch(table, -1)
@@ -410,21 +438,22 @@ func hasPort(pid, port int) bool {
 	})
 }
 
-// partition cuts off a broker that clients still reach: what it hears, what it says, and both.
-func (n *network) partition(k *trio) {
-	k.strike(func(round, i int) func() {
-		way := (round + round/3) % 3
-		c := &cut{i, k.Brokers[i].PID, way != 1, way != 0, make(chan struct{})}
-		n.cut.Store(c)
+// partitionInTurn isolates each broker from its peers, in one or both directions, while clients can
+// still reach it. The isolated broker must lose the leadership of all lanes that have shards.
+func (n *network) partitionInTurn(k *cluster) {
+	k.injectInTurn(func(round, i int) func() {
+		direction := (round + round/3) % 3
+		c := &partition{i, k.Brokers[i].PID, direction != 1, direction != 0, make(chan struct{})}
+		n.current.Store(c)
 		return func() {
 			r, err := k.Brokers[(i+1)%3].Report(k.ctx)
 			k.must(err)
 			for _, lane := range r.Lanes {
 				if lane.Shards > 0 && lane.Leader == load.NodeName(i) {
-					k.sc.Errorf("%s is cut off, and leads lane %d", lane.Leader, lane.ID)
+					k.sc.Errorf("isolated broker %s still leads lane %d", lane.Leader, lane.ID)
 				}
 			}
-			close(c.mended)
+			close(c.repaired)
 		}
 	})
 }

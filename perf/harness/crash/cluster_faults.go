@@ -24,7 +24,7 @@ import (
 const mixedFaultsPerCluster = 3 * time.Minute
 
 // mixedFaults injects randomly chosen faults, one at a time, until duration has passed.
-func (n *network) mixedFaults(k *trio, duration time.Duration) {
+func (n *network) mixedFaults(k *cluster, duration time.Duration) {
 	faults := []struct {
 		name   string
 		inject func(broker int)
@@ -45,12 +45,12 @@ func (n *network) mixedFaults(k *trio, duration time.Duration) {
 		k.sc.Logf("fault: %s, broker %s", fault.name, load.NodeName(broker))
 		fault.inject(broker)
 		k.must(k.Start(k.ctx))
-		k.flow()
+		k.awaitProgress()
 	}
 }
 
 // loseQuorum kills every broker except survivor and keeps them down for the outage.
-func loseQuorum(k *trio, survivor int) {
+func loseQuorum(k *cluster, survivor int) {
 	k.must(k.End((survivor+1)%3, syscall.SIGKILL))
 	k.must(k.End((survivor+2)%3, syscall.SIGKILL))
 	<-time.After(*outage)
@@ -59,16 +59,16 @@ func loseQuorum(k *trio, survivor int) {
 const namespacesPath = "/v1/tenants/default/namespaces"
 
 // catalogInPartition isolates a broker, changes the catalog through the other two, and sends the
-// isolated broker commands that its stale catalog could answer. Such an answer would be false.
-func (n *network) catalogInPartition(k *trio, isolated int) {
+// isolated broker commands that its stale catalog could serve. Any such result would be wrong.
+func (n *network) catalogInPartition(k *cluster, isolated int) {
 	connected := (isolated + 1) % 3
 	deleted, created := uniqueName("deleted"), uniqueName("created")
 	k.awaitStatus(isolated, http.MethodPost, namespacesPath, deleted, http.StatusCreated, http.StatusOK)
 
-	partition := &cut{isolated, k.Brokers[isolated].PID, true, true, make(chan struct{})}
-	n.cut.Store(partition)
-	defer close(partition.mended)
-	k.flow()
+	isolation := &partition{isolated, k.Brokers[isolated].PID, true, true, make(chan struct{})}
+	n.current.Store(isolation)
+	defer close(isolation.repaired)
+	k.awaitProgress()
 	k.awaitStatus(connected, http.MethodDelete, namespacesPath+"/"+deleted, "", http.StatusNoContent, http.StatusNotFound)
 	k.awaitStatus(connected, http.MethodPost, namespacesPath, created, http.StatusCreated, http.StatusOK)
 
@@ -91,7 +91,7 @@ func uniqueName(prefix string) string { return prefix + "-" + strings.ToLower(ra
 
 // request sends a REST request to a broker and returns the response's status. If namespace is not
 // empty, the body of the request describes that namespace.
-func (k *trio) request(broker int, method, path, namespace string) (int, error) {
+func (k *cluster) request(broker int, method, path, namespace string) (int, error) {
 	body := ""
 	if namespace != "" {
 		body = fmt.Sprintf(`{"namespace":%q}`, namespace)
@@ -112,7 +112,7 @@ func (k *trio) request(broker int, method, path, namespace string) (int, error) 
 
 // awaitStatus repeats a request while the broker is unavailable. The final status must be applied,
 // or alreadyApplied if an earlier attempt took effect.
-func (k *trio) awaitStatus(broker int, method, path, namespace string, applied, alreadyApplied int) {
+func (k *cluster) awaitStatus(broker int, method, path, namespace string, applied, alreadyApplied int) {
 	for {
 		status, err := k.request(broker, method, path, namespace)
 		k.must(err)
@@ -129,7 +129,7 @@ func (k *trio) awaitStatus(broker int, method, path, namespace string, applied, 
 // recreateWhileFrozen deletes, recreates and refills a stream while a broker is frozen. The
 // subscribers that this broker serves miss the deletion. When they reconnect, they must get an
 // error instead of the new stream's records.
-func recreateWhileFrozen(k *trio, frozen int) {
+func recreateWhileFrozen(k *cluster, frozen int) {
 	const shards, oldRecords, newRecords = 6, 3, 5
 	connected := (frozen + 1) % 3
 	stream := uniqueName("recreated")
@@ -160,7 +160,7 @@ func recreateWhileFrozen(k *trio, frozen int) {
 
 	pid := k.Brokers[frozen].PID
 	k.must(syscall.Kill(pid, syscall.SIGSTOP))
-	k.flow()
+	k.awaitProgress()
 	k.awaitStatus(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
 	fill("new", newRecords)
 	// The kill discards the notification that the broker would send after SIGCONT.
@@ -177,7 +177,7 @@ func recreateWhileFrozen(k *trio, frozen int) {
 }
 
 // createStream creates a stream and repeats the request if a leader change interrupts it.
-func (k *trio) createStream(c *client.Client, stream string, shards uint32) {
+func (k *cluster) createStream(c *client.Client, stream string, shards uint32) {
 	for {
 		err := c.CreateStream(k.ctx, stream, client.StreamOptions{Shards: shards})
 		if k.ctx.Err() != nil || !errors.Is(err, client.ErrOutcomeUnknown) {
@@ -198,10 +198,10 @@ const (
 // the victim's logs. It then starts the victim and the outdated broker before the broker with the
 // intact logs. If those two elect a leader, the witness sees an offset that is used twice.
 // The victim outlives the intact broker by delay.
-func corruptTail(k *trio, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
+func corruptTail(k *cluster, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
 	intact, outdated := (victim+1)%3, (victim+2)%3
 	k.must(k.End(outdated, syscall.SIGKILL))
-	k.flow()
+	k.awaitProgress()
 	k.must(k.End(intact, syscall.SIGKILL))
 	<-time.After(delay)
 	k.must(k.End(victim, syscall.SIGKILL))

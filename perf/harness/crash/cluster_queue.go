@@ -28,7 +28,7 @@ type queuePosition struct {
 // A queueChecker runs a work queue on a cluster and checks two properties: the program receives
 // every record, and a record is finished once Ack has returned nil for it.
 type queueChecker struct {
-	cluster *trio
+	cluster *cluster
 	groups  []*client.Group
 
 	stopProducer  context.CancelFunc
@@ -42,7 +42,7 @@ type queueChecker struct {
 }
 
 // startQueue starts a producer and one consumer per broker.
-func (k *trio) startQueue() *queueChecker {
+func (k *cluster) startQueue() *queueChecker {
 	q := &queueChecker{
 		cluster:  k,
 		received: make(map[queuePosition]bool),

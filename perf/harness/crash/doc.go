@@ -1,53 +1,58 @@
-// Package crash kills brokers and looks at what is left: felixd runs on a data directory, is loaded, killed with
-// SIGKILL at a random moment, started again on the same ports, and read back whole.
+// Crash kills, freezes and partitions brokers under load, and verifies the data that survives.
+//
+//	go run -C perf/harness ./crash -h
+//
+// # The kill scenario
+//
+// A standalone felixd is loaded, killed with SIGKILL at a random moment, restarted on the same
+// ports, and read back completely:
 //
 //	start ── settle ── verify ── load ── SIGKILL ── offline verify ──┐
 //	  ▲  (sometimes killed again, during recovery)                   │
 //	  └──────────────────────────────────────────────────────────────┘
 //
-// The ledger (evidence_test.go) holds what the broker must answer for: each record that it acknowledged, with offset and
-// checksum, and each that a subscriber saw. Every read of every cycle is held against it.
+// The oracle (oracle.go) stores the offset and checksum of every record that was acknowledged or
+// delivered to a subscriber. Every read is checked against it. After each kill:
 //
-// # What must hold after each kill
+//  1. An acknowledged record reads back unchanged at its offset. This holds in every fsync mode,
+//     because killing a process does not lose the page cache.
+//  2. A record that a subscriber received reads back unchanged at its offset.
+//  3. The offsets of a shard are contiguous from 0, and no offset is used for two records.
+//  4. Every stored record was sent and was not rejected.
+//  5. An idempotent publisher's batch is stored once and in order, however often it was sent. An
+//     at-most-once publisher's batch is never stored twice.
+//  6. Subscriptions and idempotent publishers that outlive the kill continue without a gap or an
+//     error.
+//  7. Offline verification of the log finds no corruption, and at most a torn tail.
 //
-//  1. An acknowledged record reads back equal at its offset, under every fsync mode: a kill takes no page cache.
-//  2. What a subscriber saw is there, equal, at its offset.
-//  3. Offsets of a shard are contiguous from 0, and one is never used for two records.
-//  4. Nothing is invented: every record is one that was sent, and was not refused.
-//  5. A batch of an idempotent publisher is stored once, and in the order of the shard's batches, however often it was
-//     sent; one of a plain publisher at most once.
-//  6. Subscriptions and idempotent publishers that live through the kill go on without a gap and without an error.
-//  7. The log reads clean offline: no damage, at most a torn end.
+// There is one stream per fsync mode, and all three share the same lanes. One client lives as long
+// as the data directory and has an idempotent publisher and a subscription for each stream. A
+// second client lives for one cycle and loads one stream with at-most-once, at-least-once and
+// idempotent publishers. It is closed after the kill and resends nothing.
 //
-// # Who loads
+// # The jobs scenario
 //
-// One client lives as long as the data directory, with an idempotent publisher and a merged subscription per stream.
-// Another lives for one cycle, with plain, at-least-once and idempotent publishers; the kill ends it and nothing is
-// sent again. There is one stream per fsync mode, made by first use under that mode; a cycle loads mostly one of them,
-// and the lanes carry all three.
+// Consumer processes work through a stream as one group (jobs.go). One consumer is killed every
+// second, and the broker is restarted several times, gracefully or with SIGKILL. In the end every
+// record must be acked or dead-lettered, and no record may have been redelivered after its ack.
 //
-// # Work
+// # The cluster scenarios
 //
-// TestJobs has processes work a stream off as one group, and kills one of them each second, and the broker at times, in
-// order or not (jobs_test.go). In the end every record is acked or a dead letter, and none came again after its ack.
+// These inject faults into three brokers (cluster.go, cluster_faults.go) while three workloads run:
 //
-// # Clusters
-//
-// cluster_test.go does such things to three brokers: kills, stops, silence, partitions, a full disk. A load.Witness
-// publishes and subscribes all the while, and nothing may fail; what callers of a cache saw has to be linearizable.
-// A work queue runs in every scenario, and a record must stay finished once Ack has returned nil (cluster_queue_test.go).
-// cluster_faults_test.go adds catalog commands during a partition, streams that are recreated while their subscribers
-// are disconnected, and corruption of the log tail. With -mixed DURATION it injects these faults in random order.
+//   - A load.Witness publishes and subscribes, and none of its operations may fail.
+//   - Clients put and get cache keys, and their history must be linearizable.
+//   - A work queue is consumed, and a record must stay finished once Ack has returned nil
+//     (cluster_queue.go).
 //
 // # Decisions
 //
-//   - The moment of the kill is a number of acknowledgements and up to 3 ms behind it, both drawn from the seed. The
-//     seed decides what is done, not how the machine interleaves it.
-//   - Where a shard ends is found with a marker that the verifier publishes: everything below its offset must be there.
-//   - A directory is left after 20 cycles, so that reading all of it in each cycle stays cheap and a thousand cycles do
-//     not fill a disk.
-//   - Power cuts need a file system that forgets; they are tested in wal. A kill tests the rest: the catalog, the
-//     locks, the ports, the sockets and the clients.
-//
-// All of it is test code: no program has a use for it. Start reading at Run in run_test.go.
+//   - The kill comes up to 3 ms after a random number of acknowledgements. The seed determines both
+//     values, but not how the machine interleaves the processes.
+//   - The verifier finds the end of a shard by publishing a marker. Every offset below the
+//     marker's must be readable.
+//   - A data directory is replaced after 20 cycles. That keeps the complete read-back cheap, and a
+//     thousand cycles do not fill the disk.
+//   - Power failures need a file system that loses unsynced writes, so package wal tests them.
+//     Killing a process covers the rest: the catalog, locks, ports, sockets and clients.
 package main

@@ -11,15 +11,16 @@ import (
 	"felix/perf/load"
 )
 
-// A host is a data directory and the ports of the brokers that run on it, one after the other.
+// A host runs successive broker processes on the same data directory and ports.
 type host struct {
 	felixd string
 	dir    string
-	args   []string // of every felixd
+	args   []string // passed to every felixd
 	ready  broker.Ready
 }
 
-// config is that of the next broker. From the second one on it takes the ports of the first.
+// config returns the configuration of the next broker. After the first start it reuses the same
+// ports.
 func (h *host) config(args ...string) load.ProcessConfig {
 	if h.ready.Listen != "" {
 		args = append(args, "--listen", h.ready.Listen)
@@ -35,12 +36,12 @@ func (h *host) config(args ...string) load.ProcessConfig {
 		DataDir: filepath.Join(h.dir, "data")}
 }
 
-// startTries bounds how often a start is repeated because somebody else has taken a port between two brokers.
-const startTries = 20
+// maxStartAttempts limits the retries when another process takes a port between two brokers.
+const maxStartAttempts = 20
 
 // start starts felixd and returns when clients can connect.
 func (h *host) start(ctx context.Context, args ...string) (b *load.Process, err error) {
-	for range startTries {
+	for range maxStartAttempts {
 		b, err = load.StartProcess(ctx, h.config(args...))
 		if err == nil {
 			h.ready = b.Ready
@@ -53,8 +54,9 @@ func (h *host) start(ctx context.Context, args ...string) (b *load.Process, err 
 	return nil, err
 }
 
-// kill ends a broker without a word.
+// kill terminates a broker with SIGKILL.
 func kill(b *load.Process) error { return b.End(syscall.SIGKILL) }
 
-// dump ends a broker that hangs: its goroutines are then in the error.
-func dump(b *load.Process) error { return b.End(syscall.SIGQUIT) }
+// killWithStackDump terminates a broker with SIGQUIT. The returned error contains the stacks of its
+// goroutines.
+func killWithStackDump(b *load.Process) error { return b.End(syscall.SIGQUIT) }

@@ -35,51 +35,52 @@ func runWorker(address string) {
 
 const (
 	jobShards   = 4
-	jobWindow   = 32 // records that a consumer has at a time
-	jobAttempts = 5  // as the broker has it
+	jobWindow   = 32 // records that a consumer prefetches
+	jobAttempts = 5  // the broker's default delivery limit
 )
 
-// A jobBook is what consumers have said of one record.
-type jobBook struct {
-	seen    [jobAttempts + 1]uint8 // how often it was handed out as which attempt
-	acked   uint8                  // which attempt was answered
-	poison  bool
-	workers [2]uint16 // the last that had it to finish it
+// A jobHistory collects the events that consumers have reported for one record.
+type jobHistory struct {
+	deliveries   [jobAttempts + 1]uint8 // number of deliveries, by attempt number
+	ackedAttempt uint8                  // highest attempt whose ack succeeded, or 0
+	poison       bool
+	workers      [2]uint16 // IDs of the last two consumers that intended to ack the record
 }
 
-// A jobRun is a group of consumers, each a process, and the broker that they work with.
+// A jobRun is the state of the jobs scenario: a broker and a group of consumer processes.
 type jobRun struct {
 	host    *host
 	broker  *load.Process
 	client  *client.Client
 	group   *client.Group
-	workers []*jobWorker // that are at work
+	workers []*jobWorker // running consumers
 	wg      sync.WaitGroup
 
-	mu      sync.Mutex
-	books   [jobShards][]jobBook // by offset; guarded by mu
-	settled int                  // acked records; guarded by mu
-	repeats int                  // attempts seen twice; guarded by mu
-	failed  error                // of a worker; guarded by mu
-	killed  map[uint16]bool      // workers; guarded by mu
-	last    uint16               // worker
+	mu           sync.Mutex
+	histories    [jobShards][]jobHistory // by offset; guarded by mu
+	settled      int                     // acked records; guarded by mu
+	repeats      int                     // deliveries that repeated an attempt number; guarded by mu
+	failed       error                   // first unexpected exit of a consumer; guarded by mu
+	killed       map[uint16]bool         // by consumer ID; guarded by mu
+	lastWorkerID uint16                  // ID of the newest consumer
 }
 
+// A jobWorker is a consumer process.
 type jobWorker struct {
 	id    uint16
 	cmd   *exec.Cmd
-	ready bool          // it can be told to pause
-	stops chan struct{} // gets one when that is so, and one each time that it pauses; closed when it has ended
+	ready bool          // the process has installed its signal handlers
+	idle  chan struct{} // receives once at startup and once per pause; closed on exit
 }
 
-// hire starts a consumer.
-func (r *jobRun) hire() error {
-	r.last++
-	w := &jobWorker{id: r.last, cmd: exec.Command(os.Args[0]), stops: make(chan struct{}, 2)}
+// startWorker starts a consumer process.
+func (r *jobRun) startWorker() error {
+	r.lastWorkerID++
+	w := &jobWorker{id: r.lastWorkerID, cmd: exec.Command(os.Args[0]), idle: make(chan struct{}, 2)}
 	w.cmd.Env = append(os.Environ(), workerAddressEnv+"="+r.host.ready.Listen, workerCAFileEnv+"="+r.host.ready.CAFile)
 	w.cmd.Stderr = os.Stderr
 	w.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	said, err := w.cmd.StdoutPipe()
+	events, err := w.cmd.StdoutPipe()
 	if err == nil {
 		err = w.cmd.Start()
 	}
@@ -88,20 +89,20 @@ func (r *jobRun) hire() error {
 	}
 	r.workers = append(r.workers, w)
 	r.wg.Go(func() {
-		r.listen(w, bufio.NewReaderSize(said, 64<<10))
-		close(w.stops)
+		r.readEvents(w, bufio.NewReaderSize(events, 64<<10))
+		close(w.idle)
 		_ = w.cmd.Wait()
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if !r.killed[w.id] && r.failed == nil {
-			r.failed = fmt.Errorf("consumer %d has ended: %v", w.id, w.cmd.ProcessState)
+			r.failed = fmt.Errorf("consumer %d exited unexpectedly: %v", w.id, w.cmd.ProcessState)
 		}
 	})
 	return nil
 }
 
-// fire kills a consumer.
-func (r *jobRun) fire(i int) error {
+// killWorker kills the consumer at index i of r.workers.
+func (r *jobRun) killWorker(i int) error {
 	w := r.workers[i]
 	r.workers = slices.Delete(r.workers, i, i+1)
 	r.mu.Lock()
@@ -110,11 +111,12 @@ func (r *jobRun) fire(i int) error {
 	return w.cmd.Process.Kill()
 }
 
-// pause has all consumers finish what they are at, and wait.
+// pause makes all consumers finish their current records, and returns when they are idle. SIGUSR2
+// resumes them.
 func (r *jobRun) pause() error {
 	for _, w := range r.workers {
 		if !w.ready {
-			<-w.stops
+			<-w.idle
 			w.ready = true
 		}
 	}
@@ -122,7 +124,7 @@ func (r *jobRun) pause() error {
 		return err
 	}
 	for _, w := range r.workers {
-		<-w.stops
+		<-w.idle
 	}
 	return nil
 }
@@ -134,46 +136,48 @@ func (r *jobRun) signal(s os.Signal) (err error) {
 	return err
 }
 
-// What a consumer says, jobEventBytes each: kind, attempt, shard (2), offset (4).
+// A consumer reports events on its standard output. Each event has jobEventBytes bytes: kind (1),
+// attempt (1), shard (2) and offset (4), in big-endian order. These are the kinds.
 const (
-	jobWorked = 'w' // it has the record and will ack it
-	jobFails  = 'f' // it has the record and will give it back
-	jobPoison = 'p' // likewise, every time
-	jobAcked  = 'a' // the ack was answered
-	jobStops  = 's' // see jobWorker
+	jobWorked = 'w' // received the record and will ack it
+	jobFails  = 'f' // received the record and will nack it once
+	jobPoison = 'p' // received the record and will nack every delivery
+	jobAcked  = 'a' // the ack succeeded
+	jobIdle   = 's' // started or paused; see jobWorker.idle
 
 	jobEventBytes = 8
 )
 
-// listen books what a consumer says until it ends.
-func (r *jobRun) listen(w *jobWorker, said io.Reader) {
+// readEvents records a consumer's events until the process exits.
+func (r *jobRun) readEvents(w *jobWorker, events io.Reader) {
 	var e [jobEventBytes]byte
 	for {
-		if _, err := io.ReadFull(said, e[:]); err != nil {
+		if _, err := io.ReadFull(events, e[:]); err != nil {
 			return
 		}
-		if e[0] == jobStops {
-			w.stops <- struct{}{}
+		if e[0] == jobIdle {
+			w.idle <- struct{}{}
 			continue
 		}
 		attempt, shard, offset := e[1], binary.BigEndian.Uint16(e[2:]), int(binary.BigEndian.Uint32(e[4:]))
 		r.mu.Lock()
-		if short := offset + 1 - len(r.books[shard]); short > 0 {
-			r.books[shard] = append(r.books[shard], make([]jobBook, short)...)
+		if short := offset + 1 - len(r.histories[shard]); short > 0 {
+			r.histories[shard] = append(r.histories[shard], make([]jobHistory, short)...)
 		}
-		b := &r.books[shard][offset]
+		b := &r.histories[shard][offset]
 		switch e[0] {
 		case jobAcked:
-			if b.acked == 0 {
+			if b.ackedAttempt == 0 {
 				r.settled++
 			}
-			b.acked = max(b.acked, attempt)
+			b.ackedAttempt = max(b.ackedAttempt, attempt)
 		case jobWorked:
 			b.workers = [2]uint16{w.id, b.workers[0]}
 			fallthrough
 		default:
 			b.poison = e[0] == jobPoison
-			if b.seen[attempt]++; b.seen[attempt] > 1 {
+			b.deliveries[attempt]++
+			if b.deliveries[attempt] > 1 {
 				r.repeats++
 			}
 		}
@@ -181,9 +185,10 @@ func (r *jobRun) listen(w *jobWorker, said io.Reader) {
 	}
 }
 
-// standing returns where the group is in all shards, once consumers that pause have what they may have, and what they have
-// given up is a dead letter.
-func (r *jobRun) standing(ctx context.Context) (now [jobShards]client.GroupInfo, err error) {
+// stableGroupState polls the group until its state stops changing, and returns that state. By then
+// the paused consumers have filled their prefetch windows, and exhausted records have been
+// dead-lettered.
+func (r *jobRun) stableGroupState(ctx context.Context) (now [jobShards]client.GroupInfo, err error) {
 	same := 0
 	for last := now; ; last = now {
 		shards, err := r.group.Describe(ctx)
@@ -191,10 +196,11 @@ func (r *jobRun) standing(ctx context.Context) (now [jobShards]client.GroupInfo,
 			return now, err
 		}
 		copy(now[:], shards)
-		for i := range now { // a record to be handed out again is that, whether its delay is over or not
+		for i := range now { // ignore whether a redelivery delay has expired
 			now[i].InFlight, now[i].Owed = now[i].InFlight+now[i].Owed, 0
 		}
-		if same++; now != last {
+		same++
+		if now != last {
 			same = 0
 		}
 		if same == 5 {
@@ -204,9 +210,11 @@ func (r *jobRun) standing(ctx context.Context) (now [jobShards]client.GroupInfo,
 	}
 }
 
-// restart ends the broker and starts another one. When that is planned, the group stands where it stood. exact says that
-// nobody was killed before.
-func (r *jobRun) restart(ctx context.Context, planned, exact bool) (err error) {
+// restart stops the broker and starts it again. An unplanned restart uses SIGKILL. A planned
+// restart drains the broker and checks that the group's state is unchanged afterwards. If
+// checkAttempts is set, it also verifies the attempt counts, which is valid only before any process
+// has been killed.
+func (r *jobRun) restart(ctx context.Context, planned, checkAttempts bool) (err error) {
 	if !planned {
 		if err := kill(r.broker); err != nil {
 			return err
@@ -217,28 +225,29 @@ func (r *jobRun) restart(ctx context.Context, planned, exact bool) (err error) {
 	if err := r.pause(); err != nil {
 		return err
 	}
-	before, err := r.standing(ctx)
-	if err == nil && exact {
+	before, err := r.stableGroupState(ctx)
+	if err == nil && checkAttempts {
 		err = r.checkAttempts()
 	}
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(r.signal(syscall.SIGSTOP), r.broker.Stop()); err != nil { // they are not to ask for more
+	// frozen consumers cannot poll
+	if err := errors.Join(r.signal(syscall.SIGSTOP), r.broker.Stop()); err != nil {
 		return err
 	}
 	if r.broker, err = r.host.start(ctx); err != nil {
 		return err
 	}
-	after, err := r.standing(ctx)
+	after, err := r.stableGroupState(ctx)
 	if err == nil && after != before {
-		err = fmt.Errorf("after a planned restart the group is %+v, was %+v", after, before)
+		err = fmt.Errorf("planned restart changed the group state to %+v from %+v", after, before)
 	}
 	return errors.Join(err, r.signal(syscall.SIGCONT), r.signal(syscall.SIGUSR2))
 }
 
-// finished reports that all records of n are acked or dead.
-func (r *jobRun) finished(ctx context.Context, n int) (bool, error) {
+// isFinished reports whether all n records are acked or dead-lettered.
+func (r *jobRun) isFinished(ctx context.Context, n int) (bool, error) {
 	shards, err := r.group.Describe(ctx)
 	for _, s := range shards {
 		if s.Committed != s.Tail || s.InFlight+s.Owed > 0 {
@@ -247,78 +256,83 @@ func (r *jobRun) finished(ctx context.Context, n int) (bool, error) {
 		n -= int(s.Tail)
 	}
 	if n < 0 {
-		err = errors.Join(err, fmt.Errorf("the stream has %d records more than were published", -n))
+		err = errors.Join(err, fmt.Errorf("stream has %d more records than were published", -n))
 	}
 	return n == 0, err
 }
 
-// missed counts the attempts that the broker has counted and nobody has seen.
-func (b *jobBook) missed() (n int) {
-	for attempt := 1; attempt < len(b.seen); attempt++ {
-		if b.seen[attempt] == 0 && slices.Max(b.seen[attempt:]) > 0 {
+// unseenAttempts returns the number of attempts that the broker counted but no consumer reported.
+func (b *jobHistory) unseenAttempts() (n int) {
+	for attempt := 1; attempt < len(b.deliveries); attempt++ {
+		if b.deliveries[attempt] == 0 && slices.Max(b.deliveries[attempt:]) > 0 {
 			n++
 		}
 	}
 	return n
 }
 
-// checkAttempts fails when an attempt was counted twice, or forgotten. Consumers pause, and none was killed.
+// checkAttempts returns an error if an attempt number was delivered twice or skipped. The consumers
+// must be paused, and none may have been killed.
 func (r *jobRun) checkAttempts() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for shard := range r.books {
-		for offset := range r.books[shard] {
-			if b := &r.books[shard][offset]; b.missed() > 0 || slices.Max(b.seen[:]) > 1 {
-				return fmt.Errorf("nobody was killed, and record %d of shard %d has the attempts %v", offset, shard, b.seen)
+	for shard := range r.histories {
+		for offset := range r.histories[shard] {
+			if b := &r.histories[shard][offset]; b.unseenAttempts() > 0 || slices.Max(b.deliveries[:]) > 1 {
+				return fmt.Errorf("record %d of shard %d: attempt skipped or repeated without a kill: %v", offset, shard, b.deliveries)
 			}
 		}
 	}
 	return nil
 }
 
-// judge holds the books against what the broker says in the end.
-func (r *jobRun) judge(ctx context.Context) (acked, dead, doubtful, healthy, missed int, err error) {
+// checkOutcomes compares each record's history with the group's dead letters. It returns the number
+// of records that were acked, dead-lettered, or finished by a consumer that was killed before it
+// could report the ack; the number of dead letters that were not poison records; and the number of
+// attempts that no consumer reported.
+func (r *jobRun) checkOutcomes(ctx context.Context) (acked, dead, unconfirmed, healthy, missed int, err error) {
 	letters, err := r.group.DeadLetters(ctx)
 	isDead := make(map[client.DeadLetter]bool, len(letters))
 	for _, d := range letters {
 		isDead[client.DeadLetter{Shard: d.Shard, Offset: d.Offset}] = true
 	}
-	for shard := range r.books {
-		for offset := range r.books[shard] {
-			b, wrong := &r.books[shard][offset], ""
+	for shard := range r.histories {
+		for offset := range r.histories[shard] {
+			b := &r.histories[shard][offset]
+			violation := ""
 			letter := isDead[client.DeadLetter{Shard: uint32(shard), Offset: client.Offset(offset)}]
-			for attempt, times := range b.seen {
-				if b.acked > 0 && attempt > int(b.acked) && times > 0 {
-					wrong = "was acked and came again"
+			for attempt, times := range b.deliveries {
+				if b.ackedAttempt > 0 && attempt > int(b.ackedAttempt) && times > 0 {
+					violation = "was redelivered after its ack"
 				}
 			}
-			missed += b.missed()
+			missed += b.unseenAttempts()
 			switch {
-			case letter && b.acked > 0:
-				wrong = "was acked and is a dead letter"
+			case letter && b.ackedAttempt > 0:
+				violation = "was both acked and dead-lettered"
 			case letter:
 				dead++
 				if !b.poison {
 					healthy++
 				}
-			case b.acked > 0:
+			case b.ackedAttempt > 0:
 				acked++
 			case r.killed[b.workers[0]] || r.killed[b.workers[1]]:
-				doubtful++ // its consumer was killed before it could say that the ack was answered
+				unconfirmed++ // the consumer was killed before it could report the ack
 			default:
-				wrong = "is lost"
+				violation = "is lost"
 			}
-			if wrong != "" && err == nil {
-				err = fmt.Errorf("record %d of shard %d %s: %+v", offset, shard, wrong, *b)
+			if violation != "" && err == nil {
+				err = fmt.Errorf("record %d of shard %d %s: %+v", offset, shard, violation, *b)
 			}
 		}
 	}
-	return acked, dead, doubtful, healthy, missed, err
+	return acked, dead, unconfirmed, healthy, missed, err
 }
 
-// Consumers of a group are killed, and so is their broker, while they work a stream off. In the end every record is acked
-// or a dead letter, and none came again that was acked. Over planned restarts a group stands where it stood, and no
-// attempt is counted twice or forgotten.
+// killConsumers runs the jobs scenario. It kills consumers and their broker while they process a
+// stream. In the end every record must be acked or dead-lettered, and no acked record may have been
+// redelivered. A planned restart must preserve the group's state and every attempt count.
 func killConsumers(sc *scenario.Run) {
 	n, consumers, restarts := *jobs, 32, 10
 	if n == 0 {
@@ -342,26 +356,27 @@ func killConsumers(sc *scenario.Run) {
 	defer r.wg.Wait()
 	defer func() {
 		for len(r.workers) > 0 {
-			_ = r.fire(0)
+			_ = r.killWorker(0)
 		}
 	}()
 	defer end()
 	for range consumers {
-		sc.Must(r.hire())
+		sc.Must(r.startWorker())
 	}
-	r.wg.Go(func() { // ahead of the consumers, but not everything at once
+	r.wg.Go(func() { // publish in batches while the consumers run
 		for from := 0; from < n; from += 100 {
 			batch := make([][]byte, min(100, n-from))
 			for i := range batch {
 				batch[i] = binary.BigEndian.AppendUint64(make([]byte, 0, 100), uint64(from+i))[:100]
 			}
 			if _, err := r.client.PublishBatch(ctx, "jobs", batch); err != nil && ctx.Err() == nil {
-				sc.Errorf("publish from %d on: %v", from, err)
+				sc.Errorf("publish the batch at record %d: %v", from, err)
 				return
 			}
 		}
 	})
-	begun, kills, done := time.Now(), 0, 0
+	begun := time.Now()
+	kills, restartsDone := 0, 0
 	every := time.NewTicker(time.Second)
 	defer every.Stop()
 	for over := false; !over; {
@@ -369,47 +384,50 @@ func killConsumers(sc *scenario.Run) {
 		settled, failed := r.settled, r.failed
 		r.mu.Unlock()
 		sc.Must(failed)
-		if done < restarts && settled >= n*(done+1)/(restarts+2) {
-			sc.Must(r.restart(ctx, done < restarts/2, kills == 0))
-			done++
+		if restartsDone < restarts && settled >= n*(restartsDone+1)/(restarts+2) {
+			sc.Must(r.restart(ctx, restartsDone < restarts/2, kills == 0))
+			restartsDone++
 			continue
 		}
 		select {
 		case <-every.C:
-			if done > 1 && settled < n*9/10 { // two restarts show that attempts are exact
-				sc.Must(r.fire(rand.IntN(len(r.workers))))
-				sc.Must(r.hire())
+			// the first two restarts check exact attempt counts
+			if restartsDone > 1 && settled < n*9/10 {
+				sc.Must(r.killWorker(rand.IntN(len(r.workers))))
+				sc.Must(r.startWorker())
 				kills++
 			}
 		case <-time.After(20 * time.Millisecond):
 		}
-		over, err = r.finished(ctx, n)
+		over, err = r.isFinished(ctx, n)
 		sc.Must(err)
 	}
 	took := time.Since(begun)
 	for len(r.workers) > 0 {
-		sc.Must(r.fire(0))
+		sc.Must(r.killWorker(0))
 	}
 	r.wg.Wait()
-	acked, dead, doubtful, healthy, missed, err := r.judge(ctx)
-	sc.Logf("%d records in %v: %d acked, %d dead letters, of which %d could have been worked off, %d finished by consumers "+
-		"that were killed before they heard of it; %d consumers and %d of %d brokers killed; %d attempts seen twice, %d by nobody",
-		n, took.Round(time.Second), acked, dead, healthy, doubtful, kills, done-restarts/2, done, r.repeats, missed)
+	acked, dead, unconfirmed, healthy, missed, err := r.checkOutcomes(ctx)
+	sc.Logf("%d records in %v: %d acked, %d dead letters, of which %d were not poison, %d finished by consumers "+
+		"that were killed before reporting it; %d consumers and %d of %d brokers killed; %d attempts seen twice, %d never seen",
+		n, took.Round(time.Second), acked, dead, healthy, unconfirmed, kills, restartsDone-restarts/2, restartsDone, r.repeats, missed)
 	sc.Must(err)
-	if acked+dead+doubtful != n || dead < n/100 || done != restarts {
-		sc.Errorf("the books do not balance")
+	if acked+dead+unconfirmed != n || dead < n/100 || restartsDone != restarts {
+		sc.Errorf("totals do not match: want %d finished records, at least %d dead letters and %d restarts", n, n/100, restarts)
 	}
-	// A consumer that was killed had some that it had not looked at, and a killed broker had some on their way to each.
-	if most := (kills + consumers*(done-restarts/2)) * jobWindow; missed > most {
-		sc.Errorf("%d attempts were counted that nobody saw, and no more than %d can have been lost", missed, most)
+	// An attempt can go unreported only if it was prefetched by a killed consumer, or in flight
+	// from a killed broker.
+	if limit := (kills + consumers*(restartsDone-restarts/2)) * jobWindow; missed > limit {
+		sc.Errorf("%d attempts were never seen by a consumer; the kills explain at most %d", missed, limit)
 	}
 }
 
-// consumeJobs is a consumer, in a process of its own, until it is killed. Of 100 records it fails one always and five once.
+// consumeJobs is the main loop of a consumer process, and runs until the process is killed. Of
+// every 100 records it fails one on every delivery and five on their first delivery.
 func consumeJobs(address, ca string) error {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, address, client.WithCAFile(ca))
-	for try := 0; err != nil && try < 300; try++ { // the broker may be about to be killed, or not be there yet
+	for try := 0; err != nil && try < 300; try++ { // the broker may be restarting
 		<-time.After(100 * time.Millisecond)
 		c, err = client.Dial(ctx, address, client.WithCAFile(ca))
 	}
@@ -420,24 +438,24 @@ func consumeJobs(address, ca string) error {
 	if err != nil {
 		return err
 	}
-	say := func(kind byte, m *client.Claim) error {
+	report := func(kind byte, m *client.Claim) error {
 		e := [jobEventBytes]byte{kind, byte(m.Attempts)}
 		binary.BigEndian.PutUint16(e[2:], uint16(m.Shard))
 		binary.BigEndian.PutUint32(e[4:], uint32(m.Offset))
-		_, err := os.Stdout.Write(e[:]) // one write, so it is whole
+		_, err := os.Stdout.Write(e[:]) // a single write to a pipe is atomic
 		return err
 	}
 	var pause sync.RWMutex
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, syscall.SIGUSR1, syscall.SIGUSR2)
-	if err := say(jobStops, new(client.Claim)); err != nil {
+	if err := report(jobIdle, new(client.Claim)); err != nil {
 		return err
 	}
 	go func() {
 		for s := range signals {
 			if s == syscall.SIGUSR1 {
 				pause.Lock()
-				_ = say(jobStops, new(client.Claim)) // nobody listens any more if it fails
+				_ = report(jobIdle, new(client.Claim)) // fails only if the parent has exited
 			} else {
 				pause.Unlock()
 			}
@@ -453,19 +471,20 @@ func consumeJobs(address, ca string) error {
 		case number%20 == 7 && m.Attempts == 1:
 			kind = jobFails
 		}
-		if err := say(kind, m); err != nil {
+		if err := report(kind, m); err != nil {
 			return err
 		}
 		if kind != jobWorked {
 			return g.Nack(ctx, *m, 0)
 		}
 		switch err := g.Ack(ctx, *m); {
-		case errors.Is(err, client.ErrStaleClaim): // a broker was killed before it had noted who has the record
+		// the broker was killed before it persisted the lease
+		case errors.Is(err, client.ErrStaleClaim):
 			return nil
 		case err != nil:
 			return err
 		}
-		return say(jobAcked, m)
+		return report(jobAcked, m)
 	}
 	ended := make(chan error, 1)
 	for range jobWindow / 2 {

@@ -16,75 +16,78 @@ import (
 	"felix/wal"
 )
 
-// Config says what Run does.
-type Config struct {
-	Felixd string // the program
-	Dir    string // gets a data directory; what is in it when Run fails is left there
-	Cycles int    // kills under load
+// killConfig configures runKillCycles.
+type killConfig struct {
+	Felixd string // path of the executable
+	Dir    string // parent of the data directory
+	Cycles int    // number of kills under load
 	Seed   uint64
-	Args   []string // further arguments of felixd
+	Args   []string // additional arguments of felixd
 }
 
-// A Report is what Run has seen.
-type Report struct {
-	Kills, StartKills int   // under load; of brokers that were starting
-	Acked             int64 // records acknowledged
-	Seen              int64 // records that subscriptions delivered
-	Read              int64 // records read back, again in each cycle
-	TornEnds          int   // lanes whose end was torn by a kill
+// A killReport counts the work that runKillCycles did.
+type killReport struct {
+	Kills, StartupKills int   // kills under load, and during startup
+	Acked               int64 // records acknowledged
+	Delivered           int64 // records that subscriptions delivered
+	Read                int64 // records read back, counted again in each cycle
+	TornTails           int   // lanes left with a torn tail by a kill
 }
 
 const (
 	shards        = 6
-	cycleTimeout  = 1 * time.Minute // a cycle takes seconds; this ends one that hangs
-	maxAcks       = 2000            // batches acknowledged before a kill, at most
+	cycleTimeout  = 1 * time.Minute // a cycle normally takes seconds
+	maxAcks       = 2000            // maximum number of acknowledged batches before a kill
 	maxKillDelay  = 3 * time.Millisecond
 	maxStartDelay = 60 * time.Millisecond
 )
 
-// modes are the names of the streams, and how they are synced.
+// modes lists the fsync modes. Each has one stream, named after the mode.
 var modes = [...]load.Durability{load.OnCommit, load.Periodic, load.NoSync}
 
-type run struct {
-	c      Config
+// A killRun is the state of the kill cycles on one data directory.
+type killRun struct {
+	c      killConfig
 	rand   *rand.Rand
-	report Report
+	report killReport
 
-	host       *host
-	ledger     *ledger
-	survivor   *client.Client // lives through the kills
-	publishers []*publisher   // its, one per mode
-	followers  []*follower    // its, one per mode
+	host        *host
+	oracle      *oracle
+	survivor    *client.Client         // reconnects after every kill
+	publishers  []*publisher           // the survivor's publishers, one per mode
+	subscribers []*survivingSubscriber // the survivor's subscriptions, one per mode
 }
 
-// Run kills brokers on one data directory. The first thing that does not hold ends it. What is read back in each cycle
-// is all of the directory: beyond some 20 cycles take another one.
-func Run(ctx context.Context, c Config) (_ Report, err error) {
-	r := &run{c: c, rand: rand.New(rand.NewPCG(c.Seed, 0)), ledger: newLedger()}
+// runKillCycles repeatedly kills and restarts a broker on one data directory, and returns at the
+// first violation. Each cycle reads the whole directory back, so callers should switch to a new
+// directory after about 20 cycles.
+func runKillCycles(ctx context.Context, c killConfig) (_ killReport, err error) {
+	r := &killRun{c: c, rand: rand.New(rand.NewPCG(c.Seed, 0)), oracle: newOracle()}
 	r.host = &host{felixd: c.Felixd, dir: c.Dir, args: c.Args}
-	if err := r.bounded(ctx, r.create); err != nil {
+	if err := r.withCycleTimeout(ctx, r.createStreams); err != nil {
 		return r.report, fmt.Errorf("create the streams: %w", err)
 	}
-	defer func() { err = errors.Join(err, r.endSurvivors()) }()
+	defer func() { err = errors.Join(err, r.closeSurvivors()) }()
 	for i := range c.Cycles {
-		if err := r.bounded(ctx, r.cycle); err != nil {
+		if err := r.withCycleTimeout(ctx, r.cycle); err != nil {
 			return r.report, fmt.Errorf("cycle %d: %w", i, err)
 		}
 	}
-	err = r.bounded(ctx, r.last)
-	l := &r.ledger.counts
-	r.report.Acked, r.report.Seen, r.report.Read = l.acked, l.seen, l.read
+	err = r.withCycleTimeout(ctx, r.finish)
+	l := &r.oracle.counts
+	r.report.Acked, r.report.Delivered, r.report.Read = l.acked, l.seen, l.read
 	return r.report, err
 }
 
-func (r *run) bounded(ctx context.Context, f func(context.Context) error) error {
+func (r *killRun) withCycleTimeout(ctx context.Context, f func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, cycleTimeout)
 	defer cancel()
 	return f(ctx)
 }
 
-// create makes a stream per mode and kills the broker at once: the catalog must then hold them.
-func (r *run) create(ctx context.Context) error {
+// createStreams creates one stream per mode and kills the broker immediately. The streams must
+// survive in the catalog.
+func (r *killRun) createStreams(ctx context.Context) error {
 	b, err := r.host.start(ctx)
 	if err != nil {
 		return err
@@ -95,41 +98,41 @@ func (r *run) create(ctx context.Context) error {
 	return errors.Join(err, kill(b))
 }
 
-func (r *run) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
+func (r *killRun) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
 	opts = append(opts, client.WithTransport(transport))
 	return client.Dial(ctx, r.host.ready.Listen,
 		append(opts, client.WithCAFile(r.host.ready.CAFile), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond}))...)
 }
 
-// startSurvivors makes the client that lives as long as the directory.
-func (r *run) startSurvivors(ctx context.Context) (err error) {
+// startSurvivors starts the client, publishers and subscriptions that outlive the kills.
+func (r *killRun) startSurvivors(ctx context.Context) (err error) {
 	r.survivor, err = r.dial(ctx, client.WithTuning(client.Tuning{Deadline: settleTimeout}))
 	if err != nil {
 		return err
 	}
 	for _, mode := range modes {
-		p, err := newPublisher(r.ledger, r.survivor, string(mode), idempotent, r.rand)
+		p, err := newPublisher(r.oracle, r.survivor, string(mode), idempotent, r.rand)
 		if err != nil {
 			return err
 		}
-		p.mustAnswer = true
+		p.mustSucceed = true
 		r.publishers = append(r.publishers, p)
-		f, err := follow(ctx, r.ledger, r.survivor, string(mode))
+		f, err := startSubscriber(ctx, r.oracle, r.survivor, string(mode))
 		if err != nil {
 			return err
 		}
-		r.followers = append(r.followers, f)
+		r.subscribers = append(r.subscribers, f)
 	}
 	return nil
 }
 
-// endSurvivors closes what lives as long as the directory. Only the first call does something.
-func (r *run) endSurvivors() error {
+// closeSurvivors closes everything that startSurvivors started. Later calls do nothing.
+func (r *killRun) closeSurvivors() error {
 	if r.survivor == nil {
 		return nil
 	}
 	var errs []error
-	for _, f := range r.followers {
+	for _, f := range r.subscribers {
 		errs = append(errs, f.close())
 	}
 	errs = append(errs, r.survivor.Close())
@@ -137,10 +140,11 @@ func (r *run) endSurvivors() error {
 	return errors.Join(errs...)
 }
 
-// cycle starts the broker, verifies what the last one left, loads it and kills it.
-func (r *run) cycle(ctx context.Context) error {
+// cycle starts the broker, verifies the data that the previous broker left, applies load and kills
+// the broker.
+func (r *killRun) cycle(ctx context.Context) error {
 	if r.rand.IntN(4) == 0 {
-		if err := r.killStarting(ctx); err != nil {
+		if err := r.killDuringStartup(ctx); err != nil {
 			return err
 		}
 	}
@@ -149,41 +153,42 @@ func (r *run) cycle(ctx context.Context) error {
 		return err
 	}
 	if err := r.verify(ctx); err != nil {
-		return errors.Join(err, dump(b))
+		return errors.Join(err, killWithStackDump(b))
 	}
 	mode := r.rand.IntN(len(modes))
 	if r.rand.IntN(3) > 0 {
 		mode = 0
 	}
-	acks := int64(math.Exp(r.rand.Float64() * math.Log(maxAcks))) // as often 1 to 10 as 200 to 2,000
+	acks := int64(math.Exp(r.rand.Float64() * math.Log(maxAcks))) // log-uniform
 	delay := time.Duration(r.rand.Int64N(int64(maxKillDelay)))
-	if err := r.load(ctx, b, mode, acks, delay); err != nil {
+	if err := r.loadAndKill(ctx, b, mode, acks, delay); err != nil {
 		return err
 	}
 	r.report.Kills++
-	return r.offline()
+	return r.verifyOffline()
 }
 
-// killStarting kills a broker some time after its start, ready or not.
-func (r *run) killStarting(ctx context.Context) error {
+// killDuringStartup starts a broker and kills it after a random delay, whether or not it is ready.
+func (r *killRun) killDuringStartup(ctx context.Context) error {
 	b, err := load.LaunchProcess(r.host.config())
 	if err != nil {
 		return err
 	}
 	<-time.After(time.Duration(r.rand.Int64N(int64(maxStartDelay))))
-	r.report.StartKills++
-	_ = kill(b) // a broker that had ended by itself found a port taken, or the start that follows says why
+	r.report.StartupKills++
+	_ = kill(b) // an early exit means a port was in use, or the next start reports the cause
 	return nil
 }
 
-// verify lets everything that lived through the kill settle, and reads all streams back.
-func (r *run) verify(ctx context.Context) error {
+// verify waits for the surviving publishers' batches and reads all streams back.
+func (r *killRun) verify(ctx context.Context) error {
 	if r.survivor == nil {
 		if err := r.startSurvivors(ctx); err != nil {
 			return err
 		}
 	}
-	// A client that only waits learns of the kill by its idle timeout of 6 s; one that sends is told by the new broker.
+	// Cover both ways to detect the kill: an idle client notices it by its idle timeout of 6 s, and
+	// a sending client gets a reset from the new broker.
 	active := r.rand.IntN(5) > 0
 	for _, p := range r.publishers {
 		if active {
@@ -201,34 +206,34 @@ func (r *run) verify(ctx context.Context) error {
 	}
 	defer c.Close()
 	for _, mode := range modes {
-		if err := verify(ctx, r.ledger, c, string(mode), shards); err != nil {
+		if err := verifyStream(ctx, r.oracle, c, string(mode), shards); err != nil {
 			return err
 		}
 	}
-	for _, f := range r.followers {
+	for _, f := range r.subscribers {
 		select {
-		case <-f.ended:
-			return errors.Join(f.err, fmt.Errorf("the subscription of %s has ended", f.stream))
+		case <-f.done:
+			return errors.Join(f.err, fmt.Errorf("subscription to %s ended unexpectedly", f.stream))
 		default:
 		}
 	}
 	return nil
 }
 
-// load publishes until the broker has acknowledged acks batches, and kills it a moment later.
-func (r *run) load(ctx context.Context, b *load.Process, mode int, acks int64, delay time.Duration) (err error) {
+// loadAndKill publishes until the broker has acknowledged acks batches, and kills it after delay.
+func (r *killRun) loadAndKill(ctx context.Context, b *load.Process, mode int, acks int64, delay time.Duration) (err error) {
 	c, err := r.dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	var mortals []*publisher
-	for _, m := range []manner{plain, plain, plain, atLeastOnce, idempotent} {
-		p, err := newPublisher(r.ledger, c, string(modes[mode]), m, r.rand)
+	var shortLived []*publisher
+	for _, m := range []guarantee{atMostOnce, atMostOnce, atMostOnce, atLeastOnce, idempotent} {
+		p, err := newPublisher(r.oracle, c, string(modes[mode]), m, r.rand)
 		if err != nil {
 			return err
 		}
-		mortals = append(mortals, p)
+		shortLived = append(shortLived, p)
 	}
 	stop, end := context.WithCancel(ctx)
 	defer end()
@@ -236,14 +241,14 @@ func (r *run) load(ctx context.Context, b *load.Process, mode int, acks int64, d
 		acked   atomic.Int64
 		enough  = make(chan struct{})
 		wait    sync.WaitGroup
-		fails   = make(chan error, len(mortals)+len(r.publishers))
+		fails   = make(chan error, len(shortLived)+len(r.publishers))
 		onAcked = func() {
 			if acked.Add(1) == acks {
 				close(enough)
 			}
 		}
 	)
-	for _, p := range append(append([]*publisher(nil), mortals...), r.publishers...) {
+	for _, p := range append(append([]*publisher(nil), shortLived...), r.publishers...) {
 		wait.Go(func() {
 			if err := p.run(ctx, stop, onAcked); err != nil {
 				fails <- err
@@ -261,7 +266,7 @@ func (r *run) load(ctx context.Context, b *load.Process, mode int, acks int64, d
 	if err == nil {
 		err = kill(b)
 	} else {
-		err = errors.Join(err, dump(b))
+		err = errors.Join(err, killWithStackDump(b))
 	}
 	end()
 	wait.Wait()
@@ -272,9 +277,9 @@ func (r *run) load(ctx context.Context, b *load.Process, mode int, acks int64, d
 	if err != nil {
 		return err
 	}
-	// The mortals' client ends with what it knows.
-	_ = c.Close() // that nobody took the rest is the point
-	for _, p := range mortals {
+	// Close the short-lived client, so that its batches in flight complete without being resent.
+	_ = c.Close() // unsent batches are expected
+	for _, p := range shortLived {
 		if err := p.settle(ctx); err != nil {
 			return err
 		}
@@ -282,39 +287,40 @@ func (r *run) load(ctx context.Context, b *load.Process, mode int, acks int64, d
 	return nil
 }
 
-// offline reads the lanes as a killed broker left them.
-func (r *run) offline() error {
+// verifyOffline checks the lanes' files while no broker is running.
+func (r *killRun) verifyOffline() error {
 	lanes, err := filepath.Glob(filepath.Join(r.host.dir, "data", "lanes", "lane-*"))
 	if err != nil || len(lanes) == 0 {
-		return fmt.Errorf("lanes in %s: %v, %w", r.host.dir, lanes, err)
+		return fmt.Errorf("no lanes found in %s (error: %v)", r.host.dir, err)
 	}
 	for _, lane := range lanes {
 		v, err := wal.Verify(nil, lane)
 		if err != nil {
-			return fmt.Errorf("offline: %w", err)
+			return fmt.Errorf("offline verification: %w", err)
 		}
 		if v.DiscardedTail != nil {
-			r.report.TornEnds++
+			r.report.TornTails++
 		}
 		if len(v.Corruption) > 0 {
-			return fmt.Errorf("offline: %s is damaged after a kill: %+v", lane, v.Corruption)
+			return fmt.Errorf("offline verification: %s is corrupt after a kill: %+v", lane, v.Corruption)
 		}
 	}
 	return nil
 }
 
-// last verifies what the last kill left and ends a broker in order.
-func (r *run) last(ctx context.Context) error {
+// finish verifies the data that the last kill left, and shuts the broker down gracefully.
+func (r *killRun) finish(ctx context.Context) error {
 	b, err := r.host.start(ctx)
 	if err != nil {
 		return err
 	}
-	// The subscriptions' books: contiguous up to where they are, and all of it read back, or the ledger had objected.
-	if err := errors.Join(r.verify(ctx), r.endSurvivors()); err != nil {
-		return errors.Join(err, dump(b))
+	// The subscriptions need no separate check: the oracle has verified that their records are
+	// contiguous and were read back.
+	if err := errors.Join(r.verify(ctx), r.closeSurvivors()); err != nil {
+		return errors.Join(err, killWithStackDump(b))
 	}
 	if err := b.Stop(); err != nil {
 		return err
 	}
-	return r.offline()
+	return r.verifyOffline()
 }

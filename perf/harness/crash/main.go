@@ -61,7 +61,7 @@ func killAndRecover(sc *scenario.Run) {
 	for left := *cycles; left > 0; left -= cyclesPerDirectory {
 		dir, err := os.MkdirTemp("", "felix-crash-")
 		sc.Must(err)
-		report, err := Run(sc.Context(), Config{
+		report, err := runKillCycles(sc.Context(), killConfig{
 			Felixd: felixd, Dir: dir, Cycles: min(left, cyclesPerDirectory), Seed: nextSeed,
 			Args: []string{"--segment-bytes", "4 MiB"}, // small, so that cycles cross segment boundaries
 		})
@@ -69,7 +69,7 @@ func killAndRecover(sc *scenario.Run) {
 		if err != nil {
 			sc.Fatalf("%v\nthe data is kept in %s", err, dir)
 		}
-		if report.Acked == 0 || report.Seen == 0 || report.Read == 0 {
+		if report.Acked == 0 || report.Delivered == 0 || report.Read == 0 {
 			sc.Errorf("no record was acknowledged, delivered or read back")
 		}
 		sc.Must(os.RemoveAll(dir))
