@@ -8,7 +8,8 @@ import (
 	"felix/wal/record"
 )
 
-// MaxKeyBytes bounds the key of a batch: half of what the log can keep with one besides its records.
+// MaxKeyBytes is the maximum length of a routing key or cache key. It is half of the metadata that
+// the log can store with a batch.
 const MaxKeyBytes = record.MaxKeyBytes
 
 // MaxKeyCopyBytes limits how much a batch grows when its key is copied into each record. Without
@@ -47,46 +48,53 @@ const maxKeyedRecordsBufferBytes = 1 << 20
 
 // Completer receives the outcome of an Append.
 type Completer interface {
-	// OnAppended runs exactly once per Append, on the loop of the shard, possibly before Shard.Append returns. From
-	// then on a and its Records belong to the caller again. It may call Shard.Append.
+	// OnAppended is called exactly once per Append, on the shard's loop, possibly before
+	// Shard.Append returns. Ownership of a and its Records returns to the caller. OnAppended may
+	// call Shard.Append.
 	OnAppended(l *core.Loop, a *Append)
 }
 
-// An Append is one batch for one shard. The caller fills in the first group, hands it to Shard.Append and leaves it
-// alone until Done is called.
+// An Append is a request to append one batch of records to a shard. The caller sets the request
+// fields, passes it to Shard.Append, and must not access it again until Done is called.
 type Append struct {
-	Shard   *Shard // for the caller's use on the way to the owner
-	Records []byte // Count x (u32 len, payload), checked; copied once
-	Count   uint32 // 0 appends nothing and is answered with the tail
-	// Attributed says that each record begins with its attributes, which were checked (record.Split).
+	Shard   *Shard // the target shard; lets the caller route the request to the owning core
+	Records []byte // Count validated records of (u32 length, payload); the shard copies them
+	Count   uint32 // number of records; 0 appends nothing and returns the end offset in Base
+	// Attributed reports whether each record starts with validated attributes. See record.Split.
 	Attributed bool
-	// Idempotent batches are appended once per ProducerID, shard and Sequence.
+	// Idempotent makes the shard append the batch at most once per ProducerID and Sequence.
 	Idempotent           bool
 	ProducerID, Sequence uint64
-	// Key is what the batch was routed by, nil for none, in at most MaxKeyBytes; Publisher who published it, empty for
-	// nobody, in at most record.MaxPublisherBytes. Unless the batch is Attributed, the shard
-	// stores the key with each record; KeyCopyBytes must not exceed MaxKeyCopyBytes.
-	Key       []byte
+	// Key is the routing key of the batch, or nil. It has at most MaxKeyBytes. Unless the batch is
+	// Attributed, the shard stores the key with each record, and KeyCopyBytes must not exceed
+	// MaxKeyCopyBytes.
+	Key []byte
+	// Publisher is the name of the publishing principal, or empty. It has at most
+	// record.MaxPublisherBytes.
 	Publisher string
-	// Commit is what else the batch does or depends on, on a durable stream; nil for nothing.
+	// Commit optionally adds a condition or state changes to the batch. It requires a durable
+	// stream.
 	Commit *Commit
 	Done   Completer
-	// Deadline is when, on the clock of the loops, the batch is refused as Overloaded if it still waits to be appended:
-	// held back by a subscriber or by a busy log. Zero means never.
+	// Deadline is the loop time at which the batch fails with Overloaded if backpressure from a
+	// subscriber or a busy log still blocks it. Zero means no deadline.
 	Deadline time.Duration
 	ForwardState
 
-	// The answer.
-	Outcome          Outcome
-	Base             record.Offset // Appended, Duplicate, SequenceReused, OffsetMismatch
-	ExpectedSequence uint64        // SequenceGap
+	// Response fields.
+	Outcome Outcome
+	// first offset; set with Appended, Duplicate, SequenceReused and OffsetMismatch
+	Base             record.Offset
+	ExpectedSequence uint64 // the producer's next sequence number; set with SequenceGap
 
-	heldBy          *Shard  // that holds its answer back
-	next            *Append // in appendQueue
-	deferredOutcome Outcome // the answer, once what it speaks of is durable
+	heldBy *Shard  // the shard that is delaying the response
+	next   *Append // link in an appendQueue
+	// the outcome to report once the state that it depends on is committed
+	deferredOutcome Outcome
 }
 
-// endOffset returns one past the last record; of a refused one what its refusal speaks of.
+// endOffset returns the offset up to which the shard must be committed before a can complete: the
+// end of its records or, after an offset mismatch, the offset that the response reports.
 func (a *Append) endOffset() record.Offset {
 	if a.deferredOutcome == OffsetMismatch {
 		return a.Base
@@ -94,15 +102,15 @@ func (a *Append) endOffset() record.Offset {
 	return a.Base + record.Offset(a.Count)
 }
 
-// finish gives the answer. a is not touched after.
+// finish sets the outcome and calls Done. The shard must not access a afterwards.
 func (a *Append) finish(l *core.Loop, o Outcome) {
 	a.Outcome = a.finalOutcome(o)
 	a.Done.OnAppended(l, a)
 }
 
-// An appendQueue holds appends that wait, oldest first: Shard.held those that subscribers or a busy log hold back,
-// shardLog.pending those that wait for the disk. They are those of publishes that hold a slot, so their number is
-// bounded there; HostConfig.MaxHeld is the second bound of those held.
+// An appendQueue is an intrusive FIFO list of appends. Shard.held lists appends blocked by
+// backpressure, and shardLog.pending lists appends that wait for the disk. Each append holds a
+// publish slot, which limits the length. HostConfig.MaxHeld also limits Shard.held.
 type appendQueue struct {
 	first, last *Append
 	n           int
@@ -118,7 +126,7 @@ func (h *appendQueue) push(a *Append) {
 	h.n++
 }
 
-// pushFront puts back what pop returned.
+// pushFront inserts a at the head of the queue, which undoes a pop.
 func (h *appendQueue) pushFront(a *Append) {
 	a.next = h.first
 	h.first = a

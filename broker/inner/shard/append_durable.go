@@ -9,41 +9,44 @@ import (
 	"felix/wal/record"
 )
 
-// walShardID returns the number under which a lane keeps a shard: stream ids are never used again, and a stream has at
-// most MaxShards.
+// walShardID returns the ID under which a lane stores a shard. It is unique because stream IDs are
+// never reused and a stream has at most MaxShards shards.
 func walShardID(stream uint64, index uint32) uint64 { return stream*MaxShards + uint64(index) }
 
-// A shardLog is the log of a durable shard. It is owned by the shard's loop; lane and id never change.
+// A shardLog is a durable shard's view of its log in a lane. It is owned by the shard's loop. The
+// fields lane and id never change, so any goroutine may read them.
 type shardLog struct {
 	lane *Lane
-	id   uint64 // of the shard in the lane
+	id   uint64 // the shard's ID in the lane; see walShardID
 
-	start   record.Offset // oldest offset kept
-	durable record.Offset // what the lane has completed
-	pending appendQueue   // in the lane and not completed, in the order of their answers
+	start   record.Offset // oldest retained offset
+	durable record.Offset // end of the records that the lane has completed
+	pending appendQueue   // appends that wait for the lane, in response order
 
-	archiveReads []*archiveRead // on their way; at most one per subscription
+	archiveReads []*archiveRead // reads in flight; at most one per subscription
 
-	failed         bool // a completion had an error: what is not durable never will be in this life
-	blocked        bool // in lane.blocked
-	hasCompletions bool // in lane.completed
-	hasSlot        bool // has a place in lane.slots
-	slot           uint32
+	failed         bool   // a write failed; no further record becomes durable before a restart
+	blocked        bool   // the shard is in lane.blocked
+	hasCompletions bool   // the shard is in lane.completedShards
+	hasSlot        bool   // slot is valid
+	slot           uint32 // index in lane.shardsBySlot
 
+	// producers persists the shard's table of idempotent producers.
 	producers snapshotter
 
 	readAhead    readAhead
 	oldestRecord atomic.Pointer[Record] // offset and time of the oldest record, for logContents
 }
 
-// markBlocked notes that the lane refused an append of s as busy.
+// markBlocked records that the lane rejected an append to s as busy, and schedules a retry.
 func (log *shardLog) markBlocked(l *core.Loop, s *Shard) {
 	log.blocked = true
 	log.lane.blocked = append(log.lane.blocked, s)
 	s.host.scheduleRetry(l)
 }
 
-// appendDurable appends a to the lane and to the ring. It returns false, with nothing changed, when the lane is busy.
+// appendDurable appends a to the lane and the ring, or completes it with a rejection. If the lane
+// is busy, it changes nothing and returns false.
 func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	log := s.log
 	ln := log.lane
@@ -52,9 +55,11 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		return s.rejectAppend(l, a, err)
 	}
 	records, attributed := s.host.storedRecords(a)
-	fromProducer := a.Idempotent && a.Commit == nil // other numbers are in the ledger
+	// Sequence numbers of plain batches are tracked in the producer table. Sequence numbers of
+	// commits are tracked in the changelog.
+	fromProducer := a.Idempotent && a.Commit == nil
 	if a.Idempotent && !fromProducer {
-		if next, done := s.checkIdempotentCommit(l, a); !next {
+		if proceed, done := s.checkIdempotentCommit(l, a); !proceed {
 			return done
 		}
 	}
@@ -99,7 +104,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 			s.producers.rememberAppend(a, records)
 		}
 		if log.pending.n > 0 {
-			log.pending.push(a) // in its turn
+			log.pending.push(a) // keep responses in request order
 			return true
 		}
 		a.finish(l, Appended)
@@ -109,8 +114,10 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		s.flush(l)
 	}
 	b := &ln.batch
-	*b = wal.Batch{Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: a.Count, Time: s.host.appendMicros(l),
-		Records: records}
+	*b = wal.Batch{
+		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: a.Count,
+		Time: s.host.appendMicros(l), Records: records,
+	}
 	if fromProducer {
 		b.Producer, b.Sequence = a.ProducerID, a.Sequence
 	}
@@ -137,7 +144,8 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	return true
 }
 
-// finishWithoutAppend answers an append that changes nothing. A refusal holds only if no later leader knows more.
+// finishWithoutAppend completes an append that wrote nothing. A rejection is based on local state,
+// which a newer leader may have superseded, so it is sent only after a leadership check.
 func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o Outcome) {
 	if o == Duplicate {
 		a.finish(l, o)
@@ -147,7 +155,8 @@ func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o Outcome) {
 	s.checkLeadership(l, s.term(), a)
 }
 
-// OnLeadershipChecked implements confirmer.
+// OnLeadershipChecked implements leadershipWaiter. If leadership was lost, the append is forwarded
+// to the new leader.
 func (a *Append) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if ok {
 		a.finish(l, a.deferredOutcome)
@@ -156,7 +165,8 @@ func (a *Append) OnLeadershipChecked(l *core.Loop, ok bool) {
 	}
 }
 
-// extensions encodes what the log keeps with a's records. It is valid until the next call.
+// encodeExtensions encodes the metadata that the log stores with the records of a. The result is
+// valid until the next call.
 func (ln *Lane) encodeExtensions(a *Append, attributed bool) []byte {
 	ln.extensionsBuf = ln.extensionsBuf[:0]
 	if a.Key != nil {
@@ -171,10 +181,11 @@ func (ln *Lane) encodeExtensions(a *Append, attributed bool) []byte {
 	return ln.extensionsBuf
 }
 
-// batchOverheadBytes is about what a batch takes in a lane besides its records.
+// batchOverheadBytes is the approximate size of a batch in a lane, excluding its records.
 const batchOverheadBytes = 80
 
-// rejectAppend answers an append that the lane rejected. It returns false when the append is to be retried.
+// rejectAppend completes an append that the lane rejected with err. If the lane was only busy, it
+// returns false and leaves the append to be retried.
 func (s *Shard) rejectAppend(l *core.Loop, a *Append, err error) (done bool) {
 	if errors.Is(err, wal.ErrBusy) {
 		return false
@@ -183,7 +194,7 @@ func (s *Shard) rejectAppend(l *core.Loop, a *Append, err error) (done bool) {
 	return true
 }
 
-// outcomeOfLogError returns what a lane's refusal means.
+// outcomeOfLogError maps an error from a lane to an Outcome.
 func outcomeOfLogError(err error) Outcome {
 	switch {
 	case errors.Is(err, wal.ErrBusy):
@@ -198,7 +209,8 @@ func outcomeOfLogError(err error) Outcome {
 	return StorageFailed
 }
 
-// processCompletions answers appends that the lane has completed. Their records are delivered at the end of the pass.
+// processCompletions advances the commit offset and responds to the appends that the lane has
+// completed. Their records are delivered to subscribers at the end of the loop pass.
 func (s *Shard) processCompletions(l *core.Loop) {
 	log := s.log
 	s.committed = max(s.committed, s.commitOffset())
@@ -217,25 +229,27 @@ func (s *Shard) processCompletions(l *core.Loop) {
 	}
 }
 
-// close ends the log of a deleted stream. Appends that wait for the disk end with StreamDeleted.
+// close deletes the log of a deleted stream. Appends that wait for the disk fail with
+// StreamDeleted.
 func (log *shardLog) close(l *core.Loop, s *Shard) {
 	for log.pending.n > 0 {
 		log.pending.pop().finish(l, StreamDeleted)
 	}
 	log.producers.markCurrent()
 	if log.lane.role > leading {
-		return // the leader deletes it
+		return // only the leader writes the deletion
 	}
 	log.lane.deletes = append(log.lane.deletes, s)
 	log.lane.deleteShards(l)
 	s.host.scheduleCommit(l)
 }
 
-// scheduleCommit makes a pass in which Work commits what was appended outside of a shard's own work.
+// scheduleCommit forces another loop pass, in which Host.Work commits batches that were appended
+// outside a shard's regular work.
 func (h *Host) scheduleCommit(l *core.Loop) { l.WakeOffCore() }
 
-// setStart moves the oldest offset kept up to start, as far as records have been delivered. With an error, such as
-// wal.ErrBusy, nothing has changed.
+// setStart advances the oldest retained offset to start, but not beyond the delivered offset. If it
+// returns an error, such as wal.ErrBusy, nothing has changed.
 func (s *Shard) setStart(l *core.Loop, start record.Offset, mode wal.Mode) error {
 	log := s.log
 	start = min(start, s.delivered)

@@ -6,7 +6,9 @@ import (
 	"felix/core"
 )
 
-// trackDeadline has a, which s holds, refused at its deadline.
+// This file enforces the deadlines of held appends. A shard holds appends in Shard.held while a
+// slow subscriber or a busy lane applies backpressure.
+// trackDeadline arranges for a, which s holds, to be rejected at its deadline.
 func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 	if a.Deadline == 0 {
 		return
@@ -20,14 +22,17 @@ func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 	}
 }
 
-// deadlineCheckInterval is the least time between two checks of held appends, each of which walks all of them.
+// deadlineCheckInterval is the minimum time between two deadline checks. Each check visits all held
+// appends.
 const deadlineCheckInterval = 10 * time.Millisecond
 
-// expireHeld refuses held appends whose deadline is over.
+// expireHeld rejects the held appends of all shards whose deadline has passed, and rearms the
+// timer.
 func (h *Host) expireHeld(l *core.Loop) {
-	timed, next := h.deadlineShards, time.Duration(0)
+	shards := h.deadlineShards
 	h.deadlineShards = nil
-	for _, s := range timed {
+	var next time.Duration
+	for _, s := range shards {
 		s.hasDeadlines = false
 		earliest := s.expireHeld(l)
 		if earliest == 0 {
@@ -46,8 +51,8 @@ func (h *Host) expireHeld(l *core.Loop) {
 	}
 }
 
-// expireHeld refuses what s has held for too long, in order, and returns the earliest deadline that is left; 0 when
-// there is none.
+// expireHeld rejects, in order, the held appends whose deadline has passed. It returns the earliest
+// remaining deadline, or 0 if there is none.
 func (s *Shard) expireHeld(l *core.Loop) (earliest time.Duration) {
 	var expired appendQueue
 	held := s.held
@@ -64,7 +69,8 @@ func (s *Shard) expireHeld(l *core.Loop) (earliest time.Duration) {
 		s.held.push(a)
 	}
 	for expired.n > 0 {
-		expired.pop().finish(l, Overloaded) // may append again: behind what is held
+		// the callback may append again, after the held appends
+		expired.pop().finish(l, Overloaded)
 	}
 	return earliest
 }

@@ -8,7 +8,8 @@ import (
 	"felix/wal/record"
 )
 
-// CacheOp is what a CacheRequest does. Values and counters share keys, not data.
+// CacheOp is the operation of a CacheRequest. A value and a counter may have the same key and stay
+// independent. The numbers are sent between brokers and must not change.
 type CacheOp uint8
 
 const (
@@ -19,72 +20,76 @@ const (
 	AddCounter  CacheOp = 4
 )
 
-// CacheCondition is what PutValue and DeleteValue depend on.
+// CacheCondition is the precondition of a PutValue or DeleteValue. The numbers are sent between
+// brokers and must not change.
 type CacheCondition uint8
 
 const (
+	// Always applies the write unconditionally.
 	Always CacheCondition = 0
-	// IfAbsent: there is no value under the key, or it has expired.
+	// IfAbsent requires that the key has no value, or only an expired value.
 	IfAbsent CacheCondition = 1
-	// IfVersion: the value under the key has the version that the request names.
+	// IfVersion requires that the key's value has the version CacheRequest.Version.
 	IfVersion CacheCondition = 2
 )
 
-// MaxTTL bounds how long a value may live that expires.
+// MaxTTL is the longest time to live that a value may be given.
 const MaxTTL = 50 * 365 * 24 * time.Hour
 
-// A CacheRequest asks for, or changes, what a cache's shard holds under one key. The caller fills in the first group,
-// hands it to Shard.SubmitCache and leaves it alone until Done is called.
+// A CacheRequest reads or writes one key of a cache shard. The caller sets the request fields,
+// passes it to Shard.SubmitCache, and must not access it again until Done is called.
 type CacheRequest struct {
-	Shard *Shard // for the caller's use on the way to the owner
+	Shard *Shard // the target shard; lets the caller route the request to the owning core
 	Op    CacheOp
 	Key   []byte // at most MaxKeyBytes
-	Value []byte // PutValue: copied before Done is called
-	// TTL is how long a put value lives, from 1 ms to MaxTTL. Zero means until it is deleted.
+	Value []byte // for PutValue; the shard copies it before Done is called
+	// TTL is the time to live for PutValue, from 1 ms to MaxTTL. Zero means that the value does not
+	// expire.
 	TTL       time.Duration
 	Condition CacheCondition
-	Version   record.Offset // IfVersion
-	Delta     int64         // AddCounter
-	// Idempotent writes count once per ProducerID, shard and Sequence; a repeated one gets the first answer, but for the
-	// value that a DeleteValue has found, which none of them has. A producer has one of them on its way at a time.
+	Version   record.Offset // the required version, for IfVersion
+	Delta     int64         // the amount to add, for AddCounter
+	// Idempotent makes the shard apply a write at most once per ProducerID and Sequence. A retry
+	// gets the original response. An idempotent DeleteValue never returns the deleted value. A
+	// producer may have only one idempotent write in flight.
 	Idempotent           bool
 	ProducerID, Sequence uint64
-	// MaxResultBytes refuses to answer with a longer value than so many bytes: with TooLarge, its size in Size, and nothing
-	// changed. Zero takes any.
+	// MaxResultBytes limits the size of Result. If the value is larger, the request changes nothing
+	// and fails with TooLarge, and ValueBytes has the size. Zero means no limit.
 	MaxResultBytes int
 	Done           CacheCompleter
 	ForwardState
 
-	// The answer. Nothing has changed unless Outcome is Answered or OutcomeUnknown.
+	// Response fields. The cache is unchanged unless Outcome is Succeeded, OutcomeUnknown or
+	// LeaderLost.
 	Outcome    Outcome
-	ValueBytes int // of the value that was found
-	// Applied: the condition held, and the change was made.
+	ValueBytes int // size of the value that was found
+	// Applied reports whether the condition held and the write was applied.
 	Applied bool
-	// Found: there was a value under the key, or the counter has been written. A put and an add look before their
-	// change.
+	// Found reports whether the value or counter existed before the request.
 	Found bool
-	// CurrentVersion is the version of the value: of the one that was put, else of the one that was found.
+	// CurrentVersion is the version of the value that was put, or else of the value that was found.
 	CurrentVersion record.Offset
-	// Result is the value found by GetValue and DeleteValue. Its memory is the request's and is used again by the next
-	// SubmitCache.
+	// Result is the value found by GetValue or DeleteValue. The next SubmitCache with this request
+	// reuses its memory.
 	Result  []byte
-	Counter int64 // GetCounter, AddCounter: with this delta
-	// ExpectedSequence is the sequence that comes next, with SequenceGap.
+	Counter int64 // for GetCounter and AddCounter: the counter after the request
+	// ExpectedSequence is the producer's next sequence number. It is set with SequenceGap.
 	ExpectedSequence uint64
 
 	store       *cacheStore
-	servedTerm  wal.Term      // in which it was
-	wroteChange bool          // a change was written
-	onDisk      bool          // the value is in the log only: at offset at; the request is reads[place] of the store
-	valueOffset record.Offset // while cold
-	readIndex   int
-	readErr     error // of that read
+	servedTerm  wal.Term      // the term in which the request was served
+	wroteChange bool          // the request appended a change, or repeats a request that did
+	onDisk      bool          // the value is not in memory and must be read from the log
+	valueOffset record.Offset // if onDisk: the offset of the value in the log
+	readIndex   int           // if onDisk: the index in store.diskReads
+	readErr     error         // if onDisk: the error of the read
 }
 
-// CacheCompleter receives the answer to a CacheRequest.
+// CacheCompleter receives the response to a CacheRequest.
 type CacheCompleter interface {
-	// OnCacheResponse runs exactly once per CacheRequest, on the loop of the shard, possibly before Shard.SubmitCache returns:
-	// once everything is committed that the answer speaks of. From then on r belongs to the caller again. It may call
-	// Shard.SubmitCache.
+	// OnCacheResponse is called exactly once per CacheRequest, on the shard's loop, after all state
+	// that the response depends on is committed. That may be before Shard.SubmitCache returns.
+	// Ownership of r returns to the caller. OnCacheResponse may call Shard.SubmitCache.
 	OnCacheResponse(l *core.Loop, r *CacheRequest)
 }

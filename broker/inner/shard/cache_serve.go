@@ -10,13 +10,16 @@ import (
 	"felix/wal/record"
 )
 
-// This file answers requests about keys.
+// This file executes cache requests.
 
-// A cacheCall is a CacheRequest on its way.
+// A cacheCall is a CacheRequest in progress. The separate type keeps the callback methods out of
+// the exported API.
 type cacheCall CacheRequest
 
-// SubmitCache answers r, which the shard of a cache takes on its loop. Requests are carried out in the order in which they
-// come; an answer waits until what it speaks of is committed, and for nothing else.
+// SubmitCache executes r, or forwards it to the shard's leader, and reports the result to r.Done.
+// It runs on the shard's loop and does not block. Requests execute in submission order. Each
+// response waits only for the commit of the state that it depends on, so responses may be
+// reordered.
 func (s *Shard) SubmitCache(l *core.Loop, r *CacheRequest) {
 	l.AssertOwner()
 	if ln := s.forwardingLane(); ln != nil {
@@ -26,14 +29,20 @@ func (s *Shard) SubmitCache(l *core.Loop, r *CacheRequest) {
 	s.submitCacheLocal(l, r)
 }
 
+// submitCacheLocal resets the response fields of r and executes it on this broker.
 func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
-	r.Outcome, r.Applied, r.Found, r.CurrentVersion, r.Result, r.Counter, r.ValueBytes = Pending, false, false, 0, r.Result[:0], 0, 0
+	r.Outcome = Pending
+	r.Applied, r.Found = false, false
+	r.CurrentVersion, r.Counter, r.ValueBytes = 0, 0, 0
+	r.Result = r.Result[:0]
 	cl := s.ensureChangelog()
-	r.store, r.wroteChange, r.onDisk, r.readErr = s.store, false, false, nil
+	r.store = s.store
+	r.wroteChange, r.onDisk = false, false
+	r.readErr = nil
 	cl.submit(l, (*cacheCall)(r))
 }
 
-// Needs implements asker.
+// SpaceNeeded implements changelogRequest.
 func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	if r.Op == GetValue || r.Op == GetCounter {
 		return 0, false
@@ -44,7 +53,8 @@ func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op == DeleteValue
 }
 
-// Serve implements asker.
+// Serve implements changelogRequest. It evaluates the condition, appends the resulting change, and
+// waits for its commit.
 func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	if o != Pending {
 		r.finish(l, o)
@@ -72,7 +82,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	case e.Doubtful && (r.Condition != Always || r.Op != PutValue && r.Op != DeleteValue):
 		r.Outcome = PossiblyStale
 	case r.Condition == IfAbsent && e.Found, r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version):
-		// The answer says what is there instead.
+		// The condition failed. The response reports the current state.
 	case !e.Found && (r.Op == PutValue || r.Op == AddCounter) && c.keyMemoryFull():
 		r.Outcome = KeyMemoryFull
 	case r.returnsValue() && r.Found && r.MaxResultBytes > 0 && e.Size > r.MaxResultBytes:
@@ -99,26 +109,32 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	case r.Op == AddCounter:
 		change.Op, change.Sum = cache.SetSum, e.Sum+r.Delta
 		if (change.Sum > e.Sum) != (r.Delta > 0) && r.Delta != 0 {
-			change.Op, r.Outcome = 0, CounterOverflow
+			change.Op = 0
+			r.Outcome = CounterOverflow
 		}
 	}
 	if change.Op != 0 {
 		at := c.appendChange(l, &change)
-		r.wroteChange, r.Applied, r.Counter, wait = true, true, change.Sum, at+1
+		r.wroteChange, r.Applied = true, true
+		r.Counter = change.Sum
+		wait = at + 1
 		if change.Op != cache.Delete {
 			r.CurrentVersion = at + c.shard.versionBase
 		}
 	}
 	if r.Idempotent && (r.Outcome == Succeeded || r.Outcome == CounterOverflow) {
-		w := writeResult{digest: digest, value: uint64(r.CurrentVersion), flags: bitIf(r.Applied, writeApplied) | bitIf(r.Found, writeFound) |
-			bitIf(r.Outcome == CounterOverflow, writeOverflowed)}
+		flags := bitIf(r.Applied, writeApplied) | bitIf(r.Found, writeFound) |
+			bitIf(r.Outcome == CounterOverflow, writeOverflowed)
+		w := writeResult{digest: digest, value: uint64(r.CurrentVersion), flags: flags}
 		if r.Op == AddCounter {
 			w.value = uint64(r.Counter)
 		}
-		r.wroteChange, wait = true, c.writers.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w)+1
+		wait = c.writers.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w) + 1
+		r.wroteChange = true
 	}
 	if r.onDisk && !c.Committed(r.valueOffset) {
-		wait = max(wait, r.valueOffset+1) // a copy, which cannot be read before
+		// a copy made by compaction is readable only after its commit
+		wait = max(wait, r.valueOffset+1)
 	}
 	if wait == 0 && !r.onDisk {
 		r.finish(l, r.Outcome)
@@ -127,14 +143,17 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	c.changelog.waitForCommit(l, wait, r)
 }
 
-// repeat answers a write that is not the next one of its producer: with what the first try was told.
+// respondOutOfSequence completes an idempotent write that does not have its producer's next
+// sequence number. A duplicate gets the saved result w, and any other write is rejected with o.
 func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected uint64, o Outcome) {
 	if o != Duplicate {
 		r.ExpectedSequence = expected
 		r.finish(l, o)
 		return
 	}
-	r.Outcome, r.Applied, r.Found = Succeeded, w.flags&writeApplied != 0, w.flags&writeFound != 0
+	r.Outcome = Succeeded
+	r.Applied = w.flags&writeApplied != 0
+	r.Found = w.flags&writeFound != 0
 	if w.flags&writeOverflowed != 0 {
 		r.Outcome = CounterOverflow
 	}
@@ -147,6 +166,7 @@ func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected 
 	r.store.changelog.waitForCommit(l, w.offset+1, r)
 }
 
+// bitIf returns bit if set is true, and 0 otherwise.
 func bitIf(set bool, bit uint8) uint8 {
 	if set {
 		return bit
@@ -154,22 +174,25 @@ func bitIf(set bool, bit uint8) uint8 {
 	return 0
 }
 
-// returnsValue says that the answer has the value which was found.
+// returnsValue reports whether the response includes the value that was found.
 func (r *cacheCall) returnsValue() bool {
 	return r.Op == GetValue || r.Op == DeleteValue && r.Condition == Always && !r.Idempotent
 }
 
-// take has the answer get the value of an entry: now, or from the log once the answer has nothing else to wait for.
+// fetchValue copies the value of e to Result if it is in memory. Otherwise it pins the value in the
+// log, and OnCommitted starts the disk read.
 func (r *cacheCall) fetchValue(e *cache.Entry) {
 	if value, ok := r.store.Value(e); ok {
 		r.Result = append(r.Result, value...)
 		return
 	}
-	r.onDisk, r.valueOffset, r.readIndex = true, e.At, len(r.store.diskReads)
+	r.onDisk = true
+	r.valueOffset = e.At
+	r.readIndex = len(r.store.diskReads)
 	r.store.diskReads = append(r.store.diskReads, r)
 }
 
-// OnCommitted implements committer.
+// OnCommitted implements commitWaiter.
 func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 	switch {
 	case !ok && r.wroteChange:
@@ -186,19 +209,21 @@ func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 	r.finish(l, r.Outcome)
 }
 
-// read waits for the disk in the loop's place.
+// readValueOffCore reads the value from the log on a goroutine of the read pool, and posts r back
+// to the loop.
 func (r *cacheCall) readValueOffCore() {
 	change, err := r.store.changelog.ReadOffCore(r.valueOffset)
 	if c := (cache.Change{}); err == nil && c.Parse(r.valueOffset, change) {
 		r.Result = append(r.Result, c.Value...)
 	} else if err == nil {
-		err = fmt.Errorf("the change at %d is not the value that was there", r.valueOffset)
+		err = fmt.Errorf("read cache value: change at offset %d is not a valid value", r.valueOffset)
 	}
 	r.readErr = err
-	_ = r.store.shard.host.loop.PostOffCore(r) // an error means that nobody waits any more
+	_ = r.store.shard.host.loop.PostOffCore(r) // fails only if the loop has stopped
 }
 
-// Run takes the value over on the loop.
+// Run implements core.Task. It completes the request on the loop after readValueOffCore, and keeps
+// the value in memory.
 func (r *cacheCall) Run(l *core.Loop) {
 	r.unpinValue()
 	if r.readErr != nil {
@@ -210,7 +235,7 @@ func (r *cacheCall) Run(l *core.Loop) {
 	r.finish(l, r.Outcome)
 }
 
-// unpin ends the claim on a value in the log.
+// unpinValue allows the log to be trimmed past the value that fetchValue pinned.
 func (r *cacheCall) unpinValue() {
 	if !r.onDisk {
 		return
@@ -222,20 +247,24 @@ func (r *cacheCall) unpinValue() {
 	r.store.diskReads = reads[:last]
 }
 
+// finish completes the request with o. If leadership was lost, it forwards the request to the new
+// leader instead.
 func (r *cacheCall) finish(l *core.Loop, o Outcome) {
 	s := r.store.shard
-	switch r.Outcome = o; {
+	r.Outcome = o
+	switch {
 	case o == NotLeader || o == LeaderLost:
-		s.raftLane.Load().queueOutbound(l, outboundRequest{shard: s, cache: (*CacheRequest)(r), maybeApplied: o == LeaderLost})
+		retry := outboundRequest{shard: s, cache: (*CacheRequest)(r), maybeApplied: o == LeaderLost}
+		s.raftLane.Load().queueOutbound(l, retry)
 	case !r.wroteChange && (o == Succeeded || o == CounterOverflow || o == SequenceGap || o == UnknownProducer):
-		// A change is confirmed by its commit.
+		// A read needs a leadership check. For a write, the commit already proves leadership.
 		s.checkLeadership(l, r.servedTerm, r)
 	default:
 		r.OnLeadershipChecked(l, true)
 	}
 }
 
-// OnLeadershipChecked implements confirmer.
+// OnLeadershipChecked implements leadershipWaiter. It updates the metrics and calls Done.
 func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if !ok {
 		r.finish(l, NotLeader)
@@ -260,10 +289,11 @@ func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 	r.Done.OnCacheResponse(l, (*CacheRequest)(r))
 }
 
-// readErrorOutcome says what a value is that could not be read from the log.
+// readErrorOutcome maps the error of a failed value read to an Outcome.
 func (c *cacheStore) readErrorOutcome(err error) Outcome {
 	_, corrupt := errors.AsType[*wal.CorruptionError](err)
-	_, trimmed := errors.AsType[*wal.TrimmedError](err) // behind damage
+	// a live value is trimmed only after corruption
+	_, trimmed := errors.AsType[*wal.TrimmedError](err)
 	switch {
 	case c.shard.deleted:
 		return StreamDeleted

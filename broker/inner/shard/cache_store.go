@@ -13,60 +13,65 @@ import (
 )
 
 const (
-	// keyExpiryInterval is the least time between the ends of two rounds that delete what has expired. Reads miss it at once.
+	// keyExpiryInterval is the minimum pause between two scans that delete expired keys. Reads
+	// treat an expired key as absent even before it is deleted.
 	keyExpiryInterval = time.Second
-	// keyExpiryBatch is about how many deletes a pass of the loop writes.
+	// keyExpiryBatch is the approximate number of expired keys that one loop pass deletes.
 	keyExpiryBatch = 1024
 
-	// A log is compacted while it has compactSlackBytes more than twice what is live in it. compactReadBytes and compactReadKeys are
-	// read at a time, compactCheckBytes is written between two looks.
+	// compactSlackBytes is the threshold for compaction. A log is compacted while its size exceeds
+	// twice its live data by this much.
 	compactSlackBytes = 16 << 20
-	compactReadBytes  = 128 << 10
-	compactReadKeys   = 512
+	// compactReadBytes and compactReadKeys limit one read of compaction.
+	compactReadBytes = 128 << 10
+	compactReadKeys  = 512
+	// compactCheckBytes is the amount of changes written between two checks of the log's size.
 	compactCheckBytes = 1 << 20
 )
 
-// A cacheStore is the keyed state of a ledger, and what a keyed.Store leaves to its owner: the answers to requests, time,
-// memory, and the length of the log. The shard of a cache has one for its entries, that of a stream for what its commits
-// write.
+// A cacheStore is the key-value state machine of a changelog. It adds memory accounting, key expiry
+// and log compaction to a cache.Store. A cache shard uses it for its entries, and a stream shard
+// for the state that commits write.
 type cacheStore struct {
 	*cache.Store
 	shard        *Shard
 	changelog    *changelog
 	writers      *writerTable
-	chargedBytes int64 // memory of the keys, as the host has it in its sum
-	reportedKeys int   // likewise
+	chargedBytes int64 // key memory currently charged to the memory budget
+	reportedKeys int   // keys currently included in CacheCounters.Keys
 
 	expiryTimer       core.Timer
-	expiryDue         time.Duration // when it fires
-	expiryCursor      uint64        // where the round of deletes goes on
-	nextExpirySeconds int64         // the earliest expiry that the round has seen, in seconds since 1970
+	expiryDue         time.Duration // loop time at which expiryTimer fires
+	expiryCursor      uint64        // position of the current expiry scan
+	nextExpirySeconds int64         // earliest future expiry seen by the current scan, in Unix seconds
 	expireFn          func(*core.Loop)
 
-	compactSlackBytes      int64         // compactSlackBytes; tests have less
-	oldestLive             record.Offset // no live value lies below it in the log
-	copiedUpTo             record.Offset // up to where values are copied; the floor once that is committed
-	compacting             bool          // a read is on its way, or what it has copied is not committed
-	bytesSinceCompactCheck int           // bytes written since the last look at the log's length
-	diskReads              []*cacheCall  // values are read for them, which stay in the log until then
-	encodeBuf              []byte        // scratch: a change, or keys
+	compactSlackBytes int64         // the constant of the same name; tests lower it
+	oldestLive        record.Offset // no live value is stored below this offset
+	// becomes oldestLive once the copies made by compaction are committed
+	copiedUpTo             record.Offset
+	compacting             bool         // a compaction read is in flight, or its copies are uncommitted
+	bytesSinceCompactCheck int          // see compactCheckBytes
+	diskReads              []*cacheCall // requests that pin a value in the log until they have read it
+	encodeBuf              []byte       // reused by encode
 }
 
-// CacheCounters are written by one core's loop and may be read from any goroutine.
+// CacheCounters holds the cache metrics of one core. Only that core's loop writes them, and any
+// goroutine may read them.
 type CacheCounters struct {
-	Requests     [AddCounter + 1]atomic.Uint64 // requests, by CacheOp
-	Hits         atomic.Uint64                 // of GetValue, those that found a value
-	Misses       atomic.Uint64                 // of GetValue, those that found no value
-	DiskReads    atomic.Uint64                 // values that were read from the log
-	Expired      atomic.Uint64                 // values that were deleted since they had expired
-	KeysRejected atomic.Uint64                 // new keys that were refused
-	Compacted    atomic.Uint64                 // values that compaction has written again
-	Keys         atomic.Int64                  // now, of values and of counters
+	Requests     [AddCounter + 1]atomic.Uint64 // successful requests, indexed by CacheOp
+	Hits         atomic.Uint64                 // GetValue requests that found a value
+	Misses       atomic.Uint64                 // GetValue requests that found no value
+	DiskReads    atomic.Uint64                 // values read from the log
+	Expired      atomic.Uint64                 // values deleted after their time to live
+	KeysRejected atomic.Uint64                 // new keys rejected with KeyMemoryFull
+	Compacted    atomic.Uint64                 // live values rewritten by compaction
+	Keys         atomic.Int64                  // current number of values and counters
 }
 
 var cacheOpNames = [...]string{"get", "put", "delete", "counter_get", "counter_add"}
 
-// Metrics calls emit for each counter, with the name that users see.
+// Metrics calls emit with the metric name and current value of each counter.
 func (c *CacheCounters) Metrics(emit func(name string, value float64)) {
 	for op, name := range cacheOpNames {
 		emit(`felix_cache_requests_total{op="`+name+`"}`, float64(c.Requests[op].Load()))
@@ -80,24 +85,33 @@ func (c *CacheCounters) Metrics(emit func(name string, value float64)) {
 	emit("felix_cache_keys", float64(c.Keys.Load()))
 }
 
-// cacheChangeOverheadBytes is the most that a change takes in a ledger besides its key and its value.
+// cacheChangeOverheadBytes is the maximum size of a cache change in a changelog, excluding its key
+// and value.
 const cacheChangeOverheadBytes = changeHeaderBytes + 27
 
-// newCacheStore makes the fold of keys of a new ledger.
+// newCacheStore returns an empty key-value state machine for cl.
 func newCacheStore(cl *changelog) *cacheStore {
 	h := cl.host
 	if h.values == nil {
-		// Of what caches and event frames share, values have a quarter; and of that, those of each core the same part.
+		// Values may use a quarter of the budget that caches and event frames share, divided evenly
+		// among the cores.
 		h.values = cache.NewValues(h.local.Limits().BudgetBytes / 4 / int64(h.local.SlabPool().Cores()))
 	}
-	c := &cacheStore{Store: cache.New(cl.hashSeed, h.values, cl.lane == nil), shard: cl.shard, changelog: cl,
-		writers: &writerTable{producerTable: producerTable{host: h, sharedList: cl.shard.producers.sharedList}}, nextExpirySeconds: math.MaxInt64,
-		compactSlackBytes: compactSlackBytes}
-	c.expireFn, c.OnEvicted = c.expireKeys, func() { c.scheduleExpiry(h.loop, keyExpiryInterval) }
+	writers := &writerTable{producerTable: producerTable{host: h, sharedList: cl.shard.producers.sharedList}}
+	c := &cacheStore{
+		Store:             cache.New(cl.hashSeed, h.values, cl.lane == nil),
+		shard:             cl.shard,
+		changelog:         cl,
+		writers:           writers,
+		nextExpirySeconds: math.MaxInt64,
+		compactSlackBytes: compactSlackBytes,
+	}
+	c.expireFn = c.expireKeys
+	c.OnEvicted = func() { c.scheduleExpiry(h.loop, keyExpiryInterval) }
 	return c
 }
 
-// resume goes on after a start.
+// resume starts memory accounting and key expiry after a restart or a leader change.
 func (c *cacheStore) resume(l *core.Loop) {
 	c.updateMemoryUsage()
 	if c.Counts().Expiring > 0 {
@@ -105,7 +119,7 @@ func (c *cacheStore) resume(l *core.Loop) {
 	}
 }
 
-// close gives the memory back.
+// close stops key expiry and releases the store's memory.
 func (c *cacheStore) close(l *core.Loop) {
 	l.Disarm(&c.expiryTimer)
 	c.writers.reset()
@@ -113,32 +127,35 @@ func (c *cacheStore) close(l *core.Loop) {
 	c.updateMemoryUsage()
 }
 
-// appendChange writes a change that somebody may wait for.
+// appendChange appends change to the changelog, applies it, and returns its offset.
 func (c *cacheStore) appendChange(l *core.Loop, change *cache.Change) record.Offset {
 	return c.changelog.append(l, changeCache, c.PartOf(change), c.encode(change))
 }
 
-// encode returns the bytes of a change, which are valid until the next call.
+// encode returns the encoding of change. The result is valid until the next call.
 func (c *cacheStore) encode(change *cache.Change) []byte {
 	b := change.Append(c.encodeBuf[:0])
-	if c.encodeBuf = b; cap(b) > maxScratchBytes {
+	c.encodeBuf = b
+	if cap(b) > maxScratchBytes {
 		c.encodeBuf = nil
 	}
 	return b
 }
 
-// Apply implements fold.
+// Apply implements stateMachine. It also triggers compaction.
 func (c *cacheStore) Apply(at record.Offset, change []byte) {
 	c.Store.Apply(at, change)
 	c.updateMemoryUsage()
 	c.bytesSinceCompactCheck += len(change)
-	if c.bytesSinceCompactCheck >= compactCheckBytes && at >= c.changelog.committed { // else it is replayed, and there is no loop yet
+	// A change below the commit offset is being replayed, and the loop may not be running yet.
+	if c.bytesSinceCompactCheck >= compactCheckBytes && at >= c.changelog.committed {
 		c.bytesSinceCompactCheck = 0
 		c.compact()
 	}
 }
 
-// updateMemoryUsage tells the memory of keys and values to the budget, which event frames give way to.
+// updateMemoryUsage charges the current memory of keys and values to the shared budget, and updates
+// the key count metric. Event frames are evicted when the budget is exceeded.
 func (c *cacheStore) updateMemoryUsage() {
 	h := c.shard.host
 	if counts := c.Counts(); counts.Values+counts.Counters != c.reportedKeys {
@@ -156,13 +173,15 @@ func (c *cacheStore) updateMemoryUsage() {
 	}
 }
 
-// keyMemoryFull reports that no further key may come. Of the memory that caches and event frames share, frames keep a quarter.
+// keyMemoryFull reports whether new keys must be rejected. A quarter of the budget that caches and
+// event frames share is reserved for frames.
 func (c *cacheStore) keyMemoryFull() bool {
 	h := c.shard.host
 	return h.local.SlabPool().Charged() > h.local.Limits().BudgetBytes/4*3 || c.Memory() > cache.MaxMemory
 }
 
-// scheduleExpiry has the deletes written that are due after a time.
+// scheduleExpiry ensures that an expiry scan starts after the given delay or earlier. The delay is
+// at least keyExpiryInterval.
 func (c *cacheStore) scheduleExpiry(l *core.Loop, after time.Duration) {
 	due := l.Now() + max(after, keyExpiryInterval)
 	if !c.expiryTimer.Armed() || due < c.expiryDue {
@@ -171,10 +190,10 @@ func (c *cacheStore) scheduleExpiry(l *core.Loop, after time.Duration) {
 	}
 }
 
-// expireKeys goes on with the round that deletes what has expired.
+// expireKeys runs one step of the scan that deletes expired keys.
 func (c *cacheStore) expireKeys(l *core.Loop) {
 	if !c.shard.ServedLocally() {
-		return // the leader does
+		return // only the leader deletes keys
 	}
 	if c.shard.host.clockSuspect {
 		c.scheduleExpiry(l, keyExpiryInterval)
@@ -184,7 +203,8 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	var soonest int64
 	h := c.shard.host
 	h.expiredKeysBuf, c.expiryCursor, soonest = c.Expired(h.expiredKeysBuf[:0], c.expiryCursor, now, keyExpiryBatch)
-	if len(h.expiredKeysBuf) > 0 && c.changelog.reserveInternal(l, len(h.expiredKeysBuf)+2*keyExpiryBatch*cacheChangeOverheadBytes, true) != Pending {
+	maxBytes := len(h.expiredKeysBuf) + 2*keyExpiryBatch*cacheChangeOverheadBytes
+	if len(h.expiredKeysBuf) > 0 && c.changelog.reserveInternal(l, maxBytes, true) != Pending {
 		c.expiryCursor = 0
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
@@ -195,7 +215,7 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	}
 	c.nextExpirySeconds = min(c.nextExpirySeconds, soonest)
 	if c.expiryCursor < 1<<32 {
-		l.Arm(&c.expiryTimer, 0, c.expireFn) // in the next pass
+		l.Arm(&c.expiryTimer, 0, c.expireFn) // continue the scan in the next loop pass
 		return
 	}
 	if c.Counts().Expiring > 0 {
@@ -204,7 +224,8 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	c.expiryCursor, c.nextExpirySeconds = 0, math.MaxInt64
 }
 
-// Oldest implements fold: of values, and of those that are being read.
+// Oldest implements stateMachine. It covers live values and the values that requests and watches
+// have pinned.
 func (c *cacheStore) Oldest() record.Offset {
 	if cl := c.changelog; c.Counts().Values == 0 && cl.committed == cl.appended {
 		c.oldestLive = cl.committed
@@ -219,12 +240,14 @@ func (c *cacheStore) Oldest() record.Offset {
 	return oldest
 }
 
-// compact goes on with making the log shorter, if it is much longer than what is live in it: values that lie at its
-// beginning are written again, as copies, and then the beginning goes. It reads off the loop, compactReadBytes at a time.
+// compact runs one step of compaction if the log is much larger than its live data. It reads up to
+// compactReadBytes from the start of the log, off the loop, and appends copies of the live values.
+// Once the copies are committed, the start of the log is trimmed.
 func (c *cacheStore) compact() {
 	cl, h := c.changelog, c.shard.host
 	c.oldestLive = max(c.oldestLive, cl.start)
-	to := min(cl.checkpoint.completeUpTo, cl.committed) // beyond it the log is needed whatever is live there
+	// recovery needs all changes after the checkpoint
+	to := min(cl.checkpoint.completeUpTo, cl.committed)
 	if cl.lane == nil || c.compacting || cl.failed || cl.closed || !c.shard.ServedLocally() || c.oldestLive >= to ||
 		cl.lane.Log().ContentsOffCore(cl.id).Bytes < 2*c.Counts().Bytes+c.compactSlackBytes {
 		return
@@ -235,7 +258,8 @@ func (c *cacheStore) compact() {
 		reader := h.readers.acquireReader(lane, cl.id, from)
 		batches, err := reader.Read(wal.ReadLimits{Bytes: compactReadBytes, Records: compactReadKeys, To: to})
 		if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
-			reader.Seek(corrupt.To) // who reads a value from there is told
+			// skip the range; a request that reads a value from it gets the error
+			reader.Seek(corrupt.To)
 			err = nil
 		}
 		if h.loop.PostOffCore(core.Func(func(l *core.Loop) { c.copyLiveValues(l, reader, batches, err) })) != nil {
@@ -244,7 +268,8 @@ func (c *cacheStore) compact() {
 	})
 }
 
-// copyLiveValues writes those values of the batches again that are live.
+// copyLiveValues appends a copy of each value in batches that is still live. err is the error of
+// the read.
 func (c *cacheStore) copyLiveValues(l *core.Loop, reader *wal.Reader, batches []wal.Batch, err error) {
 	cl := c.changelog
 	bytes := 0
@@ -253,7 +278,7 @@ func (c *cacheStore) copyLiveValues(l *core.Loop, reader *wal.Reader, batches []
 	}
 	if err != nil || cl.closed || cl.reserveInternal(l, bytes, true) != Pending {
 		reader.Close()
-		c.compacting = false // the next look tries again
+		c.compacting = false // the next size check retries
 		return
 	}
 	var change cache.Change
@@ -271,13 +296,14 @@ func (c *cacheStore) copyLiveValues(l *core.Loop, reader *wal.Reader, batches []
 	}
 	c.copiedUpTo = reader.Offset()
 	c.shard.host.readers.releaseReader(cl.lane.Log(), cl.id, reader)
-	cl.waitForCommit(l, cl.nextOffset(), (*compaction)(c)) // also for what has replaced values below, and might be rolled back
+	// Also wait for uncommitted changes that replaced values in this range. They could be rolled back.
+	cl.waitForCommit(l, cl.nextOffset(), (*compaction)(c))
 }
 
-// compaction is a cacheStore that waits for its copies.
+// A compaction is the commitWaiter with which a cacheStore waits for the commit of copied values.
 type compaction cacheStore
 
-// OnCommitted implements committer.
+// OnCommitted implements commitWaiter. It trims the log and starts the next compaction step.
 func (c *compaction) OnCommitted(l *core.Loop, ok bool) {
 	c.compacting = false
 	if ok {

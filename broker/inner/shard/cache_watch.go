@@ -19,80 +19,89 @@ import (
 )
 
 const (
-	// watchPinTimeout is how long compaction waits for what a retained start still has to read.
+	// watchPinTimeout is how long a starting watch may keep its unread initial values from being
+	// trimmed.
 	watchPinTimeout = time.Minute
-	// maxWatchCopyBytes bounds the values that a start takes along from memory. Those of all starts of a core may take an
-	// eighth of the budget of event frames. The log has the others; of a cache in memory, a start that needs more fails.
+	// maxWatchCopyBytes limits the initial values that one watch copies from memory. All watches of
+	// a core may copy at most an eighth of the event frame budget. Further values are read from the
+	// log; for an in-memory cache, the watch fails with ErrTooManyKeys.
 	maxWatchCopyBytes = 16 << 20
-	// maxPendingEvents is how many events are gathered in a pass, counted once for each watch that gets them.
+	// maxPendingEvents limits the events buffered in a loop pass, counted once per receiving watch.
+	// At the limit they are delivered early.
 	maxPendingEvents = 1 << 16
-	// watchReadBytes is about how much of what comes first is read at a time, watchWriteBytes how much is written:
-	// the client takes one piece in while the next is encoded.
-	watchReadBytes, watchWriteBytes = 256 << 10, 32 << 10
+	// watchReadBytes is the approximate size of one log read for a watch's initial events.
+	watchReadBytes = 256 << 10
+	// watchWriteBytes is the approximate size of one write of initial events. It is small so that
+	// the client can process one chunk while the next is encoded.
+	watchWriteBytes = 32 << 10
 	// maxWatchReads limits the watches of a core that read the log at a time. Each read can bring a
 	// value of many megabytes, which is only accounted for once it is written. Further watches wait.
 	maxWatchReads = 2
 
-	// A lap looks at scanKeysPerStep keys every scanStepInterval, or at fewer for several starts, of which it takes maxWatchesPerScan.
+	// A scan for initial values serves up to maxWatchesPerScan prefix watches. Every
+	// scanStepInterval it visits scanKeysPerStep keys, divided by the number of watches.
 	scanKeysPerStep   = 4096
 	scanStepInterval  = time.Millisecond
 	maxWatchesPerScan = 32
 )
 
-// Errors of Shard.Watch, besides those of fanout.Topic.Subscribe.
+// Errors that Shard.Watch reports in addition to the errors of fanout.Topic.Subscribe.
 var (
-	ErrLogFailed     = errors.New("the disk of this shard has failed: what it holds is not certain before the next start")
-	ErrPossiblyStale = errors.New("the log of this shard has lost changes, perhaps to a key of the watch: write its keys again")
-	ErrTooManyKeys   = errors.New("the live values of this cache, which is in memory, are too many to begin with: " +
-		"watch longer prefixes, or fewer at a time")
+	ErrLogFailed     = errors.New("the shard's disk has failed; its contents are unknown until the broker restarts")
+	ErrPossiblyStale = errors.New("watched keys may be stale because the shard's log lost changes; write the keys again")
+	ErrTooManyKeys   = errors.New("too many initial values for a watch on an in-memory cache; " +
+		"use a longer prefix or start fewer watches at a time")
 )
 
-// A Watch has the changes of one key of a cache's shard, or of all keys with a prefix. They are encoded once, as
-// cache_event, and come through the queue of a subscription. What stands before them is read by whoever empties that
-// queue, and takes no part of it:
+// A Watch subscribes to the changes of one key of a cache shard, or of all keys with a prefix. Live
+// changes arrive through a subscription queue. Initial events, which are the current values or the
+// changes since From, bypass the queue: the goroutine that drains the queue reads them first.
 //
-//	Shard.Watch         changes from Resume on go to Queue
-//	OnWatching          what comes first is known, and committed
-//	Watch.InitialEventsOffCore  the live values, or the changes from From up to Resume
-//	Queue               the rest; Lagged behind what there was room for
+//	Shard.Watch                 changes from Resume on are sent to Queue
+//	OnWatching                  the initial events are determined and committed
+//	Watch.InitialEventsOffCore  returns the initial events
+//	Queue                       delivers live changes; ends with Lagged on overflow
 //
-// The caller fills in the first group and leaves it alone until OnWatching is called.
+// The caller sets the fields Queue to Done, and must not access the Watch again until OnWatching is
+// called.
 type Watch struct {
 	Queue    *fanout.Subscription
 	Key      string
 	Prefix   bool          // Key is a prefix
-	Retained bool          // the live values come first
+	Retained bool          // start with the current values
 	Encoder  EventEncoder  // encodes the events for the client's protocol; required
-	HasFrom  bool          // the changes since From come first
+	HasFrom  bool          // start with the changes since From
 	From     record.Offset // a version; 0 stands for the first change of the cache
 	Done     interface {
-		// OnWatching runs once, on the loop of the shard, unless Unwatch was called before.
+		// OnWatching reports whether the watch has started. It is called once, on the shard's loop,
+		// unless Unwatch was called first.
 		OnWatching(l *core.Loop, err error)
 	}
 
-	// Base is the difference between versions and offsets in the log. Resume, the offsets of Queue
-	// and those in an error of InitialEventsOffCore are offsets in the log.
+	// Base is the difference between a version and its offset in the log. Resume, the offsets of
+	// Queue and the offsets in errors of InitialEventsOffCore are log offsets.
 	Base          record.Offset
-	Resume        record.Offset // the first change that goes to Queue
-	Resnapshot    bool          // the log has let go of changes since From: the live values come in their place
-	InitialValues uint64        // that come first
+	Resume        record.Offset // offset of the first change that is sent to Queue
+	Resnapshot    bool          // changes since From were trimmed, so the current values are sent instead
+	InitialValues uint64        // number of current values among the initial events
 
 	set       *watchSet
-	node      *watchNode // where the tree has it, at place; nil when it is not there
-	nodeIndex int
-	started   bool // OnWatching was called
+	node      *watchNode // the tree node that lists the watch; nil if it is not registered
+	nodeIndex int        // index in the node's list
+	started   bool       // OnWatching was called
 
-	// What a start has found.
-	copiedValues [][]byte        // live values that were in memory, as records with a change each
-	copiedBytes  int             // the memory for them
-	valueOffsets []record.Offset // of the others, in the log
-	seenUpTo     record.Offset   // the end of the changes that were looked at
-	oldestNeeded atomic.Uint64   // the oldest of values that is still to be read; MaxUint64 when there is none
-	pinDeadline  time.Duration   // for how long compaction waits for it
-	err          error
+	// The initial values.
+	copiedValues [][]byte        // values copied from memory, as length-prefixed changes
+	copiedBytes  int             // capacity of copiedValues
+	valueOffsets []record.Offset // log offsets of the values that were not copied
+	seenUpTo     record.Offset   // the log must be committed up to here before the watch starts
+	// lowest unread offset in valueOffsets; MaxUint64 if there is none
+	oldestNeeded atomic.Uint64
+	pinDeadline  time.Duration // loop time after which trimming ignores oldestNeeded
+	err          error         // why the watch cannot start
 }
 
-// watchSet are the watches of a cache's shard. They are owned by its loop.
+// A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
 type watchSet struct {
 	shard     *Shard
 	changelog *changelog
@@ -101,25 +110,30 @@ type watchSet struct {
 
 	encoders []EventEncoder // the distinct encoders of all watches registered so far
 
-	// Events of changes that were committed in this pass. Those of to up to its end, and not of the one before, get each.
+	// Events of the changes committed in this loop pass. Event i goes to
+	// recipients[recipientEnds[i-1]:recipientEnds[i]].
 	packer        *fanout.Packer
-	packedBytes   int // in packer
+	packedBytes   int // size of the events in packer
 	recipients    []*fanout.Subscription
 	recipientEnds []int
-	matchBuf      []*Watch // scratch, as is encoded
+	matchBuf      []*Watch // reused by onCommitted
 	encodeBuf     []byte
 
-	// Starts that look for live values share a lap around the store. Others wait for the next one.
+	// Prefix watches that need current values share one scan of the store. Watches that arrive
+	// during a scan wait for the next scan.
 	scanning   []*Watch
 	waiting    []*Watch
-	scanCursor uint64 // where the lap goes on
+	scanCursor uint64 // position of the current scan
 	scanTimer  core.Timer
 
-	pinning map[*Watch]struct{} // starts that may have values to read from the log
+	pinning map[*Watch]struct{} // watches that may still read initial values from the log
 }
 
-// Watch registers w. Without an error from OnWatching it is there until Unwatch. Errors: fanout.ErrDeleted and
-// ErrTooMany, *fanout.CursorError for a From in the future, ErrLogFailed, ErrPossiblyStale, ErrTooManyKeys.
+// Watch registers w and reports the result to w.Done. If there is no error, w stays registered
+// until Unwatch. It runs on the shard's loop.
+//
+// The errors are fanout.ErrDeleted, fanout.ErrTooMany, ErrNotLeader, ErrLogFailed,
+// ErrPossiblyStale, ErrTooManyKeys, and a *fanout.CursorError if From is in the future.
 func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	l.AssertOwner()
 	if err := s.unavailableErr(); err != nil {
@@ -127,13 +141,17 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		return
 	}
 	if s.watches == nil {
-		s.watches = &watchSet{shard: s, changelog: s.ensureChangelog(), packer: fanout.NewPacker(s.host.local.SlabPool(), fanout.Limits{}),
-			pinning: make(map[*Watch]struct{})}
+		s.watches = &watchSet{
+			shard:     s,
+			changelog: s.ensureChangelog(),
+			packer:    fanout.NewPacker(s.host.local.SlabPool(), fanout.Limits{}),
+			pinning:   make(map[*Watch]struct{}),
+		}
 	}
 	ws := s.watches
 	start, end := ws.changelog.start, ws.changelog.committed
 	if s.log == nil {
-		start = end // nothing is kept but the values
+		start = end // an in-memory cache keeps no history
 	}
 	w.Base = s.versionBase
 	switch {
@@ -177,7 +195,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	ws.changelog.waitForCommit(l, w.seenUpTo, w)
 }
 
-// finishStart says that w has begun, or why it has not.
+// finishStart calls OnWatching. If err is not nil, it first unregisters the watch.
 func (w *Watch) finishStart(l *core.Loop, err error) {
 	w.started = true
 	if err != nil {
@@ -186,10 +204,10 @@ func (w *Watch) finishStart(l *core.Loop, err error) {
 	w.Done.OnWatching(l, err)
 }
 
-// OnCommitted implements committer: what the start has seen stands.
+// OnCommitted implements commitWaiter. It starts the watch once its initial values are committed.
 func (w *Watch) OnCommitted(l *core.Loop, ok bool) {
 	if w.node == nil {
-		return // it has left
+		return // Unwatch was called
 	}
 	if !ok {
 		w.err = cmp.Or(w.set.shard.unavailableErr(), ErrLogFailed)
@@ -197,32 +215,38 @@ func (w *Watch) OnCommitted(l *core.Loop, ok bool) {
 	w.finishStart(l, w.err)
 }
 
-// Unwatch removes w. What is queued is gone. It may be called again.
+// Unwatch unregisters w and discards its queued events. It is idempotent and runs on the shard's
+// loop.
 func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
 	l.AssertOwner()
 	if w.node != nil {
 		w.removeFromTree()
 		w.releaseInitialValues()
 		delete(w.set.pinning, w)
-		if w.set.count--; w.set.count == 0 && s.watches == w.set {
+		w.set.count--
+		if w.set.count == 0 && s.watches == w.set {
 			s.store.OnCommitted = nil
 		}
 	}
 	s.host.local.Unsubscribe(w.Queue)
 }
 
-// releaseInitialValues gives back the memory of what was copied. InitialEventsOffCore has returned, or never runs.
+// releaseInitialValues frees the copied values. It must not run concurrently with
+// InitialEventsOffCore on another goroutine.
 func (w *Watch) releaseInitialValues() {
 	w.set.shard.host.chargeWatchCopy(-w.copiedBytes)
 	w.copiedValues, w.copiedBytes, w.valueOffsets = nil, 0, nil
 }
 
+// chargeWatchCopy adds bytes, which may be negative, to the memory charged for copied initial
+// values.
 func (h *Host) chargeWatchCopy(bytes int) {
 	h.watchCopyBytes.Add(int64(bytes))
 	h.local.SlabPool().Charge(int64(bytes))
 }
 
-// continueScan looks at the next keys of the lap, or begins one.
+// continueScan runs one step of the scan for initial values, starting a new scan if none is in
+// progress.
 func (ws *watchSet) continueScan(l *core.Loop) {
 	if len(ws.scanning) == 0 {
 		n := min(len(ws.waiting), maxWatchesPerScan)
@@ -244,9 +268,9 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 		}
 	})
 	if ws.scanCursor == 1<<32 {
-		lap := ws.scanning
+		finished := ws.scanning
 		ws.scanning, ws.scanCursor = nil, 0
-		for _, w := range lap {
+		for _, w := range finished {
 			ws.changelog.waitForCommit(l, w.seenUpTo, w)
 		}
 	}
@@ -255,31 +279,37 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 	}
 }
 
-// addInitialValue notes a live value for a start. It is copied when it is in memory, and read later when it is not.
+// addInitialValue adds the value of key to the watch's initial events. It copies the value if it is
+// in memory and the budget allows. Otherwise it records the offset for a later log read.
 func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 	if w.node == nil || w.err != nil {
 		return
 	}
 	s := w.set.shard
 	value, inMemory := s.store.Value(e)
-	withinBudget := w.copiedBytes < maxWatchCopyBytes && s.host.watchCopyBytes.Load() < s.host.local.Limits().BudgetBytes/8
+	withinBudget := w.copiedBytes < maxWatchCopyBytes &&
+		s.host.watchCopyBytes.Load() < s.host.local.Limits().BudgetBytes/8
 	switch {
 	case e.Doubtful:
 		w.err = ErrPossiblyStale
 	case inMemory && withinBudget:
-		w.copyValue(&cache.Change{Op: cache.Put, Key: key, Value: value, Expires: e.Expires, Version: e.Version, HasVersion: true})
+		w.copyValue(&cache.Change{
+			Op: cache.Put, Key: key, Value: value, Expires: e.Expires, Version: e.Version, HasVersion: true,
+		})
 	case s.log == nil:
 		w.err = ErrTooManyKeys
 	default:
 		w.valueOffsets = append(w.valueOffsets, e.At)
 		w.oldestNeeded.Store(min(w.oldestNeeded.Load(), uint64(e.At)))
-		w.seenUpTo = max(w.seenUpTo, e.At+1) // it may be a copy that cannot be read yet
+		// a copy made by compaction is readable only after its commit
+		w.seenUpTo = max(w.seenUpTo, e.At+1)
 	}
 	w.InitialValues++
 	w.seenUpTo = max(w.seenUpTo, e.Wait)
 }
 
-// copyValue takes a live value along, in pieces of memory that grow with what there is.
+// copyValue appends c to copiedValues. Each new chunk is sized by the amount copied so far, so
+// small watches stay small.
 func (w *Watch) copyValue(c *cache.Change) {
 	need := record.LengthPrefixBytes + cacheChangeOverheadBytes + len(c.Key) + len(c.Value)
 	last := len(w.copiedValues) - 1
@@ -297,7 +327,8 @@ func (w *Watch) copyValue(c *cache.Change) {
 	w.copiedValues[last] = b
 }
 
-// oldestPinned returns the oldest change that a start still has to read, for watchPinTimeout at most: compaction leaves it there.
+// oldestPinned returns the lowest offset that a starting watch has yet to read, or MaxUint64 if
+// there is none. The log must not be trimmed past it. A pin expires after watchPinTimeout.
 func (ws *watchSet) oldestPinned(now time.Duration) record.Offset {
 	least := uint64(math.MaxUint64)
 	for w := range ws.pinning {
@@ -310,7 +341,7 @@ func (ws *watchSet) oldestPinned(now time.Duration) record.Offset {
 	return record.Offset(least)
 }
 
-// onCommitted encodes a change for the watches that it matches.
+// onCommitted encodes a committed change, once per encoder, for the watches that match its key.
 func (ws *watchSet) onCommitted(c *cache.Change) {
 	if c.Op == cache.SetSum {
 		return
@@ -363,7 +394,7 @@ func newCacheEvent(c *cache.Change, base record.Offset) CacheEvent {
 	}
 }
 
-// scheduleWatchDelivery has Work deliver the events of ws.
+// scheduleWatchDelivery makes Host.Work deliver the buffered events of ws.
 func (h *Host) scheduleWatchDelivery(ws *watchSet) {
 	h.pendingWatches = append(h.pendingWatches, ws)
 	if h.lastWorkPass == h.loop.Now() {
@@ -371,7 +402,7 @@ func (h *Host) scheduleWatchDelivery(ws *watchSet) {
 	}
 }
 
-// deliver queues the events of the pass.
+// deliver sends the buffered events to the queues of their watches.
 func (ws *watchSet) deliver() {
 	if len(ws.recipientEnds) == 0 {
 		return
@@ -390,7 +421,7 @@ func (ws *watchSet) deliver() {
 	}
 }
 
-// close ends the watches of a deleted cache, behind what was committed.
+// close delivers the buffered events and then ends all watches with the given reason.
 func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
 	ws.deliver()
 	l.Disarm(&ws.scanTimer)
@@ -407,10 +438,13 @@ func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
 	ws.shard.host.local.Wake()
 }
 
-// InitialEventsOffCore gives write the events that come before the queue, about watchWriteBytes at a time, until it returns an
-// error. It waits for the disk and runs once, on any goroutine but a loop's. Errors: that of write, *fanout.CursorError
-// when compaction has overtaken the changes since From, of which those below Requested were written, *wal.CorruptionError,
-// or the failed read.
+// InitialEventsOffCore passes the encoded initial events to write, in chunks of about
+// watchWriteBytes. It blocks on disk reads, must be called at most once, and must not be called on
+// an event loop.
+//
+// It returns the first error of write, a *wal.CorruptionError, or a read error. If compaction has
+// trimmed changes since From, it returns a *fanout.CursorError; all changes below the error's
+// Requested offset have been written.
 func (w *Watch) InitialEventsOffCore(write func(events []byte) error) error {
 	var events []byte
 	var failed error
@@ -435,13 +469,14 @@ func (w *Watch) InitialEventsOffCore(write func(events []byte) error) error {
 	return failed
 }
 
-// initialChanges yields what comes before the queue.
+// initialChanges yields the initial values or history, which precede the live events.
 func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 	var c cache.Change
 	s := w.set.shard
 	for _, copied := range w.copiedValues {
 		for change := range record.All(copied) {
-			if c.Parse(0, change); !yield(&c, nil) {
+			c.Parse(0, change)
+			if !yield(&c, nil) {
 				return
 			}
 		}
@@ -451,7 +486,7 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 		w.oldestNeeded.Store(uint64(left[0]))
 		page, err := w.readValues(left)
 		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
-			err = fmt.Errorf("%s has no change at %d", w.set.changelog.displayName(), left[0])
+			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.displayName(), left[0])
 		}
 		if err != nil {
 			yield(nil, err)
@@ -461,10 +496,12 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 			if r.Offset != left[0] {
 				continue
 			}
-			if c.Parse(r.Offset, r.Payload); !yield(&c, nil) {
+			c.Parse(r.Offset, r.Payload)
+			if !yield(&c, nil) {
 				return
 			}
-			if left = left[1:]; len(left) == 0 {
+			left = left[1:]
+			if len(left) == 0 {
 				break
 			}
 		}
@@ -489,7 +526,8 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 	}
 }
 
-// readValues returns the first of the changes at some offsets, and more of them where they lie close together.
+// readValues reads the change at the first of the sorted offsets. If the following offsets are
+// close together, it reads a whole page of consecutive changes instead.
 func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
 	const near = 64
 	semaphore := w.set.shard.host.watchReads
@@ -498,14 +536,14 @@ func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
 	if len(at) > near && at[near]-at[0] < 4*near {
 		page, _, err = w.set.shard.readLocal(at[0], at[len(at)-1]+1, 0, watchReadBytes)
 		for i := range page {
-			page[i].Payload = page[i].Payload[1:] // without the slot
+			page[i].Payload = page[i].Payload[1:] // strip the slot byte
 		}
 	} else {
 		page = []Record{{Offset: at[0]}}
 		page[0].Payload, err = w.set.changelog.ReadOffCore(at[0])
 	}
 	if errors.As(err, new(*wal.TrimmedError)) || errors.As(err, new(*fanout.CursorError)) {
-		err = fmt.Errorf("the values were not taken within %s and have been moved; watch again", watchPinTimeout)
+		err = fmt.Errorf("initial values were not read within %s and have been compacted; start the watch again", watchPinTimeout)
 	}
 	return page, err
 }

@@ -2,17 +2,18 @@ package shard
 
 import "slices"
 
-// A watchNode is a place in the radix tree of a shard's watches: its text is the labels from the root on. One walk down
-// the tree finds those of a key and of all its prefixes. Every node but the root has watches or two children.
+// A watchNode is a node in the radix tree of a shard's watches. Its path is the concatenation of
+// the labels from the root. One walk down the tree finds the watches on a key and on all its
+// prefixes. Every node except the root has at least one watch or two children.
 type watchNode struct {
-	label    string // begins with another byte than those of its brothers; never empty below the root
+	label    string // empty only at the root; siblings differ in the first byte
 	parent   *watchNode
-	children []*watchNode // by label
-	keys     []*Watch     // of the node's text
-	prefixes []*Watch     // of all keys that begin with it
+	children []*watchNode // sorted by label
+	keys     []*Watch     // watches on the key that equals the path
+	prefixes []*Watch     // watches on all keys that start with the path
 }
 
-// find appends the watches of a key to dst.
+// find appends the watches that match key to dst.
 func (n *watchNode) find(dst []*Watch, key []byte) []*Watch {
 	for {
 		dst = append(dst, n.prefixes...)
@@ -32,14 +33,15 @@ func hasPrefix(key []byte, prefix string) bool {
 	return len(key) >= len(prefix) && string(key[:len(prefix)]) == prefix
 }
 
-// child returns where the child is whose label begins with first, or would be.
+// child returns the index of the child whose label starts with the byte first. If there is no such
+// child, ok is false and i is the insertion point.
 func (n *watchNode) child(first byte) (i int, ok bool) {
 	return slices.BinarySearchFunc(n.children, first, func(c *watchNode, first byte) int {
 		return int(c.label[0]) - int(first)
 	})
 }
 
-// listFor is where n keeps a watch.
+// listFor returns the list of n that holds w: prefixes or keys.
 func (n *watchNode) listFor(w *Watch) *[]*Watch {
 	if w.Prefix {
 		return &n.prefixes
@@ -47,7 +49,7 @@ func (n *watchNode) listFor(w *Watch) *[]*Watch {
 	return &n.keys
 }
 
-// add puts w below the root n.
+// add inserts w into the tree with the root n.
 func (n *watchNode) add(w *Watch) {
 	for text := w.Key; text != ""; {
 		i, ok := n.child(text[0])
@@ -73,7 +75,7 @@ func (n *watchNode) add(w *Watch) {
 	*list = append(*list, w)
 }
 
-// removeFromTree takes w out, and the nodes that only it needed.
+// removeFromTree removes w from the tree and prunes the nodes that are no longer needed.
 func (w *Watch) removeFromTree() {
 	n := w.node
 	list := n.listFor(w)
@@ -97,7 +99,7 @@ func (w *Watch) removeFromTree() {
 	}
 }
 
-// each calls f with every watch.
+// each calls f for every watch in the subtree of n.
 func (n *watchNode) each(f func(*Watch)) {
 	for _, w := range n.keys {
 		f(w)

@@ -12,141 +12,160 @@ import (
 	"felix/wal/record"
 )
 
-// A stateMachine is state that follows from the changes of a ledger: groups, or keyed entries. It has no socket, disk or clock.
-// It is owned by the shard's loop; at a start another goroutine fills it before the loops run.
+// A stateMachine is in-memory state derived from the changes in a changelog, such as consumer
+// groups or cache entries. It performs no I/O and reads no clock. It is owned by the shard's loop,
+// except at startup, when another goroutine restores it before the loops run.
 //
-// A change says the result and never the difference: the sum, the attempts, the time when it is due. So it may be
-// applied again, and onto a later state. Each change belongs to one of partsPerMachine parts of the state, which its author
-// names when it is noted: a hash of the key or of the group's name modulo partsPerMachine. The hash is the same in every
-// life, and every change of a key names the same part.
+// A change holds the resulting state, such as the counter's new value, and never a delta. It can
+// therefore be applied more than once, and on top of a later state.
+//
+// The state is divided into partsPerMachine parts for checkpoints. Each change belongs to one part,
+// chosen by a hash of its key or group name. The hash is stable across restarts, so all changes of
+// a key belong to the same part.
 type stateMachine interface {
-	// Apply takes up the change at an offset: as soon as it is noted, and at a start. change is valid during the call.
+	// Apply applies the change at the given offset. It is called when the change is appended,
+	// before its commit, and during replay. change is valid only during the call.
 	Apply(at record.Offset, change []byte)
-	// Commit says that the changes below upTo stand: what they replaced may be forgotten, and watches may see them. It
-	// comes before the answers that waited for them.
+	// Commit marks the changes below upTo as committed. Their undo information can be dropped, and
+	// watches may see them. It is called before the responses that waited for the commit are sent.
 	Commit(upTo record.Offset)
-	// Rollback undoes the changes from an offset on, the newest first.
+	// Rollback undoes the changes at and after from, newest first.
 	Rollback(from record.Offset)
-	// AppendPart appends the committed state of a part to dst, without the changes that may still be rolled back. When
-	// it appends nothing the part is empty.
+	// AppendPart appends a snapshot of the committed state of a part to dst. It appends nothing for
+	// an empty part.
 	AppendPart(dst []byte, part int) []byte
-	// RestorePart reads a part back into a fold that has nothing of it. After an error it has nothing of it either.
+	// RestorePart loads a snapshot into an empty part. After an error the part is still empty.
 	RestorePart(part int, snapshot []byte) error
-	// Lose says that changes of a part are lost to damage, the newest of them below an offset. What was not changed
-	// since is doubtful. It comes in order with Apply, and AppendPart keeps the doubt.
+	// Lose reports that corruption has destroyed changes of a part below the given offset. Entries
+	// that have not changed since then are possibly stale, and AppendPart must preserve that mark.
+	// Lose is called in log order with Apply.
 	Lose(part int, below record.Offset)
-	// Oldest returns an offset below which no change is read any more (ReadOffCore): neither for what is there, nor for
-	// what a Rollback would bring back. It may be lower than it could be; math.MaxUint64 means that none is.
+	// Oldest returns the lowest offset that the state machine may still read from the log,
+	// including after a Rollback. It may underestimate. math.MaxUint64 means that no change is
+	// needed.
 	Oldest() record.Offset
 }
 
-// partsPerMachine is how many parts the state of a fold has in checkpoints. It is part of what is on disk.
+// partsPerMachine is the number of parts into which a checkpoint divides a state machine. It is
+// part of the on-disk format.
 const partsPerMachine = 120
 
-// A changeKind names the fold of a change. It is on disk.
+// A changeKind identifies the state machine to which a change applies. It is part of the on-disk
+// format.
 type changeKind uint8
 
 const (
-	changeGroup    changeKind = 0 // consumer groups and their dead letters: side logs only
-	changeCache    changeKind = 1 // entries of a cache, counters, keyed state of commits
-	changeWriter   changeKind = 2 // numbered writes to them; all are in one part
+	changeGroup    changeKind = 0 // consumer groups and their dead letters; only in side logs
+	changeCache    changeKind = 1 // cache values, counters, and state written by commits
+	changeWriter   changeKind = 2 // results of idempotent writes; uses only part 0
 	numChangeKinds changeKind = 3
 )
 
-// changeHeaderBytes is what a change takes in a ledger besides its own bytes.
+// changeHeaderBytes is the overhead of each change in a changelog: a length prefix and the slot
+// byte.
 const changeHeaderBytes = record.LengthPrefixBytes + 1
 
-// A commitWaiter waits until what it has seen in a ledger is committed.
+// A commitWaiter waits for a changelog to be committed up to an offset.
 type commitWaiter interface {
-	// OnCommitted runs once, on the loop. Without ok the stream was deleted, or the disk has failed: whether a change
-	// of the waiter stands is not known before the next start, and what it has read may be gone.
+	// OnCommitted is called once, on the loop. ok is false if the stream was deleted, the disk
+	// failed or leadership was lost. The waiter's own changes may or may not survive in that case,
+	// and the state that it read may have been rolled back.
 	OnCommitted(l *core.Loop, ok bool)
 }
 
-// An changelogRequest is a request to the folds of a ledger. Requests are served in the order in which they come.
+// A changelogRequest reads or changes the state machines of a changelog. Requests are served in
+// submission order.
 type changelogRequest interface {
-	// SpaceNeeded returns the most bytes that Serve notes, with changeHeaderBytes for each change; 0 for a request that only reads.
-	// frees says that they may use what is reserved on a full disk: hand-outs, settles, deletes and copies do, puts and
-	// adds do not.
-	SpaceNeeded() (bytes int, frees bool)
-	// Serve runs once, on the loop: with Pending when the request can be served, and what it notes will be taken.
-	// Otherwise it is refused with that outcome, and nothing may be noted: DiskFull, StorageFailed, StreamDeleted,
-	// TooLarge or Overloaded.
+	// SpaceNeeded returns the maximum bytes that Serve appends, including changeHeaderBytes per
+	// change, or 0 for a read. mayUseReserve allows the request to use the space that is reserved
+	// for a full disk. It is true for deliveries, settlements, deletes and copies, which help to
+	// free space, and false for puts and adds.
+	SpaceNeeded() (bytes int, mayUseReserve bool)
+	// Serve is called once, on the loop. If o is Pending, the space is reserved and the request may
+	// append changes. Otherwise o is the reason for the rejection, and Serve must not append:
+	// DiskFull, StorageFailed, StreamDeleted, NotLeader, TooLarge or Overloaded.
 	Serve(l *core.Loop, o Outcome)
 }
 
-// A changelog is a log of changes and the state that follows from them. The shard of a cache is one, under the id of the
-// shard; a shard of a durable stream gets one with the first use of a group or of a commit, in the same lane: its side
-// log. Of a cache in memory it has no lane, and everything is committed at once.
+// A changelog is a log of changes together with the state machines derived from it. A cache shard
+// stores its changelog under the shard's own ID. A durable stream shard gets a changelog, called
+// its side log, in the same lane when it first uses a consumer group or a commit. The changelog of
+// an in-memory cache has no lane and commits immediately.
 //
-// A request is asked, looks at the folds, notes changes, and has its answer wait for what it has seen:
+// A request goes through these steps:
 //
-//	g.ask(l, request)                           // now, or when a busy lane has room
-//	request.Serve: at := g.note(l, ...)         // applied at once
-//	               g.wait(l, at+1, request)     // a read: the newest change of that key plus one, or g.next()
-//	request.OnCommitted                         // answer
+//	cl.submit(l, request)               // served now, or when the lane is no longer busy
+//	request.Serve:
+//	    at := cl.append(l, ...)         // applied to the state machine immediately
+//	    cl.waitForCommit(l, at+1, ...)  // a read waits for the last change that it saw
+//	request.OnCommitted                 // sends the response
 //
-// It is owned by the shard's loop. Its changes are records of the lane, (u8 slot, change) each: the slot is that of the
-// register with the checkpoint of the part that the change belongs to.
+// Each change is stored as one record, (u8 slot, change). The slot identifies the snapshot slot
+// that holds the checkpoint of the change's part. The shard's loop owns the changelog.
 type changelog struct {
 	shard    *Shard
 	host     *Host
-	lane     *Lane  // nil in memory
-	id       uint64 // in the lane
+	lane     *Lane  // nil for an in-memory cache
+	id       uint64 // shard ID in the lane; includes the SideLog bit for a side log
 	machines [numChangeKinds]stateMachine
-	// hashSeed is for the hash that tells a key's part: a random number that nobody outside knows, and the same for as long
-	// as the log lives.
+	// hashSeed seeds the hash that maps a key to its part. It is random, hidden from clients, and
+	// constant for the lifetime of the log.
 	hashSeed uint64
 
-	// Invariant: start <= committed <= sure <= appended, but for a failed ledger.
-	start          record.Offset // oldest change kept
-	committed      record.Offset // the folds know of it
-	committingUpTo record.Offset // its completion says that everything below is committed; beyond it are lazy changes
-	appended       record.Offset // of the next change
+	// Invariant, unless failed is set: start <= committed <= committingUpTo <= appended.
+	start     record.Offset // oldest retained change
+	committed record.Offset // the commit offset known to the state machines
+	// end of the last non-lazy batch; its completion commits up to here
+	committingUpTo record.Offset
+	appended       record.Offset // offset of the next change
 
-	buffer          []byte // noted, and not in the lane yet
-	bufferCount     uint32 // of these
-	reservedBytes   int64  // for them, in the lane
-	needsSync       bool   // one of them is not lazy
-	batchesInFlight int    // batches in the lane that are not completed
-	durable         record.Offset
-	completed       record.Offset // durable, and lazy changes behind it
+	buffer          []byte        // appended changes that have not been passed to the lane
+	bufferCount     uint32        // number of changes in buffer
+	reservedBytes   int64         // space reserved in the lane for buffer
+	needsSync       bool          // buffer contains a change that is not lazy
+	batchesInFlight int           // batches passed to the lane and not yet completed
+	durable         record.Offset // end of the last completed non-lazy batch
+	completed       record.Offset // end of the last completed batch, lazy or not
 
-	waiters        []pendingCommit // by upTo; those before first are gone
+	waiters        []pendingCommit // sorted by upTo; entries before firstWaiter are done
 	firstWaiter    int
-	held           []changelogRequest // while the lane is busy; at most HostConfig.MaxHeld
-	scheduled      bool               // in host.ledgers
-	hasCompletions bool               // in lane.finished
-	writeFailed    bool               // a completion had an error
-	failed         bool               // nothing more is taken: the state is that of the last commit
-	closed         bool               // the stream was deleted
+	held           []changelogRequest // blocked by a busy lane; at most HostConfig.MaxHeld
+	scheduled      bool               // listed in host.dirtyChangelogs
+	hasCompletions bool               // listed in lane.completedChangelogs
+	writeFailed    bool               // a completion reported an error
+	failed         bool               // read-only after a failure; the state is that of the last commit
+	closed         bool               // the stream was deleted or the shard was unloaded
 
-	// formatErr is set if restore has found data in an unknown format. The state is then incomplete,
-	// so the ledger serves no request and writes nothing.
+	// formatErr is set if restore found data in an unknown format. The state is then incomplete, so
+	// the changelog rejects all requests and writes nothing.
 	formatErr error
 
 	checkpoint checkpoint
 }
 
+// A pendingCommit is a commitWaiter with the offset that it waits for.
 type pendingCommit struct {
 	upTo record.Offset
 	done commitWaiter
 }
 
 const (
-	// changelogBatchBytes is how many bytes of changes make a batch of their own: reading one change checks its whole batch.
+	// changelogBatchBytes is the buffer size at which changes are flushed as a batch. Batches are
+	// kept small because reading one change verifies the checksum of its whole batch.
 	changelogBatchBytes = 32 << 10
-	// maxBufferedBytes bounds the changes that wait for a busy lane. Beyond it requests are held.
+	// maxBufferedBytes limits the changes buffered while the lane is busy. Further requests are
+	// held.
 	maxBufferedBytes = 4 << 20
-	// maxLazyChanges bounds the changes that are written and not known to be committed, for which folds keep what they
-	// replaced.
+	// maxLazyChanges limits the uncommitted lazy changes, for which the state machines keep undo
+	// information. At the limit, the next batch is synced.
 	maxLazyChanges = 4096
 )
 
-// SideLog is set in the number under which a lane keeps the side log of a shard; the others are those of the shard.
+// SideLog is the bit that turns a shard's ID in a lane into the ID of the shard's side log.
 const SideLog = 1 << 63
 
-// ensureChangelog returns the ledger of a cache's shard, or the side log of a durable stream's. It is made on first use.
+// ensureChangelog returns the changelog of a cache shard or the side log of a durable stream shard,
+// creating it on first use.
 func (s *Shard) ensureChangelog() *changelog {
 	if s.changelog != nil {
 		return s.changelog
@@ -155,13 +174,15 @@ func (s *Shard) ensureChangelog() *changelog {
 	s.changelog = cl
 	if s.log == nil {
 		cl.hashSeed = maphash.String(maphash.MakeSeed(), "")
-		first := record.Offset(s.host.appendMicros(s.host.loop)) // no version comes back after a restart
+		// start at the clock, so a restart reuses no version
+		first := record.Offset(s.host.appendMicros(s.host.loop))
 		cl.resetOffsets(first, first)
 	} else {
 		cl.lane, cl.id = s.log.lane, s.log.id
 		if s.stream.Config.Kind != KindCache {
 			cl.id |= SideLog
-			// A lane that was lost begins anew, and no offset is used twice.
+			// After the loss of a lane, start at the new generation's first offset so that no
+			// offset is reused.
 			first := s.log.start - s.log.start%record.GenerationOffsets
 			cl.resetOffsets(first, first)
 		}
@@ -173,7 +194,7 @@ func (s *Shard) ensureChangelog() *changelog {
 	return cl
 }
 
-// newStateMachines makes the folds of a new ledger.
+// newStateMachines creates the state machines of a new changelog.
 func newStateMachines(cl *changelog) {
 	cl.shard.store = newCacheStore(cl)
 	cl.machines[changeCache], cl.machines[changeWriter] = cl.shard.store, cl.shard.store.writers
@@ -184,11 +205,14 @@ func newStateMachines(cl *changelog) {
 	}
 }
 
+// resetOffsets sets the changelog's range to [start, end), all of it committed.
 func (cl *changelog) resetOffsets(start, end record.Offset) {
-	cl.start, cl.committed, cl.committingUpTo, cl.durable, cl.appended = start, end, end, end, end
+	cl.start = start
+	cl.committed, cl.committingUpTo, cl.durable, cl.appended = end, end, end, end
 }
 
-// ask has r served: at once, or behind those that wait while the lane is busy.
+// submit reserves space for r and serves it. While the lane is busy, r is held after the earlier
+// requests.
 func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
 	if len(cl.held) == 0 {
 		if o, busy := cl.reserveFor(l, r); !busy {
@@ -204,25 +228,30 @@ func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
 	cl.schedule(l)
 }
 
-// admit is ask for what the broker does by itself, such as releasing claims that are over: Pending when changes of up
-// to so many bytes may be noted now. Otherwise it is tried again later.
+// reserveInternal reserves space for changes that the broker makes on its own, such as deleting
+// expired keys. It returns Pending on success. Unlike submit it never queues, so the caller must
+// retry later after any other outcome.
 func (cl *changelog) reserveInternal(l *core.Loop, bytes int, mayUseReserve bool) Outcome {
 	o, _ := cl.reserve(l, bytes, mayUseReserve)
 	return o
 }
 
+// reserveFor calls reserve with the space that r needs.
 func (cl *changelog) reserveFor(l *core.Loop, r changelogRequest) (o Outcome, busy bool) {
 	bytes, mayUseReserve := r.SpaceNeeded()
 	return cl.reserve(l, bytes, mayUseReserve)
 }
 
-// reserve makes sure that so many bytes can be noted, or says why not. busy says that they can be soon.
+// reserve reserves log space for the given bytes of changes. It returns Pending on success, or the
+// reason for the failure. busy reports that the failure is temporary and the request should be
+// held.
 func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Outcome, busy bool) {
 	switch {
 	case cl.closed:
 		return StreamDeleted, false
 	case !cl.shard.ServedLocally():
-		return NotLeader, cl.shard.raftLane.Load().role == steppingDown // in its turn, behind those under way
+		// During a step-down, hold the request so that it stays ordered after the requests in flight.
+		return NotLeader, cl.shard.raftLane.Load().role == steppingDown
 	case cl.formatErr != nil:
 		return StorageFailed, false
 	case bytes == 0 || cl.lane == nil:
@@ -244,15 +273,16 @@ func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Out
 	return Pending, false
 }
 
-// note gives a change its offset, applies it, and adds it to what the pass writes. Whoever calls it was served or
-// admitted.
+// append applies a change, buffers it for the write at the end of the loop pass, and returns its
+// offset. The caller must have reserved space with submit or reserveInternal.
 func (cl *changelog) append(l *core.Loop, kind changeKind, part int, change []byte) record.Offset {
 	cl.needsSync = true
 	return cl.appendLazy(l, kind, part, change)
 }
 
-// appendLazy is note for a change that nobody waits for, such as a hand-out or a copy: it is written with what else is,
-// and synced with the next change that somebody may wait for. A wait for it is possible.
+// appendLazy is like append, but does not request a sync. It suits changes that normally have no
+// waiter, such as deliveries and compaction copies. The change is synced with the next non-lazy
+// change, or when a caller waits for it.
 func (cl *changelog) appendLazy(l *core.Loop, kind changeKind, part int, change []byte) record.Offset {
 	at := cl.appended
 	cl.bufferChange(slotOf(kind, part), change)
@@ -261,7 +291,8 @@ func (cl *changelog) appendLazy(l *core.Loop, kind changeKind, part int, change 
 	return at
 }
 
-// gather adds a change to what is written next.
+// bufferChange assigns the next offset to a change and adds it to the write buffer, without
+// applying it.
 func (cl *changelog) bufferChange(slot uint8, change []byte) {
 	cl.appended++
 	if cl.lane != nil {
@@ -272,11 +303,11 @@ func (cl *changelog) bufferChange(slot uint8, change []byte) {
 	}
 }
 
-// next returns the offset of the next change.
+// nextOffset returns the offset that the next change will get.
 func (cl *changelog) nextOffset() record.Offset { return cl.appended }
 
-// wait calls w when the changes below upTo are committed: now, or in order of upTo, those of one upTo in order of the
-// calls.
+// waitForCommit calls w once the changes below upTo are committed, which may be immediately.
+// Waiters are called in the order of upTo, and in call order for equal values.
 func (cl *changelog) waitForCommit(l *core.Loop, upTo record.Offset, w commitWaiter) {
 	if cl.lane == nil && upTo > cl.committed {
 		cl.commit(l, cl.appended)
@@ -292,13 +323,14 @@ func (cl *changelog) waitForCommit(l *core.Loop, upTo record.Offset, w commitWai
 	}
 	at := len(cl.waiters)
 	if at > cl.firstWaiter && cl.waiters[at-1].upTo > upTo {
-		at = cl.firstWaiter + sort.Search(at-cl.firstWaiter, func(i int) bool { return cl.waiters[cl.firstWaiter+i].upTo > upTo })
+		waiting := cl.waiters[cl.firstWaiter:]
+		at = cl.firstWaiter + sort.Search(len(waiting), func(i int) bool { return waiting[i].upTo > upTo })
 	}
 	cl.waiters = slices.Insert(cl.waiters, at, pendingCommit{upTo, w})
 	cl.schedule(l)
 }
 
-// commit tells the folds, and then whoever has waited for it.
+// commit advances the commit offset, and notifies first the state machines and then the waiters.
 func (cl *changelog) commit(l *core.Loop, upTo record.Offset) {
 	cl.committed = upTo
 	cl.committingUpTo = max(cl.committingUpTo, upTo)
@@ -315,7 +347,7 @@ func (cl *changelog) popWaiter() commitWaiter {
 	return w
 }
 
-// queue has the host look at the ledger at the end of the pass.
+// schedule makes Host.Work call work at the end of the loop pass.
 func (cl *changelog) schedule(l *core.Loop) {
 	if cl.scheduled || cl.closed {
 		return
@@ -327,7 +359,8 @@ func (cl *changelog) schedule(l *core.Loop) {
 	}
 }
 
-// work is the ledger's part of Host.Work: it writes what was noted, and serves whom the lane has held up.
+// work flushes the buffered changes, serves the held requests, and writes a checkpoint part if one
+// is due. Host.Work calls it.
 func (cl *changelog) work(l *core.Loop) {
 	if cl.lane == nil {
 		cl.scheduled = false
@@ -338,13 +371,16 @@ func (cl *changelog) work(l *core.Loop) {
 	for !busy && len(cl.held) > 0 {
 		var o Outcome
 		r := cl.held[0]
-		if o, busy = cl.reserveFor(l, r); !busy {
+		o, busy = cl.reserveFor(l, r)
+		if !busy {
 			cl.held = cl.held[1:]
 			r.Serve(l, o)
 		}
 	}
-	if busy = !cl.flush(l) || busy; busy {
-		cl.host.dirtyChangelogs = append(cl.host.dirtyChangelogs, cl) // for the pass of the next completion, or of the timer
+	flushed := cl.flush(l)
+	if !flushed || busy {
+		// Retry in the pass that the next completion or the retry timer starts.
+		cl.host.dirtyChangelogs = append(cl.host.dirtyChangelogs, cl)
 		cl.host.scheduleRetry(l)
 		return
 	}
@@ -352,13 +388,15 @@ func (cl *changelog) work(l *core.Loop) {
 	cl.checkpointIfDue()
 }
 
-// write hands what was noted to the lane as one batch. It returns false when that has to wait.
+// flush passes the buffered changes to the lane as one batch. It returns false if the write must be
+// retried later.
 func (cl *changelog) flush(l *core.Loop) bool {
 	if cl.failed || cl.closed || !cl.shard.ServedLocally() {
 		return true
 	}
 	if n := len(cl.waiters); n > cl.firstWaiter && cl.waiters[n-1].upTo > cl.committingUpTo {
-		if cl.bufferCount == 0 { // the completion of a change of nothing says that the lazy ones before it are committed
+		if cl.bufferCount == 0 {
+			// A waiter needs lazy changes that are already written. Sync a no-op to commit them.
 			if err := cl.lane.Log().Reserve(wal.BatchCost+changeHeaderBytes, true); err != nil {
 				return cl.handleWriteError(l, err)
 			}
@@ -389,42 +427,51 @@ func (cl *changelog) flush(l *core.Loop) bool {
 	return true
 }
 
-// refused acts on an error of the lane. It returns false when the lane is to be asked again.
+// handleWriteError handles an error from the lane. It returns false if the write should be retried,
+// and otherwise fails the changelog.
 func (cl *changelog) handleWriteError(l *core.Loop, err error) bool {
 	if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) || cl.batchesInFlight > 0 {
-		return false // what is in the lane completes first, whatever its outcome
+		return false // batches in flight must complete before the changelog can fail
 	}
 	cl.fail(l)
 	return true
 }
 
-// batch returns what was noted, as a batch for the lane.
+// buildBatch returns the buffered changes as a batch for the lane. The result is valid until the
+// next call for any changelog of the lane.
 func (cl *changelog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 	ln, base := cl.lane, cl.appended-record.Offset(cl.bufferCount)
-	if end, _ := ln.Log().End(cl.id); end == 0 && base > 0 { // the first batch of a later life
+	// the first batch of a log that does not start at 0
+	if end, _ := ln.Log().End(cl.id); end == 0 && base > 0 {
 		if err := ln.Log().SetStart(cl.id, base, wal.None, ln.token(cl.shard, tokenOther)); err != nil {
 			return nil, err
 		}
 	}
-	ln.changelogBatch = wal.Batch{Kind: wal.KindRecords, Shard: cl.id, Base: base, Count: cl.bufferCount, Time: cl.host.appendMicros(l),
-		Records: cl.buffer, ReservedBytes: cl.reservedBytes}
+	ln.changelogBatch = wal.Batch{
+		Kind: wal.KindRecords, Shard: cl.id, Base: base, Count: cl.bufferCount,
+		Time: cl.host.appendMicros(l), Records: cl.buffer, ReservedBytes: cl.reservedBytes,
+	}
 	return &ln.changelogBatch, nil
 }
 
-// written notes that the lane has the batch.
+// onBatchWritten resets the buffer after the lane has accepted it. commits is false for a lazy
+// batch.
 func (cl *changelog) onBatchWritten(commits bool) {
 	cl.lane.appendedBytes += uint64(len(cl.buffer)) + batchOverheadBytes
 	if commits {
 		cl.committingUpTo = cl.appended
 	}
 	cl.batchesInFlight++
-	cl.buffer, cl.bufferCount, cl.reservedBytes, cl.needsSync = cl.buffer[:0], 0, 0, false
+	cl.buffer = cl.buffer[:0]
+	cl.bufferCount, cl.reservedBytes = 0, 0
+	cl.needsSync = false
 	if cap(cl.buffer) > 2*changelogBatchBytes {
 		cl.buffer = nil
 	}
 }
 
-// onDurable takes a completion. It only records it: see Lane.OnDurable.
+// onDurable records the completion of a batch. processCompletions acts on it later; see
+// Lane.OnDurable.
 func (cl *changelog) onDurable(upTo record.Offset, commits bool, err error) {
 	cl.batchesInFlight--
 	switch {
@@ -437,7 +484,8 @@ func (cl *changelog) onDurable(upTo record.Offset, commits bool, err error) {
 	}
 }
 
-// complete acts on the completions of a pass.
+// processCompletions commits the changes that have become durable, and fails the changelog after a
+// write error.
 func (cl *changelog) processCompletions(l *core.Loop) {
 	cl.hasCompletions = false
 	if cl.closed || cl.failed {
@@ -451,17 +499,18 @@ func (cl *changelog) processCompletions(l *core.Loop) {
 	}
 }
 
-// fail ends a ledger whose log has stopped. Its state is that of the last commit from then on, and can be read.
+// fail makes the changelog read-only after a log failure, and rolls its state back to the last
+// commit.
 func (cl *changelog) fail(l *core.Loop) {
 	if cl.lane.role != standalone {
-		return // the lane is about to resign
+		return // in a cluster, the lane steps down and rolls back instead
 	}
 	cl.failed = true
 	cl.rollback()
 	cl.abortPending(l, StorageFailed)
 }
 
-// undo takes the state back to the last commit.
+// rollback undoes all uncommitted changes.
 func (cl *changelog) rollback() {
 	for _, f := range cl.machines {
 		if f != nil {
@@ -471,14 +520,16 @@ func (cl *changelog) rollback() {
 	cl.appended, cl.committingUpTo = cl.committed, cl.committed
 }
 
-// resume has the folds go on after a start, once there are timers.
+// resume restarts the background work of the state machines. It needs a running loop because it
+// arms timers.
 func (cl *changelog) resume(l *core.Loop) {
 	if cl.shard.store != nil {
 		cl.shard.store.resume(l)
 	}
 }
 
-// close ends the ledger of a deleted stream.
+// close fails all pending requests and releases the state. It is called when the stream is deleted
+// or the shard is unloaded.
 func (cl *changelog) close(l *core.Loop) {
 	cl.closed = true
 	if cl.lane != nil {
@@ -491,7 +542,8 @@ func (cl *changelog) close(l *core.Loop) {
 	}
 }
 
-// drop lets go of what was noted and not written, and of whoever waits.
+// abortPending discards the buffered changes, fails all commit waiters, and rejects the held
+// requests with o.
 func (cl *changelog) abortPending(l *core.Loop, o Outcome) {
 	cl.buffer, cl.bufferCount, cl.reservedBytes = nil, 0, 0
 	for cl.firstWaiter < len(cl.waiters) {
@@ -504,8 +556,9 @@ func (cl *changelog) abortPending(l *core.Loop, o Outcome) {
 	}
 }
 
-// ReadOffCore returns a committed change, as it was noted. It may be called from any goroutine but a loop's, and waits
-// for the disk. Errors: *wal.TrimmedError, *wal.CorruptionError, or the failed read.
+// ReadOffCore returns the committed change at the given offset, without its slot byte. It blocks on
+// the disk and must not be called on an event loop. The error is a *wal.TrimmedError, a
+// *wal.CorruptionError or a read error.
 func (cl *changelog) ReadOffCore(at record.Offset) (change []byte, err error) {
 	b, err := cl.lane.Log().ReadRecordOffCore(cl.id, at)
 	if err != nil {
@@ -514,7 +567,8 @@ func (cl *changelog) ReadOffCore(at record.Offset) (change []byte, err error) {
 	return b[1:], nil
 }
 
-// readError names the ledger in damage that a read has found, and remembers it.
+// readError records corruption found by a read and adds the changelog's name to the error. It
+// returns other errors unchanged.
 func (cl *changelog) readError(err error) error {
 	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
 		return cl.lane.corruptionError(found, cl.displayName())
@@ -522,7 +576,7 @@ func (cl *changelog) readError(err error) error {
 	return err
 }
 
-// name names the ledger to people.
+// displayName returns the changelog's name for error messages.
 func (cl *changelog) displayName() string {
 	name := cl.shard.stream.ShardName(cl.shard.index)
 	if cl.id&SideLog != 0 {
@@ -531,9 +585,10 @@ func (cl *changelog) displayName() string {
 	return name
 }
 
-// steadyMicros returns the time in microseconds since 1970 that due times and expiries go by: at the start the later of
-// the wall clock and the newest group of the host's lanes, and from then on as much more as the monotonic clock says.
-// So a wall clock that is set back or forth lets nothing expire early while the broker runs.
+// steadyMicros returns the Unix time in microseconds that lease deadlines and key expiry use. It
+// starts at the later of the wall clock and the last write to the host's lanes, and then advances
+// with the monotonic clock. A wall clock jump therefore expires nothing early while the broker
+// runs.
 func (h *Host) steadyMicros(l *core.Loop) int64 {
 	if h.steadyBaseMicros == 0 {
 		h.steadyBaseMicros = max(h.appendMicros(l), h.lastWriteMicros) - l.Now().Microseconds()

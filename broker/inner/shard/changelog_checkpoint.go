@@ -10,45 +10,50 @@ import (
 	"felix/wal/record"
 )
 
-// The state of a ledger outlives the process in parts: a register for each that was ever changed, and one that says
-// from where on the log has to be read for the others. They are written one after the other while changes go on, by
-// distance in the lane: what they take is bounded, and so is what a start reads. The registers:
+// A checkpoint tracks the incremental persistence of a changelog's state. Each part that has ever
+// changed is saved in its own snapshot slot. A round writes the changed parts one at a time while
+// changes continue. The writes are paced by the growth of the lane, which limits both their cost
+// and the log that recovery must replay. The slots are:
 //
-//	slotFirstPart+n  a part of a fold as it was at the register's offset
-//	slotCheckpoint   no part has changed between its own register, if it is older, and the offset of this one
+//	slotFirstPart+n  the state of part n at the slot's offset
+//	slotCheckpoint   no part with an older slot has changed between that slot's offset and this one
 type checkpoint struct {
-	parts        []checkpointPart // of all folds; nil before the first change
-	completeUpTo record.Offset    // the offset of slotCheckpoint
-	nextPart     int              // which part comes next
-	roundStart   record.Offset    // what was committed when the first part was looked at
-	dueLaneBytes uint64           // lane.bytes at which the next part is written
+	parts        []checkpointPart // the parts of all state machines; nil before the first change
+	completeUpTo record.Offset    // the offset stored in slotCheckpoint
+	nextPart     int              // the next part to consider in the current round
+	roundStart   record.Offset    // the commit offset when the current round started
+	dueLaneBytes uint64           // the value of lane.appendedBytes at which the next part is written
 }
 
+// A checkpointPart tracks whether one part has changed since it was saved.
 type checkpointPart struct {
-	changedUpTo record.Offset // one past the newest change
-	savedUpTo   record.Offset // up to where its register holds
+	changedUpTo record.Offset // end offset of the part's last change
+	savedUpTo   record.Offset // the part's snapshot includes the changes below this offset
 }
 
-// A change begins with the slot of the register that its part has.
+// The snapshot slots of a changelog. Each stored change starts with the slot of its part. The
+// numbers are part of the on-disk format.
 const (
-	slotNoOp       = 0 // a change of nothing
+	slotNoOp       = 0 // marks a change that has no effect
 	slotCheckpoint = 4
-	slotFirstPart  = 10 // and the checkpointParts-1 behind it
+	slotFirstPart  = 10 // the first of checkpointParts consecutive slots
 
 	checkpointParts = int(changeWriter)*partsPerMachine + 1
 )
 
-// kindOf returns the kind of a change that begins with a slot.
+// kindOf returns the kind of a change from its slot byte.
 func kindOf(slot uint8) changeKind { return changeKind((slot - slotFirstPart) / partsPerMachine) }
 
+// slotOf returns the snapshot slot of a part of a state machine.
 func slotOf(kind changeKind, part int) uint8 {
 	return uint8(slotFirstPart + int(kind)*partsPerMachine + part)
 }
 
-// checkpointSpacingFactor is how many bytes the lane grows for each byte of a part, before the next one is written.
+// checkpointSpacingFactor paces checkpoint writes. After a part of n bytes, the lane must grow by
+// this factor times n before the next part is written.
 const checkpointSpacingFactor = 8
 
-// markChanged notes that the part with a slot has changed up to end.
+// markChanged records that the part with the given slot has a change that ends at end.
 func (c *checkpoint) markChanged(slot uint8, end record.Offset) {
 	if slot < slotFirstPart {
 		return
@@ -63,14 +68,19 @@ func (c *checkpoint) allocateParts() {
 	}
 }
 
-// save writes the next part of a checkpoint if it is due.
+// checkpointIfDue writes the next checkpoint part if the lane has grown enough.
 func (cl *changelog) checkpointIfDue() {
-	if c := &cl.checkpoint; cl.lane.appendedBytes >= c.dueLaneBytes && !cl.lane.Log().CompactionPaused() && cl.writeNextPart() != nil {
-		c.dueLaneBytes = cl.lane.appendedBytes + 1 // the lane is busy until it has taken something
+	c := &cl.checkpoint
+	if cl.lane.appendedBytes < c.dueLaneBytes || cl.lane.Log().CompactionPaused() {
+		return
+	}
+	if err := cl.writeNextPart(); err != nil {
+		c.dueLaneBytes = cl.lane.appendedBytes + 1 // retry once the lane accepts writes again
 	}
 }
 
-// writeNextPart writes the next part that has changed, or ends the round.
+// writeNextPart saves the next changed part. If none is left, it completes the round and trims the
+// log.
 func (cl *changelog) writeNextPart() error {
 	c, h := &cl.checkpoint, cl.host
 	if !cl.shard.ServedLocally() || cl.committed == c.completeUpTo || cl.failed || cl.closed {
@@ -85,7 +95,9 @@ func (cl *changelog) writeNextPart() error {
 	if c.nextPart == len(c.parts) {
 		err := cl.writeSlot(slotCheckpoint, c.roundStart, nil)
 		if err == nil {
-			c.completeUpTo, c.nextPart, c.dueLaneBytes = c.roundStart, 0, cl.lane.appendedBytes+snapshotIntervalBytes
+			c.completeUpTo = c.roundStart
+			c.nextPart = 0
+			c.dueLaneBytes = cl.lane.appendedBytes + snapshotIntervalBytes
 			cl.trim()
 		}
 		return err
@@ -104,6 +116,7 @@ func (cl *changelog) writeNextPart() error {
 	return err
 }
 
+// writeSlot writes value, the state at offset upTo, to a snapshot slot without requesting a sync.
 func (cl *changelog) writeSlot(slot uint8, upTo record.Offset, value []byte) error {
 	ln := cl.lane
 	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: cl.id, Base: upTo, Records: value}
@@ -112,8 +125,8 @@ func (cl *changelog) writeSlot(slot uint8, upTo record.Offset, value []byte) err
 	return err
 }
 
-// trim moves the start of the log up to what checkpoints and folds still need. Checkpoints call it; so does a fold that
-// has let go of old changes.
+// trim advances the start of the log to the oldest change that recovery or a state machine still
+// needs. It is called after a checkpoint round and after compaction.
 func (cl *changelog) trim() {
 	if cl.lane == nil || cl.failed || cl.closed || !cl.shard.ServedLocally() || cl.lane.Log().CompactionPaused() {
 		return
@@ -124,12 +137,16 @@ func (cl *changelog) trim() {
 			start = min(start, f.Oldest())
 		}
 	}
-	if start > cl.start && cl.lane.Log().SetStart(cl.id, start, wal.None, cl.lane.token(cl.shard, tokenOther)) == nil {
+	if start <= cl.start {
+		return
+	}
+	if err := cl.lane.Log().SetStart(cl.id, start, wal.None, cl.lane.token(cl.shard, tokenOther)); err == nil {
 		cl.start = start
 	}
 }
 
-// finish writes what was noted and a whole checkpoint, as far as the lane takes it at once, before the lane is closed.
+// writeFullCheckpoint saves all changed parts before the lane is closed. It stops early if the lane
+// rejects a write.
 func (cl *changelog) writeFullCheckpoint() {
 	for !cl.failed && cl.committed != cl.checkpoint.completeUpTo {
 		if cl.writeNextPart() != nil {
@@ -138,10 +155,12 @@ func (cl *changelog) writeFullCheckpoint() {
 	}
 }
 
-// restore reads the state back. The folds are told what cannot be read.
+// restore loads the checkpoint and replays the changes after it. Unreadable data is reported to the
+// state machines with Lose, and to the operator as a warning.
 func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	warn := func(err error) {
-		r.warn(fmt.Sprintf("lane %d: %s: what changed last may be lost: %v", cl.lane.id, cl.displayName(), cl.readError(err)))
+		r.warn(fmt.Sprintf("lane %d: %s: recent changes may be lost: %v",
+			cl.lane.id, cl.displayName(), cl.readError(err)))
 	}
 	read := func(slot uint8) (value []byte, upTo record.Offset, ok bool) {
 		if !slices.Contains(state.Slots, slot) {
@@ -149,7 +168,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 		}
 		value, upTo, ok, err := r.log.ReadSnapshotSlotOffCore(cl.id, slot)
 		if err == nil && !ok {
-			err = fmt.Errorf("register %d is in a segment that is missing", slot)
+			err = fmt.Errorf("read snapshot slot %d: its segment is missing", slot)
 		}
 		if err != nil {
 			warn(err)
@@ -186,7 +205,8 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 		}
 		if p.savedUpTo < state.Start {
 			r.mutate(func() { machine.Lose(part, state.Start) })
-			p.savedUpTo, p.changedUpTo = state.Start, state.Start+1 // the next round keeps the doubt
+			// marked as changed, so the next round saves the loss
+			p.savedUpTo, p.changedUpTo = state.Start, state.Start+1
 		}
 		first = min(first, p.savedUpTo)
 	}
@@ -206,7 +226,8 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	}
 }
 
-// stopUnreadable stops the ledger, so that no checkpoint or trim replaces data in an unknown format.
+// stopUnreadable fails the changelog, so that no checkpoint or trim overwrites data in an unknown
+// format.
 func (cl *changelog) stopUnreadable(err error) {
 	cl.failed = true
 	if cl.formatErr == nil {
@@ -214,7 +235,8 @@ func (cl *changelog) stopUnreadable(err error) {
 	}
 }
 
-// replayChange applies a stored change, which begins with its slot, unless its format is unknown.
+// replayChange applies a stored change, which starts with its slot byte. It stops the changelog if
+// the change has an unknown format.
 func (cl *changelog) replayChange(at record.Offset, change []byte) {
 	kind := kindOf(change[0])
 	if kind == changeGroup {
@@ -228,7 +250,7 @@ func (cl *changelog) replayChange(at record.Offset, change []byte) {
 	}
 }
 
-// stand tells the folds what is committed.
+// commitMachines passes the commit offset to all state machines.
 func (cl *changelog) commitMachines(upTo record.Offset) {
 	for _, machine := range cl.machines {
 		if machine != nil {
@@ -237,7 +259,7 @@ func (cl *changelog) commitMachines(upTo record.Offset) {
 	}
 }
 
-// reapply gives the changes of a batch to the folds that lack them.
+// replayBatch applies the committed changes in b that the checkpoint does not already include.
 func (cl *changelog) replayBatch(b *wal.Batch) {
 	at := b.Base
 	for change := range record.All(b.Records) {
@@ -254,7 +276,7 @@ func (cl *changelog) replayBatch(b *wal.Batch) {
 	cl.commitMachines(at)
 }
 
-// lose tells the folds that the changes up to an offset are lost, where no part has them.
+// markLost reports the loss of changes below upTo for every part whose snapshot is older.
 func (cl *changelog) markLost(upTo record.Offset) {
 	for i := range cl.checkpoint.parts {
 		p, machine := &cl.checkpoint.parts[i], cl.machines[i/partsPerMachine]
@@ -265,8 +287,9 @@ func (cl *changelog) markLost(upTo record.Offset) {
 	}
 }
 
-// replay reads the batches [replayFrom, to) of a shard. lost is told the end of each range that is damaged; the error is the
-// last such damage, or what has ended the reading.
+// replay reads the batches in [from, to) of a shard and passes them to apply. It skips corrupt
+// ranges and calls lost with the end of each. It returns the read error that stopped it, or else
+// the last corruption error.
 func (rs restorer) replay(
 	shard uint64, from, to record.Offset, apply func(*wal.Batch), lost func(upTo record.Offset),
 ) (failed error) {

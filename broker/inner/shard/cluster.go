@@ -12,44 +12,51 @@ import (
 	"felix/wal/record"
 )
 
-// This file is what hosts and the node of a cluster ask of each other.
+// This file is the interface between a host and the cluster node (broker/internal/cluster).
 
 // NodeID identifies a node of a cluster.
 type NodeID = replicate.NodeID
 
-// A frame between nodes begins with its kind. Those of this package go on with the id of their lane.
+// Frame kinds. A frame between nodes starts with its kind, and the kinds below continue with a lane
+// ID. The numbers are part of the peer protocol.
 const (
 	frameConsensus    = 0
 	frameForward      = 1
 	frameResponses    = 2
-	NumLaneFrameKinds = 3 // the first kind that is the caller's
+	NumLaneFrameKinds = 3 // kinds from here on belong to the cluster package
 )
 
-// Peers is the rest of a cluster, as a host sees it. Its methods are called from any goroutine; only Ask and
-// Warn wait.
+// Peers is a host's interface to the rest of the cluster. Its methods may be called from any
+// goroutine. Only Call and Warn may block.
 type Peers interface {
+	// Self returns the ID of this node.
 	Self() NodeID
-	// Send queues a frame until Flush, and reports whether there is a way for it. head is copied; parts may be kept.
+	// Send queues a frame until Flush. It returns false if the node is unreachable. head is copied,
+	// but parts may be retained.
 	Send(to NodeID, channel int, head []byte, parts ...[]byte) bool
+	// Flush transmits the queued frames.
 	Flush()
-	// Call has the shard that q names answer it on another node.
+	// Call sends q to the given node and waits for the response.
 	Call(ctx context.Context, to NodeID, q *RPCRequest) (*RPCResponse, error)
-	// NotifyChanged says that Steer has something new to tell, or the catalog's lane an entry.
+	// NotifyChanged signals that a lane's status has changed or that the catalog lane has a new
+	// entry.
 	NotifyChanged()
-	// DeletedStream returns the stream of an id if an entry of the catalog has deleted it.
+	// DeletedStream returns the stream with the given ID if the catalog has deleted it, and nil
+	// otherwise.
 	DeletedStream(stream uint64) *Stream
 	// Warn logs a message for the operator. It may block, so it is not called on a loop.
 	Warn(message string)
 }
 
-// A Route says who serves the shards of a lane.
+// A Route identifies the leader of a lane, which serves the lane's shards.
 type Route struct {
-	Node NodeID // 0: nobody, as far as is known
+	Node NodeID // 0 if no leader is known
 	Core core.ID
 	Term wal.Term
 }
 
-// JoinOffCore makes the host a part of a cluster. It comes before anything else of this file.
+// JoinOffCore connects the host to a cluster and starts the Raft ticks. It must be called before
+// any other cluster method.
 func (h *Host) JoinOffCore(peers Peers) {
 	h.enqueueTask(func(l *core.Loop) {
 		h.peers = peers
@@ -61,7 +68,8 @@ func (h *Host) JoinOffCore(peers Peers) {
 					ln.replica.Tick()
 				}
 			}
-			l.Arm(&timer, replicate.TickInterval-l.Now()%replicate.TickInterval, tick) // with the other cores
+			// aligned, so all cores tick together
+			l.Arm(&timer, replicate.TickInterval-l.Now()%replicate.TickInterval, tick)
 		}
 		tick(l)
 	})
@@ -78,6 +86,7 @@ func (h *Host) enqueueTask(f func(*core.Loop)) {
 	h.loop.WakeOffCore()
 }
 
+// runTasks runs the functions that enqueueTask has queued.
 func (h *Host) runTasks(l *core.Loop) {
 	if !h.hasTasks.Load() {
 		return
@@ -92,7 +101,8 @@ func (h *Host) runTasks(l *core.Loop) {
 	}
 }
 
-// runOnLoop runs f on the loop, behind what later was given, and waits for it. The error is core.ErrClosed.
+// runOnLoop runs f on the loop, after the tasks already queued, and waits for it to return. The
+// only error is core.ErrClosed.
 func (h *Host) runOnLoop(f func(*core.Loop)) error {
 	done := make(chan struct{})
 	err := h.loop.PostOffCore(core.Func(func(l *core.Loop) {
@@ -106,6 +116,8 @@ func (h *Host) runOnLoop(f func(*core.Loop)) error {
 	return err
 }
 
+// send queues a frame for another node until flushPeers. It returns false if the node is
+// unreachable.
 func (h *Host) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
 	h.unflushed = true
 	return h.peers.Send(to, channel, head, parts...)
@@ -122,7 +134,8 @@ func (h *Host) flushPeers() {
 	}
 }
 
-// LaneOffCore returns the host's lane of an id. A new one has no copy here. seed is the same on every node.
+// LaneOffCore returns the host's lane with the given ID, creating it without a local replica if
+// necessary. seed seeds the key hashes of the lane's changelogs and must be equal on all nodes.
 func (h *Host) LaneOffCore(id, seed uint64) *Lane {
 	ln, known := h.lanesByID.LoadOrCompute(id, func() *Lane {
 		ln := h.newLane(id, seed, wal.NewPlaceholder())
@@ -141,33 +154,39 @@ func (ln *Lane) Host() *Host { return ln.host }
 // Loop returns the host's loop.
 func (h *Host) Loop() *core.Loop { return h.loop }
 
-// Route returns who serves the lane. Any goroutine may ask.
+// Route returns the lane's current leader. Any goroutine may call it.
 func (ln *Lane) Route() Route { return *ln.route.Load() }
 
-// AdoptOffCore makes a lane that was alone the first copy, while it serves. The errors are those of wal.Lane.Store.
+// AdoptOffCore turns a standalone lane into the first replica of a Raft group, without interrupting
+// service. It returns the errors of wal.Lane.Store.
 func (ln *Lane) AdoptOffCore(members replicate.Members) (err error) {
 	failed := ln.host.runOnLoop(func(*core.Loop) {
 		id := members.Voters[0]
-		if err = ln.Log().Store(&wal.Write{Term: ln.term, ReplicaID: id, Members: members.Encode()}); err == nil {
-			ln.role, ln.adoptedReplicaID, ln.inSync = adopting, id, true
+		err = ln.Log().Store(&wal.Write{Term: ln.term, ReplicaID: id, Members: members.Encode()})
+		if err == nil {
+			ln.role = adopting
+			ln.adoptedReplicaID = id
+			ln.inSync = true
 		}
 	})
 	return errors.Join(failed, err)
 }
 
-// AttachOffCore attaches a copy, as returned by wal.Open, to a lane that has none.
+// AttachOffCore makes log the local replica of a lane that has none. log and found are the results
+// of wal.Open.
 func (ln *Lane) AttachOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
 	failed := ln.host.runOnLoop(func(*core.Loop) {
-		var made *replicate.Replica
-		if made, err = replicate.New(log, found, (*raftMachine)(ln)); err == nil {
-			ln.replica = made
+		var replica *replicate.Replica
+		replica, err = replicate.New(log, found, (*raftMachine)(ln))
+		if err == nil {
+			ln.replica = replica
 			ln.currentLog.Store(log)
 		}
 	})
 	return errors.Join(failed, err)
 }
 
-// DetachOffCore takes the copy away, and closes its log. It waits for the disk.
+// DetachOffCore removes the local replica from the lane and closes its log. It blocks on the disk.
 func (ln *Lane) DetachOffCore() error {
 	log := ln.Log()
 	if err := ln.host.runOnLoop(func(l *core.Loop) {
@@ -180,31 +199,40 @@ func (ln *Lane) DetachOffCore() error {
 	return log.Close()
 }
 
-// An LaneDirective is what a node knows about a lane that its host does not.
+// A LaneDirective carries the cluster node's decisions and observations about a lane to the lane's
+// host.
 type LaneDirective struct {
 	replicate.DesiredState
-	Route Route // of another node
-	// Unreachable are the nodes that are not heard from.
+	Route Route // the leader, if it is another node
+	// Unreachable lists the nodes that have stopped responding.
 	Unreachable []NodeID
-	// MustNotServe keeps the lane from beginning to serve. Crowded refuses records, since a majority has no room.
-	MustNotServe, LowOnDisk bool
-	// Unrecoverable says that no other copy has what this one lacked in Life.
+	// MustNotServe keeps the lane from starting to serve requests, even if it wins an election.
+	MustNotServe bool
+	// LowOnDisk makes the lane reject new records because a quorum of replicas is low on disk space.
+	LowOnDisk bool
+	// Unrecoverable reports that no other replica has the records that the local replica is missing.
+	// It applies only while the lane's generation equals Generation.
 	Unrecoverable bool
 	Generation    uint64
 }
 
-// ReconcileOffCore gives each of the host's lanes its Order and returns their statuses. doubted means that this node's
-// clock may be wrong, which suspends expiry by age.
-func (h *Host) ReconcileOffCore(lanes []*Lane, orders []LaneDirective, clockSuspect bool) (all []replicate.ReplicaStatus, err error) {
+// ReconcileOffCore applies directives[i] to lanes[i] and returns the status of each lane's replica.
+// clockSuspect reports that this node's clock may be wrong, which suspends key expiry and retention
+// by age. It waits for the loop, and the only error is core.ErrClosed.
+func (h *Host) ReconcileOffCore(
+	lanes []*Lane, directives []LaneDirective, clockSuspect bool,
+) (statuses []replicate.ReplicaStatus, err error) {
 	err = h.runOnLoop(func(l *core.Loop) {
 		h.clockSuspect = clockSuspect
 		for i, ln := range lanes {
-			all = append(all, ln.reconcile(l, &orders[i]))
+			statuses = append(statuses, ln.reconcile(l, &directives[i]))
 		}
 	})
-	return all, err
+	return statuses, err
 }
 
+// reconcile applies a directive and returns the status of the local replica, which is zero if there
+// is none.
 func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatus {
 	if ln.role >= steppingDown {
 		route := o.Route
@@ -228,16 +256,25 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 	log.SetQuorumLowOnDisk(o.LowOnDisk)
 	ln.replica.Reconcile(o.DesiredState)
 	return replicate.ReplicaStatus{
-		Status: ln.replica.Status(), Core: l.ID(), Serving: ln.role == leading && ln.replica.LeaderTerm() == ln.term, Generation: ln.generation,
-		InSync: ln.inSync && (len(ln.unloaded) == 0 || ln.role == leading), Initialized: ln.replica.Initialized(), Err: ln.replica.Err(),
+		Status:      ln.replica.Status(),
+		Core:        l.ID(),
+		Serving:     ln.role == leading && ln.replica.LeaderTerm() == ln.term,
+		Generation:  ln.generation,
+		InSync:      ln.inSync && (len(ln.unloaded) == 0 || ln.role == leading),
+		Initialized: ln.replica.Initialized(),
+		Err:         ln.replica.Err(),
 	}
 }
 
-// The surviving voters campaign in turn, campaignStagger apart, a bounded number of times. Then the election
-// timeout takes over.
-const campaignStagger, maxCampaignAttempts = 15 * time.Millisecond, 10
+// After a leader dies, the surviving voters campaign in turn, campaignStagger apart. Each tries at
+// most maxCampaignAttempts times and then falls back to the normal election timeout.
+const (
+	campaignStagger     = 15 * time.Millisecond
+	maxCampaignAttempts = 10
+)
 
-// PeerLostOffCore says that a connection to a node has ended, and with dead that its process is gone.
+// PeerLostOffCore reports that a connection to node has closed. If dead is true, the node's process
+// has exited, and the lanes that it led start an election immediately.
 func (h *Host) PeerLostOffCore(node NodeID, dead bool) {
 	h.enqueueTask(func(l *core.Loop) {
 		for _, ln := range h.lanes {
@@ -251,7 +288,8 @@ func (h *Host) PeerLostOffCore(node NodeID, dead bool) {
 	})
 }
 
-// elect starts an election without waiting for the election timeout. The first candidate depends on the lane.
+// startElection starts an election without waiting for the election timeout. The order of
+// candidates depends on the lane ID, which spreads the new leaders over the nodes.
 func (ln *Lane) startElection(l *core.Loop) {
 	voters := ln.replica.ForgetLeader()
 	index := slices.IndexFunc(voters, func(id uint64) bool { return replicate.NodeOf(id) == ln.host.peers.Self() })
@@ -261,7 +299,8 @@ func (ln *Lane) startElection(l *core.Loop) {
 	tries := 0
 	var try func(*core.Loop)
 	try = func(l *core.Loop) {
-		if tries++; ln.replica != nil && ln.replica.Leader() == 0 && tries <= maxCampaignAttempts {
+		tries++
+		if ln.replica != nil && ln.replica.Leader() == 0 && tries <= maxCampaignAttempts {
 			ln.replica.Campaign()
 			l.Arm(&ln.electionTimer, time.Duration(len(voters))*campaignStagger, try)
 		}
@@ -270,31 +309,38 @@ func (ln *Lane) startElection(l *core.Loop) {
 	l.Arm(&ln.electionTimer, time.Millisecond+time.Duration(rank)*campaignStagger, try)
 }
 
-// A Directory finds what frames of other nodes name. Its methods may wait a moment for the catalog.
+// A Directory resolves the lanes and shards named in frames from other nodes. Its methods may block
+// briefly while the catalog catches up.
 type Directory interface {
-	// Lane returns nil for an unknown one.
+	// Lane returns the lane with the given ID, or nil if it is unknown.
 	Lane(id uint64) *Lane
-	// Shard returns the shard, or the outcome of what is asked of it.
+	// Shard returns a shard of a stream. If there is no such shard, it returns nil and the outcome
+	// with which to reject the request.
 	Shard(stream uint64, index uint32) (*Shard, Outcome)
-	// Authorize authorizes a forwarded request again: a publish, or the cache request r.
-	Authorize(caller []byte, of *Stream, r *CacheRequest) bool
+	// Authorize repeats the permission check for a forwarded request. r is the cache request, or
+	// nil for a publish.
+	Authorize(caller []byte, stream *Stream, r *CacheRequest) bool
 }
 
-var errBadFrame = errors.New("replicate: a frame of another node does not parse")
+var errBadFrame = errors.New("malformed frame from peer")
 
-// ReceiveOffCore takes a frame of a kind below NumLaneFrameKinds, which it keeps. Without more behind it the caller's
-// goroutine may run the lane's loop for a moment. After an error the connection is of no use.
+// ReceiveOffCore handles a frame from another node whose kind is below NumLaneFrameKinds. It takes
+// ownership of frame. more reports whether further frames are ready; if it is false, the calling
+// goroutine may briefly run the lane's loop itself. After an error the caller must close the
+// connection.
 func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err error) {
 	f := record.NewFields(frame)
 	kind, ln := f.Number(), d.Lane(f.Number())
 	if ln == nil {
-		return nil // the catalog has not come that far
+		return nil // the local catalog does not know the lane yet
 	}
 	var task core.Task
 	switch kind {
 	case frameConsensus:
 		m := &raftMessageTask{lane: ln}
-		if task, err = m, replicate.ParseMessage(f.Rest(), &m.Message); replicate.NodeOf(m.From) != from {
+		task = m
+		err = replicate.ParseMessage(f.Rest(), &m.Message)
+		if replicate.NodeOf(m.From) != from {
 			err = errBadFrame
 		}
 	case frameForward:
@@ -312,7 +358,7 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 	return ln.host.loop.RunOffCore(task)
 }
 
-// raftMessageTask is a message of consensus on its way to the loop.
+// A raftMessageTask delivers a received Raft message to the lane's loop.
 type raftMessageTask struct {
 	replicate.Message
 	lane *Lane

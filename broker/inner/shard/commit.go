@@ -10,19 +10,21 @@ import (
 	"felix/wal/record"
 )
 
-// A Commit makes an Append to a durable stream conditional, has it change keyed state of the shard, or both. All of it
-// happens or nothing. publish_if is an Append with a condition alone.
+// A Commit extends an Append to a durable stream with a condition, with changes to the shard's
+// key-value state, or both. The records and changes are applied atomically. The FLX1 request
+// publish_if is a Commit with only a condition.
 type Commit struct {
-	// Expected has to be the shard's next offset if HasExpected is set. Otherwise the Append ends with OffsetMismatch
-	// and the next offset in Base.
+	// If HasExpected is set, the shard's next offset must equal Expected. Otherwise the Append
+	// fails with OffsetMismatch, and Base has the actual next offset.
 	Expected    record.Offset
 	HasExpected bool
-	// Changes are made with the records. What they write has the offset of the first record as its version, and is read
-	// as the values of a cache are (SubmitCache). Readers who see the records find the changes. The Append waits for the
-	// disk, whatever the stream's mode is. Nil, which no changes are not, leaves a publish that is only conditional.
+	// Changes are applied together with the records, and are visible to every reader that has seen
+	// the records. Their version is the offset of the first record. Shard.SubmitCache reads them.
+	// If Changes is non-nil, even if it is empty, the Append waits for an fsync regardless of the
+	// stream's mode. If it is nil, the Append is a plain conditional publish.
 	Changes []StateChange
-	// KeyPrefix is put in front of the key of every change. It is kept apart so that a commit holds
-	// one copy of it while it waits. With the prefix a key has at most MaxKeyBytes.
+	// KeyPrefix is prepended to the key of every change. It is stored separately so that a waiting
+	// commit holds only one copy of it. A key has at most MaxKeyBytes, including the prefix.
 	KeyPrefix []byte
 }
 
@@ -32,15 +34,17 @@ type StateChange struct {
 	Delete     bool
 }
 
+// offsetMismatch reports whether c has a condition that fails at the next offset. c may be nil.
 func (c *Commit) offsetMismatch(next record.Offset) bool {
 	return c != nil && c.HasExpected && c.Expected != next
 }
 
-var errKeyMemoryFull = errors.New("replicate: keys have all the memory that they may")
+var errKeyMemoryFull = errors.New("key memory limit reached")
 
-// checkIdempotentCommit answers a numbered commit that is not to be appended: since it was before, or since the shard is not where
-// it expects it to be, which takes its number, too. It returns false for done when the lane is busy, and next for one
-// that is to be appended.
+// checkIdempotentCommit checks the sequence number and condition of an idempotent commit. It
+// returns proceed if the commit should be appended. Otherwise it takes over the response, or
+// returns done == false if the lane is busy and the caller must retry. A commit whose condition
+// fails still consumes its sequence number.
 func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
 	cl, digest := s.ensureChangelog(), a.digest()
 	w, expected, o := s.store.writers.checkSequence(a.ProducerID, a.Sequence, digest)
@@ -73,7 +77,8 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 	return false, true
 }
 
-// OnCommitted implements committer, for the answer to a numbered commit that was not appended now.
+// OnCommitted implements commitWaiter. It completes an idempotent commit that was a duplicate or
+// failed its condition.
 func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	if !ok {
 		a.deferredOutcome = a.heldBy.abandonedOutcome()
@@ -81,7 +86,8 @@ func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	a.finish(l, a.deferredOutcome)
 }
 
-// appendCommit appends a batch of the shard in one group with its changes, which stand before it.
+// appendCommit appends the state changes of a and then its record batch b, both in one commit
+// group.
 func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	ln, c := s.log.lane, a.Commit
 	if len(c.Changes) == 0 && !a.Idempotent {
@@ -93,6 +99,7 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		return wal.ErrPoisoned
 	}
 	full := s.store.keyMemoryFull()
+	// Remember the buffer's state, to undo the buffered changes after an error.
 	bytes, count, first := len(cl.buffer), cl.bufferCount, cl.appended
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {

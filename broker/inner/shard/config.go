@@ -9,11 +9,12 @@ import (
 	"felix/wal/record"
 )
 
-// MaxShards bounds the shards of a stream.
+// MaxShards is the maximum number of shards of a stream.
 const MaxShards = 1024
 
-// Kind is what a stream is: records in order, whose kind Queue is recorded and not enforced, or a cache, which holds the
-// values of keys. Caches have names of their own beside those of streams.
+// Kind distinguishes streams of records from caches of keys and values. KindQueue is only a label
+// and behaves like KindStream. Caches have a separate name space from streams. The numbers are
+// stored in the catalog and must not change.
 type Kind uint8
 
 const (
@@ -24,10 +25,10 @@ const (
 
 var kindNames = []string{"Stream", "Queue", "Cache"}
 
-// String returns the name in the catalog's JSON.
+// String returns the kind's name in the REST API.
 func (k Kind) String() string { return record.NameOf(kindNames, k) }
 
-// Noun is what people call it: stream or cache.
+// Noun returns "stream" or "cache", for use in messages.
 func (k Kind) Noun() string {
 	if k == KindCache {
 		return "cache"
@@ -35,12 +36,15 @@ func (k Kind) Noun() string {
 	return "stream"
 }
 
-// ParseKind reads the name of a kind of records. A cache is not made by naming its kind.
+// ParseKind returns the kind named "Stream" or "Queue". It rejects "Cache", because caches are
+// created by a separate request.
 func ParseKind(name string) (Kind, bool) {
 	return record.ParseName[Kind](kindNames[:KindCache], name)
 }
 
-// Consistency is the requested acknowledgement level. It is only recorded: every acknowledgement waits for a quorum.
+// Consistency is the acknowledgement level that was requested for a stream. It is informational:
+// every acknowledgement waits for a quorum. The numbers are stored in the catalog and must not
+// change.
 type Consistency uint8
 
 const (
@@ -50,15 +54,16 @@ const (
 
 var consistencyNames = []string{"Leader", "Quorum"}
 
-// String returns the name in the catalog's JSON.
+// String returns the level's name in the REST API.
 func (c Consistency) String() string { return record.NameOf(consistencyNames, c) }
 
-// ParseConsistency reads a name.
+// ParseConsistency is the inverse of Consistency.String.
 func ParseConsistency(name string) (Consistency, bool) {
 	return record.ParseName[Consistency](consistencyNames, name)
 }
 
-// Delivery is the promise to readers. It is recorded and read by nobody.
+// Delivery is the delivery guarantee that was requested for a stream. It is informational and does
+// not affect behaviour. The numbers are stored in the catalog and must not change.
 type Delivery uint8
 
 const (
@@ -68,90 +73,105 @@ const (
 
 var deliveryNames = []string{"AtLeastOnce", "AtMostOnce"}
 
-// String returns the name in the catalog's JSON.
+// String returns the guarantee's name in the REST API.
 func (d Delivery) String() string { return record.NameOf(deliveryNames, d) }
 
-// ParseDelivery reads a name.
+// ParseDelivery is the inverse of Delivery.String.
 func ParseDelivery(name string) (Delivery, bool) {
 	return record.ParseName[Delivery](deliveryNames, name)
 }
 
-// Retention bounds what a stream keeps, besides the bounds of its rings. Zero fields bound nothing.
+// Retention limits the records that a stream keeps. A zero field sets no limit. The size limits of
+// in-memory rings apply in addition.
 type Retention struct {
-	MaxAge       time.Duration `json:"max_age_ns"`     // of a record; looked at about once a second. At least one second
-	MaxSizeBytes int64         `json:"max_size_bytes"` // of each shard, encoded; the newest frame stays. A log keeps up to 256 KiB more
-	// SettledGroups names groups, with commas between them: what all of them have finished goes, and nothing while one of them
-	// does not exist. Of durable streams. The other bounds hold besides.
+	// MaxAge is the maximum age of a record, at least one second. It is checked about once a second.
+	MaxAge time.Duration `json:"max_age_ns"`
+	// MaxSizeBytes is the maximum encoded size of each shard. The newest frame is always kept, and a
+	// durable shard may exceed the limit by up to 256 KiB.
+	MaxSizeBytes int64 `json:"max_size_bytes"`
+	// SettledGroups is a comma-separated list of consumer groups of a durable stream. Records that
+	// all listed groups have settled are deleted. This rule deletes nothing while a listed group does
+	// not exist. The other limits still apply.
 	SettledGroups string `json:"settled_groups,omitempty"`
 }
 
-// StreamConfig is what a stream or a cache is created with. Everything but its Settings is fixed for its life.
+// StreamConfig is the configuration with which a stream or cache is created. Only the fields that
+// are also in Settings can be changed later. The catalog stores it as JSON.
 type StreamConfig struct {
 	Tenant    string `json:"tenant"`
 	Namespace string `json:"namespace"`
 	Name      string `json:"name"`
 
-	Shards            uint32         `json:"shards"` // 1 to MaxShards; 0 means 1
-	Routing           record.Routing `json:"routing"`
-	Kind              Kind           `json:"kind"`
-	Durable           bool           `json:"durable"`        // records are kept in the log of a lane
-	OnSlow            fanout.Policy  `json:"on_slow"`        // what happens to a frame for a subscriber whose queue is full
-	HasOnSlow         bool           `json:"has_on_slow"`    // OnSlow holds. Otherwise the zero value means catch_up, in memory the broker's rule
-	FsyncMode         wal.Mode       `json:"fsync_mode"`     // of a durable stream: what a record waits for
-	HasFsyncMode      bool           `json:"has_fsync_mode"` // FsyncMode holds. Otherwise the zero value means the broker's default
-	Retention         Retention      `json:"retention"`
-	MaxLag            time.Duration  `json:"max_lag_ns,omitempty"` // how late a subscriber may be; 0 means 1 min
-	ReplicationFactor uint32         `json:"replication_factor"`   // recorded; 0 means 1
-	Consistency       Consistency    `json:"consistency"`
-	Delivery          Delivery       `json:"delivery"`
-	Region            string         `json:"region"`                 // recorded
-	DisplayName       string         `json:"display_name,omitempty"` // of a cache
+	Shards  uint32         `json:"shards"` // 1 to MaxShards; 0 means 1
+	Routing record.Routing `json:"routing"`
+	Kind    Kind           `json:"kind"`
+	Durable bool           `json:"durable"` // store records on disk, not only in memory
+	// OnSlow is the policy for a subscriber whose queue is full. Unless HasOnSlow is set, the zero
+	// value means catch_up for a durable stream and the broker's default for an in-memory stream.
+	OnSlow    fanout.Policy `json:"on_slow"`
+	HasOnSlow bool          `json:"has_on_slow"`
+	// FsyncMode determines when an append to a durable stream is acknowledged. Unless HasFsyncMode
+	// is set, the zero value means the broker's default.
+	FsyncMode    wal.Mode  `json:"fsync_mode"`
+	HasFsyncMode bool      `json:"has_fsync_mode"`
+	Retention    Retention `json:"retention"`
+	// MaxLag is the subscriber lag above which the broker reports a problem. Zero means one minute.
+	MaxLag            time.Duration `json:"max_lag_ns,omitempty"`
+	ReplicationFactor uint32        `json:"replication_factor"` // informational; 0 means 1
+	Consistency       Consistency   `json:"consistency"`
+	Delivery          Delivery      `json:"delivery"`
+	Region            string        `json:"region"`                 // informational
+	DisplayName       string        `json:"display_name,omitempty"` // only for caches
 }
 
-// Settings are the fields of a StreamConfig that a Patch changes.
+// Settings holds the fields of a StreamConfig that can be changed after creation. The catalog
+// stores it as JSON.
 type Settings struct {
-	OnSlow    fanout.Policy `json:"on_slow"`    // holds for subscriptions made from now on
-	FsyncMode wal.Mode      `json:"fsync_mode"` // holds for appends from now on
+	OnSlow    fanout.Policy `json:"on_slow"`    // a change affects only new subscriptions
+	FsyncMode wal.Mode      `json:"fsync_mode"` // a change affects only later appends
 	Retention Retention     `json:"retention"`
 	MaxLag    time.Duration `json:"max_lag_ns,omitempty"`
 
 	DisplayName string `json:"display_name,omitempty"`
-	// Consistency and Delivery are names; empty is what the stream was created with.
+	// Consistency and Delivery hold the names of the values. Empty means the value in StreamConfig.
 	Consistency string `json:"consistency,omitempty"`
 	Delivery    string `json:"delivery,omitempty"`
 }
 
-// Settings returns those that a stream begins with.
+// Settings returns the initial settings of a stream created with c.
 func (c *StreamConfig) Settings() Settings {
 	return Settings{
 		OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, MaxLag: c.MaxLag, DisplayName: c.DisplayName,
 	}
 }
 
-// GroupLimits bounds what consumer groups can make a shard hold. The zero value of each field is its default.
+// GroupLimits limits the resources that consumer groups use. A zero field selects the default.
 type GroupLimits struct {
-	// MaxWait bounds how long a poll may wait for its first record, 30 s by default.
+	// MaxWait is the longest time that a poll may wait for its first record. The default is 30 s.
 	MaxWait time.Duration
-	// Visibility is how long a claim stands whose poll names no time, 30 s by default. MaxVisibility bounds what polls,
-	// extensions and delays may name, 12 h by default.
+	// Visibility is the lease duration for a poll that does not specify one. The default is 30 s.
+	// MaxVisibility is the longest lease, extension or nack delay that a request may specify. The
+	// default is 12 h.
 	Visibility, MaxVisibility time.Duration
-	// MaxInFlight is how many records of a group may be handed out by a shard and not settled, 10,000 by default. At it
-	// polls are answered without records.
+	// MaxInFlight is the maximum number of delivered but unsettled records per group and shard. At
+	// the limit, polls return no new records. The default is 10,000.
 	MaxInFlight int
-	// MaxAttempts is how often a record is handed out before it becomes a dead letter, 5 by default.
+	// MaxAttempts is the number of delivery attempts after which a record becomes a dead letter.
+	// The default is 5.
 	MaxAttempts int
-	// DeadLetterBytes bounds the dead letters that a shard keeps for a group, 1 GiB by default. Beyond it records stay
-	// owed, at the longest delay.
+	// DeadLetterBytes limits the size of the dead letters per group and shard. At the limit,
+	// records that have used all attempts are redelivered after the longest retry delay instead.
+	// The default is 1 GiB.
 	DeadLetterBytes int64
-	// MaxPerShard is how many a shard may have, 1,024 by default.
+	// MaxPerShard is the maximum number of groups per shard. The default is 1,024.
 	MaxPerShard int
-	// MaxPerCore is how many groups all shards of one core may have together, 100,000 by default. A
-	// group counts once for each shard in which it has a position, also on a follower. The limit
+	// MaxPerCore is the maximum number of groups in all shards of one core. The default is 100,000.
+	// A group counts once for each shard in which it has a position, also on a follower. The limit
 	// rejects only requests that would add a position; recovery and replication may exceed it.
 	MaxPerCore int
 }
 
-// WithDefaults returns l with its zero fields filled in.
+// WithDefaults returns a copy of l in which zero fields are replaced by their defaults.
 func (l GroupLimits) WithDefaults() GroupLimits {
 	l.MaxWait = cmp.Or(l.MaxWait, 30*time.Second)
 	l.Visibility = cmp.Or(l.Visibility, 30*time.Second)

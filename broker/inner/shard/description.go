@@ -8,21 +8,23 @@ import (
 	"felix/wal"
 )
 
-// A pendingDescription is on its way into the lane.
+// A pendingDescription is a stream description that has not been written to the lane yet.
 type pendingDescription struct {
 	shard *Shard
 	text  []byte
 }
 
-// Describe keeps a text about a durable stream in the lane of its first shard: enough to make the stream anew when the
-// catalog is lost. It does not wait for the disk, as a start repeats what is missing. Calls for one stream come one
-// after the other.
+// Describe stores text in the lane of a durable stream's first shard, so that the stream can be
+// recreated if the catalog is lost. It does not wait for the disk, because RestoreDescription
+// rewrites a missing description at the next start. Calls for the same stream must not be
+// concurrent.
 func (s *Stream) Describe(text []byte) {
 	shard := s.Shards[0]
-	_ = shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { // a closed loop has closed its lanes
+	// on error, the lanes are already closed
+	_ = shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		ln := shard.log.lane
 		if ln.role != standalone {
-			return // every node has the catalog
+			return // in a cluster, every node has a replica of the catalog
 		}
 		ln.descriptions = append(ln.descriptions, pendingDescription{shard, text})
 		ln.writeDescriptions(l)
@@ -30,7 +32,8 @@ func (s *Stream) Describe(text []byte) {
 	}))
 }
 
-// RestoreDescription has the lane take the text unless it has it. It runs before the loops do, and waits for the disk.
+// RestoreDescription queues text for writing, unless the lane already stores the same description.
+// It must be called before the loops run, and blocks on the disk.
 func (s *Stream) RestoreDescription(text []byte) {
 	log := s.Shards[0].log
 	have, _, _, err := log.lane.Log().ReadSnapshotSlotOffCore(log.id, SlotDescription)
@@ -39,11 +42,11 @@ func (s *Stream) RestoreDescription(text []byte) {
 	}
 }
 
-// describe appends what Describe was given, oldest first.
+// writeDescriptions appends the pending descriptions in order and returns how many it has handled.
 func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
 	for len(ln.descriptions) > 0 {
 		d := &ln.descriptions[0]
-		if !d.shard.deleted { // a register behind the deletion would bring the shard back
+		if !d.shard.deleted { // a slot written after the deletion would recreate the shard
 			err := d.shard.startLog()
 			if err == nil {
 				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: SlotDescription, Shard: d.shard.log.id,

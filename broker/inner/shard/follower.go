@@ -9,12 +9,14 @@ import (
 	"felix/wal/record"
 )
 
-// This file keeps the shards of a lane up with its committed entries, so that a follower can lead at once.
+// This file applies committed Raft entries to the shards of a follower, so that it can take over as
+// leader immediately.
 
-// raftMachine is a Lane as consensus sees it.
+// raftMachine adapts a Lane to the state machine interface of package replicate.
 type raftMachine Lane
 
-// OnEntry implements consensus.Machine.
+// OnEntry handles a committed Raft entry. On the leader that proposed it, it completes the entry's
+// batches. Otherwise it applies the batches to the shards.
 func (m *raftMachine) OnEntry(term wal.Term, data []byte) {
 	ln, l := (*Lane)(m), m.host.loop
 	if ln.id == replicate.CatalogLane {
@@ -26,7 +28,7 @@ func (m *raftMachine) OnEntry(term wal.Term, data []byte) {
 		}
 		return
 	}
-	ln.becomeFollower(l, NotLeader) // no entry of an older term is committed behind this one
+	ln.becomeFollower(l, NotLeader) // after this entry, no entry of an older term can commit
 	for b := range wal.Batches(data) {
 		if s := ln.shards[b.Shard&^SideLog]; s != nil && s.loaded && s.log != nil {
 			s.applyReplicated(l, b)
@@ -34,12 +36,12 @@ func (m *raftMachine) OnEntry(term wal.Term, data []byte) {
 	}
 }
 
-// applyReplicated applies a committed batch that another copy has appended.
+// applyReplicated applies a committed batch that another replica appended.
 func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 	isChangelog := b.Shard&SideLog != 0 || s.stream.Config.Kind == KindCache
 	switch {
 	case b.IsDelete():
-		s.unload(l) // the catalog is about to say so
+		s.unload(l) // the catalog's deletion will arrive shortly
 	case b.IsSetStart() && !isChangelog:
 		s.log.start = max(s.log.start, b.Base)
 	case b.Kind != wal.KindRecords:
@@ -54,13 +56,14 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 	}
 }
 
-// OnSnapshot implements consensus.Machine.
+// OnSnapshot discards the shard state after a Raft snapshot has replaced the log.
 func (m *raftMachine) OnSnapshot() { (*Lane)(m).unloadShards(m.host.loop) }
 
-// Paused implements consensus.Machine. Applying pauses while shard state is loaded from the log.
+// Paused reports whether Raft must stop applying entries because shard state is being loaded from
+// the log.
 func (m *raftMachine) Paused() bool { return m.inSync && len(m.unloaded) > 0 }
 
-// Send implements consensus.Machine.
+// Send queues a Raft message for another node. It returns false if the node is unreachable.
 func (m *raftMachine) Send(message *replicate.Message) bool {
 	h := m.host
 	h.frameHeaderBuf = record.AppendNumbers(h.frameHeaderBuf[:0], frameConsensus, m.id)
@@ -69,10 +72,12 @@ func (m *raftMachine) Send(message *replicate.Message) bool {
 	return h.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, h.frameHeaderBuf, h.framePartsBuf...)
 }
 
-// forget lets go of all that is known of the log. It is read again when the copy is whole.
+// unloadShards discards all state derived from the lane's log. loadShards restores it once the
+// replica is in sync again.
 func (ln *Lane) unloadShards(l *core.Loop) {
 	ln.becomeFollower(l, LeaderLost)
-	ln.unloaded, ln.loading, ln.inSync = nil, false, false
+	ln.unloaded = nil
+	ln.loading, ln.inSync = false, false
 	ln.generation++
 	for _, s := range ln.sortedShards() {
 		if s.log != nil {
@@ -89,29 +94,32 @@ func (s *Shard) unload(l *core.Loop) {
 		s.changelog.close(l)
 	}
 	s.releaseGroupCount()
-	s.changelog, s.groups, s.store, s.loaded = nil, nil, nil, false
+	s.changelog, s.groups, s.store = nil, nil, nil
+	s.loaded = false
 	s.producers.reset()
 }
 
-// arrive takes in a shard of a stream that was opened.
+// addShard registers a shard of a newly opened stream with the lane.
 func (ln *Lane) addShard(l *core.Loop, s *Shard) {
 	if s.deleted {
 		return
 	}
 	ln.shards[s.ID()] = s
-	if s.loaded = s.ServedLocally() || s.log == nil; !s.loaded {
+	s.loaded = s.ServedLocally() || s.log == nil
+	if !s.loaded {
 		ln.unloaded = append(ln.unloaded, s)
 	}
 	s.startServing(l)
 }
 
-// load restores the state of unloaded shards. It reads the disk off the loop and applies each piece on the loop.
+// loadShards starts restoring the unloaded shards, if the replica is in sync. A separate goroutine
+// reads the disk and applies each piece of state on the loop.
 func (ln *Lane) loadShards() {
 	if ln.loading || !ln.inSync || len(ln.unloaded) == 0 || !ln.replica.Settled() {
 		return
 	}
 	ln.loading = true
-	h, log, life, shards := ln.host, ln.Log(), ln.generation, slices.Clone(ln.unloaded)
+	h, log, generation, shards := ln.host, ln.Log(), ln.generation, slices.Clone(ln.unloaded)
 	peers, logged := h.peers, ln.loadWarnings
 	h.readers.spawn(func() {
 		var warnings []string
@@ -120,29 +128,29 @@ func (ln *Lane) loadShards() {
 				log: log, warn: func(line string) { warnings = append(warnings, line) },
 				mutate: func(f func()) {
 					_ = h.runOnLoop(func(*core.Loop) {
-						if ln.generation == life && !s.deleted {
+						if ln.generation == generation && !s.deleted {
 							f()
 						}
 					})
 				},
 			})
 		}
-		// A failed load is retried, so only new notices are logged.
-		for _, warn := range warnings {
-			if !slices.Contains(logged, warn) {
-				peers.Warn(warn)
+		// A failed load is retried, so only new warnings are logged.
+		for _, warning := range warnings {
+			if !slices.Contains(logged, warning) {
+				peers.Warn(warning)
 			}
 		}
 		_ = h.runOnLoop(func(l *core.Loop) {
 			ln.loadWarnings = warnings
-			if ln.generation == life {
+			if ln.generation == generation {
 				ln.onLoaded(l, shards, len(warnings) == 0 || ln.unrecoverable.Load())
 			}
 		})
 	})
 }
 
-// restoreFrom reads what a lane has of the shard while the loops run.
+// restoreFrom restores the shard and its side log from the lane while the loops are running.
 func (s *Shard) restoreFrom(r restorer) {
 	for _, id := range []uint64{s.log.id, s.log.id | SideLog} {
 		t, known := r.log.ShardOffCore(id)
@@ -150,8 +158,8 @@ func (s *Shard) restoreFrom(r restorer) {
 			continue
 		}
 		state := wal.ShardState{Shard: id, Start: t.Start, End: t.End}
-		for _, register := range t.Slots {
-			state.Slots = append(state.Slots, register.Slot)
+		for _, slot := range t.Slots {
+			state.Slots = append(state.Slots, slot.Slot)
 		}
 		if id == s.log.id && s.stream.Config.Kind != KindCache {
 			r.mutate(func() { s.setBounds(t.Start, t.End) })
@@ -159,20 +167,23 @@ func (s *Shard) restoreFrom(r restorer) {
 			continue
 		}
 		var cl *changelog
-		if r.mutate(func() { cl = s.ensureChangelog() }); cl != nil {
+		r.mutate(func() { cl = s.ensureChangelog() })
+		if cl != nil {
 			cl.restore(state, r)
 		}
 	}
 }
 
-// onLoaded finishes a load. ok is false if the load met damage, which is repaired before the next attempt.
+// onLoaded finishes a load. ok is false if the load found corruption, which must be repaired before
+// the next attempt.
 func (ln *Lane) onLoaded(l *core.Loop, shards []*Shard, ok bool) {
 	ln.loading, ln.inSync = false, ok
 	if ok {
 		ln.unloaded = ln.unloaded[len(shards):]
 	}
 	for _, s := range shards {
-		if s.loaded = ok && !s.deleted; s.loaded {
+		s.loaded = ok && !s.deleted
+		if s.loaded {
 			s.startServing(l)
 		} else if !s.deleted {
 			s.unload(l)

@@ -11,49 +11,70 @@ import (
 	"felix/wal/record"
 )
 
-// This file takes publishes and requests to caches to the node that serves their shard.
+// This file forwards appends and cache requests to the leader of their shard.
 //
-//	Shard.Append, SubmitCache -> Lane.detours -> one frame for a pass -> the owner judges, and asks its shard
-//	Done                   <- onResponses    <- one frame for a pass <-
+//	Shard.Append, SubmitCache -> Lane.outbound -> one frame per loop pass -> leader authorizes and executes
+//	Done                      <- onResponses   <- one frame per loop pass <-
 //
-// Ordering: a frame carries the term of its target leader, which never resumes serving in a term once it has stopped.
-// So a leader that refuses one request refuses all later ones. Nothing is sent to the next leader until all requests to
-// the previous one are resolved.
+// Requests stay in order across leader changes. A frame carries the term of its target leader, and a
+// node that has stopped serving never resumes in the same term. A leader that rejects one request
+// with NotLeader therefore rejects all later requests too. Nothing is sent to the next leader until
+// all requests to the previous leader are resolved.
+//
+// The frames consist of the numbers, flags and length-prefixed byte strings of record.Fields:
+//
+//	forward frame   frameForward, lane, term, requests
+//	request         request ID, shard ID, flags(is append, has caller), [caller], append or cache request
+//	append          flags(attributed, idempotent, has key, has deadline, conditional), count,
+//	                producer, sequence, [expected offset], key, publisher, records
+//	cache request   flags(idempotent), op, condition, TTL in ns, version, delta, producer, sequence,
+//	                max result bytes, key, value
+//	response frame  frameResponses, lane, responses
+//	response        request ID, outcome, base offset or version, expected sequence, value size,
+//	                counter, flags(applied, found), result
+//
+// A request without a caller has the caller of the previous request in the frame.
 
 const (
-	// leaderWait is how long a request waits for its lane to have a leader; forwardTimeout how long for that one's answer.
-	leaderWait     = 2500 * time.Millisecond
+	// leaderWait is how long a request waits for its lane to have a leader.
+	leaderWait = 2500 * time.Millisecond
+	// forwardTimeout is how long a request waits for the leader's response, counted from its queueing.
 	forwardTimeout = 5500 * time.Millisecond
 	// forwardFrameBytes is the approximate size limit of a frame.
 	forwardFrameBytes = 256 << 10
 )
 
-// A outboundRequest is a request whose shard is not served here, or not yet. Their number is bounded as that of the requests.
+// An outboundRequest is an append or cache request that waits for a leader or has been forwarded to
+// it. The limits on client requests also limit the number of outbound requests.
 type outboundRequest struct {
-	shard  *Shard
-	append *Append // or
+	shard  *Shard  // nil once the request has completed
+	append *Append // exactly one of append and cache is set
 	cache  *CacheRequest
 
-	queuedAt     time.Duration
-	id           uint64 // while it is with another node
-	maybeApplied bool   // it may have been applied
+	queuedAt     time.Duration // loop time
+	id           uint64        // request ID while the request is in flight, otherwise 0
+	maybeApplied bool          // a leader may have applied the request without responding
 }
 
 // ForwardState holds the forwarding state of a request.
 type ForwardState struct {
-	// Caller is who asks, in a form that Directory.Authorize reads; nil for the broker itself.
+	// Caller identifies the client in the encoding that Directory.Authorize expects. It is nil for
+	// the broker's own requests.
 	Caller []byte
-	// Forwarded is set in the answer if another node served the request.
+	// Forwarded is set in the response if another node served the request.
 	Forwarded bool
 
-	leaderTerm   wal.Term // of a request that another node has forwarded: of the leader that it is for
-	maybeApplied bool     // an earlier try may have been applied
+	// for a request from another node: the term of the leader that it was sent to
+	leaderTerm   wal.Term
+	maybeApplied bool // an earlier attempt may have been applied
 }
 
-// finalOutcome returns o, unless that says that nothing was applied and an earlier try may have been.
+// finalOutcome returns the outcome to report for o. It replaces a rejection with LeaderLost if an
+// earlier attempt may have been applied, because a rejection would claim that nothing changed.
 func (p *ForwardState) finalOutcome(o Outcome) Outcome {
 	maybeApplied := p.maybeApplied
-	if p.maybeApplied = false; maybeApplied && o != Appended && o != Duplicate && o != Succeeded && o != CounterOverflow {
+	p.maybeApplied = false
+	if maybeApplied && o != Appended && o != Duplicate && o != Succeeded && o != CounterOverflow {
 		return LeaderLost
 	}
 	return o
@@ -66,7 +87,7 @@ func (req *outboundRequest) forwardState() *ForwardState {
 	return &req.cache.ForwardState
 }
 
-// repeatable reports whether the request is safe to retry when it may have been applied.
+// retryable reports whether the request is safe to retry even if it has already been applied.
 func (req *outboundRequest) retryable() bool {
 	if req.append != nil {
 		return req.append.Idempotent && req.append.Commit == nil && req.shard.log != nil
@@ -76,10 +97,11 @@ func (req *outboundRequest) retryable() bool {
 
 func (r *CacheRequest) isRead() bool { return r.Op == GetValue || r.Op == GetCounter }
 
-// end gives the answer, and empties d.
+// finish clears req and completes its request with o.
 func (req *outboundRequest) finish(l *core.Loop, o Outcome) {
 	a, r := req.append, req.cache
-	if *req = (outboundRequest{}); a != nil {
+	*req = outboundRequest{}
+	if a != nil {
 		a.finish(l, o)
 		return
 	}
@@ -87,7 +109,9 @@ func (req *outboundRequest) finish(l *core.Loop, o Outcome) {
 	r.Done.OnCacheResponse(l, r)
 }
 
-// forwardingLane returns the lane of a shard whose requests have to wait or go to another node, else nil.
+// forwardingLane returns the lane through whose outbound queue the shard's requests must go, or nil
+// if they can be served directly. A leader also uses the queue while it holds older requests, to
+// preserve their order.
 func (s *Shard) forwardingLane() *Lane {
 	if ln := s.raftLane.Load(); ln != nil && (len(ln.outbound) > 0 || !s.ServedLocally()) && !s.deleted {
 		return ln
@@ -95,22 +119,27 @@ func (s *Shard) forwardingLane() *Lane {
 	return nil
 }
 
+// queueOutbound adds req to the requests that dispatchOutbound handles at the end of the loop pass.
 func (ln *Lane) queueOutbound(l *core.Loop, req outboundRequest) {
 	req.queuedAt = l.Now()
 	ln.outbound = append(ln.outbound, req)
 	ln.host.requestPass(l)
 }
 
-// recall gives up waiting for the node that has the forwarded requests.
+// abandonInFlight stops waiting for responses to the forwarded requests. They are marked as
+// possibly applied, and are retried if that is safe.
 func (ln *Lane) abandonInFlight() {
 	for i := range ln.outbound[:ln.dispatched] {
 		if req := &ln.outbound[i]; req.id != 0 {
-			req.id, req.maybeApplied, ln.needsResend = 0, true, true
+			req.id = 0
+			req.maybeApplied = true
+			ln.needsResend = true
 		}
 	}
 }
 
-// pump sends, serves or refuses the requests that wait, oldest first.
+// dispatchOutbound forwards, serves or rejects the queued requests, oldest first. It returns the
+// number of requests that it served or rejected.
 func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 	if len(ln.outbound) == 0 {
 		return 0
@@ -121,7 +150,10 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 		inFlight = -1
 	}
 	if inFlight < 0 {
-		ln.dispatched, ln.needsResend, ln.sentTo = 0, false, ln.Route()
+		// With nothing in flight, it is safe to start over with the current leader.
+		ln.dispatched = 0
+		ln.needsResend = false
+		ln.sentTo = ln.Route()
 	}
 	canSend := !ln.needsResend && ln.sentTo == ln.Route() && ln.role != steppingDown
 	var frame forwardFrame
@@ -146,11 +178,12 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 	for done < ln.dispatched && ln.outbound[done].shard == nil {
 		done++
 	}
-	ln.outbound, ln.dispatched = slices.Delete(ln.outbound, 0, done), ln.dispatched-done
+	ln.outbound = slices.Delete(ln.outbound, 0, done)
+	ln.dispatched -= done
 	return progress
 }
 
-// refusal returns why d goes no further; Pending when it does.
+// checkOutbound returns the outcome with which req must fail, or Pending if it can proceed.
 func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) Outcome {
 	p := req.forwardState()
 	p.maybeApplied = p.maybeApplied || req.maybeApplied && (req.cache == nil || !req.cache.isRead())
@@ -169,37 +202,42 @@ func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) Outcome {
 	return Pending
 }
 
-// serve hands d to its shard, and empties it.
+// serveLocally clears req and submits its request to the local shard.
 func (req *outboundRequest) serveLocally(l *core.Loop) {
 	s, a, r := req.shard, req.append, req.cache
-	if *req = (outboundRequest{}); a != nil {
+	*req = outboundRequest{}
+	if a != nil {
 		s.appendLocal(l, a)
 	} else {
 		s.submitCacheLocal(l, r)
 	}
 }
 
-// A forwardFrame gathers the requests of a pass. Its memory is the host's.
+// A forwardFrame collects the requests that one loop pass forwards. It borrows the host's frame
+// buffer.
 type forwardFrame struct {
 	bytes  []byte
-	first  int    // place of its first request in detours
-	caller []byte // of its last one
+	first  int    // index of the frame's first request in Lane.outbound
+	caller []byte // the caller of the frame's last request
 }
 
-// add adds the next request of the lane. It returns false when there is no way to the leader.
+// add encodes req, the lane's next outbound request, and first sends the frame if it is full. It
+// returns false if the leader is unreachable.
 func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 	if len(f.bytes) >= forwardFrameBytes && !f.send(ln) {
 		return false
 	}
 	if f.bytes == nil {
-		f.bytes, f.first = record.AppendNumbers(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.sentTo.Term)), ln.dispatched
+		f.bytes = record.AppendNumbers(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.sentTo.Term))
+		f.first = ln.dispatched
 	}
 	ln.lastRequestID++
 	req.id = ln.lastRequestID
 	caller := req.forwardState().Caller
 	newCaller := !slices.Equal(caller, f.caller)
 	f.bytes = record.AppendNumbers(f.bytes, req.id, req.shard.ID(), record.Flags(req.append != nil, newCaller))
-	if f.caller = caller; newCaller {
+	f.caller = caller
+	if newCaller {
 		f.bytes = record.AppendBytes(f.bytes, caller)
 	}
 	if req.append != nil {
@@ -210,7 +248,8 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 	return true
 }
 
-// send sends the frame. If the leader is unreachable, its requests are queued again.
+// send transmits and resets the frame. If the leader is unreachable, it requeues the frame's
+// requests and returns false.
 func (f *forwardFrame) send(ln *Lane) bool {
 	sent := f.bytes == nil || ln.host.send(ln.sentTo.Node, replicate.ChannelForward, f.bytes)
 	for ; !sent && ln.dispatched > f.first; ln.dispatched-- {
@@ -223,6 +262,7 @@ func (f *forwardFrame) send(ln *Lane) bool {
 	return sent
 }
 
+// appendRequest appends the forwarded encoding of a to dst.
 func (a *Append) appendRequest(dst []byte) []byte {
 	dst = record.AppendNumbers(dst,
 		record.Flags(a.Attributed, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil),
@@ -233,7 +273,9 @@ func (a *Append) appendRequest(dst []byte) []byte {
 	return record.AppendBytes(record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher), a.Records)
 }
 
-// parseRequest reads one back. A Deadline is how long it may wait. a has the publisher of the request before.
+// parseRequest decodes the output of appendRequest. The slices of a point into the frame, and
+// Deadline is set to a duration relative to now. If a.Publisher already holds the decoded name, the
+// string is reused.
 func (a *Append) parseRequest(f *record.Fields) {
 	var keyed, timed, conditional bool
 	f.Flags(&a.Attributed, &a.Idempotent, &keyed, &timed, &conditional)
@@ -247,11 +289,13 @@ func (a *Append) parseRequest(f *record.Fields) {
 	if name := f.Bytes(); string(name) != a.Publisher {
 		a.Publisher = string(name)
 	}
-	if a.Records = f.Bytes(); timed {
+	a.Records = f.Bytes()
+	if timed {
 		a.Deadline = leaderWait
 	}
 }
 
+// appendRequest appends the forwarded encoding of r to dst.
 func (r *CacheRequest) appendRequest(dst []byte) []byte {
 	dst = record.AppendNumbers(dst, record.Flags(r.Idempotent),
 		uint64(r.Op), uint64(r.Condition), uint64(r.TTL), uint64(r.Version),
@@ -259,38 +303,50 @@ func (r *CacheRequest) appendRequest(dst []byte) []byte {
 	return record.AppendBytes(record.AppendBytes(dst, r.Key), r.Value)
 }
 
+// parseRequest decodes the output of appendRequest. Key and Value point into the frame.
 func (r *CacheRequest) parseRequest(f *record.Fields) {
 	f.Flags(&r.Idempotent)
-	r.Op, r.Condition, r.TTL, r.Version = CacheOp(f.Number()), CacheCondition(f.Number()), time.Duration(f.Number()), f.Offset()
-	r.Delta, r.ProducerID, r.Sequence, r.MaxResultBytes = int64(f.Number()), f.Number(), f.Number(), int(f.Number())
-	r.Key, r.Value = f.Bytes(), f.Bytes()
+	r.Op = CacheOp(f.Number())
+	r.Condition = CacheCondition(f.Number())
+	r.TTL = time.Duration(f.Number())
+	r.Version = f.Offset()
+	r.Delta = int64(f.Number())
+	r.ProducerID = f.Number()
+	r.Sequence = f.Number()
+	r.MaxResultBytes = int(f.Number())
+	r.Key = f.Bytes()
+	r.Value = f.Bytes()
 }
 
-// A inboundRequest is a request that another node has forwarded.
+// An inboundRequest is an append or cache request that another node has forwarded to this node.
 type inboundRequest struct {
 	Append
-	cache       *CacheRequest // in its place
+	cache       *CacheRequest // if not nil, the request is this cache request instead of the Append
 	from        NodeID
 	lane        *Lane
-	id          uint64
-	nextInFrame *inboundRequest // in its frame
+	id          uint64 // the sender's request ID
+	nextInFrame *inboundRequest
 }
 
-// parseForwardFrame reads and judges the requests of a frame, off the loop.
+// parseForwardFrame decodes, authorizes and validates the requests of a frame. It runs off the loop
+// and returns a task that executes the requests.
 func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Fields) (core.Task, error) {
 	term := wal.Term(f.Number())
 	var caller []byte
-	var allowed *Stream // to publish to, for caller
+	var allowed *Stream // the last stream to which caller was authorized to publish
 	first := new(inboundRequest)
 	for last := first; len(f.Rest()) > 0; last = last.nextInFrame {
 		in := &inboundRequest{from: from, lane: ln, id: f.Number()}
 		id := f.Number()
 		var publishes, newCaller bool
-		if f.Flags(&publishes, &newCaller); newCaller {
+		f.Flags(&publishes, &newCaller)
+		if newCaller {
 			caller, allowed = f.Bytes(), nil
 		}
 		if publishes {
-			in.Publisher, in.Done, in.leaderTerm = last.Publisher, in, term
+			in.Publisher = last.Publisher // usually unchanged, which saves an allocation
+			in.Done = in
+			in.leaderTerm = term
 			in.parseRequest(f)
 		} else {
 			in.cache = &CacheRequest{Done: in, ForwardState: ForwardState{leaderTerm: term}}
@@ -318,7 +374,7 @@ func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Fields) (c
 	return first.nextInFrame, nil
 }
 
-// Run hands g, and those behind it, to their shards.
+// Run implements core.Task. It submits the request and the rest of its frame to their shards.
 func (in *inboundRequest) Run(l *core.Loop) {
 	for ; in != nil; in = in.nextInFrame {
 		term := in.leaderTerm
@@ -349,14 +405,15 @@ func (in *inboundRequest) OnAppended(l *core.Loop, a *Append) {
 // OnCacheResponse implements CacheCompleter.
 func (in *inboundRequest) OnCacheResponse(l *core.Loop, r *CacheRequest) { in.respond(l, r) }
 
-// An responseFrame gathers the answers of a pass for one node and lane.
+// A responseFrame collects the responses of one loop pass for one node and lane.
 type responseFrame struct {
 	to    NodeID
 	lane  *Lane
 	bytes []byte
 }
 
-// answer has one form for both kinds of requests.
+// respond adds a response to the frame for the sending node. Appends use the same encoding as cache
+// requests, with their base offset in CurrentVersion.
 func (in *inboundRequest) respond(l *core.Loop, r *CacheRequest) {
 	h := in.lane.host
 	i := slices.IndexFunc(h.responses, func(f responseFrame) bool {
@@ -369,20 +426,23 @@ func (in *inboundRequest) respond(l *core.Loop, r *CacheRequest) {
 		h.requestPass(l)
 	}
 	f := &h.responses[i]
-	f.bytes = record.AppendBytes(record.AppendNumbers(f.bytes, in.id, uint64(r.Outcome), uint64(r.CurrentVersion), r.ExpectedSequence,
-		uint64(r.ValueBytes), uint64(r.Counter), record.Flags(r.Applied, r.Found)), r.Result)
+	f.bytes = record.AppendNumbers(f.bytes, in.id, uint64(r.Outcome), uint64(r.CurrentVersion),
+		r.ExpectedSequence, uint64(r.ValueBytes), uint64(r.Counter), record.Flags(r.Applied, r.Found))
+	f.bytes = record.AppendBytes(f.bytes, r.Result)
 }
 
+// sendResponses queues the collected response frames for their nodes.
 func (h *Host) sendResponses() {
 	for _, f := range h.responses {
-		h.send(f.to, replicate.ChannelForward, nil, f.bytes) // without a way the other node gives up by itself
+		// on failure, the other node times out
+		h.send(f.to, replicate.ChannelForward, nil, f.bytes)
 	}
 	h.responses = slices.Delete(h.responses, 0, len(h.responses))
 }
 
-// onResponses ends the requests that a frame answers.
+// onResponses completes the forwarded requests for which frame has a response.
 func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
-	at := 0 // they come nearly in order
+	at := 0 // search position; responses arrive almost in request order
 	for f := record.NewFields(frame); len(f.Rest()) > 0 && from == ln.sentTo.Node && ln.dispatched > 0; {
 		number, o, current, expected := f.Number(), Outcome(f.Number()), f.Offset(), f.Number()
 		size, sum := int(f.Number()), int64(f.Number())
@@ -393,19 +453,26 @@ func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 			at = (at + 1) % ln.dispatched
 		}
 		switch req := &ln.outbound[at]; {
-		case req.id != number || number == 0: // it was recalled
+		case req.id != number || number == 0: // the request was abandoned
 		case o == NotLeader || o == LeaderLost:
-			req.id, req.maybeApplied, ln.needsResend = 0, req.maybeApplied || o == LeaderLost, true
-			if ln.endedTerm = max(ln.endedTerm, ln.sentTo.Term); ln.Route() == ln.sentTo {
+			req.id = 0
+			req.maybeApplied = req.maybeApplied || o == LeaderLost
+			ln.needsResend = true
+			ln.endedTerm = max(ln.endedTerm, ln.sentTo.Term)
+			if ln.Route() == ln.sentTo {
 				ln.route.Store(&Route{Term: ln.endedTerm})
 			}
 		case req.append != nil:
-			req.append.Base, req.append.ExpectedSequence, req.append.Forwarded = current, expected, true
+			req.append.Base, req.append.ExpectedSequence = current, expected
+			req.append.Forwarded = true
 			req.finish(l, o)
 		default:
 			r := req.cache
-			r.CurrentVersion, r.ExpectedSequence, r.ValueBytes, r.Counter, r.Applied, r.Found = current, expected, size, sum, applied, found
-			r.Result, r.Forwarded = append(r.Result[:0], result...), true
+			r.CurrentVersion, r.ExpectedSequence = current, expected
+			r.ValueBytes, r.Counter = size, sum
+			r.Applied, r.Found = applied, found
+			r.Result = append(r.Result[:0], result...)
+			r.Forwarded = true
 			req.finish(l, o)
 		}
 	}

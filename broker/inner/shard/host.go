@@ -13,53 +13,57 @@ import (
 	"felix/fanout"
 )
 
-// HostConfig is what a Host is given. It is copied by NewHost.
+// HostConfig configures a Host. NewHost copies it.
 type HostConfig struct {
-	// Slabs is shared by all hosts. Required.
+	// Slabs is the pool of frame memory that all hosts share. It is required.
 	Slabs *fanout.SlabPool
-	// Limits bounds rings and topics.
+	// Limits holds the size limits of rings and topics.
 	Limits fanout.Limits
-	// NowMicros returns the wall clock in microseconds since 1970, for append times. It is called on the loop, about
-	// once per pass that appends. Nil means the loop's own clock.
+	// NowMicros returns the Unix time in microseconds, for record timestamps. It is called on the
+	// loop, about once per pass that appends. If it is nil, the loop's clock is used.
 	NowMicros func() int64
-	// MaxHeld bounds the appends that wait at one shard while subscribers hold it back; beyond it they end Overloaded.
-	// Zero means 32,768: all slots of 64 cores.
+	// MaxHeld limits the requests that wait at one shard under backpressure. Further requests fail
+	// with Overloaded. Zero means 32,768, the number of publish slots of 64 cores.
 	MaxHeld int
-	// MaxProducersPerShard and Producers bound the idempotent producers remembered by a shard and by a lane or core, about 1.3
-	// KiB each once they have sent 64 batches. Beyond either the one whose newest batch is oldest is forgotten. Zero means
-	// 4,096 and 65,536.
+	// MaxProducersPerShard limits the idempotent producers tracked per shard, and MaxProducers
+	// those per lane (per core for in-memory shards). A producer takes about 1.3 KiB after 64
+	// batches. At either limit, the least recently active producer is evicted. Zero means 4,096 and
+	// 65,536.
 	MaxProducersPerShard, MaxProducers int
-	// LogRetention bounds durable streams where their own retention has a zero. Zero bounds nothing.
+	// LogRetention supplies the defaults for zero fields in the retention of durable streams. A
+	// zero field sets no limit.
 	LogRetention Retention
-	// Groups bounds the consumer groups of durable streams.
+	// Groups limits the consumer groups of durable streams.
 	Groups GroupLimits
 }
 
-// hostLimits is HostConfig.LogRetention and HostConfig.Groups as they are in force.
+// hostLimits holds the current values of HostConfig.LogRetention and HostConfig.Groups, which can
+// be reloaded.
 type hostLimits struct {
 	retention Retention
 	groups    GroupLimits
 }
 
-// A Host is the shards of one core. It is an agent of the core's loop.
+// A Host owns the shards and lanes of one core. It runs as an agent of that core's event loop.
 type Host struct {
 	loop   *core.Loop
 	cfg    HostConfig
 	limits atomic.Pointer[hostLimits]
 	local  *fanout.Local
 
-	watchCopyBytes    atomic.Int64 // values that watches begin with and have not taken yet, in bytes
-	pendingWatches    []*watchSet  // have events to deliver at the end of the pass
-	dirty, spareDirty []*Shard     // shards with something to do at the end of the pass, and the memory of the last such list
-	producers         producerList
-	frameBuf          []*fanout.Frame
-	keyedRecordsBuf   []byte // buffer of storedRecords
+	watchCopyBytes  atomic.Int64    // memory of initial values that watches have copied and not yet sent
+	pendingWatches  []*watchSet     // watch sets with events to deliver at the end of the pass
+	dirty           []*Shard        // shards with work to do at the end of the pass
+	spareDirty      []*Shard        // the previous dirty list, kept for reuse
+	producers       producerList    // idempotent producers of all in-memory shards
+	frameBuf        []*fanout.Frame // reused for ring reads
+	keyedRecordsBuf []byte          // reused by storedRecords
 
-	// passMicros is the append time of records of the pass that began at stamped.
+	// passMicros caches the record timestamp for the loop pass that started at passMicrosAt.
 	passMicros       int64
 	passMicrosAt     time.Duration
-	lastWorkPass     time.Duration // beginning of the last pass in which Work ran
-	retentionShards  []*Shard      // shards with a bound on age and something in their ring, or with any bound and a log
+	lastWorkPass     time.Duration // start time of the last loop pass in which Poll ran
+	retentionShards  []*Shard      // shards for which needsRetentionCheck was true
 	retentionTimer   core.Timer
 	checkRetentionFn func(*core.Loop)
 
@@ -67,50 +71,53 @@ type Host struct {
 	deadlineTimer  core.Timer
 	expireHeldFn   func(*core.Loop)
 
-	dirtyChangelogs, spareChangelogs []*changelog // with something to do at the end of the pass, and the memory of the last such list
-	newStateMachines                 func(*changelog)
-	groupCounters                    GroupCounters
-	groupCount                       atomic.Int64 // groups of all shards; see GroupLimits.MaxPerCore
-	lastWriteMicros                  int64        // written time of the newest group of the lanes, microseconds since 1970
-	steadyBaseMicros                 int64        // see steadyMicros
+	dirtyChangelogs  []*changelog     // changelogs with work to do at the end of the pass
+	spareChangelogs  []*changelog     // the previous dirtyChangelogs, kept for reuse
+	newStateMachines func(*changelog) // replaced in tests
+	groupCounters    GroupCounters
+	groupCount       atomic.Int64 // consumer groups in all shards; see GroupLimits.MaxPerCore
+	lastWriteMicros  int64        // Unix time of the last write found in the lanes at startup
+	steadyBaseMicros int64        // see steadyMicros
 
 	cacheCounters  CacheCounters
-	values         *cache.Values // of the host's caches; nil before the first
-	valueBytes     int64         // as charged to the memory budget
-	expiredKeysBuf []byte        // scratch: keys that have expired
+	values         *cache.Values // in-memory values of all caches; nil until first use
+	valueBytes     int64         // size of values currently charged to the memory budget
+	expiredKeysBuf []byte        // reused by expireKeys
 
-	lanes             []*Lane // of durable shards
+	lanes             []*Lane
 	readers           readPool
-	watchReads        chan struct{} // semaphore of maxWatchReads
-	relayedPolls      chan struct{} // semaphore of maxRelayedPolls
+	watchReads        chan struct{} // semaphore with capacity maxWatchReads
+	relayedPolls      chan struct{} // semaphore with capacity maxRelayedPolls
 	readerTimer       core.Timer
 	expireReadersFn   func(*core.Loop)
 	retryTimer        core.Timer
-	checkingRetention bool   // the lanes are being asked for retention
-	needsResume       bool   // aging was filled before the loop ran
-	snapshotBuf       []byte // where those of folds are encoded
-	changeBuf         []byte // and changes of a commit
+	checkingRetention bool   // applyLogRetention is in progress
+	needsResume       bool   // recovery has left timers to arm in the first loop pass
+	snapshotBuf       []byte // reused to encode snapshots and checkpoint parts
+	changeBuf         []byte // reused to encode the changes of a commit
 
-	// In a cluster; see peers.go.
-	peers          Peers                 // nil outside
-	sharedPeers    atomic.Pointer[Peers] // the same, for other goroutines
+	// Cluster state; see cluster.go.
+	peers          Peers                 // nil on a standalone broker
+	sharedPeers    atomic.Pointer[Peers] // peers, for use by other goroutines
 	lanesByID      *xsync.MapOf[uint64, *Lane]
 	clockSuspect   bool // see ReconcileOffCore
-	unflushed      bool
+	unflushed      bool // frames were sent since the last Peers.Flush
 	responses      []responseFrame
-	frameHeaderBuf []byte   // scratch: of a frame
-	framePartsBuf  [][]byte // likewise
+	frameHeaderBuf []byte   // reused to encode frames for other nodes
+	framePartsBuf  [][]byte // reused for the payload slices of Raft messages
 	mu             sync.Mutex
-	tasks          []func(*core.Loop) // see later; guarded by mu
-	hasTasks       atomic.Bool        // there are some
+	tasks          []func(*core.Loop) // queued by enqueueTask; guarded by mu
+	hasTasks       atomic.Bool        // lets the loop check for tasks without locking mu
 }
 
-// NewHost makes the host of one core. The caller adds it to the loop's agents before the group starts, behind those
-// that send answers: an ack then leaves before the record is offered to many subscribers. It panics when cfg is not
-// valid.
+// NewHost returns the host for the core of l. It panics if cfg.Slabs is nil.
+//
+// The caller must add the host to the loop's agents before the loops start. It should come after
+// the agents that send responses, so that an ack is sent before the record fans out to many
+// subscribers.
 func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	if cfg.Slabs == nil {
-		panic("BUG: replicate: HostConfig.Slabs is nil")
+		panic("BUG: shard: HostConfig.Slabs is nil")
 	}
 	cfg.MaxHeld = cmp.Or(cfg.MaxHeld, 32768)
 	cfg.MaxProducersPerShard = cmp.Or(cfg.MaxProducersPerShard, 4096)
@@ -122,12 +129,14 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.checkRetentionFn = h.checkRetention
 	h.expireReadersFn = h.expireReaders
 	h.expireHeldFn = h.expireHeld
-	h.newStateMachines, h.lanesByID = newStateMachines, xsync.NewMapOf[uint64, *Lane]()
+	h.newStateMachines = newStateMachines
+	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
 	return h
 }
 
-// SetLimitsOffCore replaces HostConfig.LogRetention and HostConfig.Groups, whose MaxAttempts must stay. Quiet shards
-// that had no retention need Stream.ScheduleRetention.
+// SetLimitsOffCore replaces HostConfig.LogRetention and HostConfig.Groups. groups.MaxAttempts must
+// not change. Idle shards that had no retention limit see the new limit only after
+// Stream.ScheduleRetention.
 func (h *Host) SetLimitsOffCore(retention Retention, groups GroupLimits) {
 	h.limits.Store(&hostLimits{retention, groups.WithDefaults()})
 }
@@ -135,14 +144,15 @@ func (h *Host) SetLimitsOffCore(retention Retention, groups GroupLimits) {
 // Core returns the core the host belongs to.
 func (h *Host) Core() core.ID { return h.loop.ID() }
 
-// Counters may be called and read from any goroutine.
+// Counters returns the host's fan-out metrics. Any goroutine may call it and read the result.
 func (h *Host) Counters() *fanout.Counters { return &h.local.Counters }
 
-// CacheCounters may be called and read from any goroutine.
+// CacheCounters returns the host's cache metrics. Any goroutine may call it and read the result.
 func (h *Host) CacheCounters() *CacheCounters { return &h.cacheCounters }
 
-// Poll seals the frames of the pass and offers them, goes on with appends that were held back, gives memory back when
-// the budget is exceeded, and hands what was appended to the lanes. The loop calls it.
+// Poll does the host's work at the end of a loop pass. It resumes held appends, delivers new
+// records and watch events, flushes changelogs, evicts frames if the memory budget is exceeded, and
+// commits the lanes.
 func (h *Host) Poll(l *core.Loop) (progress int) {
 	h.lastWorkPass = l.Now()
 	work := h.dirty
@@ -151,10 +161,10 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 		work[i] = nil
 		s.work(l)
 	}
-	ledgers := h.dirtyChangelogs
-	h.dirtyChangelogs, h.spareChangelogs = h.spareChangelogs[:0], ledgers
-	for i, cl := range ledgers {
-		ledgers[i] = nil
+	changelogs := h.dirtyChangelogs
+	h.dirtyChangelogs, h.spareChangelogs = h.spareChangelogs[:0], changelogs
+	for i, cl := range changelogs {
+		changelogs[i] = nil
 		cl.work(l)
 	}
 	for i, ws := range h.pendingWatches {
@@ -168,24 +178,25 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 	return len(work) + h.commitLanes(l)
 }
 
-// requestPass makes another pass if Work has run in this one.
+// requestPass ensures that Poll runs again, by waking the loop if Poll has already run in this
+// pass.
 func (h *Host) requestPass(l *core.Loop) {
 	if h.lastWorkPass == l.Now() {
 		l.WakeOffCore()
 	}
 }
 
-// addDirty puts s on the list for Work.
+// addDirty schedules s for the next Poll.
 func (h *Host) addDirty(l *core.Loop, s *Shard) {
 	if len(h.dirty) == 0 && h.lastWorkPass == l.Now() {
-		// Work may have run in this pass already, and the loop park before the next one.
+		// Poll has already run in this pass, and the loop could park before the next one.
 		l.WakeOffCore()
 	}
 	h.dirty = append(h.dirty, s)
 	h.trackRetention(l, s)
 }
 
-// appendMicros returns the append time for this pass.
+// appendMicros returns the timestamp for records appended in this loop pass, in Unix microseconds.
 func (h *Host) appendMicros(l *core.Loop) int64 {
 	if at := l.Now(); at != h.passMicrosAt {
 		h.passMicrosAt = at

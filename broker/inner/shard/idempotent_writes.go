@@ -10,31 +10,33 @@ import (
 	"felix/wal/record"
 )
 
-// This file has numbered writes count once: those to keys and counters, commits, and conditional publishes. A writer has
-// one of them on its way at a time, and numbers them from 0. So all that has to be known of it is the newest write, with
-// its answer: who sends the next one has had it.
+// This file deduplicates idempotent writes: cache and counter writes, commits, and conditional
+// publishes. A writer numbers its writes from 0 and has at most one in flight. The shard therefore
+// needs to remember only each writer's last write and its result, because a writer that sends the
+// next write has received the previous response.
 //
-// The answer is a change of the ledger, in the batch of what the write has changed, if anything: a condition that did not
-// hold takes its number, too. Otherwise a try that was held up on its way could still be carried out after a later one
-// was refused.
+// The result is stored as a change in the changelog, in the same batch as the write's effects. A
+// write whose condition fails also consumes its sequence number. Otherwise a delayed attempt could
+// still be applied after a later attempt was rejected.
 
-// A writeResult is what a shard keeps of a numbered write.
+// A writeResult is the saved response to an idempotent write.
 type writeResult struct {
-	digest uint64 // of all that was asked
+	digest uint64 // digest of the request, to detect a reused sequence number
 	flags  uint8
-	value  uint64 // the version, the sum, or the offset of a commit
+	value  uint64 // the new version, the counter's value, or the offset of a commit
 
-	offset record.Offset // in the ledger
+	offset record.Offset // offset of this result in the changelog
 }
 
-// Flags of a write.
+// Bits of writeResult.flags. They are part of the on-disk format.
 const (
-	writeApplied = 1 << iota
-	writeFound
-	writeOverflowed
+	writeApplied    = 0x01
+	writeFound      = 0x02
+	writeOverflowed = 0x04
 )
 
-// writerTable is the fold that knows them. It is bounded as the producers of a shard are.
+// A writerTable is the state machine that tracks each writer's last idempotent write. It has the
+// same size limits as the producer table.
 type writerTable struct {
 	producerTable
 	committed record.Offset
@@ -42,7 +44,8 @@ type writerTable struct {
 
 var _ stateMachine = (*writerTable)(nil)
 
-// checkSequence says whether a write is the next one of its writer: Appended. A Duplicate has its answer in w.
+// checkSequence returns Appended if sequence is the writer's next sequence number. For a retry of
+// the last write it returns Duplicate and the saved result. Any other outcome is a rejection.
 func (ws *writerTable) checkSequence(id, sequence, digest uint64) (w writeResult, expected uint64, o Outcome) {
 	p := ws.byID[id]
 	switch {
@@ -60,24 +63,27 @@ func (ws *writerTable) checkSequence(id, sequence, digest uint64) (w writeResult
 	return p.lastWrite, p.nextSequence, Duplicate
 }
 
-// writeResultBytes is what a write takes in a ledger, and in a snapshot:
+// writeResultBytes is the encoded size of a writeResult in a changelog or checkpoint. The layout is
+// little-endian:
 //
 //	u64 writer  u64 sequence  u64 digest  u8 flags  u64 value
 const writeResultBytes = 8 + 8 + 8 + 1 + 8
 
+// appendWriteResult appends the encoding of w to dst.
 func appendWriteResult(dst []byte, id, sequence uint64, w *writeResult) []byte {
 	le := binary.LittleEndian
 	dst = le.AppendUint64(le.AppendUint64(le.AppendUint64(dst, id), sequence), w.digest)
 	return le.AppendUint64(append(dst, w.flags), w.value)
 }
 
-// appendResult writes the answer to a write, which whoever waits for it gets once it is committed.
+// appendResult appends w to the changelog and returns its offset. The response must wait until that
+// offset is committed.
 func (ws *writerTable) appendResult(l *core.Loop, cl *changelog, id, sequence uint64, w writeResult) record.Offset {
 	var b [writeResultBytes]byte
 	return cl.append(l, changeWriter, 0, appendWriteResult(b[:0], id, sequence, &w))
 }
 
-// Apply implements fold.
+// Apply implements stateMachine.
 func (ws *writerTable) Apply(at record.Offset, b []byte) {
 	if len(b) != writeResultBytes {
 		ws.Lose(0, at)
@@ -89,14 +95,16 @@ func (ws *writerTable) Apply(at record.Offset, b []byte) {
 	p.lastWrite = writeResult{digest: le.Uint64(b[16:]), flags: b[24], value: le.Uint64(b[25:]), offset: at}
 }
 
-// Commit implements fold.
+// Commit implements stateMachine.
 func (ws *writerTable) Commit(upTo record.Offset) { ws.committed = upTo }
 
-// Rollback implements fold. What came before a write that is undone had its answer: nobody asks for it again.
+// Rollback implements stateMachine. It need not restore a writer's previous result, because the
+// writer had received that response before it sent the write that is undone.
 func (ws *writerTable) Rollback(from record.Offset) {
 	for p := ws.list.newest; p != nil && p.lastWrite.offset >= from; {
 		older := p.links[shardLinks].older
-		if p.nextSequence--; p.nextSequence == 0 {
+		p.nextSequence--
+		if p.nextSequence == 0 {
 			p.remove()
 		} else {
 			p.lastWrite = writeResult{}
@@ -105,7 +113,7 @@ func (ws *writerTable) Rollback(from record.Offset) {
 	}
 }
 
-// AppendPart implements fold.
+// AppendPart implements stateMachine. An uncommitted write is saved as if it had been rolled back.
 func (ws *writerTable) AppendPart(dst []byte, _ int) []byte {
 	for p := ws.list.oldest; p != nil; p = p.links[shardLinks].newer {
 		sequence, w := p.nextSequence-1, p.lastWrite
@@ -120,10 +128,10 @@ func (ws *writerTable) AppendPart(dst []byte, _ int) []byte {
 	return dst
 }
 
-// RestorePart implements fold.
+// RestorePart implements stateMachine.
 func (ws *writerTable) RestorePart(_ int, b []byte) error {
 	if len(b)%writeResultBytes != 0 {
-		return errors.New("the table of writers does not parse")
+		return errors.New("restore idempotent writers: malformed snapshot")
 	}
 	for ; len(b) > 0; b = b[writeResultBytes:] {
 		ws.Apply(0, b[:writeResultBytes])
@@ -131,13 +139,14 @@ func (ws *writerTable) RestorePart(_ int, b []byte) error {
 	return nil
 }
 
-// Lose implements fold. Writers who are not known begin anew.
+// Lose implements stateMachine. It drops all writers, which then get UnknownProducer and restart
+// their sequences.
 func (ws *writerTable) Lose(int, record.Offset) { ws.reset() }
 
-// Oldest implements fold.
+// Oldest implements stateMachine. The table never reads from the log.
 func (ws *writerTable) Oldest() record.Offset { return math.MaxUint64 }
 
-// digestOf returns the digest of what is asked behind that of something else, which may be 0.
+// digestOf extends the digest sum, which may be 0, with the fields of a request.
 func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {
 	var b [5 * 8]byte
 	for i, n := range numbers {
@@ -147,11 +156,14 @@ func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {
 	return extendDigest(extendDigest(extendDigest(sum, b[:]), key), value)
 }
 
+// digest returns a checksum of the request's arguments.
 func (r *cacheCall) digest() uint64 {
-	return digestOf(0, [4]uint64{uint64(r.Op) | uint64(r.Condition)<<8, uint64(r.TTL), uint64(r.Version), uint64(r.Delta)},
-		r.Key, r.Value)
+	opAndCondition := uint64(r.Op) | uint64(r.Condition)<<8
+	numbers := [4]uint64{opAndCondition, uint64(r.TTL), uint64(r.Version), uint64(r.Delta)}
+	return digestOf(0, numbers, r.Key, r.Value)
 }
 
+// digest returns a checksum of a commit's condition, records and state changes.
 func (a *Append) digest() uint64 {
 	c := a.Commit
 	sum := digestOf(0, [4]uint64{uint64(c.Expected), uint64(bitIf(c.HasExpected, 1))}, nil, a.Records)

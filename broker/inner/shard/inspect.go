@@ -12,16 +12,17 @@ import (
 	"felix/wal/record"
 )
 
-// A SubscriptionView is where a subscription stands in its shard.
+// A SubscriptionView describes the position and lag of a subscription.
 type SubscriptionView struct {
 	fanout.Stats
-	Tail            record.Offset // first offset readers may not see
-	LagRecords      uint64        // between Position and Tail
-	LagBytes        uint64        // of these: what is queued; the rest by the mean size of the records in memory
-	OldestLagMicros int64         // when the first of them was appended; 0 when only Shard.AppendMicrosOffCore can tell
+	Tail            record.Offset // end of the records that readers may see
+	LagRecords      uint64        // records between Position and Tail
+	LagBytes        uint64        // queued bytes, plus an estimate for the records not yet queued
+	OldestLagMicros int64         // append time of the record at Position; 0 if it is not in memory
 }
 
-// Inspect looks at a subscription of the shard. It is for use on the shard's loop and takes well under a microsecond.
+// Inspect returns the position and lag of sub. It runs on the shard's loop and takes well under a
+// microsecond. For a record that is not in memory, AppendMicrosOffCore returns the append time.
 func (s *Shard) Inspect(sub *fanout.Subscription) SubscriptionView {
 	v := SubscriptionView{Stats: sub.Stats(), Tail: s.visibleEnd()}
 	if v.Position < v.Tail {
@@ -34,8 +35,8 @@ func (s *Shard) Inspect(sub *fanout.Subscription) SubscriptionView {
 	return v
 }
 
-// LogErr returns why the log of a durable shard has stopped; nil while it goes on, and in memory. It may be called from
-// any goroutine.
+// LogErr returns the error that stopped the shard's log. It returns nil for a healthy log and for
+// an in-memory shard. Any goroutine may call it.
 func (s *Shard) LogErr() error {
 	if s.log == nil {
 		return nil
@@ -43,8 +44,8 @@ func (s *Shard) LogErr() error {
 	return s.log.lane.Log().Err()
 }
 
-// StoredBytesOffCore returns about what the shard takes in the log; 0 in memory, and where another node serves it.
-// It waits for nobody.
+// StoredBytesOffCore returns the approximate size of the shard on disk. It returns 0 for an
+// in-memory shard and for a shard that another node serves. It does not block.
 func (s *Shard) StoredBytesOffCore() int64 {
 	if s.log == nil || !s.ServedLocally() {
 		return 0
@@ -52,8 +53,9 @@ func (s *Shard) StoredBytesOffCore() int64 {
 	return s.log.lane.Log().ContentsOffCore(s.log.id).Bytes
 }
 
-// Contents returns what each shard holds, in order. It may be called from any goroutine but a loop's, and may wait for
-// the disk. When ctx ends before the loops have answered, its error is returned.
+// Contents returns the offset range, size and timestamps of each shard, in shard order. It may
+// block on the disk and on other nodes, and must not be called on an event loop. It returns
+// ctx.Err() if ctx ends first.
 func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 	all := make([]wal.Contents, len(s.Shards))
 	store := func(i uint32, resp *RPCResponse) { all[i] = resp.Contents }
@@ -69,11 +71,12 @@ func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 		}
 	})
 	if err != nil {
-		return nil, err // the loops may still write to all
+		return nil, err // the loops may still write to the slice
 	}
 	return all, s.inspectRemote(ctx, GroupSelection{}, store)
 }
 
+// ringContents summarizes the records in the shard's ring.
 func (s *Shard) ringContents() (c wal.Contents) {
 	c.Bytes, c.FirstTimeMicros, c.LastTimeMicros = s.ring.Contents()
 	c.Start, c.End = s.Bounds()
@@ -81,7 +84,8 @@ func (s *Shard) ringContents() (c wal.Contents) {
 	return c
 }
 
-// logContents reads the first record where the index does not have its time: once for each place where the shard starts.
+// logContents summarizes the records of a durable shard. If the index lacks the first record's
+// timestamp, it reads that record and caches the timestamp until the start offset moves.
 func (s *Shard) logContents() wal.Contents {
 	c := s.storedContents()
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
@@ -91,7 +95,7 @@ func (s *Shard) logContents() wal.Contents {
 	if first == nil || first.Offset != c.Start {
 		page, _, err := s.readLocal(c.Start, 0, 1, 1)
 		if err != nil || len(page) == 0 {
-			return c // damaged, or trimmed meanwhile
+			return c // the record is corrupt or has just been trimmed
 		}
 		first = &Record{Offset: c.Start, AppendMicros: page[0].AppendMicros}
 		s.log.oldestRecord.Store(first)
@@ -100,14 +104,14 @@ func (s *Shard) logContents() wal.Contents {
 	return c
 }
 
-// A GroupView is where a consumer group stands in a shard.
+// A GroupView is the state of a named consumer group in one shard.
 type GroupView struct {
 	Name  string `json:"name,omitzero"`
 	Shard uint32 `json:"shard,omitzero"`
 	GroupInfo
 }
 
-// maxGroupViews limits the groups times the shards of one page of Stream.Groups.
+// maxGroupViews limits the entries, groups times shards, in one page of Stream.Groups.
 const maxGroupViews = 1 << 15
 
 // A GroupSelection selects consumer groups in the order of their names. The zero value selects none.
@@ -121,12 +125,12 @@ type GroupSelection struct {
 // of a stream with many shards may have fewer groups than selection.Limit, which must be positive.
 // If more groups follow, next is the After of the next page.
 //
-// A group that exists in one shard is listed for every shard: where it has no position yet, Exists
-// is false and all records are waiting. Groups may be called from any goroutine but a loop's. When
-// ctx ends before the loops have responded, its error is returned.
+// A group that exists in one shard is listed for every shard. In shards where it has no position
+// yet, Exists is false and all records count as lag. Groups must not be called on an event loop. It
+// returns ctx.Err() if ctx ends first.
 func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []GroupView, next string, err error) {
 	limit := max(min(selection.Limit, maxGroupViews/len(s.Shards)), 1)
-	selection.Limit = limit + 1 // One more shows whether another page follows.
+	selection.Limit = limit + 1 // An extra group shows whether another page follows.
 	all := make([][]GroupView, len(s.Shards))
 	unused := make([]*GroupInfo, len(s.Shards)) // nil for shards that were left out
 	err = s.onEachHost(ctx, func(_ *core.Loop, shards []*Shard) {
@@ -136,7 +140,7 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 		}
 	})
 	if err != nil {
-		return nil, "", err // the loops may still write to all
+		return nil, "", err // the loops may still write to the slices
 	}
 	err = s.inspectRemote(ctx, selection, func(i uint32, resp *RPCResponse) {
 		all[i] = resp.Groups
@@ -195,6 +199,7 @@ func (s *Shard) groupViews(selection GroupSelection) (views []GroupView) {
 	return views
 }
 
+// keyCounts returns the key statistics of the shard's key-value state.
 func (s *Shard) keyCounts() (c CacheContents) {
 	if s.store != nil {
 		c = s.store.Counts()
@@ -202,11 +207,11 @@ func (s *Shard) keyCounts() (c CacheContents) {
 	return c
 }
 
-// CacheContents is what a cache holds.
+// CacheContents holds the number of keys in a cache and their size.
 type CacheContents = cache.Counts
 
-// CacheContents returns what all shards of a cache hold together. It may be called from any goroutine but a loop's. When
-// ctx ends before the loops have answered, its error is returned.
+// CacheContents returns the key counts and size of a cache, summed over its shards. It must not be
+// called on an event loop. It returns ctx.Err() if ctx ends first.
 func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err error) {
 	parts := make([]CacheContents, len(s.Shards))
 	err = s.onEachHost(ctx, func(_ *core.Loop, shards []*Shard) {
@@ -219,7 +224,9 @@ func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err erro
 	}
 	err = s.inspectRemote(ctx, GroupSelection{}, func(i uint32, resp *RPCResponse) { parts[i] = resp.Cache })
 	for _, p := range parts {
-		all.Values, all.Counters, all.Bytes = all.Values+p.Values, all.Counters+p.Counters, all.Bytes+p.Bytes
+		all.Values += p.Values
+		all.Counters += p.Counters
+		all.Bytes += p.Bytes
 	}
 	return all, err
 }

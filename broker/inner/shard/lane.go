@@ -15,56 +15,62 @@ import (
 // retryInterval is how often appends rejected with wal.ErrBusy are retried when the lane sends no Notify.
 const retryInterval = 100 * time.Millisecond
 
-// A Lane is a lane of a host with the shards that wait for it. It is owned by the host's loop.
+// A Lane connects a write-ahead log lane to the shards stored in it, and in a cluster to its Raft
+// replica. It is owned by the host's loop.
 type Lane struct {
 	id         uint64
 	currentLog atomic.Pointer[wal.Lane] // see Log
 	host       *Host
 	clusterState
-	producers producerList // of its shards: what they remember depends on no other log
+	// producers of all its shards; per lane, so eviction depends on no other log
+	producers producerList
 
-	recovered map[uint64]wal.ShardState // what the lane holds, until Recover
+	recovered map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
 
-	// shardsBySlot finds a shard by the token of a completion. A shard gets its slot with its first append and keeps it until
-	// its deletion has completed.
+	// shardsBySlot maps the slot in a completion token to its shard. A shard gets a slot with its
+	// first append and keeps it until its deletion completes.
 	shardsBySlot []*Shard
 	freeSlots    []uint32
 
-	completedShards     []*Shard // had completions in this Drain
-	blocked             []*Shard // were refused as busy, oldest first; each is in here once
-	spareBlocked        []*Shard // memory of the last such list
-	deletes             []*Shard // deleted, and not yet in the lane
+	completedShards     []*Shard // shards with completions in the current Drain
+	blocked             []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates
+	spareBlocked        []*Shard // the previous blocked list, kept for reuse
+	deletes             []*Shard // shards whose deletion has not been written yet
 	descriptions        []pendingDescription
-	staleSnapshots      []*snapshotter          // have something that no snapshot in the lane has
-	changelogs          map[*changelog]struct{} // all that are kept in the lane
-	completedChangelogs []*changelog            // had completions in this Drain
-	suspect             []uint64                // shards that refuse appends after damage
-	logID               uint64                  // random, and the same for as long as the log lives
-	term                wal.Term                // of this opening, or in which it leads
-	batch               wal.Batch
-	changelogBatch      wal.Batch // of a ledger
-	extensionsBuf       []byte    // extensions of batch
-	appendedBytes       uint64    // appended in this life
+	staleSnapshots      []*snapshotter          // snapshotters whose state is newer than their last snapshot
+	changelogs          map[*changelog]struct{} // all changelogs stored in the lane
+	completedChangelogs []*changelog            // changelogs with completions in the current Drain
+	suspect             []uint64                // shards that reject appends because corruption hides their end
+	logID               uint64                  // random, and constant for the lifetime of the log
+	term                wal.Term                // the term in which the lane was opened or last became leader
+	batch               wal.Batch               // reused for record batches and snapshot slots
+	changelogBatch      wal.Batch               // reused by changelog.buildBatch
+	extensionsBuf       []byte                  // reused by encodeExtensions
+	appendedBytes       uint64                  // bytes appended since the process started; paces snapshots
 	closed              bool
 }
 
-// What a completion is of; the low bits of its token. The others are the place in slots.
+// Token kinds. The low tokenBits bits of a completion token hold its kind, and the other bits index
+// Lane.shardsBySlot.
 const (
 	tokenAppend uint64 = iota
 	tokenDelete
-	tokenOther     // registers and starts: nobody waits for them
-	tokenChangelog // changes of the shard's ledger
-	tokenLazy      // changes that are written and may not be synced
+	tokenOther     // snapshot slots and start offsets, which have no waiter
+	tokenChangelog // changelog changes whose completion commits them
+	tokenLazy      // changelog changes that may not be synced yet
 
 	tokenBits = 3
 )
 
-// AddLane gives the host a lane to keep durable shards in, as wal.Open returned it. id is the lane's id, unique over
-// all hosts. The lane's Notify is the loop's WakeOffCore. It is called before streams are opened and before the group
-// starts; from then on the lane belongs to the host, which closes it.
+// AddLane gives the host a lane for durable shards. lane and recovered are the results of wal.Open,
+// and id must be unique across all hosts. The lane's Notify callback must be the loop's
+// WakeOffCore. AddLane must be called before streams are opened and before the loops start. The
+// host takes ownership of the lane and closes it.
 func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
 	ln := h.newLane(id, recovered.LogID, lane)
-	ln.recovered, ln.suspect, ln.term = make(map[uint64]wal.ShardState), recovered.UnknownEndShards, recovered.Term
+	ln.recovered = make(map[uint64]wal.ShardState)
+	ln.suspect = recovered.UnknownEndShards
+	ln.term = recovered.Term
 	h.lastWriteMicros = max(h.lastWriteMicros, recovered.LastWriteMicros)
 	for _, s := range recovered.Shards {
 		ln.recovered[s.Shard] = s
@@ -79,12 +85,14 @@ func (h *Host) newLane(id, seed uint64, log *wal.Lane) *Lane {
 	ln.shards = make(map[uint64]*Shard)
 	ln.route.Store(new(Route))
 	if h.cfg.NowMicros != nil {
-		ln.lastRequestID = uint64(h.cfg.NowMicros()) << 8 // answers to an earlier process fit no request of this one
+		// Start at the clock, so that late responses to an earlier process match no new request.
+		ln.lastRequestID = uint64(h.cfg.NowMicros()) << 8
 	}
 	return ln
 }
 
-// Log returns the lane's log on this broker, wal.NewPlaceholder where it has no copy. Any goroutine may ask.
+// Log returns the lane's local log, or a placeholder if this broker has no replica. Any goroutine
+// may call it.
 func (ln *Lane) Log() *wal.Lane { return ln.currentLog.Load() }
 
 // LaneIDs returns the ids of the host's lanes.
@@ -96,14 +104,16 @@ func (h *Host) LaneIDs() []uint64 {
 	return ids
 }
 
-// LaneAgent is the agent that takes the completions of a host's lanes. It runs before the agent that sends answers, so that
-// a publish is answered in the pass in which its records became durable.
+// A LaneAgent is the loop agent that processes the completions of a host's lanes. It must run
+// before the agent that sends responses, so that a publish is acknowledged in the pass in which it
+// becomes durable.
 type LaneAgent struct{ host *Host }
 
-// LaneAgent returns the agent. A host without lanes needs none.
+// LaneAgent returns the agent for the host's lanes. A host without lanes does not need it.
 func (h *Host) LaneAgent() *LaneAgent { return &LaneAgent{h} }
 
-// Poll is called by the loop.
+// Poll runs the host's queued tasks and processes the completions of each lane. The loop calls it
+// in every pass.
 func (a *LaneAgent) Poll(l *core.Loop) (progress int) {
 	a.host.runTasks(l)
 	for _, ln := range a.host.lanes {
@@ -125,11 +135,12 @@ func (a *LaneAgent) Poll(l *core.Loop) (progress int) {
 	return progress
 }
 
-// work takes completions, and retries what the lane had rejected as busy.
+// work processes completions, drives Raft, and retries the writes that the lane rejected as busy.
 func (ln *Lane) work(l *core.Loop) (progress int) {
 	progress = ln.drain(l)
 	if ln.role != standalone {
-		if progress += ln.stepRaft(l); ln.role > leading {
+		progress += ln.stepRaft(l)
+		if ln.role > leading {
 			return progress
 		}
 	}
@@ -143,8 +154,9 @@ func (ln *Lane) work(l *core.Loop) (progress int) {
 		progress += ln.writeDescriptions(l)
 	}
 	if progress > 0 {
-		// The slots that completions freed have let waiters in, which go with this group and not with the one after it;
-		// and the disk works on it while the answers are written.
+		// The completions have freed publish slots and admitted waiting requests. Commit now, so
+		// that those requests join this commit group and the disk works while the responses are
+		// sent.
 		for _, cl := range ln.host.dirtyChangelogs {
 			if cl.lane == ln {
 				cl.flush(l)
@@ -155,7 +167,7 @@ func (ln *Lane) work(l *core.Loop) (progress int) {
 	return progress
 }
 
-// commit has what was appended written, or proposed.
+// commit starts the write of the appended batches. In a cluster, it proposes them to Raft.
 func (ln *Lane) commit() {
 	if ln.role == leading {
 		ln.replica.Propose(ln.term)
@@ -164,15 +176,17 @@ func (ln *Lane) commit() {
 	}
 }
 
+// drain processes the log's pending completions and returns their number.
 func (ln *Lane) drain(l *core.Loop) int {
 	n := ln.Log().Drain(ln)
 	ln.processCompletions(l)
 	return n
 }
 
-// answer acts on the completions that OnDurable has recorded.
+// processCompletions acts on the completions that OnDurable has recorded.
 func (ln *Lane) processCompletions(l *core.Loop) {
-	for i, cl := range ln.completedChangelogs { // first: who sees a commit's records finds its changes
+	// Changelogs come first, so that a reader who sees the records of a commit also sees its changes.
+	for i, cl := range ln.completedChangelogs {
 		ln.completedChangelogs[i] = nil
 		cl.processCompletions(l)
 	}
@@ -185,13 +199,13 @@ func (ln *Lane) processCompletions(l *core.Loop) {
 	ln.completedShards = ln.completedShards[:0]
 }
 
-// OnDurable implements wal.CompletionSink. It only records the completion: answering an append may append again, which the lane
-// does not allow here.
+// OnDurable implements wal.CompletionSink. It only records the completion, because a response
+// callback may append again and the log does not allow that during Drain.
 func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error) {
 	slot := token >> tokenBits
 	s := ln.shardsBySlot[slot]
 	if s == nil || s.log.id != id&^SideLog {
-		panic(fmt.Sprintf("BUG: replicate: completion of shard %d in lane %d, where %d has none", id, ln.id, slot))
+		panic(fmt.Sprintf("BUG: shard: completion for shard %d in lane %d does not match slot %d", id, ln.id, slot))
 	}
 	switch kind := token & (1<<tokenBits - 1); kind {
 	case tokenChangelog, tokenLazy:
@@ -220,7 +234,7 @@ func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error
 	}
 }
 
-// token returns the token for a batch of s.
+// token returns the completion token for a batch of s, and assigns a slot to s if it has none.
 func (ln *Lane) token(s *Shard, kind uint64) uint64 {
 	log := s.log
 	if !log.hasSlot {
@@ -237,7 +251,8 @@ func (ln *Lane) token(s *Shard, kind uint64) uint64 {
 	return uint64(log.slot)<<tokenBits | kind
 }
 
-// unblock retries the appends that were rejected as busy, until one is rejected again.
+// retryBlocked retries the appends that were rejected as busy, in order, until the lane is busy
+// again.
 func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 	list := ln.blocked
 	ln.blocked, ln.spareBlocked = ln.spareBlocked[:0], list
@@ -258,7 +273,7 @@ func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 	return progress
 }
 
-// delete deletes the shards of deleted streams from the lane.
+// deleteShards writes the pending shard deletions to the lane, including the shards' side logs.
 func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 	for len(ln.deletes) > 0 && ln.role <= leading {
 		s := ln.deletes[0]
@@ -268,7 +283,7 @@ func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 		if side {
 			kind := tokenDelete
 			if known {
-				kind = tokenOther // the shard's own follows
+				kind = tokenOther // the shard's own deletion follows and completes the purge
 			}
 			err = ln.Log().Delete(s.log.id|SideLog, wal.OnCommit, ln.token(s, kind))
 		}
@@ -286,8 +301,8 @@ func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 			ln.host.scheduleRetry(l)
 			break
 		}
-		// Any other error means that the lane takes nothing more: the next start deletes what the catalog says is
-		// deleted.
+		// Any other error means that the lane has stopped. The next start deletes the shards of all
+		// streams that the catalog lists as deleted.
 		ln.deletes[0] = nil
 		ln.deletes = ln.deletes[1:]
 		progress++
@@ -302,7 +317,7 @@ func (h *Host) scheduleRetry(l *core.Loop) {
 	}
 }
 
-// commitLanes has the lanes write what the pass has appended.
+// commitLanes dispatches outbound requests and commits the batches appended in this loop pass.
 func (h *Host) commitLanes(l *core.Loop) (progress int) {
 	for _, ln := range h.lanes {
 		progress += ln.dispatchOutbound(l)
@@ -312,21 +327,22 @@ func (h *Host) commitLanes(l *core.Loop) (progress int) {
 	return progress
 }
 
-// CloseLanes writes what was appended and the snapshots of folds, and closes the lanes; later appends end with
-// StorageFailed. It runs on the host's loop, once nothing is published any more, and waits for the disk. It returns the
-// errors that had stopped lanes. Calling it again does nothing.
+// CloseLanes flushes pending changes, writes snapshots and checkpoints, and closes the standalone
+// lanes. Later appends fail with StorageFailed. It runs on the host's loop after publishing has
+// stopped, and blocks on the disk. It returns the errors that had stopped any lanes. Further calls
+// do nothing.
 func (h *Host) CloseLanes(l *core.Loop) error {
 	l.AssertOwner()
 	h.readers.close()
 	var errs []error
 	for _, ln := range h.lanes {
-		if ln.closed || ln.role != standalone { // a copy is closed by whoever has attached it
+		if ln.closed || ln.role != standalone { // DetachOffCore closes replicas
 			continue
 		}
 		ln.closed = true
 		ln.work(l)
 		for _, f := range slices.Clone(ln.staleSnapshots) {
-			_ = f.save(wal.OnCommit) // what it would have said is in the batches, too
+			_ = f.save(wal.OnCommit) // on failure, recovery replays the batches instead
 		}
 		for cl := range ln.changelogs {
 			if cl.flush(l) {
@@ -337,13 +353,13 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 			errs = append(errs, fmt.Errorf("lane %d: %w", ln.id, err))
 		}
 		ln.drain(l)
-		ln.retryBlocked(l) // the lane refuses for good now
+		ln.retryBlocked(l) // the closed log now rejects these appends permanently
 	}
 	return errors.Join(errs...)
 }
 
-// CloseOffCore runs CloseLanes on the loop and waits until no goroutine of the host reads a lane any more. It is called
-// after the group has started and before it closes; whoever gives up before the start closes the lanes itself.
+// CloseOffCore runs CloseLanes on the loop and waits for the host's read goroutines to exit. The
+// loop must be running. A caller that aborts before starting the loops must close the lanes itself.
 func (h *Host) CloseOffCore() error {
 	if h.lanesByID.Size() == 0 {
 		return nil
@@ -351,7 +367,7 @@ func (h *Host) CloseOffCore() error {
 	done := make(chan error, 1)
 	err := h.loop.PostOffCore(core.Func(func(l *core.Loop) { done <- h.CloseLanes(l) }))
 	if err != nil {
-		return fmt.Errorf("replicate: lanes of core %d are not closed: %w", h.loop.ID(), err)
+		return fmt.Errorf("close lanes of core %d: %w", h.loop.ID(), err)
 	}
 	err = <-done
 	h.readers.goroutines.Wait()

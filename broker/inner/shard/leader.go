@@ -18,61 +18,66 @@ import (
 
 // This file handles a lane's transitions between leader and follower.
 
-// A role is what a lane is to its shards.
+// A role is a lane's place in its Raft group, which determines whether its shards serve requests.
+// The code relies on the order of the constants.
 //
-//	alone -> adopting -> leading -> resigning -> following -> leading
+//	standalone -> adopting -> leading -> steppingDown -> following -> leading
 type role uint8
 
 const (
-	standalone   role = iota // the broker is in no cluster
-	adopting                 // it serves, and its log is becoming the first copy
-	leading                  // it serves
-	steppingDown             // it has led, and waits to see what becomes of its last entries
-	following                // it folds what is committed, if there is a copy here
+	standalone   role = iota // serving; the broker is not in a cluster
+	adopting                 // serving while the log becomes the first replica
+	leading                  // serving as the Raft leader
+	steppingDown             // no longer leader; waiting to learn whether its last entries commit
+	following                // applying committed entries, if there is a local replica
 )
 
-// stepDownTimeout is how long the last entries of a leader may stay undecided. Then their outcome is unknown.
+// stepDownTimeout is how long a former leader waits to learn whether its last entries commit. Their
+// requests then fail with LeaderLost or are retried.
 const stepDownTimeout = 2 * time.Second
 
 // MemoryEpochOffsets is the offset range that an in-memory shard gets for each term. Offsets wrap
-// after MemoryEpochs terms, which keeps them below wire.LiveOffsetUnreached.
+// after MemoryEpochs terms, which keeps them below the values that FLX1 reserves.
 const MemoryEpochOffsets, MemoryEpochs = 1 << 40, 1<<12 - 1
 
-// A clusterState is what a Lane has in a cluster.
+// clusterState holds the fields of a Lane that are used only in a cluster.
 type clusterState struct {
-	role               role
-	replica            *replicate.Replica // nil when there is none here
-	adoptedReplicaID   uint64             // id of the copy that the log becomes
-	shards             map[uint64]*Shard
-	route              atomic.Pointer[Route]
-	endedTerm          wal.Term      // the newest term whose leader is known to serve no more
-	steppedDownAt      time.Duration // when
-	uncommittedOutcome Outcome       // of what was not committed when it last ceased to lead
+	role             role
+	replica          *replicate.Replica // nil if this node has no replica
+	adoptedReplicaID uint64             // the replica ID that the log gets by adoption
+	shards           map[uint64]*Shard
+	route            atomic.Pointer[Route]
+	endedTerm        wal.Term      // the newest term whose leader is known to have stopped serving
+	steppedDownAt    time.Duration // loop time of the last stepDown
+	// the outcome for requests that were uncommitted at the last step-down
+	uncommittedOutcome Outcome
 
-	unloaded      []*Shard // durable ones whose state is still to be read
-	loadWarnings  []string // what the previous load could not restore; already logged
+	unloaded      []*Shard // durable shards whose state has yet to be loaded from the log
+	loadWarnings  []string // warnings of the previous load, which are already logged
 	loading       bool
-	inSync        bool              // the copy has every committed record, or all that any other has
-	unrecoverable atomic.Bool       // the latter
-	generation    uint64            // counts the times that nothing known of the log held any more
-	mustNotServe  bool              // see Order
-	lastReported  replicate.Summary // when the node was last told of a change
+	inSync        bool              // the replica has every committed record that any replica still has
+	unrecoverable atomic.Bool       // no other replica has the records that this replica is missing
+	generation    uint64            // incremented whenever the state derived from the log is discarded
+	mustNotServe  bool              // see LaneDirective.MustNotServe
+	lastReported  replicate.Summary // the replica's state at the last Peers.NotifyChanged
 
-	outbound      []outboundRequest // see forward.go
-	dispatched    int               // of these, the first so many were forwarded
-	sentTo        Route
-	needsResend   bool // one of those has come back, and is to be sent again
+	outbound      []outboundRequest // requests queued for the leader; see forward.go
+	dispatched    int               // length of the prefix of outbound that has been dispatched
+	sentTo        Route             // the leader to which they were sent
+	needsResend   bool              // a dispatched request was rejected or abandoned and must be sent again
 	lastRequestID uint64
 	pendingReads  []pendingRead
 	electionTimer core.Timer
 }
 
-// agree drives raft and the lane's role for one pass of the loop.
+// stepRaft drives the Raft replica for one loop pass and performs the resulting role changes.
 func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
 	if ln.role == adopting && ln.replica == nil && ln.Log().TakeStoredCount() > 0 {
-		first, err := replicate.New(ln.Log(), &wal.Recovered{ReplicaID: ln.adoptedReplicaID, Term: ln.term}, (*raftMachine)(ln))
-		if ln.replica = first; err != nil {
-			panic(fmt.Sprintf("BUG: replicate: the members that were just written to lane %d: %v", ln.id, err))
+		recovered := &wal.Recovered{ReplicaID: ln.adoptedReplicaID, Term: ln.term}
+		first, err := replicate.New(ln.Log(), recovered, (*raftMachine)(ln))
+		ln.replica = first
+		if err != nil {
+			panic(fmt.Sprintf("BUG: shard: create first replica of lane %d: %v", ln.id, err))
 		}
 	}
 	if ln.replica == nil {
@@ -91,7 +96,8 @@ func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
 		ln.becomeFollower(l, LeaderLost)
 	}
 	ln.loadShards()
-	if ln.role == following && term > ln.endedTerm && ln.inSync && !ln.mustNotServe && len(ln.unloaded) == 0 && ln.replica.Settled() {
+	ready := ln.inSync && !ln.mustNotServe && len(ln.unloaded) == 0
+	if ln.role == following && term > ln.endedTerm && ready && ln.replica.Settled() {
 		ln.Log().BecomeLeader()
 		ln.becomeLeader(l, term)
 		progress++
@@ -103,22 +109,26 @@ func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
 	return progress + ln.processPendingReads(l)
 }
 
-// sortedShards returns the lane's shards by id, so that what they write does not depend on chance.
+// sortedShards returns the lane's shards in ID order, which makes the order of their writes
+// deterministic.
 func (ln *Lane) sortedShards() []*Shard {
 	return slices.SortedFunc(maps.Values(ln.shards), func(a, b *Shard) int { return cmp.Compare(a.ID(), b.ID()) })
 }
 
-// lead begins to serve. Everything of earlier terms is committed and folded.
+// becomeLeader starts serving the lane's shards. All entries of earlier terms must be committed and
+// applied.
 func (ln *Lane) becomeLeader(l *core.Loop, term wal.Term) {
 	ln.role, ln.term = leading, term
 	ln.route.Store(&Route{Node: ln.host.peers.Self(), Core: l.ID(), Term: term})
 	for _, s := range ln.sortedShards() {
 		s.startServing(l)
 	}
-	for _, t := range ln.Log().SnapshotOffCore().Shards { // their leader may have gone before it heard of it
+	// The previous leader may have failed before it deleted the shards of a deleted stream.
+	for _, t := range ln.Log().SnapshotOffCore().Shards {
 		id := t.ID &^ SideLog
-		if gone := ln.host.peers.DeletedStream(id / MaxShards); gone != nil {
-			ln.deletes = append(ln.deletes, &Shard{stream: gone, host: ln.host, deleted: true, log: &shardLog{lane: ln, id: id}})
+		if stream := ln.host.peers.DeletedStream(id / MaxShards); stream != nil {
+			log := &shardLog{lane: ln, id: id}
+			ln.deletes = append(ln.deletes, &Shard{stream: stream, host: ln.host, deleted: true, log: log})
 		}
 	}
 	ln.host.peers.NotifyChanged()
@@ -151,7 +161,7 @@ func (s *Shard) startServing(l *core.Loop) {
 	s.applyRetention(l, s.stream.settings.Load().Retention)
 }
 
-// resumeAsLeader has a ledger go on with the checkpoint that the lane has.
+// resumeAsLeader makes the changelog continue from the checkpoint that the previous leader wrote.
 func (cl *changelog) resumeAsLeader(l *core.Loop) {
 	t, _ := cl.lane.Log().ShardOffCore(cl.id)
 	var saved [256]record.Offset
@@ -159,16 +169,21 @@ func (cl *changelog) resumeAsLeader(l *core.Loop) {
 		saved[r.Slot] = r.Offset
 	}
 	c := &cl.checkpoint
-	c.completeUpTo, c.nextPart, cl.start = saved[slotCheckpoint], 0, t.Start
+	c.completeUpTo = saved[slotCheckpoint]
+	c.nextPart = 0
+	cl.start = t.Start
 	for i := range c.parts {
 		c.parts[i].savedUpTo = max(c.completeUpTo, saved[slotFirstPart+i])
 	}
 	cl.resume(l)
 }
 
-// resign takes no more requests. Those that are under way keep waiting: the next leader commits most of them.
+// stepDown stops accepting requests after the loss of leadership. Requests in flight keep waiting,
+// because the next leader usually commits their entries.
 func (ln *Lane) stepDown(l *core.Loop) {
-	ln.role, ln.steppedDownAt, ln.endedTerm = steppingDown, l.Now(), ln.term
+	ln.role = steppingDown
+	ln.steppedDownAt = l.Now()
+	ln.endedTerm = ln.term
 	ln.route.Store(&Route{Term: ln.term})
 	for _, s := range ln.shards {
 		s.notServing.Store(true)
@@ -176,8 +191,9 @@ func (ln *Lane) stepDown(l *core.Loop) {
 	ln.host.peers.NotifyChanged()
 }
 
-// follow steps down and rolls back to the committed state. undone is the outcome of uncommitted requests: NotLeader if
-// they are known not to have been written, in which case they go to the next leader in order.
+// becomeFollower completes the step-down and rolls back to the committed state. outcome applies to
+// the uncommitted requests. It is NotLeader if they are known not to have been committed, in which
+// case they are forwarded to the next leader in order, and LeaderLost otherwise.
 func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 	if ln.role == following {
 		return
@@ -188,6 +204,7 @@ func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 	}
 	ln.role, ln.uncommittedOutcome = following, outcome
 	ln.Log().DiscardUncommitted()
+	// The requests that the shards give back are older than the queued requests and must precede them.
 	later := slices.Clone(ln.outbound[ln.dispatched:])
 	ln.outbound = ln.outbound[:ln.dispatched]
 	for _, s := range ln.sortedShards() {
@@ -198,7 +215,8 @@ func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 	ln.processPendingReads(l)
 }
 
-// stopServing ends what a shard does for clients, and forgets what was not committed.
+// stopServing disconnects the shard's clients, discards its uncommitted state, and queues its
+// unfinished appends for the next leader.
 func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
 	ln := s.raftLane.Load()
 	if cl := s.changelog; cl != nil && cl.lane != nil {
@@ -209,7 +227,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
 	s.ring.Free()
 	if log := s.log; log == nil {
 		s.unload(l)
-		s.loaded = true // there is nothing to read
+		s.loaded = true // an in-memory shard has no state to load
 	} else {
 		for log.pending.n > 0 {
 			a := log.pending.pop()
@@ -227,23 +245,27 @@ func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
 	}
 }
 
-// resetEnd says that the records of a durable shard end at an offset, and are committed.
+// resetEnd sets all watermarks of a durable shard to end, which must be committed.
 func (s *Shard) resetEnd(end record.Offset) {
 	s.watermarks, s.log.durable = watermarks{end, end, end}, end
 }
 
-// discardUncommitted undoes the changes that are not committed.
+// discardUncommitted rolls back the uncommitted changes after a loss of leadership, and fails the
+// pending requests.
 func (cl *changelog) discardUncommitted(l *core.Loop) {
-	if cl.completed > cl.committed { // lazy ones
+	if cl.completed > cl.committed { // Raft has committed these lazy changes
 		cl.commit(l, cl.completed)
 	}
 	cl.lane.Log().Unreserve(cl.reservedBytes)
 	cl.rollback()
-	cl.durable, cl.batchesInFlight, cl.needsSync = cl.committed, 0, false
+	cl.durable = cl.committed
+	cl.batchesInFlight = 0
+	cl.needsSync = false
 	cl.abortPending(l, NotLeader)
 }
 
-// rollbackBatch forgets a batch that was remembered, and those of its producer behind it.
+// rollbackBatch removes the uncommitted batch a, and all later batches of its producer, from the
+// table.
 func (ps *producerTable) rollbackBatch(a *Append) {
 	p := ps.byID[a.ProducerID]
 	switch {
@@ -266,19 +288,23 @@ func (s *Shard) abandonedOutcome() Outcome {
 	return cmp.Or(s.raftLane.Load().uncommittedOutcome, LeaderLost)
 }
 
-// A pendingRead holds an answer back until a majority has said that its lane still leads.
+// A pendingRead delays a response until a quorum has confirmed, by Raft's ReadIndex, that this node
+// still leads the lane.
 type pendingRead struct {
-	term        wal.Term // in which the answer was made
-	readIndexID uint64   // of the question; 0 before it is asked
+	term        wal.Term // the term in which the response was computed
+	readIndexID uint64   // identifies the ReadIndex request; 0 until it is sent
 	waiter      leadershipWaiter
 }
 
+// A leadershipWaiter receives the result of Shard.checkLeadership.
 type leadershipWaiter interface {
-	// OnLeadershipChecked runs once, on the loop. If ok is false, leadership was lost and the answer may be stale.
+	// OnLeadershipChecked is called once, on the loop. If ok is false, leadership was lost and the
+	// response may be stale.
 	OnLeadershipChecked(l *core.Loop, ok bool)
 }
 
-// checkLeadership checks by ReadIndex that the shard's lane still leads in term, and tells c the result.
+// checkLeadership verifies by ReadIndex that this node still leads the shard's lane in term, and
+// reports the result to c. For in-memory shards and unreplicated lanes it succeeds immediately.
 func (s *Shard) checkLeadership(l *core.Loop, term wal.Term, c leadershipWaiter) {
 	if s.log == nil || s.log.lane.role <= adopting {
 		c.OnLeadershipChecked(l, true)
@@ -315,5 +341,6 @@ func (ln *Lane) processPendingReads(l *core.Loop) (n int) {
 	return n
 }
 
-// ErrNotLeader says that a shard is not served here: another node leads its lane, or none does.
-var ErrNotLeader = errors.New("the shard is not served by this broker now")
+// ErrNotLeader reports that this broker does not serve the shard, because another node leads its
+// lane or the lane has no leader.
+var ErrNotLeader = errors.New("this broker is not the shard's leader")

@@ -13,10 +13,11 @@ import (
 	"felix/wal/record"
 )
 
-// This file lets the broker itself write to shards and read those in memory, from any goroutine but a loop's.
+// This file lets the broker's own goroutines write to shards and read in-memory shards. Its
+// functions must not be called on an event loop.
 
-// AppendOffCore hands a to the shard. The channel gets its outcome; until then the shard owns a. The error is
-// core.ErrClosed.
+// AppendOffCore submits a to the shard and returns a channel that receives the outcome. The shard
+// owns a until then. The only error is core.ErrClosed.
 func (s *Shard) AppendOffCore(a *Append) (<-chan Outcome, error) {
 	done := make(outcomeChan, 1)
 	return done, s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
@@ -25,7 +26,8 @@ func (s *Shard) AppendOffCore(a *Append) (<-chan Outcome, error) {
 	}))
 }
 
-// observingCompleter counts a batch in the traffic of its shard, and passes its outcome on.
+// An observingCompleter adds a batch to its shard's traffic metrics and sends the outcome to a
+// channel.
 type observingCompleter struct {
 	shard   *Shard
 	arrived time.Duration
@@ -39,8 +41,8 @@ func (o observingCompleter) OnAppended(l *core.Loop, a *Append) {
 	o.done <- a.Outcome
 }
 
-// DoCacheOffCore hands r to the shard and returns when it has its answer. With an error, which is that of ctx or
-// core.ErrClosed, the shard may still own r.
+// DoCacheOffCore submits r to the shard and waits for the response. If it returns an error,
+// ctx.Err() or core.ErrClosed, the shard may still own r.
 func (s *Shard) DoCacheOffCore(ctx context.Context, r *CacheRequest) error {
 	done := make(outcomeChan, 1)
 	r.Done = done
@@ -55,18 +57,21 @@ func (s *Shard) DoCacheOffCore(ctx context.Context, r *CacheRequest) error {
 	}
 }
 
-// outcomeChan has room for the one answer, so that it never blocks a loop.
+// An outcomeChan receives one outcome. It must have capacity 1 so that a send never blocks the
+// loop.
 type outcomeChan chan Outcome
 
 func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Outcome }
 
-// ContentsOffCore returns what the shard holds, wherever it is served.
+// ContentsOffCore returns the offset range, size and timestamps of the shard's records, as seen by
+// its leader.
 func (s *Shard) ContentsOffCore(ctx context.Context) (wal.Contents, error) {
 	resp, err := s.callLeader(ctx, RPCRequest{Method: "look"})
 	return resp.Contents, err
 }
 
-// readRing is read for a shard in memory. The loop only lends the frames; they are copied off it.
+// readRing implements readLocal for an in-memory shard. It only retains the frames on the loop, and
+// copies the records on the calling goroutine.
 func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]Record, record.Offset, error) {
 	var frames []*fanout.Frame
 	var contents wal.Contents
@@ -88,7 +93,8 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 	for _, f := range frames {
 		r := Record{Offset: f.Base, Attributed: f.Attributed(), AppendMicros: f.AppendMicros, Publisher: string(f.Publisher())}
 		for rest := f.Records(); r.Offset < min(f.End(), end); r.Offset++ {
-			if r.Payload, rest = record.Next(rest); r.Offset >= from {
+			r.Payload, rest = record.Next(rest)
+			if r.Offset >= from {
 				r.Payload = slices.Clone(r.Payload)
 				page = append(page, r)
 			}
@@ -97,7 +103,7 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 	return page, from + record.Offset(len(page)), nil
 }
 
-// searchRing is OffsetForTimeOffCore for a shard in memory.
+// searchRing implements OffsetForTimeOffCore for an in-memory shard.
 func (s *Shard) searchRing(micros int64) (offset record.Offset, ok bool, err error) {
 	err = s.host.runOnLoop(func(*core.Loop) {
 		contents := s.ringContents()

@@ -7,8 +7,8 @@ import (
 	"felix/wal/record"
 )
 
-// An Origin distinguishes a stream or cache from earlier ones of the same name. The catalog
-// chooses it and stores it.
+// An Origin distinguishes a stream or cache from deleted predecessors with the same name. The
+// catalog chooses and stores it.
 type Origin struct {
 	// Incarnation is a random number that changes whenever offsets may be used for a second time.
 	// Clients send it with a position, and the broker rejects the request if it differs.
@@ -32,7 +32,7 @@ func (s *Stream) SetOrigin(o Origin) {
 }
 
 // Incarnation returns the current incarnation, which is never 0 for a stream that clients can
-// reach. A stream that was stored without one is identified by its ID. Any goroutine may call it.
+// reach. If no incarnation was stored, it returns the stream's ID. Any goroutine may call it.
 func (s *Stream) Incarnation() record.Incarnation {
 	return record.Incarnation(cmp.Or(s.incarnation.Load(), s.ID))
 }
@@ -70,8 +70,9 @@ func (s *Stream) ownsDelivery(id uint64) bool {
 	return id>>deliveryTagShift == s.deliveryID(0, 0)>>deliveryTagShift
 }
 
-// startLog tells the lane where the shard begins. It must precede the shard's first write, because
-// a lane assumes that an unknown shard begins at 0. Errors are those of wal.Lane.SetStart.
+// startLog writes the shard's first offset to the lane. It must precede the shard's first write,
+// because a lane assumes that an unknown shard starts at 0. It returns the errors of
+// wal.Lane.SetStart.
 func (s *Shard) startLog() error {
 	first := s.stream.FirstOffset()
 	if first == 0 || s.appended != first {
@@ -85,7 +86,7 @@ func (s *Shard) startLog() error {
 	return ln.Log().SetStart(s.log.id, first, wal.None, ln.token(s, tokenOther))
 }
 
-// storedContents returns what the lane holds of a durable shard. A shard that has not been written
+// storedContents returns the lane's summary of a durable shard. A shard that has not been written
 // yet is empty at its first offset. Any goroutine may call it.
 func (s *Shard) storedContents() wal.Contents {
 	c := s.log.lane.Log().ContentsOffCore(s.log.id)
@@ -95,7 +96,7 @@ func (s *Shard) storedContents() wal.Contents {
 	return c
 }
 
-// setBounds sets the bounds of a durable shard to those that its lane reports.
+// setBounds sets the offset range of a durable shard to [start, end), as reported by its lane.
 func (s *Shard) setBounds(start, end record.Offset) {
 	first := s.stream.FirstOffset()
 	s.log.start = max(start, first)

@@ -1,84 +1,95 @@
 package shard
 
-import (
-	"felix/wal/record"
-)
+import "felix/wal/record"
 
-// Outcome is how an Append ended.
+// Outcome is the result of an Append, CacheRequest or GroupRequest. The numbers are sent between
+// brokers and must not change.
 type Outcome uint8
 
 const (
-	// Pending: Done has not been called.
+	// Pending means that the request has not completed. Internally it also means "not rejected".
 	Pending Outcome = 0
-	// Appended: the records are at Base, Base+1, ...; for an empty batch Base is the tail.
+	// Appended means that the records have consecutive offsets from Base. For an empty batch, Base
+	// is the end offset.
 	Appended Outcome = 1
-	// Duplicate: the batch was appended before, at Base; nothing was appended.
+	// Duplicate means that the batch was already appended at Base, and was not appended again.
 	Duplicate Outcome = 2
-	// SequenceGap: Sequence is above the expected one, which is in Expected.
+	// SequenceGap means that Sequence is greater than ExpectedSequence.
 	SequenceGap Outcome = 3
-	// UnknownProducer: the shard knows no batch of the producer, and Sequence is not 0.
+	// UnknownProducer means that the shard has no state for the producer and Sequence is not 0.
 	UnknownProducer Outcome = 4
-	// SequenceExpired: the batch is older than those remembered.
+	// SequenceExpired means that the sequence number is too old to check for a duplicate.
 	SequenceExpired Outcome = 5
-	// SequenceReused: the sequence is remembered with other payloads, at Base; nothing was appended.
+	// SequenceReused means that the sequence number was already used for different contents, at
+	// Base. Nothing was appended.
 	SequenceReused Outcome = 6
-	// StreamDeleted: the stream was deleted.
+	// StreamDeleted means that the stream or cache was deleted.
 	StreamDeleted Outcome = 7
-	// Overloaded: too many appends wait at the shard, or this one waited until its Deadline, or an earlier batch of its
-	// producer was refused and may be retried; nothing was appended.
-	Overloaded Outcome = 8
-	// DiskFull: the log has no room on its disk; nothing was appended. It resumes by itself.
-	DiskFull Outcome = 9
-	// TooLarge: the batch is beyond what the log takes at once; nothing was appended.
-	TooLarge Outcome = 10
-	// StorageFailed: the log has stopped after a disk error, or its end is not known after damage; nothing was
+	// Overloaded means that too many requests are queued at the shard, the append's Deadline has
+	// passed, or an earlier batch of the same producer was rejected and may be retried. Nothing was
 	// appended.
+	Overloaded Outcome = 8
+	// DiskFull means that the log's disk has no free space. Nothing was appended. Writes resume
+	// automatically when space is freed.
+	DiskFull Outcome = 9
+	// TooLarge means that the batch exceeds the log's size limit, or that a value exceeds
+	// MaxResultBytes. Nothing was changed.
+	TooLarge Outcome = 10
+	// StorageFailed means that the log has stopped after a disk error, or that corruption has made
+	// its end unknown. Nothing was appended.
 	StorageFailed Outcome = 11
-	// OutcomeUnknown: the disk failed after the log had taken the batch. The next start finds out whether it was
-	// written.
+	// OutcomeUnknown means that the disk failed after the log had accepted the write. Recovery at
+	// the next start determines whether the write survived.
 	OutcomeUnknown Outcome = 12
-	// OffsetMismatch: the shard's next offset, which is in Base, is not the one that Commit.Expected names.
+	// OffsetMismatch means that the shard's next offset, returned in Base, differs from
+	// Commit.Expected.
 	OffsetMismatch Outcome = 13
-	// Succeeded: a CacheRequest or a GroupRequest has its answer.
+	// Succeeded means that a CacheRequest or GroupRequest was executed and its response fields are
+	// set.
 	Succeeded Outcome = 14
-	// KeyMemoryFull: the keys of all caches take the memory that they may, and this one is new.
+	// KeyMemoryFull means that a new key was rejected because the memory limit for keys is reached.
 	KeyMemoryFull Outcome = 15
-	// PossiblyStale: the log has lost changes, perhaps to this key, which has not been written since.
+	// PossiblyStale means that the log has lost changes that may have affected the key, and the key
+	// has not been written since.
 	PossiblyStale Outcome = 16
-	// CounterOverflow: the sum would leave the range of 64 bits; the counter is as it was.
+	// CounterOverflow means that the result would not fit in an int64. The counter is unchanged.
 	CounterOverflow Outcome = 17
-	// OffsetOutOfRange: the shard has no such offset, not yet or no more.
+	// OffsetOutOfRange means that the offset has been trimmed or has not been written yet.
 	OffsetOutOfRange Outcome = 18
-	// NotDelivered: the group has not handed out the record, or has forgotten that in a crash.
+	// NotDelivered means that the group has not delivered the record, or lost the delivery in a
+	// crash.
 	NotDelivered Outcome = 19
-	// StaleClaim: the delivery that the request names does not stand any more.
+	// StaleClaim means that the delivery named in the request is no longer current.
 	StaleClaim Outcome = 20
-	// DeadLetterNotFound: the record is no dead letter of the group.
+	// DeadLetterNotFound means that the group has no dead letter at the offset.
 	DeadLetterNotFound Outcome = 21
-	// TooManyGroups: the group is new, and the shard or its core has reached its limit of groups.
+	// TooManyGroups means that a new group would exceed the limit of the shard or its core.
 	TooManyGroups Outcome = 22
-	// DeadLettersFull: the group has as many bytes of dead letters as it may.
+	// DeadLettersFull means that the group has reached GroupLimits.DeadLetterBytes.
 	DeadLettersFull Outcome = 23
 
-	// NotLeader: another node serves the shard, and the request is none that is forwarded; nothing was changed.
+	// NotLeader means that another node serves the shard and this kind of request is not forwarded.
+	// Nothing was changed.
 	NotLeader Outcome = 24
-	// NoLeader: nobody has served the shard for as long as requests wait; nothing was changed.
+	// NoLeader means that the request timed out while the shard had no leader. Nothing was changed.
 	NoLeader Outcome = 25
-	// LeaderLost: the leader has gone, or lost its majority, with the request under way. It may have been applied.
+	// LeaderLost means that the leader failed or lost its quorum while the request was in flight.
+	// The request may have been applied.
 	LeaderLost Outcome = 26
-	// Forbidden: the node that serves the shard does not allow the caller what this one has.
+	// Forbidden means that the leader denied a forwarded request that this node had authorized.
 	Forbidden Outcome = 27
-	// GroupNotFound: the request needs an existing group, and the shard does not have it.
+	// GroupNotFound means that the request requires an existing group and the shard has no such
+	// group.
 	GroupNotFound Outcome = 28
 )
 
 var outcomeNames = []string{
 	"pending", "appended", "duplicate", "sequence_gap", "unknown_producer", "sequence_expired", "sequence_reused",
-	"stream_gone", "overloaded", "disk_full", "too_large", "storage_failed", "outcome_unknown",
-	"offset_mismatch", "answered", "keys_full", "doubtful", "sum_overflow",
-	"offset_outside", "not_handed_out", "stale_claim", "no_dead_letter", "too_many_groups", "letters_full",
-	"not_leader", "no_leader", "leader_lost", "forbidden", "group_gone",
+	"stream_deleted", "overloaded", "disk_full", "too_large", "storage_failed", "outcome_unknown",
+	"offset_mismatch", "succeeded", "key_memory_full", "possibly_stale", "counter_overflow",
+	"offset_out_of_range", "not_delivered", "stale_claim", "dead_letter_not_found", "too_many_groups",
+	"dead_letters_full", "not_leader", "no_leader", "leader_lost", "forbidden", "group_not_found",
 }
 
-// String returns the name in log lines.
+// String returns the outcome's name for log lines.
 func (o Outcome) String() string { return record.NameOf(outcomeNames, o) }

@@ -20,24 +20,24 @@ func (a *Append) validate(s *Shard) error {
 	config := &s.stream.Config
 	switch {
 	case config.Kind == KindCache:
-		return fmt.Errorf("append to cache %s", config.Name)
+		return fmt.Errorf("cannot append records to cache %s", config.Name)
 	case a.Commit != nil && !config.Durable:
-		return fmt.Errorf("conditional append to in-memory stream %s", config.Name)
+		return fmt.Errorf("conditional append to in-memory stream %s is not supported", config.Name)
 	case len(a.Key) > MaxKeyBytes:
-		return fmt.Errorf("key of %d bytes", len(a.Key))
+		return fmt.Errorf("key of %d bytes is too long", len(a.Key))
 	case a.KeyCopyBytes() > MaxKeyCopyBytes:
-		return fmt.Errorf("key of %d bytes for each of %d records", len(a.Key), a.Count)
+		return fmt.Errorf("key of %d bytes is too long to copy into %d records", len(a.Key), a.Count)
 	case len(a.Publisher) > record.MaxPublisherBytes:
-		return fmt.Errorf("publisher of %d bytes", len(a.Publisher))
+		return fmt.Errorf("publisher name of %d bytes is too long", len(a.Publisher))
 	case len(a.Records) > maxForwardedPayloadBytes:
-		return fmt.Errorf("batch of %d bytes", len(a.Records))
+		return fmt.Errorf("batch of %d bytes is too large", len(a.Records))
 	}
 	size, err := record.Check(a.Records, a.Count)
 	if err != nil {
 		return err
 	}
 	if size != len(a.Records) {
-		return fmt.Errorf("%d bytes after the last record", len(a.Records)-size)
+		return fmt.Errorf("%d unexpected bytes after the last record", len(a.Records)-size)
 	}
 	if a.Attributed {
 		return record.CheckAttributes(a.Records, 0)
@@ -45,17 +45,17 @@ func (a *Append) validate(s *Shard) error {
 	return nil
 }
 
-// validate checks a forwarded request for a key.
+// validate checks a forwarded cache request.
 func (r *CacheRequest) validate() error {
 	switch {
 	case r.Op > AddCounter || r.Condition > IfVersion:
-		return fmt.Errorf("operation %d with condition %d", r.Op, r.Condition)
+		return fmt.Errorf("unknown cache operation %d or condition %d", r.Op, r.Condition)
 	case len(r.Key) > MaxKeyBytes:
-		return fmt.Errorf("key of %d bytes", len(r.Key))
+		return fmt.Errorf("key of %d bytes is too long", len(r.Key))
 	case len(r.Value) > maxForwardedPayloadBytes:
-		return fmt.Errorf("value of %d bytes", len(r.Value))
+		return fmt.Errorf("value of %d bytes is too large", len(r.Value))
 	case r.TTL < 0 || r.TTL > MaxTTL:
-		return fmt.Errorf("time to live of %v", r.TTL)
+		return fmt.Errorf("time to live of %v is out of range", r.TTL)
 	}
 	return nil
 }
@@ -71,7 +71,7 @@ func (in *inboundRequest) validate() error {
 	return in.Append.validate(in.Shard)
 }
 
-// settleOps are the operations of a GroupSettlement.
+// settleOps lists the operations that a GroupSettlement may have.
 var settleOps = []GroupOp{GroupAck, GroupNack, GroupExtend, GroupStart, GroupRelease}
 
 // validate checks a remote call to shard s.
@@ -89,25 +89,25 @@ func (q *RPCRequest) validate(s *Shard) error {
 	r := q.Group
 	switch {
 	case r == nil:
-		return fmt.Errorf("method %s without a group request", q.Method)
+		return fmt.Errorf("method %s requires a group request", q.Method)
 	case r.Op == groupMoveDeadLetter:
-		return fmt.Errorf("group operation %d", r.Op)
+		return fmt.Errorf("group operation %d is internal", r.Op)
 	case r.MaxRecords < 0 || r.MaxBytes < 0:
-		return fmt.Errorf("poll for %d records and %d bytes", r.MaxRecords, r.MaxBytes)
+		return fmt.Errorf("negative poll limit: %d records, %d bytes", r.MaxRecords, r.MaxBytes)
 	case len(r.Config.RetryDelays) > MaxRetryDelays:
-		return fmt.Errorf("%d retry delays", len(r.Config.RetryDelays))
+		return fmt.Errorf("too many retry delays: %d", len(r.Config.RetryDelays))
 	}
 	for _, settle := range r.Settlements {
 		if !slices.Contains(settleOps, settle.Op) {
-			return fmt.Errorf("settle operation %d", settle.Op)
+			return fmt.Errorf("operation %d is not allowed in a settlement", settle.Op)
 		}
 		if settle.To-settle.From > MaxPollRecords {
-			return fmt.Errorf("settle of offsets [%d, %d)", settle.From, settle.To)
+			return fmt.Errorf("settlement range [%d, %d) is invalid or too long", settle.From, settle.To)
 		}
 	}
 	for _, claim := range r.Claims {
 		if claim.To-claim.From > MaxPollRecords {
-			return fmt.Errorf("claim of offsets [%d, %d)", claim.From, claim.To)
+			return fmt.Errorf("claim range [%d, %d) is invalid or too long", claim.From, claim.To)
 		}
 	}
 	return record.CheckName("group", r.Group)

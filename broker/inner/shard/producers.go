@@ -6,48 +6,53 @@ import (
 	"felix/wal/record"
 )
 
-// rememberedBatches is how many batches of a producer a shard can answer again: WIRE section 13.
+// rememberedBatches is the number of recent batches per producer for which a shard detects
+// duplicates. FLX1 guarantees this window to clients.
 const rememberedBatches = 64
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// digest is the checksum and length of a batch's payloads. It finds a client that sends other payloads under the same
-// sequence; it is no defence against a forger.
+// digest returns the CRC-32C and length of a batch's records, packed into 64 bits. It detects a
+// client that reuses a sequence number by mistake. It is not a cryptographic hash.
 func digest(records []byte) uint64 { return extendDigest(0, records) }
 
-// extendDigest returns the digest of records behind those of another one.
+// extendDigest returns the digest of the data with the digest before, followed by records.
 func extendDigest(before uint64, records []byte) uint64 {
-	return uint64(crc32.Update(uint32(before>>32), castagnoli,
-		records))<<32 | uint64(uint32(before)+uint32(len(records)))
+	crc := crc32.Update(uint32(before>>32), castagnoli, records)
+	length := uint32(before) + uint32(len(records))
+	return uint64(crc)<<32 | uint64(length)
 }
 
-// A producer is what a shard knows of one idempotent producer. It is owned by the shard's loop.
+// A producer is a shard's state for one idempotent producer or writer. It is owned by the shard's
+// loop.
 type producer struct {
-	id            uint64
-	nextSequence  uint64 // sequence of the next batch
-	firstSequence uint64 // nothing is known of sequences below; above 0 where the log has lost earlier batches
-	// batches holds the newest, sequence n at n mod rememberedBatches. Sequences count from 0, so it grows by
-	// appending.
+	id           uint64
+	nextSequence uint64 // sequence number of the next batch
+	// batches below this sequence are unknown; nonzero after a gap in the log
+	firstSequence uint64
+	// batches is a ring of the newest batches, with sequence n at index n mod rememberedBatches.
+	// Sequences start at 0, so it grows by appending until it is full.
 	batches []rememberedBatch
-	// Of a writer to keys, the newest write in place of batches.
+	// lastWrite replaces batches for a producer in a writerTable.
 	lastWrite writeResult
 
 	table *producerTable
-	links [2]struct{ older, newer *producer } // in the shard's list and in the host's
+	links [2]struct{ older, newer *producer } // indexed by shardLinks and sharedLinks
 }
 
+// A rememberedBatch holds the data needed to respond to a duplicate of a batch.
 type rememberedBatch struct {
 	digest uint64
 	base   record.Offset
 }
 
-// Which of the links a list uses.
+// Indexes into producer.links, for producerTable.list and producerTable.sharedList.
 const (
 	shardLinks = iota
 	sharedLinks
 )
 
-// A producerList is ordered by the newest batch, oldest first.
+// A producerList is an intrusive list of producers, from the least to the most recently active.
 type producerList struct {
 	oldest, newest *producer
 	n              int
@@ -79,16 +84,19 @@ func (list *producerList) remove(p *producer, link int) {
 	list.n--
 }
 
-// producerTable is the part of a shard that makes appends idempotent.
+// A producerTable tracks the sequence numbers of a shard's idempotent producers, to detect
+// duplicate batches.
 type producerTable struct {
-	host       *Host
-	sharedList *producerList        // of its lane, or in memory of its host
-	byID       map[uint64]*producer // nil before the first
+	host *Host
+	// producers of the whole lane, or of the host for in-memory shards
+	sharedList *producerList
+	byID       map[uint64]*producer // nil until the first producer is added
 	list       producerList
 }
 
-// checkSequence looks up an idempotent batch. It returns Appended when the batch is the next one, and otherwise fills in a's
-// answer. It compares the stored form of the records, because recovery reads that from the log.
+// checkSequence returns Appended if a is its producer's next batch. Otherwise it returns the
+// outcome for a and sets its response fields. It compares the stored form of the records, because
+// recovery rebuilds the digests from the log.
 func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
 	p := ps.byID[a.ProducerID]
 	switch {
@@ -110,12 +118,13 @@ func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
 	return Duplicate
 }
 
-// rememberAppend notes a batch that judge let pass.
+// rememberAppend records a batch that checkSequence has accepted.
 func (ps *producerTable) rememberAppend(a *Append, stored []byte) {
 	ps.recordBatch(a.ProducerID, a.Sequence, rememberedBatch{digest: digest(stored), base: a.Base})
 }
 
-// recordBatch records a batch. Batches read from the log may repeat, and some may be missing: then earlier ones are forgotten.
+// recordBatch adds a batch to its producer's history. During replay, it ignores repeated batches,
+// and it drops the older history if batches are missing.
 func (ps *producerTable) recordBatch(id, sequence uint64, b rememberedBatch) {
 	if p := ps.byID[id]; p != nil && sequence < p.nextSequence {
 		return
@@ -133,8 +142,8 @@ func (ps *producerTable) recordBatch(id, sequence uint64, b rememberedBatch) {
 	p.nextSequence = sequence + 1
 }
 
-// touch returns a producer, which becomes the newest one. At a bound a new one takes the place of that whose newest
-// batch is oldest.
+// touch returns the producer with the given ID and marks it as the most recently active. It creates
+// the producer if necessary, evicting the least recently active producer at a limit.
 func (ps *producerTable) touch(id uint64) *producer {
 	h, p := ps.host, ps.byID[id]
 	if p == nil {
@@ -158,18 +167,19 @@ func (ps *producerTable) touch(id uint64) *producer {
 	return p
 }
 
-// oldestSequence returns the first sequence that is remembered.
+// oldestSequence returns the lowest sequence number that is still remembered.
 func (p *producer) oldestSequence() uint64 {
 	return max(p.firstSequence, p.nextSequence-min(p.nextSequence, rememberedBatches))
 }
 
+// remove deletes p from its table and from both lists.
 func (p *producer) remove() {
 	delete(p.table.byID, p.id)
 	p.table.list.remove(p, shardLinks)
 	p.table.sharedList.remove(p, sharedLinks)
 }
 
-// reset frees all, of a deleted shard.
+// reset removes all producers from the table.
 func (ps *producerTable) reset() {
 	for p := ps.list.oldest; p != nil; p = ps.list.oldest {
 		p.remove()

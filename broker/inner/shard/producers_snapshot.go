@@ -10,7 +10,8 @@ import (
 
 var _ batchStateMachine = (*producerTable)(nil)
 
-// apply notes an idempotent batch. A part with the sequence of the last batch goes on with that one.
+// apply records an idempotent batch read from the log. A large batch may be read in pieces with the
+// same sequence number; later pieces extend the digest.
 func (ps *producerTable) apply(b *wal.Batch) {
 	if b.Producer == 0 && b.Sequence == 0 {
 		return
@@ -24,9 +25,12 @@ func (ps *producerTable) apply(b *wal.Batch) {
 	ps.recordBatch(b.Producer, b.Sequence, rememberedBatch{digest: digest(b.Records), base: b.Base})
 }
 
-// A table is a byte with its version and, per producer, oldest batch first (little-endian):
+// A producer snapshot is a version byte followed by one little-endian entry per producer, least
+// recently active first:
 //
-//	u64 id, u64 next sequence, u32 n, n x (u64 digest, u64 base) for the n sequences before the next
+//	u64 id, u64 next sequence, u32 n, n x (u64 digest, u64 base offset)
+//
+// The n pairs describe the batches just before the next sequence, oldest first.
 const (
 	producerSnapshotVersion = 1
 	producerEntryBytes      = 8 + 8 + 4
@@ -37,7 +41,7 @@ func (ps *producerTable) snapshotBytes() int {
 	return 1 + ps.list.n*(producerEntryBytes+rememberedBatches*batchEntryBytes)
 }
 
-// appendSnapshot appends the table to dst. restore reads it back.
+// appendSnapshot appends the encoded table to dst.
 func (ps *producerTable) appendSnapshot(dst []byte) []byte {
 	le := binary.LittleEndian
 	dst = append(dst, producerSnapshotVersion)
@@ -55,15 +59,17 @@ func (ps *producerTable) appendSnapshot(dst []byte) []byte {
 	return dst
 }
 
+// restore loads a snapshot into the empty table. After an error the table is empty.
 func (ps *producerTable) restore(table []byte) error {
 	if !ps.parseSnapshot(table) {
 		ps.reset()
-		return errors.New("the table of producers does not parse")
+		return errors.New("restore idempotent producers: malformed snapshot")
 	}
 	return nil
 }
 
-// parseSnapshot notes every batch of a table.
+// parseSnapshot adds all batches of a snapshot to the table and reports whether the snapshot is
+// valid.
 func (ps *producerTable) parseSnapshot(b []byte) bool {
 	le := binary.LittleEndian
 	if len(b) == 0 || b[0] != producerSnapshotVersion {
