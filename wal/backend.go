@@ -5,26 +5,31 @@ import (
 	"time"
 )
 
-// Backend writes groups. One goroutine calls it, the lane's, which waits for the disk in it.
+// A Backend performs the blocking writes and syncs of a lane. It is used by a single goroutine.
 type Backend interface {
-	// Write writes bufs one after the other at off of f, and with sync makes everything written to f before durable.
-	// After an error nothing is known about what is on disk.
+	// Write writes bufs consecutively to f, starting at byte off. If sync is true, it then makes
+	// all data written to f durable. After an error, the content on disk is unknown.
 	Write(f File, bufs [][]byte, off int64, sync bool) error
 	// Sync makes everything written to f durable.
 	Sync(f File) error
+	// Name returns the name of the backend for metrics.
 	Name() string
 	Close() error
 }
 
-// poller is a Backend whose waiting goroutine a running owner can wake sooner than the system does.
+// A poller is a Backend whose blocked goroutine can be woken by a busy owner sooner than by the Go
+// runtime.
 type poller interface {
-	// Poll wakes it if what it waits for has happened. Any goroutine may call it until Close.
+	// Poll wakes the blocked goroutine if its sync has completed. Any goroutine may call Poll until
+	// the Backend is closed.
 	Poll()
 }
 
-// syncHinter is a Backend that chooses how to wait for the disk by the number of batches that wait with it.
+// A syncHinter is a Backend that chooses how to wait for a sync based on the number of batches in
+// the group.
 type syncHinter interface {
-	// HintNextSync announces the next synced write: the batches in its group, and the time. The lane's goroutine calls it.
+	// HintNextSync announces the number of batches in the next synced write, and the current time.
+	// The writer goroutine calls it.
 	HintNextSync(batches int, now time.Time)
 }
 
@@ -32,16 +37,16 @@ type syncHinter interface {
 type BackendKind uint8
 
 const (
-	// BackendAuto takes the backend that measured faster where it runs.
-	BackendAuto BackendKind = iota
-	// BackendSync makes a write call and a sync call per group.
-	BackendSync
-	// BackendURing makes a write call and has the kernel's workers sync, so that no goroutine holds a processor
-	// meanwhile.
-	BackendURing
+	// BackendAuto uses io_uring if it is available, because it measured faster.
+	BackendAuto BackendKind = 0
+	// BackendSync calls pwritev and fdatasync for each group.
+	BackendSync BackendKind = 1
+	// BackendURing calls pwritev and submits the sync to io_uring, so that no goroutine occupies
+	// a processor while the disk works.
+	BackendURing BackendKind = 2
 )
 
-// syncBackend is the Backend of plain calls.
+// syncBackend is a Backend that uses blocking system calls.
 type syncBackend struct{}
 
 func (syncBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
@@ -55,7 +60,8 @@ func (syncBackend) Sync(f File) error { return f.Datasync() }
 func (syncBackend) Name() string      { return "sync" }
 func (syncBackend) Close() error      { return nil }
 
-// newBackend opens the backend of the given kind. A ring that the kernel refuses falls back to sync with one line.
+// newBackend opens a backend of the given kind. If io_uring is unavailable, it logs the reason and
+// returns a syncBackend.
 func newBackend(kind BackendKind, log func(string)) Backend {
 	if kind == BackendSync {
 		return syncBackend{}

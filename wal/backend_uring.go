@@ -1,7 +1,6 @@
 package wal
 
 import (
-	"errors"
 	"fmt"
 	"os"
 	"runtime"
@@ -14,18 +13,22 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ringBackend writes into the page cache with a call and has the kernel's workers sync, through a ring: the goroutine
-// that waits for the disk gives its processor away at once. A goroutine in fdatasync keeps it until the runtime's
-// monitor takes it, which on a busy machine is most of the sync, and with a lane per CPU leaves nobody to receive.
+// ringBackend writes to the page cache with a system call and syncs through io_uring, so that the
+// waiting goroutine releases its processor immediately. A goroutine blocked in fdatasync keeps its
+// processor until the runtime's monitor thread retakes it. On a busy machine that takes most of the
+// sync, and with a lane per CPU it leaves no processor to receive requests.
 //
-// Where the process leaves a processor unused, a sync for a single batch is made with a call: that saves waking a
-// kernel worker and the runtime's poller. Lone publishes went from 240 to 206 us (p50, 2 vCPUs, 2026-11).
+// If the process has an idle processor, a group with a single batch is synced with a plain
+// fdatasync, which avoids waking a kernel worker and the runtime's poller. That reduced the latency
+// of isolated publishes from 240 to 206 us (p50, 2 vCPUs, 2026-11).
 //
-// Whoever waits is woken by the first of two: the owner, which looks at the completion queue in each of its passes
-// (Poll), and the ring's event, which reaches an idle process through the runtime's poller.
+// The waiting goroutine is woken either by the owner, which checks the completion queue on each
+// iteration of its event loop (Poll), or by the ring's eventfd, which reaches an idle process
+// through the runtime's poller.
 //
-// It stands on the raw calls of iouring-go/syscall: the root package does not link on Go 1.23 and later, and adds three
-// goroutine hops per completion. One request is out at a time.
+// Only the raw calls of iouring-go/syscall are used. The library's root package does not link on Go
+// 1.23 and later, and adds three goroutine switches per completion. At most one request is in
+// flight.
 type ringBackend struct {
 	fd      int
 	rings   []byte
@@ -39,21 +42,22 @@ type ringBackend struct {
 	cqMask  uint32
 	cqes    []iouring_syscall.CompletionQueueEvent16
 
-	event   *os.File      // eventfd that the kernel adds to with every completion
-	wake    chan struct{} // holds one: there may be a completion
-	waiting atomic.Bool   // a sync is out; Poll has nothing to look for otherwise
+	event   *os.File      // eventfd that the kernel signals on every completion
+	wake    chan struct{} // signals a possible completion; capacity 1
+	waiting atomic.Bool   // a sync is in flight, so Poll should check for it
 
-	// Of the goroutine that writes.
-	singleBatchSyncs int // syncs in a row that one batch waits for, the next one included; 0 when it is not known
+	// The remaining fields belong to the goroutine that calls Write.
+	singleBatchSyncs int // consecutive single-batch syncs, including the next; 0 if unknown
 	idleCPU          idleCPUDetector
-	useSyscall       bool // the next sync is made with a call
+	useSyscall       bool // the next sync uses fdatasync instead of the ring
 }
 
-// singleBatchSyncThreshold is how many syncs in a row one batch waits for before they are made with a call. A single one may be the
-// first of a burst.
+// singleBatchSyncThreshold is the number of consecutive single-batch syncs at which the backend
+// switches to fdatasync. It is more than 1 because a single batch may be the start of a burst.
 const singleBatchSyncThreshold = 2
 
-// maxSubmitAttempts bounds how often a submission is tried that the kernel has no memory for at the moment.
+// maxSubmitAttempts limits the retries of a submission while the kernel is temporarily short of
+// resources.
 const maxSubmitAttempts = 1000
 
 func newRingBackend() (*ringBackend, error) {
@@ -71,16 +75,18 @@ func newRingBackend() (*ringBackend, error) {
 	return r, nil
 }
 
-// init maps the rings and registers the event.
+// init maps the submission and completion rings and registers the eventfd.
 func (r *ringBackend) init(params *iouring_syscall.IOURingParams) (err error) {
 	size := max(int(params.SQOffset.Array)+int(params.SQEntries)*4,
 		int(params.CQOffset.Cqes)+int(params.CQEntries)*int(unsafe.Sizeof(iouring_syscall.CompletionQueueEvent16{})))
 	const prot, share = unix.PROT_READ | unix.PROT_WRITE, unix.MAP_SHARED | unix.MAP_POPULATE
-	if r.rings, err = unix.Mmap(r.fd, int64(iouring_syscall.IORING_OFF_SQ_RING), size, prot, share); err != nil {
+	r.rings, err = unix.Mmap(r.fd, int64(iouring_syscall.IORING_OFF_SQ_RING), size, prot, share)
+	if err != nil {
 		return fmt.Errorf("map rings: %w", err)
 	}
 	sqeSize := int(params.SQEntries) * int(unsafe.Sizeof(iouring_syscall.SubmissionQueueEntry64{}))
-	if r.sqeMem, err = unix.Mmap(r.fd, int64(iouring_syscall.IORING_OFF_SQES), sqeSize, prot, share); err != nil {
+	r.sqeMem, err = unix.Mmap(r.fd, int64(iouring_syscall.IORING_OFF_SQES), sqeSize, prot, share)
+	if err != nil {
 		return fmt.Errorf("map submission entries: %w", err)
 	}
 	at := func(off uint32) *uint32 { return (*uint32)(unsafe.Pointer(&r.rings[off])) }
@@ -103,7 +109,7 @@ func (r *ringBackend) init(params *iouring_syscall.IOURingParams) (err error) {
 	return nil
 }
 
-// watchEventFD passes the event on. It ends when Close closes the event.
+// watchEventFD forwards eventfd notifications to r.wake. It returns when Close closes the eventfd.
 func (r *ringBackend) watchEventFD() {
 	var count [8]byte
 	for {
@@ -121,7 +127,8 @@ func (r *ringBackend) signal() {
 	}
 }
 
-// Poll wakes the goroutine that waits for a sync when that is over. Any goroutine may call it; it makes no system call.
+// Poll wakes the goroutine blocked in Sync if the sync has completed. Any goroutine may call Poll.
+// It makes no system call.
 func (r *ringBackend) Poll() {
 	if r.waiting.Load() && atomic.LoadUint32(r.cqHead) != atomic.LoadUint32(r.cqTail) {
 		r.signal()
@@ -150,7 +157,7 @@ func (r *ringBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
 	return r.Sync(f)
 }
 
-// HintNextSync implements expecter.
+// HintNextSync implements syncHinter.
 func (r *ringBackend) HintNextSync(batches int, now time.Time) {
 	if batches != 1 {
 		r.singleBatchSyncs, r.useSyscall = 0, false
@@ -161,7 +168,7 @@ func (r *ringBackend) HintNextSync(batches int, now time.Time) {
 	r.useSyscall = spare && r.singleBatchSyncs == singleBatchSyncThreshold
 }
 
-// Sync submits one fdatasync and waits for it. One that has failed is not tried again.
+// Sync submits an fdatasync of f and waits for its completion. A failed sync is never retried.
 func (r *ringBackend) Sync(f File) error {
 	fd, ok := f.Fd()
 	if !ok || r.useSyscall {
@@ -189,23 +196,24 @@ func (r *ringBackend) Sync(f File) error {
 	return handleSyncResult(f, result)
 }
 
-// handleSyncResult is the outcome of a sync of f for which the kernel has answered result.
+// handleSyncResult converts the io_uring completion result of a sync of f to an error. If the
+// kernel canceled the request, it calls fdatasync instead.
 func handleSyncResult(f File, result int32) error {
 	switch errno := syscall.Errno(-result); {
 	case result >= 0:
 		return nil
 	case errno == syscall.ECANCELED:
-		// It was never begun: the kernel found no thread for its worker (pids.max of a cgroup, RLIMIT_NPROC), or the
-		// thread that submitted it has ended (Linux 6.18, 2026-11). So this is the first sync, not another try at one
-		// that failed.
+		// The sync never started: the kernel could not create a worker thread (cgroup pids.max,
+		// RLIMIT_NPROC), or the submitting thread has exited (Linux 6.18, 2026-11). This call is
+		// therefore the first attempt, not a retry of a failed sync.
 		return f.Datasync()
 	default:
 		return fmt.Errorf("wal: io_uring fdatasync: %w", errno)
 	}
 }
 
-// submit hands the prepared entry to the kernel. A sync always goes to a worker of the kernel's, so the call is short
-// and is made without telling the runtime.
+// submit passes the prepared submission entry to the kernel. A kernel worker always performs the
+// sync, so the call is short and can bypass the Go scheduler with RawSyscall6.
 func (r *ringBackend) submit() error {
 	for range maxSubmitAttempts {
 		n, _, errno := syscall.RawSyscall6(iouring_syscall.SYS_IO_URING_ENTER, uintptr(r.fd), 1, 0, 0, 0, 0)
@@ -218,5 +226,5 @@ func (r *ringBackend) submit() error {
 			return errno
 		}
 	}
-	return errors.New("the kernel takes no request")
+	return fmt.Errorf("kernel did not accept the request after %d attempts", maxSubmitAttempts)
 }

@@ -7,90 +7,97 @@ import (
 	"felix/wal/record"
 )
 
-// Kind says what a batch is.
+// Kind is the type of a batch. The values are stored on disk and must not change.
 type Kind uint8
 
 const (
-	// KindRecords holds records: count x (u32 length big-endian, payload), as they came off the wire. It alone takes
-	// offsets: whatever changes state is a record of some shard.
+	// KindRecords is a batch of records, in the encoding of package record. It is the only kind
+	// that consumes offsets.
 	KindRecords Kind = 1
 
-	// KindSnapshotSlot is a named value of a shard, latest wins: producer tables, checkpoints of folds.
-	// Batch.Slot names it.
+	// KindSnapshotSlot stores a value, such as a producer table or a state machine snapshot, in the
+	// shard's slot Batch.Slot. It replaces the slot's previous value.
 	KindSnapshotSlot Kind = 64
 
-	kindSetStart        Kind = 128 // base is the shard's first kept offset
-	kindTruncate        Kind = 129 // base is the shard's new end
-	kindDelete          Kind = 130 // the shard is gone
-	kindReleaseSegment  Kind = 131 // base is the epoch of a segment that holds nothing live any more
-	kindCheckpoint      Kind = 132 // the lane's whole shard table
-	kindFooter          Kind = 133 // the runs of offsets a sealed segment holds
-	kindIndex           Kind = 134 // the sparse index of these runs
-	kindMembers         Kind = 135 // who has copies of the lane
-	kindBecomeReplica   Kind = 136 // the lane is a copy from here on: shard is its id, base the term, the value its members
-	kindInstallSnapshot Kind = 137 // a Snapshot takes the place of all entries
+	kindSetStart        Kind = 128 // Base is the shard's first retained offset
+	kindTruncate        Kind = 129 // Base is the shard's new end
+	kindDelete          Kind = 130 // deletes the shard
+	kindReleaseSegment  Kind = 131 // Base is the epoch of a segment without live data
+	kindCheckpoint      Kind = 132 // the state of all shards; see checkpoint
+	kindFooter          Kind = 133 // the offset runs in a sealed segment
+	kindIndex           Kind = 134 // the sparse index of the footer's runs
+	kindMembers         Kind = 135 // the Raft membership of the lane
+	kindBecomeReplica   Kind = 136 // Shard is the replica ID, Base the term, Records the members
+	kindInstallSnapshot Kind = 137 // a Snapshot that replaces all entries
 )
 
-// hasOffsets says whether batches of kind k advance their shard's end.
+// hasOffsets reports whether batches of kind k advance their shard's end.
 func (k Kind) hasOffsets() bool { return k == KindRecords }
 
+// Flags in a batch header and in its directory entry. The values are stored on disk.
 const (
-	flagProducer = 1 << iota // producer id and sequence are present
-	flagMoved                // see Batch.moved
+	flagProducer = 1 // the producer ID and sequence are present
+	flagMoved    = 2 // see Batch.moved
 )
 
+// Encoded sizes, in bytes, of the fixed batch header and of the optional producer fields.
 const (
 	batchHeaderSize = 32
 	producerSize    = 16
 )
 
-// A Batch is one publish as the log keeps it. On append the caller owns the slices and they are copied; on read they
-// point into the Reader's buffer and live until its next call.
+// A Batch is the unit of appending: the records of one publish to one shard, or a snapshot slot
+// value. Append copies the slices. In a Batch returned by a Reader, they point into the Reader's
+// buffer and are valid until its next call.
 type Batch struct {
 	Kind  Kind
-	moved bool  // written again at the tail by retention; the original may still be there
-	Slot  uint8 // of a KindSnapshotSlot: which value
+	moved bool  // rewritten by compaction or backfill; the original may still exist
+	Slot  uint8 // slot number of a KindSnapshotSlot batch
 	Shard uint64
-	// Base is the offset of the first record. On append it must be the shard's end. For a register it is the
-	// offset up to which the value folds.
+	// Base is the offset of the first record. On append it must equal the shard's end. For a
+	// snapshot slot, it is the offset up to which the value reflects the shard's records.
 	Base  record.Offset
-	Count uint32 // records in Records; 0 for kinds without offsets
-	// Time is the append time in microseconds since 1970. Append raises it to the shard's last one, so that
-	// time never runs backwards within a shard.
+	Count uint32 // number of records; 0 unless Kind is KindRecords
+	// Time is the append time in Unix microseconds. Append raises it to the time of the shard's
+	// previous batch, so that time never decreases within a shard.
 	Time     int64
-	Producer uint64 // idempotent producer, 0 is none
-	Sequence uint64
-	// Extensions is a sequence of (u8 type, u16 length little-endian, value), as AppendExtension writes it; at most
-	// 65,535 bytes. Unknown types are kept.
+	Producer uint64 // ID of the idempotent producer, or 0 for none
+	Sequence uint64 // the producer's sequence number
+	// Extensions holds metadata encoded by AppendExtension, as a sequence of (u8 type, u16
+	// little-endian length, value). It is limited to 65,535 bytes. Unknown types are preserved.
 	Extensions []byte
-	// Records is count x (u32 length big-endian, payload), or the value of a register.
+	// Records holds Count records, each a u32 big-endian length and a payload, or the value of a
+	// snapshot slot.
 	Records []byte
-	// ReservedBytes is what Lane.Reserve has promised for an append.
+	// ReservedBytes is the disk space that the caller has already obtained for this batch from
+	// Lane.Reserve.
 	ReservedBytes int64
 }
 
-// End is the offset after the batch.
+// End returns the offset after the batch's last record.
 func (b *Batch) End() record.Offset { return b.Base + record.Offset(b.Count) }
 
-// IsSetStart reports whether b makes Base the first offset of its shard.
+// IsSetStart reports whether b was written by Lane.SetStart, and so makes Base the first offset of
+// its shard.
 func (b *Batch) IsSetStart() bool { return b.Kind == kindSetStart }
 
 // IsDelete reports whether b deletes its shard.
 func (b *Batch) IsDelete() bool { return b.Kind == kindDelete }
 
-// Extension types. 1-127 are felix's, others are free. Each holds for all records of the batch, as a batch is one
-// publish.
+// Extension types. The values are stored on disk, and 1 to 127 are reserved for felix. An extension
+// applies to all records of its batch.
 const (
 	ExtPublisher uint8 = 1 // identity of the publisher, UTF-8
 	ExtTrace     uint8 = 2 // trace context as the publisher sent it
 	ExtExpiry    uint8 = 3 // i64 little-endian, milliseconds since 1970
-	ExtKey       uint8 = 4 // routing key of the publish; an empty value is an empty key, no extension is no key
-	// ExtAttributes has no value: every record begins with its attributes (record.Split).
+	ExtKey       uint8 = 4 // routing key; an empty key differs from an absent extension
+	// ExtAttributes indicates that every record starts with its attributes (see record.Split). It
+	// has no value.
 	ExtAttributes uint8 = 5
 )
 
-// AppendExtension appends one extension to dst. It panics when value is longer than 65,535 bytes, which the caller
-// bounds before.
+// AppendExtension appends an encoded extension to dst. It panics if value is longer than 65,535
+// bytes.
 func AppendExtension[T ~string | ~[]byte](dst []byte, typ uint8, value T) []byte {
 	if len(value) > 1<<16-1 {
 		panic(fmt.Sprintf("BUG: wal: extension %d of %d bytes", typ, len(value)))
@@ -100,7 +107,8 @@ func AppendExtension[T ~string | ~[]byte](dst []byte, typ uint8, value T) []byte
 	return append(dst, value...)
 }
 
-// Extension returns the first extension of the type, nil and false when there is none. The value points into b.
+// Extension returns the value of the first extension of type typ, and whether there is such an
+// extension. The value points into b.Extensions.
 func (b *Batch) Extension(typ uint8) ([]byte, bool) {
 	for e := b.Extensions; len(e) >= 3; {
 		n := int(le.Uint16(e[1:]))
@@ -125,7 +133,7 @@ func validExtensions(e []byte) bool {
 	return true
 }
 
-// encodedSize is the length of b in a group's body.
+// encodedSize returns the number of bytes that b occupies in a group's body.
 func (b *Batch) encodedSize() int {
 	n := batchHeaderSize + len(b.Extensions) + len(b.Records)
 	if b.Producer != 0 || b.Sequence != 0 {
@@ -165,9 +173,9 @@ func appendBatch(dst []byte, b *Batch) []byte {
 	return append(dst, b.Records...)
 }
 
-var errBadBatch = errors.New("wal: batch does not parse")
+var errBadBatch = errors.New("wal: malformed batch")
 
-// parseBatch decodes the batch that fills p. Slices of b point into p.
+// parseBatch decodes p, which must contain exactly one batch, into b. The slices of b point into p.
 func parseBatch(p []byte, b *Batch) error {
 	if len(p) < batchHeaderSize {
 		return errBadBatch
@@ -200,7 +208,7 @@ func parseBatch(p []byte, b *Batch) error {
 	return nil
 }
 
-// clip cuts b to the records with offsets in [source, to). The range must meet b's.
+// clip reduces b to the records with offsets in [from, to). The range must overlap b.
 func (b *Batch) clip(from, to record.Offset) error {
 	rec, n := b.Records, b.Count
 	for b.Base < from {
@@ -208,7 +216,9 @@ func (b *Batch) clip(from, to record.Offset) error {
 		if err != nil {
 			return err
 		}
-		rec, n, b.Base = rec[size:], n-1, b.Base+1
+		rec = rec[size:]
+		n--
+		b.Base++
 	}
 	if b.Base+record.Offset(n) > to {
 		keep := uint32(to - b.Base)
@@ -226,6 +236,7 @@ func (b *Batch) clip(from, to record.Offset) error {
 	return nil
 }
 
+// recordSize returns the size of the first record in rec, including its length prefix.
 func recordSize(rec []byte) (int, error) {
 	if len(rec) < 4 {
 		return 0, errBadBatch

@@ -7,20 +7,22 @@ import (
 	"felix/wal/record"
 )
 
-// This file is a lane that is one copy of several. Its owner still appends, but the groups go to consensus, and what
-// is written is what consensus says:
+// This file connects a replicated lane to Raft. The owner still appends batches, but the resulting
+// groups are proposed to Raft, and the lane writes only the entries that Raft passes to Store:
 //
-//	Append -> Seal -> consensus -> Store -> Stored -> SetCommit -> Complete
-//	another copy's -> Admit ---^
+//	leader:   Append -> Seal -> Raft -> Store -> TakeStoredCount -> SetCommit -> Complete
+//	follower: ReserveEntry   -> Raft -> Store -> TakeStoredCount -> SetCommit
 
 const (
-	// maxQueuedWrites bounds the Writes at the lane's goroutine.
+	// maxQueuedWrites limits the Writes in flight to the writer goroutine. At the limit, Store
+	// returns ErrBusy.
 	maxQueuedWrites = 64
-	// MaxSealed is how many groups may wait for their commit.
+	// MaxSealed is the maximum number of groups that are proposed to Raft and not yet committed.
 	MaxSealed = 4
 )
 
-// A Write is state that a copy must persist before responding: its term and vote, and at most one of the other fields.
+// A Write is Raft state that a replica must persist before responding to a peer. It holds the term
+// and vote, and at most one of Entry, Snapshot and ReplicaID.
 type Write struct {
 	Term Term
 	Vote uint64
@@ -29,19 +31,24 @@ type Write struct {
 	Entry Entry
 	// Snapshot is an encoded snapshot that replaces all entries. Missing records are backfilled later.
 	Snapshot []byte
-	// ReplicaID makes the lane the copy with this id, for good. With Members all that it has is committed, and these are its
-	// members.
+	// ReplicaID, if not zero, permanently turns the lane into the replica with this ID. If Members
+	// is also set, the lane bootstraps a Raft group: its existing log counts as committed, and
+	// Members is the initial membership.
 	ReplicaID uint64
 	Members   []byte
 }
 
-// NewPlaceholder returns a lane that is closed and has nothing: it stands for one that has no copy here.
+// NewPlaceholder returns an empty, closed Lane. It represents a lane that has no replica on this
+// node.
 func NewPlaceholder() *Lane {
 	return &Lane{idx: newIndex(), tails: map[uint64]*shardTail{}, closed: true}
 }
 
-// Store has w written and synced, behind what was stored before. It never waits. Room for the batches of an entry was
-// promised by Seal or Admit. Errors: ErrBusy or ErrDiskFull, after which it is tried again, or that of a stopped lane.
+// Store queues w to be written and synced after all earlier Writes. It does not block. Disk space
+// for an entry's batches must have been reserved by Seal or ReserveEntry.
+//
+// Store returns ErrBusy or ErrDiskFull if the caller should retry later, and ErrClosed or
+// ErrPoisoned if the lane has stopped.
 func (l *Lane) Store(w *Write) error {
 	if err := l.checkUsable(); err != nil {
 		return err
@@ -54,7 +61,8 @@ func (l *Lane) Store(w *Write) error {
 	case w.Snapshot != nil:
 		data = packSingleBatch(&Batch{Kind: kindInstallSnapshot, Records: w.Snapshot})
 	case w.ReplicaID != 0:
-		data = packSingleBatch(&Batch{Kind: kindBecomeReplica, Shard: w.ReplicaID, Base: record.Offset(w.Term), Records: w.Members})
+		data = packSingleBatch(&Batch{Kind: kindBecomeReplica, Shard: w.ReplicaID, Base: record.Offset(w.Term),
+			Records: w.Members})
 	}
 	if w.Entry.IsConfChange || len(w.Entry.Data) == 0 {
 		if err := l.reserveSpace(EntryCost(data), priorityControl); err != nil {
@@ -69,19 +77,23 @@ func (l *Lane) Store(w *Write) error {
 	return nil
 }
 
+// becomeReplica switches the owner to proposing groups to Raft. It is idempotent.
 func (l *Lane) becomeReplica() {
 	if !l.replicated.Swap(true) {
-		l.freeGroups = append(l.freeGroups, &openGroup{}, &openGroup{}) // to gather in while MaxSealed wait
+		// Extra buffers collect appends while MaxSealed groups await their commit.
+		l.freeGroups = append(l.freeGroups, &openGroup{}, &openGroup{})
 	}
 }
 
-// TakeStoredCount returns how many Writes Drain has found to be on disk since the last call.
+// TakeStoredCount returns the number of Writes that Drain has seen become durable since the
+// previous call, and resets the count.
 func (l *Lane) TakeStoredCount() (n int) {
 	n, l.storedCount = l.storedCount, 0
 	return n
 }
 
-// persistWrite writes what Store was given, on the lane's goroutine. Those that wait behind each other share one sync.
+// persistWrite writes a Write that Store has queued. It runs on the writer goroutine. Consecutive
+// queued Writes share a single sync, and all are returned to the owner after that sync.
 func (l *Lane) persistWrite(g *openGroup) {
 	w := &l.w
 	l.applyCommitIndex()
@@ -102,7 +114,8 @@ func (l *Lane) persistWrite(g *openGroup) {
 			l.stats.batches.Add(uint64(len(w.jobDir)))
 			l.stats.bodyBytes.Add(uint64(len(body)))
 		}
-		w.entry, w.needsMark = nil, true
+		w.entry = nil
+		w.needsMark = true
 	}
 	l.reservedBytes.Add(-g.cost)
 	if !last {
@@ -117,8 +130,9 @@ func (l *Lane) persistWrite(g *openGroup) {
 	l.armIdleTimer()
 }
 
-// ReserveEntry promises room for the batches of another copy's entry: Cost of them. Unreserve gives it back if the entry is
-// not stored. The errors are those of Append.
+// ReserveEntry reserves EntryCost(data) bytes of disk space for an entry received from the leader.
+// If the entry is not stored, the caller must release the space with Unreserve. It returns ErrBusy
+// or ErrDiskFull if there is no space.
 func (l *Lane) ReserveEntry(data []byte) error {
 	priority := priorityControl
 	for dir, _ := splitBatches(data); len(dir) > 0 && priority == priorityControl; dir = dir[dirEntrySize:] {
@@ -132,14 +146,16 @@ func (l *Lane) ReserveEntry(data []byte) error {
 	return l.reserveSpace(EntryCost(data), priority)
 }
 
-// replicationSuspended reports that the disk is full, and the other copies go on without this one. The rest of its last segment is
-// then kept for making room: were it spent on following them, no trim could be written any more.
+// replicationSuspended reports whether the disk is full and the other replicas can form a quorum
+// without this replica. The rest of the active segment is then kept for operations that free space.
+// If replicated records filled it, not even a trim could be written.
 func (l *Lane) replicationSuspended() bool {
 	return l.diskFull.Load() && !l.quorumLowOnDisk && !l.neededForQuorum
 }
 
-// AcceptsSnapshot reports whether an encoded snapshot is to be stored. A copy that sits out takes only one whose starts empty a
-// segment or make it sparse.
+// AcceptsSnapshot reports whether the encoded snapshot should be stored. The result is true unless
+// replication is suspended because the disk is full. In that case the snapshot is accepted only if
+// its start offsets would empty a segment or make it sparse.
 func (l *Lane) AcceptsSnapshot(snapshot []byte) bool {
 	if !l.replicationSuspended() {
 		return true
@@ -162,15 +178,18 @@ func (l *Lane) AcceptsSnapshot(snapshot []byte) bool {
 	return false
 }
 
-// SetQuorumLowOnDisk sets whether appends are refused as on a full disk. It is set while a majority of the copies has no room.
+// SetQuorumLowOnDisk sets whether too few replicas have free disk space to form a quorum. While it
+// is set, appends of records fail with ErrDiskFull.
 func (l *Lane) SetQuorumLowOnDisk(full bool) { l.quorumLowOnDisk = full }
 
-// SetNeededForQuorum sets whether the leader waits for this copy, which then follows as long as it has any room.
+// SetNeededForQuorum sets whether the leader needs this replica to commit entries. If so, the
+// replica accepts entries until its last segment is used up, even when the disk is full.
 func (l *Lane) SetNeededForQuorum(needed bool) { l.neededForQuorum = needed }
 
-// Seal returns the oldest group that was appended as the Data of an entry, with room promised as by Admit. It returns
-// nil when there is none, or MaxSealed wait for Complete. A group that could take more is sealed
-// only when idle says so.
+// Seal closes the oldest unsealed commit group and returns it as Entry.Data, to be proposed to
+// Raft. Its disk space is already reserved, as if by ReserveEntry. A group that is not yet full is
+// sealed only if idle is true. Seal returns nil if there is no such group, or if MaxSealed groups
+// already await Complete.
 func (l *Lane) Seal(idle bool) []byte {
 	if l.sealedCount == MaxSealed {
 		return nil
@@ -186,19 +205,22 @@ func (l *Lane) Seal(idle bool) []byte {
 	return packBatches(g.dir, g.body)
 }
 
-// Complete gives s the completions of the oldest group that was sealed: it is committed.
+// Complete delivers the completions of the oldest sealed group to s. The owner calls it when Raft
+// has committed that group.
 func (l *Lane) Complete(s CompletionSink) {
 	g := l.proposed[0]
-	l.proposed, l.sealedCount = slices.Delete(l.proposed, 0, 1), l.sealedCount-1
+	l.proposed = slices.Delete(l.proposed, 0, 1)
+	l.sealedCount--
 	l.completeGroup(g, s)
 }
 
-// AllCompleted reports that everything which was appended is completed.
+// AllCompleted reports whether every batch appended to a replicated lane has been completed.
 func (l *Lane) AllCompleted() bool {
 	return len(l.proposed) == 0 && (l.open == nil || len(l.open.dir) == 0)
 }
 
-// DiscardUncommitted forgets what was appended and not completed. Nobody is told.
+// DiscardUncommitted drops all appended batches that have not been completed. Their completions are
+// never delivered.
 func (l *Lane) DiscardUncommitted() {
 	if l.open != nil {
 		l.submitOpenGroup()
@@ -213,7 +235,8 @@ func (l *Lane) DiscardUncommitted() {
 	l.proposed, l.sealedCount = nil, 0
 }
 
-// BecomeLeader has appends go on where the log ends. No entry with batches is pending.
+// BecomeLeader resets each shard's append position to its end in the log. The owner calls it on a
+// new leader, once no entry with batches is still uncommitted.
 func (l *Lane) BecomeLeader() {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
@@ -223,12 +246,14 @@ func (l *Lane) BecomeLeader() {
 	}
 }
 
-// SetCommit says that the entries up to an index are committed, all of which were stored. Readers see their records at
-// once. Their starts, deletions and registers count with the next write, or when Settled says so.
+// SetCommit sets the Raft commit index. All entries up to index must have been stored. Their
+// records become visible to readers immediately. Their start changes, deletions and snapshot slots
+// take effect with the next write, or when Settled returns true.
 func (l *Lane) SetCommit(index uint64) { l.idx.commitIndex.Store(index) }
 
-// Settled reports whether all entries up to an index have taken full effect. If not, Notify is called when they have.
-// Any goroutine may call it.
+// Settled reports whether all entries up to index have taken full effect, including their start
+// changes, deletions and snapshot slots. If not, it wakes the writer goroutine, which calls
+// Options.Notify after applying the commit index. Any goroutine may call Settled.
 func (l *Lane) Settled(index uint64) bool {
 	if l.settledIndex.Load() >= index {
 		return true
@@ -249,13 +274,13 @@ func (l *Lane) SettledOffCore() uint64 { return l.settledIndex.Load() }
 // IsStandaloneOffCore reports whether the lane is unreplicated.
 func (l *Lane) IsStandaloneOffCore() bool { return !l.replicated.Load() && !l.IsPlaceholderOffCore() }
 
-// IsPlaceholderOffCore reports whether the lane is a placeholder made by Absent.
+// IsPlaceholderOffCore reports whether the lane was created by NewPlaceholder.
 func (l *Lane) IsPlaceholderOffCore() bool { return l.dir == "" }
 
-// DiskFullOffCore reports that records are refused for want of room on this disk.
+// DiskFullOffCore reports whether the lane rejects records because the local disk is full.
 func (l *Lane) DiskFullOffCore() bool { return l.diskFull.Load() }
 
-// IsLaneFile reports whether a lane makes files of such a name.
+// IsLaneFile reports whether name is the base name of a file that a lane creates in its directory.
 func IsLaneFile(name string) bool {
 	return name == lockName || name == durableEndName ||
 		slices.ContainsFunc([]string{segmentSuffix, spareSuffix, tempSuffix}, func(suffix string) bool {
@@ -264,7 +289,8 @@ func IsLaneFile(name string) bool {
 		})
 }
 
-// applyCommitIndex applies the commit index, on the lane's goroutine. The next group persists it before any space is freed.
+// applyCommitIndex applies the deferred batches of entries up to the commit index. It runs on the
+// writer goroutine. The next group persists the commit index before any space is freed.
 func (l *Lane) applyCommitIndex() {
 	w, x := &l.w, l.idx
 	commitIndex := x.commitIndex.Load()
@@ -274,7 +300,8 @@ func (l *Lane) applyCommitIndex() {
 	x.mu.Lock()
 	freed := x.commit(commitIndex)
 	x.mu.Unlock()
-	w.commit, w.needsMark = commitIndex, true
+	w.commit = commitIndex
+	w.needsMark = true
 	l.settledIndex.Store(commitIndex)
 	if freed {
 		l.manager.reclaimNeeded.Store(true)
@@ -282,14 +309,16 @@ func (l *Lane) applyCommitIndex() {
 	}
 }
 
-// SnapshotOffCore returns what the lane has at the newest entry that is settled. It waits for no disk.
+// SnapshotOffCore returns the lane's metadata as of the last entry that has taken full effect (see
+// Settled). It does not access the disk.
 func (l *Lane) SnapshotOffCore() *Snapshot {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
 	return l.idx.snapshot()
 }
 
-// ShardOffCore is SnapshotOffCore for one shard, with the end that readers see. ok is false for an unknown one.
+// ShardOffCore returns the snapshot metadata of a single shard, with the end that is visible to
+// readers. ok is false if the shard is unknown.
 func (l *Lane) ShardOffCore(id uint64) (t SnapshotShard, ok bool) {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
@@ -300,7 +329,7 @@ func (l *Lane) ShardOffCore(id uint64) (t SnapshotShard, ok bool) {
 	return l.idx.shardSnapshot(s, l.idx.commitIndex.Load()), true
 }
 
-// Prepare opens the lane in dir, stores writes, and closes it. It blocks for the disk.
+// Prepare opens the lane in dir, stores writes, and closes the lane. It blocks on disk I/O.
 func Prepare(dir string, opts Options, writes ...*Write) error {
 	opts.Notify, opts.RunOwner = nil, nil
 	l, _, err := Open(dir, opts)

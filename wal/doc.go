@@ -1,176 +1,233 @@
-// Package wal is the write-ahead log: lanes, each one directory with one group commit, shared by the durable shards of
-// a core.
+// Package wal implements the write-ahead log. The log is divided into lanes. A lane is a directory
+// of segment files with one group commit, shared by the durable shards of a core.
 //
-// It owns the bytes on disk, their order, what is durable, recovery, reads by offset, retention of bytes, and offline
-// tools. It leaves to its callers what a shard is, who may append, which offsets a publish gets, dedup, and who may see
-// a record.
+// The package is responsible for the on-disk format, ordering, durability, recovery, reads by
+// offset, reclaiming disk space and the offline tools. Its callers define shards, authorize
+// appends and reads, assign offsets and deduplicate publishes.
+//
+// # Where to look
+//
+//	lane.go             Open, Append, Commit, Drain, Close
+//	group_commit.go     writeAndSyncGroup, where a commit group is written and synced
+//	writer.go           the writer goroutine: segment rolls, checkpoints, marks
+//	backend*.go         the write and fdatasync calls, with or without io_uring
+//	replica.go          the interface to Raft
+//	read*.go            reads by offset, by time and of single records
+//	recover*.go         recovery; open.go applies its result to the files
+//	segment_manager.go  segment creation; reclaim.go frees segments
+//	format.go           the on-disk format, with batch.go and checkpoint.go
+//
+// # Terms
+//
+//   - A batch holds the records of one publish to one shard, or one control operation.
+//   - A commit group, or group, is the set of batches that are written with one system call and
+//     made durable by one sync. It collects the appends that arrive while the previous group is
+//     being written. Groups are numbered by a sequence.
+//   - The owner is the event loop that appends to a lane.
+//   - The start and end of a shard are its first retained offset and its next offset.
+//   - A snapshot slot is a numbered value of a shard, of which only the latest version is kept.
+//     Callers store snapshots of their state machines in slots.
+//   - A mark is an empty group that records that the previous group is durable.
+//   - An epoch is the number of a segment, and is never reused.
+//   - A hole is a range of offsets between a shard's start and end that no segment holds.
 //
 // # Threads
 //
-//	owner (a core's loop)  Append AppendPair Reserve SetStart Truncate Delete  never waits for the disk (Close does)
-//	                       Commit Drain Close
-//	lane's goroutine       writes and syncs groups, changes the index, rolls, marks  writer.go
-//	keeper goroutine       next segment, zeros ahead, frees, moves, recycles         keeper.go retain.go
-//	END goroutine          syncs the END file; writes it on a standalone lane        durable_end.go
-//	any goroutine          ...OffCore, Reader                                        read.go point.go time.go
+//	owner            Append, AppendPair, Reserve, SetStart, Truncate, Delete, Commit, Drain, Close
+//	writer           writes and syncs groups, updates the index, rolls segments
+//	segment manager  creates and zeroes the next segment; compacts, frees and recycles old segments
+//	END goroutine    syncs the END file, and also writes it on a standalone lane
+//	any goroutine    methods that end in OffCore, and Reader
 //
-// A group is what was appended while the previous one was at the disk. Open groups travel owner -> work -> lane -> done
-// -> owner; both channels hold every group there is, so no send blocks. Notify says when Drain has something,
-// and Lend when that is a lone batch.
+// The owner never waits for the disk, except in Close. It sends a group to the writer on the work
+// channel and gets it back on the done channel. Each channel can hold all groups, so no send
+// blocks. Options.Notify or Options.RunOwner is called when Drain has completions to deliver.
 //
-// # On disk (little-endian; checksums are CRC-32C)
+// # On-disk format
 //
-//	<lane>/LOCK                   flock, holder's pid
-//	<lane>/END                    where the synced log ends
-//	<lane>/<16 hex epoch>.seg     log
-//	<lane>/<16 hex epoch>.spare   nothing; its blocks wait for reuse
-//	<lane>/<16 hex epoch>.new     nothing; being made
+// Integers are little-endian unless noted, and checksums are CRC-32C. The files in testdata/golden
+// contain an example of each structure.
 //
-//	segment   0     header          groups start at multiples of 4,096 and never share such a block, so a torn
-//	          4096  header again    write cannot reach an acknowledged group
-//	          8192  group, group, ... footer group
-//	          size-4096  seal
+//	<lane>/LOCK                  flock; contains the holder's process ID
+//	<lane>/END                   the position at which the synced log ends
+//	<lane>/<16 hex epoch>.seg    segment
+//	<lane>/<16 hex epoch>.spare  released segment whose blocks will be reused
+//	<lane>/<16 hex epoch>.new    segment that is being created
 //
+// Groups start at multiples of 4,096 bytes and never share a block, so a torn write cannot corrupt
+// an acknowledged group. In the layouts below, a field follows its byte position and is a u64
+// unless another type is given.
+//
+//	segment
+//	  0 header  4096 second header  8192 groups, ending with the footer group  size-4096 seal
 //	segment header
-//	  0 "FXS1"  4 crc of 8-63  8 u16 version=2  10 u16 flags (1 recycled)  12 u32 0  16 lane  24 epoch  32 salt
-//	  40 size  48 i64 created us  56 log (a random number that all segments of a log share)
+//	  0 "FXS1"  4 u32 crc of 8-63  8 u16 version  10 u16 flags (1 recycled)  12 u32 0
+//	  16 lane  24 epoch  32 salt  40 size  48 i64 creation time in us  56 log ID
 //	group
-//	  0 "FXG1"  4 crc of 88..end of directory, 8-87, echo  8 lane  16 epoch  24 salt
-//	  32 sequence  40 durable  48 i64 written us  56 u32 body bytes  60 u16 entries  62 u16 echoes
-//	  64 term  72 vote  80 commit                                              hard state of consensus
-//	  88 index  96 its term  104 u32 sum before  108 u32 flags (1 local)       place among the consensus entries
-//	  112 entries x 32: shard, base, u32 count, u32 bytes, u32 crc of the batch, u8 kind, u8 flags, u16 0    directory
-//	      echoes x 16:  shard, its end after the previous group
-//	      body: the batches one after the other; then zeros to the next multiple of 4,096
+//	  0 "FXG1"  4 u32 crc of (88 to the end of the directory, 8-87, previous ends)
+//	  8 lane  16 epoch  24 salt  32 sequence  40 durable sequence  48 i64 write time in us
+//	  56 u32 body bytes  60 u16 directory entries  62 u16 previous ends
+//	  64 term  72 vote  80 commit index (the Raft hard state)
+//	  88 entry index  96 entry term  104 u32 previous sum  108 u32 flags (1 local, 2 replicated)
+//	  112 directory, 32 bytes per batch:
+//	        shard, base, u32 count, u32 bytes, u32 crc of the batch, u8 kind, u8 flags, u16 0
+//	      previous ends, 16 bytes per shard of the previous group: shard, its end after that group
+//	      body: the batches, followed by zeros up to the next multiple of 4,096
 //	batch
-//	  0 u8 kind  1 u8 flags (1 producer fields, 2 moved by retention)  2 u16 extension bytes
-//	  4 u32 count (register: slot << 24)  8 shard  16 base  24 i64 append time us  [producer, sequence]
-//	  extensions: (u8 type, u16 bytes, value)*   records: count x (u32 big-endian bytes, payload)
+//	  0 u8 kind  1 u8 flags (1 has producer fields, 2 moved)  2 u16 extension bytes
+//	  4 u32 count (for a snapshot slot: slot << 24)  8 shard  16 base  24 i64 append time in us
+//	  [producer, sequence]
+//	  extensions: (u8 type, u16 bytes, value)*
+//	  records:    count x (u32 big-endian bytes, payload)
 //	seal
-//	  0 "FXE1"  4 crc of 8-47  8 epoch  16 salt  24 position of the footer group  32 its sequence  40 u64 0
-//	END
-//	  0 "FXD1"  4 crc of 8-59  8 log  16 sequence  24 term  32 vote  40 term and 48 index of Uncertainty.Limit
-//	  56 u32 flags (1 standalone, 2 offsets skipped)
+//	  0 "FXE1"  4 u32 crc of 8-47  8 epoch  16 salt  24 footer position  32 footer sequence  40 0
+//	END file
+//	  0 "FXD1"  4 u32 crc of 8-59  8 log ID  16 sequence  24 term  32 vote
+//	  40 term and 48 index of Uncertainty.Limit  56 u32 flags (1 standalone, 2 offsets skipped)
 //
-//	kinds       1 records, the only ones with offsets  64 register (a named value of a shard, latest wins)
-//	            128 start  129 truncate  130 delete  131 segment released (base = epoch)
-//	            132 checkpoint  133 footer  134 index;  of copies: 135 members  136 share  137 install
-//	extensions  1 publisher 2 trace 3 expiry (i64 ms) 4 key 5 headers; unknown ones are kept
+//	batch kinds  1 records  64 snapshot slot  128 set start  129 truncate  130 delete
+//	             131 release segment  132 checkpoint  133 footer  134 index
+//	             replicas only: 135 members  136 become replica  137 install snapshot
+//	extensions   1 publisher  2 trace  3 expiry (i64 ms)  4 key  5 attributes
 //
-//	checkpoint  u32 shards, segments, registers, 0; shards x (id start end lastWriteMicros); epochs;
-//	            registers x (shard epoch position offset u16 entry u8 slot 5x0)
-//	footer      u32 runs, 0; runs x (shard from to bytes minTime maxTime u32 moved u32 entries)
-//	index       entries x (offset time u32 block u32 bytes before), the runs' one after the other; one per 256 KiB
-//	mark        a group without entries
+//	checkpoint   u32 shards, u32 segments, u32 slots, u32 bytes of replica state
+//	             shards x (id, start, end, last time); segments x epoch
+//	             slots x (shard, epoch, position, offset, u16 directory index, u8 slot, 5 x u8 0)
+//	             replica state (see index.appendReplicaState)
+//	footer       u32 runs, u32 0
+//	             runs x (shard, from, to, bytes, min time, max time, u32 moved, u32 index entries)
+//	index        (offset, time, u32 block, u32 bytes before)*, in run order, one per 256 KiB of log
 //
-// A record costs 4 bytes beside its payload, a batch 64 (header and directory) and 16 (echo), a group 112 and the
-// padding.
+// The overhead is 4 bytes per record, 80 bytes per batch (header, directory entry and previous
+// end), and 112 bytes plus padding per group.
 //
-// Version 1 is refused. From version 2 on, each version reads the one before.
+// Standalone lanes write format version 2 and replicas write version 3. Version 1 is rejected.
+// From version 2 on, a release must be able to read the version before its own.
 //
-// # What proves durability
+// # Torn writes and corruption
 //
-// A group carries the highest sequence known to be on disk when it was written (durable). The largest such number in
-// the log is the durable mark. A group up to the mark that does not read back is damage; it is reported and never cut.
-// The first one after the mark is the torn end; it and all behind it are cut, and the cut is synced, before anything is
-// appended. A group whose sync returned, while no later group is on disk, cannot be told from a torn one: an idle lane
-// therefore writes a mark after IdleMarkDelay, and a close writes one. Bit rot in the very last group before that is taken
-// for a torn end. Every discarded tail is reported as Recovered.DiscardedTail, including a group with an unreadable header.
+// Each group records the highest sequence that was known to be durable when the group was written.
+// The largest such value in the log is the durable sequence. An unreadable group at or below it is
+// corruption, which is reported and never discarded. The first unreadable group above it is a torn
+// write: recovery discards that group and all later groups, and syncs before accepting appends.
 //
-// A segment is made before the one in front of it is sealed, and none behind it is. So a sealed segment without a whole
-// later one of that age has lost what followed, and the shards go on 2^40 offsets further, beyond all that can have
-// been there (skipLostOffsets).
+// Corruption of the last synced group is therefore indistinguishable from a torn write until
+// another group follows. To shorten that window, a lane writes a mark after Options.IdleMarkDelay
+// without appends, and when it closes. Every discarded tail is reported in
+// Recovered.DiscardedTail, even if the group header is unreadable.
 //
-// A lost group is named by its own directory, else by the next group's echo, else (two in a row) by the ends in a later
-// checkpoint; where none is left, shards that nothing later vouches for are Suspect and refuse appends.
+// A segment is created before its predecessor is sealed, and no further segment is created until
+// that seal is written. If the newest sealed segment has no complete successor that was created
+// before the seal, the end of the log is lost. Every shard then skips LostOffsets offsets, which is
+// more than the lost segments can have held.
+//
+// Recovery identifies the shards of a corrupt group from the group's own directory, or else from
+// the previous ends in the next group, or else from a later checkpoint. If all three fail, shards
+// without later records are listed in Recovered.UnknownEndShards and reject appends.
 //
 // # Terms, indexes and sums
 //
-// A group that the owner appended is a consensus entry and has the next index. Groups that the lane writes for itself
-// are local: marks, checkpoints, footers, moved batches, releases. They repeat index and term of the newest entry.
+// A group that the owner appended is a Raft entry and takes the next index. Groups that the lane
+// writes for itself (marks, checkpoints, footers, moved batches and segment releases) are local.
+// A local group repeats the index and term of the last entry.
 //
-// An entry's sum covers its index, term, directory (which holds the checksums of its batches) and the sum of the entry
-// before it, so it vouches for all entries up to it and is the same on every copy. Every group names the sum of the
-// newest entry before it. Recovery compares: a group behind another than it was written behind shows a write that the
-// disk has lost, or a segment of an older copy of the log.
+// An entry's sum is a checksum of its index, its term, its directory (which contains the checksums
+// of its batches) and the previous entry's sum. It covers the whole log up to that entry and is the
+// same on every replica. Every group stores the sum of the last entry before it. A mismatch during
+// recovery reveals a write that the disk lost, or a segment restored from an older backup.
 //
-// A lane that is alone votes for nobody, and what it has synced is committed. Each opening begins a new term.
+// A standalone lane never votes, treats every synced entry as committed, and starts a new term each
+// time it is opened.
 //
-// # Copies
+// # Replicas
 //
-// A lane that is one copy of several (copy.go) writes what consensus gives it, in segments of version 3. A group with
-// an index that was seen before replaces that entry and all behind it; the file is never cut. Until an entry is
-// committed (pending.go) readers do not see its records, and its starts, deletions and registers do not count: nothing
-// is freed for what can be rolled back. Checkpoints carry the entries that are pending.
+// A replicated lane (replica.go) writes the entries that Raft gives it. A group whose index is
+// already in the log replaces that entry and all later entries; the file is never truncated. Until
+// an entry commits (pending.go), readers do not see its records, and its start changes, deletions
+// and snapshot slots have no effect. No data is freed for an entry that can still be rolled back.
+// Checkpoints include the pending entries.
 //
-// A copy that is new or far behind takes a Snapshot (entry.go) and goes on from there with holes. Those, and the holes
-// that damage leaves, are filled by shard and offset (fill.go). No file travels, so retention and formats stay each
-// node's affair. A full copy that the others do not need takes no records, and a snapshot only if that frees room.
+// A replica that is new or far behind installs a Snapshot (entry.go) and continues from there with
+// holes. These holes, and holes left by corruption, are backfilled from other replicas by shard and
+// offset (backfill.go). Files are never copied, so each node is free to choose its own segment
+// layout and format version. A replica whose disk is full and that is not needed for a quorum
+// accepts no records, and accepts a snapshot only if the snapshot frees space.
 //
 // # A replica's tail
 //
-// A discarded tail may have been acknowledged, and a zeroed tail leaves no trace in the segment. A replica therefore
-// keeps the sequence of its newest synced group in the END file as well. The file is written after every sync of the log
-// and synced within a second, off the append path; only a change of term or vote waits for that sync. If the log may
-// have held more entries than it does now, or the END file is unreadable, Open reports an Uncertainty and stores it in
-// the END file before it cuts the tail (recover_tail.go). Consensus decides when it is resolved.
+// A discarded tail may have been acknowledged, and a zeroed tail leaves no trace in the segment. A
+// replica therefore also keeps the sequence of its last synced group in the END file. The file is
+// written after every sync of the log and synced within a second, off the append path; only a
+// change of term or vote waits for that sync. If the log may have held more entries than it does
+// now, or the END file is unreadable, Open reports an Uncertainty and stores it in the END file
+// before discarding the tail (recover_tail.go). The Raft layer decides when it is resolved.
 //
-// A loss goes undetected only if whole groups vanish without a trace and the END file does not know of them: after a
-// power cut, the groups of the last second; or any groups, if the END file is rolled back too.
+// A loss goes undetected only if whole groups vanish without a trace and the END file does not
+// cover them. That applies to the groups of the last second before a power failure, and to any
+// group if the END file is rolled back too.
 //
 // # A standalone lane's tail
 //
-// A standalone lane records its newest synced entry in the END file, from a separate goroutine and at most every 100 ms.
-// An unreadable group up to that entry is reported as Damage. If groups are missing altogether, every known shard skips
-// 2^40 offsets, so that no acknowledged offset is used again. The file does not cover the last 100 ms before a crash of
-// the process, or the last second before a power cut.
+// A standalone lane records its last synced entry in the END file, from a separate goroutine and at
+// most every 100 ms. An unreadable group up to that entry is reported as Corruption. If groups are
+// missing altogether, every known shard skips LostOffsets offsets, so that no acknowledged offset
+// is reused. The file does not cover the last 100 ms before a process crash, or the last second
+// before a power failure.
 //
 // # Invariants
 //
-//  1. Sequences grow by one over segments; a segment is synced whole before a group goes into the next.
-//  2. An OnCommit batch completes without error only after a sync that covers it. After a failed write or sync nothing
-//     does, and visible ends fall back to the last sync.
-//  3. The index is a fold of the log (index.apply); recovery and the running lane share it.
-//  4. An accepted append has room: promised <= room of the active or of the next segment. So has one that Reserve was
-//     asked for, whenever it comes.
-//  5. A moved batch is durable before the record that releases its old segment, that before the segment's name goes,
-//     and that before its blocks get a new header.
-//  6. A shard's end never goes back but by Truncate; a deleted shard's id is not used again.
-//  7. Damage frees nothing: a segment with damage stays while any shard misses offsets.
-//  8. Segments are of one log (header) and follow each other in sequence, written time and sums. Others refuse the
-//     start: folding them would take a foreign checkpoint for the truth.
-//  9. Both batches of a pair are in one group, so a torn end takes both or none.
-//  10. The first group of a term is on disk before the next group is written, so that no index is used twice in one
-//     term.
+//  1. Sequences increase by one, also across segments. A segment is completely synced before a
+//     group is written to the next segment.
+//  2. An OnCommit batch completes successfully only after a sync that covers it. After a failed
+//     write or sync, no batch succeeds and the visible ends revert to the last sync.
+//  3. The index is derived by replaying the log. Recovery and the writer both use index.apply.
+//  4. An accepted append always has disk space: the reserved bytes fit into the active segment or
+//     into the next segment. The same holds for a later append that uses space from Reserve.
+//  5. Reclaiming a segment has four steps, each durable before the next: write the moved batches,
+//     write the release batch, rename or remove the file, and write a new header to its blocks.
+//  6. A shard's end decreases only through Truncate. A deleted shard's ID is never reused.
+//  7. Corruption never frees data: a corrupt segment is kept while any shard has a hole.
+//  8. All segments have the same log ID and follow each other in sequence, write time and sum.
+//     Otherwise Open fails, because replay would trust the checkpoint of a different log.
+//  9. AppendPair puts both batches in the same group, so a torn write loses both or neither.
+//  10. The first group of a term is durable before the next group is written, so an index is never
+//     used twice in a term.
 //
 // # Limits
 //
-// 4,096 batches and MaxGroupBytes a group (one larger batch comes alone, MaxBatchBytes), Groups buffers (then ErrBusy),
-// an eighth of the free space a segment, SpareSegments spares, IndexCacheSegments sparse indexes, a bounded set of open files.
-// A full disk refuses appends (ErrDiskFull) before they are written, those first that no segment is large enough for.
-// As soon as no next segment can be made, the rest of the last one is for registers and for batches that free room;
-// start, truncate and delete records have a reserve in each segment besides. Where the file system cannot preallocate,
-// a full disk can still fail a write, which stops the lane.
+// A group holds at most 4,096 batches and Options.MaxGroupBytes. A larger batch, of up to
+// Options.MaxBatchBytes, gets a group of its own. When all Options.GroupBuffers are in use, Append
+// returns ErrBusy. A new segment takes at most an eighth of the free disk space. The numbers of
+// spare segments, cached sparse indexes and open files are also limited.
+//
+// When the disk is full, appends fail with ErrDiskFull before anything is written, starting with
+// batches that are too large for any available segment. Once no next segment can be created, the
+// rest of the active segment is kept for snapshot slots and for batches that free space. Each
+// segment also has a reserve for SetStart, Truncate and Delete. On a file system without
+// preallocation, a full disk can still fail a write, which stops the lane.
 //
 // # Decisions
 //
-//   - Groups are aligned to 4 KiB: simpler than proving what a shared block may lose, full pages are never read before
-//     they are written, and at full rate the padding is under 1 %. A lone small publish pays one block.
-//   - A checksum per batch in the directory instead of one per body: one rotten batch costs its shard only, and a
-//     reader checks only what it reads.
-//   - The salt keeps a payload from posing as a group when a scan has lost its way; epochs alone could be guessed.
-//   - Writes are buffered and synced with fdatasync, since readers share the page cache. O_DIRECT was no faster.
-//   - io_uring is the default where it runs: it leaves the processor to the broker, which then does 1.7 times the
-//     records of 4 KiB, though a lone group takes 2 to 15 % longer than with calls (BenchmarkGroup, 2026-11-30).
-//   - The whole active segment is scanned at start; older ones are taken from their footers. The scan runs at over 10
-//     GB/s from the page cache (BenchmarkScan), so checkpoints within a segment only add safety.
-//   - A segment is sparse by what it held when it was sealed, so that batches are moved for what was deleted around
-//     them, and once for the padding of lone groups.
-//   - One record is read through the directories of groups, without their bodies: positions that the caller keeps would
-//     be faster, and change when retention moves batches. BenchmarkReadRecord has the figures.
-//   - Read errors at start refuse the lane: a region that cannot be read is neither a torn end nor damage that is
-//     understood.
-//
-// Start reading at lane.go, then writer.go; recover.go and open.go for the way back; format.go and batch.go for the
-// bytes.
+//   - Groups are aligned to 4 KiB. That is simpler than reasoning about torn writes to a shared
+//     block, and the kernel never has to read a page before writing it. At full throughput the
+//     padding is below 1 %; a single small publish costs one block.
+//   - Each batch has its own checksum. A corrupt batch then affects only its shard, and a reader
+//     verifies only the batches that it reads.
+//   - The random salt prevents a payload from being mistaken for a group when a scan searches for
+//     the next header after corruption. A publisher could guess the epoch alone.
+//   - Writes are buffered and synced with fdatasync, because readers share the page cache.
+//     O_DIRECT was no faster.
+//   - io_uring is the default where it is available, because it frees the processor during a sync.
+//     Broker throughput with 4 KiB records is 1.7 times as high, although a single group takes 2 to
+//     15 % longer than with plain system calls (BenchmarkGroup, 2026-11-30).
+//   - Recovery scans the whole active segment and reads only the footers of older segments. The
+//     scan exceeds 10 GB/s from the page cache (BenchmarkScan), so checkpoints within a segment
+//     exist only for safety.
+//   - Sparseness is measured against a segment's content when it was sealed. Batches are therefore
+//     moved when the data around them is deleted, but only once because of padding.
+//   - A single record is found by walking group directories and skipping the bodies. File positions
+//     stored by the caller would be faster, but they change when compaction moves batches. See
+//     BenchmarkReadRecord.
+//   - An I/O error during recovery makes Open fail, because the unreadable region cannot be
+//     classified as either a torn write or corruption.
 package wal

@@ -10,33 +10,33 @@ import (
 	"time"
 )
 
-// A lane keeps a second record of where its log ends, in a file of its own. Without it, a
-// tail that the disk has zeroed would look like a log that never grew that far.
+// The END file is a second record of where a lane's log ends. Without it, a tail that the disk has
+// zeroed would be indistinguishable from a tail that was never written.
 
 const (
 	durableEndName    = "END"
 	durableEndMagic   = 0x31445846 // "FXD1"
 	durableEndSize    = 60
-	durableEndSyncLag = time.Second // how long a written record may stay unsynced
+	durableEndSyncLag = time.Second // maximum delay between a write and its sync
 
 	// standaloneEndInterval is how often a busy standalone lane writes the file.
 	standaloneEndInterval = 100 * time.Millisecond
 )
 
-// Flags in the END file.
+// Flags in the END file. The values are stored on disk.
 const (
-	// endStandalone means that a standalone lane wrote the file. Its sequence is then that of the
-	// newest synced entry, because the loss of a later local group loses no acknowledged data.
-	endStandalone uint32 = 1 << iota
+	// endStandalone means that a standalone lane wrote the file. The sequence is then that of the
+	// last synced entry, because losing a later local group loses no acknowledged data.
+	endStandalone uint32 = 1
 	// endOffsetsSkipped means that recovery has moved this replica's shards ahead by lostOffsets, so
 	// that they no longer match those of the other replicas.
-	endOffsetsSkipped
+	endOffsetsSkipped uint32 = 2
 )
 
 // A durableEnd is the content of the END file.
 type durableEnd struct {
-	logID    uint64 // Recovered.LogID of the log that it describes
-	sequence uint64 // of the newest group known to be synced
+	logID    uint64 // Recovered.LogID of the log that the file describes
+	sequence uint64 // sequence of the last group known to be synced
 	term     Term
 	vote     uint64
 	limit    EntryID // Uncertainty.Limit, without a sum; zero if the replica is not uncertain
@@ -85,7 +85,7 @@ func readDurableEnd(fsys FS, dir string) (*durableEnd, error) {
 	}, nil
 }
 
-// A durableEndFile is the open END file of a lane. On a replica, the lane's goroutine writes it
+// A durableEndFile is the open END file of a lane. On a replica, the writer goroutine writes it
 // after every sync of the log, and syncEndLoop syncs it later. On a standalone lane, syncEndLoop
 // does both, so that a publish costs no additional system call.
 type durableEndFile struct {
@@ -165,7 +165,7 @@ func (l *Lane) openDurableEnd(record durableEnd) error {
 	return nil
 }
 
-// recordStandaloneSync tells syncEndLoop that a standalone lane has synced its log.
+// recordStandaloneSync notifies syncEndLoop that a standalone lane has synced its log.
 func (l *Lane) recordStandaloneSync() {
 	if l.endFile.file != nil && l.endFile.syncedEntry.Load() != l.w.lastEntrySequence {
 		l.endFile.syncedEntry.Store(l.w.lastEntrySequence)

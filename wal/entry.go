@@ -8,14 +8,16 @@ import (
 	"felix/wal/record"
 )
 
-// An Entry is a raft log entry: one group, identical on all copies of a lane.
+// An Entry is a Raft log entry. It corresponds to a commit group and is identical on all replicas
+// of a lane.
 type Entry struct {
 	Index uint64
 	Term  Term
-	// Data is a u32 with the number of batches, their directory, and the batches; empty for an entry without any. It is
-	// never changed, so that log, consensus and folds share it.
+	// Data holds a u32 batch count, the directory and the batches. It is empty if the entry has no
+	// batches. Data is immutable, so the log, Raft and the state machines can share it.
 	Data []byte
-	// IsConfChange marks a configuration change: Data holds the lane's members in the caller's encoding, not batches.
+	// IsConfChange marks a membership change. Data then holds the lane's members in the caller's
+	// encoding instead of batches.
 	IsConfChange bool
 }
 
@@ -28,16 +30,16 @@ type EntryID struct {
 	Sum uint32 `json:"sum"`
 }
 
-var errBadEntry = errors.New("wal: the batches of an entry do not parse, or have other checksums than it names")
+var errBadEntry = errors.New("wal: entry contains a malformed batch or a batch with a checksum mismatch")
 
-// packBatches returns the Data of an entry. It sets the checksums in dir.
+// packBatches encodes a directory and a body as Entry.Data. It fills in the checksums in dir.
 func packBatches(dir []dirEntry, body []byte) []byte {
 	setChecksums(dir, body)
 	head := le.AppendUint32(make([]byte, 0, 4+len(dir)*dirEntrySize), uint32(len(dir)))
 	return append(appendDirectory(head, dir), body...)
 }
 
-// splitBatches returns the encoded directory and the body of Data that was checked.
+// splitBatches splits valid Entry.Data into the encoded directory and the body.
 func splitBatches(data []byte) (dir, body []byte) {
 	if len(data) == 0 {
 		return nil, nil
@@ -46,7 +48,8 @@ func splitBatches(data []byte) (dir, body []byte) {
 	return data[4:end], data[end:]
 }
 
-// CheckBatches checks the Data of an entry that comes from elsewhere: its form, and the checksum of every batch.
+// CheckBatches validates the structure of Entry.Data and the checksum of every batch. It must be
+// called on data received from a peer or read from a backup.
 func CheckBatches(data []byte) error {
 	if len(data) == 0 {
 		return nil
@@ -70,7 +73,8 @@ func CheckBatches(data []byte) error {
 	return nil
 }
 
-// Batches ranges over Data that was checked. Each batch lives until the next one; its slices point into data.
+// Batches iterates over the batches in data, which must be valid Entry.Data. The yielded Batch is
+// reused for each iteration, and its slices point into data.
 func Batches(data []byte) iter.Seq[*Batch] {
 	return func(yield func(*Batch) bool) {
 		var b Batch
@@ -85,7 +89,8 @@ func Batches(data []byte) iter.Seq[*Batch] {
 	}
 }
 
-// packedBatches returns Data as the log has it.
+// packedBatches returns e.Data in the form that is written to the log, in which a membership change
+// is a batch of kindMembers.
 func (e *Entry) packedBatches() []byte {
 	if !e.IsConfChange {
 		return e.Data
@@ -93,33 +98,38 @@ func (e *Entry) packedBatches() []byte {
 	return packSingleBatch(&Batch{Kind: kindMembers, Records: e.Data})
 }
 
+// packSingleBatch encodes b as Entry.Data.
 func packSingleBatch(b *Batch) []byte {
 	var g openGroup
 	g.add(b, OnCommit, 0)
 	return packBatches(g.dir, g.body)
 }
 
-// ID returns the id of e, given the checksum of the preceding entry.
+// ID returns the EntryID of e, given the Sum of the previous entry.
 func (e *Entry) ID(prevSum uint32) EntryID {
 	dir, _ := splitBatches(e.packedBatches())
 	return EntryID{e.Index, e.Term, entrySum(e.Index, e.Term, prevSum, dir)}
 }
 
-// EntryCost is the most that the Data of an entry takes in a segment.
+// EntryCost returns the maximum number of segment bytes needed to store an entry whose Data is
+// data.
 func EntryCost(data []byte) int64 {
 	dir, body := splitBatches(data)
 	return int64(len(body) + len(dir)/dirEntrySize*batchOverhead + groupOverhead)
 }
 
-// A Snapshot is what a lane has at a committed entry, without the records and values themselves.
+// A Snapshot is a lane's metadata as of a committed entry. It lists offset ranges and snapshot
+// slots, but contains neither records nor slot values.
 type Snapshot struct {
-	// Terms has the last entry of each of the newest terms, oldest first. The last one is the place of the snapshot.
+	// Terms holds the last entry of each recent term, oldest first. Its final element is the entry
+	// at which the snapshot was taken.
 	Terms   []EntryID
-	Members []byte
-	Shards  []SnapshotShard // by id
+	Members []byte          // Raft membership, in the caller's encoding
+	Shards  []SnapshotShard // sorted by ID
 }
 
-// A SnapshotShard is a shard in a Snapshot.
+// A SnapshotShard describes a shard in a Snapshot: its offset range [Start, End), its last append
+// time and its snapshot slots.
 type SnapshotShard struct {
 	ID             uint64
 	Start, End     record.Offset
@@ -127,13 +137,14 @@ type SnapshotShard struct {
 	Slots          []SnapshotSlot
 }
 
-// A SnapshotSlot names a value by the offset up to which it folds.
+// A SnapshotSlot identifies a version of a snapshot slot's value by the offset up to which the
+// value reflects the shard's records.
 type SnapshotSlot struct {
 	Slot   uint8
 	Offset record.Offset
 }
 
-// LastEntry returns the newest entry that s stands for.
+// LastEntry returns the last entry that s covers.
 func (s *Snapshot) LastEntry() EntryID { return lastEntryID(s.Terms) }
 
 func lastEntryID(terms []EntryID) EntryID {
@@ -143,7 +154,7 @@ func lastEntryID(terms []EntryID) EntryID {
 	return terms[len(terms)-1]
 }
 
-// Append appends s to dst, as numbers of variable length. ParseSnapshot reads it back.
+// Append appends the varint encoding of s to dst. ParseSnapshot decodes it.
 func (s *Snapshot) Append(dst []byte) []byte {
 	dst = record.AppendBytes(appendTerms(dst, s.Terms), s.Members)
 	dst = record.AppendNumbers(dst, uint64(len(s.Shards)))
@@ -157,13 +168,15 @@ func (s *Snapshot) Append(dst []byte) []byte {
 	return dst
 }
 
-// ParseSnapshot reads the snapshot that fills p. Nothing of it points into p.
+// ParseSnapshot decodes p, which must contain exactly one snapshot. The result does not reference
+// p.
 func ParseSnapshot(p []byte) (*Snapshot, error) {
 	f := record.NewFields(p)
 	s := &Snapshot{Terms: parseTerms(&f), Members: slices.Clone(f.Bytes())}
 	for range f.Count() {
 		t := SnapshotShard{ID: f.Number(), Start: f.Offset()}
-		t.End, t.LastTimeMicros = t.Start+f.Offset(), int64(f.Number())
+		t.End = t.Start + f.Offset()
+		t.LastTimeMicros = int64(f.Number())
 		for range f.Count() {
 			t.Slots = append(t.Slots, SnapshotSlot{uint8(f.Number()), f.Offset()})
 		}

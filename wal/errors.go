@@ -10,51 +10,56 @@ import (
 )
 
 var (
-	// ErrBusy refuses an append because every group buffer is full or the next segment is still being made. The
-	// caller holds the publish and tries again after the next Notify.
-	ErrBusy = errors.New("wal: lane is busy, try again after the next completion")
-	// ErrDiskFull refuses an append before anything is written. Reads and retention go on; appends resume by
-	// themselves once there is room.
+	// ErrBusy means that an append was rejected because all group buffers are full or the next
+	// segment is still being created. The caller should retry after the next call of
+	// Options.Notify.
+	ErrBusy = errors.New("wal: lane is busy; retry after the next completion")
+	// ErrDiskFull means that an append was rejected for lack of disk space, before anything was
+	// written. Reads and retention continue, and appends succeed again once there is free space.
 	ErrDiskFull = errors.New("wal: disk is full")
-	// ErrPoisoned wraps the error that stopped the lane. Only a restart, which reads back what is on disk, clears it.
-	ErrPoisoned = errors.New("wal: lane stopped after a disk error, restart to verify and resume")
-	// ErrClosed refuses work on a closed lane.
+	// ErrPoisoned wraps the disk error that stopped the lane. The lane stays stopped until it is
+	// reopened, which verifies the data on disk.
+	ErrPoisoned = errors.New("wal: lane stopped after a disk error; restart the broker to verify the log and resume")
+	// ErrClosed is returned by operations on a closed lane.
 	ErrClosed = errors.New("wal: lane is closed")
-	// ErrUnknownShard answers for a shard without any record or start.
+	// ErrUnknownShard is returned by reads of a shard that the lane has no record of.
 	ErrUnknownShard = errors.New("wal: unknown shard")
-	// ErrLostLog refuses a directory that lacks the log of Options.LogID.
-	ErrLostLog = errors.New("wal: the log is lost")
-	// ErrTooLarge refuses a batch beyond MaxBatchBytes.
+	// ErrLostLog is returned by Open if the directory does not contain the log identified by
+	// Options.LogID.
+	ErrLostLog = errors.New("wal: expected log not found")
+	// ErrTooLarge is returned for a batch larger than Options.MaxBatchBytes.
 	ErrTooLarge = errors.New("wal: batch too large")
 )
 
-// TrimmedError answers a read below a shard's start.
+// A TrimmedError is returned by a read of an offset below the shard's first retained offset.
 type TrimmedError struct {
 	Shard            uint64
 	Requested, Start record.Offset
 }
 
 func (e *TrimmedError) Error() string {
-	return fmt.Sprintf("wal: shard %d: offset %d is gone, the log starts at %d", e.Shard, e.Requested, e.Start)
+	return fmt.Sprintf("wal: shard %d: offset %d is no longer retained; the first available offset is %d",
+		e.Shard, e.Requested, e.Start)
 }
 
-// CorruptionError answers a read of records that were acknowledged and cannot be read back. Reading goes on at To.
+// A CorruptionError is returned by a read of acknowledged records in [From, To) that are corrupt or
+// missing. A Reader can continue at To.
 type CorruptionError struct {
 	Shard    uint64
-	Name     string // of the shard, for people; empty: its number
+	Name     string // display name of the shard; if empty, its ID is shown
 	From, To record.Offset
 	Segment  string // file name, empty when the segment is missing
-	Position int64
+	Position int64  // byte position in Segment
 	Reason   string
 }
 
 func (e *CorruptionError) Error() string {
-	where := "in no segment of the lane"
+	where := "not found in any segment"
 	if e.Segment != "" {
 		where = fmt.Sprintf("%s at byte %d", e.Segment, e.Position)
 	}
-	return fmt.Sprintf("wal: %s: offsets [%d, %d) are damaged (%s, %s); "+
-		"restore the file from a backup, or move the shard's start past %d to give them up",
+	return fmt.Sprintf("wal: %s: offsets [%d, %d) are corrupt (%s, %s); "+
+		"restore the file from a backup, or trim the shard to offset %d to discard them",
 		cmp.Or(e.Name, defaultShardName(e.Shard)), e.From, e.To, where, e.Reason, e.To)
 }
 
@@ -69,14 +74,15 @@ func newShardRange(shard uint64, from, to record.Offset) ShardRange {
 	return ShardRange{shard, from, to, fmt.Sprintf("[%d, %d)", from, to)}
 }
 
-// Corruption is one place of the log that was durable and does not read back.
+// Corruption describes a region of the log that was durable and is now unreadable.
 type Corruption struct {
 	Lane     uint64 `json:"lane"`
-	Segment  string `json:"segment"` // file name, empty when no file is known to have held it
+	Segment  string `json:"segment"` // file name; empty if the file is unknown
 	Position int64  `json:"byte"`
 	Bytes    int64  `json:"bytes"`
-	// Shards names what is lost. Empty means that the place held control or derived data only, or, with
-	// Unattributed, that it cannot be told.
+	// Shards lists the lost offsets. If it is empty, the region held only control batches or
+	// derived data, unless Unattributed is set. Unattributed means that the affected shards could
+	// not all be determined.
 	Shards       []ShardRange `json:"shards,omitempty"`
 	Unattributed bool         `json:"unattributed,omitempty"`
 	Reason       string       `json:"reason"`
@@ -86,7 +92,7 @@ func (d Corruption) String() string { return d.Describe(defaultShardName) }
 
 func defaultShardName(shard uint64) string { return fmt.Sprintf("shard %d", shard) }
 
-// Describe describes the damage with the names that name gives the shards.
+// Describe returns a description of the corruption for operators, using name to format shard IDs.
 func (d Corruption) Describe(name func(shard uint64) string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "lane %d: %s byte %d, %d bytes: %s", d.Lane, cmp.Or(d.Segment, "(missing segment)"), d.Position, d.Bytes,
@@ -95,7 +101,7 @@ func (d Corruption) Describe(name func(shard uint64) string) string {
 		fmt.Fprintf(&b, "; %s offsets %s", name(s.Shard), s.Offsets)
 	}
 	if d.Unattributed {
-		b.WriteString("; the shards it held are not known")
+		b.WriteString("; the affected shards are unknown")
 	}
 	return b.String()
 }

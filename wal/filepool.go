@@ -7,23 +7,24 @@ import (
 	"sync"
 )
 
-// maxOpenSegments bounds the sealed segment files of a lane that are open; the one read longest ago is closed for the
-// next. A lane of many segments must not use up the process's descriptors.
+// maxOpenSegments limits the open sealed segment files of a lane, so that a lane with many segments
+// cannot exhaust the process's file descriptors. At the limit, the least recently used file is
+// closed.
 const maxOpenSegments = 64
 
-// filePool keeps track of a lane's open files.
+// A filePool is an LRU cache of a lane's open segment files.
 type filePool struct {
 	fs       FS
 	readOnly bool
 	mu       sync.Mutex
-	open     []*pooledFile // sealed ones that are open, the longest unused first
+	open     []*pooledFile // unpinned files, least recently used first
 }
 
-// pooledFile is a File that the pool may close between uses and opens again by name. Pinned ones, those that are
-// written, stay open.
+// A pooledFile is a File that the pool may close while it is idle and that is reopened on demand. A
+// file that is being written is pinned and stays open.
 type pooledFile struct {
 	pool   *filePool
-	name   string // path; final when the file is unpinned
+	name   string // path; does not change once the file is unpinned
 	mu     sync.Mutex
 	f      File // nil while closed
 	users  int
@@ -31,11 +32,12 @@ type pooledFile struct {
 	closed bool
 }
 
+// adopt wraps the open file f, whose path is name, in a pooledFile.
 func (p *filePool) adopt(name string, f File, pinned bool) *pooledFile {
 	return &pooledFile{pool: p, name: name, f: f, pinned: pinned}
 }
 
-// openCount counts the files that are open and may be closed between uses.
+// openCount returns the number of open, unpinned files.
 func (p *filePool) openCount() (n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -49,7 +51,7 @@ func (p *filePool) openCount() (n int) {
 	return n
 }
 
-// pin opens the file for good.
+// pin opens the file if necessary and keeps it open until unpin is called.
 func (f *pooledFile) pin() error {
 	if _, err := f.acquire(); err != nil {
 		return err
@@ -61,7 +63,7 @@ func (f *pooledFile) pin() error {
 	return nil
 }
 
-// unpin lets the pool close the file.
+// unpin allows the pool to close the file while it is idle.
 func (f *pooledFile) unpin() {
 	f.mu.Lock()
 	f.pinned = false
@@ -69,6 +71,8 @@ func (f *pooledFile) unpin() {
 	f.pool.touch(f)
 }
 
+// acquire returns the open file, reopening it if necessary. The file stays open until release is
+// called.
 func (f *pooledFile) acquire() (File, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -78,7 +82,7 @@ func (f *pooledFile) acquire() (File, error) {
 	if f.f == nil {
 		h, err := f.pool.fs.Open(f.name, f.pool.readOnly)
 		if err != nil {
-			return nil, fmt.Errorf("wal: open segment again: %w", err)
+			return nil, fmt.Errorf("wal: reopen segment: %w", err)
 		}
 		f.f = h
 	}
@@ -96,7 +100,7 @@ func (f *pooledFile) release() {
 	}
 }
 
-// touch marks f as the most recently used and closes the least recently used files beyond the bound.
+// touch marks f as the most recently used file and closes idle files in excess of maxOpenSegments.
 func (p *filePool) touch(f *pooledFile) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -112,10 +116,12 @@ func (p *filePool) touch(f *pooledFile) {
 			p.open = slices.Delete(p.open, i, i+1)
 			continue
 		}
-		i++ // in use; it is over the bound for as long as its read takes
+		i++ // in use; the pool may exceed its limit during the read
 	}
 }
 
+// tryCloseIdle closes the file unless it is pinned. It returns false, without blocking, if the file
+// is in use.
 func (f *pooledFile) tryCloseIdle() bool {
 	if !f.mu.TryLock() {
 		return false
@@ -155,10 +161,14 @@ func (f *pooledFile) Truncate(size int64) error {
 }
 
 func (f *pooledFile) Size() (n int64, err error) {
-	err = f.withFile(func(h File) error { n, err = h.Size(); return err })
+	err = f.withFile(func(h File) error {
+		n, err = h.Size()
+		return err
+	})
 	return n, err
 }
 
+// withFile calls fn with the underlying file, which stays open during the call.
 func (f *pooledFile) withFile(fn func(File) error) error {
 	h, err := f.acquire()
 	if err != nil {
@@ -168,7 +178,8 @@ func (f *pooledFile) withFile(fn func(File) error) error {
 	return fn(h)
 }
 
-// Fd is asked for pinned files only, whose descriptor stays.
+// Fd returns the descriptor of a pinned file. It returns false for an unpinned file, which the pool
+// could close at any time.
 func (f *pooledFile) Fd() (int, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -9,11 +9,11 @@ import (
 	"felix/wal/record"
 )
 
-// This file moves committed records and registers from one lane to another, by shard and offset: for a copy that is
-// new, late or damaged, and for backups.
+// This file transfers committed records and snapshot slots between lanes, by shard and offset.
+// Backups use it, as do replicas that are new, lagging or corrupt.
 
-// A MissingRange is what a lane should have and has not: the records [From, To) of a shard, or the register in Slot that folds
-// up to From.
+// A MissingRange identifies committed data that a lane needs from another replica: either the
+// records [From, To) of a shard, or the version of snapshot slot Slot at offset From.
 type MissingRange struct {
 	Shard uint64        `json:"shard"`
 	From  record.Offset `json:"from"`
@@ -21,10 +21,12 @@ type MissingRange struct {
 	Slot  uint8         `json:"slot"` // snapshot slot number, or 0 for records
 }
 
-// maxCorruptRanges bounds the damage that a lane remembers of its reads. More is found again.
+// maxCorruptRanges limits the corrupt ranges that a lane remembers from failed reads. Further
+// ranges are dropped, and a later read detects them again.
 const maxCorruptRanges = 256
 
-// recordCorruptRange remembers what a read has found damaged.
+// recordCorruptRange remembers that a read found corrupt data, so that a replica can repair it. It
+// does nothing on a standalone lane.
 func (l *Lane) recordCorruptRange(found MissingRange) {
 	x := l.idx
 	x.mu.Lock()
@@ -35,14 +37,15 @@ func (l *Lane) recordCorruptRange(found MissingRange) {
 	}
 }
 
-// HasCorruptionOffCore reports whether reads have found damage that is not filled in yet.
+// HasCorruptionOffCore reports whether reads have found corruption that has not been repaired yet.
 func (l *Lane) HasCorruptionOffCore() bool {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
 	return len(l.idx.corruptRanges) > 0
 }
 
-// MissingRangesOffCore lists what the lane lacks of its committed entries, registers first. It waits for no disk.
+// MissingRangesOffCore returns the committed data that is missing or corrupt in this lane, snapshot
+// slots first. It does not access the disk.
 func (l *Lane) MissingRangesOffCore() []MissingRange {
 	x := l.idx
 	x.mu.Lock()
@@ -68,7 +71,8 @@ func (l *Lane) MissingRangesOffCore() []MissingRange {
 	return all
 }
 
-// findSlot returns the one in a slot if it folds up to an offset, else nil.
+// findSlot returns the location of a snapshot slot if its current version is at offset, and nil
+// otherwise.
 func (s *shardIndex) findSlot(slot uint8, offset record.Offset) *slotLocation {
 	for i := range s.slots {
 		if r := &s.slots[i]; r.slot == slot && r.offset == offset {
@@ -78,8 +82,9 @@ func (s *shardIndex) findSlot(slot uint8, offset record.Offset) *slotLocation {
 	return nil
 }
 
-// FetchOffCore returns what the lane has of lacks, in their order and in the form of an entry's Data: about one group,
-// and nothing when it has none of them. It blocks for the disk. The error is a failed read.
+// FetchOffCore reads data that another replica is missing and returns it encoded as Entry.Data, in
+// the order of ranges. The result is limited to about one commit group, and is nil if this lane has
+// none of the data. FetchOffCore blocks on disk I/O and returns an error only if a read fails.
 func (l *Lane) FetchOffCore(ranges []MissingRange) ([]byte, error) {
 	var g openGroup
 	for _, k := range ranges {
@@ -96,7 +101,7 @@ func (l *Lane) FetchOffCore(ranges []MissingRange) ([]byte, error) {
 	return packBatches(g.dir, g.body), nil
 }
 
-// fetchRange adds the beginning of what the lane has of k to g.
+// fetchRange adds the first readable batches of k to g, skipping trimmed and corrupt records.
 func (l *Lane) fetchRange(g *openGroup, k MissingRange) error {
 	if k.Slot != 0 {
 		value, offset, ok, err := l.ReadSnapshotSlotOffCore(k.Shard, k.Slot)
@@ -131,8 +136,9 @@ func (l *Lane) fetchRange(g *openGroup, k MissingRange) error {
 	return nil
 }
 
-// BackfillOffCore writes what FetchOffCore of another copy has returned, and blocks until it is on disk. Errors: ErrBusy or
-// ErrDiskFull, after which it may be tried again, that of CheckBatches, or that of a stopped lane.
+// BackfillOffCore writes data returned by FetchOffCore on another replica, and blocks until the
+// data is durable. It returns ErrBusy or ErrDiskFull if the caller may retry later. It also fails
+// if data is malformed or the lane has stopped.
 func (l *Lane) BackfillOffCore(data []byte) error {
 	if err := CheckBatches(data); err != nil {
 		return err
@@ -153,7 +159,8 @@ func (l *Lane) BackfillOffCore(data []byte) error {
 	return err
 }
 
-// isCommittedBatch says whether b is a part of what the lane has committed.
+// isCommittedBatch reports whether b belongs to the lane's committed state and can therefore be
+// backfilled.
 func (l *Lane) isCommittedBatch(b *Batch) bool {
 	x := l.idx
 	x.mu.RLock()
@@ -165,28 +172,35 @@ func (l *Lane) isCommittedBatch(b *Batch) bool {
 	return s != nil && b.Kind.hasOffsets() && b.End() <= x.endAt(s, 0)
 }
 
-// markRepaired removes what b has replaced from the known damage. Caller holds mu for writing.
+// markRepaired removes the data that b replaces from x.corruptRanges. The caller holds x.mu for
+// writing.
 func (x *index) markRepaired(b *Batch) {
 	for i := len(x.corruptRanges) - 1; i >= 0; i-- {
-		if k := &x.corruptRanges[i]; k.Shard == b.Shard && k.Slot == b.Slot && b.Base <= max(k.From, x.ensureShard(k.Shard).start) {
-			if k.From = max(k.From, b.End()); k.From >= k.To {
+		k := &x.corruptRanges[i]
+		if k.Shard == b.Shard && k.Slot == b.Slot && b.Base <= max(k.From, x.ensureShard(k.Shard).start) {
+			k.From = max(k.From, b.End())
+			if k.From >= k.To {
 				x.corruptRanges = slices.Delete(x.corruptRanges, i, i+1)
 			}
 		}
 	}
 }
 
-// compactionPauseDuration is how long a hold lasts that is not renewed.
+// compactionPauseDuration is how long compaction stays paused after a call of
+// PauseCompactionOffCore.
 const compactionPauseDuration = 30 * time.Second
 
-// PauseCompactionOffCore asks the owner to put off compaction for compactionPauseDuration: somebody reads what a Snapshot names.
+// PauseCompactionOffCore asks the owner to postpone changelog compaction for 30 seconds, so that a
+// backup or another replica can finish reading the data listed in a Snapshot. Another call extends
+// the pause.
 func (l *Lane) PauseCompactionOffCore() {
 	if !l.IsPlaceholderOffCore() {
 		l.compactionPausedUntil.Store(l.opts.Now().Add(compactionPauseDuration).UnixNano())
 	}
 }
 
-// CompactionPaused reports whether a hold lasts. A full disk ends it.
+// CompactionPaused reports whether a pause requested by PauseCompactionOffCore is in effect. A full
+// disk ends the pause early.
 func (l *Lane) CompactionPaused() bool {
 	until := l.compactionPausedUntil.Load()
 	if until != 0 && (l.diskFull.Load() || l.quorumLowOnDisk || l.opts.Now().UnixNano() > until) {

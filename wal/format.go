@@ -11,30 +11,33 @@ import (
 	"felix/wal/record"
 )
 
-// Sizes and marks of the on-disk format. doc.go draws the layouts; a change here is a new format version.
+// Constants of the on-disk format, which doc.go describes. Changing a value requires a new format
+// version.
 const (
-	// formatVersion is written into every segment header. From version 2 on, each version reads the one before; others
-	// refuse the lane.
+	// formatVersion is the version in the segment headers of a standalone lane, and the oldest
+	// version that Open accepts.
 	formatVersion = 2
-	// replicaFormatVersion is the format version of replicated lanes only, so that a standalone broker can still be downgraded.
+	// replicaFormatVersion is the version in the segment headers of a replicated lane. Standalone
+	// lanes keep formatVersion, so that a standalone broker can still be downgraded.
 	replicaFormatVersion = 3
 
-	// blockSize is the alignment of groups. It is the page size of the page cache and the largest unit a
-	// disk is assumed to tear, so no group shares such a unit with an acknowledged one.
+	// blockSize is the alignment of groups, in bytes. It is the page size and the largest unit that
+	// a torn write is assumed to affect, so writing a group cannot corrupt an acknowledged group.
 	blockSize = 4096
 
 	groupMagic          = 0x31475846 // "FXG1"
 	groupHeaderSize     = 112        // bytes of the group header before its directory
-	groupSumOffset      = 88         // where in the header begins what a group's sum covers, up to the end of the directory
-	groupFlagLocal      = 1          // flag: see groupHeader.local
-	groupFlagReplicated = 2          // flag: see groupHeader.replicated
+	groupSumOffset      = 88         // header position at which the bytes covered by the sum start
+	groupFlagLocal      = 1          // see groupHeader.local
+	groupFlagReplicated = 2          // see groupHeader.replicated
 	dirEntrySize        = 32         // bytes of one directory entry
-	prevEndSize         = 16         // bytes of one entry of the previous group's ends
+	prevEndSize         = 16         // bytes of one element of groupHeader.prevEnds
 
-	// maxGroupEntries bounds the batches of one group; later appends start the next group.
+	// maxGroupEntries limits the batches in a group. Further appends start the next group.
 	maxGroupEntries = 4096
 
-	// maxBodyBytes bounds what a group header may claim, so that a scan never allocates more.
+	// maxBodyBytes limits the body length that a group header may declare, and thus the memory that
+	// a scan allocates.
 	maxBodyBytes = 256 << 20
 )
 
@@ -45,40 +48,42 @@ var (
 
 func checksum(b []byte) uint32 { return crc32.Checksum(b, castagnoli) }
 
+// alignUp rounds n up to a multiple of blockSize.
 func alignUp(n int64) int64 { return (n + blockSize - 1) &^ (blockSize - 1) }
 
-// A Term counts the openings of a lane, and leaders once a lane has several members.
+// A Term is a Raft term. A standalone lane starts a new term each time it is opened.
 type Term uint64
 
-// groupHeader is the decoded header of one group. A scan owns it until it moves to the next group.
+// A groupHeader is the decoded header of a commit group. A scanner reuses it for the next group.
 type groupHeader struct {
 	lane            uint64
-	epoch           uint64 // number of the segment, so that a recycled file's old groups are foreign
-	salt            uint64 // random per segment use; a payload cannot forge a group without knowing it
-	sequence        uint64 // from 1, one more per group over the life of the lane
+	epoch           uint64 // segment number; excludes old groups in a recycled file
+	salt            uint64 // random per segment, so that a payload cannot forge a group
+	sequence        uint64 // number of the group in the lane, starting at 1
 	durableSequence uint64 // highest sequence known to be on disk when this group was written
-	writtenMicros   int64  // microseconds since 1970
+	writtenMicros   int64  // write time in Unix microseconds
 	bodyLen         uint32
 
-	// Hard state of consensus when the group was written.
+	// The Raft hard state when the group was written.
 	term   Term
-	vote   uint64 // copy that got this one's vote in term; 0 is none, as in a lane of one member
+	vote   uint64 // replica voted for in term; 0 for none or on a standalone lane
 	commit uint64 // highest index known to be committed
 
-	// local says that the lane wrote the group for itself: marks, checkpoints, footers, moved batches, releases. It is
-	// no consensus entry and repeats index and term of the newest one.
+	// local is set if the lane wrote the group for itself: a mark, checkpoint, footer, segment
+	// release or moved batches. A local group is not a Raft entry, and repeats the index and term
+	// of the last entry.
 	local      bool
-	replicated bool // the lane is one copy of several: an entry counts once a later commit covers it
+	replicated bool // the entry takes effect only once it is committed
 	index      uint64
 	entryTerm  Term   // term of the entry at index
-	prevSum    uint32 // sum of the newest entry before this group
-	sum        uint32 // of this group; derived
+	prevSum    uint32 // sum of the last entry before this group
+	sum        uint32 // sum of this group; computed, not stored
 
 	dir      []dirEntry
-	prevEnds []shardEnd // ends after the previous group of the shards it touched
+	prevEnds []shardEnd // ends of the previous group's shards after that group
 }
 
-// lastEntry is the newest entry once h is written.
+// lastEntry returns the last Raft entry in the log after h is written.
 func (h *groupHeader) lastEntry() EntryID {
 	if h.local {
 		return EntryID{h.index, h.entryTerm, h.prevSum}
@@ -86,12 +91,13 @@ func (h *groupHeader) lastEntry() EntryID {
 	return EntryID{h.index, h.entryTerm, h.sum}
 }
 
-// replacesEntry says that h is an entry in the place of one up to the index newest.
+// replacesEntry reports whether h overwrites an existing entry of a log whose last index is newest.
 func (h *groupHeader) replacesEntry(newest uint64) bool {
 	return h.replicated && !h.local && h.index <= newest
 }
 
-// resetsLastEntry says that the lane is at another entry behind h, which is none itself.
+// resetsLastEntry reports whether the group installs a snapshot or turns the lane into a replica.
+// The log's last entry after such a group is determined by its body, not by its header.
 func (h *groupHeader) resetsLastEntry() bool {
 	return len(h.dir) == 1 && h.dir[0].kind >= kindBecomeReplica
 }
@@ -101,16 +107,17 @@ type dirEntry struct {
 	shard uint64
 	base  record.Offset
 	count uint32
-	size  uint32 // encoded bytes of the batch in the body
-	crc   uint32 // CRC-32C of these bytes
+	size  uint32 // encoded size of the batch in the body
+	crc   uint32 // CRC-32C of the encoded batch
 	kind  Kind
 	flags uint8
 }
 
-// end is the offset after the batch. Invariant: kinds without offsets have count 0.
+// end returns the offset after the batch. It equals base for kinds without offsets, whose count is
+// 0.
 func (e *dirEntry) end() record.Offset { return e.base + record.Offset(e.count) }
 
-// shardEnd is one shard's next offset at a moment of the log.
+// A shardEnd is a shard's next offset at some position in the log.
 type shardEnd struct {
 	shard uint64
 	end   record.Offset
@@ -120,14 +127,14 @@ func groupHeadLen(entries, prevEnds int) int {
 	return groupHeaderSize + entries*dirEntrySize + prevEnds*prevEndSize
 }
 
-// headLen is the encoded length of the header with its directory and echo.
+// headLen returns the encoded length of the header, including the directory and prevEnds.
 func (h *groupHeader) headLen() int { return groupHeadLen(len(h.dir), len(h.prevEnds)) }
 
-// diskLen is the room the group takes in its segment, padding included.
+// diskLen returns the bytes that the group occupies in its segment, including padding.
 func (h *groupHeader) diskLen() int64 { return alignUp(int64(h.headLen()) + int64(h.bodyLen)) }
 
-// groupSums returns the sum of the group and the checksum of its header b, whose directory ends at dirEnd. Every byte
-// is read once for both.
+// groupSums returns the entry sum and the header checksum of the encoded group header b, whose
+// directory ends at dirEnd. The checksum extends the sum, so each byte is read only once.
 func groupSums(b []byte, dirEnd int) (sum, crc uint32) {
 	sum = checksum(b[groupSumOffset:dirEnd])
 	return sum, crc32.Update(crc32.Update(sum, castagnoli, b[8:groupSumOffset]), castagnoli, b[dirEnd:])
@@ -172,20 +179,23 @@ func appendGroupHeader(dst []byte, h *groupHeader) []byte {
 	return dst
 }
 
-// entrySum returns what groupSums finds for an entry of a shared lane with an encoded directory.
+// entrySum computes the sum of a replicated entry from its encoded directory. The result equals the
+// sum that groupSums computes from the entry's group header.
 func entrySum(index uint64, term Term, prevSum uint32, dir []byte) uint32 {
 	b := le.AppendUint64(le.AppendUint64(make([]byte, 0, groupHeaderSize-groupSumOffset), index), uint64(term))
 	return crc32.Update(checksum(le.AppendUint32(le.AppendUint32(b, prevSum), groupFlagReplicated)), castagnoli, dir)
 }
 
-// setChecksums gives each entry of a directory that of its batch.
+// setChecksums stores the checksum of each batch in body in its directory entry.
 func setChecksums(dir []dirEntry, body []byte) {
 	for i := range dir {
-		dir[i].crc, body = checksum(body[:dir[i].size]), body[dir[i].size:]
+		dir[i].crc = checksum(body[:dir[i].size])
+		body = body[dir[i].size:]
 	}
 }
 
-// appendDirectory appends the entries to dst. parseDirEntry reads one back.
+// appendDirectory appends the encoded directory entries to dst. parseDirEntry decodes a single
+// entry.
 func appendDirectory(dst []byte, dir []dirEntry) []byte {
 	for i := range dir {
 		e := &dir[i]
@@ -207,14 +217,15 @@ func parseDirEntry(b []byte) (e dirEntry, ok bool) {
 	return e, b[30] == 0 && b[31] == 0 && e.end() >= e.base
 }
 
-// Reasons why bytes are not a group header. A scan treats all of them alike.
+// Errors from parsing a group header. A scan treats them alike.
 var (
-	errNoGroup    = errors.New("wal: no group header here")
-	errShortGroup = errors.New("wal: group header cut short")
+	errNoGroup    = errors.New("wal: invalid commit group header")
+	errShortGroup = errors.New("wal: truncated commit group header")
 )
 
-// peekGroupHeader reads the fixed part of a header in b and returns the length of the whole header. It allocates
-// nothing and checks only what it needs to know how much to read.
+// peekGroupHeader reads the fixed part of the group header in b and returns the lengths of the full
+// header and of the body. It validates only the magic number and the lengths, and does not
+// allocate.
 func peekGroupHeader(b []byte) (headLen int, bodyLen uint32, err error) {
 	if len(b) < groupHeaderSize {
 		return 0, 0, errShortGroup
@@ -230,8 +241,8 @@ func peekGroupHeader(b []byte) (headLen int, bodyLen uint32, err error) {
 	return groupHeadLen(n, m), bodyLen, nil
 }
 
-// parseGroupHeader decodes the header at the front of b into h, reusing h's slices. What parses appends back to the
-// same bytes.
+// parseGroupHeader decodes the header at the start of b into h, reusing h's slices. Encoding an
+// accepted header reproduces the same bytes.
 func parseGroupHeader(b []byte, h *groupHeader) error {
 	n, bodyLen, err := peekGroupHeader(b)
 	if err != nil {
@@ -275,13 +286,13 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 	return nil
 }
 
-// Segment headers stand twice at the front of a segment, a block each, so that one damaged block does not hide the
-// salt that the segment's groups are recognised by.
+// A segment starts with two identical headers in separate blocks, so that a single corrupt block
+// cannot destroy the salt that identifies the segment's groups.
 const (
 	segmentMagic      = 0x31535846 // "FXS1"
 	segmentHeaderSize = 64
 	segmentDataStart  = 2 * blockSize
-	// sealMagic marks the last block of a sealed segment, which says where the footer is.
+	// sealMagic starts the last block of a sealed segment, which stores the position of the footer.
 	sealMagic = 0x31455846 // "FXE1"
 	sealSize  = 48
 )
@@ -294,12 +305,12 @@ type segmentHeader struct {
 	epoch         uint64
 	salt          uint64
 	size          int64  // bytes of the file, a multiple of blockSize
-	recycled      bool   // every block was written before, so the file needs no zeroing
-	createdMicros int64  // microseconds since 1970
-	logID         uint64 // the same in all segments of a log and drawn when its first one is made
+	recycled      bool   // all blocks have been written before, so no zeroing is needed
+	createdMicros int64  // creation time in Unix microseconds
+	logID         uint64 // random ID shared by all segments of a log
 }
 
-const segmentRecycled = 1 // flag: blocks were all written by an earlier use
+const segmentRecycled = 1 // header flag; see segmentHeader.recycled
 
 func appendSegmentHeader(dst []byte, h *segmentHeader) []byte {
 	start := len(dst)
@@ -322,7 +333,7 @@ func appendSegmentHeader(dst []byte, h *segmentHeader) []byte {
 	return dst
 }
 
-var errNoSegment = errors.New("wal: no segment header here")
+var errNoSegment = errors.New("wal: invalid segment header")
 
 func parseSegmentHeader(b []byte, h *segmentHeader) error {
 	if len(b) < segmentHeaderSize || le.Uint32(b) != segmentMagic {
@@ -337,7 +348,7 @@ func parseSegmentHeader(b []byte, h *segmentHeader) error {
 	h.size, h.createdMicros = int64(le.Uint64(b[40:])), int64(le.Uint64(b[48:]))
 	h.recycled = h.flags&segmentRecycled != 0
 	if h.version != formatVersion && h.version != replicaFormatVersion {
-		return nil // the caller refuses it by number; other fields may mean something else
+		return nil // the caller rejects the version; other fields may differ in meaning
 	}
 	if h.size < segmentDataStart+2*blockSize || h.size%blockSize != 0 || le.Uint32(b[12:]) != 0 {
 		return errNoSegment
@@ -346,7 +357,8 @@ func parseSegmentHeader(b []byte, h *segmentHeader) error {
 	return nil
 }
 
-// seal is the decoded last block of a sealed segment. It is derived: without it the segment is scanned.
+// A seal is the decoded last block of a sealed segment, which locates the footer. If it is
+// unreadable, recovery scans the segment instead.
 type seal struct {
 	epoch, salt  uint64
 	footerPos    int64
@@ -369,7 +381,7 @@ func appendSeal(dst []byte, s *seal) []byte {
 func parseSeal(b []byte, s *seal) error {
 	if len(b) < sealSize || le.Uint32(b) != sealMagic || le.Uint32(b[4:]) != checksum(b[8:sealSize]) ||
 		le.Uint64(b[40:]) != 0 {
-		return errors.New("wal: no seal here")
+		return errors.New("wal: invalid segment seal")
 	}
 	s.epoch, s.salt = le.Uint64(b[8:]), le.Uint64(b[16:])
 	s.footerPos, s.lastSequence = int64(le.Uint64(b[24:])), le.Uint64(b[32:])
@@ -377,15 +389,16 @@ func parseSeal(b []byte, s *seal) error {
 }
 
 const (
-	segmentSuffix = ".seg"   // holds log
-	tempSuffix    = ".new"   // being made; holds nothing
-	spareSuffix   = ".spare" // holds nothing; its blocks wait for reuse
+	segmentSuffix = ".seg"   // a segment of the log
+	tempSuffix    = ".new"   // a segment that is being created
+	spareSuffix   = ".spare" // a released segment whose blocks will be reused
 	lockName      = "LOCK"
 )
 
 func segmentName(epoch uint64) string { return fmt.Sprintf("%016x%s", epoch, segmentSuffix) }
 
-// parseSegmentName returns the epoch that a file name with the given suffix carries.
+// parseSegmentName returns the epoch in a file name with the given suffix, and whether the name is
+// well formed.
 func parseSegmentName(name, suffix string) (uint64, bool) {
 	digits, ok := strings.CutSuffix(name, suffix)
 	epoch, err := strconv.ParseUint(digits, 16, 64)

@@ -6,12 +6,13 @@ import (
 	"io"
 )
 
-// FS is the few file operations a lane needs. Names are paths as the caller of Open gave them, joined with a slash.
-// faultfs has one in memory that loses power; OSFS is the real one. All methods may be called from any goroutine.
+// FS is the file system interface that a lane uses. OSFS implements it with the operating system,
+// and package faultfs in memory with fault injection. Names are the directory passed to Open and a
+// base name, joined by a slash. Implementations must be safe for concurrent use.
 type FS interface {
-	// Create makes or empties a file and opens it for reading and writing.
+	// Create creates or truncates a file and opens it for reading and writing.
 	Create(name string) (File, error)
-	// Open opens an existing file for reading and writing; with readOnly, for reading.
+	// Open opens an existing file for reading and, unless readOnly is set, for writing.
 	Open(name string, readOnly bool) (File, error)
 	Rename(from, to string) error
 	Remove(name string) error
@@ -20,21 +21,24 @@ type FS interface {
 	ReadDir(dir string) ([]string, error)
 	// SyncDir makes creations, renames and removals in dir durable.
 	SyncDir(dir string) error
-	// FreeBytes returns the bytes an unprivileged process may still allocate in dir's file system.
+	// FreeBytes returns the space available to an unprivileged process in dir's file system.
 	FreeBytes(dir string) (int64, error)
-	// Lock takes an exclusive lock on the file, making it if needed, and writes the holder's pid into it. A lock
-	// held elsewhere gives a *LockedError. Close releases it.
+	// Lock creates the file if necessary, locks it exclusively and writes the process ID into it.
+	// It returns a *LockedError if the file is already locked. Closing the result releases the
+	// lock.
 	Lock(name string) (io.Closer, error)
 }
 
-// File is one open file. Reads may run beside one write.
+// A File is an open file. Reads may run concurrently with each other and with a single write.
 type File interface {
 	io.ReaderAt
-	// Writev writes bufs one after the other at off. It returns nil only when all was written.
+	// Writev writes bufs consecutively, starting at byte off. It returns nil only if all bytes were
+	// written.
 	Writev(bufs [][]byte, off int64) error
 	// Datasync makes written data and the metadata needed to read it durable.
 	Datasync() error
-	// Allocate reserves blocks for [0, size) and sets the size. ErrNoAllocate says that the file system cannot.
+	// Allocate reserves blocks for [0, size) and sets the file size. It returns ErrNoAllocate if
+	// the file system does not support preallocation.
 	Allocate(size int64) error
 	// Truncate sets the size.
 	Truncate(size int64) error
@@ -47,10 +51,10 @@ type File interface {
 // ErrNoAllocate is returned by File.Allocate where the file system has no preallocation.
 var ErrNoAllocate = errors.New("wal: file system cannot preallocate")
 
-// LockedError says who holds a lane's directory.
+// A LockedError is returned when another process holds the lock of a lane's directory.
 type LockedError struct {
 	Name string
-	PID  string // as the holder wrote it; empty when unreadable
+	PID  string // process ID from the lock file; empty if unreadable
 }
 
 func (e *LockedError) Error() string {

@@ -81,7 +81,8 @@ func (OSFS) Lock(name string) (io.Closer, error) {
 		}
 		return nil, fmt.Errorf("wal: lock %s: %w", name, err)
 	}
-	// The pid only serves the error text above, so a disk too full to hold it is no reason not to start.
+	// The process ID is used only in LockedError, so failing to write it on a full disk must not
+	// prevent startup.
 	if f.Truncate(0) == nil {
 		_, _ = f.WriteAt([]byte(strconv.Itoa(os.Getpid())+"\n"), 0)
 	}
@@ -91,7 +92,8 @@ func (OSFS) Lock(name string) (io.Closer, error) {
 type osFile struct{ *os.File }
 
 func (f *osFile) Writev(bufs [][]byte, off int64) error {
-	// pwritev may stop short, and a vector has at most IOV_MAX parts; the lane uses three.
+	// pwritev may write fewer bytes than requested. It accepts at most IOV_MAX buffers, and a lane
+	// passes at most three.
 	fd := int(f.File.Fd())
 	for {
 		n, err := unix.Pwritev(fd, bufs, off)
@@ -116,7 +118,7 @@ func (f *osFile) Writev(bufs [][]byte, off int64) error {
 	}
 }
 
-// skipBytes returns bufs without their first n bytes, leaving bufs itself as it was.
+// skipBytes returns bufs without the first n bytes. It does not modify bufs.
 func skipBytes(bufs [][]byte, n int) [][]byte {
 	rest := make([][]byte, 0, len(bufs))
 	for _, b := range bufs {
@@ -133,7 +135,7 @@ func (f *osFile) Datasync() error {
 	for {
 		err := unix.Fdatasync(int(f.File.Fd()))
 		if err == unix.EINTR {
-			continue // the call was interrupted before it began; a failed flush is never EINTR
+			continue // interrupted before it started; a failed flush is never EINTR
 		}
 		if err != nil {
 			return &os.PathError{Op: "fdatasync", Path: f.Name(), Err: err}

@@ -10,54 +10,59 @@ import (
 	"felix/wal/record"
 )
 
-// index says where every shard's offsets are. It is derived: recovery builds it from checkpoint, footers and scan,
-// and the lane's goroutine applies each group to it once the group has reached what its mode promises. Only that
-// goroutine (or recovery, before it starts) changes it, under mu; readers on any goroutine take mu for reading and
-// hold it for lookups only, never across a disk read.
+// An index maps each shard's offsets to positions in segments. It is derived from the log: recovery
+// builds it from a checkpoint, the footers and a scan, and the writer goroutine applies each group
+// after writing it and, if its Mode requires, syncing it.
+//
+// Only the writer goroutine, or recovery before it starts, modifies the index, with mu held.
+// Readers hold mu for lookups only, never during a disk read.
 type index struct {
 	mu     sync.RWMutex
 	shards map[uint64]*shardIndex
-	// syncedEnds holds, per shard, the end it had before the first group that was written without a sync since the
-	// last one. When the lane is poisoned the ends fall back to these.
+	// syncedEnds holds the end, as of the last sync, of each shard that has unsynced groups. If the
+	// lane is poisoned, the shards revert to these ends.
 	syncedEnds map[uint64]record.Offset
 
-	// Of a lane that is one copy of several; see pending.go.
-	replicaID     uint64          // id of the copy; 0 while the lane is alone
-	members       []byte          // as committed
-	terms         []EntryID       // see Snapshot
-	pending       []*pendingEntry // behind the last of terms, without gaps
-	commitIndex   atomic.Uint64   // committed, as the owner has said; the lane's goroutine follows
-	corruptRanges []MissingRange  // found by reads, which take mu to add to it
+	// Raft state of a replicated lane. See pending.go.
+	replicaID     uint64          // 0 on a standalone lane
+	members       []byte          // committed membership
+	terms         []EntryID       // see Snapshot.Terms
+	pending       []*pendingEntry // consecutive entries after the last element of terms
+	commitIndex   atomic.Uint64   // set by the owner, applied later by the writer goroutine
+	corruptRanges []MissingRange  // found by readers, which lock mu to add a range
 }
 
-// shardIndex is one shard's place in the lane.
-// Invariants: start <= end; extents are sorted, disjoint and within [.., end). A gap between them at or past start
-// is damage.
+// A shardIndex is the index of a single shard.
+//
+// Invariants: start <= end, and the extents are sorted, disjoint and below end. Offsets in [start,
+// end) that no extent covers form a hole.
 type shardIndex struct {
 	id                  uint64
 	start, end          record.Offset
 	lastTime            int64
 	extents             []extent
-	truncations         uint64 // how often places of offsets were taken back; a Reader that stands over one looks again
+	truncations         uint64 // counts truncations of extents; invalidates Reader positions
 	slots               []slotLocation
-	lastEndsSequence    uint64 // sequence of the group whose echo already names this shard
-	lastPendingSequence uint64 // and of the pending one that does
+	lastEndsSequence    uint64 // last group for which appendShardEnds listed this shard
+	lastPendingSequence uint64 // last group whose pendingEntry.prevEnds lists this shard
 }
 
-// extent is a range of offsets whose batches stand in one segment in order.
+// An extent is a range of offsets [from, to) whose batches are stored in order in a single segment.
 type extent struct {
 	from, to         record.Offset
 	seg              *segment
-	bytes            int64 // encoded bytes of the batches as they were written, whole run
+	bytes            int64 // encoded size of all batches written, even if since trimmed
 	minTime, maxTime int64
 	moved            bool
-	// closed says that the extent was cut, so that batches it no longer names stand behind it and it must not grow.
+	// closed is set when the extent has been shortened. Discarded batches then follow it in the
+	// segment, so it must not grow again.
 	closed bool
-	// entries is the sparse index. Nil when the segment's footer holds it.
+	// entries is the sparse index. It is nil once the segment's footer holds the index.
 	entries []indexEntry
 }
 
-// slotLocation is where the latest value of a slot stands.
+// A slotLocation is the position in the log of a snapshot slot's latest value. seg is nil if the
+// value is missing.
 type slotLocation struct {
 	slot     uint8
 	dirIndex uint16
@@ -71,7 +76,8 @@ func newIndex() *index {
 	return &index{shards: map[uint64]*shardIndex{}, syncedEnds: map[uint64]record.Offset{}}
 }
 
-// ensureShard returns the shard's entry, making it. Caller holds mu for writing.
+// ensureShard returns the index of shard id, creating it if necessary. The caller holds x.mu for
+// writing.
 func (x *index) ensureShard(id uint64) *shardIndex {
 	s := x.shards[id]
 	if s == nil {
@@ -81,8 +87,9 @@ func (x *index) ensureShard(id uint64) *shardIndex {
 	return s
 }
 
-// apply folds one batch, which stands as directory entry i of the group at pos of seg, into the index. It is the only
-// meaning the log has: recovery and the running lane both come here. Caller holds mu for writing.
+// apply updates the index with b, which is directory entry i of the group at position pos of seg.
+// Recovery and the writer goroutine both use it, so it alone defines the effect of each batch kind.
+// The caller holds x.mu for writing.
 func (x *index) apply(b *Batch, size uint32, seg *segment, pos int64, i int) {
 	if b.moved {
 		x.markRepaired(b)
@@ -93,7 +100,7 @@ func (x *index) apply(b *Batch, size uint32, seg *segment, pos int64, i int) {
 	case kindBecomeReplica:
 		x.becomeReplica(b.Shard, Term(b.Base), b.Records)
 	case kindInstallSnapshot:
-		if to, err := ParseSnapshot(b.Records); err == nil { // whoever stored it has parsed it
+		if to, err := ParseSnapshot(b.Records); err == nil { // validated before it was stored
 			x.installSnapshot(to)
 		}
 	case KindSnapshotSlot:
@@ -128,6 +135,7 @@ func (x *index) apply(b *Batch, size uint32, seg *segment, pos int64, i int) {
 	}
 }
 
+// setStart raises the shard's start, and its end if necessary, and drops the extents below it.
 func (s *shardIndex) setStart(start record.Offset) {
 	if start <= s.start {
 		return
@@ -141,7 +149,7 @@ func (s *shardIndex) setStart(start record.Offset) {
 	s.extents = slices.Delete(s.extents, 0, n)
 }
 
-// truncateExtents forgets the places of offsets at and after from.
+// truncateExtents removes the offsets at and after from from the extents. It does not change s.end.
 func (s *shardIndex) truncateExtents(from record.Offset) {
 	n := len(s.extents)
 	for n > 0 && s.extents[n-1].from >= from {
@@ -158,9 +166,10 @@ func (s *shardIndex) truncateExtents(from record.Offset) {
 	}
 }
 
+// applyAppend adds an appended batch of records at the end of the shard.
 func (s *shardIndex) applyAppend(b *Batch, size uint32, seg *segment, pos int64) {
 	if b.Base < s.end {
-		// A truncate record stands before this batch in the log unless it was lost to damage; the later batch wins.
+		// The truncation that preceded this batch was lost to corruption. The later batch wins.
 		s.truncateExtents(b.Base)
 	}
 	s.end = b.End()
@@ -176,7 +185,8 @@ func (s *shardIndex) applyAppend(b *Batch, size uint32, seg *segment, pos int64)
 	s.extents = append(s.extents, newExtent(b, size, seg, pos))
 }
 
-// applyMoved puts the batch in the place of the extents that cover it now.
+// applyMoved points the offsets of a moved or backfilled batch to their new position, replacing any
+// existing extents for them.
 func (s *shardIndex) applyMoved(b *Batch, size uint32, seg *segment, pos int64) {
 	from, to := max(b.Base, s.start), min(b.End(), s.end)
 	if from >= to {
@@ -197,12 +207,12 @@ func (s *shardIndex) applyMoved(b *Batch, size uint32, seg *segment, pos int64) 
 	s.extents = slices.Insert(s.extents, i, e)
 }
 
-// removeRange forgets the places of [source, to), splitting extents that reach beyond, and returns where an extent for the
-// range belongs.
+// removeRange removes the offsets [from, to) from the extents, splitting an extent if necessary. It
+// returns the position in s.extents at which an extent for the range belongs.
 func (s *shardIndex) removeRange(from, to record.Offset) int {
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > from })
 	if i < len(s.extents) && s.extents[i].from < from && from <= s.start {
-		s.extents[i].from = from // what is below the start has no place
+		s.extents[i].from = from // offsets below the start need no extent
 	}
 	if i < len(s.extents) && s.extents[i].from < from {
 		right := s.extents[i]
@@ -233,8 +243,8 @@ func newExtent(b *Batch, size uint32, seg *segment, pos int64) extent {
 	return e
 }
 
-// extend adds the next batch of the run. A sparse entry is made when the lane's log has grown by indexSpacing since
-// the last one, so that a lookup walks no more than that.
+// extend adds the next batch to the extent. It adds a sparse index entry if the log has grown by
+// indexSpacing since the previous entry, which limits the distance that a lookup scans.
 func (e *extent) extend(b *Batch, size uint32, pos int64) {
 	if n := len(e.entries); n == 0 || pos-int64(e.entries[n-1].block)*blockSize >= indexSpacing {
 		e.entries = append(e.entries, indexEntry{b.Base, b.Time, uint32(pos / blockSize), uint32(e.bytes)})
@@ -245,14 +255,15 @@ func (e *extent) extend(b *Batch, size uint32, pos int64) {
 	e.minTime, e.maxTime = min(e.minTime, b.Time), max(e.maxTime, b.Time)
 }
 
-// isFrozen says that the extent cannot grow: it was cut, or its sparse index is in the footer.
+// isFrozen reports whether the extent can no longer grow, because it was shortened or its sparse
+// index has moved to the footer.
 func (e *extent) isFrozen() bool { return e.entries == nil || e.closed }
 
-// indexSpacing is the distance in log bytes between the sparse index entries of a run. At 48 shards it costs 0.4 % of
-// the log, and a lookup reads at most this much to find its batch.
+// indexSpacing is the distance in log bytes between the sparse index entries of an extent, and thus
+// the most that a lookup scans to find a batch. With 48 shards, the index takes 0.4 % of the log.
 const indexSpacing = 256 << 10
 
-// findExtent returns the extent that holds offset. Caller holds mu.
+// findExtent returns the extent that contains offset. The caller holds index.mu.
 func (s *shardIndex) findExtent(offset record.Offset) (*extent, bool) {
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > offset })
 	if i == len(s.extents) || s.extents[i].from > offset {
@@ -261,7 +272,8 @@ func (s *shardIndex) findExtent(offset record.Offset) (*extent, bool) {
 	return &s.extents[i], true
 }
 
-// holeAt returns the damaged range around offset, which no extent holds. Caller holds mu.
+// holeAt returns the bounds of the hole that contains offset, which must not be in any extent. The
+// caller holds index.mu.
 func (s *shardIndex) holeAt(offset record.Offset) (from, to record.Offset) {
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > offset })
 	from, to = s.start, s.end
@@ -274,7 +286,8 @@ func (s *shardIndex) holeAt(offset record.Offset) (from, to record.Offset) {
 	return from, to
 }
 
-// recordCount counts the offsets that are not lost. Caller holds mu.
+// recordCount returns the number of records in the shard, excluding holes. The caller holds
+// index.mu.
 func (s *shardIndex) recordCount() (n uint64) {
 	for i := range s.extents {
 		n += uint64(s.extents[i].to - max(s.extents[i].from, s.start))
@@ -282,7 +295,8 @@ func (s *shardIndex) recordCount() (n uint64) {
 	return n
 }
 
-// holes returns every damaged range of the shard. Caller holds mu.
+// holes returns the ranges between the shard's start and end that no segment holds. The caller
+// holds index.mu.
 func (s *shardIndex) holes() []ShardRange {
 	var out []ShardRange
 	at := s.start
@@ -298,7 +312,8 @@ func (s *shardIndex) holes() []ShardRange {
 	return out
 }
 
-// findIndexEntry returns the block of the group to start walking at for offset.
+// findIndexEntry returns the last sparse index entry at or before offset, which is where a scan for
+// that offset starts.
 func findIndexEntry(entries []indexEntry, offset record.Offset) (indexEntry, bool) {
 	i := sort.Search(len(entries), func(i int) bool { return entries[i].offset > offset })
 	if i == 0 {
@@ -307,8 +322,8 @@ func findIndexEntry(entries []indexEntry, offset record.Offset) (indexEntry, boo
 	return entries[i-1], true
 }
 
-// segmentRuns collects what seg holds for its footer, and the sparse entries of these runs one after the other.
-// Caller holds mu.
+// segmentRuns returns the content of seg's footer: the offset runs in seg, and their sparse index
+// entries concatenated. The caller holds x.mu.
 func (x *index) segmentRuns(seg *segment) (runs []offsetRun, entries []indexEntry) {
 	for _, id := range slices.Sorted(maps.Keys(seg.shards)) {
 		s := x.shards[id]
@@ -327,7 +342,8 @@ func (x *index) segmentRuns(seg *segment) (runs []offsetRun, entries []indexEntr
 	return runs, entries
 }
 
-// dropSparseIndex forgets the sparse entries of seg, which its footer holds from now on. Caller holds mu for writing.
+// dropSparseIndex frees the in-memory sparse index entries of seg after they have been written to
+// its footer. The caller holds x.mu for writing.
 func (x *index) dropSparseIndex(seg *segment) {
 	for id := range seg.shards {
 		if s := x.shards[id]; s != nil {
@@ -340,7 +356,8 @@ func (x *index) dropSparseIndex(seg *segment) {
 	}
 }
 
-// applyRuns applies the footer of an older segment, in epoch order.
+// applyRuns adds the runs from a sealed segment's footer to the index, for the shards that keep
+// accepts. Segments must be applied in epoch order.
 func (x *index) applyRuns(seg *segment, runs []offsetRun, keep func(shard uint64) bool) {
 	for _, moved := range []bool{false, true} {
 		for i := range runs {
@@ -365,8 +382,9 @@ func (x *index) applyRuns(seg *segment, runs []offsetRun, keep func(shard uint64
 	}
 }
 
-// applyCheckpoint takes a checkpoint as the truth about starts, ends and which shards exist. What the fold before it does not
-// know of was lost to damage and shows as a hole. lookup finds segments by epoch; nil leaves registers alone.
+// applyCheckpoint sets the list of shards and their starts and ends from c. Offsets that c covers
+// but that replay has not found become holes. lookup maps an epoch to its segment; if it is nil,
+// the snapshot slots are left unchanged.
 func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segment) {
 	have := make(map[uint64]struct{}, len(c.shards))
 	for i := range c.shards {
@@ -388,7 +406,7 @@ func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segmen
 		return
 	}
 	for _, s := range x.shards {
-		s.slots = nil // of a segment that was scanned
+		s.slots = nil // drop slots found while scanning an older segment
 	}
 	for i := range c.slots {
 		r := &c.slots[i]
@@ -398,7 +416,8 @@ func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segmen
 	}
 }
 
-// buildCheckpoint returns the lane's shard table for a checkpoint. Caller holds mu.
+// buildCheckpoint returns a checkpoint of the index, without the list of segments. The caller holds
+// x.mu.
 func (x *index) buildCheckpoint() *checkpoint {
 	c := &checkpoint{}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
@@ -407,7 +426,7 @@ func (x *index) buildCheckpoint() *checkpoint {
 		for _, r := range s.slots {
 			if r.seg != nil {
 				c.slots = append(c.slots, checkpointSlot{id, r.slot, r.dirIndex, r.seg.epoch, r.pos, r.offset})
-			} else if x.replicaID != 0 { // another copy has it
+			} else if x.replicaID != 0 { // missing here, but another replica has it
 				c.slots = append(c.slots, checkpointSlot{shard: id, slot: r.slot, offset: r.offset})
 			}
 		}
@@ -418,7 +437,8 @@ func (x *index) buildCheckpoint() *checkpoint {
 	return c
 }
 
-// saveSyncedEnd remembers the shard's end before a group that is written without a sync. Caller holds mu for writing.
+// saveSyncedEnd remembers a shard's end before its first unsynced group is applied. The caller
+// holds x.mu for writing.
 func (x *index) saveSyncedEnd(id uint64) {
 	if _, ok := x.syncedEnds[id]; ok {
 		return
@@ -430,7 +450,8 @@ func (x *index) saveSyncedEnd(id uint64) {
 	}
 }
 
-// revertToSynced cuts every shard to what the last sync made durable. The lane is poisoned: readers stop there.
+// revertToSynced truncates every shard to its end as of the last sync. It is called when the lane
+// is poisoned, so that readers do not see records that may not be durable.
 func (x *index) revertToSynced() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -444,7 +465,8 @@ func (x *index) revertToSynced() {
 	clear(x.syncedEnds)
 }
 
-// appendShardEnds appends the ends, after a group, of the shards in its directory, each once.
+// appendShardEnds appends to dst the current end of each distinct shard in dir, the directory of
+// the group with the given sequence. The result is the next group's prevEnds.
 func (x *index) appendShardEnds(dst []shardEnd, dir []dirEntry, sequence uint64) []shardEnd {
 	for i := range dir {
 		s := x.shards[dir[i].shard]

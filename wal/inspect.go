@@ -9,21 +9,21 @@ import (
 	"felix/wal/record"
 )
 
-// The functions here read a lane's directory offline: they change nothing and take no lock, so on a running lane what
-// they say about the tail is provisional. They are what `felix wal` prints.
+// This file implements the offline tools behind `felix wal`. They do not modify or lock the
+// directory, so on a running lane their findings about the tail are provisional.
 
-// SegmentInfo is one segment file.
+// SegmentInfo describes a segment file.
 type SegmentInfo struct {
 	Name      string `json:"name"`
 	Bytes     int64  `json:"bytes"`
 	Sealed    bool   `json:"sealed"`
-	Footer    bool   `json:"footer"` // its footer reads back
+	Footer    bool   `json:"footer"` // the footer is readable
 	UsedBytes int64  `json:"used_bytes"`
 	Shards    int    `json:"shards"`
 	Created   string `json:"created"` // RFC 3339
 }
 
-// Inspection is a lane's directory as recovery would take it.
+// An Inspection describes a lane's directory as recovery would find it.
 type Inspection struct {
 	Dir      string        `json:"dir"`
 	Lane     uint64        `json:"lane"`
@@ -33,7 +33,8 @@ type Inspection struct {
 	*Recovered
 }
 
-// Inspect reads what recovery reads. Nil fsys means OSFS.
+// Inspect performs a read-only recovery of the lane in dir and returns the result. If fsys is nil,
+// it uses OSFS.
 func Inspect(fsys FS, dir string) (*Inspection, error) {
 	r, done, err := loadOffline(fsys, dir)
 	if err != nil {
@@ -54,6 +55,7 @@ func Inspect(fsys FS, dir string) (*Inspection, error) {
 	return out, nil
 }
 
+// loadOffline performs a read-only recovery of dir. The returned function closes the segment files.
 func loadOffline(fsys FS, dir string) (*recovery, func(), error) {
 	if fsys == nil {
 		fsys = OSFS{}
@@ -71,7 +73,7 @@ func loadOffline(fsys FS, dir string) (*recovery, func(), error) {
 	return r, done, nil
 }
 
-// Verification is the result of reading every byte that means something.
+// A Verification is the result of Verify.
 type Verification struct {
 	Dir           string         `json:"dir"`
 	Lane          uint64         `json:"lane"`
@@ -79,13 +81,14 @@ type Verification struct {
 	Groups        int            `json:"groups"`
 	Batches       int            `json:"batches"`
 	Bytes         int64          `json:"bytes_read"`
-	Corruption    []Corruption   `json:"damage,omitempty"`
-	Warnings      []string       `json:"notices,omitempty"`
-	DiscardedTail *DiscardedTail `json:"cut,omitempty"`
+	Corruption    []Corruption   `json:"corruption,omitempty"`
+	Warnings      []string       `json:"warnings,omitempty"`
+	DiscardedTail *DiscardedTail `json:"discarded_tail,omitempty"`
 }
 
-// Verify reads every segment from front to back: both header copies, every group, batch, footer and seal, the order of
-// the groups, and whether every shard's offsets are there. Nil fsys means OSFS.
+// Verify reads every segment in dir completely. It checks both segment headers, every group, batch,
+// footer and seal, the order of the groups, and that no shard has missing offsets. If fsys is nil,
+// it uses OSFS.
 func Verify(fsys FS, dir string) (*Verification, error) {
 	r, done, err := loadOffline(fsys, dir)
 	if err != nil {
@@ -101,7 +104,7 @@ func Verify(fsys FS, dir string) (*Verification, error) {
 		}
 		if bad > 0 {
 			v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Bytes: segmentDataStart,
-				Reason: "one of two copies of the segment header is unreadable; nothing is lost"})
+				Reason: "one of the two segment headers is unreadable; no data is lost"})
 		}
 		if err := v.verifySegment(r, s); err != nil {
 			return nil, err
@@ -110,7 +113,8 @@ func Verify(fsys FS, dir string) (*Verification, error) {
 	return v, nil
 }
 
-// addCorruption adds a place of damage unless recovery has named it.
+// addCorruption adds d to the result unless corruption at the same position has already been
+// reported.
 func (v *Verification) addCorruption(d Corruption) {
 	for _, o := range v.Corruption {
 		if o.Segment == d.Segment && o.Position == d.Position {
@@ -120,6 +124,7 @@ func (v *Verification) addCorruption(d Corruption) {
 	v.Corruption = append(v.Corruption, d)
 }
 
+// verifySegment checks all groups of s and, unless s is the last segment, its footer.
 func (v *Verification) verifySegment(r *recovery, s *segment) error {
 	sc, err := s.newScanner()
 	if err != nil {
@@ -143,9 +148,10 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		chained := g.prevSum == newest.Sum || g.replacesEntry(newest.Index)
 		if sequence > 0 && g.skippedBytes == 0 && (g.sequence != sequence+1 || !chained) {
 			v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
-				Reason: fmt.Sprintf("group %d was not written behind this group %d", g.sequence, sequence)})
+				Reason: fmt.Sprintf("commit group %d is not the successor of the preceding group %d", g.sequence, sequence)})
 		}
-		if sequence, newest = g.sequence, g.lastEntry(); g.resetsLastEntry() {
+		sequence, newest = g.sequence, g.lastEntry()
+		if g.resetsLastEntry() {
 			sequence = 0
 		}
 		v.Groups++
@@ -154,7 +160,7 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 			if b.Kind.hasOffsets() {
 				if _, err := record.Check(b.Records, b.Count); err != nil {
 					v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
-						Reason: "records of a batch do not parse",
+						Reason: "malformed records in a batch",
 						Shards: []ShardRange{newShardRange(b.Shard, b.Base, b.End())}})
 				}
 			}
@@ -162,7 +168,7 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		}, func(i int) error {
 			e := &g.dir[i]
 			d := Corruption{Lane: r.lane, Segment: s.name, Position: g.pos + g.entryOffset(i), Bytes: int64(e.size),
-				Reason: "checksum of a batch does not match"}
+				Reason: "batch checksum mismatch"}
 			if e.kind.hasOffsets() {
 				d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.end())}
 			}
@@ -173,16 +179,16 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		end = pos
 	}
 	v.Bytes += sc.bytesRead
-	// A segment before the last was sealed, unless its footer found no room.
+	// Every segment but the last has a footer, unless there was no space for it.
 	if _, _, ok := readFooter(s.file, &s.segmentHeader, sc.end+blockSize); later && !ok &&
 		end+s.maxFooterBytes(0) <= s.size-blockSize {
 		v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: end, Bytes: s.size - end,
-			Reason: "footer or seal of a full segment does not read back; nothing is lost, it is scanned instead"})
+			Reason: "unreadable segment footer or seal; no data is lost, and the segment is scanned instead"})
 	}
 	return nil
 }
 
-// entryOffset is where directory entry i starts in its group.
+// entryOffset returns the byte position of batch i relative to the start of its group.
 func (g *scannedGroup) entryOffset(i int) int64 {
 	off := int64(g.headLen())
 	for k := range i {
@@ -191,7 +197,7 @@ func (g *scannedGroup) entryOffset(i int) int64 {
 	return off
 }
 
-// isDiscarded says whether the group at pos is behind the torn end.
+// isDiscarded reports whether the group at position pos of s is part of the discarded tail.
 func (r *recovery) isDiscarded(s *segment, pos int64) bool {
 	for _, g := range r.discarded {
 		if g.seg == s && g.pos <= pos {
@@ -201,12 +207,12 @@ func (r *recovery) isDiscarded(s *segment, pos int64) bool {
 	return false
 }
 
-// DumpOptions choose what Dump prints.
+// DumpOptions selects the batches that Dump prints, and the output format.
 type DumpOptions struct {
 	Shard    uint64        // 0 means every shard
-	From, To record.Offset // of that shard; To 0 means no end
-	JSON     bool          // one object a line
-	Payloads bool          // with the record bytes, in JSON as base64
+	From, To record.Offset // offset range within Shard; To 0 means no limit
+	JSON     bool          // print one JSON object per line
+	Payloads bool          // include the record bytes (base64 in JSON)
 }
 
 // dumpLine is one batch as Dump prints it in JSON.
@@ -215,7 +221,7 @@ type dumpLine struct {
 	Position         int64  `json:"byte"`
 	Sequence         uint64 `json:"group"`
 	Durable          uint64 `json:"durable"`
-	Index            uint64 `json:"index,omitempty"` // none in groups that the lane wrote for itself
+	Index            uint64 `json:"index,omitempty"` // omitted for local groups
 	Term             Term   `json:"term,omitempty"`
 	Kind             string `json:"kind,omitempty"`
 	Shard            uint64 `json:"shard,omitempty"`
@@ -230,7 +236,8 @@ type dumpLine struct {
 	Records          []byte `json:"records,omitempty"`
 }
 
-// Dump prints every batch in log order. Nil fsys means OSFS.
+// Dump writes a line to w for each selected batch in dir, in log order. If fsys is nil, it uses
+// OSFS.
 func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 	r, done, err := loadOffline(fsys, dir)
 	if err != nil {
@@ -268,7 +275,7 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 			}
 			if g.skippedBytes > 0 {
 				if err := put(dumpLine{Segment: s.name, Position: pos, Sequence: g.sequence,
-					Problem: fmt.Sprintf("%d bytes before it hold no readable group", g.skippedBytes)}); err != nil {
+					Problem: fmt.Sprintf("preceded by %d bytes without a readable commit group", g.skippedBytes)}); err != nil {
 					return err
 				}
 			}
@@ -298,7 +305,8 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 			}, func(i int) error {
 				d := line
 				e := &g.dir[i]
-				d.Shard, d.Base, d.Count, d.Problem = e.shard, uint64(e.base), e.count, "checksum does not match"
+				d.Shard, d.Base, d.Count = e.shard, uint64(e.base), e.count
+				d.Problem = "batch checksum mismatch"
 				return put(d)
 			})
 			if err != nil {
@@ -309,9 +317,9 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 	return nil
 }
 
-// String names the kind as Dump prints it.
+// String returns the name of the kind as printed by Dump.
 func (k Kind) String() string {
-	names := map[Kind]string{KindRecords: "records", KindSnapshotSlot: "register", kindSetStart: "start",
+	names := map[Kind]string{KindRecords: "records", KindSnapshotSlot: "snapshot_slot", kindSetStart: "start",
 		kindTruncate: "truncate", kindDelete: "delete",
 		kindReleaseSegment: "release", kindCheckpoint: "checkpoint", kindFooter: "footer", kindIndex: "index"}
 	if n, ok := names[k]; ok {

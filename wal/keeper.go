@@ -10,38 +10,40 @@ import (
 	"time"
 )
 
-// segmentManager is what the keeper goroutine owns: segments before and after their life at the tail. It makes the next one
-// while the present one fills, zeroes ahead, and recycles what retention has emptied.
+// A segmentManager holds the state of the goroutine that manages a lane's segment files. The
+// goroutine creates the next segment while the active segment fills, writes zeros ahead of the log,
+// and recycles segments that retention has emptied.
 type segmentManager struct {
 	mu       sync.Mutex
-	segments []*segment // that hold log, by epoch; the active one is last
-	next     *segment   // ready for the lane to go on in
-	sealing  bool       // the lane has taken next. No other is made before the seal, which skipLostOffsets relies on
-	retired  []*segment // released and no longer held; recycle makes spares of them
-	closed   bool       // files are closed as they are let go
-	// missingEpochs are the epochs of segments that should be there and are not, or whose headers do not read. They stay in
-	// the checkpoints while any shard misses offsets, so that a file that is put back is known and not taken for a
-	// released one.
+	segments []*segment // segments of the log by epoch; the last is active
+	next     *segment   // preallocated successor of the active segment, or nil
+	sealing  bool       // a roll is in progress; skipLostOffsets needs no segment to be created now
+	retired  []*segment // released and unreferenced, waiting to be recycled
+	closed   bool       // the lane is closed; files are closed on release
+	// missingEpochs lists the segments that are absent or whose headers are unreadable. They stay
+	// in the checkpoints while any shard has a hole, so that a file restored from a backup is not
+	// mistaken for a released segment.
 	missingEpochs []uint64
 
-	wake          chan struct{} // there is work; holds one
-	reclaimNeeded atomic.Bool   // some shard's start moved, so segments may be free
+	wake          chan struct{} // signals that there is work; capacity 1
+	reclaimNeeded atomic.Bool   // data was trimmed or deleted, so segments may be freeable
 
-	// Only the keeper goroutine, and Open before it starts.
+	// The remaining fields belong to the manager goroutine, or to Open before it starts.
 	pool            *filePool
-	backend         Backend // writes zeros; one of its own, since the lane's belongs to the lane's goroutine
+	backend         Backend // writes zeros; separate because a Backend is single-threaded
 	spares          []string
 	lastEpoch       uint64
 	logID           uint64 // see segmentHeader
 	reserveBytes    int64
 	noAllocate      bool
-	failing         map[string]bool // troubles that last, each of which is logged once
+	failing         map[string]bool // tasks whose ongoing failure has been logged
 	zeros           []byte
-	lastGroupCount  uint64 // groups written at the last look, to tell idle time
+	lastGroupCount  uint64 // groups written at the last check, to detect idleness
 	syncSize        syncSizeEstimator
-	zeroPausedUntil time.Time // no zeros before it, while syncs are of much log each
+	zeroPausedUntil time.Time // end of the pause in zeroing caused by large syncs
 }
 
+// wakeUp wakes the manager goroutine. It does not block.
 func (k *segmentManager) wakeUp() {
 	select {
 	case k.wake <- struct{}{}:
@@ -49,13 +51,16 @@ func (k *segmentManager) wakeUp() {
 	}
 }
 
+// addActive records that a roll has finished and s is the active segment.
 func (k *segmentManager) addActive(s *segment) {
 	k.mu.Lock()
-	k.segments, k.sealing = append(k.segments, s), false
+	k.segments = append(k.segments, s)
+	k.sealing = false
 	k.mu.Unlock()
 }
 
-// segmentEpochs lists the segments for a checkpoint, oldest first.
+// segmentEpochs returns the epochs to list in a checkpoint, oldest first. They include missing
+// segments while any shard has a hole.
 func (l *Lane) segmentEpochs() []uint64 {
 	k := &l.manager
 	k.mu.Lock()
@@ -76,17 +81,20 @@ func (l *Lane) segmentEpochs() []uint64 {
 	return out
 }
 
-// takeNextSegment gives the next segment to the lane's goroutine, nil when none is ready.
+// takeNextSegment hands the preallocated next segment to the writer goroutine. It returns nil if no
+// segment is ready.
 func (l *Lane) takeNextSegment() *segment {
 	k := &l.manager
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	s := k.next
-	k.next, k.sealing = nil, true
+	k.next = nil
+	k.sealing = true
 	l.nextCapacity.Store(0)
 	return s
 }
 
+// setNextSegment makes s the next segment and notifies the owner of the new capacity.
 func (l *Lane) setNextSegment(s *segment) {
 	k := &l.manager
 	k.mu.Lock()
@@ -96,10 +104,11 @@ func (l *Lane) setNextSegment(s *segment) {
 	l.opts.Notify()
 }
 
-// managerLoop is the keeper goroutine.
+// managerLoop is the segment manager goroutine. It runs until the lane is closed.
 func (l *Lane) managerLoop() {
 	defer l.goroutines.Done()
-	l.manager.backend = newBackend(l.opts.Backend, func(string) {}) // the lane's says so where there is no ring
+	// the writer already logs a fallback
+	l.manager.backend = newBackend(l.opts.Backend, func(string) {})
 	defer l.manager.backend.Close()
 	timer := stoppedTimer()
 	defer timer.Stop()
@@ -117,11 +126,12 @@ func (l *Lane) managerLoop() {
 }
 
 const (
-	managerRetryInterval = 200 * time.Millisecond // how soon a full disk is looked at again
-	zeroChunkBytes       = 1 << 20                // bytes zeroed and synced at once; bounds what a group may wait for
+	managerRetryInterval = 200 * time.Millisecond // delay before failed maintenance is retried
+	zeroChunkBytes       = 1 << 20                // bytes zeroed per sync; limits how long a group can wait
 )
 
-// maintainSegments does the work there is and returns when to run again. Zero means after the next poke.
+// maintainSegments reclaims, recycles, creates and zeroes segments as needed. It returns the delay
+// until it should run again, or zero to wait for wakeUp.
 func (l *Lane) maintainSegments() time.Duration {
 	var wait time.Duration
 	retryAfter := func(d time.Duration) {
@@ -146,11 +156,11 @@ func (l *Lane) maintainSegments() time.Duration {
 		l.recycle()
 	}
 	if l.needsNextSegment() {
-		l.recycle() // a next segment that was too small makes room for the larger one
+		l.recycle() // free a next segment that was too small
 		s, err := l.createSegment()
 		if err != nil {
 			full := errors.Is(err, ErrDiskFull)
-			want := l.wantedCapacity.Swap(0) // one large batch must not keep an ordinary segment from being made
+			want := l.wantedCapacity.Swap(0) // an oversized batch must not block normal segments
 			if full {
 				l.stats.diskFull.Add(1)
 			}
@@ -161,10 +171,10 @@ func (l *Lane) maintainSegments() time.Duration {
 				changed = true
 			}
 			if changed {
-				l.opts.Notify() // whoever waits as busy is refused now
+				l.opts.Notify() // appends that got ErrBusy now get ErrDiskFull
 			}
 			if full && !diskFull {
-				l.manager.wakeUp() // for an ordinary segment there may be room
+				l.manager.wakeUp() // a segment of normal size may still fit
 			}
 			l.logFailureOnce("next", err)
 			retryAfter(managerRetryInterval)
@@ -186,7 +196,8 @@ func (l *Lane) maintainSegments() time.Duration {
 	return wait
 }
 
-// logFailureOnce logs a failure when it begins, and the end of a shortage of segments. Retries in between are not logged.
+// logFailureOnce logs err if task was not already failing. A nil err ends the failure, which is
+// logged only for segment creation.
 func (l *Lane) logFailureOnce(task string, err error) {
 	k := &l.manager
 	if k.failing[task] == (err != nil) {
@@ -200,11 +211,12 @@ func (l *Lane) logFailureOnce(task string, err error) {
 	case err != nil:
 		l.opts.Log(fmt.Sprintf("lane %d: %v", l.opts.Lane, err))
 	case task == "next":
-		l.opts.Log(fmt.Sprintf("lane %d: there is room for segments again, appends go on", l.opts.Lane))
+		l.opts.Log(fmt.Sprintf("lane %d: segments can be created again; appends resume", l.opts.Lane))
 	}
 }
 
-// needsNextSegment says whether a next segment is missing, dropping one that is too small for a batch that waits.
+// needsNextSegment reports whether a next segment must be created. If the existing next segment is
+// too small for a waiting batch and no reservation depends on it, it is retired first.
 func (l *Lane) needsNextSegment() bool {
 	k := &l.manager
 	k.mu.Lock()
@@ -214,10 +226,12 @@ func (l *Lane) needsNextSegment() bool {
 	}
 	capacity := k.next.freeBytes(0) - l.controlReserve()
 	if want := l.wantedCapacity.Load(); want > capacity {
-		// promise adds first and then reads the room; here the room goes first and then promised is read. So either the
-		// append sees that the room is gone, or we see the append.
+		// reserveSpace adds to reservedBytes and then reads nextCapacity. This code clears
+		// nextCapacity and then reads reservedBytes. Either the append sees that the capacity is
+		// gone, or this code sees the reservation.
 		l.nextCapacity.Store(0)
-		// activeCapacity is below 0 where control records have used the reserve. Without promises nobody needs the room.
+		// activeCapacity is negative if control batches have used the reserve. The next segment is
+		// still unneeded then, provided that nothing is reserved.
 		if reserved := l.reservedBytes.Load(); reserved <= max(0, l.activeCapacity.Load()) {
 			k.retired = append(k.retired, k.next)
 			k.next = nil
@@ -231,13 +245,14 @@ func (l *Lane) needsNextSegment() bool {
 	return false
 }
 
-// IsOutOfSpace reports whether err comes of a full disk or quota.
+// IsOutOfSpace reports whether err was caused by a full disk or an exceeded quota.
 func IsOutOfSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, ErrDiskFull)
 }
 
-// createSegment makes a segment that is durable under its name, from a spare when one fits. It takes at most an eighth of
-// the free space unless a single batch needs more, and leaves the reserve.
+// createSegment creates the next segment and makes its header and name durable. It reuses a spare
+// of the right size if possible. A new file takes at most an eighth of the free space, unless a
+// single batch needs more, and never uses the disk reserve.
 func (l *Lane) createSegment() (*segment, error) {
 	k := &l.manager
 	size := l.opts.SegmentBytes
@@ -259,15 +274,16 @@ func (l *Lane) createSegment() (*segment, error) {
 	if f == nil {
 		free, err := l.fs.FreeBytes(l.dir)
 		if err != nil {
-			return nil, fmt.Errorf("free space of %s: %w", l.dir, err)
+			return nil, fmt.Errorf("get free space of %s: %w", l.dir, err)
 		}
 		h.size = max(min(size, free/8&^(blockSize-1)), minBytes)
 		if free < h.size+k.reserveBytes {
-			return nil, fmt.Errorf("%w: %s has %d bytes free, a segment of %d and the reserve of %d do not fit; "+
+			return nil, fmt.Errorf("%w: %s has %d bytes free, but needs %d for a segment and %d in reserve; "+
 				"free some space or lower retention", ErrDiskFull, l.dir, free, h.size, k.reserveBytes)
 		}
 		temp = l.dir + "/" + fmt.Sprintf("%016x%s", h.epoch, tempSuffix)
-		if f, err = l.allocateFile(temp, h.size); err != nil {
+		f, err = l.allocateFile(temp, h.size)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -285,12 +301,12 @@ func (l *Lane) createSegment() (*segment, error) {
 	}
 	if err != nil {
 		f.Close()
-		// The temporary file holds nothing; the next open removes it if this does not.
+		// The temporary file holds no data. If removing it fails, the next Open removes it.
 		_ = l.fs.Remove(temp)
 		if IsOutOfSpace(err) {
-			return nil, fmt.Errorf("%w: make segment %s: %w", ErrDiskFull, name, err)
+			return nil, fmt.Errorf("%w: create segment %s: %w", ErrDiskFull, name, err)
 		}
-		return nil, fmt.Errorf("make segment %s: %w", name, err)
+		return nil, fmt.Errorf("create segment %s: %w", name, err)
 	}
 	k.lastEpoch = h.epoch
 	s := newSegment(h, name, k.pool.adopt(l.dir+"/"+name, f, true))
@@ -298,28 +314,29 @@ func (l *Lane) createSegment() (*segment, error) {
 	return s, nil
 }
 
-// minFooterBytes is the footer of an empty segment.
+// minFooterBytes is the space allowed for the footer of an empty segment.
 const minFooterBytes = 2 * blockSize
 
-// minSegmentCapacity is what the smallest segment takes besides control records. A segment without room for a batch would be
-// made and dropped for ever.
+// minSegmentCapacity is the number of bytes available for records in the smallest segment. A
+// segment too small for any batch would be created and retired in an endless loop.
 const minSegmentCapacity = 4 * blockSize
 
-// segmentSizeFor is the smallest segment that takes a batch of the given cost.
+// segmentSizeFor returns the size of the smallest segment that can hold a batch of cost bytes.
 func (l *Lane) segmentSizeFor(cost int64) int64 {
 	return alignUp(cost + l.controlReserve() + segmentDataStart + 2*blockSize + minFooterBytes)
 }
 
-// recheckFreeSpace checks whether there is space again for the segment that could not be allocated, and lets the refused
-// appends try. Otherwise a batch that does not fit the next segment would be refused as busy for ever.
+// recheckFreeSpace reports whether the disk now has space for the oversized segment that could not
+// be allocated. If so, it clears minRejectedCost and notifies the owner, so that large batches are
+// accepted again.
 func (l *Lane) recheckFreeSpace() bool {
 	free, err := l.fs.FreeBytes(l.dir)
 	l.manager.mu.Lock()
 	if l.manager.next != nil {
-		free += l.manager.next.size // makes way for the larger one
+		free += l.manager.next.size // the larger segment would replace it
 	}
 	l.manager.mu.Unlock()
-	const margin = 64 << 10 // for what a file system takes besides the blocks of a file
+	const margin = 64 << 10 // file system overhead beyond the data blocks
 	if err != nil || free < l.segmentSizeFor(l.minRejectedCost.Load())+l.manager.reserveBytes+margin {
 		return false
 	}
@@ -328,6 +345,7 @@ func (l *Lane) recheckFreeSpace() bool {
 	return true
 }
 
+// allocateFile creates a file of size bytes, preallocated if the file system supports it.
 func (l *Lane) allocateFile(name string, size int64) (File, error) {
 	f, err := l.fs.Create(name)
 	if err != nil {

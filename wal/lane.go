@@ -10,47 +10,50 @@ import (
 	"felix/wal/record"
 )
 
-// A Lane is one write-ahead log with one group commit, shared by the shards that its owner appends for.
+// A Lane is a write-ahead log with a single group commit, shared by many shards.
 //
-// Four goroutines touch it. The owner (one core's loop) calls the methods without a suffix. The lane's goroutine
-// writes groups and is the only one that changes the index. The keeper makes, zeroes and recycles segments. The
-// fourth syncs the END file. Methods ending in OffCore may be called from anywhere.
+// A lane is owned by one core's event loop, which calls all methods without a suffix. Methods that
+// end in OffCore may be called from any goroutine. The lane itself runs three goroutines: the
+// writer, the segment manager, and a goroutine that syncs the END file.
 type Lane struct {
 	opts Options
 	dir  string
 	fs   FS
 	lock io.Closer
 
-	// Owner.
+	// Fields that belong to the owner.
 	tails      map[uint64]*shardTail
-	open       *openGroup   // nil when every buffer is at the lane's goroutine
-	freeGroups []*openGroup // emptied buffers
-	inFlight   int          // groups handed over and not drained
+	open       *openGroup   // group that collects appends; nil until the next append
+	freeGroups []*openGroup // empty group buffers
+	inFlight   int          // groups sent to the writer and not yet drained
 	closed     bool
 
-	// Owner, of a lane that is one copy of several.
-	proposed              []*openGroup // take no more, and are not completed; oldest first
-	sealedCount           int          // of these, consensus has the first so many
-	storedCount           int          // see Stored
-	quorumLowOnDisk       bool         // see Crowd
-	neededForQuorum       bool         // see Need
-	compactionPausedUntil atomic.Int64 // see PauseCompactionOffCore; until when, in Unix nanoseconds
+	// Fields that belong to the owner of a replicated lane.
+	proposed              []*openGroup // full or sealed groups awaiting Complete, oldest first
+	sealedCount           int          // number of leading groups in proposed that Seal has returned
+	storedCount           int          // see TakeStoredCount
+	quorumLowOnDisk       bool         // see SetQuorumLowOnDisk
+	neededForQuorum       bool         // see SetNeededForQuorum
+	compactionPausedUntil atomic.Int64 // Unix nanoseconds; see PauseCompactionOffCore
 
-	replicated   atomic.Bool   // it is such a lane
+	replicated   atomic.Bool   // the lane is a Raft replica
 	settledIndex atomic.Uint64 // see Settled
 
-	// Between the owner and the lane's goroutine. Both channels hold every group there is, so sends never block.
+	// work carries groups from the owner to the writer goroutine, and done carries them back. Each
+	// channel can hold all groups, so sends never block.
 	work chan *openGroup
 	done chan *openGroup
 
-	// Room. Whoever wants to write adds to promised first and then looks, so that two can never count on the same
-	// bytes. Invariant: promised <= activeCapacity or promised <= nextCapacity when an append has been accepted.
+	// Disk space accounting, in bytes. A goroutine that wants to write first adds to reservedBytes
+	// and then checks the capacity, so two goroutines can never rely on the same bytes. Invariant:
+	// after an append is accepted, reservedBytes <= activeCapacity or reservedBytes <=
+	// nextCapacity.
 	reservedBytes   atomic.Int64
 	activeCapacity  atomic.Int64
 	nextCapacity    atomic.Int64
-	wantedCapacity  atomic.Int64 // room a batch needs that no segment of ordinary size has
+	wantedCapacity  atomic.Int64 // cost of a waiting batch that needs a larger next segment
 	diskFull        atomic.Bool
-	minRejectedCost atomic.Int64 // cost of the smallest batch for which allocating a segment failed; 0 for none
+	minRejectedCost atomic.Int64 // smallest cost for which no segment could be allocated, or 0
 
 	idx     *index
 	w       writer
@@ -59,28 +62,30 @@ type Lane struct {
 	stats   laneStats
 	cache   indexCache
 	failed  atomic.Pointer[error]
-	poller  atomic.Pointer[poller] // set by the lane's goroutine where its backend has one
+	poller  atomic.Pointer[poller] // set by the writer if its backend is a poller
 
 	stop       chan struct{}
 	goroutines sync.WaitGroup
 }
 
-// shardTail is the owner's view of a shard.
+// A shardTail is the owner's view of a shard's end. It includes appends that have not been written
+// yet.
 type shardTail struct {
 	end        record.Offset
 	lastTime   int64
-	endUnknown bool // its true end is not known; appends are refused
+	endUnknown bool // corruption hides the true end, so appends are rejected
 }
 
-// Open recovers the lane in dir, making the directory if needed, and starts its goroutines. It blocks for as long as
-// recovery reads and syncs. On an error nothing has been changed that a later Open would miss.
+// Open recovers the lane in dir, creating the directory if necessary, and starts the lane's
+// goroutines. It blocks until recovery is complete. A failed Open does not destroy any data that a
+// later Open could recover.
 func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	opts, err := opts.withDefaults()
 	if err != nil {
 		return nil, nil, err
 	}
 	if err := opts.FS.MkdirAll(dir); err != nil {
-		return nil, nil, fmt.Errorf("wal: make directory %s: %w", dir, err)
+		return nil, nil, fmt.Errorf("wal: create directory %s: %w", dir, err)
 	}
 	lock, err := opts.FS.Lock(dir + "/" + lockName)
 	if err != nil {
@@ -115,12 +120,14 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	return l, rec, nil
 }
 
-// Append copies b into the open group and returns the shard's end after it. It never waits for the disk. mode says
-// what the batch waits for, token comes back with its completion. b.Base must be the shard's end (for a register, any
-// offset up to it), b.Kind one that the owner writes; anything else is a bug in the caller and panics.
+// Append copies b into the open commit group and returns the shard's new end. It does not block.
+// mode selects when the batch completes, and token is passed to the CompletionSink at that time.
 //
-// Errors: ErrBusy (try again after Notify), ErrDiskFull, ErrTooLarge, ErrPoisoned, ErrClosed, or a *CorruptionError for a
-// shard whose end is not known. A refused append changes nothing.
+// b.Kind must be KindRecords or KindSnapshotSlot. For records, b.Base must equal the shard's end;
+// for a snapshot slot, it may be any offset up to the end. Append panics on an invalid batch.
+//
+// Append returns ErrBusy (retry after Options.Notify), ErrDiskFull, ErrTooLarge, ErrPoisoned,
+// ErrClosed, or a *CorruptionError if the shard's end is unknown. A rejected append has no effect.
 func (l *Lane) Append(b *Batch, mode Mode, token uint64) (record.Offset, error) {
 	t, size, err := l.validateBatch(b)
 	if err == nil {
@@ -133,8 +140,9 @@ func (l *Lane) Append(b *Batch, mode Mode, token uint64) (record.Offset, error) 
 	return t.end, nil
 }
 
-// AppendPair appends two batches, of two shards, to one group: recovery finds both or, where the end was torn, neither.
-// It changes nothing when it refuses one of them. Otherwise it is Append for the first and then for the second.
+// AppendPair atomically appends two batches for different shards. Both are placed in the same
+// commit group, so a torn write loses both or neither. If either batch is rejected, neither is
+// appended. In other respects it behaves like two calls of Append.
 func (l *Lane) AppendPair(first, second *Batch, mode Mode, firstToken, secondToken uint64) error {
 	t, size, err := l.validateBatch(first)
 	if err != nil {
@@ -152,10 +160,12 @@ func (l *Lane) AppendPair(first, second *Batch, mode Mode, firstToken, secondTok
 	return nil
 }
 
-// Reserve promises room for bytes of a batch, which Append gets later with the sum in Batch.ReservedBytes: it is not refused
-// for want of room then. A batch takes BatchCost besides its records. frees says that the batch lets go of more than it
-// takes, now or later: such batches go on while the disk is full. The errors are those of Append. Unreserve gives back
-// what no batch needs.
+// Reserve reserves disk space for a later Append, which then cannot fail for lack of space. The
+// caller passes the total in Batch.ReservedBytes, or returns it with Unreserve. A batch needs
+// BatchCost bytes in addition to its records.
+//
+// freesSpace indicates that the batch will eventually free more space than it uses. Such batches
+// are accepted even while the disk is full. The errors are the same as for Append.
 func (l *Lane) Reserve(bytes int, freesSpace bool) error {
 	if err := l.checkUsable(); err != nil {
 		return err
@@ -170,7 +180,7 @@ func (l *Lane) Reserve(bytes int, freesSpace bool) error {
 	return l.reserveSpace(int64(bytes), priority)
 }
 
-// checkUsable says why the lane takes nothing any more.
+// checkUsable returns an error if the lane is closed or poisoned.
 func (l *Lane) checkUsable() error {
 	if l.closed {
 		return ErrClosed
@@ -178,10 +188,12 @@ func (l *Lane) checkUsable() error {
 	return l.Err()
 }
 
-// Unreserve gives back what Reserve promised.
+// Unreserve releases disk space that was reserved with Reserve or ReserveEntry and will not be
+// used.
 func (l *Lane) Unreserve(bytes int64) { l.reservedBytes.Add(-bytes) }
 
-// validateBatch returns the shard of a batch that may be appended, and the bytes that it takes encoded.
+// validateBatch checks that b can be appended, and returns its shard's tail and its encoded size.
+// It panics if the caller built an invalid batch.
 func (l *Lane) validateBatch(b *Batch) (*shardTail, int, error) {
 	if b.Kind != KindRecords && b.Kind != KindSnapshotSlot {
 		panic(fmt.Sprintf("BUG: wal: append of kind %d", b.Kind))
@@ -192,7 +204,7 @@ func (l *Lane) validateBatch(b *Batch) (*shardTail, int, error) {
 	t := l.ensureTail(b.Shard)
 	if t.endUnknown && b.Kind.hasOffsets() {
 		return nil, 0, &CorruptionError{Shard: b.Shard, From: t.end, To: t.end,
-			Reason: "the log's end is not known after damage that named no shard"}
+			Reason: "the shard's last offset is unknown because of corruption in the log"}
 	}
 	if b.Kind.hasOffsets() && b.Base != t.end {
 		panic(fmt.Sprintf("BUG: wal: append to shard %d at %d, its end is %d", b.Shard, b.Base, t.end))
@@ -209,7 +221,8 @@ func (l *Lane) validateBatch(b *Batch) (*shardTail, int, error) {
 	return t, size, nil
 }
 
-// addToGroup copies b into the open group, which has room.
+// addToGroup copies b into the open group and advances the shard's tail. prepareGroup must have
+// succeeded.
 func (l *Lane) addToGroup(t *shardTail, b *Batch, mode Mode, token uint64) {
 	b.Time = max(b.Time, t.lastTime)
 	l.open.add(b, mode, token)
@@ -219,21 +232,24 @@ func (l *Lane) addToGroup(t *shardTail, b *Batch, mode Mode, token uint64) {
 	}
 }
 
-// SetStart moves the shard's first kept offset up to start; records below are gone for readers as soon as the record
-// is written, and their bytes follow. A start beyond the end moves the end too, which is how a damaged or replaced
-// shard goes on. A start at or below the present one changes nothing.
+// SetStart trims the shard so that start is its first retained offset. Earlier records become
+// unreadable as soon as the change is written, and their disk space is reclaimed later. If start is
+// beyond the shard's end, the end moves too, which lets a corrupt or replaced shard resume. A start
+// at or below the current start has no effect.
 func (l *Lane) SetStart(shard uint64, start record.Offset, mode Mode, token uint64) error {
 	t := l.ensureTail(shard)
 	if err := l.appendControl(kindSetStart, shard, start, mode, token); err != nil {
 		return err
 	}
 	if start > t.end {
-		t.end, t.endUnknown = start, false
+		t.end = start
+		t.endUnknown = false
 	}
 	return nil
 }
 
-// Truncate forgets the shard's records from end on, so that the next append goes there.
+// Truncate discards the shard's records at and after end, so that the next append starts at end. It
+// panics if end is beyond the shard's current end.
 func (l *Lane) Truncate(shard uint64, end record.Offset, mode Mode, token uint64) error {
 	t := l.ensureTail(shard)
 	if end > t.end {
@@ -255,6 +271,7 @@ func (l *Lane) Delete(shard uint64, mode Mode, token uint64) error {
 	return nil
 }
 
+// appendControl appends a control batch, which may use the segment's control reserve.
 func (l *Lane) appendControl(kind Kind, shard uint64, base record.Offset, mode Mode, token uint64) error {
 	b := Batch{Kind: kind, Shard: shard, Base: base, Time: l.opts.Now().UnixMicro()}
 	if err := l.prepareGroup(1, b.encodedSize(), 0, priorityControl); err != nil {
@@ -264,6 +281,7 @@ func (l *Lane) appendControl(kind Kind, shard uint64, base record.Offset, mode M
 	return nil
 }
 
+// ensureTail returns the tail of shard, creating it if necessary.
 func (l *Lane) ensureTail(shard uint64) *shardTail {
 	t := l.tails[shard]
 	if t == nil {
@@ -273,7 +291,8 @@ func (l *Lane) ensureTail(shard uint64) *shardTail {
 	return t
 }
 
-// End returns the offset after the shard's last append, and false for a shard that the lane does not know.
+// End returns the offset after the shard's last appended record, which may not be durable yet. It
+// returns false if the shard is unknown.
 func (l *Lane) End(shard uint64) (record.Offset, bool) {
 	t := l.tails[shard]
 	if t == nil {
@@ -282,8 +301,8 @@ func (l *Lane) End(shard uint64) (record.Offset, bool) {
 	return t.end, true
 }
 
-// prepareGroup has an open group that takes n batches of size bytes in all, and promises what they cost. reserved is
-// promised already.
+// prepareGroup ensures that the open group can hold n more batches totaling size bytes, and
+// reserves disk space for them. reserved is the space that the caller has already reserved.
 func (l *Lane) prepareGroup(n, size int, reserved int64, priority spacePriority) error {
 	if err := l.checkUsable(); err != nil {
 		return err
@@ -310,15 +329,18 @@ func (l *Lane) prepareGroup(n, size int, reserved int64, priority spacePriority)
 	return nil
 }
 
-// A spacePriority says how far a batch may go when there is little room.
+// A spacePriority determines which writes are still accepted when disk space runs low.
 type spacePriority uint8
 
 const (
-	// priorityRecords ends when no next segment can be made. That is found out as soon as the lane has gone on in the last
-	// one, nearly all of which is then left for the others.
-	priorityRecords     spacePriority = iota
-	priorityMaintenance               // registers and batches that free room
-	priorityControl                   // starts, truncations and deletions have the end of each segment besides
+	// priorityRecords is for ordinary appends. They are rejected once no next segment can be
+	// created. That is detected right after a roll, so most of the active segment remains for the
+	// higher priorities.
+	priorityRecords spacePriority = 0
+	// priorityMaintenance is for snapshot slots and for batches that free space.
+	priorityMaintenance spacePriority = 1
+	// priorityControl is for SetStart, Truncate and Delete, which may also use the control reserve.
+	priorityControl spacePriority = 2
 )
 
 func priorityOf(b *Batch) spacePriority {
@@ -328,7 +350,8 @@ func priorityOf(b *Batch) spacePriority {
 	return priorityRecords
 }
 
-// reserveSpace reserves cost bytes of log, or says why not. A cost below 0 gives back.
+// reserveSpace reserves cost bytes in the active or the next segment, or returns ErrBusy or
+// ErrDiskFull. A negative cost releases space.
 func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 	if l.quorumLowOnDisk && priority == priorityRecords && cost > 0 {
 		return ErrDiskFull
@@ -338,9 +361,10 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 	if priority == priorityControl {
 		extra = l.controlReserve()
 	}
-	// A next segment that is not there has no reserve either.
+	// If there is no next segment, its control reserve does not exist either.
 	next, full := l.nextCapacity.Load(), l.diskFull.Load()
-	if cost <= 0 || (priority != priorityRecords || !full) && total <= l.activeCapacity.Load()+extra || next > 0 && total <= next+extra {
+	mayUseActive := priority != priorityRecords || !full
+	if cost <= 0 || mayUseActive && total <= l.activeCapacity.Load()+extra || next > 0 && total <= next+extra {
 		return nil
 	}
 	l.reservedBytes.Add(-cost)
@@ -355,11 +379,13 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 	return ErrBusy
 }
 
-// controlReserve is the end of a segment that only control records may use.
+// controlReserve returns the number of bytes at the end of each segment that only control batches
+// may use.
 func (l *Lane) controlReserve() int64 { return min(64<<10, l.opts.SegmentBytes/16) }
 
-// Commit hands the open group to the lane's goroutine when nothing is there; otherwise what is appended meanwhile joins
-// the group, and the owner commits again after Drain, when it has appended what the completions let in.
+// Commit sends the open group to the writer goroutine if no other group is in flight. Otherwise the
+// group keeps collecting appends, and the owner must call Commit again after Drain. Commit does not
+// block. It does nothing on a replicated lane, whose groups are proposed with Seal.
 func (l *Lane) Commit() {
 	if l.open == nil || len(l.open.dir) == 0 || l.inFlight > 0 || l.replicated.Load() {
 		return
@@ -367,6 +393,8 @@ func (l *Lane) Commit() {
 	l.submitOpenGroup()
 }
 
+// submitOpenGroup closes the open group. A standalone lane sends it to the writer goroutine, and a
+// replica queues it for Seal.
 func (l *Lane) submitOpenGroup() {
 	if l.replicated.Load() {
 		l.proposed = append(l.proposed, l.open)
@@ -377,14 +405,15 @@ func (l *Lane) submitOpenGroup() {
 	l.open = nil
 }
 
-// CompletionSink takes completions. Err is nil when the batch has reached what its mode promises: then every offset of the shard
-// below endOffsets has. With an error the outcome of the batch is unknown until the next recovery.
+// A CompletionSink receives the result of each appended batch. If err is nil, all offsets of the
+// shard below upTo are as durable as the batch's Mode requires. Otherwise the outcome of the batch
+// is unknown until the next recovery.
 type CompletionSink interface {
 	OnDurable(shard uint64, upTo record.Offset, token uint64, err error)
 }
 
-// Drain gives s the completions since the last call, in append order, and returns how many there were. It does not
-// block.
+// Drain delivers the completions since the previous call to s, in append order, and returns their
+// number. It does not block.
 func (l *Lane) Drain(s CompletionSink) int {
 	if p := l.poller.Load(); p != nil && l.inFlight > 0 && !l.closed {
 		(*p).Poll()
@@ -407,7 +436,7 @@ func (l *Lane) Drain(s CompletionSink) int {
 	}
 }
 
-// completeGroup gives s the completions of a group, whose buffer is free then.
+// completeGroup delivers the completions of g to s and makes g's buffer available for reuse.
 func (l *Lane) completeGroup(g *openGroup, s CompletionSink) {
 	for i := range g.dir {
 		s.OnDurable(g.dir[i].shard, g.endOffsets[i], g.tokens[i], g.err)
@@ -416,7 +445,8 @@ func (l *Lane) completeGroup(g *openGroup, s CompletionSink) {
 	l.freeGroups = append(l.freeGroups, g)
 }
 
-// Err returns the error that poisoned the lane, nil while it works. Any goroutine may call it.
+// Err returns the error that poisoned the lane, or nil if the lane is healthy. Any goroutine may
+// call it.
 func (l *Lane) Err() error {
 	if p := l.failed.Load(); p != nil {
 		return *p
@@ -424,8 +454,9 @@ func (l *Lane) Err() error {
 	return nil
 }
 
-// poison poisons the lane. After a failed sync Linux may mark dirty pages clean, so that a retry would succeed without
-// writing them: the only state that can be trusted is what recovery reads back.
+// poison permanently stops the lane after a disk error, and returns the first such error. After a
+// failed sync, Linux may mark dirty pages as clean, so a retry would succeed without writing them.
+// Only the data that recovery reads from disk can be trusted.
 func (l *Lane) poison(err error) error {
 	err = fmt.Errorf("%w: %w", ErrPoisoned, err)
 	if l.failed.CompareAndSwap(nil, &err) {
@@ -435,9 +466,9 @@ func (l *Lane) poison(err error) error {
 	return *l.failed.Load()
 }
 
-// Close writes what was appended, proves it durable, stops the goroutines and closes the files. It blocks for the disk
-// and is called on the owner's loop; Drain still gives the last completions. It returns the error that poisoned the
-// lane, if any.
+// Close writes and syncs the remaining appends, writes a mark, stops the goroutines and closes the
+// files. The owner calls it, and it blocks on disk I/O. Drain can deliver the final completions
+// afterwards. Close returns the error that poisoned the lane, if any.
 func (l *Lane) Close() error {
 	if l.closed {
 		return ErrClosed
@@ -452,7 +483,7 @@ func (l *Lane) Close() error {
 	if l.endFile.file != nil {
 		l.syncDurableEnd(len(l.endFile.resolved) > 0)
 	}
-	if l.replicated.Load() { // a copy can go while the broker runs, and readers with it
+	if l.replicated.Load() { // a replica can be removed while readers are still active
 		l.idx.mu.Lock()
 		clear(l.idx.shards)
 		l.idx.mu.Unlock()

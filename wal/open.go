@@ -5,17 +5,19 @@ import (
 	"slices"
 )
 
-// recover reads the directory, carries out what that found, and leaves the lane ready to write: the torn end is cut
-// and the cut is on disk before anything is appended, and a checkpoint proves what was kept. Cut short at any point it
-// can be run again with the same result: it only clears headers of groups that the next run would cut as well.
+// recover runs recovery and prepares the lane for writing. It durably discards any torn tail and
+// then writes a checkpoint, which records that the remaining log is durable. An interrupted
+// recovery can be repeated with the same result, because it only erases group headers that the next
+// run would also discard.
 func (l *Lane) recover() (*Recovered, error) {
 	r := recovery{fs: l.fs, dir: l.dir, lane: l.opts.Lane}
 	l.manager.wake = make(chan struct{}, 1)
-	l.w.jobs, l.w.commitSignal = make(chan *writeJob), make(chan struct{}, 1)
+	l.w.jobs = make(chan *writeJob)
+	l.w.commitSignal = make(chan struct{}, 1)
 	l.w.backend = syncBackend{}
 	err := r.load()
 	l.idx, l.manager.pool = r.idx, r.pool
-	l.manager.segments = r.segments // so that an error closes them
+	l.manager.segments = r.segments // so that closeFiles closes them after an error
 	for _, s := range r.segments {
 		s.onReleased = l.retire
 	}
@@ -25,10 +27,11 @@ func (l *Lane) recover() (*Recovered, error) {
 	switch want := l.opts.LogID; {
 	case want == 0:
 	case r.logID != 0 && r.logID != want:
-		return nil, fmt.Errorf("%w: %s holds the log %016x, and %016x was there; put that one back", ErrLostLog,
+		return nil, fmt.Errorf("%w: %s contains log %016x instead of log %016x; restore the original directory", ErrLostLog,
 			l.dir, r.logID, want)
-	case r.lastSegment == nil: // each opening writes one
-		return nil, fmt.Errorf("%w: %s has no group of the log %016x; put its segments back", ErrLostLog, l.dir, want)
+	case r.lastSegment == nil: // every Open writes at least one group
+		return nil, fmt.Errorf("%w: %s contains no data of log %016x; restore its segment files",
+			ErrLostLog, l.dir, want)
 	}
 	if err := l.persistTail(&r); err != nil {
 		return nil, err
@@ -37,12 +40,14 @@ func (l *Lane) recover() (*Recovered, error) {
 		return nil, err
 	}
 	if r.logID == 0 {
-		if r.result.LogID = l.opts.LogID; r.result.LogID == 0 {
+		r.result.LogID = l.opts.LogID
+		if r.result.LogID == 0 {
 			r.result.LogID = l.opts.Rand()
 		}
 	}
 	l.manager.logID = r.result.LogID
-	if l.w.replicated = r.result.ReplicaID != 0; l.w.replicated { // consensus begins its terms
+	l.w.replicated = r.result.ReplicaID != 0
+	if l.w.replicated { // only Raft starts new terms on a replica
 		l.becomeReplica()
 		l.w.vote, l.w.commit = r.result.Vote, l.idx.lastCommitted().Index
 		l.settledIndex.Store(l.w.commit)
@@ -79,9 +84,9 @@ func (l *Lane) recover() (*Recovered, error) {
 	return &r.result, l.openStandaloneEnd(&r)
 }
 
-// discardTail clears the headers of groups behind the cut, and syncs everything that was kept. Groups that were only in the page
-// cache are durable after it: it writes those again that nothing proves durable, since after a failed sync Linux takes
-// their pages for written, and another sync would pass over them.
+// discardTail erases the headers of the discarded groups and makes the remaining log durable. It
+// rewrites every group that is not proven durable before syncing, because after a failed sync Linux
+// treats the affected pages as clean and another sync would skip them.
 func (l *Lane) discardTail(r *recovery) error {
 	dirty := map[*segment]bool{}
 	if r.lastSegment != nil {
@@ -90,7 +95,7 @@ func (l *Lane) discardTail(r *recovery) error {
 	clearBlock := func(s *segment, pos int64) error {
 		dirty[s] = true
 		if err := s.file.Writev([][]byte{l.w.pad[:]}, pos); err != nil {
-			return fmt.Errorf("wal: cut %s at byte %d: %w", s.name, pos, err)
+			return fmt.Errorf("wal: discard tail of %s at byte %d: %w", s.name, pos, err)
 		}
 		return nil
 	}
@@ -116,17 +121,17 @@ func (l *Lane) discardTail(r *recovery) error {
 			err = g.seg.file.Writev([][]byte{b}, g.pos)
 		}
 		if err != nil {
-			return fmt.Errorf("wal: write %s at byte %d again: %w", g.seg.name, g.pos, err)
+			return fmt.Errorf("wal: rewrite %s at byte %d: %w", g.seg.name, g.pos, err)
 		}
 	}
 	if s := r.lastSegment; s != nil && !r.lastIsFooter && r.result.DiscardedTail != nil {
-		// The seal of a footer that was cut must not vouch for it.
+		// Erase the seal, which may point to a discarded footer.
 		if err := clearBlock(s, s.size-blockSize); err != nil {
 			return err
 		}
 	}
 	if s := r.lastSegment; s != nil && r.lastIsFooter && s.footerPos > 0 {
-		// The power may have gone between the footer and the seal that leads to it.
+		// Rewrite the seal, because power may have failed after the footer was written.
 		last := appendSeal(nil, &seal{epoch: s.epoch, salt: s.salt, footerPos: s.footerPos, lastSequence: r.sequence})
 		last = append(last, l.w.pad[:blockSize-len(last)]...)
 		if err := s.file.Writev([][]byte{last}, s.size-blockSize); err != nil {
@@ -143,13 +148,16 @@ func (l *Lane) discardTail(r *recovery) error {
 			return fmt.Errorf("wal: remove unfinished %s: %w", name, err)
 		}
 	}
-	// A process that was killed between a rename and its sync left a name that a power cut can still take back.
+	// If the previous process was killed between a rename and the directory sync, a power failure
+	// could still undo the rename.
 	if err := l.fs.SyncDir(l.dir); err != nil {
 		return fmt.Errorf("wal: sync directory %s: %w", l.dir, err)
 	}
 	return nil
 }
 
+// initDiskReserve sets the amount of disk space that segments must leave free. See
+// Options.ReserveBytes.
 func (l *Lane) initDiskReserve() error {
 	l.manager.reserveBytes = l.opts.ReserveBytes
 	if l.manager.reserveBytes > 0 {
@@ -157,16 +165,20 @@ func (l *Lane) initDiskReserve() error {
 	}
 	free, err := l.fs.FreeBytes(l.dir)
 	if err != nil {
-		return fmt.Errorf("wal: free space of %s: %w", l.dir, err)
+		return fmt.Errorf("wal: get free space of %s: %w", l.dir, err)
 	}
 	l.manager.reserveBytes = min(free/64, 64<<20)
 	return nil
 }
 
-// initSegments chooses where the log goes on and sorts the segments into live, next and dead.
+// initSegments initializes the writer from the recovery result, chooses the active and next
+// segments, and retires released and surplus segments.
 func (l *Lane) initSegments(r *recovery) error {
 	w, k := &l.w, &l.manager
-	w.sequence, w.recoveredSequence, w.lastEntry, w.term, w.prevEnds = r.sequence, r.sequence, r.lastEntry, r.result.Term, r.prevEnds
+	w.sequence, w.recoveredSequence = r.sequence, r.sequence
+	w.lastEntry = r.lastEntry
+	w.term = r.result.Term
+	w.prevEnds = r.prevEnds
 	w.markAllDurable()
 	var live, empty []*segment
 	for _, s := range r.segments {
@@ -230,7 +242,8 @@ func (l *Lane) initSegments(r *recovery) error {
 	return nil
 }
 
-// restoreSize gives a segment that was cut short its size back: from then on a shorter one has lost something.
+// restoreSize extends a truncated segment file to the size in its header, so that a later recovery
+// can again treat a short file as data loss.
 func (s *segment) restoreSize() error {
 	size, err := s.file.Size()
 	if err == nil && size < s.size {
@@ -242,8 +255,8 @@ func (s *segment) restoreSize() error {
 	return nil
 }
 
-// restart takes the segment up where recovery found its end. Zeros written before may be gone, so they are written
-// again from there.
+// restart resumes zeroing at pos, the recovered end of the segment. Zeros written before the
+// restart may not be durable, so they are written again.
 func (z *zeroState) restart(pos int64) {
 	z.mu.Lock()
 	z.groupsEnd = pos
@@ -253,7 +266,8 @@ func (z *zeroState) restart(pos int64) {
 	z.mu.Unlock()
 }
 
-// closeFiles closes every segment file, those that a reader holds once it lets go.
+// closeFiles closes the END file and all segment files. A segment that a reader references is
+// closed when the reader releases it.
 func (l *Lane) closeFiles() {
 	if l.endFile.file != nil {
 		l.endFile.file.Close()
@@ -265,7 +279,8 @@ func (l *Lane) closeFiles() {
 		held = append(held, k.next)
 	}
 	retired := k.retired
-	k.segments, k.next, k.retired, k.closed = nil, nil, nil, true
+	k.segments, k.next, k.retired = nil, nil, nil
+	k.closed = true
 	k.mu.Unlock()
 	for _, s := range held {
 		s.release()

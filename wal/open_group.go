@@ -2,8 +2,9 @@ package wal
 
 import "felix/wal/record"
 
-// openGroup collects appends. The owner's loop fills it, hands it to the lane's goroutine, and gets it back through
-// done with err set; nobody else touches it in between, and exactly one side has it at a time.
+// An openGroup is the buffer in which a commit group is assembled. The owner fills it and sends it
+// to the writer goroutine, which sets err and returns it on Lane.done. Only one of the two
+// goroutines accesses it at a time.
 type openGroup struct {
 	body        []byte
 	dir         []dirEntry
@@ -11,20 +12,22 @@ type openGroup struct {
 	endOffsets  []record.Offset
 	needsSync   bool   // holds an OnCommit batch
 	hasPeriodic bool   // holds a Periodic batch
-	cost        int64  // room promised to it
-	err         error  // set by the lane's goroutine
-	write       *Write // what Store was given, with its batches packed in body; nil for appends
+	cost        int64  // disk space reserved for the group, in bytes
+	err         error  // result of the write, set by the writer goroutine
+	write       *Write // argument of Store, whose Entry.Data is in body; nil for appends
 }
 
 func (g *openGroup) reset(maxBody int) {
 	if cap(g.body) > 2*maxBody {
-		g.body = nil // one large batch must not keep its buffer for ever
+		g.body = nil // do not keep the memory of an oversized batch
 	}
 	g.body, g.dir, g.tokens, g.endOffsets = g.body[:0], g.dir[:0], g.tokens[:0], g.endOffsets[:0]
-	g.needsSync, g.hasPeriodic, g.cost, g.err = false, false, 0, nil
+	g.needsSync, g.hasPeriodic = false, false
+	g.cost = 0
+	g.err = nil
 }
 
-// add copies b in. The checksum is left to the lane's goroutine.
+// add copies b into the group. Its checksum is computed later, when the group is written or sealed.
 func (g *openGroup) add(b *Batch, mode Mode, token uint64) {
 	from, upTo := len(g.body), b.Base
 	if b.Kind.hasOffsets() {
@@ -43,12 +46,13 @@ func (g *openGroup) add(b *Batch, mode Mode, token uint64) {
 	}
 }
 
-// What a batch and a group take in a segment at most, besides the encoded batch: directory entry, echo, a run and an
-// index entry in the footer; header and padding.
+// Worst-case overheads in a segment, in bytes. A batch needs a directory entry, an element of
+// prevEnds, and a run and an index entry in the footer. A group needs a header and padding.
 const (
 	batchOverhead = dirEntrySize + prevEndSize + runSize + indexEntrySize
 	groupOverhead = groupHeaderSize + blockSize
 
-	// BatchCost is the most that a batch takes in a segment besides its records and extensions.
+	// BatchCost is the maximum number of segment bytes that a batch needs in addition to its
+	// records and extensions.
 	BatchCost = batchHeaderSize + producerSize + batchOverhead + groupOverhead
 )

@@ -10,89 +10,111 @@ import (
 	"felix/wal/record"
 )
 
-// Mode says what a record waits for before it counts as done.
+// Mode is a durability mode, which determines when an appended batch completes. The values are
+// stored and must not change.
 type Mode uint8
 
 const (
-	// OnCommit waits until the record is on disk. Nothing is lost on kill or power cut.
-	OnCommit Mode = iota
-	// Periodic waits for the write and is synced at most Options.SyncInterval later. A power cut loses that much.
-	Periodic
-	// None waits for the write; the system decides when it reaches the disk. A power cut loses any of it.
-	None
+	// OnCommit completes a batch after it is synced to disk. The batch survives a process crash
+	// and a power failure.
+	OnCommit Mode = 0
+	// Periodic completes a batch after it is written to the page cache, and syncs it within
+	// Options.SyncInterval. A power failure can lose the batches of that interval.
+	Periodic Mode = 1
+	// None completes a batch after it is written to the page cache, and does not schedule a sync
+	// for it. A power failure can lose any such batch.
+	None Mode = 2
 )
 
 var modeNames = []string{"on_commit", "periodic", "none"}
 
-// String returns the name as configuration and catalog spell it.
+// String returns the name of the mode as used in the configuration and the catalog.
 func (m Mode) String() string { return record.NameOf(modeNames, m) }
 
-// ParseMode reads such a name.
+// ParseMode returns the Mode with the given name, and whether the name is valid.
 func ParseMode(name string) (Mode, bool) { return record.ParseName[Mode](modeNames, name) }
 
-// Options of a lane. The zero value of a field means its default; they are copied on open and then fixed.
+// Options configures a lane. A zero field selects its default. Open copies the options, so later
+// changes have no effect.
 type Options struct {
-	// Lane is the lane's id. Segments of another lane in the directory refuse the start.
+	// Lane is the lane's ID. Open fails if the directory contains segments of another lane.
 	Lane uint64
-	// LogID is the Recovered.LogID that the directory has to have. A directory without a log, or with another one,
-	// refuses the start. Zero takes what is there and begins a log where there is none.
+	// LogID is the expected Recovered.LogID. Open returns ErrLostLog if the directory is empty or
+	// contains a different log. If LogID is zero, Open accepts any log and creates a new log in an
+	// empty directory.
 	LogID uint64
-	// Now is the clock for append times, retention and the written times of groups. Required.
+	// Now is the clock for append times, retention and the write times of groups. It is required.
 	Now func() time.Time
-	// Rand gives the salt of a new segment. Nil means the system's generator. It must not be guessable by publishers,
-	// who could else write payloads that look like groups to a scan after damage.
+	// Rand generates segment salts and log IDs. Nil means crypto/rand. Publishers must not be able
+	// to predict its output, or they could craft payloads that a scan after corruption mistakes for
+	// groups.
 	Rand func() uint64
 	// FS is the file system. Nil means OSFS.
 	FS FS
-	// Backend chooses how groups are written. WrapBackend, when set, gets the chosen one and returns the one to use
-	// (fault injection); it is called on the lane's goroutine.
+	// Backend selects how groups are written and synced. WrapBackend, if set, wraps the selected
+	// backend for fault injection. It is called on the writer goroutine.
 	Backend     BackendKind
 	WrapBackend func(Backend) Backend
-	openBackend func(kind BackendKind, log func(string)) Backend // newBackend, but in tests
-	// Notify is called, on a goroutine of the lane, whenever Drain may have something to give or a refused append may
-	// pass now. It must not block and must not call the lane. Nil means that the owner polls Drain.
+	// replaces newBackend in tests
+	openBackend func(kind BackendKind, log func(string)) Backend
+	// Notify is called on one of the lane's goroutines when Drain may have completions or a
+	// rejected append may now succeed. It must not block or call the lane. If it is nil, the owner
+	// must poll Drain.
 	Notify func()
-	// RunOwner takes the place of Notify when one batch was written alone. It may run the owner for a moment, except for
-	// Close. Nil means Notify.
+	// RunOwner is called instead of Notify after the writer goroutine has finished a single-batch
+	// group or a replica's queued Writes. To save a goroutine switch, it may briefly run the
+	// owner's event loop, but it must not call Close. Nil means Notify.
 	RunOwner func()
-	// Log gets one line for each thing an operator should know. Nil means silence. It may be called on any goroutine.
+	// Log receives messages for operators, one line per call, from any goroutine. Nil discards
+	// them.
 	Log func(line string)
 
-	// SegmentBytes is the size of a segment, a multiple of 4 KiB, 64 KiB to 4 GiB. Zero means 64 MiB. A new segment is
-	// at most 1/8 of the free space, and larger when one batch needs it.
+	// SegmentBytes is the size of a segment: a multiple of 4 KiB between 64 KiB and 4 GiB. Zero
+	// means 64 MiB. A new segment is limited to 1/8 of the free disk space, but is enlarged if a
+	// single batch requires it.
 	SegmentBytes int64
-	// MaxGroupBytes bounds the encoded batches of one group; appends beyond it start the next group. One larger batch
-	// makes a group of its own. Zero means 1 MiB; at most a quarter of SegmentBytes.
+	// MaxGroupBytes limits the total encoded size of the batches in a commit group. Further appends
+	// start the next group, and a larger batch gets a group of its own. Zero means 1 MiB. The
+	// maximum is a quarter of SegmentBytes.
 	MaxGroupBytes int
-	// MaxBatchBytes refuses larger batches with ErrTooLarge. Zero means 65 MiB; at most 255 MiB.
+	// MaxBatchBytes limits the encoded size of a batch. Larger batches fail with ErrTooLarge. Zero
+	// means 65 MiB, and the maximum is 255 MiB.
 	MaxBatchBytes int
-	// GroupBuffers is the number of group buffers: one open, the rest at the lane's goroutine. When all are full, Append
-	// answers ErrBusy. Zero means 4; 2 to 64.
+	// GroupBuffers is the number of commit group buffers, from 2 to 64. One buffer collects appends
+	// while the others are being written. When all are full, Append returns ErrBusy. Zero means 4.
 	GroupBuffers int
-	// SyncInterval bounds how long a written Periodic record stays unsynced. Zero means 250 ms.
+	// SyncInterval is the maximum time for which a written Periodic batch stays unsynced. Zero
+	// means 250 ms.
 	SyncInterval time.Duration
-	// IdleMarkDelay is the idle time after which a mark group proves the last group durable. Zero means 250 ms.
+	// IdleMarkDelay is the idle time after which the lane writes a mark, an empty group that
+	// records that the previous group is durable. Zero means 250 ms.
 	IdleMarkDelay time.Duration
-	// CheckpointBytes is the log written between checkpoints within a segment. Zero means 16 MiB.
+	// CheckpointBytes is the amount of log after which an idle lane writes a checkpoint instead of
+	// a mark. Zero means 16 MiB.
 	CheckpointBytes int64
-	// ZeroAheadBytes is the least distance in bytes that zeros run ahead of the groups in a fresh segment. Zero means
-	// 32 MiB; negative turns zeroing off.
+	// ZeroAheadBytes is the minimum distance ahead of the write position up to which a new segment
+	// is filled with zeros, which makes small syncs faster. Zero means 32 MiB, and a negative value
+	// disables zeroing.
 	ZeroAheadBytes int64
-	// ZeroBytesPerSec bounds zeroing in bytes per second. Zero means 256 MiB.
+	// ZeroBytesPerSec limits the rate at which zeros are written. Zero means 256 MiB per second.
 	ZeroBytesPerSec int64
-	// SpareSegments bounds the emptied segments kept for reuse; more are removed. Zero means 4, negative none.
+	// SpareSegments limits the released segment files that are kept for reuse. Further files are
+	// removed. Zero means 4, and a negative value keeps none.
 	SpareSegments int
-	// ReserveBytes of the disk are never taken by segments, so that deletion and the catalog can go on when it is
-	// full. Zero means 1/64 of the free space at open, at most 64 MiB.
+	// ReserveBytes is the disk space that segments leave free, so that deletions and catalog writes
+	// still work on a full disk. Zero means 1/64 of the free space at Open, up to 64 MiB.
 	ReserveBytes int64
-	// SparsePercent is the live part of a sealed segment, in percent, below which its batches are moved to the tail so
-	// that it can be freed. Zero means 12; negative turns moving off.
+	// SparsePercent is the compaction threshold. When less than this percentage of a sealed segment
+	// is live, its live batches are moved to the end of the log and the segment is freed. Zero
+	// means 12, and a negative value disables compaction.
 	SparsePercent int
-	// IndexCacheSegments bounds the sealed segments whose sparse index is kept in memory. Zero means 64.
+	// IndexCacheSegments limits the number of sealed segments whose sparse index is cached in
+	// memory. Zero means 64.
 	IndexCacheSegments int
 }
 
-// withDefaults returns o with its zero fields set, or an error that names every field out of bounds.
+// withDefaults returns o with defaults for its zero fields, and an error that lists every invalid
+// field.
 func (o Options) withDefaults() (Options, error) {
 	o.SegmentBytes = cmp.Or(o.SegmentBytes, 64<<20)
 	o.MaxGroupBytes = cmp.Or(o.MaxGroupBytes, int(min(1<<20, o.SegmentBytes/4)))
@@ -136,18 +158,18 @@ func (o Options) withDefaults() (Options, error) {
 	}
 	check(o.Now != nil, "Now is required")
 	check(o.SegmentBytes >= 64<<10 && o.SegmentBytes <= 4<<30 && o.SegmentBytes%blockSize == 0,
-		"SegmentBytes %d is not a multiple of 4096 from 65536 to 4294967296", o.SegmentBytes)
+		"SegmentBytes is %d; must be a multiple of 4096 between 65536 and 4294967296", o.SegmentBytes)
 	check(o.MaxGroupBytes > 0 && int64(o.MaxGroupBytes) <= o.SegmentBytes/4,
-		"MaxGroupBytes %d is not from 1 to a quarter of SegmentBytes %d", o.MaxGroupBytes, o.SegmentBytes)
+		"MaxGroupBytes is %d; must be between 1 and a quarter of SegmentBytes (%d)", o.MaxGroupBytes, o.SegmentBytes)
 	check(o.MaxBatchBytes > 0 && o.MaxBatchBytes <= 255<<20,
-		"MaxBatchBytes %d is not from 1 to 267386880", o.MaxBatchBytes)
-	check(o.GroupBuffers >= 2 && o.GroupBuffers <= 64, "Groups %d is not from 2 to 64", o.GroupBuffers)
-	check(o.SyncInterval > 0, "SyncInterval %v is not positive", o.SyncInterval)
-	check(o.IdleMarkDelay > 0, "MarkAfter %v is not positive", o.IdleMarkDelay)
-	check(o.CheckpointBytes > 0, "CheckpointBytes %d is not positive", o.CheckpointBytes)
-	check(o.ZeroBytesPerSec > 0, "ZeroRate %d is not positive", o.ZeroBytesPerSec)
-	check(o.ReserveBytes >= 0, "ReserveBytes %d is negative", o.ReserveBytes)
-	check(o.SparsePercent <= 50, "SparseShare %d is above 50", o.SparsePercent)
-	check(o.IndexCacheSegments > 0, "IndexCache %d is not positive", o.IndexCacheSegments)
+		"MaxBatchBytes is %d; must be between 1 and 267386880", o.MaxBatchBytes)
+	check(o.GroupBuffers >= 2 && o.GroupBuffers <= 64, "GroupBuffers is %d; must be between 2 and 64", o.GroupBuffers)
+	check(o.SyncInterval > 0, "SyncInterval is %v; must be positive", o.SyncInterval)
+	check(o.IdleMarkDelay > 0, "IdleMarkDelay is %v; must be positive", o.IdleMarkDelay)
+	check(o.CheckpointBytes > 0, "CheckpointBytes is %d; must be positive", o.CheckpointBytes)
+	check(o.ZeroBytesPerSec > 0, "ZeroBytesPerSec is %d; must be positive", o.ZeroBytesPerSec)
+	check(o.ReserveBytes >= 0, "ReserveBytes is %d; must not be negative", o.ReserveBytes)
+	check(o.SparsePercent <= 50, "SparsePercent is %d; must be at most 50", o.SparsePercent)
+	check(o.IndexCacheSegments > 0, "IndexCacheSegments is %d; must be positive", o.IndexCacheSegments)
 	return o, errors.Join(errs...)
 }

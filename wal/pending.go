@@ -7,32 +7,36 @@ import (
 	"felix/wal/record"
 )
 
-// This file is what the index knows of consensus. Its callers hold index.mu.
+// This file tracks the Raft state in the index: uncommitted entries, their commit and their
+// rollback. Callers hold index.mu.
 
-// maxTerms bounds the terms whose last entry is remembered.
+// maxTerms limits the number of terms whose last entry is remembered. At the limit, the oldest term
+// is dropped.
 const maxTerms = 64
 
-// A pendingEntry is in the log, and not known to be committed. Its records are in the index already, and are cut off
-// when it is replaced. What would free something waits for the commit.
+// A pendingEntry is a Raft entry that is in the log but not known to be committed. Its records are
+// already in the index and are removed if the entry is replaced. Its other batches could free data,
+// so they are deferred until the commit.
 type pendingEntry struct {
 	EntryID
 	epoch    uint64
-	seg      *segment // of that epoch; nil in recovery when it has gone since
+	seg      *segment // nil if recovery did not find the segment
 	pos      int64
-	prevEnds []shardEnd // where its records begin
+	prevEnds []shardEnd // end of each affected shard before the entry
 	deferred []deferredBatch
 }
 
+// A deferredBatch is a control batch or snapshot slot that takes effect when its entry commits.
 type deferredBatch struct {
-	Batch    // without its value, but for the members
+	Batch    // Records is kept only for kindMembers
 	size     uint32
 	dirIndex int
 }
 
-// lastCommitted returns the newest entry that the index has taken up whole.
+// lastCommitted returns the last committed entry that has been fully applied to the index.
 func (x *index) lastCommitted() EntryID { return lastEntryID(x.terms) }
 
-// setLastCommitted makes id the newest committed entry.
+// setLastCommitted records id as the last committed entry.
 func (x *index) setLastCommitted(id EntryID) {
 	switch n := len(x.terms); {
 	case n > 0 && x.terms[n-1].Term == id.Term:
@@ -43,8 +47,9 @@ func (x *index) setLastCommitted(id EntryID) {
 	x.terms = append(x.terms, id)
 }
 
-// beginGroup takes up the header of a group, before its batches are given to take. It returns nil for a group that counts
-// at once.
+// beginGroup applies a group's header. The caller then passes the result to applyOrDefer with each
+// of the group's batches. The result is nil if the batches take effect immediately, as in local
+// groups and on standalone lanes.
 func (x *index) beginGroup(h *groupHeader, seg *segment, pos int64) *pendingEntry {
 	if !h.replicated {
 		x.setLastCommitted(h.lastEntry())
@@ -68,9 +73,11 @@ func (x *index) beginGroup(h *groupHeader, seg *segment, pos int64) *pendingEntr
 	return p
 }
 
-// applyOrDefer is apply for a batch of what begin has returned.
+// applyOrDefer applies b to the index, or defers it until entry p commits. p is the result of
+// beginGroup.
 func (x *index) applyOrDefer(p *pendingEntry, b *Batch, size uint32, seg *segment, pos int64, i int) {
-	if p == nil || b.Kind.hasOffsets() || b.Kind == kindSetStart && x.ensureShard(b.Shard).end == 0 { // the last frees nothing
+	// Setting the start of an empty shard frees nothing, so it need not be deferred.
+	if p == nil || b.Kind.hasOffsets() || b.Kind == kindSetStart && x.ensureShard(b.Shard).end == 0 {
 		x.apply(b, size, seg, pos, i)
 		return
 	}
@@ -81,7 +88,8 @@ func (x *index) applyOrDefer(p *pendingEntry, b *Batch, size uint32, seg *segmen
 	p.deferred = append(p.deferred, d)
 }
 
-// commit carries out what the entries up to an index have deferred, and reports whether that may have freed something.
+// commit applies the deferred batches of all pending entries up to index. It reports whether a
+// segment may have become reclaimable.
 func (x *index) commit(index uint64) (freed bool) {
 	n := 0
 	for ; n < len(x.pending) && x.pending[n].Index <= index; n++ {
@@ -97,7 +105,7 @@ func (x *index) commit(index uint64) (freed bool) {
 	return freed
 }
 
-// rollBack forgets the pending entries from an index on.
+// rollBack removes the pending entries with index from or higher, and their records.
 func (x *index) rollBack(from uint64) {
 	for n := len(x.pending); n > 0 && x.pending[n-1].Index >= from; n-- {
 		for _, prev := range x.pending[n-1].prevEnds {
@@ -105,19 +113,21 @@ func (x *index) rollBack(from uint64) {
 			s.truncateExtents(prev.end)
 			s.end = max(s.start, prev.end)
 			for i := range s.extents {
-				s.extents[i].closed = true // a reader of one that grew on would come by the replaced records
+				// if it grew, readers would scan over the replaced records
+				s.extents[i].closed = true
 			}
 		}
 		x.pending = slices.Delete(x.pending, n-1, n)
 	}
 }
 
-// hasPendingIn says whether a pending entry stands in a segment.
+// hasPendingIn reports whether s contains an uncommitted entry.
 func (x *index) hasPendingIn(s *segment) bool {
 	return slices.ContainsFunc(x.pending, func(p *pendingEntry) bool { return p.seg == s })
 }
 
-// sumBefore returns the sum of the entry before an index, which is above the committed one.
+// sumBefore returns the sum of the entry that precedes index. index must be above the last
+// committed entry.
 func (x *index) sumBefore(index uint64) uint32 {
 	if at := x.lastCommitted(); index > at.Index+1 {
 		return x.pending[index-at.Index-2].Sum
@@ -125,7 +135,8 @@ func (x *index) sumBefore(index uint64) uint32 {
 	return x.lastCommitted().Sum
 }
 
-// endAt returns the end of a shard when the entries up to an index count.
+// endAt returns the end of shard s, counting the committed entries and the pending entries up to
+// index.
 func (x *index) endAt(s *shardIndex, index uint64) record.Offset {
 	for _, p := range x.pending {
 		if p.Index <= index {
@@ -140,10 +151,12 @@ func (x *index) endAt(s *shardIndex, index uint64) record.Offset {
 	return s.end
 }
 
-// visibleEnd returns the first offset of a shard that readers may not see.
+// visibleEnd returns the committed end of shard s, which is the first offset that readers must not
+// see.
 func (x *index) visibleEnd(s *shardIndex) record.Offset { return x.endAt(s, x.commitIndex.Load()) }
 
-// becomeReplica makes the lane a copy. With members, all that it has counts from here on, and they are its next entry.
+// becomeReplica sets the lane's replica ID. If members is not empty, it bootstraps a Raft group:
+// the existing log counts as committed, followed by a membership entry in term.
 func (x *index) becomeReplica(self uint64, term Term, members []byte) {
 	x.replicaID = self
 	if len(members) > 0 {
@@ -154,7 +167,7 @@ func (x *index) becomeReplica(self uint64, term Term, members []byte) {
 	}
 }
 
-// snapshot returns what the lane has at its committed entry.
+// snapshot returns the lane's metadata as of the last committed entry.
 func (x *index) snapshot() *Snapshot {
 	all := &Snapshot{Terms: slices.Clone(x.terms), Members: x.members}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
@@ -163,6 +176,7 @@ func (x *index) snapshot() *Snapshot {
 	return all
 }
 
+// shardSnapshot returns the metadata of shard s. Its End includes pending entries up to index.
 func (x *index) shardSnapshot(s *shardIndex, index uint64) SnapshotShard {
 	t := SnapshotShard{ID: s.id, Start: s.start, End: x.endAt(s, index), LastTimeMicros: s.lastTime}
 	for _, r := range s.slots {
@@ -171,10 +185,12 @@ func (x *index) shardSnapshot(s *shardIndex, index uint64) SnapshotShard {
 	return t
 }
 
-// installSnapshot moves the index to a snapshot. Records that the lane already has stay; the rest are holes until backfilled.
+// installSnapshot resets the index to a snapshot. Records that the lane already has are kept, and
+// the rest are holes until they are backfilled.
 func (x *index) installSnapshot(to *Snapshot) {
 	for _, p := range slices.Backward(x.pending) {
-		// This copy may be one of the majority that has them.
+		// Keep pending entries that the snapshot shows to be committed. This replica may be part of
+		// the quorum that stores them.
 		if slices.ContainsFunc(to.Terms, func(t EntryID) bool { return t.Term == p.Term && t.Index >= p.Index }) {
 			x.commit(p.Index)
 			break
@@ -202,7 +218,8 @@ func (x *index) installSnapshot(to *Snapshot) {
 	x.shards = shards
 }
 
-// appendReplicaState appends what a checkpoint keeps of a copy besides its table. recovery.restoreReplicaState reads it back.
+// appendReplicaState encodes the Raft state for a checkpoint: the replica ID, terms, members,
+// pending entries and holes. recovery.restoreReplicaState decodes it.
 func (x *index) appendReplicaState(dst []byte) []byte {
 	dst = record.AppendBytes(appendTerms(record.AppendNumbers(dst, x.replicaID), x.terms), x.members)
 	dst = record.AppendNumbers(dst, uint64(len(x.pending)))
@@ -217,7 +234,8 @@ func (x *index) appendReplicaState(dst []byte) []byte {
 			dst = record.AppendNumbers(record.AppendBytes(dst, d.Records), uint64(d.size), uint64(d.dirIndex))
 		}
 	}
-	// Footers may have replaced records where a snapshot has made a hole since.
+	// Holes are stored explicitly, because an older footer may still list replaced records at
+	// offsets where a snapshot has since left a hole.
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
 		for _, h := range x.shards[id].holes() {
 			dst = record.AppendNumbers(dst, id, uint64(h.From), uint64(h.To))
@@ -226,11 +244,15 @@ func (x *index) appendReplicaState(dst []byte) []byte {
 	return dst
 }
 
-// restoreReplicaState takes up what appendReplicaState has written. The records of pending entries are in the index already.
+// restoreReplicaState decodes the output of index.appendReplicaState into the index. The records of
+// the pending entries must already be in the index.
 func (r *recovery) restoreReplicaState(b []byte) {
 	x, f := r.idx, record.NewFields(b)
-	x.replicaID, x.terms, x.members, x.pending = f.Number(), parseTerms(&f), f.Bytes(), nil
-	r.result.StateLost = false // the table has all that older segments have said
+	x.replicaID = f.Number()
+	x.terms = parseTerms(&f)
+	x.members = f.Bytes()
+	x.pending = nil
+	r.result.StateLost = false // the checkpoint supersedes the state in older segments
 	for range f.Count() {
 		p := &pendingEntry{EntryID: EntryID{f.Number(), Term(f.Number()), uint32(f.Number())}, epoch: f.Number()}
 		p.seg, p.pos = r.byEpoch[p.epoch], int64(f.Number())
@@ -248,7 +270,8 @@ func (r *recovery) restoreReplicaState(b []byte) {
 	}
 }
 
-// readPendingGroup reads the group of a pending entry. Where it is not whole the result is nil, and the copy broken.
+// readPendingGroup reads the group of a pending entry. If the group is missing or corrupt, it sets
+// Recovered.StateLost and returns nil.
 func (r *recovery) readPendingGroup(seg *segment, pos int64) (*scannedGroup, error) {
 	if seg != nil {
 		sc := &scanner{f: seg.file, header: &seg.segmentHeader, end: seg.size - blockSize, window: make([]byte, blockSize)}
@@ -260,10 +283,12 @@ func (r *recovery) readPendingGroup(seg *segment, pos int64) (*scannedGroup, err
 	return nil, nil
 }
 
-// reportReplicaState gives the caller what consensus begins with.
+// reportReplicaState adds the state that Raft needs at startup to the result: the replica ID, the
+// term and the pending entries.
 func (r *recovery) reportReplicaState() error {
 	x := r.idx
-	if r.result.ReplicaID = x.replicaID; x.replicaID == 0 {
+	r.result.ReplicaID = x.replicaID
+	if x.replicaID == 0 {
 		return nil
 	}
 	r.result.Term = r.keptTerm // inspectTail raises it if the discarded tail had a later term
@@ -273,7 +298,8 @@ func (r *recovery) reportReplicaState() error {
 			return err
 		}
 		e := Entry{Index: p.Index, Term: p.Term}
-		if e.IsConfChange = len(g.dir) > 0 && g.dir[0].kind == kindMembers; e.IsConfChange {
+		e.IsConfChange = len(g.dir) > 0 && g.dir[0].kind == kindMembers
+		if e.IsConfChange {
 			e.Data = p.deferred[0].Records
 		} else if len(g.dir) > 0 {
 			e.Data = packBatches(g.dir, g.body)

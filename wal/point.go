@@ -8,22 +8,26 @@ import (
 	"felix/wal/record"
 )
 
-// Point reads take one batch of the log and no more than what leads to it.
+// This file implements point reads, which fetch a single batch and read only the group headers
+// needed to find it.
 
 const (
-	// pointReadWindow is how much is read at once on the way to a group: eight groups of one small batch each.
+	// pointReadWindow is the read size, in bytes, while searching for a group. It covers eight
+	// groups of one small batch each.
 	pointReadWindow = 32 << 10
-	// maxPooledWindow bounds the window that is kept for the next read.
+	// maxPooledWindow is the size in bytes of the largest scanner buffer that is kept for reuse.
 	maxPooledWindow = 256 << 10
 )
 
 var pointScanners = sync.Pool{New: func() any { return &scanner{window: make([]byte, pointReadWindow)} }}
 
-// withPointScanner runs f with a scanner of the segment for a point read.
+// withPointScanner calls f with a pooled scanner for the segment.
 func (s *segment) withPointScanner(f func(sc *scanner) error) error {
 	return s.file.withFile(func(file File) error {
 		sc := pointScanners.Get().(*scanner)
-		sc.f, sc.header, sc.end, sc.windowPos, sc.windowLen = file, &s.segmentHeader, s.size-blockSize, 0, 0
+		sc.f, sc.header = file, &s.segmentHeader
+		sc.end = s.size - blockSize
+		sc.windowPos, sc.windowLen = 0, 0
 		err := f(sc)
 		sc.f, sc.header = nil, nil
 		if len(sc.window) <= maxPooledWindow {
@@ -33,15 +37,18 @@ func (s *segment) withPointScanner(f func(sc *scanner) error) error {
 	})
 }
 
-// ReadRecordOffCore returns the payload of one record, which is the caller's. BenchmarkReadRecord compares it with a
-// Reader, which prepares to go on. It blocks for the disk.
+// ReadRecordOffCore returns a copy of the payload of the record at the given offset. For a single
+// record it is cheaper than a Reader, which reads ahead (see BenchmarkReadRecord). It blocks on
+// disk I/O.
 //
-// Errors: *TrimmedError below the start, *CorruptionError, ErrUnknownShard, or the failed read.
+// It returns a *TrimmedError for an offset below the shard's start, a *CorruptionError,
+// ErrUnknownShard, or an I/O error.
 func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error) {
 	if payload := l.readPoint(shard, at); payload != nil {
 		return payload, nil
 	}
-	// A Reader finds out what is wrong, if anything is: retention may have moved the record meanwhile.
+	// Fall back to a Reader, which either reports the precise error or finds the record after
+	// compaction has moved it.
 	r := l.NewReaderOffCore(shard, at)
 	defer r.Close()
 	batches, err := r.Read(ReadLimits{Records: 1, To: at + 1})
@@ -49,13 +56,14 @@ func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error)
 		return nil, err
 	}
 	if len(batches) == 0 {
-		return nil, fmt.Errorf("wal: shard %d has no record %d yet", shard, at)
+		return nil, fmt.Errorf("wal: shard %d has no record at offset %d yet", shard, at)
 	}
 	payload, _ := record.Next(batches[0].Records)
 	return append([]byte{}, payload...), nil
 }
 
-// readPoint returns nil when it does not find the record.
+// readPoint is the fast path of ReadRecordOffCore. It returns nil if it cannot read the record for
+// any reason.
 func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
 	x := l.idx
 	x.mu.RLock()
@@ -100,8 +108,9 @@ func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
 	return payload
 }
 
-// estimatePosition returns the position of the group that a sparse index names for an offset, which is that of the offset or one
-// before it, and where the offset is if records are spread evenly. Both are 0 when the index does not name one.
+// estimatePosition returns two byte positions for offset. known is the position of the last indexed
+// group at or before offset. likely is interpolated between index entries, assuming evenly spaced
+// records. Both are 0 if no entry precedes offset.
 func estimatePosition(entries []indexEntry, offset record.Offset) (known, likely int64) {
 	i := sort.Search(len(entries), func(i int) bool { return entries[i].offset > offset })
 	if i == 0 {
@@ -116,22 +125,25 @@ func estimatePosition(entries []indexEntry, offset record.Offset) (known, likely
 	return known, known + int64(blocks*part)*blockSize
 }
 
-// findGroupStart returns the position of the first group that begins at pos or in the window behind it, else pos.
+// findGroupStart returns the position of the first group within pointReadWindow bytes from pos, or
+// pos if there is no such group.
 func (s *scanner) findGroupStart(pos int64) int64 {
 	for near := pos; near < pos+pointReadWindow; near += blockSize {
 		head, _, err := s.readRawHeader(near)
 		if err != nil {
 			break
 		}
-		if head != nil && parseGroupHeader(head, &s.g.groupHeader) == nil && s.g.epoch == s.header.epoch && s.g.salt == s.header.salt {
+		if head != nil && parseGroupHeader(head, &s.g.groupHeader) == nil &&
+			s.g.epoch == s.header.epoch && s.g.salt == s.header.salt {
 			return near
 		}
 	}
 	return pos
 }
 
-// findBatch returns the batch with a shard's record, from the group at pos on. On the way it takes directories as they are;
-// the group that it stops at is checked. It gives up where it sees a later record of the shard.
+// findBatch searches the groups from pos onward for the batch that contains the shard's record at
+// the given offset. It verifies checksums only for the matching group. ok is false if the search
+// reaches a later record of the shard or the end of the groups.
 func (s *scanner) findBatch(pos int64, shard uint64, at record.Offset) (b Batch, ok bool, err error) {
 	for {
 		head, bodyLen, err := s.readRawHeader(pos)
@@ -153,7 +165,8 @@ func (s *scanner) findBatch(pos int64, shard uint64, at record.Offset) (b Batch,
 	}
 }
 
-// readRawHeader returns the encoded header of the group at pos, unchecked; nil when there is none.
+// readRawHeader returns the encoded header of the group at pos without verifying its checksum. head
+// is nil if no group starts at pos.
 func (s *scanner) readRawHeader(pos int64) (head []byte, bodyLen uint32, err error) {
 	b, err := s.readBytes(pos, blockSize)
 	if err != nil {
@@ -164,16 +177,17 @@ func (s *scanner) readRawHeader(pos int64) (head []byte, bodyLen uint32, err err
 		return nil, 0, nil
 	}
 	if len(b) < n {
-		if b, err = s.readBytes(pos, n); len(b) < n {
+		b, err = s.readBytes(pos, n)
+		if len(b) < n {
 			return nil, 0, err
 		}
 	}
 	return b[:n], bodyLen, nil
 }
 
-// readBatch reads one batch of the group at pos: that of directory entry i. The header and the batch are read and checked,
-// the rest of the group is not. ok is false when they do not read back; err is a failed read only. The batch lives
-// until the scanner moves on.
+// readBatch reads and verifies batch i of the group at pos, without reading the group's other
+// batches. ok is false if the header or the batch is corrupt, or if the group also truncates the
+// batch's shard. err reports only I/O errors. The batch is valid until the scanner's next read.
 func (s *scanner) readBatch(pos int64, i int) (b Batch, ok bool, err error) {
 	head, _, err := s.readRawHeader(pos)
 	g := &s.g

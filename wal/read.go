@@ -10,65 +10,70 @@ import (
 	"felix/wal/record"
 )
 
-// ReadLimits bound one Read. Zero fields mean the defaults.
+// ReadLimits limits the result of a call to Reader.Read. A zero field selects its default.
 type ReadLimits struct {
-	Bytes   int // record bytes, default 1 MiB; one larger record comes alone
+	Bytes   int // record bytes, default 1 MiB; a larger record is returned alone
 	Records int // default 10,000
-	// To is the first offset that may not be given, such as a high watermark. Zero means the shard's visible end.
+	// To is the exclusive upper offset, such as a high watermark. Zero means the shard's visible
+	// end.
 	To record.Offset
 }
 
-// A Reader reads one shard forward. It belongs to one goroutine, any but a core's loop, since it waits for the disk.
-// Several may read beside each other and beside the lane. While it stands in a segment that segment is not recycled,
-// so an idle Reader should be closed.
+// A Reader reads the records of a shard sequentially. It blocks on disk I/O, so it must not be used
+// on an event loop. A Reader is not safe for concurrent use, but different Readers may run
+// concurrently with each other and with appends.
+//
+// A Reader prevents its current segment from being recycled, so an idle Reader should be closed.
 type Reader struct {
 	l     *Lane
 	shard uint64
 	next  record.Offset
 
-	seg         *segment // held, nil when not standing anywhere
+	seg         *segment // referenced segment; nil if the Reader is not positioned
 	sc          scanner
-	pos         int64         // group to look at next; a hint when it is left from an earlier call
-	extentEnd   record.Offset // end of the extent
-	truncations uint64        // shardIndex.truncations when the present Read began
+	pos         int64         // position of the next group; only a hint between calls
+	extentEnd   record.Offset // end offset of the current extent
+	truncations uint64        // shardIndex.truncations at the start of the current Read
 	header      groupHeader
-	window      int64 // how much to read at once
+	window      int64 // read size in bytes
 
-	prefetchedTo int64       // the system was asked to read the segment up to here
-	prefetching  atomic.Bool // one request at a time
+	prefetchedTo int64       // position up to which read-ahead was requested
+	prefetching  atomic.Bool // a read-ahead request is in flight
 
 	buf     []byte
 	found   []foundBatch
 	batches []Batch
 }
 
-// foundBatch is a batch in Reader.buf.
+// A foundBatch locates an encoded batch in Reader.buf.
 type foundBatch struct {
 	from, size int
-	lo, hi     record.Offset // the part of it that is given
+	lo, hi     record.Offset // offset range to return from the batch
 }
 
-// readWindow is how much a Reader reads at once, less in segments that are smaller.
+// readWindow is the size in bytes of a Reader's disk reads. Small segments use a smaller size.
 const readWindow = 256 << 10
 
-// shortWindow is that for reads of at most shortReadRecords records, as workers of a queue ask for them.
+// shortWindow replaces readWindow for reads of at most shortReadRecords records, which are typical
+// of queue consumers.
 const (
 	shortWindow      = 32 << 10
 	shortReadRecords = 64
 )
 
-// readAhead is how far beyond its window a Reader has the system read. Finding pages and starting their reads is half
-// of what a cold read costs the processor; a goroutine does that, one at a time, while the reader checks and copies.
-// From the disk a reader got 0.49-0.53 of a plain sequential read without it, 0.84-1.18 with it (1 GiB, 2 vCPUs,
-// 2026-11-30).
+// readAhead is the number of bytes that a Reader asks the kernel to prefetch. Allocating pages and
+// starting their I/O is half the CPU cost of a cold read, so a separate goroutine does it while the
+// Reader verifies and copies data. Cold reads reached 0.49-0.53 of the throughput of a plain
+// sequential read without prefetching, and 0.84-1.18 with it (1 GiB, 2 vCPUs, 2026-11-30).
 const readAhead = 4 << 20
 
-// NewReaderOffCore returns a Reader of the shard that starts at offset from. It reads nothing yet.
+// NewReaderOffCore returns a Reader for the shard that starts at offset from. It does not access
+// the disk.
 func (l *Lane) NewReaderOffCore(shard uint64, from record.Offset) *Reader {
 	return &Reader{l: l, shard: shard, next: from}
 }
 
-// Offset is where the next Read starts.
+// Offset returns the offset at which the next Read starts.
 func (r *Reader) Offset() record.Offset { return r.next }
 
 // Seek makes the next Read start at offset.
@@ -79,7 +84,7 @@ func (r *Reader) Seek(offset record.Offset) {
 	}
 }
 
-// Close lets go of the segment. The Reader may be used again.
+// Close releases the Reader's current segment. The Reader can still be used afterwards.
 func (r *Reader) Close() { r.releaseSegment() }
 
 func (r *Reader) releaseSegment() {
@@ -89,14 +94,15 @@ func (r *Reader) releaseSegment() {
 	}
 }
 
-// RangeOffCore returns the offsets of a shard that can be read now: [start, visible). ok is false when the lane does
-// not know the shard. Records appear here once their group has reached what its mode promises.
+// RangeOffCore returns the shard's readable offsets, [start, visible). ok is false if the shard is
+// unknown. Records become visible once they are as durable as their Mode requires and, on a
+// replica, committed.
 func (l *Lane) RangeOffCore(shard uint64) (start, visible record.Offset, ok bool) {
 	start, visible, _, ok = l.rangeAndTruncations(shard)
 	return start, visible, ok
 }
 
-// Contents is what a shard holds: the records [Start, End) without those that are lost.
+// Contents summarizes the readable records of a shard, whose offsets are [Start, End).
 type Contents struct {
 	Start record.Offset `json:"start"`
 	End   record.Offset `json:"end"`
@@ -110,7 +116,8 @@ type Contents struct {
 	LastTimeMicros  int64 `json:"last_time_micros"`
 }
 
-// ContentsOffCore returns what readers can see of a shard. It goes by the index: First is 0 where only the record tells.
+// ContentsOffCore summarizes the records of a shard that are visible to readers. It uses only the
+// index, so FirstTimeMicros is 0 if finding it would require reading the first record.
 func (l *Lane) ContentsOffCore(shard uint64) (c Contents) {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
@@ -132,7 +139,7 @@ func (l *Lane) ContentsOffCore(shard uint64) (c Contents) {
 	return c
 }
 
-// rangeAndTruncations is RangeOffCore with how often the end went back so far.
+// rangeAndTruncations is like RangeOffCore, but also returns the shard's truncation count.
 func (l *Lane) rangeAndTruncations(shard uint64) (start, visible record.Offset, truncations uint64, ok bool) {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
@@ -143,16 +150,17 @@ func (l *Lane) rangeAndTruncations(shard uint64) (start, visible record.Offset, 
 	return s.start, l.idx.visibleEnd(s), s.truncations, true
 }
 
-// errTruncatedDuringRead ends a Read whose shard was truncated, or fell back to the last sync, since it began. What it was about
-// to read is no damage; the next Read sees the shard as it is then.
-var errTruncatedDuringRead = errors.New("wal: the shard's end went back")
+// errTruncatedDuringRead ends a Read whose shard was truncated, or reverted to its last sync, after
+// the Read started. The missing records are not corruption, and the next Read sees the shard's new
+// state.
+var errTruncatedDuringRead = errors.New("wal: shard was truncated during the read")
 
-// Read returns batches from the reader's offset on, as many as fit lim and at least one record when there is one, and
-// moves the offset past them. At the visible end it returns none and does not wait. The batches live until the next
-// call. It blocks for the disk.
+// Read returns the next batches within lim and advances the Reader past them. It returns at least
+// one record if any is available. At the visible end it returns no batches and does not wait for
+// appends. The batches are valid until the next call. Read blocks on disk I/O.
 //
-// Errors: *TrimmedError below the start, *CorruptionError for records that do not read back (Seek to its To to go on),
-// ErrUnknownShard, or the failed read.
+// It returns a *TrimmedError for an offset below the shard's start, ErrUnknownShard, an I/O error,
+// or a *CorruptionError. After a CorruptionError, Seek to its To field to continue.
 func (r *Reader) Read(lim ReadLimits) ([]Batch, error) {
 	if lim.Bytes <= 0 {
 		lim.Bytes = 1 << 20
@@ -167,7 +175,7 @@ func (r *Reader) Read(lim ReadLimits) ([]Batch, error) {
 	r.buf, r.found = r.buf[:0], r.found[:0]
 	start, end, truncations, ok := r.l.rangeAndTruncations(r.shard)
 	if truncations != r.truncations {
-		r.releaseSegment() // the batches ahead may have been taken back
+		r.releaseSegment() // the batches after the current position may be truncated
 		r.truncations = truncations
 	}
 	switch {
@@ -181,7 +189,7 @@ func (r *Reader) Read(lim ReadLimits) ([]Batch, error) {
 	if lim.To > 0 {
 		end = min(end, lim.To)
 	}
-	r.sc.windowLen = 0 // groups may have been written since the window was read
+	r.sc.windowLen = 0 // groups may have been written since the window was filled
 	from := r.next
 	err := r.collect(end, lim)
 	if len(r.found) == 0 && err != nil {
@@ -197,8 +205,8 @@ func (r *Reader) Read(lim ReadLimits) ([]Batch, error) {
 	return r.decodeBatches(from, lim)
 }
 
-// collect copies batches to r.out until the limits are reached. An error after the first batch is met again by the
-// next call.
+// collect copies batches to r.buf until it reaches end or lim. If it fails after the first batch,
+// Read returns the collected batches and the next Read encounters the error again.
 func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
 	records, partial, retried := 0, false, false
 	for at := r.next; at < end && len(r.buf) < lim.Bytes && records < lim.Records; {
@@ -215,8 +223,8 @@ func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
 				return err
 			}
 			r.releaseSegment()
-			// Retention may have changed where things stand since the position was taken. The index has the last word,
-			// once: damage is met again.
+			// Compaction may have moved the records since the position was looked up. Consult the
+			// index once more; real corruption fails again.
 			retried = true
 			continue
 		}
@@ -240,7 +248,7 @@ func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
 				body := b[:size]
 				if checksum(body) != e.crc {
 					err := &CorruptionError{Shard: r.shard, From: at, To: min(e.end(), r.extentEnd), Segment: r.seg.name,
-						Position: r.pos, Reason: "checksum of a batch does not match"}
+						Position: r.pos, Reason: "batch checksum mismatch"}
 					r.seg.corrupt.Store(true)
 					r.releaseSegment()
 					return err
@@ -257,12 +265,12 @@ func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
 		r.pos += r.header.diskLen()
 	}
 	if partial {
-		r.releaseSegment() // the rest of the last group is asked for later, and the group is behind
+		r.releaseSegment() // r.pos is past a group that the next Read still needs
 	}
 	return nil
 }
 
-// truncatesShard says whether the group holds a truncation of the shard.
+// truncatesShard reports whether the group contains a truncation of the shard.
 func (h *groupHeader) truncatesShard(shard uint64) bool {
 	for i := range h.dir {
 		if e := &h.dir[i]; e.kind == kindTruncate && e.shard == shard {
@@ -272,7 +280,8 @@ func (h *groupHeader) truncatesShard(shard uint64) bool {
 	return false
 }
 
-// endAfterTruncation is the end of directory entry i as far as no truncation behind it in the same group takes it back.
+// endAfterTruncation returns the end offset of batch i, lowered by any later truncation of its
+// shard in the same group.
 func (h *groupHeader) endAfterTruncation(i int) record.Offset {
 	end := h.dir[i].end()
 	for k := range h.dir[i+1:] {
@@ -283,7 +292,8 @@ func (h *groupHeader) endAfterTruncation(i int) record.Offset {
 	return end
 }
 
-// locate finds where at stands and holds the segment.
+// locate positions the Reader at the indexed group at or before the given offset, and acquires that
+// group's segment.
 func (r *Reader) locate(at record.Offset) error {
 	r.releaseSegment()
 	x := r.l.idx
@@ -306,7 +316,7 @@ func (r *Reader) locate(at record.Offset) error {
 	if !ok {
 		from, to := s.holeAt(at)
 		x.mu.RUnlock()
-		return &CorruptionError{Shard: r.shard, From: max(from, at), To: to, Reason: "see the damage reported at start"}
+		return &CorruptionError{Shard: r.shard, From: max(from, at), To: to, Reason: "see the corruption reported at startup"}
 	}
 	seg, limit := e.seg, e.to
 	entry, inMemory := findIndexEntry(e.entries, at)
@@ -314,23 +324,28 @@ func (r *Reader) locate(at record.Offset) error {
 	x.mu.RUnlock()
 	if !inMemory {
 		var err error
-		if entry, err = r.l.sealedIndexEntry(seg, r.shard, at); err != nil {
+		entry, err = r.l.sealedIndexEntry(seg, r.shard, at)
+		if err != nil {
 			seg.release()
 			return err
 		}
 	}
-	r.seg, r.extentEnd, r.pos = seg, limit, int64(entry.block)*blockSize
+	r.seg, r.extentEnd = seg, limit
+	r.pos = int64(entry.block) * blockSize
 	if n := int(min(r.window, alignUp(seg.size/8))); len(r.sc.window) < n {
 		r.sc.window = make([]byte, n)
 	}
-	// What the window holds from before may have been written since. Up to limit everything is there now.
-	r.sc.f, r.sc.header, r.sc.windowLen, r.sc.end = seg.file, &seg.segmentHeader, 0, seg.size-blockSize
-	r.prefetchedTo = r.pos + readAhead // a short read needs no more than what the system reads by itself
+	// Discard the window, which may predate later writes. All records below limit are written.
+	r.sc.windowLen = 0
+	r.sc.f, r.sc.header = seg.file, &seg.segmentHeader
+	r.sc.end = seg.size - blockSize
+	r.prefetchedTo = r.pos + readAhead // the kernel's own read-ahead suffices for short reads
 	r.sc.afterRead = r.prefetch
 	return nil
 }
 
-// prefetch has the system read on when less than half of what it was asked for is left.
+// prefetch asks the kernel to read ahead when less than half of the prefetched range remains after
+// pos.
 func (r *Reader) prefetch(pos int64) {
 	if pos+readAhead/2 < r.prefetchedTo || r.prefetchedTo >= r.sc.end || r.prefetching.Swap(true) {
 		return
@@ -339,7 +354,7 @@ func (r *Reader) prefetch(pos int64) {
 	r.prefetchedTo = from + n
 	go func() {
 		defer r.prefetching.Store(false)
-		// It is advice: what it cannot do, the read does.
+		// Errors are ignored, because the read itself fetches any missing pages.
 		_ = file.withFile(func(f File) error {
 			if fd, ok := f.Fd(); ok {
 				return unix.Fadvise(fd, from, n, unix.FADV_WILLNEED)
@@ -349,10 +364,12 @@ func (r *Reader) prefetch(pos int64) {
 	}()
 }
 
-// readGroup parses the group at r.pos and returns its body, unchecked. The offset at is what is looked for.
+// readGroup parses the header of the group at r.pos into r.header and returns the unverified body.
+// The offset being searched for is used only in errors.
 func (r *Reader) readGroup(at record.Offset) ([]byte, error) {
 	corruption := func(reason string) error {
-		return &CorruptionError{Shard: r.shard, From: at, To: r.offsetAfterCorruption(at), Segment: r.seg.name, Position: r.pos, Reason: reason}
+		return &CorruptionError{Shard: r.shard, From: at, To: r.offsetAfterCorruption(at), Segment: r.seg.name,
+			Position: r.pos, Reason: reason}
 	}
 	b, err := r.sc.readBytes(r.pos, blockSize)
 	if err != nil {
@@ -360,19 +377,21 @@ func (r *Reader) readGroup(at record.Offset) ([]byte, error) {
 	}
 	headLen, bodyLen, perr := peekGroupHeader(b)
 	if perr != nil {
-		return nil, corruption("no group header")
+		return nil, corruption("missing commit group header")
 	}
 	total := headLen + int(bodyLen)
-	if b, err = r.sc.readBytes(r.pos, total); err != nil {
+	b, err = r.sc.readBytes(r.pos, total)
+	if err != nil {
 		return nil, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.pos, err)
 	}
 	if len(b) < total || parseGroupHeader(b, &r.header) != nil || r.header.epoch != r.seg.epoch || r.header.salt != r.seg.salt {
-		return nil, corruption("checksum of a group header does not match")
+		return nil, corruption("commit group header checksum mismatch")
 	}
 	return b[headLen:], nil
 }
 
-// offsetAfterCorruption returns the first offset after at that a sparse index entry leads to, past the damage at r.pos.
+// offsetAfterCorruption returns the offset at which reading can resume after a corrupt group at
+// r.pos. That is the next offset in the sparse index, or the end of the extent.
 func (r *Reader) offsetAfterCorruption(at record.Offset) record.Offset {
 	to := r.extentEnd
 	consider := func(entries []indexEntry) {
@@ -401,7 +420,8 @@ func (r *Reader) offsetAfterCorruption(at record.Offset) record.Offset {
 	return max(to, at+1)
 }
 
-// decodeBatches parses what was found and clips it to the limits.
+// decodeBatches parses the batches that collect found, clips them to lim and advances the Reader
+// past them.
 func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error) {
 	r.batches = r.batches[:0]
 	bytes, records := 0, 0
@@ -417,17 +437,17 @@ func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error
 		}
 		if err != nil {
 			if len(r.batches) > 0 {
-				r.releaseSegment() // the next call meets it first
+				r.releaseSegment() // the next Read reports the error
 				break
 			}
-			d := &CorruptionError{Shard: r.shard, From: f.lo, To: f.hi, Position: r.pos, Reason: "the batch does not parse"}
+			d := &CorruptionError{Shard: r.shard, From: f.lo, To: f.hi, Position: r.pos, Reason: "malformed batch"}
 			if r.seg != nil {
 				d.Segment = r.seg.name
 			}
 			r.releaseSegment()
 			return nil, d
 		}
-		b.moved = false // where it stands is the lane's affair
+		b.moved = false // compaction is not visible to callers
 		if b.Count == 0 {
 			r.next = at
 			r.releaseSegment()
@@ -446,8 +466,8 @@ func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error
 	return r.batches, nil
 }
 
-// limitTo cuts b to at most the given bytes and records; with first, at least one record stays. full says that something
-// was cut off.
+// limitTo shortens b to at most the given numbers of bytes and records. If first is true, it keeps
+// at least one record. full reports whether any record was removed.
 func (b *Batch) limitTo(bytes, records int, first bool) (full bool, err error) {
 	if len(b.Records) <= bytes && int(b.Count) <= records {
 		return false, nil

@@ -9,113 +9,121 @@ import (
 	"felix/wal/record"
 )
 
-// Recovered is what Open found. It belongs to the caller.
+// Recovered is the result of recovering a lane. The caller of Open owns it.
 type Recovered struct {
-	// LogID is a random number, drawn when the lane's first segment was made. Another one means another log: the
-	// directory was lost, or replaced by a foreign one.
+	// LogID is a random number chosen when the lane's first segment was created. A changed LogID
+	// means that the directory was lost or replaced.
 	LogID  uint64       `json:"log"`
-	Term   Term         `json:"term"`   // of this opening; offline the last one's
-	Index  uint64       `json:"index"`  // of the newest consensus entry kept
-	Shards []ShardState `json:"shards"` // sorted by id
-	// LastWriteMicros is when the newest group was written, in microseconds since 1970; 0 without one.
+	Term   Term         `json:"term"`   // term after Open; offline, the last term in the log
+	Index  uint64       `json:"index"`  // index of the last retained Raft entry
+	Shards []ShardState `json:"shards"` // sorted by ID
+	// LastWriteMicros is the write time of the last group in Unix microseconds, or 0 if the log is
+	// empty.
 	LastWriteMicros int64 `json:"-"`
-	// Corruption is what was durable and does not read back. The shards in it refuse the named offsets and serve the rest.
-	Corruption []Corruption `json:"damage,omitempty"`
-	// Warnings are things an operator should know and that harm nothing: foreign files, a damaged copy.
-	Warnings []string `json:"notices,omitempty"`
-	// DiscardedTail is the torn end that was cut off, nil when the log ended cleanly.
-	DiscardedTail *DiscardedTail `json:"cut,omitempty"`
-	// UnknownEndShards names shards whose true end is not known, because damage could not be attributed and nothing later
-	// vouches for them. They refuse appends until SetStart moves them past anything that can have been acknowledged.
-	UnknownEndShards []uint64 `json:"suspect,omitempty"`
+	// Corruption lists the regions that were durable and are now unreadable. Reads of the affected
+	// offsets fail, and all other offsets remain readable.
+	Corruption []Corruption `json:"corruption,omitempty"`
+	// Warnings describes problems that lose no data, such as unknown files or a corrupt duplicate
+	// header.
+	Warnings []string `json:"warnings,omitempty"`
+	// DiscardedTail describes the torn tail that was discarded. It is nil if the log ended cleanly.
+	DiscardedTail *DiscardedTail `json:"discarded_tail,omitempty"`
+	// UnknownEndShards lists the shards whose true end is unknown, because corruption could not be
+	// attributed to specific shards and no later group confirms their ends. They reject appends
+	// until SetStart moves them past every offset that may have been acknowledged.
+	UnknownEndShards []uint64 `json:"unknown_end_shards,omitempty"`
 	Segments         int      `json:"segments"`
-	LogBytes         int64    `json:"log_bytes"`     // in segments, including what is dead
-	ScannedBytes     int64    `json:"scanned_bytes"` // read to get here
-	Groups           int      `json:"groups"`        // scanned
-	Sequence         uint64   `json:"sequence"`      // of the last group kept
+	LogBytes         int64    `json:"log_bytes"`     // total segment size, including dead data
+	ScannedBytes     int64    `json:"scanned_bytes"` // bytes read during recovery
+	Groups           int      `json:"groups"`        // number of groups scanned
+	Sequence         uint64   `json:"sequence"`      // sequence of the last retained group
 
-	// ReplicaID is the id of a lane that is one copy of several, else 0. Its Term is the last one that it has answered in.
-	ReplicaID uint64  `json:"copy,omitempty"`
+	// ReplicaID is the ID of a replicated lane, or 0 for a standalone lane. For a replica, Term and
+	// Vote are the last persisted Raft term and vote.
+	ReplicaID uint64  `json:"replica_id,omitempty"`
 	Vote      uint64  `json:"-"`
-	Pending   []Entry `json:"-"` // not known to be committed
-	// StateLost reports damage to more than records: the copy no longer knows what it has acknowledged.
+	Pending   []Entry `json:"-"` // entries not known to be committed
+	// StateLost reports corruption that affects more than records, so that the replica can no
+	// longer determine which entries it has acknowledged.
 	StateLost bool `json:"-"`
 	// Uncertain is set if the replica may have acknowledged entries that its log no longer holds.
 	Uncertain *Uncertainty `json:"-"`
 }
 
-// DiscardedTail describes a discarded log tail. It is usually a torn write that was never acknowledged, but
-// corruption of the last synced groups looks the same.
+// A DiscardedTail describes the end of a log that recovery discarded. It is usually a torn write
+// that was never acknowledged, but corruption of the last synced groups looks the same.
 type DiscardedTail struct {
 	Segment  string `json:"segment"`
 	Position int64  `json:"byte"`
-	Groups   int    `json:"groups"` // whole groups behind the torn one, from writes that were never synced
-	Bytes    int64  `json:"bytes"`  // of these
+	Groups   int    `json:"groups"` // discarded groups with a readable header
+	Bytes    int64  `json:"bytes"`  // size of the discarded groups
 	// SyncedGroups is how many of the discarded groups the END file proves to have been
 	// synced. If it is not zero, the tail was corrupt and not torn.
 	SyncedGroups uint64 `json:"synced_groups,omitempty"`
 }
 
-// ShardState is one shard as the log has it.
+// ShardState describes a shard as recovery found it.
 type ShardState struct {
 	Shard          uint64        `json:"shard"`
 	Start, End     record.Offset `json:"-"`
 	Offsets        string        `json:"offsets"`   // "[start, end)"
-	Records        uint64        `json:"records"`   // of these, without those that are lost
-	LastTimeMicros int64         `json:"last_time"` // microseconds since 1970
-	Bytes          int64         `json:"bytes"`     // in the log, about
+	Records        uint64        `json:"records"`   // number of records, excluding lost records
+	LastTimeMicros int64         `json:"last_time"` // last append time in Unix microseconds
+	Bytes          int64         `json:"bytes"`     // approximate size in the log
 	Slots          []uint8       `json:"slots,omitempty"`
 }
 
-// recovery reads a lane's directory. It changes nothing; Open carries out what it found (finish).
+// A recovery holds the state of reading a lane's directory and rebuilding its index. It does not
+// modify any file; Lane.recover applies the result.
 type recovery struct {
 	fs           FS
 	dir          string
 	lane         uint64
-	logID        uint64 // of the segments that name one
-	logIDSegment string // the first segment that did
-	anyLane      bool   // offline tools take the lane from the files
+	logID        uint64 // log ID in the segment headers
+	logIDSegment string // name of the segment that logID was read from
+	anyLane      bool   // accept any lane ID, for offline tools
 	readOnly     bool
 
 	pool        *filePool
 	idx         *index
-	segments    []*segment // by epoch
+	segments    []*segment // sorted by epoch
 	byEpoch     map[uint64]*segment
 	spares      []string
-	tempFiles   []string // unfinished files of ours
+	tempFiles   []string // files of unfinished segments
 	released    map[uint64]bool
-	missing     []string   // names of segments that the checkpoint lists and the directory lacks or cannot read
-	incomplete  []*segment // older segments without a footer or cut short: holes may stem from them
+	missing     []string   // names of expected segments that are absent or unreadable
+	incomplete  []*segment // truncated or footerless segments, which may explain holes
 	checkpoint  *checkpoint
 	refs        []groupRef
-	intactRefs  int        // leading refs folded while the log was intact
-	discarded   []groupRef // groups behind the cut, whose headers are cleared
+	intactRefs  int        // number of leading refs replayed before the first break
+	discarded   []groupRef // groups in the discarded tail
 	unknownEnds map[uint64]struct{}
 
-	end       *durableEnd // content of the END file; nil if it is missing, corrupt or of another log
+	end       *durableEnd // nil if the END file is missing, corrupt or from another log
 	badHeader *groupRef   // position of an unreadable group header after all readable groups
 
-	offsetsSkipped bool // skipLostOffsets has moved the shards ahead by lostOffsets
+	offsetsSkipped bool // skipLostOffsets has advanced the shards by lostOffsets
 
-	lastSegment     *segment // holds the last kept group, nil when there is none
+	lastSegment     *segment // segment of the last accepted group, or nil
 	lastIsFooter    bool     // that group is a footer, so the segment is sealed
-	lastPos         int64    // where that group is
+	lastPos         int64    // byte position of that group
 	sequence        uint64
 	durableSequence uint64
-	term            Term // newest one seen, also behind the cut
-	keptTerm        Term // of the last kept group
+	term            Term // highest term seen, including the discarded tail
+	keptTerm        Term // term of the last accepted group
 	lastEntry       EntryID
 	prevEnds        []shardEnd
-	outdated        map[groupPosition]bool // groups that are read as if they were not there, see behind
+	outdated        map[groupPosition]bool // groups to ignore; see checkPredecessor
 	result          Recovered
 }
 
+// A groupPosition identifies a group by its segment and byte position.
 type groupPosition struct {
 	epoch uint64
 	pos   int64
 }
 
-// groupRef is a group of the scanned part of the log.
+// A groupRef summarizes a group that recovery has scanned.
 type groupRef struct {
 	seg             *segment
 	pos, len        int64
@@ -123,10 +131,11 @@ type groupRef struct {
 	durableSequence uint64
 	prevSum         uint32
 	bad             bool
-	entryIndex      uint64 // index of an entry that may replace others, else 0
+	entryIndex      uint64 // Raft index of a replicated entry, otherwise 0
 }
 
-// load reads the directory into r. The caller closes the segments' files.
+// load recovers the directory into r, starting over whenever it finds an outdated group. The caller
+// must close the segment files.
 func (r *recovery) load() error {
 	outdated := map[groupPosition]bool{}
 	for {
@@ -144,7 +153,9 @@ func (r *recovery) load() error {
 func (r *recovery) loadOnce() error {
 	r.idx = newIndex()
 	r.pool = &filePool{fs: r.fs, readOnly: r.readOnly}
-	r.byEpoch, r.released, r.unknownEnds = map[uint64]*segment{}, map[uint64]bool{}, map[uint64]struct{}{}
+	r.byEpoch = map[uint64]*segment{}
+	r.released = map[uint64]bool{}
+	r.unknownEnds = map[uint64]struct{}{}
 	// The END file is read first, so that it is never ahead of the scan of a running lane.
 	end, err := readDurableEnd(r.fs, r.dir)
 	if err != nil {
@@ -181,7 +192,8 @@ func (r *recovery) loadOnce() error {
 	return r.inspectTail()
 }
 
-// openSegments opens every segment and refuses what cannot be a lane's directory.
+// openSegments lists the directory and opens every segment. It fails if the segments do not all
+// belong to the same log of this lane.
 func (r *recovery) openSegments() error {
 	names, err := r.fs.ReadDir(r.dir)
 	if err != nil {
@@ -202,7 +214,7 @@ func (r *recovery) openSegments() error {
 		}
 		epoch, ok := parseSegmentName(name, segmentSuffix)
 		if !ok {
-			r.warnf("%s is not a file of this lane and is left alone; move it elsewhere", path)
+			r.warnf("%s is not a file of this lane and is ignored; move it elsewhere", path)
 			continue
 		}
 		if err := r.openSegment(name, path, epoch); err != nil {
@@ -233,7 +245,7 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 		f.Close()
 		r.missing = append(r.missing, name)
 		r.result.Corruption = append(r.result.Corruption, Corruption{Lane: r.lane, Segment: name, Bytes: size,
-			Reason: "both copies of the segment header are unreadable"})
+			Reason: "both segment headers are unreadable"})
 		return nil
 	case err != nil:
 		return reject("read segment %s: %w", path, err)
@@ -244,13 +256,13 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 		return reject("segment %s has format version %d and this program reads version %d; "+
 			"start the version of felix that wrote it", path, hdr.version, replicaFormatVersion)
 	case hdr.epoch != epoch:
-		return reject("segment %s says inside that it is %s; rename it back", path, segmentName(hdr.epoch))
+		return reject("segment %s has the header of segment %s; restore its original name", path, segmentName(hdr.epoch))
 	case !r.anyLane && hdr.lane != r.lane:
 		return reject("segment %s belongs to lane %d and this directory is opened as lane %d; "+
 			"move it back to its own directory", path, hdr.lane, r.lane)
 	}
 	if r.logID != 0 && hdr.logID != r.logID {
-		return reject("segments %s and %s are of two logs; move the one that does not belong here elsewhere, "+
+		return reject("segments %s and %s belong to different logs; move the foreign segment elsewhere, "+
 			"or restore the whole directory from one backup", path, r.logIDSegment)
 	}
 	r.lane = hdr.lane
@@ -258,10 +270,10 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 		r.logID, r.logIDSegment = hdr.logID, name
 	}
 	if bad > 0 {
-		r.warnf("%s: one of two copies of the segment header is unreadable; the other is used", path)
+		r.warnf("%s: one of the two segment headers is unreadable; the other is used", path)
 	}
 	if size < hdr.size {
-		r.warnf("%s is %d bytes and was %d; what the rest held is reported as damage if it held anything", path,
+		r.warnf("%s is truncated to %d of %d bytes; any lost records are reported as corruption", path,
 			size, hdr.size)
 	}
 	s := newSegment(hdr, name, f)
@@ -274,12 +286,14 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 	return nil
 }
 
+// warnf adds a message to Recovered.Warnings.
 func (r *recovery) warnf(format string, args ...any) {
 	r.result.Warnings = append(r.result.Warnings, fmt.Sprintf(format, args...))
 }
 
-// findCheckpoint returns the index of the newest segment that opens with a readable checkpoint, 0 without one, and keeps the
-// checkpoint.
+// findCheckpoint finds the newest segment that starts with a readable checkpoint. It stores the
+// checkpoint in r and returns the segment's position in r.segments, or 0 if there is no such
+// segment.
 func (r *recovery) findCheckpoint() (int, error) {
 	for i := len(r.segments) - 1; i >= 0; i-- {
 		s := r.segments[i]
@@ -307,7 +321,8 @@ func (r *recovery) findCheckpoint() (int, error) {
 	return 0, nil
 }
 
-// replayOlder folds the segments before base, from their footers where these read back.
+// replayOlder adds the segments before r.segments[base] to the index and then applies the
+// checkpoint. It uses each segment's footer, and scans the segment if the footer is unreadable.
 func (r *recovery) replayOlder(base int) error {
 	if r.checkpoint == nil {
 		return nil
@@ -335,7 +350,9 @@ func (r *recovery) replayOlder(base int) error {
 			return fmt.Errorf("wal: size of segment %s: %w", s.name, err)
 		}
 		if runs, g, ok := readFooter(s.file, &s.segmentHeader, size); ok {
-			s.footerPos, s.lastWriteMicros, s.pos = g.pos, g.writtenMicros, g.pos+g.diskLen()
+			s.footerPos = g.pos
+			s.lastWriteMicros = g.writtenMicros
+			s.pos = g.pos + g.diskLen()
 			r.result.ScannedBytes += int64(len(g.body))
 			s.contentBytes = 0
 			for i := range runs {
@@ -348,7 +365,7 @@ func (r *recovery) replayOlder(base int) error {
 			r.idx.applyRuns(s, runs, keep)
 			continue
 		}
-		r.warnf("%s has no readable footer and was scanned; it is made new when the segment is rewritten", s.name)
+		r.warnf("%s has no readable footer, so the whole segment was scanned; no action is needed", s.name)
 		if err := r.scanSealed(s, keep); err != nil {
 			return err
 		}
@@ -358,8 +375,8 @@ func (r *recovery) replayOlder(base int) error {
 	return nil
 }
 
-// scanSealed folds one sealed segment group by group. All of it is durable, so what does not parse is damage; the holes
-// that it leaves name the shards.
+// scanSealed replays a sealed segment group by group. The whole segment was durable, so any
+// unreadable part is corruption. The resulting holes identify the affected shards.
 func (r *recovery) scanSealed(s *segment, keep func(uint64) bool) error {
 	sc, err := s.newScanner()
 	if err != nil {
@@ -389,8 +406,8 @@ func (r *recovery) scanSealed(s *segment, keep func(uint64) bool) error {
 	}
 }
 
-// extendEndsForMoved makes room in the index for the moved batches of an older segment. The segments they came from may be
-// gone, so nothing before them tells that their shards reach this far.
+// extendEndsForMoved raises shard ends to cover the moved batches in g. The original segments may
+// have been freed, in which case no earlier group shows that the shards extend this far.
 func (r *recovery) extendEndsForMoved(g *scannedGroup, keep func(uint64) bool) {
 	for i := range g.dir {
 		if e := &g.dir[i]; e.kind.hasOffsets() && e.flags&flagMoved != 0 && keep(e.shard) {
@@ -400,8 +417,9 @@ func (r *recovery) extendEndsForMoved(g *scannedGroup, keep func(uint64) bool) {
 	}
 }
 
-// replayNewer folds the log from base on. Groups are folded while each follows the one before; at the first that does
-// not, the rest is read for the durable mark, which tells damage from a torn end.
+// replayNewer replays the segments from r.segments[base] onward, as long as the groups are intact
+// and consecutive. After the first break it only scans the remaining groups to find the durable
+// sequence, which replayAfterBreak needs to distinguish corruption from a torn write.
 func (r *recovery) replayNewer(base int) error {
 	intact := true
 	for i := base; i < len(r.segments); i++ {
@@ -419,7 +437,7 @@ func (r *recovery) replayNewer(base int) error {
 				break
 			}
 			if r.outdated[groupPosition{s.epoch, g.pos}] {
-				r.warnf("%s byte %d: an older group stands there than was written last; the disk has lost a write",
+				r.warnf("%s byte %d: found an outdated commit group; the disk has lost a write",
 					s.name, g.pos)
 				pos = g.pos + g.diskLen()
 				continue
@@ -451,7 +469,8 @@ func (r *recovery) replayNewer(base int) error {
 	return r.replayAfterBreak()
 }
 
-// isNextGroup says whether ref is the group after the last kept one, at the place where that must be.
+// isNextGroup reports whether ref has the sequence and position expected after the last accepted
+// group.
 func (r *recovery) isNextGroup(ref *groupRef) bool {
 	if r.lastSegment == nil {
 		return ref.pos == segmentDataStart
@@ -463,11 +482,12 @@ func (r *recovery) isNextGroup(ref *groupRef) bool {
 		ref.seg != r.lastSegment && ref.pos == segmentDataStart
 }
 
-var errOutdated = errors.New("wal: a group is not the one that the next was written behind")
+var errOutdated = errors.New("wal: commit group does not match the chained checksum in its successor")
 
-// checkPredecessor checks that ref, which follows the last kept group, was written behind that very group. If not, the disk lost
-// the last write to that place, and an older group stands there whose records were never acknowledged. Recovery then
-// starts over without it, so that the place is reported as damage.
+// checkPredecessor verifies that ref's chained checksum matches the last accepted group. A mismatch
+// means that the disk lost the latest write to that position and still holds an older group, which
+// was never acknowledged. checkPredecessor then returns errOutdated, and recovery restarts without
+// that group and reports its position as corrupt.
 func (r *recovery) checkPredecessor(ref *groupRef) error {
 	if r.lastSegment == nil || ref.prevSum == r.lastEntry.Sum || ref.entryIndex > 0 && ref.entryIndex <= r.lastEntry.Index {
 		return nil
@@ -476,13 +496,16 @@ func (r *recovery) checkPredecessor(ref *groupRef) error {
 	return errOutdated
 }
 
-// acceptGroup folds a group and makes it the last.
+// acceptGroup replays g and makes it the last group of the recovered log.
 func (r *recovery) acceptGroup(ref *groupRef, g *scannedGroup) {
 	if r.lastSegment != nil && r.lastSegment != ref.seg {
 		r.lastSegment.sealed = true
 	}
-	r.lastSegment, r.lastPos, r.sequence, r.lastEntry = ref.seg, ref.pos, ref.sequence, g.lastEntry()
-	ref.seg.pos, ref.seg.lastWriteMicros = ref.pos+ref.len, g.writtenMicros
+	r.lastSegment, r.lastPos = ref.seg, ref.pos
+	r.sequence = ref.sequence
+	r.lastEntry = g.lastEntry()
+	ref.seg.pos = ref.pos + ref.len
+	ref.seg.lastWriteMicros = g.writtenMicros
 	r.lastIsFooter = len(g.dir) > 0 && g.dir[0].kind == kindFooter
 	if r.lastIsFooter && g.badBatches == 0 {
 		ref.seg.footerPos = g.pos
@@ -490,12 +513,14 @@ func (r *recovery) acceptGroup(ref *groupRef, g *scannedGroup) {
 	r.replayGroup(ref.seg, g, func(uint64) bool { return true })
 	r.keptTerm, r.result.Vote = g.term, g.vote
 	if g.resetsLastEntry() {
-		r.lastEntry, r.result.StateLost = r.idx.lastCommitted(), g.badBatches > 0
+		r.lastEntry = r.idx.lastCommitted()
+		r.result.StateLost = g.badBatches > 0
 	}
 	r.prevEnds = r.idx.appendShardEnds(r.prevEnds[:0], g.dir, g.sequence)
 }
 
-// replayGroup applies the batches of g. Entries that do not read back leave holes and are reported.
+// replayGroup applies the batches of g to the index, for the shards that keep accepts. Corrupt
+// batches are reported and leave holes.
 func (r *recovery) replayGroup(s *segment, g *scannedGroup, keep func(uint64) bool) {
 	s.addContent(&g.groupHeader)
 	pending := r.idx.beginGroup(&g.groupHeader, s, g.pos)

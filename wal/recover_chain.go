@@ -5,13 +5,14 @@ import (
 	"time"
 )
 
-// checkChain refuses a directory in which a segment does not follow the one before it: a file of an older copy of the
-// log. (Those of other logs are told by their headers.) Folding it would take its checkpoint for the truth, and free
-// what that does not list. It reads two group headers and the seal of each segment; what does not read back is left to
-// the rest of recovery.
+// checkChain fails if a segment does not continue the preceding segment, which happens when a file
+// is restored from an older backup of the same log. Replaying such a file would trust its
+// checkpoint and free the segments that the checkpoint does not list. checkChain reads the seal and
+// the first and last group header of each segment, and leaves unreadable data to the later stages
+// of recovery.
 func (r *recovery) checkChain() error {
 	var last, first, footer groupHeader
-	var prev *segment // the newest one so far whose end is known
+	var prev *segment // newest segment so far with a readable footer header
 	for _, s := range r.segments {
 		if r.readHeaderAt(s, segmentDataStart, &first) && prev != nil {
 			follows := first.sequence > last.sequence && first.writtenMicros >= last.writtenMicros
@@ -20,9 +21,10 @@ func (r *recovery) checkChain() error {
 					(first.prevSum == last.prevSum || first.replacesEntry(footer.index))
 			}
 			if !follows {
-				return fmt.Errorf("wal: segment %s/%s begins with group %d of %s and %s ends with group %d of %s, so "+
-					"one of the two is from an older copy of the log; move that one elsewhere, or restore the whole "+
-					"directory from one backup", r.dir, s.name, first.sequence, formatMicros(first.writtenMicros),
+				return fmt.Errorf("wal: segment %s/%s starts with commit group %d (written %s), but %s ends with "+
+					"group %d (written %s), so one of them is from an older backup of the log; move that file "+
+					"elsewhere, or restore the whole directory from one backup",
+					r.dir, s.name, first.sequence, formatMicros(first.writtenMicros),
 					prev.name, last.sequence, formatMicros(last.writtenMicros))
 			}
 		}
@@ -40,10 +42,11 @@ func (r *recovery) checkChain() error {
 	return nil
 }
 
-// formatMicros spells a time of the log for people.
+// formatMicros formats a time in Unix microseconds as RFC 3339.
 func formatMicros(us int64) string { return time.UnixMicro(us).UTC().Format(time.RFC3339Nano) }
 
-// readHeaderAt reads the group header at pos of s. It returns false when there is none that belongs to the segment.
+// readHeaderAt reads the group header at position pos of s into h. It returns false if there is no
+// valid header that belongs to s.
 func (r *recovery) readHeaderAt(s *segment, pos int64, h *groupHeader) bool {
 	if pos < segmentDataStart || pos%blockSize != 0 || pos >= s.size-blockSize {
 		return false

@@ -6,17 +6,19 @@ import (
 	"slices"
 )
 
-// Damage in recovery: what does not read back, which shards it concerns, and the report for the caller.
+// This file handles corruption during recovery: it classifies unreadable groups, determines the
+// affected shards and builds the report.
 
-// replayAfterBreak goes on from the first group that did not follow. Up to the durable mark a group that is missing or bad
-// is damage; the first one after the mark is the torn end.
+// replayAfterBreak continues replay from the first group that is corrupt or out of sequence. A
+// missing or corrupt group up to the durable sequence is reported as corruption. The first such
+// group after the durable sequence starts the discarded tail.
 func (r *recovery) replayAfterBreak() error {
 	n := r.intactRefs
 	for ; n < len(r.refs); n++ {
 		ref := &r.refs[n]
 		if ref.sequence <= r.sequence && r.lastSegment != nil {
-			return fmt.Errorf("wal: segment %s byte %d: group %d stands after group %d; "+
-				"the directory mixes files of two copies, restore one of them whole",
+			return fmt.Errorf("wal: segment %s byte %d: commit group %d is out of order after group %d; "+
+				"the directory mixes files from different backups; restore it from one backup",
 				ref.seg.name, ref.pos, ref.sequence, r.sequence)
 		}
 		gap := !r.isNextGroup(ref)
@@ -42,7 +44,7 @@ func (r *recovery) replayAfterBreak() error {
 		g, ok, err := sc.readGroup(ref.pos)
 		r.result.ScannedBytes += sc.bytesRead
 		if err != nil || !ok {
-			return fmt.Errorf("wal: read segment %s byte %d again: %w", ref.seg.name, ref.pos, err)
+			return fmt.Errorf("wal: reread segment %s byte %d: %w", ref.seg.name, ref.pos, err)
 		}
 		if gap {
 			r.result.StateLost = true
@@ -83,14 +85,15 @@ func (r *recovery) replayAfterBreak() error {
 	return nil
 }
 
-// lostOffsets is more than the segments of a lost end can have held: a record takes four bytes, so these are 4 TiB.
+// lostOffsets exceeds the number of records that a lost tail can have held. A record takes at least
+// four bytes, so this many records take 4 TiB.
 const lostOffsets = 1 << 40
 
 // LostOffsets is how many offsets a shard skips when the end of its log is lost.
 const LostOffsets = lostOffsets
 
-// skipLostOffsets detects that synced groups at the end of the log are gone. The last offsets of the shards
-// are then unknown, so every shard skips lostOffsets offsets and none is used twice.
+// skipLostOffsets detects that synced groups at the end of the log are missing. The last offsets of
+// the shards are then unknown, so every shard skips lostOffsets offsets to avoid reusing any.
 func (r *recovery) skipLostOffsets() {
 	last := r.lastSegment
 	if last == nil {
@@ -118,8 +121,9 @@ func (r *recovery) skipLostOffsets() {
 
 // lostLastSegment reports whether the segment in which the log ended is missing or truncated.
 //
-// A segment is sealed for the next one, which was made before. So when the newest group left is a footer, and no whole
-// segment was made between its own and that time, the one that followed is missing.
+// A segment is sealed only after its successor has been created. If the last remaining group is a
+// footer, and no complete later segment was created before that footer was written, the successor
+// is missing.
 func (r *recovery) lostLastSegment() bool {
 	last := r.lastSegment
 	short := func(s *segment) bool { return slices.Contains(r.incomplete, s) }
@@ -136,23 +140,24 @@ func (r *recovery) lostLastSegment() bool {
 		var h groupHeader
 		_, err := last.file.ReadAt(make([]byte, blockSize), last.pos)
 		if !short(last) || err == nil && !r.readHeaderAt(last, last.pos, &h) {
-			return false // whatever was cut off was behind the log's end
+			return false // any truncation happened after the end of the log
 		}
 	}
 	return true
 }
 
-// confirmEnds removes from the suspects the shards whose end g's echo states.
+// confirmEnds removes the shards listed in g.prevEnds from r.unknownEnds.
 func (r *recovery) confirmEnds(g *scannedGroup) {
 	for _, p := range g.prevEnds {
 		delete(r.unknownEnds, p.shard)
 	}
 }
 
-// corruptionBefore reports the bytes before g that do not parse. g's echo names the shards of the group just before it,
-// and raises their ends so that lost offsets are never given out again.
+// corruptionBefore describes the unreadable bytes between position from and g. It uses g.prevEnds
+// to identify the shards of the preceding group, and raises their ends so that the lost offsets are
+// never reused.
 func (r *recovery) corruptionBefore(s *segment, from int64, g *scannedGroup) Corruption {
-	d := Corruption{Lane: r.lane, Segment: s.name, Position: from, Bytes: g.pos - from, Reason: "no readable group"}
+	d := Corruption{Lane: r.lane, Segment: s.name, Position: from, Bytes: g.pos - from, Reason: "no readable commit group"}
 	for _, p := range g.prevEnds {
 		sh := r.idx.ensureShard(p.shard)
 		if p.end > sh.end {
@@ -163,13 +168,15 @@ func (r *recovery) corruptionBefore(s *segment, from int64, g *scannedGroup) Cor
 	return d
 }
 
+// reportBadBatch reports that batch i of g is corrupt. For appended records, it leaves a hole in
+// the shard.
 func (r *recovery) reportBadBatch(s *segment, g *scannedGroup, i int, keep func(uint64) bool) {
 	e := &g.dir[i]
 	d := Corruption{Lane: r.lane, Segment: s.name, Position: g.pos + g.entryOffset(i), Bytes: int64(e.size),
-		Reason: "checksum of a batch does not match"}
+		Reason: "batch checksum mismatch"}
 	switch {
 	case e.kind.hasOffsets() && e.flags&flagMoved != 0:
-		d.Reason = "checksum of a moved batch does not match"
+		d.Reason = "checksum mismatch in a batch moved by compaction or repair"
 		d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.end())}
 	case e.kind.hasOffsets():
 		d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.end())}
@@ -179,19 +186,23 @@ func (r *recovery) reportBadBatch(s *segment, g *scannedGroup, i int, keep func(
 			sh.end = e.end()
 		}
 	case e.kind == kindCheckpoint || e.kind == kindFooter || e.kind == kindIndex:
-		d.Reason = "checksum of derived data does not match"
+		d.Reason = "checksum mismatch in a checkpoint, footer or index"
 		r.result.StateLost = r.result.StateLost || r.checkpoint == nil
 	default:
 		r.result.StateLost = true
-		d.Reason = fmt.Sprintf("checksum of a record of kind %d does not match", e.kind)
+		d.Reason = fmt.Sprintf("checksum mismatch in a metadata batch of kind %d", e.kind)
 		d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.base)}
 	}
 	r.result.Corruption = append(r.result.Corruption, d)
 }
 
-// buildResult turns the index into the caller's view and names the holes that no damage explains yet.
+// buildResult fills r.result from the index, and reports any holes that no reported corruption
+// explains.
 func (r *recovery) buildResult() {
-	r.result.LogID, r.result.Term, r.result.Index, r.result.Sequence = r.logID, r.term, r.lastEntry.Index, r.sequence
+	r.result.LogID = r.logID
+	r.result.Term = r.term
+	r.result.Index = r.lastEntry.Index
+	r.result.Sequence = r.sequence
 	if r.lastSegment != nil {
 		r.result.LastWriteMicros = r.lastSegment.lastWriteMicros
 	}
@@ -210,7 +221,7 @@ func (r *recovery) buildResult() {
 		for k, reg := range s.slots {
 			if reg.seg == nil {
 				r.result.Corruption = append(r.result.Corruption, Corruption{Lane: r.lane, Segment: segment, Position: reg.pos,
-					Reason: fmt.Sprintf("register %d is in a segment that is missing", reg.slot),
+					Reason: fmt.Sprintf("snapshot slot %d is in a missing segment", reg.slot),
 					Shards: []ShardRange{newShardRange(id, reg.offset, reg.offset)}})
 				s.slots[k].seg = nil
 			}
@@ -230,7 +241,7 @@ func (r *recovery) buildResult() {
 		if len(r.incomplete) > 0 {
 			s := r.incomplete[0]
 			d.Segment, d.Position, d.Bytes = s.name, s.pos, s.size-s.pos
-			d.Reason = "these offsets stood in a segment that is cut short or has lost its end"
+			d.Reason = "these offsets were in a segment that is truncated or whose end is unreadable"
 		}
 		if len(r.missing) > 0 {
 			d.Segment, d.Position, d.Bytes = segment, 0, 0
@@ -244,7 +255,8 @@ func (r *recovery) buildResult() {
 	r.result.UnknownEndShards = slices.Sorted(maps.Keys(r.unknownEnds))
 }
 
-// markCorruptSegments marks the segments in which something does not read back.
+// markCorruptSegments flags every segment named in a corruption report, which protects it from
+// being freed.
 func (r *recovery) markCorruptSegments() {
 	for _, d := range r.result.Corruption {
 		for _, s := range r.segments {
@@ -255,6 +267,7 @@ func (r *recovery) markCorruptSegments() {
 	}
 }
 
+// isReported reports whether an existing corruption report covers the hole h.
 func (r *recovery) isReported(h ShardRange) bool {
 	for _, d := range r.result.Corruption {
 		for _, s := range d.Shards {

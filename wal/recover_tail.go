@@ -8,9 +8,9 @@ import (
 )
 
 // An Uncertainty reports that a replica has discarded a log tail that it may have acknowledged.
-// Recovery cannot tell a torn write from corruption of the last synced groups; only the other
-// replicas can. Every Open reports it again until Lane.ResolveUncertainty is called or the log
-// reaches Limit.
+// Recovery cannot distinguish a torn write from corruption of the last synced groups; only the
+// other replicas can. Every Open reports it again until Lane.ResolveUncertainty is called or the
+// log reaches Limit.
 type Uncertainty struct {
 	// Limit is an upper bound on the last entry that the log may have held. Its Index is
 	// UnknownIndex if only the term is known, and its Term is UnknownTerm if nothing is known. Its
@@ -20,10 +20,11 @@ type Uncertainty struct {
 	Nonce uint64
 }
 
-// UnknownIndex in Uncertainty.Limit stands for any entry of the term.
+// UnknownIndex is the Index of Uncertainty.Limit if the lost tail may have reached any index in the
+// term.
 const UnknownIndex = math.MaxUint64
 
-// UnknownTerm in Uncertainty.Limit stands for any term.
+// UnknownTerm is the Term of Uncertainty.Limit if the lost tail may have reached any term.
 const UnknownTerm Term = math.MaxUint64
 
 // Before reports whether a log that ends at id is less up to date than a log that ends at other,
@@ -43,7 +44,8 @@ func (r *recovery) syncedEntry() uint64 {
 
 // inspectTail completes the report of the discarded tail. replayAfterBreak has already reported the
 // groups with readable headers. inspectTail adds a last group with an unreadable header, and groups
-// that are missing although the END file lists them. It then decides whether a replica is uncertain.
+// that are missing although the END file lists them. It then decides whether a replica is
+// uncertain.
 func (r *recovery) inspectTail() error {
 	if r.lastSegment == nil {
 		return nil
@@ -84,7 +86,7 @@ func (r *recovery) inspectTail() error {
 	return r.reportUncertainty(bounded)
 }
 
-// ensureDiscardedTail returns the report of the discarded tail, and creates it if there is none yet.
+// ensureDiscardedTail returns the report of the discarded tail, creating it if necessary.
 func (r *recovery) ensureDiscardedTail() *DiscardedTail {
 	if r.result.DiscardedTail == nil {
 		r.result.DiscardedTail = &DiscardedTail{Segment: r.lastSegment.name, Position: r.lastSegment.pos}
@@ -158,8 +160,8 @@ func (r *recovery) restoreVote(term Term, vote uint64) {
 	}
 }
 
-// persistTail writes the result of inspectTail to a replica's END file. It must be durable before
-// the tail is cut, because the cut destroys the evidence.
+// persistTail writes the result of inspectTail to a replica's END file. The file must be durable
+// before the tail is discarded, because discarding destroys the evidence.
 func (l *Lane) persistTail(r *recovery) error {
 	if r.result.ReplicaID == 0 {
 		return nil
@@ -171,7 +173,8 @@ func (l *Lane) persistTail(r *recovery) error {
 		vote:     r.result.Vote,
 	}
 	if r.offsetsSkipped {
-		// Open extends a truncated segment, so the next Open would take the replica for intact.
+		// Open extends a truncated segment, so without the flag the next Open would consider the
+		// replica intact.
 		record.flags = endOffsetsSkipped
 	}
 	if u := r.result.Uncertain; u != nil {

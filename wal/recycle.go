@@ -2,7 +2,9 @@ package wal
 
 import "fmt"
 
-// openSpare takes a spare of the size that h asks for. Others are removed: the configuration has changed.
+// openSpare opens a spare file of size h.size, sets h.recycled, and returns the file and its path.
+// It returns a nil File if there is no such spare. Spares of other sizes are left over from an
+// earlier configuration and are removed.
 func (l *Lane) openSpare(h *segmentHeader) (File, string, error) {
 	k := &l.manager
 	for len(k.spares) > 0 {
@@ -26,7 +28,8 @@ func (l *Lane) openSpare(h *segmentHeader) (File, string, error) {
 	return nil, "", nil
 }
 
-// retire hands a segment that nobody holds any more to the keeper. It may run on a reader's goroutine.
+// retire queues a segment for recycling after its last reference is released. It may run on a
+// reader's goroutine.
 func (l *Lane) retire(s *segment) {
 	k := &l.manager
 	k.mu.Lock()
@@ -42,8 +45,9 @@ func (l *Lane) retire(s *segment) {
 	k.wakeUp()
 }
 
-// recycle makes spares of retired segments, or removes them. The records that released them are durable. One sync of
-// the directory serves all: whoever appends may be waiting for the next segment, which is made after this.
+// recycle turns retired segments into spares, or removes them. Their release batches are already
+// durable. It syncs the directory only once for all of them, because appends may be waiting for the
+// next segment, which is created afterwards.
 func (l *Lane) recycle() {
 	k := &l.manager
 	k.mu.Lock()
@@ -60,7 +64,8 @@ func (l *Lane) recycle() {
 		var err error
 		if len(k.spares) < l.opts.SpareSegments && s.size == l.opts.SegmentBytes && !k.noAllocate && s.fullyWritten() {
 			spare := fmt.Sprintf("%016x%s", s.epoch, spareSuffix)
-			if err = l.fs.Rename(from, l.dir+"/"+spare); err == nil {
+			err = l.fs.Rename(from, l.dir+"/"+spare)
+			if err == nil {
 				k.spares = append(k.spares, spare)
 			}
 		} else {
@@ -70,7 +75,7 @@ func (l *Lane) recycle() {
 			l.logFailureOnce("retire", fmt.Errorf("retire %s: %w", from, err))
 		}
 	}
-	// The names are gone for good before the files' blocks get another header.
+	// The renames must be durable before the files get new headers.
 	if err := l.fs.SyncDir(l.dir); err != nil {
 		k.spares = k.spares[:before]
 		l.logFailureOnce("retire", fmt.Errorf("retire segments of %s: %w", l.dir, err))
@@ -78,7 +83,8 @@ func (l *Lane) recycle() {
 	l.stats.spares.Store(int64(len(k.spares)))
 }
 
-// fullyWritten says whether every block of the segment was written, so that its next use needs no zeroing.
+// fullyWritten reports whether every block of the segment has been written, so that it needs no
+// zeroing when it is reused.
 func (s *segment) fullyWritten() bool {
 	s.zero.mu.Lock()
 	defer s.zero.mu.Unlock()

@@ -6,8 +6,9 @@ import (
 	"felix/wal/record"
 )
 
-// ReadSnapshotSlotOffCore reads the latest durable value of a shard's slot and the offset up to which it folds. ok is false
-// when there is none. The value is the caller's. It blocks for the disk.
+// ReadSnapshotSlotOffCore returns a copy of the latest value in a shard's snapshot slot, and the
+// offset up to which the value reflects the shard's records. ok is false if the lane has no value
+// for the slot. It blocks on disk I/O, and returns a *CorruptionError if the value is corrupt.
 func (l *Lane) ReadSnapshotSlotOffCore(shard uint64, slot uint8) (value []byte, offset record.Offset, ok bool, err error) {
 	l.idx.mu.RLock()
 	s := l.idx.shards[shard]
@@ -31,7 +32,7 @@ func (l *Lane) ReadSnapshotSlotOffCore(shard uint64, slot uint8) (value []byte, 
 		at.seg.corrupt.Store(true)
 		l.recordCorruptRange(MissingRange{Shard: shard, From: at.offset, Slot: slot})
 		err = &CorruptionError{Shard: shard, From: at.offset, To: at.offset, Segment: at.seg.name, Position: at.pos,
-			Reason: fmt.Sprintf("register %d does not read back", slot)}
+			Reason: fmt.Sprintf("snapshot slot %d is unreadable", slot)}
 	}
 	if err != nil {
 		return nil, 0, false, err
@@ -39,11 +40,12 @@ func (l *Lane) ReadSnapshotSlotOffCore(shard uint64, slot uint8) (value []byte, 
 	return value, at.offset, true, nil
 }
 
-// read reads the value. good is false when it does not read back.
+// read returns a copy of the slot's value. good is false if the value is corrupt.
 func (r *slotLocation) read(shard uint64) (value []byte, good bool, err error) {
 	err = r.seg.withPointScanner(func(sc *scanner) error {
 		b, ok, err := sc.readBatch(r.pos, int(r.dirIndex))
-		if good = ok && b.Kind == KindSnapshotSlot && b.Shard == shard && b.Slot == r.slot; good {
+		good = ok && b.Kind == KindSnapshotSlot && b.Shard == shard && b.Slot == r.slot
+		if good {
 			value = append([]byte(nil), b.Records...)
 		}
 		return err
@@ -54,8 +56,8 @@ func (r *slotLocation) read(shard uint64) (value []byte, good bool, err error) {
 	return value, good, nil
 }
 
-// ReadSnapshotSlots reads a slot of every shard offline, as Inspect does. Values that do not read back are left out. Nil fsys
-// means OSFS.
+// ReadSnapshotSlots returns the value of a snapshot slot for every shard in dir, keyed by shard ID.
+// Like Inspect, it works offline. Corrupt values are omitted. If fsys is nil, it uses OSFS.
 func ReadSnapshotSlots(fsys FS, dir string, slot uint8) (values map[uint64][]byte, err error) {
 	r, done, err := loadOffline(fsys, dir)
 	if err != nil {

@@ -8,8 +8,9 @@ import (
 	"felix/wal/record"
 )
 
-// reclaimSegments frees the segments that hold nothing live, and moves the live batches of sparse ones to the tail so that they
-// can be freed too. It runs on the keeper goroutine. ErrBusy means that there was no room to write; it is tried again.
+// reclaimSegments frees the segments without live data. It also compacts sparse segments by moving
+// their live batches to the end of the log, and then frees them too. It runs on the segment manager
+// goroutine. It returns ErrBusy if there was no space to write, and is then retried.
 func (l *Lane) reclaimSegments() error {
 	if err := l.releaseEmptySegments(); err != nil {
 		return err
@@ -21,14 +22,14 @@ func (l *Lane) reclaimSegments() error {
 	sealed := l.reclaimCandidates()
 	live := l.liveBytes(sealed, nil)
 	for i, s := range sealed {
-		// The newest segments are left alone: what is sparse in them may be gone before it is worth moving.
+		// Skip the newest sealed segment, whose remaining data may soon be trimmed anyway.
 		if i >= len(sealed)-1 || live[i] == 0 || s.corrupt.Load() || !l.isSparse(s, live[i]) {
 			continue
 		}
 		err := l.moveLiveBatches(s)
 		if errors.As(err, new(*CorruptionError)) {
-			l.opts.Log(fmt.Sprintf("lane %d: %s is kept: %v", l.opts.Lane, s.name, err))
-			continue // the reader has marked it, so it is not tried again
+			l.opts.Log(fmt.Sprintf("lane %d: cannot compact segment %s: %v", l.opts.Lane, s.name, err))
+			continue // the Reader has flagged the segment, so it is not retried
 		}
 		if err != nil {
 			return err
@@ -41,14 +42,15 @@ func (l *Lane) reclaimSegments() error {
 	return nil
 }
 
-// isSparse reports whether a sealed segment with so many live bytes is worth moving.
+// isSparse reports whether a sealed segment with the given number of live bytes is below the
+// compaction threshold.
 func (l *Lane) isSparse(s *segment, live int64) bool {
 	return live*100 < s.contentBytes*int64(l.opts.SparsePercent)
 }
 
-// reclaimCandidates lists the segments that may be freed, oldest first. It is the one place that bounds what is freed and
-// moved: a segment with damage stays while any shard of the lane misses offsets, and one with entries that are
-// not committed.
+// reclaimCandidates returns the sealed segments that may be freed or compacted, oldest first. It
+// excludes segments with uncommitted entries, and corrupt segments while any shard has a hole. All
+// reclamation starts from this list.
 func (l *Lane) reclaimCandidates() []*segment {
 	holes := l.idx.hasHoles()
 	l.manager.mu.Lock()
@@ -66,6 +68,7 @@ func (l *Lane) reclaimCandidates() []*segment {
 	return slices.DeleteFunc(out, func(s *segment) bool { return x.hasPendingIn(s) })
 }
 
+// hasHoles reports whether any shard has missing offsets. It locks x.mu.
 func (x *index) hasHoles() bool {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
@@ -77,9 +80,13 @@ func (x *index) hasHoles() bool {
 	return false
 }
 
-// liveBytes estimates the live bytes of each of these segments. Zero is exact and final for a sealed segment, since it
-// takes no more records. The caller lists the segments first: one that was active during the count may have been sealed
-// since. With starts, it counts as if there were only these shards, and they began there.
+// liveBytes estimates the live bytes in each of the sealed segments. A result of zero is exact and
+// final, because a sealed segment receives no more records. The caller must list the segments
+// before counting, since a segment that was active during the count could have been sealed
+// afterwards.
+//
+// If starts is not nil, only the shards in starts are counted, as if they were trimmed to those
+// offsets.
 func (l *Lane) liveBytes(sealed []*segment, starts map[uint64]record.Offset) []int64 {
 	l.idx.mu.RLock()
 	live := make(map[*segment]int64, len(sealed))
@@ -106,7 +113,8 @@ func (l *Lane) liveBytes(sealed []*segment, starts map[uint64]record.Offset) []i
 	return bytes
 }
 
-// liveBytes estimates the bytes of what e has from start on. Zero is exact.
+// liveBytes estimates the encoded size of e's records at and after start. It returns zero only if
+// there are no such records.
 func (e *extent) liveBytes(start record.Offset) int64 {
 	switch {
 	case e.to <= start:
@@ -117,7 +125,8 @@ func (e *extent) liveBytes(start record.Offset) int64 {
 	return max(e.bytes, 1)
 }
 
-// releaseEmptySegments writes release records for the segments without live data, syncs them, and retires the segments.
+// releaseEmptySegments writes and syncs a release batch for each segment without live data, and
+// then drops the lane's reference to those segments.
 func (l *Lane) releaseEmptySegments() error {
 	sealed := l.reclaimCandidates()
 	live := l.liveBytes(sealed, nil)
@@ -146,7 +155,7 @@ func (l *Lane) releaseEmptySegments() error {
 	return nil
 }
 
-// submitJob has the lane's goroutine do a job and waits for the result.
+// submitJob sends j to the writer goroutine and waits for the result.
 func (l *Lane) submitJob(j *writeJob) error {
 	select {
 	case l.w.jobs <- j:
@@ -156,14 +165,15 @@ func (l *Lane) submitJob(j *writeJob) error {
 	}
 }
 
-// liveRange is what a shard still has in a segment.
+// A liveRange is a range of a shard's retained offsets within a segment.
 type liveRange struct {
 	shard    uint64
 	from, to record.Offset
 }
 
-// liveData lists what is wanted of s. It goes by the index, not by what the segment holds: a truncated batch still stands
-// there beside the one that replaced it.
+// liveData returns the offset ranges and snapshot slots whose current location is s. It uses the
+// index instead of the segment's content, because the segment may contain both a truncated batch
+// and its replacement.
 func (x *index) liveData(s *segment) (ranges []liveRange, slots []checkpointSlot) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
@@ -182,14 +192,16 @@ func (x *index) liveData(s *segment) (ranges []liveRange, slots []checkpointSlot
 	return ranges, slots
 }
 
-// batchMover collects moved batches into jobs for the lane's goroutine.
+// A batchMover collects the live batches of a segment that is being compacted, and submits them to
+// the writer goroutine one group at a time.
 type batchMover struct {
 	l    *Lane
 	job  *writeJob
 	size int
 }
 
-// moveLiveBatches writes the live batches of s again at the tail, with their times kept.
+// moveLiveBatches rewrites the live batches of s at the end of the log. Records keep their append
+// times.
 func (l *Lane) moveLiveBatches(s *segment) error {
 	m := batchMover{l: l, job: &writeJob{source: s, reply: make(chan error, 1)}}
 	ranges, slots := l.idx.liveData(s)
@@ -221,7 +233,7 @@ func (m *batchMover) moveRange(r liveRange) error {
 		batches, err := reader.Read(ReadLimits{Bytes: m.l.opts.MaxGroupBytes, Records: 1 << 30, To: r.to})
 		var trimmed *TrimmedError
 		if errors.As(err, &trimmed) || errors.Is(err, ErrUnknownShard) {
-			return nil // gone since
+			return nil // trimmed or deleted in the meantime
 		}
 		if err != nil {
 			return err

@@ -6,32 +6,34 @@ import (
 	"io"
 )
 
-// scanner walks the groups of one segment. It reads through a window and finds its way again at the next block that
-// holds a group when one does not parse.
+// A scanner iterates over the groups of a segment, reading the file through a buffer called the
+// window. After unreadable data, it resumes at the next block that starts a valid group.
 type scanner struct {
 	f         io.ReaderAt
 	header    *segmentHeader
-	end       int64 // bytes that can hold groups: the file's real size, without the seal block
+	end       int64 // position at which groups must end: the seal block or the end of file
 	window    []byte
-	windowPos int64 // position of win[0]
-	windowLen int   // valid bytes of win
-	bytesRead int64 // bytes read, for the books
-	// afterRead, when set, is told after each read where in the file the next one begins.
+	windowPos int64 // file position of window[0]
+	windowLen int   // number of valid bytes in window
+	bytesRead int64 // total, for statistics
+	// afterRead, if set, is called after each disk read with the file position at which that read
+	// ended.
 	afterRead func(pos int64)
 
 	g scannedGroup // the current group
 }
 
-// scannedGroup is one parsed group of a scan. Its slices live until the scanner moves on.
+// A scannedGroup is a commit group parsed by a scanner. It is valid until the scanner's next read.
 type scannedGroup struct {
 	groupHeader
 	pos        int64
-	body       []byte // nil when the file ends before it
-	badBatches int    // entries whose bytes do not match their checksum
-	// skippedBytes is how many bytes before pos did not parse as groups.
+	body       []byte // nil if the file ends before the body
+	badBatches int    // number of batches with a checksum mismatch
+	// skippedBytes is the number of unreadable bytes that precede pos.
 	skippedBytes int64
 }
 
+// scanWindow is the read size of a sequential scan, in bytes.
 const scanWindow = 1 << 20
 
 func newScanner(f io.ReaderAt, h *segmentHeader, fileSize int64) *scanner {
@@ -47,7 +49,8 @@ func (s *segment) newScanner() (*scanner, error) {
 	return newScanner(s.file, &s.segmentHeader, size), nil
 }
 
-// readBytes returns the bytes [pos, pos+n), reading them if the window does not hold them. Fewer come back at the end.
+// readBytes returns the n bytes at position pos, reading them into the window if necessary. It
+// returns fewer bytes at the end of the segment.
 func (s *scanner) readBytes(pos int64, n int) ([]byte, error) {
 	n = int(min(int64(n), s.end-pos))
 	if n <= 0 {
@@ -56,7 +59,8 @@ func (s *scanner) readBytes(pos int64, n int) ([]byte, error) {
 	if pos >= s.windowPos && pos+int64(n) <= s.windowPos+int64(s.windowLen) {
 		return s.window[pos-s.windowPos:][:n], nil
 	}
-	// What the window holds of the asked bytes is moved to its front: a group that crosses its end is read once.
+	// Move the part that is already buffered to the front, so that a group that crosses the end of
+	// the window is read only once.
 	kept := 0
 	if pos >= s.windowPos && pos < s.windowPos+int64(s.windowLen) {
 		kept = int(s.windowPos + int64(s.windowLen) - pos)
@@ -80,7 +84,8 @@ func (s *scanner) readBytes(pos int64, n int) ([]byte, error) {
 	return s.window[:min(n, s.windowLen)], nil
 }
 
-// readGroup reads the group at pos. ok is false when there is none; err is a failed read only.
+// readGroup reads the group at pos and counts its corrupt batches. ok is false if no valid group
+// header is there. err reports only I/O errors.
 func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 	g = &s.g
 	b, err := s.readBytes(pos, blockSize)
@@ -96,15 +101,19 @@ func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 		return nil, false, nil
 	}
 	if len(b) < headLen {
-		if b, err = s.readBytes(pos, headLen); err != nil {
+		b, err = s.readBytes(pos, headLen)
+		if err != nil {
 			return nil, false, err
 		}
 	}
-	if parseGroupHeader(b, &g.groupHeader) != nil || g.lane != s.header.lane || g.epoch != s.header.epoch || g.salt != s.header.salt {
+	if parseGroupHeader(b, &g.groupHeader) != nil ||
+		g.lane != s.header.lane || g.epoch != s.header.epoch || g.salt != s.header.salt {
 		return nil, false, nil
 	}
-	g.pos, g.badBatches, g.body, g.skippedBytes = pos, 0, nil, 0
-	if b, err = s.readBytes(pos, int(total)); err != nil {
+	g.pos, g.body = pos, nil
+	g.badBatches, g.skippedBytes = 0, 0
+	b, err = s.readBytes(pos, int(total))
+	if err != nil {
 		return nil, false, err
 	}
 	if len(b) > headLen || bodyLen == 0 {
@@ -120,14 +129,16 @@ func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 	return g, true, nil
 }
 
-// entryValid checks the bytes of directory entry i, which start at off of the body.
+// entryValid reports whether batch i, which starts at byte off of the body, is complete and matches
+// its checksum.
 func (g *scannedGroup) entryValid(i, off int) bool {
 	e := &g.dir[i]
 	end := off + int(e.size)
 	return end <= len(g.body) && checksum(g.body[off:end]) == e.crc
 }
 
-// next returns the first group at or after pos, nil at the end. g.skipped says how far it had to look.
+// next returns the first group at or after pos, or nil at the end of the segment. It sets the
+// group's skippedBytes to its distance from pos.
 func (s *scanner) next(pos int64) (*scannedGroup, error) {
 	for from := pos; pos < s.end; pos += blockSize {
 		g, ok, err := s.readGroup(pos)
@@ -142,8 +153,8 @@ func (s *scanner) next(pos int64) (*scannedGroup, error) {
 	return nil, nil
 }
 
-// forEachBatch calls fn for every readable batch of g, with its place in the directory. Entries that fail their checksum
-// or do not parse go to bad.
+// forEachBatch calls fn for each valid batch of g and bad for each corrupt batch, passing the
+// directory index. It stops at the first error.
 func (g *scannedGroup) forEachBatch(fn func(i int, b *Batch, size uint32) error, bad func(i int) error) error {
 	var b Batch
 	off := 0
@@ -165,8 +176,8 @@ func (g *scannedGroup) forEachBatch(fn func(i int, b *Batch, size uint32) error,
 	return nil
 }
 
-// readSegmentHeader reads both copies of the header and returns the first good one. bad counts the copies that do not
-// parse.
+// readSegmentHeader reads both headers of a segment and returns the first valid header. bad is the
+// number of invalid headers.
 func readSegmentHeader(f io.ReaderAt) (h segmentHeader, bad int, err error) {
 	buf := make([]byte, blockSize+segmentHeaderSize)
 	n, err := f.ReadAt(buf, 0)
@@ -190,8 +201,9 @@ func readSegmentHeader(f io.ReaderAt) (h segmentHeader, bad int, err error) {
 	return h, bad, nil
 }
 
-// readFooter returns the runs of a sealed segment; ok is false when there is no footer that can be trusted, and the
-// segment is scanned instead.
+// readFooter returns the offset runs of a sealed segment and the footer group that contains them.
+// ok is false if the seal or the footer is unreadable, in which case the caller must scan the
+// segment.
 func readFooter(f io.ReaderAt, h *segmentHeader, fileSize int64) (runs []offsetRun, g *scannedGroup, ok bool) {
 	if fileSize < h.size {
 		return nil, nil, false

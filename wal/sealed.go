@@ -9,23 +9,24 @@ import (
 	"felix/wal/record"
 )
 
-// indexCache bounds the sealed segments whose sparse index is in memory.
+// An indexCache tracks the sealed segments whose sparse index is in memory, for LRU eviction.
 type indexCache struct {
 	mu     sync.Mutex
 	loaded []*segment
 	tick   atomic.Int64
 }
 
-// sealedIndexEntry returns where to start walking in a sealed segment for the offset.
+// sealedIndexEntry returns the sparse index entry at which a scan of the sealed segment s for the
+// given offset starts.
 func (l *Lane) sealedIndexEntry(s *segment, shard uint64, at record.Offset) (indexEntry, error) {
 	entries, err := l.sealedIndexEntries(s, shard, at)
 	e, _ := findIndexEntry(entries, at)
 	return e, err
 }
 
-// sealedIndexEntries returns the sparse index of the run in a sealed segment that has the offset, reading the segment's footer
-// when it is not in memory, and scanning the segment when the footer does not read back. The first entry is at the
-// offset or before.
+// sealedIndexEntries returns the sparse index of the run that contains the given offset in the
+// sealed segment s. The first entry is at or before that offset. It may block on disk I/O to load
+// the index.
 func (l *Lane) sealedIndexEntries(s *segment, shard uint64, at record.Offset) ([]indexEntry, error) {
 	ix, err := l.loadIndex(s)
 	if err != nil {
@@ -38,9 +39,11 @@ func (l *Lane) sealedIndexEntries(s *segment, shard uint64, at record.Offset) ([
 		}
 	}
 	return nil, &CorruptionError{Shard: shard, From: at, To: at + 1, Segment: s.name,
-		Reason: "the segment's index does not know the offset"}
+		Reason: "offset not found in the segment's index"}
 }
 
+// loadIndex returns the sparse index of a sealed segment. On a cache miss it reads the footer, or
+// scans the segment if the footer is unreadable.
 func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 	if ix := s.cachedIndex.Load(); ix != nil {
 		return ix, nil
@@ -60,10 +63,11 @@ func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 		ok = ix.loadFooter(runs, g)
 	}
 	if !ok {
-		if ix, err = l.rebuildIndex(s); err != nil {
+		ix, err = l.rebuildIndex(s)
+		if err != nil {
 			return nil, err
 		}
-		l.opts.Log(fmt.Sprintf("lane %d: the footer of %s does not read back, its index was rebuilt from the log",
+		l.opts.Log(fmt.Sprintf("lane %d: the footer of %s is unreadable; its index was rebuilt by scanning the segment",
 			l.opts.Lane, s.name))
 	}
 	s.cachedIndex.Store(ix)
@@ -71,7 +75,8 @@ func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 	return ix, nil
 }
 
-// loadFooter takes the runs and their entries from a footer group.
+// loadFooter fills ix from runs and the index batch of the footer group g. It returns false if they
+// are corrupt or inconsistent.
 func (ix *segmentIndex) loadFooter(runs []offsetRun, g *scannedGroup) bool {
 	var entries []indexEntry
 	err := g.forEachBatch(func(_ int, b *Batch, _ uint32) (err error) {
@@ -93,8 +98,9 @@ func (ix *segmentIndex) loadFooter(runs []offsetRun, g *scannedGroup) bool {
 	return len(entries) == 0
 }
 
-// rebuildIndex scans a segment and makes every batch a run of its own, the last one first: where a truncated batch and
-// the one that replaced it stand in the same segment, the later is the one that the index means.
+// rebuildIndex builds a sparse index by scanning a segment. Each batch becomes a separate run,
+// newest first, so that a lookup finds the replacement of a truncated batch before the truncated
+// batch.
 func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 	sc, err := s.newScanner()
 	if err != nil {
@@ -124,7 +130,8 @@ func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 	return ix, nil
 }
 
-// add counts s among the loaded and drops the longest unused one when there are too many.
+// add records that the index of s is loaded, and evicts the least recently used indexes in excess
+// of limit.
 func (c *indexCache) add(s *segment, limit int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

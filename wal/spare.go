@@ -7,35 +7,38 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// idleCheckInterval is how long an answer of idleCPUDetector holds. A check costs a microsecond.
+// idleCheckInterval is how long a result is cached. A check costs about 1 us.
 const idleCheckInterval = 10 * time.Millisecond
 
-// idleCPUDetector says whether the process leaves one of the runtime's processors unused, so that a goroutine may keep
-// one while it waits in a system call. One goroutine uses it.
+// An idleCPUDetector estimates whether one of the GOMAXPROCS processors is
+// idle. If so, the writer can hold its processor during a blocking system call
+// without delaying other goroutines. It is not safe for concurrent use.
 type idleCPUDetector struct {
-	cpuTime   func() time.Duration // time that the process has used on all CPUs
-	lastCheck time.Time            // of the last check
-	lastCPU   time.Duration        // by then
-	idle      bool
+	cpuTime   func() time.Duration
+	lastCheck time.Time
+	lastCPU   time.Duration // cpuTime at lastCheck
+	idle      bool          // cached result
 }
 
-// hasIdleCPU returns the answer for the time since the last check, which is at least idleCheckInterval ago. The first answer is no.
-func (s *idleCPUDetector) hasIdleCPU(now time.Time) bool {
-	elapsed := now.Sub(s.lastCheck)
+// hasIdleCPU reports whether average CPU use since the previous check was
+// below GOMAXPROCS-1 processors. The first call returns false.
+func (d *idleCPUDetector) hasIdleCPU(now time.Time) bool {
+	elapsed := now.Sub(d.lastCheck)
 	if elapsed >= 0 && elapsed < idleCheckInterval {
-		return s.idle
+		return d.idle
 	}
-	used := s.cpuTime()
-	s.idle = !s.lastCheck.IsZero() && used-s.lastCPU < time.Duration(runtime.GOMAXPROCS(0)-1)*elapsed
-	s.lastCheck, s.lastCPU = now, used
-	return s.idle
+	cpu := d.cpuTime()
+	threshold := time.Duration(runtime.GOMAXPROCS(0)-1) * elapsed
+	d.idle = !d.lastCheck.IsZero() && cpu-d.lastCPU < threshold
+	d.lastCheck, d.lastCPU = now, cpu
+	return d.idle
 }
 
-// processCPUTime is the CPU time of this process, in user and kernel.
+// processCPUTime returns the user and system CPU time of this process.
 func processCPUTime() time.Duration {
 	var u unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
-		panic("BUG: wal: getrusage of this process: " + err.Error())
+		panic("BUG: wal: getrusage: " + err.Error())
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

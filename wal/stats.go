@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// laneStats are counters that only grow.
+// laneStats holds the counters behind Stats.
 type laneStats struct {
 	batches, bodyBytes               atomic.Uint64
 	groups, syncs, marks, rolls      atomic.Uint64
@@ -13,15 +13,15 @@ type laneStats struct {
 	zeroedGroups, zeroedBytes        atomic.Uint64
 	recycled, released, movedBatches atomic.Uint64
 	diskFull                         atomic.Uint64
-	spares                           atomic.Int64 // kept now
+	spares                           atomic.Int64 // current number of spare files
 	backend                          atomic.Pointer[string]
 
-	sampleMicros atomic.Int64 // clock of the last check, microseconds
+	sampleMicros atomic.Int64 // time of the last rate sample, in Unix microseconds
 	sampleBytes  atomic.Uint64
 }
 
-// recentLogBytes estimates the bytes of two seconds at the present rate, updated once a second at most. Until then it is
-// fallback. Only the keeper calls it.
+// recentLogBytes estimates the bytes written in two seconds at the current rate. It returns
+// fallback until the current sample is a second old. Only the segment manager calls it.
 func (s *laneStats) recentLogBytes(now time.Time, fallback int64) int64 {
 	at, us := s.sampleMicros.Load(), now.UnixMicro()
 	if at == 0 || us < at {
@@ -41,27 +41,28 @@ func (s *laneStats) recentLogBytes(now time.Time, fallback int64) int64 {
 	return per
 }
 
-// Stats is a snapshot of a lane's counters. Each grows over the life of the Lane.
+// Stats is a snapshot of a lane's metrics. The uint64 fields are counters since Open, and the other
+// fields describe the current state.
 type Stats struct {
 	Backend      string
-	Batches      uint64 // appended by the owner and written
-	BodyBytes    uint64 // encoded bytes of these
-	Groups       uint64 // written, marks and checkpoints included
+	Batches      uint64 // batches appended by the owner and written
+	BodyBytes    uint64 // encoded size of those batches
+	Groups       uint64 // commit groups written, including marks and checkpoints
 	Syncs        uint64
 	Marks        uint64
 	Rolls        uint64
-	LogBytes     uint64 // written to segments, headers and padding included, zeroing apart
-	ZeroedGroups uint64 // groups that went into blocks written before
-	ZeroedBytes  uint64 // zeros written ahead
-	Recycled     uint64 // segments made from spares
+	LogBytes     uint64 // bytes written, including headers and padding but not zeroing
+	ZeroedGroups uint64 // groups written to already initialized blocks
+	ZeroedBytes  uint64 // zeros written ahead of the log
+	Recycled     uint64 // segments created from spares
 	Released     uint64 // segments emptied by retention
 	MovedBatches uint64
-	DiskFull     uint64 // failed tries to make a segment for want of space
-	Segments     int    // that hold log
-	PendingBytes int64  // bytes appended or kept free for upkeep, and not written; falls as groups are written
-	OpenSegments int    // sealed ones whose file is open for reads
-	DiskBytes    int64  // of all segment files: those that hold log, the next one, those about to be freed, spares
-	Full         bool   // there is no room for the next segment, or for one that a batch needed
+	DiskFull     uint64 // segment creations that failed for lack of space
+	Segments     int    // segments that are part of the log
+	PendingBytes int64  // disk space reserved for data that is not yet written
+	OpenSegments int    // sealed segments whose file is open for reading
+	DiskBytes    int64  // size of all segment files, including next, retired and spare
+	Full         bool   // the next segment, or an oversized segment, does not fit on the disk
 	Failed       error
 }
 
@@ -78,7 +79,7 @@ func (l *Lane) StatsOffCore() Stats {
 		out.Backend = *p
 	}
 	out.OpenSegments = l.manager.pool.openCount()
-	out.DiskBytes = s.spares.Load() * l.opts.SegmentBytes // others are not kept
+	out.DiskBytes = s.spares.Load() * l.opts.SegmentBytes // all spares have this size
 	k := &l.manager
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -94,7 +95,7 @@ func (l *Lane) StatsOffCore() Stats {
 	return out
 }
 
-// Metrics calls emit for each figure of s, with the name that users see.
+// Metrics calls emit with the exported name and the value of each metric in s.
 func (s Stats) Metrics(emit func(name string, value float64)) {
 	share, full, failures := 1.0, 0.0, 0.0
 	if s.Groups > 0 {

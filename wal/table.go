@@ -6,26 +6,27 @@ import (
 	"felix/wal/record"
 )
 
-// A checkpoint is the lane's shard table as one batch. It stands first in every segment, so that recovery reads the
-// table and then only the groups after it.
+// A checkpoint lists a lane's shards, segments and snapshot slots. Each segment normally starts
+// with a checkpoint, so that recovery has to replay only the groups after the newest checkpoint.
 type checkpoint struct {
 	shards       []checkpointShard
-	segments     []uint64 // epochs that hold log, oldest first; one that is missing on disk is damage
+	segments     []uint64 // epochs of the log's segments, oldest first
 	slots        []checkpointSlot
-	replicaState []byte // see index.appendReplicaState; empty while the lane is alone
+	replicaState []byte // see index.appendReplicaState; empty on a standalone lane
 }
 
+// A checkpointShard is a shard's offset range and last append time in a checkpoint.
 type checkpointShard struct {
 	id         uint64
 	start, end record.Offset
 	lastTime   int64
 }
 
-// checkpointSlot says where the latest value of a register is.
+// A checkpointSlot is the location of a snapshot slot's latest value in a checkpoint.
 type checkpointSlot struct {
 	shard    uint64
 	slot     uint8
-	dirIndex uint16 // its place in the group's directory
+	dirIndex uint16 // position in the group's directory
 	epoch    uint64
 	pos      int64
 	offset   record.Offset
@@ -37,7 +38,7 @@ const (
 	checkpointSlotSize   = 40
 )
 
-var errBadMetadata = errors.New("wal: table does not parse")
+var errBadMetadata = errors.New("wal: malformed checkpoint, footer or snapshot")
 
 func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 	dst = le.AppendUint32(dst, uint32(len(c.shards)))
@@ -66,7 +67,8 @@ func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 	return append(dst, c.replicaState...)
 }
 
-// parseCheckpoint decodes p, which the checkpoint must fill. Memory is bounded by len(p).
+// parseCheckpoint decodes p, which must contain exactly one checkpoint, into c. It allocates memory
+// in proportion to len(p).
 func parseCheckpoint(p []byte, c *checkpoint) error {
 	if len(p) < checkpointHeaderSize {
 		return errBadMetadata
@@ -108,22 +110,23 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 	return nil
 }
 
-// A offsetRun is a range of one shard's offsets whose batches stand in one segment in this order. A footer lists the runs
-// of its segment as they were when it was sealed.
+// An offsetRun is a range of a shard's offsets whose batches are stored in order in a single
+// segment. A footer lists the runs that its segment had when it was sealed.
 type offsetRun struct {
 	shard            uint64
 	from, to         record.Offset
 	bytes            int64 // encoded bytes of its batches
 	minTime, maxTime int64
-	moved            bool // written again by retention, so it may overlap an older segment
+	moved            bool // rewritten by compaction or backfill; may overlap older segments
 	entries          uint32
 }
 
-// indexEntry says that the batch holding offset starts in the group at block.
+// An indexEntry is an entry of a sparse index. It maps the base offset of a batch to the group that
+// contains the batch.
 type indexEntry struct {
 	offset      record.Offset
 	time        int64  // append time of that batch
-	block       uint32 // position of the group in blocks
+	block       uint32 // position of the group, in units of blockSize
 	bytesBefore uint32 // bytes of the run before that batch
 }
 

@@ -9,9 +9,9 @@ import (
 	"felix/wal/record"
 )
 
-// OffsetForTimeOffCore returns the offset of the shard's first record appended at or after t (microseconds since 1970),
-// or its visible end when there is none. Within a shard append times never run backwards. It blocks for the disk and
-// reads at most about one index distance of log.
+// OffsetForTimeOffCore returns the offset of the shard's first record appended at or after t, in
+// Unix microseconds, or the visible end if there is no such record. Append times never decrease
+// within a shard. It blocks on disk I/O and reads about 256 KiB of log at most.
 func (l *Lane) OffsetForTimeOffCore(shard uint64, t int64) (record.Offset, error) {
 	from, end, err := l.seekIndexByTime(shard, t)
 	if err != nil {
@@ -25,7 +25,7 @@ func (l *Lane) OffsetForTimeOffCore(shard uint64, t int64) (record.Offset, error
 		var corrupt *CorruptionError
 		switch {
 		case errors.As(err, &trimmed):
-			r.Seek(trimmed.Start) // retention went past it meanwhile
+			r.Seek(trimmed.Start) // trimmed in the meantime
 			continue
 		case errors.As(err, &corrupt):
 			r.Seek(corrupt.To)
@@ -42,7 +42,8 @@ func (l *Lane) OffsetForTimeOffCore(shard uint64, t int64) (record.Offset, error
 	return end, nil
 }
 
-// seekIndexByTime returns an offset at or before the first record of time t or later, from the sparse index.
+// seekIndexByTime uses the sparse index to find an offset at or before the first record with time t
+// or later. It also returns the shard's visible end.
 func (l *Lane) seekIndexByTime(shard uint64, t int64) (from, end record.Offset, err error) {
 	x := l.idx
 	x.mu.RLock()
@@ -82,7 +83,8 @@ func (l *Lane) seekIndexByTime(shard uint64, t int64) (from, end record.Offset, 
 	return from, end, nil
 }
 
-// lastOffsetBefore returns the offset of the last entry in [source, to) whose time is before t, at least from.
+// lastOffsetBefore returns the offset of the last index entry in [from, to) whose time is before t,
+// or from if there is no such entry.
 func lastOffsetBefore(entries []indexEntry, t int64, from, to record.Offset) record.Offset {
 	for _, e := range entries {
 		if e.time >= t || e.offset >= to {
@@ -93,15 +95,16 @@ func lastOffsetBefore(entries []indexEntry, t int64, from, to record.Offset) rec
 	return from
 }
 
-// Retention bounds what a shard keeps. Zero fields do not bound.
+// Retention limits the age and size of a shard's records. A zero field means no limit.
 type Retention struct {
 	MaxAge   time.Duration `json:"max_age_nanos"`
 	MaxBytes int64         `json:"max_bytes"` // total encoded size of the shard's batches
 }
 
-// RetentionStartOffCore returns where the shard may start under r at the given time: the owner passes it to SetStart
-// when it is above the present start. It goes by the index, so it keeps up to one index distance more than asked for,
-// and never anything less. It reads the disk only for an index that is not in memory.
+// RetentionStartOffCore returns the offset to which the shard can be trimmed under r at time now.
+// The owner passes it to SetStart if it is above the current start. The result has the granularity
+// of the sparse index, so it may retain somewhat more than r requires, but never less. It accesses
+// the disk only to load an uncached index.
 func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (record.Offset, error) {
 	x := l.idx
 	x.mu.RLock()
@@ -112,7 +115,7 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 	}
 	start, end := s.start, l.idx.visibleEnd(s)
 	to := start
-	var split *segment // holds the extent that the size bound falls into
+	var split *segment // segment of the extent in which the size limit is reached
 	var splitAt extent
 	var keep int64
 	if r.MaxBytes > 0 {
@@ -155,8 +158,8 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 	return min(to, end), nil
 }
 
-// offsetKeepingBytes returns the first index offset of the extent after which no more than keep bytes follow; the extent's
-// last entry is as far as it goes.
+// offsetKeepingBytes returns the highest indexed offset to which extent e can be trimmed while
+// retaining at least keep bytes of it.
 func (l *Lane) offsetKeepingBytes(s *segment, shard uint64, e *extent, keep int64) (record.Offset, error) {
 	entries := e.entries
 	if entries == nil {
@@ -172,7 +175,7 @@ func (l *Lane) offsetKeepingBytes(s *segment, shard uint64, e *extent, keep int6
 	}
 	at := e.from
 	for i, en := range entries {
-		// Cutting at this entry keeps what follows it. Keep at least what was asked for.
+		// Stop before the first entry at which trimming would retain too little.
 		if en.offset >= e.to || e.bytes-int64(en.bytesBefore) < keep {
 			break
 		}

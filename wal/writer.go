@@ -5,24 +5,26 @@ import (
 	"time"
 )
 
-// writer is what the lane's goroutine owns: the tail of the log.
+// A writer holds the state of the writer goroutine, which appends commit groups to the active
+// segment.
 type writer struct {
 	backend           Backend
-	hinter            syncHinter // the backend below what wraps it, where it is one
+	hinter            syncHinter // the unwrapped backend, if it is a syncHinter
 	active            *segment
-	sequence          uint64 // of the last group written
+	sequence          uint64 // sequence of the last group written
 	durableSequence   uint64 // highest sequence known to be on disk
-	recoveredSequence uint64 // sequence that recovery ended with
-	term              Term   // of this opening
+	recoveredSequence uint64 // last sequence found by recovery
+	term              Term   // current term
 	lastEntry         EntryID
-	commit            uint64 // highest index known to be committed: with one member, the newest one on disk
+	commit            uint64 // commit index; on a standalone lane, the last durable entry
 	replicated        bool   // see groupHeader
 	vote              uint64
-	entry             *Entry        // that is being stored; nil for a group of the owner
-	awaitingSync      []*openGroup  // stored, and not synced
-	commitSignal      chan struct{} // SetCommit has said more; holds one
+	entry             *Entry        // Raft entry being written; nil outside persistWrite
+	awaitingSync      []*openGroup  // Writes that are written but not yet synced
+	commitSignal      chan struct{} // signals that the commit index should be applied; capacity 1
 	prevEnds          []shardEnd
-	// needsMark says that the last group holds data and nothing after it on disk says that it was durable.
+	// needsMark is set while the log ends in data whose durability, or commit, no later group
+	// records.
 	needsMark            bool
 	bytesSinceCheckpoint int64 // log bytes since the last checkpoint
 	headerBuf            []byte
@@ -35,30 +37,33 @@ type writer struct {
 	jobBody              []byte
 	jobDir               []dirEntry
 	parsed               Batch
-	lastWriteMicros      int64 // written time of the last group; never runs backwards
+	lastWriteMicros      int64 // write time of the last group; never decreases
 
 	lastEntrySequence uint64 // sequence of the newest group that is not local
 	// bootstrapped is set once this replica's log has been made the start of a new Raft group.
 	bootstrapped bool
 }
 
-// markAllDurable notes that every written group is on disk.
+// markAllDurable records that every written group has been synced.
 func (w *writer) markAllDurable() {
-	if w.durableSequence = w.sequence; !w.replicated {
+	w.durableSequence = w.sequence
+	if !w.replicated {
 		w.commit = w.lastEntry.Index
 	}
 }
 
-// writeJob is work that the keeper asks of the lane's goroutine: batches that it made (moved ones, releases), or a sync.
+// A writeJob asks the writer goroutine to write and sync a local group of moved batches, backfilled
+// batches or segment releases.
 type writeJob struct {
 	batches           []Batch
-	source            *segment // moved batches must still stand here, otherwise they are left out
-	backfill          bool     // they come from another copy
+	source            *segment // if set, batches no longer stored in this segment are skipped
+	backfill          bool     // the batches come from another replica
 	useControlReserve bool
-	reply             chan error // holds one
+	reply             chan error // receives the result; capacity 1
 }
 
-// writeLoop is the lane's goroutine. It ends when the owner has closed work and every group is written.
+// writeLoop is the writer goroutine. It returns after the owner has closed l.work and every group
+// has been written.
 func (l *Lane) writeLoop() {
 	defer l.goroutines.Done()
 	w := &l.w
@@ -66,7 +71,7 @@ func (l *Lane) writeLoop() {
 	if p, ok := w.backend.(poller); ok {
 		l.poller.Store(&p)
 	}
-	w.hinter, _ = w.backend.(syncHinter) // what wraps it need not hand this on
+	w.hinter, _ = w.backend.(syncHinter) // a wrapper need not forward HintNextSync
 	if l.opts.WrapBackend != nil {
 		w.backend = l.opts.WrapBackend(w.backend)
 	}
@@ -78,14 +83,16 @@ func (l *Lane) writeLoop() {
 		select {
 		case g, ok := <-l.work:
 			if !ok {
-				l.writeMark() // proves the tail durable before the files are closed
+				l.writeMark() // record that the tail is durable before closing
 				return
 			}
 			l.handleGroup(g)
 			continue
 		default:
 		}
-		if len(w.commitSignal) > 0 { // before a job, whatever select would choose: a simulation runs the same way twice
+		// Give commits priority over jobs. A select would choose randomly, and simulations must be
+		// deterministic.
+		if len(w.commitSignal) > 0 {
 			<-w.commitSignal
 			l.onCommit()
 			continue
@@ -93,14 +100,14 @@ func (l *Lane) writeLoop() {
 		select {
 		case g, ok := <-l.work:
 			if !ok {
-				l.writeMark() // proves the tail durable before the files are closed
+				l.writeMark() // record that the tail is durable before closing
 				return
 			}
 			l.handleGroup(g)
 		case j := <-w.jobs:
 			j.reply <- l.runJob(j)
 			l.armIdleTimer()
-			l.opts.Notify() // an append may have been refused for the room that this held for a moment
+			l.opts.Notify() // the job's reservation may have caused an ErrBusy
 		case <-w.commitSignal:
 			l.onCommit()
 		case <-w.syncTimer.C:
@@ -113,6 +120,7 @@ func (l *Lane) writeLoop() {
 	}
 }
 
+// onCommit applies a new commit index and notifies the owner.
 func (l *Lane) onCommit() {
 	l.applyCommitIndex()
 	l.armIdleTimer()
@@ -125,7 +133,7 @@ func stoppedTimer() *time.Timer {
 	return t
 }
 
-// handleGroup writes an owner's group and gives it back.
+// handleGroup writes a group received from the owner, and returns it to the owner with the result.
 func (l *Lane) handleGroup(g *openGroup) {
 	if g.write != nil {
 		l.persistWrite(g)
@@ -151,20 +159,21 @@ func (l *Lane) handleGroup(g *openGroup) {
 	l.reservedBytes.Add(-cost)
 	if single {
 		l.opts.RunOwner()
-	} else { // the next group is there soon, and the disk is not to wait for answers
+	} else { // more groups are likely, so do not delay the disk by running the owner here
 		l.opts.Notify()
 	}
 	l.armIdleTimer()
 }
 
+// armIdleTimer schedules a mark if the log needs one.
 func (l *Lane) armIdleTimer() {
 	if l.w.needsMark && l.Err() == nil {
 		l.w.idleTimer.Reset(l.opts.IdleMarkDelay)
 	}
 }
 
-// rollAndWriteGroup writes one group at the tail, rolling first when it does not fit, and applies it to the index. With sync
-// it returns after the group, and all before it, is on disk. An error has poisoned the lane.
+// rollAndWriteGroup writes a standalone lane's group, first rolling to the next segment if the
+// group does not fit. If it returns an error, the lane is poisoned.
 func (l *Lane) rollAndWriteGroup(dir []dirEntry, body []byte, sync bool) error {
 	if err := l.rollIfNeeded(dir, body); err != nil {
 		return err
@@ -172,7 +181,7 @@ func (l *Lane) rollAndWriteGroup(dir []dirEntry, body []byte, sync bool) error {
 	return l.writeAndSyncGroup(dir, body, sync, false)
 }
 
-// rollIfNeeded goes on in the next segment if a group does not fit into the active one.
+// rollIfNeeded rolls to the next segment if a group does not fit into the active segment.
 func (l *Lane) rollIfNeeded(dir []dirEntry, body []byte) error {
 	w := &l.w
 	need := alignUp(int64(groupHeadLen(len(dir), len(w.prevEnds))) + int64(len(body)))
@@ -184,19 +193,40 @@ func (l *Lane) rollIfNeeded(dir []dirEntry, body []byte) error {
 	return nil
 }
 
-// writeAndSyncGroup writes one group into the active segment, where the caller has seen that it fits. local is groupHeader.local.
+// writeAndSyncGroup writes a commit group to the active segment, syncs it if sync is true, and
+// applies it to the index. Every group in the log is written here. A sync also makes all earlier
+// groups durable.
+//
+// The caller has checked that the group fits. local sets groupHeader.local. If writeAndSyncGroup
+// returns an error, the lane is poisoned.
 func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, local bool) error {
 	w, seg := &l.w, l.w.active
-	sync = sync || w.durableSequence == w.recoveredSequence // nothing follows a new term before it is on disk
-	if w.entry == nil {                                     // an entry comes with them
+	// The first group after Open starts a term, and must be durable before another group follows.
+	sync = sync || w.durableSequence == w.recoveredSequence
+	if w.entry == nil { // a Raft entry already has its checksums
 		setChecksums(dir, body)
 	}
 	now := l.now()
 	w.lastWriteMicros = max(w.lastWriteMicros, now.UnixMicro())
-	h := groupHeader{lane: seg.lane, epoch: seg.epoch, salt: seg.salt, sequence: w.sequence + 1, durableSequence: w.durableSequence,
-		writtenMicros: w.lastWriteMicros, bodyLen: uint32(len(body)), term: w.term, commit: w.commit, local: local,
-		index: w.lastEntry.Index, entryTerm: w.lastEntry.Term, prevSum: w.lastEntry.Sum, dir: dir, prevEnds: w.prevEnds, vote: w.vote,
-		replicated: w.replicated}
+	h := groupHeader{
+		lane:            seg.lane,
+		epoch:           seg.epoch,
+		salt:            seg.salt,
+		sequence:        w.sequence + 1,
+		durableSequence: w.durableSequence,
+		writtenMicros:   w.lastWriteMicros,
+		bodyLen:         uint32(len(body)),
+		term:            w.term,
+		vote:            w.vote,
+		commit:          w.commit,
+		local:           local,
+		replicated:      w.replicated,
+		index:           w.lastEntry.Index,
+		entryTerm:       w.lastEntry.Term,
+		prevSum:         w.lastEntry.Sum,
+		dir:             dir,
+		prevEnds:        w.prevEnds,
+	}
 	switch {
 	case local:
 	case h.replicated:
@@ -226,6 +256,7 @@ func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, local bool) 
 	if w.hinter != nil && sync && len(dir) > 0 {
 		w.hinter.HintNextSync(len(dir), now)
 	}
+	// This call writes the group and, if sync is set, waits for fdatasync.
 	if err := w.backend.Write(seg.file, bufs, seg.pos, sync); err != nil {
 		return l.poison(fmt.Errorf("write group %d at byte %d of %s: %w", h.sequence, seg.pos, seg.name, err))
 	}
@@ -257,7 +288,8 @@ func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, local bool) 
 	return nil
 }
 
-// applyGroup makes the group visible.
+// applyGroup applies a written group to the index. On a standalone lane, that makes its records
+// visible to readers.
 func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) error {
 	w, x := &l.w, l.idx
 	x.mu.Lock()
@@ -267,7 +299,7 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) err
 	for i := range dir {
 		e := &dir[i]
 		if err := parseBatch(body[off:off+int(e.size)], &w.parsed); err != nil {
-			panic(fmt.Sprintf("BUG: wal: group %d entry %d written and not readable", w.sequence, i))
+			panic(fmt.Sprintf("BUG: wal: cannot parse written commit group %d, batch %d", w.sequence, i))
 		}
 		off += int(e.size)
 		if !sync && !h.replicated && e.kind < kindReleaseSegment {
@@ -277,7 +309,9 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) err
 		x.applyOrDefer(pending, &w.parsed, e.size, w.active, pos, i)
 	}
 	if h.resetsLastEntry() {
-		w.lastEntry, w.commit, w.replicated = x.lastCommitted(), x.lastCommitted().Index, x.replicaID != 0
+		w.lastEntry = x.lastCommitted()
+		w.commit = w.lastEntry.Index
+		w.replicated = x.replicaID != 0
 		l.settledIndex.Store(w.commit)
 	}
 	if sync {
@@ -291,19 +325,21 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) err
 	return nil
 }
 
-// publishCapacity tells the owner what the active segment still takes.
+// publishCapacity updates activeCapacity, from which the owner learns the free space in the active
+// segment.
 func (l *Lane) publishCapacity() {
 	l.activeCapacity.Store(l.w.active.freeBytes(0) - int64(len(l.w.prevEnds))*prevEndSize - l.controlReserve())
 }
 
-// roll seals the active segment and goes on in the next one. The sealed segment is synced whole, so a group in a later
-// segment proves all of it durable.
+// roll seals the active segment and makes the next segment active. The sealed segment is synced
+// first, so any group in a later segment proves that all of it is durable.
 func (l *Lane) roll() error {
 	w := &l.w
 	next := l.takeNextSegment()
 	if next == nil {
-		// promise and claim let nothing in that would need a segment which is not there.
-		panic(fmt.Sprintf("BUG: wal: no segment after %s, %d bytes are promised of %d", w.active.name,
+		// reserveSpace and claimLocalSpace accept no write that needs a segment that does not
+		// exist.
+		panic(fmt.Sprintf("BUG: wal: no segment after %s, %d bytes reserved, capacity %d", w.active.name,
 			l.reservedBytes.Load(), l.activeCapacity.Load()))
 	}
 	if err := l.sealActive(); err != nil {
@@ -317,7 +353,8 @@ func (l *Lane) roll() error {
 	return l.writeCheckpoint(false)
 }
 
-// sealActive writes footer and seal and syncs the segment. Without room the footer is left out; it is derived.
+// sealActive writes the active segment's footer and seal, and syncs the segment. If the footer does
+// not fit, both are omitted, since a scan can reconstruct them.
 func (l *Lane) sealActive() error {
 	w, seg := &l.w, l.w.active
 	l.idx.mu.RLock()
@@ -358,7 +395,8 @@ func (l *Lane) sealActive() error {
 	return nil
 }
 
-// writeCheckpoint writes a checkpoint when there is room that nobody counts on. Without it recovery scans further back.
+// writeCheckpoint writes a checkpoint if there is enough unreserved space. Otherwise it does
+// nothing, and the next recovery starts from an earlier checkpoint.
 func (l *Lane) writeCheckpoint(sync bool) error {
 	w := &l.w
 	l.idx.mu.RLock()
@@ -379,8 +417,9 @@ func (l *Lane) writeCheckpoint(sync bool) error {
 	return err
 }
 
-// claimLocalSpace reserves cost bytes of the active segment for a group of the lane's own. It fails rather than take room that an
-// accepted append counts on.
+// claimLocalSpace reserves cost bytes of the active segment for a local group, including the
+// control reserve if reserve is true. It returns false instead of taking space that an accepted
+// append needs.
 func (l *Lane) claimLocalSpace(cost int64, reserve bool) bool {
 	total := l.reservedBytes.Add(cost)
 	extra := int64(0)
@@ -395,8 +434,8 @@ func (l *Lane) claimLocalSpace(cost int64, reserve bool) bool {
 	return false
 }
 
-// writeMark proves the tail durable: it syncs what is not, and writes a group that says so. After enough log the group is a
-// checkpoint.
+// writeMark syncs any unsynced groups and then writes an empty group that records their durability.
+// After Options.CheckpointBytes of log, it writes a checkpoint instead.
 func (l *Lane) writeMark() {
 	w := &l.w
 	l.applyCommitIndex()
@@ -427,7 +466,8 @@ func (l *Lane) writeMark() {
 	w.needsMark = false
 }
 
-// syncActive makes every written group durable.
+// syncActive syncs the groups that were written without a sync, in Periodic or None mode. A failure
+// poisons the lane.
 func (l *Lane) syncActive() {
 	w := &l.w
 	if l.Err() != nil || w.durableSequence == w.sequence {
@@ -447,7 +487,8 @@ func (l *Lane) syncActive() {
 	}
 }
 
-// runJob writes the keeper's batches as one synced group.
+// runJob writes the batches of j that are still needed as a single synced local group. It returns
+// ErrBusy if there is no space.
 func (l *Lane) runJob(j *writeJob) error {
 	if err := l.Err(); err != nil {
 		return err
@@ -470,7 +511,8 @@ func (l *Lane) runJob(j *writeJob) error {
 	}
 	cost := int64(len(w.jobBody)) + int64(len(w.jobDir))*batchOverhead + groupOverhead
 	if !l.claimLocalSpace(cost, j.useControlReserve) {
-		// Rolling makes room only when a whole next segment stands ready and nobody counts on this one.
+		// Rolling helps only if the next segment can hold both this group and all existing
+		// reservations.
 		if l.nextCapacity.Load() < cost+l.reservedBytes.Load() {
 			return ErrBusy
 		}
@@ -490,7 +532,8 @@ func (l *Lane) runJob(j *writeJob) error {
 	return err
 }
 
-// isStoredIn says whether seg is the place of every live offset, or of the register, that b was read from there.
+// isStoredIn reports whether the index still locates b in seg: all of its retained offsets, or its
+// snapshot slot.
 func (l *Lane) isStoredIn(b *Batch, seg *segment) bool {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()

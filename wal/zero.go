@@ -6,16 +6,17 @@ import (
 	"time"
 )
 
-// zeroState keeps the zeroing of a fresh segment and the groups written into it apart. Zeros go strictly ahead of the
-// groups, a chunk at a time; the lane's goroutine waits for at most one chunk, and only when its group would meet it.
+// A zeroState coordinates the zeroing of a new segment with the writer goroutine, so that zeros
+// never overwrite a group. Zeros are written ahead of the groups in chunks. The writer waits only
+// if its group overlaps the chunk in progress.
 type zeroState struct {
 	mu        sync.Mutex
 	idle      sync.Cond
-	zeroedTo  int64 // blocks before this were written since the file was made
-	busyFrom  int64 // the chunk that is being zeroed, empty when equal
+	zeroedTo  int64 // all blocks before this position have been written
+	busyFrom  int64 // [busyFrom, busyTo) is the chunk being zeroed
 	busyTo    int64
-	groupsEnd int64 // groups reach up to here
-	limit     int64 // no zeros at or past this: the seal block
+	groupsEnd int64 // position up to which groups are written or claimed
+	limit     int64 // position at which zeroing stops: the seal block
 }
 
 func (z *zeroState) init(s *segment) {
@@ -26,8 +27,9 @@ func (z *zeroState) init(s *segment) {
 	}
 }
 
-// claim reserves [pos, pos+n) for a group. It reports whether all of its blocks had been written before, and whether
-// the zeros are less than half of distance ahead.
+// claim reserves the bytes [pos, pos+n) for a group, waiting for an overlapping chunk to finish. It
+// reports whether all of those blocks had been written before, and whether the zeros are now less
+// than distance/2 bytes ahead.
 func (z *zeroState) claim(pos, n, distance int64) (zeroed, needsZeroing bool) {
 	z.mu.Lock()
 	defer z.mu.Unlock()
@@ -40,7 +42,8 @@ func (z *zeroState) claim(pos, n, distance int64) (zeroed, needsZeroing bool) {
 	return zeroed, z.zeroedTo < z.limit && z.zeroedTo-z.groupsEnd < distance/2
 }
 
-// beginChunk reserves the next chunk to zero, none when the zeros are distance ahead of the groups.
+// beginChunk reserves and returns the next range to zero, of at most chunk bytes. The range is
+// empty if the zeros are already distance bytes ahead of the groups.
 func (z *zeroState) beginChunk(distance, chunk int64) (from, to int64) {
 	z.mu.Lock()
 	defer z.mu.Unlock()
@@ -53,7 +56,7 @@ func (z *zeroState) beginChunk(distance, chunk int64) (from, to int64) {
 	return from, to
 }
 
-// finishChunk ends the chunk that next gave.
+// finishChunk ends the chunk reserved by beginChunk. If ok is false, zeroing of the segment stops.
 func (z *zeroState) finishChunk(ok bool) {
 	z.mu.Lock()
 	if ok {
@@ -66,7 +69,7 @@ func (z *zeroState) finishChunk(ok bool) {
 	z.mu.Unlock()
 }
 
-// bytesAhead is how far the zeros reach beyond the groups.
+// bytesAhead returns how far the zeros extend beyond the last group.
 func (z *zeroState) bytesAhead() int64 {
 	z.mu.Lock()
 	defer z.mu.Unlock()
@@ -74,23 +77,25 @@ func (z *zeroState) bytesAhead() int64 {
 }
 
 const (
-	// maxSyncBytesForZeroing is how much log a sync may make durable for zeros to be worth writing. A sync of fallocated blocks also
-	// waits for the file system to note that they are written: about 100 us, which a small group feels. Above it the
-	// disk's bandwidth is what counts, of which zeros take as much as the log itself.
+	// maxSyncBytesForZeroing is the average amount of log per sync above which zeroing no longer
+	// pays. Syncing preallocated but unwritten blocks also waits about 100 us for a file system
+	// metadata update, which matters for small groups. Large groups are limited by disk bandwidth,
+	// and zeroing doubles the bytes written.
 	maxSyncBytesForZeroing = 128 << 10
-	// zeroResumeDelay is the idle time after which zeroing resumes.
+	// zeroResumeDelay is the idle time after which paused zeroing resumes.
 	zeroResumeDelay = time.Second
-	// syncSizeWindow is how many syncs, or how many times maxSyncBytesForZeroing without one, a syncSizeEstimator looks back.
+	// syncSizeWindow is the number of syncs over which a syncSizeEstimator averages. A window also
+	// ends after syncSizeWindow*maxSyncBytesForZeroing bytes.
 	syncSizeWindow = 8
 )
 
-// A syncSizeEstimator follows how much log one sync makes durable.
+// A syncSizeEstimator tracks the average number of log bytes per sync.
 type syncSizeEstimator struct {
-	bytes           int64 // 0 until it is known
+	bytes           int64 // current estimate; 0 until the first window ends
 	syncs, logBytes uint64
 }
 
-// update takes the counts of syncs and of bytes of log so far.
+// update refreshes the estimate from the lane's cumulative counts of syncs and log bytes.
 func (s *syncSizeEstimator) update(syncs, bytes uint64) {
 	n, grown := syncs-s.syncs, bytes-s.logBytes
 	if n >= syncSizeWindow || grown >= syncSizeWindow*maxSyncBytesForZeroing {
@@ -99,10 +104,12 @@ func (s *syncSizeEstimator) update(syncs, bytes uint64) {
 	}
 }
 
-// zeroAhead zeroes one chunk where the log will go and returns when to go on, 0 when the zeros are far enough ahead.
-// Within the active segment it works in idle time unless the zeros are about to be caught up with, since a sync of a
-// group also waits for zeros of the same file. While syncs are of much log each (maxSyncBytesForZeroing) it rests until the lane is
-// idle.
+// zeroAhead zeroes a chunk ahead of the log's write position. It returns the delay until the next
+// call, or 0 if the zeros are far enough ahead.
+//
+// A group's sync also waits for zeros in the same file, so the active segment is zeroed only when
+// the lane is idle or the groups are about to catch up. While syncs exceed maxSyncBytesForZeroing,
+// zeroing pauses until the lane is idle.
 func (l *Lane) zeroAhead() time.Duration {
 	k := &l.manager
 	if l.opts.ZeroAheadBytes < 0 || k.noAllocate {
@@ -121,7 +128,8 @@ func (l *Lane) zeroAhead() time.Duration {
 		if busy {
 			k.zeroPausedUntil = now.Add(zeroResumeDelay)
 		}
-		if left := k.zeroPausedUntil.Sub(now); left > 0 && left <= zeroResumeDelay { // a clock that was set back ends the rest
+		// If the clock was set back, left exceeds zeroResumeDelay and the pause ends.
+		if left := k.zeroPausedUntil.Sub(now); left > 0 && left <= zeroResumeDelay {
 			return max(left/8, pace)
 		}
 	}
@@ -143,7 +151,8 @@ func (l *Lane) zeroAhead() time.Duration {
 			}
 			return 0
 		}
-		if from, to = next.zero.beginChunk(left, zeroChunkBytes); from == to {
+		from, to = next.zero.beginChunk(left, zeroChunkBytes)
+		if from == to {
 			return 0
 		}
 	}
@@ -153,15 +162,17 @@ func (l *Lane) zeroAhead() time.Duration {
 	err := l.writeZeros(target.name, k.zeros[:to-from], from)
 	target.zero.finishChunk(err == nil)
 	if err != nil {
-		l.logFailureOnce("zero", fmt.Errorf("zero %s at byte %d, the segment goes on without: %w", target.name, from, err))
+		l.logFailureOnce("zero", fmt.Errorf("zero %s at byte %d: %w; the segment is used without zeroing",
+			target.name, from, err))
 		return 0
 	}
 	l.stats.zeroedBytes.Add(uint64(to - from))
 	return pace
 }
 
-// writeZeros writes and syncs through a descriptor of its own: a failed write-back is reported once per descriptor, and
-// this sync must not take the report that the lane's next one is owed.
+// writeZeros writes and syncs zeros through a separate file descriptor. Linux reports a write-back
+// failure once per descriptor, and this sync must not consume an error that the writer's next sync
+// needs to see.
 func (l *Lane) writeZeros(name string, zeros []byte, at int64) error {
 	f, err := l.fs.Open(l.dir+"/"+name, false)
 	if err != nil {
@@ -171,7 +182,7 @@ func (l *Lane) writeZeros(name string, zeros []byte, at int64) error {
 	return l.manager.backend.Write(f, [][]byte{zeros}, at, true)
 }
 
-// writtenTo is how far the segment has been written, by groups or zeros.
+// writtenTo returns the position up to which the segment has been written, by groups or zeros.
 func (z *zeroState) writtenTo() int64 {
 	z.mu.Lock()
 	defer z.mu.Unlock()

@@ -6,19 +6,20 @@ import (
 	"slices"
 )
 
-// CrashMode says what a power cut leaves of writes that were not synced.
+// A CrashMode selects which unsynced writes survive a simulated power failure.
 type CrashMode int
 
-// The ways of losing power.
+// The crash modes.
 const (
 	DropAll  CrashMode = iota // nothing unsynced survives
-	KeepAll                   // everything does
-	Torn512                   // everything but the last write, of which some sectors from the front survive
-	Torn4K                    // the same in blocks of 4 KiB
-	Shuffled                  // any set of sectors of any unsynced write survives
+	KeepAll                   // all unsynced writes survive
+	Torn512                   // all survive, but a file's last write only up to a 512-byte boundary
+	Torn4K                    // like Torn512, with a 4 KiB boundary
+	Shuffled                  // a random subset of the unsynced sectors survives
 )
 
-// Crash returns the disk as a machine could find it after losing power now.
+// Crash returns a new Disk in a state that a power failure at this moment could leave. It does not
+// change d.
 func (d *Disk) Crash(s CrashMode, rng *rand.Rand) *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -49,6 +50,8 @@ func (d *Disk) Crash(s CrashMode, rng *rand.Rand) *Disk {
 	return out
 }
 
+// crash returns a copy of the file in which the unsynced writes selected by s have become durable
+// and the rest are lost.
 func (ino *inode) crash(s CrashMode, rng *rand.Rand) *inode {
 	c := &inode{size: ino.durableSize, blocks: slices.Clone(ino.durableBlocks)}
 	if s != DropAll && (s != Shuffled || rng.IntN(2) == 0) {
@@ -77,13 +80,15 @@ func (ino *inode) crash(s CrashMode, rng *rand.Rand) *inode {
 	return c
 }
 
+// tornLength returns the random length, at most n, that survives of a write of n bytes torn at a
+// multiple of unit.
 func tornLength(n, unit int, rng *rand.Rand) int {
 	units := (n + unit - 1) / unit
 	return min(rng.IntN(units+1)*unit, n)
 }
 
-// Kill returns the disk as it is for the next process after this one was killed: everything written is visible, what
-// was not synced still is not, and no lock is held.
+// Kill returns a new Disk in the state that a process crash would leave: all writes are visible,
+// unsynced writes are still not durable, and no lock is held.
 func (d *Disk) Kill() *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -23,10 +23,10 @@ const (
 
 type block [blockSize]byte
 
-// OpKind names an operation that changes the disk, or a read.
+// OpKind is the type of a file system operation.
 type OpKind string
 
-// The operations that OnOp and Fail see.
+// The operations passed to the OnOp and InjectFaults hooks.
 const (
 	OpCreate   OpKind = "create"
 	OpWrite    OpKind = "write"
@@ -36,10 +36,11 @@ const (
 	OpSyncDir  OpKind = "syncdir"
 	OpAllocate OpKind = "allocate"
 	OpTruncate OpKind = "truncate"
-	OpRead     OpKind = "read" // Fail only
+	OpRead     OpKind = "read" // passed only to the InjectFaults hook
 )
 
-// Op is one operation.
+// An Op describes a file system operation. Off and Len are the byte range of a read or write. For
+// OpAllocate and OpTruncate, Off is the new size.
 type Op struct {
 	Kind OpKind
 	Name string
@@ -47,7 +48,7 @@ type Op struct {
 	Len  int
 }
 
-// Disk is a file system in memory. It implements wal.FS. Safe for concurrent use.
+// A Disk is an in-memory file system that implements wal.FS. It is safe for concurrent use.
 type Disk struct {
 	mu            sync.Mutex
 	live          map[string]*inode
@@ -60,22 +61,22 @@ type Disk struct {
 
 	onOp func(Op)
 	fail func(Op) error
-	// NoAllocate makes Allocate answer wal.ErrNoAllocate.
+	// NoAllocate makes File.Allocate return wal.ErrNoAllocate.
 	NoAllocate bool
 }
 
-// dirOp is an entry of the directory that changed: name now means ino, nil for none.
+// A dirOp is an unsynced directory change. It binds name to ino, or removes name if ino is nil.
 type dirOp struct {
 	name string
 	ino  *inode
-	from string // of a rename: goes away in the same step
+	from string // old name of a renamed file, removed atomically
 }
 
 type inode struct {
 	size          int64
-	blocks        []*block // visible
+	blocks        []*block // content that reads see
 	durableSize   int64
-	durableBlocks []*block // on disk
+	durableBlocks []*block // content as of the last successful sync
 	pending       []write
 }
 
@@ -89,18 +90,36 @@ func New(capacity int64) *Disk {
 	return &Disk{live: map[string]*inode{}, durable: map[string]*inode{}, locks: map[string]bool{}, capacity: capacity}
 }
 
-// OnOp sets the function that is called after each operation, outside the disk's lock. Nil removes it.
-func (d *Disk) OnOp(fn func(Op)) { d.mu.Lock(); d.onOp = fn; d.mu.Unlock() }
+// OnOp sets a hook that is called after each operation that changes the disk, without the disk's
+// lock held. Nil removes the hook.
+func (d *Disk) OnOp(fn func(Op)) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.onOp = fn
+}
 
-// InjectFaults sets the function that is asked before each operation; what it returns is the operation's error, and a failing
-// write leaves its first half. Nil removes it.
-func (d *Disk) InjectFaults(fn func(Op) error) { d.mu.Lock(); d.fail = fn; d.mu.Unlock() }
+// InjectFaults sets a hook that is called before each operation. If the hook returns an error, the
+// operation fails with it; a failed write still stores the first half of its data. Nil removes the
+// hook.
+func (d *Disk) InjectFaults(fn func(Op) error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.fail = fn
+}
 
-// ConsumeSpace makes a foreign file of n bytes; a negative n frees as much.
-func (d *Disk) ConsumeSpace(n int64) { d.mu.Lock(); d.externalBytes += n; d.mu.Unlock() }
+// ConsumeSpace simulates another program using n bytes of the disk. A negative n frees space.
+func (d *Disk) ConsumeSpace(n int64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.externalBytes += n
+}
 
-// OpCount returns how many operations changed the disk so far.
-func (d *Disk) OpCount() int { d.mu.Lock(); defer d.mu.Unlock(); return d.ops }
+// OpCount returns the number of operations that have changed the disk.
+func (d *Disk) OpCount() int {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.ops
+}
 
 // Names returns the names of all files, sorted.
 func (d *Disk) Names() []string {
@@ -109,6 +128,7 @@ func (d *Disk) Names() []string {
 	return slices.Sorted(maps.Keys(d.live))
 }
 
+// injectedError returns the error that the InjectFaults hook chooses for op, or nil.
 func (d *Disk) injectedError(op Op) error {
 	d.mu.Lock()
 	fn := d.fail
@@ -122,6 +142,7 @@ func (d *Disk) injectedError(op Op) error {
 	return nil
 }
 
+// recordOp counts a completed operation and calls the OnOp hook.
 func (d *Disk) recordOp(op Op) {
 	d.mu.Lock()
 	d.ops++
@@ -220,7 +241,7 @@ func (d *Disk) ReadDir(dir string) ([]string, error) {
 	return names, nil
 }
 
-// SyncDir implements wal.FS. The whole name space is one directory to it.
+// SyncDir implements wal.FS. It syncs all directories, regardless of dir.
 func (d *Disk) SyncDir(dir string) error {
 	op := Op{Kind: OpSyncDir, Name: dir}
 	if err := d.injectedError(op); err != nil {
@@ -272,7 +293,8 @@ func (l *lock) Close() error {
 	return nil
 }
 
-// FlipBit turns over one bit of a file, in what is visible and what is durable.
+// FlipBit inverts a bit of the byte at the given position of a file, in both its visible and its
+// durable content.
 func (d *Disk) FlipBit(name string, at int64, bit uint) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -291,7 +313,7 @@ func (d *Disk) FlipBit(name string, at int64, bit uint) {
 	}
 }
 
-// WriteFile makes a file with the given content, durable.
+// WriteFile creates or replaces a file with the given content, and makes it durable.
 func (d *Disk) WriteFile(name string, content []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -301,7 +323,7 @@ func (d *Disk) WriteFile(name string, content []byte) {
 	d.live[name], d.durable[name] = ino, ino
 }
 
-// ReadFile returns the visible content of a file, nil when there is none.
+// ReadFile returns a copy of a file's visible content, or nil if the file does not exist.
 func (d *Disk) ReadFile(name string) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -314,5 +336,5 @@ func (d *Disk) ReadFile(name string) []byte {
 	return out
 }
 
-// errNoSpace is what a full disk answers.
+// errNoSpace is the error of an operation that would exceed the disk's capacity.
 var errNoSpace error = syscall.ENOSPC

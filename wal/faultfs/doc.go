@@ -1,21 +1,25 @@
-// Package faultfs is a file system in memory that loses power, for tests of the write-ahead log.
+// Package faultfs is an in-memory file system that simulates power failures and I/O errors, for
+// tests of the write-ahead log.
 //
-// A Disk knows, for every file, what is durable and which writes came after the last sync. Crash makes the disk that a
-// machine could find after a power cut at this moment: unsynced writes are dropped, kept, torn at 512 bytes or 4 KiB,
-// or kept in part and out of order, across files; directory operations since the last directory sync survive as a
-// prefix. Blocks are shared between a Disk and its crash images, so that a test can cut at every operation of a long
-// workload.
+// A Disk tracks each file's durable content and the writes since its last sync:
 //
-//	write -> pending of the file --Datasync--> durable
-//	create, rename, remove -> pending of the directory --SyncDir--> durable
+//	write                  -> pending in the file      --Datasync--> durable
+//	create, rename, remove -> pending in the directory --SyncDir---> durable
 //
-// A failed Datasync behaves as Linux does: the writes it covered stay visible and are never written, and a later
-// Datasync succeeds. OnOp is called after each operation took effect, Fail before it.
+// Crash returns a crash image, which is a Disk in a state that a power failure could leave.
+// Unsynced writes are dropped, kept, torn at 512 bytes or 4 KiB, or kept partly and out of order
+// across files. A prefix of the unsynced directory operations survives. A Disk shares blocks with
+// its images, so a test can afford an image after every operation of a long workload.
+//
+// A failed Datasync behaves as on Linux: the affected writes stay visible but never become durable,
+// and a later Datasync succeeds. The InjectFaults hook runs before each operation, and the OnOp
+// hook after it.
 //
 // Invariants:
-//  1. Crash never invents: every byte of an image was durable or written.
-//  2. What a successful Datasync covered is in every later image.
-//  3. A Disk made by Crash has nothing pending.
+//  1. Every byte in a crash image was previously written to the Disk.
+//  2. Data covered by a successful Datasync is in every later image.
+//  3. A crash image has no pending writes.
 //
-// Limits: one flat space of names; reads never fail unless Fail says so; files hold no more than the capacity.
+// Limits: the namespace is flat, reads fail only by injection, and the total file size cannot
+// exceed the capacity.
 package faultfs

@@ -69,7 +69,8 @@ func (f *file) Datasync() error {
 		}
 		f.ino.durableSize = f.ino.size
 	}
-	// After a failure the kernel takes the pages for clean: they are never written, and the next sync succeeds.
+	// After a failed sync, Linux marks the pages clean. They are never written, and the next sync
+	// succeeds.
 	f.ino.pending = nil
 	f.d.mu.Unlock()
 	if err == nil {
@@ -129,7 +130,8 @@ func readBlocks(blocks []*block, off int64, p []byte) {
 	}
 }
 
-// writeBlocks never changes a block in place: crash images share them.
+// writeBlocks writes p at byte off. It copies each block before modifying it, because crash images
+// share blocks.
 func writeBlocks(blocks *[]*block, off int64, p []byte) {
 	for len(p) > 0 {
 		i, in := int(off/blockSize), int(off%blockSize)

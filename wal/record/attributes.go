@@ -8,48 +8,54 @@ import (
 	"unicode/utf8"
 )
 
-// Records can have attributes: a key and headers. All records of a batch have them in front of their payload, or none
-// has; who keeps or carries the batch says which:
+// A record can have attributes, which are a key and headers, encoded before its payload. Either all
+// records of a batch have an attribute prefix or none do, and the enclosing frame or batch
+// indicates which:
 //
-//	attributes  u8 parts  [u16 bytes, key]  [u16 bytes, headers]     parts: 1 for a key, 2 for headers
+//	attributes  u8 flags  [u16 bytes, key]  [u16 bytes, headers]    flags: 1 key, 2 headers
 //	headers     (u8 bytes, name, u16 bytes, value)+
 //
-// So a record without any takes a byte more, and only among others that have some.
+// A record without attributes costs one extra byte, and only in a batch in which other records have
+// attributes. Lengths are big-endian.
 const (
 	hasKey     = 1
 	hasHeaders = 2
 )
 
 const (
-	// MaxKeyBytes bounds the key of a record.
+	// MaxKeyBytes is the maximum length of a record's key.
 	MaxKeyBytes = 32 << 10
-	// MaxHeaders bounds the headers of a record in number, and MaxHeadersBytes in all, with 3 bytes for each.
+	// MaxHeaders is the maximum number of headers in a record. MaxHeadersBytes is their maximum
+	// total size, which includes 3 bytes of overhead per header.
 	MaxHeaders      = 64
 	MaxHeadersBytes = 16 << 10
-	// MaxHeaderName bounds the bytes of a header's name, which is UTF-8.
+	// MaxHeaderName is the maximum length of a header name in bytes. Names must be UTF-8.
 	MaxHeaderName = 255
 )
 
-// Headers are named values that travel with a record. They are a view of its memory.
+// Headers is the encoded list of a record's name-value pairs. It usually points into the record's
+// memory.
 type Headers []byte
 
-// All ranges over names and values, in the order in which they were given.
+// All iterates over the header names and values, in the order in which they were added.
 func (h Headers) All() iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
 		for len(h) > 0 {
 			var name, value []byte
-			if name, value, h = h.next(); name == nil || !yield(string(name), string(value)) {
+			name, value, h = h.next()
+			if name == nil || !yield(string(name), string(value)) {
 				return
 			}
 		}
 	}
 }
 
-// Get returns the last value with a name, empty when there is none.
+// Get returns the value of the last header with the given name, or "" if there is no such header.
 func (h Headers) Get(name string) (value string) {
 	for len(h) > 0 {
 		var n, v []byte
-		if n, v, h = h.next(); n == nil {
+		n, v, h = h.next()
+		if n == nil {
 			break
 		}
 		if string(n) == name {
@@ -59,26 +65,30 @@ func (h Headers) Get(name string) (value string) {
 	return value
 }
 
-// next takes the first header off. name is nil when it is not whole.
+// next decodes the first header of h, which must not be empty. name is nil if the header is
+// truncated.
 func (h Headers) next() (name, value []byte, rest Headers) {
 	value, ok := cutBytes(h[1:], int(h[0]))
 	if !ok {
 		return nil, nil, nil
 	}
 	name, rest = value, h[1+len(value):]
-	if value, ok = cutLengthPrefixed(rest); !ok {
+	value, ok = cutLengthPrefixed(rest)
+	if !ok {
 		return nil, nil, nil
 	}
 	return name, value, rest[2+len(value):]
 }
 
-// AddHeader returns a copy of h with one more. The error says what is wrong with it, or that there are too many.
+// AddHeader returns a copy of h with another header appended. It returns an error if the name is
+// invalid or the headers exceed a limit.
 func AddHeader(h Headers, name, value string) (Headers, error) {
 	if len(name) > MaxHeaderName || len(value) > MaxHeadersBytes {
-		return nil, fmt.Errorf("header %.64q has a name of %d bytes and a value of %d; give at most %d and %d",
+		return nil, fmt.Errorf("header %.64q has a %d-byte name and a %d-byte value; the limits are %d and %d bytes",
 			name, len(name), len(value), MaxHeaderName, MaxHeadersBytes)
 	}
-	// Another variable: h would leave the caller's stack, with the records that a message has beside its headers.
+	// Assigning the result to h would make h escape to the heap, along with the records of the
+	// caller's message.
 	more := append(make(Headers, 0, len(h)+1+len(name)+2+len(value)), h...)
 	more = append(append(more, byte(len(name))), name...)
 	more = append(binary.BigEndian.AppendUint16(more, uint16(len(value))), value...)
@@ -87,24 +97,26 @@ func AddHeader(h Headers, name, value string) (Headers, error) {
 
 func (h Headers) validate() error {
 	if len(h) > MaxHeadersBytes {
-		return fmt.Errorf("its headers have %d bytes; give at most %d", len(h), MaxHeadersBytes)
+		return fmt.Errorf("headers have %d bytes; the limit is %d", len(h), MaxHeadersBytes)
 	}
 	for n := 1; len(h) > 0; n++ {
 		var name []byte
-		if name, _, h = h.next(); name == nil {
-			return fmt.Errorf("header %d is cut short", n)
+		name, _, h = h.next()
+		if name == nil {
+			return fmt.Errorf("header %d is truncated", n)
 		}
 		if len(name) == 0 || !utf8.Valid(name) {
-			return fmt.Errorf("the name of header %d is %q; give UTF-8 text", n, name)
+			return fmt.Errorf("header %d has invalid name %q; names must be non-empty UTF-8", n, name)
 		}
 		if n > MaxHeaders {
-			return fmt.Errorf("it has more than %d headers; give fewer", MaxHeaders)
+			return fmt.Errorf("too many headers; the limit is %d", MaxHeaders)
 		}
 	}
 	return nil
 }
 
-// AttributesBytes returns what AppendWithAttributes adds to a record.
+// AttributesBytes returns the encoded size of the attribute prefix that AppendWithAttributes
+// writes.
 func AttributesBytes(key string, keyed bool, headers Headers) int {
 	n := 1
 	if keyed {
@@ -116,7 +128,8 @@ func AttributesBytes(key string, keyed bool, headers Headers) int {
 	return n
 }
 
-// AppendWithAttributes appends one record with its attributes to dst. Key and headers are within their bounds.
+// AppendWithAttributes appends a record with an attribute prefix to dst. The key is included only
+// if keyed is true. The caller must have checked the key and headers against their limits.
 func AppendWithAttributes(dst []byte, key string, keyed bool, headers Headers, payload []byte) []byte {
 	dst = binary.BigEndian.AppendUint32(dst, uint32(AttributesBytes(key, keyed, headers)+len(payload)))
 	at := len(dst)
@@ -132,8 +145,9 @@ func AppendWithAttributes(dst []byte, key string, keyed bool, headers Headers, p
 	return append(dst, payload...)
 }
 
-// Split returns the attributes of a record and what was published with them. They are views of b. The key is nil when
-// there is none. Of bytes that CheckAttributes refuses, all is nil.
+// Split decodes a record with an attribute prefix into its key, headers and payload, all of which
+// point into b. key is nil if the record has no key. If the prefix is malformed, all results are
+// nil.
 func Split(b []byte) (key []byte, headers Headers, payload []byte) {
 	if len(b) == 0 || b[0] > hasKey|hasHeaders {
 		return nil, nil, nil
@@ -141,13 +155,15 @@ func Split(b []byte) (key []byte, headers Headers, payload []byte) {
 	parts, ok := b[0], true
 	b = b[1:]
 	if parts&hasKey != 0 {
-		if key, ok = cutLengthPrefixed(b); !ok {
+		key, ok = cutLengthPrefixed(b)
+		if !ok {
 			return nil, nil, nil
 		}
 		b = b[2+len(key):]
 	}
 	if parts&hasHeaders != 0 {
-		if headers, ok = cutLengthPrefixed(b); !ok || len(headers) == 0 {
+		headers, ok = cutLengthPrefixed(b)
+		if !ok || len(headers) == 0 {
 			return nil, nil, nil
 		}
 		b = b[2+len(headers):]
@@ -155,7 +171,8 @@ func Split(b []byte) (key []byte, headers Headers, payload []byte) {
 	return key, headers, b[:len(b):len(b)]
 }
 
-// CheckAttributes checks the attributes of records that CheckWithPrefix has checked. The error wraps ErrMalformed.
+// CheckAttributes validates the attributes of records that have passed CheckWithPrefix with the
+// same extra. The error wraps ErrMalformed.
 func CheckAttributes(records []byte, extra uint64) error {
 	for i := 0; len(records) > 0; i++ {
 		var b []byte
@@ -164,9 +181,9 @@ func CheckAttributes(records []byte, extra uint64) error {
 		err := headers.validate()
 		switch {
 		case payload == nil:
-			err = errors.New("its attributes are cut short, or of an unknown kind")
+			err = errors.New("attributes are truncated or have unknown flags")
 		case len(key) > MaxKeyBytes:
-			err = fmt.Errorf("its key has %d bytes; give at most %d", len(key), MaxKeyBytes)
+			err = fmt.Errorf("key has %d bytes; the limit is %d", len(key), MaxKeyBytes)
 		}
 		if err != nil {
 			return fmt.Errorf("%w: record %d: %w", ErrMalformed, i, err)
@@ -175,7 +192,8 @@ func CheckAttributes(records []byte, extra uint64) error {
 	return nil
 }
 
-// cutLengthPrefixed returns what follows a length of 16 bits at the front of b, without spare capacity.
+// cutLengthPrefixed returns the value at the start of b that is prefixed by a 16-bit length. The
+// result has no spare capacity. It returns false if b is too short.
 func cutLengthPrefixed(b []byte) ([]byte, bool) {
 	if len(b) < 2 {
 		return nil, false
@@ -183,6 +201,8 @@ func cutLengthPrefixed(b []byte) ([]byte, bool) {
 	return cutBytes(b[2:], int(binary.BigEndian.Uint16(b)))
 }
 
+// cutBytes returns the first n bytes of b without spare capacity. It returns false if b is too
+// short.
 func cutBytes(b []byte, n int) ([]byte, bool) {
 	if len(b) < n {
 		return nil, false

@@ -1,12 +1,17 @@
-// Package record has the words that the log, the shards and the protocol share: what a record is, its number, how
-// records lie side by side, where reading begins, and which shard a key belongs to.
+// Package record defines the types and encodings that the log, the shards and the protocol share:
+// records, offsets, start positions, naming rules and the routing of keys to shards.
 //
-//	records    (u32 big-endian length, payload)*
+// A sequence of records is encoded as:
 //
-// A publish, a batch in the log and an event frame carry the same bytes, so that a broker stores what it received and
-// delivers what it stored. A payload can begin with attributes (attributes.go), which nobody looks into on the way.
-// Functions are pure; payloads that they return are views. The package imports the standard
-// library only.
+//	(u32 big-endian length, payload)*
 //
-// Invariant: a declared count or length never sizes an allocation; it is compared with the bytes that are there first.
+// Publish frames, batches in the log and event frames all use this encoding, so a broker stores and
+// delivers records without re-encoding them. A payload can start with attributes (attributes.go),
+// which are passed through unchanged.
+//
+// The functions have no shared state, and the payloads that they return point into their input. The
+// package imports only the standard library.
+//
+// Invariant: a count or length read from input is checked against the available bytes before it is
+// used, and never determines the size of an allocation.
 package record

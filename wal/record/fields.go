@@ -2,7 +2,7 @@ package record
 
 import "encoding/binary"
 
-// AppendNumbers appends numbers of variable length. Fields.Number reads one back.
+// AppendNumbers appends each number to dst as an unsigned varint. Fields.Number decodes a number.
 func AppendNumbers(dst []byte, numbers ...uint64) []byte {
 	for _, n := range numbers {
 		dst = binary.AppendUvarint(dst, n)
@@ -10,12 +10,13 @@ func AppendNumbers(dst []byte, numbers ...uint64) []byte {
 	return dst
 }
 
-// AppendBytes appends b behind its length. Fields.Bytes reads it back.
+// AppendBytes appends b to dst, prefixed by its length as a varint. Fields.Bytes decodes it.
 func AppendBytes[T ~string | ~[]byte](dst []byte, b T) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(b))), b...)
 }
 
-// Flags packs switches into a number, the first one into its lowest bit. Fields.Flags reads them back.
+// Flags packs booleans into a bit mask, with the first argument in the lowest bit. Fields.Flags
+// decodes it.
 func Flags(flags ...bool) (n uint64) {
 	for i, on := range flags {
 		if on {
@@ -25,17 +26,17 @@ func Flags(flags ...bool) (n uint64) {
 	return n
 }
 
-// Fields reads numbers and bytes one after the other. Behind one that is cut short all are zero, so that a parser asks
-// once, at its end, whether they were there.
+// Fields decodes a sequence of varints and byte strings. After a truncated field, all further reads
+// return zero values, so a parser needs to check for errors only once, with Done.
 type Fields struct {
 	rest   []byte
 	failed bool
 }
 
-// NewFields begins to read b.
+// NewFields returns a decoder that reads from b.
 func NewFields(b []byte) Fields { return Fields{rest: b} }
 
-// Number reads a number.
+// Number reads an unsigned varint.
 func (f *Fields) Number() uint64 {
 	n, size := binary.Uvarint(f.rest)
 	if size <= 0 {
@@ -46,10 +47,11 @@ func (f *Fields) Number() uint64 {
 	return n
 }
 
-// Offset reads a number that is an offset.
+// Offset reads an unsigned varint as an Offset.
 func (f *Fields) Offset() Offset { return Offset(f.Number()) }
 
-// Flags reads switches.
+// Flags reads a bit mask created by the Flags function and stores its bits in flags, lowest bit
+// first.
 func (f *Fields) Flags(flags ...*bool) {
 	n := f.Number()
 	for i, on := range flags {
@@ -57,7 +59,8 @@ func (f *Fields) Flags(flags ...*bool) {
 	}
 }
 
-// Count reads the length of a list, which is never more than the bytes that are left.
+// Count reads the length of a list. A length greater than the number of remaining bytes fails the
+// decoder, so the result is safe to use as a loop limit.
 func (f *Fields) Count() int {
 	n := f.Number()
 	if n > uint64(len(f.rest)) {
@@ -67,7 +70,7 @@ func (f *Fields) Count() int {
 	return int(n)
 }
 
-// Bytes reads bytes without copying them.
+// Bytes reads a length-prefixed byte string. The result points into the input.
 func (f *Fields) Bytes() []byte {
 	n := f.Count()
 	b := f.rest[:n:n]
@@ -75,8 +78,8 @@ func (f *Fields) Bytes() []byte {
 	return b
 }
 
-// Rest returns what was not read.
+// Rest returns the unread input.
 func (f *Fields) Rest() []byte { return f.rest }
 
-// Done reports that every field was there, and nothing else.
+// Done reports whether all reads succeeded and the input is fully consumed.
 func (f *Fields) Done() bool { return !f.failed && len(f.rest) == 0 }

@@ -7,26 +7,26 @@ import (
 	"iter"
 )
 
-// ErrMalformed is wrapped by errors about bytes that do not have the layout they are said to have.
+// ErrMalformed is wrapped by errors that report incorrectly encoded input.
 var ErrMalformed = errors.New("malformed payload")
 
-// Offset is the number of a record in its shard, from 0, without gaps.
+// An Offset is the position of a record in its shard. Offsets start at 0 and are consecutive.
 type Offset uint64
 
 // Incarnation identifies one history of a stream. Two offsets are comparable only if they belong to
 // the same incarnation. Zero means unknown.
 type Incarnation uint64
 
-// GenerationOffsets is how many offsets a shard has for each life of its log. When the log is lost, the shard goes on at the
-// next multiple: no offset is used twice, though nobody knows the last one. A shard that takes a million records a second
-// has enough for nine years.
+// GenerationOffsets is the size of the offset range for each generation of a shard's log. If the
+// log is lost, the shard continues at the next multiple, so no offset is reused even though the
+// last offset is unknown. A generation lasts nine years at a million records per second.
 const GenerationOffsets Offset = 1 << 48
 
-// LostBetween reports whether the log was lost between two offsets of a shard. Then nobody knows how many records there
-// were between them.
+// LostBetween reports whether two offsets of a shard belong to different generations, which means
+// that the log was lost between them. The number of records between such offsets is unknown.
 func LostBetween(from, to Offset) bool { return from/GenerationOffsets < to/GenerationOffsets }
 
-// LengthPrefixBytes is what a record takes besides its payload.
+// LengthPrefixBytes is the size of the length that precedes each record's payload.
 const LengthPrefixBytes = 4
 
 // Append appends one record to dst.
@@ -35,8 +35,9 @@ func Append(dst, payload []byte) []byte {
 	return append(dst, payload...)
 }
 
-// Next takes the first record off records, which a Parse or Check has checked. payload is a view without spare
-// capacity. At the end, and when the first record is not whole, both results are nil.
+// Next returns the payload of the first record in records, and the remaining records. payload
+// points into records and has no spare capacity. Both results are nil if records is empty or its
+// first record is truncated.
 func Next(records []byte) (payload, rest []byte) {
 	if len(records) < LengthPrefixBytes {
 		return nil, nil
@@ -48,7 +49,8 @@ func Next(records []byte) (payload, rest []byte) {
 	return records[LengthPrefixBytes:end:end], records[end:]
 }
 
-// All ranges over checked records. Payloads are views of records.
+// All iterates over the payloads in records, which should have passed Check. The payloads point
+// into records.
 func All(records []byte) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for len(records) > 0 {
@@ -61,12 +63,13 @@ func All(records []byte) iter.Seq[[]byte] {
 	}
 }
 
-// Check checks that b starts with count whole records and returns the bytes they take. The error wraps ErrMalformed.
+// Check verifies that b starts with count complete records, and returns their encoded size. The
+// error wraps ErrMalformed.
 func Check(b []byte, count uint32) (sizeBytes int, err error) {
 	return CheckWithPrefix(b, count, 0)
 }
 
-// CheckWithPrefix does the same for records with extra bytes in front of each length.
+// CheckWithPrefix is like Check for records that each have extra bytes before their length.
 func CheckWithPrefix(b []byte, count uint32, extra uint64) (int, error) {
 	head := extra + LengthPrefixBytes
 	if uint64(count) > uint64(len(b))/head {
@@ -75,11 +78,12 @@ func CheckWithPrefix(b []byte, count uint32, extra uint64) (int, error) {
 	at, size := uint64(0), uint64(len(b))
 	for i := range count {
 		if size-at < head {
-			return 0, fmt.Errorf("%w: record %d of %d starts after the end", ErrMalformed, i, count)
+			return 0, fmt.Errorf("%w: record %d of %d starts beyond the end of the data", ErrMalformed, i, count)
 		}
 		end := at + head + uint64(binary.BigEndian.Uint32(b[at+extra:]))
 		if end > size {
-			return 0, fmt.Errorf("%w: record %d of %d ends %d bytes after the end", ErrMalformed, i, count, end-size)
+			return 0, fmt.Errorf("%w: record %d of %d extends %d bytes beyond the end of the data",
+				ErrMalformed, i, count, end-size)
 		}
 		at = end
 	}

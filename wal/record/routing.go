@@ -1,23 +1,24 @@
 package record
 
-// Routing maps the hash of a key to a shard. It belongs to the stream; clients and broker must agree on it.
+// Routing is the algorithm that maps a key's hash to a shard. It is a property of the stream, and
+// clients and brokers must agree on it.
 type Routing uint8
 
 const (
-	RoutingModulo   Routing = iota // the default; on the wire it is left out
-	RoutingJumpHash                // moves few keys when the shard count grows
+	RoutingModulo   Routing = 0 // the default; omitted on the wire
+	RoutingJumpHash Routing = 1 // moves few keys when the shard count grows
 )
 
 var routingNames = []string{"modulo", "jump_hash"}
 
-// String returns the name on the wire.
+// String returns the name of r in the FLX1 protocol.
 func (r Routing) String() string { return NameOf(routingNames, r) }
 
-// ParseRouting reads a name on the wire.
+// ParseRouting returns the Routing with the given FLX1 name, and whether the name is valid.
 func ParseRouting(name string) (Routing, bool) { return ParseName[Routing](routingNames, name) }
 
-// KeyHash returns the hash that routes a key: FNV-1a of its bytes, then a finalizer (FNV-1a alone spreads short keys
-// badly over a modulo). An empty key has a hash like any other.
+// KeyHash returns the routing hash of key: FNV-1a followed by a finalizer, because FNV-1a alone
+// distributes short keys poorly under a modulo. An empty key is hashed like any other key.
 func KeyHash(key []byte) uint64 {
 	h := uint64(0xcbf29ce484222325)
 	for _, b := range key {
@@ -30,8 +31,8 @@ func KeyHash(key []byte) uint64 {
 	return h ^ h>>31
 }
 
-// ShardOf returns the shard of a key in a stream of shards shards. Without a key, or with less than two shards, it is
-// shard 0. The jump hash takes about ln(shards) steps.
+// ShardOf returns the shard for key in a stream with the given shard count. It returns 0 if hasKey
+// is false or there are fewer than two shards. Jump hashing takes about ln(shards) steps.
 func ShardOf(routing Routing, key []byte, hasKey bool, shards uint32) uint32 {
 	if !hasKey || shards < 2 {
 		return 0

@@ -1,17 +1,17 @@
 package record
 
-// StartKind says where reading a shard begins.
+// StartKind selects where reading a shard begins.
 type StartKind uint8
 
 const (
-	StartDefault  StartKind = iota // not said: the same as StartLatest
-	StartLatest                    // the tail
-	StartEarliest                  // the oldest record that is kept
-	StartOffset                    // Start.Offset
+	StartDefault  StartKind = 0 // unspecified; the same as StartLatest
+	StartLatest   StartKind = 1 // at the next record to be appended
+	StartEarliest StartKind = 2 // at the oldest retained record
+	StartOffset   StartKind = 3 // at Start.Offset
 )
 
-// Start is where reading a shard begins.
+// Start is the position at which reading a shard begins.
 type Start struct {
 	Kind   StartKind
-	Offset Offset // counts with StartOffset
+	Offset Offset // used only if Kind is StartOffset
 }
