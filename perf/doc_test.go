@@ -1,10 +1,11 @@
-// Package perf is where felix is measured and put under pressure. It has no code of its own.
+// Package perf groups the tools that measure and stress felix. It has no production code.
 //
-//	load      the engine behind felix bench and what follows: drives any broker, checks every count
-//	compare   the broker of another commit and this tree's in turn, judged by benchstat
-//	crash     kills brokers and reads back what is left
-//	soak      holds a broker against the rules of pressure
-//	matrix    felix and NATS in turn, and what the machine does without a broker; a module of its own
+//	load             the load generator behind felix bench and the other tools
+//	compare          benchmarks this tree against another commit, using benchstat
+//	harness/crash    kills and partitions brokers, and verifies the data that survives
+//	harness/soak     checks ordering, backpressure and resource usage under sustained load
+//	harness/faults   causes each problem that a broker can report, and resolves it
+//	harness/matrix   benchmarks felix against NATS and against the limits of the machine
 //
-// BUILD.md says how to run them.
+// The harness directory is a nested module. BUILD.md explains how to run the tools.
 package perf

@@ -7,10 +7,11 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "put the numbers of the recorded session into README.md and docs/comparison.md")
+var update = flag.Bool("update", false, "copy the numbers of the recorded session into README.md and docs/comparison.md")
 
-// TestNumbers wants what stands between markers in documents to be what the page of the recorded session has there.
-func TestNumbers(t *testing.T) {
+// TestDocumentsMatchRecordedSession checks that the text between the markers in README.md and
+// docs/comparison.md equals the same part of the recorded benchmark report.
+func TestDocumentsMatchRecordedSession(t *testing.T) {
 	page, err := os.ReadFile("results/session.md")
 	if err != nil {
 		t.Fatalf("%v; go run -C perf/harness ./matrix records a session", err)
@@ -26,20 +27,20 @@ func TestNumbers(t *testing.T) {
 			continue
 		}
 		if !*update {
-			t.Errorf("%s has other numbers than perf/results/session.md; go test ./perf -update puts them there", file)
+			t.Errorf("%s differs from perf/results/session.md; run go test ./perf -update", file)
 		} else if err := os.WriteFile(file, []byte(before+want+after), 0o644); err != nil {
 			t.Error(err)
 		}
 	}
 }
 
-// cut splits a text around what is between the lines of a marker.
+// cut splits text into the parts before, between and after the two lines of a marker.
 func cut(t *testing.T, name, text, marker string) (before, between, after string) {
 	t.Helper()
 	begin, end := "<!-- "+marker+" -->\n", "<!-- /"+marker+" -->"
 	from, to := strings.Index(text, begin)+len(begin), strings.Index(text, end)
 	if from < len(begin) || to < from {
-		t.Fatalf("%s lacks the lines %q and %q, one behind the other", name, begin, end)
+		t.Fatalf("%s does not contain %q followed by %q", name, begin, end)
 	}
 	return text[:from], text[from:to], text[to:]
 }

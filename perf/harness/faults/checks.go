@@ -18,15 +18,16 @@ import (
 	"felix/broker/health"
 )
 
-// This file looks for a problem in every place that tells of it.
+// This file checks that every interface reports a problem: /ready, metrics, the log, felix doctor,
+// felix top and the console.
 
-var web = http.Client{Timeout: patience, Transport: &http.Transport{DisableKeepAlives: true}}
+var httpClient = http.Client{Timeout: waitSlack, Transport: &http.Transport{DisableKeepAlives: true}}
 
 func (n *node) get(path string) (status int, body []byte) {
 	request, err := http.NewRequest(http.MethodGet, "http://"+n.addr(1)+path, nil)
 	n.Must(err)
 	request.Header.Set("Authorization", "Bearer "+n.key)
-	response, err := web.Do(request)
+	response, err := httpClient.Do(request)
 	n.Must(err)
 	defer response.Body.Close()
 	body, err = io.ReadAll(response.Body)
@@ -34,14 +35,14 @@ func (n *node) get(path string) (status int, body []byte) {
 	return response.StatusCode, body
 }
 
-// status reads /ready or /v1/status.
+// status fetches and decodes /ready or /v1/status.
 func (n *node) status(path string) (s health.Status) {
 	_, body := n.get(path)
 	n.Must(json.Unmarshal(body, &s))
 	return s
 }
 
-// problem returns the first one of a code in /ready, nil without one.
+// problem returns the first problem in /ready that has the given code, or nil.
 func (n *node) problem(code health.Code) *health.Problem {
 	for _, p := range n.status("/ready").Problems {
 		if p.Code == code {
@@ -56,109 +57,111 @@ func (n *node) inMetrics(code health.Code) bool {
 	return regexp.MustCompile(fmt.Sprintf(`(?m)^felix_problem\{code=%q,.*\} [1-9]`, code)).Match(text)
 }
 
-// mark notes that a fault or its cure begins now.
-func (s *site) mark() { s.since = time.Now() }
+// startTimer records the current time as the start of a fault or of its remediation.
+func (s *deployment) startTimer() { s.timerStart = time.Now() }
 
-// expect waits for a problem that has a name in its sentence and a limit in the table, and finds it in every place.
-func (n *node) expect(code health.Code, name string, limit time.Duration) (p *health.Problem) {
+// expectProblem waits for a problem with the given code, and checks that every interface reports it
+// and that its text contains name. limit is the documented detection time of the problem.
+func (n *node) expectProblem(code health.Code, name string, limit time.Duration) (p *health.Problem) {
 	if _, ok := n.allowed[code]; !ok {
 		n.allowed[code] = name
 	}
-	n.await(string(code)+" in /ready", limit, func() bool { p = n.problem(code); return p != nil })
+	n.await(string(code)+" is in /ready", limit, func() bool { p = n.problem(code); return p != nil })
 	began := time.Now()
-	for _, l := range n.logged("problem begins") { // earlier, if the test was busy with another problem
-		if l.Code == code && l.Time.After(n.since) && l.Time.Before(began) {
+	for _, l := range n.logLines("problem begins") { // may precede the wait
+		if l.Code == code && l.Time.After(n.timerStart) && l.Time.Before(began) {
 			began = l.Time
 		}
 	}
-	n.Logf("%s begins after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.since).Seconds(), limit, p.Text,
+	n.Logf("%s reported after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.timerStart).Seconds(), limit, p.Text,
 		p.Impact, p.Advice, p.Command)
-	doctor, _ := n.shell("felix doctor --only " + string(code)).CombinedOutput() // it ends with 1 for act now
+	// exits with 1 if urgent
+	doctor, _ := n.shell("felix doctor --only " + string(code)).CombinedOutput()
 	live, _ := n.get("/live")
-	for place, there := range map[string]bool{
+	for source, ok := range map[string]bool{
 		"/ready":  strings.Contains(p.Text, name),
 		"/live":   live == http.StatusOK,
 		"metrics": n.inMetrics(code),
-		"log":     slices.ContainsFunc(n.logged("problem begins"), func(l logLine) bool { return l.Code == code }),
+		"log":     slices.ContainsFunc(n.logLines("problem begins"), func(l logLine) bool { return l.Code == code }),
 		"doctor":  strings.Contains(string(doctor), string(code)) && strings.Contains(string(doctor), name),
 		"top":     regexp.MustCompile(`(?m)^[●▲].*` + regexp.QuoteMeta(name)).MatchString(n.run("felix top --once")),
-		"console": strings.Contains(n.inConsole(code), name),
+		"console": strings.Contains(n.consoleText(code), name),
 	} {
-		if !there {
-			n.Errorf("%s is wrong about %s of %s", place, code, name)
+		if !ok {
+			n.Errorf("%s does not correctly report %s for %s", source, code, name)
 		}
 	}
 	return p
 }
 
-// obey types a line of a problem as it stands.
-func (n *node) obey(line string) string {
-	n.mark()
+// remediate starts the timer and runs a command exactly as a problem suggested it.
+func (n *node) remediate(line string) string {
+	n.startTimer()
 	return n.run(line)
 }
 
-// quoted returns the last part of a text that stands in backquotes.
-func quoted(text string) string {
+// lastQuoted returns the last backquoted part of text.
+func lastQuoted(text string) string {
 	parts := strings.Split(text, "`")
 	return parts[max(len(parts)-2, 0)]
 }
 
-// obeySetting writes the setting that a problem names, and types its command.
-func (n *node) obeySetting(p *health.Problem) {
-	key, value, _ := strings.Cut(quoted(p.Advice), ": ")
+// remediateSetting applies the setting that the problem's advice names, and runs its command.
+func (n *node) remediateSetting(p *health.Problem) {
+	key, value, _ := strings.Cut(lastQuoted(p.Advice), ": ")
 	n.settings[key] = value
-	n.configure()
-	n.obey(p.Command)
+	n.writeConfig()
+	n.remediate(p.Command)
 }
 
-// gone waits for the end of a problem.
-func (n *node) gone(code health.Code, limit time.Duration) {
-	n.await(string(code)+" ends", limit, func() bool { return n.problem(code) == nil })
-	n.Logf("%s ends after %.1f s, limit %v", code, time.Since(n.since).Seconds(), limit)
+// expectResolved waits until the problem disappears, and checks that the metrics and the log agree.
+func (n *node) expectResolved(code health.Code, limit time.Duration) {
+	n.await(string(code)+" is resolved", limit, func() bool { return n.problem(code) == nil })
+	n.Logf("%s resolved after %.1f s, limit %v", code, time.Since(n.timerStart).Seconds(), limit)
 	if n.inMetrics(code) ||
-		!slices.ContainsFunc(n.logged("problem ends"), func(l logLine) bool { return l.Code == code }) {
-		n.Errorf("the metrics or the log do not have the end of %s", code)
+		!slices.ContainsFunc(n.logLines("problem ends"), func(l logLine) bool { return l.Code == code }) {
+		n.Errorf("the metrics or the log do not show %s as resolved", code)
 	}
 }
 
-// above checks that a cause stands above its effect.
-func (n *node) above(cause, effect health.Code) {
+// expectOrder checks that /ready lists a cause before its effect.
+func (n *node) expectOrder(cause, effect health.Code) {
 	var codes []health.Code
 	for _, p := range n.status("/ready").Problems {
 		codes = append(codes, p.Code)
 	}
 	if i := slices.Index(codes, cause); i < 0 || i > slices.Index(codes, effect) {
-		n.Errorf("%s is not above %s: %s", cause, effect, codes)
+		n.Errorf("%s is not listed before %s: %s", cause, effect, codes)
 	}
 }
 
-func (n *node) wantReady(want int) {
+func (n *node) expectReadyStatus(want int) {
 	if status, body := n.get("/ready"); status != want {
 		n.Errorf("/ready of %s is %d, want %d: %s", n.name, status, want, body)
 	}
 }
 
-// browser is started at its first use, and ended by TestMain.
+// browser starts Chromium on first use. closeBrowser stops it.
 var browser = sync.OnceValue(func() context.Context {
 	ctx, cancel := chromedp.NewExecAllocator(context.Background(), append(chromedp.DefaultExecAllocatorOptions[:],
-		chromedp.DisableGPU, chromedp.Flag("no-sandbox", os.Geteuid() == 0), chromedp.WSURLReadTimeout(patience))...)
+		chromedp.DisableGPU, chromedp.Flag("no-sandbox", os.Geteuid() == 0), chromedp.WSURLReadTimeout(waitSlack))...)
 	ctx, _ = chromedp.NewContext(ctx)
-	endBrowser = func() { chromedp.Cancel(ctx); cancel() }
+	closeBrowser = func() { chromedp.Cancel(ctx); cancel() }
 	if err := chromedp.Do(ctx); err != nil {
 		panic(err)
 	}
 	return ctx
 })
 
-var endBrowser = func() {}
+var closeBrowser = func() {}
 
-// oneTab is held while a tab is open: one that is hidden asks for nothing.
-var oneTab sync.Mutex
+// tabMu allows only one open tab at a time, because the console does not poll in a hidden tab.
+var tabMu sync.Mutex
 
-// inConsole returns what the overview says about the problems of a code.
-func (n *node) inConsole(code health.Code) (text string) {
-	oneTab.Lock()
-	defer oneTab.Unlock()
+// consoleText returns the text that the console's overview shows for problems with the given code.
+func (n *node) consoleText(code health.Code) (text string) {
+	tabMu.Lock()
+	defer tabMu.Unlock()
 	tab, cancel := chromedp.NewContext(browser())
 	defer cancel()
 	n.Must(chromedp.Do(tab, chromedp.Navigate("http://"+n.addr(1)+"/console/")))
@@ -167,8 +170,9 @@ func (n *node) inConsole(code health.Code) (text string) {
 		if (key && !key.value) { key.value = %q; key.form.requestSubmit() }
 		[...document.querySelectorAll('[data-code=%s]')].map(e => e.innerText).join()
 	}`, n.key, code)
-	n.await(string(code)+" in the console", 0, func() bool {
-		text, _ = chromedp.Run(tab, chromedp.Evaluate[string](script)) // it fails while the page loads
+	n.await(string(code)+" is in the console", 0, func() bool {
+		// fails while the page loads
+		text, _ = chromedp.Run(tab, chromedp.Evaluate[string](script))
 		return text != ""
 	})
 	return text

@@ -16,13 +16,15 @@ import (
 	"felix/perf/harness/internal/scenario"
 )
 
-// This file is the faults that clients bring.
+// This file contains the faults that clients cause.
 
-// fanOut starts brokers whose cores can be filled by the subscribers of one stream, clicks of acme.
-func (s *site) fanOut(shards int) {
+// startForFanout starts the brokers with settings that let one stream's subscribers saturate a
+// core, and creates that stream, "clicks", in the tenant "acme".
+func (s *deployment) startForFanout(shards int) {
 	for _, n := range s.nodes {
 		n.settings["event_batch_max_events"], n.settings["max_requests_per_conn_per_sec"] = "1", "0"
-		n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB" // for short passes
+		// keeps loop iterations short
+		n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB"
 	}
 	s.startAll()
 	s.nodes[0].run(fmt.Sprint("felix stream create clicks --memory --max-lag 1h --tenant acme --shards ", shards))
@@ -30,8 +32,8 @@ func (s *site) fanOut(shards int) {
 
 var acme = client.WithTenant("acme")
 
-// crowd subscribes 6,000 times to clicks.
-func (n *node) crowd(opts ...client.SubscribeOption) {
+// subscribeMany opens 6,000 subscriptions to "clicks".
+func (n *node) subscribeMany(opts ...client.SubscribeOption) {
 	for range 12 {
 		readers := n.dial("readers", acme, client.WithTransport(client.QUIC))
 		for range 500 {
@@ -41,18 +43,19 @@ func (n *node) crowd(opts ...client.SubscribeOption) {
 	}
 }
 
-// holdBackCrowd keeps sending from taking the CPUs that the core needs.
-func (n *node) holdBackCrowd() {
-	n.await("records come", 0, func() bool { return n.status("/v1/status").Metrics["in_bytes"] > 100_000 })
-	n.obey("felix tenant quota acme --deliver-bytes 100KiB")
+// throttleDelivery sets a delivery quota, so that sending to the subscribers does not take the CPU
+// time that the broker's core needs.
+func (n *node) throttleDelivery() {
+	n.await("records arrive", 0, func() bool { return n.status("/v1/status").Metrics["in_bytes"] > 100_000 })
+	n.remediate("felix tenant quota acme --deliver-bytes 100KiB")
 	n.allowed[health.QuotaExceeded] = "acme"
 }
 
-// hotCore has one core lead two busy lanes, while other brokers idle.
+// hotCore makes one core lead two busy lanes while the other brokers are idle.
 func hotCore(sc *scenario.Run) {
-	a, _, _ := three(sc)
-	a.fanOut(6)
-	defer a.load()()
+	a, _, _ := newThreeNodes(sc)
+	a.startForFanout(6)
+	defer a.startLoad()()
 	var busy []uint32
 	a.await("fx-1 leads all shards", 0, func() bool {
 		busy = nil
@@ -70,43 +73,45 @@ func hotCore(sc *scenario.Run) {
 	})
 	p, err := a.dial("web", acme).Publisher("clicks", client.NoAck())
 	a.Must(err)
-	a.crowd(client.Shard(busy[0]))
-	a.crowd(client.Shard(busy[1]))
-	var rate atomic.Int64 // of each shard
+	a.subscribeMany(client.Shard(busy[0]))
+	a.subscribeMany(client.Shard(busy[1]))
+	var rate atomic.Int64 // records per second and shard
 	rate.Store(100)
 	record, last, due := make([]byte, 32<<10), time.Now(), 0.0
 	defer a.every(5*time.Millisecond, func(ctx context.Context) {
-		due, last = due+min(time.Since(last).Seconds(), 0.05)*float64(rate.Load()), time.Now()
+		due += min(time.Since(last).Seconds(), 0.05) * float64(rate.Load())
+		last = time.Now()
 		for ; due > 0; due-- {
 			p.PublishAsync(ctx, record, nil, client.ToShard(busy[0]))
 			p.PublishAsync(ctx, record, nil, client.ToShard(busy[1]))
 		}
 	})()
-	a.holdBackCrowd()
+	a.throttleDelivery()
 	a.allowed[health.ShardHot] = "clicks"
-	// Just enough to fill the core, so that half of it fills none.
-	steady := a.every(2*health.Interval, func(context.Context) {
+	// Raise the rate until it just saturates the core, so that half of the load saturates no core.
+	stopRamp := a.every(2*health.Interval, func(context.Context) {
 		s := a.status("/v1/status")
 		if load := s.Brokers[0].CoreLoads[0]; load < 0.92 {
 			rate.Store(int64(float64(rate.Load()) / max(load, 0.5)))
 		}
 	})
-	a.await("the core is full", patience, func() bool { return a.status("/v1/status").Metrics["busiest_core"] > 0.92 })
-	a.mark()
-	hot := a.expect(health.CoreHot, "fx-1", 0)
-	if steady(); !strings.Contains(hot.Command, "cluster move") {
-		sc.Fatalf("%v", hot.Command)
+	a.await("the core is saturated", waitSlack, func() bool { return a.status("/v1/status").Metrics["busiest_core"] > 0.92 })
+	a.startTimer()
+	hot := a.expectProblem(health.CoreHot, "fx-1", 0)
+	stopRamp()
+	if !strings.Contains(hot.Command, "cluster move") {
+		sc.Fatalf("suggested command is not a lane move: %s", hot.Command)
 	}
-	a.obey(hot.Command)
-	a.gone(health.CoreHot, 0)
+	a.remediate(hot.Command)
+	a.expectResolved(health.CoreHot, 0)
 }
 
-// hotShard sends everything with one key.
+// hotShard publishes all records with the same key.
 func hotShard(sc *scenario.Run) {
-	n := alone(sc)
-	n.fanOut(8)
-	defer n.load()()
-	n.crowd()
+	n := newStandalone(sc)
+	n.startForFanout(8)
+	defer n.startLoad()()
+	n.subscribeMany()
 	var keys, sent atomic.Int64
 	keys.Store(1)
 	p, err := n.dial("web", acme).Publisher("clicks", client.NoAck())
@@ -116,76 +121,77 @@ func hotShard(sc *scenario.Run) {
 		key := client.Key(fmt.Sprint("guest", sent.Add(1)%keys.Load()))
 		p.PublishAsync(ctx, record, nil, key)
 	})()
-	n.holdBackCrowd()
-	hot := n.expect(health.ShardHot, "clicks", 0)
-	n.obey(n.expect(health.CoreHot, "fx-1", 0).Command)
-	n.above(health.ShardHot, health.CoreHot)
+	n.throttleDelivery()
+	hot := n.expectProblem(health.ShardHot, "clicks", 0)
+	n.remediate(n.expectProblem(health.CoreHot, "fx-1", 0).Command)
+	n.expectOrder(health.ShardHot, health.CoreHot)
 	log, _ := os.ReadFile(n.file("log"))
 	if _, metrics := n.get("/metrics"); len(hot.Keys) != 1 || hot.Keys[0].Key != "guest0" ||
 		strings.Contains(string(log)+string(metrics), "guest0") {
-		sc.Errorf("the keys are %v, or log or metrics have one", hot.Keys)
+		sc.Errorf("hot keys are %v; want only guest0, and no key in the log or the metrics", hot.Keys)
 	}
-	n.obey(hot.Command)
+	n.remediate(hot.Command)
 	keys.Store(1000)
-	n.gone(health.ShardHot, 0)
-	n.gone(health.CoreHot, 0)
+	n.expectResolved(health.ShardHot, 0)
+	n.expectResolved(health.CoreHot, 0)
 }
 
 func slowSubscriber(sc *scenario.Run) {
-	a, b, c := three(sc)
+	a, b, c := newThreeNodes(sc)
 	a.startAll()
-	defer a.load()()
+	defer a.startLoad()()
 	a.run("felix stream create payments --retention 20m --max-lag 20s")
 	billing := b.spawn("felix sub payments")
-	a.await("it subscribes", 0, func() bool { return a.status("/v1/status?stream=payments").SubscriberCount == 1 })
+	a.await("the subscriber connects", 0, func() bool { return a.status("/v1/status?stream=payments").SubscriberCount == 1 })
 	billing.Signal(syscall.SIGSTOP)
-	a.run("head -c 24000000 /dev/zero | base64 -w 65536 | felix pub payments") // more than sockets hold
-	a.pour("payments", 100)
-	losing := c.expect(health.RetentionOverrun, "felix@", 10*time.Second)
-	behind := a.expect(health.SubscriberLag, "felix@", 20*time.Second)
-	a.above(health.SubscriberLag, health.RetentionOverrun)
-	c.obey(losing.Command)
-	c.gone(health.RetentionOverrun, 0)
+	// exceeds the socket buffers
+	a.run("head -c 24000000 /dev/zero | base64 -w 65536 | felix pub payments")
+	a.publishSteadily("payments", 100)
+	losing := c.expectProblem(health.RetentionOverrun, "felix@", 10*time.Second)
+	behind := a.expectProblem(health.SubscriberLag, "felix@", 20*time.Second)
+	a.expectOrder(health.SubscriberLag, health.RetentionOverrun)
+	c.remediate(losing.Command)
+	c.expectResolved(health.RetentionOverrun, 0)
 	for _, n := range a.nodes {
-		if out := n.obey(behind.Command); !strings.Contains(out, behind.Subscriber) {
-			sc.Errorf("%s lists\n%s", n.name, out)
+		if out := n.remediate(behind.Command); !strings.Contains(out, behind.Subscriber) {
+			sc.Errorf("%s does not list the lagging subscriber:\n%s", n.name, out)
 		}
 	}
 	billing.Signal(syscall.SIGCONT)
-	a.gone(health.SubscriberLag, 0)
+	a.expectResolved(health.SubscriberLag, 0)
 }
 
 func stuckGroup(sc *scenario.Run) {
-	n := alone(sc)
+	n := newStandalone(sc)
 	n.settings["group_visibility_timeout_ms"] = "1000"
 	n.start()
-	defer n.load()()
+	defer n.startLoad()()
 	n.run("felix pub jobs 1 2 3 && felix group create jobs mail")
-	// Dead letters that a group has when it is first measured are not new.
+	// Dead letters that exist when a group is first measured do not count as new.
 	n.await("the group is measured", 0, func() bool { return n.status("/v1/status?stream=jobs").SubscriberCount == 1 })
-	n.mark()
-	worker := n.spawn("felix consume jobs --group mail -- test -e mended")
-	p := n.expect(health.GroupStuck, "mail", 0)
-	n.obey(p.Command + " && touch mended")
-	n.obey(quoted(p.Advice))
-	n.gone(health.GroupStuck, 0)
+	n.startTimer()
+	worker := n.spawn("felix consume jobs --group mail -- test -e fixed")
+	p := n.expectProblem(health.GroupStuck, "mail", 0)
+	n.remediate(p.Command + " && touch fixed")
+	n.remediate(lastQuoted(p.Advice))
+	n.expectResolved(health.GroupStuck, 0)
 
 	worker.Kill()
 	g, err := n.dial("worker").Group("jobs", "mail")
 	n.Must(err)
-	n.obey("felix pub jobs 4")
+	n.remediate("felix pub jobs 4")
 	for claim, err := range g.Messages(sc.Context()) {
 		n.Must(err)
 		stop := n.every(300*time.Millisecond, func(ctx context.Context) { g.Extend(ctx, claim, 2*time.Second) })
-		n.obey(n.expect(health.GroupStuck, "mail has held", 20*time.Second).Command)
+		n.remediate(n.expectProblem(health.GroupStuck, "mail has held", 20*time.Second).Command)
 		stop()
 		n.Must(g.Ack(sc.Context(), claim))
 		break
 	}
-	n.gone(health.GroupStuck, 0)
+	n.expectResolved(health.GroupStuck, 0)
 }
 
-// slowLink returns an address that leads to the broker, with 160 KiB/s towards it.
+// slowLink starts a proxy that limits traffic to the broker to 160 KiB/s, and returns its address.
 func (n *node) slowLink() string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	n.Must(err)
@@ -207,70 +213,70 @@ func (n *node) slowLink() string {
 	return l.Addr().String()
 }
 
-// fullMemory has large batches come slowly.
+// fullMemory exhausts the memory for publishes in flight by sending large batches slowly.
 func fullMemory(sc *scenario.Run) {
-	n := alone(sc)
+	n := newStandalone(sc)
 	for _, key := range []string{"publish_inflight_bytes", "publish_conn_inflight_bytes", "max_frame_bytes"} {
 		n.settings[key] = "4MiB"
 	}
 	n.settings["advertise"] = n.slowLink()
 	n.start()
-	defer n.load()()
+	defer n.startLoad()()
 	n.run("felix stream create scans --memory")
 	for range 4 {
 		c := n.dialAt(n.settings["advertise"], "scanner", client.WithTransport(client.TCP))
 		n.every(0, func(ctx context.Context) { c.Publish(ctx, "scans", make([]byte, 900<<10)) })
 	}
-	n.mark()
-	n.obeySetting(n.expect(health.MemoryFull, "scanner", 0))
-	n.gone(health.MemoryFull, 0)
+	n.startTimer()
+	n.remediateSetting(n.expectProblem(health.MemoryFull, "scanner", 0))
+	n.expectResolved(health.MemoryFull, 0)
 }
 
-func refusedClient(sc *scenario.Run) {
-	n := alone(sc)
+func rejectedClient(sc *scenario.Run) {
+	n := newStandalone(sc)
 	n.start()
 	n.key = strings.TrimSpace(n.run("felix key create ann --role admin,operator 2>/dev/null"))
-	defer n.load()()
+	defer n.startLoad()()
 	n.run("felix stream create invoices && felix key create shop --role publisher --stream orders --out shop.key")
 	shop := n.dial("webshop", client.WithKeyFile(n.file("shop.key")))
-	n.mark()
+	n.startTimer()
 	n.every(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
-	n.obey(quoted(n.obey(n.expect(health.ClientRejected, "webshop", 2*time.Second).Command)))
-	n.gone(health.ClientRejected, 20*time.Second)
+	n.remediate(lastQuoted(n.remediate(n.expectProblem(health.ClientRejected, "webshop", 2*time.Second).Command)))
+	n.expectResolved(health.ClientRejected, 20*time.Second)
 }
 
 func reachedQuota(sc *scenario.Run) {
-	n := alone(sc)
+	n := newStandalone(sc)
 	n.start()
-	defer n.load()()
-	n.obey("felix tenant create acme && felix tenant quota acme --publish-records 5")
+	defer n.startLoad()()
+	n.remediate("felix tenant create acme && felix tenant quota acme --publish-records 5")
 	c := n.dial("acme", client.WithTenant("acme"))
 	n.every(20*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, "events", nil) })
-	p := n.expect(health.QuotaExceeded, "acme", 0)
-	sc.Logf("%v", n.obey(p.Command))
-	n.obey(p.Command + " --publish-records 1000")
-	n.gone(health.QuotaExceeded, 0)
+	p := n.expectProblem(health.QuotaExceeded, "acme", 0)
+	sc.Logf("%v", n.remediate(p.Command))
+	n.remediate(p.Command + " --publish-records 1000")
+	n.expectResolved(health.QuotaExceeded, 0)
 }
 
 func nearLimits(sc *scenario.Run) {
-	n := alone(sc)
+	n := newStandalone(sc)
 	n.settings["max_client_connections"] = "70"
 	n.start()
-	defer n.load()()
+	defer n.startLoad()()
 	for range 60 {
 		_, err := n.dial("one of many").StreamInfo(sc.Context(), "orders")
 		n.Must(err)
 	}
-	n.mark()
+	n.startTimer()
 	n.allowed[health.NearLimit] = "fx-1"
-	n.obeySetting(n.expect(health.NearLimit, "70 clients", 0))
-	n.gone(health.NearLimit, 0)
+	n.remediateSetting(n.expectProblem(health.NearLimit, "70 clients", 0))
+	n.expectResolved(health.NearLimit, 0)
 
 	for _, l := range n.status("/v1/status").Brokers[0].Limits {
 		if l.Resource == "TCP connections" {
-			n.obey(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.ready.PID, 2*l.Used+12))
+			n.remediate(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.ready.PID, 2*l.Used+12))
 		}
 	}
-	n.obey(n.expect(health.NearLimit, "TCP connections", 0).Command)
-	n.gone(health.NearLimit, 0)
+	n.remediate(n.expectProblem(health.NearLimit, "TCP connections", 0).Command)
+	n.expectResolved(health.NearLimit, 0)
 }

@@ -1,17 +1,23 @@
-// Package faults breaks running brokers in each way that the table of problems knows, and does what they say.
+// Faults causes each problem that package health can report, and follows the broker's advice to
+// resolve it.
 //
-//	load ── fault ── named in /ready, metrics, log, doctor, top, console ── the cure, as printed ── gone ── books balance
+//	go run -C perf/harness ./faults operations          the commands of docs/operations.md
+//	go run -C perf/harness ./faults -parallel 8 fault   as root: all faults, about 5 minutes
+//	go run -C perf/harness ./faults no-false-alarms     an hour of load, restarts and an upgrade
+//	go run -C perf/harness ./faults partial-upgrade     the problem that is reported after an hour
 //
-// A broker that tells of any other problem fails the test. The time from the fault to its line, and from the cure to
-// its end, is logged.
+// A fault scenario has these steps:
 //
-// The faults are real: tmpfs, cgroups, signals, prlimit, nftables in a network namespace, files that expire. The one
-// exception is the clock, which Linux does not keep apart: that broker is embedded and given a wrong one.
+//  1. Start brokers and a background load, and inject the fault.
+//  2. Check that /ready, the metrics, the log, felix doctor, felix top and the console report it.
+//  3. Run the suggested command exactly as printed, and wait until the problem is resolved.
+//  4. Check that every acknowledged record is stored and that no other problem was reported.
 //
-//	go test ./perf/faults                                        the commands of docs/operations.md
-//	go test ./perf/faults -v -night -parallel 8                  as root: all faults, about 5 minutes
-//	go test ./perf/faults -v -run Quiet -quiet 1h -timeout 0     no false alarm under load, restarts and an upgrade
-//	go test ./perf/faults -v -run HalfUpgrade -hour -timeout 0   the one problem that takes an hour to begin
+// The times from the fault to its report, and from the remediation to the resolution, are logged.
 //
-// With -night, net.core.rmem_max of the machine is changed for half a minute.
+// The faults are real. They use tmpfs, cgroups, signals, prlimit, nftables in a network namespace,
+// and certificates that expire. The exception is clock skew: Linux has no namespace for the wall
+// clock, so that broker is embedded and given a wrong clock.
+//
+// The scenario fault/udp-drops changes net.core.rmem_max of the machine for about 30 seconds.
 package main

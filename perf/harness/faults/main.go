@@ -26,27 +26,27 @@ func main() {
 		Scenarios: []scenario.Scenario{
 			{Name: "operations", Summary: "run every command of docs/operations.md", Run: operationsGuide},
 			{Name: "no-false-alarms", Summary: "full load, 20 restarts and an upgrade", Run: noFalseAlarms, OnRequest: true},
-			{Name: "partial-upgrade", Summary: "leave one broker on the old version for an hour", Run: partialUpgrade, OnRequest: true},
+			{Name: "partial-upgrade", Summary: "leave one broker outdated for an hour", Run: partialUpgrade, OnRequest: true},
 
 			// These two need all CPUs, so they do not run in parallel.
 			{Name: faultGroup + "hot-shard", Summary: "publish all records with one key", Run: hotShard},
 			{Name: faultGroup + "hot-core", Summary: "saturate one core while other brokers are idle", Run: hotCore},
 
 			// The slowest scenarios come first, to shorten a parallel run.
-			fault("full-replica", "fill the disk of one of three brokers", fullCopy),
-			fault("brokers-down", "lose one broker, then the quorum", brokersGone),
+			fault("full-replica", "fill the disk of one of three brokers", fullReplica),
+			fault("brokers-down", "lose one broker, then the quorum", brokersDown),
 			fault("slow-subscriber", "freeze a subscriber", slowSubscriber),
-			fault("rejected-client", "publish without permission", refusedClient),
+			fault("rejected-client", "publish without permission", rejectedClient),
 			fault("slow-disk", "throttle a broker's disk", slowDisk),
 			fault("filling-disk", "publish at a rate that will soon fill the disk", fillingDisk),
-			fault("corrupt-replica", "corrupt a record on the leader", damagedCopy),
+			fault("corrupt-replica", "corrupt a record on the leader", corruptReplica),
 			fault("flapping-leader", "freeze a broker repeatedly", flappingLeader),
 			fault("stuck-group", "fail jobs, and hold a job without finishing it", stuckGroup),
 			fault("lost-disk", "restart a broker with an empty data directory", lostDisk),
 			fault("full-disk", "fill the disk of a standalone broker", fullDisk),
-			fault("corrupt-disk", "corrupt a record of a standalone broker", damagedDisk),
-			fault("clock-skew", "set a broker's clock one hour ahead", wrongClock),
-			fault("expiring-certificate", "let the TLS certificate expire", oldCertificate),
+			fault("corrupt-disk", "corrupt a record of a standalone broker", corruptDisk),
+			fault("clock-skew", "set a broker's clock one hour ahead", clockSkew),
+			fault("expiring-certificate", "let the TLS certificate expire", expiringCertificate),
 			fault("full-memory", "send large batches over a slow link", fullMemory),
 			fault("throttled-cpu", "limit the broker's CPU quota", throttledCPU),
 			fault("udp-drops", "overflow a small UDP receive buffer", droppedDatagrams),
@@ -56,6 +56,6 @@ func main() {
 			fault("bad-config", "reload an invalid configuration", brokenConfiguration),
 		},
 	}.Main()
-	endBrowser()
+	closeBrowser()
 	os.Exit(code)
 }

@@ -23,13 +23,13 @@ import (
 	"felix/perf/load"
 )
 
-// This file measures what access control costs.
+// This file measures the cost of access control.
 
 type object = map[string]any
 
-const ofDefault = "/v1/tenants/default"
+const defaultTenantPath = "/v1/tenants/default"
 
-// must ends a measurement that cannot go on.
+// must returns v, or panics if err is not nil. A panic fails the scenario.
 func must[T any](v T, err error) T {
 	if err != nil {
 		panic(err)
@@ -37,8 +37,9 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// owner is the way to a broker by its socket.
-func owner(p *load.Process) load.Felix {
+// adminTarget returns a target that sends REST requests through the broker's admin socket, which
+// needs no credentials.
+func adminTarget(p *load.Process) load.Felix {
 	f := p.Felix()
 	f.AdminTransport = &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
 		return net.Dial("unix", p.AdminSocket)
@@ -46,30 +47,33 @@ func owner(p *load.Process) load.Felix {
 	return f
 }
 
-// post returns a field of the answer.
+// post sends a POST request and returns the named field of the response.
 func post(f load.Felix, path string, body object, field string) string {
-	var answer object
-	json.Unmarshal(must(f.Ask(context.Background(), "POST", path, body)), &answer)
-	return fmt.Sprint(answer[field])
+	var response object
+	json.Unmarshal(must(f.Ask(context.Background(), "POST", path, body)), &response)
+	return fmt.Sprint(response[field])
 }
 
-func rule(subject, on string) object {
+func publishRule(subject, on string) object {
 	return object{"subject": subject, "action": "stream.publish", "object": "stream:" + on}
 }
 
-// withToken makes a broker ask for tokens, and returns the way of one whose last rule of so many lets him publish.
+// withToken creates an API key with the given number of rules, of which only the last allows
+// publishing. It returns a target that authenticates as that key. Creating the first key makes the
+// broker require tokens.
 func withToken(p *load.Process, name string, rules int) load.Felix {
-	f, outside := owner(p), p.Felix()
-	outside.Token = post(f, ofDefault+"/keys", object{"name": name}, "key")
+	f, outside := adminTarget(p), p.Felix()
+	outside.Token = post(f, defaultTenantPath+"/keys", object{"name": name}, "key")
 	for i := range rules - 1 {
-		post(f, ofDefault+"/rbac/policies", rule("key:"+name, fmt.Sprint("default/default/other", i)), "")
+		post(f, defaultTenantPath+"/rbac/policies", publishRule("key:"+name, fmt.Sprint("default/default/other", i)), "")
 	}
-	post(f, ofDefault+"/rbac/policies", rule("key:"+name, "default/*/*"), "")
-	f.Token = post(outside, ofDefault+"/token/exchange", nil, "felix_token")
+	post(f, defaultTenantPath+"/rbac/policies", publishRule("key:"+name, "default/*/*"), "")
+	f.Token = post(outside, defaultTenantPath+"/token/exchange", nil, "felix_token")
 	return f
 }
 
-// measureAccess prints the figures of docs/security.md, but for publishing, which is among the cells.
+// measureAccess prints the measurements of docs/security.md. The cost of publishing with a token is
+// measured by measureCells.
 func measureAccess(sc *scenario.Run) {
 	felixd := sc.Executable("felixd")
 	for _, measure := range []func(*scenario.Run, *load.Process){measureExchange, measureRevocation, measureForgery} {
@@ -82,8 +86,8 @@ func measureAccess(sc *scenario.Run) {
 	measureStart(sc, felixd)
 }
 
-// timed returns how long a request takes on a connection that is open.
-func timed(sc *scenario.Run, method, url, token string) time.Duration {
+// timeRequest returns the duration of an HTTP request. Connections are reused between calls.
+func timeRequest(sc *scenario.Run, method, url, token string) time.Duration {
 	request := must(http.NewRequest(method, url, nil))
 	request.Header.Set("Authorization", "Bearer "+token)
 	begun := time.Now()
@@ -100,9 +104,9 @@ func measureExchange(sc *scenario.Run, p *load.Process) {
 	defer http.DefaultClient.CloseIdleConnections()
 	key, f := must(rsa.GenerateKey(rand.Reader, 2048)), withToken(p, "shop", 1)
 	signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: key}, nil))
-	post(f, ofDefault+"/idp-issuers", object{"issuer": issuer, "audiences": []string{"felix"},
+	post(f, defaultTenantPath+"/idp-issuers", object{"issuer": issuer, "audiences": []string{"felix"},
 		"claim_mappings": object{"groups_claim": "groups"}, "jwks": object{"keys": []jose.JSONWebKey{{Key: key.Public()}}}}, "")
-	post(f, ofDefault+"/rbac/policies", rule("group:"+issuer+"#staff", "default/*/*"), "")
+	post(f, defaultTenantPath+"/rbac/policies", publishRule("group:"+issuer+"#staff", "default/*/*"), "")
 	tokens := make([]string, 1000)
 	for i := range tokens {
 		tokens[i] = must(jwt.Signed(signer).Claims(object{
@@ -111,16 +115,16 @@ func measureExchange(sc *scenario.Run, p *load.Process) {
 	}
 	c := must(f.Dial(sc.Context()))
 	defer c.Close()
-	var whole, bare, write []time.Duration
+	var exchange, bare, write []time.Duration
 	for _, token := range tokens {
-		whole = append(whole, timed(sc, "POST", "http://"+p.Admin+ofDefault+"/token/exchange", token))
-		bare = append(bare, timed(sc, "GET", "http://"+p.Admin+"/live", ""))
+		exchange = append(exchange, timeRequest(sc, "POST", "http://"+p.Admin+defaultTenantPath+"/token/exchange", token))
+		bare = append(bare, timeRequest(sc, "GET", "http://"+p.Admin+"/live", ""))
 		begun := time.Now()
 		must(c.Publish(sc.Context(), "orders", make([]byte, 256)))
 		write = append(write, time.Since(begun))
 	}
 	fmt.Printf("an exchange of a new token takes %v, an empty request %v, a durable publish %v\n",
-		middle(whole), middle(bare), middle(write))
+		medianOf(exchange), medianOf(bare), medianOf(write))
 }
 
 func measureRevocation(sc *scenario.Run, p *load.Process) {
@@ -141,56 +145,57 @@ func measureRevocation(sc *scenario.Run, p *load.Process) {
 			})
 		}
 		<-time.After(warmup)
-		asked := time.Now()
+		revokedAt := time.Now()
 		if run%2 == 0 {
-			must(f.Ask(sc.Context(), "DELETE", ofDefault+"/rbac/policies", rule("key:"+name, "default/*/*")))
+			must(f.Ask(sc.Context(), "DELETE", defaultTenantPath+"/rbac/policies", publishRule("key:"+name, "default/*/*")))
 		} else {
-			post(f, ofDefault+"/refresh-tokens/revoke", object{"principal_id": "key:" + name}, "")
+			post(f, defaultTenantPath+"/refresh-tokens/revoke", object{"principal_id": "key:" + name}, "")
 		}
 		publishers.Wait()
-		worst[run%2] = max(worst[run%2], last.Load().Sub(asked))
+		worst[run%2] = max(worst[run%2], last.Load().Sub(revokedAt))
 		c.Close()
 	}
-	fmt.Printf("under full load the last ack comes at most %v after a rule is removed, %v after a bar\n", worst[0], worst[1])
+	fmt.Printf("under full load the last ack arrives at most %v after a rule is removed, %v after the key is denied\n", worst[0], worst[1])
 }
 
-// measureForgery has strangers offer 10,000 tokens a second with a wrong signature, 48 at a time: over connections
-// to the admin listener that stay, and each with a handshake of its own. The broker answers fewer.
+// measureForgery measures publish latency while 48 attackers send up to 10,000 forged tokens per
+// second in total: first over persistent connections to the admin listener, then with a new client
+// handshake per token. The broker may process fewer.
 func measureForgery(sc *scenario.Run, p *load.Process) {
 	good, c := withToken(p, "shop", 1), load.Defaults(load.Pub)
 	c.Publishers, c.InFlight, c.Duration, c.Warmup = 1, 1, opts.duration, warmup
-	stranger, cut := good, strings.LastIndexByte(good.Token, '.')+1
-	stranger.Token, stranger.Transport = good.Token[:cut]+"forged"+good.Token[cut+6:], client.TCP
+	attacker, cut := good, strings.LastIndexByte(good.Token, '.')+1
+	attacker.Token, attacker.Transport = good.Token[:cut]+"forged"+good.Token[cut+6:], client.TCP
 	web := &http.Transport{MaxIdleConnsPerHost: 48}
 	defer web.CloseIdleConnections()
 	floods := []func(){nil, func() {
 		request := must(http.NewRequest("GET", "http://"+p.Admin+"/v1/whoami", nil))
-		request.Header.Set("Authorization", "Bearer "+stranger.Token)
+		request.Header.Set("Authorization", "Bearer "+attacker.Token)
 		response := must(web.RoundTrip(request))
 		io.Copy(io.Discard, response.Body)
 		response.Body.Close()
-	}, func() { stranger.Dial(sc.Context()) }}
-	var p99, answered [3][]float64
+	}, func() { attacker.Dial(sc.Context()) }}
+	var p99, acknowledged [3][]float64
 	for run := range len(floods) * opts.runs {
 		kind, begun := run%len(floods), time.Now()
 		ctx, stop := context.WithCancel(sc.Context())
-		var strangers sync.WaitGroup
-		var refused atomic.Int64
+		var attackers sync.WaitGroup
+		var rejected atomic.Int64
 		for range 48 * min(kind, 1) {
-			strangers.Go(func() {
+			attackers.Go(func() {
 				for due := time.Tick(48 * time.Second / 10_000); ctx.Err() == nil; <-due {
 					floods[kind]()
-					refused.Add(1)
+					rejected.Add(1)
 				}
 			})
 		}
 		p99[kind] = append(p99[kind], must(load.Run(sc.Context(), good, c)).Ack.P99)
 		stop()
-		strangers.Wait()
-		answered[kind] = append(answered[kind], float64(refused.Load())/time.Since(begun).Seconds())
+		attackers.Wait()
+		acknowledged[kind] = append(acknowledged[kind], float64(rejected.Load())/time.Since(begun).Seconds())
 	}
-	for kind, name := range []string{"alone", "beside forged tokens", "beside their handshakes"} {
-		fmt.Printf("p99 of a lone publish %s: %.0f us; %.0f refusals a second\n", name, middle(p99[kind]), middle(answered[kind]))
+	for kind, name := range []string{"without attackers", "with forged tokens", "with forged handshakes"} {
+		fmt.Printf("p99 of a single publish %s: %.0f us; %.0f rejections per second\n", name, medianOf(p99[kind]), medianOf(acknowledged[kind]))
 	}
 }
 
@@ -201,7 +206,7 @@ func measureStart(sc *scenario.Run, felixd string) {
 	for run := range 2*opts.runs + 2 {
 		begun := time.Now()
 		p := must(load.StartProcess(sc.Context(), load.ProcessConfig{Command: []string{felixd}, DataDir: dirs[run%2]}))
-		f := owner(p)
+		f := adminTarget(p)
 		if run > 1 {
 			took[run%2] = append(took[run%2], time.Since(begun))
 			rss[run%2] = append(rss[run%2], must(f.Counters(sc.Context()))[load.RSSBytes]/(1<<20))
@@ -212,10 +217,11 @@ func measureStart(sc *scenario.Run, felixd string) {
 				post(f, "/v1/tenants", object{"tenant_id": tenant}, "")
 			}
 			post(f, "/v1/tenants/"+tenant+"/keys", object{"name": name}, "")
-			post(f, "/v1/tenants/"+tenant+"/rbac/policies", rule("key:"+name, tenant+"/default/"+name), "")
+			post(f, "/v1/tenants/"+tenant+"/rbac/policies", publishRule("key:"+name, tenant+"/default/"+name), "")
 		}
 		must(0, p.Stop())
 	}
-	fmt.Printf("a start takes %v and %.0f MiB; with 10,000 rules, 10,000 keys and 1,000 tenants %v and %.0f MiB, the first %v and %.0f MiB\n",
-		middle(took[0]), middle(rss[0]), middle(took[1]), middle(rss[1]), took[1][0], rss[1][0])
+	fmt.Printf("a start takes %v and %.0f MiB; with 10,000 rules, 10,000 keys and 1,000 tenants %v and %.0f MiB, "+
+		"the first time %v and %.0f MiB\n",
+		medianOf(took[0]), medianOf(rss[0]), medianOf(took[1]), medianOf(rss[1]), took[1][0], rss[1][0])
 }

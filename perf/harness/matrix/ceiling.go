@@ -22,15 +22,17 @@ import (
 	"felix/perf/load"
 )
 
-// ceilings are what the machine does without a broker, with the server in a process of its own as brokers have it.
+// ceilings holds the limits of the machine without a broker, indexed like ceilingNames. The server
+// runs in a separate process, as a broker would.
 type ceilings [len(ceilingNames)]float64
 
-// ceilingNames say what they are, and begin with the unit of the benchmark format.
+// ceilingNames describes each ceiling. The part before the colon is its unit in the benchmark
+// output.
 var ceilingNames = [...]string{
-	"L-records/s: a bare loop on QUIC that keeps and answers records of 256 B",
-	"E-us: one such record and its answer, p50",
+	"L-records/s: a bare loop on QUIC that retains and acknowledges records of 256 B",
+	"E-us: one such record and its ack, p50",
 	"S-MB/s: the same loop with records of 64 KiB",
-	"ET-us: a record of 256 B and its answer over TLS on TCP, p50",
+	"ET-us: a record of 256 B and its ack over TLS on TCP, p50",
 	"T-MB/s: records of 64 KiB over TLS on TCP, one connection",
 	"D-us: a write of 4 KiB with its sync, p50",
 	"Z-MB/s: writes of 1 MiB with their syncs",
@@ -40,7 +42,7 @@ const (
 	loopRecord  = 256
 	bulkRecord  = 64 << 10
 	echoRounds  = 2000
-	ringRecords = 1024 // that the server keeps of a stream; larger ones than loopRecord it does not
+	ringRecords = 1024 // records retained per stream; only those up to loopRecord bytes
 	alpn        = "ceiling"
 )
 
@@ -50,9 +52,9 @@ var quicConfig = &quic.Config{
 	InitialPacketSize: 1452, DisablePathMTUDiscovery: true,
 }
 
-// serveCeiling is the least a broker could do until ctx ends, on QUIC and, where others have their admin listener, over
-// TLS on TCP: it reads records behind their length, keeps the last ones, and answers each with the 8 bytes that it
-// begins with.
+// serveCeiling runs a minimal broker until ctx is cancelled. It reads length-prefixed records,
+// retains the latest ones, and acknowledges each with the record's first 8 bytes. It serves QUIC on
+// the client address and TLS over TCP on the admin address.
 func serveCeiling(ctx context.Context, s serverFlags) error {
 	certificate, err := s.certificate()
 	if err != nil {
@@ -79,18 +81,18 @@ func serveCeiling(ctx context.Context, s serverFlags) error {
 		for {
 			conn, err := overTCP.Accept()
 			if err != nil {
-				return // it is closed
+				return // the listener is closed
 			}
-			go answer(conn)
+			go serveStream(conn)
 		}
 	}()
-	if err := s.ready(socket.LocalAddr().String(), overTCP.Addr().String()); err != nil {
+	if err := s.writeReadyFile(socket.LocalAddr().String(), overTCP.Addr().String()); err != nil {
 		return err
 	}
 	for {
 		conn, err := listener.Accept(ctx)
 		if err != nil {
-			return nil // ctx has ended
+			return nil // ctx is cancelled
 		}
 		go func() {
 			for {
@@ -98,14 +100,14 @@ func serveCeiling(ctx context.Context, s serverFlags) error {
 				if err != nil {
 					return
 				}
-				go answer(stream)
+				go serveStream(stream)
 			}
 		}()
 	}
 }
 
-// answer serves a stream. Its goroutine ends with the connection, or with the process.
-func answer(s io.ReadWriteCloser) {
+// serveStream serves one stream until its connection closes.
+func serveStream(s io.ReadWriteCloser) {
 	ring := make([][]byte, ringRecords)
 	buf := make([]byte, 4*bulkRecord)
 	var acks []byte
@@ -137,30 +139,30 @@ func answer(s io.ReadWriteCloser) {
 	}
 }
 
-// measureCeilings measures all of them, each for d.
+// measureCeilings measures all ceilings. Each throughput is measured for d.
 func measureCeilings(ctx context.Context, d time.Duration) (c ceilings, err error) {
 	p, err := load.StartProcess(ctx, serverProcess("serve-ceiling"))
 	if err != nil {
 		return c, err
 	}
 	defer func() { err = errors.Join(err, p.Stop()) }()
-	loop, err1 := stream(ctx, p, client.QUIC, 8, 8, 64, loopRecord, d)
-	single, err2 := echo(ctx, p, client.QUIC)
-	bulk, err3 := stream(ctx, p, client.QUIC, 2, 1, 32, bulkRecord, d)
-	singleTCP, err4 := echo(ctx, p, client.TCP)
-	bulkTCP, err5 := stream(ctx, p, client.TCP, 1, 1, 32, bulkRecord, d)
+	loop, err1 := measureThroughput(ctx, p, client.QUIC, 8, 8, 64, loopRecord, d)
+	single, err2 := measureRoundTrip(ctx, p, client.QUIC)
+	bulk, err3 := measureThroughput(ctx, p, client.QUIC, 2, 1, 32, bulkRecord, d)
+	singleTCP, err4 := measureRoundTrip(ctx, p, client.TCP)
+	bulkTCP, err5 := measureThroughput(ctx, p, client.TCP, 1, 1, 32, bulkRecord, d)
 	small, err6 := load.SyncTime(ctx, os.TempDir(), 4<<10, 500)
 	large, err7 := load.SyncTime(ctx, os.TempDir(), 1<<20, 50)
 	return ceilings{loop, single, bulk * bulkRecord / 1e6, singleTCP, bulkTCP * bulkRecord / 1e6,
 		float64(small) / 1e3, (1 << 20) / 1e6 / large.Seconds()}, errors.Join(err1, err2, err3, err4, err5, err6, err7)
 }
 
-// An opener opens a stream of a connection. Over TCP there is one.
+// An opener opens a stream on a connection. Over TCP it returns the connection itself.
 type opener func(context.Context) (io.ReadWriter, error)
 
-// connect opens a connection with a socket of its own. The caller calls end.
+// connect opens a connection on a new socket. The caller must call end to close it.
 func connect(ctx context.Context, p *load.Process, over client.Transport) (open opener, end func(), err error) {
-	roots, err := roots(p.CAFile)
+	roots, err := loadCertPool(p.CAFile)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -186,13 +188,14 @@ func connect(ctx context.Context, p *load.Process, over client.Transport) (open 
 	return func(ctx context.Context) (io.ReadWriter, error) { return conn.OpenStreamSync(ctx) }, end, err
 }
 
-// stream returns the answered records per second of streams that have as many records in flight each.
-func stream(
+// measureThroughput returns the acknowledged records per second of conns connections, each with the
+// given number of streams and inFlight records of size bytes per stream.
+func measureThroughput(
 	ctx context.Context, p *load.Process, over client.Transport, conns, streams, inFlight, size int, d time.Duration,
 ) (perSecond float64, err error) {
 	var working sync.WaitGroup
-	defer working.Wait() // once the connections are closed
-	var answered atomic.Int64
+	defer working.Wait() // runs after the connections are closed
+	var acknowledged atomic.Int64
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	for range conns {
@@ -215,7 +218,7 @@ func stream(
 					have += n
 					for ; have >= 8; have -= 8 {
 						<-window
-						answered.Add(1)
+						acknowledged.Add(1)
 					}
 					if err != nil {
 						return
@@ -225,16 +228,16 @@ func stream(
 		}
 	}
 	time.Sleep(d / 4)
-	from, begun := answered.Load(), time.Now()
+	from, begun := acknowledged.Load(), time.Now()
 	time.Sleep(d)
-	perSecond = float64(answered.Load()-from) / time.Since(begun).Seconds()
+	perSecond = float64(acknowledged.Load()-from) / time.Since(begun).Seconds()
 	if perSecond == 0 {
-		return 0, fmt.Errorf("nothing of %d bytes was answered within %v", size, d)
+		return 0, fmt.Errorf("no record of %d bytes was acknowledged within %v", size, d)
 	}
 	return perSecond, nil
 }
 
-// send keeps the window full: what fits goes out in one write.
+// send keeps the window full, and writes all records that fit with one call.
 func send(ctx context.Context, s io.Writer, window chan struct{}, size int) {
 	record := append(binary.BigEndian.AppendUint32(nil, uint32(size)), make([]byte, size)...)
 	var buf []byte
@@ -259,8 +262,8 @@ func send(ctx context.Context, s io.Writer, window chan struct{}, size int) {
 	}
 }
 
-// echo returns the median time of a record and its answer, one at a time, in microseconds.
-func echo(ctx context.Context, p *load.Process, over client.Transport) (micros float64, err error) {
+// measureRoundTrip returns the median round-trip time of a single record, in microseconds.
+func measureRoundTrip(ctx context.Context, p *load.Process, over client.Transport) (micros float64, err error) {
 	open, end, err := connect(ctx, p, over)
 	if err != nil {
 		return 0, err

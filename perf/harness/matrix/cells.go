@@ -16,23 +16,24 @@ import (
 	"felix/perf/load"
 )
 
-// A cell is a figure of queues and caches that is held against those of streams, measured in the same minutes.
+// A cell is one benchmark whose result is compared with a target. The target is derived from other
+// cells of the same session: factor * baseline + addend.
 type cell struct {
-	name   string
-	config load.Config
-	figure figure
-	of     string  // the bound is times the figure of this cell,
-	times  float64 // 0 for one that others are held against,
-	plus   string  // and that of this one
-	way    func(*load.Process) load.Target
+	name      string
+	config    load.Config
+	metric    metric
+	baseline  string  // name of the cell that the target is based on
+	factor    float64 // 0 if this cell has no target
+	addend    string  // name of a cell that is added to the target; optional
+	newTarget func(*load.Process) load.Target
 }
 
-// loop is the cell of a record and its answer over TLS on TCP without a broker.
-const loop = "loop"
+// echoCell names the round trip of a record over TLS on TCP without a broker.
+const echoCell = "loop"
 
-// cells returns those that -only names, without loop.
+// cells returns the cells that -only selects. It does not include echoCell.
 func cells() (all []cell) {
-	add := func(name string, f figure, of string, times float64, s load.Scenario, senders int, d load.Durability,
+	add := func(name string, f metric, of string, times float64, s load.Scenario, senders int, d load.Durability,
 		change func(c *load.Config)) {
 		c := load.Defaults(s)
 		c.Publishers, c.InFlight, c.Batch, c.Durability = senders, 1, 1, d
@@ -46,14 +47,15 @@ func cells() (all []cell) {
 	add("publish, lone, disk", ackP50, "", 0, load.Pub, 1, load.OnCommit, nil)
 	add("publish, 64, disk", acked, "", 0, load.Pub, 64, load.OnCommit, nil)
 	get := func(c *load.Config) { c.Get = true }
-	add("get, lone, memory", ackP50, loop, 1.25, load.Cache, 1, load.Memory, get)
+	add("get, lone, memory", ackP50, echoCell, 1.25, load.Cache, 1, load.Memory, get)
 	add("get, 64, memory", acked, "publish, 64, memory", 0.8, load.Cache, 64, load.Memory, get)
 	add("put, lone, disk", ackP50, "publish, lone, disk", 1.1, load.Cache, 1, load.OnCommit, nil)
 	add("put, 64, disk", acked, "publish, 64, disk", 0.8, load.Cache, 64, load.OnCommit, nil)
 	add("add, 64, disk", acked, "put, 64, disk", 0.7, load.Count, 64, load.OnCommit, nil)
 	for _, n := range []int{1, 50, 500} {
 		few := func(c *load.Config) {
-			c.Subscribers, c.Shards, c.Keys, c.Rate = n, 1, 1, float64(min(200, 10_000/n)) // none waits for another
+			// low enough to avoid queueing
+			c.Subscribers, c.Shards, c.Keys, c.Rate = n, 1, 1, float64(min(200, 10_000/n))
 		}
 		to := fmt.Sprintf("event to %d", n)
 		add(to, endP50, "", 0, load.FanOut, 1, load.OnCommit, few)
@@ -62,7 +64,7 @@ func cells() (all []cell) {
 	lone := func(c *load.Config) { c.Rate, c.Subscribers, c.Workers, c.Shards, c.Keys = 200, 1, 1, 1, 0 }
 	add("job to a waiting worker", endP50, "event to 1", 1.2, load.Queue, 1, load.OnCommit, lone)
 	add("ack of a lone worker", finishP50, "publish, lone, disk", 1, load.Queue, 1, load.OnCommit, lone)
-	all[len(all)-1].plus = loop
+	all[len(all)-1].addend = echoCell
 	add("jobs, 128 acked together", delivered, "", 0, load.Queue, 4, load.OnCommit, func(c *load.Config) {
 		c.InFlight, c.Batch, c.Workers, c.AckBatch = 32, 64, 4, 128
 	})
@@ -70,38 +72,38 @@ func cells() (all []cell) {
 	unacked := func(c *load.Config) { c.InFlight, c.Unacked = 64, true }
 	tokens := func(p *load.Process) load.Target { return withToken(p, "shop", 1000) }
 	add("full, at most once", acked, "", 0, load.Pub, 64, load.Memory, full)
-	all[len(all)-1].way = func(p *load.Process) load.Target {
+	all[len(all)-1].newTarget = func(p *load.Process) load.Target {
 		f := p.Felix()
 		f.PublishOptions = []client.PublishOption{client.AtMostOnce()}
 		return f
 	}
 	add("full", acked, "full, at most once", 0.95, load.Pub, 64, load.Memory, full)
 	add("full, tokens", acked, "full", 0.99, load.Pub, 64, load.Memory, full)
-	all[len(all)-1].way = tokens
+	all[len(all)-1].newTarget = tokens
 	add("full, no acks", acked, "", 0, load.Pub, 64, load.Memory, unacked)
 	add("full, no acks, tokens", acked, "full, no acks", 0.99, load.Pub, 64, load.Memory, unacked)
-	all[len(all)-1].way = tokens
+	all[len(all)-1].newTarget = tokens
 	return slices.DeleteFunc(all, func(c cell) bool { return !opts.only.MatchString(c.name) })
 }
 
-// measureCells measures every cell in turn, as often as -runs says, and prints the medians with their bounds.
+// measureCells runs all cells in turn, -runs times, and prints their medians and targets.
 func measureCells(sc *scenario.Run) {
 	ctx, felixd := sc.Context(), sc.Executable("felixd")
 	runs := map[string][]float64{}
 	for range opts.runs {
 		p, err := load.StartProcess(ctx, serverProcess("serve-ceiling"))
 		sc.Must(err)
-		micros, err := echo(ctx, p, client.TCP)
+		micros, err := measureRoundTrip(ctx, p, client.TCP)
 		sc.Must(errors.Join(err, p.Stop()))
-		runs[loop] = append(runs[loop], micros)
+		runs[echoCell] = append(runs[echoCell], micros)
 		for _, c := range cells() {
 			c.config.Duration, c.config.Warmup = opts.duration, opts.duration/4
 			if c.config.Unacked {
 				c.config.Duration *= 2
 			}
 			broker := load.ProcessConfig{Command: []string{felixd}}
-			figures, err := load.Once(ctx, tries, broker, c.way, c.config)
-			if v := c.figure.of(&figures); err == nil && v != nil {
+			figures, err := load.Once(ctx, maxAttempts, broker, c.newTarget, c.config)
+			if v := c.metric.value(&figures); err == nil && v != nil {
 				runs[c.name] = append(runs[c.name], *v)
 			} else {
 				sc.Fatalf("%s: %v", c.name, err)
@@ -112,22 +114,22 @@ func measureCells(sc *scenario.Run) {
 		if len(runs[name]) == 0 {
 			return 0
 		}
-		return middle(runs[name])
+		return medianOf(runs[name])
 	}
-	fmt.Printf("%-24s %s us\n", loop, number(median(loop)))
+	fmt.Printf("%-24s %s us\n", echoCell, formatNumber(median(echoCell)))
 	for _, c := range cells() {
 		v := median(c.name)
-		fmt.Printf("%-24s %s (%s to %s)", c.name, c.figure.text(v), number(slices.Min(runs[c.name])),
-			number(slices.Max(runs[c.name])))
-		if bound := c.times*median(c.of) + median(c.plus); c.times > 0 {
-			fmt.Printf(", bound %s: %.2f of it", number(bound), v/bound)
+		fmt.Printf("%-24s %s (%s to %s)", c.name, c.metric.format(v), formatNumber(slices.Min(runs[c.name])),
+			formatNumber(slices.Max(runs[c.name])))
+		if goal := c.factor*median(c.baseline) + median(c.addend); c.factor > 0 {
+			fmt.Printf(", target %s, ratio %.2f", formatNumber(goal), v/goal)
 		}
 		fmt.Println()
 	}
 }
 
-// measureWatchStart measures how soon a watch has all values of a cache: the first of a client, which finds a stream open,
-// and the next one, which opens one.
+// measureWatchStart measures the time until a watch has received all values of a cache. A client's
+// first watch reuses an open client stream, and its second watch opens a new one.
 func measureWatchStart(sc *scenario.Run) {
 	ctx := sc.Context()
 	p, err := load.StartProcess(ctx, load.ProcessConfig{Command: []string{sc.Executable("felixd")}})
@@ -139,8 +141,9 @@ func measureWatchStart(sc *scenario.Run) {
 			c, err := p.Felix().Dial(ctx)
 			sc.Must(err)
 			k := c.Cache(fmt.Sprintf("small-%d", keys))
-			if fill(sc, k, 1, 256); run == 0 {
-				fill(sc, k, keys, 256)
+			fillCache(sc, k, 1, 256)
+			if run == 0 {
+				fillCache(sc, k, keys, 256)
 			}
 			for i := range took {
 				begun, n := time.Now(), 0
@@ -152,16 +155,16 @@ func measureWatchStart(sc *scenario.Run) {
 					n++
 				}
 				if n != keys {
-					sc.Fatalf("%d of %d keys came", n, keys)
+					sc.Fatalf("watch received %d of %d keys", n, keys)
 				}
 			}
 			c.Close()
 		}
-		fmt.Printf("a watch has all %d values after %v, the next one after %v\n", keys, middle(took[0]), middle(took[1]))
+		fmt.Printf("a watch has all %d values after %v, the next one after %v\n", keys, medianOf(took[0]), medianOf(took[1]))
 	}
 }
 
-// measureIdleConnections measures the broker's memory for a client that has authenticated and does nothing.
+// measureIdleConnections measures the broker's memory per authenticated, idle client.
 func measureIdleConnections(sc *scenario.Run) {
 	const clients = 2000
 	broker := load.ProcessConfig{Command: []string{sc.Executable("felixd")}, Env: []string{"FELIX_MAX_CONNECTIONS_PER_IP=0"}}
@@ -175,16 +178,17 @@ func measureIdleConnections(sc *scenario.Run) {
 			for range clients {
 				defer must(f.Dial(sc.Context())).Close()
 			}
-			fmt.Printf("an idle client over %v: %.0f KiB\n", over, (must(f.Counters(sc.Context()))[load.RSSBytes]-before)/clients/1024)
+			after := must(f.Counters(sc.Context()))[load.RSSBytes]
+			fmt.Printf("an idle client over %v: %.0f KiB\n", over, (after-before)/clients/1024)
 		})
 	}
 }
 
-// middle returns the median.
-func middle[T cmp.Ordered](all []T) T { return slices.Sorted(slices.Values(all))[len(all)/2] }
+// medianOf returns the median, or the upper median of an even number of values.
+func medianOf[T cmp.Ordered](all []T) T { return slices.Sorted(slices.Values(all))[len(all)/2] }
 
-// measureRecovery measures how soon a broker is there that was killed with a million
-// values of 4 KiB and 100,000 jobs that nobody has finished.
+// measureRecovery measures the restart time of a broker that was killed while it held a million
+// values of 4 KiB and 100,000 unfinished jobs.
 func measureRecovery(sc *scenario.Run) {
 	ctx, felixd, dir := sc.Context(), sc.Executable("felixd"), sc.TempDir()
 	broker := load.ProcessConfig{
@@ -198,32 +202,30 @@ func measureRecovery(sc *scenario.Run) {
 	const values, jobs = 1_000_000, 100_000
 	before, err := p.Felix().Counters(ctx)
 	sc.Must(err)
-	fill(sc, c.Cache("large"), values, 4096)
-	hold(sc, c, jobs)
+	fillCache(sc, c.Cache("large"), values, 4096)
+	leaseJobs(sc, c, jobs)
 	after, err := p.Felix().Counters(ctx)
 	sc.Must(err)
-	fmt.Printf("%d values of 4 KiB and %d jobs in hand: %.0f MB more\n", values, jobs,
+	fmt.Printf("%d values of 4 KiB and %d leased jobs: %.0f MB of additional memory\n", values, jobs,
 		(after[load.RSSBytes]-before[load.RSSBytes])/1e6)
 	_ = c.Close()
 	sc.Must(p.End(syscall.SIGKILL))
 	begun := time.Now()
-	if p, err = load.StartProcess(ctx, broker); err != nil {
-		sc.Fatalf("%v", err)
-	}
+	p, err = load.StartProcess(ctx, broker)
+	sc.Must(err)
 	ready := time.Since(begun)
-	if c, err = p.Felix().Dial(ctx); err != nil {
-		sc.Fatalf("%v", err)
-	}
+	c, err = p.Felix().Dial(ctx)
+	sc.Must(err)
 	defer c.Close()
 	value, _, err := c.Cache("large").Get(ctx, fmt.Sprint(values-1))
 	if err != nil || len(value) != 4096 {
-		sc.Errorf("%d bytes: %v", len(value), err)
+		sc.Errorf("get after recovery returned %d bytes: %v", len(value), err)
 	}
-	fmt.Printf("after a crash the broker is ready in %v, and has answered a get in %v\n", ready, time.Since(begun))
+	fmt.Printf("after a crash the broker is ready in %v, and has served a get in %v\n", ready, time.Since(begun))
 }
 
-// fill puts so many values.
-func fill(sc *scenario.Run, k *client.Cache, keys, size int) {
+// fillCache puts the given number of keys, each with a value of size bytes.
+func fillCache(sc *scenario.Run, k *client.Cache, keys, size int) {
 	value := bytes.Repeat([]byte("x"), size)
 	const writers = 128
 	var writing sync.WaitGroup
@@ -240,8 +242,8 @@ func fill(sc *scenario.Run, k *client.Cache, keys, size int) {
 	writing.Wait()
 }
 
-// hold publishes jobs, and has consumers take and not finish them.
-func hold(sc *scenario.Run, c *client.Client, jobs int) {
+// leaseJobs publishes jobs and has consumers lease them without acking them.
+func leaseJobs(sc *scenario.Run, c *client.Client, jobs int) {
 	batch := make([][]byte, 1000)
 	for range jobs / len(batch) {
 		if _, err := c.PublishBatch(sc.Context(), "jobs", batch); err != nil {
@@ -257,7 +259,8 @@ func hold(sc *scenario.Run, c *client.Client, jobs int) {
 		taking.Go(func() {
 			n := 0
 			for _, err := range g.Messages(ctx) {
-				if n++; err != nil || n == 10_000 {
+				n++
+				if err != nil || n == 10_000 {
 					return
 				}
 			}

@@ -16,16 +16,21 @@ import (
 	"felix/perf/load"
 )
 
-// A setup starts brokers, which end with ctx at the latest, and returns the way to them.
+// A setup starts brokers and returns the target to load. Any proxies that it starts stop when ctx
+// is cancelled.
 type setup func(ctx context.Context, k *load.Cluster) (load.Target, error)
 
-// measureClusters prints each run in Go's benchmark format. -only chooses among cell/setup.
+// measureClusters prints each run in Go's benchmark format. -only is matched against
+// "WORKLOAD/setup=NAME".
 func measureClusters(sc *scenario.Run) {
 	felixd := sc.Executable("felixd")
 	setups := []struct {
 		name string
 		setup
-	}{{"alone", alone}, {"three", three}, {"forwarded", forwarded}, {"returned", returned}, {"far", far}, {"nats", natsR3}}
+	}{
+		{"standalone", setupStandalone}, {"three", setupThree}, {"forwarded", setupForwarded},
+		{"rejoined", setupRejoined}, {"distant", setupDistant}, {"nats", setupNATS},
+	}
 	for round := range opts.runs {
 		for turn := range setups {
 			s := setups[(turn+round)%len(setups)]
@@ -56,18 +61,18 @@ func measureCluster(ctx context.Context, felixd, name string, start setup) (err 
 			continue
 		}
 		if k.Brokers[0] == nil {
-			c.Warmup = 4 * warmup // logs make their first segments
+			c.Warmup = 4 * warmup // the logs are creating their first segments
 		}
 		target, err := started()
 		if err != nil {
 			return err
 		}
-		r, err := load.Run(ctx, together{target, k}, c)
+		r, err := load.Run(ctx, clusterTarget{target, k}, c)
 		if err != nil {
 			return err
 		}
 		if r.Void || r.Ack == nil || r.BrokerCPUSecPerMillion == nil {
-			fmt.Printf("%s is void at %.0f acks/s: %v\n", cell, r.AckedPerSec, r.Runs[0].VoidReasons)
+			fmt.Printf("%s is invalid at %.0f acks/s: %v\n", cell, r.AckedPerSec, r.Runs[0].VoidReasons)
 			continue
 		}
 		fmt.Printf("BenchmarkCluster/%s 1 %.0f acks/s %.0f p50-us %.0f p99-us %.2f cpu-us/ack\n", cell, r.AckedPerSec,
@@ -76,26 +81,28 @@ func measureCluster(ctx context.Context, felixd, name string, start setup) (err 
 	return nil
 }
 
-// together counts the CPU of all brokers. Records are counted by their acks.
-type together struct {
+// A clusterTarget reports the CPU time of all brokers together. It reports no record counts, so
+// records are counted by their acknowledgements.
+type clusterTarget struct {
 	load.Target
 	k *load.Cluster
 }
 
-func (t together) Counters(ctx context.Context) (load.Counters, error) {
+func (t clusterTarget) Counters(ctx context.Context) (load.Counters, error) {
 	all := load.Counters{}
 	for _, b := range t.k.Brokers {
 		if b != nil {
 			one, err := b.Felix().Counters(ctx)
-			if all[load.CPUSeconds] += one[load.CPUSeconds]; err != nil {
+			if err != nil {
 				return nil, err
 			}
+			all[load.CPUSeconds] += one[load.CPUSeconds]
 		}
 	}
 	return all, nil
 }
 
-func alone(ctx context.Context, k *load.Cluster) (load.Target, error) {
+func setupStandalone(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	k.Configs[0].Env = nil
 	if err := k.StartOne(ctx, 0); err != nil {
 		return nil, err
@@ -103,15 +110,16 @@ func alone(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	return k.Brokers[0].Felix(), nil
 }
 
-func three(ctx context.Context, k *load.Cluster) (load.Target, error) {
+func setupThree(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	if err := k.Start(ctx); err != nil {
 		return nil, err
 	}
 	return k.Brokers[0].Felix(), nil
 }
 
-// forwarded has b lead every lane, and tell clients an address at which it is not.
-func forwarded(ctx context.Context, k *load.Cluster) (load.Target, error) {
+// setupForwarded makes broker b lead every lane but advertise an unreachable address, so that
+// broker a must forward all publishes.
+func setupForwarded(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	k.Configs[1].Args = []string{"--advertise", "127.0.0.9"}
 	if err := k.Start(ctx); err != nil {
 		return nil, err
@@ -124,20 +132,21 @@ func forwarded(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	return k.Brokers[0].Felix(), errors.Join(err, k.Start(ctx))
 }
 
-// returned has had a broker killed, which has missed records and caught up.
-func returned(ctx context.Context, k *load.Cluster) (load.Target, error) {
-	target, err := three(ctx, k)
-	if err = errors.Join(err, k.End(1, syscall.SIGKILL)); err != nil {
+// setupRejoined kills a broker, publishes without it, and lets it catch up.
+func setupRejoined(ctx context.Context, k *load.Cluster) (load.Target, error) {
+	target, err := setupThree(ctx, k)
+	err = errors.Join(err, k.End(1, syscall.SIGKILL))
+	if err != nil {
 		return nil, err
 	}
 	c := load.Defaults(load.Pub)
 	c.Durability, c.InFlight, c.Runs, c.Duration, c.Warmup = load.OnCommit, 1, 1, warmup, 0
-	_, err = load.Run(ctx, together{target, k}, c)
+	_, err = load.Run(ctx, clusterTarget{target, k}, c)
 	return target, errors.Join(err, k.Start(ctx))
 }
 
-// far has frames between brokers take a millisecond.
-func far(ctx context.Context, k *load.Cluster) (load.Target, error) {
+// setupDistant delays all traffic between brokers by one millisecond.
+func setupDistant(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	for i, addr := range k.Peers {
 		l, err := load.ListenLow()
 		if err != nil {
@@ -147,14 +156,16 @@ func far(ctx context.Context, k *load.Cluster) (load.Target, error) {
 		k.Configs[i].Args = []string{"--peer-advertise", l.Addr().String()}
 		go func() {
 			for front, err := l.Accept(); err == nil; front, err = l.Accept() {
-				go delay(front, addr)
+				go forwardDelayed(front, addr)
 			}
 		}()
 	}
-	return three(ctx, k)
+	return setupThree(ctx, k)
 }
 
-func delay(front net.Conn, addr string) {
+// forwardDelayed proxies a connection to addr, and delays the data in that direction by one
+// millisecond.
+func forwardDelayed(front net.Conn, addr string) {
 	back, err := net.Dial("tcp", addr)
 	if err != nil {
 		front.Close()
@@ -172,7 +183,8 @@ func delay(front net.Conn, addr string) {
 			n, err = front.Read(b)
 			due, piece := time.Now().Add(time.Millisecond), string(b[:n])
 			writes <- func() {
-				syscall.Nanosleep(new(syscall.NsecToTimespec(int64(time.Until(due)))), nil) // Go's timers are coarser
+				// finer than Go's timers
+				syscall.Nanosleep(new(syscall.NsecToTimespec(int64(time.Until(due)))), nil)
 				io.WriteString(back, piece)
 			}
 		}
@@ -182,8 +194,9 @@ func delay(front net.Conn, addr string) {
 	}
 }
 
-// natsR3 is three nats-servers with TLS between them, whose streams are led by the one that clients dial.
-func natsR3(ctx context.Context, k *load.Cluster) (load.Target, error) {
+// setupNATS starts three NATS servers with TLS between them. The server that clients connect to
+// leads the streams.
+func setupNATS(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	var starts sync.WaitGroup
 	errs := make([]error, len(k.Peers))
 	for i := range k.Peers {
@@ -192,5 +205,5 @@ func natsR3(ctx context.Context, k *load.Cluster) (load.Target, error) {
 		starts.Go(func() { errs[i] = k.StartOne(ctx, i) })
 	}
 	starts.Wait()
-	return target{k.Brokers[0], replicated}, errors.Join(errs...)
+	return natsTarget{k.Brokers[0], replicated}, errors.Join(errs...)
 }

@@ -24,7 +24,7 @@ var opts = options{only: regexp.MustCompile("")}
 func main() {
 	runServerIfRequested()
 
-	flag.Func("only", "nats, cells, cluster: measure only the workloads that match this `regexp`", func(text string) (err error) {
+	flag.Func("only", "nats, cells, cluster: select workloads by `regexp`", func(text string) (err error) {
 		opts.only, err = regexp.Compile(text)
 		return err
 	})
@@ -47,12 +47,18 @@ func main() {
 		CheckLeaks: true,
 		Scenarios: []scenario.Scenario{
 			{Name: "nats", Summary: "felix over TCP and QUIC against NATS; 45 minutes", Run: compareWithNATS},
-			{Name: "cluster", Summary: "three brokers against one, and against NATS R3; 15 minutes", Run: measureClusters, OnRequest: true},
-			{Name: "cells", Summary: "queues, caches and tokens against plain streams", Run: measureCells, OnRequest: true},
-			{Name: "watch-start", Summary: "time until a watch has all values of a cache", Run: measureWatchStart, OnRequest: true},
-			{Name: "idle-connections", Summary: "broker memory per idle client", Run: measureIdleConnections, OnRequest: true},
-			{Name: "recovery", Summary: "restart time after a crash; writes 4 GiB", Run: measureRecovery, OnRequest: true},
-			{Name: "access", Summary: "cost of token exchange, revocation and forged tokens", Run: measureAccess, OnRequest: true},
+			{Name: "cluster", Summary: "three brokers against one, and against NATS R3; 15 minutes",
+				Run: measureClusters, OnRequest: true},
+			{Name: "cells", Summary: "queues, caches and tokens against plain streams",
+				Run: measureCells, OnRequest: true},
+			{Name: "watch-start", Summary: "time until a watch has all values of a cache",
+				Run: measureWatchStart, OnRequest: true},
+			{Name: "idle-connections", Summary: "broker memory per idle client",
+				Run: measureIdleConnections, OnRequest: true},
+			{Name: "recovery", Summary: "restart time after a crash; writes 4 GiB",
+				Run: measureRecovery, OnRequest: true},
+			{Name: "access", Summary: "cost of token exchange, revocation and forged tokens",
+				Run: measureAccess, OnRequest: true},
 		},
 	}.Main())
 }

@@ -21,11 +21,12 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// TestPairs wants every pair to be a load that both sides can be asked for, and those of the front page to be there.
-func TestPairs(t *testing.T) {
+// TestPairsAreValid checks that every pair is a valid workload with equal durability on both sides,
+// and that the pairs of README.md exist.
+func TestPairsAreValid(t *testing.T) {
 	seen := map[string]bool{}
 	for _, p := range pairs() {
-		if err := p.config.Validate(target{}); err != nil || seen[p.name] {
+		if err := p.config.Validate(natsTarget{}); err != nil || seen[p.name] {
 			t.Errorf("%s: %v, twice %v", p.name, err, seen[p.name])
 		}
 		seen[p.name] = true
@@ -33,7 +34,7 @@ func TestPairs(t *testing.T) {
 			t.Errorf("%s: NATS as %s against %s", p.name, p.mode, p.config.Durability)
 		}
 	}
-	for name := range front {
+	for name := range readmePairs {
 		if !seen[name] {
 			t.Errorf("there is no pair %s for the front page", name)
 		}
@@ -43,9 +44,9 @@ func TestPairs(t *testing.T) {
 	}
 }
 
-// TestPage gives felix twice the rate in one pair, half of it in another, and the same in a third, and over QUIC always
-// a third.
-func TestPage(t *testing.T) {
+// TestReportRanksPairs gives felix over TCP twice, half and the same throughput as NATS in three
+// pairs, and felix over QUIC about a third.
+func TestReportRanksPairs(t *testing.T) {
 	s := &session{ceilings: []ceilings{{1e6}, {3e6}, {2e6}}}
 	for i, factor := range []float64{2, 0.5, 1} {
 		r := &result{pair: pairs()[i]}
@@ -57,14 +58,14 @@ func TestPage(t *testing.T) {
 		}
 		s.pairs = append(s.pairs, r)
 	}
-	lost := &result{pair: pairs()[3], givenUp: "felix: it lies"}
+	lost := &result{pair: pairs()[3], failure: "felix: count mismatch"}
 	s.pairs = append(s.pairs, lost)
 	rows := s.rows()
-	if len(rows) != 3 || rows[0].times > 0.6 || !rows[0].shown || rows[1].shown || rows[2].times < 1.8 || !rows[2].shown || rows[0].medians[1] > 0.4e6 {
+	if len(rows) != 3 || rows[0].advantage > 0.6 || !rows[0].significant || rows[1].significant || rows[2].advantage < 1.8 || !rows[2].significant || rows[0].medians[1] > 0.4e6 {
 		t.Errorf("%+v", rows)
 	}
 	page := s.page()
-	for _, want := range []string{"| 0.5 x |", "| not told apart |", "| 2 x |", "256 B | 2 M | 1 M | 3 M |", lost.name + " was given up: felix: it lies"} {
+	for _, want := range []string{"| 0.5 x |", "| not significant |", "| 2 x |", "256 B | 2 M | 1 M | 3 M |", lost.name + " was abandoned: felix: count mismatch"} {
 		if !strings.Contains(page, want) {
 			t.Errorf("%q is missing in\n%s", want, page)
 		}
@@ -74,9 +75,9 @@ func TestPage(t *testing.T) {
 	}
 }
 
-// TestSession makes a session of a moment with a pair of every way to use NATS. It must leave its files, whatever their
-// figures: runs without acks that are so short may say nothing, and are left out then.
-func TestSession(t *testing.T) {
+// TestShortSessionWritesReports runs a very short session with one pair for each NATS mode. The
+// pair without acks may be invalid at this duration and is then left out.
+func TestShortSessionWritesReports(t *testing.T) {
 	dir := t.TempDir()
 	felixd := filepath.Join(dir, "felixd")
 	if err := load.Build(t.Context(), "../../..", felixd, "./cmd/felixd"); err != nil {
@@ -89,7 +90,7 @@ func TestSession(t *testing.T) {
 	})
 	want := 24
 	if err != nil {
-		want -= 3 // of the one pair without acks
+		want -= 3 // the runs of the pair without acks
 		if !strings.Contains(err.Error(), "core-256B-64") || !strings.Contains(err.Error(), "buffers on the way") {
 			t.Error(err)
 		}

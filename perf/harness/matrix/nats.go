@@ -19,43 +19,45 @@ import (
 	"felix/perf/load"
 )
 
-// How a target uses NATS.
+// A mode selects the NATS feature that a target uses.
 type mode string
 
 const (
-	core   mode = "core"              // publish and subscribe, nothing is kept
+	core   mode = "core"              // publish and subscribe without storage
 	memory mode = "JetStream, memory" // a stream in memory
 	file   mode = "JetStream, files"  // a stream in files
 
 	replicated mode = "JetStream, files, R3"
 
-	requests mode = "request and reply" // another client answers each with what it holds
+	requests mode = "request and reply" // a second client echoes each request
 
-	// A work queue of JetStream in files, which are synced later. An ack is sent, or is answered as well.
+	// These modes use a file-backed JetStream work queue with periodic fsync. With plainAck the
+	// consumer only sends its ack; with doubleAck it also waits for the server's confirmation.
 	plainAck  mode = "work queue, acks sent"
-	doubleAck mode = "work queue, acks answered"
-	// Key-value buckets of JetStream.
+	doubleAck mode = "work queue, acks confirmed"
+	// These modes use JetStream key-value buckets.
 	memoryKeys mode = "KV, memory"
 	fileKeys   mode = "KV, files"
 )
 
-// Bounds.
+// These constants limit the buffers of a NATS run.
 const (
-	streamRecords = 65536 // of a stream in memory, as in felix
+	streamRecords = 65536 // per in-memory stream, as in felix
 	streamBytes   = 64 << 20
-	pendingBytes  = 256 << 20      // that nats.go keeps for a subscriber; what comes beyond is lost, and the run void
-	maxTaken      = 64 << 10       // records that a subscriber has taken from it and the engine has not
-	noDeadline    = 48 * time.Hour // nats.go wants a deadline, or sets a timer for each call: this never comes
+	// nats.go's buffer per subscriber; an overflow invalidates the run
+	pendingBytes       = 256 << 20
+	maxBufferedRecords = 64 << 10       // records buffered between nats.go and the load generator
+	noDeadline         = 48 * time.Hour // without a deadline, nats.go starts a timer for every call
 )
 
-// A target drives a nats-server.
-type target struct {
+// A natsTarget implements load.Target for a NATS server.
+type natsTarget struct {
 	server *load.Process
 	mode   mode
 }
 
-func (t target) Info() load.Info {
-	// What the client and the server buffer, and what the kernel gives a socket at most, per connection.
+func (t natsTarget) Info() load.Info {
+	// Per connection, this is the user-space buffering plus the kernel's maximum socket buffers.
 	return load.Info{Broker: "nats-server, " + string(t.mode),
 		BufferBytes: int64(connections()) * (64<<10 + tcpMax("rmem") + tcpMax("wmem"))}
 }
@@ -66,33 +68,34 @@ func tcpMax(which string) (n int64) {
 	return n
 }
 
-// connections is how many the publishers share: as many as the felix client has over TCP, four per listening core.
+// connections returns the number of connections that the publishers share. It matches the felix
+// client over TCP, which opens four per listening core.
 func connections() int { return 4 * min(runtime.NumCPU(), 8) }
 
-func (t target) Counters(ctx context.Context) (load.Counters, error) {
+func (t natsTarget) Counters(ctx context.Context) (load.Counters, error) {
 	c, err := t.server.Felix().Counters(ctx)
 	if t.mode == requests || t.mode == memoryKeys {
-		delete(c, load.AppendedRecords) // which has the replies, too, and no gets
+		delete(c, load.AppendedRecords) // it would count replies and omit gets
 	}
 	return c, err
 }
 
-// A stream of NATS is the subjects of a run.
+// A natsStream implements load.Stream. It has one subject per shard.
 type natsStream struct {
-	target
+	natsTarget
 	config load.Config
 	name   string
-	conns  []*nats.Conn // of publishers, used in turn
+	conns  []*nats.Conn // shared by the publishers, round robin
 
-	mu  sync.Mutex
-	own []*nats.Conn // of subscribers; guarded by mu
+	mu              sync.Mutex
+	subscriberConns []*nats.Conn // the subscribers' connections; guarded by mu
 
-	bucket jetstream.KeyValue // nil without one
-	jobs   chan jetstream.Msg // of the newest consumer of a queue
+	bucket jetstream.KeyValue // nil unless the mode uses a bucket
+	jobs   chan jetstream.Msg // feeds the workers of the newest queue consumer
 }
 
-func (t target) Open(ctx context.Context, c load.Config) (load.Stream, error) {
-	s := &natsStream{target: t, config: c, name: "bench-" + strings.ToLower(rand.Text())}
+func (t natsTarget) Open(ctx context.Context, c load.Config) (load.Stream, error) {
+	s := &natsStream{natsTarget: t, config: c, name: "bench-" + strings.ToLower(rand.Text())}
 	if err := s.open(ctx); err != nil {
 		return nil, errors.Join(err, s.Close(ctx))
 	}
@@ -111,7 +114,7 @@ func (s *natsStream) open(ctx context.Context) error {
 	case core:
 		return nil
 	case requests:
-		return s.reply(ctx)
+		return s.startResponder(ctx)
 	case memoryKeys, fileKeys:
 		return s.openBucket(ctx)
 	}
@@ -127,7 +130,7 @@ func (s *natsStream) open(ctx context.Context) error {
 			c.Retention = jetstream.WorkQueuePolicy
 		}
 		if s.mode == replicated {
-			err = s.replicate(ctx, js, c)
+			err = s.createReplicated(ctx, js, c)
 		} else {
 			_, err = js.CreateStream(ctx, c)
 		}
@@ -135,34 +138,37 @@ func (s *natsStream) open(ctx context.Context) error {
 	return err
 }
 
-// replicate creates a stream with three copies, and has the server lead it that the clients are connected to.
-func (s *natsStream) replicate(ctx context.Context, js jetstream.JetStream, c jetstream.StreamConfig) (err error) {
+// createReplicated creates a stream with three replicas, and moves its leadership to the server
+// that the clients are connected to.
+func (s *natsStream) createReplicated(ctx context.Context, js jetstream.JetStream, c jetstream.StreamConfig) (err error) {
 	c.Replicas = 3
 	here := s.conns[0].ConnectedServerName()
 	for range 50 {
 		var made jetstream.Stream
-		if made, err = js.CreateStream(ctx, c); err == nil && made.CachedInfo().Cluster.Leader == here {
+		made, err = js.CreateStream(ctx, c)
+		if err == nil && made.CachedInfo().Cluster.Leader == here {
 			return nil
 		}
-		wish := fmt.Appendf(nil, `{"placement":{"preferred":%q}}`, here)
-		s.conns[0].Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.Name, wish, time.Second)
+		request := fmt.Appendf(nil, `{"placement":{"preferred":%q}}`, here)
+		s.conns[0].Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.Name, request, time.Second)
 		<-time.After(100 * time.Millisecond)
 	}
-	return fmt.Errorf("%s does not come to lead %s: %v", here, c.Name, err)
+	return fmt.Errorf("server %s did not become the leader of %s: %v", here, c.Name, err)
 }
 
 func (s *natsStream) connect() (*nats.Conn, error) {
 	return nats.Connect("tls://"+s.server.Listen, nats.RootCAs(s.server.CAFile), nats.Timeout(time.Minute),
-		nats.ErrorHandler(func(*nats.Conn, *nats.Subscription, error) {})) // what is lost is found by the counts
+		// the record counts detect losses
+		nats.ErrorHandler(func(*nats.Conn, *nats.Subscription, error) {}))
 }
 
-// reply answers requests over a connection of its own, one after the other.
-func (s *natsStream) reply(ctx context.Context) error {
+// startResponder echoes requests sequentially on a separate connection.
+func (s *natsStream) startResponder(ctx context.Context) error {
 	nc, err := s.connect()
 	if err != nil {
 		return err
 	}
-	s.own = append(s.own, nc)
+	s.subscriberConns = append(s.subscriberConns, nc)
 	_, err = nc.Subscribe(s.subject(0), func(m *nats.Msg) { _ = m.Respond(m.Data) })
 	return errors.Join(err, flush(ctx, nc))
 }
@@ -175,23 +181,24 @@ func flush(ctx context.Context, nc *nats.Conn) error {
 	return nc.FlushWithContext(ctx)
 }
 
-// The server's store goes with the server.
+// Close closes the connections. The streams are deleted together with the server's directory.
 func (s *natsStream) Close(context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, nc := range append(s.conns, s.own...) {
+	for _, nc := range append(s.conns, s.subscriberConns...) {
 		nc.Close()
 	}
 	return nil
 }
 
-// A publisher publishes batches with send, which gives each its outcome.
+// A publisher implements load.Publisher. Its send function publishes a batch and reports the
+// outcome to settle.
 type publisher struct {
-	conn     *nats.Conn // nil for felix, which is called
-	subjects []string   // by number of the key + 1; the first is that of records without key
+	conn     *nats.Conn // nil for requests to felix
+	subjects []string   // indexed by key number + 1; index 0 is for records without a key
 	settle   load.Settle
 	send     func(token int, subject string, records [][]byte)
-	end      func() // waits for what send has started; nil when there is nothing
+	stop     func() // waits for work that send started; may be nil
 }
 
 func (s *natsStream) Publisher(
@@ -214,19 +221,19 @@ func (s *natsStream) Publisher(
 			}
 		}
 	case s.mode == core:
-		p.answerByPing(s.config.InFlight)
+		p.ackByPing(s.config.InFlight)
 	case s.mode == requests:
-		p.call(func(ctx context.Context, subject string, record []byte) error {
+		p.useBlockingCalls(func(ctx context.Context, subject string, record []byte) error {
 			_, err := p.conn.RequestWithContext(ctx, subject, record)
 			return err
 		})
 	case s.config.InFlight == 1 && s.config.Batch == 1:
-		p.call(func(ctx context.Context, subject string, record []byte) error {
+		p.useBlockingCalls(func(ctx context.Context, subject string, record []byte) error {
 			_, err := js.Publish(ctx, subject, record)
 			return err
 		})
 	default:
-		err = p.answerByHandler(s.config)
+		err = p.ackByHandler(s.config)
 	}
 	return p, err
 }
@@ -235,10 +242,10 @@ func (p *publisher) Publish(_ context.Context, token, key int, records [][]byte)
 	p.send(token, p.subjects[key+1], records)
 }
 
-// Flush waits for an answer of the server, which it gives when it has read everything before.
+// Flush waits for a ping response, which the server sends after reading all earlier messages.
 func (p *publisher) Flush(ctx context.Context) error {
-	if p.end != nil {
-		p.end()
+	if p.stop != nil {
+		p.stop()
 	}
 	if p.conn == nil {
 		return nil
@@ -246,7 +253,8 @@ func (p *publisher) Flush(ctx context.Context) error {
 	return flush(ctx, p.conn)
 }
 
-// outcome is what an error of a publish means: some of a batch may be there.
+// outcome converts a publish error. After an error the outcome is unknown, because part of the
+// batch may have been stored.
 func outcome(err error) load.Outcome {
 	if err != nil {
 		return load.Outcome{Fate: load.Unknown, Err: err}
@@ -254,7 +262,7 @@ func outcome(err error) load.Outcome {
 	return load.Outcome{Fate: load.Acked}
 }
 
-// write writes a batch, and settles it when that fails.
+// write publishes a batch without waiting. On failure it settles the batch and returns false.
 func (p *publisher) write(token int, subject string, records [][]byte) (ok bool) {
 	for _, record := range records {
 		if err := p.conn.Publish(subject, record); err != nil {
@@ -265,20 +273,21 @@ func (p *publisher) write(token int, subject string, records [][]byte) (ok bool)
 	return true
 }
 
-// call publishes one record after the other, each by a call that waits for its answer.
-func (p *publisher) call(f func(ctx context.Context, subject string, record []byte) error) {
+// useBlockingCalls makes p publish single records by calling f, which waits for the response.
+func (p *publisher) useBlockingCalls(f func(ctx context.Context, subject string, record []byte) error) {
 	ctx, cancel := context.WithTimeout(context.Background(), noDeadline)
-	p.end = cancel
+	p.stop = cancel
 	p.send = func(token int, subject string, records [][]byte) {
 		err := f(ctx, subject, records[0])
 		p.settle(token, outcome(err), time.Now())
 	}
 }
 
-// answerByPing takes the server's answer to a ping behind a batch as the answer to it: the server has read the batch
-// and queued it for every subscriber. One ping stands for all batches that wait for one.
-func (p *publisher) answerByPing(inFlight int) {
-	tokens := make(chan int, inFlight) // room for all, so that sending never blocks
+// ackByPing makes p treat the response to a ping after a batch as the batch's acknowledgement: the
+// server has then read the batch and queued it for every subscriber. One ping covers all waiting
+// batches.
+func (p *publisher) ackByPing(inFlight int) {
+	tokens := make(chan int, inFlight) // large enough that sending never blocks
 	var pinging sync.WaitGroup
 	started := false
 	p.send = func(token int, subject string, records [][]byte) {
@@ -302,21 +311,22 @@ func (p *publisher) answerByPing(inFlight int) {
 			tokens <- token
 		}
 	}
-	p.end = func() {
+	p.stop = func() {
 		close(tokens)
 		pinging.Wait()
 	}
 }
 
-// A batch is a token's messages, which are made once and used again, and how they fare.
+// A batch holds the reusable messages of one in-flight token and tracks their acknowledgements.
 type batch struct {
 	messages []nats.Msg
-	left     atomic.Int64          // messages without an answer
-	err      atomic.Pointer[error] // of one that failed
+	unacked  atomic.Int64          // messages not yet acknowledged
+	err      atomic.Pointer[error] // error of any failed message
 }
 
-// answerByHandler publishes to JetStream and takes answers where nats.go reads them.
-func (p *publisher) answerByHandler(c load.Config) error {
+// ackByHandler makes p publish to JetStream asynchronously and process acknowledgements in the
+// callbacks of nats.go.
+func (p *publisher) ackByHandler(c load.Config) error {
 	batches, owner := make([]batch, c.InFlight), make(map[*nats.Msg]int, c.InFlight*c.Batch)
 	for token := range batches {
 		batches[token].messages = make([]nats.Msg, c.Batch)
@@ -326,13 +336,13 @@ func (p *publisher) answerByHandler(c load.Config) error {
 			owner[m] = token
 		}
 	}
-	answered := func(m *nats.Msg, err error) {
+	acknowledged := func(m *nats.Msg, err error) {
 		token := owner[m]
 		b := &batches[token]
 		if err != nil {
 			b.err.Store(&err)
 		}
-		if b.left.Add(-1) > 0 {
+		if b.unacked.Add(-1) > 0 {
 			return
 		}
 		o := outcome(nil)
@@ -342,33 +352,34 @@ func (p *publisher) answerByHandler(c load.Config) error {
 		p.settle(token, o, time.Now())
 	}
 	js, err := jetstream.New(p.conn,
-		jetstream.WithPublishAsyncMaxPending(c.InFlight*c.Batch+1), // the window is the engine's
+		// the load generator limits the window
+		jetstream.WithPublishAsyncMaxPending(c.InFlight*c.Batch+1),
 		jetstream.WithPublishAsyncAckHandler(func(_ jetstream.JetStream, m *nats.Msg, _ *jetstream.PubAck) {
-			answered(m, nil)
+			acknowledged(m, nil)
 		}),
-		jetstream.WithPublishAsyncErrHandler(func(_ jetstream.JetStream, m *nats.Msg, err error) { answered(m, err) }))
+		jetstream.WithPublishAsyncErrHandler(func(_ jetstream.JetStream, m *nats.Msg, err error) { acknowledged(m, err) }))
 	p.send = func(token int, subject string, records [][]byte) {
 		b := &batches[token]
-		b.left.Store(int64(len(records)))
+		b.unacked.Store(int64(len(records)))
 		for i, record := range records {
 			m := &b.messages[i]
 			m.Subject = subject
-			copy(m.Data, record) // nats.go may send it again
+			copy(m.Data, record) // nats.go may resend the message
 			if _, err := js.PublishMsgAsync(m); err != nil {
-				answered(m, err)
+				acknowledged(m, err)
 			}
 		}
 	}
 	return err
 }
 
-// A subscriber gets every record of a stream, on a connection of its own.
+// A subscriber receives every record of a stream on its own connection.
 type subscriber struct {
-	mu    sync.Mutex
-	ready []*nats.Msg   // guarded by mu
-	more  chan struct{} // a token when ready is not empty
-	room  chan struct{} // a token when ready was taken
-	spare []*nats.Msg   // owned by receive
+	mu      sync.Mutex
+	ready   []*nats.Msg   // guarded by mu
+	more    chan struct{} // signalled when ready becomes non-empty
+	drained chan struct{} // signalled when a full buffer has been taken
+	spare   []*nats.Msg   // owned by receive
 }
 
 func (s *natsStream) Subscribe(ctx context.Context, index int, _ bool) (load.Receive, error) {
@@ -383,9 +394,9 @@ func (s *natsStream) Subscribe(ctx context.Context, index int, _ bool) (load.Rec
 		return nil, err
 	}
 	s.mu.Lock()
-	s.own = append(s.own, nc)
+	s.subscriberConns = append(s.subscriberConns, nc)
 	s.mu.Unlock()
-	in := &subscriber{more: make(chan struct{}, 1), room: make(chan struct{}, 1)}
+	in := &subscriber{more: make(chan struct{}, 1), drained: make(chan struct{}, 1)}
 	closed := make(chan struct{})
 	nc.SetClosedHandler(func(*nats.Conn) { close(closed) })
 	sub, err := nc.Subscribe(s.name+".*", func(m *nats.Msg) { in.deliver(m, closed) })
@@ -395,32 +406,32 @@ func (s *natsStream) Subscribe(ctx context.Context, index int, _ bool) (load.Rec
 	return in.receive, errors.Join(sub.SetPendingLimits(-1, pendingBytes), flush(ctx, nc))
 }
 
-// tell leaves a token unless there is one.
-func tell(c chan struct{}) {
+// notify sends a signal on c unless one is already pending.
+func notify(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:
 	}
 }
 
-// deliver is called by nats.go, one record after the other. It waits while there is no room.
+// deliver is the callback that nats.go calls for each record. It blocks while the buffer is full.
 func (s *subscriber) deliver(m *nats.Msg, closed <-chan struct{}) {
 	s.mu.Lock()
 	s.ready = append(s.ready, m)
 	n := len(s.ready)
 	s.mu.Unlock()
 	if n == 1 {
-		tell(s.more)
+		notify(s.more)
 	}
-	if n >= maxTaken {
+	if n >= maxBufferedRecords {
 		select {
-		case <-s.room:
+		case <-s.drained:
 		case <-closed:
 		}
 	}
 }
 
-// receive takes everything that is there.
+// receive waits for records and passes all buffered records to take.
 func (s *subscriber) receive(ctx context.Context, take func(load.Record)) error {
 	select {
 	case <-s.more:
@@ -430,8 +441,8 @@ func (s *subscriber) receive(ctx context.Context, take func(load.Record)) error 
 	s.mu.Lock()
 	s.ready, s.spare = s.spare[:0], s.ready
 	s.mu.Unlock()
-	if len(s.spare) >= maxTaken {
-		tell(s.room)
+	if len(s.spare) >= maxBufferedRecords {
+		notify(s.drained)
 	}
 	for i, m := range s.spare {
 		take(load.Record{Payload: m.Data})

@@ -13,15 +13,15 @@ import (
 	"felix/perf/load"
 )
 
-// worker is one of the workers of a consumer, which has a connection of its own and one of the streams: that no two
-// share a stream is more than felix is given.
+// worker returns the receive function of one queue worker. Each consumer has its own connection and
+// its own JetStream stream. That favours NATS, because felix's consumers share a stream.
 func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error) {
 	if index%s.config.Workers == 0 {
 		nc, err := s.connect()
 		if err != nil {
 			return nil, err
 		}
-		s.own = append(s.own, nc)
+		s.subscriberConns = append(s.subscriberConns, nc)
 		js, err := jetstream.New(nc)
 		if err != nil {
 			return nil, err
@@ -67,7 +67,7 @@ func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error
 	}, nil
 }
 
-// openBucket makes the bucket of a run.
+// openBucket creates the key-value bucket of a run.
 func (s *natsStream) openBucket(ctx context.Context) error {
 	js, err := jetstream.New(s.conns[0])
 	if err != nil {
@@ -81,7 +81,7 @@ func (s *natsStream) openBucket(ctx context.Context) error {
 	return err
 }
 
-// useBucket has p put values, or get those that it puts before.
+// useBucket makes p put values or, in a get workload, fills the bucket and makes p get values.
 func (s *natsStream) useBucket(ctx context.Context, p *publisher, keys []string) error {
 	js, err := jetstream.New(p.conn)
 	if err != nil {
@@ -92,7 +92,7 @@ func (s *natsStream) useBucket(ctx context.Context, p *publisher, keys []string)
 		return err
 	}
 	p.subjects = append([]string{""}, keys...)
-	p.call(func(ctx context.Context, key string, value []byte) error {
+	p.useBlockingCalls(func(ctx context.Context, key string, value []byte) error {
 		_, err := bucket.Put(ctx, key, value)
 		return err
 	})
@@ -105,23 +105,23 @@ func (s *natsStream) useBucket(ctx context.Context, p *publisher, keys []string)
 			return err
 		}
 	}
-	p.call(func(ctx context.Context, key string, _ []byte) error {
+	p.useBlockingCalls(func(ctx context.Context, key string, _ []byte) error {
 		entry, err := bucket.Get(ctx, key)
 		if err == nil && !bytes.Equal(entry.Value(), value) {
-			err = errors.New("another value is there")
+			err = errors.New("get returned the wrong value")
 		}
 		return err
 	})
 	return nil
 }
 
-// watch follows all changes of the bucket, on a connection of its own.
+// watch subscribes to all changes of the bucket on a new connection.
 func (s *natsStream) watch(ctx context.Context) (load.Receive, error) {
 	nc, err := s.connect()
 	if err != nil {
 		return nil, err
 	}
-	s.own = append(s.own, nc)
+	s.subscriberConns = append(s.subscriberConns, nc)
 	js, err := jetstream.New(nc)
 	if err != nil {
 		return nil, err
@@ -135,7 +135,7 @@ func (s *natsStream) watch(ctx context.Context) (load.Receive, error) {
 		return nil, err
 	}
 	if first := <-watcher.Updates(); first != nil {
-		return nil, fmt.Errorf("a new bucket has the key %q", first.Key())
+		return nil, fmt.Errorf("new bucket already contains key %q", first.Key())
 	}
 	return func(ctx context.Context, take func(load.Record)) error {
 		select {
@@ -143,7 +143,7 @@ func (s *natsStream) watch(ctx context.Context) (load.Receive, error) {
 			take(load.Record{Payload: change.Value()})
 			return nil
 		case <-ctx.Done():
-			return errors.Join(ctx.Err(), watcher.Stop()) // it would leave a goroutine behind
+			return errors.Join(ctx.Err(), watcher.Stop()) // stops the watcher's goroutine
 		}
 	}, nil
 }

@@ -4,39 +4,39 @@ import (
 	"felix/perf/load"
 )
 
-// A pair is a promise, how both sides keep it, and what is compared.
+// A pair is a workload that felix and NATS both run with the same guarantee.
 type pair struct {
-	name     string
-	promise  string      // for people
-	config   load.Config // without times; the same for both
-	mode     mode        // of NATS
-	figure   figure
-	handlers int // that felix has for requests
+	name      string
+	guarantee string      // description for the report
+	config    load.Config // without durations; the same for both brokers
+	mode      mode        // how NATS provides the guarantee
+	metric    metric
+	handlers  int // concurrent request handlers of felix
 }
 
-// A figure is what a pair compares.
-type figure struct {
-	unit string // behind the number
-	less bool   // is better
-	of   func(f *load.Figures) *float64
+// A metric is the measurement that a pair or a cell compares.
+type metric struct {
+	unit          string // appended to the number
+	lowerIsBetter bool
+	value         func(f *load.Figures) *float64
 }
 
 var (
-	acked     = figure{"/s", false, func(f *load.Figures) *float64 { return &f.AckedPerSec }}
-	delivered = figure{"/s", false, func(f *load.Figures) *float64 { return f.DeliveredPerSec }}
-	ackP50    = figure{" us", true, func(f *load.Figures) *float64 {
+	acked     = metric{"/s", false, func(f *load.Figures) *float64 { return &f.AckedPerSec }}
+	delivered = metric{"/s", false, func(f *load.Figures) *float64 { return f.DeliveredPerSec }}
+	ackP50    = metric{" us", true, func(f *load.Figures) *float64 {
 		if f.Ack == nil {
 			return nil
 		}
 		return &f.Ack.P50
 	}}
-	endP50 = figure{" us", true, func(f *load.Figures) *float64 {
+	endP50 = metric{" us", true, func(f *load.Figures) *float64 {
 		if f.E2EUncorrected == nil {
 			return nil
 		}
 		return &f.E2EUncorrected.P50
 	}}
-	finishP50 = figure{" us", true, func(f *load.Figures) *float64 {
+	finishP50 = metric{" us", true, func(f *load.Figures) *float64 {
 		if f.Finish == nil {
 			return nil
 		}
@@ -44,21 +44,21 @@ var (
 	}}
 )
 
-// pairs returns all of them, in the order of the promise.
+// pairs returns all pairs, grouped by guarantee.
 func pairs() (all []pair) {
 	shapes := []struct {
 		name        string
 		size, batch int
 	}{{"256B-1", 256, 1}, {"256B-64", 256, 64}, {"4KiB-64", 4096, 64}}
-	// add adds a pair for each of the shapes from the first one on.
-	add := func(first int, name, promise string, m mode, f figure, c load.Config) {
+	// add adds one pair for each of shapes[first:].
+	add := func(first int, name, guarantee string, m mode, f metric, c load.Config) {
 		for _, s := range shapes[first:] {
 			c := c
 			c.Size, c.Batch = s.size, s.batch
 			if c.Batch == 1 && c.Scenario == load.Pub {
 				c.InFlight = 64
 			}
-			all = append(all, pair{name + "-" + s.name, promise, c, m, f, 0})
+			all = append(all, pair{name + "-" + s.name, guarantee, c, m, f, 0})
 		}
 	}
 	c := load.Defaults(load.Pub)
@@ -67,8 +67,9 @@ func pairs() (all []pair) {
 	c.Scenario, c.Subscribers = load.E2E, 1
 	add(1, "core-read", "fire and forget, one subscriber gets everything", core, delivered, c)
 
-	// With 64 records to a batch NATS would hold 262,144 of them, and take 26 s to answer the last where it syncs each:
-	// these windows saturate both and are answered soon.
+	// With the default window and batches of 64, NATS would have 262,144 records in flight and,
+	// with an fsync per record, need 26 s to acknowledge the last. These smaller windows still
+	// saturate both brokers.
 	c = load.Defaults(load.Pub)
 	c.InFlight = 16
 	add(0, "jetstream-memory", "acked, in memory", memory, acked, c)
@@ -97,8 +98,8 @@ func pairs() (all []pair) {
 
 	c = load.Defaults(load.Queue)
 	all = append(all,
-		pair{"queue-acks-answered", "work queue, each ack on disk and answered", c, doubleAck, delivered, 0},
-		pair{"queue-acks-sent", "work queue, each ack on disk and answered; NATS only sends it", c, plainAck, delivered, 0})
+		pair{"queue-acks-answered", "work queue, each ack on disk and confirmed", c, doubleAck, delivered, 0},
+		pair{"queue-acks-sent", "work queue, each ack on disk and confirmed; NATS only sends it", c, plainAck, delivered, 0})
 	c = load.Defaults(load.Cache)
 	c.Get = true
 	all = append(all, pair{"get-64", "64 clients get values", c, memoryKeys, acked, 0})
@@ -113,8 +114,8 @@ func pairs() (all []pair) {
 	return append(all, pair{"watch-50", "50 watchers get every change", c, memoryKeys, endP50, 0})
 }
 
-// front are the pairs of README.md with their words there: one of each kind.
-var front = map[string]string{
+// readmePairs maps the pairs that README.md shows, one of each kind, to their labels there.
+var readmePairs = map[string]string{
 	"core-4KiB-64":            "no acks, in memory, batches of 64 x 4 KiB",
 	"fanout50-4KiB-64":        "50 subscribers, in memory, batches of 64 x 4 KiB",
 	"lone-sync":               "one publish at a time, each on disk",

@@ -9,24 +9,25 @@ import (
 	"felix/perf/load"
 )
 
-// An asked target is felix with requests in place of records: another client answers each with what it holds.
-type asked struct {
+// A requestTarget drives felix with requests instead of publishes. A second client echoes each
+// request.
+type requestTarget struct {
 	load.Felix
-	handlers int // that may run at a time
+	handlers int // maximum number of concurrent handlers
 }
 
-// service is the stream that the requests go to. It ends with the broker.
-const service = "service"
+// serviceStream is the stream that receives the requests.
+const serviceStream = "service"
 
-// Requests are no records to the broker.
-func (t asked) Counters(ctx context.Context) (load.Counters, error) {
+// Counters omits the record count, because the broker does not count requests as records.
+func (t requestTarget) Counters(ctx context.Context) (load.Counters, error) {
 	c, err := t.Felix.Counters(ctx)
 	delete(c, load.AppendedRecords)
 	return c, err
 }
 
-func (t asked) Open(ctx context.Context, c load.Config) (load.Stream, error) {
-	if err := t.CreateStream(ctx, service, c); err != nil {
+func (t requestTarget) Open(ctx context.Context, c load.Config) (load.Stream, error) {
+	if err := t.CreateStream(ctx, serviceStream, c); err != nil {
 		return nil, err
 	}
 	caller, err := t.Dial(ctx)
@@ -37,14 +38,14 @@ func (t asked) Open(ctx context.Context, c load.Config) (load.Stream, error) {
 	if err != nil {
 		return nil, errors.Join(err, caller.Close())
 	}
-	s := &serving{caller: caller, server: server}
+	s := &requestStream{caller: caller, server: server}
 	ctx, stop := context.WithCancelCause(ctx)
-	s.ended.Go(func() {
+	s.serving.Go(func() {
 		reply := func(_ context.Context, data []byte) ([]byte, error) { return data, nil }
-		stop(server.Serve(ctx, service, reply, client.Concurrency(t.handlers)))
+		stop(server.Serve(ctx, serviceStream, reply, client.Concurrency(t.handlers)))
 	})
 	for err = client.ErrNoServer; errors.Is(err, client.ErrNoServer); {
-		_, err = caller.Request(ctx, service, nil)
+		_, err = caller.Request(ctx, serviceStream, nil)
 	}
 	if err != nil {
 		return nil, errors.Join(err, context.Cause(ctx), s.Close(ctx))
@@ -52,29 +53,30 @@ func (t asked) Open(ctx context.Context, c load.Config) (load.Stream, error) {
 	return s, nil
 }
 
-// A serving stream is a client that asks and one that answers.
-type serving struct {
+// A requestStream implements load.Stream with a calling client and a serving client.
+type requestStream struct {
 	caller, server *client.Client
-	ended          sync.WaitGroup // of the server
+	serving        sync.WaitGroup // waits for Serve to return
 }
 
-func (s *serving) Publisher(_ context.Context, _ int, _ []string, settle load.Settle) (load.Publisher, error) {
-	p := &publisher{subjects: []string{service}, settle: settle}
-	p.call(func(_ context.Context, stream string, record []byte) error {
-		// Felix tells the server of a deadline, which sets a timer; NATS does not.
+func (s *requestStream) Publisher(_ context.Context, _ int, _ []string, settle load.Settle) (load.Publisher, error) {
+	p := &publisher{subjects: []string{serviceStream}, settle: settle}
+	p.useBlockingCalls(func(_ context.Context, stream string, record []byte) error {
+		// Use no deadline: felix would forward it to the server, which starts a timer. NATS does
+		// not.
 		_, err := s.caller.Request(context.Background(), stream, record)
 		return err
 	})
 	return p, nil
 }
 
-// There is nothing to read.
-func (s *serving) Subscribe(context.Context, int, bool) (load.Receive, error) {
+// Subscribe is not supported, because requests are not stored.
+func (s *requestStream) Subscribe(context.Context, int, bool) (load.Receive, error) {
 	return nil, errors.ErrUnsupported
 }
 
-func (s *serving) Close(context.Context) error {
+func (s *requestStream) Close(context.Context) error {
 	err := errors.Join(s.caller.Close(), s.server.Close())
-	s.ended.Wait()
+	s.serving.Wait()
 	return err
 }

@@ -26,7 +26,8 @@ import (
 	"felix/perf/load"
 )
 
-// servers are what this program is when it starts itself, by its first argument.
+// servers maps the first command-line argument to a server. The program runs itself with one of
+// these arguments to get a server in a separate process.
 var servers = map[string]func(ctx context.Context, s serverFlags) error{
 	"serve-ceiling": serveCeiling,
 	"serve-nats":    serveNATS,
@@ -49,12 +50,13 @@ func runServerIfRequested() {
 	os.Exit(0)
 }
 
-// serverProcess is this program as one of the servers.
+// serverProcess returns the configuration that runs this executable as the named server.
 func serverProcess(name string, args ...string) load.ProcessConfig {
 	return load.ProcessConfig{Command: []string{"/proc/self/exe", name}, Args: args}
 }
 
-// serverFlags are what load.StartProcess gives a broker, and what serveNATS wants besides.
+// serverFlags holds the flags that load.StartProcess passes to every broker, and the additional
+// flags of serveNATS.
 type serverFlags struct {
 	data, readyFile string
 	routes          string
@@ -63,11 +65,11 @@ type serverFlags struct {
 
 func parseServerFlags(args []string) (s serverFlags, err error) {
 	flags := flag.NewFlagSet("server", flag.ContinueOnError)
-	flags.String("listen", "", "not looked at: a free port of loopback is taken")
-	flags.String("admin", "", "likewise")
-	flags.StringVar(&s.data, "data", "", "directory")
-	flags.StringVar(&s.readyFile, "ready-file", "", "file")
-	flags.BoolVar(&s.syncAlways, "sync-always", false, "JetStream syncs before each answer")
+	flags.String("listen", "", "ignored; the server uses a free loopback port")
+	flags.String("admin", "", "ignored, like -listen")
+	flags.StringVar(&s.data, "data", "", "data directory")
+	flags.StringVar(&s.readyFile, "ready-file", "", "file to write when clients can connect")
+	flags.BoolVar(&s.syncAlways, "sync-always", false, "JetStream syncs before each acknowledgement")
 	flags.StringVar(&s.routes, "routes", "", "addresses of a cluster, this server's first")
 	err = flags.Parse(args)
 	return s, errors.Join(err, os.MkdirAll(s.data, 0o700))
@@ -75,12 +77,13 @@ func parseServerFlags(args []string) (s serverFlags, err error) {
 
 func (s serverFlags) caFile() string { return filepath.Join(s.data, "cert.pem") }
 
-// ready says that clients can connect.
-func (s serverFlags) ready(listen, admin string) error {
+// writeReadyFile tells the parent process that clients can connect.
+func (s serverFlags) writeReadyFile(listen, admin string) error {
 	return broker.Ready{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
 }
 
-// certificate is that of Go's test servers, which names loopback. It is left where clients find it.
+// certificate returns the loopback certificate of net/http/httptest, and writes it to caFile for
+// the clients.
 func (s serverFlags) certificate() (tls.Certificate, error) {
 	web := httptest.NewTLSServer(nil)
 	defer web.Close()
@@ -89,18 +92,18 @@ func (s serverFlags) certificate() (tls.Certificate, error) {
 	return c, os.WriteFile(s.caFile(), text, 0o600)
 }
 
-// roots are the certificates of a file.
-func roots(file string) (*x509.CertPool, error) {
+// loadCertPool reads the certificates of a PEM file.
+func loadCertPool(file string) (*x509.CertPool, error) {
 	text, err := os.ReadFile(file)
 	pool := x509.NewCertPool()
 	if err == nil && !pool.AppendCertsFromPEM(text) {
-		err = fmt.Errorf("%s holds no certificate", file)
+		err = fmt.Errorf("%s contains no certificate", file)
 	}
 	return pool, err
 }
 
-// serveNATS is a nats-server with TLS and JetStream until ctx ends. What it counts is told as felix tells it, so that
-// the same code reads both.
+// serveNATS runs a NATS server with TLS and JetStream until ctx is cancelled. It exports its
+// counters under felix's metric names, so that the same code reads both brokers.
 func serveNATS(ctx context.Context, s serverFlags) error {
 	certificate, err := s.certificate()
 	if err != nil {
@@ -135,12 +138,12 @@ func serveNATS(ctx context.Context, s serverFlags) error {
 	}
 	admin := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		metrics.WriteProcessMetrics(w)
-		if n, err := recordsOf(ns); err == nil {
+		if n, err := countRecords(ns); err == nil {
 			fmt.Fprintf(w, "felix_publish_records_total %d\n", n)
 		}
 	}))
 	defer admin.Close()
-	if err := s.ready(ns.Addr().String(), admin.URL); err != nil {
+	if err := s.writeReadyFile(ns.Addr().String(), admin.URL); err != nil {
 		return err
 	}
 	<-ctx.Done()
@@ -149,8 +152,9 @@ func serveNATS(ctx context.Context, s serverFlags) error {
 	return nil
 }
 
-// recordsOf is how many records a server took: into the streams of JetStream where there are some, else all messages.
-func recordsOf(ns *server.Server) (n uint64, err error) {
+// countRecords returns the number of records in the server's JetStream streams or, if it has none,
+// the number of messages that it has received.
+func countRecords(ns *server.Server) (n uint64, err error) {
 	js, err := ns.Jsz(&server.JSzOptions{Accounts: true, Streams: true, Limit: 1024})
 	if err != nil {
 		return 0, err
@@ -164,7 +168,7 @@ func recordsOf(ns *server.Server) (n uint64, err error) {
 	}
 	for _, account := range js.AccountDetails {
 		for _, stream := range account.Streams {
-			n += stream.State.LastSeq // sequences begin at 1 and have no holes
+			n += stream.State.LastSeq // sequences start at 1 and are contiguous
 		}
 	}
 	return n, nil

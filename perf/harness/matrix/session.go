@@ -14,7 +14,7 @@ import (
 	"felix/perf/load"
 )
 
-// warmup is the time before the measured time of a run.
+// warmup is the unmeasured time at the start of a run.
 const warmup = 500 * time.Millisecond
 
 // compareWithNATS runs the nats scenario.
@@ -46,7 +46,7 @@ func runSession(ctx context.Context, felixd string, o options) error {
 	return s.measure(ctx)
 }
 
-// A session is everything that is measured in one go.
+// A session holds all measurements of one execution of the nats scenario.
 type session struct {
 	options
 	machine  load.Machine
@@ -56,25 +56,28 @@ type session struct {
 	ceilings []ceilings
 }
 
-// A result is what there is of a pair so far.
+// A result holds the runs of a pair so far.
 type result struct {
 	pair
-	runs    [len(sides)][]load.Figures // those that count
-	givenUp string                     // why no more are made
+	runs    [len(sides)][]load.Figures // by side, without the warm-up round
+	failure string                     // the error that ended this pair's runs, if any
 }
 
-// sides are what a pair compares: felix over each transport, first the one that its client takes by itself, and NATS.
+// sides lists the brokers that a pair compares: felix over TCP, which its client prefers, felix
+// over QUIC, and NATS.
 var sides = [...]struct {
 	name string
-	over client.Transport // of felix
+	over client.Transport // unused for NATS
 }{{"felix-tcp", client.TCP}, {"felix-quic", client.QUIC}, {"nats", client.Auto}}
 
-const peer = len(sides) - 1 // the side of NATS
+const natsSide = len(sides) - 1 // index of NATS in sides
 
-// tries is how often a run is made that fails or is void, each time for twice as long.
-const tries = 4
+// maxAttempts limits how often a failed or invalid run is attempted. Each attempt is twice as long
+// as the previous one.
+const maxAttempts = 4
 
-// measure makes round 0, which does not count, and then those that do, and writes the results after each.
+// measure runs a warm-up round and then the measured rounds, and writes the reports after each
+// measured round.
 func (s *session) measure(ctx context.Context) (err error) {
 	begun := time.Now()
 	for round := range s.runs + 1 {
@@ -82,10 +85,10 @@ func (s *session) measure(ctx context.Context) (err error) {
 			fmt.Fprintf(os.Stderr, "%v: round %d of %d, pair %d of %d: %s\n",
 				time.Since(begun).Round(time.Second), round, s.runs, i+1, len(s.pairs), r.name)
 			for turn := range sides {
-				if r.givenUp != "" {
+				if r.failure != "" {
 					break
 				}
-				if err := s.one(ctx, r, (turn+round)%len(sides), round > 0); err != nil {
+				if err := s.runOnce(ctx, r, (turn+round)%len(sides), round > 0); err != nil {
 					return err
 				}
 			}
@@ -98,45 +101,46 @@ func (s *session) measure(ctx context.Context) (err error) {
 			return fmt.Errorf("ceilings: %w", err)
 		}
 		s.ceilings = append(s.ceilings, c)
-		if err := s.write(); err != nil {
+		if err := s.writeReports(); err != nil {
 			return err
 		}
 	}
 	for _, r := range s.pairs {
-		if r.givenUp != "" {
-			err = errors.Join(err, fmt.Errorf("pair %s was given up: %s", r.name, r.givenUp))
+		if r.failure != "" {
+			err = errors.Join(err, fmt.Errorf("pair %s was abandoned: %s", r.name, r.failure))
 		}
 	}
 	return err
 }
 
-// one makes a run of a pair on a side. Only the end of ctx is an error: a pair that fails has no part in what follows.
-func (s *session) one(ctx context.Context, r *result, side int, counts bool) error {
+// runOnce runs a pair once on one side. It returns an error only if ctx is cancelled; a pair that
+// fails is excluded from later rounds.
+func (s *session) runOnce(ctx context.Context, r *result, side int, counts bool) error {
 	c := r.config
 	c.Duration, c.Warmup = s.duration, warmup
 	if c.Unacked || c.Durability == load.OnCommit {
-		c.Duration *= 3 // what is on its way is too much of a shorter one
+		c.Duration *= 3 // records in flight would distort a shorter run
 	}
 	broker := load.ProcessConfig{Command: []string{s.felixd}}
-	way := func(p *load.Process) load.Target {
+	newTarget := func(p *load.Process) load.Target {
 		f := p.Felix()
 		f.Transport = sides[side].over
 		if r.mode == requests {
-			return asked{f, r.handlers}
+			return requestTarget{f, r.handlers}
 		}
 		return f
 	}
-	if side == peer {
+	if side == natsSide {
 		always := c.Durability == load.OnCommit && c.Scenario != load.Queue
 		broker = serverProcess("serve-nats", fmt.Sprintf("--sync-always=%v", always))
-		way = func(p *load.Process) load.Target { return target{p, r.mode} }
+		newTarget = func(p *load.Process) load.Target { return natsTarget{p, r.mode} }
 	}
-	figures, err := load.Once(ctx, tries, broker, way, c)
+	figures, err := load.Once(ctx, maxAttempts, broker, newTarget, c)
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case err != nil:
-		r.givenUp = fmt.Sprintf("%s: %v", sides[side].name, err)
+		r.failure = fmt.Sprintf("%s: %v", sides[side].name, err)
 	case counts:
 		r.runs[side] = append(r.runs[side], figures)
 	}

@@ -25,30 +25,32 @@ import (
 )
 
 const (
-	churners    = 8
-	churnStream = "churn"
-	churnIdle   = 2 * time.Second // after which the broker gives up a client that vanished
+	churnWorkers = 8
+	churnStream  = "churn"
+	// the idle timeout, after which the broker drops a silent client
+	churnIdleTimeout = 2 * time.Second
 )
 
-// The ways to go.
+// These are the ways in which a client disconnects.
 const (
-	closeConnection = iota // with code 0
-	vanish                 // the socket is gone, nobody is told
-	resetStreams           // every stream is given up first
-	halfRequest            // in the middle of a frame, then like vanish
-	vanishings             // their number
+	closeConnection = iota // closes the connection with code 0
+	vanish                 // closes its socket without notifying the broker
+	resetStreams           // resets every stream, then closes the connection
+	halfRequest            // sends half a frame, then behaves like vanish
+	disconnectModes        // number of modes
 )
 
-// books are counts that must come back to where they were.
-type books struct {
-	Goroutines, Files                             int
-	Connections, Unauthenticated, Streams         int64
-	Subscriptions, Ingress, Slots, Waiting, Bytes int64 // Bytes: of event frames that only subscribers hold
+// resourceUsage holds the counts that must return to their baseline after all clients have left.
+type resourceUsage struct {
+	Goroutines, Files                     int
+	Connections, Unauthenticated, Streams int64
+	// Bytes counts event frames held only by subscribers
+	Subscriptions, Ingress, Slots, Waiting, Bytes int64
 }
 
-func (b bench) books() books {
+func (b embeddedBroker) resourceUsage() resourceUsage {
 	s := b.Stats()
-	return books{
+	return resourceUsage{
 		Goroutines: runtime.NumGoroutine(), Files: openFiles(b.DataDir()),
 		Connections: s.Connections, Unauthenticated: s.Unauthenticated, Streams: s.Streams,
 		Subscriptions: s.Subscriptions,
@@ -56,35 +58,40 @@ func (b bench) books() books {
 	}
 }
 
-// openFiles is how many descriptors this process has open, besides those of the log, which depend on what was written.
-func openFiles(besides string) (n int) {
+// openFiles returns the number of file descriptors of this process. It excludes files below
+// excludedDir, because the number of log files depends on the data written.
+func openFiles(excludedDir string) (n int) {
 	const descriptors = "/proc/self/fd"
 	entries, _ := os.ReadDir(descriptors)
 	for _, e := range entries {
 		target, err := os.Readlink(descriptors + "/" + e.Name())
-		if err == nil && !strings.HasPrefix(target, besides) { // an error: it was what read the directory
+		// Readlink fails for ReadDir's own descriptor
+		if err == nil && !strings.HasPrefix(target, excludedDir) {
 			n++
 		}
 	}
 	return n
 }
 
-// churn has n clients connect, publish, subscribe and go in every way there is. Those that vanish are there for the
-// broker until the idle timeout.
+// churn has n clients connect, publish, subscribe and disconnect in random ways, and checks that
+// the broker releases all their resources. A client that vanishes holds its resources until the
+// idle timeout.
 func churn(ctx context.Context, logf logFunc, n int) (err error) {
-	b, err := startBench(ctx, broker.StreamConfig{Name: churnStream, Durable: true, OnSlow: broker.CatchUp}, nil)
+	b, err := startBroker(ctx, broker.StreamConfig{Name: churnStream, Durable: true, OnSlow: broker.CatchUp}, nil)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.Close()) }()
-	// The first round leaves what a process keeps: rings, pools, and goroutines of the runtime.
-	if err := churnRound(ctx, b, 4*vanishings); err != nil {
+	// A warm-up round allocates the rings, pools and runtime goroutines that the process keeps.
+	if err := churnRound(ctx, b, 4*disconnectModes); err != nil {
 		return err
 	}
-	// Timers that are about to end goroutines have done so once the books stay as they are.
-	baseline, same := b.books(), 0
-	err = await(ctx, "books that stay the same", func() bool {
-		if now := b.books(); now != baseline {
+	// Take the baseline once the counts have been stable for a second, so that pending timers have
+	// fired.
+	baseline := b.resourceUsage()
+	same := 0
+	err = await(ctx, "stable resource usage", func() bool {
+		if now := b.resourceUsage(); now != baseline {
 			baseline, same = now, 0
 		}
 		same++
@@ -93,33 +100,34 @@ func churn(ctx context.Context, logf logFunc, n int) (err error) {
 	if err != nil {
 		return err
 	}
-	begun := time.Now()
+	start := time.Now()
 	if err := churnRound(ctx, b, n); err != nil {
 		return err
 	}
-	took := time.Since(begun)
+	took := time.Since(start)
 	now := baseline
-	if err := await(ctx, "the books to balance", func() bool { now = b.books(); return now == baseline }); err != nil {
+	if err := await(ctx, "resource usage to return to the baseline", func() bool { now = b.resourceUsage(); return now == baseline }); err != nil {
 		return fmt.Errorf("%w\n have %+v\n want %+v", err, now, baseline)
 	}
-	logf("%d clients at %.0f/s; back at %+v", n, float64(n)/took.Seconds(), baseline)
+	logf("%d clients at %.0f/s; resource usage is back at %+v", n, float64(n)/took.Seconds(), baseline)
 	if s := b.Stats(); s.Subscribes < uint64(n) {
-		return fmt.Errorf("%d subscriptions of %d clients", s.Subscribes, n)
+		return fmt.Errorf("broker counted %d subscriptions for %d clients", s.Subscribes, n)
 	}
 	return nil
 }
 
-func churnRound(ctx context.Context, b bench, n int) error {
+func churnRound(ctx context.Context, b embeddedBroker, n int) error {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(b.CertificatePEM())
-	group := newCrew(ctx)
+	group := newTaskGroup(ctx)
 	var left atomic.Int64
 	left.Store(int64(n))
-	for range churners {
-		group.do(func(ctx context.Context) error {
+	for range churnWorkers {
+		group.start(func(ctx context.Context) error {
 			for left.Add(-1) >= 0 {
 				err := churnClient(ctx, b.Addr(), roots)
-				for errors.As(err, new(*quic.IdleTimeoutError)) { // nobody had time for so long: one more way to vanish
+				// the client was starved of CPU; retry
+				for errors.As(err, new(*quic.IdleTimeoutError)) {
 					err = churnClient(ctx, b.Addr(), roots)
 				}
 				if err != nil {
@@ -132,7 +140,7 @@ func churnRound(ctx context.Context, b bench, n int) error {
 	return group.wait()
 }
 
-// churnClient is one client by hand.
+// churnClient runs one client directly on QUIC, so that it can misbehave.
 func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool) error {
 	socket, err := udp.Listen(netip.MustParseAddrPort("127.0.0.1:0"), udp.Options{})
 	if err != nil {
@@ -143,7 +151,7 @@ func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool)
 	defer endpoint.Close()
 	conn, err := endpoint.Dial(ctx, net.UDPAddrFromAddrPort(addr),
 		&tls.Config{RootCAs: roots, ServerName: "localhost", NextProtos: []string{"felix/1"}},
-		&quic.Config{HandshakeIdleTimeout: time.Minute, MaxIdleTimeout: churnIdle, MaxIncomingUniStreams: 16})
+		&quic.Config{HandshakeIdleTimeout: time.Minute, MaxIdleTimeout: churnIdleTimeout, MaxIncomingUniStreams: 16})
 	if err != nil {
 		return err
 	}
@@ -169,11 +177,11 @@ func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool)
 	if _, err := stream.Write(publish); err != nil {
 		return err
 	}
-	// The hello, and what has been published by now.
+	// Wait for the first frame header of the event stream.
 	if _, err := io.ReadFull(events, make([]byte, wire.HeaderBytes)); err != nil {
 		return err
 	}
-	switch rand.IntN(vanishings) {
+	switch rand.IntN(disconnectModes) {
 	case resetStreams:
 		events.CancelRead(0)
 		stream.CancelRead(0)
@@ -184,5 +192,5 @@ func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool)
 	case halfRequest:
 		_, err = stream.Write(publish[:len(publish)/2])
 	}
-	return err // the deferred calls take the socket first: nothing is sent any more
+	return err // the deferred calls close the transport without notifying the broker
 }

@@ -1,24 +1,25 @@
-// Package soak holds a broker against the rules of pressure. Each subtest of TestSoak puts one kind of load on it, logs
-// figures, and fails when its rule is broken. -soak.n says how much, -timeout how long a wait may take:
+// Soak puts a broker under sustained load and checks ordering, backpressure and resource usage.
 //
-//	go test ./perf/soak -run Soak/joins -soak.n 100000 -timeout 1h -v
+//	go run -C perf/harness ./soak -timeout 1h -joins 100000 joins
 //
-//	joins     history to live under full-rate publish: contiguous, no duplicate
-//	slow      some do not read: the others get everything, they get it later or exact gaps
-//	churn     connect, subscribe, vanish: everything back to where it was
-//	overload  ten times the publishers: books, memory and throughput hold
+// The scenarios are:
 //
-// A record begins with its number in the stream, 8 bytes, big-endian. One publisher writes a stream, so its number is
-// the record's offset: a subscriber needs no ledger to see a record that is missing, twice, out of order or another's.
+//	churn     Clients connect, subscribe and disappear. All resources must be released.
+//	joins     Subscribers move from history to live records at full rate, without gaps or duplicates.
+//	slow      Some subscribers stall. They catch up or get exact gaps, and the others are unaffected.
+//	overload  Ten times too many publishers. Record counts, memory and throughput must hold.
+//
+// Each record starts with its sequence number in the stream (8 bytes, big-endian). A stream has a
+// single publisher, so that number equals the record's offset. A subscriber can therefore detect a
+// missing, duplicated, reordered or foreign record without any other state.
 //
 // # Rules
 //
-//  1. No load ends by a clock that a slow machine could miss: they count events.
-//  2. Every wait ends with the context, which ends a little before the test would time out: the error names the wait.
-//  3. Counts of the load are held against those of the broker.
+//  1. Workloads end after a number of events, not at a deadline that a slow machine could miss.
+//  2. Every wait ends when -timeout expires, with an error that names the wait.
+//  3. The workload's counts are compared with the broker's counts.
 //
-// Brokers run in this process, where their books can be read, except for overload, whose memory is to be apart.
-// Mutated frames and floods of handshakes are tests of netio, with variables that make them longer.
-//
-// Start reading at soak_test.go, then joins_test.go.
+// The broker runs in this process, where its statistics are accessible, except in the overload
+// scenario, which measures the broker's memory. Scenarios run one at a time, because churn counts
+// the goroutines and files of the whole process.
 package main

@@ -12,116 +12,121 @@ import (
 	"felix/client"
 )
 
-// A bench is a broker in this process.
-type bench struct{ *broker.Broker }
+// An embeddedBroker is a broker that runs in this process.
+type embeddedBroker struct{ *broker.Broker }
 
-// startBench starts a broker with one stream. change may be nil.
-func startBench(ctx context.Context, stream broker.StreamConfig, change func(*broker.Config)) (bench, error) {
+// startBroker starts an embedded broker with one stream. If change is not nil, it may modify the
+// configuration.
+func startBroker(ctx context.Context, stream broker.StreamConfig, change func(*broker.Config)) (embeddedBroker, error) {
 	var c broker.Config
-	c.Limits.AckWait = time.Minute // a busy disk is no fault
+	c.Limits.AckWait = time.Minute // a slow disk must not fail the run
 	c.Limits.Connections, c.Limits.ConnectionsPerIP = -1, -1
 	if change != nil {
 		change(&c)
 	}
 	b, err := broker.Start(ctx, c)
 	if err != nil {
-		return bench{}, err
+		return embeddedBroker{}, err
 	}
 	stream.HasOnSlow = true
 	if err := b.CreateStream(ctx, stream); err != nil {
-		return bench{}, fmt.Errorf("%w; %v", err, b.Close())
+		return embeddedBroker{}, fmt.Errorf("%w; %v", err, b.Close())
 	}
-	return bench{b}, nil
+	return embeddedBroker{b}, nil
 }
 
-// dial connects a client of its own.
-func (b bench) dial(ctx context.Context) (*client.Client, error) {
+// dial connects a new client.
+func (b embeddedBroker) dial(ctx context.Context) (*client.Client, error) {
 	return client.Dial(ctx, b.Addr().String(), client.WithTransport(transport), client.WithCAFile(b.CAFile()))
 }
 
-// A crew is goroutines of which the first that fails ends the others.
-type crew struct {
-	ctx    context.Context
-	cancel context.CancelCauseFunc
-	all    sync.WaitGroup
+// A taskGroup runs goroutines and cancels all of them when one fails.
+type taskGroup struct {
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	running sync.WaitGroup
 }
 
-func newCrew(ctx context.Context) *crew {
-	g := &crew{}
+func newTaskGroup(ctx context.Context) *taskGroup {
+	g := &taskGroup{}
 	g.ctx, g.cancel = context.WithCancelCause(ctx)
 	return g
 }
 
-func (g *crew) do(f func(ctx context.Context) error) {
-	g.all.Go(func() {
+func (g *taskGroup) start(f func(ctx context.Context) error) {
+	g.running.Go(func() {
 		if err := f(g.ctx); err != nil {
 			g.cancel(err)
 		}
 	})
 }
 
-// wait returns the first error once all have ended.
-func (g *crew) wait() error {
-	g.all.Wait()
+// wait waits for all goroutines and returns the first error.
+func (g *taskGroup) wait() error {
+	g.running.Wait()
 	err := context.Cause(g.ctx)
 	g.cancel(nil)
 	return err
 }
 
-// await polls a condition that nothing signals. It ends with the context.
-func await(ctx context.Context, what string, done func() bool) error {
+// await polls done until it returns true or ctx is cancelled. The description names the wait in the
+// error.
+func await(ctx context.Context, description string, done func() bool) error {
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()
 	for !done() {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return fmt.Errorf("waiting for %s: %w", what, context.Cause(ctx))
+			return fmt.Errorf("waiting for %s: %w", description, context.Cause(ctx))
 		}
 	}
 	return nil
 }
 
-// newRecord makes record number n of a stream.
+// newRecord returns a record of size bytes that starts with the sequence number n.
 func newRecord(n uint64, size int) []byte {
 	return append(binary.BigEndian.AppendUint64(make([]byte, 0, size), n), make([]byte, size-8)...)
 }
 
-// checkRecord holds a record that has been received against the offset that comes next.
+// checkRecord checks that m has the expected offset and that its sequence number equals that
+// offset.
 func checkRecord(m client.Msg, next client.Offset) error {
 	switch {
 	case m.Offset != next:
-		return fmt.Errorf("offset %d was delivered where %d comes next", m.Offset, next)
+		return fmt.Errorf("received offset %d, want %d", m.Offset, next)
 	case len(m.Data) < 8 || binary.BigEndian.Uint64(m.Data) != uint64(m.Offset):
-		return fmt.Errorf("offset %d holds another record, which begins with %x",
+		return fmt.Errorf("offset %d holds the wrong record, which starts with %x",
 			m.Offset, m.Data[:min(len(m.Data), 8)])
 	}
 	return nil
 }
 
-// A pump publishes numbered records to a stream, batch after batch, until it is stopped. Every ack is checked.
-type pump struct {
-	acked  atomic.Uint64 // records; the first so many offsets hold them
+// A producer publishes numbered records to a stream, one batch at a time, until it is stopped. It
+// checks the offset of every acknowledgement.
+type producer struct {
+	acked  atomic.Uint64 // number of acknowledged records, which is also the next offset
 	cancel context.CancelFunc
-	crew   *crew
+	tasks  *taskGroup
 }
 
-// pumpBatch is large enough for one batch at a time to keep a broker busy.
-const pumpBatch = 256
+// producerBatchRecords is large enough that a single batch in flight keeps a broker busy.
+const producerBatchRecords = 256
 
-// startPump publishes records of size bytes as fast as it may.
-func startPump(ctx context.Context, c *client.Client, stream string, size int) (*pump, error) {
+// startProducer starts publishing records of size bytes as fast as the broker accepts them.
+func startProducer(ctx context.Context, c *client.Client, stream string, size int) (*producer, error) {
 	publisher, err := c.Publisher(stream)
 	if err != nil {
 		return nil, err
 	}
 	running, cancel := context.WithCancel(ctx)
-	p := &pump{cancel: cancel, crew: newCrew(context.WithoutCancel(ctx))} // what is under way is waited for
-	p.crew.do(func(ctx context.Context) error {
-		records := make([][]byte, pumpBatch)
+	// lets the last batch finish
+	p := &producer{cancel: cancel, tasks: newTaskGroup(context.WithoutCancel(ctx))}
+	p.tasks.start(func(ctx context.Context) error {
+		records := make([][]byte, producerBatchRecords)
 		for running.Err() == nil {
 			next := p.acked.Load()
-			for i := range records { // the publisher may hold on to the last ones
+			for i := range records { // the publisher may still reference the previous records
 				records[i] = newRecord(next+uint64(i), size)
 			}
 			ack, err := publisher.PublishBatch(ctx, records)
@@ -131,16 +136,16 @@ func startPump(ctx context.Context, c *client.Client, stream string, size int) (
 			if err != nil {
 				return err
 			}
-			p.acked.Add(pumpBatch)
+			p.acked.Add(producerBatchRecords)
 		}
 		return nil
 	})
 	return p, nil
 }
 
-// stop ends the pump and returns how many records were acknowledged.
-func (p *pump) stop() (records uint64, err error) {
+// stop stops the producer and returns the number of acknowledged records.
+func (p *producer) stop() (records uint64, err error) {
 	p.cancel()
-	err = p.crew.wait()
+	err = p.tasks.wait()
 	return p.acked.Load(), err
 }

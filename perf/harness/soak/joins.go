@@ -13,15 +13,15 @@ import (
 )
 
 const (
-	joiners = 8
-	// joinHistory is how many records before the tail a join begins at most, joinBeyond how far behind the tail of its
-	// start it is followed: into what was published after it had begun.
+	joinWorkers = 8
+	// A subscription starts at most joinHistory records before the tail, and reads joinBeyond
+	// records past that tail, so that it crosses from history to live records.
 	joinHistory = 5000
 	joinBeyond  = 64
 )
 
-// joins has n subscribers begin in the history of a stream that is published to at full rate, and follows each into the
-// present; half of them on a stream in memory, half on a durable one.
+// joins starts n subscriptions in the history of a stream that is written at full rate, and follows
+// each into live records. Half of them use an in-memory stream, and half a durable stream.
 func joins(ctx context.Context, logf logFunc, n int) error {
 	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.Block},
 		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
@@ -33,7 +33,7 @@ func joins(ctx context.Context, logf logFunc, n int) error {
 }
 
 func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n int) (err error) {
-	b, err := startBench(ctx, stream, nil)
+	b, err := startBroker(ctx, stream, nil)
 	if err != nil {
 		return err
 	}
@@ -43,16 +43,16 @@ func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 		return err
 	}
 	defer pc.Close()
-	p, err := startPump(ctx, pc, stream.Name, 128)
+	p, err := startProducer(ctx, pc, stream.Name, 128)
 	if err != nil {
 		return err
 	}
-	begun := time.Now()
+	start := time.Now()
 	var left, tooOld atomic.Int64
 	left.Store(int64(n))
-	group := newCrew(ctx)
-	for range joiners {
-		group.do(func(ctx context.Context) error {
+	group := newTaskGroup(ctx)
+	for range joinWorkers {
+		group.start(func(ctx context.Context) error {
 			c, err := b.dial(ctx)
 			if err != nil {
 				return err
@@ -60,7 +60,8 @@ func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 			defer c.Close()
 			for left.Add(-1) >= 0 {
 				err := join(ctx, c, stream.Name, p)
-				for errors.As(err, new(*client.CursorError)) { // the ring was faster: begin again
+				// the start offset was already evicted; retry
+				for errors.As(err, new(*client.CursorError)) {
 					tooOld.Add(1)
 					err = join(ctx, c, stream.Name, p)
 				}
@@ -76,18 +77,19 @@ func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	if err := errors.Join(err, failed); err != nil {
 		return err
 	}
-	took, s := time.Since(begun).Seconds(), b.Stats()
-	logf("%s: %d joins at %.0f/s, %d starts too old, %.0f records/s published",
+	took := time.Since(start).Seconds()
+	s := b.Stats()
+	logf("%s: %d joins at %.0f/s, %d start offsets already evicted, %.0f records/s published",
 		stream.Name, n, float64(n)/took, tooOld.Load(), float64(published)/took)
 	if s.EventsDropped != 0 || s.PublishRecords != published {
-		return fmt.Errorf("the broker counts %d records dropped and %d published, not 0 and %d",
+		return fmt.Errorf("broker counted %d dropped and %d published records, want 0 and %d",
 			s.EventsDropped, s.PublishRecords, published)
 	}
 	return nil
 }
 
-// join subscribes somewhere in the last records and reads until it is past the tail that it found.
-func join(ctx context.Context, c *client.Client, stream string, p *pump) error {
+// join subscribes at a random recent offset and reads past the tail at the time of subscribing.
+func join(ctx context.Context, c *client.Client, stream string, p *producer) error {
 	tail := client.Offset(p.acked.Load())
 	start := tail - client.Offset(rand.Uint64N(min(uint64(tail), joinHistory)+1))
 	sub, err := c.Subscribe(ctx, stream, client.FromOffset(start))
@@ -101,7 +103,7 @@ func join(ctx context.Context, c *client.Client, stream string, p *pump) error {
 			err = checkRecord(m, next)
 		}
 		if err != nil {
-			return fmt.Errorf("a subscriber that began at %d, with the tail at %d: %w", start, tail, err)
+			return fmt.Errorf("subscription from offset %d with the tail at %d: %w", start, tail, err)
 		}
 	}
 	return nil

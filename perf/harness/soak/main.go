@@ -34,12 +34,20 @@ func main() {
 		Timeout:    10 * time.Minute,
 		CheckLeaks: true,
 		Scenarios: []scenario.Scenario{
-			{Name: "churn", Summary: "clients connect and disappear; no resource may leak", Run: withCount(churn, churnClients)},
-			{Name: "joins", Summary: "subscribers move from history to live records at full rate", Run: withCount(joins, joinCount)},
-			{Name: "slow", Summary: "stalled subscribers must not affect the others", Run: withCount(slow, slowRecords)},
-			{Name: "overload", Summary: "ten times the publishers that saturate the broker", Run: func(sc *scenario.Run) {
-				sc.Must(overload(sc.Context(), sc.Logf, sc.Executable("felixd"), *overloadSeconds))
-			}},
+			{Name: "churn",
+				Summary: "clients connect and disappear; no resource may leak",
+				Run:     withCount(churn, churnClients)},
+			{Name: "joins",
+				Summary: "subscribers move from history to live records at full rate",
+				Run:     withCount(joins, joinCount)},
+			{Name: "slow",
+				Summary: "stalled subscribers must not affect the others",
+				Run:     withCount(slow, slowRecords)},
+			{Name: "overload",
+				Summary: "ten times the publishers that saturate the broker",
+				Run: func(sc *scenario.Run) {
+					sc.Must(overload(sc.Context(), sc.Logf, sc.Executable("felixd"), *overloadSeconds))
+				}},
 		},
 	}.Main())
 }

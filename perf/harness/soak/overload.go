@@ -10,21 +10,21 @@ import (
 )
 
 const (
-	overloadPublishers = 16 // that saturate a broker
-	overloadTimes      = 10 // as many under overload
-	overloadBudget     = 256 << 20
-	overloadResident   = 320 << 20 // bytes that the broker may take with that budget
-	overloadShare      = 0.8       // of the saturated rate that must be left
-	overloadShareFrom  = 10        // seconds; shorter runs say nothing about rates
+	overloadPublishers      = 16 // enough to saturate a broker
+	overloadFactor          = 10 // multiple of overloadPublishers in the overload phase
+	overloadBudgetBytes     = 256 << 20
+	maxResidentBytes        = 320 << 20 // maximum resident memory with that budget, in bytes
+	minThroughputRatio      = 0.8       // fraction of the saturated throughput that must remain
+	minSecondsForThroughput = 10        // seconds; shorter runs are too noisy to compare
 )
 
-// overload publishes for some seconds with as many publishers as saturate a broker and then with many more, each time
-// to a broker in a process of its own.
+// overload runs a saturation phase and an overload phase, each for the given number of seconds
+// against a new felixd process. It checks the broker's memory and throughput.
 func overload(ctx context.Context, logf logFunc, felixd string, seconds int) error {
 	broker := load.ProcessConfig{Command: []string{felixd},
-		Args: []string{"--memory-budget", strconv.Itoa(overloadBudget)}}
+		Args: []string{"--memory-budget", strconv.Itoa(overloadBudgetBytes)}}
 	var rates []float64
-	for _, publishers := range []int{overloadPublishers, overloadPublishers * overloadTimes} {
+	for _, publishers := range []int{overloadPublishers, overloadPublishers * overloadFactor} {
 		c := load.Defaults(load.E2E)
 		c.Publishers, c.InFlight, c.Size = publishers, 64, 1<<10
 		c.Duration = time.Duration(seconds) * time.Second
@@ -33,16 +33,16 @@ func overload(ctx context.Context, logf logFunc, felixd string, seconds int) err
 		if err != nil {
 			return fmt.Errorf("%d publishers: %w", publishers, err)
 		}
-		logf("%d publishers: %.0f records/s, %d acknowledged, %d refused, broker %.0f MB",
+		logf("%d publishers: %.0f records/s, %d acknowledged, %d rejected, broker %.0f MB",
 			publishers, r.AckedPerSec, r.Acked, r.Refused, *r.BrokerRSSMB)
-		if *r.BrokerRSSMB*1e6 > overloadResident || r.Unknown > 0 {
-			return fmt.Errorf("%d publishers: %d records of unknown fate, %.0f MB of memory with a budget of %d",
-				publishers, r.Unknown, *r.BrokerRSSMB, overloadBudget/1_000_000)
+		if *r.BrokerRSSMB*1e6 > maxResidentBytes || r.Unknown > 0 {
+			return fmt.Errorf("%d publishers: %d records with unknown outcome, %.0f MB of memory with a budget of %d MB",
+				publishers, r.Unknown, *r.BrokerRSSMB, overloadBudgetBytes/1_000_000)
 		}
 		rates = append(rates, r.AckedPerSec)
 	}
-	if seconds >= overloadShareFrom && rates[1] < overloadShare*rates[0] {
-		return fmt.Errorf("%.0f records/s under overload are less than %g of %.0f", rates[1], overloadShare, rates[0])
+	if seconds >= minSecondsForThroughput && rates[1] < minThroughputRatio*rates[0] {
+		return fmt.Errorf("throughput under overload is %.0f records/s, below %g times the saturated %.0f", rates[1], minThroughputRatio, rates[0])
 	}
 	return nil
 }

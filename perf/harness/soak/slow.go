@@ -13,17 +13,18 @@ import (
 
 const (
 	slowSubscribers = 20
-	slowStalled     = 4        // of them do not read until the end
-	slowRecord      = 16 << 10 // bytes
-	// slowBurst is how many records are published before the healthy subscribers must have them: less than their queues
-	// hold, so that they lose nothing however slow the machine is.
+	slowStalled     = 4        // subscribers that do not read until the end
+	slowRecordBytes = 16 << 10 // bytes
+	// slowBurst is the number of records that are published before waiting for the healthy
+	// subscribers. It is smaller than their queues, so they lose nothing even on a slow machine.
 	slowBurst = 128
-	// stalledQueue is the queue that a stalled subscriber asks for, in frames.
+	// stalledQueue is the queue capacity of a stalled subscriber, in frames.
 	stalledQueue = 4
 )
 
-// slow publishes n records or more to subscribers of which some do not read, and then lets these read: on a durable
-// stream they get everything, in memory exactly what they are not told to have missed.
+// slow publishes at least n records while some subscribers do not read, and then lets them resume.
+// On a durable stream they must receive every record. On an in-memory stream they must receive
+// every record that is not covered by a reported gap.
 func slow(ctx context.Context, logf logFunc, n int) error {
 	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.DropNew},
 		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
@@ -34,25 +35,25 @@ func slow(ctx context.Context, logf logFunc, n int) error {
 	return nil
 }
 
-// A slowReader is a subscriber of slow.
+// A slowReader is a subscriber of the slow scenario.
 type slowReader struct {
 	sub    *client.Subscription
-	next   atomic.Uint64 // offset
-	missed atomic.Uint64 // records that it was told of
+	next   atomic.Uint64 // next expected offset
+	missed atomic.Uint64 // records in reported gaps
 }
 
-// read reads until until ends.
-func (s *slowReader) read(until context.Context) error {
+// read checks records and gaps until the context is cancelled.
+func (s *slowReader) read(ctx context.Context) error {
 	for {
-		m, err := s.sub.Next(until)
+		m, err := s.sub.Next(ctx)
 		next := client.Offset(s.next.Load())
 		var gap *client.GapError
 		switch {
-		case until.Err() != nil:
+		case ctx.Err() != nil:
 			return nil
 		case errors.As(err, &gap):
 			if gap.From != next || gap.To <= gap.From {
-				return fmt.Errorf("a gap from %d to %d where %d comes next", gap.From, gap.To, next)
+				return fmt.Errorf("gap from %d to %d does not start at the next offset, %d", gap.From, gap.To, next)
 			}
 			s.missed.Add(uint64(gap.To - gap.From))
 			s.next.Store(uint64(gap.To))
@@ -68,7 +69,7 @@ func (s *slowReader) read(until context.Context) error {
 }
 
 func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n uint64) (err error) {
-	b, err := startBench(ctx, stream, nil)
+	b, err := startBroker(ctx, stream, nil)
 	if err != nil {
 		return err
 	}
@@ -85,7 +86,8 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 		if i < slowStalled {
 			opts = append(opts, client.QueueCapacity(stalledQueue))
 		}
-		if readers[i].sub, err = c.Subscribe(ctx, stream.Name, opts...); err != nil {
+		readers[i].sub, err = c.Subscribe(ctx, stream.Name, opts...)
+		if err != nil {
 			return err
 		}
 	}
@@ -98,11 +100,11 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	if err != nil {
 		return err
 	}
-	group := newCrew(ctx)
+	group := newTaskGroup(ctx)
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
 	published := uint64(0)
-	have := func(readers []slowReader) func() bool {
+	caughtUp := func(readers []slowReader) func() bool {
 		return func() bool {
 			for i := range readers {
 				if readers[i].next.Load() < published {
@@ -114,18 +116,19 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	}
 	publish := func(records int) error {
 		for range records {
-			publisher.PublishAsync(ctx, newRecord(published, slowRecord), nil)
+			publisher.PublishAsync(ctx, newRecord(published, slowRecordBytes), nil)
 			published++
 		}
 		if err := publisher.Flush(ctx); err != nil {
 			return err
 		}
-		return await(group.ctx, "the healthy subscribers", have(healthy))
+		return await(group.ctx, "the healthy subscribers", caughtUp(healthy))
 	}
 	for i := range healthy {
-		group.do(func(context.Context) error { return healthy[i].read(reading) })
+		group.start(func(context.Context) error { return healthy[i].read(reading) })
 	}
-	// Nothing is tested before the stalled ones have lost something, or read the log.
+	// Keep publishing until the stalled subscribers have lost records or fallen back to reading the
+	// log.
 	affected := func() bool {
 		states := b.SubscriptionStates()
 		return b.Stats().EventsDropped > 0 || states["catching_up"]+states["blocked_by_peer"] >= slowStalled
@@ -136,16 +139,17 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 		}
 	}
 	for i := range stalled {
-		group.do(func(context.Context) error { return stalled[i].read(reading) })
+		group.start(func(context.Context) error { return stalled[i].read(reading) })
 	}
-	// A gap shows with the record behind it: records come one by one until those that were stalled have the last one.
-	for moment := false; !moment; {
+	// A gap is reported only together with the next record, so publish single records until the
+	// stalled subscribers have received the latest.
+	for done := false; !done; {
 		if err := publish(1); err != nil {
 			return err
 		}
-		patience, over := context.WithTimeout(group.ctx, time.Second)
-		moment = await(patience, "the stalled subscribers", have(stalled)) == nil || group.ctx.Err() != nil
-		over()
+		attempt, cancel := context.WithTimeout(group.ctx, time.Second)
+		done = await(attempt, "the stalled subscribers", caughtUp(stalled)) == nil || group.ctx.Err() != nil
+		cancel()
 	}
 	stop()
 	if err := group.wait(); err != nil {
@@ -161,7 +165,7 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	logf("%s: %d records, %d subscribers, of which %d stalled and missed %d",
 		stream.Name, published, len(readers), len(stalled), missed)
 	if missed != dropped || stream.Durable && dropped > 0 {
-		return fmt.Errorf("subscribers were told of %d records that they missed, the broker dropped %d",
+		return fmt.Errorf("gaps cover %d records, and the broker dropped %d",
 			missed, dropped)
 	}
 	return nil

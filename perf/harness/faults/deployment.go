@@ -24,57 +24,59 @@ import (
 	"felix/perf/harness/internal/scenario"
 )
 
-// patience is what a busy machine is given, besides the time that something takes.
-const patience = time.Minute
+// waitSlack is added to the expected duration of every wait, to allow for a busy machine.
+const waitSlack = time.Minute
 
-// A site is brokers on this machine, with a load on them.
-type site struct {
+// A deployment is a set of brokers on this machine, with the state of the scenario that uses them.
+type deployment struct {
 	*scenario.Run
 	programsDir string // directory of felix and felixd
 	dir         string
 	nodes       []*node
-	key         string // of an operator, once there are identities
+	key         string // API key of an operator; empty until the scenario creates one
 
-	since   time.Time              // of the last fault or cure
-	allowed map[health.Code]string // problems that may be told, with a name that they must have
+	timerStart time.Time // start of the latest fault or remediation
+	// expected problems, with a string that their text must contain
+	allowed map[health.Code]string
 
 	background sync.WaitGroup
 }
 
-// A node is a machine with a broker.
+// A node emulates a machine that runs one broker. It has its own home directory and ports.
 type node struct {
-	*site
+	*deployment
 	name, home string
-	port       int // for clients; the next two are for operators and for peers
+	port       int // client port; the next two are the admin and peer ports
 	settings   map[string]string
-	command    []string // that starts it
+	command    []string // starts the broker
 	process    *exec.Cmd
 	ready      broker.Ready
 }
 
-// newSite prepares brokers with these names. With -night their disk is memory, which nobody else slows down or fills.
-func newSite(sc *scenario.Run, names ...string) *site {
+// newDeployment prepares brokers with the given names, without starting them. In fault scenarios
+// their data is on a tmpfs, which other processes cannot slow down or fill.
+func newDeployment(sc *scenario.Run, names ...string) *deployment {
 	injectsFault := strings.HasPrefix(sc.Name(), faultGroup)
 	if injectsFault && os.Geteuid() != 0 {
 		sc.Fatalf("this scenario needs root")
 	}
 	programsDir := filepath.Dir(sc.Executable("felix"))
-	dir, err := os.MkdirTemp("", "faults-") // short, for the sockets in it
-	s := &site{Run: sc, programsDir: programsDir, dir: dir, allowed: map[health.Code]string{}}
+	dir, err := os.MkdirTemp("", "faults-") // short, because Unix socket paths are limited
+	s := &deployment{Run: sc, programsDir: programsDir, dir: dir, allowed: map[health.Code]string{}}
 	s.Must(err)
 	sc.Cleanup(func() { os.RemoveAll(dir) })
 	if injectsFault {
-		s.mountMemory(dir, "1t")
+		s.mountTmpfs(dir, "1t")
 	}
-	sc.Cleanup(s.end)
+	sc.Cleanup(s.close)
 	for _, name := range names {
-		n := &node{site: s, name: name, home: filepath.Join(dir, name), port: freePorts()}
+		n := &node{deployment: s, name: name, home: filepath.Join(dir, name), port: freePorts()}
 		n.command = []string{sc.Executable("felixd")}
 		n.settings = map[string]string{
-			"node_name": name, "data": n.data(), "listeners": "1", "segment_bytes": "4MiB",
+			"node_name": name, "data": n.dataDir(), "listeners": "1", "segment_bytes": "4MiB",
 			"listen": n.addr(0), "admin": n.addr(1), "peer_listen": n.addr(2),
 		}
-		s.Must(os.MkdirAll(n.data(), 0o700))
+		s.Must(os.MkdirAll(n.dataDir(), 0o700))
 		s.nodes = append(s.nodes, n)
 	}
 	return s
@@ -82,7 +84,8 @@ func newSite(sc *scenario.Run, names ...string) *site {
 
 var lastPort atomic.Int32
 
-// freePorts returns the first of three. They are below those that the kernel deals out, so a restart finds them free.
+// freePorts returns the first of three consecutive free ports. They are below the kernel's
+// ephemeral range, so they are still free when a broker restarts.
 func freePorts() int {
 	lastPort.CompareAndSwap(0, 10000+3*mathrand.Int32N(6000))
 	port := int(lastPort.Add(3))
@@ -98,31 +101,34 @@ func freePorts() int {
 
 func (n *node) addr(i int) string       { return fmt.Sprint("127.0.0.1:", n.port+i) }
 func (n *node) file(name string) string { return filepath.Join(n.home, name) }
-func (n *node) data() string            { return n.file("data") }
+func (n *node) dataDir() string         { return n.file("data") }
 
-func (s *site) mountMemory(at, size string) {
+func (s *deployment) mountTmpfs(at, size string) {
 	s.Must(unix.Mount("tmpfs", at, "tmpfs", 0, "mode=700,size="+size))
 	s.Cleanup(func() { unix.Unmount(at, unix.MNT_DETACH) })
 }
 
-// await waits for something that takes a known time, or none.
-func (s *site) await(what string, takes time.Duration, done func() bool) {
-	for deadline := time.Now().Add(takes + patience); !done(); <-time.After(200 * time.Millisecond) {
+// await polls done and fails the scenario if it is not true within the expected time plus
+// waitSlack.
+func (s *deployment) await(condition string, expected time.Duration, done func() bool) {
+	for deadline := time.Now().Add(expected + waitSlack); !done(); <-time.After(200 * time.Millisecond) {
 		s.Must(context.Cause(s.Context()))
 		if time.Now().After(deadline) {
-			s.Fatalf("%s: not within %v", what, takes+patience)
+			s.Fatalf("wait until %s: timed out after %v", condition, expected+waitSlack)
 		}
 	}
 }
 
-// every does something again and again, until stop is called or the test ends.
-func (s *site) every(pause time.Duration, do func(context.Context)) (stop func()) {
+// every calls do repeatedly in the background, with a pause between calls, until stop is called or
+// the scenario ends.
+func (s *deployment) every(pause time.Duration, do func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(s.Context())
 	done := make(chan struct{})
 	s.background.Go(func() {
 		defer close(done)
 		for ctx.Err() == nil {
-			if do(ctx); pause > 0 {
+			do(ctx)
+			if pause > 0 {
 				<-time.After(pause)
 			}
 		}
@@ -130,7 +136,7 @@ func (s *site) every(pause time.Duration, do func(context.Context)) (stop func()
 	return func() { cancel(); <-done }
 }
 
-// shell returns a command line on the node's machine.
+// shell returns a command that runs a shell line in the node's home directory and environment.
 func (n *node) shell(line string, args ...string) *exec.Cmd {
 	cmd := exec.Command("sh", append([]string{"-c", line, "sh"}, args...)...)
 	cmd.Dir, cmd.SysProcAttr = n.home, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
@@ -138,7 +144,7 @@ func (n *node) shell(line string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// run types a line, which has to succeed, and returns what it prints.
+// run runs a shell line and returns its output. It fails the scenario if the command fails.
 func (n *node) run(line string) string {
 	out, err := n.shell(line).CombinedOutput()
 	if err != nil {
@@ -147,7 +153,7 @@ func (n *node) run(line string) string {
 	return string(out)
 }
 
-// spawn starts a program that runs until the test ends.
+// spawn starts a program that runs until the scenario ends.
 func (n *node) spawn(line string) *os.Process {
 	cmd := n.shell("exec " + line)
 	n.Must(cmd.Start())
@@ -155,14 +161,14 @@ func (n *node) spawn(line string) *os.Process {
 	return cmd.Process
 }
 
-// configure writes the configuration file.
-func (n *node) configure() {
+// writeConfig writes the configuration file.
+func (n *node) writeConfig() {
 	text, _ := json.Marshal(n.settings) // JSON is YAML
 	n.Must(os.WriteFile(n.file("felix.yaml"), text, 0o600))
 }
 
 func (n *node) start(args ...string) {
-	n.configure()
+	n.writeConfig()
 	os.Remove(n.file("ready"))
 	n.process = n.shell(`exec "$@" --config felix.yaml --ready-file ready 2>>log`, append(n.command, args...)...)
 	n.Must(n.process.Start())
@@ -182,25 +188,27 @@ func (n *node) stop(sig syscall.Signal) {
 	}
 }
 
-// invite returns the file with which n can join.
+// invite creates a join token for n and returns the path of its file.
 func (n *node) invite() string {
 	n.nodes[0].run("felix cluster invite --auto --no-wait " + n.file("felix.join"))
 	return n.file("felix.join")
 }
 
-// startAll starts the first broker, and lets the others join.
-func (s *site) startAll() {
-	if s.nodes[0].start(); len(s.nodes) == 1 {
+// startAll starts the first broker and joins the others to it.
+func (s *deployment) startAll() {
+	s.nodes[0].start()
+	if len(s.nodes) == 1 {
 		return
 	}
 	for _, n := range s.nodes[1:] {
 		n.start("--join", n.invite())
 	}
-	s.rest()
-	s.await("all are measured", 0, func() bool { return len(s.nodes[0].status("/v1/status").Brokers) == len(s.nodes) })
+	s.awaitStable()
+	s.await("all brokers report their status", 0, func() bool { return len(s.nodes[0].status("/v1/status").Brokers) == len(s.nodes) })
 }
 
-func (s *site) rest() {
+// awaitStable waits until all brokers have joined and the cluster is healthy.
+func (s *deployment) awaitStable() {
 	s.nodes[0].run(fmt.Sprint("felix cluster status --wait 2m --brokers ", len(s.nodes)))
 }
 
@@ -216,13 +224,13 @@ func (n *node) dialAt(addr, name string, opts ...client.Option) *client.Client {
 	return c
 }
 
-// load publishes to a stream that a healthy subscriber reads. What it returns checks that every acknowledged record is
-// at its offset.
-func (s *site) load() (balance func()) {
+// startLoad starts a publisher and a healthy subscriber in the background. The returned function
+// stops the publisher and checks that every acknowledged record is stored at its offset.
+func (s *deployment) startLoad() (verify func()) {
 	const shards = 6
 	n := s.nodes[0]
 	n.run(fmt.Sprint("felix stream create orders --retention-bytes 2MiB --shards ", shards))
-	c := n.dial("innocent")
+	c := n.dial("background")
 	sub, err := c.Subscribe(s.Context(), "orders")
 	s.Must(err)
 	s.every(20*time.Millisecond, func(ctx context.Context) { sub.NextBatch(ctx) })
@@ -234,7 +242,8 @@ func (s *site) load() (balance func()) {
 		}
 	})
 	return func() {
-		if stop(); s.Failed() {
+		stop()
+		if s.Failed() {
 			return
 		}
 		all := len(acked)
@@ -243,7 +252,8 @@ func (s *site) load() (balance func()) {
 				Shard, Offset uint64
 				Payload       string
 			}
-			if s.Must(json.Unmarshal([]byte(line), &r)); acked[[2]uint64{r.Shard, r.Offset}] == r.Payload {
+			s.Must(json.Unmarshal([]byte(line), &r))
+			if acked[[2]uint64{r.Shard, r.Offset}] == r.Payload {
 				delete(acked, [2]uint64{r.Shard, r.Offset})
 			}
 		}
@@ -253,18 +263,18 @@ func (s *site) load() (balance func()) {
 	}
 }
 
-// end stops the brokers, and reads in their logs whom they have accused.
-func (s *site) end() {
+// close kills the brokers and fails the scenario if their logs report an unexpected problem.
+func (s *deployment) close() {
 	s.background.Wait()
 	for _, n := range s.nodes {
 		n.stop(syscall.SIGKILL)
 	}
 	for _, n := range s.nodes {
-		for _, l := range n.logged("problem begins") {
+		for _, l := range n.logLines("problem begins") {
 			if strings.Contains(l.Msg, "other guests of its host") {
-				s.Logf("%s, of this machine itself: %s", n.name, l.Msg)
+				s.Logf("%s reported a problem caused by the host: %s", n.name, l.Msg)
 			} else if name, ok := s.allowed[l.Code]; !ok || !strings.Contains(l.Msg, name) {
-				s.Errorf("false alarm of %s at %s: %s", n.name, l.Time, l.Msg)
+				s.Errorf("false alarm from %s at %s: %s", n.name, l.Time, l.Msg)
 			}
 		}
 		if log, _ := os.ReadFile(n.file("log")); s.Failed() {
@@ -279,7 +289,8 @@ type logLine struct {
 	Code health.Code
 }
 
-func (n *node) logged(prefix string) (lines []logLine) {
+// logLines returns the lines of the broker's log whose message starts with prefix.
+func (n *node) logLines(prefix string) (lines []logLine) {
 	log, _ := os.ReadFile(n.file("log"))
 	for text := range strings.Lines(string(log)) {
 		if l := (logLine{}); json.Unmarshal([]byte(text), &l) == nil && strings.HasPrefix(l.Msg, prefix) {
