@@ -9,7 +9,8 @@ import (
 	"felix/broker/rbac"
 )
 
-// registerAccessRoutes names what is served about who may do what in a tenant.
+// registerAccessRoutes registers a tenant's routes for rules, keys, tokens and identity providers.
+// The argument is the path pattern of a tenant, with a leading space.
 func (s *Server) registerAccessRoutes(tenant string) {
 	rules, groupings := ruleChangeHandler(s, changeRule), ruleChangeHandler(s, changeGrouping)
 	s.handle("GET"+tenant+"/rbac/policies", accessListHandler(s, ruleCursor, rulesOf))
@@ -22,7 +23,8 @@ func (s *Server) registerAccessRoutes(tenant string) {
 	s.handle("GET"+tenant+"/keys", accessListHandler(s, func(k api.Key) string { return k.Name }, keysOf))
 	s.handle("POST"+tenant+"/keys", s.createKey)
 	s.handle("DELETE"+tenant+"/keys/{key}", s.deleteKey)
-	s.handle("GET"+tenant+"/denylist", accessListHandler(s, func(b api.DenylistEntry) string { return b.PrincipalID }, denylistOf))
+	s.handle("GET"+tenant+"/denylist",
+		accessListHandler(s, func(e api.DenylistEntry) string { return e.PrincipalID }, denylistOf))
 	s.handle("DELETE"+tenant+"/denylist", s.changeDenylist)
 	s.handle("POST"+tenant+"/refresh-tokens/revoke", s.changeDenylist)
 	s.handle("GET"+tenant+"/idp-issuers", accessListHandler(s, func(i rbac.Issuer) string { return i.URL }, issuersOf))
@@ -33,19 +35,21 @@ func (s *Server) registerAccessRoutes(tenant string) {
 	s.handle("POST"+tenant+"/token/refresh", tokenHandler(s, s.refreshToken))
 	s.handle("GET"+tenant+"/audit", s.listAudit)
 	s.handle("GET"+tenant+"/.well-known/jwks.json", s.getJWKS)
-	s.handle("GET"+tenant+"/signing-keys", accessListHandler(s, func(k api.SigningKey) string { return k.KID }, s.signingKeysOf))
+	s.handle("GET"+tenant+"/signing-keys",
+		accessListHandler(s, func(k api.SigningKey) string { return k.KID }, s.signingKeysOf))
 	s.handle("POST"+tenant+"/signing-keys", s.createSigningKey)
 	s.handle("POST"+tenant+"/signing-keys/{kid}/activate", s.activateOrDeleteSigningKey)
 	s.handle("DELETE"+tenant+"/signing-keys/{kid}", s.activateOrDeleteSigningKey)
 }
 
-// changeAccess has the catalog change who may do what in the tenant of the path, for whoever asks. The revision is 0 when all
-// was so already.
+// changeAccess applies c to the tenant in the request path, with the caller's permissions. It
+// returns the new revision, or 0 if the change had no effect.
 func (s *Server) changeAccess(r *http.Request, c rbac.Change) (revision uint64, err error) {
 	return s.config.Catalog.ChangeAccess(r.Context(), callerOf(r).Identity, r.PathValue("tenant"), c)
 }
 
-// ruleChangeHandler serves the POST and the DELETE of a rule or a grouping. Both name it in their body.
+// ruleChangeHandler returns a handler that adds (POST) or removes (DELETE) the rule or role binding
+// in the request body.
 func ruleChangeHandler[T any](s *Server, change func(*T) rbac.Change) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body := new(T)
@@ -66,7 +70,8 @@ func ruleChangeHandler[T any](s *Server, change func(*T) rbac.Change) http.Handl
 func changeRule(r *rbac.Rule) rbac.Change         { return rbac.Change{Rule: r} }
 func changeGrouping(g *rbac.Grouping) rbac.Change { return rbac.Change{Grouping: g} }
 
-// accessListHandler serves a list of something that a tenant has, which read returns sorted by name.
+// accessListHandler returns a handler that lists part of a tenant's access configuration. The
+// function read must return the items sorted by name.
 func accessListHandler[T any](s *Server, name func(T) string, read func(*rbac.Tenant, *rbac.Grants) []T) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		writeList(w, r, func(p catalog.Page) (page []T, next string, err error) {
@@ -77,11 +82,12 @@ func accessListHandler[T any](s *Server, name func(T) string, read func(*rbac.Te
 				page, next = catalog.Cut(read(t, callerOf(r).grants), p, name)
 			})
 			return page, next, nil
-		}, func(one T) T { return one })
+		}, func(item T) T { return item })
 	}
 }
 
-// No subject has a newline, which is below all that they have: so names are in the order of their parts.
+// ruleCursor and groupingCursor return the sort key of a list item. A newline sorts before every
+// character that a subject may contain, so the keys sort by subject first.
 func ruleCursor(r rbac.Rule) string         { return r.Subject + "\n" + r.Action + ":" + r.Object }
 func groupingCursor(g rbac.Grouping) string { return g.User + "\n" + g.Role }
 
@@ -95,7 +101,8 @@ func groupingsOf(t *rbac.Tenant, g *rbac.Grants) []rbac.Grouping {
 	return groupings
 }
 
-// checkAccess tells why a subject may do something, or why not. Further subjects are its groups.
+// checkAccess explains whether a principal may perform an action on an object. The first subject
+// parameter is the principal, and any further subject parameters are its groups.
 func (s *Server) checkAccess(w http.ResponseWriter, r *http.Request) {
 	subjects := r.URL.Query()["subject"]
 	action, object := r.FormValue("action"), r.FormValue("object")
@@ -108,9 +115,10 @@ func (s *Server) checkAccess(w http.ResponseWriter, r *http.Request) {
 	var v api.AccessCheck
 	tenant := r.PathValue("tenant")
 	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
-		v.Rule, v.Allowed = t.FindAllowingRule(rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}, parsedAction, parsedObject)
+		identity := rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}
+		v.Rule, v.Allowed = t.FindAllowingRule(identity, parsedAction, parsedObject)
 		for _, subject := range subjects {
-			if _, barred := t.Denylist[subject]; barred {
+			if _, denied := t.Denylist[subject]; denied {
 				v.Denied, v.Allowed = subject, false
 			}
 		}
@@ -134,6 +142,7 @@ func (s *Server) checkAccess(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, v)
 }
 
+// errorSuffix formats err for appending to a message. It returns "" if err is nil.
 func errorSuffix(err error) string {
 	if err == nil {
 		return ""

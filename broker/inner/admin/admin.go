@@ -28,88 +28,101 @@ import (
 	"felix/broker/rbac"
 )
 
-// Bounds of the listener.
+// Limits of the admin listener.
 const (
 	maxConnections     = 64
-	maxHeaderBytes     = 16 << 10 // and 4 KiB that net/http adds: room for the largest token
+	maxHeaderBytes     = 16 << 10 // net/http allows 4 KiB more, so the largest token fits
 	maxBodyBytes       = 64 << 10
 	maxProfileDuration = 60 * time.Second
 	headerTimeout      = 5 * time.Second
 	bodyTimeout        = 10 * time.Second
-	responseTimeout    = 30 * time.Second // of everything but profiles
+	responseTimeout    = 30 * time.Second // does not apply to profiles, backups and event streams
 	idleTimeout        = 60 * time.Second
-	shutdownTimeout    = 2 * time.Second // for requests that are in work when Close is called
+	shutdownTimeout    = 2 * time.Second // how long Close waits for requests in progress
 )
 
-// Config is what a Server is built from.
+// Config contains the addresses and dependencies of a Server.
 type Config struct {
-	// Listen is the address to bind, if it is valid. Port 0 takes a free one.
+	// Listen is the TCP address to bind. Port 0 selects a free port, and the zero value disables
+	// TCP.
 	Listen netip.AddrPort
-	TLS    *tls.Config // of that address; nil: none
-	// SocketPath is the path of a unix socket whose clients may do everything. Empty means none.
+	TLS    *tls.Config // TLS configuration for Listen; nil means plain HTTP
+	// SocketPath is the path of a Unix socket that grants every permission to root and to the user
+	// who runs the broker. An empty path disables the socket.
 	SocketPath string
-	// Catalog is what the REST verbs read and change.
+	// Catalog is the metadata that the REST routes read and change.
 	Catalog *catalog.Catalog
-	// Sessions say who sends a request, by Now.
+	// Sessions authenticates requests.
 	Sessions *auth.Sessions
-	Now      func() time.Time
-	// Providers has the keys of identity providers.
+	// Now returns the current time.
+	Now func() time.Time
+	// Providers caches the public keys of identity providers.
 	Providers *jwks.Cache
-	// TokenTTL is how long the tokens are good that are given out.
+	// TokenTTL is the lifetime of the tokens that the server issues.
 	TokenTTL time.Duration
-	// Subscriptions lists subscriptions; see netio.Server.Subscriptions.
+	// Subscriptions returns one page of this broker's subscriptions and whether more pages follow.
 	Subscriptions func(context.Context, flx.SubscriptionQuery) (page []flx.SubscriptionInfo, more bool, err error)
-	// Live answers /live. It must not block.
+	// Live reports whether the broker is alive, for /live. It must not block.
 	Live    func() bool
 	Health  Health
 	Records Records
-	// OnRejected, unless it is nil, hears of each request that was refused for who has sent it.
+	// OnRejected, if not nil, is called for each request that fails authentication or
+	// authorization.
 	OnRejected func(health.Rejection)
-	// Readiness answers /ready. It must not block.
+	// Readiness returns the response to /ready. It must not block.
 	Readiness func() api.Readiness
-	// WriteMetrics writes Prometheus text.
+	// WriteMetrics writes the broker's metrics in the Prometheus text format.
 	WriteMetrics func(w io.Writer)
-	// RotateSecret gives tokens another signing key. Those of a leaked one are void at once.
+	// RotateSecret replaces the secret from which token signing keys are derived. If leaked is set,
+	// all tokens signed with the previous secret are revoked immediately.
 	RotateSecret func(ctx context.Context, leaked bool) error
-	// Quota returns what bounds a tenant, where that comes from, and what the tenant uses; see netio.Server.Quota.
+	// Quota returns a tenant's limits, the source of those limits, and the tenant's current usage.
 	Quota func(tenant string) (q rbac.Quota, from string, used flx.Usage)
-	// Node returns what this broker is.
+	// Node describes this broker. It is used only while the broker is standalone.
 	Node          func() api.Node
 	Cluster       Cluster
 	Doctor        Doctor
 	Configuration Configuration
 	// Backup writes a backup, and reports any failure in the same stream.
 	Backup func(context.Context, io.Writer) error
-	// Logger gets what goes wrong inside net/http. Nil means none.
+	// Logger receives the errors of net/http. Nil discards them.
 	Logger *slog.Logger
 }
 
-// Server is the admin listener. Its methods may be called from any goroutine.
+// A Server serves the REST API, the console, metrics and health probes over HTTP. Its methods may
+// be called from any goroutine.
 type Server struct {
 	config          Config
-	listeners       []net.Listener // the address, if there is one, first
+	listeners       []net.Listener // the TCP listener, if there is one, comes first
 	http            http.Server
 	mux             http.ServeMux
-	routes          map[string]methodHandlers // by path; for the mux
+	routes          map[string]methodHandlers // handlers by path pattern
 	conns           connTable
 	serveGoroutines sync.WaitGroup
 
-	closing         context.Context // ends the event streams, for which Shutdown would wait
+	// canceled on shutdown to end event streams, which would block Shutdown
+	closing         context.Context
 	eventStreams    eventStreamLimiter
 	statusPages     statusPageCache
 	consoleSessions sessionTable
 
 	scans, downloads *readLimiter
-	providerCalls    chan struct{} // a semaphore
+	providerCalls    chan struct{} // semaphore with maxProviderCalls slots
 }
 
-// Listen binds the address and the socket. The error says what to do when one cannot be had. Nothing is answered before
-// Start.
+// Listen binds the configured TCP address and Unix socket. If that fails, the error includes a
+// remedy for the operator. The server does not respond to requests until Start is called.
 func Listen(config Config) (*Server, error) {
-	s := &Server{config: config, routes: map[string]methodHandlers{}, conns: connTable{byConn: map[net.Conn]*connInfo{}}}
-	s.eventStreams.byHost, s.consoleSessions.byID, s.consoleSessions.sessions = map[string]int{}, map[sessionID]*consoleSession{}, config.Sessions
-	s.scans, s.downloads = newReadLimiter(), newReadLimiter()
-	s.providerCalls = make(chan struct{}, maxProviderCalls)
+	s := &Server{
+		config:          config,
+		routes:          map[string]methodHandlers{},
+		conns:           connTable{byConn: map[net.Conn]*connInfo{}},
+		eventStreams:    eventStreamLimiter{byHost: map[string]int{}},
+		consoleSessions: sessionTable{sessions: config.Sessions, byID: map[sessionID]*consoleSession{}},
+		scans:           newReadLimiter(),
+		downloads:       newReadLimiter(),
+		providerCalls:   make(chan struct{}, maxProviderCalls),
+	}
 	if config.Listen.IsValid() {
 		listener, err := net.Listen("tcp", config.Listen.String())
 		if err != nil {
@@ -151,32 +164,34 @@ func Listen(config Config) (*Server, error) {
 	return s, nil
 }
 
-// bindError says which address cannot be had, why, and what to do.
+// bindError converts a failure to bind addr into a message with a remedy for the operator.
 func bindError(addr netip.AddrPort, err error) error {
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE):
-		return fmt.Errorf("admin is %s, and that port is in use; stop the process that has it, or choose another port with --admin (0 takes a free one)", addr)
+		return fmt.Errorf("bind admin address %s: port is in use; stop the process that uses it, "+
+			"or choose another port with --admin (0 selects a free port)", addr)
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
-		return fmt.Errorf("admin is %s, which is no address of this machine; choose one that is", addr)
+		return fmt.Errorf("bind admin address %s: not an address of this machine; choose a local address", addr)
 	case errors.Is(err, syscall.EACCES):
-		return fmt.Errorf("admin is %s, and this user may not bind that port; choose a port from 1024 up", addr)
+		return fmt.Errorf("bind admin address %s: permission denied; choose a port of 1024 or higher", addr)
 	}
-	return fmt.Errorf("admin is %s, which cannot be bound (%w); choose another address", addr, err)
+	return fmt.Errorf("bind admin address %s: %w; choose another address", addr, err)
 }
 
-// Start answers requests until Close.
+// Start serves requests in the background until Close is called.
 func (s *Server) Start() {
 	for _, l := range s.listeners {
 		s.serveGoroutines.Go(func() {
 			if err := s.http.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) && s.config.Logger != nil {
-				s.config.Logger.Error("admin: a listener ended; what it served is gone until a restart",
+				s.config.Logger.Error("admin: listener failed; restart the broker to serve this address again",
 					"address", l.Addr(), "error", err)
 			}
 		})
 	}
 }
 
-// Addr is the address that is bound, not valid when there is the socket only.
+// Addr returns the bound TCP address. It returns the zero value if the server has only a Unix
+// socket.
 func (s *Server) Addr() netip.AddrPort {
 	if !s.config.Listen.IsValid() {
 		return netip.AddrPort{}
@@ -185,26 +200,27 @@ func (s *Server) Addr() netip.AddrPort {
 	return netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port())
 }
 
-// Close takes no more requests, gives those in work 2 s, ends every connection and returns when all are gone.
+// Close stops accepting requests, waits up to shutdownTimeout for requests in progress, and then
+// closes all connections. It returns after the listeners have stopped.
 func (s *Server) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer cancel()
 	err := s.http.Shutdown(ctx)
 	if errors.Is(err, context.DeadlineExceeded) {
-		err = s.http.Close() // a profile or a slow reader
+		err = s.http.Close() // a profile or a slow client is still active
 	}
 	for _, l := range s.listeners {
-		l.Close() // when Start was never called, Shutdown did not know of it
+		l.Close() // Shutdown does not close the listeners if Start was never called
 	}
 	s.serveGoroutines.Wait()
 	return err
 }
 
-// registerRoutes names what is served.
+// registerRoutes registers all routes of the server.
 func (s *Server) registerRoutes() {
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusNotFound, api.CodeNotFound,
-			fmt.Sprintf("there is nothing at %s; GET / lists what there is", r.URL.Path))
+			fmt.Sprintf("no route matches %s; GET / lists the main routes", r.URL.Path))
 	})
 	s.handle("GET /{$}", s.getIndex)
 	s.handle("GET /live", s.getLive)
@@ -263,7 +279,8 @@ func (s *Server) registerRoutes() {
 	s.handle("DELETE"+cache, s.deleteCache)
 }
 
-// guardBrowsers refuses what a browser brings from elsewhere (doc.go says why), and sends one that asks for / to the console.
+// guardBrowsers protects next against cross-site requests and DNS rebinding; see the package
+// documentation. It also redirects a browser that requests / to the console.
 func (s *Server) guardBrowsers(next http.Handler) http.Handler {
 	origin := http.NewCrossOriginProtection()
 	loopback := s.Addr().Addr().IsLoopback()
@@ -274,11 +291,13 @@ func (s *Server) guardBrowsers(next http.Handler) http.Handler {
 			return
 		}
 		if loopback && !isAddressOrLocalhost(r.Host) {
-			writeError(w, http.StatusForbidden, api.CodeForbidden, fmt.Sprintf("host %q is a name; ask for this listener by its address, http://%s", r.Host, s.Addr()))
+			writeError(w, http.StatusForbidden, api.CodeForbidden, fmt.Sprintf(
+				"host name %q is not allowed on a loopback listener; use the address http://%s", r.Host, s.Addr()))
 			return
 		}
 		if err := origin.Check(r); err != nil {
-			writeError(w, http.StatusForbidden, api.CodeForbidden, "this request comes from another web site; send it from a tool, or from a page of this listener")
+			writeError(w, http.StatusForbidden, api.CodeForbidden,
+				"cross-origin request rejected; use a command-line tool or this broker's console")
 			return
 		}
 		if r.URL.Path == "/" && accepts(r, "text/html") {
@@ -318,13 +337,14 @@ func isAddressOrLocalhost(host string) bool {
 	return err == nil || strings.EqualFold(host, "localhost")
 }
 
-// methodHandlers routes a path by method and answers others in JSON.
+// methodHandlers maps the HTTP methods of one path to their handlers. Unlike http.ServeMux, it
+// rejects an unsupported method with a JSON error.
 type methodHandlers map[string]http.HandlerFunc
 
 func (m methodHandlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	method := r.Method
 	if method == http.MethodHead {
-		method = http.MethodGet // net/http leaves the body out
+		method = http.MethodGet // net/http discards the response body
 	}
 	if handle, ok := m[method]; ok {
 		handle(w, r)
@@ -337,7 +357,8 @@ func (m methodHandlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	w.Header().Set("Allow", strings.Join(allowed, ", "))
-	writeError(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed, fmt.Sprintf("%s takes %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
+	writeError(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed,
+		fmt.Sprintf("%s accepts %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
 }
 
 func (s *Server) getIndex(w http.ResponseWriter, r *http.Request) {
@@ -352,18 +373,21 @@ func (s *Server) getLive(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, probeStatus(live), map[string]bool{"live": live})
 }
 
+// getReady serves /ready. The route is public, but details are included only for callers who may
+// see them.
 func (s *Server) getReady(w http.ResponseWriter, r *http.Request) {
 	response, caller := s.config.Readiness(), callerOf(r)
 	if s.authenticate(r, caller) != nil {
 		caller.grants = nil
 	}
 	if response.Reasons == nil || !health.CanViewCluster(caller.grants) {
-		response.Reasons = []string{} // they name files and addresses
+		response.Reasons = []string{} // the reasons contain file names and addresses
 	}
 	response.Problems = health.VisibleProblems(caller.grants, response.Problems)
 	writeJSON(w, probeStatus(response.Ready), response)
 }
 
+// probeStatus returns the HTTP status for a liveness or readiness probe.
 func probeStatus(healthy bool) int {
 	if healthy {
 		return http.StatusOK
@@ -376,8 +400,9 @@ func (s *Server) getMetrics(w http.ResponseWriter, r *http.Request) {
 	s.config.WriteMetrics(w)
 }
 
-// getProfile bounds the seconds of a profile. pprof itself moves the deadline for writing as far as it needs; the one for
-// reading is lifted here, since it would end the request's context in the middle.
+// getProfile serves net/http/pprof, limited to maxProfileDuration. Package pprof extends the write
+// deadline itself. The read deadline is cleared here, because its expiry would cancel the request
+// while the profile is running.
 func getProfile(w http.ResponseWriter, r *http.Request) {
 	if text := r.FormValue("seconds"); text != "" {
 		seconds, err := strconv.ParseFloat(text, 64)
@@ -389,7 +414,7 @@ func getProfile(w http.ResponseWriter, r *http.Request) {
 	}
 	if err := http.NewResponseController(w).SetReadDeadline(time.Time{}); err != nil {
 		writeError(w, http.StatusInternalServerError, api.CodeInternal,
-			"the time limit of this connection cannot be lifted: "+err.Error())
+			"clear the connection's read deadline: "+err.Error())
 		return
 	}
 	switch strings.TrimPrefix(r.URL.Path, "/debug/pprof/") {
@@ -406,7 +431,8 @@ func getProfile(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// writeJSON answers with a body. A client that is gone is nobody's error.
+// writeJSON sends a JSON response. Write errors are ignored, because they only mean that the client
+// has disconnected.
 func writeJSON(w http.ResponseWriter, status int, body any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
@@ -415,6 +441,7 @@ func writeJSON(w http.ResponseWriter, status int, body any) {
 	encoder.Encode(body)
 }
 
+// writeError sends an error response and records it for the audit log.
 func writeError(w http.ResponseWriter, status int, code, message string) {
 	body := api.Error{Code: code, Message: message}
 	if o, ok := w.(*auditWriter); ok {
@@ -424,4 +451,9 @@ func writeError(w http.ResponseWriter, status int, code, message string) {
 		o.status, o.errorBody = status, body
 	}
 	writeJSON(w, status, body)
+}
+
+// writeInvalid sends a 400 response with a formatted message.
+func writeInvalid(w http.ResponseWriter, format string, args ...any) {
+	writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
 }

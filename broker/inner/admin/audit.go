@@ -15,7 +15,8 @@ import (
 	"felix/broker/inner/catalog"
 )
 
-// auditCause says who has sent a request, as far as that is known.
+// auditCause returns the time, caller and source address of a request. The caller is empty if it
+// has not been identified.
 func (s *Server) auditCause(r *http.Request) catalog.Cause {
 	caller := callerOf(r)
 	return catalog.Cause{
@@ -24,43 +25,54 @@ func (s *Server) auditCause(r *http.Request) catalog.Cause {
 	}
 }
 
+// auditEvent returns an audit event for a request.
 func (s *Server) auditEvent(r *http.Request, action string) catalog.Event {
 	return catalog.Event{
 		Cause: s.auditCause(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path,
 	}
 }
 
-// An auditWriter is a ResponseWriter that keeps what writeError has answered, and what readBody has read.
+// An auditWriter is a ResponseWriter that records the request body and any error response for the
+// audit log.
 type auditWriter struct {
 	http.ResponseWriter
-	status             int
-	errorBody          api.Error
+	// HTTP status of the error response; 0 if there was no error
+	status    int
+	errorBody api.Error
+	// the decoded request body, or the result of a reload
 	auditBody          any
-	requiredPermission health.Rejection // action and object, where the caller may not use the route
+	requiredPermission health.Rejection // action and object for which authorization failed
 
 	// notFoundReason returns the api.Error.Reason for a not_found response. It is nil until the request
 	// has been authorized, so that unauthorized callers cannot learn which tenants exist.
 	notFoundReason func() string
 }
 
-// Unwrap is for http.ResponseController.
+// Unwrap gives http.ResponseController access to the underlying writer.
 func (o *auditWriter) Unwrap() http.ResponseWriter { return o.ResponseWriter }
 
-// audited adds an event for a change that the catalog does not see. Its body holds no secret.
+// audited wraps a handler so that its requests are recorded in the audit log. It is for changes
+// that bypass the catalog, which audits its own changes. The request body is logged, so it must not
+// contain a secret.
 func (s *Server) audited(action string, handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		handle(w, r)
-		if o := w.(*auditWriter); o.status == 0 || o.status >= http.StatusInternalServerError { // it may be done in part
-			v := s.auditEvent(r, action)
-			if v.Reason = o.errorBody.Message; o.auditBody != nil {
-				v.After, _ = json.Marshal(o.auditBody) // it was JSON
-			}
-			s.config.Catalog.Note(v)
+		o := w.(*auditWriter)
+		// A request that failed with a server error may have been applied in part.
+		if o.status != 0 && o.status < http.StatusInternalServerError {
+			return
 		}
+		event := s.auditEvent(r, action)
+		event.Reason = o.errorBody.Message
+		if o.auditBody != nil {
+			event.After, _ = json.Marshal(o.auditBody) // cannot fail: the body is an API type
+		}
+		s.config.Catalog.Note(event)
 	}
 }
 
-// auditRejection adds an event for a request that was refused for who has sent it.
+// auditRejection records a request in the audit log, and reports it to OnRejected, if it failed
+// authentication or authorization.
 func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
 	if o.status == http.StatusUnauthorized || o.status == http.StatusForbidden {
 		v := s.auditEvent(r, o.errorBody.Code)
@@ -70,14 +82,17 @@ func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
 			host, _, _ := net.SplitHostPort(r.RemoteAddr)
 			counted := o.requiredPermission
 			counted.Client = health.Sanitize(cmp.Or(v.Principal, "a client") + " at " + host)
-			// The route, since a stranger does not choose what operators read.
-			counted.Tenant, counted.Principal, counted.Reason = v.Of, v.Principal, o.errorBody.Code+" for "+route
+			counted.Tenant, counted.Principal = v.Of, v.Principal
+			// Report the route instead of the path, so that an unauthenticated client cannot choose the
+			// text that operators see.
+			counted.Reason = o.errorBody.Code + " for " + route
 			s.config.OnRejected(counted)
 		}
 	}
 }
 
-// listAudit lists the events of the tenant of the path, or of all.
+// listAudit lists the audit events of the tenant in the path, or of all tenants if the path has
+// none.
 func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
 	writeList(w, r, func(p catalog.Page) ([]catalog.Event, string, error) {
 		var since time.Time
@@ -86,7 +101,8 @@ func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), time.Second)
 		defer cancel()
-		_ = s.config.Catalog.CopyAudit(ctx) // what the log has can be read all the same, and /ready tells of the rest
+		// on failure, list the stored events; /ready reports the backlog
+		_ = s.config.Catalog.CopyAudit(ctx)
 		return s.config.Catalog.ReadAudit(r.PathValue("tenant"), since, p)
 	}, auditEventJSON)
 }

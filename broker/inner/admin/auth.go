@@ -18,25 +18,30 @@ import (
 	"felix/netio/wire"
 )
 
-// A callerInfo is who has sent a request.
+// A callerInfo holds the identity and permissions of a request's sender.
 type callerInfo struct {
 	rbac.Identity
-	grants            *rbac.Grants
-	expires           time.Time // zero: never
-	forwardedIdentity []byte    // for another broker that judges the request; nil for the socket
+	grants  *rbac.Grants
+	expires time.Time // when the credential expires; zero means never
+	// lets another broker authorize a forwarded request; nil for the Unix socket
+	forwardedIdentity []byte
 }
 
+// callerKey is the context key for a request's *callerInfo.
 type callerKey struct{}
 
-// callerOf returns who has sent a request. For a public route that is nobody, until its handler finds out.
+// callerOf returns the sender of a request. On a public route the result is empty until the handler
+// authenticates the request.
 func callerOf(r *http.Request) *callerInfo { return r.Context().Value(callerKey{}).(*callerInfo) }
 
-// handle answers requests that rights.Routes has a row for, when their caller may send them. callerOf tells the handler
-// who that is, and what a handler changes in the catalog is kept with its cause.
+// handle registers a handler for a "METHOD /path" pattern, which must have an entry in
+// rbac.RouteRequirements. Unless the route is public, each request is authenticated and authorized
+// before the handler runs. Catalog changes made with the request's context are attributed to the
+// caller in the audit log.
 func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 	need, ok := rbac.RouteRequirements[pattern]
 	if !ok {
-		panic(fmt.Sprintf("BUG: admin: %q has no row in rights.Routes", pattern))
+		panic(fmt.Sprintf("BUG: admin: %q has no entry in rbac.RouteRequirements", pattern))
 	}
 	handle = s.withCurrentCatalog(pattern, need, handle)
 	method, path, _ := strings.Cut(pattern, " ")
@@ -52,8 +57,10 @@ func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 		if !need.Public {
 			err := s.authorize(r, need)
 			if err == nil && r.ContentLength != 0 {
-				// Again after the body, which a sender who is about to lose a right could hold back.
-				body, _ := io.ReadAll(io.LimitReader(r.Body, maxBodyBytes+1)) // readBody refuses what is cut or too long
+				// Authorize again after reading the body. Otherwise a client could delay the body
+				// until after its permission has been revoked.
+				// readBody rejects a truncated or oversized body
+				body, _ := io.ReadAll(io.LimitReader(r.Body, maxBodyBytes+1))
 				r.Body = io.NopCloser(bytes.NewReader(body))
 				err = s.authorize(r, need)
 			}
@@ -74,6 +81,7 @@ func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 	}
 }
 
+// authorize authenticates a request and checks that the caller meets the route's requirement.
 func (s *Server) authorize(r *http.Request, need rbac.Requirement) error {
 	caller := callerOf(r)
 	if err := s.authenticate(r, caller); err != nil {
@@ -92,10 +100,10 @@ func bearerToken(r *http.Request) string {
 
 func connOf(r *http.Request) *connInfo { return r.Context().Value(connInfoKey{}).(*connInfo) }
 
-// rootIdentity is whoever comes by the socket.
+// rootIdentity is the identity of clients of the Unix socket. It has every permission.
 var rootIdentity = rbac.Identity{Root: true, Principal: "root"}
 
-// authenticate finds out who has sent a request.
+// authenticate identifies the sender of a request and stores the result in caller.
 func (s *Server) authenticate(r *http.Request, caller *callerInfo) error {
 	if connOf(r).viaSocket {
 		*caller = callerInfo{Identity: rootIdentity, grants: rbac.NewTenant("").Grants(rootIdentity)}
@@ -112,7 +120,8 @@ func (s *Server) authenticate(r *http.Request, caller *callerInfo) error {
 	return s.setCaller(r, caller, session)
 }
 
-// presentedCredentials returns the token and the certificates of a request.
+// presentedCredentials returns the bearer token and client certificates of a request, and the
+// tenant against which to verify them.
 func presentedCredentials(r *http.Request) auth.Request {
 	token := bearerToken(r)
 	credentials := auth.Request{
@@ -121,7 +130,8 @@ func presentedCredentials(r *http.Request) auth.Request {
 		Audience: auth.AudienceControlPlane,
 	}
 	if len(credentials.Tenant) > wire.MaxNameBytes {
-		credentials.Tenant = "" // there is no such tenant, and a session would keep the name
+		// no tenant has such a long name, and a session would keep it in memory
+		credentials.Tenant = ""
 	}
 	if r.TLS != nil {
 		credentials.Certificates = r.TLS.PeerCertificates
@@ -129,10 +139,13 @@ func presentedCredentials(r *http.Request) auth.Request {
 	return credentials
 }
 
-// setCaller makes the owner of a session the caller of a request.
+// setCaller copies the identity and permissions of session to caller, and protects the request's
+// connection from eviction.
 func (s *Server) setCaller(r *http.Request, caller *callerInfo, session *auth.Session) (err error) {
 	s.conns.markAuthenticated(connOf(r), session.Tenant)
-	caller.Identity, caller.expires, caller.forwardedIdentity = session.Identity, session.Expires, session.EncodedIdentity()
+	caller.Identity = session.Identity
+	caller.expires = session.Expires
+	caller.forwardedIdentity = session.EncodedIdentity()
 	caller.Revalidate = session.Check
 	caller.grants, _, err = session.Grants()
 	return err

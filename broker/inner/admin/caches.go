@@ -9,7 +9,8 @@ import (
 	"felix/broker/inner/shard"
 )
 
-// stream is the part of the request that streams have as well.
+// toStreamRequest returns the settings that a cache has in common with a stream, so that the same
+// code can validate both.
 func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
 	return &api.StreamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
 		Consistency: b.Consistency, Durable: b.Durable, FsyncMode: b.FsyncMode}
@@ -33,7 +34,8 @@ func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
 		return
 	}
-	config.Tenant, config.Namespace, config.Kind = r.PathValue("tenant"), r.PathValue("namespace"), shard.KindCache
+	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
+	config.Kind = shard.KindCache
 	if body.DisplayName != nil {
 		config.DisplayName = *body.DisplayName
 	}
@@ -84,14 +86,16 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
-	writeNoContent(w, s.config.Catalog.Caches().DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")))
+	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")
+	writeNoContent(w, s.config.Catalog.Caches().DeleteStream(r.Context(), tenant, namespace, name))
 }
 
-// cacheWithContentsJSON is cacheJSON with what the cache holds.
+// cacheWithContentsJSON describes a cache, including its entry counts if they can be collected
+// before ctx ends.
 func cacheWithContentsJSON(ctx context.Context, cache *shard.Stream) api.Cache {
 	response := cacheJSON(cache)
 	if c, err := cache.CacheContents(ctx); err == nil {
-		response.Contents = &api.CacheContents{c.Values, c.Counters, c.Bytes}
+		response.Contents = &api.CacheContents{Values: c.Values, Counters: c.Counters, Bytes: c.Bytes}
 	}
 	return response
 }

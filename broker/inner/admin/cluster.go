@@ -16,38 +16,42 @@ import (
 	"felix/replicate/placement"
 )
 
-// This file is what `felix cluster` and `felix backup` ask. nodes.go has what the published tools do.
+// This file contains the routes behind `felix cluster` and `felix backup`. The cluster routes of
+// the published tools are in nodes.go.
 
 // A Cluster is the broker's cluster membership. A standalone broker has one too, so that it can invite others.
 type Cluster interface {
-	// Node returns nil while the broker is alone.
+	// Node returns the broker's cluster node, or nil if the broker is standalone.
 	Node() *cluster.Node
 	// Invite creates a join token for one broker. With auto the join needs no operator approval.
 	Invite(auto bool) (api.Invitation, error)
-	// Invitation returns an invitation, after applying the verdict unless that is empty.
-	Invitation(id string, verdict api.InvitationState) (api.Invitation, error)
-	// SetDenied blocks or unblocks a principal on this broker only, until the broker stops.
-	// It returns a *rights.LimitError if the broker has too many bars, and an error that wraps
-	// rights.ErrNotFound if the bar to lift does not exist.
-	SetDenied(tenant, subject string, barred bool) error
-	// IsDenied reports whether Bar has blocked a principal or group on this broker.
+	// Invitation returns the invitation with the given ID. If decision is not empty, it first
+	// accepts or declines the invitation.
+	Invitation(id string, decision api.InvitationState) (api.Invitation, error)
+	// SetDenied adds a principal or group to this broker's local denylist, or removes it. The entry
+	// lasts until the broker stops. SetDenied returns an *rbac.LimitError if the denylist is full,
+	// and an error that wraps rbac.ErrNotFound if the entry to remove does not exist.
+	SetDenied(tenant, subject string, denied bool) error
+	// IsDenied reports whether a principal or group is on this broker's local denylist.
 	IsDenied(tenant, subject string) bool
 }
 
 func (s *Server) registerClusterRoutes() {
-	s.handle("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, s.clusterReport()) })
+	s.handle("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, http.StatusOK, s.clusterReport())
+	})
 	s.handle("GET /v1/cluster/lanes/{lane}", s.getLane)
 	s.handle("POST /v1/cluster/commands", s.postCommand)
 	s.handle("POST /v1/cluster/recover", s.audited("recover_cluster", s.recoverCluster))
 	s.handle("POST /v1/cluster/invitations", s.audited("invite", s.createInvitation))
 	s.handle("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
-	s.handle("PATCH /v1/cluster/invitations/{invitation}", s.audited("answer_invitation", s.getOrPatchInvitation))
-	s.handle("POST /v1/cluster/local-denylist", s.audited("bar_locally", s.changeLocalDenylist))
+	s.handle("PATCH /v1/cluster/invitations/{invitation}", s.audited("decide_invitation", s.getOrPatchInvitation))
+	s.handle("POST /v1/cluster/local-denylist", s.audited("deny_locally", s.changeLocalDenylist))
 	s.handle("GET /v1/backup", s.audited("backup", s.streamBackup))
 	s.registerNodeRoutes()
 }
 
-// clusterNode returns the broker's, nil while it is alone.
+// clusterNode returns the broker's cluster node, or nil if the broker is standalone.
 func (s *Server) clusterNode() *cluster.Node {
 	if s.config.Cluster == nil {
 		return nil
@@ -55,6 +59,8 @@ func (s *Server) clusterNode() *cluster.Node {
 	return s.config.Cluster.Node()
 }
 
+// clusterReport returns the state of the cluster. A standalone broker reports itself as the only
+// node.
 func (s *Server) clusterReport() *api.ClusterReport {
 	if n := s.clusterNode(); n != nil {
 		return n.Report()
@@ -67,8 +73,8 @@ func (s *Server) clusterReport() *api.ClusterReport {
 	}
 }
 
-var errStandalone = fmt.Errorf("%w: this is the only broker, so its shards have nowhere to go; let others join with "+
-	"`felix cluster invite`, or stop it with SIGTERM, which finishes what was accepted", placement.ErrRejected)
+var errStandalone = fmt.Errorf("%w: this is the only broker, so its shards cannot be moved; add brokers with "+
+	"`felix cluster invite`, or stop this broker gracefully with SIGTERM", placement.ErrRejected)
 
 func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
 	lane := api.LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []api.LaneShard{}}
@@ -95,7 +101,8 @@ func (s *Server) postCommand(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// runCommand carries a command out.
+// runCommand executes a cluster command. The result lists the affected lanes in their state before
+// the command.
 func (s *Server) runCommand(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
 	n := s.clusterNode()
 	if n == nil {
@@ -128,6 +135,8 @@ func (s *Server) runCommand(ctx context.Context, c *api.ClusterCommand) (done ap
 	return done, err
 }
 
+// recoverCluster recovers the cluster from the permanent loss of nodes. It always plans the
+// recovery first, so that the response can report from which offset each shard may lose records.
 func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 	var c api.ClusterCommand
 	if !readBody(w, r, &c) {
@@ -146,13 +155,17 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 	done := api.CommandResult{Step: step.Reason, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
 		lane, ends := s.laneDetail(v, next.ID), map[uint64]uint64{}
-		if keeper := next.Leader; !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
-			lane.SourceNode, ends = v.NodeName(keeper), n.EndOffsets(r.Context(), keeper, next.ID)
+		if !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
+			lane.SourceNode = v.NodeName(next.Leader)
+			ends = n.EndOffsets(r.Context(), next.Leader, next.ID)
 		}
 		lane.HostedShards = lane.HostedShards[:0]
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
 			if shard.Stream().Config.Durable {
-				lane.HostedShards = append(lane.HostedShards, api.LaneShard{shard.Stream().ShardName(shard.Index()), new(ends[shard.ID()])})
+				lane.HostedShards = append(lane.HostedShards, api.LaneShard{
+					Name:        shard.Stream().ShardName(shard.Index()),
+					IntactBelow: new(ends[shard.ID()]),
+				})
 			}
 		}
 		done.Lanes = append(done.Lanes, lane)
@@ -166,8 +179,8 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 func (s *Server) createInvitation(w http.ResponseWriter, r *http.Request) {
 	var body api.InvitationRequest
 	if readBody(w, r, &body) {
-		made, err := s.config.Cluster.Invite(body.Auto)
-		writeResult(w, made, err)
+		invitation, err := s.config.Cluster.Invite(body.Auto)
+		writeResult(w, invitation, err)
 	}
 }
 
@@ -186,7 +199,7 @@ func (s *Server) changeLocalDenylist(w http.ResponseWriter, r *http.Request) {
 	}
 	result := api.LocalDenyResult{LocalDenyRequest: body}
 	var err error
-	// Lifting is not validated, so that it works after the tenant or its keys have changed.
+	// A removal is not validated, so that it still works after the tenant or its keys have changed.
 	if body.Denied {
 		result.UnknownKey, err = s.validateLocalDeny(body.Tenant, body.Subject)
 	}
@@ -196,8 +209,8 @@ func (s *Server) changeLocalDenylist(w http.ResponseWriter, r *http.Request) {
 	writeResult(w, result, err)
 }
 
-// validateLocalDeny validates a new local bar. An unknown key is reported but is not an error: a broker
-// without a quorum may not have received the key yet.
+// validateLocalDeny validates a new entry for the local denylist. An unknown key is reported but is
+// not an error, because a broker without a quorum may not have received the key yet.
 func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err error) {
 	if _, err := s.config.Catalog.Tenant(tenant); err != nil {
 		return false, err
@@ -220,8 +233,10 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 
 func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/octet-stream")
-	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // else the backup says that it was cut short
-	_ = s.config.Backup(r.Context(), perWriteTimeoutWriter{w})     // it has told its error
+	// its expiry would cancel the request and truncate the backup
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
+	// Backup writes any error to the stream
+	_ = s.config.Backup(r.Context(), perWriteTimeoutWriter{w})
 }
 
 // A perWriteTimeoutWriter applies responseTimeout to each write instead of the whole response.

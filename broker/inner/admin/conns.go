@@ -15,50 +15,58 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// connTable are the connections of the listener. When all are taken, the oldest goes that has shown no valid token, or
-// else the oldest that is idle. Tokens keep at most maxProtectedConns places, so nobody can silence the listener by holding
-// connections.
+// A connTable tracks the open connections and limits them to maxConnections. When the table is
+// full, a new connection evicts the oldest unprotected connection or, if there is none, the oldest
+// idle connection. Authentication protects only a limited number of connections, so no client can
+// lock others out by holding connections open.
 type connTable struct {
 	mu       sync.Mutex
 	byConn   map[net.Conn]*connInfo
-	accepted uint64 // connections so far
+	accepted uint64 // total number of connections accepted
 }
 
-// A connInfo is one connection. Its fields are guarded by places.mu, but for local, which does not change.
+// A connInfo is the state of one connection. The field viaSocket is immutable, and the others are
+// guarded by connTable.mu.
 type connInfo struct {
+	// order of acceptance; lower is older
 	sequence  uint64
 	state     http.ConnState
-	protected bool   // somebody was identified on it
-	tenant    string // of that one
-	viaSocket bool   // it came by the socket, from its owner or root
+	protected bool   // the connection is evicted only while it is idle
+	tenant    string // tenant whose credential protected the connection
+	viaSocket bool   // root or the broker's user connected through the Unix socket
 }
 
-// Bounds on the places that tokens keep. A connection beyond them is served, and goes as early as that of a stranger.
+// Limits on the connections that authentication protects from eviction. Further authenticated
+// connections are served, but are evicted like unauthenticated connections.
 const (
 	maxProtectedConns          = maxConnections * 3 / 4
 	maxProtectedConnsPerTenant = maxProtectedConns / 2
 )
 
+// connInfoKey is the context key for a connection's *connInfo.
 type connInfoKey struct{}
 
-// add gives a new connection its place. It is http.Server's ConnContext.
+// add registers a new connection, and evicts a connection if the table is full. It closes a Unix
+// socket connection from any user other than root and the broker's own. It is the http.Server's
+// ConnContext hook.
 func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.accepted++
 	added := &connInfo{sequence: p.accepted}
 	if socket, ok := c.(*net.UnixConn); ok {
-		if added.viaSocket = isOwnerOrRoot(socket); !added.viaSocket {
+		added.viaSocket = isOwnerOrRoot(socket)
+		if !added.viaSocket {
 			c.Close()
 		}
 		added.protected = true
 	}
 	if len(p.byConn) >= maxConnections {
-		victim := c // when the socket has all the other places
+		victim := c // if all others are protected and active, which requires socket clients
 		var victimInfo *connInfo
 		for other, info := range p.byConn {
-			if (!info.protected || info.state == http.StateIdle) &&
-				(victimInfo == nil || !info.protected && victimInfo.protected || info.protected == victimInfo.protected && info.sequence < victimInfo.sequence) {
+			evictable := !info.protected || info.state == http.StateIdle
+			if evictable && (victimInfo == nil || info.evictsBefore(victimInfo)) {
 				victim, victimInfo = other, info
 			}
 		}
@@ -69,7 +77,16 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	return context.WithValue(ctx, connInfoKey{}, added)
 }
 
-// setState keeps the state of a connection. It is http.Server's ConnState.
+// evictsBefore reports whether c should be evicted in preference to other.
+func (c *connInfo) evictsBefore(other *connInfo) bool {
+	if c.protected != other.protected {
+		return !c.protected
+	}
+	return c.sequence < other.sequence
+}
+
+// setState records a connection's state and forgets a closed connection. It is the http.Server's
+// ConnState hook.
 func (p *connTable) setState(c net.Conn, state http.ConnState) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -81,14 +98,16 @@ func (p *connTable) setState(c net.Conn, state http.ConnState) {
 	}
 }
 
-// markAuthenticated keeps the place of a connection whose client has said who it is.
+// markAuthenticated protects an authenticated connection from eviction, unless the limits on
+// protected connections have been reached.
 func (p *connTable) markAuthenticated(info *connInfo, tenant string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	all, ofTenant := 0, 0
 	for _, other := range p.byConn {
 		if other.protected {
-			if all++; other.tenant == tenant {
+			all++
+			if other.tenant == tenant {
 				ofTenant++
 			}
 		}
@@ -98,7 +117,8 @@ func (p *connTable) markAuthenticated(info *connInfo, tenant string) {
 	}
 }
 
-// closeUnused ends connections that have not begun a request: Shutdown would wait 5 s for one (Go 1.26).
+// closeUnused closes the connections that have not started a request. In Go 1.26, Shutdown would
+// wait 5 s for them.
 func (p *connTable) closeUnused() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -109,7 +129,8 @@ func (p *connTable) closeUnused() {
 	}
 }
 
-// abortConn ends a connection without a word, for which TLS would wait.
+// abortConn closes a connection immediately. It skips the TLS close notification, because sending
+// that could block.
 func abortConn(c net.Conn) {
 	if secure, ok := c.(*tls.Conn); ok {
 		c = secure.NetConn()
@@ -117,7 +138,8 @@ func abortConn(c net.Conn) {
 	c.Close()
 }
 
-// isOwnerOrRoot reports whether the other end of a socket belongs to the user of this process, or to root.
+// isOwnerOrRoot reports whether the peer of a Unix socket connection runs as root or as the same
+// user as this process.
 func isOwnerOrRoot(c *net.UnixConn) bool {
 	raw, err := c.SyscallConn()
 	if err != nil {
@@ -130,25 +152,26 @@ func isOwnerOrRoot(c *net.UnixConn) bool {
 	return controlled == nil && err == nil && (peer.Uid == 0 || int(peer.Uid) == os.Geteuid())
 }
 
-// MaxSocketPathBytes is how long the path of a unix socket can be.
+// MaxSocketPathBytes is the maximum length of a Unix socket path on Linux.
 const MaxSocketPathBytes = 107
 
-// listenSocket makes the socket, in the place of one that nobody serves any more.
+// listenSocket creates a Unix socket with mode 0600. It replaces a stale socket at path, but not a
+// socket that is in use or any other kind of file.
 func listenSocket(path string) (net.Listener, error) {
 	wrap := func(err error) error {
 		if errno, ok := errors.AsType[syscall.Errno](err); ok {
 			err = errno
 		}
-		return fmt.Errorf("the admin socket %q cannot be made: %w; "+
+		return fmt.Errorf("create admin socket %q: %w; "+
 			"set admin_socket to a path in a directory that this user can write", path, err)
 	}
 	if info, err := os.Lstat(path); err == nil {
 		if info.Mode().Type() != fs.ModeSocket {
-			return nil, wrap(errors.New("something else is there"))
+			return nil, wrap(errors.New("path exists and is not a socket"))
 		}
 		if c, err := net.Dial("unix", path); err == nil {
 			c.Close()
-			return nil, wrap(errors.New("another process serves it"))
+			return nil, wrap(errors.New("another process is listening on it"))
 		}
 		if err := os.Remove(path); err != nil {
 			return nil, wrap(err)
@@ -158,7 +181,8 @@ func listenSocket(path string) (net.Listener, error) {
 	if err != nil {
 		return nil, wrap(err)
 	}
-	if err := os.Chmod(path, 0o600); err != nil { // until then isOwnerOrRoot decides alone
+	// until now, only isOwnerOrRoot has restricted access
+	if err := os.Chmod(path, 0o600); err != nil {
 		l.Close()
 		return nil, wrap(err)
 	}

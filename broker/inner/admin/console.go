@@ -19,15 +19,17 @@ import (
 	"felix/broker/rbac"
 )
 
-// This file serves the console's files, and the events that keep its pages fresh. console/app.js says how they work.
+// This file serves the web console's static files and the server-sent events that update its pages.
+// The design of the pages is described in console/app.js.
 
 //go:embed console
 var assets embed.FS
 
-// assetsVersion is a hash of the console's files. A page that sees it change loads itself again.
+// assetsVersion returns a hash of the console's files. An open page reloads itself when the hash
+// changes.
 var assetsVersion = sync.OnceValue(func() string {
 	hash := sha256.New()
-	names, _ := fs.Glob(assets, "console/*") // embedded files do not fail
+	names, _ := fs.Glob(assets, "console/*") // reading embedded files cannot fail
 	for _, name := range names {
 		content, _ := assets.ReadFile(name)
 		hash.Write(content)
@@ -36,10 +38,13 @@ var assetsVersion = sync.OnceValue(func() string {
 })
 
 const (
+	// versionHeader is the response header that carries assetsVersion.
 	versionHeader = "Felix-Console"
-	// redirectPathPrefix and a tenant's name is where its identity providers send the browser back to.
+	// redirectPathPrefix, followed by the tenant name, is the path of the tenant's OAuth redirect
+	// URI.
 	redirectPathPrefix = "/console/return/"
-	// contentSecurityPolicy allows the console's own files, and no way from a string to markup or code.
+	// contentSecurityPolicy allows only the console's own files, and forbids turning strings into
+	// HTML or code.
 	contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 		"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; " +
 		"trusted-types 'none'"
@@ -55,6 +60,7 @@ func (s *Server) registerConsoleRoutes() {
 	s.handle("GET /v1/problem-kinds", listProblemKinds)
 }
 
+// accepts reports whether r is a GET request whose Accept header includes mediaType.
 func accepts(r *http.Request, mediaType string) bool {
 	return r.Method == http.MethodGet && strings.Contains(r.Header.Get("Accept"), mediaType)
 }
@@ -80,19 +86,20 @@ func serveAsset(w http.ResponseWriter, r *http.Request) {
 func listProblemKinds(w http.ResponseWriter, _ *http.Request) {
 	var kinds api.List[api.ProblemKind]
 	for _, k := range health.Kinds {
-		kinds.Items = append(kinds.Items, api.ProblemKind{k.Code, k.Title, k.HelpPage()})
+		kinds.Items = append(kinds.Items, api.ProblemKind{Code: k.Code, Title: k.Title, Page: k.HelpPage()})
 	}
 	writeJSON(w, http.StatusOK, kinds)
 }
 
-// Bounds of the event streams that stay open: a quarter of the listener's connections, and half of the six that a
-// browser opens to one host. A further stream ends after one event, and its client comes again when the next is due.
+// Limits on open event streams: a quarter of the listener's connections in total, and per client
+// host half of the six connections that a browser opens to one server. A stream over the limit is
+// closed after one event, so its client falls back to polling.
 const (
 	maxEventStreams        = maxConnections / 4
 	maxEventStreamsPerHost = 3
 )
 
-// eventStreamLimiter counts the open event streams.
+// An eventStreamLimiter counts the open event streams and enforces their limits.
 type eventStreamLimiter struct {
 	mu     sync.Mutex
 	total  int
@@ -114,16 +121,19 @@ func (f *eventStreamLimiter) release(host string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.total--
-	if f.byHost[host]--; f.byHost[host] == 0 {
+	f.byHost[host]--
+	if f.byHost[host] == 0 {
 		delete(f.byHost, host)
 	}
 }
 
-// An eventSource returns the answer to a request, given the id of the one before, which is empty at first.
+// An eventSource returns the body and ID of the next event for a request. The argument lastID is
+// the ID of the previous event, or "" for the first event.
 type eventSource func(r *http.Request, lastID string) (body any, id string, err error)
 
-// serveEvents serves one answer as JSON, or one in each interval to a client that accepts server-sent events. Rights are
-// judged for each. An error ends the stream, and the client is told of it when it comes again.
+// serveEvents returns a handler that sends one JSON response or, if the client accepts server-sent
+// events, one event per interval. The caller is authorized again for each event. An error closes
+// the stream, and the client receives the error when it reconnects.
 func (s *Server) serveEvents(interval time.Duration, next eventSource) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body, id, err := next(r, r.Header.Get("Last-Event-ID"))
@@ -131,13 +141,13 @@ func (s *Server) serveEvents(interval time.Duration, next eventSource) http.Hand
 			writeResult(w, body, err)
 			return
 		}
-		host, _, _ := net.SplitHostPort(r.RemoteAddr) // empty for the socket
+		host, _, _ := net.SplitHostPort(r.RemoteAddr) // empty for the Unix socket
 		keepOpen := s.eventStreams.tryAcquire(host)
 		if keepOpen {
 			defer s.eventStreams.release(host)
 		}
 		w.Header().Set("Content-Type", "text/event-stream")
-		w.Header().Set("X-Accel-Buffering", "no") // nginx would hold events back
+		w.Header().Set("X-Accel-Buffering", "no") // stops nginx from buffering events
 		w.Header().Set(versionHeader, assetsVersion())
 		fmt.Fprintf(w, "retry: %d\n", interval.Milliseconds())
 		ticks := time.Tick(interval)
@@ -149,14 +159,16 @@ func (s *Server) serveEvents(interval time.Duration, next eventSource) http.Hand
 			case <-s.closing.Done():
 				return
 			}
-			if err = s.authorize(r, rbac.RouteRequirements["GET "+r.Pattern]); err == nil {
+			err = s.authorize(r, rbac.RouteRequirements["GET "+r.Pattern])
+			if err == nil {
 				body, id, err = next(r, id)
 			}
 		}
 	}
 }
 
-// sendEvent gives a client responseTimeout for one event, in place of the listener's limits for a whole request.
+// sendEvent writes and flushes one server-sent event. It replaces the server's per-request
+// deadlines with a limit of responseTimeout for this event.
 func sendEvent(w http.ResponseWriter, id string, body any) error {
 	control := http.NewResponseController(w)
 	data, err := json.Marshal(body)

@@ -1,91 +1,111 @@
-// Package admin is the broker's HTTP listener for people and machines: health, metrics, profiles, and the REST verbs
-// for tenants, namespaces, streams, subscriptions, the cluster, backups, and who may do what.
+// Package admin implements the broker's HTTP listener. It serves health probes, metrics, profiles, the
+// web console, and the REST API for tenants, streams, caches, access control, the cluster and backups.
 //
-// It owns the listener and the shape of the JSON. It leaves the catalog to replicate, the reasons behind /ready and the
-// metrics to whoever starts it. Nothing on the data path passes here.
+// The request and response types, the error codes and the general conventions are defined in package
+// api. This package parses and authorizes requests and passes them to the catalog, to the shards, or
+// to the functions in Config. FLX1 traffic does not pass through it.
 //
-//	GET /live                  503 only where a restart helps: a core stands still
-//	GET /ready                 503 when clients should go elsewhere; JSON {ready, reasons, problems}
-//	GET /v1/status, /v1/history   problems and figures, now and before; see status.go. POST /v1/udp-probes
-//	GET /                      what is here; a browser is sent to the console
-//	GET /console/              the console, see console.go; /session, /authorize/T and /redeem/T sign in, see sessions.go
-//	GET /v1/problem-kinds      the page of help of each problem
-//	GET /metrics               Prometheus text
-//	GET /debug/pprof/          profiles
-//	GET /debug/log, /debug/stall?file=F   the last lines of the log; what was kept when a watchdog last fired
-//	GET /v1/machine            checks of the broker's machine, for felix doctor
-//	/v1/tenants[/T]            GET, POST, DELETE
-//	/v1/tenants/T/quota        GET, PUT, DELETE; with what the tenant uses
-//	/v1/tenants/T/rbac/policies, /rbac/groupings   GET, POST, DELETE; all name the rule in their body
-//	/v1/tenants/T/rbac/why     GET; the rule by which somebody may do something, or one that would allow it
-//	/v1/tenants/T/keys[/K]     GET, POST, DELETE; API keys, whose text is in the answer to the POST only
-//	/v1/tenants/T/denylist       GET, DELETE; POST is /refresh-tokens/revoke
-//	/v1/tenants/T/idp-issuers[/URL], /signing-keys[/KID], /.well-known/jwks.json
-//	/v1/tenants/T/token/exchange, /token/refresh   POST; tokens of felix, see tokens.go
-//	/v1/tenants/T/audit, /v1/audit                 GET; since=TIME
-//	/v1/settings               GET; those of this broker, as they are in force
-//	/v1/reload                 POST reads them again, GET says what that would do; 409 config_refused changes nothing
-//	/v1/whoami                 GET; who asks, and what they may do
-//	/v1/openapi.json           GET; all of this for machines
-//	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   what published tools ask clusters; see nodes.go
-//	/v1/cluster[/lanes/L]      GET; the cluster as this broker sees it, see cluster.go
-//	/v1/cluster/commands, /recover, /local-denylist   POST
-//	/v1/cluster/invitations[/I]                   POST; GET and PATCH for one invitation
-//	/v1/backup                 GET; streams a backup
-//	/v1/tenants/T/namespaces[/N]                GET, POST, DELETE
-//	/v1/tenants/T/namespaces/N/streams[/S]      GET, POST, PATCH, DELETE
-//	/v1/tenants/T/namespaces/N/streams/S/trim   POST; deletes the oldest records, or all
-//	.../streams/S/records                       GET by offset, time, key or text, see scan.go; POST publishes one
-//	.../streams/S/records/SHARD/OFFSET/payload  GET; whole, where a page has its beginning
-//	.../streams/S/groups[/G]                    GET, POST, DELETE; consumer groups
-//	.../streams/S/groups/G/seek                 POST
-//	.../streams/S/groups/G/dead-letters         GET; /redrive and /discard take POST
-//	/v1/tenants/T/namespaces/N/caches[/C]       GET, POST, PATCH, DELETE
-//	/v1/tenants/T/namespaces/N[/streams/S]/subscriptions      GET; dropping=true for those that lost records
+// Start reading at Listen, then Server.handle in auth.go, and then the helpers in rest.go.
 //
-// Lists are {items, next_cursor?} and take limit and cursor. A POST answers 201 for what it made and 200 for what
-// existed just so; DELETE answers 204. Errors are {code, message}: 400 invalid_request, 401 unauthenticated, 403
-// forbidden, 404 not_found, 405 method_not_allowed, 409 conflict, 413 too_large; 503 busy when nothing was done,
-// unavailable when that is not known; 429 quota_reached. With Accept: text/event-stream, /v1/status and records
-// go on as server-sent events.
+// # Routes
 //
-// # Threads
+// Probes and diagnostics:
 //
-// One goroutine for each connection, by net/http. Handlers call the catalog, which posts to the loops; they hold no
-// lock and keep nothing but the console's sessions and the last pages of the status.
+//	GET /                     list of the main routes; a browser is redirected to the console
+//	GET /live                 503 only if a restart would help, because an event loop is stalled
+//	GET /ready                503 if clients should use another broker
+//	GET /metrics              metrics in the Prometheus text format
+//	GET /debug/pprof/         profiles
+//	GET /debug/log            recent log lines
+//	GET /debug/stall?file=F   diagnostics saved when a watchdog last fired
+//	GET /v1/status            current problems and metrics
+//	GET /v1/history           past problems and metrics
+//	GET /v1/problem-kinds     help page for each problem code
+//	GET /v1/machine           host checks, for felix doctor
+//	POST /v1/udp-probes       a client's report on UDP connectivity
+//	GET /v1/openapi.json      OpenAPI description of the /v1 routes
+//	GET /console/             the web console; sign-in uses session, authorize/T and redeem/T below it
+//
+// Broker and cluster:
+//
+//	/v1/whoami                    GET; the caller's identity and permissions
+//	/v1/audit                     GET; the audit log of all tenants, with since=TIME
+//	/v1/settings                  GET; this broker's current settings
+//	/v1/reload                    POST reloads the configuration; GET is a dry run
+//	/v1/backup                    GET; streams a backup
+//	/v1/cluster[/lanes/L]         GET; the cluster as this broker sees it
+//	/v1/cluster/invitations[/I]   POST; GET and PATCH for one invitation
+//	/v1/cluster/commands, /recover, /local-denylist, /rotate-secret     POST
+//	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   for the published tools
+//	/v1/tenants[/T]               GET, POST, DELETE
+//
+// Below /v1/tenants/T:
+//
+//	/quota                            GET, PUT, DELETE; includes the current usage
+//	/rbac/policies, /rbac/groupings   GET, POST, DELETE; the body contains the rule or role binding
+//	/rbac/why                         GET; explains whether an action is allowed
+//	/keys[/K]                         GET, POST, DELETE; only the POST returns the key's secret
+//	/denylist                         GET, DELETE; entries are added by POST /refresh-tokens/revoke
+//	/idp-issuers[/URL]                GET, POST, DELETE; identity providers
+//	/signing-keys[/KID]               GET, POST, DELETE; /.well-known/jwks.json has the public keys
+//	/token/exchange, /token/refresh   POST; issue felix tokens
+//	/audit                            GET; the tenant's audit log
+//	/namespaces[/N]                   GET, POST, DELETE
+//
+// Below /v1/tenants/T/namespaces/N:
+//
+//	/caches[/C], /streams[/S]                 GET, POST, PATCH, DELETE
+//	[/streams/S]/subscriptions                GET; dropping=true selects subscribers that lost records
+//	/streams/S/trim                           POST; deletes the oldest records, or all records
+//	/streams/S/records                        GET by offset, time, key or text; POST publishes a record
+//	/streams/S/records/SHARD/OFFSET/payload   GET; the complete payload, which a page may truncate
+//	/streams/S/groups[/G]                     GET, POST, DELETE; consumer groups
+//	/streams/S/groups/G/seek                  POST
+//	/streams/S/groups/G/dead-letters          GET; POST to /redrive or /discard below it
+//
+// With "Accept: text/event-stream", /v1/status and the record list continue as server-sent events.
+//
+// # Threading
+//
+// net/http runs one goroutine per connection. Handlers call the catalog and the shards, which post the
+// work to their event loops. A handler holds no lock while it waits. Apart from connection and limit
+// accounting, the only state in this package is the console sessions and a cache of status pages.
+//
+// # Invariants
+//
+//  1. Every route has an entry in rbac.RouteRequirements. Unless the route is public, Server.handle
+//     checks the requirement before the handler runs. With "auth: any", every caller passes.
+//  2. Root and the user who runs the broker always have every permission on the Unix socket. This is
+//     how the first administrator is created, and how access is restored after the last is lost.
+//  3. A request that a browser marks as cross-site cannot change anything. Without this check, a page
+//     of any web site could send requests to a broker on the user's machine.
+//  4. On a loopback listener, the Host header must be an IP address or localhost. This defeats DNS
+//     rebinding, in which an attacker points a domain name at 127.0.0.1.
+//  5. The error code busy means that nothing was changed, so the request is safe to retry.
 //
 // # Limits
 //
-// 64 connections: for another one the oldest goes that has shown no valid token. Tokens keep 48, of one tenant 24.
-// Parameters come from the URL alone, and multipart bodies are rejected unread.
-// 16 KiB of headers; 64 KiB of body on every route, read within 10 s;
-// 1,000 items on a page, 10,000 where limit asks for them. A
-// profile or trace runs as long as asked, at most 60 s. Idle connections are closed after 60 s. 16 event streams stay
-// open, 3 of one host; others poll. A search stops after 100,000 records, 32 MiB or 2 s, and four run at a time, two of
-// them for one tenant. 1,024 sessions.
-//
-// # Who may come
-//
-// Each route has a row in rights.Routes, and serve asks for its rights before the handler runs; callerOf is who has
-// them. With auth any everybody has all. Whoever comes by the unix socket, and is the owner of the process or root, has
-// all, always: so the first administrator is made, and one after the last was lost.
-//
-// A browser is another way in: a page of any site can send requests to this machine. Requests that
-// a browser marks as coming from another site are refused where they change something, and on a loopback
-// listener the Host must be an address or localhost, so that a name that an attacker points at 127.0.0.1 opens nothing.
+//   - 64 connections. A further connection evicts the oldest unauthenticated connection. Authentication
+//     protects at most 48 connections, and at most 24 per tenant. Idle connections close after 60 s.
+//   - 16 KiB of headers and 64 KiB of body on every route, read within 10 s. Parameters come from the
+//     URL only, and multipart bodies are rejected unread.
+//   - 1,000 items per page by default, and at most 10,000.
+//   - 60 s for a profile or an execution trace.
+//   - 16 open event streams, and 3 per client host. Further clients fall back to polling.
+//   - A record search stops after 100,000 records, 32 MiB or 2 s. Four searches run concurrently, at
+//     most two of them for the same tenant.
+//   - 1,024 console sessions.
 //
 // # Decisions
 //
-//   - Console sessions are in memory and end with the process. Signing in has to work on a full disk and without a
-//     majority, which is when people come.
-//   - A live tail reads the newest records each second and counts those that it skips. A subscription could hold
-//     publishers back, and would be reported as behind.
-//   - Unknown fields in a body are refused. A misspelt "durable" that is ignored would lose records.
-//   - A POST without durable makes a stream in memory, as the field says; the felix command asks for durable true. fsync_mode is
-//     shown and taken for durable streams only. Their on_slow is catch_up where the body names none. A cache is durable
-//     unless the body says false, since published tools cannot say anything about it.
-//   - Fields that the broker records and does not act on (kind, consistency, delivery, region) are given back as they
-//     came. So is replication_factor, but a cluster refuses one that it cannot meet.
-//
-// Start reading at Listen, then auth.go and rest.go.
+//   - Console sessions are kept in memory and end with the process. Operators need the console most
+//     when the disk is full or the quorum is lost, so sign-in must depend on neither.
+//   - A live tail polls for the newest records once per second and counts the records that it skips.
+//     A subscription could apply backpressure to publishers and would be reported as lagging.
+//   - Unknown fields in a body are rejected. Ignoring a misspelled "durable" would lose records.
+//   - A stream is kept in memory unless the request sets durable, which the felix command does. Only
+//     durable streams have an fsync_mode, and their on_slow defaults to catch_up. A cache is durable by
+//     default, because the published tools cannot set that field for a cache.
+//   - The fields kind, consistency, delivery and region are stored and returned, but have no effect.
+//     The only accepted replication_factor is 1.
 package admin

@@ -14,13 +14,15 @@ import (
 	"felix/broker/api"
 )
 
-// Doctor is what `felix doctor` asks for beyond the status.
+// Doctor provides the diagnostics that `felix doctor` collects in addition to the status.
 type Doctor struct {
-	// CheckMachine checks the broker's machine. It waits 2 s at most for the disk.
+	// CheckMachine runs the host checks on the broker's machine. It waits at most 2 s for the disk.
 	CheckMachine func() *machine.Report
-	// RecentLog returns the last lines of the log. Nil means that none are kept.
+	// RecentLog returns the most recent lines of the broker's log. It is nil if the log is not
+	// retained.
 	RecentLog func() []byte
-	// StallDir has StallFiles once a watchdog has fired.
+	// StallDir is the directory in which the files named by api.StallFiles are saved when a
+	// watchdog fires.
 	StallDir string
 }
 
@@ -34,14 +36,16 @@ func (s *Server) registerDoctorRoutes() {
 
 func (s *Server) getRecentLog(w http.ResponseWriter, _ *http.Request) {
 	if s.config.Doctor.RecentLog == nil {
-		writeError(w, http.StatusNotFound, api.CodeNotFound, "this broker is part of another program; read that one's log")
+		writeError(w, http.StatusNotFound, api.CodeNotFound,
+			"this broker is embedded in another program and keeps no log; see that program's log")
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	w.Write(s.config.Doctor.RecentLog())
 }
 
-// getStallFile answers 204 where there has been no stall.
+// getStallFile returns a diagnostic file from the most recent stall, or status 204 if no stall has
+// occurred.
 func (s *Server) getStallFile(w http.ResponseWriter, r *http.Request) {
 	name := r.FormValue("file")
 	if !slices.Contains(api.StallFiles(), name) {
@@ -49,7 +53,8 @@ func (s *Server) getStallFile(w http.ResponseWriter, r *http.Request) {
 			fmt.Sprintf("file is %.40q; give one of %s", name, strings.Join(api.StallFiles(), ", ")))
 		return
 	}
-	switch file, err := os.Open(filepath.Join(s.config.Doctor.StallDir, name)); {
+	file, err := os.Open(filepath.Join(s.config.Doctor.StallDir, name))
+	switch {
 	case errors.Is(err, os.ErrNotExist):
 		w.WriteHeader(http.StatusNoContent)
 	case err != nil:

@@ -18,24 +18,28 @@ import (
 	"felix/wal/record"
 )
 
-// shortDuration leaves out the zeros at the end of a duration.
+// shortDuration removes trailing zero units from a formatted duration, so that "2h0m0s" becomes
+// "2h".
 var shortDuration = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 
-// A groupHandler is a request about the groups of a stream, or one of them. When a method fails it has answered.
+// A groupHandler serves one request about the consumer groups of a stream. A method that reports
+// failure has already written the error response.
 type groupHandler struct {
 	w        http.ResponseWriter
-	r        *http.Request // its context ends after trimTimeout
+	r        *http.Request // its context expires after trimTimeout
 	stream   *shard.Stream
-	group    string // empty: none is named
+	group    string // name of the group; empty if the request names none
 	progress string // describes the changes that were applied so far; empty for none
 }
 
-// withGroups routes requests about the groups of a durable stream.
+// withGroups returns a handler that looks up the stream in the path and calls serve. It rejects
+// in-memory streams, which cannot have consumer groups.
 func (s *Server) withGroups(serve func(c *groupHandler)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+		stream, err := s.findStream(r)
 		if err == nil && !stream.Config.Durable {
-			err = fmt.Errorf("%w stream %q: it is in memory, and groups need a durable one", catalog.ErrInvalid, stream.Config.Name)
+			err = fmt.Errorf("%w stream %q: it is in memory, and consumer groups require a durable stream",
+				catalog.ErrInvalid, stream.Config.Name)
 		}
 		if err != nil {
 			writeFailure(w, err)
@@ -48,10 +52,11 @@ func (s *Server) withGroups(serve func(c *groupHandler)) http.HandlerFunc {
 }
 
 func (c *groupHandler) rejectInvalid(format string, args ...any) {
-	writeError(c.w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
+	writeInvalid(c.w, format, args...)
 }
 
-// sendToShards asks each of the shards, all at once.
+// sendToShards sends request(i) to shards[i], for all shards concurrently, and waits for the
+// responses. It fails if any shard fails.
 func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) shard.GroupRequest) (
 	responses []*shard.GroupRequest, ok bool,
 ) {
@@ -112,15 +117,16 @@ func (c *groupHandler) countProgress(requests []*shard.GroupRequest) {
 			unknown++
 		}
 	}
-	what := groupChangeNames[requests[0].Op]
+	change := groupChangeNames[requests[0].Op]
 	if applied > 0 {
-		c.addProgress(fmt.Sprintf("%d of %d %s", applied, len(requests), what))
+		c.addProgress(fmt.Sprintf("%d of %d %s", applied, len(requests), change))
 	}
 	if unknown > 0 {
-		c.addProgress(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), what))
+		c.addProgress(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), change))
 	}
 }
 
+// groupChangeNames completes the phrase "N of M ..." in the progress message of each operation.
 var groupChangeNames = map[shard.GroupOp]string{
 	shard.GroupSeek:      "shards have the new position",
 	shard.GroupConfigure: "shards have the new settings",
@@ -145,11 +151,13 @@ func (c *groupHandler) fail(err error) {
 	writeIncomplete(c.w, c.progress, err.Error())
 }
 
+// writeIncomplete reports that a request failed after it had made the given progress.
 func writeIncomplete(w http.ResponseWriter, progress, cause string) {
 	writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, progress+"; then: "+cause)
 }
 
-// findGroup returns the group that is named, or no group if it does not exist.
+// findGroup returns a slice that contains the requested group, or is empty if the group does not
+// exist.
 func (c *groupHandler) findGroup() (groups []api.Group, ok bool) {
 	groups, _, err := c.readPage(shard.GroupSelection{Name: c.group, Limit: 1})
 	if err != nil {
@@ -159,7 +167,7 @@ func (c *groupHandler) findGroup() (groups []api.Group, ok bool) {
 	return groups, true
 }
 
-// readPage returns the selected groups of the stream by name, and the cursor of the next page.
+// readPage returns the selected groups, sorted by name, and the cursor of the next page.
 func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
 	views, next, err := c.stream.Groups(c.r.Context(), selection)
 	if err != nil {
@@ -181,16 +189,24 @@ func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Gr
 	return groups, next, nil
 }
 
-// add takes up where the group stands in a shard.
+// addGroupShard appends the group's state in one shard to g.Shards and adds it to the totals of g.
 func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
-	records := api.GroupCounts{Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
-		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, Lost: i.Lost}
+	records := api.GroupCounts{
+		Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
+		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, Lost: i.Lost,
+	}
 	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
 		records.OldestTime = time.UnixMicro(page[0].AppendMicros).UTC()
 	}
-	g.Shards = append(g.Shards, api.GroupShard{shard.Index(), uint64(i.Position), uint64(i.Tail), records})
-	g.Lag, g.InFlight, g.AwaitingRedelivery = g.Lag+records.Lag, g.InFlight+i.InFlight, g.AwaitingRedelivery+i.AwaitingRedelivery
-	g.DeadLetters, g.DeadLetterBytes, g.Lost = g.DeadLetters+i.DeadLetters, g.DeadLetterBytes+i.DeadLetterBytes, g.Lost+i.Lost
+	g.Shards = append(g.Shards, api.GroupShard{
+		Shard: shard.Index(), Position: uint64(i.Position), Tail: uint64(i.Tail), GroupCounts: records,
+	})
+	g.Lag += records.Lag
+	g.InFlight += records.InFlight
+	g.AwaitingRedelivery += records.AwaitingRedelivery
+	g.DeadLetters += records.DeadLetters
+	g.DeadLetterBytes += records.DeadLetterBytes
+	g.Lost += records.Lost
 	if at := records.OldestTime; !at.IsZero() && (g.OldestTime.IsZero() || at.Before(g.OldestTime)) {
 		g.OldestTime = at
 	}
@@ -205,9 +221,10 @@ func (c *groupHandler) list() {
 	})
 }
 
-// writeGroup answers with the group as it is now.
+// writeGroup responds with the current state of the group.
 func (c *groupHandler) writeGroup(status int) {
-	switch groups, ok := c.findGroup(); {
+	groups, ok := c.findGroup()
+	switch {
 	case !ok:
 	case len(groups) == 0:
 		c.writeNotFound()
@@ -232,7 +249,8 @@ func (c *groupHandler) requireGroup() bool {
 	return ok
 }
 
-// create makes a group, or changes the settings of one that there is, which stays where it is.
+// create creates a group. If the group already exists, create changes its settings but not its
+// position.
 func (c *groupHandler) create() {
 	body := api.GroupRequest{Start: "earliest"}
 	if !readBody(c.w, c.r, &body) {
@@ -268,7 +286,8 @@ func (c *groupHandler) seekGroup() {
 	}
 }
 
-// seek has the group go on where the request says. moved is false when ifNew kept it in every shard.
+// seek moves the group to the position in the request. With ifNew, it skips the shards in which the
+// group already exists. The result moved reports whether any shard was changed.
 func (c *groupHandler) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool) {
 	shards := c.stream.Shards
 	if body.Shard != nil {
@@ -281,14 +300,15 @@ func (c *groupHandler) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool)
 	start := record.Start{Kind: record.StartLatest}
 	switch {
 	case body.Offset != nil && len(shards) > 1:
-		c.rejectInvalid("offset is %d, and the stream has %d shards with offsets of their own; name the shard, too", *body.Offset, len(shards))
+		c.rejectInvalid("offset is %d, but offsets are per shard and the stream has %d shards; specify the shard",
+			*body.Offset, len(shards))
 		return false, false
 	case body.Offset != nil:
 		start = record.Start{Kind: record.StartOffset, Offset: record.Offset(*body.Offset)}
 	case body.Time.IsZero() && body.Start == "earliest":
 		start.Kind = record.StartEarliest
 	case body.Time.IsZero() && body.Start != "latest":
-		c.rejectInvalid("start is %q; give earliest or latest, or in its place an offset or a time", body.Start)
+		c.rejectInvalid("start is %q; give earliest or latest, or an offset or a time instead", body.Start)
 		return false, false
 	}
 	// Resolve all times first, so that a failed lookup moves no shard.
@@ -299,7 +319,7 @@ func (c *groupHandler) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool)
 		}
 		first, found, err := shard.OffsetForTimeOffCore(body.Time.UnixMicro())
 		if err != nil {
-			c.fail(fmt.Errorf("find the time in shard %d: %w", shard.Index(), err))
+			c.fail(fmt.Errorf("look up offset by time in shard %d: %w", shard.Index(), err))
 			return false, false
 		}
 		if found {
@@ -318,7 +338,8 @@ func (c *groupHandler) parseRetryDelays(body *api.GroupRequest) (delays []time.D
 		for _, text := range *body.RetryDelays {
 			delay, err := time.ParseDuration(text)
 			if err != nil || delay < 0 || len(*body.RetryDelays) > shard.MaxRetryDelays {
-				c.rejectInvalid("retry_delays is %q; give up to %d times such as 1s, 10s and 1m", *body.RetryDelays, shard.MaxRetryDelays)
+				c.rejectInvalid("retry_delays is %q; give up to %d durations such as 1s, 10s and 1m",
+					*body.RetryDelays, shard.MaxRetryDelays)
 				return nil, false
 			}
 			delays = append(delays, delay)
@@ -327,7 +348,7 @@ func (c *groupHandler) parseRetryDelays(body *api.GroupRequest) (delays []time.D
 	return delays, true
 }
 
-// configure changes the settings that the request names.
+// configure applies the settings that are present in the request and keeps all other settings.
 func (c *groupHandler) configure(body *api.GroupRequest, delays []time.Duration) (ok bool) {
 	if body.MaxInFlight == nil && body.RetryDelays == nil {
 		return true
@@ -364,16 +385,17 @@ func (c *groupHandler) remove() {
 	}
 }
 
-// maxDeadLetterPageBytes bounds the payloads and keys of a page of dead letters, besides the last one.
+// maxDeadLetterPageBytes limits the total size of the payloads and keys in a page of dead letters.
+// The last item of a page may exceed the limit.
 const maxDeadLetterPageBytes = 4 << 20
 
-// deadLetterBatchSize is how many dead letters are redriven or discarded at a time.
+// deadLetterBatchSize is the number of dead letters that are redriven or discarded concurrently.
 const deadLetterBatchSize = 512
 
-// deadLetterReasons are those of replicate.DeadRecord, by number.
-var deadLetterReasons = [...]string{"", "attempts", "consumer", api.CodeTooLarge}
+// deadLetterReasons maps a dead letter's stored reason code to api.DeadLetter.Reason.
+var deadLetterReasons = [...]string{"", "attempts", "consumer", "too_large"}
 
-// listDeadLetters lists the dead letters of a group, by shard and offset.
+// listDeadLetters lists the dead letters of a group, sorted by shard and offset.
 func (c *groupHandler) listDeadLetters() {
 	responses, ok := c.fetchDeadLetters()
 	if !ok {
@@ -385,16 +407,16 @@ func (c *groupHandler) listDeadLetters() {
 	first, err1 := strconv.Atoi(afterShard)
 	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
 	if cursor != "" && (err1 != nil || err2 != nil) {
-		c.rejectInvalid("cursor is %q; give the next_cursor of a page of this list", cursor)
+		c.rejectInvalid("cursor is %q; use the next_cursor of the previous page", cursor)
 		return
 	}
-	left := maxDeadLetterPageBytes
+	remainingBytes := maxDeadLetterPageBytes
 	for i, r := range responses {
 		for _, letter := range r.DeadLetters {
 			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
 				continue
 			}
-			if left <= 0 || len(page.Items) == catalog.DefaultPage {
+			if remainingBytes <= 0 || len(page.Items) == catalog.DefaultPage {
 				last := page.Items[len(page.Items)-1]
 				page.NextCursor = fmt.Sprintf("%d/%d", last.Shard, last.Offset)
 				writeJSON(c.w, http.StatusOK, page)
@@ -402,7 +424,9 @@ func (c *groupHandler) listDeadLetters() {
 			}
 			item := api.DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
 			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
-				item.Attempts, item.Reason, item.Publisher = d.Attempts, record.NameOf(deadLetterReasons[:], d.Reason), d.Publisher
+				item.Attempts = d.Attempts
+				item.Reason = record.NameOf(deadLetterReasons[:], d.Reason)
+				item.Publisher = d.Publisher
 				item.Appended = time.UnixMicro(d.Appended).UTC()
 				if d.Buried != 0 {
 					item.Time = time.UnixMicro(d.Buried).UTC()
@@ -410,7 +434,7 @@ func (c *groupHandler) listDeadLetters() {
 				stored := shard.Record{Payload: d.Payload, Attributed: d.Attributed, Key: d.Key}
 				key, headers, payload := splitRecord(&stored)
 				item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
-				left -= len(d.Payload) + len(d.Key)
+				remainingBytes -= len(d.Payload) + len(d.Key)
 			}
 			page.Items = append(page.Items, item)
 		}
@@ -418,14 +442,15 @@ func (c *groupHandler) listDeadLetters() {
 	writeJSON(c.w, http.StatusOK, page)
 }
 
-// fetchDeadLetters asks each shard for its dead letters.
+// fetchDeadLetters returns the group's dead letters, in one response per shard.
 func (c *groupHandler) fetchDeadLetters() (responses []*shard.GroupRequest, ok bool) {
 	return c.sendToShards(c.stream.Shards, func(int) shard.GroupRequest {
 		return shard.GroupRequest{Op: shard.GroupListDeadLetters}
 	})
 }
 
-// removeDeadLetters returns the handler of requests that take dead letters off the list: one, or all.
+// removeDeadLetters returns a handler that redrives or discards, depending on op, one dead letter
+// or all dead letters.
 func removeDeadLetters(op shard.GroupOp) func(c *groupHandler) {
 	return func(c *groupHandler) {
 		var body api.DeadLetterRequest
@@ -433,7 +458,7 @@ func removeDeadLetters(op shard.GroupOp) func(c *groupHandler) {
 			return
 		}
 		if body.All == (body.Offset != nil) {
-			c.rejectInvalid("give offset and shard of a dead letter, or all: true")
+			c.rejectInvalid("specify either the offset and shard of one dead letter, or all: true")
 			return
 		}
 		index := int(*cmp.Or(body.Shard, new(uint32)))
@@ -455,7 +480,8 @@ func removeDeadLetters(op shard.GroupOp) func(c *groupHandler) {
 					continue
 				}
 				for _, letter := range r.DeadLetters {
-					shards, offsets = append(shards, c.stream.Shards[i]), append(offsets, letter.Offset)
+					shards = append(shards, c.stream.Shards[i])
+					offsets = append(offsets, letter.Offset)
 				}
 			}
 		}
@@ -477,6 +503,6 @@ func removeDeadLetters(op shard.GroupOp) func(c *groupHandler) {
 			c.progress = "" // one total replaces the counts of the batches
 			c.addProgress(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupChangeNames[op]))
 		}
-		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{len(offsets)})
+		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{Changed: len(offsets)})
 	}
 }

@@ -18,7 +18,8 @@ func issuersOf(t *rbac.Tenant, _ *rbac.Grants) (list []rbac.Issuer) {
 	return list
 }
 
-// createIssuer adds or corrects an issuer. It asks the provider first, and takes one that is merely away.
+// createIssuer adds or replaces an identity provider. It first fetches the provider's keys and
+// rejects an invalid configuration, but it accepts a provider that is merely unreachable.
 func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 	var body rbac.Issuer
 	if !readBody(w, r, &body) {
@@ -33,7 +34,8 @@ func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 		_, err = t.Check(callerOf(r).grants, &change)
 	})
 	if err == nil {
-		if _, err = s.config.Providers.FetchNow(r.Context(), &body); !errors.Is(err, rbac.ErrInvalid) {
+		_, err = s.config.Providers.FetchNow(r.Context(), &body)
+		if !errors.Is(err, rbac.ErrInvalid) {
 			_, err = s.changeAccess(r, change)
 		}
 	}
@@ -45,7 +47,8 @@ func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
 	writeNoContent(w, err)
 }
 
-// testIssuer fetches the keys of an issuer, which count from then on.
+// testIssuer fetches an identity provider's keys, which replace the cached keys, and optionally
+// verifies a token with them.
 func (s *Server) testIssuer(w http.ResponseWriter, r *http.Request) {
 	var body api.IssuerTestRequest
 	if !readBody(w, r, &body) {

@@ -17,33 +17,36 @@ import (
 	"felix/broker/rbac"
 )
 
-// How long an API key is good, in seconds: when its maker does not say, and at most.
+// The default and the maximum lifetime of an API key.
 const (
 	defaultKeyTTLSeconds = 90 * 24 * 3600
 	maxKeyTTLSeconds     = 100 * 365 * 24 * 3600
 )
 
+// createKey creates an API key, or rotates the secret of an existing key.
 func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	var body api.KeyRequest
 	if !readBody(w, r, &body) {
 		return
 	}
-	ttlSeconds, oldTTLSeconds := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyTTLSeconds))), *cmp.Or(body.OldExpiresInSeconds, new(int64))
+	ttlSeconds := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyTTLSeconds)))
+	oldTTLSeconds := *cmp.Or(body.OldExpiresInSeconds, new(int64))
 	if min(ttlSeconds, oldTTLSeconds) < 0 || max(ttlSeconds, oldTTLSeconds) > maxKeyTTLSeconds {
-		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(
-			"expires_in_seconds is %d, old_expires_in_seconds %d; give numbers from 0 to %d", ttlSeconds, oldTTLSeconds, maxKeyTTLSeconds))
+		writeInvalid(w, "expires_in_seconds is %d and old_expires_in_seconds is %d; both must be from 0 to %d",
+			ttlSeconds, oldTTLSeconds, maxKeyTTLSeconds)
 		return
 	}
 	var current rbac.Key
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { current = t.Keys[body.Name] })
 	if current.Name == "" && body.OldExpiresInSeconds != nil {
-		writeFailure(w, fmt.Errorf("key %w: %q; only one that exists gets another secret", rbac.ErrNotFound, body.Name))
+		writeFailure(w, fmt.Errorf("key %w: %q; only an existing key can be rotated", rbac.ErrNotFound, body.Name))
 		return
 	}
 	var secret [32]byte
 	rand.Read(secret[:])
 	text := api.FormatKey(r.PathValue("tenant"), body.Name, secret)
-	hash, now := sha256.Sum256([]byte(text)), s.config.Now().Unix()
+	hash := sha256.Sum256([]byte(text))
+	now := s.config.Now().Unix()
 	k := rbac.Key{Name: body.Name, Hash: hash[:]}
 	if ttlSeconds > 0 {
 		k.ExpiresUnix = now + ttlSeconds
@@ -63,10 +66,15 @@ func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
 }
 
 func keyJSON(k rbac.Key) api.Key {
-	return api.Key{Name: k.Name, Principal: "key:" + k.Name, ExpiresAt: unixTimeOrZero(k.ExpiresUnix), OldExpiresAt: unixTimeOrZero(k.PreviousExpiresUnix)}
+	return api.Key{
+		Name:         k.Name,
+		Principal:    "key:" + k.Name,
+		ExpiresAt:    unixTimeOrZero(k.ExpiresUnix),
+		OldExpiresAt: unixTimeOrZero(k.PreviousExpiresUnix),
+	}
 }
 
-// unixTimeOrZero returns a time of the catalog, the zero one for 0.
+// unixTimeOrZero converts Unix seconds to a UTC time. It maps 0 to the zero time.
 func unixTimeOrZero(seconds int64) time.Time {
 	if seconds == 0 {
 		return time.Time{}
@@ -83,13 +91,13 @@ func keysOf(t *rbac.Tenant, _ *rbac.Grants) (keys []api.Key) {
 
 func denylistOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.DenylistEntry) {
 	for _, principal := range slices.Sorted(maps.Keys(t.Denylist)) {
-		list = append(list, api.DenylistEntry{principal})
+		list = append(list, api.DenylistEntry{PrincipalID: principal})
 	}
 	return list
 }
 
-// changeDenylist bars a principal or a group, or voids all tokens; DELETE lets it come back. The route of the POST is that of the
-// published API.
+// changeDenylist adds an entry to a tenant's denylist (POST) or removes an entry (DELETE). The POST
+// route is named refresh-tokens/revoke because the published tools use that path.
 func (s *Server) changeDenylist(w http.ResponseWriter, r *http.Request) {
 	var body api.DenylistEntry
 	if !readBody(w, r, &body) {
@@ -100,29 +108,31 @@ func (s *Server) changeDenylist(w http.ResponseWriter, r *http.Request) {
 	if remove {
 		writeNoContent(w, err)
 	} else {
-		writeResult(w, api.RevokeResult{min(revision, 1)}, err)
+		writeResult(w, api.RevokeResult{Revoked: min(revision, 1)}, err)
 	}
 }
 
 func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.SigningKey) {
 	keys := s.config.Sessions.Config()
 	for _, k := range keys.SigningKeys(t).Keys {
-		list = append(list, api.SigningKey{k.KeyID, k.KeyID == keys.KeyID(t.ActiveGeneration)})
+		list = append(list, api.SigningKey{KID: k.KeyID, Active: k.KeyID == keys.KeyID(t.ActiveGeneration)})
 	}
 	slices.SortFunc(list, func(a, b api.SigningKey) int { return cmp.Compare(a.KID, b.KID) })
 	return list
 }
 
-// createSigningKey makes a signing key that verifies and does not sign yet, so that others can learn of it before. The first
-// one of a tenant signs at once.
+// createSigningKey creates an inactive signing key, so that verifiers can fetch its public key
+// before it signs any token. A tenant's first signing key is active immediately.
 func (s *Server) createSigningKey(w http.ResponseWriter, r *http.Request) {
 	generation, err := s.changeAccess(r, rbac.Change{SigningGeneration: new(uint64)})
 	response := api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { response.Active = t.ActiveGeneration == generation })
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
+		response.Active = t.ActiveGeneration == generation
+	})
 	writeCreated(w, true, response, err)
 }
 
-// activateOrDeleteSigningKey has the signing key of the path sign, or forgets it.
+// activateOrDeleteSigningKey activates (POST) or deletes (DELETE) the signing key in the path.
 func (s *Server) activateOrDeleteSigningKey(w http.ResponseWriter, r *http.Request) {
 	generation, err := auth.GenerationOf(r.PathValue("kid"))
 	if err == nil {
@@ -131,11 +141,12 @@ func (s *Server) activateOrDeleteSigningKey(w http.ResponseWriter, r *http.Reque
 	if r.Method == http.MethodDelete {
 		writeNoContent(w, err)
 	} else {
-		writeResult(w, api.SigningKey{s.config.Sessions.Config().KeyID(generation), true}, err)
+		writeResult(w, api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation), Active: true}, err)
 	}
 }
 
-// getJWKS answers with the public keys that verify a tenant's tokens. It does not tell which tenants there are.
+// getJWKS returns the public keys that verify a tenant's tokens. An unknown tenant gets an empty
+// set, so that this public route does not reveal which tenants exist.
 func (s *Server) getJWKS(w http.ResponseWriter, r *http.Request) {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {

@@ -15,7 +15,8 @@ import (
 	"felix/replicate/placement"
 )
 
-// This file answers what the published tools ask of a cluster. They speak of shards; here their whole lanes move.
+// This file contains the cluster routes that the published tools use. Those tools address
+// individual shards, but felix moves a shard's whole lane.
 
 func (s *Server) registerNodeRoutes() {
 	s.handle("GET /v1/nodes", s.listNodes)
@@ -34,11 +35,15 @@ func (s *Server) registerNodeRoutes() {
 func (s *Server) nodeViews() (all []api.NodeView) {
 	for _, n := range s.clusterReport().Nodes {
 		var v api.NodeView
-		v.Node.NodeID, v.Node.Spec.ClientAddr, v.Node.Spec.Zone = n.Name, n.ClientAddr, n.Zone
-		if v.Node.Status.Lifecycle = n.State; n.UnreachableMillis > 0 {
+		v.Node.NodeID = n.Name
+		v.Node.Spec.ClientAddr = n.ClientAddr
+		v.Node.Spec.Zone = n.Zone
+		v.Node.Status.Lifecycle = n.State
+		if n.UnreachableMillis > 0 {
 			v.Node.Status.Lifecycle = "down"
 		}
-		v.Placement.Eligible, v.Placement.HeartbeatAgeMillis = v.Node.Status.Lifecycle == "active", n.UnreachableMillis
+		v.Placement.Eligible = v.Node.Status.Lifecycle == "active"
+		v.Placement.HeartbeatAgeMillis = n.UnreachableMillis
 		all = append(all, v)
 	}
 	return all
@@ -48,15 +53,16 @@ func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, api.List[api.NodeView]{Items: s.nodeViews()})
 }
 
-// findNode returns the broker that the path names.
+// findNode returns the node named in the request path.
 func (s *Server) findNode(r *http.Request) (api.NodeView, error) {
 	var names []string
 	for _, v := range slices.Backward(s.nodeViews()) {
-		if names = append(names, v.Node.NodeID); v.Node.NodeID == r.PathValue("node") {
+		if v.Node.NodeID == r.PathValue("node") {
 			return v, nil
 		}
+		names = append(names, v.Node.NodeID)
 	}
-	return api.NodeView{}, fmt.Errorf("node %w: %q; there is %q, and no other",
+	return api.NodeView{}, fmt.Errorf("node %w: %q; the known nodes are %q",
 		placement.ErrNotFound, r.PathValue("node"), names)
 }
 
@@ -65,14 +71,16 @@ func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
 	writeResult(w, v, err)
 }
 
+// nodeCommand returns a handler that runs a cluster command on the node in the path and responds
+// with the node's new state.
 func (s *Server) nodeCommand(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v, err := s.findNode(r)
 		if err == nil {
 			_, err = s.runCommand(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
 		}
-		if now, gone := s.findNode(r); gone == nil {
-			v = now
+		if updated, findErr := s.findNode(r); findErr == nil {
+			v = updated
 		} else {
 			v.Node.Status.Lifecycle = string(placement.Removed)
 		}
@@ -80,7 +88,8 @@ func (s *Server) nodeCommand(verb string) http.HandlerFunc {
 	}
 }
 
-// assignmentLookup returns a function that says who has a shard, as of now.
+// assignmentLookup takes a snapshot of the cluster and returns a function that looks up a shard's
+// leader and replicas in it.
 func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
 	report, lanes := s.clusterReport(), map[uint64]api.LaneReport{}
 	for _, lane := range report.Lanes {
@@ -96,10 +105,13 @@ func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
 			return a
 		}
 		lane := lanes[shard.Lane()]
-		a.Lane, a.Leader, a.Generation, a.Replicas = &lane.ID, lane.Leader, flx.Generation(shard, lane.Term), []string{}
-		for _, copy := range lane.Replicas {
-			if c.Durable || copy.Node == lane.Leader {
-				a.Replicas = append(a.Replicas, copy.Node)
+		a.Lane = &lane.ID
+		a.Leader = lane.Leader
+		a.Generation = flx.Generation(shard, lane.Term)
+		a.Replicas = []string{}
+		for _, replica := range lane.Replicas {
+			if c.Durable || replica.Node == lane.Leader {
+				a.Replicas = append(a.Replicas, replica.Node)
 			}
 		}
 		if lane.Health != api.LaneHealthy {
@@ -119,7 +131,8 @@ func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
 	}, assignmentOf)
 }
 
-// shardCursor is the cursor behind a shard. Its parts are in the order of the catalog's list, and names have no newline.
+// shardCursor returns the list cursor of a shard. Cursors sort in the same order as Catalog.Shards,
+// because the separator is a newline, which sorts before every character of a name.
 func shardCursor(shard *shard.Shard) string {
 	c := &shard.Stream().Config
 	return fmt.Sprintf("%s\n%s\n%s\n%s\n%04d", c.Tenant, c.Namespace, c.Kind.Noun(), c.Name, shard.Index())
@@ -139,20 +152,27 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	v := n.View()
-	done, err := s.runCommand(r.Context(), &api.ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun})
-	move := api.MoveResult{Assignment: s.assignmentLookup()(shard), Step: "it is there already", DryRun: m.DryRun}
+	command := api.ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun}
+	done, err := s.runCommand(r.Context(), &command)
+	move := api.MoveResult{
+		Assignment: s.assignmentLookup()(shard),
+		Step:       "the shard is already on that node",
+		DryRun:     m.DryRun,
+	}
 	if lane := v.Lane(shard.Lane()); err == nil && len(done.Lanes) > 0 {
 		move.LaneShards = done.Lanes[0].HostedShards
 		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.LaneShards))
 		if to, _ := v.NodeByName(m.Destination); to.Zone != "" && lane.ReplicaOn(to.ID) == nil {
-			move.ZonesBefore, move.ZonesAfter = v.Zones(lane, 0, 0), v.Zones(lane, v.VoterToReplace(lane, to.ID), to.ID)
+			move.ZonesBefore = v.Zones(lane, 0, 0)
+			move.ZonesAfter = v.Zones(lane, v.VoterToReplace(lane, to.ID), to.ID)
 		}
 	}
 	writeResult(w, move, err)
 }
 
 func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard.Shard) {
-	step, err := (*placement.Step)(nil), errStandalone
+	var step *placement.Step
+	err := errStandalone
 	if n := s.clusterNode(); n != nil {
 		step, err = n.Execute(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
 			return v.CancelMove(shard.Lane())
@@ -162,24 +182,26 @@ func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard
 		writeShardConflict(w, shard, api.CodeNotMoving, "is not moving, so there is nothing to cancel")
 		return
 	}
-	writeResult(w, api.MoveResult{Assignment: s.assignmentLookup()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}, err)
+	move := api.MoveResult{Assignment: s.assignmentLookup()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}
+	writeResult(w, move, err)
 }
 
-// abandonShard gives up no single shard: it shares its fate with those of its lane.
+// abandonShard always responds with a conflict. A single shard cannot be abandoned, because
+// recovery applies to whole lanes.
 func (s *Server) abandonShard(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
 	if leader := s.assignmentLookup()(shard).Leader; leader != "" {
 		writeShardConflict(w, shard, api.CodeNotStranded, "is served by "+leader+", so its records are not abandoned")
 		return
 	}
-	writeShardConflict(w, shard, api.CodeConflict, "is in a lane without a majority; bring its brokers back, or keep what the others "+
-		"have with `felix cluster recover --lost NODES`")
+	writeShardConflict(w, shard, api.CodeConflict, "is in a lane without a quorum; restart the missing brokers, "+
+		"or recover from the remaining replicas with `felix cluster recover --lost NODES`")
 }
 
 func writeShardConflict(w http.ResponseWriter, shard *shard.Shard, code, why string) {
 	writeError(w, http.StatusConflict, code, shard.Stream().ShardName(shard.Index())+" "+why)
 }
 
-// withShard serves what is about the shard that the path names.
+// withShard returns a handler that looks up the shard in the request path and passes it to handle.
 func (s *Server) withShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		m := api.MoveRequest{
@@ -211,20 +233,21 @@ func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Sha
 		writeFailure(w, err)
 	case m.Shard >= stream.Config.Shards:
 		writeError(w, http.StatusNotFound, api.CodeNotFound,
-			fmt.Sprintf("shard %d not found: there are %d, from 0", m.Shard, stream.Config.Shards))
+			fmt.Sprintf("shard %d not found: the stream has %d shards, numbered from 0", m.Shard, stream.Config.Shards))
 	default:
 		return stream.Shards[m.Shard]
 	}
 	return nil
 }
 
-// placementCommand has nothing to do for a broker that is alone.
+// placementCommand returns a handler that pauses or resumes placement. On a standalone broker it
+// succeeds without any effect.
 func (s *Server) placementCommand(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var err error
 		if s.clusterNode() != nil {
 			_, err = s.runCommand(r.Context(), &api.ClusterCommand{Verb: verb})
 		}
-		writeResult(w, api.PlacementState{verb == "pause"}, err)
+		writeResult(w, api.PlacementState{Paused: verb == "pause"}, err)
 	}
 }

@@ -13,11 +13,11 @@ import (
 	"felix/broker/rbac"
 )
 
-// resourceBodies are what requests take and give, by the last part of their path that is no name. Where many is set, GET
-// without a name gives a list.
+// resourceBodies gives the request and response types of each resource. The key is the last segment
+// of the route's path that is not a wildcard.
 var resourceBodies = map[string]struct {
-	takes, gives any
-	many         bool
+	request, response any
+	isCollection      bool // a GET of the resource itself returns a list of response
 }{
 	"tenants":           {api.Tenant{}, api.Tenant{}, true},
 	"quota":             {rbac.Quota{}, api.Quota{}, false},
@@ -68,19 +68,23 @@ var resourceBodies = map[string]struct {
 	"resume":            {nil, api.PlacementState{}, false},
 }
 
+// An object is a JSON object.
 type object = map[string]any
 
-// getOpenAPI answers with a description of the REST API, made of the routes that are served.
+// getOpenAPI returns an OpenAPI document that is generated from the registered routes.
 func (s *Server) getOpenAPI(w http.ResponseWriter, r *http.Request) {
 	paths := object{}
 	for path, methods := range s.routes {
 		if !strings.HasPrefix(path, "/v1/") {
 			continue
 		}
-		resource, named, parameters := "", false, []object{}
+		var resource string
+		var named bool // the path ends in a wildcard, so it names a single item
+		parameters := []object{}
 		for part := range strings.SplitSeq(path, "/") {
-			name, ok := strings.CutPrefix(part, "{")
-			if named = ok; named {
+			name, isWildcard := strings.CutPrefix(part, "{")
+			named = isWildcard
+			if isWildcard {
 				parameters = append(parameters, object{
 					"name": strings.TrimSuffix(name, "}"), "in": "path", "required": true, "schema": object{"type": "string"},
 				})
@@ -90,7 +94,8 @@ func (s *Server) getOpenAPI(w http.ResponseWriter, r *http.Request) {
 		}
 		operations := object{"parameters": parameters}
 		for method := range methods {
-			operations[strings.ToLower(method)] = describeOperation(method, resource, named, rbac.RouteRequirements[method+" "+path])
+			need := rbac.RouteRequirements[method+" "+path]
+			operations[strings.ToLower(method)] = describeOperation(method, resource, named, need)
 		}
 		paths[path] = operations
 	}
@@ -101,41 +106,44 @@ func (s *Server) getOpenAPI(w http.ResponseWriter, r *http.Request) {
 	})
 }
 
-// describeOperation describes the requests to a place, or to one thing there that is named.
+// describeOperation returns the OpenAPI operation for a method on a resource or, if named is set,
+// on a single item of the resource.
 func describeOperation(method, resource string, named bool, need rbac.Requirement) object {
 	body := resourceBodies[resource]
-	responseSchema := schemaOf(reflect.TypeOf(body.gives))
+	responseSchema := schemaOf(reflect.TypeOf(body.response))
 	responses := object{"default": describeBody("an error", schemaOf(reflect.TypeFor[api.Error]()))}
 	operation := object{"summary": need.String(), "responses": responses}
 	if need.Public {
 		operation["security"] = []object{}
 	}
-	if body.takes != nil && method != http.MethodGet && (method != http.MethodDelete || !named && resource != "quota") {
-		operation["requestBody"] = describeBody("", schemaOf(reflect.TypeOf(body.takes)))
+	// A DELETE has a body only if its path does not identify the item to delete.
+	deleteHasBody := !named && resource != "quota"
+	if body.request != nil && method != http.MethodGet && (method != http.MethodDelete || deleteHasBody) {
+		operation["requestBody"] = describeBody("", schemaOf(reflect.TypeOf(body.request)))
 	}
 	switch {
 	case method == http.MethodDelete || responseSchema == nil && method != http.MethodGet:
-		responses["204"] = object{"description": "done"}
-	case method == http.MethodGet && body.many && !named:
-		responses["200"] = describeBody("a page", object{"type": "object", "properties": object{
+		responses["204"] = object{"description": "success"}
+	case method == http.MethodGet && body.isCollection && !named:
+		responses["200"] = describeBody("one page of the list", object{"type": "object", "properties": object{
 			"items": object{"type": "array", "items": responseSchema}, "next_cursor": object{"type": "string"}}})
 		operation["parameters"] = []object{
 			{"name": "limit", "in": "query", "schema": object{"type": "integer"}},
 			{"name": "cursor", "in": "query", "schema": object{"type": "string"}}}
 	case resource == "payload":
-		responses["200"] = object{"description": "as published", "content": object{"application/octet-stream": object{}}}
+		responses["200"] = object{"description": "the raw payload", "content": object{"application/octet-stream": object{}}}
 	case method == http.MethodPost && resource == "records":
-		responses["201"] = describeBody("acknowledged", schemaOf(reflect.TypeFor[api.RecordPosition]()))
+		responses["201"] = describeBody("the position of the published record", schemaOf(reflect.TypeFor[api.RecordPosition]()))
 	case method == http.MethodPost:
-		responses["201"] = describeBody("made", responseSchema)
+		responses["201"] = describeBody("created", responseSchema)
 		fallthrough
 	default:
-		responses["200"] = describeBody("as it is now", responseSchema)
+		responses["200"] = describeBody("the current state", responseSchema)
 	}
 	return operation
 }
 
-// describeBody describes a body in JSON. Without a schema it can be any.
+// describeBody returns the OpenAPI description of a JSON body. A nil schema allows any JSON value.
 func describeBody(description string, schema object) object {
 	if schema == nil {
 		schema = object{}
@@ -143,7 +151,8 @@ func describeBody(description string, schema object) object {
 	return object{"description": description, "content": object{"application/json": object{"schema": schema}}}
 }
 
-// schemaOf describes the JSON of a type of this package, nil for none.
+// schemaOf returns the JSON schema of t, or nil if t is nil. It includes only struct fields that
+// have a json tag.
 func schemaOf(t reflect.Type) object {
 	switch {
 	case t == nil:

@@ -34,7 +34,8 @@ func changesCatalog(pattern string) bool {
 		!localCommands[pattern]
 }
 
-// accessCheckRoute only reads, but operators use it to confirm that a revocation has taken effect.
+// accessCheckRoute is read-only, but it requires a quorum because operators use it to confirm that
+// a revocation has taken effect.
 const accessCheckRoute = "GET /v1/tenants/{tenant}/rbac/why"
 
 // withCurrentCatalog wraps the handler of an authorized request. In a cluster, it brings the local

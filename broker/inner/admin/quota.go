@@ -17,7 +17,7 @@ func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 	writeResult(w, response, err)
 }
 
-// putQuota replaces the quota of a tenant; DELETE leaves what is configured.
+// putQuota replaces a tenant's quota (PUT) or resets it to the broker's configuration (DELETE).
 func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) {
 	var body rbac.Quota
 	if r.Method != http.MethodDelete && !readBody(w, r, &body) {

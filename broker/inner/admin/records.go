@@ -22,19 +22,27 @@ import (
 	"felix/wal/record"
 )
 
-// This file lets people look at records, and publish one. Programs use a client.
+// This file contains the routes for browsing records and for publishing a single record. They are
+// meant for people; applications should use an FLX1 client.
 
 const (
 	recordsPath = " /v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}/records"
 
-	defaultPageRecords, maxPageRecords = 50, 200 // of a page
-	// pagePayloadBytes, divided by the limit of a page, is where its payloads are cut.
+	// The default and the maximum number of records in a page.
+	defaultPageRecords = 50
+	maxPageRecords     = 200
+	// pagePayloadBytes is the payload budget of a page. Each payload is truncated to this budget
+	// divided by the page's record limit.
 	pagePayloadBytes = 128 << 10
-	// maxReaders bounds the scans, and apart from them the downloads, which last as long as their client takes. Both
-	// hold records in memory. Others wait, for recordsTimeout at most.
-	maxReaders, maxTenantReaders = 4, 2
-	recordsTimeout               = 8 * time.Second
-	tailInterval                 = time.Second
+	// maxReaders and maxTenantReaders limit the concurrent requests that hold records in memory, in
+	// total and per tenant. Scans and downloads are limited separately, because a download lasts as
+	// long as its client takes to read it. Further requests wait for up to recordsTimeout.
+	maxReaders       = 4
+	maxTenantReaders = 2
+	// recordsTimeout limits a scan, including its wait for a slot, and a publish.
+	recordsTimeout = 8 * time.Second
+	// tailInterval is the time between the events of a live tail.
+	tailInterval = time.Second
 )
 
 // Records publishes, and holds tenants to their quotas; see netio.Server.
@@ -53,7 +61,8 @@ func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
 	return s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 }
 
-// readLimiter are the semaphores of requests that read records. Tenants with the same hash share one.
+// A readLimiter limits concurrent record reads with one global semaphore and a set of per-tenant
+// semaphores. Tenants whose names hash to the same index share a semaphore.
 type readLimiter struct {
 	total    chan struct{}
 	byTenant [64]chan struct{}
@@ -67,7 +76,8 @@ func newReadLimiter() *readLimiter {
 	return rs
 }
 
-// run runs read when it is the request's turn.
+// run waits for a tenant slot and a global slot, and then calls read. It returns an error that
+// wraps errBusy if no slot becomes free within recordsTimeout.
 func (rs *readLimiter) run(r *http.Request, read func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
 	defer cancel()
@@ -83,8 +93,9 @@ func (rs *readLimiter) run(r *http.Request, read func(context.Context) error) er
 	return read(ctx)
 }
 
-// listRecords returns a page; newScan has the parameters. Its id is where the shards ended, so that the next event of a
-// live tail has the newest records since.
+// listRecords is the eventSource for a page of records; newScan describes the query parameters. The
+// event ID encodes the end offsets of the shards, so that the next event of a live tail contains
+// only newer records.
 func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error) {
 	stream, err := s.findStream(r)
 	if err != nil {
@@ -101,20 +112,26 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 	return c.page, id, s.config.Records.ChargeRead(stream.Config.Tenant, c.sentBytes)
 }
 
-// splitRecord is Split with the key of the batch for a record that has none of its own.
+// splitRecord returns the key, headers and payload of a record. A record without its own key gets
+// the key of its batch.
 func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload []byte) {
-	if key, headers, payload = r.Split(); key == nil {
+	key, headers, payload = r.Split()
+	if key == nil {
 		key = r.Key
 	}
 	return key, headers, payload
 }
 
-// recordJSON copies a record, with at most so many bytes of its payload.
+// recordJSON copies a record into its API form. It truncates the payload to maxPayloadBytes without
+// splitting a UTF-8 character.
 func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
 	key, headers, payload := splitRecord(r)
 	item := api.Record{
-		RecordPosition: api.RecordPosition{shard, uint64(r.Offset)}, Time: time.UnixMicro(r.AppendMicros).UTC(), Publisher: r.Publisher,
-		Bytes: len(payload), Truncated: len(payload) > maxPayloadBytes,
+		RecordPosition: api.RecordPosition{Shard: shard, Offset: uint64(r.Offset)},
+		Time:           time.UnixMicro(r.AppendMicros).UTC(),
+		Publisher:      r.Publisher,
+		Bytes:          len(payload),
+		Truncated:      len(payload) > maxPayloadBytes,
 	}
 	if item.Truncated {
 		end := maxPayloadBytes
@@ -127,7 +144,8 @@ func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
 	return item
 }
 
-// getPayload answers with the whole payload of a record, in a form that no browser runs.
+// getPayload sends the complete payload of a record as an attachment, so that a browser never
+// renders or executes it.
 func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 	err := s.downloads.run(r, func(context.Context) error {
 		stream, err := s.findStream(r)
@@ -145,7 +163,8 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 		}
 		page, _, err := stream.Shards[shard].ReadOffCore(offset, offset+1, 1, 1)
 		if errors.As(err, new(*fanout.CursorError)) || err == nil && len(page) == 0 {
-			err = fmt.Errorf("record %w: shard %d has no offset %d, not yet or no more", catalog.ErrNotFound, shard, offset)
+			err = fmt.Errorf("record %w: shard %d has no offset %d; it was deleted or has not been written yet",
+				catalog.ErrNotFound, shard, offset)
 		}
 		if err != nil {
 			return err
@@ -187,14 +206,14 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
-	writeJSON(w, http.StatusCreated, api.RecordPosition{a.Shard.Index(), uint64(a.Base)})
+	writeJSON(w, http.StatusCreated, api.RecordPosition{Shard: a.Shard.Index(), Offset: uint64(a.Base)})
 }
 
-// batch makes a batch of one record.
+// newAppend validates a publish request and encodes it as a batch of one record.
 func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, err error) {
 	key, payload := b.KeyBase64, b.PayloadBase64
 	if (b.Payload == nil) == (payload == nil) || b.Key != nil && key != nil {
-		return nil, errors.New("give one of payload and payload_base64, and at most one of key and key_base64")
+		return nil, errors.New("specify exactly one of payload and payload_base64, and at most one of key and key_base64")
 	}
 	if b.Payload != nil {
 		payload = []byte(*b.Payload)
@@ -207,7 +226,8 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	}
 	var headers record.Headers
 	for _, name := range slices.Sorted(maps.Keys(b.Headers)) {
-		if headers, err = record.AddHeader(headers, name, b.Headers[name]); err != nil {
+		headers, err = record.AddHeader(headers, name, b.Headers[name])
+		if err != nil {
 			return nil, err
 		}
 	}

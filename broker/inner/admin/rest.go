@@ -110,7 +110,7 @@ func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
-	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+	stream, err := s.findStream(r)
 	if err != nil {
 		writeFailure(w, err)
 		return
@@ -145,7 +145,8 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
-	writeNoContent(w, s.config.Catalog.DeleteStream(r.Context(), r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")))
+	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
+	writeNoContent(w, s.config.Catalog.DeleteStream(r.Context(), tenant, namespace, name))
 }
 
 func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
@@ -153,24 +154,26 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+	stream, err := s.findStream(r)
 	if err != nil {
 		writeFailure(w, err)
 		return
 	}
-	below, micros, shards := record.Offset(math.MaxUint64), int64(shard.AnyTime), stream.Shards
+	below := record.Offset(math.MaxUint64)
+	micros := int64(shard.AnyTime)
+	shards := stream.Shards
 	switch {
 	case body.BeforeOffset != nil && body.BeforeTime == nil && !body.All:
 		below = record.Offset(*body.BeforeOffset)
 	case body.BeforeTime != nil && body.BeforeOffset == nil && !body.All:
 		micros = body.BeforeTime.UnixMicro()
 	case !body.All || body.BeforeOffset != nil || body.BeforeTime != nil:
-		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "give one of before_offset, before_time and all")
+		writeInvalid(w, "specify exactly one of before_offset, before_time and all")
 		return
 	}
 	if body.Shard != nil {
 		if *body.Shard >= stream.Config.Shards {
-			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf("shard is %d; give a number from 0 to %d", *body.Shard, stream.Config.Shards-1))
+			writeInvalid(w, "shard is %d; give a number from 0 to %d", *body.Shard, stream.Config.Shards-1)
 			return
 		}
 		shards = shards[*body.Shard : *body.Shard+1]
@@ -178,7 +181,8 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
 	defer cancel()
 	if !stream.Config.Durable {
-		// An in-memory shard has no quorum of its own, so the catalog's shows whether this broker is cut off.
+		// An in-memory shard has no quorum of its own, so use the catalog's quorum to check that
+		// this broker is not partitioned from the cluster.
 		if err := s.config.Catalog.RequireQuorum(ctx); err != nil {
 			writeFailure(w, err)
 			return
@@ -196,8 +200,9 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, streamWithContentsJSON(ctx, stream))
 }
 
-// trimShard trims a shard. In a cluster, a quorum first confirms the leader of a durable shard: one
-// that is cut off could find nothing to delete and report success while its successor has records.
+// trimShard deletes the oldest records of a shard. In a cluster, it first confirms the shard's
+// leader with a quorum. Otherwise a partitioned leader could find nothing to delete and report
+// success while its successor has records.
 func trimShard(ctx context.Context, shard *shard.Shard, below record.Offset, micros int64) error {
 	if _, clustered := shard.Route(); clustered {
 		if _, err := shard.EndOffCore(ctx); err != nil {
@@ -207,7 +212,8 @@ func trimShard(ctx context.Context, shard *shard.Shard, below record.Offset, mic
 	return shard.TrimOffCore(ctx, below, micros)
 }
 
-// config makes a stream's configuration of a body. It names every problem.
+// parseStreamConfig converts a create request to a stream configuration. The error lists every
+// invalid field.
 func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 	c := shard.StreamConfig{Name: b.Stream, Shards: 1, ReplicationFactor: 1}
 	var problems []string
@@ -221,7 +227,7 @@ func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 	if b.ReplicationFactor != nil {
 		c.ReplicationFactor = *b.ReplicationFactor
 		if c.ReplicationFactor != 1 {
-			reject("replication_factor is %d, but this is one broker; give 1 or leave it out", c.ReplicationFactor)
+			reject("replication_factor is %d, but only 1 is accepted; give 1 or leave it out", c.ReplicationFactor)
 		}
 	}
 	c.Durable = b.Durable != nil && *b.Durable
@@ -248,26 +254,30 @@ func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 	return c, nil
 }
 
+// Lists of valid values, for error messages.
 const (
 	validConsistencies = "Leader or Quorum"
 	validDeliveries    = "AtLeastOnce or AtMostOnce"
 )
 
-// patch makes a change of a body. A fixed field may be named with the value that it has.
+// parseStreamPatch converts a PATCH request to a catalog patch. The request may include an
+// immutable field only with its current value.
 func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patch, error) {
 	var patch catalog.Patch
 	var problems []string
 	reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
-	now := streamJSON(current)
-	routing := current.Config.Routing.String()
-	for _, fixed := range []error{
-		checkUnchanged("stream", optionalStreamName(b), now.Stream), checkUnchanged("kind", b.Kind, now.Kind), checkUnchanged("shards", b.Shards, now.Shards),
-		checkUnchanged("replication_factor", b.ReplicationFactor, now.ReplicationFactor), checkUnchanged("durable", b.Durable, now.Durable),
-		checkUnchanged("region", b.Region, now.Region), checkUnchanged("routing", b.Routing, routing),
-	} {
-		if fixed != nil {
-			return patch, fixed
-		}
+	existing := streamJSON(current)
+	err := cmp.Or(
+		checkUnchanged("stream", optionalStreamName(b), existing.Stream),
+		checkUnchanged("kind", b.Kind, existing.Kind),
+		checkUnchanged("shards", b.Shards, existing.Shards),
+		checkUnchanged("replication_factor", b.ReplicationFactor, existing.ReplicationFactor),
+		checkUnchanged("durable", b.Durable, existing.Durable),
+		checkUnchanged("region", b.Region, existing.Region),
+		checkUnchanged("routing", b.Routing, current.Config.Routing.String()),
+	)
+	if err != nil {
+		return patch, err
 	}
 	if b.MaxLagSeconds != nil {
 		patch.MaxBehind = new(time.Duration(*b.MaxLagSeconds) * time.Second)
@@ -298,7 +308,7 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 	return patch, nil
 }
 
-// streamName is the name in the body, nil when it was left out.
+// optionalStreamName returns the stream name in the request, or nil if the request has none.
 func optionalStreamName(b *api.StreamRequest) *string {
 	if b.Stream == "" {
 		return nil
@@ -306,7 +316,8 @@ func optionalStreamName(b *api.StreamRequest) *string {
 	return &b.Stream
 }
 
-// checkUnchanged refuses a fixed field that was given with another value than it has.
+// checkUnchanged returns a conflict error if a request sets an immutable field to a different
+// value.
 func checkUnchanged[T comparable](field string, given *T, current T) error {
 	if given == nil || *given == current {
 		return nil
@@ -314,8 +325,12 @@ func checkUnchanged[T comparable](field string, given *T, current T) error {
 	return &catalog.ConflictError{Object: "the stream", Field: field, Have: fmt.Sprint(current), Want: fmt.Sprint(*given)}
 }
 
-// parseEnum reads an optional word of a body into field.
-func parseEnum[T any](reject func(string, ...any), name string, given *string, parseValue func(string) (T, bool), field *T, validValues string) {
+// parseEnum parses an optional string from a request into field. It calls reject if the string is
+// invalid, and leaves field unchanged if given is nil.
+func parseEnum[T any](
+	reject func(string, ...any), name string, given *string,
+	parseValue func(string) (T, bool), field *T, validValues string,
+) {
 	if given == nil {
 		return
 	}
@@ -327,44 +342,50 @@ func parseEnum[T any](reject func(string, ...any), name string, given *string, p
 	*field = value
 }
 
-// parseOnSlow reads the rule for a full queue.
+// parseOnSlow parses the request's slow-subscriber policy into field.
 func parseOnSlow(b *api.StreamRequest, reject func(string, ...any), durable bool, field *fanout.Policy) {
 	if durable {
 		parseEnum(reject, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
 	} else {
-		parseEnum(reject, "on_slow", b.OnSlow, parseMemoryPolicy, field, "drop_new, drop_old or block; catch_up reads the log of a durable stream")
+		parseEnum(reject, "on_slow", b.OnSlow, parseMemoryPolicy, field,
+			"drop_new, drop_old or block; catch_up requires a durable stream")
 	}
 }
 
-// parseFsync reads what a record waits for. A stream in memory has nothing to wait for.
+// parseFsyncMode parses the request's fsync mode into field. Only a durable stream may have an
+// fsync mode.
 func parseFsyncMode(b *api.StreamRequest, reject func(string, ...any), durable bool, field *wal.Mode) {
 	if b.FsyncMode != nil && !durable {
-		reject("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true", *b.FsyncMode)
+		reject("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true",
+			*b.FsyncMode)
 		return
 	}
 	parseEnum(reject, "fsync_mode", b.FsyncMode, wal.ParseMode, field, "on_commit, periodic or none")
 }
 
-// parseMemoryPolicy reads a rule that an in-memory stream can have.
+// parseMemoryPolicy parses a slow-subscriber policy that is valid for an in-memory stream.
 func parseMemoryPolicy(name string) (fanout.Policy, bool) {
 	policy, ok := fanout.ParsePolicy(name)
 	return policy, ok && policy != fanout.CatchUp
 }
 
-// parse reads the bounds. Zero is refused: it could mean nothing as well as everything.
+// parseRetention validates and converts retention limits. Zero is rejected because it could mean
+// either "keep nothing" or "keep everything".
 func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (retention shard.Retention) {
 	if r.MaxAgeSeconds != nil {
-		const most = 100 * 365 * 24 * 3600
-		if n := *r.MaxAgeSeconds; n == 0 || n > most {
-			reject("retention.max_age_seconds is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
+		const limit = 100 * 365 * 24 * 3600
+		if n := *r.MaxAgeSeconds; n == 0 || n > limit {
+			reject("retention.max_age_seconds is %d; give a number from 1 to %d, "+
+				"or leave it out for the broker's setting", n, limit)
 		} else {
 			retention.MaxAge = time.Duration(n) * time.Second
 		}
 	}
 	if r.MaxSizeBytes != nil {
-		const most = 1 << 50
-		if n := *r.MaxSizeBytes; n == 0 || n > most {
-			reject("retention.max_size_bytes is %d; give a number from 1 to %d, or leave it out for the broker's setting", n, most)
+		const limit = 1 << 50
+		if n := *r.MaxSizeBytes; n == 0 || n > limit {
+			reject("retention.max_size_bytes is %d; give a number from 1 to %d, "+
+				"or leave it out for the broker's setting", n, limit)
 		} else {
 			retention.MaxSizeBytes = int64(n)
 		}
@@ -403,7 +424,10 @@ func streamJSON(s *shard.Stream) api.Stream {
 		response.FsyncMode = settings.FsyncMode.String()
 	}
 	if r := settings.Retention; r != (shard.Retention{}) {
-		response.Retention = &api.Retention{MaxAgeSeconds: uint64(r.MaxAge / time.Second), MaxSizeBytes: uint64(r.MaxSizeBytes)}
+		response.Retention = &api.Retention{
+			MaxAgeSeconds: uint64(r.MaxAge / time.Second),
+			MaxSizeBytes:  uint64(r.MaxSizeBytes),
+		}
 		if r.SettledGroups != "" {
 			response.Retention.Settled = strings.Split(r.SettledGroups, ",")
 		}
@@ -411,13 +435,16 @@ func streamJSON(s *shard.Stream) api.Stream {
 	return response
 }
 
-// contentsTimeout bounds how long a request waits for the cores to tell what streams in memory hold.
+// contentsTimeout limits how long a request waits for the event loops to report the contents of
+// streams and caches.
 const contentsTimeout = 2 * time.Second
 
-// trimTimeout bounds how long a trim waits for the disk; the shards that are done stay trimmed.
+// trimTimeout limits a trim or a consumer group request. Shards that were changed before the
+// timeout stay changed.
 const trimTimeout = 8 * time.Second
 
-// streamWithContentsJSON is streamJSON with what the stream holds.
+// streamWithContentsJSON describes a stream, including its contents if they can be collected before
+// ctx ends.
 func streamWithContentsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
 	response := streamJSON(stream)
 	contents, err := stream.Contents(ctx)
@@ -442,8 +469,10 @@ func streamWithContentsJSON(ctx context.Context, stream *shard.Stream) api.Strea
 		if h.Records == 0 {
 			continue
 		}
-		all.Records, all.Bytes = all.Records+h.Records, all.Bytes+h.Bytes
-		all.FirstOffset, all.NextOffset = min(all.FirstOffset, h.FirstOffset), max(all.NextOffset, h.NextOffset)
+		all.Records += h.Records
+		all.Bytes += h.Bytes
+		all.FirstOffset = min(all.FirstOffset, h.FirstOffset)
+		all.NextOffset = max(all.NextOffset, h.NextOffset)
 		if h.FirstTime.Before(all.FirstTime) {
 			all.FirstTime = h.FirstTime
 		}
@@ -454,7 +483,8 @@ func streamWithContentsJSON(ctx context.Context, stream *shard.Stream) api.Strea
 	return response
 }
 
-// readBody reads one JSON object into body. It has answered when it returns false.
+// readBody decodes the request's JSON object into body and rejects unknown fields. If it returns
+// false, it has written the error response.
 func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
 	if o, ok := w.(*auditWriter); ok {
 		o.auditBody = body
@@ -469,20 +499,22 @@ func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
 		err = decoder.Decode(body)
 	}
 	if err == nil {
-		if _, err = decoder.Token(); err == io.EOF {
+		_, err = decoder.Token()
+		if err == io.EOF {
 			return true
 		}
-		err = errors.New("something follows the object")
+		err = errors.New("unexpected data after the JSON object")
 	}
 	if errors.As(err, new(*http.MaxBytesError)) {
-		writeError(w, http.StatusRequestEntityTooLarge, api.CodeTooLarge, fmt.Sprintf("the body is larger than %d bytes; no request here needs that much", maxBodyBytes))
+		writeError(w, http.StatusRequestEntityTooLarge, api.CodeTooLarge,
+			fmt.Sprintf("request body is larger than %d bytes", maxBodyBytes))
 		return false
 	}
-	writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "the body is no good: "+describeBodyError(err))
+	writeInvalid(w, "invalid request body: %s", describeBodyError(err))
 	return false
 }
 
-// describeBodyError says what is wrong with a body in words of the sender.
+// describeBodyError describes a decoding error in terms of the JSON, without Go type names.
 func describeBodyError(err error) string {
 	var syntax *json.SyntaxError
 	var kind *json.UnmarshalTypeError
@@ -490,27 +522,30 @@ func describeBodyError(err error) string {
 	case errors.Is(err, io.EOF):
 		return "it is empty; send a JSON object"
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		return "it ends in the middle of the JSON"
+		return "the JSON is truncated"
 	case errors.As(err, &syntax):
-		return fmt.Sprintf("it is no JSON at byte %d", syntax.Offset)
+		return fmt.Sprintf("JSON syntax error at byte %d", syntax.Offset)
 	case errors.As(err, &kind) && kind.Field == "":
 		return fmt.Sprintf("it is a JSON %s; send an object", kind.Value)
 	case errors.As(err, &kind):
-		return fmt.Sprintf("%s is a JSON %s and cannot be one", kind.Field, kind.Value)
+		return fmt.Sprintf("%s is a JSON %s, which is not valid for this field", kind.Field, kind.Value)
 	}
 	if field, ok := strings.CutPrefix(err.Error(), "json: unknown field "); ok {
-		return fmt.Sprintf("there is no field %s; check its spelling", field)
+		return fmt.Sprintf("unknown field %s; check its spelling", field)
 	}
 	return strings.TrimPrefix(err.Error(), "json: ")
 }
 
-// writeList answers with a page of what read returns.
-func writeList[E, J any](w http.ResponseWriter, r *http.Request, read func(catalog.Page) ([]E, string, error), toJSON func(E) J) {
+// writeList serves one page of a list. It passes the query parameters cursor and limit to read, and
+// converts each entry with toJSON.
+func writeList[E, J any](
+	w http.ResponseWriter, r *http.Request, read func(catalog.Page) ([]E, string, error), toJSON func(E) J,
+) {
 	page := catalog.Page{After: r.FormValue("cursor")}
 	if text := r.FormValue("limit"); text != "" {
 		limit, err := strconv.Atoi(text)
 		if err != nil || limit < 1 || limit > catalog.MaxPage {
-			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf("limit is %q; give a number from 1 to %d", text, catalog.MaxPage))
+			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, catalog.MaxPage)
 			return
 		}
 		page.Limit = limit
@@ -527,6 +562,7 @@ func writeList[E, J any](w http.ResponseWriter, r *http.Request, read func(catal
 	writeJSON(w, http.StatusOK, response)
 }
 
+// writeResult responds with err if it is not nil, and otherwise with status 200 and body.
 func writeResult(w http.ResponseWriter, body any, err error) {
 	if err != nil {
 		writeFailure(w, err)
@@ -535,6 +571,7 @@ func writeResult(w http.ResponseWriter, body any, err error) {
 	writeJSON(w, http.StatusOK, body)
 }
 
+// writeCreated is like writeResult, but uses status 201 if created is set.
 func writeCreated(w http.ResponseWriter, created bool, body any, err error) {
 	switch {
 	case err != nil:
@@ -546,6 +583,7 @@ func writeCreated(w http.ResponseWriter, created bool, body any, err error) {
 	}
 }
 
+// writeNoContent responds with err if it is not nil, and otherwise with status 204.
 func writeNoContent(w http.ResponseWriter, err error) {
 	if err != nil {
 		writeFailure(w, err)
@@ -554,8 +592,8 @@ func writeNoContent(w http.ResponseWriter, err error) {
 	w.WriteHeader(http.StatusNoContent)
 }
 
-// writeFailure answers with what the catalog returned. Published tools repeat by themselves what was busy, so that is
-// only said where nothing can have changed.
+// writeFailure maps err to an HTTP status and an error code, and sends the response. The published
+// tools automatically retry api.CodeBusy, so that code is used only if nothing can have changed.
 func writeFailure(w http.ResponseWriter, err error) {
 	var conflict *catalog.ConflictError
 	var limit *catalog.LimitError
@@ -568,7 +606,7 @@ func writeFailure(w http.ResponseWriter, err error) {
 	case errors.As(err, &limit):
 		writeError(w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
 	case errors.Is(err, placement.ErrRejected):
-		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), "refused: "))
+		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), placement.ErrRejected.Error()+": "))
 	case errors.Is(err, catalog.ErrNoMajority), errors.Is(err, shard.ErrNoLeader):
 		writeError(w, http.StatusServiceUnavailable, api.CodeNoQuorum, err.Error())
 	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrNotFound):
@@ -587,9 +625,9 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), "conflict: "))
 	case errors.Is(err, core.ErrClosed):
 		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable,
-			"the broker is shutting down; ask another one, or this one later")
+			"the broker is shutting down; use another broker or retry later")
 	default:
 		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable,
-			"the request was not finished ("+err.Error()+"); look whether it is done, then try again")
+			"the request did not complete ("+err.Error()+"); check whether it took effect before you retry")
 	}
 }

@@ -18,23 +18,28 @@ import (
 	"felix/wal/record"
 )
 
-// Bounds of a scan. It starts no read beyond them, and its cursor says where to go on.
+// Limits of one scan. Once a limit is reached, the scan starts no further read and returns a cursor
+// from which the client can continue.
 const (
 	maxScanRecords = 100_000
 	maxScanBytes   = 32 << 20
 	maxScanTime    = 2 * time.Second
-	maxPageBytes   = 512 << 10 // keys and headers are not cut, so they can end a page early
+	// keys and headers are never truncated, so large ones end a page early
+	maxPageBytes = 512 << 10
 )
 
-// A scan finds one page of records in some shards of a stream, merged by append time. Pages that follow each other have
-// every record once, and those of a shard in order. The order between shards is exact until a bound is reached.
+// A scan collects one page of records from one or more shards of a stream, merged by append time.
+// Consecutive pages contain each record exactly once and keep the order within each shard. The
+// order across shards is exact unless the scan reaches one of its limits.
 type scan struct {
-	shards     []*shardScan
-	forward    bool // else the newest come first
+	shards  []*shardScan
+	forward bool // oldest record first; otherwise newest first
+	// start time of a forward scan; zero if none was given
 	since      time.Time
-	key        string // empty: any
-	searchText []byte // a part of the key, the headers or the payload
-	limit      int
+	key        string // exact key to match; empty matches every key
+	searchText []byte // substring to find in the key, the headers or the payload
+	// maximum number of records in the page
+	limit int
 
 	readRecords, readBytes, sentBytes int
 	page                              api.RecordPage
@@ -43,16 +48,18 @@ type scan struct {
 // A shardScan is a scan's progress in one shard.
 type shardScan struct {
 	*shard.Shard
-	end           record.Offset  // of the shard when the scan began
-	from, to      record.Offset  // not read yet. Invariant, once open: from <= to
-	explicitStart bool           // from was asked for, so a later start of the shard is worth telling
-	matches       []shard.Record // read and not yet on the page, in the order of the scan
+	end           record.Offset  // end offset of the shard when the scan began
+	from, to      record.Offset  // the range [from, to) is still unread; from <= to after open
+	explicitStart bool           // the client chose from, so deleted records after it are reported
+	matches       []shard.Record // matching records not yet in the page, in scan order
 	lastRank      int64          // rank of the last record read
-	readSize      int            // records of the next read; grows from 1, since one may have 16 MiB
+	readSize      int            // records in the next read; starts at 1, as a record can be 16 MiB
 }
 
-// newScan reads the parameters shard, key, find, limit, cursor, and offset or time. It goes forward from an
-// offset or a time, else back from the end, as far as the offsets in floor. A key is looked for in its own shard.
+// newScan creates a scan from the query parameters shard, key, find, limit, cursor, and either
+// offset or time. With an offset or a time, the scan runs forward from there. Otherwise it runs
+// backward from the end, down to the offsets in lastEventID if that is not empty. Unless a shard is
+// given, a key restricts the scan to the shard that the key maps to.
 func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*scan, error) {
 	c := &scan{key: r.FormValue("key"), searchText: []byte(r.FormValue("find")), limit: defaultPageRecords}
 	onlyShard := -1
@@ -78,7 +85,7 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*scan, 
 	case offset != "" && !c.since.IsZero():
 		err = errors.New("give an offset or a time, not both")
 	case offset != "" && len(c.shards) > 1:
-		err = fmt.Errorf("the stream has %d shards with offsets of their own; name the shard, too", len(c.shards))
+		err = fmt.Errorf("offsets are per shard and the stream has %d shards; specify the shard", len(c.shards))
 	case lastEventID != "":
 		err = c.parseOffsets(lastEventID, setStart)
 	case cursor != "" && c.forward:
@@ -95,12 +102,13 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*scan, 
 func parseOffset(text string) (record.Offset, error) {
 	n, err := strconv.ParseUint(text, 10, 64)
 	if err != nil {
-		return 0, fmt.Errorf("offset is %.40q; give a number from 0 up", text)
+		return 0, fmt.Errorf("offset is %.40q; give a non-negative integer", text)
 	}
 	return record.Offset(n), nil
 }
 
-// formatOffsets writes an offset for each shard, in base 36 so that 1,024 of them fit into a request.
+// formatOffsets encodes one offset per shard as a cursor or event ID. It uses base 36, so that the
+// offsets of 1,024 shards fit in a request header.
 func (c *scan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
 	var words []string
 	for _, p := range c.shards {
@@ -109,6 +117,7 @@ func (c *scan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
 	return strings.Join(words, ".")
 }
 
+// parseOffsets decodes the result of formatOffsets and calls set for each shard.
 func (c *scan) parseOffsets(text string, set func(*shardScan, record.Offset)) error {
 	words := strings.Split(text, ".")
 	for i, word := range words {
@@ -121,7 +130,7 @@ func (c *scan) parseOffsets(text string, set func(*shardScan, record.Offset)) er
 	return nil
 }
 
-// run fills c.page.
+// run performs the scan and stores the result in c.page.
 func (c *scan) run(ctx context.Context) error {
 	for _, p := range c.shards {
 		if err := c.open(ctx, p); err != nil {
@@ -130,29 +139,35 @@ func (c *scan) run(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxScanTime)
 	defer cancel()
-	before, maxPayloadBytes := c.remaining(), pagePayloadBytes/c.limit
-	for c.page.Items = []api.Record{}; len(c.page.Items) < c.limit && c.sentBytes < maxPageBytes; {
-		p := c.nextShard(c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil)
+	before := c.remaining()
+	maxPayloadBytes := pagePayloadBytes / c.limit
+	c.page.Items = []api.Record{}
+	for len(c.page.Items) < c.limit && c.sentBytes < maxPageBytes {
+		mayRead := c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil
+		p := c.nextShard(mayRead)
 		if p == nil {
 			break
 		}
 		if len(p.matches) > 0 {
 			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.matches[0], maxPayloadBytes))
 			key, headers, payload := splitRecord(&p.matches[0])
-			c.sentBytes, p.matches = c.sentBytes+len(key)+len(headers)+min(len(payload), maxPayloadBytes), p.matches[1:]
+			c.sentBytes += len(key) + len(headers) + min(len(payload), maxPayloadBytes)
+			p.matches = p.matches[1:]
 		} else if err := c.read(p); err != nil {
 			return err
 		}
 	}
 	cursor := c.formatOffsets(c.rewind)
-	if c.page.Remaining = c.remaining(); c.page.Remaining > 0 {
+	c.page.Remaining = c.remaining()
+	if c.page.Remaining > 0 {
 		c.page.NextCursor = cursor
 	}
 	c.page.Scanned = before - c.page.Remaining
 	return nil
 }
 
-// open narrows p to the records that its shard has.
+// open resolves the scan's start time to an offset and clamps the range of p to the records that
+// the shard currently stores.
 func (c *scan) open(ctx context.Context, p *shardScan) error {
 	contents, err := p.ContentsOffCore(ctx)
 	if err != nil {
@@ -160,16 +175,19 @@ func (c *scan) open(ctx context.Context, p *shardScan) error {
 	}
 	if !c.since.IsZero() && !p.explicitStart {
 		var found bool
-		if p.from, found, err = p.OffsetForTimeOffCore(c.since.UnixMicro()); !found {
+		p.from, found, err = p.OffsetForTimeOffCore(c.since.UnixMicro())
+		if !found {
 			p.from = contents.End
 		}
 	}
-	p.end, p.to = contents.End, min(p.to, contents.End)
+	p.end = contents.End
+	p.to = min(p.to, contents.End)
 	c.skipTo(p, contents.Start)
 	return err
 }
 
-// skipTo leaves out what lies before the start of a shard.
+// skipTo advances p to start, the shard's oldest stored offset, and counts the skipped records that
+// the client had requested.
 func (c *scan) skipTo(p *shardScan, start record.Offset) {
 	if p.explicitStart && p.from < start && !record.LostBetween(p.from, start) {
 		c.page.Trimmed += uint64(start - p.from)
@@ -177,6 +195,7 @@ func (c *scan) skipTo(p *shardScan, start record.Offset) {
 	p.from = min(max(p.from, start), p.to)
 }
 
+// remaining returns the number of unread records in all shards.
 func (c *scan) remaining() (records uint64) {
 	for _, p := range c.shards {
 		records += uint64(p.to - p.from)
@@ -184,7 +203,7 @@ func (c *scan) remaining() (records uint64) {
 	return records
 }
 
-// rank rises in the order of the scan.
+// rank returns a sort key for r that increases in scan order.
 func (c *scan) rank(r *shard.Record) int64 {
 	if c.forward {
 		return r.AppendMicros
@@ -192,7 +211,9 @@ func (c *scan) rank(r *shard.Record) int64 {
 	return -r.AppendMicros
 }
 
-// nextShard returns the shard that has the next record, or has to be read to know; nil when there is none.
+// nextShard returns the shard that has the next record in scan order, or the shard that must be
+// read to find that record. If mayRead is false, it considers only records that have already been
+// read. It returns nil if no shard qualifies.
 func (c *scan) nextShard(mayRead bool) (first *shardScan) {
 	least := int64(math.MaxInt64)
 	for _, p := range c.shards {
@@ -209,8 +230,9 @@ func (c *scan) nextShard(mayRead bool) (first *shardScan) {
 	return first
 }
 
-// read reads the next stride of a shard. A log is read forward only: going back, a read that falls short of p.to is
-// of no use, and the next one begins where it has ended.
+// read reads up to p.readSize records from a shard and keeps the matches. The log can only be read
+// forward, so a backward scan discards a read that stops short of p.to and retries with the part
+// that the read did not reach.
 func (c *scan) read(p *shardScan) error {
 	from := p.from
 	if !c.forward {
@@ -223,13 +245,14 @@ func (c *scan) read(p *shardScan) error {
 	} else if err != nil {
 		return err
 	} else if len(page) == 0 {
-		return fmt.Errorf("%s does not show offset %d yet: %w", p.Stream().ShardName(p.Index()), from, errBusy)
+		return fmt.Errorf("%s: offset %d is not readable yet: %w", p.Stream().ShardName(p.Index()), from, errBusy)
 	}
 	size := 0
 	for i := range page {
 		size += len(page[i].Payload) + len(page[i].Key)
 	}
-	c.readRecords, c.readBytes = c.readRecords+len(page), c.readBytes+size
+	c.readRecords += len(page)
+	c.readBytes += size
 	switch {
 	case c.forward:
 		p.from = next
@@ -246,13 +269,17 @@ func (c *scan) read(p *shardScan) error {
 	p.lastRank = c.rank(&page[len(page)-1])
 	p.matches = slices.DeleteFunc(page, func(r shard.Record) bool {
 		key, headers, payload := splitRecord(&r)
-		return c.key != "" && string(key) != c.key ||
-			!bytes.Contains(payload, c.searchText) && !bytes.Contains(key, c.searchText) && !bytes.Contains(headers, c.searchText)
+		if c.key != "" && string(key) != c.key {
+			return true
+		}
+		text := c.searchText
+		return !bytes.Contains(payload, text) && !bytes.Contains(key, text) && !bytes.Contains(headers, text)
 	})
 	return nil
 }
 
-// rewind gives back what was found and has no room on the page, and returns where the next page goes on.
+// rewind marks the matches that did not fit in the page as unread. It returns the offset at which
+// the next page continues in this shard.
 func (c *scan) rewind(p *shardScan) record.Offset {
 	if c.forward {
 		if len(p.matches) > 0 {

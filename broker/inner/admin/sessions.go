@@ -19,16 +19,22 @@ import (
 	"felix/broker/rbac"
 )
 
-// This file signs browsers in. A session has two random halves, and a request needs both: the cookie, which scripts
-// cannot read but every port of the host is sent, and the proof, which only the page's origin has, in localStorage.
+// This file implements sign-in for the web console. A session consists of two random secrets, and a
+// request must present both. The first is a cookie, which scripts cannot read but which the browser
+// sends to every port of the host. The second is the proof, which the page keeps in localStorage,
+// where only its own origin can read it.
 
 const (
+	// proofHeader is the request header that carries the session's proof.
 	proofHeader = "Felix-Session"
-	// maxConsoleSessions bounds the sessions. Beyond it one ends of the tenant and the principal that have most.
+	// maxConsoleSessions limits the number of sessions. At the limit, a sign-in evicts a session.
+	// The victim is chosen by the tenant with the most sessions, then by the principal with the
+	// most sessions, and then by the longest idle time.
 	maxConsoleSessions = 1024
 	// sessionIdleTimeout is how long a session lasts without a request.
 	sessionIdleTimeout = 12 * time.Hour
-	// maxProviderCalls bounds the calls to identity providers for people who are not signed in. Others are refused.
+	// maxProviderCalls limits the concurrent calls to identity providers on behalf of users who are
+	// not signed in. Further requests wait for up to headerTimeout and then fail as busy.
 	maxProviderCalls = 4
 )
 
@@ -42,20 +48,22 @@ func newSessionID(cookie, proof string) sessionID {
 	return sha256.Sum256([]byte(cookie + "\n" + proof))
 }
 
-// A consoleSession is a console session. It holds its identity.Session open as a stream does, so revocation reaches it.
+// A consoleSession is a signed-in browser. Its auth.Session stays open, so that revoking the
+// credential also ends the console session.
 type consoleSession struct {
 	*auth.Session
 	lastUsed time.Time
 }
 
-// sessionTable are the console sessions of this broker.
+// A sessionTable holds the console sessions of this broker. It is safe for concurrent use.
 type sessionTable struct {
 	sessions *auth.Sessions
 	mu       sync.Mutex
 	byID     map[sessionID]*consoleSession
 }
 
-// add takes over an open session.
+// add stores an open session and takes ownership of it. It also removes idle sessions, and evicts a
+// session if the table is full.
 func (l *sessionTable) add(id sessionID, session *auth.Session, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -78,7 +86,8 @@ func (l *sessionTable) add(id sessionID, session *auth.Session, now time.Time) {
 	l.byID[id] = &consoleSession{session, now}
 }
 
-// use returns the session of a login, nil when there is none.
+// use returns a session and resets its idle timer. It returns nil if the session does not exist or
+// has been idle for too long.
 func (l *sessionTable) use(id sessionID, now time.Time) *auth.Session {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -103,8 +112,9 @@ func (l *sessionTable) removeLocked(id sessionID) {
 	}
 }
 
-// sessionCookie returns the cookie without its value. The port is in the name, since brokers on one host, or behind
-// tunnels to it, share their cookies.
+// sessionCookie returns the session cookie without a value. Its name includes the port, because
+// browsers share cookies among all brokers on one host, including brokers reached through local
+// tunnels.
 func sessionCookie(r *http.Request) *http.Cookie {
 	_, port, _ := net.SplitHostPort(r.Host)
 	return &http.Cookie{
@@ -113,6 +123,8 @@ func sessionCookie(r *http.Request) *http.Cookie {
 	}
 }
 
+// sessionIDOf returns the ID of the session that a request presents, or the zero ID if it has no
+// cookie.
 func sessionIDOf(r *http.Request) sessionID {
 	cookie, err := r.Cookie(sessionCookie(r).Name)
 	if err != nil {
@@ -121,8 +133,9 @@ func sessionIDOf(r *http.Request) sessionID {
 	return newSessionID(cookie.Value, r.Header.Get(proofHeader))
 }
 
-// authenticateSession finds out whose session a request has. That of a key ends with the key. That of a provider's token,
-// which is good for minutes, goes on for as long as open streams do.
+// authenticateSession identifies the caller by the request's console session. A session normally
+// expires with its credential. An identity provider's token is valid for only minutes, so its
+// session instead lasts as long as an open client stream with that token would.
 func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error {
 	id, now := sessionIDOf(r), s.config.Now()
 	session := s.consoleSessions.use(id, now)
@@ -143,25 +156,27 @@ func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error 
 	return err
 }
 
-// consoleFeatures are the routes that a page offers only to those who may use them.
+// consoleFeatures maps each optional console feature to the route that it needs. The console shows
+// a feature only to users who are authorized for its route.
 var consoleFeatures = map[string]string{
 	"read": "GET" + recordsPath, "publish": "POST" + recordsPath,
 	"settings": "GET /v1/settings", "reload": "POST /v1/reload",
 }
 
-// A sessionInfo is what a page is told of its user.
+// A sessionInfo describes the console's current user. It is the response of GET /console/session.
 type sessionInfo struct {
-	SignedIn  bool            `json:"known"`
+	SignedIn  bool            `json:"signed_in"`
 	Principal string          `json:"principal,omitempty"`
-	Allowed   map[string]bool `json:"may,omitempty"`     // of offers
-	Error     string          `json:"why,omitempty"`     // the user is not known
-	Issuers   []string        `json:"issuers,omitempty"` // at which the user can sign in
+	Allowed   map[string]bool `json:"allowed,omitempty"` // keyed like consoleFeatures
+	Error     string          `json:"error,omitempty"`   // why authentication failed
+	Issuers   []string        `json:"issuers,omitempty"` // identity providers at which the user can sign in
 }
 
-// getSession says who the user is, and what they may do with the parameters tenant, namespace and stream.
+// getSession describes the current user and the features that the user may use on the tenant,
+// namespace and stream in the query.
 func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 	caller, response := callerOf(r), sessionInfo{Allowed: map[string]bool{}}
-	name := func(what string) string { return cmp.Or(r.FormValue(what), "default") }
+	name := func(param string) string { return cmp.Or(r.FormValue(param), "default") }
 	if err := s.authenticate(r, caller); err != nil {
 		response.Error = err.Error()
 		s.config.Catalog.ViewAccess(name("tenant"), func(t *rbac.Tenant) {
@@ -187,15 +202,18 @@ func (s *Server) signInByKey(w http.ResponseWriter, r *http.Request) {
 	writeResult(w, response, err)
 }
 
-// signIn begins a session in place of the one that the request has. It sets the cookie and returns the proof.
+// signIn starts a new session and ends the request's previous session, if any. It sets the cookie
+// and returns a response body that contains the proof.
 func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth.Request) (any, error) {
 	session, err := s.config.Sessions.Open(credentials, s.config.Now())
 	if err != nil {
 		return nil, err
 	}
 	caller := callerOf(r)
-	if err = s.setCaller(r, caller, session); err == nil && session.Kind == auth.ProviderToken && caller.grants.IsEmpty() {
-		err = noPermissionsError(&session.Credential, false) // a provider may vouch for the whole world
+	err = s.setCaller(r, caller, session)
+	// A public identity provider authenticates anyone, so its users need a permission to get a session.
+	if err == nil && session.Kind == auth.ProviderToken && caller.grants.IsEmpty() {
+		err = noPermissionsError(&session.Credential, false)
 	}
 	if err != nil {
 		s.config.Sessions.Close(session)
@@ -220,16 +238,19 @@ func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
 	w.WriteHeader(http.StatusNoContent)
 }
 
-// codeFlowRequest is the body of both steps of the code flow. The page keeps state and verifier between them, so that
-// strangers cost the broker no memory.
+// A codeFlowRequest is the request body of both steps of the OAuth authorization code flow. The
+// page stores the state and the verifier between the steps, so that unauthenticated users consume
+// no memory on the broker.
 type codeFlowRequest struct {
 	Issuer   string `json:"issuer"`
 	Code     string `json:"code"`
 	Verifier string `json:"verifier"`
 }
 
-// codeFlowHandler serves a step of the code flow. Each tenant has a redirect URI of its own: with a shared one, the provider
-// of one tenant could pass a browser on to that of another and be handed the code (RFC 9700, 4.4).
+// codeFlowHandler returns a handler for one step of the OAuth authorization code flow. Each tenant
+// has its own redirect URI to prevent mix-up attacks (RFC 9700, section 4.4). With a shared URI,
+// one tenant's provider could forward a browser to another tenant's provider and then receive the
+// code.
 func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *jwks.Flow) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var body codeFlowRequest
@@ -237,7 +258,11 @@ func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *
 			return
 		}
 		tenant := r.PathValue("tenant")
-		flow := jwks.Flow{RedirectURI: r.Header.Get("Origin") + redirectPathPrefix + tenant, Code: body.Code, Verifier: body.Verifier}
+		flow := jwks.Flow{
+			RedirectURI: r.Header.Get("Origin") + redirectPathPrefix + tenant,
+			Code:        body.Code,
+			Verifier:    body.Verifier,
+		}
 		s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) { flow.Issuer = t.Issuers[body.Issuer] })
 		if flow.Issuer.Console.ClientID == "" {
 			writeFailure(w, fmt.Errorf("issuer %w: %.200q; an administrator can add it: felix issuer add --console-client-id",
@@ -249,16 +274,19 @@ func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *
 			defer func() { <-s.providerCalls }()
 			response, err := step(w, r, &flow)
 			writeResult(w, response, err)
-		case <-r.Context().Done(): // the connection was closed, perhaps to make room for another
-		case <-time.After(headerTimeout): // in line, so that strangers who keep asking do not take every turn
-			writeFailure(w, fmt.Errorf("%d people are signing in: %w", maxProviderCalls, errBusy))
+		case <-r.Context().Done(): // the connection was closed, possibly by eviction
+		// waiting in a queue keeps a flood of requests from taking every slot
+		case <-time.After(headerTimeout):
+			writeFailure(w, fmt.Errorf("%d other sign-ins are in progress: %w", maxProviderCalls, errBusy))
 		}
 	}
 }
 
+// beginCodeFlow returns the provider's authorization URL, and the state and PKCE verifier that the
+// page must store.
 func (s *Server) beginCodeFlow(_ http.ResponseWriter, r *http.Request, flow *jwks.Flow) (any, error) {
 	state := rand.Text()
-	flow.Verifier = rand.Text() + rand.Text() // RFC 7636 wants 43 characters
+	flow.Verifier = rand.Text() + rand.Text() // RFC 7636 requires at least 43 characters
 	url, err := s.config.Providers.AuthorizeURL(r.Context(), flow, state)
 	if err != nil {
 		return nil, fmt.Errorf("%w; %w", err, errBusy)
@@ -266,13 +294,16 @@ func (s *Server) beginCodeFlow(_ http.ResponseWriter, r *http.Request, flow *jwk
 	return object{"url": url, "state": state, "verifier": flow.Verifier}, nil
 }
 
+// signInByCode redeems an authorization code at the provider and starts a session with the
+// resulting token.
 func (s *Server) signInByCode(w http.ResponseWriter, r *http.Request, flow *jwks.Flow) (any, error) {
 	token, idToken, err := s.config.Providers.Redeem(r.Context(), flow)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", auth.ErrUnauthenticated, err)
 	}
-	// Which of the two is a JWT for the broker depends on the provider.
-	if _, err = s.verifyToken(r, token); err != nil && idToken != "" {
+	// Depending on the provider, either the access token or the ID token is a JWT meant for the broker.
+	_, err = s.verifyToken(r, token)
+	if err != nil && idToken != "" {
 		token = idToken
 		_, err = s.verifyToken(r, token)
 	}

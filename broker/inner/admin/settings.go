@@ -6,10 +6,13 @@ import (
 	"felix/broker/api"
 )
 
-// Configuration is the settings of this broker; felix.Broker explains the methods.
+// Configuration gives access to the broker's settings. The methods are those of broker.Broker.
 type Configuration interface {
+	// Settings returns every setting with its current value.
 	Settings() []api.Setting
+	// Reload rereads the configuration and applies the changes that need no restart.
 	Reload() (api.ReloadResult, error)
+	// CheckReload reports the changes that Reload would make, without applying them.
 	CheckReload() (api.ReloadResult, error)
 }
 
@@ -21,6 +24,7 @@ func (s *Server) registerSettingsRoutes() {
 	s.handle("POST /v1/reload", s.audited("reload", s.reload(Configuration.Reload)))
 }
 
+// reload returns a handler that responds with the result of do, which is Reload or CheckReload.
 func (s *Server) reload(do func(Configuration) (api.ReloadResult, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		done, err := do(s.config.Configuration)
@@ -28,7 +32,7 @@ func (s *Server) reload(do func(Configuration) (api.ReloadResult, error)) http.H
 			writeError(w, http.StatusConflict, api.CodeConfigRejected, err.Error())
 			return
 		}
-		w.(*auditWriter).auditBody = done // the audit trail says what has changed
+		w.(*auditWriter).auditBody = done // log the changes in the audit event
 		writeJSON(w, http.StatusOK, done)
 	}
 }

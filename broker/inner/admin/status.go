@@ -17,17 +17,22 @@ import (
 	"felix/broker/inner/catalog"
 )
 
-// This file is what `felix top`, `felix doctor` and the console ask.
+// This file contains the status and history routes that `felix top`, `felix doctor` and the console
+// use.
 
-// Health is how the broker and its cluster are. What its methods return is shared, and not to be changed.
+// Health provides the health data of the broker and its cluster. The returned values are shared and
+// must not be modified.
 type Health interface {
-	// Status returns the newest status; the same one for a health.Interval. It waits for other brokers, 1 s at most.
+	// Status returns the latest status, which is cached for health.Interval. It waits at most 1 s
+	// for other brokers.
 	Status(context.Context) *health.Status
+	// History returns the recorded metrics and problems.
 	History() *health.History
-	// RecordUDPProbe takes a client's word on whether its datagrams reach this broker.
-	RecordUDPProbe(from string, answers bool)
+	// RecordUDPProbe records a client's report on whether it can reach this broker over UDP.
+	RecordUDPProbe(from string, reachable bool)
 }
 
+// Defaults for the query parameters of /v1/status and /v1/history.
 const (
 	defaultStatusRows  = 100
 	defaultHistorySpan = 15 * time.Minute
@@ -45,14 +50,19 @@ func (s *Server) registerStatusRoutes() {
 	s.handle("POST /v1/udp-probes", s.postUDPProbe)
 }
 
-// selectStatus returns what the caller may see of the status, by the parameters at, tenant_id, namespace, stream, find, sort,
-// offset and limit.
+// selectStatus returns the part of the status that the caller may see, filtered by the query
+// parameters at, tenant_id, namespace, stream, find, sort, offset and limit.
 func (s *Server) selectStatus(r *http.Request) (*health.Status, error) {
 	q := health.Query{Find: r.FormValue("find"), Sort: r.FormValue("sort"), Limit: defaultStatusRows}
 	q.Tenant, q.Namespace, q.Stream = r.FormValue("tenant_id"), r.FormValue("namespace"), r.FormValue("stream")
 	var at time.Time
-	if err := errors.Join(formTime(r, "at", &at), formNumber(r, "offset", 0, 1<<30, &q.Offset),
-		formNumber(r, "limit", 0, catalog.MaxPage, &q.Limit), q.Validate()); err != nil {
+	err := errors.Join(
+		formTime(r, "at", &at),
+		formNumber(r, "offset", 0, 1<<30, &q.Offset),
+		formNumber(r, "limit", 0, catalog.MaxPage, &q.Limit),
+		q.Validate(),
+	)
+	if err != nil {
 		return nil, fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
 	status := s.config.Health.Status(r.Context())
@@ -62,18 +72,19 @@ func (s *Server) selectStatus(r *http.Request) (*health.Status, error) {
 		status = past
 	}
 	grants := callerOf(r).grants
-	if health.CanViewCluster(grants) && !status.Historical { // sees every row, so the page can be cut first, once for all
+	if health.CanViewCluster(grants) && !status.Historical {
+		// The caller sees every row, so the page can be selected first and shared with other such callers.
 		return s.statusPages.get(status, q).VisibleTo(grants), nil
 	}
 	return status.VisibleTo(grants).Select(q), nil
 }
 
-// statusPageCache keeps pages of the newest status, so that consoles which show the same share the sorting of 10,000 streams
-// (BenchmarkTenPages).
+// A statusPageCache caches pages of the latest status, so that consoles with the same query share
+// the cost of sorting up to 10,000 streams (see BenchmarkTenPages).
 type statusPageCache struct {
 	mu     sync.Mutex
 	status *health.Status
-	pages  map[health.Query]*health.Status // at most maxCachedStatusPages; then it begins anew
+	pages  map[health.Query]*health.Status // cleared when it reaches maxCachedStatusPages
 }
 
 const maxCachedStatusPages = 16
@@ -90,9 +101,11 @@ func (c *statusPageCache) get(status *health.Status, q health.Query) *health.Sta
 	return c.pages[q]
 }
 
-// selectHistory returns what the caller may see of the history, by the parameters from, to, points and series.
+// selectHistory returns the part of the history that the caller may see, filtered by the query
+// parameters from, to, points and series.
 func (s *Server) selectHistory(r *http.Request) (*health.Span, error) {
-	to, points := s.config.Now(), int(defaultHistorySpan/health.Step)+1
+	to := s.config.Now()
+	points := int(defaultHistorySpan/health.Step) + 1
 	err := formTime(r, "to", &to)
 	from := to.Add(-defaultHistorySpan)
 	err = errors.Join(err, formTime(r, "from", &from), formNumber(r, "points", 1, health.MaxPoints, &points))
@@ -113,14 +126,15 @@ func (s *Server) postUDPProbe(w http.ResponseWriter, r *http.Request) {
 	if readBody(w, r, &body) {
 		from, _, err := net.SplitHostPort(r.RemoteAddr)
 		if err != nil {
-			from = "127.0.0.1" // the socket
+			from = "127.0.0.1" // the request came through the Unix socket
 		}
 		s.config.Health.RecordUDPProbe(from, body.Reachable)
 		w.WriteHeader(http.StatusNoContent)
 	}
 }
 
-// formNumber reads a parameter into n, if it is given.
+// formNumber parses an integer query parameter in the range [low, high] into n. It leaves n
+// unchanged if the parameter is absent.
 func formNumber(r *http.Request, name string, low, high int, n *int) error {
 	text := r.FormValue(name)
 	if given, err := strconv.Atoi(text); err == nil && given >= low && given <= high {
@@ -131,7 +145,8 @@ func formNumber(r *http.Request, name string, low, high int, n *int) error {
 	return nil
 }
 
-// formTime reads a parameter into t, if it is given.
+// formTime parses an RFC 3339 query parameter into t. It leaves t unchanged if the parameter is
+// absent.
 func formTime(r *http.Request, name string, t *time.Time) error {
 	text := r.FormValue(name)
 	if text != "" && (t.UnmarshalText([]byte(text)) != nil || t.Unix() < 0 || t.UTC().Year() > 9999) {

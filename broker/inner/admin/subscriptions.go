@@ -13,7 +13,8 @@ import (
 	"felix/netio/wire"
 )
 
-// listSubscriptions lists those of a namespace, or of one stream, in order of stream, shard and number.
+// listSubscriptions lists the subscriptions of a namespace or a stream, sorted by stream, shard and
+// subscriber ID.
 func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 	q := flx.SubscriptionQuery{Limit: wire.MaxSubscriptionsPage}
 	q.TenantID, q.Namespace, q.Stream = r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
@@ -27,24 +28,24 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
-	reject := func(format string, args ...any) {
-		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
-	}
 	if text := r.FormValue("limit"); text != "" {
-		if q.Limit, err = strconv.Atoi(text); err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPage {
-			reject("limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPage)
+		q.Limit, err = strconv.Atoi(text)
+		if err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPage {
+			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPage)
 			return
 		}
 	}
 	if text := r.FormValue("dropping"); text != "" {
-		if q.Dropping, err = strconv.ParseBool(text); err != nil {
-			reject("dropping is %q; give true or false", text)
+		q.Dropping, err = strconv.ParseBool(text)
+		if err != nil {
+			writeInvalid(w, "dropping is %q; give true or false", text)
 			return
 		}
 	}
 	if text := r.FormValue("cursor"); text != "" {
-		if q.HasAfter = parseCursor(text, &q.After); !q.HasAfter {
-			reject("cursor is %q; give the next_cursor of a page of this list", text)
+		q.HasAfter = parseCursor(text, &q.After)
+		if !q.HasAfter {
+			writeInvalid(w, "cursor is %q; give the next_cursor of the previous page", text)
 			return
 		}
 		q.After.TenantID, q.After.Namespace = q.TenantID, q.Namespace
@@ -66,18 +67,22 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 
 func subscriptionJSON(i *flx.SubscriptionInfo) api.Subscription {
 	return api.Subscription{
-		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID, Connection: i.Connection, Peer: i.Peer,
-		State: i.State, Policy: i.Policy.String(), Depth: i.Depth, Capacity: i.Capacity, Dropped: i.Dropped,
-		Position: uint64(i.Position), Tail: uint64(i.Tail), LagRecords: i.LagRecords, LagBytes: i.LagBytes, AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
-		Name: i.Name, Lag: health.SecondsOf(i.Behind),
+		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
+		Connection: i.Connection, Peer: i.Peer, State: i.State, Policy: i.Policy.String(),
+		Depth: i.Depth, Capacity: i.Capacity, Dropped: i.Dropped,
+		Position: uint64(i.Position), Tail: uint64(i.Tail), LagRecords: i.LagRecords, LagBytes: i.LagBytes,
+		AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
+		Name:      i.Name, Lag: health.SecondsOf(i.Behind),
 	}
 }
 
-// formatCursor is the place behind a subscription: stream/shard/number, in the tenant and namespace of the request.
+// formatCursor encodes a list position as STREAM/SHARD/SUBSCRIBER_ID. The tenant and namespace are
+// left out, because the request path contains them.
 func formatCursor(c wire.SubscriptionCursor) string {
 	return fmt.Sprintf("%s/%d/%d", c.Stream, c.Shard, c.SubscriberID)
 }
 
+// parseCursor decodes the result of formatCursor into c and reports whether text was valid.
 func parseCursor(text string, c *wire.SubscriptionCursor) bool {
 	parts := strings.Split(text, "/")
 	if len(parts) != 3 {

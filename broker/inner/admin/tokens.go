@@ -18,16 +18,21 @@ import (
 	"felix/wal/record"
 )
 
-// This file gives out felix's tokens: for that of a provider or for an API key (exchange), and for a refresh token.
-// Chains of refresh tokens are values of an internal cache. A token is spent by a put on the condition that its chain
-// is as it was read, so of two who come together one reads again.
+// This file issues felix tokens in exchange for an identity provider's token, an API key or a
+// refresh token.
+//
+// The successive refresh tokens of one login form a chain, which is stored as a value in an
+// internal cache. Using a refresh token updates its chain with a compare-and-swap. If two requests
+// present the same token concurrently, one of them loses and reads the chain again.
 
+// refreshTokenCache is the internal cache that stores the refresh token chains.
 var refreshTokenCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
 
-// errBusy is wrapped by refusals after which nothing has changed, and that may pass.
-var errBusy = errors.New("nothing was done; try again")
+// errBusy is wrapped by temporary errors after which nothing has changed. It maps to api.CodeBusy.
+var errBusy = errors.New("nothing was changed; try again")
 
-// tokenHandler serves a request whose answer is Tokens. Its body may be left out.
+// tokenHandler returns a handler that responds with the tokens from issue and records them in the
+// audit log. The request body is optional.
 func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body := new(T)
@@ -44,6 +49,8 @@ func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, 
 	}
 }
 
+// exchangeToken issues a felix token in exchange for the request's API key or identity provider
+// token. A provider token also starts a refresh token chain.
 func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
 	credentials, err := s.verifyToken(r, bearerToken(r))
 	if err != nil {
@@ -52,19 +59,24 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	id, now := credentials.Identity, s.config.Now()
 	callerOf(r).Identity = id
 	if credentials.Kind != auth.ProviderToken && credentials.Kind != auth.APIKey {
-		return nil, fmt.Errorf("%w: only the token of an identity provider or an API key is exchanged; send one as "+
-			"Authorization: Bearer", auth.ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: only an identity provider's token or an API key can be exchanged; send it in "+
+			"the header Authorization: Bearer", auth.ErrUnauthenticated)
 	}
-	if id.Scope, err = rbac.BuildScope(id.Tenant, body.Requested, body.Resources, body.Permissions); err != nil {
+	id.Scope, err = rbac.BuildScope(id.Tenant, body.Requested, body.Resources, body.Permissions)
+	if err != nil {
 		return nil, err
 	}
-	const tries = 16 // for a free place; later ones take that of another login of the principal
+	// Each try picks a random storage key for the chain. The first half of the tries accept only a
+	// free key. The second half may also replace another chain of the same principal.
+	const tries = 16
 	for try := range tries {
 		var tokens *api.Tokens
 		var chain *auth.Chain
 		var first auth.RefreshToken
 		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
-			switch err = credentials.Check(t); { // again: what is made here has the revision of now
+			// Check the credential again, because the new token carries the tenant's current revision.
+			err = credentials.Check(t)
+			switch {
 			case err != nil:
 			case t.Grants(id).IsEmpty():
 				err = noPermissionsError(credentials, id.Scope != nil)
@@ -91,30 +103,35 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 		}
 	}
 	return nil, &rbac.LimitError{
-		Resource: "logins of a tenant", Limit: auth.MaxChains, Hint: "show the provider's token as it is",
+		Resource: "logins of a tenant", Limit: auth.MaxChains, Hint: "use the identity provider's token directly",
 	}
 }
 
-// noPermissionsError tells somebody what an administrator needs to write a rule.
+// noPermissionsError returns the error for a caller who has no permissions. It names the principal
+// and groups, which an administrator needs in order to write a rule. With restricted, the caller
+// has none of the permissions that it requested.
 func noPermissionsError(caller *auth.Credential, restricted bool) error {
-	groups, what := fmt.Sprintf("groups %q", caller.Groups), "anything"
+	groups := fmt.Sprintf("groups %q", caller.Groups)
 	if caller.GroupsOmitted {
-		groups = "the groups are not in the token, since they are too many: use app roles, with groups_claim roles"
+		groups = "the provider omitted the groups because there are too many: use app roles, with groups_claim roles"
 	}
+	permissions := "any permission"
 	if restricted {
-		what = "anything of what was asked for"
+		permissions = "any of the requested permissions"
 	}
-	return fmt.Errorf("%w: no rule of tenant %q gives principal %s (%s) %s; an administrator can: felix access grant "+
-		"%[3]s ROLE", rbac.ErrForbidden, caller.Tenant, caller.Principal, groups, what)
+	return fmt.Errorf("%w: no rule of tenant %q gives principal %s (%s) %s; an administrator can run: "+
+		"felix access grant %[3]s ROLE", rbac.ErrForbidden, caller.Tenant, caller.Principal, groups, permissions)
 }
 
-// verifyToken verifies a token for the tenant of the path. Unlike an auth it waits for the keys of a provider.
+// verifyToken verifies a token for the tenant in the path. Unlike authenticate, it waits for the
+// identity provider's keys to be fetched if the token's key is not cached.
 func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, error) {
 	credentials := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
 	session, err := s.config.Sessions.Open(credentials, s.config.Now())
 	if unknown, ok := errors.AsType[*auth.UnknownKeyError](err); ok {
-		if s.config.Providers.Await(r.Context(), &unknown.Issuer) != nil { // why is for administrators
-			return nil, fmt.Errorf("the keys of issuer %q cannot be fetched (felix issuer test says why): %w",
+		// only administrators may see the cause
+		if s.config.Providers.Await(r.Context(), &unknown.Issuer) != nil {
+			return nil, fmt.Errorf("cannot fetch the keys of issuer %q (felix issuer test shows the cause): %w",
 				unknown.Issuer.URL, errBusy)
 		}
 		session, err = s.config.Sessions.Open(credentials, s.config.Now())
@@ -127,9 +144,11 @@ func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, e
 	return &session.Credential, nil
 }
 
-// issueToken makes a token that does not outlive what it was given for, whose end is zero where it has none.
+// issueToken signs a token that expires after TokenTTL, but no later than end. A zero end means
+// that the underlying credential never expires.
 func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*api.Tokens, error) {
-	if audience = cmp.Or(audience, auth.AudienceBroker); audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
+	audience = cmp.Or(audience, auth.AudienceBroker)
+	if audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
 		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.AudienceBroker,
 			auth.AudienceControlPlane)
 	}
@@ -142,12 +161,15 @@ func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, n
 	return &api.Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
 }
 
+// refreshToken exchanges a refresh token for new tokens. If the token has been used before, it
+// revokes the whole chain.
 func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
 	if err != nil || !s.config.Catalog.Secured() {
 		return nil, auth.ErrInvalidRefreshToken
 	}
-	for { // until the request's time is over; each turn that is lost has spent the token for somebody else
+	// Retry until the request times out. A retry means that a concurrent request has used the token.
+	for {
 		chain, version, err := s.readChain(r, token)
 		if err != nil {
 			return nil, err
@@ -156,7 +178,8 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 		var next auth.RefreshToken
 		now, audience := s.config.Now(), cmp.Or(body.Audience, chain.Audience)
 		s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-			switch next, err = chain.Rotate(t, token, []byte(rand.Text()), now); {
+			next, err = chain.Rotate(t, token, []byte(rand.Text()), now)
+			switch {
 			case err != nil:
 			case chain.Audience != "" && audience != chain.Audience || t.Grants(chain.Identity).IsEmpty():
 				err = auth.ErrInvalidRefreshToken
@@ -167,7 +190,8 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 		if err != nil && err != auth.ErrReplayed {
 			return nil, err
 		}
-		if callerOf(r).Identity = chain.Identity; err != nil {
+		callerOf(r).Identity = chain.Identity
+		if err != nil { // the token was replayed
 			return nil, cmp.Or(s.revokeChain(r, chain, token), auth.ErrInvalidRefreshToken)
 		}
 		put := &shard.CacheRequest{Condition: shard.IfVersion, Version: version}
@@ -177,7 +201,8 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 	}
 }
 
-// readChain returns the chain at the place of a token, and its version.
+// readChain returns the chain stored under the token's storage key, and its version for a
+// compare-and-swap.
 func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chain, record.Offset, error) {
 	chain, get := new(auth.Chain), &shard.CacheRequest{Op: shard.GetValue, Key: token.StorageKey}
 	if err := s.doChainRequest(r.Context(), get); err != nil {
@@ -189,21 +214,27 @@ func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chai
 	return chain, get.CurrentVersion, nil
 }
 
-// storeChain puts a chain on the condition that put has, and adds its token to an answer.
+// storeChain writes a chain under the condition in put, and adds the refresh token to response. The
+// caller must check put.Applied.
 func (s *Server) storeChain(
 	r *http.Request, put *shard.CacheRequest, c *auth.Chain, token auth.RefreshToken,
 	response *api.Tokens, now time.Time,
 ) (err error) {
-	put.Op, put.Key, put.TTL = shard.PutValue, token.StorageKey, max(c.Expires.Sub(now), time.Millisecond)
-	response.RefreshToken, response.RefreshExpiresIn = token.Text(), int64(put.TTL.Seconds())
-	if put.Value, err = json.Marshal(c); err != nil {
+	put.Op = shard.PutValue
+	put.Key = token.StorageKey
+	put.TTL = max(c.Expires.Sub(now), time.Millisecond)
+	response.RefreshToken = token.Text()
+	response.RefreshExpiresIn = int64(put.TTL.Seconds())
+	put.Value, err = json.Marshal(c)
+	if err != nil {
 		return err
 	}
 	return s.doChainRequest(r.Context(), put)
 }
 
-// revokeChain deletes a chain whose token was replayed, and voids the tokens that it has given. A thief does not stop it
-// by hanging up.
+// revokeChain deletes a chain whose refresh token was replayed, and revokes the tokens issued from
+// it. It ignores cancellation of the request, so that an attacker cannot stop it by disconnecting.
+// If the tenant's list of revoked chains is full, it denylists the principal instead.
 func (s *Server) revokeChain(r *http.Request, c *auth.Chain, token auth.RefreshToken) error {
 	ctx := catalog.WithCause(context.WithoutCancel(r.Context()), s.auditCause(r))
 	deleteCtx, cancel := context.WithTimeout(ctx, bodyTimeout)
@@ -220,6 +251,7 @@ func (s *Server) revokeChain(r *http.Request, c *auth.Chain, token auth.RefreshT
 	return err
 }
 
+// doChainRequest runs a request on refreshTokenCache and converts its outcome to an error.
 func (s *Server) doChainRequest(ctx context.Context, q *shard.CacheRequest) error {
 	sh, err := s.config.Catalog.Internal(ctx, refreshTokenCache)
 	if err == nil {
@@ -228,10 +260,11 @@ func (s *Server) doChainRequest(ctx context.Context, q *shard.CacheRequest) erro
 	switch {
 	case err != nil:
 		return err
-	case q.Outcome == shard.Succeeded, q.Outcome == shard.PossiblyStale: // then nothing was found or applied
+	// PossiblyStale: nothing was found or applied
+	case q.Outcome == shard.Succeeded, q.Outcome == shard.PossiblyStale:
 		return nil
 	case q.Outcome == shard.OutcomeUnknown, q.Outcome == shard.LeaderLost:
-		return errors.New("the disk, or another broker, has failed under a refresh token")
+		return errors.New("store refresh token: outcome unknown after disk failure or leader change")
 	}
-	return fmt.Errorf("the log does not take refresh tokens (%v): %w", q.Outcome, errBusy)
+	return fmt.Errorf("refresh token storage is unavailable (%v): %w", q.Outcome, errBusy)
 }

@@ -39,13 +39,13 @@ class Page {
     this.params = Object.fromEntries(new URLSearchParams(params))
   }
 
-  get may() { return this.user.may }
+  get may() { return this.user.allowed }
   get #over() { return this.#ended.signal.aborted }
   get hasPast() { return [overview, history, help].includes(this.kind) }
 
   async start() {
     await this.keep('user', () => visitor(parseName(this.params.stream)))
-    if (!this.user?.known) return
+    if (!this.user?.signed_in) return
     const at = this.hasPast ? this.params.at : ''
     this.follow('status', '/v1/status' + query({limit: 0, at, ...this.kind.select?.(this)}), (status, before) => {
       // A time that is still to come means now. Left in the address, it would freeze the page when it has passed.
@@ -115,7 +115,7 @@ function visit() {
 }
 
 function header({status, user}) {
-  if (user && !user.known) return h('b', 'felix')
+  if (user && !user.signed_in) return h('b', 'felix')
   const tab = title => {
     const target = title.toLowerCase()
     return h('a', {href: href(target), 'aria-current': target === (tabOf[page.name] ?? page.name) && 'page'}, title)
@@ -141,7 +141,7 @@ function notices({status, errors, paused}) {
   ]
 }
 
-const footer = ({user, paused}) => user?.known && [
+const footer = ({user, paused}) => user?.signed_in && [
   h('span.hint', h('kbd', '/'), ' find'), h('span.hint', h('kbd', 'g s'), ' streams'),
   h('button', {onclick: keys['[']}, h('kbd', '['), ' back in time'),
   h('button', {onclick: keys.p}, h('kbd', 'p'), paused ? ' go on' : ' pause'),
@@ -154,7 +154,7 @@ const footer = ({user, paused}) => user?.known && [
 let findSoon = false
 
 function draw() {
-  const {status, user, errors} = page, stranger = user?.known === false, stale = errors.has('status') || !user
+  const {status, user, errors} = page, stranger = user?.signed_in === false, stale = errors.has('status') || !user
   if (!status && !stranger && !errors.size) return // the page before stays until this one has something to show
   const state = stranger ? 'Sign in' : stale || !status ? 'No answer'
     : page.paused ? 'Paused' : summary(status.problems)

@@ -10,9 +10,9 @@ const ownTenant = () => localStorage.tenant || 'default'
 export async function visitor({tenant_id, namespace, stream}) {
   const {proof} = localStorage, tenant = stream ? tenant_id : ownTenant()
   const answer = await ask('/console/session' + query({tenant, namespace, stream}))
-  if (answer.known || !proof) return {...answer, tenant}
+  if (answer.signed_in || !proof) return {...answer, tenant}
   if (localStorage.proof === proof) delete localStorage.proof
-  return {...await visitor({tenant_id, namespace, stream}), ended: answer.why}
+  return {...await visitor({tenant_id, namespace, stream}), ended: answer.error}
 }
 
 async function useKey(page, key) {
