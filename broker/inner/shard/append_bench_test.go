@@ -20,7 +20,7 @@ func (c *counter) OnAppended(_ *core.Loop, a *Append) {
 	}
 }
 
-// idleStream is a stream of a core whose loop never runs: the caller owns it and calls Host.Work as a pass would.
+// idleStream is a stream of a core whose loop never runs: the caller owns it and calls Host.Poll as a pass would.
 func idleStream(t testing.TB, cfg HostConfig, shards uint32) (*Host, *Stream) {
 	t.Helper()
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})

@@ -244,7 +244,7 @@ func (log *shardLog) close(l *core.Loop, s *Shard) {
 	s.host.scheduleCommit(l)
 }
 
-// scheduleCommit forces another loop pass, in which Host.Work commits batches that were appended
+// scheduleCommit forces another loop pass, in which Host.Poll commits batches that were appended
 // outside a shard's regular work.
 func (h *Host) scheduleCommit(l *core.Loop) { l.WakeOffCore() }
 

@@ -394,11 +394,11 @@ func newCacheEvent(c *cache.Change, base record.Offset) CacheEvent {
 	}
 }
 
-// scheduleWatchDelivery makes Host.Work deliver the buffered events of ws.
+// scheduleWatchDelivery makes Host.Poll deliver the buffered events of ws.
 func (h *Host) scheduleWatchDelivery(ws *watchSet) {
 	h.pendingWatches = append(h.pendingWatches, ws)
 	if h.lastWorkPass == h.loop.Now() {
-		h.loop.WakeOffCore() // Work may have run in this pass already
+		h.loop.WakeOffCore() // Host.Poll has already run in this pass
 	}
 }
 

@@ -347,7 +347,7 @@ func (cl *changelog) popWaiter() commitWaiter {
 	return w
 }
 
-// schedule makes Host.Work call work at the end of the loop pass.
+// schedule makes Host.Poll call work at the end of the loop pass.
 func (cl *changelog) schedule(l *core.Loop) {
 	if cl.scheduled || cl.closed {
 		return
@@ -355,12 +355,12 @@ func (cl *changelog) schedule(l *core.Loop) {
 	cl.scheduled = true
 	cl.host.dirtyChangelogs = append(cl.host.dirtyChangelogs, cl)
 	if cl.host.lastWorkPass == l.Now() {
-		l.WakeOffCore() // Work may have run in this pass already
+		l.WakeOffCore() // Host.Poll has already run in this pass
 	}
 }
 
 // work flushes the buffered changes, serves the held requests, and writes a checkpoint part if one
-// is due. Host.Work calls it.
+// is due. Host.Poll calls it.
 func (cl *changelog) work(l *core.Loop) {
 	if cl.lane == nil {
 		cl.scheduled = false

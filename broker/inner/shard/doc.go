@@ -1,139 +1,174 @@
-// Package shard is what a shard is: its offsets, high watermark, ring, log and idempotent producers; and the
-// ledgers behind consumer groups, caches, counters and commits.
+// Package shard implements the shards of streams and caches: offsets, the high watermark, idempotent
+// producers, consumer groups, key-value state, and the forwarding of requests to a shard's leader.
 //
-// Records themselves are fanout's (Ring, Topic) and, of durable streams, wal's (Lane). This package decides when a
-// record counts: Shard is the only place that says what may be acknowledged and what may be delivered.
+// Package fanout holds records in memory and delivers them to subscribers, and package wal stores
+// them on disk. This package decides when a record is committed, and therefore when it may be
+// acknowledged and delivered.
+//
+// # Where to look
+//
+//	appending a batch             shard.go, append*.go, backpressure.go
+//	disk completions              lane.go
+//	the work of a loop pass       host.go
+//	idempotence                   producers*.go, snapshot.go, idempotent_writes.go
+//	reads and retention           read.go, retention.go, trim.go
+//	groups' and caches' log       changelog*.go
+//	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
+//	caches, counters and watches  cache_*.go
+//	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
+//	requests to other nodes       forward.go, remote.go, cluster.go
 //
 // # Threading
 //
-// A Host is the shards of one core and the lanes they are kept in; it and they belong to that core's loop, which never
-// waits for a disk: lanes write on goroutines of their own, and at most two per host read them (readers.go). A Stream
-// is an immutable handle that any goroutine may keep; what may change is checked where it matters, on the owner's loop,
-// when a batch is appended. Which streams there are is the caller's affair.
+// A Host owns the shards and lanes of one core, and all of them belong to that core's event loop.
+// Methods that end in OffCore are for other goroutines. The loop never waits for a disk: each lane
+// has its own writer goroutine, and reads run on a pool of two goroutines per host.
 //
-// # A batch's way
+// A Stream is a handle that any goroutine may keep. Conditions that can change, such as deletion, are
+// checked on the owning loop when a request is executed. The catalog, not this package, knows which
+// streams exist.
 //
-//	Shard.Append   refuse (deleted), wait (held back), or judge (idempotent)
-//	  lane.Append  durable: copy into the group, or refuse, or wait (busy)
-//	  ring.Append  copy, give offsets                                     => appended
-//	  commitOffset   in memory: at once; durable: pending until Lanes.Work  => committed, the high watermark
-//	  mayAck       Append.Done: in memory in the same call
-//	Host.Work      at the end of the pass: seal the frame, commit the lanes
-//	  visibleEnd   offer it to the topic, whole                           => delivered
-//	  ring.Trim    drop the oldest records beyond the bounds
+// # The path of an append
 //
-//	agents of a pass:  Host.LaneAgent (completions) | sessions' answers | Host (delivery, commit)
+//	Shard.Append   reject (deleted), hold (backpressure), or check the sequence (idempotent)
+//	  lane.Append  durable only: copy into the commit group, reject, or hold (busy)
+//	  ring.Append  copy into the ring and assign offsets                      => appended
+//	  commitOffset in memory: immediately; durable: in a later LaneAgent.Poll => committed
+//	  mayAck       call Append.Done
+//	Host.Poll      at the end of the loop pass: seal the frame, commit the lanes
+//	  visibleEnd   offer whole committed frames to the subscriptions          => delivered
+//	  ring.Trim    drop the oldest records beyond the ring's limits
 //
-// A batch can come with the key it was routed by and with its publisher's name. The log keeps both as extensions of the
-// batch, the ring keeps the name; Record has them back, frames have the name. Attributes of records are part of them, and
-// so of the digest below; only who shows records to somebody takes them apart (Record.Split).
+//	agents of a loop pass: LaneAgent (completions), client responses, Host (delivery, commit)
 //
-// While a subscriber with the policy Block or a busy lane holds the shard back, appends wait in Shard.held, in order,
-// with the slots and bytes their sessions reserved. They go on in the pass in which the topic lets go, or the lane has
-// room; those with a deadline are refused then.
+// A batch may have a routing key and a publisher name. The log stores both as extensions of the
+// batch, and the ring and its frames store only the name. Record attributes are part of the payload
+// here, so digests cover them. Only code that presents records separates them, with Record.Split.
 //
-// The ring of a durable shard is the tail of its log in memory: it drops what was offered, and subscriptions read the
-// rest through ReadArchive. Its start is that of the log, its delivered end that of a whole frame. A start is: lanes
-// are opened, Host.AddLane, Stream.Open, Recover (offsets from the lanes, folds from snapshots and batches), then the
-// loops.
+// While a subscriber with the Block policy or a busy lane applies backpressure, appends wait in
+// order in Shard.held and keep the slots and bytes that their sessions reserved. They resume in the
+// loop pass in which the backpressure ends. An append whose deadline passes first is rejected.
 //
-// # Ledgers
+// The ring of a durable shard is an in-memory copy of the log's tail. It drops delivered records, and
+// lagging subscriptions read older records through ReadArchive.
 //
-// A ledger (ledger.go) is a log of changes and the folds that follow from them. A cache's shard is one. A shard of a
-// durable stream has one beside its records once it is used, its side log: another shard of the same lane, with the top
-// bit set in its number, so that both share their syncs, and no torn end keeps an ack whose record is gone.
+// Startup has this order: open the lanes, Host.AddLane, Stream.Open, Recover, and start the loops.
+// Recover takes offsets from the lanes, and restores state machines from snapshots and later batches.
 //
-//	ask       in order; waits while the lane is busy              => Serve
-//	note      offset, Apply: the state has the change             => appended
-//	wait      for what the answer has seen
-//	Host.Work one batch for the changes of a pass
-//	complete  folds' Commit (watches), then the answers in order  => committed
+// # Changelogs
 //
-// State outlives the process in parts (checkpoint.go), each a register as of its own offset, written one in a pass, by
-// distance in the lane. A start reads the log from the oldest part on. The log is cut at its front only, up to what
-// parts and folds still need: nothing is renumbered, and no deleted value returns.
+// A changelog is a log of changes together with the state machines derived from it. A cache shard is
+// a changelog. A durable stream shard gets a changelog, its side log, when it first uses a consumer
+// group or a commit. The side log is a second shard in the same lane, with the top bit of its ID set.
+// Both logs therefore share their fsyncs, and a torn write cannot keep an ack but lose its record.
 //
-//	lane busy      requests are held, in order
-//	disk full      what puts more in is refused; settles, deletes, checkpoints and copies go on in the rest of the segment
-//	disk failed    the state goes back to the last commit and can be read; whoever waits learns that the outcome is unknown
-//	damage         folds are told which parts lack changes that no checkpoint has (Lose)
-//	deletion       takes the side log with its shard
+//	submit              in order; held while the lane is busy              => Serve
+//	append              assign an offset and apply to the state machine    => appended
+//	waitForCommit       delay the response until its state is committed
+//	Host.Poll           write the changes of a loop pass as one batch
+//	processCompletions  notify state machines and watches, then respond    => committed
 //
-// What is under a key, in a cache or since a commit, is in a keyed.Store. Requests about keys are in cache.go;
-// keyedstore.go has what the store leaves to its owner: memory, expiry, and the length of the log.
+// The state is checkpointed in parts. Each part has its own snapshot slot and offset. At most one
+// part is written per loop pass, paced by the growth of the lane. Recovery replays the log from the
+// oldest part. The log is trimmed only at its start, and only as far as checkpoints and state machines
+// allow, so offsets never change and a deleted value never reappears.
 //
-// A commit (commit.go) is one pair of batches in one group: the changes, then the records.
+//	lane busy     requests are held in order
+//	disk full     requests that add data are rejected; settlements, deletes, checkpoints and
+//	              compaction continue in the rest of the segment
+//	disk failure  the state is rolled back to the last commit and stays readable; waiting writes
+//	              fail with OutcomeUnknown
+//	corruption    stateMachine.Lose reports the parts that lost changes after their checkpoint
+//	deletion      the side log is deleted with its shard
 //
-// Writes to keys, commits and conditional publishes may have a number (writers.go). The answer to one is a change of the
-// ledger, in the batch of what it has changed, so a repeated one changes nothing and is told the same. A writer has one
-// on its way at a time, so only the newest is remembered; the number of writers is bounded as that of producers.
+// Cache entries and the state written by commits are held in a cache.Store. A commit is a pair of
+// batches in one commit group: first the changes, then the records.
 //
-// A watch (watch.go) is registered at the committed end of a cache's ledger. A change finds its watches in one walk down
-// a radix tree when it is committed, is encoded once, and is delivered at the end of the pass. What a watch begins with,
-// live values or older changes, is read from the log by its reader's goroutine, outside of the queue that bounds the rest.
+// Key writes, commits and conditional publishes can be idempotent. The result of such a write is
+// stored in the changelog, in the same batch as its effects, so a retry changes nothing and gets the
+// same response. A writer has one write in flight at a time, so only its last result is kept.
+//
+// A watch is registered at the commit offset of a cache's changelog. A committed change finds its
+// watches in one walk of a radix tree, is encoded once per EventEncoder, and is delivered at the end
+// of the loop pass. A watch's initial values or history are read by the receiving goroutine and do not
+// count against the limit of its queue.
 //
 // # Consumer groups
 //
-// A shard's groups follow from its side log (group.Fold); groups.go serves them, deadletters.go keeps what they give up.
-// A poll gets claims, and shared frames of what is in memory; whoever asked reads the rest. One for no records is told
-// that there are some, and what its part of them is: so a consumer can wait at many shards, and claim from one at a time.
-// Every hand-out has a name, made of the stream's incarnation, the lane's term and the offset of its change,
-// that no later one has: what ends a claim by that name counts until the record is handed out again.
-// That a record was handed out
-// is noted and nobody waits for it, but for a group with one record in flight: a crash has the newest hand-outs come
-// again. What ends a claim is answered when it is committed.
+// The state of a shard's groups is derived from its side log by package queue. A poll leases records
+// and receives shared frames for the records in memory; the caller reads the rest from the log. A
+// notification poll claims nothing and only learns how many records it should claim. A consumer can
+// therefore wait on many shards and claim from one shard at a time.
 //
-// # In a cluster
+// Every delivery has a unique ID, derived from the stream's incarnation, the lane's term and the
+// offset of its change. A settlement with that ID is valid until the record is redelivered.
 //
-// Every node has a Lane and its Shards for every lane, with a copy or without. Where it leads (lead.go) they serve as
-// ever, and a group completes when consensus has committed it. Where it follows (follow.go) they fold what is
-// committed, so that they can serve at once. Elsewhere than at the leader, appends and requests about keys are
-// forwarded (forward.go) and other questions are put to that node (remote.go). An answer that changes nothing waits
-// until a majority has confirmed the leader. peers.go is the seam to broker/internal/cluster.
+// A poll does not wait for its delivery to be committed, unless the group allows only one record in
+// flight. After a crash, the latest deliveries are therefore repeated. A settlement is acknowledged
+// only after its commit.
+//
+// # Clusters
+//
+// Every node has a Lane and Shards for every lane of the cluster, whether or not it has a replica.
+// The leader serves the shards as a standalone broker does, except that a commit group completes when
+// Raft has committed it. Followers apply the committed entries, so that they can take over at once.
+// Other nodes forward requests to the leader. A response that changes nothing is delayed until a
+// quorum has confirmed the leader (ReadIndex).
+//
+// # Formats
+//
+// The directory testdata has a golden file for each format that this package stores or sends:
+// changelog records, checkpoints, producer snapshots, stream configuration, forwarded frames and
+// RPCs. A change to a golden file requires a new version of the format or of the peer protocol.
 //
 // # Invariants
 //
-//  1. Offsets of a shard start at 0 and have no gaps; a batch is contiguous and never split. A shard whose log was lost
-//     starts again at the next multiple of record.GenerationOffsets. A stream that replaces a deleted one adds the Base of its
-//     Origin (origin.go) to both.
-//  2. ring start <= delivered <= committed <= appended. At the end of a pass all three are equal for a shard in memory.
-//  3. Append.Done is called exactly once, on the owner's loop, in order of the appends that were accepted. A Duplicate
-//     waits in the same order until its first is as safe as the mode says.
-//  4. A refused append changes nothing: no offset, no sequence. OutcomeUnknown is no refusal.
-//  5. After Stream.Close has returned nil no append to the stream succeeds, its subscriptions end after what was
-//     queued, and its memory is back. A stream id is never used again.
-//  6. A shard lives in one lane for life, under stream id * 1024 + index, and its side log with it. What a lane holds of
-//     an unknown stream is left alone.
-//  7. An answer about a ledger leaves when all it has seen is committed. Only hand-outs do not wait (appendLazy).
+//  1. The offsets of a shard start at 0 and have no gaps, and a batch is never split. A shard whose
+//     log was lost continues at the next multiple of record.GenerationOffsets. A stream that replaces
+//     a deleted stream adds Origin.Base to both.
+//  2. ring start <= delivered <= committed <= appended. For an in-memory shard, the last three are
+//     equal at the end of each loop pass.
+//  3. Append.Done is called exactly once, on the owning loop. Accepted appends complete in order. A
+//     Duplicate keeps its position in that order and waits until the original batch is committed.
+//  4. A rejected append consumes neither an offset nor a sequence number. OutcomeUnknown and
+//     LeaderLost are not rejections.
+//  5. After Stream.Close has returned nil, no append to the stream succeeds, its subscriptions end
+//     after their queued records, and its memory is released. A stream ID is never reused.
+//  6. A shard and its side log stay in one lane for their lifetime, under the ID
+//     stream ID * 1024 + index. Data of an unknown stream is left untouched.
+//  7. A response from a changelog is sent only after all state that it depends on is committed.
+//     Deliveries and starts of deliveries are the only exceptions.
 //
 // # Limits
 //
-// HostConfig names them with what happens at each: records and bytes per ring, appends held, producers per shard and
-// core. An idle stream of one shard takes less than 1 KiB, since ring, topic and producers hold nothing before their
-// first use.
+// HostConfig documents the limits and the behaviour at each: records and bytes per ring, held
+// appends, and producers per shard and per core. An idle stream with one shard takes less than 1 KiB,
+// because the ring, topic and producer table allocate nothing before their first use.
 //
 // # Decisions
 //
-// An empty batch is answered with the tail and appends nothing; an idempotent one takes its sequence, since its
-// producer counts it. The log has it with the next snapshot only: after a kill its sequence is expected again.
+// An empty batch appends nothing and returns the end offset. If it is idempotent, it still consumes
+// its sequence number, because the producer counts it. Only the next snapshot persists that fact, so
+// after a crash the shard expects the same sequence number again.
 //
-// State that follows from a log is a fold (fold.go); producers are the only one so far. Its snapshots are written by
-// distance in the lane, not in the shard: a start walks the lane from a shard's mark on, whoever's batches are there. A
-// shard whose folds did not change is not read at a start at all.
+// Producer snapshots are paced by the growth of the lane, not of the shard, because recovery scans
+// the lane from the shard's replay mark, including the batches of other shards. A shard whose
+// producer table has not changed is not read at startup at all.
 //
-// BenchmarkDurableAppend (busy 2-vCPU EPYC, 2026-11-29, 256 B, 64 in flight, through to the completion): on_commit 3.0
-// us, periodic 0.9 us, in memory 0.15 us a record; batches of 64 at 560 MB/s; no allocation, the lane included.
-// BenchmarkCatchUp reads a log at 2.2 GB/s.
+// The digest that distinguishes a duplicate from a different batch with the same sequence number is
+// the CRC-32C and length of the records. It detects mistakes, not attacks. It depends only on the
+// records, so it is equal on every node and after a restart.
 //
-// The digest that tells a repeated batch from another one under the same sequence is CRC-32C and length: it finds
-// mistakes, not forgers, and is the same on every node and after a restart, from the records alone.
+// Retention of an in-memory stream checks the size at each append and the age about once a second.
+// Retention of a durable stream advances the log's start about once a second, even past active
+// readers, which are told how many records they skipped.
 //
-// Retention bounds the ring of a stream in memory: size at each append, age about once a second. That of a log moves
-// its start about once a second, whoever still reads there: readers get the jump counted.
+// Idempotent writes do not use the producer table, because the writes of many callers complete in any
+// order and their results cannot be derived from records. Each takes 38 bytes in the log, even if its
+// condition failed.
 //
-// Numbered writes are no batches of an idempotent producer: those of many callers end in any order, and what one of them
-// is told does not follow from records. Each takes 38 bytes in the log, also one whose condition did not hold.
-//
-// Start reading at shard.go, then durable.go, lanes.go, host.go, fold.go, producers.go and readers.go; ledger.go for
-// groups and caches.
+// BenchmarkDurableAppend (busy 2-vCPU EPYC, 2026-11-29, 256 B records, 64 in flight, measured to the
+// completion) takes 3.0 us per record with on_commit, 0.9 us with periodic and 0.15 us in memory.
+// Batches of 64 records reach 560 MB/s. Nothing allocates, including the lane. BenchmarkCatchUp reads
+// a log at 2.2 GB/s.
 package shard

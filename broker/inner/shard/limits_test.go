@@ -59,12 +59,12 @@ func TestInvalidRemoteCallsAreRejected(t *testing.T) {
 		shard *Shard
 		q     RPCRequest
 	}{
-		{stored, RPCRequest{Method: "group"}},
-		{stored, RPCRequest{Method: "group", Group: &GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}}},
-		{stored, RPCRequest{Method: "group", Group: &GroupRequest{Op: groupMoveDeadLetter, Group: "g"}}},
-		{stored, RPCRequest{Method: "relay", Group: &GroupRequest{Op: GroupSettle, Group: "g", Settlements: endless}}},
-		{inMemory, RPCRequest{Method: "group", Group: &GroupRequest{Group: "g"}}},
-		{inMemory, RPCRequest{Method: "letter", To: 1}},
+		{stored, RPCRequest{Method: rpcGroup}},
+		{stored, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}}},
+		{stored, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Op: groupMoveDeadLetter, Group: "g"}}},
+		{stored, RPCRequest{Method: rpcRelay, Group: &GroupRequest{Op: GroupSettle, Group: "g", Settlements: endless}}},
+		{inMemory, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Group: "g"}}},
+		{inMemory, RPCRequest{Method: rpcDeadLetter, To: 1}},
 	} {
 		if _, err := test.shard.HandleRPCOffCore(t.Context(), &test.q); err == nil {
 			t.Errorf("call %d is accepted", i)

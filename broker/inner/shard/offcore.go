@@ -66,7 +66,7 @@ func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Out
 // ContentsOffCore returns the offset range, size and timestamps of the shard's records, as seen by
 // its leader.
 func (s *Shard) ContentsOffCore(ctx context.Context) (wal.Contents, error) {
-	resp, err := s.callLeader(ctx, RPCRequest{Method: "look"})
+	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcInspect})
 	return resp.Contents, err
 }
 

@@ -76,8 +76,8 @@ var settleOps = []GroupOp{GroupAck, GroupNack, GroupExtend, GroupStart, GroupRel
 
 // validate checks a remote call to shard s.
 func (q *RPCRequest) validate(s *Shard) error {
-	aboutGroup := q.Method == "group" || q.Method == "relay"
-	if !aboutGroup && q.Method != "letter" {
+	aboutGroup := q.Method == rpcGroup || q.Method == rpcRelay
+	if !aboutGroup && q.Method != rpcDeadLetter {
 		return nil
 	}
 	if config := &s.stream.Config; !config.Durable || config.Kind == KindCache {

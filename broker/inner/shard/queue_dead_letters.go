@@ -13,37 +13,44 @@ import (
 	"felix/wal/record"
 )
 
-// This file makes dead letters. Each is a change of the side log with a copy of its record, so that the list outlives
-// the retention of the stream. The copy is read off the loop first.
+// This file creates dead letters. A dead letter is a change in the side log that includes a copy of
+// the record, so it survives the stream's retention. The record is first read off the loop.
 
 const (
-	// deadLettersFullDelay is that of groups without delays of their own.
+	// deadLettersFullDelay is the redelivery delay for a record that cannot be dead-lettered
+	// because its group is at the size limit. It applies if the group has no retry delays.
 	deadLettersFullDelay = time.Minute
-	// maxConcurrentDeadLetters bounds the records that a shard makes dead letters of at a time.
+	// maxConcurrentDeadLetters limits the exhausted records that a shard dead-letters at a time.
 	maxConcurrentDeadLetters = 16
-	// maxHeldDeadLetterBytes limits the records of dead letters that wait for a busy log. A request is
-	// rejected as Overloaded when its record, times the requests that wait already, exceeds it.
+	// maxHeldDeadLetterBytes limits the memory of dead-letter requests that wait for a busy log. A
+	// request is rejected with Overloaded if its record size times the number of held requests
+	// exceeds it.
 	maxHeldDeadLetterBytes = 8 << 20
-	// deadLetterCompactBytes is how many bytes of changes the side log may have behind the oldest dead letter, or as many as all
-	// letters have if that is more. Then the letter is copied to the end, so that the log can let go of them.
+	// deadLetterCompactBytes is the amount of side log after the oldest dead letter at which that
+	// dead letter is copied to the end, so that the log can be trimmed. If the dead letters
+	// themselves are larger, their total size is the threshold.
 	deadLetterCompactBytes = 64 << 20
-	// meanChangeBytes is about what a hand-out or a settle takes in a log.
+	// meanChangeBytes is the approximate size of a delivery or settlement in the side log.
 	meanChangeBytes = 32
 )
 
-// DeadLetterOffCore reads a dead letter. It may be called from any goroutine but a loop's, and waits for the disk.
+// DeadLetterOffCore reads the record of a dead letter. It blocks on the disk or the shard's leader,
+// and must not be called on an event loop.
 func (s *Shard) DeadLetterOffCore(letter DeadLetter) (*DeadRecord, error) {
-	resp, err := s.callLeader(context.Background(), RPCRequest{Method: "letter", From: letter.Offset, To: letter.Copy})
+	request := RPCRequest{Method: rpcDeadLetter, From: letter.Offset, To: letter.Copy}
+	resp, err := s.callLeader(context.Background(), request)
 	return resp.DeadRecord, err
 }
 
-// readSideLogOffCore reads a change of the side log, off the loop.
+// readSideLogOffCore reads the change at an offset of the side log. It blocks on the disk.
 func (s *Shard) readSideLogOffCore(at record.Offset) ([]byte, error) {
-	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | SideLog} // the shard's own is the loop's
+	// Use a temporary changelog, because only the loop may access s.changelog.
+	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | SideLog}
 	return side.ReadOffCore(at)
 }
 
-// readDeadRecordOffCore reads a record, from its copy if there is one.
+// readDeadRecordOffCore reads the record at offset o. If copied is not 0, it first tries the copy
+// at that offset of the side log.
 func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, error) {
 	if copied != 0 {
 		change, err := s.readSideLogOffCore(copied)
@@ -55,7 +62,8 @@ func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, err
 			return nil, err
 		}
 	}
-	page, _, err := s.readLocal(o, o+1, 1, 1) // the stream may still have what damage took from the copy
+	// the stream may still have the original if the copy is corrupt
+	page, _, err := s.readLocal(o, o+1, 1, 1)
 	if err != nil {
 		return nil, err
 	}
@@ -65,24 +73,28 @@ func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, err
 	return page[0].toDeadRecord(), nil
 }
 
-// toDeadRecord returns the record as a dead letter has it.
+// toDeadRecord converts r to the form that a dead letter stores. The result shares r's slices.
 func (r *Record) toDeadRecord() *DeadRecord {
 	return &DeadRecord{
-		Offset: r.Offset, Appended: r.AppendMicros, Key: r.Key, Publisher: r.Publisher, Attributed: r.Attributed, Payload: r.Payload,
+		Offset: r.Offset, Appended: r.AppendMicros, Key: r.Key, Publisher: r.Publisher,
+		Attributed: r.Attributed, Payload: r.Payload,
 	}
 }
 
-// isRecordLost reports that a read will never succeed: retention or damage took the record.
+// isRecordLost reports whether err means that the record is permanently lost to retention or
+// corruption.
 func isRecordLost(err error) bool {
 	return errors.As(err, new(*fanout.CursorError)) || errors.As(err, new(*wal.TrimmedError)) ||
 		errors.As(err, new(*wal.CorruptionError))
 }
 
-// readForDeadLetter gets the record that r wants to be a dead letter, and goes on with r.
+// readForDeadLetter reads the record of a GroupDeadLetter request off the loop, and then submits
+// the request. copied is the side log offset of an existing copy, or 0.
 func (gs *consumerGroups) readForDeadLetter(r *GroupRequest, copied record.Offset) {
 	s := gs.shard
 	s.host.readers.submit(func() {
-		if r.deadRecord, r.readErr = s.readDeadRecordOffCore(r.Offset, copied); r.deadRecord != nil {
+		r.deadRecord, r.readErr = s.readDeadRecordOffCore(r.Offset, copied)
+		if r.deadRecord != nil {
 			r.deadRecord.Reason = queue.GivenUp
 			if r.Done == gs {
 				r.deadRecord.Reason = queue.AttemptsUsed
@@ -92,7 +104,7 @@ func (gs *consumerGroups) readForDeadLetter(r *GroupRequest, copied record.Offse
 	})
 }
 
-// submitDeadLetter queues a request whose record has been read.
+// submitDeadLetter submits a GroupDeadLetter request whose record has been read.
 func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 	side := gs.shard.ensureChangelog()
 	if r.deadRecord != nil && len(side.held)*len(r.deadRecord.Payload) > maxHeldDeadLetterBytes {
@@ -102,7 +114,8 @@ func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 	side.submit(l, (*groupCall)(r))
 }
 
-// deadLetterChange returns the change that makes the record of r a dead letter.
+// deadLetterChange returns the change that dead-letters the record of r. If that is impossible, it
+// returns nil and sets r.Outcome, or returns a change that skips or redelivers the record.
 func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *GroupRequest, attempts uint16) []byte {
 	buf, now := gs.changeBuf[:0], gs.nowMicros(l)
 	d := r.deadRecord
@@ -110,7 +123,8 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 	case d == nil && isRecordLost(r.readErr):
 		gs.counters.Lost.Add(1)
 		return g.AppendLose(buf, r.Offset, r.Offset+1, true)
-	case d == nil && r.readErr == nil: // it was handed out since r was asked
+	// the record was delivered after r was submitted, so it was not read
+	case d == nil && r.readErr == nil:
 		r.Outcome = Overloaded
 		return nil
 	case d == nil:
@@ -129,13 +143,14 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 		}
 		due := now + delay.Microseconds()
 		gs.scheduleExpiry(l, due)
-		return g.AppendReturn(buf, r.Offset, due) // its last attempt comes again
+		return g.AppendReturn(buf, r.Offset, due) // repeat the last attempt later
 	}
 	gs.counters.DeadLettered.Add(1)
 	return g.AppendBury(buf, d)
 }
 
-// deadLetterExhausted begins to make dead letters of the records whose attempts are used up.
+// deadLetterExhausted starts dead-lettering the records that have used all their attempts, unless
+// an earlier round is still in progress.
 func (gs *consumerGroups) deadLetterExhausted(l *core.Loop) {
 	if gs.deadLettersInProgress > 0 {
 		return
@@ -152,7 +167,7 @@ func (gs *consumerGroups) deadLetterExhausted(l *core.Loop) {
 	}
 }
 
-// OnGroupResponse implements GroupCompleter for what the shard asks by itself.
+// OnGroupResponse implements GroupCompleter for the requests that the shard submits itself.
 func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 	pause := leaseCheckInterval
 	if r.Outcome != Succeeded && r.Outcome != DeadLettersFull {
@@ -168,8 +183,9 @@ func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 	gs.scheduleExpiry(l, gs.nowMicros(l)+pause.Microseconds())
 }
 
-// compactDeadLetters copies the oldest dead letter to the end of the side log when too much lies behind it. One that cannot be
-// read keeps the log for as long as the broker runs.
+// compactDeadLetters copies the oldest dead letter to the end of the side log if it keeps too much
+// of the log from being trimmed. An unreadable dead letter blocks trimming until the broker
+// restarts.
 func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
 	s, oldest, letters := gs.shard, gs.Oldest(), int64(0)
 	if gs.compacting || oldest == math.MaxUint64 {
@@ -189,7 +205,8 @@ func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
 			return
 		}
 		r := &GroupRequest{Op: groupMoveDeadLetter, Position: oldest, Done: gs}
-		if r.Group, r.deadRecord, err = queue.ParseLetter(change); err == nil {
+		r.Group, r.deadRecord, err = queue.ParseLetter(change)
+		if err == nil {
 			r.Offset = r.deadRecord.Offset
 			_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitGroup(l, r) }))
 		}

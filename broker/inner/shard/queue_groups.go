@@ -12,55 +12,65 @@ import (
 )
 
 const (
-	// leaseCheckInterval is the least time between two looks for claims that are over, each of which walks those of a group.
+	// leaseCheckInterval is the minimum time between two checks for expired leases. A check visits
+	// all records that a group has in flight.
 	leaseCheckInterval = 10 * time.Millisecond
-	// groupRetryInterval is how long the groups of a shard wait when their log takes nothing.
+	// groupRetryInterval is the delay before the shard retries a change of its own that the side
+	// log rejected.
 	groupRetryInterval = 500 * time.Millisecond
-	// maxTrackedReclaims bounds the members whose newest connection a shard knows; beyond it all are forgotten, and one that
-	// asks again gets its own claims once more.
+	// maxTrackedReclaims limits the entries in consumerGroups.reclaimedOn. At the limit the map is
+	// cleared, and a member that asks to reclaim receives its own records again.
 	maxTrackedReclaims = 4096
-	// groupChangeBytes is the most that a change takes besides the name and what it lists.
+	// groupChangeBytes is the maximum size of a group change, excluding the group name and any
+	// lists.
 	groupChangeBytes = 80
 )
 
-// consumerGroups is the consumer groups of a shard: what follows from its side log, and what no log has to know. It is owned by
-// the shard's loop.
+// consumerGroups serves the consumer groups of a shard. It combines the state machine of the side
+// log with state that is not persisted, such as waiting polls. It is owned by the shard's loop.
 //
-//	poll      claims are noted and nobody waits for that; records come from shared frames or are read by whoever asked
-//	settle    the change is noted; the answer leaves when it is committed
-//	timer     one for the shard: claims that are over are owed again, or become dead letters
-//	deliver   whatever makes records available serves the polls that wait, oldest first, one record for each at least
+//	queue_poll.go          polls lease records, or wait until records become available
+//	queue_settle.go        acks, nacks and extensions end or renew leases
+//	queue_lease_expiry.go  one timer per shard expires leases
+//	queue_dead_letters.go  records that have used all attempts become dead letters
 type consumerGroups struct {
 	*queue.Fold
 	shard *Shard
 
-	waitingPolls          map[string][]*GroupRequest // that wait, by group, oldest first
-	reclaimedOn           map[groupMember]uint64     // the connection over which a member has reclaimed last
-	soloReservations      map[string]uint32          // the member that finishes what it holds, to get a record that is handed out alone
-	offered               map[string]int             // records that polls for none were told of, and nobody has claimed yet
-	watches               groupWatches
-	expiryTimer           core.Timer
-	timerDueMicros        int64 // when it fires, on Host.steadyMicros
-	onTimer               func(*core.Loop)
-	started               bool          // tick has run
-	deadLettersInProgress int           // dead letters that the shard is making by itself
-	compacting            bool          // a dead letter is copied to the end of the side log
-	trimmedUpTo           record.Offset // what the log has lost below it is settled
-	changeBuf             []byte        // scratch
+	waitingPolls map[string][]*GroupRequest // by group, oldest first
+	reclaimedOn  map[groupMember]uint64     // the connection on which each member last reclaimed its leases
+	// soloReservations maps a group to the member that is finishing its current records in order to
+	// receive a solo delivery. See GroupRequest.SoloPending.
+	soloReservations map[string]uint32
+	// offered counts, per group, the records that were offered to notification polls and have not
+	// been claimed yet. See GroupRequest.Offered.
+	offered map[string]int
+	watches groupWatches
+
+	expiryTimer    core.Timer
+	timerDueMicros int64            // when expiryTimer fires, on the clock of Host.steadyMicros
+	onTimer        func(*core.Loop) // expireLeases, stored to avoid an allocation
+
+	started               bool          // expireLeases has run since this broker began serving the shard
+	deadLettersInProgress int           // unfinished requests of deadLetterExhausted
+	compacting            bool          // compactDeadLetters is copying a dead letter
+	trimmedUpTo           record.Offset // all groups have skipped the trimmed records below this offset
+	changeBuf             []byte        // reused to encode changes
 	counters              *GroupCounters
 }
 
-// GroupCounters are written by one core's loop and may be read from any goroutine.
+// GroupCounters holds the consumer group metrics of one core. Only that core's loop writes them,
+// and any goroutine may read them.
 type GroupCounters struct {
-	Delivered    atomic.Uint64 // records, each time
-	Redelivered  atomic.Uint64 // of these, not for the first time
-	Settled      atomic.Uint64 // by their consumers
-	DeadLettered atomic.Uint64 // dead letters made
-	Lost         atomic.Uint64 // records that were gone before they were finished
-	PollsCapped  atomic.Uint64 // polls that found records and no room in flight
+	Delivered    atomic.Uint64 // record deliveries, including redeliveries
+	Redelivered  atomic.Uint64 // deliveries after the first attempt
+	Settled      atomic.Uint64 // records acknowledged by consumers
+	DeadLettered atomic.Uint64 // records that became dead letters
+	Lost         atomic.Uint64 // unsettled records lost to retention or corruption
+	PollsCapped  atomic.Uint64 // polls that got no records because of the in-flight limit
 }
 
-// Metrics calls emit for each counter, with the name that users see.
+// Metrics calls emit with the metric name and current value of each counter.
 func (c *GroupCounters) Metrics(emit func(name string, value float64)) {
 	emit("felix_group_records_total", float64(c.Delivered.Load()))
 	emit("felix_group_redeliveries_total", float64(c.Redelivered.Load()))
@@ -70,9 +80,11 @@ func (c *GroupCounters) Metrics(emit func(name string, value float64)) {
 	emit("felix_group_polls_capped_total", float64(c.PollsCapped.Load()))
 }
 
-// GroupCounters may be called and read from any goroutine.
+// GroupCounters returns the host's consumer group metrics. Any goroutine may call it and read the
+// result.
 func (h *Host) GroupCounters() *GroupCounters { return &h.groupCounters }
 
+// A groupMember identifies one member of a consumer group.
 type groupMember struct {
 	group  string
 	member uint32
@@ -81,15 +93,19 @@ type groupMember struct {
 func newConsumerGroups(s *Shard) *consumerGroups {
 	gs := &consumerGroups{
 		Fold: queue.New(uint16(min(s.GroupLimits().MaxAttempts, math.MaxUint16))), shard: s,
-		waitingPolls: make(map[string][]*GroupRequest), reclaimedOn: make(map[groupMember]uint64),
-		soloReservations: make(map[string]uint32), offered: make(map[string]int), counters: &s.host.groupCounters,
+		waitingPolls:     make(map[string][]*GroupRequest),
+		reclaimedOn:      make(map[groupMember]uint64),
+		soloReservations: make(map[string]uint32),
+		offered:          make(map[string]int),
+		counters:         &s.host.groupCounters,
 	}
 	gs.onTimer = gs.expireLeases
 	gs.CountIn(&s.host.groupCount)
 	return gs
 }
 
-// releaseGroupCount removes the groups of s from the count of its core, before they are discarded.
+// releaseGroupCount subtracts the groups of s from its core's group count. It must be called before
+// the groups are discarded.
 func (s *Shard) releaseGroupCount() {
 	if s.groups != nil {
 		s.groups.CountIn(nil)
@@ -102,7 +118,7 @@ func (gs *consumerGroups) atGroupLimit() bool {
 	return len(gs.Groups()) >= limits.MaxPerShard || gs.shard.host.groupCount.Load() >= int64(limits.MaxPerCore)
 }
 
-// rejectNewGroup rejects a request that would create a group although gs is full.
+// rejectNewGroup rejects a request that would create a group beyond the limit.
 func (gs *consumerGroups) rejectNewGroup(l *core.Loop, r *GroupRequest) {
 	limits := gs.shard.GroupLimits()
 	if len(gs.Groups()) < limits.MaxPerShard {
@@ -111,13 +127,16 @@ func (gs *consumerGroups) rejectNewGroup(l *core.Loop, r *GroupRequest) {
 	r.finish(l, TooManyGroups)
 }
 
-// Lose implements fold. A group that has lost changes goes on: hand-outs and settles that nobody knows of are repeated.
+// Lose implements stateMachine. It does nothing, because the only effect of lost deliveries and
+// acks is that records are delivered again.
 func (gs *consumerGroups) Lose(int, record.Offset) {}
 
-// GroupLimits returns what bounds the groups of the shard. Any goroutine may ask.
+// GroupLimits returns the current limits for the shard's consumer groups. Any goroutine may call
+// it.
 func (s *Shard) GroupLimits() GroupLimits { return s.host.limits.Load().groups }
 
-// SubmitGroup serves r. It runs on the loop of the shard, whose stream is durable.
+// SubmitGroup executes r and reports the result to r.Done. It runs on the shard's loop and does not
+// block. The shard must belong to a durable stream.
 func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 	l.AssertOwner()
 	r.shard, r.Outcome = s, Pending
@@ -141,6 +160,8 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 	side.submit(l, (*groupCall)(r))
 }
 
+// finish completes r with o. If this node is not the leader and r.Relay is set, it relays r to the
+// leader instead.
 func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
 	r.deadRecord = nil
 	if r.Relay && (o == NotLeader || o == LeaderLost) {
@@ -157,23 +178,26 @@ func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
 // markResent records that r may already have been applied.
 func (r *GroupRequest) markResent() {
 	r.Resent = true
-	r.Settlements = slices.Clone(r.Settlements) // an earlier try may still use them
+	// an earlier attempt may still be using the slice
+	r.Settlements = slices.Clone(r.Settlements)
 	for i := range r.Settlements {
 		r.Settlements[i].Resent = true
 		r.Settlements[i].Rejected = nil
 	}
 }
 
-// onlyStarts reports whether r does nothing but start records. Like a delivery, a start does not wait for a commit:
-// if a crash loses it, one attempt is not counted.
+// onlyStarts reports whether r consists only of GroupStart settlements. Like a delivery, a start
+// does not wait for a commit. If a crash loses it, one attempt goes uncounted.
 func (r *GroupRequest) onlyStarts() bool {
-	return r.Op == GroupSettle && !slices.ContainsFunc(r.Settlements, func(s GroupSettlement) bool { return s.Op != GroupStart })
+	isOther := func(s GroupSettlement) bool { return s.Op != GroupStart }
+	return r.Op == GroupSettle && !slices.ContainsFunc(r.Settlements, isOther)
 }
 
-// A groupCall is a GroupRequest as a ledger sees it.
+// A groupCall is a GroupRequest in progress. The separate type keeps the callback methods out of
+// the exported API.
 type groupCall GroupRequest
 
-// SpaceNeeded implements asker.
+// SpaceNeeded implements changelogRequest.
 func (c *groupCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	bytes = groupChangeBytes + len(c.Group)
 	switch c.Op {
@@ -182,7 +206,7 @@ func (c *groupCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	case GroupPoll:
 		return bytes + groupChangeBytes/2*min(c.MaxRecords, MaxPollRecords), true
 	case GroupSettle:
-		for _, s := range c.Settlements { // no delivery has more records than a poll
+		for _, s := range c.Settlements { // a delivery has at most MaxPollRecords records
 			bytes += int(min(s.To-s.From, MaxPollRecords)) * (groupChangeBytes + len(c.Group))
 		}
 	case GroupLeave, GroupReturnUnstarted:
@@ -204,7 +228,7 @@ func (c *groupCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	return bytes, true
 }
 
-// OnCommitted implements committer.
+// OnCommitted implements commitWaiter.
 func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 	o := c.Outcome
 	switch {
@@ -218,7 +242,7 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 	(*GroupRequest)(c).finish(l, o)
 }
 
-// Serve implements asker.
+// Serve implements changelogRequest.
 func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	r := (*GroupRequest)(c)
 	if o != Pending {
@@ -228,12 +252,14 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	gs := r.shard.groups
 	if !gs.started {
 		gs.started = true
-		gs.expireLeases(l) // claims of an earlier life may be over
+		gs.expireLeases(l) // leases may have expired during a restart or leader change
 	}
 	g := gs.Group(r.Group)
 	if g == nil && r.MustExist {
 		r.Outcome = GroupNotFound
-		r.shard.ensureChangelog().waitForCommit(l, r.shard.ensureChangelog().nextOffset(), c) // the deletion may not be committed yet
+		// The group's deletion may not be committed yet.
+		side := r.shard.ensureChangelog()
+		side.waitForCommit(l, side.nextOffset(), c)
 		return
 	}
 	if r.Op == GroupWatch {
@@ -257,7 +283,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	change := gs.execute(l, g, r)
-	r.deadRecord = nil // the change has a copy, and r may wait long for its commit
+	r.deadRecord = nil // release the record early; the change has its own copy
 	side := r.shard.ensureChangelog()
 	if r.Outcome == Pending {
 		r.Outcome = Succeeded
@@ -276,13 +302,17 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	}
 }
 
-// active says whether the groups may change by themselves.
+// active reports whether this broker serves the shard and gs is still its current state. Only then
+// may timers and waiting polls change the groups.
 func (gs *consumerGroups) active() bool {
 	return gs.shard.unavailableErr() == nil && gs.shard.groups == gs
 }
 
+// nowMicros returns the current time on the clock of lease deadlines.
 func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.shard.host.steadyMicros(l) }
 
+// appendChange appends a change of g to the side log, applies it, and returns its offset. It keeps
+// the memory of change for reuse.
 func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []byte) record.Offset {
 	gs.changeBuf = nil
 	if cap(change) <= maxScratchBytes {
@@ -291,7 +321,8 @@ func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []by
 	return gs.shard.ensureChangelog().append(l, changeGroup, g.Part, change)
 }
 
-// execute fills in the answer to what is no poll, and returns the change that it makes, nil for none.
+// execute performs an operation other than a poll or watch, and sets the response fields of r. It
+// returns a change that the caller must append, or nil if there is none left to append.
 func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest) []byte {
 	s, buf := gs.shard, gs.changeBuf[:0]
 	known := gs.Group(r.Group) != nil
@@ -301,7 +332,8 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		gs.servePolls(l, r.Group)
 	case GroupDeadLetter:
 		c, o := gs.validateClaim(l, g, r, r.Offset)
-		if r.Outcome = o; o == Pending {
+		r.Outcome = o
+		if o == Pending {
 			return gs.deadLetterChange(l, g, r, c.Attempts)
 		}
 	case GroupSettle:
@@ -354,7 +386,8 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 			to = s.committed
 		}
 		if to < s.log.start || to > s.committed {
-			r.Oldest, r.Tail, r.Outcome = s.log.start, s.committed, OffsetOutOfRange
+			r.Oldest, r.Tail = s.log.start, s.committed
+			r.Outcome = OffsetOutOfRange
 			return nil
 		}
 		r.Position, r.Applied = to, true
@@ -371,23 +404,28 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 	case GroupConfigure:
 		return g.AppendConfig(buf, &r.Config)
 	case GroupDelete:
-		if r.Applied = known; known {
+		r.Applied = known
+		if known {
 			return g.AppendDelete(buf)
 		}
 	}
 	return nil
 }
 
+// info returns the current state of g.
 func (gs *consumerGroups) info(g *queue.Group) GroupInfo {
 	all, pending := g.InFlight()
 	letters, bytes := g.Dead()
 	return GroupInfo{
-		Exists: true, Position: g.Position(), Next: g.Next, Tail: gs.shard.committed, InFlight: uint64(all - pending),
-		AwaitingRedelivery: uint64(pending), DeadLetters: uint64(letters), DeadLetterBytes: uint64(bytes), Lost: g.Lost, Config: *g.Config,
+		Exists: true, Position: g.Position(), Next: g.Next, Tail: gs.shard.committed,
+		InFlight:           uint64(all - pending),
+		AwaitingRedelivery: uint64(pending),
+		DeadLetters:        uint64(letters), DeadLetterBytes: uint64(bytes), Lost: g.Lost, Config: *g.Config,
 	}
 }
 
-// close ends the polls that wait, when the stream is deleted or another node serves it.
+// close fails the waiting polls and watches and stops the timer. It is called when the stream is
+// deleted or this broker stops serving the shard.
 func (gs *consumerGroups) close(l *core.Loop) {
 	outcome := StreamDeleted
 	if !gs.shard.deleted {

@@ -6,7 +6,12 @@ import (
 	"felix/core"
 )
 
-// expireLeases takes up the time: claims that are over are owed, or become dead letters.
+// This file expires the leases of consumer groups. A poll leases each record until a deadline. If the
+// consumer neither settles the record nor extends the lease by then, the record is redelivered or,
+// after its last attempt, dead-lettered. One timer per shard fires at the earliest deadline.
+// expireLeases expires the leases and retry delays that are due, dead-letters the records that have
+// no attempts left, and gives the other records to waiting polls. It is the callback of
+// expiryTimer, and also retries the groups' background work.
 func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	if !gs.active() {
 		return
@@ -20,14 +25,15 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	}
 	gs.deadLetterExhausted(l)
 	gs.compactDeadLetters(l)
-	clear(gs.offered) // whoever has not taken it by now may be gone
+	clear(gs.offered) // a consumer that has not claimed its offer by now may have left
 	gs.serveAllPolls(l)
 	if next != 0 {
 		gs.scheduleExpiry(l, max(next, now+leaseCheckInterval.Microseconds()))
 	}
 }
 
-// scheduleExpiry has the timer fire at a time of steadyMicros, or earlier; 0 is never.
+// scheduleExpiry ensures that expireLeases runs no later than at, a time on the clock of
+// Host.steadyMicros. It does nothing if at is 0.
 func (gs *consumerGroups) scheduleExpiry(l *core.Loop, at int64) {
 	if at == 0 || gs.expiryTimer.Armed() && gs.timerDueMicros <= at {
 		return

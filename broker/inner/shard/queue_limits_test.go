@@ -123,7 +123,7 @@ func TestRelayedPollHasAByteLimit(t *testing.T) {
 		b.publish(s, &Append{Records: large, Count: 1})
 	}
 	poll := &GroupRequest{Group: "g", MaxRecords: 1 << 30, MaxBytes: 1 << 30}
-	a, err := s.HandleRPCOffCore(t.Context(), &RPCRequest{Method: "relay", Group: poll})
+	a, err := s.HandleRPCOffCore(t.Context(), &RPCRequest{Method: rpcRelay, Group: poll})
 	if err != nil {
 		t.Fatal(err)
 	}

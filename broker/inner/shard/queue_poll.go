@@ -8,7 +8,9 @@ import (
 	"felix/core"
 )
 
-// tryClaim gives up to most records to a poll and answers it. It returns false when there are none.
+// tryClaim leases up to limit records to the poll r and responds to it. A notification poll gets an
+// offer of limit records instead. If no records are available, tryClaim returns false without
+// responding.
 func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest, limit int) bool {
 	s, limits := gs.shard, &gs.shard.host.limits.Load().groups
 	if r.MaxRecords == 0 && g.Available(s.delivered, gs.maxInFlight(g), r.Busy) > 0 {
@@ -18,7 +20,8 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 		return true
 	}
 	gs.releaseOffer(r)
-	if r.SoloPending = r.Busy && g.Alone() > 0; r.SoloPending && gs.soloReservations[r.Group] == 0 {
+	r.SoloPending = r.Busy && g.Alone() > 0
+	if r.SoloPending && gs.soloReservations[r.Group] == 0 {
 		r.SoloReserved = true
 		gs.soloReservations[r.Group] = r.Member
 		return false
@@ -29,7 +32,8 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	if mean := int(s.ring.MeanRecordBytes()); mean > 0 {
 		limit = min(limit, r.byteLimit()/mean+1)
 	}
-	p := queue.Poll{Max: min(limit, r.MaxRecords, MaxPollRecords), End: s.delivered, InFlight: gs.maxInFlight(g), Busy: r.Busy}
+	p := queue.Poll{Max: min(limit, r.MaxRecords, MaxPollRecords), End: s.delivered,
+		InFlight: gs.maxInFlight(g), Busy: r.Busy}
 	if r.Reclaim && r.Member != 0 {
 		r.Reclaim = false
 		m := groupMember{r.Group, r.Member}
@@ -67,7 +71,8 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	at := s.ensureChangelog().appendLazy(l, changeGroup, g.Part, gs.changeBuf)
 	gs.scheduleExpiry(l, due)
 	if p.InFlight == 1 {
-		// Otherwise a crash could hand out the record behind this one while its consumer still works.
+		// Strict ordering requires a committed delivery. After a crash, the group could otherwise
+		// deliver a record while the consumer is still processing the previous delivery.
 		r.Outcome = Succeeded
 		s.ensureChangelog().waitForCommit(l, at+1, (*groupCall)(r))
 		return true
@@ -76,7 +81,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	return true
 }
 
-// maxInFlight returns how many records of a group may be in flight.
+// maxInFlight returns the in-flight limit of g: the lower of the group's and the broker's limit.
 func (gs *consumerGroups) maxInFlight(g *queue.Group) int {
 	limit := gs.shard.host.limits.Load().groups.MaxInFlight
 	if own := int(g.Config.MaxInFlight); own > 0 {
@@ -85,7 +90,8 @@ func (gs *consumerGroups) maxInFlight(g *queue.Group) int {
 	return limit
 }
 
-// retainFrames keeps the frames that the ring has of a run.
+// retainFrames adds the ring's frames for run to r.frames. It sets r.NeedsRead if any record of the
+// run is not in the ring.
 func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.Run) {
 	ring, to := &gs.shard.ring, gs.shard.delivered
 	r.NeedsRead = r.NeedsRead || run.Copy != 0
@@ -113,7 +119,8 @@ func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.Run) {
 	}
 }
 
-// waitOrRespond queues a poll that found nothing, or answers it.
+// waitOrRespond queues a poll that found no records, or responds immediately if the poll does not
+// wait.
 func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
 	if !r.Wait {
 		r.finish(l, Succeeded)
@@ -122,8 +129,9 @@ func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
 	gs.waitingPolls[r.Group] = append(gs.waitingPolls[r.Group], r)
 }
 
-// servePolls serves the polls that wait for a group, oldest first. They share what there is. Those for no records are told
-// that there are some, and what their part is; the next ones hear of it later, if somebody leaves them.
+// servePolls divides the available records of a group evenly among its waiting polls, oldest first,
+// with at least one record per poll. Records offered to a notification poll are withheld from later
+// polls until the offer is released or expires.
 func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 	for len(gs.waitingPolls[name]) > 0 && gs.active() {
 		g := gs.Group(name)
@@ -146,7 +154,8 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 			return
 		}
-		if bytes, mayUseReserve := (*groupCall)(r).SpaceNeeded(); gs.shard.ensureChangelog().reserveInternal(l, bytes, mayUseReserve) != Pending {
+		bytes, mayUseReserve := (*groupCall)(r).SpaceNeeded()
+		if gs.shard.ensureChangelog().reserveInternal(l, bytes, mayUseReserve) != Pending {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 			return
 		}
@@ -158,16 +167,17 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 	}
 }
 
-// serveAllPolls serves the polls of all groups, when the shard has new records.
+// serveAllPolls calls servePolls for every group that has waiting polls.
 func (gs *consumerGroups) serveAllPolls(l *core.Loop) {
 	for name := range gs.waitingPolls {
 		gs.servePolls(l, name)
 	}
 }
 
-// CancelPoll answers a poll that waits without records. One that has its answer leaves what it was told of to others.
+// CancelPoll completes a waiting poll or watch immediately, without records. If r has already
+// completed with an offer, the offer is released to other polls. It runs on the shard's loop.
 func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
-	r.Wait = false // it may be on its way to the groups
+	r.Wait = false // r may still be held by the changelog, and must not wait afterwards
 	if r.cancelRelay != nil {
 		r.cancelRelay()
 	}
@@ -189,14 +199,14 @@ func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
 	s.groups.servePolls(l, r.Group)
 }
 
-// releaseOffer notes that r has what it was told of, or leaves it to others.
+// releaseOffer stops withholding the records that were offered to r.
 func (gs *consumerGroups) releaseOffer(r *GroupRequest) {
 	if r.Offered > 0 {
 		gs.offered[r.Group] = max(gs.offered[r.Group]-r.Offered, 0)
 	}
 }
 
-// removePoll takes a poll out of its queue.
+// removePoll removes the waiting poll at index i of the named group.
 func (gs *consumerGroups) removePoll(name string, i int) {
 	polls := gs.waitingPolls[name]
 	copy(polls[i:], polls[i+1:])

@@ -7,24 +7,26 @@ import (
 	"felix/wal/record"
 )
 
-// The log reads whole groups, of up to 1 MiB, and a consumer claims a few records at a time. So a claim from a backlog
-// reads readAheadFactor times its records, up to readAheadBytes, and the claims behind it find theirs in memory.
+// The log reads whole commit groups of up to 1 MiB, but a consumer claims only a few records at a
+// time. A claim from a backlog therefore reads readAheadFactor times as many records, up to
+// readAheadBytes, and later claims are served from memory.
 const (
 	readAheadBytes  = 512 << 10
 	readAheadFactor = 64
-	readAheadPages  = 16 // of a shard: groups are at different places
+	readAheadPages  = 16 // per shard, because groups read at different offsets
 )
 
-// A readAhead is the pages that were read last for the groups of a shard. They are held weakly, so a backlog that
-// nobody works on costs no memory. Any goroutine but a loop's may use it.
+// A readAhead caches the pages most recently read for a shard's consumer groups. It holds them by
+// weak pointers, so an idle backlog uses no memory. It is safe for concurrent use, but must not be
+// used on an event loop.
 type readAhead struct {
-	mu    sync.Mutex // held during a read, which those who wait are likely to want
+	mu    sync.Mutex // held during a disk read, whose result the waiters probably need too
 	pages [readAheadPages]weak.Pointer[[]Record]
 	next  int
 }
 
-// readAheadOffCore is ReadOffCore for records that are claimed for the first time. The page is shared: nobody writes to
-// it.
+// readAheadOffCore reads records in [from, to) for their first delivery, through the read-ahead
+// cache. The result is shared and must not be modified.
 func (s *Shard) readAheadOffCore(from, to record.Offset) ([]Record, error) {
 	a := &s.log.readAhead
 	a.mu.Lock()
@@ -35,14 +37,15 @@ func (s *Shard) readAheadOffCore(from, to record.Offset) ([]Record, error) {
 		}
 	}
 	page, _, err := s.readLocal(from, 0, readAheadFactor*int(to-from), readAheadBytes)
-	if err != nil { // perhaps of records behind those that are wanted
+	if err != nil { // the error may concern only records beyond the requested range
 		page, _, err = s.readLocal(from, to, 0, readAheadBytes)
 	}
-	a.pages[a.next], a.next = weak.Make(&page), (a.next+1)%readAheadPages
+	a.pages[a.next] = weak.Make(&page)
+	a.next = (a.next + 1) % readAheadPages
 	return slicePage(page, from, to), err
 }
 
-// slicePage returns the records [replayFrom, to) of a page, as far as it has them from the first on.
+// slicePage returns the records of page in [from, to), or nil if page does not contain from.
 func slicePage(page []Record, from, to record.Offset) []Record {
 	if len(page) == 0 || from < page[0].Offset || from-page[0].Offset >= record.Offset(len(page)) {
 		return nil

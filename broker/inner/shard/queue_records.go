@@ -11,69 +11,80 @@ import (
 	"felix/wal/record"
 )
 
-// This file reads what a poll has got. Methods of GroupRequest may be called once it is answered.
+// This file fetches the records that a poll has claimed. Its GroupRequest methods may be called
+// only after the poll has completed.
 
-// A GroupRecord is a record that a poll has got.
+// A GroupRecord is a record delivered to a consumer group.
 type GroupRecord struct {
 	Record
-	Attempts uint16 `json:"attempts,omitzero"` // deliveries, this one included
-	Skipped  uint64 `json:"skipped,omitzero"`  // offsets just below it whose records were gone before they were finished
+	Attempts uint16 `json:"attempts,omitzero"` // number of deliveries, including this delivery
+	// number of lost, unsettled records just before this record
+	Skipped uint64 `json:"skipped,omitzero"`
 }
 
-// RecordsOffCore appends the records of a poll to dst: from shared frames, or from the log, for which it waits. They
-// are good until Release. What exceeds maxBytes, with recordBytes added for each, goes back to the group, and so does
-// everything behind a read that failed; err says so when there is no record before it. Records that are gone are
-// settled. It is called once.
+// RecordsOffCore appends the poll's records to dst, from shared frames or from the log. It may
+// block on the disk and must be called at most once. The records are valid until Release.
+//
+// Each record counts its payload, its key and recordBytes towards maxBytes, but the first record is
+// always included. Records beyond the limit, or after a failed read, are returned to the group. The
+// read error is reported only if dst is empty. Records lost to retention or corruption are skipped
+// and settled.
 func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes int) (records []GroupRecord, err error) {
 	if r.relayed != nil {
 		return append(dst, r.relayed...), nil
 	}
 	var page []Record
-	var back, gone []GroupClaim
+	var unsent, lost []GroupClaim
 	left, frames := maxBytes, r.frames
 	for _, run := range r.Claims {
 		at, skipped := run.From, run.Skipped
 		for at < run.To && left > 0 && err == nil {
-			if page, frames = recordsFromFrames(page[:0], frames, at, run); len(page) == 0 {
+			page, frames = recordsFromFrames(page[:0], frames, at, run)
+			if len(page) == 0 {
 				page, err = r.shard.readRunOffCore(page, at, run, left)
 			}
 			for i := range page {
 				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
 					dst = append(dst, GroupRecord{page[i], run.Attempts, skipped})
-					at, left, skipped = page[i].Offset+1, left-n, 0
+					at = page[i].Offset + 1
+					left -= n
+					skipped = 0
 				} else {
 					left = 0
 					break
 				}
 			}
 			if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > at {
-				at, err = cursor.Available, nil // the groups of the shard hear of it by themselves
+				at, err = cursor.Available, nil // skipTrimmed settles trimmed records
 			} else if isRecordLost(err) {
 				to := run.To
 				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.Copy == 0 {
 					to = max(corrupt.To, at+1)
 				}
-				gone = append(gone, GroupClaim{From: at, To: to, Copy: run.Copy})
-				at, skipped, err = to, skipped+uint64(to-at), nil
+				lost = append(lost, GroupClaim{From: at, To: to, Copy: run.Copy})
+				skipped += uint64(to - at)
+				at, err = to, nil
 			}
 		}
 		if at < run.To {
-			back = append(back, GroupClaim{From: at, To: run.To, Attempts: run.Attempts})
+			unsent = append(unsent, GroupClaim{From: at, To: run.To, Attempts: run.Attempts})
 		}
 	}
-	if len(gone) > 0 {
-		r.submitFollowUp(&GroupRequest{Op: groupSkipLost, Group: r.Group, Claims: gone})
+	if len(lost) > 0 {
+		r.submitFollowUp(&GroupRequest{Op: groupSkipLost, Group: r.Group, Claims: lost})
 	}
-	r.returnClaimsOffCore(back)
+	r.returnClaimsOffCore(unsent)
 	if len(dst) > 0 {
 		err = nil
 	}
 	return dst, err
 }
 
-// recordsFromFrames appends the records of a run from at on that the first frame with it has to page. It returns the frames
-// from that one on.
-func recordsFromFrames(page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim) ([]Record, []*fanout.Frame) {
+// recordsFromFrames finds the frame that contains offset at, and appends its records from at to the
+// end of the run to page. It also returns the remaining frames, starting with that frame.
+func recordsFromFrames(
+	page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim,
+) ([]Record, []*fanout.Frame) {
 	for i, f := range frames {
 		if run.Copy != 0 || at < f.Base || at >= f.End() {
 			continue
@@ -81,9 +92,11 @@ func recordsFromFrames(page []Record, frames []*fanout.Frame, at record.Offset, 
 		publisher, left := string(f.Publisher()), f.Records()
 		for o := f.Base; o < min(f.End(), run.To); o++ {
 			var payload []byte
-			if payload, left = record.Next(left); o >= at {
+			payload, left = record.Next(left)
+			if o >= at {
 				page = append(page, Record{
-					Offset: o, Payload: payload, Attributed: f.Attributed(), AppendMicros: f.AppendMicros, Publisher: publisher,
+					Offset: o, Payload: payload, Attributed: f.Attributed(),
+					AppendMicros: f.AppendMicros, Publisher: publisher,
 				})
 			}
 		}
@@ -92,7 +105,8 @@ func recordsFromFrames(page []Record, frames []*fanout.Frame, at record.Offset, 
 	return page, frames
 }
 
-// readRunOffCore appends records of a run from at on to page: at least one, or an error.
+// readRunOffCore reads records of run from the log, starting at offset at, and appends them to
+// page. It appends at least one record or returns an error.
 func (s *Shard) readRunOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
 	if run.Copy == 0 {
 		var read []Record
@@ -112,12 +126,14 @@ func (s *Shard) readRunOffCore(page []Record, at record.Offset, run GroupClaim, 
 		return page, err
 	}
 	return append(page, Record{
-		Offset: at, Payload: d.Payload, Attributed: d.Attributed, AppendMicros: d.Appended, Key: d.Key, Publisher: d.Publisher,
+		Offset: at, Payload: d.Payload, Attributed: d.Attributed, AppendMicros: d.Appended,
+		Key: d.Key, Publisher: d.Publisher,
 	}), nil
 }
 
-// RecordsInMemory appends the records of a poll that is not Cold to records, however many bytes they have. They are good
-// until Release. Any goroutine may call it.
+// RecordsInMemory appends the poll's records to records, without a size limit. It requires that
+// NeedsRead is false, and does not block. The records are valid until Release. Any goroutine may
+// call it.
 func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 	n := 0
 	for _, run := range r.Claims {
@@ -138,7 +154,7 @@ func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 	return records
 }
 
-// Release lets go of the records. Any goroutine may call it.
+// Release frees the memory that holds the poll's records. Any goroutine may call it.
 func (r *GroupRequest) Release() {
 	fanout.ReleaseAll(r.frames)
 	r.frames = nil
@@ -149,13 +165,18 @@ func (r *GroupRequest) Release() {
 	}
 }
 
-// ReturnOffCore gives back what a poll has got, when its answer did not reach the consumer. No attempt is counted.
+// ReturnOffCore returns the poll's records to the group because the response did not reach the
+// consumer. The delivery does not count as an attempt.
 func (r *GroupRequest) ReturnOffCore() { r.returnClaimsOffCore(r.Claims) }
 
-// Return is ReturnOffCore for a loop.
+// Return releases the poll's records and returns them to the group, like ReturnOffCore. It runs on
+// any event loop.
 func (r *GroupRequest) Return(l *core.Loop) {
 	r.Release()
-	next := &GroupRequest{Op: GroupReturn, Group: r.Group, Claims: r.Claims, Delivery: r.Delivery, Done: discardResponse{}, Relay: r.Relay}
+	next := &GroupRequest{
+		Op: GroupReturn, Group: r.Group, Claims: r.Claims, Delivery: r.Delivery,
+		Done: discardResponse{}, Relay: r.Relay,
+	}
 	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, next) }))
 }
 
@@ -165,19 +186,20 @@ func (r *GroupRequest) returnClaimsOffCore(claims []GroupClaim) {
 	}
 }
 
-// RejectOversizedOffCore makes a record a dead letter that is larger than what its consumer can read.
+// RejectOversizedOffCore dead-letters rec because it is larger than its consumer can receive.
 func (r *GroupRequest) RejectOversizedOffCore(rec *GroupRecord) {
 	letter := rec.toDeadRecord()
 	letter.Reason, letter.Payload = queue.TooLarge, slices.Clone(rec.Payload)
 	r.submitFollowUp(&GroupRequest{Op: GroupDeadLetter, Group: r.Group, Offset: rec.Offset, deadRecord: letter})
 }
 
-// submitFollowUp asks for something that follows from what became of a poll. Nobody waits for it.
+// submitFollowUp submits next to the shard of r, from outside the loop, and ignores the response.
 func (r *GroupRequest) submitFollowUp(next *GroupRequest) {
 	next.Done = discardResponse{}
 	_ = r.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, next) }))
 }
 
+// discardResponse is a GroupCompleter that ignores the response.
 type discardResponse struct{}
 
 func (discardResponse) OnGroupResponse(*core.Loop, *GroupRequest) {}

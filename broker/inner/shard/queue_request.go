@@ -11,128 +11,171 @@ import (
 	"felix/wal/record"
 )
 
-// GroupOp is what a GroupRequest does.
+// GroupOp is the operation of a GroupRequest. The numbers are sent between brokers and must not
+// change.
 type GroupOp uint8
 
 const (
-	GroupPoll            GroupOp = 0  // claim records
-	GroupAck             GroupOp = 1  // the record is finished
-	GroupNack            GroupOp = 2  // it is owed again, after Delay
-	GroupExtend          GroupOp = 3  // its claim stands for Delay from now on
-	GroupDeadLetter      GroupOp = 4  // it becomes a dead letter
-	GroupReturn          GroupOp = 5  // Claims never reached their consumer, and count no attempt
-	GroupSettle          GroupOp = 6  // what Settles says
-	GroupLeave           GroupOp = 7  // Member has closed: its unstarted records return, and its started attempts fail
-	GroupListDeadLetters GroupOp = 8  // list them
-	GroupDiscard         GroupOp = 9  // the dead letter is forgotten
-	GroupRedrive         GroupOp = 10 // it is owed again, with no attempts behind it
-	GroupSeek            GroupOp = 11 // go on at Start
-	GroupDescribe        GroupOp = 12
-	GroupConfigure       GroupOp = 13
-	GroupDelete          GroupOp = 14
-	groupSkipLost        GroupOp = 15 // Claims cannot be read
-	groupMoveDeadLetter  GroupOp = 16 // the dead letter with its copy at At gets a newer one
-	GroupStart           GroupOp = 17 // in Settles: a program has received the prefetched record, which counts as an attempt
-	GroupRelease         GroupOp = 18 // in Settles: no program has received the record, which returns without using an attempt
-	GroupReturnUnstarted GroupOp = 19 // the unstarted records of Member return without using an attempt
-	GroupDisconnect      GroupOp = 20 // Member has lost its connection and keeps its leases
+	GroupPoll       GroupOp = 0 // lease records
+	GroupAck        GroupOp = 1 // settle the record at Offset
+	GroupNack       GroupOp = 2 // redeliver the record after Delay
+	GroupExtend     GroupOp = 3 // renew the record's lease for Delay from now
+	GroupDeadLetter GroupOp = 4 // move the record to the dead letters
+	// take back Claims that never reached the consumer; no attempt is counted
+	GroupReturn GroupOp = 5
+	GroupSettle GroupOp = 6 // apply Settlements
+	// Member has closed: return its unstarted records and fail its started attempts
+	GroupLeave           GroupOp = 7
+	GroupListDeadLetters GroupOp = 8  // list the group's dead letters
+	GroupDiscard         GroupOp = 9  // delete the dead letter at Offset
+	GroupRedrive         GroupOp = 10 // redeliver the dead letter at Offset, with its attempts reset
+	GroupSeek            GroupOp = 11 // move the group's position to Start
+	GroupDescribe        GroupOp = 12 // return the group's state in Info
+	GroupConfigure       GroupOp = 13 // set the group's configuration to Config
+	GroupDelete          GroupOp = 14 // delete the group and its dead letters
+	groupSkipLost        GroupOp = 15 // settle Claims whose records cannot be read
+	// copy the dead letter stored at Position to the end of the side log
+	groupMoveDeadLetter GroupOp = 16
+	// settlement only: the application received a prefetched record; counts an attempt
+	GroupStart GroupOp = 17
+	// settlement only: return a prefetched record without counting an attempt
+	GroupRelease GroupOp = 18
+	// return the unstarted records of Member without counting an attempt
+	GroupReturnUnstarted GroupOp = 19
+	GroupDisconnect      GroupOp = 20 // Member has lost its connection but keeps its leases
 	GroupWatch           GroupOp = 21 // wait until a seek raises RevokedBelow or the group is deleted
 )
 
-// MaxPollRecords bounds the records of a poll. They have MaxReadBytes at most besides; one larger record comes alone.
+// MaxPollRecords is the maximum number of records in a poll's response. The response is also
+// limited to MaxReadBytes, unless it consists of a single larger record.
 const MaxPollRecords = 1000
 
-// MaxRetryDelays bounds GroupConfig.RetryDelays.
+// MaxRetryDelays is the maximum length of GroupConfig.RetryDelays.
 const MaxRetryDelays = 16
 
-// GroupConfig is what a group can have of its own.
+// GroupConfig holds the settings that a consumer group can override.
 type GroupConfig = queue.Config
 
-// A GroupRequest asks something of a consumer group of a durable shard, or changes it. The caller fills in the first
-// part, hands it to Shard.SubmitGroup and leaves it alone until Done is called. A poll that waits can be ended by
-// Shard.CancelPoll before. It is used once.
+// A GroupRequest is an operation on a consumer group of a durable shard. The caller sets the request
+// fields, passes it to Shard.SubmitGroup, and must not access it again until Done is called, except
+// to pass it to Shard.CancelPoll. A request is used once. It is sent between brokers as JSON.
 type GroupRequest struct {
 	Op    GroupOp        `json:"op,omitzero"`
-	Group string         `json:"group,omitzero"` // as record.CheckName allows
+	Group string         `json:"group,omitzero"` // must pass record.CheckName
 	Done  GroupCompleter `json:"-"`
-	// Relay has another node answer, if it serves the shard. Records of a poll are Cold then. For what may be asked twice.
+	// Relay sends the request on to the leader if this node does not serve the shard. It may be set
+	// only for requests that are safe to repeat. A relayed poll with records has NeedsRead set.
 	Relay bool `json:"relay,omitzero"`
 
-	Offset record.Offset `json:"offset,omitzero"` // the record, where Op is about one
-	// Attempts names a delivery by its number: Ack, Nack, Extend and Bury are refused as StaleClaim when it was not the
-	// last one; for Nack and Extend it has to stand. Zero names none; Extend needs one.
+	// Offset is the record to which a single-record operation applies.
+	Offset record.Offset `json:"offset,omitzero"`
+	// Attempts identifies a delivery by its attempt number. Ack, Nack, Extend and DeadLetter fail with
+	// StaleClaim unless it is the record's latest attempt. Nack and Extend also require an unexpired
+	// lease. Zero matches any delivery, except for Extend.
 	Attempts uint32 `json:"attempts,omitzero"`
-	// Delivery names a delivery for good, as the answer to its poll did. Ack, Nack, Extend and Bury count until the record
-	// is handed out again, and are refused as StaleClaim from then on. Zero leaves it to Attempts.
+	// Delivery identifies a delivery by the unique ID that its poll returned in this field. Ack, Nack,
+	// Extend and DeadLetter succeed until the record is redelivered, and then fail with StaleClaim.
+	// If it is zero, Attempts applies instead.
 	Delivery uint64 `json:"delivery,omitzero"`
-	// Resent lets an Ack or Bury that names its Delivery succeed if the record is already finished or a dead letter,
-	// because an earlier try may have done that. Otherwise such a request fails with StaleClaim.
+	// Resent lets an Ack or DeadLetter with a Delivery succeed if the record is already settled or
+	// dead-lettered, because an earlier attempt may have done that. Otherwise it fails with StaleClaim.
 	Resent bool `json:"resent,omitzero"`
-	// Delay is how long until the record is owed again: of Poll, Nack and Extend. Zero means the broker's visibility
-	// timeout, for Nack what the group's configuration says. It is cut to GroupLimits.MaxVisibility.
+	// Delay is the lease duration for Poll and Extend, and the redelivery delay for Nack. It is capped
+	// at GroupLimits.MaxVisibility. Zero means GroupLimits.Visibility for Poll, and the group's retry
+	// delay for Nack.
 	Delay time.Duration `json:"delay_ns,omitzero"`
 
-	MaxRecords int    `json:"max_records,omitzero"` // Poll: at most MaxPollRecords. For 0 it claims none, and is answered when there is one
-	Wait       bool   `json:"wait,omitzero"`        // Poll: until there is a record, or CancelPoll
-	MaxBytes   int    `json:"max_bytes,omitzero"`   // Poll: about so many, at most and for 0 MaxReadBytes; one larger record comes alone
-	Busy       bool   `json:"busy,omitzero"`        // Poll: Member holds other records, and gets none that is handed out alone
-	Member     uint32 `json:"member,omitzero"`      // Poll: GroupMember; 0 for nobody. Extend: holds the record from now on; 0 for who holds it
-	Reclaim    bool   `json:"reclaim,omitzero"`     // Poll: the first of Member over Connection gets what the member holds since earlier ones
-	Connection uint64 `json:"connection,omitzero"`  // Poll
-	Prefetch   bool   `json:"prefetch,omitzero"`    // Poll: the deliveries count as attempts only after GroupStart, and have the default backoff
+	// MaxRecords limits the records of a Poll, up to MaxPollRecords. Zero makes it a notification
+	// poll, which claims nothing and completes with an offer when records are available.
+	MaxRecords int `json:"max_records,omitzero"`
+	// Wait makes a Poll or Watch wait until it has a result or CancelPoll is called.
+	Wait bool `json:"wait,omitzero"`
+	// MaxBytes is the approximate size limit of a Poll's records. MaxReadBytes is the default and
+	// the maximum. A single larger record is still delivered.
+	MaxBytes int `json:"max_bytes,omitzero"`
+	// Busy reports that the polling member holds other records, so it gets no solo delivery.
+	Busy bool `json:"busy,omitzero"`
+	// Member is the consumer's ID from GroupMember, or 0 for an anonymous consumer. For Extend it is
+	// the new lease holder, and 0 keeps the current holder.
+	Member uint32 `json:"member,omitzero"`
+	// Reclaim makes the member's first Poll on Connection receive the records that it leased on
+	// earlier connections.
+	Reclaim    bool   `json:"reclaim,omitzero"`
+	Connection uint64 `json:"connection,omitzero"`
+	// Prefetch makes the deliveries of a Poll count as attempts only after GroupStart. Their retries
+	// use the default backoff.
+	Prefetch bool `json:"prefetch,omitzero"`
 
-	// MustExist makes a Poll or Watch fail with GroupNotFound if the group does not exist, instead of creating it.
+	// MustExist makes a Poll or Watch fail with GroupNotFound instead of creating a missing group.
 	MustExist bool `json:"must_exist,omitzero"`
-	// RevokedBelow says that a committed seek has revoked all deliveries with a lower Sequence.
-	// A Watch names the value that its
-	// caller knows, and returns the current one. With Wait it waits for a higher value, or for CancelPoll.
+	// RevokedBelow reports that a committed seek has revoked all deliveries with a lower Sequence. A
+	// Watch passes the value that its caller knows and returns the current value. With Wait, it
+	// waits for a higher value.
 	RevokedBelow uint64 `json:"revoked_below,omitzero"`
 
-	Start record.Start `json:"start,omitzero"`  // Seek
-	IfNew bool         `json:"if_new,omitzero"` // Seek: only a group without a position
+	Start record.Start `json:"start,omitzero"`  // for Seek: the new position
+	IfNew bool         `json:"if_new,omitzero"` // for Seek: leave an existing group unchanged
 
-	Config GroupConfig `json:"config,omitzero"` // Configure
+	Config GroupConfig `json:"config,omitzero"` // for Configure
 
-	Settlements []GroupSettlement `json:"settlements,omitzero"` // Settle, carried out in their order
+	Settlements []GroupSettlement `json:"settlements,omitzero"` // for Settle; applied in order
 
-	// The answer. Nothing has changed unless Outcome is Answered or OutcomeUnknown.
-	Outcome      Outcome       `json:"outcome,omitzero"`
-	Claims       []GroupClaim  `json:"claims,omitzero"`           // Poll; RecordsInMemory and RecordsOffCore have the records
-	Sequence     uint64        `json:"sequence,omitzero"`         // Poll: the offset of the delivery in the side log, which orders it with seeks
-	FirstNew     record.Offset `json:"first_new,omitzero"`        // Poll: claimed records below this offset were delivered before
-	Offered      int           `json:"offered,omitzero"`          // Poll for no records: how many are Member's part. The poll that claims them says so, too
-	SoloPending  bool          `json:"solo_pending,omitzero"`     // Poll: some are owed that a busy member does not get
-	SoloReserved bool          `json:"solo_reserved,omitzero"`    // Poll: for these Member is to finish what it holds, and to ask again
-	DeadLetters  []DeadLetter  `json:"dead_letters,omitzero"`     // DeadLetters, lowest offset first
-	Applied      bool          `json:"applied,omitzero"`          // Seek: moved; Delete: the group existed; Discard, Redrive: the dead letter existed
-	Position     record.Offset `json:"position,omitzero"`         // Seek: the group's position; NotDelivered: the first such record
-	GrantedDelay time.Duration `json:"granted_delay_ns,omitzero"` // Extend, Nack: the delay
-	Info         GroupInfo     `json:"info,omitzero"`             // Describe
-	Oldest       record.Offset `json:"oldest,omitzero"`           // OffsetOutOfRange: the first record that the shard has
-	Tail         record.Offset `json:"tail,omitzero"`             // OffsetOutOfRange: one past the last one
+	// Response fields follow.
+
+	// Outcome is the result. The group is unchanged unless it is Succeeded, OutcomeUnknown or LeaderLost.
+	Outcome Outcome `json:"outcome,omitzero"`
+	// Claims lists the offsets that a Poll leased. RecordsInMemory and RecordsOffCore return the records.
+	Claims []GroupClaim `json:"claims,omitzero"`
+	// Sequence is the side log offset of a Poll's delivery, which orders the delivery relative to seeks.
+	Sequence uint64 `json:"sequence,omitzero"`
+	// FirstNew separates a Poll's records: the records below this offset were delivered before.
+	FirstNew record.Offset `json:"first_new,omitzero"`
+	// Offered is the number of records that a notification poll's member should claim. The Poll that
+	// claims them passes the number back, which releases the offer.
+	Offered int `json:"offered,omitzero"`
+	// SoloPending tells a Busy member that a solo delivery is waiting. A record's last attempt is
+	// delivered solo, to a member with no other records, because it may crash the consumer.
+	SoloPending bool `json:"solo_pending,omitzero"`
+	// SoloReserved asks the member to finish its records and then poll for the solo delivery.
+	SoloReserved bool `json:"solo_reserved,omitzero"`
+	// DeadLetters is the result of ListDeadLetters, in offset order.
+	DeadLetters []DeadLetter `json:"dead_letters,omitzero"`
+	// Applied reports that a Seek moved the group, that a Delete found the group, or that a Discard
+	// or Redrive found the dead letter.
+	Applied bool `json:"applied,omitzero"`
+	// Position is the group's position after a Seek. With NotDelivered it is the first undelivered offset.
+	Position record.Offset `json:"position,omitzero"`
+	// GrantedDelay is the delay that an Extend or Nack actually applied.
+	GrantedDelay time.Duration `json:"granted_delay_ns,omitzero"`
+	// Info is the result of Describe.
+	Info GroupInfo `json:"info,omitzero"`
+	// Oldest and Tail are set with OffsetOutOfRange. The shard has the offsets [Oldest, Tail).
+	Oldest record.Offset `json:"oldest,omitzero"`
+	Tail   record.Offset `json:"tail,omitzero"`
 
 	// CoreLimit is set with TooManyGroups: GroupLimits.MaxPerCore if the core is full, 0 if the shard is.
 	CoreLimit int `json:"core_limit,omitzero"`
 
-	// NeedsRead says of a poll that some of its records have to be read from the log. Bytes is at least what the others
-	// have.
+	// NeedsRead reports that a Poll's records must be fetched with RecordsOffCore, because some are
+	// not in memory. MemoryBytes is an upper bound on the size of the records that are in memory.
 	NeedsRead   bool `json:"needs_read,omitzero"`
 	MemoryBytes int  `json:"memory_bytes,omitzero"`
 
 	shard        *Shard
-	relayed      []GroupRecord     // that another node has read
+	relayed      []GroupRecord     // the records of a relayed poll, as read by the leader
 	hasRelaySlot bool              // relayed occupies a slot of Host.relayedPolls until Release
-	cancelRelay  func()            // of a poll that waits there
-	frames       []*fanout.Frame   // hold records of Claims until Release
-	deadRecord   *queue.DeadRecord // Bury and move: what was read
-	readErr      error             // why there is no letter
+	cancelRelay  func()            // cancels a relayed poll that is waiting at the leader
+	frames       []*fanout.Frame   // hold the records of Claims until Release
+	deadRecord   *queue.DeadRecord // the record to dead-letter or move, once it has been read
+	readErr      error             // the error of reading deadRecord
 }
 
-// byteLimit returns how many bytes of records a poll may get.
+// byteLimit returns the effective size limit for a poll's records.
 func (r *GroupRequest) byteLimit() int { return min(cmp.Or(r.MaxBytes, MaxReadBytes), MaxReadBytes) }
 
-// A GroupSettlement ends claims of one delivery, or lets them stand for longer: Ack, Nack, Extend, Start or Release
-// for each record of [From, To). Records that it may not settle are passed over.
+// A GroupSettlement applies an Ack, Nack, Extend, Start or Release to the records [From, To) of one
+// delivery. Records for which the operation is invalid are skipped. The request fields have the
+// same meaning as in GroupRequest.
 type GroupSettlement struct {
 	Op       GroupOp       `json:"op,omitzero"`
 	Member   uint32        `json:"member,omitzero"`
@@ -140,58 +183,65 @@ type GroupSettlement struct {
 	From     record.Offset `json:"from,omitzero"`
 	To       record.Offset `json:"to,omitzero"`
 	Delay    time.Duration `json:"delay_ns,omitzero"`
-	Resent   bool          `json:"resent,omitzero"` // as in GroupRequest
+	Resent   bool          `json:"resent,omitzero"`
 
-	Rejected *GroupRequest `json:"rejected,omitzero"` // the answer: the first record that was passed over, and why; nil when there is none
+	// Rejected is the response. It holds the Offset and Outcome of the first skipped record, or is nil.
+	Rejected *GroupRequest `json:"rejected,omitzero"`
 }
 
-// A GroupClaim is a run of records with the same number of attempts that one poll has got.
+// A GroupClaim is a range of consecutive records, all with the same attempt count, that a poll has
+// leased.
 type GroupClaim = queue.Run
 
 type (
-	// A DeadLetter is a record that a group has given up. Shard.DeadLetterOffCore reads it.
+	// A DeadLetter identifies a record that a group has stopped retrying. Shard.DeadLetterOffCore
+	// reads the record.
 	DeadLetter = queue.Letter
-	// A DeadRecord is what the side log keeps of it.
+	// A DeadRecord is the copy of a dead letter's record that the side log stores.
 	DeadRecord = queue.DeadRecord
 )
 
-// GroupInfo is where a group stands in a shard.
+// GroupInfo describes the progress of a consumer group in one shard.
 type GroupInfo struct {
-	Exists             bool          `json:"exists,omitzero"`              // it has a position
-	Position           record.Offset `json:"position,omitzero"`            // everything below is finished
-	Next               record.Offset `json:"next,omitzero"`                // the first record never handed out
-	Tail               record.Offset `json:"tail,omitzero"`                // of the shard
-	InFlight           uint64        `json:"in_flight,omitzero"`           // handed out or delayed
-	AwaitingRedelivery uint64        `json:"awaiting_redelivery,omitzero"` // to be handed out again, or to become dead letters
-	DeadLetters        uint64        `json:"dead_letters,omitzero"`
-	DeadLetterBytes    uint64        `json:"dead_letter_bytes,omitzero"`
-	Lost               uint64        `json:"lost,omitzero"` // finished by nobody: retention or damage took them
-	Config             GroupConfig   `json:"config,omitzero"`
+	Exists bool `json:"exists,omitzero"` // the group has a position in this shard
+	// all records below this offset are settled
+	Position record.Offset `json:"position,omitzero"`
+	Next     record.Offset `json:"next,omitzero"`      // the first offset that was never delivered
+	Tail     record.Offset `json:"tail,omitzero"`      // the shard's commit offset
+	InFlight uint64        `json:"in_flight,omitzero"` // records that are leased or in a retry delay
+	// records ready for redelivery or dead-lettering
+	AwaitingRedelivery uint64      `json:"awaiting_redelivery,omitzero"`
+	DeadLetters        uint64      `json:"dead_letters,omitzero"`
+	DeadLetterBytes    uint64      `json:"dead_letter_bytes,omitzero"`
+	Lost               uint64      `json:"lost,omitzero"` // unsettled records lost to retention or corruption
+	Config             GroupConfig `json:"config,omitzero"`
 }
 
-// GroupCompleter receives the answer to a GroupRequest.
+// GroupCompleter receives the response to a GroupRequest.
 type GroupCompleter interface {
-	// OnGroupResponse runs exactly once per GroupRequest, on the loop of the shard, possibly before Shard.SubmitGroup returns:
-	// once everything is committed that the answer speaks of, but for hand-outs. From then on r belongs to the caller
-	// again.
+	// OnGroupResponse is called exactly once per GroupRequest, on the shard's loop, possibly before
+	// Shard.SubmitGroup returns. All state that the response depends on is committed, except for
+	// deliveries. Ownership of r returns to the caller.
 	OnGroupResponse(l *core.Loop, r *GroupRequest)
 }
 
-// GroupMember names the consumer of a principal that polls under a name. Two names have the same number once in 2^32
-// pairs; then one can reclaim what the other holds, which is worked off twice.
+// GroupMember returns the nonzero member ID for a principal's named consumer. Two consumers collide
+// with a probability of 2^-32. Each can then reclaim the other's records, which are processed
+// twice.
 func GroupMember(principal, consumer string) uint32 {
 	h := record.KeyHash([]byte(principal + "\x00" + consumer))
 	return max(uint32(h^h>>32), 1)
 }
 
-// DoGroupsOffCore hands each request to the shard at its place, all at once, and returns when they have their answers. With
-// an error, which is that of ctx or core.ErrClosed, some may be on their way still. It may be called from any goroutine
-// but a loop's.
+// DoGroupsOffCore submits requests[i] to shards[i] and waits for all responses. Local requests run
+// concurrently. After an error, such as ctx.Err() or core.ErrClosed, some requests may still be in
+// flight. It must not be called on an event loop.
 func DoGroupsOffCore(ctx context.Context, shards []*Shard, requests []*GroupRequest) error {
-	done := make(groupResponses, len(requests)) // never blocks a loop
+	// buffered, so that a response never blocks a loop
+	done := make(groupResponses, len(requests))
 	for i, r := range requests {
 		if !shards[i].ServedLocally() {
-			resp, err := shards[i].callLeader(ctx, RPCRequest{Method: "group", Group: r})
+			resp, err := shards[i].callLeader(ctx, RPCRequest{Method: rpcGroup, Group: r})
 			if err != nil {
 				return err
 			}
@@ -200,7 +250,8 @@ func DoGroupsOffCore(ctx context.Context, shards []*Shard, requests []*GroupRequ
 			continue
 		}
 		r.Done = done
-		if err := shards[i].host.loop.PostOffCore(core.Func(func(l *core.Loop) { shards[i].SubmitGroup(l, r) })); err != nil {
+		submit := core.Func(func(l *core.Loop) { shards[i].SubmitGroup(l, r) })
+		if err := shards[i].host.loop.PostOffCore(submit); err != nil {
 			return err
 		}
 	}
@@ -214,6 +265,7 @@ func DoGroupsOffCore(ctx context.Context, shards []*Shard, requests []*GroupRequ
 	return nil
 }
 
+// groupResponses is a GroupCompleter that signals each response on a channel.
 type groupResponses chan struct{}
 
 func (c groupResponses) OnGroupResponse(*core.Loop, *GroupRequest) { c <- struct{}{} }

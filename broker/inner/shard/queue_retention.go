@@ -9,7 +9,7 @@ import (
 	"felix/wal/record"
 )
 
-// skipTrimmed settles what groups had not finished when the log let go of it.
+// skipTrimmed marks the unsettled records that retention has trimmed as lost, in all groups.
 func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 	start := gs.shard.log.start
 	if start == gs.trimmedUpTo {
@@ -28,13 +28,15 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 	gs.trimmedUpTo = start
 }
 
-// skipLost settles what a group had not finished of [replayFrom, to), whose records are gone.
+// skipLost settles the unsettled records of g in [from, to) and counts them as lost. Records that
+// have a copy in the side log are included only if copied is true.
 func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record.Offset, copied bool) {
 	gs.counters.Lost.Add(g.Loses(from, to, copied))
 	gs.appendChange(l, g, g.AppendLose(gs.changeBuf[:0], from, to, copied))
 }
 
-// settledOffset returns how far all groups have finished that the stream's retention names; 0 while one of them is not there.
+// settledOffset returns the offset below which all groups in Retention.SettledGroups have settled
+// every record. It returns 0 if there are no such groups or any of them does not exist.
 func (s *Shard) settledOffset() record.Offset {
 	names := s.settledGroups()
 	if names == "" || s.groups == nil || s.ensureChangelog().formatErr != nil {

@@ -9,13 +9,17 @@ import (
 	"felix/wal/record"
 )
 
-// validateClaim looks up the claim on o that r is about. The outcome is Pending when r can be served, and Answered when the
-// record is finished already.
-func (gs *consumerGroups) validateClaim(l *core.Loop, g *queue.Group, r *GroupRequest, o record.Offset) (queue.Claim, Outcome) {
+// validateClaim checks whether r may act on the record at offset o, and returns the record's claim.
+// The outcome is Pending if r should be applied, Succeeded if r needs no further action, and
+// otherwise the reason for its rejection.
+func (gs *consumerGroups) validateClaim(
+	l *core.Loop, g *queue.Group, r *GroupRequest, o record.Offset,
+) (queue.Claim, Outcome) {
 	s := gs.shard
 	c, ok := g.Claim(o)
-	named := r.Attempts != 0 || r.Op == GroupExtend
-	current := uint32(c.Attempts) == r.Attempts && (c.Held && gs.nowMicros(l) < c.Due || r.Op == GroupAck || r.Op == GroupDeadLetter)
+	named := r.Attempts != 0 || r.Op == GroupExtend // r refers to a specific delivery
+	current := uint32(c.Attempts) == r.Attempts &&
+		(c.Held && gs.nowMicros(l) < c.Due || r.Op == GroupAck || r.Op == GroupDeadLetter)
 	if r.Delivery != 0 {
 		named, current = o < g.Next, ok && c.Delivery == r.Delivery
 	}
@@ -26,13 +30,14 @@ func (gs *consumerGroups) validateClaim(l *core.Loop, g *queue.Group, r *GroupRe
 	case o >= s.committed:
 		r.Oldest, r.Tail = s.log.start, s.committed
 		return c, OffsetOutOfRange
-	case !ok && o < g.Next && (r.Delivery == 0 || r.Resent) && (r.Op == GroupAck && !dead || r.Op == GroupDeadLetter && dead):
-		return c, Succeeded // as when it is sent again after a lost answer
+	case !ok && o < g.Next && (r.Delivery == 0 || r.Resent) &&
+		(r.Op == GroupAck && !dead || r.Op == GroupDeadLetter && dead):
+		return c, Succeeded // already done, probably by an attempt whose response was lost
 	case named && !current:
 		return c, StaleClaim
 	case !named && r.Op == GroupNack && c.Held && c.Mode != 0:
-		// Only a consumer that names its deliveries gets a lease with a mode, so this nack is about
-		// an earlier delivery. It must not end the current one or use its attempt.
+		// Only a consumer that sends delivery IDs gets a lease with a mode, so this nack refers to
+		// an earlier delivery. It must not end the current delivery or consume its attempt.
 		return c, Succeeded
 	case r.Done == gs && r.Op == GroupDeadLetter && ok && (c.Held || c.Attempts < gs.MaxAttempts):
 		return c, Succeeded // extended, released or moved by a seek while the shard was reading the record
@@ -45,9 +50,11 @@ func (gs *consumerGroups) validateClaim(l *core.Loop, g *queue.Group, r *GroupRe
 	return c, Succeeded
 }
 
-// settle does with the records [replayFrom, to) what r says, as far as it may. The outcome is that of the first one that is
-// passed over, which r names then.
-func (gs *consumerGroups) settle(l *core.Loop, g *queue.Group, r *GroupRequest, from, to record.Offset) (outcome Outcome) {
+// settle applies r to the records in [from, to) and skips the records that fail validation. It
+// returns the outcome of the first rejected record and stores its offset in r.Offset.
+func (gs *consumerGroups) settle(
+	l *core.Loop, g *queue.Group, r *GroupRequest, from, to record.Offset,
+) (outcome Outcome) {
 	outcome = Succeeded
 	var run queue.Run // records with the same claim, which share one change
 	var held queue.Claim
@@ -109,8 +116,8 @@ func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupReques
 	}
 }
 
-// failAttempt ends a failed attempt. The records are delivered again after the delay, or become dead letters at once if the
-// attempt was the last. It returns the delay that applies.
+// failAttempt ends an attempt as failed. The records are redelivered after delay, or dead-lettered
+// immediately if it was their last attempt. It returns the delay that applies.
 func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.Run, delay time.Duration) time.Duration {
 	due := int64(0)
 	switch {
@@ -125,7 +132,8 @@ func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.Ru
 	return delay
 }
 
-// releaseUnstarted makes records that no program has received available at once, without counting their delivery.
+// releaseUnstarted makes prefetched records that the application never received available
+// immediately. Their delivery does not count as an attempt.
 func (gs *consumerGroups) releaseUnstarted(l *core.Loop, g *queue.Group, run queue.Run) {
 	run.Attempts = max(run.Attempts, 1) - 1
 	run.Delivery = 0
@@ -154,7 +162,8 @@ func (gs *consumerGroups) settleAll(l *core.Loop, g *queue.Group, r *GroupReques
 	}
 }
 
-// isCurrentDelivery reports whether delivery is the latest delivery of every record in [replayFrom, to), and none is finished.
+// isCurrentDelivery reports whether every record in [from, to) is unsettled and was last delivered
+// by the given delivery.
 func isCurrentDelivery(g *queue.Group, delivery uint64, from, to record.Offset) bool {
 	for o := from; o < to; o++ {
 		c, ok := g.Claim(o)
@@ -165,11 +174,13 @@ func isCurrentDelivery(g *queue.Group, delivery uint64, from, to record.Offset) 
 	return true
 }
 
+// request returns the equivalent GroupRequest for the named group, without the offsets.
 func (s *GroupSettlement) request(name string) *GroupRequest {
 	return &GroupRequest{Op: s.Op, Group: name, Member: s.Member, Delivery: s.Delivery, Delay: s.Delay, Resent: s.Resent}
 }
 
-// countAdjacentAcks returns how many of the first settlements finish records side by side.
+// countAdjacentAcks returns the number of leading settlements that acknowledge adjacent ranges of
+// the same delivery. The result is at least 1.
 func countAdjacentAcks(all []GroupSettlement) int {
 	n := 1
 	for ; n < len(all) && all[0].Op == GroupAck; n++ {
@@ -180,8 +191,8 @@ func countAdjacentAcks(all []GroupSettlement) int {
 	return n
 }
 
-// endMemberLeases ends the leases of a member: the unstarted ones, and for GroupLeave also the started ones. It handles
-// MaxPollRecords records at a time.
+// endMemberLeases ends the unstarted leases of r.Member, and for GroupLeave also its started
+// leases. It handles MaxPollRecords records and submits a follow-up request for the rest.
 func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queue.Group, r *GroupRequest) {
 	held := g.Held(nil, r.Member, true, MaxPollRecords)
 	left := MaxPollRecords
@@ -204,8 +215,8 @@ func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queue.Group, r *Group
 	gs.servePolls(l, r.Group)
 }
 
-// disconnect cancels the reservation of a last attempt (see comes) if the member of r has it, so that
-// another member can make the reservation.
+// disconnect cancels the reservation of a solo delivery if r.Member holds it, so that another
+// member can reserve the delivery.
 func (gs *consumerGroups) disconnect(r *GroupRequest) {
 	if gs.soloReservations[r.Group] == r.Member {
 		delete(gs.soloReservations, r.Group)

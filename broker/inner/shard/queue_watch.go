@@ -12,7 +12,7 @@ import (
 // The state is not replicated. If a leader fails between a seek and its notification, the consumer
 // learns of the seek when the next leader rejects the renewal of its leases.
 type groupWatches struct {
-	waiting map[string][]*GroupRequest // by group; one for each consumer
+	waiting map[string][]*GroupRequest // by group; at most one request per consumer
 	revoked map[string]uint64          // by group: RevokedBelow of the last committed seek
 }
 
@@ -58,6 +58,7 @@ func (w *groupWatches) onCommitted(l *core.Loop, change *GroupRequest) {
 	w.finishAll(l, change.Group, Succeeded)
 }
 
+// finishAll completes all waiting watches of a group with o.
 func (w *groupWatches) finishAll(l *core.Loop, group string, o Outcome) {
 	waiting := w.waiting[group]
 	delete(w.waiting, group)

@@ -15,44 +15,51 @@ import (
 )
 
 const (
-	// readerGoroutines bounds the goroutines of a host that read its lanes. They wait for the disk in the loop's place.
+	// readerGoroutines limits the goroutines that perform disk reads for a host, so that its loop
+	// never blocks.
 	readerGoroutines = 2
-	// maxIdleReaders bounds the readers kept between the reads of subscriptions that catch up: each holds about 600 KiB
-	// and a segment, and saves finding its place again.
+	// maxIdleReaders limits the log readers cached between the reads of lagging subscriptions. A
+	// cached reader saves a seek, but holds about 600 KiB and pins a segment. At the limit, the
+	// oldest is closed.
 	maxIdleReaders = 16
-	// readerIdleTimeout is how long one is kept.
+	// readerIdleTimeout is the interval at which unused cached readers are closed.
 	readerIdleTimeout = time.Second
 )
 
-// readPool is the pool of goroutines that read a host's lanes, with the readers it keeps for the next read. Its lock is
-// taken once per read, never by a publish. Goroutines start with work and end without it.
+// A readPool runs a host's disk reads on background goroutines and caches log readers for reuse.
+// Its lock is taken per read and never on the publish path. Goroutines start on demand and exit
+// when the queue is empty.
 type readPool struct {
 	mu          sync.Mutex
-	queue       []func() // Bound: one read per subscription and one look for retention
+	queue       []func() // limited by its users, which have one job per subscription or request
 	running     int      // at most readerGoroutines
 	closed      bool
 	idle        []idleReader // at most maxIdleReaders
-	round       uint64       // of expire
-	corruptions []corruption // found by reads and still there; at most maxTrackedCorruptions
+	round       uint64       // number of calls of closeIdleReaders
+	corruptions []corruption // corrupt ranges found by reads; at most maxTrackedCorruptions
 	goroutines  sync.WaitGroup
 }
 
-// maxTrackedCorruptions bounds the damaged places that a host remembers. A read that finds one more is told so all the same.
+// maxTrackedCorruptions limits the corrupt ranges that a host tracks. Reads still report ranges
+// beyond the limit.
 const maxTrackedCorruptions = 100
 
+// A corruption is a corrupt range of a lane that a read has found.
 type corruption struct {
 	lane *wal.Lane
 	*wal.CorruptionError
 }
 
+// An idleReader is a cached log reader.
 type idleReader struct {
 	lane   *wal.Lane
 	shard  uint64
-	round  uint64 // in which it was put here
+	round  uint64 // readPool.round when the reader was cached
 	reader *wal.Reader
 }
 
-// submit has job run on a goroutine of the pool, in order of submission. It does nothing once the pool is closed.
+// submit queues job for a pool goroutine. Jobs start in submission order. After close, submit does
+// nothing.
 func (r *readPool) submit(job func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -66,7 +73,7 @@ func (r *readPool) submit(job func()) {
 	}
 }
 
-// spawn runs a long job on a goroutine of its own, unless the pool is closed.
+// spawn runs a long job on a dedicated goroutine. After close, it does nothing.
 func (r *readPool) spawn(job func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -75,6 +82,7 @@ func (r *readPool) spawn(job func()) {
 	}
 }
 
+// work runs queued jobs until the queue is empty.
 func (r *readPool) work() {
 	for {
 		r.mu.Lock()
@@ -91,7 +99,7 @@ func (r *readPool) work() {
 	}
 }
 
-// close drops what has not begun and lets go of the segments.
+// close discards the queued jobs and closes the cached readers, which releases their segments.
 func (r *readPool) close() {
 	r.mu.Lock()
 	r.closed, r.queue = true, nil
@@ -103,7 +111,8 @@ func (r *readPool) close() {
 	}
 }
 
-// acquireReader returns a reader of the shard that stands at offset from.
+// acquireReader returns a reader for the shard, positioned at from. It reuses a cached reader if
+// possible.
 func (r *readPool) acquireReader(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -116,7 +125,8 @@ func (r *readPool) acquireReader(lane *wal.Lane, shard uint64, from record.Offse
 	return lane.NewReaderOffCore(shard, from)
 }
 
-// releaseReader keeps a reader for the next read from where it stands. The one that has waited longest makes room.
+// releaseReader caches reader for a later read at its current offset. If the cache is full, it
+// closes the oldest reader.
 func (r *readPool) releaseReader(lane *wal.Lane, shard uint64, reader *wal.Reader) {
 	r.mu.Lock()
 	var out *wal.Reader
@@ -136,7 +146,8 @@ func (r *readPool) releaseReader(lane *wal.Lane, shard uint64, reader *wal.Reade
 	}
 }
 
-// closeIdleReaders lets go of readers that have waited for a whole round. It returns whether there are others.
+// closeIdleReaders closes the readers that have been unused since before its previous call. It
+// reports whether any readers remain cached.
 func (r *readPool) closeIdleReaders() bool {
 	r.mu.Lock()
 	n := 0
@@ -154,20 +165,22 @@ func (r *readPool) closeIdleReaders() bool {
 	return left
 }
 
+// expireReaders is the timer callback that closes idle readers.
 func (h *Host) expireReaders(l *core.Loop) {
 	if h.readers.closeIdleReaders() {
 		l.Arm(&h.readerTimer, readerIdleTimeout, h.expireReadersFn)
 	}
 }
 
-// ReadArchive implements fanout.Archive: it reads committed records that the ring has let go of.
+// ReadArchive implements fanout.Archive. It reads committed records that are no longer in the ring
+// from the log, off the loop, and passes them to done on the loop.
 func (s *Shard) ReadArchive(
 	l *core.Loop, from record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 	done func(*core.Loop, []*fanout.Frame, error),
 ) {
 	if s.log == nil {
-		panic(fmt.Sprintf("BUG: replicate: shard in memory with [%d, ..) is read at %d from a log", s.ring.Start(),
-			from))
+		panic(fmt.Sprintf("BUG: shard: log read at offset %d of an in-memory shard that starts at %d",
+			from, s.ring.Start()))
 	}
 	for _, r := range s.log.archiveReads {
 		if r.from == from && r.wholeBatches == wholeBatches {
@@ -186,14 +199,15 @@ func (s *Shard) ReadArchive(
 	})
 }
 
-// An archiveRead is a read in progress. Subscriptions at the same offset share it and its frames. It is owned by the
-// loop.
+// An archiveRead is a log read in flight. Subscriptions at the same offset share the read and its
+// frames. It is owned by the shard's loop.
 type archiveRead struct {
 	from         record.Offset
 	wholeBatches bool
 	done         []func(*core.Loop, []*fanout.Frame, error)
 }
 
+// onRead passes the result of r to every subscription that waits for it.
 func (s *Shard) onRead(l *core.Loop, r *archiveRead, frames []*fanout.Frame, err error) {
 	s.log.archiveReads = slices.DeleteFunc(s.log.archiveReads, func(other *archiveRead) bool { return other == r })
 	for _, done := range r.done[1:] {
@@ -211,7 +225,8 @@ func (s *Shard) onRead(l *core.Loop, r *archiveRead, frames []*fanout.Frame, err
 // Committed implements fanout.Archive.
 func (s *Shard) Committed() record.Offset { return s.visibleEnd() }
 
-// readFrames reads at least one record of [replayFrom, to). It waits for the disk.
+// readFrames reads at least one record of [from, to) from the log and packs the records into
+// frames. It blocks on the disk.
 func (s *Shard) readFrames(
 	from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
@@ -220,8 +235,9 @@ func (s *Shard) readFrames(
 	reader := h.readers.acquireReader(lane, log.id, from)
 	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to})
 	if err == nil && len(batches) == 0 {
-		if err = lane.Err(); err == nil {
-			err = fmt.Errorf("lane %d has no record of %s from %d on, of which [.., %d) was delivered",
+		err = lane.Err()
+		if err == nil {
+			err = fmt.Errorf("read lane %d: %s has no record at offset %d, although its committed end is %d",
 				log.lane.id, s.stream.ShardName(s.index), from, to)
 		}
 	}
@@ -234,7 +250,7 @@ func (s *Shard) readFrames(
 		left += len(batches[i].Records)
 	}
 	if wholeBatches {
-		limits.FrameRecords = 1 // then no batch joins another
+		limits.FrameRecords = 1 // gives each batch its own frame
 	}
 	p := fanout.NewPacker(h.local.SlabPool(), limits)
 	for i := range batches {
@@ -256,7 +272,8 @@ func (s *Shard) readFrames(
 	return p.Take(), nil
 }
 
-// readError returns what a read from an offset on ends with when the lane gives err. Damage is remembered.
+// readError converts the lane's error for a read at offset from into the error for the caller. It
+// also records any corruption.
 func (s *Shard) readError(from record.Offset, err error) error {
 	if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
 		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: trimmed.Start}
@@ -267,19 +284,21 @@ func (s *Shard) readError(from record.Offset, err error) error {
 	return err
 }
 
-// damaged returns what a read ends with that has found damage. It is no *wal.CorruptionError, for which records are given
-// up, while another copy may have them.
+// corruptionError returns the error for a read that found corruption in the named log. Callers
+// treat a *wal.CorruptionError as permanent loss, so while another replica may still have the
+// records, it triggers a repair and returns a retryable error instead.
 func (ln *Lane) corruptionError(found *wal.CorruptionError, name string) error {
 	if peers := ln.host.sharedPeers.Load(); peers != nil && !ln.unrecoverable.Load() {
 		(*peers).NotifyChanged()
-		return fmt.Errorf("%s: offsets [%d, %d) are damaged here and are being fetched from another copy; try again",
+		return fmt.Errorf("%s: offsets [%d, %d) are corrupt on this broker and are being repaired from another replica; retry",
 			name, found.From, found.To)
 	}
 	ln.host.readers.recordCorruption(ln.Log(), found, name)
 	return found
 }
 
-// recordCorruption remembers damage that a read has found, and whose it is.
+// recordCorruption sets the log's name in found, and tracks the corrupt range unless it overlaps a
+// known range.
 func (r *readPool) recordCorruption(lane *wal.Lane, found *wal.CorruptionError, name string) {
 	found.Name = name
 	r.mu.Lock()
@@ -292,8 +311,8 @@ func (r *readPool) recordCorruption(lane *wal.Lane, found *wal.CorruptionError, 
 	}
 }
 
-// CorruptionOffCore returns the damage that reads have found, until its records are trimmed or deleted. It may be called from
-// any goroutine.
+// CorruptionOffCore returns the corrupt ranges that reads have found and that have not been trimmed
+// or deleted since. Any goroutine may call it.
 func (h *Host) CorruptionOffCore() (list []*wal.CorruptionError) {
 	r := &h.readers
 	r.mu.Lock()
@@ -308,24 +327,27 @@ func (h *Host) CorruptionOffCore() (list []*wal.CorruptionError) {
 	return list
 }
 
-// Bounds of a page that ReadOffCore returns.
+// MaxReadBytes and MaxReadRecords limit the size of a page that ReadOffCore returns.
 const (
 	MaxReadBytes   = 4 << 20
 	MaxReadRecords = 10000
 )
 
-// A Record is one record as it was appended.
+// A Record is a record read from a shard, with the metadata of its batch.
 type Record struct {
 	Offset  record.Offset `json:"offset,omitzero"`
-	Payload []byte        `json:"payload,omitzero"` // the caller's, as is Key
-	// Attributed says that the payload begins with attributes. Whoever shows it takes them off: see Split.
-	Attributed   bool   `json:"attributed,omitzero"`
-	AppendMicros int64  `json:"append_micros,omitzero"` // append time, microseconds since 1970
-	Key          []byte `json:"key,omitzero"`           // of the batch, which only the log has; nil when it had none
-	Publisher    string `json:"publisher,omitzero"`     // of the batch; empty when nobody was named
+	Payload []byte        `json:"payload,omitzero"` // owned by the caller, like Key
+	// Attributed reports whether Payload starts with attributes. Split separates them from the
+	// published payload.
+	Attributed   bool  `json:"attributed,omitzero"`
+	AppendMicros int64 `json:"append_micros,omitzero"` // append time in Unix microseconds
+	// the batch's routing key; nil if it had none or was read from memory
+	Key []byte `json:"key,omitzero"`
+	// the batch's publisher; empty if it was not recorded
+	Publisher string `json:"publisher,omitzero"`
 }
 
-// Split returns what was published, with the key and the headers of the record itself.
+// Split returns the record's own key and headers, and its payload as it was published.
 func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
 	if r.Attributed {
 		return record.Split(r.Payload)
@@ -333,24 +355,29 @@ func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
 	return nil, nil, r.Payload
 }
 
-// ReadOffCore reads a page of committed records of a shard, from offset from on and below end (0: no bound): up
-// to maxRecords and maxBytes, at most and by default MaxReadRecords and MaxReadBytes, and at least one when there is
-// one. next is where the next page begins. It never waits for records. It may be called from any goroutine but a
-// loop's, and waits for the disk.
+// ReadOffCore reads a page of committed records in [from, end), where an end of 0 means no limit.
+// next is the offset at which the following page starts. The page has at most maxRecords and maxBytes,
+// which default to and are capped at MaxReadRecords and MaxReadBytes. It has at least one record if
+// the range is not empty. ReadOffCore does not wait for new records, but it blocks on the disk or the
+// shard's leader, and must not be called on an event loop.
 //
-// Errors: *fanout.CursorError below the start or beyond the high watermark, *wal.CorruptionError, or the failed read.
-func (s *Shard) ReadOffCore(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset,
-	err error) {
+// It returns a *fanout.CursorError if from is below the shard's start or beyond its high watermark.
+// Other errors are a *wal.CorruptionError or a read error.
+func (s *Shard) ReadOffCore(
+	from, end record.Offset, maxRecords, maxBytes int,
+) (page []Record, next record.Offset, err error) {
 	if !s.ServedLocally() {
 		resp, err := s.callLeader(context.Background(),
-			RPCRequest{Method: "read", From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes})
+			RPCRequest{Method: rpcRead, From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes})
 		return resp.Page, resp.Offset, err
 	}
 	return s.readLocal(from, end, maxRecords, maxBytes)
 }
 
-// readLocal is ReadOffCore from the copy that is here.
-func (s *Shard) readLocal(from, end record.Offset, maxRecords, maxBytes int) (page []Record, next record.Offset, err error) {
+// readLocal is like ReadOffCore, but always reads the local replica.
+func (s *Shard) readLocal(
+	from, end record.Offset, maxRecords, maxBytes int,
+) (page []Record, next record.Offset, err error) {
 	if maxRecords <= 0 || maxRecords > MaxReadRecords {
 		maxRecords = MaxReadRecords
 	}
@@ -362,7 +389,8 @@ func (s *Shard) readLocal(from, end record.Offset, maxRecords, maxBytes int) (pa
 	}
 	lane := s.log.lane.Log()
 	start, visible, _ := lane.RangeOffCore(s.log.id)
-	start = max(start, s.stream.FirstOffset()) // The lane does not know it before the first write.
+	// The lane learns the first offset with the first write.
+	start = max(start, s.stream.FirstOffset())
 	visible = max(visible, start)
 	switch {
 	case from < start:
@@ -398,19 +426,20 @@ func (s *Shard) readLocal(from, end record.Offset, maxRecords, maxBytes int) (pa
 			var payload []byte
 			payload, rest = record.Next(rest)
 			page = append(page, Record{
-				Offset: o, Payload: payload, Attributed: attributed, AppendMicros: b.Time, Key: key, Publisher: string(publisher),
+				Offset: o, Payload: payload, Attributed: attributed, AppendMicros: b.Time,
+				Key: key, Publisher: string(publisher),
 			})
 		}
 	}
 	return page, reader.Offset(), nil
 }
 
-// OffsetForTimeOffCore returns the first committed record of a shard that was appended at or after a time in
-// microseconds since 1970; ok is false when there is none yet. It may be called from any goroutine but a loop's, and
-// waits for the disk.
+// OffsetForTimeOffCore returns the offset of the first committed record appended at or after
+// micros, a Unix time in microseconds. ok is false if there is no such record yet. It blocks on the
+// disk or the shard's leader, and must not be called on an event loop.
 func (s *Shard) OffsetForTimeOffCore(micros int64) (offset record.Offset, ok bool, err error) {
 	if !s.ServedLocally() {
-		resp, err := s.callLeader(context.Background(), RPCRequest{Method: "time", Micros: micros})
+		resp, err := s.callLeader(context.Background(), RPCRequest{Method: rpcOffsetForTime, Micros: micros})
 		return resp.Offset, resp.Found, err
 	}
 	if s.log == nil {

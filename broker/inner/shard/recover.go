@@ -10,21 +10,24 @@ import (
 	"felix/wal/record"
 )
 
-// An Orphan is a shard in a lane whose stream is unknown. It is kept and not served.
+// An Orphan is a shard found in a lane whose stream is not in the catalog. Its data is kept but not
+// served.
 type Orphan struct {
 	Lane, Stream uint64
 	Index        uint32
 	Start, End   record.Offset
 }
 
-// Recover gives the durable shards what their lanes hold. It is called once, when the streams are open and before the
-// loops run, and waits for the disk. stream returns the stream of an id, from any goroutine: of one that is deleted the
-// lanes delete what they have. Shards of others are returned, sorted by lane, stream and index. notices are what an
-// operator should know, one line each.
+// Recover restores the durable shards from their lanes. It must be called once, after the streams
+// are opened and before the loops run. It blocks on the disk.
+//
+// stream returns the stream with the given ID, or nil, and must be safe for concurrent use. Shards
+// of deleted streams are scheduled for deletion. Shards of unknown streams are returned as orphans,
+// sorted by lane, stream and index. warnings has one line per problem for the operator.
 func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, warnings []string) {
 	var wait sync.WaitGroup
 	var mu sync.Mutex
-	for _, h := range hosts { // the shards of a host share its list of producers; hosts share nothing
+	for _, h := range hosts { // one goroutine per host, because a host's shards share state
 		wait.Go(func() {
 			unknown, more := h.recover(stream)
 			mu.Lock()
@@ -34,12 +37,15 @@ func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, w
 	}
 	wait.Wait()
 	slices.SortFunc(orphans, func(a, b Orphan) int {
-		return cmp.Or(cmp.Compare(a.Lane, b.Lane), cmp.Compare(walShardID(a.Stream, a.Index), walShardID(b.Stream,
-			b.Index)))
+		return cmp.Or(
+			cmp.Compare(a.Lane, b.Lane),
+			cmp.Compare(walShardID(a.Stream, a.Index), walShardID(b.Stream, b.Index)),
+		)
 	})
 	return orphans, warnings
 }
 
+// recover implements Recover for the lanes of one host.
 func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, warnings []string) {
 	warn := func(line string) { warnings = append(warnings, line) }
 	from := func(ln *Lane) restorer { return restorer{ln.Log(), warn, func(f func()) { f() }} }
@@ -48,7 +54,7 @@ func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, warnin
 			state, id := ln.recovered[number], number&^SideLog
 			s, index := stream(id/MaxShards), uint32(id%MaxShards)
 			if _, both := ln.recovered[id]; both && number != id && (s == nil || s.Deleted()) {
-				continue // its shard was here
+				continue // a side log is deleted or reported together with its shard
 			}
 			switch {
 			case s != nil && s.Deleted():
@@ -74,7 +80,7 @@ func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, warnin
 	return orphans, warnings
 }
 
-// recover takes up what the lane has of the shard. It runs before the loops do.
+// recover sets the shard's offsets to the state found in its lane. It runs before the loops start.
 func (s *Shard) recover(state wal.ShardState) {
 	s.setBounds(state.Start, state.End)
 	s.ring.Init(s.host.local, nil, s.appended)

@@ -13,9 +13,23 @@ import (
 	"felix/wal/record"
 )
 
-// This file lets the methods that operators and consumers use work for a shard that another node serves. They wait.
+// This file forwards reads, administrative operations and consumer group requests to the leader of
+// a shard. Unlike forward.go, it uses blocking RPCs that are encoded as JSON.
 
-// A RPCRequest is a remote call of a shard's method, with its arguments. It is sent as JSON.
+// The methods of an RPCRequest. The names are part of the peer protocol.
+const (
+	rpcEnd           = "end"             // returns the confirmed commit offset in Offset
+	rpcRead          = "read"            // reads a Page of [From, To) up to MaxRecords and MaxBytes
+	rpcOffsetForTime = "offset_for_time" // looks up Micros; returns Offset and Found
+	rpcTrim          = "trim"            // trims the records below To that are older than Micros
+	rpcDeadLetter    = "dead_letter"     // reads the dead letter at From, whose copy is at To
+	rpcGroup         = "group"           // executes Group, which must not be repeated
+	rpcRelay         = "relay"           // executes Group, which is safe to repeat
+	rpcInspect       = "inspect"         // returns Contents, Cache and the selected Groups
+)
+
+// An RPCRequest is a call to a shard on another node. Method determines which of the other fields
+// are used.
 type RPCRequest struct {
 	Stream uint64 `json:"stream,omitzero"`
 	Shard  uint32 `json:"shard,omitzero"`
@@ -27,15 +41,16 @@ type RPCRequest struct {
 	MaxRecords int            `json:"max_records,omitzero"`
 	MaxBytes   int            `json:"max_bytes,omitzero"`
 	Group      *GroupRequest  `json:"group,omitempty"`
-	Groups     GroupSelection `json:"groups,omitzero"` // the groups that "look" returns
+	Groups     GroupSelection `json:"groups,omitzero"` // the groups that rpcInspect returns
 }
 
-// Retryable says that it does no harm to ask again after an answer was lost.
-func (q *RPCRequest) Retryable() bool { return q.Method != "group" }
+// Retryable reports whether the request is safe to send again after its response was lost.
+func (q *RPCRequest) Retryable() bool { return q.Method != rpcGroup }
 
-// An RPCResponse has what the method of a Question returns.
+// An RPCResponse is the result of an RPCRequest. The request's method determines which fields are
+// set.
 type RPCResponse struct {
-	NotLeader  bool                `json:"not_leader,omitzero"` // ask again
+	NotLeader  bool                `json:"not_leader,omitzero"` // the node does not serve the shard; retry
 	Offset     record.Offset       `json:"offset,omitzero"`
 	Found      bool                `json:"found,omitzero"`
 	Page       []Record            `json:"page,omitzero"`
@@ -50,17 +65,18 @@ type RPCResponse struct {
 	DefaultGroup *GroupInfo `json:"default_group,omitzero"` // see Shard.defaultGroupInfo
 }
 
-// ErrNoLeader says that nobody has served a shard for as long as requests wait.
-var ErrNoLeader = errors.New("no broker serves it now, since its lane has no majority or is electing a leader; " +
-	"`felix cluster status` says which brokers are missing")
+// ErrNoLeader reports that a request timed out while its shard had no leader.
+var ErrNoLeader = errors.New("no leader: the shard's lane has no quorum or is holding an election; " +
+	"run `felix cluster status` to see which brokers are unreachable")
 
-// routePollInterval is how often somebody who waits for a leader looks.
+// routePollInterval is how often AwaitLeaderOffCore checks for a leader.
 const routePollInterval = 2 * time.Millisecond
 
-// ServedLocally reports whether this broker serves the shard. Any goroutine may ask.
+// ServedLocally reports whether this broker currently serves the shard. Any goroutine may call it.
 func (s *Shard) ServedLocally() bool { return !s.notServing.Load() }
 
-// Route returns who serves the shard; ok is false outside a cluster. Any goroutine may ask.
+// Route returns the shard's current leader. ok is false on a standalone broker. Any goroutine may
+// call it.
 func (s *Shard) Route() (r Route, ok bool) {
 	if ln := s.raftLane.Load(); ln != nil {
 		return ln.Route(), true
@@ -68,11 +84,12 @@ func (s *Shard) Route() (r Route, ok bool) {
 	return r, false
 }
 
-// Lane returns the id of the shard's lane in a cluster.
+// Lane returns the ID of the shard's lane. It must be called only in a cluster.
 func (s *Shard) Lane() uint64 { return s.raftLane.Load().id }
 
-// AwaitLeaderOffCore waits until somebody serves the shard, for as long as publishes do, and returns that node; 0 for this
-// one. The error wraps ErrNoLeader.
+// AwaitLeaderOffCore waits for the shard to have a leader, for at most as long as a publish does.
+// It returns the leader's node ID, or 0 if this node is the leader or the stream was deleted. The
+// error wraps ErrNoLeader.
 func (s *Shard) AwaitLeaderOffCore(ctx context.Context) (NodeID, error) {
 	for waited := time.Duration(0); !s.ServedLocally() && !s.stream.Deleted(); waited += routePollInterval {
 		if r, _ := s.Route(); r.Node != 0 && r.Node != (*s.host.sharedPeers.Load()).Self() {
@@ -86,12 +103,14 @@ func (s *Shard) AwaitLeaderOffCore(ctx context.Context) (NodeID, error) {
 	return 0, nil
 }
 
-// callLeader has q answered where the shard is served.
+// callLeader executes q on the shard's leader, which may be this node. It retries with exponential
+// backoff while leadership changes. The response is never nil.
 func (s *Shard) callLeader(ctx context.Context, q RPCRequest) (resp *RPCResponse, err error) {
 	q.Stream, q.Shard = s.stream.ID, s.index
 	for pause := routePollInterval; pause < leaderWait; pause *= 2 {
 		var node NodeID
-		if node, err = s.AwaitLeaderOffCore(ctx); node != 0 {
+		node, err = s.AwaitLeaderOffCore(ctx)
+		if node != 0 {
 			resp, err = (*s.host.sharedPeers.Load()).Call(ctx, node, &q)
 		} else if err == nil {
 			resp, err = s.HandleRPCOffCore(ctx, &q)
@@ -104,7 +123,7 @@ func (s *Shard) callLeader(ctx context.Context, q RPCRequest) (resp *RPCResponse
 		case !resp.NotLeader:
 			return resp, nil
 		}
-		if q.Method == "relay" {
+		if q.Method == rpcRelay {
 			q.Group.markResent()
 		}
 		time.Sleep(pause)
@@ -112,42 +131,49 @@ func (s *Shard) callLeader(ctx context.Context, q RPCRequest) (resp *RPCResponse
 	return resp, fmt.Errorf("%s: %w", s.stream.ShardName(s.index), ErrNoLeader)
 }
 
-// HandleRPCOffCore answers a question about the shard. It waits for the loop and the disk.
+// HandleRPCOffCore validates and executes q on the local shard. It blocks on the loop and the disk.
 func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCResponse, err error) {
-	if resp = (&RPCResponse{NotLeader: !s.ServedLocally()}); resp.NotLeader {
+	resp = &RPCResponse{NotLeader: !s.ServedLocally()}
+	if resp.NotLeader {
 		return resp, nil
 	}
 	if err := q.validate(s); err != nil {
 		return resp, fmt.Errorf("invalid request for %s: %w", s.stream.ShardName(s.index), err)
 	}
 	switch q.Method {
-	case "end":
+	case rpcEnd:
 		resp.Offset, err = s.confirmedEnd(ctx)
-	case "read":
+	case rpcRead:
 		resp.Page, resp.Offset, err = s.readLocal(q.From, q.To, q.MaxRecords, q.MaxBytes)
-	case "time":
+	case rpcOffsetForTime:
 		resp.Offset, resp.Found, err = s.OffsetForTimeOffCore(q.Micros)
-	case "trim":
+	case rpcTrim:
 		err = s.TrimOffCore(ctx, q.To, q.Micros)
-	case "letter":
+	case rpcDeadLetter:
 		resp.DeadRecord, err = s.readDeadRecordOffCore(q.From, q.To)
-	case "group", "relay":
+	case rpcGroup, rpcRelay:
 		r := *q.Group
-		if resp.Claimed, err = s.handleGroupRPC(ctx, &r); err == nil {
-			resp.Group, resp.NotLeader = &r, r.Outcome == NotLeader || r.Outcome == LeaderLost && q.Retryable()
+		resp.Claimed, err = s.handleGroupRPC(ctx, &r)
+		if err == nil {
+			resp.Group = &r
+			resp.NotLeader = r.Outcome == NotLeader || r.Outcome == LeaderLost && q.Retryable()
 		}
-	case "look":
+	case rpcInspect:
 		err = s.host.runOnLoop(func(*core.Loop) {
-			resp.Contents, resp.Groups, resp.Cache = s.ringContents(), s.groupViews(q.Groups), s.keyCounts()
+			resp.Contents = s.ringContents()
+			resp.Groups = s.groupViews(q.Groups)
+			resp.Cache = s.keyCounts()
 			resp.DefaultGroup = s.defaultGroupInfo()
 		})
 		if s.log != nil {
 			resp.Contents = s.logContents()
 		}
 	default:
-		err = fmt.Errorf("this broker does not know the question %q; upgrade it", q.Method)
+		err = fmt.Errorf("unknown shard RPC method %q; upgrade this broker", q.Method)
 	}
-	if resp.NotLeader = resp.NotLeader || errors.Is(err, ErrNotLeader); resp.NotLeader || errors.As(err, &resp.Cursor) {
+	// These two errors travel in the response, so that they keep their type on the calling node.
+	resp.NotLeader = resp.NotLeader || errors.Is(err, ErrNotLeader)
+	if resp.NotLeader || errors.As(err, &resp.Cursor) {
 		err = nil
 	}
 	return resp, err
@@ -155,10 +181,11 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 
 // EndOffCore returns an offset past every record that any node acknowledged before the call.
 func (s *Shard) EndOffCore(ctx context.Context) (record.Offset, error) {
-	resp, err := s.callLeader(ctx, RPCRequest{Method: "end"})
+	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcEnd})
 	return resp.Offset, err
 }
 
+// confirmedEnd returns the commit offset after confirming that this node is still the leader.
 func (s *Shard) confirmedEnd(ctx context.Context) (end record.Offset, err error) {
 	done := make(leadershipChan, 1)
 	if err := s.host.runOnLoop(func(l *core.Loop) {
@@ -178,26 +205,29 @@ func (s *Shard) confirmedEnd(ctx context.Context) (end record.Offset, err error)
 	}
 }
 
-// leadershipChan has room for the one answer, so that it never blocks a loop.
+// A leadershipChan receives the result of one leadership check. It must have capacity 1 so that a
+// send never blocks the loop.
 type leadershipChan chan bool
 
 func (c leadershipChan) OnLeadershipChecked(_ *core.Loop, ok bool) { c <- ok }
 
 type localOnlyKey struct{}
 
-// LocalOnly returns a context with which Stream.Contents, Groups and CacheContents leave out what other nodes serve.
+// LocalOnly returns a context that makes Stream.Contents, Stream.Groups and Stream.CacheContents
+// omit the shards that other nodes serve.
 func LocalOnly(ctx context.Context) context.Context {
 	return context.WithValue(ctx, localOnlyKey{}, true)
 }
 
-// inspectRemote gives take what each shard holds that is not served here, with the selected groups.
+// inspectRemote inspects each shard that another node serves, including the selected groups, and
+// passes the response to store. It stops at the first error.
 func (s *Stream) inspectRemote(
 	ctx context.Context, groups GroupSelection, store func(index uint32, resp *RPCResponse),
 ) (err error) {
 	for _, shard := range s.Shards {
 		if resp := new(RPCResponse); !shard.ServedLocally() && err == nil {
 			if ctx.Value(localOnlyKey{}) == nil {
-				resp, err = shard.callLeader(ctx, RPCRequest{Method: "look", Groups: groups})
+				resp, err = shard.callLeader(ctx, RPCRequest{Method: rpcInspect, Groups: groups})
 			}
 			store(shard.index, resp)
 		}
@@ -205,21 +235,22 @@ func (s *Stream) inspectRemote(
 	return err
 }
 
-// relayWait is how long a relayed poll waits at its shard. Then it is answered without records.
+// relayWait is the longest time that a relayed poll waits at the leader. It then completes without
+// records.
 const relayWait = 5 * time.Second
 
 const (
 	// maxRelayedPolls limits the relayed polls of a core that fetch or hold records. Each has at most
 	// MaxPollRecords records and MaxReadBytes bytes, or one larger record.
 	maxRelayedPolls = 16
-	// relaySlotWait is how long a further poll waits for a slot. Then it returns without records.
+	// relaySlotWait is how long a poll waits for a free slot. It then completes without records.
 	relaySlotWait = time.Second
 )
 
 // relayOffCore sends r to the shard's leader. If the response has records, they occupy a slot of
 // Host.relayedPolls, which the caller must free.
 func (s *Shard) relayOffCore(ctx context.Context, r *GroupRequest) (resp *RPCResponse, hasSlot bool, err error) {
-	q := RPCRequest{Method: "relay", Group: r}
+	q := RPCRequest{Method: rpcRelay, Group: r}
 	if r.Op != GroupPoll || r.MaxRecords == 0 {
 		resp, err = s.callLeader(ctx, q)
 		return resp, false, err
@@ -243,13 +274,15 @@ func (s *Shard) relayOffCore(ctx context.Context, r *GroupRequest) (resp *RPCRes
 	return resp, hasSlot, err
 }
 
-// relay has r answered by whoever serves the shard.
+// relay sends r to the shard's leader on a new goroutine, and completes r on the loop with the
+// response.
 func (s *Shard) relay(r *GroupRequest) {
 	ctx, cancel := context.WithCancel(context.Background())
 	r.Release()
 	request := *r
 	request.Claims, request.Relay = nil, false
-	if r.Claims = nil; r.Wait {
+	r.Claims = nil
+	if r.Wait {
 		r.cancelRelay = cancel
 	}
 	s.host.readers.spawn(func() {
@@ -257,22 +290,27 @@ func (s *Shard) relay(r *GroupRequest) {
 		resp, hasSlot, err := s.relayOffCore(ctx, &request)
 		ended := ctx.Err() != nil
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			switch r.Outcome = NoLeader; {
+			r.Outcome = NoLeader
+			switch {
 			case err == nil:
 				resp.Group.Done = r.Done
 				*r = *resp.Group
-				r.relayed, r.NeedsRead = append([]GroupRecord{}, resp.Claimed...), len(r.Claims) > 0
+				r.relayed = append([]GroupRecord{}, resp.Claimed...)
+				r.NeedsRead = len(r.Claims) > 0
 			case ended:
 				r.Outcome = Succeeded
 			}
-			r.shard, r.Relay, r.cancelRelay = s, true, nil
+			r.shard = s
+			r.Relay = true
+			r.cancelRelay = nil
 			r.hasRelaySlot = hasSlot
 			r.Done.OnGroupResponse(l, r)
 		}))
 	})
 }
 
-// handleGroupRPC serves a request of another node, and reads the records that it claims.
+// handleGroupRPC executes a group request from another node. For a poll, it also returns copies of
+// the claimed records.
 func (s *Shard) handleGroupRPC(ctx context.Context, r *GroupRequest) (claimed []GroupRecord, err error) {
 	done := make(groupResponses, 1)
 	r.Done = done

@@ -9,23 +9,25 @@ import (
 	"felix/wal/record"
 )
 
-// retentionInterval is how often shards with a bound on age look for records beyond it.
+// retentionInterval is how often a host applies the retention limits of its shards.
 const retentionInterval = time.Second
 
-// needsRetentionCheck reports whether retention has to check s every retentionInterval: its stream bounds the age of records and it holds
-// some, or it has a log with any bound.
+// needsRetentionCheck reports whether s needs periodic retention checks. That is the case for a
+// non-empty shard that is durable and has any retention limit, or is in memory and has an age
+// limit.
 func (s *Shard) needsRetentionCheck() bool {
-	if s.log != nil { // of a cache, which only compaction makes shorter, start and appended stay 0
+	// false for a cache, whose start and appended stay 0; compaction trims it
+	if s.log != nil {
 		return !s.deleted && s.ServedLocally() && s.log.start < s.appended &&
 			(s.logRetention() != (wal.Retention{}) || s.settledGroups() != "")
 	}
 	return s.stream.settings.Load().Retention.MaxAge > 0 && s.ring.Memory() > 0
 }
 
-// settledGroups names the groups that free what they have finished.
+// settledGroups returns the stream's current Retention.SettledGroups.
 func (s *Shard) settledGroups() string { return s.stream.settings.Load().Retention.SettledGroups }
 
-// logRetention returns what bounds a durable shard.
+// logRetention returns the retention limits of a durable shard, with the host's defaults applied.
 func (s *Shard) logRetention() wal.Retention {
 	r, defaults := s.stream.settings.Load().Retention, &s.host.limits.Load().retention
 	return wal.Retention{
@@ -33,7 +35,8 @@ func (s *Shard) logRetention() wal.Retention {
 	}
 }
 
-// trackRetention has retention check s every retentionInterval, while ages says so.
+// trackRetention adds s to the periodic retention check if it needs one. It stays there while
+// needsRetentionCheck is true.
 func (h *Host) trackRetention(l *core.Loop, s *Shard) {
 	if s.retentionTracked || !s.needsRetentionCheck() {
 		return
@@ -45,6 +48,7 @@ func (h *Host) trackRetention(l *core.Loop, s *Shard) {
 	}
 }
 
+// checkRetention is the timer callback that applies retention to all tracked shards.
 func (h *Host) checkRetention(l *core.Loop) {
 	now, kept := h.appendMicros(l), h.retentionShards[:0]
 	var logs []retentionCheck
@@ -74,28 +78,30 @@ func (h *Host) checkRetention(l *core.Loop) {
 	}
 }
 
-// A retentionCheck is a shard whose retention is being checked.
+// A retentionCheck is the input and result of applyLogRetention for one shard.
 type retentionCheck struct {
 	shard     *Shard
 	retention wal.Retention
-	start     record.Offset // the answer
+	start     record.Offset // the result: the oldest offset to keep
 }
 
-// applyLogRetention applies the retention of durable shards. The lane is asked off the loop, since its index may be on disk;
-// one check runs at a time.
+// applyLogRetention trims durable shards to their retention limits. It computes the new start
+// offsets off the loop, because the lane's index may be on disk. Only one call is in progress at a
+// time.
 func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 	h.checkingRetention = true
 	h.readers.submit(func() {
 		now := time.UnixMicro(nowMicros)
 		for i := range list {
 			r := &list[i]
-			// An error leaves the start at 0, below any: the next look comes in about a second.
+			// An error leaves the start at 0, which trims nothing. The next check retries.
 			r.start, _ = r.shard.log.lane.Log().RetentionStartOffCore(r.shard.log.id, r.retention, now)
 		}
 		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			h.checkingRetention = false
 			for _, r := range list {
-				_ = r.shard.setStart(l, max(r.start, r.shard.settledOffset()), wal.Periodic) // the next look comes in about a second
+				start := max(r.start, r.shard.settledOffset())
+				_ = r.shard.setStart(l, start, wal.Periodic) // the next check retries
 			}
 		}))
 	})

@@ -11,84 +11,89 @@ import (
 	"felix/wal/record"
 )
 
-// A Shard is one log of a stream: the unit of order. It is owned by the loop of its host; Stream, Index and Owner may
-// be asked from any goroutine.
+// A Shard is one ordered log of a stream, or one partition of a cache. It is owned by its host's
+// loop, but any goroutine may call Stream, Index, ID and Owner.
 type Shard struct {
 	stream *Stream
 	host   *Host
 	index  uint32
 
 	watermarks
-	ring      fanout.Ring  // the log, or its tail when there is one on disk. Invariant: ring.Tail() == appended
-	topic     fanout.Topic // who reads it
+	ring      fanout.Ring  // the records in memory; ring.Tail() == appended. Empty for a cache
+	topic     fanout.Topic // the subscriptions. Empty for a cache
 	producers producerTable
-	held      appendQueue
-	log       *shardLog       // of a durable stream; nil in memory
-	changelog *changelog      // see ledger; nil before its first use. The ring and the topic of a cache stay empty
-	groups    *consumerGroups // over book, of a durable stream
+	held      appendQueue     // appends blocked by backpressure
+	log       *shardLog       // nil for an in-memory shard
+	changelog *changelog      // nil until ensureChangelog creates it
+	groups    *consumerGroups // state machine of changelog; only for a durable stream
 
-	store *cacheStore // of book
-	// versionBase is added to the offset of a change of a cache to form its version; see Origin.
+	store *cacheStore // key-value state machine of changelog
+	// versionBase is added to the offset of a cache change to form its version; see Origin.
 	versionBase record.Offset
 
 	meter   *trafficMeter // nil before the first publish
-	watches *watchSet     // of a cache; nil before the first
+	watches *watchSet     // only for a cache; nil before the first watch
 
-	// Attached is what another part keeps with the shard, for use on its loop; nil when there is nothing.
+	// Attached is optional state that another package keeps with the shard. It may be accessed only
+	// on the shard's loop.
 	Attached Attachment
 
-	// In a cluster.
-	raftLane     atomic.Pointer[Lane] // whose leader serves it, in memory too; nil outside
-	notServing   atomic.Bool          // not this broker, or not yet
-	loaded       bool                 // its state follows from what the lane has applied
-	creationTerm wal.Term             // of home, in which the offsets of a shard in memory begin at 0
+	// Cluster state.
+	// the lane whose leader serves the shard, even in memory; nil if standalone
+	raftLane   atomic.Pointer[Lane]
+	notServing atomic.Bool // this broker is not the leader, or is not ready yet
+	loaded     bool        // the shard's state reflects all entries that the lane has applied
+	// in memory: the term of raftLane in which offsets start at FirstOffset
+	creationTerm wal.Term
 
-	dirty            bool // in host.dirty
-	resumeHeld       bool // the topic has stopped holding back: take from held
-	hasDeadlines     bool // in host.timed
-	retentionTracked bool // in host.aging
+	dirty            bool // listed in host.dirty
+	resumeHeld       bool // subscriber backpressure has ended, so held appends can proceed
+	hasDeadlines     bool // listed in host.deadlineShards
+	retentionTracked bool // listed in host.retentionShards
 	deleted          bool // the stream was deleted
 }
 
-// An Attachment is told when the stream of its shard is deleted, or another broker serves the shard.
+// An Attachment is state that another package keeps with a shard. OnDetached is called when the
+// stream is deleted or this broker stops serving the shard.
 type Attachment interface{ OnDetached(l *core.Loop) }
 
-var _ fanout.Archive = (*Shard)(nil) // a topic looks for it
+var _ fanout.Archive = (*Shard)(nil) // fanout.Topic detects this interface at run time
 
-// watermarks are offsets, each one past the last record that has come that far.
-// Invariant: ring start <= delivered <= committed <= appended. Delivered is the end of a frame.
+// watermarks holds the end offset of each stage that a record passes through.
+//
+// Invariant: ring start <= delivered <= committed <= appended, and delivered is the end of a frame.
 type watermarks struct {
-	appended  record.Offset // in the log: has an offset
-	committed record.Offset // at the level its mode promises: the high watermark. May be acknowledged and delivered
-	delivered record.Offset // offered to the topic
+	appended  record.Offset // assigned an offset
+	committed record.Offset // as durable as the fsync mode requires; the high watermark
+	delivered record.Offset // offered to the subscriptions
 }
 
-// Stream returns the stream.
+// Stream returns the stream to which the shard belongs.
 func (s *Shard) Stream() *Stream { return s.stream }
 
-// Index returns the shard's number in its stream, from 0.
+// Index returns the shard's zero-based index in its stream.
 func (s *Shard) Index() uint32 { return s.index }
 
-// ID returns the number under which a lane keeps the shard.
+// ID returns the unique ID under which a lane stores the shard.
 func (s *Shard) ID() uint64 { return walShardID(s.stream.ID, s.index) }
 
 // Owner returns the core that owns the shard.
 func (s *Shard) Owner() core.ID { return s.host.loop.ID() }
 
-// Topic returns the subscriptions of the shard, for use on its loop.
+// Topic returns the shard's subscriptions. The result may be used only on the shard's loop.
 func (s *Shard) Topic() *fanout.Topic { return &s.topic }
 
-// ShardStats is a view of a shard.
+// ShardStats is a snapshot of a shard's watermarks and queue lengths.
 type ShardStats struct {
 	Appended, Committed, Delivered record.Offset
-	Held                           int // appends that wait to be made
+	Held                           int // appends blocked by backpressure
 	Pending                        int // appends that wait for the disk
-	Producers                      int // idempotent producers remembered
+	Producers                      int // tracked idempotent producers
 	Subscriptions                  int
-	Polls                          int // of groups, that wait
+	Polls                          int // waiting consumer group polls
 }
 
-// Stats is for use on the shard's loop.
+// Stats returns the shard's current statistics. It runs on the shard's loop.
 func (s *Shard) Stats() ShardStats {
 	st := ShardStats{
 		Appended: s.appended, Committed: s.committed, Delivered: s.delivered,
@@ -105,9 +110,10 @@ func (s *Shard) Stats() ShardStats {
 	return st
 }
 
-// Append gives a batch its offsets and adds it to the log. a.Done gets the outcome: for a durable stream once the batch
-// is as safe as the stream's mode promises. Append never blocks: while a subscriber or a busy log holds the shard back,
-// batches wait in order. It runs on the shard's loop.
+// Append assigns offsets to a batch and adds it to the log, or forwards it to the shard's leader.
+// It reports the outcome to a.Done; for a durable stream, that happens once the batch is as durable
+// as the stream's fsync mode requires. Append runs on the shard's loop and never blocks. While a
+// subscriber or a busy log applies backpressure, batches are held in order.
 func (s *Shard) Append(l *core.Loop, a *Append) {
 	l.AssertOwner()
 	a.Outcome, a.next = Pending, nil
@@ -118,6 +124,7 @@ func (s *Shard) Append(l *core.Loop, a *Append) {
 	s.appendLocal(l, a)
 }
 
+// appendLocal appends a on this broker, or holds it while there is backpressure.
 func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	switch {
 	case s.deleted:
@@ -132,8 +139,8 @@ func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	}
 }
 
-// tryAppend appends a, or puts it in front of those held when the log is busy. The call of Done is the last thing it
-// does, since that may append again.
+// tryAppend appends a, or puts it at the head of the held queue if the log is busy. If it calls
+// Done, that is its last action, because the callback may append again.
 func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 	if s.log == nil {
 		s.appendInMemory(l, a)
@@ -144,7 +151,7 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 	}
 }
 
-// appendInMemory appends a in memory.
+// appendInMemory appends a to an in-memory shard and completes it immediately.
 func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	records, attributed := s.host.storedRecords(a)
 	if a.Idempotent {
@@ -156,7 +163,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	a.Base = s.appended
 	if a.Count > 0 {
 		if s.ring.NeedsSlab(records, a.Count, a.Publisher, attributed) {
-			// Offer first, so that the ring can let go of its oldest slab.
+			// Deliver first, so that the ring can release its oldest slab.
 			s.flush(l)
 		}
 		s.ring.Append(records, a.Count, s.host.appendMicros(l), a.Publisher, attributed)
@@ -168,13 +175,14 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	}
 	s.committed = s.commitOffset()
 	if !s.mayAck(s.appended) {
-		panic(fmt.Sprintf("BUG: replicate: in-memory shard with [.., %d) committed at %d", s.appended, s.committed))
+		panic(fmt.Sprintf("BUG: shard: in-memory shard ends at %d but is committed at %d", s.appended, s.committed))
 	}
 	a.finish(l, Appended)
 }
 
-// commitOffset returns how far the records have reached the level that the stream's mode promises: in memory at once,
-// with a log what it has completed. It, mayAck and visibleEnd are all that consensus changes.
+// commitOffset returns the end of the records that are as durable as the stream requires. In-memory
+// records commit immediately, and durable records when the lane completes them, which in a cluster
+// requires a quorum. This method, mayAck and visibleEnd are the only places that define commitment.
 func (s *Shard) commitOffset() record.Offset {
 	if s.log != nil {
 		return s.log.durable
@@ -182,14 +190,15 @@ func (s *Shard) commitOffset() record.Offset {
 	return s.appended
 }
 
-// mayAck decides whether a batch that ends at end may be acknowledged.
+// mayAck reports whether a batch with the given end offset may be acknowledged.
 func (s *Shard) mayAck(end record.Offset) bool { return end <= s.committed }
 
-// visibleEnd decides how far readers may see.
+// visibleEnd returns the end of the records that readers may see.
 func (s *Shard) visibleEnd() record.Offset { return s.committed }
 
-// Bounds implements fanout.Log. In memory what may be delivered is in sealed frames, or in the open one that ReadFrames
-// seals. With a log a frame can hold records beyond, so readers see what has been delivered: whole frames.
+// Bounds implements fanout.Log. For an in-memory shard the end is the commit offset, because
+// ReadFrames seals the open frame on demand. A durable shard's last frame may contain uncommitted
+// records, so its end is the delivered offset, which is a frame boundary.
 func (s *Shard) Bounds() (start, end record.Offset) {
 	if s.log != nil {
 		return s.log.start, s.delivered
@@ -197,7 +206,8 @@ func (s *Shard) Bounds() (start, end record.Offset) {
 	return s.ring.Start(), s.visibleEnd()
 }
 
-// ReadFrames implements fanout.Log. With a log it returns nothing for what the ring has let go of.
+// ReadFrames implements fanout.Log. For a durable shard, it returns no frames for records that have
+// left the ring; ReadArchive reads them.
 func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, maxBytes int) []*fanout.Frame {
 	if s.log != nil {
 		return s.ring.ReadFramesTo(dst, from, s.delivered, maxFrames, maxBytes)
@@ -208,13 +218,13 @@ func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, m
 	return s.ring.ReadFrames(dst, from, maxFrames, maxBytes)
 }
 
-// OnResume implements fanout.Gate.
+// OnResume implements fanout.Gate. It resumes the held appends when subscriber backpressure ends.
 func (s *Shard) OnResume(l *core.Loop) {
 	s.resumeHeld = true
 	s.markDirty(l)
 }
 
-// markDirty has the host look at the shard at the end of the pass.
+// markDirty makes Host.Poll call work at the end of the loop pass.
 func (s *Shard) markDirty(l *core.Loop) {
 	if !s.dirty {
 		s.dirty = true
@@ -222,12 +232,14 @@ func (s *Shard) markDirty(l *core.Loop) {
 	}
 }
 
-// work is the shard's part of Host.Work.
+// work resumes the held appends and delivers new records to subscriptions and waiting polls.
+// Host.Poll calls it.
 func (s *Shard) work(l *core.Loop) {
-	s.dirty = false // whatever comes up from here on makes another pass
+	s.dirty = false // new work from here on schedules another pass
 	if s.resumeHeld {
 		s.resumeHeld = false
-		// A batch that starts a new slab offers the one before and may bring the next hold.
+		// A batch that starts a new slab delivers the previous slab, which may cause backpressure
+		// again.
 		s.appendHeld(l)
 	}
 	s.flush(l)
@@ -236,17 +248,18 @@ func (s *Shard) work(l *core.Loop) {
 	}
 }
 
-// appendHeld makes the held appends, until something holds them back again.
+// appendHeld retries the held appends in order until backpressure applies again.
 func (s *Shard) appendHeld(l *core.Loop) {
 	for s.held.n > 0 && s.ServedLocally() && !s.topic.BlocksAppends() && (s.log == nil || !s.log.blocked) {
 		s.tryAppend(l, s.held.pop())
 	}
 }
 
-// flush seals what was appended in the pass, offers it, and lets go of the oldest records.
+// flush seals the open frame, offers the committed frames to the subscriptions, and trims the ring
+// to its limits.
 func (s *Shard) flush(l *core.Loop) {
 	if s.delivered > s.ring.Tail() {
-		return // it follows another node, and its ring does not
+		return // on a follower the watermarks advance, but the ring does not
 	}
 	s.ring.Seal()
 	to := s.ring.FrameEnd(s.visibleEnd())
@@ -256,22 +269,24 @@ func (s *Shard) flush(l *core.Loop) {
 	for s.delivered < to {
 		frames := s.ring.ReadFramesTo(s.host.frameBuf[:0], s.delivered, to, flushFrames, math.MaxInt)
 		s.host.frameBuf = frames
-		// Before they are offered: a subscription that falls behind meanwhile reads up to here.
+		// Advance before offering, because a subscription that starts to lag during the offer
+		// catches up to this offset.
 		s.delivered = frames[len(frames)-1].End()
 		s.topic.OfferAll(l, frames)
 		fanout.ReleaseAll(frames)
 	}
 	s.ring.MarkOffered(s.delivered)
-	// With a log nothing that the ring lets go of is lost, so nothing is held back for it.
+	// A durable shard can reread trimmed records from its log, so it needs no backpressure here.
 	if s.ring.Trim(s.host.appendMicros(l)) && s.log == nil {
 		s.topic.BlockAppends(l)
 	}
 }
 
-// flushFrames is how many frames are offered at a time.
+// flushFrames is the maximum number of frames in one offer to the subscriptions.
 const flushFrames = 256
 
-// applyRetention applies the stream's retention.
+// applyRetention applies r to an in-memory shard immediately, and schedules the periodic check for
+// any shard.
 func (s *Shard) applyRetention(l *core.Loop, r Retention) {
 	if s.log != nil {
 		s.host.trackRetention(l, s)
@@ -284,7 +299,8 @@ func (s *Shard) applyRetention(l *core.Loop, r Retention) {
 	}
 }
 
-// close ends the shard of a deleted stream.
+// close shuts down the shard of a deleted stream. It fails all pending requests and frees the
+// shard's memory.
 func (s *Shard) close(l *core.Loop) {
 	s.flush(l)
 	s.deleted = true
@@ -306,7 +322,7 @@ func (s *Shard) close(l *core.Loop) {
 	s.releaseGroupCount()
 }
 
-// disconnectClients ends the subscriptions, watches, polls and services of the shard.
+// disconnectClients ends the shard's subscriptions, watches and polls, and notifies its Attachment.
 func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
 	s.topic.End(l, reason)
 	if s.watches != nil {
@@ -321,7 +337,7 @@ func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
 	}
 }
 
-// unavailableErr says why the shard takes no request; nil when it does.
+// unavailableErr returns the reason why the shard cannot serve requests, or nil if it can.
 func (s *Shard) unavailableErr() error {
 	switch {
 	case s.deleted:

@@ -48,7 +48,7 @@ func TestAppendTimeIsThatOfThePass(t *testing.T) {
 	})
 }
 
-// Whatever runs last in a pass, after Host.Work: what it appends is delivered without anybody else waking the loop.
+// Whatever runs last in a pass, after Host.Poll: what it appends is delivered without anybody else waking the loop.
 func TestAppendAfterWorkIsDelivered(t *testing.T) {
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
 	if err != nil {

@@ -8,57 +8,65 @@ import (
 	"felix/wal/record"
 )
 
-// A batchStateMachine is state that follows from the batches of a durable shard. It is owned by the shard's loop.
+// A batchStateMachine is state derived from the record batches of a durable shard, such as the
+// producer table. It is owned by the shard's loop.
 type batchStateMachine interface {
-	// apply takes up the next batch of the log. Reads are bounded, so that a large one comes in parts, one after the
-	// other.
+	// apply applies the next batch of the log. Reads are limited in size, so a large batch may
+	// arrive in consecutive pieces.
 	apply(b *wal.Batch)
-	// appendSnapshot appends the state to dst. restore reads it back into an empty fold, which is empty after an error,
-	// too.
+	// appendSnapshot appends the encoded state to dst.
 	appendSnapshot(dst []byte) []byte
+	// restore loads a snapshot into an empty state machine. After an error it is still empty.
 	restore(snapshot []byte) error
-	// snapshotBytes is about the length of a snapshot.
+	// snapshotBytes returns the approximate size of a snapshot.
 	snapshotBytes() int
 }
 
-// A snapshotter is a fold whose state outlives the process: a snapshot in a register of the lane, and the batches behind
-// it. A shard whose batches change nothing must not have to be read for that, so a mark in a second register says where
-// the first one since the snapshot is that does:
+// A snapshotter persists a batchStateMachine as a snapshot in a slot of the lane, plus the batches
+// after the snapshot. Recovery should not have to read a shard whose batches left the state
+// unchanged. A replay mark in a second slot therefore records the offset of the first batch that
+// changed the state after the snapshot:
 //
-//	mark at m, batches, snapshot up to s (m <= s)        nothing to read
-//	snapshot up to s, batches, mark at m (m >= s)        read [m, end)
+//	mark at m, batches, snapshot up to s (m <= s)        nothing to replay
+//	snapshot up to s, batches, mark at m (m >= s)        replay [m, end)
 //
-// Between mark and snapshot the lane grows by snapshotIntervalBytes, or by snapshotSpacingFactor times the snapshot if that is more:
-// what a start reads is bounded, whoever's batches are there, and so is what snapshots cost. Before retention takes
-// what a start would read, there is a snapshot, too (keep).
+// The next snapshot is written when the whole lane has grown by snapshotIntervalBytes since the
+// mark, or by snapshotSpacingFactor times the snapshot's size if that is more. This limits both the
+// log that recovery reads and the cost of snapshots. A snapshot is also written before retention
+// deletes batches that recovery would need.
 type snapshotter struct {
 	batchStateMachine
 	shard *Shard
-	slot  uint8 // of the snapshot's register; the next one is the mark's
+	slot  uint8 // the snapshot's slot; the replay mark uses slot+1
 
-	// staleIndex is that in lane.folds, from 1. It is 0 while the snapshot lacks nothing.
-	staleIndex   int
-	dueLaneBytes uint64        // lane.bytes at which the next snapshot is written
-	replayFrom   record.Offset // where the batches begin that the snapshot lacks
-	inherited    bool          // another leader has left it, so that nobody knows what the snapshot lacks
+	// staleIndex is the 1-based index in lane.staleSnapshots, or 0 if the snapshot is current.
+	staleIndex int
+	// the value of lane.appendedBytes at which the next snapshot is written
+	dueLaneBytes uint64
+	replayFrom   record.Offset // offset of the first batch that the snapshot does not include
+	inherited    bool          // taken over from another leader, so the snapshot's age is unknown
 }
 
-// The registers of a shard. They are on disk. A fold has the slot of its snapshot and the one behind it. Those of
-// ledgers are in checkpoint.go.
+// The snapshot slots of a shard. The numbers are part of the on-disk format. The slots of
+// changelogs are in changelog_checkpoint.go.
 const (
-	slotProducers   = 1
-	SlotDescription = 3 // of the first shard: see Stream.Describe
+	slotProducers   = 1 // and slot 2 for its replay mark
+	SlotDescription = 3 // only in a stream's first shard; see Stream.Describe
 )
 
 const (
+	// snapshotIntervalBytes is the minimum growth of a lane between two snapshots of the same
+	// state.
 	snapshotIntervalBytes = 16 << 20
+	// snapshotSpacingFactor is the minimum growth of a lane between two snapshots, as a multiple of
+	// the snapshot's size.
 	snapshotSpacingFactor = 16
-	// maxScratchBytes bounds the memory for the next snapshot that a host keeps.
+	// maxScratchBytes is the capacity above which an encoding buffer is dropped instead of reused.
 	maxScratchBytes = 1 << 20
 )
 
-// mark says in the lane that the snapshot is behind from here on. It is written before the first batch that changes the
-// fold.
+// writeReplayMark records in the lane that the snapshot is stale from the current offset on, unless
+// it is already stale. It must be called before appending a batch that changes the state.
 func (sn *snapshotter) writeReplayMark() error {
 	if sn.staleIndex > 0 {
 		return nil
@@ -72,18 +80,21 @@ func (sn *snapshotter) writeReplayMark() error {
 		return err
 	}
 	sn.replayFrom = sn.shard.appended
-	sn.dueLaneBytes = sn.shard.log.lane.appendedBytes + max(snapshotIntervalBytes, snapshotSpacingFactor*uint64(sn.snapshotBytes()))
+	interval := max(snapshotIntervalBytes, snapshotSpacingFactor*uint64(sn.snapshotBytes()))
+	sn.dueLaneBytes = sn.shard.log.lane.appendedBytes + interval
 	sn.markStale()
 	return nil
 }
 
+// markStale adds sn to the lane's list of stale snapshots.
 func (sn *snapshotter) markStale() {
 	ln := sn.shard.log.lane
 	ln.staleSnapshots = append(ln.staleSnapshots, sn)
 	sn.staleIndex = len(ln.staleSnapshots)
 }
 
-// markCurrent notes that the snapshot lacks nothing any more, or is not needed.
+// markCurrent removes sn from the lane's list of stale snapshots, because its snapshot is current
+// or no longer needed.
 func (sn *snapshotter) markCurrent() {
 	if sn.staleIndex == 0 {
 		return
@@ -95,21 +106,25 @@ func (sn *snapshotter) markCurrent() {
 	ln.staleSnapshots = ln.staleSnapshots[:last]
 }
 
-// keep writes a snapshot when records before start are to go that it lacks: after a kill nothing else would have them.
-// Since it starts over at the log's end, there is one at most for each time that retention goes through the log. It
-// returns false when the lane is busy. On a full disk the records go without: retention makes the room.
+// saveBeforeTrim writes a snapshot if trimming the log to start would delete batches that recovery
+// needs. The snapshot covers the whole log, so this happens at most once per retention cycle. It
+// returns false if the lane is busy. On a full disk the trim proceeds without a snapshot, because
+// it frees space.
 func (sn *snapshotter) saveBeforeTrim(start record.Offset) bool {
-	return !sn.inherited && (sn.staleIndex == 0 || start <= sn.replayFrom) || !errors.Is(sn.save(wal.None), wal.ErrBusy)
+	if !sn.inherited && (sn.staleIndex == 0 || start <= sn.replayFrom) {
+		return true
+	}
+	return !errors.Is(sn.save(wal.None), wal.ErrBusy)
 }
 
-// changed writes a snapshot when one is due.
+// saveIfDue writes a snapshot if the lane has grown enough since the replay mark.
 func (sn *snapshotter) saveIfDue() {
 	if sn.shard.log.lane.appendedBytes >= sn.dueLaneBytes {
-		_ = sn.save(wal.None) // busy: the next batch tries again
+		_ = sn.save(wal.None) // if the lane is busy, the next batch retries
 	}
 }
 
-// save writes a snapshot.
+// save writes a snapshot of the current state.
 func (sn *snapshotter) save(mode wal.Mode) error {
 	h := sn.shard.host
 	h.snapshotBuf = sn.appendSnapshot(h.snapshotBuf[:0])
@@ -125,6 +140,7 @@ func (sn *snapshotter) save(mode wal.Mode) error {
 	return err
 }
 
+// writeSlot writes value to a snapshot slot, tagged with the shard's current end offset.
 func (sn *snapshotter) writeSlot(slot uint8, value []byte, mode wal.Mode) error {
 	s := sn.shard
 	ln := s.log.lane
@@ -134,19 +150,22 @@ func (sn *snapshotter) writeSlot(slot uint8, value []byte, mode wal.Mode) error 
 	return err
 }
 
-// A restorer reads state back from a log, and waits for the disk.
+// A restorer holds the dependencies for restoring shard state from a log. Its reads block on the
+// disk.
 type restorer struct {
-	log    *wal.Lane
-	warn   func(string) // is told what cannot be read
-	mutate func(func()) // runs what changes the state: at once before the loops run, later on the shard's
+	log  *wal.Lane
+	warn func(string) // reports unreadable data to the operator
+	// runs a state change: directly at startup, otherwise on the shard's loop
+	mutate func(func())
 }
 
-// load restores the snapshot, and applies the batches that it lacks. What cannot be read is missing in the fold.
+// load restores the snapshot and replays the batches after it. Unreadable data is skipped with a
+// warning.
 func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 	s := sn.shard
 	warn := func(err error) {
 		if err != nil {
-			r.warn(fmt.Sprintf("lane %d: %s: what it knows of its log may be incomplete, such as idempotent producers: %v",
+			r.warn(fmt.Sprintf("lane %d: %s: the state of idempotent producers may be incomplete: %v",
 				s.log.lane.id, s.stream.ShardName(s.index), s.readError(0, err)))
 		}
 	}
@@ -159,14 +178,15 @@ func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 	if err != nil {
 		mark, marked = end, true
 	}
-	if warn(errors.Join(failed, err)); !marked || saved && mark < end {
+	warn(errors.Join(failed, err))
+	if !marked || saved && mark < end {
 		return
 	}
 	from := max(mark, state.Start)
 	r.mutate(func() {
 		sn.markCurrent()
 		sn.replayFrom = from
-		sn.markStale() // and due at once
+		sn.markStale() // the next change writes a snapshot immediately
 	})
 	if from < state.End {
 		warn(r.replay(s.log.id, from, state.End, sn.apply, func(record.Offset) {}))

@@ -10,43 +10,49 @@ import (
 	"felix/wal/record"
 )
 
-// A Stream is an immutable handle: it can be kept, and is good until the stream is deleted. What may change is read
-// through methods, from any goroutine.
+// A Stream is a handle to a stream or cache. Its exported fields do not change once it is open, and
+// its methods read the mutable state atomically. Any goroutine may keep and use it until the stream
+// is deleted.
 type Stream struct {
-	// ID is never used again, also not for a stream of the same name. Above 0.
+	// ID is positive and never reused, even for a new stream with the same name.
 	ID uint64
-	// Config is as created, defaults filled in. What Patch changes is in Settings.
+	// Config is the configuration at creation, with defaults filled in. Settings returns the
+	// current values of the changeable fields.
 	Config StreamConfig
-	// Shards are in order of their index. Open makes them.
+	// Shards lists the shards by index. Open creates them.
 	Shards []*Shard
 
 	settings atomic.Pointer[Settings]
 	deleted  atomic.Bool
-	unpurged atomic.Int32 // shards that their lanes still have to delete
+	unpurged atomic.Int32 // shards of a deleted stream that are still in their lanes
 
 	shedFrames, shedRecords atomic.Uint64
 	incarnation, base       atomic.Uint64 // see Origin
 }
 
-// CountShed counts a publish without ack that was dropped before it reached its shard. Any goroutine may call it.
+// CountShed counts an unacknowledged publish of the given number of records that was dropped before
+// it reached its shard. Any goroutine may call it.
 func (s *Stream) CountShed(records uint32) {
 	s.shedFrames.Add(1)
 	s.shedRecords.Add(uint64(records))
 }
 
-// Shed returns how many publishes were dropped so since the broker started, and how many records they held.
+// Shed returns the number of publishes and records that CountShed has counted since the broker
+// started.
 func (s *Stream) Shed() (frames, records uint64) { return s.shedFrames.Load(), s.shedRecords.Load() }
 
-// NewStream returns a stream without shards. cfg is complete: no field stands for a default.
+// NewStream returns a stream that has no shards until it is opened. cfg must have all defaults
+// filled in.
 func NewStream(id uint64, cfg StreamConfig) *Stream {
 	s := &Stream{ID: id, Config: cfg}
 	s.SetSettings(cfg.Settings())
 	return s
 }
 
-// Open makes the shards, before anybody else knows the stream: those of a durable one in lanes, one id for each. Those
-// in memory are dealt to the hosts from a place that the stream's id decides, so that the shards of a stream, and the
-// first shards of many streams, spread evenly. An idle stream of one shard takes less than 1 KiB.
+// Open creates the shards of a stream on a standalone broker. It must be called before the stream
+// is shared with other goroutines. Shard i of a durable stream is stored in the lane with ID
+// lanes[i]. In-memory shards are spread over the hosts with Assign. An idle stream with one shard
+// takes less than 1 KiB.
 func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 	s.Shards = make([]*Shard, s.Config.Shards)
 	for i := range s.Shards {
@@ -59,16 +65,19 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 	}
 }
 
+// openShard creates shard i on host h. ln is the lane that stores it, if the stream is durable.
 func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
 	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producerTable{host: h, sharedList: &h.producers}}
 	first := s.FirstOffset()
 	shard.watermarks = watermarks{first, first, first}
 	shard.versionBase = s.versionBase()
 	if s.Config.Durable {
-		shard.log, shard.producers.sharedList = &shardLog{lane: ln, id: shard.ID()}, &ln.producers
+		shard.log = &shardLog{lane: ln, id: shard.ID()}
+		shard.producers.sharedList = &ln.producers
 		shard.log.producers = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: slotProducers}
 		shard.setBounds(first, first)
-		shard.ring.Init(h.local, nil, first) // what its subscriptions have not read is in the log
+		// no topic: lagging subscriptions read from the log
+		shard.ring.Init(h.local, nil, first)
 	} else {
 		shard.ring.Init(h.local, &shard.topic, first)
 		retention := s.settings.Load().Retention
@@ -79,8 +88,9 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
 	return shard
 }
 
-// OpenInCluster is Open in a cluster, where each shard has a lane and is served by its leader. A stream that is open goes on,
-// with lanes of the hosts that it has. born has, of a new stream in memory, the terms of the lanes.
+// OpenInCluster is like Open for a cluster, where the leader of lanes[i] serves shard i. A stream
+// that is already open keeps its shards, and each lane must then belong to its shard's host. For a
+// new in-memory stream, creationTerms holds the current term of each lane.
 func (s *Stream) OpenInCluster(lanes []*Lane, creationTerms []wal.Term) {
 	if s.Shards == nil {
 		s.Shards = make([]*Shard, s.Config.Shards)
@@ -97,49 +107,56 @@ func (s *Stream) OpenInCluster(lanes []*Lane, creationTerms []wal.Term) {
 	}
 }
 
+// findLane returns the lane with the given ID. It panics if no host has the lane.
 func findLane(hosts []*Host, id uint64) *Lane {
 	for _, h := range hosts {
 		if ln, ok := h.lanesByID.Load(id); ok {
 			return ln
 		}
 	}
-	panic(fmt.Sprintf("BUG: replicate: a shard is opened in lane %d, which no host has", id))
+	panic(fmt.Sprintf("BUG: shard: open shard: no host has lane %d", id))
 }
 
-// Assign returns which of n places shard index of a stream is dealt to.
+// Assign maps shard index of a stream to a number in [0, n), such as a host or lane. It assigns
+// round-robin from a start that depends on the stream ID, which spreads both the shards of one
+// stream and the first shards of many streams evenly.
 func Assign(stream uint64, index, n int) int { return int((mix64(stream) + uint64(index)) % uint64(n)) }
 
-// mix64 spreads ids that follow each other over 64 bits: the finisher of splitmix64.
+// mix64 hashes consecutive IDs to well-distributed 63-bit values, with the finalizer of splitmix64.
 func mix64(x uint64) uint64 {
 	x ^= x >> 30
 	x *= 0xbf58476d1ce4e5b9
 	x ^= x >> 27
 	x *= 0x94d049bb133111eb
-	return (x ^ x>>31) >> 1 // room for an index on top
+	return (x ^ x>>31) >> 1 // the top bit stays clear, so adding an index cannot overflow
 }
 
-// ShardFor returns the shard of a key. Without a key it is shard 0; an empty key is a key.
+// ShardFor returns the shard to which key is routed. If hasKey is false, that is shard 0. An empty
+// key is routed like any other key.
 func (s *Stream) ShardFor(key []byte, hasKey bool) *Shard {
 	return s.Shards[record.ShardOf(s.Config.Routing, key, hasKey, s.Config.Shards)]
 }
 
-// ShardName names a shard to people.
+// ShardName returns the name of a shard for messages, such as "shard 0 of stream t/ns/orders".
 func (s *Stream) ShardName(index uint32) string {
 	c := &s.Config
 	return fmt.Sprintf("shard %d of %s %s/%s/%s", index, c.Kind.Noun(), c.Tenant, c.Namespace, c.Name)
 }
 
-// Settings returns the settings in force.
+// Settings returns the stream's current settings.
 func (s *Stream) Settings() Settings { return *s.settings.Load() }
 
-// Deleted reports whether the stream was deleted. Its shards learn it a moment later, each on its loop.
+// Deleted reports whether the stream was deleted. Its shards are closed shortly afterwards, each on
+// its loop.
 func (s *Stream) Deleted() bool { return s.deleted.Load() }
 
-// SetSettings changes the settings. Retain has the shards act on them.
+// SetSettings replaces the stream's settings. Call ApplyRetention afterwards to apply new retention
+// limits.
 func (s *Stream) SetSettings(set Settings) { s.settings.Store(&set) }
 
-// ApplyRetention returns when every shard has let go of what the retention in force does not keep. When ctx ends first, its
-// error is returned and they go on.
+// ApplyRetention applies the current retention limits to all shards. It waits until in-memory
+// shards are trimmed; durable shards are trimmed by the next periodic check. If ctx ends first, it
+// returns ctx.Err() and the work continues.
 func (s *Stream) ApplyRetention(ctx context.Context) error {
 	return s.onEachHost(ctx, func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
@@ -148,14 +165,15 @@ func (s *Stream) ApplyRetention(ctx context.Context) error {
 	})
 }
 
-// ScheduleRetention has the shards act on their hosts' retention. It waits for no loop.
+// ScheduleRetention enrolls the shards in the periodic retention check after the hosts' default
+// limits have changed. It does not block.
 func (s *Stream) ScheduleRetention() {
 	for _, shard := range s.Shards {
 		shard.host.enqueueTask(func(l *core.Loop) { shard.host.trackRetention(l, shard) })
 	}
 }
 
-// MarkDeleted marks the stream as deleted. Close ends its shards.
+// MarkDeleted marks the stream as deleted. The caller must then call Close to shut down its shards.
 func (s *Stream) MarkDeleted() {
 	if s.Config.Durable {
 		s.unpurged.Store(int32(len(s.Shards)))
@@ -163,11 +181,12 @@ func (s *Stream) MarkDeleted() {
 	s.deleted.Store(true)
 }
 
-// Purged reports that no lane has shards of the deleted stream any more.
+// Purged reports whether all shards of the deleted stream have been removed from their lanes.
 func (s *Stream) Purged() bool { return s.unpurged.Load() <= 0 }
 
-// Close returns when every shard of the deleted stream has ended its subscriptions with fanout.Deleted, answers appends
-// with StreamDeleted and has given its memory back. When ctx ends first, its error is returned and they go on.
+// Close shuts down the shards of a deleted stream. When it returns nil, all subscriptions have
+// ended with fanout.Deleted, appends fail with StreamDeleted, and the memory is released. If ctx
+// ends first, it returns ctx.Err() and the shutdown continues.
 func (s *Stream) Close(ctx context.Context) error {
 	return s.onEachHost(ctx, func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
@@ -176,15 +195,14 @@ func (s *Stream) Close(ctx context.Context) error {
 	})
 }
 
-// onEachHost calls f with every host that has shards of the stream, on the host's loop, and returns when all calls have.
-// Loops that are closed are left out: nothing runs on them any more. When ctx ends first the calls go on without the
-// caller.
+// onEachHost calls f on the loop of every host that has shards of the stream, and waits for all
+// calls. It skips closed loops. If ctx ends first, it returns ctx.Err() and the calls continue.
 func (s *Stream) onEachHost(ctx context.Context, f func(l *core.Loop, shards []*Shard)) error {
 	byHost := make(map[*Host][]*Shard)
 	for _, shard := range s.Shards {
 		byHost[shard.host] = append(byHost[shard.host], shard)
 	}
-	done := make(chan struct{}, len(byHost)) // never blocks a loop
+	done := make(chan struct{}, len(byHost)) // buffered, so that a send never blocks a loop
 	waiting := 0
 	for h, shards := range byHost {
 		task := core.Func(func(l *core.Loop) {

@@ -15,35 +15,38 @@ import (
 	"felix/wal/record"
 )
 
-// This file is what a shard tells about its traffic. A publish pays three additions for it, and reads no clock.
+// This file measures the traffic of a shard. The cost per publish is three additions and no clock
+// read.
 
-// LatencyHistogram counts durations in buckets of a quarter of an octave, from 4 us to half a minute.
+// A LatencyHistogram counts durations from 4 us to about 30 s, in four buckets per power of two.
 type LatencyHistogram [88]uint32
 
-const latencyShift = 12 // of nanoseconds
+const latencyShift = 12 // the histogram's unit is 2^12 ns
 
-// Add counts d.
+// Add records the duration d.
 func (h *LatencyHistogram) Add(d time.Duration) {
 	n := uint64(max(d, 0)) >> latencyShift
 	octave := max(bits.Len64(n)-3, 0)
 	h[min(4*octave+int(n>>octave), len(h)-1)]++
 }
 
-// Merge adds the counts of other.
+// Merge adds the counts of other to h.
 func (h *LatencyHistogram) Merge(other *LatencyHistogram) {
 	for i, n := range other {
 		h[i] += n
 	}
 }
 
-// Quantile returns the middle of the bucket that has the share q of all durations below its end; 0 without any.
+// Quantile estimates the q-quantile, for q in [0, 1], as the midpoint of its bucket. It returns 0
+// for an empty histogram.
 func (h *LatencyHistogram) Quantile(q float64) time.Duration {
 	var all, seen float64
 	for _, n := range h {
 		all += float64(n)
 	}
 	for i, n := range h {
-		if seen += float64(n); n > 0 && seen >= q*all {
+		seen += float64(n)
+		if n > 0 && seen >= q*all {
 			octave := max(i/4-1, 0)
 			return time.Duration(2*(i-4*octave)+1) << (octave + latencyShift - 1)
 		}
@@ -51,25 +54,26 @@ func (h *LatencyHistogram) Quantile(q float64) time.Duration {
 	return 0
 }
 
-// A trafficMeter counts the publishes of this broker's clients to a shard since the last reading.
+// A trafficMeter counts the publishes of this broker's clients to a shard since the last sample.
 type trafficMeter struct {
 	records, bytes uint64
 	ackLatency     LatencyHistogram
-	keys           *keySampler // nil unless the last reading found the shard busy
+	keys           *keySampler // nil unless the previous interval had keySamplingMinRecords records
 }
 
 const (
-	// keySamplingMinRecords in one reading have a shard's keys sampled for the next.
+	// keySamplingMinRecords is the number of records in one interval that enables key sampling for
+	// the next interval.
 	keySamplingMinRecords = 200
-	// targetKeySamples is about how many are taken then.
+	// targetKeySamples is the approximate number of keys sampled per interval.
 	targetKeySamples = 256
 )
 
-// Observe counts a batch that was appended, here or by the shard's leader, and how long that took. It runs on the
-// shard's loop.
+// Observe adds an appended batch and its acknowledgement latency to the shard's traffic metrics.
+// The batch may have been forwarded to another node. Observe runs on the shard's loop.
 func (s *Shard) Observe(a *Append, took time.Duration) {
 	if s.meter == nil {
-		s.meter = new(trafficMeter) // once: an idle shard stays small
+		s.meter = new(trafficMeter) // allocated lazily to keep idle shards small
 	}
 	m := s.meter
 	m.records += uint64(a.Count)
@@ -80,35 +84,39 @@ func (s *Shard) Observe(a *Append, took time.Duration) {
 	}
 }
 
-// A keySampler finds the frequent keys among records chosen at random, by the Space-Saving algorithm.
+// A keySampler finds the most frequent keys in a random sample of records, with the Space-Saving
+// algorithm.
 type keySampler struct {
-	next, gap uint64 // the record to take, and the mean distance between two
+	// index of the next record to sample, and the mean distance between samples
+	next, gap uint64
 	samples   int
 	slots     [8]keySlot
 }
 
+// A keySlot counts the samples of one key, which is truncated to 64 bytes.
 type keySlot struct {
 	key                [64]byte
 	size               int
-	maxCount, minCount int // at most and at least
+	maxCount, minCount int // upper and lower bound of the key's true sample count
 }
 
-// sample samples the records of a batch that ends at the meter's count end.
+// sample samples the keys of a batch. end is the meter's record count including the batch.
 func (k *keySampler) sample(a *Append, end uint64) {
 	at, rest := end-uint64(a.Count), a.Records
 	for ; k.next < end; k.next += 1 + rand.Uint64N(2*k.gap) {
 		key := a.Key
 		if a.Attributed {
-			var one []byte
+			var sampled []byte
 			for ; at <= k.next; at++ {
-				one, rest = record.Next(rest)
+				sampled, rest = record.Next(rest)
 			}
-			if own, _, _ := record.Split(one); own != nil {
-				key = own
+			if recordKey, _, _ := record.Split(sampled); recordKey != nil {
+				key = recordKey
 			}
 		}
-		if k.samples++; k.samples%(2*targetKeySamples) == 0 {
-			k.gap *= 2 // the shard has become busier
+		k.samples++
+		if k.samples%(2*targetKeySamples) == 0 {
+			k.gap *= 2 // the traffic has increased
 		}
 		if key != nil {
 			k.count(key[:min(len(key), len(keySlot{}.key))])
@@ -116,27 +124,33 @@ func (k *keySampler) sample(a *Append, end uint64) {
 	}
 }
 
+// count counts one sample of key. A new key replaces the key with the lowest count.
 func (k *keySampler) count(key []byte) {
 	least := &k.slots[0]
 	for i := range k.slots {
 		slot := &k.slots[i]
 		if bytes.Equal(slot.key[:slot.size], key) {
-			slot.maxCount, slot.minCount = slot.maxCount+1, slot.minCount+1
+			slot.maxCount++
+			slot.minCount++
 			return
 		}
 		if slot.maxCount < least.maxCount {
 			least = slot
 		}
 	}
-	least.size, least.maxCount, least.minCount = copy(least.key[:], key), least.maxCount+1, 1
+	least.size = copy(least.key[:], key)
+	least.maxCount++
+	least.minCount = 1
 }
 
-// A HotKey is the first 64 bytes of a key that a tenth of a shard's records have, or more.
+// A HotKey is a key that accounts for at least a tenth of a shard's records. Key is truncated to 64
+// bytes, and Share is its fraction of the records.
 type HotKey struct {
 	Key   string
 	Share float64
 }
 
+// hotKeys returns the hot keys of the sample, most frequent first.
 func (k *keySampler) hotKeys() (keys []HotKey) {
 	for _, slot := range k.slots {
 		if slot.minCount >= max(k.samples/10, 5) {
@@ -147,41 +161,45 @@ func (k *keySampler) hotKeys() (keys []HotKey) {
 	return keys
 }
 
-// A TrafficSample is the traffic of a shard since the one before, and what the shard holds.
+// A TrafficSample holds a shard's traffic since the previous sample, and its current contents.
 type TrafficSample struct {
 	Records, Bytes uint64
 	AckP99         time.Duration
 	HotKeys        []HotKey
 
-	Contents   wal.Contents  // of this broker's copy; First may be 0
-	Retention  wal.Retention // in force
+	Contents   wal.Contents  // of the local replica; FirstTimeMicros may be 0
+	Retention  wal.Retention // the effective limits
 	Groups     []GroupSample
 	Subscribed bool
 
 	defaultGroup *GroupInfo // see Shard.defaultGroupInfo; nil if this broker does not serve the shard
 }
 
-// A GroupSample is a consumer group in a Reading.
+// A GroupSample is the state of a consumer group in a TrafficSample.
 type GroupSample struct {
 	Name string
 	GroupInfo
-	OldestWaiting       record.Offset // the first record that waits for a worker
-	OldestWaitingMicros int64         // its time, as SubscriptionView.OldestLagMicros
-	// LeaseRemaining is how long the claim on the record at Position still stands, Delivery names it; 0 when nobody holds it.
+	OldestWaiting       record.Offset // the first record that is waiting for a consumer
+	OldestWaitingMicros int64         // its append time; 0 if the record is not in memory
+	// LeaseRemaining and Delivery describe the lease on the record at Position. They are 0 if that
+	// record is not leased.
 	LeaseRemaining time.Duration
 	Delivery       uint64
 }
 
-// shardsPerSampleTask is how many shards a loop reads in one task, so that publishes go on in between. With
-// fewer, a core that is swamped would take too many turns to tell so.
+// shardsPerSampleTask is the number of shards that a loop samples in one task, so that publishes
+// can run in between. With a smaller number, an overloaded core would need too many passes to
+// report its overload.
 const shardsPerSampleTask = 2048
 
-// SampleTrafficOffCore returns a reading of each shard, adds their latencies to acks, and sets the meters back. It waits
-// for the loops. The error is core.ErrClosed.
+// SampleTrafficOffCore returns a sample for each shard and resets the shards' meters. It also
+// merges their acknowledgement latencies into acks. It waits for the loops, and the only error is
+// core.ErrClosed.
 func SampleTrafficOffCore(shards []*Shard, acks *LatencyHistogram) ([]TrafficSample, error) {
 	all, byHost := make([]TrafficSample, len(shards)), map[*Host][]int{}
 	for i, s := range shards {
-		if byHost[s.host] = append(byHost[s.host], i); s.log != nil {
+		byHost[s.host] = append(byHost[s.host], i)
+		if s.log != nil {
 			all[i].Contents = s.storedContents()
 		}
 	}
@@ -200,8 +218,8 @@ func SampleTrafficOffCore(shards []*Shard, acks *LatencyHistogram) ([]TrafficSam
 	return all, nil
 }
 
-// addUnusedGroups adds to each reading the groups that only other shards of its stream have, so
-// that their lag includes the shards that they have never polled.
+// addUnusedGroups adds to each sample the groups that exist only in other shards of its stream, so
+// that a group's lag includes the shards that it has never polled.
 func addUnusedGroups(shards []*Shard, readings []TrafficSample) {
 	names := make(map[*Stream]map[string]bool)
 	for i, s := range shards {
@@ -222,24 +240,32 @@ func addUnusedGroups(shards []*Shard, readings []TrafficSample) {
 			delete(missing, g.Name)
 		}
 		for name := range missing {
-			r.Groups = append(r.Groups, GroupSample{Name: name, GroupInfo: *r.defaultGroup, OldestWaiting: r.defaultGroup.Next})
+			r.Groups = append(r.Groups, GroupSample{
+				Name: name, GroupInfo: *r.defaultGroup, OldestWaiting: r.defaultGroup.Next,
+			})
 		}
 	}
 }
 
+// sampleTraffic fills in r and resets the shard's meter.
 func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHistogram) {
 	if m := s.meter; m != nil && m.records > 0 {
-		r.Records, r.Bytes, r.AckP99 = m.records, m.bytes, m.ackLatency.Quantile(0.99)
-		if acks.Merge(&m.ackLatency); m.keys != nil {
+		r.Records, r.Bytes = m.records, m.bytes
+		r.AckP99 = m.ackLatency.Quantile(0.99)
+		acks.Merge(&m.ackLatency)
+		if m.keys != nil {
 			r.HotKeys = m.keys.hotKeys()
 		}
-		if *m = (trafficMeter{}); r.Records >= keySamplingMinRecords {
+		*m = trafficMeter{}
+		if r.Records >= keySamplingMinRecords {
 			m.keys = &keySampler{gap: r.Records/targetKeySamples + 1}
 		}
 	}
 	r.Subscribed = len(s.topic.Subscriptions()) > 0
-	if own := s.stream.settings.Load().Retention; s.log == nil {
-		r.Contents, r.Retention = s.ringContents(), wal.Retention{MaxAge: own.MaxAge, MaxBytes: own.MaxSizeBytes}
+	if s.log == nil {
+		retention := s.stream.settings.Load().Retention
+		r.Contents = s.ringContents()
+		r.Retention = wal.Retention{MaxAge: retention.MaxAge, MaxBytes: retention.MaxSizeBytes}
 		return
 	}
 	r.Retention = s.logRetention()
@@ -256,29 +282,32 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 			sample.OldestWaiting = sample.Position
 		}
 		if claim, _ := g.Claim(sample.Position); claim.Held {
-			sample.LeaseRemaining, sample.Delivery = time.Duration(claim.Due-s.groups.nowMicros(l))*time.Microsecond, claim.Delivery
+			sample.LeaseRemaining = time.Duration(claim.Due-s.groups.nowMicros(l)) * time.Microsecond
+			sample.Delivery = claim.Delivery
 		}
 		sample.OldestWaitingMicros = s.ringAppendMicros(sample.OldestWaiting)
 		r.Groups = append(r.Groups, sample)
 	}
 }
 
-// ringAppendMicros returns when a record was appended if the ring has it, else 0. Without a log, the oldest record of the ring
-// stands for those before it.
+// ringAppendMicros returns the append time of the record at o, or 0 if the record is not in the
+// ring. For a trimmed record of an in-memory shard, it returns the time of the oldest remaining
+// record.
 func (s *Shard) ringAppendMicros(o record.Offset) (micros int64) {
 	if s.log == nil {
 		o = max(o, s.ring.Start())
 	}
 	frames := s.ring.ReadFrames(s.host.frameBuf[:0], o, 1, 1)
-	if s.host.frameBuf = frames; len(frames) > 0 {
+	s.host.frameBuf = frames
+	if len(frames) > 0 {
 		micros = frames[0].AppendMicros
 	}
 	fanout.ReleaseAll(frames)
 	return micros
 }
 
-// AppendMicrosOffCore returns when the first record from an offset on was appended, by this broker's log; 0 when it cannot be
-// read. It waits for the disk.
+// AppendMicrosOffCore returns the append time, in Unix microseconds, of the first record at or
+// after o in the local log. It returns 0 if no such record can be read. It blocks on the disk.
 func (s *Shard) AppendMicrosOffCore(o record.Offset) int64 {
 	if s.log == nil {
 		return 0
@@ -290,8 +319,8 @@ func (s *Shard) AppendMicrosOffCore(o record.Offset) int64 {
 	return 0
 }
 
-// OldestMicrosOffCore returns when the oldest record was appended that this broker's log has of a stream; 0 without one. It
-// may wait for the disk.
+// OldestMicrosOffCore returns the append time, in Unix microseconds, of the stream's oldest record
+// in the local logs, or 0 if there is none. It may block on the disk.
 func (s *Stream) OldestMicrosOffCore() (micros int64) {
 	for _, shard := range s.Shards {
 		if shard.log == nil {

@@ -11,18 +11,19 @@ import (
 	"felix/wal/record"
 )
 
-// trimPollInterval is how often a trim looks whether its lane has done what it was asked.
+// trimPollInterval is how often TrimOffCore checks whether the lane has completed the trim.
 const trimPollInterval = 5 * time.Millisecond
 
-// AnyTime has TrimOffCore go by offsets alone.
+// AnyTime is the micros argument that makes TrimOffCore trim by offset only.
 const AnyTime = math.MaxInt64
 
-// TrimOffCore deletes the oldest records of the shard: those below an offset that were appended before a time in
-// microseconds since 1970. In memory whole frames go, and none that holds publishers back for a subscription. It
-// returns once readers miss the records and the disk knows it. It may be called from any goroutine but a loop's.
+// TrimOffCore deletes the records that are below the given offset and were appended before micros,
+// a Unix time in microseconds. An in-memory shard deletes only whole frames, and keeps the frames
+// for which a blocking subscription applies backpressure. TrimOffCore returns once the trim is
+// durable and visible to readers. It must not be called on an event loop.
 func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int64) error {
 	if !s.ServedLocally() {
-		_, err := s.callLeader(ctx, RPCRequest{Method: "trim", To: below, Micros: micros})
+		_, err := s.callLeader(ctx, RPCRequest{Method: rpcTrim, To: below, Micros: micros})
 		return err
 	}
 	if s.log != nil && micros != AnyTime {
@@ -42,7 +43,8 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 			done <- nil
 			return
 		}
-		below = min(below, s.delivered) // as of the first try: later records stay
+		// fixed at the first attempt, so that later records are kept
+		below = min(below, s.delivered)
 		err := s.setStart(l, below, wal.OnCommit)
 		lane := s.log.lane.Log()
 		if err == nil {
