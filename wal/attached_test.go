@@ -14,11 +14,11 @@ import (
 var attachedGiB = flag.Int64("attached.gib", 2,
 	"GiB of log in sparse files that a lane is opened on; 100 for the nightly run")
 
-// TestHeapOfAttachedLog opens a lane of many sealed segments and has every sparse index looked up. What a segment costs
-// and what the cache of indexes may hold come to at most 64 MiB for 100 GiB. The files are sparse: headers,
-// checkpoints, footers with the runs and indexes of 48 shards at full rate, and seals are there, the groups between
-// them are not.
-func TestHeapOfAttachedLog(t *testing.T) {
+// TestHeapUsageOfLargeLog opens a lane with many sealed segments and loads every sparse index. The
+// per-segment memory and the index cache together must stay within 64 MiB for 100 GiB of log. The
+// files are sparse: they contain headers, checkpoints, seals and footers for 48 shards at full
+// rate, but no groups of records.
+func TestHeapUsageOfLargeLog(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector keeps books of its own")
 	}
@@ -29,18 +29,18 @@ func TestHeapOfAttachedLog(t *testing.T) {
 	heap := func() int64 {
 		var m runtime.MemStats
 		runtime.GC()
-		runtime.GC() // what finalizers let go of
+		runtime.GC() // collect objects freed by finalizers
 		runtime.ReadMemStats(&m)
 		return int64(m.HeapAlloc)
 	}
 	before := heap()
 	opts := testOptions()
 	opts.SegmentBytes, opts.Lane = segmentBytes, 1
-	r := openRig(t, dir, opts)
+	r := openTestOwner(t, dir, opts)
 	defer r.close()
 	if len(r.rec.Corruption) > 0 || len(r.rec.Warnings) > 0 || r.rec.Segments != int(segments)+1 ||
 		len(r.rec.Shards) != shards {
-		t.Fatalf("%d segments, %d shards, damage %v, notices %.500v", r.rec.Segments, len(r.rec.Shards),
+		t.Fatalf("%d segments, %d shards, corruption %v, warnings %.500v", r.rec.Segments, len(r.rec.Shards),
 			r.rec.Corruption, r.rec.Warnings)
 	}
 	opened := heap() - before
@@ -70,7 +70,7 @@ func TestHeapOfAttachedLog(t *testing.T) {
 	}
 }
 
-// indexCacheOf is the number of indexes that a lane keeps.
+// indexCacheOf returns the number of sparse indexes that a lane caches.
 func indexCacheOf(o Options) int {
 	o, _ = o.withDefaults()
 	return o.IndexCacheSegments
@@ -88,11 +88,11 @@ func lookUp(l *Lane, shard uint64, at record.Offset) (indexEntry, error) {
 
 const (
 	sparsePerEntry = indexSpacing // log bytes between the index entries of a run
-	sparseRecords  = 20           // records of a shard in them
+	sparseRecords  = 20           // records of a shard between two index entries
 )
 
-// writeSparseLog makes the files of a log of lane 1 with the given number of sealed segments, each of which holds
-// records of every shard from 1 on, and of an active one behind them.
+// writeSparseLog creates a log for lane 1 with the given number of sealed segments, followed by an
+// active segment. Each sealed segment indexes records of every shard, starting at shard 1.
 func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shards int) {
 	t.Helper()
 	now := time.Now().UnixMicro()

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// eachBackend runs a test with both backends, each where it runs.
+// eachBackend runs fn with each backend that is available.
 func eachBackend(t *testing.T, fn func(t *testing.T, b Backend)) {
 	for _, kind := range []BackendKind{BackendSync, BackendURing} {
 		b := newBackend(kind, func(string) {})
@@ -31,9 +31,9 @@ func eachBackend(t *testing.T, fn func(t *testing.T, b Backend)) {
 	}
 }
 
-// TestShortWriteOfAFullDisk writes beyond what a file system holds: the first part is taken, the rest is refused with
-// the reason.
-func TestShortWriteOfAFullDisk(t *testing.T) {
+// TestShortWriteOnFullDisk writes more than the file system can hold. The first part is written,
+// and the write fails with the cause.
+func TestShortWriteOnFullDisk(t *testing.T) {
 	root := t.TempDir()
 	if err := unix.Mount("tmpfs", root, "tmpfs", 0, "size=256k"); err != nil {
 		t.Skipf("no tmpfs can be mounted here: %v", err)
@@ -60,8 +60,8 @@ func TestShortWriteOfAFullDisk(t *testing.T) {
 	})
 }
 
-// TestFailingDisk has an ext4 stop under the backends, as after a failing disk: writes and syncs complete with EIO,
-// each time.
+// TestFailingDisk shuts down an ext4 file system to simulate a disk failure. Every write and sync
+// must then fail with EIO.
 func TestFailingDisk(t *testing.T) {
 	eachBackend(t, func(t *testing.T, b Backend) {
 		root, image := t.TempDir(), filepath.Join(t.TempDir(), "image")

@@ -57,7 +57,7 @@ func TestBackendsWriteTheSame(t *testing.T) {
 	}
 }
 
-func TestAdvance(t *testing.T) {
+func TestSkipBytes(t *testing.T) {
 	bufs := [][]byte{[]byte("abc"), []byte("de"), []byte("fgh")}
 	for n := range 9 {
 		if got := string(bytes.Join(skipBytes(bufs, n), nil)); got != "abcdefgh"[n:] {

@@ -9,25 +9,25 @@ import (
 	"time"
 )
 
-// A countedSync is a File of which only Datasync is called.
-type countedSync struct {
+// A fakeSyncFile is a File that supports only Datasync, and counts the calls.
+type fakeSyncFile struct {
 	File
 	err   error
 	syncs int
 }
 
-func (f *countedSync) Datasync() error { f.syncs++; return f.err }
+func (f *fakeSyncFile) Datasync() error { f.syncs++; return f.err }
 
-// A callCount is a real file that counts the syncs made with a call.
-type callCount struct {
+// A syncCountingFile is a real file that counts Datasync calls, which bypass io_uring.
+type syncCountingFile struct {
 	File
 	calls int
 }
 
-func (f *callCount) Datasync() error { f.calls++; return f.File.Datasync() }
+func (f *syncCountingFile) Datasync() error { f.calls++; return f.File.Datasync() }
 
-// Syncs that one batch after the other waits for are made with a call where a processor is spare, and no others.
-func TestLoneSyncs(t *testing.T) {
+// Only consecutive single-batch syncs use fdatasync, and only if a processor is idle.
+func TestSingleBatchSyncsUseSyscall(t *testing.T) {
 	file, err := OSFS{}.Create(filepath.Join(t.TempDir(), "f"))
 	if err != nil {
 		t.Fatal(err)
@@ -36,7 +36,7 @@ func TestLoneSyncs(t *testing.T) {
 	const never = -1
 	for _, c := range []struct {
 		name    string
-		batches []int // that wait for each sync; never where nobody says
+		batches []int // batches in each sync; never means no hint
 		spare   bool
 		calls   int
 	}{
@@ -45,8 +45,8 @@ func TestLoneSyncs(t *testing.T) {
 		{"many", []int{2, 64, 3}, true, 0},
 		{"the first of many", []int{1, 63, 1, 63}, true, 0},
 		{"many, then one", []int{64, 1, 1}, true, 1},
-		{"nobody says", []int{never, never, never}, true, 0},
-		{"nobody says in between", []int{1, 1, never, 1}, true, 2},
+		{"no hints", []int{never, never, never}, true, 0},
+		{"one sync without a hint", []int{1, 1, never, 1}, true, 2},
 	} {
 		r, err := newRingBackend()
 		if err != nil {
@@ -54,7 +54,7 @@ func TestLoneSyncs(t *testing.T) {
 		}
 		now, used := time.Unix(1_800_000_000, 0), time.Duration(0)
 		r.idleCPU.cpuTime = func() time.Duration { return used }
-		f := &callCount{File: file}
+		f := &syncCountingFile{File: file}
 		for _, batches := range c.batches {
 			now = now.Add(2 * idleCheckInterval)
 			if !c.spare {
@@ -80,13 +80,13 @@ func TestLoneSyncs(t *testing.T) {
 	}
 }
 
-// A sync that the kernel never began is made with a call; one that failed is not tried again.
-func TestSyncThatTheKernelCancelled(t *testing.T) {
+// A sync that the kernel canceled falls back to fdatasync. A failed sync is not retried.
+func TestCanceledSyncFallsBackToSyscall(t *testing.T) {
 	full := errors.New("full")
 	for _, c := range []struct {
 		name   string
 		result int32
-		then   error // of the call
+		then   error // result of the fallback
 		want   error
 		calls  int
 	}{
@@ -95,7 +95,7 @@ func TestSyncThatTheKernelCancelled(t *testing.T) {
 		{"cancelled", -int32(syscall.ECANCELED), nil, nil, 1},
 		{"cancelled, then failed", -int32(syscall.ECANCELED), full, full, 1},
 	} {
-		f := &countedSync{err: c.then}
+		f := &fakeSyncFile{err: c.then}
 		if err := handleSyncResult(f, c.result); !errors.Is(err, c.want) || f.syncs != c.calls {
 			t.Errorf("%s: %v after %d calls, want %v after %d", c.name, err, f.syncs, c.want, c.calls)
 		}

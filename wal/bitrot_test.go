@@ -14,8 +14,9 @@ import (
 
 var bitRotTrials = flag.Int("bitrot.trials", 300, "bit rot trials; 10000 for the nightly run")
 
-// TestBitRot flips 1 to 8 bits at places that hold data. Nothing changed is ever served, nothing acknowledged goes
-// missing without being named, no end moves back, and the offline verify sees it.
+// TestBitRot flips 1 to 8 bits in regions that hold data. Corrupt records must never be served,
+// every lost acknowledged record must be reported, no shard's end may decrease, and Verify must
+// detect the corruption.
 func TestBitRot(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	opts := diskOptions(d)
@@ -64,14 +65,14 @@ func TestBitRot(t *testing.T) {
 		for b := range bits {
 			image.FlipBit("l/"+place.Name, b[0], uint(b[1]))
 		}
-		if err := checkRotten(t, image, opts, place, ends); err != nil {
+		if err := checkCorruptImage(t, image, opts, place, ends); err != nil {
 			t.Fatalf("trial %d, %d bits in a %s of %s at [%d, %d): %v", trial, len(bits), place.Description, place.Name,
 				place.From, place.To, err)
 		}
 	}
 }
 
-func checkRotten(t *testing.T, image *faultfs.Disk, opts wal.Options, place wal.DataRange,
+func checkCorruptImage(t *testing.T, image *faultfs.Disk, opts wal.Options, place wal.DataRange,
 	ends map[uint64]record.Offset) error {
 	v, err := wal.Verify(image, "l")
 	if err != nil {
@@ -106,7 +107,7 @@ func checkRotten(t *testing.T, image *faultfs.Disk, opts wal.Options, place wal.
 		}
 		for off := range want {
 			if !lost[off] {
-				return errors.New("a record is neither served nor named as damaged")
+				return errors.New("a record is neither served nor reported as corrupt")
 			}
 		}
 		if end, _ := o.lane.End(shard); end < want {

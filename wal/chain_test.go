@@ -37,20 +37,21 @@ func groupsOf(t *testing.T, dir string) (list []groupHeader, names []string, at 
 	return list, names, at
 }
 
-// Every opening has a term of its own, which is on disk before anything else of it. The owner's groups are numbered
-// without gaps and name the one before them, over segments, openings and what the lane writes for itself.
+// Each Open starts a new term, whose first group is durable before any other. Entries have
+// consecutive indexes and chained sums across segments, reopens and local groups.
 func TestTermsAndIndexes(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
 	opts.SegmentBytes, opts.SparsePercent = 64<<10, -1
 	published := uint64(0)
 	for opening := range Term(12) {
-		r := openRig(t, dir, opts)
+		r := openTestOwner(t, dir, opts)
 		if r.rec.Term != opening+1 || r.rec.Index != published {
 			t.Errorf("opening %d: term %d, index %d of %d", opening, r.rec.Term, r.rec.Index, published)
 		}
 		if opening == 0 {
-			for shard := range uint64(150) { // so many that their checkpoint often finds no room where a record does
+			// enough shards that a checkpoint often does not fit
+			for shard := range uint64(150) {
 				if _, err := r.lane.Append(testBatch(shard+2, 0, 1, 1), None, 0); err != nil {
 					t.Fatal(err)
 				}
@@ -64,7 +65,7 @@ func TestTermsAndIndexes(t *testing.T) {
 	}
 	groups, names, _ := groupsOf(t, dir)
 	var last EntryID
-	indexes := []uint64{0} // of the newest entry, by group
+	indexes := []uint64{0} // last entry index after each group
 	fresh := []uint64{1}   // groups that began a term
 	for i, h := range groups {
 		own := len(h.dir) > 0 && h.dir[0].kind == KindRecords
@@ -91,12 +92,12 @@ func TestTermsAndIndexes(t *testing.T) {
 	}
 }
 
-// TestLostWrite puts an older group in the place of an acknowledged one, as a disk does that has lost a write. Both are
-// whole and have the same number; only the next group tells them apart. The older one is not served, and what is lost
-// is named.
+// TestLostWrite replaces an acknowledged group with an older group, as a disk does when it loses a
+// write. Both are valid and have the same sequence, so only the next group distinguishes them. The
+// older group must not be served, and the loss must be reported.
 func TestLostWrite(t *testing.T) {
 	dir := t.TempDir()
-	r := openRig(t, dir, testOptions())
+	r := openTestOwner(t, dir, testOptions())
 	for shard := range uint64(4) {
 		r.publish(shard+1, 2, 100, OnCommit)
 	}
@@ -118,11 +119,11 @@ func TestLostWrite(t *testing.T) {
 	if v, err := Verify(nil, dir); err != nil || len(v.Corruption) == 0 {
 		t.Errorf("verify: %+v, %v", v, err)
 	}
-	r = openRig(t, dir, testOptions())
+	r = openTestOwner(t, dir, testOptions())
 	defer r.close()
 	if d := r.rec.Corruption; len(d) != 1 || len(d[0].Shards) != 1 || d[0].Shards[0] != newShardRange(2, 0, 2) ||
 		d[0].Position != at[lost] || r.rec.DiscardedTail != nil || len(r.rec.Warnings) != 1 {
-		t.Errorf("damage %+v, cut %+v, notices %q", d, r.rec.DiscardedTail, r.rec.Warnings)
+		t.Errorf("corruption %+v, cut %+v, warnings %q", d, r.rec.DiscardedTail, r.rec.Warnings)
 	}
 	if _, _, ok := r.lane.RangeOffCore(9); ok {
 		t.Error("the older group is served")

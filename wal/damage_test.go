@@ -10,8 +10,9 @@ import (
 	"felix/wal/record"
 )
 
-// wreck makes a lane with one group per publish and destroys the blocks of the named group headers.
-func wreck(t *testing.T, groups ...int) (*faultfs.Disk, wal.Options) {
+// corruptGroupHeaders creates a lane with one group per publish and destroys the headers of the
+// given groups.
+func corruptGroupHeaders(t *testing.T, groups ...int) (*faultfs.Disk, wal.Options) {
 	t.Helper()
 	d := faultfs.New(8 << 20)
 	opts := diskOptions(d)
@@ -39,39 +40,39 @@ func wreck(t *testing.T, groups ...int) (*faultfs.Disk, wal.Options) {
 	return d, opts
 }
 
-func TestLostGroupIsNamedByTheNextOnesEcho(t *testing.T) {
+func TestLostGroupIsAttributedByNextGroup(t *testing.T) {
 	// Group 0 is the checkpoint of the open, 1 is shard 5, 2 to 5 are shards 1 to 4.
-	d, opts := wreck(t, 3)
+	d, opts := corruptGroupHeaders(t, 3)
 	o := openOwner(t, "l", opts)
 	defer o.mustClose()
 	if len(o.rec.Corruption) != 1 || o.rec.DiscardedTail != nil || len(o.rec.UnknownEndShards) != 0 {
-		t.Fatalf("damage %v, cut %v, suspect %v", o.rec.Corruption, o.rec.DiscardedTail, o.rec.UnknownEndShards)
+		t.Fatalf("corruption %v, cut %v, unknown ends %v", o.rec.Corruption, o.rec.DiscardedTail, o.rec.UnknownEndShards)
 	}
-	dmg := o.rec.Corruption[0]
-	if len(dmg.Shards) != 1 || dmg.Shards[0].Shard != 2 || dmg.Shards[0].From != 0 || dmg.Shards[0].To != 2 ||
-		dmg.Segment == "" || dmg.Position == 0 || dmg.Lane != 9 {
-		t.Errorf("damage %v", dmg)
+	corruption := o.rec.Corruption[0]
+	if len(corruption.Shards) != 1 || corruption.Shards[0].Shard != 2 || corruption.Shards[0].From != 0 || corruption.Shards[0].To != 2 ||
+		corruption.Segment == "" || corruption.Position == 0 || corruption.Lane != 9 {
+		t.Errorf("corruption %v", corruption)
 	}
-	if !strings.Contains(dmg.String(), "shard 2 offsets [0, 2)") {
-		t.Errorf("damage reads %q", dmg)
+	if !strings.Contains(corruption.String(), "shard 2 offsets [0, 2)") {
+		t.Errorf("corruption reads %q", corruption)
 	}
-	// The damaged shard refuses what is damaged, its offsets are not given out again, all others serve.
+	// Only the corrupt offsets are unreadable, and they are not reused.
 	if good, errs := readAll(t, o.lane, 2, 100, wal.ReadLimits{}); len(good) != 0 || len(errs) != 1 {
-		t.Errorf("damaged shard: %v %v", good, errs)
+		t.Errorf("corrupt shard: %v %v", good, errs)
 	}
 	if end, _ := o.lane.End(2); end != 2 {
-		t.Errorf("the damaged shard goes on at %d, want 2", end)
+		t.Errorf("the corrupt shard continues at %d, want 2", end)
 	}
 	o.mustPublish(2, 1, 100)
 	if good, errs := readAll(t, o.lane, 2, 100, wal.ReadLimits{}); len(good) != 1 || len(errs) != 1 {
-		t.Errorf("damaged shard after an append: %v %v", good, errs)
+		t.Errorf("corrupt shard after an append: %v %v", good, errs)
 	}
 	for _, shard := range []uint64{1, 3, 4} {
 		if _, errs := readAll(t, o.lane, shard, 100, wal.ReadLimits{}); len(errs) > 0 {
 			t.Errorf("shard %d: %v", shard, errs)
 		}
 	}
-	// Moving the start past the hole gives it up.
+	// Moving the start past the hole discards it.
 	if err := o.do(func(token uint64) error { return o.lane.SetStart(2, 2, wal.OnCommit, token) }); err != nil {
 		t.Fatal(err)
 	}
@@ -81,14 +82,15 @@ func TestLostGroupIsNamedByTheNextOnesEcho(t *testing.T) {
 	_ = d
 }
 
-func TestTwoLostGroupsMakeTheRestSuspect(t *testing.T) {
-	_, opts := wreck(t, 3, 4)
+func TestTwoLostGroupsLeaveShardEndsUnknown(t *testing.T) {
+	_, opts := corruptGroupHeaders(t, 3, 4)
 	o := openOwner(t, "l", opts)
 	defer o.mustClose()
 	if len(o.rec.Corruption) != 1 || !o.rec.Corruption[0].Unattributed {
-		t.Fatalf("damage %v", o.rec.Corruption)
+		t.Fatalf("corruption %v", o.rec.Corruption)
 	}
-	// Shard 3 is named by the echo, shard 5 has a later batch; only shard 1's end is in doubt.
+	// The next group's prevEnds covers shard 3, and shard 5 has a later batch. Only the end of
+	// shard 1 is unknown.
 	if len(o.rec.UnknownEndShards) != 1 || o.rec.UnknownEndShards[0] != 1 {
 		t.Fatalf("suspect %v", o.rec.UnknownEndShards)
 	}
@@ -105,12 +107,12 @@ func TestTwoLostGroupsMakeTheRestSuspect(t *testing.T) {
 	}
 }
 
-func TestTornEndIsNotDamage(t *testing.T) {
+func TestTornTailIsNotCorruption(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	o := openOwner(t, "l", diskOptions(d))
 	o.mustPublish(1, 2, 100)
 	o.mustPublish(1, 2, 5000)
-	image := d.Crash(faultfs.KeepAll, nil) // before the mark of the close
+	image := d.Crash(faultfs.KeepAll, nil) // before Close writes a mark
 	o.mustClose()
 	var last wal.DataRange
 	for _, r := range wal.DataRanges(image, "l") {
@@ -122,7 +124,7 @@ func TestTornEndIsNotDamage(t *testing.T) {
 	opts := diskOptions(image)
 	o = openOwner(t, "l", opts)
 	if len(o.rec.Corruption) > 0 || o.rec.DiscardedTail == nil || o.rec.DiscardedTail.Bytes != 3*4096 {
-		t.Fatalf("damage %v, cut %+v", o.rec.Corruption, o.rec.DiscardedTail)
+		t.Fatalf("corruption %v, cut %+v", o.rec.Corruption, o.rec.DiscardedTail)
 	}
 	if end, _ := o.lane.End(1); end != 2 {
 		t.Errorf("end %d, want 2", end)
@@ -137,7 +139,7 @@ func TestTornEndIsNotDamage(t *testing.T) {
 	}
 }
 
-func TestDamagedRegisterIsReported(t *testing.T) {
+func TestCorruptSnapshotSlotIsReported(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	opts := diskOptions(d)
 	o := openOwner(t, "l", opts)
@@ -158,7 +160,7 @@ func TestDamagedRegisterIsReported(t *testing.T) {
 	o = openOwner(t, "l", opts)
 	defer o.mustClose()
 	if len(o.rec.Corruption) != 1 || len(o.rec.Corruption[0].Shards) != 1 || o.rec.Corruption[0].Shards[0].Shard != 1 {
-		t.Errorf("damage %v", o.rec.Corruption)
+		t.Errorf("corruption %v", o.rec.Corruption)
 	}
 	if _, errs := readAll(t, o.lane, 1, 10, wal.ReadLimits{}); len(errs) > 0 {
 		t.Errorf("the shard's records: %v", errs)

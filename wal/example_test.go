@@ -9,7 +9,7 @@ import (
 	"felix/wal/record"
 )
 
-// sink takes completions on the owner's loop.
+// sink receives completions on the owner's event loop.
 type sink struct{ durable record.Offset }
 
 func (s *sink) OnDurable(_ uint64, upTo record.Offset, _ uint64, err error) {
@@ -18,7 +18,8 @@ func (s *sink) OnDurable(_ uint64, upTo record.Offset, _ uint64, err error) {
 	}
 }
 
-// The owner appends, commits and drains; here the example's goroutine is the loop and a channel its inbox.
+// The owner appends, commits and drains. Here the example's goroutine acts as the event loop, and a
+// channel wakes it.
 func ExampleOpen() {
 	dir, err := os.MkdirTemp("", "lane")
 	if err != nil {

@@ -10,15 +10,15 @@ func WithVersion(content []byte, version uint16) []byte {
 	return out
 }
 
-// A DataRange is a place of a lane's files that holds data.
+// A DataRange is a byte range of a segment file that holds data.
 type DataRange struct {
 	Name        string
 	From, To    int64
 	Description string
-	Last        bool // belongs to the last group of the log, which nothing vouches for
+	Last        bool // part of the last group, whose durability no later group records
 }
 
-// DataRanges lists every place that holds data.
+// DataRanges lists every byte range in dir that holds data.
 func DataRanges(fsys FS, dir string) []DataRange {
 	r, done, err := loadOffline(fsys, dir)
 	if err != nil {
@@ -60,8 +60,8 @@ func DataRanges(fsys FS, dir string) []DataRange {
 	return out
 }
 
-// RaceEnabled says that the race detector is on; long tests run shorter then.
+// RaceEnabled reports whether the race detector is on, in which case long tests are shortened.
 const RaceEnabled = raceEnabled
 
-// WakeSegmentManager has the keeper look for work.
+// WakeSegmentManager wakes the segment manager goroutine.
 func (l *Lane) WakeSegmentManager() { l.manager.wakeUp() }

@@ -20,7 +20,7 @@ func TestFailedSyncPoisons(t *testing.T) {
 	opts := diskOptions(d)
 	o := openOwner(t, "l", opts)
 	o.mustPublish(1, 3, 100)
-	// A periodic group that was written and not synced counts as done until the sync fails.
+	// A Periodic batch completes when it is written, before the sync fails.
 	opts.SyncInterval = time.Hour
 	var fail atomic.Bool
 	d.InjectFaults(func(op faultfs.Op) error {
@@ -52,17 +52,17 @@ func TestFailedSyncPoisons(t *testing.T) {
 	if err := o.lane.Close(); !errors.Is(err, wal.ErrPoisoned) {
 		t.Fatalf("close: %v", err)
 	}
-	// The failed sync dropped the writes it covered; what was acknowledged before is there.
+	// The failed sync lost its writes, but the earlier synced records survive.
 	o = openOwner(t, "l", diskOptions(d.Crash(faultfs.DropAll, nil)))
 	defer o.mustClose()
 	if _, end, _ := o.lane.RangeOffCore(1); end != 3 || len(o.rec.Corruption) > 0 {
-		t.Fatalf("end %d, damage %v", end, o.rec.Corruption)
+		t.Fatalf("end %d, corruption %v", end, o.rec.Corruption)
 	}
 	o.mustPublish(1, 1, 100)
 }
 
-// A failed sync leaves groups in the page cache that Linux takes for written. A process that starts on them and goes on
-// behind them loses neither, whatever the power does: it writes them again.
+// After a failed sync, Linux treats the unwritten pages as clean. The next process must rewrite
+// those groups, so that neither they nor later groups are lost in a power failure.
 func TestFailedSyncThenPowerCut(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	o := openOwner(t, "l", diskOptions(d))
@@ -89,7 +89,7 @@ func TestFailedSyncThenPowerCut(t *testing.T) {
 	defer o.mustClose()
 	good, errs := readAll(t, o.lane, 1, 100, wal.ReadLimits{})
 	if len(good) != 6 || len(errs) > 0 || len(o.rec.Corruption) > 0 {
-		t.Fatalf("after the power cut: %d records, %v, damage %v", len(good), errs, o.rec.Corruption)
+		t.Fatalf("after the power cut: %d records, %v, corruption %v", len(good), errs, o.rec.Corruption)
 	}
 }
 
@@ -118,14 +118,14 @@ func TestFailedWritePoisons(t *testing.T) {
 		opts.WrapBackend = nil
 		o = openOwner(t, dir, opts)
 		if _, end, _ := o.lane.RangeOffCore(1); end != 2 || len(o.rec.Corruption) > 0 || o.rec.DiscardedTail == nil {
-			t.Errorf("end %d, want 2; damage %v, cut %v", end, o.rec.Corruption, o.rec.DiscardedTail)
+			t.Errorf("end %d, want 2; corruption %v, cut %v", end, o.rec.Corruption, o.rec.DiscardedTail)
 		}
 		o.mustPublish(1, 1, 100)
 		o.mustClose()
 	}
 }
 
-func TestDiskFullRefusesThenResumes(t *testing.T) {
+func TestDiskFullRejectsThenResumes(t *testing.T) {
 	const capacity = 2<<20 + 4096 // 32 segments and the END file
 	d := faultfs.New(capacity)
 	opts := diskOptions(d)
@@ -147,7 +147,7 @@ func TestDiskFullRefusesThenResumes(t *testing.T) {
 	if good, errs := readAll(t, o.lane, 1, 1000, wal.ReadLimits{}); len(errs) > 0 || len(good) != published {
 		t.Fatalf("%d of %d records read back on a full disk: %v", len(good), published, errs)
 	}
-	// A foreign file takes the rest; a restart with nothing free works and serves.
+	// Another program fills the disk. The lane must still open and serve reads.
 	free, _ := d.FreeBytes("l")
 	d.ConsumeSpace(free)
 	o.mustClose()
@@ -155,7 +155,7 @@ func TestDiskFullRefusesThenResumes(t *testing.T) {
 	if _, end, _ := o.lane.RangeOffCore(1); int(end) != published || len(o.rec.Corruption) > 0 {
 		t.Fatalf("end %d, want %d; %v", end, published, o.rec.Corruption)
 	}
-	// Deleting still works, frees space, and appends go on by themselves.
+	// Trimming still works and frees space, after which appends resume.
 	if err := o.do(func(token uint64) error { return o.lane.SetStart(1, 1000, wal.OnCommit, token) }); err != nil {
 		t.Fatalf("retention on a full disk: %v", err)
 	}
@@ -178,7 +178,7 @@ func TestDiskFullRefusesThenResumes(t *testing.T) {
 	o.mustClose()
 }
 
-func TestSecondOpenerIsToldThePid(t *testing.T) {
+func TestLockErrorReportsHolderPID(t *testing.T) {
 	dir := t.TempDir()
 	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 1 << 20}
 	o := openOwner(t, dir, opts)
@@ -215,7 +215,7 @@ func TestForeignFilesAndNames(t *testing.T) {
 		}
 		os.Remove(filepath.Join(dir, f))
 	}
-	refused := func(what, want string, change, undo func() error) {
+	rejected := func(what, want string, change, undo func() error) {
 		t.Helper()
 		if err := change(); err != nil {
 			t.Fatal(err)
@@ -232,7 +232,7 @@ func TestForeignFilesAndNames(t *testing.T) {
 		}
 	}
 	first, second := filepath.Join(dir, "0000000000000001.seg"), filepath.Join(dir, "0000000000000063.seg")
-	refused("renamed segment", "rename it back", func() error { return os.Rename(first, second) },
+	rejected("renamed segment", "rename it back", func() error { return os.Rename(first, second) },
 		func() error { return os.Rename(second, first) })
 	content, err := os.ReadFile(first)
 	if err != nil {
@@ -241,10 +241,10 @@ func TestForeignFilesAndNames(t *testing.T) {
 	write := func(content []byte) func() error {
 		return func() error { return os.WriteFile(first, content, 0o600) }
 	}
-	refused("newer version", "format version 9", write(wal.WithVersion(content, 9)), write(content))
-	refused("older version", "with an empty data directory", write(wal.WithVersion(content, 1)), write(content))
+	rejected("newer version", "format version 9", write(wal.WithVersion(content, 9)), write(content))
+	rejected("older version", "with an empty data directory", write(wal.WithVersion(content, 1)), write(content))
 	opts.Lane = 2
-	refused("another lane", "belongs to lane 1", func() error { return nil }, func() error { return nil })
+	rejected("another lane", "belongs to lane 1", func() error { return nil }, func() error { return nil })
 	opts.Lane = 1
 	o = openOwner(t, dir, opts)
 	if len(o.rec.Corruption) > 0 || len(o.rec.Warnings) > 0 {
@@ -281,7 +281,7 @@ func TestMissingAndTruncatedSegments(t *testing.T) {
 		t.Helper()
 		o := openOwner(t, dir, opts)
 		if len(o.rec.Corruption) == 0 {
-			t.Fatalf("%s: no damage reported", what)
+			t.Fatalf("%s: no corruption reported", what)
 		}
 		for shard, size := range map[uint64]int{1: 1000, 2: 100} {
 			good, errs := readAll(t, o.lane, shard, size, wal.ReadLimits{})
@@ -291,7 +291,7 @@ func TestMissingAndTruncatedSegments(t *testing.T) {
 			}
 			var d *wal.CorruptionError
 			if !errors.As(errs[0], &d) {
-				t.Errorf("%s: %v is not a DamageError", what, errs[0])
+				t.Errorf("%s: %v is not a CorruptionError", what, errs[0])
 			}
 			o.mustPublish(shard, 1, size)
 		}
@@ -308,7 +308,7 @@ func TestMissingAndTruncatedSegments(t *testing.T) {
 		t.Fatal(err)
 	}
 	check("missing")
-	// The missing segment stays known over new segments and checkpoints, so that putting it back heals the lane.
+	// Later checkpoints still list the missing segment, so restoring the file repairs the lane.
 	o = openOwner(t, dir, opts)
 	for range 100 {
 		o.mustPublish(3, 2, 1000)
@@ -325,7 +325,7 @@ func TestMissingAndTruncatedSegments(t *testing.T) {
 	o.mustClose()
 }
 
-func TestDirectoryWithoutRights(t *testing.T) {
+func TestDirectoryWithoutPermissions(t *testing.T) {
 	d := faultfs.New(1 << 20)
 	d.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpCreate {

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestFilePoolBoundsDescriptors(t *testing.T) {
+func TestFilePoolLimitsDescriptors(t *testing.T) {
 	dir := t.TempDir()
 	p := &filePool{fs: OSFS{}}
 	var files []*pooledFile

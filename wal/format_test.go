@@ -27,7 +27,7 @@ func FuzzGroupHeader(f *testing.F) {
 	f.Add([]byte("FXG10000000000000000000000000000000000000000000000000000000\x00\x02\x00\x00\x0000000000" +
 		"0000000000000000000000\x00\x0000000000000000000000000000000000"))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		// The checksum is made right, so that the fields behind it are reached.
+		// Fix the checksum, so that the fuzzer reaches the remaining fields.
 		if n, _, err := peekGroupHeader(b); err == nil && n <= len(b) {
 			b = append([]byte(nil), b...)
 			_, crc := groupSums(b[:n], groupHeadLen(int(le.Uint16(b[60:])), 0))
@@ -230,7 +230,8 @@ func FuzzSegmentName(f *testing.F) {
 	})
 }
 
-// FuzzScan scans arbitrary bytes as a segment: groups that are given were written as they are.
+// FuzzScan scans arbitrary bytes as a segment. Any group that the scan returns must match the bytes
+// that were written.
 func FuzzScan(f *testing.F) {
 	h := segmentHeader{version: formatVersion, lane: 1, epoch: 2, salt: 3, size: 16 * blockSize}
 	body := appendBatch(nil, testBatch(5, 0, 2, 30))

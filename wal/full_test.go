@@ -8,21 +8,21 @@ import (
 	"felix/wal/record"
 )
 
-// tightFS says that a given number of bytes is free.
-type tightFS struct {
+// limitedFS reports a configurable amount of free space.
+type limitedFS struct {
 	OSFS
 	free atomic.Int64
 }
 
-func (fs *tightFS) FreeBytes(string) (int64, error) { return fs.free.Load(), nil }
+func (fs *limitedFS) FreeBytes(string) (int64, error) { return fs.free.Load(), nil }
 
-// TestFullDiskForOrdinarySegments has room for no more than what control records are given. Batches are refused.
+// TestFullDiskForOrdinarySegments leaves space only for control batches. Records must be rejected.
 func TestFullDiskForOrdinarySegments(t *testing.T) {
-	fs := &tightFS{}
+	fs := &limitedFS{}
 	fs.free.Store(1 << 30)
 	opts := testOptions()
 	opts.FS, opts.ReserveBytes, opts.SpareSegments = fs, 4096, -1
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	fs.free.Store(80 << 10)
 	for n := 0; ; n++ {
@@ -35,7 +35,8 @@ func TestFullDiskForOrdinarySegments(t *testing.T) {
 		if err != nil && err != ErrBusy || n > 10000 {
 			t.Fatalf("try %d: %v", n, err)
 		}
-		r.until(func() bool { return r.lane.inFlight == 0 }) // what is in flight counts as taken
+		// groups in flight still hold reservations
+		r.until(func() bool { return r.lane.inFlight == 0 })
 		if err == ErrBusy {
 			r.wait()
 		}
@@ -49,9 +50,9 @@ func TestFullDiskForOrdinarySegments(t *testing.T) {
 	if err := r.lane.Delete(1, OnCommit, 1); err != nil {
 		t.Errorf("a delete on a full disk: %v", err)
 	}
-	// The reserve ends as well: a segment that is not there adds none to it.
+	// The control reserve runs out too, because there is no next segment to add to it.
 	for at := record.Offset(1); ; at++ {
-		r.settle()
+		r.flush()
 		err := r.lane.SetStart(2, at, OnCommit, 1)
 		if errors.Is(err, ErrDiskFull) {
 			break
@@ -69,20 +70,21 @@ func TestFullDiskForOrdinarySegments(t *testing.T) {
 		if !errors.Is(err, ErrDiskFull) {
 			t.Fatal(err)
 		}
-		r.wait() // the lane says when there is room
+		r.wait() // the lane notifies when there is space
 	}
-	r.settle()
+	r.flush()
 }
 
-// TestFullDiskForLargeBatches has room for small segments and for none that a large batch fits. The batch is refused
-// and not told to wait, also when a small next segment stands ready: segments would be made and dropped for it for
-// ever. It is taken once there is room.
+// TestFullDiskForLargeBatches leaves space for small segments, but not for a segment that can hold
+// a large batch. The batch must fail with ErrDiskFull instead of ErrBusy, even if a small next
+// segment is ready; otherwise segments would be created and retired forever. It is accepted once
+// there is space.
 func TestFullDiskForLargeBatches(t *testing.T) {
-	fs := &tightFS{}
+	fs := &limitedFS{}
 	fs.free.Store(1 << 30)
 	opts := testOptions()
 	opts.FS, opts.SegmentBytes, opts.ReserveBytes, opts.SpareSegments = fs, 256<<10, 4096, -1
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	fs.free.Store(100 << 10)
 	large := func() error {
@@ -92,7 +94,7 @@ func TestFullDiskForLargeBatches(t *testing.T) {
 		r.lane.Commit()
 		return err
 	}
-	// The first segments have room, and the one that stands ready.
+	// Use up the active segment and the preallocated next segment.
 	for {
 		err := large()
 		if errors.Is(err, ErrDiskFull) {
@@ -107,7 +109,7 @@ func TestFullDiskForLargeBatches(t *testing.T) {
 		}
 	}
 	for range 5 {
-		// A small segment comes by itself, and takes what fits it.
+		// A small segment is created automatically and accepts small batches.
 		for r.lane.nextCapacity.Load() == 0 {
 			r.wait()
 		}
@@ -132,19 +134,19 @@ func TestFullDiskForLargeBatches(t *testing.T) {
 	}
 }
 
-// TestLargeBatchBehindUsedReserve has control records use the reserve of the active segment, so that it has less than
-// no room for batches, while a next segment stands ready that is too small for a large one. Nobody counts on that one:
-// it makes way as soon as there is room.
-func TestLargeBatchBehindUsedReserve(t *testing.T) {
-	fs := &tightFS{}
+// TestLargeBatchAfterControlReserveIsUsed makes the active segment's capacity negative by using its
+// control reserve, while the next segment is too small for a large batch. No reservation depends on
+// that segment, so it must be replaced as soon as there is space.
+func TestLargeBatchAfterControlReserveIsUsed(t *testing.T) {
+	fs := &limitedFS{}
 	fs.free.Store(1 << 30)
 	opts := testOptions()
 	opts.FS, opts.SegmentBytes, opts.ReserveBytes, opts.SpareSegments = fs, 256<<10, 4096, -1
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	fs.free.Store(100 << 10)
 	r.publish(1, 1, 1000, OnCommit)
-	// Small batches go on until the segments of ordinary size are used up and the next one is a small one.
+	// Append small batches until the normal segments are used up and the next segment is small.
 	for next := int64(0); next == 0 || next > 64<<10; next = r.lane.nextCapacity.Load() {
 		r.publish(1, 1, 4000, OnCommit)
 	}
@@ -156,7 +158,7 @@ func TestLargeBatchBehindUsedReserve(t *testing.T) {
 		if err := r.lane.SetStart(1, at, OnCommit, 0); err != nil {
 			t.Fatal(err)
 		}
-		r.settle()
+		r.flush()
 	}
 	if r.lane.reservedBytes.Load() != 0 || r.lane.nextCapacity.Load() == 0 {
 		t.Fatalf("%d bytes are promised, %d of room next", r.lane.reservedBytes.Load(), r.lane.nextCapacity.Load())
@@ -167,5 +169,5 @@ func TestLargeBatchBehindUsedReserve(t *testing.T) {
 	if _, err := r.append(&large, OnCommit); err != nil {
 		t.Fatal(err)
 	}
-	r.settle()
+	r.flush()
 }

@@ -6,8 +6,8 @@ import (
 	"felix/wal/record"
 )
 
-// A batch that is moved while the shard's start lies inside of it leaves no extent below the start: its segment may be
-// released, and nobody may come back to it.
+// Moving a batch that contains the shard's start must leave no extent below the start, because the
+// old segment may then be released.
 func TestMovedAcrossTheStart(t *testing.T) {
 	from, to := &segment{shards: map[uint64]struct{}{}}, &segment{shards: map[uint64]struct{}{}}
 	batch := func(base record.Offset, n uint32, moved bool) *Batch {

@@ -63,8 +63,8 @@ func TestZerosStayAheadOfTheGroups(t *testing.T) {
 	}
 }
 
-// Large groups are not preceded by as many zeros.
-func TestZerosRestWhileGroupsAreLarge(t *testing.T) {
+// Zeroing pauses while groups are large.
+func TestZeroingPausesWhileGroupsAreLarge(t *testing.T) {
 	d := faultfs.New(128 << 20)
 	opts := diskOptions(d)
 	opts.SegmentBytes, opts.MaxGroupBytes, opts.ZeroAheadBytes, opts.ZeroBytesPerSec = 16<<20, 1<<20, 4<<20, 1<<40
@@ -77,7 +77,7 @@ func TestZerosRestWhileGroupsAreLarge(t *testing.T) {
 		return o.lane.StatsOffCore().ZeroedBytes
 	}
 	before := publish()
-	if grown := publish() - before; grown > 1<<20 { // a chunk that had begun
+	if grown := publish() - before; grown > 1<<20 { // allow for a chunk already in progress
 		t.Errorf("%d bytes zeroed beside 8 MB of log in groups of 200 KB", grown)
 	}
 }
@@ -94,9 +94,10 @@ func TestSegmentsFitASmallDisk(t *testing.T) {
 	}
 }
 
-func TestForgedGroupInAPayloadIsNotTaken(t *testing.T) {
-	// A payload that holds the block of a real group, salt and all, as only a reader of the disk could make it, must
-	// not be taken for a group while the log around it is intact.
+func TestForgedGroupInPayloadIsIgnored(t *testing.T) {
+	// A payload that contains a real group, including the salt, must not be mistaken for a group
+	// while the surrounding log is intact. Creating such a payload requires read access to the
+	// disk.
 	d := faultfs.New(8 << 20)
 	opts := diskOptions(d)
 	o := openOwner(t, "l", opts)
@@ -126,9 +127,9 @@ func TestForgedGroupInAPayloadIsNotTaken(t *testing.T) {
 	}
 }
 
-// TestManyDeadSegmentsTakeOneSync deletes a shard of many segments: the next segment does not wait for as many syncs of
-// the directory.
-func TestManyDeadSegmentsTakeOneSync(t *testing.T) {
+// TestRecyclingManySegmentsSyncsDirectoryOnce deletes a shard that spans many segments. Creating
+// the next segment must not wait for a directory sync per freed segment.
+func TestRecyclingManySegmentsSyncsDirectoryOnce(t *testing.T) {
 	d := faultfs.New(16 << 20)
 	opts := diskOptions(d)
 	o := openOwner(t, "l", opts)

@@ -10,14 +10,15 @@ import (
 	"felix/wal/faultfs"
 )
 
-// TestKillThenPowerCut kills the process at every operation, starts again on what the page cache holds, and cuts the
-// power before anything else is written: what the second process showed to readers is still there in the third.
+// TestKillThenPowerCut kills the process at every operation, restarts it from the page cache, and
+// then cuts the power before any further write. Records that the second process exposed to readers
+// must survive.
 func TestKillThenPowerCut(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	opts := diskOptions(d)
 	var fail error
 	n := 0
-	var mu sync.Mutex // the lane and the keeper both come here
+	var mu sync.Mutex // the writer and the segment manager both call the hook
 	d.OnOp(func(op faultfs.Op) {
 		mu.Lock()
 		defer mu.Unlock()
@@ -69,8 +70,8 @@ func TestKillThenPowerCut(t *testing.T) {
 	t.Logf("%d kills", n)
 }
 
-// TestKillBetweenRenameAndDirectorySync leaves a segment whose name a power cut can take back. The next process writes
-// into it, so it has to make the name durable first.
+// TestKillBetweenRenameAndDirectorySync leaves a segment whose rename is not durable. The next
+// process must sync the directory before it writes to that segment.
 func TestKillBetweenRenameAndDirectorySync(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	var killed *faultfs.Disk

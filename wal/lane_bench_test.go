@@ -25,7 +25,7 @@ func BenchmarkGroup(b *testing.B) {
 
 func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
 	opts := Options{Lane: 1, Now: time.Now, Backend: kind, MaxGroupBytes: 2 << 20}
-	r := openRig(b, b.TempDir(), opts)
+	r := openTestOwner(b, b.TempDir(), opts)
 	// Let the zeros get ahead, as they would on a broker that has been up for a while.
 	for r.lane.StatsOffCore().ZeroedBytes < 32<<20 {
 		select {
@@ -64,7 +64,7 @@ func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
 	b.ResetTimer()
 	for i := 0; i < b.N; i++ {
 		start := time.Now()
-		batch.Base = r.lane.ends1()
+		batch.Base = r.lane.firstShardEnd()
 		for {
 			_, err := r.lane.Append(batch, OnCommit, 1)
 			if err == nil {
@@ -96,13 +96,14 @@ func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
 	b.ReportMetric(100*float64(s.ZeroedGroups)/float64(s.Groups), "%zeroed")
 }
 
-// ends1 is the end of shard 1.
-func (l *Lane) ends1() record.Offset {
+// firstShardEnd returns the end of shard 1.
+func (l *Lane) firstShardEnd() record.Offset {
 	end, _ := l.End(1)
 	return end
 }
 
-// BenchmarkAppend is what one batch costs the core's loop: the copy and the books, without the disk.
+// BenchmarkAppend measures the event loop's cost per batch: copying and accounting, without disk
+// I/O.
 func BenchmarkAppend(b *testing.B) {
 	for _, size := range []int{256, 16 << 10} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
@@ -120,11 +121,11 @@ func BenchmarkAppend(b *testing.B) {
 	}
 }
 
-// BenchmarkScan is recovery's scan of a full segment in the page cache.
+// BenchmarkScan measures recovery's scan of a full segment in the page cache.
 func BenchmarkScan(b *testing.B) {
 	dir := b.TempDir()
 	opts := Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1, SegmentBytes: 256 << 20, IdleMarkDelay: time.Hour}
-	r := openRig(b, dir, opts)
+	r := openTestOwner(b, dir, opts)
 	for range 200 {
 		r.publish(1, 64, 8<<10, None)
 	}
@@ -147,11 +148,11 @@ func BenchmarkScan(b *testing.B) {
 
 // BenchmarkRead reads a shard forward from the page cache.
 func BenchmarkRead(b *testing.B) {
-	r := openRig(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1})
+	r := openTestOwner(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1})
 	for range 2000 {
 		r.publish(1, 64, 256, None)
 	}
-	end := r.lane.ends1()
+	end := r.lane.firstShardEnd()
 	reader := r.lane.NewReaderOffCore(1, 0)
 	b.ReportAllocs()
 	b.SetBytes(64 * 260)

@@ -11,9 +11,9 @@ import (
 	"felix/wal/record"
 )
 
-// TestBackendFaults fails each kind of call of each backend, in front of a real disk: the lane stops with the reason,
-// nothing is acknowledged after it, readers stop at what was durable, and the next start has everything that was
-// acknowledged and reads clean.
+// TestBackendFaults fails each kind of call of each backend on a real disk. The lane must stop with
+// the cause and acknowledge nothing further, readers must see only durable records, and the next
+// Open must recover every acknowledged record.
 func TestBackendFaults(t *testing.T) {
 	for _, kind := range []wal.BackendKind{wal.BackendSync, wal.BackendURing} {
 		for _, fault := range []error{syscall.EIO, syscall.ENOSPC} {
@@ -26,7 +26,7 @@ func TestBackendFaults(t *testing.T) {
 }
 
 func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) {
-	var armed bool // set before the group that meets it is handed over
+	var armed bool // set before the failing group is submitted
 	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 1 << 20, Backend: kind, ZeroAheadBytes: -1,
 		IdleMarkDelay: time.Hour, SyncInterval: time.Millisecond}
 	failed := 0
@@ -86,10 +86,10 @@ func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) 
 	o = openOwner(t, dir, opts)
 	defer o.mustClose()
 	if len(o.rec.Corruption) > 0 {
-		t.Errorf("damage %v", o.rec.Corruption)
+		t.Errorf("corruption %v", o.rec.Corruption)
 	}
 	for shard := uint64(1); shard <= 2; shard++ {
-		// The refused batch was written in part, or whole where only the sync failed: then it may be there, as a whole.
+		// If only the sync failed, the failed batch may survive, but only in its entirety.
 		_, end, _ := o.lane.RangeOffCore(shard)
 		if whole := record.Offset(5); end != 2 && (shard != 1 || call == "write" ||
 			call == "write and sync" || end != whole) {
@@ -104,18 +104,18 @@ func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) 
 
 // A backendCall is one call of a failingBackend.
 type backendCall struct {
-	n     int // how many there were, this one included
+	n     int // number of calls so far, including this call
 	write bool
 	sync  bool // with write: the write is to be synced
 }
 
-// A failingBackend passes calls on to another backend and lets fail turn them into errors. It is for faults in front of a real
-// disk, the ring's completions included.
+// A failingBackend wraps a real Backend and injects errors.
 type failingBackend struct {
 	wal.Backend
-	// fail is asked before each call, on the lane's goroutine. A write that fails writes its first part.
+	// fail is called on the writer goroutine before each call and returns the error to inject. A
+	// failed write still writes its first part.
 	fail func(backendCall) error
-	// whole has a write that fails be written as a whole, and not synced: it was the sync that failed.
+	// whole makes a failed write store all its data without syncing, which simulates a failed sync.
 	whole bool
 	calls int
 }

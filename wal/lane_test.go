@@ -9,8 +9,8 @@ import (
 	"felix/wal/record"
 )
 
-// rig is a lane with its owner: the test goroutine is the core's loop.
-type rig struct {
+// A testOwner owns a lane in tests. The test goroutine acts as the event loop.
+type testOwner struct {
 	t      testing.TB
 	lane   *Lane
 	rec    *Recovered
@@ -20,7 +20,7 @@ type rig struct {
 	next   uint64
 }
 
-func (r *rig) OnDurable(_ uint64, upTo record.Offset, token uint64, err error) {
+func (r *testOwner) OnDurable(_ uint64, upTo record.Offset, token uint64, err error) {
 	if err != nil {
 		r.failed[token] = err
 		return
@@ -33,9 +33,9 @@ func testOptions() Options {
 		Backend: BackendSync, IdleMarkDelay: time.Hour}
 }
 
-func openRig(t testing.TB, dir string, opts Options) *rig {
+func openTestOwner(t testing.TB, dir string, opts Options) *testOwner {
 	t.Helper()
-	r := &rig{t: t, notify: make(chan struct{}, 1), tokens: map[uint64]record.Offset{}, failed: map[uint64]error{}}
+	r := &testOwner{t: t, notify: make(chan struct{}, 1), tokens: map[uint64]record.Offset{}, failed: map[uint64]error{}}
 	opts.Notify = func() {
 		select {
 		case r.notify <- struct{}{}:
@@ -50,7 +50,7 @@ func openRig(t testing.TB, dir string, opts Options) *rig {
 	return r
 }
 
-func (r *rig) wait() {
+func (r *testOwner) wait() {
 	r.t.Helper()
 	select {
 	case <-r.notify:
@@ -59,8 +59,8 @@ func (r *rig) wait() {
 	}
 }
 
-// until drains, and commits what has gathered, until cond holds.
-func (r *rig) until(cond func() bool) {
+// until drains completions and commits pending appends until cond is true.
+func (r *testOwner) until(cond func() bool) {
 	r.t.Helper()
 	for {
 		r.lane.Drain(r)
@@ -73,7 +73,7 @@ func (r *rig) until(cond func() bool) {
 }
 
 // append appends and commits, retrying while the lane is busy.
-func (r *rig) append(b *Batch, mode Mode) (uint64, error) {
+func (r *testOwner) append(b *Batch, mode Mode) (uint64, error) {
 	r.t.Helper()
 	r.next++
 	for {
@@ -82,12 +82,13 @@ func (r *rig) append(b *Batch, mode Mode) (uint64, error) {
 			r.lane.Commit()
 			return r.next, err
 		}
-		r.busy()
+		r.waitForCapacity()
 	}
 }
 
-// busy waits until a refused append may pass. What is drained here may have been notified of before.
-func (r *rig) busy() {
+// waitForCapacity waits until a rejected append may succeed. The notification for completions
+// drained here may already have been consumed.
+func (r *testOwner) waitForCapacity() {
 	drained := r.lane.Drain(r)
 	if r.lane.Commit(); drained == 0 {
 		r.wait()
@@ -95,7 +96,7 @@ func (r *rig) busy() {
 }
 
 // publish appends n records of the given size to the shard and waits for them.
-func (r *rig) publish(shard uint64, n, size int, mode Mode) {
+func (r *testOwner) publish(shard uint64, n, size int, mode Mode) {
 	r.t.Helper()
 	base, _ := r.lane.End(shard)
 	token, err := r.append(testBatch(shard, base, n, size), mode)
@@ -108,14 +109,14 @@ func (r *rig) publish(shard uint64, n, size int, mode Mode) {
 	}
 }
 
-func (r *rig) close() {
+func (r *testOwner) close() {
 	r.t.Helper()
 	if err := r.lane.Close(); err != nil {
 		r.t.Fatalf("close: %v", err)
 	}
 }
 
-// testBatch makes records whose content follows from shard and offset.
+// testBatch returns a batch whose payloads are derived from the shard and the offsets.
 func testBatch(shard uint64, base record.Offset, n, size int) *Batch {
 	b := &Batch{Kind: KindRecords, Shard: shard, Base: base, Count: uint32(n), Time: time.Now().UnixMicro()}
 	for i := range n {
@@ -136,12 +137,12 @@ func testRecord(shard uint64, off record.Offset, size int) []byte {
 
 func TestAppendReopen(t *testing.T) {
 	dir := t.TempDir()
-	r := openRig(t, dir, testOptions())
+	r := openTestOwner(t, dir, testOptions())
 	for i := range 100 {
 		r.publish(uint64(i%3+1), 2, 100, OnCommit)
 	}
 	r.close()
-	r = openRig(t, dir, testOptions())
+	r = openTestOwner(t, dir, testOptions())
 	defer r.close()
 	if len(r.rec.Shards) != 3 || r.rec.DiscardedTail != nil || len(r.rec.Corruption) > 0 {
 		t.Fatalf("recovered %+v", r.rec)
@@ -157,7 +158,7 @@ func TestRollReopen(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
 	opts.SegmentBytes = 64 << 10
-	r := openRig(t, dir, opts)
+	r := openTestOwner(t, dir, opts)
 	for i := range 200 {
 		r.publish(uint64(i%3+1), 2, 1000, OnCommit)
 	}
@@ -165,7 +166,7 @@ func TestRollReopen(t *testing.T) {
 		t.Fatalf("%d rolls", n)
 	}
 	r.close()
-	r = openRig(t, dir, opts)
+	r = openTestOwner(t, dir, opts)
 	defer r.close()
 	if len(r.rec.Shards) != 3 || r.rec.DiscardedTail != nil || len(r.rec.Corruption) > 0 || len(r.rec.Warnings) > 0 {
 		t.Fatalf("recovered %+v", r.rec)

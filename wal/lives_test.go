@@ -12,8 +12,9 @@ import (
 	"felix/wal/record"
 )
 
-// learn makes the model what an open lane has, for these shards. Those that are gone, or were to be, get another id.
-func (m *cutModel) learn(t *testing.T, l *wal.Lane, ids []uint64) {
+// resetFromLane sets the model of the given shards to the state of an open lane. Shards that were
+// deleted, or were being deleted, get new IDs.
+func (m *cutModel) resetFromLane(t *testing.T, l *wal.Lane, ids []uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	before := m.shards
@@ -53,9 +54,9 @@ func (m *cutModel) learn(t *testing.T, l *wal.Lane, ids []uint64) {
 	}
 }
 
-// TestManyLives cuts the power again and again, each time on the disk that the cut before has left, and also while the
-// lane opens. What was cut off lies under later groups then, in segments that are used again.
-func TestManyLives(t *testing.T) {
+// TestRepeatedPowerCuts cuts the power repeatedly, also during Open, and continues on the resulting
+// disk each time. Discarded groups then lie underneath later groups in recycled segments.
+func TestRepeatedPowerCuts(t *testing.T) {
 	lives := *powerCutOps / 10
 	rng := rand.New(rand.NewPCG(uint64(lives), 1))
 	model := &cutModel{shards: map[uint64]*cutShard{}, nextID: 6}
@@ -76,7 +77,7 @@ func TestManyLives(t *testing.T) {
 			}
 		}}
 	disk, whileOpening := faultfs.New(8<<20), 0
-	var acked, issued map[uint64]cutShard // at the last cut that was not while the lane opened
+	var acked, issued map[uint64]cutShard // as of the last power cut outside Open
 	for life := range lives {
 		var operations atomic.Int64
 		var running atomic.Bool
@@ -107,9 +108,9 @@ func TestManyLives(t *testing.T) {
 			t.Fatalf("life %d: %v", life, err)
 		}
 		if operations.Load() < last {
-			opts.LogID = rec.LogID // as the broker, which notes it once the lane is open
+			opts.LogID = rec.LogID // like the broker, which stores it after Open
 		}
-		model.learn(t, l, ids)
+		model.resetFromLane(t, l, ids)
 		running.Store(true)
 		o := &cutOwner{cutModel: model, t: t, lane: l, notify: notify, done: map[uint64]func(){}, rng: rng}
 		for gone := false; !gone; {

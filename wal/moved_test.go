@@ -10,14 +10,14 @@ import (
 	"felix/wal/record"
 )
 
-// TestMovedBatchesWithoutFooter destroys the seals of the segments that hold moved batches. Those are then scanned, and
-// the segments that the batches came from are gone: nothing but the scanned groups themselves says how far their shard
-// reaches.
+// TestMovedBatchesWithoutFooter destroys the seals of segments that hold moved batches, after the
+// original segments are freed. Recovery must then derive the shards' ends from the scanned groups
+// alone.
 func TestMovedBatchesWithoutFooter(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
 	opts.SegmentBytes, opts.SpareSegments = 64<<10, -1
-	r := openRig(t, dir, opts)
+	r := openTestOwner(t, dir, opts)
 	r.publish(9, 2, 50, OnCommit) // quiet from here on
 	r.publish(9, 3, 50, OnCommit)
 	home := func() *segment {
@@ -44,7 +44,8 @@ func TestMovedBatchesWithoutFooter(t *testing.T) {
 		default:
 		}
 	}
-	// The segment that it was moved to is sealed, and another is opened by a checkpoint behind it.
+	// Continue until the destination segment is sealed and a later segment starts with a
+	// checkpoint.
 	sealed := func(s *segment) bool {
 		r.lane.idx.mu.RLock()
 		defer r.lane.idx.mu.RUnlock()
@@ -72,10 +73,10 @@ func TestMovedBatchesWithoutFooter(t *testing.T) {
 		f.Close()
 	}
 
-	r = openRig(t, dir, opts)
+	r = openTestOwner(t, dir, opts)
 	defer r.close()
 	if len(r.rec.Corruption) > 0 || len(r.rec.Warnings) == 0 {
-		t.Errorf("damage %v, notices %v", r.rec.Corruption, r.rec.Warnings)
+		t.Errorf("corruption %v, warnings %v", r.rec.Corruption, r.rec.Warnings)
 	}
 	reader := r.lane.NewReaderOffCore(9, 0)
 	defer reader.Close()

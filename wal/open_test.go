@@ -11,8 +11,8 @@ import (
 	"felix/wal"
 )
 
-// TestLogThatWasThere opens directories that have to hold a certain log.
-func TestLogThatWasThere(t *testing.T) {
+// TestOpenChecksLogID opens directories with an expected Options.LogID.
+func TestOpenChecksLogID(t *testing.T) {
 	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
 	dir := t.TempDir()
 	o := openOwner(t, dir, opts)
@@ -23,7 +23,7 @@ func TestLogThatWasThere(t *testing.T) {
 	opts.LogID = log
 	openOwner(t, dir, opts).mustClose()
 	opts.LogID = log + 1
-	if _, err := tryOpen(t, dir, opts); err == nil || !strings.Contains(err.Error(), dir+" holds the log ") {
+	if _, err := tryOpen(t, dir, opts); err == nil || !strings.Contains(err.Error(), dir+" contains log ") {
 		t.Errorf("another log: %v", err)
 	}
 	empty := t.TempDir()
@@ -34,7 +34,7 @@ func TestLogThatWasThere(t *testing.T) {
 		t.Errorf("a refused start made %v", found)
 	}
 
-	// Segments that do not say of which log they are might have held anything.
+	// Segments without a readable log ID could have held any data.
 	opts.LogID = log
 	found, _ := filepath.Glob(filepath.Join(dir, "*.seg"))
 	for _, name := range found {
@@ -52,7 +52,7 @@ func TestLogThatWasThere(t *testing.T) {
 	}
 }
 
-// TestLostEnd takes away the segment in which the log ends, or a part of it. No offset that was in it is given out again.
+// TestLostEnd removes or truncates the last segment of the log. None of its offsets may be reused.
 func TestLostEnd(t *testing.T) {
 	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
 	good := t.TempDir()
@@ -77,7 +77,7 @@ func TestLostEnd(t *testing.T) {
 
 	for _, test := range []struct {
 		name string
-		size int64 // of the segment then, -1: it is gone. The one prepared for the log to go on is cut short, too
+		size int64 // new size, or -1 to remove; the next segment is truncated too
 		lost bool
 	}{
 		{"missing", -1, true}, {"empty", 0, true}, {"header only", 8192, true}, {"within a group", last.UsedBytes - 4096, true},
@@ -106,7 +106,7 @@ func TestLostEnd(t *testing.T) {
 			o := openOwner(t, dir, opts)
 			from, _ := o.lane.End(1)
 			if lost := from != end; lost != test.lost || from < end || lost != (len(o.rec.Corruption) > 0) {
-				t.Errorf("goes on at %d after %d; damage %v", from, end, o.rec.Corruption)
+				t.Errorf("continues at %d after %d; corruption %v", from, end, o.rec.Corruption)
 			}
 			o.mustPublish(1, 1, 1000)
 			o.mustClose()

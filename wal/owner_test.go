@@ -12,7 +12,7 @@ import (
 	"felix/wal/record"
 )
 
-// owner drives a lane as a core's loop would; the test's goroutine is the loop.
+// An owner drives a lane from the test goroutine, as an event loop would.
 type owner struct {
 	t      testing.TB
 	lane   *wal.Lane
@@ -66,11 +66,12 @@ func (o *owner) wait() {
 	select {
 	case <-o.notify:
 	case <-time.After(30 * time.Second):
-		o.t.Fatal("the lane does not answer")
+		o.t.Fatal("timed out waiting for the lane")
 	}
 }
 
-// do runs fn until the lane is not busy, commits, and returns the refusal or the completion's error.
+// do retries fn while the lane is busy and then commits. It returns the error of fn or of the
+// completion.
 func (o *owner) do(fn func(token uint64) error) error {
 	o.t.Helper()
 	o.token++
@@ -135,7 +136,8 @@ func (o *owner) mustClose() {
 	}
 }
 
-// readAll reads a shard from its start and returns the offsets that read back and the errors in between.
+// readAll reads a shard from its start, and returns the readable offsets and the errors
+// encountered.
 func readAll(t testing.TB, l *wal.Lane, shard uint64, size int, lim wal.ReadLimits) (good []record.Offset, errs []error) {
 	t.Helper()
 	start, end, ok := l.RangeOffCore(shard)
@@ -173,7 +175,7 @@ func readAll(t testing.TB, l *wal.Lane, shard uint64, size int, lim wal.ReadLimi
 	return good, errs
 }
 
-// sameTail accepts a record that was written as the i-th of a batch: its bytes start from base + i.
+// sameTail reports whether p is the expected payload for the shard and offset.
 func sameTail(p []byte, shard uint64, off record.Offset) bool {
 	for k := range p {
 		if p[k] != byte(shard)*31+byte(off)+byte(k) {

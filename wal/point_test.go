@@ -11,12 +11,12 @@ import (
 	"felix/wal/record"
 )
 
-// Every record that a shard has is read by its offset: of lone batches and large groups, sealed and moved, beside
-// truncated ones.
+// Every record can be read by offset, whether it is in a small or large group, sealed, moved, or
+// next to truncated records.
 func TestReadRecord(t *testing.T) {
 	opts := testOptions()
 	opts.SegmentBytes, opts.SparsePercent = 256<<10, 30
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	rng := rand.New(rand.NewPCG(1, 1))
 	size := func(shard uint64, at record.Offset) int { return int(shard*37+uint64(at)*101) % 900 }
@@ -35,7 +35,7 @@ func TestReadRecord(t *testing.T) {
 		shard := 1 + rng.Uint64N(3)
 		publish(shard, 1+rng.IntN(9))
 		if i%10 == 0 {
-			r.settle()
+			r.flush()
 		}
 		if end, _ := r.lane.End(shard); i%97 == 0 && end > 3 {
 			if err := r.lane.Truncate(shard, end-2, None, 0); err != nil && err != ErrBusy {
@@ -49,7 +49,7 @@ func TestReadRecord(t *testing.T) {
 			}
 		}
 	}
-	r.settle()
+	r.flush()
 	missed, all := 0, 0
 	for shard := uint64(1); shard <= 3; shard++ {
 		start, end, _ := r.lane.RangeOffCore(shard)
@@ -61,7 +61,7 @@ func TestReadRecord(t *testing.T) {
 			}
 			all++
 			if r.lane.readPoint(shard, at) == nil {
-				missed++ // beside a truncation: a Reader tells what stands
+				missed++ // next to a truncation, the fast path defers to a Reader
 			}
 		}
 		if _, err := r.lane.ReadRecordOffCore(shard, end); err == nil {
@@ -83,9 +83,9 @@ func TestReadRecord(t *testing.T) {
 	}
 }
 
-// A record whose batch was changed on disk is damaged, and its neighbours are not.
-func TestReadRecordDamaged(t *testing.T) {
-	r := openRig(t, t.TempDir(), testOptions())
+// Corrupting a batch on disk makes its records unreadable, but not their neighbours.
+func TestReadCorruptRecord(t *testing.T) {
+	r := openTestOwner(t, t.TempDir(), testOptions())
 	defer r.close()
 	for range 3 {
 		r.publish(1, 1, 100, OnCommit)
@@ -111,11 +111,11 @@ func readAll(t *testing.T, s *segment) []byte {
 	return b
 }
 
-// Batches of a pair are in one group, wherever the group before ends; a pair of which one is refused is not there.
+// Both batches of a pair are always in the same group. If either is rejected, neither is appended.
 func TestAppendPair(t *testing.T) {
 	opts := testOptions()
 	opts.MaxGroupBytes, opts.MaxBatchBytes = 10000, 20000
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	rng := rand.New(rand.NewPCG(1, 1))
 	batch := func(shard uint64, size int) *Batch {
 		base, _ := r.lane.End(shard)
@@ -135,7 +135,7 @@ func TestAppendPair(t *testing.T) {
 			if err != ErrBusy {
 				t.Fatal(err)
 			}
-			r.busy()
+			r.waitForCapacity()
 		}
 		dir := r.lane.open.dir
 		if n := len(dir); n < 2 || dir[n-2].shard != 1 || dir[n-1].shard != 2 {
@@ -145,7 +145,7 @@ func TestAppendPair(t *testing.T) {
 			r.lane.Commit()
 		}
 	}
-	r.settle()
+	r.flush()
 	if err := r.lane.AppendPair(batch(1, 10), batch(2, 20000), None, 0, 0); !errors.Is(err, ErrTooLarge) {
 		t.Error(err)
 	}
@@ -157,14 +157,14 @@ func TestAppendPair(t *testing.T) {
 	r.close()
 }
 
-// On a full disk records are refused. What was promised before is taken, and so are batches that free room, in what is
-// left.
+// A full disk rejects records, but accepts batches with an earlier reservation and batches that
+// free space.
 func TestReserve(t *testing.T) {
-	fs := &tightFS{}
+	fs := &limitedFS{}
 	fs.free.Store(1 << 30)
 	opts := testOptions()
 	opts.FS, opts.ReserveBytes, opts.SpareSegments = fs, 4096, -1
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	const size = 5000
 	append := func(reserved int64) error {
@@ -196,7 +196,7 @@ func TestReserve(t *testing.T) {
 	}
 	n := 0
 	for ; ; n++ {
-		r.settle()
+		r.flush()
 		if err := r.lane.Reserve(size+BatchCost, true); errors.Is(err, ErrDiskFull) {
 			break
 		} else if err != nil {
@@ -210,14 +210,15 @@ func TestReserve(t *testing.T) {
 		t.Errorf("a full disk takes %d batches that free room", n)
 	}
 	if p := r.lane.reservedBytes.Load(); p != 0 {
-		t.Errorf("%d bytes are promised to nobody", p)
+		t.Errorf("%d reserved bytes were leaked", p)
 	}
 }
 
-// BenchmarkReadRecord reads records at random offsets from the page cache, with lone groups and with groups of 64.
+// BenchmarkReadRecord reads records at random offsets from the page cache, with groups of 1 and of
+// 64 batches.
 func BenchmarkReadRecord(b *testing.B) {
 	for _, group := range []int{1, 64} {
-		r := openRig(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1})
+		r := openTestOwner(b, b.TempDir(), Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1})
 		for range 50000 / group {
 			for range group {
 				base, _ := r.lane.End(1)
@@ -225,9 +226,9 @@ func BenchmarkReadRecord(b *testing.B) {
 					b.Fatal(err)
 				}
 			}
-			r.settle()
+			r.flush()
 		}
-		end := uint64(r.lane.ends1())
+		end := uint64(r.lane.firstShardEnd())
 		b.Run(fmt.Sprint("point/", group), func(b *testing.B) {
 			b.ReportAllocs()
 			for range b.N {

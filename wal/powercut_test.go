@@ -19,8 +19,8 @@ import (
 
 var powerCutOps = flag.Int("powercut.ops", 500, "operations of the power-cut workload; 10000 for the nightly run")
 
-// cutModel is what the owner of a lane knows: what it asked for and what it was told is durable. mu guards it against
-// the disk's hook, which runs on the lane's goroutines.
+// A cutModel is the owner's view of a lane: the operations that it has issued and those that were
+// acknowledged. mu is needed because the disk's hook runs on the lane's goroutines.
 type cutModel struct {
 	mu     sync.Mutex
 	shards map[uint64]*cutShard
@@ -29,16 +29,16 @@ type cutModel struct {
 
 type cutShard struct {
 	mode    wal.Mode
-	issued  record.Offset // highest end ever asked for
-	acked   record.Offset // durable end as completed
+	issued  record.Offset // highest end issued
+	acked   record.Offset // highest end acknowledged as durable
 	seen    record.Offset // highest end a subscriber saw
-	started record.Offset // highest start asked for
+	started record.Offset // highest start issued
 	ackedAt record.Offset // highest start completed
-	deleted int           // 1 asked, 2 completed
+	deleted int           // 1 issued, 2 completed
 	content [][]uint32    // per offset, versions written; the last one is current
-	unclear bool          // a truncation is under way
+	unclear bool          // a truncation is in flight
 	cuts    int           // truncations begun
-	reg     [2]uint64     // register: completed, asked
+	reg     [2]uint64     // snapshot slot versions: completed, issued
 }
 
 func (m *cutModel) clone() map[uint64]cutShard {
@@ -61,10 +61,10 @@ func cutPayload(shard uint64, off record.Offset, version uint32, size int) []byt
 	return append(p, bytes.Repeat([]byte{byte(shard) ^ byte(off)}, size)...)
 }
 
-// checkLane compares an open lane with what was promised before (acked) and what was asked for by now (issued).
+// checkLane verifies that an open lane contains everything in acked and nothing beyond issued.
 func checkLane(l *wal.Lane, rec *wal.Recovered, acked, issued map[uint64]cutShard) error {
 	if len(rec.Corruption) > 0 || len(rec.UnknownEndShards) > 0 {
-		return fmt.Errorf("damage after a power cut: %v %v %v", rec.Corruption, rec.UnknownEndShards, rec.Warnings)
+		return fmt.Errorf("corruption after a power cut: %v %v %v", rec.Corruption, rec.UnknownEndShards, rec.Warnings)
 	}
 	for id, a := range acked {
 		i := issued[id]
@@ -130,7 +130,7 @@ func readBack(l *wal.Lane, id uint64, start, end record.Offset, a, i *cutShard) 
 				}
 				versions := i.content[off]
 				if !a.unclear && off < a.acked {
-					// What was current then, or anything asked for since.
+					// Accept the acknowledged version or any version issued later.
 					versions = versions[len(a.content[off])-1:]
 				}
 				known := false
@@ -151,8 +151,8 @@ func readBack(l *wal.Lane, id uint64, start, end record.Offset, a, i *cutShard) 
 	return nil
 }
 
-// cutter opens crash images of a disk and checks them.
-type cutter struct {
+// A crashChecker opens crash images of a disk and verifies them.
+type crashChecker struct {
 	model    *cutModel
 	opts     wal.Options
 	rng      *rand.Rand
@@ -162,7 +162,7 @@ type cutter struct {
 	failures chan error
 }
 
-func (c *cutter) rand() *rand.Rand {
+func (c *crashChecker) rand() *rand.Rand {
 	c.rngMu.Lock()
 	defer c.rngMu.Unlock()
 	return rand.New(rand.NewPCG(c.rng.Uint64(), c.rng.Uint64()))
@@ -170,16 +170,16 @@ func (c *cutter) rand() *rand.Rand {
 
 var survivals = []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}
 
-// hook cuts the power at one operation of d.
-// acked is what was promised before the operation; the lane's other goroutine may go on meanwhile.
-func (c *cutter) hook(d *faultfs.Disk, op faultfs.Op, acked map[uint64]cutShard, nested bool) {
+// hook simulates a power cut at an operation of d. acked is the acknowledged state before the
+// operation, since the lane's other goroutines may make progress in the meantime.
+func (c *crashChecker) hook(d *faultfs.Disk, op faultfs.Op, acked map[uint64]cutShard, nested bool) {
 	if len(c.failures) > 0 {
 		return
 	}
 	rng := c.rand()
 	for i, s := range survivals {
-		// By default every operation is cut with what survives in two of the five ways, one of them the harshest; the
-		// nightly run tries all.
+		// By default, test two of the five crash modes, always including the harshest. The nightly
+		// run tests all modes.
 		if i > 0 && i != 1+rng.IntN(len(survivals)-1) && *powerCutOps < 5000 {
 			continue
 		}
@@ -206,7 +206,7 @@ func (c *cutter) hook(d *faultfs.Disk, op faultfs.Op, acked map[uint64]cutShard,
 	}
 }
 
-func (c *cutter) check(image *faultfs.Disk, acked, issued map[uint64]cutShard) error {
+func (c *crashChecker) check(image *faultfs.Disk, acked, issued map[uint64]cutShard) error {
 	opts := c.opts
 	opts.FS, opts.Notify, opts.IdleMarkDelay = image, nil, time.Hour
 	l, rec, err := wal.Open("lane", opts)
@@ -242,7 +242,7 @@ func (o *cutOwner) OnDurable(_ uint64, _ record.Offset, token uint64, err error)
 	delete(o.done, token)
 }
 
-// try runs fn until the lane takes it.
+// try retries fn until the lane accepts it.
 func (o *cutOwner) try(fn func(token uint64) error, done func()) {
 	o.token++
 	o.done[o.token] = done
@@ -266,7 +266,7 @@ func (o *cutOwner) wait() {
 	case <-o.notify:
 	// the hook opens many lanes in between, perhaps on a machine that is busy elsewhere
 	case <-time.After(5 * time.Minute):
-		o.t.Fatal("the lane does not answer")
+		o.t.Fatal("timed out waiting for the lane")
 	}
 }
 
@@ -373,8 +373,9 @@ func (o *cutOwner) step(ids []uint64) []uint64 {
 	return ids
 }
 
-// TestPowerCut cuts the power at every operation on the disk of a scripted workload, and again at the operations of
-// recovery: no acknowledged record is lost, no start refused, nothing a subscriber saw disappears.
+// TestPowerCut cuts the power at every disk operation of a scripted workload, and again at every
+// operation of recovery. Open must always succeed, and no record that was acknowledged or seen by a
+// subscriber may be lost.
 func TestPowerCut(t *testing.T) {
 	t.Parallel()
 	ops := *powerCutOps
@@ -406,7 +407,7 @@ func powerCut(t *testing.T, ops int, zero int64) {
 			default:
 			}
 		}}
-	c := &cutter{model: model, opts: opts, rng: rng, failures: make(chan error, 1)}
+	c := &crashChecker{model: model, opts: opts, rng: rng, failures: make(chan error, 1)}
 	disk.OnOp(func(op faultfs.Op) { c.hook(disk, op, model.clone(), false) })
 	l, _, err := wal.Open("lane", opts)
 	if err != nil {

@@ -131,7 +131,7 @@ func TestOffsetForTime(t *testing.T) {
 		base, _ := o.lane.End(1)
 		at := int64(1000 + 10*i)
 		if i == 150 {
-			at = 5 // a clock that steps back must not turn time around within the shard
+			at = 5 // time within a shard must not decrease with the clock
 		}
 		err := o.do(func(token uint64) error {
 			_, err := o.lane.Append(&wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: base, Count: 2, Time: at,
@@ -242,7 +242,7 @@ func TestTruncateThenAppendReadsTheNewRecords(t *testing.T) {
 	put("b", 5)
 	truncate(3) // within the first batch
 	put("c", 4)
-	truncate(7) // nothing
+	truncate(7) // truncates nothing
 	put("d", 2)
 	truncate(8)
 	put("e", 1)

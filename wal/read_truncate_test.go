@@ -7,8 +7,8 @@ import (
 	"felix/wal/record"
 )
 
-// hold appends n one-letter records to shard 1 and leaves them in the open group.
-func (r *rig) hold(base record.Offset, letter string, n int) {
+// appendLetters appends n one-letter records to shard 1 without committing them.
+func (r *testOwner) appendLetters(base record.Offset, letter string, n int) {
 	r.t.Helper()
 	b := &Batch{Kind: KindRecords, Shard: 1, Base: base, Count: uint32(n)}
 	for range n {
@@ -19,15 +19,15 @@ func (r *rig) hold(base record.Offset, letter string, n int) {
 	}
 }
 
-func (r *rig) truncate(end record.Offset) {
+func (r *testOwner) truncate(end record.Offset) {
 	r.t.Helper()
 	if err := r.lane.Truncate(1, end, OnCommit, 0); err != nil {
 		r.t.Fatal(err)
 	}
 }
 
-// settle writes the open group and waits for it.
-func (r *rig) settle() {
+// flush writes the open group and waits for its completion.
+func (r *testOwner) flush() {
 	r.t.Helper()
 	r.lane.Commit()
 	r.until(func() bool { return r.lane.inFlight == 0 })
@@ -52,19 +52,19 @@ func letters(t *testing.T, reader *Reader) (text string) {
 	}
 }
 
-// TestTruncateWithinAGroup replaces records by others in the very group that holds them, as a follower does that
-// catches up fast.
+// TestTruncateWithinAGroup appends, truncates and replaces records within a single group, as a
+// follower may do while catching up.
 func TestTruncateWithinAGroup(t *testing.T) {
 	dir := t.TempDir()
-	r := openRig(t, dir, testOptions())
-	r.hold(0, "a", 5)
-	r.hold(5, "b", 5)
+	r := openTestOwner(t, dir, testOptions())
+	r.appendLetters(0, "a", 5)
+	r.appendLetters(5, "b", 5)
 	r.truncate(5)
-	r.hold(5, "c", 2)
-	r.hold(7, "d", 2)
+	r.appendLetters(5, "c", 2)
+	r.appendLetters(7, "d", 2)
 	r.truncate(8)
-	r.hold(8, "e", 1)
-	r.settle()
+	r.appendLetters(8, "e", 1)
+	r.flush()
 	if groups := r.lane.StatsOffCore().Groups; groups != 2 {
 		t.Fatalf("%d groups, want the checkpoint of the open and one more", groups)
 	}
@@ -79,38 +79,38 @@ func TestTruncateWithinAGroup(t *testing.T) {
 		}
 		reader.Close()
 		r.close()
-		r = openRig(t, dir, testOptions())
+		r = openTestOwner(t, dir, testOptions())
 	}
 	r.close()
 }
 
-// TestTruncateUnderAReader takes back what a reader that stands in the segment would have read next.
+// TestTruncateUnderAReader truncates the records that a positioned Reader would read next.
 func TestTruncateUnderAReader(t *testing.T) {
-	r := openRig(t, t.TempDir(), testOptions())
+	r := openTestOwner(t, t.TempDir(), testOptions())
 	defer r.close()
-	r.hold(0, "a", 5)
-	r.settle()
-	r.hold(5, "b", 5)
-	r.settle()
+	r.appendLetters(0, "a", 5)
+	r.flush()
+	r.appendLetters(5, "b", 5)
+	r.flush()
 	reader := r.lane.NewReaderOffCore(1, 0)
 	defer reader.Close()
 	if _, err := reader.Read(ReadLimits{Records: 5}); err != nil {
 		t.Fatal(err)
 	}
 	r.truncate(5)
-	r.hold(5, "c", 2)
-	r.settle()
+	r.appendLetters(5, "c", 2)
+	r.flush()
 	if got := letters(t, reader); got != "cc" {
 		t.Errorf("reads %q, want the records that replaced the others", got)
 	}
-	// The end goes back between the look at it and the read: that is no damage.
-	r.hold(7, "d", 5)
-	r.settle()
+	// A truncation between looking up the end and reading must not be reported as corruption.
+	r.appendLetters(7, "d", 5)
+	r.flush()
 	_, end, truncations, _ := r.lane.rangeAndTruncations(1)
 	reader.releaseSegment()
 	reader.truncations = truncations
 	r.truncate(7)
-	r.settle()
+	r.flush()
 	if err := reader.collect(end, ReadLimits{Bytes: 1000, Records: 1000}); err != errTruncatedDuringRead {
 		t.Errorf("a read up to %d of a shard that ends at 7 by now: %v", end, err)
 	}
@@ -119,9 +119,10 @@ func TestTruncateUnderAReader(t *testing.T) {
 	}
 }
 
-// TestFallBackUnderAReader does the same with a lane that stops: what was never synced is not damaged.
-func TestFallBackUnderAReader(t *testing.T) {
-	r := openRig(t, t.TempDir(), testOptions())
+// TestRevertToSyncedUnderAReader poisons the lane during a read. Records that were never synced
+// must not be reported as corrupt.
+func TestRevertToSyncedUnderAReader(t *testing.T) {
+	r := openTestOwner(t, t.TempDir(), testOptions())
 	r.publish(1, 5, 10, OnCommit)
 	r.publish(1, 5, 10, None)
 	_, end, truncations, _ := r.lane.rangeAndTruncations(1)
@@ -137,16 +138,16 @@ func TestFallBackUnderAReader(t *testing.T) {
 	}
 }
 
-// TestReadUpToTheMiddleOfAGroup stops between two batches of one group. The next read must not look for the second
-// behind it.
+// TestReadUpToTheMiddleOfAGroup stops between two batches of a group. The next read must not skip
+// the rest of that group.
 func TestReadUpToTheMiddleOfAGroup(t *testing.T) {
-	r := openRig(t, t.TempDir(), testOptions())
+	r := openTestOwner(t, t.TempDir(), testOptions())
 	defer r.close()
-	r.hold(0, "a", 2)
-	r.hold(2, "b", 2)
-	r.settle()
-	r.hold(4, "c", 2)
-	r.settle()
+	r.appendLetters(0, "a", 2)
+	r.appendLetters(2, "b", 2)
+	r.flush()
+	r.appendLetters(4, "c", 2)
+	r.flush()
 	reader := r.lane.NewReaderOffCore(1, 0)
 	defer reader.Close()
 	if batches, err := reader.Read(ReadLimits{To: 2}); err != nil || len(batches) != 1 {

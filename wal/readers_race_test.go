@@ -15,9 +15,9 @@ import (
 	"felix/wal/record"
 )
 
-// TestReadersInTinySegments has readers of every kind stand in segments that are filled, sealed, moved out of, freed
-// and recycled within a few groups, on 1, 2 and 8 processors. No read gives an error, and every record that is given is
-// the right one. The disk is in memory, so that thousands of segments pass in seconds.
+// TestReadersInTinySegments runs all kinds of readers on 1, 2 and 8 processors while segments are
+// filled, sealed, compacted, freed and recycled within a few groups. No read may fail or return a
+// wrong record. The disk is in memory, so thousands of segments take only seconds.
 func TestReadersInTinySegments(t *testing.T) {
 	rounds := 2000
 	if wal.RaceEnabled || testing.Short() {
@@ -38,7 +38,8 @@ func readersInTinySegments(t *testing.T, rounds int) {
 	opts.SpareSegments, opts.SparsePercent, opts.IndexCacheSegments, opts.ZeroAheadBytes = 2, 40, 1, 16<<10
 	opts.IdleMarkDelay, opts.SyncInterval = 2*time.Millisecond, time.Millisecond
 	var clock atomic.Int64
-	opts.Now = func() time.Time { return time.UnixMicro(clock.Add(50)) } // the lane, the keeper and the owner ask
+	// called from several goroutines
+	opts.Now = func() time.Time { return time.UnixMicro(clock.Add(50)) }
 	o := openOwner(t, "l", opts)
 	for shard := range uint64(shards) {
 		o.mustPublish(shard, 1, 50)
@@ -58,7 +59,7 @@ func readersInTinySegments(t *testing.T, rounds int) {
 		})
 	}
 	readers.Go(func() {
-		if err := lookAround(o.lane, shards, &clock, turn); err != nil {
+		if err := queryOffsets(o.lane, shards, &clock, turn); err != nil {
 			errs <- err
 		}
 	})
@@ -107,7 +108,7 @@ func readersInTinySegments(t *testing.T, rounds int) {
 	}
 }
 
-// wake gives a turn to every reader that waits for one.
+// wake wakes every reader that is waiting on turn.
 func wake(turn chan struct{}) {
 	for {
 		select {
@@ -118,8 +119,8 @@ func wake(turn chan struct{}) {
 	}
 }
 
-// followAtRandom reads the shard to its end and again from its start, in portions and up to places that it draws.
-// Now and then it stands still until its next turn, while the owner moves on. It ends when turn is closed.
+// followAtRandom repeatedly reads the shard from start to end with random limits. It occasionally
+// pauses until the next signal on turn, while the owner continues. It returns when turn is closed.
 func followAtRandom(l *wal.Lane, shard uint64, rng *rand.Rand, given *atomic.Int64, turn chan struct{}) error {
 	r := l.NewReaderOffCore(shard, 0)
 	defer r.Close()
@@ -165,8 +166,9 @@ func followAtRandom(l *wal.Lane, shard uint64, rng *rand.Rand, given *atomic.Int
 	}
 }
 
-// lookAround asks for offsets by time and for retention's starts, once a turn, until turn is closed.
-func lookAround(l *wal.Lane, shards uint64, clock *atomic.Int64, turn chan struct{}) error {
+// queryOffsets looks up offsets by time and retention starts after each signal on turn, until turn
+// is closed.
+func queryOffsets(l *wal.Lane, shards uint64, clock *atomic.Int64, turn chan struct{}) error {
 	shard := uint64(0)
 	for range turn {
 		shard = (shard + 1) % shards

@@ -13,8 +13,8 @@ import (
 	"felix/wal"
 )
 
-// TestSegmentsOfAnotherLog puts segments of another log of the same lane id, and of an older copy of the log, in the
-// place of its own and beside them. The start is refused with both files named, and nothing is changed.
+// TestSegmentsOfAnotherLog mixes in segments from a different log with the same lane ID, and from
+// an older backup of the same log. Open must fail, name both files and change nothing.
 func TestSegmentsOfAnotherLog(t *testing.T) {
 	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1,
 		SpareSegments: -1, IdleMarkDelay: time.Hour}
@@ -37,8 +37,8 @@ func TestSegmentsOfAnotherLog(t *testing.T) {
 	if err := os.CopyFS(older, os.DirFS(dir)); err != nil {
 		t.Fatal(err)
 	}
-	// A twin goes on before the log itself does, in groups of the same number: its segments fit in by sequence and
-	// time.
+	// The twin is a backup that diverges first, with the same number of groups, so its segments
+	// match by sequence and time.
 	twin := filepath.Join(t.TempDir(), "lane")
 	if err := os.CopyFS(twin, os.DirFS(dir)); err != nil {
 		t.Fatal(err)
@@ -56,14 +56,14 @@ func TestSegmentsOfAnotherLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 30 {
-		o.mustPublish(2, 2, 1500) // what was restored went another way
+		o.mustPublish(2, 2, 1500) // the restored backup diverges
 	}
 	o.mustClose()
 	own := segments(t, dir)
 	if len(own) < 6 {
 		t.Fatalf("%d segments", len(own))
 	}
-	refused := func(what, from, name, as, want string) {
+	rejected := func(what, from, name, as, want string) {
 		t.Helper()
 		target := filepath.Join(dir, as)
 		kept, keptErr := os.ReadFile(target)
@@ -78,7 +78,7 @@ func TestSegmentsOfAnotherLog(t *testing.T) {
 		o, err := tryOpen(t, dir, opts)
 		if err == nil {
 			o.mustClose()
-			t.Fatalf("%s: the start is not refused, damage %v", what, o.rec.Corruption)
+			t.Fatalf("%s: Open succeeded, corruption %v", what, o.rec.Corruption)
 		}
 		if !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), as) ||
 			!strings.Contains(err.Error(), "elsewhere") {
@@ -101,11 +101,11 @@ func TestSegmentsOfAnotherLog(t *testing.T) {
 	}
 	foreign := segments(t, other)
 	for _, name := range []string{own[0], own[2], own[len(own)-2], own[len(own)-1], foreign[len(foreign)-1]} {
-		refused("in the place of "+name, other, name, name, "are of two logs")
+		rejected("in the place of "+name, other, name, name, "belong to different logs")
 	}
 	copied, twins := segments(t, older), 0
-	refused("of an older copy that went on", older, copied[len(copied)-3], copied[len(copied)-3],
-		"from an older copy of the log")
+	rejected("of an older copy that went on", older, copied[len(copied)-3], copied[len(copied)-3],
+		"from an older backup of the log")
 	for _, name := range parted {
 		a, errA := os.ReadFile(filepath.Join(dir, name))
 		b, errB := os.ReadFile(filepath.Join(twin, name))
@@ -113,7 +113,7 @@ func TestSegmentsOfAnotherLog(t *testing.T) {
 			t.Fatal(errA, errB)
 		}
 		if !bytes.Equal(a, b) {
-			refused("of a twin", twin, name, name, "from an older copy of the log")
+			rejected("of a twin", twin, name, name, "from an older backup of the log")
 			twins++
 		}
 	}
@@ -138,13 +138,14 @@ func segments(t *testing.T, dir string) (list []string) {
 	return list
 }
 
-// A keeper that is awake while a segment is sealed must not make one that passes for its successor.
-func TestLostEndWithAKeeperThatIsAwake(t *testing.T) {
+// While a segment is being sealed, the segment manager must not create a segment that could be
+// mistaken for its successor.
+func TestLostEndWithConcurrentSegmentCreation(t *testing.T) {
 	var lane atomic.Pointer[wal.Lane]
 	opts := wal.Options{Lane: 1, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, Now: func() time.Time {
 		if l := lane.Load(); l != nil && bytes.Contains(debug.Stack(), []byte("sealActive")) {
 			l.WakeSegmentManager()
-			<-time.After(20 * time.Millisecond) // the lane's goroutine has lost its CPU
+			<-time.After(20 * time.Millisecond) // simulate the writer being descheduled
 		}
 		return time.Now()
 	}}

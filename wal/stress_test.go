@@ -10,16 +10,16 @@ import (
 	"felix/wal/record"
 )
 
-// TestReadersBesideTheLane reads from several goroutines while the owner appends and retention frees, moves and
-// recycles the segments that they stand in. Every record that is given is the right one.
-func TestReadersBesideTheLane(t *testing.T) {
+// TestConcurrentReaders reads from several goroutines while the owner appends and the segments
+// being read are compacted, freed and recycled. Every returned record must be correct.
+func TestConcurrentReaders(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []BackendKind{BackendSync, BackendURing} {
 		opts := testOptions()
 		opts.SegmentBytes, opts.MaxGroupBytes = 64<<10, 16<<10
 		opts.SpareSegments, opts.SparsePercent, opts.IndexCacheSegments = 2, 40, 2
 		opts.Backend, opts.ZeroAheadBytes = kind, 64<<10
-		r := openRig(t, t.TempDir(), opts)
+		r := openTestOwner(t, t.TempDir(), opts)
 		for shard := range uint64(3) {
 			r.publish(shard, 1, 50, OnCommit)
 		}
@@ -42,7 +42,7 @@ func TestReadersBesideTheLane(t *testing.T) {
 		for i := range rounds {
 			shard := uint64(i % 3)
 			if shard == 2 && i%30 != 2 {
-				shard = 0 // a quiet one, whose batches have to be moved
+				shard = 0 // an idle shard, whose batches have to be moved
 			}
 			r.publish(shard, 1+i%3, 50, []Mode{OnCommit, None, Periodic}[i%3])
 			if i%20 == 0 {
@@ -73,7 +73,7 @@ func TestReadersBesideTheLane(t *testing.T) {
 	}
 }
 
-// follow reads the shard from its start to its end, once a turn, until turn is closed.
+// follow reads the shard from start to end after each signal on turn, until turn is closed.
 func follow(l *Lane, shard uint64, lim ReadLimits, turn chan struct{}) error {
 	reader := l.NewReaderOffCore(shard, 0)
 	defer reader.Close()

@@ -15,7 +15,7 @@ import (
 	"felix/wal/record"
 )
 
-// TestFullTmpfs fills a real file system of 64 MiB, by the lane and by a foreign file.
+// TestFullTmpfs fills a real 64 MiB file system, first with the lane and then with another file.
 func TestFullTmpfs(t *testing.T) {
 	root := t.TempDir()
 	if err := unix.Mount("tmpfs", root, "tmpfs", 0, "size=64m"); err != nil {
@@ -34,7 +34,7 @@ func TestFullTmpfs(t *testing.T) {
 	if !errors.Is(err, wal.ErrDiskFull) || n < 500 {
 		t.Fatalf("after %d records of 32 KiB: %v", n, err)
 	}
-	// The rest goes to somebody else.
+	// Another program takes the remaining space.
 	foreign := filepath.Join(root, "foreign")
 	f, err := os.Create(foreign)
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"felix/wal/record"
 )
 
-// slowBackend lets a test hold the disk.
+// slowBackend lets a test block writes.
 type slowBackend struct {
 	Backend
 	gate  chan struct{}
@@ -25,11 +25,11 @@ func (s *slowBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
 	return s.Backend.Write(f, bufs, off, sync)
 }
 
-func TestGroupIsWhatArrivedMeanwhile(t *testing.T) {
+func TestAppendsDuringWriteShareNextGroup(t *testing.T) {
 	slow := &slowBackend{gate: make(chan struct{}), calls: make(chan bool, 100)}
 	opts := testOptions()
 	opts.WrapBackend = func(b Backend) Backend { slow.Backend = b; return slow }
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	add := func(shard uint64, mode Mode) {
 		base, _ := r.lane.End(shard)
 		r.next++
@@ -54,31 +54,31 @@ func TestGroupIsWhatArrivedMeanwhile(t *testing.T) {
 	r.close()
 }
 
-// A tellingBackend notes what it is told to expect, and what it is asked to sync.
-type tellingBackend struct {
+// A recordingBackend records its hints and syncs.
+type recordingBackend struct {
 	Backend
 	told []string
 }
 
-func (b *tellingBackend) HintNextSync(batches int, now time.Time) {
+func (b *recordingBackend) HintNextSync(batches int, now time.Time) {
 	b.told = append(b.told, fmt.Sprint(batches, !now.IsZero()))
 }
 
-func (b *tellingBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
+func (b *recordingBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
 	if sync {
 		b.told = append(b.told, "sync")
 	}
 	return b.Backend.Write(f, bufs, off, sync)
 }
 
-// The backend knows right before each synced group how many batches wait for it, also where a segment is sealed first,
-// and of no other sync.
-func TestExpect(t *testing.T) {
-	b := &tellingBackend{}
+// The backend receives a hint immediately before each synced group with batches, even after a roll,
+// and before no other sync.
+func TestBackendReceivesSyncHints(t *testing.T) {
+	b := &recordingBackend{}
 	opts := testOptions()
 	opts.openBackend = func(kind BackendKind, log func(string)) Backend { b.Backend = newBackend(kind, log); return b }
 	opts.WrapBackend = func(inner Backend) Backend { return struct{ Backend }{inner} } // as brokers do, to time it
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	r.publish(1, 1, 10, OnCommit)
 	r.publish(1, 1, 10, None)
 	for shard := range uint64(3) {
@@ -103,7 +103,7 @@ func TestBusyAndTooLarge(t *testing.T) {
 	opts := testOptions()
 	opts.GroupBuffers, opts.MaxGroupBytes, opts.MaxBatchBytes = 2, 10000, 100000
 	opts.WrapBackend = func(b Backend) Backend { slow.Backend = b; return slow }
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	if _, err := r.lane.Append(testBatch(1, 0, 1, 200000), OnCommit, 1); !errors.Is(err, ErrTooLarge) ||
 		!strings.Contains(err.Error(), "100000") {
 		t.Errorf("too large: %v", err)
@@ -132,7 +132,7 @@ func TestModes(t *testing.T) {
 		opts := testOptions()
 		opts.SyncInterval = 250 * time.Millisecond
 		opts.WrapBackend = func(b Backend) Backend { slow.Backend = b; return slow }
-		r := openRig(t, t.TempDir(), opts)
+		r := openTestOwner(t, t.TempDir(), opts)
 		syncs := func() uint64 { return r.lane.StatsOffCore().Syncs }
 		before := syncs()
 		r.publish(1, 1, 10, None)
@@ -164,11 +164,11 @@ func TestModes(t *testing.T) {
 	})
 }
 
-func TestIdleLaneMarks(t *testing.T) {
+func TestIdleLaneWritesMark(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		opts := testOptions()
 		opts.IdleMarkDelay = time.Second
-		r := openRig(t, t.TempDir(), opts)
+		r := openTestOwner(t, t.TempDir(), opts)
 		r.publish(1, 1, 10, OnCommit)
 		<-time.After(2 * time.Second)
 		synctest.Wait()
@@ -189,12 +189,12 @@ func TestOversizeBatchGetsItsSegment(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
 	opts.SegmentBytes = 64 << 10
-	r := openRig(t, dir, opts)
+	r := openTestOwner(t, dir, opts)
 	r.publish(1, 1, 10, OnCommit)
 	r.publish(1, 1, 1<<20, OnCommit)
 	r.publish(1, 1, 10, OnCommit)
 	r.close()
-	r = openRig(t, dir, opts)
+	r = openTestOwner(t, dir, opts)
 	defer r.close()
 	reader := r.lane.NewReaderOffCore(1, 0)
 	defer reader.Close()
@@ -206,7 +206,7 @@ func TestOversizeBatchGetsItsSegment(t *testing.T) {
 
 func TestControlRecordsSurvive(t *testing.T) {
 	dir := t.TempDir()
-	r := openRig(t, dir, testOptions())
+	r := openTestOwner(t, dir, testOptions())
 	do := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -230,7 +230,7 @@ func TestControlRecordsSurvive(t *testing.T) {
 	r.until(func() bool { return r.lane.inFlight == 0 })
 	for range 2 {
 		r.close()
-		r = openRig(t, dir, testOptions())
+		r = openTestOwner(t, dir, testOptions())
 		want := map[uint64][2]record.Offset{1: {10, 10}, 2: {100, 100}, 3: {0, 4}}
 		if len(r.rec.Shards) != len(want) {
 			t.Fatalf("shards %+v", r.rec.Shards)
@@ -252,7 +252,7 @@ func TestOneQuietShardDoesNotPinTheDisk(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
 	opts.SegmentBytes, opts.SpareSegments = 64<<10, 2
-	r := openRig(t, dir, opts)
+	r := openTestOwner(t, dir, opts)
 	r.publish(9, 2, 50, OnCommit) // quiet from here on
 	for range 400 {
 		r.publish(1, 2, 1000, OnCommit)
@@ -283,7 +283,7 @@ func TestOneQuietShardDoesNotPinTheDisk(t *testing.T) {
 		}
 		reader.Close()
 		r.close()
-		r = openRig(t, dir, opts)
+		r = openTestOwner(t, dir, opts)
 	}
 	r.close()
 }
@@ -294,7 +294,7 @@ func TestNoAllocationOnTheOwnersPath(t *testing.T) {
 	}
 	opts := testOptions()
 	opts.SegmentBytes = 64 << 20
-	r := openRig(t, t.TempDir(), opts)
+	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	batch := testBatch(1, 0, 4, 256)
 	sink := &countSink{}

@@ -2,7 +2,7 @@ package wal
 
 import "testing"
 
-func TestSyncShare(t *testing.T) {
+func TestSyncSizeEstimator(t *testing.T) {
 	var s syncSizeEstimator
 	var syncs, bytes uint64
 	step := func(n, each uint64) int64 {
@@ -19,7 +19,7 @@ func TestSyncShare(t *testing.T) {
 	if got := step(syncSizeWindow, 300<<10); got != 300<<10 {
 		t.Fatalf("%d bytes a sync, want 300 KiB", got)
 	}
-	// Without syncs, as under periodic, it is what has gathered.
+	// Without syncs, as in Periodic mode, the estimate is the accumulated byte count.
 	bytes += syncSizeWindow * maxSyncBytesForZeroing
 	if s.update(syncs, bytes); s.bytes != syncSizeWindow*maxSyncBytesForZeroing {
 		t.Fatalf("%d bytes without a sync, want %d", s.bytes, syncSizeWindow*maxSyncBytesForZeroing)

@@ -23,11 +23,11 @@ func TestHeaders(t *testing.T) {
 		t.Errorf("headers %q, a is %q", got, h.Get("a"))
 	}
 	for want, header := range map[string][2]string{
-		`header "` + strings.Repeat("n", 64) + `" has a name of 256 bytes`: {strings.Repeat("n", 256), ""},
-		`a value of 16385; give at most 255 and 16384`:                     {"n", strings.Repeat("v", MaxHeadersBytes+1)},
-		`its headers have 16388 bytes`:                                     {"n", strings.Repeat("v", MaxHeadersBytes)},
-		`the name of header 1 is ""`:                                       {"", "v"},
-		`the name of header 1 is "\xff"`:                                   {"\xff", "v"},
+		`header "` + strings.Repeat("n", 64) + `" has a 256-byte name`: {strings.Repeat("n", 256), ""},
+		`a 16385-byte value; the limits are 255 and 16384`:             {"n", strings.Repeat("v", MaxHeadersBytes+1)},
+		`headers have 16388 bytes`:                                     {"n", strings.Repeat("v", MaxHeadersBytes)},
+		`header 1 has invalid name ""`:                                 {"", "v"},
+		`header 1 has invalid name "\xff"`:                             {"\xff", "v"},
 	} {
 		if _, err := AddHeader(nil, header[0], header[1]); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)
@@ -35,7 +35,8 @@ func TestHeaders(t *testing.T) {
 	}
 }
 
-// What CheckAttributes accepts comes apart without loss, and whatever it refuses does no harm.
+// Input that CheckAttributes accepts must round-trip, and input that it rejects must not cause a
+// panic.
 func FuzzAttributes(f *testing.F) {
 	h, _ := AddHeader(nil, "trace", "7")
 	f.Add(AppendWithAttributes(nil, "k", true, h, []byte("payload"))[LengthPrefixBytes:])

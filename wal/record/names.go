@@ -5,7 +5,8 @@ import (
 	"slices"
 )
 
-// NameOf returns the name of a value that is counted from 0, as listings, catalog and messages spell it.
+// NameOf returns names[value], the name of an enum value that counts from 0. An out-of-range value
+// is formatted as Type(number).
 func NameOf[T ~uint8 | ~uint32](names []string, value T) string {
 	if int(value) < len(names) {
 		return names[value]
@@ -13,7 +14,7 @@ func NameOf[T ~uint8 | ~uint32](names []string, value T) string {
 	return fmt.Sprintf("%T(%d)", value, value)
 }
 
-// ParseName returns the value of a name.
+// ParseName is the inverse of NameOf. ok is false if name is not in names.
 func ParseName[T ~uint8 | ~uint32](names []string, name string) (value T, ok bool) {
 	i := slices.Index(names, name)
 	return T(max(i, 0)), i >= 0

@@ -64,7 +64,7 @@ func TestCheckErrors(t *testing.T) {
 	}
 }
 
-// recordsOf lays payloads side by side.
+// recordsOf encodes payloads as a sequence of records.
 func recordsOf(payloads ...string) []byte {
 	var records []byte
 	for _, p := range payloads {
