@@ -73,11 +73,11 @@ func TestRestartWithTimerSlack(t *testing.T) {
 		}
 	}
 	if out := run(0); !strings.Contains(out, "error: <nil>") || strings.Contains(out, "slack: 0s") {
-		t.Errorf("with 0 it says\n%s", out)
+		t.Errorf("output with a slack of 0:\n%s", out)
 	}
 	// The process does not restart a second time if the first restart had no effect.
 	out := run(300*time.Microsecond, restartedEnv+"=1")
-	if !strings.Contains(out, "this system does not preserve it over a restart") || strings.Contains(out, "slack: 300") {
+	if !strings.Contains(out, "this system does not preserve it across a restart") || strings.Contains(out, "slack: 300") {
 		t.Errorf("output after an ineffective restart:\n%s", out)
 	}
 }

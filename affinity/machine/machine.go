@@ -86,8 +86,17 @@ func NewInspector(root, data string, now func() time.Time) *Inspector {
 // Inspect runs all checks. It blocks for up to 2 s while it times disk syncs. backend names the
 // broker's I/O backend and is empty if no broker is running.
 func (e *Inspector) Inspect(backend string) *Report {
-	checks := append(e.checkDisk(), e.checkSocketBuffer("receive buffer", "rmem_max"), e.checkSocketBuffer("send buffer", "wmem_max"),
-		e.checkOpenFiles(), e.checkGovernor(), e.checkNUMA(), checkAES(), e.checkCgroup(), e.checkKernel(), checkIOBackend(backend))
+	checks := append(e.checkDisk(),
+		e.checkSocketBuffer("receive buffer", "rmem_max"),
+		e.checkSocketBuffer("send buffer", "wmem_max"),
+		e.checkOpenFiles(),
+		e.checkGovernor(),
+		e.checkNUMA(),
+		checkAES(),
+		e.checkCgroup(),
+		e.checkKernel(),
+		checkIOBackend(backend),
+	)
 	return &Report{e.read("/proc/sys/kernel/hostname"), e.read("/proc/sys/kernel/random/boot_id"), checks}
 }
 
@@ -305,7 +314,8 @@ func (e *Inspector) checkNUMA() Check {
 	if used > 0 {
 		c.Value = fmt.Sprintf("runs on %d of %d nodes", used, len(nodes))
 	}
-	return c.Evaluate(used == 1, "Memory access across NUMA nodes is slow. In the unit: NUMAPolicy=bind, NUMAMask=0, CPUAffinity=numa")
+	return c.Evaluate(used == 1,
+		"Memory access across NUMA nodes is slow. In the unit: NUMAPolicy=bind, NUMAMask=0, CPUAffinity=numa")
 }
 
 // parseCPUList parses a CPU list such as "0-3,8".
@@ -346,7 +356,8 @@ func (e *Inspector) checkCgroup() Check {
 	if memory < noLimit {
 		c.Value += ", " + humanize.IBytes(uint64(memory)) + " of memory"
 	}
-	return c.Evaluate(cpus == noLimit, "An exhausted quota throttles all threads. Remove CPUQuota from the unit, or limits.cpu from the pod.")
+	return c.Evaluate(cpus == noLimit,
+		"An exhausted quota throttles all threads. Remove CPUQuota from the unit, or limits.cpu from the pod.")
 }
 
 // noLimit means that a cgroup has no limit. It is below the value that cgroup v1 reports in that
