@@ -1,39 +1,50 @@
-// Package health says what is wrong with a cluster, what is at stake, and what to type.
+// Package health detects problems in a cluster and describes their impact and remediation.
 //
-// It owns the table of problems, the figures that they are judged by, and the history of both. It leaves measuring to
-// package felix, and showing to /ready, the metrics, the log, the console and the felix command. None of those has a
-// rule of its own.
+// It defines the alert rules ([Kinds]), the measurements that they evaluate ([Report]) and the
+// history of both ([History]). The broker's monitor takes the measurements. The readiness endpoint,
+// the Prometheus metrics, the log, the console and the CLI display the results and have no rules of
+// their own.
 //
-//	Report of this broker  --+
-//	                         +--> Merge --> Status --> Judge --> Status.Problems --> History
-//	Report.Summary of others --+                |
-//	                                          +--> Status.VisibleTo (rights) --> Status.Select (a page)
+//	local Report ------------+
+//	                         +--> Merge --> Status --> Evaluator --> Status.Problems --> History
+//	Report.Summary of peers -+                |
+//	                                          +--> Status.VisibleTo --> Status.Select
 //
-// # Threads
+// # Threading
 //
-// A Judge has one owner. A History may be used from any goroutine. A Report or a Status is never changed once it is
-// shared: For and Select return copies.
+// An [Evaluator] belongs to a single goroutine. One goroutine records a History, and any may read
+// it. A Report or [Status] is immutable once shared, so VisibleTo and Select return copies.
+//
+// # Formats
+//
+// Brokers exchange a Report as JSON, as part of the peer protocol. history.go describes the history
+// file. That file has no version of its own: the data directory's format covers it, and a slot that
+// cannot be read is treated as a gap. The files in testdata pin both formats.
 //
 // # Invariants
 //
-//  1. A problem begins when its condition has held for Kind.RaiseAfter, and ends when a weaker condition has failed for
-//     Kind.ClearAfter. Both are counted on the monotonic clock. That of a subscriber lasts while a lane has no leader.
-//  2. A cause stands above its effects.
-//  3. Record keys are only in fields named Keys, never in a sentence. For removes them, and the history has none.
-//  4. Sentences and names hold no control characters, and commands are quoted for a shell.
+//  1. A problem begins when its condition has held for Kind.RaiseAfter, and ends when a weaker
+//     condition has been false for Kind.ClearAfter. Both use the monotonic clock. A subscriber's
+//     problem stays open while any lane has no leader.
+//  2. A cause is listed before its effects.
+//  3. Record keys appear only in fields named Keys, never in text. VisibleTo removes them for callers
+//     that cannot read the stream, and the history never stores them.
+//  4. Problem texts contain no control characters, and commands are quoted for a shell.
 //
 // # Limits
 //
-// The history is one file of 4 MiB: 25 h of figures, and the newest 2,900 problems of 30 days. Of more than 20 open
-// problems of one code, 12 of a tenant or 4 of a stream, it keeps the count. A Status has every problem.
+// The history is a 4 MiB file that holds 25 hours of metrics and about 2,900 problems, of which the
+// last 30 days can be queried. It stores at most 20 open problems per code, of which 12 per tenant
+// and 4 per stream, and counts the rest. A Status contains every problem.
 //
 // # Decisions
 //
-//   - Every broker judges the whole cluster. A leader that judged for all would be missing when it is needed most.
-//   - Lag is the age of the first record that a subscriber has not been sent. Estimates from rates or from the last
-//     record sent accuse subscribers of quiet streams.
-//   - A disk's growth is forecast stream by stream, up to each one's retention. The slope of free space alone cries
-//     wolf for every new stream, and goes on after the cure.
+//   - Every broker evaluates the whole cluster. A single evaluating leader would be unavailable
+//     when it is needed most.
+//   - Lag is the age of the oldest record that has not been sent to a subscriber. Estimates from
+//     rates or from the last record sent raise false alarms on quiet streams.
+//   - Disk growth is forecast per stream, up to each stream's retention. Extrapolating free space
+//     alone raises a false alarm for every new stream and keeps alerting after retention is set.
 //
-// Start reading at Kinds in table.go, then the rules_*.go files.
+// Start reading at Kinds in kinds.go, then the rules_*.go files.
 package health

@@ -7,30 +7,30 @@ import (
 	"time"
 )
 
-// A Severity says how urgent a problem is.
+// A Severity is the urgency of a problem. A more urgent severity compares as less.
 type Severity string
 
 const (
-	ActNow Severity = "act-now" // users are hurt
-	Soon   Severity = "soon"    // they will be
+	ActNow Severity = "act-now" // users are affected now
+	Soon   Severity = "soon"    // users will be affected unless the problem is fixed
 )
 
-// A Problem is one thing that is wrong.
+// A Problem is an occurrence of a Kind, with its details and remediation.
 type Problem struct {
 	Code     Code      `json:"code"`
 	Severity Severity  `json:"severity"`
-	Subject  string    `json:"subject,omitempty"` // tells it from others of its code
+	Subject  string    `json:"subject,omitempty"` // distinguishes problems with the same code
 	Since    time.Time `json:"since"`
-	Until    time.Time `json:"until,omitzero"`  // zero while it lasts
-	Cause    Code      `json:"cause,omitempty"` // of a problem above it that may have brought it about
+	Until    time.Time `json:"until,omitzero"`  // zero while the problem is open
+	Cause    Code      `json:"cause,omitempty"` // another open problem that probably caused it
 
-	Text     string   `json:"text"`             // what is wrong: one line, without a full stop
-	Impact   string   `json:"impact,omitempty"` // what follows from it
-	Advice   string   `json:"advice,omitempty"` // what to do, and where to type Command
+	Text     string   `json:"text"`             // one-line description without a final period
+	Impact   string   `json:"impact,omitempty"` // consequences for users
+	Advice   string   `json:"advice,omitempty"` // remediation, including where to run Command
 	Command  string   `json:"command"`
 	Evidence []string `json:"evidence,omitempty"`
 
-	// What it is about, as far as these apply.
+	// The remaining fields identify the affected objects, where applicable.
 	StreamName
 	Broker     string   `json:"broker,omitempty"`
 	Shard      *uint32  `json:"shard,omitempty"`
@@ -38,7 +38,7 @@ type Problem struct {
 	Keys       []HotKey `json:"keys,omitempty"`
 }
 
-// String returns the code and what is wrong, on one line.
+// String returns the code and description on one line.
 func (p Problem) String() string { return string(p.Code) + ": " + p.Text }
 
 type problemID struct {
@@ -48,23 +48,25 @@ type problemID struct {
 
 func (p *Problem) id() problemID { return problemID{p.Code, p.Subject} }
 
-// jitter is by how much a judgement may be early and still count, so that no problem waits an Interval more by chance.
+// jitter is the tolerance for evaluations that run slightly early. Without it, timer noise could
+// delay a problem by a full Interval.
 const jitter = Interval / 4
 
-// A Evaluator finds the problems of one status after the other. The zero value is ready.
+// An Evaluator applies the rules in Kinds to successive statuses and tracks when problems begin and
+// end. The zero value is ready to use. It is not safe for concurrent use.
 type Evaluator struct {
 	conditions map[problemID]*condition
 }
 
-// A condition is a condition that holds, or has until a moment ago.
+// A condition tracks a rule that matches a subject now or matched it recently.
 type condition struct {
 	Problem
-	firstSeen, lastSeen time.Duration // when it was seen
-	open                bool          // it has held for long enough
+	firstSeen, lastSeen time.Duration // on the monotonic clock
+	open                bool          // it has been raised as a problem
 }
 
-// Evaluate sets s.Problems. It returns those that have begun or become more urgent, and those that have ended. now is on
-// the monotonic clock.
+// Evaluate applies all rules to s and sets s.Problems. It returns the problems that have begun or
+// become more urgent, and the problems that have ended. now is a monotonic time.
 func (j *Evaluator) Evaluate(s *Status, now time.Duration) (begun, ended []Problem) {
 	if j.conditions == nil {
 		j.conditions = map[problemID]*condition{}
@@ -78,12 +80,13 @@ func (j *Evaluator) Evaluate(s *Status, now time.Duration) (begun, ended []Probl
 	leaderless := slices.ContainsFunc(s.Lanes, Lane.isLeaderless)
 	for id, t := range j.conditions {
 		if leaderless && t.open && t.Subscriber != "" {
-			t.lastSeen = now // perhaps nobody measures it, which is no cure
+			t.lastSeen = now // without a leader it may be unmeasured, not resolved
 		}
 		switch {
 		case t.lastSeen < now && (!t.open || now-t.lastSeen+jitter >= KindOf(t.Code).ClearAfter):
 			delete(j.conditions, id)
-			if t.Until = s.Time; t.open {
+			if t.open {
+				t.Until = s.Time
 				ended = append(ended, t.Problem)
 			}
 		case t.open:
@@ -94,20 +97,26 @@ func (j *Evaluator) Evaluate(s *Status, now time.Duration) (begun, ended []Probl
 	return begun, ended
 }
 
-// rankProblems names causes, and puts what is urgent first. A cause is as urgent as its effects, and the table has it above
-// them.
+// rankProblems sets each problem's Cause and sorts the problems by urgency, then in the order of
+// Kinds. A cause inherits the urgency of its effects, so it is always listed before them.
 func rankProblems(problems []Problem) {
-	present, urgent, positions, causes := map[Code]bool{}, map[Code]bool{}, map[Code]int{}, map[Code]Code{}
+	present := map[Code]bool{}
+	urgent := map[Code]bool{}
 	for _, p := range problems {
-		present[p.Code], urgent[p.Code] = true, urgent[p.Code] || p.Severity == ActNow
+		present[p.Code] = true
+		urgent[p.Code] = urgent[p.Code] || p.Severity == ActNow
 	}
+	positions := map[Code]int{}
+	causes := map[Code]Code{}
 	for i, k := range slices.Backward(Kinds) {
 		for _, cause := range slices.Backward(k.Causes) {
 			if present[cause] {
-				causes[k.Code], urgent[cause] = cause, urgent[cause] || urgent[k.Code]
+				causes[k.Code] = cause
+				urgent[cause] = urgent[cause] || urgent[k.Code]
 			}
 		}
-		if positions[k.Code] = i; !urgent[k.Code] {
+		positions[k.Code] = i
+		if !urgent[k.Code] {
 			positions[k.Code] += len(Kinds)
 		}
 	}
@@ -120,7 +129,7 @@ func rankProblems(problems []Problem) {
 	})
 }
 
-// A evaluation is one rule's look at a status.
+// An evaluation is the context in which a single rule examines a status.
 type evaluation struct {
 	*Status
 	kind      *Kind
@@ -129,7 +138,8 @@ type evaluation struct {
 	begun     []Problem
 }
 
-// isActive returns begins for a subject that has no problem yet, and lasts for one that has.
+// isActive applies hysteresis. It returns true if the threshold for beginning is met, or if the
+// subject's problem is already open and the weaker threshold for lasting is met.
 func (c *evaluation) isActive(subject string, begins, lasts bool) bool {
 	if begins || !lasts {
 		return begins
@@ -138,11 +148,17 @@ func (c *evaluation) isActive(subject string, begins, lasts bool) bool {
 	return t != nil && t.open
 }
 
-// raise notes that the condition holds. Of several problems with one subject the first counts. An urgent case of a kind
-// that is usually not does not wait for Kind.RaiseAfter.
+// raise records that the rule matches the subject of p. Only the first call per subject and
+// evaluation counts. The problem opens after Kind.RaiseAfter, or immediately if the rule has
+// escalated it from Soon to ActNow.
 func (c *evaluation) raise(p Problem) {
-	p.Code, p.Severity, p.Subject = c.kind.Code, cmp.Or(p.Severity, c.kind.Severity), cmp.Or(p.Subject, p.Broker)
-	p.Text, p.Impact, p.Advice, p.Command = Sanitize(p.Text), Sanitize(p.Impact), Sanitize(p.Advice), Sanitize(p.Command)
+	p.Code = c.kind.Code
+	p.Severity = cmp.Or(p.Severity, c.kind.Severity)
+	p.Subject = cmp.Or(p.Subject, p.Broker)
+	p.Text = Sanitize(p.Text)
+	p.Impact = Sanitize(p.Impact)
+	p.Advice = Sanitize(p.Advice)
+	p.Command = Sanitize(p.Command)
 	for i := range p.Evidence {
 		p.Evidence[i] = Sanitize(p.Evidence[i])
 	}
@@ -153,17 +169,20 @@ func (c *evaluation) raise(p Problem) {
 	} else if t.lastSeen == c.now {
 		return
 	}
-	worse := p.Severity == ActNow && t.Severity != ActNow && (t.open || c.kind.Severity == Soon)
-	p.Since, t.lastSeen = t.Since, c.now
-	if t.Problem = p; worse || !t.open && c.now-t.firstSeen+jitter >= c.kind.RaiseAfter {
-		t.open, c.begun = true, append(c.begun, p)
+	escalated := p.Severity == ActNow && t.Severity != ActNow && (t.open || c.kind.Severity == Soon)
+	p.Since = t.Since
+	t.Problem = p
+	t.lastSeen = c.now
+	if escalated || !t.open && c.now-t.firstSeen+jitter >= c.kind.RaiseAfter {
+		t.open = true
+		c.begun = append(c.begun, p)
 	}
 }
 
-// ago returns the time that lies s before the status.
+// ago returns the time of the status minus s.
 func (c *evaluation) ago(s Seconds) time.Time { return c.Time.Add(-s.Duration()) }
 
-// broker returns the broker of a name, or one without figures.
+// broker returns the named broker, or an empty Broker if the status does not include it.
 func (c *evaluation) broker(name string) *Broker {
 	if i := slices.IndexFunc(c.Brokers, func(b Broker) bool { return b.Name == name }); i >= 0 {
 		return &c.Brokers[i]
@@ -171,7 +190,7 @@ func (c *evaluation) broker(name string) *Broker {
 	return &Broker{Name: name}
 }
 
-// eachBroker makes a rule of one for a broker that has reported.
+// eachBroker returns a rule that applies the given rule to every broker that has reported.
 func eachBroker(rule func(*evaluation, *Broker)) func(*evaluation) {
 	return func(c *evaluation) {
 		for i := range c.Brokers {
@@ -182,7 +201,7 @@ func eachBroker(rule func(*evaluation, *Broker)) func(*evaluation) {
 	}
 }
 
-// eachSubscriber makes a rule of one for a subscriber.
+// eachSubscriber returns a rule that applies the given rule to every subscriber.
 func eachSubscriber(rule func(*evaluation, *Subscriber)) func(*evaluation) {
 	return func(c *evaluation) {
 		for i := range c.Subscribers {

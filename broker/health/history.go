@@ -15,50 +15,63 @@ import (
 	"time"
 )
 
-// The history file is two rings of slots. Each slot ends in its CRC-32, so a torn or rotten one is only a gap:
+// The history file consists of fixed-size slots: a ring of metric points, followed by the problems.
+// Each slot ends in the CRC-32 of its body, so a torn or corrupt slot only leaves a gap. Numbers
+// are little-endian.
 //
-//	point    u64 seconds since 1970, a multiple of Step, which also decides its slot; a float32 for each of AllSeries
-//	problem  JSON, filled up with spaces
+//	point    int64 Unix seconds, a multiple of Step that also determines the slot, followed by
+//	         a float32 for each of AllSeries
+//	problem  a Problem as JSON, padded with spaces
 //
-// Slots are written in place and never synced: the file needs no room when the disk is full, and delays no record.
+// Slots are written in place and never synced. The file therefore needs no new space when the disk
+// is full, and does not delay the log's syncs.
 const (
-	// HistoryBytes is the size of the file.
+	// HistoryBytes is the size of the history file.
 	HistoryBytes = 4 << 20
-	// Step is the time between two points.
+	// Step is the interval between two points in the history.
 	Step = 10 * time.Second
 
-	pointSlots   = int(25 * time.Hour / Step) // a day, and the hour before it to compare with
+	pointSlots   = int(25 * time.Hour / Step) // a day, plus an hour to compare with yesterday
 	pointBytes   = 8 + 4*len(AllSeries) + 4
 	problemBytes = 1024
 	problemSlots = (HistoryBytes - pointSlots*pointBytes) / problemBytes
 
+	// problemRetention is the longest period that Span returns.
 	problemRetention = 30 * 24 * time.Hour
-	// maxSlotsPerCode bounds the open problems of one code that get a slot, so that one bad night does not push out a month.
-	// Nor does one tenant or one stream take all of them.
-	maxSlotsPerCode, maxSlotsPerTenant, maxSlotsPerStream = 20, 12, 4
-	// restartMergeWindow is how soon after a restart a problem that was open has to be back, to count as the same.
+
+	// These limit the open problems of one code that get their own slot, so that a single incident
+	// cannot evict a month of history, and a single tenant or stream cannot crowd out the others.
+	maxSlotsPerCode   = 20
+	maxSlotsPerTenant = 12
+	maxSlotsPerStream = 4
+
+	// restartMergeWindow is how soon after a restart a previously open problem must recur to count
+	// as the same problem.
 	restartMergeWindow = 3 * time.Minute
 )
 
+// A point is the value of every series at one time, in the layout of its slot.
 type point struct {
 	Unix   int64
 	Values [len(AllSeries)]float32
 }
 
-// A History is the figures and problems of the past. One goroutine calls Record; any may read.
+// A History stores past metrics and problems in memory and in a fixed-size file. Only one goroutine
+// may call Record. The other methods are safe for concurrent use.
 type History struct {
 	file io.WriterAt
 
 	mu          sync.Mutex
 	points      map[int]point     // by slot
-	problems    []Problem         // by slot, as far as they are used
-	open        map[problemID]int // slots of the problems that last
-	interrupted map[problemID]int // and of those that did when the last process ended
+	problems    []Problem         // by slot, up to the last used slot
+	open        map[problemID]int // slots of the open problems
+	interrupted map[problemID]int // slots of problems that were open at the last shutdown
 	baseline    Metrics
 	baselineAt  time.Time
 }
 
-// OpenHistory returns the history of a file with that content, which may be empty, short or damaged.
+// OpenHistory loads a history from content, the current bytes of file, and writes later updates to
+// file. content may be empty, truncated or corrupt.
 func OpenHistory(content []byte, file io.WriterAt) *History {
 	h := &History{
 		file: file, points: map[int]point{},
@@ -68,27 +81,34 @@ func OpenHistory(content []byte, file io.WriterAt) *History {
 	for slot := range pointSlots {
 		var p point
 		if body := readSlot(content, slot*pointBytes, pointBytes); body != nil {
-			binary.Decode(body, binary.LittleEndian, &p) // it has the size
-			h.points[slot], times = p, append(times, p.Unix)
+			binary.Decode(body, binary.LittleEndian, &p) // cannot fail: the size is fixed
+			h.points[slot] = p
+			times = append(times, p.Unix)
 		}
 	}
 	slices.Sort(times)
 	for slot := range problemSlots {
 		var p Problem
-		if body := readSlot(content, problemOffset(slot), problemBytes); body == nil || json.Unmarshal(body, &p) != nil {
+		body := readSlot(content, problemOffset(slot), problemBytes)
+		if body == nil || json.Unmarshal(body, &p) != nil {
 			continue
 		}
 		if p.Until.IsZero() {
-			p.Until, h.interrupted[p.id()] = lastSeen(times, p.Since).Add(Step).UTC(), slot
-			_, _ = file.WriteAt(encodeProblemSlot(p), int64(problemOffset(slot))) // else the next start ends it later
+			// Close the problem at the last shutdown. If this write fails, the next start closes
+			// it at a later time.
+			p.Until = lastSeen(times, p.Since).Add(Step).UTC()
+			h.interrupted[p.id()] = slot
+			_, _ = file.WriteAt(encodeProblemSlot(p), int64(problemOffset(slot)))
 		}
-		h.problems = append(append(h.problems, make([]Problem, slot-len(h.problems))...), p)
+		gap := make([]Problem, slot-len(h.problems))
+		h.problems = append(append(h.problems, gap...), p)
 	}
 	return h
 }
 
-// lastSeen returns the last point of a process in which a problem was open. Its points lie within one turn of the ring;
-// later ones are from a clock that was once ahead.
+// lastSeen returns the time of the last point that the previous process recorded, given the sorted
+// times of all points and the start of a problem that was still open. It ignores points more than a
+// full ring later, which come from a clock that was once set ahead.
 func lastSeen(times []int64, since time.Time) time.Time {
 	first, _ := slices.BinarySearch(times, since.Truncate(Step).Unix())
 	if first == len(times) {
@@ -108,7 +128,8 @@ func appendChecksum(body []byte) []byte {
 	return binary.LittleEndian.AppendUint32(body, crc32.ChecksumIEEE(body))
 }
 
-// readSlot returns the body of a slot, nil unless it is whole.
+// readSlot returns the body of the n-byte slot at the given offset, or nil if the slot is truncated
+// or fails its checksum.
 func readSlot(content []byte, at, n int) []byte {
 	end := at + n - 4
 	if at+n > len(content) || crc32.ChecksumIEEE(content[at:end]) != binary.LittleEndian.Uint32(content[end:]) {
@@ -117,14 +138,18 @@ func readSlot(content []byte, at, n int) []byte {
 	return content[at:end]
 }
 
-// encodeProblemSlot returns the slot of a problem. What does not fit is left out, the least important first.
+// encodeProblemSlot encodes a problem as a slot. If it is too large, fields are dropped, the least
+// important first.
 func encodeProblemSlot(p Problem) []byte {
-	body, _ := json.Marshal(p) // strings and times
+	body, _ := json.Marshal(p) // cannot fail
 	for _, shorten := range []func(){
 		func() { p.Evidence = nil },
 		func() { p.Advice, p.Impact, p.Subscriber = "", "", "" },
 		func() { p.Command, p.Subject = "felix explain "+string(p.Code), "" },
-		func() { p.StreamName, p.Broker, p.Text = StreamName{}, "", fmt.Sprintf("%.120s...", p.Text) },
+		func() {
+			p.StreamName, p.Broker = StreamName{}, ""
+			p.Text = fmt.Sprintf("%.120s...", p.Text)
+		},
 	} {
 		if len(body) > problemBytes-4 {
 			shorten()
@@ -134,7 +159,8 @@ func encodeProblemSlot(p Problem) []byte {
 	return appendChecksum(append(body, bytes.Repeat([]byte{' '}, problemBytes)...)[:problemBytes-4])
 }
 
-// RestoreStartTimes gives the problems that were open before a restart the time at which they began.
+// RestoreStartTimes sets Since to the original start time for problems that were already open
+// before a restart.
 func (h *History) RestoreStartTimes(problems []Problem) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -145,30 +171,34 @@ func (h *History) RestoreStartTimes(problems []Problem) {
 	}
 }
 
-// findProblemSlot returns the slot that an open problem has already. The mutex is held.
+// findProblemSlot returns the slot that already holds the open problem p. The caller must hold mu.
 func (h *History) findProblemSlot(p *Problem) (slot int, ok bool) {
-	if slot, ok = h.open[p.id()]; ok {
+	if slot, ok := h.open[p.id()]; ok {
 		return slot, true
 	}
-	if slot, ok = h.interrupted[p.id()]; !ok {
+	slot, ok = h.interrupted[p.id()]
+	if !ok {
 		return 0, false
 	}
 	previous := &h.problems[slot]
-	return slot, previous.id() == p.id() && p.Since.Sub(previous.Until) < restartMergeWindow && previous.Since.Sub(p.Since) < restartMergeWindow
+	return slot, previous.id() == p.id() &&
+		p.Since.Sub(previous.Until) < restartMergeWindow &&
+		previous.Since.Sub(p.Since) < restartMergeWindow
 }
 
-// Record keeps the figures of a status if a point is due, and the problems that have begun or ended. It may wait for
-// the disk. After an error they are in memory all the same.
+// Record stores the metrics of s if a new point is due, and the problems that have begun or ended.
+// It may block on the disk. If a write fails, the data is still kept in memory.
 func (h *History) Record(s *Status) error {
-	writes := map[int][]byte{} // by place in the file
+	writes := map[int][]byte{} // by file offset
 	h.mu.Lock()
 	p := point{Unix: s.Time.Truncate(Step).Unix()}
 	if slot := pointSlot(p.Unix); h.points[slot].Unix != p.Unix {
 		for i, series := range AllSeries {
 			p.Values[i] = float32(s.Metrics[series.Name])
 		}
-		body, _ := binary.Append(nil, binary.LittleEndian, p) // it has a fixed size
-		h.points[slot], writes[slot*pointBytes] = p, appendChecksum(body)
+		body, _ := binary.Append(nil, binary.LittleEndian, p) // cannot fail: the size is fixed
+		h.points[slot] = p
+		writes[slot*pointBytes] = appendChecksum(body)
 	}
 	for _, slot := range h.updateProblems(s) {
 		writes[problemOffset(slot)] = encodeProblemSlot(h.problems[slot])
@@ -182,8 +212,8 @@ func (h *History) Record(s *Status) error {
 	return errors.Join(errs...)
 }
 
-// updateProblems brings the problems up to date, and returns the slots that have changed. A problem keeps the words with which
-// it began or became urgent. The mutex is held.
+// updateProblems opens and closes problems to match s, and returns the slots that changed. A stored
+// problem keeps the text from when it began or became urgent. The caller must hold mu.
 func (h *History) updateProblems(s *Status) (changed []int) {
 	open := map[problemID]int{}
 	for _, p := range limitProblems(s.Problems) {
@@ -197,24 +227,29 @@ func (h *History) updateProblems(s *Status) (changed []int) {
 		}
 		delete(h.interrupted, p.id())
 		open[p.id()] = slot
-		if !known || !previous.Until.IsZero() || p.Severity < previous.Severity || p.Subject == overflowSubject && p.Text != previous.Text {
+		reopened := !previous.Until.IsZero()
+		escalated := p.Severity < previous.Severity
+		countChanged := p.Subject == overflowSubject && p.Text != previous.Text
+		if !known || reopened || escalated || countChanged {
 			p.Keys = nil
-			h.problems[slot], changed = p, append(changed, slot)
+			h.problems[slot] = p
+			changed = append(changed, slot)
 		}
 	}
 	for id, slot := range h.open {
 		if _, lasts := open[id]; !lasts {
-			h.problems[slot].Until, changed = s.Time, append(changed, slot)
+			h.problems[slot].Until = s.Time
+			changed = append(changed, slot)
 		}
 	}
 	h.open = open
 	return changed
 }
 
-// overflowSubject is the subject of a problem that stands for those without a slot.
+// overflowSubject is the subject of the entry that counts the problems of a code that got no slot.
 const overflowSubject = "*"
 
-// A problemGroup is the problems of a code: all, those of a tenant, or those of a stream.
+// A problemGroup identifies the problems of one code, optionally restricted to a tenant or stream.
 type problemGroup struct {
 	Code
 	StreamName
@@ -224,29 +259,37 @@ func (p *Problem) tenantGroup() problemGroup {
 	return problemGroup{p.Code, StreamName{Tenant: p.Tenant}}
 }
 
+// limitProblems applies the slot limits per code, tenant and stream. It replaces the excess
+// problems of each code with a single entry that counts them.
 func limitProblems(problems []Problem) (kept []Problem) {
-	taken, left := map[problemGroup]int{}, map[Code]int{}
+	taken := map[problemGroup]int{}
+	omitted := map[Code]int{}
 	for _, p := range problems {
 		all, tenant, stream := problemGroup{Code: p.Code}, p.tenantGroup(), problemGroup{p.Code, p.StreamName}
 		if taken[all] < maxSlotsPerCode && (tenant == all || taken[tenant] < maxSlotsPerTenant) &&
 			(stream == tenant || taken[stream] < maxSlotsPerStream) {
+			// The three groups may be identical. A parallel assignment counts each only once.
 			taken[all], taken[tenant], taken[stream] = taken[all]+1, taken[tenant]+1, taken[stream]+1
 			kept = append(kept, p)
-		} else if left[p.Code]++; left[p.Code] == 1 {
+			continue
+		}
+		omitted[p.Code]++
+		if omitted[p.Code] == 1 {
 			kept = append(kept, Problem{Code: p.Code, Severity: p.Severity, Subject: overflowSubject, Since: p.Since})
 		}
 	}
 	for i, p := range kept {
 		if p.Subject == overflowSubject {
-			kept[i].Text = fmt.Sprintf("%s more of the kind %s", formatNumber(left[p.Code]), p.Code)
+			kept[i].Text = fmt.Sprintf("%s more of the kind %s", formatNumber(omitted[p.Code]), p.Code)
 			kept[i].Command = "felix explain " + string(p.Code)
 		}
 	}
 	return kept
 }
 
-// allocateSlot returns one that is unused. Else the code and tenant with the most problems that have ended give up their
-// oldest, so that nobody can push out those of others. The mutex is held.
+// allocateSlot returns an unused slot. If there is none, it evicts the oldest closed problem of the
+// code and tenant that have the most closed problems, so that a frequent problem cannot evict the
+// others. The caller must hold mu.
 func (h *History) allocateSlot() (free int) {
 	if len(h.problems) < problemSlots {
 		h.problems = append(h.problems, Problem{})
@@ -255,23 +298,26 @@ func (h *History) allocateSlot() (free int) {
 	ended, oldest, most := map[problemGroup]int{}, map[problemGroup]int{}, 0
 	for slot := range h.problems {
 		p := &h.problems[slot]
-		if p.Code == "" { // damaged
+		if p.Code == "" { // the slot was corrupt
 			return slot
 		} else if p.Until.IsZero() {
 			continue
 		}
-		of := p.tenantGroup()
-		if ended[of]++; ended[of] == 1 || p.Until.Before(h.problems[oldest[of]].Until) {
-			oldest[of] = slot
+		group := p.tenantGroup()
+		ended[group]++
+		if ended[group] == 1 || p.Until.Before(h.problems[oldest[group]].Until) {
+			oldest[group] = slot
 		}
-		if ended[of] > most {
-			most, free = ended[of], oldest[of]
+		if ended[group] > most {
+			most = ended[group]
+			free = oldest[group]
 		}
 	}
 	return free
 }
 
-// At returns the status of a moment. Its figures are empty where the broker did not run, and after 25 h.
+// At returns the status at a past time. Its metrics are empty if the broker was not running then,
+// or if the time is more than 25 hours ago.
 func (h *History) At(t time.Time) *Status {
 	t = t.Truncate(Step)
 	span := h.Span(t, t.Add(Step-1), 1)
@@ -285,25 +331,26 @@ func (h *History) At(t time.Time) *Status {
 	return s
 }
 
-// A Span is a stretch of the history.
+// A Span is the history of a time range.
 type Span struct {
-	From     time.Time      `json:"from"`         // of the first value
-	Step     Seconds        `json:"step_seconds"` // between two values
+	From     time.Time      `json:"from"`         // time of the first value
+	Step     Seconds        `json:"step_seconds"` // interval between values
 	Series   []SeriesValues `json:"series"`
-	Problems []Problem      `json:"problems"` // that were open at some time in it, the newest first
+	Problems []Problem      `json:"problems"` // open at any time in the range, newest first
 }
 
-// A SeriesValues is the values of a series; null where there is none. Where one stands for several points it is their mean, and
-// of times the worst.
+// SeriesValues holds the values of a series in a Span, with nil for gaps. A value that covers
+// several points is their mean, or their maximum if the unit is seconds.
 type SeriesValues struct {
 	Series
 	Values []*float32 `json:"values"`
 }
 
-// MaxPoints bounds the values of a Line.
+// MaxPoints is the maximum number of values per series in a Span.
 const MaxPoints = pointSlots
 
-// Span returns the history between two times, of 30 days at most, in 1 to MaxPoints values or fewer.
+// Span returns the history between from and to, limited to the last 30 days of that range. Each
+// series is downsampled to at most points values. points must be between 1 and MaxPoints.
 func (h *History) Span(from, to time.Time, points int) *Span {
 	from = to.Add(-min(max(to.Sub(from), 0), problemRetention)).Truncate(Step)
 	steps := int(to.Sub(from)/Step) + 1
@@ -316,7 +363,8 @@ func (h *History) Span(from, to time.Time, points int) *Span {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for step := range steps {
-		unix, at := from.Add(time.Duration(step)*Step).Unix(), step/stride
+		unix := from.Add(time.Duration(step) * Step).Unix()
+		at := step / stride
 		p, ok := h.points[pointSlot(unix)]
 		if !ok || p.Unix != unix {
 			continue
@@ -344,24 +392,25 @@ func (h *History) Span(from, to time.Time, points int) *Span {
 	return span
 }
 
-// Baseline returns the medians of the last 24 h, as of at most a minute ago; none in the first minute. The caller does
-// not change them.
+// Baseline returns the median of each series over the last 24 hours. The result is cached for up to
+// a minute and must not be modified. It is empty until a minute of history exists.
 func (h *History) Baseline(now time.Time) Metrics {
-	const least, enough = 6, 300 // points, evenly spread
+	const minSamples, maxSamples = 6, 300
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if len(h.points) > enough && now.Sub(h.baselineAt).Abs() < time.Minute || now.Sub(h.baselineAt).Abs() < Step {
+	age := now.Sub(h.baselineAt).Abs()
+	if len(h.points) > maxSamples && age < time.Minute || age < Step {
 		return h.baseline
 	}
 	var sample []point
 	for slot, p := range h.points {
-		if slot%(len(h.points)/enough+1) == 0 && math.Abs(float64(now.Unix()-p.Unix)) < float64(day) {
+		if slot%(len(h.points)/maxSamples+1) == 0 && math.Abs(float64(now.Unix()-p.Unix)) < float64(day) {
 			sample = append(sample, p)
 		}
 	}
 	h.baseline, h.baselineAt = Metrics{}, now
 	values := make([]float32, len(sample))
-	for i := 0; i < len(AllSeries) && len(sample) >= least; i++ {
+	for i := 0; i < len(AllSeries) && len(sample) >= minSamples; i++ {
 		for j := range sample {
 			values[j] = sample[j].Values[i]
 		}
@@ -370,7 +419,8 @@ func (h *History) Baseline(now time.Time) Metrics {
 	return h.baseline
 }
 
-// Median sorts values, of which there is one at least, and returns the middle one; of two the lower.
+// Median sorts values in place and returns the median, or the lower median for an even count.
+// values must not be empty.
 func Median[N cmp.Ordered](values []N) N {
 	slices.Sort(values)
 	return values[(len(values)-1)/2]

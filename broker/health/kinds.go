@@ -5,9 +5,10 @@ import (
 	"time"
 )
 
-// A Code names a kind of problem. Codes stay: alerts and scripts are made of them.
+// A Code identifies a kind of problem. Alerts and scripts depend on codes, so they must stay stable.
 type Code string
 
+// Problem codes. Kinds describes each of them.
 const (
 	CPUStarved        Code = "cpu-starved"
 	CoreStalled       Code = "core-stalled"
@@ -41,25 +42,27 @@ const (
 	ConfigNotApplied  Code = "config-not-applied"
 )
 
-// A Kind is one row of the table of problems.
+// A Kind is the alert rule and documentation for one problem code.
 type Kind struct {
-	Code                   Code
-	Title                  string   // a sentence without names
-	Severity               Severity // as a rule
-	UrgentWhen             string   // when one that is Soon as a rule is ActNow; empty for never
-	Begins, Ends           string
-	RaiseAfter, ClearAfter time.Duration // see invariant 1
-	Causes                 []Code        // all of them stand above it in Kinds
-	Remediation            string        // in a few words; a Problem has the command with its names
-	Help                   string        // paragraphs of Markdown
+	Code        Code
+	Title       string        // generic description that names no object
+	Severity    Severity      // default; the rule may escalate Soon to ActNow
+	UrgentWhen  string        // describes when the rule escalates; empty if it never does
+	Begins      string        // describes the condition that raises the problem
+	Ends        string        // describes the condition that clears it
+	RaiseAfter  time.Duration // how long the condition must hold
+	ClearAfter  time.Duration // how long the condition must be absent
+	Causes      []Code        // possible causes, which must precede this kind in Kinds
+	Remediation string        // short and generic; Problem.Command has the specific command
+	Help        string        // Markdown paragraphs
 
 	check func(*evaluation)
 }
 
-// CanBeUrgent reports whether a problem of the kind can be ActNow.
+// CanBeUrgent reports whether a problem of this kind can have the severity ActNow.
 func (k *Kind) CanBeUrgent() bool { return k.Severity == ActNow || k.UrgentWhen != "" }
 
-// KindOf returns the row of a code, nil for an unknown one.
+// KindOf returns the Kind for a code, or nil if the code is unknown.
 func KindOf(code Code) *Kind {
 	if i := slices.IndexFunc(Kinds, func(k Kind) bool { return k.Code == code }); i >= 0 {
 		return &Kinds[i]
@@ -67,249 +70,445 @@ func KindOf(code Code) *Kind {
 	return nil
 }
 
-// HelpPage returns the page of help, as Markdown that reads well as plain text, without a heading.
+// HelpPage returns the documentation of the kind, without a heading, as Markdown that is also
+// readable as plain text.
 func (k *Kind) HelpPage() string {
 	severity := "act now"
 	if k.Severity == Soon {
-		if severity = "soon"; k.UrgentWhen != "" {
+		severity = "soon"
+		if k.UrgentWhen != "" {
 			severity += "; act now when " + k.UrgentWhen
 		}
 	}
 	return k.Title + ".\n\n- Begins: " + k.Begins + "\n- Ends: " + k.Ends + "\n- Severity: " + severity +
-		"\n- Cure: " + k.Remediation + "\n\n" + k.Help + "\n"
+		"\n- Remediation: " + k.Remediation + "\n\n" + k.Help + "\n"
 }
 
-// debounce is the Hold and the Clear of conditions that can change for one measurement by chance.
+// debounce is the RaiseAfter and ClearAfter of conditions that a single noisy measurement can flip.
 const debounce = 2 * Interval
 
-// Kinds is the table of problems, causes above their effects. It is not to be changed.
+// Kinds lists every kind of problem, with causes before their effects. It must not be modified.
 var Kinds = []Kind{{
-	Code: CPUStarved, Title: "A broker is kept from its CPUs", Severity: Soon, check: eachBroker(checkCPUStarved),
-	Begins: "more than 5 % of its time is throttled for 4 s, or stolen over about a minute", Ends: "below 2 %",
-	RaiseAfter: debounce, ClearAfter: debounce, Remediation: "raise the limit of its cgroup, or move it to another machine",
-	Help: `A cgroup with a CPU limit stops all threads for the rest of each 100 ms once
-its quota is used. Every ack of that moment waits. Give felix a request and
-no limit in Kubernetes, and no CPUQuota in systemd.
+	Code:        CPUStarved,
+	Title:       "A broker is starved of CPU time",
+	Severity:    Soon,
+	Begins:      "more than 5 % of its time is throttled for 4 s, or stolen over about a minute",
+	Ends:        "below 2 %",
+	RaiseAfter:  debounce,
+	ClearAfter:  debounce,
+	Remediation: "raise the broker's cgroup limit, or move it to another machine",
+	Help: `When a cgroup has used its CPU quota, the kernel stops all its threads for the
+rest of the 100 ms period, which delays every pending ack. In Kubernetes, set a
+CPU request but no limit. In systemd, do not set CPUQuota.
 
-Stolen time goes to other guests of the same host. It comes in bursts, so the
-average of about a minute counts. Only another machine helps.`,
+Stolen time is used by other virtual machines on the same host. It comes in
+bursts, so the rule averages it over about a minute. The only fix is another
+machine.`,
+	check: eachBroker(checkCPUStarved),
 }, {
-	Code: CoreStalled, Title: "A core has work and does none of it", Severity: ActNow, check: eachBroker(checkCoreStalled),
-	Begins: "a core, or the writer of a subscription, stands still for 4 s", Ends: "it moves",
-	RaiseAfter: Interval, Causes: []Code{CPUStarved}, Remediation: "`felix doctor --bundle FILE`, then restart the broker",
-	Help: `This is a fault of felix, unless the machine itself stands still. Nothing that
-was acknowledged is lost. After 10 s /live fails, so that systemd or Kubernetes
-restart the broker. The trace of the seconds before stays in the data directory
-and goes into the bundle: please send that with your report.`,
+	Code:        CoreStalled,
+	Title:       "A core has pending work but makes no progress",
+	Severity:    ActNow,
+	Begins:      "a core or a subscription's writer makes no progress for 4 s",
+	Ends:        "it makes progress again",
+	RaiseAfter:  Interval,
+	Causes:      []Code{CPUStarved},
+	Remediation: "run `felix doctor --bundle FILE`, then restart the broker",
+	Help: `This is a bug in felix, unless the whole machine is frozen. No acknowledged
+record is lost. After 10 s, /live fails so that systemd or Kubernetes restarts
+the broker. A trace of the preceding seconds is saved in the data directory and
+included in the bundle. Please attach the bundle to your bug report.`,
+	check: eachBroker(checkCoreStalled),
 }, {
-	Code: DiskLost, Title: "A disk has come back empty", Severity: Soon, check: checkDiskLost,
-	Begins: "a broker without data runs in the place of a member, or a lane was given up",
-	Ends:   "the member is removed or back", Remediation: "`felix cluster remove NODE`, and join again",
-	Help: `The local disk of a virtual machine is empty after the machine has moved. The
-other brokers have every acknowledged record. Look first whether the disk is
-only not mounted: then mount it and restart the broker.
+	Code:        DiskLost,
+	Title:       "A broker has lost its data",
+	Severity:    Soon,
+	Begins:      "a cluster member restarts with an empty data directory, or the loss of a lane was accepted",
+	Ends:        "the member is removed or its data is back",
+	Remediation: "run `felix cluster remove NODE`, then join again",
+	Help: `The local disk of a virtual machine is empty after the machine moves to another
+host. The other brokers still have every acknowledged record. First check
+whether the disk is merely not mounted. If so, mount it and restart the broker.
 
-Else remove the old member, and let the machine join with a new invitation and
-an empty data directory. A broker with cluster_peers does both by itself.`,
+Otherwise, remove the old member and join the machine again with a new
+invitation and an empty data directory. A broker with cluster_peers does both
+automatically.`,
+	check: checkDiskLost,
 }, {
-	Code: DiskCorrupt, Title: "A disk has failed or holds damaged records", Severity: Soon, check: eachBroker(checkDiskCorrupt),
-	UrgentWhen: "no other copy serves these records", Begins: "an I/O error, or a bad checksum",
-	Ends: "the records are healed, restored or given up", Remediation: "heals from copies; alone: `felix wal verify DATA`",
-	Help: `Records that do not read back are refused, and all others are served. In a
-cluster they are fetched from another copy. Alone, put the file back from a
-backup or give the records up with "felix stream trim".
+	Code:        DiskCorrupt,
+	Title:       "A disk has failed or holds corrupt records",
+	Severity:    Soon,
+	UrgentWhen:  "no other replica can serve the records",
+	Begins:      "an I/O error or a checksum mismatch occurs",
+	Ends:        "the records are repaired, restored or trimmed",
+	Remediation: "a cluster repairs itself from replicas; on a standalone broker, run `felix wal verify DATA`",
+	Help: `Reads of corrupt records fail, and all other records are still served. In a
+cluster, the broker repairs corrupt records from another replica. On a
+standalone broker, restore the file from a backup or discard the records with
+"felix stream trim".
 
-After a failed write or sync the lane stops, and acknowledges nothing more. Read
-the kernel's log, repair or replace the disk, and restart the broker.`,
+After a failed write or sync, the lane stops and acknowledges nothing more.
+Check the kernel log, repair or replace the disk, and restart the broker.`,
+	check: eachBroker(checkDiskCorrupt),
 }, {
-	Code: DiskFull, Title: "A disk is full", Severity: ActNow, check: eachBroker(checkDiskFull),
-	Begins: "appends are refused", Ends: "there is room", ClearAfter: debounce, Remediation: "`felix stream trim STREAM --before AGE`",
-	Help: `Publishes to durable streams are refused before anything is written, and clients
-try again. Reads go on. Nothing acknowledged is lost, and a restart does not help.
+	Code:        DiskFull,
+	Title:       "A disk is full",
+	Severity:    ActNow,
+	Begins:      "appends are rejected for lack of space",
+	Ends:        "space is available",
+	ClearAfter:  debounce,
+	Remediation: "`felix stream trim STREAM --before AGE`",
+	Help: `Publishes to durable streams are rejected before anything is written, and
+clients retry them. Reads continue. No acknowledged record is lost, and a
+restart does not help.
 
-Make the disk larger, delete other files, or trim a stream. Trimming deletes its
-oldest records on every copy. Then give the stream a retention.`,
+Enlarge the disk, delete other files, or trim a stream. Trimming deletes the
+stream's oldest records on every replica. Afterwards, set a retention limit on
+the stream.`,
+	check: eachBroker(checkDiskFull),
 }, {
-	Code: DiskSlow, Title: "A disk is slow", Severity: Soon, check: eachBroker(checkDiskSlow),
-	UrgentWhen: "it does not answer at all", Begins: "the p99 of syncs is above 2 ms and 5 times the usual, for 30 s",
-	Ends: "below 1.5 ms or 3 times the usual, or the broker is drained", RaiseAfter: 30 * time.Second, ClearAfter: debounce,
-	Causes: []Code{CPUStarved}, Remediation: "`felix cluster drain NODE`; alone: stop what else writes there",
-	Help: `Every ack waits for a sync of its leader's disk. Look for a backup or another
-program that writes there, a cloud volume that has used up its burst, or a drive
-that is failing. A drained broker leads nothing, so no ack waits for it.
+	Code:        DiskSlow,
+	Title:       "A disk is slow",
+	Severity:    Soon,
+	UrgentWhen:  "the disk does not respond at all",
+	Begins:      "p99 sync latency exceeds both 2 ms and 5 times the baseline for 30 s",
+	Ends:        "below 1.5 ms or 3 times the baseline, or the broker is drained",
+	RaiseAfter:  30 * time.Second,
+	ClearAfter:  debounce,
+	Causes:      []Code{CPUStarved},
+	Remediation: "`felix cluster drain NODE`; on a standalone broker, stop other writers to the disk",
+	Help: `Every durable ack waits for a sync on the leader's disk. Look for a backup or
+another program that writes to the disk, a cloud volume that has used up its
+burst credits, or a failing drive. A drained broker leads no lanes, so no ack
+waits for it.
 
-The time that the broker's own load explains is not counted.`,
+Latency that the broker's own load explains is not counted.`,
+	check: eachBroker(checkDiskSlow),
 }, {
-	Code: DiskFilling, Title: "A disk will be full within a day", Severity: Soon, check: eachBroker(checkDiskFilling),
-	Begins: "full within 24 h at this rate, for 30 s", Ends: "not within 36 h", RaiseAfter: 30 * time.Second, ClearAfter: debounce,
-	Remediation: "`felix stream set STREAM --retention AGE`, biggest first",
-	Help: `Each stream is expected to grow as it does now until it meets its retention.
-The retention that the problem names lets the stream take half of the room that
-is left. It deletes nothing now, and older records later.`,
+	Code:        DiskFilling,
+	Title:       "A disk will be full within a day",
+	Severity:    Soon,
+	Begins:      "the forecast is under 24 h for 30 s",
+	Ends:        "the forecast is over 36 h",
+	RaiseAfter:  30 * time.Second,
+	ClearAfter:  debounce,
+	Remediation: "`felix stream set STREAM --retention AGE`, starting with the largest stream",
+	Help: `The forecast assumes that each stream grows at its current rate until it reaches
+its retention limit. The suggested retention lets the stream use half of the
+remaining space. It deletes nothing now, but will delete older records later.`,
+	check: eachBroker(checkDiskFilling),
 }, {
-	Code: ClockSkew, Title: "A clock is wrong", Severity: Soon, check: eachBroker(checkClockSkew),
-	Begins: "1 s from the other brokers, or a step of 1 s", Ends: "below 0.5 s", RaiseAfter: Interval, ClearAfter: debounce,
+	Code:        ClockSkew,
+	Title:       "A broker's clock is wrong",
+	Severity:    Soon,
+	Begins:      "the clock differs from the other brokers by 1 s, or steps by 1 s",
+	Ends:        "below 0.5 s",
+	RaiseAfter:  Interval,
+	ClearAfter:  debounce,
 	Remediation: "`chronyc makestep`",
-	Help: `Record times, retention, claims and tokens go by the clock. Order and
-acknowledgements do not. A broker follows a step by 1 s in 10 s, so that nothing
-expires early. If the new time is the right one, a restart takes it at once.`,
+	Help: `Record timestamps, retention, leases and tokens depend on the clock. Ordering
+and acknowledgements do not. After a step, the broker adjusts its own time by
+1 s every 10 s, so that nothing expires early. If the new time is correct, a
+restart adopts it immediately.`,
+	check: eachBroker(checkClockSkew),
 }, {
-	Code: PeerRejected, Title: "Two brokers do not accept each other", Severity: Soon,
-	check:  faultRule("They exchange no records.", "Do what the refusal says.", "felix cluster status"),
-	Begins: "a connection between brokers is refused, for 6 s", Ends: "they connect", RaiseAfter: 6 * time.Second,
-	Causes: []Code{ClockSkew}, Remediation: "what the refusal says",
-	Help: `Brokers accept only present members of their own cluster, one process for each,
-and versions that are at most one apart. The problem quotes the reason.`,
+	Code:        PeerRejected,
+	Title:       "Two brokers reject each other",
+	Severity:    Soon,
+	Begins:      "connections between two brokers are rejected for 6 s",
+	Ends:        "the brokers connect",
+	RaiseAfter:  6 * time.Second,
+	Causes:      []Code{ClockSkew},
+	Remediation: "fix the cause given in the rejection",
+	Help: `A broker accepts only current members of its own cluster, only one process per
+member, and only compatible protocol versions. The problem quotes the reason for
+the rejection.`,
+	check: faultRule(
+		"The two brokers cannot replicate records.",
+		"Fix the cause given in the rejection.",
+		"felix cluster status"),
 }, {
-	Code: NodeDown, Title: "A broker is silent", Severity: Soon, check: checkNodeDown,
-	Begins: "silent for 5 s; after a planned stop, for 1 min", Ends: "it is heard, or removed",
-	Causes: []Code{DiskLost, PeerRejected}, Remediation: "start it; `felix cluster status` says when all copies are whole",
-	Help: `The other brokers have taken its lanes over and have every acknowledged record.
-One more failure can stop these lanes. A broker that returns catches up by itself.
+	Code:        NodeDown,
+	Title:       "A broker is unreachable",
+	Severity:    Soon,
+	Begins:      "unreachable for 5 s, or for 1 min after a planned stop",
+	Ends:        "the broker responds or is removed",
+	Causes:      []Code{DiskLost, PeerRejected},
+	Remediation: "start the broker; `felix cluster status` shows when all replicas are in sync",
+	Help: `The other brokers have taken over its lanes and have every acknowledged record.
+One more failure can make these lanes unavailable. A broker that returns catches
+up automatically.
 
-If its process runs, look whether it is stopped or cut off from the peer ports.
-If it is gone for good, "felix cluster remove" it and let another one join.`,
+If its process is running, check whether it is suspended or its peer ports are
+blocked. If the broker is permanently lost, remove it with
+"felix cluster remove" and add a replacement.`,
+	check: checkNodeDown,
 }, {
-	Code: NoQuorum, Title: "Lanes have no leader", Severity: ActNow, check: checkNoQuorum,
-	Begins: "a lane has no leader for 3 s", Ends: "all have one", RaiseAfter: 3 * time.Second,
-	Causes: []Code{DiskCorrupt, NodeDown}, Remediation: "bring back the brokers that it names",
-	Help: `A lane needs two of its three copies. Without them its shards take and deliver
-nothing. No acknowledged record is lost while the disks are whole. Ask another
-broker, too: this one may be the one that is cut off.
+	Code:        NoQuorum,
+	Title:       "Lanes have no leader",
+	Severity:    ActNow,
+	Begins:      "a lane has no leader for 3 s",
+	Ends:        "every lane has a leader",
+	RaiseAfter:  3 * time.Second,
+	Causes:      []Code{DiskCorrupt, NodeDown},
+	Remediation: "bring back the brokers that the problem names",
+	Help: `A lane needs a quorum, which is two of its three replicas. Without a quorum, its
+shards accept and deliver nothing. No acknowledged record is lost as long as the
+disks are intact. Check from another broker too, because this broker may be on
+the minority side of a network partition.
 
-"felix cluster recover" goes on without a majority and can lose acknowledged
-records. It is for disks that are gone for good.`,
+"felix cluster recover" continues without a quorum and can lose acknowledged
+records. Use it only if the disks are permanently lost.`,
+	check: checkNoQuorum,
 }, {
-	Code: UnderReplicated, Title: "Lanes lack copies", Severity: Soon, check: checkUnderReplicated,
-	Begins: "a lane is below its copies for 1 min", Ends: "all copies are whole", RaiseAfter: time.Minute,
-	Causes: []Code{DiskLost, DiskCorrupt, DiskFull, NodeDown}, Remediation: "wait; it says how long",
-	Help: `A copy that is late or new fetches records from the others, at most
-copy_bytes_per_sec. Copies of a broker that is away are made elsewhere after
-5 minutes, where there is a broker without one and placement is not paused.`,
+	Code:        UnderReplicated,
+	Title:       "Lanes are under-replicated",
+	Severity:    Soon,
+	Begins:      "a lane has too few in-sync replicas for 1 min",
+	Ends:        "all replicas are in sync",
+	RaiseAfter:  time.Minute,
+	Causes:      []Code{DiskLost, DiskCorrupt, DiskFull, NodeDown},
+	Remediation: "wait for the replicas to catch up; the problem shows an estimate",
+	Help: `A new or lagging replica fetches records from the other replicas, at a rate of
+at most copy_bytes_per_sec. After 5 minutes, the replicas of an unreachable
+broker are recreated elsewhere, provided that another broker has no replica of
+the lane and placement is not paused.`,
+	check: checkUnderReplicated,
 }, {
-	Code: LeaderFlapping, Title: "Leaders are lost again and again", Severity: Soon, check: checkLeaderFlapping,
-	Begins: "3 elections in 5 min that nobody asked for", Ends: "fewer than 2, or the broker is drained",
-	Causes: []Code{CPUStarved, DiskSlow}, Remediation: "`felix cluster drain NODE`, then mend its disk, CPU or link",
-	Help: `Each election holds publishes up for 0.1 to 3 s and empties the shards in memory.
-The problem names the broker that has lost its lanes most often, and the likely
-cause. Planned stops and moves are not counted.`,
+	Code:        LeaderFlapping,
+	Title:       "Leaders fail over repeatedly",
+	Severity:    Soon,
+	Begins:      "3 unplanned elections in 5 min",
+	Ends:        "fewer than 2 in 5 min, or the broker is drained",
+	Causes:      []Code{CPUStarved, DiskSlow},
+	Remediation: "`felix cluster drain NODE`, then fix its disk, CPU or network",
+	Help: `Each election delays publishes by 0.1 to 3 s and discards the records of
+in-memory streams. The problem names the broker that lost leadership most often,
+and the likely cause. Planned stops and moves are not counted.`,
+	check: checkLeaderFlapping,
 }, {
-	Code: CertExpiring, Title: "A certificate expires", Severity: Soon, check: eachBroker(checkCertExpiring),
-	UrgentWhen: "2 days are left", Begins: "14 days are left", Ends: "a newer one is read",
-	Causes: []Code{ClockSkew}, Remediation: "replace the file; it is read again by itself",
-	Help: `No client connects once it has expired. Open connections go on. The broker reads
-tls_cert and tls_key every 30 s and on a reload. A certificate that the broker has
-made itself is renewed by a restart.`,
+	Code:        CertExpiring,
+	Title:       "A certificate is about to expire",
+	Severity:    Soon,
+	UrgentWhen:  "2 days are left",
+	Begins:      "14 days are left",
+	Ends:        "a newer certificate is loaded",
+	Causes:      []Code{ClockSkew},
+	Remediation: "replace the file; the broker reloads it automatically",
+	Help: `No client can connect after the certificate expires, but open connections
+continue. The broker rereads tls_cert and tls_key every 30 s and on a reload. A
+self-signed certificate that the broker generated is renewed by a restart.`,
+	check: eachBroker(checkCertExpiring),
 }, {
-	Code: IssuerDown, Title: "An identity provider does not answer", Severity: Soon,
-	check: faultRule("Tokens that it signs with a new key are refused. API keys work.",
-		"Look at the way from the broker to the provider.", "felix issuer ls"),
-	Begins: "its keys cannot be fetched", Ends: "they are", Remediation: "`felix issuer test URL`",
-	Help: `The broker goes on with the keys that it has, and tries again by itself. Look at
-DNS, the proxy and the firewall between the broker and the provider.`,
+	Code:        IssuerDown,
+	Title:       "An identity provider is unreachable",
+	Severity:    Soon,
+	Begins:      "its keys cannot be fetched",
+	Ends:        "a fetch succeeds",
+	Remediation: "`felix issuer test URL`",
+	Help: `The broker keeps using its cached keys and retries automatically. Check DNS,
+proxies and firewalls between the broker and the provider.`,
+	check: faultRule(
+		"Tokens that are signed with a new key are rejected. API keys still work.",
+		"Check the network path from the broker to the provider.",
+		"felix issuer ls"),
 }, {
-	Code: UDPBlocked, Title: "UDP does not reach a broker", Severity: Soon, check: eachBroker(checkUDPBlocked),
-	Begins: "`felix doctor` has an answer over TCP and none over UDP", Ends: "it has both, or after 1 h",
-	Remediation: "open the ports for UDP in the firewall",
-	Help: `Clients in other languages speak QUIC only, and cannot connect. The Go client
-takes TCP. Only a client can find this out, so run "felix doctor" on its machine,
-and again after the change. The rule may be in a cloud's security group, too.`,
+	Code:        UDPBlocked,
+	Title:       "UDP traffic does not reach a broker",
+	Severity:    Soon,
+	Begins:      "`felix doctor` gets a response over TCP but not over UDP",
+	Ends:        "it gets both responses, or after 1 h",
+	Remediation: "open the UDP ports in the firewall",
+	Help: `Clients in other languages support only QUIC and cannot connect. The Go client
+falls back to TCP. This can be detected only from the client's side, so run
+"felix doctor" on the client's machine, and again after the change. Also check
+the security groups of your cloud.`,
+	check: eachBroker(checkUDPBlocked),
 }, {
-	Code: UDPDrops, Title: "The kernel drops datagrams", Severity: Soon, check: eachBroker(checkUDPDrops),
-	Begins: "more than 0.1 % are dropped, for 4 s", Ends: "below 0.02 %", RaiseAfter: debounce, ClearAfter: debounce,
-	Causes: []Code{CPUStarved}, Remediation: "`sysctl -w net.core.rmem_max=BYTES`",
-	Help: `QUIC sends them again, so nothing is lost, but it slows down. Mostly the socket's
-buffer is too small for a burst. The broker asks for a larger one again by itself.
-"felix doctor --fix" makes the setting last.`,
+	Code:        UDPDrops,
+	Title:       "The kernel drops UDP datagrams",
+	Severity:    Soon,
+	Begins:      "more than 0.1 % are dropped for 4 s",
+	Ends:        "below 0.02 %",
+	RaiseAfter:  debounce,
+	ClearAfter:  debounce,
+	Causes:      []Code{CPUStarved},
+	Remediation: "`sysctl -w net.core.rmem_max=BYTES`",
+	Help: `QUIC retransmits dropped datagrams, so nothing is lost, but throughput falls.
+Usually the socket buffer is too small for a burst. The broker keeps requesting
+a larger buffer, so no restart is needed. "felix doctor --fix" makes the setting
+permanent.`,
+	check: eachBroker(checkUDPDrops),
 }, {
-	Code: NearLimit, Title: "A limit is near", Severity: Soon, check: eachBroker(checkNearLimit),
-	UrgentWhen: "it is reached", Begins: "clients, streams or open files are above 80 % of their limit", Ends: "below 70 %",
-	ClearAfter: debounce, Remediation: "raise the setting that it names",
-	Help: `At the limit new ones are refused, and those that exist go on. A count that only
-ever rises points to a program that does not close its clients.`,
+	Code:        NearLimit,
+	Title:       "A resource is close to its limit",
+	Severity:    Soon,
+	UrgentWhen:  "the limit is reached",
+	Begins:      "clients, streams or open files exceed 80 % of their limit",
+	Ends:        "below 70 %",
+	ClearAfter:  debounce,
+	Remediation: "raise the setting that the problem names",
+	Help: `At the limit, new clients, streams or files are rejected, and existing ones are
+unaffected. A count that only ever rises suggests a program that does not close
+its clients.`,
+	check: eachBroker(checkNearLimit),
 }, {
-	Code: ShardHot, Title: "One shard takes most of a stream's records", Severity: Soon, check: checkShardHot,
-	Begins: "5 times its stream's median with its core above 70 %, for 4 s", Ends: "below 3 times, or 50 %",
-	RaiseAfter: debounce, ClearAfter: debounce, Remediation: "publish with other keys, or `felix cluster move`",
-	Help: `All records of a key go to one shard, and a shard lives on one core. Who may
-read the stream is shown the heaviest keys. Choose keys with more values. Records
-without a key go to shard 0.`,
+	Code:        ShardHot,
+	Title:       "One shard receives most of a stream's records",
+	Severity:    Soon,
+	Begins:      "a shard has 5 times its stream's median rate and its core is over 70 % busy, for 4 s",
+	Ends:        "below 3 times the median, or the core is under 50 % busy",
+	RaiseAfter:  debounce,
+	ClearAfter:  debounce,
+	Remediation: "publish with more varied keys, or use `felix cluster move`",
+	Help: `All records with the same key go to one shard, and each shard runs on one core.
+Users who may read the stream are shown its most frequent keys. Choose keys with
+more distinct values. Records without a key go to shard 0.`,
+	check: checkShardHot,
 }, {
-	Code: CoreHot, Title: "One core does most of the work", Severity: Soon, check: eachBroker(checkCoreHot),
-	Begins: "one core above 90 % and the others below 50 %, for 4 s", Ends: "below 75 %, or another above 65 %",
-	RaiseAfter: debounce, ClearAfter: debounce, Causes: []Code{ShardHot}, Remediation: "`felix cluster move LANE NODE`",
-	Help: `Everything on that core waits while the others idle. If it leads several busy
-lanes, move one to another broker. If one lane is all of its load, a move only
-moves the problem: spread the records over more shards.`,
+	Code:        CoreHot,
+	Title:       "One core does most of the work",
+	Severity:    Soon,
+	Begins:      "one core is over 90 % busy and all others are under 50 %, for 4 s",
+	Ends:        "that core is under 75 %, or another is over 65 %",
+	RaiseAfter:  debounce,
+	ClearAfter:  debounce,
+	Causes:      []Code{ShardHot},
+	Remediation: "`felix cluster move LANE NODE`",
+	Help: `Requests on that core queue up while the other cores are idle. If it leads
+several busy lanes, move one of them to another broker. If a single lane causes
+all the load, moving it only moves the problem. Spread the records over more
+shards instead.`,
+	check: eachBroker(checkCoreHot),
 }, {
-	Code: MemoryFull, Title: "Publishes wait for memory", Severity: ActNow, check: eachBroker(checkMemoryFull),
-	Begins: "publishes wait for their budget, for 4 s", Ends: "none waits", RaiseAfter: debounce, ClearAfter: debounce,
-	Causes: []Code{CoreStalled, DiskSlow, NoQuorum}, Remediation: "raise publish_inflight_bytes",
-	Help: `Publishes hold memory until they are answered. When the budget is used, the broker
-stops reading, and all publishers wait. Nothing is lost. More memory helps with
-many or slow senders of large batches. It does not make a slow disk faster.`,
+	Code:        MemoryFull,
+	Title:       "Publishes are waiting for memory",
+	Severity:    ActNow,
+	Begins:      "publishes wait for the in-flight memory budget for 4 s",
+	Ends:        "no publish is waiting",
+	RaiseAfter:  debounce,
+	ClearAfter:  debounce,
+	Causes:      []Code{CoreStalled, DiskSlow, NoQuorum},
+	Remediation: "raise publish_inflight_bytes",
+	Help: `A publish holds memory until it is acknowledged. When the budget is used up, the
+broker applies backpressure: it stops reading, and all publishers wait. Nothing
+is lost. A larger budget helps with many or slow senders of large batches, but
+not with a slow disk.`,
+	check: eachBroker(checkMemoryFull),
 }, {
-	Code: QuotaExceeded, Title: "A tenant is held back by its quota", Severity: Soon, check: eachBroker(checkQuotaExceeded),
-	Begins: "its requests wait or are refused, for 4 s", Ends: "they do not", RaiseAfter: debounce, ClearAfter: debounce,
+	Code:        QuotaExceeded,
+	Title:       "A tenant is throttled by its quota",
+	Severity:    Soon,
+	Begins:      "its requests are delayed or rejected for 4 s",
+	Ends:        "its requests are no longer throttled",
+	RaiseAfter:  debounce,
+	ClearAfter:  debounce,
 	Remediation: "`felix tenant quota TENANT`",
-	Help: `Other tenants are not affected. The command shows what the tenant uses beside what
-it may, and its flags change that at once on all brokers.`,
+	Help: `Other tenants are not affected. The command shows the tenant's usage and limits.
+Its flags change the limits immediately on all brokers.`,
+	check: eachBroker(checkQuotaExceeded),
 }, {
-	Code: ClientRejected, Title: "A client is refused again and again", Severity: Soon, check: eachBroker(checkClientRejected),
-	Begins: "one client is refused 10 times in a minute", Ends: "fewer than 3 times, or not for 20 s",
-	Causes: []Code{ClockSkew, IssuerDown}, Remediation: "`felix access why WHO ACTION NAME`",
-	Help: `Its key has expired or was revoked, or it lacks a right. "felix access why" prints
-the command that would give the right. Give it only if the client should have it:
-this is also what an intruder looks like.`,
+	Code:        ClientRejected,
+	Title:       "A client is rejected repeatedly",
+	Severity:    Soon,
+	Begins:      "one client is rejected 10 times in a minute",
+	Ends:        "fewer than 3 times in a minute, or not at all for 20 s",
+	Causes:      []Code{ClockSkew, IssuerDown},
+	Remediation: "`felix access why WHO ACTION NAME`",
+	Help: `The client's key has expired or was revoked, or the client lacks a permission.
+"felix access why" prints the command that would grant the permission. Grant it
+only if the client should have it, because an intruder causes the same symptom.`,
+	check: eachBroker(checkClientRejected),
 }, {
-	Code: GroupStuck, Title: "A consumer group does not finish its records", Severity: Soon,
-	check:  eachSubscriber(checkGroupStuck),
-	Begins: "its oldest claim is 10 times older than its time, or 3 dead letters come in a minute",
-	Ends:   "the claim is finished, and no dead letter of the last minute is left", ClearAfter: debounce,
+	Code:        GroupStuck,
+	Title:       "A consumer group fails to process records",
+	Severity:    Soon,
+	Begins:      "a record has been claimed for 10 times its lease, or 3 records are dead-lettered in a minute",
+	Ends:        "the record is settled, and no dead letter from the last minute remains",
+	ClearAfter:  debounce,
 	Remediation: "`felix group dead-letters ls STREAM GROUP`",
-	Help: `A worker that hangs and extends its claim keeps the record for ever: restart it.
-A record that fails every attempt becomes a dead letter, which is kept. Mend the
-worker, then "felix group dead-letters redrive" hands them out again.`,
+	Help: `A hung worker that keeps extending its lease holds the record forever, so
+restart that worker. A record that fails every attempt is kept as a dead letter.
+Fix the worker, then redeliver the dead letters with
+"felix group dead-letters redrive".`,
+	check: eachSubscriber(checkGroupStuck),
 }, {
-	Code: SubscriberLag, Title: "A subscriber is behind", Severity: ActNow, check: eachSubscriber(checkSubscriberLag),
-	Begins: "later than its stream's --max-lag (1 min) and not catching up",
-	Ends:   "catching up, or within half of that", ClearAfter: debounce,
-	Causes: []Code{CPUStarved, CoreStalled, DiskCorrupt, GroupStuck}, Remediation: "restart it, or give it more workers",
-	Help: `Behind is the age of the first record that the subscriber has not been sent. What
-waits in the client's own buffers is not seen. One that reads nothing hangs or is
-stopped. One that reads less than arrives needs more workers.
+	Code:        SubscriberLag,
+	Title:       "A subscriber is lagging",
+	Severity:    ActNow,
+	Begins:      "its lag exceeds the stream's --max-lag (default 1 min) and it is not catching up",
+	Ends:        "it is catching up, or its lag is under half the threshold",
+	ClearAfter:  debounce,
+	Causes:      []Code{CPUStarved, CoreStalled, DiskCorrupt, GroupStuck},
+	Remediation: "restart the subscriber, or add workers",
+	Help: `Lag is the age of the oldest record that has not been sent to the subscriber. It
+does not include records in the client's own buffers. A subscriber that reads
+nothing is hung or suspended. A subscriber that reads more slowly than records
+arrive needs more workers.
 
-For a stream that is read in batches: "felix stream set STREAM --max-lag 25h".`,
+If a stream is read in periodic batches, raise its threshold:
+"felix stream set STREAM --max-lag 25h".`,
+	check: eachSubscriber(checkSubscriberLag),
 }, {
-	Code: RetentionOverrun, Title: "Retention is about to delete unread records", Severity: Soon,
-	check: eachSubscriber(checkRetentionOverrun), UrgentWhen: "records are being lost",
-	Begins: "retention reaches a subscriber within 1 h", Ends: "not within 2 h", ClearAfter: debounce,
-	Causes: []Code{SubscriberLag}, Remediation: "`felix stream set STREAM --retention AGE`",
-	Help: `Retention does not wait for subscribers. A longer one buys the time to mend the
-subscriber, and takes more disk. A subscriber that has missed records is told so.`,
+	Code:        RetentionOverrun,
+	Title:       "Retention is about to delete unread records",
+	Severity:    Soon,
+	UrgentWhen:  "records are being lost",
+	Begins:      "retention will overtake a subscriber within 1 h",
+	Ends:        "the estimate is over 2 h",
+	ClearAfter:  debounce,
+	Causes:      []Code{SubscriberLag},
+	Remediation: "`felix stream set STREAM --retention AGE`",
+	Help: `Retention does not wait for subscribers. A longer retention gives you time to
+fix the subscriber, but uses more disk space. A subscriber that misses records
+is notified of the gap.`,
+	check: eachSubscriber(checkRetentionOverrun),
 }, {
-	Code: AuditBacklog, Title: "The audit trail is behind", Severity: Soon,
-	check:  faultRule("Refusals that wait are lost if the broker stops.", "Cure the other problems.", "felix doctor"),
-	Begins: "events wait for 10 s", Ends: "they are written", RaiseAfter: 5 * time.Second,
-	Causes: []Code{DiskCorrupt, DiskFull, DiskSlow, NoQuorum}, Remediation: "cure the problem above it",
-	Help: `The trail is a stream. It needs a disk with room and, in a cluster, a majority.`,
+	Code:        AuditBacklog,
+	Title:       "Audit events cannot be written",
+	Severity:    Soon,
+	Begins:      "events have been pending for 10 s",
+	Ends:        "the events are written",
+	RaiseAfter:  5 * time.Second,
+	Causes:      []Code{DiskCorrupt, DiskFull, DiskSlow, NoQuorum},
+	Remediation: "fix the problem that causes it",
+	Help:        `The audit log is a stream. It needs free disk space and, in a cluster, a quorum.`,
+	check: faultRule(
+		"Pending events about rejected requests are lost if the broker stops.",
+		"Fix the other problems first.",
+		"felix doctor"),
 }, {
-	Code: AuthDisabled, Title: "A broker asks for no token", Severity: Soon,
-	check: faultRule("Anybody can read and delete every stream.", "From the first key on every client needs one.",
-		"felix key create admin --role admin"),
-	Begins: "other machines reach a broker with --insecure-open", Ends: "there is an identity",
+	Code:        AuthDisabled,
+	Title:       "A broker does not require authentication",
+	Severity:    Soon,
+	Begins:      "a broker with --insecure-open is reachable from other machines",
+	Ends:        "an API key or another identity is created",
 	Remediation: "`felix key create NAME --role admin`",
-	Help:        `From the first key on every client needs one. Take the flag out before the next start.`,
+	Help: `Once the first key exists, every client must authenticate. Remove the flag
+before the next start.`,
+	check: faultRule(
+		"Any client can read and delete every stream.",
+		"Once the first key exists, every client must authenticate.",
+		"felix key create admin --role admin"),
 }, {
-	Code: UpgradeIncomplete, Title: "An upgrade is not finished", Severity: Soon, check: checkUpgradeIncomplete,
-	Begins: "versions differ, and no broker has restarted for 1 h", Ends: "they are the same",
-	Remediation: "upgrade the broker that it names",
-	Help: `Brokers of two versions work together, and new features wait for the last one.
-Upgrade one at a time, and wait for "felix cluster status --wait 10m" in between.`,
+	Code:        UpgradeIncomplete,
+	Title:       "A rolling upgrade is incomplete",
+	Severity:    Soon,
+	Begins:      "versions differ, and no broker has restarted for 1 h",
+	Ends:        "all brokers run the same version",
+	Remediation: "upgrade the broker that the problem names",
+	Help: `Brokers of two versions can work together, but new features stay disabled until
+the last broker is upgraded. Upgrade one broker at a time, and run
+"felix cluster status --wait 10m" in between.`,
+	check: checkUpgradeIncomplete,
 }, {
-	Code: ConfigNotApplied, Title: "The configuration is not the one in force", Severity: Soon,
-	check:  eachBroker(checkConfigNotApplied),
-	Begins: "a reload has failed, or a change waits for a restart", Ends: "a reload or a restart takes all of it",
-	Remediation: "`felixd config check`, then `felixd reload`; a restart for what waits",
-	Help:        `A broken file changes nothing. Mend it now: the next restart may not be planned.`,
+	Code:        ConfigNotApplied,
+	Title:       "A configuration change has not been applied",
+	Severity:    Soon,
+	Begins:      "a reload failed, or a change requires a restart",
+	Ends:        "a reload or restart applies all changes",
+	Remediation: "`felixd config check`, then `felixd reload` or a restart",
+	Help: `An invalid file does not affect the running broker, but it prevents the next
+start. Fix it now, because the next restart may be unplanned.`,
+	check: eachBroker(checkConfigNotApplied),
 }}

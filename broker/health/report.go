@@ -2,29 +2,30 @@ package health
 
 import "time"
 
-// This file is what brokers measure. Rates are per second, shares go from 0 to 1.
+// This file defines the measurements that brokers report. Rates are per second, and fractions range
+// from 0 to 1. The JSON form is sent between brokers and served by GET /v1/status.
 
-// Interval is the time between two measurements.
+// Interval is how often a broker measures itself and evaluates the rules.
 const Interval = 2 * time.Second
 
-// DefaultMaxLag is how late a subscriber may be where its stream names nothing.
+// DefaultMaxLag is the subscriber lag that raises SubscriberLag if the stream sets no threshold.
 const DefaultMaxLag = minute
 
-// A Report is what one broker has measured.
+// A Report holds the measurements of a single broker.
 type Report struct {
 	Broker      Broker       `json:"broker"`
-	Streams     []Stream     `json:"streams"` // with the traffic at this broker, and the contents of the shards that it leads
+	Streams     []Stream     `json:"streams"` // local traffic, and the contents of locally led shards
 	Subscribers []Subscriber `json:"subscribers"`
 }
 
-// A StreamName names a stream.
+// A StreamName is the fully qualified name of a stream.
 type StreamName struct {
 	Tenant    string `json:"tenant_id,omitempty"`
 	Namespace string `json:"namespace,omitempty"`
 	Stream    string `json:"stream,omitempty"`
 }
 
-// String returns the name without a tenant and a namespace that are the default.
+// String returns tenant/namespace/stream, omitting leading parts that are "default".
 func (n StreamName) String() string {
 	switch {
 	case n.Tenant != "default":
@@ -35,233 +36,260 @@ func (n StreamName) String() string {
 	return n.Stream
 }
 
-// Traffic is the figures of a shard or a stream.
+// Traffic holds the throughput, latency and size of a shard or stream.
 type Traffic struct {
-	InRecordsPerSec  float64 `json:"in"` // records
+	InRecordsPerSec  float64 `json:"in"`
 	InBytesPerSec    float64 `json:"in_bytes"`
-	OutRecordsPerSec float64 `json:"out"` // records, to all subscribers
-	// AckP99 runs from a publish's arrival at a core to its outcome. Of several shards it is the worst.
+	OutRecordsPerSec float64 `json:"out"` // summed over all subscribers
+	// AckP99 is the p99 latency from a publish's arrival at a core to its outcome. For several
+	// shards it is the maximum.
 	AckP99      Seconds `json:"ack_p99_seconds"`
-	Lag         Seconds `json:"lag_seconds"`  // of the subscriber that is furthest behind
-	StoredBytes int64   `json:"stored_bytes"` // of one copy
+	Lag         Seconds `json:"lag_seconds"`  // lag of the slowest subscriber
+	StoredBytes int64   `json:"stored_bytes"` // size of a single replica
 }
 
-// Add adds the traffic of another shard, stream or broker.
+// Add merges o into t. Rates and sizes are summed, and latency and lag take the maximum.
 func (t *Traffic) Add(o Traffic) {
-	t.InRecordsPerSec, t.InBytesPerSec, t.OutRecordsPerSec, t.StoredBytes = t.InRecordsPerSec+o.InRecordsPerSec, t.InBytesPerSec+o.InBytesPerSec, t.OutRecordsPerSec+o.OutRecordsPerSec, t.StoredBytes+o.StoredBytes
-	t.AckP99, t.Lag = max(t.AckP99, o.AckP99), max(t.Lag, o.Lag)
+	t.InRecordsPerSec += o.InRecordsPerSec
+	t.InBytesPerSec += o.InBytesPerSec
+	t.OutRecordsPerSec += o.OutRecordsPerSec
+	t.StoredBytes += o.StoredBytes
+	t.AckP99 = max(t.AckP99, o.AckP99)
+	t.Lag = max(t.Lag, o.Lag)
 }
 
-// A Stream is the figures of a stream.
+// A Stream holds the measurements of a stream and its shards.
 type Stream struct {
 	StreamName
 	Traffic
-	Durable           bool    `json:"durable"`
-	Retention         Seconds `json:"retention_seconds,omitempty"`  // retention; 0 for no bound
-	RetentionBytes    int64   `json:"retention_bytes,omitempty"`    // likewise, of each shard
-	SlowestSubscriber string  `json:"slowest_subscriber,omitempty"` // the subscriber that Behind is of
+	Durable        bool    `json:"durable"`
+	Retention      Seconds `json:"retention_seconds,omitempty"` // 0 means unlimited
+	RetentionBytes int64   `json:"retention_bytes,omitempty"`   // per shard; 0 means unlimited
+	// the subscriber with the largest lag
+	SlowestSubscriber string  `json:"slowest_subscriber,omitempty"`
 	Shards            []Shard `json:"shards"`
 }
 
-// A Shard is the figures of a shard.
+// A Shard holds the measurements of one shard of a stream.
 type Shard struct {
 	Traffic
-	Broker string   `json:"broker,omitempty"` // that leads it; empty when that one has not reported
+	Broker string   `json:"broker,omitempty"` // the leader; empty if it has not reported
 	Core   int      `json:"core"`
 	Lane   uint64   `json:"lane"`
-	Keys   []HotKey `json:"keys,omitempty"` // the heaviest ones of a busy shard, by sampling
+	Keys   []HotKey `json:"keys,omitempty"` // sampled, and only for a busy shard
 }
 
-// A HotKey is a record key, cut to 64 bytes, with its share of a shard's records.
+// A HotKey is a frequent record key, truncated to 64 bytes, with its fraction of a shard's records.
 type HotKey struct {
 	Key   string  `json:"key"`
 	Share float64 `json:"share"`
 }
 
-// A Subscriber is a subscription or a consumer group in one shard.
+// A Subscriber holds the measurements of a subscription or consumer group on one shard.
 type Subscriber struct {
 	StreamName
 	Shard       uint32 `json:"shard"`
-	DisplayName string `json:"name"` // the group, else the client's own name, else its principal and address
+	DisplayName string `json:"name"` // group name, client name, or principal and address
 	IsGroup     bool   `json:"group"`
 	Peer        string `json:"peer,omitempty"`
 	Broker      string `json:"broker"`
 	State       string `json:"state"`
 
-	ReadRate    float64 `json:"read_rate"`    // records, over 10 s
-	ArrivalRate float64 `json:"arrival_rate"` // likewise
+	ReadRate    float64 `json:"read_rate"`    // records/s delivered, averaged over 10 s
+	ArrivalRate float64 `json:"arrival_rate"` // records/s published, averaged over 10 s
 	LagRecords  uint64  `json:"lag_records"`
-	Lag         Seconds `json:"lag_seconds"`     // age of the first record that it has not been sent
-	MaxLag      Seconds `json:"max_lag_seconds"` // of its stream
+	Lag         Seconds `json:"lag_seconds"`     // age of the oldest record not yet sent
+	MaxLag      Seconds `json:"max_lag_seconds"` // the stream's threshold for SubscriberLag
 	CatchingUp  bool    `json:"catching_up"`
 
-	LosingRecords bool    `json:"losing_records,omitempty"`       // it has lost records in the last 10 s
-	TimeToLoss    Seconds `json:"time_to_loss_seconds,omitempty"` // until retention reaches it at this pace; 0 for never
-	// RequiredRetentionBytes is set where the bound on bytes does: a bound that would last for 4 h.
+	LosingRecords bool `json:"losing_records,omitempty"` // it missed records in the last 10 s
+	// until retention overtakes it; 0 means never
+	TimeToLoss Seconds `json:"time_to_loss_seconds,omitempty"`
+	// RequiredRetentionBytes is set if the size limit, not the age limit, will cause the loss. It
+	// is a size limit that would last for 4 hours.
 	RequiredRetentionBytes int64 `json:"required_retention_bytes,omitempty"`
 
 	DeadLetters       uint64  `json:"dead_letters,omitempty"`
-	RecentDeadLetters uint64  `json:"recent_dead_letters,omitempty"` // of these, in the last minute
-	ClaimAge          Seconds `json:"claim_age_seconds,omitempty"`   // of the oldest claim
-	LeaseDuration     Seconds `json:"lease_seconds,omitempty"`       // that it was given at a time
+	RecentDeadLetters uint64  `json:"recent_dead_letters,omitempty"` // added in the last minute
+	ClaimAge          Seconds `json:"claim_age_seconds,omitempty"`   // age of the oldest unsettled claim
+	// length of each lease on that claim
+	LeaseDuration Seconds `json:"lease_seconds,omitempty"`
 }
 
-// A Broker is the figures of a broker. One that has not reported has only the first group.
+// A Broker holds the state and measurements of a broker. The fields up to LastFailover come from
+// the cluster's view. The others are zero if the broker has not reported.
 type Broker struct {
 	Name           string  `json:"name"`
 	Zone           string  `json:"zone,omitempty"`
 	State          string  `json:"state"`     // joining, active, draining or leaving
-	LedLanes       int     `json:"led_lanes"` // lanes
+	LedLanes       int     `json:"led_lanes"` // number of lanes that it leads
 	UnreachableFor Seconds `json:"unreachable_seconds"`
-	StoppedCleanly bool    `json:"stopped_cleanly,omitempty"` // it said goodbye before it went away
-	DataLost       bool    `json:"data_lost,omitempty"`       // a broker without its data runs in its place
-	ClockSkew      Seconds `json:"clock_skew_seconds"`        // by which its system's clock is ahead of the cluster's median
-	// Failovers counts the times in 5 minutes that it lost lanes in an election that nobody asked for.
-	Failovers    int     `json:"failovers,omitempty"`
-	LastFailover Seconds `json:"last_failover_seconds,omitempty"` // how long ago
+	StoppedCleanly bool    `json:"stopped_cleanly,omitempty"` // it announced its shutdown
+	DataLost       bool    `json:"data_lost,omitempty"`       // it restarted with an empty data directory
+	// its system clock minus the cluster's median
+	ClockSkew Seconds `json:"clock_skew_seconds"`
+	// Failovers counts the unplanned elections in the last 5 minutes in which the broker lost
+	// leadership.
+	Failovers int `json:"failovers,omitempty"`
+	// time since the latest failover
+	LastFailover Seconds `json:"last_failover_seconds,omitempty"`
 
 	Version          string            `json:"version,omitempty"`
 	PID              int               `json:"pid,omitempty"`
 	Uptime           Seconds           `json:"uptime_seconds"`
-	CoreLoads        []float64         `json:"core_loads"` // share of the time in which each one works
+	CoreLoads        []float64         `json:"core_loads"` // busy fraction of each core
 	Metrics          Metrics           `json:"metrics"`
 	Disk             Disk              `json:"disk"`
 	Memory           Memory            `json:"memory"`
 	CPU              CPU               `json:"cpu"`
 	UDP              UDP               `json:"udp"`
 	Certificate      Certificate       `json:"certificate"`
-	ClockStep        Seconds           `json:"clock_step_seconds"` // by which the system's clock is ahead of the broker's time
+	ClockStep        Seconds           `json:"clock_step_seconds"` // its system clock minus its own time
 	Limits           []Limit           `json:"limits,omitempty"`
 	Rejections       []Rejection       `json:"rejections,omitempty"`
 	ThrottledTenants []ThrottledTenant `json:"throttled_tenants,omitempty"`
-	PendingSettings  []string          `json:"pending_settings,omitempty"` // changes of settings that wait for a restart
-	Faults           []Fault           `json:"faults,omitempty"`
+	// changed settings that need a restart
+	PendingSettings []string `json:"pending_settings,omitempty"`
+	Faults          []Fault  `json:"faults,omitempty"`
 }
 
-// A Disk is the file system of a broker's data directory.
+// A Disk holds the measurements of the file system that contains a broker's data directory.
 type Disk struct {
 	Path      string `json:"path"`
 	Bytes     int64  `json:"bytes"`
 	FreeBytes int64  `json:"free_bytes"`
-	Full      bool   `json:"full,omitempty"` // appends are refused
-	Hung      bool   `json:"hung,omitempty"` // a write has had no answer for an Interval
+	Full      bool   `json:"full,omitempty"` // appends are being rejected
+	Hung      bool   `json:"hung,omitempty"` // a write has been pending for an Interval
 
-	SyncP99         Seconds `json:"sync_p99_seconds"`
-	BaselineSync    Seconds `json:"baseline_sync_seconds"`     // 0 until it is known
-	LoadInducedSync Seconds `json:"load_induced_sync_seconds"` // of SyncP99, what large writes and busy CPUs account for
-	SlowestSync     Seconds `json:"slowest_sync_seconds"`      // of 5 minutes
+	SyncP99      Seconds `json:"sync_p99_seconds"`
+	BaselineSync Seconds `json:"baseline_sync_seconds"` // typical SyncP99; 0 until known
+	// part of SyncP99 due to large writes and CPU load
+	LoadInducedSync Seconds `json:"load_induced_sync_seconds"`
+	SlowestSync     Seconds `json:"slowest_sync_seconds"` // in the last 5 minutes
 
-	GrowthBytesPerSec float64       `json:"growth_bytes_per_sec"`      // bytes
-	FullIn            Seconds       `json:"full_in_seconds,omitempty"` // 0 for not within a week
-	FastestGrowing    []StreamUsage `json:"fastest_growing,omitempty"` // the streams that will take most
-	Largest           []StreamUsage `json:"largest,omitempty"`
+	GrowthBytesPerSec float64 `json:"growth_bytes_per_sec"`
+	FullIn            Seconds `json:"full_in_seconds,omitempty"` // 0 if not within a week
+	// by forecast growth, largest first
+	FastestGrowing []StreamUsage `json:"fastest_growing,omitempty"`
+	Largest        []StreamUsage `json:"largest,omitempty"`
 }
 
-// A StreamUsage is what a stream takes of a disk.
+// A StreamUsage is the disk usage of a stream on one broker.
 type StreamUsage struct {
 	StreamName
 	Bytes             int64   `json:"bytes"`
 	GrowthBytesPerSec float64 `json:"growth_bytes_per_sec"`
-	HeadroomBytes     float64 `json:"-"`              // bytes that its retention lets it grow by
-	OldestAge         Seconds `json:"oldest_seconds"` // age of its first record; in Disk.Largest
-	NewestAge         Seconds `json:"newest_seconds"` // and of its last
+	HeadroomBytes     float64 `json:"-"`              // growth that its retention still allows
+	OldestAge         Seconds `json:"oldest_seconds"` // age of its first record; set in Disk.Largest
+	NewestAge         Seconds `json:"newest_seconds"` // age of its last record; set in Disk.Largest
 
 	Shards     int   `json:"shards"`
-	ShardBytes int64 `json:"shard_bytes"` // of the largest one
+	ShardBytes int64 `json:"shard_bytes"` // size of its largest shard
 }
 
-// Memory is what a broker holds for its clients.
+// Memory describes the memory that a broker holds on behalf of clients.
 type Memory struct {
-	Bytes             int64  `json:"bytes"`
-	BudgetBytes       int64  `json:"budget_bytes"`
-	WaitingPublishers int    `json:"waiting_publishers,omitempty"` // publishers that wait for a part of LimitBytes
+	Bytes       int64 `json:"bytes"`
+	BudgetBytes int64 `json:"budget_bytes"`
+	// blocked because LimitBytes is used up
+	WaitingPublishers int    `json:"waiting_publishers,omitempty"`
 	LimitBytes        int64  `json:"publish_inflight_bytes"`
-	TopClient         string `json:"top_client,omitempty"` // the client that holds most of that
+	TopClient         string `json:"top_client,omitempty"` // holds the largest part of LimitBytes
 	TopClientBytes    int64  `json:"top_client_bytes,omitempty"`
 }
 
-// CPU is the time that a broker is kept from running.
+// CPU describes the CPU time that is withheld from a broker. Stolen and Throttled are fractions of
+// the elapsed time.
 type CPU struct {
 	Stolen       float64 `json:"stolen"`
 	Throttled    float64 `json:"throttled"`
-	Limit        float64 `json:"limit,omitempty"`       // CPUs that its cgroup allows
-	LimitFile    string  `json:"limit_file,omitempty"`  // that says so
-	LongestPause Seconds `json:"longest_pause_seconds"` // its longest standstill of 5 minutes
+	Limit        float64 `json:"limit,omitempty"`       // number of CPUs that its cgroup allows
+	LimitFile    string  `json:"limit_file,omitempty"`  // cgroup file that sets Limit
+	LongestPause Seconds `json:"longest_pause_seconds"` // longest process stall in 5 minutes
 }
 
-// UDP is how a broker's datagrams fare.
+// UDP describes a broker's UDP sockets.
 type UDP struct {
-	Dropped              float64 `json:"dropped"` // share, by the kernel
+	Dropped              float64 `json:"dropped"` // fraction of datagrams that the kernel dropped
 	BufferBytes          int     `json:"buffer_bytes"`
 	RequestedBufferBytes int     `json:"requested_buffer_bytes"`
-	Ports                string  `json:"ports"`                  // with commas between them
-	BlockedFrom          string  `json:"blocked_from,omitempty"` // a client that has an answer over TCP only
+	Ports                string  `json:"ports"` // comma-separated
+	// a client that reaches the broker only over TCP
+	BlockedFrom string `json:"blocked_from,omitempty"`
 }
 
-// A Certificate is the one that clients are shown.
+// A Certificate describes the TLS certificate that the broker presents to clients.
 type Certificate struct {
 	File       string    `json:"file"`
 	Name       string    `json:"name"`
 	Expires    time.Time `json:"expires,omitzero"`
-	SelfSigned bool      `json:"self_signed,omitempty"` // the broker has made it
+	SelfSigned bool      `json:"self_signed,omitempty"` // generated by the broker
 }
 
-// A Limit is a count with a bound.
+// A Limit is the current use and the maximum of a limited resource.
 type Limit struct {
 	Resource string `json:"resource"`
-	Setting  string `json:"setting,omitempty"` // empty where the bound is fixed; OpenFiles for that of the process
-	Used     int64  `json:"used"`
-	Max      int64  `json:"max"`
+	// the setting that raises Max, OpenFiles, or empty if fixed
+	Setting string `json:"setting,omitempty"`
+	Used    int64  `json:"used"`
+	Max     int64  `json:"max"`
 }
 
-// OpenFiles stands for RLIMIT_NOFILE in Limit.Setting.
+// OpenFiles is the Limit.Setting for RLIMIT_NOFILE, named as in a systemd unit.
 const OpenFiles = "LimitNOFILE"
 
-// A Rejection counts the times that one client was refused in the last minute, and has the last reason.
+// A Rejection summarizes a client's authentication and authorization failures in the last minute,
+// with the details of the latest failure.
 type Rejection struct {
-	Client    string  `json:"name"`
-	Tenant    string  `json:"tenant_id"`
-	Principal string  `json:"principal,omitempty"`
-	Action    string  `json:"action,omitempty"` // that it lacks; empty when it was not let in
+	Client    string `json:"name"`
+	Tenant    string `json:"tenant_id"`
+	Principal string `json:"principal,omitempty"`
+	// the missing action; empty if authentication failed
+	Action    string  `json:"action,omitempty"`
 	Object    string  `json:"object,omitempty"`
 	Reason    string  `json:"reason"`
 	Count     int     `json:"count"`
-	SinceLast Seconds `json:"since_last_seconds"` // since the last one
+	SinceLast Seconds `json:"since_last_seconds"` // time since the latest failure
 }
 
-// A ThrottledTenant is a tenant that was held back.
+// A ThrottledTenant is a tenant whose requests were delayed or rejected by its quota.
 type ThrottledTenant struct {
 	Tenant          string  `json:"tenant_id"`
-	ThrottledPerSec float64 `json:"throttled_per_sec"` // a second
+	ThrottledPerSec float64 `json:"throttled_per_sec"`
 }
 
-// A Fault is something that a part of a broker knows to be wrong, in its own words.
+// A Fault is an error condition that a component of the broker has detected itself.
 type Fault struct {
 	Code     Code   `json:"code"`
 	Text     string `json:"text"`
-	Critical bool   `json:"critical,omitempty"` // clients notice it
+	Critical bool   `json:"critical,omitempty"` // it affects clients
 }
 
-// TruncateFaults keeps so many faults of each code, and one more that counts the rest.
+// TruncateFaults keeps the first limit faults of each code and replaces the rest with a single
+// fault that counts them. A single excess fault is kept as it is.
 func TruncateFaults(faults []Fault, limit int) (kept []Fault) {
-	counts, rest := map[Code]int{}, map[Code]int{}
+	counts := map[Code]int{}
+	lastIndex := map[Code]int{} // in kept
 	for _, f := range faults {
-		if counts[f.Code]++; counts[f.Code] <= limit+1 {
-			rest[f.Code], kept = len(kept), append(kept, f)
+		counts[f.Code]++
+		if counts[f.Code] <= limit+1 {
+			lastIndex[f.Code] = len(kept)
+			kept = append(kept, f)
 			continue
 		}
-		last := &kept[rest[f.Code]]
-		last.Text, last.Critical = formatNumber(counts[f.Code]-limit)+" more, which the log has", last.Critical || f.Critical
+		last := &kept[lastIndex[f.Code]]
+		last.Text = formatNumber(counts[f.Code]-limit) + " more; see the broker's log"
+		last.Critical = last.Critical || f.Critical
 	}
 	return kept
 }
 
-// A Lane is a replicated lane, as the judging broker sees it.
+// A Lane is the replication state of a lane, as seen by the broker that evaluates the rules.
 type Lane struct {
 	Name            string
-	Leader          string   // empty for none
-	DesiredReplicas int      // copies
-	InSyncReplicas  int      // of these
-	OutOfSyncNodes  []string // brokers whose copy is not whole
-	MissingRecords  uint64   // records that those are still to fetch
+	Leader          string // empty if there is no leader
+	DesiredReplicas int
+	InSyncReplicas  int
+	OutOfSyncNodes  []string // brokers whose replica is not in sync
+	MissingRecords  uint64   // records that these replicas still have to fetch
 }

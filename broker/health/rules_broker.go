@@ -5,66 +5,83 @@ import (
 	"strings"
 )
 
-// faultRule makes the rule of a kind that the parts of a broker find themselves.
+// faultRule returns a rule that raises a problem for each broker that reports a Fault with the
+// rule's code.
 func faultRule(impact, advice, command string) func(*evaluation) {
 	return eachBroker(func(c *evaluation, b *Broker) {
 		if texts, _ := c.faults(b); texts != nil {
 			c.raise(Problem{
-				Broker: b.Name, Text: b.Name + ": " + texts[0], Evidence: texts[1:],
-				Impact: impact, Advice: advice, Command: command,
+				Broker:   b.Name,
+				Text:     b.Name + ": " + texts[0],
+				Evidence: texts[1:],
+				Impact:   impact,
+				Advice:   advice,
+				Command:  command,
 			})
 		}
 	})
 }
 
 func checkConfigNotApplied(c *evaluation, b *Broker) {
-	p := Problem{Broker: b.Name, Impact: "It runs as before. Its next start takes the files as they are, or fails."}
+	p := Problem{
+		Broker: b.Name,
+		Impact: "The broker runs with its previous settings. Its next start applies the current files, or fails.",
+	}
 	texts, _ := c.faults(b)
 	switch {
 	case texts != nil:
-		p.Advice, p.Command = "Mend what this names on that machine. Then: `felixd reload`.", "felixd config check"
+		p.Advice = "Fix the error on that machine, then run `felixd reload`."
+		p.Command = "felixd config check"
 	case len(b.PendingSettings) > 0:
-		p.Advice, p.Command = "Take the change back and reload, or restart "+b.Name+".", "systemctl restart felixd"
+		p.Advice = "Revert the change and reload, or restart " + b.Name + "."
+		p.Command = "systemctl restart felixd"
 	default:
 		return
 	}
 	texts = append(texts, b.PendingSettings...)
-	p.Text, p.Evidence = b.Name+": "+texts[0], texts[1:]
+	p.Text = b.Name + ": " + texts[0]
+	p.Evidence = texts[1:]
 	c.raise(p)
 }
 
 func checkCoreStalled(c *evaluation, b *Broker) {
 	if texts, _ := c.faults(b); texts != nil {
 		c.raise(Problem{
-			Broker: b.Name, Text: b.Name + ": " + texts[0], Evidence: texts[1:],
-			Impact:  "Its clients wait. Nothing acknowledged is lost.",
-			Advice:  "Keep the evidence on " + b.Name + ", then restart the broker.",
-			Command: "felix doctor --bundle felix-bundle.tar.gz",
+			Broker:   b.Name,
+			Text:     b.Name + ": " + texts[0],
+			Evidence: texts[1:],
+			Impact:   "Its clients are blocked. No acknowledged record is lost.",
+			Advice:   "Save a support bundle on " + b.Name + ", then restart the broker.",
+			Command:  "felix doctor --bundle felix-bundle.tar.gz",
 		})
 	}
 }
 
 func checkCPUStarved(c *evaluation, b *Broker) {
 	cpu := &b.CPU
-	if share := max(cpu.Stolen, cpu.Throttled); b.isDrained() || !c.isActive(b.Name, share > 0.05, share > 0.02) {
+	starved := max(cpu.Stolen, cpu.Throttled)
+	if b.isDrained() || !c.isActive(b.Name, starved > 0.05, starved > 0.02) {
 		return
 	}
 	p := Problem{
-		Broker: b.Name, Text: fmt.Sprintf("other guests of its host take %s of the CPUs of %s", formatPercent(cpu.Stolen), b.Name),
-		Impact:  "Acks and deliveries pause with it. Nothing is lost.",
-		Advice:  "Move it to a machine with CPUs of its own. On " + b.Name + ", the column st shows what is stolen.",
+		Broker:  b.Name,
+		Text:    fmt.Sprintf("other virtual machines steal %s of the CPU time of %s", formatPercent(cpu.Stolen), b.Name),
+		Impact:  "Acks and deliveries are delayed. Nothing is lost.",
+		Advice:  "Move the broker to a machine with dedicated CPUs. On " + b.Name + ", the st column shows stolen time.",
 		Command: "vmstat 1 5",
 	}
+	notStarved := func(o *Broker) bool { return o.CPU.Stolen <= 0.02 }
 	if cpu.Throttled > cpu.Stolen {
-		none := "-1" // cgroup v1
+		unlimited := "-1" // cgroup v1
 		if strings.HasSuffix(cpu.LimitFile, "cpu.max") {
-			none = "max"
+			unlimited = "max"
 		}
-		p.Text = fmt.Sprintf("%s is throttled %s of the time: its cgroup allows %.3g CPUs", b.Name, formatPercent(cpu.Throttled),
-			cpu.Limit)
-		p.Advice = "Take the limit out of its unit or pod. As root on " + b.Name + ", this lifts it until the next start."
-		p.Command = "echo " + none + " > " + shellQuote(cpu.LimitFile)
-	} else if c.canDrain(b) && c.countOtherBrokers(b, func(o *Broker) bool { return o.CPU.Stolen <= 0.02 }) >= 2 {
+		p.Text = fmt.Sprintf("%s is throttled %s of the time: its cgroup allows %.3g CPUs",
+			b.Name, formatPercent(cpu.Throttled), cpu.Limit)
+		p.Advice = "Remove the CPU limit from its unit or pod. To lift it until the next start, run as root on " +
+			b.Name + ":"
+		p.Command = "echo " + unlimited + " > " + shellQuote(cpu.LimitFile)
+	} else if c.canDrain(b) && c.countOtherBrokers(b, notStarved) >= 2 {
 		p.adviseDrain(b)
 	}
 	c.raise(p)
@@ -77,10 +94,11 @@ func checkCertExpiring(c *evaluation, b *Broker) {
 		return
 	}
 	p := Problem{
-		Broker: b.Name, Text: fmt.Sprintf("certificate of %s for %s expires in %v", b.Name, cert.Name, left),
-		Impact: "From " + formatTime(c.Time, left) + " on no client connects.",
-		Advice: fmt.Sprintf("Replace %s and its key on %s. They are read within 30 s, or at once after this.", cert.File,
-			b.Name),
+		Broker: b.Name,
+		Text:   fmt.Sprintf("certificate of %s for %s expires in %v", b.Name, cert.Name, left),
+		Impact: "No client can connect after " + formatTime(c.Time, left) + ".",
+		Advice: fmt.Sprintf("Replace %s and its key on %s. The broker loads them within 30 s, or immediately with:",
+			cert.File, b.Name),
 		Command: "felixd reload",
 	}
 	if left <= 2*day {
@@ -88,25 +106,29 @@ func checkCertExpiring(c *evaluation, b *Broker) {
 	}
 	if left <= 0 {
 		p.Text = fmt.Sprintf("certificate of %s for %s expired %v ago", b.Name, cert.Name, -left)
-		p.Impact = "No client can connect. Open connections go on."
+		p.Impact = "No client can connect. Open connections continue."
 	}
 	if cert.SelfSigned {
-		p.Advice = "A restart of " + b.Name + " makes a new one. Give clients " + cert.File + " if it changes."
+		p.Advice = "Restart " + b.Name + " to generate a new certificate. If " + cert.File +
+			" changes, distribute it to the clients."
 		p.Command = "systemctl restart felixd"
 	}
 	c.raise(p)
 }
 
 func checkUDPBlocked(c *evaluation, b *Broker) {
-	if u := &b.UDP; u.BlockedFrom != "" {
-		c.raise(Problem{
-			Broker: b.Name, Text: fmt.Sprintf("%s reaches %s over TCP, and not over UDP", u.BlockedFrom, b.Name),
-			Impact: "Clients there that speak only QUIC cannot connect.",
-			Advice: fmt.Sprintf("Open UDP %s in every firewall on the way, then run `felix doctor` on %s again. As root on %s, "+
-				"with nftables:", u.Ports, u.BlockedFrom, b.Name),
-			Command: "nft insert rule inet filter input udp dport '{" + u.Ports + "}' accept",
-		})
+	u := &b.UDP
+	if u.BlockedFrom == "" {
+		return
 	}
+	c.raise(Problem{
+		Broker: b.Name,
+		Text:   fmt.Sprintf("%s reaches %s over TCP, but not over UDP", u.BlockedFrom, b.Name),
+		Impact: "Clients on that machine that support only QUIC cannot connect.",
+		Advice: fmt.Sprintf("Open UDP %s in every firewall in between, then run `felix doctor` on %s again. "+
+			"For nftables, run as root on %s:", u.Ports, u.BlockedFrom, b.Name),
+		Command: "nft insert rule inet filter input udp dport '{" + u.Ports + "}' accept",
+	})
 }
 
 func checkUDPDrops(c *evaluation, b *Broker) {
@@ -115,43 +137,51 @@ func checkUDPDrops(c *evaluation, b *Broker) {
 		return
 	}
 	p := Problem{
-		Broker: b.Name, Text: fmt.Sprintf("the kernel of %s drops %s of its datagrams", b.Name, formatPercent(u.Dropped)),
-		Impact:   "QUIC clients send them again and slow down. Nothing is lost.",
-		Advice:   "As root on " + b.Name + "; the broker takes the larger buffer without a restart.",
-		Command:  fmt.Sprintf("sysctl -w net.core.rmem_max=%d", u.RequestedBufferBytes),
-		Evidence: []string{fmt.Sprintf("its sockets have %s, and ask for %s", formatBytes(u.BufferBytes), formatBytes(u.RequestedBufferBytes))},
+		Broker:  b.Name,
+		Text:    fmt.Sprintf("the kernel of %s drops %s of its datagrams", b.Name, formatPercent(u.Dropped)),
+		Impact:  "QUIC clients retransmit and slow down. Nothing is lost.",
+		Advice:  "Raise the socket buffer limit as root on " + b.Name + ". The broker needs no restart.",
+		Command: fmt.Sprintf("sysctl -w net.core.rmem_max=%d", u.RequestedBufferBytes),
+		Evidence: []string{fmt.Sprintf("its socket buffers have %s of the requested %s",
+			formatBytes(u.BufferBytes), formatBytes(u.RequestedBufferBytes))},
 	}
 	if u.BufferBytes >= u.RequestedBufferBytes {
-		p.Advice, p.Command = "More arrives than it can read. Give it more CPUs and listeners.", "felix top"
+		p.Advice = "Datagrams arrive faster than the broker can read them. Add CPUs and listeners."
+		p.Command = "felix top"
 	}
 	c.raise(p)
 }
 
-// adviseSetting advises to change one, which a reload takes.
+// adviseSetting sets the remediation to changing a reloadable setting on b.
 func (p *Problem) adviseSetting(b *Broker, key string, value any) {
-	p.Advice = fmt.Sprintf("Write `%s: %v` into the configuration file of %s, then type there:", key, value, b.Name)
+	p.Advice = fmt.Sprintf("Set `%s: %v` in the configuration file of %s, then run there:", key, value, b.Name)
 	p.Command = "felixd reload"
 }
 
 func checkNearLimit(c *evaluation, b *Broker) {
 	for _, l := range b.Limits {
-		subject, share := b.Name+" "+l.Resource, float64(l.Used)/float64(l.Max)
-		if l.Max <= 0 || !c.isActive(subject, share > 0.8, share > 0.7) {
+		subject := b.Name + " " + l.Resource
+		usage := float64(l.Used) / float64(l.Max)
+		if l.Max <= 0 || !c.isActive(subject, usage > 0.8, usage > 0.7) {
 			continue
 		}
 		p := Problem{
-			Subject: subject, Broker: b.Name,
-			Text:   fmt.Sprintf("%s has %s of at most %s %s", b.Name, formatNumber(l.Used), formatNumber(l.Max), l.Resource),
-			Impact: "At the limit new ones are refused.",
+			Subject: subject,
+			Broker:  b.Name,
+			Text:    fmt.Sprintf("%s has %s of at most %s %s", b.Name, formatNumber(l.Used), formatNumber(l.Max), l.Resource),
+			Impact:  "At the limit, further " + l.Resource + " are rejected.",
 		}
 		if l.Used >= l.Max {
-			p.Severity, p.Impact = ActNow, "New ones are refused."
+			p.Severity = ActNow
+			p.Impact = "Further " + l.Resource + " are rejected."
 		}
 		switch l.Setting {
 		case "":
-			p.Advice, p.Command = "The limit is fixed. Remove those that are not needed.", "felix stream ls"
+			p.Advice = "This limit is fixed. Delete the " + l.Resource + " that are not needed."
+			p.Command = "felix stream ls"
 		case OpenFiles:
-			p.Advice = "Raise " + OpenFiles + " in its unit. As root on " + b.Name + ", this does until the next start."
+			p.Advice = "Raise " + OpenFiles + " in its systemd unit. To raise it until the next start, run as root on " +
+				b.Name + ":"
 			p.Command = fmt.Sprintf("prlimit --pid %d --nofile=%d", b.PID, 4*l.Max)
 		default:
 			p.adviseSetting(b, l.Setting, 2*max(l.Max, l.Used))
@@ -166,14 +196,17 @@ func checkMemoryFull(c *evaluation, b *Broker) {
 		return
 	}
 	p := Problem{
-		Broker: b.Name, Text: fmt.Sprintf("publishes wait for memory on %s; %s holds %s of %s", b.Name, m.TopClient,
-			formatBytes(m.TopClientBytes), formatBytes(m.LimitBytes)),
-		Impact:  fmt.Sprintf("The broker has stopped reading from %s. Nothing is lost.", formatCount(m.WaitingPublishers, "publisher")),
+		Broker: b.Name,
+		Text: fmt.Sprintf("publishes wait for memory on %s; %s holds %s of %s",
+			b.Name, m.TopClient, formatBytes(m.TopClientBytes), formatBytes(m.LimitBytes)),
+		Impact: fmt.Sprintf("The broker has stopped reading from %s. Nothing is lost.",
+			formatCount(m.WaitingPublishers, "publisher")),
 		Advice:  "Raise memory_budget and publish_inflight_bytes on " + b.Name + ", check them, and restart the broker.",
 		Command: "felixd config check",
 	}
-	if more := min(4*m.LimitBytes, m.BudgetBytes/4) >> 20; more > m.LimitBytes>>20 {
-		p.adviseSetting(b, "publish_inflight_bytes", fmt.Sprintf("%dMiB", more))
+	suggestedMiB := min(4*m.LimitBytes, m.BudgetBytes/4) >> 20
+	if suggestedMiB > m.LimitBytes>>20 {
+		p.adviseSetting(b, "publish_inflight_bytes", fmt.Sprintf("%dMiB", suggestedMiB))
 	}
 	c.raise(p)
 }
@@ -181,9 +214,12 @@ func checkMemoryFull(c *evaluation, b *Broker) {
 func checkQuotaExceeded(c *evaluation, b *Broker) {
 	for _, q := range b.ThrottledTenants {
 		c.raise(Problem{
-			Subject: q.Tenant, StreamName: StreamName{Tenant: q.Tenant}, Text: "tenant " + q.Tenant + " is held back by its quota",
-			Impact: fmt.Sprintf("Its requests wait or are refused, %s times a second. Other tenants go on.", formatNumber(q.ThrottledPerSec)),
-			Advice: "This shows its use and its bounds. To raise one, add --publish-records, --publish-bytes, " +
+			Subject:    q.Tenant,
+			StreamName: StreamName{Tenant: q.Tenant},
+			Text:       "tenant " + q.Tenant + " is throttled by its quota",
+			Impact: fmt.Sprintf("%s of its requests per second are delayed or rejected. Other tenants are not affected.",
+				formatNumber(q.ThrottledPerSec)),
+			Advice: "The command shows its usage and limits. To raise a limit, add --publish-records, --publish-bytes, " +
 				"--deliver-bytes, --stored-bytes, --connections or --subscriptions with a value.",
 			Command: StreamName{Tenant: "default"}.Command("tenant quota", "", q.Tenant),
 		})
@@ -192,23 +228,27 @@ func checkQuotaExceeded(c *evaluation, b *Broker) {
 
 func checkClientRejected(c *evaluation, b *Broker) {
 	for _, r := range b.Rejections {
-		subject, tenant := r.Tenant+"/"+r.Client, StreamName{Tenant: r.Tenant}
+		subject := r.Tenant + "/" + r.Client
 		if r.SinceLast >= 20 || !c.isActive(subject, r.Count >= 10, r.Count >= 3) {
 			continue
 		}
+		tenant := StreamName{Tenant: r.Tenant}
 		p := Problem{
-			Subject: subject, StreamName: tenant, Text: fmt.Sprintf("%s was refused %s times in a minute", r.Client, formatNumber(r.Count)),
-			Impact:  "It does not do its work: " + r.Reason + ".",
-			Advice:  "Give it a valid key, or stop it. This lists the keys and when they end.",
-			Command: tenant.Command("key ls", ""),
+			Subject:    subject,
+			StreamName: tenant,
+			Text:       fmt.Sprintf("%s was rejected %s times in a minute", r.Client, formatNumber(r.Count)),
+			Impact:     "Its requests fail: " + r.Reason + ".",
+			Advice:     "Give the client a valid key, or stop it. The command lists the keys and their expiry.",
+			Command:    tenant.Command("key ls", ""),
 		}
 		if !strings.Contains(r.Client, r.Principal) {
 			p.Text += ", as " + r.Principal
 		}
 		if r.Tenant == "" {
-			p.Advice, p.Command = "Give it a valid key, or stop it. The audit trail has its attempts.", "felix audit --all"
+			p.Advice = "Give the client a valid key, or stop it. The audit log lists its attempts."
+			p.Command = "felix audit --all"
 		} else if r.Action != "" {
-			p.Advice = "If it should have the right, this prints the command that gives it."
+			p.Advice = "If the client should have the permission, this command shows how to grant it."
 			p.Command = tenant.Command("access why", "", r.Principal, r.Action, r.Object)
 		}
 		c.raise(p)

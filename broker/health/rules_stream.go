@@ -7,7 +7,7 @@ import (
 	"slices"
 )
 
-// coreLoad returns how busy the core of a shard is.
+// coreLoad returns the busy fraction of the core that runs the shard, or 0 if it is unknown.
 func (c *evaluation) coreLoad(s *Shard) float64 {
 	if cores := c.broker(s.Broker).CoreLoads; s.Core < len(cores) {
 		return cores[s.Core]
@@ -15,7 +15,7 @@ func (c *evaluation) coreLoad(s *Shard) float64 {
 	return 0
 }
 
-// minHotRecordsPerSec is the records a second below which a shard is not what keeps its core busy.
+// minHotRecordsPerSec is the rate below which a shard is never blamed for a busy core.
 const minHotRecordsPerSec = 100
 
 func checkShardHot(c *evaluation) {
@@ -29,19 +29,27 @@ func checkShardHot(c *evaluation) {
 		}
 		median := Median(rates)
 		for i, shard := range s.Shards {
-			if shard.InRecordsPerSec < max(3*median, minHotRecordsPerSec) {
+			rate := shard.InRecordsPerSec
+			if rate < max(3*median, minHotRecordsPerSec) {
 				continue
 			}
-			subject, load := fmt.Sprintf("%s/%d", s.StreamName, i), c.coreLoad(&shard)
-			if !c.isActive(subject, shard.InRecordsPerSec >= 5*median && load > 0.7, load > 0.5) {
+			subject := fmt.Sprintf("%s/%d", s.StreamName, i)
+			load := c.coreLoad(&shard)
+			if !c.isActive(subject, rate >= 5*median && load > 0.7, load > 0.5) {
 				continue
 			}
 			c.raise(Problem{
-				Subject: subject, StreamName: s.StreamName, Shard: new(uint32(i)), Broker: shard.Broker, Keys: shard.Keys,
-				Text: fmt.Sprintf("shard %d of %s takes %s of its records", i, s.StreamName, formatPercent(shard.InRecordsPerSec/s.InRecordsPerSec)),
-				Impact: fmt.Sprintf("It gets %s records/s, and core %d of %s is %s busy. More shards do not help it.",
-					formatNumber(shard.InRecordsPerSec), shard.Core, shard.Broker, formatPercent(load)),
-				Advice: "Publish with keys that have more values.", Command: s.Command("stream info", "", s.Stream),
+				Subject:    subject,
+				StreamName: s.StreamName,
+				Shard:      new(uint32(i)),
+				Broker:     shard.Broker,
+				Keys:       shard.Keys,
+				Text: fmt.Sprintf("shard %d of %s takes %s of its records",
+					i, s.StreamName, formatPercent(rate/s.InRecordsPerSec)),
+				Impact: fmt.Sprintf("It gets %s records/s, and core %d of %s is %s busy. Adding shards does not help.",
+					formatNumber(rate), shard.Core, shard.Broker, formatPercent(load)),
+				Advice:  "Publish with more varied keys.",
+				Command: s.Command("stream info", "", s.Stream),
 			})
 		}
 	}
@@ -52,66 +60,79 @@ func checkCoreHot(c *evaluation, b *Broker) {
 		return
 	}
 	loads := slices.Sorted(slices.Values(b.CoreLoads))
-	most, next := loads[len(loads)-1], loads[len(loads)-2]
-	if !c.isActive(b.Name, most > 0.9 && next < 0.5, most > 0.75 && next < 0.65) {
+	highest, second := loads[len(loads)-1], loads[len(loads)-2]
+	if !c.isActive(b.Name, highest > 0.9 && second < 0.5, highest > 0.75 && second < 0.65) {
 		return
 	}
-	core := slices.Index(b.CoreLoads, most)
+	core := slices.Index(b.CoreLoads, highest)
 	p := Problem{
 		Broker: b.Name,
-		Text:   fmt.Sprintf("core %d of %s is %s busy, the others at most %s", core, b.Name, formatPercent(most), formatPercent(next)),
-		Impact: "Its shards and clients can go no faster.", Advice: "Spread its load over more shards.", Command: "felix top",
+		Text: fmt.Sprintf("core %d of %s is %s busy, the others at most %s",
+			core, b.Name, formatPercent(highest), formatPercent(second)),
+		Impact:  "That core limits the throughput of its shards and clients.",
+		Advice:  "Spread its load over more shards.",
+		Command: "felix top",
 	}
-	lanes, busiest := map[uint64]float64{}, 0.0
+	laneRates := map[uint64]float64{}
+	highestRate := 0.0
 	for _, s := range c.Streams {
 		for i, shard := range s.Shards {
-			if rate := shard.InRecordsPerSec + shard.OutRecordsPerSec; shard.Broker == b.Name && shard.Core == core && rate >= minHotRecordsPerSec {
-				if lanes[shard.Lane] += rate; rate > busiest {
-					busiest, p.Command = rate, s.Command("stream info", "", s.Stream)
-					p.Evidence = []string{fmt.Sprintf("shard %d of %s moves %s records/s", i, s.StreamName, formatNumber(rate))}
-				}
+			rate := shard.InRecordsPerSec + shard.OutRecordsPerSec
+			if shard.Broker != b.Name || shard.Core != core || rate < minHotRecordsPerSec {
+				continue
+			}
+			laneRates[shard.Lane] += rate
+			if rate > highestRate {
+				highestRate = rate
+				p.Command = s.Command("stream info", "", s.Stream)
+				p.Evidence = []string{fmt.Sprintf("shard %d of %s handles %s records/s", i, s.StreamName, formatNumber(rate))}
 			}
 		}
 	}
 	idle := slices.IndexFunc(c.Brokers, func(o Broker) bool {
 		return o.State == stateActive && len(o.CoreLoads) > 0 && slices.Max(o.CoreLoads) < 0.5
 	})
-	if len(lanes) > 1 && idle >= 0 {
-		lane := slices.MaxFunc(slices.Sorted(maps.Keys(lanes)),
-			func(a, b uint64) int { return cmp.Compare(lanes[a], lanes[b]) })
-		p.Advice = fmt.Sprintf("It leads %d busy lanes. Let another broker lead the busiest.", len(lanes))
+	if len(laneRates) > 1 && idle >= 0 {
+		lane := slices.MaxFunc(slices.Sorted(maps.Keys(laneRates)),
+			func(a, b uint64) int { return cmp.Compare(laneRates[a], laneRates[b]) })
+		p.Advice = fmt.Sprintf("It leads %d busy lanes. Move the busiest to another broker.", len(laneRates))
 		p.Command = fmt.Sprintf("felix cluster move %d %s", lane, shellQuote(c.Brokers[idle].Name))
 	}
 	c.raise(p)
 }
 
+// subject returns the Problem.Subject for problems of s.
 func (s *Subscriber) subject() string {
 	return fmt.Sprintf("%s/%d %s %s", s.StreamName, s.Shard, s.DisplayName, s.Peer)
 }
 
-// newProblem returns one about s, with a sentence that has the predicate between its name and its shard.
+// newProblem returns a problem about s with the text "SUBSCRIBER PREDICATE STREAM, shard N".
+// predicate is a format string for args.
 func (s *Subscriber) newProblem(predicate string, args ...any) Problem {
-	who := "consumer group"
+	kind := "consumer group"
 	if !s.IsGroup {
-		who = "client at " + s.Peer
+		kind = "client at " + s.Peer
 	}
 	return Problem{
-		Subject: s.subject(), StreamName: s.StreamName, Shard: new(s.Shard), Subscriber: s.DisplayName,
-		Text:     fmt.Sprintf("%s %s %s, shard %d", s.DisplayName, fmt.Sprintf(predicate, args...), s.StreamName, s.Shard),
-		Evidence: []string{fmt.Sprintf("%s, served by %s, %s behind", who, s.Broker, formatCount(s.LagRecords, "record"))},
+		Subject:    s.subject(),
+		StreamName: s.StreamName,
+		Shard:      new(s.Shard),
+		Subscriber: s.DisplayName,
+		Text:       fmt.Sprintf("%s %s %s, shard %d", s.DisplayName, fmt.Sprintf(predicate, args...), s.StreamName, s.Shard),
+		Evidence:   []string{fmt.Sprintf("%s, served by %s, %s behind", kind, s.Broker, formatCount(s.LagRecords, "record"))},
 	}
 }
 
-// describeImpact says how fast s reads, and what it is going to lose.
+// describeImpact describes the read rate of s and when it will start to lose records.
 func (s *Subscriber) describeImpact(c *evaluation) string {
-	pace := fmt.Sprintf("It reads %s records/s where %s arrive. ", formatNumber(s.ReadRate), formatNumber(s.ArrivalRate))
+	rates := fmt.Sprintf("It reads %s records/s while %s/s arrive. ", formatNumber(s.ReadRate), formatNumber(s.ArrivalRate))
 	switch {
 	case s.LosingRecords:
-		return pace + "It is losing records now."
+		return rates + "It is losing records now."
 	case s.TimeToLoss > 0:
-		return pace + "Nothing is lost before " + formatTime(c.Time, s.TimeToLoss) + ", when retention reaches it."
+		return rates + "Nothing is lost before " + formatTime(c.Time, s.TimeToLoss) + ", when retention overtakes it."
 	}
-	return pace + "It loses nothing at this pace."
+	return rates + "No records are lost at this rate."
 }
 
 func checkSubscriberLag(c *evaluation, s *Subscriber) {
@@ -119,13 +140,14 @@ func checkSubscriberLag(c *evaluation, s *Subscriber) {
 		return
 	}
 	p := s.newProblem("is %v behind on", s.Lag)
-	p.Impact, p.Command = s.describeImpact(c), s.Command("subscription ls", "", s.Stream)
+	p.Impact = s.describeImpact(c)
+	p.Command = s.Command("subscription ls", "", s.Stream)
 	switch {
 	case s.IsGroup:
-		p.Advice = "Start more workers of " + s.DisplayName + ", or restart those that hang."
+		p.Advice = "Start more workers for " + s.DisplayName + ", or restart any that are hung."
 		p.Command = s.Command("group describe", "", s.Stream, s.DisplayName)
 	case s.ReadRate == 0:
-		p.Advice = "The program at " + s.Peer + " hangs or is stopped. Resume or restart it."
+		p.Advice = "The program at " + s.Peer + " is hung or suspended. Resume or restart it."
 	default:
 		p.Advice = "Make the program at " + s.Peer + " faster, or share its work in a consumer group."
 	}
@@ -145,7 +167,8 @@ func checkRetentionOverrun(c *evaluation, s *Subscriber) {
 	if s.RequiredRetentionBytes > 0 {
 		flag = fmt.Sprintf(" --retention-bytes %dMiB", s.RequiredRetentionBytes>>20+1)
 	}
-	p.Impact, p.Advice = s.describeImpact(c), "Keep more, if the disk has room. That buys hours to mend the subscriber."
+	p.Impact = s.describeImpact(c)
+	p.Advice = "If the disk has space, increase the retention. That gives you hours to fix the subscriber."
 	p.Command = s.Command("stream set", flag, s.Stream)
 	c.raise(p)
 }
@@ -153,16 +176,17 @@ func checkRetentionOverrun(c *evaluation, s *Subscriber) {
 func checkGroupStuck(c *evaluation, s *Subscriber) {
 	switch {
 	case s.RecentDeadLetters > 0 && c.isActive(s.subject(), s.RecentDeadLetters >= 3, true):
-		p := s.newProblem("has given up %s in a minute on", formatCount(s.RecentDeadLetters, "record"))
-		p.Impact = fmt.Sprintf("Their work is not done. It keeps %s.", formatCount(s.DeadLetters, "dead letter"))
-		p.Advice = "See why they fail, mend the worker, then: `" +
+		p := s.newProblem("has dead-lettered %s in a minute on", formatCount(s.RecentDeadLetters, "record"))
+		p.Impact = fmt.Sprintf("These records were not processed. The group has %s.", formatCount(s.DeadLetters, "dead letter"))
+		p.Advice = "Find out why they fail, fix the worker, then run `" +
 			s.Command("group dead-letters redrive", " --all", s.Stream, s.DisplayName) + "`."
 		p.Command = s.Command("group dead-letters ls", "", s.Stream, s.DisplayName)
 		c.raise(p)
 	case s.ClaimAge > 10*s.LeaseDuration:
 		p := s.newProblem("has held one record for %v on", s.ClaimAge)
-		p.Impact = fmt.Sprintf("A worker extends a claim of %v again and again, and nobody else gets the record.", s.LeaseDuration)
-		p.Advice, p.Command = "Restart the worker that hangs.", s.Command("group describe", "", s.Stream, s.DisplayName)
+		p.Impact = fmt.Sprintf("A worker keeps extending its lease of %v, so the record is not redelivered.", s.LeaseDuration)
+		p.Advice = "Restart the hung worker."
+		p.Command = s.Command("group describe", "", s.Stream, s.DisplayName)
 		c.raise(p)
 	}
 }

@@ -10,50 +10,56 @@ import (
 	"felix/broker/rbac"
 )
 
-// A Status is a cluster at one moment, as one broker sees it.
+// A Status is a snapshot of the cluster's health, as seen by one broker.
 type Status struct {
-	Cluster string    `json:"cluster"` // empty for a broker that is alone
+	Cluster string    `json:"cluster"` // empty for a standalone broker
 	Self    string    `json:"self"`
 	Time    time.Time `json:"time"`
-	// Historical says that it comes from the history, which has problems and figures only.
+	// Historical is set if the status comes from the History, which has only problems and metrics.
 	Historical bool `json:"historical,omitempty"`
 
-	Problems []Problem `json:"problems"` // the most urgent first; those of one code stand together
+	Problems []Problem `json:"problems"` // most urgent first, grouped by code
 	Metrics  Metrics   `json:"metrics"`
-	Baseline Metrics   `json:"baseline"` // medians of the history
+	Baseline Metrics   `json:"baseline"` // 24-hour medians
 
 	Brokers     []Broker     `json:"brokers"`
 	Streams     []Stream     `json:"streams"`
 	Subscribers []Subscriber `json:"subscribers"`
-	// StreamCount and SubscriberCount are those that Select has found, on all pages.
+	// StreamCount and SubscriberCount are the numbers of matches that Select found, before
+	// pagination.
 	StreamCount     int `json:"stream_count"`
 	SubscriberCount int `json:"subscriber_count"`
 
 	Lanes           []Lane `json:"-"`
-	PlacementPaused bool   `json:"-"` // placement moves nothing
+	PlacementPaused bool   `json:"-"` // replicas and leaders are not being moved
 }
 
-// MaxBusiestStreams is how many streams a brief report and the metrics name for their traffic.
+// MaxBusiestStreams is the number of streams whose traffic is listed individually in a report
+// summary and in the Prometheus metrics.
 const MaxBusiestStreams = 100
 
-// Summary returns what other brokers need for judging: the subscribers that may be in trouble, their streams, and the
-// busiest streams. r.Streams are in the order of ByTraffic.
+// Summary returns the part of r that other brokers need to evaluate the rules: the subscribers that
+// are close to a threshold, their streams, and the busiest streams. r.Streams must be sorted with
+// ByTraffic.
 func (r *Report) Summary() *Report {
-	brief, needed := &Report{Broker: r.Broker}, map[StreamName]bool{}
+	summary := &Report{Broker: r.Broker}
+	needed := map[StreamName]bool{}
 	for _, sub := range r.Subscribers {
 		if sub.Lag > sub.MaxLag/2 || sub.TimeToLoss > 0 || sub.RecentDeadLetters > 0 || sub.ClaimAge > sub.LeaseDuration {
-			brief.Subscribers, needed[sub.StreamName] = append(brief.Subscribers, sub), true
+			summary.Subscribers = append(summary.Subscribers, sub)
+			needed[sub.StreamName] = true
 		}
 	}
 	for i, s := range r.Streams {
 		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] {
-			brief.Streams = append(brief.Streams, s)
+			summary.Streams = append(summary.Streams, s)
 		}
 	}
-	return brief
+	return summary
 }
 
-// WithoutRemoteStreams returns r without the streams of which the broker knows only the name.
+// WithoutRemoteStreams returns a copy of r without the streams for which the broker neither leads a
+// shard nor receives records.
 func (r *Report) WithoutRemoteStreams() *Report {
 	own := *r
 	own.Streams = slices.DeleteFunc(slices.Clone(r.Streams), func(s Stream) bool {
@@ -62,9 +68,11 @@ func (r *Report) WithoutRemoteStreams() *Report {
 	return &own
 }
 
-// Merge returns the status that the reports of several brokers add up to.
+// Merge combines the reports of several brokers into a Status. The result shares memory with the
+// reports.
 func Merge(reports ...*Report) *Status {
-	s, positions := &Status{Metrics: Metrics{}}, map[StreamName]int{}
+	s := &Status{Metrics: Metrics{}}
+	positions := map[StreamName]int{} // index in s.Streams
 	for _, r := range reports {
 		s.Metrics.merge(r.Broker.Metrics)
 		s.Brokers = append(s.Brokers, r.Broker)
@@ -77,17 +85,18 @@ func Merge(reports ...*Report) *Status {
 			if i, ok := positions[stream.StreamName]; ok {
 				s.Streams[i].merge(&stream)
 			} else {
-				positions[stream.StreamName], s.Streams = len(s.Streams), append(s.Streams, stream)
+				positions[stream.StreamName] = len(s.Streams)
+				s.Streams = append(s.Streams, stream)
 			}
 		}
 	}
 	return s
 }
 
-// merge merges what another broker has measured.
+// merge adds another broker's measurements of the same stream to s.
 func (s *Stream) merge(other *Stream) {
 	if len(other.Shards) != len(s.Shards) {
-		return // it was made anew between the two measurements
+		return // the stream was recreated between the measurements
 	}
 	if other.Lag > s.Lag {
 		s.SlowestSubscriber = other.SlowestSubscriber
@@ -108,16 +117,21 @@ func (s *Stream) merge(other *Stream) {
 
 func (n StreamName) object() rbac.Object { return rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream) }
 
-// CanViewCluster reports whether g may see the whole cluster. Nil is somebody without a credential.
+// CanViewCluster reports whether g has node.view on the whole cluster. A nil g is an
+// unauthenticated caller.
 func CanViewCluster(g *rbac.Grants) bool {
 	return g != nil && g.Allowed(rbac.Cluster)&rbac.NodeView != 0
 }
 
-// VisibleTo returns what somebody may see of s. Who may view nodes sees all names, as in the metrics. Others see their
-// streams, and the subscribers of those that they manage. Keys are for those who may read the stream.
+// VisibleTo returns a copy of s that is filtered by the caller's permissions. A caller with
+// node.view sees all names, as in the Prometheus metrics. Other callers see the streams that they
+// have permissions on, and the subscribers of the streams that they manage. Record keys require
+// permission to read the stream. g must not be nil.
 func (s *Status) VisibleTo(g *rbac.Grants) *Status {
-	seen, all := *s, CanViewCluster(g)
-	seen.Problems, seen.Streams = VisibleProblems(g, s.Problems), make([]Stream, 0, len(s.Streams))
+	seen := *s
+	all := CanViewCluster(g)
+	seen.Problems = VisibleProblems(g, s.Problems)
+	seen.Streams = make([]Stream, 0, len(s.Streams))
 	var total Traffic
 	for _, stream := range s.Streams {
 		if !all && g.AllowedWithin(stream.object())&(rbac.AllStreamActions|rbac.NamespaceView) == 0 {
@@ -133,10 +147,14 @@ func (s *Status) VisibleTo(g *rbac.Grants) *Status {
 	if all {
 		return &seen
 	}
-	seen.Brokers, seen.Subscribers, seen.Metrics, seen.Baseline = []Broker{}, nil, Metrics{}, Metrics{}
+	seen.Brokers, seen.Subscribers = []Broker{}, nil
+	seen.Metrics, seen.Baseline = Metrics{}, Metrics{}
 	if !s.Historical {
 		seen.Metrics = Metrics{
-			"in": total.InRecordsPerSec, "out": total.OutRecordsPerSec, "ack_p99": float64(total.AckP99), "lag": float64(total.Lag),
+			"in":      total.InRecordsPerSec,
+			"out":     total.OutRecordsPerSec,
+			"ack_p99": float64(total.AckP99),
+			"lag":     float64(total.Lag),
 		}
 	}
 	for _, sub := range s.Subscribers {
@@ -158,7 +176,7 @@ func canConsume(g *rbac.Grants, n StreamName, group string) bool {
 	return g.Allowed(rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream, group))&rbac.GroupConsume != 0
 }
 
-// redact removes the keys and the subscriber's name, unless g may see them.
+// redact removes the record keys and the slowest subscriber's name unless g may see them.
 func (s *Stream) redact(g *rbac.Grants) {
 	if !CanViewCluster(g) && !canManage(g, s.StreamName) {
 		s.SlowestSubscriber = ""
@@ -171,10 +189,12 @@ func (s *Stream) redact(g *rbac.Grants) {
 	}
 }
 
-// VisibleProblems returns the problems as somebody may see them; g may be nil. Where the object is hidden, one problem
-// without names stands for all of its code. Those of other tenants are left out for who has a credential.
+// VisibleProblems filters problems by the caller's permissions. g is nil for an unauthenticated
+// caller. Problems whose details are hidden are replaced by one generic problem per code. An
+// authenticated caller does not see other tenants' problems at all, unless it has node.view.
 func VisibleProblems(g *rbac.Grants, problems []Problem) []Problem {
-	seen, summarized, present := []Problem{}, map[Code]bool{}, map[Code]bool{}
+	seen := []Problem{}
+	summarized := map[Code]bool{}
 	for _, p := range problems {
 		switch {
 		case p.visibleTo(g):
@@ -190,6 +210,7 @@ func VisibleProblems(g *rbac.Grants, problems []Problem) []Problem {
 			})
 		}
 	}
+	present := map[Code]bool{}
 	for _, p := range seen {
 		present[p.Code] = true
 	}
@@ -213,32 +234,34 @@ func (p *Problem) visibleTo(g *rbac.Grants) bool {
 	return g.Allowed(rbac.ObjectAt(p.Tenant))&rbac.RBACView != 0
 }
 
-// A Query chooses a page of the streams and one of the subscribers.
+// A Query filters, sorts and paginates the streams and subscribers of a Status.
 type Query struct {
-	StreamName        // only this tenant, namespace or stream; an empty field is any
-	Find       string // a part of a name, in either case
-	Sort       string // one of Sorts. Empty puts the busiest streams and the subscribers furthest behind first
+	StreamName        // exact match; an empty field matches all
+	Find       string // case-insensitive substring of a name
+	Sort       string // from SortOrders; default "in" for streams and "lag" for subscribers
 	Offset     int
-	Limit      int // 0 for the counts alone
+	Limit      int // 0 returns only the counts
 }
 
-// SortOrders are the orders of a Query. Names rise, figures fall.
+// SortOrders lists the valid values of Query.Sort. Names sort in ascending order and numbers in
+// descending order.
 var SortOrders = []string{"name", "in", "out", "ack", "lag", "stored"}
 
-// Validate says what is wrong with q.
+// Validate returns an error if q has an unknown sort order or a negative offset or limit.
 func (q Query) Validate() error {
 	if q.Sort != "" && !slices.Contains(SortOrders, q.Sort) {
-		return fmt.Errorf("sort is %.40q; give one of %s", q.Sort, strings.Join(SortOrders, ", "))
+		return fmt.Errorf("invalid sort %.40q; use one of %s", q.Sort, strings.Join(SortOrders, ", "))
 	}
 	if q.Offset < 0 || q.Limit < 0 {
-		return fmt.Errorf("offset is %d and limit %d; give numbers from 0 up", q.Offset, q.Limit)
+		return fmt.Errorf("offset %d and limit %d must not be negative", q.Offset, q.Limit)
 	}
 	return nil
 }
 
-// Select returns s with the pages that a checked query chooses.
+// Select returns a copy of s with only the streams and subscribers that q selects. q must be valid.
 func (s *Status) Select(q Query) *Status {
-	chosen, find := *s, strings.ToLower(q.Find)
+	chosen := *s
+	find := strings.ToLower(q.Find)
 	matches := func(n StreamName, who string) bool {
 		return cmp.Or(q.Tenant, n.Tenant) == n.Tenant && cmp.Or(q.Namespace, n.Namespace) == n.Namespace &&
 			cmp.Or(q.Stream, n.Stream) == n.Stream &&
@@ -264,7 +287,8 @@ func paginate[T any](all []T, q Query, matches func(*T) bool, compare func(a, b 
 			list = append(list, &all[i])
 		}
 	}
-	if rows = []T{}; q.Limit > 0 {
+	rows = []T{}
+	if q.Limit > 0 {
 		slices.SortFunc(list, compare)
 	}
 	for i := q.Offset; i < len(list) && len(rows) < q.Limit; i++ {
@@ -278,9 +302,10 @@ func (n StreamName) compare(o StreamName) int {
 		strings.Compare(n.Stream, o.Stream))
 }
 
-// ByTraffic puts the busiest streams first.
+// ByTraffic is a comparison function that sorts the busiest streams first.
 func ByTraffic(a, b Stream) int {
-	return cmp.Or(cmp.Compare(b.InRecordsPerSec+b.OutRecordsPerSec, a.InRecordsPerSec+a.OutRecordsPerSec), a.compare(b.StreamName))
+	rate := func(s Stream) float64 { return s.InRecordsPerSec + s.OutRecordsPerSec }
+	return cmp.Or(cmp.Compare(rate(b), rate(a)), a.compare(b.StreamName))
 }
 
 func (s *Stream) sortValue(sort string) float64 {

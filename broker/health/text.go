@@ -11,7 +11,7 @@ import (
 	"github.com/dustin/go-humanize"
 )
 
-// Seconds is a length of time.
+// Seconds is a duration in seconds. It is a plain number in JSON.
 type Seconds float64
 
 const (
@@ -20,13 +20,13 @@ const (
 	day            = 24 * hour
 )
 
-// SecondsOf converts a duration.
+// SecondsOf converts a time.Duration to Seconds.
 func SecondsOf(d time.Duration) Seconds { return Seconds(d.Seconds()) }
 
-// Duration converts s, which is below 290 years.
+// Duration converts s to a time.Duration. s must be less than 290 years.
 func (s Seconds) Duration() time.Duration { return time.Duration(float64(s) * float64(time.Second)) }
 
-// String writes s for people: 0.34 ms, 9.6 ms, 0.8 s, 4 min 10 s, 2 d 3 h.
+// String formats s for display, for example "0.34 ms", "0.8 s", "4 min 10 s" or "2 d 3 h".
 func (s Seconds) String() string {
 	two := func(large, small Seconds, largeUnit, smallUnit string) string {
 		text := fmt.Sprintf("%d %s", int64(s/large), largeUnit)
@@ -56,7 +56,7 @@ func (s Seconds) String() string {
 	return two(day, hour, "d", "h")
 }
 
-// flagValue writes s as the felix command reads it, rounded down to a unit of which it has several.
+// flagValue formats s as a CLI flag value such as "36h", rounded down to a coarse unit.
 func (s Seconds) flagValue() string {
 	switch {
 	case s >= 2*day:
@@ -71,7 +71,8 @@ func (s Seconds) flagValue() string {
 
 func (s Seconds) abs() Seconds { return max(s, -s) }
 
-// Sanitize replaces what a terminal or a browser would act on: control characters, marks of direction, invalid UTF-8.
+// Sanitize makes text safe to display in a terminal or browser. It replaces whitespace with spaces,
+// and other control characters, bidirectional marks and invalid UTF-8 with U+FFFD.
 func Sanitize(text string) string {
 	return strings.Map(func(r rune) rune {
 		switch {
@@ -86,7 +87,7 @@ func Sanitize(text string) string {
 
 var shellSafeWord = regexp.MustCompile(`^[\w/.:@=,+-]+$`)
 
-// shellQuote makes one word of a shell of text.
+// shellQuote quotes text as a single shell word.
 func shellQuote(text string) string {
 	if shellSafeWord.MatchString(text) {
 		return text
@@ -94,9 +95,11 @@ func shellQuote(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// Command returns a felix command in the tenant and namespace of n. The names go between the verb and the flags.
+// Command returns a felix command line for the tenant and namespace of n. names are the positional
+// arguments, which are quoted. flags is appended verbatim and must be empty or begin with a space.
 func (n StreamName) Command(verb, flags string, names ...string) string {
-	// What deletes records names its stream in full: whoever types it may have another namespace as the default.
+	// Commands that delete records always name the tenant and namespace, because the user may
+	// have configured other defaults.
 	deletes := verb == "stream trim" || verb == "stream set"
 	if deletes || n.Tenant != "default" {
 		flags += " --tenant " + shellQuote(n.Tenant)
@@ -106,9 +109,10 @@ func (n StreamName) Command(verb, flags string, names ...string) string {
 	}
 	args, dashed := "", false
 	for _, name := range names {
-		args, dashed = args+" "+shellQuote(name), dashed || strings.HasPrefix(name, "-")
+		args += " " + shellQuote(name)
+		dashed = dashed || strings.HasPrefix(name, "-")
 	}
-	if dashed { // it would be taken for a flag
+	if dashed { // the name would be parsed as a flag
 		return "felix " + verb + flags + " --" + args
 	}
 	return "felix " + verb + args + flags
@@ -125,7 +129,7 @@ func formatNumber[N int | int64 | uint64 | float64](n N) string {
 
 func formatPercent(share float64) string { return formatNumber(100*share) + " %" }
 
-// formatCount is a number with its noun: 1 lane, 8 lanes.
+// formatCount formats a number with its noun, such as "1 lane" or "8 lanes".
 func formatCount[N int | uint64](n N, noun string) string {
 	if n != 1 {
 		noun += "s"
@@ -133,7 +137,7 @@ func formatCount[N int | uint64](n N, noun string) string {
 	return formatNumber(n) + " " + noun
 }
 
-// formatTime names a time to somebody who reads it at now.
+// formatTime formats the time now+in, with only as much of the date as a reader needs at now.
 func formatTime(now time.Time, in Seconds) string {
 	then := now.Add(min(in, 36500*day).Duration()).UTC()
 	switch {
