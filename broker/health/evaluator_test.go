@@ -18,7 +18,7 @@ var (
 	orders   = StreamName{"default", "default", "orders"}
 )
 
-// healthy returns a cluster of three with nothing wrong.
+// healthy returns the status of a three-broker cluster without problems.
 func healthy() *Status {
 	s := &Status{Self: "a", Time: baseTime, Metrics: Metrics{}, Lanes: []Lane{{Name: "0", Leader: "a", DesiredReplicas: 3, InSyncReplicas: 3}}}
 	for _, name := range []string{"a", "b", "c"} {
@@ -35,14 +35,14 @@ func healthy() *Status {
 	return s
 }
 
-// A testEvaluator judges one status after the other.
+// A testEvaluator evaluates successive statuses on a simulated clock.
 type testEvaluator struct {
 	Evaluator
 	now          time.Duration
 	begun, ended int
 }
 
-// run judges a healthy cluster with a change for a time, once at least.
+// run evaluates a healthy status, modified by change, for the duration d and at least once.
 func (c *testEvaluator) run(d time.Duration, change func(*Status)) (s *Status) {
 	for end := c.now + max(d, 1); c.now < end; c.now += Interval {
 		s = healthy()
@@ -53,15 +53,16 @@ func (c *testEvaluator) run(d time.Duration, change func(*Status)) (s *Status) {
 	return s
 }
 
-// TestProblemsBeginPersistAndEnd takes each row through three values: one at which it begins, one at which it only lasts, and 0.
+// TestProblemsBeginPersistAndEnd drives each kind through three values: a value that raises the
+// problem, a value that only keeps it open, and 0.
 func TestProblemsBeginPersistAndEnd(t *testing.T) {
 	type change func(s *Status, b *Broker, x float64)
 	fault := func(code Code) change {
-		return func(_ *Status, b *Broker, _ float64) { b.Faults = []Fault{{Code: code, Text: "it is so"}} }
+		return func(_ *Status, b *Broker, _ float64) { b.Faults = []Fault{{Code: code, Text: "sample fault"}} }
 	}
 	rows := map[Code]struct {
 		begins, lasts float64
-		says          string
+		wantText      string
 		change        change
 	}{
 		CPUStarved: {0.06, 0.04, "echo max > /sys/x/cpu.max", func(_ *Status, b *Broker, x float64) {
@@ -81,7 +82,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 				b.Disk.Forecast([]StreamUsage{{GrowthBytesPerSec: 1, HeadroomBytes: 1}, {StreamName: orders, GrowthBytesPerSec: 50 << 30 / 3600.0 / x, HeadroomBytes: math.Inf(1)}}, 0)
 			}},
 		ClockSkew: {1.1, 0.9, "1.1 s behind", func(_ *Status, b *Broker, x float64) { b.ClockSkew = Seconds(-x) }},
-		NodeDown: {5, 0, "b has been silent", func(s *Status, b *Broker, x float64) {
+		NodeDown: {5, 0, "b has been unreachable", func(s *Status, b *Broker, x float64) {
 			b.UnreachableFor, s.Brokers[2].UnreachableFor, s.Brokers[2].StoppedCleanly = Seconds(x), 50, true
 		}},
 		NoQuorum: {1, 0, "Bring back b or c", func(s *Status, _ *Broker, _ float64) {
@@ -130,14 +131,14 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			func(_ *Status, b *Broker, x float64) { b.Version, b.Uptime = "2", Seconds(x) }},
 
 		CoreStalled:      {1, 0, "--bundle", fault(CoreStalled)},
-		DiskCorrupt:      {1, 0, "heals", fault(DiskCorrupt)},
-		PeerRejected:     {1, 0, "b: it is so", fault(PeerRejected)},
-		IssuerDown:       {1, 0, "b: it is so", fault(IssuerDown)},
-		AuditBacklog:     {1, 0, "b: it is so", fault(AuditBacklog)},
-		AuthDisabled:     {1, 0, "b: it is so", fault(AuthDisabled)},
-		ConfigNotApplied: {1, 0, "b: it is so", fault(ConfigNotApplied)},
+		DiskCorrupt:      {1, 0, "repairs", fault(DiskCorrupt)},
+		PeerRejected:     {1, 0, "b: sample fault", fault(PeerRejected)},
+		IssuerDown:       {1, 0, "b: sample fault", fault(IssuerDown)},
+		AuditBacklog:     {1, 0, "b: sample fault", fault(AuditBacklog)},
+		AuthDisabled:     {1, 0, "b: sample fault", fault(AuthDisabled)},
+		ConfigNotApplied: {1, 0, "b: sample fault", fault(ConfigNotApplied)},
 	}
-	for place, k := range Kinds {
+	for index, k := range Kinds {
 		t.Run(string(k.Code), func(t *testing.T) {
 			var c testEvaluator
 			row := rows[k.Code]
@@ -153,23 +154,25 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 				}
 				return s.Problems
 			}
-			if run(2*time.Minute, row.lasts, 0); k.RaiseAfter > 0 {
+			run(2*time.Minute, row.lasts, 0)
+			if k.RaiseAfter > 0 {
 				run(k.RaiseAfter, row.begins, 0)
 			}
 			p := run(0, row.begins, 1)[0]
-			if text := p.Text + p.Impact + p.Advice + p.Command; p.Code != k.Code || !strings.Contains(text, row.says) ||
+			if text := p.Text + p.Impact + p.Advice + p.Command; p.Code != k.Code || !strings.Contains(text, row.wantText) ||
 				strings.Contains(text, "%!") || p.Impact == "" || p.Command == "" {
 				t.Errorf("%+v", p)
 			}
 			if row.lasts != 0 {
 				run(2*time.Minute, row.lasts, 1)
 			}
-			if run(k.ClearAfter, 0, 0); c.begun != 1 || c.ended != 1 {
+			run(k.ClearAfter, 0, 0)
+			if c.begun != 1 || c.ended != 1 {
 				t.Errorf("it began %d times and ended %d times", c.begun, c.ended)
 			}
 			for _, cause := range k.Causes {
-				if !slices.ContainsFunc(Kinds[:place], func(o Kind) bool { return o.Code == cause }) {
-					t.Errorf("its cause %s does not stand above it", cause)
+				if !slices.ContainsFunc(Kinds[:index], func(o Kind) bool { return o.Code == cause }) {
+					t.Errorf("its cause %s does not precede it in Kinds", cause)
 				}
 			}
 		})
@@ -209,7 +212,7 @@ func TestAdviceConsidersOtherBrokers(t *testing.T) {
 			}
 		})
 		summarized := fmt.Sprintf("%#v", s.Problems)
-		if strings.Contains(summarized, "cluster drain") != (hit == 1) || strings.Contains(summarized, "others go on") != (hit == 1) {
+		if strings.Contains(summarized, "cluster drain") != (hit == 1) || strings.Contains(summarized, "others continue") != (hit == 1) {
 			t.Errorf("with %d of 3: %s", hit, summarized)
 		}
 	}
@@ -232,7 +235,7 @@ func TestNamesAreQuotedAndSanitized(t *testing.T) {
 	const name = "a'; echo $(id) \"`x`\" <b>"
 	out, err := exec.Command("sh", "-c", `felix() { printf %s "$2"; }; `+orders.Command("x", "", name)).Output()
 	if string(out) != name {
-		t.Errorf("a shell makes %q of it (%v)", out, err)
+		t.Errorf("the shell received %q (%v)", out, err)
 	}
 	s := new(testEvaluator).run(0, func(s *Status) {
 		s.Subscribers[0].Lag, s.Subscribers[0].DisplayName = hour, "\x1b[2J\u202e\nשלום\xff"
@@ -267,7 +270,7 @@ func TestStatusVisibilityByRole(t *testing.T) {
 	}
 	if got := sees(VisibleProblems(nil, s.Problems)); got != "disk-full subscriber-lag" ||
 		!strings.Contains(sees(s.Streams), "guest") {
-		t.Errorf("a stranger sees %s, or the status was changed", got)
+		t.Errorf("an anonymous caller sees %s, or the status was changed", got)
 	}
 	other := rbac.NewTenant("other").Grants(rbac.Identity{Tenant: "other", Principal: "p"})
 	if got := VisibleProblems(other, []Problem{
@@ -281,7 +284,7 @@ func TestStatusVisibilityByRole(t *testing.T) {
 func TestTruncateFaultsCountsOmittedFaults(t *testing.T) {
 	one, other := Fault{Code: DiskCorrupt, Text: "one"}, Fault{Code: IssuerDown, Text: "other"}
 	got := TruncateFaults([]Fault{one, one, other, one, {Code: DiskCorrupt, Critical: true}}, 1)
-	want := []Fault{one, {Code: DiskCorrupt, Text: "3 more, which the log has", Critical: true}, other}
+	want := []Fault{one, {Code: DiskCorrupt, Text: "3 more; see the broker's log", Critical: true}, other}
 	if !slices.Equal(got, want) {
 		t.Errorf("%+v", got)
 	}

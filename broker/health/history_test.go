@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// memoryFile panics beyond its end.
+// A memoryFile is a fixed-size file that panics on a write past its end.
 type memoryFile []byte
 
 func (f memoryFile) WriteAt(b []byte, at int64) (int, error) {
@@ -41,13 +41,13 @@ func TestHistorySurvivesRestart(t *testing.T) {
 		t.Errorf("24 h ago: %+v", s)
 	}
 	if s := h.At(at(9000)); len(s.Metrics) != 0 {
-		t.Errorf("a rotten point: %+v", s)
+		t.Errorf("a corrupt point: %+v", s)
 	}
 	if lines := h.Span(at(5000), at(5003), 2).Series; *lines[0].Values[1] != 5002.5 || *lines[3].Values[1] != 1 {
 		t.Errorf("two points in one: %v, %v", *lines[0].Values[1], *lines[3].Values[1])
 	}
 	if in := h.Baseline(at(steps))["in"]; in < steps-12.5*360 || in > steps-11.5*360 {
-		t.Errorf("usual is %v", in)
+		t.Errorf("baseline is %v", in)
 	}
 
 	again := []Problem{{Code: DiskFull, Since: at(steps + 3)}}
@@ -71,7 +71,7 @@ func TestHistoryLimitsOpenProblems(t *testing.T) {
 	if past := fmt.Sprint(texts(h.At(baseTime).Problems)); len(s.Problems) != 1000 || !strings.Contains(past, "980 more") {
 		t.Errorf("%d problems, and in the history %s", len(s.Problems), past)
 	}
-	for i := range problemSlots { // the newest stay, and so does what lasts
+	for i := range problemSlots { // open problems and the newest closed problems are kept
 		at := baseTime.Add(time.Duration(i) * Step)
 		h.Record(&Status{Time: at, Problems: []Problem{s.Problems[0], {Code: DiskFull, Subject: fmt.Sprint(i), Since: at}}})
 	}
@@ -115,7 +115,7 @@ func TestFrequentProblemDoesNotEvictOtherCodes(t *testing.T) {
 		h.Record(&Status{Time: at, Problems: []Problem{{Code: SubscriberLag, StreamName: orders, Subject: fmt.Sprint(i), Since: at}}})
 	}
 	if got := h.At(baseTime).Problems; len(got) != 1 {
-		t.Errorf("the first night had %v", got)
+		t.Errorf("the oldest problem was evicted: %v", got)
 	}
 }
 
@@ -129,6 +129,6 @@ func TestHistoryAfterClockWasAYearAhead(t *testing.T) {
 		h.Record(&Status{Time: start, Problems: open})
 	}
 	if got := file.open().At(baseTime.Add(time.Hour)).Problems; len(got) != 0 {
-		t.Errorf("an hour after the broker has ended: %v", got)
+		t.Errorf("an hour after the broker stopped: %v", got)
 	}
 }

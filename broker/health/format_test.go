@@ -1,0 +1,144 @@
+package health
+
+import (
+	"bytes"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"testing"
+	"time"
+)
+
+var update = flag.Bool("update", false, "rewrite the golden files in testdata")
+
+// golden compares got with a file in testdata and returns the file's content.
+func golden(t *testing.T, name string, got []byte) []byte {
+	t.Helper()
+	path := filepath.Join("testdata", name)
+	if *update {
+		if err := os.WriteFile(path, got, 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !bytes.Equal(got, want) {
+		t.Errorf("the format in %s changed, which needs a new version:\ngot  %s\nwant %s", path, got, want)
+	}
+	return want
+}
+
+// goldenJSON checks that v encodes to a golden file and that the file decodes to v.
+func goldenJSON[T any](t *testing.T, name string, v T) {
+	t.Helper()
+	encoded, err := json.MarshalIndent(v, "", "\t")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var compact bytes.Buffer
+	if err := json.Compact(&compact, golden(t, name, append(encoded, '\n'))); err != nil {
+		t.Fatal(err)
+	}
+	var decoded T
+	if err := json.Unmarshal(compact.Bytes(), &decoded); err != nil {
+		t.Fatal(err)
+	}
+	if !reflect.DeepEqual(decoded, v) {
+		t.Errorf("%s decodes to %+v, want %+v", name, decoded, v)
+	}
+}
+
+// fillFields sets every encoded field in v to a non-zero value, so that a new field changes the
+// golden files.
+func fillFields(v reflect.Value) {
+	switch v.Kind() {
+	case reflect.Struct:
+		if v.Type() == reflect.TypeFor[time.Time]() {
+			v.Set(reflect.ValueOf(baseTime))
+			return
+		}
+		for i := range v.NumField() {
+			if v.Type().Field(i).Tag.Get("json") != "-" {
+				fillFields(v.Field(i))
+			}
+		}
+	case reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		fillFields(v.Index(0))
+	case reflect.Pointer:
+		v.Set(reflect.New(v.Type().Elem()))
+		fillFields(v.Elem())
+	case reflect.Map:
+		v.Set(reflect.ValueOf(Metrics{"in": 1}))
+	case reflect.String:
+		v.SetString("x")
+	case reflect.Bool:
+		v.SetBool(true)
+	default:
+		v.Set(reflect.ValueOf(1).Convert(v.Type()))
+	}
+}
+
+func TestReportFormat(t *testing.T) {
+	var report Report
+	fillFields(reflect.ValueOf(&report).Elem())
+	goldenJSON(t, "report.json", report)
+}
+
+// A slotLog records each write to a history file by its offset.
+type slotLog map[int64][]byte
+
+func (l slotLog) WriteAt(b []byte, offset int64) (int, error) {
+	l[offset] = bytes.Clone(b)
+	return len(b), nil
+}
+
+// TestHistoryFormat pins the offsets and bytes of a point and a problem, and the order of AllSeries.
+func TestHistoryFormat(t *testing.T) {
+	var problem Problem
+	fillFields(reflect.ValueOf(&problem).Elem())
+	problem.Until = baseTime.Add(time.Minute)
+	problem.Keys = nil // never stored
+	metrics := Metrics{}
+	var names []string
+	for i, series := range AllSeries {
+		metrics[series.Name] = float64(i + 1)
+		names = append(names, series.Name)
+	}
+	goldenJSON(t, "history_series.json", names)
+
+	writes := slotLog{}
+	status := &Status{Time: baseTime, Metrics: metrics, Problems: []Problem{problem}}
+	if err := OpenHistory(nil, writes).Record(status); err != nil {
+		t.Fatal(err)
+	}
+	var dump []byte
+	for _, offset := range slices.Sorted(maps.Keys(writes)) {
+		dump = fmt.Appendf(dump, "%d %+q\n", offset, writes[offset])
+	}
+
+	file := make(memoryFile, HistoryBytes)
+	for line := range bytes.Lines(golden(t, "history_slots.txt", dump)) {
+		var offset int
+		var slot string
+		if _, err := fmt.Sscanf(string(line), "%d %q", &offset, &slot); err != nil {
+			t.Fatal(err)
+		}
+		copy(file[offset:], slot)
+	}
+	got := file.open().At(baseTime)
+	if !reflect.DeepEqual(got.Metrics, metrics) {
+		t.Errorf("metrics = %v, want %v", got.Metrics, metrics)
+	}
+	stored := file.open().Span(baseTime, baseTime, 1).Problems
+	if !reflect.DeepEqual(stored, []Problem{problem}) {
+		t.Errorf("problems = %#v, want %#v", stored, problem)
+	}
+}
