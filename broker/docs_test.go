@@ -32,9 +32,9 @@ func TestDocuments(t *testing.T) {
 }
 
 func problemsDocument() string {
-	text := "# Problems\n\n**Act now** means that users are hurt, **soon** that they will be. A cause stands above its " +
-		"effects.\n`felix doctor` lists those of now with the commands to type. " +
-		"`felix explain CODE` prints a page of these.\n"
+	text := "# Problems\n\nThe severity **act now** means that users are affected, and **soon** that they will be. " +
+		"Causes are listed before their effects.\n`felix doctor` lists the open problems with the commands that fix them. " +
+		"`felix explain CODE` prints one section of this page.\n"
 	for _, k := range health.Kinds {
 		text += "\n## " + string(k.Code) + "\n\n" + k.HelpPage()
 	}
@@ -43,7 +43,7 @@ func problemsDocument() string {
 
 // operationsDocument is written by hand, but for the table at its end.
 func operationsDocument(t *testing.T) string {
-	const head = "| code | begins when | cure |\n|---|---|---|\n"
+	const head = "| code | begins when | remediation |\n|---|---|---|\n"
 	page, err := os.ReadFile("../docs/operations.md")
 	if err != nil {
 		t.Fatal(err)

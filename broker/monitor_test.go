@@ -94,7 +94,7 @@ func TestStrangerChoosesNoWordsOfAProblem(t *testing.T) {
 		}
 	}
 	if p := awaitProblem(t, b, health.ClientRejected, true); p.Tenant != "" ||
-		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was refused") {
+		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was rejected") {
 		t.Errorf("%q, of tenant %q", p.Text, p.Tenant)
 	}
 }

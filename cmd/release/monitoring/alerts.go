@@ -53,8 +53,8 @@ func problemRules() (rules []rule) {
 			Labels: map[string]string{"severity": "critical", "code": code},
 			Annotations: map[string]string{
 				"summary": summary,
-				"description": fmt.Sprintf("`felix doctor` has the names, what is at stake and the command to type. "+
-					"Cure: %s. More in `felix explain %s`.", kind.Remediation, code),
+				"description": fmt.Sprintf("`felix doctor` shows the affected objects, the impact and the command to run. "+
+					"Remediation: %s. For details, run `felix explain %s`.", kind.Remediation, code),
 				"runbook_url": "docs/problems.md#" + code,
 			},
 		})

@@ -9,25 +9,25 @@ groups:
             code: core-stalled
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix doctor --bundle FILE`, then restart the broker. More in `felix explain core-stalled`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: run `felix doctor --bundle FILE`, then restart the broker. For details, run `felix explain core-stalled`.'
             runbook_url: docs/problems.md#core-stalled
-            summary: A core has work and does none of it
+            summary: A core has pending work but makes no progress
         - alert: FelixDiskCorrupt
           expr: max by (job, namespace) (felix_problem{code="disk-corrupt", severity="act-now"}) > 0
           labels:
             code: disk-corrupt
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: heals from copies; alone: `felix wal verify DATA`. More in `felix explain disk-corrupt`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: a cluster repairs itself from replicas; on a standalone broker, run `felix wal verify DATA`. For details, run `felix explain disk-corrupt`.'
             runbook_url: docs/problems.md#disk-corrupt
-            summary: 'A disk has failed or holds damaged records: no other copy serves these records'
+            summary: 'A disk has failed or holds corrupt records: no other replica can serve the records'
         - alert: FelixDiskFull
           expr: max by (job, namespace) (felix_problem{code="disk-full", severity="act-now"}) > 0
           labels:
             code: disk-full
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix stream trim STREAM --before AGE`. More in `felix explain disk-full`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: `felix stream trim STREAM --before AGE`. For details, run `felix explain disk-full`.'
             runbook_url: docs/problems.md#disk-full
             summary: A disk is full
         - alert: FelixDiskSlow
@@ -36,16 +36,16 @@ groups:
             code: disk-slow
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix cluster drain NODE`; alone: stop what else writes there. More in `felix explain disk-slow`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: `felix cluster drain NODE`; on a standalone broker, stop other writers to the disk. For details, run `felix explain disk-slow`.'
             runbook_url: docs/problems.md#disk-slow
-            summary: 'A disk is slow: it does not answer at all'
+            summary: 'A disk is slow: the disk does not respond at all'
         - alert: FelixNoQuorum
           expr: max by (job, namespace) (felix_problem{code="no-quorum", severity="act-now"}) > 0
           labels:
             code: no-quorum
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: bring back the brokers that it names. More in `felix explain no-quorum`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: bring back the brokers that the problem names. For details, run `felix explain no-quorum`.'
             runbook_url: docs/problems.md#no-quorum
             summary: Lanes have no leader
         - alert: FelixCertExpiring
@@ -54,43 +54,43 @@ groups:
             code: cert-expiring
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: replace the file; it is read again by itself. More in `felix explain cert-expiring`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: replace the file; the broker reloads it automatically. For details, run `felix explain cert-expiring`.'
             runbook_url: docs/problems.md#cert-expiring
-            summary: 'A certificate expires: 2 days are left'
+            summary: 'A certificate is about to expire: 2 days are left'
         - alert: FelixNearLimit
           expr: max by (job, namespace) (felix_problem{code="near-limit", severity="act-now"}) > 0
           labels:
             code: near-limit
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: raise the setting that it names. More in `felix explain near-limit`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: raise the setting that the problem names. For details, run `felix explain near-limit`.'
             runbook_url: docs/problems.md#near-limit
-            summary: 'A limit is near: it is reached'
+            summary: 'A resource is close to its limit: the limit is reached'
         - alert: FelixMemoryFull
           expr: max by (job, namespace) (felix_problem{code="memory-full", severity="act-now"}) > 0
           labels:
             code: memory-full
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: raise publish_inflight_bytes. More in `felix explain memory-full`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: raise publish_inflight_bytes. For details, run `felix explain memory-full`.'
             runbook_url: docs/problems.md#memory-full
-            summary: Publishes wait for memory
+            summary: Publishes are waiting for memory
         - alert: FelixSubscriberLag
           expr: max by (job, namespace) (felix_problem{code="subscriber-lag", severity="act-now"}) > 0
           labels:
             code: subscriber-lag
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: restart it, or give it more workers. More in `felix explain subscriber-lag`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: restart the subscriber, or add workers. For details, run `felix explain subscriber-lag`.'
             runbook_url: docs/problems.md#subscriber-lag
-            summary: A subscriber is behind
+            summary: A subscriber is lagging
         - alert: FelixRetentionOverrun
           expr: max by (job, namespace) (felix_problem{code="retention-overrun", severity="act-now"}) > 0
           labels:
             code: retention-overrun
             severity: critical
           annotations:
-            description: '`felix doctor` has the names, what is at stake and the command to type. Cure: `felix stream set STREAM --retention AGE`. More in `felix explain retention-overrun`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: `felix stream set STREAM --retention AGE`. For details, run `felix explain retention-overrun`.'
             runbook_url: docs/problems.md#retention-overrun
             summary: 'Retention is about to delete unread records: records are being lost'
         - alert: FelixSilent

@@ -36,15 +36,15 @@ var rows = []struct {
 		{"Records published", units.CountsPerSecond, byBroker, rate("felix_publish_records_total")},
 		{"Records to subscriptions", units.CountsPerSecond, byBroker, rate("felix_event_records_sent_total")},
 		{"Records to groups", units.CountsPerSecond, byBroker, rate("felix_group_records_total")},
-		{"Publishes refused or dropped", units.CountsPerSecond, byBroker,
+		{"Publishes rejected or dropped", units.CountsPerSecond, byBroker,
 			rate("felix_publish_requests_total", `result=~"error|dropped"`)},
 		{"Records dropped for slow subscribers", units.CountsPerSecond, byBroker, rate("felix_sub_records_dropped_total")},
 		{"New dead letters", units.CountsPerSecond, byBroker, rate("felix_group_dead_letters_total")},
 	}},
 	{"Streams: the top ten of each", []panel{
-		{"Acknowledged within, p99", units.Seconds, byStream, top("max", "felix_stream_ack_p99_seconds")},
-		{"Furthest behind", units.Seconds, byStream, top("max", "felix_stream_lag_seconds")},
-		{"Stored, one copy", units.BytesIEC, byStream, top("sum", "felix_stream_stored_bytes")},
+		{"Ack latency, p99", units.Seconds, byStream, top("max", "felix_stream_ack_p99_seconds")},
+		{"Maximum lag", units.Seconds, byStream, top("max", "felix_stream_lag_seconds")},
+		{"Stored, one replica", units.BytesIEC, byStream, top("sum", "felix_stream_stored_bytes")},
 		{"Records in", units.CountsPerSecond, byStream, top("sum", "felix_stream_in_records_per_second")},
 		{"Records out", units.CountsPerSecond, byStream, top("sum", "felix_stream_out_records_per_second")},
 		{"Bytes in", units.BytesPerSecondIEC, byStream, top("sum", "felix_stream_in_bytes_per_second")},
@@ -66,9 +66,9 @@ var rows = []struct {
 	}},
 	{"Cluster: empty for a broker that is alone", []panel{
 		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + series("felix_cluster_node_led_lanes") + ")"},
-		{"Lanes in trouble", units.Short, "{{health}}",
+		{"Unhealthy lanes", units.Short, "{{health}}",
 			"sum by (health) (max by (lane, health) (" + series("felix_cluster_lane_unhealthy") + "))"},
-		{"Fetched for copies", units.BytesPerSecondIEC, byBroker, rate("felix_cluster_fetched_bytes_total")},
+		{"Fetched for replicas", units.BytesPerSecondIEC, byBroker, rate("felix_cluster_fetched_bytes_total")},
 	}},
 }
 

@@ -271,7 +271,7 @@ func (s *deployment) close() {
 	}
 	for _, n := range s.nodes {
 		for _, l := range n.logLines("problem begins") {
-			if strings.Contains(l.Msg, "other guests of its host") {
+			if strings.Contains(l.Msg, "other virtual machines steal") {
 				s.Logf("%s reported a problem caused by the host: %s", n.name, l.Msg)
 			} else if name, ok := s.allowed[l.Code]; !ok || !strings.Contains(l.Msg, name) {
 				s.Errorf("false alarm from %s at %s: %s", n.name, l.Time, l.Msg)
