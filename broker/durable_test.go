@@ -241,7 +241,7 @@ func TestDamageUnderABroker(t *testing.T) {
 		last = now
 		if list := w.stalls(); len(list) != want ||
 			want > 0 && !strings.HasPrefix(list[0].text,
-				"shard 0 of stream default/default/orders: offsets [1, 2) are damaged") {
+				"shard 0 of stream default/default/orders: offsets [1, 2) are corrupt") {
 			t.Errorf("%v, want %d", list, want)
 		}
 	}
@@ -260,7 +260,7 @@ func TestDamageUnderABroker(t *testing.T) {
 		t.Fatal(err)
 	}
 	listed(0)
-	if text := log.String(); strings.Count(text, "are damaged") != 1 || strings.Count(text, "no longer kept") != 1 || w.damages.Load() != 1 {
+	if text := log.String(); strings.Count(text, "are corrupt") != 1 || strings.Count(text, "no longer kept") != 1 || w.damages.Load() != 1 {
 		t.Errorf("log: %s", text)
 	}
 }

@@ -134,7 +134,7 @@ func TestLostLane(t *testing.T) {
 		t.Fatal(err)
 	}
 	remove(filepath.Join(config.DataDir, "meta", "catalog.end"))
-	if again := refused("", "holds the log"); again != first {
+	if again := refused("", "contains log"); again != first {
 		t.Errorf("the loss %s is now called %s", first, again)
 	}
 	b = start(first)

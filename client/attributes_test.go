@@ -203,11 +203,11 @@ func TestAttributesRefused(t *testing.T) {
 		many = append(many, client.Header("h", ""))
 	}
 	for want, opts := range map[string][]client.PublishOption{
-		"the key has 32769 bytes; give at most 32768":               {client.Key(strings.Repeat("k", 32769))},
-		"it has more than 64 headers":                               many,
-		"its headers have 20008 bytes; give at most 16384":          {client.Header("a", strings.Repeat("v", 10000)), client.Header("b", strings.Repeat("v", 10000))},
-		`header "trace" has a name of 5 bytes and a value of 16385`: {client.Header("trace", strings.Repeat("v", 16385))},
-		`the name of header 1 is ""`:                                {client.Header("", "v")},
+		"the key has 32769 bytes; give at most 32768":             {client.Key(strings.Repeat("k", 32769))},
+		"too many headers; the limit is 64":                       many,
+		"headers have 20008 bytes; the limit is 16384":            {client.Header("a", strings.Repeat("v", 10000)), client.Header("b", strings.Repeat("v", 10000))},
+		`header "trace" has a 5-byte name and a 16385-byte value`: {client.Header("trace", strings.Repeat("v", 16385))},
+		`header 1 has invalid name ""`:                            {client.Header("", "v")},
 	} {
 		_, err := c.Publish(within(t), "orders", nil, opts...)
 		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), want) {

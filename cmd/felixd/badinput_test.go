@@ -137,18 +137,18 @@ func TestBadInput(t *testing.T) {
 			for _, segment := range segments {
 				os.Remove(filepath.Join(lane(data), filepath.Base(segment)))
 			}
-		}, "lanes/lane-0", []string{"has no group of the log ", "put its segments back"}},
+		}, "lanes/lane-0", []string{"contains no data of log ", "restore its segment files"}},
 		{"the lane of another broker", func(data string) {
 			os.RemoveAll(lane(data))
 			if err := os.CopyFS(lane(data), os.DirFS(lane(other))); err != nil {
 				t.Fatal(err)
 			}
-		}, "lanes/lane-0", []string{"holds the log ", "put that one back"}},
+		}, "lanes/lane-0", []string{"contains log ", "restore the original directory"}},
 		{"a renamed segment", func(data string) {
 			os.Rename(filepath.Join(lane(data), second), filepath.Join(lane(data), "00000000000000aa.seg"))
 		}, "lanes/lane-0/00000000000000aa.seg", []string{"says inside that it is " + second, "rename it back"}},
 		{"a segment of another log", func(data string) { copyFile(filepath.Join(lane(other), second), filepath.Join(lane(data), second)) },
-			"lanes/lane-0/" + second, []string{"of two logs", "elsewhere"}},
+			"lanes/lane-0/" + second, []string{"different logs", "elsewhere"}},
 		{"a lane that is copied to another's place", func(data string) {
 			if err := os.CopyFS(filepath.Join(data, "lanes", "lane-1"), os.DirFS(lane(data))); err != nil {
 				t.Fatal(err)
@@ -212,7 +212,7 @@ func TestBadInput(t *testing.T) {
 			t.Fatal(err)
 		}
 		f, log := startFiller(t, data, records)
-		for _, want := range []string{second, "300000 bytes and was 1048576", "offsets ["} {
+		for _, want := range []string{second, "truncated to 300000 of 1048576 bytes", "offsets ["} {
 			eventually(t, fmt.Sprintf("the log to have %q", want), func() bool { return strings.Contains(log(), want) })
 		}
 		lost := 0
