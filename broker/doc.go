@@ -124,7 +124,7 @@
 //	a publish is refused for lack of room
 //	    slot or quota: refuseQueued in netio/waits.go; shard or disk: outcome in netio/answer.go; dropped: netio/shed.go
 //	a record becomes durable
-//	    put in wal/writer.go writes and syncs its group; synced notes how far the disk is
+//	    writeAndSyncGroup in wal/group_commit.go writes and syncs its commit group
 //	a cluster acknowledges, elects, or moves a copy
 //	    Lane.stepRaft in replicate/lead.go; Lane.startElection in peers.go; the rules of Next in replicate/placement/next.go
 //	add a limit

@@ -1,0 +1,221 @@
+package wal
+
+import (
+	"bytes"
+	"encoding/hex"
+	"flag"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"felix/wal/record"
+)
+
+var updateGolden = flag.Bool("update", false, "rewrite the golden files")
+
+// golden checks that encoded equals testdata/golden/<name>.hex, and returns the file's bytes.
+// A difference means that the on-disk format has changed, which requires a new format version.
+func golden(t *testing.T, name string, encoded []byte) []byte {
+	t.Helper()
+	path := filepath.Join("testdata", "golden", name+".hex")
+	if *updateGolden {
+		var text strings.Builder
+		for line := range slices.Chunk(encoded, 16) {
+			text.WriteString(hex.EncodeToString(line) + "\n")
+		}
+		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want, err := hex.DecodeString(strings.Join(strings.Fields(string(text)), ""))
+	if err != nil {
+		t.Fatalf("%s: %v", path, err)
+	}
+	if !bytes.Equal(encoded, want) {
+		t.Errorf("encoding differs from %s:\n got %x\nwant %x", path, encoded, want)
+	}
+	return want
+}
+
+func checkDecoded(t *testing.T, got, want any, err error) {
+	t.Helper()
+	if err != nil || !reflect.DeepEqual(got, want) {
+		t.Errorf("decoded %+v, error %v; want %+v", got, err, want)
+	}
+}
+
+func TestGoldenSegmentHeader(t *testing.T) {
+	for name, want := range map[string]segmentHeader{
+		"segment_header_standalone": {version: formatVersion},
+		"segment_header_replica":    {version: replicaFormatVersion, flags: segmentRecycled, recycled: true},
+	} {
+		want.lane, want.epoch, want.salt, want.logID = 1, 2, 3, 4
+		want.size, want.createdMicros = 64<<20, 5
+		var got segmentHeader
+		err := parseSegmentHeader(golden(t, name, appendSegmentHeader(nil, &want)), &got)
+		checkDecoded(t, got, want, err)
+	}
+}
+
+func TestGoldenSeal(t *testing.T) {
+	want := seal{epoch: 1, salt: 2, footerPos: 3 * blockSize, lastSequence: 4}
+	var got seal
+	err := parseSeal(golden(t, "seal", appendSeal(nil, &want)), &got)
+	checkDecoded(t, got, want, err)
+}
+
+// goldenBatches returns a batch of every kind, and uses every flag and extension type.
+func goldenBatches() []Batch {
+	ext := AppendExtension(nil, ExtPublisher, "alice")
+	ext = AppendExtension(ext, ExtTrace, "trace")
+	ext = AppendExtension(ext, ExtExpiry, le.AppendUint64(nil, 1000))
+	ext = AppendExtension(ext, ExtKey, "key")
+	ext = AppendExtension(ext, ExtAttributes, "")
+	batches := []Batch{
+		{Kind: KindRecords, Shard: 1, Base: 2, Count: 1, Time: 3, Producer: 4, Sequence: 5, Extensions: ext,
+			Records: record.AppendWithAttributes(nil, "k", true, record.Headers("\x01h\x00\x01v"), []byte("one"))},
+		{Kind: KindRecords, moved: true, Shard: 6, Base: 7, Count: 2, Time: 8, Extensions: []byte{},
+			Records: record.Append(record.Append(nil, []byte("two")), nil)},
+		{Kind: KindSnapshotSlot, Slot: 9, Shard: 10, Base: 11, Extensions: []byte{}, Records: []byte("state")},
+	}
+	for _, kind := range []Kind{kindSetStart, kindTruncate, kindDelete, kindReleaseSegment, kindCheckpoint,
+		kindFooter, kindIndex, kindMembers, kindBecomeReplica, kindInstallSnapshot} {
+		batches = append(batches, Batch{Kind: kind, Shard: 12, Base: 13, Extensions: []byte{}, Records: []byte{}})
+	}
+	return batches
+}
+
+func assembleGroup(batches []Batch) *openGroup {
+	g := &openGroup{}
+	for i := range batches {
+		g.add(&batches[i], OnCommit, 0)
+	}
+	setChecksums(g.dir, g.body)
+	return g
+}
+
+func TestGoldenCommitGroup(t *testing.T) {
+	for name, want := range map[string]groupHeader{
+		"commit_group_local":      {local: true},
+		"commit_group_replicated": {replicated: true},
+	} {
+		g := assembleGroup(goldenBatches())
+		want.lane, want.epoch, want.salt = 1, 2, 3
+		want.sequence, want.durableSequence, want.writtenMicros = 5, 4, 6
+		want.term, want.vote, want.commit = 8, 9, 10
+		want.index, want.entryTerm, want.prevSum = 11, 7, 12
+		want.dir, want.bodyLen = g.dir, uint32(len(g.body))
+		want.prevEnds = []shardEnd{{shard: 13, end: 14}}
+		stored := golden(t, name, append(appendGroupHeader(nil, &want), g.body...))
+
+		var got scannedGroup
+		err := parseGroupHeader(stored, &got.groupHeader)
+		checkDecoded(t, got.groupHeader, want, err)
+		got.body = stored[got.headLen():]
+		var batches []Batch
+		err = got.forEachBatch(func(_ int, b *Batch, _ uint32) error {
+			batches = append(batches, *b)
+			return nil
+		}, func(int) error { return errBadBatch })
+		checkDecoded(t, batches, goldenBatches(), err)
+	}
+}
+
+func TestGoldenEntryData(t *testing.T) {
+	want := goldenBatches()[:6] // the kinds that an owner can append
+	g := assembleGroup(want)
+	data := golden(t, "entry_data", packBatches(g.dir, g.body))
+	if err := CheckBatches(data); err != nil {
+		t.Fatal(err)
+	}
+	var got []Batch
+	for b := range Batches(data) {
+		got = append(got, *b)
+	}
+	checkDecoded(t, got, want, nil)
+}
+
+func TestGoldenCheckpoint(t *testing.T) {
+	want := checkpoint{
+		shards:       []checkpointShard{{id: 1, start: 2, end: 3, lastTime: 4}},
+		segments:     []uint64{5, 6},
+		slots:        []checkpointSlot{{shard: 1, slot: 7, dirIndex: 8, epoch: 6, pos: 3 * blockSize, offset: 9}},
+		replicaState: []byte("replica state"),
+	}
+	var got checkpoint
+	err := parseCheckpoint(golden(t, "checkpoint", appendCheckpoint(nil, &want)), &got)
+	checkDecoded(t, got, want, err)
+}
+
+func TestGoldenReplicaState(t *testing.T) {
+	want := newIndex()
+	want.replicaID = 1
+	want.terms = []EntryID{{Index: 3, Term: 2, Sum: 4}}
+	want.members = []byte("members")
+	want.pending = []*pendingEntry{{
+		EntryID:  EntryID{Index: 4, Term: 5, Sum: 6},
+		epoch:    7,
+		pos:      3 * blockSize,
+		prevEnds: []shardEnd{{shard: 8, end: 9}},
+		deferred: []deferredBatch{{
+			Batch:    Batch{Kind: KindSnapshotSlot, Slot: 10, Shard: 8, Base: 11, Records: []byte{}},
+			size:     12,
+			dirIndex: 13,
+		}},
+	}}
+	want.shards[8] = &shardIndex{id: 8, start: 2, end: 9, extents: []extent{{from: 5, to: 9}}}
+
+	// The decoder must remove the hole [2, 5) from an extent that covers the whole shard.
+	r := recovery{idx: newIndex()}
+	r.idx.shards[8] = &shardIndex{id: 8, start: 2, end: 9, extents: []extent{{from: 2, to: 9}}}
+	r.restoreReplicaState(golden(t, "replica_state", want.appendReplicaState(nil)))
+	checkDecoded(t, r.idx, want, nil)
+}
+
+func TestGoldenFooter(t *testing.T) {
+	want := []offsetRun{
+		{shard: 1, from: 2, to: 3, bytes: 4, minTime: 5, maxTime: 6, entries: 7},
+		{shard: 8, from: 9, to: 10, bytes: 11, minTime: 12, maxTime: 13, moved: true, entries: 14},
+	}
+	got, err := parseRuns(golden(t, "footer", appendRuns(nil, want)))
+	checkDecoded(t, got, want, err)
+}
+
+func TestGoldenSparseIndex(t *testing.T) {
+	want := []indexEntry{{offset: 1, time: 2, block: 3, bytesBefore: 4}, {offset: 5, time: 6, block: 7, bytesBefore: 8}}
+	got, err := parseIndexEntries(golden(t, "sparse_index", appendIndexEntries(nil, want)))
+	checkDecoded(t, got, want, err)
+}
+
+func TestGoldenSnapshot(t *testing.T) {
+	want := &Snapshot{
+		Terms:   []EntryID{{Index: 2, Term: 1, Sum: 3}, {Index: 5, Term: 4, Sum: 6}},
+		Members: []byte("members"),
+		Shards: []SnapshotShard{
+			{ID: 7, Start: 8, End: 300, LastTimeMicros: 9, Slots: []SnapshotSlot{{Slot: 10, Offset: 11}}},
+		},
+	}
+	got, err := ParseSnapshot(golden(t, "snapshot", want.Append(nil)))
+	checkDecoded(t, got, want, err)
+}
+
+func TestGoldenEndFile(t *testing.T) {
+	for name, flags := range map[string]uint32{"end_standalone": endStandalone, "end_replica": endOffsetsSkipped} {
+		want := &durableEnd{logID: 1, sequence: 2, term: 3, vote: 4, limit: EntryID{Index: 6, Term: 5}, flags: flags}
+		var encoded [durableEndSize]byte
+		want.encode(&encoded)
+		dir := t.TempDir()
+		if err := os.WriteFile(filepath.Join(dir, "END"), golden(t, name, encoded[:]), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		got, err := readDurableEnd(OSFS{}, dir)
+		checkDecoded(t, got, want, err)
+	}
+}
