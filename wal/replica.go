@@ -27,7 +27,7 @@ type Write struct {
 	Term Term
 	Vote uint64
 
-	// Entry replaces the entry at its index and all later ones. Index 0 means no entry.
+	// Entry replaces the entry at its index and all later entries. Index 0 means no entry.
 	Entry Entry
 	// Snapshot is an encoded snapshot that replaces all entries. Missing records are backfilled later.
 	Snapshot []byte
