@@ -353,7 +353,7 @@ func (b *Broker) makeCores() (err error) {
 // pass, and answers leave before records are offered to subscribers.
 func (b *Broker) addAgents() {
 	for i, loop := range b.group.Loops() {
-		loop.AddPoller(b.hosts[i].LaneAgent())
+		loop.AddPoller(b.hosts[i].LanePoller())
 		loop.AddPoller(b.server.Agent(loop.ID()))
 		loop.AddPoller(b.hosts[i])
 	}

@@ -12,6 +12,6 @@ const (
 
 // Start is the position at which reading a shard begins.
 type Start struct {
-	Kind   StartKind
-	Offset Offset // used only if Kind is StartOffset
+	Kind   StartKind `json:"kind"`
+	Offset Offset    `json:"offset"` // used only if Kind is StartOffset
 }

@@ -70,7 +70,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 				t.Fatal(err)
 			}
 			host.AddLane(id, lane, recovered)
-			loop.AddPoller(host.LaneAgent())
+			loop.AddPoller(host.LanePoller())
 		}
 		loop.AddPoller(host)
 		hosts = append(hosts, host)

@@ -40,9 +40,10 @@ type undo struct {
 
 // Counts says what a store holds.
 type Counts struct {
-	Values, Counters int
-	Expiring         int   // values that expire
-	Bytes            int64 // about what a log takes that has each value once
+	Values   int   `json:"values"`
+	Counters int   `json:"counters"`
+	Expiring int   `json:"expiring"` // values that expire
+	Bytes    int64 `json:"bytes"`    // about what a log takes that has each value once
 }
 
 // New returns an empty store. Seed is random, and the same for as long as the log lives. Values, which stores of one core

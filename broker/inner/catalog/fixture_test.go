@@ -83,7 +83,7 @@ func (f *fixture) start(cfg Config) *fixture {
 			host.AddLane(id, lane, recovered)
 			lanes = append(lanes, Lane{ID: id, Log: recovered.LogID})
 		}
-		l.AddPoller(host.LaneAgent())
+		l.AddPoller(host.LanePoller())
 		l.AddPoller(host)
 		f.hosts = append(f.hosts, host)
 	}

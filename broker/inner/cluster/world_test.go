@@ -168,7 +168,7 @@ func (w *world) boot(m *machine) *process {
 		h := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, NowMicros: func() int64 {
 			return p.now().UnixMicro()
 		}})
-		loop.AddPoller(h.LaneAgent())
+		loop.AddPoller(h.LanePoller())
 		loop.AddPoller(h)
 		p.hosts = append(p.hosts, h)
 	}

@@ -126,7 +126,7 @@ func (f *fixture) addLane(host *shard.Host, l *core.Loop, disk func(wal.Backend)
 		f.t.Fatal(err)
 	}
 	host.AddLane(uint64(l.ID()), lane, recovered)
-	l.AddPoller(host.LaneAgent())
+	l.AddPoller(host.LanePoller())
 }
 
 func (f *fixture) close() {

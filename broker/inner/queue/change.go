@@ -174,24 +174,25 @@ func appendConfig(dst []byte, c *Config) []byte {
 
 // A DeadRecord is what is kept of a record that its group has given up.
 type DeadRecord struct {
-	Offset           record.Offset
-	Attempts         uint16
-	Reason           Reason
-	Buried, Appended int64  // microseconds since 1970
-	Key              []byte // nil when there was none
-	Publisher        string // empty when nobody was named
-	Attributed       bool   // the payload begins with attributes (record.Split)
-	Payload          []byte
+	Offset     record.Offset `json:"offset"`
+	Attempts   uint16        `json:"attempts"`
+	Reason     Reason        `json:"reason"`
+	Buried     int64         `json:"dead_letter_micros"` // microseconds since 1970
+	Appended   int64         `json:"append_micros"`      // microseconds since 1970
+	Key        []byte        `json:"key"`                // nil when there was none
+	Publisher  string        `json:"publisher"`          // empty when nobody was named
+	Attributed bool          `json:"attributed"`         // the payload begins with attributes (record.Split)
+	Payload    []byte        `json:"payload"`
 }
 
 // A Reason is why a record became a dead letter. It is on disk.
 type Reason uint8
 
 const (
-	NoReason     Reason = iota
-	AttemptsUsed        // it was handed out as often as it may be
-	GivenUp             // its consumer said so
-	TooLarge            // its consumer cannot read records of that size
+	NoReason     Reason = 0
+	AttemptsUsed Reason = 1 // it was handed out as often as it may be
+	GivenUp      Reason = 2 // its consumer said so
+	TooLarge     Reason = 3 // its consumer cannot read records of that size
 )
 
 // leastLetter is what a dead letter counts at least: its entry and its place in lists take memory, too.

@@ -12,11 +12,11 @@ type Config struct {
 	// MaxInFlight bounds the unsettled records of the group in each shard. Zero means the broker's limit, which it may
 	// not exceed. With 1 a shard's records are worked off strictly in order, and a hand-out is committed before anybody
 	// sees it.
-	MaxInFlight uint32
+	MaxInFlight uint32 `json:"max_in_flight"`
 	// RetryDelays say how long a record waits after its first, second, ... failed attempt. The last delay applies to
 	// all further attempts. An attempt fails by a nack that names no delay, by the expiry of its lease, or when its
 	// consumer closes. Without delays, leases with the mode Backoff use defaultBackoff and others do not wait.
-	RetryDelays []time.Duration
+	RetryDelays []time.Duration `json:"retry_delays_ns"`
 }
 
 // defaultBackoff spreads the default five attempts over 15 s, so that a short outage of a dependency causes no dead
@@ -112,9 +112,9 @@ func (g *Group) Claim(o record.Offset) (c Claim, ok bool) {
 
 // A Letter is a dead letter.
 type Letter struct {
-	Offset record.Offset
-	Copy   record.Offset // the change that has it
-	Bytes  uint32        // that it counts
+	Offset record.Offset `json:"offset"`
+	Copy   record.Offset `json:"copy_offset"` // the change that has it
+	Bytes  uint32        `json:"bytes"`       // that it counts
 }
 
 // Letters returns the dead letters, lowest offset first.
@@ -206,11 +206,12 @@ func (g *Group) Spent(dst []record.Offset, max int) []record.Offset {
 
 // A Run is records side by side that a poll gets, with the same number of attempts, this one included.
 type Run struct {
-	From, To record.Offset
-	Attempts uint16
-	Copy     record.Offset // of the one record: the change that has a copy of it; 0 for none
-	Skipped  uint64        // offsets just below From that were gone before they were finished
-	Delivery uint64        // of what was handed out: names that
+	From     record.Offset `json:"from"`
+	To       record.Offset `json:"to"`
+	Attempts uint16        `json:"attempts"`
+	Copy     record.Offset `json:"copy_offset"` // of the one record: the change that has a copy of it; 0 for none
+	Skipped  uint64        `json:"skipped"`     // offsets just below From that were gone before they were finished
+	Delivery uint64        `json:"delivery"`    // of what was handed out: names that
 }
 
 // A Poll says what somebody may get.

@@ -10,17 +10,18 @@ import (
 	"felix/wal/record"
 )
 
-// counter is a Completer that counts.
-type counter struct{ n, refused int }
+// counter is a Completer that counts completed and rejected appends.
+type counter struct{ n, rejected int }
 
 func (c *counter) OnAppended(_ *core.Loop, a *Append) {
 	c.n++
 	if a.Outcome != Appended {
-		c.refused++
+		c.rejected++
 	}
 }
 
-// idleStream is a stream of a core whose loop never runs: the caller owns it and calls Host.Poll as a pass would.
+// idleStream returns a stream on a core whose loop never runs. The caller acts as the loop and
+// calls Host.Poll.
 func idleStream(t testing.TB, cfg HostConfig, shards uint32) (*Host, *Stream) {
 	t.Helper()
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
@@ -44,7 +45,7 @@ func recordsOf(count, size int) []byte {
 	return b
 }
 
-func TestAllocations(t *testing.T) {
+func TestInMemoryAppendDoesNotAllocate(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector allocates")
 	}
@@ -60,7 +61,7 @@ func TestAllocations(t *testing.T) {
 		}
 		h.Poll(h.loop)
 	}
-	for range 2000 { // beyond the ring's bounds
+	for range 2000 { // fill the ring beyond its limits
 		pass()
 	}
 	budget := func(what string, f func()) {
@@ -79,10 +80,11 @@ func TestAllocations(t *testing.T) {
 	}
 	deliver()
 	budget("append and deliver", deliver)
-	check(t, "refused", done.refused, 0)
+	check(t, "refused", done.rejected, 0)
 }
 
-// Appends of 256 B records to 48 shards in turn, 64 appends per pass of the loop, no subscriber.
+// BenchmarkAppend appends 256 B records to 48 shards in turn, 64 per loop pass, without
+// subscribers.
 func BenchmarkAppend(b *testing.B) {
 	for _, idempotent := range []bool{false, true} {
 		for _, n := range []int{1, 64} {
@@ -104,14 +106,14 @@ func BenchmarkAppend(b *testing.B) {
 						h.Poll(h.loop)
 					}
 				}
-				check(b, "refused", done.refused, 0)
+				check(b, "refused", done.rejected, 0)
 			})
 		}
 	}
 }
 
-// Batches of one 256 B record to one shard, 16 per pass, offered to n subscriptions whose queues the same goroutine
-// empties.
+// BenchmarkFanOut appends single 256 B records to one shard, 16 per loop pass, and delivers them to
+// n subscriptions that the same goroutine drains.
 func BenchmarkFanOut(b *testing.B) {
 	for _, n := range []int{1, 10, 500} {
 		b.Run(fmt.Sprintf("subs=%d", n), func(b *testing.B) {

@@ -11,8 +11,8 @@ import (
 	"felix/wal/record"
 )
 
-// idleDurable is a broker with one lane that does nothing. pass is a pass of the loop; it first waits for the lane to have something to
-// say when the caller asks for it.
+// idleDurable returns a host with one lane whose loop never runs. pass runs one loop pass; with
+// wait, it first waits for a notification from the lane.
 func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h *Host, s *Stream, pass func(wait bool)) {
 	t.Helper()
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
@@ -42,7 +42,7 @@ func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h 
 	})
 	s = NewStream(1, StreamConfig{Shards: shards, Durable: true, FsyncMode: mode})
 	s.Open([]*Host{h}, make([]uint64, shards))
-	lanes := h.LaneAgent()
+	lanes := h.LanePoller()
 	return h, s, func(wait bool) {
 		if wait {
 			<-notified
@@ -52,7 +52,7 @@ func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h 
 	}
 }
 
-func TestDurableAllocations(t *testing.T) {
+func TestDurableAppendDoesNotAllocate(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector allocates")
 	}
@@ -82,18 +82,19 @@ func TestDurableAllocations(t *testing.T) {
 		frames = sub.Take(frames[:0], 1<<20)
 		fanout.ReleaseAll(frames)
 	}
-	for range 2000 { // beyond the ring's bounds
+	for range 2000 { // fill the ring beyond its limits
 		round()
 	}
-	// Per round of 16 appends, their way through the lane and to a subscriber. What is left is the lane's index, one
-	// entry in 256 KiB.
+	// A round takes 16 appends through the lane to a subscriber. Only the lane's index allocates,
+	// one entry per 256 KiB.
 	if n := testing.AllocsPerRun(2000, round); n != 0 {
 		t.Errorf("%v allocations", n)
 	}
-	check(t, "refused", done.refused, 0)
+	check(t, "refused", done.rejected, 0)
 }
 
-// Appends of 256 B records to 48 shards in turn, 64 in flight, through to their completion; beside BenchmarkAppend.
+// BenchmarkDurableAppend appends 256 B records to 48 shards in turn, with 64 in flight, and
+// includes their completion. Compare BenchmarkAppend.
 func BenchmarkDurableAppend(b *testing.B) {
 	for _, mode := range []wal.Mode{wal.OnCommit, wal.Periodic, wal.None} {
 		for _, idempotent := range []bool{false, true} {
@@ -125,15 +126,15 @@ func BenchmarkDurableAppend(b *testing.B) {
 					for done.n < i {
 						pass(true)
 					}
-					check(b, "refused", done.refused, 0)
+					check(b, "refused", done.rejected, 0)
 				})
 			}
 		}
 	}
 }
 
-// One subscription reads a log of 256 B records in batches of 64 that the ring has let go of; its reads come from the
-// page cache.
+// BenchmarkCatchUp measures one subscription that reads 256 B records, in batches of 64, from the
+// log. The reads hit the page cache.
 func BenchmarkCatchUp(b *testing.B) {
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
 	if err != nil {
@@ -148,7 +149,7 @@ func BenchmarkCatchUp(b *testing.B) {
 	h.AddLane(0, lane, recovered)
 	s := NewStream(1, StreamConfig{Shards: 1, Durable: true, FsyncMode: wal.None})
 	s.Open([]*Host{h}, make([]uint64, 1))
-	l.AddPoller(h.LaneAgent())
+	l.AddPoller(h.LanePoller())
 	l.AddPoller(h)
 	group.Start()
 	br := &broker{t: b, group: group, hosts: []*Host{h}}

@@ -11,11 +11,11 @@ import (
 	"felix/wal/record"
 )
 
-func TestDurableRecordsSurvive(t *testing.T) {
+func TestDurableRecordsSurviveRestart(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		for _, kill := range []bool{false, true} {
 			t.Run(fmt.Sprintf("cores=%d/kill=%v", cores, kill), func(t *testing.T) {
-				d := durable{dir: t.TempDir(), lanes: 2, streams: &shelf{}}
+				d := durable{dir: t.TempDir(), lanes: 2, streams: &fakeCatalog{}}
 				b := openBroker(t, options{cores: cores}, d)
 				stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 6})
 				fill := func(s *Shard, base record.Offset, producer uint64, first uint64) {
@@ -39,7 +39,8 @@ func TestDurableRecordsSurvive(t *testing.T) {
 					owners[i] = s.log.lane.id
 				}
 				if kill {
-					// The deletion has to be in its lane, or on record: both are tried by chance.
+					// The copy may or may not include the deletion in the lane. Recovery must
+					// handle both.
 					d.dir = copyDir(t, d.dir)
 				}
 				if err := b.close(); err != nil {
@@ -48,7 +49,7 @@ func TestDurableRecordsSurvive(t *testing.T) {
 
 				b = openBroker(t, options{cores: cores}, d)
 				check(t, "orphans", len(b.orphans), 0)
-				check(t, "notices", fmt.Sprint(b.notices), "[]")
+				check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 				again := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 6})
 				check(t, "id", again.ID, stream.ID)
 				for i, s := range again.Shards {
@@ -58,10 +59,11 @@ func TestDurableRecordsSurvive(t *testing.T) {
 						check(t, "start", start, 0)
 						check(t, "end", end, each)
 						check(t, "producers", s.Stats().Producers, 1)
-						check(t, "producers were read from batches", s.log.producers.staleIndex > 0, kill) // a close writes the table
+						// a clean shutdown writes a snapshot
+						check(t, "producers were read from batches", s.log.producers.staleIndex > 0, kill)
 					})
 					checkReads(t, s, 0, each)
-					// Batch 19 of the producer was the 38th, of 4 records; before it are 146.
+					// The producer's sequence 19 was batch 38, with 4 records at offset 146.
 					a := b.publish(s, &Append{Records: records(146, 4), Count: 4, Idempotent: true, ProducerID: uint64(100 + i), Sequence: 19})
 					check(t, "outcome of the last batch again", a.Outcome, Duplicate)
 					check(t, "base", a.Base, 146)
@@ -86,7 +88,7 @@ func TestDurableRecordsSurvive(t *testing.T) {
 					sub.next = got
 					sub.leave(b)
 				}
-				// Of the same name: starts at 0, under another id.
+				// A new stream with the same name has a new ID and starts at offset 0.
 				fresh := b.stream(StreamConfig{Name: "gone", Durable: true})
 				if fresh.ID <= stream.ID || fresh.ID == gone.ID {
 					t.Fatalf("id %d after %d and %d", fresh.ID, stream.ID, gone.ID)
@@ -102,7 +104,7 @@ func TestDurableRecordsSurvive(t *testing.T) {
 	}
 }
 
-func TestTooLargeBatch(t *testing.T) {
+func TestOversizedBatchIsRejected(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir(), wal: wal.Options{MaxBatchBytes: 1000}})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	a := &Append{Records: record.Append(nil, make([]byte, 1000)), Count: 1, Idempotent: true, ProducerID: 1}
@@ -113,7 +115,7 @@ func TestTooLargeBatch(t *testing.T) {
 	check(t, "base", a.Base, 0)
 }
 
-func TestDuplicateWaitsForItsFirst(t *testing.T) {
+func TestDuplicateWaitsForOriginalCommit(t *testing.T) {
 	d := durable{dir: t.TempDir()}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
@@ -126,10 +128,11 @@ func TestDuplicateWaitsForItsFirst(t *testing.T) {
 			s.Append(l, &Append{Records: records(0, 2), Count: 2, Idempotent: true, ProducerID: 1, Done: done})
 		}
 		s.Append(l, &Append{Records: records(2, 1), Count: 1, Done: done})
-		s.Append(l, &Append{Done: done}) // empty: answered with the tail, in its turn
+		// an empty batch returns the end offset, in request order
+		s.Append(l, &Append{Done: done})
 	})
 	b.on(s, func(*core.Loop) {
-		check(t, "answers", len(done), 0)
+		check(t, "responses", len(done), 0)
 		check(t, "pending", s.Stats().Pending, 5)
 		_, end := s.Bounds()
 		check(t, "end before it is durable", end, 0)

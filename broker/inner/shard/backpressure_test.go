@@ -9,8 +9,8 @@ import (
 	"felix/wal/record"
 )
 
-// holdBack returns a shard with two records and a subscription that holds appends back.
-func holdBack(t *testing.T, b *broker) (*Shard, *fanout.Subscription) {
+// blockedShard returns a shard with two records and a subscription that applies backpressure.
+func blockedShard(t *testing.T, b *broker) (*Shard, *fanout.Subscription) {
 	t.Helper()
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
 	sub := &fanout.Subscription{Capacity: 1, Policy: fanout.Block}
@@ -21,11 +21,12 @@ func holdBack(t *testing.T, b *broker) (*Shard, *fanout.Subscription) {
 	return s, sub
 }
 
-// Held appends are refused at their deadline, and those without one are not. Batches of an idempotent producer behind a
-// refused one are judged when their turn comes: the shard takes none of them before the refused one has come again.
+// Held appends are rejected at their deadline, and appends without a deadline keep waiting. After a
+// rejected idempotent batch, the shard accepts no later batch of that producer until the rejected
+// batch is resent.
 func TestHeldAppendsHaveADeadline(t *testing.T) {
 	b := newBroker(t, options{})
-	s, sub := holdBack(t, b)
+	s, sub := blockedShard(t, b)
 	done := make(completion, 20)
 	held := func(number, producer, sequence uint64, deadline time.Duration) {
 		a := &Append{Records: records(record.Offset(number), 1), Count: 1, Done: done, Deadline: deadline}
@@ -39,7 +40,7 @@ func TestHeldAppendsHaveADeadline(t *testing.T) {
 	held(5, 7, 1, now+2*time.Second)
 	b.advance(time.Second - 1)
 	b.on(s, func(*core.Loop) {})
-	check(t, "answers before the deadline", len(done), 0)
+	check(t, "responses before the deadline", len(done), 0)
 	b.advance(1)
 	a := <-done
 	check(t, "producer", a.ProducerID, 7)
@@ -63,6 +64,6 @@ func TestHeldAppendsHaveADeadline(t *testing.T) {
 	}
 	for sequence := range uint64(3) {
 		feed()
-		check(t, "sent again", b.idem(s, 7, sequence, "x").Outcome, Appended)
+		check(t, "sent again", b.appendIdempotent(s, 7, sequence, "x").Outcome, Appended)
 	}
 }

@@ -13,17 +13,18 @@ import (
 	"felix/wal"
 )
 
-// keyedCounter is a CacheCompleter that counts.
-type keyedCounter struct{ n, refused int }
+// cacheCounter is a CacheCompleter that counts completed and rejected requests.
+type cacheCounter struct{ n, rejected int }
 
-func (c *keyedCounter) OnCacheResponse(_ *core.Loop, r *CacheRequest) {
+func (c *cacheCounter) OnCacheResponse(_ *core.Loop, r *CacheRequest) {
 	c.n++
 	if r.Outcome != Succeeded {
-		c.refused++
+		c.rejected++
 	}
 }
 
-// Requests with values of 256 B for 10,000 keys, 64 in flight, through to their answer; beside BenchmarkDurableAppend.
+// BenchmarkCache measures requests for 10,000 keys with 256 B values, 64 in flight, including their
+// responses. Compare BenchmarkDurableAppend.
 func BenchmarkCache(b *testing.B) {
 	for _, mode := range []wal.Mode{wal.OnCommit, wal.Periodic} {
 		for op, name := range map[CacheOp]string{GetValue: "get", PutValue: "put", AddCounter: "add"} {
@@ -31,7 +32,7 @@ func BenchmarkCache(b *testing.B) {
 				h, _, pass := idleDurable(b, HostConfig{}, mode, 1)
 				s := NewStream(2, StreamConfig{Kind: KindCache, Shards: 1, Durable: true, FsyncMode: mode})
 				s.Open([]*Host{h}, []uint64{0})
-				done := &keyedCounter{}
+				done := &cacheCounter{}
 				const keys = 10_000
 				asks := make([]CacheRequest, 64)
 				value := make([]byte, 256)
@@ -57,22 +58,23 @@ func BenchmarkCache(b *testing.B) {
 					round(op)
 				}
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(asks)), "ns/request")
-				if done.refused > 0 {
-					b.Errorf("%d refused", done.refused)
+				if done.rejected > 0 {
+					b.Errorf("%d refused", done.rejected)
 				}
 			})
 		}
 	}
 }
 
-// What compaction costs those who use a cache meanwhile: 16 clients overwrite and read values of 4 KiB, whose log is never
-// compacted, or as soon as half of it is dead. The 99th percentiles are of single requests, with the way to the loop and
-// back: 0.2 and 0.9 ms for a get, 3.6 and 7.8 ms for a put (2-vCPU EPYC, 2026-12-17). Usually the log may grow by
-// compactSlackBytes more, so that there is less to copy.
+// BenchmarkCompaction measures the effect of compaction on request latency. 16 clients overwrite
+// and read 4 KiB values, either without compaction or with compaction as soon as half of the log is
+// garbage. The p99 latencies, including the round trip to the loop, are 0.2 and 0.9 ms for a get,
+// and 3.6 and 7.8 ms for a put (2-vCPU EPYC, 2026-12-17). In production the log may grow by another
+// compactSlackBytes, so compaction copies less.
 func BenchmarkCompaction(b *testing.B) {
 	for _, compacts := range []bool{false, true} {
 		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {
-			broker := openBroker(b, options{unowned: true}, durable{dir: b.TempDir(), wal: wal.Options{SegmentBytes: 16 << 20}})
+			broker := openBroker(b, options{skipOwnerChecks: true}, durable{dir: b.TempDir(), wal: wal.Options{SegmentBytes: 16 << 20}})
 			s := broker.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards[0]
 			const keys, clients = 4096, 16
 			broker.on(s, func(*core.Loop) {
@@ -91,7 +93,7 @@ func BenchmarkCompaction(b *testing.B) {
 				for i := range n {
 					r := &CacheRequest{Op: CacheOp(i % 2), Key: fmt.Append(nil, rng.IntN(keys)), Value: value}
 					began := time.Now()
-					if broker.askKeyed(s, r); r.Outcome != Succeeded {
+					if broker.doCache(s, r); r.Outcome != Succeeded {
 						b.Error(r.Outcome)
 						return
 					}
@@ -103,7 +105,7 @@ func BenchmarkCompaction(b *testing.B) {
 					took[op] = append(took[op], mine[op]...)
 				}
 			}
-			work(8*keys, 0) // some of the log is dead
+			work(8*keys, 0) // create some garbage in the log
 			took = [2][]time.Duration{}
 			before := s.host.CacheCounters().Compacted.Load()
 			b.ResetTimer()

@@ -20,13 +20,13 @@ import (
 	"felix/wal/record"
 )
 
-type keyedAnswers chan *CacheRequest
+type cacheResponses chan *CacheRequest
 
-func (c keyedAnswers) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r }
+func (c cacheResponses) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r }
 
-// askKeyed asks the shard of a cache and waits for the answer.
-func (b *broker) askKeyed(s *Shard, r *CacheRequest) *CacheRequest {
-	done := make(keyedAnswers, 1)
+// doCache submits r to a cache shard and waits for the response.
+func (b *broker) doCache(s *Shard, r *CacheRequest) *CacheRequest {
+	done := make(cacheResponses, 1)
 	r.Done = done
 	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitCache(l, r) })); err != nil {
 		b.t.Error(err)
@@ -36,17 +36,17 @@ func (b *broker) askKeyed(s *Shard, r *CacheRequest) *CacheRequest {
 }
 
 func (b *broker) get(s *Shard, key string) *CacheRequest {
-	return b.askKeyed(s, &CacheRequest{Op: GetValue, Key: []byte(key)})
+	return b.doCache(s, &CacheRequest{Op: GetValue, Key: []byte(key)})
 }
 
 func (b *broker) put(s *Shard, key, value string, ttl time.Duration) record.Offset {
-	r := b.askKeyed(s, &CacheRequest{Op: PutValue, Key: []byte(key), Value: []byte(value), TTL: ttl})
+	r := b.doCache(s, &CacheRequest{Op: PutValue, Key: []byte(key), Value: []byte(value), TTL: ttl})
 	check(b.t, "outcome of a put", r.Outcome, Succeeded)
 	return r.CurrentVersion
 }
 
-// said is what an answer says.
-func said(r *CacheRequest) string {
+// formatResponse returns the response fields of r as text.
+func formatResponse(r *CacheRequest) string {
 	return fmt.Sprintf("%v applied=%v found=%v version=%d value=%q sum=%d", r.Outcome, r.Applied, r.Found, r.CurrentVersion,
 		r.Result, r.Counter)
 }
@@ -57,41 +57,42 @@ func TestCacheRequests(t *testing.T) {
 			b := openBroker(t, options{}, durable{dir: t.TempDir()})
 			s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: durableCache}).Shards[0]
 			key := []byte("k")
-			first := b.put(s, "start", "", 0) // versions of a cache in memory begin at the clock
+			// the versions of an in-memory cache start at the clock
+			first := b.put(s, "start", "", 0)
 			for i, step := range []struct {
-				ask  CacheRequest
-				want string
+				submit CacheRequest
+				want   string
 			}{
-				{CacheRequest{Op: GetValue}, "answered applied=false found=false version=0 value=\"\" sum=0"},
-				{CacheRequest{Op: PutValue, Value: []byte("a")}, "answered applied=true found=false version=1 value=\"\" sum=0"},
-				{CacheRequest{Op: GetValue}, "answered applied=false found=true version=1 value=\"a\" sum=0"},
-				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfAbsent}, "answered applied=false found=true version=1 value=\"\" sum=0"},
-				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfVersion, Version: 7}, "answered applied=false found=true version=1 value=\"\" sum=0"},
-				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfVersion, Version: 1}, "answered applied=true found=true version=2 value=\"\" sum=0"},
-				{CacheRequest{Op: GetCounter}, "answered applied=false found=false version=0 value=\"\" sum=0"},
-				{CacheRequest{Op: AddCounter, Delta: 5}, "answered applied=true found=false version=3 value=\"\" sum=5"},
-				{CacheRequest{Op: AddCounter, Delta: -7}, "answered applied=true found=true version=4 value=\"\" sum=-2"},
-				{CacheRequest{Op: AddCounter, Delta: math.MinInt64}, "sum_overflow applied=false found=true version=4 value=\"\" sum=0"},
-				{CacheRequest{Op: AddCounter, Delta: math.MaxInt64}, "answered applied=true found=true version=5 value=\"\" sum=9223372036854775805"},
-				{CacheRequest{Op: AddCounter, Delta: 3}, "sum_overflow applied=false found=true version=5 value=\"\" sum=0"},
-				{CacheRequest{Op: GetCounter}, "answered applied=false found=true version=5 value=\"\" sum=9223372036854775805"},
-				{CacheRequest{Op: GetValue, MaxResultBytes: 1}, "answered applied=false found=true version=2 value=\"b\" sum=0"},
-				{CacheRequest{Op: DeleteValue, Condition: IfVersion, Version: 1}, "answered applied=false found=true version=2 value=\"\" sum=0"},
-				{CacheRequest{Op: DeleteValue}, "answered applied=true found=true version=2 value=\"b\" sum=0"},
-				{CacheRequest{Op: DeleteValue}, "answered applied=true found=false version=0 value=\"\" sum=0"},
-				{CacheRequest{Op: GetValue}, "answered applied=false found=false version=0 value=\"\" sum=0"},
-				{CacheRequest{Op: PutValue, Value: []byte("long"), Condition: IfAbsent}, "answered applied=true found=false version=7 value=\"\" sum=0"},
+				{CacheRequest{Op: GetValue}, "succeeded applied=false found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("a")}, "succeeded applied=true found=false version=1 value=\"\" sum=0"},
+				{CacheRequest{Op: GetValue}, "succeeded applied=false found=true version=1 value=\"a\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfAbsent}, "succeeded applied=false found=true version=1 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfVersion, Version: 7}, "succeeded applied=false found=true version=1 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("b"), Condition: IfVersion, Version: 1}, "succeeded applied=true found=true version=2 value=\"\" sum=0"},
+				{CacheRequest{Op: GetCounter}, "succeeded applied=false found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: AddCounter, Delta: 5}, "succeeded applied=true found=false version=3 value=\"\" sum=5"},
+				{CacheRequest{Op: AddCounter, Delta: -7}, "succeeded applied=true found=true version=4 value=\"\" sum=-2"},
+				{CacheRequest{Op: AddCounter, Delta: math.MinInt64}, "counter_overflow applied=false found=true version=4 value=\"\" sum=0"},
+				{CacheRequest{Op: AddCounter, Delta: math.MaxInt64}, "succeeded applied=true found=true version=5 value=\"\" sum=9223372036854775805"},
+				{CacheRequest{Op: AddCounter, Delta: 3}, "counter_overflow applied=false found=true version=5 value=\"\" sum=0"},
+				{CacheRequest{Op: GetCounter}, "succeeded applied=false found=true version=5 value=\"\" sum=9223372036854775805"},
+				{CacheRequest{Op: GetValue, MaxResultBytes: 1}, "succeeded applied=false found=true version=2 value=\"b\" sum=0"},
+				{CacheRequest{Op: DeleteValue, Condition: IfVersion, Version: 1}, "succeeded applied=false found=true version=2 value=\"\" sum=0"},
+				{CacheRequest{Op: DeleteValue}, "succeeded applied=true found=true version=2 value=\"b\" sum=0"},
+				{CacheRequest{Op: DeleteValue}, "succeeded applied=true found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: GetValue}, "succeeded applied=false found=false version=0 value=\"\" sum=0"},
+				{CacheRequest{Op: PutValue, Value: []byte("long"), Condition: IfAbsent}, "succeeded applied=true found=false version=7 value=\"\" sum=0"},
 				{CacheRequest{Op: DeleteValue, MaxResultBytes: 3}, "too_large applied=false found=true version=7 value=\"\" sum=0"},
-				{CacheRequest{Op: GetValue, MaxResultBytes: 4}, "answered applied=false found=true version=7 value=\"long\" sum=0"},
+				{CacheRequest{Op: GetValue, MaxResultBytes: 4}, "succeeded applied=false found=true version=7 value=\"long\" sum=0"},
 			} {
-				r := step.ask
+				r := step.submit
 				if r.Key = key; r.Condition == IfVersion {
 					r.Version += first
 				}
-				if b.askKeyed(s, &r); r.CurrentVersion != 0 {
+				if b.doCache(s, &r); r.CurrentVersion != 0 {
 					r.CurrentVersion -= first
 				}
-				if got := said(&r); got != step.want {
+				if got := formatResponse(&r); got != step.want {
 					t.Errorf("step %d:\ngot  %s\nwant %s", i, got, step.want)
 				}
 			}
@@ -102,36 +103,36 @@ func TestCacheRequests(t *testing.T) {
 	}
 }
 
-// TestAnswersWaitForTheirKey holds the disk up: an answer that speaks of a change waits for it, others do not.
-func TestAnswersWaitForTheirKey(t *testing.T) {
+// While the disk is stalled, only responses that depend on an uncommitted change wait.
+func TestCacheResponsesWaitOnlyForTheirKey(t *testing.T) {
 	d := durable{dir: t.TempDir()}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards[0]
-	done := make(keyedAnswers, 10)
-	ask := func(l *core.Loop, op CacheOp, key string) {
+	done := make(cacheResponses, 10)
+	submit := func(l *core.Loop, op CacheOp, key string) {
 		s.SubmitCache(l, &CacheRequest{Op: op, Key: []byte(key), Value: []byte("v"), Done: done})
 	}
 	b.on(s, func(l *core.Loop) {
-		ask(l, PutValue, "a")
-		ask(l, GetValue, "a")
-		ask(l, DeleteValue, "a")
-		ask(l, GetValue, "a") // it may not say that a is gone before that is sure
-		check(t, "answers that speak of a", len(done), 0)
-		ask(l, GetValue, "b")
-		check(t, "answers that do not", len(done), 1)
+		submit(l, PutValue, "a")
+		submit(l, GetValue, "a")
+		submit(l, DeleteValue, "a")
+		submit(l, GetValue, "a") // must not report the deletion of a before its commit
+		check(t, "responses that depend on a", len(done), 0)
+		submit(l, GetValue, "b")
+		check(t, "responses that do not", len(done), 1)
 	})
 	check(t, "the one", string((<-done).Key), "b")
 	close(gate)
 	for i, want := range []string{"", "v", "v", ""} {
-		check(t, fmt.Sprint("answer ", i), string((<-done).Result), want)
+		check(t, fmt.Sprint("response ", i), string((<-done).Result), want)
 	}
 }
 
-// TestCacheSurvives writes more than the memory for values takes, compacts, and reads all of it back: at once, after a
-// close and after a kill.
-func TestCacheSurvives(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+// The test writes more values than fit in memory, compacts the log, and reads everything back:
+// immediately, after a shutdown, and after a crash.
+func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	o := options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 4 << 20}}} // 1 MiB of values
 	b := openBroker(t, o, d)
 	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}
@@ -146,7 +147,7 @@ func TestCacheSurvives(t *testing.T) {
 			latest[k]++
 			versions[k] = b.put(s, fmt.Sprint(k), value(k, latest[k]), 0)
 		}
-		b.askKeyed(s, &CacheRequest{Op: AddCounter, Key: []byte("n"), Delta: int64(puts)})
+		b.doCache(s, &CacheRequest{Op: AddCounter, Key: []byte("n"), Delta: int64(puts)})
 	}
 	checkAll := func(what string, puts int64) {
 		t.Helper()
@@ -159,22 +160,22 @@ func TestCacheSurvives(t *testing.T) {
 					value(k, latest[k]))
 			}
 		}
-		check(t, what+": the counter", b.askKeyed(s, &CacheRequest{Op: GetCounter, Key: []byte("n")}).Counter, puts)
+		check(t, what+": the counter", b.doCache(s, &CacheRequest{Op: GetCounter, Key: []byte("n")}).Counter, puts)
 	}
-	write(15000) // 45 MB in all, of which 6 live
+	write(15000) // 45 MB in total, of which 6 MB are live
 	checkAll("at once", 15000)
 	b.eventually(s, "the log is compacted", func(*core.Loop) bool {
 		return s.changelog.start > 0 && s.changelog.lane.Log().ContentsOffCore(s.changelog.id).Bytes < 40<<20
 	})
 	checkAll("after compaction", 15000)
-	killed := copyDir(t, d.dir) // as after a kill: the writes have reached the files
+	killed := copyDir(t, d.dir) // simulates a crash after the writes have reached the files
 	if err := b.close(); err != nil {
 		t.Fatal(err)
 	}
 	for _, dir := range []string{d.dir, killed} {
 		d.dir = dir
 		b = openBroker(t, o, d)
-		check(t, "notices", fmt.Sprint(b.notices), "[]")
+		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		s = b.stream(cfg).Shards[0]
 		checkAll("after a start", 15000)
 		if err := b.close(); err != nil {
@@ -183,10 +184,10 @@ func TestCacheSurvives(t *testing.T) {
 	}
 }
 
-// TestPurgedKeyStaysAway is nats-server 8505: a deleted key came back after a crash, since what had deleted it was gone
-// before what it had deleted.
-func TestPurgedKeyStaysAway(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+// A deleted key must not reappear after a crash because its tombstone was removed before its value
+// (nats-server 8505).
+func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, options{}, d)
 	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
 	s := b.stream(cfg).Shards[0]
@@ -195,44 +196,46 @@ func TestPurgedKeyStaysAway(t *testing.T) {
 		b.put(s, fmt.Sprint("stays", i), "value", 0)
 	}
 	for i := range 100 {
-		b.askKeyed(s, &CacheRequest{Op: DeleteValue, Key: fmt.Append(nil, "gone", i)})
+		b.doCache(s, &CacheRequest{Op: DeleteValue, Key: fmt.Append(nil, "gone", i)})
 	}
 	big := make([]byte, 64<<10)
-	for range 2 * (compactSlackBytes + 2*snapshotIntervalBytes) / len(big) { // checkpoints of all parts, and compaction behind them
+	// enough to checkpoint all parts and then compact
+	for range 2 * (compactSlackBytes + 2*snapshotIntervalBytes) / len(big) {
 		b.put(s, "churn", string(big), 0)
 	}
 	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.changelog.start > 300 })
 	for restart := range 3 {
-		d.dir = copyDir(t, d.dir) // a kill
+		d.dir = copyDir(t, d.dir) // simulates a crash
 		b.close()
 		b = openBroker(t, options{}, d)
 		s = b.stream(cfg).Shards[0]
 		for i := range 100 {
 			if got := b.get(s, fmt.Sprint("gone", i)); got.Found {
-				t.Fatalf("restart %d: gone%d is back: %s", restart, i, said(got))
+				t.Fatalf("restart %d: gone%d is back: %s", restart, i, formatResponse(got))
 			}
 			check(t, "a key that stays", string(b.get(s, fmt.Sprint("stays", i)).Result), "value")
 		}
 	}
 }
 
-// TestDamagedCache loses a change to bit rot, and the bytes of a value that a checkpoint knows of. Both keys are refused
-// until they are written again, as is every key that the lost change may have been about.
-func TestDamagedCache(t *testing.T) {
+// Corruption destroys one change, and the bytes of a value that a checkpoint refers to. Both keys,
+// and every key that the lost change could have affected, are rejected until they are written
+// again.
+func TestCorruptCacheRejectsPossiblyStaleKeys(t *testing.T) {
 	disk := faultfs.New(64 << 20)
-	d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk}}
+	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk}}
 	b := openBroker(t, options{}, d)
 	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
 	s := b.stream(cfg).Shards[0]
 	b.put(s, "before", "is well", 0)
-	b.put(s, "rotten", "bytes that rot", 0)
+	b.put(s, "corrupt", "bytes to break", 0)
 	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
-	b.put(s, "before", "a change that rots", 0)
+	b.put(s, "before", "a change to break", 0)
 	b.put(s, "behind", "is well", 0)
 	disk = disk.Kill()
 	b.close()
 	for _, name := range disk.Names() {
-		for _, text := range []string{"bytes that rot", "a change that rots"} {
+		for _, text := range []string{"bytes to break", "a change to break"} {
 			if at := bytes.Index(disk.ReadFile(name), []byte(text)); at >= 0 {
 				disk.FlipBit(name, int64(at), 1)
 			}
@@ -241,25 +244,25 @@ func TestDamagedCache(t *testing.T) {
 	d.wal.FS = disk
 	b = openBroker(t, options{}, d)
 	s = b.stream(cfg).Shards[0]
-	check(t, "outcome of a key written behind the damage", said(b.get(s, "behind")),
-		`answered applied=false found=true version=3 value="is well" sum=0`)
-	for _, key := range []string{"before", "rotten", "never there"} {
+	check(t, "outcome of a key written after the corruption", formatResponse(b.get(s, "behind")),
+		`succeeded applied=false found=true version=3 value="is well" sum=0`)
+	for _, key := range []string{"before", "corrupt", "never there"} {
 		check(t, "outcome of "+key, b.get(s, key).Outcome, PossiblyStale)
-		check(t, "condition on "+key, b.askKeyed(s, &CacheRequest{Op: PutValue, Key: []byte(key), Condition: IfAbsent}).Outcome, PossiblyStale)
-		check(t, "counter of "+key, b.askKeyed(s, &CacheRequest{Op: AddCounter, Key: []byte(key)}).Outcome, PossiblyStale)
+		check(t, "condition on "+key, b.doCache(s, &CacheRequest{Op: PutValue, Key: []byte(key), Condition: IfAbsent}).Outcome, PossiblyStale)
+		check(t, "counter of "+key, b.doCache(s, &CacheRequest{Op: AddCounter, Key: []byte(key)}).Outcome, PossiblyStale)
 	}
 	b.put(s, "before", "new", 0)
 	check(t, "value after a put", string(b.get(s, "before").Result), "new")
-	check(t, "outcome of a delete", said(b.askKeyed(s, &CacheRequest{Op: DeleteValue, Key: []byte("rotten")})),
-		`answered applied=true found=false version=0 value="" sum=0`)
-	check(t, "outcome after it", b.get(s, "rotten").Outcome, Succeeded)
+	check(t, "outcome of a delete", formatResponse(b.doCache(s, &CacheRequest{Op: DeleteValue, Key: []byte("corrupt")})),
+		`succeeded applied=true found=false version=0 value="" sum=0`)
+	check(t, "outcome after it", b.get(s, "corrupt").Outcome, Succeeded)
 }
 
-// TestExpiry lets nothing expire early, whatever the wall clock does, and writes the deletes a second later.
-func TestExpiry(t *testing.T) {
+// No key expires early when the wall clock jumps, and expired keys are deleted within a second.
+func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
 	var wall atomic.Int64
 	wall.Store(time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC).UnixMicro())
-	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{
 		IdleMarkDelay: time.Hour, Now: func() time.Time { return time.UnixMicro(wall.Load()) },
 	}}
 	o := options{host: HostConfig{NowMicros: wall.Load}}
@@ -280,7 +283,7 @@ func TestExpiry(t *testing.T) {
 	check(t, "found after 59 s", b.get(s, "0").Found, true)
 	pass(time.Second)
 	check(t, "found after 60 s", b.get(s, "0").Found, false)
-	check(t, "put if absent", b.askKeyed(s, &CacheRequest{Op: PutValue, Key: []byte("0"), Condition: IfAbsent}).Applied, true)
+	check(t, "put if absent", b.doCache(s, &CacheRequest{Op: PutValue, Key: []byte("0"), Condition: IfAbsent}).Applied, true)
 	for range 5 {
 		pass(time.Second)
 	}
@@ -291,7 +294,8 @@ func TestExpiry(t *testing.T) {
 	if err := b.close(); err != nil {
 		t.Fatal(err)
 	}
-	wall.Add(-20 * 365 * 24 * time.Hour.Microseconds()) // the machine starts with a clock that was never set
+	// the machine restarts with an unset clock
+	wall.Add(-20 * 365 * 24 * time.Hour.Microseconds())
 	b = openBroker(t, o, d)
 	s = b.stream(cfg).Shards[0]
 	check(t, "found after a restart", b.get(s, "long").Found, true)
@@ -299,13 +303,13 @@ func TestExpiry(t *testing.T) {
 	check(t, "found an hour later", b.get(s, "long").Found, false)
 }
 
-// TestKeysAreRefused fills the memory that keys may take: new ones are refused, none is evicted.
-func TestKeysAreRefused(t *testing.T) {
+// At the key memory limit, new keys are rejected and no existing key is evicted.
+func TestNewKeysAreRejectedAtMemoryLimit(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 4 << 20}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards[0]
 	n := 0
 	for ; ; n++ {
-		r := b.askKeyed(s, &CacheRequest{Op: PutValue, Key: fmt.Appendf(nil, "%01000d", n)})
+		r := b.doCache(s, &CacheRequest{Op: PutValue, Key: fmt.Appendf(nil, "%01000d", n)})
 		if r.Outcome == KeyMemoryFull {
 			break
 		}
@@ -315,19 +319,20 @@ func TestKeysAreRefused(t *testing.T) {
 	}
 	check(t, "at least 1500 keys of 1000 bytes", n > 1500, true)
 	last := fmt.Appendf(nil, "%01000d", n-1)
-	check(t, "outcome of a put of a key that is there", b.askKeyed(s, &CacheRequest{Op: PutValue, Key: last}).Outcome, Succeeded)
-	check(t, "outcome of a new counter", b.askKeyed(s, &CacheRequest{Op: AddCounter, Key: last, Delta: 1}).Outcome, KeyMemoryFull)
+	check(t, "outcome of a put of a key that is there", b.doCache(s, &CacheRequest{Op: PutValue, Key: last}).Outcome, Succeeded)
+	check(t, "outcome of a new counter", b.doCache(s, &CacheRequest{Op: AddCounter, Key: last, Delta: 1}).Outcome, KeyMemoryFull)
 	check(t, "the first key is there", b.get(s, fmt.Sprintf("%01000d", 0)).Found, true)
 }
 
-// A keyState is what the model of a cache has under one key.
+// A keyState is the state of one key in the model of a cache.
 type keyState struct {
 	found   bool
 	value   string
 	version record.Offset
 }
 
-// linearizable judges the histories of single keys: input is the request, output its answer, nil when there was none.
+// linearizable is the model for the history of one key. The input is the request, and the output is
+// its response, or nil if there was none.
 var linearizable = porcupine.Model{
 	Init: func() any { return keyState{} },
 	Step: func(state, input, output any) (bool, any) {
@@ -349,8 +354,8 @@ var linearizable = porcupine.Model{
 	},
 }
 
-// TestCacheIsLinearizable has clients work on few keys of a cache, on a disk whose power goes, and go on after the next
-// start. Checkpoints and compaction never rest. What the clients saw must have one order for each key.
+// Clients work on a few keys through power cuts and restarts, with continuous checkpoints and
+// compaction. The history of each key must be linearizable.
 func TestCacheIsLinearizable(t *testing.T) {
 	cuts := uint64(60)
 	if testing.Short() {
@@ -358,28 +363,29 @@ func TestCacheIsLinearizable(t *testing.T) {
 	}
 	compacted, trimmed := uint64(0), record.Offset(0)
 	for seed := range cuts {
-		const clients, keys, busy = 6, 12, 4 // the others are written rarely, so that compaction copies them
+		// the other keys are written rarely, so that compaction copies them
+		const clients, keys, busy = 6, 12, 4
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		o := options{unowned: true, host: HostConfig{Limits: fanout.Limits{BudgetBytes: 1 << 20}}}
+		d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		o := options{skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{BudgetBytes: 1 << 20}}}
 		cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
 		var now atomic.Int64
 		var mu sync.Mutex
 		var histories [keys][]porcupine.Operation // guarded by mu
-		for life := range 3 {
+		for run := range 3 {
 			b := openBroker(t, o, d)
-			check(t, "notices", fmt.Sprint(b.notices), "[]")
+			check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 			s := b.stream(cfg).Shards[0]
 			var cut atomic.Pointer[faultfs.Disk]
 			var cutAt atomic.Int64
 			var left atomic.Int64
-			rng := rand.New(rand.NewPCG(seed, uint64(life)))
+			rng := rand.New(rand.NewPCG(seed, uint64(run)))
 			left.Store(int64(50 + rng.IntN(300)))
 			disk.OnOp(func(faultfs.Op) {
 				if left.Add(-1) != 0 {
 					return
 				}
-				// Whoever has an answer by now must find it again.
+				// Every write acknowledged before this point must survive.
 				cutAt.Store(now.Add(1))
 				survival := []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K,
 					faultfs.Shuffled}[seed%5]
@@ -387,7 +393,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 			})
 			var work sync.WaitGroup
 			for client := range clients {
-				rng := rand.New(rand.NewPCG(seed, uint64(life*clients+client)))
+				rng := rand.New(rand.NewPCG(seed, uint64(run*clients+client)))
 				work.Go(func() {
 					version := record.Offset(0)
 					for i := 0; cut.Load() == nil && !t.Failed(); i++ {
@@ -396,7 +402,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 							key = rng.IntN(keys)
 						}
 						r := &CacheRequest{Op: CacheOp(rng.IntN(3)), Key: fmt.Append(nil, key),
-							Value: fmt.Append(nil, life, client, i), Condition: CacheCondition(rng.IntN(3)), Version: version}
+							Value: fmt.Append(nil, run, client, i), Condition: CacheCondition(rng.IntN(3)), Version: version}
 						if key >= busy && i > 0 && rng.IntN(8) > 0 {
 							r.Op = GetValue
 						}
@@ -406,9 +412,9 @@ func TestCacheIsLinearizable(t *testing.T) {
 						if r.Op == DeleteValue && r.Condition == IfAbsent {
 							r.Condition = IfVersion
 						}
-						op := porcupine.Operation{ClientId: life*clients + client, Input: r, Call: now.Add(1)}
-						if b.askKeyed(s, r); r.Outcome != Succeeded {
-							t.Errorf("seed %d: %s", seed, said(r))
+						op := porcupine.Operation{ClientId: run*clients + client, Input: r, Call: now.Add(1)}
+						if b.doCache(s, r); r.Outcome != Succeeded {
+							t.Errorf("seed %d: %s", seed, formatResponse(r))
 							return
 						}
 						version = r.CurrentVersion
@@ -441,7 +447,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 				kept := histories[k][:0]
 				for _, op := range histories[k] {
 					switch at := cutAt.Load(); {
-					case op.Call > at: // of a life that never was
+					case op.Call > at: // issued after the power cut, so it never happened
 						continue
 					case op.Return > at:
 						op.Output, op.Return = nil, math.MaxInt64
@@ -456,7 +462,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 		}
 		for k, history := range histories {
 			if got := porcupine.CheckOperationsTimeout(linearizable, history, 20*time.Second); got == porcupine.Illegal {
-				t.Errorf("seed %d: the answers about key %d have no order", seed, k)
+				t.Errorf("seed %d: the history of key %d is not linearizable", seed, k)
 			}
 		}
 	}

@@ -9,12 +9,12 @@ import (
 	"felix/fanout"
 )
 
-// BenchmarkWatchEvent is what a committed change costs the loop with so many watches of it, a thousand others beside
-// them, until it is in their queues.
+// BenchmarkWatchEvent measures the loop time to queue one committed change for n matching watches,
+// with 1,000 other watches registered.
 func BenchmarkWatchEvent(b *testing.B) {
 	for _, n := range []int{0, 1, 50, 500} {
 		b.Run(fmt.Sprintf("watches=%d", n), func(b *testing.B) {
-			br := newBroker(b, options{unowned: true})
+			br := newBroker(b, options{skipOwnerChecks: true})
 			s := br.stream(StreamConfig{Name: "c", Kind: KindCache}).Shards[0]
 			var matching []*watcher
 			br.on(s, func(l *core.Loop) {

@@ -23,7 +23,7 @@ type watcher struct {
 
 func (w *watcher) OnWatching(_ *core.Loop, err error) { w.begun <- err }
 
-// watch begins a watch on the loop. What it says comes on begun.
+// watchFor starts a watch on the loop. The result of OnWatching arrives on begun.
 func (s *Shard) watchFor(l *core.Loop, w *Watch) *watcher {
 	t := &watcher{Watch: w, begun: make(chan error, 2)}
 	w.Queue, w.Done = &t.queue, t
@@ -34,7 +34,7 @@ func (s *Shard) watchFor(l *core.Loop, w *Watch) *watcher {
 	return t
 }
 
-// watch begins a watch and waits until it has.
+// watch starts a watch and waits for OnWatching.
 func (b *broker) watch(s *Shard, w *Watch) *watcher {
 	b.t.Helper()
 	var t *watcher
@@ -45,7 +45,8 @@ func (b *broker) watch(s *Shard, w *Watch) *watcher {
 	return t
 }
 
-// events returns encoded events as text: key=value, the value cut to its first 8 bytes, or the key of a deleted one.
+// events decodes frames to text: key=value with the first 8 bytes of the value, or only the key for
+// a deletion.
 func events(t testing.TB, frames []byte) (list []string) {
 	t.Helper()
 	for len(frames) > 0 {
@@ -73,8 +74,8 @@ func events(t testing.TB, frames []byte) (list []string) {
 	return list
 }
 
-// first returns what comes before the queue.
-func (w *watcher) first(t testing.TB) (list []string, err error) {
+// initial returns the watch's initial events.
+func (w *watcher) initial(t testing.TB) (list []string, err error) {
 	t.Helper()
 	err = w.InitialEventsOffCore(func(b []byte) error {
 		list = append(list, events(t, b)...)
@@ -83,7 +84,7 @@ func (w *watcher) first(t testing.TB) (list []string, err error) {
 	return list, err
 }
 
-// queued returns what has come to the queue.
+// queued returns the events in the watch's queue.
 func (w *watcher) queued(t testing.TB) string {
 	t.Helper()
 	var list []string
@@ -95,14 +96,14 @@ func (w *watcher) queued(t testing.TB) string {
 	return strings.Join(list, " ")
 }
 
-// TestWatchTakesItsTime reads the live values long after they have changed: each is there, as it was, whether memory or
-// the log had it.
-func TestWatchTakesItsTime(t *testing.T) {
+// Initial values that are read after later changes still have their original contents, whether they
+// come from memory or from the log.
+func TestWatchInitialValuesAreASnapshot(t *testing.T) {
 	for _, durableCache := range []bool{false, true} {
 		t.Run(fmt.Sprintf("durable=%v", durableCache), func(t *testing.T) {
 			o := options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 128 << 20}}}
 			if durableCache {
-				o.host.Limits.BudgetBytes = 2 << 20 // for values 512 KiB
+				o.host.Limits.BudgetBytes = 2 << 20 // 512 KiB for values
 			}
 			b := openBroker(t, o, durable{dir: t.TempDir()})
 			s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: durableCache, FsyncMode: wal.None}).Shards[0]
@@ -118,17 +119,17 @@ func TestWatchTakesItsTime(t *testing.T) {
 			check(t, "values", w.InitialValues, keys)
 			check(t, "values that the log is needed for", len(w.valueOffsets) > 0, durableCache)
 			for i := range 100 {
-				b.askKeyed(s, &CacheRequest{Op: DeleteValue, Key: fmt.Append(nil, "k", i)})
+				b.doCache(s, &CacheRequest{Op: DeleteValue, Key: fmt.Append(nil, "k", i)})
 			}
 			b.put(s, "k100", "new", 0)
-			got, err := w.first(t)
+			got, err := w.initial(t)
 			if err != nil {
 				t.Fatal(err)
 			}
 			slices.Sort(got)
 			slices.Sort(want)
 			check(t, "live values", strings.Join(got, " "), strings.Join(want, " "))
-			inBinary, err := other.first(t)
+			inBinary, err := other.initial(t)
 			slices.Sort(inBinary)
 			check(t, "the same in binary", fmt.Sprint(inBinary, err), fmt.Sprint(got, nil))
 			live := strings.Fields(w.queued(t))
@@ -145,13 +146,13 @@ func TestWatchTakesItsTime(t *testing.T) {
 	}
 }
 
-// TestWatchWaitsForWhatItSaw holds the disk up. Nobody learns of a value that may still be lost.
-func TestWatchWaitsForWhatItSaw(t *testing.T) {
+// While the disk is stalled, a watch does not report an uncommitted value.
+func TestWatchWaitsForCommitOfInitialValues(t *testing.T) {
 	d := durable{dir: t.TempDir()}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards[0]
-	done := make(keyedAnswers, 1)
+	done := make(cacheResponses, 1)
 	var live, key, other, all *watcher
 	b.on(s, func(l *core.Loop) {
 		s.SubmitCache(l, &CacheRequest{Op: PutValue, Key: []byte("a"), Value: []byte("v"), Done: done})
@@ -170,20 +171,21 @@ func TestWatchWaitsForWhatItSaw(t *testing.T) {
 		if err := <-w.begun; err != nil {
 			t.Fatal(err)
 		}
-		got, err := w.first(t)
+		got, err := w.initial(t)
 		check(t, "live values", fmt.Sprint(got, err), "[a=v] <nil>")
 	}
 	b.on(s, func(*core.Loop) {})
 	check(t, "changes", live.queued(t), "a=v")
 }
 
-// TestWatchesShareLaps begins more watches at once than a lap takes. Some leave, and the cache is deleted under others.
-func TestWatchesShareLaps(t *testing.T) {
+// The test starts more watches than one scan serves. Some are cancelled, and the cache is deleted
+// while others wait.
+func TestWatchesShareScans(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	stream := b.stream(StreamConfig{Name: "c", Kind: KindCache})
 	s := stream.Shards[0]
 	const keys = 20_000
-	done := make(keyedAnswers, keys)
+	done := make(cacheResponses, keys)
 	b.on(s, func(l *core.Loop) {
 		for i := range keys {
 			s.SubmitCache(l, &CacheRequest{Op: PutValue, Key: fmt.Append(nil, i%10, "/", i), Done: done})
@@ -229,8 +231,8 @@ func TestWatchesShareLaps(t *testing.T) {
 	}
 }
 
-// TestCompactionWaitsForWatches: the log keeps what a start has still to read, but not for ever. Who asks for changes
-// that are gone gets the live values.
+// The log keeps a watch's unread initial values until the pin times out. A watch that asks for
+// trimmed changes gets the current values instead.
 func TestCompactionWaitsForWatches(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 2 << 20}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.None}).Shards[0]
@@ -254,22 +256,22 @@ func TestCompactionWaitsForWatches(t *testing.T) {
 	var start record.Offset
 	b.on(s, func(*core.Loop) { start = s.changelog.start })
 	check(t, "the log begins at or below what the watches need", start <= oldest, true)
-	got, err := quick.first(t)
+	got, err := quick.initial(t)
 	check(t, "live values", fmt.Sprint(len(got), err), "100 <nil>")
 
 	b.advance(watchPinTimeout)
 	overwrite()
 	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.changelog.start > oldest })
-	if got, err := slow.first(t); err == nil || !strings.Contains(err.Error(), "watch again") || len(got) == 100 {
+	if got, err := slow.initial(t); err == nil || !strings.Contains(err.Error(), "watch again") || len(got) == 100 {
 		t.Errorf("%d live values, and %v", len(got), err)
 	}
 	var gone *fanout.CursorError
-	if _, err := history.first(t); !errors.As(err, &gone) || gone.Requested != 0 {
+	if _, err := history.initial(t); !errors.As(err, &gone) || gone.Requested != 0 {
 		t.Errorf("history that is gone: %v", err)
 	}
 	again := b.watch(s, &Watch{HasFrom: true, Prefix: true})
 	check(t, "resnapshot", again.Resnapshot, true)
-	got, err = again.first(t)
+	got, err = again.initial(t)
 	check(t, "live values in place of history", fmt.Sprint(len(got), err), "100 <nil>")
 }
 

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// checkNode: no node is there that no watch needs.
+// checkNode verifies that the subtree has no unnecessary nodes.
 func checkNode(t *testing.T, n *watchNode) {
 	t.Helper()
 	for i, c := range n.children {
@@ -21,7 +21,7 @@ func checkNode(t *testing.T, n *watchNode) {
 	}
 }
 
-// Watches come and go; the tree finds what a look at each of them finds.
+// As watches are added and removed, the tree finds the same watches as a linear search.
 func TestWatchTree(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	text := func() string {

@@ -19,33 +19,33 @@ import (
 	"felix/wal/record"
 )
 
-// A tally is a simple fold: numbers by key. A change is (u8 key, u32 version, u32 number, padding); the number 0 takes the
-// key out. Version is one more than the offset of the change that gave the number, which copies keep; 0 stands for their
-// own.
+// A tally is a simple state machine that maps keys to numbers. A change is (u8 key, u32 version,
+// u32 number, padding), and the number 0 deletes the key. The version is one more than the offset
+// of the change that set the number. Copies keep it, and 0 means the change's own offset.
 type tally struct {
-	entries   map[byte]tallied
+	entries   map[byte]tallyEntry
 	undo      []tallyUndo
 	committed record.Offset
 	lost      map[int]record.Offset
 }
 
-type tallied struct {
+type tallyEntry struct {
 	number  uint32
 	version record.Offset
-	at      record.Offset // of the change with its bytes
+	at      record.Offset // offset of the change that stores the entry
 }
 
 type tallyUndo struct {
 	at  record.Offset
 	key byte
-	old tallied // number 0: there was none
+	old tallyEntry // number is 0 if the key did not exist
 }
 
-func newTally() *tally { return &tally{entries: map[byte]tallied{}, lost: map[int]record.Offset{}} }
+func newTally() *tally { return &tally{entries: map[byte]tallyEntry{}, lost: map[int]record.Offset{}} }
 
 func tallyPart(key byte) int { return int(key) * 7 % partsPerMachine }
 
-func (f *tally) set(key byte, e tallied) {
+func (f *tally) set(key byte, e tallyEntry) {
 	if e.number == 0 {
 		delete(f.entries, key)
 	} else {
@@ -54,7 +54,7 @@ func (f *tally) set(key byte, e tallied) {
 }
 
 func (f *tally) Apply(at record.Offset, b []byte) {
-	e := tallied{number: binary.BigEndian.Uint32(b[5:]), version: record.Offset(binary.BigEndian.Uint32(b[1:])), at: at}
+	e := tallyEntry{number: binary.BigEndian.Uint32(b[5:]), version: record.Offset(binary.BigEndian.Uint32(b[1:])), at: at}
 	if e.version == 0 {
 		e.version = at + 1
 	}
@@ -76,15 +76,15 @@ func (f *tally) Rollback(from record.Offset) {
 	}
 }
 
-// stands returns the entries that are committed.
-func (f *tally) stands() map[byte]tallied {
+// committedEntries returns the entries without the uncommitted changes.
+func (f *tally) committedEntries() map[byte]tallyEntry {
 	c := tally{entries: maps.Clone(f.entries), undo: append([]tallyUndo(nil), f.undo...)}
 	c.Rollback(0)
 	return c.entries
 }
 
 func (f *tally) AppendPart(dst []byte, part int) []byte {
-	for key, e := range f.stands() {
+	for key, e := range f.committedEntries() {
 		if tallyPart(key) == part {
 			dst = append(dst, key)
 			dst = binary.BigEndian.AppendUint32(dst, e.number)
@@ -97,7 +97,7 @@ func (f *tally) AppendPart(dst []byte, part int) []byte {
 
 func (f *tally) RestorePart(part int, b []byte) error {
 	for ; len(b) >= 21; b = b[21:] {
-		f.entries[b[0]] = tallied{binary.BigEndian.Uint32(b[1:]), record.Offset(binary.BigEndian.Uint64(b[5:])),
+		f.entries[b[0]] = tallyEntry{binary.BigEndian.Uint32(b[1:]), record.Offset(binary.BigEndian.Uint64(b[5:])),
 			record.Offset(binary.BigEndian.Uint64(b[13:]))}
 	}
 	if len(b) > 0 {
@@ -121,24 +121,25 @@ func (f *tally) Oldest() record.Offset {
 	return oldest
 }
 
-// tallies has ledgers with a tally as their fold of keyed state.
-func tallies(g *changelog) { g.machines[changeCache] = newTally() }
+// useTally makes a tally the key-value state machine of a changelog.
+func useTally(g *changelog) { g.machines[changeCache] = newTally() }
 
-// waited is a committer that tells a channel. Asked, it reads everything, behind all requests before it.
-type waited chan bool
+// A commitChan is a commitWaiter that sends the result to a channel.
+type commitChan chan bool
 
-func (w waited) OnCommitted(_ *core.Loop, ok bool) { w <- ok }
+func (w commitChan) OnCommitted(_ *core.Loop, ok bool) { w <- ok }
 
-type settled struct {
-	waited
+// A commitBarrier is a request that completes when all earlier requests are committed.
+type commitBarrier struct {
+	commitChan
 	g *changelog
 }
 
-func (settled) SpaceNeeded() (int, bool) { return 0, false }
+func (commitBarrier) SpaceNeeded() (int, bool) { return 0, false }
 
-func (w settled) Serve(l *core.Loop, _ Outcome) { w.g.waitForCommit(l, w.g.nextOffset(), w) }
+func (w commitBarrier) Serve(l *core.Loop, _ Outcome) { w.g.waitForCommit(l, w.g.nextOffset(), w) }
 
-// A sharedSource is drawn from by the test and, for a request that has waited, by the loop.
+// A sharedSource is a random source that the test and the loop can use concurrently.
 type sharedSource struct {
 	mu     sync.Mutex
 	source rand.Source
@@ -150,28 +151,28 @@ func (s *sharedSource) Uint64() uint64 {
 	return s.source.Uint64()
 }
 
-// A ledgerStory is a random history of one ledger, with what its log must have.
-type ledgerStory struct {
+// A changelogScenario is a random history of one changelog, with the expected contents of its log.
+type changelogScenario struct {
 	t     *testing.T
 	rng   *rand.Rand
 	b     *broker
 	shard *Shard
-	log   [][]byte // by offset; nil for changes of nothing
+	log   [][]byte // by offset; nil for no-op changes
 	acked atomic.Uint64
 }
 
-func (s *ledgerStory) ledger() *changelog { return s.shard.ensureChangelog() }
+func (s *changelogScenario) changelog() *changelog { return s.shard.ensureChangelog() }
 
-func (s *ledgerStory) fold() *tally { return s.ledger().machines[changeCache].(*tally) }
+func (s *changelogScenario) machine() *tally { return s.changelog().machines[changeCache].(*tally) }
 
-// committing notes how far the ledger is committed.
-type committing struct {
-	s    *ledgerStory
+// A randomWrite is a request that appends random changes and records how far they are committed.
+type randomWrite struct {
+	s    *changelogScenario
 	upTo record.Offset
 	done func(ok bool)
 }
 
-func (c *committing) OnCommitted(_ *core.Loop, ok bool) {
+func (c *randomWrite) OnCommitted(_ *core.Loop, ok bool) {
 	if ok && uint64(c.upTo) > c.s.acked.Load() {
 		c.s.acked.Store(uint64(c.upTo))
 	}
@@ -180,11 +181,11 @@ func (c *committing) OnCommitted(_ *core.Loop, ok bool) {
 	}
 }
 
-func (c *committing) SpaceNeeded() (int, bool) { return 5 * (1000 + changeHeaderBytes), false }
+func (c *randomWrite) SpaceNeeded() (int, bool) { return 5 * (1000 + changeHeaderBytes), false }
 
-// Serve notes a few changes and waits for some of them.
-func (c *committing) Serve(l *core.Loop, o Outcome) {
-	s, g := c.s, c.s.ledger()
+// Serve appends a few changes and waits for some of them.
+func (c *randomWrite) Serve(l *core.Loop, o Outcome) {
+	s, g := c.s, c.s.changelog()
 	if o != Pending {
 		if o != StorageFailed && o != Overloaded {
 			s.t.Errorf("refused: %v", o)
@@ -197,20 +198,20 @@ func (c *committing) Serve(l *core.Loop, o Outcome) {
 		if s.rng.IntN(4) > 0 {
 			binary.BigEndian.PutUint32(change[5:], 1+s.rng.Uint32N(1000))
 		}
-		s.note(l, g, change, s.rng.IntN(3) == 0)
+		s.appendChange(l, g, change, s.rng.IntN(3) == 0)
 	}
 	switch s.rng.IntN(3) {
 	case 0:
 		c.upTo = g.nextOffset()
 	case 1:
-		c.upTo = g.nextOffset() - 1 // of an earlier change: out of order
+		c.upTo = g.nextOffset() - 1 // wait for an earlier change, out of order
 	default:
 		return
 	}
 	g.waitForCommit(l, c.upTo, c)
 }
 
-func (s *ledgerStory) note(l *core.Loop, g *changelog, change []byte, lazily bool) {
+func (s *changelogScenario) appendChange(l *core.Loop, g *changelog, change []byte, lazily bool) {
 	var at record.Offset
 	if lazily {
 		at = g.appendLazy(l, changeCache, tallyPart(change[0]), change)
@@ -218,46 +219,47 @@ func (s *ledgerStory) note(l *core.Loop, g *changelog, change []byte, lazily boo
 		at = g.append(l, changeCache, tallyPart(change[0]), change)
 	}
 	for record.Offset(len(s.log)) < at {
-		s.log = append(s.log, nil) // the ledger notes nothing where somebody waits
+		s.log = append(s.log, nil) // the changelog has inserted a no-op for a waiter
 	}
 	s.log = append(s.log, change)
 }
 
-// step does something on the ledger's loop.
-func (s *ledgerStory) step() {
+// step performs a random operation on the changelog's loop.
+func (s *changelogScenario) step() {
 	s.b.on(s.shard, func(l *core.Loop) {
-		g := s.ledger()
+		g := s.changelog()
 		switch s.rng.IntN(10) {
 		case 0:
 			g.checkpoint.dueLaneBytes = 0
-		case 1: // compaction: what lies at the front is written again
+		case 1: // compaction: rewrite the oldest entries
 			if g.reserveInternal(l, 40*(9+changeHeaderBytes), true) != Pending {
 				return
 			}
-			for key, e := range maps.Clone(s.fold().stands()) {
-				if now := s.fold().entries[key]; now == e && e.at < g.start+50 {
+			for key, e := range maps.Clone(s.machine().committedEntries()) {
+				if now := s.machine().entries[key]; now == e && e.at < g.start+50 {
 					change := binary.BigEndian.AppendUint32([]byte{key}, uint32(e.version))
-					s.note(l, g, binary.BigEndian.AppendUint32(change, e.number), true)
+					s.appendChange(l, g, binary.BigEndian.AppendUint32(change, e.number), true)
 				}
 			}
 		case 2:
 			g.trim()
 		default:
-			g.submit(l, &committing{s: s})
+			g.submit(l, &randomWrite{s: s})
 		}
 	})
 }
 
-// check compares the state with what the first changes of the log say, and reads back what the state refers to.
-func (s *ledgerStory) check(when string) {
+// check compares the state with a replay of the expected log, and reads back the changes that the
+// state refers to.
+func (s *changelogScenario) check(when string) {
 	s.t.Helper()
-	var got map[byte]tallied
+	var got map[byte]tallyEntry
 	var start, end record.Offset
 	s.b.on(s.shard, func(*core.Loop) {
-		g := s.ledger()
-		got, start, end = maps.Clone(s.fold().stands()), g.start, g.committed
-		if len(s.fold().lost) > 0 {
-			s.t.Errorf("%s: lost %v", when, s.fold().lost)
+		g := s.changelog()
+		got, start, end = maps.Clone(s.machine().committedEntries()), g.start, g.committed
+		if len(s.machine().lost) > 0 {
+			s.t.Errorf("%s: lost %v", when, s.machine().lost)
 		}
 	})
 	want := newTally()
@@ -270,16 +272,16 @@ func (s *ledgerStory) check(when string) {
 		s.t.Fatalf("%s: the state up to %d is\n%v, want\n%v", when, end, got, want.entries)
 	}
 	for key, e := range got {
-		change, err := s.ledger().ReadOffCore(e.at)
+		change, err := s.changelog().ReadOffCore(e.at)
 		if err != nil || !bytes.Equal(change, s.log[e.at]) {
 			s.t.Fatalf("%s: key %d at %d of [%d, %d): %v", when, key, e.at, start, end, err)
 		}
 	}
 }
 
-// Random histories of side logs and caches: every restart, kill and failure of the disk leaves the state that the changes
-// say which are in the log, and those are all that were answered.
-func TestLedgerHistories(t *testing.T) {
+// In random histories of side logs and caches, the state after every restart, crash and disk
+// failure matches the surviving log, which includes all acknowledged changes.
+func TestChangelogRandomHistories(t *testing.T) {
 	rounds := uint64(40)
 	if testing.Short() {
 		rounds = 6
@@ -288,14 +290,14 @@ func TestLedgerHistories(t *testing.T) {
 	for seed := range rounds {
 		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 5)})
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &shelf{}, folds: tallies,
+		d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally,
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 		cfg := StreamConfig{Name: "s", Durable: true, Kind: []Kind{KindStream, KindCache}[seed%2]}
-		s := &ledgerStory{t: t, rng: rng}
+		s := &changelogScenario{t: t, rng: rng}
 		open := func() {
-			s.b = openBroker(t, options{unowned: true}, d)
+			s.b = openBroker(t, options{skipOwnerChecks: true}, d)
 			s.shard = s.b.stream(cfg).Shards[0]
-			check(t, "notices", fmt.Sprint(s.b.notices), "[]")
+			check(t, "warnings", fmt.Sprint(s.b.warnings), "[]")
 		}
 		open()
 		for range 6 {
@@ -314,12 +316,12 @@ func TestLedgerHistories(t *testing.T) {
 					s.step()
 				}
 			}
-			done := make(waited, 1)
-			s.b.on(s.shard, func(l *core.Loop) { s.ledger().submit(l, settled{done, s.ledger()}) })
+			done := make(commitChan, 1)
+			s.b.on(s.shard, func(l *core.Loop) { s.changelog().submit(l, commitBarrier{done, s.changelog()}) })
 			<-done
 			s.check(fmt.Sprintf("seed %d, before", seed))
 			if rng.IntN(2) == 0 && !failed {
-				d.wal.FS = disk.Kill() // as the process leaves it
+				d.wal.FS = disk.Kill() // simulates a crash of the process
 				s.b.close()
 			} else {
 				if err := s.b.close(); err != nil && !failed {
@@ -331,9 +333,9 @@ func TestLedgerHistories(t *testing.T) {
 			disk = d.wal.FS.(*faultfs.Disk)
 			open()
 			s.b.on(s.shard, func(*core.Loop) {
-				g := s.ledger()
+				g := s.changelog()
 				if uint64(g.committed) < s.acked.Load() {
-					t.Errorf("seed %d: %d changes are left, %d were answered", seed, g.committed, s.acked.Load())
+					t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, g.committed, s.acked.Load())
 				}
 				s.log = s.log[:min(len(s.log), int(g.committed))]
 				trimmed += g.start
@@ -347,9 +349,9 @@ func TestLedgerHistories(t *testing.T) {
 	}
 }
 
-// The power goes at a random operation of the disk: what was answered before is there after, and the state is that of the
-// changes that are.
-func TestLedgerPowerCuts(t *testing.T) {
+// After a power cut at a random disk operation, all acknowledged changes survive and the state
+// matches the surviving log.
+func TestChangelogSurvivesPowerCuts(t *testing.T) {
 	cuts := uint64(60)
 	if testing.Short() {
 		cuts = 8
@@ -357,10 +359,10 @@ func TestLedgerPowerCuts(t *testing.T) {
 	for seed := range cuts {
 		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 6)})
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &shelf{}, folds: tallies,
+		d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally,
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 		cfg := StreamConfig{Name: "s", Durable: true, Kind: []Kind{KindStream, KindCache}[seed%2]}
-		s := &ledgerStory{t: t, rng: rng, b: openBroker(t, options{unowned: true}, d)}
+		s := &changelogScenario{t: t, rng: rng, b: openBroker(t, options{skipOwnerChecks: true}, d)}
 		s.shard = s.b.stream(cfg).Shards[0]
 		var cut atomic.Pointer[faultfs.Disk]
 		acked := uint64(0)
@@ -378,12 +380,12 @@ func TestLedgerPowerCuts(t *testing.T) {
 		}
 		s.b.close()
 		d.wal.FS = cut.Load()
-		s.b = openBroker(t, options{unowned: true}, d)
+		s.b = openBroker(t, options{skipOwnerChecks: true}, d)
 		s.shard = s.b.stream(cfg).Shards[0]
-		check(t, "notices", fmt.Sprint(s.b.notices), "[]")
+		check(t, "warnings", fmt.Sprint(s.b.warnings), "[]")
 		s.b.on(s.shard, func(*core.Loop) {
-			if end := s.ledger().committed; uint64(end) < acked {
-				t.Errorf("seed %d: %d changes are left, %d were answered", seed, end, acked)
+			if end := s.changelog().committed; uint64(end) < acked {
+				t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, end, acked)
 			}
 		})
 		s.check(fmt.Sprintf("seed %d, after the cut", seed))
@@ -393,13 +395,13 @@ func TestLedgerPowerCuts(t *testing.T) {
 
 // put is a request for one change of a given size.
 type put struct {
-	g     *changelog
-	bytes int
-	frees bool
-	done  func(o Outcome)
+	g             *changelog
+	bytes         int
+	mayUseReserve bool
+	done          func(o Outcome)
 }
 
-func (p *put) SpaceNeeded() (int, bool) { return p.bytes + changeHeaderBytes, p.frees }
+func (p *put) SpaceNeeded() (int, bool) { return p.bytes + changeHeaderBytes, p.mayUseReserve }
 
 func (p *put) Serve(l *core.Loop, o Outcome) {
 	if o != Pending {
@@ -419,10 +421,10 @@ func (p *put) OnCommitted(_ *core.Loop, ok bool) {
 	}
 }
 
-// While the disk is stuck requests are held beyond what the lane takes, and refused beyond MaxHeld. Then all are served in
-// order.
-func TestLedgerOfABusyLane(t *testing.T) {
-	d := durable{dir: t.TempDir(), folds: tallies, wal: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+// While the disk is stalled, requests beyond the lane's capacity are held, and requests beyond
+// MaxHeld are rejected. Afterwards the held requests are served in order.
+func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
+	d := durable{dir: t.TempDir(), newMachines: useTally, wal: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{host: HostConfig{MaxHeld: 50}}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -449,14 +451,15 @@ func TestLedgerOfABusyLane(t *testing.T) {
 	b.on(s, func(*core.Loop) { check(t, "in the log", int(s.ensureChangelog().committed), all-1) })
 }
 
-// On a full disk puts are refused, and what frees room goes on. Once a fold needs less, there is room for puts again.
-func TestLedgerOnAFullDisk(t *testing.T) {
+// On a full disk, puts are rejected and requests that free space continue. Puts succeed again once
+// the log is trimmed.
+func TestChangelogOnFullDisk(t *testing.T) {
 	disk := faultfs.New(8 << 20)
-	d := durable{dir: "d", folds: tallies,
+	d := durable{dir: "d", newMachines: useTally,
 		wal: wal.Options{FS: disk, SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	ask := func(mayUseReserve bool) Outcome {
+	submit := func(mayUseReserve bool) Outcome {
 		done := make(chan Outcome, 1)
 		b.on(s, func(l *core.Loop) {
 			s.ensureChangelog().checkpoint.dueLaneBytes = math.MaxUint64
@@ -470,25 +473,27 @@ func TestLedgerOnAFullDisk(t *testing.T) {
 	}
 	o := Appended
 	for n := 0; o == Appended; n++ {
-		if o = ask(false); n > 1000 {
+		if o = submit(false); n > 1000 {
 			t.Fatal("the disk is never full")
 		}
 	}
 	check(t, "outcome", o, DiskFull)
 	for range 5 {
-		check(t, "outcome of what frees room", ask(true), Appended)
-		check(t, "outcome", ask(false), DiskFull)
+		check(t, "outcome of what frees room", submit(true), Appended)
+		check(t, "outcome", submit(false), DiskFull)
 	}
-	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() }) // everything before the last put can go
+	// allows trimming up to the last put
+	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
 	b.eventually(s, "there is room again", func(*core.Loop) bool {
 		return !s.log.lane.Log().StatsOffCore().Full
 	})
-	check(t, "outcome after", ask(false), Appended)
+	check(t, "outcome after", submit(false), Appended)
 }
 
-// A side log goes with its stream, also when the power goes before the lane knows, and is no orphan.
+// A side log is deleted with its stream and does not become an orphan, even after a crash before
+// the lane has the deletion.
 func TestSideLogsAreDeleted(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}, folds: tallies}
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, newMachines: useTally}
 	b := openBroker(t, options{}, d)
 	done := make(chan Outcome, 1)
 	use := func(name string, records int) *Stream {
@@ -505,13 +510,14 @@ func TestSideLogsAreDeleted(t *testing.T) {
 	use("kept", 1)
 	for _, s := range []*Stream{use("records", 1), use("no records", 0)} {
 		lane, id := s.Shards[0].log.lane.Log(), s.Shards[0].log.id
-		killed := durable{dir: copyDir(t, d.dir), streams: d.streams, folds: tallies}
+		killed := durable{dir: copyDir(t, d.dir), streams: d.streams, newMachines: useTally}
 		b.delete(s.Config.Name)
 		b.eventually(s.Shards[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
 		if _, _, known := lane.RangeOffCore(id | SideLog); known {
 			t.Errorf("the side log of stream %q is still there", s.Config.Name)
 		}
-		again := openBroker(t, options{}, killed) // the catalog knows of the deletion, the lane does not
+		// the catalog has the deletion, but the lane does not
+		again := openBroker(t, options{}, killed)
 		check(t, "orphans", len(again.orphans), 0)
 		gone := again.streams[s.ID]
 		again.eventually(again.stream(StreamConfig{Name: "kept"}).Shards[0], "it is deleted after all",
@@ -520,14 +526,15 @@ func TestSideLogsAreDeleted(t *testing.T) {
 	}
 }
 
-// Changes that damage has taken, and that no checkpoint has, are told to the fold; those behind them count.
-func TestLedgerWithAHole(t *testing.T) {
+// Corrupt changes that no checkpoint covers are reported to the state machine, and later changes
+// are still applied.
+func TestChangelogReportsCorruptChanges(t *testing.T) {
 	disk := faultfs.New(64 << 20)
-	d := durable{dir: "d", streams: &shelf{}, folds: tallies, wal: wal.Options{FS: disk}}
+	d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally, wal: wal.Options{FS: disk}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	note := func(key byte) {
-		done := make(waited, 1)
+		done := make(commitChan, 1)
 		b.on(s, func(l *core.Loop) {
 			g := s.ensureChangelog()
 			check(t, "admitted", g.reserveInternal(l, 100, false), Pending)
@@ -558,32 +565,32 @@ func TestLedgerWithAHole(t *testing.T) {
 		check(t, "lost below", f.lost[tallyPart(1)], 3)
 		check(t, "number of the key behind the hole", f.entries[4].number, 1)
 	})
-	if len(b.notices) != 1 || len(b.hosts[0].CorruptionOffCore()) != 1 {
-		t.Errorf("notices %q, damage %v", b.notices, b.hosts[0].CorruptionOffCore())
+	if len(b.warnings) != 1 || len(b.hosts[0].CorruptionOffCore()) != 1 {
+		t.Errorf("warnings %q, corruption %v", b.warnings, b.hosts[0].CorruptionOffCore())
 	}
 }
 
-// The side log of a shard whose lane was lost begins in the same life as the shard.
-func TestSideLogOfALaterLife(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}, folds: tallies}
+// After the loss of a lane, a side log starts in the same generation as its shard.
+func TestSideLogStartsInShardGeneration(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, newMachines: useTally}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	b.on(s, func(*core.Loop) { // as the start does that accepts the loss
+	b.on(s, func(*core.Loop) { // as at a startup that accepts the loss
 		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.GenerationOffsets, wal.OnCommit,
 			s.log.lane.token(s, tokenOther)); err != nil {
 			t.Error(err)
 		}
 	})
-	for life := range 2 {
+	for run := range 2 {
 		b.close()
 		b = openBroker(t, options{}, d)
 		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
 		done := make(chan Outcome, 1)
 		b.on(s, func(l *core.Loop) {
-			check(t, "next", s.ensureChangelog().nextOffset(), 3*record.GenerationOffsets+record.Offset(life))
+			check(t, "next", s.ensureChangelog().nextOffset(), 3*record.GenerationOffsets+record.Offset(run))
 			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o Outcome) { done <- o }})
 		})
 		check(t, "outcome", <-done, Appended)
 	}
-	check(t, "notices", fmt.Sprint(b.notices), "[]")
+	check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 }

@@ -77,7 +77,7 @@ func (h *Host) JoinOffCore(peers Peers) {
 }
 
 // enqueueTask queues f to run on the loop, which need not have started. It never blocks, so callers must
-// bound what they queue.
+// limit the number of tasks that they queue.
 func (h *Host) enqueueTask(f func(*core.Loop)) {
 	h.mu.Lock()
 	h.tasks = append(h.tasks, f)

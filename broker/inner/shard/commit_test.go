@@ -13,14 +13,14 @@ import (
 	"felix/wal/record"
 )
 
-// commitOf is an event that gives a key a number, or with 0 deletes it.
+// commitOf returns a commit that sets a key to a number, or deletes the key if the number is 0.
 func commitOf(key, number int) *Append {
 	a := payloads(fmt.Sprintf("%d=%d", key, number))
 	a.Commit = &Commit{Changes: []StateChange{{Key: fmt.Append(nil, key), Value: fmt.Append(nil, number), Delete: number == 0}}}
 	return a
 }
 
-// checkCommits compares the keyed state of a shard with what the events of its commits say.
+// checkCommits compares the key-value state of a shard with a replay of its commits' records.
 func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 	t.Helper()
 	last := map[int]Record{}
@@ -55,9 +55,9 @@ func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 	return events
 }
 
-// Commits beside publishes on a disk whose power goes at any time: every event that is there has its changes, and every
-// change its event.
-func TestCommitsAreWhole(t *testing.T) {
+// Commits run concurrently with publishes, through random power cuts. Every surviving record has
+// its changes, and every change has its record.
+func TestCommitsAreAtomic(t *testing.T) {
 	cuts := uint64(30)
 	if testing.Short() {
 		cuts = 5
@@ -65,9 +65,10 @@ func TestCommitsAreWhole(t *testing.T) {
 	for seed := range cuts {
 		rng := rand.New(rand.NewPCG(seed, 8))
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &shelf{},
-			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 150}} // two commits take more
-		b := openBroker(t, options{unowned: true}, d)
+		d := durable{dir: "d", streams: &fakeCatalog{},
+			// smaller than two commits
+			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 150}}
+		b := openBroker(t, options{skipOwnerChecks: true}, d)
 		s := b.stream(StreamConfig{Name: "s", Durable: true, FsyncMode: wal.Mode(seed % 3)}).Shards[0]
 		var cut atomic.Pointer[faultfs.Disk]
 		var left, acked atomic.Int64
@@ -98,19 +99,19 @@ func TestCommitsAreWhole(t *testing.T) {
 		checkCommits(t, b, s, fmt.Sprintf("seed %d, before", seed))
 		b.close()
 		d.wal.FS = cut.Load()
-		b = openBroker(t, options{unowned: true}, d)
+		b = openBroker(t, options{skipOwnerChecks: true}, d)
 		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
-		check(t, "notices", fmt.Sprint(b.notices), "[]")
+		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		if n := checkCommits(t, b, s, fmt.Sprintf("seed %d, after", seed)); int64(n) < before {
-			t.Errorf("seed %d: %d commits are left, %d were answered", seed, n, before)
+			t.Errorf("seed %d: %d commits are left, %d were acknowledged", seed, n, before)
 		}
 		b.close()
 	}
 }
 
-// Of writers that expect the same offset one is let through; the others learn the next offset once it is certain, and
-// nothing of theirs is there.
-func TestExpectedOffset(t *testing.T) {
+// Of several writers that expect the same offset, exactly one succeeds. The others write nothing
+// and learn the next offset once it is committed.
+func TestExpectedOffsetAdmitsOneWriter(t *testing.T) {
 	d := durable{dir: t.TempDir()}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
@@ -123,7 +124,7 @@ func TestExpectedOffset(t *testing.T) {
 			s.Append(l, a)
 		}
 	})
-	b.on(s, func(*core.Loop) { check(t, "answers before anything is durable", len(done), 0) })
+	b.on(s, func(*core.Loop) { check(t, "responses before anything is durable", len(done), 0) })
 	close(gate)
 	for i, want := range []Outcome{Appended, OffsetMismatch, OffsetMismatch} {
 		a := b.wait(done)

@@ -16,13 +16,14 @@ import (
 	"felix/wal/record"
 )
 
-// A publisher appends batches of a shard, some of them at a time. Record n of publisher p is p, n.
+// A publisher appends batches to a shard, with several in flight. Record n of publisher p contains
+// p and n.
 type publisher struct {
 	id    uint32
 	shard *Shard
 	sent  uint64
 	done  completion
-	base  record.Offset // one past the last acknowledged record
+	base  record.Offset // end of the acknowledged records
 }
 
 func (p *publisher) run(t *testing.T, batches, inFlight int, size func() int) {
@@ -62,15 +63,15 @@ func (p *publisher) run(t *testing.T, batches, inFlight int, size func() int) {
 	}
 }
 
-// A reader is the writer side of a subscription.
+// A reader drains a subscription's queue, like a connection's writer.
 type reader struct {
 	fanout.Subscription
 	shard *Shard
 	from  record.Offset
-	tail  record.Offset // when it joined
-	next  record.Offset // one past the last record read
+	tail  record.Offset // the shard's end when the reader joined
+	next  record.Offset // end of the records read so far
 	gaps  uint64
-	seen  map[uint32]uint64 // next number of each publisher
+	seen  map[uint32]uint64 // the next record number expected from each publisher
 	dst   []*fanout.Frame
 }
 
@@ -96,7 +97,7 @@ func (r *reader) join(t *testing.T, start func() record.Start) bool {
 	return true
 }
 
-// read takes once and checks what comes. It returns false when nothing was queued.
+// read takes the queued frames once and checks them. It returns false if the queue was empty.
 func (r *reader) read(t *testing.T, maxBytes int) bool {
 	r.dst = r.Take(r.dst[:0], maxBytes)
 	if r.NeedsRefill() {
@@ -138,7 +139,7 @@ func (r *reader) read(t *testing.T, maxBytes int) bool {
 	return n > 0
 }
 
-// leave unsubscribes and checks the books.
+// leave unsubscribes and checks the subscription's counters.
 func (r *reader) leave(b *broker) {
 	b.on(r.shard, func(l *core.Loop) { r.shard.Topic().Unsubscribe(l, &r.Subscription) })
 	st := r.Stats()
@@ -150,8 +151,9 @@ func (r *reader) leave(b *broker) {
 	}
 }
 
-// Publishers, subscribers that come and go at random starts and read at random speeds, and every policy, on real loops:
-// each subscriber sees contiguous offsets except for jumps that sum up to its counter, and the books balance.
+// Subscribers with every policy join at random offsets, read at random speeds and leave, on real
+// loops. Each sees contiguous offsets, except for gaps that add up to its drop counter, and all
+// counters are consistent.
 func TestDeliveryWithEveryPolicy(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		for _, policy := range []fanout.Policy{fanout.DropNew, fanout.DropOld, fanout.Block, fanout.CatchUp} {
@@ -251,8 +253,9 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 	}
 }
 
-// 2,000 subscribers join at random places in the history while publishers append as fast as they can: from the first
-// record they asked for to well past the live edge at the time, nothing is missing and nothing comes twice.
+// 2,000 subscribers join at random historical offsets while publishers append at full rate. From
+// its start offset until well past the switch to live delivery, no subscriber misses a record or
+// sees a duplicate.
 func TestJoinsUnderFullRate(t *testing.T) {
 	joins := 2000
 	if testing.Short() || raceEnabled {
@@ -260,7 +263,7 @@ func TestJoinsUnderFullRate(t *testing.T) {
 	}
 	for _, cores := range []int{1, 2} {
 		t.Run(fmt.Sprintf("cores=%d", cores), func(t *testing.T) {
-			b := newBroker(t, options{cores: cores, unowned: true})
+			b := newBroker(t, options{cores: cores, skipOwnerChecks: true})
 			stream := b.stream(StreamConfig{Name: "s", Shards: uint32(cores), OnSlow: fanout.Block})
 			var publishers, joiners sync.WaitGroup
 			var stop atomic.Bool

@@ -33,13 +33,13 @@
 //	Shard.Append   reject (deleted), hold (backpressure), or check the sequence (idempotent)
 //	  lane.Append  durable only: copy into the commit group, reject, or hold (busy)
 //	  ring.Append  copy into the ring and assign offsets                      => appended
-//	  commitOffset in memory: immediately; durable: in a later LaneAgent.Poll => committed
+//	  commitOffset in memory: immediately; durable: in LanePoller.Poll        => committed
 //	  mayAck       call Append.Done
 //	Host.Poll      at the end of the loop pass: seal the frame, commit the lanes
 //	  visibleEnd   offer whole committed frames to the subscriptions          => delivered
 //	  ring.Trim    drop the oldest records beyond the ring's limits
 //
-//	agents of a loop pass: LaneAgent (completions), client responses, Host (delivery, commit)
+//	pollers of a loop pass: LanePoller (completions), client responses, Host (delivery, commit)
 //
 // A batch may have a routing key and a publisher name. The log stores both as extensions of the
 // batch, and the ring and its frames store only the name. Record attributes are part of the payload

@@ -16,28 +16,28 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A broker is loops, hosts and the streams on them.
+// A broker is a test fixture of event loops, their hosts, and streams.
 type broker struct {
-	t       testing.TB
-	group   *core.Group
-	slabs   *fanout.SlabPool
-	hosts   []*Host
-	shelf   *shelf
-	streams map[uint64]*Stream
-	orphans []Orphan // what Recover returned
-	notices []string
-	clock   atomic.Int64 // nanoseconds; moved by the test
-	closed  bool         // of brokers with lanes
+	t        testing.TB
+	group    *core.Group
+	slabs    *fanout.SlabPool
+	hosts    []*Host
+	catalog  *fakeCatalog
+	streams  map[uint64]*Stream
+	orphans  []Orphan // the result of Recover
+	warnings []string
+	clock    atomic.Int64 // nanoseconds; advanced by the test
+	closed   bool         // only for brokers with lanes
 }
 
-// A shelf is what a catalog would know of streams. It outlives brokers.
-type shelf struct {
+// A fakeCatalog holds the stream metadata that survives the restart of a test broker.
+type fakeCatalog struct {
 	lastID uint64
-	byName map[string]*kept
-	all    []*kept
+	byName map[string]*catalogEntry
+	all    []*catalogEntry
 }
 
-type kept struct {
+type catalogEntry struct {
 	id      uint64
 	cfg     StreamConfig
 	lanes   []uint64
@@ -45,9 +45,9 @@ type kept struct {
 }
 
 type options struct {
-	cores   int
-	host    HostConfig
-	unowned bool // no owner checks: they take a microsecond
+	cores           int
+	host            HostConfig
+	skipOwnerChecks bool // disables owner checks, which take a microsecond
 }
 
 func newBroker(t testing.TB, o options) *broker {
@@ -55,7 +55,7 @@ func newBroker(t testing.TB, o options) *broker {
 	b := &broker{t: t, slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{})}
 	b.clock.Store(int64(time.Second))
 	group, err := core.NewGroup(core.Config{
-		Cores: max(o.cores, 1), CheckOwner: !o.unowned,
+		Cores: max(o.cores, 1), CheckOwner: !o.skipOwnerChecks,
 		Now: func() time.Duration { return time.Duration(b.clock.Load()) },
 	})
 	if err != nil {
@@ -73,18 +73,18 @@ func newBroker(t testing.TB, o options) *broker {
 	return b
 }
 
-// stream returns the stream of that name, created where there is none.
+// stream returns the stream named in cfg, creating it if necessary.
 func (b *broker) stream(cfg StreamConfig) *Stream {
 	b.t.Helper()
-	if b.shelf == nil {
-		b.shelf = &shelf{}
+	if b.catalog == nil {
+		b.catalog = &fakeCatalog{}
 	}
-	if k := b.shelf.byName[cfg.Name]; k != nil {
+	if k := b.catalog.byName[cfg.Name]; k != nil {
 		return b.streams[k.id]
 	}
 	cfg.Shards = max(cfg.Shards, 1)
-	b.shelf.lastID++
-	k := &kept{id: b.shelf.lastID, cfg: cfg}
+	b.catalog.lastID++
+	k := &catalogEntry{id: b.catalog.lastID, cfg: cfg}
 	var lanes []uint64
 	for _, h := range b.hosts {
 		lanes = append(lanes, h.LaneIDs()...)
@@ -94,14 +94,14 @@ func (b *broker) stream(cfg StreamConfig) *Stream {
 			k.lanes = append(k.lanes, lanes[(int(k.id)+int(i))%len(lanes)])
 		}
 	}
-	if b.shelf.byName == nil {
-		b.shelf.byName = make(map[string]*kept)
+	if b.catalog.byName == nil {
+		b.catalog.byName = make(map[string]*catalogEntry)
 	}
-	b.shelf.byName[cfg.Name], b.shelf.all = k, append(b.shelf.all, k)
+	b.catalog.byName[cfg.Name], b.catalog.all = k, append(b.catalog.all, k)
 	return b.open(k)
 }
 
-func (b *broker) open(k *kept) *Stream {
+func (b *broker) open(k *catalogEntry) *Stream {
 	s := NewStream(k.id, k.cfg)
 	if k.deleted {
 		s.MarkDeleted()
@@ -118,16 +118,16 @@ func (b *broker) open(k *kept) *Stream {
 // delete deletes a stream and waits for its shards.
 func (b *broker) delete(name string) {
 	b.t.Helper()
-	k := b.shelf.byName[name]
+	k := b.catalog.byName[name]
 	k.deleted = true
-	delete(b.shelf.byName, name)
+	delete(b.catalog.byName, name)
 	b.streams[k.id].MarkDeleted()
 	if err := b.streams[k.id].Close(b.t.Context()); err != nil {
 		b.t.Fatal(err)
 	}
 }
 
-// advance moves the clock and has every loop look at it.
+// advance moves the clock forward and wakes every loop.
 func (b *broker) advance(d time.Duration) {
 	b.clock.Add(int64(d))
 	for _, l := range b.group.Loops() {
@@ -135,7 +135,8 @@ func (b *broker) advance(d time.Duration) {
 	}
 }
 
-// on runs f on the loop of s and returns when the pass it ran in is over, so that what it appended has been offered.
+// on runs f on the loop of s and waits for the end of that loop pass, so that records appended by f
+// have been delivered.
 func (b *broker) on(s *Shard, f func(l *core.Loop)) {
 	b.t.Helper()
 	done := make(chan struct{})
@@ -148,11 +149,12 @@ func (b *broker) on(s *Shard, f func(l *core.Loop)) {
 	<-done
 	post(func(*core.Loop) { done <- struct{}{} })
 	<-done
-	post(func(*core.Loop) { done <- struct{}{} }) // the second may have been in the same pass as the first
+	// the second task may have run in the same pass as the first
+	post(func(*core.Loop) { done <- struct{}{} })
 	<-done
 }
 
-// append appends on the shard's loop and returns the answer.
+// append submits a on the shard's loop and returns it after the loop pass.
 func (b *broker) append(s *Shard, a *Append) *Append {
 	b.t.Helper()
 	done := make(completion, 1)
@@ -165,12 +167,12 @@ func (b *broker) append(s *Shard, a *Append) *Append {
 	return a
 }
 
-// completion is a Completer that hands on what is done.
+// completion is a Completer that sends completed appends to a channel.
 type completion chan *Append
 
 func (c completion) OnAppended(_ *core.Loop, a *Append) { c <- a }
 
-// records returns count records that begin with their offset, the first of which is base.
+// records returns count encoded records from offset base. Each payload starts with its offset.
 func records(base record.Offset, count int) []byte {
 	var b []byte
 	for i := range count {
@@ -192,6 +194,7 @@ func payloads(list ...string) *Append {
 func check[T comparable](t testing.TB, what string, got, want T) {
 	t.Helper()
 	if got != want {
-		t.Errorf("%s: got %v, want %v", what, got, want) // not Fatalf: it is called on loops, too
+		// not Fatalf, because check also runs on loops
+		t.Errorf("%s: got %v, want %v", what, got, want)
 	}
 }

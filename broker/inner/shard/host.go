@@ -26,7 +26,7 @@ type HostConfig struct {
 	// with Overloaded. Zero means 32,768, the number of publish slots of 64 cores.
 	MaxHeld int
 	// MaxProducersPerShard limits the idempotent producers tracked per shard, and MaxProducers
-	// those per lane (per core for in-memory shards). A producer takes about 1.3 KiB after 64
+	// the producers per lane (per core for in-memory shards). A producer takes about 1.3 KiB after 64
 	// batches. At either limit, the least recently active producer is evicted. Zero means 4,096 and
 	// 65,536.
 	MaxProducersPerShard, MaxProducers int
@@ -44,7 +44,7 @@ type hostLimits struct {
 	groups    GroupLimits
 }
 
-// A Host owns the shards and lanes of one core. It runs as an agent of that core's event loop.
+// A Host owns the shards and lanes of one core. It runs as a poller of that core's event loop.
 type Host struct {
 	loop   *core.Loop
 	cfg    HostConfig
@@ -112,8 +112,8 @@ type Host struct {
 
 // NewHost returns the host for the core of l. It panics if cfg.Slabs is nil.
 //
-// The caller must add the host to the loop's agents before the loops start. It should come after
-// the agents that send responses, so that an ack is sent before the record fans out to many
+// The caller must add the host to the loop's pollers before the loops start. It should come after
+// the pollers that send responses, so that an ack is sent before the record fans out to many
 // subscribers.
 func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	if cfg.Slabs == nil {

@@ -9,10 +9,10 @@ import (
 	"felix/wal"
 )
 
-// Every numbered write counts once, and is told the same again: at once, after its log was cut, and after a restart, be
-// it planned or not.
-func TestNumberedWrites(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{SegmentBytes: 1 << 20}}
+// An idempotent write is applied once, and a retry gets the same response: immediately, after the
+// log is trimmed, and after a restart or crash.
+func TestIdempotentWritesApplyOnce(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{SegmentBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
 	cache := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards[0]
 	events := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -33,10 +33,10 @@ func TestNumberedWrites(t *testing.T) {
 	write := func(s *Shard, i int) string {
 		r := writes[i]
 		r.Key, r.Idempotent, r.ProducerID = []byte("k"), true, uint64(i)
-		if b.askKeyed(s, &r); r.Op == AddCounter {
-			r.CurrentVersion = 0 // which no answer has
+		if b.doCache(s, &r); r.Op == AddCounter {
+			r.CurrentVersion = 0 // not part of the saved response
 		}
-		return said(&r)
+		return formatResponse(&r)
 	}
 	commits := []Commit{
 		{Changes: []StateChange{{Key: []byte("k"), Value: []byte("v")}}},
@@ -54,7 +54,7 @@ func TestNumberedWrites(t *testing.T) {
 		return fmt.Sprintln(a.Outcome, a.Base)
 	}
 	want := make(map[string]string)
-	ask := func(when string) {
+	submit := func(when string) {
 		t.Helper()
 		for i := range writes {
 			for _, s := range []*Shard{cache, memory} {
@@ -75,47 +75,47 @@ func TestNumberedWrites(t *testing.T) {
 			}
 		}
 		b.on(events, func(*core.Loop) { check(t, "events "+when, events.appended, 2) })
-		check(t, "the sum "+when, b.askKeyed(cache, &CacheRequest{Op: GetCounter, Key: []byte("k")}).Counter, -1)
+		check(t, "the sum "+when, b.doCache(cache, &CacheRequest{Op: GetCounter, Key: []byte("k")}).Counter, -1)
 	}
-	ask("at first")
-	check(t, "an overflow", want["c 5"], "sum_overflow applied=false found=true version=0 value=\"\" sum=0")
+	submit("at first")
+	check(t, "an overflow", want["c 5"], "counter_overflow applied=false found=true version=0 value=\"\" sum=0")
 	check(t, "a commit at its offset", want["commit 1"], "appended 1\n")
 	check(t, "a refused commit", want["commit 3"], "offset_mismatch 2\n")
-	ask("again")
+	submit("again")
 
 	other := writes[0]
 	other.Key, other.Idempotent, other.ProducerID = []byte("other"), true, 0
-	check(t, "another write under a number", b.askKeyed(cache, &other).Outcome, SequenceReused)
+	check(t, "another write under a number", b.doCache(cache, &other).Outcome, SequenceReused)
 	other.Sequence = 2
-	check(t, "a number that is ahead", b.askKeyed(cache, &other).Outcome, SequenceGap)
+	check(t, "a number that is ahead", b.doCache(cache, &other).Outcome, SequenceGap)
 	check(t, "the next number", other.ExpectedSequence, 1)
 	other.ProducerID = 77
-	check(t, "a writer who is not known", b.askKeyed(cache, &other).Outcome, UnknownProducer)
+	check(t, "a writer who is not known", b.doCache(cache, &other).Outcome, UnknownProducer)
 	other.ProducerID, other.Sequence = 0, 1
-	check(t, "the next write", b.askKeyed(cache, &other).Outcome, Succeeded)
+	check(t, "the next write", b.doCache(cache, &other).Outcome, Succeeded)
 	writes[0] = CacheRequest{Op: PutValue, Key: []byte("k")}
 	other = writes[0]
 	other.Key, other.Idempotent = []byte("k"), true
-	check(t, "one before the last", b.askKeyed(cache, &other).Outcome, SequenceExpired)
+	check(t, "one before the last", b.doCache(cache, &other).Outcome, SequenceExpired)
 	delete(want, "c 0")
 	delete(want, "m 0")
 
 	reopen := func() {
 		b.close()
 		b = openBroker(t, options{}, d)
-		check(t, "notices", fmt.Sprint(b.notices), "[]")
+		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		cache, events, memory = b.stream(StreamConfig{Name: "c"}).Shards[0], b.stream(StreamConfig{Name: "s"}).Shards[0],
 			b.stream(StreamConfig{Name: "m"}).Shards[0]
 	}
 	reopen()
-	ask("after a restart")
+	submit("after a restart")
 	for _, s := range []*Shard{cache, events} {
 		b.eventually(s, "a checkpoint has all", func(*core.Loop) bool {
 			s.ensureChangelog().writeFullCheckpoint()
 			return s.ensureChangelog().checkpoint.completeUpTo == s.ensureChangelog().committed
 		})
 	}
-	ask("after a checkpoint")
+	submit("after a checkpoint")
 	reopen()
-	ask("after a restart")
+	submit("after a restart")
 }

@@ -104,17 +104,17 @@ func (h *Host) LaneIDs() []uint64 {
 	return ids
 }
 
-// A LaneAgent is the loop agent that processes the completions of a host's lanes. It must run
-// before the agent that sends responses, so that a publish is acknowledged in the pass in which it
+// A LanePoller is the poller that processes the completions of a host's lanes. It must run
+// before the poller that sends responses, so that a publish is acknowledged in the pass in which it
 // becomes durable.
-type LaneAgent struct{ host *Host }
+type LanePoller struct{ host *Host }
 
-// LaneAgent returns the agent for the host's lanes. A host without lanes does not need it.
-func (h *Host) LaneAgent() *LaneAgent { return &LaneAgent{h} }
+// LanePoller returns the poller for the host's lanes. A host without lanes does not need it.
+func (h *Host) LanePoller() *LanePoller { return &LanePoller{h} }
 
 // Poll runs the host's queued tasks and processes the completions of each lane. The loop calls it
 // in every pass.
-func (a *LaneAgent) Poll(l *core.Loop) (progress int) {
+func (a *LanePoller) Poll(l *core.Loop) (progress int) {
 	a.host.runTasks(l)
 	for _, ln := range a.host.lanes {
 		progress += ln.work(l)

@@ -16,22 +16,22 @@ import (
 	"felix/wal/record"
 )
 
-// durable says where the lanes of a broker are.
+// durable configures the lanes of a test broker.
 type durable struct {
-	dir     string
-	lanes   int // per core; 0 means 1
-	wal     wal.Options
-	streams *shelf
-	folds   func(*changelog)
+	dir         string
+	lanes       int // per core; 0 means 1
+	wal         wal.Options
+	streams     *fakeCatalog
+	newMachines func(*changelog)
 }
 
-// openBroker is newBroker with lanes and the streams of a shelf.
+// openBroker is like newBroker, but opens lanes and recovers the streams of a fakeCatalog.
 func openBroker(t testing.TB, o options, d durable) *broker {
 	t.Helper()
-	b := &broker{t: t, slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{}), shelf: d.streams}
+	b := &broker{t: t, slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{}), catalog: d.streams}
 	b.clock.Store(int64(time.Second))
 	group, err := core.NewGroup(core.Config{
-		Cores: max(o.cores, 1), CheckOwner: !o.unowned,
+		Cores: max(o.cores, 1), CheckOwner: !o.skipOwnerChecks,
 		Now: func() time.Duration { return time.Duration(b.clock.Load()) },
 	})
 	if err != nil {
@@ -42,8 +42,8 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 	lane := uint64(0)
 	for _, l := range group.Loops() {
 		host := NewHost(l, o.host)
-		if d.folds != nil {
-			host.newStateMachines = d.folds
+		if d.newMachines != nil {
+			host.newStateMachines = d.newMachines
 		}
 		for range max(d.lanes, 1) {
 			w := d.wal
@@ -62,23 +62,23 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 			host.AddLane(lane, opened, recovered)
 			lane++
 		}
-		l.AddPoller(host.LaneAgent())
+		l.AddPoller(host.LanePoller())
 		l.AddPoller(host)
 		b.hosts = append(b.hosts, host)
 	}
-	if b.shelf == nil {
-		b.shelf = &shelf{}
+	if b.catalog == nil {
+		b.catalog = &fakeCatalog{}
 	}
-	for _, k := range b.shelf.all {
+	for _, k := range b.catalog.all {
 		b.open(k)
 	}
-	b.orphans, b.notices = Recover(b.hosts, func(id uint64) *Stream { return b.streams[id] })
+	b.orphans, b.warnings = Recover(b.hosts, func(id uint64) *Stream { return b.streams[id] })
 	group.Start()
 	t.Cleanup(func() { b.close() })
 	return b
 }
 
-// close ends the broker as felix does, and may be called again. It returns the error of the lanes.
+// close shuts the broker down cleanly and returns the lanes' errors. It is idempotent.
 func (b *broker) close() (err error) {
 	if b.closed {
 		return nil
@@ -91,7 +91,7 @@ func (b *broker) close() (err error) {
 	return err
 }
 
-// publish appends on the shard's loop and waits for the answer.
+// publish submits a on the shard's loop and waits for the response.
 func (b *broker) publish(s *Shard, a *Append) *Append {
 	b.t.Helper()
 	done := make(completion, 1)
@@ -108,12 +108,12 @@ func (b *broker) wait(done completion) *Append {
 	case a := <-done:
 		return a
 	case <-time.After(30 * time.Second):
-		b.t.Fatal("no answer within 30 s")
+		b.t.Fatal("no response within 30 s")
 		return nil
 	}
 }
 
-// eventually has the loop of s look until f is true.
+// eventually polls f on the loop of s until it returns true.
 func (b *broker) eventually(s *Shard, what string, f func(l *core.Loop) bool) {
 	b.t.Helper()
 	deadline := time.Now().Add(30 * time.Second)
@@ -125,7 +125,7 @@ func (b *broker) eventually(s *Shard, what string, f func(l *core.Loop) bool) {
 	}
 }
 
-// copyDir copies what a killed process would leave.
+// copyDir copies a directory as a crashed process would leave it.
 func copyDir(t testing.TB, from string) string {
 	t.Helper()
 	for {
@@ -134,13 +134,14 @@ func copyDir(t testing.TB, from string) string {
 		if err == nil {
 			return to
 		}
-		if !errors.Is(err, os.ErrNotExist) { // the lane has finished a segment meanwhile, and given it its name
+		// ErrNotExist means that the lane has just renamed a finished segment
+		if !errors.Is(err, os.ErrNotExist) {
 			t.Fatal(err)
 		}
 	}
 }
 
-// checkNoSlabs frees the rings of a closed broker and checks that nobody else holds a slab.
+// checkNoSlabs frees the rings of a closed broker and checks that no slab has leaked.
 func checkNoSlabs(t testing.TB, b *broker) {
 	t.Helper()
 	for _, s := range b.streams {
@@ -155,7 +156,7 @@ func checkNoSlabs(t testing.TB, b *broker) {
 
 func TestLaneFailure(t *testing.T) {
 	disk := faultfs.New(64 << 20)
-	d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk}}
+	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	sub := &fanout.Subscription{Policy: fanout.CatchUp}
@@ -197,7 +198,7 @@ func TestLaneFailure(t *testing.T) {
 
 func TestFullDisk(t *testing.T) {
 	disk := faultfs.New(16 << 20)
-	d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20, ReserveBytes: 1 << 20}}
+	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20, ReserveBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	payload := func() *Append { return &Append{Records: record.Append(nil, make([]byte, 100<<10)), Count: 1} }
@@ -239,7 +240,7 @@ func TestFullDisk(t *testing.T) {
 	b.eventually(s, "no longer full", func(*core.Loop) bool { return !s.log.lane.Log().StatsOffCore().Full })
 }
 
-// A stuckBackend writes when it is let.
+// A stuckBackend blocks writes until its gate is closed.
 type stuckBackend struct {
 	wal.Backend
 	gate chan struct{}
@@ -250,7 +251,7 @@ func (b *stuckBackend) Write(f wal.File, bufs [][]byte, off int64, sync bool) er
 	return b.Backend.Write(f, bufs, off, sync)
 }
 
-// stuck makes the lane wait at its disk until the gate is closed.
+// stuck stalls the lane's disk writes until the returned gate is closed.
 func stuck(o *wal.Options) (gate chan struct{}) {
 	gate = make(chan struct{})
 	o.WrapBackend = func(b wal.Backend) wal.Backend { return &stuckBackend{b, gate} }
@@ -291,9 +292,9 @@ func TestBusyLaneHoldsAppendsInOrder(t *testing.T) {
 	}
 }
 
-// Deleting a stream answers everything, whatever stage it is in, and is in the lane after.
+// Deleting a stream completes its appends at every stage, and writes the deletion to the lane.
 func TestDeletedDurableStream(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{MaxGroupBytes: 4 << 10, GroupBuffers: 2}}
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{MaxGroupBytes: 4 << 10, GroupBuffers: 2}}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -304,7 +305,7 @@ func TestDeletedDurableStream(t *testing.T) {
 		}
 	})
 	b.delete("s")
-	check(t, "answers", len(done), 40)
+	check(t, "responses", len(done), 40)
 	for range 40 {
 		check(t, "outcome", (<-done).Outcome, StreamDeleted)
 	}

@@ -322,7 +322,7 @@ func (s *Shard) term() wal.Term {
 	return s.log.lane.term
 }
 
-// processPendingReads completes the confirmed reads, and batches the new ones into one ReadIndex request.
+// processPendingReads completes the confirmed reads, and batches new reads into a single ReadIndex request.
 func (ln *Lane) processPendingReads(l *core.Loop) (n int) {
 	for ; n < len(ln.pendingReads); n++ {
 		ok := ln.role == leading && ln.pendingReads[n].term == ln.term

@@ -16,8 +16,9 @@ import (
 	"felix/wal/record"
 )
 
-// Idempotent publishers and subscribers on a disk whose power goes at a random operation: what was acknowledged is
-// there after, what a subscriber saw is, and publishers that go on where they were leave every record exactly once.
+// Idempotent publishers and subscribers run until a power cut at a random disk operation. Every
+// record that was acknowledged or delivered survives, and after the publishers resume, every record
+// is in the log exactly once.
 func TestPowerCuts(t *testing.T) {
 	cuts := uint64(30)
 	if testing.Short() {
@@ -27,8 +28,8 @@ func TestPowerCuts(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 11))
 		mode := []wal.Mode{wal.OnCommit, wal.OnCommit, wal.Periodic}[seed%3]
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		o := options{cores: 1 + int(seed%2), unowned: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRecords: 1}}}
+		d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		o := options{cores: 1 + int(seed%2), skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRecords: 1}}}
 		b := openBroker(t, o, d)
 		const shards, perShard = 4, 2
 		stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
@@ -63,7 +64,8 @@ func TestPowerCuts(t *testing.T) {
 			}
 			return a
 		}
-		// publish sends batches from a sequence on until there has been a cut, or up to another one, up to 4 in flight.
+		// publish sends the batches with sequences in [from, to), up to 4 in flight, and stops at a
+		// power cut.
 		publish := func(b *broker, s *Shard, publisher int, from uint64, to uint64) {
 			done := make(completion, 4)
 			next, open := from, 0
@@ -118,9 +120,9 @@ func TestPowerCuts(t *testing.T) {
 		cut.Store(nil)
 		b = openBroker(t, o, d)
 		stream = b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
-		check(t, "notices", fmt.Sprint(b.notices), "[]")
+		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		if mode != wal.OnCommit {
-			// Weaker modes promise less than this: only that what is there is a beginning of what was.
+			// Weaker fsync modes guarantee only that the surviving log is a prefix of the original.
 			clear(ackedAtCut[:])
 			clear(seenAtCut[:])
 		}
@@ -132,8 +134,8 @@ func TestPowerCuts(t *testing.T) {
 			}
 			for k := range perShard {
 				p := i*perShard + k
-				// What the broker remembers is what there is; the producer goes on from the last answer it may have
-				// had.
+				// The broker's producer state matches the surviving log. The producer resumes from
+				// the last response that it could have received.
 				have := uint64(0)
 				b.on(s, func(*core.Loop) {
 					if known := s.producers.byID[uint64(p)+1]; known != nil {
@@ -178,9 +180,9 @@ func TestPowerCuts(t *testing.T) {
 	}
 }
 
-// Lanes are dealt to other numbers of cores; every shard stays in its lane and is found there.
-func TestOtherNumbersOfCores(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+// After a restart with a different number of cores, every shard is found in its original lane.
+func TestRestartWithDifferentCoreCount(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	var lanes []uint64
 	base := record.Offset(0)
 	for round, cores := range []int{1, 4, 2, 1, 4} {

@@ -9,18 +9,18 @@ import (
 	"felix/wal/record"
 )
 
-// An unclean end loses no producer's memory, tables and marks at any distance.
-func TestProducersSurviveKills(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{MaxGroupBytes: 64 << 10}}
+// A crash loses no producer state, whatever the distance between snapshot and replay mark.
+func TestProducersSurviveCrashes(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{MaxGroupBytes: 64 << 10}}
 	base := record.Offset(0)
-	for life := range 4 {
+	for run := range 4 {
 		b := openBroker(t, options{}, d)
 		s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 		for i := range 30 {
-			// A batch beyond what a replay reads at a time.
+			// The batch is larger than one replay read.
 			payload := make([]byte, 40<<10)
 			payload[0] = byte(i)
-			a := &Append{Records: record.Append(nil, payload), Count: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*life + i)}
+			a := &Append{Records: record.Append(nil, payload), Count: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + i)}
 			if i == 3 {
 				for range 40 {
 					a.Records = record.Append(a.Records, payload)
@@ -31,14 +31,14 @@ func TestProducersSurviveKills(t *testing.T) {
 			check(t, "base", a.Base, base)
 			base = a.endOffset()
 			check(t, "outcome of a copy", b.publish(s, a).Outcome, Duplicate)
-			if life == 2 && i == 10 {
+			if run == 2 && i == 10 {
 				b.on(s, func(*core.Loop) {
 					if err := s.log.producers.save(wal.OnCommit); err != nil {
 						t.Error(err)
 					}
 				})
 			}
-			if i >= 28 || i == 10 { // and one that was not there before the last life
+			if i >= 28 || i == 10 { // also a producer that is new in the last run
 				check(t, "outcome", b.publish(s, &Append{Records: records(base, 1), Count: 1}).Outcome, Appended)
 				base++
 			}
@@ -49,26 +49,29 @@ func TestProducersSurviveKills(t *testing.T) {
 		s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 		payload := make([]byte, 40<<10)
 		payload[0] = 3
-		big := &Append{Count: 41, Idempotent: true, ProducerID: 7, Sequence: uint64(30*life + 3)}
+		big := &Append{Count: 41, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 3)}
 		for range 41 {
 			big.Records = record.Append(big.Records, payload)
 		}
 		check(t, "outcome of the large batch again", b.publish(s, big).Outcome, Duplicate)
-		check(t, "outcome of a reused sequence", b.publish(s, &Append{Records: records(0, 1), Count: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*life + 4)}).Outcome, SequenceReused)
+		check(t, "outcome of a reused sequence", b.publish(s, &Append{Records: records(0, 1), Count: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 4)}).Outcome, SequenceReused)
 		b.close()
 	}
 }
 
-// Whatever becomes of the table, what the log holds is judged right.
+// After a replay with gaps and repeats, the batches in the log are still classified correctly.
 func TestReplayOfProducersWithGaps(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.on(s, func(*core.Loop) {
-		s.producers.recordBatch(1, 10, rememberedBatch{digest: 1, base: 5}) // as after retention has taken the first
+		// as if retention had deleted the earlier batches
+		s.producers.recordBatch(1, 10, rememberedBatch{digest: 1, base: 5})
 		s.producers.recordBatch(1, 11, rememberedBatch{digest: 2, base: 6})
-		s.producers.recordBatch(1, 11, rememberedBatch{digest: 9, base: 9}) // twice in the log
-		s.producers.recordBatch(1, 90, rememberedBatch{digest: 3, base: 7}) // lost to damage in between
+		// repeated in the log
+		s.producers.recordBatch(1, 11, rememberedBatch{digest: 9, base: 9})
+		// the batches in between were corrupt
+		s.producers.recordBatch(1, 90, rememberedBatch{digest: 3, base: 7})
 		s.producers.recordBatch(2, 0, rememberedBatch{digest: 1})
 		for seq, want := range map[uint64]Outcome{9: SequenceExpired, 11: SequenceExpired, 89: SequenceExpired, 90: SequenceReused, 91: Appended, 92: SequenceGap} {
 			check(t, fmt.Sprint("outcome of ", seq), s.producers.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
@@ -97,7 +100,7 @@ func FuzzParseTable(f *testing.F) {
 		if ps.restore(b) != nil {
 			return
 		}
-		// What was taken up comes out the same again.
+		// A restored snapshot encodes to the same bytes again.
 		once := ps.appendSnapshot(nil)
 		again := &producerTable{sharedList: new(producerList), host: &Host{cfg: ps.host.cfg}}
 		if err := again.restore(once); err != nil {

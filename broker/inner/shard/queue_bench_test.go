@@ -10,23 +10,23 @@ import (
 	"felix/wal/record"
 )
 
-// answers counts what is answered.
-type answers struct{ n int }
+// groupCounter is a GroupCompleter that counts responses.
+type groupCounter struct{ n int }
 
-func (a *answers) OnGroupResponse(_ *core.Loop, r *GroupRequest) {
+func (a *groupCounter) OnGroupResponse(_ *core.Loop, r *GroupRequest) {
 	r.Release()
 	a.n++
 }
 
-// BenchmarkGroup hands records out and settles them one by one, with so many in flight, through to the completion. Each is
-// published, too.
+// BenchmarkGroup publishes, delivers and individually settles records, with a given number in
+// flight, and includes the completions.
 func BenchmarkGroup(b *testing.B) {
 	for _, mode := range []wal.Mode{wal.OnCommit, wal.Periodic} {
 		for _, inFlight := range []int{1, 64, 1024} {
 			b.Run(fmt.Sprintf("%s/inflight=%d", mode, inFlight), func(b *testing.B) {
 				h, stream, pass := idleDurable(b, HostConfig{Limits: fanout.Limits{RingBytes: 64 << 20}}, mode, 1)
 				s, l := stream.Shards[0], h.loop
-				appended, done := &counter{}, &answers{}
+				appended, done := &counter{}, &groupCounter{}
 				payload := recordsOf(inFlight, 256)
 				acks := make([]GroupRequest, inFlight)
 				next := record.Offset(0)

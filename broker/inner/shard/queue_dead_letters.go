@@ -187,15 +187,15 @@ func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 // of the log from being trimmed. An unreadable dead letter blocks trimming until the broker
 // restarts.
 func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
-	s, oldest, letters := gs.shard, gs.Oldest(), int64(0)
+	s, oldest, deadLetters := gs.shard, gs.Oldest(), int64(0)
 	if gs.compacting || oldest == math.MaxUint64 {
 		return
 	}
 	for _, g := range gs.Groups() {
 		_, bytes := g.Dead()
-		letters += bytes
+		deadLetters += bytes
 	}
-	if int64(s.ensureChangelog().nextOffset()-oldest)*meanChangeBytes < max(deadLetterCompactBytes, letters) {
+	if int64(s.ensureChangelog().nextOffset()-oldest)*meanChangeBytes < max(deadLetterCompactBytes, deadLetters) {
 		return
 	}
 	gs.compacting = true

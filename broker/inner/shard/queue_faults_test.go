@@ -10,12 +10,12 @@ import (
 )
 
 // A published client can nack by offset alone, long after its own lease has expired.
-func TestLateNackByOffsetLeavesAnotherLeaseAlone(t *testing.T) {
+func TestLateNackByOffsetDoesNotEndNewerLease(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 1)
 	check(t, "first delivery", b.poll(s, 1), "0/1")
-	b.later(s, time.Minute)
+	b.advanceGroups(s, time.Minute)
 	b.must(s, GroupRequest{MaxRecords: 1, Member: 7, Prefetch: true}).Release()
 
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 0})
@@ -24,7 +24,8 @@ func TestLateNackByOffsetLeavesAnotherLeaseAlone(t *testing.T) {
 	check(t, "after it was returned", b.poll(s, 1), "0/2")
 }
 
-// The shard reads a record off its loop before it stores the dead letter.
+// The shard reads a record off its loop before it stores the dead letter. A lease extension in
+// between cancels the dead-lettering.
 func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 	b := openBroker(t, realTime(GroupLimits{MaxAttempts: 1}), durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -39,7 +40,7 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 			Op: GroupExtend, Group: "g", Delivery: poll.Delivery, Delay: time.Minute, Done: done,
 		})
 	})
-	check(t, "extend", b.answer(done).Outcome, Succeeded)
+	check(t, "extend", b.waitGroup(done).Outcome, Succeeded)
 	b.eventually(s, "the record is read", func(*core.Loop) bool { return s.groups.deadLettersInProgress == 0 })
 	check(t, "dead letters", b.info(s).DeadLetters, 0)
 }
@@ -61,7 +62,7 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := durable{dir: t.TempDir(), streams: &shelf{}}
+			d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 			b := openBroker(t, options{}, d)
 			s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 			b.fill(s, 0, 1)
@@ -77,17 +78,17 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 			if name != "mode in a checkpoint" {
 				b.on(s, func(*core.Loop) { s.ensureChangelog().failed = true }) // prevents a checkpoint
 			}
-			for range 2 { // the second start shows that the first one has overwritten nothing
+			for range 2 { // the second start shows that the first overwrote nothing
 				if err := b.close(); err != nil {
 					t.Fatal(err)
 				}
 				b = openBroker(t, options{}, d)
 				s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-				if len(b.notices) != 1 || !strings.Contains(b.notices[0], "version of felix") {
-					t.Fatalf("notices: %q", b.notices)
+				if len(b.warnings) != 1 || !strings.Contains(b.warnings[0], "version of felix") {
+					t.Fatalf("notices: %q", b.warnings)
 				}
-				check(t, "poll", b.askGroup(s, GroupRequest{MaxRecords: 1}).Outcome, StorageFailed)
-				check(t, "describe", b.askGroup(s, GroupRequest{Op: GroupDescribe}).Outcome, StorageFailed)
+				check(t, "poll", b.doGroup(s, GroupRequest{MaxRecords: 1}).Outcome, StorageFailed)
+				check(t, "describe", b.doGroup(s, GroupRequest{Op: GroupDescribe}).Outcome, StorageFailed)
 			}
 		})
 	}

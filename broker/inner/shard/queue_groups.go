@@ -415,12 +415,12 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 // info returns the current state of g.
 func (gs *consumerGroups) info(g *queue.Group) GroupInfo {
 	all, pending := g.InFlight()
-	letters, bytes := g.Dead()
+	deadLetters, bytes := g.Dead()
 	return GroupInfo{
 		Exists: true, Position: g.Position(), Next: g.Next, Tail: gs.shard.committed,
 		InFlight:           uint64(all - pending),
 		AwaitingRedelivery: uint64(pending),
-		DeadLetters:        uint64(letters), DeadLetterBytes: uint64(bytes), Lost: g.Lost, Config: *g.Config,
+		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes), Lost: g.Lost, Config: *g.Config,
 	}
 }
 

@@ -22,7 +22,7 @@ func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
 	const member = 7
 	failures := map[string]func(*broker, *Shard, *GroupRequest){
 		"nack":    func(b *broker, s *Shard, r *GroupRequest) { b.settleOne(s, r, GroupSettlement{Op: GroupNack}) },
-		"timeout": func(b *broker, s *Shard, _ *GroupRequest) { b.later(s, 30*time.Second) },
+		"timeout": func(b *broker, s *Shard, _ *GroupRequest) { b.advanceGroups(s, 30*time.Second) },
 		"close":   func(b *broker, s *Shard, _ *GroupRequest) { b.must(s, GroupRequest{Op: GroupLeave, Member: member}) },
 	}
 	for name, fail := range failures {
@@ -46,9 +46,9 @@ func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
 					}
 					b.settleOne(s, r, GroupSettlement{Op: GroupStart})
 					fail(b, s, r)
-					b.later(s, delay-100*time.Millisecond)
+					b.advanceGroups(s, delay-100*time.Millisecond)
 					check(t, "before the delay has passed", b.poll(s, 1), "")
-					b.later(s, 100*time.Millisecond)
+					b.advanceGroups(s, 100*time.Millisecond)
 				}
 			})
 		}
@@ -56,7 +56,7 @@ func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
 }
 
 func TestUnstartedLeasesSurviveARestart(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, realTime(GroupLimits{}), d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 3)
@@ -69,7 +69,7 @@ func TestUnstartedLeasesSurviveARestart(t *testing.T) {
 	b = openBroker(t, realTime(GroupLimits{}), d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	check(t, "while the leases last", b.poll(s, 3), "")
-	b.later(s, time.Minute)
+	b.advanceGroups(s, time.Minute)
 	check(t, "after they have expired", b.poll(s, 3), "0/2 1/1 2/1")
 }
 
@@ -81,7 +81,7 @@ func TestRenewalDoesNotShortenALease(t *testing.T) {
 	r.Release()
 	b.settleOne(s, r, GroupSettlement{Op: GroupExtend, Delay: 10 * time.Minute})
 	b.settleOne(s, r, GroupSettlement{Op: GroupExtend, Delay: time.Second})
-	b.later(s, 9*time.Minute)
+	b.advanceGroups(s, 9*time.Minute)
 	check(t, "polled", b.poll(s, 1), "")
 	check(t, "ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), Succeeded)
 	check(t, "resent ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck, Resent: true}), Succeeded)

@@ -12,7 +12,7 @@ func coreGroupLimit(n int) options { return realTime(GroupLimits{MaxPerCore: n})
 
 func (b *broker) createGroup(s *Shard, name string, want Outcome) *GroupRequest {
 	b.t.Helper()
-	r := b.askGroup(s, GroupRequest{Op: GroupConfigure, Group: name})
+	r := b.doGroup(s, GroupRequest{Op: GroupConfigure, Group: name})
 	if r.Outcome != want {
 		b.t.Fatalf("creating group %s: got %v, want %v", name, r.Outcome, want)
 	}
@@ -41,7 +41,7 @@ func TestGroupsOfACoreAreLimited(t *testing.T) {
 }
 
 func TestRecoveryKeepsGroupsAboveTheCoreLimit(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, coreGroupLimit(3), d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 1)
@@ -65,13 +65,13 @@ func TestWaitingPollsCannotExceedGroupLimits(t *testing.T) {
 		s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 		var polls []groupDone
 		for i := range 5 {
-			polls = append(polls, b.asking(s, &GroupRequest{Group: fmt.Sprint(i), MaxRecords: 1, Wait: true}))
+			polls = append(polls, b.submitGroup(s, &GroupRequest{Group: fmt.Sprint(i), MaxRecords: 1, Wait: true}))
 		}
 		b.info(s) // The polls are waiting now.
 		b.fill(s, 0, 1)
 		outcomes := map[Outcome]int{}
 		for _, done := range polls {
-			r := b.answer(done)
+			r := b.waitGroup(done)
 			outcomes[r.Outcome]++
 			r.Release()
 		}
@@ -83,15 +83,15 @@ func TestWaitingPollsCannotExceedGroupLimits(t *testing.T) {
 
 func TestGroupPagesLimitGroupsTimesShards(t *testing.T) {
 	const shards, groups = 64, 600
-	b := openBroker(t, options{unowned: true}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{skipOwnerChecks: true}, durable{dir: t.TempDir()})
 	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards})
 	var created []groupDone
 	for i := range groups {
 		r := &GroupRequest{Op: GroupConfigure, Group: fmt.Sprintf("%03d", i)}
-		created = append(created, b.asking(stream.Shards[i%shards], r))
+		created = append(created, b.submitGroup(stream.Shards[i%shards], r))
 	}
 	for _, done := range created {
-		check(t, "outcome", b.answer(done).Outcome, Succeeded)
+		check(t, "outcome", b.waitGroup(done).Outcome, Succeeded)
 	}
 	selection, seen := GroupSelection{Limit: groups}, 0
 	for {
@@ -137,7 +137,7 @@ func TestRelayedPollsThatHoldRecordsAreLimited(t *testing.T) {
 		done := make(groupDone, 1)
 		r := &GroupRequest{Group: "g", MaxRecords: 1, Relay: true, Done: done, shard: s}
 		b.on(s, func(*core.Loop) { s.relay(r) })
-		return b.answer(done)
+		return b.waitGroup(done)
 	}
 	check(t, "records of an empty shard", b.polled(relay()), "")
 	b.fill(s, 0, 2*maxRelayedPolls)

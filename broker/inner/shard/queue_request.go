@@ -133,7 +133,7 @@ type GroupRequest struct {
 	// Offered is the number of records that a notification poll's member should claim. The Poll that
 	// claims them passes the number back, which releases the offer.
 	Offered int `json:"offered,omitzero"`
-	// SoloPending tells a Busy member that a solo delivery is waiting. A record's last attempt is
+	// SoloPending reports to a Busy member that a solo delivery is waiting. A record's last attempt is
 	// delivered solo, to a member with no other records, because it may crash the consumer.
 	SoloPending bool `json:"solo_pending,omitzero"`
 	// SoloReserved asks the member to finish its records and then poll for the solo delivery.

@@ -15,13 +15,13 @@ import (
 	"felix/wal/record"
 )
 
-// groupDone is a GroupCompleter that hands on what is answered.
+// groupDone is a GroupCompleter that sends responses to a channel.
 type groupDone chan *GroupRequest
 
 func (d groupDone) OnGroupResponse(_ *core.Loop, r *GroupRequest) { d <- r }
 
-// asking has the shard serve r and returns where the answer comes.
-func (b *broker) asking(s *Shard, r *GroupRequest) groupDone {
+// submitGroup submits r and returns the channel that receives its response.
+func (b *broker) submitGroup(s *Shard, r *GroupRequest) groupDone {
 	b.t.Helper()
 	done := make(groupDone, 1)
 	r.Done = done
@@ -34,26 +34,26 @@ func (b *broker) asking(s *Shard, r *GroupRequest) groupDone {
 	return done
 }
 
-func (b *broker) answer(done groupDone) *GroupRequest {
+func (b *broker) waitGroup(done groupDone) *GroupRequest {
 	b.t.Helper()
 	select {
 	case r := <-done:
 		return r
 	case <-time.After(30 * time.Second):
-		b.t.Fatal("a group has no answer within 30 s")
+		b.t.Fatal("no response to a group request within 30 s")
 		return nil
 	}
 }
 
-func (b *broker) askGroup(s *Shard, r GroupRequest) *GroupRequest {
+func (b *broker) doGroup(s *Shard, r GroupRequest) *GroupRequest {
 	b.t.Helper()
-	return b.answer(b.asking(s, &r))
+	return b.waitGroup(b.submitGroup(s, &r))
 }
 
-// must asks for something that is to be answered.
+// must executes r and fails the test unless it succeeds.
 func (b *broker) must(s *Shard, r GroupRequest) *GroupRequest {
 	b.t.Helper()
-	a := b.askGroup(s, r)
+	a := b.doGroup(s, r)
 	if a.Outcome != Succeeded {
 		b.t.Fatalf("request %d about offset %d: %v", r.Op, r.Offset, a.Outcome)
 	}
@@ -87,7 +87,7 @@ func (b *broker) polled(r *GroupRequest) string {
 
 func (b *broker) poll(s *Shard, limit int) string {
 	b.t.Helper()
-	return b.polled(b.askGroup(s, GroupRequest{MaxRecords: limit}))
+	return b.polled(b.doGroup(s, GroupRequest{MaxRecords: limit}))
 }
 
 func (b *broker) info(s *Shard) GroupInfo {
@@ -104,23 +104,24 @@ func (b *broker) trim(s *Shard, start record.Offset) {
 	})
 }
 
-// buried waits until a group has so many dead letters.
-func (b *broker) buried(s *Shard, want int) {
+// waitDeadLetters waits until the group has the given number of dead letters.
+func (b *broker) waitDeadLetters(s *Shard, want int) {
 	b.t.Helper()
 	b.eventually(s, fmt.Sprint(want, " dead letters"), func(*core.Loop) bool {
-		b.clock.Add(int64(leaseCheckInterval)) // they are made a few at a time
+		// the shard dead-letters a few records per check
+		b.clock.Add(int64(leaseCheckInterval))
 		n, _ := s.groups.Group("g").Dead()
 		return n == want
 	})
 }
 
-// realTime has the clock of a broker go on where that of an earlier one was.
+// realTime returns options under which a restarted broker's clock continues from its predecessor's.
 func realTime(limits GroupLimits) options {
-	return options{unowned: true, host: HostConfig{Groups: limits, NowMicros: func() int64 { return time.Now().UnixMicro() }}}
+	return options{skipOwnerChecks: true, host: HostConfig{Groups: limits, NowMicros: func() int64 { return time.Now().UnixMicro() }}}
 }
 
-// later moves the clock, and returns when the groups of the shard know.
-func (b *broker) later(s *Shard, d time.Duration) {
+// advanceGroups advances the clock and waits for the shard's groups to process the new time.
+func (b *broker) advanceGroups(s *Shard, d time.Duration) {
 	b.t.Helper()
 	b.advance(d)
 	b.on(s, func(*core.Loop) {})
@@ -138,12 +139,12 @@ func (b *broker) fill(s *Shard, from, to record.Offset) {
 	}
 }
 
-func TestGroup(t *testing.T) {
+func TestGroupPollAckNackAndExpiry(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	refused := func(want Outcome, r GroupRequest) *GroupRequest {
 		t.Helper()
-		a := b.askGroup(s, r)
+		a := b.doGroup(s, r)
 		if a.Outcome != want {
 			t.Errorf("request %d about offset %d: %v, want %v", r.Op, r.Offset, a.Outcome, want)
 		}
@@ -171,9 +172,9 @@ func TestGroup(t *testing.T) {
 	check(t, "next", i.Next, 6)
 	check(t, "tail", i.Tail, 10)
 	check(t, "in flight", i.InFlight, 5) // 0 2 3 4 5
-	b.later(s, time.Second)
+	b.advanceGroups(s, time.Second)
 	check(t, "after the delay", b.poll(s, 1), "0/2")
-	b.later(s, 30*time.Second)
+	b.advanceGroups(s, 30*time.Second)
 	check(t, "after the visibility timeout", b.poll(s, 100), "0/3 3/2 4/3 5/2 6/1 7/1 8/1 9/1") // 2 is extended
 
 	refused(OffsetOutOfRange, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 11}})
@@ -188,78 +189,79 @@ func TestGroup(t *testing.T) {
 	check(t, "from the beginning", b.poll(s, 1), "0/1")
 }
 
-func TestWaitingPollsShare(t *testing.T) {
+func TestWaitingPollsShareRecords(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Groups: GroupLimits{MaxInFlight: 12}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	var polls []groupDone
 	var first *GroupRequest
 	for range 5 {
 		r := &GroupRequest{MaxRecords: 100, Wait: true}
-		polls = append(polls, b.asking(s, r))
+		polls = append(polls, b.submitGroup(s, r))
 		if first == nil {
 			first = r
 		}
 	}
 	b.on(s, func(l *core.Loop) { s.CancelPoll(l, first) })
-	check(t, "the one that is ended", b.polled(b.answer(polls[0])), "")
-	b.on(s, func(l *core.Loop) { s.CancelPoll(l, first) }) // has its answer
+	check(t, "the one that is ended", b.polled(b.waitGroup(polls[0])), "")
+	b.on(s, func(l *core.Loop) { s.CancelPoll(l, first) }) // already completed
 	b.fill(s, 0, 2)
-	check(t, "the oldest", b.polled(b.answer(polls[1])), "0/1")
-	check(t, "the next", b.polled(b.answer(polls[2])), "1/1")
+	check(t, "the oldest", b.polled(b.waitGroup(polls[1])), "0/1")
+	check(t, "the next", b.polled(b.waitGroup(polls[2])), "1/1")
 	b.fill(s, 2, 20)
-	check(t, "half of what may be in flight", b.polled(b.answer(polls[3])), "2/1 3/1 4/1 5/1 6/1")
-	check(t, "the other half", b.polled(b.answer(polls[4])), "7/1 8/1 9/1 10/1 11/1")
+	check(t, "half of what may be in flight", b.polled(b.waitGroup(polls[3])), "2/1 3/1 4/1 5/1 6/1")
+	check(t, "the other half", b.polled(b.waitGroup(polls[4])), "7/1 8/1 9/1 10/1 11/1")
 	check(t, "at the cap", b.poll(s, 1), "")
 	check(t, "polls at the cap", s.host.GroupCounters().PollsCapped.Load(), 1)
-	waiting := b.asking(s, &GroupRequest{MaxRecords: 100, Wait: true})
+	waiting := b.submitGroup(s, &GroupRequest{MaxRecords: 100, Wait: true})
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 3})
-	check(t, "when there is room", b.polled(b.answer(waiting)), "12/1")
-	waiting = b.asking(s, &GroupRequest{MaxRecords: 100, Wait: true})
+	check(t, "below the in-flight limit", b.polled(b.waitGroup(waiting)), "12/1")
+	waiting = b.submitGroup(s, &GroupRequest{MaxRecords: 100, Wait: true})
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 3}) // settled
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 4})
-	check(t, "when one is given back", b.polled(b.answer(waiting)), "4/2")
-	waiting = b.asking(s, &GroupRequest{MaxRecords: 1, Wait: true})
-	b.later(s, 30*time.Second)
-	check(t, "when a claim is over", b.polled(b.answer(waiting)), "0/2")
-	waiting = b.asking(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "other"})
-	check(t, "another group", b.polled(b.answer(waiting)), "0/1")
+	check(t, "after a nack", b.polled(b.waitGroup(waiting)), "4/2")
+	waiting = b.submitGroup(s, &GroupRequest{MaxRecords: 1, Wait: true})
+	b.advanceGroups(s, 30*time.Second)
+	check(t, "after a lease expires", b.polled(b.waitGroup(waiting)), "0/2")
+	waiting = b.submitGroup(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "other"})
+	check(t, "another group", b.polled(b.waitGroup(waiting)), "0/1")
 	b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, Group: "idle"})
-	waiting = b.asking(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "idle"})
+	waiting = b.submitGroup(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "idle"})
 	b.delete("s")
-	check(t, "when the stream is deleted", b.answer(waiting).Outcome, StreamDeleted)
+	check(t, "when the stream is deleted", b.waitGroup(waiting).Outcome, StreamDeleted)
 }
 
-// A poll for no records says that there are some. When nobody takes them the next one is told.
-func TestPollsThatClaimNothing(t *testing.T) {
+// A notification poll reports that records are available. If its offer is not claimed, the next
+// poll is notified.
+func TestNotificationPolls(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	var polls []groupDone
 	for range 4 {
-		polls = append(polls, b.asking(s, &GroupRequest{Wait: true}))
+		polls = append(polls, b.submitGroup(s, &GroupRequest{Wait: true}))
 	}
 	b.fill(s, 0, 1)
-	b.answer(polls[0])
+	b.waitGroup(polls[0])
 	b.on(s, func(*core.Loop) { check(t, "others are told", len(polls[1]), 0) })
-	b.later(s, leaseCheckInterval)
-	b.answer(polls[1])
+	b.advanceGroups(s, leaseCheckInterval)
+	b.waitGroup(polls[1])
 	check(t, "one takes it", b.poll(s, 1), "0/1")
-	b.later(s, leaseCheckInterval)
+	b.advanceGroups(s, leaseCheckInterval)
 	b.on(s, func(*core.Loop) { check(t, "others are told", len(polls[2]), 0) })
 	b.fill(s, 1, 10)
-	b.answer(polls[2])
-	b.answer(polls[3])
-	last := b.asking(s, &GroupRequest{Wait: true})
+	b.waitGroup(polls[2])
+	b.waitGroup(polls[3])
+	last := b.submitGroup(s, &GroupRequest{Wait: true})
 	b.on(s, func(*core.Loop) { check(t, "it is told of what others have", len(last), 0) })
-	b.later(s, leaseCheckInterval)
-	b.answer(last)
+	b.advanceGroups(s, leaseCheckInterval)
+	b.waitGroup(last)
 }
 
 func TestDeadLetters(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	limits := realTime(GroupLimits{MaxAttempts: 2, DeadLetterBytes: 1 << 20})
 	b := openBroker(t, limits, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	letters := func() (all []record.Offset) {
+	deadLetters := func() (all []record.Offset) {
 		t.Helper()
 		for _, letter := range b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters {
 			r, err := s.DeadLetterOffCore(letter)
@@ -274,16 +276,17 @@ func TestDeadLetters(t *testing.T) {
 	b.fill(s, 0, 10)
 	check(t, "polled", b.poll(s, 4), "0/1 1/1 2/1 3/1")
 	b.must(s, GroupRequest{Op: GroupDeadLetter, Offset: 2})
-	check(t, "dead", fmt.Sprint(letters()), "[2]")
+	check(t, "dead", fmt.Sprint(deadLetters()), "[2]")
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 3})
 	check(t, "a last attempt comes alone", b.poll(s, 4), "1/2")
 	check(t, "and the next", b.poll(s, 4), "3/2")
-	b.must(s, GroupRequest{Op: GroupNack, Offset: 1, Delay: time.Hour}) // no delay: its attempts are used up
-	b.buried(s, 2)
-	b.later(s, time.Minute)
-	b.buried(s, 3)
-	check(t, "dead", fmt.Sprint(letters()), "[1 2 3]")
+	// no delay applies after the last attempt
+	b.must(s, GroupRequest{Op: GroupNack, Offset: 1, Delay: time.Hour})
+	b.waitDeadLetters(s, 2)
+	b.advanceGroups(s, time.Minute)
+	b.waitDeadLetters(s, 3)
+	check(t, "dead", fmt.Sprint(deadLetters()), "[1 2 3]")
 	b.trim(s, 5)
 	if err := b.close(); err != nil {
 		t.Fatal(err)
@@ -291,51 +294,52 @@ func TestDeadLetters(t *testing.T) {
 
 	b = openBroker(t, limits, d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	check(t, "after a restart, without their records", fmt.Sprint(letters()), "[1 2 3]")
+	check(t, "after a restart, without their records", fmt.Sprint(deadLetters()), "[1 2 3]")
 	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2})
 	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2}) // again
-	check(t, "no dead letter", b.askGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, DeadLetterNotFound)
+	check(t, "no dead letter", b.doGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, DeadLetterNotFound)
 	b.must(s, GroupRequest{Op: GroupRedrive, Offset: 1})
 	check(t, "a letter that is owed again", b.poll(s, 2), "1/1 5/1(1)")
 	i := b.info(s)
-	check(t, "lost to retention", i.Lost, 2) // 0 was in flight, 4 never handed out
+	// record 0 was in flight, and record 4 was never delivered
+	check(t, "lost to retention", i.Lost, 2)
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
 	check(t, "its last attempt", b.poll(s, 2), "1/2")
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
-	b.buried(s, 2)
-	check(t, "dead", fmt.Sprint(letters()), "[1 3]")
+	b.waitDeadLetters(s, 2)
+	check(t, "dead", fmt.Sprint(deadLetters()), "[1 3]")
 }
 
-// At the limit of dead letters further records stay owed, at the longest delay.
-func TestDeadLettersAreBounded(t *testing.T) {
+// At the dead letter limit, further records are redelivered after the longest retry delay.
+func TestDeadLetterSizeIsLimited(t *testing.T) {
 	limits := options{host: HostConfig{Groups: GroupLimits{MaxAttempts: 1, DeadLetterBytes: 3 * 4096}}}
 	b := openBroker(t, limits, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 5)
 	check(t, "polled", b.poll(s, 5), "0/1 1/1 2/1 3/1 4/1")
-	b.later(s, 30*time.Second)
+	b.advanceGroups(s, 30*time.Second)
 	b.eventually(s, "dead letters up to the limit", func(*core.Loop) bool {
 		g := s.groups.Group("g")
 		n, _ := g.Dead()
 		all, owing := g.InFlight()
 		return n == 3 && all == 2 && owing == 0
 	})
-	check(t, "nothing is handed out", b.poll(s, 5), "")
-	check(t, "a consumer hears of it", b.askGroup(s, GroupRequest{Op: GroupDeadLetter, Offset: b.info(s).Position}).Outcome, DeadLettersFull)
-	b.later(s, deadLettersFullDelay)
+	check(t, "nothing is delivered", b.poll(s, 5), "")
+	check(t, "a consumer hears of it", b.doGroup(s, GroupRequest{Op: GroupDeadLetter, Offset: b.info(s).Position}).Outcome, DeadLettersFull)
+	b.advanceGroups(s, deadLettersFullDelay)
 	left := b.poll(s, 5)
 	check(t, "the last attempt again", strings.Count(left, "/1"), 2)
 	for _, letter := range b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters[:2] {
 		b.must(s, GroupRequest{Op: GroupDiscard, Offset: letter.Offset})
 	}
-	b.later(s, 30*time.Second)
-	b.buried(s, 3)
+	b.advanceGroups(s, 30*time.Second)
+	b.waitDeadLetters(s, 3)
 	check(t, "in flight", b.info(s).InFlight, 0)
 }
 
-// Acknowledged work stays finished over a restart, however many gaps there are (pulsar 25540).
-func TestGapsSurvive(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+// Acknowledgements survive a restart, however many gaps there are between them (pulsar 25540).
+func TestAckGapsSurviveRestart(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	limits := realTime(GroupLimits{MaxInFlight: 1 << 20})
 	b := openBroker(t, limits, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -351,21 +355,21 @@ func TestGapsSurvive(t *testing.T) {
 		}
 	})
 	for range n / 2 {
-		check(t, "outcome", b.answer(done).Outcome, Succeeded)
+		check(t, "outcome", b.waitGroup(done).Outcome, Succeeded)
 	}
 	before := b.info(s)
-	d.dir = copyDir(t, d.dir) // what a kill leaves
+	d.dir = copyDir(t, d.dir) // simulates a crash
 	b.close()
 	b = openBroker(t, limits, d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	check(t, "the group", fmt.Sprint(b.info(s)), fmt.Sprint(before))
-	b.later(s, time.Hour)
+	b.advanceGroups(s, time.Hour)
 	next := record.Offset(1)
 	for next < n {
-		r := b.askGroup(s, GroupRequest{MaxRecords: 1000})
+		r := b.doGroup(s, GroupRequest{MaxRecords: 1000})
 		for _, c := range r.Claims {
 			if c.From != next || c.To != next+1 || c.Attempts != 2 {
-				t.Fatalf("%+v is handed out, want %d", c, next)
+				t.Fatalf("%+v is delivered, want %d", c, next)
 			}
 			next += 2
 		}
@@ -373,28 +377,30 @@ func TestGapsSurvive(t *testing.T) {
 	}
 }
 
-// A late acknowledgement that names its delivery finishes nobody else's (nats-server 4786).
-func TestLateAck(t *testing.T) {
+// A late ack that identifies its delivery does not settle another consumer's delivery (nats-server
+// 4786).
+func TestLateAckDoesNotSettleRedelivery(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 2)
 	check(t, "polled", b.poll(s, 2), "0/1 1/1")
-	b.later(s, 30*time.Second)
-	b.must(s, GroupRequest{Op: GroupAck, Offset: 0, Attempts: 1}) // late, and nobody else has it
-	check(t, "handed out again", b.poll(s, 2), "1/2")
-	check(t, "of the first delivery", b.askGroup(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 1}).Outcome, StaleClaim)
+	b.advanceGroups(s, 30*time.Second)
+	// late, but the record has not been redelivered
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 0, Attempts: 1})
+	check(t, "delivered again", b.poll(s, 2), "1/2")
+	check(t, "of the first delivery", b.doGroup(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 1}).Outcome, StaleClaim)
 	check(t, "in flight", b.info(s).InFlight, 1)
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 2})
 }
 
-// A member that comes back over another connection gets its claims at once, and only once (nats-server 4627).
-func TestReclaim(t *testing.T) {
+// A member that reconnects gets its leased records immediately, and only once (nats-server 4627).
+func TestReconnectedMemberReclaimsLeases(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 6)
 	poll := func(name string, connection uint64, limit int) string {
 		t.Helper()
-		return b.polled(b.askGroup(s, GroupRequest{MaxRecords: limit, Member: GroupMember("me", name), Reclaim: true, Connection: connection}))
+		return b.polled(b.doGroup(s, GroupRequest{MaxRecords: limit, Member: GroupMember("me", name), Reclaim: true, Connection: connection}))
 	}
 	check(t, "a", poll("a", 1, 2), "0/1 1/1")
 	check(t, "b", poll("b", 2, 1), "2/1")
@@ -404,8 +410,8 @@ func TestReclaim(t *testing.T) {
 	check(t, "and once more", poll("a", 3, 10), "")
 }
 
-// A hand-out waits for no disk, but for that of a group that has one record in flight: it is committed before anybody sees it.
-func TestStrictOrderWaits(t *testing.T) {
+// A delivery waits for its commit only if the group allows one record in flight.
+func TestStrictOrderWaitsForDeliveryCommit(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	b := openBroker(t, options{}, durable{dir: "d", wal: wal.Options{FS: disk}})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -414,19 +420,19 @@ func TestStrictOrderWaits(t *testing.T) {
 	gate := make(chan struct{})
 	disk.OnOp(func(faultfs.Op) { <-gate })
 	check(t, "an ordinary group", b.poll(s, 3), "0/1 1/1 2/1")
-	strict := b.asking(s, &GroupRequest{Group: "strict", MaxRecords: 3})
-	b.on(s, func(*core.Loop) { check(t, "answers before the disk", len(strict), 0) })
+	strict := b.submitGroup(s, &GroupRequest{Group: "strict", MaxRecords: 3})
+	b.on(s, func(*core.Loop) { check(t, "responses before the disk", len(strict), 0) })
 	close(gate)
-	check(t, "one at a time", b.polled(b.answer(strict)), "0/1")
-	waiting := b.asking(s, &GroupRequest{Group: "strict", MaxRecords: 3, Wait: true})
+	check(t, "one at a time", b.polled(b.waitGroup(strict)), "0/1")
+	waiting := b.submitGroup(s, &GroupRequest{Group: "strict", MaxRecords: 3, Wait: true})
 	b.must(s, GroupRequest{Op: GroupNack, Group: "strict", Offset: 0})
-	check(t, "nothing overtakes", b.polled(b.answer(waiting)), "0/2")
+	check(t, "nothing overtakes", b.polled(b.waitGroup(waiting)), "0/2")
 	b.must(s, GroupRequest{Op: GroupAck, Group: "strict", Offset: 0})
-	check(t, "the next", b.polled(b.askGroup(s, GroupRequest{Group: "strict", MaxRecords: 3})), "1/1")
+	check(t, "the next", b.polled(b.doGroup(s, GroupRequest{Group: "strict", MaxRecords: 3})), "1/1")
 }
 
-// What retention takes is settled, counted and skipped (redis 6199); with retention by groups it takes what all have
-// finished.
+// Records deleted by retention are settled, counted as lost and skipped (redis 6199). Retention by
+// groups deletes only records that all groups have settled.
 func TestGroupsAndRetention(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	stream := b.stream(StreamConfig{Name: "s", Durable: true})
@@ -434,8 +440,9 @@ func TestGroupsAndRetention(t *testing.T) {
 	b.fill(s, 0, 20)
 	check(t, "polled", b.poll(s, 3), "0/1 1/1 2/1")
 	b.trim(s, 7)
-	b.must(s, GroupRequest{Op: GroupAck, Offset: 1}) // its work was in vain, and that is no error
-	b.later(s, time.Minute)
+	// acknowledging a trimmed record is not an error
+	b.must(s, GroupRequest{Op: GroupAck, Offset: 1})
+	b.advanceGroups(s, time.Minute)
 	check(t, "behind what is gone", b.poll(s, 2), "7/1(4) 8/1")
 	i := b.info(s)
 	check(t, "lost", i.Lost, 7)
@@ -453,16 +460,17 @@ func TestGroupsAndRetention(t *testing.T) {
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 7})
 	for range 10 {
 		b.on(s, func(l *core.Loop) { s.host.trackRetention(l, s) })
-		b.later(s, retentionInterval)
+		b.advanceGroups(s, retentionInterval)
 	}
 	b.on(s, func(*core.Loop) { check(t, "start while a group is missing", s.log.start, 7) })
 	b.must(s, GroupRequest{Op: GroupSeek, Group: "other", Start: record.Start{Kind: record.StartLatest}})
 	sweep("the start behind what both have finished", 8)
 }
 
-// A client that makes up names gets as many groups as a shard may have, and the rest leave nothing behind.
+// A client that invents group names gets at most the shard's limit, and rejected groups leave no
+// state.
 func TestTooManyGroups(t *testing.T) {
-	b := openBroker(t, options{unowned: true}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{skipOwnerChecks: true}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.fill(s, 0, 1)
 	const n = 100_000
@@ -476,7 +484,7 @@ func TestTooManyGroups(t *testing.T) {
 	}
 	outcomes := map[Outcome]int{}
 	for range n {
-		r := b.answer(done)
+		r := b.waitGroup(done)
 		outcomes[r.Outcome]++
 		r.Release()
 	}
@@ -485,10 +493,10 @@ func TestTooManyGroups(t *testing.T) {
 	}
 }
 
-// Consumers that finish, give back, forget or die, and a broker that is closed, killed or without power under them: every
-// record is finished or a dead letter in the end, and none that was finished comes again. Attempts are exact unless
-// hand-outs are lost.
-func TestGroupHistories(t *testing.T) {
+// Consumers ack, nack, ignore records or crash, while the broker shuts down, crashes or loses
+// power. In the end every record is settled or dead-lettered, and no settled record is redelivered.
+// Attempt counts are exact unless a crash loses deliveries.
+func TestGroupRandomHistories(t *testing.T) {
 	rounds := uint64(40)
 	if testing.Short() {
 		rounds = 6
@@ -496,14 +504,14 @@ func TestGroupHistories(t *testing.T) {
 	for seed := range rounds {
 		rng := rand.New(rand.NewPCG(seed, 8))
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 		limits := realTime(GroupLimits{MaxAttempts: 3, MaxInFlight: 100})
 		var b *broker
 		var s *Shard
 		open := func() {
 			b = openBroker(t, limits, d)
 			s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-			check(t, "notices", fmt.Sprint(b.notices), "[]")
+			check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		}
 		open()
 		const n = 300
@@ -513,7 +521,7 @@ func TestGroupHistories(t *testing.T) {
 		step := func() {
 			switch k := rng.IntN(10); {
 			case k < 3 || len(held) == 0:
-				r := b.askGroup(s, GroupRequest{MaxRecords: 1 + rng.IntN(20)})
+				r := b.doGroup(s, GroupRequest{MaxRecords: 1 + rng.IntN(20)})
 				for _, c := range r.Claims {
 					for o := c.From; o < c.To; o++ {
 						if finished[o] || c.Attempts > 3 || c.Attempts != attempts[o]+1 && (!killed || c.Attempts > attempts[o]+1) {
@@ -528,24 +536,25 @@ func TestGroupHistories(t *testing.T) {
 				i := rng.IntN(len(held))
 				o := held[i]
 				held = slices.Delete(held, i, i+1)
-				switch r := b.askGroup(s, GroupRequest{Op: GroupAck, Offset: o, Attempts: uint32(attempts[o])}); r.Outcome {
+				switch r := b.doGroup(s, GroupRequest{Op: GroupAck, Offset: o, Attempts: uint32(attempts[o])}); r.Outcome {
 				case Succeeded:
 					finished[o] = true
-				case StaleClaim: // it is a dead letter, or a kill has forgotten the hand-out
+				// the record is a dead letter, or a crash has lost the delivery
+				case StaleClaim:
 				default:
 					t.Fatalf("seed %d: ack of %d: %v", seed, o, r.Outcome)
 				}
 			case k < 9:
-				b.askGroup(s, GroupRequest{Op: GroupNack, Offset: held[rng.IntN(len(held))], Delay: time.Duration(rng.IntN(2)) * time.Second})
+				b.doGroup(s, GroupRequest{Op: GroupNack, Offset: held[rng.IntN(len(held))], Delay: time.Duration(rng.IntN(2)) * time.Second})
 			default:
-				b.later(s, time.Duration(rng.IntN(20))*time.Second)
+				b.advanceGroups(s, time.Duration(rng.IntN(20))*time.Second)
 			}
 		}
 		for range 5 {
 			for range rng.IntN(80) {
 				step()
 			}
-			var before GroupInfo // its answer waits until every hand-out is committed
+			var before GroupInfo // the response waits until all deliveries are committed
 			if rng.IntN(2) == 0 {
 				before = b.info(s)
 			}
@@ -554,7 +563,7 @@ func TestGroupHistories(t *testing.T) {
 				d.wal.FS = disk.Kill()
 				b.close()
 				killed = killed || !before.Exists
-			case 1: // the power goes
+			case 1: // power cut
 				d.wal.FS = disk.Crash([]faultfs.CrashMode{faultfs.DropAll, faultfs.Torn4K, faultfs.Shuffled}[rng.IntN(3)], rng)
 				b.close()
 				killed = killed || !before.Exists
@@ -571,29 +580,30 @@ func TestGroupHistories(t *testing.T) {
 			}
 		}
 		for i := b.info(s); i.Position < n; i = b.info(s) {
-			b.later(s, time.Minute)
+			b.advanceGroups(s, time.Minute)
 			held = nil
 			step()
 			for len(held) > 0 {
 				step()
 			}
 		}
-		letters := b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters
-		for _, letter := range letters {
+		deadLetters := b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters
+		for _, letter := range deadLetters {
 			if finished[letter.Offset] {
 				t.Errorf("seed %d: offset %d was finished and is a dead letter", seed, letter.Offset)
 			}
 		}
-		check(t, "finished and dead", len(finished)+len(letters), n)
+		check(t, "finished and dead", len(finished)+len(deadLetters), n)
 		b.close()
 	}
 }
 
-// Groups work a backlog off the log at their own pace. What damage has taken is counted, and all else comes once.
-func TestGroupsPassDamage(t *testing.T) {
+// Groups read a backlog from the log at different speeds. Corrupt records are counted as lost, and
+// all others are delivered once.
+func TestGroupsSkipCorruptRecords(t *testing.T) {
 	const total = 200
 	disk := faultfs.New(64 << 20)
-	d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
+	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := range byte(total) {

@@ -18,30 +18,30 @@ import (
 	"felix/wal/record"
 )
 
-// A mixture is one lane with everything at work that it can hold: records, a group, keyed state of commits, a cache and
-// its counters, while checkpoints, compaction and retention never rest. Each worker has one request under way, so that
-// after a cut at most the next one of each is in doubt.
-type mixture struct {
+// A workload runs every feature on one lane: records, a consumer group, commits, a cache and
+// counters, with continuous checkpoints, compaction and retention. Each worker has one request in
+// flight, so after a power cut at most one request per worker has an unknown outcome.
+type workload struct {
 	t     *testing.T
 	name  string
 	b     *broker
 	jobs  *Shard
 	cache *Shard
-	over  atomic.Bool // the workers stop
+	stop  atomic.Bool // tells the workers to stop
 
 	mu    sync.Mutex
-	log   []mixed                // guarded by mu
+	log   []workResult           // guarded by mu
 	acked map[record.Offset]bool // guarded by mu
 }
 
-// mixed is the answer to a request of a worker.
-type mixed struct {
+// A workResult is the response to one request of a worker.
+type workResult struct {
 	worker  int
-	unknown bool // there was none
+	unknown bool // there was no response
 
-	key, value string // what is under a key, with its version; "" for nothing
+	key, value string // the key's value with its version; "" if it is absent
 	version    record.Offset
-	write      *CacheRequest // numbered, with its answer
+	write      *CacheRequest // an idempotent write, with its response
 
 	published bool // record is at offset
 	record    string
@@ -52,40 +52,41 @@ type mixed struct {
 	settled  GroupOp // of [offset, to): GroupAck, GroupNack, GroupDeadLetter, GroupRedrive or GroupDiscard
 	to       record.Offset
 	attempts uint16
-	passed   bool // over some of them
+	skipped  bool // some of the records were skipped
 
-	trimmed record.Offset // the log was cut up to here
+	trimmed record.Offset // the log was trimmed up to here
 }
 
-// mixedGroup has records given up after a few attempts, so that some are.
-var mixedGroup = GroupLimits{MaxAttempts: 4}
+// workloadLimits allows few attempts, so that some records become dead letters.
+var workloadLimits = GroupLimits{MaxAttempts: 4}
 
-func (m *mixture) open(d durable) {
-	m.b = openBroker(m.t, realTime(mixedGroup), d)
-	check(m.t, m.name+": notices", fmt.Sprint(m.b.notices), "[]")
+func (m *workload) open(d durable) {
+	m.b = openBroker(m.t, realTime(workloadLimits), d)
+	check(m.t, m.name+": notices", fmt.Sprint(m.b.warnings), "[]")
 	m.jobs = m.b.stream(StreamConfig{Name: "jobs", Durable: true}).Shards[0]
 	m.cache = m.b.stream(StreamConfig{Name: "cache", Kind: KindCache, Durable: true}).Shards[0]
 	m.jobs.stream.SetSettings(Settings{Retention: Retention{SettledGroups: "g"}})
 }
 
-func (m *mixture) note(e mixed) {
+func (m *workload) recordResult(e workResult) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.log = append(m.log, e)
 	for _, run := range e.claims {
 		for o := run.From; o < run.To; o++ {
 			if m.acked[o] {
-				m.t.Errorf("%s: record %d was acked and is handed out as attempt %d", m.name, o, run.Attempts)
+				m.t.Errorf("%s: record %d was acked and is delivered as attempt %d", m.name, o, run.Attempts)
 			}
 		}
 	}
-	for o := e.offset; o < e.to && e.settled == GroupAck && !e.unknown && !e.passed; o++ {
+	for o := e.offset; o < e.to && e.settled == GroupAck && !e.unknown && !e.skipped; o++ {
 		m.acked[o] = true
 	}
 }
 
-// look returns what is under a key: s... of commits, n... of counters, others of the cache.
-func (m *mixture) look(key string) string {
+// lookup returns the value of a key. Keys that start with s belong to commits, keys with n are
+// counters, and the rest are cache values.
+func (m *workload) lookup(key string) string {
 	r := &CacheRequest{Op: GetValue, Key: []byte(key)}
 	s := m.cache
 	switch key[0] {
@@ -94,13 +95,13 @@ func (m *mixture) look(key string) string {
 	case 'n':
 		r.Op = GetCounter
 	}
-	if m.b.askKeyed(s, r); r.Outcome != Succeeded {
+	if m.b.doCache(s, r); r.Outcome != Succeeded {
 		return r.Outcome.String()
 	}
-	return under(r)
+	return storedValue(r)
 }
 
-func under(r *CacheRequest) string {
+func storedValue(r *CacheRequest) string {
 	switch {
 	case !r.Found && !r.Applied:
 		return ""
@@ -112,13 +113,13 @@ func under(r *CacheRequest) string {
 	return fmt.Sprintf("%s@%d", r.Result, r.CurrentVersion)
 }
 
-// A worker makes one request and returns what came of it.
-type worker func(rng *rand.Rand) mixed
+// A worker makes one request and returns its result.
+type worker func(rng *rand.Rand) workResult
 
-// writeKeys works on keys of the cache that nobody else writes, and numbers its writes.
-func (m *mixture) writeKeys(worker int) worker {
+// writeKeys returns a worker that makes idempotent writes to its own cache keys.
+func (m *workload) writeKeys(worker int) worker {
 	n, id := 0, rand.Uint64()
-	return func(rng *rand.Rand) mixed {
+	return func(rng *rand.Rand) workResult {
 		n++
 		r := &CacheRequest{Op: PutValue, Key: fmt.Appendf(nil, "k%d.%d", worker, rng.IntN(8)),
 			Value:      fmt.Appendf(nil, "%d%s", n, strings.Repeat("x", rng.IntN(1500))),
@@ -129,22 +130,22 @@ func (m *mixture) writeKeys(worker int) worker {
 		case 1:
 			r.Op, r.Key, r.Delta = AddCounter, fmt.Appendf(nil, "n%d", worker), rng.Int64N(100)
 		}
-		e := mixed{key: string(r.Key), write: r}
-		if m.b.askKeyed(m.cache, r); r.Outcome != Succeeded {
+		e := workResult{key: string(r.Key), write: r}
+		if m.b.doCache(m.cache, r); r.Outcome != Succeeded {
 			e.unknown = true
 		} else if r.Op != DeleteValue {
-			e.value, e.version = under(r), r.CurrentVersion
+			e.value, e.version = storedValue(r), r.CurrentVersion
 		}
 		return e
 	}
 }
 
-// publish publishes records, with commits among them if any.
-func (m *mixture) publish(commits bool) worker {
+// publish returns a worker that publishes records, optionally mixed with commits.
+func (m *workload) publish(commits bool) worker {
 	n := 0
-	return func(rng *rand.Rand) mixed {
+	return func(rng *rand.Rand) workResult {
 		n++
-		e := mixed{record: fmt.Sprint(commits, n, strings.Repeat("x", rng.IntN(900)))}
+		e := workResult{record: fmt.Sprint(commits, n, strings.Repeat("x", rng.IntN(900)))}
 		a := payloads(e.record)
 		if commits {
 			e.key, e.value = fmt.Sprint("s", rng.IntN(6)), fmt.Sprint(n)
@@ -160,20 +161,20 @@ func (m *mixture) publish(commits bool) worker {
 	}
 }
 
-// consume takes records of the group and settles them, or leaves them to others.
-func (m *mixture) consume() worker {
+// consume returns a worker that polls the group and settles or abandons the records.
+func (m *workload) consume() worker {
 	var held []record.Offset
-	attempts, buried := map[record.Offset]uint16{}, []record.Offset{}
-	return func(rng *rand.Rand) mixed {
+	attempts, deadLetters := map[record.Offset]uint16{}, []record.Offset{}
+	return func(rng *rand.Rand) workResult {
 		if len(held) == 0 || rng.IntN(5) == 0 {
-			r := m.b.askGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(10)})
+			r := m.b.doGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(10)})
 			r.Release()
 			for _, run := range r.Claims {
 				for o := run.From; o < run.To; o++ {
 					held, attempts[o] = append(held, o), run.Attempts
 				}
 			}
-			return mixed{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
+			return workResult{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
 		}
 		i := rng.IntN(len(held))
 		r := GroupRequest{Op: GroupAck, Offset: held[i], Attempts: uint32(attempts[held[i]])}
@@ -182,42 +183,43 @@ func (m *mixture) consume() worker {
 			r.Op, r.Delay = GroupNack, time.Duration(k/3)*time.Second
 		case k < 8:
 			r.Op = GroupDeadLetter
-		case k < 10 && len(buried) > 0:
-			r.Op, r.Offset, r.Attempts = []GroupOp{GroupRedrive, GroupDiscard}[k-8], buried[0], 0
-			buried = buried[1:]
+		case k < 10 && len(deadLetters) > 0:
+			r.Op, r.Offset, r.Attempts = []GroupOp{GroupRedrive, GroupDiscard}[k-8], deadLetters[0], 0
+			deadLetters = deadLetters[1:]
 		}
 		if r.Attempts > 0 {
 			held = slices.Delete(held, i, i+1)
 		}
-		e := mixed{settled: r.Op, offset: r.Offset, to: r.Offset + 1, attempts: uint16(r.Attempts)}
-		switch m.b.askGroup(m.jobs, r).Outcome {
+		e := workResult{settled: r.Op, offset: r.Offset, to: r.Offset + 1, attempts: uint16(r.Attempts)}
+		switch m.b.doGroup(m.jobs, r).Outcome {
 		case Succeeded:
 			if r.Op == GroupDeadLetter {
-				buried = append(buried, r.Offset)
+				deadLetters = append(deadLetters, r.Offset)
 			}
 			return e
-		case StaleClaim: // somebody else has it meanwhile
-			return mixed{}
+		case StaleClaim: // the record has been redelivered to another consumer
+			return workResult{}
 		}
 		e.unknown = true
 		return e
 	}
 }
 
-// consumeRuns is a consumer that settles runs of the records that it got together, and leaves with some at times.
-func (m *mixture) consumeRuns(member uint32) worker {
+// consumeRuns returns a worker that settles ranges of records, and sometimes leaves the group while
+// it holds records.
+func (m *workload) consumeRuns(member uint32) worker {
 	var held []GroupClaim
 	delivery := uint64(0)
-	return func(rng *rand.Rand) mixed {
+	return func(rng *rand.Rand) workResult {
 		if len(held) == 0 {
-			r := m.b.askGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(20), Member: member})
+			r := m.b.doGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(20), Member: member})
 			r.Release()
 			held, delivery = slices.Clone(r.Claims), r.Delivery
-			return mixed{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
+			return workResult{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
 		}
 		if rng.IntN(20) == 0 {
 			held = nil
-			return mixed{unknown: m.b.askGroup(m.jobs, GroupRequest{Op: GroupLeave, Member: member}).Outcome != Succeeded}
+			return workResult{unknown: m.b.doGroup(m.jobs, GroupRequest{Op: GroupLeave, Member: member}).Outcome != Succeeded}
 		}
 		run := &held[0]
 		s := []GroupSettlement{{Op: GroupAck, Member: member, Delivery: delivery, From: run.From,
@@ -225,34 +227,35 @@ func (m *mixture) consumeRuns(member uint32) worker {
 		if rng.IntN(4) == 0 {
 			s[0].Op = GroupNack
 		}
-		e := mixed{settled: s[0].Op, offset: s[0].From, to: s[0].To, attempts: run.Attempts}
+		e := workResult{settled: s[0].Op, offset: s[0].From, to: s[0].To, attempts: run.Attempts}
 		if run.From = s[0].To; run.From == run.To {
 			held = held[1:]
 		}
-		e.unknown = m.b.askGroup(m.jobs, GroupRequest{Op: GroupSettle, Settlements: s}).Outcome != Succeeded
-		e.passed = s[0].Rejected != nil
+		e.unknown = m.b.doGroup(m.jobs, GroupRequest{Op: GroupSettle, Settlements: s}).Outcome != Succeeded
+		e.skipped = s[0].Rejected != nil
 		return e
 	}
 }
 
-// tidy has time pass and logs get shorter, at the pace of the disk.
-func (m *mixture) tidy() worker {
-	return func(rng *rand.Rand) mixed {
-		if m.b.askKeyed(m.cache, &CacheRequest{Op: PutValue, Key: []byte("pace")}).Outcome != Succeeded {
-			return mixed{unknown: true}
+// maintain returns a worker that advances the clock and trims the logs, paced by the disk.
+func (m *workload) maintain() worker {
+	return func(rng *rand.Rand) workResult {
+		if m.b.doCache(m.cache, &CacheRequest{Op: PutValue, Key: []byte("pace")}).Outcome != Succeeded {
+			return workResult{unknown: true}
 		}
 		switch rng.IntN(12) {
 		case 0:
-			m.b.advance(time.Second) // retention by what the group has finished
+			m.b.advance(time.Second) // triggers retention by settled groups
 		case 1:
 			m.b.advance(31 * time.Second)
 		case 2:
 			var to record.Offset
 			m.b.on(m.jobs, func(l *core.Loop) {
 				to = min(m.jobs.log.start+record.Offset(rng.IntN(3)), m.jobs.delivered)
-				_ = m.jobs.setStart(l, to, wal.Periodic) // a busy lane is asked another time
+				// if the lane is busy, a later round retries
+				_ = m.jobs.setStart(l, to, wal.Periodic)
 			})
-			return mixed{trimmed: to}
+			return workResult{trimmed: to}
 		default:
 			for _, s := range []*Shard{m.jobs, m.cache} {
 				m.b.on(s, func(*core.Loop) {
@@ -262,38 +265,38 @@ func (m *mixture) tidy() worker {
 				})
 			}
 		}
-		return mixed{}
+		return workResult{}
 	}
 }
 
-// A powerCut is a disk as a machine could find it, and how much had been answered before.
+// A powerCut is the state of the disk after a power cut, and the number of responses before it.
 type powerCut struct {
 	disk *faultfs.Disk
 	log  int
 }
 
-// run has all workers at work until the power was cut as often as wanted, or the disk fails.
-func (m *mixture) run(disk *faultfs.Disk, seed uint64, cuts int) (all []powerCut) {
+// run runs all workers until the given number of power cuts is reached or the disk fails.
+func (m *workload) run(disk *faultfs.Disk, seed uint64, cuts int) (all []powerCut) {
 	rng := rand.New(rand.NewPCG(seed, 1))
-	m.over.Store(false)
-	disk.OnOp(func(faultfs.Op) { // on goroutines of the lane
+	m.stop.Store(false)
+	disk.OnOp(func(faultfs.Op) { // runs on the lane's goroutines
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		if len(all) == cuts {
-			m.over.Store(true)
+			m.stop.Store(true)
 			return
 		}
 		all = append(all, powerCut{disk.Crash(faultfs.CrashMode(rng.IntN(5)), rng), len(m.log)})
 	})
 	var wg sync.WaitGroup
 	for i, work := range []worker{m.writeKeys(0), m.writeKeys(1), m.publish(false), m.publish(false), m.publish(true),
-		m.consume(), m.consume(), m.consumeRuns(1), m.consumeRuns(2), m.tidy()} {
+		m.consume(), m.consume(), m.consumeRuns(1), m.consumeRuns(2), m.maintain()} {
 		rng := rand.New(rand.NewPCG(seed, uint64(i)))
 		wg.Go(func() {
-			for !m.over.Load() && !m.t.Failed() {
+			for !m.stop.Load() && !m.t.Failed() {
 				e := work(rng)
 				e.worker = i
-				m.note(e)
+				m.recordResult(e)
 				if e.unknown {
 					return
 				}
@@ -305,9 +308,9 @@ func (m *mixture) run(disk *faultfs.Disk, seed uint64, cuts int) (all []powerCut
 	return all
 }
 
-// checkValues holds what is under all keys against the log, up to n entries. What was under way then may be there. It
-// returns the least version that the next put may have.
-func (m *mixture) checkValues(n int) (version record.Offset) {
+// checkValues compares all keys with the first n results. Requests that were in flight may also
+// have been applied. It returns the lowest version that the next put may have.
+func (m *workload) checkValues(n int) (version record.Offset) {
 	m.t.Helper()
 	var tail record.Offset
 	m.b.on(m.jobs, func(*core.Loop) { tail = m.jobs.committed })
@@ -315,7 +318,7 @@ func (m *mixture) checkValues(n int) (version record.Offset) {
 	for _, e := range m.log[:n] {
 		switch {
 		case e.key != "" && e.unknown:
-			want[e.key] = m.look(e.key)
+			want[e.key] = m.lookup(e.key)
 		case e.key != "":
 			want[e.key] = e.value
 		}
@@ -331,24 +334,24 @@ func (m *mixture) checkValues(n int) (version record.Offset) {
 		switch {
 		case e.key == "":
 		case e.unknown:
-			doubt[e.key] = m.look(e.key)
+			doubt[e.key] = m.lookup(e.key)
 		case !e.published:
 			doubt[e.key] = e.value
-		case e.offset < tail: // its record is there
+		case e.offset < tail: // its record has survived
 			want[e.key], doubt[e.key] = e.value, e.value
 		}
 	}
 	for key := range doubt {
-		if got := m.look(key); got != want[key] && got != doubt[key] {
+		if got := m.lookup(key); got != want[key] && got != doubt[key] {
 			m.t.Errorf("%s: under %s is %.40q, want %.40q or %.40q", m.name, key, got, want[key], doubt[key])
 		}
 	}
 	return version
 }
 
-// next returns the first answer that each worker had after the first n of all.
-func (m *mixture) next(n int) map[int]mixed {
-	first := map[int]mixed{}
+// next returns each worker's first result after the first n results.
+func (m *workload) next(n int) map[int]workResult {
+	first := map[int]workResult{}
 	for _, e := range m.log[n:] {
 		if _, ok := first[e.worker]; !ok {
 			first[e.worker] = e
@@ -357,8 +360,9 @@ func (m *mixture) next(n int) map[int]mixed {
 	return first
 }
 
-// checkWrites sends the newest numbered writes again: they count once, and say what they said.
-func (m *mixture) checkWrites(n int) {
+// checkWrites resends the newest idempotent writes and checks that they are not reapplied and get
+// the same responses.
+func (m *workload) checkWrites(n int) {
 	m.t.Helper()
 	newest := m.next(n)
 	for i := n - 1; i >= 0 && len(newest) < 10; i-- {
@@ -371,17 +375,17 @@ func (m *mixture) checkWrites(n int) {
 			continue
 		}
 		r, was := *e.write, e.write
-		if m.b.askKeyed(m.cache, &r); r.Outcome != Succeeded || !e.unknown && (r.Counter != was.Counter || r.Applied != was.Applied) {
-			m.t.Errorf("%s: write %d to %s says %.90s, and said %.90s", m.name, r.Sequence, r.Key, said(&r), said(was))
+		if m.b.doCache(m.cache, &r); r.Outcome != Succeeded || !e.unknown && (r.Counter != was.Counter || r.Applied != was.Applied) {
+			m.t.Errorf("%s: write %d to %s says %.90s, and said %.90s", m.name, r.Sequence, r.Key, formatResponse(&r), formatResponse(was))
 		}
-		if got := m.look(e.key); r.Op == AddCounter && !strings.HasPrefix(got, fmt.Sprint(r.Counter, "@")) {
-			m.t.Errorf("%s: under %s is %s after write %d, which says %s", m.name, r.Key, got, r.Sequence, said(&r))
+		if got := m.lookup(e.key); r.Op == AddCounter && !strings.HasPrefix(got, fmt.Sprint(r.Counter, "@")) {
+			m.t.Errorf("%s: under %s is %s after write %d, which says %s", m.name, r.Key, got, r.Sequence, formatResponse(&r))
 		}
 	}
 }
 
-// checkRecords reads the log from its start on.
-func (m *mixture) checkRecords(n int) (start, tail record.Offset) {
+// checkRecords reads and verifies the whole log.
+func (m *workload) checkRecords(n int) (start, tail record.Offset) {
 	m.t.Helper()
 	m.b.on(m.jobs, func(*core.Loop) { start, tail = m.jobs.log.start, m.jobs.committed })
 	found := map[record.Offset]string{}
@@ -406,8 +410,8 @@ func (m *mixture) checkRecords(n int) (start, tail record.Offset) {
 	return start, tail
 }
 
-// checkGroup works everything off that the group has, and holds it against the log.
-func (m *mixture) checkGroup(n int, start, tail record.Offset) {
+// checkGroup consumes all remaining records of the group and compares them with the results.
+func (m *workload) checkGroup(n int, start, tail record.Offset) {
 	m.t.Helper()
 	type fate struct {
 		done, dead, doubt, redriven bool
@@ -415,10 +419,10 @@ func (m *mixture) checkGroup(n int, start, tail record.Offset) {
 	}
 	fates := make([]fate, tail)
 	trimmed := record.Offset(0)
-	apply := func(e mixed, sure bool) {
+	apply := func(e workResult, sure bool) {
 		for o := e.offset; o < min(e.to, tail); o++ {
 			f := &fates[o]
-			f.doubt = f.doubt || !sure || e.passed
+			f.doubt = f.doubt || !sure || e.skipped
 			f.redriven = f.redriven || e.settled == GroupRedrive
 			switch {
 			case f.doubt:
@@ -446,7 +450,7 @@ func (m *mixture) checkGroup(n int, start, tail record.Offset) {
 	}
 	seen := map[record.Offset]bool{}
 	for i := m.b.info(m.jobs); i.Position < tail && !m.t.Failed(); i = m.b.info(m.jobs) {
-		r := m.b.askGroup(m.jobs, GroupRequest{MaxRecords: 1000})
+		r := m.b.doGroup(m.jobs, GroupRequest{MaxRecords: 1000})
 		r.Release()
 		done, all := make(groupDone, tail), 0
 		m.b.on(m.jobs, func(l *core.Loop) {
@@ -466,10 +470,10 @@ func (m *mixture) checkGroup(n int, start, tail record.Offset) {
 			}
 		})
 		for range all {
-			check(m.t, m.name+": outcome of an ack", m.b.answer(done).Outcome, Succeeded)
+			check(m.t, m.name+": outcome of an ack", m.b.waitGroup(done).Outcome, Succeeded)
 		}
 		if all == 0 {
-			m.b.later(m.jobs, time.Minute)
+			m.b.advanceGroups(m.jobs, time.Minute)
 		}
 	}
 	for _, letter := range m.b.must(m.jobs, GroupRequest{Op: GroupListDeadLetters}).DeadLetters {
@@ -480,13 +484,14 @@ func (m *mixture) checkGroup(n int, start, tail record.Offset) {
 	}
 	for o, f := range fates {
 		if o := record.Offset(o); !seen[o] && !f.done && !f.doubt && o >= trimmed {
-			m.t.Errorf("%s: nobody gets record %d of [%d, %d): %+v", m.name, o, start, tail, f)
+			m.t.Errorf("%s: record %d of [%d, %d) is never delivered: %+v", m.name, o, start, tail, f)
 		}
 	}
 }
 
-// judge starts a broker on what a cut has left, once more if the power goes while it starts, and checks everything.
-func (m *mixture) judge(d durable, cut powerCut, rng *rand.Rand) {
+// verifyRecovery starts a broker on the disk state of a power cut and checks everything. If the
+// power fails again during startup, it starts once more.
+func (m *workload) verifyRecovery(d durable, cut powerCut, rng *rand.Rand) {
 	m.t.Helper()
 	again, left := (*faultfs.Disk)(nil), 1+rng.IntN(20)
 	var mu sync.Mutex
@@ -498,7 +503,7 @@ func (m *mixture) judge(d durable, cut powerCut, rng *rand.Rand) {
 		}
 	})
 	d.wal.FS = cut.disk
-	j := &mixture{t: m.t, name: m.name, log: m.log, acked: map[record.Offset]bool{}}
+	j := &workload{t: m.t, name: m.name, log: m.log, acked: map[record.Offset]bool{}}
 	j.open(d)
 	cut.disk.OnOp(nil)
 	mu.Lock()
@@ -519,33 +524,35 @@ func (m *mixture) judge(d durable, cut powerCut, rng *rand.Rand) {
 	j.b.close()
 }
 
-// The power goes at every operation of the disk while everything is at work that a lane can hold: nothing that was
-// answered is lost, handed out again, counted twice or back, and no version is given twice. So it is after the disk has
-// failed, which takes back what was under way.
-func TestPowerCutsOfAMix(t *testing.T) {
+// The power is cut at every disk operation of a mixed workload. No acknowledged operation is lost,
+// redelivered, applied twice or reverted, and no version is reused. The same holds after a disk
+// failure, which rolls back the requests in flight.
+func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 	seeds, cuts := uint64(3), 60
 	if testing.Short() {
 		seeds, cuts = 1, 20
 	}
-	var letters, lost, cutOff, compacted uint64
-	// What a seed comes across depends on timing, too.
-	missed := func() bool { return !testing.Short() && (letters == 0 || lost == 0 || cutOff == 0 || compacted == 0) }
+	var deadLetters, lost, cutOff, compacted uint64
+	// The situations that a seed reaches also depend on timing.
+	missed := func() bool {
+		return !testing.Short() && (deadLetters == 0 || lost == 0 || cutOff == 0 || compacted == 0)
+	}
 	for seed := uint64(0); seed < seeds || missed() && seed < 5*seeds; seed++ {
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &shelf{},
+		d := durable{dir: "d", streams: &fakeCatalog{},
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		m := &mixture{t: t, acked: map[record.Offset]bool{}}
+		m := &workload{t: t, acked: map[record.Offset]bool{}}
 		rng := rand.New(rand.NewPCG(seed, 2))
-		for life := range uint64(6) {
-			m.name = fmt.Sprintf("seed %d, life %d", seed, life)
+		for run := range uint64(6) {
+			m.name = fmt.Sprintf("seed %d, life %d", seed, run)
 			m.open(d)
-			all := m.run(disk, seed<<8|life, cuts)
+			all := m.run(disk, seed<<8|run, cuts)
 			m.checkValues(len(m.log))
 			info := m.b.info(m.jobs)
-			letters, lost = letters+info.DeadLetters, lost+info.Lost
+			deadLetters, lost = deadLetters+info.DeadLetters, lost+info.Lost
 			m.b.on(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.ensureChangelog().start) })
 			compacted += m.cache.host.CacheCounters().Compacted.Load()
-			fails := life%3 == 1
+			fails := run%3 == 1
 			if fails {
 				disk.InjectFaults(func(op faultfs.Op) error {
 					if op.Kind == faultfs.OpSync {
@@ -557,8 +564,8 @@ func TestPowerCutsOfAMix(t *testing.T) {
 				m.checkValues(len(m.log))
 			}
 			for i, cut := range all {
-				m.name = fmt.Sprintf("seed %d, life %d, cut %d", seed, life, i)
-				if m.judge(d, cut, rng); t.Failed() {
+				m.name = fmt.Sprintf("seed %d, life %d, cut %d", seed, run, i)
+				if m.verifyRecovery(d, cut, rng); t.Failed() {
 					return
 				}
 			}
@@ -571,6 +578,6 @@ func TestPowerCutsOfAMix(t *testing.T) {
 	}
 	if missed() {
 		t.Errorf("%d dead letters, %d records lost to retention, %d offsets cut off, %d values copied",
-			letters, lost, cutOff, compacted)
+			deadLetters, lost, cutOff, compacted)
 	}
 }

@@ -18,7 +18,7 @@ import (
 	"felix/wal/record"
 )
 
-// checkReads reads the whole shard by pages and compares with what records says.
+// checkReads reads the shard page by page and compares it with the output of records.
 func checkReads(t testing.TB, s *Shard, from, end record.Offset) {
 	t.Helper()
 	for at := from; at < end; {
@@ -57,25 +57,26 @@ func takeWait(t testing.TB, b *broker, r *reader) []*fanout.Frame {
 	return frames
 }
 
-// Joins from history in the log to live under full-rate publish: contiguous, no duplicate, nothing dropped.
-func TestDurableJoins(t *testing.T) {
+// Subscriptions that start in the log and switch to live delivery at full publish rate see no gaps
+// or duplicates.
+func TestSubscriptionsJoinFromLog(t *testing.T) {
 	joins := 2000
 	if testing.Short() {
 		joins = 200
 	}
 	for _, cores := range []int{1, 2, 4} {
 		t.Run(fmt.Sprint("cores=", cores), func(t *testing.T) {
-			// The ring holds less than a join goes back.
+			// The subscriptions start before the ring's oldest record.
 			limits := fanout.Limits{RingRecords: 300, MinRecords: 1, RingBytes: 64 << 10}
 			d := durable{dir: t.TempDir(), wal: wal.Options{SegmentBytes: 8 << 20}}
-			b := openBroker(t, options{cores: cores, unowned: true, host: HostConfig{Limits: limits}}, d)
+			b := openBroker(t, options{cores: cores, skipOwnerChecks: true, host: HostConfig{Limits: limits}}, d)
 			stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: uint32(cores)})
 			var publishers, joiners sync.WaitGroup
 			var stop atomic.Bool
 			var fromLog atomic.Int64
 			for i, s := range stream.Shards {
 				p := &publisher{id: uint32(i), shard: s}
-				p.run(t, 300, 16, func() int { return 10 }) // ten times what the ring holds
+				p.run(t, 300, 16, func() int { return 10 }) // ten times the ring's capacity
 				publishers.Go(func() {
 					for !stop.Load() {
 						p.run(t, 50, 16, func() int { return 1 + int(p.sent%3) })
@@ -129,7 +130,7 @@ func TestDurableJoins(t *testing.T) {
 	}
 }
 
-// A live subscription that stalls falls behind the ring, reads the log, and comes back without loss.
+// A stalled live subscription drops out of the ring, catches up from the log, and loses no records.
 func TestStalledSubscriberCatchesUp(t *testing.T) {
 	for _, policy := range []fanout.Policy{fanout.CatchUp, fanout.Block} {
 		limits := fanout.Limits{RingRecords: 100, MinRecords: 1, RingBytes: 32 << 10}
@@ -180,7 +181,8 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 	}
 }
 
-// A subscription that leaves, and a stream that goes, while the log is being read: late answers are released.
+// If a subscription leaves or its stream is deleted during a log read, the frames of that read are
+// released.
 func TestLeavingWhileReading(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
@@ -228,7 +230,7 @@ func TestLogRetention(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			var now atomic.Int64
 			now.Store(time.Unix(1e9, 0).UnixMicro())
-			d := durable{dir: t.TempDir(), streams: &shelf{}, wal: wal.Options{SegmentBytes: 1 << 20}}
+			d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{SegmentBytes: 1 << 20}}
 			var defaults Retention
 			if c.name == "default" {
 				defaults = Retention{MaxAge: time.Second, MaxSizeBytes: 1 << 20}
@@ -246,7 +248,7 @@ func TestLogRetention(t *testing.T) {
 			for n := range record.Offset(120) { // 3.8 MiB
 				batch(n)
 				now.Add(time.Minute.Microseconds())
-				b.advance(1) // the time is that of the pass
+				b.advance(1) // records get the timestamp of their loop pass
 			}
 			start := func() (start record.Offset) {
 				b.on(s, func(*core.Loop) { start, _ = s.Bounds() })
@@ -267,7 +269,7 @@ func TestLogRetention(t *testing.T) {
 					return at >= first
 				})
 			}
-			// The slow one is told what it missed.
+			// The slow subscription learns how many records it missed.
 			next, gaps := record.Offset(0), uint64(0)
 			for next < 120 {
 				ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -296,7 +298,7 @@ func TestLogRetention(t *testing.T) {
 				t.Fatalf("start %d after the restart, %d before", at, first)
 			}
 			if c.name == "age" {
-				// Everything goes, also without appends, and offsets go on.
+				// All records expire even without appends, and offsets continue afterwards.
 				now.Add((3 * time.Hour).Microseconds())
 				b.eventually(s, "all gone", func(*core.Loop) bool {
 					b.advance(retentionInterval)
@@ -310,9 +312,9 @@ func TestLogRetention(t *testing.T) {
 	}
 }
 
-func TestDamageEndsTheSubscription(t *testing.T) {
+func TestCorruptionEndsTheSubscription(t *testing.T) {
 	disk := faultfs.New(64 << 20)
-	d := durable{dir: "d", streams: &shelf{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
+	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
 	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 2})
 	s, other := stream.Shards[0], stream.Shards[1]
@@ -375,7 +377,7 @@ func TestOffsetForTime(t *testing.T) {
 	for i := range record.Offset(10) {
 		now.Store(1000 + int64(i)*10)
 		b.publish(s, &Append{Records: records(2*i, 2), Count: 2})
-		b.advance(1) // the time is that of the pass
+		b.advance(1) // records get the timestamp of their loop pass
 	}
 	for micros, want := range map[int64]record.Offset{0: 0, 1000: 0, 1001: 2, 1010: 2, 1085: 18} {
 		if o, ok, err := s.OffsetForTimeOffCore(micros); o != want || !ok || err != nil {
@@ -404,7 +406,7 @@ func TestOffsetForTime(t *testing.T) {
 	}
 }
 
-// Subscriptions that stand at the same offset share a read and its frames.
+// Subscriptions at the same offset share a read and its frames.
 func TestReadersShareReads(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]

@@ -31,7 +31,7 @@ func TestAppendGivesOffsetsWithoutGaps(t *testing.T) {
 	})
 }
 
-func TestAppendTimeIsThatOfThePass(t *testing.T) {
+func TestAppendsOfOnePassShareATimestamp(t *testing.T) {
 	now, asked := int64(1000), 0
 	b := newBroker(t, options{host: HostConfig{NowMicros: func() int64 { asked++; return now }}})
 	s := b.stream(StreamConfig{Name: "s"}).Shards[0]
@@ -48,8 +48,8 @@ func TestAppendTimeIsThatOfThePass(t *testing.T) {
 	})
 }
 
-// Whatever runs last in a pass, after Host.Poll: what it appends is delivered without anybody else waking the loop.
-func TestAppendAfterWorkIsDelivered(t *testing.T) {
+// Records appended after Host.Poll in a loop pass are delivered without another wakeup of the loop.
+func TestAppendAfterPollIsDelivered(t *testing.T) {
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
 	if err != nil {
 		t.Fatal(err)
@@ -58,7 +58,7 @@ func TestAppendAfterWorkIsDelivered(t *testing.T) {
 	l := group.Loop(0)
 	host := NewHost(l, HostConfig{Slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{})})
 	l.AddPoller(host)
-	late := &lateAgent{}
+	late := &latePoller{}
 	l.AddPoller(late) // after the host
 	group.Start()
 	b := &broker{t: t, group: group, hosts: []*Host{host}}
@@ -74,9 +74,9 @@ func TestAppendAfterWorkIsDelivered(t *testing.T) {
 	drain(sub)
 }
 
-type lateAgent struct{ shard *Shard }
+type latePoller struct{ shard *Shard }
 
-func (a *lateAgent) Poll(l *core.Loop) int {
+func (a *latePoller) Poll(l *core.Loop) int {
 	if s := a.shard; s != nil {
 		a.shard = nil
 		s.Append(l, &Append{Records: records(0, 1), Count: 1, Done: make(completion, 1)})
@@ -92,7 +92,7 @@ func subscribe(t testing.TB, l *core.Loop, s *Shard, sub *fanout.Subscription, k
 	s.Topic().Start(l, sub)
 }
 
-// drain takes and releases what is queued and returns the number of records.
+// drain takes and releases the queued frames and returns the number of records.
 func drain(sub *fanout.Subscription) (records int) {
 	frames := sub.Take(nil, 1<<30)
 	for _, f := range frames {
@@ -102,7 +102,7 @@ func drain(sub *fanout.Subscription) (records int) {
 	return records
 }
 
-func TestHeldAppendsGoOnInOrder(t *testing.T) {
+func TestHeldAppendsResumeInOrder(t *testing.T) {
 	b := newBroker(t, options{host: HostConfig{MaxHeld: 50}})
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
 	sub := &fanout.Subscription{Capacity: 4, Policy: fanout.Block}
@@ -118,7 +118,7 @@ func TestHeldAppendsGoOnInOrder(t *testing.T) {
 		check(t, "held", s.Stats().Held, 50)
 	})
 	check(t, "outcome of the one too many", (<-done).Outcome, Overloaded)
-	check(t, "answers while held", len(done), 0)
+	check(t, "responses while held", len(done), 0)
 	if n := drain(sub); n != 4 || !sub.NeedsRefill() {
 		t.Fatalf("%d records", n)
 	}
@@ -133,7 +133,7 @@ func TestHeldAppendsGoOnInOrder(t *testing.T) {
 	check(t, "records", drain(sub), 51)
 }
 
-func TestHeldAppendsGoOnAfterMaxBlock(t *testing.T) {
+func TestHeldAppendsResumeAfterMaxBlock(t *testing.T) {
 	b := newBroker(t, options{})
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
 	sub := &fanout.Subscription{Capacity: 1, Policy: fanout.Block}
@@ -155,8 +155,8 @@ func TestHeldAppendsGoOnAfterMaxBlock(t *testing.T) {
 	check(t, "expired", b.hosts[0].Counters().StallsExpired.Load(), 1)
 }
 
-// An unsubscribed or deleted reader holds nobody back.
-func TestHeldAppendsGoOnWhenTheReaderLeaves(t *testing.T) {
+// Backpressure ends when the slow subscription is unsubscribed or deleted.
+func TestHeldAppendsResumeWhenSubscriberLeaves(t *testing.T) {
 	b := newBroker(t, options{})
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
 	sub := &fanout.Subscription{Capacity: 1, Policy: fanout.Block}
@@ -185,9 +185,9 @@ func TestDeletedStream(t *testing.T) {
 			b.append(s, &Append{Records: records(1, 1), Count: 1})
 			b.on(s, func(l *core.Loop) { s.Append(l, &Append{Records: records(2, 1), Count: 1, Done: held}) })
 		}
-		check(t, "answers while held", len(held), 0)
+		check(t, "responses while held", len(held), 0)
 		b.delete("s")
-		check(t, "answers", len(held), 8)
+		check(t, "responses", len(held), 8)
 		for range 8 {
 			check(t, "outcome", (<-held).Outcome, StreamDeleted)
 		}
@@ -211,8 +211,8 @@ func TestDeletedStream(t *testing.T) {
 	}
 }
 
-// What was acknowledged in the pass that deletes the stream is still delivered.
-func TestDeletedStreamDeliversWhatItAppended(t *testing.T) {
+// Records acknowledged in the loop pass that deletes the stream are still delivered.
+func TestDeletedStreamDeliversAcknowledgedRecords(t *testing.T) {
 	b := newBroker(t, options{})
 	s := b.stream(StreamConfig{Name: "s"}).Shards[0]
 	sub := &fanout.Subscription{}
@@ -227,7 +227,7 @@ func TestDeletedStreamDeliversWhatItAppended(t *testing.T) {
 	}
 }
 
-// However much is appended in one pass, the ring stays within its bounds and one slab.
+// However much is appended in one loop pass, the ring exceeds its limit by at most one slab.
 func TestMemoryIsBoundedWithinAPass(t *testing.T) {
 	const bound = 1 << 20
 	b := newBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingBytes: bound}}})
@@ -265,7 +265,7 @@ func TestRetentionByAge(t *testing.T) {
 	check(t, "bytes held", b.slabs.Held(), 0)
 	check(t, "shards to look at", len(b.hosts[0].retentionShards), 0)
 
-	// Patched while it holds records: from then on it is looked at.
+	// A limit that is added later also applies to existing records.
 	other := b.stream(StreamConfig{Name: "other"})
 	s = other.Shards[0]
 	b.append(s, &Append{Records: records(0, 1), Count: 1})
@@ -289,7 +289,7 @@ func TestRetentionBySize(t *testing.T) {
 	b.on(s, func(*core.Loop) { check(t, "kept", s.committed-s.ring.Start(), 5) })
 }
 
-// 1,000 streams that were created and never used.
+// The test measures 1,000 streams that are created and never used.
 func TestIdleStreamsAreSmall(t *testing.T) {
 	b := newBroker(t, options{})
 	b.stream(StreamConfig{Name: "first"})

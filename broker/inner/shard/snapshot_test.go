@@ -10,7 +10,7 @@ import (
 	"felix/wal/record"
 )
 
-// total is the smallest fold: it counts.
+// total is a minimal batchStateMachine that counts records and bytes.
 type total struct{ records, bytes uint64 }
 
 func (f *total) apply(b *wal.Batch) {
@@ -30,10 +30,10 @@ func (f *total) restore(b []byte) error {
 	return nil
 }
 
-// Two folds of one shard whose snapshots are from different times: a kill at any batch loses nothing of either, and
-// nothing counts twice.
-func TestFoldsSurviveKills(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+// Two state machines of one shard have snapshots from different times. After a crash at any batch,
+// neither loses a batch or counts it twice.
+func TestSnapshotsSurviveCrashes(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	attach := func(s *Shard) (one, two *total, kept []*snapshotter) {
@@ -62,7 +62,8 @@ func TestFoldsSurviveKills(t *testing.T) {
 				}
 			}
 		})
-		check(t, "outcome", b.publish(s, &Append{}).Outcome, Appended) // behind what was saved
+		// flushes the snapshots written before it
+		check(t, "outcome", b.publish(s, &Append{}).Outcome, Appended)
 		killed := openBroker(t, options{}, durable{dir: copyDir(t, d.dir), streams: d.streams})
 		again := killed.stream(StreamConfig{Name: "s"}).Shards[0]
 		gotOne, gotTwo, found := attach(again)
@@ -72,51 +73,53 @@ func TestFoldsSurviveKills(t *testing.T) {
 					restorer{again.log.lane.Log(), func(line string) { t.Error(line) }, func(f func()) { f() }})
 			}
 		})
-		check(t, "first fold", *gotOne, *one)
-		check(t, "second fold", *gotTwo, *one)
+		check(t, "first state machine", *gotOne, *one)
+		check(t, "second state machine", *gotTwo, *one)
 		killed.close()
 	}
 }
 
-// idem is one record of producer 7.
-func idem(sequence uint64) *Append {
+// idempotentBatch returns a batch with one record from producer 7.
+func idempotentBatch(sequence uint64) *Append {
 	a := payloads("x")
 	a.Idempotent, a.ProducerID, a.Sequence = true, 7, sequence
 	return a
 }
 
-// A producer that retention has left no batch of is still known after a kill, and a later one of its batches is no gap.
-func TestFoldsOutliveRetention(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &shelf{}}
+// A producer whose batches have all been trimmed is still known after a crash, and its next batch
+// is not a gap.
+func TestProducerStateOutlivesRetention(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	for life := range 2 { // the second begins with a fold that was read back
-		check(t, "outcome", b.publish(s, idem(uint64(life))).Outcome, Appended)
+	for run := range 2 { // the second run starts with a restored table
+		check(t, "outcome", b.publish(s, idempotentBatch(uint64(run))).Outcome, Appended)
 		check(t, "outcome", b.publish(s, &Append{Records: records(0, 9), Count: 9}).Outcome, Appended)
-		b.eventually(s, "all but the last batch is let go", func(l *core.Loop) bool {
+		b.eventually(s, "all but the last batch is trimmed", func(l *core.Loop) bool {
 			_ = s.setStart(l, s.appended-9, wal.Periodic)
 			return s.log.start == s.appended-9
 		})
-		check(t, "outcome", b.publish(s, &Append{Records: records(0, 1), Count: 1}).Outcome, Appended) // synced behind it
+		// syncs the earlier writes
+		check(t, "outcome", b.publish(s, &Append{Records: records(0, 1), Count: 1}).Outcome, Appended)
 		d.dir = copyDir(t, d.dir)
 		b.close()
 		b = openBroker(t, options{}, d)
 		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
 	}
-	check(t, "outcome of the next batch", b.publish(s, idem(2)).Outcome, Appended)
+	check(t, "outcome of the next batch", b.publish(s, idempotentBatch(2)).Outcome, Appended)
 }
 
-// A lane keeps nothing of a deleted shard's folds.
-func TestFoldsOfDeletedShards(t *testing.T) {
+// A lane keeps no snapshot state of a deleted shard.
+func TestDeletedShardLeavesNoSnapshotState(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	for i := range 3 {
 		name := string(rune('a' + i))
 		s := b.stream(StreamConfig{Name: name, Durable: true}).Shards[0]
-		check(t, "outcome", b.publish(s, idem(0)).Outcome, Appended)
+		check(t, "outcome", b.publish(s, idempotentBatch(0)).Outcome, Appended)
 		if i == 1 {
 			continue
 		}
 		b.delete(name)
-		b.on(s, func(*core.Loop) { check(t, "folds of the lane", len(s.log.lane.staleSnapshots), i/2) })
+		b.on(s, func(*core.Loop) { check(t, "stale snapshots", len(s.log.lane.staleSnapshots), i/2) })
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"felix/wal/record"
 )
 
-func TestLatencies(t *testing.T) {
+func TestLatencyHistogramQuantiles(t *testing.T) {
 	for d := 20 * time.Microsecond; d < 30*time.Second; d += d / 10 {
 		var h LatencyHistogram
 		for range 98 {
@@ -22,7 +22,8 @@ func TestLatencies(t *testing.T) {
 	}
 }
 
-// keyedBatch has the key guest in every second record, and another one in each of the rest.
+// keyedBatch returns n records. Every second record has the key "guest", and the others have
+// distinct keys.
 func keyedBatch(n uint32) *Append {
 	a := &Append{Count: n, Attributed: true}
 	for i := range n {
@@ -31,7 +32,7 @@ func keyedBatch(n uint32) *Append {
 	return a
 }
 
-func TestHeaviestKeys(t *testing.T) {
+func TestHotKeysAreDetected(t *testing.T) {
 	s, a := &Shard{meter: &trafficMeter{keys: &keySampler{gap: 1}}}, keyedBatch(100)
 	if n := testing.AllocsPerRun(1000, func() { s.Observe(a, time.Millisecond) }); n != 0 {
 		t.Errorf("%v allocations", n)

@@ -1,0 +1,336 @@
+package shard
+
+import (
+	"encoding/hex"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"reflect"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/core"
+	"felix/netio/wire"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+var update = flag.Bool("update", false, "rewrite the golden files in testdata")
+
+// checkGolden compares got with the named file in testdata, and returns the file's contents.
+func checkGolden(t *testing.T, name, got string) string {
+	t.Helper()
+	path := filepath.Join("testdata", name)
+	if *update {
+		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got != string(want) {
+		t.Errorf("the format in %s has changed, which requires a new version\ngot:\n%s\nwant:\n%s", path, got, want)
+	}
+	return string(want)
+}
+
+// checkGoldenBytes is checkGolden for binary data, which the file holds in hexadecimal.
+func checkGoldenBytes(t *testing.T, name string, got []byte) []byte {
+	t.Helper()
+	want, err := hex.DecodeString(strings.TrimSpace(checkGolden(t, name, hex.EncodeToString(got)+"\n")))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return want
+}
+
+func TestEnumNumbersAreStable(t *testing.T) {
+	var text strings.Builder
+	for o := range outcomeNames {
+		fmt.Fprintf(&text, "outcome %d %v\n", o, Outcome(o))
+	}
+	checkGolden(t, "outcomes.txt", text.String())
+
+	checkNumbered(t, Pending, Appended, Duplicate, SequenceGap, UnknownProducer, SequenceExpired,
+		SequenceReused, StreamDeleted, Overloaded, DiskFull, TooLarge, StorageFailed, OutcomeUnknown,
+		OffsetMismatch, Succeeded, KeyMemoryFull, PossiblyStale, CounterOverflow, OffsetOutOfRange,
+		NotDelivered, StaleClaim, DeadLetterNotFound, TooManyGroups, DeadLettersFull, NotLeader, NoLeader,
+		LeaderLost, Forbidden, GroupNotFound)
+	checkNumbered(t, GroupPoll, GroupAck, GroupNack, GroupExtend, GroupDeadLetter, GroupReturn, GroupSettle,
+		GroupLeave, GroupListDeadLetters, GroupDiscard, GroupRedrive, GroupSeek, GroupDescribe, GroupConfigure,
+		GroupDelete, groupSkipLost, groupMoveDeadLetter, GroupStart, GroupRelease, GroupReturnUnstarted,
+		GroupDisconnect, GroupWatch)
+	checkNumbered(t, GetValue, PutValue, DeleteValue, GetCounter, AddCounter)
+	checkNumbered(t, Always, IfAbsent, IfVersion)
+	checkNumbered(t, KindStream, KindQueue, KindCache)
+	checkNumbered(t, ConsistencyLeader, ConsistencyQuorum)
+	checkNumbered(t, AtLeastOnce, AtMostOnce)
+	checkNumbered(t, changeGroup, changeCache, changeWriter)
+	checkNumbered[uint8](t, frameConsensus, frameForward, frameResponses, NumLaneFrameKinds)
+
+	methods := []string{rpcEnd, rpcRead, rpcOffsetForTime, rpcTrim, rpcDeadLetter, rpcGroup, rpcRelay, rpcInspect}
+	checkGolden(t, "rpc_methods.txt", strings.Join(methods, "\n")+"\n")
+}
+
+// checkNumbered checks that values are numbered 0, 1, 2 and so on.
+func checkNumbered[T ~uint8](t *testing.T, values ...T) {
+	t.Helper()
+	for i, v := range values {
+		if int(v) != i {
+			t.Errorf("value %d of %T has the number %d", i, v, uint8(v))
+		}
+	}
+}
+
+var snakeCase = regexp.MustCompile(`^[a-z][a-z0-9_]*$`)
+
+// fillFields sets every JSON field of v to a nonzero value that depends on its key, and fails the test
+// for a field without a snake_case tag. It leaves pointers to an enclosing type nil.
+func fillFields(t *testing.T, v reflect.Value, key string, enclosing map[reflect.Type]bool) {
+	number := uint64(len(key))
+	switch {
+	case v.CanUint():
+		v.SetUint(number)
+	case v.CanInt():
+		v.SetInt(int64(number))
+	case v.Kind() == reflect.Bool:
+		v.SetBool(true)
+	case v.Kind() == reflect.String:
+		v.SetString(key)
+	case v.Kind() == reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		fillFields(t, v.Index(0), key, enclosing)
+	case v.Kind() == reflect.Pointer:
+		if !enclosing[v.Type().Elem()] {
+			v.Set(reflect.New(v.Type().Elem()))
+			fillFields(t, v.Elem(), key, enclosing)
+		}
+	case v.Kind() == reflect.Struct:
+		enclosing[v.Type()] = true
+		defer delete(enclosing, v.Type())
+		for i := range v.NumField() {
+			field := v.Type().Field(i)
+			key, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+			if !field.IsExported() || key == "-" {
+				continue
+			}
+			if !field.Anonymous && !snakeCase.MatchString(key) {
+				t.Errorf("%v.%s has no snake_case JSON tag", v.Type(), field.Name)
+			}
+			fillFields(t, v.Field(i), key, enclosing)
+		}
+	default:
+		t.Fatalf("field %q has the unsupported type %v", key, v.Type())
+	}
+}
+
+func TestJSONFormats(t *testing.T) {
+	for name, value := range map[string]any{
+		"stream_config.json":   new(StreamConfig),
+		"stream_settings.json": new(Settings),
+		"origin.json":          new(Origin),
+		"rpc_request.json":     new(RPCRequest),
+		"rpc_response.json":    new(RPCResponse),
+	} {
+		t.Run(name, func(t *testing.T) {
+			v := reflect.ValueOf(value).Elem()
+			fillFields(t, v, "", map[reflect.Type]bool{})
+			encoded, err := json.MarshalIndent(value, "", "  ")
+			if err != nil {
+				t.Fatal(err)
+			}
+			golden := checkGolden(t, name, string(encoded)+"\n")
+			decoded := reflect.New(v.Type()).Interface()
+			if err := json.Unmarshal([]byte(golden), decoded); err != nil {
+				t.Fatal(err)
+			}
+			if !reflect.DeepEqual(decoded, value) {
+				t.Errorf("decoded %+v, want %+v", decoded, value)
+			}
+		})
+	}
+}
+
+func TestProducerSnapshotFormat(t *testing.T) {
+	_, stream := idleStream(t, HostConfig{}, 2)
+	saved, restored := &stream.Shards[0].producers, &stream.Shards[1].producers
+	saved.recordBatch(7, 0, rememberedBatch{digest: digest([]byte("first")), base: 100})
+	saved.recordBatch(7, 1, rememberedBatch{digest: digest([]byte("second")), base: 103})
+	saved.recordBatch(9, 500, rememberedBatch{digest: digest([]byte("third")), base: 104})
+
+	golden := checkGoldenBytes(t, "producer_snapshot.hex", saved.appendSnapshot(nil))
+	if err := restored.restore(golden); err != nil {
+		t.Fatal(err)
+	}
+	retry := &Append{ProducerID: 7, Sequence: 1}
+	check(t, "outcome of a retry", restored.checkSequence(retry, []byte("second")), Duplicate)
+	check(t, "base of a retry", retry.Base, 103)
+	check(t, "outcome of the next batch", restored.checkSequence(&Append{ProducerID: 9, Sequence: 501}, nil), Appended)
+}
+
+// The golden files cover the framing of changes, the slot numbers and the results of idempotent writes.
+// The payloads of cache and group changes are defined by their own packages, so a tally stands in.
+func TestChangelogFormat(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, newMachines: func(cl *changelog) {
+		newStateMachines(cl)
+		useTally(cl)
+	}}
+	config := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	b := openBroker(t, options{}, d)
+	s := b.stream(config).Shards[0]
+
+	put := &cacheCall{Op: PutValue, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 3}
+	commit := payloads("event")
+	commit.Commit = &Commit{
+		Expected: 5, HasExpected: true, KeyPrefix: []byte("p/"),
+		Changes: []StateChange{{Key: []byte("a"), Value: []byte("1")}, {Key: []byte("b"), Delete: true}},
+	}
+	results := []writeResult{
+		{digest: put.digest(), flags: writeApplied | writeFound, value: 4},
+		{digest: commit.digest(), flags: writeOverflowed, value: 5},
+	}
+	const key = 3
+	committed := make(commitChan, 1)
+	b.on(s, func(l *core.Loop) {
+		cl := s.ensureChangelog()
+		check(t, "reservation", cl.reserveInternal(l, 1000, false), Pending)
+		cl.append(l, changeCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
+		cl.bufferChange(slotNoOp, nil)
+		for writer, result := range results {
+			s.store.writers.appendResult(l, cl, uint64(writer+1), 6, result)
+		}
+		cl.waitForCommit(l, cl.nextOffset(), committed)
+	})
+	check(t, "commit", <-committed, true)
+
+	page, _, err := s.ReadOffCore(0, 0, 0, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var text strings.Builder
+	for _, r := range page {
+		fmt.Fprintf(&text, "offset %d: slot %d, change %q\n", r.Offset, r.Payload[0], hex.EncodeToString(r.Payload[1:]))
+	}
+	checkGolden(t, "changelog_records.txt", text.String())
+
+	// checkRecovered opens the data in dir and checks the state that was decoded from it.
+	checkRecovered := func(dir string) *Shard {
+		d.dir = dir
+		b := openBroker(t, options{}, d)
+		s := b.stream(config).Shards[0]
+		b.on(s, func(*core.Loop) {
+			check(t, "number", s.changelog.machines[changeCache].(*tally).entries[key].number, 42)
+			for writer, want := range results {
+				got, _, outcome := s.store.writers.checkSequence(uint64(writer+1), 6, want.digest)
+				got.offset = 0
+				check(t, "outcome of a retry", outcome, Duplicate)
+				check(t, "saved result", got, want)
+			}
+		})
+		return s
+	}
+	dir, crashed := d.dir, copyDir(t, d.dir)
+	if err := b.close(); err != nil { // writes a checkpoint
+		t.Fatal(err)
+	}
+	checkRecovered(crashed)
+	s = checkRecovered(dir)
+
+	text.Reset()
+	for slot := range 256 {
+		value, offset, ok, err := s.log.lane.Log().ReadSnapshotSlotOffCore(s.log.id, uint8(slot))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if ok {
+			fmt.Fprintf(&text, "slot %d: offset %d, value %q\n", slot, offset, hex.EncodeToString(value))
+		}
+	}
+	checkGolden(t, "changelog_checkpoint.txt", text.String())
+}
+
+// recordingPeers is a Peers that keeps the last frame that was sent.
+type recordingPeers struct {
+	Peers
+	frame []byte
+}
+
+func (p *recordingPeers) Flush() {}
+
+func (p *recordingPeers) Send(_ NodeID, _ int, head []byte, parts ...[]byte) bool {
+	p.frame = append([]byte(nil), head...)
+	for _, part := range parts {
+		p.frame = append(p.frame, part...)
+	}
+	return true
+}
+
+// The test takes an append and a cache request from a follower to the leader, and their responses back.
+func TestForwardFrameFormats(t *testing.T) {
+	const laneID, term, leader, follower = 7, 9, 1, 2
+	h, _ := idleStream(t, HostConfig{}, 1)
+	peers := &recordingPeers{}
+	h.peers = peers
+	ln := h.newLane(laneID, 0, wal.NewPlaceholder())
+	ln.role = following
+	ln.route.Store(&Route{Node: leader, Term: term})
+	s := &Shard{stream: NewStream(3, StreamConfig{Durable: true}), host: h, index: 1}
+	s.raftLane.Store(ln)
+	s.notServing.Store(true)
+
+	wantAppend := Append{
+		Records: record.Append(nil, []byte("payload")), Count: 1, Idempotent: true, ProducerID: 11, Sequence: 12,
+		Key: []byte("key"), Publisher: "ann", Commit: &Commit{Expected: 13, HasExpected: true}, Deadline: leaderWait,
+	}
+	wantCache := CacheRequest{
+		Op: AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 21,
+		Delta: -22, Idempotent: true, ProducerID: 23, Sequence: 24, MaxResultBytes: 25,
+	}
+	a, r := wantAppend, wantCache
+	a.Done, r.Done = make(completion, 1), make(cacheResponses, 1)
+	a.Caller, r.Caller = []byte("caller"), []byte("caller")
+	ln.outbound = []outboundRequest{{shard: s, append: &a}, {shard: s, cache: &r}}
+	ln.dispatchOutbound(h.loop)
+
+	fields := record.NewFields(checkGoldenBytes(t, "forward_frame.hex", peers.frame))
+	check(t, "frame kind", fields.Number(), frameForward)
+	check(t, "lane", fields.Number(), laneID)
+	task, err := ln.parseForwardFrame(oneShard{s}, follower, &fields)
+	if err != nil {
+		t.Fatal(err)
+	}
+	first := task.(*inboundRequest)
+	second := first.nextInFrame
+	wantAppend.Shard, wantAppend.Done, wantAppend.leaderTerm = s, first, term
+	if !reflect.DeepEqual(first.Append, wantAppend) {
+		t.Errorf("decoded append %+v, want %+v", first.Append, wantAppend)
+	}
+	wantCache.Done, wantCache.leaderTerm = second, term
+	if !reflect.DeepEqual(*second.cache, wantCache) {
+		t.Errorf("decoded cache request %+v, want %+v", *second.cache, wantCache)
+	}
+
+	first.OnAppended(h.loop, &Append{Outcome: SequenceGap, Base: 31, ExpectedSequence: 32})
+	second.OnCacheResponse(h.loop, &CacheRequest{
+		Outcome: Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
+	})
+	h.sendResponses()
+
+	fields = record.NewFields(checkGoldenBytes(t, "response_frame.hex", peers.frame))
+	check(t, "frame kind", fields.Number(), frameResponses)
+	check(t, "lane", fields.Number(), laneID)
+	ln.onResponses(h.loop, leader, fields.Rest())
+	check(t, "append response", fmt.Sprint(a.Outcome, a.Base, a.ExpectedSequence), "sequence_gap 31 32")
+	got := fmt.Sprintln(r.Outcome, r.CurrentVersion, r.ValueBytes, r.Counter, r.Applied, r.Found, string(r.Result))
+	check(t, "cache response", got, "succeeded 41 42 -43 false true result\n")
+}
+
+func TestForwardedPayloadLimitCoversClientFrames(t *testing.T) {
+	check(t, "maxForwardedPayloadBytes", maxForwardedPayloadBytes, wire.MaxFrameBytes)
+}
