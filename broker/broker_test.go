@@ -225,9 +225,9 @@ func TestStartRefused(t *testing.T) {
 	}{
 		{"shared port in use", Config{Listen: held.Addr().String()}, []string{held.Addr().String(), "in use"}},
 		{"own port in use", Config{Cores: 2, ListenerPorts: []uint16{0, held.Ports()[0]}}, []string{fmt.Sprint(held.Ports()[0]), "in use"}},
-		{"admin port in use", Config{Admin: tcp.Addr().String()}, []string{"admin is " + tcp.Addr().String() + ", and that port is in use; stop the process"}},
+		{"admin port in use", Config{Admin: tcp.Addr().String()}, []string{"bind admin address " + tcp.Addr().String() + ": port is in use; stop the process"}},
 		{"address of another machine", Config{Listen: "192.0.2.1:0"}, []string{"192.0.2.1:0"}},
-		{"admin address of another machine", Config{Admin: "192.0.2.1:0"}, []string{"admin is 192.0.2.1:0, which is no address of this machine"}},
+		{"admin address of another machine", Config{Admin: "192.0.2.1:0"}, []string{"bind admin address 192.0.2.1:0: not an address of this machine"}},
 		{"more listeners than cores", Config{Cores: 1, Listeners: 2}, []string{"listeners is 2", "1"}},
 		{"data directory in use", Config{DataDir: held.DataDir()}, []string{held.DataDir(), "another running broker uses"}},
 		{"data directory is a file", Config{DataDir: file}, []string{`data is "` + file + `", which cannot be used: not a directory; make it readable`}},

@@ -13,19 +13,21 @@ import (
 
 var clusterAdmin = rbac.Rule{Object: "cluster:*", Action: "cluster.manage"}
 
-// as sends a request with a token, and reads the answer into one.
-func (f *fixture) as(token, method, path, body string, status int, answer any) {
+// as sends a request with a bearer token, checks the status, and decodes the response unless the
+// target is nil.
+func (f *fixture) as(token, method, path, body string, status int, responseBody any) {
 	f.t.Helper()
 	got, text := f.do(method, path, body, "Authorization", "Bearer "+token)
-	if answer != nil && json.Unmarshal([]byte(text), answer) != nil || got != status {
+	if responseBody != nil && json.Unmarshal([]byte(text), responseBody) != nil || got != status {
 		f.t.Errorf("%s %s %s: %d %s, want %d", method, path, body, got, text, status)
 	}
 }
 
-// TestKeysAndRules goes the way from the first key to a publisher of one stream that hands on what it has.
-func TestKeysAndRules(t *testing.T) {
+// The test starts with a tenant's first key and ends with a key that may publish to one stream and
+// delegate that permission.
+func TestKeyLifecycleAndDelegation(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	const t1 = "/v1/tenants/t1"
 	var admin, ci, replaced api.Key
 	f.as("", "POST", t1+"/keys", `{"name":"admin","expires_in_seconds":0}`, 201, &admin)
@@ -34,7 +36,7 @@ func TestKeysAndRules(t *testing.T) {
 	}
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 201, nil)
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 200, nil)
-	f.open.Store(false)
+	f.allowAll.Store(false)
 	f.server.config.Sessions.Invalidate("")
 
 	f.as("", "GET", t1+"/keys", "", 401, nil)
@@ -49,7 +51,7 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(admin.Key, "POST", t1+"/rbac/policies", `{"subject":"key:ci","object":"stream:t1/n1/s","action":"rbac.policy.manage"}`, 201, nil)
 	f.as(admin.Key, "POST", t1+"/rbac/policies", `{"subject":"key:ci","object":"cluster:*","action":"node.view"}`, 403, nil)
 
-	// It hands on what it has, and sees the rules of its namespace.
+	// The key can grant only the permissions that it has, and sees only the rules of its namespace.
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.publish"}`, 201, nil)
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.subscribe"}`, 403, nil)
 	f.as(admin.Key, "POST", t1+"/rbac/groupings", `{"user":"p:alice","role":"role:r"}`, 201, nil)
@@ -59,7 +61,7 @@ func TestKeysAndRules(t *testing.T) {
 	f.as(ci.Key, "GET", t1+"/rbac/groupings", "", 200, &groupings)
 	if fmt.Sprint(rules.Items, groupings.Items) != "[{key:ci stream:t1/n1/s rbac.policy.manage} {key:ci namespace:t1/n1 rbac.view} "+
 		"{key:ci stream:t1/n1/s stream.publish} {role:r stream:t1/n1/s stream.publish}] [{p:alice role:r}]" {
-		t.Errorf("he sees %v %v", rules.Items, groupings.Items)
+		t.Errorf("key ci sees %v %v", rules.Items, groupings.Items)
 	}
 	seen := map[rbac.Rule]bool{}
 	for cursor := ""; ; cursor = rules.NextCursor {
@@ -67,7 +69,7 @@ func TestKeysAndRules(t *testing.T) {
 		f.as(admin.Key, "GET", t1+"/rbac/policies?limit=2&cursor="+url.QueryEscape(cursor), "", 200, &rules)
 		for _, r := range rules.Items {
 			if seen[r] {
-				t.Errorf("%v comes twice", r)
+				t.Errorf("%v is listed twice", r)
 			}
 			seen[r] = true
 		}
@@ -98,11 +100,12 @@ func TestKeysAndRules(t *testing.T) {
 
 	var caller api.Caller
 	f.as(ci.Key, "GET", "/v1/whoami", "", 200, &caller)
-	if caller.TenantID != "t1" || caller.Principal != "key:ci" || caller.Via != "key:ci" || len(caller.Rules) != 3 || !caller.ExpiresAt.Equal(ci.ExpiresAt) || ci.ExpiresAt.IsZero() {
+	if caller.TenantID != "t1" || caller.Principal != "key:ci" || caller.Via != "key:ci" || len(caller.Rules) != 3 ||
+		!caller.ExpiresAt.Equal(ci.ExpiresAt) || ci.ExpiresAt.IsZero() {
 		t.Errorf("%+v, of %+v", caller, ci)
 	}
 
-	// Another secret, with time for the one before; then none.
+	// Rotate the key with a grace period for the previous secret, and then without.
 	f.as(admin.Key, "POST", t1+"/keys", `{"name":"ci","old_expires_in_seconds":60}`, 201, &replaced)
 	f.as(ci.Key, "GET", "/v1/whoami", "", 200, nil)
 	f.as(replaced.Key, "GET", "/v1/whoami", "", 200, nil)
@@ -115,10 +118,10 @@ func TestKeysAndRules(t *testing.T) {
 	if v := why("subject=key:ci" + publish); v.Allowed || v.Denied != "key:ci" {
 		t.Errorf("%+v", v)
 	}
-	var barred api.List[api.DenylistEntry]
-	f.as(admin.Key, "GET", t1+"/denylist", "", 200, &barred)
-	if len(barred.Items) != 1 || barred.Items[0].PrincipalID != "key:ci" {
-		t.Errorf("%+v", barred)
+	var denylist api.List[api.DenylistEntry]
+	f.as(admin.Key, "GET", t1+"/denylist", "", 200, &denylist)
+	if len(denylist.Items) != 1 || denylist.Items[0].PrincipalID != "key:ci" {
+		t.Errorf("%+v", denylist)
 	}
 	f.as(admin.Key, "DELETE", t1+"/denylist", `{"principal_id":"key:ci"}`, 204, nil)
 	f.as(ci.Key, "GET", "/v1/whoami", "", 200, nil)
@@ -135,12 +138,12 @@ func TestKeysAndRules(t *testing.T) {
 
 func TestIssuers(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	const path = "/v1/tenants/t1/idp-issuers"
 	const idp = `{"issuer":"https://127.0.0.1:1/realms/felix","audiences":["felix"],"claim_mappings":{"subject_claim":"sub","groups_claim":"groups"}}`
 	f.want("POST", path, idp, 201, idp)
 	f.want("POST", path, idp, 200, idp)
-	f.refused("POST", path, `{"issuer":"http://idp.example","audiences":["felix"]}`, 400, "invalid_request", "https")
+	f.wantError("POST", path, `{"issuer":"http://idp.example","audiences":["felix"]}`, 400, "invalid_request", "https")
 	var issuers api.List[rbac.Issuer]
 	f.as("", "GET", path, "", 200, &issuers)
 	if len(issuers.Items) != 1 || issuers.Items[0].Claims.Groups != "groups" {
@@ -148,12 +151,12 @@ func TestIssuers(t *testing.T) {
 	}
 	one := path + "/" + url.PathEscape("https://127.0.0.1:1/realms/felix")
 	f.want("DELETE", one, "", 204, "")
-	f.refused("DELETE", one, "", 404, "not_found", "127.0.0.1:1")
+	f.wantError("DELETE", one, "", 404, "not_found", "127.0.0.1:1")
 }
 
 func TestSigningKeys(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	const path, jwks = "/v1/tenants/t1/signing-keys", "/v1/tenants/t1/.well-known/jwks.json"
 	f.want("GET", jwks, "", 200, `{"keys":[]}`)
 	f.want("GET", "/v1/tenants/none/.well-known/jwks.json", "", 200, `{"keys":[]}`)
@@ -170,17 +173,17 @@ func TestSigningKeys(t *testing.T) {
 	if len(public.Keys) != 2 || public.Keys[0].Kty != "OKP" || public.Keys[0].Crv != "Ed25519" || public.Keys[0].Alg != "EdDSA" || public.Keys[0].Use != "sig" || public.Keys[0].X == "" {
 		t.Errorf("%+v", public)
 	}
-	f.refused("DELETE", path+"/"+first.KID, "", 409, "conflict", "activate another")
+	f.wantError("DELETE", path+"/"+first.KID, "", 409, "conflict", "activate another")
 	f.want("POST", path+"/"+second.KID+"/activate", "", 200, fmt.Sprintf(`{"kid":%q,"active":true}`, second.KID))
 	f.want("DELETE", path+"/"+first.KID, "", 204, "")
 	f.want("GET", path, "", 200, fmt.Sprintf(`{"items":[{"kid":%q,"active":true}]}`, second.KID))
 	for _, kid := range []string{first.KID, "1.0", "x"} {
-		f.refused("POST", path+"/"+kid+"/activate", "", 404, "not_found", "signing key")
+		f.wantError("POST", path+"/"+kid+"/activate", "", 404, "not_found", "signing key")
 	}
 }
 
-// TestOpenAPI wants each route described, with what it takes and gives.
-func TestOpenAPI(t *testing.T) {
+// Every route must be described, with its request and response types.
+func TestOpenAPIDescribesEveryRoute(t *testing.T) {
 	f := newFixture(t)
 	var api struct {
 		Paths map[string]map[string]json.RawMessage
@@ -200,17 +203,18 @@ func TestOpenAPI(t *testing.T) {
 	}
 }
 
-// A key that does not exist cannot be barred. That is safe only while its removal revokes its tokens.
-func TestRemovedKeyNeedsNoBar(t *testing.T) {
+// A key that does not exist cannot be denylisted. That is safe only because removing a key revokes
+// its tokens.
+func TestRemovingAKeyRevokesItsTokens(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	const t1 = "/v1/tenants/t1"
 	var admin, ci api.Key
 	f.as("", "POST", t1+"/keys", `{"name":"admin"}`, 201, &admin)
 	f.as("", "POST", t1+"/keys", `{"name":"ci"}`, 201, &ci)
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:admin","role":"role:admin"}`, 201, nil)
 	f.as("", "POST", t1+"/rbac/groupings", `{"user":"key:ci","role":"role:viewer"}`, 201, nil)
-	f.open.Store(false)
+	f.allowAll.Store(false)
 	f.server.config.Sessions.Invalidate("")
 	var tokens api.Tokens
 	f.as(ci.Key, "POST", t1+"/token/exchange", `{"audience":"felix-controlplane"}`, 200, &tokens)

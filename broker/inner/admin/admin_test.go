@@ -29,19 +29,19 @@ import (
 	"felix/wal"
 )
 
-// patience bounds every wait of these tests.
-const patience = 30 * time.Second
+// testTimeout limits every wait in these tests.
+const testTimeout = 30 * time.Second
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// fixture is an admin listener over an empty catalog, with a client.
+// A fixture is an admin server with an empty catalog, and an HTTP client for it.
 type fixture struct {
-	t       *testing.T
-	server  *Server
-	catalog *catalog.Catalog
-	group   *core.Group
-	ready   api.Readiness
-	open    atomic.Bool // any token is accepted
+	t        *testing.T
+	server   *Server
+	catalog  *catalog.Catalog
+	group    *core.Group
+	ready    api.Readiness
+	allowAll atomic.Bool // any token is accepted
 
 	subscriptions func(flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error)
 	client        http.Client
@@ -49,7 +49,8 @@ type fixture struct {
 
 func newFixture(t *testing.T) *fixture { return startFixture(t, false) }
 
-// startFixture starts one whose catalog has a log to keep durable streams in, or none.
+// startFixture starts a fixture. With durable, it also opens a log, so that durable streams can be
+// created.
 func startFixture(t *testing.T, durable bool) *fixture {
 	t.Helper()
 	started := time.Now()
@@ -77,10 +78,10 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	}
 	f := &fixture{t: t, group: group, ready: api.Readiness{Ready: true}}
 	sessions := auth.NewSessions(auth.Config{
-		AllowAll: f.open.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
+		AllowAll: f.allowAll.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
 	}, func(tenant string, look func(*rbac.Tenant)) { f.catalog.ViewAccess(tenant, look) })
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, Changed: sessions.Invalidate})
-	f.open.Store(true)
+	f.allowAll.Store(true)
 	providers := jwks.New(jwks.Config{Now: time.Now, AllowLoopback: true})
 	t.Cleanup(providers.Close)
 	f.server, err = Listen(Config{
@@ -102,7 +103,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		Subscriptions: func(_ context.Context, q flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error) {
 			return f.subscriptions(q)
 		},
-		Health:       wellness{health.OpenHistory(nil, nil)},
+		Health:       stubHealth{health.OpenHistory(nil, nil)},
 		Live:         func() bool { return true },
 		Readiness:    func() api.Readiness { return f.ready },
 		WriteMetrics: func(w io.Writer) { io.WriteString(w, "felix_test 1\n") },
@@ -112,7 +113,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	}
 	group.Start()
 	f.server.Start()
-	f.client = http.Client{Timeout: patience, Transport: &http.Transport{}}
+	f.client = http.Client{Timeout: testTimeout, Transport: &http.Transport{}}
 	t.Cleanup(func() {
 		f.client.CloseIdleConnections()
 		if err := f.server.Close(); err != nil {
@@ -154,30 +155,31 @@ func (f *fixture) do(method, path, body string, headers ...string) (int, string)
 	return response.StatusCode, strings.TrimSuffix(string(content), "\n")
 }
 
-// want sends a request and compares the whole answer.
-func (f *fixture) want(method, path, body string, status int, answer string) {
+// want sends a request and compares the status and the complete response body.
+func (f *fixture) want(method, path, body string, status int, responseBody string) {
 	f.t.Helper()
-	if got, text := f.do(method, path, body); got != status || text != answer {
-		f.t.Errorf("%s %s %s:\n got %d %s\nwant %d %s", method, path, body, got, text, status, answer)
+	if got, text := f.do(method, path, body); got != status || text != responseBody {
+		f.t.Errorf("%s %s %s:\n got %d %s\nwant %d %s", method, path, body, got, text, status, responseBody)
 	}
 }
 
-// refused sends a request and looks at status, code and words of the message.
-func (f *fixture) refused(method, path, body string, status int, code string, words ...string) {
+// wantError sends a request and checks the status, the error code, and that the message contains
+// each of the words.
+func (f *fixture) wantError(method, path, body string, status int, code string, words ...string) {
 	f.t.Helper()
 	got, text := f.do(method, path, body)
-	var answer api.Error
-	if err := json.Unmarshal([]byte(text), &answer); err != nil || got != status || answer.Code != code {
+	var responseBody api.Error
+	if err := json.Unmarshal([]byte(text), &responseBody); err != nil || got != status || responseBody.Code != code {
 		f.t.Errorf("%s %s %s: %d %s, want %d %s", method, path, body, got, text, status, code)
 	}
 	for _, word := range words {
-		if !strings.Contains(answer.Message, word) {
-			f.t.Errorf("%s %s %s: %q lacks %q", method, path, body, answer.Message, word)
+		if !strings.Contains(responseBody.Message, word) {
+			f.t.Errorf("%s %s %s: %q does not contain %q", method, path, body, responseBody.Message, word)
 		}
 	}
 }
 
-func TestHealth(t *testing.T) {
+func TestProbesAndUnknownRoutes(t *testing.T) {
 	f := newFixture(t)
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 	f.want("HEAD", "/live", "", 200, "")
@@ -189,9 +191,9 @@ func TestHealth(t *testing.T) {
 	if status, text := f.do("GET", "/", ""); status != 200 || !strings.Contains(text, "/v1/tenants") {
 		t.Errorf("index: %d %s", status, text)
 	}
-	f.refused("GET", "/nothing", "", 404, "not_found", "/nothing", "GET /")
-	f.refused("POST", "/live", "", 405, "method_not_allowed", "/live takes GET, not POST")
-	f.refused("PUT", "/v1/tenants", "", 405, "method_not_allowed", "takes GET, POST, not PUT")
+	f.wantError("GET", "/nothing", "", 404, "not_found", "/nothing", "GET /")
+	f.wantError("POST", "/live", "", 405, "method_not_allowed", "/live accepts GET, not POST")
+	f.wantError("PUT", "/v1/tenants", "", 405, "method_not_allowed", "accepts GET, POST, not PUT")
 }
 
 func TestProfiles(t *testing.T) {
@@ -206,12 +208,11 @@ func TestProfiles(t *testing.T) {
 		}
 	}
 	for _, seconds := range []string{"0", "-1", "61", "NaN", "x"} {
-		f.refused("GET", "/debug/pprof/profile?seconds="+seconds, "", 400, "invalid_request", "at most 60")
+		f.wantError("GET", "/debug/pprof/profile?seconds="+seconds, "", 400, "invalid_request", "at most 60")
 	}
 }
 
-// TestBrowsers refuses what a page of another site could make a browser send.
-func TestBrowsers(t *testing.T) {
+func TestCrossSiteAndRebindingRequestsAreRejected(t *testing.T) {
 	f := newFixture(t)
 	own := f.server.Addr().String()
 	tests := []struct {
@@ -239,15 +240,16 @@ func TestBrowsers(t *testing.T) {
 	}
 }
 
-func TestListenRefused(t *testing.T) {
+func TestListenExplainsBindFailures(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer taken.Close()
 	for addr, want := range map[string]string{
-		taken.Addr().String(): "admin is " + taken.Addr().String() + ", and that port is in use; stop the process that has it, or choose another port with --admin",
-		"192.0.2.1:8080":      "admin is 192.0.2.1:8080, which is no address of this machine; choose one that is",
+		taken.Addr().String(): "bind admin address " + taken.Addr().String() +
+			": port is in use; stop the process that uses it, or choose another port with --admin",
+		"192.0.2.1:8080": "bind admin address 192.0.2.1:8080: not an address of this machine; choose a local address",
 	} {
 		if _, err := Listen(Config{Listen: netip.MustParseAddrPort(addr)}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", addr, err, want)
@@ -271,15 +273,16 @@ func TestCloseWithoutStart(t *testing.T) {
 	again.Close()
 }
 
-// Browsers and health checks open connections that they do not use; nothing is owed to them.
-func TestCloseDoesNotWaitForSilentConnections(t *testing.T) {
+// Browsers and health checks open connections that they never use. Close must not wait for them.
+func TestCloseDoesNotWaitForUnusedConnections(t *testing.T) {
 	f := newFixture(t)
-	silent, err := net.Dial("tcp", f.server.Addr().String())
+	unused, err := net.Dial("tcp", f.server.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer silent.Close()
-	response, err := f.client.Get("http://" + f.server.Addr().String() + "/live") // accepted behind the silent one
+	defer unused.Close()
+	// ensures that the unused connection has been accepted
+	response, err := f.client.Get("http://" + f.server.Addr().String() + "/live")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -293,34 +296,35 @@ func TestCloseDoesNotWaitForSilentConnections(t *testing.T) {
 	}
 }
 
-// TestCloseEndsProfiles closes while a profile of a minute runs.
+// The server is closed while a 60 s trace is running.
 func TestCloseEndsProfiles(t *testing.T) {
 	f := newFixture(t)
-	answered := make(chan error, 1)
+	finished := make(chan error, 1)
 	request, err := http.NewRequest("GET", "http://"+f.server.Addr().String()+"/debug/pprof/trace?seconds=60", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	response, err := f.client.Do(request) // headers come at once, the trace as it grows
+	// returns when the headers arrive; the trace streams afterwards
+	response, err := f.client.Do(request)
 	if err != nil {
 		t.Fatal(err)
 	}
 	go func() {
 		_, err := io.Copy(io.Discard, response.Body)
 		response.Body.Close()
-		answered <- err
+		finished <- err
 	}()
 	if err := f.server.Close(); err != nil {
 		t.Error(err)
 	}
 	select {
-	case <-answered:
-	case <-time.After(patience):
-		t.Error("the profile goes on after Close")
+	case <-finished:
+	case <-time.After(testTimeout):
+		t.Error("the profile is still running after Close")
 	}
 }
 
-func TestReadBodyBounds(t *testing.T) {
+func TestMalformedBodiesAreRejected(t *testing.T) {
 	f := newFixture(t)
 	for _, test := range []struct {
 		body, word string
@@ -328,18 +332,18 @@ func TestReadBodyBounds(t *testing.T) {
 		code       string
 	}{
 		{"", "it is empty", 400, "invalid_request"},
-		{"{", "in the middle", 400, "invalid_request"},
-		{"nonsense", "no JSON at byte", 400, "invalid_request"},
+		{"{", "truncated", 400, "invalid_request"},
+		{"nonsense", "syntax error at byte", 400, "invalid_request"},
 		{"[]", "it is a JSON array; send an object", 400, "invalid_request"},
 		{`{"tenant_id":1}`, "tenant_id is a JSON number", 400, "invalid_request"},
-		{`{"tenant_id":"a","nmae":"x"}`, `there is no field "nmae"`, 400, "invalid_request"},
-		{`{"tenant_id":"a"} {}`, "something follows the object", 400, "invalid_request"},
+		{`{"tenant_id":"a","nmae":"x"}`, `unknown field "nmae"`, 400, "invalid_request"},
+		{`{"tenant_id":"a"} {}`, "unexpected data after the JSON object", 400, "invalid_request"},
 		{`{"tenant_id":"` + strings.Repeat("a", maxBodyBytes) + `"}`, "larger than 65536 bytes", 413, "too_large"},
 	} {
-		f.refused("POST", "/v1/tenants", test.body, test.status, test.code, test.word)
+		f.wantError("POST", "/v1/tenants", test.body, test.status, test.code, test.word)
 	}
 	if n, _, _ := f.catalog.Tenants(catalog.Page{}); len(n) != 0 {
-		t.Errorf("a refused request created %v", n)
+		t.Errorf("a rejected request created %v", n)
 	}
 }
 
@@ -363,9 +367,9 @@ func FuzzStreamBody(f *testing.F) {
 	})
 }
 
-// wellness is the Health of a broker that has nothing to tell.
-type wellness struct{ history *health.History }
+// stubHealth implements Health for a broker without problems or metrics.
+type stubHealth struct{ history *health.History }
 
-func (wellness) Status(context.Context) *health.Status { return health.Merge() }
-func (w wellness) History() *health.History            { return w.history }
-func (wellness) RecordUDPProbe(string, bool)           {}
+func (stubHealth) Status(context.Context) *health.Status { return health.Merge() }
+func (w stubHealth) History() *health.History            { return w.history }
+func (stubHealth) RecordUDPProbe(string, bool)           {}

@@ -14,10 +14,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestSocketIsItsOwners connects as somebody else, to a socket that its mode would open.
-func TestSocketIsItsOwners(t *testing.T) {
+// The test connects as another user, after making the socket's file mode permissive.
+func TestSocketRejectsOtherUsers(t *testing.T) {
 	if os.Getuid() != 0 {
-		t.Skip("only root can be somebody else")
+		t.Skip("switching to another user requires root")
 	}
 	f := newFixture(t)
 	socket := f.server.config.SocketPath
@@ -26,10 +26,10 @@ func TestSocketIsItsOwners(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	runtime.LockOSThread() // the system calls change this thread alone
+	runtime.LockOSThread() // the raw system calls change only this thread's user
 	defer runtime.UnlockOSThread()
-	const nobody, same = 65534, ^uintptr(0)
-	if _, _, err := unix.RawSyscall(unix.SYS_SETRESUID, same, nobody, same); err != 0 {
+	const unprivileged, same = 65534, ^uintptr(0)
+	if _, _, err := unix.RawSyscall(unix.SYS_SETRESUID, same, unprivileged, same); err != 0 {
 		t.Fatal(err)
 	}
 	c, err := net.Dial("unix", socket)
@@ -40,9 +40,9 @@ func TestSocketIsItsOwners(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	c.SetDeadline(time.Now().Add(patience))
+	c.SetDeadline(time.Now().Add(testTimeout))
 	io.WriteString(c, "GET /live HTTP/1.1\r\nHost: felix\r\n\r\n")
-	if answer, err := io.ReadAll(c); len(answer) > 0 || os.IsTimeout(err) {
-		t.Errorf("%q, %v", answer, err)
+	if responseBody, err := io.ReadAll(c); len(responseBody) > 0 || os.IsTimeout(err) {
+		t.Errorf("%q, %v", responseBody, err)
 	}
 }

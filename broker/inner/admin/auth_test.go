@@ -19,16 +19,16 @@ import (
 	"felix/broker/rbac"
 )
 
-// bySocket is a client of the unix socket.
-func bySocket(t *testing.T, f *fixture) *http.Client {
+// socketClient returns an HTTP client that connects to the Unix socket.
+func socketClient(t *testing.T, f *fixture) *http.Client {
 	transport := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", f.server.config.SocketPath)
 	}}
 	t.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Timeout: patience, Transport: transport}
+	return &http.Client{Timeout: testTimeout, Transport: transport}
 }
 
-// key makes an API key of the default tenant.
+// key creates an API key with the given permissions in the default tenant.
 func (f *fixture) key(name string, grant ...rbac.Rule) string {
 	f.t.Helper()
 	ctx := f.t.Context()
@@ -50,17 +50,18 @@ func (f *fixture) key(name string, grant ...rbac.Rule) string {
 	return text
 }
 
-// TestEveryRouteAsks sends each request without a token, with one that has no rights, and by the socket.
-func TestEveryRouteAsks(t *testing.T) {
+// Each route is requested without a token and with a token that has no permissions. The Unix socket
+// needs no token.
+func TestEveryRouteChecksAuthorization(t *testing.T) {
 	f := newFixture(t)
 	f.key("nobody")
-	f.open.Store(false)
-	nobody := "Bearer " + f.key("nobody")
+	f.allowAll.Store(false)
+	unprivileged := "Bearer " + f.key("nobody")
 	path := strings.NewReplacer("{$}", "", "{tenant}", "default")
 	for route, methods := range f.server.routes {
 		for method := range methods {
 			if strings.Contains(route, "/token/") {
-				continue // they judge what they are shown themselves
+				continue // these handlers verify the presented token themselves
 			}
 			need := rbac.RouteRequirements[method+" "+route]
 			at := strings.NewReplacer("{", "", "}", "").Replace(path.Replace(route))
@@ -68,8 +69,8 @@ func TestEveryRouteAsks(t *testing.T) {
 			if (status == http.StatusUnauthorized) == need.Public {
 				t.Errorf("%s %s without a token: %d %s", method, at, status, text)
 			}
-			if status, text = f.do(method, at, "{}", "Authorization", nobody); (status == http.StatusForbidden) != (need.Actions != 0) {
-				t.Errorf("%s %s without rights: %d %s", method, at, status, text)
+			if status, text = f.do(method, at, "{}", "Authorization", unprivileged); (status == http.StatusForbidden) != (need.Actions != 0) {
+				t.Errorf("%s %s without permissions: %d %s", method, at, status, text)
 			}
 		}
 	}
@@ -78,29 +79,28 @@ func TestEveryRouteAsks(t *testing.T) {
 		`"since":"0001-01-01T00:00:00Z","text":"A disk is full","command":"felix explain disk-full"}]}`)
 	viewer := "Bearer " + f.key("viewer", rbac.Rule{Object: "cluster:*", Action: "node.view"})
 	if _, text := f.do("GET", "/ready", "", "Authorization", viewer); !strings.Contains(text, "lane 1") {
-		t.Errorf("/ready for one who may see it: %s", text)
+		t.Errorf("/ready for an authorized caller: %s", text)
 	}
 	if status, text := f.do("GET", "/metrics", "", "Authorization", viewer); status != 200 {
 		t.Errorf("/metrics: %d %s", status, text)
 	}
-	r, err := bySocket(t, f).Get("http://felix/v1/tenants")
+	r, err := socketClient(t, f).Get("http://felix/v1/tenants")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer r.Body.Close()
 	if text, err := io.ReadAll(r.Body); r.StatusCode != 200 || err != nil || !strings.Contains(string(text), "default") {
-		t.Errorf("by the socket: %d %s %v", r.StatusCode, text, err)
+		t.Errorf("through the socket: %d %s %v", r.StatusCode, text, err)
 	}
 }
 
-// TestSocketPath puts a socket in the place of one that is left over, and of nothing else.
-func TestSocketPath(t *testing.T) {
+func TestListenReplacesOnlyAStaleSocket(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "admin.sock")
 	left, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Listen(Config{SocketPath: path}); err == nil || !strings.Contains(err.Error(), "another process serves it") {
+	if _, err := Listen(Config{SocketPath: path}); err == nil || !strings.Contains(err.Error(), "another process is listening") {
 		t.Error(err)
 	}
 	left.SetUnlinkOnClose(false)
@@ -118,16 +118,17 @@ func TestSocketPath(t *testing.T) {
 	if err := os.WriteFile(path, []byte("mine"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Listen(Config{SocketPath: path}); err == nil || !strings.Contains(err.Error(), "something else is there") {
+	if _, err := Listen(Config{SocketPath: path}); err == nil || !strings.Contains(err.Error(), "is not a socket") {
 		t.Error(err)
 	}
 }
 
-// TestNobodySilencesTheListener holds every connection, with and without a request, and asks on others.
-func TestNobodySilencesTheListener(t *testing.T) {
+// The test opens twice the connection limit, with and without sending a request, and checks that
+// other clients are still served.
+func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 	f := newFixture(t)
 	f.key("ann", rbac.Rule{Object: "cluster:*", Action: "node.view"})
-	f.open.Store(false)
+	f.allowAll.Store(false)
 	ann := "Bearer " + f.key("ann")
 	if status, text := f.do("GET", "/metrics", "", "Authorization", ann); status != 200 {
 		t.Fatalf("%d %s", status, text)
@@ -147,13 +148,13 @@ func TestNobodySilencesTheListener(t *testing.T) {
 	for range maxConnections {
 		select {
 		case <-closed:
-		case <-time.After(patience):
-			t.Fatal("nobody had to go")
+		case <-time.After(testTimeout):
+			t.Fatal("too few connections were evicted")
 		}
 	}
-	// On the connection that was there first, whose client is known.
+	// The oldest connection is authenticated, so it must have survived.
 	f.client.Transport.(*http.Transport).DialContext = func(context.Context, string, string) (net.Conn, error) {
-		t.Error("the connection of a known client was closed")
+		t.Error("the connection of an authenticated client was closed")
 		return nil, net.ErrClosed
 	}
 	if status, text := f.do("GET", "/metrics", "", "Authorization", ann); status != 200 {
@@ -163,11 +164,11 @@ func TestNobodySilencesTheListener(t *testing.T) {
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 }
 
-// A probe that finds no place has the broker restarted.
-func TestNoKeySilencesTheListener(t *testing.T) {
+// A liveness probe that cannot connect would cause the broker to be restarted.
+func TestAuthenticatedClientCannotExhaustConnections(t *testing.T) {
 	f := newFixture(t)
 	key := f.key("mallory")
-	f.open.Store(false)
+	f.allowAll.Store(false)
 	for range maxConnections {
 		c, err := net.Dial("tcp", f.server.Addr().String())
 		if err != nil {
@@ -176,7 +177,8 @@ func TestNoKeySilencesTheListener(t *testing.T) {
 		defer c.Close()
 		io.WriteString(c, "GET /v1/whoami HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer "+key+
 			"\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n")
-		if _, err := c.Read(make([]byte, 1)); err != nil { // it is known, and its body is waited for
+		// "100 Continue": authenticated, and the server waits for the body
+		if _, err := c.Read(make([]byte, 1)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -184,16 +186,17 @@ func TestNoKeySilencesTheListener(t *testing.T) {
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 }
 
-// TestSessionsEnd lets console sessions end with their key, by idleness, and by number.
-func TestSessionsEnd(t *testing.T) {
+// A session ends when its key expires, when it is idle for too long, and when it is evicted at the
+// session limit.
+func TestConsoleSessionsExpireAndAreEvicted(t *testing.T) {
 	f := newFixture(t)
 	var hours atomic.Int64
 	f.server.config.Now = func() time.Time { return time.Now().Add(time.Duration(hours.Load()) * time.Hour) }
 	lasting, greedy := f.key("lasting"), f.key("greedy")
 	var brief api.Key
 	f.as("", "POST", "/v1/tenants/default/keys", `{"name":"brief","expires_in_seconds":3600}`, 201, &brief)
-	f.open.Store(false)
-	signIn := func(key string) (stands func() bool) {
+	f.allowAll.Store(false)
+	signIn := func(key string) (isValid func() bool) {
 		jar, _ := cookiejar.New(nil)
 		var session struct{ Proof string }
 		f.client.Jar = jar
@@ -204,12 +207,12 @@ func TestSessionsEnd(t *testing.T) {
 			return status == http.StatusOK
 		}
 	}
-	used, idle, expiring, crowded := signIn(lasting), signIn(lasting), signIn(brief.Key), signIn(greedy)
+	used, idle, expiring, evicted := signIn(lasting), signIn(lasting), signIn(brief.Key), signIn(greedy)
 	for range maxConsoleSessions {
 		signIn(greedy)
 	}
-	if crowded() || !idle() || !expiring() {
-		t.Error("the wrong sessions have made room")
+	if evicted() || !idle() || !expiring() {
+		t.Error("the wrong sessions were evicted")
 	}
 	for hours.Add(8) <= 7*24 {
 		if !used() || expiring() {

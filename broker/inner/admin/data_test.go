@@ -19,7 +19,7 @@ func (f *fixture) wantText(method, path, body string, words ...string) {
 	}
 }
 
-func (f *fixture) askGroup(sh *shard.Shard, r shard.GroupRequest) {
+func (f *fixture) doGroupRequest(sh *shard.Shard, r shard.GroupRequest) {
 	f.t.Helper()
 	r.Group = "g"
 	shards, requests := []*shard.Shard{sh}, []*shard.GroupRequest{&r}
@@ -31,11 +31,11 @@ func (f *fixture) askGroup(sh *shard.Shard, r shard.GroupRequest) {
 
 func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	sh := f.publish("s", "a", "b", "c", "d")
 	f.do("POST", streams+"/s/trim", `{"shard":0,"before_offset":1}`)
-	f.askGroup(sh.Stream().Shards[1], shard.GroupRequest{
+	f.doGroupRequest(sh.Stream().Shards[1], shard.GroupRequest{
 		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 7},
 	})
 	f.wantText("GET", streams+"/s/groups", "", `"group":"g","lag":3,`, `"max_in_flight":7`)
@@ -52,28 +52,28 @@ func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 
 func TestRequestsThatAreNotUTF8AreRejected(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	for _, text := range []string{"a\x80", `a\ud800`, `\udc00\ud800`} {
 		body := `{"stream":"s","` + text + `":1}`
-		f.refused("POST", streams, body, 400, "invalid_request", "UTF-8")
+		f.wantError("POST", streams, body, 400, "invalid_request", "UTF-8")
 	}
 	f.wantText("POST", "/v1/tenants/t1/namespaces",
 		`{"namespace":"n2","display_name":"\\ud800 \ud83d\ude00 \ufffd"}`, "\\\\ud800 😀 \ufffd")
-	f.refused("GET", streams+"/a%80", "", 400, "invalid_request", "UTF-8")
+	f.wantError("GET", streams+"/a%80", "", 400, "invalid_request", "UTF-8")
 }
 
 func TestRejectedGroupCreationCreatesNothing(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	body := `{"group":"g","retry_delays":["soon"]}`
-	f.refused("POST", streams+"/s/groups", body, 400, "invalid_request", "retry_delays")
+	f.wantError("POST", streams+"/s/groups", body, 400, "invalid_request", "retry_delays")
 	f.want("GET", streams+"/s/groups", "", 200, `{"items":[]}`)
 }
 
-func TestPartlyAppliedSeekSaysSo(t *testing.T) {
+func TestPartlyAppliedSeekReportsProgress(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	sh := f.publish("s", "a")
 	// Shard 0 has no capacity for another group.
@@ -84,13 +84,13 @@ func TestPartlyAppliedSeekSaysSo(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	f.refused("POST", streams+"/s/groups/g/seek", `{"start":"latest"}`,
+	f.wantError("POST", streams+"/s/groups/g/seek", `{"start":"latest"}`,
 		503, api.CodeIncomplete, "1 of 2", "shard 0")
 }
 
 func TestGroupListFollowsItsCursor(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	for _, name := range []string{"c", "a", "b"} {
 		f.do("POST", streams+"/s/groups", `{"group":"`+name+`"}`)

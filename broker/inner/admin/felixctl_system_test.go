@@ -9,22 +9,22 @@ import (
 	"testing"
 )
 
-// TestFelixctl runs the commands themselves, where FELIX_FELIXCTL names the program.
+// The test runs the published CLI, whose path is in FELIX_FELIXCTL.
 func TestFelixctl(t *testing.T) {
 	program := os.Getenv("FELIX_FELIXCTL")
 	if program == "" {
 		t.Skip("it takes minutes to build; see BUILD.md")
 	}
 	f := startFixture(t, true)
-	nobody, root := f.key("nobody"), f.key("root", clusterAdmin)
-	f.open.Store(false)
-	const refused, notFound = 4, 5
+	unprivileged, root := f.key("nobody"), f.key("root", clusterAdmin)
+	f.allowAll.Store(false)
+	const rejected, notFound = 4, 5
 	run := func(token string, args ...string) (int, string) {
 		cmd := exec.CommandContext(t.Context(), program, args...)
 		cmd.Env = []string{"HOME=" + t.TempDir(), "FELIX_AUTH_TENANT=t1", "FELIX_NAMESPACE=n",
 			"FELIX_CONTROLPLANE_URL=http://" + f.server.Addr().String(), "FELIX_CONTROLPLANE_TOKEN=" + token}
-		said, _ := cmd.CombinedOutput()
-		return cmd.ProcessState.ExitCode(), string(said)
+		output, _ := cmd.CombinedOutput()
+		return cmd.ProcessState.ExitCode(), string(output)
 	}
 	for _, p := range published {
 		args, allowed := strings.Fields(p.command), 0
@@ -32,11 +32,11 @@ func TestFelixctl(t *testing.T) {
 			args = append(args, "--yes")
 		}
 		if p.status >= 400 {
-			allowed = map[bool]int{true: notFound, false: refused}[p.status == 404]
+			allowed = map[bool]int{true: notFound, false: rejected}[p.status == 404]
 		}
-		for i, want := range []int{refused, refused, allowed} {
-			if code, said := run([]string{"", nobody, root}[i], args...); code != want {
-				t.Errorf("felixctl %s, caller %d: exit code %d, want %d\n%s", p.command, i, code, want, said)
+		for i, want := range []int{rejected, rejected, allowed} {
+			if code, output := run([]string{"", unprivileged, root}[i], args...); code != want {
+				t.Errorf("felixctl %s, caller %d: exit code %d, want %d\n%s", p.command, i, code, want, output)
 			}
 		}
 	}

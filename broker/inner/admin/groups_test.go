@@ -34,24 +34,25 @@ func (f *fixture) publish(stream string, payloads ...string) *shard.Shard {
 
 func TestGroups(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	f.do("POST", streams, `{"stream":"m"}`)
 	const groups = streams + "/s/groups"
-	f.refused("GET", streams+"/m/groups", "", 400, "invalid_request", "in memory")
-	f.refused("GET", streams+"/x/groups", "", 404, "not_found", "stream not found")
+	f.wantError("GET", streams+"/m/groups", "", 400, "invalid_request", "in memory")
+	f.wantError("GET", streams+"/x/groups", "", 404, "not_found", "stream not found")
 	f.want("GET", groups, "", 200, `{"items":[]}`)
 	sh := f.publish("s", "a", "b", "\xff", "d")
 
-	// The parts of answers that do not change with time.
-	still := func(method, path, body string, status int) string {
+	// stableJSON sends a request and returns the response with sorted keys, and without timestamps
+	// and zero values.
+	stableJSON := func(method, path, body string, status int) string {
 		t.Helper()
 		got, text := f.do(method, path, body)
 		if got != status {
 			t.Fatalf("%s %s: %d %s", method, path, got, text)
 		}
-		var answer any
-		if err := json.Unmarshal([]byte(text), &answer); err != nil {
+		var responseBody any
+		if err := json.Unmarshal([]byte(text), &responseBody); err != nil {
 			t.Fatal(err)
 		}
 		var strip func(any)
@@ -59,7 +60,8 @@ func TestGroups(t *testing.T) {
 			switch v := v.(type) {
 			case map[string]any:
 				for _, name := range []string{"oldest_time", "time", "appended"} {
-					if at, ok := v[name]; ok && !strings.HasPrefix(at.(string), "1970-01-01T00:00:") { // the clock of the fixture
+					// the fixture's clock starts at the Unix epoch
+					if at, ok := v[name]; ok && !strings.HasPrefix(at.(string), "1970-01-01T00:00:") {
 						t.Errorf("%s is %v", name, at)
 					}
 					delete(v, name)
@@ -76,8 +78,8 @@ func TestGroups(t *testing.T) {
 				}
 			}
 		}
-		strip(answer)
-		out, _ := json.Marshal(answer)
+		strip(responseBody)
+		out, _ := json.Marshal(responseBody)
 		return string(out)
 	}
 	check := func(what, got, want string) {
@@ -86,13 +88,13 @@ func TestGroups(t *testing.T) {
 			t.Errorf("%s:\n got %s\nwant %s", what, got, want)
 		}
 	}
-	check("created", still("POST", groups, `{"group":"g","retry_delays":["10s","1m","2h"]}`, 201),
+	check("created", stableJSON("POST", groups, `{"group":"g","retry_delays":["10s","1m","2h"]}`, 201),
 		`{"group":"g","lag":4,"retry_delays":["10s","1m","2h"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
-	check("configured", still("POST", groups, `{"group":"g","max_in_flight":9,"retry_delays":["1s"]}`, 200),
+	check("configured", stableJSON("POST", groups, `{"group":"g","max_in_flight":9,"retry_delays":["1s"]}`, 200),
 		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
-	check("listed", still("GET", groups, "", 200), `{"items":[{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"]}]}`)
+	check("listed", stableJSON("GET", groups, "", 200), `{"items":[{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"]}]}`)
 
-	ask := func(requests ...shard.GroupRequest) {
+	send := func(requests ...shard.GroupRequest) {
 		t.Helper()
 		for _, r := range requests {
 			r.Group = "g"
@@ -101,41 +103,41 @@ func TestGroups(t *testing.T) {
 			}
 		}
 	}
-	ask(shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 3}, shard.GroupRequest{Op: shard.GroupAck, Offset: 0},
+	send(shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 3}, shard.GroupRequest{Op: shard.GroupAck, Offset: 0},
 		shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 1}, shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 2})
-	check("described", still("GET", groups+"/g", "", 200),
+	check("described", stableJSON("GET", groups+"/g", "", 200),
 		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","lag":1,"max_in_flight":9,"retry_delays":["1s"],"shards":[`+
 			`{"dead_letter_bytes":8192,"dead_letters":2,"lag":1,"position":3,"tail":4},{"shard":1}]}`)
-	check("dead letters", still("GET", groups+"/g/dead-letters", "", 200),
+	check("dead letters", stableJSON("GET", groups+"/g/dead-letters", "", 200),
 		`{"items":[{"attempts":1,"offset":1,"payload":"b","reason":"consumer"},{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
-	check("behind a cursor", still("GET", groups+"/g/dead-letters?cursor=0/1", "", 200),
+	check("after a cursor", stableJSON("GET", groups+"/g/dead-letters?cursor=0/1", "", 200),
 		`{"items":[{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
 	f.want("POST", groups+"/g/dead-letters/redrive", `{"shard":0,"offset":1}`, 200, `{"changed":1}`)
-	f.refused("POST", groups+"/g/dead-letters/redrive", `{"offset":1}`, 400, "invalid_request", "no dead letter")
-	f.refused("POST", groups+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "no dead letter")
+	f.wantError("POST", groups+"/g/dead-letters/redrive", `{"offset":1}`, 400, "invalid_request", "no dead letter")
+	f.wantError("POST", groups+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "no dead letter")
 	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true,"shard":1}`, 200, `{"changed":0}`)
-	f.refused("POST", groups+"/x/dead-letters/redrive", `{"all":true}`, 404, "not_found", "group not found")
+	f.wantError("POST", groups+"/x/dead-letters/redrive", `{"all":true}`, 404, "not_found", "group not found")
 	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":1}`)
 	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":0}`)
-	check("moved", still("POST", groups+"/g/seek", `{"offset":2,"shard":0}`, 200),
+	check("moved", stableJSON("POST", groups+"/g/seek", `{"offset":2,"shard":0}`, 200),
 		`{"group":"g","lag":2,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":2,"position":2,"tail":4},{"shard":1}]}`)
-	check("moved to a time", still("POST", groups+"/g/seek", `{"time":"1970-01-01T00:00:00Z"}`, 200),
+	check("moved to a time", stableJSON("POST", groups+"/g/seek", `{"time":"1970-01-01T00:00:00Z"}`, 200),
 		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
 
-	for _, refused := range []struct{ path, body, word string }{
+	for _, rejected := range []struct{ path, body, word string }{
 		{"", `{"group":"a/b"}`, "group name"},
 		{"", `{"group":"g","retry_delays":["soon"]}`, "retry_delays"},
 		{"/g/seek", `{}`, "earliest or latest"},
-		{"/g/seek", `{"offset":1}`, "name the shard"},
+		{"/g/seek", `{"offset":1}`, "specify the shard"},
 		{"/g/seek", `{"offset":5,"shard":0}`, "offset 5"},
 		{"/g/seek", `{"start":"latest","shard":2}`, "from 0 to 1"},
 		{"/g/dead-letters/discard", `{}`, "all: true"},
 		{"/g/dead-letters/discard", `{"all":true,"offset":1}`, "all: true"},
 	} {
-		f.refused("POST", groups+refused.path, refused.body, 400, "invalid_request", refused.word)
+		f.wantError("POST", groups+rejected.path, rejected.body, 400, "invalid_request", rejected.word)
 	}
-	f.refused("GET", groups+"/g/dead-letters?cursor=x", "", 400, "invalid_request", "next_cursor")
-	f.refused("GET", groups+"/x", "", 404, "not_found", "group not found")
+	f.wantError("GET", groups+"/g/dead-letters?cursor=x", "", 400, "invalid_request", "next_cursor")
+	f.wantError("GET", groups+"/x", "", 404, "not_found", "group not found")
 	f.want("DELETE", groups+"/g", "", 204, "")
-	f.refused("DELETE", groups+"/g", "", 404, "not_found", "group not found")
+	f.wantError("DELETE", groups+"/g", "", 404, "not_found", "group not found")
 }

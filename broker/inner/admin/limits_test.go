@@ -16,7 +16,7 @@ import (
 // The request announces far more than it sends, so a server that reads the body does not respond.
 func TestMultipartBodiesAreRejectedUnread(t *testing.T) {
 	f := newFixture(t)
-	f.open.Store(false)
+	f.allowAll.Store(false)
 	temporary := t.TempDir()
 	t.Setenv("TMPDIR", temporary)
 	for _, path := range []string{"/console/session", "/ready", "/v1/status"} {
@@ -25,7 +25,7 @@ func TestMultipartBodiesAreRejectedUnread(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		c.SetDeadline(time.Now().Add(patience))
+		c.SetDeadline(time.Now().Add(testTimeout))
 		fmt.Fprintf(c, "GET %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n"+
 			"Content-Type: Multipart/Form-Data; boundary=b\r\n\r\n--b\r\nEndless: a", path, 1<<30)
 		response, err := http.ReadResponse(bufio.NewReader(c), nil)
@@ -69,7 +69,7 @@ func (f *fixture) claim(sh *shard.Shard, n int) *shard.GroupRequest {
 
 func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true}`)
 	const letters = deadLetterBatchSize + 1
 	sh := f.publish("s", make([]string, letters)...)
@@ -88,9 +88,9 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 	f.want("POST", path+"/redrive", `{"all":true}`, 200, fmt.Sprintf(`{"changed":%d}`, letters))
 }
 
-func TestLocalBarLimitsItsSubject(t *testing.T) {
+func TestLocalDenylistLimitsSubjectLength(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	body := fmt.Sprintf(`{"tenant_id":"t1","denied":true,"subject":%q}`, strings.Repeat("s", 1025))
-	f.refused("POST", "/v1/cluster/local-denylist", body, 400, "invalid_request", "1025 bytes")
+	f.wantError("POST", "/v1/cluster/local-denylist", body, 400, "invalid_request", "1025 bytes")
 }

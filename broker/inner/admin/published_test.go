@@ -10,12 +10,13 @@ import (
 	"felix/broker/api"
 )
 
-// published are the requests of the published command line, version 0.6.2, in an order in which they are allowed: each
-// with the command that sends it, and with what it needs of the answer. Its lists are read with limit=1000.
+// published lists the requests that version 0.6.2 of the published CLI sends, in a valid order.
+// Each entry has the command that sends the request and the response fields that the CLI needs. The
+// CLI reads lists with limit=1000.
 var published = []struct {
 	command, method, path, body string
 	status                      int
-	answer                      string // JSON whose fields the answer has
+	responseBody                string // JSON fields that the response must contain
 }{
 	{"tenant create t1", "POST", "/v1/tenants", `{"tenant_id":"t1","display_name":"t1"}`, 201, `{"tenant_id":"t1"}`},
 	{"tenant create t1", "POST", "/v1/tenants", `{"tenant_id":"t1","display_name":"t1"}`, 200, `{"tenant_id":"t1"}`},
@@ -80,44 +81,44 @@ var published = []struct {
 	{"namespace rm n", "DELETE", "/v1/tenants/t1/namespaces/n", "", 204, ""},
 }
 
-// has reports whether got has the fields of want, and as many items.
-func has(got, want any) bool {
+// containsJSON reports whether got has all the fields of want, and arrays of the same length.
+func containsJSON(got, want any) bool {
 	switch want := want.(type) {
 	case map[string]any:
 		fields, ok := got.(map[string]any)
 		for name, value := range want {
-			ok = ok && has(fields[name], value)
+			ok = ok && containsJSON(fields[name], value)
 		}
 		return ok
 	case []any:
 		items, ok := got.([]any)
 		ok = ok && len(items) == len(want)
 		for i := 0; ok && i < len(want); i++ {
-			ok = has(items[i], want[i])
+			ok = containsJSON(items[i], want[i])
 		}
 		return ok
 	}
 	return reflect.DeepEqual(got, want)
 }
 
-// TestPublishedCommands sends them without a token, as somebody without rights, and as the cluster's administrator.
+// Each request is sent without a token, without permissions, and as the cluster administrator.
 func TestPublishedCommands(t *testing.T) {
 	f := startFixture(t, true)
-	nobody, root := "Bearer "+f.key("nobody"), "Bearer "+f.key("root", clusterAdmin)
-	f.open.Store(false)
+	unprivileged, root := "Bearer "+f.key("nobody"), "Bearer "+f.key("root", clusterAdmin)
+	f.allowAll.Store(false)
 	for _, p := range published {
-		for token, want := range map[string]int{"": 401, nobody: 403} {
-			var refused api.Error
-			if status, text := f.do(p.method, p.path, p.body, "Authorization", token); status != want || json.Unmarshal([]byte(text), &refused) != nil || refused.Message == "" {
+		for token, want := range map[string]int{"": 401, unprivileged: 403} {
+			var rejected api.Error
+			if status, text := f.do(p.method, p.path, p.body, "Authorization", token); status != want || json.Unmarshal([]byte(text), &rejected) != nil || rejected.Message == "" {
 				t.Errorf("%s: %d %s, want %d", p.command, status, text, want)
 			}
 		}
 		status, text := f.do(p.method, p.path, p.body, "Authorization", root)
 		var got, want any
 		json.Unmarshal([]byte(text), &got)
-		json.Unmarshal([]byte(p.answer), &want)
-		if status != p.status || want != nil && !has(got, want) || (status == 204) != (text == "") {
-			t.Errorf("%s:\n got %d %s\nwant %d %s", p.command, status, text, p.status, p.answer)
+		json.Unmarshal([]byte(p.responseBody), &want)
+		if status != p.status || want != nil && !containsJSON(got, want) || (status == 204) != (text == "") {
+			t.Errorf("%s:\n got %d %s\nwant %d %s", p.command, status, text, p.status, p.responseBody)
 		}
 	}
 	if len(published) != 51 {
@@ -125,12 +126,12 @@ func TestPublishedCommands(t *testing.T) {
 	}
 }
 
-// TestShardPages reads the shards of the cluster piece by piece.
-func TestShardPages(t *testing.T) {
+func TestShardAssignmentsArePaginated(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	var want []string
-	for _, name := range []string{"a", "a-b", "a.b", "aa"} { // which a slash between the parts would put into another order
+	// a cursor with "/" as its separator would sort these differently
+	for _, name := range []string{"a", "a-b", "a.b", "aa"} {
 		f.do("POST", streams, fmt.Sprintf(`{"stream":%q,"shards":2}`, name))
 		want = append(want, name+"0", name+"1")
 	}

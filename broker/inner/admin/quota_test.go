@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 )
 
-func TestOneTenantLeavesReadersToOthers(t *testing.T) {
+func TestOneTenantCannotTakeAllReadSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		rs := newReadLimiter()
 		read := func(tenant string, work func()) error {
@@ -30,9 +30,9 @@ func TestQuota(t *testing.T) {
 	f := newFixture(t)
 	const path = "/v1/tenants/t1/quota"
 	for _, method := range []string{"GET", "PUT", "DELETE"} {
-		f.refused(method, path, `{}`, 404, "not_found", "t1")
+		f.wantError(method, path, `{}`, 404, "not_found", "t1")
 	}
-	f.scope()
+	f.createNamespace()
 	quota := func(fields string) string {
 		return `{"tenant_id":"t1",` + fields + `,"source":"set","used":{"connections":0,"subscriptions":0,"streams":3,"shards":0,"stored_bytes":0}}`
 	}
@@ -41,12 +41,12 @@ func TestQuota(t *testing.T) {
 	f.want("GET", path, "", 200, quota(none))
 	f.want("PUT", path, "{"+some+"}", 200, quota(some))
 	f.want("GET", path, "", 200, quota(some))
-	f.refused("PUT", path, `{"bytes_per_sec":-1}`, 400, "invalid_request", "numbers from 0")
-	f.refused("PUT", path, `{"bytes":1}`, 400, "invalid_request", `"bytes"`)
-	f.refused("POST", path, `{}`, 405, "method_not_allowed", "GET, PUT, DELETE")
+	f.wantError("PUT", path, `{"bytes_per_sec":-1}`, 400, "invalid_request", "must not be negative")
+	f.wantError("PUT", path, `{"bytes":1}`, 400, "invalid_request", `"bytes"`)
+	f.wantError("POST", path, `{}`, 405, "method_not_allowed", "GET, PUT, DELETE")
 	f.do("POST", streams, `{"stream":"a"}`)
 	f.do("POST", streams, `{"stream":"b"}`)
-	f.refused("POST", streams, `{"stream":"c"}`, 409, "limit_exceeded", "2 streams")
+	f.wantError("POST", streams, `{"stream":"c"}`, 409, "limit_exceeded", "2 streams")
 	f.want("DELETE", path, "", 204, "")
 	f.want("GET", path, "", 200, quota(none))
 }

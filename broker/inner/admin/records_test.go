@@ -27,35 +27,35 @@ import (
 )
 
 const (
-	patience = 60 * time.Second
-	tenant   = "/v1/tenants/default"
-	streams  = tenant + "/namespaces/default/streams/"
-	rootKey  = "the-key-of-the-administrator-of-these-tests"
+	testTimeout = 60 * time.Second
+	tenant      = "/v1/tenants/default"
+	streams     = tenant + "/namespaces/default/streams/"
+	rootKey     = "the-key-of-the-administrator-of-these-tests"
 )
 
 var heavy = flag.Bool("heavy", false, "also run the slow tests")
 
-// A site is a real broker, with a client of its admin listener.
-type site struct {
+// A testBroker is a real broker with an HTTP client for its admin listener.
+type testBroker struct {
 	*clienttest.Broker
 	t   testing.TB
 	url string
 	web *http.Client
 }
 
-func newSite(t testing.TB, configure ...func(*broker.Config)) *site {
+func newTestBroker(t testing.TB, configure ...func(*broker.Config)) *testBroker {
 	small := func(c *broker.Config) { c.Admin, c.Cores, c.Log.SegmentBytes = "127.0.0.1:0", 1, 1<<20 }
 	b := clienttest.Run(t, slices.Insert(configure, 0, small)...)
-	s := &site{b, t, "http://" + b.AdminAddr().String(), &http.Client{Timeout: patience, Transport: new(http.Transport)}}
+	s := &testBroker{b, t, "http://" + b.AdminAddr().String(), &http.Client{Timeout: testTimeout, Transport: new(http.Transport)}}
 	t.Cleanup(s.web.CloseIdleConnections)
 	return s
 }
 
 func secured(t testing.TB) func(*broker.Config) {
-	return func(c *broker.Config) { c.Auth, c.AdminKeyFile = broker.AuthTokens, fileOf(t, rootKey) }
+	return func(c *broker.Config) { c.Auth, c.AdminKeyFile = broker.AuthTokens, writeTempFile(t, rootKey) }
 }
 
-func fileOf(t testing.TB, text string) string {
+func writeTempFile(t testing.TB, text string) string {
 	file := filepath.Join(t.TempDir(), "file")
 	check(t, os.WriteFile(file, []byte(text), 0o600))
 	return file
@@ -68,11 +68,12 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// await waits until so returns nothing to complain of.
-func await(t testing.TB, so func() (complaint string)) {
+// await polls until check returns an empty string. On timeout, it fails the test with the last
+// result.
+func await(t testing.TB, check func() (complaint string)) {
 	t.Helper()
-	for end := time.Now().Add(patience); ; <-time.After(40 * time.Millisecond) {
-		if complaint := so(); complaint == "" {
+	for end := time.Now().Add(testTimeout); ; <-time.After(40 * time.Millisecond) {
+		if complaint := check(); complaint == "" {
 			return
 		} else if time.Now().After(end) {
 			t.Fatal(complaint)
@@ -80,8 +81,9 @@ func await(t testing.TB, so func() (complaint string)) {
 	}
 }
 
-// send sends "METHOD path", as the administrator unless the headers say otherwise.
-func (s *site) send(line, body string, headers ...string) *http.Response {
+// send sends a request given as "METHOD path". It uses the administrator's key unless the headers
+// override it.
+func (s *testBroker) send(line, body string, headers ...string) *http.Response {
 	s.t.Helper()
 	method, path, _ := strings.Cut(line, " ")
 	request, err := http.NewRequest(method, s.url+path, strings.NewReader(body))
@@ -97,14 +99,14 @@ func (s *site) send(line, body string, headers ...string) *http.Response {
 
 func as(key string) []string { return []string{"Authorization", "Bearer " + key} }
 
-func (s *site) want(status int, line, body string, headers ...string) []byte {
+func (s *testBroker) want(status int, line, body string, headers ...string) []byte {
 	s.t.Helper()
 	response := s.send(line, body, headers...)
-	answer, err := io.ReadAll(response.Body)
+	responseBody, err := io.ReadAll(response.Body)
 	if err != nil || response.StatusCode != status {
-		s.t.Fatalf("%s: %d %.300s, %v; want %d", line, response.StatusCode, answer, err, status)
+		s.t.Fatalf("%s: %d %.300s, %v; want %d", line, response.StatusCode, responseBody, err, status)
 	}
-	return answer
+	return responseBody
 }
 
 func decode[T any](t testing.TB, text []byte) (value T) {
@@ -113,22 +115,22 @@ func decode[T any](t testing.TB, text []byte) (value T) {
 	return value
 }
 
-func (s *site) key(name, role string) string {
-	made := decode[api.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
-	s.grant(made.Principal, role)
-	return made.Key
+func (s *testBroker) key(name, role string) string {
+	created := decode[api.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
+	s.grant(created.Principal, role)
+	return created.Key
 }
 
-func (s *site) grant(user, role string) {
+func (s *testBroker) grant(user, role string) {
 	s.want(201, "POST "+tenant+"/rbac/groupings", fmt.Sprintf(`{"user":%q,"role":"role:%s"}`, user, role))
 }
 
-func (s *site) create(name string, shards uint32, durable bool) {
+func (s *testBroker) create(name string, shards uint32, durable bool) {
 	check(s.t, s.CreateStream(s.t.Context(), broker.StreamConfig{Name: name, Shards: shards, Durable: durable}))
 }
 
 // fill appends one batch of n equal records to the first shard.
-func (s *site) fill(name string, n int, payload string) {
+func (s *testBroker) fill(name string, n int, payload string) {
 	stream, err := s.Catalog().Stream("default", "default", name)
 	check(s.t, err)
 	batch := &shard.Append{Count: uint32(n), Records: bytes.Repeat(record.Append(nil, []byte(payload)), n)}
@@ -138,8 +140,8 @@ func (s *site) fill(name string, n int, payload string) {
 	}
 }
 
-// scan follows the cursors of a query to their end.
-func (s *site) scan(name, query string) (items []api.Record, pages int) {
+// scan reads all pages of a record query.
+func (s *testBroker) scan(name, query string) (items []api.Record, pages int) {
 	s.t.Helper()
 	for cursor := ""; pages == 0 || cursor != ""; pages++ {
 		page := decode[api.RecordPage](s.t, s.want(200, "GET "+streams+name+"/records?"+query+"&cursor="+cursor, ""))
@@ -149,7 +151,7 @@ func (s *site) scan(name, query string) (items []api.Record, pages int) {
 }
 
 // follow opens an event stream. Each call of next returns the data of an event, nil at the end.
-func (s *site) follow(path string, headers ...string) (next func() []byte) {
+func (s *testBroker) follow(path string, headers ...string) (next func() []byte) {
 	lines := bufio.NewReader(s.send("GET "+path, "", append(headers, "Accept", "text/event-stream")...).Body)
 	return func() []byte {
 		for {
@@ -165,22 +167,22 @@ func (s *site) follow(path string, headers ...string) (next func() []byte) {
 	}
 }
 
-// TestRecords publishes and reads through each broker of a cluster, on disk and in memory.
+// The test covers durable and in-memory streams, through each broker of a cluster.
 func TestRecords(t *testing.T) {
 	t.Parallel()
-	sites := []*site{newSite(t, secured(t))}
+	brokers := []*testBroker{newTestBroker(t, secured(t))}
 	for range 2 {
-		token, err := sites[0].Invite()
+		token, err := brokers[0].Invite()
 		check(t, err)
-		sites = append(sites, newSite(t, secured(t), func(c *broker.Config) { c.Cluster.Join = fileOf(t, token) }))
+		brokers = append(brokers, newTestBroker(t, secured(t), func(c *broker.Config) { c.Cluster.Join = writeTempFile(t, token) }))
 	}
-	shop := as(sites[0].key("shop", "publisher"))
-	sites[0].create("disk", 3, true)
-	sites[0].create("memory", 3, false)
+	shop := as(brokers[0].key("shop", "publisher"))
+	brokers[0].create("disk", 3, true)
+	brokers[0].create("memory", 3, false)
 	await(t, func() string {
-		for _, s := range sites {
+		for _, s := range brokers {
 			if _, err := s.Catalog().Stream("default", "default", "memory"); err != nil || !s.Cluster().Stable {
-				return "the cluster is not at rest"
+				return "the cluster is not stable"
 			}
 		}
 		return ""
@@ -188,10 +190,10 @@ func TestRecords(t *testing.T) {
 	for _, name := range []string{"disk", "memory"} {
 		for i, letter := range "ABCDEFGHIJKL" {
 			body := fmt.Sprintf(`{"shard":%d,"payload":"%c","headers":{"half":"h%d"}}`, i%3, letter, i/6)
-			sites[i/4].want(201, "POST "+streams+name+"/records", body, shop...)
+			brokers[i/4].want(201, "POST "+streams+name+"/records", body, shop...)
 		}
-		sites[1].want(201, "POST "+streams+name+"/records", `{"key":"k","payload":"M"}`)
-		all, _ := sites[0].scan(name, "")
+		brokers[1].want(201, "POST "+streams+name+"/records", `{"key":"k","payload":"M"}`)
+		all, _ := brokers[0].scan(name, "")
 		if r := all[1]; r.Publisher != "key:shop" || r.Headers["half"] != "h1" || r.Shard != 2 {
 			t.Errorf("%s: %+v", name, r)
 		}
@@ -201,7 +203,7 @@ func TestRecords(t *testing.T) {
 			fmt.Sprint("find=half&shard=2&offset=", all[7].Offset): "FIL",
 			"time=2100-01-01T00:00:00Z":                            "",
 		} {
-			for i, s := range sites {
+			for i, s := range brokers {
 				got := ""
 				items, _ := s.scan(name, query)
 				for _, r := range items {
@@ -215,9 +217,9 @@ func TestRecords(t *testing.T) {
 	}
 }
 
-func TestSearchIsBounded(t *testing.T) {
+func TestSearchStopsAtScanLimits(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newTestBroker(t)
 	s.create("hay", 1, true)
 	for range 25 {
 		s.fill("hay", 1, "needle")
@@ -235,12 +237,12 @@ func TestSearchIsBounded(t *testing.T) {
 	}
 }
 
-// largest is nearly 16 MiB of terminal codes and invalid UTF-8.
-func largest() []byte { return bytes.Repeat([]byte("\x1b[2J\xff\x00<b"), 2<<20-32) }
+// largestPayload returns nearly 16 MiB of terminal escape codes and invalid UTF-8.
+func largestPayload() []byte { return bytes.Repeat([]byte("\x1b[2J\xff\x00<b"), 2<<20-32) }
 
 func TestLargeRecords(t *testing.T) {
 	t.Parallel()
-	s, big := newSite(t), largest()
+	s, big := newTestBroker(t), largestPayload()
 	s.create("big", 1, true)
 	c := s.Client(client.WithTransport(client.TCP))
 	for _, payload := range [][]byte{big, nil, big, bytes.Repeat([]byte("€"), 5000), nil} {
@@ -255,7 +257,7 @@ func TestLargeRecords(t *testing.T) {
 		t.Errorf("%d of %d bytes, key %q", len(r.PayloadBase64), r.Bytes, r.KeyBase64)
 	}
 	if items[1].Payload == nil {
-		t.Error("text was cut inside a character")
+		t.Error("text was truncated inside a character")
 	}
 	if !bytes.Equal(s.want(200, "GET "+streams+"big/records/0/2/payload", ""), big) {
 		t.Error("the download differs")
@@ -265,7 +267,7 @@ func TestLargeRecords(t *testing.T) {
 
 func TestLargeKeysEndAPage(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newTestBroker(t)
 	s.create("keys", 1, true)
 	c := s.Client()
 	for range 50 {
@@ -277,9 +279,9 @@ func TestLargeKeysEndAPage(t *testing.T) {
 	}
 }
 
-func TestRecordsKeepRightsAndQuotas(t *testing.T) {
+func TestRecordRoutesEnforcePermissionsAndQuotas(t *testing.T) {
 	t.Parallel()
-	s, path := newSite(t, secured(t)), " "+streams+"orders/records"
+	s, path := newTestBroker(t, secured(t)), " "+streams+"orders/records"
 	body := fmt.Sprintf(`{"payload":%q}`, strings.Repeat("secret", 200))
 	s.create("orders", 1, true)
 	s.want(403, "POST"+path, body, as(s.key("reader", "subscriber"))...)
@@ -298,7 +300,7 @@ func TestRecordsKeepRightsAndQuotas(t *testing.T) {
 
 func TestRecordsShowInTheStatus(t *testing.T) {
 	t.Parallel()
-	s, path := newSite(t, secured(t)), " "+streams+"orders/records"
+	s, path := newTestBroker(t, secured(t)), " "+streams+"orders/records"
 	s.create("orders", 1, false)
 	s.want(200, "PUT "+tenant+"/quota", `{"delivered_bytes_per_sec":1}`)
 	await(t, func() string {
@@ -312,19 +314,19 @@ func TestRecordsShowInTheStatus(t *testing.T) {
 	})
 }
 
-func TestRefusedRequestsAreAProblem(t *testing.T) {
+func TestRejectedRequestsAreReportedAsAProblem(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, secured(t))
+	s := newTestBroker(t, secured(t))
 	shop := s.key("shop", "publisher")
 	await(t, func() string {
 		s.want(403, "GET "+streams+"orders/records", "", as(shop)...)
 		s.want(401, "GET /metrics", "", as("forged")...)
-		told := ""
+		problems := ""
 		for _, p := range s.Problems() {
-			told += fmt.Sprintln(p, p.Impact, p.Command)
+			problems += fmt.Sprintln(p, p.Impact, p.Command)
 		}
-		if !strings.Contains(told, "subscribe stream:default/default/orders") || !strings.Contains(told, "GET /metrics") {
-			return "the problems are " + told
+		if !strings.Contains(problems, "subscribe stream:default/default/orders") || !strings.Contains(problems, "GET /metrics") {
+			return "the problems are " + problems
 		}
 		return ""
 	})
@@ -332,7 +334,7 @@ func TestRefusedRequestsAreAProblem(t *testing.T) {
 
 func TestLiveTail(t *testing.T) {
 	t.Parallel()
-	s, path := newSite(t, secured(t)), streams+"orders/records?limit=10"
+	s, path := newTestBroker(t, secured(t)), streams+"orders/records?limit=10"
 	s.create("orders", 1, false)
 	s.fill("orders", 3, "old")
 	next := s.follow(path, as(s.key("ann", "subscriber"))...)
@@ -352,7 +354,7 @@ func TestLiveTail(t *testing.T) {
 		t.Errorf("the fourth stream of a host stays open, or does not resume: %+v", page)
 	}
 	s.want(204, "DELETE "+tenant+"/keys/ann", "")
-	for next() != nil { // fails after patience
+	for next() != nil { // fails after testTimeout if the stream stays open
 	}
 }
 
@@ -361,7 +363,7 @@ func TestEventsOutlastTheTimeouts(t *testing.T) {
 		t.Skip("slow test; run it with -heavy")
 	}
 	t.Parallel()
-	next := newSite(t).follow("/v1/status")
+	next := newTestBroker(t).follow("/v1/status")
 	for began := time.Now(); time.Since(began) < 34*time.Second; {
 		if next() == nil {
 			t.Fatalf("the stream has ended after %v", time.Since(began))
@@ -369,10 +371,10 @@ func TestEventsOutlastTheTimeouts(t *testing.T) {
 	}
 }
 
-// TestGarbageAtEveryRoute wants an answer to everything, and no change from another origin.
-func TestGarbageAtEveryRoute(t *testing.T) {
+// No malformed request may cause a server error, and no cross-origin request may change anything.
+func TestEveryRouteSurvivesMalformedInput(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, secured(t))
+	s := newTestBroker(t, secured(t))
 	s.create("default", 2, true)
 	names := regexp.MustCompile(`\{\w+\}`)
 	for route := range rbac.RouteRequirements {

@@ -4,19 +4,22 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"felix/broker/api"
 )
 
 const streams = "/v1/tenants/t1/namespaces/n1/streams"
 
-// scope creates t1/n1.
-func (f *fixture) scope() {
+// createNamespace creates tenant t1 and namespace n1.
+func (f *fixture) createNamespace() {
 	f.t.Helper()
 	f.want("POST", "/v1/tenants", `{"tenant_id":"t1","display_name":"Tenant <1>"}`, 201, `{"tenant_id":"t1","display_name":"Tenant <1>"}`)
 	f.want("POST", "/v1/tenants/t1/namespaces", `{"namespace":"n1","display_name":"N"}`, 201, `{"namespace":"n1","display_name":"N"}`)
 }
 
-// holdsNothing is the answer to GET about an empty stream; a list leaves the shards out.
-func holdsNothing(stream string, shards int) string {
+// withEmptyContents adds the contents of an empty stream to its JSON. For a list item, which has no
+// per-shard contents, pass 0 shards.
+func withEmptyContents(stream string, shards int) string {
 	const none = `{"records":0,"bytes":0,"first_offset":0,"next_offset":0}`
 	stream = strings.TrimSuffix(stream, "}") + `,"contents":` + none
 	if shards > 0 {
@@ -28,118 +31,117 @@ func holdsNothing(stream string, shards int) string {
 func TestTenants(t *testing.T) {
 	f := newFixture(t)
 	f.want("GET", "/v1/tenants", "", 200, `{"items":[]}`)
-	f.scope()
+	f.createNamespace()
 	f.want("POST", "/v1/tenants", `{"tenant_id":"t1","display_name":"Tenant <1>"}`, 200, `{"tenant_id":"t1","display_name":"Tenant <1>"}`)
 	f.want("GET", "/v1/tenants/t1", "", 200, `{"tenant_id":"t1","display_name":"Tenant <1>"}`)
-	f.refused("POST", "/v1/tenants", `{"tenant_id":"t1","display_name":"other"}`, 409, "conflict", "t1")
-	f.refused("POST", "/v1/tenants", `{"tenant_id":"../x"}`, 400, "invalid_request", "../x")
-	f.refused("POST", "/v1/tenants", `{}`, 400, "invalid_request", "empty")
-	f.refused("GET", "/v1/tenants/none", "", 404, "not_found", "none")
+	f.wantError("POST", "/v1/tenants", `{"tenant_id":"t1","display_name":"other"}`, 409, "conflict", "t1")
+	f.wantError("POST", "/v1/tenants", `{"tenant_id":"../x"}`, 400, "invalid_request", "../x")
+	f.wantError("POST", "/v1/tenants", `{}`, 400, "invalid_request", "empty")
+	f.wantError("GET", "/v1/tenants/none", "", 404, "not_found", "none")
 	f.want("DELETE", "/v1/tenants/t1", "", 204, "")
-	f.refused("DELETE", "/v1/tenants/t1", "", 404, "not_found", "t1")
-	f.refused("GET", "/v1/tenants/t1/namespaces", "", 404, "not_found", "t1")
+	f.wantError("DELETE", "/v1/tenants/t1", "", 404, "not_found", "t1")
+	f.wantError("GET", "/v1/tenants/t1/namespaces", "", 404, "not_found", "t1")
 }
 
 func TestNamespaces(t *testing.T) {
 	f := newFixture(t)
-	f.refused("POST", "/v1/tenants/t1/namespaces", `{"namespace":"n1"}`, 404, "not_found", "t1")
-	f.scope()
+	f.wantError("POST", "/v1/tenants/t1/namespaces", `{"namespace":"n1"}`, 404, "not_found", "t1")
+	f.createNamespace()
 	f.want("GET", "/v1/tenants/t1/namespaces", "", 200, `{"items":[{"namespace":"n1","display_name":"N"}]}`)
 	f.want("GET", "/v1/tenants/t1/namespaces/n1", "", 200, `{"namespace":"n1","display_name":"N"}`)
 	f.want("DELETE", "/v1/tenants/t1/namespaces/n1", "", 204, "")
-	f.refused("GET", "/v1/tenants/t1/namespaces/n1", "", 404, "not_found", "n1")
-	f.refused("GET", streams, "", 404, "not_found", "n1")
+	f.wantError("GET", "/v1/tenants/t1/namespaces/n1", "", 404, "not_found", "n1")
+	f.wantError("GET", streams, "", 404, "not_found", "n1")
 }
 
 func TestStreams(t *testing.T) {
 	f := newFixture(t)
-	f.refused("POST", streams, `{"stream":"s"}`, 404, "not_found", "t1")
-	f.scope()
+	f.wantError("POST", streams, `{"stream":"s"}`, 404, "not_found", "t1")
+	f.createNamespace()
 	const plain = `{"stream":"s","kind":"Stream","shards":1,"replication_factor":1,"consistency":"Leader","delivery":"AtLeastOnce","durable":false,"on_slow":"drop_new"}`
 	f.want("POST", streams, `{"stream":"s"}`, 201, plain)
 	f.want("POST", streams, `{"stream":"s"}`, 200, plain)
-	f.want("GET", streams+"/s", "", 200, holdsNothing(plain, 1))
-	f.refused("POST", streams, `{"stream":"s","shards":2}`, 409, "conflict", "shards", "1", "2")
+	f.want("GET", streams+"/s", "", 200, withEmptyContents(plain, 1))
+	f.wantError("POST", streams, `{"stream":"s","shards":2}`, 409, "conflict", "shards", "1", "2")
 
 	const full = `{"stream":"q","kind":"Queue","shards":8,"replication_factor":1,"retention":{"max_age_seconds":60,"max_size_bytes":1048576},"consistency":"Quorum","delivery":"AtMostOnce","durable":false,"region":"eu","routing":"jump_hash","on_slow":"block"}`
 	f.want("POST", streams, full, 201, full)
-	f.want("GET", streams, "", 200, `{"items":[`+holdsNothing(full, 0)+`,`+holdsNothing(plain, 0)+`]}`)
+	f.want("GET", streams, "", 200, `{"items":[`+withEmptyContents(full, 0)+`,`+withEmptyContents(plain, 0)+`]}`)
 
 	f.want("PATCH", streams+"/s", `{"on_slow":"drop_old","shards":1,"retention":{"max_age_seconds":5}}`, 200,
 		`{"stream":"s","kind":"Stream","shards":1,"replication_factor":1,"retention":{"max_age_seconds":5},"consistency":"Leader","delivery":"AtLeastOnce","durable":false,"on_slow":"drop_old"}`)
-	f.refused("PATCH", streams+"/s", `{"shards":2}`, 409, "conflict", "shards", "1", "2")
-	f.refused("PATCH", streams+"/s", `{"stream":"other"}`, 409, "conflict", "stream")
-	f.refused("PATCH", streams+"/s", `{"routing":"jump_hash"}`, 409, "conflict", "routing", "modulo")
-	f.refused("PATCH", streams+"/s", `{"on_slow":"catch_up"}`, 400, "invalid_request", "drop_new, drop_old or block")
-	f.refused("PATCH", streams+"/s", `{"retention":{"max_age_seconds":0}}`, 400, "invalid_request", "leave it out")
-	f.refused("PATCH", streams+"/none", `{"on_slow":"block"}`, 404, "not_found", "none")
+	f.wantError("PATCH", streams+"/s", `{"shards":2}`, 409, "conflict", "shards", "1", "2")
+	f.wantError("PATCH", streams+"/s", `{"stream":"other"}`, 409, "conflict", "stream")
+	f.wantError("PATCH", streams+"/s", `{"routing":"jump_hash"}`, 409, "conflict", "routing", "modulo")
+	f.wantError("PATCH", streams+"/s", `{"on_slow":"catch_up"}`, 400, "invalid_request", "drop_new, drop_old or block")
+	f.wantError("PATCH", streams+"/s", `{"retention":{"max_age_seconds":0}}`, 400, "invalid_request", "leave it out")
+	f.wantError("PATCH", streams+"/none", `{"on_slow":"block"}`, 404, "not_found", "none")
 
 	f.want("DELETE", streams+"/s", "", 204, "")
-	f.refused("GET", streams+"/s", "", 404, "not_found", "s")
-	f.refused("DELETE", streams+"/s", "", 404, "not_found", "s")
+	f.wantError("GET", streams+"/s", "", 404, "not_found", "s")
+	f.wantError("DELETE", streams+"/s", "", 404, "not_found", "s")
 	f.want("POST", streams, `{"stream":"s"}`, 201, plain)
 }
 
-// TestDurableStreams makes streams that are kept in a log, and changes them.
 func TestDurableStreams(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	const plain = `{"stream":"s","kind":"Stream","shards":1,"replication_factor":1,"consistency":"Leader","delivery":"AtLeastOnce","durable":true,"on_slow":"catch_up","fsync_mode":"on_commit"}`
 	f.want("POST", streams, `{"stream":"s","durable":true}`, 201, plain)
 	f.want("POST", streams, `{"stream":"s","durable":true}`, 200, plain)
 	f.want("POST", streams, plain, 200, plain)
-	f.want("GET", streams+"/s", "", 200, holdsNothing(plain, 1))
-	f.refused("POST", streams, `{"stream":"s"}`, 409, "conflict", "durable", "true")
-	f.refused("POST", streams, `{"stream":"s","durable":true,"fsync_mode":"none"}`, 409, "conflict", "fsync mode", "on_commit", "none")
+	f.want("GET", streams+"/s", "", 200, withEmptyContents(plain, 1))
+	f.wantError("POST", streams, `{"stream":"s"}`, 409, "conflict", "durable", "true")
+	f.wantError("POST", streams, `{"stream":"s","durable":true,"fsync_mode":"none"}`, 409, "conflict", "fsync mode", "on_commit", "none")
 
 	const full = `{"stream":"q","kind":"Stream","shards":2,"replication_factor":1,"retention":{"max_age_seconds":60,"max_size_bytes":1048576},"consistency":"Leader","delivery":"AtLeastOnce","durable":true,"on_slow":"drop_new","fsync_mode":"periodic"}`
 	f.want("POST", streams, full, 201, full)
-	f.want("GET", streams, "", 200, `{"items":[`+holdsNothing(full, 0)+`,`+holdsNothing(plain, 0)+`]}`)
+	f.want("GET", streams, "", 200, `{"items":[`+withEmptyContents(full, 0)+`,`+withEmptyContents(plain, 0)+`]}`)
 
 	f.want("PATCH", streams+"/s", `{"fsync_mode":"none","on_slow":"block","durable":true,"retention":{"max_size_bytes":4096}}`, 200,
 		`{"stream":"s","kind":"Stream","shards":1,"replication_factor":1,"retention":{"max_size_bytes":4096},"consistency":"Leader","delivery":"AtLeastOnce","durable":true,"on_slow":"block","fsync_mode":"none"}`)
 	f.want("PATCH", streams+"/s", `{"on_slow":"catch_up","fsync_mode":"on_commit"}`, 200, strings.Replace(plain, `"consistency"`, `"retention":{"max_size_bytes":4096},"consistency"`, 1))
 	f.want("PATCH", streams+"/s", `{"retention":{"settled":["a","b"]}}`, 200, strings.Replace(plain, `"consistency"`, `"retention":{"settled":["a","b"]},"consistency"`, 1))
-	f.refused("PATCH", streams+"/s", `{"retention":{"settled":["a/b"]}}`, 400, "invalid_request", "group name")
-	f.refused("PATCH", streams+"/s", `{"fsync_mode":"often"}`, 400, "invalid_request", "on_commit, periodic or none")
-	f.refused("PATCH", streams+"/s", `{"on_slow":"x"}`, 400, "invalid_request", "catch_up, drop_new, drop_old or block")
-	f.refused("PATCH", streams+"/s", `{"durable":false}`, 409, "conflict", "durable")
+	f.wantError("PATCH", streams+"/s", `{"retention":{"settled":["a/b"]}}`, 400, "invalid_request", "group name")
+	f.wantError("PATCH", streams+"/s", `{"fsync_mode":"often"}`, 400, "invalid_request", "on_commit, periodic or none")
+	f.wantError("PATCH", streams+"/s", `{"on_slow":"x"}`, 400, "invalid_request", "catch_up, drop_new, drop_old or block")
+	f.wantError("PATCH", streams+"/s", `{"durable":false}`, 409, "conflict", "durable")
 
 	f.do("POST", streams, `{"stream":"m"}`)
-	f.refused("PATCH", streams+"/m", `{"fsync_mode":"none"}`, 400, "invalid_request", "in memory")
+	f.wantError("PATCH", streams+"/m", `{"fsync_mode":"none"}`, 400, "invalid_request", "in memory")
 	f.want("DELETE", streams+"/s", "", 204, "")
 }
 
 func TestCaches(t *testing.T) {
 	f := startFixture(t, true)
-	f.scope()
+	f.createNamespace()
 	const caches = "/v1/tenants/t1/namespaces/n1/caches"
-	const made = `{"cache":"c","display_name":"C","shards":2,"replication_factor":1,"consistency":"Leader","durable":true,"fsync_mode":"on_commit"}`
+	const created = `{"cache":"c","display_name":"C","shards":2,"replication_factor":1,"consistency":"Leader","durable":true,"fsync_mode":"on_commit"}`
 	f.want("GET", caches, "", 200, `{"items":[]}`)
-	f.want("POST", caches, `{"cache":"c","display_name":"C","shards":2,"replication_factor":1,"consistency":"Leader"}`, 201, made)
-	f.want("POST", caches, made, 200, made)
-	f.refused("POST", caches, `{"cache":"c","shards":3}`, 409, "conflict", `cache "t1/n1/c"`, "shards", "2", "3")
-	f.refused("POST", caches, `{"cache":"d","shards":0}`, 400, "invalid_request", "shards is 0")
-	f.refused("POST", caches, `{"cache":"d","on_slow":"block"}`, 400, "invalid_request", "on_slow")
-	holds := func(cache string) string {
+	f.want("POST", caches, `{"cache":"c","display_name":"C","shards":2,"replication_factor":1,"consistency":"Leader"}`, 201, created)
+	f.want("POST", caches, created, 200, created)
+	f.wantError("POST", caches, `{"cache":"c","shards":3}`, 409, "conflict", `cache "t1/n1/c"`, "shards", "2", "3")
+	f.wantError("POST", caches, `{"cache":"d","shards":0}`, 400, "invalid_request", "shards is 0")
+	f.wantError("POST", caches, `{"cache":"d","on_slow":"block"}`, 400, "invalid_request", "on_slow")
+	withContents := func(cache string) string {
 		return strings.TrimSuffix(cache, "}") + `,"contents":{"values":0,"counters":0,"bytes":0}}`
 	}
-	f.want("GET", caches, "", 200, `{"items":[`+holds(made)+`]}`)
-	f.want("PATCH", caches+"/c", `{"display_name":"D"}`, 200, strings.Replace(made, `"C"`, `"D"`, 1))
-	f.want("GET", caches+"/c", "", 200, holds(strings.Replace(made, `"C"`, `"D"`, 1)))
-	f.refused("PATCH", caches+"/c", `{"shards":5}`, 409, "conflict", "shards")
-	f.refused("PATCH", caches+"/x", `{"display_name":"D"}`, 404, "not_found", "cache not found")
-	f.refused("GET", streams+"/c", "", 404, "not_found", "stream not found")
+	f.want("GET", caches, "", 200, `{"items":[`+withContents(created)+`]}`)
+	f.want("PATCH", caches+"/c", `{"display_name":"D"}`, 200, strings.Replace(created, `"C"`, `"D"`, 1))
+	f.want("GET", caches+"/c", "", 200, withContents(strings.Replace(created, `"C"`, `"D"`, 1)))
+	f.wantError("PATCH", caches+"/c", `{"shards":5}`, 409, "conflict", "shards")
+	f.wantError("PATCH", caches+"/x", `{"display_name":"D"}`, 404, "not_found", "cache not found")
+	f.wantError("GET", streams+"/c", "", 404, "not_found", "stream not found")
 	f.want("GET", streams, "", 200, `{"items":[]}`)
 	f.want("POST", caches, `{"cache":"m","durable":false}`, 201,
 		`{"cache":"m","display_name":"","shards":1,"replication_factor":1,"consistency":"Leader","durable":false}`)
 	f.want("DELETE", caches+"/c", "", 204, "")
-	f.refused("DELETE", caches+"/c", "", 404, "not_found", "cache not found")
+	f.wantError("DELETE", caches+"/c", "", 404, "not_found", "cache not found")
 }
 
-func TestStreamRefused(t *testing.T) {
+func TestInvalidStreamsAreRejected(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	for body, words := range map[string][]string{
 		`{}`:               {"empty"},
 		`{"stream":""}`:    {"empty"},
@@ -155,7 +157,7 @@ func TestStreamRefused(t *testing.T) {
 		`{"stream":"s","fsync_mode":"none"}`:                                 {`fsync_mode is "none", but the stream is in memory`},
 		`{"stream":"s","durable":true,"fsync_mode":"often"}`:                 {"on_commit, periodic or none"},
 		`{"stream":"s","durable":true,"on_slow":"x"}`:                        {"catch_up, drop_new, drop_old or block"},
-		`{"stream":"s","replication_factor":3}`:                              {"replication_factor is 3, but this is one broker"},
+		`{"stream":"s","replication_factor":3}`:                              {"replication_factor is 3, but only 1 is accepted"},
 		`{"stream":"s","kind":"Topic"}`:                                      {`kind is "Topic"; give Stream or Queue`},
 		`{"stream":"s","kind":"Cache"}`:                                      {`kind is "Cache"; give Stream or Queue`},
 		`{"stream":"s","consistency":"x"}`:                                   {"Leader or Quorum"},
@@ -167,25 +169,40 @@ func TestStreamRefused(t *testing.T) {
 		`{"stream":"s","retention":{"max_age":1}}`:                           {`"max_age"`},
 		`{"stream":"s","shards":0,"fsync_mode":"none","kind":"x"}`:           {"shards is 0", "fsync_mode is", "kind is"},
 	} {
-		f.refused("POST", streams, body, 400, "invalid_request", words...)
+		f.wantError("POST", streams, body, 400, "invalid_request", words...)
 	}
 	f.want("GET", streams, "", 200, `{"items":[]}`)
 }
 
-// TestPages reads a list in pieces and gets every item once.
-func TestPages(t *testing.T) {
+func TestStreamListIsPaginated(t *testing.T) {
 	f := newFixture(t)
-	f.scope()
+	f.createNamespace()
 	for i := range 7 {
 		f.do("POST", streams, fmt.Sprintf(`{"stream":"s%d"}`, i))
 	}
 	item := func(i int) string {
-		return holdsNothing(fmt.Sprintf(`{"stream":"s%d","kind":"Stream","shards":1,"replication_factor":1,"consistency":"Leader","delivery":"AtLeastOnce","durable":false,"on_slow":"drop_new"}`, i), 0)
+		return withEmptyContents(fmt.Sprintf(`{"stream":"s%d","kind":"Stream","shards":1,"replication_factor":1,"consistency":"Leader","delivery":"AtLeastOnce","durable":false,"on_slow":"drop_new"}`, i), 0)
 	}
 	f.want("GET", streams+"?limit=3", "", 200, `{"items":[`+item(0)+`,`+item(1)+`,`+item(2)+`],"next_cursor":"s2"}`)
 	f.want("GET", streams+"?limit=3&cursor=s2", "", 200, `{"items":[`+item(3)+`,`+item(4)+`,`+item(5)+`],"next_cursor":"s5"}`)
 	f.want("GET", streams+"?limit=3&cursor=s5", "", 200, `{"items":[`+item(6)+`]}`)
 	for _, limit := range []string{"0", "-1", "10001", "x"} {
-		f.refused("GET", streams+"?limit="+limit, "", 400, "invalid_request", "1 to 10000")
+		f.wantError("GET", streams+"?limit="+limit, "", 400, "invalid_request", "1 to 10000")
+	}
+}
+
+func TestNotFoundReasonNamesTheMissingParent(t *testing.T) {
+	f := newFixture(t)
+	f.createNamespace()
+	for path, want := range map[string]string{
+		"/v1/tenants/none/namespaces/n1/streams/s": api.ReasonTenantNotFound,
+		"/v1/tenants/t1/namespaces/none/streams/s": api.ReasonNamespaceNotFound,
+		streams + "/none":                          "",
+	} {
+		var got api.Error
+		f.as("", "GET", path, "", 404, &got)
+		if got.Reason != want {
+			t.Errorf("GET %s: reason is %q, want %q", path, got.Reason, want)
+		}
 	}
 }

@@ -9,9 +9,9 @@ import (
 	"testing"
 )
 
-func TestSessionNeedsBothHalves(t *testing.T) {
+func TestSessionNeedsCookieAndProof(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, secured(t))
+	s := newTestBroker(t, secured(t))
 	key := s.key("ann", "operator")
 	signIn := func() (cookie, proof []string) {
 		response := s.send("POST /console/session", "", as(key)...)
@@ -32,7 +32,8 @@ func TestSessionNeedsBothHalves(t *testing.T) {
 	for _, half := range [][]string{cookie, proof, slices.Concat(cookie, otherProof)} {
 		s.want(401, "GET /metrics", "", half...)
 	}
-	s.want(401, "POST /console/session", "", both...) // a session makes no other
+	// a session cannot be used to create another session
+	s.want(401, "POST /console/session", "", both...)
 	s.want(204, "DELETE /console/session", "", both...)
 	s.want(401, "GET /metrics", "", both...)
 	s.want(200, "GET /metrics", "", other...)
@@ -42,14 +43,15 @@ func TestSessionNeedsBothHalves(t *testing.T) {
 
 func TestConsoleFiles(t *testing.T) {
 	t.Parallel()
-	s, total := newSite(t, secured(t)), 0
+	s, total := newTestBroker(t, secured(t)), 0
 	files, err := os.ReadDir("console")
 	check(t, err)
 	for _, file := range files {
 		total += len(s.want(200, "GET /console/"+file.Name(), "", as("")...))
 	}
-	if t.Logf("%d bytes", total); total > 100_000 {
-		t.Error("the console may have 100 KB")
+	t.Logf("%d bytes", total)
+	if total > 100_000 {
+		t.Error("the console exceeds its size limit of 100 KB")
 	}
 	page := s.send("GET /", "", "Authorization", "", "Accept", "text/html")
 	policy := page.Header.Get("Content-Security-Policy")

@@ -14,24 +14,24 @@ import (
 func TestSubscriptions(t *testing.T) {
 	f := newFixture(t)
 	const all = "/v1/tenants/t1/namespaces/n1/subscriptions"
-	var asked flx.SubscriptionQuery
+	var query flx.SubscriptionQuery
 	var page []flx.SubscriptionInfo
 	var more bool
 	var failed error
 	f.subscriptions = func(q flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error) {
-		asked = q
+		query = q
 		return page, more, failed
 	}
-	f.refused("GET", all, "", 404, "not_found", "t1")
-	f.scope()
-	f.refused("GET", streams+"/none/subscriptions", "", 404, "not_found", "none")
+	f.wantError("GET", all, "", 404, "not_found", "t1")
+	f.createNamespace()
+	f.wantError("GET", streams+"/none/subscriptions", "", 404, "not_found", "none")
 	f.do("POST", streams, `{"stream":"s"}`)
 	f.want("GET", all, "", 200, `{"items":[]}`)
 	want := func(q flx.SubscriptionQuery) {
 		t.Helper()
 		q.TenantID, q.Namespace = "t1", "n1"
-		if asked != q {
-			t.Errorf("asked for %+v, want %+v", asked, q)
+		if query != q {
+			t.Errorf("asked for %+v, want %+v", query, q)
 		}
 	}
 	want(flx.SubscriptionQuery{Limit: 1000})
@@ -51,9 +51,9 @@ func TestSubscriptions(t *testing.T) {
 	want(flx.SubscriptionQuery{Limit: 1000, After: cursor, HasAfter: true})
 
 	for _, reject := range []string{"limit=0", "limit=1001", "limit=x", "cursor=s", "cursor=s/x/1", "cursor=s/1/-1", "cursor=s/4294967296/1", "dropping=maybe"} {
-		f.refused("GET", all+"?"+reject, "", 400, "invalid_request", "give")
+		f.wantError("GET", all+"?"+reject, "", 400, "invalid_request", "give")
 	}
 	failed = fmt.Errorf("%w", core.ErrClosed)
-	f.refused("GET", all, "", 503, "unavailable")
-	f.refused("POST", all, "", 405, "method_not_allowed")
+	f.wantError("GET", all, "", 503, "unavailable")
+	f.wantError("POST", all, "", 405, "method_not_allowed")
 }

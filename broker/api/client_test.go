@@ -1,0 +1,104 @@
+package api_test
+
+import (
+	"errors"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"slices"
+	"strings"
+	"testing"
+
+	"felix/broker/api"
+)
+
+func newClient(t *testing.T, handler http.HandlerFunc) *api.Client {
+	server := httptest.NewServer(handler)
+	t.Cleanup(server.Close)
+	return &api.Client{BaseURL: server.URL, Token: api.StaticToken("secret"), DisableKeepAlives: true}
+}
+
+func respond(status int, body string) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Location", "/elsewhere")
+		w.WriteHeader(status)
+		io.WriteString(w, body)
+	}
+}
+
+func TestDoSendsTokenAndOmitsUnsetFields(t *testing.T) {
+	c := newClient(t, func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		got := r.Header.Get("Authorization") + " " + r.URL.EscapedPath() + " " + string(body)
+		if want := `Bearer secret /v1/tenants/a%2Fb/namespaces/n {"stream":"s","durable":false}`; got != want {
+			t.Errorf("request is %s, want %s", got, want)
+		}
+		respond(http.StatusCreated, `{"stream":"s","added_later":1}`)(w, r)
+	})
+	var stream api.Stream
+	request := api.StreamRequest{Stream: "s", Durable: new(false)}
+	status, err := c.Do(t.Context(), http.MethodPost, api.NamespacePath("a/b", "n"), request, &stream)
+	if status != http.StatusCreated || err != nil || stream.Stream != "s" {
+		t.Errorf("got %d, %+v, %v", status, stream, err)
+	}
+}
+
+func TestDoReturnsTheBrokersError(t *testing.T) {
+	c := newClient(t, respond(404, `{"code":"not_found","message":"m","reason":"tenant_not_found"}`))
+	_, err := c.Do(t.Context(), http.MethodGet, "/", nil, nil)
+	want := api.Error{Status: 404, Code: api.CodeNotFound, Message: "m", Reason: api.ReasonTenantNotFound}
+	if got, ok := errors.AsType[*api.Error](err); !ok || *got != want {
+		t.Errorf("got %#v, want %#v", err, want)
+	}
+}
+
+func TestDoReportsForeignResponsesAndFollowsNoRedirect(t *testing.T) {
+	for _, status := range []int{http.StatusOK, http.StatusFound, http.StatusBadGateway} {
+		c := newClient(t, respond(status, "<html>"))
+		_, err := c.Do(t.Context(), http.MethodGet, "/path?query", nil, new(api.Stream))
+		want := api.UnexpectedResponseError{Status: status, Path: "/path"}
+		if got, ok := errors.AsType[*api.UnexpectedResponseError](err); !ok || *got != want {
+			t.Errorf("got %v, want %v", err, &want)
+		}
+	}
+}
+
+func TestDoRejectsInvalidUTF8(t *testing.T) {
+	c := newClient(t, respond(http.StatusOK, ""))
+	for name, want := range map[string]error{"\xff": api.ErrInvalidUTF8, "\ufffd": nil, `\ufffd`: nil} {
+		if _, err := c.Do(t.Context(), http.MethodPost, "/", api.Tenant{DisplayName: name}, nil); err != want {
+			t.Errorf("%q: got %v, want %v", name, err, want)
+		}
+	}
+}
+
+func TestListAllFollowsCursorsAndKeepsTheQuery(t *testing.T) {
+	pages := map[string]string{"q=1": `{"items":[1,2],"next_cursor":"c"}`, "cursor=c&q=1": `{"items":[3]}`}
+	c := newClient(t, func(w http.ResponseWriter, r *http.Request) { io.WriteString(w, pages[r.URL.RawQuery]) })
+	query := url.Values{"q": {"1"}}
+	items, err := api.ListAll[int](t.Context(), c, "/", query)
+	if err != nil || !slices.Equal(items, []int{1, 2, 3}) || len(query) != 1 {
+		t.Errorf("got %v, %v; the query is now %v", items, err, query)
+	}
+}
+
+func TestUnreadyBrokerIsNotAnError(t *testing.T) {
+	c := newClient(t, respond(http.StatusServiceUnavailable, `{"ready":false,"reasons":["draining"]}`))
+	if got, err := c.Readiness(t.Context()); err != nil || got.Ready || len(got.Reasons) != 1 {
+		t.Errorf("got %+v, %v", got, err)
+	}
+}
+
+func TestKeyRoundTrip(t *testing.T) {
+	key := api.FormatKey("acme", "ci_job", [32]byte{1})
+	tenant, name, _, err := api.ParseKey(key)
+	if tenant != "acme" || name != "ci_job" || err != nil || api.TenantOf(key) != "acme" {
+		t.Errorf("got %q, %q, %v", tenant, name, err)
+	}
+	for _, wrong := range []string{"", key[:len(key)-1], strings.Replace(key, "acme", "acmf", 1)} {
+		if _, _, _, err := api.ParseKey(wrong); err != api.ErrMalformedKey || api.TenantOf(wrong) != "" {
+			t.Errorf("%q: got %v, want ErrMalformedKey and no tenant", wrong, err)
+		}
+	}
+}
