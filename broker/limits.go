@@ -223,7 +223,7 @@ var allLimits = []Limit{
 		What: "records that a shard keeps for replay", AtBound: "the oldest go"},
 	{Field: "Delivery.RingBytes", Key: "replay_ring_max_bytes", Unit: inBytes, Low: 64 << 10, High: 1 << 36,
 		What: "bytes that a shard keeps for replay", AtBound: "the oldest records go"},
-	{Field: "Delivery.LeastRecords", Unit: "records", Low: 1, High: 1 << 24,
+	{Field: "Delivery.MinRecords", Unit: "records", Low: 1, High: 1 << 24,
 		What:    "records that a shard keeps for replay while memory is short",
 		AtBound: "they go only when rings alone exceed their half of the memory"},
 	{Field: "Groups.MaxWait", Key: "group_max_wait_ms", Reloads: true,
