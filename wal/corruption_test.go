@@ -153,7 +153,7 @@ func TestCorruptSnapshotSlotIsReported(t *testing.T) {
 	o.mustPublish(1, 1, 10)
 	o.mustClose()
 	for _, r := range wal.DataRanges(d, "l") {
-		if r.Description == "register" {
+		if r.Description == "snapshot_slot" {
 			d.FlipBit("l/"+r.Name, r.To-3, 1)
 		}
 	}

@@ -232,7 +232,7 @@ func TestForeignFilesAndNames(t *testing.T) {
 		}
 	}
 	first, second := filepath.Join(dir, "0000000000000001.seg"), filepath.Join(dir, "0000000000000063.seg")
-	rejected("renamed segment", "rename it back", func() error { return os.Rename(first, second) },
+	rejected("renamed segment", "restore its original name", func() error { return os.Rename(first, second) },
 		func() error { return os.Rename(second, first) })
 	content, err := os.ReadFile(first)
 	if err != nil {

@@ -27,11 +27,11 @@ func TestOpenChecksLogID(t *testing.T) {
 		t.Errorf("another log: %v", err)
 	}
 	empty := t.TempDir()
-	if _, err := tryOpen(t, empty, opts); err == nil || !strings.Contains(err.Error(), empty+" has no group ") {
+	if _, err := tryOpen(t, empty, opts); err == nil || !strings.Contains(err.Error(), empty+" contains no data of log ") {
 		t.Errorf("no log: %v", err)
 	}
 	if found, _ := filepath.Glob(filepath.Join(empty, "*.seg")); len(found) > 0 {
-		t.Errorf("a refused start made %v", found)
+		t.Errorf("the failed Open created %v", found)
 	}
 
 	// Segments without a readable log ID could have held any data.

@@ -242,7 +242,7 @@ func TestControlRecordsSurvive(t *testing.T) {
 		}
 		if v, off, ok, err := r.lane.ReadSnapshotSlotOffCore(3, 0); err != nil || !ok || off != 4 ||
 			!bytes.Equal(v, []byte("vote")) {
-			t.Errorf("register %q at %d, %v %v", v, off, ok, err)
+			t.Errorf("snapshot slot %q at %d, %v %v", v, off, ok, err)
 		}
 	}
 	r.close()
@@ -330,7 +330,7 @@ func TestOptionsReportEveryProblem(t *testing.T) {
 	if err == nil {
 		t.Fatal("accepted")
 	}
-	for _, want := range []string{"Now", "SegmentBytes 1000", "Groups 1", "IndexCache -1"} {
+	for _, want := range []string{"Now", "SegmentBytes is 1000", "GroupBuffers is 1", "IndexCacheSegments is -1"} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("%q is not in: %v", want, err)
 		}
