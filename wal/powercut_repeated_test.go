@@ -102,7 +102,7 @@ func TestRepeatedPowerCuts(t *testing.T) {
 		opts.FS = disk
 		l, rec, err := wal.Open("lane", opts)
 		if err != nil {
-			t.Fatalf("life %d: start refused: %v", life, err)
+			t.Fatalf("round %d: open: %v", life, err)
 		}
 		if err := checkLane(l, rec, acked, issued); err != nil {
 			t.Fatalf("life %d: %v", life, err)

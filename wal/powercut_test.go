@@ -211,7 +211,7 @@ func (c *crashChecker) check(image *faultfs.Disk, acked, issued map[uint64]cutSh
 	opts.FS, opts.Notify, opts.IdleMarkDelay = image, nil, time.Hour
 	l, rec, err := wal.Open("lane", opts)
 	if err != nil {
-		return fmt.Errorf("start refused: %w", err)
+		return fmt.Errorf("open: %w", err)
 	}
 	image.OnOp(nil)
 	err = checkLane(l, rec, acked, issued)
@@ -252,7 +252,7 @@ func (o *cutOwner) try(fn func(token uint64) error, done func()) {
 			return
 		}
 		if !errors.Is(err, wal.ErrBusy) {
-			o.t.Fatalf("refused: %v", err)
+			o.t.Fatalf("rejected: %v", err)
 		}
 		o.lane.Commit()
 		if o.lane.Drain(o) == 0 {

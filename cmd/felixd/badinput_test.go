@@ -146,7 +146,7 @@ func TestBadInput(t *testing.T) {
 		}, "lanes/lane-0", []string{"contains log ", "restore the original directory"}},
 		{"a renamed segment", func(data string) {
 			os.Rename(filepath.Join(lane(data), second), filepath.Join(lane(data), "00000000000000aa.seg"))
-		}, "lanes/lane-0/00000000000000aa.seg", []string{"says inside that it is " + second, "rename it back"}},
+		}, "lanes/lane-0/00000000000000aa.seg", []string{"has the header of segment " + second, "restore its original name"}},
 		{"a segment of another log", func(data string) { copyFile(filepath.Join(lane(other), second), filepath.Join(lane(data), second)) },
 			"lanes/lane-0/" + second, []string{"different logs", "elsewhere"}},
 		{"a lane that is copied to another's place", func(data string) {
