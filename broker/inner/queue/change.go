@@ -9,44 +9,44 @@ import (
 	"felix/wal/record"
 )
 
-// This file has the changes: how they are written, and what they do. Numbers are unsigned varints.
+// An op is the type of a change. A change is encoded as the op (1 byte), the length of the group's
+// name (1 byte), the name, and the fields below. Numbers are unsigned varints, and times are Unix
+// microseconds.
 //
-//	change   u8 op, u8 length, name of the group, then
-//	claim    next, member, due, delivery, (from, records, attempts, copy)*
-//	                                                                 handed out; next is the first never handed out
-//	lease    mode, then as claim                                     a claim with a Mode
-//	release  from, records, attempts, copy, delivery, due            owed from due on, 0 at once
-//	settle   from, records                                           finished
-//	bury     offset, letter                                          a dead letter
-//	move     offset, letter                                          its copy again, so that the log can let go
-//	redrive  offset, copy                                            a dead letter is owed again; copy 0: it is new anyway
-//	discard  offset                                                  a dead letter is forgotten
-//	seek     next                                                    below is finished, everything else is new
-//	lose     from, to, copied, next, lost, skipped                   what was not finished of [from, to) is gone; with
-//	                                                                 copied 0 only what has no copy
-//	delete
-//	config   max in flight, delays in microseconds*
+//	claim        next, member, due, delivery, (from, count, attempts, copy offset)*
+//	lease        mode, then the fields of claim
+//	release      from, count, attempts, copy offset, delivery, due
+//	settle       from, count
+//	dead letter  offset, record
+//	relocate     offset, record
+//	redrive      offset, copy offset
+//	discard      offset
+//	seek         next
+//	lose         from, to, include copied, next, lost, skipped
+//	delete       no fields
+//	config       max in flight, retry delay in microseconds*
 //
-//	letter   attempts, reason, buried and appended (microseconds since 1970), length of the key plus one (0: none), key,
-//	         length, publisher, payload to the end
+//	record       attempts, reason, dead-letter time, append time, key length + 1 (0 for no key), key,
+//	             publisher length, publisher, attributed (1 byte), payload up to the end
 type op uint8
 
+// The values are stored on disk and must not change.
 const (
-	opClaim op = iota + 1
-	opRelease
-	opSettle
-	opBury
-	opMove
-	opRedrive
-	opDiscard
-	opSeek
-	opLose
-	opDelete
-	opConfig
-	opLease
+	opClaim   op = 1  // leases records to a consumer
+	opRelease op = 2  // ends leases; the records are available from the due time on
+	opSettle  op = 3  // acknowledges records
+	opBury    op = 4  // makes a record a dead letter
+	opMove    op = 5  // rewrites a dead letter's copy, so that the changelog can be trimmed
+	opRedrive op = 6  // makes a dead letter available for delivery again
+	opDiscard op = 7  // deletes a dead letter
+	opSeek    op = 8  // drops all records in flight and sets the next offset
+	opLose    op = 9  // gives up records that the shard no longer has
+	opDelete  op = 10 // deletes the group
+	opConfig  op = 11 // replaces the group's configuration
+	opLease   op = 12 // like opClaim, with a Mode
 )
 
-// appendNumbers appends numbers to dst.
+// appendUvarints appends each number to dst as an unsigned varint.
 func appendNumbers(dst []byte, numbers ...uint64) []byte {
 	for _, n := range numbers {
 		dst = binary.AppendUvarint(dst, n)
@@ -54,19 +54,20 @@ func appendNumbers(dst []byte, numbers ...uint64) []byte {
 	return dst
 }
 
-// change appends the beginning of a change to dst.
+// appendChange appends a change's op, the group's name and the given numeric fields to dst.
 func (g *Group) change(dst []byte, o op, numbers ...uint64) []byte {
 	dst = append(dst, byte(o), byte(len(g.Name)))
 	return appendNumbers(append(dst, g.Name...), numbers...)
 }
 
-// AppendClaim appends the change that gives what Plan has returned to a member, until due, or lets that hold it for
-// longer. delivery names the hand-out for as long as the group knows of it.
+// AppendClaim appends to dst a change that leases the runs to a member until due, in Unix
+// microseconds. The same change also extends an existing lease. runs must not be empty. delivery is
+// a unique ID for this delivery.
 func (g *Group) AppendClaim(dst []byte, runs []Run, member uint32, due int64, delivery uint64) []byte {
 	return g.AppendLease(dst, runs, Claim{Member: member, Due: due, Delivery: delivery})
 }
 
-// AppendLease is AppendClaim with the member, deadline, delivery and mode of c.
+// AppendLease is like AppendClaim, but takes the member, deadline, delivery ID and mode from c.
 func (g *Group) AppendLease(dst []byte, runs []Run, c Claim) []byte {
 	if c.Mode == 0 {
 		dst = g.change(dst, opClaim)
@@ -81,43 +82,49 @@ func (g *Group) AppendLease(dst []byte, runs []Run, c Claim) []byte {
 	return dst
 }
 
-// AppendRelease appends the change that has records owed from due on, 0 at once, with the attempts that r says.
+// AppendRelease appends a change that ends the lease on r and sets its attempt count to r.Attempts.
+// The records become available at due, or immediately if due is 0.
 func (g *Group) AppendRelease(dst []byte, r Run, due int64) []byte {
 	return g.change(dst, opRelease, uint64(r.From), uint64(r.To-r.From), uint64(r.Attempts), uint64(r.Copy), r.Delivery,
 		uint64(due))
 }
 
-// AppendReturn appends the change that has a record owed from due on, 0 at once, as if its last delivery had not been.
+// AppendReturn is like AppendRelease for a single record, but its last delivery does not count as
+// an attempt.
 func (g *Group) AppendReturn(dst []byte, o record.Offset, due int64) []byte {
 	e := g.open.get(o)
 	return g.AppendRelease(dst, Run{From: o, To: o + 1, Attempts: max(e.attempts, 1) - 1, Copy: e.copy}, due)
 }
 
-// AppendSettle appends the change that finishes the records [from, to).
+// AppendSettle appends a change that acknowledges the records in [from, to).
 func (g *Group) AppendSettle(dst []byte, from, to record.Offset) []byte {
 	return g.change(dst, opSettle, uint64(from), uint64(to-from))
 }
 
-// AppendRedrive appends the change that has a dead letter owed again, with no attempts behind it.
+// AppendRedrive appends a change that makes a dead letter available again with an attempt count of
+// 0.
 func (g *Group) AppendRedrive(dst []byte, o record.Offset) []byte {
 	copied := g.dead.get(o).copy
+	// A record at or above Next will be delivered from the stream anyway, so it needs no entry.
 	if o >= g.Next {
 		copied = 0
 	}
 	return g.change(dst, opRedrive, uint64(o), uint64(copied))
 }
 
-// AppendDiscard appends the change that forgets a dead letter.
+// AppendDiscard appends a change that deletes a dead letter.
 func (g *Group) AppendDiscard(dst []byte, o record.Offset) []byte {
 	return g.change(dst, opDiscard, uint64(o))
 }
 
-// AppendSeek appends the change that has the group go on at next.
+// AppendSeek appends a change that drops all records in flight and makes the group continue at
+// next.
 func (g *Group) AppendSeek(dst []byte, next record.Offset) []byte {
 	return g.change(dst, opSeek, uint64(next))
 }
 
-// Loses returns how many records of [from, to) the group has not finished; without copied only those that have no copy.
+// CountLost returns how many unsettled records the group would lose if the offsets in [from, to)
+// were removed. Records that have a copy in the changelog count only if includeCopied is set.
 func (g *Group) Loses(from, to record.Offset, copied bool) (lost uint64) {
 	if from <= g.Next {
 		lost = gap(g.Next, to)
@@ -131,7 +138,7 @@ func (g *Group) Loses(from, to record.Offset, copied bool) (lost uint64) {
 	return lost
 }
 
-// AppendLose appends the change that finishes what Loses has counted.
+// AppendLose appends a change that gives up the records that CountLost counts.
 func (g *Group) AppendLose(dst []byte, from, to record.Offset, copied bool) []byte {
 	next, copies := g.Next, uint64(0)
 	if copied {
@@ -144,8 +151,8 @@ func (g *Group) AppendLose(dst []byte, from, to record.Offset, copied bool) []by
 		g.Skipped+gap(g.Next, next))
 }
 
-// gap returns how many records there were from one offset to the next one that is there; 0 where a log was lost and
-// went on further up, since then nobody knows.
+// recordsBetween returns the number of records in [from, to). It returns 0 if the range spans an
+// offset jump after data loss, because the real number is then unknown.
 func gap(from, to record.Offset) uint64 {
 	if to <= from || to-from >= lostOffsets {
 		return 0
@@ -153,13 +160,14 @@ func gap(from, to record.Offset) uint64 {
 	return uint64(to - from)
 }
 
-// lostOffsets is at most what a log leaves out when it has lost its end.
+// offsetJump is the distance by which a shard's offsets skip ahead after it has lost the end of its
+// log.
 const lostOffsets = 1 << 40
 
-// AppendDelete appends the change that deletes the group with its dead letters.
+// AppendDelete appends a change that deletes the group and its dead letters.
 func (g *Group) AppendDelete(dst []byte) []byte { return g.change(dst, opDelete) }
 
-// AppendConfig appends the change that gives the group a configuration.
+// AppendConfig appends a change that replaces the group's configuration.
 func (g *Group) AppendConfig(dst []byte, c *Config) []byte {
 	return appendConfig(g.change(dst, opConfig), c)
 }
@@ -172,39 +180,43 @@ func appendConfig(dst []byte, c *Config) []byte {
 	return dst
 }
 
-// A DeadRecord is what is kept of a record that its group has given up.
+// A DeadRecord is the copy of a dead-lettered record that is stored in the changelog.
 type DeadRecord struct {
 	Offset     record.Offset `json:"offset"`
 	Attempts   uint16        `json:"attempts"`
 	Reason     Reason        `json:"reason"`
-	Buried     int64         `json:"dead_letter_micros"` // microseconds since 1970
-	Appended   int64         `json:"append_micros"`      // microseconds since 1970
-	Key        []byte        `json:"key"`                // nil when there was none
-	Publisher  string        `json:"publisher"`          // empty when nobody was named
-	Attributed bool          `json:"attributed"`         // the payload begins with attributes (record.Split)
+	Buried     int64         `json:"dead_letter_micros"` // Unix microseconds
+	Appended   int64         `json:"append_micros"`      // Unix microseconds
+	Key        []byte        `json:"key"`                // nil if the record has no key
+	Publisher  string        `json:"publisher"`          // empty if the publisher is unknown
+	Attributed bool          `json:"attributed"`         // the payload starts with attributes; see record.Split
 	Payload    []byte        `json:"payload"`
 }
 
-// A Reason is why a record became a dead letter. It is on disk.
+// A Reason is the reason why a record became a dead letter.
 type Reason uint8
 
+// The values are stored on disk and must not change.
 const (
 	NoReason     Reason = 0
-	AttemptsUsed Reason = 1 // it was handed out as often as it may be
-	GivenUp      Reason = 2 // its consumer said so
-	TooLarge     Reason = 3 // its consumer cannot read records of that size
+	AttemptsUsed Reason = 1 // the record reached the maximum number of attempts
+	GivenUp      Reason = 2 // the consumer dead-lettered the record explicitly
+	TooLarge     Reason = 3 // the record exceeds the consumer's size limit
 )
 
-// leastLetter is what a dead letter counts at least: its entry and its place in lists take memory, too.
+// minDeadLetterBytes is the smallest size that a dead letter is charged, which covers its
+// bookkeeping.
 const leastLetter = 4 << 10
 
-// Counts returns the bytes that a dead letter with such a payload counts.
+// ChargedBytes returns how many bytes a dead letter with the given payload size counts against the
+// limit.
 func Counts(payload int) uint32 { return uint32(max(payload, leastLetter)) }
 
-// AppendBury appends the change that makes d a dead letter.
+// AppendDeadLetter appends a change that makes d a dead letter.
 func (g *Group) AppendBury(dst []byte, d *DeadRecord) []byte { return g.appendLetter(dst, opBury, d) }
 
-// AppendMove appends the change that has a newer copy of a dead letter.
+// AppendRelocate appends a change that stores a new copy of an existing dead letter, so that the
+// old copy can be trimmed from the changelog.
 func (g *Group) AppendMove(dst []byte, d *DeadRecord) []byte { return g.appendLetter(dst, opMove, d) }
 
 func (g *Group) appendLetter(dst []byte, o op, d *DeadRecord) []byte {
@@ -212,7 +224,8 @@ func (g *Group) appendLetter(dst []byte, o op, d *DeadRecord) []byte {
 	if d.Key != nil {
 		key = len(d.Key) + 1
 	}
-	dst = g.change(dst, o, uint64(d.Offset), uint64(d.Attempts), uint64(d.Reason), uint64(d.Buried), uint64(d.Appended), uint64(key))
+	dst = g.change(dst, o, uint64(d.Offset), uint64(d.Attempts), uint64(d.Reason),
+		uint64(d.Buried), uint64(d.Appended), uint64(key))
 	dst = appendNumbers(append(dst, d.Key...), uint64(len(d.Publisher)))
 	dst = append(append(dst, d.Publisher...), 0)
 	if d.Attributed {
@@ -221,10 +234,11 @@ func (g *Group) appendLetter(dst []byte, o op, d *DeadRecord) []byte {
 	return append(dst, d.Payload...)
 }
 
-// errMalformed is about bytes that are none of this package's.
-var errMalformed = errors.New("group: malformed")
+// errMalformed reports a change or checkpoint that cannot be decoded.
+var errMalformed = errors.New("malformed consumer group data")
 
-// ParseLetter reads back what AppendBury or AppendMove has written. The letter's bytes are those of change.
+// ParseDeadRecord decodes a change that AppendDeadLetter or AppendRelocate encoded. The key and the
+// payload of the result alias change.
 func ParseLetter(change []byte) (group string, d *DeadRecord, err error) {
 	r := reader{rest: change}
 	o := op(r.byte())
@@ -236,11 +250,12 @@ func ParseLetter(change []byte) (group string, d *DeadRecord, err error) {
 	return group, d, nil
 }
 
-// A reader takes numbers and bytes off the front. Once they are short it returns zeros.
+// A reader decodes fields from the front of a byte slice. After the input is exhausted, it sets
+// truncated and returns zero values.
 type reader struct {
 	rest  []byte
 	short bool
-	modes uint64 // the union of the lease modes that Fold.entries has read
+	modes uint64 // the union of the lease modes that readEntries has read
 }
 
 func (r *reader) take(n uint64) []byte {
@@ -261,7 +276,7 @@ func (r *reader) byte() byte {
 }
 
 func (r *reader) number() uint64 {
-	if len(r.rest) > 0 && r.rest[0] < 0x80 { // most are small
+	if len(r.rest) > 0 && r.rest[0] < 0x80 { // fast path for single-byte varints
 		v := r.rest[0]
 		r.rest = r.rest[1:]
 		return uint64(v)
@@ -278,8 +293,13 @@ func (r *reader) number() uint64 {
 func (r *reader) offset() record.Offset { return record.Offset(r.number()) }
 
 func (r *reader) letter() *DeadRecord {
-	d := &DeadRecord{Offset: r.offset(), Attempts: uint16(r.number()), Reason: Reason(r.number()), Buried: int64(r.number()),
-		Appended: int64(r.number())}
+	d := &DeadRecord{
+		Offset:   r.offset(),
+		Attempts: uint16(r.number()),
+		Reason:   Reason(r.number()),
+		Buried:   int64(r.number()),
+		Appended: int64(r.number()),
+	}
 	if n := r.number(); n > 0 {
 		d.Key = r.take(n - 1)
 	}
@@ -352,9 +372,10 @@ func (r *reader) skipNumbers(n int) {
 	}
 }
 
-// Apply takes up the change at an offset of the log. It says the result, so it may be applied again, and onto a later
-// state, as long as all that follow are applied, too. A change that was read from disk must pass
-// CheckChange first.
+// Apply applies the change at the given changelog offset and records how to undo it. It creates the
+// group if necessary. Replaying changes that the state already reflects is safe, provided that all
+// later changes are replayed too. A change that was read from disk must pass CheckChange first;
+// Apply panics on a malformed change.
 func (f *Fold) Apply(at record.Offset, change []byte) {
 	r := reader{rest: change}
 	o := op(r.byte())
@@ -382,7 +403,7 @@ func (f *Fold) Apply(at record.Offset, change []byte) {
 			e.attempts, e.copy = uint16(r.number()), r.offset()
 			for e.offset = from; e.offset < from+n; e.offset++ {
 				if e.offset >= g.Next {
-					g.open.put(e) // the undo of Next takes it back
+					g.open.put(e) // undoing the update of Next also removes this entry
 				} else {
 					f.put(at, g, inOpen, e)
 				}
@@ -409,7 +430,9 @@ func (f *Fold) Apply(at record.Offset, change []byte) {
 	case opBury:
 		d := r.letter()
 		f.put(at, g, inOpen, entry{offset: d.Offset})
-		f.put(at, g, inDead, entry{offset: d.Offset, copy: at, member: Counts(len(d.Payload)), attempts: d.Attempts, state: dead})
+		f.put(at, g, inDead, entry{
+			offset: d.Offset, copy: at, member: Counts(len(d.Payload)), attempts: d.Attempts, state: dead,
+		})
 		if f.oldest != 0 {
 			f.oldest = min(f.oldest, at)
 		}
@@ -452,7 +475,7 @@ func (f *Fold) Apply(at record.Offset, change []byte) {
 	}
 }
 
-// put makes e an entry of g, and keeps what it replaces.
+// put stores e in g's in-flight list or dead-letter list, and records the previous entry for undo.
 func (f *Fold) put(at record.Offset, g *Group, where replaced, e entry) {
 	l := &g.open
 	if where == inDead {
@@ -461,13 +484,14 @@ func (f *Fold) put(at record.Offset, g *Group, where replaced, e entry) {
 	f.undos = append(f.undos, undo{at: at, group: g, what: where, entry: l.put(e)})
 }
 
-// mark sets the numbers of a group.
+// setCounters sets a group's Next, Lost and Skipped, and records the previous values for undo.
 func (f *Fold) mark(at record.Offset, g *Group, next record.Offset, lost, skipped uint64) {
 	f.undos = append(f.undos, undo{at: at, group: g, what: inMarks, entry: g.marks()})
 	g.Next, g.Lost, g.Skipped = next, lost, skipped
 }
 
-// finish settles what is in flight of [from, to); without copied only records that nobody has a copy of.
+// dropRange removes the records in flight in [from, to). It keeps records that have a copy in the
+// changelog unless includeCopied is set.
 func (f *Fold) finish(at record.Offset, g *Group, from, to record.Offset, copied bool) {
 	i, _ := g.open.find(from)
 	for ; i < len(g.open.entries) && g.open.entries[i].offset < to; i++ {

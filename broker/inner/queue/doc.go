@@ -1,59 +1,72 @@
-// Package queue is what a log of changes says about the consumer groups of a shard: which records they have handed out,
-// and what became of them. It is state alone: no socket, no disk, no clock.
+// Package queue implements the state of a shard's consumer groups: which records have been delivered,
+// which leases are active, and which records are dead letters. It does no I/O and reads no clock.
 //
-// A Fold has the groups of one shard. Whoever owns it asks a Group what a poll may get (Plan), writes the change that
-// says so (AppendClaim) to a log, applies it, and says when it stands (Commit) or is taken back (Rollback). Records,
-// their bytes, polls that wait and answers are the caller's.
+// A [State] holds the groups of one shard and is derived entirely from the shard's changelog. To
+// serve a poll, the caller asks the group which records to deliver ([Group.Plan]), encodes that
+// decision as a change ([Group.AppendClaim]), writes the change to the changelog, and applies it
+// ([State.Apply]). It later calls [State.Commit] when the change is durable, or [State.Rollback] if
+// the change was lost. Record payloads, waiting polls and responses are the caller's responsibility.
 //
-//	finished                     in flight                       new
-//	----------------------------+-------------------------------+--------------------->
-//	                            Position                        Next                  End
+// A group divides the shard's offsets into three ranges:
 //
-//	            claim             due            attempts used up           written
-//	new ------> held ------------------> owed    or spent ----------------> dead letter
-//	              |   release     due     ^  |                                  |
-//	              +----------> later -----+  +--> held, one attempt more        +--> owed, or forgotten
-//	              +--> finished
+//	settled                     partly in flight                never delivered
+//	---------------------------+-------------------------------+--------------------->
+//	                           Position                        Next                  End
 //
-// When a lease expires, its record waits for the retry delay (state later) and is then available for redelivery
-// (state owed). A lease with the mode Unstarted is the exception: no program has received the record, so it is
-// available at once and the delivery does not count as an attempt.
+// A record in flight moves through these states:
+//
+//	leased     -> (removed)   The consumer acknowledges the record.
+//	leased     -> delayed     The lease expires or the consumer releases the record.
+//	delayed    -> ready       The retry delay has passed.
+//	delayed    -> isolated    As above, but only one attempt remains.
+//	delayed    -> exhausted   As above, but no attempt remains.
+//	ready      -> leased      A poll receives the record, which uses an attempt.
+//	isolated   -> leased      A poll from a consumer without other records receives it.
+//	exhausted  -> dead        The caller writes a copy of the record to the changelog.
+//	dead       -> ready       The dead letter is redriven. It can also be discarded.
+//
+// A lease with the mode [Unstarted] covers a record that no program has received. If such a lease
+// expires, the record is ready immediately and the delivery does not count as an attempt.
 //
 // # Threading
 //
-// A Fold and its groups belong to one loop.
+// A State and its groups belong to one event loop.
 //
 // # Invariants
 //
-//  1. What is in flight is below Next and not finished. What is finished takes no memory, however much there is.
-//  2. A change says the result, never the difference: the attempts, the time when it is due. So it may be applied again,
-//     and onto a later state, as long as all that follow are applied, too.
-//  3. Apply keeps what a change replaces until Commit. A part in a checkpoint has what is committed only.
-//  4. Time comes in with Lapse. Two folds with the same changes differ at most in what they have lapsed.
-//  5. A dead letter has a copy of its record in the log, and keeps it when it is owed again.
+//  1. Every record in flight is below Next and unsettled. Settled records use no memory.
+//  2. A change stores resulting values, such as the attempt count and the deadline, instead of
+//     increments. Replaying a suffix of the changelog onto any later state is therefore idempotent.
+//  3. Apply keeps an undo record for each change until Commit. A checkpoint contains only committed
+//     changes.
+//  4. Only [Group.Expire] depends on the time. Two states with the same changes differ at most in
+//     which deadlines they have processed.
+//  5. A dead letter has a copy of its record in the changelog, and a redriven record keeps that copy.
 //
 // # Limits
 //
-//	in flight       Poll.InFlight, the caller's; 40 bytes a record, at most as many again for those that are gone
-//	attempts        65,535
-//	name            255 bytes
-//	dead letters    the caller's; each counts at least 4 KiB
+//   - The caller limits the records in flight with Poll.MaxInFlight. Each record uses 40 bytes, and
+//     tombstones of settled records use at most as much again.
+//   - A record has at most 65,535 attempts, and a group's name has at most 255 bytes.
+//   - The caller limits dead letters by size. Each dead letter is charged at least 4 KiB.
 //
 // # Decisions
 //
-//   - Unsettled records are kept, not gaps between settled ones: their number has a bound, that of gaps has none.
-//   - They are in a slice in order of their offsets. Most polls claim what comes next and most consumers finish that in
-//     about the same order, so the place of an offset is mostly known without a search (list.find).
-//   - Deadlines are found by walking the slice when the earliest is over: a heap would cost every claim something, to save
-//     a walk that happens once for each claim that is not settled in time.
-//   - A hand-out is named by its caller, who knows what is unique in the log, and keeps that name until the next one. The
-//     number of attempts would not do: a record that was returned or redriven has the same one again.
-//   - A record that is owed for the last time, and not the first, is kept apart (alone): what others hold when it takes its
-//     consumer down would lose an attempt, too.
-//   - A change names its group. A number for it would save ten bytes and need a table that lives as long as the log.
+//   - The state stores unsettled records instead of ranges of settled records, because only the
+//     number of unsettled records is limited.
+//   - The records are kept in a slice that is sorted by offset. Most polls take the next offsets, and
+//     most consumers settle them in order, so list.find usually computes the index without searching.
+//   - Expired deadlines are found by scanning the slice. A heap would slow down every claim in order
+//     to save a scan that happens only when a deadline passes.
+//   - The caller assigns each delivery a unique ID. The attempt count cannot identify a delivery,
+//     because it repeats after a record has been returned or redriven.
+//   - The last attempt of a record that has failed before is delivered in isolation. If that record
+//     crashes its consumer, it then cannot use up the attempts of other records.
+//   - Each change contains its group's name. A numeric ID would save ten bytes, but would need a
+//     mapping that lives as long as the changelog.
 //
-// To hand a record out and to settle it takes 0.1 us, polls of 64 and one change for each settle (BenchmarkRecord, busy
-// 2-vCPU EPYC, 2026-12-17).
+// Delivering and settling a record takes 0.1 us, with polls of 64 records and one change per
+// acknowledgement (BenchmarkRecord, loaded 2-vCPU EPYC, 2026-12-17).
 //
-// Start reading at Group.Plan, then Fold.Apply in change.go; list.go has the memory, part.go the checkpoints.
+// Start reading at Group.Plan, then read State.Apply in change.go. Leases expire in Group.Expire.
 package queue

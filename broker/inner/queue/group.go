@@ -7,15 +7,16 @@ import (
 	"felix/wal/record"
 )
 
-// Config is what a group can have of its own.
+// Config holds the settings of one consumer group.
 type Config struct {
-	// MaxInFlight bounds the unsettled records of the group in each shard. Zero means the broker's limit, which it may
-	// not exceed. With 1 a shard's records are worked off strictly in order, and a hand-out is committed before anybody
-	// sees it.
+	// MaxInFlight limits the group's unsettled records in each shard. Zero selects the broker's
+	// limit, which it may not exceed. With 1, a shard's records are processed strictly in order, and
+	// each delivery is committed before the consumer receives it.
 	MaxInFlight uint32 `json:"max_in_flight"`
-	// RetryDelays say how long a record waits after its first, second, ... failed attempt. The last delay applies to
-	// all further attempts. An attempt fails by a nack that names no delay, by the expiry of its lease, or when its
-	// consumer closes. Without delays, leases with the mode Backoff use defaultBackoff and others do not wait.
+	// RetryDelays lists how long a record waits after its first, second and later failed attempts.
+	// The last delay applies to all further attempts. An attempt fails when the consumer sends a nack
+	// without a delay, when the lease expires, or when the consumer closes. If the list is empty,
+	// leases with the mode Backoff use defaultBackoff, and other records do not wait.
 	RetryDelays []time.Duration `json:"retry_delays_ns"`
 }
 
@@ -38,32 +39,33 @@ func (g *Group) RetryDelay(attempt uint16, mode Mode) time.Duration {
 	return delays[min(max(int(attempt), 1), len(delays))-1]
 }
 
-// A Group is one consumer group of a shard.
+// A Group is the state of one consumer group on one shard.
 type Group struct {
 	Name string
-	Part int           // PartOf(Name)
-	Next record.Offset // the first record that was never handed out
-	// Lost counts records that were gone before they were finished, Skipped those of them just below Next.
+	Part int           // the checkpoint partition that stores the group
+	Next record.Offset // the lowest offset that has never been delivered
+	// Lost counts records that were removed, for example by retention, before the group settled
+	// them. Skipped counts the lost records that directly precede Next.
 	Lost, Skipped uint64
-	Config        *Config // never nil, never changed
+	Config        *Config // never nil; replaced instead of modified
 
 	fold    *Fold
-	changed record.Offset // the last change
-	open    list          // what was handed out and is not finished. Invariant: all below Next
+	changed record.Offset // changelog offset of the last change
+	open    list          // delivered but unsettled records, all below Next
 	dead    list          // dead letters
 }
 
-// InFlight returns how many records were handed out and are not finished, and how many of them are owed to the next
-// poll or wait to become dead letters.
+// InFlight returns the number of delivered but unsettled records, and how many of these are waiting
+// for redelivery or for dead-lettering.
 func (g *Group) InFlight() (all, owing int) {
 	n := &g.open.n
 	return g.open.len(), n[owed] + n[alone] + n[spent]
 }
 
-// Dead returns how many dead letters there are, and what they count.
+// DeadLetterTotals returns the number of dead letters and the bytes that they are charged.
 func (g *Group) Dead() (letters int, bytes int64) { return g.dead.len(), g.dead.bytes }
 
-// Position returns the offset below which every record is finished.
+// Position returns the lowest unsettled offset.
 func (g *Group) Position() record.Offset {
 	for _, e := range g.open.entries {
 		if e.state != gone {
@@ -73,8 +75,9 @@ func (g *Group) Position() record.Offset {
 	return g.Next
 }
 
-// Finished returns an offset below which a group has finished every record, also if its pending changes are undone.
-// Without ok there is no such group.
+// CommittedPosition returns an offset below which the named group has settled every record, even if
+// all uncommitted changes are rolled back. ok is false if the group does not exist or its creation
+// is uncommitted.
 func (f *Fold) Finished(name string) (o record.Offset, ok bool) {
 	g := f.groups[name]
 	if g == nil {
@@ -93,31 +96,32 @@ func (f *Fold) Finished(name string) (o record.Offset, ok bool) {
 	return o, true
 }
 
-// A Claim is a record that was handed out and is not finished.
+// A Claim describes a record that has been delivered and is not settled.
 type Claim struct {
 	Attempts uint16
-	Held     bool          // by a consumer, until Due
-	Due      int64         // when it is owed
-	Copy     record.Offset // the change that has a copy of it; 0 for none
-	Member   uint32        // who holds it; 0 for nobody with a name
-	Delivery uint64        // names its last hand-out, as AppendClaim was told
-	Mode     Mode          // of the lease, while Held
+	Held     bool          // a consumer holds a lease until Due
+	Due      int64         // end of the lease or retry delay, in Unix microseconds
+	Copy     record.Offset // changelog offset of the record's copy, or 0
+	Member   uint32        // the lease holder, or 0 for an anonymous consumer
+	Delivery uint64        // ID of the latest delivery
+	Mode     Mode          // mode of the lease, if Leased is set
 }
 
-// Claim returns what is known of a record. Without ok it is finished, or was never handed out.
+// Claim returns the delivery state of the record at o. ok is false if the record is settled or has
+// never been delivered.
 func (g *Group) Claim(o record.Offset) (c Claim, ok bool) {
 	e := g.open.get(o)
 	return Claim{e.attempts, e.state == held, e.due, e.copy, e.member, e.delivery, e.mode}, e.state != gone
 }
 
-// A Letter is a dead letter.
+// A DeadLetter locates a dead-lettered record.
 type Letter struct {
 	Offset record.Offset `json:"offset"`
-	Copy   record.Offset `json:"copy_offset"` // the change that has it
-	Bytes  uint32        `json:"bytes"`       // that it counts
+	Copy   record.Offset `json:"copy_offset"` // changelog offset of the record's copy
+	Bytes  uint32        `json:"bytes"`       // size that is charged against the limit
 }
 
-// Letters returns the dead letters, lowest offset first.
+// DeadLetters returns the group's dead letters in offset order.
 func (g *Group) Letters() []Letter {
 	all := make([]Letter, 0, g.dead.len())
 	for _, e := range g.dead.entries {
@@ -128,14 +132,15 @@ func (g *Group) Letters() []Letter {
 	return all
 }
 
-// Letter returns the dead letter at an offset.
+// DeadLetter returns the dead letter at offset o and reports whether it exists.
 func (g *Group) Letter(o record.Offset) (letter Letter, ok bool) {
 	e := g.dead.get(o)
 	return Letter{e.offset, e.copy, e.member}, e.state == dead
 }
 
-// Lapse expires the leases and retry delays that are due at now (see expire). It returns when it is to be called again, 0 for
-// not before the next change. When something may be due it walks all that is in flight.
+// Expire ends the leases and retry delays that are due at now, in Unix microseconds. It returns the
+// next deadline, or 0 if there is none. It scans all records in flight, but only if a deadline may
+// have passed.
 func (g *Group) Lapse(now int64) int64 {
 	l := &g.open
 	if l.soonest == 0 || now < l.soonest {
@@ -159,7 +164,7 @@ func (g *Group) Lapse(now int64) int64 {
 	return l.soonest
 }
 
-// waits reports whether e changes its state at e.due.
+// hasDeadline reports whether e changes its state at e.due.
 func (e *entry) waits() bool { return e.state == held || e.state == later }
 
 // expire ends the lease or the retry delay of e, which is due. A retry delay starts at the lease's deadline, not at
@@ -180,7 +185,8 @@ func (g *Group) expire(e *entry, now int64) {
 	}
 }
 
-// Available returns how many records polls could get now; busy is that of Poll.
+// Available returns how many records polls could receive now. The arguments correspond to the
+// fields End, MaxInFlight and Busy of Poll.
 func (g *Group) Available(end record.Offset, inFlight int, busy bool) int {
 	n := g.open.n[owed]
 	if !busy {
@@ -192,7 +198,8 @@ func (g *Group) Available(end record.Offset, inFlight int, busy bool) int {
 	return n
 }
 
-// Spent appends to dst up to max records that are to become dead letters.
+// Exhausted appends to dst the offsets of up to max records that have used all attempts and must be
+// dead-lettered.
 func (g *Group) Spent(dst []record.Offset, max int) []record.Offset {
 	if g.open.n[spent] == 0 {
 		return dst
@@ -204,29 +211,34 @@ func (g *Group) Spent(dst []record.Offset, max int) []record.Offset {
 	return dst
 }
 
-// A Run is records side by side that a poll gets, with the same number of attempts, this one included.
+// A Run is a range of consecutive records with the same attempt count, which includes the current
+// delivery.
 type Run struct {
 	From     record.Offset `json:"from"`
 	To       record.Offset `json:"to"`
 	Attempts uint16        `json:"attempts"`
-	Copy     record.Offset `json:"copy_offset"` // of the one record: the change that has a copy of it; 0 for none
-	Skipped  uint64        `json:"skipped"`     // offsets just below From that were gone before they were finished
-	Delivery uint64        `json:"delivery"`    // of what was handed out: names that
+	// CopyOffset is the changelog offset of a redriven record's copy, or 0. Such a run has one record.
+	Copy record.Offset `json:"copy_offset"`
+	// Skipped is the number of lost records that directly precede From.
+	Skipped uint64 `json:"skipped"`
+	// Delivery is the ID of the delivery, for records that are already leased.
+	Delivery uint64 `json:"delivery"`
 }
 
-// A Poll says what somebody may get.
+// A Poll describes which records a consumer may receive.
 type Poll struct {
-	Max      int           // records
-	End      record.Offset // one past the last record there is
-	InFlight int           // records that may be in flight
-	Reclaim  uint32        // the member whose claims come first; 0 for none
-	Busy     bool          // who asks holds other records, and gets none that is handed out alone
+	Max      int           // largest number of records to return
+	End      record.Offset // offset after the shard's last readable record
+	InFlight int           // limit on the group's records in flight
+	Reclaim  uint32        // a member whose existing leases are delivered first, or 0
+	Busy     bool          // the consumer holds other records and cannot take an isolated record
 }
 
-// Alone returns how many records are owed that are handed out alone.
+// Isolated returns the number of available records that must be delivered in isolation.
 func (g *Group) Alone() int { return g.open.n[alone] }
 
-// Held appends to dst runs of up to max records that a member holds, either the unstarted or the started ones.
+// LeasedBy appends to dst the runs that a member has leased, up to max records. unstarted selects
+// either the unstarted or the started leases.
 func (g *Group) Held(dst []Run, member uint32, unstarted bool, max int) []Run {
 	if g.open.n[held] == 0 {
 		return dst
@@ -241,16 +253,19 @@ func (g *Group) Held(dst []Run, member uint32, unstarted bool, max int) []Run {
 			dst[n].Copy == 0 && e.copy == 0:
 			dst[n].To++
 		default:
-			dst = append(dst, Run{From: e.offset, To: e.offset + 1, Attempts: e.attempts, Copy: e.copy, Delivery: e.delivery})
+			dst = append(dst, Run{
+				From: e.offset, To: e.offset + 1, Attempts: e.attempts, Copy: e.copy, Delivery: e.delivery,
+			})
 		}
 		max--
 	}
 	return dst
 }
 
-// Plan appends to dst what a poll gets: claims that its member holds, then what is owed, then new records, each with
-// the lowest offsets first. A last attempt that is not the first is handed out alone: it may take its consumer down,
-// and whatever else that holds. Nothing changes.
+// Plan appends to dst the records that a poll should receive, without changing their state. It
+// selects the leases of p.Reclaim first, then records that await redelivery, and then new records,
+// each in offset order. The last attempt of a record that has failed before is delivered in
+// isolation, because the record may crash its consumer.
 func (g *Group) Plan(dst []Run, p Poll) []Run {
 	begun := len(dst)
 	take := func(e entry) (more bool) {
@@ -259,7 +274,9 @@ func (g *Group) Plan(dst []Run, p Poll) []Run {
 		if last && len(dst) > begun {
 			return false
 		}
-		if n := len(dst) - 1; n >= begun && dst[n].To == e.offset && dst[n].Attempts == attempts && dst[n].Copy == 0 && e.copy == 0 {
+		n := len(dst) - 1
+		contiguous := n >= begun && dst[n].To == e.offset && dst[n].Attempts == attempts
+		if contiguous && dst[n].Copy == 0 && e.copy == 0 {
 			dst[n].To++
 		} else {
 			dst = append(dst, Run{From: e.offset, To: e.offset + 1, Attempts: attempts, Copy: e.copy})
@@ -293,28 +310,31 @@ func (g *Group) Plan(dst []Run, p Poll) []Run {
 	return dst
 }
 
-// A Fold is the groups of a shard. It follows from the changes of a log alone.
+// A State is the state machine for all consumer groups of a shard. It is derived entirely from the
+// changelog.
 type Fold struct {
-	// MaxAttempts is how often a record is handed out before it is spent. It is set before the first change.
+	// MaxAttempts is the number of deliveries after which a record becomes a dead letter. It must
+	// be set before the first change is applied.
 	MaxAttempts uint16
 
 	groups map[string]*Group
 	total  *atomic.Int64 // see CountIn; may be nil
-	recent *Group        // that was looked for last; nil when there is none
-	undos  []undo        // undos[stands:] is what the changes have replaced that are not committed, in their order
+	recent *Group        // caches the last lookup; may be nil
+	undos  []undo        // undos[committedUndos:] belong to uncommitted changes, in order
 	stands int
-	oldest record.Offset // no change before it has a copy that is needed; 0 when it has to be looked for
+	oldest record.Offset // caches the result of OldestCopy; 0 if it must be recomputed
 }
 
-// An undo is one thing that a change has replaced.
+// An undo records one value that a change replaced, so that the change can be rolled back.
 type undo struct {
-	at     record.Offset // the change
+	at     record.Offset // changelog offset of the change
 	group  *Group
 	what   replaced
-	entry  entry // of open and dead; of marks their numbers
+	entry  entry // the previous entry, or the previous counters
 	config *Config
 }
 
+// An undoKind identifies which part of a group an undo restores.
 type replaced uint8
 
 const (
@@ -322,17 +342,18 @@ const (
 	inDead
 	inMarks
 	inConfig
-	created // the group
+	created // the change created the group
+	// the change deleted the group
 	deleted
 )
 
-// New returns a shard without groups.
+// New returns a State without groups.
 func New(maxAttempts uint16) *Fold {
 	return &Fold{MaxAttempts: maxAttempts, groups: make(map[string]*Group)}
 }
 
-// CountIn moves the groups of f from their previous counter to total, and keeps total up to date
-// from then on. Several folds may share a counter. With nil, the groups are no longer counted.
+// CountIn moves the number of groups from the previous counter to total, and keeps total up to date
+// afterwards. Several states may share a counter. With nil, the groups are no longer counted.
 func (f *Fold) CountIn(total *atomic.Int64) {
 	f.count(-len(f.groups))
 	f.total = total
@@ -359,12 +380,13 @@ func (f *Fold) remove(name string) {
 	f.count(len(f.groups) - before)
 }
 
-// Blank returns a group that is not there yet, to plan its first change.
+// NewGroup returns an empty group that is not part of the state yet. The caller uses it to encode
+// the group's first change.
 func (f *Fold) Blank(name string, next record.Offset) *Group {
 	return &Group{Name: name, Part: PartOf(name), Next: next, Config: &Config{}, fold: f}
 }
 
-// Group returns a group, nil when there is none.
+// Group returns the named group, or nil if it does not exist.
 func (f *Fold) Group(name string) *Group {
 	if f.recent == nil || f.recent.Name != name {
 		f.recent = f.groups[name]
@@ -372,10 +394,11 @@ func (f *Fold) Group(name string) *Group {
 	return f.recent
 }
 
-// Groups returns all groups by name, for reading.
+// Groups returns all groups by name. The caller must not modify the map.
 func (f *Fold) Groups() map[string]*Group { return f.groups }
 
-// owing is the state of a record that nobody holds any more.
+// availableState returns the state of a record with the given attempt count after its lease and
+// retry delay have ended.
 func (f *Fold) owing(attempts uint16) state {
 	switch {
 	case attempts >= f.MaxAttempts:
@@ -386,7 +409,7 @@ func (f *Fold) owing(attempts uint16) state {
 	return owed
 }
 
-// marks are the numbers of the group itself, in the shape of an entry.
+// counters packs Next, Lost and Skipped into an entry, so that an undo needs no additional fields.
 func (g *Group) marks() entry {
 	return entry{offset: g.Next, due: int64(g.Lost), copy: record.Offset(g.Skipped)}
 }
@@ -395,7 +418,7 @@ func (g *Group) setMarks(e entry) {
 	g.Next, g.Lost, g.Skipped = e.offset, uint64(e.due), uint64(e.copy)
 }
 
-// revert takes back what u has replaced in g, which is its group or a copy of that.
+// revert restores the replaced value in g, which is u.group or a clone of it.
 func (u *undo) revert(g *Group) {
 	switch u.what {
 	case inOpen:
@@ -412,10 +435,10 @@ func (u *undo) revert(g *Group) {
 	}
 }
 
-// pending are the undos of what is not committed.
+// pending returns the undos of the uncommitted changes.
 func (f *Fold) pending() []undo { return f.undos[f.stands:] }
 
-// Commit says that the changes below upTo stand.
+// Commit marks the changes below the changelog offset upTo as durable and discards their undos.
 func (f *Fold) Commit(upTo record.Offset) {
 	for _, u := range f.pending() {
 		if u.at >= upTo {
@@ -429,11 +452,12 @@ func (f *Fold) Commit(upTo record.Offset) {
 	if f.stands > len(f.undos)/2 {
 		left := copy(f.undos, f.pending())
 		clear(f.undos[left:])
-		f.undos, f.stands = f.undos[:left], 0
+		f.undos = f.undos[:left]
+		f.stands = 0
 	}
 }
 
-// Rollback undoes the changes from an offset on.
+// Rollback undoes the uncommitted changes at and above the changelog offset from.
 func (f *Fold) Rollback(from record.Offset) {
 	f.recent = nil
 	for n := len(f.undos) - 1; n >= f.stands && f.undos[n].at >= from; n-- {
@@ -450,7 +474,8 @@ func (f *Fold) Rollback(from record.Offset) {
 	}
 }
 
-// committed returns g without the changes that are pending: a copy where there are some, nil when it was not there.
+// committed returns g without its uncommitted changes, cloning it if necessary. It returns nil if
+// the group's creation is uncommitted.
 func (f *Fold) committed(g *Group) *Group {
 	pending := f.pending()
 	if len(pending) == 0 || g.changed < pending[0].at {
@@ -469,8 +494,9 @@ func (f *Fold) committed(g *Group) *Group {
 	return &was
 }
 
-// Oldest returns the oldest change that has a copy of a record somebody may still ask for; the largest offset when none
-// has.
+// OldestCopy returns the lowest changelog offset that holds a record copy which may still be
+// needed. The changelog must not be trimmed beyond it. It returns the largest possible offset if
+// there is no such copy.
 func (f *Fold) Oldest() record.Offset {
 	if f.oldest != 0 {
 		return f.oldest

@@ -16,12 +16,12 @@ import (
 
 const maxAttempts = 3
 
-// A simpleGroup is what a Group is, as maps.
+// A modelGroup is a simple reference implementation of Group that uses maps.
 type simpleGroup struct {
 	next          record.Offset
 	lost, skipped uint64
 	open          map[record.Offset]simpleClaim
-	dead          map[record.Offset]record.Offset // the change with the letter
+	dead          map[record.Offset]record.Offset // changelog offset of each copy
 	inFlight      uint32
 }
 
@@ -40,7 +40,7 @@ func (g *simpleGroup) clone() *simpleGroup {
 	return &c
 }
 
-// A story is a random history of a fold, beside one of maps.
+// A scenario applies the same random changes to a State and to the model.
 type story struct {
 	t      *testing.T
 	rng    *rand.Rand
@@ -55,7 +55,7 @@ func newStory(t *testing.T, seed uint64) *story {
 	return &story{t: t, rng: rand.New(rand.NewPCG(seed, 3)), fold: New(maxAttempts), groups: map[string]*simpleGroup{}}
 }
 
-// show describes the groups at a time, so that two of them can be compared.
+// show formats the groups at the given time for comparison.
 func show(groups map[string]*simpleGroup, now int64) string {
 	var b strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(groups)) {
@@ -79,7 +79,7 @@ func show(groups map[string]*simpleGroup, now int64) string {
 	return b.String()
 }
 
-// view is the groups of a fold as maps.
+// view converts the groups of a State to the model's representation.
 func view(f *Fold, now int64) map[string]*simpleGroup {
 	groups := map[string]*simpleGroup{}
 	for name, g := range f.Groups() {
@@ -119,7 +119,7 @@ func pick[K comparable, V any](rng *rand.Rand, m map[K]V, order func(a, b K) int
 
 func byOffset(a, b record.Offset) int { return int(a) - int(b) }
 
-// plan is what a poll must get, record by record.
+// plan returns the records that a poll must receive according to the model.
 func (s *story) plan(g *simpleGroup, p Poll) (want []string) {
 	add := func(o record.Offset, c simpleClaim) (more bool) {
 		last := c.attempts > 0 && c.attempts+1 >= maxAttempts
@@ -155,7 +155,7 @@ func (s *story) plan(g *simpleGroup, p Poll) (want []string) {
 	return want
 }
 
-// step makes a random change, if there is something to change.
+// step applies one random change, if it is possible in the current state.
 func (s *story) step() {
 	rng := s.rng
 	s.now += rng.Int64N(20)
@@ -328,8 +328,8 @@ func (s *story) step() {
 	s.fold.Apply(at, change)
 }
 
-// Random histories with commits, rollbacks and restarts: the groups are always those that the changes have left, and
-// every poll gets what it must.
+// Under random changes, commits, rollbacks and restarts, the state matches the model and every poll
+// receives the expected records.
 func TestHistories(t *testing.T) {
 	rounds := uint64(600)
 	if testing.Short() {
@@ -357,7 +357,7 @@ func TestHistories(t *testing.T) {
 					s.fold.Rollback(from)
 					s.groups, s.log, s.before = s.before[from], s.log[:from], s.before[:from]
 				}
-			case 9: // a restart finds what was committed, and perhaps more
+			case 9: // restart with the committed changes and possibly some uncommitted changes
 				f := New(maxAttempts)
 				for p, b := range parts {
 					if err := f.RestorePart(p, b); err != nil {
@@ -379,7 +379,8 @@ func TestHistories(t *testing.T) {
 	}
 }
 
-// checkBounds compares Oldest and Finished with what there is, and what there was before changes that may be undone.
+// checkBounds checks OldestCopy and CommittedPosition against the current model and against every
+// state to which a rollback could return.
 func (s *story) checkBounds(committed record.Offset) {
 	s.t.Helper()
 	oldest := record.Offset(math.MaxUint64)
@@ -419,17 +420,17 @@ func (s *story) checkBounds(committed record.Offset) {
 		}
 	}
 	if got := s.fold.Oldest(); got > oldest {
-		s.t.Fatalf("the oldest copy is %d, the fold says %d", oldest, got)
+		s.t.Fatalf("the oldest copy is %d, the state reports %d", oldest, got)
 	}
 	if len(s.fold.pending()) == 0 {
 		s.fold.oldest = 0
 		if got := s.fold.Oldest(); got != oldest {
-			s.t.Fatalf("the oldest copy is %d, the fold finds %d", oldest, got)
+			s.t.Fatalf("the oldest copy is %d, recomputing finds %d", oldest, got)
 		}
 	}
 }
 
-// A state is followed by all changes from an earlier one on: the end must be the same.
+// Replaying a suffix of the changelog onto a later state produces the same final state.
 func TestReplayOntoLaterState(t *testing.T) {
 	rounds := uint64(5000)
 	if testing.Short() {
@@ -479,7 +480,7 @@ func TestLetter(t *testing.T) {
 	}
 }
 
-// FuzzParts feeds parts that are none: they are refused, or read and written back as the same groups.
+// FuzzRestorePartition checks that arbitrary input is either rejected or survives a round trip.
 func FuzzParts(f *testing.F) {
 	s := newStory(nil, 1)
 	for range 60 {
@@ -545,7 +546,7 @@ func BenchmarkRecord(b *testing.B) {
 	}
 }
 
-// 100,000 records in flight, each handed out by itself, take 8 MiB at most.
+// 100,000 records in flight, each from a separate delivery, use at most 8 MiB.
 func TestMemoryInFlight(t *testing.T) {
 	const inFlight = 100_000
 	heap := func() int64 {

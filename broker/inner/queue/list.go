@@ -6,62 +6,66 @@ import (
 	"felix/wal/record"
 )
 
-// An entry is a record that was handed out and is not finished, or a dead letter.
+// An entry describes a record in flight or a dead letter.
 type entry struct {
 	offset   record.Offset
-	delivery uint64        // names its last hand-out; 0 when it was redriven since
-	due      int64         // when it is owed, in microseconds since 1970; 0 at once
-	copy     record.Offset // the change that has a copy of the record; 0 for none
-	member   uint32        // who holds it, 0 for nobody with a name; of a dead letter the bytes that it counts
-	attempts uint16        // times that it was handed out
+	delivery uint64        // ID of the latest delivery; 0 after a redrive
+	due      int64         // end of the lease or retry delay in Unix microseconds, or 0
+	copy     record.Offset // changelog offset of the record's copy, or 0
+	member   uint32        // the lease holder, or for a dead letter its charged bytes
+	attempts uint16        // number of deliveries so far
 	state    state
-	mode     Mode // of the lease, while the state is held
+	mode     Mode // mode of the lease, in the state leased
 }
 
-// A Mode says what happens when a lease expires. It is stored on disk.
+// A Mode is a set of flags that control the effect of a lease's expiry. The values are stored on
+// disk.
 type Mode uint8
 
 const (
 	// Unstarted marks a record that was prefetched and that no program is known to have received. If the lease
 	// expires, the record is available at once and the delivery does not count as an attempt.
-	Unstarted Mode = 1 << iota
+	Unstarted Mode = 1
 	// Backoff applies the default backoff to the record if its group has no retry delays.
-	Backoff
+	Backoff Mode = 2
 )
 
-// A state is what an entry waits for.
+// An entryState is the delivery state of an entry. The package comment lists the transitions. The
+// values are not stored.
 type state uint8
 
 const (
-	gone  state = iota // nothing: there is no such entry
-	held               // its consumer, until it is due
-	later              // until it is due
-	owed               // a poll
-	alone              // a poll of somebody who holds nothing else: it is the last one, and not the first
-	spent              // to become a dead letter
-	dead               // somebody who looks at it
+	gone  state = iota // a tombstone, or no entry
+	held               // a consumer holds the record until the deadline
+	later              // waiting for the retry delay
+	owed               // available for redelivery
+	alone              // available for its last attempt, which is delivered alone
+	spent              // out of attempts and waiting to be dead-lettered
+	dead               // a dead letter
 	states
 )
 
-// A list is entries in order of their offsets. Those that are gone stay until they are the most.
+// A list holds entries sorted by offset. Removed entries remain as tombstones until they outnumber
+// the live entries.
 type list struct {
 	entries []entry
+	// number of entries in each state
 	n       [states]int
-	low     int   // no entry in front of it is owed or alone
-	soonest int64 // no entry is due before; 0 when none will be
-	bytes   int64 // of dead letters
+	low     int   // no entry before this index is ready or isolated
+	soonest int64 // lower bound on the entries' deadlines, or 0 if there are none
+	bytes   int64 // charged bytes of the dead letters
 }
 
 const (
-	// spareGone is how many entries that are gone a list keeps whatever its length is.
+	// minTombstones is the number of tombstones that never cause a compaction.
 	spareGone = 64
-	// spareRoom is how many entries a list keeps memory for.
+	// spareCapacity is the unused capacity, in entries, that a list keeps after a compaction.
 	spareRoom = 1024
 )
 
 func (l *list) len() int { return len(l.entries) - l.n[gone] }
 
-// find returns the place of an offset, or where it belongs.
+// find returns the index of the entry for o, or the index at which it would be inserted.
 func (l *list) find(o record.Offset) (place int, ok bool) {
 	last := len(l.entries) - 1
 	if last < 0 || o > l.entries[last].offset {
@@ -70,7 +74,8 @@ func (l *list) find(o record.Offset) (place int, ok bool) {
 	if o <= l.entries[0].offset {
 		return 0, o == l.entries[0].offset
 	}
-	// Offsets grow by at least one from entry to entry. Where none is missing that gives the place.
+	// Offsets increase by at least 1 per entry, which narrows the search range. Without gaps, the
+	// range is a single index.
 	from := last - int(min(l.entries[last].offset-o, record.Offset(last)))
 	to := int(min(o-l.entries[0].offset, record.Offset(last)))
 	for from < to {
@@ -84,7 +89,7 @@ func (l *list) find(o record.Offset) (place int, ok bool) {
 	return from, l.entries[from].offset == o
 }
 
-// get returns the entry of an offset; it is gone when there is none.
+// get returns the entry for o, or an entry in the state removed if none exists.
 func (l *list) get(o record.Offset) entry {
 	if i, ok := l.find(o); ok {
 		return l.entries[i]
@@ -92,7 +97,8 @@ func (l *list) get(o record.Offset) entry {
 	return entry{offset: o}
 }
 
-// put makes e the entry of its offset and returns the one before. Either may be gone.
+// put stores e and returns the previous entry for its offset. Storing an entry in the state removed
+// deletes it.
 func (l *list) put(e entry) (was entry) {
 	i, ok := l.find(e.offset)
 	switch {
@@ -130,6 +136,7 @@ func (l *list) put(e entry) (was entry) {
 	return was
 }
 
+// count adjusts the totals for adding (delta 1) or removing (delta -1) e.
 func (l *list) count(e entry, by int) {
 	l.n[e.state] += by
 	if e.state == dead {
@@ -137,7 +144,7 @@ func (l *list) count(e entry, by int) {
 	}
 }
 
-// pack drops the entries that are gone.
+// compact deletes the tombstones.
 func (l *list) pack() {
 	l.entries = slices.DeleteFunc(l.entries, func(e entry) bool { return e.state == gone })
 	l.n[gone], l.low = 0, 0
@@ -146,8 +153,8 @@ func (l *list) pack() {
 	}
 }
 
-// next returns the first entry from a place on that has one of two states, and its place; one that is gone when there is
-// none.
+// next returns the first entry at or after the index from whose state is a or b, and its index. If
+// there is none, it returns an entry in the state removed.
 func (l *list) next(s, or state, from int) (e entry, place int) {
 	for i := from; i < len(l.entries); i++ {
 		if is := l.entries[i].state; is == s || is == or {

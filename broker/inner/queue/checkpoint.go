@@ -6,31 +6,37 @@ import (
 	"felix/wal/record"
 )
 
-// Parts is how many parts the state has in checkpoints. It is on disk.
+// Partitions is the number of partitions into which a checkpoint divides the groups. It is part of
+// the on-disk format.
 const Parts = 120
 
-// PartOf returns the part that a group is in.
+// PartitionOf returns the checkpoint partition of the named group.
 func PartOf(name string) int { return int(record.KeyHash([]byte(name)) % Parts) }
 
-// AppendPart appends the committed groups of a part to dst. Nothing is appended when there are none.
+// AppendPartition appends the committed state of a partition's groups to dst. It appends nothing
+// for an empty partition. All numbers are unsigned varints.
 //
-//	group    length, name, next, lost, skipped, max in flight, number of delays, delays, entries in flight, dead letters
-//	entries  their number; each: distance from the one before, due, copy, member, attempts, delivery, and
-//	         1 + 2*mode if it is held, otherwise 0
+//	group    name length, name, next, lost, skipped, max in flight, delay count, delays,
+//	         in-flight entries, dead-letter entries
+//	entries  count, then for each entry: offset delta, due, copy offset, member, attempts, delivery,
+//	         and 1 + 2*mode if it is leased or 0 otherwise
 func (f *Fold) AppendPart(dst []byte, part int) []byte {
 	add := func(g *Group) {
 		if g.Part != part {
 			return
 		}
-		if g = f.committed(g); g == nil {
+		g = f.committed(g)
+		if g == nil {
 			return
 		}
 		dst = append(appendNumbers(dst, uint64(len(g.Name))), g.Name...)
-		dst = appendNumbers(dst, uint64(g.Next), g.Lost, g.Skipped, uint64(g.Config.MaxInFlight), uint64(len(g.Config.RetryDelays)))
+		dst = appendNumbers(dst, uint64(g.Next), g.Lost, g.Skipped)
+		dst = appendNumbers(dst, uint64(g.Config.MaxInFlight), uint64(len(g.Config.RetryDelays)))
 		for _, d := range g.Config.RetryDelays {
 			dst = appendNumbers(dst, uint64(d.Microseconds()))
 		}
-		dst = g.dead.append(g.open.append(dst))
+		dst = g.open.append(dst)
+		dst = g.dead.append(dst)
 	}
 	for _, g := range f.groups {
 		add(g)
@@ -54,14 +60,15 @@ func (l *list) append(dst []byte) []byte {
 		if e.state == held {
 			holds = 1 | uint64(e.mode)<<1
 		}
-		dst = appendNumbers(dst, uint64(e.offset-before), uint64(e.due), uint64(e.copy), uint64(e.member), uint64(e.attempts),
-			e.delivery, holds)
+		dst = appendNumbers(dst, uint64(e.offset-before), uint64(e.due), uint64(e.copy),
+			uint64(e.member), uint64(e.attempts), e.delivery, holds)
 		before = e.offset
 	}
 	return dst
 }
 
-// RestorePart reads a part back into a fold that has none of its groups. After an error it still has none.
+// RestorePartition loads the groups that AppendPartition encoded. The state must not contain groups
+// of that partition yet. If the data is malformed, it returns an error and adds no groups.
 func (f *Fold) RestorePart(part int, snapshot []byte) error {
 	r := reader{rest: snapshot}
 	var all []*Group
@@ -90,13 +97,19 @@ func (f *Fold) RestorePart(part int, snapshot []byte) error {
 	return nil
 }
 
-// entries reads what list.append has written.
+// readEntries decodes into l the entries that list.append encoded.
 func (f *Fold) entries(r *reader, l *list, letters bool) {
 	at := record.Offset(0)
 	for n := r.number(); n > 0 && !r.short; n-- {
 		at += r.offset()
-		e := entry{offset: at, due: int64(r.number()), copy: r.offset(), member: uint32(r.number()), attempts: uint16(r.number()),
-			delivery: r.number()}
+		e := entry{
+			offset:   at,
+			due:      int64(r.number()),
+			copy:     r.offset(),
+			member:   uint32(r.number()),
+			attempts: uint16(r.number()),
+			delivery: r.number(),
+		}
 		switch holds := r.number(); {
 		case letters:
 			e.state = dead
