@@ -427,9 +427,9 @@ func (c *groupHandler) listDeadLetters() {
 				item.Attempts = d.Attempts
 				item.Reason = record.NameOf(deadLetterReasons[:], d.Reason)
 				item.Publisher = d.Publisher
-				item.Appended = time.UnixMicro(d.Appended).UTC()
-				if d.Buried != 0 {
-					item.Time = time.UnixMicro(d.Buried).UTC()
+				item.Appended = time.UnixMicro(d.AppendedMicros).UTC()
+				if d.DeadLetteredMicros != 0 {
+					item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
 				}
 				stored := shard.Record{Payload: d.Payload, Attributed: d.Attributed, Key: d.Key}
 				key, headers, payload := splitRecord(&stored)

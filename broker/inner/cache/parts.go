@@ -18,11 +18,11 @@ func partOf(tag uint32) int { return int(uint64(tag) * Parts >> 32) }
 // PartOf returns the part of the snapshot that has what a change is about.
 func (s *Store) PartOf(c *Change) int { return partOf(s.hash(c.Op == SetSum, c.Key)) }
 
-// AppendPart appends the snapshot of a part to dst: what is committed. Nothing means that the part is empty.
+// AppendPartition appends the snapshot of a part to dst: what is committed. Nothing means that the part is empty.
 //
 //	u8 version  u8 1 when keys that are missing are doubtful
 //	entries:  uvarint key bytes, key, u8 flags, uvarint at, uvarint version, varint sum or uvarint expires, uvarint size
-func (s *Store) AppendPart(dst []byte, number int) []byte {
+func (s *Store) AppendPartition(dst []byte, number int) []byte {
 	first := make(map[uint32]*undo) // by ref: the oldest change of a key that is not committed
 	for i := len(s.pending) - 1; i >= s.head; i-- {
 		if u := &s.pending[i]; partOf(u.tag) == number {
@@ -73,9 +73,9 @@ func firstOf(number int) uint64 { return (uint64(number)<<32 + Parts - 1) / Part
 
 var errSnapshot = errors.New("the snapshot of keys does not parse")
 
-// RestorePart takes up the snapshot of a part, before changes of that part are applied. After an error the store has
+// RestorePartition takes up the snapshot of a part, before changes of that part are applied. After an error the store has
 // nothing of it.
-func (s *Store) RestorePart(number int, snapshot []byte) error {
+func (s *Store) RestorePartition(number int, snapshot []byte) error {
 	if len(snapshot) == 0 {
 		return nil
 	}

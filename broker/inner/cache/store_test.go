@@ -94,7 +94,7 @@ func (h *history) restart() {
 	h.open()
 	from := h.committed
 	for i, p := range h.parts {
-		if err := h.store.RestorePart(i, p.data); err != nil {
+		if err := h.store.RestorePartition(i, p.data); err != nil {
 			h.t.Fatal(err)
 		}
 		from = min(from, p.upTo)
@@ -198,7 +198,7 @@ func TestHistories(t *testing.T) {
 				h.commit(h.committed + record.Offset(r.IntN(int(h.end()-h.committed)+1)))
 			case 8:
 				for i := r.IntN(2); i < Parts; i += 2 {
-					h.parts[i] = savedPart{h.committed, h.store.AppendPart(nil, i)}
+					h.parts[i] = savedPart{h.committed, h.store.AppendPartition(nil, i)}
 				}
 			case 9:
 				before := len(h.log)
@@ -250,7 +250,7 @@ func TestManyKeys(t *testing.T) {
 	}
 	again := New(3, NewValues(0), false)
 	for part := range Parts { // which begin and end within tables
-		if err := again.RestorePart(part, s.AppendPart(nil, part)); err != nil {
+		if err := again.RestorePartition(part, s.AppendPartition(nil, part)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -344,7 +344,7 @@ func TestLose(t *testing.T) {
 	s.Commit(1000)
 	restored := New(5, NewValues(0), false)
 	for i := range Parts {
-		if err := restored.RestorePart(i, s.AppendPart(nil, i)); err != nil {
+		if err := restored.RestorePartition(i, s.AppendPartition(nil, i)); err != nil {
 			t.Fatal(err)
 		}
 		if i%2 == 1 {
@@ -379,7 +379,7 @@ func TestLose(t *testing.T) {
 	check(restored)
 	again := New(5, NewValues(0), false)
 	for i := range Parts {
-		if err := again.RestorePart(i, restored.AppendPart(nil, i)); err != nil {
+		if err := again.RestorePartition(i, restored.AppendPartition(nil, i)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -446,20 +446,20 @@ func FuzzRestorePart(f *testing.F) {
 	}
 	s.Commit(300)
 	for i := range 4 {
-		f.Add(s.AppendPart(nil, i), uint8(i))
+		f.Add(s.AppendPartition(nil, i), uint8(i))
 	}
 	f.Add([]byte("\x010\x031x1\x000000"), byte('\x00'))
 	f.Fuzz(func(t *testing.T, b []byte, part uint8) {
 		s := New(1, NewValues(0), false)
 		number := int(part) % Parts
-		if s.RestorePart(number, b) != nil {
+		if s.RestorePartition(number, b) != nil {
 			if s.Counts() != (Counts{}) {
 				t.Errorf("%v after a refusal", s)
 			}
 			return
 		}
 		again := New(1, NewValues(0), false)
-		if err := again.RestorePart(number, s.AppendPart(nil, number)); err != nil || again.Counts() != s.Counts() {
+		if err := again.RestorePartition(number, s.AppendPartition(nil, number)); err != nil || again.Counts() != s.Counts() {
 			t.Errorf("%v became %v: %v", s, again, err)
 		}
 	})
@@ -513,7 +513,7 @@ func BenchmarkKeys(b *testing.B) {
 	b.Run("snapshot", func(b *testing.B) {
 		for b.Loop() {
 			for i := range parts {
-				parts[i] = s.AppendPart(parts[i][:0], i)
+				parts[i] = s.AppendPartition(parts[i][:0], i)
 			}
 		}
 		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
@@ -522,7 +522,7 @@ func BenchmarkKeys(b *testing.B) {
 		for b.Loop() {
 			s := New(1, NewValues(0), false)
 			for i, part := range parts {
-				if err := s.RestorePart(i, part); err != nil {
+				if err := s.RestorePartition(i, part); err != nil {
 					b.Fatal(err)
 				}
 			}

@@ -8,10 +8,10 @@ import (
 
 // Partitions is the number of partitions into which a checkpoint divides the groups. It is part of
 // the on-disk format.
-const Parts = 120
+const Partitions = 120
 
 // PartitionOf returns the checkpoint partition of the named group.
-func PartOf(name string) int { return int(record.KeyHash([]byte(name)) % Parts) }
+func PartitionOf(name string) int { return int(record.KeyHash([]byte(name)) % Partitions) }
 
 // AppendPartition appends the committed state of a partition's groups to dst. It appends nothing
 // for an empty partition. All numbers are unsigned varints.
@@ -20,29 +20,29 @@ func PartOf(name string) int { return int(record.KeyHash([]byte(name)) % Parts) 
 //	         in-flight entries, dead-letter entries
 //	entries  count, then for each entry: offset delta, due, copy offset, member, attempts, delivery,
 //	         and 1 + 2*mode if it is leased or 0 otherwise
-func (f *Fold) AppendPart(dst []byte, part int) []byte {
+func (s *State) AppendPartition(dst []byte, partition int) []byte {
 	add := func(g *Group) {
-		if g.Part != part {
+		if g.Partition != partition {
 			return
 		}
-		g = f.committed(g)
+		g = s.committed(g)
 		if g == nil {
 			return
 		}
-		dst = append(appendNumbers(dst, uint64(len(g.Name))), g.Name...)
-		dst = appendNumbers(dst, uint64(g.Next), g.Lost, g.Skipped)
-		dst = appendNumbers(dst, uint64(g.Config.MaxInFlight), uint64(len(g.Config.RetryDelays)))
+		dst = append(appendUvarints(dst, uint64(len(g.Name))), g.Name...)
+		dst = appendUvarints(dst, uint64(g.Next), g.Lost, g.Skipped)
+		dst = appendUvarints(dst, uint64(g.Config.MaxInFlight), uint64(len(g.Config.RetryDelays)))
 		for _, d := range g.Config.RetryDelays {
-			dst = appendNumbers(dst, uint64(d.Microseconds()))
+			dst = appendUvarints(dst, uint64(d.Microseconds()))
 		}
-		dst = g.open.append(dst)
+		dst = g.inFlight.append(dst)
 		dst = g.dead.append(dst)
 	}
-	for _, g := range f.groups {
+	for _, g := range s.groups {
 		add(g)
 	}
-	for _, u := range f.pending() {
-		if u.what == deleted {
+	for _, u := range s.pending() {
+		if u.kind == undoDelete {
 			add(u.group)
 		}
 	}
@@ -50,38 +50,38 @@ func (f *Fold) AppendPart(dst []byte, part int) []byte {
 }
 
 func (l *list) append(dst []byte) []byte {
-	dst = appendNumbers(dst, uint64(l.len()))
-	before := record.Offset(0)
+	dst = appendUvarints(dst, uint64(l.len()))
+	previous := record.Offset(0)
 	for _, e := range l.entries {
-		if e.state == gone {
+		if e.state == removed {
 			continue
 		}
-		holds := uint64(0)
-		if e.state == held {
-			holds = 1 | uint64(e.mode)<<1
+		leaseFlags := uint64(0)
+		if e.state == leased {
+			leaseFlags = 1 | uint64(e.mode)<<1
 		}
-		dst = appendNumbers(dst, uint64(e.offset-before), uint64(e.due), uint64(e.copy),
-			uint64(e.member), uint64(e.attempts), e.delivery, holds)
-		before = e.offset
+		dst = appendUvarints(dst, uint64(e.offset-previous), uint64(e.due), uint64(e.copyOffset),
+			uint64(e.member), uint64(e.attempts), e.delivery, leaseFlags)
+		previous = e.offset
 	}
 	return dst
 }
 
 // RestorePartition loads the groups that AppendPartition encoded. The state must not contain groups
 // of that partition yet. If the data is malformed, it returns an error and adds no groups.
-func (f *Fold) RestorePart(part int, snapshot []byte) error {
+func (s *State) RestorePartition(partition int, snapshot []byte) error {
 	r := reader{rest: snapshot}
 	var all []*Group
 	for len(r.rest) > 0 {
-		g := f.Blank(string(r.take(r.number())), r.offset())
-		g.Lost, g.Skipped = r.number(), r.number()
-		g.Config = &Config{MaxInFlight: uint32(r.number())}
-		for n := r.number(); n > 0 && !r.short; n-- {
-			g.Config.RetryDelays = append(g.Config.RetryDelays, time.Duration(r.number())*time.Microsecond)
+		g := s.NewGroup(string(r.bytes(r.uvarint())), r.offset())
+		g.Lost, g.Skipped = r.uvarint(), r.uvarint()
+		g.Config = &Config{MaxInFlight: uint32(r.uvarint())}
+		for n := r.uvarint(); n > 0 && !r.truncated; n-- {
+			g.Config.RetryDelays = append(g.Config.RetryDelays, time.Duration(r.uvarint())*time.Microsecond)
 		}
-		f.entries(&r, &g.open, false)
-		f.entries(&r, &g.dead, true)
-		if r.short || g.Part != part {
+		s.readEntries(&r, &g.inFlight, false)
+		s.readEntries(&r, &g.dead, true)
+		if r.truncated || g.Partition != partition {
 			return errMalformed
 		}
 		err := checkMode(r.modes)
@@ -91,36 +91,36 @@ func (f *Fold) RestorePart(part int, snapshot []byte) error {
 		all = append(all, g)
 	}
 	for _, g := range all {
-		f.add(g)
+		s.add(g)
 	}
-	f.oldest = 0
+	s.oldestCopy = 0
 	return nil
 }
 
 // readEntries decodes into l the entries that list.append encoded.
-func (f *Fold) entries(r *reader, l *list, letters bool) {
-	at := record.Offset(0)
-	for n := r.number(); n > 0 && !r.short; n-- {
-		at += r.offset()
+func (s *State) readEntries(r *reader, l *list, deadLetters bool) {
+	offset := record.Offset(0)
+	for n := r.uvarint(); n > 0 && !r.truncated; n-- {
+		offset += r.offset()
 		e := entry{
-			offset:   at,
-			due:      int64(r.number()),
-			copy:     r.offset(),
-			member:   uint32(r.number()),
-			attempts: uint16(r.number()),
-			delivery: r.number(),
+			offset:     offset,
+			due:        int64(r.uvarint()),
+			copyOffset: r.offset(),
+			member:     uint32(r.uvarint()),
+			attempts:   uint16(r.uvarint()),
+			delivery:   r.uvarint(),
 		}
-		switch holds := r.number(); {
-		case letters:
+		switch leaseFlags := r.uvarint(); {
+		case deadLetters:
 			e.state = dead
-		case holds != 0:
-			e.state = held
-			e.mode = Mode(holds >> 1)
-			r.modes |= holds >> 1
+		case leaseFlags != 0:
+			e.state = leased
+			e.mode = Mode(leaseFlags >> 1)
+			r.modes |= leaseFlags >> 1
 		case e.due != 0:
-			e.state = later
+			e.state = delayed
 		default:
-			e.state = f.owing(e.attempts)
+			e.state = s.availableState(e.attempts)
 		}
 		l.put(e)
 	}

@@ -33,7 +33,7 @@ func (g *Group) RetryDelay(attempt uint16, mode Mode) time.Duration {
 	if len(delays) == 0 && mode&Backoff != 0 {
 		delays = defaultBackoff
 	}
-	if len(delays) == 0 || attempt >= g.fold.MaxAttempts {
+	if len(delays) == 0 || attempt >= g.state.MaxAttempts {
 		return 0
 	}
 	return delays[min(max(int(attempt), 1), len(delays))-1]
@@ -41,34 +41,34 @@ func (g *Group) RetryDelay(attempt uint16, mode Mode) time.Duration {
 
 // A Group is the state of one consumer group on one shard.
 type Group struct {
-	Name string
-	Part int           // the checkpoint partition that stores the group
-	Next record.Offset // the lowest offset that has never been delivered
+	Name      string
+	Partition int           // the checkpoint partition that stores the group
+	Next      record.Offset // the lowest offset that has never been delivered
 	// Lost counts records that were removed, for example by retention, before the group settled
 	// them. Skipped counts the lost records that directly precede Next.
 	Lost, Skipped uint64
 	Config        *Config // never nil; replaced instead of modified
 
-	fold    *Fold
-	changed record.Offset // changelog offset of the last change
-	open    list          // delivered but unsettled records, all below Next
-	dead    list          // dead letters
+	state      *State
+	lastChange record.Offset // changelog offset of the last change
+	inFlight   list          // delivered but unsettled records, all below Next
+	dead       list          // dead letters
 }
 
-// InFlight returns the number of delivered but unsettled records, and how many of these are waiting
+// MaxInFlight returns the number of delivered but unsettled records, and how many of these are waiting
 // for redelivery or for dead-lettering.
-func (g *Group) InFlight() (all, owing int) {
-	n := &g.open.n
-	return g.open.len(), n[owed] + n[alone] + n[spent]
+func (g *Group) InFlight() (all, waiting int) {
+	n := &g.inFlight.counts
+	return g.inFlight.len(), n[ready] + n[isolated] + n[exhausted]
 }
 
 // DeadLetterTotals returns the number of dead letters and the bytes that they are charged.
-func (g *Group) Dead() (letters int, bytes int64) { return g.dead.len(), g.dead.bytes }
+func (g *Group) DeadLetterTotals() (letters int, bytes int64) { return g.dead.len(), g.dead.bytes }
 
 // Position returns the lowest unsettled offset.
 func (g *Group) Position() record.Offset {
-	for _, e := range g.open.entries {
-		if e.state != gone {
+	for _, e := range g.inFlight.entries {
+		if e.state != removed {
 			return e.offset
 		}
 	}
@@ -78,18 +78,18 @@ func (g *Group) Position() record.Offset {
 // CommittedPosition returns an offset below which the named group has settled every record, even if
 // all uncommitted changes are rolled back. ok is false if the group does not exist or its creation
 // is uncommitted.
-func (f *Fold) Finished(name string) (o record.Offset, ok bool) {
-	g := f.groups[name]
+func (s *State) CommittedPosition(name string) (o record.Offset, ok bool) {
+	g := s.groups[name]
 	if g == nil {
 		return 0, false
 	}
 	o = g.Position()
-	for _, u := range f.pending() {
+	for _, u := range s.pending() {
 		switch {
 		case u.group != g:
-		case u.what == created:
+		case u.kind == undoCreate:
 			return 0, false
-		case u.what == inMarks, u.what == inOpen && u.entry.state != gone:
+		case u.kind == undoCounters, u.kind == undoInFlight && u.entry.state != removed:
 			o = min(o, u.entry.offset)
 		}
 	}
@@ -98,80 +98,80 @@ func (f *Fold) Finished(name string) (o record.Offset, ok bool) {
 
 // A Claim describes a record that has been delivered and is not settled.
 type Claim struct {
-	Attempts uint16
-	Held     bool          // a consumer holds a lease until Due
-	Due      int64         // end of the lease or retry delay, in Unix microseconds
-	Copy     record.Offset // changelog offset of the record's copy, or 0
-	Member   uint32        // the lease holder, or 0 for an anonymous consumer
-	Delivery uint64        // ID of the latest delivery
-	Mode     Mode          // mode of the lease, if Leased is set
+	Attempts   uint16
+	Leased     bool          // a consumer holds a lease until Due
+	Due        int64         // end of the lease or retry delay, in Unix microseconds
+	CopyOffset record.Offset // changelog offset of the record's copy, or 0
+	Member     uint32        // the lease holder, or 0 for an anonymous consumer
+	Delivery   uint64        // ID of the latest delivery
+	Mode       Mode          // mode of the lease, if Leased is set
 }
 
 // Claim returns the delivery state of the record at o. ok is false if the record is settled or has
 // never been delivered.
 func (g *Group) Claim(o record.Offset) (c Claim, ok bool) {
-	e := g.open.get(o)
-	return Claim{e.attempts, e.state == held, e.due, e.copy, e.member, e.delivery, e.mode}, e.state != gone
+	e := g.inFlight.get(o)
+	return Claim{e.attempts, e.state == leased, e.due, e.copyOffset, e.member, e.delivery, e.mode}, e.state != removed
 }
 
 // A DeadLetter locates a dead-lettered record.
-type Letter struct {
-	Offset record.Offset `json:"offset"`
-	Copy   record.Offset `json:"copy_offset"` // changelog offset of the record's copy
-	Bytes  uint32        `json:"bytes"`       // size that is charged against the limit
+type DeadLetter struct {
+	Offset     record.Offset `json:"offset"`
+	CopyOffset record.Offset `json:"copy_offset"` // changelog offset of the record's copy
+	Bytes      uint32        `json:"bytes"`       // size that is charged against the limit
 }
 
 // DeadLetters returns the group's dead letters in offset order.
-func (g *Group) Letters() []Letter {
-	all := make([]Letter, 0, g.dead.len())
+func (g *Group) DeadLetters() []DeadLetter {
+	all := make([]DeadLetter, 0, g.dead.len())
 	for _, e := range g.dead.entries {
 		if e.state == dead {
-			all = append(all, Letter{e.offset, e.copy, e.member})
+			all = append(all, DeadLetter{e.offset, e.copyOffset, e.member})
 		}
 	}
 	return all
 }
 
 // DeadLetter returns the dead letter at offset o and reports whether it exists.
-func (g *Group) Letter(o record.Offset) (letter Letter, ok bool) {
+func (g *Group) DeadLetter(o record.Offset) (letter DeadLetter, ok bool) {
 	e := g.dead.get(o)
-	return Letter{e.offset, e.copy, e.member}, e.state == dead
+	return DeadLetter{e.offset, e.copyOffset, e.member}, e.state == dead
 }
 
 // Expire ends the leases and retry delays that are due at now, in Unix microseconds. It returns the
 // next deadline, or 0 if there is none. It scans all records in flight, but only if a deadline may
 // have passed.
-func (g *Group) Lapse(now int64) int64 {
-	l := &g.open
-	if l.soonest == 0 || now < l.soonest {
-		return l.soonest
+func (g *Group) Expire(now int64) int64 {
+	l := &g.inFlight
+	if l.nextDeadline == 0 || now < l.nextDeadline {
+		return l.nextDeadline
 	}
-	l.soonest = 0
+	l.nextDeadline = 0
 	for i := range l.entries {
 		e := &l.entries[i]
-		if e.waits() && e.due <= now {
+		if e.hasDeadline() && e.due <= now {
 			l.count(*e, -1)
 			g.expire(e, now)
 			l.count(*e, 1)
-			if e.state == owed || e.state == alone {
-				l.low = min(l.low, i)
+			if e.state == ready || e.state == isolated {
+				l.firstReady = min(l.firstReady, i)
 			}
 		}
-		if e.waits() && (l.soonest == 0 || e.due < l.soonest) {
-			l.soonest = e.due
+		if e.hasDeadline() && (l.nextDeadline == 0 || e.due < l.nextDeadline) {
+			l.nextDeadline = e.due
 		}
 	}
-	return l.soonest
+	return l.nextDeadline
 }
 
 // hasDeadline reports whether e changes its state at e.due.
-func (e *entry) waits() bool { return e.state == held || e.state == later }
+func (e *entry) hasDeadline() bool { return e.state == leased || e.state == delayed }
 
 // expire ends the lease or the retry delay of e, which is due. A retry delay starts at the lease's deadline, not at
 // now, so that every replica computes the same time.
 func (g *Group) expire(e *entry, now int64) {
 	switch {
-	case e.state != held:
+	case e.state != leased:
 	case e.mode&Unstarted != 0:
 		e.attempts--
 		e.delivery = 0 // a late start or extension would otherwise revive the lease with too few attempts
@@ -179,32 +179,32 @@ func (g *Group) expire(e *entry, now int64) {
 		e.due += g.RetryDelay(e.attempts, e.mode).Microseconds()
 	}
 	e.mode = 0
-	e.state = later
+	e.state = delayed
 	if e.due <= now {
-		e.state = g.fold.owing(e.attempts)
+		e.state = g.state.availableState(e.attempts)
 	}
 }
 
 // Available returns how many records polls could receive now. The arguments correspond to the
 // fields End, MaxInFlight and Busy of Poll.
-func (g *Group) Available(end record.Offset, inFlight int, busy bool) int {
-	n := g.open.n[owed]
+func (g *Group) Available(end record.Offset, maxInFlight int, busy bool) int {
+	n := g.inFlight.counts[ready]
 	if !busy {
-		n += g.open.n[alone]
+		n += g.inFlight.counts[isolated]
 	}
-	if room := inFlight - g.open.len(); room > 0 && g.Next < end {
-		n += int(min(record.Offset(room), end-g.Next))
+	if capacity := maxInFlight - g.inFlight.len(); capacity > 0 && g.Next < end {
+		n += int(min(record.Offset(capacity), end-g.Next))
 	}
 	return n
 }
 
 // Exhausted appends to dst the offsets of up to max records that have used all attempts and must be
 // dead-lettered.
-func (g *Group) Spent(dst []record.Offset, max int) []record.Offset {
-	if g.open.n[spent] == 0 {
+func (g *Group) Exhausted(dst []record.Offset, max int) []record.Offset {
+	if g.inFlight.counts[exhausted] == 0 {
 		return dst
 	}
-	for e, i := g.open.next(spent, spent, 0); e.state == spent && max > 0; e, i = g.open.next(spent, spent, i+1) {
+	for e, i := g.inFlight.next(exhausted, exhausted, 0); e.state == exhausted && max > 0; e, i = g.inFlight.next(exhausted, exhausted, i+1) {
 		dst = append(dst, e.offset)
 		max--
 	}
@@ -218,7 +218,7 @@ type Run struct {
 	To       record.Offset `json:"to"`
 	Attempts uint16        `json:"attempts"`
 	// CopyOffset is the changelog offset of a redriven record's copy, or 0. Such a run has one record.
-	Copy record.Offset `json:"copy_offset"`
+	CopyOffset record.Offset `json:"copy_offset"`
 	// Skipped is the number of lost records that directly precede From.
 	Skipped uint64 `json:"skipped"`
 	// Delivery is the ID of the delivery, for records that are already leased.
@@ -227,34 +227,34 @@ type Run struct {
 
 // A Poll describes which records a consumer may receive.
 type Poll struct {
-	Max      int           // largest number of records to return
-	End      record.Offset // offset after the shard's last readable record
-	InFlight int           // limit on the group's records in flight
-	Reclaim  uint32        // a member whose existing leases are delivered first, or 0
-	Busy     bool          // the consumer holds other records and cannot take an isolated record
+	MaxRecords  int           // largest number of records to return
+	End         record.Offset // offset after the shard's last readable record
+	MaxInFlight int           // limit on the group's records in flight
+	Reclaim     uint32        // a member whose existing leases are delivered first, or 0
+	Busy        bool          // the consumer holds other records and cannot take an isolated record
 }
 
 // Isolated returns the number of available records that must be delivered in isolation.
-func (g *Group) Alone() int { return g.open.n[alone] }
+func (g *Group) Isolated() int { return g.inFlight.counts[isolated] }
 
 // LeasedBy appends to dst the runs that a member has leased, up to max records. unstarted selects
 // either the unstarted or the started leases.
-func (g *Group) Held(dst []Run, member uint32, unstarted bool, max int) []Run {
-	if g.open.n[held] == 0 {
+func (g *Group) LeasedBy(dst []Run, member uint32, unstarted bool, max int) []Run {
+	if g.inFlight.counts[leased] == 0 {
 		return dst
 	}
-	for _, e := range g.open.entries {
+	for _, e := range g.inFlight.entries {
 		switch n := len(dst) - 1; {
-		case e.state != held || e.member != member || (e.mode&Unstarted != 0) != unstarted:
+		case e.state != leased || e.member != member || (e.mode&Unstarted != 0) != unstarted:
 			continue
 		case max == 0:
 			return dst
 		case n >= 0 && dst[n].To == e.offset && dst[n].Attempts == e.attempts && dst[n].Delivery == e.delivery &&
-			dst[n].Copy == 0 && e.copy == 0:
+			dst[n].CopyOffset == 0 && e.copyOffset == 0:
 			dst[n].To++
 		default:
 			dst = append(dst, Run{
-				From: e.offset, To: e.offset + 1, Attempts: e.attempts, Copy: e.copy, Delivery: e.delivery,
+				From: e.offset, To: e.offset + 1, Attempts: e.attempts, CopyOffset: e.copyOffset, Delivery: e.delivery,
 			})
 		}
 		max--
@@ -267,43 +267,43 @@ func (g *Group) Held(dst []Run, member uint32, unstarted bool, max int) []Run {
 // each in offset order. The last attempt of a record that has failed before is delivered in
 // isolation, because the record may crash its consumer.
 func (g *Group) Plan(dst []Run, p Poll) []Run {
-	begun := len(dst)
-	take := func(e entry) (more bool) {
+	firstRun := len(dst)
+	add := func(e entry) (more bool) {
 		attempts := e.attempts + 1
-		last := attempts > 1 && attempts >= g.fold.MaxAttempts
-		if last && len(dst) > begun {
+		last := attempts > 1 && attempts >= g.state.MaxAttempts
+		if last && len(dst) > firstRun {
 			return false
 		}
 		n := len(dst) - 1
-		contiguous := n >= begun && dst[n].To == e.offset && dst[n].Attempts == attempts
-		if contiguous && dst[n].Copy == 0 && e.copy == 0 {
+		contiguous := n >= firstRun && dst[n].To == e.offset && dst[n].Attempts == attempts
+		if contiguous && dst[n].CopyOffset == 0 && e.copyOffset == 0 {
 			dst[n].To++
 		} else {
-			dst = append(dst, Run{From: e.offset, To: e.offset + 1, Attempts: attempts, Copy: e.copy})
+			dst = append(dst, Run{From: e.offset, To: e.offset + 1, Attempts: attempts, CopyOffset: e.copyOffset})
 		}
-		p.Max--
-		return !last && p.Max > 0
+		p.MaxRecords--
+		return !last && p.MaxRecords > 0
 	}
-	if p.Max <= 0 {
+	if p.MaxRecords <= 0 {
 		return dst
 	}
 	if p.Reclaim != 0 {
-		for _, e := range g.open.entries {
-			if e.state == held && e.member == p.Reclaim && e.attempts < g.fold.MaxAttempts && !take(e) {
+		for _, e := range g.inFlight.entries {
+			if e.state == leased && e.member == p.Reclaim && e.attempts < g.state.MaxAttempts && !add(e) {
 				return dst
 			}
 		}
 	}
-	if l := &g.open; l.n[owed]+l.n[alone] > 0 {
-		e, i := l.next(owed, alone, l.low)
-		l.low = i
-		for ; e.state != gone; e, i = l.next(owed, alone, i+1) {
-			if !(p.Busy && e.state == alone) && !take(e) {
+	if l := &g.inFlight; l.counts[ready]+l.counts[isolated] > 0 {
+		e, i := l.next(ready, isolated, l.firstReady)
+		l.firstReady = i
+		for ; e.state != removed; e, i = l.next(ready, isolated, i+1) {
+			if !(p.Busy && e.state == isolated) && !add(e) {
 				return dst
 			}
 		}
 	}
-	if n := min(p.Max, p.InFlight-g.open.len()); n > 0 && g.Next < p.End {
+	if n := min(p.MaxRecords, p.MaxInFlight-g.inFlight.len()); n > 0 && g.Next < p.End {
 		to := min(p.End, g.Next+record.Offset(n))
 		dst = append(dst, Run{From: g.Next, To: to, Attempts: 1, Skipped: g.Skipped})
 	}
@@ -312,218 +312,218 @@ func (g *Group) Plan(dst []Run, p Poll) []Run {
 
 // A State is the state machine for all consumer groups of a shard. It is derived entirely from the
 // changelog.
-type Fold struct {
+type State struct {
 	// MaxAttempts is the number of deliveries after which a record becomes a dead letter. It must
 	// be set before the first change is applied.
 	MaxAttempts uint16
 
-	groups map[string]*Group
-	total  *atomic.Int64 // see CountIn; may be nil
-	recent *Group        // caches the last lookup; may be nil
-	undos  []undo        // undos[committedUndos:] belong to uncommitted changes, in order
-	stands int
-	oldest record.Offset // caches the result of OldestCopy; 0 if it must be recomputed
+	groups         map[string]*Group
+	total          *atomic.Int64 // see CountIn; may be nil
+	recent         *Group        // caches the last lookup; may be nil
+	undos          []undo        // undos[committedUndos:] belong to uncommitted changes, in order
+	committedUndos int
+	oldestCopy     record.Offset // caches the result of OldestCopy; 0 if it must be recomputed
 }
 
 // An undo records one value that a change replaced, so that the change can be rolled back.
 type undo struct {
-	at     record.Offset // changelog offset of the change
-	group  *Group
-	what   replaced
-	entry  entry // the previous entry, or the previous counters
-	config *Config
+	changeOffset record.Offset // changelog offset of the change
+	group        *Group
+	kind         undoKind
+	entry        entry // the previous entry, or the previous counters
+	config       *Config
 }
 
 // An undoKind identifies which part of a group an undo restores.
-type replaced uint8
+type undoKind uint8
 
 const (
-	inOpen replaced = iota
-	inDead
-	inMarks
-	inConfig
-	created // the change created the group
+	undoInFlight undoKind = iota
+	undoDeadLetter
+	undoCounters
+	undoConfig
+	undoCreate // the change created the group
 	// the change deleted the group
-	deleted
+	undoDelete
 )
 
 // New returns a State without groups.
-func New(maxAttempts uint16) *Fold {
-	return &Fold{MaxAttempts: maxAttempts, groups: make(map[string]*Group)}
+func New(maxAttempts uint16) *State {
+	return &State{MaxAttempts: maxAttempts, groups: make(map[string]*Group)}
 }
 
 // CountIn moves the number of groups from the previous counter to total, and keeps total up to date
 // afterwards. Several states may share a counter. With nil, the groups are no longer counted.
-func (f *Fold) CountIn(total *atomic.Int64) {
-	f.count(-len(f.groups))
-	f.total = total
-	f.count(len(f.groups))
+func (s *State) CountIn(total *atomic.Int64) {
+	s.count(-len(s.groups))
+	s.total = total
+	s.count(len(s.groups))
 }
 
-func (f *Fold) count(delta int) {
-	if f.total != nil {
-		f.total.Add(int64(delta))
+func (s *State) count(delta int) {
+	if s.total != nil {
+		s.total.Add(int64(delta))
 	}
 }
 
 // add adds or replaces a group.
-func (f *Fold) add(g *Group) {
-	before := len(f.groups)
-	f.groups[g.Name] = g
-	f.count(len(f.groups) - before)
+func (s *State) add(g *Group) {
+	before := len(s.groups)
+	s.groups[g.Name] = g
+	s.count(len(s.groups) - before)
 }
 
 // remove deletes a group if it exists.
-func (f *Fold) remove(name string) {
-	before := len(f.groups)
-	delete(f.groups, name)
-	f.count(len(f.groups) - before)
+func (s *State) remove(name string) {
+	before := len(s.groups)
+	delete(s.groups, name)
+	s.count(len(s.groups) - before)
 }
 
 // NewGroup returns an empty group that is not part of the state yet. The caller uses it to encode
 // the group's first change.
-func (f *Fold) Blank(name string, next record.Offset) *Group {
-	return &Group{Name: name, Part: PartOf(name), Next: next, Config: &Config{}, fold: f}
+func (s *State) NewGroup(name string, next record.Offset) *Group {
+	return &Group{Name: name, Partition: PartitionOf(name), Next: next, Config: &Config{}, state: s}
 }
 
 // Group returns the named group, or nil if it does not exist.
-func (f *Fold) Group(name string) *Group {
-	if f.recent == nil || f.recent.Name != name {
-		f.recent = f.groups[name]
+func (s *State) Group(name string) *Group {
+	if s.recent == nil || s.recent.Name != name {
+		s.recent = s.groups[name]
 	}
-	return f.recent
+	return s.recent
 }
 
 // Groups returns all groups by name. The caller must not modify the map.
-func (f *Fold) Groups() map[string]*Group { return f.groups }
+func (s *State) Groups() map[string]*Group { return s.groups }
 
 // availableState returns the state of a record with the given attempt count after its lease and
 // retry delay have ended.
-func (f *Fold) owing(attempts uint16) state {
+func (s *State) availableState(attempts uint16) entryState {
 	switch {
-	case attempts >= f.MaxAttempts:
-		return spent
-	case attempts > 0 && attempts+1 == f.MaxAttempts:
-		return alone
+	case attempts >= s.MaxAttempts:
+		return exhausted
+	case attempts > 0 && attempts+1 == s.MaxAttempts:
+		return isolated
 	}
-	return owed
+	return ready
 }
 
 // counters packs Next, Lost and Skipped into an entry, so that an undo needs no additional fields.
-func (g *Group) marks() entry {
-	return entry{offset: g.Next, due: int64(g.Lost), copy: record.Offset(g.Skipped)}
+func (g *Group) counters() entry {
+	return entry{offset: g.Next, due: int64(g.Lost), copyOffset: record.Offset(g.Skipped)}
 }
 
-func (g *Group) setMarks(e entry) {
-	g.Next, g.Lost, g.Skipped = e.offset, uint64(e.due), uint64(e.copy)
+func (g *Group) restoreCounters(e entry) {
+	g.Next, g.Lost, g.Skipped = e.offset, uint64(e.due), uint64(e.copyOffset)
 }
 
 // revert restores the replaced value in g, which is u.group or a clone of it.
 func (u *undo) revert(g *Group) {
-	switch u.what {
-	case inOpen:
-		g.open.put(u.entry)
-	case inDead:
+	switch u.kind {
+	case undoInFlight:
+		g.inFlight.put(u.entry)
+	case undoDeadLetter:
 		g.dead.put(u.entry)
-	case inMarks:
-		g.setMarks(u.entry)
-		for i, _ := g.open.find(g.Next); i < len(g.open.entries); i++ {
-			g.open.put(entry{offset: g.open.entries[i].offset})
+	case undoCounters:
+		g.restoreCounters(u.entry)
+		for i, _ := g.inFlight.find(g.Next); i < len(g.inFlight.entries); i++ {
+			g.inFlight.put(entry{offset: g.inFlight.entries[i].offset})
 		}
-	case inConfig:
+	case undoConfig:
 		g.Config = u.config
 	}
 }
 
 // pending returns the undos of the uncommitted changes.
-func (f *Fold) pending() []undo { return f.undos[f.stands:] }
+func (s *State) pending() []undo { return s.undos[s.committedUndos:] }
 
 // Commit marks the changes below the changelog offset upTo as durable and discards their undos.
-func (f *Fold) Commit(upTo record.Offset) {
-	for _, u := range f.pending() {
-		if u.at >= upTo {
+func (s *State) Commit(upTo record.Offset) {
+	for _, u := range s.pending() {
+		if u.changeOffset >= upTo {
 			break
 		}
-		if u.what == deleted || u.what <= inDead && u.entry.copy == f.oldest {
-			f.oldest = 0
+		if u.kind == undoDelete || u.kind <= undoDeadLetter && u.entry.copyOffset == s.oldestCopy {
+			s.oldestCopy = 0
 		}
-		f.stands++
+		s.committedUndos++
 	}
-	if f.stands > len(f.undos)/2 {
-		left := copy(f.undos, f.pending())
-		clear(f.undos[left:])
-		f.undos = f.undos[:left]
-		f.stands = 0
+	if s.committedUndos > len(s.undos)/2 {
+		left := copy(s.undos, s.pending())
+		clear(s.undos[left:])
+		s.undos = s.undos[:left]
+		s.committedUndos = 0
 	}
 }
 
 // Rollback undoes the uncommitted changes at and above the changelog offset from.
-func (f *Fold) Rollback(from record.Offset) {
-	f.recent = nil
-	for n := len(f.undos) - 1; n >= f.stands && f.undos[n].at >= from; n-- {
-		switch u := &f.undos[n]; u.what {
-		case created:
-			f.remove(u.group.Name)
-		case deleted:
-			f.add(u.group)
+func (s *State) Rollback(from record.Offset) {
+	s.recent = nil
+	for n := len(s.undos) - 1; n >= s.committedUndos && s.undos[n].changeOffset >= from; n-- {
+		switch u := &s.undos[n]; u.kind {
+		case undoCreate:
+			s.remove(u.group.Name)
+		case undoDelete:
+			s.add(u.group)
 		default:
 			u.revert(u.group)
 		}
-		f.undos[n] = undo{}
-		f.undos = f.undos[:n]
+		s.undos[n] = undo{}
+		s.undos = s.undos[:n]
 	}
 }
 
 // committed returns g without its uncommitted changes, cloning it if necessary. It returns nil if
 // the group's creation is uncommitted.
-func (f *Fold) committed(g *Group) *Group {
-	pending := f.pending()
-	if len(pending) == 0 || g.changed < pending[0].at {
+func (s *State) committed(g *Group) *Group {
+	pending := s.pending()
+	if len(pending) == 0 || g.lastChange < pending[0].changeOffset {
 		return g
 	}
-	was := *g
-	was.open, was.dead = g.open.clone(), g.dead.clone()
+	clone := *g
+	clone.inFlight, clone.dead = g.inFlight.clone(), g.dead.clone()
 	for i := len(pending) - 1; i >= 0; i-- {
 		if u := &pending[i]; u.group == g {
-			if u.what == created {
+			if u.kind == undoCreate {
 				return nil
 			}
-			u.revert(&was)
+			u.revert(&clone)
 		}
 	}
-	return &was
+	return &clone
 }
 
 // OldestCopy returns the lowest changelog offset that holds a record copy which may still be
 // needed. The changelog must not be trimmed beyond it. It returns the largest possible offset if
 // there is no such copy.
-func (f *Fold) Oldest() record.Offset {
-	if f.oldest != 0 {
-		return f.oldest
+func (s *State) OldestCopy() record.Offset {
+	if s.oldestCopy != 0 {
+		return s.oldestCopy
 	}
-	f.oldest = ^record.Offset(0)
-	look := func(e entry) {
-		if e.copy != 0 && e.state != gone {
-			f.oldest = min(f.oldest, e.copy)
+	s.oldestCopy = ^record.Offset(0)
+	visitEntry := func(e entry) {
+		if e.copyOffset != 0 && e.state != removed {
+			s.oldestCopy = min(s.oldestCopy, e.copyOffset)
 		}
 	}
-	each := func(g *Group) {
-		for _, l := range []*list{&g.open, &g.dead} {
+	visitGroup := func(g *Group) {
+		for _, l := range []*list{&g.inFlight, &g.dead} {
 			for _, e := range l.entries {
-				look(e)
+				visitEntry(e)
 			}
 		}
 	}
-	for _, g := range f.groups {
-		each(g)
+	for _, g := range s.groups {
+		visitGroup(g)
 	}
-	for _, u := range f.pending() {
-		switch u.what {
-		case inOpen, inDead:
-			look(u.entry)
-		case deleted:
-			each(u.group)
+	for _, u := range s.pending() {
+		switch u.kind {
+		case undoInFlight, undoDeadLetter:
+			visitEntry(u.entry)
+		case undoDelete:
+			visitGroup(u.group)
 		}
 	}
-	return f.oldest
+	return s.oldestCopy
 }

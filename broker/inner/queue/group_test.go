@@ -17,15 +17,15 @@ import (
 const maxAttempts = 3
 
 // A modelGroup is a simple reference implementation of Group that uses maps.
-type simpleGroup struct {
+type modelGroup struct {
 	next          record.Offset
 	lost, skipped uint64
-	open          map[record.Offset]simpleClaim
+	open          map[record.Offset]modelClaim
 	dead          map[record.Offset]record.Offset // changelog offset of each copy
 	inFlight      uint32
 }
 
-type simpleClaim struct {
+type modelClaim struct {
 	attempts uint16
 	due      int64
 	held     bool
@@ -34,29 +34,29 @@ type simpleClaim struct {
 	delivery uint64
 }
 
-func (g *simpleGroup) clone() *simpleGroup {
+func (g *modelGroup) clone() *modelGroup {
 	c := *g
 	c.open, c.dead = maps.Clone(g.open), maps.Clone(g.dead)
 	return &c
 }
 
 // A scenario applies the same random changes to a State and to the model.
-type story struct {
+type scenario struct {
 	t      *testing.T
 	rng    *rand.Rand
-	fold   *Fold
-	groups map[string]*simpleGroup
+	state  *State
+	groups map[string]*modelGroup
 	now    int64
 	log    [][]byte
-	before []map[string]*simpleGroup // the groups before each change
+	before []map[string]*modelGroup // the groups before each change
 }
 
-func newStory(t *testing.T, seed uint64) *story {
-	return &story{t: t, rng: rand.New(rand.NewPCG(seed, 3)), fold: New(maxAttempts), groups: map[string]*simpleGroup{}}
+func newScenario(t *testing.T, seed uint64) *scenario {
+	return &scenario{t: t, rng: rand.New(rand.NewPCG(seed, 3)), state: New(maxAttempts), groups: map[string]*modelGroup{}}
 }
 
 // show formats the groups at the given time for comparison.
-func show(groups map[string]*simpleGroup, now int64) string {
+func show(groups map[string]*modelGroup, now int64) string {
 	var b strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(groups)) {
 		g := groups[name]
@@ -80,32 +80,32 @@ func show(groups map[string]*simpleGroup, now int64) string {
 }
 
 // view converts the groups of a State to the model's representation.
-func view(f *Fold, now int64) map[string]*simpleGroup {
-	groups := map[string]*simpleGroup{}
+func view(f *State, now int64) map[string]*modelGroup {
+	groups := map[string]*modelGroup{}
 	for name, g := range f.Groups() {
-		g.Lapse(now)
-		s := &simpleGroup{g.Next, g.Lost, g.Skipped, map[record.Offset]simpleClaim{}, map[record.Offset]record.Offset{}, g.Config.MaxInFlight}
-		for _, e := range g.open.entries {
-			if e.state == gone {
+		g.Expire(now)
+		s := &modelGroup{g.Next, g.Lost, g.Skipped, map[record.Offset]modelClaim{}, map[record.Offset]record.Offset{}, g.Config.MaxInFlight}
+		for _, e := range g.inFlight.entries {
+			if e.state == removed {
 				continue
 			}
-			c := simpleClaim{attempts: e.attempts, copy: e.copy, delivery: e.delivery}
-			if e.state == held || e.state == later {
-				c.due, c.member, c.held = e.due, e.member, e.state == held
+			c := modelClaim{attempts: e.attempts, copy: e.copyOffset, delivery: e.delivery}
+			if e.state == leased || e.state == delayed {
+				c.due, c.member, c.held = e.due, e.member, e.state == leased
 			}
 			s.open[e.offset] = c
 		}
-		for _, letter := range g.Letters() {
-			s.dead[letter.Offset] = letter.Copy
+		for _, letter := range g.DeadLetters() {
+			s.dead[letter.Offset] = letter.CopyOffset
 		}
 		groups[name] = s
 	}
 	return groups
 }
 
-func (s *story) check(when string) {
+func (s *scenario) check(when string) {
 	s.t.Helper()
-	if got, want := show(view(s.fold, s.now), s.now), show(s.groups, s.now); got != want {
+	if got, want := show(view(s.state, s.now), s.now), show(s.groups, s.now); got != want {
 		s.t.Fatalf("%s, at %d: the groups are\n%s, want\n%s", when, s.now, got, want)
 	}
 }
@@ -120,8 +120,8 @@ func pick[K comparable, V any](rng *rand.Rand, m map[K]V, order func(a, b K) int
 func byOffset(a, b record.Offset) int { return int(a) - int(b) }
 
 // plan returns the records that a poll must receive according to the model.
-func (s *story) plan(g *simpleGroup, p Poll) (want []string) {
-	add := func(o record.Offset, c simpleClaim) (more bool) {
+func (s *scenario) plan(g *modelGroup, p Poll) (want []string) {
+	add := func(o record.Offset, c modelClaim) (more bool) {
 		last := c.attempts > 0 && c.attempts+1 >= maxAttempts
 		if last && p.Busy && c.due <= s.now {
 			return true
@@ -130,7 +130,7 @@ func (s *story) plan(g *simpleGroup, p Poll) (want []string) {
 			return false
 		}
 		want = append(want, fmt.Sprint(o, c.attempts+1, c.copy))
-		return !last && len(want) < p.Max
+		return !last && len(want) < p.MaxRecords
 	}
 	var mine, owed []record.Offset
 	for _, o := range slices.Sorted(maps.Keys(g.open)) {
@@ -147,8 +147,8 @@ func (s *story) plan(g *simpleGroup, p Poll) (want []string) {
 			return want
 		}
 	}
-	for o, room := g.next, p.InFlight-len(g.open); o < p.End && room > 0; o, room = o+1, room-1 {
-		if !add(o, simpleClaim{}) {
+	for o, room := g.next, p.MaxInFlight-len(g.open); o < p.End && room > 0; o, room = o+1, room-1 {
+		if !add(o, modelClaim{}) {
 			return want
 		}
 	}
@@ -156,33 +156,33 @@ func (s *story) plan(g *simpleGroup, p Poll) (want []string) {
 }
 
 // step applies one random change, if it is possible in the current state.
-func (s *story) step() {
+func (s *scenario) step() {
 	rng := s.rng
 	s.now += rng.Int64N(20)
 	name := string('a' + rune(rng.IntN(3)))
-	before := map[string]*simpleGroup{}
+	before := map[string]*modelGroup{}
 	for name, g := range s.groups {
 		before[name] = g.clone()
 	}
-	g, m := s.fold.Group(name), s.groups[name]
+	g, m := s.state.Group(name), s.groups[name]
 	if g == nil {
-		g = s.fold.Blank(name, 0)
-		m = &simpleGroup{open: map[record.Offset]simpleClaim{}, dead: map[record.Offset]record.Offset{}}
+		g = s.state.NewGroup(name, 0)
+		m = &modelGroup{open: map[record.Offset]modelClaim{}, dead: map[record.Offset]record.Offset{}}
 	}
-	g.Lapse(s.now)
+	g.Expire(s.now)
 	at := record.Offset(len(s.log))
 	o, claimed := pick(rng, m.open, byOffset)
-	letter, buried := pick(rng, m.dead, byOffset)
+	letter, hasDeadLetter := pick(rng, m.dead, byOffset)
 	c := m.open[o]
 	var change []byte
 	switch rng.IntN(16) {
 	case 0, 1, 2, 3, 4:
-		p := Poll{Max: 1 + rng.IntN(8), End: m.next + record.Offset(rng.IntN(10)), InFlight: 5 + rng.IntN(20), Reclaim: uint32(rng.IntN(4)), Busy: rng.IntN(3) == 0}
+		p := Poll{MaxRecords: 1 + rng.IntN(8), End: m.next + record.Offset(rng.IntN(10)), MaxInFlight: 5 + rng.IntN(20), Reclaim: uint32(rng.IntN(4)), Busy: rng.IntN(3) == 0}
 		runs := g.Plan(nil, p)
 		var got []string
 		for _, r := range runs {
 			for o := r.From; o < r.To; o++ {
-				got = append(got, fmt.Sprint(o, r.Attempts, r.Copy))
+				got = append(got, fmt.Sprint(o, r.Attempts, r.CopyOffset))
 			}
 		}
 		if want := s.plan(m, p); !slices.Equal(got, want) {
@@ -195,7 +195,7 @@ func (s *story) step() {
 		change = g.AppendClaim(nil, runs, member, due, uint64(at+1))
 		for _, r := range runs {
 			for o := r.From; o < r.To; o++ {
-				m.open[o] = simpleClaim{r.Attempts, due, true, member, r.Copy, uint64(at + 1)}
+				m.open[o] = modelClaim{r.Attempts, due, true, member, r.CopyOffset, uint64(at + 1)}
 			}
 			if r.To > m.next {
 				m.next, m.skipped = r.To, 0
@@ -219,9 +219,9 @@ func (s *story) step() {
 		if rng.IntN(2) == 0 {
 			due = s.now + rng.Int64N(100)
 		}
-		runs := g.Held(nil, c.member, false, 1+rng.IntN(5))
+		runs := g.LeasedBy(nil, c.member, false, 1+rng.IntN(5))
 		if !c.held || c.due <= s.now {
-			runs = []Run{{From: o, To: o + 1, Attempts: c.attempts, Copy: c.copy, Delivery: c.delivery}}
+			runs = []Run{{From: o, To: o + 1, Attempts: c.attempts, CopyOffset: c.copy, Delivery: c.delivery}}
 		}
 		r := runs[rng.IntN(len(runs))]
 		change = g.AppendRelease(nil, r, due)
@@ -229,27 +229,27 @@ func (s *story) step() {
 			if was := m.open[o]; was.member != c.member || was.held != c.held {
 				s.t.Fatalf("%d of %v is %+v", o, runs, was)
 			}
-			m.open[o] = simpleClaim{attempts: r.Attempts, due: due, copy: r.Copy, delivery: r.Delivery}
+			m.open[o] = modelClaim{attempts: r.Attempts, due: due, copy: r.CopyOffset, delivery: r.Delivery}
 		}
 	case 9:
 		if !claimed || !c.held {
 			return
 		}
 		c.due = s.now + rng.Int64N(200)
-		change = g.AppendClaim(nil, []Run{{From: o, To: o + 1, Attempts: c.attempts, Copy: c.copy}}, c.member, c.due, c.delivery)
+		change = g.AppendClaim(nil, []Run{{From: o, To: o + 1, Attempts: c.attempts, CopyOffset: c.copy}}, c.member, c.due, c.delivery)
 		m.open[o] = c
 	case 10:
 		if !claimed {
 			return
 		}
-		change = g.AppendBury(nil, &DeadRecord{Offset: o, Attempts: c.attempts, Payload: make([]byte, rng.IntN(9000))})
+		change = g.AppendDeadLetter(nil, &DeadRecord{Offset: o, Attempts: c.attempts, Payload: make([]byte, rng.IntN(9000))})
 		delete(m.open, o)
 		m.dead[o] = at
 	case 11:
-		if !buried {
+		if !hasDeadLetter {
 			return
 		}
-		copied := m.dead[letter]
+		includeCopied := m.dead[letter]
 		delete(m.dead, letter)
 		if rng.IntN(2) == 0 {
 			change = g.AppendDiscard(nil, letter)
@@ -257,18 +257,18 @@ func (s *story) step() {
 		}
 		change = g.AppendRedrive(nil, letter)
 		if letter < m.next {
-			m.open[letter] = simpleClaim{copy: copied}
+			m.open[letter] = modelClaim{copy: includeCopied}
 		}
 	case 12:
 		switch {
 		case claimed && c.copy != 0:
-			change, c.copy = g.AppendMove(nil, &DeadRecord{Offset: o}), at
+			change, c.copy = g.AppendRelocate(nil, &DeadRecord{Offset: o}), at
 			m.open[o] = c
 			if _, both := m.dead[o]; both {
 				m.dead[o] = at
 			}
-		case buried:
-			change = g.AppendMove(nil, &DeadRecord{Offset: letter})
+		case hasDeadLetter:
+			change = g.AppendRelocate(nil, &DeadRecord{Offset: letter})
 			m.dead[letter] = at
 			if c := m.open[letter]; c.copy != 0 {
 				c.copy = at
@@ -290,10 +290,10 @@ func (s *story) step() {
 		if rng.IntN(3) == 0 {
 			to = from + record.Offset(rng.IntN(5))
 		}
-		copied := rng.IntN(2) == 0
-		change = g.AppendLose(nil, from, to, copied)
+		includeCopied := rng.IntN(2) == 0
+		change = g.AppendLose(nil, from, to, includeCopied)
 		for o, c := range m.open {
-			if from <= o && o < to && (copied || c.copy == 0) {
+			if from <= o && o < to && (includeCopied || c.copy == 0) {
 				delete(m.open, o)
 				m.lost++
 			}
@@ -325,19 +325,19 @@ func (s *story) step() {
 	if err := CheckChange(change); err != nil {
 		panic(err)
 	}
-	s.fold.Apply(at, change)
+	s.state.Apply(at, change)
 }
 
 // Under random changes, commits, rollbacks and restarts, the state matches the model and every poll
 // receives the expected records.
-func TestHistories(t *testing.T) {
+func TestStateMatchesModel(t *testing.T) {
 	rounds := uint64(600)
 	if testing.Short() {
 		rounds = 100
 	}
 	for seed := range rounds {
-		s := newStory(t, seed)
-		parts, saved := make([][]byte, Parts), make([]record.Offset, Parts)
+		s := newScenario(t, seed)
+		parts, saved := make([][]byte, Partitions), make([]record.Offset, Partitions)
 		committed := record.Offset(0)
 		for range 100 {
 			s.step()
@@ -345,33 +345,33 @@ func TestHistories(t *testing.T) {
 			switch s.rng.IntN(20) {
 			case 0, 1, 2, 3:
 				committed += record.Offset(s.rng.IntN(int(end-committed) + 1))
-				s.fold.Commit(committed)
+				s.state.Commit(committed)
 			case 4, 5, 6, 7:
 				for _, name := range []string{"a", "b", "c"} {
-					if p := PartOf(name); s.rng.IntN(2) == 0 {
-						parts[p], saved[p] = s.fold.AppendPart(nil, p), committed
+					if p := PartitionOf(name); s.rng.IntN(2) == 0 {
+						parts[p], saved[p] = s.state.AppendPartition(nil, p), committed
 					}
 				}
 			case 8:
 				if from := committed + record.Offset(s.rng.IntN(int(end-committed)+1)); from < end {
-					s.fold.Rollback(from)
+					s.state.Rollback(from)
 					s.groups, s.log, s.before = s.before[from], s.log[:from], s.before[:from]
 				}
 			case 9: // restart with the committed changes and possibly some uncommitted changes
 				f := New(maxAttempts)
 				for p, b := range parts {
-					if err := f.RestorePart(p, b); err != nil {
+					if err := f.RestorePartition(p, b); err != nil {
 						t.Fatal(err)
 					}
 				}
 				for at, change := range s.log {
-					if name := string(change[2 : 2+change[1]]); record.Offset(at) >= saved[PartOf(name)] {
+					if name := string(change[2 : 2+change[1]]); record.Offset(at) >= saved[PartitionOf(name)] {
 						f.Apply(record.Offset(at), change)
 					}
 				}
 				committed = end
 				f.Commit(end)
-				s.fold = f
+				s.state = f
 			}
 			s.check(fmt.Sprintf("seed %d, %d changes", seed, len(s.log)))
 			s.checkBounds(committed)
@@ -381,15 +381,15 @@ func TestHistories(t *testing.T) {
 
 // checkBounds checks OldestCopy and CommittedPosition against the current model and against every
 // state to which a rollback could return.
-func (s *story) checkBounds(committed record.Offset) {
+func (s *scenario) checkBounds(committed record.Offset) {
 	s.t.Helper()
 	oldest := record.Offset(math.MaxUint64)
-	states := []map[string]*simpleGroup{s.groups}
+	states := []map[string]*modelGroup{s.groups}
 	if int(committed) < len(s.before) {
 		states = append(states, s.before[committed:]...)
 	}
 	for name := range s.groups {
-		finished, ok := s.fold.Finished(name)
+		finished, ok := s.state.CommittedPosition(name)
 		for _, groups := range states {
 			g := groups[name]
 			if g == nil && ok {
@@ -414,17 +414,17 @@ func (s *story) checkBounds(committed record.Offset) {
 					oldest = min(oldest, c.copy)
 				}
 			}
-			for _, copied := range g.dead {
-				oldest = min(oldest, copied)
+			for _, includeCopied := range g.dead {
+				oldest = min(oldest, includeCopied)
 			}
 		}
 	}
-	if got := s.fold.Oldest(); got > oldest {
+	if got := s.state.OldestCopy(); got > oldest {
 		s.t.Fatalf("the oldest copy is %d, the state reports %d", oldest, got)
 	}
-	if len(s.fold.pending()) == 0 {
-		s.fold.oldest = 0
-		if got := s.fold.Oldest(); got != oldest {
+	if len(s.state.pending()) == 0 {
+		s.state.oldestCopy = 0
+		if got := s.state.OldestCopy(); got != oldest {
 			s.t.Fatalf("the oldest copy is %d, recomputing finds %d", oldest, got)
 		}
 	}
@@ -437,7 +437,7 @@ func TestReplayOntoLaterState(t *testing.T) {
 		rounds = 500
 	}
 	for seed := range rounds {
-		s := newStory(t, seed)
+		s := newScenario(t, seed)
 		for range 40 {
 			s.step()
 		}
@@ -460,20 +460,20 @@ func TestReplayOntoLaterState(t *testing.T) {
 	}
 }
 
-func TestLetter(t *testing.T) {
-	g := New(maxAttempts).Blank("g", 0)
+func TestDeadRecordRoundTrip(t *testing.T) {
+	g := New(maxAttempts).NewGroup("g", 0)
 	for _, d := range []DeadRecord{
-		{Offset: 1 << 50, Attempts: 5, Reason: GivenUp, Buried: 7, Appended: 6, Key: []byte("k"), Publisher: "p", Payload: []byte("x")},
+		{Offset: 1 << 50, Attempts: 5, Reason: ReasonRejected, DeadLetteredMicros: 7, AppendedMicros: 6, Key: []byte("k"), Publisher: "p", Payload: []byte("x")},
 		{Key: []byte{}, Payload: []byte{}},
 		{Payload: []byte{}},
 	} {
-		change := g.AppendBury(nil, &d)
-		name, got, err := ParseLetter(change)
+		change := g.AppendDeadLetter(nil, &d)
+		name, got, err := ParseDeadRecord(change)
 		if err != nil || name != "g" || fmt.Sprintf("%#v", *got) != fmt.Sprintf("%#v", d) {
 			t.Errorf("%#v reads back as %s %#v, %v", d, name, got, err)
 		}
 		for n := range len(change) - len(d.Payload) {
-			if _, _, err := ParseLetter(change[:n]); err == nil {
+			if _, _, err := ParseDeadRecord(change[:n]); err == nil {
 				t.Errorf("%d bytes of %d are a letter", n, len(change))
 			}
 		}
@@ -481,29 +481,29 @@ func TestLetter(t *testing.T) {
 }
 
 // FuzzRestorePartition checks that arbitrary input is either rejected or survives a round trip.
-func FuzzParts(f *testing.F) {
-	s := newStory(nil, 1)
+func FuzzRestorePartition(f *testing.F) {
+	s := newScenario(nil, 1)
 	for range 60 {
 		s.step()
 	}
-	s.fold.Commit(math.MaxUint64)
+	s.state.Commit(math.MaxUint64)
 	for _, name := range []string{"a", "b", "c"} {
-		f.Add(s.fold.AppendPart(nil, PartOf(name)))
+		f.Add(s.state.AppendPartition(nil, PartitionOf(name)))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for _, name := range []string{"a", "b", "c"} {
-			fold := New(maxAttempts)
-			if fold.RestorePart(PartOf(name), b) != nil {
-				if len(fold.Groups()) > 0 {
+			restored := New(maxAttempts)
+			if restored.RestorePartition(PartitionOf(name), b) != nil {
+				if len(restored.Groups()) > 0 {
 					t.Fatal("there are groups after an error")
 				}
 				continue
 			}
 			again := New(maxAttempts)
-			if err := again.RestorePart(PartOf(name), fold.AppendPart(nil, PartOf(name))); err != nil {
+			if err := again.RestorePartition(PartitionOf(name), restored.AppendPartition(nil, PartitionOf(name))); err != nil {
 				t.Fatal(err)
 			}
-			if got, want := show(view(again, 0), 0), show(view(fold, 0), 0); got != want {
+			if got, want := show(view(again, 0), 0), show(view(restored, 0), 0); got != want {
 				t.Fatalf("written back as\n%s, want\n%s", got, want)
 			}
 		}
@@ -518,7 +518,7 @@ func BenchmarkRecord(b *testing.B) {
 			}
 			b.Run(fmt.Sprintf("inflight=%d/poll=%d", inFlight, most), func(b *testing.B) {
 				f := New(5)
-				g := f.Blank("workers", 0)
+				g := f.NewGroup("workers", 0)
 				var runs []Run
 				var change []byte
 				at, settled := record.Offset(0), record.Offset(0)
@@ -530,8 +530,8 @@ func BenchmarkRecord(b *testing.B) {
 				}
 				b.ReportAllocs()
 				for n := 0; n < b.N; n += most {
-					g.Lapse(1)
-					runs = g.Plan(runs[:0], Poll{Max: most, End: math.MaxUint64, InFlight: inFlight})
+					g.Expire(1)
+					runs = g.Plan(runs[:0], Poll{MaxRecords: most, End: math.MaxUint64, MaxInFlight: inFlight})
 					change = g.AppendClaim(change[:0], runs, 0, 1<<40, 1<<20)
 					apply()
 					g = f.Group("workers")
@@ -556,9 +556,9 @@ func TestMemoryInFlight(t *testing.T) {
 		return int64(m.HeapAlloc)
 	}
 	before, f := heap(), New(5)
-	g := f.Blank("workers", 0)
+	g := f.NewGroup("workers", 0)
 	for at := range record.Offset(inFlight) {
-		f.Apply(at, g.AppendClaim(nil, g.Plan(nil, Poll{Max: 1, End: math.MaxUint64, InFlight: inFlight}), 0, 1<<40, 1<<20))
+		f.Apply(at, g.AppendClaim(nil, g.Plan(nil, Poll{MaxRecords: 1, End: math.MaxUint64, MaxInFlight: inFlight}), 0, 1<<40, 1<<20))
 		f.Commit(at + 1)
 		g = f.Group("workers")
 	}

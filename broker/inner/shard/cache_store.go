@@ -224,9 +224,9 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	c.expiryCursor, c.nextExpirySeconds = 0, math.MaxInt64
 }
 
-// Oldest implements stateMachine. It covers live values and the values that requests and watches
+// OldestCopy implements stateMachine. It covers live values and the values that requests and watches
 // have pinned.
-func (c *cacheStore) Oldest() record.Offset {
+func (c *cacheStore) OldestCopy() record.Offset {
 	if cl := c.changelog; c.Counts().Values == 0 && cl.committed == cl.appended {
 		c.oldestLive = cl.committed
 	}

@@ -31,19 +31,19 @@ type stateMachine interface {
 	Commit(upTo record.Offset)
 	// Rollback undoes the changes at and after from, newest first.
 	Rollback(from record.Offset)
-	// AppendPart appends a snapshot of the committed state of a part to dst. It appends nothing for
+	// AppendPartition appends a snapshot of the committed state of a part to dst. It appends nothing for
 	// an empty part.
-	AppendPart(dst []byte, part int) []byte
-	// RestorePart loads a snapshot into an empty part. After an error the part is still empty.
-	RestorePart(part int, snapshot []byte) error
+	AppendPartition(dst []byte, part int) []byte
+	// RestorePartition loads a snapshot into an empty part. After an error the part is still empty.
+	RestorePartition(part int, snapshot []byte) error
 	// Lose reports that corruption has destroyed changes of a part below the given offset. Entries
 	// that have not changed since then are possibly stale, and AppendPart must preserve that mark.
 	// Lose is called in log order with Apply.
 	Lose(part int, below record.Offset)
-	// Oldest returns the lowest offset that the state machine may still read from the log,
+	// OldestCopy returns the lowest offset that the state machine may still read from the log,
 	// including after a Rollback. It may underestimate. math.MaxUint64 means that no change is
 	// needed.
-	Oldest() record.Offset
+	OldestCopy() record.Offset
 }
 
 // partsPerMachine is the number of parts into which a checkpoint divides a state machine. It is

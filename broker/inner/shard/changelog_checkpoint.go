@@ -102,7 +102,7 @@ func (cl *changelog) writeNextPart() error {
 		}
 		return err
 	}
-	h.snapshotBuf = cl.machines[c.nextPart/partsPerMachine].AppendPart(h.snapshotBuf[:0], c.nextPart%partsPerMachine)
+	h.snapshotBuf = cl.machines[c.nextPart/partsPerMachine].AppendPartition(h.snapshotBuf[:0], c.nextPart%partsPerMachine)
 	err := cl.writeSlot(uint8(slotFirstPart+c.nextPart), cl.committed, h.snapshotBuf)
 	if err == nil {
 		c.parts[c.nextPart].savedUpTo = cl.committed
@@ -134,7 +134,7 @@ func (cl *changelog) trim() {
 	start := min(cl.checkpoint.completeUpTo, cl.committed)
 	for _, f := range cl.machines {
 		if f != nil {
-			start = min(start, f.Oldest())
+			start = min(start, f.OldestCopy())
 		}
 	}
 	if start <= cl.start {
@@ -190,7 +190,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 			value, upTo, ok := read(slot)
 			if ok {
 				var err error
-				r.mutate(func() { err = machine.RestorePart(part, value) })
+				r.mutate(func() { err = machine.RestorePartition(part, value) })
 				if errors.Is(err, queue.ErrUnknownFormat) {
 					r.mutate(func() { cl.stopUnreadable(fmt.Errorf("checkpoint part %d: %w", part, err)) })
 				} else if err != nil {

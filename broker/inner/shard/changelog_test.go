@@ -83,7 +83,7 @@ func (f *tally) committedEntries() map[byte]tallyEntry {
 	return c.entries
 }
 
-func (f *tally) AppendPart(dst []byte, part int) []byte {
+func (f *tally) AppendPartition(dst []byte, part int) []byte {
 	for key, e := range f.committedEntries() {
 		if tallyPart(key) == part {
 			dst = append(dst, key)
@@ -95,7 +95,7 @@ func (f *tally) AppendPart(dst []byte, part int) []byte {
 	return dst
 }
 
-func (f *tally) RestorePart(part int, b []byte) error {
+func (f *tally) RestorePartition(part int, b []byte) error {
 	for ; len(b) >= 21; b = b[21:] {
 		f.entries[b[0]] = tallyEntry{binary.BigEndian.Uint32(b[1:]), record.Offset(binary.BigEndian.Uint64(b[5:])),
 			record.Offset(binary.BigEndian.Uint64(b[13:]))}
@@ -108,7 +108,7 @@ func (f *tally) RestorePart(part int, b []byte) error {
 
 func (f *tally) Lose(part int, below record.Offset) { f.lost[part] = below }
 
-func (f *tally) Oldest() record.Offset {
+func (f *tally) OldestCopy() record.Offset {
 	oldest := record.Offset(math.MaxUint64)
 	for _, e := range f.entries {
 		oldest = min(oldest, e.at)

@@ -113,8 +113,8 @@ func (ws *writerTable) Rollback(from record.Offset) {
 	}
 }
 
-// AppendPart implements stateMachine. An uncommitted write is saved as if it had been rolled back.
-func (ws *writerTable) AppendPart(dst []byte, _ int) []byte {
+// AppendPartition implements stateMachine. An uncommitted write is saved as if it had been rolled back.
+func (ws *writerTable) AppendPartition(dst []byte, _ int) []byte {
 	for p := ws.list.oldest; p != nil; p = p.links[shardLinks].newer {
 		sequence, w := p.nextSequence-1, p.lastWrite
 		if w.offset >= ws.committed {
@@ -128,8 +128,8 @@ func (ws *writerTable) AppendPart(dst []byte, _ int) []byte {
 	return dst
 }
 
-// RestorePart implements stateMachine.
-func (ws *writerTable) RestorePart(_ int, b []byte) error {
+// RestorePartition implements stateMachine.
+func (ws *writerTable) RestorePartition(_ int, b []byte) error {
 	if len(b)%writeResultBytes != 0 {
 		return errors.New("restore idempotent writers: malformed snapshot")
 	}
@@ -143,8 +143,8 @@ func (ws *writerTable) RestorePart(_ int, b []byte) error {
 // their sequences.
 func (ws *writerTable) Lose(int, record.Offset) { ws.reset() }
 
-// Oldest implements stateMachine. The table never reads from the log.
-func (ws *writerTable) Oldest() record.Offset { return math.MaxUint64 }
+// OldestCopy implements stateMachine. The table never reads from the log.
+func (ws *writerTable) OldestCopy() record.Offset { return math.MaxUint64 }
 
 // digestOf extends the digest sum, which may be 0, with the fields of a request.
 func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {

@@ -37,7 +37,7 @@ const (
 // DeadLetterOffCore reads the record of a dead letter. It blocks on the disk or the shard's leader,
 // and must not be called on an event loop.
 func (s *Shard) DeadLetterOffCore(letter DeadLetter) (*DeadRecord, error) {
-	request := RPCRequest{Method: rpcDeadLetter, From: letter.Offset, To: letter.Copy}
+	request := RPCRequest{Method: rpcDeadLetter, From: letter.Offset, To: letter.CopyOffset}
 	resp, err := s.callLeader(context.Background(), request)
 	return resp.DeadRecord, err
 }
@@ -55,7 +55,7 @@ func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, err
 	if copied != 0 {
 		change, err := s.readSideLogOffCore(copied)
 		if err == nil {
-			_, letter, err := queue.ParseLetter(change)
+			_, letter, err := queue.ParseDeadRecord(change)
 			return letter, err
 		}
 		if !isRecordLost(err) {
@@ -76,7 +76,7 @@ func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, err
 // toDeadRecord converts r to the form that a dead letter stores. The result shares r's slices.
 func (r *Record) toDeadRecord() *DeadRecord {
 	return &DeadRecord{
-		Offset: r.Offset, Appended: r.AppendMicros, Key: r.Key, Publisher: r.Publisher,
+		Offset: r.Offset, AppendedMicros: r.AppendMicros, Key: r.Key, Publisher: r.Publisher,
 		Attributed: r.Attributed, Payload: r.Payload,
 	}
 }
@@ -95,9 +95,9 @@ func (gs *consumerGroups) readForDeadLetter(r *GroupRequest, copied record.Offse
 	s.host.readers.submit(func() {
 		r.deadRecord, r.readErr = s.readDeadRecordOffCore(r.Offset, copied)
 		if r.deadRecord != nil {
-			r.deadRecord.Reason = queue.GivenUp
+			r.deadRecord.Reason = queue.ReasonRejected
 			if r.Done == gs {
-				r.deadRecord.Reason = queue.AttemptsUsed
+				r.deadRecord.Reason = queue.ReasonMaxAttempts
 			}
 		}
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { gs.submitDeadLetter(l, r) }))
@@ -131,8 +131,8 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 		r.Outcome = StorageFailed
 		return nil
 	}
-	d.Attempts, d.Buried = attempts, now
-	if _, bytes := g.Dead(); bytes+int64(queue.Counts(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
+	d.Attempts, d.DeadLetteredMicros = attempts, now
+	if _, bytes := g.DeadLetterTotals(); bytes+int64(queue.ChargedBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
 		r.Outcome = DeadLettersFull
 		if r.Done != gs {
 			return nil
@@ -146,7 +146,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 		return g.AppendReturn(buf, r.Offset, due) // repeat the last attempt later
 	}
 	gs.counters.DeadLettered.Add(1)
-	return g.AppendBury(buf, d)
+	return g.AppendDeadLetter(buf, d)
 }
 
 // deadLetterExhausted starts dead-lettering the records that have used all their attempts, unless
@@ -157,7 +157,7 @@ func (gs *consumerGroups) deadLetterExhausted(l *core.Loop) {
 	}
 	var requests []*GroupRequest
 	for name, g := range gs.Groups() {
-		for _, o := range g.Spent(nil, maxConcurrentDeadLetters-len(requests)) {
+		for _, o := range g.Exhausted(nil, maxConcurrentDeadLetters-len(requests)) {
 			requests = append(requests, &GroupRequest{Op: GroupDeadLetter, Group: name, Offset: o, Done: gs})
 		}
 	}
@@ -187,12 +187,12 @@ func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 // of the log from being trimmed. An unreadable dead letter blocks trimming until the broker
 // restarts.
 func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
-	s, oldest, deadLetters := gs.shard, gs.Oldest(), int64(0)
+	s, oldest, deadLetters := gs.shard, gs.OldestCopy(), int64(0)
 	if gs.compacting || oldest == math.MaxUint64 {
 		return
 	}
 	for _, g := range gs.Groups() {
-		_, bytes := g.Dead()
+		_, bytes := g.DeadLetterTotals()
 		deadLetters += bytes
 	}
 	if int64(s.ensureChangelog().nextOffset()-oldest)*meanChangeBytes < max(deadLetterCompactBytes, deadLetters) {
@@ -205,7 +205,7 @@ func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
 			return
 		}
 		r := &GroupRequest{Op: groupMoveDeadLetter, Position: oldest, Done: gs}
-		r.Group, r.deadRecord, err = queue.ParseLetter(change)
+		r.Group, r.deadRecord, err = queue.ParseDeadRecord(change)
 		if err == nil {
 			r.Offset = r.deadRecord.Offset
 			_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitGroup(l, r) }))

@@ -34,7 +34,7 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 	poll.Release()
 	done := make(groupDone, 1)
 	b.on(s, func(l *core.Loop) {
-		s.groups.Group("g").Lapse(s.groups.nowMicros(l) + time.Hour.Microseconds())
+		s.groups.Group("g").Expire(s.groups.nowMicros(l) + time.Hour.Microseconds())
 		s.groups.deadLetterExhausted(l)
 		s.SubmitGroup(l, &GroupRequest{
 			Op: GroupExtend, Group: "g", Delivery: poll.Delivery, Delay: time.Minute, Done: done,
@@ -48,17 +48,17 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 	unknownMode := func(s *Shard) []byte {
 		runs := []queue.Run{{From: 0, To: 1, Attempts: 1}}
-		return s.groups.Blank("g", 0).AppendLease(nil, runs, queue.Claim{Mode: 0x40, Due: 1 << 60})
+		return s.groups.NewGroup("g", 0).AppendLease(nil, runs, queue.Claim{Mode: 0x40, Due: 1 << 60})
 	}
 	for name, write := range map[string]func(*core.Loop, *Shard){
 		"operation": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartOf("g")), []byte{200, 1, 'g'})
+			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartitionOf("g")), []byte{200, 1, 'g'})
 		},
 		"mode in the log": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartOf("g")), unknownMode(s))
+			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartitionOf("g")), unknownMode(s))
 		},
 		"mode in a checkpoint": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().append(l, changeGroup, queue.PartOf("g"), unknownMode(s))
+			s.ensureChangelog().append(l, changeGroup, queue.PartitionOf("g"), unknownMode(s))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

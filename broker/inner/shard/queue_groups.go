@@ -34,7 +34,7 @@ const (
 //	queue_lease_expiry.go  one timer per shard expires leases
 //	queue_dead_letters.go  records that have used all attempts become dead letters
 type consumerGroups struct {
-	*queue.Fold
+	*queue.State
 	shard *Shard
 
 	waitingPolls map[string][]*GroupRequest // by group, oldest first
@@ -92,7 +92,7 @@ type groupMember struct {
 
 func newConsumerGroups(s *Shard) *consumerGroups {
 	gs := &consumerGroups{
-		Fold: queue.New(uint16(min(s.GroupLimits().MaxAttempts, math.MaxUint16))), shard: s,
+		State: queue.New(uint16(min(s.GroupLimits().MaxAttempts, math.MaxUint16))), shard: s,
 		waitingPolls:     make(map[string][]*GroupRequest),
 		reclaimedOn:      make(map[groupMember]uint64),
 		soloReservations: make(map[string]uint32),
@@ -152,7 +152,7 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 	if r.Op == GroupDeadLetter && r.deadRecord == nil {
 		if g := s.groups.Group(r.Group); g != nil {
 			if c, o := s.groups.validateClaim(l, g, r, r.Offset); o == Pending {
-				s.groups.readForDeadLetter(r, c.Copy)
+				s.groups.readForDeadLetter(r, c.CopyOffset)
 				return
 			}
 		}
@@ -267,7 +267,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	if g == nil {
-		g = gs.Blank(r.Group, r.shard.log.start)
+		g = gs.NewGroup(r.Group, r.shard.log.start)
 		if gs.atGroupLimit() && (r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure) {
 			gs.rejectNewGroup(l, r)
 			return
@@ -318,7 +318,7 @@ func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []by
 	if cap(change) <= maxScratchBytes {
 		gs.changeBuf = change
 	}
-	return gs.shard.ensureChangelog().append(l, changeGroup, g.Part, change)
+	return gs.shard.ensureChangelog().append(l, changeGroup, g.Partition, change)
 }
 
 // execute performs an operation other than a poll or watch, and sets the response fields of r. It
@@ -347,7 +347,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		for _, run := range r.Claims {
 			for o := run.From; o < run.To; o++ {
 				c, ok := g.Claim(o)
-				if ok && c.Held && c.Attempts == run.Attempts && (r.Delivery == 0 || c.Delivery == r.Delivery) {
+				if ok && c.Leased && c.Attempts == run.Attempts && (r.Delivery == 0 || c.Delivery == r.Delivery) {
 					gs.appendChange(l, g, g.AppendReturn(gs.changeBuf[:0], o, 0))
 				}
 			}
@@ -358,12 +358,12 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 			return nil // a change would recreate the deleted group
 		}
 		for _, run := range r.Claims {
-			gs.skipLost(l, g, run.From, run.To, run.Copy != 0)
+			gs.skipLost(l, g, run.From, run.To, run.CopyOffset != 0)
 		}
 	case GroupListDeadLetters:
-		r.DeadLetters = g.Letters()
+		r.DeadLetters = g.DeadLetters()
 	case GroupDiscard, GroupRedrive:
-		_, ok := g.Letter(r.Offset)
+		_, ok := g.DeadLetter(r.Offset)
 		r.Applied = ok || r.Resent
 		switch {
 		case ok && r.Op == GroupDiscard:
@@ -397,9 +397,9 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		r.Info = gs.info(g)
 		r.Info.Exists = known
 	case groupMoveDeadLetter:
-		letter, _ := g.Letter(r.Offset)
-		if c, _ := g.Claim(r.Offset); letter.Copy == r.Position || c.Copy == r.Position {
-			return g.AppendMove(buf, r.deadRecord)
+		letter, _ := g.DeadLetter(r.Offset)
+		if c, _ := g.Claim(r.Offset); letter.CopyOffset == r.Position || c.CopyOffset == r.Position {
+			return g.AppendRelocate(buf, r.deadRecord)
 		}
 	case GroupConfigure:
 		return g.AppendConfig(buf, &r.Config)
@@ -415,7 +415,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 // info returns the current state of g.
 func (gs *consumerGroups) info(g *queue.Group) GroupInfo {
 	all, pending := g.InFlight()
-	deadLetters, bytes := g.Dead()
+	deadLetters, bytes := g.DeadLetterTotals()
 	return GroupInfo{
 		Exists: true, Position: g.Position(), Next: g.Next, Tail: gs.shard.committed,
 		InFlight:           uint64(all - pending),

@@ -19,7 +19,7 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	gs.skipTrimmed(l)
 	now, next := gs.nowMicros(l), int64(0)
 	for _, g := range gs.Groups() {
-		if at := g.Lapse(now); at != 0 && (next == 0 || at < next) {
+		if at := g.Expire(now); at != 0 && (next == 0 || at < next) {
 			next = at
 		}
 	}

@@ -20,7 +20,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 		return true
 	}
 	gs.releaseOffer(r)
-	r.SoloPending = r.Busy && g.Alone() > 0
+	r.SoloPending = r.Busy && g.Isolated() > 0
 	if r.SoloPending && gs.soloReservations[r.Group] == 0 {
 		r.SoloReserved = true
 		gs.soloReservations[r.Group] = r.Member
@@ -32,8 +32,8 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	if mean := int(s.ring.MeanRecordBytes()); mean > 0 {
 		limit = min(limit, r.byteLimit()/mean+1)
 	}
-	p := queue.Poll{Max: min(limit, r.MaxRecords, MaxPollRecords), End: s.delivered,
-		InFlight: gs.maxInFlight(g), Busy: r.Busy}
+	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), End: s.delivered,
+		MaxInFlight: gs.maxInFlight(g), Busy: r.Busy}
 	if r.Reclaim && r.Member != 0 {
 		r.Reclaim = false
 		m := groupMember{r.Group, r.Member}
@@ -47,7 +47,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	}
 	r.Claims = g.Plan(r.Claims[:0], p)
 	if len(r.Claims) == 0 {
-		if g.Next < s.delivered && p.Max > 0 {
+		if g.Next < s.delivered && p.MaxRecords > 0 {
 			gs.counters.PollsCapped.Add(1)
 		}
 		return false
@@ -68,9 +68,9 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 		lease.Mode = queue.Unstarted | queue.Backoff
 	}
 	gs.changeBuf = g.AppendLease(gs.changeBuf[:0], r.Claims, lease)
-	at := s.ensureChangelog().appendLazy(l, changeGroup, g.Part, gs.changeBuf)
+	at := s.ensureChangelog().appendLazy(l, changeGroup, g.Partition, gs.changeBuf)
 	gs.scheduleExpiry(l, due)
-	if p.InFlight == 1 {
+	if p.MaxInFlight == 1 {
 		// Strict ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
 		r.Outcome = Succeeded
@@ -94,8 +94,8 @@ func (gs *consumerGroups) maxInFlight(g *queue.Group) int {
 // run is not in the ring.
 func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.Run) {
 	ring, to := &gs.shard.ring, gs.shard.delivered
-	r.NeedsRead = r.NeedsRead || run.Copy != 0
-	for at := run.From; at < run.To && run.Copy == 0; {
+	r.NeedsRead = r.NeedsRead || run.CopyOffset != 0
+	for at := run.From; at < run.To && run.CopyOffset == 0; {
 		if n := len(r.frames); n > 0 && r.frames[n-1].Base <= at && at < r.frames[n-1].End() {
 			at = r.frames[n-1].End()
 			continue
@@ -142,7 +142,7 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			continue
 		}
 		if g == nil {
-			g = gs.Blank(name, gs.shard.log.start)
+			g = gs.NewGroup(name, gs.shard.log.start)
 		}
 		polls := gs.waitingPolls[name]
 		r, available := polls[0], g.Available(gs.shard.delivered, gs.maxInFlight(g), polls[0].Busy)

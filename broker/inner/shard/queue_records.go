@@ -58,10 +58,10 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 				at, err = cursor.Available, nil // skipTrimmed settles trimmed records
 			} else if isRecordLost(err) {
 				to := run.To
-				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.Copy == 0 {
+				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.CopyOffset == 0 {
 					to = max(corrupt.To, at+1)
 				}
-				lost = append(lost, GroupClaim{From: at, To: to, Copy: run.Copy})
+				lost = append(lost, GroupClaim{From: at, To: to, CopyOffset: run.CopyOffset})
 				skipped += uint64(to - at)
 				at, err = to, nil
 			}
@@ -86,7 +86,7 @@ func recordsFromFrames(
 	page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim,
 ) ([]Record, []*fanout.Frame) {
 	for i, f := range frames {
-		if run.Copy != 0 || at < f.Base || at >= f.End() {
+		if run.CopyOffset != 0 || at < f.Base || at >= f.End() {
 			continue
 		}
 		publisher, left := string(f.Publisher()), f.Records()
@@ -108,7 +108,7 @@ func recordsFromFrames(
 // readRunOffCore reads records of run from the log, starting at offset at, and appends them to
 // page. It appends at least one record or returns an error.
 func (s *Shard) readRunOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
-	if run.Copy == 0 {
+	if run.CopyOffset == 0 {
 		var read []Record
 		var err error
 		if run.Attempts == 1 {
@@ -121,12 +121,12 @@ func (s *Shard) readRunOffCore(page []Record, at record.Offset, run GroupClaim, 
 		}
 		return append(page, read...), err
 	}
-	d, err := s.readDeadRecordOffCore(at, run.Copy)
+	d, err := s.readDeadRecordOffCore(at, run.CopyOffset)
 	if err != nil {
 		return page, err
 	}
 	return append(page, Record{
-		Offset: at, Payload: d.Payload, Attributed: d.Attributed, AppendMicros: d.Appended,
+		Offset: at, Payload: d.Payload, Attributed: d.Attributed, AppendMicros: d.AppendedMicros,
 		Key: d.Key, Publisher: d.Publisher,
 	}), nil
 }
@@ -189,7 +189,7 @@ func (r *GroupRequest) returnClaimsOffCore(claims []GroupClaim) {
 // RejectOversizedOffCore dead-letters rec because it is larger than its consumer can receive.
 func (r *GroupRequest) RejectOversizedOffCore(rec *GroupRecord) {
 	letter := rec.toDeadRecord()
-	letter.Reason, letter.Payload = queue.TooLarge, slices.Clone(rec.Payload)
+	letter.Reason, letter.Payload = queue.ReasonTooLarge, slices.Clone(rec.Payload)
 	r.submitFollowUp(&GroupRequest{Op: GroupDeadLetter, Group: r.Group, Offset: rec.Offset, deadRecord: letter})
 }
 

@@ -196,7 +196,7 @@ type GroupClaim = queue.Run
 type (
 	// A DeadLetter identifies a record that a group has stopped retrying. Shard.DeadLetterOffCore
 	// reads the record.
-	DeadLetter = queue.Letter
+	DeadLetter = queue.DeadLetter
 	// A DeadRecord is the copy of a dead letter's record that the side log stores.
 	DeadRecord = queue.DeadRecord
 )

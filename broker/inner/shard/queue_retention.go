@@ -16,7 +16,7 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 		return
 	}
 	for _, g := range gs.Groups() {
-		if g.Next >= start && g.Loses(0, start, false) == 0 {
+		if g.Next >= start && g.CountLost(0, start, false) == 0 {
 			continue
 		}
 		if gs.shard.ensureChangelog().reserveInternal(l, groupChangeBytes+len(g.Name), true) != Pending {
@@ -31,7 +31,7 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 // skipLost settles the unsettled records of g in [from, to) and counts them as lost. Records that
 // have a copy in the side log are included only if copied is true.
 func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record.Offset, copied bool) {
-	gs.counters.Lost.Add(g.Loses(from, to, copied))
+	gs.counters.Lost.Add(g.CountLost(from, to, copied))
 	gs.appendChange(l, g, g.AppendLose(gs.changeBuf[:0], from, to, copied))
 }
 
@@ -44,7 +44,7 @@ func (s *Shard) settledOffset() record.Offset {
 	}
 	least := record.Offset(math.MaxUint64)
 	for name := range strings.SplitSeq(names, ",") {
-		o, _ := s.groups.Finished(name)
+		o, _ := s.groups.CommittedPosition(name)
 		least = min(least, o)
 	}
 	return least

@@ -19,11 +19,11 @@ func (gs *consumerGroups) validateClaim(
 	c, ok := g.Claim(o)
 	named := r.Attempts != 0 || r.Op == GroupExtend // r refers to a specific delivery
 	current := uint32(c.Attempts) == r.Attempts &&
-		(c.Held && gs.nowMicros(l) < c.Due || r.Op == GroupAck || r.Op == GroupDeadLetter)
+		(c.Leased && gs.nowMicros(l) < c.Due || r.Op == GroupAck || r.Op == GroupDeadLetter)
 	if r.Delivery != 0 {
 		named, current = o < g.Next, ok && c.Delivery == r.Delivery
 	}
-	_, dead := g.Letter(o)
+	_, dead := g.DeadLetter(o)
 	switch {
 	case o < s.stream.FirstOffset(), r.Delivery != 0 && !s.stream.ownsDelivery(r.Delivery):
 		return c, StaleClaim // The record belongs to an earlier incarnation of the stream.
@@ -35,11 +35,11 @@ func (gs *consumerGroups) validateClaim(
 		return c, Succeeded // already done, probably by an attempt whose response was lost
 	case named && !current:
 		return c, StaleClaim
-	case !named && r.Op == GroupNack && c.Held && c.Mode != 0:
+	case !named && r.Op == GroupNack && c.Leased && c.Mode != 0:
 		// Only a consumer that sends delivery IDs gets a lease with a mode, so this nack refers to
 		// an earlier delivery. It must not end the current delivery or consume its attempt.
 		return c, Succeeded
-	case r.Done == gs && r.Op == GroupDeadLetter && ok && (c.Held || c.Attempts < gs.MaxAttempts):
+	case r.Done == gs && r.Op == GroupDeadLetter && ok && (c.Leased || c.Attempts < gs.MaxAttempts):
 		return c, Succeeded // extended, released or moved by a seek while the shard was reading the record
 	case ok:
 		return c, Pending
@@ -71,10 +71,10 @@ func (gs *consumerGroups) settle(
 			}
 			continue
 		}
-		if o != run.To || c.Copy != 0 || c.Attempts != run.Attempts || c.Delivery != run.Delivery ||
+		if o != run.To || c.CopyOffset != 0 || c.Attempts != run.Attempts || c.Delivery != run.Delivery ||
 			r.Op != GroupAck && c != held {
 			flushRun()
-			run = queue.Run{From: o, Attempts: c.Attempts, Copy: c.Copy, Delivery: c.Delivery}
+			run = queue.Run{From: o, Attempts: c.Attempts, CopyOffset: c.CopyOffset, Delivery: c.Delivery}
 			held = c
 		}
 		run.To = o + 1
@@ -102,11 +102,11 @@ func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupReques
 		if c.Mode&queue.Unstarted != 0 {
 			c.Mode &^= queue.Unstarted
 			gs.changeBuf = g.AppendLease(buf, []queue.Run{run}, c)
-			gs.shard.ensureChangelog().appendLazy(l, changeGroup, g.Part, gs.changeBuf)
+			gs.shard.ensureChangelog().appendLazy(l, changeGroup, g.Partition, gs.changeBuf)
 		}
 	case GroupExtend:
 		due := gs.nowMicros(l) + r.GrantedDelay.Microseconds()
-		if r.Delivery != 0 && c.Held {
+		if r.Delivery != 0 && c.Leased {
 			due = max(due, c.Due) // a periodic renewal must not shorten a longer lease
 		}
 		c.Due = due
@@ -194,14 +194,14 @@ func countAdjacentAcks(all []GroupSettlement) int {
 // endMemberLeases ends the unstarted leases of r.Member, and for GroupLeave also its started
 // leases. It handles MaxPollRecords records and submits a follow-up request for the rest.
 func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queue.Group, r *GroupRequest) {
-	held := g.Held(nil, r.Member, true, MaxPollRecords)
+	held := g.LeasedBy(nil, r.Member, true, MaxPollRecords)
 	left := MaxPollRecords
 	for _, run := range held {
 		gs.releaseUnstarted(l, g, run)
 		left -= int(run.To - run.From)
 	}
 	if r.Op == GroupLeave {
-		held = g.Held(held[:0], r.Member, false, left)
+		held = g.LeasedBy(held[:0], r.Member, false, left)
 		for _, run := range held {
 			gs.failAttempt(l, g, run, g.RetryDelay(run.Attempts, queue.Backoff))
 			left -= int(run.To - run.From)

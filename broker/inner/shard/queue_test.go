@@ -110,7 +110,7 @@ func (b *broker) waitDeadLetters(s *Shard, want int) {
 	b.eventually(s, fmt.Sprint(want, " dead letters"), func(*core.Loop) bool {
 		// the shard dead-letters a few records per check
 		b.clock.Add(int64(leaseCheckInterval))
-		n, _ := s.groups.Group("g").Dead()
+		n, _ := s.groups.Group("g").DeadLetterTotals()
 		return n == want
 	})
 }
@@ -320,7 +320,7 @@ func TestDeadLetterSizeIsLimited(t *testing.T) {
 	b.advanceGroups(s, 30*time.Second)
 	b.eventually(s, "dead letters up to the limit", func(*core.Loop) bool {
 		g := s.groups.Group("g")
-		n, _ := g.Dead()
+		n, _ := g.DeadLetterTotals()
 		all, owing := g.InFlight()
 		return n == 3 && all == 2 && owing == 0
 	})

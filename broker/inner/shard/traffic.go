@@ -281,7 +281,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 		if sample.AwaitingRedelivery > 0 && sample.InFlight == 0 {
 			sample.OldestWaiting = sample.Position
 		}
-		if claim, _ := g.Claim(sample.Position); claim.Held {
+		if claim, _ := g.Claim(sample.Position); claim.Leased {
 			sample.LeaseRemaining = time.Duration(claim.Due-s.groups.nowMicros(l)) * time.Microsecond
 			sample.Delivery = claim.Delivery
 		}
