@@ -4,11 +4,11 @@
 
 # Where the .deb of this release can be fetched.
 {% set url = "https://example.org/felix" %}
-# The host names of the VMs, each with :5100. Empty for one broker alone.
+# The host names of the VMs, each with :5100. Empty for a standalone broker.
 {% set peers = "felix-0:5100,felix-1:5100,felix-2:5100" %}
-# What "openssl rand -hex 32" prints. Whoever can read this file, as every process on the VM can, may join the cluster.
+# The output of "openssl rand -hex 32". Anyone who can read this file, including every process on the VM, can join the cluster.
 {% set secret = "" %}
-# The local disks, as "lsblk -o NAME,MODEL" shows them: a regular expression. These are of Azure, AWS and Google.
+# The local disks, as "lsblk -o NAME,MODEL" shows them: a regular expression. The default matches Azure, AWS and Google.
 {% set model = "^(Microsoft NVMe Direct Disk.*|Amazon EC2 NVMe Instance Storage|nvme_card[0-9]*)$" %}
 
 packages: [curl, mdadm, xfsprogs]

@@ -14,10 +14,12 @@ import (
 	"felix/broker"
 )
 
-// multiCall is the program of the image: felix or felixd, by the name that it is called with. Each of the two holds the
-// whole broker, and side by side they made an image of 18.4 MB (2026-12-25, Go 1.26).
+// multiCall is the path of the container image's executable, which acts as felix or felixd
+// depending on the name that it is invoked with. Both programs contain the whole broker, so two
+// separate executables made an image of 18.4 MB (2026-12-25, Go 1.26).
 const multiCall = "image/felix-multicall"
 
+// multiCallSource is the source of that executable. Its format argument is the module path.
 const multiCallSource = `package main
 
 import (
@@ -42,10 +44,11 @@ var (
 	packageClause = regexp.MustCompile(`(?m)^package main$`)
 )
 
-// compile builds the static programs of an architecture into dir: bin/felix, bin/felixd and multiCall.
-func (r *release) compile(arch, dir string) (tree, error) {
+// compile builds the static executables bin/felix, bin/felixd and multiCall for an architecture
+// into dir, and returns their contents.
+func (r *release) compile(arch, dir string) (fileTree, error) {
 	fmt.Printf("compiling felix %s for %s\n", r.version, arch)
-	overlay, err := r.overlay(dir)
+	overlay, err := r.writeOverlay(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -58,15 +61,17 @@ func (r *release) compile(arch, dir string) (tree, error) {
 			return nil, err
 		}
 	}
-	return load(dir, "bin", multiCall)
+	return loadTree(dir, "bin", multiCall)
 }
 
-// overlay writes a file for go build -overlay, by which the two commands can be imported and ./cmd is multiCall.
-func (r *release) overlay(dir string) (file string, err error) {
-	sources := tree{"cmd/main.go": fmt.Appendf(nil, multiCallSource, module)}
+// writeOverlay writes a file for "go build -overlay" into dir and returns its path. The overlay
+// turns the two commands into importable packages and makes ./cmd the multi-call program.
+func (r *release) writeOverlay(dir string) (file string, err error) {
+	sources := fileTree{"cmd/main.go": fmt.Appendf(nil, multiCallSource, module)}
 	for _, command := range []string{"felix", "felixd"} {
-		names, _ := fs.Glob(os.DirFS(r.root), "cmd/"+command+"/*.go") // the pattern is good
-		files, err := load(r.root, names...)
+		// fails only for an invalid pattern
+		names, _ := fs.Glob(os.DirFS(r.root), "cmd/"+command+"/*.go")
+		files, err := loadTree(r.root, names...)
 		if err != nil {
 			return "", err
 		}
@@ -79,17 +84,19 @@ func (r *release) overlay(dir string) (file string, err error) {
 	for name := range sources {
 		replace[name] = filepath.Join(dir, name)
 	}
-	if sources["overlay.json"], err = json.Marshal(map[string]any{"Replace": replace}); err != nil {
+	sources["overlay.json"], err = json.Marshal(map[string]any{"Replace": replace})
+	if err != nil {
 		return "", err
 	}
 	return filepath.Join(dir, "overlay.json"), sources.save(dir)
 }
 
-// goTool runs the go command without those settings of this machine that change a program.
+// goTool runs the go command in the repository root and returns its output. It overrides the
+// environment variables that would make the result depend on this machine.
 func (r *release) goTool(arch string, args ...string) (string, error) {
 	cmd := exec.Command("go", args...)
 	cmd.Dir = r.root
 	cmd.Env = append(cmd.Environ(), "GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
 		"GOFLAGS=-mod=readonly", "GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
-	return output(cmd)
+	return commandOutput(cmd)
 }

@@ -10,7 +10,7 @@ name: felix
 services:
   felix:
     image: felix:0.0.0-dev
-    pull_policy: never # it comes from "docker load"; an image of that name in a registry is somebody else's
+    pull_policy: never # it comes from "docker load"; an image of that name in a registry is unrelated
     hostname: felix # the certificate is made for it
     environment:
       FELIX_ADMIN_KEY_FILE: /run/secrets/admin-key
@@ -33,7 +33,7 @@ services:
     configs:
       - {source: prometheus, target: /etc/prometheus/prometheus.yml}
       - {source: alerts, target: /etc/prometheus/alerts.yaml}
-    secrets: # a Prometheus that others use gets a key of its own, with node.view only
+    secrets: # give a shared Prometheus its own key with only node.view
       - {source: admin-key, uid: "65534", gid: "65534", mode: 0400}
     ports: ["127.0.0.1:9090:9090"]
     volumes: ["prometheus:/prometheus", "certificate:/run/felix:ro"]

@@ -11,23 +11,24 @@ import (
 // diskBytes is a little more than the smallest XFS.
 const diskBytes = 320 << 20
 
-// A rack is loop devices, which felix-disk takes for all the disks of a machine. Stripes are left to TestVM.
-type rack struct {
+// A diskSet is a set of loop devices that felix-disk sees as the machine's only disks. TestVM covers
+// striping.
+type diskSet struct {
 	t     *testing.T
 	dir   string
 	disks []string // as lsblk prints them
 }
 
-func newRack(t *testing.T) *rack {
+func newDiskSet(t *testing.T) *diskSet {
 	need(t, "root", "losetup", "mkfs.xfs", "mkfs.ext4")
 	if out, err := try("unshare", "--mount", "losetup", "--find"); err != nil {
 		need(t, "mounts and loop devices: "+out)
 	}
-	return &rack{t: t, dir: t.TempDir()}
+	return &diskSet{t: t, dir: t.TempDir()}
 }
 
-// add attaches a disk. The shell command fill gets it as $0.
-func (r *rack) add(model, fill string) (device string) {
+// add attaches a disk. The shell command fill initializes its backing file, which is passed as $0.
+func (r *diskSet) add(model, fill string) (device string) {
 	file := filepath.Join(r.t.TempDir(), "disk")
 	run(r.t, "truncate", "-s", fmt.Sprint(diskBytes), file)
 	run(r.t, "sh", "-c", fill, file)
@@ -37,18 +38,18 @@ func (r *rack) add(model, fill string) (device string) {
 	return device
 }
 
-// boot runs felix-disk twice and then a shell command, with mounts that end when they do. It returns what they print.
-func (r *rack) boot(then string) string {
+// boot runs felix-disk twice and then a shell command, in a private mount namespace, and returns their output.
+func (r *diskSet) boot(then string) string {
 	script, err := filepath.Abs("linux/felix-disk")
 	check(r.t, err)
-	check(r.t, tree{"bin/lsblk": []byte("#!/bin/sh\necho '" + strings.Join(r.disks, "\n") + "'")}.save(r.dir))
+	check(r.t, fileTree{"bin/lsblk": []byte("#!/bin/sh\necho '" + strings.Join(r.disks, "\n") + "'")}.save(r.dir))
 	out, err := try("env", "-C", r.dir, "PATH="+r.dir+"/bin:"+os.Getenv("PATH"), "unshare", "--mount",
 		"sh", "-ec", `for i in 1 2; do "$0" '^Local NVMe' mnt .; done; `+then, script)
 	return fmt.Sprintf("%s\nerror: %v", out, err)
 }
 
 func TestDiskWithDataIsNeverFormatted(t *testing.T) {
-	r := newRack(t)
+	r := newDiskSet(t)
 	writeAt := func(offset int) string { return fmt.Sprintf("printf x | dd of=$0 bs=1 seek=%d conv=notrunc", offset) }
 	sum := []string{"cksum", r.add("Network disk", "true")}
 	for _, fill := range []string{"mkfs.ext4 -L felix $0", writeAt(0), writeAt(diskBytes / 2), writeAt(diskBytes - 1)} {
@@ -63,8 +64,8 @@ func TestDiskWithDataIsNeverFormatted(t *testing.T) {
 	}
 }
 
-func TestDiskComesBack(t *testing.T) {
-	r := newRack(t)
+func TestDiskIsRemountedOrReportedLost(t *testing.T) {
+	r := newDiskSet(t)
 	r.add("Local NVMe", "true")
 	contains(t, r.boot("echo hello >mnt/record; findmnt mnt"), "formatting", "noatime")
 	contains(t, r.boot("test ! -e disk-lost; cat mnt/record"), "hello")
@@ -77,6 +78,6 @@ func TestDiskComesBack(t *testing.T) {
 
 	r.disks = append(r.disks, old)
 	contains(t, r.boot(""), "more than one file system", "exit status 1")
-	check(t, tree{"mnt/data": nil}.save(r.dir))
+	check(t, fileTree{"mnt/data": nil}.save(r.dir))
 	contains(t, r.boot(""), "would hide", "exit status 1")
 }

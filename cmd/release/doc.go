@@ -1,26 +1,31 @@
-// Release builds everything that is shipped. It needs Go and git, no container runtime and no root.
+// Release builds all release artifacts. It needs Go and git, but neither a container runtime nor
+// root. It is a nested module, so that felix does not depend on the packaging libraries.
 //
-//	go run ./cmd/release [-o dist] [-version 1.2.3] [-arch amd64,arm64]
+//	go run -C cmd/release . [-o DIR] [-version 1.2.3] [-arch amd64,arm64]
 //
-// docs/install.md lists what it writes. Beside the code lie the files that go into a release; 0.0.0-dev in them stands
-// for its version:
+// A relative DIR is resolved against cmd/release; the default is dist in the repository root.
+// docs/install.md lists the artifacts. These files are packaged, with 0.0.0-dev replaced by the
+// version:
 //
-//	linux/           the units, the hooks of the packages, and felix-disk, which prepares local disks
+//	linux/           systemd units, package hooks, and felix-disk, which prepares local disks
 //	cloud-init.yaml  a storage VM
-//	chart/           Kubernetes
-//	compose.yaml     one broker with Prometheus and Grafana, which are given monitoring/
+//	chart/           the Helm chart
+//	compose.yaml     one broker with Prometheus and Grafana, configured from monitoring/
 //
-// # The same bytes each time
+// # Reproducible builds
 //
-// One commit and one Go version give one SHA256SUMS. Every time stamp is that of the commit, owners and modes are
-// written out, and neither paths nor compiler settings of the machine get in.
+// The same commit and Go version always produce the same SHA256SUMS. Every timestamp is the commit
+// time, owners and modes are explicit, and the build machine's paths and compiler settings are
+// excluded.
 //
 // # Tests
 //
-//	go test ./cmd/release                                packing twice; as root, felix-disk on loop devices
-//	go test -C cmd/release/typed                         chart and compose file against their typed APIs; needs helm
-//	go test ./cmd/release -timeout 0 -dist "$PWD/dist"   a release: built again, and its image under runc
-//	... -debian DIR                                      its package under systemd, its cloud-init under QEMU
+//	go test -C cmd/release .         packaging; as root, also felix-disk on loop devices
+//	go test -C cmd/release/typed     the chart and the Compose file; needs helm
 //
-// Start reading at release.write in main.go.
+// To test a built release, add "-timeout 0 -dist $PWD/dist" to the first command. That rebuilds the
+// release, compares it, and runs its image under runc. Adding "-debian DIR" as well runs the
+// package under systemd and the cloud-init file under QEMU.
+//
+// The entry point is release.write in main.go.
 package main

@@ -17,17 +17,17 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/tarball"
 )
 
-var debian = flag.String("debian", "", "directory with a Debian to install -dist in; mmdebstrap makes a missing one")
+var debian = flag.String("debian", "", "Debian root file system to install -dist in; created with mmdebstrap if missing")
 
-// maxImageBytes bounds what a machine pulls.
+// maxImageBytes limits the size of the container image.
 const maxImageBytes = 15_000_000
 
 type object = map[string]any
 
-// A container is the command line that runs a program in it.
+// A container is the command prefix that runs a program inside a running container.
 type container []string
 
-// startContainer runs a process under runc, with a network of its own.
+// startContainer runs a process under runc, in its own network namespace.
 func startContainer(t *testing.T, root, process object, mounts ...object) container {
 	bundle, id := t.TempDir(), "felix-"+rand.Text()
 	spec, err := json.Marshal(object{
@@ -38,7 +38,7 @@ func startContainer(t *testing.T, root, process object, mounts ...object) contai
 		}},
 	})
 	check(t, err)
-	check(t, tree{"config.json": spec}.save(bundle))
+	check(t, fileTree{"config.json": spec}.save(bundle))
 	var log strings.Builder
 	cmd := exec.Command("runc", "--root", bundle, "run", "--bundle", bundle, id)
 	cmd.Stdout, cmd.Stderr = &log, &log
@@ -72,14 +72,14 @@ func (c container) await(t *testing.T, line string) {
 	c.run(t, line)
 }
 
-// TestImage runs the image as its configuration says, with no capabilities and nothing writable but its volume.
+// TestImage runs the image with its own configuration, no capabilities, and only its volume writable.
 func TestImage(t *testing.T) {
 	file, dir := artifact(t, runtime.GOARCH+".image.tar"), t.TempDir()
 	need(t, "root", "runc")
 	info, err := os.Stat(file)
 	check(t, err)
 	if t.Logf("the image has %d bytes", info.Size()); info.Size() > maxImageBytes {
-		t.Errorf("that is more than %d", maxImageBytes)
+		t.Errorf("the image exceeds %d bytes", maxImageBytes)
 	}
 	image, err := tarball.ImageFromPath(file, nil)
 	check(t, err)
@@ -133,7 +133,7 @@ func debianWith(t *testing.T, deb string) (root string) {
 func TestPackage(t *testing.T) {
 	root := debianWith(t, artifact(t, runtime.GOARCH+".deb"))
 	need(t, "runc")
-	check(t, tree{"etc/cloud/cloud-init.disabled": nil}.save(root))
+	check(t, fileTree{"etc/cloud/cloud-init.disabled": nil}.save(root))
 	may := strings.Fields("CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_KILL CAP_MKNOD CAP_SETGID CAP_SETPCAP CAP_SETUID " +
 		"CAP_SYS_ADMIN CAP_SYS_CHROOT")
 	c := startContainer(t, object{"path": root}, object{
@@ -144,7 +144,8 @@ func TestPackage(t *testing.T) {
 	t.Log(c.run(t, "bash /opt/guest.sh package"))
 }
 
-// guestCloud leaves out what this Debian has no programs for: network, ssh, locales, a growing root disk.
+// guestCloud disables the cloud-init modules whose programs this Debian lacks: network, ssh, locales
+// and root disk resizing.
 const guestCloud = `datasource_list: [NoCloud]
 network: {config: disabled}
 cloud_init_modules: [write-files, set_hostname]
@@ -163,8 +164,8 @@ StandardOutput=tty
 TTYPath=/dev/ttyS1
 `
 
-// TestVM boots an emulated machine with three NVMe disks, of which the second is somebody else's: with the cloud-init
-// of the release, again, and after a move that has emptied the other two.
+// TestVM boots an emulated machine with three NVMe disks, of which the second holds unrelated data. It boots
+// three times: with the release's cloud-init file, unchanged, and after the other two disks were wiped.
 func TestVM(t *testing.T) {
 	root := debianWith(t, artifact(t, "amd64.deb"))
 	need(t, "qemu-system-x86_64", "mkfs.ext4")
@@ -177,7 +178,7 @@ func TestVM(t *testing.T) {
 			ReplaceAllLiteralString(userData, fmt.Sprintf("set %s = %q", name, value))
 	}
 	const seed = "var/lib/cloud/seed/nocloud/"
-	check(t, tree{
+	check(t, fileTree{
 		seed + "user-data": []byte(userData),
 		seed + "meta-data": []byte("{instance-id: i-1, local-hostname: felix-0, availability-zone: west-1}"),
 
@@ -196,7 +197,7 @@ func TestVM(t *testing.T) {
 			run(t, "rm", "nvme0", "nvme2")
 		}
 		run(t, "truncate", "-s", "2G", "nvme0", "nvme2")
-		// With -icount the guest's clock goes by its instructions, so a busy host makes nothing in it time out.
+		// With -icount the guest's clock follows its instruction count, so a busy host causes no timeouts.
 		qemu := "qemu-system-x86_64 -icount shift=0 -m 2048 -nodefaults -display none -no-reboot -serial stdio " +
 			"-serial file:report -kernel root/vmlinuz -initrd root/initrd.img " +
 			"-drive file=system,if=virtio,format=raw,cache=unsafe"
@@ -214,6 +215,6 @@ func TestVM(t *testing.T) {
 		}
 	}
 	if run(t, "sha256sum", "nvme1") != foreign {
-		t.Error("somebody's disk was written to")
+		t.Error("the disk with unrelated data was modified")
 	}
 }

@@ -10,23 +10,24 @@ import (
 	"time"
 )
 
-// A manual is the man page of a program. It is made of the program's help, so the two cannot disagree, and the program
-// carries no generator.
+// A manual describes the man page of a program. The page is generated from the program's help
+// output, so the two always agree and the program needs no man page generator.
 type manual struct {
 	program, section, purpose string
 	helpFlag                  string
-	end                       string // roff
+	trailer                   string // final sections, in roff
 }
 
 var manuals = []manual{
-	{"felix", "1", "publish to, subscribe to and look after a felix broker", "--help", `.SH EXIT STATUS
+	{"felix", "1", "publish to, subscribe to and administer a felix broker", "--help", `.SH EXIT STATUS
 0 ok, 1 failure, 2 usage, 3 not found, 4 denied, 5 unavailable or timed out, 6 conflict.
 .SH SEE ALSO
 .BR felixd (8),
 /usr/share/doc/felix
 `},
 	{"felixd", "8", "run a felix broker", "--help-all", `.SH SIGNALS
-SIGHUP reloads the configuration. SIGTERM hands over, finishes what was accepted, and ends; a second one ends at once.
+SIGHUP reloads the configuration. SIGTERM transfers leadership, completes accepted requests and exits.
+A second SIGTERM exits immediately.
 .SH FILES
 The service has its settings in /etc/felix/felix.yaml and its data in /var/lib/felix/data.
 .SH SEE ALSO
@@ -35,44 +36,45 @@ The service has its settings in /etc/felix/felix.yaml and its data in /var/lib/f
 `},
 }
 
-// completions says where each shell looks for the completion of a program.
-var completions = map[string]string{
+// completionPaths maps each shell to the path of a program's completion script below /usr.
+var completionPaths = map[string]string{
 	"bash": "share/bash-completion/completions/%s",
 	"fish": "share/fish/vendor_completions.d/%s.fish",
 	"zsh":  "share/zsh/site-functions/_%s",
 }
 
-// documents returns what all architectures have below /usr. The programs in the directory bin run on this machine.
-func (r *release) documents(bin string) (tree, error) {
-	docs, err := load(r.root, "docs")
+// documents returns the architecture-independent files below /usr: documentation, man pages,
+// completions and license notices. bin is a directory with executables for the host.
+func (r *release) documents(bin string) (fileTree, error) {
+	docs, err := loadTree(r.root, "docs")
 	if err != nil {
 		return nil, err
 	}
-	usr := tree{}
-	for name, content := range docs.moved("docs/", "share/doc/felix/") {
+	usr := fileTree{}
+	for name, content := range docs.withPrefix("docs/", "share/doc/felix/") {
 		if strings.HasSuffix(name, ".md") {
 			usr[name] = content
 		}
 	}
 	for _, m := range manuals {
-		ask := func(args ...string) (string, error) {
+		runProgram := func(args ...string) (string, error) {
 			cmd := exec.Command(filepath.Join(bin, m.program), args...)
 			cmd.Env = []string{}
-			return output(cmd)
+			return commandOutput(cmd)
 		}
-		body, err := describe(ask, m.helpFlag, m.program)
+		body, err := helpToRoff(runProgram, m.helpFlag, m.program)
 		if err != nil {
 			return nil, err
 		}
 		usr[fmt.Sprintf("share/man/man%s/%s.%[1]s.gz", m.section, m.program)] = gzipped(fmt.Appendf(nil,
 			".TH %s %s %s \"felix %s\"\n.ad l\n.nh\n.SH NAME\n%s \\- %s\n.SH DESCRIPTION\n%s%s",
-			strings.ToUpper(m.program), m.section, r.time.Format(time.DateOnly), r.version, m.program, m.purpose, body, m.end))
-		for shell, place := range completions {
-			script, err := ask("completion", shell)
+			strings.ToUpper(m.program), m.section, r.time.Format(time.DateOnly), r.version, m.program, m.purpose, body, m.trailer))
+		for shell, pathFormat := range completionPaths {
+			script, err := runProgram("completion", shell)
 			if err != nil {
 				return nil, err
 			}
-			usr[fmt.Sprintf(place, m.program)] = []byte(script + "\n")
+			usr[fmt.Sprintf(pathFormat, m.program)] = []byte(script + "\n")
 		}
 	}
 	usr[noticesFile], err = r.notices()
@@ -81,21 +83,23 @@ func (r *release) documents(bin string) (tree, error) {
 
 var (
 	escape = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`, "\n", "\n\\&").Replace
-	// The rows of cobra's lists: a term, and what it means.
+	// These patterns match a row of cobra's flag list and command list: a name and its description.
 	flagRow    = regexp.MustCompile(`(?m)^ +(-.*?)  +(.*)$`)
 	commandRow = regexp.MustCompile(`(?m)^  (\S+) +(.*)$`)
 )
 
-// describe returns as roff the help of a command, which is given by its words, and of all commands below it.
-func describe(ask func(...string) (string, error), helpFlag string, words ...string) (string, error) {
-	help, err := ask(append(slices.Clone(words[1:]), helpFlag)...)
+// helpToRoff converts the help of a command and all its subcommands to roff. words is the command
+// line that names the command, and runProgram runs the program with the given arguments.
+func helpToRoff(runProgram func(...string) (string, error), helpFlag string, words ...string) (string, error) {
+	help, err := runProgram(append(slices.Clone(words[1:]), helpFlag)...)
 	if err != nil {
 		return "", err
 	}
 	var own, below strings.Builder
 	for paragraph := range strings.SplitSeq(help, "\n\n") {
 		switch title, rows, _ := strings.Cut(paragraph, ":\n"); {
-		case title == "Global Flags", strings.HasPrefix(paragraph, `Use "`): // the top of the page has them
+		// already at the top of the page
+		case title == "Global Flags", strings.HasPrefix(paragraph, `Use "`):
 		case title == "Flags":
 			for _, row := range flagRow.FindAllStringSubmatch(rows, -1) {
 				if row[1] != "-h, --help" {
@@ -105,14 +109,14 @@ func describe(ask func(...string) (string, error), helpFlag string, words ...str
 		case title == "Available Commands":
 			for _, row := range commandRow.FindAllStringSubmatch(rows, -1) {
 				command := append(slices.Clone(words), row[1])
-				text, err := describe(ask, "--help", command...)
+				text, err := helpToRoff(runProgram, "--help", command...)
 				if err != nil {
 					return "", err
 				}
 				fmt.Fprintf(&below, ".SS %s\n%s", escape(strings.Join(command, " ")), text)
 			}
 		default:
-			// Roff fills prose, and breaks the line before one that is indented.
+			// Roff reflows prose, but starts a new line at each indented line.
 			fmt.Fprintf(&own, ".PP\n\\&%s\n", strings.ReplaceAll(escape(paragraph), "\n\\& ", "\n "))
 		}
 	}

@@ -17,25 +17,27 @@ import (
 	"github.com/goreleaser/nfpm/v2"
 	_ "github.com/goreleaser/nfpm/v2/deb" // registers the format
 	"github.com/goreleaser/nfpm/v2/files"
-	_ "github.com/goreleaser/nfpm/v2/rpm" // likewise
+	_ "github.com/goreleaser/nfpm/v2/rpm" // registers the format
 	"golang.org/x/crypto/x509roots/fallback/bundle"
 )
 
 const (
 	configFile = "etc/felix/felix.yaml"
-	// imageUser is user and group of the image. It is a number, so that Kubernetes can tell that it is not root.
+	// imageUser is the user and group ID of the image. It is numeric so that Kubernetes can verify
+	// that it is not root.
 	imageUser = 65532
 )
 
-// packageConfig lists no defaults: dpkg asks a question at each upgrade that changes the file.
+// packageConfig is the configuration file of the packages. It omits the defaults, because dpkg
+// prompts the administrator on every upgrade that changes the file.
 const packageConfig = `# Settings of felixd. "felixd config example" prints all of them.
-# After a change "sudo felixd reload" says what is in force, and what waits for a restart.
+# After a change "sudo felixd reload" reports which settings were applied and which need a restart.
 
 # With 0.0.0.0:5000 other machines can connect, and clients need keys: "sudo felix key create --help".
 listen: 127.0.0.1:5000
 data: /var/lib/felix/data
 
-# Every user of this machine finds the certificate here. Take the line out when you set tls_cert.
+# Local users read the certificate from this file. Remove this line if you set tls_cert.
 tls_cert_export: /run/felix/cert.pem
 `
 
@@ -49,9 +51,10 @@ net.core.rmem_max = 16777216
 net.core.wmem_max = 16777216
 `
 
-// linuxPackage returns a package of the format deb or rpm.
-func (r *release) linuxPackage(format, arch string, usr, sources tree) ([]byte, error) {
-	root := tree{
+// linuxPackage builds a package in the format "deb" or "rpm". usr holds the files below /usr, and
+// sources holds the files of this directory.
+func (r *release) linuxPackage(format, arch string, usr, sources fileTree) ([]byte, error) {
+	root := fileTree{
 		configFile:                       []byte(packageConfig),
 		"usr/lib/sysctl.d/60-felix.conf": []byte(sysctls),
 		"usr/sbin/felix-disk":            sources["linux/felix-disk"],
@@ -59,16 +62,16 @@ func (r *release) linuxPackage(format, arch string, usr, sources tree) ([]byte, 
 	for _, unit := range []string{"felixd.service", "felix-disk.service"} {
 		root["usr/lib/systemd/system/"+unit] = sources["linux/"+unit]
 	}
-	maps.Copy(root, usr.moved("", "usr/"))
-	if format == "deb" { // Debian's zsh looks elsewhere
+	maps.Copy(root, usr.withPrefix("", "usr/"))
+	if format == "deb" { // Debian's zsh uses a different directory
 		const usual, debian = "usr/share/zsh/site-functions/", "usr/share/zsh/vendor-completions/"
-		for file, content := range root.moved(usual, "") {
+		for file, content := range root.withPrefix(usual, "") {
 			delete(root, usual+file)
 			root[debian+file] = content
 		}
 	}
 
-	dir, err := os.MkdirTemp("", "felix-package-") // nfpm reads files only
+	dir, err := os.MkdirTemp("", "felix-package-") // nfpm reads its input from disk
 	if err != nil {
 		return nil, err
 	}
@@ -109,9 +112,10 @@ func (r *release) linuxPackage(format, arch string, usr, sources tree) ([]byte, 
 	return packed.Bytes(), err
 }
 
-// image returns a container image of one layer, as docker load and podman load read it. It has no shell.
+// image builds a single-layer container image in the format that "docker load" and "podman load"
+// read. The image has no shell.
 func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
-	root := tree{
+	root := fileTree{
 		configFile:                          []byte(imageConfig),
 		"etc/passwd":                        fmt.Appendf(nil, "felix:x:%d:%[1]d::/var/lib/felix:\n", imageUser),
 		"etc/ssl/certs/ca-certificates.crt": publicRoots(),
@@ -133,9 +137,9 @@ func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
 		OS: "linux", Architecture: arch, Created: v1.Time{Time: r.time}, RootFS: v1.RootFS{Type: "layers"},
 		Config: v1.Config{
 			Entrypoint: []string{"/usr/bin/felixd"},
-			WorkingDir: "/var/lib/felix", // where commands can write a bundle or a token
+			WorkingDir: "/var/lib/felix", // writable, for support bundles and tokens
 			User:       fmt.Sprintf("%d:%[1]d", imageUser),
-			// Felixd leaves its note for the felix command below HOME, the one place that is always writable.
+			// felixd writes its local context file below HOME, so HOME must be the writable volume.
 			Env:          []string{"PATH=/usr/bin", "HOME=/var/lib/felix", "FELIX_BROKER_CONFIG=/" + configFile},
 			Volumes:      map[string]struct{}{"/var/lib/felix": {}},
 			ExposedPorts: map[string]struct{}{"5000/tcp": {}, "5000/udp": {}, "8080/tcp": {}},
@@ -145,7 +149,8 @@ func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if image, err = mutate.AppendLayers(image, layer); err != nil {
+	image, err = mutate.AppendLayers(image, layer)
+	if err != nil {
 		return nil, err
 	}
 	tag, err := name.NewTag("felix:" + r.version)
@@ -157,8 +162,9 @@ func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
 	return packed.Bytes(), err
 }
 
-// publicRoots returns Mozilla's root certificates, by which a broker trusts identity providers. Roots that are trusted
-// only up to a date are left out, since PEM cannot say so.
+// publicRoots returns Mozilla's root certificates as PEM. The broker needs them to verify identity
+// providers. Roots that are trusted only up to a date are omitted, because PEM cannot express that
+// constraint.
 func publicRoots() (text []byte) {
 	for root := range bundle.Roots() {
 		if root.Constraint == nil {

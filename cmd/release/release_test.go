@@ -17,8 +17,8 @@ import (
 
 var dist = flag.String("dist", "", "absolute path of a release of this commit, which is then tested")
 
-// patience bounds each program that a test runs. The slowest is a virtual machine on a busy host.
-const patience = 30 * time.Minute
+// commandTimeout limits each program that a test runs. The slowest is a virtual machine on a busy host.
+const commandTimeout = 30 * time.Minute
 
 func check(t *testing.T, err error) {
 	t.Helper()
@@ -27,7 +27,8 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// need skips the test without one of the programs, or fails it in CI. "root" stands for that user.
+// need skips the test if one of the programs is missing, or fails it in CI. The name "root" requires
+// root privileges.
 func need(t *testing.T, programs ...string) {
 	t.Helper()
 	for _, program := range programs {
@@ -41,15 +42,15 @@ func need(t *testing.T, programs ...string) {
 	}
 }
 
-// try runs a program and returns all that it printed.
+// try runs a program and returns its combined output.
 func try(args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, args[0], args[1:]...).CombinedOutput()
 	return strings.TrimSpace(string(out)), err
 }
 
-// run is try for a program that has to succeed.
+// run is like try, but fails the test if the program fails.
 func run(t *testing.T, args ...string) string {
 	t.Helper()
 	out, err := try(args...)
@@ -68,7 +69,7 @@ func contains(t *testing.T, text string, parts ...string) {
 	}
 }
 
-// artifact returns the path of the file of -dist whose name ends in suffix.
+// artifact returns the path of the file in -dist whose name ends in suffix.
 func artifact(t *testing.T, suffix string) string {
 	t.Helper()
 	if *dist == "" {
@@ -81,17 +82,17 @@ func artifact(t *testing.T, suffix string) string {
 	return found[0]
 }
 
-// TestPack packs a small program twice, under two umasks.
-func TestPack(t *testing.T) {
+// TestPackIsReproducible packages a small program twice with different umasks, and inspects the result.
+func TestPackIsReproducible(t *testing.T) {
 	dir := t.TempDir()
-	check(t, tree{"main.go": []byte("package main\nfunc main() {}")}.save(dir))
+	check(t, fileTree{"main.go": []byte("package main\nfunc main() {}")}.save(dir))
 	run(t, "go", "build", "-C", dir, "-ldflags=-s", "-o", "bin/felixd", "main.go")
-	programs, err := load(dir, "bin")
+	programs, err := loadTree(dir, "bin")
 	check(t, err)
 	r := &release{root: "../..", version: "1.2.3-rc.1", archs: []string{"arm64"}, time: time.Unix(1e9, 0).UTC()}
-	pack := func(umask int) tree {
+	pack := func(umask int) fileTree {
 		defer syscall.Umask(syscall.Umask(umask))
-		artifacts, err := r.pack(map[string]tree{"arm64": programs}, nil)
+		artifacts, err := r.pack(map[string]fileTree{"arm64": programs}, nil)
 		check(t, err)
 		return artifacts
 	}
@@ -127,14 +128,14 @@ func TestPack(t *testing.T) {
 	}
 }
 
-func TestMistakes(t *testing.T) {
-	refusal := func(_ *release, err error) error { return err }
+func TestInvalidFlagsAreRejected(t *testing.T) {
+	errorOf := func(_ *release, err error) error { return err }
 	for want, err := range map[string]error{
-		`-version is "v1.2.3"`:  refusal(newRelease(".", "v1.2.3", architectures)),
-		`-version is "1.2.3 x"`: refusal(newRelease(".", "1.2.3 x", architectures)),
-		`-arch has "x86"`:       refusal(newRelease(".", "1.2.3", []string{"x86"})),
-		"run this in a clone":   refusal(newRelease("/", "1.2.3", architectures)),
-		"which is not empty":    new(release).write("."),
+		`invalid -version "v1.2.3"`:  errorOf(newRelease(".", "v1.2.3", architectures)),
+		`invalid -version "1.2.3 x"`: errorOf(newRelease(".", "1.2.3 x", architectures)),
+		`unsupported -arch "x86"`:    errorOf(newRelease(".", "1.2.3", []string{"x86"})),
+		"run this in a git clone":    errorOf(newRelease("/", "1.2.3", architectures)),
+		"is not empty":               new(release).write("."),
 	} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q is missing in: %v", want, err)
@@ -142,8 +143,9 @@ func TestMistakes(t *testing.T) {
 	}
 }
 
-// TestSameBytes makes the release again: later, from a clone in another place, with other settings.
-func TestSameBytes(t *testing.T) {
+// TestReleaseIsReproducible rebuilds the release from a clone in another directory, with a different
+// umask, time zone and GOAMD64.
+func TestReleaseIsReproducible(t *testing.T) {
 	version := strings.TrimSuffix(strings.TrimPrefix(filepath.Base(artifact(t, "-chart.tgz")), "felix-"), "-chart.tgz")
 	sums := run(t, "cat", artifact(t, "SHA256SUMS"))
 	archs := slices.DeleteFunc(slices.Clone(architectures),

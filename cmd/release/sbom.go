@@ -18,10 +18,12 @@ import (
 	cdx "github.com/CycloneDX/cyclonedx-go"
 )
 
+// noticesFile is the path of the third-party license notices below /usr.
 const noticesFile = "share/doc/felix/copyright"
 
-// sbom returns a CycloneDX bill of materials. It is read from the programs, so it has what was linked and no more.
-func (r *release) sbom(programs tree) ([]byte, error) {
+// sbom returns a CycloneDX software bill of materials. It is derived from the executables' build
+// information, so it lists exactly the modules that were linked.
+func (r *release) sbom(programs fileTree) ([]byte, error) {
 	byRef := map[string]cdx.Component{}
 	var dependencies []cdx.Dependency
 	for _, file := range programs.names() {
@@ -59,7 +61,8 @@ func (r *release) sbom(programs tree) ([]byte, error) {
 
 var licenseName = regexp.MustCompile(`(?i)^(licen[cs]e|copying|notice)`)
 
-// notices returns the licenses of the modules that are linked. Most of them ask to be passed on with a binary.
+// notices returns the license texts of all linked modules. Most licenses require that they are
+// distributed with a binary.
 func (r *release) notices() ([]byte, error) {
 	list, err := r.goTool(architectures[0], "list", "-deps", "-f", "{{with .Module}}{{.Path}} {{.Dir}}{{end}}",
 		"./cmd/felix", "./cmd/felixd")

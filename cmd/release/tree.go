@@ -14,13 +14,13 @@ import (
 	"time"
 )
 
-// A tree is the contents of files by their relative paths. It has no times, owners or modes, so those of the machine
-// that builds cannot get into an artifact.
-type tree map[string][]byte
+// A fileTree maps relative paths to file contents. It stores no timestamps, owners or modes, so
+// those of the build machine cannot leak into an artifact.
+type fileTree map[string][]byte
 
-// load reads the named files and directories of dir.
-func load(dir string, names ...string) (tree, error) {
-	t := tree{}
+// loadTree reads the named files and directories, which are relative to dir.
+func loadTree(dir string, names ...string) (fileTree, error) {
+	t := fileTree{}
 	for _, name := range names {
 		if err := fs.WalkDir(os.DirFS(dir), name, func(name string, entry fs.DirEntry, err error) error {
 			if err == nil && !entry.IsDir() {
@@ -35,7 +35,7 @@ func load(dir string, names ...string) (tree, error) {
 }
 
 // save writes the files below dir.
-func (t tree) save(dir string) error {
+func (t fileTree) save(dir string) error {
 	for name, content := range t {
 		file := filepath.Join(dir, name)
 		if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
@@ -48,11 +48,12 @@ func (t tree) save(dir string) error {
 	return nil
 }
 
-func (t tree) names() []string { return slices.Sorted(maps.Keys(t)) }
+// names returns the paths in sorted order.
+func (t fileTree) names() []string { return slices.Sorted(maps.Keys(t)) }
 
-// moved returns the files whose paths begin with from, with to in its place.
-func (t tree) moved(from, to string) tree {
-	moved := tree{}
+// withPrefix returns the files whose paths start with from, with that prefix replaced by to.
+func (t fileTree) withPrefix(from, to string) fileTree {
+	moved := fileTree{}
 	for name, content := range t {
 		if rest, ok := strings.CutPrefix(name, from); ok {
 			moved[to+rest] = content
@@ -61,7 +62,7 @@ func (t tree) moved(from, to string) tree {
 	return moved
 }
 
-// modeOf makes the files of bin and sbin executable.
+// modeOf returns the permissions of a file. Only files in bin and sbin directories are executable.
 func modeOf(name string) fs.FileMode {
 	if strings.HasSuffix(path.Dir(name), "bin") {
 		return 0o755
@@ -69,9 +70,10 @@ func modeOf(name string) fs.FileMode {
 	return 0o644
 }
 
-// archive returns the tree as tar.gz. All is root's, except for the directories writable, which are imageUser's.
-// A file with the content of the one before it becomes a hard link.
-func (t tree) archive(stamp time.Time, writable ...string) ([]byte, error) {
+// archive returns the tree as a tar.gz file in which every entry has the given timestamp. All
+// entries belong to root, except the writable directories, which belong to imageUser. A file with
+// the same content as the preceding file becomes a hard link.
+func (t fileTree) archive(stamp time.Time, writable ...string) ([]byte, error) {
 	headers := map[string]tar.Header{}
 	for _, name := range append(t.names(), writable...) {
 		headers[name] = tar.Header{Name: name, Mode: int64(modeOf(name)), Size: int64(len(t[name]))}
@@ -83,7 +85,8 @@ func (t tree) archive(stamp time.Time, writable ...string) ([]byte, error) {
 		headers[dir] = tar.Header{Name: dir + "/", Mode: 0o755, Uid: imageUser, Gid: imageUser}
 	}
 	var plain bytes.Buffer
-	w, previous := tar.NewWriter(&plain), ""
+	w := tar.NewWriter(&plain)
+	previous := ""
 	for _, name := range slices.Sorted(maps.Keys(headers)) {
 		header := headers[name]
 		header.ModTime = stamp
@@ -105,7 +108,7 @@ func (t tree) archive(stamp time.Time, writable ...string) ([]byte, error) {
 func gzipped(content []byte) []byte {
 	var packed bytes.Buffer
 	w := gzip.NewWriter(&packed)
-	w.Write(content) // a buffer takes everything
+	w.Write(content) // writing to a bytes.Buffer cannot fail
 	w.Close()
 	return packed.Bytes()
 }

@@ -26,25 +26,26 @@ import (
 	"felix/broker/rbac"
 )
 
-// This file has what the console's tests stand on: a browser, and a cluster's bad night that holds still.
+// This file contains the fixtures of the console tests: a browser, and a fake cluster with a fixed
+// incident.
 
 var (
 	heavy    = flag.Bool("heavy", false, "also show the console 10,000 streams, 1,000 problems and ten pages at once")
-	pictures = flag.String("pictures", "", "directory for pictures of the console; docs/console.png is night-light.png")
+	pictures = flag.String("pictures", "", "directory for pictures of the console; docs/console.png is incident-light.png")
 )
 
 func skipUnlessHeavy(t *testing.T) {
 	if !*heavy {
-		t.Skip("it takes long; run it with -heavy")
+		t.Skip("slow test; run it with -heavy")
 	}
 }
 
-// A tab is one of headless Chromium. Whatever it logs fails the test.
+// A tab is a tab of headless Chromium. Any message in its console fails the test.
 type tab struct {
 	t   testing.TB
 	ctx context.Context
-	// refusals says that the test makes requests fail, which the browser logs.
-	refusals atomic.Bool
+	// allowFailedRequests is set by tests that make requests fail, which the browser logs.
+	allowFailedRequests atomic.Bool
 }
 
 func newBrowser(t testing.TB) *tab {
@@ -55,25 +56,25 @@ func newBrowser(t testing.TB) *tab {
 	check(t, err)
 	ctx, cancel := chromedp.NewExecAllocator(context.Background(), append(chromedp.DefaultExecAllocatorOptions[:],
 		chromedp.ExecPath(program), chromedp.DisableGPU, chromedp.Flag("no-sandbox", os.Geteuid() == 0),
-		chromedp.Flag("disable-component-update", true), chromedp.WSURLReadTimeout(patience))...)
+		chromedp.Flag("disable-component-update", true), chromedp.WSURLReadTimeout(testTimeout))...)
 	t.Cleanup(cancel)
-	return (&tab{t: t, ctx: ctx}).another()
+	return (&tab{t: t, ctx: ctx}).newTab()
 }
 
-// another opens a tab of the same browser.
-func (b *tab) another() *tab {
+// newTab opens another tab in the same browser.
+func (b *tab) newTab() *tab {
 	ctx, cancel := chromedp.NewContext(b.ctx)
 	next, log := &tab{t: b.t, ctx: ctx}, chromedp.Console(ctx)
 	var reader sync.WaitGroup
 	reader.Go(func() {
 		for m, err := range log {
-			if err == nil && m.Type != "debug" && (m.Source != "network" || !next.refusals.Load()) {
+			if err == nil && m.Type != "debug" && (m.Source != "network" || !next.allowFailedRequests.Load()) {
 				b.t.Errorf("the browser logs: %v", m)
 			}
 		}
 	})
 	b.t.Cleanup(func() {
-		chromedp.Cancel(ctx) // a browser that is killed leaves files behind
+		chromedp.Cancel(ctx) // killing the browser would leave files behind
 		cancel()
 		reader.Wait()
 	})
@@ -83,7 +84,7 @@ func (b *tab) another() *tab {
 
 func (b *tab) do(steps ...chromedp.Action[chromedp.Void]) {
 	b.t.Helper()
-	ctx, cancel := context.WithTimeout(b.ctx, patience)
+	ctx, cancel := context.WithTimeout(b.ctx, testTimeout)
 	defer cancel()
 	check(b.t, chromedp.Do(ctx, steps...))
 }
@@ -97,13 +98,13 @@ func (b *tab) clearCache() {
 	check(b.t, err)
 }
 
-// mute stops the reports of requests, which cost this process CPU time.
-func (b *tab) mute() {
+// disableNetworkEvents stops the browser's request reports, which cost this process CPU time.
+func (b *tab) disableNetworkEvents() {
 	_, err := chromedp.Call(b.ctx, network.Disable, struct{}{})
 	check(b.t, err)
 }
 
-// eval returns the value of a script as text, or why there is none.
+// eval returns the value of a script as text, or the error's text.
 func (b *tab) eval(format string, args ...any) string {
 	text, err := chromedp.Run(b.ctx, chromedp.Evaluate[string]("String("+fmt.Sprintf(format, args...)+")"))
 	if err != nil {
@@ -112,8 +113,8 @@ func (b *tab) eval(format string, args ...any) string {
 	return text
 }
 
-// until waits for a script to be true.
-func (b *tab) until(format string, args ...any) {
+// waitUntil waits until a script evaluates to true.
+func (b *tab) waitUntil(format string, args ...any) {
 	b.t.Helper()
 	await(b.t, func() string {
 		if got := b.eval(format, args...); got != "true" {
@@ -125,35 +126,36 @@ func (b *tab) until(format string, args ...any) {
 
 const textOf = `[...document.querySelectorAll(%q)].map(e => e.innerText.replace(/\s+/g, ' ').trim()).join('|')`
 
-// text returns what the elements of a selector show, with bars between them.
+// text returns the visible text of the elements that match a selector, separated by "|".
 func (b *tab) text(selector string) string { return b.eval(textOf, selector) }
 
-func (b *tab) sees(selector, text string) {
+func (b *tab) waitForText(selector, text string) {
 	b.t.Helper()
-	b.until(textOf+".includes(%q)", selector, text)
+	b.waitUntil(textOf+".includes(%q)", selector, text)
 }
 
 // visit follows a link within the console, and waits for a text.
 func (b *tab) visit(page, selector, text string) {
 	b.t.Helper()
 	b.eval("location.hash = %q", "#/"+page)
-	b.sees(selector, text)
+	b.waitForText(selector, text)
 }
 
 func (b *tab) click(selector string) {
 	b.t.Helper()
-	b.until("!document.querySelector(%q).click()", selector)
+	b.waitUntil("!document.querySelector(%q).click()", selector)
 }
 
 func (b *tab) enter(selector, keys string) {
 	b.t.Helper()
-	b.until("!document.querySelector(%q).select()", selector)
+	b.waitUntil("!document.querySelector(%q).select()", selector)
 	b.eval("document.querySelector(%q).focus()", selector)
 	b.press(keys)
 }
 
-// inspect wants nothing beyond the edge where each layout is narrowest, and no trace of a missing value.
-func (b *tab) inspect(name string) {
+// checkLayout checks that the page does not overflow at the narrowest width of each layout, and
+// that it shows no missing value or unescaped input.
+func (b *tab) checkLayout(name string) {
 	b.t.Helper()
 	for _, px := range []int64{320, 861, 1141, 1920} {
 		b.resize(px)
@@ -164,12 +166,12 @@ func (b *tab) inspect(name string) {
 	if got := b.eval(`document.body.innerHTML.match(/.{0,60}(undefined|NaN|\[object|<img src="|\u202e)/)`); got != "null" {
 		b.t.Errorf("%s has %s", name, got)
 	}
-	b.picture(name+"-narrow", 320, "light")
-	b.picture(name+"-dark", 1280, "dark")
-	b.picture(name+"-light", 1280, "light")
+	b.screenshot(name+"-narrow", 320, "light")
+	b.screenshot(name+"-dark", 1280, "dark")
+	b.screenshot(name+"-light", 1280, "light")
 }
 
-func (b *tab) picture(name string, px int64, scheme string) {
+func (b *tab) screenshot(name string, px int64, scheme string) {
 	if *pictures == "" {
 		return
 	}
@@ -183,26 +185,28 @@ func (b *tab) picture(name string, px int64, scheme string) {
 	check(b.t, os.WriteFile(filepath.Join(*pictures, name+".png"), png, 0o644))
 }
 
-// A stage is an admin listener whose measurements are made up. They are judged and kept as real ones are.
-type stage struct {
+// A fakeCluster is an admin listener with synthetic metrics, which are evaluated and recorded like
+// real metrics.
+type fakeCluster struct {
 	admin.Health
 	url     string
 	status  *health.Status
 	history *health.History
 }
 
-func (s *stage) Status(context.Context) *health.Status { return s.status }
-func (s *stage) History() *health.History              { return s.history }
+func (s *fakeCluster) Status(context.Context) *health.Status { return s.status }
+func (s *fakeCluster) History() *health.History              { return s.history }
 
-// newStage plays some minutes of the night, and the same of the day before. edit changes each status.
-func newStage(t testing.TB, length time.Duration, edit func(*health.Status)) *stage {
+// newFakeCluster replays the incident for the given length, and the same period of the previous
+// day. edit may modify each status.
+func newFakeCluster(t testing.TB, length time.Duration, edit func(*health.Status)) *fakeCluster {
 	file, err := os.Create(filepath.Join(t.TempDir(), "history"))
 	check(t, err)
 	defer file.Close()
-	s, judge := &stage{history: health.OpenHistory(nil, file)}, new(health.Evaluator)
+	s, judge := &fakeCluster{history: health.OpenHistory(nil, file)}, new(health.Evaluator)
 	for _, end := range []time.Duration{-24 * time.Hour, 0} {
 		for at := end - length; at <= end; at += health.Step {
-			s.status = night(at)
+			s.status = incidentStatus(at)
 			edit(s.status)
 			judge.Evaluate(s.status, 48*time.Hour+at)
 			check(t, s.history.Record(s.status))
@@ -221,8 +225,9 @@ func newStage(t testing.TB, length time.Duration, edit func(*health.Status)) *st
 	return s
 }
 
-// night returns three brokers at some time from 03:12. A shard gets hot, then a disk slow, then a group late.
-func night(at time.Duration) *health.Status {
+// incidentStatus returns the status of three brokers at an offset from 03:12. First a shard becomes
+// hot, then a disk slows down, and then a group lags.
+func incidentStatus(at time.Duration) *health.Status {
 	random := rand.New(rand.NewPCG(1, uint64(at)))
 	about := func(n float64) float64 { return n * (0.9 + 0.2*random.Float64()) }
 	s := &health.Status{Cluster: "prod-eu", Self: "fx-1", Time: time.Date(2026, 12, 17, 3, 12, 7, 0, time.UTC).Add(at)}

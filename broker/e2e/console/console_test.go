@@ -24,56 +24,56 @@ import (
 	"felix/client"
 )
 
-// hostile is a name of 300 bytes with markup, right-to-left text and a mark that turns what follows around.
+// hostile is a name of 300 bytes with markup, right-to-left text and a direction override.
 var hostile = ("<img src=x onerror=alert(1)>\u202eשלום 12 (" + strings.Repeat("W", 300))[:300]
 
-func TestConsoleAtNight(t *testing.T) {
-	s := newStage(t, time.Hour, func(*health.Status) {})
+func TestConsoleShowsIncident(t *testing.T) {
+	s := newFakeCluster(t, time.Hour, func(*health.Status) {})
 	b := newBrowser(t)
 	b.open(s.url)
-	b.until("document.title == '3 problems · prod-eu · felix' && !!document.querySelector('.yesterday[d]')")
+	b.waitUntil("document.title == '3 problems · prod-eu · felix' && !!document.querySelector('.yesterday[d]')")
 	for i, p := range s.status.Problems {
 		item := fmt.Sprintf("li:nth-child(%d)[data-code=%s] ", i+1, p.Code)
-		b.sees(item, p.Text+" "+p.Impact)
-		b.sees(item+".command", p.Command)
+		b.waitForText(item, p.Text+" "+p.Impact)
+		b.waitForText(item+".command", p.Command)
 	}
 	for _, row := range s.status.Streams {
-		b.sees("#streams td", fmt.Sprintf("%s||%s|%s|%v|", row.StreamName, whole(row.InRecordsPerSec), whole(row.OutRecordsPerSec), row.AckP99))
+		b.waitForText("#streams td", fmt.Sprintf("%s||%s|%s|%v|", row.StreamName, formatCount(row.InRecordsPerSec), formatCount(row.OutRecordsPerSec), row.AckP99))
 	}
-	b.until(textOf+" == %q", "td span:is(.act-now, .soon)", "4 min 10 s|"+s.status.Brokers[1].Disk.SyncP99.String())
-	b.inspect("night")
+	b.waitUntil(textOf+" == %q", "td span:is(.act-now, .soon)", "4 min 10 s|"+s.status.Brokers[1].Disk.SyncP99.String())
+	b.checkLayout("incident")
 
 	b.press("j\r")
-	b.sees("details[open]", s.status.Problems[0].Evidence[0])
+	b.waitForText("details[open]", s.status.Problems[0].Evidence[0])
 	b.click("details[open] a")
-	b.sees("main dd", health.KindOf(health.SubscriberLag).Begins)
-	b.inspect("help")
+	b.waitForText("main dd", health.KindOf(health.SubscriberLag).Begins)
+	b.checkLayout("help")
 	b.visit("stream?stream=clicks", "#shards", "guest 94 %")
-	b.inspect("stream")
+	b.checkLayout("stream")
 	b.press("[")
-	b.sees("#notice", "This is 2026-12-17 03:07:00 UTC")
-	b.sees("h1", "2 problems")
-	b.sees("figure b", whole(s.history.At(s.status.Time.Add(-5 * time.Minute)).Metrics["in"]))
-	b.inspect("past")
+	b.waitForText("#notice", "This is 2026-12-17 03:07:00 UTC")
+	b.waitForText("h1", "2 problems")
+	b.waitForText("figure b", formatCount(s.history.At(s.status.Time.Add(-5 * time.Minute)).Metrics["in"]))
+	b.checkLayout("past")
 	b.visit("overview?at=2026-12-17T02:50:00Z", "h1", "No problems")
-	b.until("!document.querySelector('.act-now, .soon')")
+	b.waitUntil("!document.querySelector('.act-now, .soon')")
 	b.visit("overview?at=2020-01-01T00:00:00Z", "h1", "Nothing is recorded")
 	b.press("n")
-	b.sees("h1", "3 problems")
+	b.waitForText("h1", "3 problems")
 	b.visit("overview?at=2030-01-01T00:00:00Z", "h1", "3 problems")
-	b.until("location.hash == '#/overview'")
+	b.waitUntil("location.hash == '#/overview'")
 	b.press("gh")
-	b.until("document.querySelectorAll('figure').length == 30 && document.querySelectorAll('[data-code]').length == 3")
-	b.inspect("history")
+	b.waitUntil("document.querySelectorAll('figure').length == 30 && document.querySelectorAll('[data-code]').length == 3")
+	b.checkLayout("history")
 	b.press("p")
-	b.sees("#notice", "Paused")
+	b.waitForText("#notice", "Paused")
 }
 
-func whole(n float64) string { return humanize.Comma(int64(math.Round(n))) }
+func formatCount(n float64) string { return humanize.Comma(int64(math.Round(n))) }
 
 func TestConsoleWithAThousandProblems(t *testing.T) {
 	skipUnlessHeavy(t)
-	s := newStage(t, time.Minute, func(s *health.Status) {
+	s := newFakeCluster(t, time.Minute, func(s *health.Status) {
 		s.Cluster, s.Brokers[1].Name, s.Brokers[1].Zone, s.Streams[3].SlowestSubscriber = hostile, hostile, hostile, hostile
 		s.Streams[1].Shards[5].Keys[0].Key, s.Streams[1].Shards[0].Broker, s.Streams[3].Stream = hostile, hostile, hostile
 		s.Streams[0].Shards = make([]health.Shard, 1024)
@@ -85,30 +85,30 @@ func TestConsoleWithAThousandProblems(t *testing.T) {
 	})
 	b := newBrowser(t)
 	b.open(s.url)
-	b.sees("h1", "1,000 problems")
-	b.sees(".problems", "996 more of the kind subscriber-lag")
-	b.sees("[data-code=disk-slow]", "<img src=x")
-	b.inspect("hostile")
+	b.waitForText("h1", "1,000 problems")
+	b.waitForText(".problems", "996 more of the kind subscriber-lag")
+	b.waitForText("[data-code=disk-slow]", "<img src=x")
+	b.checkLayout("hostile")
 	for _, page := range [][3]string{
 		{"help?code=subscriber-lag&skip=950", "main", "951 to 998 of 998"}, {"subscribers", "#subscribers", "שלום"},
 		{"brokers", "h2", "שלום"}, {"streams", "#streams", "שלום"}, {"stream?stream=clicks", "#shards", "שלום"},
 		{"history", "main", "978 more"}, {"constructor?%", "main", "no such page"},
 	} {
 		b.visit(page[0], page[1], page[2])
-		b.inspect("hostile-" + strings.Split(page[0], "?")[0])
+		b.checkLayout("hostile-" + strings.Split(page[0], "?")[0])
 	}
 }
 
-func (s *site) createMany(n int) {
+func (s *testBroker) createMany(n int) {
 	for i := range n {
 		s.create(fmt.Sprintf("s%05d", i), 1, false)
 	}
 }
 
-// TestConsoleOfABroker compares pages with REST, among 10,000 streams with -heavy.
-func TestConsoleOfABroker(t *testing.T) {
+// TestConsoleMatchesREST compares the pages with the REST API. With -heavy it uses 10,000 streams.
+func TestConsoleMatchesREST(t *testing.T) {
 	b, edited := newBrowser(t), broker.Config{}
-	s := newSite(t, func(c *broker.Config) {
+	s := newTestBroker(t, func(c *broker.Config) {
 		level := broker.Setting{Key: "log_level", Value: "info", Default: "info", Origin: "default", Help: "what is logged"}
 		dir := broker.Setting{Key: "data_dir", Value: hostile, Origin: "felix.yaml:3", Help: "where records are kept"}
 		c.Source.Settings, c.Source.Read = []broker.Setting{level, dir}, func([]broker.Setting) (broker.Config, error) {
@@ -118,8 +118,8 @@ func TestConsoleOfABroker(t *testing.T) {
 		}
 	})
 	b.open(s.url)
-	b.sees("main", "felix stream create")
-	b.inspect("empty")
+	b.waitForText("main", "felix stream create")
+	b.checkLayout("empty")
 	total := 100.0
 	if *heavy {
 		total = 10_000
@@ -128,7 +128,7 @@ func TestConsoleOfABroker(t *testing.T) {
 	s.create("orders", 4, true)
 	s.want(201, "POST "+streams+"orders/groups", `{"group":"billing"}`)
 	s.fill("orders", 1234, "an order")
-	b.sees("main", "All "+whole(total))
+	b.waitForText("main", "All "+formatCount(total))
 	equals := func(selector string, want func(health.Status) string) {
 		t.Helper()
 		await(t, func() string {
@@ -140,33 +140,33 @@ func TestConsoleOfABroker(t *testing.T) {
 		})
 	}
 	b.press("gu")
-	b.sees("#subscribers td", "|1,234|")
+	b.waitForText("#subscribers td", "|1,234|")
 	equals("#subscribers td", func(s health.Status) string {
-		return fmt.Sprintf("|%s|%v|", whole(float64(s.Subscribers[0].LagRecords)), s.Subscribers[0].Lag)
+		return fmt.Sprintf("|%s|%v|", formatCount(float64(s.Subscribers[0].LagRecords)), s.Subscribers[0].Lag)
 	})
-	b.inspect("subscribers")
+	b.checkLayout("subscribers")
 	b.press("gb")
 	equals("#brokers td", func(s health.Status) string { return "|" + s.Brokers[0].Uptime.String() })
-	b.inspect("brokers")
-	b.visit(fmt.Sprint("streams?sort=name&skip=", total-50), "main", whole(total-49)+" to "+whole(total))
-	b.sees("#streams tr:last-child", fmt.Sprintf("s%05.0f", total-2))
+	b.checkLayout("brokers")
+	b.visit(fmt.Sprint("streams?sort=name&skip=", total-50), "main", formatCount(total-49)+" to "+formatCount(total))
+	b.waitForText("#streams tr:last-child", fmt.Sprintf("s%05.0f", total-2))
 	b.press("/")
 	b.enter("input:focus", "orde")
-	b.until(textOf+" == 'orders'", "td a")
+	b.waitUntil(textOf+" == 'orders'", "td a")
 	equals("#streams td", func(s health.Status) string { return humanize.IBytes(uint64(s.Streams[0].StoredBytes)) })
-	b.inspect("streams")
+	b.checkLayout("streams")
 	b.press(kb.Escape + "j\r")
-	b.sees("h2", "Shards4")
+	b.waitForText("h2", "Shards4")
 	b.press("gc")
-	b.sees("#settings td", "log_level what is logged|info|default|reload")
+	b.waitForText("#settings td", "log_level what is logged|info|default|reload")
 	b.click("#reload")
-	b.sees("main", "log_level info → debug")
-	b.sees("#settings", "after a restart: /other")
-	b.inspect("settings")
+	b.waitForText("main", "log_level info → debug")
+	b.waitForText("#settings", "after a restart: /other")
+	b.checkLayout("settings")
 }
 
 func TestConsoleMessages(t *testing.T) {
-	b, s := newBrowser(t), newSite(t)
+	b, s := newBrowser(t), newTestBroker(t)
 	s.create("orders", 1, true)
 	c := s.Client(client.WithTransport(client.TCP))
 	_, err := c.Publish(t.Context(), "orders", largest())
@@ -176,35 +176,37 @@ func TestConsoleMessages(t *testing.T) {
 	s.fill("orders", 3, `{"id":12345678901234567890,"items":[{"sku":"a, b"}],"notes":{}}`)
 	b.open(s.url + "/console/#/messages")
 	b.click("#streams td a")
-	b.sees("#records", "sku")
+	b.waitForText("#records", "sku")
 	b.click("#publish summary")
 	b.enter("textarea", "by hand\tk1\r")
-	b.sees("#publish", "shard 0, offset 5")
-	b.sees("#records td", "|5|k1|by hand|7 B")
-	b.inspect("messages")
+	b.waitForText("#publish", "shard 0, offset 5")
+	b.waitForText("#records td", "|5|k1|by hand|7 B")
+	b.checkLayout("messages")
 	b.enter("[name=key]", "k1\r")
-	b.sees("main", "1 found in")
+	b.waitForText("main", "1 found in")
 	b.visit("messages?stream=orders&offset=0", "#records", "1b 5b 32 4a ff")
 	b.visit("messages?stream=orders&offset=4", "main", "2 records, oldest first")
 	b.click("[name=live]")
-	b.sees("main", "Live, newest first")
+	b.waitForText("main", "Live, newest first")
 	s.fill("orders", 1050, "burst")
-	b.sees("main", "Skipped to keep up: 1,000 records")
+	b.waitForText("main", "Skipped to keep up: 1,000 records")
 	for offset, want := range []string{"00000010 1b 5b", "<img src=x", `{ "id": 12345678901234567890, "items": [ {`} {
 		b.visit(fmt.Sprint("record?stream=orders&shard=0&offset=", offset), "pre", want)
-		b.inspect(fmt.Sprint("record-", offset))
+		b.checkLayout(fmt.Sprint("record-", offset))
 	}
 }
 
-// TestConsoleLeftOpen has ten pages in one browser, over a restart and an upgrade.
-func TestConsoleLeftOpen(t *testing.T) {
+// TestConsoleSurvivesRestartAndUpgrade keeps ten tabs open while the broker restarts and is
+// upgraded.
+func TestConsoleSurvivesRestartAndUpgrade(t *testing.T) {
 	skipUnlessHeavy(t)
-	var server atomic.Pointer[site]
+	var server atomic.Pointer[testBroker]
 	var upgraded atomic.Bool
 	dir := t.TempDir()
-	start := func() { server.Store(newSite(t, func(c *broker.Config) { c.DataDir = dir })) }
+	start := func() { server.Store(newTestBroker(t, func(c *broker.Config) { c.DataDir = dir })) }
 	start()
-	front := httptest.NewServer(&httputil.ReverseProxy{ // keeps the port, and stands in for another build
+	// keeps the port stable and fakes the upgrade
+	front := httptest.NewServer(&httputil.ReverseProxy{
 		Transport: &http.Transport{DisableKeepAlives: true}, ErrorLog: log.New(io.Discard, "", 0),
 		Rewrite: func(r *httputil.ProxyRequest) {
 			r.SetURL(&url.URL{Scheme: "http", Host: server.Load().AdminAddr().String()})
@@ -220,18 +222,18 @@ func TestConsoleLeftOpen(t *testing.T) {
 	tabs := openTen(t, front.URL)
 	for _, name := range []string{"restarted", "upgraded"} {
 		for _, b := range tabs {
-			b.refusals.Store(true)
+			b.allowFailedRequests.Store(true)
 			b.eval("window.before = 1")
 		}
 		check(t, server.Load().Close())
-		tabs[0].sees("#notice", "What you see is from")
-		tabs[0].until("document.title.startsWith('No answer')")
+		tabs[0].waitForText("#notice", "What you see is from")
+		tabs[0].waitUntil("document.title.startsWith('No answer')")
 		upgraded.Store(name == "upgraded")
 		start()
 		server.Load().create(name, 1, true)
 		for _, b := range tabs {
-			b.sees("#streams", name)
-			b.until("!window.before == %v && !notice.innerText", upgraded.Load())
+			b.waitForText("#streams", name)
+			b.waitUntil("!window.before == %v && !notice.innerText", upgraded.Load())
 		}
 	}
 }
@@ -239,27 +241,27 @@ func TestConsoleLeftOpen(t *testing.T) {
 func openTen(t testing.TB, url string) []*tab {
 	tabs := []*tab{newBrowser(t)}
 	for len(tabs) < 10 {
-		tabs = append(tabs, tabs[0].another())
+		tabs = append(tabs, tabs[0].newTab())
 	}
 	for _, b := range tabs {
 		b.open(url)
-		b.sees("h2", "Streams")
+		b.waitForText("h2", "Streams")
 	}
 	return tabs
 }
 
 // BenchmarkFirstPaint loads the overview with an empty cache. The largest paint is the one that has the status.
 func BenchmarkFirstPaint(b *testing.B) {
-	browser, s, sum := newBrowser(b), newSite(b), map[string]float64{}
+	browser, s, sum := newBrowser(b), newTestBroker(b), map[string]float64{}
 	s.createMany(10_000)
 	for b.Loop() {
 		browser.open("about:blank")
 		browser.clearCache()
 		browser.open(s.url + "/console/")
-		browser.sees("h2", "Streams")
+		browser.waitForText("h2", "Streams")
 		browser.eval(`new PerformanceObserver(l => window.largest = l.getEntries().find(e => e.element?.closest('main')))
 			.observe({type: 'largest-contentful-paint', buffered: true})`)
-		browser.until("!!window.largest")
+		browser.waitUntil("!!window.largest")
 		for unit, entry := range map[string]string{
 			"ms/first-paint": "performance.getEntriesByName('first-contentful-paint')[0]", "ms/status-shown": "largest",
 		} {
@@ -285,11 +287,11 @@ func BenchmarkTenPages(b *testing.B) {
 	}
 	for _, n := range []int{100, 10_000} {
 		b.Run(fmt.Sprint(n, "-streams"), func(b *testing.B) {
-			s := newSite(b)
+			s := newTestBroker(b)
 			s.createMany(n)
 			idle := percent()
 			for _, page := range openTen(b, s.url) {
-				page.mute()
+				page.disableNetworkEvents()
 			}
 			b.ReportMetric(idle, "%core-idle")
 			b.ReportMetric(percent()-idle, "%core-for-pages")

@@ -21,24 +21,24 @@ import (
 )
 
 const (
-	patience = 60 * time.Second
-	tenant   = "/v1/tenants/default"
-	streams  = tenant + "/namespaces/default/streams/"
-	rootKey  = "the-key-of-the-administrator-of-these-tests"
+	testTimeout = 60 * time.Second
+	tenant      = "/v1/tenants/default"
+	streams     = tenant + "/namespaces/default/streams/"
+	rootKey     = "the-key-of-the-administrator-of-these-tests"
 )
 
-// A site is a real broker, with a client of its admin listener.
-type site struct {
+// A testBroker is a real broker with an HTTP client for its admin listener.
+type testBroker struct {
 	*clienttest.Broker
 	t   testing.TB
 	url string
 	web *http.Client
 }
 
-func newSite(t testing.TB, configure ...func(*broker.Config)) *site {
+func newTestBroker(t testing.TB, configure ...func(*broker.Config)) *testBroker {
 	small := func(c *broker.Config) { c.Admin, c.Cores, c.Log.SegmentBytes = "127.0.0.1:0", 1, 1<<20 }
 	b := clienttest.Run(t, slices.Insert(configure, 0, small)...)
-	s := &site{b, t, "http://" + b.AdminAddr().String(), &http.Client{Timeout: patience, Transport: new(http.Transport)}}
+	s := &testBroker{b, t, "http://" + b.AdminAddr().String(), &http.Client{Timeout: testTimeout, Transport: new(http.Transport)}}
 	t.Cleanup(s.web.CloseIdleConnections)
 	return s
 }
@@ -60,11 +60,12 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// await waits until so returns nothing to complain of.
-func await(t testing.TB, so func() (complaint string)) {
+// await polls condition until it returns an empty string, and fails with its last result on
+// timeout.
+func await(t testing.TB, condition func() (complaint string)) {
 	t.Helper()
-	for end := time.Now().Add(patience); ; <-time.After(40 * time.Millisecond) {
-		if complaint := so(); complaint == "" {
+	for end := time.Now().Add(testTimeout); ; <-time.After(40 * time.Millisecond) {
+		if complaint := condition(); complaint == "" {
 			return
 		} else if time.Now().After(end) {
 			t.Fatal(complaint)
@@ -72,8 +73,8 @@ func await(t testing.TB, so func() (complaint string)) {
 	}
 }
 
-// send sends "METHOD path", as the administrator unless the headers say otherwise.
-func (s *site) send(line, body string, headers ...string) *http.Response {
+// send sends the request "METHOD path", as the administrator unless the headers override that.
+func (s *testBroker) send(line, body string, headers ...string) *http.Response {
 	s.t.Helper()
 	method, path, _ := strings.Cut(line, " ")
 	request, err := http.NewRequest(method, s.url+path, strings.NewReader(body))
@@ -89,14 +90,14 @@ func (s *site) send(line, body string, headers ...string) *http.Response {
 
 func as(key string) []string { return []string{"Authorization", "Bearer " + key} }
 
-func (s *site) want(status int, line, body string, headers ...string) []byte {
+func (s *testBroker) want(status int, line, body string, headers ...string) []byte {
 	s.t.Helper()
 	response := s.send(line, body, headers...)
-	answer, err := io.ReadAll(response.Body)
+	responseBody, err := io.ReadAll(response.Body)
 	if err != nil || response.StatusCode != status {
-		s.t.Fatalf("%s: %d %.300s, %v; want %d", line, response.StatusCode, answer, err, status)
+		s.t.Fatalf("%s: %d %.300s, %v; want %d", line, response.StatusCode, responseBody, err, status)
 	}
-	return answer
+	return responseBody
 }
 
 func decode[T any](t testing.TB, text []byte) (value T) {
@@ -105,22 +106,22 @@ func decode[T any](t testing.TB, text []byte) (value T) {
 	return value
 }
 
-func (s *site) key(name, role string) string {
+func (s *testBroker) key(name, role string) string {
 	made := decode[api.Key](s.t, s.want(201, "POST "+tenant+"/keys", fmt.Sprintf(`{"name":%q}`, name)))
 	s.grant(made.Principal, role)
 	return made.Key
 }
 
-func (s *site) grant(user, role string) {
+func (s *testBroker) grant(user, role string) {
 	s.want(201, "POST "+tenant+"/rbac/groupings", fmt.Sprintf(`{"user":%q,"role":"role:%s"}`, user, role))
 }
 
-func (s *site) create(name string, shards uint32, durable bool) {
+func (s *testBroker) create(name string, shards uint32, durable bool) {
 	check(s.t, s.CreateStream(s.t.Context(), broker.StreamConfig{Name: name, Shards: shards, Durable: durable}))
 }
 
 // fill appends one batch of n equal records to the first shard.
-func (s *site) fill(name string, n int, payload string) {
+func (s *testBroker) fill(name string, n int, payload string) {
 	stream, err := s.Catalog().Stream("default", "default", name)
 	check(s.t, err)
 	batch := &shard.Append{Count: uint32(n), Records: bytes.Repeat(record.Append(nil, []byte(payload)), n)}

@@ -10,8 +10,8 @@ import (
 	"github.com/zitadel/oidc/v3/pkg/op"
 )
 
-// startProvider starts a certified OpenID provider, which wants PKCE of its client. Its user agrees at once. It is
-// another site than the broker.
+// startProvider starts a certified OpenID provider that requires PKCE and approves every login. Its
+// origin differs from the broker's.
 func startProvider(t *testing.T, redirectURI string) (issuer string) {
 	mux := http.NewServeMux()
 	server := httptest.NewServer(mux)
@@ -34,7 +34,7 @@ func startProvider(t *testing.T, redirectURI string) (issuer string) {
 }
 
 func TestConsoleSignIn(t *testing.T) {
-	b, s := newBrowser(t), newSite(t, secured(t))
+	b, s := newBrowser(t), newTestBroker(t, secured(t))
 	issuer := startProvider(t, s.url+"/console/return/default")
 	s.want(201, "POST "+tenant+"/idp-issuers", fmt.Sprintf(`{"issuer":%q, "audiences":["console"],
 		"claim_mappings":{"groups_claim":"sub"}, "console":{"client_id":"console"}}`, issuer))
@@ -42,40 +42,40 @@ func TestConsoleSignIn(t *testing.T) {
 	s.fill("orders", 1, "an order")
 
 	b.open(s.url + "/console/#/messages?stream=orders")
-	b.sees("h1", "Sign in")
-	b.inspect("sign-in")
+	b.waitForText("h1", "Sign in")
+	b.checkLayout("sign-in")
 	b.press(s.key("ann", "subscriber") + "\r")
-	b.sees("#records", "an order")
-	b.until("!document.cookie && !JSON.stringify(localStorage).includes('fxk_') && !window.publish")
+	b.waitForText("#records", "an order")
+	b.waitUntil("!document.cookie && !JSON.stringify(localStorage).includes('fxk_') && !window.publish")
 	b.visit("settings", "main", "You may not see settings")
 	b.visit("brokers", "main", "You may not see brokers")
 	b.visit("overview", "#streams", "orders")
-	b.inspect("tenant")
+	b.checkLayout("tenant")
 	b.visit("messages?stream=orders&live=1", "#records", "an order")
-	b.refusals.Store(true)
+	b.allowFailedRequests.Store(true)
 	s.want(204, "DELETE "+tenant+"/keys/ann", "")
-	b.sees("main", "You were signed out")
+	b.waitForText("main", "You were signed out")
 	b.enter("[name=key]", "wrong\r")
-	b.sees("#notice", "no API key")
+	b.waitForText("#notice", "no API key")
 
 	b.click(".issuer")
-	b.sees("#notice", "felix access grant")
+	b.waitForText("#notice", "felix access grant")
 	s.grant("group:"+issuer+"#id2", "developer")
 	b.click(".issuer")
-	b.sees("#records", "an order")
-	b.until("!location.search && !!window.publish")
+	b.waitForText("#records", "an order")
+	b.waitUntil("!location.search && !!window.publish")
 	b.click("#sign-out")
-	b.sees("h1", "Sign in")
+	b.waitForText("h1", "Sign in")
 
-	// A code that somebody else has asked for, and one that is meant for another tenant.
+	// Reject a code from a flow that another browser started, and a code for another tenant.
 	for _, back := range []string{"default?state=theirs", "other?state=mine"} {
 		b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine', alone: true})", issuer)
 		b.open(s.url + "/console/return/" + back + "&code=x")
-		b.sees("#notice", "not begun here")
+		b.waitForText("#notice", "not begun here")
 	}
-	// One of several issuers that does not name itself.
+	// With several issuers, reject a response that does not identify its issuer.
 	b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine'})", issuer)
 	b.open(s.url + "/console/return/default?state=mine&code=x")
-	b.sees("#notice", "does not send iss")
+	b.waitForText("#notice", "does not send iss")
 	s.want(401, "POST /console/redeem/default", fmt.Sprintf(`{"issuer":%q,"code":"x","verifier":"y"}`, issuer))
 }

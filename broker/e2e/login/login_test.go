@@ -17,12 +17,13 @@ import (
 	"golang.org/x/oauth2"
 )
 
-// A zitadel is a certified OpenID provider in this process. Its user confirms every code at once.
+// A zitadel is a certified OpenID provider in this process. It approves every device code
+// immediately.
 type zitadel struct {
 	*example.Storage
 	*httptest.Server
-	keys  atomic.Pointer[[]signingKey] // the first signs
-	group atomic.Value                 // of the user
+	keys  atomic.Pointer[[]signingKey] // the first key signs tokens
+	group atomic.Value                 // the user's group
 }
 
 type signingKey struct {
@@ -113,7 +114,8 @@ func (z *zitadel) idToken(t *testing.T) string {
 	return token.Extra("id_token").(string)
 }
 
-// TestLogin logs in while the provider changes groups, rotates and withdraws keys, and goes away.
+// TestLogin logs in while the provider changes groups, rotates and withdraws keys, and goes
+// offline.
 func TestLogin(t *testing.T) {
 	t.Parallel()
 	z := startZitadel(t)

@@ -4,14 +4,14 @@ image:
   pullSecrets: []
 
 # 1, or 3 to 64. Before you lower it, "felix cluster remove" the brokers with the highest numbers.
-# Afterwards delete their volume claims: a broker that was removed does not start again.
+# Afterwards delete their volume claims: a removed broker does not start again.
 replicas: 3
 
 storage:
   size: 100Gi
-  className: "" # empty: the default. An ack waits for this disk.
+  className: "" # empty: the default. Every ack waits for an fsync on this disk.
 
-# There is no limit of CPU, since throttling shows in every percentile.
+# There is no CPU limit, because throttling raises every latency percentile.
 resources:
   requests: {cpu: "2", memory: 4Gi}
   limits: {memory: 4Gi}
@@ -19,14 +19,14 @@ resources:
 # Keys of felix.yaml, as "felixd config example" prints them. A change restarts the brokers, one at a time.
 settings: {}
 
-# A Secret with cluster-secret and admin-key. Empty: the chart makes one, and keeps it.
-# Argo CD and "helm template" cannot read that one back, and need one of yours.
+# A Secret with cluster-secret and admin-key. Empty: the chart creates and keeps one.
+# Argo CD and "helm template" cannot read the generated Secret back, so they need your own.
 existingSecret: ""
 
-# A Secret of type kubernetes.io/tls for *.RELEASE.NAMESPACE.svc. Empty: the cluster is its own authority.
+# A Secret of type kubernetes.io/tls for *.RELEASE.NAMESPACE.svc. Empty: the cluster is its own certificate authority.
 tlsSecret: ""
 
-# Each broker gets a machine of its own, and zones get equal shares.
+# Each broker runs on its own machine, and brokers are spread evenly over the zones.
 # ScheduleAnyway also accepts machines without a zone, or too few of them.
 spread: DoNotSchedule
 

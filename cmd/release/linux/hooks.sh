@@ -27,7 +27,7 @@ start() {
   if [ -x /usr/sbin/policy-rc.d ] && ! /usr/sbin/policy-rc.d felixd start; then
     return 0
   fi
-  # A broker may wait for its peers. It goes on waiting when systemctl no longer does.
+  # A broker may wait for its peers. It keeps waiting after systemctl has timed out.
   timeout 15 systemctl start felixd.service || echo "felix: the broker is not ready; 'journalctl -u felixd' says why"
 }
 

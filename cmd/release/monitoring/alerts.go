@@ -9,7 +9,7 @@ import (
 	"felix/broker/health"
 )
 
-// A rule is an alerting rule of Prometheus.
+// A rule is a Prometheus alerting rule.
 type rule struct {
 	Alert       string
 	Expr        string
@@ -18,23 +18,24 @@ type rule struct {
 	Annotations map[string]string
 }
 
-// silent fires for a cluster of which no broker is scraped. It knows a cluster by the name of its job, or else by its
-// series of the last hour: service discovery takes the targets away with the pods. A restart is within its delay.
-var silent = rule{
+// silentRule fires when Prometheus cannot scrape any broker of a cluster. It recognizes a cluster
+// by its job name or by its series of the last hour, because service discovery removes the targets
+// together with the pods. The delay is long enough for a restart.
+var silentRule = rule{
 	Alert: "FelixSilent",
 	Expr: `group by (job, namespace) (up{job=~".*felix.*"} or last_over_time(felix_ready_state[1h]))
 unless group by (job, namespace) (felix_ready_state)`,
 	For:    "2m",
 	Labels: map[string]string{"severity": "critical"},
 	Annotations: map[string]string{
-		"summary": "No broker answers Prometheus",
-		"description": "No other alert of this cluster can fire. If `felix doctor` has no answer either, start the " +
-			"brokers. Otherwise Prometheus' page of targets says why it cannot scrape: address, certificate or key.",
+		"summary": "Prometheus cannot scrape any broker",
+		"description": "No other alert of this cluster can fire. If `felix doctor` gets no response either, start the " +
+			"brokers. Otherwise check the address, certificate and key on Prometheus' targets page.",
 		"runbook_url": "docs/operations.md",
 	},
 }
 
-// problemRules returns a rule for each kind of problem that can be "act now".
+// problemRules returns one rule for each kind of problem that can have the severity "act now".
 func problemRules() (rules []rule) {
 	for _, kind := range health.Kinds {
 		if !kind.CanBeUrgent() {
@@ -65,7 +66,7 @@ func problemRules() (rules []rule) {
 // Alerts returns the content of alerts.yaml.
 func Alerts() ([]byte, error) {
 	text, err := yaml.Marshal(map[string][]map[string]any{
-		"groups": {{"name": "felix", "interval": "5s", "rules": append(problemRules(), silent)}},
+		"groups": {{"name": "felix", "interval": "5s", "rules": append(problemRules(), silentRule)}},
 	})
-	return append([]byte("# Generated from felix's table of problems by cmd/release/monitoring.\n"), text...), err
+	return append([]byte("# Generated from felix's problem table by cmd/release/monitoring.\n"), text...), err
 }

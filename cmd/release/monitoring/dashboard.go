@@ -22,15 +22,16 @@ const (
 	byStream = "{{tenant}}/{{namespace}}/{{stream}}"
 )
 
-// rows is the dashboard: problems first, then what users notice, then its causes.
+// rows lists the dashboard's rows: problems first, then the symptoms that users notice, then their
+// causes.
 var rows = []struct {
 	title  string
 	panels []panel
 }{
-	{"Problems: felix doctor says what to type", []panel{
+	{"Problems: run felix doctor for the remediation", []panel{
 		{"Act now", units.Short, "{{code}}", problems(health.ActNow)},
 		{"Soon", units.Short, "{{code}}", problems(health.Soon)},
-		{"Brokers that answer", units.Short, "brokers", `sum(up{job="$job"})`},
+		{"Brokers up", units.Short, "brokers", `sum(up{job="$job"})`},
 	}},
 	{"Traffic", []panel{
 		{"Records published", units.CountsPerSecond, byBroker, rate("felix_publish_records_total")},
@@ -41,7 +42,7 @@ var rows = []struct {
 		{"Records dropped for slow subscribers", units.CountsPerSecond, byBroker, rate("felix_sub_records_dropped_total")},
 		{"New dead letters", units.CountsPerSecond, byBroker, rate("felix_group_dead_letters_total")},
 	}},
-	{"Streams: the top ten of each", []panel{
+	{"Streams: top ten", []panel{
 		{"Ack latency, p99", units.Seconds, byStream, top("max", "felix_stream_ack_p99_seconds")},
 		{"Maximum lag", units.Seconds, byStream, top("max", "felix_stream_lag_seconds")},
 		{"Stored, one replica", units.BytesIEC, byStream, top("sum", "felix_stream_stored_bytes")},
@@ -57,14 +58,14 @@ var rows = []struct {
 			"histogram_quantile(0.99, " + rate("felix_storage_sync_duration_seconds_bucket") + ")"},
 		{"Busiest core", units.PercentUnit, byBroker, "max by (instance) (" + series("felix_core_load_ratio") + ")"},
 		{"CPUs in use", units.Short, byBroker, rate("process_cpu_seconds_total")},
-		{"Memory held, of the budget", units.PercentUnit, byBroker,
+		{"Memory budget used", units.PercentUnit, byBroker,
 			series("felix_memory_held_bytes") + " / " + series("felix_memory_budget_bytes")},
 		{"Clients", units.Short, byBroker, series("felix_quic_connections")},
 		{"Datagrams dropped", units.CountsPerSecond, byBroker, rate("felix_udp_kernel_drops_total")},
 		{"Certificate expires in", units.Seconds, byBroker,
 			series("felix_certificate_expires_timestamp_seconds") + " - time()"},
 	}},
-	{"Cluster: empty for a broker that is alone", []panel{
+	{"Cluster: empty for a standalone broker", []panel{
 		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + series("felix_cluster_node_led_lanes") + ")"},
 		{"Unhealthy lanes", units.Short, "{{health}}",
 			"sum by (health) (max by (lane, health) (" + series("felix_cluster_lane_unhealthy") + "))"},
@@ -72,23 +73,27 @@ var rows = []struct {
 	}},
 }
 
-// series selects a metric of the chosen cluster.
+// series returns a selector for a metric of the selected cluster.
 func series(metric string, matchers ...string) string {
 	return metric + "{" + strings.Join(append(matchers, `job="$job"`), ", ") + "}"
 }
 
-// rate keeps the buckets of a histogram apart.
+// rate returns a query for the per-broker rate of a counter. It preserves the label "le", so it
+// also works for histogram buckets.
 func rate(counter string, matchers ...string) string {
 	return "sum by (instance, le) (rate(" + series(counter, matchers...) + "[$__rate_interval]))"
 }
 
-// top merges the brokers' figures of each stream. Prometheus renames namespace where targets have that label, too.
+// top returns a query for the ten streams with the highest value of a metric, aggregated over the
+// brokers with merge. It restores the label "namespace", which Prometheus renames if the target has
+// a label of the same name.
 func top(merge, metric string) string {
 	return fmt.Sprintf(`topk(10, %s by (tenant, namespace, stream) (`+
 		`label_replace(%s, "namespace", "$1", "exported_namespace", "(.+)")))`, merge, series(metric))
 }
 
-// problems shows the codes that are open, or else one line at 0. No line at all means that no broker answers.
+// problems returns a query with one series per active problem code, or a single series at 0 if
+// there is no problem. An empty result means that no broker is reachable.
 func problems(severity health.Severity) string {
 	return fmt.Sprintf(`max by (code) (%s) > 0 or on () label_replace(max(%[1]s), "code", "none", "", "")`,
 		series("felix_problem", fmt.Sprintf("severity=%q", severity)))
@@ -97,7 +102,7 @@ func problems(severity health.Severity) string {
 // Dashboard returns the content of dashboard.json.
 func Dashboard() ([]byte, error) {
 	source := common.DataSourceRef{Type: new("prometheus"), Uid: new("${datasource}")}
-	//lint:ignore SA1019 doc.go says why the schema is the classic one
+	//lint:ignore SA1019 older Grafana versions read only the classic schema
 	board := dashboard.NewDashboardBuilder("felix")
 	board.Uid("felix").Time("now-1h", "now").Refresh("30s").Tooltip(dashboard.DashboardCursorSyncCrosshair).
 		WithVariable(dashboard.NewDatasourceVariableBuilder("datasource").Type("prometheus")).

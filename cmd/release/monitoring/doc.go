@@ -1,14 +1,16 @@
-// Package monitoring makes alerts.yaml for Prometheus and dashboard.json for Grafana. Both are committed, so that a
-// release and its users need only the files:
+// Package monitoring generates alerts.yaml for Prometheus and dashboard.json for Grafana. Both
+// files are committed, so neither a release nor its users need this code. To regenerate them:
 //
-//	go test ./cmd/release/monitoring -run Files -update
+//	go test -C cmd/release ./monitoring -run Files -update
 //
-// A cluster is one Prometheus job, in Kubernetes within its namespace.
+// A cluster corresponds to one Prometheus job, which in Kubernetes is scoped to its namespace.
 //
 // # Decisions
 //
-//   - Alerts have no threshold and no delay: the brokers have judged, and an alert passes on what is "act now".
-//   - Every broker reports the problems of the whole cluster, so an alert takes their maximum and fires once.
-//   - One rule is Prometheus' own, since no broker can report that none answers.
-//   - The dashboard has the classic schema, which older Grafanas read, too.
+//   - Alerts have no thresholds or delays of their own. The brokers evaluate the problems, and an
+//     alert forwards those with the severity "act now".
+//   - Every broker reports the problems of the whole cluster, so an alert takes the maximum over
+//     the brokers and fires once.
+//   - One rule relies on Prometheus alone, because no broker can report that all brokers are down.
+//   - The dashboard uses the classic schema, which older Grafana versions can also read.
 package monitoring

@@ -24,7 +24,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// program returns a command of Prometheus that ends with the test.
+// program returns a command for a Prometheus tool, which is killed when the test ends.
 func program(t *testing.T, name string, args ...string) *exec.Cmd {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), name, args...)
@@ -44,7 +44,7 @@ func promtool(t *testing.T, input io.Reader, args ...string) {
 	}
 }
 
-// withRules writes a file of YAML that names the committed rules.
+// withRules writes a YAML file that refers to the committed rules.
 func withRules(t *testing.T, content object) (file string) {
 	rules, err := filepath.Abs("alerts.yaml")
 	must(t, err)
@@ -55,21 +55,21 @@ func withRules(t *testing.T, content object) (file string) {
 	return file
 }
 
-func TestFiles(t *testing.T) {
+func TestGeneratedFilesAreCurrent(t *testing.T) {
 	for file, generate := range map[string]func() ([]byte, error){"alerts.yaml": Alerts, "dashboard.json": Dashboard} {
 		want, err := generate()
 		if must(t, err); *update {
 			must(t, os.WriteFile(file, want, 0o644))
 		}
 		if have, err := os.ReadFile(file); err != nil || !bytes.Equal(have, want) {
-			t.Errorf("%s is not what the code says; go test ./cmd/release/monitoring -run Files -update (%v)", file, err)
+			t.Errorf("%s is outdated; run go test -C cmd/release ./monitoring -run Files -update (%v)", file, err)
 		}
 	}
 }
 
-// story is a unit test for promtool. Its series have a value each minute, and the rule fires in the minutes that are
-// marked with an x: once, and no other rule with it.
-func story(r rule, job, firing string, series map[string]string) object {
+// ruleTest returns a promtool unit test whose series have one value per minute. In each minute that
+// firing marks with an x, exactly one alert must fire, and it must be r.
+func ruleTest(r rule, job, firing string, series map[string]string) object {
 	var inputs, checks []object
 	for name, values := range series {
 		inputs = append(inputs, object{"series": name, "values": values})
@@ -86,21 +86,21 @@ func story(r rule, job, firing string, series map[string]string) object {
 
 func TestAlertsFire(t *testing.T) {
 	promtool(t, nil, "check", "rules", "--lint-fatal", "alerts.yaml")
-	stories := []object{
-		story(silent, "felix", "..xx", map[string]string{`up{job="felix"}`: "0 0 0 0", `up{job="other"}`: "0 0 0 0"}),
-		story(silent, "bus", "...x.", map[string]string{`felix_ready_state{job="bus"}`: "1 stale _ _ 1"}),
-		story(silent, "bus", ".....", map[string]string{ // one is gone, and the other restarts
+	tests := []object{
+		ruleTest(silentRule, "felix", "..xx", map[string]string{`up{job="felix"}`: "0 0 0 0", `up{job="other"}`: "0 0 0 0"}),
+		ruleTest(silentRule, "bus", "...x.", map[string]string{`felix_ready_state{job="bus"}`: "1 stale _ _ 1"}),
+		ruleTest(silentRule, "bus", ".....", map[string]string{ // one broker is down, and the other restarts
 			`felix_ready_state{job="bus", instance="a"}`: "1 stale",
 			`felix_ready_state{job="bus", instance="b"}`: "1 stale 1 1 1",
 		}),
 	}
 	for _, r := range problemRules() {
 		problem := fmt.Sprintf(`felix_problem{job="bus", code=%q, `, r.Labels["code"])
-		stories = append(stories, story(r, "bus", "..xx.", map[string]string{
+		tests = append(tests, ruleTest(r, "bus", "..xx.", map[string]string{
 			problem + `instance="a", severity="soon"}`:    "0 1 0 0 1",
 			problem + `instance="a", severity="act-now"}`: "0 0 1 2 0",
 			problem + `instance="b", severity="act-now"}`: "0 0 0 2 0",
 		}))
 	}
-	promtool(t, nil, "test", "rules", withRules(t, object{"tests": stories}))
+	promtool(t, nil, "test", "rules", withRules(t, object{"tests": tests}))
 }

@@ -18,11 +18,11 @@ import (
 	"felix/client"
 )
 
-// startCluster starts three brokers that take most clients each.
-func startCluster(t *testing.T, most int) (brokers []*broker.Broker) {
+// startCluster starts three brokers that each accept at most maxClients connections.
+func startCluster(t *testing.T, maxClients int) (brokers []*broker.Broker) {
 	for i := range 3 {
 		config := broker.Config{Cores: 1, DataDir: t.TempDir(), Admin: "127.0.0.1:0"}
-		config.Log.SegmentBytes, config.Limits.Connections = 1<<20, most
+		config.Log.SegmentBytes, config.Limits.Connections = 1<<20, maxClients
 		if i > 0 {
 			token, err := brokers[0].Invite()
 			must(t, err)
@@ -37,7 +37,7 @@ func startCluster(t *testing.T, most int) (brokers []*broker.Broker) {
 	return brokers
 }
 
-// startPrometheus has brokers scraped with the committed rules, and returns the address for queries.
+// startPrometheus starts a Prometheus that scrapes the brokers with the committed rules, and returns its address.
 func startPrometheus(t *testing.T, brokers []*broker.Broker) string {
 	var targets []string
 	for _, b := range brokers {
@@ -52,18 +52,18 @@ func startPrometheus(t *testing.T, brokers []*broker.Broker) string {
 	must(t, err)
 	must(t, cmd.Start())
 	t.Cleanup(func() { cmd.Wait() })
-	said, listening := "", regexp.MustCompile(`"Listening on".* address=(\S+)`)
-	for lines := bufio.NewScanner(log); lines.Scan(); said += lines.Text() + "\n" {
+	output, listening := "", regexp.MustCompile(`"Listening on".* address=(\S+)`)
+	for lines := bufio.NewScanner(log); lines.Scan(); output += lines.Text() + "\n" {
 		if found := listening.FindStringSubmatch(lines.Text()); found != nil {
 			go io.Copy(io.Discard, log)
 			return found[1]
 		}
 	}
-	t.Fatal("Prometheus has ended: ", said)
+	t.Fatal("Prometheus has ended: ", output)
 	return ""
 }
 
-// hasData returns why a query has no number.
+// hasData returns an error unless the query yields a number.
 func hasData(prometheus, query string) error {
 	query = strings.NewReplacer("$job", "bus", "$__rate_interval", "1m").Replace(query)
 	response, err := http.PostForm("http://"+prometheus+"/api/v1/query", url.Values{"query": {query}})
@@ -71,17 +71,17 @@ func hasData(prometheus, query string) error {
 		return err
 	}
 	defer response.Body.Close()
-	answer, err := io.ReadAll(response.Body)
-	if err == nil && !regexp.MustCompile(`"value":\[[\d.]+,"\d`).Match(answer) {
-		err = fmt.Errorf("%s has no data: %s", query, answer)
+	body, err := io.ReadAll(response.Body)
+	if err == nil && !regexp.MustCompile(`"value":\[[\d.]+,"\d`).Match(body) {
+		err = fmt.Errorf("%s has no data: %s", query, body)
 	}
 	return err
 }
 
 func TestPrometheusScrapesACluster(t *testing.T) {
 	program(t, "prometheus") // skips before the cluster starts
-	const most = 8
-	brokers := startCluster(t, most)
+	const maxClients = 8
+	brokers := startCluster(t, maxClients)
 	prometheus, ctx := startPrometheus(t, brokers), t.Context()
 	dial := func() (*client.Client, error) {
 		c, err := client.Dial(ctx, brokers[0].Addr().String(), client.WithCAFile(brokers[0].CAFile()))
@@ -122,10 +122,10 @@ func TestPrometheusScrapesACluster(t *testing.T) {
 		promtool(t, &text, "check", "metrics")
 	}
 
-	// A real problem of one broker is reported by three, and is one alert.
+	// A real problem of one broker is reported by all three, but fires only one alert.
 	await("absent(ALERTS)")
-	for range most {
-		dial() // the last ones are refused
+	for range maxClients {
+		dial() // the last connections are rejected
 	}
 	await(`count(felix_problem{code="near-limit", severity="act-now"} > 0) == 3`)
 	await(`count(ALERTS{alertname="FelixNearLimit", alertstate="firing"}) == 1`)

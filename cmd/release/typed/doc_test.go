@@ -1,5 +1,5 @@
 // Package typed decodes the chart and the compose file strictly into the types of Kubernetes and Compose, and starts
-// brokers with the settings that they give. It is a module of its own, so that felix does not depend on those types.
+// brokers with the settings that they give. It is a nested module, so that felix does not depend on those types.
 package typed
 
 import (
@@ -23,7 +23,7 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-const patience = 2 * time.Minute
+const testTimeout = 2 * time.Minute
 
 func check(t *testing.T, err error) {
 	t.Helper()
@@ -86,8 +86,8 @@ func TestChartWithEveryValue(t *testing.T) {
 		"one is evicted at a time":   budget.MaxUnavailable.IntValue() == 1 && selects(budget.Selector.MatchLabels),
 		"zones get equal shares":     zones.TopologyKey == core.LabelTopologyZone && selects(zones.LabelSelector.MatchLabels),
 		"the given secret is used":   objects["Secret"] == nil && pod.Volumes[1].Secret.SecretName == "mine",
-		"three found the cluster":    strings.Count(settings, ":5100") == 3,
-		"numbers stay whole":         strings.Contains(settings, "retention_bytes: 10000000000\n"),
+		"three brokers bootstrap it": strings.Count(settings, ":5100") == 3,
+		"integers stay integers":     strings.Contains(settings, "retention_bytes: 10000000000\n"),
 	} {
 		if !holds {
 			t.Errorf("it is not true that %s", claim)
@@ -95,7 +95,7 @@ func TestChartWithEveryValue(t *testing.T) {
 	}
 }
 
-func TestChartMistakes(t *testing.T) {
+func TestChartRejectsInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
 		"{}":                                    "image.repository is empty",
 		"{image: {repository: r}, replicas: 2}": "replicas is 2",
@@ -107,7 +107,7 @@ func TestChartMistakes(t *testing.T) {
 	}
 }
 
-// A box stands for a container: its paths are below a directory, and its addresses on loopback.
+// A box emulates a container: its paths are below a directory, and its addresses on loopback.
 type box struct {
 	t     *testing.T
 	local func(string) string // translates paths and addresses
@@ -123,7 +123,7 @@ func build(t *testing.T) (bin string) {
 	return bin
 }
 
-// newBox is given pairs: an address, and what stands for it.
+// newBox takes pairs of an address and its local replacement.
 func newBox(t *testing.T, addresses ...string) *box {
 	root := t.TempDir()
 	pairs := append([]string{"/var/", root + "/var/", "/run/", root + "/run/", "/etc/", root + "/etc/"}, addresses...)
@@ -151,7 +151,7 @@ func (b *box) start(program, args string) {
 // await runs a program until it succeeds and prints want.
 func (b *box) await(want, program string, args ...string) {
 	b.t.Helper()
-	ctx, cancel := context.WithTimeout(b.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(b.t.Context(), testTimeout)
 	defer cancel()
 	for {
 		cmd := exec.CommandContext(ctx, program, args...)
@@ -166,7 +166,7 @@ func (b *box) await(want, program string, args ...string) {
 	}
 }
 
-// TestChartFormsCluster plays the kubelet.
+// TestChartFormsCluster starts the chart's pods as local processes, as the kubelet would.
 func TestChartFormsCluster(t *testing.T) {
 	objects := render(t, "{image: {repository: r}, settings: {segment_bytes: 1048576}}")
 	bin, pod := build(t), objects["StatefulSet"].(*apps.StatefulSet).Spec.Template.Spec
@@ -210,7 +210,7 @@ func TestCompose(t *testing.T) {
 	project, err := options.LoadProject(t.Context())
 	check(t, err)
 
-	// The admin listener speaks TLS only off loopback.
+	// The admin listener uses TLS only on non-loopback addresses.
 	bin, port := build(t), 10000+rand.N(10000)
 	admin, web := fmt.Sprint(":", port), fmt.Sprint("127.0.0.1:", port+1)
 	b := newBox(t, "felix:8080", "localhost"+admin)

@@ -83,7 +83,8 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	slices.Sort(k.stalls)
 	if len(k.stalls) > 0 {
 		n := len(k.stalls)
-		sc.Logf("longest wait for an ack in %d rounds: median %v, p90 %v, max %v", n, k.stalls[n/2], k.stalls[n*9/10], k.stalls[n-1])
+		sc.Logf("longest wait for an ack in %d rounds: median %v, p90 %v, max %v",
+			n, k.stalls[n/2], k.stalls[n*9/10], k.stalls[n-1])
 	}
 }
 
@@ -152,8 +153,11 @@ func (k *cluster) startCacheLoad() (check func() (calls int)) {
 				if rand.N(3) == 0 {
 					call.value = fmt.Sprint(i, n)
 					err = cache.Put(ctx, call.key, []byte(call.value), 0)
-				} else if got, _, err = cache.Get(ctx, call.key); err != nil {
-					continue
+				} else {
+					got, _, err = cache.Get(ctx, call.key)
+					if err != nil {
+						continue // a failed get has no effect
+					}
 				}
 				op.Input = call
 				op.Output = string(got)
@@ -202,14 +206,17 @@ func clusterScenarios() []scenario.Scenario {
 		return scenario.Scenario{Name: "cluster/" + name, Summary: summary, Run: run}
 	}
 	return []scenario.Scenario{
-		define("leader-killed", "kill each broker in turn", nil, func(k *cluster) { k.stopInTurn(syscall.SIGKILL) }),
-		define("rolling-restart", "drain and restart each broker in turn", nil, func(k *cluster) { k.stopInTurn(syscall.SIGTERM) }),
+		define("leader-killed", "kill each broker in turn", nil,
+			func(k *cluster) { k.stopInTurn(syscall.SIGKILL) }),
+		define("rolling-restart", "drain and restart each broker in turn", nil,
+			func(k *cluster) { k.stopInTurn(syscall.SIGTERM) }),
 		define("random-kills", "kill up to three brokers at random moments", nil, randomKills),
 		define("freeze", "freeze each broker in turn with SIGSTOP", nil, freezeInTurn),
 		define("quorum-loss", "kill two brokers", nil, killQuorum),
 		define("cpu-starvation", "saturate the CPUs and count elections", nil, starveCPUs),
 		define("full-disk", "fill one broker's disk; skipped unless run as root", mountSmallDisk, fillDisk),
-		define("partition", "isolate each broker in one or both directions", proxy.interpose, proxy.partitionInTurn),
+		define("partition", "isolate each broker in one or both directions",
+			proxy.interpose, proxy.partitionInTurn),
 		define("catalog-in-partition", "send catalog commands to an isolated broker", proxy.interpose,
 			func(k *cluster) { proxy.catalogInPartition(k, 0) }),
 		define("recreated-stream", "recreate a stream while its subscribers' broker is frozen", nil,
@@ -222,7 +229,8 @@ func clusterScenarios() []scenario.Scenario {
 			Run: func(sc *scenario.Run) {
 				for left := *mixed; left > 0 && !sc.Failed(); left -= mixedFaultsPerCluster {
 					sc.Scope(func(sc *scenario.Run) {
-						runOnCluster(sc, proxy.interpose, func(k *cluster) { proxy.mixedFaults(k, min(left, mixedFaultsPerCluster)) })
+						runOnCluster(sc, proxy.interpose,
+							func(k *cluster) { proxy.mixedFaults(k, min(left, mixedFaultsPerCluster)) })
 					})
 				}
 			}},

@@ -236,7 +236,8 @@ func (r *jobRun) restart(ctx context.Context, planned, checkAttempts bool) (err 
 	if err := errors.Join(r.signal(syscall.SIGSTOP), r.broker.Stop()); err != nil {
 		return err
 	}
-	if r.broker, err = r.host.start(ctx); err != nil {
+	r.broker, err = r.host.start(ctx)
+	if err != nil {
 		return err
 	}
 	after, err := r.stableGroupState(ctx)
@@ -410,7 +411,8 @@ func killConsumers(sc *scenario.Run) {
 	acked, dead, unconfirmed, healthy, missed, err := r.checkOutcomes(ctx)
 	sc.Logf("%d records in %v: %d acked, %d dead letters, of which %d were not poison, %d finished by consumers "+
 		"that were killed before reporting it; %d consumers and %d of %d brokers killed; %d attempts seen twice, %d never seen",
-		n, took.Round(time.Second), acked, dead, healthy, unconfirmed, kills, restartsDone-restarts/2, restartsDone, r.repeats, missed)
+		n, took.Round(time.Second), acked, dead, healthy, unconfirmed,
+		kills, restartsDone-restarts/2, restartsDone, r.repeats, missed)
 	sc.Must(err)
 	if acked+dead+unconfirmed != n || dead < n/100 || restartsDone != restarts {
 		sc.Errorf("totals do not match: want %d finished records, at least %d dead letters and %d restarts", n, n/100, restarts)

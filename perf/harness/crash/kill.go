@@ -99,9 +99,9 @@ func (r *killRun) createStreams(ctx context.Context) error {
 }
 
 func (r *killRun) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
-	opts = append(opts, client.WithTransport(transport))
-	return client.Dial(ctx, r.host.ready.Listen,
-		append(opts, client.WithCAFile(r.host.ready.CAFile), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond}))...)
+	opts = append(opts, client.WithTransport(transport), client.WithCAFile(r.host.ready.CAFile),
+		client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond}))
+	return client.Dial(ctx, r.host.ready.Listen, opts...)
 }
 
 // startSurvivors starts the client, publishers and subscriptions that outlive the kills.

@@ -37,7 +37,7 @@ func main() {
 		Timeout:    10 * time.Minute,
 		CheckLeaks: true,
 		Scenarios: append([]scenario.Scenario{
-			{Name: "kill", Summary: "kill a standalone broker under load, restart it and read everything back", Run: killAndRecover},
+			{Name: "kill", Summary: "kill a standalone broker under load and verify its data", Run: killAndRecover},
 			{Name: "jobs", Summary: "kill the consumers and the broker of a work queue", Run: killConsumers},
 		}, clusterScenarios()...),
 	}.Main())

@@ -196,7 +196,11 @@ type scan struct {
 }
 
 func (l *oracle) newScan(p shardID, how evidence) *scan {
-	return &scan{oracle: l, shard: p, evidence: how, lastSequence: make(map[uint32]uint32), seenSequences: make(map[uint32]map[uint32]bool)}
+	return &scan{
+		oracle: l, shard: p, evidence: how,
+		lastSequence:  make(map[uint32]uint32),
+		seenSequences: make(map[uint32]map[uint32]bool),
+	}
 }
 
 // checkNext checks the next record of the shard.

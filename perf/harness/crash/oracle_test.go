@@ -53,7 +53,8 @@ func TestOracleDetectsViolations(t *testing.T) {
 		want  string                                        // expected error text, or "" for success
 	}{
 		{name: "complete", steps: all},
-		{name: "unacknowledged records", steps: with(step{idempotent, 0}, step{idempotent, 1}, step{atLeastOnce, 3}, step{atLeastOnce, 3})},
+		{name: "unacknowledged records",
+			steps: with(step{idempotent, 0}, step{idempotent, 1}, step{atLeastOnce, 3}, step{atLeastOnce, 3})},
 		{name: "tail lost", steps: all[:3], want: "s/0 ends at 3, but record 3 of sender 0 was acknowledged at 3"},
 		{name: "everything lost", want: "ends at 0"},
 		{name: "record replaced", steps: []step{{atMostOnce, 0}, {idempotent, 0}}, want: "offset 1 is used twice"},

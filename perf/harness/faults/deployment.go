@@ -204,7 +204,9 @@ func (s *deployment) startAll() {
 		n.start("--join", n.invite())
 	}
 	s.awaitStable()
-	s.await("all brokers report their status", 0, func() bool { return len(s.nodes[0].status("/v1/status").Brokers) == len(s.nodes) })
+	s.await("all brokers report their status", 0, func() bool {
+		return len(s.nodes[0].status("/v1/status").Brokers) == len(s.nodes)
+	})
 }
 
 // awaitStable waits until all brokers have joined and the cluster is healthy.

@@ -155,7 +155,8 @@ func measureRevocation(sc *scenario.Run, p *load.Process) {
 		worst[run%2] = max(worst[run%2], last.Load().Sub(revokedAt))
 		c.Close()
 	}
-	fmt.Printf("under full load the last ack arrives at most %v after a rule is removed, %v after the key is denied\n", worst[0], worst[1])
+	fmt.Printf("under full load the last ack arrives at most %v after a rule is removed, %v after the key is denied\n",
+		worst[0], worst[1])
 }
 
 // measureForgery measures publish latency while 48 attackers send up to 10,000 forged tokens per
@@ -175,7 +176,7 @@ func measureForgery(sc *scenario.Run, p *load.Process) {
 		io.Copy(io.Discard, response.Body)
 		response.Body.Close()
 	}, func() { attacker.Dial(sc.Context()) }}
-	var p99, acknowledged [3][]float64
+	var p99, rejectionRate [3][]float64
 	for run := range len(floods) * opts.runs {
 		kind, begun := run%len(floods), time.Now()
 		ctx, stop := context.WithCancel(sc.Context())
@@ -192,10 +193,11 @@ func measureForgery(sc *scenario.Run, p *load.Process) {
 		p99[kind] = append(p99[kind], must(load.Run(sc.Context(), good, c)).Ack.P99)
 		stop()
 		attackers.Wait()
-		acknowledged[kind] = append(acknowledged[kind], float64(rejected.Load())/time.Since(begun).Seconds())
+		rejectionRate[kind] = append(rejectionRate[kind], float64(rejected.Load())/time.Since(begun).Seconds())
 	}
 	for kind, name := range []string{"without attackers", "with forged tokens", "with forged handshakes"} {
-		fmt.Printf("p99 of a single publish %s: %.0f us; %.0f rejections per second\n", name, medianOf(p99[kind]), medianOf(acknowledged[kind]))
+		fmt.Printf("p99 of a single publish %s: %.0f us; %.0f rejections per second\n",
+			name, medianOf(p99[kind]), medianOf(rejectionRate[kind]))
 	}
 }
 

@@ -29,7 +29,7 @@ func main() {
 		return err
 	})
 	opts.runs = 10
-	flag.Func("runs", "`number` of runs of each workload (default 10); a significance test needs 6", func(text string) (err error) {
+	flag.Func("runs", "`number` of runs per workload (default 10; significance needs 6)", func(text string) (err error) {
 		opts.runs, err = strconv.Atoi(text)
 		if err == nil && opts.runs < 1 {
 			return errors.New("must be at least 1")

@@ -61,11 +61,13 @@ func TestReportRanksPairs(t *testing.T) {
 	lost := &result{pair: pairs()[3], failure: "felix: count mismatch"}
 	s.pairs = append(s.pairs, lost)
 	rows := s.rows()
-	if len(rows) != 3 || rows[0].advantage > 0.6 || !rows[0].significant || rows[1].significant || rows[2].advantage < 1.8 || !rows[2].significant || rows[0].medians[1] > 0.4e6 {
+	if len(rows) != 3 || rows[0].advantage > 0.6 || !rows[0].significant ||
+		rows[1].significant || rows[2].advantage < 1.8 || !rows[2].significant || rows[0].medians[1] > 0.4e6 {
 		t.Errorf("%+v", rows)
 	}
 	page := s.page()
-	for _, want := range []string{"| 0.5 x |", "| not significant |", "| 2 x |", "256 B | 2 M | 1 M | 3 M |", lost.name + " was abandoned: felix: count mismatch"} {
+	for _, want := range []string{"| 0.5 x |", "| not significant |", "| 2 x |",
+		"256 B | 2 M | 1 M | 3 M |", lost.name + " was abandoned: felix: count mismatch"} {
 		if !strings.Contains(page, want) {
 			t.Errorf("%q is missing in\n%s", want, page)
 		}
@@ -96,7 +98,8 @@ func TestShortSessionWritesReports(t *testing.T) {
 		}
 	}
 	text, err := os.ReadFile(filepath.Join(dir, "perf/results/session.txt"))
-	if n := strings.Count(string(text), "\nBenchmarkPair/"); err != nil || n < want || !strings.Contains(string(text), "\nBenchmarkCeiling 1 ") {
+	if n := strings.Count(string(text), "\nBenchmarkPair/"); err != nil || n < want ||
+		!strings.Contains(string(text), "\nBenchmarkCeiling 1 ") {
 		t.Errorf("%v, %d runs:\n%s", err, n, text)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "docs/nats.svg")); err != nil {

@@ -106,7 +106,11 @@ func churn(ctx context.Context, logf logFunc, n int) (err error) {
 	}
 	took := time.Since(start)
 	now := baseline
-	if err := await(ctx, "resource usage to return to the baseline", func() bool { now = b.resourceUsage(); return now == baseline }); err != nil {
+	err = await(ctx, "resource usage to return to the baseline", func() bool {
+		now = b.resourceUsage()
+		return now == baseline
+	})
+	if err != nil {
 		return fmt.Errorf("%w\n have %+v\n want %+v", err, now, baseline)
 	}
 	logf("%d clients at %.0f/s; resource usage is back at %+v", n, float64(n)/took.Seconds(), baseline)

@@ -42,7 +42,8 @@ func overload(ctx context.Context, logf logFunc, felixd string, seconds int) err
 		rates = append(rates, r.AckedPerSec)
 	}
 	if seconds >= minSecondsForThroughput && rates[1] < minThroughputRatio*rates[0] {
-		return fmt.Errorf("throughput under overload is %.0f records/s, below %g times the saturated %.0f", rates[1], minThroughputRatio, rates[0])
+		return fmt.Errorf("throughput under overload is %.0f records/s, below %g times the saturated %.0f",
+			rates[1], minThroughputRatio, rates[0])
 	}
 	return nil
 }

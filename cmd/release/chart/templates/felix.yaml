@@ -35,7 +35,7 @@ kind: Secret
 metadata:
   name: {{ $name }}
   labels: {{ $labels }}
-  annotations: {helm.sh/resource-policy: keep} # as the volumes are kept
+  annotations: {helm.sh/resource-policy: keep} # because the volumes are kept too
 data:
   {{- range list "cluster-secret" "admin-key" }}
   {{ . }}: {{ dig "data" . (randAlphaNum 64 | b64enc) $kept | quote }}
@@ -59,7 +59,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: {{ $name }}, labels: {{ $labels }}}
 spec:
-  maxUnavailable: 1 # a lane has three copies, however many brokers there are
+  maxUnavailable: 1 # a lane has three replicas, however many brokers there are
   selector: {matchLabels: {{ $labels }}}
 ---
 apiVersion: apps/v1
@@ -78,7 +78,7 @@ spec:
       annotations: {{ merge (dict "felix/settings" (toJson $settings | sha256sum)) .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # they would be FELIX_ variables that are no settings
+      enableServiceLinks: false # they would add FELIX_ variables that are not settings
       terminationGracePeriodSeconds: 340 # the wait of preStop, and 40 s to drain
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
@@ -129,14 +129,14 @@ spec:
           livenessProbe:
             httpGet: {path: /live, port: admin, scheme: HTTPS}
             timeoutSeconds: 5
-            terminationGracePeriodSeconds: 10 # a broker that stands still hands nothing over
+            terminationGracePeriodSeconds: 10 # a hung broker cannot transfer leadership
           readinessProbe:
             httpGet: {path: /ready, port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
           lifecycle:
-            # The broker that was restarted before this one is ready before its copies have caught up. This one serves
-            # until they have; the SIGTERM that follows hands its lanes over.
+            # The previously restarted broker is ready before its replicas have caught up. Keep serving
+            # until they have; the SIGTERM that follows transfers leadership.
             preStop: {exec: {command: [felix, cluster, status, --wait, 5m]}}
           resources: {{ toJson .Values.resources }}
           securityContext:
