@@ -11,7 +11,7 @@ import {messages, record} from './messages.js'
 import {brokers, history, overview, settings, stream, streams, subscribers} from './pages.js'
 import {help, summary, worst} from './problems.js'
 import {finishSignIn, signInForm, signOut, visitor} from './signin.js'
-import {choice, clock, empty, h, href, iso, link, name, parseName, patch, plain} from './view.js'
+import {choice, clock, empty, h, href, iso, link, name, parseName, patch, plain} from './ui.js'
 
 const kinds = new Map(Object.entries({
   overview, streams, stream, subscribers, brokers, messages, record, history, settings, help,

@@ -1,12 +1,12 @@
 // The records of a stream: a page of them, a live tail, a single one, and a form to publish.
 
 import {ask, query, request} from './api.js'
-import {streamTable} from './figures.js'
+import {streamTable} from './metrics.js'
 import {finder, listed} from './pages.js'
 import {
   amount, choice, count, empty, facts, field, form, fromField, h, heading, link, name, number, pager, parseName, size,
   table, timeField,
-} from './view.js'
+} from './ui.js'
 
 // tailRows bounds what a live tail keeps.
 const tailRows = 200

@@ -1,12 +1,12 @@
 // The pages that show a status. app.js says what a kind of page has.
 
 import {ask, query} from './api.js'
-import {brokerTable, kept, plots, shardTable, stored, streamTable, subscriberTable} from './figures.js'
+import {brokerTable, kept, plots, shardTable, stored, streamTable, subscriberTable} from './metrics.js'
 import {problemGroups, problemList, summary} from './problems.js'
 import {
   choice, count, duration, empty, facts, field, form, fromField, h, heading, href, iso, link, name, number, pager,
   pageRows, parseName, percent, rowsOf, size, skipOf, streamName, table, timeField,
-} from './view.js'
+} from './ui.js'
 
 const day = 86400
 const spans = {'15m': 900, '1h': 3600, '6h': 6 * 3600, '24h': day, '30d': 30 * day}

@@ -3,7 +3,7 @@
 import {ask} from './api.js'
 import {
   count, empty, facts, h, heading, iso, link, moment, name, number, pager, percent, plain, rowsOf, streamName,
-} from './view.js'
+} from './ui.js'
 
 export const worst = problems => ['act-now', 'soon'].find(severity => problems.some(p => p.severity === severity))
 export const summary = problems => problems.length ? count(problems.length, 'problem') : 'No problems'

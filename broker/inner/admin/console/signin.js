@@ -1,7 +1,7 @@
 // Signing in and out; sessions.go is the other half. A key is sent once and kept nowhere.
 
 import {ask, query, request} from './api.js'
-import {empty, field, form, h} from './view.js'
+import {empty, field, form, h} from './ui.js'
 
 const returnPath = '/console/return/'
 const ownTenant = () => localStorage.tenant || 'default'

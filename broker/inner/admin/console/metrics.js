@@ -3,7 +3,7 @@
 import {heaviest, tone} from './problems.js'
 import {
   amount, clock, count, duration, empty, h, href, iso, link, name, number, percent, size, streamName, table,
-} from './view.js'
+} from './ui.js'
 
 const lagging = ['subscriber-lag', 'retention-overrun', 'group-stuck']
 const diskSpace = ['disk-full', 'disk-filling']
