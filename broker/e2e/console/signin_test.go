@@ -47,8 +47,8 @@ func TestConsoleSignIn(t *testing.T) {
 	b.press(s.key("ann", "subscriber") + "\r")
 	b.waitForText("#records", "an order")
 	b.waitUntil("!document.cookie && !JSON.stringify(localStorage).includes('fxk_') && !window.publish")
-	b.visit("settings", "main", "You may not see settings")
-	b.visit("brokers", "main", "You may not see brokers")
+	b.visit("settings", "main", "Viewing settings requires")
+	b.visit("brokers", "main", "Viewing brokers requires")
 	b.visit("overview", "#streams", "orders")
 	b.checkLayout("tenant")
 	b.visit("messages?stream=orders&live=1", "#records", "an order")
@@ -56,7 +56,7 @@ func TestConsoleSignIn(t *testing.T) {
 	s.want(204, "DELETE "+tenant+"/keys/ann", "")
 	b.waitForText("main", "You were signed out")
 	b.enter("[name=key]", "wrong\r")
-	b.waitForText("#notice", "no API key")
+	b.waitForText("#notice", "Invalid API key")
 
 	b.click(".issuer")
 	b.waitForText("#notice", "felix access grant")
@@ -71,11 +71,11 @@ func TestConsoleSignIn(t *testing.T) {
 	for _, back := range []string{"default?state=theirs", "other?state=mine"} {
 		b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine', alone: true})", issuer)
 		b.open(s.url + "/console/return/" + back + "&code=x")
-		b.waitForText("#notice", "not begun here")
+		b.waitForText("#notice", "not started in this tab")
 	}
 	// With several issuers, reject a response that does not identify its issuer.
 	b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine'})", issuer)
 	b.open(s.url + "/console/return/default?state=mine&code=x")
-	b.waitForText("#notice", "does not send iss")
+	b.waitForText("#notice", "did not send iss")
 	s.want(401, "POST /console/redeem/default", fmt.Sprintf(`{"issuer":%q,"code":"x","verifier":"y"}`, issuer))
 }

@@ -108,7 +108,7 @@ func fullReplica(sc *scenario.Run) {
 	a.startTimer()
 	a.expectProblem(health.DiskFull, "fx-3", 0)
 	stop()
-	if p := a.expectProblem(health.UnderReplicated, "fx-3", time.Minute); !strings.Contains(p.Advice, "Make room") {
+	if p := a.expectProblem(health.UnderReplicated, "fx-3", time.Minute); !strings.Contains(p.Advice, "Free disk space") {
 		sc.Errorf("unexpected advice: %s", p.Advice)
 	}
 	a.expectOrder(health.DiskFull, health.UnderReplicated)

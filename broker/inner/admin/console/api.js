@@ -1,65 +1,76 @@
-// Requests to the broker. Each carries the session's proof, without which its cookie is worth nothing.
+// HTTP requests to the broker. Each request sends the session proof in a header, because the session cookie
+// alone does not authenticate.
 
-// query writes the parameters that have a value.
-export function query(params) {
+// queryString encodes the non-empty parameters as a URL query, including the leading "?".
+export function queryString(params) {
   const given = Object.entries(params).filter(([, value]) => (value ?? '') !== '')
   return given.length ? '?' + new URLSearchParams(given) : ''
 }
 
-// version is that of the files that this page was loaded from.
-let version
+// loadedVersion is the console version that this page was loaded from. The page reloads when it changes.
+let loadedVersion
 
-// request returns a response that is a success. The error has the status, where the broker has answered.
+// request sends a request and returns the response if it is successful. Otherwise it throws an error, which
+// has a status field if the broker responded.
 export async function request(path, {body, headers, method = body ? 'POST' : 'GET', signal} = {}) {
   const response = await fetch(path, {
-    method, body: JSON.stringify(body), headers: {'Felix-Session': localStorage.proof ?? '', ...headers},
+    method,
+    body: JSON.stringify(body),
+    headers: {'Felix-Session': localStorage.proof ?? '', ...headers},
     signal: signal ?? AbortSignal.timeout(30_000),
-    cache: 'no-store', // else the browser has pages that ask the same wait for each other
-  }).catch(() => { throw new Error('The broker does not answer') })
+    cache: 'no-store', // otherwise the browser serializes identical requests from different tabs
+  }).catch(() => {
+    throw new Error('The broker is not responding')
+  })
   const served = response.headers.get('Felix-Console')
-  if (served && served !== (version ??= served)) location.reload()
+  if (served && served !== (loadedVersion ??= served)) location.reload()
   if (response.ok) return response
   const {message} = await response.json().catch(() => ({}))
-  throw Object.assign(new Error(message ?? `The answer is ${response.status}`), {status: response.status})
+  throw Object.assign(new Error(message ?? `The broker returned status ${response.status}`), {
+    status: response.status,
+  })
 }
 
-// parse keeps offsets as text, since they can be beyond 2^53.
-function parse(text) {
+// parseJSON parses JSON but keeps offsets as strings, because they can exceed 2^53.
+function parseJSON(text) {
   if (!text.includes('"offset":')) return JSON.parse(text)
   return JSON.parse(text, (key, value, context) =>
-    key === 'offset' && typeof value === 'number' ? context?.source ?? String(value) : value)
+    key === 'offset' && typeof value === 'number' ? (context?.source ?? String(value)) : value,
+  )
 }
 
-export const ask = async (path, options) => parse(await (await request(path, options)).text())
+export const fetchJSON = async (path, options) => parseJSON(await (await request(path, options)).text())
 
 export const sleep = millis => new Promise(wake => setTimeout(wake, millis))
 
-// passing reports whether the same request may succeed later.
-export const passing = error => !error.status || error.status === 429 || error.status >= 500
+// isTransient reports whether a retry of the failed request may succeed.
+export const isTransient = error => !error.status || error.status === 429 || error.status >= 500
 
-// silenceMillis is how long an event stream may be quiet. A broker that is frozen closes no connection.
-const silenceMillis = 10_000
+// idleTimeoutMillis is how long an event stream may be idle before it is reopened. A frozen broker does not
+// close its connections.
+const idleTimeoutMillis = 10_000
 
-// follow gives each server-sent event to onEvent, until signal aborts or the broker refuses for good. It does what
-// EventSource does, which cannot send a header.
-export async function follow(path, signal, onEvent, onError) {
+// streamEvents calls onEvent for each server-sent event, and reconnects until signal aborts or the error is
+// permanent. It replaces EventSource, which cannot send headers.
+export async function streamEvents(path, signal, onEvent, onError) {
   const last = {id: '', retry: 2000}
   while (!signal.aborted) {
-    const attempt = new AbortController(), abort = () => attempt.abort()
-    let watchdog = setTimeout(abort, silenceMillis)
+    const attempt = new AbortController(),
+      abort = () => attempt.abort()
+    let watchdog = setTimeout(abort, idleTimeoutMillis)
     signal.addEventListener('abort', abort)
     try {
       const headers = {Accept: 'text/event-stream', 'Last-Event-ID': last.id}
-      for await (const line of lines(await request(path, {headers, signal: attempt.signal}))) {
+      for await (const line of readLines(await request(path, {headers, signal: attempt.signal}))) {
         clearTimeout(watchdog)
-        watchdog = setTimeout(abort, silenceMillis)
+        watchdog = setTimeout(abort, idleTimeoutMillis)
         const [, field, value] = line.match(/^(\w*):? ?(.*)/s)
-        if (field === 'data') onEvent(parse(value))
+        if (field === 'data') onEvent(parseJSON(value))
         else last[field] = value
       }
     } catch (error) {
       if (!signal.aborted) onError(error)
-      if (!passing(error)) return
+      if (!isTransient(error)) return
     } finally {
       abort()
       clearTimeout(watchdog)
@@ -69,10 +80,12 @@ export async function follow(path, signal, onEvent, onError) {
   }
 }
 
-async function* lines(response) {
+async function* readLines(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
   for (let rest = ''; ;) {
-    const {value, done} = await reader.read().catch(() => { throw new Error('The broker does not answer') })
+    const {value, done} = await reader.read().catch(() => {
+      throw new Error('The broker is not responding')
+    })
     if (done) return
     const parts = (rest + value).split('\n')
     rest = parts.pop()

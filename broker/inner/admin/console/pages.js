@@ -1,53 +1,115 @@
-// The pages that show a status. app.js says what a kind of page has.
+// The pages that display a status. app.js describes the interface of a page kind.
 
-import {ask, query} from './api.js'
-import {brokerTable, kept, plots, shardTable, stored, streamTable, subscriberTable} from './metrics.js'
-import {problemGroups, problemList, summary} from './problems.js'
+import {fetchJSON, queryString} from './api.js'
 import {
-  choice, count, duration, empty, facts, field, form, fromField, h, heading, href, iso, link, name, number, pager,
-  pageRows, parseName, percent, rowsOf, size, skipOf, streamName, table, timeField,
+  brokerTable,
+  plots,
+  retentionLabel,
+  shardTable,
+  storedSize,
+  streamTable,
+  subscriberTable,
+} from './metrics.js'
+import {problemGroups, problemList, problemSummary} from './problems.js'
+import {
+  definitionList,
+  emptyMessage,
+  field,
+  form,
+  formatBytes,
+  formatCount,
+  formatDuration,
+  formatNumber,
+  formatPercent,
+  h,
+  heading,
+  href,
+  isoTime,
+  link,
+  nameElement,
+  pager,
+  paramLink,
+  parseName,
+  parseTimeField,
+  rowOffset,
+  rowsPerPage,
+  streamName,
+  table,
+  timeField,
+  visibleRows,
 } from './ui.js'
 
 const day = 86400
 const spans = {'15m': 900, '1h': 3600, '6h': 6 * 3600, '24h': day, '30d': 30 * day}
 
-// loadHistory keeps the seconds before the status at hand, and the same of yesterday. Time is the broker's, since the
-// browser's clock may be wrong.
+// loadHistory polls the history of the given number of seconds before the current status. If series are
+// named, it also loads them for the same period yesterday. It uses the broker's time, because the browser's
+// clock may be wrong.
 function loadHistory(page, seconds, series) {
   const points = 91
   const before = ago => () => {
     const to = Math.max(0, Date.parse(page.status.time) - ago * 1000)
-    return ask('/v1/history' + query({from: iso(Math.max(0, to - seconds * 1000)), to: iso(to), points, series}))
+    return fetchJSON(
+      '/v1/history' +
+        queryString({from: isoTime(Math.max(0, to - seconds * 1000)), to: isoTime(to), points, series}),
+    )
   }
   const everyMillis = !page.status.historical && Math.min(seconds / (points - 1), 60) * 1000
-  page.keep('span', before(0), everyMillis)
-  if (series) page.keep('yesterday', before(day), everyMillis)
+  page.poll('span', before(0), everyMillis)
+  if (series) page.poll('yesterday', before(day), everyMillis)
 }
 
-// finder narrows a list while somebody types, without a step in the browser's history for each letter.
-export function finder(page) {
-  const oninput = ({target}) => location.replace(href(page.name, {...page.params, find: target.value, skip: ''}))
-  return form(() => document.querySelector('td a')?.focus(),
-    field('', {name: 'find', value: page.params.find, placeholder: 'Find', 'aria-label': 'Find', oninput}))
+// searchBox filters a list as the user types, without adding a browser history entry for each letter.
+export function searchBox(page) {
+  const oninput = ({target}) =>
+    location.replace(href(page.name, {...page.params, find: target.value, skip: ''}))
+  return form(
+    () => document.querySelector('td a')?.focus(),
+    field('', {
+      name: 'find',
+      value: page.params.find,
+      placeholder: 'Search',
+      'aria-label': 'Search',
+      oninput,
+    }),
+  )
 }
 
-export const listed = page => ({find: page.params.find, sort: page.params.sort, offset: skipOf(page), limit: pageRows})
+export const listParams = page => ({
+  find: page.params.find,
+  sort: page.params.sort,
+  offset: rowOffset(page),
+  limit: rowsPerPage,
+})
 
 export const overview = {
   select: () => ({limit: 10}),
   load: page => loadHistory(page, spans['15m'], 'in,out,ack_p99,lag'),
   view(page) {
-    const {status} = page, {stream_count: total, brokers} = status
+    const {status} = page,
+      {stream_count: total, brokers} = status
     const unknown = status.historical && !status.problems.length && !Object.keys(status.metrics).length
-    const top = [h('h1', unknown ? 'Nothing is recorded' : summary(status.problems)), problemGroups(page), plots(page)]
+    const top = [
+      h('h1', unknown ? 'No data for this time' : problemSummary(status.problems)),
+      problemGroups(page),
+      plots(page),
+    ]
     if (status.historical) {
-      return [top, h('p.row.soft', 'The history has no single streams or brokers.',
-        link('history', page.params, 'All figures'))]
+      return [
+        top,
+        h(
+          'p.row.soft',
+          'The history has only cluster-wide metrics.',
+          link('history', page.params, 'All metrics'),
+        ),
+      ]
     }
     return [
-      top, heading('h2', 'Streams', number(total)), streamTable(status, 'stream'),
+      top,
+      heading('h2', 'Streams', formatNumber(total)),
+      streamTable(status, 'stream'),
       total > status.streams.length &&
-        h('p.row.soft', 'These are the busiest.', link('streams', {}, `All ${number(total)}`)),
+        h('p.row.soft', 'Showing the busiest streams.', link('streams', {}, `All ${formatNumber(total)}`)),
       brokers.length > 0 && [heading('h2', 'Brokers', brokers.length), brokerTable(status)],
     ]
   },
@@ -55,67 +117,112 @@ export const overview = {
 
 export const streams = {
   sort: 'in',
-  select: listed,
+  select: listParams,
   view: page => [
-    heading('h1', 'Streams', number(page.status.stream_count)), finder(page), streamTable(page.status, 'stream', page),
+    heading('h1', 'Streams', formatNumber(page.status.stream_count)),
+    searchBox(page),
+    streamTable(page.status, 'stream', page),
     pager(page, page.status.stream_count),
   ],
 }
 
 export const stream = {
-  select: page => ({...parseName(page.params.stream), limit: pageRows}),
+  select: page => ({...parseName(page.params.stream), limit: rowsPerPage}),
   view(page) {
-    const {status} = page, [s] = status.streams
-    if (!s) return [h('h1', page.params.stream), empty('There is no such stream, or you may not see it.')]
+    const {status} = page,
+      [s] = status.streams
+    if (!s)
+      return [
+        h('h1', page.params.stream),
+        emptyMessage('The stream does not exist, or you lack permission to view it.'),
+      ]
     const stream = streamName(s)
     return [
-      h('h1', stream), problemGroups(page, status.problems.filter(p => streamName(p) === stream)),
-      facts([
-        ['Published', `${number(s.in)} records/s, ${size(s.in_bytes)}/s`], ['Delivered', `${number(s.out)} records/s`],
-        ['Stored', stored(status, s)], ['Kept', kept(s)],
+      h('h1', stream),
+      problemGroups(
+        page,
+        status.problems.filter(p => streamName(p) === stream),
+      ),
+      definitionList([
+        ['Published', `${formatNumber(s.in)} records/s, ${formatBytes(s.in_bytes)}/s`],
+        ['Delivered', `${formatNumber(s.out)} records/s`],
+        ['Stored', storedSize(status, s)],
+        ['Retention', retentionLabel(s)],
       ]),
       h('p.row', link('messages', {stream}, 'Messages'), link('messages', {stream, live: 1}, 'Live tail')),
-      heading('h2', 'Subscribers', number(status.subscriber_count)), subscriberTable(status),
-      status.subscriber_count > pageRows && h('p.row.soft', link('subscribers', {find: stream}, 'All of them')),
-      heading('h2', 'Shards', number(s.shards.length)), shardTable(status, s),
+      heading('h2', 'Subscribers', formatNumber(status.subscriber_count)),
+      subscriberTable(status),
+      status.subscriber_count > rowsPerPage &&
+        h('p.row.soft', link('subscribers', {find: stream}, 'All subscribers')),
+      heading('h2', 'Shards', formatNumber(s.shards.length)),
+      shardTable(status, s),
     ]
   },
 }
 
 export const subscribers = {
   sort: 'lag',
-  select: listed,
+  select: listParams,
   view: page => [
-    heading('h1', 'Subscribers', number(page.status.subscriber_count)), finder(page),
-    subscriberTable(page.status, page), pager(page, page.status.subscriber_count),
+    heading('h1', 'Subscribers', formatNumber(page.status.subscriber_count)),
+    searchBox(page),
+    subscriberTable(page.status, page),
+    pager(page, page.status.subscriber_count),
   ],
 }
 
-const brokerFacts = ({disk, cpu, udp, certificate, ...b}) => facts([
-  ['version', `${b.version}, process ${b.pid}`],
-  ['cores', b.core_loads?.map(percent).join(', ')],
-  ['CPU', `${percent(cpu.stolen)} stolen, ${percent(cpu.throttled)} throttled`],
-  ['memory', `${size(b.memory.bytes)} of ${size(b.memory.budget_bytes)}`],
-  ['disk', [`${size(disk.free_bytes)} free in ${disk.path}`,
-    disk.full_in_seconds && `, full in ${duration(disk.full_in_seconds)}`]],
-  ['usual sync', disk.baseline_sync_seconds > 0 && duration(disk.baseline_sync_seconds)],
-  ['biggest', disk.largest?.map(usage => `${streamName(usage)} ${size(usage.bytes)}`).join(', ')],
-  ['UDP', `${percent(udp.dropped)} dropped, buffers of ${size(udp.buffer_bytes)}`],
-  ['certificate', certificate.expires && `${certificate.file}, until ${certificate.expires.slice(0, 10)}`],
-  ...(b.limits ?? []).map(limit => [limit.resource, `${number(limit.used)} of ${number(limit.max)}`]),
-])
+const brokerDetails = ({disk, cpu, udp, certificate, ...b}) =>
+  definitionList([
+    ['version', `${b.version}, process ${b.pid}`],
+    ['cores', b.core_loads?.map(formatPercent).join(', ')],
+    ['CPU', `${formatPercent(cpu.stolen)} stolen, ${formatPercent(cpu.throttled)} throttled`],
+    ['memory', `${formatBytes(b.memory.bytes)} of ${formatBytes(b.memory.budget_bytes)}`],
+    [
+      'disk',
+      [
+        `${formatBytes(disk.free_bytes)} free in ${disk.path}`,
+        disk.full_in_seconds && `, full in ${formatDuration(disk.full_in_seconds)}`,
+      ],
+    ],
+    ['baseline sync', disk.baseline_sync_seconds > 0 && formatDuration(disk.baseline_sync_seconds)],
+    [
+      'largest streams',
+      disk.largest?.map(usage => `${streamName(usage)} ${formatBytes(usage.bytes)}`).join(', '),
+    ],
+    ['UDP', `${formatPercent(udp.dropped)} dropped, buffers of ${formatBytes(udp.buffer_bytes)}`],
+    ['certificate', certificate.expires && `${certificate.file}, until ${certificate.expires.slice(0, 10)}`],
+    ...(b.limits ?? []).map(limit => [
+      limit.resource,
+      `${formatNumber(limit.used)} of ${formatNumber(limit.max)}`,
+    ]),
+  ])
 
-const forOperators = what => empty(`You may not see ${what}. The role operator may: `,
-  h('code', 'felix access grant NAME operator'))
+const operatorRequired = subject =>
+  emptyMessage(
+    `Viewing ${subject} requires the operator role: `,
+    h('code', 'felix access grant NAME operator'),
+  )
 
 export const brokers = {
   view(page) {
     const {status} = page
-    if (!status.brokers.length) return [h('h1', 'Brokers'), forOperators('brokers')]
-    return [heading('h1', 'Brokers', status.brokers.length), brokerTable(status), status.brokers.map(b =>
-      h('section', {'data-key': b.name}, heading('h2', b.name, b.name === status.self && 'serves this page'),
-        problemGroups(page, status.problems.filter(p => p.broker === b.name)),
-        b.version ? brokerFacts(b) : empty('It has sent no figures.')))]
+    if (!status.brokers.length) return [h('h1', 'Brokers'), operatorRequired('brokers')]
+    return [
+      heading('h1', 'Brokers', status.brokers.length),
+      brokerTable(status),
+      status.brokers.map(b =>
+        h(
+          'section',
+          {'data-key': b.name},
+          heading('h2', b.name, b.name === status.self && 'serves this page'),
+          problemGroups(
+            page,
+            status.problems.filter(p => p.broker === b.name),
+          ),
+          b.version ? brokerDetails(b) : emptyMessage('This broker has not reported any metrics.'),
+        ),
+      ),
+    ]
   },
 }
 
@@ -127,13 +234,21 @@ export const history = {
     const problems = page.span?.problems
     return [
       h('h1', 'History'),
-      form(({at}) => page.go({span: page.params.span, at: fromField(at)}),
-        timeField('Up to, UTC', 'at', page.params.at), h('button', 'Show'),
-        h('nav.end', Object.entries(spans).map(([span, seconds]) =>
-          choice(page, {span, skip: ''}, duration(seconds), span === spanOf(page))))),
+      form(
+        ({at}) => page.navigate({span: page.params.span, at: parseTimeField(at)}),
+        timeField('Up to, UTC', 'at', page.params.at),
+        h('button', 'Show'),
+        h(
+          'nav.end',
+          Object.entries(spans).map(([span, seconds]) =>
+            paramLink(page, {span, skip: ''}, formatDuration(seconds), span === spanOf(page)),
+          ),
+        ),
+      ),
       problems && [
-        heading('h2', 'Problems', number(problems.length)),
-        problemList(rowsOf(page, problems), page.status.time) || empty('None in this time.'),
+        heading('h2', 'Problems', formatNumber(problems.length)),
+        problemList(visibleRows(page, problems), page.status.time) ||
+          emptyMessage('No problems in this period.'),
         pager(page, problems.length),
       ],
       plots(page),
@@ -141,36 +256,58 @@ export const history = {
   },
 }
 
-const changes = (list, what) => [
-  h('p', `${count(list?.length ?? 0, 'setting')} ${what}.`),
-  facts((list ?? []).map(change => [change.key, `${change.from} → ${change.to}`])),
+const changeList = (list, subject) => [
+  h('p', `${formatCount(list?.length ?? 0, 'setting')} ${subject}.`),
+  definitionList((list ?? []).map(change => [change.key, `${change.from} → ${change.to}`])),
 ]
 
 export const settings = {
-  load: page => page.may.settings && page.keep('settings', () => ask('/v1/settings')),
+  load: page => page.may.settings && page.poll('settings', () => fetchJSON('/v1/settings')),
   view(page) {
-    if (!page.may.settings) return [h('h1', 'Settings'), forOperators('settings')]
-    const find = (page.params.find ?? '').toLowerCase(), weight = s => 2 * !!s.pending + (s.origin !== 'default')
+    if (!page.may.settings) return [h('h1', 'Settings'), operatorRequired('settings')]
+    const find = (page.params.find ?? '').toLowerCase(),
+      weight = s => 2 * !!s.pending + (s.origin !== 'default')
     const found = page.settings?.items.filter(s => `${s.key} ${s.help}`.toLowerCase().includes(find))
-    const reload = () => page.act('reloaded', () => ask('/v1/reload', {method: 'POST'}).finally(() => this.load(page)))
+    const reload = () =>
+      page.runAction('reloaded', () =>
+        fetchJSON('/v1/reload', {method: 'POST'}).finally(() => this.load(page)),
+      )
     return [
-      heading('h1', 'Settings', ['of ', name(page.status.self, '')]),
-      problemGroups(page, page.status.problems.filter(p => p.code === 'config-not-applied')),
-      h('div.row', finder(page),
-        page.may.reload && h('button.end', {id: 'reload', onclick: reload}, 'Reload the configuration')),
+      heading('h1', 'Settings', ['of ', nameElement(page.status.self, '')]),
+      problemGroups(
+        page,
+        page.status.problems.filter(p => p.code === 'config-not-applied'),
+      ),
+      h(
+        'div.row',
+        searchBox(page),
+        page.may.reload && h('button.end', {id: 'reload', onclick: reload}, 'Reload the configuration'),
+      ),
       page.reloaded && [
-        changes(page.reloaded.changed, 'changed'), changes(page.reloaded.pending_restart, 'waiting for a restart'),
+        changeList(page.reloaded.changed, 'changed'),
+        changeList(page.reloaded.pending_restart, 'waiting for a restart'),
         page.reloaded.notes?.map(note => h('p', note)),
       ],
-      found && table('settings', [
-        ['Name', 'text half', s => [s.key, h('small', s.help)]],
-        ['Value', 'text name', s => [
-          h('code', s.value || '–'), s.pending && h('small', `after a restart: ${s.pending}`),
-          s.default && s.value !== s.default && h('small', `default: ${s.default}`),
-        ]],
-        ['From', 'text medium', s => h(s.origin === 'default' ? 'span.unit' : 'span', s.origin)],
-        ['Changes by', 'medium', s => h('span.unit', s.reloadable ? 'reload' : 'restart')],
-      ], found.sort((a, b) => weight(b) - weight(a)), s => s.key),
+      found &&
+        table(
+          'settings',
+          [
+            ['Name', 'text half', s => [s.key, h('small', s.help)]],
+            [
+              'Value',
+              'text name',
+              s => [
+                h('code', s.value || '–'),
+                s.pending && h('small', `after a restart: ${s.pending}`),
+                s.default && s.value !== s.default && h('small', `default: ${s.default}`),
+              ],
+            ],
+            ['Source', 'text medium', s => h(s.origin === 'default' ? 'span.unit' : 'span', s.origin)],
+            ['Applied by', 'medium', s => h('span.unit', s.reloadable ? 'reload' : 'restart')],
+          ],
+          found.sort((a, b) => weight(b) - weight(a)),
+          s => s.key,
+        ),
     ]
   },
 }

@@ -1,47 +1,61 @@
-// Signing in and out; sessions.go is the other half. A key is sent once and kept nowhere.
+// Sign-in and sign-out. Package admin implements the broker's side. An API key is sent once and never stored.
 
-import {ask, query, request} from './api.js'
-import {empty, field, form, h} from './ui.js'
+import {fetchJSON, queryString, request} from './api.js'
+import {emptyMessage, field, form, h} from './ui.js'
 
 const returnPath = '/console/return/'
-const ownTenant = () => localStorage.tenant || 'default'
+const savedTenant = () => localStorage.tenant || 'default'
 
-// visitor returns who the user is and what they may do with a stream, or else where they can sign in.
-export async function visitor({tenant_id, namespace, stream}) {
-  const {proof} = localStorage, tenant = stream ? tenant_id : ownTenant()
-  const answer = await ask('/console/session' + query({tenant, namespace, stream}))
-  if (answer.signed_in || !proof) return {...answer, tenant}
+// loadUser returns the signed-in user and their permissions on a stream, or else the available sign-in
+// methods.
+export async function loadUser({tenant_id, namespace, stream}) {
+  const {proof} = localStorage,
+    tenant = stream ? tenant_id : savedTenant()
+  const session = await fetchJSON('/console/session' + queryString({tenant, namespace, stream}))
+  if (session.signed_in || !proof) return {...session, tenant}
   if (localStorage.proof === proof) delete localStorage.proof
-  return {...await visitor({tenant_id, namespace, stream}), ended: answer.error}
+  return {...(await loadUser({tenant_id, namespace, stream})), ended: session.error}
 }
 
-async function useKey(page, key) {
-  if (/[^!-~]/.test(key)) throw new Error('That is no API key. One begins with fxk_ and has no spaces')
-  const headers = {Authorization: `Bearer ${key}`}, {tenant} = page.user
-  localStorage.proof = (await ask('/console/session' + query({tenant}), {method: 'POST', headers})).proof
-  page.go(page.params)
+async function signInWithKey(page, key) {
+  if (/[^!-~]/.test(key)) throw new Error('Invalid API key. A key begins with fxk_ and contains no spaces')
+  const headers = {Authorization: `Bearer ${key}`},
+    {tenant} = page.user
+  localStorage.proof = (
+    await fetchJSON('/console/session' + queryString({tenant}), {method: 'POST', headers})
+  ).proof
+  page.navigate(page.params)
 }
 
-// leaveFor begins the code flow. The issuers of a tenant share a redirect URI, so one of several has to name itself in
-// its answer (RFC 9207).
-async function leaveFor(tenant, issuer, alone) {
-  const {url, state, verifier} = await ask(`/console/authorize/${encodeURIComponent(tenant)}`, {body: {issuer}})
-  sessionStorage.flow = JSON.stringify({tenant, issuer, state, verifier, alone, hash: location.hash})
+// redirectToIssuer starts the authorization code flow. The issuers of a tenant share a redirect URI, so if
+// there are several, the response must name its issuer (RFC 9207).
+async function redirectToIssuer(tenant, issuer, onlyIssuer) {
+  const {url, state, verifier} = await fetchJSON(`/console/authorize/${encodeURIComponent(tenant)}`, {
+    body: {issuer},
+  })
+  sessionStorage.flow = JSON.stringify({tenant, issuer, state, verifier, onlyIssuer, hash: location.hash})
   location.assign(url)
 }
 
-// finishSignIn redeems the code, if an identity provider has just sent the browser back.
+// finishSignIn redeems the authorization code if an identity provider has just redirected the browser back.
 export async function finishSignIn() {
   if (!location.pathname.startsWith(returnPath)) return
-  const {tenant, issuer, state, verifier, alone, hash = ''} = JSON.parse(sessionStorage.flow ?? '{}')
-  const {code, error, iss = alone && issuer, ...given} = Object.fromEntries(new URLSearchParams(location.search))
-  const expected = state && given.state === state && iss === issuer && location.pathname === returnPath + tenant
+  const {tenant, issuer, state, verifier, onlyIssuer, hash = ''} = JSON.parse(sessionStorage.flow ?? '{}')
+  const {
+    code,
+    error,
+    iss = onlyIssuer && issuer,
+    ...given
+  } = Object.fromEntries(new URLSearchParams(location.search))
+  const expected =
+    state && given.state === state && iss === issuer && location.pathname === returnPath + tenant
   delete sessionStorage.flow
   history.replaceState(null, '', '/console/' + hash)
-  if (state && !iss) throw new Error(`${issuer} does not send iss, which one of several issuers must. Use an API key`)
-  if (!expected) throw new Error('This sign-in was not begun here. Sign in again')
-  if (error) throw new Error(`${issuer} refuses: ${given.error_description ?? error}`)
-  localStorage.proof = (await ask(`/console/redeem/${tenant}`, {body: {issuer, code, verifier}})).proof
+  if (state && !iss)
+    throw new Error(`${issuer} did not send iss, which is required with several issuers. Use an API key`)
+  if (!expected) throw new Error('This sign-in was not started in this tab. Sign in again')
+  if (error) throw new Error(`${issuer} rejected the sign-in: ${given.error_description ?? error}`)
+  localStorage.proof = (await fetchJSON(`/console/redeem/${tenant}`, {body: {issuer, code, verifier}})).proof
 }
 
 export async function signOut(page) {
@@ -49,7 +63,7 @@ export async function signOut(page) {
     await request('/console/session', {method: 'DELETE'})
   } finally {
     delete localStorage.proof
-    page.go(page.params)
+    page.navigate(page.params)
   }
 }
 
@@ -57,16 +71,36 @@ export function signInForm(page) {
   const {tenant, issuers, ended} = page.user
   const changeTenant = values => {
     localStorage.tenant = values.tenant.trim()
-    page.go({})
+    page.navigate({})
   }
-  return h('div.prose', h('h1', 'Sign in'), ended && h('p', `You were signed out: ${ended.replace(/^\w+: /, '')}.`),
-    form(({key}) => page.act('signedIn', () => useKey(page, key.trim())),
+  return h(
+    'div.prose',
+    h('h1', 'Sign in'),
+    ended && h('p', `You were signed out: ${ended.replace(/^\w+: /, '')}.`),
+    form(
+      ({key}) => page.runAction('signedIn', () => signInWithKey(page, key.trim())),
       field('API key', {name: 'key', type: 'password', required: true, autocomplete: 'current-password'}),
-      h('button', 'Sign in')),
-    h('p.soft', 'On the broker’s machine this makes one: ', h('code', 'felix key create NAME --role operator')),
+      h('button', 'Sign in'),
+    ),
+    h(
+      'p.soft',
+      'To create a key, run on the broker’s machine: ',
+      h('code', 'felix key create NAME --role operator'),
+    ),
     h('h2', 'With an identity provider'),
-    issuers?.map(issuer => h('p', h('button.issuer',
-      {onclick: () => page.act('signedIn', () => leaveFor(tenant, issuer, issuers.length === 1))},
-      `Sign in at ${issuer}`))) ?? empty(`Tenant ${tenant} has none for the console.`),
-    form(changeTenant, field('Tenant', {name: 'tenant', value: tenant}), h('button', 'Change')))
+    issuers?.map(issuer =>
+      h(
+        'p',
+        h(
+          'button.issuer',
+          {
+            onclick: () =>
+              page.runAction('signedIn', () => redirectToIssuer(tenant, issuer, issuers.length === 1)),
+          },
+          `Sign in at ${issuer}`,
+        ),
+      ),
+    ) ?? emptyMessage(`Tenant ${tenant} has no identity provider for the console.`),
+    form(changeTenant, field('Tenant', {name: 'tenant', value: tenant}), h('button', 'Change')),
+  )
 }
