@@ -195,7 +195,7 @@ func TestLostLane(t *testing.T) {
 		t.Fatalf("%v, %v", segments, err)
 	}
 	remove(segments[0]) // the other one is prepared for what comes
-	second := refused(first, "has no group")
+	second := refused(first, "contains no data of log")
 	refused(second, "is not empty")
 	remove(segments[1])
 	restart(start(second))

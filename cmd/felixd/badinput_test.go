@@ -221,7 +221,7 @@ func TestBadInput(t *testing.T) {
 			switch {
 			case err != nil:
 				lost++
-				if !strings.Contains(err.Error(), "damaged") {
+				if !strings.Contains(err.Error(), "are corrupt") {
 					t.Errorf("record %d: %v", at, err)
 				}
 			case !bytes.Equal(page.Records[0].Data, record("orders", at)):
