@@ -51,7 +51,7 @@ type ProblemKind struct {
 	Page  string      `json:"page"` // help page in Markdown
 }
 
-// A UDPProbe tells the broker whether a client could reach it over UDP (POST /v1/udp-probes). The
+// A UDPProbe reports to the broker whether a client could reach it over UDP (POST /v1/udp-probes). The
 // broker uses the reports to detect a firewall that blocks QUIC.
 type UDPProbe struct {
 	Reachable bool `json:"reachable"`
