@@ -13,6 +13,7 @@ import (
 	"felix/broker/inner/auth"
 	"felix/broker/inner/auth/jwks"
 	"felix/broker/inner/catalog"
+	"felix/broker/inner/datadir"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
 )
@@ -31,14 +32,14 @@ const (
 func (b *Broker) openSessions(state *catalog.State) error {
 	c := &b.config
 	b.retireSecrets()
-	secured := state.Secured() || len(b.signing.byNumber()) > 0
+	secured := state.Secured() || len(b.signing.Secrets()) > 0
 	switch {
 	case secured && (c.Auth == AuthAny || c.InsecureOpen):
 		return fmt.Errorf("any token would be accepted, and data is %q, which has identities: it takes no token "+
 			"unchecked any more; leave auth and --insecure-open out, or give an empty directory for playing",
-			b.dir.path)
+			b.dir.Path())
 	case secured:
-		if err := b.signing.make(); err != nil {
+		if err := b.signing.EnsureSecret(); err != nil {
 			return err
 		}
 	default:
@@ -50,7 +51,7 @@ func (b *Broker) openSessions(state *catalog.State) error {
 	b.sessions = auth.NewSessions(auth.Config{
 		AllowAll:          b.open.Load,
 		LocalCheck:        b.member.gate,
-		Secrets:           b.signing.byNumber,
+		Secrets:           b.signing.Secrets,
 		AdminKeyHash:      func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
 		ClientCAs:         b.files.signers.Load,
 		ProviderKeys:      b.providers.Keys,
@@ -89,12 +90,12 @@ func verifyInTurn(places int) func() func(error) {
 // accessChanged has sessions judged again when the catalog has changed who may do what in a tenant.
 func (b *Broker) accessChanged(tenant string) {
 	if layout := b.catalog.Layout(); layout != nil && tenant == "" {
-		if err := b.signing.share(b.member.charter.Secret, layout.Secrets); err != nil {
+		if err := b.signing.AdoptSealed(b.member.charter.Secret, layout.Secrets); err != nil {
 			b.log.Error("the new signing secret is not kept", "error", err)
 		}
 	}
 	if b.catalog.Secured() {
-		if err := b.signing.make(); err != nil {
+		if err := b.signing.EnsureSecret(); err != nil {
 			b.log.Error("tokens cannot be given out; API keys work", "error", err)
 		}
 		if b.open.Swap(false) {
@@ -190,7 +191,7 @@ func (b *Broker) useCredentials(files credentialFiles, err error) {
 }
 
 func (b *Broker) retireSecrets() {
-	if err := b.signing.retire(b.config.Now()); err != nil {
+	if err := b.signing.RetireExpired(b.config.Now()); err != nil {
 		b.log.Error("a signing secret is retired, and still on disk", "error", err)
 	}
 }
@@ -200,23 +201,23 @@ func (b *Broker) AsksForTokens() bool { return !b.open.Load() }
 
 // rotateSecret gives tokens another signing key.
 func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
-	if len(b.signing.byNumber()) == 0 {
+	if len(b.signing.Secrets()) == 0 {
 		return fmt.Errorf("%w: there is no secret yet; it is made with the first identity", rbac.ErrConflict)
 	}
-	if !leaked && len(b.signing.byNumber()) >= maxSigningSecrets {
+	if !leaked && len(b.signing.Secrets()) >= datadir.MaxSigningSecrets {
 		return &catalog.LimitError{
-			Resource: "signing secrets", Limit: maxSigningSecrets,
+			Resource: "signing secrets", Limit: datadir.MaxSigningSecrets,
 			Hint: "wait until the older secrets expire, or rotate them as leaked, which drops them",
 		}
 	}
 	if n := b.member.Node(); n != nil {
 		_, err := n.Execute(ctx, false, func(*placement.View) (*placement.Step, error) {
-			sealed := b.signing.rotated(b.config.Now(), leaked).seal(b.member.charter.Secret)
+			sealed := b.signing.SealRotation(b.member.charter.Secret, b.config.Now(), leaked)
 			return &placement.Step{Layout: placement.Layout{Secrets: sealed}, Reason: "tokens get a new signing secret"}, nil
 		})
 		return err
 	}
-	err := b.signing.rotate(b.config.Now(), leaked)
+	err := b.signing.Rotate(b.config.Now(), leaked)
 	b.sessions.Invalidate("")
 	return err
 }
@@ -248,7 +249,7 @@ func (b *Broker) Tokens() string {
 
 // adminSocket returns where the socket of the admin listener belongs, "" when there is none, and why not.
 func (b *Broker) adminSocket() (path, trouble string) {
-	path = cmp.Or(b.config.AdminSocket, filepath.Join(b.dir.path, "admin.sock"))
+	path = cmp.Or(b.config.AdminSocket, filepath.Join(b.dir.Path(), "admin.sock"))
 	switch {
 	case b.config.AdminSocket == "" && b.config.Admin == "" && b.open.Load():
 		return "", "" // embedded in a program, which needs none

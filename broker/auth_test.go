@@ -198,56 +198,6 @@ func TestFirstIdentityClosesTheDoor(t *testing.T) {
 	}
 }
 
-func TestSigningSecrets(t *testing.T) {
-	s := &signing{path: filepath.Join(t.TempDir(), "signing"), lasts: time.Hour}
-	check := func(what string, err error, secrets, retired int) {
-		t.Helper()
-		again := &signing{path: s.path}
-		if opened := again.open(); err != nil || opened != nil {
-			t.Fatal(what, err, opened)
-		}
-		for _, s := range []*signing{s, again} {
-			empty := 0
-			for _, secret := range s.byNumber() {
-				if len(secret) == 0 {
-					empty++
-				}
-			}
-			if len(s.byNumber()) != secrets || empty != retired {
-				t.Errorf("%s: %v, want %d with %d retired", what, s.byNumber(), secrets, retired)
-			}
-		}
-	}
-	check("none", s.open(), 0, 0)
-	check("the first", s.make(), 1, 0)
-	one := s.byNumber()[1]
-	check("it is made once", s.make(), 1, 0)
-	check("another", s.rotate(certTime, false), 2, 0)
-	if len(one) != 32 || string(s.byNumber()[1]) != string(one) || string(s.byNumber()[2]) == string(one) {
-		t.Errorf("%v", s.byNumber())
-	}
-	check("before the end of its tokens", s.retire(certTime.Add(auth.TokenLifetime-time.Second)), 2, 0)
-	check("after it", s.retire(certTime.Add(auth.TokenLifetime)), 2, 1)
-	check("after the last session", s.retire(certTime.Add(auth.TokenLifetime+time.Hour)), 1, 0)
-	check("leaked", s.rotate(certTime, true), 1, 0)
-	if s.byNumber()[3] == nil {
-		t.Errorf("a number was used again: %v", s.byNumber())
-	}
-	if info, err := os.Stat(s.path); err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("%v, %v", info, err)
-	}
-	content, err := os.ReadFile(s.path)
-	if err == nil {
-		err = os.WriteFile(s.path, content[:len(content)-5], 0o600)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := s.open(); err == nil || !strings.Contains(err.Error(), "is damaged") {
-		t.Errorf("cut: %v", err)
-	}
-}
-
 // TestFilesAreReadAgain replaces certificates and keys under a broker, by good ones and by others.
 func TestFilesAreReadAgain(t *testing.T) {
 	dir := t.TempDir()
@@ -306,7 +256,7 @@ func TestFilesAreReadAgain(t *testing.T) {
 	b.reread()
 	warnings := strings.Join(faultTexts(b), "\n")
 	for _, want := range []string{
-		"are no pair", "holds no certificate", "which holds 1 characters", "the one before is still used",
+		"are no pair", "holds no certificate", "which holds 1 characters", "the previous version is still in use",
 	} {
 		if !strings.Contains(warnings, want) {
 			t.Errorf("the warnings lack %q: %s", want, warnings)

@@ -19,6 +19,7 @@ import (
 
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
+	"felix/broker/inner/datadir"
 	"felix/broker/inner/shard"
 	"felix/wal"
 )
@@ -41,7 +42,7 @@ const (
 
 const (
 	manifestName, catalogName = "manifest.json", "catalog"
-	backupFormat              = 1
+	backupFormat              = 2
 	// backupTries bounds how often a lane's backup restarts because its caches or groups discarded data not yet read.
 	backupTries = 10
 )
@@ -131,10 +132,7 @@ func (b *Broker) dataLaneIDs() (ids []uint64) {
 		}
 		return ids
 	}
-	for _, lane := range b.store.lanes {
-		ids = append(ids, lane.begun.ID)
-	}
-	return ids
+	return b.store.StandaloneLaneIDs()
 }
 
 // backUpLaneWithRetries restarts the backup of a lane that has no leader or discards unread data.
@@ -159,7 +157,7 @@ func (b *Broker) snapshotOf(ctx context.Context, id uint64) (*wal.Snapshot, clus
 	if n := b.member.Node(); n != nil {
 		return n.Snapshot(ctx, id)
 	}
-	lane := b.store.lanes[slices.IndexFunc(b.store.lanes, func(l brokerLane) bool { return l.begun.ID == id })]
+	lane := b.store.StandaloneLane(id)
 	return lane.SnapshotOffCore(), func(lack wal.MissingRange, hold bool) ([]byte, error) {
 		if hold {
 			lane.PauseCompactionOffCore()
@@ -171,7 +169,7 @@ func (b *Broker) snapshotOf(ctx context.Context, id uint64) (*wal.Snapshot, clus
 // backUpLane sends registers first, and caches and groups before records: these are what goes away soonest.
 func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 	all, fetch, err := b.snapshotOf(ctx, id)
-	if err = cmp.Or(err, writeFrame(w, frameFile, []byte(laneDir("", id)))); err != nil {
+	if err = cmp.Or(err, writeFrame(w, frameFile, []byte(datadir.LaneName(id)))); err != nil {
 		return err
 	}
 	overtaken := func(t *wal.SnapshotShard) error { return fmt.Errorf("lane %d: shard %d %w", id, t.ID, errOvertaken) }
@@ -226,7 +224,7 @@ func (b *Broker) trimmedTo(ctx context.Context, lane uint64, t *wal.SnapshotShar
 // emptyDir makes a directory, or takes one that has nothing.
 func emptyDir(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("%s cannot be made: %w; give a directory that this user can write", dir, plain(err))
+		return fmt.Errorf("%s cannot be made: %w; give a directory that this user can write", dir, datadir.Cause(err))
 	}
 	names, err := wal.OSFS{}.ReadDir(dir)
 	if names = slices.DeleteFunc(names, func(name string) bool { return name == "lost+found" }); len(names) > 0 {
@@ -280,7 +278,7 @@ func SaveBackup(dir string, r io.Reader) (_ *Manifest, err error) {
 		return nil, cmp.Or(err, io.ErrUnexpectedEOF)
 	}
 	text, _ := json.MarshalIndent(m, "", "  ") // names and numbers
-	return m, writeFileSync(filepath.Join(dir, manifestName), append(text, '\n'), 0o600)
+	return m, datadir.WriteFileAtomic(filepath.Join(dir, manifestName), append(text, '\n'), 0o600)
 }
 
 func (f *BackupFile) count(snapshot []byte) error {
@@ -299,7 +297,7 @@ func (f *BackupFile) count(snapshot []byte) error {
 func checkBackup(dir string) (m *Manifest, last map[string][]byte, err error) {
 	m, last = new(Manifest), map[string][]byte{}
 	text, err := os.ReadFile(filepath.Join(dir, manifestName))
-	if err = cmp.Or(plain(err), json.Unmarshal(text, m)); err != nil {
+	if err = cmp.Or(datadir.Cause(err), json.Unmarshal(text, m)); err != nil {
 		return nil, nil, fmt.Errorf("%s has no %s that can be read (%w); give a directory that `felix backup` has finished",
 			dir, manifestName, err)
 	}
@@ -314,7 +312,7 @@ func checkBackup(dir string) (m *Manifest, last map[string][]byte, err error) {
 		})
 		if err != nil || hex.EncodeToString(sum.Sum(nil)) != f.SHA256 {
 			return nil, nil, fmt.Errorf("%s in %s is not what the manifest says (%w); copy it again, or take another backup",
-				f.Name, dir, cmp.Or(plain(err), errors.New("another checksum")))
+				f.Name, dir, cmp.Or(datadir.Cause(err), errors.New("another checksum")))
 		}
 	}
 	return m, last, nil
@@ -327,7 +325,7 @@ func checkRestorable(dir string, last map[string][]byte) error {
 		return fmt.Errorf("the manifest of %s lacks %s; take another backup", dir, catalogName)
 	}
 	checkLane := func(id uint64, used bool) (uint64, error) {
-		if name := laneDir("", id); used && last[name] == nil {
+		if name := datadir.LaneName(id); used && last[name] == nil {
 			return 0, fmt.Errorf("the manifest of %s lacks %s, which has shards; take another backup", dir, name)
 		}
 		return 0, nil
@@ -361,19 +359,19 @@ func Restore(backup, data string) (*Manifest, error) {
 	if err := emptyDir(data); err != nil {
 		return nil, err
 	}
-	dir, err := openDataDir(data)
+	dir, err := datadir.Open(data)
 	if err != nil {
 		return nil, err
 	}
 	alone, err := catalog.Alone(last[catalogName], entropy(time.Now), func(id uint64, _ bool) (uint64, error) {
-		name := laneDir("", id)
-		return restoreLane(filepath.Join(backup, name), last[name], laneDir(filepath.Join(data, "lanes"), id), id)
+		name := datadir.LaneName(id)
+		return restoreLane(filepath.Join(backup, name), last[name], datadir.LanePath(dir.LanesPath(), id), id)
 	})
 	if err == nil { // last: no broker starts on lanes without it
-		_, err = writeJournal(dir.meta("catalog.journal"), alone.SnapshotEntries())
+		err = dir.CreateCatalog(alone)
 	}
-	if err = errors.Join(err, dir.close()); err != nil {
-		return nil, errors.Join(err, os.RemoveAll(filepath.Join(data, "lanes")), os.RemoveAll(dir.meta("")))
+	if err = errors.Join(err, dir.Close()); err != nil {
+		return nil, errors.Join(err, os.RemoveAll(filepath.Join(data, "lanes")), os.RemoveAll(dir.MetaPath("")))
 	}
 	return m, nil
 }

@@ -24,13 +24,14 @@ import (
 
 	"felix/affinity/machine"
 	"felix/broker/api"
-	"felix/broker/health"
 	"felix/broker/inner/admin"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/auth/jwks"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
+	"felix/broker/inner/datadir"
 	"felix/broker/inner/flx"
+	"felix/broker/inner/monitor"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
@@ -67,24 +68,21 @@ type Broker struct {
 	wall    func() time.Time // the system's clock; config.Now is the broker's time
 	state   atomic.Int32     // a state
 
-	dir     *dataDir
-	id      nodeIdentity
+	dir     *datadir.Dir
+	id      datadir.NodeIdentity
 	files   credentials
-	signing signing
+	signing *datadir.Keyring
 	member  membership
 	group   *core.Group
 	running bool // group was started
 	slabs   *fanout.SlabPool
 	hosts   []*shard.Host
-	store   *store
+	store   *datadir.Store
 	catalog *catalog.Catalog
 	server  *flx.Server
 	admin   *admin.Server
 	metrics *metrics.Set
-	watch   *watchdog
-	monitor monitor
-
-	scraping chan struct{} // has a token for each scrape that reads the log; see collectInTime
+	monitor *monitor.Monitor
 
 	open         atomic.Bool // any token is accepted, until there is an identity
 	sessions     *auth.Sessions
@@ -92,8 +90,6 @@ type Broker struct {
 	auditTrouble atomic.Pointer[string] // why events wait; nil when none do
 	tending      sync.WaitGroup         // goroutines that end with quit
 	quit         chan struct{}
-
-	subscribers *subscriberWatch // checked by the watchdog besides the cores
 
 	memoryBudget int64
 	drainMillis  atomic.Int64 // how long the drain took, 0 before
@@ -110,7 +106,6 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 		return nil, err
 	}
 	b := &Broker{config: checked, log: config.Logger, metrics: metrics.NewSet(), quit: make(chan struct{})}
-	b.scraping = make(chan struct{}, 4)
 	if b.log == nil {
 		b.log = slog.New(slog.DiscardHandler)
 	}
@@ -142,13 +137,13 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err := b.tryPorts(); err != nil {
 		return err
 	}
-	if b.dir, err = openDataDir(c.DataDir); err != nil {
+	if b.dir, err = datadir.Open(c.DataDir); err != nil {
 		return err
 	}
-	if b.id, err = b.dir.nodeIdentity(); err != nil {
+	if b.id, err = b.dir.NodeIdentity(); err != nil {
 		return err
 	}
-	b.id.nodeID = cmp.Or(b.config.Cluster.Name, b.id.nodeID)
+	b.id.Name = cmp.Or(b.config.Cluster.Name, b.id.Name)
 	files, err := readCredentials(&c.Config, c.Now())
 	if err != nil {
 		return err
@@ -158,13 +153,23 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	b.store = &store{config: c.Log, dir: b.dir, group: b.group, hosts: b.hosts, now: c.Now, log: b.log, meter: newStorageMeter(b.metrics, b.elapsed)}
-	state, err := b.store.open()
+	b.store = datadir.NewStore(b.dir, datadir.StoreConfig{
+		Hosts:          b.hosts,
+		Backend:        c.Log.Backend,
+		SegmentBytes:   c.Log.SegmentBytes,
+		SyncInterval:   c.Log.SyncInterval,
+		AcceptLostLane: c.Log.AcceptLostLane,
+		Now:            c.Now,
+		Elapsed:        b.elapsed,
+		Logger:         b.log,
+		Metrics:        b.metrics,
+	})
+	state, err := b.store.Open()
 	if err != nil {
 		return err
 	}
-	b.signing = signing{path: b.dir.meta("signing"), lasts: max(c.SessionMaxAge, 0) + time.Minute}
-	if err := b.signing.open(); err != nil {
+	b.signing, err = b.dir.OpenKeyring(auth.TokenLifetime, max(c.SessionMaxAge, 0)+time.Minute)
+	if err != nil {
 		return err
 	}
 	if err := b.member.resume(state.Layout()); err != nil {
@@ -177,7 +182,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.openCatalog(state)
-	if err := b.store.settle(b.catalog); err != nil {
+	if err := b.store.AttachCatalog(b.catalog); err != nil {
 		return err
 	}
 	b.server, err = flx.Listen(flx.Config{
@@ -187,13 +192,13 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Listeners:      c.Listeners,
 		ListenerPorts:  c.ListenerPorts,
 		Advertise:      c.Advertise,
-		NodeID:         b.id.nodeID,
-		ClusterID:      cmp.Or(b.member.charter.ID, b.id.clusterID),
+		NodeID:         b.id.Name,
+		ClusterID:      cmp.Or(b.member.charter.ClusterID, b.id.ClusterID),
 		TLS:            b.files.tlsConfig(),
 		RequireALPN:    c.RequireALPN,
 		MaxPacketBytes: c.MaxPacketBytes,
-		ResetSecret:    b.id.resetSecret,
-		TokenKey:       b.id.tokenKey,
+		ResetSecret:    b.id.StatelessResetKey,
+		TokenKey:       b.id.RetryTokenKey,
 		Sessions:       b.sessions,
 		Now:            c.Now,
 		Limits:         b.limits(),
@@ -206,6 +211,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	b.monitor = b.newMonitor()
 	socket, trouble := b.adminSocket()
 	if trouble != "" {
 		b.log.Warn(trouble)
@@ -224,8 +230,8 @@ func (b *Broker) start(ctx context.Context) (err error) {
 			Now:           c.Now,
 			Providers:     b.providers,
 			TokenTTL:      c.TokenLife,
-			Subscriptions: b.subscriptions,
-			Health:        &b.monitor,
+			Subscriptions: b.monitor.Subscriptions,
+			Health:        b.monitor,
 			Live:          b.Live,
 			Records:       b.server,
 			OnRejected:    b.server.CountRefusal,
@@ -258,12 +264,10 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err := b.member.takePart(ctx, node, how); err != nil {
 		return err
 	}
-	b.subscribers = &subscriberWatch{server: b.server, log: b.log}
-	b.watch = startWatchdog(b.snapshot, b.log, c.OnStall, b.subscribers.check)
 	b.providers.Refresh(b.catalog.Issuers())
 	b.tending.Go(b.tend)
 	b.tending.Go(b.copyAudit)
-	b.monitor.start(b)
+	b.monitor.Start()
 	b.server.Start()
 	if b.admin != nil {
 		b.admin.Start()
@@ -277,7 +281,7 @@ func (b *Broker) node() (n api.Node) {
 	if _, _, err := net.SplitHostPort(addr); err != nil {
 		addr = net.JoinHostPort(cmp.Or(addr, b.Addr().Addr().String()), strconv.Itoa(int(b.Addr().Port())))
 	}
-	n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = b.id.nodeID, addr, "active"
+	n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = b.id.Name, addr, "active"
 	if state(b.state.Load()) >= draining {
 		n.Status.Lifecycle = "draining"
 	}
@@ -288,15 +292,15 @@ func (b *Broker) node() (n api.Node) {
 const StallDir = "stall"
 
 func (b *Broker) doctor() admin.Doctor {
-	examiner := machine.NewInspector("", b.dir.path, time.Now)
+	examiner := machine.NewInspector("", b.dir.Path(), time.Now)
 	examine := func() *machine.Report {
 		backend := ""
-		for _, lane := range b.store.stats() {
+		for _, lane := range b.store.Stats() {
 			backend = cmp.Or(backend, lane.Backend)
 		}
 		return examiner.Inspect(backend)
 	}
-	return admin.Doctor{CheckMachine: examine, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.path, StallDir)}
+	return admin.Doctor{CheckMachine: examine, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.Path(), StallDir)}
 }
 
 // tryPorts fails on a port that cannot be had, while nothing is made yet: a new data directory takes 257 MB.
@@ -380,7 +384,7 @@ func (b *Broker) openCatalog(state *catalog.State) {
 		Hosts:        b.hosts,
 		Entropy:      entropy(c.Now),
 		State:        state,
-		Journal:      b.store.journal,
+		Journal:      b.store.Journal(),
 		AutoCreate:   c.autoCreate,
 		DevShards:    uint32(c.DevShards),
 		MemoryOnSlow: c.SubQueuePolicy,
@@ -394,18 +398,6 @@ func (b *Broker) openCatalog(state *catalog.State) {
 		b.log.Warn("log: a shard belongs to no stream of the catalog; it is kept and not served",
 			"lane", o.Lane, "stream", o.Stream, "shard", o.Index, "start", o.Start, "end", o.End)
 	}
-}
-
-// snapshot is what the watchdog compares.
-func (b *Broker) snapshot() snapshot {
-	s := snapshot{queues: b.server.Queues(), lanes: b.store.stats()}
-	for _, loop := range b.group.Loops() {
-		s.loops = append(s.loops, loop.StatsOffCore())
-	}
-	for _, host := range b.hosts {
-		s.damage = append(s.damage, host.CorruptionOffCore()...)
-	}
-	return s
 }
 
 // elapsed is the clock of the loops: time since the broker started, which never goes back.
@@ -434,7 +426,7 @@ func (b *Broker) certificate() error {
 		b.log.Warn("the host name is not known; the development certificate goes without it", "error", err)
 	}
 	names := namesFor(hostName, advertiseHost(c.Advertise))
-	cert, err := developmentCertificate(filepath.Join(b.dir.path, "tls"), names, b.started)
+	cert, err := developmentCertificate(filepath.Join(b.dir.Path(), "tls"), names, b.started)
 	b.files.cert.Store(cert)
 	if err != nil || c.TLSCertExport == "" {
 		return err
@@ -442,28 +434,16 @@ func (b *Broker) certificate() error {
 	return exportCertificate(c.TLSCertExport, cert.pem)
 }
 
-// memoryBudget settles the budget, given what was configured and the ingress bytes that must fit.
-func memoryBudget(configured, ingressBytes int64) (int64, error) {
-	budget := configured
-	if budget == 0 {
-		budget = max(availableMemory()/100*defaultMemoryShare, minMemoryBudget)
-	}
-	if ingressBytes > budget/2 {
-		return 0, fmt.Errorf("publish_inflight_bytes is %s, more than half of the memory budget of %s; lower it, or raise memory_budget", formatSize(ingressBytes), formatSize(budget))
-	}
-	return budget, nil
-}
-
 // deadAfter is how long a core stands still before only a restart helps.
 const deadAfter = 10 * time.Second
 
 // Live reports false where a restart helps: a core has stood still for 10 s. A full or slow disk, a lost majority and
 // other brokers do not count. It does not wait.
-func (b *Broker) Live() bool { return b.watch.lasted(health.CoreStalled) < deadAfter }
+func (b *Broker) Live() bool { return b.monitor.LongestCoreStall() < deadAfter }
 
 // readiness is what /ready answers. Its reasons are why clients should go to another broker now.
 func (b *Broker) readiness() api.Readiness {
-	r := api.Readiness{Problems: b.monitor.newest().Problems}
+	r := api.Readiness{Problems: b.monitor.LatestStatus().Problems}
 	switch state(b.state.Load()) {
 	case starting:
 		r.Reasons = append(r.Reasons, "starting")
@@ -472,7 +452,7 @@ func (b *Broker) readiness() api.Readiness {
 	case closed:
 		r.Reasons = append(r.Reasons, "closed")
 	}
-	r.Reasons = slices.Concat(r.Reasons, b.watch.reasons(), b.store.troubles(), b.member.readiness())
+	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.member.readiness())
 	if b.config.Now().After(b.files.cert.Load().pair.Leaf.NotAfter) {
 		r.Reasons = append(r.Reasons, "its certificate has expired")
 	}
@@ -525,7 +505,9 @@ func (b *Broker) Close() error {
 		if b.server != nil {
 			b.closeErr = errors.Join(b.closeErr, b.server.Close())
 		}
-		b.watch.stop()
+		if b.monitor != nil {
+			b.monitor.Close()
+		}
 		close(b.quit)
 		b.tending.Wait()
 		b.closeErr = errors.Join(b.closeErr, b.member.close())
@@ -537,12 +519,12 @@ func (b *Broker) Close() error {
 				b.group.Start() // the lanes are closed on the loops
 			}
 			if b.store != nil {
-				b.closeErr = errors.Join(b.closeErr, b.store.close())
+				b.closeErr = errors.Join(b.closeErr, b.store.Close())
 			}
 			b.group.Close()
 		}
 		if b.dir != nil {
-			b.closeErr = errors.Join(b.closeErr, b.dir.close())
+			b.closeErr = errors.Join(b.closeErr, b.dir.Close())
 		}
 	})
 	return b.closeErr
@@ -570,7 +552,7 @@ func (b *Broker) CertificatePEM() []byte { return append([]byte(nil), b.files.ce
 func (b *Broker) CAFile() string { return b.files.cert.Load().file }
 
 // DataDir is the absolute path of the data directory.
-func (b *Broker) DataDir() string { return b.dir.path }
+func (b *Broker) DataDir() string { return b.dir.Path() }
 
 // MemoryBudget is the budget in force, in bytes.
 func (b *Broker) MemoryBudget() int64 { return b.memoryBudget }

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/inner/datadir"
 	"felix/client"
 	"felix/netio/wire"
 )
@@ -182,7 +183,7 @@ func TestTwoBrokers(t *testing.T) {
 
 func TestIdentitySurvivesARestart(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
-	var ids []nodeIdentity
+	var ids []datadir.NodeIdentity
 	var certs []string
 	for range 2 {
 		b, err := Start(testContext(t), Config{DataDir: dir})
@@ -229,7 +230,7 @@ func TestStartRefused(t *testing.T) {
 		{"address of another machine", Config{Listen: "192.0.2.1:0"}, []string{"192.0.2.1:0"}},
 		{"admin address of another machine", Config{Admin: "192.0.2.1:0"}, []string{"bind admin address 192.0.2.1:0: not an address of this machine"}},
 		{"more listeners than cores", Config{Cores: 1, Listeners: 2}, []string{"listeners is 2", "1"}},
-		{"data directory in use", Config{DataDir: held.DataDir()}, []string{held.DataDir(), "another running broker uses"}},
+		{"data directory in use", Config{DataDir: held.DataDir()}, []string{held.DataDir(), "in use by another broker"}},
 		{"data directory is a file", Config{DataDir: file}, []string{`data is "` + file + `", which cannot be used: not a directory; make it readable`}},
 		{"certificate of another key", Config{TLSCert: filepath.Join(certs[0], "cert.pem"), TLSKey: filepath.Join(certs[1], "key.pem")}, []string{"are no pair (private key does not match public key)"}},
 		{"certificate missing", Config{TLSCert: "/none.pem", TLSKey: file}, []string{`tls_cert is "/none.pem", which cannot be read: no such file`}},

@@ -7,9 +7,11 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
+	"felix/broker/inner/datadir"
 	"felix/replicate/placement"
 )
 
@@ -17,11 +19,9 @@ func TestSigningSecretsAreLimited(t *testing.T) {
 	f := newFleet(t, "a")
 	b := f.brokers["a"]
 	newKey(t, b)
-	full := b.signing.copy()
-	for number := range uint32(maxSigningSecrets) {
-		full.ByNumber[number+1] = make([]byte, 32)
+	for len(b.signing.Secrets()) < datadir.MaxSigningSecrets {
+		f.must(b.signing.Rotate(time.Now(), false))
 	}
-	b.signing.inUse.Store(full)
 	if err := b.rotateSecret(f.ctx, false); !errors.As(err, new(*catalog.LimitError)) {
 		t.Errorf("got %v, want a LimitError", err)
 	}

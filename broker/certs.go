@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/inner/datadir"
 )
 
 const rereadInterval = 30 * time.Second
@@ -48,7 +49,7 @@ func readCredentials(c *Config, now time.Time) (files credentialFiles, err error
 		switch {
 		case err != nil:
 			err = fmt.Errorf("tls_client_ca is %q, which cannot be read: %w; give a PEM file that this user can read",
-				c.TLSClientCA, plain(err))
+				c.TLSClientCA, datadir.Cause(err))
 		case !pool.AppendCertsFromPEM(text):
 			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; "+
 				"give a PEM file with those that sign the certificates of clients", c.TLSClientCA)
@@ -113,7 +114,7 @@ func readSecret(key, file string) ([]byte, error) {
 	switch secret = bytes.TrimSpace(secret); {
 	case err != nil:
 		return nil, fmt.Errorf("%s is %q, which cannot be read: %w; give a file that this user can read",
-			key, file, plain(err))
+			key, file, datadir.Cause(err))
 	case len(secret) < minAdminKey:
 		return nil, fmt.Errorf("%s is %q, which holds %d characters; "+
 			"give at least %d that nobody can guess, as openssl rand -hex 32 does", key, file, len(secret), minAdminKey)
@@ -135,12 +136,12 @@ func configuredCertificate(certFile, keyFile string, now time.Time) (*certificat
 	certPEM, err := os.ReadFile(certFile)
 	if err != nil {
 		return nil, fmt.Errorf("tls_cert is %q, which cannot be read: %w; give a PEM file that this user can read",
-			certFile, plain(err))
+			certFile, datadir.Cause(err))
 	}
 	keyPEM, err := os.ReadFile(keyFile)
 	if err != nil {
 		return nil, fmt.Errorf("tls_key is %q, which cannot be read: %w; give a PEM file that this user can read",
-			keyFile, plain(err))
+			keyFile, datadir.Cause(err))
 	}
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
@@ -156,7 +157,7 @@ func configuredCertificate(certFile, keyFile string, now time.Time) (*certificat
 	}
 	absolute, err := filepath.Abs(certFile)
 	if err != nil {
-		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, plain(err))
+		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, datadir.Cause(err))
 	}
 	return &certificate{
 		pair:   pair,

@@ -8,7 +8,6 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/binary"
-	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -29,6 +28,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/cluster"
+	"felix/broker/inner/datadir"
 	"felix/broker/rbac"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
@@ -99,18 +99,6 @@ func (c *Cluster) check() error {
 	return errors.Join(problems...)
 }
 
-// A charter is what the nodes of a cluster share, with this one's id: the file meta/cluster, which
-// belongs in no backup.
-type charter struct {
-	ID        string
-	Node      cluster.NodeID
-	Authority peer.Authority
-	Secret    []byte // seals what the catalog has of secrets
-	// First is the development certificate that the first node had alone, with its key, in PEM. Clients that trust
-	// nothing else are shown it by every node, for the names that it has.
-	First []byte `json:",omitempty"`
-}
-
 // A membership is a broker's part in a cluster, or in one to come. Its methods may be called from any goroutine.
 type membership struct {
 	b       *Broker
@@ -118,15 +106,15 @@ type membership struct {
 	belongs atomic.Bool                  // it is about to have one
 
 	mu          sync.Mutex
-	mesh        *peer.Mesh // nil until the peer port is needed
-	addr        string     // at which others reach it
-	charter     charter    // fixed once there is a node
-	secret      []byte     // of SecretFile; fixed before there is a mesh
-	used        bool       // it has streams or identities of its own; likewise
+	mesh        *peer.Mesh              // nil until the peer port is needed
+	addr        string                  // at which others reach it
+	charter     datadir.ClusterIdentity // fixed once there is a node
+	secret      []byte                  // of SecretFile; fixed before there is a mesh
+	used        bool                    // it has streams or identities of its own; likewise
 	invitations map[string]*invitation
 
 	peersMu           sync.Mutex // guards the next two fields; see savePeers
-	savedPeers        string
+	savedPeers        map[cluster.NodeID]string
 	savingPeersFailed bool
 
 	removed context.Context // see Broker.Removed
@@ -148,14 +136,14 @@ func (m *membership) listen(before string) error {
 	if m.mesh != nil {
 		return nil
 	}
-	key, err := readChecksummed(m.b.dir.meta("node-key"))
+	key, err := m.b.dir.ReadNodeKey()
 	if errors.Is(err, fs.ErrNotExist) && before == "" {
 		if key, err = peer.NewKey(); err == nil {
-			err = writeChecksummed(m.b.dir.meta("node-key"), key, 0o600)
+			err = m.b.dir.WriteNodeKey(key)
 		}
 	}
-	if _, bad := x509.ParseECPrivateKey(key); err != nil || bad != nil {
-		return m.unreadable("node-key", cmp.Or(err, bad))
+	if err != nil {
+		return m.unreadable(datadir.NodeKeyFile, err)
 	}
 	addr, _ := parseAddr(c.Cluster.Listen)
 	if !addr.IsValid() {
@@ -183,34 +171,25 @@ func (m *membership) listen(before string) error {
 
 func (m *membership) unreadable(name string, err error) error {
 	return fmt.Errorf("%s cannot be used: %w; put it back, or let this broker join again with an empty data directory",
-		m.b.dir.meta(name), plain(err))
+		m.b.dir.MetaPath(name), datadir.Cause(err))
 }
 
 // record returns this broker as the catalog is to have it.
 func (m *membership) record() placement.Node {
 	c := &m.b.config.Cluster
 	return placement.Node{
-		Name: m.b.id.nodeID, KeyFingerprint: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
+		Name: m.b.id.Name, KeyFingerprint: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
 	}
 }
 
-func (m *membership) keepCharter() error {
-	text, err := json.Marshal(m.charter)
-	if err == nil {
-		err = writeChecksummed(m.b.dir.meta("cluster"), text, 0o600)
-	}
-	if err != nil {
-		return m.b.dir.unusable(err)
-	}
-	return nil
+// authority returns the cluster's certificate authority.
+func (m *membership) authority() peer.Authority {
+	return peer.Authority{Cert: m.charter.CACert, Key: m.charter.CAKey}
 }
 
-func (m *membership) readCharter() error {
-	text, err := readChecksummed(m.b.dir.meta("cluster"))
-	if err != nil {
-		return err
-	}
-	return json.Unmarshal(text, &m.charter)
+func (m *membership) loadIdentity() (err error) {
+	m.charter, err = m.b.dir.ReadClusterIdentity()
+	return err
 }
 
 // resume prepares to rejoin the cluster recorded in the catalog, if there is one.
@@ -218,69 +197,76 @@ func (m *membership) resume(layout *placement.Layout) error {
 	b := m.b
 	if layout == nil && b.config.Cluster.Rejoin {
 		return fmt.Errorf("--rejoin is given, and %s is of no cluster; leave it out, or join with an empty data directory",
-			b.dir.path)
+			b.dir.Path())
 	} else if layout == nil && b.config.Cluster.MustJoin {
 		return fmt.Errorf("%s is of no cluster, and %s; give join or cluster_peers, or take must_join out to start alone",
-			b.dir.path, mustJoinIsSet)
+			b.dir.Path(), mustJoinIsSet)
 	} else if layout == nil {
 		return nil
 	}
-	err := m.readCharter()
-	if err == nil && m.charter.ID != layout.ID {
-		err = fmt.Errorf("it is of the cluster %s, and the catalog of %s", m.charter.ID, layout.ID)
+	err := m.loadIdentity()
+	if err == nil && m.charter.ClusterID != layout.ID {
+		err = fmt.Errorf("it is of the cluster %s, and the catalog of %s", m.charter.ClusterID, layout.ID)
 	}
-	self := layout.Node(m.charter.Node)
+	self := layout.Node(m.charter.NodeID)
 	if err != nil || self == nil {
-		return m.unreadable("cluster", cmp.Or(err, placement.ErrNotFound))
+		return m.unreadable(datadir.ClusterFile, cmp.Or(err, placement.ErrNotFound))
 	}
-	if _, err := os.Stat(b.dir.meta("removed")); err == nil {
-		return fmt.Errorf("%s says that the node %s %w", b.dir.meta("removed"), self.Name, peer.ErrRemoved)
+	if b.dir.IsRemoved() {
+		return fmt.Errorf("%s says that the node %s %w", b.dir.MetaPath(datadir.RemovedFile), self.Name, peer.ErrRemoved)
 	}
 	if err := cluster.CheckVersion(layout, cluster.Version); err != nil {
-		return fmt.Errorf("this felix cannot use %s: %w", b.dir.path, err)
+		return fmt.Errorf("this felix cannot use %s: %w", b.dir.Path(), err)
 	}
 	if name := b.config.Cluster.Name; name != "" && name != self.Name {
 		return fmt.Errorf("node_name is %q, and %s is the data of the node %s; give that name, or an empty data directory",
-			name, b.dir.path, self.Name)
+			name, b.dir.Path(), self.Name)
 	}
 	if pass, err := readToken(b.config.Cluster.Join); err == nil &&
-		pass.AuthorityFingerprint != peer.Fingerprint(m.charter.Authority.Cert) {
+		pass.AuthorityFingerprint != peer.Fingerprint(m.charter.CACert) {
 		return fmt.Errorf("%s is the data of the node %s in the cluster %s, and the token in %s is of another one; join "+
-			"with an empty data directory, or leave the token out", b.dir.path, self.Name, layout.ID, b.config.Cluster.Join)
+			"with an empty data directory, or leave the token out", b.dir.Path(), self.Name, layout.ID, b.config.Cluster.Join)
 	}
-	b.id.nodeID = self.Name
+	b.id.Name = self.Name
 	m.belongs.Store(true)
 	if err := m.listen(self.Addr); err != nil {
 		return err
 	}
 	// Peers would report a node with another key as removed. A recovery clears the key on purpose.
 	if key := m.mesh.Fingerprint(); self.KeyFingerprint != "" && key != self.KeyFingerprint {
-		return m.unreadable("node-key", fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
+		return m.unreadable(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
 			key, self.Name, self.KeyFingerprint))
 	}
-	return errors.Join(m.issueCertificate(), b.signing.share(m.charter.Secret, layout.Secrets))
+	return errors.Join(m.issueCertificate(), b.signing.AdoptSealed(m.charter.Secret, layout.Secrets))
 }
 
 // found bootstraps a cluster with this running broker as its first node. The mutex is held.
 func (m *membership) found() (err error) {
 	b := m.b
-	m.charter = charter{ID: b.id.clusterID, Node: 1, Secret: []byte(rand.Text() + rand.Text())}
-	if m.charter.Authority, err = peer.NewAuthority(m.charter.ID, b.config.Now()); err != nil {
+	ca, err := peer.NewAuthority(b.id.ClusterID, b.config.Now())
+	if err != nil {
 		return err
 	}
-	if key, err := os.ReadFile(filepath.Join(b.dir.path, "tls", "key.pem")); err == nil && b.config.TLSCert == "" {
-		m.charter.First = append(b.CertificatePEM(), key...)
+	m.charter = datadir.ClusterIdentity{
+		ClusterID: b.id.ClusterID,
+		NodeID:    1,
+		CACert:    ca.Cert,
+		CAKey:     ca.Key,
+		Secret:    []byte(rand.Text() + rand.Text()),
 	}
-	if err := errors.Join(m.listen(""), m.keepCharter()); err != nil {
+	if key, err := os.ReadFile(filepath.Join(b.dir.Path(), "tls", "key.pem")); err == nil && b.config.TLSCert == "" {
+		m.charter.StandalonePEM = append(b.CertificatePEM(), key...)
+	}
+	if err := errors.Join(m.listen(""), m.b.dir.WriteClusterIdentity(m.charter)); err != nil {
 		return err
 	}
 	n := m.newNode()
-	if err := b.signing.found(m.charter.Secret, func(sealed []byte) error {
-		return b.catalog.Found(m.charter.ID, cluster.Version, m.record(), sealed)
+	if err := b.signing.Bootstrap(m.charter.Secret, func(sealed []byte) error {
+		return b.catalog.Found(m.charter.ClusterID, cluster.Version, m.record(), sealed)
 	}); err != nil {
 		return err
 	}
-	b.log.Info("cluster: this broker has founded one", "cluster", m.charter.ID, "peer_addr", m.addr)
+	b.log.Info("cluster: this broker has founded one", "cluster", m.charter.ClusterID, "peer_addr", m.addr)
 	return errors.Join(m.begin(n), m.issueCertificate())
 }
 
@@ -289,15 +275,15 @@ func (m *membership) newNode() *cluster.Node {
 	var process [8]byte
 	rand.Read(process[:])
 	return cluster.New(cluster.Config{
-		Self: m.charter.Node, ProcessID: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
+		Self: m.charter.NodeID, ProcessID: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
 		Seeds: c.Cluster.peers(), Zone: c.Cluster.Zone, Hosts: b.hosts, Catalog: b.catalog, Network: m.mesh,
-		Dir: filepath.Join(b.dir.path, "lanes"), LogOptions: b.store.copyOptions,
+		Dir: b.dir.LanesPath(), LogOptions: b.store.ReplicaOptions,
 		RepairBytesPerSec: func() int64 { return b.inForce().Cluster.CopyRate },
 		Rejoin:            c.Cluster.Rejoin, AuthorizeForwarded: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
-		HandleQuery: b.answer,
+		HandleQuery: b.monitor.HandleQuery,
 		LowOnDisk: func() bool {
 			var disk unix.Statfs_t
-			return unix.Statfs(b.dir.path, &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
+			return unix.Statfs(b.dir.Path(), &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
 		},
 	})
 }
@@ -309,7 +295,7 @@ func (m *membership) begin(n *cluster.Node) error {
 	m.b.server.Enter(n)
 	m.node.Store(n)
 	n.SetClientAddrs(m.b.server.Addrs(advertiseHost(m.addr)))
-	return m.mesh.SetHost(n, m.charter.Authority)
+	return m.mesh.SetHost(n, m.authority())
 }
 
 // issueCertificate issues the client-facing certificate from the cluster's CA, unless certificate files are configured.
@@ -332,22 +318,22 @@ func (m *membership) issueCertificate() error {
 	if err != nil {
 		return err
 	}
-	pair, err := m.charter.Authority.Issue(key, c.Now(), leaf)
+	pair, err := m.authority().Issue(key, c.Now(), leaf)
 	if err != nil {
-		return m.unreadable("cluster", err)
+		return m.unreadable(datadir.ClusterFile, err)
 	}
 	cert := &certificate{
-		pair: *pair, pem: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.charter.Authority.Cert}),
-		file: filepath.Join(b.dir.path, "tls", "cert.pem"), origin: "of the cluster " + m.charter.ID,
+		pair: *pair, pem: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.charter.CACert}),
+		file: filepath.Join(b.dir.Path(), "tls", "cert.pem"), origin: "of the cluster " + m.charter.ClusterID,
 	}
-	if first, err := tls.X509KeyPair(m.charter.First, m.charter.First); err == nil &&
+	if first, err := tls.X509KeyPair(m.charter.StandalonePEM, m.charter.StandalonePEM); err == nil &&
 		first.Leaf.NotAfter.Sub(c.Now()) > devCertMargin {
 		cert.first, cert.pem = &first, append(chainPEM(first), cert.pem...)
 	}
 	b.files.cert.Store(cert)
 	err = os.MkdirAll(filepath.Dir(cert.file), 0o755)
-	if err == nil && !sameContent(cert.file, cert.pem) {
-		err = writeFileSync(cert.file, cert.pem, 0o644)
+	if err == nil && !fileHasContent(cert.file, cert.pem) {
+		err = datadir.WriteFileAtomic(cert.file, cert.pem, 0o644)
 	}
 	if err != nil {
 		return certUnusable(filepath.Dir(cert.file), err)
@@ -366,7 +352,7 @@ func (m *membership) tend() {
 	}
 	if n.Removed() && m.removed.Err() == nil {
 		m.b.log.Warn("cluster: this broker " + peer.ErrRemoved.Error())
-		_ = writeFileSync(m.b.dir.meta("removed"), nil, 0o600) // else the next start is told again
+		_ = m.b.dir.MarkRemoved() // else the next start is told again
 		m.remove()
 	}
 	m.savePeers()
@@ -379,7 +365,7 @@ func (m *membership) tend() {
 // staleFor is cluster.Node.CatalogStaleness over restarts: the file meta/cluster has the time of the last news, to the minute.
 func (m *membership) staleFor(n *cluster.Node) time.Duration {
 	stale, ever := n.CatalogStaleness()
-	file, now := m.b.dir.meta("cluster"), m.b.config.Now()
+	file, now := m.b.dir.MetaPath(datadir.ClusterFile), m.b.config.Now()
 	switch info, err := os.Stat(file); {
 	case err != nil:
 	case !ever:

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"felix/broker/inner/datadir"
 )
 
 // Ready is what a running broker tells about itself: the content of felixd's ready file and of its development
@@ -34,7 +36,7 @@ func (r Ready) WriteFile(file string) error {
 	if err != nil {
 		return err
 	}
-	return writeFileSync(file, append(content, '\n'), 0o644)
+	return datadir.WriteFileAtomic(file, append(content, '\n'), 0o644)
 }
 
 // contextDir is where felixd leaves a note of itself for the tools of the same user.
@@ -63,7 +65,7 @@ func WriteContext(r Ready) (remove func(), err error) {
 	return func() { os.Remove(file) }, nil
 }
 
-func plainPath(path string, err error) error { return fmt.Errorf("%s: %w", path, plain(err)) }
+func plainPath(path string, err error) error { return fmt.Errorf("%s: %w", path, datadir.Cause(err)) }
 
 // FindContexts returns the notes of the development brokers of this user that still run, the one started last first. Notes
 // of processes that are gone are removed on the way.

@@ -20,6 +20,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"felix/broker/inner/datadir"
 )
 
 // Lifetime of a development certificate. It is looked at when the broker starts, so the life is long and the
@@ -35,7 +37,7 @@ type certificate struct {
 	pem    []byte           // the chain in PEM, without the key
 	file   string           // absolute path of a file with pem
 	origin string           // for people: "development, valid until ..." or the configured file
-	first  *tls.Certificate // see charter.First
+	first  *tls.Certificate // see charter.StandalonePEM
 }
 
 // shownTo returns what a client is shown.
@@ -123,7 +125,7 @@ func developmentCertificate(dir string, names devCertNames, now time.Time) (*cer
 }
 
 func certUnusable(dir string, err error) error {
-	return fmt.Errorf("the development certificate cannot be kept in %s: %w; make that directory writable for this user, or set tls_cert and tls_key", dir, plain(err))
+	return fmt.Errorf("the development certificate cannot be kept in %s: %w; make that directory writable for this user, or set tls_cert and tls_key", dir, datadir.Cause(err))
 }
 
 // stillGood reports whether a certificate found on disk serves for names at least devCertMargin longer.
@@ -172,10 +174,10 @@ func makeCertificate(certFile, keyFile string, names devCertNames, now time.Time
 	if err != nil {
 		return err
 	}
-	if err := writeFileSync(keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600); err != nil {
+	if err := datadir.WriteFileAtomic(keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600); err != nil {
 		return err
 	}
-	return writeFileSync(certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o644)
+	return datadir.WriteFileAtomic(certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o644)
 }
 
 // chainPEM encodes the certificates of a pair, without its key.
@@ -189,11 +191,17 @@ func chainPEM(pair tls.Certificate) []byte {
 
 // exportCertificate writes the PEM that clients need to the path of tls_cert_export.
 func exportCertificate(file string, content []byte) error {
-	if sameContent(file, content) {
+	if fileHasContent(file, content) {
 		return nil
 	}
-	if err := writeFileSync(file, content, 0o644); err != nil {
-		return fmt.Errorf("tls_cert_export is %q, which cannot be written: %w; give a path in a directory that this user can write", file, plain(err))
+	if err := datadir.WriteFileAtomic(file, content, 0o644); err != nil {
+		return fmt.Errorf("tls_cert_export is %q, which cannot be written: %w; give a path in a directory that this user can write", file, datadir.Cause(err))
 	}
 	return nil
+}
+
+// fileHasContent reports whether the file at path exists and holds exactly content.
+func fileHasContent(path string, content []byte) bool {
+	stored, err := os.ReadFile(path)
+	return err == nil && bytes.Equal(stored, content)
 }

@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/shard"
 	"felix/client"
 )
 
@@ -128,7 +127,7 @@ func TestTwoBrokersOnOneDirectory(t *testing.T) {
 		b.Close()
 		t.Fatal("a second broker started")
 	}
-	for _, want := range []string{dir, fmt.Sprintf("(pid %d)", os.Getpid()), "give this one a directory of its own"} {
+	for _, want := range []string{dir, fmt.Sprintf("(pid %d)", os.Getpid()), "use a different directory"} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("%q lacks %q", err, want)
 		}
@@ -209,62 +208,6 @@ func TestDamagedLogStarts(t *testing.T) {
 	}
 }
 
-// TestDamageUnderABroker damages a record that was written: the read that finds it is told so, and so is the operator, until the
-// record is given up.
-func TestDamageUnderABroker(t *testing.T) {
-	b := mustStart(t, Config{Cores: 1})
-	ctx, c := testContext(t), mustDial(t, b)
-	for i := range 3 {
-		if _, err := c.Publish(ctx, "orders", fmt.Appendf(nil, "the record with number %d", i)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for name, content := range logFiles(t, b.DataDir()) {
-		if at := bytes.Index(content, []byte("the record with number 1")); at >= 0 {
-			file, err := os.OpenFile(name, os.O_WRONLY, 0)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if _, err = file.WriteAt([]byte("T"), int64(at)); err != nil {
-				t.Fatal(err)
-			}
-			file.Close()
-		}
-	}
-	log := &lockedBuffer{}
-	w := &watchdog{logger: log.logger(), stalled: map[string]stall{}}
-	last := snapshot{}
-	listed := func(want int) {
-		t.Helper()
-		now := snapshot{damage: b.snapshot().damage}
-		w.compare(last, now)
-		last = now
-		if list := w.stalls(); len(list) != want ||
-			want > 0 && !strings.HasPrefix(list[0].text,
-				"shard 0 of stream default/default/orders: offsets [1, 2) are corrupt") {
-			t.Errorf("%v, want %d", list, want)
-		}
-	}
-	listed(0)
-	for range 2 {
-		if _, err := c.ReadPage(ctx, "orders", 0, 1, client.ReadOptions{}); !errors.Is(err, client.ErrStorage) || !strings.Contains(err.Error(), "shard 0 of stream default/default/orders") {
-			t.Errorf("the damaged record: %v", err)
-		}
-		listed(1)
-	}
-	s, err := b.Catalog().Stream(DefaultName, DefaultName, "orders")
-	if err == nil {
-		err = s.Shards[0].TrimOffCore(ctx, 2, shard.AnyTime)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	listed(0)
-	if text := log.String(); strings.Count(text, "are corrupt") != 1 || strings.Count(text, "no longer kept") != 1 || w.damages.Load() != 1 {
-		t.Errorf("log: %s", text)
-	}
-}
-
 // TestStorageStats publishes to a durable stream and looks at what the lanes count.
 func TestStorageStats(t *testing.T) {
 	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0"})
@@ -283,7 +226,7 @@ func TestStorageStats(t *testing.T) {
 	for i, lane := range s.Lanes {
 		batches += lane.Batches
 		syncs += lane.Syncs
-		if lane.ID != uint64(i) || lane.Backend == "" || lane.Segments == 0 || lane.Failed != nil || lane.Recovery <= 0 || lane.ZeroedGroups > lane.Groups {
+		if lane.ID != uint64(i) || lane.Backend == "" || lane.Segments == 0 || lane.Failed != nil || lane.RecoveryDuration <= 0 || lane.ZeroedGroups > lane.Groups {
 			t.Errorf("lane %d: %+v", i, lane)
 		}
 	}
@@ -364,8 +307,8 @@ func TestCoreCounts(t *testing.T) {
 	var before map[string][]byte
 	for round, cores := range []int{4, 1, 6} {
 		b := mustStart(t, Config{DataDir: dir, Cores: cores, Log: Log{SegmentBytes: 1 << 20}})
-		if len(b.store.lanes) != 4 {
-			t.Errorf("%d lanes with %d cores", len(b.store.lanes), cores)
+		if len(b.store.StandaloneLaneIDs()) != 4 {
+			t.Errorf("%d lanes with %d cores", len(b.store.StandaloneLaneIDs()), cores)
 		}
 		c := mustDial(t, b)
 		// Each round adds a stream, and every one is on all lanes.

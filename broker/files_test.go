@@ -64,7 +64,7 @@ func TestFiles(t *testing.T) {
 			if !strings.Contains(err.Error(), file) {
 				t.Errorf("%q does not name %s", err, file)
 			}
-			return "refused"
+			return "rejected"
 		}
 		defer b.Close()
 		if _, err := b.Catalog().Stream(DefaultName, DefaultName, "last"); err != nil {
@@ -89,26 +89,26 @@ func TestFiles(t *testing.T) {
 		}
 		warnings := strings.Join(faultTexts(b), "\n")
 		if lost == 0 && warnings == "" {
-			return "whole"
+			return "intact"
 		}
 		if said += warnings; lost == 0 || lost == records || !strings.Contains(said, filepath.Base(file)) {
 			t.Errorf("%d records are lost, and nothing names the file: %s", lost, said)
 		}
-		return "partly"
+		return "partial"
 	}
 
-	text, err := os.ReadFile("doc.go")
+	text, err := os.ReadFile("inner/datadir/doc.go")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, table, _ := strings.Cut(string(text), "missing  empty    cut      changed  another's\n")
+	_, table, _ := strings.Cut(string(text), "missing   empty     truncated flipped   foreign\n")
 	table, _, _ = strings.Cut(table, "//\n")
 	listed := map[string]bool{}
 	for row := range strings.Lines(table) {
 		cells := strings.Fields(row)[1:]
 		file := name(cells[0])
 		listed[file] = true
-		for i, fault := range []string{"missing", "empty", "cut", "changed", "another's"} {
+		for i, fault := range []string{"missing", "empty", "truncated", "flipped", "foreign"} {
 			if cells[i+1] == "-" {
 				continue
 			}
@@ -122,16 +122,16 @@ func TestFiles(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if fault == "missing" || fault == "another's" || info.IsDir() {
+				if fault == "missing" || fault == "foreign" || info.IsDir() {
 					if err := os.RemoveAll(path); err != nil {
 						t.Fatal(err)
 					}
 				}
 				switch {
 				case fault == "missing":
-				case fault == "another's" && info.IsDir():
+				case fault == "foreign" && info.IsDir():
 					err = os.CopyFS(path, os.DirFS(filepath.Join(other, file)))
-				case fault == "another's":
+				case fault == "foreign":
 					var content []byte
 					if content, err = os.ReadFile(filepath.Join(other, file)); err == nil {
 						err = os.WriteFile(path, content, info.Mode())
@@ -146,7 +146,7 @@ func TestFiles(t *testing.T) {
 					switch {
 					case fault == "empty":
 						content = nil
-					case fault == "cut":
+					case fault == "truncated":
 						content = content[:len(content)/2]
 					case len(content) > 0:
 						content[len(content)/2] ^= 0x10
@@ -161,7 +161,7 @@ func TestFiles(t *testing.T) {
 				if got != cells[i+1] {
 					t.Errorf("%s, doc.go says %s", got, cells[i+1])
 				}
-				if after, _ := os.ReadFile(path); got == "refused" && !bytes.Equal(after, before) {
+				if after, _ := os.ReadFile(path); got == "rejected" && !bytes.Equal(after, before) {
 					t.Errorf("a refused start has changed %s from %d to %d bytes", file, len(before), len(after))
 				}
 			})

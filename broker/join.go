@@ -12,7 +12,6 @@ import (
 	"maps"
 	"net"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -20,6 +19,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
+	"felix/broker/inner/datadir"
 	"felix/core"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
@@ -59,7 +59,7 @@ type welcome struct {
 	Member, Used bool   // of who answers
 	Wait         string // why to knock again
 	Refusal      string
-	Charter      *charter
+	Charter      *datadir.ClusterIdentity
 	Catalog      json.RawMessage
 }
 
@@ -96,7 +96,7 @@ func (m *membership) Invite(auto bool) (made api.Invitation, err error) {
 	}
 	made = api.Invitation{
 		ID: rand.Text(), State: api.InvitationOpen, Expires: now.Add(invitationLife).UTC(), Addr: m.addr,
-		CAFingerprint: peer.Fingerprint(m.charter.Authority.Cert),
+		CAFingerprint: peer.Fingerprint(m.charter.CACert),
 	}
 	v := &invitation{made, []byte(rand.Text()), auto}
 	m.invitations[v.ID] = v
@@ -128,7 +128,7 @@ func (d *door) Secret(ticket string) ([]byte, error) {
 		if d.node.Load() == nil {
 			return nil, errors.New("it is starting, or does not belong to a cluster")
 		}
-		return d.charter.refetchSecret(), nil
+		return d.charter.RefetchSecret(), nil
 	}
 	if ticket == "" && d.secret == nil {
 		return nil, errors.New("it has no cluster_secret_file; give all brokers the same, or use `felix cluster invite`")
@@ -209,7 +209,7 @@ func (d *door) OnAuthFailure(from string, body []byte) {
 		if old := v.Node(id); old.Name == k.Node.Name || old.Addr == k.Node.Addr {
 			hosts, _ := net.DefaultResolver.LookupHost(ctx, advertiseHost(old.Addr)) // else it is only known to be gone
 			if slices.Contains(hosts, advertiseHost(from)) {
-				d.b.monitor.emptied.Store(old.Name, true)
+				d.b.monitor.MarkDataLost(old.Name)
 			}
 		}
 	}
@@ -251,7 +251,7 @@ func (d *door) admit(ctx context.Context, n *cluster.Node, k *knock, from string
 	(*membership)(d).savePeers()
 	w.Charter, w.Catalog = new(d.charter), d.b.catalog.Snapshot()
 	nodes := d.b.catalog.Layout().Nodes
-	w.Charter.Node = nodes[slices.IndexFunc(nodes, func(o placement.Node) bool { return o.KeyFingerprint == k.Node.KeyFingerprint })].ID
+	w.Charter.NodeID = nodes[slices.IndexFunc(nodes, func(o placement.Node) bool { return o.KeyFingerprint == k.Node.KeyFingerprint })].ID
 	return nil
 }
 
@@ -277,15 +277,15 @@ func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 	if err != nil || member || c.Join == "" && c.Peers == "" {
 		return asBefore, err
 	}
-	j, state, err := loadJournal(m.b.dir.meta("catalog.journal"))
+	j, state, err := m.b.dir.LoadJournal()
 	if err != nil {
 		return asBefore, err
 	}
-	defer j.close()
+	defer j.Close()
 	if state.Layout() != nil {
 		return asBefore, nil
 	}
-	m.used = state.Used() || state.Revision() == 0 && hasRecords(filepath.Join(m.b.dir.path, "lanes"))
+	m.used = state.Used() || state.Revision() == 0 && m.b.dir.MayHaveRecords()
 	if err := m.listen(""); err != nil {
 		return asBefore, err
 	}
@@ -306,23 +306,11 @@ func (m *membership) enter(ctx context.Context) (how entrance, err error) {
 		return asBefore, fmt.Errorf("read the catalog of the cluster: %w", err)
 	}
 	m.charter = *w.Charter
-	if err := m.keepCharter(); err != nil {
+	if err := m.b.dir.WriteClusterIdentity(m.charter); err != nil {
 		return asBefore, err
 	}
-	if err := os.RemoveAll(j.endPath()); err != nil {
-		return asBefore, m.b.dir.unusable(err)
-	}
-	m.b.log.Info("cluster: this broker has joined", "cluster", m.charter.ID)
-	return joined, j.replace(state.SnapshotEntries())
-}
-
-// hasRecords says whether lanes may have something, whatever became of their catalog.
-func hasRecords(root string) bool {
-	ids, _ := laneIDs(root) // none without a directory
-	return slices.ContainsFunc(ids, func(id uint64) bool {
-		_, records, err := inspectLane(root, id)
-		return err != nil || records > 0
-	})
+	m.b.log.Info("cluster: this broker has joined", "cluster", m.charter.ClusterID)
+	return joined, j.Reset(state)
 }
 
 // persist tries until there is nothing to wait for.
@@ -371,7 +359,7 @@ func (m *membership) findPass(ctx context.Context) (_ *peer.JoinToken, wait stri
 			listed = true
 		case w.Used && m.used:
 			return nil, "", fmt.Errorf("the peer %s has data of its own, and so has this broker in %s; a cluster grows from "+
-				"one broker: start the others with empty data directories", addr, m.b.dir.path)
+				"one broker: start the others with empty data directories", addr, m.b.dir.Path())
 		case w.Used || !m.used && key < own:
 			wait = cmp.Or(wait, "the peer "+addr+" is to found the cluster")
 		}
@@ -390,7 +378,7 @@ func readToken(file string) (pass *peer.JoinToken, err error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("join is %q, which cannot be read: %w; give the file that `felix cluster invite` has written",
-			file, plain(err))
+			file, datadir.Cause(err))
 	}
 	text, ok := bytes.CutPrefix(bytes.TrimSpace(text), []byte(tokenPrefix))
 	text, err = base64.RawURLEncoding.AppendDecode(nil, text)
@@ -406,7 +394,7 @@ func readToken(file string) (pass *peer.JoinToken, err error) {
 func (m *membership) knock(ctx context.Context, pass peer.JoinToken) (w *welcome, wait string, err error) {
 	if m.used {
 		return nil, "", fmt.Errorf("%s has streams or identities of its own, which the cluster at %s would not have; join "+
-			"with an empty data directory, or invite the others from this broker", m.b.dir.path, pass.Addr)
+			"with an empty data directory, or invite the others from this broker", m.b.dir.Path(), pass.Addr)
 	}
 	w = new(welcome)
 	switch _, err = m.mesh.Join(ctx, pass, knock{new(m.record()), cluster.Version}, w); {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/inner/datadir"
 	"felix/client"
 	"felix/wal"
 	"felix/wal/record"
@@ -112,7 +113,7 @@ func TestLostLane(t *testing.T) {
 	}
 	_, gone, _ := LogShard(log.Shards[0].Shard)
 
-	whole := refused("0:0", "names no lane")
+	whole := refused("0:0", "no such lane")
 	remove(lane)
 	first := refused("", "lane 0 is missing")
 	if whole != "" || !strings.HasPrefix(first, "0:") {
@@ -125,7 +126,7 @@ func TestLostLane(t *testing.T) {
 
 	b = start(first)
 	if warnings := strings.Join(faultTexts(b), "\n"); !strings.Contains(warnings,
-		fmt.Sprintf("lane 0 was lost, with all records until then of shard %d of stream default/default/orders", gone)) {
+		fmt.Sprintf("lane 0 was lost, with all earlier records of shard %d of stream default/default/orders", gone)) {
 		t.Errorf("/ready warns of %q", warnings)
 	}
 	// The start is undone as if it had been cut short before the catalog had the loss: it can be repeated.
@@ -185,7 +186,7 @@ func TestLostLane(t *testing.T) {
 	if warnings := faultTexts(b); len(warnings) > 0 {
 		t.Errorf("/ready warns of %q", warnings)
 	}
-	if lost := b.Stats().Lanes[0].Lost; lost != 1 {
+	if lost := b.Stats().Lanes[0].Losses; lost != 1 {
 		t.Errorf("lane 0 was lost %d times", lost)
 	}
 	publish(b)
@@ -221,5 +222,5 @@ func TestLostLane(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused(lossName(0, log.LogID), "lane 0 is not lost")
+	refused(datadir.LossName(0, log.LogID), "lane 0 is not lost")
 }

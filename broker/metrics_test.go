@@ -7,12 +7,11 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/inner/monitor"
 	"felix/broker/inner/shard"
 )
 
@@ -59,7 +58,7 @@ func crowded(t testing.TB, streams int) *Broker {
 			{Op: shard.GroupSeek, Group: "mail"}, {Op: shard.GroupSeek, Group: "mail"},
 		}))
 	}
-	await(t, "a measurement", func() bool { return len(b.monitor.report().Streams) >= streams })
+	await(t, "a measurement", func() bool { return len(b.monitor.LocalReport().Streams) >= streams })
 	return b
 }
 
@@ -92,54 +91,16 @@ func BenchmarkMetricsOf10000Streams(b *testing.B) {
 	}
 }
 
-func TestScrapeOutlastsADiskThatHangs(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var reads atomic.Int32
-		turn, disk, emitted := make(chan struct{}, 1), make(chan struct{}), 0
-		read := func(emit emitter) { reads.Add(1); <-disk; emit("x", 1) }
-		scrape := func() { collectInTime(turn, read, func(string, float64) { emitted++ }) }
-		scrape()
-		scrape()
-		close(disk)
-		if scrape(); reads.Load() != 2 || emitted != 1 {
-			t.Errorf("%d reads, %d samples", reads.Load(), emitted)
-		}
-	})
-}
-
-func TestScrapeTellsProblemsWithoutTheLog(t *testing.T) {
-	t.Parallel()
-	b := crowded(t, 1)
-	const fromLog = "\nfelix_group_oldest_timestamp_seconds{"
-	await(t, "cores with time", func() bool { return strings.Contains(metricsOf(b), fromLog) })
-	for range cap(b.scraping) { // as scrapes do that hang on the disk
-		b.scraping <- struct{}{}
-	}
-	if text := metricsOf(b); strings.Contains(text, fromLog) || !strings.Contains(text, "\nfelix_problem{") {
-		t.Error("the scrape has read the log, or lacks the problems")
-	}
-}
-
-func TestMetricsMergeTheRest(t *testing.T) {
-	streams := slices.Repeat([]health.Stream{{Traffic: health.Traffic{InRecordsPerSec: 2, Lag: 7}}}, health.MaxBusiestStreams+3)
-	got := map[string]float64{}
-	trafficMetrics(streams, func(series string, value float64) { got[series] = value })
-	const rest = `{tenant="_overflow",namespace="_overflow",stream="_overflow"}`
-	if got["felix_stream_in_records_per_second"+rest] != 6 || got["felix_stream_lag_seconds"+rest] != 7 {
-		t.Errorf("want the sum of rates and the longest time: %v", got)
-	}
-}
-
 // everySample returns what a cluster in trouble emits, and a broker with contents that has drained.
-func everySample(t *testing.T) (set sampleSet) {
+func everySample(t *testing.T) (set monitor.SampleSet) {
 	f := newFleet(t, "a", "b")
 	f.fill(f.dial("a"), 0, 1)
 	f.stop("b")
 	b := crowded(t, 1)
 	f.must(b.Drain(f.ctx))
 	await(t, "a stream with trouble, and cores with time", func() bool {
-		set = f.brokers["a"].samples()
-		maps.Copy(set, b.samples())
+		set = f.brokers["a"].monitor.Collect()
+		maps.Copy(set, b.monitor.Collect())
 		return set["felix_cluster_stream_unhealthy_shards"] != nil && set["felix_cache_bytes"] != nil
 	})
 	return set
@@ -148,19 +109,19 @@ func everySample(t *testing.T) (set sampleSet) {
 // metricsDocument lists the table with the labels that brokers emit. It fails for a row that nothing emits, and for a
 // series of ours without a row.
 func metricsDocument(t *testing.T) string {
-	set, text := everySample(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, maxShardMetrics, maxGroupMetrics,
-		maxCacheMetrics)
-	for _, section := range allMetrics {
-		text += "\n## " + section.subject + "\n\n| metric | labels | type | unit | what it is |\n|---|---|---|---|---|\n"
-		for _, f := range section.families {
-			samples := set.take(f)
-			if len(samples) == 0 && !strings.HasPrefix(f.name, "process_io_") { // not every kernel counts these
-				t.Errorf("nothing emits %s, or it has two rows", f.name)
+	set, text := everySample(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, monitor.MaxLabeledShards,
+		monitor.MaxLabeledGroupShards, monitor.MaxLabeledCaches)
+	for _, section := range monitor.MetricSections {
+		text += "\n## " + section.Title + "\n\n| metric | labels | type | unit | what it is |\n|---|---|---|---|---|\n"
+		for _, f := range section.Families {
+			samples := set.Remove(f)
+			if len(samples) == 0 && !strings.HasPrefix(f.Name, "process_io_") { // not every kernel counts these
+				t.Errorf("nothing emits %s, or it has two rows", f.Name)
 			}
-			if f.help == "" || f.unit == "" || (f.kind == counter) != strings.HasSuffix(f.name, "_total") {
+			if f.Help == "" || f.Unit == "" || (f.Type == "counter") != strings.HasSuffix(f.Name, "_total") {
 				t.Errorf("%+v needs help, a unit, and _total if and only if it is a counter", f)
 			}
-			text += fmt.Sprintf("| `%s` | %s | %s | %s | %s |\n", f.name, labelsOf(samples), f.kind, f.unit, f.help)
+			text += fmt.Sprintf("| `%s` | %s | %s | %s | %s |\n", f.Name, labelsOf(samples), f.Type, f.Unit, f.Help)
 		}
 	}
 	for name := range set {
@@ -172,11 +133,11 @@ func metricsDocument(t *testing.T) string {
 }
 
 // labelsOf lists the labels of samples, with their values where these are a few words of ours.
-func labelsOf(samples []sample) string {
+func labelsOf(samples []monitor.Sample) string {
 	var names []string
 	values, label := map[string][]string{}, regexp.MustCompile(`(\w+)="([^"]*)"`)
 	for _, s := range samples {
-		for _, found := range label.FindAllStringSubmatch(s.series, -1) {
+		for _, found := range label.FindAllStringSubmatch(s.Series, -1) {
 			if values[found[1]] == nil {
 				names = append(names, found[1])
 			}
@@ -208,3 +169,23 @@ and up to 40 more for each further core. It names:
 Problems are found in all streams, named or not, and ~felix top~ lists all. Rates by stream are gauges of the last
 seconds, since a counter of ~_overflow~ would jump whenever a stream joins or leaves it.
 `, "~", "`")
+
+func TestSubscriptionMetrics(t *testing.T) {
+	b, err := Start(t.Context(), Config{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer b.Close()
+	var text strings.Builder
+	b.WriteMetrics(&text)
+	for _, state := range []string{"joining", "live", "catching_up", "blocked", "blocked_by_peer", "ended"} {
+		if line := fmt.Sprintf("felix_subscriptions_by_state{state=%q} 0\n", state); !strings.Contains(text.String(), line) {
+			t.Errorf("no line %s", line)
+		}
+	}
+	for _, line := range []string{"felix_sub_lag_records_max 0\n", "felix_sub_watchdog_stalls_total 0\n", "felix_sub_lagged_total 0\n"} {
+		if !strings.Contains(text.String(), line) {
+			t.Errorf("no line %s", line)
+		}
+	}
+}

@@ -11,10 +11,8 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/inner/shard"
 	"felix/client"
 	"felix/core"
-	"felix/wal"
 )
 
 // perf/harness/faults makes every fault. These are the ones that it cannot make, and one that needs no root.
@@ -72,7 +70,7 @@ func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	}
 	since := awaitProblem(t, b, health.SubscriberLag, true).Since
 	years.Store(1)
-	if p := awaitProblem(t, b, health.ClockSkew, true); p.Broker != "b" || b.monitor.newest().Metrics["lag"] > 600 {
+	if p := awaitProblem(t, b, health.ClockSkew, true); p.Broker != "b" || b.monitor.LatestStatus().Metrics["lag"] > 600 {
 		t.Errorf("%+v", b.Problems())
 	}
 	years.Store(0)
@@ -96,33 +94,5 @@ func TestStrangerChoosesNoWordsOfAProblem(t *testing.T) {
 	if p := awaitProblem(t, b, health.ClientRejected, true); p.Tenant != "" ||
 		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was rejected") {
 		t.Errorf("%q, of tenant %q", p.Text, p.Tenant)
-	}
-}
-
-func TestLossIsForecastByTheNearerRetention(t *testing.T) {
-	for kept, want := range map[wal.Retention]health.Seconds{
-		{}: 0, {MaxBytes: 100_000}: 90, {MaxAge: time.Hour}: 3580, {MaxAge: time.Minute, MaxBytes: 100_000}: 40,
-	} {
-		reading := shard.TrafficSample{Contents: wal.Contents{Records: 500, Bytes: 50_000}, Retention: kept}
-		stands := health.Subscriber{LagRecords: 100, Lag: 20, ArrivalRate: 10}
-		s := sighting{stands, new(cursor), &measuredShard{reading: &reading}}
-		if s.forecastLoss(1); s.TimeToLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {
-			t.Errorf("%+v: loses in %v, and needs %d bytes", kept, s.TimeToLoss, s.RequiredRetentionBytes)
-		}
-	}
-}
-
-func BenchmarkMeasure10000Streams(b *testing.B) {
-	broker, err := Start(b.Context(), Config{})
-	for i := 0; i < 10_000 && err == nil; i++ {
-		err = broker.CreateStream(b.Context(), StreamConfig{Name: fmt.Sprint("s", i)})
-	}
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer broker.Close()
-	b.ReportAllocs()
-	for g := (trafficGauge{b: broker}); b.Loop(); {
-		g.measure()
 	}
 }

@@ -30,7 +30,7 @@ func TestIdempotentPublisherThroughAFullQueue(t *testing.T) {
 	}
 	wantRecords(t, ctx, c, "orders", sent)
 	if s := b.Stats(); s.PublishRecords != uint64(sent) || s.WaitersAdmitted != s.SlotsFreedWhileWaiting || s.SlotsInUse != 0 || s.SlotsWaiting != 0 {
-		t.Errorf("%d sent; %+v", sent, s.Stats)
+		t.Errorf("%d sent; %+v", sent, s.ServerStats)
 	}
 }
 

@@ -63,7 +63,7 @@ func TestRebuildCatalog(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Close()
-	if _, err := RebuildCatalog(dir, true); err == nil || !strings.Contains(err.Error(), "another running broker") {
+	if _, err := RebuildCatalog(dir, true); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
 		t.Errorf("beside a broker: %v", err)
 	}
 	if err := b.Close(); err != nil {
@@ -77,8 +77,8 @@ func TestRebuildCatalog(t *testing.T) {
 	newest := gone.ID
 	for round, lose := range []func(content []byte) []byte{
 		func([]byte) []byte { return nil },
-		func(c []byte) []byte { c[60] ^= 1; return append(c, c[len(journalHead):]...) },
-		func([]byte) []byte { return []byte(journalHead) },
+		func(c []byte) []byte { c[60] ^= 1; return append(c, c[len(journalHeader):]...) },
+		func([]byte) []byte { return []byte(journalHeader) },
 	} {
 		content, err := os.ReadFile(path)
 		if err != nil {
@@ -108,8 +108,8 @@ func TestRebuildCatalog(t *testing.T) {
 				names = append(names, name)
 			}
 			want := fmt.Sprintf("shop/default/orders 3/0, default/default/empty 1/0, cache default/, default/default/first-use 1/%d, default/default/committed 1/1", round+1)
-			if got := strings.Join(names, ", "); !strings.HasPrefix(got, want) || len(names) != 5+round || r.Nameless != nil {
-				t.Errorf("round %d: %s, want %s; %+v", round, got, want, r.Nameless)
+			if got := strings.Join(names, ", "); !strings.HasPrefix(got, want) || len(names) != 5+round || r.Unnamed != nil {
+				t.Errorf("round %d: %s, want %s; %+v", round, got, want, r.Unnamed)
 			}
 			if now, _ := os.ReadFile(path); dryRun != (string(now) == string(lost)) {
 				t.Errorf("round %d: with dryRun %v the journal is %d bytes, was %d", round, dryRun, len(now), len(lost))

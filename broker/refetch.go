@@ -6,14 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
+	"felix/broker/inner/datadir"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
@@ -33,8 +34,6 @@ const (
 	refetchWait = time.Minute
 	// revisionWait limits how long a peer waits for the required revision before it responds.
 	revisionWait = time.Second
-	// peersFile in meta/ lists the members' peer addresses, for when the catalog cannot be read.
-	peersFile = "peers"
 )
 
 // A catalogRequest asks a peer for a snapshot of its catalog.
@@ -49,12 +48,6 @@ type catalogResponse struct {
 	Catalog json.RawMessage `json:",omitempty"`
 	Error   string          `json:",omitempty"`
 	Final   bool            `json:",omitempty"` // a retry cannot succeed
-}
-
-// refetchSecret returns the secret that both sides of a catalog request prove.
-func (c *charter) refetchSecret() []byte {
-	secret := derive(string(c.Secret), "refetch catalog")
-	return secret[:]
 }
 
 // serveCatalog handles a catalogRequest from the holder of a key. The cluster's secret alone is not
@@ -97,31 +90,26 @@ func (m *membership) savePeers() {
 	for _, node := range m.b.catalog.Layout().CurrentNodes() {
 		addrs[node.ID] = node.Addr
 	}
-	text, _ := json.Marshal(addrs) // numbers and strings always encode
-	if string(text) == m.savedPeers {
+	if maps.Equal(addrs, m.savedPeers) {
 		return
 	}
-	path := m.b.dir.meta(peersFile)
-	err := writeChecksummed(path, text, 0o600)
+	err := m.b.dir.WritePeers(addrs)
 	if err == nil {
-		m.savedPeers = string(text)
+		m.savedPeers = addrs
 	} else if !m.savingPeersFailed {
-		m.b.log.Warn("cluster: the peer addresses were not saved", "file", path, "error", err)
+		m.b.log.Warn("cluster: the peer addresses were not saved", "file", m.b.dir.MetaPath(datadir.PeersFile),
+			"error", err)
 	}
 	m.savingPeersFailed = err != nil
 }
 
 // knownAddrs returns this member's last peer address, if known, and where its peers may be.
 func (m *membership) knownAddrs() (own string, others []string) {
-	var saved map[cluster.NodeID]string
-	text, err := readChecksummed(m.b.dir.meta(peersFile))
-	if err == nil {
-		err = json.Unmarshal(text, &saved)
-	}
+	saved, err := m.b.dir.ReadPeers()
 	if err != nil {
 		m.b.log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
 	}
-	own = saved[m.charter.Node]
+	own = saved[m.charter.NodeID]
 	others = m.b.config.Cluster.peers()
 	for _, addr := range saved {
 		others = append(others, addr)
@@ -133,34 +121,15 @@ func (m *membership) knownAddrs() (own string, others []string) {
 	return own, slices.DeleteFunc(slices.Compact(others), func(addr string) bool { return addr == own })
 }
 
-// checkCatalog reads the journal and reports whether it is the intact catalog of a cluster member.
-func (d *dataDir) checkCatalog() (member bool, err error) {
-	j, state, err := loadJournal(d.meta("catalog.journal"))
-	if err != nil {
-		return false, err
-	}
-	defer j.close()
-	if err := j.checkEnd(state.Revision()); err != nil {
-		return false, err
-	}
-	// A first join that was interrupted leaves no journal either, but it has created no lanes.
-	lanes, _ := os.ReadDir(filepath.Join(d.path, "lanes"))
-	if state.Revision() == 0 && len(lanes) > 0 {
-		err := fmt.Errorf("the catalog %s is missing or empty; restore it from a backup", j.path)
-		return false, corruptCatalogError{err}
-	}
-	return state.Layout() != nil, nil
-}
-
 // recoverCatalog reports whether the data directory belongs to a cluster member. If that member's
 // catalog is corrupt, it first fetches the catalog from a peer, which blocks for up to refetchWait.
 func (m *membership) recoverCatalog(ctx context.Context) (member bool, err error) {
 	dir := m.b.dir
-	if _, err := os.Stat(dir.meta("cluster")); errors.Is(err, fs.ErrNotExist) {
+	if _, err := os.Stat(dir.MetaPath(datadir.ClusterFile)); errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
-	member, corruption := dir.checkCatalog()
-	if !errors.As(corruption, new(corruptCatalogError)) {
+	member, corruption := dir.CheckMemberCatalog()
+	if !errors.As(corruption, new(datadir.CorruptCatalogError)) {
 		return member, corruption
 	}
 	if err := m.refetchCatalog(ctx, corruption); err != nil {
@@ -172,11 +141,11 @@ func (m *membership) recoverCatalog(ctx context.Context) (member bool, err error
 // refetchCatalog replaces the corrupt journal with a peer's snapshot, and keeps the corrupt file.
 func (m *membership) refetchCatalog(ctx context.Context, corruption error) error {
 	dir := m.b.dir
-	if err := m.readCharter(); err != nil {
-		return m.unreadable("cluster", err)
+	if err := m.loadIdentity(); err != nil {
+		return m.unreadable(datadir.ClusterFile, err)
 	}
-	if _, err := os.Stat(dir.meta("node-key")); err != nil {
-		return m.unreadable("node-key", err) // listen must not generate another key
+	if _, err := os.Stat(dir.MetaPath(datadir.NodeKeyFile)); err != nil {
+		return m.unreadable(datadir.NodeKeyFile, err) // listen must not generate another key
 	}
 	own, addrs := m.knownAddrs()
 	if len(addrs) == 0 {
@@ -186,8 +155,7 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 	if err := m.listen(own); err != nil {
 		return err
 	}
-	j := &journal{path: dir.meta("catalog.journal")}
-	minRevision, _ := j.readEnd() // 0 if catalog.end is lost too
+	minRevision := dir.LastRevision() // 0 if catalog.end is lost too
 	m.b.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
 
 	ctx, cancel := context.WithTimeout(ctx, refetchWait)
@@ -206,17 +174,9 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 		return err
 	}
 
-	kept, err := keepOld(j.path)
+	kept, err := dir.ReplaceCatalog(state)
 	if err != nil {
-		return dir.unusable(err)
-	}
-	// A crash between the two writes is safe: the next start finds the journal ahead of catalog.end,
-	// or fetches the catalog again.
-	if _, err := writeJournal(j.path, state.SnapshotEntries()); err != nil {
-		return dir.unusable(err)
-	}
-	if err := writeFileSync(j.endPath(), endLine(state.Revision()), 0o600); err != nil {
-		return dir.unusable(err)
+		return err
 	}
 	m.b.log.Warn("cluster: the catalog was fetched from a peer",
 		"revision", state.Revision(), "corrupt_journal", kept)
@@ -227,11 +187,11 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 func (m *membership) fetchFromAny(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, wait string, err error) {
-	request := catalogRequest{Member: m.charter.Node, Version: cluster.Version, MinRevision: minRevision}
+	request := catalogRequest{Member: m.charter.NodeID, Version: cluster.Version, MinRevision: minRevision}
 	pass := peer.JoinToken{
 		Ticket:               refetchTicket,
-		Secret:               m.charter.refetchSecret(),
-		AuthorityFingerprint: peer.Fingerprint(m.charter.Authority.Cert),
+		Secret:               m.charter.RefetchSecret(),
+		AuthorityFingerprint: peer.Fingerprint(m.charter.CACert),
 	}
 	var reasons []string
 	for _, addr := range addrs {

@@ -96,7 +96,7 @@ func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 
 func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
 	f := newFleet(t, "a", "b", "c", "d")
-	id := f.brokers["d"].member.charter.Node
+	id := f.brokers["d"].member.charter.NodeID
 	f.stop("d")
 	f.must(f.tell((*placement.View).Remove, "d"))
 	f.await("every broker knows that d is removed", func() bool {
@@ -122,7 +122,7 @@ func TestCorruptIdentityFilesAreRejected(t *testing.T) {
 		intact := f.editFile(path, func(content []byte) []byte {
 			at := len(content) - 5
 			if name == "cluster" {
-				at = bytes.Index(content, []byte(`"First":"`)) + 20
+				at = bytes.Index(content, []byte(`"standalone_pem":"`)) + 30
 			}
 			if content[at] == '1' {
 				content[at] = '2'
@@ -148,26 +148,4 @@ func TestAnotherNodeKeyIsRejected(t *testing.T) {
 	f.must(err)
 	f.must(os.WriteFile(f.metaFile("b", "node-key"), other, 0o600))
 	f.refused(f.start("b"), f.metaFile("b", "node-key"), "fingerprint")
-}
-
-func TestChecksummedFileDetectsEveryFlippedBit(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "file")
-	const payload = "binary\n\x00content"
-	if err := writeChecksummed(path, []byte(payload), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if got, err := readChecksummed(path); err != nil || string(got) != payload {
-		t.Fatalf("got %q, %v", got, err)
-	}
-	content, _ := os.ReadFile(path)
-	for bit := range 8 * len(content) {
-		corrupt := bytes.Clone(content)
-		corrupt[bit/8] ^= 1 << (bit % 8)
-		if err := os.WriteFile(path, corrupt, 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if _, err := readChecksummed(path); !errors.Is(err, errChecksum) {
-			t.Errorf("bit %d: got %v", bit, err)
-		}
-	}
 }

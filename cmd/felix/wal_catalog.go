@@ -38,7 +38,7 @@ func (a *app) walCatalogRebuildCommand() *cobra.Command {
 				return a.printData(r)
 			}
 			var rows [][]string
-			for _, s := range append(r.Streams, r.Nameless...) {
+			for _, s := range append(r.Streams, r.Unnamed...) {
 				name := s.Path
 				switch {
 				case name == "":

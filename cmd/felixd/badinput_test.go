@@ -122,10 +122,10 @@ func TestBadInput(t *testing.T) {
 		}, "meta/catalog.journal", []string{"fold_stream", "restore the journal from a backup, or start the version that wrote it"}},
 		{"a damaged catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte { c[40] ^= 1; return c })
-		}, "meta/catalog.journal", []string{"damaged in line 2", "restore it from a backup"}},
+		}, "meta/catalog.journal", []string{"corrupt in line 2", "restore it from a backup"}},
 		{"a catalog of an older version", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte { return c[bytes.IndexByte(c, '\n')+1:] })
-		}, "meta/catalog.journal", []string{"start the version that wrote it", "empty data directory"}},
+		}, "meta/catalog.journal", []string{"run the felix version that wrote the directory", "empty data directory"}},
 		{"an empty catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func([]byte) []byte { return nil })
 		}, "meta/catalog.journal", []string{"missing or empty", "lane 0 has 1 shards with 60 records", "restore the catalog", filepath.Join("data", "lanes")}},

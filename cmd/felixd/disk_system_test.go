@@ -186,11 +186,11 @@ func TestDirectoryWithoutRights(t *testing.T) {
 	}
 	remount(unix.MS_RDONLY)
 	for _, dir := range []string{data, filepath.Join(root, "new")} {
-		check("read-only", refused(t, false, "--data", dir), fmt.Sprintf("%q", dir), "read-only file system", "make it readable and writable for this user or choose another directory")
+		check("read-only", refused(t, false, "--data", dir), fmt.Sprintf("%q", dir), "read-only file system", "make it readable and writable for this user, or use a different directory")
 	}
 	remount(0)
 
-	check("of somebody else", refused(t, true, "--data", filepath.Join(root, "data", "x")), filepath.Join(root, "data", "x"), "permission denied", "choose another directory")
+	check("of somebody else", refused(t, true, "--data", filepath.Join(root, "data", "x")), filepath.Join(root, "data", "x"), "permission denied", "use a different directory")
 	// From here on everything is nobody's but one thing.
 	if err := os.Chmod(filepath.Dir(root), 0o755); err != nil {
 		t.Fatal(err)

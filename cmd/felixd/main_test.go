@@ -394,7 +394,7 @@ func TestDirectoryInUse(t *testing.T) {
 	cmd.Env = environment(t.TempDir())
 	cmd.Stderr = &stderr
 	cmd.Run()
-	want := fmt.Sprintf("felixd: data is %q, which another running broker uses (pid %d); stop that broker or give this one a directory of its own\n", data, d.PID)
+	want := fmt.Sprintf("felixd: data directory %q is in use by another broker (pid %d); stop that broker or use a different directory\n", data, d.PID)
 	if code := cmd.ProcessState.ExitCode(); code != exitFailure || stderr.String() != want {
 		t.Errorf("exit code %d\n%s", code, stderr.String())
 	}

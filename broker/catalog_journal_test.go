@@ -1,0 +1,146 @@
+package broker
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"felix/broker/inner/catalog"
+)
+
+const journalHeader = "felix catalog 4\n"
+
+func TestJournalIsCompactedWhileTheBrokerRuns(t *testing.T) {
+	config := Config{DataDir: t.TempDir(), Cores: 1}
+	b, err := Start(t.Context(), config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { b.Close() }()
+	const rounds = 120
+	text := strings.Repeat("<", 256) // 1.5 KiB as JSON
+	for i := range rounds {
+		if _, _, err := b.catalog.CreateNamespace(t.Context(), DefaultName, fmt.Sprint(i), text); err != nil {
+			t.Fatal(err)
+		}
+		if i == 0 || i == rounds-1 {
+			continue
+		}
+		if err := b.catalog.DeleteNamespace(t.Context(), DefaultName, fmt.Sprint(i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	info, err := os.Stat(b.dir.MetaPath("catalog.journal"))
+	if err != nil || info.Size() > (2*64+16)<<10 {
+		t.Errorf("the journal has %d bytes: %v", info.Size(), err)
+	}
+	want := b.catalog.Snapshot()
+	b.Close()
+	restarted, err := Start(t.Context(), config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	b = restarted
+	if got := b.catalog.Snapshot(); !bytes.Equal(got, want) {
+		t.Errorf("after a restart the catalog is %s, want %s", got, want)
+	}
+}
+
+// TestCutCatalogRefusesTheStart takes whole entries off the journal of a broker. No broker starts on the rest; with the
+// journal back, or with the loss accepted as the message says, one does.
+func TestCutCatalogRefusesTheStart(t *testing.T) {
+	dir := t.TempDir()
+	ctx := testContext(t)
+	config := Config{DataDir: dir, Cores: 1}
+	b := mustStart(t, config)
+	for _, name := range []string{"first", "last"} {
+		if err := b.CreateStream(ctx, StreamConfig{Name: name, Durable: true}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := b.Close(); err != nil {
+		t.Fatal(err)
+	}
+	path, end := filepath.Join(dir, "meta", "catalog.journal"), filepath.Join(dir, "meta", "catalog.end")
+	whole, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	refused := func(what string, wants ...string) {
+		t.Helper()
+		b, err := Start(ctx, config)
+		if err == nil {
+			b.Close()
+			t.Fatalf("%s: a broker started", what)
+		}
+		for _, want := range append(wants, path, end) {
+			if !strings.Contains(err.Error(), want) {
+				t.Errorf("%s: %q lacks %q", what, err, want)
+			}
+		}
+	}
+	write := func(file string, content []byte) {
+		t.Helper()
+		if err := os.WriteFile(file, content, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	streams := func(want string) {
+		t.Helper()
+		b := mustStart(t, config)
+		list, _, err := b.Catalog().Streams(DefaultName, DefaultName, catalog.Page{})
+		var names []string
+		for _, s := range list {
+			names = append(names, s.Config.Name)
+		}
+		if got := strings.Join(names, " "); err != nil || got != want {
+			t.Errorf("streams %q, %v, want %q", got, err, want)
+		}
+		if err := b.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var cut []byte // by the last entry
+	for rest := whole; len(rest) > 0; {
+		rest = rest[:bytes.LastIndexByte(rest[:len(rest)-1], '\n')+1]
+		if cut == nil {
+			cut = rest
+		}
+		write(path, rest)
+		want := "is truncated"
+		if len(rest) <= len(journalHeader) {
+			want = "missing or empty"
+		}
+		refused(fmt.Sprintf("%d of %d bytes", len(rest), len(whole)), want)
+	}
+	if err := os.Remove(path); err != nil {
+		t.Fatal(err)
+	}
+	refused("no journal", "missing or empty")
+
+	write(path, whole)
+	streams("first last")
+	proof, err := os.ReadFile(end)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for at := range proof {
+		damaged := bytes.Clone(proof)
+		damaged[at] ^= 0x10
+		write(end, damaged)
+		refused(fmt.Sprintf("byte %d of the end changed", at), "is corrupt")
+		write(end, proof[:at])
+		refused(fmt.Sprintf("the end cut to %d bytes", at), "is corrupt")
+	}
+
+	write(path, cut)
+	if err := os.Remove(end); err != nil {
+		t.Fatal(err)
+	}
+	streams("first")
+	write(path, cut[:bytes.LastIndexByte(cut[:len(cut)-1], '\n')+1])
+	refused("cut again", "is truncated") // the end was made anew
+}

@@ -1,0 +1,35 @@
+package broker
+
+import (
+	"bytes"
+	"log/slog"
+	"sync"
+)
+
+// lockedBuffer takes the lines of a logger from any goroutine.
+type lockedBuffer struct {
+	mu  sync.Mutex
+	buf bytes.Buffer
+}
+
+func (b *lockedBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.buf.Write(p)
+}
+
+func (b *lockedBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.buf.String()
+}
+
+func (b *lockedBuffer) logger() *slog.Logger { return slog.New(slog.NewTextHandler(b, nil)) }
+
+// faultTexts is what the parts of a broker know to be wrong now.
+func faultTexts(b *Broker) (texts []string) {
+	for _, f := range b.monitor.Faults() {
+		texts = append(texts, f.Text)
+	}
+	return texts
+}

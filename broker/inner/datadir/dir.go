@@ -1,0 +1,145 @@
+package datadir
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"felix/wal"
+)
+
+// FormatVersion is the version of the data directory's format. It is stored in the header of the
+// catalog journal and in the JSON files under meta/.
+const FormatVersion = 4
+
+// Names of the files under meta/. The package comment describes their contents.
+const (
+	ClusterFile = "cluster"
+	HistoryFile = "history"
+	JournalFile = "catalog.journal"
+	NodeKeyFile = "node-key"
+	PeersFile   = "peers"
+	RemovedFile = "removed"
+
+	journalEndFile = "catalog.end"
+	lockFile       = "lock"
+	nodeIDFile     = "node-id"
+	secretFile     = "secret"
+	signingFile    = "signing"
+)
+
+// A Dir is an open data directory. It is locked against other brokers until Close.
+type Dir struct {
+	path      string // absolute
+	temporary bool   // created by Open and removed by Close
+	lock      io.Closer
+}
+
+// Open locks the data directory at path, creating it if necessary. If path is empty, Open creates
+// a temporary directory that Close removes. A directory in another format version is rejected and
+// left untouched.
+func Open(path string) (*Dir, error) {
+	d := &Dir{path: path}
+	if path == "" {
+		tempPath, err := os.MkdirTemp("", "felix-")
+		if err != nil {
+			return nil, fmt.Errorf("create temporary data directory: %w; "+
+				"set data to a directory that this user can write", Cause(err))
+		}
+		d.path = tempPath
+		d.temporary = true
+	}
+	absolute, err := filepath.Abs(d.path)
+	if err != nil {
+		return nil, fmt.Errorf("resolve data directory %q: %w; use an absolute path", path, Cause(err))
+	}
+	d.path = absolute
+	// The check comes first, because taking the lock writes to the lock file.
+	if err := d.checkFormat(); err != nil {
+		return nil, err
+	}
+	if err := os.MkdirAll(d.MetaPath(""), 0o700); err != nil {
+		return nil, d.accessError(err)
+	}
+	d.lock, err = wal.OSFS{}.Lock(d.MetaPath(lockFile))
+	if locked, ok := errors.AsType[*wal.LockedError](err); ok {
+		return nil, fmt.Errorf("data directory %q is in use by another broker (pid %s); "+
+			"stop that broker or use a different directory", d.path, cmp.Or(locked.PID, "unknown"))
+	}
+	if err != nil {
+		return nil, d.accessError(err)
+	}
+	return d, nil
+}
+
+// checkFormat returns an error if a file under meta/ has a format version other than
+// FormatVersion. It ignores missing and corrupt files, which their own readers report.
+func (d *Dir) checkFormat() error {
+	mismatch := func(name, format string) error {
+		return fmt.Errorf("data directory %q has %s (meta/%s), but this felix reads only format %d; "+
+			"nothing was changed; run the felix version that wrote the directory, or start with an "+
+			"empty data directory", d.path, format, name, FormatVersion)
+	}
+	if version, ok := journalVersion(d.MetaPath(JournalFile)); ok && version != FormatVersion {
+		return mismatch(JournalFile, fmt.Sprintf("format %d", version))
+	}
+	for _, name := range []string{ClusterFile, signingFile} {
+		var header struct {
+			Format int `json:"format"`
+		}
+		payload, err := readChecksummed(d.MetaPath(name))
+		switch {
+		case err != nil || json.Unmarshal(payload, &header) != nil:
+		case header.Format == 0: // the field was added in format 4
+			return mismatch(name, "an older format")
+		case header.Format != FormatVersion:
+			return mismatch(name, fmt.Sprintf("format %d", header.Format))
+		}
+	}
+	return nil
+}
+
+// journalVersion returns the format version in the header of the journal at path. ok is false if
+// the file does not begin with a well-formed header.
+func journalVersion(path string) (version int, ok bool) {
+	file, err := os.Open(path)
+	if err != nil {
+		return 0, false
+	}
+	defer file.Close()
+	start, _ := io.ReadAll(io.LimitReader(file, 64)) // openJournal reports read errors
+	header, _, complete := strings.Cut(string(start), "\n")
+	digits, found := strings.CutPrefix(header, journalMagic)
+	version, err = strconv.Atoi(digits)
+	return version, complete && found && err == nil
+}
+
+// Path returns the absolute path of the directory.
+func (d *Dir) Path() string { return d.path }
+
+// MetaPath returns the absolute path of the named file under meta/.
+func (d *Dir) MetaPath(name string) string { return filepath.Join(d.path, "meta", name) }
+
+// LanesPath returns the absolute path of the directory that contains the lanes.
+func (d *Dir) LanesPath() string { return filepath.Join(d.path, "lanes") }
+
+// accessError wraps a file system error with the directory's path and a remedy.
+func (d *Dir) accessError(err error) error {
+	return fmt.Errorf("access data directory %q: %w; make it readable and writable for this user, "+
+		"or use a different directory", d.path, Cause(err))
+}
+
+// Close unlocks the directory, and removes it if it is temporary.
+func (d *Dir) Close() error {
+	err := d.lock.Close()
+	if d.temporary {
+		err = errors.Join(err, os.RemoveAll(d.path))
+	}
+	return err
+}

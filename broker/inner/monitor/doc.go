@@ -1,0 +1,25 @@
+// Package monitor observes a running broker. It measures traffic, disks and CPUs, detects stalls,
+// evaluates the rules of package health for the whole cluster, and writes the Prometheus metrics.
+// It reads the broker's components through Sources. Its only intervention is to enlarge UDP receive
+// buffers that are dropping datagrams.
+//
+// # Threading
+//
+// All exported methods may be called from any goroutine. Each activity that can block has its own
+// goroutine, so problems are still reported while an event loop or a disk hangs:
+//
+//	evaluateLoop   reads counters and /proc, queries peers, evaluates rules   host.go, peers.go
+//	trafficLoop    samples shards and subscribers on their event loops        traffic.go
+//	historyLoop    writes meta/history                                        monitor.go
+//	watchdog.run   compares progress counters to detect stalls                watchdog.go
+//
+// The goroutines publish immutable results through atomic pointers.
+//
+// # Invariants
+//
+//  1. LatestStatus, LocalReport and the stall queries never wait for an event loop, a disk or a peer.
+//  2. A scrape waits for event loops and disks only for a limited time, and then omits the series
+//     that depend on them.
+//  3. A series is written only if MetricSections has a row for its name.
+//  4. The number of series does not grow with the number of streams.
+package monitor

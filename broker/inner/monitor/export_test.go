@@ -1,0 +1,61 @@
+package monitor
+
+import (
+	"log/slog"
+	"testing"
+)
+
+// This file gives the tests in package monitor_test, which run a real broker, access to internals.
+
+// ExhaustLogReadSlots simulates scrapes that are blocked on a hung disk.
+func (m *Monitor) ExhaustLogReadSlots() {
+	for range cap(m.logReadSlots) {
+		m.logReadSlots <- struct{}{}
+	}
+}
+
+// StartExtraWatchdog starts a second watchdog that calls check.
+func (m *Monitor) StartExtraWatchdog(check func()) (stop func()) {
+	return startWatchdog(m.takeProgress, m.src.Logger, nil, check).stop
+}
+
+// NewTrafficSampler returns a function that takes a traffic sample.
+func (m *Monitor) NewTrafficSampler() func() {
+	s := newTrafficSampler(m.src)
+	return func() { s.sample() }
+}
+
+// CheckIdleProgress checks two progress snapshots of an idle broker that has a lane for each core.
+func (m *Monitor) CheckIdleProgress(t *testing.T, cores int) {
+	first, second := m.takeProgress(), m.takeProgress()
+	if len(first.loops) != cores || len(first.queues) != cores || len(first.lanes) != cores {
+		t.Fatalf("%+v", first)
+	}
+	for i := range first.loops {
+		if first.loops[i].ID != second.loops[i].ID || first.queues[i].Core != second.queues[i].Core {
+			t.Errorf("%+v, then %+v", first, second)
+		}
+	}
+	w := &watchdog{logger: slog.New(slog.DiscardHandler), stalled: map[string]stall{}}
+	first.loops, second.loops = nil, nil // loops that are starting look stalled over so short a time
+	w.compare(first, second)
+	if stalls := w.stalls(); len(stalls) != 0 {
+		t.Errorf("an idle broker has stalls: %v", stalls)
+	}
+}
+
+// WatchCorruptions returns a function that passes the current corruptions to a separate watchdog. It
+// returns that watchdog's current reports and its total count.
+func (m *Monitor) WatchCorruptions(log *slog.Logger) func() (texts []string, total uint64) {
+	w := &watchdog{logger: log, stalled: map[string]stall{}}
+	var previous progress
+	return func() (texts []string, total uint64) {
+		current := progress{corruptions: m.takeProgress().corruptions}
+		w.compare(previous, current)
+		previous = current
+		for _, s := range w.stalls() {
+			texts = append(texts, s.text)
+		}
+		return texts, w.corruptions.Load()
+	}
+}

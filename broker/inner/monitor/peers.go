@@ -1,0 +1,251 @@
+package monitor
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/cluster"
+	"felix/broker/inner/flx"
+	"felix/replicate/placement"
+)
+
+// This file exchanges reports between brokers, so that any broker can describe its whole cluster.
+
+// peerReportTTL is how long a peer's last report is used while no newer report arrives.
+const peerReportTTL = 3 * health.Interval
+
+// A peerQuery requests a peerReport from another broker, or a subscriptionPage if Subscriptions is
+// set.
+type peerQuery struct {
+	// Full requests all streams and subscribers instead of a summary.
+	Full          bool                   `json:"full,omitempty"`
+	Subscriptions *flx.SubscriptionQuery `json:"subscriptions,omitempty"`
+}
+
+// A peerReport is a broker's response to a query for its measurements.
+type peerReport struct {
+	Report     *health.Report `json:"report"`
+	SystemTime time.Time      `json:"system_time"` // the responder's wall clock
+	// DataLost names the members that the responder knows to have lost their data directory.
+	DataLost []string `json:"data_lost,omitempty"`
+
+	receivedAt time.Duration
+	// clockOffset is a conservative estimate of the responder's clock minus the local clock.
+	clockOffset time.Duration
+}
+
+// A subscriptionPage is a broker's response to a query for its subscriptions.
+type subscriptionPage struct {
+	Subscriptions []flx.SubscriptionInfo `json:"subscriptions"`
+	More          bool                   `json:"more"`
+}
+
+// HandleQuery responds to a query from another broker's monitor. It implements
+// cluster.Config.HandleQuery.
+func (m *Monitor) HandleQuery(ctx context.Context, body json.RawMessage) (any, error) {
+	var query peerQuery
+	if err := json.Unmarshal(body, &query); err != nil {
+		return nil, err
+	}
+	if query.Subscriptions != nil {
+		page, more, err := m.src.Server.Subscriptions(ctx, *query.Subscriptions)
+		return subscriptionPage{page, more}, err
+	}
+	response := peerReport{Report: m.LocalReport(), SystemTime: m.src.SystemNow()}
+	if response.Report == nil {
+		return nil, errors.New("broker is still starting")
+	}
+	if query.Full {
+		response.Report = response.Report.WithoutRemoteStreams()
+	} else {
+		response.Report = response.Report.Summary()
+	}
+	for name := range m.dataLost.Range {
+		response.DataLost = append(response.DataLost, name.(string))
+	}
+	return response, nil
+}
+
+// queryPeers sends query to all reachable peers in parallel, and calls handle with each response.
+// The calls of handle do not overlap. It returns the errors of the peers that did not respond.
+func queryPeers[R any](
+	ctx context.Context, n *cluster.Node, query peerQuery, handle func(nodeName string, response R),
+) (err error) {
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	view := n.View()
+	for id, status := range view.Statuses {
+		if id == n.Self || status.Version < 2 { // queries were added in peer protocol version 2
+			continue
+		}
+		wg.Go(func() {
+			var response R
+			queryErr := n.Query(ctx, id, query, &response)
+			mu.Lock()
+			defer mu.Unlock()
+			err = errors.Join(err, queryErr)
+			if queryErr == nil {
+				handle(view.NodeName(id), response)
+			}
+		})
+	}
+	wg.Wait()
+	return err
+}
+
+// pollPeers fetches the peers' report summaries, and checks whether unreachable members have
+// restarted without their data.
+func (m *Monitor) pollPeers() {
+	n := m.src.Node()
+	if n == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), peerTimeout)
+	defer cancel()
+	sentAt := m.src.SystemNow()
+	// The error is ignored, because the health rules report peers that do not respond.
+	_ = queryPeers(ctx, n, peerQuery{}, func(nodeName string, r peerReport) {
+		r.receivedAt = m.src.Elapsed()
+		// The peer read its clock between sentAt and now. Only the distance from that interval
+		// counts, so network latency never looks like clock skew.
+		r.clockOffset = max(r.SystemTime.Sub(m.src.SystemNow()), 0) + min(r.SystemTime.Sub(sentAt), 0)
+		m.peerReports[nodeName] = r
+	})
+	maps.DeleteFunc(m.peerReports, func(_ string, r peerReport) bool {
+		return m.src.Elapsed()-r.receivedAt > peerReportTTL
+	})
+	view := n.View()
+	for _, node := range view.NodesIn(placement.Active, placement.Draining) {
+		unreachableFor := view.Unreachable[node.ID]
+		if unreachableFor == 0 {
+			m.dataLost.Delete(node.Name)
+		} else if unreachableFor > health.Interval && !m.hasLostData(node.Name) &&
+			runsStandalone(ctx, node, n.ClientAddr(node.ID)) {
+			m.MarkDataLost(node.Name)
+		}
+	}
+}
+
+// runsStandalone reports whether a broker serves clients at a member's address while its peer port
+// is closed. A member opens its peer port first, so such a broker has lost its data directory.
+func runsStandalone(ctx context.Context, node placement.Node, clientAddr string) bool {
+	// No data is sent, so the certificate need not be verified.
+	dialer := tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, NextProtos: []string{flx.ALPN}}}
+	conn, err := dialer.DialContext(ctx, "tcp", clientAddr)
+	if err != nil {
+		return false
+	}
+	conn.Close()
+	conn, err = new(net.Dialer).DialContext(ctx, "tcp", node.Addr)
+	if err == nil {
+		conn.Close()
+	}
+	return errors.Is(err, syscall.ECONNREFUSED)
+}
+
+// MarkDataLost records that the named member has restarted with an empty data directory. The mark
+// is cleared when the member is reachable again.
+func (m *Monitor) MarkDataLost(nodeName string) { m.dataLost.Store(nodeName, true) }
+
+// hasLostData reports whether this broker or a peer has marked the member with MarkDataLost.
+func (m *Monitor) hasLostData(nodeName string) bool {
+	_, lost := m.dataLost.Load(nodeName)
+	for _, r := range m.peerReports {
+		lost = lost || slices.Contains(r.DataLost, nodeName)
+	}
+	return lost
+}
+
+// mergeReports combines the local report, the peers' summaries and the cluster node's view into a
+// status that has no problems yet.
+func (m *Monitor) mergeReports(local *health.Report) *health.Status {
+	reports := []*health.Report{local}
+	clockOffsets := []time.Duration{0}
+	for _, r := range m.peerReports {
+		reports = append(reports, r.Report)
+		clockOffsets = append(clockOffsets, r.clockOffset)
+	}
+	s := health.Merge(reports...)
+	medianOffset := health.Median(clockOffsets)
+	for i := range s.Brokers {
+		s.Brokers[i].ClockSkew = health.SecondsOf(m.peerReports[s.Brokers[i].Name].clockOffset - medianOffset)
+	}
+	if n := m.src.Node(); n != nil {
+		n.FillStatus(s)
+	}
+	var reachable, leaderless, missingRecords float64
+	for i, b := range s.Brokers {
+		s.Brokers[i].DataLost = b.UnreachableFor > 0 && m.hasLostData(b.Name)
+		if b.UnreachableFor == 0 {
+			reachable++
+		}
+	}
+	for _, lane := range s.Lanes {
+		missingRecords += float64(lane.MissingRecords)
+		if lane.Leader == "" {
+			leaderless++
+		}
+	}
+	s.Metrics["brokers"] = reachable
+	s.Metrics["leaderless"] = leaderless
+	s.Metrics["fetched"] = max(-m.missingRecords.add(m.src.Elapsed(), missingRecords), 0)
+	return s
+}
+
+// Status returns the cluster's status with all streams and subscribers. It fetches the peers' full
+// reports on demand, at most once per evaluation, which can take up to peerTimeout. The caller must
+// not modify the result. It implements admin.Health.
+func (m *Monitor) Status(ctx context.Context) *health.Status {
+	n := m.src.Node()
+	if n == nil {
+		return m.LatestStatus()
+	}
+	m.fullStatusMu.Lock()
+	defer m.fullStatusMu.Unlock()
+	if latest := m.LatestStatus(); m.fullStatusBase != latest {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), peerTimeout)
+		defer cancel()
+		reports := []*health.Report{m.LocalReport()}
+		// If a peer does not respond, health.Shard.Broker stays empty for the shards that it leads.
+		_ = queryPeers(ctx, n, peerQuery{Full: true}, func(_ string, r peerReport) {
+			reports = append(reports, r.Report)
+		})
+		merged := health.Merge(reports...)
+		m.fullStatusBase = latest
+		m.fullStatus = new(*latest)
+		m.fullStatus.Streams = merged.Streams
+		m.fullStatus.Subscribers = merged.Subscribers
+	}
+	return m.fullStatus
+}
+
+// Subscriptions returns a page of the subscriptions on all reachable brokers of the cluster, and
+// whether more follow. query.Limit must be positive.
+func (m *Monitor) Subscriptions(
+	ctx context.Context, query flx.SubscriptionQuery,
+) (page []flx.SubscriptionInfo, more bool, err error) {
+	page, more, err = m.src.Server.Subscriptions(ctx, query)
+	n := m.src.Node()
+	if n == nil || err != nil {
+		return page, more, err
+	}
+	err = queryPeers(ctx, n, peerQuery{Subscriptions: &query}, func(_ string, p subscriptionPage) {
+		page = append(page, p.Subscriptions...)
+		more = more || p.More
+	})
+	if err != nil {
+		return nil, false, fmt.Errorf("list the subscriptions of other brokers: %w", err)
+	}
+	slices.SortFunc(page, flx.SubscriptionInfo.Compare)
+	return page[:min(len(page), query.Limit)], more || len(page) > query.Limit, nil
+}

@@ -1,0 +1,23 @@
+package monitor
+
+import (
+	"testing"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/inner/shard"
+	"felix/wal"
+)
+
+func TestLossForecastUsesTheEarlierRetentionLimit(t *testing.T) {
+	for retention, want := range map[wal.Retention]health.Seconds{
+		{}: 0, {MaxBytes: 100_000}: 90, {MaxAge: time.Hour}: 3580, {MaxAge: time.Minute, MaxBytes: 100_000}: 40,
+	} {
+		sample := shard.TrafficSample{Contents: wal.Contents{Records: 500, Bytes: 50_000}, Retention: retention}
+		stuck := health.Subscriber{LagRecords: 100, Lag: 20, ArrivalRate: 10}
+		s := subscriberSample{stuck, new(subscriberHistory), &sampledShard{sample: &sample}}
+		if s.forecastLoss(1); s.TimeToLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {
+			t.Errorf("%+v: loses in %v, and needs %d bytes", retention, s.TimeToLoss, s.RequiredRetentionBytes)
+		}
+	}
+}

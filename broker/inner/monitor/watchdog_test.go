@@ -1,0 +1,109 @@
+package monitor
+
+import (
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+
+	"felix/broker/inner/datadir"
+	"felix/broker/inner/flx"
+	"felix/core"
+	"felix/wal"
+)
+
+func TestWatchdog(t *testing.T) {
+	moving := func() progress {
+		return progress{
+			loops:  []core.LoopStats{{ID: 0, Passes: 1, Tasks: 1}, {ID: 1, Passes: 1, Tasks: 1}},
+			queues: []flx.QueueStats{{Core: 0, Waiting: 3, Freed: 1}, {Core: 1}},
+			lanes:  []datadir.LaneStats{{ID: 4}, {ID: 5, Stats: wal.Stats{PendingBytes: 10, Batches: 1}}},
+		}
+	}
+	later := moving() // all that has work has moved
+	later.queues[0].Freed, later.lanes[1].Batches = 2, 2
+	for _, tt := range []struct {
+		name, text, end string
+		serious         bool
+		stuck           func(s *progress)
+		stalls          func(w *watchdog) uint64
+	}{
+		{"core", "core 1 is stalled", "core 1 has recovered", true,
+			func(s *progress) { s.loops[1].Inbox, s.loops[1].Busy = 5, true }, func(w *watchdog) uint64 { return w.loopStalls.Load() }},
+		{"queue", "3 publishes are queued on core 0, and none of the 7 in flight", "queue 0 has recovered", false,
+			func(s *progress) { s.queues[0].Freed, s.queues[0].InUse = 2, 7 }, func(w *watchdog) uint64 { return w.queueStalls.Load() }},
+		{"lane", "lane 5 has records to write, but its disk is not responding", "lane 5 has recovered", true,
+			func(s *progress) { s.lanes[1].Batches = 2 }, func(w *watchdog) uint64 { return w.laneStalls.Load() }},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			var log strings.Builder
+			w := &watchdog{logger: slog.New(slog.NewTextHandler(&log, nil)), stalled: map[string]stall{}}
+			listed := func(want int) {
+				t.Helper()
+				list := w.stalls()
+				if len(list) != want ||
+					want > 0 && (!strings.HasPrefix(list[0].text, tt.text) || tt.serious != (w.unreadyReasons() != nil)) {
+					t.Errorf("listed %v, want %d", list, want)
+				}
+			}
+			w.compare(moving(), later)
+			listed(0)
+			stuck, before := later, later
+			stuck.loops, stuck.queues, stuck.lanes = slices.Clone(later.loops), slices.Clone(later.queues), slices.Clone(later.lanes)
+			// What is not under test moves on.
+			stuck.queues[0].Freed, stuck.lanes[1].Batches = 3, 3
+			tt.stuck(&stuck)
+			if tt.name == "core" {
+				before = stuck
+				before.queues, before.lanes = later.queues, later.lanes
+			}
+			w.compare(before, stuck)
+			listed(1)
+			w.compare(before, stuck)
+			listed(1)
+			w.compare(moving(), later)
+			listed(0)
+			if n := tt.stalls(w); n != 1 {
+				t.Errorf("%d stalls counted", n)
+			}
+			if text := log.String(); strings.Count(text, tt.text) != 1 || strings.Count(text, tt.end) != 1 {
+				t.Errorf("log: %s", text)
+			}
+		})
+	}
+}
+
+// The log and OnStall may wait for the disk that hangs, and the lane's copy may leave before that ends.
+func TestWatchdogOutlastsADiskThatHangs(t *testing.T) {
+	w, told := &watchdog{logger: slog.New(slog.DiscardHandler), stalled: map[string]stall{}}, false
+	w.onStall = func() {
+		if told = w.mu.TryLock(); told {
+			w.mu.Unlock()
+		}
+	}
+	hung := progress{lanes: []datadir.LaneStats{{ID: 5, Stats: wal.Stats{PendingBytes: 10}}}}
+	if w.compare(hung, hung); !told || w.unreadyReasons() == nil {
+		t.Error("the stall is not told, or with the lock that /live takes")
+	}
+	if w.compare(hung, progress{}); w.unreadyReasons() != nil {
+		t.Errorf("without the lane: %s", w.unreadyReasons())
+	}
+}
+
+// What the watchdog found is shown by /ready for as long as it is so, and bounded.
+func TestSubscriberWarnings(t *testing.T) {
+	w := &subscriberWatch{}
+	for i := range maxNamedSubscribers + 5 {
+		s := flx.StalledSubscriber{Peer: "127.0.0.1:1", State: "live", Depth: 3, New: i == 0}
+		s.SubscriberID, s.Stream = uint64(i), "orders"
+		w.stalled = append(w.stalled, s)
+	}
+	list := w.warnings()
+	if len(list) != maxNamedSubscribers+1 || !strings.Contains(list[0], "orders") || list[maxNamedSubscribers] != "5 further subscribers are stalled" {
+		t.Errorf("%q", list)
+	}
+	w.stalled = nil
+	if list := w.warnings(); len(list) != 0 {
+		t.Errorf("%q", list)
+	}
+}

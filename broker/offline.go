@@ -1,0 +1,28 @@
+package broker
+
+import (
+	"felix/broker/inner/datadir"
+)
+
+// This file has the functions for tools that work on a data directory while no broker is running.
+
+type (
+	// A RebuildResult describes the catalog that RebuildCatalog has written, or would write.
+	RebuildResult = datadir.RebuildResult
+	// A RebuiltStream describes a stream or cache that RebuildCatalog found in the log.
+	RebuiltStream = datadir.RebuiltStream
+)
+
+// RebuildCatalog reconstructs the catalog of a standalone broker from the log in dataDir, and keeps
+// the previous catalog file under another name. It fails if a broker is using the directory or if
+// the catalog is intact. If dryRun is true, it only reports the result.
+func RebuildCatalog(dataDir string, dryRun bool) (*RebuildResult, error) {
+	return datadir.RebuildCatalog(dataDir, dryRun)
+}
+
+// LogShard decodes the number under which the write-ahead log stores a shard into the stream's ID
+// and the shard's index. isState is true if the number refers to the shard's consumer group and
+// key-value state rather than to its records.
+func LogShard(number uint64) (stream uint64, index uint32, isState bool) {
+	return datadir.SplitLogShard(number)
+}
