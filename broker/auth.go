@@ -19,12 +19,12 @@ import (
 )
 
 const (
-	// sweepInterval is how late the end of a session may be noticed.
-	sweepInterval = time.Second
-	// auditPatience is how long the audit stream may take before /ready tells of it.
-	auditPatience = 5 * time.Second
-	// openNotice is how often the log says that a public broker asks for no token.
-	openNotice = 10 * time.Minute
+	// maintenanceInterval is how late the end of a session may be noticed.
+	maintenanceInterval = time.Second
+	// auditWriteTimeout is how long the audit stream may take before /ready tells of it.
+	auditWriteTimeout = 5 * time.Second
+	// authWarningInterval is how often the log says that a public broker asks for no token.
+	authWarningInterval = 10 * time.Minute
 )
 
 // openSessions decides whose tokens are accepted, and makes the list of who is there. A data directory that has had an
@@ -32,41 +32,41 @@ const (
 func (b *Broker) openSessions(state *catalog.State) error {
 	c := &b.config
 	b.retireSecrets()
-	secured := state.Secured() || len(b.signing.Secrets()) > 0
+	secured := state.Secured() || len(b.keyring.Secrets()) > 0
 	switch {
 	case secured && (c.Auth == AuthAny || c.InsecureOpen):
 		return fmt.Errorf("any token would be accepted, and data is %q, which has identities: it takes no token "+
 			"unchecked any more; leave auth and --insecure-open out, or give an empty directory for playing",
 			b.dir.Path())
 	case secured:
-		if err := b.signing.EnsureSecret(); err != nil {
+		if err := b.keyring.EnsureSecret(); err != nil {
 			return err
 		}
 	default:
-		b.open.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
+		b.authDisabled.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
 	}
 	b.providers = jwks.New(jwks.Config{
 		Now: c.Now, OnKeysChanged: func() { b.sessions.Invalidate("") }, AllowLoopback: !c.public, AllowPrivate: c.OIDCAllowPrivate,
 	})
 	b.sessions = auth.NewSessions(auth.Config{
-		AllowAll:          b.open.Load,
-		LocalCheck:        b.member.gate,
-		Secrets:           b.signing.Secrets,
-		AdminKeyHash:      func() []byte { return *cmp.Or(b.files.adminKey.Load(), new([]byte)) },
-		ClientCAs:         b.files.signers.Load,
+		AllowAll:          b.authDisabled.Load,
+		LocalCheck:        b.member.checkCredential,
+		Secrets:           b.keyring.Secrets,
+		AdminKeyHash:      func() []byte { return *cmp.Or(b.credentials.adminKeyHash.Load(), new([]byte)) },
+		ClientCAs:         b.credentials.clientCAs.Load,
 		ProviderKeys:      b.providers.Keys,
 		Algorithms:        c.algorithms,
 		ExpiryGrace:       max(c.SessionMaxAge, 0),
-		AcquireVerifySlot: verifyInTurn(runtime.GOMAXPROCS(0)),
+		AcquireVerifySlot: newVerifyLimiter(runtime.GOMAXPROCS(0)),
 	}, func(tenant string, look func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, look) })
 	return nil
 }
 
-// verifyInTurn bounds how many tokens are verified at a time. After a bad one its place stays taken for 49 times as
+// newVerifyLimiter bounds how many tokens are verified at a time. After a bad one its place stays taken for 49 times as
 // long as it took, so that forged ones have 2 % of the CPUs at most, however many come. With 1 % the slowest publishes
 // would notice still less, and the connections that may wait for this at a time would wait for longer than they have to
 // authenticate.
-func verifyInTurn(places int) func() func(error) {
+func newVerifyLimiter(places int) func() func(error) {
 	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
 	taken := make(chan struct{}, places)
 	var waiting atomic.Int32
@@ -76,32 +76,32 @@ func verifyInTurn(places int) func() func(error) {
 			return nil
 		}
 		taken <- struct{}{}
-		began := time.Now()
+		start := time.Now()
 		return func(err error) {
 			if err == nil {
 				<-taken
 				return
 			}
-			time.AfterFunc(min(49*time.Since(began), maxPenalty), func() { <-taken })
+			time.AfterFunc(min(49*time.Since(start), maxPenalty), func() { <-taken })
 		}
 	}
 }
 
-// accessChanged has sessions judged again when the catalog has changed who may do what in a tenant.
-func (b *Broker) accessChanged(tenant string) {
+// onAccessChanged has sessions judged again when the catalog has changed who may do what in a tenant.
+func (b *Broker) onAccessChanged(tenant string) {
 	if layout := b.catalog.Layout(); layout != nil && tenant == "" {
-		if err := b.signing.AdoptSealed(b.member.charter.Secret, layout.Secrets); err != nil {
+		if err := b.keyring.AdoptSealed(b.member.identity.Secret, layout.Secrets); err != nil {
 			b.log.Error("the new signing secret is not kept", "error", err)
 		}
 	}
 	if b.catalog.Secured() {
-		if err := b.signing.EnsureSecret(); err != nil {
+		if err := b.keyring.EnsureSecret(); err != nil {
 			b.log.Error("tokens cannot be given out; API keys work", "error", err)
 		}
-		if b.open.Swap(false) {
+		if b.authDisabled.Swap(false) {
 			tenant = "" // everybody who was let in unchecked
 			b.log.Warn("there is an identity now: from here on every client needs a token")
-			for _, warning := range b.openWarnings() {
+			for _, warning := range b.authWarnings() {
 				b.log.Warn(warning)
 			}
 		}
@@ -110,11 +110,11 @@ func (b *Broker) accessChanged(tenant string) {
 	b.server.QuotaChanged(tenant)
 }
 
-// tend does what is due again and again: it ends sessions, and reads certificates and secrets.
-func (b *Broker) tend() {
-	ticker := time.NewTicker(sweepInterval)
+// maintenanceLoop does what is due again and again: it ends sessions, and reads certificates and secrets.
+func (b *Broker) maintenanceLoop() {
+	ticker := time.NewTicker(maintenanceInterval)
 	defer ticker.Stop()
-	read, said := b.elapsed(), b.elapsed()
+	read, lastLogged := b.elapsed(), b.elapsed()
 	for {
 		select {
 		case <-b.quit:
@@ -123,25 +123,25 @@ func (b *Broker) tend() {
 		}
 		b.sessions.Sweep(b.config.Now())
 		b.server.MeasureUsage()
-		b.member.tend()
+		b.member.maintain()
 		b.providers.Refresh(b.catalog.Issuers())
-		if b.elapsed()-read >= rereadInterval {
+		if b.elapsed()-read >= credentialRefreshInterval {
 			read = b.elapsed()
-			b.reread()
+			b.refreshCredentials()
 		}
-		if b.elapsed()-said >= openNotice {
-			said = b.elapsed()
-			for _, warning := range b.openWarnings() {
+		if b.elapsed()-lastLogged >= authWarningInterval {
+			lastLogged = b.elapsed()
+			for _, warning := range b.authWarnings() {
 				b.log.Warn(warning)
 			}
 		}
 	}
 }
 
-// copyAudit copies events to the audit stream each second, and once more when the broker closes. It has a goroutine of
+// auditLoop copies events to the audit stream each second, and once more when the broker closes. It has a goroutine of
 // its own, since it waits for disks.
-func (b *Broker) copyAudit() {
-	ticker := time.NewTicker(sweepInterval)
+func (b *Broker) auditLoop() {
+	ticker := time.NewTicker(maintenanceInterval)
 	defer ticker.Stop()
 	for last := false; !last; {
 		select {
@@ -151,60 +151,60 @@ func (b *Broker) copyAudit() {
 		case <-ticker.C:
 			b.catalog.CountRepeated(b.config.Now())
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), auditPatience)
-		var trouble *string
+		ctx, cancel := context.WithTimeout(context.Background(), auditWriteTimeout)
+		var problem *string
 		if err := b.catalog.CopyAudit(ctx); err != nil {
-			trouble = new(fmt.Sprintf("the newest events are not in the audit trail yet, and wait for the disk: %v", err))
+			problem = new(fmt.Sprintf("the newest events are not in the audit trail yet, and wait for the disk: %v", err))
 		}
 		cancel()
-		b.auditTrouble.Store(trouble)
+		b.auditError.Store(problem)
 	}
 }
 
-// reread takes over what has changed in files, and retires signing secrets.
-func (b *Broker) reread() {
+// refreshCredentials takes over what has changed in files, and retires signing secrets.
+func (b *Broker) refreshCredentials() {
 	b.retireSecrets()
 	if b.reloads.mu.TryLock() { // else a reload reads them, and sessions must not wait for its files
 		defer b.reloads.mu.Unlock()
-		b.useCredentials(readCredentials(&b.config.Config, b.config.Now()))
+		b.applyCredentials(readCredentials(&b.config.Config, b.config.Now()))
 	}
 }
 
-// useCredentials puts in force what could be read, and keeps err as the trouble with the rest.
-func (b *Broker) useCredentials(files credentialFiles, err error) {
-	before := b.files.cert.Load()
-	revokes := b.files.use(files)
-	if cert := b.files.cert.Load(); string(cert.pem) != string(before.pem) {
+// applyCredentials puts in force what could be read, and keeps err as the trouble with the rest.
+func (b *Broker) applyCredentials(files credentialFiles, err error) {
+	before := b.credentials.cert.Load()
+	revokes := b.credentials.update(files)
+	if cert := b.credentials.cert.Load(); string(cert.pem) != string(before.pem) {
 		b.log.Info("a new certificate is used", "file", cert.file, "until", cert.pair.Leaf.NotAfter)
 	}
 	if revokes {
 		b.log.Info("the signers of clients' certificates, or the administrator's key, have changed")
 		b.sessions.Invalidate("")
 	}
-	var trouble *string
+	var problem *string
 	if err != nil {
-		trouble = new(err.Error())
+		problem = new(err.Error())
 	}
-	if was := b.files.trouble.Swap(trouble); trouble != nil && (was == nil || *was != *trouble) {
+	if was := b.credentials.lastError.Swap(problem); problem != nil && (was == nil || *was != *problem) {
 		b.log.Error("a file cannot be used; the one before still is", "error", err)
 	}
 }
 
 func (b *Broker) retireSecrets() {
-	if err := b.signing.RetireExpired(b.config.Now()); err != nil {
+	if err := b.keyring.RetireExpired(b.config.Now()); err != nil {
 		b.log.Error("a signing secret is retired, and still on disk", "error", err)
 	}
 }
 
-// AsksForTokens reports whether clients have to say who they are.
-func (b *Broker) AsksForTokens() bool { return !b.open.Load() }
+// RequiresAuth reports whether clients have to say who they are.
+func (b *Broker) RequiresAuth() bool { return !b.authDisabled.Load() }
 
 // rotateSecret gives tokens another signing key.
 func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
-	if len(b.signing.Secrets()) == 0 {
+	if len(b.keyring.Secrets()) == 0 {
 		return fmt.Errorf("%w: there is no secret yet; it is made with the first identity", rbac.ErrConflict)
 	}
-	if !leaked && len(b.signing.Secrets()) >= datadir.MaxSigningSecrets {
+	if !leaked && len(b.keyring.Secrets()) >= datadir.MaxSigningSecrets {
 		return &catalog.LimitError{
 			Resource: "signing secrets", Limit: datadir.MaxSigningSecrets,
 			Hint: "wait until the older secrets expire, or rotate them as leaked, which drops them",
@@ -212,20 +212,20 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 	}
 	if n := b.member.Node(); n != nil {
 		_, err := n.Execute(ctx, false, func(*placement.View) (*placement.Step, error) {
-			sealed := b.signing.SealRotation(b.member.charter.Secret, b.config.Now(), leaked)
+			sealed := b.keyring.SealRotation(b.member.identity.Secret, b.config.Now(), leaked)
 			return &placement.Step{Layout: placement.Layout{Secrets: sealed}, Reason: "tokens get a new signing secret"}, nil
 		})
 		return err
 	}
-	err := b.signing.Rotate(b.config.Now(), leaked)
+	err := b.keyring.Rotate(b.config.Now(), leaked)
 	b.sessions.Invalidate("")
 	return err
 }
 
-// openWarnings says who can do what without a token, where other machines can connect, and which settings say so and
+// authWarnings says who can do what without a token, where other machines can connect, and which settings say so and
 // do not count any more.
-func (b *Broker) openWarnings() []string {
-	switch open := b.open.Load(); {
+func (b *Broker) authWarnings() []string {
+	switch open := b.authDisabled.Load(); {
 	case open && b.config.public:
 		return []string{
 			fmt.Sprintf("this broker asks for no token (--insecure-open): whoever reaches %s may do everything", b.Addr()),
@@ -236,10 +236,10 @@ func (b *Broker) openWarnings() []string {
 	return nil
 }
 
-// Tokens says in a few words what clients have to show.
-func (b *Broker) Tokens() string {
+// AuthSummary says in a few words what clients have to show.
+func (b *Broker) AuthSummary() string {
 	switch {
-	case b.open.Load():
+	case b.authDisabled.Load():
 		return "any token is accepted"
 	case !b.catalog.Secured():
 		return "needed; for the first administrator: felix key create NAME --role admin"
@@ -248,10 +248,10 @@ func (b *Broker) Tokens() string {
 }
 
 // adminSocket returns where the socket of the admin listener belongs, "" when there is none, and why not.
-func (b *Broker) adminSocket() (path, trouble string) {
+func (b *Broker) adminSocket() (path, problem string) {
 	path = cmp.Or(b.config.AdminSocket, filepath.Join(b.dir.Path(), "admin.sock"))
 	switch {
-	case b.config.AdminSocket == "" && b.config.Admin == "" && b.open.Load():
+	case b.config.AdminSocket == "" && b.config.Admin == "" && b.authDisabled.Load():
 		return "", "" // embedded in a program, which needs none
 	case len(path) > admin.MaxSocketPathBytes:
 		return "", fmt.Sprintf("there is no admin socket: %s has %d bytes, and the path of a socket can have %d; "+

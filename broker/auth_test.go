@@ -38,8 +38,8 @@ func newKey(t *testing.T, b *Broker) string {
 	return text
 }
 
-// asks reports whether a broker refuses a client without a token.
-func asks(t *testing.T, b *Broker) bool {
+// requiresAuth reports whether a broker refuses a client without a token.
+func requiresAuth(t *testing.T, b *Broker) bool {
 	t.Helper()
 	c, err := client.Dial(testContext(t), strings.Replace(b.Addr().String(), "0.0.0.0", "127.0.0.1", 1), client.WithCAFile(b.CAFile()))
 	if err == nil {
@@ -70,10 +70,10 @@ func TestStartsThatCannotBeLeftOpen(t *testing.T) {
 	}
 	const anywhere = "0.0.0.0:0"
 	for name, tt := range map[string]struct {
-		config  Config
-		asks    bool
-		tokens  string // what the banner says
-		refused string
+		config   Config
+		asks     bool
+		tokens   string // what the banner says
+		rejected string
 	}{
 		"on loopback":                  {Config{}, false, "any token is accepted", ""},
 		"on loopback, with tokens":     {Config{Auth: AuthTokens}, true, "felix key create NAME --role admin", ""},
@@ -90,13 +90,13 @@ func TestStartsThatCannotBeLeftOpen(t *testing.T) {
 		tt.config.Cores = 1
 		b, err := Start(testContext(t), tt.config)
 		if err != nil {
-			if tt.refused == "" || !strings.Contains(err.Error(), tt.refused) {
+			if tt.rejected == "" || !strings.Contains(err.Error(), tt.rejected) {
 				t.Errorf("%s: %v", name, err)
 			}
 			continue
 		}
-		if got := asks(t, b); got != tt.asks || tt.refused != "" || !strings.HasSuffix(b.Tokens(), tt.tokens) {
-			t.Errorf("%s: asks for a token: %v; %s", name, got, b.Tokens())
+		if got := requiresAuth(t, b); got != tt.asks || tt.rejected != "" || !strings.HasSuffix(b.AuthSummary(), tt.tokens) {
+			t.Errorf("%s: asks for a token: %v; %s", name, got, b.AuthSummary())
 		}
 		if err := b.Close(); err != nil {
 			t.Error(err)
@@ -153,7 +153,7 @@ func TestFirstIdentityClosesTheDoor(t *testing.T) {
 	if _, err := c.Publish(ctx, "orders", nil); err == nil {
 		t.Error("a client without a token goes on")
 	}
-	if !asks(t, b) || strings.Count(log.String(), "there is an identity now") != 1 ||
+	if !requiresAuth(t, b) || strings.Count(log.String(), "there is an identity now") != 1 ||
 		!strings.Contains(log.String(), "the next start will be refused") {
 		t.Errorf("log: %s", log)
 	}
@@ -213,9 +213,9 @@ func TestFilesAreReadAgain(t *testing.T) {
 	for i := range pairs {
 		made := now
 		if i == 2 {
-			made = now.Add(14*24*time.Hour/2 - devCertLife)
+			made = now.Add(14*24*time.Hour/2 - devCertLifetime)
 		}
-		if err := makeCertificate(in("c"), in("k"), namesFor("", ""), made); err != nil {
+		if err := generateCertificate(in("c"), in("k"), certNamesFor("", ""), made); err != nil {
 			t.Fatal(err)
 		}
 		for j, file := range []string{"c", "k"} {
@@ -252,8 +252,8 @@ func TestFilesAreReadAgain(t *testing.T) {
 	put("cert.pem", pairs[1][0]) // and its key is still on its way
 	put("ca.pem", nil)
 	put("admin", []byte("b"))
-	b.reread()
-	b.reread()
+	b.refreshCredentials()
+	b.refreshCredentials()
 	warnings := strings.Join(faultTexts(b), "\n")
 	for _, want := range []string{
 		"are no pair", "holds no certificate", "which holds 1 characters", "the previous version is still in use",
@@ -269,16 +269,16 @@ func TestFilesAreReadAgain(t *testing.T) {
 	put("key.pem", pairs[1][1])
 	put("ca.pem", pairs[1][0])
 	put("admin", []byte(strings.Repeat("b", 32)))
-	signers := b.files.signers.Load()
-	b.reread()
-	if served() != string(pairs[1][0]) || admin("a") || !admin("b") || b.files.signers.Load() == signers ||
+	clientCAs := b.credentials.clientCAs.Load()
+	b.refreshCredentials()
+	if served() != string(pairs[1][0]) || admin("a") || !admin("b") || b.credentials.clientCAs.Load() == clientCAs ||
 		len(faultTexts(b)) != 0 {
 		t.Errorf("new files are not used: %q", faultTexts(b))
 	}
 
 	put("cert.pem", pairs[2][0])
 	put("key.pem", pairs[2][1])
-	b.reread()
+	b.refreshCredentials()
 	if w := faultTexts(b); served() != string(pairs[2][0]) || len(w) != 0 {
 		t.Errorf("a certificate that ends soon: %q", w)
 	}
@@ -288,13 +288,13 @@ func TestFilesAreReadAgain(t *testing.T) {
 // TestForgedTokensWait gives bad tokens a fiftieth of the time, and good ones all of the rest.
 func TestForgedTokensWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		turn, began := verifyInTurn(1), time.Now()
+		turn, start := newVerifyLimiter(1), time.Now()
 		for _, err := range []error{errors.New("forged"), errors.New("forged"), nil, nil} {
 			done := turn()
 			<-time.After(10 * time.Millisecond)
 			done(err)
 		}
-		if took := time.Since(began); took != 1020*time.Millisecond {
+		if took := time.Since(start); took != 1020*time.Millisecond {
 			t.Errorf("two bad tokens and two good ones took %v", took)
 		}
 	})

@@ -34,7 +34,7 @@ import (
 //	failure   a sentence
 const (
 	frameFile = iota + 1
-	framePiece
+	frameData
 	frameSnapshot
 	frameCatalog
 	frameFailure
@@ -43,15 +43,15 @@ const (
 const (
 	manifestName, catalogName = "manifest.json", "catalog"
 	backupFormat              = 2
-	// backupTries bounds how often a lane's backup restarts because its caches or groups discarded data not yet read.
-	backupTries = 10
+	// maxBackupAttempts bounds how often a lane's backup restarts because its caches or groups discarded data not yet read.
+	maxBackupAttempts = 10
 )
 
-// A Manifest lists the contents of a backup.
-type Manifest struct {
-	Format int          `json:"format"`
-	Made   time.Time    `json:"made"`
-	Files  []BackupFile `json:"files"`
+// A BackupManifest lists the contents of a backup.
+type BackupManifest struct {
+	Format    int          `json:"format"`
+	CreatedAt time.Time    `json:"made"`
+	Files     []BackupFile `json:"files"`
 }
 
 // A BackupFile describes one file of a backup.
@@ -71,8 +71,8 @@ func writeFrame(w io.Writer, kind byte, body []byte) error {
 	return err
 }
 
-// eachFrame reads frames until their end.
-func eachFrame(r io.Reader, take func(kind byte, body []byte) error) error {
+// forEachFrame reads frames until their end.
+func forEachFrame(r io.Reader, handle func(kind byte, body []byte) error) error {
 	var body bytes.Buffer
 	for r := bufio.NewReader(r); ; body.Reset() {
 		var head [5]byte
@@ -84,7 +84,7 @@ func eachFrame(r io.Reader, take func(kind byte, body []byte) error) error {
 		if _, err := io.CopyN(&body, r, int64(binary.LittleEndian.Uint32(head[1:]))); err != nil {
 			return err
 		}
-		if err := take(head[0], body.Bytes()); err != nil {
+		if err := handle(head[0], body.Bytes()); err != nil {
 			return err
 		}
 	}
@@ -140,8 +140,8 @@ func (b *Broker) dataLaneIDs() (ids []uint64) {
 func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint64) error {
 	for attempt := 1; ; attempt++ {
 		err := b.backUpLane(ctx, w, id)
-		retryable := errors.Is(err, errOvertaken) || errors.Is(err, shard.ErrNoLeader)
-		if !retryable || attempt == backupTries {
+		retryable := errors.Is(err, errBackupOvertaken) || errors.Is(err, shard.ErrNoLeader)
+		if !retryable || attempt == maxBackupAttempts {
 			return err
 		}
 		time.Sleep(time.Duration(attempt) * 100 * time.Millisecond)
@@ -151,58 +151,60 @@ func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint
 	}
 }
 
-var errOvertaken = errors.New("is damaged, or is rewritten faster than it is read; see /ready, and try again")
+var errBackupOvertaken = errors.New("is damaged, or is rewritten faster than it is read; see /ready, and try again")
 
-func (b *Broker) snapshotOf(ctx context.Context, id uint64) (*wal.Snapshot, cluster.Fetcher, error) {
+func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.Fetcher, error) {
 	if n := b.member.Node(); n != nil {
 		return n.Snapshot(ctx, id)
 	}
 	lane := b.store.StandaloneLane(id)
-	return lane.SnapshotOffCore(), func(lack wal.MissingRange, hold bool) ([]byte, error) {
+	return lane.SnapshotOffCore(), func(missing wal.MissingRange, hold bool) ([]byte, error) {
 		if hold {
 			lane.PauseCompactionOffCore()
 		}
-		return lane.FetchOffCore([]wal.MissingRange{lack})
+		return lane.FetchOffCore([]wal.MissingRange{missing})
 	}, nil
 }
 
 // backUpLane sends registers first, and caches and groups before records: these are what goes away soonest.
 func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
-	all, fetch, err := b.snapshotOf(ctx, id)
+	all, fetch, err := b.snapshotLane(ctx, id)
 	if err = cmp.Or(err, writeFrame(w, frameFile, []byte(datadir.LaneName(id)))); err != nil {
 		return err
 	}
-	overtaken := func(t *wal.SnapshotShard) error { return fmt.Errorf("lane %d: shard %d %w", id, t.ID, errOvertaken) }
-	var ledgers, streams []*wal.SnapshotShard
+	overtaken := func(t *wal.SnapshotShard) error {
+		return fmt.Errorf("lane %d: shard %d %w", id, t.ID, errBackupOvertaken)
+	}
+	var changelogs, streams []*wal.SnapshotShard
 	for i := range all.Shards {
 		t, list := &all.Shards[i], &streams
 		if b.catalog.KeepsChanges(t.ID) {
-			list = &ledgers
+			list = &changelogs
 		}
 		*list = append(*list, t)
 	}
-	for _, t := range slices.Concat(streams, ledgers) { // a hold keeps only those of ledgers
+	for _, t := range slices.Concat(streams, changelogs) { // a hold keeps only those of ledgers
 		for _, r := range t.Slots {
-			piece, err := fetch(wal.MissingRange{Shard: t.ID, From: r.Offset, Slot: r.Slot}, true)
-			if len(piece) == 0 {
+			data, err := fetch(wal.MissingRange{Shard: t.ID, From: r.Offset, Slot: r.Slot}, true)
+			if len(data) == 0 {
 				return cmp.Or(err, overtaken(t))
-			} else if err := writeFrame(w, framePiece, piece); err != nil {
+			} else if err := writeFrame(w, frameData, data); err != nil {
 				return err
 			}
 		}
 	}
-	for i, t := range append(ledgers, streams...) {
+	for i, t := range append(changelogs, streams...) {
 		for at := t.Start; at < t.End; {
-			piece, err := fetch(wal.MissingRange{Shard: t.ID, From: at, To: t.End}, i < len(ledgers))
-			if err = cmp.Or(err, ctx.Err(), wal.CheckBatches(piece), writeFrame(w, framePiece, piece)); err != nil {
+			data, err := fetch(wal.MissingRange{Shard: t.ID, From: at, To: t.End}, i < len(changelogs))
+			if err = cmp.Or(err, ctx.Err(), wal.CheckBatches(data), writeFrame(w, frameData, data)); err != nil {
 				return err
 			}
 			from, to := t.End, t.End
-			for batch := range wal.Batches(piece) {
+			for batch := range wal.Batches(data) {
 				from, to = min(from, batch.Base), batch.End()
 			}
 			if from > at { // what retention has taken of a stream meanwhile is not missed
-				if t.Start = from; i < len(ledgers) || !b.trimmedTo(ctx, id, t) {
+				if t.Start = from; i < len(changelogs) || !b.isTrimmedTo(ctx, id, t) {
 					return overtaken(t)
 				}
 			}
@@ -213,16 +215,16 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 	return writeFrame(w, frameSnapshot, all.Append(nil))
 }
 
-// trimmedTo says whether a lane has let go of the records of a shard in front of t.
-func (b *Broker) trimmedTo(ctx context.Context, lane uint64, t *wal.SnapshotShard) bool {
-	now, _, err := b.snapshotOf(ctx, lane)
+// isTrimmedTo says whether a lane has let go of the records of a shard in front of t.
+func (b *Broker) isTrimmedTo(ctx context.Context, lane uint64, t *wal.SnapshotShard) bool {
+	now, _, err := b.snapshotLane(ctx, lane)
 	return err == nil && !slices.ContainsFunc(now.Shards, func(o wal.SnapshotShard) bool {
 		return o.ID == t.ID && o.Start < t.Start
 	})
 }
 
-// emptyDir makes a directory, or takes one that has nothing.
-func emptyDir(dir string) error {
+// ensureEmptyDir makes a directory, or takes one that has nothing.
+func ensureEmptyDir(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return fmt.Errorf("%s cannot be made: %w; give a directory that this user can write", dir, datadir.Cause(err))
 	}
@@ -235,11 +237,11 @@ func emptyDir(dir string) error {
 
 // SaveBackup writes what Broker.Backup has sent into an empty directory, and syncs it. After an
 // error that is empty again.
-func SaveBackup(dir string, r io.Reader) (_ *Manifest, err error) {
-	if err := emptyDir(dir); err != nil {
+func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
+	if err := ensureEmptyDir(dir); err != nil {
 		return nil, err
 	}
-	m, sum := &Manifest{Format: backupFormat, Made: time.Now().UTC()}, sha256.New()
+	m, sum := &BackupManifest{Format: backupFormat, CreatedAt: time.Now().UTC()}, sha256.New()
 	var file *os.File // that is being written
 	defer func() {
 		if file.Close(); err != nil {
@@ -248,8 +250,8 @@ func SaveBackup(dir string, r io.Reader) (_ *Manifest, err error) {
 			}
 		}
 	}()
-	whole := false
-	err = eachFrame(r, func(kind byte, body []byte) (err error) {
+	complete := false
+	err = forEachFrame(r, func(kind byte, body []byte) (err error) {
 		switch {
 		case kind == frameFailure:
 			return errors.New(string(body))
@@ -266,22 +268,22 @@ func SaveBackup(dir string, r io.Reader) (_ *Manifest, err error) {
 		}
 		f := &m.Files[len(m.Files)-1]
 		f.Bytes += int64(5 + len(body))
-		if err := writeFrame(io.MultiWriter(file, sum), kind, body); err != nil || kind == framePiece {
+		if err := writeFrame(io.MultiWriter(file, sum), kind, body); err != nil || kind == frameData {
 			return err
 		}
-		if f.SHA256, whole = hex.EncodeToString(sum.Sum(nil)), kind == frameCatalog; !whole {
-			err = f.count(body)
+		if f.SHA256, complete = hex.EncodeToString(sum.Sum(nil)), kind == frameCatalog; !complete {
+			err = f.setCounts(body)
 		}
 		return cmp.Or(err, file.Sync())
 	})
-	if err != nil || !whole {
+	if err != nil || !complete {
 		return nil, cmp.Or(err, io.ErrUnexpectedEOF)
 	}
 	text, _ := json.MarshalIndent(m, "", "  ") // names and numbers
 	return m, datadir.WriteFileAtomic(filepath.Join(dir, manifestName), append(text, '\n'), 0o600)
 }
 
-func (f *BackupFile) count(snapshot []byte) error {
+func (f *BackupFile) setCounts(snapshot []byte) error {
 	all, err := wal.ParseSnapshot(snapshot)
 	if err != nil {
 		return err
@@ -294,8 +296,8 @@ func (f *BackupFile) count(snapshot []byte) error {
 }
 
 // checkBackup compares a backup with its manifest, and returns the last frame of each file.
-func checkBackup(dir string) (m *Manifest, last map[string][]byte, err error) {
-	m, last = new(Manifest), map[string][]byte{}
+func checkBackup(dir string) (m *BackupManifest, last map[string][]byte, err error) {
+	m, last = new(BackupManifest), map[string][]byte{}
 	text, err := os.ReadFile(filepath.Join(dir, manifestName))
 	if err = cmp.Or(datadir.Cause(err), json.Unmarshal(text, m)); err != nil {
 		return nil, nil, fmt.Errorf("%s has no %s that can be read (%w); give a directory that `felix backup` has finished",
@@ -334,18 +336,18 @@ func checkRestorable(dir string, last map[string][]byte) error {
 	return err
 }
 
-func readFrames(path string, take func(kind byte, body []byte) error) error {
+func readFrames(path string, handle func(kind byte, body []byte) error) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	return eachFrame(file, take)
+	return forEachFrame(file, handle)
 }
 
 // Restore verifies a backup and restores it into an empty data directory, for a standalone broker that others may join.
 // If data is "", it only verifies.
-func Restore(backup, data string) (*Manifest, error) {
+func Restore(backup, data string) (*BackupManifest, error) {
 	m, last, err := checkBackup(backup)
 	if err == nil {
 		err = checkRestorable(backup, last)
@@ -356,19 +358,19 @@ func Restore(backup, data string) (*Manifest, error) {
 	if data == "" {
 		return m, nil
 	}
-	if err := emptyDir(data); err != nil {
+	if err := ensureEmptyDir(data); err != nil {
 		return nil, err
 	}
 	dir, err := datadir.Open(data)
 	if err != nil {
 		return nil, err
 	}
-	alone, err := catalog.Alone(last[catalogName], entropy(time.Now), func(id uint64, _ bool) (uint64, error) {
+	standalone, err := catalog.Alone(last[catalogName], catalogEntropy(time.Now), func(id uint64, _ bool) (uint64, error) {
 		name := datadir.LaneName(id)
 		return restoreLane(filepath.Join(backup, name), last[name], datadir.LanePath(dir.LanesPath(), id), id)
 	})
 	if err == nil { // last: no broker starts on lanes without it
-		err = dir.CreateCatalog(alone)
+		err = dir.CreateCatalog(standalone)
 	}
 	if err = errors.Join(err, dir.Close()); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(filepath.Join(data, "lanes")), os.RemoveAll(dir.MetaPath("")))
@@ -393,17 +395,17 @@ func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint6
 		return 0, err
 	}
 	if snapshot != nil {
-		err = readFrames(file, func(kind byte, piece []byte) error {
-			for ; kind == framePiece; time.Sleep(time.Millisecond) { // the next segment is being made
-				if err := lane.BackfillOffCore(piece); !errors.Is(err, wal.ErrBusy) {
+		err = readFrames(file, func(kind byte, data []byte) error {
+			for ; kind == frameData; time.Sleep(time.Millisecond) { // the next segment is being made
+				if err := lane.BackfillOffCore(data); !errors.Is(err, wal.ErrBusy) {
 					return err
 				}
 			}
 			return nil
 		})
 	}
-	if lacks := lane.MissingRangesOffCore(); err == nil && len(lacks) > 0 {
-		err = fmt.Errorf("%s lacks what shard %d has at offset %d; take another backup", file, lacks[0].Shard, lacks[0].From)
+	if missing := lane.MissingRangesOffCore(); err == nil && len(missing) > 0 {
+		err = fmt.Errorf("%s lacks what shard %d has at offset %d; take another backup", file, missing[0].Shard, missing[0].From)
 	}
 	return found.LogID, errors.Join(err, lane.Close())
 }

@@ -12,14 +12,14 @@ import (
 )
 
 func TestVerificationRejectsBackupThatCannotBeRestored(t *testing.T) {
-	f := newFleet(t, "a")
-	f.fill(f.dial("a"), 0, 1)
+	f := newTestCluster(t, "a")
+	f.publishRange(f.dial("a"), 0, 1)
 	var sent bytes.Buffer
 	f.must(f.brokers["a"].Backup(f.ctx, &sent))
 	dir := t.TempDir()
 	complete, err := SaveBackup(dir, &sent)
 	f.must(err)
-	f.must(second(Restore(dir, "")))
+	f.must(errorOf(Restore(dir, "")))
 
 	for i, missing := range complete.Files {
 		partial := *complete
@@ -27,29 +27,29 @@ func TestVerificationRejectsBackupThatCannotBeRestored(t *testing.T) {
 		text, err := json.Marshal(partial)
 		f.must(err)
 		f.must(os.WriteFile(filepath.Join(dir, manifestName), text, 0o600))
-		f.refused(second(Restore(dir, "")), "lacks "+missing.Name)
+		f.wantError(errorOf(Restore(dir, "")), "lacks "+missing.Name)
 	}
 }
 
 func TestBackupIncludesLanesThatAreAddedMeanwhile(t *testing.T) {
-	f := newFleet(t, "a")
-	f.fill(f.dial("a"), 0, 1)
-	f.must(f.join("b", f.token()))
-	f.rest()
+	f := newTestCluster(t, "a")
+	f.publishRange(f.dial("a"), 0, 1)
+	f.must(f.join("b", f.invite()))
+	f.awaitStable()
 	lanes := func() int { return len(f.brokers["a"].catalog.Layout().DataLanes()) }
 	before := lanes()
 
 	var sent bytes.Buffer
 	f.must(f.brokers["a"].Backup(f.ctx, writerFunc(func(b []byte) (int, error) {
 		if sent.Len() == 0 {
-			f.must(f.join("c", f.token()))
+			f.must(f.join("c", f.invite()))
 			f.await("the cluster adds a lane", func() bool { return lanes() > before })
-			f.rest()
+			f.awaitStable()
 			f.must(f.dial("a").CreateStream(f.ctx, "wide", client.StreamOptions{Shards: 32}))
 		}
 		return sent.Write(b)
 	})))
 	dir := t.TempDir()
-	f.must(second(SaveBackup(dir, &sent)))
-	f.must(second(Restore(dir, "")))
+	f.must(errorOf(SaveBackup(dir, &sent)))
+	f.must(errorOf(Restore(dir, "")))
 }

@@ -49,11 +49,11 @@ const maxUnpinnedCores = 8
 // ErrClosed is returned by methods of a Broker that is closed.
 var ErrClosed = errors.New("the broker is closed")
 
-// state of a Broker. It only rises.
-type state int32
+// lifecycle of a Broker. It only rises.
+type lifecycle int32
 
 const (
-	starting state = iota
+	starting lifecycle = iota
 	serving
 	draining
 	closed
@@ -61,39 +61,39 @@ const (
 
 // A Broker is a running broker. Its methods may be called from any goroutine.
 type Broker struct {
-	config  checkedConfig // of the start; see inForce
-	reloads reloads
-	log     *slog.Logger
-	started time.Time
-	wall    func() time.Time // the system's clock; config.Now is the broker's time
-	state   atomic.Int32     // a state
+	config    checkedConfig // of the start; see inForce
+	reloads   reloadState
+	log       *slog.Logger
+	startTime time.Time
+	systemNow func() time.Time // the system's clock; config.Now is the broker's time
+	state     atomic.Int32     // a state
 
-	dir     *datadir.Dir
-	id      datadir.NodeIdentity
-	files   credentials
-	signing *datadir.Keyring
-	member  membership
-	group   *core.Group
-	running bool // group was started
-	slabs   *fanout.SlabPool
-	hosts   []*shard.Host
-	store   *datadir.Store
-	catalog *catalog.Catalog
-	server  *flx.Server
-	admin   *admin.Server
-	metrics *metrics.Set
-	monitor *monitor.Monitor
+	dir          *datadir.Dir
+	identity     datadir.NodeIdentity
+	credentials  credentials
+	keyring      *datadir.Keyring
+	member       membership
+	cores        *core.Group
+	coresStarted bool // group was started
+	slabs        *fanout.SlabPool
+	hosts        []*shard.Host
+	store        *datadir.Store
+	catalog      *catalog.Catalog
+	server       *flx.Server
+	admin        *admin.Server
+	metrics      *metrics.Set
+	monitor      *monitor.Monitor
 
-	open         atomic.Bool // any token is accepted, until there is an identity
+	authDisabled atomic.Bool // any token is accepted, until there is an identity
 	sessions     *auth.Sessions
 	providers    *jwks.Cache
-	auditTrouble atomic.Pointer[string] // why events wait; nil when none do
-	tending      sync.WaitGroup         // goroutines that end with quit
+	auditError   atomic.Pointer[string] // why events wait; nil when none do
+	background   sync.WaitGroup         // goroutines that end with quit
 	quit         chan struct{}
 
 	memoryBudget int64
 	drainMillis  atomic.Int64 // how long the drain took, 0 before
-	closing      sync.Once
+	closeOnce    sync.Once
 	closeErr     error
 }
 
@@ -109,14 +109,14 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 	if b.log == nil {
 		b.log = slog.New(slog.DiscardHandler)
 	}
-	b.started, b.member.b, b.member.invitations = time.Now(), b, map[string]*invitation{}
-	b.member.removed, b.member.remove = context.WithCancel(context.Background())
-	if b.wall = b.config.Now; b.wall == nil {
-		b.wall = time.Now
+	b.startTime, b.member.b, b.member.invitations = time.Now(), b, map[string]*invitation{}
+	b.member.removed, b.member.markRemoved = context.WithCancel(context.Background())
+	if b.systemNow = b.config.Now; b.systemNow == nil {
+		b.systemNow = time.Now
 	}
-	b.config.Now = newBrokerClock(b.wall, b.elapsed, b.log).now
-	b.reloads.inForce.Store(new(b.config.Config))
-	b.reloads.unmet.Store(new(unmet))
+	b.config.Now = newBrokerClock(b.systemNow, b.elapsed, b.log).now
+	b.reloads.current.Store(new(b.config.Config))
+	b.reloads.unapplied.Store(new(unappliedConfig))
 	if err := b.start(ctx); err != nil {
 		b.Close()
 		return nil, err
@@ -128,28 +128,28 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 // start brings the parts up in the order in which they lean on each other. Close takes down what is there.
 func (b *Broker) start(ctx context.Context) (err error) {
 	c := b.config
-	if b.memoryBudget, err = memoryBudget(c.MemoryBudget, c.Limits.IngressBytes); err != nil {
+	if b.memoryBudget, err = resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes); err != nil {
 		return err
 	}
-	if err := b.makeCores(); err != nil {
+	if err := b.createCores(); err != nil {
 		return err
 	}
-	if err := b.tryPorts(); err != nil {
+	if err := b.checkPortsAvailable(); err != nil {
 		return err
 	}
 	if b.dir, err = datadir.Open(c.DataDir); err != nil {
 		return err
 	}
-	if b.id, err = b.dir.NodeIdentity(); err != nil {
+	if b.identity, err = b.dir.NodeIdentity(); err != nil {
 		return err
 	}
-	b.id.Name = cmp.Or(b.config.Cluster.Name, b.id.Name)
+	b.identity.Name = cmp.Or(b.config.Cluster.Name, b.identity.Name)
 	files, err := readCredentials(&c.Config, c.Now())
 	if err != nil {
 		return err
 	}
-	b.files.use(files)
-	how, err := b.member.enter(ctx)
+	b.credentials.update(files)
+	outcome, err := b.member.joinIfNeeded(ctx)
 	if err != nil {
 		return err
 	}
@@ -168,14 +168,14 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	b.signing, err = b.dir.OpenKeyring(auth.TokenLifetime, max(c.SessionMaxAge, 0)+time.Minute)
+	b.keyring, err = b.dir.OpenKeyring(auth.TokenLifetime, max(c.SessionMaxAge, 0)+time.Minute)
 	if err != nil {
 		return err
 	}
 	if err := b.member.resume(state.Layout()); err != nil {
 		return err
 	}
-	if err := b.certificate(); err != nil {
+	if err := b.loadDevCertificate(); err != nil {
 		return err
 	}
 	if err := b.openSessions(state); err != nil {
@@ -186,22 +186,22 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.server, err = flx.Listen(flx.Config{
-		Group:          b.group,
+		Group:          b.cores,
 		Catalog:        b.catalog,
 		Listen:         c.listen,
 		Listeners:      c.Listeners,
 		ListenerPorts:  c.ListenerPorts,
 		Advertise:      c.Advertise,
-		NodeID:         b.id.Name,
-		ClusterID:      cmp.Or(b.member.charter.ClusterID, b.id.ClusterID),
-		TLS:            b.files.tlsConfig(),
+		NodeID:         b.identity.Name,
+		ClusterID:      cmp.Or(b.member.identity.ClusterID, b.identity.ClusterID),
+		TLS:            b.credentials.tlsConfig(),
 		RequireALPN:    c.RequireALPN,
 		MaxPacketBytes: c.MaxPacketBytes,
-		ResetSecret:    b.id.StatelessResetKey,
-		TokenKey:       b.id.RetryTokenKey,
+		ResetSecret:    b.identity.StatelessResetKey,
+		TokenKey:       b.identity.RetryTokenKey,
 		Sessions:       b.sessions,
 		Now:            c.Now,
-		Limits:         b.limits(),
+		Limits:         b.currentLimits(),
 		Quotas:         c.Quotas,
 		Memory:         netio.MemoryConfig{BudgetBytes: b.memoryBudget, FrameBytes: b.slabs.Budgeted},
 		DrainLinger:    c.DrainLinger,
@@ -212,14 +212,14 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.monitor = b.newMonitor()
-	socket, trouble := b.adminSocket()
-	if trouble != "" {
-		b.log.Warn(trouble)
+	socket, problem := b.adminSocket()
+	if problem != "" {
+		b.log.Warn(problem)
 	}
 	if c.admin.IsValid() || socket != "" {
 		var secure *tls.Config
 		if !c.admin.Addr().IsLoopback() {
-			secure = b.files.tlsConfig()
+			secure = b.credentials.tlsConfig()
 		}
 		b.admin, err = admin.Listen(admin.Config{
 			Listen:        c.admin,
@@ -229,7 +229,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 			Sessions:      b.sessions,
 			Now:           c.Now,
 			Providers:     b.providers,
-			TokenTTL:      c.TokenLife,
+			TokenTTL:      c.TokenLifetime,
 			Subscriptions: b.monitor.Subscriptions,
 			Health:        b.monitor,
 			Live:          b.Live,
@@ -242,8 +242,8 @@ func (b *Broker) start(ctx context.Context) (err error) {
 			Cluster:       &b.member,
 			Configuration: b,
 			Backup:        b.Backup,
-			Node:          b.node,
-			Doctor:        b.doctor(),
+			Node:          b.describeNode,
+			Doctor:        b.newDoctor(),
 			Logger:        c.Logger,
 		})
 		if err != nil {
@@ -255,18 +255,18 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if state.Layout() != nil {
 		node = b.member.newNode()
 	}
-	b.addAgents()
-	b.group.Start()
-	b.running = true
-	if err := b.makeDefaults(ctx); err != nil {
+	b.addPollers()
+	b.cores.Start()
+	b.coresStarted = true
+	if err := b.createDefaultNamespace(ctx); err != nil {
 		return err
 	}
-	if err := b.member.takePart(ctx, node, how); err != nil {
+	if err := b.member.start(ctx, node, outcome); err != nil {
 		return err
 	}
 	b.providers.Refresh(b.catalog.Issuers())
-	b.tending.Go(b.tend)
-	b.tending.Go(b.copyAudit)
+	b.background.Go(b.maintenanceLoop)
+	b.background.Go(b.auditLoop)
 	b.monitor.Start()
 	b.server.Start()
 	if b.admin != nil {
@@ -275,14 +275,14 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	return nil
 }
 
-// node describes this broker for the admin API's cluster routes.
-func (b *Broker) node() (n api.Node) {
+// describeNode describes this broker for the admin API's cluster routes.
+func (b *Broker) describeNode() (n api.Node) {
 	addr := b.config.Advertise
 	if _, _, err := net.SplitHostPort(addr); err != nil {
 		addr = net.JoinHostPort(cmp.Or(addr, b.Addr().Addr().String()), strconv.Itoa(int(b.Addr().Port())))
 	}
-	n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = b.id.Name, addr, "active"
-	if state(b.state.Load()) >= draining {
+	n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = b.identity.Name, addr, "active"
+	if lifecycle(b.state.Load()) >= draining {
 		n.Status.Lifecycle = "draining"
 	}
 	return n
@@ -291,22 +291,22 @@ func (b *Broker) node() (n api.Node) {
 // StallDir is where, in the data directory, felixd keeps the evidence of the last stall.
 const StallDir = "stall"
 
-func (b *Broker) doctor() admin.Doctor {
-	examiner := machine.NewInspector("", b.dir.Path(), time.Now)
-	examine := func() *machine.Report {
+func (b *Broker) newDoctor() admin.Doctor {
+	inspector := machine.NewInspector("", b.dir.Path(), time.Now)
+	inspect := func() *machine.Report {
 		backend := ""
 		for _, lane := range b.store.Stats() {
 			backend = cmp.Or(backend, lane.Backend)
 		}
-		return examiner.Inspect(backend)
+		return inspector.Inspect(backend)
 	}
-	return admin.Doctor{CheckMachine: examine, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.Path(), StallDir)}
+	return admin.Doctor{CheckMachine: inspect, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.Path(), StallDir)}
 }
 
-// tryPorts fails on a port that cannot be had, while nothing is made yet: a new data directory takes 257 MB.
-func (b *Broker) tryPorts() error {
+// checkPortsAvailable fails on a port that cannot be had, while nothing is made yet: a new data directory takes 257 MB.
+func (b *Broker) checkPortsAvailable() error {
 	c := b.config
-	err := netio.CheckPorts(netio.Config{Group: b.group, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts})
+	err := netio.CheckPorts(netio.Config{Group: b.cores, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts})
 	if err != nil || !c.admin.IsValid() {
 		return err
 	}
@@ -317,8 +317,8 @@ func (b *Broker) tryPorts() error {
 	return trial.Close()
 }
 
-// makeCores makes the run loops and the hosts of their shards.
-func (b *Broker) makeCores() (err error) {
+// createCores makes the run loops and the hosts of their shards.
+func (b *Broker) createCores() (err error) {
 	c := b.config
 	cores, pinned := c.Cores, c.CoreShards > 0
 	switch {
@@ -327,7 +327,7 @@ func (b *Broker) makeCores() (err error) {
 	case cores == 0:
 		cores = min(runtime.GOMAXPROCS(0), maxUnpinnedCores)
 	}
-	b.group, err = core.NewGroup(core.Config{
+	b.cores, err = core.NewGroup(core.Config{
 		Cores:  cores,
 		Pinned: pinned,
 		CPUs:   c.CoreCPUs,
@@ -341,7 +341,7 @@ func (b *Broker) makeCores() (err error) {
 	delivery := c.Delivery
 	delivery.BudgetBytes = b.memoryBudget / 2 // the other half is for publishes, windows and what clients are sent
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
-	for _, loop := range b.group.Loops() {
+	for _, loop := range b.cores.Loops() {
 		b.hosts = append(b.hosts, shard.NewHost(loop, shard.HostConfig{
 			Slabs:        b.slabs,
 			Limits:       delivery,
@@ -353,18 +353,18 @@ func (b *Broker) makeCores() (err error) {
 	return nil
 }
 
-// addAgents gives each core's loop its agents, in the order of their work in a pass: what became durable is answered in the same
+// addPollers gives each core's loop its agents, in the order of their work in a pass: what became durable is answered in the same
 // pass, and answers leave before records are offered to subscribers.
-func (b *Broker) addAgents() {
-	for i, loop := range b.group.Loops() {
+func (b *Broker) addPollers() {
+	for i, loop := range b.cores.Loops() {
 		loop.AddPoller(b.hosts[i].LanePoller())
 		loop.AddPoller(b.server.Agent(loop.ID()))
 		loop.AddPoller(b.hosts[i])
 	}
 }
 
-// entropy returns the catalog's sources of randomness and wall-clock time.
-func entropy(now func() time.Time) catalog.Entropy {
+// catalogEntropy returns the catalog's sources of randomness and wall-clock time.
+func catalogEntropy(now func() time.Time) catalog.Entropy {
 	return catalog.Entropy{
 		Random: func() uint64 {
 			var b [8]byte
@@ -379,10 +379,10 @@ func entropy(now func() time.Time) catalog.Entropy {
 func (b *Broker) openCatalog(state *catalog.State) {
 	c := b.config
 	b.catalog = catalog.New(catalog.Config{
-		Changed:      b.accessChanged,
-		Audits:       func() bool { return !b.open.Load() },
+		Changed:      b.onAccessChanged,
+		Audits:       func() bool { return !b.authDisabled.Load() },
 		Hosts:        b.hosts,
-		Entropy:      entropy(c.Now),
+		Entropy:      catalogEntropy(c.Now),
 		State:        state,
 		Journal:      b.store.Journal(),
 		AutoCreate:   c.autoCreate,
@@ -401,10 +401,10 @@ func (b *Broker) openCatalog(state *catalog.State) {
 }
 
 // elapsed is the clock of the loops: time since the broker started, which never goes back.
-func (b *Broker) elapsed() time.Duration { return time.Since(b.started) }
+func (b *Broker) elapsed() time.Duration { return time.Since(b.startTime) }
 
-// makeDefaults creates the tenant and namespace that clients use when they name none.
-func (b *Broker) makeDefaults(ctx context.Context) error {
+// createDefaultNamespace creates the tenant and namespace that clients use when they name none.
+func (b *Broker) createDefaultNamespace(ctx context.Context) error {
 	if b.catalog.Layout() != nil {
 		return nil // the first node has, and a start needs no majority
 	}
@@ -415,36 +415,36 @@ func (b *Broker) makeDefaults(ctx context.Context) error {
 	return err
 }
 
-// certificate loads and exports the development certificate, where there is no other.
-func (b *Broker) certificate() error {
+// loadDevCertificate loads and exports the development certificate, where there is no other.
+func (b *Broker) loadDevCertificate() error {
 	c := b.config
-	if b.files.cert.Load() != nil {
+	if b.credentials.cert.Load() != nil {
 		return nil
 	}
 	hostName, err := os.Hostname()
 	if err != nil {
 		b.log.Warn("the host name is not known; the development certificate goes without it", "error", err)
 	}
-	names := namesFor(hostName, advertiseHost(c.Advertise))
-	cert, err := developmentCertificate(filepath.Join(b.dir.Path(), "tls"), names, b.started)
-	b.files.cert.Store(cert)
+	names := certNamesFor(hostName, advertiseHost(c.Advertise))
+	cert, err := loadOrCreateDevCertificate(filepath.Join(b.dir.Path(), "tls"), names, b.startTime)
+	b.credentials.cert.Store(cert)
 	if err != nil || c.TLSCertExport == "" {
 		return err
 	}
 	return exportCertificate(c.TLSCertExport, cert.pem)
 }
 
-// deadAfter is how long a core stands still before only a restart helps.
-const deadAfter = 10 * time.Second
+// livenessStallLimit is how long a core stands still before only a restart helps.
+const livenessStallLimit = 10 * time.Second
 
 // Live reports false where a restart helps: a core has stood still for 10 s. A full or slow disk, a lost majority and
 // other brokers do not count. It does not wait.
-func (b *Broker) Live() bool { return b.monitor.LongestCoreStall() < deadAfter }
+func (b *Broker) Live() bool { return b.monitor.LongestCoreStall() < livenessStallLimit }
 
 // readiness is what /ready answers. Its reasons are why clients should go to another broker now.
 func (b *Broker) readiness() api.Readiness {
 	r := api.Readiness{Problems: b.monitor.LatestStatus().Problems}
-	switch state(b.state.Load()) {
+	switch lifecycle(b.state.Load()) {
 	case starting:
 		r.Reasons = append(r.Reasons, "starting")
 	case draining:
@@ -452,8 +452,8 @@ func (b *Broker) readiness() api.Readiness {
 	case closed:
 		r.Reasons = append(r.Reasons, "closed")
 	}
-	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.member.readiness())
-	if b.config.Now().After(b.files.cert.Load().pair.Leaf.NotAfter) {
+	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.member.unreadyReasons())
+	if b.config.Now().After(b.credentials.cert.Load().pair.Leaf.NotAfter) {
 		r.Reasons = append(r.Reasons, "its certificate has expired")
 	}
 	r.Ready = len(r.Reasons) == 0
@@ -464,14 +464,14 @@ func (b *Broker) readiness() api.Readiness {
 // Then it takes no new work, finishes and answers what was accepted, and closes every connection. It ends early when
 // ctx does, or after DrainTimeout, with an error that says so. The admin listener goes on; Close must follow.
 func (b *Broker) Drain(ctx context.Context) error {
-	if !b.advance(draining) {
+	if !b.advanceState(draining) {
 		return ErrClosed
 	}
-	limit := b.inForce().DrainTimeout
+	limit := b.currentConfig().DrainTimeout
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	begun := b.elapsed()
-	b.member.handOver(ctx)
+	b.member.transferLeadership(ctx)
 	err := b.server.Drain(ctx)
 	b.drainMillis.Store(max(1, (b.elapsed() - begun).Milliseconds()))
 	if errors.Is(err, context.DeadlineExceeded) {
@@ -480,11 +480,11 @@ func (b *Broker) Drain(ctx context.Context) error {
 	return err
 }
 
-// advance raises the state to s. It returns false when the broker is closed.
-func (b *Broker) advance(s state) bool {
+// advanceState raises the state to s. It returns false when the broker is closed.
+func (b *Broker) advanceState(s lifecycle) bool {
 	for {
 		old := b.state.Load()
-		if state(old) == closed {
+		if lifecycle(old) == closed {
 			return false
 		}
 		if old >= int32(s) || b.state.CompareAndSwap(old, int32(s)) {
@@ -496,7 +496,7 @@ func (b *Broker) advance(s state) bool {
 // Close ends the broker without waiting for its clients and returns when everything it started is gone, the temporary
 // data directory included. Further calls wait for the first and return the same.
 func (b *Broker) Close() error {
-	b.closing.Do(func() {
+	b.closeOnce.Do(func() {
 		b.state.Store(int32(closed))
 		// In the opposite order of start: whoever posts to the loops ends before them.
 		if b.admin != nil {
@@ -509,19 +509,19 @@ func (b *Broker) Close() error {
 			b.monitor.Close()
 		}
 		close(b.quit)
-		b.tending.Wait()
+		b.background.Wait()
 		b.closeErr = errors.Join(b.closeErr, b.member.close())
 		if b.providers != nil {
 			b.providers.Close()
 		}
-		if b.group != nil {
-			if !b.running {
-				b.group.Start() // the lanes are closed on the loops
+		if b.cores != nil {
+			if !b.coresStarted {
+				b.cores.Start() // the lanes are closed on the loops
 			}
 			if b.store != nil {
 				b.closeErr = errors.Join(b.closeErr, b.store.Close())
 			}
-			b.group.Close()
+			b.cores.Close()
 		}
 		if b.dir != nil {
 			b.closeErr = errors.Join(b.closeErr, b.dir.Close())
@@ -546,10 +546,12 @@ func (b *Broker) AdminAddr() netip.AddrPort {
 
 // CertificatePEM is the certificate chain that the broker presents. A client that lists a development certificate as
 // its root trusts the broker.
-func (b *Broker) CertificatePEM() []byte { return append([]byte(nil), b.files.cert.Load().pem...) }
+func (b *Broker) CertificatePEM() []byte {
+	return append([]byte(nil), b.credentials.cert.Load().pem...)
+}
 
 // CAFile is the path of a file with CertificatePEM.
-func (b *Broker) CAFile() string { return b.files.cert.Load().file }
+func (b *Broker) CAFile() string { return b.credentials.cert.Load().file }
 
 // DataDir is the absolute path of the data directory.
 func (b *Broker) DataDir() string { return b.dir.Path() }
@@ -560,8 +562,8 @@ func (b *Broker) MemoryBudget() int64 { return b.memoryBudget }
 // Cores is the number of cores, and whether each has a CPU of its own.
 func (b *Broker) Cores() (n int, pinned bool) { return len(b.hosts), b.config.CoreShards > 0 }
 
-// Durability says in a few words what an ack of a durable stream that names no mode means, and where streams of first use are.
-func (b *Broker) Durability() string {
+// DurabilitySummary says in a few words what an ack of a durable stream that names no mode means, and where streams of first use are.
+func (b *Broker) DurabilitySummary() string {
 	if b.member.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.ReplicationFactor {
 		return "an ack means on the disks of a majority"
 	}
@@ -580,8 +582,8 @@ func (b *Broker) Durability() string {
 	return text
 }
 
-// CertificateText says in a few words which certificate the broker presents.
-func (b *Broker) CertificateText() string { return b.files.cert.Load().origin }
+// CertificateSummary says in a few words which certificate the broker presents.
+func (b *Broker) CertificateSummary() string { return b.credentials.cert.Load().summary }
 
 // Catalog is the tenants, namespaces and streams.
 func (b *Broker) Catalog() *Catalog { return b.catalog }
@@ -594,9 +596,9 @@ func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
 	return b.catalog.CreateWhole(ctx, config)
 }
 
-// Ready is what the broker tells about itself once clients can connect.
-func (b *Broker) Ready() Ready {
-	r := Ready{Listen: b.Addr().String(), Ports: b.Ports(), CAFile: b.CAFile(), PID: os.Getpid()}
+// ReadyInfo is what the broker tells about itself once clients can connect.
+func (b *Broker) ReadyInfo() ReadyInfo {
+	r := ReadyInfo{Listen: b.Addr().String(), Ports: b.Ports(), CAFile: b.CAFile(), PID: os.Getpid()}
 	if r.Ports == nil {
 		r.Ports = []uint16{}
 	}

@@ -120,8 +120,8 @@ func TestZeroConfigBroker(t *testing.T) {
 	if s := b.Stats(); s.PublishRecords != 1 || s.EventsQueued != 1 || s.Subscribes != 1 {
 		t.Errorf("stats %+v", s)
 	}
-	ready := b.Ready()
-	want := Ready{Listen: b.Addr().String(), Ports: ready.Ports, CAFile: b.CAFile(), PID: os.Getpid()}
+	ready := b.ReadyInfo()
+	want := ReadyInfo{Listen: b.Addr().String(), Ports: ready.Ports, CAFile: b.CAFile(), PID: os.Getpid()}
 	if !reflect.DeepEqual(ready, want) || ready.Ports == nil {
 		t.Errorf("ready %+v, want %+v", ready, want)
 	}
@@ -190,7 +190,7 @@ func TestIdentitySurvivesARestart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		ids, certs = append(ids, b.id), append(certs, string(b.CertificatePEM()))
+		ids, certs = append(ids, b.identity), append(certs, string(b.CertificatePEM()))
 		if err := b.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -217,7 +217,7 @@ func TestStartRefused(t *testing.T) {
 	}
 	certs := [2]string{t.TempDir(), t.TempDir()}
 	for _, dir := range certs {
-		mustCertificate(t, dir, namesFor("", ""), time.Now())
+		mustCertificate(t, dir, certNamesFor("", ""), time.Now())
 	}
 	tests := []struct {
 		name   string
@@ -291,7 +291,7 @@ func TestCertificateExport(t *testing.T) {
 
 func TestConfiguredCertificateServes(t *testing.T) {
 	dir := t.TempDir()
-	mustCertificate(t, dir, namesFor("", ""), time.Now())
+	mustCertificate(t, dir, certNamesFor("", ""), time.Now())
 	b := mustStart(t, Config{TLSCert: filepath.Join(dir, "cert.pem"), TLSKey: filepath.Join(dir, "key.pem")})
 	if b.CAFile() != filepath.Join(dir, "cert.pem") {
 		t.Errorf("CA file %s", b.CAFile())

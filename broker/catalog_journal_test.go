@@ -65,11 +65,11 @@ func TestCutCatalogRefusesTheStart(t *testing.T) {
 		t.Fatal(err)
 	}
 	path, end := filepath.Join(dir, "meta", "catalog.journal"), filepath.Join(dir, "meta", "catalog.end")
-	whole, err := os.ReadFile(path)
+	complete, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused := func(what string, wants ...string) {
+	rejected := func(what string, wants ...string) {
 		t.Helper()
 		b, err := Start(ctx, config)
 		if err == nil {
@@ -104,7 +104,7 @@ func TestCutCatalogRefusesTheStart(t *testing.T) {
 		}
 	}
 	var cut []byte // by the last entry
-	for rest := whole; len(rest) > 0; {
+	for rest := complete; len(rest) > 0; {
 		rest = rest[:bytes.LastIndexByte(rest[:len(rest)-1], '\n')+1]
 		if cut == nil {
 			cut = rest
@@ -114,26 +114,26 @@ func TestCutCatalogRefusesTheStart(t *testing.T) {
 		if len(rest) <= len(journalHeader) {
 			want = "missing or empty"
 		}
-		refused(fmt.Sprintf("%d of %d bytes", len(rest), len(whole)), want)
+		rejected(fmt.Sprintf("%d of %d bytes", len(rest), len(complete)), want)
 	}
 	if err := os.Remove(path); err != nil {
 		t.Fatal(err)
 	}
-	refused("no journal", "missing or empty")
+	rejected("no journal", "missing or empty")
 
-	write(path, whole)
+	write(path, complete)
 	streams("first last")
 	proof, err := os.ReadFile(end)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for at := range proof {
-		damaged := bytes.Clone(proof)
-		damaged[at] ^= 0x10
-		write(end, damaged)
-		refused(fmt.Sprintf("byte %d of the end changed", at), "is corrupt")
+		corrupt := bytes.Clone(proof)
+		corrupt[at] ^= 0x10
+		write(end, corrupt)
+		rejected(fmt.Sprintf("byte %d of the end changed", at), "is corrupt")
 		write(end, proof[:at])
-		refused(fmt.Sprintf("the end cut to %d bytes", at), "is corrupt")
+		rejected(fmt.Sprintf("the end cut to %d bytes", at), "is corrupt")
 	}
 
 	write(path, cut)
@@ -142,5 +142,5 @@ func TestCutCatalogRefusesTheStart(t *testing.T) {
 	}
 	streams("first")
 	write(path, cut[:bytes.LastIndexByte(cut[:len(cut)-1], '\n')+1])
-	refused("cut again", "is truncated") // the end was made anew
+	rejected("cut again", "is truncated") // the end was made anew
 }

@@ -16,11 +16,11 @@ import (
 )
 
 func TestSigningSecretsAreLimited(t *testing.T) {
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	b := f.brokers["a"]
 	newKey(t, b)
-	for len(b.signing.Secrets()) < datadir.MaxSigningSecrets {
-		f.must(b.signing.Rotate(time.Now(), false))
+	for len(b.keyring.Secrets()) < datadir.MaxSigningSecrets {
+		f.must(b.keyring.Rotate(time.Now(), false))
 	}
 	if err := b.rotateSecret(f.ctx, false); !errors.As(err, new(*catalog.LimitError)) {
 		t.Errorf("got %v, want a LimitError", err)
@@ -29,17 +29,17 @@ func TestSigningSecretsAreLimited(t *testing.T) {
 }
 
 func TestJoinRejectsOversizedNodeFields(t *testing.T) {
-	f := newFleet(t, "a")
-	f.token() // bootstraps the cluster
+	f := newTestCluster(t, "a")
+	f.invite() // bootstraps the cluster
 	long := strings.Repeat("z", 4000)
 	for name, node := range map[string]placement.Node{
 		"zone":    {Name: "b", Cores: 1, Addr: "127.0.0.1:1", Zone: long},
 		"address": {Name: "c", Cores: 1, Addr: "[fe80::1%" + long + "]:1"},
 	} {
-		body, err := json.Marshal(knock{Node: &node, Version: cluster.Version})
+		body, err := json.Marshal(joinRequest{Node: &node, Version: cluster.Version})
 		f.must(err)
-		response := (*door)(&f.brokers["a"].member).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
-		if response.(*welcome).Refusal == "" {
+		response := (*joinHandler)(&f.brokers["a"].member).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
+		if response.(*joinResponse).Rejection == "" {
 			t.Errorf("a node with an oversized %s was not rejected", name)
 		}
 	}
@@ -48,7 +48,7 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 // encoding/json reads at most 10,000 levels. The request stays within that limit, but the journal
 // entry wraps the key set in further objects.
 func TestDeeplyNestedKeySetDoesNotPreventRestart(t *testing.T) {
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	for depth, want := range map[int]int{9998: http.StatusBadRequest, 4: http.StatusCreated} {
 		nested := strings.Repeat("[", depth) + strings.Repeat("]", depth)
 		issuer := fmt.Sprintf(

@@ -42,7 +42,7 @@ func socketClient(b *Broker) *http.Client {
 // Broker c misses several changes and then runs without a quorum. Its stale catalog would answer
 // each command with success, "not found" or a conflict, and each of those would be false.
 func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	stream := func(name string, shards uint32) shard.StreamConfig {
 		return shard.StreamConfig{
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: shards,
@@ -51,11 +51,11 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 	bar := rbac.Change{Deny: "cert:shop"}
 	before := f.brokers["c"].catalog
 	f.must(before.CreateWhole(f.ctx, stream("deleted", 1)))
-	f.must(second(before.ChangeAccess(f.ctx, root, DefaultName, bar)))
+	f.must(errorOf(before.ChangeAccess(f.ctx, root, DefaultName, bar)))
 	f.stop("c")
 	current := f.brokers["a"].catalog
 	unbar := rbac.Change{Deny: "cert:shop", Remove: true}
-	f.must(second(current.ChangeAccess(f.ctx, root, DefaultName, unbar)))
+	f.must(errorOf(current.ChangeAccess(f.ctx, root, DefaultName, unbar)))
 	f.must(current.DeleteStream(f.ctx, DefaultName, DefaultName, "deleted"))
 	f.must(current.CreateWhole(f.ctx, stream("created", 1)))
 	f.stop("a", "b")
@@ -65,7 +65,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 	var commands sync.WaitGroup
 	for name, command := range map[string]func() error{
 		"bar again": func() error {
-			return second(c.catalog.ChangeAccess(f.ctx, root, DefaultName, bar))
+			return errorOf(c.catalog.ChangeAccess(f.ctx, root, DefaultName, bar))
 		},
 		"create again": func() error { return c.catalog.CreateWhole(f.ctx, stream("deleted", 1)) },
 		"create different": func() error {
@@ -76,7 +76,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 			return c.catalog.DeleteStream(f.ctx, DefaultName, DefaultName, "created")
 		},
 		"empty patch": func() error {
-			return second(c.catalog.PatchStream(f.ctx, DefaultName, DefaultName, "deleted", catalog.Patch{}))
+			return errorOf(c.catalog.PatchStream(f.ctx, DefaultName, DefaultName, "deleted", catalog.Patch{}))
 		},
 	} {
 		commands.Go(func() {
@@ -116,14 +116,14 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 
 // A leader that is cut off has nothing to trim, but a newer leader may have accepted records.
 func TestLeaderWithoutQuorumRejectsTrim(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	names := []string{"durable", "memory"}
 	for _, name := range names {
 		f.must(f.brokers["a"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: 1, Durable: name == "durable",
 		}))
 	}
-	f.leadAll("a")
+	f.moveLeadersTo("a")
 	purge := func(want int) {
 		var requests sync.WaitGroup
 		for _, name := range names {

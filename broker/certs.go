@@ -17,30 +17,30 @@ import (
 	"felix/broker/inner/datadir"
 )
 
-const rereadInterval = 30 * time.Second
+const credentialRefreshInterval = 30 * time.Second
 
 // credentials are the certificates and secrets that a broker is given as files. They are read again every
-// rereadInterval; what cannot be used then leaves what was there, and is warned about.
+// credentialRefreshInterval; what cannot be used then leaves what was there, and is warned about.
 type credentials struct {
 	cert atomic.Pointer[certificate]
-	// signers are those of the certificates of clients, adminKey is a hash. Both are nil where there is no file.
-	signers  atomic.Pointer[x509.CertPool]
-	adminKey atomic.Pointer[[]byte]
-	trouble  atomic.Pointer[string] // of the last reading, if it had some
+	// clientCAs are those of the certificates of clients, adminKey is a hash. Both are nil where there is no file.
+	clientCAs    atomic.Pointer[x509.CertPool]
+	adminKeyHash atomic.Pointer[[]byte]
+	lastError    atomic.Pointer[string] // of the last reading, if it had some
 }
 
 // credentialFiles is one reading of the credentials. A field is nil where its file is not named or cannot be used.
 type credentialFiles struct {
-	cert     *certificate
-	signers  *x509.CertPool
-	adminKey []byte
+	cert         *certificate
+	clientCAs    *x509.CertPool
+	adminKeyHash []byte
 }
 
 // readCredentials reads the files that c names.
 func readCredentials(c *Config, now time.Time) (files credentialFiles, err error) {
 	var problems []error
 	if c.TLSCert != "" {
-		files.cert, err = configuredCertificate(c.TLSCert, c.TLSKey, now)
+		files.cert, err = loadConfiguredCertificate(c.TLSCert, c.TLSKey, now)
 		problems = append(problems, err)
 	}
 	if c.TLSClientCA != "" {
@@ -54,39 +54,39 @@ func readCredentials(c *Config, now time.Time) (files credentialFiles, err error
 			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; "+
 				"give a PEM file with those that sign the certificates of clients", c.TLSClientCA)
 		default:
-			files.signers = pool
+			files.clientCAs = pool
 		}
 		problems = append(problems, err)
 	}
 	if c.AdminKeyFile != "" {
 		key, err := readSecret("admin_key_file", c.AdminKeyFile)
 		if hash := sha256.Sum256(key); err == nil {
-			files.adminKey = hash[:]
+			files.adminKeyHash = hash[:]
 		}
 		problems = append(problems, err)
 	}
 	return files, errors.Join(problems...)
 }
 
-// use puts files in force, and reports whether somebody's credential may have gone with what was there.
-func (k *credentials) use(files credentialFiles) (revokes bool) {
+// update puts files in force, and reports whether somebody's credential may have gone with what was there.
+func (k *credentials) update(files credentialFiles) (revokes bool) {
 	if files.cert != nil {
 		k.cert.Store(files.cert)
 	}
-	signers, adminKey := k.differs(files)
-	if signers {
-		k.signers.Store(files.signers)
+	clientCAs, adminKey := k.differs(files)
+	if clientCAs {
+		k.clientCAs.Store(files.clientCAs)
 	}
 	if adminKey {
-		k.adminKey.Store(&files.adminKey)
+		k.adminKeyHash.Store(&files.adminKeyHash)
 	}
-	return signers || adminKey
+	return clientCAs || adminKey
 }
 
-func (k *credentials) differs(files credentialFiles) (signers, adminKey bool) {
-	key := k.adminKey.Load()
-	return files.signers != nil && !files.signers.Equal(k.signers.Load()),
-		files.adminKey != nil && (key == nil || !bytes.Equal(*key, files.adminKey))
+func (k *credentials) differs(files credentialFiles) (clientCAs, adminKey bool) {
+	key := k.adminKeyHash.Load()
+	return files.clientCAs != nil && !files.clientCAs.Equal(k.clientCAs.Load()),
+		files.adminKeyHash != nil && (key == nil || !bytes.Equal(*key, files.adminKeyHash))
 }
 
 // changes says what use would change.
@@ -96,8 +96,8 @@ func (k *credentials) changes(files credentialFiles) []api.SettingChange {
 		until := func(c *certificate) string { return "valid until " + c.pair.Leaf.NotAfter.Format(time.DateTime) }
 		list = append(list, api.SettingChange{Key: "tls_cert", From: until(have), To: until(files.cert)})
 	}
-	signers, adminKey := k.differs(files)
-	if signers {
+	clientCAs, adminKey := k.differs(files)
+	if clientCAs {
 		list = append(list, api.SettingChange{Key: "tls_client_ca", From: "old signers", To: "new signers"})
 	}
 	if adminKey {
@@ -106,7 +106,7 @@ func (k *credentials) changes(files credentialFiles) []api.SettingChange {
 	return list
 }
 
-const minAdminKey = 32
+const minSecretBytes = 32
 
 // readSecret reads the file of a setting.
 func readSecret(key, file string) ([]byte, error) {
@@ -115,9 +115,9 @@ func readSecret(key, file string) ([]byte, error) {
 	case err != nil:
 		return nil, fmt.Errorf("%s is %q, which cannot be read: %w; give a file that this user can read",
 			key, file, datadir.Cause(err))
-	case len(secret) < minAdminKey:
+	case len(secret) < minSecretBytes:
 		return nil, fmt.Errorf("%s is %q, which holds %d characters; "+
-			"give at least %d that nobody can guess, as openssl rand -hex 32 does", key, file, len(secret), minAdminKey)
+			"give at least %d that nobody can guess, as openssl rand -hex 32 does", key, file, len(secret), minSecretBytes)
 	}
 	return secret, checkPrivate(key, file)
 }
@@ -131,8 +131,8 @@ func checkPrivate(key, file string) error {
 	return nil
 }
 
-// configuredCertificate loads tls_cert and tls_key.
-func configuredCertificate(certFile, keyFile string, now time.Time) (*certificate, error) {
+// loadConfiguredCertificate loads tls_cert and tls_key.
+func loadConfiguredCertificate(certFile, keyFile string, now time.Time) (*certificate, error) {
 	certPEM, err := os.ReadFile(certFile)
 	if err != nil {
 		return nil, fmt.Errorf("tls_cert is %q, which cannot be read: %w; give a PEM file that this user can read",
@@ -160,10 +160,10 @@ func configuredCertificate(certFile, keyFile string, now time.Time) (*certificat
 		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, datadir.Cause(err))
 	}
 	return &certificate{
-		pair:   pair,
-		pem:    chainPEM(pair),
-		file:   absolute,
-		origin: absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
+		pair:    pair,
+		pem:     chainPEM(pair),
+		file:    absolute,
+		summary: absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
 	}, nil
 }
 
@@ -173,10 +173,10 @@ func (k *credentials) tlsConfig() *tls.Config {
 	config := &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-			return k.cert.Load().shownTo(hello), nil
+			return k.cert.Load().selectFor(hello), nil
 		},
 	}
-	if k.signers.Load() != nil {
+	if k.clientCAs.Load() != nil {
 		config.ClientAuth = tls.RequestClientCert
 	}
 	return config

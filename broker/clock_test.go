@@ -23,28 +23,28 @@ func TestBrokerClock(t *testing.T) {
 		begun := time.Date(2026, 11, 29, 0, 0, 0, 0, time.UTC)
 		c := newBrokerClock(func() time.Time { return begun.Add(elapsed + stepped) }, func() time.Duration { return elapsed }, slog.New(slog.NewTextHandler(&log, nil)))
 		last := c.now()
-		pass := func(d time.Duration) {
+		token := func(d time.Duration) {
 			t.Helper()
 			elapsed += d
 			now := c.now()
-			if moved := now.Sub(last); moved < d-d/clockSlew || moved > d+d/clockSlew {
+			if moved := now.Sub(last); moved < d-d/clockSlewDivisor || moved > d+d/clockSlewDivisor {
 				t.Fatalf("step %v, %v after the start: the broker's time moved by %v in %v", step, elapsed, moved, d)
 			}
 			last = now
 		}
-		pass(10 * time.Second)
+		token(10 * time.Second)
 		if got := last.Sub(begun); got != 10*time.Second {
 			t.Errorf("%v has passed after 10 s", got)
 		}
 		stepped = step
 		for range 100 {
-			pass(10 * time.Second)
+			token(10 * time.Second)
 		}
 		if warned := strings.Count(log.String(), "the system's clock is"); warned > 1 || (warned == 1) != (step.Abs() >= time.Minute) {
 			t.Errorf("step %v: %s", step, log.String())
 		}
-		pass(11 * step.Abs())
-		pass(clockInterval)
+		token(11 * step.Abs())
+		token(clockCompareInterval)
 		if left := begun.Add(elapsed + stepped).Sub(last).Abs(); left > time.Millisecond {
 			t.Errorf("step %v: %v are left when there was time to follow", step, left)
 		}
@@ -58,7 +58,7 @@ func TestClockSteps(t *testing.T) {
 	var stepped atomic.Int64
 	wall := func() time.Time { return time.Now().Round(0).Add(time.Duration(stepped.Load())) }
 	dir := t.TempDir()
-	config := Config{DataDir: dir, Cores: 1, Now: wall, Log: Log{SegmentBytes: 1 << 20}}
+	config := Config{DataDir: dir, Cores: 1, Now: wall, Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, config)
 	ctx := longContext(t)
 	streams := []StreamConfig{

@@ -36,8 +36,8 @@ import (
 
 // This file wires a broker into its cluster. join.go joins or bootstraps one.
 
-// Cluster says how a broker finds the others. The zero value is a broker that is alone until it invites somebody.
-type Cluster struct {
+// ClusterConfig says how a broker finds the others. The zero value is a broker that is alone until it invites somebody.
+type ClusterConfig struct {
 	// Name is that of this node when it joins or founds a cluster [node_name]. Empty means felix- and eight digits.
 	Name string
 	// Zone is the node's failure domain [zone]. A lane's copies are spread over three zones if there are that many.
@@ -58,41 +58,43 @@ type Cluster struct {
 	MustJoin bool
 	// Rejoin gives up the copies in the data directory, which was put back from an image. Felixd has it as a flag only.
 	Rejoin bool
-	// CopyRate bounds the bytes a second that this node fetches for its copies [copy_bytes_per_sec]. Zero means 256 MiB.
-	CopyRate int64
-	// StaleMax is how long a broker admits clients while it is cut off from the quorum and may miss revocations
+	// RepairBytesPerSec bounds the bytes a second that this node fetches for its copies [repair_bytes_per_sec]. Zero means 256 MiB.
+	RepairBytesPerSec int64
+	// MaxStaleness is how long a broker admits clients while it is cut off from the quorum and may miss revocations
 	// [access_stale_max]. Zero means 12 h, -1 for ever.
-	StaleMax time.Duration
+	MaxStaleness time.Duration
 }
 
 const (
-	peerPortAbove = 100
-	// handOverWait bounds how long a broker that stops waits for others to lead.
-	handOverWait = 5 * time.Second
-	// lingerWait is how long it forwards after that. Published clients learn the new owners from those answers.
-	lingerWait = 250 * time.Millisecond
+	peerPortOffset = 100
+	// leadershipTransferTimeout bounds how long a broker that stops waits for others to lead.
+	leadershipTransferTimeout = 5 * time.Second
+	// forwardingLinger is how long it forwards after that. Published clients learn the new owners from those answers.
+	forwardingLinger = 250 * time.Millisecond
 )
 
-func (c *Cluster) peers() []string { return strings.Fields(strings.ReplaceAll(c.Peers, ",", " ")) }
+func (c *ClusterConfig) peers() []string {
+	return strings.Fields(strings.ReplaceAll(c.Peers, ",", " "))
+}
 
-func (c *Cluster) check() error {
+func (c *ClusterConfig) check() error {
 	var problems []error
-	bad := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
+	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
 	if c.Name != "" && !validDNSName(c.Name) {
-		bad("node_name is %q; give letters, digits, - and dots, as in a host name", c.Name)
+		addProblem("node_name is %q; give letters, digits, - and dots, as in a host name", c.Name)
 	}
 	if c.Zone != "" && !validDNSName(c.Zone) {
-		bad("zone is %q; give letters, digits, - and dots, as in a host name", c.Zone)
+		addProblem("zone is %q; give letters, digits, - and dots, as in a host name", c.Zone)
 	}
 	if _, err := parseAddr(c.Listen); c.Listen != "" && err != nil {
-		bad("peer_listen is %q, %w; give IP:port, for example 10.0.0.1:5100", c.Listen, err)
+		addProblem("peer_listen is %q, %w; give IP:port, for example 10.0.0.1:5100", c.Listen, err)
 	}
 	if c.Advertise != "" && !validAdvertise(c.Advertise) {
-		bad("peer_advertise is %q; give the host or host:port that other brokers should connect to", c.Advertise)
+		addProblem("peer_advertise is %q; give the host or host:port that other brokers should connect to", c.Advertise)
 	}
 	for _, addr := range c.peers() {
 		if !validAdvertise(addr) || advertiseHost(addr) == addr {
-			bad("cluster_peers is %q; give host:port of each broker's peer port, with commas between them", c.Peers)
+			addProblem("cluster_peers is %q; give host:port of each broker's peer port, with commas between them", c.Peers)
 			break
 		}
 	}
@@ -101,30 +103,30 @@ func (c *Cluster) check() error {
 
 // A membership is a broker's part in a cluster, or in one to come. Its methods may be called from any goroutine.
 type membership struct {
-	b       *Broker
-	node    atomic.Pointer[cluster.Node] // nil while it is alone
-	belongs atomic.Bool                  // it is about to have one
+	b        *Broker
+	node     atomic.Pointer[cluster.Node] // nil while it is alone
+	isMember atomic.Bool                  // it is about to have one
 
 	mu          sync.Mutex
 	mesh        *peer.Mesh              // nil until the peer port is needed
 	addr        string                  // at which others reach it
-	charter     datadir.ClusterIdentity // fixed once there is a node
-	secret      []byte                  // of SecretFile; fixed before there is a mesh
-	used        bool                    // it has streams or identities of its own; likewise
+	identity    datadir.ClusterIdentity // fixed once there is a node
+	joinSecret  []byte                  // of SecretFile; fixed before there is a mesh
+	hasData     bool                    // it has streams or identities of its own; likewise
 	invitations map[string]*invitation
 
 	peersMu           sync.Mutex // guards the next two fields; see savePeers
 	savedPeers        map[cluster.NodeID]string
 	savingPeersFailed bool
 
-	removed context.Context // see Broker.Removed
-	remove  context.CancelFunc
+	removed     context.Context // see Broker.Removed
+	markRemoved context.CancelFunc
 
-	barsMu   sync.Mutex // serializes changes of barred and guards barCount
-	barCount int
+	denylistMu  sync.Mutex // serializes changes of barred and guards denylistLen
+	denylistLen int
 
-	barred sync.Map    // tenant and subject, as [2]string, that this broker refuses until it ends
-	stale  atomic.Bool // see Cluster.StaleMax
+	denylist sync.Map    // tenant and subject, as [2]string, that this broker refuses until it ends
+	stale    atomic.Bool // see Cluster.MaxStaleness
 }
 
 // Node returns the broker's node, nil while it is alone.
@@ -143,13 +145,13 @@ func (m *membership) listen(before string) error {
 		}
 	}
 	if err != nil {
-		return m.unreadable(datadir.NodeKeyFile, err)
+		return m.metaFileError(datadir.NodeKeyFile, err)
 	}
 	addr, _ := parseAddr(c.Cluster.Listen)
 	if !addr.IsValid() {
-		addr = netip.AddrPortFrom(c.listen.Addr(), min(c.listen.Port(), 1)*(c.listen.Port()+peerPortAbove))
+		addr = netip.AddrPortFrom(c.listen.Addr(), min(c.listen.Port(), 1)*(c.listen.Port()+peerPortOffset))
 	}
-	config := peer.Config{Key: key, JoinHandler: (*door)(m), Now: c.Now, Log: m.b.log}
+	config := peer.Config{Key: key, JoinHandler: (*joinHandler)(m), Now: c.Now, Log: m.b.log}
 	if had, _ := netip.ParseAddrPort(before); addr.Port() == 0 {
 		m.mesh, _ = peer.Listen(netip.AddrPortFrom(addr.Addr(), had.Port()), config) // where the others look first
 	}
@@ -169,26 +171,26 @@ func (m *membership) listen(before string) error {
 	return nil
 }
 
-func (m *membership) unreadable(name string, err error) error {
+func (m *membership) metaFileError(name string, err error) error {
 	return fmt.Errorf("%s cannot be used: %w; put it back, or let this broker join again with an empty data directory",
 		m.b.dir.MetaPath(name), datadir.Cause(err))
 }
 
-// record returns this broker as the catalog is to have it.
-func (m *membership) record() placement.Node {
+// nodeRecord returns this broker as the catalog is to have it.
+func (m *membership) nodeRecord() placement.Node {
 	c := &m.b.config.Cluster
 	return placement.Node{
-		Name: m.b.id.Name, KeyFingerprint: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
+		Name: m.b.identity.Name, KeyFingerprint: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
 	}
 }
 
 // authority returns the cluster's certificate authority.
 func (m *membership) authority() peer.Authority {
-	return peer.Authority{Cert: m.charter.CACert, Key: m.charter.CAKey}
+	return peer.Authority{Cert: m.identity.CACert, Key: m.identity.CAKey}
 }
 
 func (m *membership) loadIdentity() (err error) {
-	m.charter, err = m.b.dir.ReadClusterIdentity()
+	m.identity, err = m.b.dir.ReadClusterIdentity()
 	return err
 }
 
@@ -200,17 +202,17 @@ func (m *membership) resume(layout *placement.Layout) error {
 			b.dir.Path())
 	} else if layout == nil && b.config.Cluster.MustJoin {
 		return fmt.Errorf("%s is of no cluster, and %s; give join or cluster_peers, or take must_join out to start alone",
-			b.dir.Path(), mustJoinIsSet)
+			b.dir.Path(), mustJoinText)
 	} else if layout == nil {
 		return nil
 	}
 	err := m.loadIdentity()
-	if err == nil && m.charter.ClusterID != layout.ID {
-		err = fmt.Errorf("it is of the cluster %s, and the catalog of %s", m.charter.ClusterID, layout.ID)
+	if err == nil && m.identity.ClusterID != layout.ID {
+		err = fmt.Errorf("it is of the cluster %s, and the catalog of %s", m.identity.ClusterID, layout.ID)
 	}
-	self := layout.Node(m.charter.NodeID)
+	self := layout.Node(m.identity.NodeID)
 	if err != nil || self == nil {
-		return m.unreadable(datadir.ClusterFile, cmp.Or(err, placement.ErrNotFound))
+		return m.metaFileError(datadir.ClusterFile, cmp.Or(err, placement.ErrNotFound))
 	}
 	if b.dir.IsRemoved() {
 		return fmt.Errorf("%s says that the node %s %w", b.dir.MetaPath(datadir.RemovedFile), self.Name, peer.ErrRemoved)
@@ -222,52 +224,52 @@ func (m *membership) resume(layout *placement.Layout) error {
 		return fmt.Errorf("node_name is %q, and %s is the data of the node %s; give that name, or an empty data directory",
 			name, b.dir.Path(), self.Name)
 	}
-	if pass, err := readToken(b.config.Cluster.Join); err == nil &&
-		pass.AuthorityFingerprint != peer.Fingerprint(m.charter.CACert) {
+	if token, err := readJoinToken(b.config.Cluster.Join); err == nil &&
+		token.AuthorityFingerprint != peer.Fingerprint(m.identity.CACert) {
 		return fmt.Errorf("%s is the data of the node %s in the cluster %s, and the token in %s is of another one; join "+
 			"with an empty data directory, or leave the token out", b.dir.Path(), self.Name, layout.ID, b.config.Cluster.Join)
 	}
-	b.id.Name = self.Name
-	m.belongs.Store(true)
+	b.identity.Name = self.Name
+	m.isMember.Store(true)
 	if err := m.listen(self.Addr); err != nil {
 		return err
 	}
 	// Peers would report a node with another key as removed. A recovery clears the key on purpose.
 	if key := m.mesh.Fingerprint(); self.KeyFingerprint != "" && key != self.KeyFingerprint {
-		return m.unreadable(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
+		return m.metaFileError(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
 			key, self.Name, self.KeyFingerprint))
 	}
-	return errors.Join(m.issueCertificate(), b.signing.AdoptSealed(m.charter.Secret, layout.Secrets))
+	return errors.Join(m.issueCertificate(), b.keyring.AdoptSealed(m.identity.Secret, layout.Secrets))
 }
 
-// found bootstraps a cluster with this running broker as its first node. The mutex is held.
-func (m *membership) found() (err error) {
+// bootstrap bootstraps a cluster with this running broker as its first node. The mutex is held.
+func (m *membership) bootstrap() (err error) {
 	b := m.b
-	ca, err := peer.NewAuthority(b.id.ClusterID, b.config.Now())
+	ca, err := peer.NewAuthority(b.identity.ClusterID, b.config.Now())
 	if err != nil {
 		return err
 	}
-	m.charter = datadir.ClusterIdentity{
-		ClusterID: b.id.ClusterID,
+	m.identity = datadir.ClusterIdentity{
+		ClusterID: b.identity.ClusterID,
 		NodeID:    1,
 		CACert:    ca.Cert,
 		CAKey:     ca.Key,
 		Secret:    []byte(rand.Text() + rand.Text()),
 	}
 	if key, err := os.ReadFile(filepath.Join(b.dir.Path(), "tls", "key.pem")); err == nil && b.config.TLSCert == "" {
-		m.charter.StandalonePEM = append(b.CertificatePEM(), key...)
+		m.identity.StandalonePEM = append(b.CertificatePEM(), key...)
 	}
-	if err := errors.Join(m.listen(""), m.b.dir.WriteClusterIdentity(m.charter)); err != nil {
+	if err := errors.Join(m.listen(""), m.b.dir.WriteClusterIdentity(m.identity)); err != nil {
 		return err
 	}
 	n := m.newNode()
-	if err := b.signing.Bootstrap(m.charter.Secret, func(sealed []byte) error {
-		return b.catalog.Found(m.charter.ClusterID, cluster.Version, m.record(), sealed)
+	if err := b.keyring.Bootstrap(m.identity.Secret, func(sealed []byte) error {
+		return b.catalog.Found(m.identity.ClusterID, cluster.Version, m.nodeRecord(), sealed)
 	}); err != nil {
 		return err
 	}
-	b.log.Info("cluster: this broker has founded one", "cluster", m.charter.ClusterID, "peer_addr", m.addr)
-	return errors.Join(m.begin(n), m.issueCertificate())
+	b.log.Info("cluster: this broker has founded one", "cluster", m.identity.ClusterID, "peer_addr", m.addr)
+	return errors.Join(m.startNode(n), m.issueCertificate())
 }
 
 func (m *membership) newNode() *cluster.Node {
@@ -275,10 +277,10 @@ func (m *membership) newNode() *cluster.Node {
 	var process [8]byte
 	rand.Read(process[:])
 	return cluster.New(cluster.Config{
-		Self: m.charter.NodeID, ProcessID: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
+		Self: m.identity.NodeID, ProcessID: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
 		Seeds: c.Cluster.peers(), Zone: c.Cluster.Zone, Hosts: b.hosts, Catalog: b.catalog, Network: m.mesh,
 		Dir: b.dir.LanesPath(), LogOptions: b.store.ReplicaOptions,
-		RepairBytesPerSec: func() int64 { return b.inForce().Cluster.CopyRate },
+		RepairBytesPerSec: func() int64 { return b.currentConfig().Cluster.RepairBytesPerSec },
 		Rejoin:            c.Cluster.Rejoin, AuthorizeForwarded: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
 		HandleQuery: b.monitor.HandleQuery,
 		LowOnDisk: func() bool {
@@ -288,8 +290,8 @@ func (m *membership) newNode() *cluster.Node {
 	})
 }
 
-// begin opens the copies and takes part.
-func (m *membership) begin(n *cluster.Node) error {
+// startNode opens the copies and takes part.
+func (m *membership) startNode(n *cluster.Node) error {
 	m.savePeers()
 	n.Start()
 	m.b.server.Enter(n)
@@ -306,7 +308,7 @@ func (m *membership) issueCertificate() error {
 		return nil
 	}
 	hostName, _ := os.Hostname()
-	names := namesFor(hostName, advertiseHost(c.Advertise), advertiseHost(m.addr), c.listen.Addr().String())
+	names := certNamesFor(hostName, advertiseHost(c.Advertise), advertiseHost(m.addr), c.listen.Addr().String())
 	leaf := &x509.Certificate{
 		Subject: pkix.Name{CommonName: "felix"}, DNSNames: names.dns,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
@@ -320,23 +322,23 @@ func (m *membership) issueCertificate() error {
 	}
 	pair, err := m.authority().Issue(key, c.Now(), leaf)
 	if err != nil {
-		return m.unreadable(datadir.ClusterFile, err)
+		return m.metaFileError(datadir.ClusterFile, err)
 	}
 	cert := &certificate{
-		pair: *pair, pem: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.charter.CACert}),
-		file: filepath.Join(b.dir.Path(), "tls", "cert.pem"), origin: "of the cluster " + m.charter.ClusterID,
+		pair: *pair, pem: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.identity.CACert}),
+		file: filepath.Join(b.dir.Path(), "tls", "cert.pem"), summary: "of the cluster " + m.identity.ClusterID,
 	}
-	if first, err := tls.X509KeyPair(m.charter.StandalonePEM, m.charter.StandalonePEM); err == nil &&
-		first.Leaf.NotAfter.Sub(c.Now()) > devCertMargin {
-		cert.first, cert.pem = &first, append(chainPEM(first), cert.pem...)
+	if first, err := tls.X509KeyPair(m.identity.StandalonePEM, m.identity.StandalonePEM); err == nil &&
+		first.Leaf.NotAfter.Sub(c.Now()) > devCertRenewalMargin {
+		cert.standalone, cert.pem = &first, append(chainPEM(first), cert.pem...)
 	}
-	b.files.cert.Store(cert)
+	b.credentials.cert.Store(cert)
 	err = os.MkdirAll(filepath.Dir(cert.file), 0o755)
 	if err == nil && !fileHasContent(cert.file, cert.pem) {
 		err = datadir.WriteFileAtomic(cert.file, cert.pem, 0o644)
 	}
 	if err != nil {
-		return certUnusable(filepath.Dir(cert.file), err)
+		return certStoreError(filepath.Dir(cert.file), err)
 	}
 	if c.TLSCertExport == "" {
 		return nil
@@ -344,26 +346,26 @@ func (m *membership) issueCertificate() error {
 	return exportCertificate(c.TLSCertExport, cert.pem)
 }
 
-// tend shares quotas, and notices when the catalog has gone stale. It is called every second.
-func (m *membership) tend() {
-	n, most := m.Node(), m.b.inForce().Cluster.StaleMax
+// maintain shares quotas, and notices when the catalog has gone stale. It is called every second.
+func (m *membership) maintain() {
+	n, limit := m.Node(), m.b.currentConfig().Cluster.MaxStaleness
 	if n == nil {
 		return
 	}
 	if n.Removed() && m.removed.Err() == nil {
 		m.b.log.Warn("cluster: this broker " + peer.ErrRemoved.Error())
 		_ = m.b.dir.MarkRemoved() // else the next start is told again
-		m.remove()
+		m.markRemoved()
 	}
 	m.savePeers()
 	m.b.server.ShareUsage(n.ExchangeGossip)
-	if stale := most > 0 && m.staleFor(n) > most; m.stale.Swap(stale) != stale {
+	if stale := limit > 0 && m.catalogStaleness(n) > limit; m.stale.Swap(stale) != stale {
 		m.b.sessions.Invalidate("")
 	}
 }
 
-// staleFor is cluster.Node.CatalogStaleness over restarts: the file meta/cluster has the time of the last news, to the minute.
-func (m *membership) staleFor(n *cluster.Node) time.Duration {
+// catalogStaleness is cluster.Node.CatalogStaleness over restarts: the file meta/cluster has the time of the last news, to the minute.
+func (m *membership) catalogStaleness(n *cluster.Node) time.Duration {
 	stale, ever := n.CatalogStaleness()
 	file, now := m.b.dir.MetaPath(datadir.ClusterFile), m.b.config.Now()
 	switch info, err := os.Stat(file); {
@@ -376,13 +378,13 @@ func (m *membership) staleFor(n *cluster.Node) time.Duration {
 	return stale
 }
 
-const staleText = "this broker has not heard of its cluster's majority for longer than access_stale_max, and lets " +
+const staleCatalogText = "this broker has not heard of its cluster's majority for longer than access_stale_max, and lets " +
 	"nobody in whose rights may have been taken since"
 
-// gate is identity.Config.LocalCheck.
-func (m *membership) gate(c *auth.Credential) error {
+// checkCredential is identity.Config.LocalCheck.
+func (m *membership) checkCredential(c *auth.Credential) error {
 	if m.stale.Load() && !c.Root {
-		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleText, auth.ErrBusy)
+		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleCatalogText, auth.ErrBusy)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
 		if m.IsDenied(c.Tenant, subject) {
@@ -392,53 +394,53 @@ func (m *membership) gate(c *auth.Credential) error {
 	return nil
 }
 
-// maxLocalBars limits the broker-local bars of all tenants together. A subject has at most
+// maxLocalDenials limits the broker-local bars of all tenants together. A subject has at most
 // rights.MaxSubjectBytes, so they use about 1 MiB at most.
-const maxLocalBars = 1000
+const maxLocalDenials = 1000
 
 // SetDenied implements admin.Cluster.
-func (m *membership) SetDenied(tenant, subject string, barred bool) error {
-	if err := m.setBar(tenant, subject, barred); err != nil {
+func (m *membership) SetDenied(tenant, subject string, denied bool) error {
+	if err := m.updateDenylist(tenant, subject, denied); err != nil {
 		return err
 	}
 	m.b.sessions.Invalidate(tenant)
 	return nil
 }
 
-func (m *membership) setBar(tenant, subject string, barred bool) error {
-	m.barsMu.Lock()
-	defer m.barsMu.Unlock()
+func (m *membership) updateDenylist(tenant, subject string, denied bool) error {
+	m.denylistMu.Lock()
+	defer m.denylistMu.Unlock()
 	key := [2]string{tenant, subject}
 	exists := m.IsDenied(tenant, subject)
 	switch {
-	case !barred && !exists:
+	case !denied && !exists:
 		return fmt.Errorf("bar of %.100q in tenant %.100q %w on this broker; check the subject and the broker",
 			subject, tenant, rbac.ErrNotFound)
-	case !barred:
-		m.barred.Delete(key)
-		m.barCount--
+	case !denied:
+		m.denylist.Delete(key)
+		m.denylistLen--
 	case exists:
-	case m.barCount >= maxLocalBars:
+	case m.denylistLen >= maxLocalDenials:
 		return &rbac.LimitError{
 			Resource: "local bars of a broker",
-			Limit:    maxLocalBars,
+			Limit:    maxLocalDenials,
 			Hint:     "lift one with `felix cluster deny --remove SUBJECT`, or use `felix access deny`",
 		}
 	default:
-		m.barred.Store(key, true)
-		m.barCount++
+		m.denylist.Store(key, true)
+		m.denylistLen++
 	}
 	return nil
 }
 
 // IsDenied implements admin.Cluster.
 func (m *membership) IsDenied(tenant, subject string) bool {
-	_, barred := m.barred.Load([2]string{tenant, subject})
-	return barred
+	_, denied := m.denylist.Load([2]string{tenant, subject})
+	return denied
 }
 
-// readiness returns why clients should go to another broker.
-func (m *membership) readiness() (reasons []string) {
+// unreadyReasons returns why clients should go to another broker.
+func (m *membership) unreadyReasons() (reasons []string) {
 	n := m.Node()
 	if n == nil {
 		return nil
@@ -451,18 +453,18 @@ func (m *membership) readiness() (reasons []string) {
 		reasons = append(reasons, "no lane has a leader that this broker can reach")
 	}
 	if m.stale.Load() {
-		reasons = append(reasons, staleText)
+		reasons = append(reasons, staleCatalogText)
 	}
 	return reasons
 }
 
-func (m *membership) handOver(ctx context.Context) {
+func (m *membership) transferLeadership(ctx context.Context) {
 	if n := m.Node(); n != nil {
-		ctx, cancel := context.WithTimeout(ctx, handOverWait)
+		ctx, cancel := context.WithTimeout(ctx, leadershipTransferTimeout)
 		defer cancel()
 		if n.TransferLeadership(ctx); len(n.Brokers()) > 0 {
 			select {
-			case <-time.After(lingerWait):
+			case <-time.After(forwardingLinger):
 			case <-ctx.Done():
 			}
 		}
@@ -490,8 +492,8 @@ func (b *Broker) Removed() <-chan struct{} { return b.member.removed.Done() }
 // ClusterReport is the state of a cluster as one broker sees it.
 type ClusterReport = api.ClusterReport
 
-// Cluster returns the state of the broker's cluster, nil while it is alone.
-func (b *Broker) Cluster() *ClusterReport {
+// ClusterReport returns the state of the broker's cluster, nil while it is alone.
+func (b *Broker) ClusterReport() *ClusterReport {
 	if n := b.member.Node(); n != nil {
 		return n.Report()
 	}

@@ -24,8 +24,8 @@ import (
 	"felix/replicate/placement"
 )
 
-// A fleet is brokers in this process, by their names.
-type fleet struct {
+// A testCluster is brokers in this process, by their names.
+type testCluster struct {
 	t       *testing.T
 	ctx     context.Context
 	configs map[string]*Config
@@ -35,45 +35,45 @@ type fleet struct {
 	log strings.Builder
 }
 
-// newFleet starts the first broker, and has the others join it.
-func newFleet(t *testing.T, names ...string) *fleet {
+// newTestCluster starts the first broker, and has the others join it.
+func newTestCluster(t *testing.T, names ...string) *testCluster {
 	ctx, cancel := context.WithTimeout(context.Background(), 4*patience)
-	f := &fleet{t: t, ctx: ctx, configs: map[string]*Config{}, brokers: map[string]*Broker{}}
+	f := &testCluster{t: t, ctx: ctx, configs: map[string]*Config{}, brokers: map[string]*Broker{}}
 	t.TempDir() // removed after the brokers have ended
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Log(f.said())
+			t.Log(f.logText())
 		}
 		for name := range f.brokers {
 			f.stop(name)
 		}
 		cancel()
 	})
-	f.grow(names...)
+	f.addNodes(names...)
 	return f
 }
 
-func (f *fleet) Write(line []byte) (int, error) {
+func (f *testCluster) Write(line []byte) (int, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.log.Write(line)
 }
 
-func (f *fleet) said() string {
+func (f *testCluster) logText() string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.log.String()
 }
 
-func (f *fleet) must(err error) {
+func (f *testCluster) must(err error) {
 	f.t.Helper()
 	if err != nil {
 		f.t.Fatal(err)
 	}
 }
 
-// refused wants an error with some words.
-func (f *fleet) refused(err error, words ...string) {
+// wantError wants an error with some words.
+func (f *testCluster) wantError(err error, words ...string) {
 	f.t.Helper()
 	for _, word := range words {
 		if err == nil || !strings.Contains(err.Error(), word) {
@@ -82,18 +82,18 @@ func (f *fleet) refused(err error, words ...string) {
 	}
 }
 
-func second[T any](_ T, err error) error { return err }
+func errorOf[T any](_ T, err error) error { return err }
 
-func (f *fleet) config(name string) *Config {
+func (f *testCluster) config(name string) *Config {
 	if f.configs[name] == nil {
-		c := &Config{DataDir: f.t.TempDir(), Cores: 1, Admin: "127.0.0.1:0", Cluster: Cluster{Name: name}}
+		c := &Config{DataDir: f.t.TempDir(), Cores: 1, Admin: "127.0.0.1:0", Cluster: ClusterConfig{Name: name}}
 		c.Logger, c.Log.SegmentBytes = slog.New(slog.NewTextHandler(f, nil)).With("at", name), 1<<20
 		f.configs[name] = c
 	}
 	return f.configs[name]
 }
 
-func (f *fleet) start(name string) error {
+func (f *testCluster) start(name string) error {
 	b, err := Start(f.ctx, *f.config(name))
 	if err == nil {
 		f.brokers[name] = b
@@ -101,65 +101,65 @@ func (f *fleet) start(name string) error {
 	return err
 }
 
-func (f *fleet) stop(names ...string) {
+func (f *testCluster) stop(names ...string) {
 	for _, name := range names {
 		f.must(f.brokers[name].Close())
 		delete(f.brokers, name)
 	}
 }
 
-func (f *fleet) file(text string) string {
+func (f *testCluster) writeTempFile(text string) string {
 	file := filepath.Join(f.t.TempDir(), "file")
 	f.must(os.WriteFile(file, []byte(text), 0o600))
 	return file
 }
 
-// token returns a file with an invitation of a.
-func (f *fleet) token() string {
+// invite returns a file with an invitation of a.
+func (f *testCluster) invite() string {
 	token, err := f.brokers["a"].Invite()
 	f.must(err)
-	return f.file(token)
+	return f.writeTempFile(token)
 }
 
-func (f *fleet) join(name, token string) error {
+func (f *testCluster) join(name, token string) error {
 	f.config(name).Cluster.Join = token
 	return f.start(name)
 }
 
-func (f *fleet) grow(names ...string) {
+func (f *testCluster) addNodes(names ...string) {
 	f.t.Helper()
 	for _, name := range names {
 		if len(f.brokers) == 0 {
 			f.must(f.start(name))
 		} else {
-			f.must(f.join(name, f.token()))
+			f.must(f.join(name, f.invite()))
 		}
 	}
-	f.rest()
+	f.awaitStable()
 }
 
-func (f *fleet) await(what string, so func() bool) {
+func (f *testCluster) await(what string, condition func() bool) {
 	f.t.Helper()
-	for end := time.Now().Add(2 * patience); !so(); <-time.After(10 * time.Millisecond) {
+	for end := time.Now().Add(2 * patience); !condition(); <-time.After(10 * time.Millisecond) {
 		if time.Now().After(end) {
 			for _, b := range f.brokers {
-				f.t.Logf("%+v", b.Cluster())
+				f.t.Logf("%+v", b.ClusterReport())
 			}
 			f.t.Fatal("it has not happened that " + what)
 		}
 	}
 }
 
-func (f *fleet) awaitSaid(words string) {
+func (f *testCluster) awaitLog(words string) {
 	f.t.Helper()
-	f.await("a broker says "+words, func() bool { return strings.Contains(f.said(), words) })
+	f.await("a broker says "+words, func() bool { return strings.Contains(f.logText(), words) })
 }
 
-func (f *fleet) rest() {
+func (f *testCluster) awaitStable() {
 	f.t.Helper()
 	f.await("the cluster is at rest", func() bool {
 		for _, b := range f.brokers {
-			if r := b.Cluster(); r != nil && (!r.Stable || len(r.Nodes) != len(f.brokers)) {
+			if r := b.ClusterReport(); r != nil && (!r.Stable || len(r.Nodes) != len(f.brokers)) {
 				return false
 			}
 		}
@@ -167,28 +167,28 @@ func (f *fleet) rest() {
 	})
 }
 
-func (f *fleet) dial(name string, options ...client.Option) *client.Client {
+func (f *testCluster) dial(name string, options ...client.Option) *client.Client {
 	f.t.Helper()
 	return mustDial(f.t, f.brokers[name], options...)
 }
 
-// tell gives a a command about a node.
-func (f *fleet) tell(command func(*placement.View, string) (*placement.Step, error), node string) error {
-	return second(f.brokers["a"].member.Node().Execute(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
+// runCommand gives a a command about a node.
+func (f *testCluster) runCommand(command func(*placement.View, string) (*placement.Step, error), node string) error {
+	return errorOf(f.brokers["a"].member.Node().Execute(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return command(v, node)
 	}))
 }
 
-// leadAll has one node lead every lane.
-func (f *fleet) leadAll(name string) {
+// moveLeadersTo has one node lead every lane.
+func (f *testCluster) moveLeadersTo(name string) {
 	for _, lane := range f.brokers["a"].catalog.Layout().DataLanes() {
-		f.must(f.tell(func(v *placement.View, to string) (*placement.Step, error) { return v.Move(lane.ID, to) }, name))
+		f.must(f.runCommand(func(v *placement.View, to string) (*placement.Step, error) { return v.Move(lane.ID, to) }, name))
 	}
-	f.rest()
+	f.awaitStable()
 }
 
-// fill gives the three shards of the stream "orders" their records with the offsets from one to below another.
-func (f *fleet) fill(c *client.Client, from, to int) {
+// publishRange gives the three shards of the stream "orders" their records with the offsets from one to below another.
+func (f *testCluster) publishRange(c *client.Client, from, to int) {
 	f.t.Helper()
 	if from == 0 {
 		f.must(c.CreateStream(f.ctx, "orders", client.StreamOptions{Shards: 3}))
@@ -201,8 +201,8 @@ func (f *fleet) fill(c *client.Client, from, to int) {
 	}
 }
 
-// check reads them back.
-func (f *fleet) check(c *client.Client, end int) {
+// wantRecords reads them back.
+func (f *testCluster) wantRecords(c *client.Client, end int) {
 	f.t.Helper()
 	sub, err := c.Subscribe(f.ctx, "orders", client.FromEarliest())
 	f.must(err)
@@ -218,37 +218,37 @@ func (f *fleet) check(c *client.Client, end int) {
 }
 
 func TestClusterGrowsAndShrinksWhileItServes(t *testing.T) {
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	c := f.dial("a") // it trusts what a had alone
-	f.fill(c, 0, 50)
+	f.publishRange(c, 0, 50)
 	f.config("c").Cores = 3 // peers of different sizes
 	for i, name := range []string{"b", "c", "d"} {
-		f.must(f.join(name, f.token()))
-		f.fill(c, 50*(i+1), 50*(i+2))
+		f.must(f.join(name, f.invite()))
+		f.publishRange(c, 50*(i+1), 50*(i+2))
 	}
-	f.rest()
-	f.must(f.tell((*placement.View).Remove, "a"))
-	f.fill(c, 200, 250)
-	f.await("a is removed", func() bool { return len(f.brokers["b"].Cluster().Nodes) == 3 })
+	f.awaitStable()
+	f.must(f.runCommand((*placement.View).Remove, "a"))
+	f.publishRange(c, 200, 250)
+	f.await("a is removed", func() bool { return len(f.brokers["b"].ClusterReport().Nodes) == 3 })
 	f.stop("a")
-	f.rest()
+	f.awaitStable()
 	f.stop("b")
-	f.fill(c, 250, 300)
-	f.check(f.dial("d"), 300)
+	f.publishRange(c, 250, 300)
+	f.wantRecords(f.dial("d"), 300)
 }
 
 // Whatever a client can do, it can do through any broker, and goes on with when all lanes have another leader.
 func TestEverythingThroughAnyBroker(t *testing.T) {
 	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
 		t.Run(transport.String(), func(t *testing.T) {
-			f := newFleet(t, "a", "b", "c")
+			f := newTestCluster(t, "a", "b", "c")
 			c := f.dial("a", client.WithTransport(transport))
 			f.must(c.CreateStream(f.ctx, "jobs", client.StreamOptions{Shards: 3}))
 			f.must(c.CreateStream(f.ctx, "calls", client.StreamOptions{InMemory: true}))
 			f.must(c.Cache("prices").Put(f.ctx, "first", []byte("0"), 0))
 			got := f.listen(f.dial("c", client.WithTransport(transport)))
 			for round, leader := range []string{"b", "c", "a", "b"} {
-				f.leadAll(leader)
+				f.moveLeadersTo(leader)
 				f.useEverything(c, round)
 				for _, who := range []string{"subscriber", "worker", "watcher"} {
 					f.await(fmt.Sprint("the ", who, " gets ", round), func() bool {
@@ -262,7 +262,7 @@ func TestEverythingThroughAnyBroker(t *testing.T) {
 }
 
 // listen has a client subscribe, work, watch and serve until the test ends, and note what it gets.
-func (f *fleet) listen(c *client.Client) (got *sync.Map) {
+func (f *testCluster) listen(c *client.Client) (got *sync.Map) {
 	ctx, cancel := context.WithCancel(f.ctx)
 	var tasks sync.WaitGroup
 	f.t.Cleanup(func() { cancel(); tasks.Wait() })
@@ -300,7 +300,7 @@ func (f *fleet) listen(c *client.Client) (got *sync.Map) {
 	return got
 }
 
-func (f *fleet) useEverything(c *client.Client, round int) {
+func (f *testCluster) useEverything(c *client.Client, round int) {
 	data, cache := fmt.Append(nil, round), c.Cache("prices")
 	same := func(what string, got []byte, err error) {
 		if err != nil || !bytes.Equal(got, data) {
@@ -333,79 +333,79 @@ func (f *fleet) useEverything(c *client.Client, round int) {
 }
 
 func TestJoinsThatAreRefused(t *testing.T) {
-	f := newFleet(t, "a")
-	token := f.token()
-	f.refused(f.tell((*placement.View).Remove, "a"), "a holds the last copy", "let one join")
+	f := newTestCluster(t, "a")
+	token := f.invite()
+	f.wantError(f.runCommand((*placement.View).Remove, "a"), "a holds the last copy", "let one join")
 	m := &f.brokers["a"].member
 	m.mu.Lock()
 	for _, v := range m.invitations {
 		v.Expires = v.Expires.Add(-time.Hour)
 	}
 	m.mu.Unlock()
-	f.refused(f.join("b", token), "has expired", "felix cluster invite")
-	token = f.token()
+	f.wantError(f.join("b", token), "has expired", "felix cluster invite")
+	token = f.invite()
 	f.must(f.join("b", token))
-	f.rest()
-	f.refused(f.join("x", token), "used already, by b", "felix cluster invite")
-	f.refused(f.join("x", f.file("fxj_e30")), "holds no token")
-	f.refused(f.tell((*placement.View).Drain, "b"), "b is one of the last 2", "let another one join")
-	f.refused(f.tell((*placement.View).Drain, "z"), `"z"`, "there are a, b")
-	f.refused(f.brokers["b"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
+	f.awaitStable()
+	f.wantError(f.join("x", token), "used already, by b", "felix cluster invite")
+	f.wantError(f.join("x", f.writeTempFile("fxj_e30")), "holds no token")
+	f.wantError(f.runCommand((*placement.View).Drain, "b"), "b is one of the last 2", "let another one join")
+	f.wantError(f.runCommand((*placement.View).Drain, "z"), `"z"`, "there are a, b")
+	f.wantError(f.brokers["b"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
 	}), "replication_factor", "2")
 
-	hidden := (*door)(m).HandleJoin(f.ctx, "", "key", "192.0.2.7:40000",
+	hidden := (*joinHandler)(m).HandleJoin(f.ctx, "", "key", "192.0.2.7:40000",
 		[]byte(`{"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`))
-	f.refused(errors.New(hidden.(*welcome).Refusal), "127.0.0.1:5100", "--listen")
+	f.wantError(errors.New(hidden.(*joinResponse).Rejection), "127.0.0.1:5100", "--listen")
 	f.config("twin").Cluster.Name = "b"
-	f.refused(f.join("twin", f.token()), "the node b runs at", "--node-name")
+	f.wantError(f.join("twin", f.invite()), "the node b runs at", "--node-name")
 	f.config("late").Now = func() time.Time { return time.Now().AddDate(11, 0, 0) }
-	f.refused(f.join("late", f.token()), "its certificate is good from", "set the wrong clock")
+	f.wantError(f.join("late", f.invite()), "its certificate is good from", "set the wrong clock")
 	f.must(f.start("used"))
 	roundTrip(t, f.brokers["used"], "own", "record")
 	f.stop("used")
-	f.refused(f.join("used", f.token()), "has streams or identities of its own", "empty data directory")
+	f.wantError(f.join("used", f.invite()), "has streams or identities of its own", "empty data directory")
 
-	other := newFleet(t)
+	other := newTestCluster(t)
 	other.config("a").Cluster.Advertise = f.brokers["a"].member.addr
-	other.grow("a")
-	f.refused(f.join("x", other.token()), "not of the cluster that the token is of")
+	other.addNodes("a")
+	f.wantError(f.join("x", other.invite()), "not of the cluster that the token is of")
 	other.stop("a")
 	f.configs["foreign"] = other.config("a")
-	f.refused(f.join("foreign", f.token()), "is the data of the node a in the cluster", "empty data directory")
+	f.wantError(f.join("foreign", f.invite()), "is the data of the node a in the cluster", "empty data directory")
 
 	_, err := client.Dial(f.ctx, f.brokers["b"].member.addr, client.WithTransport(client.TCP))
-	f.refused(err, f.brokers["b"].member.addr)
-	f.awaitSaid("it is for brokers only")
-	f.rest() // with a and b, and nobody else
+	f.wantError(err, f.brokers["b"].member.addr)
+	f.awaitLog("it is for brokers only")
+	f.awaitStable() // with a and b, and nobody else
 }
 
 func TestNothingIsReleasedBeforeTheYes(t *testing.T) {
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	m := &f.brokers["a"].member
-	for _, verdict := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
+	for _, decision := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
 		v, err := m.Invite(false)
 		f.must(err)
-		joined, token, dir := make(chan error), f.file(v.Token), f.config("b").DataDir
+		joined, token, dir := make(chan error), f.writeTempFile(v.Token), f.config("b").DataDir
 		go func() { joined <- f.join("b", token) }()
 		f.await("b asks", func() bool {
 			v, _ = m.Invitation(v.ID, "")
-			return v.State == api.InvitationPending && strings.Contains(f.said(), v.Key)
+			return v.State == api.InvitationPending && strings.Contains(f.logText(), v.Key)
 		})
 		if _, err := os.Stat(dir + "/meta/cluster"); err == nil || len(m.Node().Report().Nodes) > 1 {
 			t.Error("b is in, and nobody has said yes")
 		}
-		f.must(second(m.Invitation(v.ID, verdict)))
-		if err := <-joined; (err == nil) != (verdict == api.InvitationAccepted) {
-			t.Errorf("%s: %v", verdict, err)
+		f.must(errorOf(m.Invitation(v.ID, decision)))
+		if err := <-joined; (err == nil) != (decision == api.InvitationAccepted) {
+			t.Errorf("%s: %v", decision, err)
 		}
 	}
 }
 
 // Two brokers that have lost their disks, and are a majority, found nothing: they wait for the one with the data.
 func TestEmptyMajorityErasesNothing(t *testing.T) {
-	f := newFleet(t)
-	secret, port := f.file(strings.Repeat("s", 32)), 10000+rand.N(10000)
+	f := newTestCluster(t)
+	secret, port := f.writeTempFile(strings.Repeat("s", 32)), 10000+rand.N(10000)
 	addr := func(name string) string { return fmt.Sprintf("127.0.7.%d:%d", name[0], port) }
 	form := func(names ...string) (wait func()) {
 		started, errs := make([]*Broker, len(names)), make([]error, len(names))
@@ -413,7 +413,7 @@ func TestEmptyMajorityErasesNothing(t *testing.T) {
 		for i, name := range names {
 			delete(f.configs, name)
 			c := f.config(name)
-			c.Cluster = Cluster{Name: name, Listen: addr(name), SecretFile: secret}
+			c.Cluster = ClusterConfig{Name: name, Listen: addr(name), SecretFile: secret}
 			c.Cluster.Peers = addr("a") + "," + addr("b") + "," + addr("c")
 			starts.Go(func() { started[i], errs[i] = Start(f.ctx, *c) })
 		}
@@ -423,15 +423,15 @@ func TestEmptyMajorityErasesNothing(t *testing.T) {
 				f.must(errs[i])
 				f.brokers[name] = started[i]
 			}
-			f.rest()
+			f.awaitStable()
 		}
 	}
 	form("a", "b", "c")()
-	f.leadAll("a")
-	f.fill(f.dial("a"), 0, 20)
+	f.moveLeadersTo("a")
+	f.publishRange(f.dial("a"), 0, 20)
 	f.stop("b", "c", "a")
 	formed := form("b", "c")
-	f.awaitSaid("a cluster is formed only when all have")
+	f.awaitLog("a cluster is formed only when all have")
 	f.must(f.start("a"))
 	if status, r := readReady(t, f.brokers["a"]); status == 200 {
 		t.Errorf("a is ready without a majority: %+v", r)
@@ -439,46 +439,46 @@ func TestEmptyMajorityErasesNothing(t *testing.T) {
 	_, _, err := f.brokers["a"].member.Node().Recover(f.ctx, []string{"b", "c"}, false)
 	f.must(err)
 	formed()
-	f.leadAll("c")
-	f.check(f.dial("c"), 20)
+	f.moveLeadersTo("c")
+	f.wantRecords(f.dial("c"), 20)
 }
 
 // A broker that has lost its disk neither serves alone nor founds a cluster, but joins one.
 func TestMustJoin(t *testing.T) {
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	c := f.config("b")
 	c.Cluster.MustJoin = true
-	f.refused(f.start("b"), "is of no cluster", "must_join")
+	f.wantError(f.start("b"), "is of no cluster", "must_join")
 
 	founder, addr := *c, fmt.Sprintf("127.0.8.1:%d", 10000+rand.N(10000))
-	founder.Cluster = Cluster{MustJoin: true, Listen: addr, Peers: addr, SecretFile: f.file(strings.Repeat("s", 32))}
+	founder.Cluster = ClusterConfig{MustJoin: true, Listen: addr, Peers: addr, SecretFile: f.writeTempFile(strings.Repeat("s", 32))}
 	ctx, giveUp := context.WithCancel(f.ctx)
 	ended := make(chan error, 1)
-	go func() { ended <- second(Start(ctx, founder)) }()
-	f.awaitSaid("none of cluster_peers answers for a cluster")
+	go func() { ended <- errorOf(Start(ctx, founder)) }()
+	f.awaitLog("none of cluster_peers answers for a cluster")
 	giveUp()
-	f.refused(<-ended, "has not joined")
+	f.wantError(<-ended, "has not joined")
 
-	f.must(f.join("b", f.token()))
+	f.must(f.join("b", f.invite()))
 	f.stop("b")
 	f.restart("b")
 }
 
-func (f *fleet) restart(names ...string) {
+func (f *testCluster) restart(names ...string) {
 	for _, name := range names {
 		f.must(f.start(name))
 	}
 }
 
-func (f *fleet) recover(at string, lost ...string) {
+func (f *testCluster) recover(at string, lost ...string) {
 	f.t.Helper()
 	_, _, err := f.brokers[at].member.Node().Recover(f.ctx, lost, false)
 	f.must(err)
-	f.rest()
+	f.awaitStable()
 }
 
 func TestBrokersThatWereGivenUpStop(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	f.stop("b", "c")
 	f.recover("a", "b", "c")
 	f.restart("b", "c")
@@ -489,18 +489,18 @@ func TestBrokersThatWereGivenUpStop(t *testing.T) {
 		}
 	}
 	f.stop("a", "b")
-	f.refused(f.start("b"), "the node b was removed", "empty data directory")
+	f.wantError(f.start("b"), "the node b was removed", "empty data directory")
 }
 
 // The disk of a is put back to when it had less. It is the only voter, or all disks are from images.
 func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 	for _, names := range [][]string{{"a", "b"}, {"a", "b", "c"}} {
-		f, image := newFleet(t, names...), t.TempDir()
-		f.fill(f.dial("a"), 0, 20)
+		f, image := newTestCluster(t, names...), t.TempDir()
+		f.publishRange(f.dial("a"), 0, 20)
 		f.stop("a")
 		f.must(exec.Command("cp", "-a", f.config("a").DataDir+"/.", image).Run())
 		f.restart("a")
-		f.fill(f.dial("a"), 20, 30)
+		f.publishRange(f.dial("a"), 20, 30)
 		f.await("b has it all", func() bool {
 			v := f.brokers["b"].member.Node().View()
 			return v.Statuses[2].Replicas[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitOffCore()
@@ -511,10 +511,10 @@ func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 			f.config(name).Cluster.Rejoin = len(names) == 3
 		}
 		f.restart(names...)
-		f.awaitSaid("has lost what it had answered for")
+		f.awaitLog("has lost what it had answered for")
 		f.recover("b")
-		f.fill(f.dial("a"), 30, 31)
-		f.check(f.dial("a"), 31)
+		f.publishRange(f.dial("a"), 30, 31)
+		f.wantRecords(f.dial("a"), 31)
 	}
 }
 
@@ -526,7 +526,7 @@ func TestBackupOfACacheThatIsRewrittenMeanwhile(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it writes 90 MiB")
 	}
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	cache, writes := f.dial("a").Cache("pages"), 0
 	rewrite := func(times int) {
 		for i := range 30 * times {
@@ -545,9 +545,9 @@ func TestBackupOfACacheThatIsRewrittenMeanwhile(t *testing.T) {
 }
 
 func TestDamageIsHealed(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
-	f.leadAll("c")
-	f.fill(f.dial("a"), 0, 50)
+	f := newTestCluster(t, "a", "b", "c")
+	f.moveLeadersTo("c")
+	f.publishRange(f.dial("a"), 0, 50)
 	f.stop("c")
 	for _, want := range []string{`health="under_replicated"} 1`, `stream="orders"`,
 		`felix_cluster_node_up{node="c"} 0`} {
@@ -566,38 +566,38 @@ func TestDamageIsHealed(t *testing.T) {
 		f.must(errors.Join(err, os.WriteFile(file, bytes.ReplaceAll(content, []byte("order 4"), []byte("ORDER 4")), 0o600)))
 	}
 	f.must(f.start("c"))
-	f.rest()
-	f.check(f.dial("c"), 50)
+	f.awaitStable()
+	f.wantRecords(f.dial("c"), 50)
 	f.await("the damage is counted", func() bool {
 		_, body := get(t, f.brokers["c"], "/metrics")
 		return !strings.Contains(body, "felix_cluster_corruptions_total 0")
 	})
-	f.awaitSaid("log: damage")
+	f.awaitLog("log: damage")
 }
 
 func TestClocksApart(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	f.stop("c")
 	f.config("c").Now = func() time.Time { return time.Now().Add(time.Hour) }
 	f.must(f.start("c"))
-	f.awaitSaid("the clock: it is 1h0m0s from that of")
-	f.fill(f.dial("c"), 0, 5)
-	if c := f.brokers["c"].Cluster().Nodes[2]; c.LeaderCount > 0 {
+	f.awaitLog("the clock: it is 1h0m0s from that of")
+	f.publishRange(f.dial("c"), 0, 5)
+	if c := f.brokers["c"].ClusterReport().Nodes[2]; c.LeaderCount > 0 {
 		t.Errorf("%+v", c)
 	}
 	f.stop("c")
 	f.config("c").Now = func() time.Time { return time.Now().AddDate(-11, 0, 0) }
 	f.must(f.start("c"))
-	f.awaitSaid("its certificate is good from")
+	f.awaitLog("its certificate is good from")
 }
 
 func TestAccessInACluster(t *testing.T) {
-	f := newFleet(t)
-	f.config("c").Cluster.StaleMax = 5 * time.Second
-	f.grow("a")
+	f := newTestCluster(t)
+	f.config("c").Cluster.MaxStaleness = 5 * time.Second
+	f.addNodes("a")
 	key := client.WithToken(newKey(t, f.brokers["a"]))
-	f.grow("b", "c")
-	if !asks(t, f.brokers["c"]) {
+	f.addNodes("b", "c")
+	if !requiresAuth(t, f.brokers["c"]) {
 		t.Error("c lets anybody in")
 	}
 	letsIn := func(name string) bool {
@@ -606,7 +606,7 @@ func TestAccessInACluster(t *testing.T) {
 		return err == nil && c.Close() == nil
 	}
 	change := func(c rbac.Change) error {
-		return second(f.brokers["c"].catalog.ChangeAccess(f.ctx, root, DefaultName, c))
+		return errorOf(f.brokers["c"].catalog.ChangeAccess(f.ctx, root, DefaultName, c))
 	}
 
 	f.must(change(rbac.Change{Quota: &rbac.Quota{Connections: 2}}))
@@ -615,8 +615,8 @@ func TestAccessInACluster(t *testing.T) {
 	f.must(errors.Join(held[0].Close(), held[1].Close()))
 	f.await("it does no longer", func() bool { return letsIn("c") })
 	f.must(change(rbac.Change{Quota: &rbac.Quota{}}))
-	f.rest()
-	f.fill(f.dial("c", key), 0, 5)
+	f.awaitStable()
+	f.publishRange(f.dial("c", key), 0, 5)
 	f.must(change(rbac.Change{Key: &rbac.Key{Name: "eve", Hash: make([]byte, 32)}}))
 	f.must(change(rbac.Change{Grouping: &rbac.Grouping{User: "key:eve", Role: "role:admin"}}))
 	f.must(change(rbac.Change{Deny: "key:ann"}))
@@ -624,13 +624,13 @@ func TestAccessInACluster(t *testing.T) {
 	f.must(change(rbac.Change{Deny: "key:ann", Remove: true}))
 
 	f.stop("a", "b")
-	for _, barred := range []bool{true, false} {
-		f.must(f.brokers["c"].member.SetDenied(DefaultName, "key:ann", barred))
-		if letsIn("c") == barred {
-			t.Errorf("barred %v, and c does otherwise", barred)
+	for _, denied := range []bool{true, false} {
+		f.must(f.brokers["c"].member.SetDenied(DefaultName, "key:ann", denied))
+		if letsIn("c") == denied {
+			t.Errorf("barred %v, and c does otherwise", denied)
 		}
 	}
-	f.refused(change(rbac.Change{Deny: "key:bob"}), "majority")
+	f.wantError(change(rbac.Change{Deny: "key:bob"}), "majority")
 	f.await("c has gone stale", func() bool { return !letsIn("c") })
 	f.must(f.start("a"))
 	f.await("c is current again", func() bool { return letsIn("c") })
@@ -638,23 +638,23 @@ func TestAccessInACluster(t *testing.T) {
 
 func TestBackupAndRestore(t *testing.T) {
 	for _, names := range [][]string{{"a"}, {"a", "b", "c"}} {
-		f := newFleet(t, names...)
+		f := newTestCluster(t, names...)
 		c, dir := f.dial("a"), t.TempDir()
-		f.fill(c, 0, 30)
+		f.publishRange(c, 0, 30)
 		f.must(c.Cache("prices").Put(f.ctx, "tea", []byte("3"), 0))
 		group, err := c.Group("orders", "workers")
 		f.must(errors.Join(err, group.Create(f.ctx, client.FromOffsets(map[uint32]client.Offset{0: 30, 1: 29, 2: 30}))))
 		var sent bytes.Buffer
 		f.must(f.brokers["a"].Backup(f.ctx, &sent))
-		f.refused(second(SaveBackup(dir, bytes.NewReader(sent.Bytes()[:sent.Len()-1]))), "EOF")
+		f.wantError(errorOf(SaveBackup(dir, bytes.NewReader(sent.Bytes()[:sent.Len()-1]))), "EOF")
 		m, err := SaveBackup(dir, &sent)
 		f.must(err)
-		f.fill(c, 30, 31)
-		f.refused(second(Restore(dir, f.config("a").DataDir)), "is not empty")
+		f.publishRange(c, 30, 31)
+		f.wantError(errorOf(Restore(dir, f.config("a").DataDir)), "is not empty")
 
-		g := newFleet(t)
-		g.must(second(Restore(dir, g.config("a").DataDir)))
-		g.grow("a", "b", "c")
+		g := newTestCluster(t)
+		g.must(errorOf(Restore(dir, g.config("a").DataDir)))
+		g.addNodes("a", "b", "c")
 		g.stop("a")
 		c = g.dial("b")
 		if value, _, err := c.Cache("prices").Get(f.ctx, "tea"); string(value) != "3" {
@@ -667,14 +667,14 @@ func TestBackupAndRestore(t *testing.T) {
 			}
 			break
 		}
-		g.fill(c, 30, 40)
-		g.check(c, 40)
+		g.publishRange(c, 30, 40)
+		g.wantRecords(c, 40)
 
 		f.must(os.Truncate(filepath.Join(dir, m.Files[0].Name), m.Files[0].Bytes-1))
-		f.refused(second(Restore(dir, "")), m.Files[0].Name, "is not what the manifest says")
+		f.wantError(errorOf(Restore(dir, "")), m.Files[0].Name, "is not what the manifest says")
 		m.Files = slices.Delete(m.Files, 0, 1)
 		text, _ := json.Marshal(m)
 		f.must(os.WriteFile(filepath.Join(dir, manifestName), text, 0o600))
-		f.refused(second(Restore(dir, t.TempDir())), "lacks lane-0")
+		f.wantError(errorOf(Restore(dir, t.TempDir())), "lacks lane-0")
 	}
 }

@@ -58,10 +58,10 @@ type (
 	StreamConfig = shard.StreamConfig
 	// StreamPatch lists the settings that Catalog.PatchStream changes.
 	StreamPatch = catalog.Patch
-	// Policy is what happens to a record that finds the queue of a subscriber full.
-	Policy = fanout.Policy
-	// Delivery bounds event frames and replay rings. Zero fields are defaults; BudgetBytes is set by the broker.
-	Delivery = fanout.Limits
+	// OverflowPolicy is what happens to a record that finds the queue of a subscriber full.
+	OverflowPolicy = fanout.Policy
+	// DeliveryLimits bounds event frames and replay rings. Zero fields are defaults; BudgetBytes is set by the broker.
+	DeliveryLimits = fanout.Limits
 	// Retention bounds what a stream keeps.
 	Retention = shard.Retention
 	// GroupLimits bounds what consumer groups can make a shard hold.
@@ -92,8 +92,8 @@ const (
 	CatchUp = fanout.CatchUp // durable streams: read the log
 )
 
-// Log says how durable streams are kept.
-type Log struct {
+// LogConfig says how durable streams are kept.
+type LogConfig struct {
 	// FsyncMode is what records of durable streams wait for that name no mode [fsync_mode]: OnCommit, the default,
 	// Periodic or NoSync.
 	FsyncMode FsyncMode
@@ -176,9 +176,9 @@ type Config struct {
 	// SessionMaxAge is how long open streams go on after their token has expired, at most a week
 	// [session_max_age_seconds]. Zero means 12 h, -1 not at all.
 	SessionMaxAge time.Duration
-	// TokenLife is how long the tokens are good that an exchange or a refresh gives, 2 s to 15 minutes
+	// TokenLifetime is how long the tokens are good that an exchange or a refresh gives, 2 s to 15 minutes
 	// [exchange_token_ttl_seconds]. Zero means 15 minutes.
-	TokenLife time.Duration
+	TokenLifetime time.Duration
 	// OIDCAlgorithms are those that identity providers may sign with, with commas between them [oidc_algorithms]. Empty
 	// means RS256 and ES256.
 	OIDCAlgorithms string
@@ -219,18 +219,18 @@ type Config struct {
 	Quotas QuotaConfig
 	// SubQueuePolicy is the rule for a full subscriber queue of in-memory streams that name none, and of those made by
 	// first use: DropNew, DropOld or Block [sub_queue_policy].
-	SubQueuePolicy Policy
+	SubQueuePolicy OverflowPolicy
 	// Delivery bounds event frames and replay rings.
-	Delivery Delivery
+	Delivery DeliveryLimits
 	// Groups bounds what consumer groups can make a shard hold [group_...].
 	Groups GroupLimits
 	// Log says how durable streams are kept.
-	Log Log
+	Log LogConfig
 	// AutoCreateMemory makes streams of first use in memory instead of durable [auto_create_memory].
 	AutoCreateMemory bool
 
 	// Cluster says how the broker finds others.
-	Cluster Cluster
+	Cluster ClusterConfig
 
 	// Logger gets one line for each event that an operator acts on. Nil means none.
 	Logger *slog.Logger
@@ -238,7 +238,7 @@ type Config struct {
 	// and Start does not.
 	LogLevel slog.Level
 	// Source lets Reload read the configuration again.
-	Source Source
+	Source ConfigSource
 	// OnStall is called when a core or a disk is found standing still. It must not block. Nil means nothing.
 	OnStall func()
 	// Now is the wall clock, for tests. Nil means the system's. The broker's time starts with it and follows its steps slowly.
@@ -266,38 +266,38 @@ func (c Config) Validate() error {
 func (c Config) check() (checkedConfig, error) {
 	checked := checkedConfig{Config: c, autoCreate: c.AutoCreate != Off}
 	var problems []error
-	bad := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
+	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
 	for _, l := range allLimits {
 		if l.Field != "" {
-			problems = append(problems, l.settle(&checked.Config))
+			problems = append(problems, l.checkOrDefault(&checked.Config))
 		}
 	}
 
 	listen, err := parseAddr(cmp.Or(c.Listen, "127.0.0.1:0"))
 	if err != nil {
-		bad("listen is %q, %w; give IP:port, for example 127.0.0.1:5000 for this machine or 0.0.0.0:5000 for every interface", c.Listen, err)
+		addProblem("listen is %q, %w; give IP:port, for example 127.0.0.1:5000 for this machine or 0.0.0.0:5000 for every interface", c.Listen, err)
 	}
 	checked.listen = listen
 	if len(c.ListenerPorts) > 0 && c.Listeners > 0 && len(c.ListenerPorts) != c.Listeners {
-		bad("listener_ports names %d ports for %d listeners; give one port for each", len(c.ListenerPorts), c.Listeners)
+		addProblem("listener_ports names %d ports for %d listeners; give one port for each", len(c.ListenerPorts), c.Listeners)
 	}
 	if c.Advertise != "" && !validAdvertise(c.Advertise) {
-		bad("advertise is %q; give the host or host:port that clients should connect to", c.Advertise)
+		addProblem("advertise is %q; give the host or host:port that clients should connect to", c.Advertise)
 	}
 	if c.Cores > 0 && c.CoreShards > 0 {
-		bad("Cores is %d and core_shards is %d; set one of them", c.Cores, c.CoreShards)
+		addProblem("Cores is %d and core_shards is %d; set one of them", c.Cores, c.CoreShards)
 	}
 	if len(c.CoreCPUs) > 0 && c.CoreShards == 0 {
-		bad("core_cpus is %v, but no core is pinned; set core_shards to the number of pinned cores, or leave core_cpus out", c.CoreCPUs)
+		addProblem("core_cpus is %v, but no core is pinned; set core_shards to the number of pinned cores, or leave core_cpus out", c.CoreCPUs)
 	}
 	if c.Admin != "" {
 		if checked.admin, err = parseAddr(c.Admin); err != nil {
-			bad("admin is %q, %w; give IP:port, for example 127.0.0.1:8080, or off", c.Admin, err)
+			addProblem("admin is %q, %w; give IP:port, for example 127.0.0.1:8080, or off", c.Admin, err)
 		}
 	}
 	reached := c.Listen
 	if algorithms, err := auth.ParseAlgorithms(c.OIDCAlgorithms); err != nil {
-		bad("oidc_algorithms is %q: %v", c.OIDCAlgorithms, err)
+		addProblem("oidc_algorithms is %q: %v", c.OIDCAlgorithms, err)
 	} else {
 		checked.algorithms = algorithms
 	}
@@ -306,26 +306,26 @@ func (c Config) check() (checkedConfig, error) {
 	}
 	switch {
 	case c.Auth != "" && c.Auth != AuthAny && c.Auth != AuthTokens:
-		bad("auth is %q; give tokens or any, or leave it out", c.Auth)
+		addProblem("auth is %q; give tokens or any, or leave it out", c.Auth)
 	case c.Auth == AuthTokens && c.InsecureOpen:
-		bad("auth is tokens, and --insecure-open asks for none; leave one of them out")
+		addProblem("auth is tokens, and --insecure-open asks for none; leave one of them out")
 	case c.Auth == AuthAny && checked.public && !c.InsecureOpen:
-		bad("auth is any, and other machines can reach %s: they could read, write and delete every stream; "+
+		addProblem("auth is any, and other machines can reach %s: they could read, write and delete every stream; "+
 			"leave auth out, so that tokens are asked for, or let them with `--insecure-open`", reached)
 	}
 	if n := len(c.AdminSocket); n > admin.MaxSocketPathBytes {
-		bad("admin_socket has %d bytes, and the path of a socket can have %d; give a shorter one", n, admin.MaxSocketPathBytes)
+		addProblem("admin_socket has %d bytes, and the path of a socket can have %d; give a shorter one", n, admin.MaxSocketPathBytes)
 	}
 	switch {
 	case c.TLSCert != "" && c.TLSKey == "":
-		bad("tls_cert is %q, but tls_key is not set; give the file with its key", c.TLSCert)
+		addProblem("tls_cert is %q, but tls_key is not set; give the file with its key", c.TLSCert)
 	case c.TLSCert == "" && c.TLSKey != "":
-		bad("tls_key is %q, but tls_cert is not set; give the file with its certificate", c.TLSKey)
+		addProblem("tls_key is %q, but tls_cert is not set; give the file with its certificate", c.TLSKey)
 	case c.TLSCert != "" && c.TLSCertExport != "":
-		bad("tls_cert_export is %q, but tls_cert is set as well (%q) and there is no development certificate to export; leave one of them out", c.TLSCertExport, c.TLSCert)
+		addProblem("tls_cert_export is %q, but tls_cert is set as well (%q) and there is no development certificate to export; leave one of them out", c.TLSCertExport, c.TLSCert)
 	}
 	if c.SubQueuePolicy > Block {
-		bad("sub_queue_policy is %s, which in-memory streams cannot have; give drop_new, drop_old or block", c.SubQueuePolicy)
+		addProblem("sub_queue_policy is %s, which in-memory streams cannot have; give drop_new, drop_old or block", c.SubQueuePolicy)
 	}
 	problems = append(problems, c.Quotas.Validate(), c.Cluster.check(), checked.checkRelations())
 	return checked, errors.Join(problems...)
@@ -345,10 +345,10 @@ func (c Config) checkRelations() error {
 	ordered("publish_conn_inflight_bytes", "publish_inflight_bytes", l.ConnectionBytes, cmp.Or(l.IngressBytes, defaults.Limits.IngressBytes))
 	ordered("subscriber_queue_capacity", "subscriber_queue_capacity_max", int64(l.SubscriberQueue), int64(l.SubscriberQueueMax))
 	ordered("group_visibility_timeout_ms", "group_max_visibility_ms", c.Groups.Visibility.Milliseconds(), c.Groups.MaxVisibility.Milliseconds())
-	window := func(key string, most, initial int) { // the initial ones are no settings
-		if most < initial {
+	window := func(key string, limit, initial int) { // the initial ones are no settings
+		if limit < initial {
 			problems = append(problems, fmt.Errorf("%s is %s, less than a window starts with; give at least %s",
-				key, formatSize(int64(most)), formatSize(int64(initial))))
+				key, formatSize(int64(limit)), formatSize(int64(initial))))
 		}
 	}
 	window("max_stream_window", l.MaxStreamWindow, l.InitialStreamWindow)

@@ -55,13 +55,13 @@ func TestConfigRefused(t *testing.T) {
 		{"drain", Config{DrainTimeout: time.Hour}, "[shutdown_drain_timeout_ms] is 1h0m0s"},
 		{"policy", Config{SubQueuePolicy: CatchUp}, "sub_queue_policy is catch_up, which in-memory streams cannot have"},
 		{"limits", Config{Limits: Limits{Slots: -5}}, "-5"},
-		{"event frames", Config{Delivery: Delivery{FrameRecords: -1}}, "[event_batch_max_events] is -1"},
-		{"event bytes", Config{Delivery: Delivery{FrameBytes: 1}}, "[event_batch_max_bytes] is 1"},
-		{"event bytes over frame", Config{Delivery: Delivery{FrameBytes: 1 << 20}, Limits: Limits{FrameBytes: 64 << 10}}, "event_batch_max_bytes (1048576) exceeds max_frame_bytes (65536)"},
-		{"ring records", Config{Delivery: Delivery{RingRecords: -1}}, "Delivery.RingRecords is -1"},
-		{"ring bytes", Config{Delivery: Delivery{RingBytes: 1}}, "[replay_ring_max_bytes] is 1"},
-		{"block", Config{Delivery: Delivery{MaxBlock: time.Hour}}, "[max_block_ms] is 1h0m0s"},
-		{"budget of rings", Config{Delivery: Delivery{BudgetBytes: 1}}, "set MemoryBudget"},
+		{"event frames", Config{Delivery: DeliveryLimits{FrameRecords: -1}}, "[event_batch_max_events] is -1"},
+		{"event bytes", Config{Delivery: DeliveryLimits{FrameBytes: 1}}, "[event_batch_max_bytes] is 1"},
+		{"event bytes over frame", Config{Delivery: DeliveryLimits{FrameBytes: 1 << 20}, Limits: Limits{FrameBytes: 64 << 10}}, "event_batch_max_bytes (1048576) exceeds max_frame_bytes (65536)"},
+		{"ring records", Config{Delivery: DeliveryLimits{RingRecords: -1}}, "Delivery.RingRecords is -1"},
+		{"ring bytes", Config{Delivery: DeliveryLimits{RingBytes: 1}}, "[replay_ring_max_bytes] is 1"},
+		{"block", Config{Delivery: DeliveryLimits{MaxBlock: time.Hour}}, "[max_block_ms] is 1h0m0s"},
+		{"budget of rings", Config{Delivery: DeliveryLimits{BudgetBytes: 1}}, "set MemoryBudget"},
 	}
 	for _, test := range tests {
 		err := test.config.Validate()

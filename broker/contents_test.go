@@ -31,7 +31,7 @@ func TestContents(t *testing.T) {
 		if err := b.CreateStream(ctx, StreamConfig{Name: name, Shards: 2, Durable: durable}); err != nil {
 			t.Fatal(err)
 		}
-		began := time.Now().Truncate(time.Microsecond)
+		start := time.Now().Truncate(time.Microsecond)
 		for i := range 3 {
 			if _, err := c.Publish(ctx, name, make([]byte, 100), client.ToShard(1)); err != nil {
 				t.Fatalf("record %d: %v", i, err)
@@ -40,7 +40,7 @@ func TestContents(t *testing.T) {
 		s := readStream(t, b, name)
 		for _, h := range []api.StreamContents{*s.Contents, s.ShardContents[1]} {
 			if h.Records != 3 || h.Bytes < 300 || h.Bytes > 1000 || h.FirstOffset != 0 || h.NextOffset != 3 ||
-				h.FirstTime.Before(began) || h.LastTime.Before(h.FirstTime) || h.LastTime.After(time.Now()) {
+				h.FirstTime.Before(start) || h.LastTime.Before(h.FirstTime) || h.LastTime.After(time.Now()) {
 				t.Errorf("%s: %+v", name, h)
 			}
 		}
@@ -69,7 +69,7 @@ func TestContents(t *testing.T) {
 			}
 		}
 		trim(`{"all":true,"shard":0}`, 0)
-		trim(fmt.Sprintf(`{"before_time":%q}`, began.Format(time.RFC3339Nano)), 0)
+		trim(fmt.Sprintf(`{"before_time":%q}`, start.Format(time.RFC3339Nano)), 0)
 		trim(`{"before_offset":2,"shard":1}`, 2)
 		trim(`{"all":true}`, 3)
 		if ack, err := c.Publish(ctx, name, []byte("x"), client.ToShard(1)); err != nil || ack.Offset != 3 {

@@ -17,9 +17,9 @@ import (
 	"felix/broker/inner/datadir"
 )
 
-// Ready is what a running broker tells about itself: the content of felixd's ready file and of its development
+// ReadyInfo is what a running broker tells about itself: the content of felixd's ready file and of its development
 // context.
-type Ready struct {
+type ReadyInfo struct {
 	Listen string   `json:"listen"` // host:port of the shared port
 	Ports  []uint16 `json:"ports"`  // own ports of the listening cores; empty when there is only the shared one
 	Admin  string   `json:"admin"`  // host:port of the admin listener, with TLS off loopback; "" when there is none
@@ -31,7 +31,7 @@ type Ready struct {
 }
 
 // WriteFile writes r as JSON to file, whole or not at all.
-func (r Ready) WriteFile(file string) error {
+func (r ReadyInfo) WriteFile(file string) error {
 	content, err := json.Marshal(r)
 	if err != nil {
 		return err
@@ -50,32 +50,32 @@ func contextDir() (string, error) {
 
 // WriteContext leaves r where FindContexts looks, and returns a function that takes it away again. Only felixd
 // calls it: embedded brokers and those of tests do not offer themselves to the command line.
-func WriteContext(r Ready) (remove func(), err error) {
+func WriteContext(r ReadyInfo) (remove func(), err error) {
 	dir, err := contextDir()
 	if err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return nil, plainPath(dir, err)
+		return nil, pathError(dir, err)
 	}
 	file := filepath.Join(dir, fmt.Sprintf("local-%d.json", r.PID))
 	if err := r.WriteFile(file); err != nil {
-		return nil, plainPath(file, err)
+		return nil, pathError(file, err)
 	}
 	return func() { os.Remove(file) }, nil
 }
 
-func plainPath(path string, err error) error { return fmt.Errorf("%s: %w", path, datadir.Cause(err)) }
+func pathError(path string, err error) error { return fmt.Errorf("%s: %w", path, datadir.Cause(err)) }
 
 // FindContexts returns the notes of the development brokers of this user that still run, the one started last first. Notes
 // of processes that are gone are removed on the way.
 //
 // A user without a broker gets that of the machine's service, unless XDG_CONFIG_HOME says where to look: tests and
 // scripts set it to keep away from brokers that are not theirs.
-func FindContexts() (found []Ready, err error) {
+func FindContexts() (found []ReadyInfo, err error) {
 	dir, err := contextDir()
 	if err == nil {
-		found, err = findContexts(dir, alive)
+		found, err = findContexts(dir, isProcessAlive)
 	}
 	if len(found) == 0 && os.Getenv("XDG_CONFIG_HOME") == "" {
 		if service := findService(); len(service) > 0 {
@@ -85,14 +85,14 @@ func FindContexts() (found []Ready, err error) {
 	return found, err
 }
 
-// serviceDir is the RuntimeDirectory of felixd.service. Tests change it.
-var serviceDir = "/run/felix"
+// serviceRuntimeDir is the RuntimeDirectory of felixd.service. Tests change it.
+var serviceRuntimeDir = "/run/felix"
 
 // findService returns the note of the service as this user can use it. Its data directory is closed to most, who get
 // the exported certificate and the admin port instead.
-func findService() []Ready {
-	found, _ := findContexts(filepath.Join(serviceDir, "contexts"), alive) // what cannot be read is not for this user
-	exported := filepath.Join(serviceDir, "cert.pem")
+func findService() []ReadyInfo {
+	found, _ := findContexts(filepath.Join(serviceRuntimeDir, "contexts"), isProcessAlive) // what cannot be read is not for this user
+	exported := filepath.Join(serviceRuntimeDir, "cert.pem")
 	for i, r := range found {
 		if unix.Access(r.CAFile, unix.R_OK) != nil && unix.Access(exported, unix.R_OK) == nil {
 			found[i].CAFile = exported
@@ -105,10 +105,10 @@ func findService() []Ready {
 }
 
 // findContexts is FindContexts in dir, with alive saying which processes run.
-func findContexts(dir string, alive func(pid int) bool) ([]Ready, error) {
+func findContexts(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, plainPath(dir, err)
+		return nil, pathError(dir, err)
 	}
 	type note struct {
 		file    string
@@ -130,15 +130,15 @@ func findContexts(dir string, alive func(pid int) bool) ([]Ready, error) {
 		}
 	}
 	slices.SortFunc(notes, func(a, b note) int { return b.written.Compare(a.written) })
-	var found []Ready
+	var found []ReadyInfo
 	for _, n := range notes {
-		var r Ready
+		var r ReadyInfo
 		content, err := os.ReadFile(n.file)
 		if err != nil || json.Unmarshal(content, &r) != nil || r.Listen == "" {
 			continue
 		}
 		// An address has one owner. An older note of it is of a killed broker whose process id is in use again.
-		if !slices.ContainsFunc(found, func(newer Ready) bool { return newer.Listen == r.Listen }) {
+		if !slices.ContainsFunc(found, func(newer ReadyInfo) bool { return newer.Listen == r.Listen }) {
 			found = append(found, r)
 		}
 	}
@@ -158,8 +158,8 @@ func contextPID(name string) (pid int, ok bool) {
 	return pid, err == nil && pid > 0
 }
 
-// alive reports whether a process runs, whoever it belongs to.
-func alive(pid int) bool {
+// isProcessAlive reports whether a process runs, whoever it belongs to.
+func isProcessAlive(pid int) bool {
 	err := unix.Kill(pid, 0)
 	return err == nil || errors.Is(err, unix.EPERM)
 }

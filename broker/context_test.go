@@ -14,12 +14,12 @@ func TestWriteAndFindContext(t *testing.T) {
 	if got, err := FindContexts(); err != nil || len(got) != 0 {
 		t.Errorf("in an empty home: %v, %v", got, err)
 	}
-	want := Ready{Listen: "127.0.0.1:5000", Ports: []uint16{5001, 5002}, Admin: "127.0.0.1:8080", CAFile: "/ca.pem", PID: os.Getpid()}
+	want := ReadyInfo{Listen: "127.0.0.1:5000", Ports: []uint16{5001, 5002}, Admin: "127.0.0.1:8080", CAFile: "/ca.pem", PID: os.Getpid()}
 	remove, err := WriteContext(want)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, []Ready{want}) {
+	if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, []ReadyInfo{want}) {
 		t.Errorf("found %+v, %v, want %+v", got, err, want)
 	}
 	dir, _ := contextDir()
@@ -36,14 +36,14 @@ func TestWriteAndFindContext(t *testing.T) {
 
 // moveService has FindContexts look for the service below a new directory, which stands for /run.
 func moveService(t *testing.T) (run string) {
-	before, run := serviceDir, t.TempDir()
-	t.Cleanup(func() { serviceDir = before })
-	serviceDir = filepath.Join(run, "felix")
+	before, run := serviceRuntimeDir, t.TempDir()
+	t.Cleanup(func() { serviceRuntimeDir = before })
+	serviceRuntimeDir = filepath.Join(run, "felix")
 	return run
 }
 
 func TestFindContextOfService(t *testing.T) {
-	expect := func(want ...Ready) {
+	expect := func(want ...ReadyInfo) {
 		t.Helper()
 		if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("found %+v, %v, want %+v", got, err, want)
@@ -51,15 +51,15 @@ func TestFindContextOfService(t *testing.T) {
 	}
 	t.Setenv("HOME", t.TempDir())
 	t.Setenv("XDG_CONFIG_HOME", moveService(t))
-	WriteContext(Ready{Listen: "service", AdminSocket: "/closed/admin.sock", CAFile: "/closed/cert.pem", PID: 1})
-	exported := filepath.Join(serviceDir, "cert.pem")
+	WriteContext(ReadyInfo{Listen: "service", AdminSocket: "/closed/admin.sock", CAFile: "/closed/cert.pem", PID: 1})
+	exported := filepath.Join(serviceRuntimeDir, "cert.pem")
 	os.WriteFile(exported, nil, 0o644)
 
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	expect()
 	t.Setenv("XDG_CONFIG_HOME", "")
-	expect(Ready{Listen: "service", CAFile: exported, PID: 1})
-	own := Ready{Listen: "own", PID: os.Getpid()}
+	expect(ReadyInfo{Listen: "service", CAFile: exported, PID: 1})
+	own := ReadyInfo{Listen: "own", PID: os.Getpid()}
 	WriteContext(own)
 	expect(own)
 }
@@ -68,7 +68,7 @@ func TestNoHomeIsAnError(t *testing.T) {
 	moveService(t)
 	t.Setenv("XDG_CONFIG_HOME", "")
 	t.Setenv("HOME", "")
-	if _, err := WriteContext(Ready{Listen: "x", PID: 1}); err == nil {
+	if _, err := WriteContext(ReadyInfo{Listen: "x", PID: 1}); err == nil {
 		t.Error("a context was written nowhere")
 	}
 	if got, err := FindContexts(); err == nil {
@@ -98,7 +98,7 @@ func TestFindContextsNewestFirst(t *testing.T) {
 	write("remote.json", `{"listen":"a:6"}`, 0)
 	alive := func(pid int) bool { return pid != 3 }
 	got, err := findContexts(dir, alive)
-	if want := []Ready{{Listen: "a:2", PID: 2}, {Listen: "a:1", PID: 1}}; err != nil || !reflect.DeepEqual(got, want) {
+	if want := []ReadyInfo{{Listen: "a:2", PID: 2}, {Listen: "a:1", PID: 1}}; err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("found %+v, %v, want %+v", got, err, want)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "local-3.json")); !os.IsNotExist(err) {
@@ -115,10 +115,10 @@ func TestFindContextsNewestFirst(t *testing.T) {
 }
 
 func TestAlive(t *testing.T) {
-	if !alive(os.Getpid()) || !alive(1) {
+	if !isProcessAlive(os.Getpid()) || !isProcessAlive(1) {
 		t.Error("a running process is taken for dead")
 	}
-	if alive(1 << 30) {
+	if isProcessAlive(1 << 30) {
 		t.Error("a process that cannot exist is taken for alive")
 	}
 }

@@ -27,24 +27,24 @@ import (
 // Lifetime of a development certificate. It is looked at when the broker starts, so the life is long and the
 // margin is what a broker may at least run on a certificate it found.
 const (
-	devCertLife   = 10 * 365 * 24 * time.Hour
-	devCertMargin = 30 * 24 * time.Hour
+	devCertLifetime      = 10 * 365 * 24 * time.Hour
+	devCertRenewalMargin = 30 * 24 * time.Hour
 )
 
 // certificate is what the broker presents, and where clients find what they have to trust.
 type certificate struct {
-	pair   tls.Certificate
-	pem    []byte           // the chain in PEM, without the key
-	file   string           // absolute path of a file with pem
-	origin string           // for people: "development, valid until ..." or the configured file
-	first  *tls.Certificate // see charter.StandalonePEM
+	pair       tls.Certificate
+	pem        []byte           // the chain in PEM, without the key
+	file       string           // absolute path of a file with pem
+	summary    string           // for people: "development, valid until ..." or the configured file
+	standalone *tls.Certificate // see charter.StandalonePEM
 }
 
-// shownTo returns what a client is shown.
-func (c *certificate) shownTo(hello *tls.ClientHelloInfo) *tls.Certificate {
-	if c.first != nil &&
-		c.first.Leaf.VerifyHostname(cmp.Or(hello.ServerName, advertiseHost(hello.Conn.LocalAddr().String()))) == nil {
-		return c.first
+// selectFor returns what a client is shown.
+func (c *certificate) selectFor(hello *tls.ClientHelloInfo) *tls.Certificate {
+	if c.standalone != nil &&
+		c.standalone.Leaf.VerifyHostname(cmp.Or(hello.ServerName, advertiseHost(hello.Conn.LocalAddr().String()))) == nil {
+		return c.standalone
 	}
 	return &c.pair
 }
@@ -55,8 +55,8 @@ type devCertNames struct {
 	ips []netip.Addr
 }
 
-// namesFor returns localhost, the two loopback addresses and the hosts; sorted, each once.
-func namesFor(hosts ...string) devCertNames {
+// certNamesFor returns localhost, the two loopback addresses and the hosts; sorted, each once.
+func certNamesFor(hosts ...string) devCertNames {
 	names := devCertNames{
 		dns: []string{"localhost"},
 		ips: []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1}), netip.IPv6Loopback()},
@@ -94,43 +94,43 @@ func validDNSName(name string) bool {
 	return true
 }
 
-// developmentCertificate returns the certificate kept in dir, made anew when there is none, when it is for other
-// names, or when less than devCertMargin of its life is left.
+// loadOrCreateDevCertificate returns the certificate kept in dir, made anew when there is none, when it is for other
+// names, or when less than devCertRenewalMargin of its life is left.
 //
 // It is a leaf that signs itself and not a CA: the published clients refuse a CA as a server (WIRE 1.1), and
 // trust a leaf that they were given as a root.
-func developmentCertificate(dir string, names devCertNames, now time.Time) (*certificate, error) {
+func loadOrCreateDevCertificate(dir string, names devCertNames, now time.Time) (*certificate, error) {
 	certFile, keyFile := filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return nil, certUnusable(dir, err)
+		return nil, certStoreError(dir, err)
 	}
 	pair, err := tls.LoadX509KeyPair(certFile, keyFile)
 	if errors.Is(err, fs.ErrPermission) {
-		return nil, certUnusable(dir, err)
+		return nil, certStoreError(dir, err)
 	}
-	if err != nil || !stillGood(pair.Leaf, names, now) {
-		if err := makeCertificate(certFile, keyFile, names, now); err != nil {
-			return nil, certUnusable(dir, err)
+	if err != nil || !isReusable(pair.Leaf, names, now) {
+		if err := generateCertificate(certFile, keyFile, names, now); err != nil {
+			return nil, certStoreError(dir, err)
 		}
 		if pair, err = tls.LoadX509KeyPair(certFile, keyFile); err != nil {
-			return nil, certUnusable(dir, err)
+			return nil, certStoreError(dir, err)
 		}
 	}
 	return &certificate{
-		pair:   pair,
-		pem:    chainPEM(pair),
-		file:   certFile,
-		origin: "development, valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
+		pair:    pair,
+		pem:     chainPEM(pair),
+		file:    certFile,
+		summary: "development, valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
 	}, nil
 }
 
-func certUnusable(dir string, err error) error {
+func certStoreError(dir string, err error) error {
 	return fmt.Errorf("the development certificate cannot be kept in %s: %w; make that directory writable for this user, or set tls_cert and tls_key", dir, datadir.Cause(err))
 }
 
-// stillGood reports whether a certificate found on disk serves for names at least devCertMargin longer.
-func stillGood(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
-	if leaf == nil || leaf.IsCA || now.Before(leaf.NotBefore) || now.After(leaf.NotAfter.Add(-devCertMargin)) {
+// isReusable reports whether a certificate found on disk serves for names at least devCertRenewalMargin longer.
+func isReusable(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
+	if leaf == nil || leaf.IsCA || now.Before(leaf.NotBefore) || now.After(leaf.NotAfter.Add(-devCertRenewalMargin)) {
 		return false
 	}
 	var ips []netip.Addr
@@ -142,9 +142,9 @@ func stillGood(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
 	return slices.Equal(leaf.DNSNames, names.dns) && slices.Equal(ips, names.ips)
 }
 
-// makeCertificate writes a new pair. The key goes first: a crash in between leaves a pair that does not match,
+// generateCertificate writes a new pair. The key goes first: a crash in between leaves a pair that does not match,
 // which is made anew at the next start.
-func makeCertificate(certFile, keyFile string, names devCertNames, now time.Time) error {
+func generateCertificate(certFile, keyFile string, names devCertNames, now time.Time) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return err
@@ -157,7 +157,7 @@ func makeCertificate(certFile, keyFile string, names devCertNames, now time.Time
 		SerialNumber:          serial,
 		Subject:               pkix.Name{CommonName: "felix development"},
 		NotBefore:             now.Add(-time.Hour), // clients whose clock is a little behind
-		NotAfter:              now.Add(devCertLife),
+		NotAfter:              now.Add(devCertLifetime),
 		KeyUsage:              x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		BasicConstraintsValid: true,

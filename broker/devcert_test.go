@@ -15,7 +15,7 @@ var certTime = time.Date(2026, 11, 29, 12, 0, 0, 0, time.UTC)
 
 func mustCertificate(t *testing.T, dir string, names devCertNames, now time.Time) *certificate {
 	t.Helper()
-	c, err := developmentCertificate(dir, names, now)
+	c, err := loadOrCreateDevCertificate(dir, names, now)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -24,7 +24,7 @@ func mustCertificate(t *testing.T, dir string, names devCertNames, now time.Time
 
 func TestDevelopmentCertificate(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "tls")
-	names := namesFor("Box.example", "10.1.2.3")
+	names := certNamesFor("Box.example", "10.1.2.3")
 	c := mustCertificate(t, dir, names, certTime)
 	leaf := c.pair.Leaf
 	if leaf.IsCA || !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) || leaf.PublicKeyAlgorithm != x509.ECDSA {
@@ -53,8 +53,8 @@ func TestDevelopmentCertificate(t *testing.T) {
 }
 
 func TestDevelopmentCertificateLifecycle(t *testing.T) {
-	names := namesFor("box", "")
-	expiry := certTime.Add(devCertLife)
+	names := certNamesFor("box", "")
+	expiry := certTime.Add(devCertLifetime)
 	damage := func(file string) func(dir string) {
 		return func(dir string) {
 			if err := os.WriteFile(filepath.Join(dir, file), []byte("nonsense"), 0o600); err != nil {
@@ -70,14 +70,14 @@ func TestDevelopmentCertificateLifecycle(t *testing.T) {
 		kept  bool
 	}{
 		{"at once", names, certTime, nil, true},
-		{"years later", names, expiry.Add(-devCertMargin - time.Second), nil, true},
-		{"in its last month", names, expiry.Add(-devCertMargin + time.Second), nil, false},
+		{"years later", names, expiry.Add(-devCertRenewalMargin - time.Second), nil, true},
+		{"in its last month", names, expiry.Add(-devCertRenewalMargin + time.Second), nil, false},
 		{"expired", names, expiry.Add(time.Hour), nil, false},
 		{"before it was made", names, certTime.Add(-2 * time.Hour), nil, false},
-		{"another host name", namesFor("barrel", ""), certTime, nil, false},
-		{"an advertised host", namesFor("box", "broker.example"), certTime, nil, false},
-		{"an advertised address", namesFor("box", "10.0.0.9"), certTime, nil, false},
-		{"the host name advertised", namesFor("box", "box"), certTime, nil, true},
+		{"another host name", certNamesFor("barrel", ""), certTime, nil, false},
+		{"an advertised host", certNamesFor("box", "broker.example"), certTime, nil, false},
+		{"an advertised address", certNamesFor("box", "10.0.0.9"), certTime, nil, false},
+		{"the host name advertised", certNamesFor("box", "box"), certTime, nil, true},
 		{"a lost key", names, certTime, func(dir string) { os.Remove(filepath.Join(dir, "key.pem")) }, false},
 		{"a damaged key", names, certTime, damage("key.pem"), false},
 		{"a damaged certificate", names, certTime, damage("cert.pem"), false},
@@ -92,7 +92,7 @@ func TestDevelopmentCertificateLifecycle(t *testing.T) {
 		if kept := first.pair.Leaf.Equal(second.pair.Leaf); kept != test.kept {
 			t.Errorf("%s: kept %v, want %v", test.name, kept, test.kept)
 		}
-		if !stillGood(second.pair.Leaf, test.names, test.now) {
+		if !isReusable(second.pair.Leaf, test.names, test.now) {
 			t.Errorf("%s: the certificate in force is not good", test.name)
 		}
 	}
@@ -118,19 +118,19 @@ func TestNamesFor(t *testing.T) {
 			want = append(want, netip.MustParseAddr(ip))
 		}
 		slices.SortFunc(want, netip.Addr.Compare)
-		if got := namesFor(test.host, test.advertise); !slices.Equal(got.dns, test.dns) || !slices.Equal(got.ips, want) {
+		if got := certNamesFor(test.host, test.advertise); !slices.Equal(got.dns, test.dns) || !slices.Equal(got.ips, want) {
 			t.Errorf("%q %q: %+v, want %v %v", test.host, test.advertise, got, test.dns, want)
 		}
 	}
 }
 
 func TestConfiguredCertificate(t *testing.T) {
-	names := namesFor("box", "")
+	names := certNamesFor("box", "")
 	one, two := t.TempDir(), t.TempDir()
 	mustCertificate(t, one, names, certTime)
 	mustCertificate(t, two, names, certTime)
 	cert, key := filepath.Join(one, "cert.pem"), filepath.Join(one, "key.pem")
-	if c, err := configuredCertificate(cert, key, certTime); err != nil || c.file != cert {
+	if c, err := loadConfiguredCertificate(cert, key, certTime); err != nil || c.file != cert {
 		t.Errorf("a pair: %+v, %v", c, err)
 	}
 	tests := []struct{ cert, key, want string }{
@@ -140,7 +140,7 @@ func TestConfiguredCertificate(t *testing.T) {
 		{cert, filepath.Join(one, "none"), "tls_key is"},
 	}
 	for _, test := range tests {
-		_, err := configuredCertificate(test.cert, test.key, certTime)
+		_, err := loadConfiguredCertificate(test.cert, test.key, certTime)
 		if err == nil || !strings.Contains(err.Error(), test.want) || strings.Contains(err.Error(), "\n") {
 			t.Errorf("%s, %s: %v, want %q in it", test.cert, test.key, err, test.want)
 		}

@@ -130,7 +130,7 @@
 //	add a limit
 //	    a field with its default (WithDefaults) where it is used, and its row in limits.go; a Key makes it a setting
 //	let a limit reload
-//	    Reloads in its row; its user reads Broker.inForce, or is told by apply in reload.go
+//	    Reloads in its row; its user reads Broker.currentConfig, or is told by apply in reload.go
 //	add a counter
 //	    the method Metrics of the package that counts (netio/stats.go, ...), and its row in metrics_table.go
 //	add a problem

@@ -71,7 +71,7 @@ Where there is no [setting](settings.md), a program that embeds a broker sets th
 |---|---|---|---|---|
 `)
 	for _, l := range allLimits {
-		if l.AtBound == "" {
+		if l.AtLimit == "" {
 			continue
 		}
 		by := "fixed"
@@ -84,7 +84,7 @@ Where there is no [setting](settings.md), a program that embeds a broker sets th
 		if _, err := strconv.Atoi(standard); err == nil {
 			standard += " " + l.Unit
 		}
-		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s |\n", l.What, standard, l.Bounds(), l.AtBound, by)
+		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s |\n", l.Description, standard, l.RangeText(), l.AtLimit, by)
 	}
 	return b.String()
 }

@@ -29,7 +29,7 @@ func TestRestart(t *testing.T) {
 		return n
 	}
 	for round, cores := range []int{2, 1, 3, 2} {
-		b := mustStart(t, Config{DataDir: dir, Cores: cores, Log: Log{SegmentBytes: 1 << 20}})
+		b := mustStart(t, Config{DataDir: dir, Cores: cores, Log: LogConfig{SegmentBytes: 1 << 20}})
 		if round == 0 {
 			for _, config := range []StreamConfig{
 				{Name: "orders", Shards: shards, Durable: true, FsyncMode: Periodic, OnSlow: DropOld, Retention: Retention{MaxAge: time.Hour}},
@@ -182,8 +182,8 @@ func TestDamagedLogStarts(t *testing.T) {
 		t.Errorf("before the damage: %+v, %v", page, err)
 	}
 	_, err = c.ReadPage(ctx, "orders", 0, 4, client.ReadOptions{})
-	var refused *client.Error
-	if !errors.Is(err, client.ErrStorage) || !errors.As(err, &refused) || refused.Retry != client.RetryFatal || !strings.Contains(refused.Message, "[4, 5)") {
+	var rejected *client.Error
+	if !errors.Is(err, client.ErrStorage) || !errors.As(err, &rejected) || rejected.Retry != client.RetryFatal || !strings.Contains(rejected.Message, "[4, 5)") {
 		t.Errorf("in it: %v", err)
 	}
 	if page, err := c.ReadPage(ctx, "orders", 0, 5, client.ReadOptions{}); err != nil || len(page.Records) != 5 {
@@ -255,16 +255,16 @@ func TestStorageStats(t *testing.T) {
 func TestDurabilityText(t *testing.T) {
 	for want, config := range map[string]Config{
 		"on_commit: an ack means on disk":                                                       {},
-		"periodic: an ack means written; a power cut loses at most the last 250ms":              {Log: Log{FsyncMode: Periodic}},
-		"periodic: an ack means written; a power cut loses at most the last 1s":                 {Log: Log{FsyncMode: Periodic, SyncInterval: time.Second}},
-		"none: an ack means written; a power cut loses what the system had not saved by itself": {Log: Log{FsyncMode: NoSync}},
+		"periodic: an ack means written; a power cut loses at most the last 250ms":              {Log: LogConfig{FsyncMode: Periodic}},
+		"periodic: an ack means written; a power cut loses at most the last 1s":                 {Log: LogConfig{FsyncMode: Periodic, SyncInterval: time.Second}},
+		"none: an ack means written; a power cut loses what the system had not saved by itself": {Log: LogConfig{FsyncMode: NoSync}},
 		"on_commit: an ack means on disk; streams of first use are in memory":                   {AutoCreateMemory: true},
 	} {
 		checked, err := config.check()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := (&Broker{config: checked}).Durability(); got != want {
+		if got := (&Broker{config: checked}).DurabilitySummary(); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
@@ -306,7 +306,7 @@ func TestCoreCounts(t *testing.T) {
 	texts := map[string][]string{} // by stream/shard
 	var before map[string][]byte
 	for round, cores := range []int{4, 1, 6} {
-		b := mustStart(t, Config{DataDir: dir, Cores: cores, Log: Log{SegmentBytes: 1 << 20}})
+		b := mustStart(t, Config{DataDir: dir, Cores: cores, Log: LogConfig{SegmentBytes: 1 << 20}})
 		if len(b.store.StandaloneLaneIDs()) != 4 {
 			t.Errorf("%d lanes with %d cores", len(b.store.StandaloneLaneIDs()), cores)
 		}
@@ -372,7 +372,7 @@ func TestDeletedStreamsSpace(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	ctx := longContext(t)
-	config := Config{DataDir: dir, Cores: 1, Log: Log{SegmentBytes: 1 << 20}}
+	config := Config{DataDir: dir, Cores: 1, Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, config)
 	c := mustDial(t, b)
 	settled := func() bool { // at most what is open and the spares

@@ -23,7 +23,7 @@ func TestFiles(t *testing.T) {
 	record := func(i int) []byte { return bytes.Repeat(fmt.Appendf(nil, "record %02d ", i), 10<<10) }
 	ctx := longContext(t)
 	good, other := t.TempDir(), t.TempDir()
-	config := Config{Cores: 1, Log: Log{SegmentBytes: 1 << 20}}
+	config := Config{Cores: 1, Log: LogConfig{SegmentBytes: 1 << 20}}
 	for _, config.DataDir = range []string{good, other} {
 		b := mustStart(t, config)
 		c := mustDial(t, b)
@@ -72,13 +72,13 @@ func TestFiles(t *testing.T) {
 		}
 		c := mustDial(t, b)
 		defer c.Close()
-		lost, said := 0, ""
+		lost, lastLogged := 0, ""
 		for i := range records {
 			page, err := c.ReadPage(ctx, "orders", 0, client.Offset(i), client.ReadOptions{MaxRecords: 1})
 			switch {
 			case errors.Is(err, client.ErrStorage):
 				lost++
-				said += err.Error() + "\n"
+				lastLogged += err.Error() + "\n"
 			case err != nil || len(page.Records) != 1 || !bytes.Equal(page.Records[0].Data, record(i)):
 				t.Errorf("record %d: %d records, %v", i, len(page.Records), err)
 			}
@@ -91,8 +91,8 @@ func TestFiles(t *testing.T) {
 		if lost == 0 && warnings == "" {
 			return "intact"
 		}
-		if said += warnings; lost == 0 || lost == records || !strings.Contains(said, filepath.Base(file)) {
-			t.Errorf("%d records are lost, and nothing names the file: %s", lost, said)
+		if lastLogged += warnings; lost == 0 || lost == records || !strings.Contains(lastLogged, filepath.Base(file)) {
+			t.Errorf("%d records are lost, and nothing names the file: %s", lost, lastLogged)
 		}
 		return "partial"
 	}
@@ -182,7 +182,7 @@ func TestFiles(t *testing.T) {
 // TestSwappedLanes starts a broker whose lanes are in each other's place.
 func TestSwappedLanes(t *testing.T) {
 	t.Parallel()
-	config := Config{DataDir: t.TempDir(), Cores: 2, Log: Log{SegmentBytes: 1 << 20}}
+	config := Config{DataDir: t.TempDir(), Cores: 2, Log: LogConfig{SegmentBytes: 1 << 20}}
 	if err := mustStart(t, config).Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -10,15 +10,15 @@ import (
 
 // The consumer's broker leads at most some of the shards, so it learns of changes from its peers.
 func TestGroupChangesReachConsumersInACluster(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
-	f.fill(c, 0, 4)
+	f.publishRange(c, 0, 4)
 	admin, err := f.dial("b").Group("orders", "workers")
 	f.must(err)
 	g, err := c.Group("orders", "workers", client.Prefetch(12))
 	f.must(err)
 	defer g.Close()
-	take := func(n int) (claims []client.Claim) {
+	handle := func(n int) (claims []client.Claim) {
 		for m, err := range g.Messages(f.ctx) {
 			f.must(err)
 			claims = append(claims, m)
@@ -37,10 +37,10 @@ func TestGroupChangesReachConsumersInACluster(t *testing.T) {
 		}
 	}
 
-	old := take(12)
+	old := handle(12)
 	f.must(admin.Seek(f.ctx, client.FromOffsets(map[uint32]client.Offset{0: 3, 1: 3, 2: 3})))
 	awaitLoss(old, client.ErrStaleClaim)
-	current := take(3)
+	current := handle(3)
 	f.must(admin.Delete(f.ctx))
 	awaitLoss(current, client.ErrGroupDeleted)
 	g.Close()

@@ -8,7 +8,7 @@ import (
 )
 
 func TestRecreatedStreamKeepsItsOffsetsAcrossLeaders(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
 	for _, name := range []string{"durable", "memory"} {
 		options := client.StreamOptions{InMemory: name == "memory"}
@@ -16,7 +16,7 @@ func TestRecreatedStreamKeepsItsOffsetsAcrossLeaders(t *testing.T) {
 		f.must(c.DeleteStream(f.ctx, name))
 		f.must(c.CreateStream(f.ctx, name, options))
 	}
-	f.leadAll("b") // The new leader takes over shards that have no records yet.
+	f.moveLeadersTo("b") // The new leader takes over shards that have no records yet.
 	durable, err := c.Publish(f.ctx, "durable", []byte("first"))
 	f.must(err)
 	memory, err := c.Publish(f.ctx, "memory", []byte("lost"))
@@ -26,11 +26,11 @@ func TestRecreatedStreamKeepsItsOffsetsAcrossLeaders(t *testing.T) {
 	}
 	sub, err := c.Subscribe(f.ctx, "memory", client.FromEarliest())
 	f.must(err)
-	f.must(second(sub.Next(f.ctx)))
+	f.must(errorOf(sub.Next(f.ctx)))
 	before, err := c.ReadPage(f.ctx, "durable", 0, durable.Offset, client.ReadOptions{})
 	f.must(err)
 
-	f.leadAll("c")
+	f.moveLeadersTo("c")
 	next, err := c.Publish(f.ctx, "durable", []byte("second"))
 	f.must(err)
 	page, err := c.ReadPage(f.ctx, "durable", 0, durable.Offset, client.ReadOptions{Incarnation: before.Incarnation})
@@ -45,15 +45,15 @@ func TestRecreatedStreamKeepsItsOffsetsAcrossLeaders(t *testing.T) {
 
 // The surviving replica may lack acknowledged entries, whose offsets and versions are then reused.
 func TestRecoveryFromOneReplicaChangesIncarnations(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
-	f.fill(c, 0, 1)
+	f.publishRange(c, 0, 1)
 	f.must(c.Cache("locks").Put(f.ctx, "lock", nil, 0))
 	_, version, err := c.Cache("locks").Get(f.ctx, "lock")
 	f.must(err)
 	page, err := c.ReadPage(f.ctx, "orders", 0, 0, client.ReadOptions{})
 	f.must(err)
-	f.leadAll("a")
+	f.moveLeadersTo("a")
 	f.stop("b", "c")
 	f.recover("a", "b", "c")
 

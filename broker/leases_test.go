@@ -11,14 +11,14 @@ import (
 
 // The consumer's broker leads no shard at first, so deliveries and settles are forwarded.
 func TestLeasesSurviveLeaderChangesAndRestarts(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
-	f.fill(c, 0, 2)
-	f.leadAll("c")
+	f.publishRange(c, 0, 2)
+	f.moveLeadersTo("c")
 	g, err := c.Group("orders", "workers", client.Visibility(10*time.Minute))
 	f.must(err)
 	defer g.Close()
-	take := func(g *client.Group) (claims []client.Claim) {
+	handle := func(g *client.Group) (claims []client.Claim) {
 		for m, err := range g.Messages(f.ctx) {
 			f.must(err)
 			if m.Attempts != 1 {
@@ -31,7 +31,7 @@ func TestLeasesSurviveLeaderChangesAndRestarts(t *testing.T) {
 		}
 		return claims
 	}
-	running := take(g)
+	running := handle(g)
 	f.await("the other records are prefetched", func() bool {
 		shards, err := g.Describe(f.ctx)
 		return err == nil && shards[0].InFlight+shards[1].InFlight+shards[2].InFlight == 6
@@ -48,7 +48,7 @@ func TestLeasesSurviveLeaderChangesAndRestarts(t *testing.T) {
 		f.stop(name)
 		f.restart(name)
 		extending.Wait()
-		f.rest()
+		f.awaitStable()
 	}
 
 	other, err := f.dial("b").Group("orders", "workers")
@@ -63,5 +63,5 @@ func TestLeasesSurviveLeaderChangesAndRestarts(t *testing.T) {
 	}
 	f.must(g.Ack(f.ctx, running...))
 	f.must(g.Close())
-	f.must(other.Ack(f.ctx, take(other)...))
+	f.must(other.Ack(f.ctx, handle(other)...))
 }

@@ -21,307 +21,307 @@ import (
 // A Limit is a bounded number: from where to where it goes, and what happens at the bound. The checks of Start, felixd's
 // settings and docs/limits.md are made of AllLimits.
 type Limit struct {
-	Field   string // of Config, as Limits.QueueWait; empty for a limit that is fixed
-	Key     string // of felixd's setting; empty where only Config has it
-	Reloads bool   // Broker.Reload puts a change in force
+	Field      string // of Config, as Limits.QueueWait; empty for a limit that is fixed
+	Key        string // of felixd's setting; empty where only Config has it
+	Reloadable bool   // Broker.Reload puts a change in force
 
-	Unit      string // of Low, High and the setting. Of a time.Duration: us, ms or s
-	Low, High int64  // of what is set. The zero value of the field is its default
-	Off       bool   // -1 in the field, 0 in the setting, switches the limit off
-	Default   string // in words, where it depends on something else; the value of a fixed limit
+	Unit       string // of Low, High and the setting. Of a time.Duration: us, ms or s
+	Min, Max   int64  // of what is set. The zero value of the field is its default
+	CanDisable bool   // -1 in the field, 0 in the setting, switches the limit off
+	Default    string // in words, where it depends on something else; the value of a fixed limit
 
-	What    string // is bounded
-	AtBound string // what happens there; empty where nobody comes up against it
+	Description string // is bounded
+	AtLimit     string // what happens there; empty where nobody comes up against it
 }
 
-// inBytes is the unit of sizes, which are written as 64 KiB.
-const inBytes = "bytes"
+// unitBytes is the unit of sizes, which are written as 64 KiB.
+const unitBytes = "bytes"
 
 // allLimits is the table, in the order in which a client meets them.
 var allLimits = []Limit{
-	{Field: "Listeners", Key: "listeners", Low: 1, High: core.MaxCores, Default: "one per core",
-		What: "listening cores; 1 = the shared port only"},
-	{Field: "Cores", Low: 1, High: core.MaxCores, Default: "min(CPUs, 8)",
-		What: "cores without a thread of their own"},
-	{Field: "CoreShards", Key: "core_shards", High: core.MaxCores,
-		What: "cores with a thread and a CPU of their own; 0 = ordinary goroutines, min(CPUs, 8) cores"},
-	{Field: "CoreSpin", Key: "core_spin_us", Unit: "us", High: 1000,
-		What: "how long an idle core looks for work before it sleeps"},
-	{Field: "TimerSlack", Key: "timer_slack_us", Unit: "us", High: 10_000,
-		What: "how much longer the kernel may let short sleeps of threads last; 0 = leave it as it is"},
-	{Field: "MemoryBudget", Key: "memory_budget", Unit: inBytes, Low: minMemoryBudget, High: 1 << 46, Default: "25 % of memory",
-		What: "memory for publishes, replay rings, queues and windows; felixd sets GOMEMLIMIT to it",
-		AtBound: "at half of it the oldest records of rings go, over all shards; at 7/8 windows grow no more; at all of it " +
+	{Field: "Listeners", Key: "listeners", Min: 1, Max: core.MaxCores, Default: "one per core",
+		Description: "listening cores; 1 = the shared port only"},
+	{Field: "Cores", Min: 1, Max: core.MaxCores, Default: "min(CPUs, 8)",
+		Description: "cores without a thread of their own"},
+	{Field: "CoreShards", Key: "core_shards", Max: core.MaxCores,
+		Description: "cores with a thread and a CPU of their own; 0 = ordinary goroutines, min(CPUs, 8) cores"},
+	{Field: "CoreSpin", Key: "core_spin_us", Unit: "us", Max: 1000,
+		Description: "how long an idle core looks for work before it sleeps"},
+	{Field: "TimerSlack", Key: "timer_slack_us", Unit: "us", Max: 10_000,
+		Description: "how much longer the kernel may let short sleeps of threads last; 0 = leave it as it is"},
+	{Field: "MemoryBudget", Key: "memory_budget", Unit: unitBytes, Min: minMemoryBudget, Max: 1 << 46, Default: "25 % of memory",
+		Description: "memory for publishes, replay rings, queues and windows; felixd sets GOMEMLIMIT to it",
+		AtLimit: "at half of it the oldest records of rings go, over all shards; at 7/8 windows grow no more; at all of it " +
 			"connections are refused in the handshake, and those with the most unread data or the largest window are closed, code 2 overloaded"},
-	{Field: "DevShards", Key: "dev_shards", Low: 1, High: 1024,
-		What: "shards of streams made by first use"},
-	{Field: "Log.SyncInterval", Key: "fsync_interval_ms", Unit: "ms", Low: 1, High: 60_000,
-		What: "how long a record under periodic may stay unsynced; does not choose the mode"},
-	{Field: "Log.SegmentBytes", Key: "segment_bytes", Unit: inBytes, Low: 1 << 20, High: 4 << 30, Default: "64 MiB",
-		What: "size of a file of the log, a multiple of 4 KiB"},
-	{Field: "Log.Retention.MaxAge", Key: "retention_seconds", Reloads: true,
-		Unit: "s", Low: 1, High: 100 * 365 * 24 * 3600, Default: "none",
-		What: "age of records in a durable shard, where its stream names nothing", AtBound: "older ones go"},
-	{Field: "Log.Retention.MaxSizeBytes", Key: "retention_bytes", Reloads: true,
-		Unit: inBytes, Low: 1, High: 1 << 50, Default: "none",
-		What: "size of a durable shard, where its stream names nothing", AtBound: "the oldest records go"},
-	{Field: "MaxPacketBytes", Key: "max_packet_bytes", Low: udp.MinPacketBytes, High: udp.MaxPacketBytes,
-		Default: strconv.Itoa(udp.MaxPacketBytes),
-		What:    "largest QUIC packet; fixed on loopback, found by path MTU discovery from 1280 elsewhere"},
-	{Field: "DrainTimeout", Key: "shutdown_drain_timeout_ms", Reloads: true,
-		Unit: "ms", Low: 1, High: 600_000,
-		What: "how long draining may take in all", AtBound: "what is still open is cut off"},
-	{Field: "DrainLinger", Unit: "ms", Low: 1, High: 60_000,
-		What: "how long closing waits for a peer to read what was written", AtBound: "the rest is lost to it"},
+	{Field: "DevShards", Key: "dev_shards", Min: 1, Max: 1024,
+		Description: "shards of streams made by first use"},
+	{Field: "Log.SyncInterval", Key: "fsync_interval_ms", Unit: "ms", Min: 1, Max: 60_000,
+		Description: "how long a record under periodic may stay unsynced; does not choose the mode"},
+	{Field: "Log.SegmentBytes", Key: "segment_bytes", Unit: unitBytes, Min: 1 << 20, Max: 4 << 30, Default: "64 MiB",
+		Description: "size of a file of the log, a multiple of 4 KiB"},
+	{Field: "Log.Retention.MaxAge", Key: "retention_seconds", Reloadable: true,
+		Unit: "s", Min: 1, Max: 100 * 365 * 24 * 3600, Default: "none",
+		Description: "age of records in a durable shard, where its stream names nothing", AtLimit: "older ones go"},
+	{Field: "Log.Retention.MaxSizeBytes", Key: "retention_bytes", Reloadable: true,
+		Unit: unitBytes, Min: 1, Max: 1 << 50, Default: "none",
+		Description: "size of a durable shard, where its stream names nothing", AtLimit: "the oldest records go"},
+	{Field: "MaxPacketBytes", Key: "max_packet_bytes", Min: udp.MinPacketBytes, Max: udp.MaxPacketBytes,
+		Default:     strconv.Itoa(udp.MaxPacketBytes),
+		Description: "largest QUIC packet; fixed on loopback, found by path MTU discovery from 1280 elsewhere"},
+	{Field: "DrainTimeout", Key: "shutdown_drain_timeout_ms", Reloadable: true,
+		Unit: "ms", Min: 1, Max: 600_000,
+		Description: "how long draining may take in all", AtLimit: "what is still open is cut off"},
+	{Field: "DrainLinger", Unit: "ms", Min: 1, Max: 60_000,
+		Description: "how long closing waits for a peer to read what was written", AtLimit: "the rest is lost to it"},
 
-	{Field: "Limits.Connections", Key: "max_client_connections", Reloads: true,
-		Unit: "connections", Low: 1, High: 1 << 20, Off: true,
-		What:    "clients: a QUIC connection is one, and so are up to 64 TCP connections of one client",
-		AtBound: "further ones are refused: in the QUIC handshake, CONNECTION_REFUSED; over TCP with overloaded"},
-	{Field: "Limits.ConnectionsPerIP", Key: "max_connections_per_ip", Reloads: true,
-		Unit: "connections", Low: 1, High: 1 << 20, Off: true,
-		What:    "clients of one source address (IPv6: /64)",
-		AtBound: "further ones are refused likewise"},
+	{Field: "Limits.Connections", Key: "max_client_connections", Reloadable: true,
+		Unit: "connections", Min: 1, Max: 1 << 20, CanDisable: true,
+		Description: "clients: a QUIC connection is one, and so are up to 64 TCP connections of one client",
+		AtLimit:     "further ones are refused: in the QUIC handshake, CONNECTION_REFUSED; over TCP with overloaded"},
+	{Field: "Limits.ConnectionsPerIP", Key: "max_connections_per_ip", Reloadable: true,
+		Unit: "connections", Min: 1, Max: 1 << 20, CanDisable: true,
+		Description: "clients of one source address (IPv6: /64)",
+		AtLimit:     "further ones are refused likewise"},
 	{Unit: "connections", Default: "half of the files that the process may open",
-		What: "TCP connections", AtBound: "further ones are closed at once"},
-	{Field: "Limits.Unauthenticated", Unit: "connections", Low: 1, High: 1 << 20,
-		What:    "connections without an authenticated stream",
-		AtBound: "further ones are refused in the handshake; from half of it on a QUIC peer must first answer a Retry"},
-	{Field: "Limits.UnauthenticatedPerIP", Unit: "connections", Low: 1, High: 1 << 20,
-		What:    "such connections of one source address, loopback excepted",
-		AtBound: "further ones are refused in the handshake"},
-	{Field: "Limits.HandshakesPerSecond", Unit: "handshakes/s", Low: 1, High: 1 << 20, Off: true,
-		What: "QUIC handshakes that begin at a listening core", AtBound: "a peer must first answer a Retry"},
-	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", Reloads: true,
-		Unit: "ms", Low: 1, High: 3_600_000, Off: true,
-		What: "time in which a connection must authenticate a stream", AtBound: "it is closed, code 1"},
-	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Low: 1, High: 7 * 24 * 3600, Off: true,
-		What:    "how long open streams go on when their token has expired",
-		AtBound: "draining; the client connects again, with a new token"},
-	{Field: "Cluster.StaleMax", Key: "access_stale_max", Reloads: true,
-		Unit: "s", Low: 5, High: 365 * 24 * 3600, Off: true,
-		What:    "how long a broker lets clients in while it hears nothing of its cluster's majority",
-		AtBound: "sessions end, and none begins"},
-	{Field: "Cluster.CopyRate", Key: "copy_bytes_per_sec", Reloads: true,
-		Unit: inBytes, Low: 1 << 20, High: 1 << 40,
-		What:    "older records that a broker fetches a second for new, late or damaged copies; new ones come besides",
-		AtBound: "it takes longer"},
-	{Field: "TokenLife", Key: "exchange_token_ttl_seconds", Unit: "s", Low: 2, High: 900,
-		What:    "how long a token of an exchange or a refresh opens streams",
-		AtBound: "unauthenticated; the client refreshes it"},
-	{Field: "Limits.PreauthStreams", Key: "preauth_max_streams_per_conn", Reloads: true,
-		Unit: "streams", Low: 1, High: 1 << 16,
-		What: "unauthenticated streams of a connection that are read at a time", AtBound: "further ones wait, unread"},
-	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Reloads: true,
-		Unit: inBytes, Low: 1 << 10, High: 16 << 20,
-		What: "payload of a frame on an unauthenticated stream", AtBound: "the stream ends, from the header alone"},
-	{Field: "Limits.Streams", Key: "max_streams_per_conn", Unit: "streams", Low: 41, High: 1 << 16,
-		What: "open two-way streams of a connection", AtBound: "further ones wait at the client (QUIC credit)"},
-	{Field: "Limits.UniStreams", Unit: "streams", Low: 1, High: 1 << 16,
-		What: "open one-way streams of a connection", AtBound: "further ones wait at the client"},
-	{Field: "Limits.FrameBytes", Key: "max_frame_bytes", Unit: inBytes, Low: 1 << 10, High: 16 << 20,
-		What:    "payload of a frame, both ways",
-		AtBound: "invalid_request where somebody waits for an answer; the stream ends"},
-	{Field: "Limits.FrameTimeout", Unit: "ms", Low: 1, High: 600_000,
-		What: "time for the rest of a frame, and a second for each 64 KiB of it", AtBound: "the stream is reset"},
-	{Unit: inBytes, Default: strconv.Itoa(wire.MaxNameBytes),
-		What: "a name", AtBound: "invalid_request"},
-	{Field: "Limits.InitialStreamWindow", Unit: inBytes, Low: 1 << 10, High: 1 << 30,
-		What: "receive window of a new stream", AtBound: "the client waits (QUIC flow control)"},
-	{Field: "Limits.InitialConnectionWindow", Unit: inBytes, Low: 1 << 10, High: 1 << 30,
-		What: "receive window of a new connection; over TCP the size of its socket's buffers, and 1 MiB once it is used",
-		AtBound: "it grows while the client is authenticated and the memory budget has room, at most to an eighth of the room " +
+		Description: "TCP connections", AtLimit: "further ones are closed at once"},
+	{Field: "Limits.Unauthenticated", Unit: "connections", Min: 1, Max: 1 << 20,
+		Description: "connections without an authenticated stream",
+		AtLimit:     "further ones are refused in the handshake; from half of it on a QUIC peer must first answer a Retry"},
+	{Field: "Limits.UnauthenticatedPerIP", Unit: "connections", Min: 1, Max: 1 << 20,
+		Description: "such connections of one source address, loopback excepted",
+		AtLimit:     "further ones are refused in the handshake"},
+	{Field: "Limits.HandshakesPerSecond", Unit: "handshakes/s", Min: 1, Max: 1 << 20, CanDisable: true,
+		Description: "QUIC handshakes that begin at a listening core", AtLimit: "a peer must first answer a Retry"},
+	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", Reloadable: true,
+		Unit: "ms", Min: 1, Max: 3_600_000, CanDisable: true,
+		Description: "time in which a connection must authenticate a stream", AtLimit: "it is closed, code 1"},
+	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Min: 1, Max: 7 * 24 * 3600, CanDisable: true,
+		Description: "how long open streams go on when their token has expired",
+		AtLimit:     "draining; the client connects again, with a new token"},
+	{Field: "Cluster.MaxStaleness", Key: "access_stale_max", Reloadable: true,
+		Unit: "s", Min: 5, Max: 365 * 24 * 3600, CanDisable: true,
+		Description: "how long a broker lets clients in while it hears nothing of its cluster's majority",
+		AtLimit:     "sessions end, and none begins"},
+	{Field: "Cluster.RepairBytesPerSec", Key: "repair_bytes_per_sec", Reloadable: true,
+		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
+		Description: "older records that a broker fetches a second for new, late or damaged copies; new ones come besides",
+		AtLimit:     "it takes longer"},
+	{Field: "TokenLifetime", Key: "exchange_token_ttl_seconds", Unit: "s", Min: 2, Max: 900,
+		Description: "how long a token of an exchange or a refresh opens streams",
+		AtLimit:     "unauthenticated; the client refreshes it"},
+	{Field: "Limits.PreauthStreams", Key: "preauth_max_streams_per_conn", Reloadable: true,
+		Unit: "streams", Min: 1, Max: 1 << 16,
+		Description: "unauthenticated streams of a connection that are read at a time", AtLimit: "further ones wait, unread"},
+	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Reloadable: true,
+		Unit: unitBytes, Min: 1 << 10, Max: 16 << 20,
+		Description: "payload of a frame on an unauthenticated stream", AtLimit: "the stream ends, from the header alone"},
+	{Field: "Limits.Streams", Key: "max_streams_per_conn", Unit: "streams", Min: 41, Max: 1 << 16,
+		Description: "open two-way streams of a connection", AtLimit: "further ones wait at the client (QUIC credit)"},
+	{Field: "Limits.UniStreams", Unit: "streams", Min: 1, Max: 1 << 16,
+		Description: "open one-way streams of a connection", AtLimit: "further ones wait at the client"},
+	{Field: "Limits.FrameBytes", Key: "max_frame_bytes", Unit: unitBytes, Min: 1 << 10, Max: 16 << 20,
+		Description: "payload of a frame, both ways",
+		AtLimit:     "invalid_request where somebody waits for an answer; the stream ends"},
+	{Field: "Limits.FrameTimeout", Unit: "ms", Min: 1, Max: 600_000,
+		Description: "time for the rest of a frame, and a second for each 64 KiB of it", AtLimit: "the stream is reset"},
+	{Unit: unitBytes, Default: strconv.Itoa(wire.MaxNameBytes),
+		Description: "a name", AtLimit: "invalid_request"},
+	{Field: "Limits.InitialStreamWindow", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
+		Description: "receive window of a new stream", AtLimit: "the client waits (QUIC flow control)"},
+	{Field: "Limits.InitialConnectionWindow", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
+		Description: "receive window of a new connection; over TCP the size of its socket's buffers, and 1 MiB once it is used",
+		AtLimit: "it grows while the client is authenticated and the memory budget has room, at most to an eighth of the room " +
 			"for windows; otherwise it stays"},
-	{Field: "Limits.MaxStreamWindow", Key: "max_stream_window", Unit: inBytes, Low: 1 << 10, High: 1 << 30,
-		What: "what the window of a stream can grow to", AtBound: "the client waits"},
-	{Field: "Limits.MaxConnectionWindow", Key: "max_conn_window", Unit: inBytes, Low: 1 << 10, High: 1 << 30,
-		What: "what the window of a connection can grow to", AtBound: "the client waits"},
+	{Field: "Limits.MaxStreamWindow", Key: "max_stream_window", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
+		Description: "what the window of a stream can grow to", AtLimit: "the client waits"},
+	{Field: "Limits.MaxConnectionWindow", Key: "max_conn_window", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
+		Description: "what the window of a connection can grow to", AtLimit: "the client waits"},
 
-	{Field: "Limits.ConnectionBytes", Key: "publish_conn_inflight_bytes", Reloads: true,
-		Unit: inBytes, Low: 1 << 10, High: 1 << 40,
-		What:    "publish bytes held for a connection, at least max_frame_bytes",
-		AtBound: "its streams are not read; without pub_ingress_wait publishes without ack are dropped and counted"},
-	{Field: "Limits.IngressBytes", Key: "publish_inflight_bytes", Reloads: true,
-		Unit: inBytes, Low: 1 << 20, High: 1 << 40,
-		Default: "64 MiB, at most a quarter of memory_budget",
-		What:    "publish bytes held in all, at most half of memory_budget",
-		AtBound: "as for a connection; a quarter of it is for frames above 64 KiB, another for those above 1 MiB"},
-	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloads: true,
-		Unit: inBytes, High: flx.MaxQuota,
-		What:    "bytes that each tenant may publish in a second; 0 = any number",
-		AtBound: "acked publishes are refused (overloaded, tenant_quota) with a time to wait; others pause their stream, or are dropped"},
-	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Reloads: true,
-		Unit: "records", High: flx.MaxQuota,
-		What: "records that each tenant may publish in a second; 0 = any number", AtBound: "as for bytes"},
-	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloads: true,
-		Unit: "ms", Low: 1, High: 3_600_000,
-		What:    "how much of its rate a tenant may use at once, as time",
-		AtBound: "a larger batch goes through with an overdraft of at most 5 s"},
-	{Field: "Limits.Slots", Key: "pub_queue_depth", Unit: "frames", Low: 1, High: 1 << 20,
-		What:    "publish frames in work for each core",
-		AtBound: "further ones wait, tenants in turn by bytes; without pub_ingress_wait those without ack are dropped and counted"},
-	{Field: "Limits.QueueWait", Key: "publish_queue_wait_ms", Unit: "ms", Low: 1, High: 600_000,
-		What:    "how long an acked publish waits for a slot and for room at its shard",
-		AtBound: "overloaded, publish_queue_full; nothing is kept"},
-	{Field: "Limits.AckWait", Key: "ack_wait_timeout_ms", Reloads: true,
-		Unit: "ms", Low: 1, High: 600_000,
-		What: "how long an acked publish waits for its shard", AtBound: "unacknowledged: the outcome is not known"},
-	{Field: "Limits.PublishWindow", Key: "publish_window", Unit: "frames", Low: 1, High: 1 << 16, Off: true,
-		What: "unanswered acked publishes of a stream", AtBound: "the stream is not read"},
-	{Field: "Limits.UnackedWindow", Unit: "frames", Low: 1, High: 1 << 16,
-		What: "publishes without ack of a stream that wait for a slot", AtBound: "the stream is not read"},
-	{Field: "Limits.AnswerTimeout", Unit: "ms", Low: 1, High: 600_000,
-		What: "time in which a client must make room for its answers", AtBound: "the stream is reset"},
+	{Field: "Limits.ConnectionBytes", Key: "publish_conn_inflight_bytes", Reloadable: true,
+		Unit: unitBytes, Min: 1 << 10, Max: 1 << 40,
+		Description: "publish bytes held for a connection, at least max_frame_bytes",
+		AtLimit:     "its streams are not read; without pub_ingress_wait publishes without ack are dropped and counted"},
+	{Field: "Limits.IngressBytes", Key: "publish_inflight_bytes", Reloadable: true,
+		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
+		Default:     "64 MiB, at most a quarter of memory_budget",
+		Description: "publish bytes held in all, at most half of memory_budget",
+		AtLimit:     "as for a connection; a quarter of it is for frames above 64 KiB, another for those above 1 MiB"},
+	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloadable: true,
+		Unit: unitBytes, Max: flx.MaxQuota,
+		Description: "bytes that each tenant may publish in a second; 0 = any number",
+		AtLimit:     "acked publishes are refused (overloaded, tenant_quota) with a time to wait; others pause their stream, or are dropped"},
+	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Reloadable: true,
+		Unit: "records", Max: flx.MaxQuota,
+		Description: "records that each tenant may publish in a second; 0 = any number", AtLimit: "as for bytes"},
+	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloadable: true,
+		Unit: "ms", Min: 1, Max: 3_600_000,
+		Description: "how much of its rate a tenant may use at once, as time",
+		AtLimit:     "a larger batch goes through with an overdraft of at most 5 s"},
+	{Field: "Limits.Slots", Key: "pub_queue_depth", Unit: "frames", Min: 1, Max: 1 << 20,
+		Description: "publish frames in work for each core",
+		AtLimit:     "further ones wait, tenants in turn by bytes; without pub_ingress_wait those without ack are dropped and counted"},
+	{Field: "Limits.QueueWait", Key: "publish_queue_wait_ms", Unit: "ms", Min: 1, Max: 600_000,
+		Description: "how long an acked publish waits for a slot and for room at its shard",
+		AtLimit:     "overloaded, publish_queue_full; nothing is kept"},
+	{Field: "Limits.AckWait", Key: "ack_wait_timeout_ms", Reloadable: true,
+		Unit: "ms", Min: 1, Max: 600_000,
+		Description: "how long an acked publish waits for its shard", AtLimit: "unacknowledged: the outcome is not known"},
+	{Field: "Limits.PublishWindow", Key: "publish_window", Unit: "frames", Min: 1, Max: 1 << 16, CanDisable: true,
+		Description: "unanswered acked publishes of a stream", AtLimit: "the stream is not read"},
+	{Field: "Limits.UnackedWindow", Unit: "frames", Min: 1, Max: 1 << 16,
+		Description: "publishes without ack of a stream that wait for a slot", AtLimit: "the stream is not read"},
+	{Field: "Limits.AnswerTimeout", Unit: "ms", Min: 1, Max: 600_000,
+		Description: "time in which a client must make room for its answers", AtLimit: "the stream is reset"},
 	{Unit: "batches", Default: "64",
-		What: "batches of a producer and shard that are remembered", AtBound: "older ones: sequence_expired"},
+		Description: "batches of a producer and shard that are remembered", AtLimit: "older ones: sequence_expired"},
 	{Unit: "producers", Default: "4096",
-		What:    "producers of a shard that are remembered",
-		AtBound: "the one that was quiet longest is forgotten: unknown_producer"},
+		Description: "producers of a shard that are remembered",
+		AtLimit:     "the one that was quiet longest is forgotten: unknown_producer"},
 
-	{Field: "Limits.Requests", Key: "max_requests_per_conn_per_sec", Reloads: true,
-		Unit: "requests/s", Low: 1, High: 1 << 20, Off: true,
-		What:    "requests of a connection other than publishes, two seconds' worth at once",
-		AtBound: "limit_exceeded, with a time to wait"},
-	{Field: "Limits.Calls", Unit: "requests", Low: 2, High: 1 << 16,
-		What:    "unanswered requests of a connection to clients that serve streams, and those that such a client takes at a time",
-		AtBound: "the connection's requests are not read; another client gets them, or overloaded"},
-	{Unit: inBytes, Default: "1 MiB",
-		What: "such a request, and its reply", AtBound: "invalid_request"},
+	{Field: "Limits.Requests", Key: "max_requests_per_conn_per_sec", Reloadable: true,
+		Unit: "requests/s", Min: 1, Max: 1 << 20, CanDisable: true,
+		Description: "requests of a connection other than publishes, two seconds' worth at once",
+		AtLimit:     "limit_exceeded, with a time to wait"},
+	{Field: "Limits.Calls", Unit: "requests", Min: 2, Max: 1 << 16,
+		Description: "unanswered requests of a connection to clients that serve streams, and those that such a client takes at a time",
+		AtLimit:     "the connection's requests are not read; another client gets them, or overloaded"},
+	{Unit: unitBytes, Default: "1 MiB",
+		Description: "such a request, and its reply", AtLimit: "invalid_request"},
 	{Unit: "min", Default: "10",
-		What: "wait for the reply, where the caller sets no earlier end", AtBound: "unacknowledged: the outcome is not known"},
+		Description: "wait for the reply, where the caller sets no earlier end", AtLimit: "unacknowledged: the outcome is not known"},
 	{Unit: "clients", Default: "1024",
-		What: "clients that serve a stream", AtBound: "limit_exceeded"},
-	{Field: "Limits.Subscriptions", Key: "max_subscriptions_per_conn", Reloads: true,
-		Unit: "subscriptions", Low: 1, High: 1 << 20,
-		What: "subscriptions of a connection", AtBound: "limit_exceeded"},
-	{Field: "Delivery.Subscriptions", Unit: "subscriptions", Low: 1, High: 1 << 20,
-		What: "subscriptions of a shard", AtBound: "limit_exceeded"},
-	{Field: "Limits.SubscriberQueue", Key: "subscriber_queue_capacity", Reloads: true,
-		Unit: "batches", Low: 1, High: fanout.MaxCapacity,
-		What: "queue of a subscriber",
-		AtBound: "the stream's rule: catch_up reads the log, drop_new and drop_old drop and count, block holds publishes to the " +
+		Description: "clients that serve a stream", AtLimit: "limit_exceeded"},
+	{Field: "Limits.Subscriptions", Key: "max_subscriptions_per_conn", Reloadable: true,
+		Unit: "subscriptions", Min: 1, Max: 1 << 20,
+		Description: "subscriptions of a connection", AtLimit: "limit_exceeded"},
+	{Field: "Delivery.Subscriptions", Unit: "subscriptions", Min: 1, Max: 1 << 20,
+		Description: "subscriptions of a shard", AtLimit: "limit_exceeded"},
+	{Field: "Limits.SubscriberQueue", Key: "subscriber_queue_capacity", Reloadable: true,
+		Unit: "batches", Min: 1, Max: fanout.MaxCapacity,
+		Description: "queue of a subscriber",
+		AtLimit: "the stream's rule: catch_up reads the log, drop_new and drop_old drop and count, block holds publishes to the " +
 			"shard back"},
-	{Field: "Limits.SubscriberQueueMax", Key: "subscriber_queue_capacity_max", Reloads: true,
-		Unit: "batches", Low: 1, High: fanout.MaxCapacity,
-		What: "queue that a client may ask for", AtBound: "it gets this many"},
-	{Field: "Delivery.MaxBlock", Key: "max_block_ms", Unit: "ms", Low: 1, High: 60_000,
-		What:    "how long one stall of a subscriber with the rule block may hold back publishes",
-		AtBound: "as drop_new from then on"},
-	{Field: "Delivery.FrameRecords", Key: "event_batch_max_events", Unit: "records", Low: 1, High: 8192,
-		What:    "records merged into one event frame while there is a backlog",
-		AtBound: "what comes behind is the next frame"},
-	{Field: "Delivery.FrameBytes", Key: "event_batch_max_bytes", Unit: inBytes, Low: 1 << 10, High: 1 << 20,
-		What: "bytes of such a frame, at most max_frame_bytes", AtBound: "what comes behind is the next frame"},
-	{Field: "Limits.ReadRecords", Key: "max_records_per_read", Reloads: true,
-		Unit: "records", Low: 1, High: shard.MaxReadRecords,
-		What: "records of a read without subscription", AtBound: "the rest is the next page"},
-	{Unit: inBytes, Default: "4 MiB",
-		What: "bytes of such a page", AtBound: "the rest is the next page"},
-	{Unit: inBytes, Default: "64 MiB",
-		What: "such pages in all", AtBound: "further reads wait"},
-	{Field: "Delivery.RingRecords", Unit: "records", Low: 1, High: 1 << 24,
-		What: "records that a shard keeps for replay", AtBound: "the oldest go"},
-	{Field: "Delivery.RingBytes", Key: "replay_ring_max_bytes", Unit: inBytes, Low: 64 << 10, High: 1 << 36,
-		What: "bytes that a shard keeps for replay", AtBound: "the oldest records go"},
-	{Field: "Delivery.MinRecords", Unit: "records", Low: 1, High: 1 << 24,
-		What:    "records that a shard keeps for replay while memory is short",
-		AtBound: "they go only when rings alone exceed their half of the memory"},
-	{Field: "Groups.MaxWait", Key: "group_max_wait_ms", Reloads: true,
-		Unit: "ms", Low: 1, High: 3_600_000,
-		What: "how long a poll of a consumer group may wait for a record", AtBound: "it is answered without records"},
-	{Field: "Groups.Visibility", Key: "group_visibility_timeout_ms", Reloads: true,
-		Unit: "ms", Low: 1, High: 86_400_000,
-		What:    "how long a record is one consumer's, where the poll names no time; at most group_max_visibility_ms",
-		AtBound: "it is handed out again, as the next attempt"},
-	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", Reloads: true,
-		Unit: "ms", Low: 1, High: 7 * 86_400_000,
-		What:    "times that consumers name: of claims, extensions and delays",
-		AtBound: "invalid_request; group_extend gets this much, and is told"},
-	{Field: "Groups.MaxInFlight", Key: "group_max_in_flight", Reloads: true,
-		Unit: "records", Low: 1, High: 1 << 20,
-		What:    "records that a shard has handed out for a group and that are not settled, delayed ones included",
-		AtBound: "polls are answered without records, and counted"},
-	{Field: "Groups.MaxAttempts", Key: "group_max_attempts", Unit: "attempts", Low: 1, High: 1 << 16,
-		What: "how often a record is handed out", AtBound: "it becomes a dead letter"},
-	{Field: "Groups.DeadLetterBytes", Key: "group_dead_letter_bytes", Reloads: true,
-		Unit: inBytes, Low: 1 << 20, High: 1 << 40,
-		What:    "dead letters that a shard keeps for a group, with their records",
-		AtBound: "further ones are handed out again at the longest delay; none is lost"},
-	{Field: "Groups.MaxPerShard", Unit: "groups", Low: 1, High: 1 << 16,
-		What: "consumer groups of a shard", AtBound: "limit_exceeded"},
-	{Field: "Groups.MaxPerCore", Key: "group_max_per_core", Reloads: true,
-		Unit: "groups", Low: 1, High: 1 << 24,
-		What:    "consumer groups of all shards of a core; a group counts once for each shard that it uses",
-		AtBound: "limit_exceeded for a group that is new to a shard; recovery and replication are not limited"},
+	{Field: "Limits.SubscriberQueueMax", Key: "subscriber_queue_capacity_max", Reloadable: true,
+		Unit: "batches", Min: 1, Max: fanout.MaxCapacity,
+		Description: "queue that a client may ask for", AtLimit: "it gets this many"},
+	{Field: "Delivery.MaxBlock", Key: "max_block_ms", Unit: "ms", Min: 1, Max: 60_000,
+		Description: "how long one stall of a subscriber with the rule block may hold back publishes",
+		AtLimit:     "as drop_new from then on"},
+	{Field: "Delivery.FrameRecords", Key: "event_batch_max_events", Unit: "records", Min: 1, Max: 8192,
+		Description: "records merged into one event frame while there is a backlog",
+		AtLimit:     "what comes behind is the next frame"},
+	{Field: "Delivery.FrameBytes", Key: "event_batch_max_bytes", Unit: unitBytes, Min: 1 << 10, Max: 1 << 20,
+		Description: "bytes of such a frame, at most max_frame_bytes", AtLimit: "what comes behind is the next frame"},
+	{Field: "Limits.ReadRecords", Key: "max_records_per_read", Reloadable: true,
+		Unit: "records", Min: 1, Max: shard.MaxReadRecords,
+		Description: "records of a read without subscription", AtLimit: "the rest is the next page"},
+	{Unit: unitBytes, Default: "4 MiB",
+		Description: "bytes of such a page", AtLimit: "the rest is the next page"},
+	{Unit: unitBytes, Default: "64 MiB",
+		Description: "such pages in all", AtLimit: "further reads wait"},
+	{Field: "Delivery.RingRecords", Unit: "records", Min: 1, Max: 1 << 24,
+		Description: "records that a shard keeps for replay", AtLimit: "the oldest go"},
+	{Field: "Delivery.RingBytes", Key: "replay_ring_max_bytes", Unit: unitBytes, Min: 64 << 10, Max: 1 << 36,
+		Description: "bytes that a shard keeps for replay", AtLimit: "the oldest records go"},
+	{Field: "Delivery.MinRecords", Unit: "records", Min: 1, Max: 1 << 24,
+		Description: "records that a shard keeps for replay while memory is short",
+		AtLimit:     "they go only when rings alone exceed their half of the memory"},
+	{Field: "Groups.MaxWait", Key: "group_max_wait_ms", Reloadable: true,
+		Unit: "ms", Min: 1, Max: 3_600_000,
+		Description: "how long a poll of a consumer group may wait for a record", AtLimit: "it is answered without records"},
+	{Field: "Groups.Visibility", Key: "group_visibility_timeout_ms", Reloadable: true,
+		Unit: "ms", Min: 1, Max: 86_400_000,
+		Description: "how long a record is one consumer's, where the poll names no time; at most group_max_visibility_ms",
+		AtLimit:     "it is handed out again, as the next attempt"},
+	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", Reloadable: true,
+		Unit: "ms", Min: 1, Max: 7 * 86_400_000,
+		Description: "times that consumers name: of claims, extensions and delays",
+		AtLimit:     "invalid_request; group_extend gets this much, and is told"},
+	{Field: "Groups.MaxInFlight", Key: "group_max_in_flight", Reloadable: true,
+		Unit: "records", Min: 1, Max: 1 << 20,
+		Description: "records that a shard has handed out for a group and that are not settled, delayed ones included",
+		AtLimit:     "polls are answered without records, and counted"},
+	{Field: "Groups.MaxAttempts", Key: "group_max_attempts", Unit: "attempts", Min: 1, Max: 1 << 16,
+		Description: "how often a record is handed out", AtLimit: "it becomes a dead letter"},
+	{Field: "Groups.DeadLetterBytes", Key: "group_dead_letter_bytes", Reloadable: true,
+		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
+		Description: "dead letters that a shard keeps for a group, with their records",
+		AtLimit:     "further ones are handed out again at the longest delay; none is lost"},
+	{Field: "Groups.MaxPerShard", Unit: "groups", Min: 1, Max: 1 << 16,
+		Description: "consumer groups of a shard", AtLimit: "limit_exceeded"},
+	{Field: "Groups.MaxPerCore", Key: "group_max_per_core", Reloadable: true,
+		Unit: "groups", Min: 1, Max: 1 << 24,
+		Description: "consumer groups of all shards of a core; a group counts once for each shard that it uses",
+		AtLimit:     "limit_exceeded for a group that is new to a shard; recovery and replication are not limited"},
 	{Unit: "entries", Default: "32768",
-		What: "groups times shards in one page of a stream's group list", AtBound: "the rest is the next page"},
+		Description: "groups times shards in one page of a stream's group list", AtLimit: "the rest is the next page"},
 	{Unit: "polls", Default: "16",
-		What:    "polls of a core that fetch or hold records from another broker",
-		AtBound: "further ones wait; after 1 s the consumer polls again"},
-	{Unit: inBytes, Default: "32 KiB",
-		What: "key of a publish, a cache or a counter", AtBound: "invalid_request"},
-	{Unit: inBytes, Default: "4 MiB",
-		What: "key of a batch from a published client, times its records", AtBound: "invalid_request"},
+		Description: "polls of a core that fetch or hold records from another broker",
+		AtLimit:     "further ones wait; after 1 s the consumer polls again"},
+	{Unit: unitBytes, Default: "32 KiB",
+		Description: "key of a publish, a cache or a counter", AtLimit: "invalid_request"},
+	{Unit: unitBytes, Default: "4 MiB",
+		Description: "key of a batch from a published client, times its records", AtLimit: "invalid_request"},
 	{Unit: "headers", Default: strconv.Itoa(record.MaxHeaders),
-		What: "headers of a record", AtBound: "invalid_request"},
-	{Unit: inBytes, Default: "16 KiB",
-		What: "all of them, with 3 bytes for each", AtBound: "invalid_request"},
+		Description: "headers of a record", AtLimit: "invalid_request"},
+	{Unit: unitBytes, Default: "16 KiB",
+		Description: "all of them, with 3 bytes for each", AtLimit: "invalid_request"},
 	{Unit: "years", Default: "50",
-		What: "time to live of a value in a cache", AtBound: "invalid_request"},
-	{Unit: inBytes, Default: "an eighth of memory_budget",
-		What:    "values of caches in memory, the same part for each core",
-		AtBound: "those not used for longest are read from the log; in a cache in memory they are gone"},
-	{Unit: inBytes, Default: "three eighths of memory_budget, with these values",
-		What:    "keys of caches and counters, which stay in memory: about 45 bytes each, and the key",
-		AtBound: "new ones are refused: overloaded"},
-	{Unit: "records", Default: "1000", What: "records of one poll", AtBound: "the next poll gets the rest"},
-	{Unit: "records", Default: "10000", What: "records that a consumer holds", AtBound: "invalid_request"},
+		Description: "time to live of a value in a cache", AtLimit: "invalid_request"},
+	{Unit: unitBytes, Default: "an eighth of memory_budget",
+		Description: "values of caches in memory, the same part for each core",
+		AtLimit:     "those not used for longest are read from the log; in a cache in memory they are gone"},
+	{Unit: unitBytes, Default: "three eighths of memory_budget, with these values",
+		Description: "keys of caches and counters, which stay in memory: about 45 bytes each, and the key",
+		AtLimit:     "new ones are refused: overloaded"},
+	{Unit: "records", Default: "1000", Description: "records of one poll", AtLimit: "the next poll gets the rest"},
+	{Unit: "records", Default: "10000", Description: "records that a consumer holds", AtLimit: "invalid_request"},
 	{Unit: "records", Default: "10000",
-		What:    "records that one settle frame names; a dead-letter range names one",
-		AtBound: "invalid_request"},
+		Description: "records that one settle frame names; a dead-letter range names one",
+		AtLimit:     "invalid_request"},
 	{Unit: "ranges", Default: "32768",
-		What:    "pending settle ranges beyond the first of each frame; half as many for one connection",
-		AtBound: "overloaded; nothing is applied"},
+		Description: "pending settle ranges beyond the first of each frame; half as many for one connection",
+		AtLimit:     "overloaded; nothing is applied"},
 	{Unit: "changes", Default: "10000",
-		What:    "changes of one commit",
-		AtBound: "invalid_request"},
-	{Unit: inBytes, Default: "max_frame_bytes",
-		What:    "records of one batch; changes of one commit, each with the entity key",
-		AtBound: "invalid_request"},
-	{Unit: inBytes, Default: "64 KiB",
-		What:    "body of an admin request, with or without a token",
-		AtBound: "413; multipart bodies get 400 and are not read"},
+		Description: "changes of one commit",
+		AtLimit:     "invalid_request"},
+	{Unit: unitBytes, Default: "max_frame_bytes",
+		Description: "records of one batch; changes of one commit, each with the entity key",
+		AtLimit:     "invalid_request"},
+	{Unit: unitBytes, Default: "64 KiB",
+		Description: "body of an admin request, with or without a token",
+		AtLimit:     "413; multipart bodies get 400 and are not read"},
 	{Unit: "waits", Default: "16384",
-		What:    "consumers times their shards, plus waiting polls, of a connection; in all 65,536, or one per 8 KiB of memory_budget if that is more",
-		AtBound: "overloaded"},
+		Description: "consumers times their shards, plus waiting polls, of a connection; in all 65,536, or one per 8 KiB of memory_budget if that is more",
+		AtLimit:     "overloaded"},
 	{Unit: "responses", Default: "4",
-		What:    "responses with claimed records that are read and encoded at a time",
-		AtBound: "further ones wait"},
-	{Unit: inBytes, Default: "16 MiB",
-		What:    "auth frames above 4 KiB that are arriving, in all",
-		AtBound: "further ones wait, unread"},
+		Description: "responses with claimed records that are read and encoded at a time",
+		AtLimit:     "further ones wait"},
+	{Unit: unitBytes, Default: "16 MiB",
+		Description: "auth frames above 4 KiB that are arriving, in all",
+		AtLimit:     "further ones wait, unread"},
 	{Unit: "s", Default: "60",
-		What:    "how long compaction waits for a watch to take the values that there are",
-		AtBound: "the watch ends with an error"},
+		Description: "how long compaction waits for a watch to take the values that there are",
+		AtLimit:     "the watch ends with an error"},
 	{Unit: "rules", Default: "10000",
-		What: "rules of a tenant, and as many groupings and bars", AtBound: "limit_exceeded"},
+		Description: "rules of a tenant, and as many groupings and bars", AtLimit: "limit_exceeded"},
 	{Unit: "bars", Default: "1000",
-		What: "local bars of a broker, each with a subject of at most 1024 bytes", AtBound: "limit_exceeded"},
-	{Unit: "keys", Default: "1000", What: "API keys of a tenant", AtBound: "limit_exceeded"},
-	{Unit: "issuers", Default: "16", What: "identity providers of a tenant", AtBound: "limit_exceeded"},
+		Description: "local bars of a broker, each with a subject of at most 1024 bytes", AtLimit: "limit_exceeded"},
+	{Unit: "keys", Default: "1000", Description: "API keys of a tenant", AtLimit: "limit_exceeded"},
+	{Unit: "issuers", Default: "16", Description: "identity providers of a tenant", AtLimit: "limit_exceeded"},
 	{Unit: "logins", Default: "4096",
-		What: "logins of a principal, among 262,144 of its tenant", AtBound: "a new one ends another; limit_exceeded"},
-	{Unit: "tokens", Default: "1024", What: "new tokens that wait to be verified", AtBound: "overloaded"},
-	{Unit: inBytes, Default: "16 GiB", What: "audit trail, of 30 days at most", AtBound: "the oldest events go"},
+		Description: "logins of a principal, among 262,144 of its tenant", AtLimit: "a new one ends another; limit_exceeded"},
+	{Unit: "tokens", Default: "1024", Description: "new tokens that wait to be verified", AtLimit: "overloaded"},
+	{Unit: unitBytes, Default: "16 GiB", Description: "audit trail, of 30 days at most", AtLimit: "the oldest events go"},
 	{Unit: "streams", Default: "1024",
-		What: "streams and caches made by first use", AtBound: "limit_exceeded"},
-	{Field: "Limits.LogLines", Unit: "lines/min", Low: 1, High: 1 << 20,
-		What: "log lines about each thing that clients do wrong", AtBound: "further ones are counted, and told as one"},
+		Description: "streams and caches made by first use", AtLimit: "limit_exceeded"},
+	{Field: "Limits.LogLines", Unit: "lines/min", Min: 1, Max: 1 << 20,
+		Description: "log lines about each thing that clients do wrong", AtLimit: "further ones are counted, and told as one"},
 	{Unit: "tenants", Default: "100",
-		What: "tenants with a name in the metrics", AtBound: "the others are told together, as _overflow"},
+		Description: "tenants with a name in the metrics", AtLimit: "the others are told together, as _overflow"},
 	{Unit: "connections", Default: "64",
-		What:    "admin connections",
-		AtBound: "the oldest is closed that has shown no valid token, or else that is idle"},
+		Description: "admin connections",
+		AtLimit:     "the oldest is closed that has shown no valid token, or else that is idle"},
 }
 
 // AllLimits returns the table of limits, in the order in which a client meets them.
@@ -330,23 +330,23 @@ func AllLimits() []Limit { return slices.Clone(allLimits) }
 // defaults are the values of the fields that have one of their own.
 var defaults = Config{
 	DevShards:     1,
-	Cluster:       Cluster{StaleMax: 12 * time.Hour, CopyRate: 256 << 20},
+	Cluster:       ClusterConfig{MaxStaleness: 12 * time.Hour, RepairBytesPerSec: 256 << 20},
 	DrainTimeout:  25 * time.Second,
 	SessionMaxAge: 12 * time.Hour,
-	TokenLife:     auth.TokenLifetime,
+	TokenLifetime: auth.TokenLifetime,
 	DrainLinger:   100 * time.Millisecond,
-	Log:           Log{SyncInterval: 250 * time.Millisecond},
+	Log:           LogConfig{SyncInterval: 250 * time.Millisecond},
 	Limits:        Limits{}.WithDefaults(),
-	Delivery:      Delivery{}.WithDefaults(),
+	Delivery:      DeliveryLimits{}.WithDefaults(),
 	Groups:        GroupLimits{}.WithDefaults(),
 	Quotas:        QuotaConfig{Burst: time.Second},
 }
 
-// units are those of fields that are a time.Duration.
-var units = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
+// durationUnits are those of fields that are a time.Duration.
+var durationUnits = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
 
-// value is the field of c that l bounds.
-func (l Limit) value(c *Config) reflect.Value { return c.field(l.Field) }
+// fieldOf is the field of c that l bounds.
+func (l Limit) fieldOf(c *Config) reflect.Value { return c.field(l.Field) }
 
 // field returns the field at a path such as Limits.QueueWait.
 func (c *Config) field(path string) reflect.Value {
@@ -358,26 +358,26 @@ func (c *Config) field(path string) reflect.Value {
 }
 
 // scale is what one unit of l is in its field.
-func (l Limit) scale() int64 { return max(int64(units[l.Unit]), 1) }
+func (l Limit) scale() int64 { return max(int64(durationUnits[l.Unit]), 1) }
 
-// settle reports a value of c that is out of bounds, and sets one that is zero to its default.
-func (l Limit) settle(c *Config) error {
-	v := l.value(c)
+// checkOrDefault reports a value of c that is out of bounds, and sets one that is zero to its default.
+func (l Limit) checkOrDefault(c *Config) error {
+	v := l.fieldOf(c)
 	switch n := v.Int(); {
 	case n == 0:
 		if l.Default == "" {
-			v.Set(l.value(&defaults))
+			v.Set(l.fieldOf(&defaults))
 		}
-	case l.Off && n == -1:
-	case n < l.Low*l.scale() || n > l.High*l.scale():
+	case l.CanDisable && n == -1:
+	case n < l.Min*l.scale() || n > l.Max*l.scale():
 		name, given := l.Field, fmt.Sprint(v) // a time.Duration with its unit
 		if l.Key != "" {
 			name += " [" + l.Key + "]"
 		}
-		if l.Unit == inBytes {
+		if l.Unit == unitBytes {
 			given = formatSize(n)
 		}
-		return fmt.Errorf("%s is %s; give %s", name, given, l.Bounds())
+		return fmt.Errorf("%s is %s; give %s", name, given, l.RangeText())
 	}
 	return nil
 }
@@ -385,35 +385,35 @@ func (l Limit) settle(c *Config) error {
 // Set reads a setting into the field of c. The error says what to give instead.
 func (l Limit) Set(c *Config, text string) error {
 	parse := func(text string) (int64, error) { return strconv.ParseInt(text, 10, 64) }
-	if l.Unit == inBytes {
+	if l.Unit == unitBytes {
 		parse = ParseSize
 	}
 	n, err := parse(text)
 	switch {
-	case err == nil && n == 0 && l.Off:
-		l.value(c).SetInt(-1)
-	case err != nil || n < l.Low || n > l.High:
-		return fmt.Errorf("give %s", l.Bounds())
+	case err == nil && n == 0 && l.CanDisable:
+		l.fieldOf(c).SetInt(-1)
+	case err != nil || n < l.Min || n > l.Max:
+		return fmt.Errorf("give %s", l.RangeText())
 	default:
-		l.value(c).SetInt(n * l.scale())
+		l.fieldOf(c).SetInt(n * l.scale())
 	}
 	return nil
 }
 
-// Bounds says what may be set.
-func (l Limit) Bounds() string {
+// RangeText says what may be set.
+func (l Limit) RangeText() string {
 	text := ""
 	switch {
 	case l.Field == "":
 		return "fixed"
-	case l.Unit == inBytes:
-		text = formatSize(l.Low) + " to " + formatSize(l.High)
-	case units[l.Unit] > 0:
-		text = fmt.Sprintf("%d to %d %s", l.Low, l.High, l.Unit)
+	case l.Unit == unitBytes:
+		text = formatSize(l.Min) + " to " + formatSize(l.Max)
+	case durationUnits[l.Unit] > 0:
+		text = fmt.Sprintf("%d to %d %s", l.Min, l.Max, l.Unit)
 	default:
-		text = fmt.Sprintf("%d to %d", l.Low, l.High)
+		text = fmt.Sprintf("%d to %d", l.Min, l.Max)
 	}
-	if l.Off {
+	if l.CanDisable {
 		text += ", 0 = off"
 	}
 	return text
@@ -424,13 +424,13 @@ func (l Limit) DefaultText() string {
 	if l.Default != "" {
 		return l.Default
 	}
-	return l.Text(&defaults)
+	return l.ValueText(&defaults)
 }
 
-// Text is the value that c has, as one would set it.
-func (l Limit) Text(c *Config) string {
-	n := max(l.value(c).Int(), 0) / l.scale()
-	if l.Unit == inBytes {
+// ValueText is the value that c has, as one would set it.
+func (l Limit) ValueText(c *Config) string {
+	n := max(l.fieldOf(c).Int(), 0) / l.scale()
+	if l.Unit == unitBytes {
 		return formatSize(n)
 	}
 	return strconv.FormatInt(n, 10)

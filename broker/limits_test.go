@@ -14,7 +14,7 @@ func TestEveryLimitIsInTheTable(t *testing.T) {
 		if l.Field != "" {
 			rows = append(rows, l.Field)
 		}
-		if l.What == "" || l.Field == "" && (l.Default == "" || l.Key != "") || l.Field != "" && l.Low > l.High {
+		if l.Description == "" || l.Field == "" && (l.Default == "" || l.Key != "") || l.Field != "" && l.Min > l.Max {
 			t.Errorf("row %+v lacks something", l)
 		}
 	}
@@ -52,11 +52,11 @@ func TestLimitsHold(t *testing.T) {
 			value int64
 			good  bool
 		}{
-			{0, true}, {l.Low * l.scale(), true}, {l.High * l.scale(), true}, {l.High*l.scale() + 1, false}, {-1, l.Off}, {-2, false},
+			{0, true}, {l.Min * l.scale(), true}, {l.Max * l.scale(), true}, {l.Max*l.scale() + 1, false}, {-1, l.CanDisable}, {-2, false},
 		} {
 			var c Config
-			l.value(&c).SetInt(test.value)
-			if err := l.settle(&c); (err == nil) != test.good {
+			l.fieldOf(&c).SetInt(test.value)
+			if err := l.checkOrDefault(&c); (err == nil) != test.good {
 				t.Errorf("%s of %d: %v", l.Field, test.value, err)
 			}
 		}
@@ -67,10 +67,10 @@ func TestLimitsHold(t *testing.T) {
 		t.Errorf("default %v, %v; the caller's %v", checked.Limits.QueueWait, err, c.Limits.QueueWait)
 	}
 	for _, l := range allLimits {
-		if l.Field == "" || l.Default != "" || l.Low == 0 {
+		if l.Field == "" || l.Default != "" || l.Min == 0 {
 			continue
 		}
-		if value := l.value(&checked.Config).Int(); value < l.Low*l.scale() || value > l.High*l.scale() {
+		if value := l.fieldOf(&checked.Config).Int(); value < l.Min*l.scale() || value > l.Max*l.scale() {
 			t.Errorf("%s has the default %d, outside of its bounds: its WithDefaults lacks it", l.Field, value)
 		}
 	}

@@ -7,11 +7,11 @@ import (
 )
 
 func TestLocalBarsAreLimited(t *testing.T) {
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	b := f.brokers["a"]
-	request := func(tenant, subject string, barred bool, want int, phrase string) {
+	request := func(tenant, subject string, denied bool, want int, phrase string) {
 		t.Helper()
-		body := fmt.Sprintf(`{"tenant_id":%q,"subject":%q,"denied":%t}`, tenant, subject, barred)
+		body := fmt.Sprintf(`{"tenant_id":%q,"subject":%q,"denied":%t}`, tenant, subject, denied)
 		status, text, err := requestOverSocket(b, "POST", "/v1/cluster/local-denylist", body)
 		if err != nil || status != want || !strings.Contains(text, phrase) {
 			t.Errorf("%.80s: got %d %.200s (%v), want %d %s", body, status, text, err, want, phrase)

@@ -21,12 +21,12 @@ func TestLostLane(t *testing.T) {
 	t.Parallel()
 	const shards, each = 2, 5
 	ctx := longContext(t)
-	config := Config{DataDir: t.TempDir(), Cores: 2, Log: Log{SegmentBytes: 1 << 20}}
+	config := Config{DataDir: t.TempDir(), Cores: 2, Log: LogConfig{SegmentBytes: 1 << 20}}
 	lane := filepath.Join(config.DataDir, "lanes", "lane-0")
 	journal := filepath.Join(config.DataDir, "meta", "catalog.journal")
 
-	// refused starts a broker in vain and returns the name of the loss that the sentence gives, if any.
-	refused := func(accept, want string) string {
+	// rejected starts a broker in vain and returns the name of the loss that the sentence gives, if any.
+	rejected := func(accept, want string) string {
 		t.Helper()
 		config := config
 		config.Log.AcceptLostLane = accept
@@ -113,11 +113,11 @@ func TestLostLane(t *testing.T) {
 	}
 	_, gone, _ := LogShard(log.Shards[0].Shard)
 
-	whole := refused("0:0", "no such lane")
+	complete := rejected("0:0", "no such lane")
 	remove(lane)
-	first := refused("", "lane 0 is missing")
-	if whole != "" || !strings.HasPrefix(first, "0:") {
-		t.Fatalf("the refusals say %q and %q", whole, first)
+	first := rejected("", "lane 0 is missing")
+	if complete != "" || !strings.HasPrefix(first, "0:") {
+		t.Fatalf("the refusals say %q and %q", complete, first)
 	}
 	before, err := os.ReadFile(journal)
 	if err != nil {
@@ -135,7 +135,7 @@ func TestLostLane(t *testing.T) {
 		t.Fatal(err)
 	}
 	remove(filepath.Join(config.DataDir, "meta", "catalog.end"))
-	if again := refused("", "contains log"); again != first {
+	if again := rejected("", "contains log"); again != first {
 		t.Errorf("the loss %s is now called %s", first, again)
 	}
 	b = start(first)
@@ -196,8 +196,8 @@ func TestLostLane(t *testing.T) {
 		t.Fatalf("%v, %v", segments, err)
 	}
 	remove(segments[0]) // the other one is prepared for what comes
-	second := refused(first, "contains no data of log")
-	refused(second, "is not empty")
+	second := rejected(first, "contains no data of log")
+	rejected(second, "is not empty")
 	remove(segments[1])
 	restart(start(second))
 	next[gone] = 2 * record.GenerationOffsets
@@ -211,9 +211,9 @@ func TestLostLane(t *testing.T) {
 	publish(b)
 	restart(b)
 	remove(filepath.Dir(lane)) // both
-	third := refused("", "lane 1 is missing")
-	refused(third, "lane 1 is missing")
-	fourth := refused(third, "lane 1 is missing")
+	third := rejected("", "lane 1 is missing")
+	rejected(third, "lane 1 is missing")
+	fourth := rejected(third, "lane 1 is missing")
 	b = start(third + ", " + fourth)
 	next[gone], next[1-gone] = 3*record.GenerationOffsets, record.GenerationOffsets
 	publish(b)
@@ -222,5 +222,5 @@ func TestLostLane(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused(datadir.LossName(0, log.LogID), "lane 0 is not lost")
+	rejected(datadir.LossName(0, log.LogID), "lane 0 is not lost")
 }

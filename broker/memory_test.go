@@ -6,13 +6,13 @@ import (
 )
 
 func TestMemoryBudget(t *testing.T) {
-	if got, err := memoryBudget(0, 0); err != nil || got < minMemoryBudget {
+	if got, err := resolveMemoryBudget(0, 0); err != nil || got < minMemoryBudget {
 		t.Errorf("default: %d, %v", got, err)
 	}
-	if got, err := memoryBudget(1<<30, 64<<20); err != nil || got != 1<<30 {
+	if got, err := resolveMemoryBudget(1<<30, 64<<20); err != nil || got != 1<<30 {
 		t.Errorf("1 GiB: %d, %v", got, err)
 	}
-	_, err := memoryBudget(128<<20, 65<<20)
+	_, err := resolveMemoryBudget(128<<20, 65<<20)
 	if err == nil || !strings.Contains(err.Error(), "publish_inflight_bytes is 65 MiB, more than half of the memory budget of 128 MiB") {
 		t.Errorf("more in flight than fits: %v", err)
 	}

@@ -16,10 +16,10 @@ import (
 )
 
 // await returns when something is so.
-func await(t testing.TB, what string, so func() bool) {
+func await(t testing.TB, what string, condition func() bool) {
 	t.Helper()
-	for began := time.Now(); !so(); <-time.After(20 * time.Millisecond) {
-		if time.Since(began) > patience {
+	for start := time.Now(); !condition(); <-time.After(20 * time.Millisecond) {
+		if time.Since(start) > patience {
 			t.Fatal("waited in vain for", what)
 		}
 	}
@@ -31,9 +31,9 @@ func metricsOf(b *Broker) string {
 	return text.String()
 }
 
-// crowded starts a broker with so many streams, and waits until it has measured them. Each of the first 200 has two
+// startWithStreams starts a broker with so many streams, and waits until it has measured them. Each of the first 200 has two
 // shards, a group and a cache of its own.
-func crowded(t testing.TB, streams int) *Broker {
+func startWithStreams(t testing.TB, streams int) *Broker {
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -41,7 +41,7 @@ func crowded(t testing.TB, streams int) *Broker {
 		}
 	}
 	ctx := t.Context()
-	b, err := Start(ctx, Config{Cores: maxUnpinnedCores, Log: Log{SegmentBytes: 1 << 20}})
+	b, err := Start(ctx, Config{Cores: maxUnpinnedCores, Log: LogConfig{SegmentBytes: 1 << 20}})
 	must(err)
 	t.Cleanup(func() { b.Close() })
 	for i := range streams {
@@ -63,7 +63,7 @@ func crowded(t testing.TB, streams int) *Broker {
 }
 
 func TestMetricsOf10000Streams(t *testing.T) {
-	b := crowded(t, 10_000)
+	b := startWithStreams(t, 10_000)
 	c, text := mustDial(t, b), ""
 	await(t, "the last stream among the busiest, and cores with time", func() bool {
 		c.Publish(t.Context(), "s09999", nil)
@@ -84,19 +84,19 @@ func TestMetricsOf10000Streams(t *testing.T) {
 }
 
 func BenchmarkMetricsOf10000Streams(b *testing.B) {
-	broker := crowded(b, 10_000)
+	broker := startWithStreams(b, 10_000)
 	b.ReportAllocs()
 	for b.Loop() {
 		broker.WriteMetrics(io.Discard)
 	}
 }
 
-// everySample returns what a cluster in trouble emits, and a broker with contents that has drained.
-func everySample(t *testing.T) (set monitor.SampleSet) {
-	f := newFleet(t, "a", "b")
-	f.fill(f.dial("a"), 0, 1)
+// collectAllSamples returns what a cluster in trouble emits, and a broker with contents that has drained.
+func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
+	f := newTestCluster(t, "a", "b")
+	f.publishRange(f.dial("a"), 0, 1)
 	f.stop("b")
-	b := crowded(t, 1)
+	b := startWithStreams(t, 1)
 	f.must(b.Drain(f.ctx))
 	await(t, "a stream with trouble, and cores with time", func() bool {
 		set = f.brokers["a"].monitor.Collect()
@@ -109,7 +109,7 @@ func everySample(t *testing.T) (set monitor.SampleSet) {
 // metricsDocument lists the table with the labels that brokers emit. It fails for a row that nothing emits, and for a
 // series of ours without a row.
 func metricsDocument(t *testing.T) string {
-	set, text := everySample(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, monitor.MaxLabeledShards,
+	set, text := collectAllSamples(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, monitor.MaxLabeledShards,
 		monitor.MaxLabeledGroupShards, monitor.MaxLabeledCaches)
 	for _, section := range monitor.MetricSections {
 		text += "\n## " + section.Title + "\n\n| metric | labels | type | unit | what it is |\n|---|---|---|---|---|\n"

@@ -18,7 +18,7 @@ import (
 // perf/harness/faults makes every fault. These are the ones that it cannot make, and one that needs no root.
 
 func awaitProblem(t *testing.T, b *Broker, code health.Code, there bool) (p Problem) {
-	f := &fleet{t: t, ctx: testContext(t)}
+	f := &testCluster{t: t, ctx: testContext(t)}
 	f.await(fmt.Sprint(code, " is ", there), func() bool {
 		return there == slices.ContainsFunc(b.Problems(), func(one Problem) bool { p = one; return p.Code == code })
 	})
@@ -28,13 +28,13 @@ func awaitProblem(t *testing.T, b *Broker, code health.Code, there bool) (p Prob
 func TestLiveFailsForACoreThatStandsStill(t *testing.T) {
 	t.Parallel()
 	var stalls atomic.Int32
-	f := &fleet{t: t, ctx: testContext(t)}
+	f := &testCluster{t: t, ctx: testContext(t)}
 	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0", OnStall: func() { stalls.Add(1) }})
 	roundTrip(t, b, "orders", "one")
 	stuck := make(chan struct{})
 	release := sync.OnceFunc(func() { close(stuck) })
 	defer release()
-	for _, loop := range b.group.Loops() {
+	for _, loop := range b.cores.Loops() {
 		go loop.PostOffCore(core.Func(func(*core.Loop) { <-stuck }))
 	}
 	awaitProblem(t, b, health.CoreStalled, true)
@@ -53,12 +53,12 @@ func TestLiveFailsForACoreThatStandsStill(t *testing.T) {
 func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	t.Parallel()
 	var years atomic.Int32
-	f, ctx := newFleet(t, "a"), t.Context()
+	f, ctx := newTestCluster(t, "a"), t.Context()
 	f.config("b").Now = func() time.Time { return time.Now().AddDate(int(years.Load()), 0, 0) }
-	f.grow("b", "c")
+	f.addNodes("b", "c")
 	b, c := f.brokers["b"], f.dial("a")
 	f.must(b.CreateStream(ctx, StreamConfig{Name: "jobs", Durable: true, MaxLag: time.Second}))
-	f.must(second(c.Publish(ctx, "jobs", nil)))
+	f.must(errorOf(c.Publish(ctx, "jobs", nil)))
 	g, err := c.Group("jobs", "mail")
 	f.must(err)
 	f.must(g.Create(ctx, client.FromEarliest()))

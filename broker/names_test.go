@@ -16,8 +16,8 @@ import (
 	"felix/netio/wire"
 )
 
-// rest sends a request to the admin listener and returns the status and the code and message of an error.
-func rest(t *testing.T, b *Broker, method, path string, body any) (status int, code, message string) {
+// restRequest sends a request to the admin listener and returns the status and the code and message of an error.
+func restRequest(t *testing.T, b *Broker, method, path string, body any) (status int, code, message string) {
 	t.Helper()
 	var content io.Reader
 	if body != nil {
@@ -47,8 +47,8 @@ func rest(t *testing.T, b *Broker, method, path string, body any) (status int, c
 
 const restStreams = "/v1/tenants/default/namespaces/default/streams"
 
-// through publishes a record to a stream and reads it back.
-func through(ctx context.Context, c *client.Client, stream string, data []byte) error {
+// publishAndRead publishes a record to a stream and reads it back.
+func publishAndRead(ctx context.Context, c *client.Client, stream string, data []byte) error {
 	ack, err := c.Publish(ctx, stream, data)
 	if err != nil {
 		return err
@@ -86,9 +86,9 @@ func TestNames(t *testing.T) {
 	ctx := testContext(t)
 	for name, good := range names {
 		short := name[:min(len(name), 20)]
-		err := through(ctx, c, name, []byte(name))
-		status, code, message := rest(t, b, http.MethodPost, restStreams, map[string]any{"stream": name, "durable": true})
-		getStatus, _, _ := rest(t, b, http.MethodGet, restStreams+"/"+url.PathEscape(name), nil)
+		err := publishAndRead(ctx, c, name, []byte(name))
+		status, code, message := restRequest(t, b, http.MethodPost, restStreams, map[string]any{"stream": name, "durable": true})
+		getStatus, _, _ := restRequest(t, b, http.MethodGet, restStreams+"/"+url.PathEscape(name), nil)
 		if good {
 			if err != nil {
 				t.Errorf("%q: %v", short, err)
@@ -98,13 +98,13 @@ func TestNames(t *testing.T) {
 			}
 			continue
 		}
-		refused := func(err error) bool {
+		rejected := func(err error) bool {
 			return errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), "name")
 		}
-		if !refused(err) {
+		if !rejected(err) {
 			t.Errorf("%q: publish gave %v", short, err)
 		}
-		if _, err := c.Subscribe(ctx, name); !refused(err) {
+		if _, err := c.Subscribe(ctx, name); !rejected(err) {
 			t.Errorf("%q: subscribe gave %v", short, err)
 		}
 		if status != http.StatusBadRequest || code != "invalid_request" || !strings.Contains(message, "name") {
@@ -115,7 +115,7 @@ func TestNames(t *testing.T) {
 		}
 	}
 	for name, good := range names {
-		if status, _, _ := rest(t, b, http.MethodDelete, restStreams+"/"+url.PathEscape(name), nil); good && status != http.StatusNoContent || !good && status < 300 {
+		if status, _, _ := restRequest(t, b, http.MethodDelete, restStreams+"/"+url.PathEscape(name), nil); good && status != http.StatusNoContent || !good && status < 300 {
 			t.Errorf("%q: DELETE %d", name[:min(len(name), 20)], status)
 		}
 	}
@@ -138,24 +138,24 @@ func TestSizes(t *testing.T) {
 		// What a publish has besides its one payload: header, request id, mode, producer, sequence, shard, shards, routing, three names
 		// with their lengths, count, length.
 		const head = wire.HeaderBytes + 8 + 1 + 8 + 8 + 4 + 4 + 1 + 3*2 + 4 + 4
-		most := wire.MaxFrameBytes - head - 2*len(DefaultName) - len(name)
-		for _, size := range []int{0, 1, most - 1, most} {
+		limit := wire.MaxFrameBytes - head - 2*len(DefaultName) - len(name)
+		for _, size := range []int{0, 1, limit - 1, limit} {
 			data := bytes.Repeat([]byte{'x'}, size)
-			if err := through(ctx, c, name, data); err != nil {
+			if err := publishAndRead(ctx, c, name, data); err != nil {
 				t.Errorf("%s: %d bytes: %v", name, size, err)
 			}
 		}
 		if durable { // the last record comes in a page, too, though its JSON is larger than a frame
 			page, err := c.ReadPage(ctx, name, 0, 3, client.ReadOptions{})
-			if err != nil || len(page.Records) != 1 || len(page.Records[0].Data) != most || page.Next != 4 {
+			if err != nil || len(page.Records) != 1 || len(page.Records[0].Data) != limit || page.Next != 4 {
 				t.Errorf("page of %d records up to %d: %v", len(page.Records), page.Next, err)
 			}
 		}
 		var e *client.Error
-		if _, err := c.Publish(ctx, name, make([]byte, most+1)); !errors.As(err, &e) || !errors.Is(err, client.ErrInvalid) || !strings.Contains(e.Error(), fmt.Sprint(most+4)) {
-			t.Errorf("%s: %d bytes: %v", name, most+1, err)
+		if _, err := c.Publish(ctx, name, make([]byte, limit+1)); !errors.As(err, &e) || !errors.Is(err, client.ErrInvalid) || !strings.Contains(e.Error(), fmt.Sprint(limit+4)) {
+			t.Errorf("%s: %d bytes: %v", name, limit+1, err)
 		}
-		if err := through(ctx, c, name, []byte("still here")); err != nil {
+		if err := publishAndRead(ctx, c, name, []byte("still here")); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -170,12 +170,12 @@ func TestRESTBodySizes(t *testing.T) {
 	for _, size := range []int{bound - 1, bound} {
 		// The body is read and parsed; only then is the display name found to be too long.
 		body := map[string]string{"tenant_id": "t1", "display_name": strings.Repeat("d", size-around)}
-		status, _, message := rest(t, b, http.MethodPost, "/v1/tenants", body)
+		status, _, message := restRequest(t, b, http.MethodPost, "/v1/tenants", body)
 		if status != http.StatusBadRequest || !strings.Contains(message, fmt.Sprint(size-around, " bytes")) {
 			t.Errorf("a body of %d bytes: %d %s", size, status, message)
 		}
 	}
-	status, code, message := rest(t, b, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": "t3", "display_name": strings.Repeat("d", bound+1-around)})
+	status, code, message := restRequest(t, b, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": "t3", "display_name": strings.Repeat("d", bound+1-around)})
 	if status != http.StatusRequestEntityTooLarge || code != "too_large" || !strings.Contains(message, "65536") {
 		t.Errorf("a body of %d bytes: %d %s %s", bound+1, status, code, message)
 	}

@@ -81,7 +81,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b, client.WithTuning(client.Tuning{Backoff: time.Millisecond, MaxBackoff: time.Millisecond}))
-	began := time.Now()
+	start := time.Now()
 	n := 0
 	for n < 10 || b.Stats().PublishRefused == 0 { // on a busy machine a publish may take as long as the quota asks for
 		// The client sends a publish at most 5 times: its own backoff of 1 ms would give up.
@@ -90,7 +90,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 		}
 		n++
 	}
-	if took, least := time.Since(began), time.Duration(n-1)*time.Second/perSec-time.Millisecond; took < least {
+	if took, least := time.Since(start), time.Duration(n-1)*time.Second/perSec-time.Millisecond; took < least {
 		t.Errorf("%d records within %v, the quota allows them in %v", n, took, least)
 	}
 	wantRecords(t, ctx, c, "orders", n)

@@ -30,10 +30,10 @@ import (
 const (
 	// refetchTicket is the ticket of a catalog request. The tickets of invitations are upper case.
 	refetchTicket = "catalog"
-	// refetchWait limits how long a start waits for a peer with a suitable catalog; then it fails.
-	refetchWait = time.Minute
-	// revisionWait limits how long a peer waits for the required revision before it responds.
-	revisionWait = time.Second
+	// refetchTimeout limits how long a start waits for a peer with a suitable catalog; then it fails.
+	refetchTimeout = time.Minute
+	// revisionTimeout limits how long a peer waits for the required revision before it responds.
+	revisionTimeout = time.Second
 )
 
 // A catalogRequest asks a peer for a snapshot of its catalog.
@@ -63,7 +63,7 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 			return catalogResponse{Error: "no quorum confirms that its catalog is current"}
 		}
 	} else {
-		ctx, cancel := context.WithTimeout(ctx, revisionWait)
+		ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
 		defer cancel()
 		if c.Await(ctx, request.MinRevision) != nil {
 			return catalogResponse{Error: fmt.Sprintf("its catalog is at revision %d, and revision %d is needed",
@@ -109,20 +109,20 @@ func (m *membership) knownAddrs() (own string, others []string) {
 	if err != nil {
 		m.b.log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
 	}
-	own = saved[m.charter.NodeID]
+	own = saved[m.identity.NodeID]
 	others = m.b.config.Cluster.peers()
 	for _, addr := range saved {
 		others = append(others, addr)
 	}
-	if pass, err := readToken(m.b.config.Cluster.Join); err == nil {
-		others = append(others, pass.Addr)
+	if token, err := readJoinToken(m.b.config.Cluster.Join); err == nil {
+		others = append(others, token.Addr)
 	}
 	slices.Sort(others)
 	return own, slices.DeleteFunc(slices.Compact(others), func(addr string) bool { return addr == own })
 }
 
 // recoverCatalog reports whether the data directory belongs to a cluster member. If that member's
-// catalog is corrupt, it first fetches the catalog from a peer, which blocks for up to refetchWait.
+// catalog is corrupt, it first fetches the catalog from a peer, which blocks for up to refetchTimeout.
 func (m *membership) recoverCatalog(ctx context.Context) (member bool, err error) {
 	dir := m.b.dir
 	if _, err := os.Stat(dir.MetaPath(datadir.ClusterFile)); errors.Is(err, fs.ErrNotExist) {
@@ -142,27 +142,27 @@ func (m *membership) recoverCatalog(ctx context.Context) (member bool, err error
 func (m *membership) refetchCatalog(ctx context.Context, corruption error) error {
 	dir := m.b.dir
 	if err := m.loadIdentity(); err != nil {
-		return m.unreadable(datadir.ClusterFile, err)
+		return m.metaFileError(datadir.ClusterFile, err)
 	}
 	if _, err := os.Stat(dir.MetaPath(datadir.NodeKeyFile)); err != nil {
-		return m.unreadable(datadir.NodeKeyFile, err) // listen must not generate another key
+		return m.metaFileError(datadir.NodeKeyFile, err) // listen must not generate another key
 	}
 	own, addrs := m.knownAddrs()
 	if len(addrs) == 0 {
 		return errors.New("no peer is known; if there is one, give its address in cluster_peers")
 	}
-	m.belongs.Store(true) // keeps empty peers from bootstrapping a second cluster meanwhile
+	m.isMember.Store(true) // keeps empty peers from bootstrapping a second cluster meanwhile
 	if err := m.listen(own); err != nil {
 		return err
 	}
 	minRevision := dir.LastRevision() // 0 if catalog.end is lost too
 	m.b.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
 
-	ctx, cancel := context.WithTimeout(ctx, refetchWait)
+	ctx, cancel := context.WithTimeout(ctx, refetchTimeout)
 	defer cancel()
 	var state *catalog.State
 	var lastWait string
-	err := m.persist(ctx, func() (wait string, err error) {
+	err := m.retryWhileWaiting(ctx, func() (wait string, err error) {
 		state, wait, err = m.fetchFromAny(ctx, addrs, minRevision)
 		if wait != "" && ctx.Err() != nil && lastWait != "" {
 			return lastWait, nil // more useful than the errors of an interrupted round
@@ -187,17 +187,17 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 func (m *membership) fetchFromAny(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, wait string, err error) {
-	request := catalogRequest{Member: m.charter.NodeID, Version: cluster.Version, MinRevision: minRevision}
-	pass := peer.JoinToken{
+	request := catalogRequest{Member: m.identity.NodeID, Version: cluster.Version, MinRevision: minRevision}
+	token := peer.JoinToken{
 		Ticket:               refetchTicket,
-		Secret:               m.charter.RefetchSecret(),
-		AuthorityFingerprint: peer.Fingerprint(m.charter.CACert),
+		Secret:               m.identity.RefetchSecret(),
+		AuthorityFingerprint: peer.Fingerprint(m.identity.CACert),
 	}
 	var reasons []string
 	for _, addr := range addrs {
-		pass.Addr = addr
+		token.Addr = addr
 		var response catalogResponse
-		_, err := m.mesh.Join(ctx, pass, request, &response)
+		_, err := m.mesh.Join(ctx, token, request, &response)
 		switch {
 		case errors.Is(err, peer.ErrJoinRejected):
 			reasons = append(reasons, addr+": it is starting, or is not a member of this cluster")

@@ -12,12 +12,12 @@ import (
 	"felix/replicate/placement"
 )
 
-func (f *fleet) metaFile(node, name string) string {
+func (f *testCluster) metaFile(node, name string) string {
 	return filepath.Join(f.config(node).DataDir, "meta", name)
 }
 
 // editFile replaces the content of a file and returns the previous content.
-func (f *fleet) editFile(path string, edit func([]byte) []byte) []byte {
+func (f *testCluster) editFile(path string, edit func([]byte) []byte) []byte {
 	f.t.Helper()
 	content, err := os.ReadFile(path)
 	f.must(err)
@@ -31,8 +31,8 @@ func flipMiddleBit(content []byte) []byte {
 }
 
 func TestMemberRefetchesCorruptCatalog(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
-	f.fill(f.dial("a"), 0, 5)
+	f := newTestCluster(t, "a", "b", "c")
+	f.publishRange(f.dial("a"), 0, 5)
 	// The founder has neither a token nor cluster_peers, so it depends on meta/peers.
 	journal, end := f.metaFile("a", "catalog.journal"), f.metaFile("a", "catalog.end")
 	for _, fault := range []struct {
@@ -53,18 +53,18 @@ func TestMemberRefetchesCorruptCatalog(t *testing.T) {
 			t.Fatalf("%s: %v", fault.name, err)
 		}
 	}
-	f.rest()
-	f.leadAll("a")
-	f.check(f.dial("a"), 5)
+	f.awaitStable()
+	f.moveLeadersTo("a")
+	f.wantRecords(f.dial("a"), 5)
 	if _, err := os.Stat(journal + ".old-1"); err != nil {
 		t.Errorf("the corrupt journal was not kept: %v", err)
 	}
 }
 
 func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
-	f := newFleet(t, "a", "b", "c")
+	f := newTestCluster(t, "a", "b", "c")
 	f.stop("c")
-	f.must(second(f.brokers["a"].catalog.Ensure(f.ctx, DefaultName, DefaultName, "new")))
+	f.must(errorOf(f.brokers["a"].catalog.Ensure(f.ctx, DefaultName, DefaultName, "new")))
 	f.stop("a", "b")
 	f.must(f.start("c"))
 	journal := f.metaFile("a", "catalog.journal")
@@ -81,24 +81,24 @@ func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 		failed <- err
 	}()
 	f.await("a rejects the catalog of c", func() bool {
-		return len(failed) > 0 || strings.Contains(f.said(), "its catalog is at revision")
+		return len(failed) > 0 || strings.Contains(f.logText(), "its catalog is at revision")
 	})
 	cancel()
-	f.refused(<-failed, "its catalog is at revision", journal)
+	f.wantError(<-failed, "its catalog is at revision", journal)
 	if now, _ := os.ReadFile(journal); !bytes.Equal(now, flipMiddleBit(intact)) {
 		t.Error("the failed start changed the journal")
 	}
 
 	f.must(f.start("b"))
 	f.must(f.start("a"))
-	f.must(second(f.brokers["a"].catalog.Stream(DefaultName, DefaultName, "new")))
+	f.must(errorOf(f.brokers["a"].catalog.Stream(DefaultName, DefaultName, "new")))
 }
 
 func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
-	f := newFleet(t, "a", "b", "c", "d")
-	id := f.brokers["d"].member.charter.NodeID
+	f := newTestCluster(t, "a", "b", "c", "d")
+	id := f.brokers["d"].member.identity.NodeID
 	f.stop("d")
-	f.must(f.tell((*placement.View).Remove, "d"))
+	f.must(f.runCommand((*placement.View).Remove, "d"))
 	f.await("every broker knows that d is removed", func() bool {
 		for _, b := range f.brokers {
 			if b.catalog.Layout().Node(id).State != placement.Removed {
@@ -108,13 +108,13 @@ func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
 		return true
 	})
 	f.editFile(f.metaFile("d", "catalog.journal"), flipMiddleBit)
-	f.refused(f.start("d"), "rejects the request", "removed from the cluster")
+	f.wantError(f.start("d"), "rejects the request", "removed from the cluster")
 }
 
 func TestCorruptIdentityFilesAreRejected(t *testing.T) {
-	f := newFleet(t, "a")
+	f := newTestCluster(t, "a")
 	newKey(t, f.brokers["a"])
-	f.token() // bootstraps the cluster
+	f.invite() // bootstraps the cluster
 	f.stop("a")
 	for _, name := range []string{"cluster", "node-key", "node-id", "secret", "signing"} {
 		path := f.metaFile("a", name)
@@ -135,17 +135,17 @@ func TestCorruptIdentityFilesAreRejected(t *testing.T) {
 		if err == nil {
 			f.stop("a")
 		}
-		f.refused(err, path)
+		f.wantError(err, path)
 		f.must(os.WriteFile(path, intact, 0o600))
 	}
 	f.must(f.start("a"))
 }
 
 func TestAnotherNodeKeyIsRejected(t *testing.T) {
-	f := newFleet(t, "a", "b")
+	f := newTestCluster(t, "a", "b")
 	f.stop("a", "b")
 	other, err := os.ReadFile(f.metaFile("a", "node-key"))
 	f.must(err)
 	f.must(os.WriteFile(f.metaFile("b", "node-key"), other, 0o600))
-	f.refused(f.start("b"), f.metaFile("b", "node-key"), "fingerprint")
+	f.wantError(f.start("b"), f.metaFile("b", "node-key"), "fingerprint")
 }

@@ -21,12 +21,12 @@ import (
 type (
 	// Setting is one value of a configuration as text, with where it comes from.
 	Setting = api.Setting
-	// Reloaded says what a reload has changed, and what waits for a restart.
-	Reloaded = api.ReloadResult
+	// ReloadResult says what a reload has changed, and what waits for a restart.
+	ReloadResult = api.ReloadResult
 )
 
-// A Source is where a Config was read from. With the zero value a reload reads only certificates and keys.
-type Source struct {
+// A ConfigSource is where a Config was read from. With the zero value a reload reads only certificates and keys.
+type ConfigSource struct {
 	// Settings describe the Config. Equal values have equal texts. The broker fills in Reloadable and Pending.
 	Settings []Setting
 	// Notes say why an edit may have no effect.
@@ -37,14 +37,14 @@ type Source struct {
 	Applied func(Config)
 }
 
-// reloadable has the fields of Config that may change while a broker runs, by the keys of their settings. The others
+// reloadableFields has the fields of Config that may change while a broker runs, by the keys of their settings. The others
 // size something that exists, or were promised to clients that are connected.
-var reloadable = func() map[string]string {
+var reloadableFields = func() map[string]string {
 	fields := map[string]string{
 		"log_level": "LogLevel", "pub_ingress_wait": "Limits.ShedUnacked", "tenant_publish_quotas": "Quotas.Tenants",
 	}
 	for _, l := range allLimits {
-		if l.Reloads {
+		if l.Reloadable {
 			fields[l.Key] = l.Field
 		}
 	}
@@ -52,56 +52,56 @@ var reloadable = func() map[string]string {
 }()
 
 // Reloadable reports whether a reload puts a change of a setting in force.
-func Reloadable(key string) bool { return reloadable[key] != "" }
+func Reloadable(key string) bool { return reloadableFields[key] != "" }
 
-// reloads is what reloading changes in a Broker, whose config stays that of the start.
-type reloads struct {
-	mu      sync.Mutex             // held for one reading of the configuration or of the credentials
-	inForce atomic.Pointer[Config] // checked, with its defaults
-	unmet   atomic.Pointer[unmet]
+// reloadState is what reloading changes in a Broker, whose config stays that of the start.
+type reloadState struct {
+	mu        sync.Mutex             // held for one reading of the configuration or of the credentials
+	current   atomic.Pointer[Config] // checked, with its defaults
+	unapplied atomic.Pointer[unappliedConfig]
 }
 
-// unmet is why the configuration was not the one in force after the last reload.
-type unmet struct{ refused, pending []string }
+// unappliedConfig is why the configuration was not the one in force after the last reload.
+type unappliedConfig struct{ failures, pending []string }
 
-// inForce returns the configuration with every reload applied. It is not to be changed.
-func (b *Broker) inForce() *Config { return b.reloads.inForce.Load() }
+// currentConfig returns the configuration with every reload applied. It is not to be changed.
+func (b *Broker) currentConfig() *Config { return b.reloads.current.Load() }
 
 // Reload reads the configuration, the certificates and the keys again, and puts in force what can change while the
 // broker runs. If any of it cannot be used, nothing changes and the error names every problem, one on each line.
-func (b *Broker) Reload() (Reloaded, error) {
+func (b *Broker) Reload() (ReloadResult, error) {
 	b.reloads.mu.Lock()
 	defer b.reloads.mu.Unlock()
-	if state(b.state.Load()) == closed {
-		return Reloaded{}, ErrClosed
+	if lifecycle(b.state.Load()) == closed {
+		return ReloadResult{}, ErrClosed
 	}
-	var u unmet
+	var u unappliedConfig
 	plan, err := b.planReload()
 	if err != nil {
 		b.log.Error("the configuration is refused; nothing has changed", "error", err)
-		u.refused = strings.Split("a reload has failed: "+err.Error(), "\n")
+		u.failures = strings.Split("a reload has failed: "+err.Error(), "\n")
 	} else {
-		b.apply(&plan)
+		b.applyReload(&plan)
 		b.log.Info("the configuration is reloaded", "changed", plan.Changed, "waiting", plan.PendingRestart, "notes", plan.Notes)
 	}
 	for _, c := range plan.PendingRestart {
 		u.pending = append(u.pending, fmt.Sprintf("%s waits for a restart, from %s to %s", c.Key, c.From, c.To))
 	}
-	b.reloads.unmet.Store(&u)
-	return plan.Reloaded, err
+	b.reloads.unapplied.Store(&u)
+	return plan.ReloadResult, err
 }
 
 // CheckReload returns what Reload would, and changes nothing.
-func (b *Broker) CheckReload() (Reloaded, error) {
+func (b *Broker) CheckReload() (ReloadResult, error) {
 	b.reloads.mu.Lock()
 	defer b.reloads.mu.Unlock()
 	plan, err := b.planReload()
-	return plan.Reloaded, err
+	return plan.ReloadResult, err
 }
 
 // Settings returns those of the Source as they are in force.
 func (b *Broker) Settings() []Setting {
-	settings := append([]Setting{}, b.inForce().Source.Settings...)
+	settings := append([]Setting{}, b.currentConfig().Source.Settings...)
 	for i := range settings {
 		settings[i].Reloadable = Reloadable(settings[i].Key)
 	}
@@ -110,18 +110,18 @@ func (b *Broker) Settings() []Setting {
 
 // A reloadPlan is a reload that has been read and checked, and cannot fail any more.
 type reloadPlan struct {
-	Reloaded
+	ReloadResult
 	config Config
 	files  credentialFiles
 }
 
 func (b *Broker) planReload() (_ reloadPlan, err error) {
-	plan, now := reloadPlan{config: *b.inForce()}, b.config.Now()
+	plan, now := reloadPlan{config: *b.currentConfig()}, b.config.Now()
 	plan.PendingRestart = []api.SettingChange{}
 	if read := plan.config.Source.Read; read != nil {
 		wanted, err := read(b.Settings())
 		if err == nil {
-			err = b.checkForStart(&wanted, now)
+			err = b.checkStartable(&wanted, now)
 		}
 		if err != nil {
 			return reloadPlan{}, err
@@ -129,7 +129,7 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 		plan.merge(&wanted)
 	}
 	checked, invalid := plan.config.check()
-	_, tooLarge := memoryBudget(b.memoryBudget, checked.Limits.IngressBytes)
+	_, tooLarge := resolveMemoryBudget(b.memoryBudget, checked.Limits.IngressBytes)
 	plan.config = checked.Config
 	plan.files, err = readCredentials(&plan.config, now)
 	if err = errors.Join(invalid, tooLarge, err); err != nil {
@@ -139,14 +139,14 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 		}
 		return reloadPlan{}, err
 	}
-	plan.Changed = append(b.files.changes(plan.files), plan.Changed...)
+	plan.Changed = append(b.credentials.changes(plan.files), plan.Changed...)
 	return plan, nil
 }
 
-// checkForStart is Validate with a look at the machine and its files, so that a mistake in a setting that waits shows
+// checkStartable is Validate with a look at the machine and its files, so that a mistake in a setting that waits shows
 // now, and not at the restart.
-func (b *Broker) checkForStart(c *Config, now time.Time) error {
-	_, tooLarge := memoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
+func (b *Broker) checkStartable(c *Config, now time.Time) error {
+	_, tooLarge := resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
 	_, unusable := readCredentials(c, now)
 	problems := []error{
 		c.Validate(), tooLarge, unusable, c.checkWritable("admin_socket", c.AdminSocket, b.config.AdminSocket),
@@ -165,8 +165,8 @@ func (b *Broker) checkForStart(c *Config, now time.Time) error {
 }
 
 // checkWritable refuses a new path for a file that the next start could not make. It does make the data directory.
-func (c *Config) checkWritable(key, path, inForce string) error {
-	if path == "" || path == inForce || filepath.Dir(path) == filepath.Clean(c.DataDir) {
+func (c *Config) checkWritable(key, path, current string) error {
+	if path == "" || path == current || filepath.Dir(path) == filepath.Clean(c.DataDir) {
 		return nil
 	}
 	if err := unix.Access(filepath.Dir(path), unix.W_OK); err != nil {
@@ -181,7 +181,7 @@ func (p *reloadPlan) merge(wanted *Config) {
 	settings := slices.Clone(wanted.Source.Settings)
 	for i, have := range p.config.Source.Settings {
 		change := api.SettingChange{Key: have.Key, From: have.Value, To: settings[i].Value}
-		switch path := reloadable[have.Key]; {
+		switch path := reloadableFields[have.Key]; {
 		case change.From == change.To:
 		case path != "":
 			p.config.field(path).Set(wanted.field(path))
@@ -194,11 +194,11 @@ func (p *reloadPlan) merge(wanted *Config) {
 	p.config.Source.Settings, p.Notes = settings, wanted.Source.Notes
 }
 
-// apply hands a plan to the parts. It waits for no core, so that it works on a broker that is in trouble.
-func (b *Broker) apply(plan *reloadPlan) {
+// applyReload hands a plan to the parts. It waits for no core, so that it works on a broker that is in trouble.
+func (b *Broker) applyReload(plan *reloadPlan) {
 	c := &plan.config
-	before := b.reloads.inForce.Swap(c)
-	b.server.SetLimits(b.limits())
+	before := b.reloads.current.Swap(c)
+	b.server.SetLimits(b.currentLimits())
 	b.server.SetQuotas(c.Quotas)
 	for _, host := range b.hosts {
 		host.SetLimitsOffCore(c.Log.Retention, c.Groups)
@@ -209,15 +209,15 @@ func (b *Broker) apply(plan *reloadPlan) {
 			return true
 		})
 	}
-	b.useCredentials(plan.files, nil)
+	b.applyCredentials(plan.files, nil)
 	if c.Source.Applied != nil {
 		c.Source.Applied(*c)
 	}
 }
 
-// limits returns those in force, with the default that depends on the memory budget.
-func (b *Broker) limits() Limits {
-	l := b.inForce().Limits
+// currentLimits returns those in force, with the default that depends on the memory budget.
+func (b *Broker) currentLimits() Limits {
+	l := b.currentConfig().Limits
 	l.IngressBytes = cmp.Or(l.IngressBytes, defaultIngressBytes(b.memoryBudget, l.ConnectionBytes))
 	return l
 }

@@ -15,13 +15,13 @@ import (
 	"felix/broker/inner/shard"
 )
 
-// sourced returns *c with a Source that reads it again, as a program that embeds a broker could.
-func sourced(c *Config) Config {
+// withSource returns *c with a Source that reads it again, as a program that embeds a broker could.
+func withSource(c *Config) Config {
 	read := *c
-	read.Source.Read = func([]Setting) (Config, error) { return sourced(c), nil }
+	read.Source.Read = func([]Setting) (Config, error) { return withSource(c), nil }
 	for _, l := range allLimits {
 		if l.Key != "" {
-			read.Source.Settings = append(read.Source.Settings, Setting{Key: l.Key, Value: l.Text(c)})
+			read.Source.Settings = append(read.Source.Settings, Setting{Key: l.Key, Value: l.ValueText(c)})
 		}
 	}
 	return read
@@ -36,7 +36,7 @@ func mustReload(t *testing.T, b *Broker, keys ...string) {
 }
 
 func TestReloadableFieldsExist(t *testing.T) {
-	for key, path := range reloadable {
+	for key, path := range reloadableFields {
 		if !new(Config).field(path).IsValid() {
 			t.Errorf("%s is %s, which Config lacks", key, path)
 		}
@@ -45,7 +45,7 @@ func TestReloadableFieldsExist(t *testing.T) {
 
 func TestReloadQuotas(t *testing.T) {
 	config := &Config{Cores: 1}
-	b, ctx := mustStart(t, sourced(config)), testContext(t)
+	b, ctx := mustStart(t, withSource(config)), testContext(t)
 	c := mustDial(t, b)
 	if _, err := c.Publish(ctx, "orders", nil); err != nil {
 		t.Fatal(err)
@@ -71,11 +71,11 @@ func TestReloadQuotas(t *testing.T) {
 
 // Retention reaches shards that nothing is published to any more: old from before a restart, and new.
 func TestReloadRetention(t *testing.T) {
-	config := &Config{Cores: 2, DataDir: t.TempDir(), Log: Log{SegmentBytes: 1 << 20}}
+	config := &Config{Cores: 2, DataDir: t.TempDir(), Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, *config)
 	roundTrip(t, b, "old", "x")
 	b.Close()
-	b = mustStart(t, sourced(config))
+	b = mustStart(t, withSource(config))
 	roundTrip(t, b, "new", "x")
 	config.Log.Retention.MaxAge, config.Groups.MaxInFlight = time.Second, 7
 	mustReload(t, b, "retention_seconds", "group_max_in_flight")
@@ -97,21 +97,21 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 	dir := t.TempDir()
 	config := &Config{Cores: 1, TLSCert: dir + "/cert", TLSKey: dir + "/key", AdminKeyFile: dir + "/admin"}
 	renew := func(keyBytes int) {
-		err := makeCertificate(config.TLSCert, config.TLSKey, namesFor("", ""), time.Now())
+		err := generateCertificate(config.TLSCert, config.TLSKey, certNamesFor("", ""), time.Now())
 		if err = errors.Join(err, os.WriteFile(config.AdminKeyFile, make([]byte, keyBytes), 0o600)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	renew(minAdminKey)
-	b := mustStart(t, sourced(config))
+	renew(minSecretBytes)
+	b := mustStart(t, withSource(config))
 	first := string(b.CertificatePEM())
 
 	renew(1)
 	config.Limits.Connections, config.Limits.Slots = 7, 7
-	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.limits().Connections == 7 {
+	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.currentLimits().Connections == 7 {
 		t.Fatalf("a part is in force: %v", err)
 	}
-	refused := func(text string) {
+	rejected := func(text string) {
 		t.Helper()
 		await(t, "a problem with "+text, func() bool {
 			return slices.ContainsFunc(b.Problems(), func(p Problem) bool {
@@ -119,18 +119,18 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 			})
 		})
 	}
-	refused("admin_key_file")
+	rejected("admin_key_file")
 	if !strings.Contains(metricsOf(b), `felix_problem{code="config-not-applied",severity="soon"} 1`) {
 		t.Error("the metrics lack the problem")
 	}
 
-	renew(minAdminKey + 1)
+	renew(minSecretBytes + 1)
 	mustReload(t, b, "tls_cert", "admin_key_file", "max_client_connections")
 	roundTrip(t, b, "orders", "trusts only the new certificate")
-	if l := b.server.Pressure().Limits[0]; l.Max != 7 || b.limits().Slots == 7 {
-		t.Errorf("in force: %+v of %+v", l, b.limits())
+	if l := b.server.Pressure().Limits[0]; l.Max != 7 || b.currentLimits().Slots == 7 {
+		t.Errorf("in force: %+v of %+v", l, b.currentLimits())
 	}
-	refused("pub_queue_depth waits for a restart")
+	rejected("pub_queue_depth waits for a restart")
 
 	config.Limits.Slots = 0
 	if mustReload(t, b); len(b.faults()) > 0 {
@@ -140,10 +140,10 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 
 func TestReloadRefusesWhatWouldNotStart(t *testing.T) {
 	t.Parallel()
-	b := mustStart(t, Config{Source: Source{Read: func([]Setting) (Config, error) {
+	b := mustStart(t, Config{Source: ConfigSource{Read: func([]Setting) (Config, error) {
 		return Config{
 			CoreShards: 1, CoreCPUs: []int{4000}, AdminSocket: "/proc/x/y", TLSCertExport: "/proc/x/y",
-			Cluster: Cluster{MustJoin: true},
+			Cluster: ClusterConfig{MustJoin: true},
 		}, nil
 	}}})
 	_, err := b.Reload()
@@ -157,7 +157,7 @@ func TestReloadRefusesWhatWouldNotStart(t *testing.T) {
 func TestReloadTakesASocketInANewDataDirectory(t *testing.T) {
 	t.Parallel()
 	data := t.TempDir() + "/new"
-	b := mustStart(t, Config{Source: Source{Read: func([]Setting) (Config, error) {
+	b := mustStart(t, Config{Source: ConfigSource{Read: func([]Setting) (Config, error) {
 		return Config{DataDir: data, AdminSocket: data + "/s"}, nil
 	}}})
 	if _, err := b.Reload(); strings.Contains(fmt.Sprint(err), "cannot be made") {

@@ -70,12 +70,12 @@ func (b *Broker) Problems() []Problem { return slices.Clone(b.monitor.LatestStat
 // newMonitor returns a monitor for the broker's components, which must all exist.
 func (b *Broker) newMonitor() *monitor.Monitor {
 	return monitor.New(monitor.Sources{
-		NodeName:          b.id.Name,
+		NodeName:          b.identity.Name,
 		Version:           Version(),
 		MemoryBudgetBytes: b.memoryBudget,
 		Dir:               b.dir,
 		Store:             b.store,
-		Loops:             b.group.Loops(),
+		Loops:             b.cores.Loops(),
 		Hosts:             b.hosts,
 		Slabs:             b.slabs,
 		Catalog:           b.catalog,
@@ -87,22 +87,22 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Faults:            b.faults,
 		OnStall:           b.config.OnStall,
 		Now:               b.config.Now,
-		SystemNow:         b.wall,
+		SystemNow:         b.systemNow,
 		Elapsed:           b.elapsed,
 	})
 }
 
 // monitorState implements monitor.Sources.State.
 func (b *Broker) monitorState() monitor.BrokerState {
-	current := state(b.state.Load())
-	cert := b.files.cert.Load()
+	current := lifecycle(b.state.Load())
+	cert := b.credentials.cert.Load()
 	leaf := cert.pair.Leaf
 	return monitor.BrokerState{
 		Serving:         current == serving,
 		Stopping:        current > serving,
-		AuthDisabled:    b.open.Load(),
+		AuthDisabled:    b.authDisabled.Load(),
 		DrainMillis:     b.drainMillis.Load(),
-		PendingSettings: b.reloads.unmet.Load().pending,
+		PendingSettings: b.reloads.unapplied.Load().pending,
 		Certificate: health.Certificate{
 			File:       cert.file,
 			Name:       append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0],
@@ -122,17 +122,17 @@ func (b *Broker) faults() (faults []health.Fault) {
 		}
 	}
 	add(health.IssuerDown, b.providers.FetchErrors(b.catalog.Issuers())...)
-	if text := b.auditTrouble.Load(); text != nil {
+	if text := b.auditError.Load(); text != nil {
 		add(health.AuditBacklog, *text)
 	}
-	if text := b.files.trouble.Load(); text != nil {
+	if text := b.credentials.lastError.Load(); text != nil {
 		add(health.ConfigNotApplied, *text+"; the previous version is still in use")
 	}
-	add(health.ConfigNotApplied, b.reloads.unmet.Load().refused...)
-	if b.open.Load() {
-		add(health.AuthDisabled, b.openWarnings()...)
+	add(health.ConfigNotApplied, b.reloads.unapplied.Load().failures...)
+	if b.authDisabled.Load() {
+		add(health.AuthDisabled, b.authWarnings()...)
 	} else {
-		add(health.ConfigNotApplied, b.openWarnings()...)
+		add(health.ConfigNotApplied, b.authWarnings()...)
 	}
 	return faults
 }

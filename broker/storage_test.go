@@ -11,7 +11,7 @@ import (
 
 // TestDiskBytes compares what a lane says that it takes with its files.
 func TestDiskBytes(t *testing.T) {
-	b := mustStart(t, Config{Cores: 1, Admin: "127.0.0.1:0", Log: Log{SegmentBytes: 1 << 20, Retention: Retention{MaxSizeBytes: 1 << 20}}})
+	b := mustStart(t, Config{Cores: 1, Admin: "127.0.0.1:0", Log: LogConfig{SegmentBytes: 1 << 20, Retention: Retention{MaxSizeBytes: 1 << 20}}})
 	c := mustDial(t, b)
 	ctx := longContext(t)
 	for range 60 {

@@ -270,7 +270,7 @@ records. Use it only if the disks are permanently lost.`,
 	Causes:      []Code{DiskLost, DiskCorrupt, DiskFull, NodeDown},
 	Remediation: "wait for the replicas to catch up; the problem shows an estimate",
 	Help: `A new or lagging replica fetches records from the other replicas, at a rate of
-at most copy_bytes_per_sec. After 5 minutes, the replicas of an unreachable
+at most repair_bytes_per_sec. After 5 minutes, the replicas of an unreachable
 broker are recreated elsewhere, provided that another broker has no replica of
 the lane and placement is not paused.`,
 	check: checkUnderReplicated,

@@ -129,7 +129,7 @@ func checkUnderReplicated(c *evaluation) {
 		p.Advice = "Free disk space on " + outOfSync[full] + ". This command waits until its replicas have caught up:"
 	case missingRecords > 0 && fetchRate > 0:
 		p.Advice = fmt.Sprintf("Wait. Fetching the remaining %s at %s per second takes %v. "+
-			"The rate is limited by copy_bytes_per_sec.",
+			"The rate is limited by repair_bytes_per_sec.",
 			formatCount(missingRecords, "record"), formatNumber(fetchRate), Seconds(float64(missingRecords)/fetchRate))
 	case c.PlacementPaused:
 		p.Advice = "Placement is paused, so no new replica is created."

@@ -25,7 +25,7 @@ const tenant = "t1"
 
 // A brokerProcess is a felixd process.
 type brokerProcess struct {
-	broker.Ready
+	broker.ReadyInfo
 	t      *testing.T
 	token  string // for the admin listener
 	cmd    *exec.Cmd
@@ -83,7 +83,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := json.Unmarshal(content, &b.Ready); err != nil {
+	if err := json.Unmarshal(content, &b.ReadyInfo); err != nil {
 		t.Fatalf("%s: %v", content, err)
 	}
 	return b

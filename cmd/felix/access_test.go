@@ -43,7 +43,7 @@ func TestAccessStory(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer b.Close()
-	if _, err := broker.WriteContext(b.Ready()); err != nil {
+	if _, err := broker.WriteContext(b.ReadyInfo()); err != nil {
 		t.Fatal(err)
 	}
 	story, err := os.ReadFile(filepath.Join("testdata", "access.txt"))
@@ -77,7 +77,7 @@ func TestFirstKeyComesByTheSocket(t *testing.T) {
 	u := newUser(t, f.environ...)
 	u.run(exitUsage, "key create ann --role admin")
 	u.run(exitOK, "pub orders x")
-	key := u.run(exitOK, "key create ann --role admin,operator --admin %s", f.broker.Ready().AdminSocket)
+	key := u.run(exitOK, "key create ann --role admin,operator --admin %s", f.broker.ReadyInfo().AdminSocket)
 	u.run(exitDenied, "pub orders x")
 	u.run(exitOK, "bench pub --publishers 1 --duration 1s --warmup 0 --token %s", key)
 }

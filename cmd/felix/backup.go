@@ -52,11 +52,11 @@ func backupProblem(what string, err error) error {
 	return &problem{exitFailure, what, why, cmp.Or(next, "the same command again")}
 }
 
-func manifestText(m *broker.Manifest) string {
+func manifestText(m *broker.BackupManifest) string {
 	records, bytes := 0, int64(0)
 	for _, f := range m.Files {
 		records, bytes = records+int(f.Records), bytes+f.Bytes
 	}
 	return fmt.Sprintf("%d records and changes in %s, %s, as of %s", records, count(len(m.Files)-1, "lane"),
-		bytesText(bytes), endText(m.Made))
+		bytesText(bytes), endText(m.CreatedAt))
 }

@@ -66,7 +66,7 @@ func (a *app) runBenchBroker(ctx context.Context, config broker.Config, readyFil
 	if !slices.ContainsFunc(a.environ, func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }) {
 		debug.SetMemoryLimit(broker.MemoryBudget())
 	}
-	if err := broker.Ready().WriteFile(readyFile); err != nil {
+	if err := broker.ReadyInfo().WriteFile(readyFile); err != nil {
 		_ = broker.Close()
 		return fmt.Errorf("the ready file %q: %w", readyFile, err)
 	}

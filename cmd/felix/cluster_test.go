@@ -11,7 +11,7 @@ import (
 func TestClusterCommands(t *testing.T) {
 	dir := t.TempDir()
 	node := func(name, token string) *fixture {
-		c := broker.Config{DataDir: filepath.Join(dir, name), Cluster: broker.Cluster{Name: name, Join: token}}
+		c := broker.Config{DataDir: filepath.Join(dir, name), Cluster: broker.ClusterConfig{Name: name, Join: token}}
 		c.Log.SegmentBytes = 1 << 20
 		return newFixture(t, c)
 	}

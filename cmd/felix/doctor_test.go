@@ -125,7 +125,7 @@ func TestDoctorFindsBlockedUDP(t *testing.T) {
 func TestDoctorWithoutABroker(t *testing.T) {
 	t.Parallel()
 	u, data := newUser(t), t.TempDir()
-	must(t, newFixture(t, broker.Config{DataDir: data, Log: broker.Log{SegmentBytes: 1 << 20}}).broker.Close())
+	must(t, newFixture(t, broker.Config{DataDir: data, Log: broker.LogConfig{SegmentBytes: 1 << 20}}).broker.Close())
 	file, err := os.OpenFile(data+"/meta/history", os.O_WRONLY, 0)
 	must(t, err)
 	defer file.Close()

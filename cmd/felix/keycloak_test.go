@@ -53,7 +53,7 @@ func TestRecordedKeycloak(t *testing.T) {
 func withIssuer(t *testing.T, config broker.Config, issuer string) (host, ann user) {
 	config.Auth = broker.AuthTokens
 	b := newFixture(t, config).broker
-	host, ann = newUser(t, "FELIX_ADMIN="+b.Ready().AdminSocket), newUser(t)
+	host, ann = newUser(t, "FELIX_ADMIN="+b.ReadyInfo().AdminSocket), newUser(t)
 	host.run(exitOK, "issuer add %s --groups-claim groups", issuer)
 	ann.run(exitOK, "context add prod --server %s --admin %s --ca %s", b.Addr(), b.AdminAddr(), b.CAFile())
 	return host, ann

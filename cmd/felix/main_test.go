@@ -234,7 +234,7 @@ func TestCreateMakesTheNamespace(t *testing.T) {
 func TestFindsTheDevelopmentBroker(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	local, other := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
-	remove, err := broker.WriteContext(local.broker.Ready())
+	remove, err := broker.WriteContext(local.broker.ReadyInfo())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -269,7 +269,7 @@ func TestSeveralDevelopmentBrokers(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	first, last := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
 	for i, f := range []*fixture{first, last} {
-		note := f.broker.Ready()
+		note := f.broker.ReadyInfo()
 		note.PID = []int{os.Getpid(), os.Getppid()}[i] // a note for each process that runs
 		remove, err := broker.WriteContext(note)
 		if err != nil {

@@ -166,7 +166,7 @@ func TestProvokedErrors(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	f := newFixture(t, broker.Config{
 		AutoCreate: broker.Off, Limits: broker.Limits{FrameBytes: 64 << 10},
-		DataDir: filepath.Join(t.TempDir(), "felix data"), Log: broker.Log{SegmentBytes: 1 << 20},
+		DataDir: filepath.Join(t.TempDir(), "felix data"), Log: broker.LogConfig{SegmentBytes: 1 << 20},
 	})
 	other := newFixture(t, broker.Config{})
 	for _, command := range []string{
@@ -212,7 +212,7 @@ func TestProvokedErrors(t *testing.T) {
 			environ = f.environ
 		}
 		for i, b := range []*broker.Broker{f.broker, other.broker}[:group.brokers] {
-			note := b.Ready()
+			note := b.ReadyInfo()
 			note.PID = []int{os.Getpid(), os.Getppid()}[i] // a note for each process that runs
 			remove, err := broker.WriteContext(note)
 			if err != nil {

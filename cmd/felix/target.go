@@ -31,31 +31,31 @@ const (
 
 // development returns the note of the development broker of this user that the command talks to: the one that --server or --admin
 // names, and without both the only one. Of several a reading command takes the one started last and says so; a writing one refuses.
-func (a *app) development(how access) (note broker.Ready, ok bool, err error) {
+func (a *app) development(how access) (note broker.ReadyInfo, ok bool, err error) {
 	notes, _ := broker.FindContexts() // none can be read: none is there
 	for i := range notes {
 		notes[i].Listen = fromHere(notes[i].Listen)
 	}
 	if a.server != "" {
 		for _, server := range a.servers() {
-			i := slices.IndexFunc(notes, func(n broker.Ready) bool { return sameAddress(server, n.Listen) })
+			i := slices.IndexFunc(notes, func(n broker.ReadyInfo) bool { return sameAddress(server, n.Listen) })
 			if i >= 0 {
 				return notes[i], true, nil
 			}
 		}
-		return broker.Ready{}, false, nil
+		return broker.ReadyInfo{}, false, nil
 	}
 	if a.admin != "" {
-		i := slices.IndexFunc(notes, func(n broker.Ready) bool {
+		i := slices.IndexFunc(notes, func(n broker.ReadyInfo) bool {
 			return sameAddress(a.admin, n.Admin) || a.admin == n.AdminSocket
 		})
 		if i < 0 {
-			return broker.Ready{}, false, nil
+			return broker.ReadyInfo{}, false, nil
 		}
 		return notes[i], true, nil
 	}
 	if len(notes) == 0 {
-		return broker.Ready{}, false, nil
+		return broker.ReadyInfo{}, false, nil
 	}
 	if len(notes) > 1 {
 		var addresses []string
@@ -63,7 +63,7 @@ func (a *app) development(how access) (note broker.Ready, ok bool, err error) {
 			addresses = append(addresses, n.Listen)
 		}
 		if how == writes {
-			return broker.Ready{}, false, &problem{
+			return broker.ReadyInfo{}, false, &problem{
 				exitUsage, "it is not clear which broker is meant", "--server is not given, and brokers of this user run at " + strings.Join(addresses, ", "),
 				"the same command with `--server " + addresses[0] + "`, or another of them",
 			}

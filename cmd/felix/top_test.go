@@ -267,10 +267,10 @@ func TestTopFlooded(t *testing.T) {
 }
 
 func TestTopOverARestart(t *testing.T) {
-	config := broker.Config{DataDir: t.TempDir(), Log: broker.Log{SegmentBytes: 1 << 20}}
+	config := broker.Config{DataDir: t.TempDir(), Log: broker.LogConfig{SegmentBytes: 1 << 20}}
 	f := newFixture(t, config)
 	f.ok("", "pub", "orders", "x")
-	term := openTerminal(t, 80, 24, nil, "top", "--admin", f.broker.Ready().AdminSocket)
+	term := openTerminal(t, 80, 24, nil, "top", "--admin", f.broker.ReadyInfo().AdminSocket)
 	term.press("", "\norders")
 	must(t, f.broker.Close())
 	term.press(focusIn, "no answer", "cannot be reached", "\norders")

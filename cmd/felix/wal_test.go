@@ -19,7 +19,7 @@ import (
 func dataDir(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
-	b, err := broker.Start(t.Context(), broker.Config{DataDir: dir, Cores: 2, Log: broker.Log{SegmentBytes: 1 << 20}})
+	b, err := broker.Start(t.Context(), broker.Config{DataDir: dir, Cores: 2, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -123,16 +123,16 @@ func TestBadInput(t *testing.T) {
 		{"a damaged catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte { c[40] ^= 1; return c })
 		}, "meta/catalog.journal", []string{"corrupt in line 2", "restore it from a backup"}},
-		{"a catalog of an older version", func(data string) {
+		{"a catalog without a header", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte { return c[bytes.IndexByte(c, '\n')+1:] })
-		}, "meta/catalog.journal", []string{"run the felix version that wrote the directory", "empty data directory"}},
+		}, "meta/catalog.journal", []string{"corrupt or unknown header", "empty data directory"}},
 		{"an empty catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func([]byte) []byte { return nil })
 		}, "meta/catalog.journal", []string{"missing or empty", "lane 0 has 1 shards with 60 records", "restore the catalog", filepath.Join("data", "lanes")}},
 		{"a missing catalog", func(data string) {
 			os.Remove(filepath.Join(data, "meta", "catalog.journal"))
 		}, "meta/catalog.journal", []string{"missing or empty", "lane 0 has 1 shards with 60 records"}},
-		{"a missing lane", func(data string) { os.RemoveAll(lane(data)) }, "lanes/lane-0", []string{"lane 0 is missing", "put it back"}},
+		{"a missing lane", func(data string) { os.RemoveAll(lane(data)) }, "lanes/lane-0", []string{"lane 0 is missing", "move it back"}},
 		{"an empty lane", func(data string) {
 			for _, segment := range segments {
 				os.Remove(filepath.Join(lane(data), filepath.Base(segment)))

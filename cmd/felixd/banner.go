@@ -11,7 +11,7 @@ import (
 // printBanner tells a person where the broker is and what to type next, in at most 12 lines. found says that the
 // felix command finds the broker by itself.
 func printBanner(w io.Writer, server *broker.Broker, found bool) {
-	ready := server.Ready()
+	ready := server.ReadyInfo()
 	listen := ready.Listen
 	if len(ready.Ports) > 0 {
 		listen += ", own ports " + strings.Trim(fmt.Sprint(ready.Ports), "[]")
@@ -35,7 +35,7 @@ func printBanner(w io.Writer, server *broker.Broker, found bool) {
 	} else if running, _ := broker.FindContexts(); len(running) > 1 {
 		target = " --server " + ready.Listen // the felix command does not guess
 	}
-	if server.AsksForTokens() {
+	if server.RequiresAuth() {
 		target += " --key-file FILE"
 	}
 	fmt.Fprintf(w, `felixd %s
@@ -48,6 +48,6 @@ func printBanner(w io.Writer, server *broker.Broker, found bool) {
   tokens       %s
   subscribe    felix sub orders --from earliest%s
   publish      felix pub orders hello%s
-`, broker.Version(), listen, cores, kind, admin, server.Durability(), server.DataDir(), server.CertificateText(),
-		ready.CAFile, server.Tokens(), target, target)
+`, broker.Version(), listen, cores, kind, admin, server.DurabilitySummary(), server.DataDir(), server.CertificateSummary(),
+		ready.CAFile, server.AuthSummary(), target, target)
 }

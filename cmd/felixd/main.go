@@ -54,7 +54,7 @@ type process struct {
 	terminal       bool // stderr is one
 	signals        <-chan os.Signal
 	hangups        <-chan os.Signal
-	running        func() ([]broker.Ready, error)       // is as felix.FindContexts
+	running        func() ([]broker.ReadyInfo, error)   // is as felix.FindContexts
 	exit           func(code int)                       // ends the process at once
 	restart        func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
 }
@@ -132,7 +132,7 @@ func serve(p process, settled *settings.Settled, readyFile string) error {
 	}
 
 	go reloadOnHangup(ctx, p, server)
-	ready := server.Ready()
+	ready := server.ReadyInfo()
 	ready.ConfigFile = settled.File
 	if readyFile != "" {
 		if err := ready.WriteFile(readyFile); err != nil {

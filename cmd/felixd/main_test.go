@@ -82,7 +82,7 @@ func (o *output) String() string {
 
 // daemon is a running felixd.
 type daemon struct {
-	broker.Ready
+	broker.ReadyInfo
 	t              *testing.T
 	cmd            *exec.Cmd
 	home, file     string
@@ -152,7 +152,7 @@ func startProgram(t *testing.T, program string, extra []string, args ...string) 
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := json.Unmarshal(content, &d.Ready); err != nil {
+	if err := json.Unmarshal(content, &d.ReadyInfo); err != nil {
 		t.Fatalf("%s: %v", content, err)
 	}
 	return d
@@ -194,7 +194,7 @@ func (d *daemon) dial(ctx context.Context, options ...client.Option) *client.Cli
 func TestStartAndDrain(t *testing.T) {
 	d := start(t, nil)
 	if d.PID != d.cmd.Process.Pid || !strings.HasPrefix(d.Listen, "127.0.0.1:") || !strings.HasPrefix(d.Admin, "127.0.0.1:") || d.Ports == nil {
-		t.Errorf("ready file %+v", d.Ready)
+		t.Errorf("ready file %+v", d.ReadyInfo)
 	}
 	banner := d.stdout.String()
 	if n := strings.Count(banner, "\n"); n > 12 {
@@ -322,7 +322,7 @@ func TestSecondSignal(t *testing.T) {
 func TestBesideAnother(t *testing.T) {
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
-	remove, err := broker.WriteContext(broker.Ready{Listen: "127.0.0.1:1", PID: os.Getpid()})
+	remove, err := broker.WriteContext(broker.ReadyInfo{Listen: "127.0.0.1:1", PID: os.Getpid()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -522,7 +522,7 @@ func call(environ []string, args ...string) (code int, stdout, stderr string) {
 	return code, out.String(), errs.String()
 }
 
-func noBrokers() ([]broker.Ready, error) { return nil, nil }
+func noBrokers() ([]broker.ReadyInfo, error) { return nil, nil }
 
 func TestConfigShow(t *testing.T) {
 	code, out, errs := call([]string{"FELIX_DEV_SHARDS=4", "FELIX_NOBODY=1"}, "config", "show", "--listen", "127.0.0.1:7000")

@@ -113,7 +113,7 @@ func TestProvokedErrors(t *testing.T) {
 	if err := os.Mkdir(in("locked"), 0o500); err != nil {
 		t.Fatal(err)
 	}
-	whole, err := broker.Start(t.Context(), broker.Config{DataDir: in("whole"), Cores: 1, Log: broker.Log{SegmentBytes: 1 << 20}})
+	whole, err := broker.Start(t.Context(), broker.Config{DataDir: in("whole"), Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -129,7 +129,7 @@ func TestProvokedErrors(t *testing.T) {
 	if err := os.CopyFS(in("secured"), os.DirFS(in("whole"))); err != nil {
 		t.Fatal(err)
 	}
-	secured, err := broker.Start(t.Context(), broker.Config{DataDir: in("secured"), Cores: 1, Log: broker.Log{SegmentBytes: 1 << 20}})
+	secured, err := broker.Start(t.Context(), broker.Config{DataDir: in("secured"), Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}

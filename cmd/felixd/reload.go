@@ -70,7 +70,7 @@ func reloadCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 }
 
 // checkRunning has brokers check their own configuration: only they know their flags and what their user can read.
-func checkRunning(p process, brokers []broker.Ready) error {
+func checkRunning(p process, brokers []broker.ReadyInfo) error {
 	var problems []error
 	for _, broker := range brokers {
 		would, err := askBroker(p, http.MethodGet, broker.AdminSocket)
@@ -82,7 +82,7 @@ func checkRunning(p process, brokers []broker.Ready) error {
 	return errors.Join(problems...)
 }
 
-func printReloaded(w io.Writer, changed string, r broker.Reloaded) {
+func printReloaded(w io.Writer, changed string, r broker.ReloadResult) {
 	for _, c := range r.Changed {
 		fmt.Fprintf(w, "%s %s: %s -> %s\n", c.Key, changed, c.From, c.To)
 	}
@@ -95,11 +95,11 @@ func printReloaded(w io.Writer, changed string, r broker.Reloaded) {
 }
 
 // localBrokers returns the brokers that the felix command would find: the one that its environment names, or all.
-func localBrokers(p process) []broker.Ready {
+func localBrokers(p process) []broker.ReadyInfo {
 	all, _ := p.running() // none can be read: none is there
 	for _, b := range all {
 		if slices.Contains(p.environ, "FELIX_SERVER="+b.Listen) || slices.Contains(p.environ, "FELIX_ADMIN="+b.AdminSocket) {
-			return []broker.Ready{b}
+			return []broker.ReadyInfo{b}
 		}
 	}
 	return all
@@ -134,9 +134,9 @@ func findSocket(p process, settled *settings.Settled, invalid error) (string, er
 }
 
 // askBroker sends a request for /v1/reload to an admin socket. A signal ends the wait.
-func askBroker(p process, method, socket string) (broker.Reloaded, error) {
-	fail := func(format string, args ...any) (broker.Reloaded, error) {
-		return broker.Reloaded{}, failure{fmt.Errorf(format, args...)}
+func askBroker(p process, method, socket string) (broker.ReloadResult, error) {
+	fail := func(format string, args ...any) (broker.ReloadResult, error) {
+		return broker.ReloadResult{}, failure{fmt.Errorf(format, args...)}
 	}
 	if socket == "" {
 		return fail("the broker has no admin socket for this user; run this as root, or send it SIGHUP and read its log")
@@ -159,7 +159,7 @@ func askBroker(p process, method, socket string) (broker.Reloaded, error) {
 		case <-ctx.Done():
 		}
 	}()
-	var result broker.Reloaded
+	var result broker.ReloadResult
 	_, err = client.Do(ctx, method, "/v1/reload", nil, &result)
 	if rejection, ok := errors.AsType[*api.Error](err); ok {
 		return fail("%s\nthe broker runs as before; mend this, then `felixd reload`", rejection.Message)

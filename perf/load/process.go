@@ -38,11 +38,11 @@ const (
 
 // A Process is a broker in a process of its own. Its methods belong to one goroutine.
 type Process struct {
-	broker.Ready // set once it is ready
-	cmd          *exec.Cmd
-	dir          string        // removed at the end
-	ended        chan struct{} // closed when the process is gone
-	err          error         // of the process; set before ended is closed
+	broker.ReadyInfo // set once it is ready
+	cmd              *exec.Cmd
+	dir              string        // removed at the end
+	ended            chan struct{} // closed when the process is gone
+	err              error         // of the process; set before ended is closed
 }
 
 // StartProcess starts a broker, on free ports of loopback unless Args say otherwise, and returns when clients can
@@ -106,7 +106,7 @@ func (p *Process) awaitReady(ctx context.Context) error {
 	for {
 		content, err := os.ReadFile(p.file("ready"))
 		if err == nil {
-			return json.Unmarshal(content, &p.Ready)
+			return json.Unmarshal(content, &p.ReadyInfo)
 		}
 		select {
 		case <-p.ended:

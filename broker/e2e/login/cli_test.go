@@ -43,7 +43,7 @@ func startBroker(t *testing.T, issuer string) (administrator, ann user) {
 		c.Admin = "127.0.0.1:0"
 		c.Auth = broker.AuthTokens
 	})
-	administrator = user{t, program, []string{"XDG_CONFIG_HOME=" + t.TempDir(), "FELIX_ADMIN=" + b.Ready().AdminSocket}}
+	administrator = user{t, program, []string{"XDG_CONFIG_HOME=" + t.TempDir(), "FELIX_ADMIN=" + b.ReadyInfo().AdminSocket}}
 	ann = user{t, program, []string{"XDG_CONFIG_HOME=" + t.TempDir()}}
 	administrator.run(exitOK, "issuer add %s --groups-claim groups", issuer)
 	ann.run(exitOK, "context add prod --server %s --admin %s --ca %s", b.Addr(), b.AdminAddr(), b.CAFile())

@@ -181,7 +181,7 @@ func TestRecords(t *testing.T) {
 	brokers[0].create("memory", 3, false)
 	await(t, func() string {
 		for _, s := range brokers {
-			if _, err := s.Catalog().Stream("default", "default", "memory"); err != nil || !s.Cluster().Stable {
+			if _, err := s.Catalog().Stream("default", "default", "memory"); err != nil || !s.ClusterReport().Stable {
 				return "the cluster is not stable"
 			}
 		}

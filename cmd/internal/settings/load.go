@@ -59,8 +59,8 @@ func (s *Settled) Given() []Value {
 }
 
 // Source returns what lets a broker show this configuration, and load it again with the same flags and environment.
-func (s *Settled) Source() broker.Source {
-	source := broker.Source{Notes: s.notes, Read: s.input.reload}
+func (s *Settled) Source() broker.ConfigSource {
+	source := broker.ConfigSource{Notes: s.notes, Read: s.input.reload}
 	for _, v := range s.Values {
 		text := cmp.Or(v.Text, "none")
 		if on, err := parseBool(text); v.Bool && err == nil { // another spelling is no change

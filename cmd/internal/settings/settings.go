@@ -74,7 +74,7 @@ func makeTable() []Setting {
 	for _, l := range broker.AllLimits() {
 		if l.Key != "" {
 			numbers[l.Key] = Setting{
-				Key: l.Key, Default: l.DefaultText(), Bounds: l.Bounds(), Help: l.What, set: l.Set, get: l.Text,
+				Key: l.Key, Default: l.DefaultText(), Bounds: l.RangeText(), Help: l.Description, set: l.Set, get: l.ValueText,
 			}
 			keys = append(keys, l.Key)
 		}
@@ -194,8 +194,8 @@ func makeTable() []Setting {
 		boolean("tls_require_alpn", false, "refuses clients that offer no ALPN",
 			func(c *broker.Config, on bool) { c.RequireALPN = on }),
 		choice("sub_queue_policy", "drop_new", "rule for a full subscriber queue of in-memory streams that name none",
-			func(c *broker.Config) *broker.Policy { return &c.SubQueuePolicy },
-			word[broker.Policy]{"drop_new", broker.DropNew}, word[broker.Policy]{"drop_old", broker.DropOld}, word[broker.Policy]{"block", broker.Block}),
+			func(c *broker.Config) *broker.OverflowPolicy { return &c.SubQueuePolicy },
+			word[broker.OverflowPolicy]{"drop_new", broker.DropNew}, word[broker.OverflowPolicy]{"drop_old", broker.DropOld}, word[broker.OverflowPolicy]{"block", broker.Block}),
 		boolean("pub_ingress_wait", true,
 			"publishes without ack wait for a slot, for bytes and for quota; false drops them at once, counted by tenant and stream",
 			func(c *broker.Config, on bool) { c.Limits.ShedUnacked = !on }),

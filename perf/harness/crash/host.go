@@ -16,7 +16,7 @@ type host struct {
 	felixd string
 	dir    string
 	args   []string // passed to every felixd
-	ready  broker.Ready
+	ready  broker.ReadyInfo
 }
 
 // config returns the configuration of the next broker. After the first start it reuses the same
@@ -44,7 +44,7 @@ func (h *host) start(ctx context.Context, args ...string) (b *load.Process, err 
 	for range maxStartAttempts {
 		b, err = load.StartProcess(ctx, h.config(args...))
 		if err == nil {
-			h.ready = b.Ready
+			h.ready = b.ReadyInfo
 			return b, nil
 		}
 		if !strings.Contains(err.Error(), "in use") || h.ready.Listen == "" || ctx.Err() != nil {

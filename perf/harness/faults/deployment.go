@@ -50,7 +50,7 @@ type node struct {
 	settings   map[string]string
 	command    []string // starts the broker
 	process    *exec.Cmd
-	ready      broker.Ready
+	ready      broker.ReadyInfo
 }
 
 // newDeployment prepares brokers with the given names, without starting them. In fault scenarios

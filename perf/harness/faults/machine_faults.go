@@ -251,7 +251,7 @@ func clockSkew(sc *scenario.Run) {
 	a.start()
 	b.start("--join", b.invite())
 	broker, err := broker.Start(sc.Context(), broker.Config{
-		DataDir: c.dataDir(), Log: broker.Log{SegmentBytes: 4 << 20}, Cluster: broker.Cluster{Name: c.name, Join: c.invite()},
+		DataDir: c.dataDir(), Log: broker.LogConfig{SegmentBytes: 4 << 20}, Cluster: broker.ClusterConfig{Name: c.name, Join: c.invite()},
 		Now: func() time.Time {
 			if _, err := os.Stat(c.file("ahead")); err == nil {
 				return time.Now().Add(time.Hour)

@@ -79,7 +79,7 @@ func (s serverFlags) caFile() string { return filepath.Join(s.data, "cert.pem") 
 
 // writeReadyFile tells the parent process that clients can connect.
 func (s serverFlags) writeReadyFile(listen, admin string) error {
-	return broker.Ready{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
+	return broker.ReadyInfo{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
 }
 
 // certificate returns the loopback certificate of net/http/httptest, and writes it to caFile for
