@@ -2,69 +2,77 @@ package cache
 
 import "felix/wal/record"
 
-// An arena holds what a store knows of each key, side by side in blocks without pointers:
+// An arena stores each key with its metadata in large blocks that contain no pointers. An entry has
+// this layout and is padded to a multiple of 4 bytes:
 //
-//	0 u16 key bytes  2 u8 flags, u56 at  10 u10 milliseconds of the expiry, u54 version  18 u32 size, u32 held, or i64 sum
-//	26 key, then up to 3 bytes, so that the next one begins at a multiple of 4
+//	offset  size  content
+//	0       2     key length
+//	2       8     flags (8 bits) and changelog offset (56 bits)
+//	10      8     milliseconds of the expiry (10 bits) and version (54 bits)
+//	18      8     value size and value reference (32 bits each), or a counter's sum
+//	26            key
 //
-// The seconds of the expiry are in the key's slot. A ref is a block's number and the place in it.
+// The seconds of the expiry are in the key's slot. A ref identifies an entry: its upper 16 bits are
+// the block number, and its lower 16 bits are the position in units of 4 bytes.
 type arena struct {
 	blocks []block
-	free   []uint32 // numbers of blocks that were emptied
+	free   []uint32 // numbers of released blocks
 	last   uint32   // the block that is being filled
-	bytes  int64    // memory of all blocks
-	used   int64    // of it, what keys have taken or left
-	live   int64    // of that, what keys take
+	bytes  int64    // allocated bytes of all blocks
+	used   int64    // bytes of live and removed entries
+	live   int64    // bytes of live entries
 
-	// A block with many dead bytes is emptied, a few keys at a time: its number, and how far it has been; 0 when there is
-	// none.
+	// Defragmentation moves the live entries out of defragBlock, a few at a time. defragPosition is
+	// the next position in that block, or 0 if no block is being defragmented.
 	emptying, emptied uint32
 }
 
 type block struct {
 	buf  []byte
-	live uint32 // bytes that keys take
+	live uint32 // bytes of live entries
 }
 
 const (
-	blockBytes = 256 << 10 // 16 bits of a ref count its words
-	blockStart = 4         // so that no ref is 0
+	blockBytes = 256 << 10 // the range of a ref's 16-bit position
+	blockStart = 4         // the first 4 bytes are unused, so that no ref is 0
 	entryHead  = 26
 )
 
-// Flags of an entry.
+// Flags of an entry. Snapshots store them, so the values must not change.
 const (
-	isCounter  = 1 << iota
-	isGone     // deleted; kept until that is committed, and while absent keys are doubtful
-	isCopied   // its last change is a copy
-	isDoubtful // the value may be an old one
-	isFree     // no slot refers to it
-	isAbsent   // never in an arena: the state before the first change
+	isCounter  = 0x01
+	isGone     = 0x02 // a tombstone; kept until it is committed, or while its partition is possibly stale
+	isCopied   = 0x04 // the last change was written by compaction
+	isDoubtful = 0x08 // a later change to the key may have been lost
+	isFree     = 0x10 // the entry was removed and no slot refers to it
+	isAbsent   = 0x20 // used only in undos: the key did not exist before the change
 )
 
-// A state is an entry without its key.
+// A metadata is the decoded form of an arena entry, without the key.
 type state struct {
 	at, version record.Offset
 	expires     int64
-	sum         int64  // of a counter
-	size, held  uint32 // of a value: its bytes, and where it is in Values
+	sum         int64  // the value of a counter
+	size, held  uint32 // a value's size, and its reference in the ValueCache or 0
 	flags       uint8
 }
 
 func entryBytes(key int) int { return (entryHead + key + 3) &^ 3 }
 
+// entryAt returns the bytes from the start of an entry to the end of its block.
 func (a *arena) at(ref uint32) []byte { return a.blocks[ref>>16].buf[ref&0xFFFF<<2:] }
 
 func keyOf(entry []byte) []byte { return entry[entryHead : entryHead+int(le.Uint16(entry))] }
 
-// add makes room for a key and returns its ref. The state is set by whoever calls.
+// add allocates an entry for key and returns its ref. The caller must write the metadata.
 func (a *arena) add(key []byte) uint32 {
 	n := entryBytes(len(key))
 	if len(a.blocks) == 0 || len(a.blocks[a.last].buf)+n > blockBytes {
 		a.open()
 	}
 	b := &a.blocks[a.last]
-	if need := len(b.buf) + n; need > cap(b.buf) { // only the first block begins small
+	// only the first block starts small and grows
+	if need := len(b.buf) + n; need > cap(b.buf) {
 		grown := make([]byte, len(b.buf), min(max(2*cap(b.buf), need, 1<<10), blockBytes))
 		copy(grown, b.buf)
 		a.bytes += int64(cap(grown) - cap(b.buf))
@@ -81,9 +89,11 @@ func (a *arena) add(key []byte) uint32 {
 	return a.last<<16 | uint32(from>>2)
 }
 
+// newBlock starts a new block, reusing the number of a released block if possible.
 func (a *arena) open() {
 	if n := len(a.free); n > 0 {
-		a.last, a.free = a.free[n-1], a.free[:n-1]
+		a.last = a.free[n-1]
+		a.free = a.free[:n-1]
 	} else {
 		a.last = uint32(len(a.blocks))
 		a.blocks = append(a.blocks, block{})
@@ -96,7 +106,7 @@ func (a *arena) open() {
 	a.bytes += int64(size)
 }
 
-// remove frees the entry. Its bytes stay until the block is emptied.
+// remove marks an entry as removed. Its bytes are reclaimed when the block has no live entries.
 func (a *arena) remove(ref uint32) {
 	entry := a.at(ref)
 	entry[2] |= isFree
@@ -109,6 +119,7 @@ func (a *arena) remove(ref uint32) {
 	}
 }
 
+// release frees a block that has no live entries.
 func (a *arena) release(number uint32) {
 	b := &a.blocks[number]
 	a.bytes -= int64(cap(b.buf))
@@ -120,7 +131,8 @@ func (a *arena) release(number uint32) {
 	}
 }
 
-// victim returns the block that has the fewest live bytes, when a quarter of all are dead.
+// defragCandidate returns the block with the fewest live bytes. ok is false unless removed entries
+// occupy at least a quarter of the arena and at least one block's worth of bytes.
 func (a *arena) victim() (found uint32, ok bool) {
 	if dead := a.used - a.live; dead < a.used/4 || dead < blockBytes {
 		return 0, false
@@ -134,7 +146,7 @@ func (a *arena) victim() (found uint32, ok bool) {
 	return found, ok
 }
 
-// load reads the state of an entry whose slot has the seconds due.
+// loadMetadata decodes an entry. due is the expiry second from the entry's slot.
 func load(entry []byte, due uint32) state {
 	first, second, third := le.Uint64(entry[2:]), le.Uint64(entry[10:]), le.Uint64(entry[18:])
 	s := state{at: record.Offset(first >> 8), version: record.Offset(second >> 10), flags: uint8(first)}
@@ -149,7 +161,7 @@ func load(entry []byte, due uint32) state {
 	return s
 }
 
-// save writes the state and returns the seconds for the slot.
+// save encodes s into an entry and returns the expiry second, which belongs in the slot.
 func (s *state) save(entry []byte) (due uint32) {
 	third := uint64(s.size) | uint64(s.held)<<32
 	if s.flags&isCounter != 0 {

@@ -8,39 +8,42 @@ import (
 
 var le = binary.LittleEndian
 
-// Op is what a change does.
+// An Op is the type of a Change.
 type Op uint8
 
+// The values are stored on disk and must not change.
 const (
-	Put    Op = iota + 1 // the key has this value
-	Delete               // the key has no value
-	SetSum               // the counter under the key has this sum
+	Put    Op = 1 // sets the key's value
+	Delete Op = 2 // removes the key's value
+	SetSum Op = 3 // sets the key's counter
 )
 
-// A Change is one change of a store as its log keeps it. It says what the key has from then on, not by how much that
-// differs, so that it can be applied again onto a later state.
+// A Change is one record of a store's changelog. It holds the key's new value instead of an
+// increment, so that replaying it is idempotent. Numbers are encoded in little-endian order:
 //
-//	u8 op and flags  u16 key bytes  key  [u64 version]  [i64 expires]  value, or i64 sum
+//	u8 op and flags, u16 key length, key, [u64 version], [i64 expiry], value or i64 sum
 type Change struct {
-	At  record.Offset // where it is in the log, which its bytes do not say
+	At  record.Offset // position in the changelog; not part of the encoding
 	Op  Op
 	Key []byte // at most MaxKeyBytes
-	// Value is what is put. Of a change that was parsed it is a view, as is Key.
+	// Value is the value of a Put. After Parse, Key and Value alias the parsed bytes.
 	Value   []byte
-	Expires int64 // Put: milliseconds since 1970; 0 is never
-	Sum     int64 // SetSum
-	// Version is that of the value. Without HasVersion it is At.
+	Expires int64 // expiry of a Put in Unix milliseconds; 0 means never
+	Sum     int64 // the counter's new value, for SetSum
+	// Version is the version of the value. It equals Offset unless HasVersion is set.
 	Version    record.Offset
 	HasVersion bool
-	// Copied: compaction has written a live value again. Nothing has changed for readers.
+	// Rewritten means that compaction wrote an existing value again. Readers observe no change.
 	Copied bool
-	// Doubtful: the value may be an old one, see Store.Lost. Only with Copied.
+	// PossiblyStale means that a later change to the key may have been lost (see Store.Lose). It is
+	// set only together with Rewritten.
 	Doubtful bool
 }
 
-// MaxKeyBytes is the longest key of a store.
+// MaxKeyBytes is the largest length of a key.
 const MaxKeyBytes = 1<<16 - 1
 
+// Bits in the first byte of an encoded change.
 const (
 	changeOp       = 0x07
 	changeExpires  = 0x10
@@ -49,7 +52,7 @@ const (
 	changeDoubtful = 0x80
 )
 
-// Append appends the bytes of c to dst.
+// Append appends the encoding of c to dst.
 func (c *Change) Append(dst []byte) []byte {
 	head := byte(c.Op)
 	for _, f := range [...]struct {
@@ -78,7 +81,8 @@ func (c *Change) Append(dst []byte) []byte {
 	return append(dst, c.Value...)
 }
 
-// Parse reads the bytes of the change at an offset. It returns false when they are none.
+// Parse decodes into c the change at the given changelog offset. It returns false if b is
+// malformed.
 func (c *Change) Parse(at record.Offset, b []byte) bool {
 	if len(b) < 3 || len(b) < 3+int(le.Uint16(b[1:])) {
 		return false

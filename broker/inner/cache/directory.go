@@ -5,39 +5,42 @@ import (
 	"math/bits"
 )
 
-// A directory finds keys in the arena by extendible hashing: the first bits of a key's tag choose its table, and a full
-// table splits alone. So the longest that a put waits is for one table, of 6 KiB, and at a doubling of the list of
-// tables for 8 bytes per 300 keys.
+// A directory is an extendible hash index over the arena. The leading bits of a key's tag (its
+// hash) select a table, and a full table splits without affecting other tables. A put therefore
+// copies at most one 6 KiB table, and occasionally the list of tables, which has 8 bytes per 300
+// keys.
 type directory struct {
 	arena
 	seeds  [2]uint64
-	depth  uint8    // bits of a tag that the list uses
-	tables []*table // by these bits; a table is there 1<<(depth-table.depth) times
-	slots  int64    // of all tables
+	depth  uint8    // number of leading tag bits that index tables
+	tables []*table // each table appears 1<<(depth-table.depth) times
+	slots  int64    // total number of slots
 
-	fetched byte // see fetch: without a use of what it reads, it would read nothing
+	fetched byte // keeps the compiler from removing the loads in prefetch
 }
 
-// A table is a hash table with linear probing, at most 7/8 full.
+// A table is a hash table with linear probing. It is at most 7/8 full.
 type table struct {
 	slots   []slot
 	n       int
-	depth   uint8  // first bits of the tag that all its keys share
-	soonest uint32 // no key of it expires before this second
+	depth   uint8  // number of leading tag bits that all keys in the table share
+	soonest uint32 // lower bound on the keys' expiry, in Unix seconds
 }
 
+// A slot refers to one arena entry.
 type slot struct {
 	tag uint32 // hash of the key
-	ref uint32 // 0: the slot is empty
-	due uint32 // second in which the value expires; 0 is never
+	ref uint32 // the arena entry, or 0 if the slot is empty
+	due uint32 // expiry in Unix seconds; 0 means never
 }
 
-// tableSizes are chosen so that the memory allocator adds next to nothing. A full table of the last size splits.
+// tableSizes lists the slot counts through which a table grows. They match the size classes of the
+// Go allocator. A full table of the largest size splits.
 var tableSizes = [...]int{8, 16, 32, 64, 128, 256, 341, 405, 512}
 
 const (
 	slotBytes = 12
-	never     = math.MaxUint32 // table.soonest when nothing expires
+	never     = math.MaxUint32 // the earliest expiry of a table without expiring keys
 )
 
 func (t *table) full() bool { return 8*(t.n+1) > 7*len(t.slots) }
@@ -53,11 +56,12 @@ func newTable(depth uint8, keys int) *table {
 	return &table{slots: make([]slot, size), depth: depth, soonest: never}
 }
 
-// home is the slot where the search for a tag begins.
+// home returns the index at which probing for a tag starts.
 func (t *table) home(tag uint32) int { return int(uint64(tag<<t.depth) * uint64(len(t.slots)) >> 32) }
 
 func (t *table) next(i int) int {
-	if i++; i == len(t.slots) {
+	i++
+	if i == len(t.slots) {
 		return 0
 	}
 	return i
@@ -74,14 +78,14 @@ func (t *table) put(s slot) int {
 	return i
 }
 
-// expires notes a key that expires in a second; 0 is never.
+// trackExpiry lowers the table's earliest expiry to due, unless due is 0.
 func (t *table) expires(due uint32) {
 	if due != 0 {
 		t.soonest = min(t.soonest, due)
 	}
 }
 
-// seedsOf spreads a seed over the bits of two (splitmix64), since hash needs many of them set.
+// expandSeed derives two well-mixed 64-bit seeds from one seed, using SplitMix64.
 func seedsOf(seed uint64) (seeds [2]uint64) {
 	for i := range seeds {
 		seed += 0x9E3779B97F4A7C15
@@ -92,7 +96,8 @@ func seedsOf(seed uint64) (seeds [2]uint64) {
 	return seeds
 }
 
-// hash returns the tag of a key. Nobody who does not know the seed can choose keys that share one.
+// hash returns the tag of a key. Counters and values with the same key have different tags. A
+// client that does not know the seed cannot construct collisions.
 func (d *directory) hash(counter bool, key []byte) uint32 {
 	mix := func(a, b uint64) uint64 {
 		hi, lo := bits.Mul64(a^d.seeds[1], b)
@@ -113,7 +118,7 @@ func (d *directory) hash(counter bool, key []byte) uint32 {
 
 func (d *directory) table(tag uint32) *table { return d.tables[tag>>(32-d.depth)] }
 
-// find returns where a key is: its table, nil before the first key, and its slot there.
+// find returns the table and the slot index of a key. The table is nil if the directory is empty.
 func (d *directory) find(tag uint32, counter bool, key []byte) (t *table, i int, found bool) {
 	if len(d.tables) == 0 {
 		return nil, 0, false
@@ -123,25 +128,26 @@ func (d *directory) find(tag uint32, counter bool, key []byte) (t *table, i int,
 		if t.slots[i].tag != tag {
 			continue
 		}
-		if entry := d.at(t.slots[i].ref); entry[2]&isCounter != 0 == counter && string(keyOf(entry)) == string(key) {
+		entry := d.at(t.slots[i].ref)
+		if (entry[2]&isCounter != 0) == counter && string(keyOf(entry)) == string(key) {
 			return t, i, true
 		}
 	}
 	return t, i, false
 }
 
-// slotOf returns the slot of an entry.
+// slotOf returns the table and the slot index that refer to an existing entry.
 func (d *directory) slotOf(tag, ref uint32) (t *table, i int) {
 	t = d.table(tag)
 	for i = t.home(tag); t.slots[i].ref != ref; i = t.next(i) {
 		if t.slots[i].ref == 0 {
-			panic("BUG: keyed: an entry has no slot")
+			panic("BUG: cache: an entry has no slot")
 		}
 	}
 	return t, i
 }
 
-// insert adds a key that is not there, with a state that is saved by the caller.
+// insert adds a key that does not exist yet. The caller must write its metadata.
 func (d *directory) insert(tag uint32, key []byte) (t *table, i int) {
 	if len(d.tables) == 0 {
 		d.tables = []*table{newTable(0, 0)}
@@ -153,7 +159,7 @@ func (d *directory) insert(tag uint32, key []byte) (t *table, i int) {
 	return t, t.put(slot{tag: tag, ref: d.add(key)})
 }
 
-// grow makes room in the table of a tag.
+// grow enlarges or splits t, which is the full table for tag.
 func (d *directory) grow(t *table, tag uint32) {
 	if len(t.slots) < tableSizes[len(tableSizes)-1] {
 		d.resize(t)
@@ -187,7 +193,7 @@ func (d *directory) grow(t *table, tag uint32) {
 	d.slots += int64(len(halves[0].slots) + len(halves[1].slots) - len(t.slots))
 }
 
-// resize gives a table the size that fits its keys and one more.
+// resize rebuilds t with the smallest size that fits its keys and one additional key.
 func (d *directory) resize(t *table) {
 	r := newTable(t.depth, t.n+1)
 	for _, s := range t.slots {
@@ -199,39 +205,44 @@ func (d *directory) resize(t *table) {
 	*t = *r
 }
 
-// remove takes a key out.
+// remove deletes the key in slot i of t. It shifts later keys back instead of leaving a tombstone.
 func (d *directory) remove(t *table, i int) {
 	d.arena.remove(t.slots[i].ref)
 	n := len(t.slots)
 	for j := t.next(i); t.slots[j].ref != 0; j = t.next(j) {
-		// The key at j may fill the gap at i unless its search begins behind i.
+		// The key at j may move to the gap at i unless its home position is after i.
 		if (j-t.home(t.slots[j].tag)+n)%n >= (j-i+n)%n {
 			t.slots[i] = t.slots[j]
 			i = j
 		}
 	}
 	t.slots[i] = slot{}
-	if t.n--; 4*t.n < n && n > tableSizes[0] {
+	t.n--
+	if 4*t.n < n && n > tableSizes[0] {
 		d.resize(t)
 	}
 }
 
-// fetch has the keys of a table come from memory side by side. Those who look at one after the other wait for each.
+// prefetch loads the entries of a table into the CPU cache. These loads are independent, so their
+// cache misses overlap, which is faster than missing on each entry during a scan.
 func (d *directory) fetch(t *table) {
 	for _, slot := range t.slots {
-		entry := d.at(slot.ref) // of an empty slot the first one there is
+		// an empty slot reads the start of the arena, which is harmless
+		entry := d.at(slot.ref)
 		d.fetched += entry[2] + entry[entryHead]
 	}
 }
 
-// from returns the tables from a place among all tags on, each once, with where the next one begins: 1<<32 behind the
-// last.
+// tablesFrom iterates over the tables in tag order, starting with the table that contains the tag
+// cursor. It yields each table once, with the first tag of the following table, which is 1<<32
+// after the last table.
 func (d *directory) from(place uint64) func(yield func(next uint64, t *table) bool) {
 	return func(yield func(uint64, *table) bool) {
 		for place < 1<<32 && len(d.tables) > 0 {
 			t := d.table(uint32(place))
 			size := uint64(1) << (32 - t.depth)
-			place = place&^(size-1) + size // the first place may be within a table
+			// the initial cursor may point into the middle of a table
+			place = place&^(size-1) + size
 			if !yield(place, t) {
 				return
 			}
@@ -239,5 +250,5 @@ func (d *directory) from(place uint64) func(yield func(next uint64, t *table) bo
 	}
 }
 
-// bytes is the memory of the directory.
+// memory returns the allocated bytes of the directory and its arena.
 func (d *directory) memory() int64 { return d.arena.bytes + d.slots*slotBytes + 8*int64(len(d.tables)) }

@@ -1,53 +1,61 @@
-// Package cache is what a log of changes says about keys: their values and counters. It is state alone: no socket, no
-// disk, no clock.
+// Package cache implements the key-value state of a shard: values and counters that are derived from
+// a changelog. It does no I/O and reads no clock.
 //
-// A Store is a fold. Whoever owns it appends a change to a log, tells the store (Apply), and says when the change stands
-// (Commit) or is taken back (Rollback). Caches keep their entries in one, and so do streams the state that their commits
-// write. What a change means to clients, when they are answered, and what a full memory or disk refuses is the caller's.
+// A [Store] is a state machine. Its owner appends a [Change] to the changelog and applies it
+// ([Store.Apply]). The owner later calls [Store.Commit] when the change is durable, or
+// [Store.Rollback] if the change was lost. Caches keep their entries in a Store, and streams use a
+// Store for the state that atomic commits write. The caller handles client requests and enforces
+// memory and disk limits.
 //
-// # What is where
+// # Data structures
 //
-//	key's tag --> table of slots --> arena: key, offset, version, expiry, size --> Values: what was put or read last
-//	                                                                           --> the log, at the offset: every value
+//	key hash -> hash table slot -> arena entry --+--> ValueCache (recently used values)
+//	                                             +--> changelog offset (every value)
 //
-// Nothing in there has pointers but the list of tables and the lists of blocks, so a garbage collection takes no notice
-// of ten million keys. A slot has the second in which its value expires, a table the earliest one of its slots.
+// An arena entry holds the key and its metadata. Only the lists of tables and blocks contain pointers,
+// so the garbage collector does not scan the keys, even if there are millions. Each slot holds the
+// second in which its value expires, and each table holds the earliest such second.
 //
 // # Threading
 //
-// A Store and the Values it shares with others belong to one loop.
+// A Store, and the [ValueCache] that it shares with other stores, belong to one event loop.
 //
 // # Invariants
 //
-//  1. A change says the result, never the difference, so that it may be applied again onto a later state.
-//  2. Entry.Wait: who learns of an entry waits until the change that made it is committed. A change to another key is
-//     nothing to wait for, nor is a copy.
-//  3. A snapshot has what is committed, in Parts parts, each as of its own offset.
-//  4. A deleted key is gone when the delete is committed. No older value returns: the log is cut only at its front, in
-//     front of the delete.
-//  5. The value of a change that is not committed is in memory.
-//  6. A version belongs to a value for life. Copies, which compaction writes, keep it.
+//  1. A change stores the resulting value instead of an increment, so replaying a suffix of the
+//     changelog onto any later state is idempotent.
+//  2. A client must not see an entry until the change that wrote it is committed (Entry.WaitOffset).
+//     Reads do not wait for changes to other keys or for compaction.
+//  3. A snapshot contains only committed changes. It consists of 120 partitions, each of which may be
+//     taken at a different offset.
+//  4. A key is removed when its delete is committed. An older value cannot reappear, because the
+//     changelog is trimmed only at its start, which removes that value before the delete.
+//  5. The value of an uncommitted change is always in memory.
+//  6. A value keeps its version when compaction rewrites it.
 //
 // # Limits
 //
-//	key        65,535 bytes
-//	value      4 GiB; the caller's log takes less
-//	offsets    below 2^54, which is 63 lost logs
-//	expiry     up to the year 2106
-//	memory     15 GiB of keys, which the caller bounds before; of values the budget of Values
+//   - A key has at most 65,535 bytes. A value has at most 4 GiB, although the log allows less.
+//   - Offsets are below 2^54.
+//   - Expiry times end in the year 2106.
+//   - The caller must keep the memory of a store's keys below [MaxKeyMemoryBytes]. Values use the
+//     budget of the ValueCache.
 //
-// A key of 16 bytes takes 60 bytes with everything (BenchmarkKeys).
+// A 16-byte key uses 60 bytes in total (BenchmarkKeys).
 //
 // # Decisions
 //
-//   - Extendible hashing: tables of 6 KiB at most split one by one. One table for all keys makes a put wait for 16 ms at
-//     10 M keys.
-//   - Tables are ranges of hashes, and so are parts and the steps of a walk: both find their keys without a second index,
-//     and a walk needs no rest from changes. In the order of the arena a walk would be twice as fast, and would have to
-//     keep it from being tidied.
-//   - What expires is found by tables, each of which knows its earliest second: no heap, no entry of its own for a key.
-//   - The hash is seeded, so that nobody can aim at one table or one part. The seed lives as long as the log, since the
-//     log says of each change which part it belongs to.
+//   - The index uses extendible hashing (Fagin et al., 1979), which splits one table of at most 6 KiB
+//     at a time. With a single table, a put would pause for 16 ms at 10 million keys.
+//   - Tables, snapshot partitions and the steps of a scan are all ranges of hashes. Snapshots and scans
+//     therefore need no second index, and a scan tolerates concurrent changes. Scanning in arena order
+//     would be twice as fast, but would have to suspend the arena's defragmentation.
+//   - Expired keys are found through each table's earliest expiry, which needs no heap and no
+//     additional memory per key.
+//   - The hash has a random seed, so that a client cannot direct its keys at one table or partition.
+//     The seed must not change during the life of the changelog, which records the partition of each
+//     change.
 //
-// Start reading at Change, then Store.Apply and Store.Commit; directory.go and arena.go have the memory.
+// Start reading at Change, then read Store.Apply and Store.Commit. The index is in directory.go and
+// arena.go.
 package cache

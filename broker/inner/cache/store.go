@@ -7,54 +7,58 @@ import (
 	"felix/wal/record"
 )
 
-// A Store is a fold over the changes of one log. It is owned by whoever owns the log.
+// A Store is the key-value state machine of one changelog. It belongs to the event loop that owns
+// the changelog.
 type Store struct {
-	// OnCommitted is told of every change that is committed, in order, but for copies; nil when nobody asks. The change
-	// and its slices are valid during the call, which may not change the store.
+	// OnCommitted, if not nil, is called in order for every committed change, except for rewrites
+	// by compaction. The change and its slices are valid only during the call, which must not
+	// modify the store.
 	OnCommitted func(*Change)
-	// OnEvicted is told that memory has given up a value of a volatile store, which has expired with that.
+	// OnEvicted is called when a value of a volatile store is evicted from memory, which makes the
+	// value expire.
 	OnEvicted func()
 
 	directory
 	values   *Values
-	number   uint32 // in values
-	volatile bool   // there is no log to read values from: one that values gives up expires
+	number   uint32 // index of the store in values.stores
+	volatile bool   // values are not on disk, so an evicted value expires
 
 	committed record.Offset
-	pending   []undo // changes from committed on, the oldest first; those before head are done
+	pending   []undo // pending[head:] are the uncommitted changes, oldest first
 	head      int
 
 	counts Counts
 
-	doubtful [Parts]bool // changes of the part were lost: a key that is absent may have been there
+	doubtful [Parts]bool // set for partitions that have lost changes
 }
 
-// An undo is a change that is not committed, and what it has replaced.
+// An undo records an uncommitted change and the metadata that it replaced.
 type undo struct {
 	at       record.Offset
 	tag, ref uint32
-	held     uint32 // the value that was put, while it is not committed
+	held     uint32 // the new value, which is pinned in memory until the commit
 	now      state
 	old      state
 }
 
-// Counts says what a store holds.
+// Counts summarizes the contents of a store.
 type Counts struct {
 	Values   int   `json:"values"`
 	Counters int   `json:"counters"`
-	Expiring int   `json:"expiring"` // values that expire
-	Bytes    int64 `json:"bytes"`    // about what a log takes that has each value once
+	Expiring int   `json:"expiring"` // values that have an expiry
+	Bytes    int64 `json:"bytes"`    // approximate size of a fully compacted changelog
 }
 
-// New returns an empty store. Seed is random, and the same for as long as the log lives. Values, which stores of one core
-// share, keeps those used last. A volatile store has no log from which the others could be read.
+// New returns an empty store. seed must be random and must stay the same for the life of the
+// changelog. The stores of one core share values. A volatile store has no changelog on disk, so it
+// loses the values that are evicted from memory.
 func New(seed uint64, values *Values, volatile bool) *Store {
 	s := &Store{directory: directory{seeds: seedsOf(seed)}, values: values, volatile: volatile}
 	values.join(s)
 	return s
 }
 
-// Close gives the memory back.
+// Close releases the store's memory. The store must not be used afterwards.
 func (s *Store) Close() {
 	for _, u := range s.pending[s.head:] {
 		s.unpin(u.held)
@@ -63,22 +67,26 @@ func (s *Store) Close() {
 	*s = Store{}
 }
 
-// Counts returns what there is, with changes that are not committed.
+// Counts returns the store's totals, including uncommitted changes.
 func (s *Store) Counts() Counts { return s.counts }
 
-// Memory returns the bytes that keys take. They never make room for others.
+// Memory returns the bytes that the keys and their metadata use. Unlike values, keys are never
+// evicted.
 func (s *Store) Memory() int64 { return s.memory() + int64(cap(s.pending))*undoBytes }
 
+// undoBytes is the approximate size of an undo.
 const undoBytes = 128
 
-// MaxMemory is the most that the keys of one store may take.
+// MaxKeyMemoryBytes (14 GiB) is the largest Memory that a store supports. It follows from the
+// 32-bit arena references.
 const MaxMemory = blockBytes << 16 * 7 / 8
 
-// Apply takes up the change at an offset.
+// Apply applies the encoded change at the given changelog offset and records how to undo it. A
+// malformed change marks all keys as possibly stale.
 func (s *Store) Apply(at record.Offset, b []byte) {
 	var c Change
 	if !c.Parse(at, b) {
-		for i := range Parts { // nobody knows which key it was
+		for i := range Parts { // the affected key is unknown
 			s.Lose(i, at)
 		}
 		return
@@ -94,7 +102,8 @@ func (s *Store) Apply(at record.Offset, b []byte) {
 	case c.Op == Put:
 		now.size, now.expires = uint32(len(c.Value)), c.Expires
 		if !c.Copied && len(c.Value) > 0 {
-			u.held = s.values.add(s.number, tag, c.Value) // before the key is looked up: it may change other entries
+			// Add the value before looking up the key, because eviction may modify other entries.
+			u.held = s.values.add(s.number, tag, c.Value)
 			s.values.blocks[u.held>>16].pins++
 			now.held = u.held
 		}
@@ -121,7 +130,7 @@ func flag(set bool, bit uint8) uint8 {
 	return 0
 }
 
-// set gives the entry of a slot another state.
+// set replaces the metadata of the key in slot i of t and updates the counts.
 func (s *Store) set(t *table, i int, old, now state) {
 	slot := &t.slots[i]
 	entry := s.at(slot.ref)
@@ -131,9 +140,10 @@ func (s *Store) set(t *table, i int, old, now state) {
 	s.count(now, len(keyOf(entry)), 1)
 }
 
-// logOverhead is about what a change takes in a log besides key and value.
+// logOverheadBytes is the approximate size of a change in the log, excluding its key and value.
 const logOverhead = 24
 
+// count adjusts the totals for adding (n is 1) or removing (n is -1) an entry.
 func (s *Store) count(e state, key, n int) {
 	switch {
 	case e.flags&(isAbsent|isGone) != 0:
@@ -148,7 +158,7 @@ func (s *Store) count(e state, key, n int) {
 	}
 }
 
-// drop takes the key of a slot out.
+// drop removes the key in slot i of t and updates the counts.
 func (s *Store) drop(t *table, i int, old state) {
 	s.count(old, len(keyOf(s.at(t.slots[i].ref))), -1)
 	s.remove(t, i)
@@ -160,7 +170,8 @@ func (s *Store) unpin(held uint32) {
 	}
 }
 
-// Commit says that the changes below an offset stand.
+// Commit marks the changes below the changelog offset upTo as durable. It calls OnCommitted for
+// them and removes the keys that they deleted.
 func (s *Store) Commit(upTo record.Offset) {
 	s.committed = max(s.committed, upTo)
 	for ; s.head < len(s.pending) && s.pending[s.head].at < upTo; s.head++ {
@@ -173,19 +184,27 @@ func (s *Store) Commit(upTo record.Offset) {
 			continue
 		}
 		t, i := s.slotOf(u.tag, u.ref)
-		if e := load(s.at(u.ref), 0); e.at == u.at { // else the key has been written again
+		// otherwise a later change has written the key again
+		if e := load(s.at(u.ref), 0); e.at == u.at {
 			s.drop(t, i, e)
 		}
 	}
 	if s.head == len(s.pending) {
-		s.pending, s.head = s.pending[:0], 0
+		s.pending = s.pending[:0]
+		s.head = 0
 	} else if s.head > len(s.pending)/2 {
-		s.pending, s.head = s.pending[:copy(s.pending, s.pending[s.head:])], 0
+		n := copy(s.pending, s.pending[s.head:])
+		s.pending = s.pending[:n]
+		s.head = 0
 	}
 }
 
+// changeOf reconstructs the change that an undo belongs to.
 func (s *Store) changeOf(u *undo) *Change {
-	c := &Change{At: u.at, Op: Put, Key: keyOf(s.at(u.ref)), Version: u.now.version, Expires: u.now.expires, Sum: u.now.sum}
+	c := &Change{
+		At: u.at, Op: Put, Key: keyOf(s.at(u.ref)),
+		Version: u.now.version, Expires: u.now.expires, Sum: u.now.sum,
+	}
 	switch {
 	case u.now.flags&isCounter != 0:
 		c.Op = SetSum
@@ -197,7 +216,7 @@ func (s *Store) changeOf(u *undo) *Change {
 	return c
 }
 
-// Rollback undoes the changes from an offset on, the newest first.
+// Rollback undoes the uncommitted changes at and above the changelog offset from, newest first.
 func (s *Store) Rollback(from record.Offset) {
 	for n := len(s.pending); n > s.head && s.pending[n-1].at >= from; n-- {
 		u := &s.pending[n-1]
@@ -207,7 +226,7 @@ func (s *Store) Rollback(from record.Offset) {
 			s.drop(t, i, u.now)
 		} else {
 			if u.old.at < s.committed || u.old.flags&isCopied != 0 {
-				u.old.held = 0 // nothing has kept it in its place
+				u.old.held = 0 // the old value was not pinned and may have been evicted
 			}
 			s.set(t, i, u.now, u.old)
 		}
@@ -215,26 +234,28 @@ func (s *Store) Rollback(from record.Offset) {
 	}
 }
 
-// An Entry is what a store knows of a key.
+// An Entry is the result of looking up a key.
 type Entry struct {
-	Found    bool          // there is a value that has not expired, or a counter
-	Doubtful bool          // changes to the key may be lost: nothing else here can be relied upon
-	At       record.Offset // of the change that has the value's bytes, or of the delete that is not committed
+	Found    bool          // the key has an unexpired value or a counter
+	Doubtful bool          // changes to the key may have been lost, so the entry is unreliable
+	At       record.Offset // changelog offset of the value, or of an uncommitted delete
 	Version  record.Offset
-	Expires  int64 // milliseconds since 1970; 0 is never
+	Expires  int64 // Unix milliseconds; 0 means never
 	Size     int
-	Sum      int64 // of a counter
+	Sum      int64 // the value of a counter
 
-	// Wait is the end of what must be committed before anybody may learn of the entry; 0 when all is.
+	// WaitOffset is the offset up to which the changelog must be committed before a client may see
+	// this entry. It is 0 if the entry is committed.
 	Wait record.Offset
 
 	held uint32
 }
 
-// Committed reports that the change at an offset is.
+// Committed reports whether the change at the given offset is committed.
 func (s *Store) Committed(at record.Offset) bool { return at < s.committed }
 
-// Look returns what there is under a key at a time in milliseconds since 1970.
+// Lookup returns the counter or the value entry of a key. now is the current time in Unix
+// milliseconds.
 func (s *Store) Look(counter bool, key []byte, now int64) Entry {
 	tag := s.hash(counter, key)
 	t, i, found := s.find(tag, counter, key)
@@ -251,14 +272,15 @@ func (s *Store) entry(slot slot, now int64) Entry {
 		Doubtful: e.flags&isDoubtful != 0,
 		At:       e.at, Version: e.version, Expires: e.expires, Size: int(e.size), Sum: e.sum, held: e.held,
 	}
-	if e.at >= s.committed && e.flags&isCopied == 0 { // only what is committed is copied
+	// compaction rewrites only committed values
+	if e.at >= s.committed && e.flags&isCopied == 0 {
 		found.Wait = e.at + 1
 	}
 	return found
 }
 
-// Value returns the value of an entry that was just looked up, when it is in memory. It is valid until the store
-// changes.
+// Value returns the value of an entry that was just looked up. ok is false if the value is not in
+// memory and must be read from the changelog. The slice is valid until the store changes.
 func (s *Store) Value(e *Entry) (value []byte, ok bool) {
 	if e.held == 0 {
 		return nil, e.Size == 0
@@ -266,7 +288,8 @@ func (s *Store) Value(e *Entry) (value []byte, ok bool) {
 	return s.values.get(e.held), true
 }
 
-// Keep takes a value into memory that was read from the log at an offset.
+// CacheValue keeps in memory a value that the caller has read from the given changelog offset. It
+// does nothing if the key has changed since.
 func (s *Store) Keep(key []byte, at record.Offset, value []byte) {
 	tag := s.hash(false, key)
 	t, i, found := s.find(tag, false, key)
@@ -279,7 +302,8 @@ func (s *Store) Keep(key []byte, at record.Offset, value []byte) {
 	}
 }
 
-// evict is told that a value leaves its place in memory. One that was read goes to the newest block if there is room.
+// evict is called when the ValueCache frees the block of a value. A value that has been read gets a
+// second chance: it moves to the newest block if that block is less than half full.
 func (s *Store) evict(tag, held uint32, value []byte, read bool) {
 	if len(s.tables) == 0 {
 		return
@@ -297,7 +321,7 @@ func (s *Store) evict(tag, held uint32, value []byte, read bool) {
 		} else if s.volatile {
 			e := load(entry, slot.due)
 			gone := e
-			gone.expires = 1000 // long ago
+			gone.expires = 1000 // one second after the epoch
 			s.set(t, i, e, gone)
 			s.OnEvicted()
 		}
@@ -306,8 +330,8 @@ func (s *Store) evict(tag, held uint32, value []byte, read bool) {
 	}
 }
 
-// Copy returns the change that writes a live value again, given the one that compaction has read; false when that one
-// is not needed any more.
+// Rewrite is called by compaction for a change that it is about to trim. If c still holds the key's
+// current value, Rewrite returns a change that writes the value again. Otherwise live is false.
 func (s *Store) Copy(c *Change) (copied Change, live bool) {
 	if c.Op != Put {
 		return Change{}, false
@@ -326,9 +350,10 @@ func (s *Store) Copy(c *Change) (copied Change, live bool) {
 	}, true
 }
 
-// Expired appends the keys of up to most values that have expired to dst, as records, and returns where to go on: place
-// is 0 at first, and 1<<32 at the end. Soonest is when the next one of those looked at expires, in seconds since 1970;
-// never later.
+// Expired appends to dst, encoded as records, the keys of values that have expired at now (Unix
+// milliseconds). It stops after the table in which it reaches limit keys. cursor is 0 for the first
+// call, and next is the cursor for the following call, or 1<<32 at the end. earliest is a lower
+// bound, in Unix seconds, on the next expiry in the tables that were examined.
 func (s *Store) Expired(dst []byte, place uint64, now int64, most int) (keys []byte, next uint64, soonest int64) {
 	next, soonest = 1<<32, never
 	for after, t := range s.from(place) {
@@ -356,9 +381,10 @@ func (s *Store) Expired(dst []byte, place uint64, now int64, most int) (keys []b
 	return dst, next, soonest
 }
 
-// Walk calls visit for the values whose keys begin with a prefix and that have not expired, in no order, until it has
-// looked at so many keys. It returns where to go on: place is 0 at first, and 1<<32 at the end. Whoever comes back finds
-// each key that was there all the time exactly once, whatever has changed meanwhile. Visit may not change the store.
+// Scan calls visit, in hash order, for each unexpired value whose key starts with prefix. It stops
+// after it has examined about maxKeys keys. cursor is 0 for the first call, and next is the cursor
+// for the following call, or 1<<32 at the end. A key that exists throughout the scan is visited
+// exactly once, even if the store changes between calls. visit must not modify the store.
 func (s *Store) Walk(place uint64, prefix []byte, now int64, keys int, visit func(key []byte, e Entry)) (next uint64) {
 	for next, t := range s.from(place) {
 		s.fetch(t)
@@ -374,17 +400,19 @@ func (s *Store) Walk(place uint64, prefix []byte, now int64, keys int, visit fun
 				visit(keyOf(entry), e)
 			}
 		}
-		if keys -= t.n; keys <= 0 {
+		keys -= t.n
+		if keys <= 0 {
 			return next
 		}
 	}
 	return 1 << 32
 }
 
-// tidySteps is how many keys a change moves at most while a block is emptied.
+// defragSteps is the number of arena entries that defragmentation examines per change.
 const tidySteps = 4
 
-// tidy goes on with emptying a block that has many dead bytes, or begins with one.
+// defragment moves a few live entries out of a sparsely used arena block, so that the block can be
+// released.
 func (s *Store) tidy() {
 	if s.emptied == 0 {
 		number, ok := s.victim()
@@ -396,7 +424,7 @@ func (s *Store) tidy() {
 	for range tidySteps {
 		buf := s.blocks[s.emptying].buf
 		if s.emptied == 0 || int(s.emptied) >= len(buf) {
-			s.emptied = 0 // keys with changes that are not committed have stayed, and the block with them
+			s.emptied = 0 // entries with uncommitted changes remain and keep the block alive
 			return
 		}
 		entry := buf[s.emptied:]
@@ -415,7 +443,7 @@ func (s *Store) tidy() {
 	}
 }
 
-// String names the store's size in panics and tests.
+// String summarizes the store's size for debugging.
 func (s *Store) String() string {
 	return fmt.Sprintf("%d values, %d counters, %d bytes", s.counts.Values, s.counts.Counters, s.memory())
 }

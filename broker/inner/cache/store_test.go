@@ -11,16 +11,17 @@ import (
 	"felix/wal/record"
 )
 
-// A history is a log with its store, as replicate keeps them, and what a map says about the same changes.
+// A history is a changelog with its store, maintained as package shard does, and a model of the
+// expected state.
 type history struct {
 	t         *testing.T
-	log       [][]byte // by offset; those below start may not be read
+	log       [][]byte // indexed by offset; changes below start have been trimmed
 	start     record.Offset
 	committed record.Offset
 	store     *Store
 	values    *Values
 	parts     [Parts]savedPart
-	heard     map[string]known // from OnCommitted alone
+	heard     map[string]known // built only from OnCommitted
 }
 
 type savedPart struct {
@@ -28,7 +29,7 @@ type savedPart struct {
 	data []byte
 }
 
-// known is what a map has under a key. Keys of counters begin with "+".
+// A modelValue is the model's state of a key. The keys of counters start with "+".
 type known struct {
 	version record.Offset
 	expires int64
@@ -69,7 +70,7 @@ func (h *history) commit(upTo record.Offset) {
 	h.store.Commit(upTo)
 }
 
-// compact copies what is live below an offset and moves the start there.
+// compact rewrites the live values below an offset and trims the log to that offset.
 func (h *history) compact(below record.Offset) {
 	below = min(below, h.committed)
 	for at := h.start; at < below; at++ {
@@ -113,7 +114,7 @@ func (h *history) restart() {
 	h.heard = h.state()
 }
 
-// known reads an entry's value, from memory or from the log.
+// readValue returns an entry's value from memory or from the log.
 func (h *history) known(e Entry) known {
 	value, ok := h.store.Value(&e)
 	if !ok {
@@ -126,7 +127,7 @@ func (h *history) known(e Entry) known {
 	return known{e.Version, e.Expires, string(value)}
 }
 
-// state is all that the store has, found by walking.
+// state returns the contents of the store, as found by a scan.
 func (h *history) state() map[string]known {
 	got := map[string]known{}
 	for place := uint64(0); place < 1<<32; {
@@ -140,7 +141,7 @@ func (h *history) state() map[string]known {
 	return got
 }
 
-// check compares the store with the changes that a log from its very beginning has.
+// check compares the store with the result of applying the complete log to a map.
 func (h *history) check(log [][]byte) {
 	h.t.Helper()
 	want := map[string]known{}
@@ -249,7 +250,7 @@ func TestManyKeys(t *testing.T) {
 		note(Change{Op: Put, Key: key(i), Value: []byte("some value")})
 	}
 	again := New(3, NewValues(0), false)
-	for part := range Parts { // which begin and end within tables
+	for part := range Parts { // partitions start and end in the middle of tables
 		if err := again.RestorePartition(part, s.AppendPartition(nil, part)); err != nil {
 			t.Fatal(err)
 		}
@@ -278,7 +279,7 @@ func TestManyKeys(t *testing.T) {
 	}
 }
 
-// TestExpired deletes what has expired, and nothing else, however often it is asked.
+// TestExpired checks that Expired returns exactly the expired keys on every call.
 func TestExpired(t *testing.T) {
 	s := New(1, NewValues(0), false)
 	at := record.Offset(0)
@@ -315,7 +316,7 @@ func TestExpired(t *testing.T) {
 	}
 }
 
-// TestVolatile has a store without a log let values expire that its memory gives up.
+// TestVolatile checks that the evicted values of a volatile store expire.
 func TestVolatile(t *testing.T) {
 	s := New(1, NewValues(1<<20), true)
 	evicted := 0
@@ -335,7 +336,8 @@ func TestVolatile(t *testing.T) {
 	}
 }
 
-// TestLose makes keys doubtful that a hole may have changed, until they are written.
+// TestLose checks that keys with possibly lost changes are reported as stale until they are written
+// again.
 func TestLose(t *testing.T) {
 	s := New(5, NewValues(0), false)
 	for i := range 1000 {
@@ -363,7 +365,7 @@ func TestLose(t *testing.T) {
 			e := s.Look(false, key, 0)
 			covered := partOf(s.hash(false, key))%2 == 0
 			if want := !covered && i != 1 && i != 2; e.Doubtful != want || e.Found != (i < 1000 && i != 2) {
-				t.Fatalf("key %d: %+v, doubtful should be %v", i, e, want)
+				t.Fatalf("key %d: %+v, want PossiblyStale %v", i, e, want)
 			}
 			if e.Doubtful {
 				doubtful++
@@ -373,7 +375,7 @@ func TestLose(t *testing.T) {
 			t.Errorf("a key that was deleted since: %+v", e)
 		}
 		if doubtful < 800 || doubtful > 1200 {
-			t.Errorf("%d of 2000 keys are doubtful, want about half", doubtful)
+			t.Errorf("%d of 2000 keys are possibly stale, want about half", doubtful)
 		}
 	}
 	check(restored)
@@ -386,7 +388,7 @@ func TestLose(t *testing.T) {
 	check(again)
 }
 
-// TestWait says what an answer waits for: the newest change of its key, and no other.
+// TestWaitOffset checks that a read waits for the newest change of its key and for no other change.
 func TestWait(t *testing.T) {
 	s := New(1, NewValues(0), false)
 	apply := func(at record.Offset, c Change) { s.Apply(at, c.Append(nil)) }
@@ -404,7 +406,7 @@ func TestWait(t *testing.T) {
 	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, Copied: true})
 	wait("a", 0)
 	apply(2, Change{Op: Delete, Key: []byte("a")})
-	wait("a", 3) // nobody may hear that it is gone before it is
+	wait("a", 3) // a delete must not be visible before it is committed
 	s.Commit(3)
 	wait("a", 0)
 }
@@ -438,7 +440,7 @@ func TestChange(t *testing.T) {
 	}
 }
 
-// FuzzRestorePart restores whatever it is given whole, or not at all.
+// FuzzRestorePartition checks that a snapshot is restored either completely or not at all.
 func FuzzRestorePart(f *testing.F) {
 	s := New(1, NewValues(0), false)
 	for i := range 300 {

@@ -1,37 +1,40 @@
 package cache
 
-// Values is memory for the values of a core's stores. It keeps what was put or read last within a budget, in blocks
-// without pointers, the oldest of which makes room:
+// A ValueCache keeps the recently written or read values of a core's stores in memory, within a
+// budget. It appends values to blocks that contain no pointers and evicts the oldest block first. A
+// value that has been read since it was added moves to the newest block instead, while that block
+// is less than half full.
 //
-//	u32 store, u32 tag of the key, u32 bytes, u32 1 once it was read again; the value; up to 3 bytes
+// Each value is stored in this layout and padded to a multiple of 4 bytes:
 //
-// A value that was read since it came into its block goes on to the newest one, as long as half of that stays free.
+//	u32 store number, u32 tag of the key, u32 length, u32 1 if it has been read, value
 type Values struct {
 	budget int64
 	bytes  int64
 	blocks []valueBlock
-	free   []uint32 // numbers of blocks that are gone
-	order  []uint32 // numbers of blocks, the oldest first
+	free   []uint32 // numbers of released blocks
+	order  []uint32 // numbers of the blocks in use, oldest first
 	last   uint32   // the block that is being filled
-	spare  []byte   // memory of the last block that was emptied
-	stores []*Store // by number; nil for those that have left
-	left   []uint32 // their numbers
+	spare  []byte   // the buffer of the last released block, for reuse
+	stores []*Store // indexed by store number; nil for closed stores
+	left   []uint32 // numbers of closed stores
 }
 
 type valueBlock struct {
 	buf  []byte
-	pins int // changes that are not committed, whose values lie here: the block stays
+	pins int // number of uncommitted values, which prevent eviction
 }
 
 const (
 	valueHead = 16
-	// largeValue is the size from which a value has a block of its own.
+	// largeValueBytes is the size above which a value gets its own block.
 	largeValue = blockBytes / 4
-	// MaxValuesBytes is the largest budget: so many blocks have numbers.
+	// MaxValueCacheBytes is the largest budget. It follows from the 16-bit block numbers.
 	MaxValuesBytes = blockBytes << 16
 )
 
-// NewValues returns memory that grows up to a budget, which only values exceed that are not committed.
+// NewValueCache returns a cache that grows up to budgetBytes. Only uncommitted values, which cannot
+// be evicted, make it exceed the budget.
 func NewValues(budgetBytes int64) *Values {
 	return &Values{budget: min(budgetBytes, MaxValuesBytes-1<<30)}
 }
@@ -39,10 +42,11 @@ func NewValues(budgetBytes int64) *Values {
 // Bytes returns the memory in use.
 func (v *Values) Bytes() int64 { return v.bytes }
 
-// join gives a store its number.
+// register assigns a number to a store.
 func (v *Values) join(s *Store) {
 	if n := len(v.left); n > 0 {
-		s.number, v.left = v.left[n-1], v.left[:n-1]
+		s.number = v.left[n-1]
+		v.left = v.left[:n-1]
 		v.stores[s.number] = s
 		return
 	}
@@ -57,14 +61,15 @@ func (v *Values) leave(s *Store) {
 
 func (v *Values) at(held uint32) []byte { return v.blocks[held>>16].buf[held&0xFFFF<<2:] }
 
-// get returns a value, and notes that it was read.
+// get returns a value and marks it as read.
 func (v *Values) get(held uint32) []byte {
 	head := v.at(held)
 	head[12] = 1
 	return head[valueHead : valueHead+int(le.Uint32(head[8:]))]
 }
 
-// add copies a value and returns where it is. The caller tells the key's entry.
+// add copies a value into the cache and returns its reference, which the caller stores in the key's
+// entry. It may evict other values.
 func (v *Values) add(store, tag uint32, value []byte) (held uint32) {
 	n := (valueHead + len(value) + 3) &^ 3
 	number := v.last
@@ -88,9 +93,11 @@ func (v *Values) add(store, tag uint32, value []byte) (held uint32) {
 	return number<<16 | uint32(from>>2)
 }
 
+// newBlock allocates a block of size bytes and returns its number.
 func (v *Values) open(size int) (number uint32) {
 	if n := len(v.free); n > 0 {
-		number, v.free = v.free[n-1], v.free[:n-1]
+		number = v.free[n-1]
+		v.free = v.free[:n-1]
 	} else {
 		number = uint32(len(v.blocks))
 		v.blocks = append(v.blocks, valueBlock{})
@@ -107,8 +114,8 @@ func (v *Values) open(size int) (number uint32) {
 	return number
 }
 
-// trim gives up the oldest blocks beyond the budget, but for the newest and for those with values that are not
-// committed.
+// trim evicts the oldest blocks while the cache is over budget. It stops at the newest block and at
+// a block with uncommitted values.
 func (v *Values) trim(newest uint32) {
 	for v.bytes > v.budget {
 		number := v.order[0]
@@ -117,7 +124,7 @@ func (v *Values) trim(newest uint32) {
 			return
 		}
 		v.order = v.order[1:]
-		if number == v.last { // it is older than a large value, and still being filled
+		if number == v.last { // still being filled, although it is older than a large value
 			v.order = append(v.order, number)
 			continue
 		}
@@ -138,7 +145,7 @@ func (v *Values) trim(newest uint32) {
 	}
 }
 
-// fits reports that n bytes fit into the first one of so many parts of the block that is being filled.
+// fits reports whether n more bytes fit into the first 1/divisor of the block that is being filled.
 func (v *Values) fits(n, parts int) bool {
 	if len(v.blocks) == 0 || n > largeValue {
 		return false

@@ -85,8 +85,8 @@ func (g *Group) AppendLease(dst []byte, runs []Run, c Claim) []byte {
 // AppendRelease appends a change that ends the lease on r and sets its attempt count to r.Attempts.
 // The records become available at due, or immediately if due is 0.
 func (g *Group) AppendRelease(dst []byte, r Run, due int64) []byte {
-	return g.appendChange(dst, opRelease, uint64(r.From), uint64(r.To-r.From), uint64(r.Attempts), uint64(r.CopyOffset), r.Delivery,
-		uint64(due))
+	return g.appendChange(dst, opRelease, uint64(r.From), uint64(r.To-r.From),
+		uint64(r.Attempts), uint64(r.CopyOffset), r.Delivery, uint64(due))
 }
 
 // AppendReturn is like AppendRelease for a single record, but its last delivery does not count as
@@ -147,8 +147,9 @@ func (g *Group) AppendLose(dst []byte, from, to record.Offset, includeCopied boo
 	if from <= next {
 		next = max(next, to)
 	}
-	return g.appendChange(dst, opLose, uint64(from), uint64(to), copies, uint64(next), g.Lost+g.CountLost(from, to, includeCopied),
-		g.Skipped+recordsBetween(g.Next, next))
+	lost := g.Lost + g.CountLost(from, to, includeCopied)
+	skipped := g.Skipped + recordsBetween(g.Next, next)
+	return g.appendChange(dst, opLose, uint64(from), uint64(to), copies, uint64(next), lost, skipped)
 }
 
 // recordsBetween returns the number of records in [from, to). It returns 0 if the range spans an

@@ -204,9 +204,10 @@ func (g *Group) Exhausted(dst []record.Offset, max int) []record.Offset {
 	if g.inFlight.counts[exhausted] == 0 {
 		return dst
 	}
-	for e, i := g.inFlight.next(exhausted, exhausted, 0); e.state == exhausted && max > 0; e, i = g.inFlight.next(exhausted, exhausted, i+1) {
+	e, i := g.inFlight.next(exhausted, exhausted, 0)
+	for ; e.state == exhausted && max > 0; max-- {
 		dst = append(dst, e.offset)
-		max--
+		e, i = g.inFlight.next(exhausted, exhausted, i+1)
 	}
 	return dst
 }

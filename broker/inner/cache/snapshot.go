@@ -8,22 +8,25 @@ import (
 	"felix/wal/record"
 )
 
-// Parts is how many parts the snapshot of a store has. Each has the keys of one range of tags. The number never changes.
+// Partitions is the number of partitions in a store's snapshot. Each partition covers one range of
+// tags. The number is part of the on-disk format.
 const Parts = 120
 
 const partVersion = 1
 
 func partOf(tag uint32) int { return int(uint64(tag) * Parts >> 32) }
 
-// PartOf returns the part of the snapshot that has what a change is about.
+// PartitionOf returns the snapshot partition of the key that c changes.
 func (s *Store) PartOf(c *Change) int { return partOf(s.hash(c.Op == SetSum, c.Key)) }
 
-// AppendPartition appends the snapshot of a part to dst: what is committed. Nothing means that the part is empty.
+// AppendPartition appends the committed state of a partition to dst. It appends nothing for an
+// empty partition.
 //
-//	u8 version  u8 1 when keys that are missing are doubtful
-//	entries:  uvarint key bytes, key, u8 flags, uvarint at, uvarint version, varint sum or uvarint expires, uvarint size
+//	header  u8 format version, u8 1 if the partition is possibly stale
+//	entry   uvarint key length, key, u8 flags, uvarint offset, uvarint version,
+//	        and either a varint sum, or a uvarint expiry and a uvarint size
 func (s *Store) AppendPartition(dst []byte, number int) []byte {
-	first := make(map[uint32]*undo) // by ref: the oldest change of a key that is not committed
+	first := make(map[uint32]*undo) // the oldest uncommitted change of each key, by ref
 	for i := len(s.pending) - 1; i >= s.head; i-- {
 		if u := &s.pending[i]; partOf(u.tag) == number {
 			first[u.ref] = u
@@ -68,13 +71,14 @@ func (s *Store) AppendPartition(dst []byte, number int) []byte {
 	return dst
 }
 
-// firstOf returns the first place of a part among all tags.
+// firstTagOf returns the lowest tag of a partition.
 func firstOf(number int) uint64 { return (uint64(number)<<32 + Parts - 1) / Parts }
 
-var errSnapshot = errors.New("the snapshot of keys does not parse")
+var errSnapshot = errors.New("malformed cache snapshot")
 
-// RestorePartition takes up the snapshot of a part, before changes of that part are applied. After an error the store has
-// nothing of it.
+// RestorePartition loads a snapshot that AppendPartition encoded. It must be called before any
+// change to that partition is applied. If the snapshot is malformed, it returns an error and loads
+// nothing.
 func (s *Store) RestorePartition(number int, snapshot []byte) error {
 	if len(snapshot) == 0 {
 		return nil
@@ -94,7 +98,8 @@ func (s *Store) RestorePartition(number int, snapshot []byte) error {
 	return nil
 }
 
-// parse calls take with every entry of a snapshot. It returns false when the rest does not parse.
+// parseEntries calls visit for each entry of a snapshot. It returns false when it reaches a
+// malformed entry.
 func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e state)) bool {
 	bad := false
 	uvarint := func() uint64 {
@@ -123,7 +128,8 @@ func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e 
 			e.sum, b = sum, b[n:]
 		} else {
 			e.expires, e.size = int64(uvarint()), uint32(uvarint())
-			bad = bad || e.expires != 0 && (e.expires < 1000 || e.expires/1000 > math.MaxUint32) // no slot holds that second
+			// The expiry second must be nonzero and fit into a slot.
+			bad = bad || e.expires != 0 && (e.expires < 1000 || e.expires/1000 > math.MaxUint32)
 		}
 		tag := s.hash(e.flags&isCounter != 0, key)
 		if bad || e.flags&^(isCounter|isGone|isDoubtful) != 0 || partOf(tag) != number {
@@ -134,8 +140,9 @@ func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e 
 	return true
 }
 
-// Lose says that changes of a part cannot be read. Every key of it is doubtful until it is written again, also those
-// that seem to be absent. It is called between the changes in front and those behind.
+// Lose records that some changes of a partition are unreadable. Every key of the partition,
+// including absent keys, is then reported as possibly stale until it is written again. During
+// replay, it must be called at the position of the lost changes.
 func (s *Store) Lose(number int, _ record.Offset) {
 	s.doubtful[number] = true
 	for next, t := range s.from(firstOf(number)) {

@@ -1,0 +1,69 @@
+package cache
+
+import (
+	goflag "flag"
+	"fmt"
+	"math"
+	"os"
+	"reflect"
+	"strings"
+	"testing"
+)
+
+var update = goflag.Bool("update", false, "rewrite the golden files in testdata")
+
+// TestStoredFormat compares the encoding of every kind of change, and of a snapshot, with a golden
+// file. The file also fixes the hash function, which determines the partition of a key. A difference
+// means that stored data needs a new format version.
+func TestStoredFormat(t *testing.T) {
+	const path, seed = "testdata/format.txt", 42
+	changes := []Change{
+		{At: 1, Version: 1, Op: Put, Key: []byte("plain"), Value: []byte("value")},
+		{At: 2, Version: 2, Op: Put, Key: []byte("expiring"), Value: []byte("v"), Expires: 5123},
+		{At: 3, Version: 3, Op: SetSum, Key: []byte("counter"), Sum: -7},
+		{At: 4, Version: 4, Op: Delete, Key: []byte("deleted")},
+		{
+			At: 5, Version: 1, HasVersion: true, Op: Put, Key: []byte("a key of more than 16 bytes"),
+			Value: []byte("v"), Copied: true, Doubtful: true,
+		},
+	}
+	store := New(seed, NewValues(1<<20), false)
+	var got strings.Builder
+	for _, c := range changes {
+		encoded := c.Append(nil)
+		var decoded Change
+		if !decoded.Parse(c.At, encoded) || !reflect.DeepEqual(decoded, c) {
+			t.Errorf("%+v decodes to %+v", c, decoded)
+		}
+		fmt.Fprintf(&got, "change of %q in partition %d: %x\n", c.Key, store.PartOf(&c), encoded)
+		store.Apply(c.At, encoded)
+	}
+	store.Commit(math.MaxUint64)
+
+	restored := New(seed, NewValues(1<<20), false)
+	for partition := range Parts {
+		snapshot := store.AppendPartition(nil, partition)
+		if len(snapshot) > 0 {
+			fmt.Fprintf(&got, "snapshot of partition %d: %x\n", partition, snapshot)
+		}
+		if err := restored.RestorePartition(partition, snapshot); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if restored.Counts() != store.Counts() {
+		t.Errorf("restored %+v, want %+v", restored.Counts(), store.Counts())
+	}
+
+	if *update {
+		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got.String() != string(want) {
+		t.Errorf("the stored format changed:\n%s\nwant\n%s", &got, want)
+	}
+}

@@ -1,0 +1,78 @@
+package queue
+
+import (
+	"flag"
+	"fmt"
+	"math"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/wal/record"
+)
+
+var update = flag.Bool("update", false, "rewrite the golden files in testdata")
+
+// TestStoredFormat compares the encoding of every kind of change, and of a checkpoint, with a golden
+// file. A difference means that stored data needs a new format version.
+func TestStoredFormat(t *testing.T) {
+	const path = "testdata/format.txt"
+	state := New(maxAttempts)
+	g := state.NewGroup("billing", 0)
+	var got strings.Builder
+	offset := record.Offset(1)
+	apply := func(name string, change []byte) {
+		t.Helper()
+		if err := CheckChange(change); err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		fmt.Fprintf(&got, "%s: %x\n", name, change)
+		state.Apply(offset, change)
+		offset++
+		g = state.Group("billing")
+	}
+	dead := &DeadRecord{
+		Offset: 2, Attempts: 3, Reason: ReasonRejected, DeadLetteredMicros: 900, AppendedMicros: 800,
+		Key: []byte("key"), Publisher: "shop", Attributed: true, Payload: []byte("payload"),
+	}
+	lease := Claim{Member: 8, Due: 2000, Delivery: 12, Mode: Unstarted | Backoff}
+
+	apply("config", g.AppendConfig(nil, &Config{MaxInFlight: 64, RetryDelays: []time.Duration{time.Second}}))
+	apply("claim", g.AppendClaim(nil, []Run{{From: 0, To: 4, Attempts: 1}}, 7, 1000, 11))
+	apply("lease", g.AppendLease(nil, []Run{{From: 4, To: 6, Attempts: 1}}, lease))
+	apply("release", g.AppendRelease(nil, Run{From: 0, To: 1, Attempts: 1, Delivery: 11}, 3000))
+	apply("settle", g.AppendSettle(nil, 1, 2))
+	apply("dead letter", g.AppendDeadLetter(nil, dead))
+	apply("relocate", g.AppendRelocate(nil, dead))
+	apply("lose", g.AppendLose(nil, 5, 9, true))
+
+	state.Commit(math.MaxUint64)
+	checkpoint := state.AppendPartition(nil, g.Partition)
+	fmt.Fprintf(&got, "checkpoint of partition %d: %x\n", g.Partition, checkpoint)
+	restored := New(maxAttempts)
+	if err := restored.RestorePartition(g.Partition, checkpoint); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := show(view(restored, 0), 0), show(view(state, 0), 0); got != want {
+		t.Errorf("the restored groups are\n%swant\n%s", got, want)
+	}
+
+	apply("redrive", g.AppendRedrive(nil, 2))
+	apply("discard", g.AppendDiscard(nil, 2))
+	apply("seek", g.AppendSeek(nil, 300))
+	apply("delete", g.AppendDelete(nil))
+
+	if *update {
+		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got.String() != string(want) {
+		t.Errorf("the stored format changed:\n%s\nwant\n%s", &got, want)
+	}
+}
