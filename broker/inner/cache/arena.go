@@ -24,7 +24,7 @@ type arena struct {
 
 	// Defragmentation moves the live entries out of defragBlock, a few at a time. defragPosition is
 	// the next position in that block, or 0 if no block is being defragmented.
-	emptying, emptied uint32
+	defragBlock, defragPosition uint32
 }
 
 type block struct {
@@ -33,42 +33,44 @@ type block struct {
 }
 
 const (
-	blockBytes = 256 << 10 // the range of a ref's 16-bit position
-	blockStart = 4         // the first 4 bytes are unused, so that no ref is 0
-	entryHead  = 26
+	blockBytes       = 256 << 10 // the range of a ref's 16-bit position
+	blockStart       = 4         // the first 4 bytes are unused, so that no ref is 0
+	entryHeaderBytes = 26
 )
 
 // Flags of an entry. Snapshots store them, so the values must not change.
 const (
-	isCounter  = 0x01
-	isGone     = 0x02 // a tombstone; kept until it is committed, or while its partition is possibly stale
-	isCopied   = 0x04 // the last change was written by compaction
-	isDoubtful = 0x08 // a later change to the key may have been lost
-	isFree     = 0x10 // the entry was removed and no slot refers to it
-	isAbsent   = 0x20 // used only in undos: the key did not exist before the change
+	isCounter       = 0x01
+	isDeleted       = 0x02 // a tombstone; kept until it is committed, or while its partition is possibly stale
+	isRewritten     = 0x04 // the last change was written by compaction
+	isPossiblyStale = 0x08 // a later change to the key may have been lost
+	isFree          = 0x10 // the entry was removed and no slot refers to it
+	isAbsent        = 0x20 // used only in undos: the key did not exist before the change
 )
 
 // A metadata is the decoded form of an arena entry, without the key.
-type state struct {
-	at, version record.Offset
-	expires     int64
-	sum         int64  // the value of a counter
-	size, held  uint32 // a value's size, and its reference in the ValueCache or 0
-	flags       uint8
+type metadata struct {
+	offset, version record.Offset
+	expires         int64
+	sum             int64  // the value of a counter
+	size, valueRef  uint32 // a value's size, and its reference in the ValueCache or 0
+	flags           uint8
 }
 
-func entryBytes(key int) int { return (entryHead + key + 3) &^ 3 }
+func entryBytes(keyBytes int) int { return (entryHeaderBytes + keyBytes + 3) &^ 3 }
 
 // entryAt returns the bytes from the start of an entry to the end of its block.
-func (a *arena) at(ref uint32) []byte { return a.blocks[ref>>16].buf[ref&0xFFFF<<2:] }
+func (a *arena) entryAt(ref uint32) []byte { return a.blocks[ref>>16].buf[ref&0xFFFF<<2:] }
 
-func keyOf(entry []byte) []byte { return entry[entryHead : entryHead+int(le.Uint16(entry))] }
+func keyOf(entry []byte) []byte {
+	return entry[entryHeaderBytes : entryHeaderBytes+int(le.Uint16(entry))]
+}
 
 // add allocates an entry for key and returns its ref. The caller must write the metadata.
 func (a *arena) add(key []byte) uint32 {
 	n := entryBytes(len(key))
 	if len(a.blocks) == 0 || len(a.blocks[a.last].buf)+n > blockBytes {
-		a.open()
+		a.newBlock()
 	}
 	b := &a.blocks[a.last]
 	// only the first block starts small and grows
@@ -82,7 +84,7 @@ func (a *arena) add(key []byte) uint32 {
 	b.buf = b.buf[:from+n]
 	entry := b.buf[from:]
 	le.PutUint16(entry, uint16(len(key)))
-	copy(entry[entryHead:], key)
+	copy(entry[entryHeaderBytes:], key)
 	b.live += uint32(n)
 	a.used += int64(n)
 	a.live += int64(n)
@@ -90,7 +92,7 @@ func (a *arena) add(key []byte) uint32 {
 }
 
 // newBlock starts a new block, reusing the number of a released block if possible.
-func (a *arena) open() {
+func (a *arena) newBlock() {
 	if n := len(a.free); n > 0 {
 		a.last = a.free[n-1]
 		a.free = a.free[:n-1]
@@ -108,7 +110,7 @@ func (a *arena) open() {
 
 // remove marks an entry as removed. Its bytes are reclaimed when the block has no live entries.
 func (a *arena) remove(ref uint32) {
-	entry := a.at(ref)
+	entry := a.entryAt(ref)
 	entry[2] |= isFree
 	n := entryBytes(int(le.Uint16(entry)))
 	b := &a.blocks[ref>>16]
@@ -126,14 +128,14 @@ func (a *arena) release(number uint32) {
 	a.used -= int64(len(b.buf) - blockStart)
 	*b = block{}
 	a.free = append(a.free, number)
-	if number == a.emptying {
-		a.emptied = 0
+	if number == a.defragBlock {
+		a.defragPosition = 0
 	}
 }
 
 // defragCandidate returns the block with the fewest live bytes. ok is false unless removed entries
 // occupy at least a quarter of the arena and at least one block's worth of bytes.
-func (a *arena) victim() (found uint32, ok bool) {
+func (a *arena) defragCandidate() (found uint32, ok bool) {
 	if dead := a.used - a.live; dead < a.used/4 || dead < blockBytes {
 		return 0, false
 	}
@@ -147,14 +149,14 @@ func (a *arena) victim() (found uint32, ok bool) {
 }
 
 // loadMetadata decodes an entry. due is the expiry second from the entry's slot.
-func load(entry []byte, due uint32) state {
+func loadMetadata(entry []byte, due uint32) metadata {
 	first, second, third := le.Uint64(entry[2:]), le.Uint64(entry[10:]), le.Uint64(entry[18:])
-	s := state{at: record.Offset(first >> 8), version: record.Offset(second >> 10), flags: uint8(first)}
+	s := metadata{offset: record.Offset(first >> 8), version: record.Offset(second >> 10), flags: uint8(first)}
 	if s.flags&isCounter != 0 {
 		s.sum = int64(third)
 		return s
 	}
-	s.size, s.held = uint32(third), uint32(third>>32)
+	s.size, s.valueRef = uint32(third), uint32(third>>32)
 	if due != 0 {
 		s.expires = int64(due)*1000 + int64(second&(1<<10-1))
 	}
@@ -162,12 +164,12 @@ func load(entry []byte, due uint32) state {
 }
 
 // save encodes s into an entry and returns the expiry second, which belongs in the slot.
-func (s *state) save(entry []byte) (due uint32) {
-	third := uint64(s.size) | uint64(s.held)<<32
+func (s *metadata) save(entry []byte) (due uint32) {
+	third := uint64(s.size) | uint64(s.valueRef)<<32
 	if s.flags&isCounter != 0 {
 		third = uint64(s.sum)
 	}
-	le.PutUint64(entry[2:], uint64(s.at)<<8|uint64(s.flags))
+	le.PutUint64(entry[2:], uint64(s.offset)<<8|uint64(s.flags))
 	le.PutUint64(entry[10:], uint64(s.version)<<10|uint64(s.expires%1000))
 	le.PutUint64(entry[18:], third)
 	return uint32(s.expires / 1000)

@@ -23,21 +23,21 @@ const (
 //
 //	u8 op and flags, u16 key length, key, [u64 version], [i64 expiry], value or i64 sum
 type Change struct {
-	At  record.Offset // position in the changelog; not part of the encoding
-	Op  Op
-	Key []byte // at most MaxKeyBytes
+	Offset record.Offset // position in the changelog; not part of the encoding
+	Op     Op
+	Key    []byte // at most MaxKeyBytes
 	// Value is the value of a Put. After Parse, Key and Value alias the parsed bytes.
-	Value   []byte
-	Expires int64 // expiry of a Put in Unix milliseconds; 0 means never
-	Sum     int64 // the counter's new value, for SetSum
+	Value         []byte
+	ExpiresMillis int64 // expiry of a Put in Unix milliseconds; 0 means never
+	Sum           int64 // the counter's new value, for SetSum
 	// Version is the version of the value. It equals Offset unless HasVersion is set.
 	Version    record.Offset
 	HasVersion bool
 	// Rewritten means that compaction wrote an existing value again. Readers observe no change.
-	Copied bool
+	Rewritten bool
 	// PossiblyStale means that a later change to the key may have been lost (see Store.Lose). It is
 	// set only together with Rewritten.
-	Doubtful bool
+	PossiblyStale bool
 }
 
 // MaxKeyBytes is the largest length of a key.
@@ -45,11 +45,11 @@ const MaxKeyBytes = 1<<16 - 1
 
 // Bits in the first byte of an encoded change.
 const (
-	changeOp       = 0x07
-	changeExpires  = 0x10
-	changeVersion  = 0x20
-	changeCopied   = 0x40
-	changeDoubtful = 0x80
+	changeOpMask        = 0x07
+	changeExpires       = 0x10
+	changeVersion       = 0x20
+	changeRewritten     = 0x40
+	changePossiblyStale = 0x80
 )
 
 // Append appends the encoding of c to dst.
@@ -59,8 +59,8 @@ func (c *Change) Append(dst []byte) []byte {
 		set bool
 		bit byte
 	}{
-		{c.Expires != 0, changeExpires}, {c.HasVersion, changeVersion}, {c.Copied, changeCopied},
-		{c.Doubtful, changeDoubtful},
+		{c.ExpiresMillis != 0, changeExpires}, {c.HasVersion, changeVersion}, {c.Rewritten, changeRewritten},
+		{c.PossiblyStale, changePossiblyStale},
 	} {
 		if f.set {
 			head |= f.bit
@@ -72,8 +72,8 @@ func (c *Change) Append(dst []byte) []byte {
 	if c.HasVersion {
 		dst = le.AppendUint64(dst, uint64(c.Version))
 	}
-	if c.Expires != 0 {
-		dst = le.AppendUint64(dst, uint64(c.Expires))
+	if c.ExpiresMillis != 0 {
+		dst = le.AppendUint64(dst, uint64(c.ExpiresMillis))
 	}
 	if c.Op == SetSum {
 		return le.AppendUint64(dst, uint64(c.Sum))
@@ -83,14 +83,14 @@ func (c *Change) Append(dst []byte) []byte {
 
 // Parse decodes into c the change at the given changelog offset. It returns false if b is
 // malformed.
-func (c *Change) Parse(at record.Offset, b []byte) bool {
+func (c *Change) Parse(offset record.Offset, b []byte) bool {
 	if len(b) < 3 || len(b) < 3+int(le.Uint16(b[1:])) {
 		return false
 	}
 	head, end := b[0], 3+int(le.Uint16(b[1:]))
 	*c = Change{
-		At: at, Op: Op(head & changeOp), Key: b[3:end:end], Version: at, HasVersion: head&changeVersion != 0,
-		Copied: head&changeCopied != 0, Doubtful: head&changeDoubtful != 0,
+		Offset: offset, Op: Op(head & changeOpMask), Key: b[3:end:end], Version: offset, HasVersion: head&changeVersion != 0,
+		Rewritten: head&changeRewritten != 0, PossiblyStale: head&changePossiblyStale != 0,
 	}
 	b = b[end:]
 	word := func() (v uint64) {
@@ -105,7 +105,7 @@ func (c *Change) Parse(at record.Offset, b []byte) bool {
 		c.Version = record.Offset(word())
 	}
 	if head&changeExpires != 0 {
-		c.Expires = int64(word())
+		c.ExpiresMillis = int64(word())
 	}
 	switch c.Op {
 	case Put:

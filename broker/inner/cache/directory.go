@@ -16,15 +16,15 @@ type directory struct {
 	tables []*table // each table appears 1<<(depth-table.depth) times
 	slots  int64    // total number of slots
 
-	fetched byte // keeps the compiler from removing the loads in prefetch
+	prefetchSink byte // keeps the compiler from removing the loads in prefetch
 }
 
 // A table is a hash table with linear probing. It is at most 7/8 full.
 type table struct {
-	slots   []slot
-	n       int
-	depth   uint8  // number of leading tag bits that all keys in the table share
-	soonest uint32 // lower bound on the keys' expiry, in Unix seconds
+	slots          []slot
+	n              int
+	depth          uint8  // number of leading tag bits that all keys in the table share
+	earliestExpiry uint32 // lower bound on the keys' expiry, in Unix seconds
 }
 
 // A slot refers to one arena entry.
@@ -39,8 +39,8 @@ type slot struct {
 var tableSizes = [...]int{8, 16, 32, 64, 128, 256, 341, 405, 512}
 
 const (
-	slotBytes = 12
-	never     = math.MaxUint32 // the earliest expiry of a table without expiring keys
+	slotBytes    = 12
+	neverExpires = math.MaxUint32 // the earliest expiry of a table without expiring keys
 )
 
 func (t *table) full() bool { return 8*(t.n+1) > 7*len(t.slots) }
@@ -53,7 +53,7 @@ func newTable(depth uint8, keys int) *table {
 			break
 		}
 	}
-	return &table{slots: make([]slot, size), depth: depth, soonest: never}
+	return &table{slots: make([]slot, size), depth: depth, earliestExpiry: neverExpires}
 }
 
 // home returns the index at which probing for a tag starts.
@@ -74,19 +74,19 @@ func (t *table) put(s slot) int {
 	}
 	t.slots[i] = s
 	t.n++
-	t.expires(s.due)
+	t.trackExpiry(s.due)
 	return i
 }
 
 // trackExpiry lowers the table's earliest expiry to due, unless due is 0.
-func (t *table) expires(due uint32) {
+func (t *table) trackExpiry(due uint32) {
 	if due != 0 {
-		t.soonest = min(t.soonest, due)
+		t.earliestExpiry = min(t.earliestExpiry, due)
 	}
 }
 
 // expandSeed derives two well-mixed 64-bit seeds from one seed, using SplitMix64.
-func seedsOf(seed uint64) (seeds [2]uint64) {
+func expandSeed(seed uint64) (seeds [2]uint64) {
 	for i := range seeds {
 		seed += 0x9E3779B97F4A7C15
 		x := (seed ^ seed>>30) * 0xBF58476D1CE4E5B9
@@ -128,7 +128,7 @@ func (d *directory) find(tag uint32, counter bool, key []byte) (t *table, i int,
 		if t.slots[i].tag != tag {
 			continue
 		}
-		entry := d.at(t.slots[i].ref)
+		entry := d.entryAt(t.slots[i].ref)
 		if (entry[2]&isCounter != 0) == counter && string(keyOf(entry)) == string(key) {
 			return t, i, true
 		}
@@ -185,10 +185,10 @@ func (d *directory) grow(t *table, tag uint32) {
 			halves[min(s.tag&bit, 1)].put(s)
 		}
 	}
-	places := 1 << (d.depth - t.depth)
-	first := int(tag>>(32-d.depth)) &^ (places - 1)
-	for i := range places {
-		d.tables[first+i] = halves[2*i/places]
+	span := 1 << (d.depth - t.depth)
+	first := int(tag>>(32-d.depth)) &^ (span - 1)
+	for i := range span {
+		d.tables[first+i] = halves[2*i/span]
 	}
 	d.slots += int64(len(halves[0].slots) + len(halves[1].slots) - len(t.slots))
 }
@@ -225,25 +225,25 @@ func (d *directory) remove(t *table, i int) {
 
 // prefetch loads the entries of a table into the CPU cache. These loads are independent, so their
 // cache misses overlap, which is faster than missing on each entry during a scan.
-func (d *directory) fetch(t *table) {
+func (d *directory) prefetch(t *table) {
 	for _, slot := range t.slots {
 		// an empty slot reads the start of the arena, which is harmless
-		entry := d.at(slot.ref)
-		d.fetched += entry[2] + entry[entryHead]
+		entry := d.entryAt(slot.ref)
+		d.prefetchSink += entry[2] + entry[entryHeaderBytes]
 	}
 }
 
 // tablesFrom iterates over the tables in tag order, starting with the table that contains the tag
 // cursor. It yields each table once, with the first tag of the following table, which is 1<<32
 // after the last table.
-func (d *directory) from(place uint64) func(yield func(next uint64, t *table) bool) {
+func (d *directory) tablesFrom(cursor uint64) func(yield func(next uint64, t *table) bool) {
 	return func(yield func(uint64, *table) bool) {
-		for place < 1<<32 && len(d.tables) > 0 {
-			t := d.table(uint32(place))
+		for cursor < 1<<32 && len(d.tables) > 0 {
+			t := d.table(uint32(cursor))
 			size := uint64(1) << (32 - t.depth)
 			// the initial cursor may point into the middle of a table
-			place = place&^(size-1) + size
-			if !yield(place, t) {
+			cursor = cursor&^(size-1) + size
+			if !yield(cursor, t) {
 				return
 			}
 		}

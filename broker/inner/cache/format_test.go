@@ -1,7 +1,7 @@
 package cache
 
 import (
-	goflag "flag"
+	"flag"
 	"fmt"
 	"math"
 	"os"
@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-var update = goflag.Bool("update", false, "rewrite the golden files in testdata")
+var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 
 // TestStoredFormat compares the encoding of every kind of change, and of a snapshot, with a golden
 // file. The file also fixes the hash function, which determines the partition of a key. A difference
@@ -18,30 +18,30 @@ var update = goflag.Bool("update", false, "rewrite the golden files in testdata"
 func TestStoredFormat(t *testing.T) {
 	const path, seed = "testdata/format.txt", 42
 	changes := []Change{
-		{At: 1, Version: 1, Op: Put, Key: []byte("plain"), Value: []byte("value")},
-		{At: 2, Version: 2, Op: Put, Key: []byte("expiring"), Value: []byte("v"), Expires: 5123},
-		{At: 3, Version: 3, Op: SetSum, Key: []byte("counter"), Sum: -7},
-		{At: 4, Version: 4, Op: Delete, Key: []byte("deleted")},
+		{Offset: 1, Version: 1, Op: Put, Key: []byte("plain"), Value: []byte("value")},
+		{Offset: 2, Version: 2, Op: Put, Key: []byte("expiring"), Value: []byte("v"), ExpiresMillis: 5123},
+		{Offset: 3, Version: 3, Op: SetSum, Key: []byte("counter"), Sum: -7},
+		{Offset: 4, Version: 4, Op: Delete, Key: []byte("deleted")},
 		{
-			At: 5, Version: 1, HasVersion: true, Op: Put, Key: []byte("a key of more than 16 bytes"),
-			Value: []byte("v"), Copied: true, Doubtful: true,
+			Offset: 5, Version: 1, HasVersion: true, Op: Put, Key: []byte("a key of more than 16 bytes"),
+			Value: []byte("v"), Rewritten: true, PossiblyStale: true,
 		},
 	}
-	store := New(seed, NewValues(1<<20), false)
+	store := New(seed, NewValueCache(1<<20), false)
 	var got strings.Builder
 	for _, c := range changes {
 		encoded := c.Append(nil)
 		var decoded Change
-		if !decoded.Parse(c.At, encoded) || !reflect.DeepEqual(decoded, c) {
+		if !decoded.Parse(c.Offset, encoded) || !reflect.DeepEqual(decoded, c) {
 			t.Errorf("%+v decodes to %+v", c, decoded)
 		}
-		fmt.Fprintf(&got, "change of %q in partition %d: %x\n", c.Key, store.PartOf(&c), encoded)
-		store.Apply(c.At, encoded)
+		fmt.Fprintf(&got, "change of %q in partition %d: %x\n", c.Key, store.PartitionOf(&c), encoded)
+		store.Apply(c.Offset, encoded)
 	}
 	store.Commit(math.MaxUint64)
 
-	restored := New(seed, NewValues(1<<20), false)
-	for partition := range Parts {
+	restored := New(seed, NewValueCache(1<<20), false)
+	for partition := range Partitions {
 		snapshot := store.AppendPartition(nil, partition)
 		if len(snapshot) > 0 {
 			fmt.Fprintf(&got, "snapshot of partition %d: %x\n", partition, snapshot)

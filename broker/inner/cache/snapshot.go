@@ -10,14 +10,14 @@ import (
 
 // Partitions is the number of partitions in a store's snapshot. Each partition covers one range of
 // tags. The number is part of the on-disk format.
-const Parts = 120
+const Partitions = 120
 
-const partVersion = 1
+const snapshotVersion = 1
 
-func partOf(tag uint32) int { return int(uint64(tag) * Parts >> 32) }
+func partitionOfTag(tag uint32) int { return int(uint64(tag) * Partitions >> 32) }
 
 // PartitionOf returns the snapshot partition of the key that c changes.
-func (s *Store) PartOf(c *Change) int { return partOf(s.hash(c.Op == SetSum, c.Key)) }
+func (s *Store) PartitionOf(c *Change) int { return partitionOfTag(s.hash(c.Op == SetSum, c.Key)) }
 
 // AppendPartition appends the committed state of a partition to dst. It appends nothing for an
 // empty partition.
@@ -28,31 +28,31 @@ func (s *Store) PartOf(c *Change) int { return partOf(s.hash(c.Op == SetSum, c.K
 func (s *Store) AppendPartition(dst []byte, number int) []byte {
 	first := make(map[uint32]*undo) // the oldest uncommitted change of each key, by ref
 	for i := len(s.pending) - 1; i >= s.head; i-- {
-		if u := &s.pending[i]; partOf(u.tag) == number {
+		if u := &s.pending[i]; partitionOfTag(u.tag) == number {
 			first[u.ref] = u
 		}
 	}
-	begin, doubtful := len(dst), s.doubtful[number]
-	dst = append(dst, partVersion, flag(doubtful, 1))
+	begin, stale := len(dst), s.stalePartitions[number]
+	dst = append(dst, snapshotVersion, flagIf(stale, 1))
 	head := len(dst)
-	for next, t := range s.from(firstOf(number)) {
+	for next, t := range s.tablesFrom(firstTagOf(number)) {
 		for _, slot := range t.slots {
-			if slot.ref == 0 || partOf(slot.tag) != number {
+			if slot.ref == 0 || partitionOfTag(slot.tag) != number {
 				continue
 			}
-			entry := s.at(slot.ref)
-			e := load(entry, slot.due)
+			entry := s.entryAt(slot.ref)
+			e := loadMetadata(entry, slot.due)
 			if u := first[slot.ref]; u != nil {
 				e = u.old
 			}
-			if e.flags&isAbsent != 0 || e.flags&isGone != 0 && !doubtful {
+			if e.flags&isAbsent != 0 || e.flags&isDeleted != 0 && !stale {
 				continue
 			}
 			key := keyOf(entry)
 			dst = binary.AppendUvarint(dst, uint64(len(key)))
 			dst = append(dst, key...)
-			dst = append(dst, e.flags&^isCopied)
-			dst = binary.AppendUvarint(dst, uint64(e.at))
+			dst = append(dst, e.flags&^isRewritten)
+			dst = binary.AppendUvarint(dst, uint64(e.offset))
 			dst = binary.AppendUvarint(dst, uint64(e.version))
 			if e.flags&isCounter != 0 {
 				dst = binary.AppendVarint(dst, e.sum)
@@ -61,20 +61,20 @@ func (s *Store) AppendPartition(dst []byte, number int) []byte {
 			dst = binary.AppendUvarint(dst, uint64(e.expires))
 			dst = binary.AppendUvarint(dst, uint64(e.size))
 		}
-		if next >= firstOf(number+1) {
+		if next >= firstTagOf(number+1) {
 			break
 		}
 	}
-	if len(dst) == head && !doubtful {
+	if len(dst) == head && !stale {
 		return dst[:begin]
 	}
 	return dst
 }
 
 // firstTagOf returns the lowest tag of a partition.
-func firstOf(number int) uint64 { return (uint64(number)<<32 + Parts - 1) / Parts }
+func firstTagOf(number int) uint64 { return (uint64(number)<<32 + Partitions - 1) / Partitions }
 
-var errSnapshot = errors.New("malformed cache snapshot")
+var errMalformedSnapshot = errors.New("malformed cache snapshot")
 
 // RestorePartition loads a snapshot that AppendPartition encoded. It must be called before any
 // change to that partition is applied. If the snapshot is malformed, it returns an error and loads
@@ -83,24 +83,24 @@ func (s *Store) RestorePartition(number int, snapshot []byte) error {
 	if len(snapshot) == 0 {
 		return nil
 	}
-	if len(snapshot) < 2 || snapshot[0] != partVersion {
-		return errSnapshot
+	if len(snapshot) < 2 || snapshot[0] != snapshotVersion {
+		return errMalformedSnapshot
 	}
 	entries := snapshot[2:]
-	if !s.parse(entries, number, func(uint32, []byte, state) {}) {
-		return errSnapshot
+	if !s.parseEntries(entries, number, func(uint32, []byte, metadata) {}) {
+		return errMalformedSnapshot
 	}
-	s.doubtful[number] = snapshot[1] != 0
-	s.parse(entries, number, func(tag uint32, key []byte, e state) {
+	s.stalePartitions[number] = snapshot[1] != 0
+	s.parseEntries(entries, number, func(tag uint32, key []byte, e metadata) {
 		t, i := s.insert(tag, key)
-		s.set(t, i, state{flags: isAbsent}, e)
+		s.set(t, i, metadata{flags: isAbsent}, e)
 	})
 	return nil
 }
 
 // parseEntries calls visit for each entry of a snapshot. It returns false when it reaches a
 // malformed entry.
-func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e state)) bool {
+func (s *Store) parseEntries(b []byte, number int, visit func(tag uint32, key []byte, e metadata)) bool {
 	bad := false
 	uvarint := func() uint64 {
 		v, n := binary.Uvarint(b)
@@ -117,9 +117,9 @@ func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e 
 			return false
 		}
 		key := b[:n]
-		e := state{flags: b[n]}
+		e := metadata{flags: b[n]}
 		b = b[n+1:]
-		e.at, e.version = record.Offset(uvarint()), record.Offset(uvarint())
+		e.offset, e.version = record.Offset(uvarint()), record.Offset(uvarint())
 		if e.flags&isCounter != 0 {
 			sum, n := binary.Varint(b)
 			if n <= 0 {
@@ -132,10 +132,10 @@ func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e 
 			bad = bad || e.expires != 0 && (e.expires < 1000 || e.expires/1000 > math.MaxUint32)
 		}
 		tag := s.hash(e.flags&isCounter != 0, key)
-		if bad || e.flags&^(isCounter|isGone|isDoubtful) != 0 || partOf(tag) != number {
+		if bad || e.flags&^(isCounter|isDeleted|isPossiblyStale) != 0 || partitionOfTag(tag) != number {
 			return false
 		}
-		take(tag, key, e)
+		visit(tag, key, e)
 	}
 	return true
 }
@@ -144,14 +144,14 @@ func (s *Store) parse(b []byte, number int, take func(tag uint32, key []byte, e 
 // including absent keys, is then reported as possibly stale until it is written again. During
 // replay, it must be called at the position of the lost changes.
 func (s *Store) Lose(number int, _ record.Offset) {
-	s.doubtful[number] = true
-	for next, t := range s.from(firstOf(number)) {
+	s.stalePartitions[number] = true
+	for next, t := range s.tablesFrom(firstTagOf(number)) {
 		for _, slot := range t.slots {
-			if slot.ref != 0 && partOf(slot.tag) == number {
-				s.at(slot.ref)[2] |= isDoubtful
+			if slot.ref != 0 && partitionOfTag(slot.tag) == number {
+				s.entryAt(slot.ref)[2] |= isPossiblyStale
 			}
 		}
-		if next >= firstOf(number+1) {
+		if next >= firstTagOf(number+1) {
 			break
 		}
 	}

@@ -19,48 +19,48 @@ type history struct {
 	start     record.Offset
 	committed record.Offset
 	store     *Store
-	values    *Values
-	parts     [Parts]savedPart
-	heard     map[string]known // built only from OnCommitted
+	values    *ValueCache
+	parts     [Partitions]savedPartition
+	observed  map[string]modelValue // built only from OnCommitted
 }
 
-type savedPart struct {
+type savedPartition struct {
 	upTo record.Offset
 	data []byte
 }
 
 // A modelValue is the model's state of a key. The keys of counters start with "+".
-type known struct {
+type modelValue struct {
 	version record.Offset
 	expires int64
 	value   string
 }
 
 func newHistory(t *testing.T) *history {
-	h := &history{t: t, values: NewValues(0), heard: map[string]known{}}
+	h := &history{t: t, values: NewValueCache(0), observed: map[string]modelValue{}}
 	h.open()
 	return h
 }
 
 func (h *history) open() {
 	h.store = New(1, h.values, false)
-	h.store.OnCommitted = func(c *Change) { learn(h.heard, c) }
+	h.store.OnCommitted = func(c *Change) { applyToModel(h.observed, c) }
 }
 
-func learn(m map[string]known, c *Change) {
+func applyToModel(m map[string]modelValue, c *Change) {
 	switch c.Op {
 	case Put:
-		m[string(c.Key)] = known{c.Version, c.Expires, string(c.Value)}
+		m[string(c.Key)] = modelValue{c.Version, c.ExpiresMillis, string(c.Value)}
 	case Delete:
 		delete(m, string(c.Key))
 	case SetSum:
-		m["+"+string(c.Key)] = known{version: c.Version, value: fmt.Sprint(c.Sum)}
+		m["+"+string(c.Key)] = modelValue{version: c.Version, value: fmt.Sprint(c.Sum)}
 	}
 }
 
 func (h *history) end() record.Offset { return record.Offset(len(h.log)) }
 
-func (h *history) note(c Change) {
+func (h *history) append(c Change) {
 	h.log = append(h.log, c.Append(nil))
 	h.store.Apply(h.end()-1, h.log[len(h.log)-1])
 }
@@ -73,13 +73,13 @@ func (h *history) commit(upTo record.Offset) {
 // compact rewrites the live values below an offset and trims the log to that offset.
 func (h *history) compact(below record.Offset) {
 	below = min(below, h.committed)
-	for at := h.start; at < below; at++ {
+	for offset := h.start; offset < below; offset++ {
 		var c Change
-		if !c.Parse(at, h.log[at]) {
-			h.t.Fatalf("the change at %d does not parse", at)
+		if !c.Parse(offset, h.log[offset]) {
+			h.t.Fatalf("the change at %d does not parse", offset)
 		}
-		if copied, live := h.store.Copy(&c); live {
-			h.note(copied)
+		if rewrite, live := h.store.Rewrite(&c); live {
+			h.append(rewrite)
 		}
 	}
 	h.commit(h.end())
@@ -103,39 +103,39 @@ func (h *history) restart() {
 	if from < h.start {
 		h.t.Fatalf("replay from %d, the log starts at %d", from, h.start)
 	}
-	for at := from; at < h.committed; at++ {
+	for offset := from; offset < h.committed; offset++ {
 		var c Change
-		if c.Parse(at, h.log[at]); at >= h.parts[h.store.PartOf(&c)].upTo {
-			h.store.Apply(at, h.log[at])
+		if c.Parse(offset, h.log[offset]); offset >= h.parts[h.store.PartitionOf(&c)].upTo {
+			h.store.Apply(offset, h.log[offset])
 		}
-		h.store.Commit(at + 1)
+		h.store.Commit(offset + 1)
 	}
 	h.store.Commit(h.committed)
-	h.heard = h.state()
+	h.observed = h.state()
 }
 
 // readValue returns an entry's value from memory or from the log.
-func (h *history) known(e Entry) known {
+func (h *history) readValue(e Entry) modelValue {
 	value, ok := h.store.Value(&e)
 	if !ok {
 		var c Change
-		if e.At < h.start || !c.Parse(e.At, h.log[e.At]) {
-			h.t.Fatalf("the value lies at %d, the log starts at %d", e.At, h.start)
+		if e.Offset < h.start || !c.Parse(e.Offset, h.log[e.Offset]) {
+			h.t.Fatalf("the value lies at %d, the log starts at %d", e.Offset, h.start)
 		}
 		value = c.Value
 	}
-	return known{e.Version, e.Expires, string(value)}
+	return modelValue{e.Version, e.ExpiresMillis, string(value)}
 }
 
 // state returns the contents of the store, as found by a scan.
-func (h *history) state() map[string]known {
-	got := map[string]known{}
-	for place := uint64(0); place < 1<<32; {
-		place = h.store.Walk(place, nil, 0, 1, func(key []byte, e Entry) {
+func (h *history) state() map[string]modelValue {
+	got := map[string]modelValue{}
+	for cursor := uint64(0); cursor < 1<<32; {
+		cursor = h.store.Scan(cursor, nil, 0, 1, func(key []byte, e Entry) {
 			if _, twice := got[string(key)]; twice {
 				h.t.Fatalf("the walk finds %q twice", key)
 			}
-			got[string(key)] = h.known(e)
+			got[string(key)] = h.readValue(e)
 		})
 	}
 	return got
@@ -144,30 +144,30 @@ func (h *history) state() map[string]known {
 // check compares the store with the result of applying the complete log to a map.
 func (h *history) check(log [][]byte) {
 	h.t.Helper()
-	want := map[string]known{}
-	for at, b := range log {
+	want := map[string]modelValue{}
+	for offset, b := range log {
 		var c Change
-		c.Parse(record.Offset(at), b)
-		if !c.Copied {
-			learn(want, &c)
+		c.Parse(record.Offset(offset), b)
+		if !c.Rewritten {
+			applyToModel(want, &c)
 		}
 	}
 	got := h.state()
 	counts := Counts{}
 	for name, k := range want {
 		key, counter := strings.CutPrefix(name, "+")
-		e := h.store.Look(counter, []byte(key), 0)
+		e := h.store.Lookup(counter, []byte(key), 0)
 		if !counter {
 			counts.Values++
 			if k.expires != 0 {
 				counts.Expiring++
 			}
-			counts.Bytes += int64(len(name)+len(k.value)) + logOverhead
+			counts.Bytes += int64(len(name)+len(k.value)) + logOverheadBytes
 		} else {
 			counts.Counters++
-			got[name] = known{version: e.Version, value: fmt.Sprint(e.Sum)}
+			got[name] = modelValue{version: e.Version, value: fmt.Sprint(e.Sum)}
 		}
-		if !e.Found || e.Doubtful || e.Version != k.version {
+		if !e.Found || e.PossiblyStale || e.Version != k.version {
 			h.t.Fatalf("%q is %+v, want %+v", name, e, k)
 		}
 	}
@@ -179,9 +179,9 @@ func (h *history) check(log [][]byte) {
 	}
 }
 
-// TestHistories compares random histories with a map: puts, deletes, sums, compaction, snapshots of parts at different
+// TestStoreMatchesModel compares random histories with a map: puts, deletes, sums, compaction, snapshots of parts at different
 // times, restarts and rollbacks.
-func TestHistories(t *testing.T) {
+func TestStoreMatchesModel(t *testing.T) {
 	trimmed, copies := record.Offset(0), 0
 	for round := range 3000 {
 		r := rand.New(rand.NewPCG(uint64(round), 2))
@@ -190,16 +190,16 @@ func TestHistories(t *testing.T) {
 		for range 80 {
 			switch r.IntN(12) {
 			case 0, 1, 2:
-				h.note(Change{Op: Put, Key: key(), Value: make([]byte, r.IntN(3)*20), Expires: int64(r.IntN(2)) * 123456})
+				h.append(Change{Op: Put, Key: key(), Value: make([]byte, r.IntN(3)*20), ExpiresMillis: int64(r.IntN(2)) * 123456})
 			case 3:
-				h.note(Change{Op: SetSum, Key: key(), Sum: r.Int64() - 1<<62})
+				h.append(Change{Op: SetSum, Key: key(), Sum: r.Int64() - 1<<62})
 			case 4, 5:
-				h.note(Change{Op: Delete, Key: key()})
+				h.append(Change{Op: Delete, Key: key()})
 			case 6, 7:
 				h.commit(h.committed + record.Offset(r.IntN(int(h.end()-h.committed)+1)))
 			case 8:
-				for i := r.IntN(2); i < Parts; i += 2 {
-					h.parts[i] = savedPart{h.committed, h.store.AppendPartition(nil, i)}
+				for i := r.IntN(2); i < Partitions; i += 2 {
+					h.parts[i] = savedPartition{h.committed, h.store.AppendPartition(nil, i)}
 				}
 			case 9:
 				before := len(h.log)
@@ -216,13 +216,13 @@ func TestHistories(t *testing.T) {
 		}
 		h.commit(h.end())
 		h.check(h.log)
-		for name := range h.heard {
+		for name := range h.observed {
 			if name[0] == '+' {
-				delete(h.heard, name)
+				delete(h.observed, name)
 			}
 		}
-		if got := h.state(); !maps.Equal(got, h.heard) {
-			t.Fatalf("round %d: who listened knows %v\nthe store has %v", round, h.heard, got)
+		if got := h.state(); !maps.Equal(got, h.observed) {
+			t.Fatalf("round %d: who listened knows %v\nthe store has %v", round, h.observed, got)
 		}
 		trimmed += h.start
 	}
@@ -233,24 +233,24 @@ func TestHistories(t *testing.T) {
 
 // TestManyKeys grows and shrinks a store over many tables and blocks.
 func TestManyKeys(t *testing.T) {
-	values := NewValues(1 << 20)
+	values := NewValueCache(1 << 20)
 	s := New(3, values, false)
 	const keys = 200_000
 	r := rand.New(rand.NewPCG(1, 1))
 	key := func(i int) []byte { return fmt.Appendf(nil, "%0*d", 8+i%9, i) }
-	at := record.Offset(0)
+	offset := record.Offset(0)
 	note := func(c Change) {
-		s.Apply(at, c.Append(nil))
-		at++
-		s.Commit(at)
+		s.Apply(offset, c.Append(nil))
+		offset++
+		s.Commit(offset)
 	}
 	wrote := make([]record.Offset, keys)
 	for i := range keys {
-		wrote[i] = at
+		wrote[i] = offset
 		note(Change{Op: Put, Key: key(i), Value: []byte("some value")})
 	}
-	again := New(3, NewValues(0), false)
-	for part := range Parts { // partitions start and end in the middle of tables
+	again := New(3, NewValueCache(0), false)
+	for part := range Partitions { // partitions start and end in the middle of tables
 		if err := again.RestorePartition(part, s.AppendPartition(nil, part)); err != nil {
 			t.Fatal(err)
 		}
@@ -264,7 +264,7 @@ func TestManyKeys(t *testing.T) {
 		}
 	}
 	for i := range keys {
-		if e := s.Look(false, key(i), 0); e.Found != (i%10 == 0) || e.Found && e.Version != wrote[i] {
+		if e := s.Lookup(false, key(i), 0); e.Found != (i%10 == 0) || e.Found && e.Version != wrote[i] {
 			t.Fatalf("key %d: %+v, want the version %d", i, e, wrote[i])
 		}
 	}
@@ -281,30 +281,30 @@ func TestManyKeys(t *testing.T) {
 
 // TestExpired checks that Expired returns exactly the expired keys on every call.
 func TestExpired(t *testing.T) {
-	s := New(1, NewValues(0), false)
-	at := record.Offset(0)
+	s := New(1, NewValueCache(0), false)
+	offset := record.Offset(0)
 	note := func(c Change) {
-		s.Apply(at, c.Append(nil))
-		at++
-		s.Commit(at)
+		s.Apply(offset, c.Append(nil))
+		offset++
+		s.Commit(offset)
 	}
 	const second = 1_900_000_000
 	for i := range 5000 {
-		note(Change{Op: Put, Key: fmt.Append(nil, i), Value: []byte("x"), Expires: int64(second+i/100)*1000 + int64(i%100)})
+		note(Change{Op: Put, Key: fmt.Append(nil, i), Value: []byte("x"), ExpiresMillis: int64(second+i/100)*1000 + int64(i%100)})
 	}
 	note(Change{Op: Put, Key: []byte("stays"), Value: []byte("x")})
 	now := int64(second+20)*1000 + 50
 	gone := 0
 	for {
-		keys, _, soonest := s.Expired(nil, 0, now, 100)
+		keys, _, earliest := s.Expired(nil, 0, now, 100)
 		if len(keys) == 0 {
-			if soonest != second+20 {
-				t.Errorf("the next one expires in second %d, want %d", soonest, second+20)
+			if earliest != second+20 {
+				t.Errorf("the next one expires in second %d, want %d", earliest, second+20)
 			}
 			break
 		}
 		for key := range record.All(keys) {
-			if s.Look(false, key, now).Found {
+			if s.Lookup(false, key, now).Found {
 				t.Fatalf("%s has not expired", key)
 			}
 			note(Change{Op: Delete, Key: key})
@@ -318,14 +318,14 @@ func TestExpired(t *testing.T) {
 
 // TestVolatile checks that the evicted values of a volatile store expire.
 func TestVolatile(t *testing.T) {
-	s := New(1, NewValues(1<<20), true)
+	s := New(1, NewValueCache(1<<20), true)
 	evicted := 0
 	s.OnEvicted = func() { evicted++ }
-	for at := range record.Offset(3000) {
-		s.Apply(at, (&Change{Op: Put, Key: fmt.Append(nil, at), Value: make([]byte, 1000)}).Append(nil))
-		s.Commit(at + 1)
-		if e := s.Look(false, []byte("0"), 1_900_000_000_000); !e.Found {
-			t.Fatalf("the value that is read most is given up at %d", at)
+	for offset := range record.Offset(3000) {
+		s.Apply(offset, (&Change{Op: Put, Key: fmt.Append(nil, offset), Value: make([]byte, 1000)}).Append(nil))
+		s.Commit(offset + 1)
+		if e := s.Lookup(false, []byte("0"), 1_900_000_000_000); !e.Found {
+			t.Fatalf("the value that is read most is given up at %d", offset)
 		} else if _, ok := s.Value(&e); !ok {
 			t.Fatal("it is there without its value")
 		}
@@ -339,13 +339,13 @@ func TestVolatile(t *testing.T) {
 // TestLose checks that keys with possibly lost changes are reported as stale until they are written
 // again.
 func TestLose(t *testing.T) {
-	s := New(5, NewValues(0), false)
+	s := New(5, NewValueCache(0), false)
 	for i := range 1000 {
 		s.Apply(record.Offset(i), (&Change{Op: Put, Key: fmt.Append(nil, i), Value: []byte("old")}).Append(nil))
 	}
 	s.Commit(1000)
-	restored := New(5, NewValues(0), false)
-	for i := range Parts {
+	restored := New(5, NewValueCache(0), false)
+	for i := range Partitions {
 		if err := restored.RestorePartition(i, s.AppendPartition(nil, i)); err != nil {
 			t.Fatal(err)
 		}
@@ -359,28 +359,28 @@ func TestLose(t *testing.T) {
 	restored.Commit(1103)
 	check := func(s *Store) {
 		t.Helper()
-		doubtful := 0
+		stale := 0
 		for i := range 2000 {
 			key := fmt.Append(nil, i)
-			e := s.Look(false, key, 0)
-			covered := partOf(s.hash(false, key))%2 == 0
-			if want := !covered && i != 1 && i != 2; e.Doubtful != want || e.Found != (i < 1000 && i != 2) {
+			e := s.Lookup(false, key, 0)
+			covered := partitionOfTag(s.hash(false, key))%2 == 0
+			if want := !covered && i != 1 && i != 2; e.PossiblyStale != want || e.Found != (i < 1000 && i != 2) {
 				t.Fatalf("key %d: %+v, want PossiblyStale %v", i, e, want)
 			}
-			if e.Doubtful {
-				doubtful++
+			if e.PossiblyStale {
+				stale++
 			}
 		}
-		if e := s.Look(false, []byte("never there"), 0); e.Doubtful || e.Found {
+		if e := s.Lookup(false, []byte("never there"), 0); e.PossiblyStale || e.Found {
 			t.Errorf("a key that was deleted since: %+v", e)
 		}
-		if doubtful < 800 || doubtful > 1200 {
-			t.Errorf("%d of 2000 keys are possibly stale, want about half", doubtful)
+		if stale < 800 || stale > 1200 {
+			t.Errorf("%d of 2000 keys are possibly stale, want about half", stale)
 		}
 	}
 	check(restored)
-	again := New(5, NewValues(0), false)
-	for i := range Parts {
+	again := New(5, NewValueCache(0), false)
+	for i := range Partitions {
 		if err := again.RestorePartition(i, restored.AppendPartition(nil, i)); err != nil {
 			t.Fatal(err)
 		}
@@ -389,13 +389,13 @@ func TestLose(t *testing.T) {
 }
 
 // TestWaitOffset checks that a read waits for the newest change of its key and for no other change.
-func TestWait(t *testing.T) {
-	s := New(1, NewValues(0), false)
-	apply := func(at record.Offset, c Change) { s.Apply(at, c.Append(nil)) }
+func TestWaitOffset(t *testing.T) {
+	s := New(1, NewValueCache(0), false)
+	apply := func(offset record.Offset, c Change) { s.Apply(offset, c.Append(nil)) }
 	wait := func(key string, want record.Offset) {
 		t.Helper()
-		if e := s.Look(false, []byte(key), 0); e.Wait != want {
-			t.Errorf("%s waits for %d, want %d", key, e.Wait, want)
+		if e := s.Lookup(false, []byte(key), 0); e.WaitOffset != want {
+			t.Errorf("%s waits for %d, want %d", key, e.WaitOffset, want)
 		}
 	}
 	apply(0, Change{Op: Put, Key: []byte("a"), Value: []byte("1")})
@@ -403,7 +403,7 @@ func TestWait(t *testing.T) {
 	wait("b", 0)
 	s.Commit(1)
 	wait("a", 0)
-	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, Copied: true})
+	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, Rewritten: true})
 	wait("a", 0)
 	apply(2, Change{Op: Delete, Key: []byte("a")})
 	wait("a", 3) // a delete must not be visible before it is committed
@@ -414,8 +414,8 @@ func TestWait(t *testing.T) {
 func TestChange(t *testing.T) {
 	for _, c := range []Change{
 		{Op: Put, Key: []byte("k"), Value: []byte("v")},
-		{Op: Put, Key: []byte{}, Value: []byte{}, Expires: 1 << 41},
-		{Op: Put, Key: []byte("k"), Value: []byte("v"), Expires: 5, Version: 7, HasVersion: true, Copied: true, Doubtful: true},
+		{Op: Put, Key: []byte{}, Value: []byte{}, ExpiresMillis: 1 << 41},
+		{Op: Put, Key: []byte("k"), Value: []byte("v"), ExpiresMillis: 5, Version: 7, HasVersion: true, Rewritten: true, PossiblyStale: true},
 		{Op: Delete, Key: []byte("k")},
 		{Op: SetSum, Key: []byte("k"), Sum: -1},
 	} {
@@ -424,7 +424,7 @@ func TestChange(t *testing.T) {
 		if !got.Parse(9, b) {
 			t.Errorf("%+v does not parse", c)
 		}
-		if c.At = 9; !c.HasVersion {
+		if c.Offset = 9; !c.HasVersion {
 			c.Version = 9
 		}
 		if fmt.Sprint(got) != fmt.Sprint(c) {
@@ -441,8 +441,8 @@ func TestChange(t *testing.T) {
 }
 
 // FuzzRestorePartition checks that a snapshot is restored either completely or not at all.
-func FuzzRestorePart(f *testing.F) {
-	s := New(1, NewValues(0), false)
+func FuzzRestorePartition(f *testing.F) {
+	s := New(1, NewValueCache(0), false)
 	for i := range 300 {
 		s.Apply(record.Offset(i), (&Change{Op: Put + Op(i%3), Key: fmt.Append(nil, i), Value: []byte("v")}).Append(nil))
 	}
@@ -452,15 +452,15 @@ func FuzzRestorePart(f *testing.F) {
 	}
 	f.Add([]byte("\x010\x031x1\x000000"), byte('\x00'))
 	f.Fuzz(func(t *testing.T, b []byte, part uint8) {
-		s := New(1, NewValues(0), false)
-		number := int(part) % Parts
+		s := New(1, NewValueCache(0), false)
+		number := int(part) % Partitions
 		if s.RestorePartition(number, b) != nil {
 			if s.Counts() != (Counts{}) {
 				t.Errorf("%v after a refusal", s)
 			}
 			return
 		}
-		again := New(1, NewValues(0), false)
+		again := New(1, NewValueCache(0), false)
 		if err := again.RestorePartition(number, s.AppendPartition(nil, number)); err != nil || again.Counts() != s.Counts() {
 			t.Errorf("%v became %v: %v", s, again, err)
 		}
@@ -476,7 +476,7 @@ func benchKey(b []byte, i uint64) []byte {
 func BenchmarkKeys(b *testing.B) {
 	const keys = 1_000_000
 	fill := func() *Store {
-		s := New(1, NewValues(0), false)
+		s := New(1, NewValueCache(0), false)
 		var change, key []byte
 		for i := range uint64(keys) {
 			key = benchKey(key, i)
@@ -500,18 +500,18 @@ func BenchmarkKeys(b *testing.B) {
 		var key []byte
 		for b.Loop() {
 			key = benchKey(key, r.Uint64N(keys))
-			if !s.Look(false, key, 1).Found {
+			if !s.Lookup(false, key, 1).Found {
 				b.Fatalf("%s is not there", key)
 			}
 		}
 	})
 	b.Run("walk", func(b *testing.B) {
 		for b.Loop() {
-			s.Walk(0, []byte("user:0a1"), 1, 1<<30, func([]byte, Entry) {})
+			s.Scan(0, []byte("user:0a1"), 1, 1<<30, func([]byte, Entry) {})
 		}
 		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
 	})
-	parts := make([][]byte, Parts)
+	parts := make([][]byte, Partitions)
 	b.Run("snapshot", func(b *testing.B) {
 		for b.Loop() {
 			for i := range parts {
@@ -522,7 +522,7 @@ func BenchmarkKeys(b *testing.B) {
 	})
 	b.Run("restore", func(b *testing.B) {
 		for b.Loop() {
-			s := New(1, NewValues(0), false)
+			s := New(1, NewValueCache(0), false)
 			for i, part := range parts {
 				if err := s.RestorePartition(i, part); err != nil {
 					b.Fatal(err)

@@ -8,16 +8,16 @@ package cache
 // Each value is stored in this layout and padded to a multiple of 4 bytes:
 //
 //	u32 store number, u32 tag of the key, u32 length, u32 1 if it has been read, value
-type Values struct {
-	budget int64
-	bytes  int64
-	blocks []valueBlock
-	free   []uint32 // numbers of released blocks
-	order  []uint32 // numbers of the blocks in use, oldest first
-	last   uint32   // the block that is being filled
-	spare  []byte   // the buffer of the last released block, for reuse
-	stores []*Store // indexed by store number; nil for closed stores
-	left   []uint32 // numbers of closed stores
+type ValueCache struct {
+	budget           int64
+	bytes            int64
+	blocks           []valueBlock
+	free             []uint32 // numbers of released blocks
+	order            []uint32 // numbers of the blocks in use, oldest first
+	last             uint32   // the block that is being filled
+	spare            []byte   // the buffer of the last released block, for reuse
+	stores           []*Store // indexed by store number; nil for closed stores
+	freeStoreNumbers []uint32 // numbers of closed stores
 }
 
 type valueBlock struct {
@@ -26,27 +26,27 @@ type valueBlock struct {
 }
 
 const (
-	valueHead = 16
+	valueHeaderBytes = 16
 	// largeValueBytes is the size above which a value gets its own block.
-	largeValue = blockBytes / 4
+	largeValueBytes = blockBytes / 4
 	// MaxValueCacheBytes is the largest budget. It follows from the 16-bit block numbers.
-	MaxValuesBytes = blockBytes << 16
+	MaxValueCacheBytes = blockBytes << 16
 )
 
 // NewValueCache returns a cache that grows up to budgetBytes. Only uncommitted values, which cannot
 // be evicted, make it exceed the budget.
-func NewValues(budgetBytes int64) *Values {
-	return &Values{budget: min(budgetBytes, MaxValuesBytes-1<<30)}
+func NewValueCache(budgetBytes int64) *ValueCache {
+	return &ValueCache{budget: min(budgetBytes, MaxValueCacheBytes-1<<30)}
 }
 
 // Bytes returns the memory in use.
-func (v *Values) Bytes() int64 { return v.bytes }
+func (v *ValueCache) Bytes() int64 { return v.bytes }
 
 // register assigns a number to a store.
-func (v *Values) join(s *Store) {
-	if n := len(v.left); n > 0 {
-		s.number = v.left[n-1]
-		v.left = v.left[:n-1]
+func (v *ValueCache) register(s *Store) {
+	if n := len(v.freeStoreNumbers); n > 0 {
+		s.number = v.freeStoreNumbers[n-1]
+		v.freeStoreNumbers = v.freeStoreNumbers[:n-1]
 		v.stores[s.number] = s
 		return
 	}
@@ -54,30 +54,32 @@ func (v *Values) join(s *Store) {
 	v.stores = append(v.stores, s)
 }
 
-func (v *Values) leave(s *Store) {
+func (v *ValueCache) unregister(s *Store) {
 	v.stores[s.number] = nil
-	v.left = append(v.left, s.number)
+	v.freeStoreNumbers = append(v.freeStoreNumbers, s.number)
 }
 
-func (v *Values) at(held uint32) []byte { return v.blocks[held>>16].buf[held&0xFFFF<<2:] }
+func (v *ValueCache) headerAt(valueRef uint32) []byte {
+	return v.blocks[valueRef>>16].buf[valueRef&0xFFFF<<2:]
+}
 
 // get returns a value and marks it as read.
-func (v *Values) get(held uint32) []byte {
-	head := v.at(held)
+func (v *ValueCache) get(valueRef uint32) []byte {
+	head := v.headerAt(valueRef)
 	head[12] = 1
-	return head[valueHead : valueHead+int(le.Uint32(head[8:]))]
+	return head[valueHeaderBytes : valueHeaderBytes+int(le.Uint32(head[8:]))]
 }
 
 // add copies a value into the cache and returns its reference, which the caller stores in the key's
 // entry. It may evict other values.
-func (v *Values) add(store, tag uint32, value []byte) (held uint32) {
-	n := (valueHead + len(value) + 3) &^ 3
+func (v *ValueCache) add(store, tag uint32, value []byte) (valueRef uint32) {
+	n := (valueHeaderBytes + len(value) + 3) &^ 3
 	number := v.last
-	if n > largeValue {
-		number = v.open(blockStart + n)
+	if n > largeValueBytes {
+		number = v.newBlock(blockStart + n)
 		v.trim(number)
 	} else if !v.fits(n, 1) {
-		number = v.open(blockBytes)
+		number = v.newBlock(blockBytes)
 		v.last = number
 		v.trim(number)
 	}
@@ -89,12 +91,12 @@ func (v *Values) add(store, tag uint32, value []byte) (held uint32) {
 	le.PutUint32(head[4:], tag)
 	le.PutUint32(head[8:], uint32(len(value)))
 	le.PutUint32(head[12:], 0)
-	copy(head[valueHead:], value)
+	copy(head[valueHeaderBytes:], value)
 	return number<<16 | uint32(from>>2)
 }
 
 // newBlock allocates a block of size bytes and returns its number.
-func (v *Values) open(size int) (number uint32) {
+func (v *ValueCache) newBlock(size int) (number uint32) {
 	if n := len(v.free); n > 0 {
 		number = v.free[n-1]
 		v.free = v.free[:n-1]
@@ -116,7 +118,7 @@ func (v *Values) open(size int) (number uint32) {
 
 // trim evicts the oldest blocks while the cache is over budget. It stops at the newest block and at
 // a block with uncommitted values.
-func (v *Values) trim(newest uint32) {
+func (v *ValueCache) trim(newest uint32) {
 	for v.bytes > v.budget {
 		number := v.order[0]
 		b := v.blocks[number]
@@ -128,13 +130,13 @@ func (v *Values) trim(newest uint32) {
 			v.order = append(v.order, number)
 			continue
 		}
-		for at := blockStart; at < len(b.buf); {
-			head := b.buf[at:]
+		for offset := blockStart; offset < len(b.buf); {
+			head := b.buf[offset:]
 			size := int(le.Uint32(head[8:]))
 			if s := v.stores[le.Uint32(head)]; s != nil {
-				s.evict(le.Uint32(head[4:]), number<<16|uint32(at>>2), head[valueHead:valueHead+size], head[12] != 0)
+				s.evict(le.Uint32(head[4:]), number<<16|uint32(offset>>2), head[valueHeaderBytes:valueHeaderBytes+size], head[12] != 0)
 			}
-			at += (valueHead + size + 3) &^ 3
+			offset += (valueHeaderBytes + size + 3) &^ 3
 		}
 		v.bytes -= int64(cap(b.buf))
 		if cap(b.buf) == blockBytes {
@@ -146,10 +148,10 @@ func (v *Values) trim(newest uint32) {
 }
 
 // fits reports whether n more bytes fit into the first 1/divisor of the block that is being filled.
-func (v *Values) fits(n, parts int) bool {
-	if len(v.blocks) == 0 || n > largeValue {
+func (v *ValueCache) fits(n, divisor int) bool {
+	if len(v.blocks) == 0 || n > largeValueBytes {
 		return false
 	}
 	b := v.blocks[v.last].buf
-	return len(b)+n <= cap(b)/parts
+	return len(b)+n <= cap(b)/divisor
 }

@@ -71,15 +71,15 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		}
 	}
 	now := c.shard.host.steadyMicros(l) / 1000
-	e := c.Look(r.Op == GetCounter || r.Op == AddCounter, r.Key, now)
+	e := c.Lookup(r.Op == GetCounter || r.Op == AddCounter, r.Key, now)
 	r.Outcome = Succeeded
-	if e.Found && !e.Doubtful {
+	if e.Found && !e.PossiblyStale {
 		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.Size
 	}
-	wait := e.Wait
+	wait := e.WaitOffset
 	change := cache.Change{Key: r.Key}
 	switch {
-	case e.Doubtful && (r.Condition != Always || r.Op != PutValue && r.Op != DeleteValue):
+	case e.PossiblyStale && (r.Condition != Always || r.Op != PutValue && r.Op != DeleteValue):
 		r.Outcome = PossiblyStale
 	case r.Condition == IfAbsent && e.Found, r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version):
 		// The condition failed. The response reports the current state.
@@ -95,7 +95,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	case r.Op == PutValue:
 		change.Op, change.Value = cache.Put, r.Value
 		if r.TTL > 0 {
-			change.Expires = now + r.TTL.Milliseconds()
+			change.ExpiresMillis = now + r.TTL.Milliseconds()
 			c.scheduleExpiry(l, r.TTL)
 		}
 	case r.Op == DeleteValue:
@@ -103,7 +103,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		if r.Found && r.returnsValue() {
 			r.fetchValue(&e)
 		}
-		if e.Found || e.Doubtful {
+		if e.Found || e.PossiblyStale {
 			change.Op = cache.Delete
 		}
 	case r.Op == AddCounter:
@@ -187,7 +187,7 @@ func (r *cacheCall) fetchValue(e *cache.Entry) {
 		return
 	}
 	r.onDisk = true
-	r.valueOffset = e.At
+	r.valueOffset = e.Offset
 	r.readIndex = len(r.store.diskReads)
 	r.store.diskReads = append(r.store.diskReads, r)
 }
@@ -229,7 +229,7 @@ func (r *cacheCall) Run(l *core.Loop) {
 	if r.readErr != nil {
 		r.Outcome = r.store.readErrorOutcome(r.readErr)
 	} else if !r.store.changelog.closed {
-		r.store.Keep(r.Key, r.valueOffset, r.Result)
+		r.store.CacheValue(r.Key, r.valueOffset, r.Result)
 		r.store.updateMemoryUsage()
 	}
 	r.finish(l, r.Outcome)

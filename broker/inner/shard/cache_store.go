@@ -95,7 +95,7 @@ func newCacheStore(cl *changelog) *cacheStore {
 	if h.values == nil {
 		// Values may use a quarter of the budget that caches and event frames share, divided evenly
 		// among the cores.
-		h.values = cache.NewValues(h.local.Limits().BudgetBytes / 4 / int64(h.local.SlabPool().Cores()))
+		h.values = cache.NewValueCache(h.local.Limits().BudgetBytes / 4 / int64(h.local.SlabPool().Cores()))
 	}
 	writers := &writerTable{producerTable: producerTable{host: h, sharedList: cl.shard.producers.sharedList}}
 	c := &cacheStore{
@@ -129,7 +129,7 @@ func (c *cacheStore) close(l *core.Loop) {
 
 // appendChange appends change to the changelog, applies it, and returns its offset.
 func (c *cacheStore) appendChange(l *core.Loop, change *cache.Change) record.Offset {
-	return c.changelog.append(l, changeCache, c.PartOf(change), c.encode(change))
+	return c.changelog.append(l, changeCache, c.PartitionOf(change), c.encode(change))
 }
 
 // encode returns the encoding of change. The result is valid until the next call.
@@ -177,7 +177,7 @@ func (c *cacheStore) updateMemoryUsage() {
 // event frames share is reserved for frames.
 func (c *cacheStore) keyMemoryFull() bool {
 	h := c.shard.host
-	return h.local.SlabPool().Charged() > h.local.Limits().BudgetBytes/4*3 || c.Memory() > cache.MaxMemory
+	return h.local.SlabPool().Charged() > h.local.Limits().BudgetBytes/4*3 || c.Memory() > cache.MaxKeyMemoryBytes
 }
 
 // scheduleExpiry ensures that an expiry scan starts after the given delay or earlier. The delay is
@@ -286,8 +286,8 @@ func (c *cacheStore) copyLiveValues(l *core.Loop, reader *wal.Reader, batches []
 		at := batches[i].Base
 		for b := range record.All(batches[i].Records) {
 			if len(b) > 0 && b[0] >= slotFirstPart && kindOf(b[0]) == changeCache && change.Parse(at, b[1:]) {
-				if copied, live := c.Copy(&change); live {
-					cl.appendLazy(l, changeCache, c.PartOf(&copied), c.encode(&copied))
+				if copied, live := c.Rewrite(&change); live {
+					cl.appendLazy(l, changeCache, c.PartitionOf(&copied), c.encode(&copied))
 					cl.host.cacheCounters.Compacted.Add(1)
 				}
 			}

@@ -189,7 +189,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		}
 		return
 	}
-	if e := s.store.Look(false, []byte(w.Key), s.host.steadyMicros(l)/1000); e.Found || e.Doubtful {
+	if e := s.store.Lookup(false, []byte(w.Key), s.host.steadyMicros(l)/1000); e.Found || e.PossiblyStale {
 		w.addInitialValue([]byte(w.Key), &e)
 	}
 	ws.changelog.waitForCommit(l, w.seenUpTo, w)
@@ -260,7 +260,7 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 		}
 	}
 	now, keys := s.host.steadyMicros(l)/1000, scanKeysPerStep/len(ws.scanning)
-	ws.scanCursor = s.store.Walk(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
+	ws.scanCursor = s.store.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
 		for _, w := range ws.scanning {
 			if hasPrefix(key, w.Key) {
 				w.addInitialValue(key, &e)
@@ -290,22 +290,22 @@ func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 	withinBudget := w.copiedBytes < maxWatchCopyBytes &&
 		s.host.watchCopyBytes.Load() < s.host.local.Limits().BudgetBytes/8
 	switch {
-	case e.Doubtful:
+	case e.PossiblyStale:
 		w.err = ErrPossiblyStale
 	case inMemory && withinBudget:
 		w.copyValue(&cache.Change{
-			Op: cache.Put, Key: key, Value: value, Expires: e.Expires, Version: e.Version, HasVersion: true,
+			Op: cache.Put, Key: key, Value: value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true,
 		})
 	case s.log == nil:
 		w.err = ErrTooManyKeys
 	default:
-		w.valueOffsets = append(w.valueOffsets, e.At)
-		w.oldestNeeded.Store(min(w.oldestNeeded.Load(), uint64(e.At)))
+		w.valueOffsets = append(w.valueOffsets, e.Offset)
+		w.oldestNeeded.Store(min(w.oldestNeeded.Load(), uint64(e.Offset)))
 		// a copy made by compaction is readable only after its commit
-		w.seenUpTo = max(w.seenUpTo, e.At+1)
+		w.seenUpTo = max(w.seenUpTo, e.Offset+1)
 	}
 	w.InitialValues++
-	w.seenUpTo = max(w.seenUpTo, e.Wait)
+	w.seenUpTo = max(w.seenUpTo, e.WaitOffset)
 }
 
 // copyValue appends c to copiedValues. Each new chunk is sized by the amount copied so far, so
@@ -358,7 +358,7 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 			continue
 		}
 		ws.encodeBuf = encoder.AppendEvent(ws.encodeBuf[:0], newCacheEvent(c, ws.shard.versionBase))
-		ws.packer.AddEncoded(c.At, ws.encodeBuf, ws.packedBytes)
+		ws.packer.AddEncoded(c.Offset, ws.encodeBuf, ws.packedBytes)
 		ws.packedBytes += len(ws.encodeBuf)
 		ws.recipientEnds = append(ws.recipientEnds, len(ws.recipients))
 		if len(ws.recipientEnds) == 1 {
@@ -390,7 +390,7 @@ type EventEncoder interface {
 func newCacheEvent(c *cache.Change, base record.Offset) CacheEvent {
 	return CacheEvent{
 		Key: c.Key, Value: c.Value, HasValue: c.Op == cache.Put,
-		Version: base + c.Version, ExpiresAtMillis: uint64(c.Expires),
+		Version: base + c.Version, ExpiresAtMillis: uint64(c.ExpiresMillis),
 	}
 }
 
@@ -518,7 +518,7 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 		}
 		for _, r := range page {
 			isValue := kindOf(r.Payload[0]) == changeCache && c.Parse(r.Offset, r.Payload[1:]) && c.Op != cache.SetSum
-			if isValue && !c.Copied && w.matches(c.Key) && !yield(&c, nil) {
+			if isValue && !c.Rewritten && w.matches(c.Key) && !yield(&c, nil) {
 				return
 			}
 		}

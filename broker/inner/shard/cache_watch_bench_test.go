@@ -31,7 +31,7 @@ func BenchmarkWatchEvent(b *testing.B) {
 				var frames []*fanout.Frame
 				c := cache.Change{Op: cache.Put, Key: []byte("order/12345"), Value: value}
 				for b.Loop() {
-					c.At++
+					c.Offset++
 					s.watches.onCommitted(&c)
 					s.watches.deliver()
 					for _, w := range matching {

@@ -108,12 +108,12 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		change := cache.Change{Op: cache.Put, Key: key, Value: from.Value, Version: b.Base, HasVersion: true}
 		if from.Delete {
 			change.Op, change.Value = cache.Delete, nil
-		} else if full && !s.store.Look(false, key, 0).Found {
+		} else if full && !s.store.Lookup(false, key, 0).Found {
 			cl.buffer, cl.bufferCount, cl.appended = cl.buffer[:bytes], count, first
 			return errKeyMemoryFull
 		}
 		s.host.changeBuf = change.Append(s.host.changeBuf[:0])
-		cl.bufferChange(slotOf(changeCache, s.store.PartOf(&change)), s.host.changeBuf)
+		cl.bufferChange(slotOf(changeCache, s.store.PartitionOf(&change)), s.host.changeBuf)
 	}
 	if a.Idempotent {
 		w := writeResult{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}

@@ -44,7 +44,7 @@ func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 	b.on(s, func(*core.Loop) {
 		store := s.ensureChangelog().shard.store
 		for key := range 20 {
-			e := store.Look(false, fmt.Append(nil, key), 0)
+			e := store.Lookup(false, fmt.Append(nil, key), 0)
 			r, ok := last[key]
 			deleted := string(r.Payload) == fmt.Sprintf("%d=0", key)
 			if e.Found != (ok && !deleted) || e.Found && e.Version != r.Offset {

@@ -80,9 +80,9 @@ type Host struct {
 	steadyBaseMicros int64        // see steadyMicros
 
 	cacheCounters  CacheCounters
-	values         *cache.Values // in-memory values of all caches; nil until first use
-	valueBytes     int64         // size of values currently charged to the memory budget
-	expiredKeysBuf []byte        // reused by expireKeys
+	values         *cache.ValueCache // in-memory values of all caches; nil until first use
+	valueBytes     int64             // size of values currently charged to the memory budget
+	expiredKeysBuf []byte            // reused by expireKeys
 
 	lanes             []*Lane
 	readers           readPool
