@@ -33,7 +33,7 @@ func TestMemberLogsOnceWhyShardCannotBeLoaded(t *testing.T) {
 		w.join(w.newMachine("b"))
 		sleep(10 * time.Second)
 		var count int
-		w.locked(func() { count = strings.Count(w.log.String(), "such as idempotent producers") })
+		w.locked(func() { count = strings.Count(w.log.String(), "the state of idempotent producers may be incomplete") })
 		if count != 1 {
 			w.t.Errorf("the reason was logged %d times, want 1", count)
 		}

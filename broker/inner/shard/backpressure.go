@@ -8,6 +8,7 @@ import (
 
 // This file enforces the deadlines of held appends. A shard holds appends in Shard.held while a
 // slow subscriber or a busy lane applies backpressure.
+
 // trackDeadline arranges for a, which s holds, to be rejected at its deadline.
 func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 	if a.Deadline == 0 {

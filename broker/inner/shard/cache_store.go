@@ -285,7 +285,7 @@ func (c *cacheStore) copyLiveValues(l *core.Loop, reader *wal.Reader, batches []
 	for i := range batches {
 		at := batches[i].Base
 		for b := range record.All(batches[i].Records) {
-			if len(b) > 0 && b[0] >= slotFirstPart && kindOf(b[0]) == changeCache && change.Parse(at, b[1:]) {
+			if len(b) > 0 && b[0] >= slotFirstPartition && kindOf(b[0]) == changeCache && change.Parse(at, b[1:]) {
 				if copied, live := c.Rewrite(&change); live {
 					cl.appendLazy(l, changeCache, c.PartitionOf(&copied), c.encode(&copied))
 					cl.host.cacheCounters.Compacted.Add(1)

@@ -132,7 +132,7 @@ type watchSet struct {
 // Watch registers w and reports the result to w.Done. If there is no error, w stays registered
 // until Unwatch. It runs on the shard's loop.
 //
-// The errors are fanout.ErrDeleted, fanout.ErrTooMany, ErrNotLeader, ErrLogFailed,
+// The errors are fanout.ErrDeleted, fanout.ErrTooManySubscriptions, ErrNotLeader, ErrLogFailed,
 // ErrPossiblyStale, ErrTooManyKeys, and a *fanout.CursorError if From is in the future.
 func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	l.AssertOwner()

@@ -19,9 +19,9 @@ import (
 // A change holds the resulting state, such as the counter's new value, and never a delta. It can
 // therefore be applied more than once, and on top of a later state.
 //
-// The state is divided into partsPerMachine parts for checkpoints. Each change belongs to one part,
-// chosen by a hash of its key or group name. The hash is stable across restarts, so all changes of
-// a key belong to the same part.
+// The state is divided into partitionsPerMachine partitions for checkpoints. Each change belongs to
+// one partition, chosen by a hash of its key or group name. The hash is stable across restarts, so
+// all changes of a key belong to the same partition.
 type stateMachine interface {
 	// Apply applies the change at the given offset. It is called when the change is appended,
 	// before its commit, and during replay. change is valid only during the call.
@@ -31,24 +31,25 @@ type stateMachine interface {
 	Commit(upTo record.Offset)
 	// Rollback undoes the changes at and after from, newest first.
 	Rollback(from record.Offset)
-	// AppendPartition appends a snapshot of the committed state of a part to dst. It appends nothing for
-	// an empty part.
-	AppendPartition(dst []byte, part int) []byte
-	// RestorePartition loads a snapshot into an empty part. After an error the part is still empty.
-	RestorePartition(part int, snapshot []byte) error
-	// Lose reports that corruption has destroyed changes of a part below the given offset. Entries
-	// that have not changed since then are possibly stale, and AppendPart must preserve that mark.
+	// AppendPartition appends a snapshot of the committed state of a partition to dst. It appends
+	// nothing for an empty partition.
+	AppendPartition(dst []byte, partition int) []byte
+	// RestorePartition loads a snapshot into an empty partition. After an error the partition is still
+	// empty.
+	RestorePartition(partition int, snapshot []byte) error
+	// Lose reports that corruption has destroyed changes of a partition below the given offset. Entries
+	// that have not changed since then are possibly stale, and AppendPartition must preserve that mark.
 	// Lose is called in log order with Apply.
-	Lose(part int, below record.Offset)
+	Lose(partition int, below record.Offset)
 	// OldestCopy returns the lowest offset that the state machine may still read from the log,
 	// including after a Rollback. It may underestimate. math.MaxUint64 means that no change is
 	// needed.
 	OldestCopy() record.Offset
 }
 
-// partsPerMachine is the number of parts into which a checkpoint divides a state machine. It is
-// part of the on-disk format.
-const partsPerMachine = 120
+// partitionsPerMachine is the number of partitions into which a checkpoint divides a state machine.
+// It is part of the on-disk format.
+const partitionsPerMachine = 120
 
 // A changeKind identifies the state machine to which a change applies. It is part of the on-disk
 // format.
@@ -57,7 +58,7 @@ type changeKind uint8
 const (
 	changeGroup    changeKind = 0 // consumer groups and their dead letters; only in side logs
 	changeCache    changeKind = 1 // cache values, counters, and state written by commits
-	changeWriter   changeKind = 2 // results of idempotent writes; uses only part 0
+	changeWriter   changeKind = 2 // results of idempotent writes; uses only partition 0
 	numChangeKinds changeKind = 3
 )
 
@@ -101,14 +102,14 @@ type changelogRequest interface {
 //	request.OnCommitted                 // sends the response
 //
 // Each change is stored as one record, (u8 slot, change). The slot identifies the snapshot slot
-// that holds the checkpoint of the change's part. The shard's loop owns the changelog.
+// that holds the checkpoint of the change's partition. The shard's loop owns the changelog.
 type changelog struct {
 	shard    *Shard
 	host     *Host
 	lane     *Lane  // nil for an in-memory cache
 	id       uint64 // shard ID in the lane; includes the SideLog bit for a side log
 	machines [numChangeKinds]stateMachine
-	// hashSeed seeds the hash that maps a key to its part. It is random, hidden from clients, and
+	// hashSeed seeds the hash that maps a key to its partition. It is random, hidden from clients, and
 	// constant for the lifetime of the log.
 	hashSeed uint64
 
@@ -187,7 +188,7 @@ func (s *Shard) ensureChangelog() *changelog {
 			cl.resetOffsets(first, first)
 		}
 		cl.hashSeed = mix64(cl.lane.logID ^ mix64(cl.id))
-		cl.failed = slices.Contains(cl.lane.suspect, cl.id)
+		cl.failed = slices.Contains(cl.lane.unknownEndShards, cl.id)
 		cl.lane.changelogs[cl] = struct{}{}
 	}
 	s.host.newStateMachines(cl)
@@ -275,17 +276,17 @@ func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Out
 
 // append applies a change, buffers it for the write at the end of the loop pass, and returns its
 // offset. The caller must have reserved space with submit or reserveInternal.
-func (cl *changelog) append(l *core.Loop, kind changeKind, part int, change []byte) record.Offset {
+func (cl *changelog) append(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
 	cl.needsSync = true
-	return cl.appendLazy(l, kind, part, change)
+	return cl.appendLazy(l, kind, partition, change)
 }
 
 // appendLazy is like append, but does not request a sync. It suits changes that normally have no
 // waiter, such as deliveries and compaction copies. The change is synced with the next non-lazy
 // change, or when a caller waits for it.
-func (cl *changelog) appendLazy(l *core.Loop, kind changeKind, part int, change []byte) record.Offset {
+func (cl *changelog) appendLazy(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
 	at := cl.appended
-	cl.bufferChange(slotOf(kind, part), change)
+	cl.bufferChange(slotOf(kind, partition), change)
 	cl.machines[kind].Apply(at, change)
 	cl.schedule(l)
 	return at
@@ -359,7 +360,7 @@ func (cl *changelog) schedule(l *core.Loop) {
 	}
 }
 
-// work flushes the buffered changes, serves the held requests, and writes a checkpoint part if one
+// work flushes the buffered changes, serves the held requests, and writes a checkpoint partition if one
 // is due. Host.Poll calls it.
 func (cl *changelog) work(l *core.Loop) {
 	if cl.lane == nil {

@@ -10,103 +10,107 @@ import (
 	"felix/wal/record"
 )
 
-// A checkpoint tracks the incremental persistence of a changelog's state. Each part that has ever
-// changed is saved in its own snapshot slot. A round writes the changed parts one at a time while
+// A checkpoint tracks the incremental persistence of a changelog's state. Each partition that has ever
+// changed is saved in its own snapshot slot. A round writes the changed partitions one at a time while
 // changes continue. The writes are paced by the growth of the lane, which limits both their cost
 // and the log that recovery must replay. The slots are:
 //
-//	slotFirstPart+n  the state of part n at the slot's offset
-//	slotCheckpoint   no part with an older slot has changed between that slot's offset and this one
+//	slotFirstPartition+n  the state of partition n at the slot's offset
+//	slotCheckpoint   no partition with an older slot has changed between that slot's offset and this one
 type checkpoint struct {
-	parts        []checkpointPart // the parts of all state machines; nil before the first change
-	completeUpTo record.Offset    // the offset stored in slotCheckpoint
-	nextPart     int              // the next part to consider in the current round
-	roundStart   record.Offset    // the commit offset when the current round started
-	dueLaneBytes uint64           // the value of lane.appendedBytes at which the next part is written
+	partitions    []checkpointPartition // the partitions of all state machines; nil before the first change
+	completeUpTo  record.Offset         // the offset stored in slotCheckpoint
+	nextPartition int                   // the next partition to consider in the current round
+	roundStart    record.Offset         // the commit offset when the current round started
+	dueLaneBytes  uint64                // the value of lane.appendedBytes at which the next partition is written
 }
 
-// A checkpointPart tracks whether one part has changed since it was saved.
-type checkpointPart struct {
-	changedUpTo record.Offset // end offset of the part's last change
-	savedUpTo   record.Offset // the part's snapshot includes the changes below this offset
+// A checkpointPartition tracks whether one partition has changed since it was saved.
+type checkpointPartition struct {
+	changedUpTo record.Offset // end offset of the partition's last change
+	savedUpTo   record.Offset // the partition's snapshot includes the changes below this offset
 }
 
-// The snapshot slots of a changelog. Each stored change starts with the slot of its part. The
+// The snapshot slots of a changelog. Each stored change starts with the slot of its partition. The
 // numbers are part of the on-disk format.
 const (
-	slotNoOp       = 0 // marks a change that has no effect
-	slotCheckpoint = 4
-	slotFirstPart  = 10 // the first of checkpointParts consecutive slots
+	slotNoOp           = 0 // marks a change that has no effect
+	slotCheckpoint     = 4
+	slotFirstPartition = 10 // the first of checkpointPartitions consecutive slots
 
-	checkpointParts = int(changeWriter)*partsPerMachine + 1
+	checkpointPartitions = int(changeWriter)*partitionsPerMachine + 1
 )
 
 // kindOf returns the kind of a change from its slot byte.
-func kindOf(slot uint8) changeKind { return changeKind((slot - slotFirstPart) / partsPerMachine) }
-
-// slotOf returns the snapshot slot of a part of a state machine.
-func slotOf(kind changeKind, part int) uint8 {
-	return uint8(slotFirstPart + int(kind)*partsPerMachine + part)
+func kindOf(slot uint8) changeKind {
+	return changeKind((slot - slotFirstPartition) / partitionsPerMachine)
 }
 
-// checkpointSpacingFactor paces checkpoint writes. After a part of n bytes, the lane must grow by
-// this factor times n before the next part is written.
+// slotOf returns the snapshot slot of a partition of a state machine.
+func slotOf(kind changeKind, partition int) uint8 {
+	return uint8(slotFirstPartition + int(kind)*partitionsPerMachine + partition)
+}
+
+// checkpointSpacingFactor paces checkpoint writes. After a partition of n bytes, the lane must grow by
+// this factor times n before the next partition is written.
 const checkpointSpacingFactor = 8
 
-// markChanged records that the part with the given slot has a change that ends at end.
+// markChanged records that the partition with the given slot has a change that ends at end.
 func (c *checkpoint) markChanged(slot uint8, end record.Offset) {
-	if slot < slotFirstPart {
+	if slot < slotFirstPartition {
 		return
 	}
-	c.allocateParts()
-	c.parts[slot-slotFirstPart].changedUpTo = end
+	c.allocatePartitions()
+	c.partitions[slot-slotFirstPartition].changedUpTo = end
 }
 
-func (c *checkpoint) allocateParts() {
-	if c.parts == nil {
-		c.parts = make([]checkpointPart, checkpointParts)
+func (c *checkpoint) allocatePartitions() {
+	if c.partitions == nil {
+		c.partitions = make([]checkpointPartition, checkpointPartitions)
 	}
 }
 
-// checkpointIfDue writes the next checkpoint part if the lane has grown enough.
+// checkpointIfDue writes the next checkpoint partition if the lane has grown enough.
 func (cl *changelog) checkpointIfDue() {
 	c := &cl.checkpoint
 	if cl.lane.appendedBytes < c.dueLaneBytes || cl.lane.Log().CompactionPaused() {
 		return
 	}
-	if err := cl.writeNextPart(); err != nil {
+	if err := cl.writeNextPartition(); err != nil {
 		c.dueLaneBytes = cl.lane.appendedBytes + 1 // retry once the lane accepts writes again
 	}
 }
 
-// writeNextPart saves the next changed part. If none is left, it completes the round and trims the
-// log.
-func (cl *changelog) writeNextPart() error {
+// writeNextPartition saves the next changed partition. If none is left, it completes the round and
+// trims the log.
+func (cl *changelog) writeNextPartition() error {
 	c, h := &cl.checkpoint, cl.host
 	if !cl.shard.ServedLocally() || cl.committed == c.completeUpTo || cl.failed || cl.closed {
 		return nil
 	}
-	if c.nextPart == 0 {
+	if c.nextPartition == 0 {
 		c.roundStart = cl.committed
 	}
-	for c.nextPart < len(c.parts) && c.parts[c.nextPart].changedUpTo <= c.parts[c.nextPart].savedUpTo {
-		c.nextPart++
+	for c.nextPartition < len(c.partitions) &&
+		c.partitions[c.nextPartition].changedUpTo <= c.partitions[c.nextPartition].savedUpTo {
+		c.nextPartition++
 	}
-	if c.nextPart == len(c.parts) {
+	if c.nextPartition == len(c.partitions) {
 		err := cl.writeSlot(slotCheckpoint, c.roundStart, nil)
 		if err == nil {
 			c.completeUpTo = c.roundStart
-			c.nextPart = 0
+			c.nextPartition = 0
 			c.dueLaneBytes = cl.lane.appendedBytes + snapshotIntervalBytes
 			cl.trim()
 		}
 		return err
 	}
-	h.snapshotBuf = cl.machines[c.nextPart/partsPerMachine].AppendPartition(h.snapshotBuf[:0], c.nextPart%partsPerMachine)
-	err := cl.writeSlot(uint8(slotFirstPart+c.nextPart), cl.committed, h.snapshotBuf)
+	machine := cl.machines[c.nextPartition/partitionsPerMachine]
+	h.snapshotBuf = machine.AppendPartition(h.snapshotBuf[:0], c.nextPartition%partitionsPerMachine)
+	err := cl.writeSlot(uint8(slotFirstPartition+c.nextPartition), cl.committed, h.snapshotBuf)
 	if err == nil {
-		c.parts[c.nextPart].savedUpTo = cl.committed
-		c.nextPart++
+		c.partitions[c.nextPartition].savedUpTo = cl.committed
+		c.nextPartition++
 		cl.lane.appendedBytes += uint64(len(h.snapshotBuf))
 		c.dueLaneBytes = cl.lane.appendedBytes + checkpointSpacingFactor*uint64(len(h.snapshotBuf))
 	}
@@ -145,11 +149,11 @@ func (cl *changelog) trim() {
 	}
 }
 
-// writeFullCheckpoint saves all changed parts before the lane is closed. It stops early if the lane
-// rejects a write.
+// writeFullCheckpoint saves all changed partitions before the lane is closed. It stops early if the
+// lane rejects a write.
 func (cl *changelog) writeFullCheckpoint() {
 	for !cl.failed && cl.committed != cl.checkpoint.completeUpTo {
-		if cl.writeNextPart() != nil {
+		if cl.writeNextPartition() != nil {
 			return
 		}
 	}
@@ -178,21 +182,21 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	c := &cl.checkpoint
 	r.mutate(func() { cl.resetOffsets(state.Start, state.End) })
 	_, c.completeUpTo, _ = read(slotCheckpoint)
-	c.parts = make([]checkpointPart, checkpointParts)
+	c.partitions = make([]checkpointPartition, checkpointPartitions)
 	first := state.End
-	for i := range c.parts {
-		p, machine, part := &c.parts[i], cl.machines[i/partsPerMachine], i%partsPerMachine
+	for i := range c.partitions {
+		p, machine, partition := &c.partitions[i], cl.machines[i/partitionsPerMachine], i%partitionsPerMachine
 		if machine == nil {
 			continue
 		}
 		p.savedUpTo = c.completeUpTo
-		if slot := uint8(slotFirstPart + i); slices.Contains(state.Slots, slot) {
+		if slot := uint8(slotFirstPartition + i); slices.Contains(state.Slots, slot) {
 			value, upTo, ok := read(slot)
 			if ok {
 				var err error
-				r.mutate(func() { err = machine.RestorePartition(part, value) })
+				r.mutate(func() { err = machine.RestorePartition(partition, value) })
 				if errors.Is(err, queue.ErrUnknownFormat) {
-					r.mutate(func() { cl.stopUnreadable(fmt.Errorf("checkpoint part %d: %w", part, err)) })
+					r.mutate(func() { cl.stopUnreadable(fmt.Errorf("checkpoint partition %d: %w", partition, err)) })
 				} else if err != nil {
 					warn(err)
 					ok = false
@@ -204,7 +208,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 			}
 		}
 		if p.savedUpTo < state.Start {
-			r.mutate(func() { machine.Lose(part, state.Start) })
+			r.mutate(func() { machine.Lose(partition, state.Start) })
 			// marked as changed, so the next round saves the loss
 			p.savedUpTo, p.changedUpTo = state.Start, state.Start+1
 		}
@@ -263,9 +267,10 @@ func (cl *changelog) commitMachines(upTo record.Offset) {
 func (cl *changelog) replayBatch(b *wal.Batch) {
 	at := b.Base
 	for change := range record.All(b.Records) {
-		if len(change) > 0 && change[0] >= slotFirstPart && int(change[0])-slotFirstPart < len(cl.checkpoint.parts) {
-			i := int(change[0]) - slotFirstPart
-			p, machine := &cl.checkpoint.parts[i], cl.machines[i/partsPerMachine]
+		if len(change) > 0 && change[0] >= slotFirstPartition &&
+			int(change[0])-slotFirstPartition < len(cl.checkpoint.partitions) {
+			i := int(change[0]) - slotFirstPartition
+			p, machine := &cl.checkpoint.partitions[i], cl.machines[i/partitionsPerMachine]
 			if at >= p.savedUpTo && machine != nil {
 				cl.replayChange(at, change)
 				p.changedUpTo = at + 1
@@ -276,12 +281,12 @@ func (cl *changelog) replayBatch(b *wal.Batch) {
 	cl.commitMachines(at)
 }
 
-// markLost reports the loss of changes below upTo for every part whose snapshot is older.
+// markLost reports the loss of changes below upTo for every partition whose snapshot is older.
 func (cl *changelog) markLost(upTo record.Offset) {
-	for i := range cl.checkpoint.parts {
-		p, machine := &cl.checkpoint.parts[i], cl.machines[i/partsPerMachine]
+	for i := range cl.checkpoint.partitions {
+		p, machine := &cl.checkpoint.partitions[i], cl.machines[i/partitionsPerMachine]
 		if machine != nil && p.savedUpTo < upTo {
-			machine.Lose(i%partsPerMachine, upTo)
+			machine.Lose(i%partitionsPerMachine, upTo)
 			p.changedUpTo = upTo
 		}
 	}

@@ -43,7 +43,7 @@ type tallyUndo struct {
 
 func newTally() *tally { return &tally{entries: map[byte]tallyEntry{}, lost: map[int]record.Offset{}} }
 
-func tallyPart(key byte) int { return int(key) * 7 % partsPerMachine }
+func tallyPart(key byte) int { return int(key) * 7 % partitionsPerMachine }
 
 func (f *tally) set(key byte, e tallyEntry) {
 	if e.number == 0 {
@@ -83,9 +83,9 @@ func (f *tally) committedEntries() map[byte]tallyEntry {
 	return c.entries
 }
 
-func (f *tally) AppendPartition(dst []byte, part int) []byte {
+func (f *tally) AppendPartition(dst []byte, partition int) []byte {
 	for key, e := range f.committedEntries() {
-		if tallyPart(key) == part {
+		if tallyPart(key) == partition {
 			dst = append(dst, key)
 			dst = binary.BigEndian.AppendUint32(dst, e.number)
 			dst = binary.BigEndian.AppendUint64(dst, uint64(e.version))
@@ -95,7 +95,7 @@ func (f *tally) AppendPartition(dst []byte, part int) []byte {
 	return dst
 }
 
-func (f *tally) RestorePartition(part int, b []byte) error {
+func (f *tally) RestorePartition(partition int, b []byte) error {
 	for ; len(b) >= 21; b = b[21:] {
 		f.entries[b[0]] = tallyEntry{binary.BigEndian.Uint32(b[1:]), record.Offset(binary.BigEndian.Uint64(b[5:])),
 			record.Offset(binary.BigEndian.Uint64(b[13:]))}
@@ -106,7 +106,7 @@ func (f *tally) RestorePartition(part int, b []byte) error {
 	return nil
 }
 
-func (f *tally) Lose(part int, below record.Offset) { f.lost[part] = below }
+func (f *tally) Lose(partition int, below record.Offset) { f.lost[partition] = below }
 
 func (f *tally) OldestCopy() record.Offset {
 	oldest := record.Offset(math.MaxUint64)
@@ -561,7 +561,7 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 	b.on(s, func(*core.Loop) {
 		f := s.ensureChangelog().machines[changeCache].(*tally)
 		check(t, "keys", len(f.entries), 3)
-		check(t, "parts that lack changes", len(f.lost), partsPerMachine)
+		check(t, "parts that lack changes", len(f.lost), partitionsPerMachine)
 		check(t, "lost below", f.lost[tallyPart(1)], 3)
 		check(t, "number of the key behind the hole", f.entries[4].number, 1)
 	})

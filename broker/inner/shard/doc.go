@@ -68,17 +68,18 @@
 //	Host.Poll           write the changes of a loop pass as one batch
 //	processCompletions  notify state machines and watches, then respond    => committed
 //
-// The state is checkpointed in parts. Each part has its own snapshot slot and offset. At most one
-// part is written per loop pass, paced by the growth of the lane. Recovery replays the log from the
-// oldest part. The log is trimmed only at its start, and only as far as checkpoints and state machines
-// allow, so offsets never change and a deleted value never reappears.
+// The state is checkpointed in partitions. Each partition has its own snapshot slot and offset. At
+// most one partition is written per loop pass, paced by the growth of the lane. Recovery replays
+// the log from the oldest partition. The log is trimmed only at its start, and only as far as
+// checkpoints and state machines allow, so offsets never change and a deleted value never
+// reappears.
 //
 //	lane busy     requests are held in order
 //	disk full     requests that add data are rejected; settlements, deletes, checkpoints and
 //	              compaction continue in the rest of the segment
 //	disk failure  the state is rolled back to the last commit and stays readable; waiting writes
 //	              fail with OutcomeUnknown
-//	corruption    stateMachine.Lose reports the parts that lost changes after their checkpoint
+//	corruption    stateMachine.Lose reports the partitions that lost changes after their checkpoint
 //	deletion      the side log is deleted with its shard
 //
 // Cache entries and the state written by commits are held in a cache.Store. A commit is a pair of

@@ -47,7 +47,7 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 	case b.Kind != wal.KindRecords:
 	case isChangelog:
 		cl := s.ensureChangelog()
-		cl.checkpoint.allocateParts()
+		cl.checkpoint.allocatePartitions()
 		cl.resetOffsets(cl.start, b.End())
 		cl.replayBatch(b)
 	default:

@@ -265,8 +265,8 @@ func (p *recordingPeers) Flush() {}
 
 func (p *recordingPeers) Send(_ NodeID, _ int, head []byte, parts ...[]byte) bool {
 	p.frame = append([]byte(nil), head...)
-	for _, part := range parts {
-		p.frame = append(p.frame, part...)
+	for _, partition := range parts {
+		p.frame = append(p.frame, partition...)
 	}
 	return true
 }

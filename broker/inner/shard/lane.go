@@ -40,7 +40,7 @@ type Lane struct {
 	staleSnapshots      []*snapshotter          // snapshotters whose state is newer than their last snapshot
 	changelogs          map[*changelog]struct{} // all changelogs stored in the lane
 	completedChangelogs []*changelog            // changelogs with completions in the current Drain
-	suspect             []uint64                // shards that reject appends because corruption hides their end
+	unknownEndShards    []uint64                // shards that reject appends because corruption hides their end
 	logID               uint64                  // random, and constant for the lifetime of the log
 	term                wal.Term                // the term in which the lane was opened or last became leader
 	batch               wal.Batch               // reused for record batches and snapshot slots
@@ -69,7 +69,7 @@ const (
 func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
 	ln := h.newLane(id, recovered.LogID, lane)
 	ln.recovered = make(map[uint64]wal.ShardState)
-	ln.suspect = recovered.UnknownEndShards
+	ln.unknownEndShards = recovered.UnknownEndShards
 	ln.term = recovered.Term
 	h.lastWriteMicros = max(h.lastWriteMicros, recovered.LastWriteMicros)
 	for _, s := range recovered.Shards {

@@ -170,10 +170,10 @@ func (cl *changelog) resumeAsLeader(l *core.Loop) {
 	}
 	c := &cl.checkpoint
 	c.completeUpTo = saved[slotCheckpoint]
-	c.nextPart = 0
+	c.nextPartition = 0
 	cl.start = t.Start
-	for i := range c.parts {
-		c.parts[i].savedUpTo = max(c.completeUpTo, saved[slotFirstPart+i])
+	for i := range c.partitions {
+		c.partitions[i].savedUpTo = max(c.completeUpTo, saved[slotFirstPartition+i])
 	}
 	cl.resume(l)
 }

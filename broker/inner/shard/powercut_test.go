@@ -159,11 +159,11 @@ func TestPowerCuts(t *testing.T) {
 				}
 				for _, r := range page {
 					id := binary.BigEndian.Uint64(r.Payload)
-					p, sequence, part := int(id>>32), id&(1<<32-1), uint64(r.Payload[8])
-					if next[p] != sequence<<8|part {
-						t.Fatalf("seed %d: shard %d offset %d: batch %d record %d of publisher %d, expected %d %d", seed, i, r.Offset, sequence, part, p, next[p]>>8, next[p]&255)
+					p, sequence, partition := int(id>>32), id&(1<<32-1), uint64(r.Payload[8])
+					if next[p] != sequence<<8|partition {
+						t.Fatalf("seed %d: shard %d offset %d: batch %d record %d of publisher %d, expected %d %d", seed, i, r.Offset, sequence, partition, p, next[p]>>8, next[p]&255)
 					}
-					if next[p]++; part+1 == 1+sequence%5 {
+					if next[p]++; partition+1 == 1+sequence%5 {
 						next[p] = (sequence + 1) << 8
 					}
 				}

@@ -132,7 +132,8 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 		return nil
 	}
 	d.Attempts, d.DeadLetteredMicros = attempts, now
-	if _, bytes := g.DeadLetterTotals(); bytes+int64(queue.ChargedBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
+	_, bytes := g.DeadLetterTotals()
+	if bytes+int64(queue.ChargedBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
 		r.Outcome = DeadLettersFull
 		if r.Done != gs {
 			return nil

@@ -9,6 +9,7 @@ import (
 // This file expires the leases of consumer groups. A poll leases each record until a deadline. If the
 // consumer neither settles the record nor extends the lease by then, the record is redelivered or,
 // after its last attempt, dead-lettered. One timer per shard fires at the earliest deadline.
+
 // expireLeases expires the leases and retry delays that are due, dead-letters the records that have
 // no attempts left, and gives the other records to waiting polls. It is the callback of
 // expiryTimer, and also retries the groups' background work.

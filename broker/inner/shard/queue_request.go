@@ -138,7 +138,7 @@ type GroupRequest struct {
 	SoloPending bool `json:"solo_pending,omitzero"`
 	// SoloReserved asks the member to finish its records and then poll for the solo delivery.
 	SoloReserved bool `json:"solo_reserved,omitzero"`
-	// DeadLetters is the result of ListDeadLetters, in offset order.
+	// DeadLetters is the result of GroupListDeadLetters, in offset order.
 	DeadLetters []DeadLetter `json:"dead_letters,omitzero"`
 	// Applied reports that a Seek moved the group, that a Delete found the group, or that a Discard
 	// or Redrive found the dead letter.

@@ -11,7 +11,7 @@ import (
 	"felix/wal/record"
 )
 
-// A Shard is one ordered log of a stream, or one partition of a cache. It is owned by its host's
+// A Shard is one ordered log of a stream, or one slice of the key space of a cache. It is owned by its host's
 // loop, but any goroutine may call Stream, Index, ID and Owner.
 type Shard struct {
 	stream *Stream
@@ -31,7 +31,7 @@ type Shard struct {
 	// versionBase is added to the offset of a cache change to form its version; see Origin.
 	versionBase record.Offset
 
-	meter   *trafficMeter // nil before the first publish
+	traffic *trafficMeter // nil before the first publish
 	watches *watchSet     // only for a cache; nil before the first watch
 
 	// Attached is optional state that another package keeps with the shard. It may be accessed only

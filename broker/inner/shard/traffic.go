@@ -72,10 +72,10 @@ const (
 // Observe adds an appended batch and its acknowledgement latency to the shard's traffic metrics.
 // The batch may have been forwarded to another node. Observe runs on the shard's loop.
 func (s *Shard) Observe(a *Append, took time.Duration) {
-	if s.meter == nil {
-		s.meter = new(trafficMeter) // allocated lazily to keep idle shards small
+	if s.traffic == nil {
+		s.traffic = new(trafficMeter) // allocated lazily to keep idle shards small
 	}
-	m := s.meter
+	m := s.traffic
 	m.records += uint64(a.Count)
 	m.bytes += uint64(len(a.Records)) - 4*uint64(a.Count)
 	m.ackLatency.Add(took)
@@ -204,9 +204,9 @@ func SampleTrafficOffCore(shards []*Shard, acks *LatencyHistogram) ([]TrafficSam
 		}
 	}
 	for h, indexes := range byHost {
-		for part := range slices.Chunk(indexes, shardsPerSampleTask) {
+		for chunk := range slices.Chunk(indexes, shardsPerSampleTask) {
 			if err := h.runOnLoop(func(l *core.Loop) {
-				for _, i := range part {
+				for _, i := range chunk {
 					shards[i].sampleTraffic(l, &all[i], acks)
 				}
 			}); err != nil {
@@ -249,7 +249,7 @@ func addUnusedGroups(shards []*Shard, readings []TrafficSample) {
 
 // sampleTraffic fills in r and resets the shard's meter.
 func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHistogram) {
-	if m := s.meter; m != nil && m.records > 0 {
+	if m := s.traffic; m != nil && m.records > 0 {
 		r.Records, r.Bytes = m.records, m.bytes
 		r.AckP99 = m.ackLatency.Quantile(0.99)
 		acks.Merge(&m.ackLatency)

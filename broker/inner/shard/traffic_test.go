@@ -33,11 +33,11 @@ func keyedBatch(n uint32) *Append {
 }
 
 func TestHotKeysAreDetected(t *testing.T) {
-	s, a := &Shard{meter: &trafficMeter{keys: &keySampler{gap: 1}}}, keyedBatch(100)
+	s, a := &Shard{traffic: &trafficMeter{keys: &keySampler{gap: 1}}}, keyedBatch(100)
 	if n := testing.AllocsPerRun(1000, func() { s.Observe(a, time.Millisecond) }); n != 0 {
 		t.Errorf("%v allocations", n)
 	}
-	k := s.meter.keys
+	k := s.traffic.keys
 	if keys := k.hotKeys(); len(keys) != 1 || keys[0].Key != "guest" || keys[0].Share < 0.4 || keys[0].Share > 0.6 ||
 		k.samples > 5000 {
 		t.Errorf("%v of %d samples", keys, k.samples)
@@ -45,7 +45,7 @@ func TestHotKeysAreDetected(t *testing.T) {
 }
 
 func BenchmarkObserve(b *testing.B) {
-	s, a := &Shard{meter: &trafficMeter{keys: &keySampler{gap: 4000}}}, keyedBatch(1)
+	s, a := &Shard{traffic: &trafficMeter{keys: &keySampler{gap: 4000}}}, keyedBatch(1)
 	b.ReportAllocs()
 	for b.Loop() {
 		s.Observe(a, time.Millisecond)
