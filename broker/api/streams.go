@@ -23,16 +23,16 @@ type Stream struct {
 	FsyncMode         string     `json:"fsync_mode,omitempty"`      // empty for an in-memory stream
 	MaxLagSeconds     uint32     `json:"max_lag_seconds,omitempty"` // zero means 60
 
-	// ShedFrames counts the unacknowledged publishes that the broker has dropped under overload since
-	// it started. ShedRecords counts the records in those publishes.
-	ShedFrames  uint64 `json:"shed_frames,omitempty"`
-	ShedRecords uint64 `json:"shed_records,omitempty"`
-
 	// Contents summarizes the records in all shards. It is set in responses to GET and trim requests,
 	// unless the broker could not collect the numbers in time.
 	Contents *StreamContents `json:"contents,omitempty"`
 	// ShardContents has the contents of each shard, indexed by shard. It is omitted from lists.
 	ShardContents []StreamContents `json:"shard_contents,omitempty"`
+
+	// ShedFrames counts the unacknowledged publishes that the broker has dropped under overload since
+	// it started. ShedRecords counts the records in those publishes.
+	ShedFrames  uint64 `json:"shed_frames,omitempty"`
+	ShedRecords uint64 `json:"shed_records,omitempty"`
 }
 
 // StreamContents summarizes the records stored in one shard, or in all shards of a stream.

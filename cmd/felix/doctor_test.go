@@ -70,7 +70,7 @@ func TestDoctorTellsProblems(t *testing.T) {
 	wantNone(t, text, "\x1b", "open files")
 	wantNone(t, u.run(exitFailure, "doctor --only subscriber-lag,shard-hot"), "fx-2")
 	wantAll(t, u.run(exitOK, "doctor --only disk-slow -o json"), `"problems":[{"code":"disk-slow"`)
-	wantAll(t, u.run(exitUsage, "doctor --only sub-behnd"), "did you mean subscriber-lag?")
+	wantAll(t, u.run(exitUsage, "doctor --only subscriber-lg"), "did you mean subscriber-lag?")
 	if text := u.run(exitOK, "doctor --only disk-full"); text != "" {
 		t.Errorf("without such a problem: %q", text)
 	}

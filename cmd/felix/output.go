@@ -128,6 +128,13 @@ func flatten(name string, t reflect.Type, v reflect.Value) (names, values []stri
 			v = v.Elem()
 		}
 	}
+	if t == reflect.TypeFor[time.Time]() {
+		text := ""
+		if v.IsValid() && !v.IsZero() {
+			text = v.Interface().(time.Time).Format(time.RFC3339Nano)
+		}
+		return []string{name}, []string{text}
+	}
 	if t.Kind() != reflect.Struct {
 		text := ""
 		if v.IsValid() {

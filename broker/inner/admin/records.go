@@ -45,7 +45,7 @@ const (
 	tailInterval = time.Second
 )
 
-// Records publishes, and holds tenants to their quotas; see netio.Server.
+// Records publishes records and charges record reads to the tenant's quota.
 type Records interface {
 	Publish(context.Context, *shard.Append) error
 	ChargeRead(tenant string, bytes int) error
