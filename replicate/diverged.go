@@ -11,13 +11,13 @@ import (
 )
 
 // ErrDiverged stops a replica whose committed entries conflict with a leader's log. The replica may
-// hold the only instance of acknowledged records, so its files must not be deleted or overwritten.
+// be the only holder of acknowledged records, so its files must not be deleted or overwritten.
 var ErrDiverged = errors.New("committed entries of this replica conflict with the leader's log")
 
 // checkDivergence returns an error that wraps ErrDiverged if m, from a current leader, shows that
 // the leader lacks an entry which this replica knows to be committed.
-func (c *Replica) checkDivergence(m *Message) error {
-	committed, ok := c.log.entryID(c.hardState.Commit)
+func (r *Replica) checkDivergence(m *Message) error {
+	committed, ok := r.log.entryID(r.hardState.Commit)
 	if !ok || committed.Index == 0 {
 		return nil
 	}
@@ -28,7 +28,7 @@ func (c *Replica) checkDivergence(m *Message) error {
 		if theirs.Index > committed.Index {
 			return false
 		}
-		ours, ok := c.log.entryID(theirs.Index)
+		ours, ok := r.log.entryID(theirs.Index)
 		if !ok {
 			return theirs.Term > committed.Term
 		}
@@ -37,7 +37,7 @@ func (c *Replica) checkDivergence(m *Message) error {
 	found := false
 	switch m.Type {
 	case raftpb.MsgHeartbeat:
-		ours, ok := c.log.entryID(m.Commit)
+		ours, ok := r.log.entryID(m.Commit)
 		found = ok && m.hasCommitSum && m.Commit <= committed.Index && ours.Sum != m.sum
 	case raftpb.MsgApp:
 		found = conflicts(wal.EntryID{Index: m.Index, Term: wal.Term(m.LogTerm), Sum: m.sum}, true) ||
@@ -59,8 +59,8 @@ func (c *Replica) checkDivergence(m *Message) error {
 		ErrDiverged, m.Term, committed.Index, committed.Term)
 }
 
-// skipsEntry reports whether a log goes on to a later term without reaching entry id. termEnds is
-// the last entry of each of the log's newest terms, oldest first.
+// skipsEntry reports whether a log continues in a later term without containing entry id. termEnds
+// holds the last entry of each of the log's most recent terms, oldest first.
 func skipsEntry(termEnds []wal.EntryID, id wal.EntryID) bool {
 	later := slices.IndexFunc(termEnds, func(end wal.EntryID) bool { return end.Term > id.Term })
 	return later > 0 && termEnds[later-1].Before(id)

@@ -1,63 +1,94 @@
-// Package replicate replicates a lane: one raft group for each lane, one entry for each group commit. A
-// replica is called a copy.
+// Package replicate replicates a lane with Raft. Each lane has its own Raft group, and each commit
+// group of the lane is one Raft entry.
 //
-// It owns a copy's place in go.etcd.io/raft, the entries that raft may still ask for, the members, and the messages
-// between copies. It leaves the disk to wal, what entries mean to its Machine, sockets and time to its caller.
+// A Replica wraps a node of go.etcd.io/raft. It owns the recent entries that Raft may still read,
+// the membership, and the encoding of messages between replicas. Package wal writes to the disk, a
+// StateMachine interprets the entries, and the caller provides the network and the clock.
+//
+// # Where to find what
+//
+//	ready.go      proposing, storing, sending and applying entries; start at Replica.Work
+//	step.go       checks on incoming messages
+//	election.go   elections and ReadIndex
+//	stepdown.go   when and how a leader steps down
+//	reconcile.go  membership changes, with members.go
+//	uncertain.go  recovery after the loss of a log tail
 //
 // # Threading
 //
-// A Copy belongs to the loop that owns its lane, and never waits. ParseMessage may run anywhere.
+// A Replica belongs to the event loop that owns its lane, and never blocks. ParseMessage may be
+// called from any goroutine.
 //
-// # The way of an entry
+// # The path of an entry
 //
-//	leader     Lane.Seal -> raft -> Lane.Store ------------------> stored ---+
-//	                          +---> Send                                     +-> committed -> Machine.OnEntry
-//	follower                        Step -> Lane.Store -> stored -> Send ----+
+//	leader     Lane.Seal -> Raft -> Lane.Store ------------------> synced ---+
+//	                          +---> Send                                     +-> committed -> OnEntry
+//	follower                        Step -> Lane.Store -> synced -> Send ----+
 //
-// The next group is sealed when the leader's own disk is idle, with at most wal.MaxSealed in flight. Raft sees only the
-// entries in memory. A follower that is further behind gets a wal.Snapshot and resumes from it at once, while
-// broker/internal/cluster backfills its records. So it catches up however fast the lane grows.
+// The leader seals the next commit group when its own disk is idle, and has at most wal.MaxSealed
+// groups in flight. Raft sees only the entries in memory. A follower that needs older entries
+// receives a wal.Snapshot, which describes the shards but holds no records. The follower resumes
+// replication from the snapshot at once, while broker/internal/cluster backfills the records. It
+// therefore catches up no matter how fast the lane grows.
 //
 // # Recovery of a discarded tail
 //
-// A replica that starts with a wal.Uncertainty may have acknowledged entries that it no longer has. Following
-// protocol-aware recovery (Alagappan et al., FAST 2018), it acts in elections as if its log still reached an upper limit:
-// it does not campaign, and it votes only for a candidate whose log is at least that up to date. It follows a leader as
-// usual. On every tick it asks its peers where their logs end, and it lowers the limit
+// A replica that starts with a wal.Uncertainty may have acknowledged entries that it no longer has.
+// Following protocol-aware recovery (Alagappan et al., FAST 2018), it acts in elections as if its
+// log still reached an upper limit: it does not campaign, and it votes only for a candidate whose
+// log is at least that up to date. It follows a leader as usual. On every tick it asks its peers
+// where their logs end, and it lowers the limit
 //
 //   - to the end of a current leader's log, which holds every committed entry, or
-//   - once all peers have responded, to the most up-to-date of their logs. The replica with that log can then win an
-//     election even if all replicas are uncertain, as after a power cut.
+//   - once all peers have responded, to the most up-to-date of their logs. The replica with that log
+//     can then win an election even if all replicas are uncertain, as after a power cut.
 //
-// The uncertainty ends when the replica's synced log reaches the limit. See uncertain.go.
+// The uncertainty ends when the replica's synced log reaches the limit.
+//
+// # Formats
+//
+// In a Message, every number is an unsigned varint:
+//
+//	header         type, to, from, term, log term, index, commit, reject hint,
+//	               flags (1 reject, 2 has commit sum), sum, last sum,
+//	               context length, context, number of entries
+//	entry headers  for each entry: term, flags (1 membership change), data length
+//	payload        the data of each entry, or an encoded wal.Snapshot
+//
+// The types are those of raftpb.MessageType, plus 64 (tail request) and 65 (tail response). A
+// membership entry is a protobuf raftpb.ConfChangeV2 whose Context is the resulting Members as JSON.
+// The files in testdata pin both formats, which belong to peer protocol version 4.
 //
 // # Invariants
 //
 //  1. No response is sent before the entries, term and vote that it covers are synced.
-//  2. An entry is applied when it is committed and on this copy's disk.
-//  3. A message carries the checksums of the entries around it. A copy that has another checksum for the same index and
-//     term, or is sent a commit index beyond its log, has lost acknowledged state: it stops with ErrStateLost before raft
-//     sees the message.
-//  4. A copy without members votes for nobody, and takes a snapshot only as a learner.
-//  5. The lane's log says who its members are. A wish older than their revision changes nothing.
-//  6. An uncertain replica helps to elect no log that may lack a committed entry which it has acknowledged.
-//  7. A committed entry is never replaced. If a leader's entries or snapshot conflict with one, the replica stops with
-//     ErrDiverged before raft sees the message.
+//  2. An entry is applied only when it is both committed and synced on the local disk.
+//  3. A message carries the checksums of the entries that it refers to. A replica has lost
+//     acknowledged state if it has a different checksum for the same index and term, or receives a
+//     commit index beyond its log. It then stops with ErrStateLost before Raft sees the message.
+//  4. A replica that knows no members casts no vote, and accepts a snapshot only as a learner.
+//  5. The lane's log is the authority on its membership. A desired configuration with an older
+//     revision than the log's is ignored.
+//  6. An uncertain replica never helps to elect a log that may lack a committed entry which the
+//     replica has acknowledged.
+//  7. A committed entry is never replaced. If a leader's entries or snapshot conflict with a
+//     committed entry, the replica stops with ErrDiverged before Raft sees the message.
 //
 // # Limits
 //
-//	applied entries kept   2 MiB or 256; by a leader for a late follower 32 MiB or 16,384   then it gets a snapshot
-//	to one follower        32 messages or 8 MiB unanswered                                  the leader waits
-//	entries while paused   128 MiB                                                          further entries are dropped
+//   - A replica keeps 2 MiB or 256 applied entries in memory. For a lagging follower a leader keeps
+//     up to 32 MiB or 16,384 entries; beyond that the follower receives a snapshot.
+//   - At most 32 messages or 8 MiB are in flight to one follower; then the leader waits.
+//   - While the state machine is paused, a replica holds up to 128 MiB of entries and drops the rest.
 //
 // # Decisions
 //
-//   - raft v3.6.0, which does not copy what is proposed. Entry.Data is the group itself, shared by raft, the log, the
-//     connections and the folds, and never marshalled. A number in its place would blind raft's flow control, and a
-//     payload could be gone before its entry.
-//   - A leader acknowledges what is committed and on its own disk, too, so that whatever was acknowledged can be read
-//     there. Its write begins first. One whose disk is late hands over (Status.SlowDisk).
-//   - A new commit index alone is not sent: the next entry or heartbeat brings it.
-//
-// Start reading at Copy.Work.
+//   - The Raft library is v3.6.0, which does not copy proposals. Entry.Data is the commit group
+//     itself. Raft, the log, the connections and the state machines share it, and it is never
+//     marshalled. Proposing a reference instead would defeat Raft's flow control, and the payload
+//     could be released before its entry.
+//   - A leader acknowledges an entry only when it is also on the leader's own disk, so that every
+//     acknowledged record can be read there. The leader's write starts first, so this rarely adds
+//     latency. A leader whose disk lags transfers leadership; see Status.SlowDisk.
+//   - No message is sent just for a new commit index. The next entry or heartbeat carries it.
 package replicate

@@ -9,17 +9,19 @@ import (
 	"felix/wal"
 )
 
-// A logWindow is the newest entries of a copy, stored or on their way to the disk.
+// A logWindow holds the newest entries of a replica's log in memory, including entries that are not
+// yet durable. It is the only part of the log that Raft can read.
 type logWindow struct {
-	prev    wal.EntryID // the entry in front of the first
+	prev    wal.EntryID // the entry that precedes entries[0]
 	entries []raftpb.Entry
-	sums    []uint32 // parallel to entries
-	bytes   int
+	sums    []uint32 // chained checksum of each element of entries
+	bytes   int      // total size of the entries' Data
 }
 
 func (w *logWindow) lastIndex() uint64 { return w.prev.Index + uint64(len(w.entries)) }
 
-// entryID names the entry at an index; ok is false outside the window.
+// entryID returns the index, term and checksum of the entry at index, which may be w.prev. ok is
+// false if index is outside the window.
 func (w *logWindow) entryID(index uint64) (id wal.EntryID, ok bool) {
 	if index <= w.prev.Index || index > w.lastIndex() {
 		return w.prev, index == w.prev.Index
@@ -28,23 +30,27 @@ func (w *logWindow) entryID(index uint64) (id wal.EntryID, ok bool) {
 	return wal.EntryID{Index: index, Term: wal.Term(w.entries[i].Term), Sum: w.sums[i]}, true
 }
 
-// append truncates the window at e's index and appends e.
+// append adds e to the window. It first removes any entries at or after e.Index.
 func (w *logWindow) append(e raftpb.Entry) {
 	if n := e.Index - w.prev.Index - 1; e.Index <= w.lastIndex() {
-		for _, gone := range w.entries[n:] {
-			w.bytes -= len(gone.Data)
+		for _, removed := range w.entries[n:] {
+			w.bytes -= len(removed.Data)
 		}
-		w.entries, w.sums = slices.Clone(w.entries[:n]), w.sums[:n] // raft may hold the others
+		// Raft may still reference the removed entries, so their array must not be overwritten.
+		w.entries = slices.Clone(w.entries[:n])
+		w.sums = w.sums[:n]
 	}
-	before, _ := w.entryID(e.Index - 1)
+	prev, _ := w.entryID(e.Index - 1)
 	stored := toWALEntry(&e)
-	w.entries, w.sums = append(w.entries, e), append(w.sums, stored.ID(before.Sum).Sum)
+	w.entries = append(w.entries, e)
+	w.sums = append(w.sums, stored.ID(prev.Sum).Sum)
 	w.bytes += len(e.Data)
 }
 
-// compact drops entries up to index upTo while the window exceeds either limit.
-func (w *logWindow) compact(upTo uint64, entries, bytes int) {
-	for w.prev.Index < upTo && (len(w.entries) > entries || w.bytes > bytes) {
+// compact drops the oldest entries until the window is within both limits, but drops no entry
+// after index upTo.
+func (w *logWindow) compact(upTo uint64, maxEntries, maxBytes int) {
+	for w.prev.Index < upTo && (len(w.entries) > maxEntries || w.bytes > maxBytes) {
 		w.prev, _ = w.entryID(w.prev.Index + 1)
 		w.bytes -= len(w.entries[0].Data)
 		w.entries[0].Data = nil
@@ -64,7 +70,7 @@ func toRaftEntry(e wal.Entry) raftpb.Entry {
 	return raftpb.Entry{Index: e.Index, Term: uint64(e.Term), Type: kind, Data: e.Data}
 }
 
-// raftStorage implements raft.Storage for a Copy. It never reads the disk.
+// raftStorage implements raft.Storage on top of a Replica's logWindow. It never reads the disk.
 type raftStorage Replica
 
 func (s *raftStorage) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
@@ -89,22 +95,27 @@ func (s *raftStorage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error)
 	if from < first {
 		return nil, raft.ErrCompacted
 	}
-	all, n := s.log.entries[from-first:to-first], 0
+	all := s.log.entries[from-first : to-first]
+	n := 0
 	for bytes := uint64(0); n < len(all); n++ {
-		if bytes += uint64(all[n].Size()); bytes > maxBytes && n > 0 {
+		bytes += uint64(all[n].Size())
+		if bytes > maxBytes && n > 0 {
 			break
 		}
 	}
 	return all[:n:n], nil
 }
 
+// Snapshot returns the lane's current snapshot. The snapshot is temporarily unavailable until it
+// covers all compacted entries and the latest membership change.
 func (s *raftStorage) Snapshot() (raftpb.Snapshot, error) {
 	if !s.lane.Settled(max(s.log.prev.Index, s.membersIndex)) {
 		return raftpb.Snapshot{}, raft.ErrSnapshotTemporarilyUnavailable
 	}
-	all := s.lane.SnapshotOffCore()
-	at := all.LastEntry()
+	snapshot := s.lane.SnapshotOffCore()
+	last := snapshot.LastEntry()
 	return raftpb.Snapshot{
-		Data: all.Append(nil), Metadata: raftpb.SnapshotMetadata{Index: at.Index, Term: uint64(at.Term)},
+		Data:     snapshot.Append(nil),
+		Metadata: raftpb.SnapshotMetadata{Index: last.Index, Term: uint64(last.Term)},
 	}, nil
 }

@@ -8,37 +8,48 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// Members is the raft configuration of a lane, as copy ids. Each list is sorted and immutable.
+// Members is the Raft configuration of a lane. Each list holds replica IDs in ascending order and
+// must not be modified. Members is stored in the log and sent to peers.
 type Members struct {
-	Revision uint64   `json:"revision"` // of the newest wish that was acted on
+	// Revision is the catalog revision of the newest desired configuration that the leader has
+	// acted on.
+	Revision uint64   `json:"revision"`
 	Voters   []uint64 `json:"voters"`
-	Outgoing []uint64 `json:"outgoing,omitempty"` // the voters before, while both need a majority
+	// Outgoing holds the previous voters during joint consensus, in which both Voters and Outgoing
+	// must reach a quorum. It is empty otherwise.
+	Outgoing []uint64 `json:"outgoing,omitempty"`
 	Learners []uint64 `json:"learners,omitempty"`
 }
 
-// Equal reports whether m and o are the same.
+// Equal reports whether m and o have the same revision and the same replicas in each role.
 func (m Members) Equal(o Members) bool {
-	return m.Revision == o.Revision && slices.Equal(m.Voters, o.Voters) && slices.Equal(m.Outgoing, o.Outgoing) &&
-		slices.Equal(m.Learners, o.Learners)
+	return m.Revision == o.Revision && slices.Equal(m.Voters, o.Voters) &&
+		slices.Equal(m.Outgoing, o.Outgoing) && slices.Equal(m.Learners, o.Learners)
 }
 
-// All returns every member once.
+// All returns the IDs of all voters, outgoing voters and learners, sorted and without duplicates.
 func (m Members) All() []uint64 {
 	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.Voters, m.Outgoing, m.Learners))))
 }
 
-// IsSoleVoter reports that a copy needs no other for a majority.
+// IsSoleVoter reports whether the given replica is the only voter, and so forms a quorum by itself.
 func (m Members) IsSoleVoter(id uint64) bool {
 	return len(m.Voters) == 1 && m.Voters[0] == id && len(m.Outgoing) == 0
 }
 
+// confState converts m to Raft's representation. An outgoing voter that is being demoted counts as
+// a learner only after joint consensus ends.
 func (m Members) confState() raftpb.ConfState {
 	learners := without(m.Learners, m.Outgoing)
 	return raftpb.ConfState{
-		Voters: m.Voters, VotersOutgoing: m.Outgoing, Learners: learners, LearnersNext: without(m.Learners, learners),
+		Voters:         m.Voters,
+		VotersOutgoing: m.Outgoing,
+		Learners:       learners,
+		LearnersNext:   without(m.Learners, learners),
 	}
 }
 
+// without returns the IDs in all that are not in others, in their original order.
 func without(all, others []uint64) (rest []uint64) {
 	for _, id := range all {
 		if !slices.Contains(others, id) {
@@ -48,37 +59,49 @@ func without(all, others []uint64) (rest []uint64) {
 	return rest
 }
 
-// Encode returns m in its log format: a ConfChangeV2 whose context is m. ParseMembers reads it back.
+// Encode returns m as the data of a membership log entry: a protobuf ConfChangeV2 whose Context is
+// the JSON encoding of m. ParseMembers decodes it.
 func (m Members) Encode() []byte {
-	b, _ := m.confChange(raftpb.ConfChangeTransitionAuto).Marshal() // it has nothing that can fail
+	b, _ := m.confChange(raftpb.ConfChangeTransitionAuto).Marshal() // cannot fail
 	return b
 }
 
-func (m Members) confChange(transition raftpb.ConfChangeTransition, steps ...raftpb.ConfChangeSingle) *raftpb.ConfChangeV2 {
-	encoded, _ := json.Marshal(m) // as above
+// confChange returns a Raft configuration change that consists of steps and results in m.
+func (m Members) confChange(
+	transition raftpb.ConfChangeTransition, steps ...raftpb.ConfChangeSingle,
+) *raftpb.ConfChangeV2 {
+	encoded, _ := json.Marshal(m) // cannot fail
 	return &raftpb.ConfChangeV2{Transition: transition, Changes: steps, Context: encoded}
 }
 
-// ParseMembers decodes a configuration from the log. Empty input means no members.
+// ParseMembers decodes the result of Members.Encode, or the data of any membership log entry. Empty
+// input yields the zero Members.
 func ParseMembers(b []byte) (Members, error) {
 	m, _, err := parseConfChange(b)
 	return m, err
 }
 
+// parseConfChange decodes a membership log entry into the resulting configuration and the change
+// that leads to it.
 func parseConfChange(b []byte) (m Members, change raftpb.ConfChangeV2, err error) {
-	if err = change.Unmarshal(b); err == nil && len(b) > 0 {
+	err = change.Unmarshal(b)
+	if err == nil && len(b) > 0 {
 		err = json.Unmarshal(change.Context, &m)
 	}
 	if err != nil {
-		err = fmt.Errorf("consensus: the members of a lane do not parse: %w", err)
+		err = fmt.Errorf("replicate: parse membership entry: %w", err)
 	}
 	return m, change, err
 }
 
-// nextChange returns the next change on the way to the wanted members, nil when there is none for now. Copies come and go
-// as learners, one at a time. Voters change in one joint step, when each new one is ready.
+// nextChange returns the next configuration change that brings m closer to want. It returns nil if
+// no change is needed or none is safe yet.
+//
+// Learners are added and removed one at a time, and every new replica starts as a learner. The
+// voters change in a single step of joint consensus, once isCaughtUp is true for every new voter
+// and for a quorum of want.Voters.
 func (m Members) nextChange(want Members, isCaughtUp func(id uint64) bool) *raftpb.ConfChangeV2 {
-	if len(m.Outgoing) > 0 {
+	if len(m.Outgoing) > 0 { // leave joint consensus
 		m.Outgoing = nil
 		return m.confChange(raftpb.ConfChangeTransitionAuto)
 	}
@@ -99,7 +122,8 @@ func (m Members) nextChange(want Members, isCaughtUp func(id uint64) bool) *raft
 		return singleChange(raftpb.ConfChangeAddLearnerNode, added[0])
 	}
 	if slices.Equal(m.Voters, want.Voters) {
-		return singleChange(raftpb.ConfChangeUpdateNode, m.Voters[0]) // for the revision
+		// updates only the revision
+		return singleChange(raftpb.ConfChangeUpdateNode, m.Voters[0])
 	}
 
 	var steps []raftpb.ConfChangeSingle
@@ -110,7 +134,7 @@ func (m Members) nextChange(want Members, isCaughtUp func(id uint64) bool) *raft
 		steps = append(steps, raftpb.ConfChangeSingle{Type: raftpb.ConfChangeAddNode, NodeID: id})
 	}
 	if 2*len(slices.DeleteFunc(slices.Clone(want.Voters), isCaughtUp)) >= len(want.Voters) {
-		return nil // they would have no majority
+		return nil // the new voters could not reach a quorum
 	}
 	for _, id := range without(m.Voters, want.Voters) {
 		kind := raftpb.ConfChangeRemoveNode

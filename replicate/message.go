@@ -10,19 +10,27 @@ import (
 	"felix/wal/record"
 )
 
-// A Message goes from one copy of a lane to another. In a heartbeat, where raft has no use for it, Reject says that the
-// leader is stuck and needs every copy, also a full one.
+// A Message is a Raft message between two replicas of a lane, extended with checksums that let the
+// receiver detect a lost or diverged log.
+//
+// Raft does not use Reject in a heartbeat. Here it means that the leader cannot commit and needs
+// every replica to accept entries, even a replica whose disk is full.
 type Message struct {
 	raftpb.Message
-	// sum is the sender's checksum of the entry at Index or, in a heartbeat, at Commit if known. lastSum is the checksum
-	// of the last of Entries.
-	sum, lastSum uint32
+	// sum is the checksum of the sender's entry at Index. In a heartbeat it is the checksum of the
+	// entry at Commit, and is valid only if hasCommitSum is set.
+	sum uint32
+	// lastSum is the checksum of the last element of Entries.
+	lastSum      uint32
 	hasCommitSum bool
 }
 
-// Append appends m to head, and to parts what follows it without being copied. ParseMessage reads both back as one.
+// Append encodes m without copying its payloads. It appends the header to head, and the data of the
+// entries or the snapshot to parts. ParseMessage decodes the concatenation of head and parts. The
+// package documentation describes the format.
 func (m *Message) Append(head []byte, parts [][]byte) ([]byte, [][]byte) {
-	head = record.AppendNumbers(head, uint64(m.Type), m.To, m.From, m.Term, m.LogTerm, m.Index, m.Commit, m.RejectHint,
+	head = record.AppendNumbers(head,
+		uint64(m.Type), m.To, m.From, m.Term, m.LogTerm, m.Index, m.Commit, m.RejectHint,
 		record.Flags(m.Reject, m.hasCommitSum), uint64(m.sum), uint64(m.lastSum))
 	head = record.AppendNumbers(record.AppendBytes(head, m.Context), uint64(len(m.Entries)))
 	for i := range m.Entries {
@@ -36,9 +44,10 @@ func (m *Message) Append(head []byte, parts [][]byte) ([]byte, [][]byte) {
 	return head, parts
 }
 
-var errMalformedMessage = errors.New("consensus: a message does not parse, or its entries have another sum than it names")
+var errMalformedMessage = errors.New("replicate: Raft message is malformed or fails its checksum")
 
-// ParseMessage reads b, which it keeps, into m, and checks every checksum in it.
+// ParseMessage decodes b into m and verifies the checksums of all entries. m refers to b
+// afterwards, so the caller must not reuse b. It may be called from any goroutine.
 func ParseMessage(b []byte, m *Message) error {
 	f := record.NewFields(b)
 	*m = Message{Message: raftpb.Message{
@@ -46,8 +55,11 @@ func ParseMessage(b []byte, m *Message) error {
 		Index: f.Number(), Commit: f.Number(), RejectHint: f.Number(),
 	}}
 	f.Flags(&m.Reject, &m.hasCommitSum)
-	m.sum, m.lastSum, m.Context = uint32(f.Number()), uint32(f.Number()), f.Bytes()
+	m.sum = uint32(f.Number())
+	m.lastSum = uint32(f.Number())
+	m.Context = f.Bytes()
 	n := f.Count()
+	// The payloads follow the entry headers, so skip the headers now and read them again below.
 	entryHeaders := f
 	for range 3 * n {
 		f.Number()
@@ -67,7 +79,8 @@ func ParseMessage(b []byte, m *Message) error {
 		if err := validateEntry(&e); err != nil {
 			return err
 		}
-		m.Entries, sum = append(m.Entries, toRaftEntry(e)), e.ID(sum).Sum
+		m.Entries = append(m.Entries, toRaftEntry(e))
+		sum = e.ID(sum).Sum
 	}
 	if m.Type == raftpb.MsgSnap {
 		return m.parseSnapshot(rest)
@@ -78,6 +91,7 @@ func ParseMessage(b []byte, m *Message) error {
 	return nil
 }
 
+// validateEntry returns an error unless e holds intact batches or a well-formed membership change.
 func validateEntry(e *wal.Entry) error {
 	if !e.IsConfChange {
 		return wal.CheckBatches(e.Data)
@@ -86,10 +100,14 @@ func validateEntry(e *wal.Entry) error {
 	return err
 }
 
+// parseSnapshot sets m.Snapshot from the encoded wal.Snapshot b.
 func (m *Message) parseSnapshot(b []byte) error {
-	at, members, err := parseSnapshotMeta(b)
+	last, members, err := parseSnapshotMeta(b)
 	m.Snapshot = &raftpb.Snapshot{
-		Data: b, Metadata: raftpb.SnapshotMetadata{Index: at.Index, Term: uint64(at.Term), ConfState: members.confState()},
+		Data: b,
+		Metadata: raftpb.SnapshotMetadata{
+			Index: last.Index, Term: uint64(last.Term), ConfState: members.confState(),
+		},
 	}
 	return err
 }

@@ -17,20 +17,23 @@ import (
 )
 
 const (
-	// Certificates begin a day early, for clocks that are behind.
-	clockSkewAllowance                        = 24 * time.Hour
-	leafValidityYears, authorityValidityYears = 10, 50
-	// peerOrgUnit marks the certificates that are issued for peers.
+	// clockSkewAllowance is how far certificates are backdated, for peers whose clocks are slow.
+	clockSkewAllowance     = 24 * time.Hour
+	leafValidityYears      = 10
+	authorityValidityYears = 50
+	// peerOrgUnit is the organizational unit that distinguishes peer certificates from the
+	// client-facing certificates of the same authority.
 	peerOrgUnit = "felix peer"
 )
 
-// An Authority signs the certificates of a cluster. Both fields are DER.
+// An Authority is the certificate authority of a cluster: its certificate and its private key, both
+// DER-encoded.
 type Authority struct {
 	Cert []byte `json:"cert"`
 	Key  []byte `json:"key"`
 }
 
-// NewKey returns a private key as DER.
+// NewKey generates an ECDSA P-256 private key and returns it DER-encoded.
 func NewKey() ([]byte, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -46,8 +49,11 @@ func NewAuthority(cluster string, now time.Time) (Authority, error) {
 		return Authority{}, err
 	}
 	cert, err := Authority{}.Issue(key, now, &x509.Certificate{
-		Subject: pkix.Name{CommonName: "felix cluster " + cluster}, NotAfter: now.AddDate(authorityValidityYears, 0, 0), IsCA: true,
-		MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign,
+		Subject:        pkix.Name{CommonName: "felix cluster " + cluster},
+		NotAfter:       now.AddDate(authorityValidityYears, 0, 0),
+		IsCA:           true,
+		MaxPathLenZero: true,
+		KeyUsage:       x509.KeyUsageCertSign,
 	})
 	if err != nil {
 		return Authority{}, err
@@ -55,22 +61,28 @@ func NewAuthority(cluster string, now time.Time) (Authority, error) {
 	return Authority{cert.Certificate[0], key}, nil
 }
 
-// Issue signs a certificate for a key. With the zero Authority the key signs it itself.
+// Issue signs a certificate for the private key keyDER. It uses c as the template, and modifies it
+// to fill in the validity period and key usage. The zero Authority issues a self-signed
+// certificate.
 func (a Authority) Issue(keyDER []byte, now time.Time, c *x509.Certificate) (*tls.Certificate, error) {
 	key, err := x509.ParseECPrivateKey(keyDER)
 	if err != nil {
 		return nil, err
 	}
-	c.NotBefore, c.BasicConstraintsValid, c.KeyUsage = now.Add(-clockSkewAllowance), true, c.KeyUsage|x509.KeyUsageDigitalSignature
+	c.NotBefore = now.Add(-clockSkewAllowance)
+	c.BasicConstraintsValid = true
+	c.KeyUsage |= x509.KeyUsageDigitalSignature
 	if c.NotAfter.IsZero() {
 		c.NotAfter = now.AddDate(leafValidityYears, 0, 0)
 	}
 	parent, signer := c, crypto.Signer(key)
 	if a.Cert != nil {
-		if parent, err = x509.ParseCertificate(a.Cert); err != nil {
+		parent, err = x509.ParseCertificate(a.Cert)
+		if err != nil {
 			return nil, err
 		}
-		if signer, err = x509.ParseECPrivateKey(a.Key); err != nil {
+		signer, err = x509.ParseECPrivateKey(a.Key)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -82,7 +94,8 @@ func (a Authority) Issue(keyDER []byte, now time.Time, c *x509.Certificate) (*tl
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, err
 }
 
-// issuePeer returns what a broker shows to the others, with the authority's certificate behind it.
+// issuePeer returns the certificate chain that a broker presents to its peers: a new leaf for key,
+// followed by the authority's certificate.
 func (a Authority) issuePeer(key []byte, now time.Time) (*tls.Certificate, error) {
 	cert, err := a.Issue(key, now, &x509.Certificate{
 		Subject:     pkix.Name{OrganizationalUnit: []string{peerOrgUnit}},
@@ -94,26 +107,30 @@ func (a Authority) issuePeer(key []byte, now time.Time) (*tls.Certificate, error
 	return cert, err
 }
 
-// verify returns the fingerprint of the key of a peer's certificate, or says what is wrong with it.
+// verify checks that leaf is a currently valid peer certificate signed by a, and returns the
+// fingerprint of its public key.
 func (a Authority) verify(leaf *x509.Certificate, now time.Time) (key string, err error) {
 	signer, err := x509.ParseCertificate(a.Cert)
 	switch {
 	case err != nil:
 		return "", err
 	case leaf.CheckSignatureFrom(signer) != nil:
-		return "", fmt.Errorf("its certificate is of %.64q, not of %q; a node with another cluster's data joins with an "+
-			"empty data directory", leaf.Issuer.CommonName, signer.Subject.CommonName)
+		return "", fmt.Errorf("certificate was issued by %.64q, not by %q; a node that has another "+
+			"cluster's data must join with an empty data directory",
+			leaf.Issuer.CommonName, signer.Subject.CommonName)
 	case !slices.Contains(leaf.Subject.OrganizationalUnit, peerOrgUnit):
-		return "", errors.New("its certificate was not issued for a peer; clients connect to the port of `listen`")
+		return "", errors.New("certificate was not issued for a peer; clients must connect to the `listen` port")
 	case now.Before(leaf.NotBefore) || now.After(leaf.NotAfter):
-		return "", fmt.Errorf("its certificate is good from %s to %s, and the other's clock says %s; set the wrong clock, "+
-			"and restart that broker, which renews its certificate", leaf.NotBefore.Format(time.DateOnly),
-			leaf.NotAfter.Format(time.DateOnly), now.UTC().Format(time.DateOnly))
+		return "", fmt.Errorf("certificate is valid from %s to %s, but the verifying node's date is %s; "+
+			"correct the wrong clock and restart that broker to renew its certificate",
+			leaf.NotBefore.Format(time.DateOnly), leaf.NotAfter.Format(time.DateOnly),
+			now.UTC().Format(time.DateOnly))
 	}
 	return Fingerprint(leaf.RawSubjectPublicKeyInfo), nil
 }
 
-// Fingerprint names a key or a certificate, as ssh does.
+// Fingerprint returns the SHA-256 fingerprint of a DER-encoded key or certificate, in the format
+// that OpenSSH uses.
 func Fingerprint(der []byte) string {
 	sum := sha256.Sum256(der)
 	return "SHA256:" + base64.RawStdEncoding.EncodeToString(sum[:])

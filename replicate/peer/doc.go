@@ -1,38 +1,50 @@
-// Package peer is the connections between the brokers of a cluster: TLS 1.3 on TCP, with certificates both ways.
+// Package peer is the transport between the brokers of a cluster: mutually authenticated TLS 1.3
+// over TCP.
 //
-// It owns the peer port, the cluster's certificate authority, and the first words with a broker that wants to join. It
-// leaves what frames mean, and who is a member, to its Host.
+// It owns the peer port, the cluster's certificate authority, and the authentication of join
+// requests. A Host interprets the frames and decides which peers are members. Start reading at
+// Mesh.Send for the outbound side, and at Mesh.serve for the inbound side.
 //
 // # Threading
 //
-// A Mesh may be used from any goroutine; Send and Flush never wait, so loops call them. A broker dials each other one
-// three times, for consensus, forwards and bulk, and only writes there. So replication never waits behind publishers.
-// Flush writes a little itself; more is left to the connection's goroutine. Each accepted
-// connection has one that reads.
+// A Mesh may be used from any goroutine. Send and Flush never block, so event loops can call them.
 //
-// # On the wire
+// A broker dials each peer once per channel (consensus, forwarded requests and bulk), so replication
+// never queues behind publishes. Connections carry frames only from the dialler to the acceptor.
+// Flush writes directly if the socket accepts the data at once, and otherwise leaves it to the
+// connection's goroutine. Each accepted connection has a goroutine that reads it.
 //
-//	frame      u32 length, little-endian; bytes
-//	felix-peer/1   a greeting as JSON each way, then frames from who has dialled
-//	felix-join/1   a knock as JSON, and its answer
+// # Formats
+//
+// A frame is a little-endian uint32 length followed by that many bytes. TLS ALPN selects one of two
+// protocols:
+//
+//	felix-peer/4   one JSON handshake frame in each direction, then frames from the dialler
+//	felix-join/4   one JSON joinMessage frame in each direction
+//
+// The files in testdata pin the JSON messages. Brokers with an older peer protocol fail ALPN
+// negotiation, so neither side ever parses the other's messages.
 //
 // # Invariants
 //
-//  1. A peer has shown a certificate that the cluster's authority has issued for peers, and the Host has
-//     admitted its key.
-//  2. Frames of a channel arrive in order. Behind a lost one none arrives before the Host was told.
-//  3. Who knocks and who answers have each proved the secret, bound to this very connection, before
-//     anything is released.
+//  1. A frame reaches the Host only if its sender presented a peer certificate from the cluster's
+//     authority and the Host admitted the sender's key.
+//  2. The frames of one channel arrive in order. If a frame is lost, the sending Host's OnDisconnect
+//     is called before any later frame is sent.
+//  3. Both sides of a join request prove that they know the secret, with proofs that are bound to the
+//     TLS connection. The JoinHandler sees the request, and the requester accepts the response, only
+//     after the respective proof.
 //
 // # Limits
 //
-// maxQueuedBytes bytes wait for a connection, then Send refuses. maxPendingHandshakes connections are unknown at a time, each for
-// handshakeTimeout, with frames of maxHandshakeBytes.
+//   - Send returns false while more than maxQueuedBytes are queued on the connection.
+//   - At most maxPendingHandshakes inbound connections are unauthenticated at a time. Each has
+//     handshakeTimeout to authenticate, with a frame of at most maxHandshakeBytes.
+//   - A frame that is larger than maxFrameBytes closes its connection.
 //
 // # Decisions
 //
-// Every broker has the authority's key, and issues its own certificates at each start: none runs out while nobody is
-// there to renew it. What makes a member is that the catalog has its key.
-//
-// Start reading at Mesh.Send.
+// Every broker holds the authority's private key and issues its own certificates at each start, so
+// no certificate expires for want of an operator to renew it. A certificate alone therefore does not
+// make a member: the catalog must also list the broker's key.
 package peer

@@ -6,17 +6,35 @@ import (
 	"felix/replicate"
 )
 
-// A Hello is what two nodes tell each other when they connect.
+// A Hello identifies a node's process to a peer when they connect.
 type Hello struct {
 	ClusterID string           `json:"cluster_id"`
 	Node      replicate.NodeID `json:"node"`
-	ProcessID uint64           `json:"process_id"`
-	Version   int              `json:"version"`
-	Addr      string           `json:"addr"`
+	ProcessID uint64           `json:"process_id"` // random, and different after every restart
+	Version   int              `json:"version"`    // peer protocol version of the node's binary
+	Addr      string           `json:"addr"`       // host:port of the node's peer port
 }
 
-// ErrUnknownPeer refuses a node that the catalog does not have, or not yet.
-var ErrUnknownPeer = errors.New("no member that this node knows of")
+// A handshake is the first frame in each direction of a member connection. A response with a
+// Rejection has an empty Hello, unless Removed is set.
+type handshake struct {
+	Hello
 
-// ErrRemoved refuses a node that was removed, or given up by a recovery.
-var ErrRemoved = errors.New("was removed from the cluster; start it with an empty data directory to join again")
+	// These fields are set only in the request.
+	To      replicate.NodeID `json:"to,omitempty"` // the node that the dialler expects to reach
+	Channel int              `json:"channel,omitempty"`
+
+	// These fields are set only in a response that rejects the dialler.
+	Rejection string `json:"rejection,omitempty"` // text of the error
+	Removed   bool   `json:"removed,omitempty"`   // the error is ErrRemoved
+	Transient bool   `json:"transient,omitempty"` // the error is ErrUnknownPeer, so a retry may succeed
+}
+
+// ErrUnknownPeer rejects a node that is not in the local catalog. That catalog may be out of date, so
+// the mesh retries without reporting the rejection.
+var ErrUnknownPeer = errors.New("not a known member of this cluster")
+
+// ErrRemoved rejects a node that was removed from the cluster or declared lost by a recovery. Its text
+// continues a sentence that starts with the node's name.
+var ErrRemoved = errors.New(
+	"was removed from the cluster; start it with an empty data directory to join again")

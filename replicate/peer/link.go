@@ -15,28 +15,35 @@ import (
 )
 
 const (
+	// maxQueuedBytes limits the unwritten data of one link. Above it, Send returns false.
 	maxQueuedBytes = 64 << 20
-	// Parts below copyThresholdBytes are copied, so that those of a pass leave in one write.
+	// copyThresholdBytes is the size below which Send copies a part instead of retaining it, so that
+	// many small frames leave in a single write.
 	copyThresholdBytes = 32 << 10
-	// The wait between two tries to connect doubles from the first to the second.
-	minRedialDelay, maxRedialDelay = 5 * time.Millisecond, 500 * time.Millisecond
+	// maxSpareBytes limits the write buffer that a link keeps for reuse.
+	maxSpareBytes = 4 << 20
+	// The delay between connection attempts doubles from minRedialDelay up to maxRedialDelay.
+	minRedialDelay = 5 * time.Millisecond
+	maxRedialDelay = 500 * time.Millisecond
 )
 
-// A link is the connection of one channel to one node.
+// A link is the outbound connection of one channel to one node, with its send queue. Each link has a
+// goroutine that runs maintainLink.
 type link struct {
 	node    replicate.NodeID
 	channel int
-	wake    chan struct{} // capacity 1: there is something to write, or a reason to dial
-	dirty   atomic.Bool   // something was sent since the last Flush
+	wake    chan struct{} // capacity 1; tells the goroutine to write, or to redial at once
+	dirty   atomic.Bool   // a frame was queued since the last Flush
 
 	mu          sync.Mutex
-	conn        *tcp.Conn // nil while there is none
-	queue       [][]byte  // in front of tail
-	tail        []byte
-	queuedBytes int  // bytes that are not written
-	writing     bool // the link's goroutine has to, or does
+	conn        *tcp.Conn // nil while disconnected
+	queue       [][]byte  // buffers to write before tail
+	tail        []byte    // buffer to which Send copies small data
+	queuedBytes int       // bytes that are queued or being written
+	writing     bool      // the goroutine is responsible for writing, so Flush must not write
 }
 
+// notify wakes the link's goroutine without blocking.
 func (k *link) notify() {
 	select {
 	case k.wake <- struct{}{}:
@@ -44,7 +51,8 @@ func (k *link) notify() {
 	}
 }
 
-// linkTo returns the link for a node and channel. The first use of a node starts dialling it.
+// linkTo returns the link for a node and channel. The first call for a node creates the links of
+// all channels and starts dialling.
 func (m *Mesh) linkTo(node replicate.NodeID, channel int) *link {
 	for {
 		known := m.links.Load()
@@ -52,10 +60,12 @@ func (m *Mesh) linkTo(node replicate.NodeID, channel int) *link {
 			return (*known)[i+channel]
 		}
 		m.mu.Lock()
-		if all := slices.Clone(*known); known == m.links.Load() {
+		if known == m.links.Load() { // otherwise another goroutine has added links; search again
+			all := slices.Clone(*known)
 			for channel := range replicate.NumChannels {
 				k := &link{node: node, channel: channel, wake: make(chan struct{}, 1)}
-				if all = append(all, k); m.ctx.Err() == nil {
+				all = append(all, k)
+				if m.ctx.Err() == nil {
 					m.tasks.Go(func() { m.maintainLink(k) })
 				}
 			}
@@ -65,16 +75,20 @@ func (m *Mesh) linkTo(node replicate.NodeID, channel int) *link {
 	}
 }
 
-// resetBackoff skips the reconnect backoff for a node that has just been heard from.
+// resetBackoff makes all links to a node redial at once. It is called when that node has connected
+// to this node, and so is known to be up.
 func (m *Mesh) resetBackoff(node replicate.NodeID) {
 	for channel := range replicate.NumChannels {
 		m.linkTo(node, channel).notify()
 	}
 }
 
-// Send implements cluster.Network.
+// Send queues one frame, the concatenation of head and parts, until the next Flush. It never blocks.
+// It returns false and drops the frame if the channel is not connected or its queue is full. Send
+// copies head but may retain parts, so the caller must not modify them afterwards.
 func (m *Mesh) Send(to replicate.NodeID, channel int, head []byte, parts ...[]byte) bool {
-	k, size := m.linkTo(to, channel), len(head)
+	k := m.linkTo(to, channel)
+	size := len(head)
 	for _, part := range parts {
 		size += len(part)
 	}
@@ -88,7 +102,8 @@ func (m *Mesh) Send(to replicate.NodeID, channel int, head []byte, parts ...[]by
 		if len(part) < copyThresholdBytes {
 			k.tail = append(k.tail, part...)
 		} else {
-			k.queue, k.tail = append(k.queue, k.tail, part), k.tail[len(k.tail):]
+			k.queue = append(k.queue, k.tail, part)
+			k.tail = k.tail[len(k.tail):]
 		}
 	}
 	k.queuedBytes += 4 + size
@@ -96,7 +111,7 @@ func (m *Mesh) Send(to replicate.NodeID, channel int, head []byte, parts ...[]by
 	return true
 }
 
-// Flush implements cluster.Network.
+// Flush starts writing all queued frames. It never blocks.
 func (m *Mesh) Flush() {
 	for _, k := range *m.links.Load() {
 		if k.dirty.Load() {
@@ -105,29 +120,40 @@ func (m *Mesh) Flush() {
 	}
 }
 
+// flush writes the queued data directly if the socket accepts it without blocking. Otherwise it
+// leaves the data to the link's goroutine.
 func (k *link) flush() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.dirty.Store(false)
-	switch {
-	case k.writing || k.queuedBytes == 0:
-	case len(k.queue) == 0 && k.conn.TryWriteAll(k.tail) != tcp.ErrWouldBlock: // any other error ends the connection
-		k.tail, k.queuedBytes = k.tail[:0], 0
-	default:
-		k.writing = true
-		k.notify()
+	if k.writing || k.queuedBytes == 0 {
+		return
 	}
+	if len(k.queue) == 0 {
+		// Any error other than ErrWouldBlock closes the connection, so the data can be dropped.
+		if err := k.conn.TryWriteAll(k.tail); err != tcp.ErrWouldBlock {
+			k.tail = k.tail[:0]
+			k.queuedBytes = 0
+			return
+		}
+	}
+	k.writing = true
+	k.notify()
 }
 
-// writeLoop writes what Flush has left, until the connection ends.
+// writeLoop writes the data that flush could not write without blocking. It returns when the
+// connection fails or closes.
 func (k *link) writeLoop(c *tcp.Conn) {
 	var spare []byte
 	for written := 0; ; {
 		k.mu.Lock()
 		k.queuedBytes -= written
 		var queue [][]byte
-		if k.writing = k.queuedBytes > 0; k.writing {
-			queue, k.queue, k.tail, spare = append(k.queue, k.tail), nil, spare[:0], k.tail
+		k.writing = k.queuedBytes > 0
+		if k.writing {
+			queue = append(k.queue, k.tail)
+			k.queue = nil
+			k.tail, spare = spare[:0], k.tail // swap the two buffers
 		}
 		k.mu.Unlock()
 		written = 0
@@ -137,7 +163,7 @@ func (k *link) writeLoop(c *tcp.Conn) {
 			}
 			written += len(b)
 		}
-		if cap(spare) > 4<<20 {
+		if cap(spare) > maxSpareBytes {
 			spare = nil
 		}
 		if queue == nil {
@@ -150,15 +176,20 @@ func (k *link) writeLoop(c *tcp.Conn) {
 	}
 }
 
+// setConn replaces the link's connection, which may be nil, and discards all queued data.
 func (k *link) setConn(c *tcp.Conn) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.conn, k.queue, k.tail, k.queuedBytes, k.writing = c, nil, nil, 0, false
+	k.conn = c
+	k.queue, k.tail = nil, nil
+	k.queuedBytes = 0
+	k.writing = false
 }
 
-// maintainLink has a link connected until the mesh closes.
+// maintainLink dials, writes and redials a link until the mesh closes.
 func (m *Mesh) maintainLink(k *link) {
-	var process uint64 // that it was connected to last; 0 once that is known to be dead
+	// ID of the last connected remote process; 0 once it is known to be dead
+	var process uint64
 	for wait := time.Duration(0); ; wait = min(max(2*wait, minRedialDelay), maxRedialDelay) {
 		select {
 		case <-time.After(wait):
@@ -175,7 +206,8 @@ func (m *Mesh) maintainLink(k *link) {
 			start := m.Now()
 			stop := context.AfterFunc(m.ctx, func() { c.Close() })
 			m.tasks.Go(func() {
-				c.Read(make([]byte, 1)) // nothing comes but the end
+				// the peer sends nothing, so this returns when the connection ends
+				c.Read(make([]byte, 1))
 				c.Close()
 			})
 			k.setConn(c)
@@ -185,54 +217,68 @@ func (m *Mesh) maintainLink(k *link) {
 			stop()
 			self.OnDisconnect(k.node, false)
 			if m.Now().Sub(start) < wait {
-				break
+				break // the connection was short-lived, so keep backing off
 			}
-			wait = 0 // at once: followers wait to know whether their leader is dead
+			// Redial at once, because the result tells followers whether their leader has died.
+			wait = 0
 		}
 	}
 }
 
-// connect connects to the node of a link wherever it may be, and returns nil when it is nowhere.
+// connect tries each known address of a link's node, and returns the first connection on which both
+// sides accept the handshake, or nil. process holds the ID of the last connected remote process and
+// is updated.
 func (m *Mesh) connect(self *localIdentity, k *link, process *uint64) *tcp.Conn {
 	for i, addr := range self.Addrs(k.node) {
 		c, remote, err := m.dial(self, k, addr)
+		// Only the consensus channel and the most likely address report to the Host, so that each
+		// event is reported once and a stale address causes no false report.
 		reports := i == 0 && k.channel == replicate.ChannelConsensus
-		if reports && *process != 0 && (isHangup(err) || err == nil && remote.Node == k.node && remote.ProcessID != *process) {
+		restarted := err == nil && remote.Node == k.node && remote.ProcessID != *process
+		if reports && *process != 0 && (isHangup(err) || restarted) {
 			*process = 0
 			self.OnDisconnect(k.node, true)
 		}
 		if err != nil {
 			continue
 		}
-		switch err = m.authenticate(self, c, remote.Hello); {
+		err = m.authenticate(self, c, remote.Hello)
+		switch {
 		case remote.Removed && err == nil:
-			self.OnRejected(k.node, fmt.Errorf("it says that this node %w", ErrRemoved))
+			self.OnRejected(k.node, fmt.Errorf("the peer reports that this node %w", ErrRemoved))
 			c.Close()
 			return nil
 		case remote.Rejection != "":
-			err = fmt.Errorf("it refuses this node: %.512s", remote.Rejection)
-		case errors.Is(err, ErrRemoved): // of the other one
+			err = fmt.Errorf("the peer rejected this node: %.512s", remote.Rejection)
+		case errors.Is(err, ErrRemoved):
+			// The remote node was removed. Unwrap the error, because to OnRejected ErrRemoved means
+			// that the local node was removed.
 			err = errors.New(err.Error())
 		}
 		if err == nil && remote.Node == k.node {
 			*process = remote.ProcessID
 			return c
 		}
-		if c.Close(); reports && err != nil && !remote.Transient && !errors.Is(err, ErrUnknownPeer) {
+		c.Close()
+		if reports && err != nil && !remote.Transient && !errors.Is(err, ErrUnknownPeer) {
 			self.OnRejected(k.node, err)
 		}
 	}
 	return nil
 }
 
+// dial connects to addr and exchanges handshakes within handshakeTimeout. The caller must still
+// authenticate the remote handshake.
 func (m *Mesh) dial(self *localIdentity, k *link, addr string) (c *tcp.Conn, remote handshake, err error) {
 	ctx, cancel := context.WithTimeout(m.ctx, handshakeTimeout)
 	defer cancel()
-	if c, err = tcp.Dial(ctx, addr, self.tlsConfig(alpnPeer)); err != nil {
+	c, err = tcp.Dial(ctx, addr, self.tlsConfig(alpnPeer))
+	if err != nil {
 		return nil, remote, err
 	}
 	defer context.AfterFunc(ctx, func() { c.Close() })()
-	if err = writeJSON(c, handshake{Hello: self.Hello(), To: k.node, Channel: k.channel}); err == nil {
+	err = writeJSON(c, handshake{Hello: self.Hello(), To: k.node, Channel: k.channel})
+	if err == nil {
 		err = readJSON(c, maxHandshakeBytes, &remote)
 	}
 	if err != nil {

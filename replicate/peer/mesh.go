@@ -23,68 +23,86 @@ import (
 )
 
 const (
-	alpnPeer, alpnJoin = "felix-peer/4", "felix-join/4"
+	// alpnPeer and alpnJoin are the TLS application protocols of member connections and of join
+	// requests. The number is the oldest peer protocol version with this handshake format. It must not
+	// change in a release that supports a rolling upgrade; Hello.Version covers that case.
+	alpnPeer = "felix-peer/4"
+	alpnJoin = "felix-join/4"
 
-	maxFrameBytes        = 272 << 20 // the largest group, and room besides
-	maxHandshakeBytes    = 8 << 10
+	// maxFrameBytes limits a frame from an authenticated peer: the largest commit group plus headroom.
+	// A larger frame closes the connection.
+	maxFrameBytes = 272 << 20
+	// maxHandshakeBytes limits a frame from a peer that is not yet authenticated.
+	maxHandshakeBytes = 8 << 10
+	// maxPendingHandshakes limits the inbound connections that are not yet admitted as members. At the
+	// limit, the mesh stops accepting connections.
 	maxPendingHandshakes = 256
-	handshakeTimeout     = 2 * time.Second
-	// rejectionLogInterval is the least time between two lines about connections that were refused.
+	// handshakeTimeout limits the TLS handshake plus the exchange of handshake frames.
+	handshakeTimeout = 2 * time.Second
+	// rejectionLogInterval is the minimum time between two log lines about rejected connections.
 	rejectionLogInterval = 10 * time.Second
 )
 
-// A Host is the member of a cluster that a Mesh is for. cluster.Node explains its methods.
+// A Host is the cluster node that a Mesh serves. It decides which peers are members and consumes
+// their frames. Its methods are called concurrently from the mesh's goroutines.
 type Host interface {
+	// Hello returns the local node's handshake message.
 	Hello() Hello
+	// Admit decides whether to accept a peer that holds a valid certificate for the key with the
+	// given fingerprint. The text of an error is sent to the peer; see ErrUnknownPeer and ErrRemoved.
 	Admit(h Hello, key string) error
+	// Addrs returns the addresses at which a node may be listening, most likely first.
 	Addrs(replicate.NodeID) []string
+	// OnConnect reports that an outbound connection to a node has been established.
 	OnConnect(replicate.NodeID)
+	// OnDisconnect reports that a connection to or from a node has ended, so frames may have been
+	// lost. dead is true if the node's process is known to have exited.
 	OnDisconnect(node replicate.NodeID, dead bool)
+	// Receive handles a frame and may retain it. more is true if further data has already arrived on
+	// the same connection. An error closes the connection.
 	Receive(from replicate.NodeID, frame []byte, more bool) error
-	OnRejected(node replicate.NodeID, why error)
+	// OnRejected reports that either side rejected the handshake of an outbound connection. cause
+	// wraps ErrRemoved if an authenticated member reports that the local node was removed.
+	OnRejected(node replicate.NodeID, cause error)
 }
 
-// Config configures a Mesh.
+// Config configures a Mesh. All fields are required.
 type Config struct {
-	Key         []byte // of this broker, as NewKey returns it
+	Key         []byte // this broker's private key, from NewKey
 	JoinHandler JoinHandler
-	Now         func() time.Time
+	Now         func() time.Time // the wall clock
 	Log         *slog.Logger
 }
 
-// A Mesh is a broker's peer port and its connections to the others.
+// A Mesh is a broker's peer port together with its connections to the other nodes. It is safe for
+// concurrent use.
 type Mesh struct {
 	Config
-	listener              *net.TCPListener
-	identity              atomic.Pointer[localIdentity]
-	links                 atomic.Pointer[[]*link] // replaced under mu
-	handshakeSlots        chan struct{}           // a place for each connection that is not known yet
-	lastRejectionLogNanos atomic.Int64            // when a refusal was, in Unix nanoseconds
+	listener *net.TCPListener
+	identity atomic.Pointer[localIdentity]
+	// links holds one link per channel for each node, in channel order. It is replaced under mu.
+	links atomic.Pointer[[]*link]
+	// handshakeSlots is a semaphore that enforces maxPendingHandshakes.
+	handshakeSlots chan struct{}
+	// lastRejectionLogNanos is the Unix time at which a rejection was last logged.
+	lastRejectionLogNanos atomic.Int64
 
 	ctx    context.Context
 	cancel context.CancelFunc
-	mu     sync.Mutex // no goroutine starts once ctx has ended
+	mu     sync.Mutex // held to add links and to cancel ctx, so that no link starts after Close
 	tasks  sync.WaitGroup
 }
 
-// A localIdentity is the broker's identity towards its peers. Before joining it has only a self-signed certificate.
+// A localIdentity is the identity that this broker presents to its peers. Before the broker has joined
+// a cluster, Host is nil and cert is self-signed.
 type localIdentity struct {
 	Host
 	authority Authority
 	cert      *tls.Certificate
 }
 
-// A handshake is the first frame each way.
-type handshake struct {
-	Hello
-	To        replicate.NodeID `json:"to,omitempty"`
-	Channel   int              `json:"channel,omitempty"`
-	Rejection string           `json:"rejection,omitempty"`
-	Removed   bool             `json:"removed,omitempty"`   // the refusal is ErrRemoved
-	Transient bool             `json:"transient,omitempty"` // the refusal is likely to pass by itself
-}
-
-// Listen binds the peer port. Until Enter it only answers knocks.
+// Listen binds the peer port and starts accepting connections. Until SetHost is called, the mesh
+// serves only join requests.
 func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
 	m := &Mesh{Config: c, handshakeSlots: make(chan struct{}, maxPendingHandshakes)}
 	m.links.Store(new([]*link))
@@ -100,7 +118,8 @@ func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
 	return m, nil
 }
 
-// SetHost makes the broker a member.
+// SetHost enables connections to and from the members of a cluster, on behalf of h. It issues this
+// broker's peer certificate from the cluster's authority a.
 func (m *Mesh) SetHost(h Host, a Authority) error {
 	cert, err := a.issuePeer(m.Key, m.Now())
 	if err == nil {
@@ -112,29 +131,38 @@ func (m *Mesh) SetHost(h Host, a Authority) error {
 // Port returns the bound peer port.
 func (m *Mesh) Port() uint16 { return m.listener.Addr().(*net.TCPAddr).AddrPort().Port() }
 
-// Fingerprint returns the fingerprint of the broker's key.
+// Fingerprint returns the fingerprint of this broker's public key.
 func (m *Mesh) Fingerprint() string {
 	return Fingerprint(m.identity.Load().cert.Leaf.RawSubjectPublicKeyInfo)
 }
 
-// Close ends every connection, and returns when the Host is called no more.
+// Close closes the peer port and all connections. It blocks until all calls to the Host have
+// returned.
 func (m *Mesh) Close() {
-	m.listener.Close() // first: who dials again finds that the broker is gone
+	// Close the listener first, so that a peer that redials learns that this process is gone.
+	m.listener.Close()
 	m.mu.Lock()
 	m.cancel()
 	m.mu.Unlock()
 	m.tasks.Wait()
 }
 
-// tlsConfig takes any certificate. It is verified behind the handshake, where the other side can be told what is wrong.
+// tlsConfig returns a TLS configuration that requires a certificate from the other side but does
+// not verify it. The mesh verifies the certificate after the TLS handshake, when it can send the
+// reason for a rejection to the peer.
 func (m *localIdentity) tlsConfig(protocols ...string) *tls.Config {
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{*m.cert}, NextProtos: protocols,
-		ClientAuth: tls.RequireAnyClientCert, InsecureSkipVerify: true, SessionTicketsDisabled: true,
+		MinVersion:                  tls.VersionTLS13,
+		Certificates:                []tls.Certificate{*m.cert},
+		NextProtos:                  protocols,
+		ClientAuth:                  tls.RequireAnyClientCert,
+		InsecureSkipVerify:          true,
+		SessionTicketsDisabled:      true,
 		DynamicRecordSizingDisabled: true,
 	}
 }
 
+// acceptLoop serves each inbound connection on its own goroutine until the listener closes.
 func (m *Mesh) acceptLoop() {
 	for {
 		m.handshakeSlots <- struct{}{}
@@ -142,7 +170,7 @@ func (m *Mesh) acceptLoop() {
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err != nil { // the machine has nothing left for a connection
+		if err != nil { // probably out of file descriptors or memory
 			<-m.handshakeSlots
 			time.Sleep(100 * time.Millisecond)
 			continue
@@ -155,15 +183,20 @@ func (m *Mesh) acceptLoop() {
 	}
 }
 
-// logRejection logs why a connection was refused.
+// logRejection logs the error that ended an inbound connection, at most once per
+// rejectionLogInterval. It ignores a nil error.
 func (m *Mesh) logRejection(from net.Addr, err error) {
 	now, last := m.Now().UnixNano(), m.lastRejectionLogNanos.Load()
-	if err != nil && m.ctx.Err() == nil && now-last > int64(rejectionLogInterval) && m.lastRejectionLogNanos.CompareAndSwap(last, now) {
-		m.Log.Warn("cluster: the peer port has refused a connection: "+err.Error(), "from", from)
+	if err == nil || m.ctx.Err() != nil || now-last <= int64(rejectionLogInterval) {
+		return
+	}
+	if m.lastRejectionLogNanos.CompareAndSwap(last, now) {
+		m.Log.Warn("cluster: peer port rejected a connection: "+err.Error(), "from", from)
 	}
 }
 
-// serve reads an accepted connection. The error is one that an operator should know.
+// serve authenticates an inbound connection and passes its frames to the Host until it ends. It
+// returns only errors that an operator should see; an ordinary disconnect yields nil.
 func (m *Mesh) serve(raw *net.TCPConn) error {
 	releaseSlot := sync.OnceFunc(func() { <-m.handshakeSlots })
 	defer releaseSlot()
@@ -172,10 +205,11 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 	self := m.identity.Load()
 	c, err := tcp.Server(m.ctx, raw, self.tlsConfig(alpnPeer, alpnJoin), nil)
 	if isHangup(err) {
-		return nil // ports are probed
-	} else if err != nil {
-		return fmt.Errorf("%w; it is for brokers only: clients connect to the port of `listen`, and a firewall should keep "+
-			"them from this one", err)
+		return nil // a port scan or health check
+	}
+	if err != nil {
+		return fmt.Errorf("%w; this port is only for brokers with peer protocol version 4 or later: "+
+			"clients must connect to the `listen` port, and a firewall should block them from this port", err)
 	}
 	defer c.Close()
 	if c.State().NegotiatedProtocol == alpnJoin {
@@ -188,16 +222,26 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 	}
 	if err := m.authenticate(self, c, remote.Hello); err != nil {
 		transient := errors.Is(err, ErrUnknownPeer)
-		rejection := handshake{Rejection: err.Error(), Transient: transient, Removed: errors.Is(err, ErrRemoved)}
-		if rejection.Removed {
-			rejection.Hello = self.Hello() // only a member is believed
+		rejection := handshake{
+			Rejection: err.Error(), Transient: transient, Removed: errors.Is(err, ErrRemoved),
 		}
-		if _ = writeJSON(c, rejection); transient {
+		if rejection.Removed {
+			// The peer believes that it was removed only if it can authenticate this node.
+			rejection.Hello = self.Hello()
+		}
+		_ = writeJSON(c, rejection) // the connection is closed in any case
+		if transient {
 			return nil
 		}
 		return err
 	}
-	if writeJSON(c, handshake{Hello: self.Hello()}) != nil || remote.To != self.Hello().Node || !timeout.Stop() {
+	if err := writeJSON(c, handshake{Hello: self.Hello()}); err != nil {
+		return nil
+	}
+	if remote.To != self.Hello().Node {
+		return nil // the peer dialled a stale address of another node
+	}
+	if !timeout.Stop() {
 		return nil
 	}
 	releaseSlot()
@@ -214,21 +258,25 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 	}
 }
 
+// authenticate verifies the peer's certificate and then asks the Host to admit the peer.
 func (m *Mesh) authenticate(self *localIdentity, c *tcp.Conn, h Hello) error {
 	key, err := self.authority.verify(c.Certificates()[0], m.Now())
 	if err != nil {
-		return fmt.Errorf("the node at %.64q: %w", h.Addr, err)
+		return fmt.Errorf("node at %.64q: %w", h.Addr, err)
 	}
 	return self.Admit(h, key)
 }
 
-// isHangup says that the other side has gone, or was never there.
+// isHangup reports whether err means that the remote process closed the connection or is not
+// listening.
 func isHangup(err error) bool {
 	return slices.ContainsFunc(
 		[]error{io.EOF, io.ErrUnexpectedEOF, tcp.ErrLost, syscall.ECONNREFUSED, syscall.ECONNRESET, syscall.EPIPE},
-		func(gone error) bool { return errors.Is(err, gone) })
+		func(target error) bool { return errors.Is(err, target) })
 }
 
+// readFrame reads one length-prefixed frame into a new slice. It rejects a frame that is longer
+// than maxBytes before it allocates any memory.
 func readFrame(r io.Reader, maxBytes uint32) ([]byte, error) {
 	var head [4]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -236,13 +284,14 @@ func readFrame(r io.Reader, maxBytes uint32) ([]byte, error) {
 	}
 	n := binary.LittleEndian.Uint32(head[:])
 	if n > maxBytes {
-		return nil, fmt.Errorf("a frame has %d bytes, and may have %d", n, maxBytes)
+		return nil, fmt.Errorf("read frame: size of %d bytes exceeds the limit of %d", n, maxBytes)
 	}
 	frame := make([]byte, n)
 	_, err := io.ReadFull(r, frame)
 	return frame, err
 }
 
+// readJSON reads one frame of at most maxBytes and decodes it into v.
 func readJSON(r io.Reader, maxBytes uint32, v any) error {
 	frame, err := readFrame(r, maxBytes)
 	if err != nil {
@@ -251,6 +300,7 @@ func readJSON(r io.Reader, maxBytes uint32, v any) error {
 	return json.Unmarshal(frame, v)
 }
 
+// writeJSON writes the JSON encoding of v as one frame.
 func writeJSON(w io.Writer, v any) error {
 	text, err := json.Marshal(v)
 	if err == nil {

@@ -11,20 +11,25 @@ import (
 	"felix/replicate"
 )
 
-// This file is what operators ask for. A command returns its step, nil when all is as asked, or a refusal
-// that wraps one of these.
+// This file implements the operator commands. A command returns the step that carries it out, or a
+// nil step if the layout is already as requested. Its error wraps one of the errors below.
+
 var (
+	// ErrNotFound means that a command names an unknown node or lane.
 	ErrNotFound = errors.New("not found")
-	ErrRejected = errors.New("refused")
-	// ErrRetryLater is an ErrRefused that ends when another node comes or goes.
+	// ErrRejected means that a command is unsafe or impossible in the current state.
+	ErrRejected = errors.New("rejected")
+	// ErrRetryLater wraps ErrRejected. It means that the command may succeed after another node has
+	// started or stopped.
 	ErrRetryLater = fmt.Errorf("%w", ErrRejected)
 )
 
+// rejectf returns a nil step and an error that wraps ErrRejected.
 func rejectf(format string, args ...any) (*Step, error) {
 	return nil, fmt.Errorf("%w: %s", ErrRejected, fmt.Sprintf(format, args...))
 }
 
-// nodeNames lists the nodes of copies.
+// nodeNames returns the sorted, comma-separated names of the nodes that hold the given replicas.
 func (v *View) nodeNames(replicas []uint64) string {
 	var names []string
 	for _, id := range replicas {
@@ -34,41 +39,51 @@ func (v *View) nodeNames(replicas []uint64) string {
 	return strings.Join(slices.Compact(names), ", ")
 }
 
-// NodeByName returns the newest present node of a name.
+// NodeByName returns the most recently admitted node with the given name, ignoring removed nodes.
+// If there is none, the error wraps ErrNotFound and lists the valid names.
 func (l *Layout) NodeByName(name string) (Node, error) {
 	var names []string
 	for _, n := range slices.Backward(l.CurrentNodes()) {
-		if names = append(names, n.Name); n.Name == name {
+		if n.Name == name {
 			return n, nil
 		}
+		names = append(names, n.Name)
 	}
 	slices.Sort(names)
-	return Node{}, fmt.Errorf("node %w: %q; there are %s", ErrNotFound, name, strings.Join(names, ", "))
+	return Node{}, fmt.Errorf("node %w: %q; the nodes are %s",
+		ErrNotFound, name, strings.Join(names, ", "))
 }
 
-// Bootstrap returns the step that bootstraps a one-node cluster with the given lanes and the catalog's lane.
+// Bootstrap returns the step that creates the cluster with the given ID. The cluster has n as its
+// only node, and the given data lanes plus the catalog's lane. revision is the catalog revision of
+// the step, and version is the peer protocol version. Bootstrap takes ownership of lanes.
 func Bootstrap(id string, revision uint64, version int, n Node, lanes []Lane) *Step {
 	n.ID, n.State = 1, Active
 	v := View{Revision: revision}
 	lanes = append(lanes, Lane{ID: replicate.CatalogLane, BootstrapEmpty: true})
 	for i := range lanes {
 		v.bootstrapLane(&lanes[i], replicate.ReplicaID(revision, n.ID), lanes[i].BootstrapEmpty)
-		lanes[i].Ordinal, lanes[i].Ready = i, true
+		lanes[i].Ordinal = i
+		lanes[i].Ready = true
 	}
-	return &Step{Layout{ID: id, Nodes: []Node{n}, Lanes: lanes, Version: version}, n.Name + " founds the cluster"}
+	layout := Layout{ID: id, Nodes: []Node{n}, Lanes: lanes, Version: version}
+	return &Step{layout, n.Name + " bootstraps the cluster"}
 }
 
-// Admit lets a node in. It takes the place of one with its name that is away.
+// Admit adds n to the cluster in state Joining and assigns its ID. If an unreachable node has the
+// same name, n replaces it. Admitting a node again while it is still joining has no effect.
 func (v *View) Admit(n Node) (*Step, error) {
-	if i := slices.IndexFunc(v.Nodes, func(o Node) bool { return o.KeyFingerprint == n.KeyFingerprint }); i >= 0 {
+	hasSameKey := func(o Node) bool { return o.KeyFingerprint == n.KeyFingerprint }
+	if i := slices.IndexFunc(v.Nodes, hasSameKey); i >= 0 {
 		if v.Nodes[i].State == Joining {
 			return nil, nil
 		}
-		return rejectf("this key is that of %s, which is %s; join with an empty data directory", v.Nodes[i].Name,
-			v.Nodes[i].State)
+		return rejectf("the key already belongs to node %s, which is %s; join with an empty data directory",
+			v.Nodes[i].Name, v.Nodes[i].State)
 	}
 	if len(v.CurrentNodes()) >= MaxNodes || len(v.Nodes) == math.MaxUint16 {
-		return rejectf("the cluster has %d nodes, which is the most; remove one", len(v.CurrentNodes()))
+		return rejectf("the cluster has reached its limit of %d nodes; remove a node first",
+			len(v.CurrentNodes()))
 	}
 	n.ID, n.State = NodeID(len(v.Nodes)+1), Joining
 	step := nodeStep(n, "is admitted from "+n.Addr)
@@ -77,77 +92,87 @@ func (v *View) Admit(n Node) (*Step, error) {
 		return step, nil
 	}
 	if v.Statuses[old.ID] != nil {
-		return nil, fmt.Errorf("%w: the node %s runs at %s; give the new one another --node-name, or stop that one",
-			ErrRetryLater, old.Name, old.Addr)
+		return nil, fmt.Errorf("%w: node %s is already running at %s; stop it, or give the new node "+
+			"a different --node-name", ErrRetryLater, old.Name, old.Addr)
 	}
 	if _, err := v.Remove(old.Name); err != nil {
 		return nil, err
 	}
 	old.State = Leaving
-	step.Nodes, step.Reason = append(step.Nodes, old), step.Reason+", in the place of the node of that name"
+	step.Nodes = append(step.Nodes, old)
+	step.Reason += ", replacing the previous node with that name"
 	return step, nil
 }
 
-// Drain moves all leadership off a node, and its copies too where other nodes can take them.
+// Drain marks a node as draining. Placement then moves all leadership off the node, and also each
+// replica for which another node is available.
 func (v *View) Drain(name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	if err != nil || n.State != Active {
 		return nil, err
 	}
 	if len(v.NodesIn(Active)) < ReplicationFactor {
-		return rejectf("%s is one of the last %d active nodes, so its lanes have nowhere to go; let another one join "+
-			"first, or undrain one", name, len(v.NodesIn(Active)))
+		return rejectf("%s is one of the last %d active nodes, so its lanes cannot be moved; "+
+			"add or undrain another node first", name, len(v.NodesIn(Active)))
 	}
 	n.State = Draining
-	return nodeStep(n, "drains"), nil
+	return nodeStep(n, "is draining"), nil
 }
 
-// Undrain ends the draining or leaving of a node.
+// Undrain makes a draining or leaving node active again.
 func (v *View) Undrain(name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	if err != nil || n.State != Draining && n.State != Leaving {
 		return nil, err
 	}
 	if n.KeyFingerprint == "" {
-		return rejectf("a recovery has given %s up; let it join again with an empty data directory", name)
+		return rejectf("a recovery declared %s lost; let it join again with an empty data directory", name)
 	}
 	n.State = Active
 	return nodeStep(n, "is active again"), nil
 }
 
-// Remove has a node leave for good. The copies of one that is away are made elsewhere at once.
+// Remove marks a node as leaving. Placement then moves its replicas to other nodes, without waiting
+// for ReplaceAfter if the node is unreachable, and finally removes the node. The command is
+// rejected if it could lose data or a quorum.
 func (v *View) Remove(name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	if err != nil || n.State == Leaving {
 		return nil, err
 	}
-	if !slices.ContainsFunc(v.NodesIn(Active), func(o Node) bool { return o.ID != n.ID && v.Statuses[o.ID] != nil }) {
-		return rejectf("%s holds the last copy of every lane, and no other active node runs; let one join first", name)
+	isOtherReachable := func(o Node) bool { return o.ID != n.ID && v.Statuses[o.ID] != nil }
+	if !slices.ContainsFunc(v.NodesIn(Active), isOtherReachable) {
+		return rejectf("%s holds the last replica of every lane, and no other active node is running; "+
+			"add a node first", name)
 	}
 	for _, lane := range v.Lanes {
 		if lane.Ready && lane.ReplicaOn(n.ID) != nil && !v.hasQuorum(&lane, nil) {
-			return nil, fmt.Errorf("%w: %s may hold the last copy of records of %s, which has no majority; bring back two of "+
-				"%s, or give them up with `felix cluster recover`", ErrRetryLater, name, lane.Name(), v.nodeNames(lane.Members().Voters))
+			return nil, fmt.Errorf("%w: %s may hold the last replica of records in %s, which has no quorum; "+
+				"start two of %s, or declare them lost with `felix cluster recover`",
+				ErrRetryLater, name, lane.Name(), v.nodeNames(lane.Members().Voters))
 		}
 	}
 	for _, o := range v.NodesIn(Active, Draining) {
 		if v.Statuses[o.ID] == nil && v.Statuses[n.ID] != nil && len(v.Statuses) <= ReplicationFactor {
-			return rejectf("%s is away, so the copies on %s are needed; start or remove %[1]s first", o.Name, name)
+			return rejectf("%s is unreachable, so the replicas on %s are needed; start or remove %[1]s first",
+				o.Name, name)
 		}
 	}
 	n.State = Leaving
 	if len(v.NodesIn(Active, Draining)) == ReplicationFactor {
-		return nodeStep(n, "leaves; with two nodes each lane has one voter, and stops when that one does"), nil
+		return nodeStep(n, "is leaving; with two nodes each lane has one voter, "+
+			"and is unavailable while that voter is down"), nil
 	}
-	return nodeStep(n, "leaves"), nil
+	return nodeStep(n, "is leaving"), nil
 }
 
-// hasQuorum reports whether a lane's live copies form a quorum without the given nodes.
-func (v *View) hasQuorum(lane *Lane, without []NodeID) bool {
+// hasQuorum reports whether the replicas of a lane that are able to vote form a quorum, not counting
+// the replicas on the excluded nodes.
+func (v *View) hasQuorum(lane *Lane, excluded []NodeID) bool {
 	canVote := func(id uint64) bool {
 		c := v.Replica(lane, id)
 		return len(c.Members.Voters) > 0 && c.Failure == "" && !c.Uncertain &&
-			!slices.Contains(without, replicate.NodeOf(id))
+			!slices.Contains(excluded, replicate.NodeOf(id))
 	}
 	isQuorum := func(voters []uint64) bool {
 		return 2*len(slices.DeleteFunc(slices.Clone(voters), canVote)) < len(voters)
@@ -156,23 +181,31 @@ func (v *View) hasQuorum(lane *Lane, without []NodeID) bool {
 	return isQuorum(members.Voters) && (len(members.Outgoing) == 0 || isQuorum(members.Outgoing))
 }
 
-// LongestLog returns the copy with the longest log among those that run, or those that have failed.
+// LongestLog returns the status of the replica with the most up-to-date log. It considers only the
+// failed replicas if failed is true, and only the running replicas otherwise. A tie goes to the
+// replica with the fewest missing records. The result has ID 0 if no such replica has any entry.
 func (v *View) LongestLog(lane *Lane, failed bool) (best ReplicaStatus) {
 	for _, c := range lane.Replicas {
 		status := v.Replica(lane, c.ID)
-		if order := cmp.Or(cmp.Compare(status.Last.Term, best.Last.Term), cmp.Compare(status.Last.Index, best.Last.Index),
-			cmp.Compare(best.MissingRecords, status.MissingRecords)); order > 0 && status.Last.Index > 0 && failed == (status.Failure != "") {
+		order := cmp.Or(
+			cmp.Compare(status.Last.Term, best.Last.Term),
+			cmp.Compare(status.Last.Index, best.Last.Index),
+			cmp.Compare(best.MissingRecords, status.MissingRecords))
+		if order > 0 && status.Last.Index > 0 && failed == (status.Failure != "") {
 			best = status
 		}
 	}
 	return best
 }
 
-// bootstrapFromLongestLog has a lane go on with its longest log, and reports whether there is one. The other copies that run stay
-// until that one is whole: they may have older records that it lacks.
+// bootstrapFromLongestLog makes the replica with the longest log the only voter of a lane. It returns
+// false if no replica has a log. The other running replicas stay in the layout as Dropped until the
+// new voter is in sync, because they may have older records that it lacks.
 func (v *View) bootstrapFromLongestLog(lane *Lane) bool {
-	best, replicas := v.LongestLog(lane, false), []Replica{}
-	if failed := v.LongestLog(lane, true); failed.Last.Index > best.Last.Index { // its term says nothing
+	best := v.LongestLog(lane, false)
+	var replicas []Replica
+	// The term of a failed replica is not reliable, so only the indexes are compared.
+	if failed := v.LongestLog(lane, true); failed.Last.Index > best.Last.Index {
 		best = failed
 	}
 	for _, c := range lane.Replicas {
@@ -189,7 +222,8 @@ func (v *View) bootstrapFromLongestLog(lane *Lane) bool {
 	return best.ID != 0
 }
 
-// Move has a node lead a lane from now on, and gives it a copy if it has none.
+// Move pins the leadership of a data lane to the named node. If that node has no replica of the
+// lane, placement first creates one there.
 func (v *View) Move(id uint64, name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	switch {
@@ -198,20 +232,22 @@ func (v *View) Move(id uint64, name string) (*Step, error) {
 	case v.Lane(id) == nil || id == replicate.CatalogLane:
 		return nil, fmt.Errorf("lane %w: %d; `felix cluster lanes` lists them", ErrNotFound, id)
 	case n.State != Active:
-		return rejectf("%s is %s; choose an active node, or `felix cluster undrain %[1]s`", name, n.State)
+		return rejectf("%s is %s; choose an active node, or run `felix cluster undrain %[1]s`", name, n.State)
 	case v.Statuses[n.ID] == nil:
-		return rejectf("%s is away; start it, or choose another node", name)
+		return rejectf("%s is unreachable; start it, or choose another node", name)
 	case v.Statuses[n.ID].NoReplicaReason != "" && v.Lane(id).ReplicaOn(n.ID) == nil:
-		return rejectf("%s takes no copy, since %s; choose another node", name, v.Statuses[n.ID].NoReplicaReason)
+		return rejectf("%s accepts no new replica because %s; choose another node",
+			name, v.Statuses[n.ID].NoReplicaReason)
 	case v.Lane(id).Leader == n.ID && v.Lane(id).Pinned:
 		return nil, nil
 	}
 	lane := *v.Lane(id)
 	lane.Leader, lane.Pinned = n.ID, true
-	return laneStep(lane, name+" is to lead, as an operator has asked"), nil
+	return laneStep(lane, name+" becomes the preferred leader, as requested by an operator"), nil
 }
 
-// CancelMove takes back the move of a lane whose new copy is no voter yet.
+// CancelMove cancels the replica move of the lane with the given ID, which must exist. It is
+// rejected unless the lane has a new replica that is still a learner.
 func (v *View) CancelMove(id uint64) (*Step, error) {
 	lane := *v.Lane(id)
 	lane.Replicas = slices.Clone(lane.Replicas)
@@ -223,7 +259,8 @@ func (v *View) CancelMove(id uint64) (*Step, error) {
 	return laneStep(lane, reason), nil
 }
 
-// SetPaused suspends or resumes the starting of automatic moves.
+// SetPaused pauses or resumes automatic placement. While placement is paused no automatic move
+// starts, but moves in progress finish.
 func (v *View) SetPaused(paused bool) (*Step, error) {
 	switch {
 	case paused == v.IsPaused():
@@ -231,35 +268,45 @@ func (v *View) SetPaused(paused bool) (*Step, error) {
 	case paused:
 		return &Step{Layout{Paused: &paused}, "placement is paused"}, nil
 	}
-	return &Step{Layout{Paused: &paused}, "placement goes on"}, nil
+	return &Step{Layout{Paused: &paused}, "placement is resumed"}, nil
 }
 
-// Recover gives up nodes for good. Each lane that has no majority without them goes on with its longest log, or empty
-// where there is none, on the node self. So does the catalog's, if self has no way to it.
+// Recover declares the named nodes permanently lost, and forces a new configuration on each lane that
+// has no quorum without them. This can lose acknowledged records.
+//
+// A data lane continues from its longest surviving log. If no log survives, the lane restarts empty
+// on the node self. The catalog's lane always restarts empty on self, because every node also has
+// the catalog in its own journal.
 func (v *View) Recover(lost []string, self NodeID) (*Step, error) {
-	step := &Step{Reason: "recovery gives up " + cmp.Or(strings.Join(lost, ", "), "no node")}
-	var gone []NodeID
+	step := &Step{Reason: "recovery declares lost: " + cmp.Or(strings.Join(lost, ", "), "no node")}
+	var lostIDs []NodeID
 	for _, name := range lost {
 		if _, err := v.NodeByName(name); err != nil {
 			return nil, err
 		}
 	}
 	for _, n := range v.CurrentNodes() {
-		switch named, reachable := slices.Contains(lost, n.Name), v.Statuses[n.ID] != nil; {
+		named := slices.Contains(lost, n.Name)
+		reachable := v.Statuses[n.ID] != nil
+		switch {
 		case named && reachable:
-			return rejectf("%s is not lost, it runs at %s; leave it out", n.Name, n.Addr)
+			return rejectf("%s is not lost, it is running at %s; omit it from the lost nodes", n.Name, n.Addr)
 		case named || !reachable && (n.State == Joining || n.State == Leaving):
-			n.State, n.KeyFingerprint = Leaving, "" // no process can show that key
-			step.Nodes, gone = append(step.Nodes, n), append(gone, n.ID)
+			n.State = Leaving
+			n.KeyFingerprint = "" // the node can never authenticate again
+			step.Nodes = append(step.Nodes, n)
+			lostIDs = append(lostIDs, n.ID)
 		case !reachable:
-			return rejectf("%s is away, too, and may have the longest logs; start it, or name it as lost", n.Name)
+			return rejectf("%s is also unreachable and may have the longest logs; start it, or name it as lost",
+				n.Name)
 		}
 	}
 	for _, lane := range v.Lanes {
-		switch opening := func(c Replica) bool { return v.Replica(&lane, c.ID).Opening }; {
-		case lane.ID != replicate.CatalogLane && slices.ContainsFunc(lane.Replicas, opening):
-			return rejectf("a copy of %s is being opened; try again in a moment", lane.Name())
-		case v.hasQuorum(&lane, gone):
+		isOpening := func(c Replica) bool { return v.Replica(&lane, c.ID).Opening }
+		switch {
+		case lane.ID != replicate.CatalogLane && slices.ContainsFunc(lane.Replicas, isOpening):
+			return rejectf("a replica of %s is being opened; try again in a moment", lane.Name())
+		case v.hasQuorum(&lane, lostIDs):
 			continue
 		case lane.ID == replicate.CatalogLane || !v.bootstrapFromLongestLog(&lane):
 			v.bootstrapLane(&lane, replicate.ReplicaID(v.Revision, self), true)
@@ -268,8 +315,8 @@ func (v *View) Recover(lost []string, self NodeID) (*Step, error) {
 		step.Lanes = append(step.Lanes, lane)
 	}
 	if len(step.Lanes) == 0 {
-		return rejectf("every lane has its majority, so there is nothing to recover; a node that is gone for good is " +
-			"taken out with `felix cluster remove`")
+		return rejectf("every lane has a quorum, so there is nothing to recover; " +
+			"to remove a node that is permanently lost, run `felix cluster remove`")
 	}
 	return step, nil
 }

@@ -1,29 +1,46 @@
-// Package placement decides where the copies and the leaders of lanes should be.
+// Package placement decides which nodes hold the replicas of each lane and which node leads it.
 //
-// It owns the Layout, which the catalog keeps, and the rules that change it. It has no socket, disk or clock: Next is a
-// function of the layout and of what the nodes have said, and so are the commands of operators. The leader of the
-// catalog's lane calls it; the leader of each lane brings about what the layout wants.
+// It defines the Layout, which the catalog stores, and the rules that change it. The leader of the
+// catalog's lane calls Next and commits the resulting Step. The leader of each lane then changes its
+// Raft group to match the layout. Start reading at Next; the operator commands are in commands.go.
 //
-// # A move
+// # Threading
 //
-//	add      a learner that names the voter which it replaces          its node fetches the records
-//	promote  once it is whole: it is a voter, the other one leaving    the lane's leader makes one joint change
-//	settle   once the lane's log says so: the other one is dropped     its node deletes the files
+// The package uses no network, disk or clock. Next and the commands are pure functions of a View, and
+// may be called from any goroutine.
 //
-// Each step is one entry of the catalog, so whoever leads next goes on. A step whose node is away or has come to a
-// stand is taken back. A pause begins no move and holds none that has begun.
+// # Moving a replica
+//
+//	step     change to the layout                           effect
+//	add      a learner names the voter that it replaces     the new node fetches the records
+//	promote  the learner is in sync and becomes a voter;    the lane's leader swaps the two
+//	         the old voter becomes Dropped                  replicas through joint consensus
+//	finish   the lane's log has the new configuration;      the old node deletes the files
+//	         the old replica leaves the layout
+//
+// Each step is one catalog entry, so a new leader of the catalog's lane can continue the move. A move
+// is cancelled if its target node is unreachable or makes no progress. Pausing placement prevents new
+// automatic moves but lets running moves finish.
+//
+// # Formats
+//
+// A Step is stored as JSON in the catalog journal (format 4), and a NodeStatus is sent as JSON in
+// heartbeats (peer protocol version 4). The files in testdata pin both.
 //
 // # Invariants
 //
-//  1. A lane wants one voter or three. With two nodes the second has learners.
-//  2. A copy stays in the layout until the lane's own log has let go of it. Its id is never used again.
-//  3. A node fills one new copy at a time, and none above 80 % of its disk.
-//  4. Copies of an absent node are made elsewhere after ReplaceAfter, and only while no other node is absent.
-//  5. Next comes to rest: each step that only spreads things makes zones, copies or leaders more even.
+//  1. The desired configuration of a lane has one voter or three. In a cluster of two nodes, the
+//     second replica is a learner.
+//  2. A replica stays in the layout until it has left the lane's Raft configuration. Its ID is never
+//     reused.
+//  3. A node backfills one new replica at a time, and gets none while its disk is over 80 % full.
+//  4. The replicas of an unreachable node are rebuilt elsewhere after ReplaceAfter, and only while no
+//     other node is unreachable.
+//  5. Next converges: every balancing step strictly improves the distribution of zones, replicas or
+//     leaders.
 //
 // # Limits
 //
-// MaxNodes nodes at a time and 65,535 ever, maxLanes lanes: one for each core of each node, from the third node on.
-//
-// Start reading at Next.
+// A cluster has at most MaxNodes nodes at a time, and 65,535 over its lifetime. Once it has three
+// nodes, placement adds lanes until there is one per core in the cluster, up to maxLanes.
 package placement

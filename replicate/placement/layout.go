@@ -10,80 +10,94 @@ import (
 	"felix/wal"
 )
 
-// NodeID names a node.
+// NodeID identifies a node of a cluster.
 type NodeID = replicate.NodeID
 
 const (
+	// MaxNodes is the maximum number of nodes in a cluster, not counting removed nodes.
 	MaxNodes = 64
+	// maxLanes is the number of data lanes at which placement stops adding lanes.
 	maxLanes = 256
-	// ReplicationFactor is the replication factor of a lane, given enough nodes.
+	// ReplicationFactor is the number of replicas of each lane, given enough nodes.
 	ReplicationFactor = 3
 )
 
-// A NodeState is where a node is in its life.
+// A NodeState is the stage of a node's life cycle. The values are stored in the catalog.
 type NodeState string
 
+// The states of a node.
 const (
-	Joining  NodeState = "joining" // admitted, and never heard from
-	Active   NodeState = "active"
-	Draining NodeState = "draining" // it leads nothing, and keeps only copies that have nowhere to go
-	Leaving  NodeState = "leaving"  // it is removed once it has no copy
-	Removed  NodeState = "removed"
+	Joining  NodeState = "joining"  // admitted, but has not yet sent a heartbeat
+	Active   NodeState = "active"   // eligible for replicas and leadership
+	Draining NodeState = "draining" // leads no lane, and keeps only replicas that cannot be moved
+	Leaving  NodeState = "leaving"  // will be removed once it holds no replica
+	Removed  NodeState = "removed"  // may never connect again
 )
 
-// A Node is a broker of the cluster.
+// A Node is a broker that is or was a member of the cluster.
 type Node struct {
-	ID             NodeID    `json:"id"`
-	Name           string    `json:"name"`
-	KeyFingerprint string    `json:"key_fingerprint"` // fingerprint of its public key
-	Addr           string    `json:"addr"`            // for peers; a hint
-	Zone           string    `json:"zone,omitempty"`
-	Cores          int       `json:"cores"`
+	ID   NodeID `json:"id"`
+	Name string `json:"name"`
+	// KeyFingerprint identifies the public key with which the node authenticates to its peers. It is
+	// empty once a recovery has declared the node lost.
+	KeyFingerprint string    `json:"key_fingerprint"`
+	Addr           string    `json:"addr"`           // last known host:port of the peer port
+	Zone           string    `json:"zone,omitempty"` // failure domain
+	Cores          int       `json:"cores"`          // number of event loops
 	State          NodeState `json:"state"`
 }
 
-// A Role is the desired raft role of a copy.
+// A Role is the desired Raft role of a replica. The values are stored in the catalog.
 type Role string
 
+// The roles of a replica.
 const (
 	Voter   Role = "voter"
-	Learner Role = "learner"
-	Dropped Role = "leaving"
+	Learner Role = "learner" // receives the log but does not vote
+	Dropped Role = "leaving" // is being removed from the Raft group
 )
 
-// A Replica is one replica of a lane.
+// A Replica assigns one replica of a lane to a node.
 type Replica struct {
-	ID       uint64 `json:"id"` // replicate.ReplicaID
-	Role     Role   `json:"role"`
-	Replaces uint64 `json:"replaces,omitempty"` // the voter whose place a learner takes once it is whole
+	ID   uint64 `json:"id"` // encodes the node; see replicate.ReplicaID
+	Role Role   `json:"role"`
+	// Replaces is the ID of the voter that this learner replaces once it is in sync, or 0.
+	Replaces uint64 `json:"replaces,omitempty"`
 }
 
-// Node returns who has the copy.
+// Node returns the node that holds the replica.
 func (c Replica) Node() NodeID { return replicate.NodeOf(c.ID) }
 
 // A Lane is the desired placement of one lane.
 type Lane struct {
-	ID       uint64    `json:"id"`
-	Ordinal  int       `json:"ordinal"`   // in the deal to the cores
-	HashSeed uint64    `json:"hash_seed"` // of the hashes in its folds
-	Replicas []Replica `json:"replicas"`  // by id
-	Leader   NodeID    `json:"leader,omitempty"`
-	Pinned   bool      `json:"pinned,omitempty"` // an operator has chosen Leader
-	Ready    bool      `json:"ready,omitempty"`  // new shards may go here
+	ID uint64 `json:"id"`
+	// Ordinal selects the core that runs the lane on each node: Ordinal modulo the number of cores.
+	Ordinal int `json:"ordinal"`
+	// HashSeed seeds the hash functions of the lane's state machines, identically on all replicas.
+	HashSeed uint64    `json:"hash_seed"`
+	Replicas []Replica `json:"replicas"`         // sorted by ID
+	Leader   NodeID    `json:"leader,omitempty"` // the preferred leader
+	Pinned   bool      `json:"pinned,omitempty"` // an operator chose Leader
+	Ready    bool      `json:"ready,omitempty"`  // new shards may be assigned to the lane
 
-	// Revision is that of Copies, Settled the newest one that the lane's log is known to have followed.
-	Revision        uint64 `json:"revision"`
+	// Revision is the catalog revision at which the desired Raft configuration last changed.
+	Revision uint64 `json:"revision"`
+	// AppliedRevision is the latest Revision that the lane's Raft group is known to have reached.
 	AppliedRevision uint64 `json:"applied_revision"`
 
-	// BootstrapRevision is the revision at which the only copy was told to go on by itself, in Term at least: with what it has, or
-	// Anew. Its shards then begin the life of their offsets that Lives says.
-	BootstrapRevision uint64   `json:"bootstrap_revision"`
-	MinTerm           wal.Term `json:"min_term,omitempty"`
-	BootstrapEmpty    bool     `json:"bootstrap_empty,omitempty"`
-	OffsetGeneration  int      `json:"offset_generation,omitempty"`
+	// BootstrapRevision is the catalog revision at which the lane was last forced to a single voter,
+	// at its creation or by a recovery.
+	BootstrapRevision uint64 `json:"bootstrap_revision"`
+	// MinTerm is a lower bound on the terms after that bootstrap. Leaders of earlier terms are ignored.
+	MinTerm wal.Term `json:"min_term,omitempty"`
+	// BootstrapEmpty is set if that voter started with an empty log instead of its existing log.
+	BootstrapEmpty bool `json:"bootstrap_empty,omitempty"`
+	// OffsetGeneration counts how often the lane has lost all its records. Its shards restart at
+	// OffsetGeneration * record.GenerationOffsets, so that no offset is reused.
+	OffsetGeneration int `json:"offset_generation,omitempty"`
 }
 
-// Name names the lane to people.
+// Name returns the lane's name for use in messages, such as "lane 3".
 func (l *Lane) Name() string {
 	if l.ID == replicate.CatalogLane {
 		return "the catalog's lane"
@@ -91,7 +105,8 @@ func (l *Lane) Name() string {
 	return fmt.Sprintf("lane %d", l.ID)
 }
 
-// ReplicaOn returns the newest copy on a node, which is the one that it runs; nil when it has none.
+// ReplicaOn returns the lane's replica on the given node, or nil if the node has none. A node that
+// is rebuilding its replica has two in the layout; it runs only the newer, which is returned.
 func (l *Lane) ReplicaOn(node NodeID) *Replica {
 	for i, c := range slices.Backward(l.Replicas) {
 		if c.Node() == node {
@@ -101,7 +116,7 @@ func (l *Lane) ReplicaOn(node NodeID) *Replica {
 	return nil
 }
 
-// Members returns the raft configuration that the lane should have.
+// Members returns the lane's desired Raft configuration.
 func (l *Lane) Members() replicate.Members {
 	m := replicate.Members{Revision: l.Revision}
 	for _, c := range l.Replicas {
@@ -114,33 +129,45 @@ func (l *Lane) Members() replicate.Members {
 	return m
 }
 
-// IsMoving reports whether a change of its copies is under way.
+// IsMoving reports whether a change of the lane's replicas is in progress.
 func (l *Lane) IsMoving() bool {
-	return l.AppliedRevision < l.Revision || slices.ContainsFunc(l.Replicas, func(c Replica) bool { return c.Replaces != 0 })
+	return l.AppliedRevision < l.Revision ||
+		slices.ContainsFunc(l.Replicas, func(c Replica) bool { return c.Replaces != 0 })
 }
 
-// A Layout is the nodes and lanes of a cluster. It is never changed: With makes the next one.
+// A Layout lists the nodes and lanes of a cluster. It is immutable; Apply returns a changed version.
 type Layout struct {
-	ID              string `json:"id,omitempty"`    // of the cluster
-	Nodes           []Node `json:"nodes,omitempty"` // by id, which is the place here plus one
-	Lanes           []Lane `json:"lanes,omitempty"` // by id
-	Paused          *bool  `json:"paused,omitempty"`
-	Version         int    `json:"version,omitempty"`          // that every node speaks
-	Secrets         []byte `json:"secrets,omitempty"`          // sealed: what tokens are signed with
-	AuditedRevision uint64 `json:"audited_revision,omitempty"` // revision up to which the audit stream has the events of the catalog
+	// ID identifies the cluster.
+	ID string `json:"id,omitempty"`
+	// Nodes holds every node that was ever admitted. Nodes[i] has ID i+1.
+	Nodes []Node `json:"nodes,omitempty"`
+	// Lanes is sorted by ID, so the catalog's lane is last.
+	Lanes []Lane `json:"lanes,omitempty"`
+	// Paused is a pointer so that a Step can leave it unchanged. Read it with IsPaused.
+	Paused *bool `json:"paused,omitempty"`
+	// Version is the highest peer protocol version that every node supports.
+	Version int `json:"version,omitempty"`
+	// Secrets holds the encrypted secrets with which access tokens are signed.
+	Secrets []byte `json:"secrets,omitempty"`
+	// AuditedRevision is the catalog revision up to which events have reached the audit stream.
+	AuditedRevision uint64 `json:"audited_revision,omitempty"`
 }
 
-// A Step is one change: the nodes, lanes and fields that it names take the place of those in the layout.
+// A Step is one atomic change to a Layout, and is stored as one catalog entry. Its nodes and lanes
+// replace those with the same ID, and its other non-zero fields replace those of the layout.
+// Version and AuditedRevision never decrease.
 type Step struct {
 	Layout
-	Reason string `json:"reason,omitempty"`
+	Reason string `json:"reason,omitempty"` // describes the change to operators
 }
 
-// Apply returns the layout after a step. l may be nil.
+// Apply returns the layout that results from s, and leaves l unchanged. l may be nil.
 func (l *Layout) Apply(s *Step) *Layout {
 	next := *cmp.Or(l, new(Layout))
-	next.ID, next.Paused = cmp.Or(s.ID, next.ID), cmp.Or(s.Paused, next.Paused)
-	next.Version, next.AuditedRevision = max(s.Version, next.Version), max(s.AuditedRevision, next.AuditedRevision)
+	next.ID = cmp.Or(s.ID, next.ID)
+	next.Paused = cmp.Or(s.Paused, next.Paused)
+	next.Version = max(s.Version, next.Version)
+	next.AuditedRevision = max(s.AuditedRevision, next.AuditedRevision)
 	if s.Secrets != nil {
 		next.Secrets = s.Secrets
 	}
@@ -149,17 +176,18 @@ func (l *Layout) Apply(s *Step) *Layout {
 	return &next
 }
 
-// merge returns both lists in order; of two that are equal, the newer one.
+// merge returns the sorted union of two lists. If two elements compare equal, the element of newer
+// wins.
 func merge[T any](newer, older []T, compare func(a, b T) int) []T {
 	all := slices.Concat(newer, older)
 	slices.SortStableFunc(all, compare)
 	return slices.CompactFunc(all, func(a, b T) bool { return compare(a, b) == 0 })
 }
 
-// IsPaused reports whether nothing begins to move by itself.
+// IsPaused reports whether an operator has paused automatic placement.
 func (l *Layout) IsPaused() bool { return l.Paused != nil && *l.Paused }
 
-// Node returns the node of an id, nil for one that the layout does not have.
+// Node returns the node with the given ID, or nil if there is none.
 func (l *Layout) Node(id NodeID) *Node {
 	if id == 0 || int(id) > len(l.Nodes) {
 		return nil
@@ -167,21 +195,22 @@ func (l *Layout) Node(id NodeID) *Node {
 	return &l.Nodes[id-1]
 }
 
-// NodeName returns the name of a node, or "" for an unknown one.
+// NodeName returns the name of the node with the given ID, or "" if there is none.
 func (l *Layout) NodeName(id NodeID) string { return cmp.Or(l.Node(id), new(Node)).Name }
 
-// Lane returns the lane of an id, nil when there is none.
+// Lane returns the lane with the given ID, or nil if there is none.
 func (l *Layout) Lane(id uint64) *Lane {
-	if i, ok := slices.BinarySearchFunc(l.Lanes, id, func(a Lane, id uint64) int { return cmp.Compare(a.ID, id) }); ok {
+	compareID := func(a Lane, id uint64) int { return cmp.Compare(a.ID, id) }
+	if i, ok := slices.BinarySearchFunc(l.Lanes, id, compareID); ok {
 		return &l.Lanes[i]
 	}
 	return nil
 }
 
-// DataLanes returns all but the catalog's.
+// DataLanes returns all lanes except the catalog's lane. The caller must not modify the result.
 func (l *Layout) DataLanes() []Lane { return l.Lanes[:len(l.Lanes)-1] }
 
-// NodesIn returns the nodes in one of the states.
+// NodesIn returns a new slice of the nodes that are in any of the given states, in ID order.
 func (l *Layout) NodesIn(states ...NodeState) []Node {
 	nodes := make([]Node, 0, len(l.Nodes))
 	for _, n := range l.Nodes {
@@ -192,11 +221,12 @@ func (l *Layout) NodesIn(states ...NodeState) []Node {
 	return nodes
 }
 
-// CurrentNodes returns the nodes that may connect.
+// CurrentNodes returns all nodes that have not been removed, whether or not they are reachable.
 func (l *Layout) CurrentNodes() []Node { return l.NodesIn(Joining, Active, Draining, Leaving) }
 
-// AssignShards chooses the lanes of a new stream's shards: leaders in turn, the one with the fewest shards first, and the
-// lanes of each in turn. load has the shards of each lane.
+// AssignShards returns a lane ID for each shard of a new stream. It distributes the shards
+// round-robin over the preferred leaders, starting with the leader that has the fewest shards, and
+// likewise over the lanes of each leader. load maps each lane ID to its current shard count.
 func (l *Layout) AssignShards(shards int, load map[uint64]int) []uint64 {
 	ready := slices.DeleteFunc(slices.Clone(l.DataLanes()), func(lane Lane) bool { return !lane.Ready })
 	shardsByLeader, newByLeader, newByLane := map[NodeID]int{}, map[NodeID]int{}, map[uint64]int{}
@@ -206,7 +236,10 @@ func (l *Layout) AssignShards(shards int, load map[uint64]int) []uint64 {
 	chosen := make([]uint64, shards)
 	for i := range chosen {
 		best := slices.MinFunc(ready, func(a, b Lane) int {
-			return cmp.Or(newByLeader[a.Leader]-newByLeader[b.Leader], shardsByLeader[a.Leader]-shardsByLeader[b.Leader], newByLane[a.ID]-newByLane[b.ID],
+			return cmp.Or(
+				newByLeader[a.Leader]-newByLeader[b.Leader],
+				shardsByLeader[a.Leader]-shardsByLeader[b.Leader],
+				newByLane[a.ID]-newByLane[b.ID],
 				load[a.ID]-load[b.ID])
 		})
 		chosen[i] = best.ID
@@ -216,42 +249,55 @@ func (l *Layout) AssignShards(shards int, load map[uint64]int) []uint64 {
 	return chosen
 }
 
-// A NodeStatus is what a node says about itself.
+// A NodeStatus is the state that a node reports about itself in its heartbeats.
 type NodeStatus struct {
-	Revision    uint64   `json:"revision"` // of its catalog
-	Version     int      `json:"version"`
-	Addr        string   `json:"addr"`
-	Zone        string   `json:"zone,omitempty"`
-	ClientAddrs []string `json:"client_addrs,omitempty"` // addresses: the shared port, then those of the listening cores
-	// NoLeadReason is the reason why the node should not lead; empty if it may.
+	Revision uint64 `json:"revision"` // latest catalog revision that the node has applied
+	Version  int    `json:"version"`  // peer protocol version of the node's binary
+	Addr     string `json:"addr"`     // host:port of the peer port
+	Zone     string `json:"zone,omitempty"`
+	// ClientAddrs holds the client addresses: first the shared port, then the port of each core.
+	ClientAddrs []string `json:"client_addrs,omitempty"`
+	// NoLeadReason explains why the node should not lead any lane. It is empty if the node may lead.
 	NoLeadReason string `json:"no_lead_reason,omitempty"`
-	// NoReplicaReason says why it should get no copy; empty when it may.
+	// NoReplicaReason explains why the node accepts no new replica. It is empty if the node does.
 	NoReplicaReason string `json:"no_replica_reason,omitempty"`
-	ClockTrusted    bool   `json:"clock_trusted,omitempty"` // its clock agrees with those of a majority
-
-	Replicas map[uint64]ReplicaStatus `json:"replicas"` // by lane
+	// ClockTrusted is set if the node's wall clock agrees with the clocks of a majority of the nodes.
+	ClockTrusted bool `json:"clock_trusted,omitempty"`
+	// Replicas holds the status of each replica on the node, by lane ID.
+	Replicas map[uint64]ReplicaStatus `json:"replicas"`
 }
 
-// A ReplicaStatus is what a node says about its copy of a lane.
+// A ReplicaStatus is the state that a node reports about its replica of one lane.
 type ReplicaStatus struct {
 	replicate.ReplicaStatus
-	DiskFull       bool   `json:"disk_full,omitempty"`       // its disk is
-	Failure        string `json:"failure,omitempty"`         // why it takes no part
-	Opening        bool   `json:"opening,omitempty"`         // nothing else is known of it yet
-	Stalled        bool   `json:"stalled,omitempty"`         // it is not whole, and has got nothing for minutes
-	MissingRecords uint64 `json:"missing_records,omitempty"` // records
+	// DiskFull is set if the replica has no disk space for more records.
+	DiskFull bool `json:"disk_full,omitempty"`
+	// Failure is the error that keeps the replica from running, or empty.
+	Failure string `json:"failure,omitempty"`
+	// Opening is set while the replica's log is being opened. Only its ID is valid then.
+	Opening bool `json:"opening,omitempty"`
+	// Stalled is set if the replica is not in sync and its repair has made no progress for minutes.
+	Stalled bool `json:"stalled,omitempty"`
+	// MissingRecords is the number of records that the replica must still fetch from its peers.
+	MissingRecords uint64 `json:"missing_records,omitempty"`
 }
 
-// A View is a layout with what is known of its nodes at one moment.
+// A View is a layout together with the state of its nodes, as one node sees them at one moment. It is
+// the only input to placement decisions.
 type View struct {
 	*Layout
-	Revision    uint64                   // that a step gets
-	Statuses    map[NodeID]*NodeStatus   // by those who are there
-	Unreachable map[NodeID]time.Duration // of the others
-	ShardCounts map[uint64]int           // shards by lane
+	// Revision is the catalog revision that the next step will have.
+	Revision uint64
+	// Statuses holds the latest status of each reachable node.
+	Statuses map[NodeID]*NodeStatus
+	// Unreachable holds the time since the last heartbeat of each of the other current nodes.
+	Unreachable map[NodeID]time.Duration
+	// ShardCounts holds the number of shards in each lane, by lane ID.
+	ShardCounts map[uint64]int
 }
 
-// Replica returns what the node of a copy says about it; nothing when it is away, or does not run it.
+// Replica returns the reported status of the replica with the given ID. It returns the zero status
+// if the replica's node is unreachable or does not run that replica.
 func (v *View) Replica(lane *Lane, id uint64) ReplicaStatus {
 	if status := v.Statuses[replicate.NodeOf(id)]; status != nil && status.Replicas[lane.ID].ID == id {
 		return status.Replicas[lane.ID]
@@ -259,7 +305,8 @@ func (v *View) Replica(lane *Lane, id uint64) ReplicaStatus {
 	return ReplicaStatus{}
 }
 
-// Leader returns the copy that serves a lane. Its ID is 0 when there is none.
+// Leader returns the status of the replica that serves a lane. If several replicas claim to, the
+// highest term wins. The result has ID 0 if the lane has no leader.
 func (v *View) Leader(lane *Lane) (leader ReplicaStatus) {
 	for _, status := range v.Statuses {
 		if c := status.Replicas[lane.ID]; c.Serving && c.Term > leader.Term && c.Term >= lane.MinTerm {

@@ -10,15 +10,19 @@ import (
 )
 
 const (
-	// ReplaceAfter is how long a node may be away before its copies are made elsewhere.
+	// ReplaceAfter is how long a node may be unreachable before its replicas are rebuilt on other
+	// nodes.
 	ReplaceAfter = 5 * time.Minute
-	// cancelMoveAfter is how long the target node of a move may be down before the move is cancelled.
+	// cancelMoveAfter is how long the target node of a move may be unreachable before the move is
+	// cancelled.
 	cancelMoveAfter = 30 * time.Second
-	// joinTimeout is how long a node that was admitted may take to be heard.
+	// joinTimeout is how long an admitted node may take to send its first heartbeat before it is
+	// removed.
 	joinTimeout = time.Hour
 )
 
-// Next returns the next step, nil when all is as it should be, or has to be waited for.
+// Next returns the most urgent step towards a healthy and balanced cluster. It returns nil if no
+// step is needed, or if an earlier step has to take effect first. It does not modify v.
 func Next(v *View) *Step {
 	if s := v.updateNodes(); s != nil {
 		return s
@@ -28,7 +32,7 @@ func Next(v *View) *Step {
 		rules = append(rules, v.replaceFailedVoter, v.addMissingReplica, v.balanceReplicas, v.chooseLeader)
 	}
 	for _, rule := range rules {
-		for _, lane := range slices.Backward(v.Lanes) { // the catalog's first
+		for _, lane := range slices.Backward(v.Lanes) { // the catalog's lane has priority
 			lane.Replicas = slices.Clone(lane.Replicas)
 			if v.Leader(&lane).ID == 0 {
 				continue
@@ -44,15 +48,18 @@ func Next(v *View) *Step {
 	return cmp.Or(v.addLane(), v.balanceLeaders())
 }
 
+// laneStep returns a step that updates one lane. reason is prefixed with the lane's name.
 func laneStep(lane Lane, reason string) *Step {
 	return &Step{Layout{Lanes: []Lane{lane}}, lane.Name() + ": " + reason}
 }
 
+// nodeStep returns a step that updates one node. reason is prefixed with the node's name.
 func nodeStep(n Node, reason string) *Step {
 	return &Step{Layout{Nodes: []Node{n}}, n.Name + " " + reason}
 }
 
-// updateNodes follows what nodes say about themselves, and ends their coming and going.
+// updateNodes returns a step that completes a node's join or removal, records its new address or
+// zone, or raises the cluster's protocol version. It returns nil if none of these is due.
 func (v *View) updateNodes() *Step {
 	version := 1 << 30
 	for _, n := range v.CurrentNodes() {
@@ -61,24 +68,27 @@ func (v *View) updateNodes() *Step {
 		case n.State == Joining && status != nil:
 			n.State = Active
 			return nodeStep(n, "has joined")
-		case n.State == Joining && v.Unreachable[n.ID] > joinTimeout, n.State == Leaving && v.replicaCount(n.ID) == 0:
+		case n.State == Joining && v.Unreachable[n.ID] > joinTimeout,
+			n.State == Leaving && v.replicaCount(n.ID) == 0:
 			n.State = Removed
 			return nodeStep(n, "is removed")
 		case status != nil && (status.Addr != n.Addr || status.Zone != n.Zone):
 			n.Addr, n.Zone = status.Addr, status.Zone
-			return nodeStep(n, fmt.Sprintf("is at %s, in zone %q", n.Addr, n.Zone))
+			return nodeStep(n, fmt.Sprintf("now has address %s and zone %q", n.Addr, n.Zone))
 		}
 		version = min(version, cmp.Or(status, new(NodeStatus)).Version)
 	}
 	if version > v.Version {
-		return &Step{Layout{Version: version}, fmt.Sprintf("every node speaks version %d", version)}
+		return &Step{Layout{Version: version}, fmt.Sprintf("every node supports protocol version %d", version)}
 	}
 	return nil
 }
 
-// Each rule either changes a lane and returns the reason, or returns "".
+// The methods that Next lists as rules either modify the lane and return the reason, or return "".
 
-// finishChange notes that the lane's log has the members that are wanted, or takes back a voter that it cannot get.
+// finishChange completes a membership change once the lane's Raft group has reached the desired
+// configuration, and deletes the dropped replicas from the layout. If a new voter is stuck, it
+// reverts the change instead.
 func (v *View) finishChange(lane *Lane) string {
 	current := v.Leader(lane).Members
 	if lane.AppliedRevision == lane.Revision || len(current.Outgoing) > 0 {
@@ -89,11 +99,13 @@ func (v *View) finishChange(lane *Lane) string {
 			c := v.Replica(lane, id)
 			return c.InSync && !c.DiskFull && !c.Members.Equal(current)
 		}) {
-			return "" // it would ask the copies that are dropped for their votes
+			// A voter that still has the old configuration needs the votes of the dropped replicas.
+			return ""
 		}
 		lane.Replicas = slices.DeleteFunc(lane.Replicas, func(c Replica) bool { return c.Role == Dropped })
-		lane.AppliedRevision, lane.Ready = lane.Revision, lane.Ready || len(current.Voters) == ReplicationFactor
-		return "its copies are on " + v.nodeNames(current.All())
+		lane.AppliedRevision = lane.Revision
+		lane.Ready = lane.Ready || len(current.Voters) == ReplicationFactor
+		return "replicas are now on " + v.nodeNames(current.All())
 	}
 	stuck := slices.IndexFunc(lane.Replicas, func(c Replica) bool {
 		return c.Role == Voter && !slices.Contains(current.Voters, c.ID) && v.isStuck(lane, c)
@@ -111,19 +123,26 @@ func (v *View) finishChange(lane *Lane) string {
 	return v.cancelReplica(lane, &lane.Replicas[stuck])
 }
 
-// isStuck says that nobody should wait for a copy.
+// isStuck reports whether placement should stop waiting for a replica to catch up.
 func (v *View) isStuck(lane *Lane, c Replica) bool {
 	status := v.Replica(lane, c.ID)
-	return status.Failure != "" || status.Stalled || v.Unreachable[c.Node()] > cancelMoveAfter || v.Node(c.Node()).State == Leaving
+	return status.Failure != "" || status.Stalled ||
+		v.Unreachable[c.Node()] > cancelMoveAfter || v.Node(c.Node()).State == Leaving
 }
 
+// cancelReplica drops the new replica c from a lane and returns the reason for the step. It also
+// unpins the lane if c was to become the leader.
 func (v *View) cancelReplica(lane *Lane, c *Replica) string {
-	c.Role, c.Replaces, lane.Revision = Dropped, 0, v.Revision
+	c.Role = Dropped
+	c.Replaces = 0
+	lane.Revision = v.Revision
 	lane.Pinned = lane.Pinned && lane.Leader != c.Node()
-	return "the new copy on " + v.NodeName(c.Node()) + " is taken back"
+	return "the new replica on " + v.NodeName(c.Node()) + " is cancelled"
 }
 
-// promoteLearners makes voters of learners that are whole.
+// promoteLearners makes voters of the learners that are in sync, and drops the learners that are
+// stuck. A lane with one voter promotes two learners in the same step, so that it never has two
+// voters.
 func (v *View) promoteLearners(lane *Lane) string {
 	if lane.AppliedRevision < lane.Revision {
 		return ""
@@ -132,8 +151,9 @@ func (v *View) promoteLearners(lane *Lane) string {
 	var inSync []*Replica
 	for i := range lane.Replicas {
 		c := &lane.Replicas[i]
-		// In a small cluster there is no other place for a copy whose node is away.
-		keepWaiting := c.Replaces == 0 && v.Unreachable[c.Node()] > 0 && v.Node(c.Node()).State != Leaving && len(v.CurrentNodes()) <= ReplicationFactor
+		// A small cluster has no other node for the learner of an unreachable node.
+		keepWaiting := c.Replaces == 0 && v.Unreachable[c.Node()] > 0 &&
+			v.Node(c.Node()).State != Leaving && len(v.CurrentNodes()) <= ReplicationFactor
 		switch {
 		case c.Role != Learner || keepWaiting:
 		case v.isStuck(lane, *c):
@@ -142,30 +162,42 @@ func (v *View) promoteLearners(lane *Lane) string {
 		case c.Replaces == 0:
 			inSync = append(inSync, c)
 		default:
-			old := &lane.Replicas[slices.IndexFunc(lane.Replicas, func(o Replica) bool { return o.ID == c.Replaces })]
-			if c.Role, c.Replaces, old.Role, lane.Revision = Voter, 0, Dropped, v.Revision; singleVoter {
+			isReplaced := func(o Replica) bool { return o.ID == c.Replaces }
+			old := &lane.Replicas[slices.IndexFunc(lane.Replicas, isReplaced)]
+			c.Role = Voter
+			c.Replaces = 0
+			old.Role = Dropped
+			if singleVoter {
 				old.Role = Learner
 			}
-			return fmt.Sprintf("the copy on %s takes the place of that on %s", v.NodeName(c.Node()), v.NodeName(old.Node()))
+			lane.Revision = v.Revision
+			return fmt.Sprintf("the replica on %s replaces the replica on %s",
+				v.NodeName(c.Node()), v.NodeName(old.Node()))
 		}
 	}
 	if !singleVoter || len(inSync) < ReplicationFactor-1 || lane.IsMoving() {
 		return ""
 	}
-	inSync[0].Role, inSync[1].Role, lane.Revision = Voter, Voter, v.Revision
-	return "it gets three voters"
+	inSync[0].Role, inSync[1].Role = Voter, Voter
+	lane.Revision = v.Revision
+	return "two learners are promoted, which makes three voters"
 }
 
-// placePinnedLeader makes a voter of the node that an operator has chosen as leader.
+// placePinnedLeader starts moving a voter to the node that an operator has pinned as the leader,
+// unless that node already has a voter.
 func (v *View) placePinnedLeader(lane *Lane) string {
 	existing := lane.ReplicaOn(lane.Leader)
-	if !lane.Pinned || lane.IsMoving() || existing != nil && existing.Role == Voter || v.Node(lane.Leader).State != Active {
+	hasVoter := existing != nil && existing.Role == Voter
+	if !lane.Pinned || lane.IsMoving() || hasVoter || v.Node(lane.Leader).State != Active {
 		return ""
 	}
-	return v.addLearner(lane, v.VoterToReplace(lane, lane.Leader), lane.Leader, "as an operator has asked")
+	replaced := v.VoterToReplace(lane, lane.Leader)
+	return v.addLearner(lane, replaced, lane.Leader, "as requested by an operator")
 }
 
-// VoterToReplace returns the voter that goes when a lane gets a copy on a node: so that zones are kept, from the fullest node.
+// VoterToReplace returns the voter that a lane should drop when it gains a replica on node. It
+// keeps the lane in as many zones as possible, and then prefers the voter whose node has the most
+// replicas.
 func (v *View) VoterToReplace(lane *Lane, node NodeID) uint64 {
 	return slices.MaxFunc(lane.Members().Voters, func(a, b uint64) int {
 		return cmp.Or(v.zoneCount(lane, a, node)-v.zoneCount(lane, b, node),
@@ -173,7 +205,9 @@ func (v *View) VoterToReplace(lane *Lane, node NodeID) uint64 {
 	})
 }
 
-// addLearner begins to put a copy on a node in the place of a voter, of none for 0. For no node it does nothing.
+// addLearner places a learner on node, or reuses the learner that is there, and returns the reason
+// for the step. The learner will replace the given voter, or is an additional replica if voter is
+// 0. If node is 0, addLearner does nothing and returns "".
 func (v *View) addLearner(lane *Lane, voter uint64, node NodeID, reason string) string {
 	if node == 0 {
 		return ""
@@ -181,27 +215,31 @@ func (v *View) addLearner(lane *Lane, voter uint64, node NodeID, reason string) 
 	if existing := lane.ReplicaOn(node); existing != nil && existing.Role == Learner {
 		existing.Replaces = voter
 	} else {
-		lane.Replicas = append(lane.Replicas, Replica{replicate.ReplicaID(v.Revision, node), Learner, voter})
+		learner := Replica{ID: replicate.ReplicaID(v.Revision, node), Role: Learner, Replaces: voter}
+		lane.Replicas = append(lane.Replicas, learner)
 		lane.Revision = v.Revision
 	}
-	return fmt.Sprintf("%s gets a copy, %s", v.NodeName(node), reason)
+	return fmt.Sprintf("%s gets a replica, %s", v.NodeName(node), reason)
 }
 
-// replaceFailedVoter replaces a voter that has failed, or whose node goes or is gone.
+// replaceFailedVoter starts replacing a voter that has failed, or whose node is draining, leaving
+// or unreachable for longer than ReplaceAfter. The last case applies only while no other node is
+// unreachable.
 func (v *View) replaceFailedVoter(lane *Lane) string {
 	if lane.IsMoving() {
 		return ""
 	}
 	members := lane.Members()
 	for _, id := range members.Voters {
-		n, reason := v.Node(replicate.NodeOf(id)), ""
+		n := v.Node(replicate.NodeOf(id))
+		var reason string
 		switch {
 		case v.Replica(lane, id).Failure != "":
-			reason = "has a failed one"
+			reason = "has a failed replica"
 		case n.State != Active:
 			reason = "is " + string(n.State)
 		case v.Unreachable[n.ID] > ReplaceAfter && len(v.Unreachable) == 1:
-			reason = "is away"
+			reason = "is unreachable"
 		default:
 			continue
 		}
@@ -212,20 +250,22 @@ func (v *View) replaceFailedVoter(lane *Lane) string {
 			}
 		}
 		if to != 0 {
-			return v.addLearner(lane, id, to, "since "+n.Name+" "+reason)
+			return v.addLearner(lane, id, to, "because "+n.Name+" "+reason)
 		}
-		if n.State == Leaving && len(members.Voters) == ReplicationFactor && len(v.NodesIn(Joining, Active, Draining)) < ReplicationFactor {
+		if n.State == Leaving && len(members.Voters) == ReplicationFactor &&
+			len(v.NodesIn(Joining, Active, Draining)) < ReplicationFactor {
 			return v.shrinkToOneVoter(lane)
 		}
 	}
 	return ""
 }
 
-// shrinkToOneVoter reduces a lane to one voter, since two voters tolerate no failure.
+// shrinkToOneVoter demotes all replicas except the leader to learners. It is used when only two
+// nodes remain, because two voters tolerate no failure and need both nodes for every write.
 func (v *View) shrinkToOneVoter(lane *Lane) string {
 	leader := v.Leader(lane).ID
 	if v.Node(replicate.NodeOf(leader)).State == Leaving {
-		return "" // it hands over first
+		return "" // wait for the leadership transfer
 	}
 	for i := range lane.Replicas {
 		if c := &lane.Replicas[i]; c.ID != leader {
@@ -233,39 +273,51 @@ func (v *View) shrinkToOneVoter(lane *Lane) string {
 		}
 	}
 	lane.Revision = v.Revision
-	return "fewer than three nodes stay, so it keeps one voter"
+	return "reduced to one voter, because fewer than three nodes remain"
 }
 
-// addMissingReplica adds a copy to a lane that has too few.
+// addMissingReplica adds a learner to a lane that has fewer than ReplicationFactor replicas.
 func (v *View) addMissingReplica(lane *Lane) string {
 	if lane.IsMoving() || len(lane.Replicas) >= ReplicationFactor {
 		return ""
 	}
-	return v.addLearner(lane, 0, v.chooseNode(lane, 0), "since there are too few")
+	return v.addLearner(lane, 0, v.chooseNode(lane, 0), "because the lane is under-replicated")
 }
 
-// chooseNode returns the best node for a copy in the place of another one; 0 when there is none, or it is filling another.
+// chooseNode returns the best node for a new replica that replaces the replica with ID replaced, or
+// for an additional replica if replaced is 0. It maximizes the lane's zones, and then prefers the
+// node with the fewest replicas. It returns 0 if no node is eligible, or if the best node is still
+// backfilling another replica.
 func (v *View) chooseNode(lane *Lane, replaced uint64) NodeID {
 	nodes := slices.DeleteFunc(v.NodesIn(Active), func(n Node) bool {
-		existing, status := lane.ReplicaOn(n.ID), v.Statuses[n.ID]
-		return status == nil || status.NoReplicaReason != "" || existing != nil && (existing.ID != replaced || v.Replica(lane, existing.ID).Failure == "")
+		status := v.Statuses[n.ID]
+		if status == nil || status.NoReplicaReason != "" {
+			return true
+		}
+		// A node that has a replica of the lane is eligible only to rebuild it after a failure.
+		existing := lane.ReplicaOn(n.ID)
+		return existing != nil && (existing.ID != replaced || v.Replica(lane, existing.ID).Failure == "")
 	})
 	if len(nodes) == 0 {
 		return 0
 	}
 	best := slices.MinFunc(nodes, func(a, b Node) int {
-		return cmp.Or(v.zoneCount(lane, replaced, b.ID)-v.zoneCount(lane, replaced, a.ID), v.replicaCount(a.ID)-v.replicaCount(b.ID))
+		return cmp.Or(
+			v.zoneCount(lane, replaced, b.ID)-v.zoneCount(lane, replaced, a.ID),
+			v.replicaCount(a.ID)-v.replicaCount(b.ID))
 	}).ID
 	for i := range v.Lanes {
 		other := &v.Lanes[i]
-		if c := other.ReplicaOn(best); c != nil && c.Role == Learner && !v.Replica(other, c.ID).InSync && v.Leader(other).ID != 0 {
+		c := other.ReplicaOn(best)
+		if c != nil && c.Role == Learner && !v.Replica(other, c.ID).InSync && v.Leader(other).ID != 0 {
 			return 0
 		}
 	}
 	return best
 }
 
-// balanceReplicas moves a copy where that adds a zone, or brings two nodes nearer to the same number. One moves at a time.
+// balanceReplicas starts moving a replica if that puts the lane in more zones, or evens out the
+// replica counts of two nodes. Only one such move runs in the cluster at a time.
 func (v *View) balanceReplicas(lane *Lane) string {
 	if !v.isStable() || len(lane.Members().Voters) < ReplicationFactor {
 		return ""
@@ -277,33 +329,37 @@ func (v *View) balanceReplicas(lane *Lane) string {
 		}
 		switch gain := v.zoneCount(lane, c.ID, to) - v.zoneCount(lane, c.ID, c.Node()); {
 		case gain > 0:
-			return v.addLearner(lane, c.ID, to, "for its zone")
+			return v.addLearner(lane, c.ID, to, "to add a zone")
 		case gain == 0 && v.replicaCount(c.Node()) > v.replicaCount(to)+1:
-			return v.addLearner(lane, c.ID, to, "since "+v.NodeName(c.Node())+" has more")
+			return v.addLearner(lane, c.ID, to, "because "+v.NodeName(c.Node())+" has more replicas")
 		}
 	}
 	return ""
 }
 
-// isStable says that every node is there, and nothing moves or grows.
+// isStable reports whether every node is reachable, and every lane has all its voters and is not
+// moving.
 func (v *View) isStable() bool {
 	return len(v.Unreachable) == 0 && !slices.ContainsFunc(v.Lanes, func(l Lane) bool {
 		return l.IsMoving() || len(l.Members().Voters) < ReplicationFactor
 	})
 }
 
-// chooseLeader picks a new preferred leader for a lane whose current one is no longer eligible.
+// chooseLeader picks a new preferred leader for a data lane whose preferred leader is no longer
+// eligible. It picks the eligible node that leads the fewest lanes.
 func (v *View) chooseLeader(lane *Lane) string {
 	eligible := v.eligibleLeaders(lane)
-	if lane.ID == replicate.CatalogLane || lane.IsMoving() || len(eligible) == 0 || slices.Contains(eligible, lane.Leader) {
+	if lane.ID == replicate.CatalogLane || lane.IsMoving() || len(eligible) == 0 ||
+		slices.Contains(eligible, lane.Leader) {
 		return ""
 	}
 	lanes, _ := v.leaderCounts()
-	lane.Leader, lane.Pinned = slices.MinFunc(eligible, func(a, b NodeID) int { return lanes[a] - lanes[b] }), false
-	return v.NodeName(lane.Leader) + " is to lead"
+	lane.Leader = slices.MinFunc(eligible, func(a, b NodeID) int { return lanes[a] - lanes[b] })
+	lane.Pinned = false
+	return v.NodeName(lane.Leader) + " becomes the preferred leader"
 }
 
-// eligibleLeaders returns the nodes that may be wanted as the leader of a lane.
+// eligibleLeaders returns the active nodes that hold a voter of the lane.
 func (v *View) eligibleLeaders(lane *Lane) (nodes []NodeID) {
 	for _, c := range lane.Replicas {
 		if c.Role == Voter && v.Node(c.Node()).State == Active {
@@ -313,7 +369,9 @@ func (v *View) eligibleLeaders(lane *Lane) (nodes []NodeID) {
 	return nodes
 }
 
-// leaderCounts counts what each node is to lead. What operators have moved makes nothing else move.
+// leaderCounts returns, for each node, the number of data lanes and shards of which it is the
+// preferred leader. Pinned lanes are not counted, so that an operator's move triggers no other
+// move.
 func (v *View) leaderCounts() (lanes, shards map[NodeID]int) {
 	lanes, shards = map[NodeID]int{}, map[NodeID]int{}
 	for _, lane := range v.DataLanes() {
@@ -325,7 +383,9 @@ func (v *View) leaderCounts() (lanes, shards map[NodeID]int) {
 	return lanes, shards
 }
 
-// balanceLeaders gives a lane to a node that leads at least two fewer: the one that evens their shards out most.
+// balanceLeaders returns a step that gives the leadership of a lane to a node that leads at least
+// two lanes fewer than the lane's preferred leader. Among such moves it picks the move that best
+// evens out the shard counts. It returns nil if leadership is balanced.
 func (v *View) balanceLeaders() (best *Step) {
 	if !v.isStable() {
 		return nil
@@ -338,30 +398,37 @@ func (v *View) balanceLeaders() (best *Step) {
 			gain := load * (shards[from] - shards[to] - load)
 			if !lane.Pinned && lanes[from] > lanes[to]+1 && (best == nil || gain > bestGain) {
 				lane.Leader = to
-				best, bestGain = laneStep(lane, v.NodeName(to)+" is to lead, since "+v.NodeName(from)+" leads more"), gain
+				best = laneStep(lane, fmt.Sprintf("%s becomes the preferred leader, because %s leads more lanes",
+					v.NodeName(to), v.NodeName(from)))
+				bestGain = gain
 			}
 		}
 	}
 	return best
 }
 
-// addLane founds a lane while there are fewer than cores, or founds one again that never got its copies.
+// addLane returns a step that creates a lane, if the cluster has fewer data lanes than cores. It
+// first recreates any new lane whose only replica got stuck before the lane became ready.
 func (v *View) addLane() *Step {
-	cores, all := 0, v.DataLanes()
+	all := v.DataLanes()
+	cores := 0
 	for _, n := range v.NodesIn(Active) {
 		cores += n.Cores
 	}
-	nodes := slices.DeleteFunc(v.NodesIn(Active), func(n Node) bool { return v.Statuses[n.ID] == nil || v.Statuses[n.ID].NoReplicaReason != "" })
+	nodes := slices.DeleteFunc(v.NodesIn(Active), func(n Node) bool {
+		return v.Statuses[n.ID] == nil || v.Statuses[n.ID].NoReplicaReason != ""
+	})
 	if len(nodes) == 0 {
 		return nil
 	}
-	// With whoever leads most, so that balanceLeaders has the choice between old lanes and new ones.
+	// Start the lane on the node that leads the most lanes, so that balanceLeaders can choose
+	// between moving an old lane and a new lane.
 	lanes, _ := v.leaderCounts()
 	firstNode := slices.MaxFunc(nodes, func(a, b Node) int { return lanes[a.ID] - lanes[b.ID] })
 	for _, lane := range all {
 		if !lane.Ready && v.Leader(&lane).ID == 0 && v.isStuck(&lane, lane.Replicas[0]) {
 			v.bootstrapLane(&lane, replicate.ReplicaID(v.Revision, firstNode.ID), true)
-			return laneStep(lane, "it is founded again, on "+firstNode.Name)
+			return laneStep(lane, "recreated on "+firstNode.Name)
 		}
 	}
 	if len(nodes) < ReplicationFactor || len(all) >= min(cores, maxLanes) || !v.isStable() {
@@ -370,13 +437,15 @@ func (v *View) addLane() *Step {
 	last := all[len(all)-1]
 	lane := Lane{ID: last.ID + 1, Ordinal: len(all), HashSeed: last.HashSeed*0x9e3779b97f4a7c15 + 1}
 	v.bootstrapLane(&lane, replicate.ReplicaID(v.Revision, firstNode.ID), true)
-	return laneStep(lane, "it is founded on "+firstNode.Name)
+	return laneStep(lane, "created on "+firstNode.Name)
 }
 
-// bootstrapTermGap exceeds the number of terms that a lane can have used unknown to any survivor.
+// bootstrapTermGap is added to the highest known term when a lane is bootstrapped again. It exceeds
+// the number of terms that the lost replicas can have used without any survivor noticing.
 const bootstrapTermGap = 64
 
-// bootstrapLane forces a new configuration with one copy as the only voter.
+// bootstrapLane forces a configuration in which the replica with the given ID is the lane's only
+// voter. If empty is true, the replica starts with an empty log.
 func (v *View) bootstrapLane(lane *Lane, id uint64, empty bool) {
 	for _, status := range v.Statuses {
 		lane.MinTerm = max(lane.MinTerm, status.Replicas[lane.ID].Term)
@@ -384,10 +453,15 @@ func (v *View) bootstrapLane(lane *Lane, id uint64, empty bool) {
 	if lane.BootstrapRevision != 0 {
 		lane.MinTerm += bootstrapTermGap
 	}
-	lane.Replicas, lane.Leader, lane.Pinned = []Replica{{ID: id, Role: Voter}}, replicate.NodeOf(id), false
-	lane.Revision, lane.BootstrapRevision, lane.BootstrapEmpty = v.Revision, v.Revision, empty
+	lane.Replicas = []Replica{{ID: id, Role: Voter}}
+	lane.Leader = replicate.NodeOf(id)
+	lane.Pinned = false
+	lane.Revision = v.Revision
+	lane.BootstrapRevision = v.Revision
+	lane.BootstrapEmpty = empty
 }
 
+// replicaCount returns the number of lanes that have a replica on node.
 func (v *View) replicaCount(node NodeID) (n int) {
 	for i := range v.Lanes {
 		if v.Lanes[i].ReplicaOn(node) != nil {
@@ -397,7 +471,8 @@ func (v *View) replicaCount(node NodeID) (n int) {
 	return n
 }
 
-// Zones returns those of a lane's copies when a node has one in the place of another copy. Both may be 0.
+// Zones returns the sorted, distinct zones that a lane would occupy if it dropped the replica with
+// ID replaced and gained a replica on node. Either may be 0 to mean no change.
 func (l *Layout) Zones(lane *Lane, replaced uint64, node NodeID) (zones []string) {
 	if node != 0 {
 		zones = append(zones, l.Node(node).Zone)

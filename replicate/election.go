@@ -1,0 +1,62 @@
+package replicate
+
+import (
+	"encoding/binary"
+
+	"go.etcd.io/raft/v3"
+
+	"felix/wal"
+)
+
+// This file covers becoming the leader and confirming leadership. stepdown.go covers losing it.
+
+// Campaign starts an election without waiting for the election timeout. It does nothing if a leader
+// is known or a write is pending, since that write may be the vote of a running election. Call Work
+// afterwards.
+func (r *Replica) Campaign() {
+	if r.Err() == nil && r.raft.BasicStatus().Lead == raft.None && len(r.writes) == 0 {
+		_ = r.raft.Campaign() // never fails
+	}
+}
+
+// ForgetLeader makes the replica forget a leader whose process is known to be dead, so that it can
+// grant votes before the election timeout. It returns the remaining voters. Call Work afterwards.
+func (r *Replica) ForgetLeader() []uint64 {
+	_ = r.raft.ForgetLeader() // never fails
+	return without(r.members.Voters, []uint64{r.softState.Lead})
+}
+
+// Leader returns the ID of the leader as known to this replica, or 0 if it knows of no leader.
+func (r *Replica) Leader() uint64 { return r.softState.Lead }
+
+// LeaderTerm returns the current term if this replica is the leader and has applied an entry of
+// that term, which implies that it has applied all entries of earlier terms. Otherwise it returns 0.
+func (r *Replica) LeaderTerm() wal.Term {
+	if !r.isLeader() || r.err != nil {
+		return 0
+	}
+	status := r.raft.BasicStatus()
+	if status.RaftState == raft.StateLeader && status.Term == r.appliedTerm {
+		return wal.Term(status.Term)
+	}
+	return 0
+}
+
+// isLeader reports whether this replica was the leader as of Raft's latest Ready batch.
+func (r *Replica) isLeader() bool { return r.softState.RaftState == raft.StateLeader }
+
+// StartReadIndex starts a Raft ReadIndex request, which confirms with a quorum that this replica is
+// still the leader. It returns a request number; the request has succeeded once ConfirmedReadIndex
+// reaches that number. A change of leader drops the pending requests.
+func (r *Replica) StartReadIndex() uint64 {
+	r.lastReadRequest++
+	if r.LeaderTerm() != 0 {
+		r.raft.ReadIndex(binary.LittleEndian.AppendUint64(nil, r.lastReadRequest))
+		r.processReady()
+	}
+	return r.lastReadRequest
+}
+
+// ConfirmedReadIndex returns the highest request number from StartReadIndex that a quorum has
+// confirmed. The number is not a log index.
+func (r *Replica) ConfirmedReadIndex() uint64 { return r.confirmedReadRequest }

@@ -1,0 +1,154 @@
+package peer
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"felix/netio/tcp"
+)
+
+// joinTimeout limits the time for a join request and its response, which may hold a whole catalog.
+const joinTimeout = 30 * time.Second
+
+// The labels that bind a proof to one side of a connection, so that neither side can replay the
+// other's proof. They are part of the peer protocol.
+const (
+	sideRequester = "guest"
+	sideResponder = "host"
+)
+
+// A JoinHandler serves join requests from brokers that are not yet members. Its methods are called
+// concurrently.
+type JoinHandler interface {
+	// Secret returns the secret that the holder of a ticket must prove it knows. The text of an error
+	// is sent to the unauthenticated requester.
+	Secret(ticket string) ([]byte, error)
+	// HandleJoin returns the response to a request, after the requester has proved that it knows the
+	// secret. key is the fingerprint of the requester's key, and from is its network address. The
+	// request is JSON, and the response is encoded as JSON.
+	HandleJoin(ctx context.Context, ticket, key, from string, request []byte) (response any)
+	// OnAuthFailure reports a request that failed authentication. The request is untrusted.
+	OnAuthFailure(from string, request []byte)
+}
+
+// A JoinToken holds the address and credentials for a join request. Its JSON encoding is the content
+// of an invitation token.
+type JoinToken struct {
+	// Addr is the host:port of a member's peer port.
+	Addr string `json:"addr"`
+	// Ticket identifies the invitation. It is empty if Secret is the cluster's shared secret.
+	Ticket string `json:"ticket,omitempty"`
+	Secret []byte `json:"secret"`
+	// AuthorityFingerprint is the fingerprint of the cluster's CA certificate. If it is set, the
+	// responder must present a peer certificate from that CA.
+	AuthorityFingerprint string `json:"authority,omitempty"`
+}
+
+// ErrJoinRejected is wrapped by the errors of a join request that a retry cannot fix.
+var ErrJoinRejected = errors.New("rejected")
+
+var errWrongSecret = errors.New(
+	"the two brokers have different secrets; copy the token or cluster_secret_file again")
+
+// A joinMessage is a join request or its response.
+type joinMessage struct {
+	Ticket    string          `json:"ticket,omitempty"`    // only in a request
+	Proof     []byte          `json:"proof"`               // see computeProof
+	Rejection string          `json:"rejection,omitempty"` // only in a response: why authentication failed
+	Body      json.RawMessage `json:"body,omitempty"`      // defined by the JoinHandler
+}
+
+// computeProof returns an HMAC that proves knowledge of secret without revealing it. The proof is
+// valid only for one side of this TLS connection, which defeats replay and relay attacks.
+func computeProof(c *tcp.Conn, secret []byte, side string) []byte {
+	state := c.State()
+	// The export cannot fail with TLS 1.3.
+	keyingMaterial, _ := state.ExportKeyingMaterial("felix join "+side, nil, sha256.Size)
+	mac := hmac.New(sha256.New, secret)
+	mac.Write(keyingMaterial)
+	return mac.Sum(nil)
+}
+
+// Join sends request to the JoinHandler of the broker at token.Addr and decodes the result into
+// response. It returns the fingerprint of that broker's key. It blocks for at most handshakeTimeout
+// plus joinTimeout. The error wraps ErrJoinRejected if either side fails to authenticate.
+func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any) (key string, err error) {
+	body, err := json.Marshal(request)
+	if err != nil {
+		return "", err
+	}
+	dialCtx, cancel := context.WithTimeout(ctx, handshakeTimeout)
+	defer cancel()
+	c, err := tcp.Dial(dialCtx, token.Addr, m.identity.Load().tlsConfig(alpnJoin))
+	if err != nil && strings.Contains(err.Error(), "no application protocol") { // crypto/tls has no sentinel
+		return "", fmt.Errorf("%w; the address is not a peer port, or its broker uses a peer protocol "+
+			"older than version 4", err)
+	}
+	if err != nil {
+		return "", err
+	}
+	defer c.Close()
+	defer time.AfterFunc(joinTimeout, func() { c.Close() }).Stop()
+	defer context.AfterFunc(ctx, func() { c.Close() })()
+
+	chain := c.Certificates()
+	if token.AuthorityFingerprint != "" {
+		signer := chain[len(chain)-1]
+		if Fingerprint(signer.Raw) != token.AuthorityFingerprint {
+			return "", fmt.Errorf("%w: the broker does not belong to the cluster that issued the token; "+
+				"get a new token with `felix cluster invite`", ErrJoinRejected)
+		}
+		if _, err := (Authority{Cert: signer.Raw}).verify(chain[0], m.Now()); err != nil {
+			return "", fmt.Errorf("%w: %w", ErrJoinRejected, err)
+		}
+	}
+	proof := computeProof(c, token.Secret, sideRequester)
+	if err := writeJSON(c, joinMessage{Ticket: token.Ticket, Proof: proof, Body: body}); err != nil {
+		return "", err
+	}
+	var reply joinMessage
+	err = readJSON(c, maxFrameBytes, &reply)
+	switch {
+	case err != nil:
+		return "", err
+	case reply.Rejection != "":
+		return "", fmt.Errorf("%w: %.512s", ErrJoinRejected, reply.Rejection)
+	case !hmac.Equal(reply.Proof, computeProof(c, token.Secret, sideResponder)):
+		return "", fmt.Errorf("%w: %w", ErrJoinRejected, errWrongSecret)
+	}
+	return Fingerprint(chain[0].RawSubjectPublicKeyInfo), json.Unmarshal(reply.Body, response)
+}
+
+// serveJoin serves one join request. It calls onAuthenticated once the requester has proved that it
+// knows the secret. It returns an error only if it rejected the request.
+func (m *Mesh) serveJoin(c *tcp.Conn, onAuthenticated func()) error {
+	var request joinMessage
+	if readJSON(c, maxHandshakeBytes, &request) != nil {
+		return nil
+	}
+	secret, err := m.JoinHandler.Secret(request.Ticket)
+	if err == nil && !hmac.Equal(request.Proof, computeProof(c, secret, sideRequester)) {
+		err = errWrongSecret
+	}
+	from := c.RemoteAddr().String()
+	var reply joinMessage
+	if err == nil {
+		onAuthenticated()
+		key := Fingerprint(c.Certificates()[0].RawSubjectPublicKeyInfo)
+		reply.Proof = computeProof(c, secret, sideResponder)
+		response := m.JoinHandler.HandleJoin(m.ctx, request.Ticket, key, from, request.Body)
+		reply.Body, err = json.Marshal(response)
+	}
+	if err != nil {
+		m.JoinHandler.OnAuthFailure(from, request.Body)
+		reply = joinMessage{Rejection: err.Error()}
+	}
+	_ = writeJSON(c, reply) // a requester that misses the response retries
+	return err
+}

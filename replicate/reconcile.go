@@ -1,0 +1,84 @@
+package replicate
+
+import (
+	"slices"
+
+	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/tracker"
+
+	"felix/wal"
+)
+
+// A DesiredState is the membership and leadership that a lane should converge to, together with the
+// facts about other replicas that Raft does not track.
+type DesiredState struct {
+	// Members is the desired configuration.
+	Members Members
+	// InSync lists the replicas that have every committed record. Only these replicas can become
+	// voters or receive leadership.
+	InSync []uint64
+	// DiskFull lists the replicas that have no disk space for more entries.
+	DiskFull []uint64
+	// Transferees lists the targets of a leadership transfer, in order of preference. It is empty
+	// if the current leader should stay.
+	Transferees []uint64
+	// Retired holds the last remaining log entry of each member that is lost or removed. An uncertain
+	// replica uses these entries instead of waiting for responses from those members.
+	Retired map[uint64]wal.EntryID
+}
+
+// Reconcile makes a leader take one step towards desired: a leadership transfer or a membership
+// change. The caller repeats the call until the lane has converged, and calls Work afterwards.
+//
+// An uncertain replica in any role retains desired, to know whose responses it must wait for.
+func (r *Replica) Reconcile(desired DesiredState) {
+	if r.uncertain != nil && r.Err() == nil {
+		retained := desired // keeps desired from escaping to the heap in the common case
+		r.uncertain.desired = &retained
+		r.tryResolveUncertainty()
+	}
+	status := r.raft.BasicStatus()
+	if r.Err() != nil || status.RaftState != raft.StateLeader || status.LeadTransferee != raft.None {
+		return
+	}
+	if r.tryTransferLeadership(&desired) || r.LeaderTerm() == 0 {
+		return
+	}
+	r.processReady()
+
+	// Force a snapshot on each lagging replica whose disk is full, by compacting the entry that it
+	// needs next. The snapshot carries the shards' start offsets, which let the replica free space
+	// without first storing the entries that do not fit.
+	for _, id := range desired.DiskFull {
+		if match := r.progressOf(id).Match; match < r.commitAtLastTick {
+			r.log.compact(min(match+1, r.appliedIndex), 0, 0)
+		}
+	}
+
+	// A leader that is being removed leaves further changes to its successor.
+	if !slices.Contains(r.members.Voters, r.id) || r.hasPendingConfChange() {
+		return
+	}
+	isCaughtUp := func(id uint64) bool { return r.isCaughtUp(id, &desired) }
+	if change := r.members.nextChange(desired.Members, isCaughtUp); change != nil {
+		_ = r.raft.ProposeConfChange(*change) // the next call retries a dropped proposal
+	}
+}
+
+// isCaughtUp reports whether a replica has every committed record and its log trails the leader's
+// by at most retainedEntries.
+func (r *Replica) isCaughtUp(id uint64, desired *DesiredState) bool {
+	p := r.progressOf(id)
+	return slices.Contains(desired.InSync, id) && p.State == tracker.StateReplicate &&
+		p.Match+retainedEntries >= r.appliedIndex
+}
+
+// hasPendingConfChange reports whether the log holds a membership change that is not yet applied.
+func (r *Replica) hasPendingConfChange() bool {
+	for i := r.appliedIndex - r.log.prev.Index; i < uint64(len(r.log.entries)); i++ {
+		if toWALEntry(&r.log.entries[i]).IsConfChange {
+			return true
+		}
+	}
+	return false
+}

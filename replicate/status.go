@@ -1,0 +1,103 @@
+package replicate
+
+import (
+	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/tracker"
+
+	"felix/core"
+	"felix/wal"
+)
+
+// Initialized reports whether the replica knows its voters and is not installing a snapshot. A new
+// replica is uninitialized until it has received its first snapshot or membership entry.
+func (r *Replica) Initialized() bool { return r.pendingSnapshots == 0 && len(r.members.Voters) > 0 }
+
+// Settled reports whether all applied entries have taken full effect in the lane, including their
+// trims and deletions. If they have not, the lane calls wal.Options.Notify once they have.
+func (r *Replica) Settled() bool { return r.pendingSnapshots == 0 && r.lane.Settled(r.appliedIndex) }
+
+// A Summary is an opaque, comparable digest of a replica's role and membership that is cheap to
+// compute. When it changes, the caller should read Status again.
+type Summary struct {
+	membersIndex uint64
+	appliedTerm  uint64
+	state        raft.StateType
+	initialized  bool
+	stopped      bool
+	uncertain    bool
+}
+
+// Summary returns the replica's current Summary.
+func (r *Replica) Summary() Summary {
+	return Summary{
+		membersIndex: r.membersIndex,
+		appliedTerm:  r.appliedTerm,
+		state:        r.softState.RaftState,
+		initialized:  r.Initialized(),
+		stopped:      r.err != nil,
+		uncertain:    r.uncertain != nil,
+	}
+}
+
+// Status is the Raft state of a replica. Nodes exchange it in their heartbeats.
+type Status struct {
+	ID      uint64      `json:"id"`
+	Term    wal.Term    `json:"term"`
+	Last    wal.EntryID `json:"last"`    // last entry of the log, which may not be durable yet
+	Applied uint64      `json:"applied"` // index of the last applied entry
+	Members Members     `json:"members"`
+	// SlowDisk is set on a leader whose disk persistently lags behind the disks of the quorum.
+	SlowDisk bool `json:"slow_disk,omitempty"`
+	// Campaigned is set on a leader that was elected in a failover, as opposed to a leadership
+	// transfer.
+	Campaigned bool `json:"campaigned,omitempty"`
+	// Uncertain is set while the replica may lack entries that it has acknowledged, and so cannot be
+	// counted on for an election.
+	Uncertain bool `json:"uncertain,omitempty"`
+	// LagEntries is set on a leader. It maps the ID of each replica that lags by more than a tick to
+	// the number of committed entries that the replica lacks.
+	LagEntries map[uint64]uint64 `json:"lag_entries,omitempty"`
+}
+
+// Status returns the replica's Raft state.
+func (r *Replica) Status() Status {
+	s := Status{
+		ID:        r.id,
+		Term:      wal.Term(r.hardState.Term),
+		Applied:   r.appliedIndex,
+		Members:   r.members,
+		Uncertain: r.uncertain != nil,
+	}
+	s.Last, _ = r.log.entryID(r.log.lastIndex())
+	if !r.isLeader() {
+		return s
+	}
+	s.SlowDisk = r.diskLagScore >= slowDiskScore
+	s.Campaigned = r.campaigned
+	s.LagEntries = map[uint64]uint64{}
+	r.raft.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
+		if p.Match < r.commitAtLastTick {
+			s.LagEntries[id] = r.hardState.Commit - p.Match
+		}
+	})
+	return s
+}
+
+// A ReplicaStatus is the Raft state of a replica together with the state of the lane that it serves.
+// The owner of the lane fills it in.
+type ReplicaStatus struct {
+	Status
+	// Core is the core whose event loop runs the replica.
+	Core core.ID `json:"core,omitempty"`
+	// Serving is set if the replica is the leader and accepts client requests.
+	Serving bool `json:"serving,omitempty"`
+	// Initialized is the result of Replica.Initialized.
+	Initialized bool `json:"initialized,omitempty"`
+	// InSync is set if the replica has every committed record, and so could serve as the leader.
+	InSync bool `json:"in_sync,omitempty"`
+	// Generation changes whenever the replica's log is opened or is replaced by a snapshot. It is
+	// not sent to peers.
+	Generation uint64 `json:"-"`
+	// Err is the result of Replica.Err. It is not sent to peers.
+	Err error `json:"-"`
+}
