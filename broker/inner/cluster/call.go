@@ -18,78 +18,97 @@ import (
 	"felix/wal/record"
 )
 
-// The frames of this package:
-//
-//	beat   wall clock in microseconds; status as JSON, or nothing when it is as before; note; addresses as JSON
-//	call   number; request as JSON
-//	reply  number; error; result as JSON; bytes
+// The frame kinds of this package, which follow those of package shard. The numbers are part of the
+// peer protocol. The package documentation describes the formats.
 const (
-	frameHeartbeat = shard.NumLaneFrameKinds + iota
-	frameRPCRequest
-	frameRPCResponse
+	frameHeartbeat   = 3
+	frameRPCRequest  = 4
+	frameRPCResponse = 5
 )
 
+// This fails to compile if package shard takes one of the frame kinds above.
+const _ uint = frameHeartbeat - shard.NumLaneFrameKinds
+
 const (
-	rpcTimeout        = 10 * time.Second
-	maxConcurrentRPCs = 1 << 16 // most are waiting consumers, with a poll and a watch for each shard
+	// rpcTimeout limits how long a caller waits for an RPC, and how long its handler may run.
+	rpcTimeout = 10 * time.Second
+	// maxConcurrentRPCs limits the inbound RPCs that run at a time; further requests are rejected. The
+	// limit is high because each waiting consumer holds a poll and a watch for each shard.
+	maxConcurrentRPCs = 1 << 16
 )
 
 var (
-	errNotConnected = errors.New("there is no connection to it")
-	errNoResponse   = errors.New("it has not answered")
+	// errNotConnected means that the request was not sent.
+	errNotConnected = errors.New("not connected")
+	// errNoResponse means that the request may or may not have been executed.
+	errNoResponse = errors.New("no response")
 )
 
-// A rpcRequest is a call to another node. One of its pointers says what for.
+// An rpcRequest is a request to another node. Exactly one field is set, and selects the method.
 type rpcRequest struct {
-	Shard          *shard.RPCRequest `json:"shard,omitempty"`
-	Fetch          *fetchRequest     `json:"fetch,omitempty"`
-	SnapshotOfLane *uint64           `json:"snapshot_of_lane,omitempty"` // of this lane
-	CatalogAfter   *uint64           `json:"catalog_after,omitempty"`    // the entries of the catalog behind this revision
-	Recover        *[]string         `json:"recover,omitempty"`          // without these nodes
-	SalvageCatalog bool              `json:"salvage_catalog,omitempty"`  // see Node.salvageCatalog
-	Query          json.RawMessage   `json:"query,omitempty"`
+	// Shard is a request to the leader of a shard. The result is a shard.RPCResponse.
+	Shard *shard.RPCRequest `json:"shard,omitempty"`
+	// Fetch requests records. The payload holds them, and the result is the lane's settled index
+	// before and after the read, as an array of two numbers.
+	Fetch *fetchRequest `json:"fetch,omitempty"`
+	// SnapshotOfLane requests the wal.Snapshot of the lane with this ID, as the payload.
+	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
+	// CatalogAfter requests the catalog entries after this revision, as the payload.
+	CatalogAfter *uint64 `json:"catalog_after,omitempty"`
+	// Recover runs Node.Recover with these nodes declared lost.
+	Recover *[]string `json:"recover,omitempty"`
+	// SalvageCatalog runs Node.salvageCatalog. The result is the node's catalog revision.
+	SalvageCatalog bool `json:"salvage_catalog,omitempty"`
+	// Query is passed to Config.HandleQuery.
+	Query json.RawMessage `json:"query,omitempty"`
 }
 
+// A fetchRequest asks a peer for records that the caller is missing.
 type fetchRequest struct {
 	Lane   uint64             `json:"lane"`
 	Ranges []wal.MissingRange `json:"ranges"`
-	Hold   bool               `json:"hold,omitempty"`
+	// PauseCompaction keeps the peer from compacting the lane while a backup reads it.
+	PauseCompaction bool `json:"pause_compaction,omitempty"`
 }
 
-// rpcTable tracks the RPCs in flight.
+// An rpcTable tracks the RPCs in flight.
 type rpcTable struct {
 	mu      sync.Mutex
 	lastID  uint64
-	pending map[uint64]pendingRPC
-	serving atomic.Int32
+	pending map[uint64]pendingRPC // outbound RPCs, by ID
+	serving atomic.Int32          // number of inbound RPCs that are being handled
 }
 
+// A pendingRPC is an outbound RPC that awaits its response.
 type pendingRPC struct {
 	to       NodeID
-	response chan []byte // capacity 1; nil when there will be none
+	response chan []byte // capacity 1; receives nil if the RPC fails
 }
 
-// complete gives a call its reply.
+// complete delivers the response to a pending RPC, or fails the RPC if response is nil. It does
+// nothing unless the RPC was sent to the node from.
 func (c *rpcTable) complete(id uint64, from NodeID, response []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if open, ok := c.pending[id]; ok && open.to == from {
+	if rpc, ok := c.pending[id]; ok && rpc.to == from {
 		delete(c.pending, id)
-		open.response <- response
+		rpc.response <- response
 	}
 }
 
-// failAll ends the calls to a node.
+// failAll fails all pending RPCs to a node.
 func (c *rpcTable) failAll(to NodeID) {
 	c.mu.Lock()
-	numbers := slices.Sorted(maps.Keys(c.pending))
+	ids := slices.Sorted(maps.Keys(c.pending))
 	c.mu.Unlock()
-	for _, number := range numbers {
-		c.complete(number, to, nil)
+	for _, id := range ids {
+		c.complete(id, to, nil)
 	}
 }
 
-// call asks a node, which may be this one. It reads the result into a value, and returns the bytes that come with it.
+// call sends an RPC to a node, which may be the local node, and waits up to rpcTimeout for the
+// response. It decodes the JSON result into result, which may be nil, and returns the binary
+// payload.
 func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
@@ -105,21 +124,46 @@ func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([
 	err := errNoResponse
 	if to == n.Self {
 		c.complete(id, to, slices.Concat(n.handleRPC(ctx, &r)...))
-	} else if !n.send(to, replicate.ChannelBulk, record.AppendNumbers(nil, frameRPCRequest, id), mustEncodeJSON(r)) {
-		err = errNotConnected
-		c.complete(id, to, nil)
+	} else {
+		head := record.AppendNumbers(nil, frameRPCRequest, id)
+		if !n.send(to, replicate.ChannelBulk, head, mustEncodeJSON(r)) {
+			err = errNotConnected
+			c.complete(id, to, nil)
+		}
 	}
 	if frame := <-response; frame != nil {
-		f := record.NewFields(frame)
-		if failure, text := f.Bytes(), f.Bytes(); len(failure) > 0 {
-			err = errors.New(string(failure))
-		} else if err = json.Unmarshal(text, &result); err == nil {
-			return f.Rest(), nil
+		var payload []byte
+		payload, err = parseRPCResponse(frame, result)
+		if err == nil {
+			return payload, nil
 		}
 	}
 	return nil, fmt.Errorf("node %s: %w", n.Catalog.Layout().NodeName(to), err)
 }
 
+// encodeRPCResponse returns the parts of a response frame that follow its kind and ID.
+func encodeRPCResponse(result any, payload []byte, err error) [][]byte {
+	if err != nil {
+		return [][]byte{record.AppendBytes(nil, err.Error())}
+	}
+	const noError = 0 // length of the error text
+	return [][]byte{record.AppendBytes([]byte{noError}, mustEncodeJSON(result)), payload}
+}
+
+// parseRPCResponse reverses encodeRPCResponse. It decodes the result into result, which may be nil.
+func parseRPCResponse(b []byte, result any) (payload []byte, err error) {
+	f := record.NewFields(b)
+	errorText, encodedResult := f.Bytes(), f.Bytes()
+	if len(errorText) > 0 {
+		return nil, errors.New(string(errorText))
+	}
+	if err := json.Unmarshal(encodedResult, &result); err != nil {
+		return nil, err
+	}
+	return f.Rest(), nil
+}
+
+// send sends one frame and flushes it. It returns false if the frame was dropped.
 func (n *Node) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
 	defer n.Network.Flush()
 	return n.Network.Send(to, channel, head, parts...)
@@ -128,13 +172,14 @@ func (n *Node) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
 func mustEncodeJSON(v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
-		panic(fmt.Sprintf("BUG: cluster: %+v has no JSON: %v", v, err))
+		panic(fmt.Sprintf("BUG: cluster: encode %+v as JSON: %v", v, err))
 	}
 	return b
 }
 
-// Receive takes a frame of a node that was admitted, and keeps it. more says that another one is there already. Frames
-// of a channel come one after the other. After an error the connection is to be closed.
+// Receive handles a frame from an admitted peer and takes ownership of it. more reports whether
+// further frames are ready on the same connection. The frames of one channel must be passed
+// sequentially. After an error the caller must close the connection.
 func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	if isRemoved(n.Catalog.Layout().Node(from)) {
 		return peer.ErrUnknownPeer
@@ -151,27 +196,30 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 		n.rpcs.complete(f.Number(), from, f.Rest())
 		return nil
 	default:
-		return fmt.Errorf("a frame of kind %d is not known", kind)
+		return fmt.Errorf("receive from peer: unknown frame kind %d", kind)
 	}
 }
 
+// onRPCRequest starts a goroutine that handles an inbound RPC and sends the response.
 func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
 	var r rpcRequest
 	if err := json.Unmarshal(text, &r); err != nil {
 		return err
 	}
 	head := record.AppendNumbers(nil, frameRPCResponse, id)
-	if n.rpcs.serving.Add(1) > maxConcurrentRPCs {
+	serving := n.rpcs.serving.Add(1)
+	if serving > maxConcurrentRPCs {
 		n.rpcs.serving.Add(-1)
-		n.send(from, replicate.ChannelBulk, record.AppendBytes(head, "it has too many questions of other nodes; try again"))
+		n.send(from, replicate.ChannelBulk, record.AppendBytes(head, "too many concurrent peer requests; retry"))
 		return nil
 	}
 	n.tasks.Go(func() {
 		defer n.rpcs.serving.Add(-1)
 		ctx, cancel := context.WithTimeout(n.ctx, rpcTimeout)
 		defer cancel()
-		// The outbound connection may come up a moment after the inbound one.
-		for response := n.handleRPC(ctx, &r); !n.send(from, replicate.ChannelBulk, head, response...); {
+		response := n.handleRPC(ctx, &r)
+		// Retry, because the outbound connection may come up a moment after the inbound connection.
+		for !n.send(from, replicate.ChannelBulk, head, response...) {
 			if !sleep(ctx, 10*time.Millisecond) {
 				return
 			}
@@ -180,7 +228,7 @@ func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
 	return nil
 }
 
-// handleRPC returns the parts of a reply.
+// handleRPC executes a request and returns the encoded response.
 func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	var result any
 	var bytes []byte
@@ -193,7 +241,7 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 		}
 	case r.Fetch != nil:
 		log := n.laneLog(r.Fetch.Lane)
-		if r.Fetch.Hold {
+		if r.Fetch.PauseCompaction {
 			log.PauseCompactionOffCore()
 		}
 		from := log.SettledOffCore()
@@ -201,7 +249,11 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 		result = [2]uint64{from, log.SettledOffCore()}
 	case r.SnapshotOfLane != nil:
 		log := n.laneLog(*r.SnapshotOfLane)
-		for known := log.CommitOffCore(); !log.Settled(known) && sleep(ctx, time.Millisecond); {
+		commit := log.CommitOffCore()
+		for !log.Settled(commit) {
+			if !sleep(ctx, time.Millisecond) {
+				break
+			}
 		}
 		bytes, err = log.SnapshotOffCore().Append(nil), ctx.Err()
 	case r.CatalogAfter != nil:
@@ -213,15 +265,13 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	case r.SalvageCatalog:
 		result, err = n.salvageCatalog(ctx)
 	default:
-		err = errors.New("it does not know the question; upgrade it")
+		err = errors.New("unknown RPC method; upgrade that node")
 	}
-	if err != nil {
-		return [][]byte{record.AppendBytes(nil, err.Error())}
-	}
-	return [][]byte{record.AppendBytes([]byte{0}, mustEncodeJSON(result)), bytes}
+	return encodeRPCResponse(result, bytes, err)
 }
 
-// laneLog returns the log of a lane on this node, which has nothing where there is no copy.
+// laneLog returns the local log of a lane, or an empty placeholder if this node has no replica of
+// it.
 func (n *Node) laneLog(id uint64) *wal.Lane {
 	if lane := (*directory)(n).Lane(id); lane != nil {
 		return lane.Log()

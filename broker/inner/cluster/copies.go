@@ -16,39 +16,44 @@ import (
 )
 
 const (
-	// diskFailureCooldown is how long a node gets no copy after its disk has failed.
+	// diskFailureCooldown is how long a node accepts no new replica after a disk failure.
 	diskFailureCooldown = time.Minute
-	// reopenAfter is when a copy is tried again that could not be opened.
+	// reopenAfter is the delay before another attempt to open a replica that failed to open.
 	reopenAfter = 5 * time.Second
 )
 
 var (
-	errStaleSoleVoter  = fmt.Errorf("%w: it is from a time when it was the only one", replicate.ErrStateLost)
-	errMetadataCorrupt = fmt.Errorf("%w: damage has taken more than records", replicate.ErrStateLost)
-	errMarkedLost      = fmt.Errorf("%w, as an earlier start or --rejoin has said", replicate.ErrStateLost)
-	errOldFilesPresent = errors.New("the files of another copy are in its place, and stay until the lane has a leader")
+	errStaleSoleVoter = fmt.Errorf("%w: its log dates from when it was the only voter",
+		replicate.ErrStateLost)
+	errMetadataCorrupt = fmt.Errorf("%w: corruption has destroyed its Raft state", replicate.ErrStateLost)
+	errMarkedLost      = fmt.Errorf("%w (marked as lost by an earlier start or by --rejoin)",
+		replicate.ErrStateLost)
+	errOldFilesPresent = errors.New("the files of a previous replica are kept until the lane has a leader")
 )
 
-// localReplica is what a node knows of its copy of a lane. keep changes the first group, heal the second.
+// A localReplica is a node's record of its own replica of one lane. Times are values of
+// Config.Elapsed.
 type localReplica struct {
-	id                uint64 // 0: none
-	bootstrapRevision uint64 // Lane.BootstrapRevision when it was opened
+	// syncReplicas maintains these fields.
+	id                uint64 // 0 if the node has no replica
+	bootstrapRevision uint64 // Lane.BootstrapRevision at the time the replica was opened
 	open              bool
-	failure           string
-	last              wal.EntryID   // of one that has failed
-	retryAt           time.Duration // when it is opened again; 0: never
+	failure           string        // why the replica is not running, or empty
+	last              wal.EntryID   // last log entry of a failed replica
+	retryAt           time.Duration // when to try opening it again, or 0 for never
+	diverged          bool          // it has failed with replicate.ErrDiverged
 
-	diverged bool // it has failed with consensus.ErrDiverged
-
-	generation         uint64 // to which the rest belongs
+	// repairReplicas maintains these fields.
+	generation         uint64 // the ReplicaStatus.Generation that the fields below describe
 	missingRecords     uint64
 	lastProgressAt     time.Duration
 	missing            []wal.MissingRange
-	missingSinceIndex  uint64 // entry by which they were
-	unavailableAtIndex uint64 // entry by which no other copy had them
-	unrecoverable      bool
+	missingSinceIndex  uint64 // log index at which missing was computed
+	unavailableAtIndex uint64 // log index at which no peer had the missing records, or 0
+	unrecoverable      bool   // no replica has the missing records
 }
 
+// replicaState returns the record of the local replica of a lane, and whether there is a record.
 func (n *Node) replicaState(lane uint64) (localReplica, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -56,6 +61,7 @@ func (n *Node) replicaState(lane uint64) (localReplica, bool) {
 	return c, known
 }
 
+// updateReplica modifies the record of the local replica of a lane. It calls change with n.mu held.
 func (n *Node) updateReplica(lane uint64, change func(*localReplica)) {
 	n.mu.Lock()
 	c := n.replicas[lane]
@@ -64,7 +70,8 @@ func (n *Node) updateReplica(lane uint64, change func(*localReplica)) {
 	n.mu.Unlock()
 }
 
-// syncReplicas makes the copies on this node those of the layout.
+// syncReplicas opens, creates, closes and deletes local replicas until they match the layout. It
+// blocks on the disk.
 func (n *Node) syncReplicas() {
 	n.filesLock <- struct{}{}
 	defer func() { <-n.filesLock }()
@@ -75,7 +82,7 @@ func (n *Node) syncReplicas() {
 		c, known := n.replicaState(lane.ID)
 		switch {
 		case n.Removed():
-			_ = n.closeReplica(&lane) // its files stay as they are
+			_ = n.closeReplica(&lane) // a removed node leaves its files untouched
 			continue
 		case want == nil && (c.id != 0 || !known):
 			n.dropReplica(v, &lane)
@@ -83,10 +90,11 @@ func (n *Node) syncReplicas() {
 			continue
 		case c.id != want.ID, c.bootstrapRevision != lane.BootstrapRevision && want.Role == placement.Voter,
 			c.retryAt != 0 && n.Elapsed() >= c.retryAt:
-			_ = n.closeReplica(&lane) // what it could not write is not needed, or is found by the opening
+			// unwritten data is either not needed or detected on reopening
+			_ = n.closeReplica(&lane)
 			n.recordOpenResult(&lane, want.ID, n.openReplica(v, &lane, *want))
 		case c.open && v.Replica(&lane, c.id).Err != nil:
-			_ = n.closeReplica(&lane) // the same error
+			_ = n.closeReplica(&lane) // would only repeat the replica's error
 			n.recordOpenResult(&lane, c.id, v.Replica(&lane, c.id).Err)
 		default:
 			continue
@@ -95,23 +103,34 @@ func (n *Node) syncReplicas() {
 	}
 }
 
-// recordOpenResult notes that a copy is open, or why it is not.
+// recordOpenResult records that a replica is open, or the error with which it failed to open or has
+// stopped. Depending on the error it schedules a retry, or marks the replica on disk as lost or
+// diverged.
 func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
-	c := localReplica{id: id, bootstrapRevision: lane.BootstrapRevision, open: err == nil, lastProgressAt: n.Elapsed()}
+	c := localReplica{
+		id: id, bootstrapRevision: lane.BootstrapRevision, open: err == nil, lastProgressAt: n.Elapsed(),
+	}
 	switch {
 	case err == nil:
 	case errors.Is(err, errOldFilesPresent), errors.Is(err, wal.ErrBusy):
-		c.retryAt, err = n.Elapsed()+heartbeatInterval, nil
+		c.retryAt = n.Elapsed() + heartbeatInterval
+		err = nil // not a fault
 	case errors.Is(err, replicate.ErrDiverged):
-		c.failure, c.diverged = err.Error(), true
+		c.failure = err.Error()
+		c.diverged = true
 		err = errors.Join(n.withDivergedAdvice(lane, err), n.createMarker(lane, divergedMarkerName(id)))
 		c.last = n.lastOnDisk(lane)
 	case errors.Is(err, replicate.ErrStateLost):
-		c.failure, c.last = err.Error(), n.lastOnDisk(lane)
-		err = errors.Join(fmt.Errorf("%w; it is made anew once the lane has a leader", err), n.createMarker(lane, lostMarkerName(id)))
+		c.failure = err.Error()
+		c.last = n.lastOnDisk(lane)
+		err = errors.Join(
+			fmt.Errorf("%w; the replica will be rebuilt once the lane has a leader", err),
+			n.createMarker(lane, lostMarkerName(id)))
 		n.replicasLost.Add(1)
 	default:
-		c.failure, c.last, c.retryAt = err.Error(), unreadableLogEnd, n.Elapsed()+reopenAfter
+		c.failure = err.Error()
+		c.last = unreadableLogEnd
+		c.retryAt = n.Elapsed() + reopenAfter
 		if errors.Is(err, wal.ErrPoisoned) {
 			c.retryAt = 0
 		}
@@ -121,11 +140,12 @@ func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 			n.mu.Unlock()
 		}
 	}
-	n.SetFault(health.DiskCorrupt, "the copy of "+lane.Name(), err)
+	n.SetFault(health.DiskCorrupt, "the replica of "+lane.Name(), err)
 	n.updateReplica(lane.ID, func(h *localReplica) { *h = c })
 }
 
-// closeReplica takes an open copy out of its lane.
+// closeReplica detaches the local replica from its lane and closes its log. It does nothing if the
+// replica is not open.
 func (n *Node) closeReplica(lane *placement.Lane) error {
 	if c, _ := n.replicaState(lane.ID); !c.open {
 		return nil
@@ -134,17 +154,20 @@ func (n *Node) closeReplica(lane *placement.Lane) error {
 	return n.Catalog.Lane(lane).DetachOffCore()
 }
 
-// dropReplica deletes the copy of a lane that has none here any more, once another node serves the lane by the same catalog.
+// dropReplica closes a replica that the layout no longer assigns to this node. It deletes the files
+// only if the lane has an in-sync leader and no reachable node has a newer catalog.
 func (n *Node) dropReplica(v *placement.View, lane *placement.Lane) {
-	_ = n.closeReplica(lane) // nothing of it is needed
+	_ = n.closeReplica(lane) // its data is no longer needed
 	if v.Leader(lane).InSync && n.nodeWithNewestCatalog(v) == n.Self {
 		err := n.deleteReplicaFiles(lane)
-		n.SetFault(health.DiskCorrupt, "the copy of "+lane.Name(), n.withDivergedAdvice(lane, err))
-		n.updateReplica(lane.ID, func(c *localReplica) { *c = localReplica{diverged: errors.Is(err, replicate.ErrDiverged)} })
+		n.SetFault(health.DiskCorrupt, "the replica of "+lane.Name(), n.withDivergedAdvice(lane, err))
+		n.updateReplica(lane.ID, func(c *localReplica) {
+			*c = localReplica{diverged: errors.Is(err, replicate.ErrDiverged)}
+		})
 	}
 }
 
-// LaneDir returns the directory of a lane's log.
+// LaneDir returns the directory under root that holds the log of a lane.
 func LaneDir(root string, lane uint64) string {
 	if lane == replicate.CatalogLane {
 		return root + "/catalog"
@@ -152,11 +175,13 @@ func LaneDir(root string, lane uint64) string {
 	return fmt.Sprintf("%s/lane-%d", root, lane)
 }
 
+// laneFiles returns the directory and the options with which to open the log of a lane.
 func (n *Node) laneFiles(lane *placement.Lane) (dir string, opts wal.Options) {
 	return LaneDir(n.Dir, lane.ID), n.LogOptions(lane.ID, n.Catalog.Lane(lane).Host())
 }
 
-// openReplica gives a lane the copy that is wanted: the one on the disk, or a new one.
+// openReplica opens the replica want and attaches it to its lane. It reuses the log on disk if that
+// log belongs to the replica and is intact, and otherwise creates a log where that is safe.
 func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placement.Replica) error {
 	hostLane := n.Catalog.Lane(lane)
 	if hostLane.Log().IsStandaloneOffCore() {
@@ -187,7 +212,8 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	var members replicate.Members
 	if err == nil {
 		members, err = replicate.ParseMembers(log.SnapshotOffCore().Members)
-		if err == nil && recovered.ReplicaID == want.ID && !recovered.StateLost && (!bootstrapping || members.Revision >= lane.BootstrapRevision) {
+		if err == nil && recovered.ReplicaID == want.ID && !recovered.StateLost &&
+			(!bootstrapping || members.Revision >= lane.BootstrapRevision) {
 			if members.IsSoleVoter(want.ID) {
 				n.reportLostTail(lane, recovered.DiscardedTail)
 				if mustSkipOffsets(lane, recovered) {
@@ -198,20 +224,29 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 		}
 		err = errors.Join(err, log.Close())
 	}
+	// The log cannot be used as it is. Decide whether and how to initialize it.
 	initialWrites := []*wal.Write{{ReplicaID: want.ID}}
+	isSameReplica := err == nil && recovered.ReplicaID == want.ID
 	switch {
 	case bootstrapping && lane.BootstrapEmpty:
 		err = n.deleteReplicaFiles(lane)
-		initialWrites = []*wal.Write{{Snapshot: n.emptySnapshot(lane)}, {ReplicaID: want.ID, Term: lane.MinTerm + 1}}
-		initialWrites[1].Members = lane.Members().Encode()
+		initialWrites = []*wal.Write{
+			{Snapshot: n.emptySnapshot(lane)},
+			{ReplicaID: want.ID, Term: lane.MinTerm + 1, Members: lane.Members().Encode()},
+		}
 	case err != nil && want.Role != placement.Learner:
+		// Only a learner may discard an unreadable log. The error is returned below.
 	case bootstrapping:
-		initialWrites[0].Term, initialWrites[0].Members = max(recovered.Term, lane.MinTerm)+1, lane.Members().Encode()
-	case err == nil && recovered.ReplicaID == want.ID && members.IsSoleVoter(want.ID) && lane.Members().IsSoleVoter(want.ID):
-		initialWrites[0].Term, initialWrites[0].Members = recovered.Term+1, members.Encode() // nobody knows better
-	case err == nil && recovered.ReplicaID == want.ID:
+		initialWrites[0].Term = max(recovered.Term, lane.MinTerm) + 1
+		initialWrites[0].Members = lane.Members().Encode()
+	case isSameReplica && members.IsSoleVoter(want.ID) && lane.Members().IsSoleVoter(want.ID):
+		// The only voter continues with the data that it has, because no other voter has more.
+		initialWrites[0].Term = recovered.Term + 1
+		initialWrites[0].Members = members.Encode()
+	case isSameReplica:
 		return errMetadataCorrupt
 	case err == nil && recovered.ReplicaID == 0 && recovered.Index == 0:
+		// The directory holds no earlier replica.
 	case err == nil && recovered.ReplicaID > want.ID, !v.Leader(lane).InSync:
 		return errOldFilesPresent
 	default:
@@ -229,6 +264,8 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	return n.attach(lane, log, recovered)
 }
 
+// attach logs the findings of recovery and hands an open log to the lane's event loop. It closes
+// the log if that fails.
 func (n *Node) attach(lane *placement.Lane, log *wal.Lane, recovered *wal.Recovered) error {
 	for _, notice := range recovered.Warnings {
 		n.Log.Warn("log: "+notice, "lane", lane.ID)
@@ -237,7 +274,7 @@ func (n *Node) attach(lane *placement.Lane, log *wal.Lane, recovered *wal.Recove
 		for _, d := range recovered.Corruption {
 			if d.Segment != "" {
 				n.corruptionsFound.Add(1)
-				n.Log.Warn("log: damage; the records are fetched from the other copies", "damage", d.String())
+				n.Log.Warn("log: corrupt records will be fetched from other replicas", "corruption", d.String())
 			}
 		}
 	}
@@ -247,7 +284,8 @@ func (n *Node) attach(lane *placement.Lane, log *wal.Lane, recovered *wal.Recove
 	return nil
 }
 
-// emptySnapshot returns the snapshot with which a lane begins anew: its shards are empty, at offsets that were never used.
+// emptySnapshot returns the encoded snapshot from which a lane restarts empty. Its shards start at
+// offsets that were never used.
 func (n *Node) emptySnapshot(lane *placement.Lane) []byte {
 	var s wal.Snapshot
 	if at := record.Offset(lane.BootstrapRevision + 1); lane.ID == replicate.CatalogLane {
@@ -262,10 +300,11 @@ func (n *Node) emptySnapshot(lane *placement.Lane) []byte {
 	return s.Append(nil)
 }
 
-// unreadableLogEnd stands for the end of a log that cannot be read. A recovery prefers it only to no log at all.
+// unreadableLogEnd is reported as the last entry of a log that cannot be read. A recovery chooses
+// such a log only if there is no other.
 var unreadableLogEnd = wal.EntryID{Index: 1}
 
-// lastOnDisk returns the last entry of a copy that is closed.
+// lastOnDisk returns the last log entry of a closed replica, or unreadableLogEnd.
 func (n *Node) lastOnDisk(lane *placement.Lane) wal.EntryID {
 	log, recovered, err := n.openLog(lane)
 	if err != nil {
@@ -278,9 +317,11 @@ func (n *Node) lastOnDisk(lane *placement.Lane) wal.EntryID {
 	return log.SnapshotOffCore().LastEntry()
 }
 
+// lostMarkerPrefix starts the name of an empty file that marks a replica as lost. Such a replica
+// never rejoins its Raft group.
 const lostMarkerPrefix = "lost-"
 
-// lostMarkerName is that of an empty file in the directory of a copy that may take no part again.
+// lostMarkerName returns the name of the file that marks the given replica as lost.
 func lostMarkerName(id uint64) string { return fmt.Sprintf("%s%x", lostMarkerPrefix, id) }
 
 // createMarker durably creates an empty file in the directory of a lane.
@@ -296,8 +337,8 @@ func (n *Node) createMarker(lane *placement.Lane, name string) error {
 	return errors.Join(f.Close(), opts.FS.SyncDir(dir))
 }
 
-// deleteReplicaFiles deletes the files of a lane's copy. What is not felix's stays. It fails with
-// consensus.ErrDiverged for a diverged replica.
+// deleteReplicaFiles deletes the files of a lane's local replica, and leaves files that felix did
+// not create. It fails with replicate.ErrDiverged for a diverged replica.
 func (n *Node) deleteReplicaFiles(lane *placement.Lane) error {
 	dir, opts := n.laneFiles(lane)
 	names, err := opts.FS.ReadDir(dir)

@@ -1,41 +1,57 @@
-// Package cluster is one broker's part in a cluster: what it tells the others and knows of them, which copies it runs,
-// and how they become whole.
+// Package cluster runs one broker as a node of a cluster. It exchanges heartbeats with the other
+// nodes, runs the replicas that the layout assigns to this node, and repairs their missing records.
 //
-// It leaves agreeing to replicate, serving to replicate, deciding to replicate/placement, and sockets,
-// certificates and files to its caller, so that a simulation runs it as it is.
+// Consensus is in package replicate, placement decisions are in replicate/placement, and serving is in
+// broker/internal/shard. The caller supplies the network, the clocks and the file system, so the
+// simulation in this package's tests runs the production code. Start reading at Node.reconcile.
+// stepdown.go decides when a leader transfers leadership.
 //
 // # Threading
 //
-// A Node may be used from any goroutine but a loop's. It has five of its own, each woken by news and by time:
+// A Node's methods may be called from any goroutine except an event loop, unless they implement an
+// interface that allows it. The Node has five workers, each woken by events and by a timer:
 //
-//	steer    steer.go    gives the lanes their orders, and tells the other nodes where they stand   waits for loops
-//	keep     copies.go   opens, founds and deletes the copies that the layout names                 for the disk
-//	heal     heal.go     fetches what copies lack, by shard and offset                              for disk and peers
-//	follow   follow.go   applies the entries of the catalog, from its own copy or another node      for disk and peers
-//	place    place.go    where it leads the catalog's lane: the next step of placement              for the majority
+//	worker          file          task                                              blocks on
+//	reconcile       reconcile.go  sets each lane's desired state; sends heartbeats  event loops
+//	syncReplicas    replicas.go   opens, creates and deletes replicas               disk
+//	repairReplicas  repair.go     fetches missing records by shard and offset       disk, peers
+//	followCatalog   catalog.go    applies catalog entries, local or fetched         disk, peers
+//	runPlacement    placement.go  commits placement steps, on the catalog's leader  quorum
 //
-// No publish waits for any of them, but for steer when its lane has a new leader. None needs the catalog's majority.
+// A publish never waits for a worker, except for reconcile after a change of leader. Only runPlacement
+// needs a quorum of the catalog's lane.
+//
+// # Formats
+//
+// A frame starts with its kind. Numbers are unsigned varints, and "bytes" is a length followed by data.
+// Kinds 0 to 2 belong to package shard. The files in testdata pin these frames of protocol version 4:
+//
+//	3 heartbeat     wall clock in Unix microseconds; bytes: NodeStatus as JSON, empty if unchanged;
+//	                bytes: gossip; rest: changed peer addresses as JSON, or nothing
+//	4 RPC request   ID; rest: rpcRequest as JSON
+//	5 RPC response  ID; bytes: error text; if that is empty, bytes: result as JSON; rest: payload
 //
 // # Invariants
 //
-//  1. Files of a copy are deleted because the catalog has dropped it, or has named a newer one while another node
-//     serves the lane. Nothing else deletes them. A replica whose committed entries conflict with a leader's is
-//     marked on the disk and never deleted (tail.go).
-//  2. A copy that has lost what it answered for is marked on the disk, and takes no part again.
-//  3. Of the processes that show one node's key, one is heard at a time.
-//  4. A node whose clock is more than maxClockOffset from the majority's leads nothing. One that cannot tell lets
-//     nothing expire.
+//  1. The files of a replica are deleted only if the catalog has dropped the replica, or has replaced it
+//     with a newer replica while another node serves the lane. A replica whose committed entries
+//     conflict with a leader's is marked on disk and never deleted; see tail.go.
+//  2. A replica that has lost acknowledged entries is marked on disk and never rejoins its Raft group.
+//  3. If several processes present the same node's key, at most one is admitted at a time.
+//  4. A node whose clock differs from the majority's by more than maxClockOffset leads no lane. A node
+//     that cannot tell whether its clock is right suspends expiry.
 //
 // # Limits
 //
-// maxConcurrentRPCs calls of other nodes are answered at a time, each within rpcTimeout. A node is away after unreachableAfter.
+// A node handles at most maxConcurrentRPCs inbound RPCs at a time, each within rpcTimeout. A node counts
+// as down after unreachableAfter without a heartbeat.
 //
 // # Decisions
 //
-//   - Who leads is told from node to node and is no entry of the catalog: a failover writes nothing there.
-//   - Nodes without a copy of the catalog's lane fetch its entries. So does one whose copy has failed, which learns
-//     that way of the copy that takes its place.
-//   - A shard in memory is served by the leader of a lane, as a durable one is, and begins empty with the next one.
-//
-// Start reading at Node.reconcile.
+//   - Nodes learn the current leaders from heartbeats, not from the catalog, so a failover needs no
+//     catalog write.
+//   - A node without a replica of the catalog's lane fetches the entries from its peers. So does a node
+//     whose replica has failed, which is how it learns of the replacement.
+//   - An in-memory shard is served by its lane's leader, like a durable shard. It loses its records on
+//     every leader change.
 package cluster

@@ -15,16 +15,19 @@ import (
 	"felix/wal/record"
 )
 
-// catalogWaitTimeout is how long a request waits for an entry of the catalog that another node has seen.
+// catalogWaitTimeout is how long a forwarded request waits for a catalog entry that its sender has
+// already applied.
 const catalogWaitTimeout = time.Second
 
-// A recoveryEntry is a catalog entry written by a forced recovery. It is in no raft log.
+// A recoveryEntry is a catalog entry written by a forced recovery. It is in no Raft log, so nodes
+// pass it to each other directly.
 type recoveryEntry struct {
 	prevRevision uint64
 	entry        []byte
 }
 
-// nodeWithNewestCatalog returns the node whose catalog has come furthest; this one unless another is ahead.
+// nodeWithNewestCatalog returns the reachable node with the highest catalog revision. A tie goes to
+// the local node.
 func (n *Node) nodeWithNewestCatalog(v *placement.View) NodeID {
 	best, revision := n.Self, v.Revision-1
 	for _, id := range slices.Sorted(maps.Keys(v.Statuses)) {
@@ -35,32 +38,39 @@ func (n *Node) nodeWithNewestCatalog(v *placement.View) NodeID {
 	return best
 }
 
-// followCatalog applies the entries of the catalog that there are.
+// followCatalog applies all available catalog entries. It reads them from the local replica of the
+// catalog's lane, or fetches them from a node that is ahead.
 func (n *Node) followCatalog() {
 	for n.ctx.Err() == nil {
 		revision, v := n.Catalog.Revision(), n.View()
 		entries := n.catalogEntriesAfter(revision)
 		for _, id := range slices.Sorted(maps.Keys(v.Statuses)) {
 			if len(entries) == 0 && id != n.Self && v.Statuses[id].Revision > revision {
-				entries, _ = n.call(n.ctx, id, rpcRequest{CatalogAfter: &revision}, nil) // the next news or connection tries again
+				// After a failure, the next heartbeat or connection triggers a retry.
+				entries, _ = n.call(n.ctx, id, rpcRequest{CatalogAfter: &revision}, nil)
 			}
 		}
-		if len(entries) == 0 || n.applyCatalogEntries(entries) != nil || n.Catalog.Revision() == revision {
+		if len(entries) == 0 {
+			return
+		}
+		if err := n.applyCatalogEntries(entries); err != nil || n.Catalog.Revision() == revision {
 			return
 		}
 	}
 }
 
-// applyCatalogEntries applies entries, which are in the form of records.
+// applyCatalogEntries applies catalog entries that are encoded as a sequence of records. It stops
+// at the first error and raises it as a fault.
 func (n *Node) applyCatalogEntries(entries []byte) (err error) {
 	n.applyLock <- struct{}{}
 	defer func() { <-n.applyLock }()
 	for entry := range record.All(entries) {
 		before := n.Catalog.Revision()
-		if err = n.Catalog.Apply(entry); err != nil {
+		err = n.Catalog.Apply(entry)
+		if err != nil {
 			break
 		}
-		if n.Catalog.Revision() > before+1 {
+		if n.Catalog.Revision() > before+1 { // only a recovery skips revisions
 			n.recoveryEntry.Store(&recoveryEntry{before, entry})
 		}
 	}
@@ -69,22 +79,24 @@ func (n *Node) applyCatalogEntries(entries []byte) (err error) {
 	return err
 }
 
-// catalogEntriesAfter returns those that this node has behind a revision, as records: up to 64.
+// catalogEntriesAfter returns up to 64 locally stored catalog entries that follow revision, encoded
+// as records.
 func (n *Node) catalogEntriesAfter(revision uint64) (entries []byte) {
 	if j := n.recoveryEntry.Load(); j != nil && j.prevRevision == revision {
 		return record.Append(nil, j.entry)
 	}
 	r := n.laneLog(replicate.CatalogLane).NewReaderOffCore(0, record.Offset(revision+1))
 	defer r.Close()
-	batches, _ := r.Read(wal.ReadLimits{Records: 64}) // another node may have what this one has not
+	batches, _ := r.Read(wal.ReadLimits{Records: 64}) // on error, the caller asks another node
 	for i := range batches {
 		entries = append(entries, batches[i].Records...)
 	}
 	return entries
 }
 
-// awaitCatalog waits a moment for news of the catalog, and reports whether they have come. When they have not, nobody
-// waits for as long again: the frames of a node are read one after the other.
+// awaitCatalog calls wait with a deadline of catalogWaitTimeout and returns its result. After a
+// timeout it returns false without waiting for the same duration, because a waiting frame blocks
+// all later frames on its connection.
 func (n *Node) awaitCatalog(wait func(context.Context) bool) bool {
 	if n.Elapsed() < time.Duration(n.noCatalogWaitUntil.Load()) {
 		return false
@@ -98,8 +110,9 @@ func (n *Node) awaitCatalog(wait func(context.Context) bool) bool {
 	return arrived
 }
 
-// salvageCatalog applies the entries in the local catalog copy that are not known to be committed, since the lost quorum may
-// have acknowledged them. It returns the resulting revision. The copy then takes no further part in raft.
+// salvageCatalog applies the entries in the local replica of the catalog's lane that are not known
+// to be committed, since the lost quorum may have acknowledged them. It returns the resulting
+// revision. The replica then takes no further part in Raft.
 func (n *Node) salvageCatalog(context.Context) (uint64, error) {
 	n.filesLock <- struct{}{}
 	defer func() { <-n.filesLock }()
@@ -115,14 +128,17 @@ func (n *Node) salvageCatalog(context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	// Its log can be read, and nobody is a member with it.
+	// Forcing a configuration commits all entries. Its only voter does not exist, so the log stays
+	// readable but can never elect a leader.
 	unreachableConfig := replicate.Members{Voters: []uint64{c.id + 1<<62}}
-	err = errors.Join(log.Store(&wal.Write{ReplicaID: c.id, Term: recovered.Term + 1, Members: unreachableConfig.Encode()}), log.Close())
+	write := &wal.Write{ReplicaID: c.id, Term: recovered.Term + 1, Members: unreachableConfig.Encode()}
+	err = errors.Join(log.Store(write), log.Close())
 	if err == nil {
 		err = n.openReplica(n.View(), lane, placement.Replica{ID: c.id, Role: placement.Voter})
 	}
-	if n.recordOpenResult(lane, c.id, err); err != nil {
-		return 0, fmt.Errorf("its copy of the catalog: %w", err)
+	n.recordOpenResult(lane, c.id, err)
+	if err != nil {
+		return 0, fmt.Errorf("salvage the catalog replica: %w", err)
 	}
 	n.followCatalog()
 	return n.Catalog.Revision(), nil

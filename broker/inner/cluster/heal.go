@@ -15,27 +15,32 @@ import (
 )
 
 const (
-	// stalledAfter is how long an incomplete copy may make no progress before it counts as stalled.
+	// stalledAfter is how long the repair of a replica may make no progress before it is reported
+	// as stalled.
 	stalledAfter = 2 * time.Minute
-	// maxRangesPerFetch bounds the missing ranges requested in one call.
+	// maxRangesPerFetch limits the missing ranges that are requested in one RPC.
 	maxRangesPerFetch = 4096
 )
 
-// repairReplicas fills in what the copies on this node lack: a piece of each in turn, until none gets any further.
+// repairReplicas fetches the records that the local replicas are missing. It takes one chunk per
+// lane in turn, until no lane makes progress.
 func (n *Node) repairReplicas() {
 	for busy := true; busy && n.ctx.Err() == nil; {
 		busy = false
 		v := n.View()
 		for _, lane := range slices.Backward(v.Lanes) {
 			c, _ := n.replicaState(lane.ID)
-			if local := v.Replica(&lane, c.id); c.open && local.Initialized && (!local.InSync || c.unrecoverable || c.missingRecords > 0) {
+			local := v.Replica(&lane, c.id)
+			if c.open && local.Initialized && (!local.InSync || c.unrecoverable || c.missingRecords > 0) {
 				busy = n.repairChunk(v, &lane, local) || busy
 			}
 		}
 	}
 }
 
-// repairChunk fetches a piece of what a copy lacks, and reports whether to go on at once.
+// repairChunk fetches one chunk of a replica's missing records from a peer, and then sleeps as long
+// as RepairBytesPerSec requires. It reports whether the caller should continue. If no peer has the
+// records, it marks them unrecoverable.
 func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placement.ReplicaStatus) bool {
 	log, start := n.Catalog.Lane(lane).Log(), n.Elapsed()
 	missing, wasCorrupt := log.MissingRangesOffCore(), log.HasCorruptionOffCore()
@@ -48,9 +53,10 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 	others := slices.DeleteFunc(local.Members.All(), func(id uint64) bool { return id == local.ID })
 	for _, c := range lane.Replicas {
 		if lane.AppliedRevision < lane.BootstrapRevision && c.Role == placement.Dropped && c.ID != local.ID {
-			others = append(others, c.ID) // a survivor of a recovery, whose log stands still
+			others = append(others, c.ID) // survived a recovery; its log no longer grows
 		}
 	}
+	// unavailable stays true only if every peer that matters confirms that it lacks the records.
 	unavailable, asOf := true, at
 	for _, id := range others {
 		survivor := !slices.Contains(local.Members.All(), id)
@@ -58,24 +64,31 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 			if survivor && status.Failure == "" && v.Unreachable[replicate.NodeOf(id)] < placement.ReplaceAfter {
 				unavailable = false
 			}
-			unavailable = unavailable && local.Members.IsSoleVoter(local.ID) // a lane of one voter waits for no learner
+			// Only a sole voter gives up without a response from this peer.
+			unavailable = unavailable && local.Members.IsSoleVoter(local.ID)
 			continue
 		}
 		for ranges := range slices.Chunk(missing, maxRangesPerFetch) {
 			var settled [2]uint64
-			chunk, err := n.call(n.ctx, replicate.NodeOf(id), rpcRequest{Fetch: &fetchRequest{Lane: lane.ID, Ranges: ranges}}, &settled)
+			request := rpcRequest{Fetch: &fetchRequest{Lane: lane.ID, Ranges: ranges}}
+			chunk, err := n.call(n.ctx, replicate.NodeOf(id), request, &settled)
 			if len(chunk) == 0 {
 				c, _ := n.replicaState(lane.ID)
-				if unavailable = unavailable && err == nil; !survivor {
-					unavailable, asOf = unavailable && settled[0] >= c.missingSinceIndex, max(asOf, settled[1])
+				unavailable = unavailable && err == nil
+				if !survivor {
+					// A lagging peer may still receive the records.
+					unavailable = unavailable && settled[0] >= c.missingSinceIndex
+					asOf = max(asOf, settled[1])
 				}
 				continue
 			}
-			if err = log.BackfillOffCore(chunk); errors.Is(err, wal.ErrBusy) {
+			err = log.BackfillOffCore(chunk)
+			if errors.Is(err, wal.ErrBusy) {
 				return sleep(n.ctx, 10*time.Millisecond)
-			} else if err != nil {
+			}
+			if err != nil {
 				n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
-					fmt.Errorf("those from %s: %w", v.NodeName(replicate.NodeOf(id)), err))
+					fmt.Errorf("store records fetched from %s: %w", v.NodeName(replicate.NodeOf(id)), err))
 				unavailable = false
 				break
 			}
@@ -83,7 +96,8 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 			if wasCorrupt && !log.HasCorruptionOffCore() {
 				n.corruptionsFound.Add(1)
 				n.lastRepairAt.Store(int64(n.Elapsed()))
-				n.Log.Warn("log: damage that a read has found is healed", "lane", lane.ID, "from", v.NodeName(replicate.NodeOf(id)))
+				n.Log.Warn("log: repaired corruption that a read had found",
+					"lane", lane.ID, "from", v.NodeName(replicate.NodeOf(id)))
 			}
 			budget := time.Duration(len(chunk)) * time.Second / time.Duration(n.RepairBytesPerSec())
 			return sleep(n.ctx, budget-(n.Elapsed()-start)) && !slices.Equal(missing, log.MissingRangesOffCore())
@@ -95,14 +109,21 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 	return false
 }
 
-// recordMissing notes what a copy lacks at an entry.
+// recordMissing records the ranges that a replica is missing as of log index at. Any change counts
+// as progress and clears the unrecoverable state.
 func (n *Node) recordMissing(lane *placement.Lane, generation uint64, missing []wal.MissingRange, at uint64) {
 	before, _ := n.replicaState(lane.ID)
 	if before.generation == generation && slices.Equal(before.missing, missing) {
 		return
 	}
 	n.updateReplica(lane.ID, func(c *localReplica) {
-		c.generation, c.missing, c.missingSinceIndex, c.unavailableAtIndex, c.unrecoverable, c.lastProgressAt, c.missingRecords = generation, missing, at, 0, false, n.Elapsed(), 0
+		c.generation = generation
+		c.missing = missing
+		c.missingSinceIndex = at
+		c.unavailableAtIndex = 0
+		c.unrecoverable = false
+		c.lastProgressAt = n.Elapsed()
+		c.missingRecords = 0
 		for _, k := range missing {
 			c.missingRecords += uint64(max(k.To, k.From+1) - k.From)
 		}
@@ -113,11 +134,12 @@ func (n *Node) recordMissing(lane *placement.Lane, generation uint64, missing []
 	}
 }
 
-var errNoIntactReplica = errors.New("damaged on every copy; their shards refuse them and serve the rest: restore a backup, or " +
-	"give them up with `felix stream trim`")
+var errNoIntactReplica = errors.New("corrupt on every replica; reads of them fail, and other records " +
+	"are still served; restore a backup, or discard them with `felix stream trim`")
 
-// markUnrecoverable lets a copy serve without the records that no other copy had at index unavailableAtIndex. The others may have trimmed them
-// by then, so they count as lost only if they are still missing when this copy reaches unavailableAtIndex.
+// markUnrecoverable lets a replica serve without the records that no peer had at log index asOf.
+// The peers may have trimmed those records, so they count as lost only if they are still missing
+// once the local index, at, has reached asOf.
 func (n *Node) markUnrecoverable(lane *placement.Lane, generation, at, asOf uint64) {
 	var lost uint64
 	n.updateReplica(lane.ID, func(c *localReplica) {
@@ -125,12 +147,13 @@ func (n *Node) markUnrecoverable(lane *placement.Lane, generation, at, asOf uint
 			c.unavailableAtIndex = asOf
 		}
 		if c.generation == generation && at >= c.unavailableAtIndex && !c.unrecoverable {
-			c.unrecoverable, lost = true, c.missingRecords
+			c.unrecoverable = true
+			lost = c.missingRecords
 		}
 	})
 	if lost > 0 {
 		n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
-			fmt.Errorf("%d are %w", lost, errNoIntactReplica))
+			fmt.Errorf("%d records are %w", lost, errNoIntactReplica))
 		n.wakeReconcile.notify()
 	}
 }
@@ -147,11 +170,12 @@ func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher,
 		return nil, nil, fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
 	}
 	s, err := wal.ParseSnapshot(encoded)
-	if err == nil && len(s.Members) == 0 { // its copy has just gone
+	if err == nil && len(s.Members) == 0 { // the leader has just closed its replica
 		err = fmt.Errorf("lane %d: %w", id, shard.ErrNoLeader)
 	}
-	return s, func(lack wal.MissingRange, hold bool) ([]byte, error) {
-		chunk, err := n.call(ctx, from, rpcRequest{Fetch: &fetchRequest{id, []wal.MissingRange{lack}, hold}}, nil)
+	return s, func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error) {
+		request := &fetchRequest{Lane: id, Ranges: []wal.MissingRange{missing}, PauseCompaction: pauseCompaction}
+		chunk, err := n.call(ctx, from, rpcRequest{Fetch: request}, nil)
 		if err != nil {
 			err = fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
 		}
@@ -159,8 +183,9 @@ func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher,
 	}, err
 }
 
-// A Fetcher is wal.Lane.FetchOffCore, with hold after HoldOffCore.
-type Fetcher func(lack wal.MissingRange, hold bool) ([]byte, error)
+// A Fetcher reads a chunk of a range from a lane's leader, in the format of wal.Lane.FetchOffCore. If
+// pauseCompaction is true, the leader first pauses compaction so that the range stays readable.
+type Fetcher func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error)
 
 // EndOffsets returns the end offsets of a lane's shards on a node, by shard id. The map is empty if the call fails.
 func (n *Node) EndOffsets(ctx context.Context, node NodeID, lane uint64) map[uint64]uint64 {

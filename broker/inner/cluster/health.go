@@ -15,14 +15,17 @@ import (
 )
 
 const (
-	// failoverWindow is how long a failover counts. Those within failoverMergeInterval are one: a node loses all its lanes.
-	failoverWindow        = 5 * time.Minute
+	// failoverWindow is how long a failover is counted against the node that lost leadership.
+	failoverWindow = 5 * time.Minute
+	// Failovers within failoverMergeInterval count once, because a failing node loses all its lanes.
 	failoverMergeInterval = 3 * time.Second
-	// repairNoticeDuration is how long damage is told of that was healed, which takes milliseconds.
+	// repairNoticeDuration is how long repaired corruption is still reported. The repair itself
+	// takes milliseconds, so monitoring would otherwise miss it.
 	repairNoticeDuration = 30 * time.Second
 )
 
-// recordFailoversLocked notes the nodes that have lost a lane in an election that nobody asked for. The mutex is held.
+// recordFailoversLocked records a failover against each node that has lost the leadership of a lane
+// in an unplanned election. The caller holds n.mu.
 func (n *Node) recordFailoversLocked(v *placement.View) {
 	now := n.Elapsed()
 	for i := range v.Lanes {
@@ -35,34 +38,43 @@ func (n *Node) recordFailoversLocked(v *placement.View) {
 		if p == nil || p.stopped || !leader.Campaigned || len(leader.Members.Voters) < placement.ReplicationFactor {
 			continue
 		}
-		if recent := p.recentFailovers(now); len(recent) == 0 || now-recent[len(recent)-1] > failoverMergeInterval {
+		recent := p.recentFailovers(now)
+		if len(recent) == 0 || now-recent[len(recent)-1] > failoverMergeInterval {
 			p.failovers = append(recent, now)
 		}
 	}
 }
 
+// recentFailovers returns the times of the node's failovers within failoverWindow, oldest first.
 func (p *peerState) recentFailovers(now time.Duration) []time.Duration {
 	first, _ := slices.BinarySearch(p.failovers, now-failoverWindow)
 	return p.failovers[first:]
 }
 
-// FillStatus adds to a status what this node knows of lanes and nodes, also of those that have not reported.
+// FillStatus adds this node's view of all lanes and nodes to s. It keeps the data that brokers have
+// already reported in s, and adds the brokers that have not reported.
 func (n *Node) FillStatus(s *health.Status) {
 	v, reported := n.View(), s.Brokers
-	s.Cluster, s.PlacementPaused, s.Brokers = v.ID, v.IsPaused(), nil
+	s.Cluster = v.ID
+	s.PlacementPaused = v.IsPaused()
+	s.Brokers = nil
 	for _, node := range v.CurrentNodes() {
 		b := health.Broker{Name: node.Name, CoreLoads: []float64{}, Metrics: health.Metrics{}}
 		if newest, _ := v.NodeByName(node.Name); newest.ID != node.ID {
-			continue // it has been replaced
+			continue // a newer node with the same name has replaced it
 		}
 		if i := slices.IndexFunc(reported, func(o health.Broker) bool { return o.Name == node.Name }); i >= 0 {
 			b = reported[i]
 		}
-		b.Zone, b.State, b.LedLanes = node.Zone, string(node.State), reportNode(v, node).LeaderCount
+		b.Zone = node.Zone
+		b.State = string(node.State)
+		b.LedLanes = reportNode(v, node).LeaderCount
 		b.UnreachableFor = health.SecondsOf(v.Unreachable[node.ID])
 		n.mu.Lock()
 		p := n.peerLocked(node.ID)
-		if b.StoppedCleanly, b.Failovers = p.stopped, len(p.recentFailovers(n.Elapsed())); b.Failovers > 0 {
+		b.StoppedCleanly = p.stopped
+		b.Failovers = len(p.recentFailovers(n.Elapsed()))
+		if b.Failovers > 0 {
 			b.LastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failovers))
 		}
 		n.mu.Unlock()
@@ -77,9 +89,10 @@ func (n *Node) FillStatus(s *health.Status) {
 		r := ReportLane(v, &lane)
 		l := health.Lane{Name: r.Name, Leader: r.Leader, DesiredReplicas: wanted}
 		for _, c := range r.Replicas {
-			if l.MissingRecords += c.MissingRecords; c.State == api.ReplicaInSync {
+			l.MissingRecords += c.MissingRecords
+			if c.State == api.ReplicaInSync {
 				l.InSyncReplicas++
-			} else if c.State != api.ReplicaUncertain { // an uncertain replica waits for the missing ones
+			} else if c.State != api.ReplicaUncertain { // an uncertain replica is only waiting for its peers
 				l.OutOfSyncNodes = append(l.OutOfSyncNodes, c.Node)
 			}
 		}
@@ -87,7 +100,8 @@ func (n *Node) FillStatus(s *health.Status) {
 	}
 }
 
-// Faults returns what this node knows to be wrong with itself.
+// Faults returns this node's current faults, sorted by subject, followed by a notice of any recent
+// repair.
 func (n *Node) Faults() (faults []health.Fault) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -96,21 +110,23 @@ func (n *Node) Faults() (faults []health.Fault) {
 	}
 	if at := time.Duration(n.lastRepairAt.Load()); at > 0 && n.Elapsed()-at < repairNoticeDuration {
 		faults = append(faults, health.Fault{
-			Code: health.DiskCorrupt, Text: "records did not read back, and were fetched from another copy",
+			Code: health.DiskCorrupt, Text: "corrupt records were repaired from another replica",
 		})
 	}
 	return faults
 }
 
-// ClientAddr returns where a node served clients when it was last heard; "" if it has not been.
+// ClientAddr returns the client address from a node's latest heartbeat, or "" if the node has sent
+// none.
 func (n *Node) ClientAddr(id NodeID) string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.peerLocked(id).clientAddr
 }
 
-// Query has Config.HandleQuery of another node answer a question. Both travel as JSON.
-func (n *Node) Query(ctx context.Context, to NodeID, query, answer any) error {
-	_, err := n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query)}, answer)
+// Query sends query to the Config.HandleQuery of a node and decodes the result into response. Both are
+// encoded as JSON. It blocks for at most rpcTimeout.
+func (n *Node) Query(ctx context.Context, to NodeID, query, response any) error {
+	_, err := n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query)}, response)
 	return err
 }

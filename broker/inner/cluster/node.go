@@ -20,111 +20,127 @@ import (
 	"felix/wal"
 )
 
-// NodeID names a node.
+// NodeID identifies a node of a cluster.
 type NodeID = replicate.NodeID
 
-// CatalogLane is the id of the lane with the entries of the catalog.
+// CatalogLane is the ID of the lane that replicates the catalog.
 const CatalogLane = replicate.CatalogLane
 
-// Version is the version of the peer protocol and log contents. A node supports its own and the previous one. New
-// features are used once the layout says that every node supports them.
+// Version is the version of the peer protocol and of the contents of replicated logs. During a rolling
+// upgrade a node also supports the previous version, and uses new features only once the layout shows
+// that every node supports them.
 //
-//	2  streams have max_behind, issuers a client for the console; Inquire
-//	3  replicas that have discarded a log tail ask their peers where their logs end
-//	   streams and caches have an origin
+//	2  max_behind for streams, console clients for issuers, Node.Query
+//	3  tail requests of uncertain replicas, origins of streams and caches
+//	4  explicit snake_case JSON keys; not compatible with earlier versions
 const Version = 4
 
-// A Network carries frames to other nodes, as replicate.Peers says. It calls Hello, Admit, Addrs, Receive and Lost.
+// minVersion is the oldest version whose peers and data this binary can work with.
+const minVersion = 4
+
+// A Network sends frames to other nodes; peer.Mesh implements it and documents the methods. In the
+// other direction, the network calls the Node through the methods of peer.Host.
 type Network interface {
 	Send(to NodeID, channel int, head []byte, parts ...[]byte) bool
 	Flush()
 }
 
-// Config configures a Node. Every field is required unless it says otherwise.
+// Config configures a Node. Every field is required unless it is marked optional.
 type Config struct {
 	Self      NodeID
-	ProcessID uint64 // random, another one at each start
-	Version   int
-	Addr      string   // at which the other nodes reach this one
-	Seeds     []string // where others may be, besides what the catalog says; optional
-	Zone      string   // optional
+	ProcessID uint64   // random, and different at each start
+	Version   int      // protocol version to announce; Version outside tests
+	Addr      string   // host:port at which peers reach this node
+	Seeds     []string // peer addresses to try besides those in the catalog; optional
+	Zone      string   // failure domain; optional
 
-	Hosts   []*shard.Host
+	Hosts   []*shard.Host // one per core
 	Catalog *catalog.Catalog
 	Network Network
 
-	// Dir has a directory for each copy. Options returns those of a lane's log, with its FS.
-	Dir        string
+	// Dir is the directory that holds one subdirectory per replica.
+	Dir string
+	// LogOptions returns the options for a lane's log. Their FS must be set.
 	LogOptions func(lane uint64, host *shard.Host) wal.Options
-	// LowOnDisk reports whether the disk is too full for a further copy.
+	// LowOnDisk reports whether the disk is too full to accept another replica.
 	LowOnDisk func() bool
-	// RepairBytesPerSec returns the bound on what is fetched, in bytes a second.
+	// RepairBytesPerSec returns the rate limit for fetching missing records. It must be positive.
 	RepairBytesPerSec func() int64
-	// Rejoin gives up every copy that is here: the disk is from an earlier time.
+	// Rejoin marks all local replicas as lost. It is for a disk that was restored from an old image.
 	Rejoin bool
 
-	// AuthorizeForwarded judges a forwarded request, as replicate.Directory says.
-	AuthorizeForwarded func(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool
+	// AuthorizeForwarded checks the permissions of a forwarded request; see shard.Directory.
+	AuthorizeForwarded func(caller []byte, stream *shard.Stream, r *shard.CacheRequest) bool
 
-	// HandleQuery answers what another node asks with Inquire.
-	HandleQuery func(ctx context.Context, question json.RawMessage) (any, error)
+	// HandleQuery returns the response to a query that a node has sent with Node.Query.
+	HandleQuery func(ctx context.Context, query json.RawMessage) (any, error)
 
 	Now     func() time.Time     // the wall clock
-	Elapsed func() time.Duration // the monotonic one
+	Elapsed func() time.Duration // the monotonic clock
 	Log     *slog.Logger
 }
 
-// A Node is this broker in its cluster.
+// A Node is this broker's membership in a cluster. It tracks the other nodes and runs the local
+// replicas. All points in time in a Node are values of Config.Elapsed.
 type Node struct {
 	Config
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 
+	// Each of these wakes one worker goroutine; see Start.
 	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement wakeup
 
 	rpcs rpcTable
-	sent sentState // owned by steer
-	// Locks that are held while the disk is waited for; capacity 1.
-	applyLock, filesLock chan struct{}
+	sent sentState // owned by the reconcile worker
+
+	// These locks are held across disk I/O. They are channels of capacity 1, because
+	// testing/synctest does not advance time while a goroutine waits for a mutex.
+	applyLock chan struct{} // serializes applying catalog entries
+	filesLock chan struct{} // serializes opening, closing and deleting replicas
 
 	electionsWon, fetchedBytes, corruptionsFound, replicasLost atomic.Uint64 // see Metrics
 
-	stopping, lowOnDisk, removed, recovering atomic.Bool
-	noCatalogWaitUntil                       atomic.Int64 // see awaitCatalog
-	lastRepairAt                             atomic.Int64 // when damage was last
-	recoveryEntry                            atomic.Pointer[recoveryEntry]
-	clientAddrs                              atomic.Pointer[[]string]
-	gossip                                   atomic.Pointer[[]byte]
+	stopping           atomic.Bool                   // TransferLeadership was called
+	lowOnDisk          atomic.Bool                   // latest result of Config.LowOnDisk
+	removed            atomic.Bool                   // a peer has reported that this node was removed
+	recovering         atomic.Bool                   // Recover is running
+	noCatalogWaitUntil atomic.Int64                  // see awaitCatalog
+	lastRepairAt       atomic.Int64                  // when corruption was last repaired
+	recoveryEntry      atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
+	clientAddrs        atomic.Pointer[[]string]      // see SetClientAddrs
+	gossip             atomic.Pointer[[]byte]        // see ExchangeGossip
 
 	mu               sync.Mutex
-	peers            map[NodeID]*peerState   // this node, too
-	replicas         map[uint64]localReplica // by lane
+	peers            map[NodeID]*peerState   // includes the local node
+	replicas         map[uint64]localReplica // by lane ID
 	faults           map[string]health.Fault // by subject
-	leaders          map[uint64]shard.Route  // the last one of each lane
+	leaders          map[uint64]shard.Route  // last known leader, by lane ID
 	startedAt        time.Duration
-	catalogCurrentAt time.Duration // when the catalog was last known to lack nothing
-	diskFailedUntil  time.Duration // until when it takes no copy
-	slowDiskUntil    time.Duration // until when it leads nothing
+	catalogCurrentAt time.Duration // when the catalog was last known to be up to date
+	diskFailedUntil  time.Duration // the node accepts no new replica until then
+	slowDiskUntil    time.Duration // the node avoids leadership until then
 }
 
-// A peerState is what is known of a node.
+// A peerState is the local node's knowledge of one node, from its handshakes and heartbeats.
 type peerState struct {
-	processID      uint64
-	addr           string
-	status         *placement.NodeStatus // never changed; nil before it is heard, and when it is known to be dead
+	processID uint64
+	addr      string // most recently learned peer address
+	// status is immutable. It is nil before the first heartbeat and after the process has died.
+	status         *placement.NodeStatus
 	gossip         []byte
-	lastHeard      time.Duration
-	clockOffset    time.Duration // of its clock from this node's
-	hasClockOffset bool          // offset is known
+	lastHeard      time.Duration // arrival of the latest heartbeat
+	clockOffset    time.Duration // the node's wall clock minus the local wall clock
+	hasClockOffset bool
 
-	// These outlast its status.
-	stopped    bool // its last word was that it stops
+	// These fields are kept when status is cleared.
+	stopped    bool // the latest heartbeat announced a planned shutdown
 	clientAddr string
 	failovers  []time.Duration // see recordFailoversLocked
 }
 
-// An wakeup wakes a goroutine. Rings that it has not heard yet count as one.
+// A wakeup wakes a worker goroutine. Notifications that arrive while the worker is busy are
+// coalesced.
 type wakeup chan struct{}
 
 func (a wakeup) notify() {
@@ -134,30 +150,41 @@ func (a wakeup) notify() {
 	}
 }
 
-// New has the hosts join the cluster. The catalog has a layout by the time of Start.
+// New returns a Node and switches the hosts to cluster mode. The catalog must have a layout before
+// Start is called.
 func New(c Config) *Node {
 	n := &Node{
-		Config: c, peers: map[NodeID]*peerState{}, replicas: map[uint64]localReplica{}, faults: map[string]health.Fault{},
-		leaders:   map[uint64]shard.Route{},
-		startedAt: c.Elapsed(), applyLock: make(chan struct{}, 1), filesLock: make(chan struct{}, 1),
+		Config:        c,
+		wakeReconcile: make(wakeup, 1),
+		wakeReplicas:  make(wakeup, 1),
+		wakeRepair:    make(wakeup, 1),
+		wakeCatalog:   make(wakeup, 1),
+		wakePlacement: make(wakeup, 1),
+		applyLock:     make(chan struct{}, 1),
+		filesLock:     make(chan struct{}, 1),
+		peers:         map[NodeID]*peerState{},
+		replicas:      map[uint64]localReplica{},
+		faults:        map[string]health.Fault{},
+		leaders:       map[uint64]shard.Route{},
+		startedAt:     c.Elapsed(),
+		// A random first ID keeps responses to a previous process from matching new RPCs.
 		rpcs: rpcTable{pending: map[uint64]pendingRPC{}, lastID: c.ProcessID >> 1},
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
-	for _, a := range []*wakeup{&n.wakeReconcile, &n.wakeReplicas, &n.wakeRepair, &n.wakeCatalog, &n.wakePlacement} {
-		*a = make(wakeup, 1)
-	}
 	for _, h := range c.Hosts {
 		h.JoinOffCore(hostPeers{n, c.Network})
 	}
 	return n
 }
 
-// Start opens the copies, waiting for the disk, and takes part from then on. The loops run.
+// Start opens the local replicas, which blocks on the disk, and then starts the worker goroutines.
+// The event loops must be running.
 func (n *Node) Start() {
 	n.syncReplicas()
 	n.Rejoin = false
 	n.mu.Lock()
-	n.startedAt = n.Elapsed() // while it read its logs back, it listened to nobody
+	// The node received no heartbeats while it recovered its logs, so restart the peers' timeouts.
+	n.startedAt = n.Elapsed()
 	for _, p := range n.peers {
 		p.lastHeard = n.startedAt
 	}
@@ -169,16 +196,19 @@ func (n *Node) Start() {
 	n.runWorker(n.wakePlacement, n.runPlacement)
 	n.tasks.Go(func() {
 		defer n.wakeAll()
-		// With the ticks of the cores, so that an idle node wakes seldom.
+		// Heartbeats are aligned with the ticks of the event loops, so that an idle node wakes up
+		// rarely.
 		for beat := 1; sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); beat++ {
-			if n.wakeReconcile.notify(); beat%3 == 0 {
+			n.wakeReconcile.notify()
+			if beat%3 == 0 {
 				n.wakeAll()
 			}
 		}
 	})
 }
 
-// runWorker does work at once, and again whenever a rings.
+// runWorker starts a goroutine that calls work at once and after each notification of a, until the
+// node closes.
 func (n *Node) runWorker(a wakeup, work func()) {
 	n.tasks.Go(func() {
 		for ; n.ctx.Err() == nil; <-a {
@@ -187,7 +217,7 @@ func (n *Node) runWorker(a wakeup, work func()) {
 	})
 }
 
-// sleep waits for d, and reports whether ctx still goes on.
+// sleep waits for d or until ctx is done, and reports whether ctx is still live.
 func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -198,27 +228,15 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// SetClientAddrs says where clients reach this node, as placement.NodeStatus.ClientAddrs. No lane is handed to it before.
+// SetClientAddrs publishes the addresses at which this node serves clients; see
+// placement.NodeStatus.ClientAddrs. Until it is called, the node reports that it should not lead.
 func (n *Node) SetClientAddrs(clients []string) {
 	n.clientAddrs.Store(&clients)
 	n.wakeReconcile.notify()
 }
 
-// TransferLeadership transfers the leadership of this node's lanes before a planned stop. It returns when that is done, no other
-// node can lead, or ctx ends.
-func (n *Node) TransferLeadership(ctx context.Context) {
-	n.stopping.Store(true)
-	for waiting := true; waiting && sleep(ctx, 2*time.Millisecond); {
-		n.wakeReconcile.notify()
-		v := n.View()
-		waiting = slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {
-			leader := replicate.NodeOf(v.Leader(&lane).ID)
-			return lane.ReplicaOn(n.Self) != nil && (leader == n.Self || leader == 0) && len(n.transferees(v, &lane, true)) > 0
-		})
-	}
-}
-
-// Close ends the node's goroutines and closes its copies. The network calls it no more, and the loops still run.
+// Close stops the node's goroutines and closes its replicas. The network must already be closed,
+// and the event loops must still be running.
 func (n *Node) Close() error {
 	n.cancel()
 	n.tasks.Wait()
@@ -236,8 +254,9 @@ func (n *Node) Hello() peer.Hello {
 	}
 }
 
-// Admit decides whether to talk to a process that has shown a certificate of the cluster for a key. The error is for
-// the operators of both.
+// Admit implements peer.Host. It accepts a peer only if it is a current member with the registered
+// key, has a compatible version, and is not a second process of a running node. The error is shown
+// to the operators of both nodes.
 func (n *Node) Admit(h peer.Hello, key string) error {
 	layout := n.Catalog.Layout()
 	known := layout.Node(h.Node)
@@ -245,43 +264,53 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 	defer n.mu.Unlock()
 	switch {
 	case h.ClusterID != layout.ID:
-		return fmt.Errorf("the node at %s has the data of the cluster %s, and this is %s; start it with an empty data "+
-			"directory to join", h.Addr, h.ClusterID, layout.ID)
-	case known == nil: // a certificate is not enough: the disk of a removed node has the authority's key
-		return fmt.Errorf("the node at %s is %w", h.Addr, peer.ErrUnknownPeer)
+		return fmt.Errorf("node at %s has the data of cluster %s, but this is cluster %s; "+
+			"start it with an empty data directory to join", h.Addr, h.ClusterID, layout.ID)
+	case known == nil:
+		// A valid certificate is not enough, because a removed node still has the authority's key.
+		return fmt.Errorf("node at %s is %w", h.Addr, peer.ErrUnknownPeer)
 	case isRemoved(known) || known.KeyFingerprint != key:
-		return fmt.Errorf("the node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
+		return fmt.Errorf("node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
 	}
 	if err := CheckVersion(layout, h.Version); err != nil {
-		return fmt.Errorf("the node at %s: %w", h.Addr, err)
+		return fmt.Errorf("node at %s: %w", h.Addr, err)
 	}
 	p := n.peerLocked(h.Node)
-	if h.Node == n.Self && h.ProcessID != n.ProcessID || p.processID != h.ProcessID && n.isReachable(p) && h.Node != n.Self {
-		return fmt.Errorf("the process at %s is the node %s, which runs already; stop it if it is a clone, and never start "+
-			"two from one disk", h.Addr, layout.NodeName(h.Node))
+	isClone := p.processID != h.ProcessID && n.isReachable(p)
+	if h.Node == n.Self {
+		isClone = h.ProcessID != n.ProcessID
+	}
+	if isClone {
+		return fmt.Errorf("process at %s claims to be node %s, which is already running; stop it if it is "+
+			"a clone, and never start two brokers from the same disk image", h.Addr, layout.NodeName(h.Node))
 	}
 	p.processID, p.addr = h.ProcessID, h.Addr
 	return nil
 }
 
-// Removed reports that a member, or the catalog, has said so of this node. It then runs no copy: with other removed
-// nodes it could form a majority, and acknowledge what the cluster never gets.
+// Removed reports whether the catalog or another member states that this node was removed from the
+// cluster. A removed node runs no replica. Together with other removed nodes it could otherwise form a
+// quorum and acknowledge writes that the cluster never receives.
 func (n *Node) Removed() bool { return n.removed.Load() || isRemoved(n.Catalog.Layout().Node(n.Self)) }
 
-// CheckVersion refuses a felix of a version that cannot take part in a cluster.
+// CheckVersion returns an error unless a binary with the given protocol version can be a member of the
+// cluster with the given layout. The version must equal the cluster's or be one higher.
 func CheckVersion(layout *placement.Layout, version int) error {
 	switch {
+	case layout.Version < minVersion:
+		return fmt.Errorf("the cluster uses protocol version %d, and versions before %d are not supported; "+
+			"run the felix release that created it", layout.Version, minVersion)
 	case version < layout.Version:
-		return fmt.Errorf("it speaks version %d between nodes and would misread the logs, which are of version %d by now; "+
-			"start a newer felix", version, layout.Version)
+		return fmt.Errorf("protocol version %d would misread the logs, which the cluster has upgraded to "+
+			"version %d; start a newer felix", version, layout.Version)
 	case version > layout.Version+1:
-		return fmt.Errorf("it speaks version %d between nodes, and the cluster %d; upgrade all nodes one version at a time",
-			version, layout.Version)
+		return fmt.Errorf("protocol version %d is too new for the cluster's version %d; "+
+			"upgrade all nodes one version at a time", version, layout.Version)
 	}
 	return nil
 }
 
-// peerLocked returns what is known of a node. The mutex is held.
+// peerLocked returns the state of a node, and creates it on first use. The caller holds n.mu.
 func (n *Node) peerLocked(id NodeID) *peerState {
 	if n.peers[id] == nil {
 		n.peers[id] = &peerState{lastHeard: n.Elapsed()}
@@ -289,19 +318,23 @@ func (n *Node) peerLocked(id NodeID) *peerState {
 	return n.peers[id]
 }
 
+// isReachable reports whether a node has sent a heartbeat within unreachableAfter and is not known
+// to be dead. The caller holds n.mu.
 func (n *Node) isReachable(p *peerState) bool {
 	return p.status != nil && n.Elapsed()-p.lastHeard < unreachableAfter
 }
 
-// Addrs returns where a node may be, the likeliest place first; nothing for one that is no member any more.
+// Addrs returns the addresses at which a node may be listening, most likely first. It returns nil
+// for a removed node.
 func (n *Node) Addrs(id NodeID) (addrs []string) {
 	n.mu.Lock()
 	hints := []string{n.peerLocked(id).addr}
 	n.mu.Unlock()
 	if known := n.Catalog.Layout().Node(id); known != nil {
-		if hints = append(hints, known.Addr); isRemoved(known) {
+		if isRemoved(known) {
 			return nil
 		}
+		hints = append(hints, known.Addr)
 	}
 	for _, addr := range append(hints, n.Seeds...) {
 		if addr != "" && addr != n.Addr && !slices.Contains(addrs, addr) {
@@ -311,18 +344,21 @@ func (n *Node) Addrs(id NodeID) (addrs []string) {
 	return addrs
 }
 
+// isRemoved reports whether a node is unknown, removed, or declared lost by a recovery.
 func isRemoved(n *placement.Node) bool {
 	return n == nil || n.State == placement.Removed || n.KeyFingerprint == ""
 }
 
-// OnConnect records that a connection to a node is up. That node has missed earlier messages.
+// OnConnect records that a connection to a node is established. It schedules a full status for the
+// next heartbeat, because that node may have missed earlier messages.
 func (n *Node) OnConnect(id NodeID) {
 	n.OnRejected(id, nil)
 	n.sent.mustResend.Store(true)
 	n.wakeAll()
 }
 
-// OnRejected records why a connection to a node failed.
+// OnRejected raises a fault for a rejected handshake with a node, or clears that fault if cause is
+// nil. If cause wraps peer.ErrRemoved, the local node stops its replicas.
 func (n *Node) OnRejected(id NodeID, cause error) {
 	n.SetFault(health.PeerRejected, "the node "+n.Catalog.Layout().NodeName(id), cause)
 	if errors.Is(cause, peer.ErrRemoved) {
@@ -331,7 +367,9 @@ func (n *Node) OnRejected(id NodeID, cause error) {
 	}
 }
 
-// OnDisconnect says that a connection to or from a node has ended, and with dead that its process is gone.
+// OnDisconnect fails the requests in flight to a node after a connection to or from it has ended.
+// If dead is true, the node's process has exited, and the lanes that it led start an election at
+// once.
 func (n *Node) OnDisconnect(id NodeID, dead bool) {
 	if dead {
 		n.mu.Lock()
@@ -345,7 +383,8 @@ func (n *Node) OnDisconnect(id NodeID, dead bool) {
 	n.wakeReconcile.notify()
 }
 
-// SetFault notes what is wrong about a subject, for Report and Faults, and logs it when it begins. Nil ends it.
+// SetFault records err as the current fault of subject, for Report and Faults. It logs only the
+// first error of a series. A nil err clears the fault.
 func (n *Node) SetFault(code health.Code, subject string, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -363,7 +402,7 @@ func (n *Node) SetFault(code health.Code, subject string, err error) {
 	n.faults[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Critical: critical}
 }
 
-// hostPeers is a Node as its hosts see it.
+// hostPeers adapts a Node to shard.Peers, which documents the methods.
 type hostPeers struct {
 	n *Node
 	Network
@@ -385,6 +424,8 @@ func (k hostPeers) DeletedStream(id uint64) *shard.Stream {
 	return nil
 }
 
+// Call reports a failure that is safe to retry as NotLeader, so that the caller looks up the leader
+// again.
 func (k hostPeers) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*shard.RPCResponse, error) {
 	a := new(shard.RPCResponse)
 	_, err := k.n.call(ctx, to, rpcRequest{Shard: q}, a)
@@ -394,7 +435,7 @@ func (k hostPeers) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*s
 	return a, err
 }
 
-// directory is a Node as the frames of other nodes see it.
+// directory adapts a Node to shard.Directory, which documents the methods.
 type directory Node
 
 func (d *directory) Lane(id uint64) *shard.Lane {
@@ -405,7 +446,8 @@ func (d *directory) Lane(id uint64) *shard.Lane {
 }
 
 func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
-	created := func(ctx context.Context) bool { return d.Catalog.Await(ctx, stream) == nil } // its id is that revision
+	// A stream's ID is the catalog revision that created it.
+	created := func(ctx context.Context) bool { return d.Catalog.Await(ctx, stream) == nil }
 	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
 		return nil, shard.NoLeader
 	}
@@ -419,7 +461,8 @@ func (d *directory) Authorize(caller []byte, of *shard.Stream, r *shard.CacheReq
 	if d.Config.AuthorizeForwarded(caller, of, r) {
 		return true
 	}
-	return (*Node)(d).awaitCatalog(func(ctx context.Context) bool { // the right may be newer than this node's catalog
+	// The permission may have been granted in a revision that this node has not applied yet.
+	return (*Node)(d).awaitCatalog(func(ctx context.Context) bool {
 		return d.Catalog.CatchUp(ctx) == nil && d.Config.AuthorizeForwarded(caller, of, r)
 	})
 }

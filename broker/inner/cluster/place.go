@@ -15,20 +15,24 @@ import (
 )
 
 const (
-	// retainedCatalogEntries of the catalog stay in its lane behind those that every node has applied.
+	// retainedCatalogEntries is how many entries the catalog's lane keeps after every node has
+	// applied them.
 	retainedCatalogEntries = 10_000
-	// recoveryRevisionGap is more than a lost majority can have used without a survivor hearing of it. Ids of streams are
-	// revisions, and lanes may have records under those.
+	// recoveryRevisionGap is the number of catalog revisions that a recovery skips. It exceeds the
+	// number that a lost quorum can have used without any survivor noticing. Revisions must not be
+	// reused, because they serve as stream IDs and lanes may hold records under those IDs.
 	recoveryRevisionGap = 1 << 12
 )
 
-// runPlacement takes the steps of placement while this node leads the catalog's lane.
+// runPlacement commits placement steps until none is left, and then trims the catalog's lane. It
+// does nothing unless this node leads that lane.
 func (n *Node) runPlacement() {
 	catalogShard := n.Catalog.ByID(0).Shards[0]
+	next := func(v *placement.View) (*placement.Step, error) { return placement.Next(v), nil }
 	for catalogShard.ServedLocally() && placement.Next(n.View()) != nil {
-		step, err := n.Execute(n.ctx, false, func(v *placement.View) (*placement.Step, error) { return placement.Next(v), nil })
+		step, err := n.Execute(n.ctx, false, next)
 		if step == nil || err != nil {
-			return // the next news or the next second tries again
+			return // the next wakeup retries
 		}
 	}
 	if v := n.View(); catalogShard.ServedLocally() && len(v.Unreachable) == 0 {
@@ -36,16 +40,20 @@ func (n *Node) runPlacement() {
 		for _, status := range v.Statuses {
 			minRevision = min(minRevision, status.Revision)
 		}
-		if start, _, _ := n.laneLog(replicate.CatalogLane).RangeOffCore(0); minRevision > uint64(start)+2*retainedCatalogEntries {
-			_ = catalogShard.TrimOffCore(n.ctx, record.Offset(minRevision-retainedCatalogEntries), shard.AnyTime) // likewise
+		start, _, _ := n.laneLog(replicate.CatalogLane).RangeOffCore(0)
+		if minRevision > uint64(start)+2*retainedCatalogEntries {
+			newStart := record.Offset(minRevision - retainedCatalogEntries)
+			_ = catalogShard.TrimOffCore(n.ctx, newStart, shard.AnyTime) // the next wakeup retries
 		}
 	}
 }
 
-// A Command is an operator command of placement.View.
+// A Command computes a placement step from a view, usually by calling an operator command such as
+// placement.View.Drain.
 type Command func(*placement.View) (*placement.Step, error)
 
-// Execute carries a command out, or with dryRun only says what it would do. The step is nil when all is as asked.
+// Execute runs a command and blocks until its step is committed to the catalog. With dryRun it only
+// returns the step. The step is nil if the layout is already as requested.
 func (n *Node) Execute(ctx context.Context, dryRun bool, command Command) (*placement.Step, error) {
 	if dryRun {
 		return command(n.View())
@@ -59,30 +67,36 @@ func (n *Node) Execute(ctx context.Context, dryRun bool, command Command) (*plac
 	return step, err
 }
 
-// Recover gives up nodes whose lanes have no majority without them, as placement.View.Recover says. It also returns the
-// view that the step was made from.
+// Recover declares nodes permanently lost and restores the lanes that have no quorum without them;
+// see placement.View.Recover. It works even if the catalog's lane has no quorum. It returns the
+// step and the view from which the step was computed. With dryRun it changes nothing.
 func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placement.Step, *placement.View, error) {
 	n.mu.Lock()
 	start := n.startedAt
 	n.mu.Unlock()
-	if n.Elapsed()-start < unreachableAfter && !sleep(ctx, unreachableAfter) { // those who run are heard first
+	// Just after a start, wait until the running nodes have sent a heartbeat.
+	if n.Elapsed()-start < unreachableAfter && !sleep(ctx, unreachableAfter) {
 		return nil, nil, ctx.Err()
 	}
 	v := n.View()
-	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.Statuses)), n.Self)) // two that recover would fork the catalog
+	// Only the reachable node with the lowest ID recovers. Two recoveries would fork the catalog.
+	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.Statuses)), n.Self))
 	command := func(v *placement.View) (*placement.Step, error) { return v.Recover(lost, coordinator) }
 	step, err := command(v)
 	if err != nil || dryRun {
 		return step, v, err
 	}
 	if coordinator != n.Self {
-		if _, err = n.call(ctx, coordinator, rpcRequest{Recover: new(append([]string{}, lost...))}, nil); err != nil {
+		_, err = n.call(ctx, coordinator, rpcRequest{Recover: new(append([]string{}, lost...))}, nil)
+		if err != nil {
 			err = fmt.Errorf("%w: %w", placement.ErrRejected, err)
 		}
 		return step, v, err
 	}
-	if n.recovering.Swap(true) {
-		return nil, v, fmt.Errorf("%w: a recovery is under way; `felix cluster status` shows it", placement.ErrRejected)
+	alreadyRecovering := n.recovering.Swap(true)
+	if alreadyRecovering {
+		return nil, v, fmt.Errorf("%w: a recovery is already in progress; see `felix cluster status`",
+			placement.ErrRejected)
 	}
 	defer n.recovering.Store(false)
 	if step.Lanes[len(step.Lanes)-1].ID != replicate.CatalogLane {
@@ -90,12 +104,14 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 		return step, v, err
 	}
 
+	// The catalog's lane has no quorum, so the step bypasses Raft.
 	if err := n.syncSurvivorCatalogs(ctx, v); err != nil {
 		return nil, v, err
 	}
 	v = n.View()
 	v.Revision += recoveryRevisionGap
-	if step, err = command(v); err == nil {
+	step, err = command(v)
+	if err == nil {
 		n.Log.Warn("cluster: " + step.Reason)
 		err = n.applyCatalogEntries(record.Append(nil, catalog.EntryOf(step, v.Revision)))
 	}
@@ -105,13 +121,15 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	return step, v, err
 }
 
-// syncSurvivorCatalogs gives all survivors the longest catalog that one of them has.
+// syncSurvivorCatalogs brings all reachable nodes to the newest catalog revision that any of them
+// holds, including uncommitted entries.
 func (n *Node) syncSurvivorCatalogs(ctx context.Context, v *placement.View) error {
 	lane := v.Lane(replicate.CatalogLane)
 	revision := v.Statuses[n.nodeWithNewestCatalog(v)].Revision
 	if best := v.LongestLog(lane, false); best.ID != 0 {
 		var salvaged uint64
-		if _, err := n.call(ctx, replicate.NodeOf(best.ID), rpcRequest{SalvageCatalog: true}, &salvaged); err != nil {
+		_, err := n.call(ctx, replicate.NodeOf(best.ID), rpcRequest{SalvageCatalog: true}, &salvaged)
+		if err != nil {
 			return err
 		}
 		revision = max(revision, salvaged)
@@ -119,7 +137,8 @@ func (n *Node) syncSurvivorCatalogs(ctx context.Context, v *placement.View) erro
 	return n.awaitRevisionOnAll(ctx, revision)
 }
 
-// awaitRevisionOnAll returns when every node that is there has a revision of the catalog.
+// awaitRevisionOnAll waits up to rpcTimeout until every reachable node has applied the given
+// catalog revision.
 func (n *Node) awaitRevisionOnAll(ctx context.Context, revision uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
@@ -132,7 +151,7 @@ func (n *Node) awaitRevisionOnAll(ctx context.Context, revision uint64) error {
 			return nil
 		}
 		if !sleep(ctx, 10*time.Millisecond) {
-			return fmt.Errorf("%w: the catalog of %s does not come up to revision %d; stop that node and name it as lost, too",
+			return fmt.Errorf("%w: the catalog of %s did not reach revision %d; stop that node and also name it as lost",
 				placement.ErrRejected, v.Nodes[lagging].Name, revision)
 		}
 	}

@@ -19,9 +19,11 @@ import (
 // The public API repeats the ID of the catalog lane. This fails to compile if the two differ.
 var _ = [1]struct{}{}[api.CatalogLane-CatalogLane]
 
+// laggingEntries is the replica lag, in log entries, above which a lane is reported as lagging.
 const laggingEntries = 1000
 
-// Report returns the state of the cluster. It asks nobody.
+// Report returns the state of the cluster as this node sees it. It uses only local knowledge and
+// sends no requests.
 func (n *Node) Report() *api.ClusterReport {
 	v := n.View()
 	r := &api.ClusterReport{
@@ -37,20 +39,23 @@ func (n *Node) Report() *api.ClusterReport {
 	n.mu.Unlock()
 	for _, node := range v.CurrentNodes() {
 		r.Nodes = append(r.Nodes, reportNode(v, node))
-		if away := v.Unreachable[node.ID]; away > 0 && node.State != placement.Joining {
+		downFor := v.Unreachable[node.ID]
+		if downFor > 0 && node.State != placement.Joining {
 			verb := "remove"
 			if v.Leader(v.Lane(replicate.CatalogLane)).ID == 0 {
 				verb = "recover --lost"
 			}
-			r.Faults = append(r.Faults, fmt.Sprintf("the node %s at %s has been away for %v; start it, or if it is gone "+
-				"for good `felix cluster %s %[1]s`", node.Name, node.Addr, max(away.Round(time.Second), time.Second), verb))
-		} else if away == 0 && v.Statuses[node.ID].Revision != r.Revision {
+			r.Faults = append(r.Faults, fmt.Sprintf("node %s at %s has been unreachable for %v; start it, or "+
+				"if it is permanently lost, run `felix cluster %s %[1]s`",
+				node.Name, node.Addr, max(downFor.Round(time.Second), time.Second), verb))
+		} else if downFor == 0 && v.Statuses[node.ID].Revision != r.Revision {
 			r.Stable = false
 		}
 	}
 	for _, lane := range v.Lanes {
 		l := ReportLane(v, &lane)
-		r.Lanes, r.Stable = append(r.Lanes, l), r.Stable && l.Health == api.LaneHealthy && l.PreferredLeader == ""
+		r.Lanes = append(r.Lanes, l)
+		r.Stable = r.Stable && l.Health == api.LaneHealthy && l.PreferredLeader == ""
 		if l.Health != api.LaneHealthy && l.Health != api.LaneMoving {
 			r.Faults = append(r.Faults, n.describeLaneProblem(&lane, &l))
 		}
@@ -58,12 +63,17 @@ func (n *Node) Report() *api.ClusterReport {
 	return r
 }
 
+// reportNode returns the state of one node. Its counts cover only data lanes.
 func reportNode(v *placement.View, node placement.Node) api.NodeReport {
 	r := api.NodeReport{Name: node.Name, State: string(node.State), Zone: node.Zone, PeerAddr: node.Addr}
 	if status := v.Statuses[node.ID]; status == nil {
 		r.UnreachableMillis = max(v.Unreachable[node.ID].Milliseconds(), 1)
-	} else if r.Version, r.Note = status.Version, cmp.Or(status.NoReplicaReason, status.NoLeadReason); len(status.ClientAddrs) > 0 {
-		r.ClientAddr = status.ClientAddrs[0]
+	} else {
+		r.Version = status.Version
+		r.Note = cmp.Or(status.NoReplicaReason, status.NoLeadReason)
+		if len(status.ClientAddrs) > 0 {
+			r.ClientAddr = status.ClientAddrs[0]
+		}
 	}
 	for _, lane := range v.DataLanes() {
 		if lane.ReplicaOn(node.ID) != nil {
@@ -76,16 +86,17 @@ func reportNode(v *placement.View, node placement.Node) api.NodeReport {
 	return r
 }
 
-// ReportLane returns the state of a lane.
+// ReportLane returns the health of a lane and the state of each of its replicas.
 func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 	leader := v.Leader(lane)
 	r := api.LaneReport{
 		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.NodeName(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
 		Commit: leader.Applied, Shards: v.ShardCounts[lane.ID], Health: api.LaneHealthy,
 	}
+	preferred := v.Statuses[lane.Leader]
 	if lane.ID == replicate.CatalogLane {
 		r.Name = "catalog"
-	} else if status := v.Statuses[lane.Leader]; v.NodeName(lane.Leader) != r.Leader && status != nil && status.NoLeadReason != reasonSlowDisk {
+	} else if v.NodeName(lane.Leader) != r.Leader && preferred != nil && preferred.NoLeadReason != reasonSlowDisk {
 		r.PreferredLeader = v.NodeName(lane.Leader)
 	}
 	whole, stalled, lagging := 0, false, false
@@ -131,7 +142,8 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 	return r
 }
 
-// describeLaneProblem says what is wrong with a lane. It names no stream: anybody may ask whether a broker is ready.
+// describeLaneProblem returns a description of an unhealthy lane for operators. It names no stream,
+// because the readiness endpoint needs no authentication.
 func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) string {
 	var replicas []string
 	for _, c := range r.Replicas {
@@ -139,17 +151,19 @@ func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) stri
 	}
 	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"), strings.Join(replicas, ", "))
 	if r.Health == api.LaneLeaderless {
-		text += "; if that lasts and no missing broker can be started, `felix cluster recover --dry-run`"
+		text += "; if this persists and the missing brokers cannot be started, run `felix cluster recover --dry-run`"
 	} else if r.Shards > 0 {
-		text += fmt.Sprintf("; `felix cluster lanes %d` names its shards", lane.ID)
+		text += fmt.Sprintf("; `felix cluster lanes %d` lists its shards", lane.ID)
 	}
 	return text
 }
 
-// maxStreamMetrics bounds the streams that the metrics name.
+// maxStreamMetrics limits the number of streams that get their own metric labels. Further streams
+// are omitted.
 const maxStreamMetrics = 100
 
-// Metrics calls emit for each figure, with the name that users see. Those of one name add up.
+// Metrics calls emit for each cluster metric, with its Prometheus name and labels. The caller must
+// sum the values that have the same name and labels.
 func (n *Node) Metrics(emit func(name string, value float64)) {
 	is := func(so bool) float64 { return float64(record.Flags(so)) }
 	emit("felix_cluster_elections_won_total", float64(n.electionsWon.Load()))
@@ -184,14 +198,14 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 		for _, shard := range n.Catalog.ShardsIn(lane.ID) {
 			if s := shard.Stream(); named[s.ID] || len(named) < maxStreamMetrics {
 				named[s.ID] = true
-				emit(fmt.Sprintf("felix_cluster_stream_unhealthy_shards{tenant=%q,namespace=%q,stream=%q,health=%q}", s.Config.Tenant,
-					s.Config.Namespace, s.Config.Name, lane.Health), 1)
+				emit(fmt.Sprintf("felix_cluster_stream_unhealthy_shards{tenant=%q,namespace=%q,stream=%q,health=%q}",
+					s.Config.Tenant, s.Config.Namespace, s.Config.Name, lane.Health), 1)
 			}
 		}
 	}
 }
 
-// clientsSilentAfter is when clients are no longer sent to a node.
+// clientsSilentAfter is how long after a node's last heartbeat clients are still directed to it.
 const clientsSilentAfter = 1200 * time.Millisecond
 
 // An Endpoint is a client-facing address of a node. Clients see each core that has its own port as
@@ -201,7 +215,8 @@ type Endpoint struct {
 	Addr   string // host:port
 }
 
-// Broker returns who serves on a route, as clients know it: each core with a port of its own is a broker to them.
+// Broker returns the client endpoint of the core that serves a route. It returns the zero Endpoint
+// if that node is unresponsive.
 func (n *Node) Broker(r shard.Route) Endpoint {
 	if all := n.endpointsOf(r.Node, true); len(all) > 0 {
 		return all[int(r.Core)%len(all)]
@@ -209,7 +224,7 @@ func (n *Node) Broker(r shard.Route) Endpoint {
 	return Endpoint{}
 }
 
-// Brokers returns those that clients should dial, this node's first.
+// Brokers returns the endpoints that clients should dial, starting with those of the local node.
 func (n *Node) Brokers() (all []Endpoint) {
 	for _, node := range n.Catalog.Layout().NodesIn(placement.Joining, placement.Active) {
 		at := len(all)
@@ -221,6 +236,8 @@ func (n *Node) Brokers() (all []Endpoint) {
 	return all
 }
 
+// endpointsOf returns a node's per-core endpoints, or its shared port if it has none. It returns
+// nil if the node is silent or isolated, or if it is shutting down and includeStopping is false.
 func (n *Node) endpointsOf(id NodeID, stopping bool) (all []Endpoint) {
 	name := n.Catalog.Layout().NodeName(id)
 	n.mu.Lock()

@@ -19,32 +19,38 @@ import (
 )
 
 const (
-	// A node sends a heartbeat every heartbeatInterval. After silentAfter without one, others stop waiting for it where another
-	// node can serve. After unreachableAfter it counts as down (away).
+	// heartbeatInterval is how often a node sends a heartbeat to each peer.
 	heartbeatInterval = 400 * time.Millisecond
-	silentAfter       = 900 * time.Millisecond
-	unreachableAfter  = 2 * time.Second
+	// silentAfter is the time without a heartbeat after which requests stop waiting for a node,
+	// provided that another node can serve them.
+	silentAfter = 900 * time.Millisecond
+	// unreachableAfter is the time without a heartbeat after which a node counts as down.
+	unreachableAfter = 2 * time.Second
 	// countersInterval is how often a status is sent when only its counters have changed.
 	countersInterval = 800 * time.Millisecond
 	// resendInterval is how often an unchanged status is resent, since a full connection may have dropped it.
 	resendInterval = 5 * time.Second
 
+	// maxClockOffset is the largest difference at which two wall clocks count as agreeing.
 	maxClockOffset = 10 * time.Second
-	// slowDiskCooldown is how long a node gets no lane back after its disk was too slow to lead.
+	// slowDiskCooldown is how long a node avoids leadership after its disk was too slow to lead.
 	slowDiskCooldown = 10 * time.Minute
 )
 
-// sentState is what the other nodes were told last.
+// A sentState records the latest heartbeat, so that an unchanged status need not be sent again.
 type sentState struct {
-	status                               *placement.NodeStatus
-	encodedStatus                        []byte
-	heartbeatAt, encodedAt, statusSentAt time.Duration // when
-	mustResend                           atomic.Bool   // somebody has missed it
+	status        *placement.NodeStatus // the status as of the latest reconcile
+	encodedStatus []byte                // the status that was last sent
+	heartbeatAt   time.Duration         // when any heartbeat was last sent
+	encodedAt     time.Duration         // when the status was last encoded and compared
+	statusSentAt  time.Duration         // when a heartbeat last included the status
+	mustResend    atomic.Bool           // a peer has connected and needs the status
 }
 
-// View returns the layout with what is known of its nodes now.
+// View returns the current layout together with the latest known status of each node.
 func (n *Node) View() *placement.View { return n.viewOf(n.Catalog.Layout(), n.Catalog.Revision()+1) }
 
+// viewOf is like View for a given layout. revision is the catalog revision of the next step.
 func (n *Node) viewOf(layout *placement.Layout, revision uint64) *placement.View {
 	v := &placement.View{
 		Layout: layout, Revision: revision, ShardCounts: n.Catalog.Load(),
@@ -65,7 +71,8 @@ func (n *Node) viewOf(layout *placement.Layout, revision uint64) *placement.View
 	return v
 }
 
-// reconcile gives each lane its order, and tells the other nodes where they stand.
+// reconcile passes the desired state of every lane to the lane's event loop, collects the status of
+// the local replicas, and sends a heartbeat if one is due.
 func (n *Node) reconcile() {
 	v := n.View()
 	clock := n.checkClock(v)
@@ -75,7 +82,8 @@ func (n *Node) reconcile() {
 	replicas := maps.Clone(n.replicas)
 	var silent []NodeID
 	for id, p := range n.peers {
-		if p.status == nil || p.status.NoLeadReason == reasonIsolated && id != n.Self || n.Elapsed()-p.lastHeard > silentAfter {
+		if p.status == nil || p.status.NoLeadReason == reasonIsolated && id != n.Self ||
+			n.Elapsed()-p.lastHeard > silentAfter {
 			silent = append(silent, id)
 		}
 	}
@@ -95,10 +103,13 @@ func (n *Node) reconcile() {
 			if lane := n.Catalog.Lane(&v.Lanes[i]); lane.Host() == h {
 				o := n.laneOrder(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.NoLeadReason != "", silent)
 				o.MustNotServe = clock.wrong
-				placed, lanes, orders = append(placed, &v.Lanes[i]), append(lanes, lane), append(orders, o)
+				placed = append(placed, &v.Lanes[i])
+				lanes = append(lanes, lane)
+				orders = append(orders, o)
 			}
 		}
-		all, _ := h.ReconcileOffCore(lanes, orders, clock.suspect) // the loops outlive the node
+		// cannot fail: the loops outlive the node
+		all, _ := h.ReconcileOffCore(lanes, orders, clock.suspect)
 		for i, status := range all {
 			if c := replicas[placed[i].ID]; c.id != 0 {
 				local.Replicas[placed[i].ID] = n.replicaStatus(placed[i], c, status)
@@ -108,15 +119,18 @@ func (n *Node) reconcile() {
 	n.sendHeartbeat(v, local)
 }
 
-// A clockState is what a node makes of its clock.
+// A clockState is the result of comparing the local wall clock with the clocks of the other nodes.
 type clockState struct {
-	trusted bool // a majority agrees
-	suspect bool // none does, and somebody disagrees
-	wrong   bool // somebody disagrees who is trusted
+	trusted bool // a majority of the nodes agree with the local clock
+	suspect bool // not trusted, and a peer disagrees or the node has just started; expiry is suspended
+	wrong   bool // not trusted, and a trusted peer disagrees; the node must not serve
 }
 
+// checkClock compares the local wall clock with the peers' clocks. It raises a fault if some disagree
+// and no majority agrees.
 func (n *Node) checkClock(v *placement.View) (clock clockState) {
-	nodes, agree, disagree := v.NodesIn(placement.Active, placement.Draining, placement.Leaving), 0, 0
+	nodes := v.NodesIn(placement.Active, placement.Draining, placement.Leaving)
+	agree, disagree := 0, 0
 	var fault error
 	n.mu.Lock()
 	for _, node := range nodes {
@@ -126,21 +140,24 @@ func (n *Node) checkClock(v *placement.View) (clock clockState) {
 		case n.isReachable(p):
 			disagree++
 			clock.wrong = clock.wrong || p.status.ClockTrusted
-			fault = fmt.Errorf("it is %v from that of %s, so nothing expires here, and other nodes lead where they can; set "+
-				"the wrong one (`chronyc makestep`) and restart its broker", (-p.clockOffset).Round(time.Second), node.Name)
+			fault = fmt.Errorf("differs by %v from the clock of %s, so expiry is suspended here and other "+
+				"nodes lead where they can; correct the wrong clock (`chronyc makestep`) and restart its broker",
+				(-p.clockOffset).Round(time.Second), node.Name)
 		}
 	}
 	justStarted := n.Elapsed()-n.startedAt < unreachableAfter
 	n.mu.Unlock()
-	if clock.trusted = 2*agree > len(nodes); clock.trusted {
-		clock.wrong, fault = false, nil
+	clock.trusted = 2*agree > len(nodes)
+	if clock.trusted {
+		clock.wrong = false
+		fault = nil
 	}
 	clock.suspect = !clock.trusted && (disagree > 0 || justStarted)
 	n.SetFault(health.ClockSkew, "the clock", fault)
 	return clock
 }
 
-// ownStatus returns what this node says about itself, without its copies.
+// ownStatus returns the status that this node reports about itself. The caller adds the replicas.
 func (n *Node) ownStatus(v *placement.View, clock clockState) *placement.NodeStatus {
 	s := &placement.NodeStatus{
 		Revision: v.Revision - 1, Version: n.Version, Addr: n.Addr, Zone: n.Zone, ClockTrusted: clock.trusted,
@@ -152,7 +169,7 @@ func (n *Node) ownStatus(v *placement.View, clock clockState) *placement.NodeSta
 	case n.stopping.Load():
 		s.NoLeadReason = ReasonStopping
 	case s.ClientAddrs == nil:
-		s.NoLeadReason = "it starts"
+		s.NoLeadReason = "it is starting"
 	case len(v.CurrentNodes()) >= placement.ReplicationFactor && n.isIsolatedLocked():
 		s.NoLeadReason = reasonIsolated
 	case clock.wrong:
@@ -173,7 +190,8 @@ func (n *Node) ownStatus(v *placement.View, clock clockState) *placement.NodeSta
 	return s
 }
 
-// isIsolatedLocked says that no other node is heard. The mutex is held.
+// isIsolatedLocked reports whether no other node has sent a heartbeat within clientsSilentAfter.
+// The caller holds n.mu.
 func (n *Node) isIsolatedLocked() bool {
 	for id, p := range n.peers {
 		if id != n.Self && n.Elapsed()-p.lastHeard <= clientsSilentAfter {
@@ -183,15 +201,19 @@ func (n *Node) isIsolatedLocked() bool {
 	return true
 }
 
-// Reasons of placement.NodeStatus.NoLeadReason that others act on.
+// Values of placement.NodeStatus.NoLeadReason that other nodes act on. The texts are part of the peer
+// protocol.
 const (
-	ReasonStopping = "it stops"
-	reasonIsolated = "it hears no other node"
-	reasonSlowDisk = "its disk was slower than the majority's"
+	ReasonStopping = "it is shutting down"
+	reasonIsolated = "it receives no heartbeats"
+	reasonSlowDisk = "its disk was slower than the quorum's"
 )
 
-// laneOrder returns what a lane's host has to know.
-func (n *Node) laneOrder(v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID) (o shard.LaneDirective) {
+// laneOrder returns the directive for a lane's event loop: the route to the leader and, if this node
+// has a replica, the desired Raft state. silent lists the nodes whose heartbeats are overdue.
+func (n *Node) laneOrder(
+	v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID,
+) (o shard.LaneDirective) {
 	if leader := v.Leader(lane); replicate.NodeOf(leader.ID) != n.Self {
 		o.Route = shard.Route{Node: replicate.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
 	}
@@ -199,8 +221,11 @@ func (n *Node) laneOrder(v *placement.View, lane *placement.Lane, c localReplica
 	if c.id == 0 {
 		return o
 	}
-	o.Members, o.Unrecoverable, o.Generation = lane.Members(), c.unrecoverable, c.generation
-	local, votersWithSpace := v.Replica(lane, c.id), 0
+	o.Members = lane.Members()
+	o.Unrecoverable = c.unrecoverable
+	o.Generation = c.generation
+	local := v.Replica(lane, c.id)
+	votersWithSpace := 0
 	for _, id := range local.Members.All() {
 		other := v.Replica(lane, id)
 		if other.InSync && !slices.Contains(silent, replicate.NodeOf(id)) {
@@ -220,42 +245,24 @@ func (n *Node) laneOrder(v *placement.View, lane *placement.Lane, c localReplica
 	return o
 }
 
-// transferees returns the targets of a leadership transfer: the copy that placement prefers, and the others too if
-// this node must step down.
-func (n *Node) transferees(v *placement.View, lane *placement.Lane, mustStepDown bool) (targets []uint64) {
-	local := cmp.Or(v.Statuses[n.Self], new(placement.NodeStatus))
-	own := local.Replicas[lane.ID]
-	voters := own.Members.Voters
-	var lastResort []uint64 // better than none
-	for i := range voters {
-		id := voters[(lane.ID+uint64(i))%uint64(len(voters))]
-		node, c := replicate.NodeOf(id), v.Replica(lane, id)
-		switch status := v.Statuses[node]; {
-		case node == n.Self || !c.InSync || status.NoLeadReason == ReasonStopping || local.ClockTrusted && !status.ClockTrusted:
-		case status.NoLeadReason != "" || c.DiskFull:
-			if mustStepDown && (n.stopping.Load() || !own.Serving && (!own.InSync || !local.ClockTrusted && status.ClockTrusted)) {
-				lastResort = append(lastResort, id)
-			}
-		case node == lane.Leader && lane.ID != replicate.CatalogLane:
-			targets = slices.Insert(targets, 0, id)
-		case mustStepDown:
-			targets = append(targets, id)
-		}
-	}
-	return append(targets, lastResort...)
-}
-
-// replicaStatus returns what the other nodes are told of a copy.
-func (n *Node) replicaStatus(lane *placement.Lane, c localReplica, status replicate.ReplicaStatus) placement.ReplicaStatus {
+// replicaStatus combines a replica's Raft status with its open and repair state, for the heartbeat.
+func (n *Node) replicaStatus(
+	lane *placement.Lane, c localReplica, status replicate.ReplicaStatus,
+) placement.ReplicaStatus {
 	s := placement.ReplicaStatus{ReplicaStatus: status, Failure: c.failure}
 	if status.ID != c.id || c.failure != "" {
 		s.ReplicaStatus = replicate.ReplicaStatus{}
-		s.ID, s.Last, s.Opening = c.id, c.last, c.failure == "" && c.retryAt == 0
+		s.ID = c.id
+		s.Last = c.last
+		s.Opening = c.failure == "" && c.retryAt == 0
 		return s
 	}
-	if s.DiskFull = n.Catalog.Lane(lane).Log().DiskFullOffCore(); !s.InSync {
-		s.MissingRecords, s.Stalled = c.missingRecords, c.missingRecords > 0 && n.Elapsed()-c.lastProgressAt > stalledAfter
+	s.DiskFull = n.Catalog.Lane(lane).Log().DiskFullOffCore()
+	if !s.InSync {
+		s.MissingRecords = c.missingRecords
+		s.Stalled = c.missingRecords > 0 && n.Elapsed()-c.lastProgressAt > stalledAfter
 	}
+	// The catalog shows that the lane's log has had a newer configuration, so this disk is outdated.
 	if s.Members.IsSoleVoter(s.ID) && s.Applied == s.Last.Index && s.Members.Revision < lane.AppliedRevision {
 		s.Err = errStaleSoleVoter
 	}
@@ -270,7 +277,8 @@ func (n *Node) replicaStatus(lane *placement.Lane, c localReplica, status replic
 	return s
 }
 
-// sendHeartbeat sends a beat when one is due, or the status has news.
+// sendHeartbeat records the local status and sends a heartbeat to all peers, if one is due or the
+// status has changed significantly. The heartbeat omits a status that the peers already have.
 func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 	t, now := &n.sent, n.Elapsed()
 	addrs := map[NodeID]string{}
@@ -296,18 +304,17 @@ func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 		return
 	}
 	var text []byte
-	if t.heartbeatAt = now; urgent || now-t.encodedAt >= countersInterval {
-		if text, t.encodedAt = mustEncodeJSON(local), now; !urgent && bytes.Equal(text, t.encodedStatus) && now-t.statusSentAt < resendInterval {
-			text = nil
-		} else {
-			t.encodedStatus, t.statusSentAt = text, now
+	t.heartbeatAt = now
+	if urgent || now-t.encodedAt >= countersInterval {
+		encoded := mustEncodeJSON(local)
+		t.encodedAt = now
+		if urgent || !bytes.Equal(encoded, t.encodedStatus) || now-t.statusSentAt >= resendInterval {
+			text = encoded
+			t.encodedStatus = encoded
+			t.statusSentAt = now
 		}
 	}
-	frame := record.AppendBytes(record.AppendNumbers(nil, frameHeartbeat, uint64(n.Now().UnixMicro())), text)
-	frame = record.AppendBytes(frame, *cmp.Or(n.gossip.Load(), new([]byte)))
-	if len(addrs) > 0 {
-		frame = append(frame, mustEncodeJSON(addrs)...)
-	}
+	frame := encodeHeartbeat(n.Now(), text, *cmp.Or(n.gossip.Load(), new([]byte)), addrs)
 	for _, id := range to {
 		if id != n.Self && !isRemoved(v.Node(id)) {
 			n.Network.Send(id, replicate.ChannelConsensus, frame)
@@ -316,40 +323,60 @@ func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 	n.Network.Flush()
 }
 
-// needsAttention says whether anybody has to act on the difference between two statuses.
-func needsAttention(a, b *placement.NodeStatus) bool {
-	return a == nil || a.Revision != b.Revision || a.NoLeadReason != b.NoLeadReason || a.NoReplicaReason != b.NoReplicaReason || a.ClockTrusted != b.ClockTrusted ||
-		!maps.EqualFunc(a.Replicas, b.Replicas, func(a, b placement.ReplicaStatus) bool {
-			return a.ID == b.ID && a.Term == b.Term && a.Serving == b.Serving && a.InSync == b.InSync && a.DiskFull == b.DiskFull &&
-				a.Failure == b.Failure && a.Stalled == b.Stalled && a.Generation == b.Generation && a.Err == b.Err && a.Initialized == b.Initialized &&
-				a.Opening == b.Opening && a.Uncertain == b.Uncertain && a.Members.Equal(b.Members)
-		})
+// encodeHeartbeat returns a heartbeat frame. status is a JSON-encoded placement.NodeStatus, or empty if
+// it is unchanged. addrs holds the peer addresses that differ from those in the catalog.
+func encodeHeartbeat(now time.Time, status, gossip []byte, addrs map[NodeID]string) []byte {
+	frame := record.AppendNumbers(nil, frameHeartbeat, uint64(now.UnixMicro()))
+	frame = record.AppendBytes(frame, status)
+	frame = record.AppendBytes(frame, gossip)
+	if len(addrs) > 0 {
+		frame = append(frame, mustEncodeJSON(addrs)...)
+	}
+	return frame
 }
 
-// logStatusChanges says which lanes this node has begun to lead, and why it should not.
+// needsAttention reports whether the change from status a, which may be nil, to status b can require
+// action by any node. Changes to counters such as log indexes do not.
+func needsAttention(a, b *placement.NodeStatus) bool {
+	sameReplica := func(a, b placement.ReplicaStatus) bool {
+		return a.ID == b.ID && a.Term == b.Term && a.Serving == b.Serving && a.InSync == b.InSync &&
+			a.DiskFull == b.DiskFull && a.Failure == b.Failure && a.Stalled == b.Stalled &&
+			a.Generation == b.Generation && a.Err == b.Err && a.Initialized == b.Initialized &&
+			a.Opening == b.Opening && a.Uncertain == b.Uncertain && a.Members.Equal(b.Members)
+	}
+	return a == nil || a.Revision != b.Revision || a.NoLeadReason != b.NoLeadReason ||
+		a.NoReplicaReason != b.NoReplicaReason || a.ClockTrusted != b.ClockTrusted ||
+		!maps.EqualFunc(a.Replicas, b.Replicas, sameReplica)
+}
+
+// logStatusChanges logs and counts each lane that this node has started to lead. It also logs the
+// end of a replica's uncertainty and the detection of a slow disk.
 func (n *Node) logStatusChanges(v *placement.View, before, now *placement.NodeStatus) {
 	before = cmp.Or(before, new(placement.NodeStatus))
 	for _, lane := range v.Lanes {
-		if was, c := before.Replicas[lane.ID], now.Replicas[lane.ID]; c.Serving && (!was.Serving || was.Term != c.Term) {
+		prev, c := before.Replicas[lane.ID], now.Replicas[lane.ID]
+		if c.Serving && (!prev.Serving || prev.Term != c.Term) {
 			n.electionsWon.Add(1)
 			n.Log.Info("cluster: this node leads "+lane.Name(), "term", c.Term)
 		}
-		if c := now.Replicas[lane.ID]; before.Replicas[lane.ID].Uncertain && !c.Uncertain && c.Initialized {
+		if prev.Uncertain && !c.Uncertain && c.Initialized {
 			n.Log.Info("cluster: this replica is no longer uncertain and takes part in elections again",
 				"lane", lane.ID)
 		}
 	}
 	if now.NoLeadReason == reasonSlowDisk && before.NoLeadReason != reasonSlowDisk {
-		n.Log.Warn("cluster: this node hands its lanes over, since "+reasonSlowDisk, "for", slowDiskCooldown)
+		n.Log.Warn("cluster: this node transfers leadership of its lanes, because "+reasonSlowDisk, "for", slowDiskCooldown)
 	}
 }
 
+// wakeAll wakes every worker goroutine.
 func (n *Node) wakeAll() {
 	for _, a := range []wakeup{n.wakeReconcile, n.wakeReplicas, n.wakeRepair, n.wakeCatalog, n.wakePlacement} {
 		a.notify()
 	}
 }
 
+// onHeartbeat records a peer's heartbeat. f is positioned after the frame kind.
 func (n *Node) onHeartbeat(from NodeID, f *record.Fields) error {
 	sent, text, gossip := time.UnixMicro(int64(f.Number())), f.Bytes(), f.Bytes()
 	var status *placement.NodeStatus
@@ -366,11 +393,15 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Fields) error {
 	if status == nil && p.status == nil {
 		return errNoStatus
 	}
-	p.status, p.gossip, p.lastHeard = cmp.Or(status, p.status), gossip, n.Elapsed()
-	if p.stopped = p.status.NoLeadReason == ReasonStopping; len(p.status.ClientAddrs) > 0 {
+	p.status = cmp.Or(status, p.status)
+	p.gossip = gossip
+	p.lastHeard = n.Elapsed()
+	p.stopped = p.status.NoLeadReason == ReasonStopping
+	if len(p.status.ClientAddrs) > 0 {
 		p.clientAddr = p.status.ClientAddrs[0]
 	}
-	p.clockOffset, p.hasClockOffset = sent.Sub(n.Now()), true
+	p.clockOffset = sent.Sub(n.Now())
+	p.hasClockOffset = true
 	for id, addr := range addrs {
 		if other := n.peerLocked(id); !n.isReachable(other) {
 			other.addr = addr
@@ -379,8 +410,10 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Fields) error {
 	return nil
 }
 
-var errNoStatus = errors.New("its status was missed, and comes with the next connection")
+// errNoStatus closes a connection, which makes the peer reconnect and send its full status.
+var errNoStatus = errors.New("heartbeat refers to a status that was not received; the peer will reconnect")
 
+// decodeOptionalJSON decodes text into v, and leaves v unchanged if text is empty.
 func decodeOptionalJSON(text []byte, v any) error {
 	if len(text) == 0 {
 		return nil
@@ -388,7 +421,9 @@ func decodeOptionalJSON(text []byte, v any) error {
 	return json.Unmarshal(text, v)
 }
 
-// ExchangeGossip attaches the caller's note to this node's heartbeats and returns the notes of the other nodes.
+// ExchangeGossip attaches an opaque payload to this node's heartbeats from now on, and returns the
+// latest payload of each reachable peer. Brokers use it to share quota usage. Neither gossip nor
+// the results may be modified.
 func (n *Node) ExchangeGossip(gossip []byte) (others [][]byte) {
 	n.gossip.Store(&gossip)
 	n.mu.Lock()

@@ -40,9 +40,9 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
 	n.SetFault(health.DiskCorrupt, "the log tail of "+lane.Name(), err)
 }
 
-// mustSkipOffsets reports whether a replica that is the only voter by its own log has lost synced
-// groups with offsets of shards. The catalog must name no other voter either, because the lost tail
-// may have added one.
+// mustSkipOffsets reports whether a replica that is the only voter according to its own log has
+// lost synced commit groups, which may have assigned offsets. The catalog must list no other voter
+// either, because the lost tail may have added a voter.
 func mustSkipOffsets(lane *placement.Lane, recovered *wal.Recovered) bool {
 	lostSynced := recovered.DiscardedTail != nil && recovered.DiscardedTail.SyncedGroups > 0
 	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().IsSoleVoter(recovered.ReplicaID)
@@ -120,8 +120,9 @@ func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) 
 	return log, recovered, err
 }
 
-// retiredReplicas returns consensus.Wish.Retired for the given members of a lane. These are the replicas
-// that are marked as lost, and the replicas that the catalog has dropped or replaced.
+// retiredReplicas computes replicate.DesiredState.Retired for the given members of a lane. It
+// includes the replicas that are marked as lost, and the replicas that the catalog has dropped or
+// replaced.
 func retiredReplicas(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
 	ends := map[uint64]wal.EntryID{}
 	for _, id := range members {
@@ -151,8 +152,8 @@ func hasDivergedMarker(names []string) bool {
 	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, divergedMarkerPrefix) })
 }
 
-// withDivergedAdvice adds the remedy to an error that wraps consensus.ErrDiverged. It returns
-// other errors unchanged.
+// withDivergedAdvice adds the remedy to an error that wraps replicate.ErrDiverged. It returns other
+// errors unchanged.
 func (n *Node) withDivergedAdvice(lane *placement.Lane, err error) error {
 	if !errors.Is(err, replicate.ErrDiverged) {
 		return err
