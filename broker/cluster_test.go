@@ -335,7 +335,7 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 func TestJoinsThatAreRefused(t *testing.T) {
 	f := newTestCluster(t, "a")
 	token := f.invite()
-	f.wantError(f.runCommand((*placement.View).Remove, "a"), "a holds the last copy", "let one join")
+	f.wantError(f.runCommand((*placement.View).Remove, "a"), "a holds the last replica", "add a node first")
 	m := &f.brokers["a"].member
 	m.mu.Lock()
 	for _, v := range m.invitations {
@@ -348,7 +348,7 @@ func TestJoinsThatAreRefused(t *testing.T) {
 	f.awaitStable()
 	f.wantError(f.join("x", token), "used already, by b", "felix cluster invite")
 	f.wantError(f.join("x", f.writeTempFile("fxj_e30")), "holds no token")
-	f.wantError(f.runCommand((*placement.View).Drain, "b"), "b is one of the last 2", "let another one join")
+	f.wantError(f.runCommand((*placement.View).Drain, "b"), "b is one of the last 2", "add or undrain another node")
 	f.wantError(f.runCommand((*placement.View).Drain, "z"), `"z"`, "there are a, b")
 	f.wantError(f.brokers["b"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
@@ -360,7 +360,7 @@ func TestJoinsThatAreRefused(t *testing.T) {
 	f.config("twin").Cluster.Name = "b"
 	f.wantError(f.join("twin", f.invite()), "the node b runs at", "--node-name")
 	f.config("late").Now = func() time.Time { return time.Now().AddDate(11, 0, 0) }
-	f.wantError(f.join("late", f.invite()), "its certificate is good from", "set the wrong clock")
+	f.wantError(f.join("late", f.invite()), "certificate is valid from", "correct the wrong clock")
 	f.must(f.start("used"))
 	roundTrip(t, f.brokers["used"], "own", "record")
 	f.stop("used")
@@ -369,14 +369,14 @@ func TestJoinsThatAreRefused(t *testing.T) {
 	other := newTestCluster(t)
 	other.config("a").Cluster.Advertise = f.brokers["a"].member.addr
 	other.addNodes("a")
-	f.wantError(f.join("x", other.invite()), "not of the cluster that the token is of")
+	f.wantError(f.join("x", other.invite()), "does not belong to the cluster that issued the token")
 	other.stop("a")
 	f.configs["foreign"] = other.config("a")
 	f.wantError(f.join("foreign", f.invite()), "is the data of the node a in the cluster", "empty data directory")
 
 	_, err := client.Dial(f.ctx, f.brokers["b"].member.addr, client.WithTransport(client.TCP))
 	f.wantError(err, f.brokers["b"].member.addr)
-	f.awaitLog("it is for brokers only")
+	f.awaitLog("this port is only for brokers")
 	f.awaitStable() // with a and b, and nobody else
 }
 
@@ -511,7 +511,7 @@ func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 			f.config(name).Cluster.Rejoin = len(names) == 3
 		}
 		f.restart(names...)
-		f.awaitLog("has lost what it had answered for")
+		f.awaitLog("replica lost acknowledged log entries")
 		f.recover("b")
 		f.publishRange(f.dial("a"), 30, 31)
 		f.wantRecords(f.dial("a"), 31)
@@ -580,7 +580,7 @@ func TestClocksApart(t *testing.T) {
 	f.stop("c")
 	f.config("c").Now = func() time.Time { return time.Now().Add(time.Hour) }
 	f.must(f.start("c"))
-	f.awaitLog("the clock: it is 1h0m0s from that of")
+	f.awaitLog("the clock: differs by 1h0m0s from the clock of")
 	f.publishRange(f.dial("c"), 0, 5)
 	if c := f.brokers["c"].ClusterReport().Nodes[2]; c.LeaderCount > 0 {
 		t.Errorf("%+v", c)
@@ -588,7 +588,7 @@ func TestClocksApart(t *testing.T) {
 	f.stop("c")
 	f.config("c").Now = func() time.Time { return time.Now().AddDate(-11, 0, 0) }
 	f.must(f.start("c"))
-	f.awaitLog("its certificate is good from")
+	f.awaitLog("certificate is valid from")
 }
 
 func TestAccessInACluster(t *testing.T) {

@@ -44,7 +44,7 @@ func TestClusterCommands(t *testing.T) {
 	says(0, "cluster undrain b", "active again")
 	says(0, "cluster move 0 a", "")
 	says(0, "cluster move 0 b --dry-run", "orders", "nothing was changed")
-	says(0, "cluster move 0 b", "b is to lead")
+	says(0, "cluster move 0 b", "b becomes the preferred leader")
 	says(0, "cluster resume", "goes on")
 	says(0, "cluster remove c --dry-run", "one voter")
 	says(0, rest, "3 of 3 brokers up")

@@ -18,7 +18,7 @@
 //	followCatalog   catalog.go    applies catalog entries, local or fetched         disk, peers
 //	runPlacement    placement.go  commits placement steps, on the catalog's leader  quorum
 //
-// A publish never waits for a worker, except for reconcile after a change of leader. Only runPlacement
+// A publish never waits for a worker, except for reconcile after a change of leader, and never
 // needs a quorum of the catalog's lane.
 //
 // # Formats
