@@ -21,23 +21,23 @@ import (
 
 const simShards = 3
 
-type books struct {
+type history struct {
 	w       *world
-	over    atomic.Bool
+	done    atomic.Bool
 	slow    atomic.Bool // while nothing happens but time
 	clients sync.WaitGroup
 
-	mu       sync.Mutex
-	records  map[place]string // acknowledged, or seen by a subscriber
-	refused  map[string]bool  // of which somebody was told that nothing was appended
-	trimmed  record.Offset    // of the stream "short": no more was asked to go
-	sum      int64            // of the counter, as acknowledged
-	version  record.Offset    // of the value, as seen
-	finished map[record.Offset]bool
-	answers  int
+	mu        sync.Mutex
+	records   map[position]string // acknowledged, or seen by a subscriber
+	rejected  map[string]bool     // of which somebody was told that nothing was appended
+	trimmed   record.Offset       // of the stream "short": no more was asked to go
+	sum       int64               // of the counter, as acknowledged
+	version   record.Offset       // of the value, as seen
+	finished  map[record.Offset]bool
+	responses int
 }
 
-type place struct {
+type position struct {
 	stream string
 	shard  int
 	offset record.Offset
@@ -51,17 +51,17 @@ func (p *process) shard(stream string, index int) *shard.Shard {
 	return names.Resolve([]byte("t"), []byte("n"), []byte(stream)).Shards[index]
 }
 
-// run has a client do something again and again, each time through any node, until it says that it may end.
-func (b *books) run(do func(p *process, rng *rand.Rand) (mayEnd bool)) {
+// runClient has a client do something again and again, each time through any node, until it says that it may end.
+func (b *history) runClient(do func(p *process, rng *rand.Rand) (mayEnd bool)) {
 	rng := rand.New(rand.NewPCG(b.w.seed, b.w.rng.Uint64()))
 	b.clients.Go(func() {
-		for mayEnd := false; !(mayEnd && b.over.Load()) && !b.w.t.Failed(); {
+		for mayEnd := false; !(mayEnd && b.done.Load()) && !b.w.t.Failed(); {
 			pause := []time.Duration{time.Millisecond, 20 * time.Millisecond, 3 * time.Second}[rng.IntN(3)]
 			if b.slow.Load() {
 				pause = 10 * time.Second
 			}
 			sleep(time.Duration(rng.Int64N(int64(pause))))
-			if p := b.w.any(rng); p != nil {
+			if p := b.w.randomProcess(rng); p != nil {
 				select {
 				case b.w.publishing <- struct{}{}:
 				default:
@@ -72,27 +72,27 @@ func (b *books) run(do func(p *process, rng *rand.Rand) (mayEnd bool)) {
 	})
 }
 
-// told notes a record.
-func (b *books) told(at place, payload string) {
+// expectRecord notes a record.
+func (b *history) expectRecord(at position, payload string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if before, ok := b.records[at]; ok && before != payload {
 		b.w.t.Errorf("%v was %.20q and is %.20q", at, before, payload)
 	}
 	b.records[at] = payload
-	b.answers++
+	b.responses++
 }
 
 // publish sends batches behind each other and returns their outcomes; Pending where the process has ended.
 func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []shard.Outcome {
-	outcomes, answers := make([]shard.Outcome, len(batches)), make([]<-chan shard.Outcome, len(batches))
+	outcomes, responses := make([]shard.Outcome, len(batches)), make([]<-chan shard.Outcome, len(batches))
 	for i, a := range batches {
-		answers[i], _ = s.AppendOffCore(a)
-		sleep(p.w.chance(string(a.Records), 500*time.Microsecond))
+		responses[i], _ = s.AppendOffCore(a)
+		sleep(p.w.jitter(string(a.Records), 500*time.Microsecond))
 	}
 	for i := range batches {
 		select {
-		case o := <-answers[i]:
+		case o := <-responses[i]:
 			if p.ctx.Err() == nil {
 				outcomes[i] = o
 			}
@@ -102,24 +102,24 @@ func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []shard.Outc
 	return outcomes
 }
 
-func one(payload string) *shard.Append {
+func singleRecord(payload string) *shard.Append {
 	return &shard.Append{Records: record.Append(nil, []byte(payload)), Count: 1}
 }
 
 // producer publishes numbered batches, each until it is acknowledged.
-func (b *books) producer(shardID int) {
+func (b *history) producer(shardID int) {
 	next := uint64(0)
 	payload := func(sequence uint64) string { return fmt.Sprintf("numbered %d %d", shardID, sequence) }
-	b.run(func(p *process, rng *rand.Rand) bool {
+	b.runClient(func(p *process, rng *rand.Rand) bool {
 		batches := make([]*shard.Append, 1+rng.IntN(4))
 		for i := range batches {
-			a := one(payload(next + uint64(i)))
+			a := singleRecord(payload(next + uint64(i)))
 			a.Idempotent, a.ProducerID, a.Sequence, batches[i] = true, 7, next+uint64(i), a
 		}
 		for i, o := range p.publish(p.shard("long", shardID), batches...) {
 			switch o {
 			case shard.Appended, shard.Duplicate:
-				b.told(place{"long", shardID, batches[i].Base}, payload(next))
+				b.expectRecord(position{"long", shardID, batches[i].Base}, payload(next))
 				next++
 			case shard.SequenceGap, shard.UnknownProducer, shard.SequenceExpired, shard.SequenceReused:
 				if i == 0 { // else an earlier try of the one before may have been what was acknowledged
@@ -135,13 +135,13 @@ func (b *books) producer(shardID int) {
 }
 
 // publisher publishes each record once, several at a time, and trims the stream "short" behind itself.
-func (b *books) publisher(stream string, shardID int) {
+func (b *history) publisher(stream string, shardID int) {
 	count := 0
-	b.run(func(p *process, rng *rand.Rand) bool {
+	b.runClient(func(p *process, rng *rand.Rand) bool {
 		batches := make([]*shard.Append, 1+rng.IntN(3))
 		for i := range batches {
 			count++
-			batches[i] = one(fmt.Sprint(stream, " ", count, strings.Repeat(".", rng.IntN(1<<rng.IntN(15)))))
+			batches[i] = singleRecord(fmt.Sprint(stream, " ", count, strings.Repeat(".", rng.IntN(1<<rng.IntN(15)))))
 		}
 		end := record.Offset(0)
 		for i, o := range p.publish(p.shard(stream, shardID), batches...) {
@@ -151,14 +151,14 @@ func (b *books) publisher(stream string, shardID int) {
 					b.w.t.Errorf("%.20q has overtaken the record before it", payload)
 				}
 				end = batches[i].Base + 1
-				b.told(place{stream, shardID, end - 1}, payload)
+				b.expectRecord(position{stream, shardID, end - 1}, payload)
 			case shard.Pending, shard.LeaderLost, shard.OutcomeUnknown:
 			default:
-				b.note(func() { b.refused[payload] = true })
+				b.locked(func() { b.rejected[payload] = true })
 			}
 		}
 		if stream == "short" && end > 8 && rng.IntN(4) == 0 {
-			b.note(func() { b.trimmed = end - 8 })
+			b.locked(func() { b.trimmed = end - 8 })
 			ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
 			defer cancel()
 			p.shard(stream, shardID).TrimOffCore(ctx, end-8, shard.AnyTime)
@@ -167,15 +167,15 @@ func (b *books) publisher(stream string, shardID int) {
 	})
 }
 
-func (b *books) note(f func()) {
+func (b *history) locked(f func()) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	f()
 }
 
 // subscriber follows a shard at whoever takes itself for its leader.
-func (b *books) subscriber(shard int) {
-	b.run(func(p *process, rng *rand.Rand) bool {
+func (b *history) subscriber(shard int) {
+	b.runClient(func(p *process, rng *rand.Rand) bool {
 		s, sub, here := p.shard("long", shard), &fanout.Subscription{Policy: fanout.CatchUp}, make(chan bool, 1)
 		loop := p.group.Loop(s.Owner())
 		if loop.PostOffCore(core.Func(func(l *core.Loop) {
@@ -191,9 +191,9 @@ func (b *books) subscriber(shard int) {
 		defer cancel()
 		for ended := false; !ended && sub.Wait(ctx) == nil && p.ctx.Err() == nil; _, ended = sub.End() {
 			for _, f := range sub.Take(nil, 1<<20) {
-				at := place{"long", shard, f.Base}
+				at := position{"long", shard, f.Base}
 				for payload := range record.All(f.Records()) {
-					b.told(at, string(payload))
+					b.expectRecord(at, string(payload))
 					at.offset++
 				}
 				f.Release()
@@ -204,35 +204,35 @@ func (b *books) subscriber(shard int) {
 	})
 }
 
-func (p *process) ask(r *shard.CacheRequest) bool {
+func (p *process) doCache(r *shard.CacheRequest) bool {
 	r.Key = []byte("key")
 	return p.shard("cache", 0).DoCacheOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
 }
 
 // counter adds one at a time, each until it is acknowledged.
-func (b *books) counter() {
+func (b *history) counter() {
 	sum := int64(0)
-	b.run(func(p *process, _ *rand.Rand) bool {
+	b.runClient(func(p *process, _ *rand.Rand) bool {
 		r := &shard.CacheRequest{
 			Op: shard.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
 		}
-		if !p.ask(r) {
+		if !p.doCache(r) {
 			return false
 		}
 		if sum++; r.Counter != sum {
 			b.w.t.Errorf("the counter is %d after %d additions", r.Counter, sum)
 		}
-		b.note(func() { b.sum = sum })
+		b.locked(func() { b.sum = sum })
 		return true
 	})
 }
 
 // reader reads and puts. Nothing is older than what anybody was told before it asked.
-func (b *books) reader() {
-	b.run(func(p *process, rng *rand.Rand) bool {
+func (b *history) reader() {
+	b.runClient(func(p *process, rng *rand.Rand) bool {
 		var sum int64
 		var version record.Offset
-		b.note(func() { sum, version = b.sum, b.version })
+		b.locked(func() { sum, version = b.sum, b.version })
 		r := &shard.CacheRequest{
 			Op: []shard.CacheOp{shard.GetCounter, shard.GetValue, shard.PutValue}[rng.IntN(3)],
 		}
@@ -240,21 +240,21 @@ func (b *books) reader() {
 			r.Value, r.TTL = []byte("value"), 24*time.Hour
 		}
 		switch {
-		case !p.ask(r):
+		case !p.doCache(r):
 			return false
 		case r.Op == shard.GetCounter && r.Counter < sum:
 			b.w.t.Errorf("the counter has gone back from %d to %d", sum, r.Counter)
 		case r.Op != shard.GetCounter && r.CurrentVersion < version:
 			b.w.t.Errorf("the version has gone back from %d to %d", version, r.CurrentVersion)
 		case r.Op != shard.GetCounter:
-			b.note(func() { b.version = max(b.version, r.CurrentVersion) })
+			b.locked(func() { b.version = max(b.version, r.CurrentVersion) })
 		}
 		return true
 	})
 }
 
 // worker finishes the records of a shard in strict order. None comes again that it has finished.
-func (b *books) worker(shardID int) {
+func (b *history) worker(shardID int) {
 	ask := func(p *process, r *shard.GroupRequest) bool {
 		r.Group = "workers"
 		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{p.shard("long", shardID)}, []*shard.GroupRequest{r})
@@ -263,7 +263,7 @@ func (b *books) worker(shardID int) {
 	ask(b.w.running()[0], &shard.GroupRequest{
 		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 1},
 	})
-	b.run(func(p *process, _ *rand.Rand) bool {
+	b.runClient(func(p *process, _ *rand.Rand) bool {
 		poll := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 1, Delay: time.Second}
 		if !ask(p, poll) || len(poll.Claims) == 0 {
 			return true
@@ -298,8 +298,8 @@ func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []stri
 	return start, payloads, true
 }
 
-// balance compares every copy of a shard with the books, and with the others.
-func (b *books) balance(stream string, shard int) {
+// verifyShard compares every copy of a shard with the books, and with the others.
+func (b *history) verifyShard(stream string, shard int) {
 	var start record.Offset
 	var payloads []string
 	b.w.eventually(fmt.Sprintf("shard %d of %s is the same on all copies", shard, stream), func() bool {
@@ -320,7 +320,7 @@ func (b *books) balance(stream string, shard int) {
 		t.Errorf("shard %d of %s starts at %d, and nobody has asked for that", shard, stream, start)
 	}
 	for _, payload := range payloads {
-		if seen[payload] || b.refused[payload] {
+		if seen[payload] || b.rejected[payload] {
 			t.Errorf("%.20q is there twice, or though it was refused", payload)
 		}
 		seen[payload] = true

@@ -23,13 +23,13 @@ func (w *world) storeUnreadableProducers(m *machine, lane, shard uint64) {
 }
 
 func TestMemberLogsOnceWhyShardCannotBeLoaded(t *testing.T) {
-	simulate(t, *firstSeed, func(w *world, _ *books) {
+	simulate(t, *firstSeed, func(w *world, _ *history) {
 		m := w.machines[0]
 		shard := m.process.catalog.ShardsIn(0)[0]
 		w.killTogether(m)
 		w.storeUnreadableProducers(m, 0, shard.ID())
 		w.boot(m)
-		w.found(m)
+		w.bootstrap(m)
 		w.join(w.newMachine("b"))
 		sleep(10 * time.Second)
 		var count int

@@ -48,7 +48,7 @@ func TestLostFilesLoseNoAcknowledgedRecord(t *testing.T) {
 	} {
 		for when, roll := range map[string]bool{"first segment": false, "after a roll": true} {
 			t.Run(name+"/"+when, func(t *testing.T) {
-				tell(t, 3, func(w *world, b *books) {
+				runScenario(t, 3, func(w *world, b *history) {
 					lane := w.machines[0].process.shard("long", 0).Lane()
 					intact, corrupt, lagging := w.laneRoles(lane)
 					w.kill(lagging)
@@ -64,12 +64,12 @@ func TestLostFilesLoseNoAcknowledgedRecord(t *testing.T) {
 					w.boot(corrupt)
 					w.boot(lagging)
 					sleep(10 * time.Second)
-					w.expect(lagging, "long", one("must wait"), shard.NoLeader)
+					w.expectPublish(lagging, "long", singleRecord("must wait"), shard.NoLeader)
 					w.boot(intact)
 					sleep(5 * time.Second)
-					w.rest()
+					w.awaitStable()
 					w.publishAcknowledged(b, lagging, 1)
-					b.balance("long", 0)
+					b.verifyShard("long", 0)
 				})
 			})
 		}
@@ -78,7 +78,7 @@ func TestLostFilesLoseNoAcknowledgedRecord(t *testing.T) {
 
 // Without the END file, the replica does not know the term of the entries that it has lost.
 func TestZeroedTermAndEndFileLoseNoAcknowledgedRecord(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+	runScenario(t, 3, func(w *world, b *history) {
 		lane := w.machines[0].process.shard("long", 0).Lane()
 		leader, corrupt, _ := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
@@ -87,7 +87,7 @@ func TestZeroedTermAndEndFileLoseNoAcknowledgedRecord(t *testing.T) {
 		restart := w.kill(leader)
 		sleep(5 * time.Second)
 		restart()
-		w.rest()
+		w.awaitStable()
 
 		var others []*machine
 		for _, m := range w.machines {
@@ -105,17 +105,17 @@ func TestZeroedTermAndEndFileLoseNoAcknowledgedRecord(t *testing.T) {
 		w.boot(corrupt)
 		w.boot(lagging)
 		sleep(10 * time.Second)
-		w.expect(lagging, "long", one("must wait"), shard.NoLeader)
+		w.expectPublish(lagging, "long", singleRecord("must wait"), shard.NoLeader)
 		w.boot(intact)
-		w.rest()
-		b.balance("long", 0)
+		w.awaitStable()
+		b.verifyShard("long", 0)
 	})
 }
 
 // Recovery of a truncated segment moves the shards' ends far ahead and extends the file. The replica
 // must not pass for intact afterwards, even if the node crashed before it marked it as lost.
 func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+	runScenario(t, 3, func(w *world, b *history) {
 		lane := w.machines[0].process.shard("long", 0).Lane()
 		leader, corrupt, other := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 3)
@@ -133,25 +133,25 @@ func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
 		for _, m := range []*machine{corrupt, leader, other} {
 			w.boot(m)
 		}
-		w.rest()
+		w.awaitStable()
 		w.moveTo("long", corrupt)
-		w.rest()
-		a := one("next")
-		w.expect(corrupt, "long", a, shard.Appended)
+		w.awaitStable()
+		a := singleRecord("next")
+		w.expectPublish(corrupt, "long", a, shard.Appended)
 		if a.Base != 3 {
 			w.t.Errorf("the next record has offset %d, want 3", a.Base)
 		}
-		b.told(place{"long", 0, a.Base}, "next")
-		b.balance("long", 0)
+		b.expectRecord(position{"long", 0, a.Base}, "next")
+		b.verifyShard("long", 0)
 	})
 }
 
 // No other voter has the lost entries, so the operator must learn of the loss.
 func TestOnlyVoterReportsLostTail(t *testing.T) {
-	tell(t, 1, func(w *world, _ *books) {
+	runScenario(t, 1, func(w *world, _ *history) {
 		m := w.machines[0]
 		lane := m.process.shard("long", 0).Lane()
-		w.expect(m, "long", one("lost"), shard.Appended)
+		w.expectPublish(m, "long", singleRecord("lost"), shard.Appended)
 		w.killTogether(m)
 		zeroLast(1)(m, lane)
 		w.boot(m)
@@ -160,13 +160,13 @@ func TestOnlyVoterReportsLostTail(t *testing.T) {
 		if len(faults) != 2 || !strings.Contains(faults[0].Text, "acknowledged records may be lost") {
 			w.t.Errorf("the problems are %v", faults)
 		}
-		w.expect(m, "long", one("next"), shard.Appended)
+		w.expectPublish(m, "long", singleRecord("next"), shard.Appended)
 	})
 }
 
 // A leader that still has its log from the first entry could refill an empty voter without a snapshot.
 func TestEmptyVoterIsReplacedUnderNewLeader(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		moveAll := func(m *machine) {
 			for _, lane := range w.layout().DataLanes() {
 				w.command(func(v *placement.View) (*placement.Step, error) { return v.Move(lane.ID, m.name) })
@@ -183,7 +183,7 @@ func TestEmptyVoterIsReplacedUnderNewLeader(t *testing.T) {
 		moveAll(w.machines[0])
 		w.boot(emptied)
 		sleep(10 * time.Second)
-		w.rest()
+		w.awaitStable()
 		for _, lane := range before {
 			if w.layout().Lane(lane.ID).ReplicaOn(emptied.id).ID == lane.ReplicaOn(emptied.id).ID {
 				w.t.Errorf("the replica of lane %d forgot its log and its vote, and is a voter again", lane.ID)

@@ -198,9 +198,9 @@ func (n *Node) Start() {
 		defer n.wakeAll()
 		// Heartbeats are aligned with the ticks of the event loops, so that an idle node wakes up
 		// rarely.
-		for beat := 1; sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); beat++ {
+		for tick := 1; sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); tick++ {
 			n.wakeReconcile.notify()
-			if beat%3 == 0 {
+			if tick%3 == 0 {
 				n.wakeAll()
 			}
 		}

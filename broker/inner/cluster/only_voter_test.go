@@ -14,8 +14,8 @@ import (
 // publishOne publishes a record to the stream "long" and returns its offset.
 func (w *world) publishOne(m *machine) record.Offset {
 	w.t.Helper()
-	a := one("record")
-	w.expect(m, "long", a, shard.Appended)
+	a := singleRecord("record")
+	w.expectPublish(m, "long", a, shard.Appended)
 	return a.Base
 }
 
@@ -33,7 +33,7 @@ func TestOnlyVoterDoesNotReuseOffsetsOfLostTail(t *testing.T) {
 	for name, fault := range faults {
 		for _, kept := range []int{0, 3} {
 			t.Run(fmt.Sprintf("%s after %d records", name, kept), func(t *testing.T) {
-				tell(t, 1, func(w *world, b *books) {
+				runScenario(t, 1, func(w *world, b *history) {
 					m := w.machines[0]
 					lane := m.process.shard("long", 0).Lane()
 					w.publishAcknowledged(b, m, kept)
@@ -69,7 +69,7 @@ func TestOnlyVoterDoesNotReuseOffsetsOfLostTail(t *testing.T) {
 
 // A learner that was down during the lost write must adopt the skipped offsets, as must a new broker.
 func TestClusterGrowsAfterOnlyVoterSkippedOffsets(t *testing.T) {
-	tell(t, 2, func(w *world, b *books) {
+	runScenario(t, 2, func(w *world, b *history) {
 		voter, learner := w.machines[0], w.machines[1]
 		lane := voter.process.shard("long", 0).Lane()
 		w.publishAcknowledged(b, voter, 3)
@@ -86,9 +86,9 @@ func TestClusterGrowsAfterOnlyVoterSkippedOffsets(t *testing.T) {
 			w.t.Fatalf("offset %d was lost, and the next record has offset %d", lost, next)
 		}
 		w.join(w.newMachine("c"))
-		w.rest()
+		w.awaitStable()
 		w.moveTo("long", learner)
-		w.rest()
+		w.awaitStable()
 		if got := w.publishOne(learner); got != next+1 {
 			w.t.Errorf("the new leader assigned offset %d, want %d", got, next+1)
 		}
@@ -97,7 +97,7 @@ func TestClusterGrowsAfterOnlyVoterSkippedOffsets(t *testing.T) {
 
 // The learner has the only instance of the lost record, so its log must not be overwritten.
 func TestLearnerKeepsRecordsThatOnlyVoterLost(t *testing.T) {
-	tell(t, 2, func(w *world, b *books) {
+	runScenario(t, 2, func(w *world, b *history) {
 		voter, learner := w.machines[0], w.machines[1]
 		lane := voter.process.shard("long", 0).Lane()
 		before := len(groupsOf(voter, lane))
@@ -117,11 +117,11 @@ func TestLearnerKeepsRecordsThatOnlyVoterLost(t *testing.T) {
 }
 
 func TestCachesAndGroupsWorkAfterOnlyVoterSkippedOffsets(t *testing.T) {
-	tell(t, 1, func(w *world, b *books) {
+	runScenario(t, 1, func(w *world, b *history) {
 		m := w.machines[0]
 		put := func() record.Offset {
 			r := &shard.CacheRequest{Op: shard.PutValue, Value: []byte("value")}
-			if !m.process.ask(r) {
+			if !m.process.doCache(r) {
 				w.t.Fatalf("the put ended with %v", r.Outcome)
 			}
 			return r.CurrentVersion

@@ -98,18 +98,18 @@ func (n *Node) reconcile() {
 	for _, h := range n.Hosts {
 		var placed []*placement.Lane
 		var lanes []*shard.Lane
-		var orders []shard.LaneDirective
+		var directives []shard.LaneDirective
 		for i := range v.Lanes {
 			if lane := n.Catalog.Lane(&v.Lanes[i]); lane.Host() == h {
-				o := n.laneOrder(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.NoLeadReason != "", silent)
+				o := n.laneDirective(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.NoLeadReason != "", silent)
 				o.MustNotServe = clock.wrong
 				placed = append(placed, &v.Lanes[i])
 				lanes = append(lanes, lane)
-				orders = append(orders, o)
+				directives = append(directives, o)
 			}
 		}
 		// cannot fail: the loops outlive the node
-		all, _ := h.ReconcileOffCore(lanes, orders, clock.suspect)
+		all, _ := h.ReconcileOffCore(lanes, directives, clock.suspect)
 		for i, status := range all {
 			if c := replicas[placed[i].ID]; c.id != 0 {
 				local.Replicas[placed[i].ID] = n.replicaStatus(placed[i], c, status)
@@ -209,9 +209,9 @@ const (
 	reasonSlowDisk = "its disk was slower than the quorum's"
 )
 
-// laneOrder returns the directive for a lane's event loop: the route to the leader and, if this node
+// laneDirective returns the directive for a lane's event loop: the route to the leader and, if this node
 // has a replica, the desired Raft state. silent lists the nodes whose heartbeats are overdue.
-func (n *Node) laneOrder(
+func (n *Node) laneDirective(
 	v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID,
 ) (o shard.LaneDirective) {
 	if leader := v.Leader(lane); replicate.NodeOf(leader.ID) != n.Self {

@@ -99,31 +99,31 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 	} else if v.NodeName(lane.Leader) != r.Leader && preferred != nil && preferred.NoLeadReason != reasonSlowDisk {
 		r.PreferredLeader = v.NodeName(lane.Leader)
 	}
-	whole, stalled, lagging := 0, false, false
+	inSync, stalled, lagging := 0, false, false
 	for _, c := range lane.Replicas {
 		status := v.Replica(lane, c.ID)
-		one := api.ReplicaReport{
+		replica := api.ReplicaReport{
 			Node: v.NodeName(c.Node()), Role: string(c.Role), State: api.ReplicaInSync,
 			LastEntry: status.Last.Index, LagEntries: leader.LagEntries[c.ID], MissingRecords: status.MissingRecords,
 		}
 		switch {
 		case v.Statuses[c.Node()] == nil:
-			one.State = api.ReplicaUnreachable
+			replica.State = api.ReplicaUnreachable
 		case status.Failure != "" || lane.ReplicaOn(c.Node()).ID != c.ID:
-			one.State = api.ReplicaFailed
+			replica.State = api.ReplicaFailed
 		case status.DiskFull:
-			one.State, stalled = api.ReplicaFull, true
+			replica.State, stalled = api.ReplicaFull, true
 		case status.Stalled:
-			one.State, stalled = api.ReplicaStalled, true
+			replica.State, stalled = api.ReplicaStalled, true
 		case status.Uncertain:
-			one.State = api.ReplicaUncertain
+			replica.State = api.ReplicaUncertain
 		case !status.InSync:
-			one.State = api.ReplicaCatchingUp
+			replica.State = api.ReplicaCatchingUp
 		default:
-			whole++
-			lagging = lagging || one.LagEntries > laggingEntries
+			inSync++
+			lagging = lagging || replica.LagEntries > laggingEntries
 		}
-		r.Replicas = append(r.Replicas, one)
+		r.Replicas = append(r.Replicas, replica)
 	}
 	switch {
 	case !lane.Ready && len(v.NodesIn(placement.Active, placement.Draining)) >= placement.ReplicationFactor:
@@ -132,7 +132,7 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 		r.Health = api.LaneLeaderless
 	case stalled:
 		r.Health = api.LaneStalled
-	case whole < min(placement.ReplicationFactor, len(v.NodesIn(placement.Active, placement.Draining))):
+	case inSync < min(placement.ReplicationFactor, len(v.NodesIn(placement.Active, placement.Draining))):
 		r.Health = api.LaneUnderReplicated
 	case lagging:
 		r.Health = api.LaneLagging
@@ -165,7 +165,7 @@ const maxStreamMetrics = 100
 // Metrics calls emit for each cluster metric, with its Prometheus name and labels. The caller must
 // sum the values that have the same name and labels.
 func (n *Node) Metrics(emit func(name string, value float64)) {
-	is := func(so bool) float64 { return float64(record.Flags(so)) }
+	boolValue := func(condition bool) float64 { return float64(record.Flags(condition)) }
 	emit("felix_cluster_elections_won_total", float64(n.electionsWon.Load()))
 	emit("felix_cluster_fetched_bytes_total", float64(n.fetchedBytes.Load()))
 	emit("felix_cluster_corruptions_total", float64(n.corruptionsFound.Load()))
@@ -173,24 +173,24 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 	stale, _ := n.CatalogStaleness()
 	emit("felix_cluster_catalog_stale_seconds", stale.Truncate(time.Second).Seconds())
 	r := n.Report()
-	emit("felix_cluster_stable", is(r.Stable))
+	emit("felix_cluster_stable", boolValue(r.Stable))
 	for _, node := range r.Nodes {
-		of := fmt.Sprintf("{node=%q}", node.Name)
-		emit("felix_cluster_node_up"+of, is(node.UnreachableMillis == 0))
-		emit("felix_cluster_node_led_lanes"+of, float64(node.LeaderCount))
+		labels := fmt.Sprintf("{node=%q}", node.Name)
+		emit("felix_cluster_node_up"+labels, boolValue(node.UnreachableMillis == 0))
+		emit("felix_cluster_node_led_lanes"+labels, float64(node.LeaderCount))
 	}
 	named := map[uint64]bool{}
 	for _, lane := range r.Lanes {
-		of := fmt.Sprintf("{lane=%q", lane.Name)
-		emit("felix_cluster_lane_term"+of+"}", float64(lane.Term))
+		labels := fmt.Sprintf("{lane=%q", lane.Name)
+		emit("felix_cluster_lane_term"+labels+"}", float64(lane.Term))
 		for _, health := range []string{api.LaneLeaderless, api.LaneStalled, api.LaneUnderReplicated, api.LaneLagging} {
-			emit(fmt.Sprintf("felix_cluster_lane_unhealthy%s,health=%q}", of, health), is(lane.Health == health))
+			emit(fmt.Sprintf("felix_cluster_lane_unhealthy%s,health=%q}", labels, health), boolValue(lane.Health == health))
 		}
 		for _, c := range lane.Replicas {
-			of := fmt.Sprintf("%s,node=%q}", of, c.Node)
-			emit("felix_cluster_replica_in_sync"+of, is(c.State == api.ReplicaInSync))
-			emit("felix_cluster_replica_lag_entries"+of, float64(c.LagEntries))
-			emit("felix_cluster_replica_missing_records"+of, float64(c.MissingRecords))
+			labels := fmt.Sprintf("%s,node=%q}", labels, c.Node)
+			emit("felix_cluster_replica_in_sync"+labels, boolValue(c.State == api.ReplicaInSync))
+			emit("felix_cluster_replica_lag_entries"+labels, float64(c.LagEntries))
+			emit("felix_cluster_replica_missing_records"+labels, float64(c.MissingRecords))
 		}
 		if lane.Health == api.LaneHealthy || lane.Health == api.LaneMoving {
 			continue
@@ -238,13 +238,13 @@ func (n *Node) Brokers() (all []Endpoint) {
 
 // endpointsOf returns a node's per-core endpoints, or its shared port if it has none. It returns
 // nil if the node is silent or isolated, or if it is shutting down and includeStopping is false.
-func (n *Node) endpointsOf(id NodeID, stopping bool) (all []Endpoint) {
+func (n *Node) endpointsOf(id NodeID, includeStopping bool) (all []Endpoint) {
 	name := n.Catalog.Layout().NodeName(id)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peers[id]
 	if p == nil || p.status == nil || n.Elapsed()-p.lastHeard > clientsSilentAfter ||
-		p.status.NoLeadReason == ReasonStopping && !stopping || p.status.NoLeadReason == reasonIsolated && id != n.Self {
+		p.status.NoLeadReason == ReasonStopping && !includeStopping || p.status.NoLeadReason == reasonIsolated && id != n.Self {
 		return nil
 	}
 	for i, addr := range p.status.ClientAddrs[min(1, max(len(p.status.ClientAddrs)-1, 0)):] {

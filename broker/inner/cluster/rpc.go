@@ -231,7 +231,7 @@ func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
 // handleRPC executes a request and returns the encoded response.
 func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	var result any
-	var bytes []byte
+	var payload []byte
 	var err error
 	switch {
 	case r.Shard != nil:
@@ -245,7 +245,7 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 			log.PauseCompactionOffCore()
 		}
 		from := log.SettledOffCore()
-		bytes, err = log.FetchOffCore(r.Fetch.Ranges)
+		payload, err = log.FetchOffCore(r.Fetch.Ranges)
 		result = [2]uint64{from, log.SettledOffCore()}
 	case r.SnapshotOfLane != nil:
 		log := n.laneLog(*r.SnapshotOfLane)
@@ -255,9 +255,9 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 				break
 			}
 		}
-		bytes, err = log.SnapshotOffCore().Append(nil), ctx.Err()
+		payload, err = log.SnapshotOffCore().Append(nil), ctx.Err()
 	case r.CatalogAfter != nil:
-		bytes = n.catalogEntriesAfter(*r.CatalogAfter)
+		payload = n.catalogEntriesAfter(*r.CatalogAfter)
 	case r.Recover != nil:
 		_, _, err = n.Recover(ctx, *r.Recover, false)
 	case r.Query != nil:
@@ -267,7 +267,7 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	default:
 		err = errors.New("unknown RPC method; upgrade that node")
 	}
-	return encodeRPCResponse(result, bytes, err)
+	return encodeRPCResponse(result, payload, err)
 }
 
 // laneLog returns the local log of a lane, or an empty placeholder if this node has no replica of

@@ -18,15 +18,15 @@ import (
 // This file is simulations with a plot. Those with numbers tell of defects that another broker of
 // this protocol has had.
 
-// tell runs a story on so many nodes at rest.
-func tell(t *testing.T, nodes int, story func(*world, *books)) {
-	simulate(t, *firstSeed, func(w *world, b *books) {
-		w.found(w.machines[0])
+// runScenario runs a story on so many nodes at rest.
+func runScenario(t *testing.T, nodes int, scenario func(*world, *history)) {
+	simulate(t, *firstSeed, func(w *world, b *history) {
+		w.bootstrap(w.machines[0])
 		for i := 1; i < nodes; i++ {
 			w.join(w.newMachine(string(rune('a' + i))))
 		}
-		w.rest()
-		story(w, b)
+		w.awaitStable()
+		scenario(w, b)
 	})
 }
 
@@ -45,8 +45,8 @@ func (w *world) roles(stream string) (leader *machine, followers, others []*mach
 	return leader, followers, others
 }
 
-// expect publishes through a machine, and returns how long the answer took.
-func (w *world) expect(m *machine, stream string, a *shard.Append, want shard.Outcome) time.Duration {
+// expectPublish publishes through a machine, and returns how long the answer took.
+func (w *world) expectPublish(m *machine, stream string, a *shard.Append, want shard.Outcome) time.Duration {
 	w.t.Helper()
 	start := time.Now()
 	if got := m.process.publish(m.process.shard(stream, 0), a)[0]; got != want {
@@ -75,17 +75,17 @@ func (w *world) moveTo(stream string, m *machine) {
 
 func (w *world) layout() *placement.Layout { return w.running()[0].catalog.Layout() }
 
-func (w *world) hasCopies(m *machine) bool {
+func (w *world) hasReplicas(m *machine) bool {
 	return slices.ContainsFunc(w.layout().Lanes, func(l placement.Lane) bool { return l.ReplicaOn(m.id) != nil })
 }
 
 // A publish that waits for its lane holds up none of another lane on the same way.
-func TestDefect1416(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestSlowLaneDoesNotBlockOtherForwardedPublishes(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("other", 1)
 		leader, followers, _ := w.roles("long")
 		w.moveTo("other", leader)
-		w.rest()
+		w.awaitStable()
 		via := followers[0].process
 		leader.disk.InjectFaults(func(op faultfs.Op) error {
 			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Name, cluster.LaneDir("lanes", via.shard("long", 0).Lane())) {
@@ -93,16 +93,16 @@ func TestDefect1416(t *testing.T) {
 			}
 			return nil
 		})
-		waiting, _ := via.shard("long", 0).AppendOffCore(one("waits"))
-		if took := w.expect(via.m, "other", one("passes"), shard.Appended); len(waiting) > 0 {
+		waiting, _ := via.shard("long", 0).AppendOffCore(singleRecord("waits"))
+		if took := w.expectPublish(via.m, "other", singleRecord("passes"), shard.Appended); len(waiting) > 0 {
 			w.t.Errorf("it has waited for %v", took)
 		}
 	})
 }
 
 // The shards of one stream are spread over the leaders, however many of other streams these have.
-func TestDefect1429(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestShardsOfNewStreamAreSpreadOverLeaders(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("wide", 12)
 		for _, p := range w.running() {
 			all := slices.Clone(p.shard("wide", 0).Stream().Shards)
@@ -114,14 +114,14 @@ func TestDefect1429(t *testing.T) {
 }
 
 // Nothing waits without end for brokers that have vanished.
-func TestDefect1433(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestRequestsTimeOutWithoutQuorum(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		leader, followers, _ := w.roles("long")
 		w.powerCut(leader)
 		w.powerCut(followers[0])
 		p, start := followers[1].process, time.Now()
-		w.expect(p.m, "long", one("on its way"), shard.LeaderLost)
-		w.expect(p.m, "long", one("later"), shard.NoLeader)
+		w.expectPublish(p.m, "long", singleRecord("on its way"), shard.LeaderLost)
+		w.expectPublish(p.m, "long", singleRecord("later"), shard.NoLeader)
 		if p.catalog.DeleteStream(p.ctx, "t", "n", "long") == nil {
 			w.t.Error("the catalog has changed without a majority")
 		}
@@ -132,17 +132,17 @@ func TestDefect1433(t *testing.T) {
 }
 
 // A move whose target has gone holds no publish up and is taken back, also while placement is paused.
-func TestDefect1434(t *testing.T) {
-	tell(t, 4, func(w *world, _ *books) {
+func TestMoveToDeadNodeIsCancelledWhilePaused(t *testing.T) {
+	runScenario(t, 4, func(w *world, _ *history) {
 		leader, _, others := w.roles("long")
 		w.command(func(v *placement.View) (*placement.Step, error) { return v.SetPaused(true) })
 		lane := leader.process.shard("long", 0).Lane()
-		others[0].stall.Store(int64(300 * time.Millisecond))
+		others[0].syncDelay.Store(int64(300 * time.Millisecond))
 		w.moveTo("long", others[0])
 		w.eventually("the move begins", func() bool { return w.layout().Lane(lane).IsMoving() })
 		w.powerCut(others[0])
 		w.eventually("it is taken back", func() bool {
-			if took := w.expect(leader, "long", one("meanwhile"), shard.Appended); took > 10*time.Millisecond {
+			if took := w.expectPublish(leader, "long", singleRecord("meanwhile"), shard.Appended); took > 10*time.Millisecond {
 				w.t.Errorf("a publish has waited for %v", took)
 			}
 			return w.layout().Lane(lane).ReplicaOn(others[0].id) == nil
@@ -151,19 +151,19 @@ func TestDefect1434(t *testing.T) {
 }
 
 // A node that was given a stream stops serving it when it is deleted, and can be given the next one of that name.
-func TestDefect1435(t *testing.T) {
-	tell(t, 4, func(w *world, _ *books) {
+func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
+	runScenario(t, 4, func(w *world, _ *history) {
 		_, _, others := w.roles("short")
 		p := others[0].process
 		for range 2 {
 			w.moveTo("short", p.m)
-			w.rest()
-			old, a := p.shard("short", 0), one("first")
-			if w.expect(p.m, "short", a, shard.Appended); a.Base != old.Stream().FirstOffset() || a.Forwarded {
+			w.awaitStable()
+			old, a := p.shard("short", 0), singleRecord("first")
+			if w.expectPublish(p.m, "short", a, shard.Appended); a.Base != old.Stream().FirstOffset() || a.Forwarded {
 				w.t.Errorf("offset %d, forwarded %v", a.Base, a.Forwarded)
 			}
 			w.recreate("short")
-			if o := p.publish(old, one("late"))[0]; o != shard.StreamDeleted {
+			if o := p.publish(old, singleRecord("late"))[0]; o != shard.StreamDeleted {
 				w.t.Errorf("the deleted stream says %v", o)
 			}
 		}
@@ -171,28 +171,28 @@ func TestDefect1435(t *testing.T) {
 }
 
 // A follower that has missed how a stream was deleted and made again does not take its old log for the new one.
-func TestDefect1447(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+func TestFollowerThatMissedRecreationDiscardsOldStream(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
-		w.expect(leader, "short", one("old"), shard.Appended)
+		w.expectPublish(leader, "short", singleRecord("old"), shard.Appended)
 		start := w.kill(followers[0])
 		w.recreate("short")
 		start()
-		w.rest()
+		w.awaitStable()
 		start = w.plannedStop(followers[1])
 		sleep(time.Second)
-		w.expect(leader, "short", one("new"), shard.Appended)
+		w.expectPublish(leader, "short", singleRecord("new"), shard.Appended)
 		start()
 		first := leader.process.shard("short", 0).Stream().FirstOffset()
 		b.trimmed = first // the recreated stream has no earlier offsets
-		b.told(place{"short", 0, first}, "new")
-		b.balance("short", 0)
+		b.expectRecord(position{"short", 0, first}, "new")
+		b.verifyShard("short", 0)
 	})
 }
 
 // No ack of a new cluster waits for the catalog.
-func TestDefect1457(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestAckDoesNotWaitForCatalog(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		for _, m := range w.machines {
 			m.disk.InjectFaults(func(op faultfs.Op) error {
 				if strings.Contains(op.Name, "catalog") && op.Kind == faultfs.OpSync {
@@ -202,70 +202,70 @@ func TestDefect1457(t *testing.T) {
 			})
 		}
 		leader, _, _ := w.roles("long")
-		if took := w.expect(leader, "long", one("quick"), shard.Appended); took > 640*time.Microsecond {
+		if took := w.expectPublish(leader, "long", singleRecord("quick"), shard.Appended); took > 640*time.Microsecond {
 			w.t.Errorf("an ack took %v, which is more than one round trip", took)
 		}
 	})
 }
 
 // Nodes that forward to each other all they can still replicate.
-func TestDefect1458(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestHeavyForwardingDoesNotBlockReplication(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("wide", 3)
-		var answers []<-chan shard.Outcome
+		var responses []<-chan shard.Outcome
 		for i := range 9000 {
-			answer, _ := w.machines[i%3].process.shard("wide", i/3%3).AppendOffCore(one(fmt.Sprint(i)))
-			answers = append(answers, answer)
+			response, _ := w.machines[i%3].process.shard("wide", i/3%3).AppendOffCore(singleRecord(fmt.Sprint(i)))
+			responses = append(responses, response)
 		}
-		for i, answer := range answers {
-			if o := <-answer; o != shard.Appended {
+		for i, response := range responses {
+			if o := <-response; o != shard.Appended {
 				w.t.Fatalf("publish %d: %v", i, o)
 			}
 		}
 	})
 }
 
-func TestOwnerJudgesAgain(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestLeaderAuthorizesForwardedPublish(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		_, followers, _ := w.roles("long")
 		for caller, want := range map[string]shard.Outcome{"ann": shard.Appended, "mallory": shard.Forbidden} {
-			a := one("record")
+			a := singleRecord("record")
 			a.Caller = []byte(caller)
-			w.expect(followers[0], "long", a, want)
+			w.expectPublish(followers[0], "long", a, want)
 		}
 	})
 }
 
-func TestCopiesAreInThreeZonesAndAreRestored(t *testing.T) {
-	tell(t, 5, func(w *world, b *books) {
+func TestReplicasSpanThreeZonesAndAreReplaced(t *testing.T) {
+	runScenario(t, 5, func(w *world, b *history) {
 		for _, lane := range w.layout().Lanes {
 			if zones := w.layout().Zones(&lane, 0, 0); len(zones) != 3 {
 				w.t.Errorf("%s is in %v", lane.Name(), zones)
 			}
 		}
 		b.slow.Store(true)
-		b.open()
+		b.startClients()
 		gone := w.machines[0]
 		start := w.powerCut(gone)
-		if sleep(placement.ReplaceAfter - 10*time.Second); !w.hasCopies(gone) {
+		if sleep(placement.ReplaceAfter - 10*time.Second); !w.hasReplicas(gone) {
 			w.t.Error("copies are restored early")
 		}
 		startOther := w.powerCut(w.machines[3]) // of the same zone
-		if sleep(time.Minute); !w.hasCopies(gone) {
+		if sleep(time.Minute); !w.hasReplicas(gone) {
 			w.t.Error("copies are restored while a zone is away")
 		}
 		startOther()
-		w.eventually("its copies are elsewhere", func() bool { return !w.hasCopies(gone) })
+		w.eventually("its copies are elsewhere", func() bool { return !w.hasReplicas(gone) })
 		start()
-		b.close()
+		b.stopClientsAndVerify()
 	})
 }
 
-func TestSlowLeaderHandsOver(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestLeaderWithSlowDiskStepsDown(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		leader, followers, _ := w.roles("long")
-		leader.stall.Store(int64(50 * time.Millisecond))
-		for start := time.Now(); w.expect(followers[0], "long", one("x"), shard.Appended) > 10*time.Millisecond; {
+		leader.syncDelay.Store(int64(50 * time.Millisecond))
+		for start := time.Now(); w.expectPublish(followers[0], "long", singleRecord("x"), shard.Appended) > 10*time.Millisecond; {
 			if time.Since(start) > 20*time.Second {
 				w.t.Fatal("the slow disk still leads")
 			}
@@ -274,12 +274,12 @@ func TestSlowLeaderHandsOver(t *testing.T) {
 }
 
 // With two of three disks full publishes are refused, and trimming makes room on all.
-func TestFullMajority(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+func TestFullQuorumRejectsPublishesUntilTrim(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
-		p, large := leader.process, func() *shard.Append { return one(fmt.Sprintf("%-16000v", time.Now())) }
+		p, large := leader.process, func() *shard.Append { return singleRecord(fmt.Sprintf("%-16000v", time.Now())) }
 		for range 100 {
-			w.expect(leader, "short", large(), shard.Appended)
+			w.expectPublish(leader, "short", large(), shard.Appended)
 		}
 		followers[0].disk.ConsumeSpace(diskBytes)
 		followers[1].disk.ConsumeSpace(diskBytes)
@@ -291,54 +291,54 @@ func TestFullMajority(t *testing.T) {
 		b.trimmed = 100
 		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
 		w.eventually("there is room", func() bool { return p.publish(p.shard("short", 0), large())[0] == shard.Appended })
-		b.balance("short", 0)
+		b.verifyShard("short", 0)
 	})
 }
 
 // One full disk of three keeps the room that a trim takes, however long the others go on without it.
-func TestFullMinority(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+func TestFullFollowerKeepsSpaceForTrim(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
 		p := leader.process
 		for i := range record.Offset(400) {
 			if i == 100 {
 				followers[0].disk.ConsumeSpace(diskBytes)
 			}
-			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
+			w.expectPublish(leader, "short", singleRecord(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
 			if sleep(200 * time.Millisecond); i > 100 && i%50 == 0 { // as retention does, which frees nothing yet
 				w.must(p.shard("short", 0).TrimOffCore(p.ctx, i/50, shard.AnyTime))
 			}
 		}
 		b.trimmed = 399
 		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
-		b.balance("short", 0)
+		b.verifyShard("short", 0)
 	})
 }
 
 // A full copy stands in for one that the leader does not reach, although it hears both and sees no need.
-func TestFullCopyIsNeeded(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+func TestFullFollowerCompletesQuorum(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
 		p := leader.process
 		for i := range 200 {
 			if i == 100 {
 				followers[0].disk.ConsumeSpace(diskBytes)
 			}
-			w.expect(leader, "short", one(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
+			w.expectPublish(leader, "short", singleRecord(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
 			sleep(50 * time.Millisecond)
 		}
-		mend := w.cutWhere(func(from, to *machine) bool { return from != followers[0] && to != followers[0] })
+		undo := w.partition(func(from, to *machine) bool { return from != followers[0] && to != followers[0] })
 		sleep(5 * time.Second)
 		b.trimmed = 199
 		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
-		mend()
-		b.balance("short", 0)
+		undo()
+		b.verifyShard("short", 0)
 	})
 }
 
-func TestUpgrade(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
-		b.open()
+func TestRollingUpgrade(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
+		b.startClients()
 		for _, m := range w.machines {
 			if v := w.layout().Version; v != cluster.Version {
 				w.t.Errorf("the cluster speaks version %d, and %s does not", v, m.name)
@@ -346,7 +346,7 @@ func TestUpgrade(t *testing.T) {
 			start := w.plannedStop(m)
 			m.version++
 			start()
-			w.rest()
+			w.awaitStable()
 		}
 		old := w.machines[1].process.node.Hello()
 		old.Version--
@@ -354,18 +354,18 @@ func TestUpgrade(t *testing.T) {
 			"would misread the logs") {
 			w.t.Errorf("an older node is told: %v", err)
 		}
-		b.close()
+		b.stopClientsAndVerify()
 	})
 }
 
 // Of five nodes three are lost: each lane goes on with what a survivor has, or at offsets that were never used.
-func TestRecover(t *testing.T) {
-	tell(t, 5, func(w *world, b *books) {
+func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
+	runScenario(t, 5, func(w *world, b *history) {
 		w.create("wide", 5)
 		leader, followers, others := w.roles("wide")
 		p, next := others[0].process, map[int]record.Offset{}
 		for i, s := range p.shard("wide", 0).Stream().Shards {
-			p.publish(s, one("before"))
+			p.publish(s, singleRecord("before"))
 			if lane := w.layout().Lane(s.Lane()); lane.ReplicaOn(others[0].id) == nil && lane.ReplicaOn(others[1].id) == nil {
 				next[i] = record.GenerationOffsets
 			} else {
@@ -387,9 +387,9 @@ func TestRecover(t *testing.T) {
 		w.kill(leader)
 		w.kill(followers[0])
 		w.join(w.newMachine("f"))
-		w.rest()
+		w.awaitStable()
 		for i := range len(next) {
-			if a := one("after"); p.publish(p.shard("wide", i), a)[0] != shard.Appended || a.Base != next[i] {
+			if a := singleRecord("after"); p.publish(p.shard("wide", i), a)[0] != shard.Appended || a.Base != next[i] {
 				w.t.Errorf("shard %d goes on at %d with %v, want %d", i, a.Base, a.Outcome, next[i])
 			}
 		}
@@ -397,21 +397,21 @@ func TestRecover(t *testing.T) {
 }
 
 // The longest log that is left is that of a new copy, which has few of the older records yet.
-func TestRecoverFromTwoHalves(t *testing.T) {
-	tell(t, 4, func(w *world, b *books) {
+func TestRecoverCombinesRecordsOfSurvivors(t *testing.T) {
+	runScenario(t, 4, func(w *world, b *history) {
 		leader, followers, others := w.roles("short")
 		publish := func(at record.Offset) {
 			payload := fmt.Sprintf("%-16000d", at)
-			w.expect(leader, "short", one(payload), shard.Appended)
-			b.told(place{"short", 0, at}, payload)
+			w.expectPublish(leader, "short", singleRecord(payload), shard.Appended)
+			b.expectRecord(position{"short", 0, at}, payload)
 		}
 		for at := range record.Offset(300) {
 			publish(at)
 		}
 		fresh, lane := others[0], leader.process.shard("short", 0).Lane()
-		fresh.copyRate.Store(1)
+		fresh.repairBytesPerSec.Store(1)
 		w.plannedStop(fresh)()
-		w.rest()
+		w.awaitStable()
 		w.moveTo("short", fresh)
 		sleep(2 * time.Second)
 		w.kill(followers[0])
@@ -427,15 +427,15 @@ func TestRecoverFromTwoHalves(t *testing.T) {
 		_, _, err := fresh.process.node.Recover(fresh.process.ctx, []string{leader.name, followers[1].name}, false)
 		w.must(err)
 		sleep(5 * time.Second)
-		fresh.copyRate.Store(0)
+		fresh.repairBytesPerSec.Store(0)
 		w.kill(fresh)()
-		w.rest()
-		b.balance("short", 0)
+		w.awaitStable()
+		b.verifyShard("short", 0)
 	})
 }
 
 func TestUnknownKeyIsNeverAdmitted(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		h := w.machines[2].process.node.Hello()
 		w.kill(w.machines[1])
 		w.kill(w.machines[2])
@@ -449,13 +449,13 @@ func TestUnknownKeyIsNeverAdmitted(t *testing.T) {
 }
 
 // On a busy machine Go now and then preempts a goroutine, which may change a run. So two of some have to be the same.
-func TestRunRepeats(t *testing.T) {
+func TestSimulationIsDeterministic(t *testing.T) {
 	if info, _ := debug.ReadBuildInfo(); slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
 		t.Skip("the race detector shuffles goroutines")
 	}
 	var traces []uint32
 	for len(traces) < 10 {
-		trace := simulate(t, *firstSeed, badDay)
+		trace := simulate(t, *firstSeed, randomFaults)
 		if slices.Contains(traces, trace) {
 			return
 		}
@@ -464,14 +464,14 @@ func TestRunRepeats(t *testing.T) {
 	t.Errorf("no two runs of a seed are the same: %x", traces)
 }
 
-func TestSlowStartAccusesNobody(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+func TestSlowStartDoesNotMarkPeersUnreachable(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		m := w.machines[2]
 		w.stop(m, true)
-		m.stall.Store(int64(5 * time.Second))
+		m.syncDelay.Store(int64(5 * time.Second))
 		start, p := time.Now(), w.boot(m)
 		<-p.started
-		m.stall.Store(0)
+		m.syncDelay.Store(0)
 		if time.Since(start) < 5*time.Second {
 			w.t.Fatal("the start was not slow")
 		}

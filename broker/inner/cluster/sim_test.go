@@ -29,16 +29,16 @@ var (
 
 // simulate runs a story in a world of its own, and returns a checksum of all that the nodes have sent, and when. One
 // processor and no collection leave the order of goroutines to the story.
-func simulate(t *testing.T, seed uint64, story func(*world, *books)) (trace uint32) {
+func simulate(t *testing.T, seed uint64, scenario func(*world, *history)) (trace uint32) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(2 << 30))
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	runtime.GC()
 	cryptotest.SetGlobalRandom(t, seed) // raft draws its timeouts there
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{t: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0)), began: time.Now(), cut: map[[2]*machine]bool{}}
+		w := &world{t: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0)), startedAt: time.Now(), partitioned: map[[2]*machine]bool{}}
 		w.publishing = make(chan struct{})
-		b := &books{w: w, records: map[place]string{}, refused: map[string]bool{}, finished: map[record.Offset]bool{}}
+		b := &history{w: w, records: map[position]string{}, rejected: map[string]bool{}, finished: map[record.Offset]bool{}}
 		defer func() {
 			w.locked(func() { trace = w.trace })
 			for _, m := range w.machines {
@@ -58,57 +58,57 @@ func simulate(t *testing.T, seed uint64, story func(*world, *books)) (trace uint
 			c.Tenant, c.Namespace, c.Durable = "t", "n", true
 			w.must(first.catalog.CreateWhole(first.ctx, c))
 		}
-		story(w, b)
+		scenario(w, b)
 	})
 	return trace
 }
 
 func TestSimulation(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, badDay) })
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, randomFaults) })
 	}
 }
 
-// badDay grows a broker that serves into a cluster, has faults strike it, and balances the books.
-func badDay(w *world, b *books) {
-	b.open()
-	w.wait(time.Second)
-	w.found(w.machines[0])
+// randomFaults grows a broker that serves into a cluster, has faults strike it, and balances the books.
+func randomFaults(w *world, b *history) {
+	b.startClients()
+	w.waitUpTo(time.Second)
+	w.bootstrap(w.machines[0])
 	for _, name := range []string{"b", "c", "d", "e"}[:2+w.rng.IntN(3)] {
 		w.join(w.newMachine(name))
 		for w.rng.IntN(2) == 0 { // while the lanes grow from one copy to three
-			w.wait(100 * time.Millisecond)
-			w.powerCut(w.pick())()
+			w.waitUpTo(100 * time.Millisecond)
+			w.powerCut(w.pickMachine())()
 		}
 	}
-	w.rest()
+	w.awaitStable()
 	for range 4 {
 		if w.rng.IntN(3) == 0 {
-			losses := []func(*books, *machine){
-				w.image, w.rot, w.emptyDisk, w.clone, w.yearAhead, w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
+			losses := []func(*history, *machine){
+				w.restoreOldImage, w.corruptSegments, w.emptyDisk, w.clone, w.setClockYearAhead, w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
 			}
-			w.rest() // three copies bear one loss at a time
-			losses[w.rng.IntN(len(losses))](b, w.pick())
-			w.rest()
+			w.awaitStable() // three copies bear one loss at a time
+			losses[w.rng.IntN(len(losses))](b, w.pickMachine())
+			w.awaitStable()
 			continue
 		}
-		var mends []func()
+		var undos []func()
 		for range 1 + w.rng.IntN(3) {
 			faults := []func(*machine) func(){
-				w.kill, w.powerCut, w.plannedStop, w.isolate, w.split, w.garble, w.stall, w.fill, w.stepClock, w.move, w.readdress,
+				w.kill, w.powerCut, w.plannedStop, w.isolate, w.partitionRandomly, w.makeNetworkFlaky, w.slowDisk, w.fillDisk, w.stepClock, w.move, w.changeAllAddrs,
 			}
-			mends = append(mends, faults[w.rng.IntN(len(faults))](w.pick()))
-			w.wait(4 * time.Second)
+			undos = append(undos, faults[w.rng.IntN(len(faults))](w.pickMachine()))
+			w.waitUpTo(4 * time.Second)
 		}
-		for _, i := range w.rng.Perm(len(mends)) {
-			mends[i]()
-			w.wait(time.Second)
+		for _, i := range w.rng.Perm(len(undos)) {
+			undos[i]()
+			w.waitUpTo(time.Second)
 		}
 	}
-	b.close()
+	b.stopClientsAndVerify()
 }
 
-func (b *books) open() {
+func (b *history) startClients() {
 	for shard := range simShards {
 		b.producer(shard)
 	}
@@ -121,34 +121,34 @@ func (b *books) open() {
 	b.reader()
 }
 
-func (b *books) close() {
-	b.w.rest()
-	b.over.Store(true)
+func (b *history) stopClientsAndVerify() {
+	b.w.awaitStable()
+	b.done.Store(true)
 	var ended atomic.Bool
 	b.w.tasks.Go(func() { b.clients.Wait(); ended.Store(true) })
 	b.w.eventually("every client gets an answer", ended.Load)
 	for shard := range simShards {
-		b.balance("long", shard)
+		b.verifyShard("long", shard)
 	}
-	b.balance("short", 0)
-	b.w.rest()
-	b.w.say("%d records were acknowledged or seen", b.answers)
+	b.verifyShard("short", 0)
+	b.w.awaitStable()
+	b.w.logf("%d records were acknowledged or seen", b.responses)
 }
 
-// wait lets up to so much time pass. Half of the time it ends while a record is on its way, if one is before.
-func (w *world) wait(most time.Duration) {
+// waitUpTo lets up to so much time pass. Half of the time it ends while a record is on its way, if one is before.
+func (w *world) waitUpTo(most time.Duration) {
 	d := time.Duration(w.rng.Int64N(int64(most)))
 	if sleep(d); w.rng.IntN(2) == 0 {
 		select {
 		case <-w.publishing:
-			sleep(w.chance("story", 2*time.Millisecond))
+			sleep(w.jitter("story", 2*time.Millisecond))
 		case <-time.After(most - d):
 		}
 	}
 }
 
-// pick returns a machine, mostly the one that leads a lane with clients.
-func (w *world) pick() *machine {
+// pickMachine returns a machine, mostly the one that leads a lane with clients.
+func (w *world) pickMachine() *machine {
 	for _, p := range w.running() {
 		if p.shard("long", 0).ServedLocally() && w.rng.IntN(2) == 0 {
 			return p.m
@@ -162,27 +162,27 @@ func (w *world) pick() *machine {
 func (w *world) restart(m *machine) func() {
 	return func() {
 		if m.process == nil {
-			w.say("%s starts", m.name)
+			w.logf("%s starts", m.name)
 			w.boot(m)
 		}
 	}
 }
 
 func (w *world) kill(m *machine) func() {
-	w.say("%s is killed", m.name)
+	w.logf("%s is killed", m.name)
 	w.stop(m, false)
 	return w.restart(m)
 }
 
 func (w *world) powerCut(m *machine) func() {
-	w.say("%s loses power", m.name)
+	w.logf("%s loses power", m.name)
 	w.stop(m, true)
 	return w.restart(m)
 }
 
 func (w *world) plannedStop(m *machine) func() {
 	if p := m.process; p != nil {
-		w.say("%s hands over", m.name)
+		w.logf("%s hands over", m.name)
 		ctx, cancel := context.WithTimeout(p.ctx, 3*time.Second+1)
 		defer cancel()
 		p.node.TransferLeadership(ctx)
@@ -190,71 +190,71 @@ func (w *world) plannedStop(m *machine) func() {
 	return w.kill(m)
 }
 
-func (w *world) cutWhere(so func(from, to *machine) bool) func() {
+func (w *world) partition(condition func(from, to *machine) bool) func() {
 	w.locked(func() {
 		for _, from := range w.machines {
 			for _, to := range w.machines {
-				w.cut[[2]*machine{from, to}] = so(from, to)
+				w.partitioned[[2]*machine{from, to}] = condition(from, to)
 			}
 		}
 	})
 	return func() {
-		w.say("the network is whole")
-		w.locked(func() { clear(w.cut) })
+		w.logf("the network is whole")
+		w.locked(func() { clear(w.partitioned) })
 	}
 }
 
 // isolate cuts a machine off that lives: both ways, or one.
 func (w *world) isolate(m *machine) func() {
 	ways := 1 + w.rng.IntN(3)
-	w.say("%s is cut off, ways %02b", m.name, ways)
-	return w.cutWhere(func(from, to *machine) bool { return from == m && ways&1 != 0 || to == m && ways&2 != 0 })
+	w.logf("%s is cut off, ways %02b", m.name, ways)
+	return w.partition(func(from, to *machine) bool { return from == m && ways&1 != 0 || to == m && ways&2 != 0 })
 }
 
-func (w *world) split(*machine) func() {
-	w.say("the network falls apart")
-	return w.cutWhere(func(_, _ *machine) bool { return w.rng.IntN(3) == 0 })
+func (w *world) partitionRandomly(*machine) func() {
+	w.logf("the network falls apart")
+	return w.partition(func(_, _ *machine) bool { return w.rng.IntN(3) == 0 })
 }
 
-func (w *world) garble(*machine) func() {
-	w.say("the network drops, delays, repeats and reorders")
+func (w *world) makeNetworkFlaky(*machine) func() {
+	w.logf("the network drops, delays, repeats and reorders")
 	w.locked(func() { w.flaky = true })
 	return func() { w.locked(func() { w.flaky = false }) }
 }
 
-func (w *world) stall(m *machine) func() {
-	m.stall.Store(w.rng.Int64N(int64(time.Millisecond) << w.rng.IntN(13)))
-	w.say("the disk of %s takes %v", m.name, time.Duration(m.stall.Load()))
-	return func() { m.stall.Store(0) }
+func (w *world) slowDisk(m *machine) func() {
+	m.syncDelay.Store(w.rng.Int64N(int64(time.Millisecond) << w.rng.IntN(13)))
+	w.logf("the disk of %s takes %v", m.name, time.Duration(m.syncDelay.Load()))
+	return func() { m.syncDelay.Store(0) }
 }
 
-func (w *world) fill(m *machine) func() {
-	w.say("the disk of %s is full", m.name)
+func (w *world) fillDisk(m *machine) func() {
+	w.logf("the disk of %s is full", m.name)
 	m.disk.ConsumeSpace(diskBytes)
-	w.wait(15 * time.Second)
+	w.waitUpTo(15 * time.Second)
 	return func() { m.disk.ConsumeSpace(-diskBytes) }
 }
 
 func (w *world) stepClock(m *machine) func() {
 	m.skew.Store(-w.rng.Int64N(int64(time.Second) << w.rng.IntN(13)))
-	w.say("the clock of %s steps by %v", m.name, time.Duration(m.skew.Load()))
+	w.logf("the clock of %s steps by %v", m.name, time.Duration(m.skew.Load()))
 	return func() { m.skew.Store(0) }
 }
 
 func (w *world) move(m *machine) func() {
-	if p := w.any(w.rng); p != nil {
+	if p := w.randomProcess(w.rng); p != nil {
 		lane := p.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).Lane()
 		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
-		w.say("lane %d is to move to %s: %v", lane, m.name, err)
-		if w.wait(20 * time.Millisecond); w.rng.IntN(2) == 0 {
-			return w.powerCut(w.pick())
+		w.logf("lane %d is to move to %s: %v", lane, m.name, err)
+		if w.waitUpTo(20 * time.Millisecond); w.rng.IntN(2) == 0 {
+			return w.powerCut(w.pickMachine())
 		}
 	}
 	return func() {}
 }
 
-// readdress cuts the power of all machines, which come back with other addresses.
-func (w *world) readdress(*machine) func() {
+// changeAllAddrs cuts the power of all machines, which come back with other addresses.
+func (w *world) changeAllAddrs(*machine) func() {
 	for _, m := range w.machines {
 		w.powerCut(m)
 		w.locked(func() { m.addr = w.newAddr() })
@@ -268,32 +268,32 @@ func (w *world) readdress(*machine) func() {
 
 // Losses, and what takes its time.
 
-// image puts a disk back to what it was some seconds ago. With --rejoin anything may happen besides.
-func (w *world) image(_ *books, m *machine) {
+// restoreOldImage puts a disk back to what it was some seconds ago. With --rejoin anything may happen besides.
+func (w *world) restoreOldImage(_ *history, m *machine) {
 	var journal [][]byte
 	w.locked(func() { journal = m.journal })
 	disk := m.disk.Crash(faultfs.KeepAll, w.rng)
-	w.wait(5 * time.Second)
+	w.waitUpTo(5 * time.Second)
 	w.kill(m)
 	rejoin := w.rng.IntN(2) == 0
 	if !rejoin { // then only a leader that lives can tell
 		sleep(5 * time.Second)
 	}
-	w.say("%s is put back from an image, rejoin %v", m.name, rejoin)
+	w.logf("%s is put back from an image, rejoin %v", m.name, rejoin)
 	m.disk, m.journal, m.rejoin = disk, journal, rejoin
 	if <-w.boot(m).started; rejoin {
-		defer w.powerCut(w.pick())()
+		defer w.powerCut(w.pickMachine())()
 	}
 	sleep(4 * time.Second)
 }
 
-// rot flips bits in the groups of a machine, and has them found by a start or by reads.
-func (w *world) rot(_ *books, m *machine) {
-	w.say("the disk of %s rots", m.name)
+// corruptSegments flips bits in the groups of a machine, and has them found by a start or by reads.
+func (w *world) corruptSegments(_ *history, m *machine) {
+	w.logf("the disk of %s rots", m.name)
 	lane := cluster.LaneDir("lanes", m.process.shard("long", 0).Lane()) + "/"
 	for _, name := range m.disk.Names() {
-		if strings.HasPrefix(name, lane) && strings.HasSuffix(name, ".seg") && w.rng.IntN(2) == 0 && w.rotten == nil {
-			defer func() { w.rotten = m }() // some of it is never read, and stays
+		if strings.HasPrefix(name, lane) && strings.HasSuffix(name, ".seg") && w.rng.IntN(2) == 0 && w.corrupted == nil {
+			defer func() { w.corrupted = m }() // some of it is never read, and stays
 			m.disk.FlipBit(name, 4096*(2+w.rng.Int64N(14))+w.rng.Int64N(300), 3)
 		}
 	}
@@ -310,48 +310,48 @@ func (w *world) rot(_ *books, m *machine) {
 	sleep(4 * time.Second)
 }
 
-func (w *world) emptyDisk(_ *books, m *machine) {
+func (w *world) emptyDisk(_ *history, m *machine) {
 	w.powerCut(m)
-	w.say("%s comes back empty", m.name)
+	w.logf("%s comes back empty", m.name)
 	m.disk = faultfs.New(diskBytes)
 	w.join(m)
 }
 
 // clone starts a second process from the disk of one that runs.
-func (w *world) clone(_ *books, m *machine) {
-	w.say("%s is cloned", m.name)
+func (w *world) clone(_ *history, m *machine) {
+	w.logf("%s is cloned", m.name)
 	twin := w.newMachine(m.name + "'")
 	w.locked(func() { twin.id, twin.journal = m.id, m.journal })
 	twin.disk = m.disk.Crash(faultfs.KeepAll, w.rng)
 	w.boot(twin)
-	w.wait(6 * time.Second)
+	w.waitUpTo(6 * time.Second)
 	w.stop(twin, true)
 	w.locked(func() { w.machines = w.machines[:len(w.machines)-1] })
 }
 
-func (w *world) yearAhead(_ *books, m *machine) {
+func (w *world) setClockYearAhead(_ *history, m *machine) {
 	w.kill(m)
-	w.say("the clock of %s is a year ahead", m.name)
+	w.logf("the clock of %s is a year ahead", m.name)
 	m.skew.Store(int64(365 * 24 * time.Hour))
 	w.boot(m)
-	w.wait(3 * time.Second)
-	defer w.kill(w.pick())()
-	w.wait(5 * time.Second)
+	w.waitUpTo(3 * time.Second)
+	defer w.kill(w.pickMachine())()
+	w.waitUpTo(5 * time.Second)
 	w.kill(m)
 	m.skew.Store(0)
 	w.boot(m)
 }
 
-func (w *world) failingDisk(_ *books, m *machine) {
-	w.say("the disk of %s fails", m.name)
-	m.fails.Store(true)
-	w.wait(5 * time.Second)
+func (w *world) failingDisk(_ *history, m *machine) {
+	w.logf("the disk of %s fails", m.name)
+	m.syncFails.Store(true)
+	w.waitUpTo(5 * time.Second)
 	defer w.powerCut(m)()
-	m.fails.Store(false)
+	m.syncFails.Store(false)
 }
 
 // drain empties a node, and takes it back or out.
-func (w *world) drain(_ *books, m *machine) {
+func (w *world) drain(_ *history, m *machine) {
 	if len(w.machines) > 3 && slices.Index(w.machines, m) > 2 {
 		w.command(func(v *placement.View) (*placement.Step, error) { return v.Remove(m.name) })
 		w.eventually(m.name+" is removed", func() bool {
@@ -362,8 +362,8 @@ func (w *world) drain(_ *books, m *machine) {
 		return
 	}
 	w.command(func(v *placement.View) (*placement.Step, error) { return v.Drain(m.name) })
-	w.wait(100 * time.Millisecond)
-	w.powerCut(w.pick())()
+	w.waitUpTo(100 * time.Millisecond)
+	w.powerCut(w.pickMachine())()
 	w.command(func(v *placement.View) (*placement.Step, error) { return v.Undrain(m.name) })
 }
 

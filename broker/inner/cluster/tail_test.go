@@ -87,7 +87,7 @@ func (w *world) killTogether(machines ...*machine) {
 		disks[i] = m.disk.Kill()
 	}
 	for i, m := range machines {
-		w.say("%s is killed", m.name)
+		w.logf("%s is killed", m.name)
 		w.stop(m, true)
 		m.disk = disks[i]
 	}
@@ -95,7 +95,7 @@ func (w *world) killTogether(machines ...*machine) {
 
 // corruptTail is a fault of the simulation. It crashes a machine and usually a second one, often
 // while a third lags, and corrupts the tail of one lane on the first.
-func (w *world) corruptTail(_ *books, victim *machine) {
+func (w *world) corruptTail(_ *history, victim *machine) {
 	lane := victim.process.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).Lane()
 	if w.rng.IntN(4) == 0 {
 		lane = replicate.CatalogLane
@@ -109,7 +109,7 @@ func (w *world) corruptTail(_ *books, victim *machine) {
 	victim, witness, lagging := holders[0], holders[1], holders[2]
 	if w.rng.IntN(4) > 0 {
 		w.kill(lagging)
-		w.wait(4 * time.Second)
+		w.waitUpTo(4 * time.Second)
 	}
 	crashed := []*machine{victim, witness}[:min(2, 1+w.rng.IntN(4))]
 	faults := []tailFault{flipLastByte, flipLastHeader}
@@ -123,15 +123,15 @@ func (w *world) corruptTail(_ *books, victim *machine) {
 		}
 	}
 	fault := w.rng.IntN(len(faults))
-	w.say("the tail of lane %d on %s gets fault %d", lane, victim.name, fault)
+	w.logf("the tail of lane %d on %s gets fault %d", lane, victim.name, fault)
 	faults[fault](victim, lane)
 	w.restart(victim)()
 	if w.rng.IntN(2) == 0 {
-		w.wait(time.Second)
+		w.waitUpTo(time.Second)
 		w.powerCut(victim)()
 	}
 	w.restart(lagging)()
-	w.wait(6 * time.Second)
+	w.waitUpTo(6 * time.Second)
 	w.restart(witness)()
 	sleep(4 * time.Second)
 }
@@ -151,12 +151,12 @@ func (w *world) laneRoles(lane uint64) (leader, second, third *machine) {
 }
 
 // publishAcknowledged publishes n records to the stream "long" and adds them to the books.
-func (w *world) publishAcknowledged(b *books, via *machine, n int) {
+func (w *world) publishAcknowledged(b *history, via *machine, n int) {
 	for i := range n {
-		payload := fmt.Sprint("record ", i, " at ", time.Since(w.began))
-		a := one(payload)
-		w.expect(via, "long", a, shard.Appended)
-		b.told(place{"long", 0, a.Base}, payload)
+		payload := fmt.Sprint("record ", i, " at ", time.Since(w.startedAt))
+		a := singleRecord(payload)
+		w.expectPublish(via, "long", a, shard.Appended)
+		b.expectRecord(position{"long", 0, a.Base}, payload)
 	}
 }
 
@@ -182,7 +182,7 @@ func TestCorruptTailLosesNoAcknowledgedRecord(t *testing.T) {
 		{"zeroed and two more restarts", 6, zeroLast(6), false, 2, "synced_groups=6"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			tell(t, 3, func(w *world, b *books) {
+			runScenario(t, 3, func(w *world, b *history) {
 				lane := w.machines[0].process.shard("long", 0).Lane()
 				intact, corrupt, lagging := w.laneRoles(lane)
 				w.kill(lagging)
@@ -200,14 +200,14 @@ func TestCorruptTailLosesNoAcknowledgedRecord(t *testing.T) {
 				}
 				w.boot(lagging)
 				sleep(10 * time.Second)
-				w.expect(lagging, "long", one("must wait"), shard.NoLeader)
+				w.expectPublish(lagging, "long", singleRecord("must wait"), shard.NoLeader)
 				if !w.logged(test.logged) {
 					w.t.Errorf("%q was not logged", test.logged)
 				}
 				w.boot(intact)
-				w.rest()
+				w.awaitStable()
 				w.publishAcknowledged(b, lagging, 1)
-				b.balance("long", 0)
+				b.verifyShard("long", 0)
 
 				// The repaired replica votes again, also after a restart.
 				w.kill(intact)
@@ -226,7 +226,7 @@ func TestCorruptionBeforeLastGroupLosesNoAcknowledgedRecord(t *testing.T) {
 		"header": func(diskGroup) int64 { return 33 },
 	} {
 		t.Run(name, func(t *testing.T) {
-			tell(t, 3, func(w *world, b *books) {
+			runScenario(t, 3, func(w *world, b *history) {
 				lane := w.machines[0].process.shard("long", 0).Lane()
 				intact, corrupt, lagging := w.laneRoles(lane)
 				w.kill(lagging)
@@ -241,16 +241,16 @@ func TestCorruptionBeforeLastGroupLosesNoAcknowledgedRecord(t *testing.T) {
 				w.boot(lagging)
 				sleep(10 * time.Minute)
 				w.boot(intact)
-				w.rest()
+				w.awaitStable()
 				w.publishAcknowledged(b, lagging, 1)
-				b.balance("long", 0)
+				b.verifyShard("long", 0)
 			})
 		})
 	}
 }
 
 func TestCorruptCatalogTailLosesNoAcknowledgedChange(t *testing.T) {
-	tell(t, 3, func(w *world, _ *books) {
+	runScenario(t, 3, func(w *world, _ *history) {
 		intact, corrupt, lagging := w.laneRoles(replicate.CatalogLane)
 		w.kill(lagging)
 		sleep(3 * time.Second)
@@ -265,7 +265,7 @@ func TestCorruptCatalogTailLosesNoAcknowledgedChange(t *testing.T) {
 			w.t.Fatal("a catalog without the acknowledged change has accepted another one")
 		}
 		w.boot(intact)
-		w.rest()
+		w.awaitStable()
 		for _, p := range w.running() {
 			if p.catalog.Resolve([]byte("t"), []byte("n"), []byte("new")) == nil {
 				w.t.Errorf("%s lacks the stream", p.m.name)
@@ -276,7 +276,7 @@ func TestCorruptCatalogTailLosesNoAcknowledgedChange(t *testing.T) {
 
 // If the discarded group shows where the log ended, a candidate with that entry gets the vote.
 func TestUncertainReplicaVotesForCompleteLog(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+	runScenario(t, 3, func(w *world, b *history) {
 		lane := w.machines[0].process.shard("long", 0).Lane()
 		leader, corrupt, intact := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
@@ -286,18 +286,18 @@ func TestUncertainReplicaVotesForCompleteLog(t *testing.T) {
 		w.boot(corrupt)
 		sleep(10 * time.Second)
 		w.publishAcknowledged(b, intact, 1)
-		b.balance("long", 0)
+		b.verifyShard("long", 0)
 	})
 }
 
 // All three replicas are uncertain, and each has another end of the log.
 func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+	runScenario(t, 3, func(w *world, b *history) {
 		lane := w.machines[0].process.shard("long", 0).Lane()
 		leader, _, _ := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 3)
 		for i := range 3 { // not in the books, so they stand for writes in flight
-			w.expect(leader, "long", one(fmt.Sprint("in flight ", i)), shard.Appended)
+			w.expectPublish(leader, "long", singleRecord(fmt.Sprint("in flight ", i)), shard.Appended)
 		}
 		sleep(10 * time.Millisecond)
 		for _, m := range w.machines {
@@ -309,15 +309,15 @@ func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
 			flipLastHeader(m, replicate.CatalogLane)
 			w.boot(m)
 		}
-		w.rest()
+		w.awaitStable()
 		w.publishAcknowledged(b, leader, 1)
-		b.balance("long", 0)
+		b.verifyShard("long", 0)
 	})
 }
 
 // A replica that was given up never responds, so an uncertain replica must not wait for it.
 func TestUncertainReplicaDoesNotWaitForLostReplica(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+	runScenario(t, 3, func(w *world, b *history) {
 		lane := w.machines[0].process.shard("long", 0).Lane()
 		leader, corrupt, lost := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
@@ -328,14 +328,14 @@ func TestUncertainReplicaDoesNotWaitForLostReplica(t *testing.T) {
 		for _, m := range w.machines {
 			w.boot(m)
 		}
-		w.rest()
-		b.balance("long", 0)
+		w.awaitStable()
+		b.verifyShard("long", 0)
 	})
 }
 
 // An operator can go on without the only intact replica.
 func TestRecoverCommandOverridesUncertainty(t *testing.T) {
-	tell(t, 3, func(w *world, b *books) {
+	runScenario(t, 3, func(w *world, b *history) {
 		lane := w.machines[0].process.shard("long", 0).Lane()
 		leader, corrupt, other := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
@@ -348,9 +348,9 @@ func TestRecoverCommandOverridesUncertainty(t *testing.T) {
 		_, _, err := p.node.Recover(p.ctx, []string{leader.name}, false)
 		w.must(err)
 		w.join(w.newMachine("d"))
-		w.rest()
+		w.awaitStable()
 		w.publishAcknowledged(b, other, 1)
-		b.balance("long", 0)
+		b.verifyShard("long", 0)
 	})
 }
 
@@ -369,19 +369,19 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 		{"replaced on another node", 4, 9, false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			tell(t, test.nodes, func(w *world, _ *books) {
+			runScenario(t, test.nodes, func(w *world, _ *history) {
 				lane := w.machines[0].process.shard("long", 0).Lane()
 				dir := cluster.LaneDir("lanes", lane) + "/"
-				keeper, followers, _ := w.roles("long")
+				holder, followers, _ := w.roles("long")
 				restored, lagging := followers[0], followers[1]
 				w.kill(lagging)
 				sleep(3 * time.Second)
 				image := restored.disk.Kill()
 				for range 4 {
-					w.expect(keeper, "long", one("the only instance"), shard.Appended)
+					w.expectPublish(holder, "long", singleRecord("the only instance"), shard.Appended)
 				}
 				sleep(time.Second)
-				w.killTogether(keeper, restored)
+				w.killTogether(holder, restored)
 				for _, name := range image.Names() {
 					if strings.HasPrefix(name, dir) {
 						restored.disk.WriteFile(name, image.ReadFile(name))
@@ -391,7 +391,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				w.boot(lagging)
 				sleep(10 * time.Second)
 				for i := range record.Offset(test.records) {
-					w.expect(lagging, "long", one(fmt.Sprint("other ", i)), shard.Appended)
+					w.expectPublish(lagging, "long", singleRecord(fmt.Sprint("other ", i)), shard.Appended)
 				}
 				if test.snapshot {
 					sleep(time.Second)
@@ -401,30 +401,30 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				}
 
 				for range 2 {
-					w.boot(keeper)
+					w.boot(holder)
 					sleep(time.Minute)
-					if !slices.ContainsFunc(keeper.process.node.Faults(), func(f health.Fault) bool {
+					if !slices.ContainsFunc(holder.process.node.Faults(), func(f health.Fault) bool {
 						return f.Critical && strings.Contains(f.Text, "conflict with the leader's log")
 					}) {
-						w.t.Fatalf("no critical problem is raised: %v", keeper.process.node.Faults())
+						w.t.Fatalf("no critical problem is raised: %v", holder.process.node.Faults())
 					}
-					if !slices.ContainsFunc(keeper.disk.Names(), func(name string) bool {
-						return bytes.Contains(keeper.disk.ReadFile(name), []byte("the only instance"))
+					if !slices.ContainsFunc(holder.disk.Names(), func(name string) bool {
+						return bytes.Contains(holder.disk.ReadFile(name), []byte("the only instance"))
 					}) {
 						w.t.Fatal("the records were deleted")
 					}
-					w.kill(keeper)
+					w.kill(holder)
 				}
 
 				// The remedy that the problem names.
-				for _, name := range keeper.disk.Names() {
+				for _, name := range holder.disk.Names() {
 					if strings.HasPrefix(name, dir) {
-						w.must(keeper.disk.Remove(name))
+						w.must(holder.disk.Remove(name))
 					}
 				}
-				w.boot(keeper)
+				w.boot(holder)
 				sleep(5 * time.Second)
-				w.rest()
+				w.awaitStable()
 				if got := len(w.layout().Lane(lane).Members().Voters); got != placement.ReplicationFactor {
 					w.t.Errorf("the lane has %d voters", got)
 				}
@@ -438,20 +438,20 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 func TestSimulationOfCorruptTails(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			simulate(t, seed, func(w *world, b *books) {
-				b.open()
-				w.found(w.machines[0])
+			simulate(t, seed, func(w *world, b *history) {
+				b.startClients()
+				w.bootstrap(w.machines[0])
 				for _, name := range []string{"b", "c", "d"}[:2+w.rng.IntN(2)] {
 					w.join(w.newMachine(name))
 				}
 				for range 3 {
-					w.rest()
-					w.corruptTail(b, w.pick())
-					w.rest()
-					w.move(w.pick())()
+					w.awaitStable()
+					w.corruptTail(b, w.pickMachine())
+					w.awaitStable()
+					w.move(w.pickMachine())()
 					w.restartAllUncertain()
 				}
-				b.close()
+				b.stopClientsAndVerify()
 			})
 		})
 	}
@@ -460,7 +460,7 @@ func TestSimulationOfCorruptTails(t *testing.T) {
 // restartAllUncertain cuts the power of all machines and corrupts their END files, so that every replica of
 // every lane starts uncertain.
 func (w *world) restartAllUncertain() {
-	w.wait(100 * time.Millisecond)
+	w.waitUpTo(100 * time.Millisecond)
 	for _, m := range w.machines {
 		w.powerCut(m)
 		for _, name := range m.disk.Names() {

@@ -32,39 +32,39 @@ import (
 const diskBytes = 64 << 20
 
 type world struct {
-	t     *testing.T
-	seed  uint64
-	rng   *rand.Rand // of the story
-	began time.Time
-	tasks sync.WaitGroup
+	t         *testing.T
+	seed      uint64
+	rng       *rand.Rand // of the story
+	startedAt time.Time
+	tasks     sync.WaitGroup
 
 	publishing chan struct{} // a client is about to, if the story waits for that
-	rotten     *machine
+	corrupted  *machine
 
-	mu       sync.Mutex
-	machines []*machine
-	cut      map[[2]*machine]bool // nothing goes from the first to the second
-	flaky    bool                 // messages of consensus are dropped, delayed, repeated and reordered
-	addrs    int
-	log      strings.Builder
-	trace    uint32 // of all that was sent, with its time
+	mu          sync.Mutex
+	machines    []*machine
+	partitioned map[[2]*machine]bool // nothing goes from the first to the second
+	flaky       bool                 // messages of consensus are dropped, delayed, repeated and reordered
+	addrs       int
+	log         strings.Builder
+	trace       uint32 // of all that was sent, with its time
 }
 
 // A machine outlives its processes. The story changes it, under world.mu where processes look.
 type machine struct {
-	name, zone, addr string
-	id               cluster.NodeID
-	cores, version   int
-	disk             *faultfs.Disk
-	journal          [][]byte
-	process          *process
-	rejoin           bool
-	copyRate         atomic.Int64
+	name, zone, addr  string
+	id                cluster.NodeID
+	cores, version    int
+	disk              *faultfs.Disk
+	journal           [][]byte
+	process           *process
+	rejoin            bool
+	repairBytesPerSec atomic.Int64
 
-	skew  atomic.Int64 // of its wall clock
-	drift int64        // of the same, in parts per thousand
-	stall atomic.Int64 // of each sync
-	fails atomic.Bool  // syncs do
+	skew      atomic.Int64 // of its wall clock
+	drift     int64        // of the same, in parts per thousand
+	syncDelay atomic.Int64 // of each sync
+	syncFails atomic.Bool  // syncs do
 }
 
 type process struct {
@@ -96,20 +96,20 @@ type packet struct {
 
 func sleep(d time.Duration) { <-time.After(d) }
 
-// chance returns a number below n that depends on the seed, the time and a subject, and not on who asked before.
-func (w *world) chance(subject string, n time.Duration) time.Duration {
-	source := rand.NewPCG(w.seed<<32|uint64(crc32.ChecksumIEEE([]byte(subject))), uint64(time.Since(w.began)))
+// jitter returns a number below n that depends on the seed, the time and a subject, and not on who asked before.
+func (w *world) jitter(subject string, n time.Duration) time.Duration {
+	source := rand.NewPCG(w.seed<<32|uint64(crc32.ChecksumIEEE([]byte(subject))), uint64(time.Since(w.startedAt)))
 	return time.Duration(source.Uint64() % uint64(n))
 }
 
 func (w *world) Write(line []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	fmt.Fprintf(&w.log, "%12.6f %s", time.Since(w.began).Seconds(), line)
+	fmt.Fprintf(&w.log, "%12.6f %s", time.Since(w.startedAt).Seconds(), line)
 	return len(line), nil
 }
 
-func (w *world) say(format string, args ...any) { fmt.Fprintf(w, "== "+format+"\n", args...) }
+func (w *world) logf(format string, args ...any) { fmt.Fprintf(w, "== "+format+"\n", args...) }
 
 func (w *world) locked(f func()) {
 	w.mu.Lock()
@@ -148,7 +148,7 @@ func (w *world) boot(m *machine) *process {
 		w: w, m: m, key: fmt.Sprint("key", m.id), links: map[cluster.NodeID]*link{}, started: make(chan struct{}),
 	}
 	p.ctx, p.end = context.WithCancel(context.Background())
-	sleep(1 + w.chance(m.name, time.Millisecond))
+	sleep(1 + w.jitter(m.name, time.Millisecond))
 	start := time.Now()
 	var err error
 	p.group, err = core.NewGroup(core.Config{Cores: m.cores, Now: func() time.Duration { return time.Since(start) + 1 }})
@@ -157,8 +157,8 @@ func (w *world) boot(m *machine) *process {
 		if op.Kind != faultfs.OpSync || p.ctx.Err() != nil {
 			return nil
 		}
-		sleep(50*time.Microsecond + w.chance(m.name+op.Name, time.Millisecond) + time.Duration(m.stall.Load()))
-		if m.fails.Load() {
+		sleep(50*time.Microsecond + w.jitter(m.name+op.Name, time.Millisecond) + time.Duration(m.syncDelay.Load()))
+		if m.syncFails.Load() {
 			return syscall.EIO
 		}
 		return nil
@@ -186,14 +186,14 @@ func (w *world) boot(m *machine) *process {
 	if lanes != nil {
 		w.must(p.catalog.SetLanes(p.ctx, lanes))
 	} else {
-		p.enter(func() {})
+		p.startNode(func() {})
 	}
 	w.locked(func() { m.process = p })
 	return p
 }
 
 func (p *process) now() time.Time {
-	return time.Now().Add(time.Duration(p.m.skew.Load() + int64(time.Since(p.w.began))/1000*p.m.drift))
+	return time.Now().Add(time.Duration(p.m.skew.Load() + int64(time.Since(p.w.startedAt))/1000*p.m.drift))
 }
 
 func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
@@ -206,8 +206,8 @@ func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Opti
 	}
 }
 
-// enter makes the process a node, with something to do before it takes part.
-func (p *process) enter(first func()) {
+// startNode makes the process a node, with something to do before it takes part.
+func (p *process) startNode(first func()) {
 	w, m, start := p.w, p.m, time.Now()
 	var seeds []string
 	for _, other := range w.machines[:min(3, len(w.machines))] {
@@ -222,7 +222,7 @@ func (p *process) enter(first func()) {
 	node := cluster.New(cluster.Config{
 		Self: m.id, ProcessID: w.rng.Uint64(), Version: m.version, Addr: m.addr, Seeds: seeds, Zone: m.zone, Hosts: p.hosts,
 		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
-		RepairBytesPerSec: func() int64 { return cmp.Or(m.copyRate.Load(), 64<<20) },
+		RepairBytesPerSec: func() int64 { return cmp.Or(m.repairBytesPerSec.Load(), 64<<20) },
 		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
 		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ *shard.CacheRequest) bool {
 			return string(caller) != "mallory"
@@ -238,14 +238,14 @@ func (p *process) enter(first func()) {
 	})
 }
 
-// found makes the first machine a cluster.
-func (w *world) found(m *machine) {
+// bootstrap makes the first machine a cluster.
+func (w *world) bootstrap(m *machine) {
 	p := m.process
 	m.id, p.key = 1, "key1"
-	p.enter(func() { w.must(p.catalog.Found("sim", m.version, m.record(), nil)) })
+	p.startNode(func() { w.must(p.catalog.Found("sim", m.version, m.layoutNode(), nil)) })
 }
 
-func (m *machine) record() placement.Node {
+func (m *machine) layoutNode() placement.Node {
 	return placement.Node{Name: m.name, KeyFingerprint: fmt.Sprint("key", m.id), Addr: m.addr, Zone: m.zone, Cores: m.cores}
 }
 
@@ -253,20 +253,20 @@ func (m *machine) record() placement.Node {
 func (w *world) join(m *machine) {
 	m.id = 0
 	w.eventually(m.name+" is admitted", func() bool {
-		p := w.any(w.rng)
+		p := w.randomProcess(w.rng)
 		if p.catalog.CatchUp(p.ctx) != nil {
 			return false
 		}
 		m.id = cmp.Or(m.id, cluster.NodeID(len(p.catalog.Layout().Nodes)+1))
-		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Admit(m.record()) })
+		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Admit(m.layoutNode()) })
 		m.journal = [][]byte{p.catalog.Snapshot()}
 		return err == nil
 	})
 	w.boot(m)
 }
 
-// any returns a process that runs, nil when there is none.
-func (w *world) any(rng *rand.Rand) *process {
+// randomProcess returns a process that runs, nil when there is none.
+func (w *world) randomProcess(rng *rand.Rand) *process {
 	if all := w.running(); len(all) > 0 {
 		return all[rng.IntN(len(all))]
 	}
@@ -297,7 +297,7 @@ func (w *world) stop(m *machine, power bool) {
 		m.disk = m.disk.Kill()
 		for _, other := range w.running() {
 			if other.node != nil && other.m.id != m.id {
-				sleep(w.chance(other.m.name, time.Millisecond))
+				sleep(w.jitter(other.m.name, time.Millisecond))
 				other.node.OnDisconnect(m.id, true)
 			}
 		}
@@ -335,12 +335,12 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 		return false
 	}
 	way := p.m.name + k.to.m.name + string(rune('0'+channel))
-	due := time.Now().Add(20*time.Microsecond + w.chance(way, 300*time.Microsecond))
+	due := time.Now().Add(20*time.Microsecond + w.jitter(way, 300*time.Microsecond))
 	w.trace += uint32(due.UnixNano()) ^ uint32(len(frame))
-	if luck := w.chance(way+string(head), 100); w.flaky && frame[0] == 0 && luck < 30 {
+	if luck := w.jitter(way+string(head), 100); w.flaky && frame[0] == 0 && luck < 30 {
 		if peer := k.to; luck >= 10 && peer.ctx.Err() == nil {
 			peer.readers.Go(func() {
-				sleep(w.chance(way+string(frame), 400*time.Millisecond))
+				sleep(w.jitter(way+string(frame), 400*time.Millisecond))
 				peer.node.Receive(p.m.id, frame, false)
 			})
 		}
@@ -360,13 +360,13 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 func (p *process) dial(to cluster.NodeID, k *link) {
 	w, way := p.w, fmt.Sprint(p.m.name, to)
 	for wait := time.Millisecond; p.ctx.Err() == nil; wait = min(2*wait, 500*time.Millisecond) {
-		sleep(wait + w.chance(way, wait))
+		sleep(wait + w.jitter(way, wait))
 		addrs := p.node.Addrs(to)
 		for _, peer := range w.running() {
 			reached := false
 			w.locked(func() {
 				reached = peer.node != nil && p.ctx.Err() == nil && slices.Contains(addrs, peer.m.addr) &&
-					!w.cut[[2]*machine{p.m, peer.m}]
+					!w.partitioned[[2]*machine{p.m, peer.m}]
 			})
 			if reached && peer.node.Admit(p.node.Hello(), p.key) == nil && p.node.Admit(peer.node.Hello(), peer.key) == nil &&
 				peer.node.Self == to {
@@ -393,7 +393,7 @@ func (p *process) connect(k *link, peer *process) {
 						sleep(wait)
 					}
 					if !over.Load() && !p.deliver(peer, next.frame) && !over.Swap(true) {
-						broken <- w.chance(p.m.name+peer.m.name, 2*time.Second)
+						broken <- w.jitter(p.m.name+peer.m.name, 2*time.Second)
 					}
 				}
 			})
@@ -414,7 +414,7 @@ func (p *process) connect(k *link, peer *process) {
 
 func (p *process) deliver(peer *process, frame []byte) (ok bool) {
 	p.w.locked(func() {
-		if ok = p.ctx.Err() == nil && peer.ctx.Err() == nil && !p.w.cut[[2]*machine{p.m, peer.m}]; ok {
+		if ok = p.ctx.Err() == nil && peer.ctx.Err() == nil && !p.w.partitioned[[2]*machine{p.m, peer.m}]; ok {
 			peer.readers.Add(1)
 		}
 	})
@@ -433,21 +433,21 @@ func (w *world) must(err error) {
 }
 
 // eventually waits for three minutes at most.
-func (w *world) eventually(what string, so func() bool) {
+func (w *world) eventually(description string, condition func() bool) {
 	w.t.Helper()
-	for start := time.Now(); !so(); sleep(50*time.Millisecond + time.Since(start)/10 + w.chance(what, time.Millisecond)) {
+	for start := time.Now(); !condition(); sleep(50*time.Millisecond + time.Since(start)/10 + w.jitter(description, time.Millisecond)) {
 		if time.Since(start) > 3*time.Minute {
 			for _, p := range w.running() {
-				w.say("%s: %+v", p.m.name, p.node.Report())
-				w.say("%s: %+v", p.m.name, p.node.View().Statuses[p.m.id])
+				w.logf("%s: %+v", p.m.name, p.node.Report())
+				w.logf("%s: %+v", p.m.name, p.node.View().Statuses[p.m.id])
 			}
-			w.t.Fatalf("in three minutes it has not happened that %s", what)
+			w.t.Fatalf("in three minutes it has not happened that %s", description)
 		}
 	}
 }
 
-// rest waits until every node says that all is well.
-func (w *world) rest() {
+// awaitStable waits until every node says that all is well.
+func (w *world) awaitStable() {
 	w.t.Helper()
 	w.eventually("placement comes to rest", func() bool {
 		return !slices.ContainsFunc(w.running(), func(p *process) bool { return !p.node.Report().Stable })
