@@ -56,7 +56,7 @@ func TestConsoleSignIn(t *testing.T) {
 	s.want(204, "DELETE "+tenant+"/keys/ann", "")
 	b.waitForText("main", "You were signed out")
 	b.enter("[name=key]", "wrong\r")
-	b.waitForText("#notice", "Invalid API key")
+	b.waitForText("#notice", "neither an API key")
 
 	b.click(".issuer")
 	b.waitForText("#notice", "felix access grant")

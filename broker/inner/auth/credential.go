@@ -38,8 +38,8 @@ const (
 )
 
 const (
- maxTokenBytes = api . MaxTokenBytes
- maxClockSkew = time . Minute // tolerated between a provider and this broker
+	maxTokenBytes            = api.MaxTokenBytes
+	maxClockSkew             = time.Minute // tolerated between a provider and this broker
 	maxProviderTokenLifetime = 24 * time.Hour
 )
 

@@ -62,6 +62,10 @@ func (c *Cache) oauthConfig(ctx context.Context, f *Flow) (*oauth2.Config, error
 	return &oauth2.Config{
 		ClientID: f.Issuer.Console.ClientID, Scopes: strings.Fields(cmp.Or(f.Issuer.Console.Scopes, "openid")),
 		RedirectURL: f.RedirectURI,
-		Endpoint:    oauth2.Endpoint{AuthURL: found.AuthorizationURL, TokenURL: found.TokenURL, AuthStyle: oauth2.AuthStyleInParams},
+		Endpoint: oauth2.Endpoint{
+			AuthURL:   found.AuthorizationURL,
+			TokenURL:  found.TokenURL,
+			AuthStyle: oauth2.AuthStyleInParams,
+		},
 	}, nil
 }
