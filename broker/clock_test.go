@@ -131,7 +131,7 @@ func TestClockSteps(t *testing.T) {
 		if _, version, err := sessions.Get(ctx, "k"); err != nil || version == client.Absent {
 			t.Fatalf("step %v: a value that lives for an hour is gone, %v", step, err)
 		}
-		if i, err := g.Describe(ctx); err != nil || i[0].InFlight != 1 || i[0].Owed != 0 {
+		if i, err := g.Describe(ctx); err != nil || i[0].InFlight != 1 || i[0].AwaitingRedelivery != 0 {
 			t.Fatalf("step %v: of a record that is somebody's for an hour the group says %+v, %v", step, i, err)
 		}
 		// Retention has looked, more than once, when the short one has lost what it had before.

@@ -53,7 +53,7 @@ func TestClientOfAClusterDoesNotFollowItsFirstAddressToAnotherCluster(t *testing
 	member, replacement := startBroker(t, config), startBroker(t, config)
 	first := newProxy(t, "127.0.0.1:0", member.Addr().String())
 	c := dialTCP(t, first.addr, cert)
-	c.learn(&wire.TopologyView{Brokers: []wire.Broker{
+	c.updateTopology(&wire.TopologyView{Brokers: []wire.Broker{
 		{NodeID: "a.0", Addr: first.addr}, {NodeID: "b.0", Addr: member.Addr().String()},
 	}})
 	first.target.Store(new(replacement.Addr().String()))

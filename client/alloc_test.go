@@ -23,7 +23,7 @@ func TestAllocations(t *testing.T) {
 	ctx := within(t)
 	data := make([]byte, 256)
 	// packed lets n publishes to shard 0 go into one frame, but for the first, which the writer may have taken.
-	l, io := p.topic.lanesFor(4)[0], ios[0]
+	l, io := p.topic.shardQueues(4)[0], ios[0]
 	packed := func(n int, start func()) {
 		io.gate.Lock()
 		start()
@@ -31,7 +31,7 @@ func TestAllocations(t *testing.T) {
 			gathered = 0
 			l.mu.Lock()
 			for _, f := range l.frames {
-				gathered += len(f.under)
+				gathered += len(f.publishes)
 			}
 			l.mu.Unlock()
 		}
@@ -48,10 +48,10 @@ func TestAllocations(t *testing.T) {
 			}
 		}()
 	}
-	answers := make(chan struct{}, burst)
+	responses := make(chan struct{}, burst)
 	answered := func(ack Ack, err error) {
 		must(ack, err)
-		answers <- struct{}{}
+		responses <- struct{}{}
 	}
 	batch := [][]byte{data, data, data}
 	key := []byte("a key of more than thirty-two bytes, which no stack buffer holds")
@@ -66,15 +66,15 @@ func TestAllocations(t *testing.T) {
 		{"Publisher.Publish", 0, func() { must(p.Publish(ctx, data, Key("k1"))) }},
 		{"PublishAsync", 0, func() {
 			p.PublishAsync(ctx, data, answered, Key("k1"))
-			<-answers
+			<-responses
 		}},
 		{"PublishBatchAsync", 0, func() {
 			p.PublishBatchAsync(ctx, batch, answered)
-			<-answers
+			<-responses
 		}},
 		{"PublishAsync unacked", 0, func() {
 			p.PublishAsync(ctx, data, answered, NoAck())
-			<-answers
+			<-responses
 		}},
 		{"PublishAsync packed", 0, func() {
 			packed(burst, func() {
@@ -83,7 +83,7 @@ func TestAllocations(t *testing.T) {
 				}
 			})
 			for range burst {
-				<-answers
+				<-responses
 			}
 		}},
 		{"Publish packed", 0, func() {
@@ -138,13 +138,13 @@ func offlineSubscription(c *Client, perFrame int) *Subscription {
 		e.Records = record.Append(e.Records, make([]byte, 256))
 	}
 	frame := wire.AppendEvents(nil, &e)
-	s := &Subscription{client: c, topic: c.topicFor("default", "orders"), stream: "orders", queue: make(chan *delivery, subscriptionQueue), positions: make([]Offset, 1)}
+	s := &Subscription{client: c, topic: c.streamTopic("default", "orders"), stream: "orders", queue: make(chan *eventBatch, subscriptionQueueLen), positions: make([]Offset, 1)}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
-	x := &shardSub{sub: s}
-	s.shards = []*shardSub{x}
+	x := &shardSubscription{sub: s}
+	s.shards = []*shardSubscription{x}
 	f := feedFrom(s, &frameIO{b: bytes.Repeat(frame, 1+(64<<10)/len(frame))})
 	f.current = x
-	s.wg.Go(func() { f.read() })
+	s.wg.Go(func() { f.readLoop() })
 	return s
 }
 

@@ -310,10 +310,10 @@ func TestBrokerChangesStreams(t *testing.T) { overBoth(t, testBrokerChangesStrea
 func testBrokerChangesStreams(t *testing.T, over client.Option) {
 	b := clienttest.Run(t, func(c *broker.Config) { c.SubQueuePolicy = broker.DropOld })
 	c, ctx := b.Client(over, client.WithNamespace("new")), within(t)
-	refused := func(what string, err, want error, why string) {
+	rejected := func(what string, err, want error, cause string) {
 		t.Helper()
-		if !errors.Is(err, want) || !strings.Contains(err.Error(), why) {
-			t.Errorf("%s: %v, want %v with %q", what, err, want, why)
+		if !errors.Is(err, want) || !strings.Contains(err.Error(), cause) {
+			t.Errorf("%s: %v, want %v with %q", what, err, want, cause)
 		}
 	}
 	for i, tt := range []struct {
@@ -339,12 +339,12 @@ func testBrokerChangesStreams(t *testing.T, over client.Option) {
 			t.Errorf("%+v became %+v", tt.options, got)
 		}
 	}
-	refused("other options", c.CreateStream(ctx, "s0", client.StreamOptions{Shards: 4}), client.ErrInvalid, "shards 1, not 4")
-	refused("shards", c.CreateStream(ctx, "x", client.StreamOptions{Shards: 5000}), client.ErrInvalid, "1 to 1024")
-	refused("age", c.CreateStream(ctx, "x", client.StreamOptions{MaxAge: -1}), client.ErrInvalid, "max age is -1ns")
-	refused("size", c.CreateStream(ctx, "x", client.StreamOptions{MaxBytes: -1}), client.ErrInvalid, "max size is -1")
-	refused("name", c.CreateStream(ctx, "no/name", client.StreamOptions{}), client.ErrInvalid, "no/name")
-	refused("missing", c.DeleteStream(ctx, "x"), client.ErrNotFound, "x")
+	rejected("other options", c.CreateStream(ctx, "s0", client.StreamOptions{Shards: 4}), client.ErrInvalid, "shards 1, not 4")
+	rejected("shards", c.CreateStream(ctx, "x", client.StreamOptions{Shards: 5000}), client.ErrInvalid, "1 to 1024")
+	rejected("age", c.CreateStream(ctx, "x", client.StreamOptions{MaxAge: -1}), client.ErrInvalid, "max age is -1ns")
+	rejected("size", c.CreateStream(ctx, "x", client.StreamOptions{MaxBytes: -1}), client.ErrInvalid, "max size is -1")
+	rejected("name", c.CreateStream(ctx, "no/name", client.StreamOptions{}), client.ErrInvalid, "no/name")
+	rejected("missing", c.DeleteStream(ctx, "x"), client.ErrNotFound, "x")
 
 	sub, err := c.Subscribe(ctx, "s1")
 	check(t, err)
@@ -358,7 +358,7 @@ func testBrokerChangesStreams(t *testing.T, over client.Option) {
 		t.Errorf("the subscription: %v", err)
 	}
 	_, err = c.Publish(ctx, "s1", []byte("lost"), client.Key("k"))
-	refused("publish", err, client.ErrNotFound, "")
+	rejected("publish", err, client.ErrNotFound, "")
 	check(t, c.CreateStream(ctx, "s1", client.StreamOptions{}))
 	if ack, err := c.Publish(ctx, "s1", []byte("new"), client.Key("k")); err != nil || ack.Offset != 1<<32 {
 		t.Errorf("to the stream made again: %+v, %v", ack, err)

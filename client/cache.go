@@ -35,8 +35,8 @@ func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name
 // that was recreated or restored from a backup, so PutIf never accepts a version from an earlier cache of that name.
 // If the key has no value, value is nil and version is Absent. An empty value is not nil.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
-	m := &wire.CacheGet{CacheKey: k.key(key), HasRequestID: true}
-	v, err := cached[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, repeat: isHarmless})
+	m := &wire.CacheGet{CacheKey: k.wireKey(key), HasRequestID: true}
+	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, retryMode: retryIdempotent})
 	if err != nil || !v.HasValue {
 		return nil, Absent, err
 	}
@@ -46,27 +46,27 @@ func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offs
 // Put puts a value, 12 MiB at most, under a key in place of the one that is there. It expires after ttl, at least 1 ms;
 // with 0 it does not.
 func (k *Cache) Put(ctx context.Context, key string, value []byte, ttl time.Duration) error {
-	millis, err := k.ttl(ttl)
+	millis, err := k.ttlMillis(ttl)
 	if err != nil {
 		return err
 	}
-	m := &wire.CachePut{CacheKey: k.key(key), Value: value, HasRequestID: true, TTLMillis: millis, HasTTL: ttl > 0}
-	_, err = cached[*wire.CacheOK](k, ctx, key, request{message: m, id: &m.RequestID})
+	m := &wire.CachePut{CacheKey: k.wireKey(key), Value: value, HasRequestID: true, TTLMillis: millis, HasTTL: ttl > 0}
+	_, err = sendCacheRequest[*wire.CacheOK](k, ctx, key, request{message: m, id: &m.RequestID})
 	return err
 }
 
 // PutIf is Put if the key still has the version that Get returned, which may be Absent. ok says whether it was put, and
 // now is the version that the key has since, or has instead.
 func (k *Cache) PutIf(ctx context.Context, key string, value []byte, ttl time.Duration, version Offset) (
-	now Offset, ok bool, err error,
+	current Offset, ok bool, err error,
 ) {
-	millis, err := k.ttl(ttl)
+	millis, err := k.ttlMillis(ttl)
 	if err != nil {
 		return Absent, false, err
 	}
-	m := &wire.CachePutIf{CacheKey: k.key(key), Value: value, TTLMillis: millis, HasTTL: ttl > 0, Version: version}
+	m := &wire.CachePutIf{CacheKey: k.wireKey(key), Value: value, TTLMillis: millis, HasTTL: ttl > 0, Version: version}
 	m.Absent = version == Absent
-	return k.changeIf(ctx, key, request{message: m, id: &m.RequestID})
+	return k.writeIf(ctx, key, request{message: m, id: &m.RequestID})
 }
 
 // Delete deletes a key and returns the value that it had, nil when there was none or the client may not read it.
@@ -75,8 +75,8 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 	for {
 		value, version, err := k.Get(ctx, key)
 		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) { // nobody knows what is there, or may tell
-			m := &wire.CacheDelete{CacheKey: k.key(key), HasRequestID: true}
-			_, err = cached[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, needs: wire.FeatureCacheDelete})
+			m := &wire.CacheDelete{CacheKey: k.wireKey(key), HasRequestID: true}
+			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCacheDelete})
 			return nil, err
 		}
 		if err != nil || version == Absent {
@@ -91,28 +91,28 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 }
 
 // DeleteIf deletes a key if it still has the version that Get returned. Its results are those of PutIf.
-func (k *Cache) DeleteIf(ctx context.Context, key string, version Offset) (now Offset, ok bool, err error) {
-	m := &wire.CacheDeleteIf{CacheKey: k.key(key), Version: version}
-	return k.changeIf(ctx, key, request{message: m, id: &m.RequestID})
+func (k *Cache) DeleteIf(ctx context.Context, key string, version Offset) (current Offset, ok bool, err error) {
+	m := &wire.CacheDeleteIf{CacheKey: k.wireKey(key), Version: version}
+	return k.writeIf(ctx, key, request{message: m, id: &m.RequestID})
 }
 
-func (k *Cache) changeIf(ctx context.Context, key string, q request) (now Offset, ok bool, err error) {
-	q.needs = wire.FeatureCacheConditional
-	v, err := cached[*wire.CacheConditionResult](k, ctx, key, q)
+func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Offset, ok bool, err error) {
+	q.requiredFeatures = wire.FeatureCacheConditional
+	v, err := sendCacheRequest[*wire.CacheConditionResult](k, ctx, key, q)
 	if err != nil {
 		return Absent, false, err
 	}
-	if now = Absent; v.HasVersion {
-		now = v.Version
+	if current = Absent; v.HasVersion {
+		current = v.Version
 	}
-	return now, v.Applied, nil
+	return current, v.Applied, nil
 }
 
 // Add adds to a counter, which begins with 0, and returns the sum. Counters and values do not meet under a key.
 func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, err error) {
-	m := &wire.CounterAdd{CacheKey: k.key(key), Delta: delta}
-	v, err := cached[*wire.CounterValue](k, ctx, key, request{
-		message: m, id: &m.RequestID, needs: wire.FeatureCounters,
+	m := &wire.CounterAdd{CacheKey: k.wireKey(key), Delta: delta}
+	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
+		message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCounters,
 	})
 	if err != nil {
 		return 0, err
@@ -122,9 +122,9 @@ func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, er
 
 // Counter returns the sum of a counter; ok is false when nothing was ever added to it.
 func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, err error) {
-	m := &wire.CounterGet{CacheKey: k.key(key)}
-	v, err := cached[*wire.CounterValue](k, ctx, key, request{
-		message: m, id: &m.RequestID, needs: wire.FeatureCounters, repeat: isHarmless,
+	m := &wire.CounterGet{CacheKey: k.wireKey(key)}
+	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
+		message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCounters, retryMode: retryIdempotent,
 	})
 	if err != nil {
 		return 0, false, err
@@ -151,8 +151,8 @@ func (k *Cache) Keys(ctx context.Context, prefix string) iter.Seq2[string, error
 	}
 }
 
-// ttl returns the milliseconds of a time to live.
-func (k *Cache) ttl(ttl time.Duration) (uint64, error) {
+// ttlMillis returns the milliseconds of a time to live.
+func (k *Cache) ttlMillis(ttl time.Duration) (uint64, error) {
 	if ttl < 0 || ttl > 0 && ttl < time.Millisecond {
 		return 0, invalidf("cache put", k.name, "to expire after %v; give at least 1ms, or 0 for never", ttl)
 	}
@@ -163,20 +163,22 @@ func (k *Cache) scope() wire.CacheScope {
 	return wire.CacheScope{TenantID: k.client.config.tenant, Namespace: k.client.config.namespace, Cache: k.name}
 }
 
-func (k *Cache) key(key string) wire.CacheKey { return wire.CacheKey{CacheScope: k.scope(), Key: key} }
+func (k *Cache) wireKey(key string) wire.CacheKey {
+	return wire.CacheKey{CacheScope: k.scope(), Key: key}
+}
 
 func (k *Cache) topic() (*topic, error) {
 	if err := record.CheckName("cache", k.name); err != nil {
 		return nil, invalidf("cache", k.name, "%v", err)
 	}
-	return k.client.topicOf(topicKey{k.client.config.namespace, k.name, true}), nil
+	return k.client.getTopic(topicKey{k.client.config.namespace, k.name, true}), nil
 }
 
-// cached sends a request about a key to its owner.
-func cached[T wire.Message](k *Cache, ctx context.Context, key string, q request) (answer T, err error) {
+// sendCacheRequest sends a request about a key to its owner.
+func sendCacheRequest[T wire.Message](k *Cache, ctx context.Context, key string, q request) (response T, err error) {
 	if q.topic, err = k.topic(); err != nil {
-		return answer, err
+		return response, err
 	}
 	q.key, q.keyed = key, true
-	return send[T](k.client, ctx, &q)
+	return sendRequest[T](k.client, ctx, &q)
 }

@@ -16,8 +16,8 @@ import (
 
 const (
 	defaultConcurrency, maxConcurrency = 64, 1 << 16
-	// waitingRequests are what a server takes besides. Beyond them the broker gives requests to another one.
-	waitingRequests = 256
+	// maxQueuedRequests are what a server takes besides. Beyond them the broker gives requests to another one.
+	maxQueuedRequests = 256
 	// stopGrace is how long a Serve that is stopping waits for the broker while no handler runs.
 	stopGrace = time.Second
 )
@@ -41,20 +41,20 @@ func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byt
 	if len(data) > wire.MaxCallBytes {
 		return nil, invalidf(op, stream, "%d bytes; give at most %d", len(data), wire.MaxCallBytes)
 	}
-	t := c.topicFor(c.config.namespace, stream)
-	var tried trial
+	t := c.streamTopic(c.config.namespace, stream)
+	var retries retryState
 	for {
-		reply, err := t.request(ctx, data)
+		reply, err := t.callOnce(ctx, data)
 		switch {
 		case err == nil:
 			return reply, nil
 		case !errors.Is(err, ErrNoServer):
-		case int64(c.since()) > c.serversBack.Load():
+		case int64(c.elapsed()) > c.noServerGraceUntil.Load():
 			return nil, err
 		default:
-			err = unavailable(op, stream, err) // tried again at a steady pace
+			err = unavailableError(op, stream, err) // tried again at a steady pace
 		}
-		if err := c.pass(ctx, &tried, storesTwice, op, stream, err); err != nil {
+		if err := c.waitForRetry(ctx, &retries, retryIfNotApplied, op, stream, err); err != nil {
 			return nil, err
 		}
 	}
@@ -84,22 +84,22 @@ func (c *Client) Serve(ctx context.Context, stream string, handler func(context.
 	if v.concurrency < 1 || v.concurrency > maxConcurrency {
 		return invalidf(op, stream, "concurrency is %d; give 1 to %d", v.concurrency, maxConcurrency)
 	}
-	v.places = make(chan struct{}, v.concurrency)
+	v.handlerSlots = make(chan struct{}, v.concurrency)
 	defer v.streams.Wait()
-	t := c.topicFor(c.config.namespace, stream)
-	var tried trial
+	t := c.streamTopic(c.config.namespace, stream)
+	var retries retryState
 	for {
-		began := c.since()
-		err := v.serve(ctx, c, t)
+		start := c.elapsed()
+		err := v.serveOnce(ctx, c, t)
 		switch {
 		case ctx.Err() != nil:
 			return nil
 		case errors.Is(err, ErrNotFound):
 			return err
-		case c.since()-began > c.config.MaxBackoff:
-			tried = trial{}
+		case c.elapsed()-start > c.config.MaxBackoff:
+			retries = retryState{}
 		}
-		if err := c.pass(ctx, &tried, resumes, op, stream, err); err != nil && ctx.Err() == nil {
+		if err := c.waitForRetry(ctx, &retries, retryResume, op, stream, err); err != nil && ctx.Err() == nil {
 			return err
 		}
 	}
@@ -107,50 +107,50 @@ func (c *Client) Serve(ctx context.Context, stream string, handler func(context.
 
 // A server is one call of Serve.
 type server struct {
-	handler     func(context.Context, []byte) ([]byte, error)
-	concurrency int
-	places      chan struct{}  // one per handler that runs
-	streams     sync.WaitGroup // that are not finished
-	running     atomic.Int64   // calls of handler that are in progress
-	handled     atomic.Uint64  // calls of handler that have returned
+	handler      func(context.Context, []byte) ([]byte, error)
+	concurrency  int
+	handlerSlots chan struct{}  // one per handler that runs
+	streams      sync.WaitGroup // that are not finished
+	running      atomic.Int64   // calls of handler that are in progress
+	handled      atomic.Uint64  // calls of handler that have returned
 }
 
-// serve takes requests over one connection. The error says why there are no more; what has come is still answered.
-func (v *server) serve(ctx context.Context, c *Client, t *topic) error {
-	ctx, cancel := c.untilClosing(ctx)
+// serveOnce takes requests over one connection. The error says why there are no more; what has come is still answered.
+func (v *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
+	ctx, cancel := c.withCloseCancel(ctx)
 	defer cancel()
-	b, err := t.home(ctx)
+	b, err := t.callBroker(ctx)
 	if err != nil {
 		return err
 	}
-	s, err := b.openRequests(ctx, v)
+	s, err := b.openRequestStream(ctx, v)
 	if err != nil {
 		return err
 	}
 	v.streams.Go(func() { v.abortWhenStuck(ctx, s) })
 	f := wire.Call{
-		Kind: wire.CallServe, Limit: uint32(v.concurrency + waitingRequests),
+		Kind: wire.CallServe, Limit: uint32(v.concurrency + maxQueuedRequests),
 		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream,
 	}
-	over, err := s.ask(ctx, appendCall(&f))
+	finalReply, err := s.startRequest(ctx, callEncoder(&f))
 	if err != nil {
 		return err
 	}
-	var end reply
+	var final reply
 	select {
-	case end = <-over:
+	case final = <-finalReply:
 	case <-ctx.Done():
 		f.Limit = 0
-		s.send(&f)
-		end = <-over
+		s.sendOneWay(&f)
+		final = <-finalReply
 	}
 	v.streams.Go(func() {
 		s.handlers.Wait()
 		s.io.Close()
-		<-s.ended.Done()
+		<-s.ctx.Done()
 	})
-	if _, err = result(s, end, "serve", t); err == nil {
-		err = unavailable("serve", t.scope.Stream, errNoAnswer)
+	if _, err = callResult(s, final, "serve", t); err == nil {
+		err = unavailableError("serve", t.scope.Stream, errNoResponse)
 	}
 	return err
 }
@@ -161,7 +161,7 @@ func (v *server) serve(ctx context.Context, c *Client, t *topic) error {
 func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 	select {
 	case <-ctx.Done():
-	case <-s.ended.Done():
+	case <-s.ctx.Done():
 		return
 	}
 	const interval = stopGrace / 10
@@ -172,7 +172,7 @@ func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 	for {
 		select {
 		case <-ticker.C:
-		case <-s.ended.Done():
+		case <-s.ctx.Done():
 			return
 		}
 		previous := handled
@@ -188,7 +188,7 @@ func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 		}
 		s.mu.Unlock()
 		if idle >= limit {
-			s.end(lost("serve", "", context.Cause(ctx)))
+			s.cancel(outcomeUnknownError("serve", "", context.Cause(ctx)))
 			s.io.abort()
 			return
 		}
@@ -197,47 +197,47 @@ func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 
 // handle answers a request.
 func (v *server) handle(s *requestStream, f *wire.Call) {
-	ctx := s.ended
+	ctx := s.ctx
 	if f.Limit > 0 {
 		until, cancel := context.WithTimeout(ctx, time.Duration(f.Limit)*time.Millisecond)
 		defer cancel()
 		ctx = until
 	}
-	v.places <- struct{}{}
-	defer func() { <-v.places }()
-	answer := wire.Call{Kind: wire.CallReply, ID: f.ID}
+	v.handlerSlots <- struct{}{}
+	defer func() { <-v.handlerSlots }()
+	response := wire.Call{Kind: wire.CallReply, ID: f.ID}
 	err := ctx.Err()
 	if err == nil {
 		v.running.Add(1)
-		answer.Payload, err = v.handler(ctx, f.Payload)
+		response.Payload, err = v.handler(ctx, f.Payload)
 		v.handled.Add(1)
 		v.running.Add(-1)
 	}
 	if err != nil {
-		answer.Kind, answer.Payload = wire.CallFailure, []byte(err.Error())
+		response.Kind, response.Payload = wire.CallFailure, []byte(err.Error())
 	}
-	s.send(&answer)
+	s.sendOneWay(&response)
 }
 
-// home returns the owner of the topic's first shard, which knows who serves the topic.
-func (t *topic) home(ctx context.Context) (*remoteBroker, error) {
-	r, err := t.current(ctx, "route")
+// callBroker returns the owner of the topic's first shard, which knows who serves the topic.
+func (t *topic) callBroker(ctx context.Context) (*remoteBroker, error) {
+	r, err := t.getRoute(ctx, "route")
 	if err != nil {
 		return nil, err
 	}
-	return r.owner(t.client, 0).broker, nil
+	return r.slotFor(t.client, 0).broker, nil
 }
 
-// request sends a request once and waits for the reply.
-func (t *topic) request(ctx context.Context, data []byte) ([]byte, error) {
+// callOnce sends a request once and waits for the reply.
+func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	const op = "request"
-	ctx, cancel := t.client.untilClosing(ctx)
+	ctx, cancel := t.client.withCloseCancel(ctx)
 	defer cancel()
-	b, err := t.home(ctx)
+	b, err := t.callBroker(ctx)
 	if err != nil {
 		return nil, err
 	}
-	s, err := b.requestStream(ctx)
+	s, err := b.getRequestStream(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -246,35 +246,35 @@ func (t *topic) request(ctx context.Context, data []byte) ([]byte, error) {
 		// A little later than the caller, whose own end says more than the broker's word for it.
 		f.Limit = uint32(min(max(time.Until(deadline).Milliseconds(), 0)+50, math.MaxUint32))
 	}
-	answer, err := s.ask(ctx, appendCall(&f))
+	response, err := s.startRequest(ctx, callEncoder(&f))
 	if err != nil {
 		return nil, err
 	}
 	select {
-	case a := <-answer:
-		reply, err := result(s, a, op, t)
+	case a := <-response:
+		reply, err := callResult(s, a, op, t)
 		if err != nil && ctx.Err() != nil { // which is why there is no reply
-			err = lost(op, t.scope.Stream, context.Cause(ctx))
+			err = outcomeUnknownError(op, t.scope.Stream, context.Cause(ctx))
 		}
 		return reply, err
 	case <-ctx.Done():
-		return nil, lost(op, t.scope.Stream, context.Cause(ctx))
+		return nil, outcomeUnknownError(op, t.scope.Stream, context.Cause(ctx))
 	}
 }
 
-func appendCall(f *wire.Call) requestEncoder {
+func callEncoder(f *wire.Call) requestEncoder {
 	return func(b []byte, id uint64) ([]byte, error) {
 		f.ID = id
 		return wire.AppendCall(b, f), nil
 	}
 }
 
-// result is what the answer to a call says.
-func result(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
+// callResult is what the answer to a call says.
+func callResult(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
 	name := t.scope.Stream
 	switch f := a.call; {
 	case f == nil:
-		return nil, asError(op, name, context.Cause(s.ended))
+		return nil, asError(op, name, context.Cause(s.ctx))
 	case f.Kind == wire.CallReply:
 		return f.Payload, nil
 	case f.Code == 0:
@@ -286,9 +286,9 @@ func result(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
 		}
 		if e.Code == wire.CodeNotLeader { // those who serve follow, too
 			t.route.Store(nil)
-			t.client.serversBack.Store(int64(t.client.since() + serversReturn))
+			t.client.noServerGraceUntil.Store(int64(t.client.elapsed() + noServerGrace))
 		}
-		s.conn.heed(e)
+		s.conn.observeError(e)
 		return nil, e
 	}
 }

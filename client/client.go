@@ -24,34 +24,34 @@ type Client struct {
 	pin     *clusterPin
 	started time.Time
 
-	ctx     context.Context // ends last, with everything that runs in the background
-	cancel  context.CancelFunc
-	closing <-chan struct{} // closed when the client ends: no call waits any longer
-	calls   context.Context // ends with closing, for calls that wait for a context
-	endCall context.CancelFunc
-	closed  chan struct{} // closed when it has returned
+	ctx         context.Context // ends last, with everything that runs in the background
+	cancel      context.CancelFunc
+	closing     <-chan struct{} // closed when the client ends: no call waits any longer
+	callCtx     context.Context // ends with closing, for calls that wait for a context
+	cancelCalls context.CancelFunc
+	closed      chan struct{} // closed when it has returned
 
 	entry  *remoteBroker // any broker that answers
 	topics atomic.Pointer[map[topicKey]*topic]
 
-	serversBack atomic.Int64 // on the client's clock: until then those who serve a stream may be on their way back
+	noServerGraceUntil atomic.Int64 // on the client's clock: until then those who serve a stream may be on their way back
 
-	refusing atomic.Bool // Close or Shutdown was called: nothing new is taken
+	closeCalled atomic.Bool // Close or Shutdown was called: nothing new is taken
 
-	mu      sync.Mutex
-	shut    bool                       // no goroutine starts any more; guarded by mu
-	wg      sync.WaitGroup             // every goroutine; Add is called under mu, and once shut by those counted only
-	cluster []wire.Broker              // the last topology with several machines; guarded by mu
-	known   []string                   // seeds; addrs come first; guarded by mu
-	first   map[string]Transport       // to be tried at an address; TCP where there is none; guarded by mu
-	secret  string                     // of the last connection over TCP, see conn; guarded by mu
-	owners  map[string]*remoteBroker   // of shards, by address; guarded by mu
-	subs    map[*Subscription]struct{} // open subscriptions; guarded by mu
-	shared  map[*sharedStream]struct{} // guarded by mu
+	mu                 sync.Mutex
+	spawnDisabled      bool                       // no goroutine starts any more; guarded by mu
+	wg                 sync.WaitGroup             // every goroutine; Add is called under mu, and once shut by those counted only
+	cluster            []wire.Broker              // the last topology with several machines; guarded by mu
+	knownAddrs         []string                   // seeds; addrs come first; guarded by mu
+	preferredTransport map[string]Transport       // to be tried at an address; TCP where there is none; guarded by mu
+	sessionSecret      string                     // of the last connection over TCP, see conn; guarded by mu
+	owners             map[string]*remoteBroker   // of shards, by address; guarded by mu
+	subs               map[*Subscription]struct{} // open subscriptions; guarded by mu
+	sharedStreamSet    map[*sharedStream]struct{} // guarded by mu
 
-	pendings            sync.Pool // of *pending
-	frames, largeFrames sync.Pool // of *frame
-	chunks              flow.ChunkPool
+	pendingPool               sync.Pool // of *pending
+	framePool, largeFramePool sync.Pool // of *frame
+	chunkPool                 flow.ChunkPool
 }
 
 // Dial connects to a broker and authenticates. addr is host:port, or a comma-separated list of up to 64 addresses of
@@ -81,32 +81,32 @@ func dial(ctx context.Context, addr string, config config, opts []Option) (*Clie
 	}
 	c := newClient(config)
 	c.addrs = addrs
-	c.known = addrs
-	if config.lender != nil {
-		c.pin = config.lender.pin
+	c.knownAddrs = addrs
+	if config.parent != nil {
+		c.pin = config.parent.pin
 	}
-	if _, err := c.entry.get(ctx); err != nil {
+	if _, err := c.entry.getConn(ctx); err != nil {
 		c.Close()
 		return nil, asError("dial", "", err)
 	}
 	c.spawn(c.maintain)
-	if config.renews {
-		c.spawn(c.renew)
+	if config.renewsToken {
+		c.spawn(c.renewTokenLoop)
 	}
 	return c, nil
 }
 
 func newClient(config config) *Client {
 	c := &Client{
-		config: config, started: time.Now(), closed: make(chan struct{}), shared: make(map[*sharedStream]struct{}),
-		first: make(map[string]Transport), owners: make(map[string]*remoteBroker), subs: make(map[*Subscription]struct{}),
+		config: config, started: time.Now(), closed: make(chan struct{}), sharedStreamSet: make(map[*sharedStream]struct{}),
+		preferredTransport: make(map[string]Transport), owners: make(map[string]*remoteBroker), subs: make(map[*Subscription]struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.calls, c.endCall = context.WithCancel(c.ctx)
-	c.closing = c.calls.Done()
+	c.callCtx, c.cancelCalls = context.WithCancel(c.ctx)
+	c.closing = c.callCtx.Done()
 	c.pin = new(clusterPin)
 	c.topics.Store(&map[topicKey]*topic{})
-	c.entry = newBroker(c, "")
+	c.entry = newRemoteBroker(c, "")
 	return c
 }
 
@@ -114,7 +114,7 @@ func newClient(config config) *Client {
 func (c *Client) spawn(f func()) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.shut {
+	if c.spawnDisabled {
 		return false
 	}
 	c.wg.Go(f)
@@ -124,21 +124,21 @@ func (c *Client) spawn(f func()) bool {
 // maintain keeps what is in use up to date: routes, topology, owners that were down, streams that have stopped
 // answering.
 func (c *Client) maintain() {
-	for c.pause(c.ctx, "", "", refreshInterval+rand.N(refreshInterval/5)) == nil {
+	for c.sleep(c.ctx, "", "", refreshInterval+rand.N(refreshInterval/5)) == nil {
 		now := time.Now()
 		for _, b := range c.brokers() {
-			b.watch(now)
+			b.maintain(now)
 		}
-		if conn := c.entry.live(); conn != nil {
+		if conn := c.entry.liveConn(); conn != nil {
 			ctx, cancel := context.WithTimeout(c.ctx, 2*refreshInterval) // it takes 8 s to see that a machine is gone
-			m, _ := conn.ask(ctx, "topology", "", &wire.Topology{})
-			c.learn(m)
+			m, _ := conn.query(ctx, "topology", "", &wire.Topology{})
+			c.updateTopology(m)
 			cancel()
 		}
 		for _, t := range *c.topics.Load() {
 			if t.used.Swap(false) {
 				ctx, cancel := context.WithTimeout(c.ctx, refreshInterval)
-				t.asking.join(c, t.fetch).wait(ctx, c, "", "") // a failure changes nothing: a publish will notice
+				t.fetching.join(c, t.fetchRoute).wait(ctx, c, "", "") // a failure changes nothing: a publish will notice
 				cancel()
 			}
 		}
@@ -151,37 +151,37 @@ func (c *Client) brokers() []*remoteBroker {
 	return slices.AppendSeq([]*remoteBroker{c.entry}, maps.Values(c.owners))
 }
 
-// since is the client's clock: time since it was made.
-func (c *Client) since() time.Duration { return time.Since(c.started) }
+// elapsed is the client's clock: time since it was made.
+func (c *Client) elapsed() time.Duration { return time.Since(c.started) }
 
-// untilClosing is the context of a call that ends with the client as well.
-func (c *Client) untilClosing(ctx context.Context) (context.Context, context.CancelFunc) {
+// withCloseCancel is the context of a call that ends with the client as well.
+func (c *Client) withCloseCancel(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	stop := context.AfterFunc(c.calls, func() { cancel(ErrClosed) })
+	stop := context.AfterFunc(c.callCtx, func() { cancel(ErrClosed) })
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// A call is done by one goroutine for all that want its result at the same time.
-type call[T any] struct {
+// A flightCall is done by one goroutine for all that want its result at the same time.
+type flightCall[T any] struct {
 	done   chan struct{}
 	result T
 	err    error
 }
 
-// A flight is calls of which one runs at a time.
-type flight[T any] struct {
+// A singleFlight is calls of which one runs at a time.
+type singleFlight[T any] struct {
 	mu      sync.Mutex
-	running *call[T] // guarded by mu
+	running *flightCall[T] // guarded by mu
 }
 
 // join returns the call that runs, and starts one when there is none.
-func (f *flight[T]) join(c *Client, do func() (T, error)) *call[T] {
+func (f *singleFlight[T]) join(c *Client, do func() (T, error)) *flightCall[T] {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.running != nil {
 		return f.running
 	}
-	a := &call[T]{done: make(chan struct{})}
+	a := &flightCall[T]{done: make(chan struct{})}
 	if c.spawn(func() {
 		a.result, a.err = do()
 		f.mu.Lock()
@@ -198,7 +198,7 @@ func (f *flight[T]) join(c *Client, do func() (T, error)) *call[T] {
 }
 
 // wait returns the result. It gives up when the context or the client ends.
-func (a *call[T]) wait(ctx context.Context, c *Client, op, stream string) (result T, err error) {
+func (a *flightCall[T]) wait(ctx context.Context, c *Client, op, stream string) (result T, err error) {
 	select {
 	case <-a.done:
 		if a.err != nil {
@@ -208,20 +208,20 @@ func (a *call[T]) wait(ctx context.Context, c *Client, op, stream string) (resul
 	case <-ctx.Done():
 	case <-c.closing:
 	}
-	return result, c.gaveUp(ctx, op, stream)
+	return result, c.canceledError(ctx, op, stream)
 }
 
-// gaveUp says why a call that has sent nothing waits no longer: its context has ended, or the client.
-func (c *Client) gaveUp(ctx context.Context, op, stream string) *Error {
+// canceledError says why a call that has sent nothing waits no longer: its context has ended, or the client.
+func (c *Client) canceledError(ctx context.Context, op, stream string) *Error {
 	if ctx.Err() != nil {
 		return contextError(op, stream, ctx)
 	}
 	return closedError(op, stream)
 }
 
-// disownAfter is how long Close lets publishes that are under way have their answers before their callers are told
+// closeAckGrace is how long Close lets publishes that are under way have their answers before their callers are told
 // ErrOutcomeUnknown.
-const disownAfter = 60 * time.Millisecond
+const closeAckGrace = 60 * time.Millisecond
 
 // Close ends the client: subscriptions and calls that wait end within 100 ms with ErrClosed, and publishes that have no
 // answer by then with ErrOutcomeUnknown. It still sends what was published, and waits until the broker has taken it, 5
@@ -231,9 +231,9 @@ func (c *Client) Close() error {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), c.config.CloseTimeout,
 		fmt.Errorf("the broker has not taken everything within %v", c.config.CloseTimeout))
 	defer cancel()
-	patience, cancel := context.WithTimeout(ctx, disownAfter)
+	ackCtx, cancel := context.WithTimeout(ctx, closeAckGrace)
 	defer cancel()
-	return c.shutdown(ctx, patience)
+	return c.shutdown(ctx, ackCtx)
 }
 
 // Shutdown closes the client as Close does, but lets publishes that are under way have their answers until the context
@@ -242,31 +242,31 @@ func (c *Client) Shutdown(ctx context.Context) error { return c.shutdown(ctx, ct
 
 // shutdown closes the client. Callers whose publishes have no answer hear that when patience ends, and what is not sent
 // when ctx ends is cut off.
-func (c *Client) shutdown(ctx, patience context.Context) error {
-	if c.refusing.Swap(true) {
+func (c *Client) shutdown(ctx, ackCtx context.Context) error {
+	if c.closeCalled.Swap(true) {
 		<-c.closed
 		return nil
 	}
 	defer close(c.closed)
 	topics := slices.Collect(maps.Values(*c.topics.Load()))
-	waitForPublishes(patience, topics) // what is sent again, or has no stream yet, needs the client as it is
+	waitForPublishes(ackCtx, topics) // what is sent again, or has no stream yet, needs the client as it is
 	c.mu.Lock()
-	c.shut = true
+	c.spawnDisabled = true
 	subs := slices.Collect(maps.Keys(c.subs))
 	c.mu.Unlock()
-	c.endCall()
+	c.cancelCalls()
 	for _, s := range subs {
 		s.stop(closedError("subscribe", s.stream))
 	}
 	for _, t := range topics {
-		for _, l := range t.lanesFor(0) {
-			l.disown(lost("publish", t.scope.Stream, ErrClosed))
+		for _, l := range t.shardQueues(0) {
+			l.failWaiters(outcomeUnknownError("publish", t.scope.Stream, ErrClosed))
 		}
 	}
 	waitForPublishes(ctx, topics)
-	var streams []*pubStream
+	var streams []*publishStream
 	for _, b := range c.brokers() {
-		for _, s := range b.slots {
+		for _, s := range b.publishSlots {
 			if p := s.current.Load(); p != nil {
 				streams = append(streams, p)
 				p.finish()
@@ -276,15 +276,15 @@ func (c *Client) shutdown(ctx, patience context.Context) error {
 	var err error
 	for _, p := range streams {
 		select {
-		case <-p.ended:
+		case <-p.done:
 		case <-ctx.Done():
 			err = &Error{Op: "close", Retry: RetryOutcomeUnknown, Err: context.Cause(ctx)}
-			p.fail(lost("publish", "", ErrClosed))
+			p.fail(outcomeUnknownError("publish", "", ErrClosed))
 		}
 	}
 	for _, b := range c.brokers() {
 		if conn := b.conn.Load(); conn != nil {
-			conn.end(ErrClosed)
+			conn.close(ErrClosed)
 		}
 	}
 	c.cancel()
@@ -296,31 +296,31 @@ func (c *Client) shutdown(ctx, patience context.Context) error {
 func waitForPublishes(ctx context.Context, topics []*topic) {
 	for _, t := range topics {
 		const all = math.MaxInt32 // more than there may be, which goes alone
-		if t.room.Reserve(ctx, all) == nil {
-			t.room.Release(all)
+		if t.budget.Reserve(ctx, all) == nil {
+			t.budget.Release(all)
 		}
 	}
 }
 
-// A trial is one request on its way through failures. Whoever holds the request owns it.
-type trial struct {
-	failures int           // so far
-	refusals int           // of them, by a broker that has no room for it
-	first    time.Duration // when the first was, on the client's clock
-	unknown  bool          // after one of them the request may have been applied
+// A retryState is one request on its way through failures. Whoever holds the request owns it.
+type retryState struct {
+	failures       int           // so far
+	rejections     int           // of them, by a broker that has no room for it
+	firstFailureAt time.Duration // when the first was, on the client's clock
+	maybeApplied   bool          // after one of them the request may have been applied
 }
 
-// A repetition says what sending a request once more may do.
-type repetition uint8
+// A retryMode says what sending a request once more may do.
+type retryMode uint8
 
 const (
-	storesTwice repetition = iota // a publish without a number: it is repeated only when nothing was applied
-	isWanted                      // a publish that may be stored several times
-	isHarmless                    // a question, or a publish with a number
-	resumes                       // a subscription that was interrupted
+	retryIfNotApplied retryMode = iota // a publish without a number: it is repeated only when nothing was applied
+	retryAtLeastOnce                   // a publish that may be stored several times
+	retryIdempotent                    // a question, or a publish with a number
+	retryResume                        // a subscription that was interrupted
 )
 
-// again is the one rule for repeating a request. It counts a failure and says whether the request is sent once more,
+// shouldRetry is the one rule for repeating a request. It counts a failure and says whether the request is sent once more,
 // and after what wait:
 //
 //	class of the failure (WIRE section 14)   repeated
@@ -332,45 +332,45 @@ const (
 // SubscriptionDeadline, and for a stream that the broker does not know NotFoundRetry. Tuning.Attempts bounds the
 // refusals besides, and waits double with them. A lost connection, a broker that drains or no longer serves the shard, and
 // more requests than a connection may send are none: they are tried again at a steady pace.
-func (c *Client) again(t *trial, e *Error, r repetition) (wait time.Duration, ok bool) {
-	now := c.since()
+func (c *Client) shouldRetry(t *retryState, e *Error, r retryMode) (wait time.Duration, ok bool) {
+	now := c.elapsed()
 	if t.failures == 0 {
-		t.first = now
+		t.firstFailureAt = now
 	}
 	t.failures++
 	switch e.Code {
 	case 0, wire.CodeNotLeader, wire.CodeDraining, wire.CodeLimitExceeded:
 	default:
-		t.refusals++
+		t.rejections++
 	}
-	t.unknown = t.unknown || e.Retry == RetryOutcomeUnknown
+	t.maybeApplied = t.maybeApplied || e.Retry == RetryOutcomeUnknown
 	policy := &c.config.Tuning
-	patience := policy.Deadline
+	timeLimit := policy.Deadline
 	switch {
-	case e.Retry == RetryFatal, e.Retry == RetryOutcomeUnknown && r == storesTwice:
+	case e.Retry == RetryFatal, e.Retry == RetryOutcomeUnknown && r == retryIfNotApplied:
 		return 0, false
-	case e.Code == wire.CodeNotFound && r == resumes:
-		patience = maxNotFoundRetry
+	case e.Code == wire.CodeNotFound && r == retryResume:
+		timeLimit = maxNotFoundRetry
 	case e.Code == wire.CodeNotFound:
-		patience = c.config.NotFoundRetry
-	case r == resumes:
-		if patience = policy.SubscriptionDeadline; patience == 0 {
-			patience = math.MaxInt64
+		timeLimit = c.config.NotFoundRetry
+	case r == retryResume:
+		if timeLimit = policy.SubscriptionDeadline; timeLimit == 0 {
+			timeLimit = math.MaxInt64
 		}
-	case r != isWanted && t.refusals >= policy.Attempts:
+	case r != retryAtLeastOnce && t.rejections >= policy.Attempts:
 		return 0, false
 	}
-	if t.refusals == 0 && t.failures <= quickTries && c.inCluster() { // another broker takes over within moments
+	if t.rejections == 0 && t.failures <= fastRetries && c.inCluster() { // another broker takes over within moments
 		wait = time.Millisecond << t.failures >> 2
-	} else if t.failures > 1 || t.refusals > 0 { // else a new connection may be there at once
-		wait = c.backoff(max(1, t.refusals), e.RetryAfter)
+	} else if t.failures > 1 || t.rejections > 0 { // else a new connection may be there at once
+		wait = c.backoff(max(1, t.rejections), e.RetryAfter)
 	}
-	return wait, now-t.first < patience
+	return wait, now-t.firstFailureAt < timeLimit
 }
 
 // backoff returns the wait before try number try+1: doubling, drawn between half and all, and at least what the broker
 // named.
-func (c *Client) backoff(try int, least time.Duration) time.Duration {
+func (c *Client) backoff(try int, minWait time.Duration) time.Duration {
 	r := &c.config.Tuning
 	wait := r.MaxBackoff
 	if try < 16 {
@@ -379,11 +379,11 @@ func (c *Client) backoff(try int, least time.Duration) time.Duration {
 	if wait > 1 {
 		wait = wait/2 + rand.N(wait/2)
 	}
-	return max(wait, least)
+	return max(wait, minWait)
 }
 
-// pause waits for d, or until the context or the client ends, which it reports.
-func (c *Client) pause(ctx context.Context, op, stream string, d time.Duration) error {
+// sleep waits for d, or until the context or the client ends, which it reports.
+func (c *Client) sleep(ctx context.Context, op, stream string, d time.Duration) error {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -392,21 +392,21 @@ func (c *Client) pause(ctx context.Context, op, stream string, d time.Duration) 
 	case <-ctx.Done():
 	case <-c.closing:
 	}
-	return c.gaveUp(ctx, op, stream)
+	return c.canceledError(ctx, op, stream)
 }
 
-// pass waits out a failure as the rule says. An error is what the request ends with.
-func (c *Client) pass(ctx context.Context, t *trial, r repetition, op, stream string, failure error) error {
+// waitForRetry waits out a failure as the rule says. An error is what the request ends with.
+func (c *Client) waitForRetry(ctx context.Context, t *retryState, r retryMode, op, stream string, failure error) error {
 	switch failure.(type) {
 	case *CursorError, *HandlerError: // the answer
 		return failure
 	}
 	e := asError(op, stream, failure)
-	wait, ok := c.again(t, e, r)
+	wait, ok := c.shouldRetry(t, e, r)
 	if !ok {
 		return e
 	}
-	if err := c.pause(ctx, op, stream, wait); err != nil {
+	if err := c.sleep(ctx, op, stream, wait); err != nil {
 		if last := asError(op, stream, err); ctx.Err() != nil {
 			last.Message += "; the last try: " + e.Error()
 		}
@@ -417,24 +417,24 @@ func (c *Client) pass(ctx context.Context, t *trial, r repetition, op, stream st
 
 // retry does something until it succeeds, or the rule for repeating it ends that.
 func retry[T any](
-	c *Client, ctx context.Context, r repetition, op, stream string, do func(context.Context) (T, error),
+	c *Client, ctx context.Context, r retryMode, op, stream string, do func(context.Context) (T, error),
 ) (T, error) {
-	ctx, cancel := c.untilClosing(ctx)
+	ctx, cancel := c.withCloseCancel(ctx)
 	defer cancel()
-	return persist(c, ctx, r, op, stream, do)
+	return retryLoop(c, ctx, r, op, stream, do)
 }
 
-// persist is retry for what ends with the client by itself, and so needs no context of its own.
-func persist[T any](
-	c *Client, ctx context.Context, r repetition, op, stream string, do func(context.Context) (T, error),
+// retryLoop is retry for what ends with the client by itself, and so needs no context of its own.
+func retryLoop[T any](
+	c *Client, ctx context.Context, r retryMode, op, stream string, do func(context.Context) (T, error),
 ) (T, error) {
-	var tried trial
+	var retries retryState
 	for {
 		result, err := do(ctx)
 		if err == nil {
 			return result, nil
 		}
-		if err := c.pass(ctx, &tried, r, op, stream, err); err != nil {
+		if err := c.waitForRetry(ctx, &retries, r, op, stream, err); err != nil {
 			return result, err
 		}
 	}

@@ -13,17 +13,17 @@ import (
 
 // This file detects an unresponsive broker of a cluster and fails over, seconds before its connections would time out.
 
-// The client asks another broker about one that has requests pending and has answered none in silentLooks consecutive
-// checks, lookInterval apart.
-const silentLooks, lookInterval = 4, 200 * time.Millisecond
+// The client asks another broker about one that has requests pending and has answered none in stalledChecks consecutive
+// checks, stallCheckInterval apart.
+const stalledChecks, stallCheckInterval = 4, 200 * time.Millisecond
 
-var errSilent = errors.New("the broker does not answer, and the others of its cluster do not hear it either")
+var errNodeUnreachable = errors.New("the broker does not answer, and the others of its cluster do not hear it either")
 
 // nodeOf returns the name of the machine of a broker, which may be one of its cores.
 func nodeOf(b wire.Broker) string { return b.NodeID[:max(strings.LastIndexByte(b.NodeID, '.'), 0)] }
 
-// learn puts the addresses of a topology in front of the other seeds, after those given to Dial.
-func (c *Client) learn(m wire.Message) {
+// updateTopology puts the addresses of a topology in front of the other seeds, after those given to Dial.
+func (c *Client) updateTopology(m wire.Message) {
 	view, ok := m.(*wire.TopologyView)
 	if !ok {
 		return
@@ -38,73 +38,73 @@ func (c *Client) learn(m wire.Message) {
 			first = append(first, b.Addr)
 		}
 	}
-	before := c.known
-	c.known = nil
+	before := c.knownAddrs
+	c.knownAddrs = nil
 	for _, addr := range slices.Concat(c.addrs, first, others, before) {
-		if len(c.known) < len(c.addrs)+maxSeeds && isHostPort(addr) && !slices.Contains(c.known, addr) {
-			c.known = append(c.known, addr)
+		if len(c.knownAddrs) < len(c.addrs)+maxSeeds && isHostPort(addr) && !slices.Contains(c.knownAddrs, addr) {
+			c.knownAddrs = append(c.knownAddrs, addr)
 		}
 	}
 	if len(first) > 1 {
-		c.pin.fix()
-		if c.cluster == nil && !c.shut {
-			c.wg.Go(c.watchCluster)
+		c.pin.makePermanent()
+		if c.cluster == nil && !c.spawnDisabled {
+			c.wg.Go(c.detectStalledNodes)
 		}
 		c.cluster = view.Brokers
 	}
 }
 
-func (c *Client) watchCluster() {
-	type look struct {
-		answers uint64
-		same    int
+func (c *Client) detectStalledNodes() {
+	type observation struct {
+		responses uint64
+		same      int
 	}
-	looks := map[*remoteBroker]look{}
-	for c.pause(c.ctx, "", "", lookInterval) == nil {
-		var silent []string
+	observations := map[*remoteBroker]observation{}
+	for c.sleep(c.ctx, "", "", stallCheckInterval) == nil {
+		var stalled []string
 		for _, b := range c.brokers() {
 			conn := b.conn.Load()
-			if conn == nil || conn.severed.Err() != nil {
+			if conn == nil || conn.abortCtx.Err() != nil {
 				continue
 			}
-			answers, owes := b.progress(conn)
-			now := look{answers: answers}
-			if (owes || !c.isListed(conn.node)) && looks[b].answers == answers {
-				now.same = looks[b].same + 1
+			responses, waiting := b.progress(conn)
+			now := observation{responses: responses}
+			if (waiting || !c.inTopology(conn.node)) && observations[b].responses == responses {
+				now.same = observations[b].same + 1
 			}
 			// Seldom once it has lasted: then it is a request that takes its time.
-			if conn.doubted.Swap(false) || now.same >= silentLooks && (now.same < 3*silentLooks || now.same%25 == 0) {
-				silent = append(silent, conn.node)
+			if conn.suspected.Swap(false) || now.same >= stalledChecks && (now.same < 3*stalledChecks || now.same%25 == 0) {
+				stalled = append(stalled, conn.node)
 			}
-			looks[b] = now
+			observations[b] = now
 		}
-		slices.Sort(silent)
-		for _, node := range slices.Compact(silent) {
-			c.askAbout(node)
+		slices.Sort(stalled)
+		for _, node := range slices.Compact(stalled) {
+			c.failOverIfUnreachable(node)
 		}
 	}
 }
 
 // progress returns a number that changes when the broker answers, and whether it owes some.
-func (b *remoteBroker) progress(c *conn) (answers uint64, owes bool) {
-	answers, owes = uint64(c.roundTrip.Load()), len(c.asking) > 0
-	for _, slot := range b.slots {
+func (b *remoteBroker) progress(c *conn) (responses uint64, waiting bool) {
+	responses, waiting = uint64(c.roundTripNanos.Load()), len(c.querySlots) > 0
+	for _, slot := range b.publishSlots {
 		if s := slot.current.Load(); s != nil {
 			s.mu.Lock()
-			answers, owes = answers+s.answers, owes || s.first != s.next
+			responses, waiting = responses+s.responses, waiting || s.oldestID != s.nextID
 			s.mu.Unlock()
 		}
 	}
 	if s := b.requests.current.Load(); s != nil {
 		s.mu.Lock()
-		answers, owes = answers+s.answers, owes || len(s.open) > 0
+		responses, waiting = responses+s.responses, waiting || len(s.pending) > 0
 		s.mu.Unlock()
 	}
-	return answers, owes
+	return responses, waiting
 }
 
-// askAbout closes the connections to a node if another node cannot reach it either.
-func (c *Client) askAbout(node string) {
+// failOverIfUnreachable closes the connections to a node if another node cannot reach it either.
+func (c *Client) failOverIfUnreachable(node string) {
 	var others []string
 	c.mu.Lock()
 	for _, b := range c.cluster {
@@ -114,49 +114,49 @@ func (c *Client) askAbout(node string) {
 	}
 	c.mu.Unlock()
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	ctx, cancel := context.WithTimeout(c.calls, ownerPatience)
+	ctx, cancel := context.WithTimeout(c.callCtx, ownerDialWait)
 	defer cancel()
-	witness, _ := race(ctx, c, others, c.connect)
+	witness, _ := raceDials(ctx, c, others, c.connect)
 	if witness == nil {
 		return
 	}
-	defer witness.end(errSpare)
-	if len(witness.hears) < 2 || slices.Contains(witness.hears, node) { // one that hears nobody is cut off itself
+	defer witness.close(errConnNotNeeded)
+	if len(witness.reachableNodes) < 2 || slices.Contains(witness.reachableNodes, node) { // one that hears nobody is cut off itself
 		return
 	}
 	for _, b := range c.brokers() {
 		if conn := b.conn.Load(); conn != nil && conn.node == node {
-			b.down.Store(b.addr != "")
-			conn.lost(errSilent)
-			conn.sever()
+			b.unreachable.Store(b.addr != "")
+			conn.closeAsLost(errNodeUnreachable)
+			conn.abortStreams()
 		}
 	}
 }
 
-// meet notes the topology with which a connection begins.
-func (c *conn) meet(m wire.Message) {
+// recordTopology notes the topology with which a connection begins.
+func (c *conn) recordTopology(m wire.Message) {
 	if view, ok := m.(*wire.TopologyView); ok && len(view.Brokers) > 0 {
 		for _, b := range view.Brokers {
-			c.hears = append(c.hears, nodeOf(b))
+			c.reachableNodes = append(c.reachableNodes, nodeOf(b))
 		}
-		c.hears, c.node = slices.Compact(c.hears), c.hears[0]
+		c.reachableNodes, c.node = slices.Compact(c.reachableNodes), c.reachableNodes[0]
 	}
-	c.client.learn(m)
+	c.client.updateTopology(m)
 }
 
-// forwarded refreshes the route, at a limited rate, while a shard's requests are being forwarded to another broker.
-func (t *topic) forwarded() {
-	now, last := int64(t.client.since()), t.rerouted.Load()
-	if (last == 0 || now-last > int64(lookInterval)) && t.rerouted.CompareAndSwap(last, now) {
-		t.asking.join(t.client, t.fetch)
+// refreshAfterForward refreshes the route, at a limited rate, while a shard's requests are being forwarded to another broker.
+func (t *topic) refreshAfterForward() {
+	now, last := int64(t.client.elapsed()), t.lastForwardRefresh.Load()
+	if (last == 0 || now-last > int64(stallCheckInterval)) && t.lastForwardRefresh.CompareAndSwap(last, now) {
+		t.fetching.join(t.client, t.fetchRoute)
 	}
 }
 
-// quickTries is how often a request looks for its broker before it slows down.
-const quickTries = 8
+// fastRetries is how often a request looks for its broker before it slows down.
+const fastRetries = 8
 
-// isListed reports whether the last topology has a machine. Subscribers, who are owed no answer, learn of silence so.
-func (c *Client) isListed(node string) bool {
+// inTopology reports whether the last topology has a machine. Subscribers, who are owed no answer, learn of silence so.
+func (c *Client) inTopology(node string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.ContainsFunc(c.cluster, func(b wire.Broker) bool { return nodeOf(b) == node })

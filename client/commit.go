@@ -27,7 +27,7 @@ func (c *Client) Commit(ctx context.Context, stream, entity string, event []byte
 // whether it was, and now is the offset of the event, or else the next offset.
 func (c *Client) CommitIf(
 	ctx context.Context, stream, entity string, event []byte, next Offset, changes ...StateChange,
-) (now Offset, ok bool, err error) {
+) (offset Offset, ok bool, err error) {
 	return c.CommitIfIncarnation(ctx, stream, entity, event, 0, next, changes...)
 }
 
@@ -36,7 +36,7 @@ func (c *Client) CommitIf(
 func (c *Client) CommitIfIncarnation(
 	ctx context.Context, stream, entity string, event []byte, incarnation Incarnation, next Offset,
 	changes ...StateChange,
-) (now Offset, ok bool, err error) {
+) (offset Offset, ok bool, err error) {
 	ack, ok, err := c.commit(ctx, stream, &wire.Commit{
 		Scope:     wire.Scope{Incarnation: incarnation},
 		EntityKey: []byte(entity), Event: event, Changes: changes, ExpectedOffset: next, HasExpectedOffset: true,
@@ -45,13 +45,13 @@ func (c *Client) CommitIfIncarnation(
 }
 
 func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack, bool, error) {
-	m.Scope = c.scopeIn(stream, m.Incarnation)
-	needs := wire.FeatureAtomicCommit
+	m.Scope = c.scopeWithIncarnation(stream, m.Incarnation)
+	required := wire.FeatureAtomicCommit
 	if m.HasExpectedOffset {
-		needs |= wire.FeaturePublishConditional
+		required |= wire.FeaturePublishConditional
 	}
-	return c.write(ctx, m.Scope, &request{
-		message: m, id: &m.RequestID, key: string(m.EntityKey), keyed: true, needs: needs,
+	return c.writeToShard(ctx, m.Scope, &request{
+		message: m, id: &m.RequestID, key: string(m.EntityKey), keyed: true, requiredFeatures: required,
 	})
 }
 
@@ -59,63 +59,63 @@ func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack
 // ok says whether it was, and now is the offset of the first record, or else the next offset. Of two writers who have
 // seen the same records one succeeds. With IfIncarnation the stream must also be the one in which next was read.
 func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batch [][]byte, opts ...PublishOption) (
-	now Offset, ok bool, err error,
+	offset Offset, ok bool, err error,
 ) {
 	o := publishOptions{namespace: c.config.namespace, conditional: true}
 	if err := o.apply(stream, opts); err != nil {
 		return 0, false, err
 	}
 	m := &wire.PublishIf{
-		Scope: c.scopeIn(stream, o.incarnation), Count: uint32(len(batch)), Key: []byte(o.key),
-		HasKey: o.keyed, Shard: o.shard, HasShard: o.named, ExpectedOffset: next,
+		Scope: c.scopeWithIncarnation(stream, o.incarnation), Count: uint32(len(batch)), Key: []byte(o.key),
+		HasKey: o.keyed, Shard: o.shard, HasShard: o.hasShard, ExpectedOffset: next,
 	}
 	m.Namespace = o.namespace
 	for _, data := range batch {
-		if m.Attributed = o.attributed(); m.Attributed {
+		if m.Attributed = o.hasAttributes(); m.Attributed {
 			m.Records = record.AppendWithAttributes(m.Records, o.key, o.keyed, o.headers, data)
 		} else {
 			m.Records = record.Append(m.Records, data)
 		}
 	}
-	ack, ok, err := c.write(ctx, m.Scope, &request{
-		message: m, id: &m.RequestID, shard: o.shard, key: o.key, keyed: o.keyed && !o.named,
-		needs: wire.FeaturePublishConditional,
+	ack, ok, err := c.writeToShard(ctx, m.Scope, &request{
+		message: m, id: &m.RequestID, shard: o.shard, key: o.key, keyed: o.keyed && !o.hasShard,
+		requiredFeatures: wire.FeaturePublishConditional,
 	})
 	return ack.Offset, ok, err
 }
 
-// write sends a write to a shard. ok is false when the shard's next offset is another one, which the answer then has.
-func (c *Client) write(ctx context.Context, s wire.Scope, q *request) (answer Ack, ok bool, err error) {
+// writeToShard sends a write to a shard. ok is false when the shard's next offset is another one, which the answer then has.
+func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (response Ack, ok bool, err error) {
 	if err := record.CheckName("stream", s.Stream); err != nil {
-		return answer, false, invalidf("publish", s.Stream, "%v", err)
+		return response, false, invalidf("publish", s.Stream, "%v", err)
 	}
-	q.topic = c.topicFor(s.Namespace, s.Stream)
+	q.topic = c.streamTopic(s.Namespace, s.Stream)
 	if s.Incarnation != 0 {
-		q.needs |= wire.FeatureIncarnations
+		q.requiredFeatures |= wire.FeatureIncarnations
 	}
-	m, err := send[wire.Message](c, ctx, q)
-	answer = Ack{Shard: q.shard, HasOffset: true}
+	m, err := sendRequest[wire.Message](c, ctx, q)
+	response = Ack{Shard: q.shard, HasOffset: true}
 	switch m := m.(type) {
 	case *wire.CommitOK:
 		if m.HasShard && m.Shard != q.shard {
 			// The stream was recreated with another number of shards since the route was fetched.
 			q.topic.route.Store(nil)
-			answer.Shard = m.Shard
+			response.Shard = m.Shard
 		}
-		answer.Offset = m.Offset
-		return answer, true, nil
+		response.Offset = m.Offset
+		return response, true, nil
 	case *wire.PublishOK:
-		answer.Offset = m.Offset
-		return answer, true, nil
+		response.Offset = m.Offset
+		return response, true, nil
 	case *wire.PublishRefused:
 		if m.Reason.Kind == wire.RefusalOffsetMismatch {
-			answer.Offset = m.Reason.Tail
-			return answer, false, nil
+			response.Offset = m.Reason.Tail
+			return response, false, nil
 		}
 	case nil:
 		return Ack{}, false, err
 	}
-	return Ack{}, false, lost(q.op, s.Stream, errWrongAnswer)
+	return Ack{}, false, outcomeUnknownError(q.op, s.Stream, errUnexpectedResponse)
 }
 
 // State is a value that commits have written.
@@ -131,9 +131,9 @@ func (c *Client) StateGet(ctx context.Context, stream, entity, key string) (Stat
 		return State{}, invalidf("state get", stream, "%v", err)
 	}
 	m := &wire.StateGet{Scope: c.scope(stream), EntityKey: []byte(entity), Key: key}
-	v, err := send[*wire.StateValue](c, ctx, &request{
-		message: m, id: &m.RequestID, topic: c.topicFor(m.Namespace, stream), key: entity, keyed: true,
-		needs: wire.FeatureAtomicCommit, repeat: isHarmless,
+	v, err := sendRequest[*wire.StateValue](c, ctx, &request{
+		message: m, id: &m.RequestID, topic: c.streamTopic(m.Namespace, stream), key: entity, keyed: true,
+		requiredFeatures: wire.FeatureAtomicCommit, retryMode: retryIdempotent,
 	})
 	if err != nil {
 		return State{}, err

@@ -247,7 +247,7 @@ func TestTunnelNeverReachesTheBrokerAtAnAdvertisedAddress(t *testing.T) {
 func TestOwnerAddressMustLeadToTheAdvertisedNode(t *testing.T) {
 	b, tunnel := startProxiedBroker(t)
 	c := dialTCP(t, tunnel.addr, b.CAFile())
-	owner := c.assign(c.entry.live(), []ShardOwner{{NodeID: "another-node.0", Addr: b.Addr().String()}})[0].broker
+	owner := c.assignSlots(c.entry.liveConn(), []ShardOwner{{NodeID: "another-node.0", Addr: b.Addr().String()}})[0].broker
 	if _, err := owner.dial(); !errors.Is(err, errWrongBroker) {
 		t.Errorf("dial: %v", err)
 	}
@@ -263,7 +263,7 @@ func TestClientKeepsItsBrokerThatBootstrapsACluster(t *testing.T) {
 	check(t, err)
 	conn, err := c.connect(within(t), b.Addr().String())
 	check(t, err)
-	conn.end(errSpare)
+	conn.close(errConnNotNeeded)
 }
 
 func TestEverythingRecoversBehindASilentProxy(t *testing.T) {
@@ -289,7 +289,7 @@ func TestEverythingRecoversBehindASilentProxy(t *testing.T) {
 		close(changes)
 	})
 	<-changes // Synced
-	round := func(value string) {
+	epoch := func(value string) {
 		check(t, direct.Cache("settings").Put(ctx, "key", []byte(value), 0))
 		publishOne(t, direct, "jobs")
 		var requests sync.WaitGroup
@@ -313,9 +313,9 @@ func TestEverythingRecoversBehindASilentProxy(t *testing.T) {
 			}
 		}
 	}
-	round("before")
+	epoch("before")
 	p.freezeOpenConnections()
-	round("after")
+	epoch("after")
 }
 
 func TestBrokerClosesTheConnectionsOfASilentClient(t *testing.T) {
@@ -362,7 +362,7 @@ func TestBackpressureIsNotSilence(t *testing.T) {
 		check(t, err)
 	}
 	check(t, <-published)
-	if stats := c.Stats()[0]; stats.Reconnects != 0 || c.entry.live() == nil {
+	if stats := c.Stats()[0]; stats.Reconnects != 0 || c.entry.liveConn() == nil {
 		t.Errorf("a connection was lost: %+v", stats)
 	}
 }
@@ -394,10 +394,10 @@ func TestReplacedClientCertificateIsUsedForTheNextConnection(t *testing.T) {
 	b := newFakeBroker(t)
 	c := b.dial(WithTransport(TCP), WithCertificate(cert, key))
 	resumed := func() bool {
-		st, err := c.entry.live().openControl(within(t), 0)
+		st, err := c.entry.liveConn().openControl(within(t), 0)
 		check(t, err)
 		defer st.abort()
-		return st.stream.(*tcpStream).State().DidResume
+		return st.transportStream.(*tcpStream).State().DidResume
 	}
 	if !resumed() {
 		t.Error("the session was not resumed although the certificate is unchanged")
@@ -436,7 +436,7 @@ func TestBlockingCallsObeyCancellationWhileTheBrokerIsFrozen(t *testing.T) {
 		})
 	}
 	cache := c.Cache("settings")
-	for range 2 * restAfter { // so that callers read their own responses
+	for range 2 * parkAfterResponses { // so that callers read their own responses
 		publishOne(t, c, "orders")
 		check(t, cache.Put(within(t), "key", nil, 0))
 	}

@@ -109,8 +109,8 @@ func (e *Error) Error() string {
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
 
-// sentinels are the errors that stand for a code.
-var sentinels = map[Code]error{
+// sentinelByCode are the errors that stand for a code.
+var sentinelByCode = map[Code]error{
 	wire.CodeNotFound: ErrNotFound, wire.CodeOverloaded: ErrOverloaded, wire.CodeUnauthenticated: ErrUnauthenticated,
 	wire.CodeRevoked: ErrUnauthenticated, wire.CodeForbidden: ErrForbidden, wire.CodeStorage: ErrStorage,
 	wire.CodeInvalidRequest: ErrInvalid, wire.CodeStaleClaim: ErrStaleClaim,
@@ -138,7 +138,7 @@ func (e *Error) Is(target error) bool {
 		}
 		return false
 	}
-	return target == sentinels[e.Code]
+	return target == sentinelByCode[e.Code]
 }
 
 // A GapError says that the records [From, To) of a shard were missed: dropped for a subscriber that was too slow, or no
@@ -204,15 +204,15 @@ func invalidf(op, stream, format string, args ...any) *Error {
 	}
 }
 
-// unsupported is the refusal to send what the broker did not announce.
-func unsupported(op, stream, what string) *Error {
+// unsupportedError is the refusal to send what the broker did not announce.
+func unsupportedError(op, stream, feature string) *Error {
 	return &Error{
-		Op: op, Stream: stream, Retry: RetryFatal, Message: "the broker does not serve " + what, Err: ErrUnsupported,
+		Op: op, Stream: stream, Retry: RetryFatal, Message: "the broker does not serve " + feature, Err: ErrUnsupported,
 	}
 }
 
-// recreated reports that a stream or cache was replaced by another one of the same name.
-func recreated(op, stream, format string, args ...any) *Error {
+// recreatedError reports that a stream or cache was replaced by another one of the same name.
+func recreatedError(op, stream, format string, args ...any) *Error {
 	e := invalidf(op, stream, format, args...)
 	e.Reason = wire.ReasonIncarnation
 	return e
@@ -222,13 +222,13 @@ func closedError(op, stream string) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryFatal, Err: ErrClosed}
 }
 
-// unavailable is a failure of the network before anything was applied.
-func unavailable(op, stream string, cause error) *Error {
+// unavailableError is a failure of the network before anything was applied.
+func unavailableError(op, stream string, cause error) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryRetry, Err: cause}
 }
 
-// lost is a failure of the network, or of the caller's patience, after something was sent.
-func lost(op, stream string, cause error) *Error {
+// outcomeUnknownError is a failure of the network, or of the caller's patience, after something was sent.
+func outcomeUnknownError(op, stream string, cause error) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryOutcomeUnknown, Err: cause}
 }
 
@@ -264,9 +264,9 @@ func contextError(op, stream string, ctx context.Context) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryFatal, Message: "nothing was sent", Err: context.Cause(ctx)}
 }
 
-// refusal is an error message of the broker. An error without a code is one of an old broker: its class is that of a
+// brokerError is an error message of the broker. An error without a code is one of an old broker: its class is that of a
 // request whose connection failed.
-func refusal(op, stream string, m *wire.Error) *Error {
+func brokerError(op, stream string, m *wire.Error) *Error {
 	e := &Error{Op: op, Stream: stream, Retry: RetryOutcomeUnknown, Message: m.Message}
 	if m.HasCode {
 		e.Code, e.Retry, e.Reason = m.Code, m.Retry, m.Reason
@@ -294,7 +294,7 @@ func asError(op, stream string, err error) *Error {
 	if errors.As(err, &e) {
 		return e.withOp(op, stream)
 	}
-	return unavailable(op, stream, err)
+	return unavailableError(op, stream, err)
 }
 
 // dialError classifies a failed handshake. What cannot get better by itself is fatal: a certificate that does not

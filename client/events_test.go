@@ -15,8 +15,8 @@ import (
 
 // feedFrom is a feed that brings what r has.
 func feedFrom(s *Subscription, r io.Reader) *feed {
-	io := newFrameStream(eventIO{r}, &s.client.chunks)
-	return &feed{frameStream: io, sub: s, shards: make(map[uint64]*shardSub)}
+	io := newFrameStream(eventIO{r}, &s.client.chunkPool)
+	return &feed{frameStream: io, sub: s, shards: make(map[uint64]*shardSubscription)}
 }
 
 // An eventIO is a stream on which nothing is said to the broker.
@@ -31,16 +31,16 @@ func (eventIO) abort()                          {}
 func readAll(r io.Reader) ([]eventFrame, error) {
 	s := &Subscription{client: new(Client), stream: "orders"}
 	f := feedFrom(s, r)
-	f.current = &shardSub{sub: s}
-	var d delivery
+	f.current = &shardSubscription{sub: s}
+	var d eventBatch
 	for {
-		if err := f.take(&d); err != nil {
+		if err := f.parseBuffered(&d); err != nil {
 			return d.frames, err
 		}
 		if f.chunk != nil {
 			f.chunk.Use() // the frames are kept
 		}
-		if err := f.more(); err != nil {
+		if err := f.fillBuffer(); err != nil {
 			return d.frames, err
 		}
 	}
@@ -139,9 +139,9 @@ func TestEventGaps(t *testing.T) {
 		}
 		h, body, _, _, err := wire.SplitFrame(wire.AppendEvents(nil, &e), wire.MaxFrameBytes)
 		check(t, err)
-		var d delivery
-		x := &shardSub{next: tt.next}
-		check(t, x.events(&d, h.Flags, body))
+		var d eventBatch
+		x := &shardSubscription{next: tt.next}
+		check(t, x.appendEvents(&d, h.Flags, body))
 		if f := d.frames[0]; f.gapFrom != tt.gapFrom || f.gapTo != tt.gapTo || x.next != tt.expected {
 			t.Errorf("%s: gap %d to %d, next %d", name, f.gapFrom, f.gapTo, x.next)
 		}
@@ -177,7 +177,7 @@ func FuzzEventReader(f *testing.F) {
 			for range record.All(f.records) {
 				n++
 			}
-			if !f.timed && n != f.count {
+			if !f.hasTimestamps && n != f.count {
 				t.Fatalf("%d records in a frame of %d", n, f.count)
 			}
 		}

@@ -320,7 +320,7 @@ func ExampleSubscription_NextBatch() {
 func ExampleSubscribeOption() {
 	ctx, c, stop := connect()
 	defer stop()
-	began := time.Now().Add(-time.Minute)
+	start := time.Now().Add(-time.Minute)
 	if _, err := c.Publish(ctx, "orders", []byte("tea")); err != nil {
 		log.Fatal(err)
 	}
@@ -332,7 +332,7 @@ func ExampleSubscribeOption() {
 	positions := first.Positions()
 	for _, options := range [][]client.SubscribeOption{
 		{client.FromEarliest(), client.QueueCapacity(64)},
-		{client.FromTime(began), client.WithDetails()},
+		{client.FromTime(start), client.WithDetails()},
 		{client.FromLatest(), client.FromOffsets(positions), client.FromNamespace("default")},
 	} {
 		sub, err := c.Subscribe(ctx, "orders", options...)
@@ -340,7 +340,7 @@ func ExampleSubscribeOption() {
 			log.Fatal(err)
 		}
 		m, err := sub.Next(ctx)
-		fmt.Println(string(m.Data), m.Time.After(began), err)
+		fmt.Println(string(m.Data), m.Time.After(start), err)
 	}
 	// Output:
 	// tea false <nil>

@@ -46,7 +46,7 @@ func TestKeptStreamHasEnded(t *testing.T) { overEach(t, testKeptStreamHasEnded) 
 func testKeptStreamHasEnded(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 3)
 	c := b.dial()
-	conn := c.entry.live()
+	conn := c.entry.liveConn()
 	conn.mu.Lock()
 	kept := conn.idle[0]
 	conn.mu.Unlock()
@@ -55,7 +55,7 @@ func testKeptStreamHasEnded(t *testing.T, b *fakeBroker) {
 	if err != nil || info.Shards != 3 {
 		t.Fatalf("%+v, %v", info, err)
 	}
-	if len(conn.idle) != 1 || conn.idle[0] == kept || c.entry.live() != conn {
+	if len(conn.idle) != 1 || conn.idle[0] == kept || c.entry.liveConn() != conn {
 		t.Errorf("%d streams are kept", len(conn.idle))
 	}
 }
@@ -98,11 +98,11 @@ func testOwners(t *testing.T, b *fakeBroker) {
 	ctx := within(t)
 	sub, err := c.Subscribe(ctx, "orders", FromEarliest())
 	check(t, err)
-	// One that has not answered within ownerPatience is passed over until it has.
+	// One that has not answered within ownerDialWait is passed over until it has.
 	eventually(t, "the owners are connected", func() bool {
 		brokers := c.brokers()
 		for _, b := range brokers {
-			if b.live() == nil || b.down.Load() {
+			if b.liveConn() == nil || b.unreachable.Load() {
 				return false
 			}
 		}
@@ -145,10 +145,10 @@ func TestOwnerUnreachable(t *testing.T) {
 	b.listen()
 	b.set(func() { b.owners = true })
 	b.listeners[1].close()
-	var tried atomic.Int64
+	var retries atomic.Int64
 	c := b.dial(WithLogger(slog.New(slog.NewTextHandler(writerFunc(func(line []byte) {
 		if bytes.Contains(line, []byte("an owner cannot be reached")) {
-			tried.Add(1)
+			retries.Add(1)
 		}
 	}), nil))))
 	ctx := within(t)
@@ -156,8 +156,8 @@ func TestOwnerUnreachable(t *testing.T) {
 		_, err := c.Publish(ctx, "orders", fmt.Append(nil, i), Key(fmt.Sprint(i)))
 		check(t, err)
 	}
-	if b := c.brokers()[1]; !b.down.Load() || tried.Load() != 1 {
-		t.Fatalf("the owner was tried %d times for ten publishes", tried.Load())
+	if b := c.brokers()[1]; !b.unreachable.Load() || retries.Load() != 1 {
+		t.Fatalf("the owner was tried %d times for ten publishes", retries.Load())
 	}
 }
 
@@ -187,7 +187,7 @@ func testTokenRefused(t *testing.T, b *fakeBroker) {
 	_, err = c.Publish(within(t), "orders", nil)
 	check(t, err)
 	asked.Store(0) // also for the stream that requests take
-	_, err = c.entry.openRequests(within(t), nil)
+	_, err = c.entry.openRequestStream(within(t), nil)
 	check(t, err)
 	// A publish stream whose token is refused fails what is in it.
 	var token atomic.Value
@@ -260,9 +260,9 @@ func TestDialClosedPort(t *testing.T) {
 	addr := taken.LocalAddr().String()
 	took := make([]time.Duration, 200)
 	for i := range took {
-		began := time.Now()
+		start := time.Now()
 		_, err := Dial(t.Context(), addr)
-		took[i] = time.Since(began)
+		took[i] = time.Since(start)
 		want := "client: dial: " + addr + ": nobody listens there; start the broker, or give the address of one that runs"
 		if !errors.Is(err, ErrUnavailable) || err.Error() != want {
 			t.Fatalf("%v\nwant %s", err, want)
@@ -284,7 +284,7 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	var arrived atomic.Int64
 	b.refuse(func(*fakePublish) fakeVerdict { arrived.Add(1); return fakeVerdict{silent: true} })
 	c := b.dial(WithTuning(Tuning{CloseTimeout: time.Second}))
-	c.config.perStreamBytes = 1 << 10
+	c.config.maxBufferedBytes = 1 << 10
 	ctx := within(t)
 	b.stream("quiet", 1)
 	sub, err := c.Subscribe(ctx, "quiet")
@@ -319,7 +319,7 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	go func() { _, err := c.StreamInfo(ctx, "orders"); question <- err }()
 	<-asked
 	eventually(t, "two publishes wait", func() bool {
-		return p.topic.room.Waiting() == 2
+		return p.topic.budget.Waiting() == 2
 	})
 	closed := make(chan error, 1)
 	go func() { closed <- c.Close() }()
@@ -364,7 +364,7 @@ func testShutdownWaits(t *testing.T, b *fakeBroker) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- c.Shutdown(ctx) }()
-	eventually(t, "the client refuses", func() bool { return c.refusing.Load() })
+	eventually(t, "the client refuses", func() bool { return c.closeCalled.Load() })
 	close(release)
 	check(t, <-done)
 	for _, ended := range under {
@@ -384,11 +384,11 @@ func testAnotherBroker(t *testing.T, b *fakeBroker) {
 	b.set(func() { b.topology = []wire.Broker{{NodeID: "other", Addr: other.addr}} })
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6}))
 	ctx := within(t)
-	eventually(t, "the other broker is known", func() bool { return len(c.seeds(nil)) == 2 })
+	eventually(t, "the other broker is known", func() bool { return len(c.seedAddrs(nil)) == 2 })
 	b.listeners[0].close()
 	_, err := c.Publish(ctx, "orders", []byte("x"))
 	check(t, err)
-	if got := c.entry.live().addr; got != other.addr {
+	if got := c.entry.liveConn().addr; got != other.addr {
 		t.Fatalf("connected to %s", got)
 	}
 }
@@ -436,7 +436,7 @@ func TestNotFoundRetry(t *testing.T) {
 	check(t, err)
 	asked.Store(0)
 	b.set(func() { delete(b.streams, "orders") })
-	c.topicFor("default", "orders").route.Store(nil)
+	c.streamTopic("default", "orders").route.Store(nil)
 	_, err = c.Subscribe(within(t), "orders")
 	check(t, err)
 }
@@ -447,13 +447,13 @@ func TestCloseEndsWhatWasLeft(t *testing.T) { overEach(t, testCloseEndsWhatWasLe
 func testCloseEndsWhatWasLeft(t *testing.T, b *fakeBroker) {
 	b.stream("prices", 1)
 	c := b.dial()
-	_, err := c.entry.requestStream(within(t))
+	_, err := c.entry.getRequestStream(within(t))
 	check(t, err)
-	left := c.entry.live()
-	left.leave()
+	left := c.entry.liveConn()
+	left.retire()
 	_, err = c.StreamInfo(within(t), "prices")
 	check(t, err)
-	if c.entry.live() == left {
+	if c.entry.liveConn() == left {
 		t.Fatal("it was not left")
 	}
 	closed := make(chan error, 1)
@@ -479,12 +479,12 @@ func testSubscriptionLostAgain(t *testing.T, b *fakeBroker) {
 	}), nil))))
 	_, err := c.Subscribe(within(t), "orders")
 	check(t, err)
-	began := time.Now()
+	start := time.Now()
 	for n := range int64(2) {
 		b.dropConnections()
 		eventually(t, "it is resumed", func() bool { return resumed.Load() > n })
 	}
-	if took := time.Since(began); took < c.config.Backoff/2 {
+	if took := time.Since(start); took < c.config.Backoff/2 {
 		t.Errorf("it was resumed twice within %v", took)
 	}
 }
@@ -493,10 +493,10 @@ func testSubscriptionLostAgain(t *testing.T, b *fakeBroker) {
 func TestOwnerIsNoLongerDown(t *testing.T) {
 	b := newFakeBroker(t)
 	c := b.dial()
-	owner := c.owner(b.addr())
-	_, err := owner.get(within(t))
+	owner := c.brokerAt(b.addr())
+	_, err := owner.getConn(within(t))
 	check(t, err)
-	owner.down.Store(true)
-	owner.watch(time.Now())
-	eventually(t, "the owner is used", func() bool { return !owner.down.Load() })
+	owner.unreachable.Store(true)
+	owner.maintain(time.Now())
+	eventually(t, "the owner is used", func() bool { return !owner.unreachable.Load() })
 }

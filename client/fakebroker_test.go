@@ -90,7 +90,7 @@ type fakePeer struct {
 // A fakeFeed carries the events of the subscriptions that were made on a stream.
 type fakeFeed struct {
 	ctx     context.Context // ends with the stream
-	st      stream
+	st      transportStream
 	deliver chan struct{} // closed when the client asks for events
 
 	mu      sync.Mutex
@@ -169,7 +169,7 @@ type fakeVerdict struct {
 const fakeFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.FeatureIdempotentProducer | wire.FeatureErrorCodes |
 	wire.FeatureUnsupported | wire.FeatureSequenceReused | wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow |
 	wire.FeatureShardOwners | wire.FeatureAckOnCommit | wire.FeatureSubscribeQueue | wire.FeatureSecondWord | wire.FeatureStreamDeleted |
-	wire.FeaturePublishWidth | wire.FeatureExplicitShard | leastFeatures
+	wire.FeaturePublishWidth | wire.FeatureExplicitShard | requiredFeatures
 
 func newFakeBroker(t testing.TB) *fakeBroker {
 	t.Helper()
@@ -434,7 +434,7 @@ func readFrame(r *bufio.Reader) (wire.Header, []byte, error) {
 	return h, body, err
 }
 
-func (l *fakeListener) serveStream(peer *fakePeer, st stream) {
+func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 	b := l.broker
 	r := bufio.NewReaderSize(st, 64<<10)
 	h, body, err := readFrame(r)
@@ -453,25 +453,25 @@ func (l *fakeListener) serveStream(peer *fakePeer, st stream) {
 	}
 	b.mu.Lock()
 	onAuth := b.onAuth
-	answer := &wire.AuthOK{ServerFlags: b.flags & auth.ClientFlags, ServerFeatures: b.features.For(auth.ClientFeatures), HasServerFeatures: true}
+	response := &wire.AuthOK{ServerFlags: b.flags & auth.ClientFlags, ServerFeatures: b.features.For(auth.ClientFeatures), HasServerFeatures: true}
 	if b.features.Has(wire.FeaturePublishPipeline) {
-		answer.PublishWindow, answer.HasPublishWindow = b.window, true
+		response.PublishWindow, response.HasPublishWindow = b.window, true
 	}
 	if peer.tcp {
-		answer.Session = "secret"
-		if auth.Session != answer.Session {
+		response.Session = "secret"
+		if auth.Session != response.Session {
 			b.strangers++
 		}
 	}
 	b.mu.Unlock()
 	if onAuth != nil {
-		if refused := onAuth(auth.Token); refused != nil {
-			st.Write(wire.AppendMessage(nil, refused))
+		if rejected := onAuth(auth.Token); rejected != nil {
+			st.Write(wire.AppendMessage(nil, rejected))
 			st.Close()
 			return
 		}
 	}
-	if _, err := st.Write(wire.AppendMessage(nil, answer)); err != nil {
+	if _, err := st.Write(wire.AppendMessage(nil, response)); err != nil {
 		return
 	}
 	defer st.Close()
@@ -506,11 +506,11 @@ func (l *fakeListener) serveStream(peer *fakePeer, st stream) {
 			close(feed.deliver)
 			continue
 		}
-		answer := l.answer(feed, m)
-		if answer == nil {
+		response := l.answer(feed, m)
+		if response == nil {
 			return
 		}
-		if _, err := st.Write(wire.AppendMessage(nil, answer)); err != nil {
+		if _, err := st.Write(wire.AppendMessage(nil, response)); err != nil {
 			return
 		}
 	}
@@ -520,7 +520,7 @@ func (l *fakeListener) serveStream(peer *fakePeer, st stream) {
 type fakePublisher struct {
 	listener *fakeListener
 	peer     *fakePeer
-	st       stream
+	st       transportStream
 	r        *bufio.Reader
 	out      []byte
 	used     bool
@@ -656,8 +656,8 @@ func (l *fakeListener) answer(f *fakeFeed, m wire.Message) wire.Message {
 	onAsk := b.onAsk
 	b.mu.Unlock()
 	if onAsk != nil {
-		if answer := onAsk(m); answer != nil {
-			return answer
+		if response := onAsk(m); response != nil {
+			return response
 		}
 	}
 	b.mu.Lock()
@@ -686,8 +686,8 @@ func (l *fakeListener) answer(f *fakeFeed, m wire.Message) wire.Message {
 	case *wire.Subscribe:
 		return l.subscribe(f, m)
 	case *wire.CacheWatch:
-		answer, events := b.onWatch(m)
-		if started, ok := answer.(*wire.CacheWatchStarted); ok {
+		response, events := b.onWatch(m)
+		if started, ok := response.(*wire.CacheWatchStarted); ok {
 			b.lastID++
 			started.SubscriptionID = b.lastID
 			l.wg.Go(func() {
@@ -696,7 +696,7 @@ func (l *fakeListener) answer(f *fakeFeed, m wire.Message) wire.Message {
 				}
 			})
 		}
-		return answer
+		return response
 	case *wire.Unknown:
 		return m.Unsupported()
 	}
@@ -738,11 +738,11 @@ func (l *fakeListener) subscribe(f *fakeFeed, m *wire.Subscribe) wire.Message {
 	id := b.lastID
 	b.subscribed.Add(1)
 	l.wg.Go(func() { b.deliver(f, id, s, sh, start) })
-	answer := &wire.Subscribed{SubscriptionID: id, StartOffset: start, HasStartOffset: true, LiveOffset: wire.LiveOffsetUnreached + tail, HasLiveOffset: true}
+	response := &wire.Subscribed{SubscriptionID: id, StartOffset: start, HasStartOffset: true, LiveOffset: wire.LiveOffsetUnreached + tail, HasLiveOffset: true}
 	if m.HasQueueCapacity {
-		answer.QueueCapacity, answer.HasQueueCapacity = min(m.QueueCapacity, 4096), true
+		response.QueueCapacity, response.HasQueueCapacity = min(m.QueueCapacity, 4096), true
 	}
-	return answer
+	return response
 }
 
 // fakeTime is when the first record of a shard was appended, in microseconds since 1970; one follows each microsecond.

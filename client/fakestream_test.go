@@ -114,13 +114,13 @@ func (f *fakeIO) SetReadDeadline(t time.Time) error {
 // offline returns a client whose stream "orders" of 4 shards is served by fakeIOs, without connections.
 func offline() (*Client, []*fakeIO) {
 	c := newClient(defaultConfig())
-	t := c.topicFor("default", "orders")
-	t.route.Store(&route{shards: 4})
+	t := c.streamTopic("default", "orders")
+	t.route.Store(&route{shardCount: 4})
 	var ios []*fakeIO
-	for _, s := range c.entry.slots {
+	for _, s := range c.entry.publishSlots {
 		io := newFakeIO()
 		ios = append(ios, io)
-		p := newPubStream(&conn{client: c, window: 256}, newFrameStream(io, &c.chunks))
+		p := newPublishStream(&conn{client: c, publishWindow: 256}, newFrameStream(io, &c.chunkPool))
 		c.spawn(p.run)
 		s.current.Store(p)
 	}

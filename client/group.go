@@ -33,28 +33,28 @@ type Group struct {
 	prefetchBytes int64
 	visibility    time.Duration
 
-	ctx    context.Context // ends with Close, or with an *Error as its cause when no more records come
-	cancel context.CancelCauseFunc
-	begin  sync.Once // of the first Messages, or Close
-	wg     sync.WaitGroup
-	ready  chan struct{} // capacity 1: there may be records to take
+	ctx       context.Context // ends with Close, or with an *Error as its cause when no more records come
+	cancel    context.CancelCauseFunc
+	startOnce sync.Once // of the first Messages, or Close
+	wg        sync.WaitGroup
+	ready     chan struct{} // capacity 1: there may be records to take
 
-	mu        sync.Mutex
-	queue     []*handOut            // may have records that nobody has taken, oldest first; guarded by mu
-	held      map[*handOut]struct{} // with records that the consumer has not done with; guarded by mu
-	got, done uint64                // records that came, and those it has done with; guarded by mu
-	asked     []*settling           // that have no answer, oldest first; guarded by mu
-	crowd     bool                  // several had their answers at once, and ask again together; guarded by mu
-	link      *consumerStream       // nil while there is none; guarded by mu
-	finished  bool                  // nothing is asked any more; guarded by mu
+	mu                               sync.Mutex
+	queue                            []*groupDelivery            // may have records that nobody has taken, oldest first; guarded by mu
+	held                             map[*groupDelivery]struct{} // with records that the consumer has not done with; guarded by mu
+	receivedRecords, releasedRecords uint64                      // records that came, and those it has done with; guarded by mu
+	pendingSettles                   []*settleRequest            // that have no answer, oldest first; guarded by mu
+	concurrentCallers                bool                        // several had their answers at once, and ask again together; guarded by mu
+	activeStream                     *consumerStream             // nil while there is none; guarded by mu
+	stopped                          bool                        // nothing is asked any more; guarded by mu
 
 	// mu also guards the following fields.
-	queuedBytes int64    // of the deliveries in queue
-	paused      bool     // the program has stopped taking records, so prefetching is suspended
-	starts      []*lease // yielded and not yet reported to the broker
-	starting    int      // frames from sendStarts that have no response yet
-	attached    bool     // the broker has confirmed that the group exists, so a reconnection does not create it
-	previous    uint32   // the member of an earlier stream, until wire.SettleLeave is sent; 0 for none
+	queuedBytes      int64    // of the deliveries in queue
+	paused           bool     // the program has stopped taking records, so prefetching is suspended
+	unreportedStarts []*lease // yielded and not yet reported to the broker
+	startsInFlight   int      // frames from sendStarts that have no response yet
+	attached         bool     // the broker has confirmed that the group exists, so a reconnection does not create it
+	previousMember   uint32   // the member of an earlier stream, until wire.SettleLeave is sent; 0 for none
 }
 
 // A Claim is a record that was handed out to this consumer.
@@ -79,12 +79,12 @@ type GroupOption func(*Group) error
 
 const (
 	defaultPrefetch, maxPrefetch           = 64, 10_000
-	defaultVisibility, leastVisibility     = 30 * time.Second, time.Second
+	defaultVisibility, minVisibility       = 30 * time.Second, time.Second
 	defaultPrefetchBytes, maxPrefetchBytes = 16 << 20, 1 << 40
 	// maxExtension is how long a claim is extended of which nothing is heard.
 	maxExtension = time.Hour
-	// sentAtOnce bounds the requests of one call that are under way.
-	sentAtOnce = 64
+	// maxParallelRequests bounds the requests of one call that are under way.
+	maxParallelRequests = 64
 )
 
 // Prefetch is how many records the consumer has at a time, with those that are worked on: 64 without it, at most
@@ -117,8 +117,8 @@ func PrefetchBytes(n int64) GroupOption {
 // consumer renews its leases.
 func Visibility(d time.Duration) GroupOption {
 	return func(g *Group) error {
-		if g.visibility = d; d < leastVisibility {
-			return fmt.Errorf("visibility %v; give at least %v", d, leastVisibility)
+		if g.visibility = d; d < minVisibility {
+			return fmt.Errorf("visibility %v; give at least %v", d, minVisibility)
 		}
 		return nil
 	}
@@ -130,7 +130,7 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 	g := &Group{
 		client: c, stream: stream, name: name, prefetch: defaultPrefetch, visibility: defaultVisibility,
 		prefetchBytes: defaultPrefetchBytes,
-		ready:         make(chan struct{}, 1), held: make(map[*handOut]struct{}),
+		ready:         make(chan struct{}, 1), held: make(map[*groupDelivery]struct{}),
 	}
 	problems := []error{record.CheckName("stream", stream), record.CheckName("group", name)}
 	for _, option := range opts {
@@ -139,7 +139,7 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 	if err := errors.Join(problems...); err != nil {
 		return nil, invalidf("group", stream, "%v", err)
 	}
-	g.ctx, g.cancel = context.WithCancelCause(c.calls)
+	g.ctx, g.cancel = context.WithCancelCause(c.callCtx)
 	return g, nil
 }
 
@@ -149,12 +149,12 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 // records; those that a loop leaves unread are for the next one.
 func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	return func(yield func(Claim, error) bool) {
-		g.begin.Do(func() {
-			g.spawn(g.run)
-			g.spawn(g.keep)
+		g.startOnce.Do(func() {
+			g.spawn(g.consumeLoop)
+			g.spawn(g.leaseLoop)
 		})
 		for {
-			m, err := g.next(ctx)
+			m, err := g.nextClaim(ctx)
 			if !yield(m, err) || err != nil {
 				return
 			}
@@ -162,10 +162,10 @@ func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	}
 }
 
-func (g *Group) next(ctx context.Context) (Claim, error) {
+func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 	for {
 		if ctx.Err() != nil {
-			g.wake() // another loop, in the place of this one
+			g.wakeReader() // another loop, in the place of this one
 			return Claim{}, context.Cause(ctx)
 		}
 		if g.ctx.Err() != nil {
@@ -177,13 +177,13 @@ func (g *Group) next(ctx context.Context) (Claim, error) {
 		}
 		g.mu.Lock()
 		g.paused = false
-		m, more := g.take()
+		m, more := g.dequeueClaim()
 		g.updateWindow()
 		if more {
-			g.wake()
+			g.wakeReader()
 		}
 		if m.lease != nil {
-			if g.start(ctx, m.lease) {
+			if g.startAttempt(ctx, m.lease) {
 				return m, nil
 			}
 			continue
@@ -197,56 +197,56 @@ func (g *Group) next(ctx context.Context) (Claim, error) {
 	}
 }
 
-// wake has somebody look for records.
-func (g *Group) wake() {
+// wakeReader has somebody look for records.
+func (g *Group) wakeReader() {
 	select {
 	case g.ready <- struct{}{}:
 	default:
 	}
 }
 
-// take returns the next record that is still leased, if there is one, and whether there may be more. The mutex is held.
-func (g *Group) take() (m Claim, more bool) {
-	done := g.done
+// dequeueClaim returns the next record that is still leased, if there is one, and whether there may be more. The mutex is held.
+func (g *Group) dequeueClaim() (m Claim, more bool) {
+	done := g.releasedRecords
 	for m.lease == nil && len(g.queue) > 0 {
 		h := g.queue[0]
-		m = h.next(g.stream)
-		g.expire(m.lease, g.client.since())
+		m = h.nextClaim(g.stream)
+		g.expireIfDue(m.lease, g.client.elapsed())
 		if !m.lease.open {
 			m = Claim{}
 		}
-		if h.left == 0 || h.events.Count == 0 {
-			g.dequeued(h)
+		if h.openLeases == 0 || h.events.Count == 0 {
+			g.freeQueuedBytes(h)
 			g.queue[0] = nil
 			g.queue = g.queue[1:]
 		}
 	}
-	if g.done != done {
-		g.ask(&settling{}) // tells the broker that it may replace the expired records
+	if g.releasedRecords != done {
+		g.enqueueSettle(&settleRequest{}) // tells the broker that it may replace the expired records
 	}
 	return m, len(g.queue) > 0
 }
 
-// start reports to the broker that the program receives a record, and returns whether the record may be yielded. It
+// startAttempt reports to the broker that the program receives a record, and returns whether the record may be yielded. It
 // waits for the broker only for a redelivered record. It is called with the mutex held and releases it.
-func (g *Group) start(ctx context.Context, l *lease) bool {
-	if l.from.redelivered {
+func (g *Group) startAttempt(ctx context.Context, l *lease) bool {
+	if l.delivery.redelivered {
 		l.startSent = true
-		err := g.await(ctx, "group consume", &settling{op: wire.SettleStart, leases: []*lease{l}})
+		err := g.sendAndWait(ctx, "group consume", &settleRequest{op: wire.SettleStart, leases: []*lease{l}})
 		g.mu.Lock()
-		g.expire(l, g.client.since())
+		g.expireIfDue(l, g.client.elapsed())
 		if l.open && (err != nil || ctx.Err() != nil) {
-			g.release(l)
+			g.releaseLeases(l)
 		}
 	}
 	l.yielded = l.open
 	yielded := l.yielded
 	if yielded {
-		l.renewUntil = g.client.since() + maxExtension
+		l.renewUntil = g.client.elapsed() + maxExtension
 	}
-	if yielded && !l.from.redelivered {
-		g.starts = append(g.starts, l)
-		if g.starting == 0 {
+	if yielded && !l.delivery.redelivered {
+		g.unreportedStarts = append(g.unreportedStarts, l)
+		if g.startsInFlight == 0 {
 			g.sendStarts()
 		}
 	}
@@ -265,15 +265,15 @@ func (g *Group) spawn(f func()) {
 	}
 }
 
-func (g *Group) topic() *topic { return g.client.topicFor(g.client.config.namespace, g.stream) }
+func (g *Group) topic() *topic { return g.client.streamTopic(g.client.config.namespace, g.stream) }
 
 func (g *Group) scope(shard uint32) wire.GroupScope {
 	return wire.GroupScope{Scope: g.client.scope(g.stream), Shard: shard, Group: g.name}
 }
 
-func (g *Group) request(m wire.Message, id *uint64, shard uint32, needs wire.Features, repeat repetition) *request {
+func (g *Group) newRequest(m wire.Message, id *uint64, shard uint32, required wire.Features, mode retryMode) *request {
 	return &request{
-		message: m, id: id, topic: g.topic(), shard: shard, needs: wire.FeatureConsumerGroup | needs, repeat: repeat,
+		message: m, id: id, topic: g.topic(), shard: shard, requiredFeatures: wire.FeatureConsumerGroup | required, retryMode: mode,
 	}
 }
 
@@ -311,7 +311,7 @@ func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if err == nil {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		m.lease.renewUntil = max(m.lease.renewUntil, g.client.since()+d+maxExtension)
+		m.lease.renewUntil = max(m.lease.renewUntil, g.client.elapsed()+d+maxExtension)
 	}
 	return err
 }
@@ -321,13 +321,13 @@ func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 // waits for the broker, 5 s at most or as Tuning.CloseTimeout says; leases that could not be released expire. Calling
 // it again does nothing.
 func (g *Group) Close() error {
-	g.begin.Do(func() {})
+	g.startOnce.Do(func() {})
 	g.cancel(closedError("group", g.stream))
 	late := time.AfterFunc(g.client.config.CloseTimeout, func() {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		if g.link != nil {
-			g.link.io.abort()
+		if g.activeStream != nil {
+			g.activeStream.io.abort()
 		}
 	})
 	defer late.Stop()
@@ -335,15 +335,15 @@ func (g *Group) Close() error {
 	return nil
 }
 
-// atOnce does something with each of all, sentAtOnce at a time. It returns the first error.
-func atOnce[T any](all []T, do func(T) error) error {
+// forEachParallel does something with each of all, maxParallelRequests at a time. It returns the first error.
+func forEachParallel[T any](all []T, do func(T) error) error {
 	if len(all) == 1 {
 		return do(all[0])
 	}
 	errs := make([]error, len(all))
 	var last atomic.Int64
 	var wg sync.WaitGroup
-	for range min(len(all), sentAtOnce) {
+	for range min(len(all), maxParallelRequests) {
 		wg.Go(func() {
 			for i := last.Add(1) - 1; i < int64(len(all)); i = last.Add(1) - 1 {
 				errs[i] = do(all[i])

@@ -57,7 +57,7 @@ func standing(t *testing.T, ctx context.Context, g *client.Group) (sum client.Gr
 		sum.Committed += s.Committed
 		sum.Tail += s.Tail
 		sum.InFlight += s.InFlight
-		sum.Owed += s.Owed
+		sum.AwaitingRedelivery += s.AwaitingRedelivery
 		sum.DeadLetters += s.DeadLetters
 	}
 	return sum
@@ -149,10 +149,10 @@ func testGroupRedelivers(t *testing.T, over client.Option) {
 	if err := g.Ack(ctx, m); !errors.Is(err, client.ErrStaleClaim) {
 		t.Errorf("an ack of the first delivery: %v", err)
 	}
-	began := time.Now()
+	start := time.Now()
 	check(t, g.Nack(ctx, again, 300*time.Millisecond))
 	last := claim(t, ctx, g, 1)[0]
-	if waited := time.Since(began); last.Attempts != 3 || waited < 300*time.Millisecond {
+	if waited := time.Since(start); last.Attempts != 3 || waited < 300*time.Millisecond {
 		t.Errorf("attempt %d after %v", last.Attempts, waited)
 	}
 	check(t, g.Ack(ctx, last))
@@ -265,7 +265,7 @@ func TestGroupPosition(t *testing.T) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "jobs", 2)
 	c, ctx := b.Client(), within(t)
-	began := time.Now()
+	start := time.Now()
 	for shard := range uint32(2) {
 		_, err := c.PublishBatch(ctx, "jobs", [][]byte{[]byte("a"), []byte("b"), []byte("c")}, client.ToShard(shard))
 		check(t, err)
@@ -291,7 +291,7 @@ func TestGroupPosition(t *testing.T) {
 		{g.Seek, []client.SubscribeOption{client.FromOffset(2), client.Shard(1)}, [2]client.Offset{0, 2}},
 		{g.Seek, []client.SubscribeOption{client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 2}},
 		{g.Seek, []client.SubscribeOption{client.FromLatest(), client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 3}},
-		{g.Seek, []client.SubscribeOption{client.FromTime(began.Add(-time.Minute))}, [2]client.Offset{0, 0}},
+		{g.Seek, []client.SubscribeOption{client.FromTime(start.Add(-time.Minute))}, [2]client.Offset{0, 0}},
 		{g.Seek, []client.SubscribeOption{client.FromTime(time.Now().Add(time.Hour))}, [2]client.Offset{3, 3}},
 	} {
 		check(t, test.move(ctx, test.to...))
@@ -438,7 +438,7 @@ func testGroupSetsPoisonApart(t *testing.T, over client.Option) {
 		t.Fatalf("%+v", again)
 	}
 	check(t, g.Nack(ctx, again, time.Millisecond))
-	for standing(t, ctx, g).Owed == 0 {
+	for standing(t, ctx, g).AwaitingRedelivery == 0 {
 	}
 	nothing(t, g, 50*time.Millisecond) // it is to finish what it has first
 	check(t, g.Ack(ctx, claims[1:]...))

@@ -15,20 +15,20 @@ import (
 
 // GroupInfo is where a group stands in one shard.
 type GroupInfo struct {
-	Shard       uint32
-	Exists      bool   // it has begun there
-	Committed   Offset // everything below it is finished
-	Tail        Offset // the next offset of the shard
-	InFlight    uint64 // records that consumers have, or that wait for the end of a delay
-	Owed        uint64 // records to be handed out again
-	DeadLetters uint64
+	Shard              uint32
+	Exists             bool   // it has begun there
+	Committed          Offset // everything below it is finished
+	Tail               Offset // the next offset of the shard
+	InFlight           uint64 // records that consumers have, or that wait for the end of a delay
+	AwaitingRedelivery uint64 // records to be handed out again
+	DeadLetters        uint64
 }
 
 // Describe returns where the group stands in each shard.
 func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
-	answers, err := askShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, wire.FeatureGroupAdmin, isHarmless)
-	all := make([]GroupInfo, len(answers))
-	for i, v := range answers {
+	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, wire.FeatureGroupAdmin, retryIdempotent)
+	all := make([]GroupInfo, len(responses))
+	for i, v := range responses {
 		all[i] = GroupInfo{uint32(i), v.HasCommitted, v.Committed, v.Tail, v.InFlight, v.Owed, v.DeadLetters}
 	}
 	return all, err
@@ -36,10 +36,10 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 
 // DeadLetters returns the records that the group has given up, in order per shard.
 func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
-	answers, err := askShards[*wire.GroupDeadLetterList](
-		g, ctx, wire.TypeGroupDeadLetters, wire.FeatureGroupDeadLetters, isHarmless)
+	responses, err := requestAllShards[*wire.GroupDeadLetterList](
+		g, ctx, wire.TypeGroupDeadLetters, wire.FeatureGroupDeadLetters, retryIdempotent)
 	var all []DeadLetter
-	for shard, v := range answers {
+	for shard, v := range responses {
 		for _, offset := range v.Offsets {
 			all = append(all, DeadLetter{uint32(shard), offset, v.Incarnation})
 		}
@@ -51,9 +51,9 @@ func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
 // is no such dead letter, and ErrIncarnationChanged if the stream was recreated or restored after
 // the dead letter was listed. It is ErrPartial if other dead letters of the call were redriven.
 func (g *Group) Redrive(ctx context.Context, letters ...DeadLetter) error {
-	return changeEach("dead letters", letters, func(d DeadLetter) error {
+	return applyToEach("dead letters", letters, func(d DeadLetter) error {
 		m := &wire.GroupSettle{Type: wire.TypeGroupRedrive}
-		_, err := send[*wire.CacheOK](g.client, ctx, g.letterRequest(m, d, storesTwice))
+		_, err := sendRequest[*wire.CacheOK](g.client, ctx, g.deadLetterRequest(m, d, retryIfNotApplied))
 		return err
 	})
 }
@@ -61,43 +61,43 @@ func (g *Group) Redrive(ctx context.Context, letters ...DeadLetter) error {
 // Discard removes dead letters. The errors are those of Redrive. If a response is lost, Discard
 // repeats the request, which then succeeds even if the dead letter is already gone.
 func (g *Group) Discard(ctx context.Context, letters ...DeadLetter) error {
-	return changeEach("dead letters", letters, func(d DeadLetter) error { return g.discard(ctx, d) })
+	return applyToEach("dead letters", letters, func(d DeadLetter) error { return g.discard(ctx, d) })
 }
 
 func (g *Group) discard(ctx context.Context, d DeadLetter) error {
 	m := &wire.GroupSettle{Type: wire.TypeGroupDiscard, MustExist: true}
-	q := g.letterRequest(m, d, isWanted)
+	q := g.deadLetterRequest(m, d, retryAtLeastOnce)
 	q.op = "group discard"
-	q.needs |= wire.FeatureExactResults
+	q.requiredFeatures |= wire.FeatureExactResults
 	try := func(ctx context.Context) (wire.Message, error) {
-		response, err := q.once(ctx)
+		response, err := q.sendOnce(ctx)
 		if errors.Is(err, ErrOutcomeUnknown) {
 			m.MustExist = false // This try may have removed the dead letter.
 		}
 		return response, err
 	}
-	response, err := persist(g.client, ctx, q.repeat, q.op, g.stream, try)
-	_, err = expect[*wire.CacheOK](q.op, g.stream, response, err)
+	response, err := retryLoop(g.client, ctx, q.retryMode, q.op, g.stream, try)
+	_, err = expectResponse[*wire.CacheOK](q.op, g.stream, response, err)
 	return err
 }
 
-// letterRequest addresses m to a dead letter and returns the request that sends it.
-func (g *Group) letterRequest(m *wire.GroupSettle, d DeadLetter, repeat repetition) *request {
+// deadLetterRequest addresses m to a dead letter and returns the request that sends it.
+func (g *Group) deadLetterRequest(m *wire.GroupSettle, d DeadLetter, mode retryMode) *request {
 	m.GroupScope = g.scope(d.Shard)
 	m.Incarnation = d.Incarnation
 	m.Offset = d.Offset
-	needs := wire.FeatureGroupDeadLetters
+	required := wire.FeatureGroupDeadLetters
 	if d.Incarnation != 0 {
-		needs |= wire.FeatureIncarnations
+		required |= wire.FeatureIncarnations
 	}
-	return g.request(m, &m.RequestID, d.Shard, needs, repeat)
+	return g.newRequest(m, &m.RequestID, d.Shard, required, mode)
 }
 
 // Delete deletes the group with its position and its dead letters. Its current consumers end with
 // ErrGroupDeleted; a new Group creates it again. The error is ErrNotFound when there is no such group.
 func (g *Group) Delete(ctx context.Context) error {
-	answers, err := askShards[*wire.GroupDeleted](g, ctx, wire.TypeGroupDelete, wire.FeatureGroupAdmin, storesTwice)
-	if err != nil || slices.ContainsFunc(answers, func(v *wire.GroupDeleted) bool { return v.Existed }) {
+	responses, err := requestAllShards[*wire.GroupDeleted](g, ctx, wire.TypeGroupDelete, wire.FeatureGroupAdmin, retryIfNotApplied)
+	if err != nil || slices.ContainsFunc(responses, func(v *wire.GroupDeleted) bool { return v.Existed }) {
 		return err
 	}
 	return &Error{
@@ -106,32 +106,32 @@ func (g *Group) Delete(ctx context.Context) error {
 	}
 }
 
-// askShards asks the same of the group in each shard. There are no answers with an error.
-func askShards[T wire.Message](g *Group, ctx context.Context, kind string, needs wire.Features, repeat repetition) (
+// requestAllShards asks the same of the group in each shard. There are no answers with an error.
+func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string, required wire.Features, mode retryMode) (
 	[]T, error,
 ) {
 	r, err := g.client.freshRoute(ctx, g.topic(), "group")
 	if err != nil {
 		return nil, err
 	}
-	answers, shards := make([]T, r.shards), make([]uint32, r.shards)
+	responses, shards := make([]T, r.shardCount), make([]uint32, r.shardCount)
 	for i := range shards {
 		shards[i] = uint32(i)
 	}
-	ask := func(shard uint32) (err error) {
+	sendToShard := func(shard uint32) (err error) {
 		m := &wire.GroupAsk{Type: kind, GroupScope: g.scope(shard)}
-		answers[shard], err = send[T](g.client, ctx, g.request(m, &m.RequestID, shard, needs, repeat))
+		responses[shard], err = sendRequest[T](g.client, ctx, g.newRequest(m, &m.RequestID, shard, required, mode))
 		return err
 	}
-	if repeat == isHarmless {
-		err = atOnce(shards, ask)
+	if mode == retryIdempotent {
+		err = forEachParallel(shards, sendToShard)
 	} else {
-		err = changeEach("shards", shards, ask)
+		err = applyToEach("shards", shards, sendToShard)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return answers, nil
+	return responses, nil
 }
 
 // Create lets a group begin elsewhere than with the oldest record. It changes nothing where the group has begun. The
@@ -163,12 +163,12 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 		return err
 	}
 	for shard := range o.offsets {
-		if shard >= r.shards {
-			return invalidf(op, g.stream, "FromOffsets names shard %d; give 0 to %d", shard, r.shards-1)
+		if shard >= r.shardCount {
+			return invalidf(op, g.stream, "FromOffsets names shard %d; give 0 to %d", shard, r.shardCount-1)
 		}
 	}
 	var seeks []*wire.GroupSeek
-	for shard := range r.shards {
+	for shard := range r.shardCount {
 		m := &wire.GroupSeek{GroupScope: g.scope(shard), Start: o.start, IfNew: ifNew}
 		m.Incarnation = o.incarnation
 		if offset, ok := o.offsets[shard]; ok {
@@ -180,12 +180,12 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	}
 	if len(seeks) == 0 || len(seeks) > 1 && o.start.Kind == record.StartOffset {
 		return invalidf(op, g.stream, "it is not said where to in each of %d shards; "+
-			"give FromEarliest, FromLatest, FromTime or FromOffsets, or Shard with FromOffset", r.shards)
+			"give FromEarliest, FromLatest, FromTime or FromOffsets, or Shard with FromOffset", r.shardCount)
 	}
 	// Resolve all times first, so that a failed lookup moves no shard.
-	err = atOnce(seeks, func(m *wire.GroupSeek) error {
-		if _, named := o.offsets[m.Shard]; !named && !o.at.IsZero() {
-			offset, ok, err := g.client.OffsetForTime(ctx, g.stream, m.Shard, o.at)
+	err = forEachParallel(seeks, func(m *wire.GroupSeek) error {
+		if _, named := o.offsets[m.Shard]; !named && !o.startTime.IsZero() {
+			offset, ok, err := g.client.OffsetForTime(ctx, g.stream, m.Shard, o.startTime)
 			if err != nil {
 				return err
 			}
@@ -198,25 +198,25 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	if err != nil {
 		return err
 	}
-	return changeEach("shards", seeks, func(m *wire.GroupSeek) error {
-		position, err := send[*wire.GroupPosition](g.client, ctx,
-			g.request(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, storesTwice))
+	return applyToEach("shards", seeks, func(m *wire.GroupSeek) error {
+		position, err := sendRequest[*wire.GroupPosition](g.client, ctx,
+			g.newRequest(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, retryIfNotApplied))
 		if err == nil {
 			// The broker's notice travels over another stream and may arrive after Seek has returned.
 			g.mu.Lock()
-			g.revoke(m.Shard, position.RevokedBelow)
+			g.revokeDeliveries(m.Shard, position.RevokedBelow)
 			g.unlockAndFlush(false)
 		}
 		return err
 	})
 }
 
-// changeEach applies a change to each item independently; noun names the items in errors. It
+// applyToEach applies a change to each item independently; noun names the items in errors. It
 // returns an error that means "nothing was applied" only if that is true of every item.
-func changeEach[T any](noun string, items []T, change func(T) error) error {
+func applyToEach[T any](noun string, items []T, change func(T) error) error {
 	var applied atomic.Int64
 	var unknown atomic.Pointer[error]
-	err := atOnce(items, func(item T) error {
+	err := forEachParallel(items, func(item T) error {
 		err := change(item)
 		if err == nil {
 			applied.Add(1)

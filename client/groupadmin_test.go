@@ -98,14 +98,14 @@ func TestFailedAckOverSeveralShardsHasAnUnknownOutcome(t *testing.T) {
 		check(t, err)
 		var claims []Claim
 		for _, shard := range shards {
-			from := &handOut{group: g, shard: shard}
-			claims = append(claims, Claim{Msg: Msg{Shard: shard}, lease: &lease{from: from}})
+			from := &groupDelivery{group: g, shard: shard}
+			claims = append(claims, Claim{Msg: Msg{Shard: shard}, lease: &lease{delivery: from}})
 		}
 		ctx := within(t)
 		result := make(chan error, 1)
 		go func() { result <- g.Ack(ctx, claims...) }()
 		failure := &Error{Code: wire.CodeShardUnavailable, Retry: RetryFatal}
-		eventually(t, "the ack is sent", func() bool { return g.answered(&consumerStream{}, 1, failure) == nil })
+		eventually(t, "the ack is sent", func() bool { return g.completeSettles(&consumerStream{}, 1, failure) == nil })
 		err = <-result
 		several := shards[0] != shards[1]
 		if errors.Is(err, ErrOutcomeUnknown) != several || errors.Is(err, ErrUnavailable) == several {

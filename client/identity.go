@@ -22,7 +22,7 @@ import (
 // WithToken is an API key, a token of felix or that of an identity provider. Without it the empty token is sent.
 func WithToken(token string) Option {
 	return func(c *config) error {
-		c.token, c.renews = func(context.Context) (string, error) { return token, nil }, false
+		c.token, c.renewsToken = func(context.Context) (string, error) { return token, nil }, false
 		return nil
 	}
 }
@@ -31,7 +31,7 @@ func WithToken(token string) Option {
 // open streams go on with a new token without a pause. It may be called from several goroutines at once and should
 // answer from memory, as an oauth2.ReuseTokenSource does: publishes may wait for it.
 func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
-	return given(token != nil, "token function", func(c *config) { c.token, c.renews = token, true })
+	return requiredOption(token != nil, "token function", func(c *config) { c.token, c.renewsToken = token, true })
 }
 
 // WithKeyFile takes an API key, or any other token, from a file. The file is read as often as WithTokenFunc says, so a
@@ -79,7 +79,7 @@ func WithCertificate(certFile, keyFile string) Option {
 // on that one. Over TCP each stream is a connection anyway. Close it before c.
 func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
 	config := c.config
-	config.token, config.certificate, config.lender = defaultConfig().token, nil, c
+	config.token, config.certificate, config.parent = defaultConfig().token, nil, c
 	config.certificateFile = ""
 	return dial(ctx, strings.Join(c.addrs, ","), config, opts)
 }
@@ -90,40 +90,40 @@ var errNoOwnToken = errors.New("a client of As needs a token of its own")
 // token returns the current token.
 func (c *Client) token(ctx context.Context) (string, error) {
 	token, err := c.config.token(ctx)
-	if err == nil && token == "" && c.config.lender != nil {
+	if err == nil && token == "" && c.config.parent != nil {
 		err = errNoOwnToken
 	}
 	return token, err
 }
 
-// borrow is connect for a client of As. The empty address stands for the lender's entry broker.
-func (c *Client) borrow(ctx context.Context, addr string) (*conn, error) {
-	lender := c.config.lender
-	b := lender.entry
+// connectViaParent is connect for a client of As. The empty address stands for the lender's entry broker.
+func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, error) {
+	parent := c.config.parent
+	b := parent.entry
 	if addr != "" {
-		b = cmp.Or(lender.owner(addr), b)
+		b = cmp.Or(parent.brokerAt(addr), b)
 	}
-	lent, err := b.get(ctx)
+	parentConn, err := b.getConn(ctx)
 	if err != nil {
 		return nil, err
 	}
-	conn := c.newConn(lent.transport, lent.addr, lent.remote)
-	if lent.transport == TCP {
+	conn := c.newConn(parentConn.transport, parentConn.addr, parentConn.remote)
+	if parentConn.transport == TCP {
 		conn.dialTCP()
 	} else {
-		conn.session = borrowedSession{lent.session, conn}
+		conn.session = borrowedSession{parentConn.session, conn}
 	}
 	if err := conn.open(ctx); err != nil {
-		conn.end(err)
+		conn.close(err)
 		return nil, err
 	}
 	c.spawn(func() {
 		select {
-		case <-lent.ended:
-			conn.lost(fmt.Errorf("the connection that is shared has ended: %v", lent.cause))
-		case <-conn.ended:
+		case <-parentConn.closed:
+			conn.closeAsLost(fmt.Errorf("the connection that is shared has ended: %v", parentConn.cause))
+		case <-conn.closed:
 		case <-c.ctx.Done():
-			conn.end(ErrClosed)
+			conn.close(ErrClosed)
 		}
 	})
 	return conn, nil
@@ -148,27 +148,27 @@ func (s borrowedSession) close() {
 // A sharedStream is a stream that the client uses besides its owner: to renew its token, or to end it with a
 // borrowedSession. Its owner writes whole frames.
 type sharedStream struct {
-	stream
-	conn    *conn
-	writing sync.Mutex
-	token   string      // shown last; guarded by writing
-	renewed time.Time   // when; zero while it has its first token; guarded by writing
-	closed  bool        // guarded by writing
-	due     atomic.Bool // a renewal is on its way
+	transportStream
+	conn           *conn
+	writeMu        sync.Mutex
+	token          string      // shown last; guarded by writing
+	renewedAt      time.Time   // when; zero while it has its first token; guarded by writing
+	closed         bool        // guarded by writing
+	renewalPending atomic.Bool // a renewal is on its way
 }
 
-// share lists a stream that has shown a token, where the client has a use for it.
-func (c *conn) share(raw stream, token string) stream {
+// trackStream lists a stream that has shown a token, where the client has a use for it.
+func (c *conn) trackStream(raw transportStream, token string) transportStream {
 	client := c.client
-	if !client.config.renews && client.config.lender == nil {
+	if !client.config.renewsToken && client.config.parent == nil {
 		return raw
 	}
-	s := &sharedStream{stream: raw, conn: c, token: token}
+	s := &sharedStream{transportStream: raw, conn: c, token: token}
 	client.mu.Lock()
-	client.shared[s] = struct{}{}
+	client.sharedStreamSet[s] = struct{}{}
 	client.mu.Unlock()
 	select {
-	case <-c.ended: // before the stream was listed
+	case <-c.closed: // before the stream was listed
 		s.abort()
 	default:
 	}
@@ -178,61 +178,61 @@ func (c *conn) share(raw stream, token string) stream {
 func (c *Client) sharedStreams() []*sharedStream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.Collect(maps.Keys(c.shared))
+	return slices.Collect(maps.Keys(c.sharedStreamSet))
 }
 
 func (s *sharedStream) Read(b []byte) (int, error) {
-	n, err := s.stream.Read(b)
+	n, err := s.transportStream.Read(b)
 	if err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
-		s.forget()
+		s.unregister()
 	}
 	return n, err
 }
 
 func (s *sharedStream) Write(b []byte) (int, error) {
-	s.writing.Lock()
-	defer s.writing.Unlock()
-	return s.stream.Write(b)
+	s.writeMu.Lock()
+	defer s.writeMu.Unlock()
+	return s.transportStream.Write(b)
 }
 
 func (s *sharedStream) Close() error {
-	s.writing.Lock()
-	defer s.writing.Unlock()
+	s.writeMu.Lock()
+	defer s.writeMu.Unlock()
 	s.closed = true
-	return s.stream.Close()
+	return s.transportStream.Close()
 }
 
 func (s *sharedStream) abort() {
-	s.forget()
-	s.stream.abort()
+	s.unregister()
+	s.transportStream.abort()
 }
 
-func (s *sharedStream) forget() {
+func (s *sharedStream) unregister() {
 	c := s.conn.client
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	delete(c.shared, s)
+	delete(c.sharedStreamSet, s)
 }
 
-// renew shows a token that is new to the stream, or repeats a renewal. A failure is for its owner to find.
-func (s *sharedStream) renew(token string) {
-	defer s.due.Store(false)
-	s.writing.Lock()
-	defer s.writing.Unlock()
-	if !s.closed && (s.token != token || !s.renewed.IsZero() && time.Since(s.renewed) > renewAgain) {
-		s.token, s.renewed = token, time.Now()
-		s.stream.Write(wire.AppendMessage(nil, &wire.Auth{TenantID: s.conn.client.config.tenant, Token: token}))
+// renewToken shows a token that is new to the stream, or repeats a renewal. A failure is for its owner to find.
+func (s *sharedStream) renewToken(token string) {
+	defer s.renewalPending.Store(false)
+	s.writeMu.Lock()
+	defer s.writeMu.Unlock()
+	if !s.closed && (s.token != token || !s.renewedAt.IsZero() && time.Since(s.renewedAt) > renewRepeatInterval) {
+		s.token, s.renewedAt = token, time.Now()
+		s.transportStream.Write(wire.AppendMessage(nil, &wire.Auth{TenantID: s.conn.client.config.tenant, Token: token}))
 	}
 }
 
 // A renewal has no answer, and a broker may not have had the provider's newest key: so it is repeated.
-const renewInterval, renewAgain = time.Second, 30 * time.Second
+const renewInterval, renewRepeatInterval = time.Second, 30 * time.Second
 
-// renew has every open stream go on with the newest token. A stream that is full holds no other up.
-func (c *Client) renew() {
-	for failed := false; c.pause(c.ctx, "", "", renewInterval) == nil; {
+// renewTokenLoop has every open stream go on with the newest token. A stream that is full holds no other up.
+func (c *Client) renewTokenLoop() {
+	for failed := false; c.sleep(c.ctx, "", "", renewInterval) == nil; {
 		streams := c.sharedStreams() // first, so that none has a newer token than this one
-		token, err := c.token(c.calls)
+		token, err := c.token(c.callCtx)
 		if err != nil && !failed {
 			c.config.logger.Warn("client: no new token; open streams go on with the last one", "err", err)
 		}
@@ -240,8 +240,8 @@ func (c *Client) renew() {
 			continue
 		}
 		for _, s := range streams {
-			if s.conn.features.Has(wire.FeatureRenewal) && !s.due.Swap(true) {
-				c.spawn(func() { s.renew(token) })
+			if s.conn.features.Has(wire.FeatureRenewal) && !s.renewalPending.Swap(true) {
+				c.spawn(func() { s.renewToken(token) })
 			}
 		}
 	}

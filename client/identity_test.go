@@ -94,8 +94,8 @@ func TestOpenStreamsTakeTheNextKey(t *testing.T) {
 			key := rotate()
 			for _, s := range c.sharedStreams() {
 				eventually(t, "the stream has shown the new key", func() bool {
-					s.writing.Lock()
-					defer s.writing.Unlock()
+					s.writeMu.Lock()
+					defer s.writeMu.Unlock()
 					return s.token == key || !slices.Contains(c.sharedStreams(), s)
 				})
 			}

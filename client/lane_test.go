@@ -264,9 +264,9 @@ func TestTurnAfterFailedWrite(t *testing.T) {
 	b.stream("orders", 2)
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6, PublishStreams: 1}))
 	fail := make(chan struct{})
-	s := newPubStream(c.entry.live(), newFrameStream(deafIO{newFakeIO(), fail}, &c.chunks))
+	s := newPublishStream(c.entry.liveConn(), newFrameStream(deafIO{newFakeIO(), fail}, &c.chunkPool))
 	c.spawn(s.run)
-	c.entry.slots[0].current.Store(s)
+	c.entry.publishSlots[0].current.Store(s)
 	ctx := within(t)
 	p := newPublisher(t, c)
 	p.PublishAsync(ctx, make([]byte, maxFrameBytes), nil, ToShard(0)) // so large that it is written by itself
@@ -288,9 +288,9 @@ func TestRefusedFrames(t *testing.T) {
 		"outcome unknown": {fakeVerdict{code: wire.CodeQuorumTimeout, retry: wire.RetryOutcomeUnknown}, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var refused atomic.Bool
+			var rejected atomic.Bool
 			b, c, open := gathering(t, 1, func(p *fakePublish) fakeVerdict {
-				if refused.Swap(true) {
+				if rejected.Swap(true) {
 					return fakeVerdict{}
 				}
 				return tt.verdict
@@ -368,13 +368,13 @@ func TestTakenBack(t *testing.T) {
 	gaveUp, cancel := context.WithCancel(ctx)
 	results := make(chan error, 10)
 	var under []<-chan outcome
-	l := p.topic.lanesFor(1)[0]
+	l := p.topic.shardQueues(1)[0]
 	gathered := func() int {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		n := 0
 		for _, f := range l.frames {
-			n += len(f.under)
+			n += len(f.publishes)
 		}
 		return n
 	}
@@ -414,14 +414,14 @@ func TestCloseSendsWhatWaits(t *testing.T) {
 		under = append(under, start(ctx, p, fmt.Append(nil, i), Key(fmt.Sprint("k", i))))
 	}
 	closed := make(chan error, 1)
-	began := time.Now()
+	start := time.Now()
 	go func() { closed <- c.Close() }()
 	for i, ended := range under {
 		if o := <-ended; !errors.Is(o.err, ErrOutcomeUnknown) || !errors.Is(o.err, ErrClosed) {
 			t.Errorf("publish %d at Close: %v", i, o.err)
 		}
 	}
-	if took := time.Since(began); took < disownAfter {
+	if took := time.Since(start); took < closeAckGrace {
 		t.Errorf("publishes were given up after %v", took)
 	}
 	open()
@@ -443,9 +443,9 @@ func TestRefusedPublishesKeepTheirRoom(t *testing.T) {
 		}
 		return fakeVerdict{}
 	})
-	const room, size, n = 64 << 10, 1000, 1000
+	const reservedBytes, size, n = 64 << 10, 1000, 1000
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6, MaxBackoff: 1e6}))
-	c.config.perStreamBytes = room
+	c.config.maxBufferedBytes = reservedBytes
 	ctx := within(t)
 	p := newPublisher(t, c, AtLeastOnce())
 	var begun atomic.Int64
@@ -457,10 +457,10 @@ func TestRefusedPublishesKeepTheirRoom(t *testing.T) {
 		}
 	})
 	eventually(t, "publishes to wait for room", func() bool {
-		return p.topic.room.Waiting() > 0
+		return p.topic.budget.Waiting() > 0
 	})
-	if got := begun.Load(); got > room/size {
-		t.Errorf("%d publishes were taken, %d have room", got, room/size)
+	if got := begun.Load(); got > reservedBytes/size {
+		t.Errorf("%d publishes were taken, %d have room", got, reservedBytes/size)
 	}
 	refusing.Store(false)
 	wg.Wait()

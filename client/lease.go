@@ -10,16 +10,16 @@ import (
 )
 
 // This file tracks the leases of a consumer: it renews them, detects their loss, and limits prefetching. Times are
-// those of Client.since. Group.mu is held in every unexported method except keep.
+// those of Client.elapsed. Group.mu is held in every unexported method except keep.
 
-// leaseChecks is how often leases are checked per visibility timeout.
-const leaseChecks = 10
+// leaseChecksPerTimeout is how often leases are checked per visibility timeout.
+const leaseChecksPerTimeout = 10
 
 // A lease is the consumer's view of one delivered record.
 type lease struct {
-	from       *handOut
+	delivery   *groupDelivery
 	offset     Offset
-	until      time.Duration // the broker has confirmed the lease up to this time
+	expiresAt  time.Duration // the broker has confirmed the lease up to this time
 	renewUntil time.Duration // the lease is not renewed after this time
 	member     uint32        // of the stream over which the broker last confirmed the lease
 	open       bool          // neither settled nor lost
@@ -28,9 +28,9 @@ type lease struct {
 	finishSent bool          // an ack or a dead letter was sent
 	finished   bool          // an ack or a dead letter has succeeded
 
-	ctx    context.Context // nil until Claim.Context is called
-	cancel context.CancelCauseFunc
-	ended  error // the cause of ctx; nil while the context is live
+	ctx         context.Context // nil until Claim.Context is called
+	cancel      context.CancelCauseFunc
+	cancelCause error // the cause of ctx; nil while the context is live
 }
 
 // Context returns a context that ends when this consumer no longer holds the record. Work that must not overlap with
@@ -47,112 +47,112 @@ func (m Claim) Context() context.Context {
 		cancel(ErrStaleClaim)
 		return ctx
 	}
-	g := l.from.group
+	g := l.delivery.group
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if l.ctx == nil {
 		l.ctx, l.cancel = context.WithCancelCause(g.ctx)
-		if l.ended != nil {
-			l.cancel(l.ended)
+		if l.cancelCause != nil {
+			l.cancel(l.cancelCause)
 		}
 	}
 	return l.ctx
 }
 
-// end ends the context of the lease. The first cause is kept.
-func (l *lease) end(cause error) {
-	if l.ended != nil {
+// cancelContext ends the context of the lease. The first cause is kept.
+func (l *lease) cancelContext(cause error) {
+	if l.cancelCause != nil {
 		return
 	}
-	l.ended = cause
+	l.cancelCause = cause
 	if l.cancel != nil {
 		l.cancel(cause)
 	}
 }
 
-// drop stops renewing a lease, which then no longer counts towards Prefetch.
-func (g *Group) drop(l *lease) {
+// closeLease stops renewing a lease, which then no longer counts towards Prefetch.
+func (g *Group) closeLease(l *lease) {
 	if !l.open {
 		return
 	}
 	l.open = false
-	g.done++
-	l.from.left--
-	if l.from.left == 0 {
-		delete(g.held, l.from)
+	g.releasedRecords++
+	l.delivery.openLeases--
+	if l.delivery.openLeases == 0 {
+		delete(g.held, l.delivery)
 	}
 }
 
-// lose drops a lease that the consumer no longer holds and ends its context.
-func (g *Group) lose(l *lease, reason string) {
-	g.drop(l)
-	l.until = 0
+// loseLease drops a lease that the consumer no longer holds and ends its context.
+func (g *Group) loseLease(l *lease, reason string) {
+	g.closeLease(l)
+	l.expiresAt = 0
 	if l.yielded {
-		l.end(&Error{
+		l.cancelContext(&Error{
 			Op: "group consume", Stream: g.stream, Code: wire.CodeStaleClaim, Retry: RetryFatal,
-			Message: fmt.Sprintf("lost the lease on offset %d of shard %d: %s", l.offset, l.from.shard, reason),
+			Message: fmt.Sprintf("lost the lease on offset %d of shard %d: %s", l.offset, l.delivery.shard, reason),
 		})
 	}
 }
 
-// revoke loses the leases of all deliveries of a shard with a sequence below the given
+// revokeDeliveries loses the leases of all deliveries of a shard with a sequence below the given
 // one, after a seek. The current stream remembers the limit for deliveries that are still in flight.
-func (g *Group) revoke(shard uint32, below uint64) {
-	if link := g.link; link != nil {
-		if link.revoked == nil {
-			link.revoked = make(map[uint32]uint64)
+func (g *Group) revokeDeliveries(shard uint32, below uint64) {
+	if cs := g.activeStream; cs != nil {
+		if cs.revokedBelow == nil {
+			cs.revokedBelow = make(map[uint32]uint64)
 		}
-		link.revoked[shard] = max(link.revoked[shard], below)
+		cs.revokedBelow[shard] = max(cs.revokedBelow[shard], below)
 	}
-	done := g.done
+	done := g.releasedRecords
 	for h := range g.held {
 		if h.shard != shard || h.sequence >= below {
 			continue
 		}
 		for i := range h.leases {
 			if h.leases[i].open {
-				g.lose(&h.leases[i], "the group was moved by a seek")
+				g.loseLease(&h.leases[i], "the group was moved by a seek")
 			}
 		}
 	}
-	if g.done != done {
-		g.ask(&settling{}) // tells the broker that it may send more records
-		g.wake()           // a waiting reader frees the bytes of the queue
+	if g.releasedRecords != done {
+		g.enqueueSettle(&settleRequest{}) // tells the broker that it may send more records
+		g.wakeReader()                    // a waiting reader frees the bytes of the queue
 	}
 }
 
-// expire treats an open lease as lost if it would expire before the next check.
-func (g *Group) expire(l *lease, now time.Duration) {
-	if l.open && l.until-now <= g.visibility/leaseChecks {
-		g.lose(l, "the broker did not confirm a renewal in time")
+// expireIfDue treats an open lease as lost if it would expire before the next check.
+func (g *Group) expireIfDue(l *lease, now time.Duration) {
+	if l.open && l.expiresAt-now <= g.visibility/leaseChecksPerTimeout {
+		g.loseLease(l, "the broker did not confirm a renewal in time")
 		if l.startSent && !l.yielded {
-			g.release(l) // takes back the attempt, unless the record has been redelivered by then
+			g.releaseLeases(l) // takes back the attempt, unless the record has been redelivered by then
 		}
 	}
 }
 
 // checkExtend returns an error if s is a call of Extend for a lease that was settled or lost. The
 // broker would lease a failed record again, although no program is working on it.
-func (g *Group) checkExtend(s *settling) error {
-	if s.op != wire.SettleExtend || s.answer == nil || s.leases[0].open {
+func (g *Group) checkExtend(s *settleRequest) error {
+	if s.op != wire.SettleExtend || s.response == nil || s.leases[0].open {
 		return nil
 	}
 	l := s.leases[0]
 	return &Error{
 		Op: "group extend", Stream: g.stream, Code: wire.CodeStaleClaim, Retry: RetryFatal,
-		Message: fmt.Sprintf("the lease on offset %d of shard %d was already settled or lost", l.offset, l.from.shard),
+		Message: fmt.Sprintf("the lease on offset %d of shard %d was already settled or lost", l.offset, l.delivery.shard),
 	}
 }
 
-// keep maintains the leases until Close.
-func (g *Group) keep() {
-	ticker := time.NewTicker(g.visibility / leaseChecks)
+// leaseLoop maintains the leases until Close.
+func (g *Group) leaseLoop() {
+	ticker := time.NewTicker(g.visibility / leaseChecksPerTimeout)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-ticker.C:
 			g.mu.Lock()
-			g.maintain(g.client.since())
+			g.maintainLeases(g.client.elapsed())
 			g.unlockAndFlush(false)
 		case <-g.ctx.Done():
 			return
@@ -160,82 +160,82 @@ func (g *Group) keep() {
 	}
 }
 
-// maintain drops expired leases, returns prefetched records that have waited for a whole visibility timeout, and
+// maintainLeases drops expired leases, returns prefetched records that have waited for a whole visibility timeout, and
 // renews the remaining leases.
-func (g *Group) maintain(now time.Duration) {
-	done := g.done
+func (g *Group) maintainLeases(now time.Duration) {
+	done := g.releasedRecords
 	for h := range g.held {
 		for i := range h.leases {
-			g.expire(&h.leases[i], now)
+			g.expireIfDue(&h.leases[i], now)
 		}
 	}
-	g.queue = slices.DeleteFunc(g.queue, func(h *handOut) bool {
-		if h.left == 0 {
-			g.dequeued(h)
+	g.queue = slices.DeleteFunc(g.queue, func(h *groupDelivery) bool {
+		if h.openLeases == 0 {
+			g.freeQueuedBytes(h)
 		}
-		return h.left == 0
+		return h.openLeases == 0
 	})
-	if len(g.queue) > 0 && (g.paused || now-g.queue[0].arrived >= g.visibility) {
+	if len(g.queue) > 0 && (g.paused || now-g.queue[0].arrivedAt >= g.visibility) {
 		g.paused = true
 		g.updateWindow() // first, or the broker would send the same records back
 		g.releaseUnyielded()
 	}
 	g.updateWindow()
-	if g.link == nil {
+	if g.activeStream == nil {
 		return
 	}
 	for h := range g.held {
 		if !h.renewing {
-			g.renew(h, now)
+			g.renewLeases(h, now)
 		}
 	}
-	g.leavePrevious()
-	if g.done != done {
-		g.ask(&settling{}) // tells the broker that it may send more records
+	g.leavePreviousMember()
+	if g.releasedRecords != done {
+		g.enqueueSettle(&settleRequest{}) // tells the broker that it may send more records
 	}
 }
 
-// renew extends the leases of h that have used a third of their time or belong to an earlier stream.
-func (g *Group) renew(h *handOut, now time.Duration) {
+// renewLeases extends the leases of h that have used a third of their time or belong to an earlier stream.
+func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 	var due []*lease
 	for i := range h.leases {
 		l := &h.leases[i]
-		if l.open && now < l.renewUntil && (l.until-now < g.visibility*2/3 || l.member != g.link.member) {
+		if l.open && now < l.renewUntil && (l.expiresAt-now < g.visibility*2/3 || l.member != g.activeStream.member) {
 			due = append(due, l)
 		}
 	}
 	h.renewing = len(due) > 0
 	if h.renewing {
-		g.ask(&settling{op: wire.SettleExtend, delay: g.visibility, leases: due})
+		g.enqueueSettle(&settleRequest{op: wire.SettleExtend, delay: g.visibility, leases: due})
 	}
 }
 
-// leavePrevious returns the records that the broker sent over the previous stream and that never arrived. It waits
+// leavePreviousMember returns the records that the broker sent over the previous stream and that never arrived. It waits
 // until the resent settles have their responses and every known lease has moved to the current stream, because the
 // broker cannot tell the records that arrived from the others.
-func (g *Group) leavePrevious() {
-	if g.previous == 0 || g.link == nil || g.link.responses < g.link.openingFrames {
+func (g *Group) leavePreviousMember() {
+	if g.previousMember == 0 || g.activeStream == nil || g.activeStream.responses < g.activeStream.openingFrames {
 		return
 	}
 	for h := range g.held {
 		for i := range h.leases {
 			l := &h.leases[i]
-			if l.open && l.member != g.link.member {
+			if l.open && l.member != g.activeStream.member {
 				return
 			}
 		}
 	}
-	g.ask(&settling{op: wire.SettleLeave, argument: uint64(g.previous)})
-	g.previous = 0
+	g.enqueueSettle(&settleRequest{op: wire.SettleLeave, argument: uint64(g.previousMember)})
+	g.previousMember = 0
 }
 
-// release returns records that the program has not received. They use no attempt.
-func (g *Group) release(leases ...*lease) {
+// releaseLeases returns records that the program has not received. They use no attempt.
+func (g *Group) releaseLeases(leases ...*lease) {
 	for _, l := range leases {
-		g.drop(l)
+		g.closeLease(l)
 	}
-	for part := range slices.Chunk(leases, maxRun) {
-		g.ask(&settling{op: wire.SettleRelease, leases: part})
+	for part := range slices.Chunk(leases, maxRecordsPerSettle) {
+		g.enqueueSettle(&settleRequest{op: wire.SettleRelease, leases: part})
 	}
 }
 
@@ -250,25 +250,25 @@ func (g *Group) releaseUnyielded() {
 			}
 		}
 	}
-	g.release(waiting...)
+	g.releaseLeases(waiting...)
 	for _, h := range g.queue {
-		g.dequeued(h)
+		g.freeQueuedBytes(h)
 	}
 	g.queue = nil
 }
 
 // sendStarts tells the broker which of the leases in g.starts are still open, so that their attempts count.
 func (g *Group) sendStarts() {
-	open := slices.DeleteFunc(g.starts, func(l *lease) bool { return !l.open })
-	g.starts = nil
-	for part := range slices.Chunk(open, maxRun) {
-		g.starting++
-		g.ask(&settling{op: wire.SettleStart, leases: part, batched: true})
+	open := slices.DeleteFunc(g.unreportedStarts, func(l *lease) bool { return !l.open })
+	g.unreportedStarts = nil
+	for part := range slices.Chunk(open, maxRecordsPerSettle) {
+		g.startsInFlight++
+		g.enqueueSettle(&settleRequest{op: wire.SettleStart, leases: part, isStartBatch: true})
 	}
 }
 
-// dequeued frees the bytes of a delivery that has left the queue.
-func (g *Group) dequeued(h *handOut) {
+// freeQueuedBytes frees the bytes of a delivery that has left the queue.
+func (g *Group) freeQueuedBytes(h *groupDelivery) {
 	g.queuedBytes -= h.bytes
 	h.events = wire.Events{}
 }
@@ -276,18 +276,18 @@ func (g *Group) dequeued(h *handOut) {
 // updateWindow sends the byte limit of the stream (wire.SettleWindow) if the limit has shrunk, or has
 // grown by half of PrefetchBytes.
 func (g *Group) updateWindow() {
-	link := g.link
-	if link == nil {
+	cs := g.activeStream
+	if cs == nil {
 		return
 	}
-	window := max(link.receivedBytes+g.prefetchBytes-g.queuedBytes, 0)
+	window := max(cs.receivedBytes+g.prefetchBytes-g.queuedBytes, 0)
 	if g.paused {
 		window = 0
 	}
-	if link.hasWindow && window >= link.windowBytes && window-link.windowBytes <= (g.prefetchBytes-1)/2 {
+	if cs.hasWindow && window >= cs.windowBytes && window-cs.windowBytes <= (g.prefetchBytes-1)/2 {
 		return
 	}
-	link.hasWindow = true
-	link.windowBytes = window
-	g.ask(&settling{op: wire.SettleWindow, argument: uint64(window)})
+	cs.hasWindow = true
+	cs.windowBytes = window
+	g.enqueueSettle(&settleRequest{op: wire.SettleWindow, argument: uint64(window)})
 }

@@ -61,7 +61,7 @@ func TestLostResponseToAStartUsesNoAttempt(t *testing.T) {
 	eventually(t, "the consumer gives the lease up", func() bool {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		return g.done == 2
+		return g.releasedRecords == 2
 	})
 	f.link.cut()
 	f.link.muted.Store(false)
@@ -182,7 +182,7 @@ func TestAcksThatRaceWithCloseReportTheTruth(t *testing.T) {
 		}
 	}
 	// The connection is sound, so every ack that was sent has a response.
-	if got := f.info(); int(got.InFlight+got.Owed) != failed {
+	if got := f.info(); int(got.InFlight+got.AwaitingRedelivery) != failed {
 		t.Errorf("%d acks have failed, but the group is at %+v", failed, got)
 	}
 }

@@ -80,7 +80,7 @@ func (f *leaseFixture) info() GroupInfo {
 	return shards[0]
 }
 
-// roundTrip returns when the broker has applied everything that g has sent about m and before it.
+// roundTripNanos returns when the broker has applied everything that g has sent about m and before it.
 func (f *leaseFixture) roundTrip(g *Group, m Claim) {
 	f.t.Helper()
 	check(f.t, g.Extend(f.ctx, m, time.Millisecond))
@@ -213,7 +213,7 @@ func TestHungWorkerReturnsItsPrefetchedRecords(t *testing.T) {
 	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 4))
 	hung := f.group(f.direct, Visibility(2*time.Second))
 	running := f.take(hung, 0, 1)
-	eventually(t, "the prefetched records return", func() bool { return f.info().Owed == 3 })
+	eventually(t, "the prefetched records return", func() bool { return f.info().AwaitingRedelivery == 3 })
 	other := f.group(f.direct)
 	check(t, other.Ack(f.ctx, f.take(other, 1, 1), f.take(other, 2, 1)))
 	check(t, other.Close())
@@ -232,7 +232,7 @@ func TestPrefetchIsLimitedInBytes(t *testing.T) {
 		f.roundTrip(g, claims[0])
 	}
 	g.mu.Lock()
-	arrived := g.got
+	arrived := g.receivedRecords
 	g.mu.Unlock()
 	if arrived > 3 {
 		t.Errorf("%d records of 1 MiB have arrived, with one yielded and a limit of 2 MiB", arrived)
@@ -255,14 +255,14 @@ func TestStreamErrorIsNotAResponseToAnAck(t *testing.T) {
 	g, err := c.Group("jobs", "workers")
 	check(t, err)
 	near, far := net.Pipe()
-	link := &consumerStream{}
-	link.io = newFrameStream(pipeStream{near}, &c.chunks)
-	g.link = link
-	var acks []*settling
+	cs := &consumerStream{}
+	cs.io = newFrameStream(pipeStream{near}, &c.chunkPool)
+	g.activeStream = cs
+	var acks []*settleRequest
 	for range 3 {
-		acks = append(acks, &settling{answer: make(chan error, 1)})
+		acks = append(acks, &settleRequest{response: make(chan error, 1)})
 	}
-	g.asked = append(g.asked, acks...)
+	g.pendingSettles = append(g.pendingSettles, acks...)
 
 	frames := wire.AppendMessage(nil, &wire.Error{Message: "no leader", Code: wire.CodeShardUnavailable, HasCode: true})
 	frames = wire.AppendHandOut(frames, wire.HandOut{Settled: 1})
@@ -273,16 +273,16 @@ func TestStreamErrorIsNotAResponseToAnAck(t *testing.T) {
 		far.Write(frames)
 		far.Close()
 	}()
-	if err := g.read(link, "group consume"); !errors.Is(err, ErrUnavailable) || errors.Is(err, io.EOF) {
+	if err := g.readLoop(cs, "group consume"); !errors.Is(err, ErrUnavailable) || errors.Is(err, io.EOF) {
 		t.Errorf("the stream ended with %v", err)
 	}
-	if err := <-acks[0].answer; err != nil {
+	if err := <-acks[0].response; err != nil {
 		t.Errorf("first ack: %v", err)
 	}
-	if err := <-acks[1].answer; !errors.Is(err, ErrStaleClaim) {
+	if err := <-acks[1].response; !errors.Is(err, ErrStaleClaim) {
 		t.Errorf("second ack: %v", err)
 	}
-	if len(acks[2].answer) != 0 {
+	if len(acks[2].response) != 0 {
 		t.Error("the third ack got a response that the broker never sent")
 	}
 }

@@ -173,7 +173,7 @@ func TestKilledBrokerIsNoticed(t *testing.T) {
 			c, err := Dial(within(t), l.addr, WithCAFile(server.CAFile()))
 			check(t, err)
 			defer c.Close()
-			conn := c.entry.live()
+			conn := c.entry.liveConn()
 
 			l.set(faultDrop) // so that the client does not hear the broker say goodbye
 			check(t, server.Close())
@@ -186,7 +186,7 @@ func TestKilledBrokerIsNoticed(t *testing.T) {
 			} else {
 				l.front.Close()
 			}
-			<-conn.ended
+			<-conn.closed
 			if took := time.Since(killed); took > 4*time.Second {
 				t.Errorf("noticed after %v: %v", took, conn.cause)
 			} else {

@@ -10,48 +10,48 @@ import (
 )
 
 // Lone callers. To wake a goroutine, the Go runtime wakes a thread as well, in case there is more work: 20 us of a lone
-// publish that takes 100 (2 vCPUs, 2026-12-17). So after restAfter answers to callers that were alone the reader of a
+// publish that takes 100 (2 vCPUs, 2026-12-17). So after parkAfterResponses answers to callers that were alone the reader of a
 // stream rests, and a caller that finds nothing on its way writes and reads the answer itself.
 const (
-	restAfter = 8
-	// restCheck is how often the reader looks up meanwhile: for what a broker says unasked, and for the end of the
+	parkAfterResponses = 8
+	// parkedPollInterval is how often the reader looks up meanwhile: for what a broker says unasked, and for the end of the
 	// context of a caller that reads.
-	restCheck = 20 * time.Millisecond
+	parkedPollInterval = 20 * time.Millisecond
 )
 
-// A baton is the right to read a stream. The stream's reader has it, or a lone caller while the reader rests.
-type baton struct {
-	client *Client
-	source stream
-	guard  *sync.Mutex // of the stream, and of all that follows but alone
-	isIdle func() bool // nothing is out, and nobody is about to write
+// A readHandoff is the right to read a stream. The stream's reader has it, or a lone caller while the reader rests.
+type readHandoff struct {
+	client   *Client
+	source   transportStream
+	streamMu *sync.Mutex // of the stream, and of all that follows but alone
+	isIdle   func() bool // nothing is out, and nobody is about to write
 
-	answers uint64          // count of them
-	resting bool            // nothing is out, and the reader waits for resume
-	lone    context.Context // of the caller that reads; nil when there is none
-	late    bool            // its read has a deadline, which has passed
-	resume  chan error      // capacity 1; ends a rest, with what reading has ended with
+	responses   uint64          // count of them
+	parked      bool            // nothing is out, and the reader waits for resume
+	callerCtx   context.Context // of the caller that reads; nil when there is none
+	interrupted bool            // its read has a deadline, which has passed
+	resume      chan error      // capacity 1; ends a rest, with what reading has ended with
 
-	alone int // answers in a row that came alone, each to a caller that waits; owned by who reads
+	soloResponses int // answers in a row that came alone, each to a caller that waits; owned by who reads
 }
 
-func newBaton(c *Client, source stream, guard *sync.Mutex, isIdle func() bool) baton {
-	return baton{client: c, source: source, guard: guard, isIdle: isIdle, resume: make(chan error, 1)}
+func newReadHandoff(c *Client, source transportStream, streamMu *sync.Mutex, isIdle func() bool) readHandoff {
+	return readHandoff{client: c, source: source, streamMu: streamMu, isIdle: isIdle, resume: make(chan error, 1)}
 }
 
-// rest lets lone callers read. It returns when the reader has to, or why nobody can any more.
-func (b *baton) rest() error {
-	if b.alone < restAfter {
+// parkIfIdle lets lone callers read. It returns when the reader has to, or why nobody can any more.
+func (b *readHandoff) parkIfIdle() error {
+	if b.soloResponses < parkAfterResponses {
 		return nil
 	}
-	b.guard.Lock()
-	b.resting = b.isIdle()
-	resting, answers := b.resting, b.answers
-	b.guard.Unlock()
-	if !resting {
+	b.streamMu.Lock()
+	b.parked = b.isIdle()
+	parked, responses := b.parked, b.responses
+	b.streamMu.Unlock()
+	if !parked {
 		return nil
 	}
-	check := time.NewTicker(restCheck)
+	check := time.NewTicker(parkedPollInterval)
 	defer check.Stop()
 	for {
 		select {
@@ -59,45 +59,45 @@ func (b *baton) rest() error {
 			return err
 		case <-check.C:
 		}
-		b.guard.Lock()
-		if b.lone != nil && cmp.Or(b.lone.Err(), b.client.calls.Err()) != nil && !b.late {
-			b.late = true
+		b.streamMu.Lock()
+		if b.callerCtx != nil && cmp.Or(b.callerCtx.Err(), b.client.callCtx.Err()) != nil && !b.interrupted {
+			b.interrupted = true
 			b.source.SetReadDeadline(time.Unix(1, 0))
 		}
-		idle := b.resting && b.answers == answers
+		idle := b.parked && b.responses == responses
 		if idle {
-			b.resting = false
+			b.parked = false
 		}
-		answers = b.answers
-		b.guard.Unlock()
+		responses = b.responses
+		b.streamMu.Unlock()
 		if idle {
 			return nil
 		}
 	}
 }
 
-// borrow reports that the caller is alone with what it is about to send. Then it reads, until something is answered,
-// and calls giveBack. The mutex is held.
-func (b *baton) borrow(ctx context.Context) bool {
-	if !b.resting {
+// tryAcquireRead reports that the caller is alone with what it is about to send. Then it reads, until something is answered,
+// and calls releaseRead. The mutex is held.
+func (b *readHandoff) tryAcquireRead(ctx context.Context) bool {
+	if !b.parked {
 		return false
 	}
-	b.resting, b.lone = false, ctx
+	b.parked, b.callerCtx = false, ctx
 	return true
 }
 
-// giveBack takes what reading has ended with. The reader goes on if there is more to read.
-func (b *baton) giveBack(err error) {
-	b.guard.Lock()
-	defer b.guard.Unlock()
-	if b.late {
+// releaseRead takes what reading has ended with. The reader goes on if there is more to read.
+func (b *readHandoff) releaseRead(err error) {
+	b.streamMu.Lock()
+	defer b.streamMu.Unlock()
+	if b.interrupted {
 		b.source.SetReadDeadline(time.Time{})
 		if errors.Is(err, os.ErrDeadlineExceeded) {
 			err = nil
 		}
 	}
-	b.lone, b.late = nil, false
-	if b.resting = err == nil && b.isIdle(); !b.resting {
+	b.callerCtx, b.interrupted = nil, false
+	if b.parked = err == nil && b.isIdle(); !b.parked {
 		b.resume <- err
 	}
 }

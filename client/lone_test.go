@@ -11,12 +11,12 @@ import (
 )
 
 // untilRest does something alone until the reader of its stream rests.
-func untilRest(t *testing.T, b *baton, do func()) {
+func untilRest(t *testing.T, b *readHandoff, do func()) {
 	t.Helper()
 	rests := func() bool {
-		b.guard.Lock()
-		defer b.guard.Unlock()
-		return b.resting
+		b.streamMu.Lock()
+		defer b.streamMu.Unlock()
+		return b.parked
 	}
 	for i := 0; !rests(); i++ {
 		if i > 10_000 {
@@ -30,7 +30,7 @@ func untilRest(t *testing.T, b *baton, do func()) {
 func TestLonePublish(t *testing.T) {
 	c, ios := offline()
 	defer c.Close()
-	s := c.entry.slots[0].current.Load()
+	s := c.entry.publishSlots[0].current.Load()
 	ctx, data := within(t), make([]byte, 100)
 	publish := func(n int) {
 		t.Helper()
@@ -40,7 +40,7 @@ func TestLonePublish(t *testing.T) {
 			}
 		}
 	}
-	untilRest := func() { t.Helper(); untilRest(t, &s.baton, func() { publish(1) }) }
+	untilRest := func() { t.Helper(); untilRest(t, &s.readHandoff, func() { publish(1) }) }
 	untilRest()
 	publish(100)
 
@@ -56,12 +56,12 @@ func TestLonePublish(t *testing.T) {
 	// A publish that reads gives up with its context, and those after it get their answers.
 	untilRest()
 	ios[0].mute(true)
-	short := untilOut(t, &s.mu, func() bool { return s.first < s.next })
-	began := time.Now()
+	short := untilOut(t, &s.mu, func() bool { return s.oldestID < s.nextID })
+	start := time.Now()
 	if _, err := c.Publish(short, "orders", data, Ordered()); !errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("without an answer: %v", err)
 	}
-	if took := time.Since(began); took > 10*time.Second {
+	if took := time.Since(start); took > 10*time.Second {
 		t.Errorf("it took %v", took)
 	}
 	ios[0].mute(false)
@@ -77,16 +77,16 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 	held := make(chan struct{})
 	defer close(held)
 	b.set(func() {
-		answer := b.onAsk
+		response := b.onAsk
 		b.onAsk = func(m wire.Message) wire.Message {
 			if m, ok := m.(*wire.CacheGet); ok && m.Key == "held" {
 				<-held
 			}
-			return answer(m)
+			return response(m)
 		}
 	})
 	c, ctx := b.dial(), within(t)
-	s, err := c.entry.requestStream(ctx)
+	s, err := c.entry.getRequestStream(ctx)
 	check(t, err)
 	get := func(ctx context.Context, key string) error {
 		value, _, err := c.Cache("values").Get(ctx, key)
@@ -96,14 +96,14 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 		return err
 	}
 	alone := func() { t.Helper(); check(t, get(ctx, "k")) }
-	untilRest(t, &s.baton, alone)
+	untilRest(t, &s.readHandoff, alone)
 	for range 100 {
 		alone()
 	}
 
 	// Of those that come together one reads at most.
 	for range 100 {
-		untilRest(t, &s.baton, alone)
+		untilRest(t, &s.readHandoff, alone)
 		var wg sync.WaitGroup
 		for _, key := range []string{"a", "b", "c"} {
 			wg.Go(func() {
@@ -116,19 +116,19 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 	}
 
 	// Who reads gives up with its context, and with the client.
-	untilRest(t, &s.baton, alone)
-	short := untilOut(t, &s.mu, func() bool { return len(s.open) > 0 })
+	untilRest(t, &s.readHandoff, alone)
+	short := untilOut(t, &s.mu, func() bool { return len(s.pending) > 0 })
 	if err := get(short, "held"); !errors.Is(err, context.Canceled) || ctx.Err() != nil {
 		t.Errorf("without an answer: %v", err)
 	}
 	held <- struct{}{}
-	untilRest(t, &s.baton, alone)
+	untilRest(t, &s.readHandoff, alone)
 	ended := make(chan error, 1)
 	go func() { ended <- get(ctx, "held") }()
 	eventually(t, "it is out", func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return len(s.open) > 0
+		return len(s.pending) > 0
 	})
 	check(t, c.Close())
 	if err := <-ended; !errors.Is(err, ErrClosed) {

@@ -30,9 +30,9 @@ type config struct {
 	tenant, namespace string
 	name              string
 	token             func(context.Context) (string, error)
-	renews            bool // token may return another one
+	renewsToken       bool // token may return another one
 	certificate       func(*tls.CertificateRequestInfo) (*tls.Certificate, error)
-	lender            *Client        // whose connections a client of As uses; nil for others
+	parent            *Client        // whose connections a client of As uses; nil for others
 	rootCAs           *x509.CertPool // nil means those of the system; unused with caFile
 	caFile            *caFile        // nil without WithCAFile
 	certificateFile   string         // of WithCertificate
@@ -42,9 +42,9 @@ type config struct {
 	Tuning
 
 	// Tests change these.
-	dialTimeout    time.Duration
-	perStreamBytes int64
-	lookup         func(ctx context.Context, host string) ([]netip.Addr, error)
+	dialTimeout      time.Duration
+	maxBufferedBytes int64
+	lookup           func(ctx context.Context, host string) ([]netip.Addr, error)
 }
 
 // Tuning is what few programs need to change. Zero leaves a field as it is.
@@ -87,12 +87,12 @@ type Tuning struct {
 const (
 	maxNotFoundRetry = 5 * time.Second // WIRE section 14: not_found is retried for 5 s at most
 
-	// perStreamBytes bounds what publishes to one stream hold here until they are answered. At the bound a publish waits
+	// maxBufferedBytes bounds what publishes to one stream hold here until they are answered. At the bound a publish waits
 	// for room. One that is larger than the bound goes alone.
-	perStreamBytes = 16 << 20
-	// subscriptionQueue bounds the reads that wait for a slow reader of a subscription, in all its shards together.
+	maxBufferedBytes = 16 << 20
+	// subscriptionQueueLen bounds the reads that wait for a slow reader of a subscription, in all its shards together.
 	// Beyond it the feeds are not read, and the transport makes the broker hold what follows.
-	subscriptionQueue = 16
+	subscriptionQueueLen = 16
 )
 
 func defaultConfig() config {
@@ -106,8 +106,8 @@ func defaultConfig() config {
 			Backoff: 200 * time.Millisecond, MaxBackoff: 2 * time.Second, Attempts: 5, Deadline: 30 * time.Second,
 			CloseTimeout: 5 * time.Second, PublishStreams: 4, HeartbeatTimeout: 8 * time.Second,
 		},
-		dialTimeout:    dialTimeout,
-		perStreamBytes: perStreamBytes,
+		dialTimeout:      dialTimeout,
+		maxBufferedBytes: maxBufferedBytes,
 		lookup: func(ctx context.Context, host string) ([]netip.Addr, error) {
 			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 		},
@@ -119,42 +119,42 @@ func WithTuning(t Tuning) Option {
 	return func(c *config) error {
 		var problems []error
 		to := &c.Tuning
-		replace(&problems, "Backoff", &to.Backoff, t.Backoff, 1, forever)
+		overrideIfSet(&problems, "Backoff", &to.Backoff, t.Backoff, 1, forever)
 		to.MaxBackoff = max(to.MaxBackoff, to.Backoff)
-		replace(&problems, "MaxBackoff", &to.MaxBackoff, t.MaxBackoff, to.Backoff, forever)
-		replace(&problems, "Attempts", &to.Attempts, t.Attempts, 1, math.MaxInt)
-		replace(&problems, "Deadline", &to.Deadline, t.Deadline, 1, forever)
-		replace(&problems, "SubscriptionDeadline", &to.SubscriptionDeadline, t.SubscriptionDeadline, 1, forever)
-		replace(&problems, "NotFoundRetry", &to.NotFoundRetry, t.NotFoundRetry, 1, maxNotFoundRetry)
-		replace(&problems, "CloseTimeout", &to.CloseTimeout, t.CloseTimeout, 1, forever)
-		replace(&problems, "HeartbeatTimeout", &to.HeartbeatTimeout, t.HeartbeatTimeout,
+		overrideIfSet(&problems, "MaxBackoff", &to.MaxBackoff, t.MaxBackoff, to.Backoff, forever)
+		overrideIfSet(&problems, "Attempts", &to.Attempts, t.Attempts, 1, math.MaxInt)
+		overrideIfSet(&problems, "Deadline", &to.Deadline, t.Deadline, 1, forever)
+		overrideIfSet(&problems, "SubscriptionDeadline", &to.SubscriptionDeadline, t.SubscriptionDeadline, 1, forever)
+		overrideIfSet(&problems, "NotFoundRetry", &to.NotFoundRetry, t.NotFoundRetry, 1, maxNotFoundRetry)
+		overrideIfSet(&problems, "CloseTimeout", &to.CloseTimeout, t.CloseTimeout, 1, forever)
+		overrideIfSet(&problems, "HeartbeatTimeout", &to.HeartbeatTimeout, t.HeartbeatTimeout,
 			wire.HeartbeatsMissed*wire.MinHeartbeatInterval, wire.HeartbeatsMissed*wire.MaxHeartbeatInterval)
-		replace(&problems, "PublishStreams", &to.PublishStreams, t.PublishStreams, 1, 64)
-		replace(&problems, "MaxPacketBytes", &to.MaxPacketBytes, t.MaxPacketBytes, udp.MinPacketBytes, udp.MaxPacketBytes)
+		overrideIfSet(&problems, "PublishStreams", &to.PublishStreams, t.PublishStreams, 1, 64)
+		overrideIfSet(&problems, "MaxPacketBytes", &to.MaxPacketBytes, t.MaxPacketBytes, udp.MinPacketBytes, udp.MaxPacketBytes)
 		return errors.Join(problems...)
 	}
 }
 
 const forever time.Duration = math.MaxInt64
 
-// replace puts a value that is not zero and within its bounds in place of another.
-func replace[T int | time.Duration](problems *[]error, name string, old *T, value, least, most T) {
+// overrideIfSet puts a value that is not zero and within its bounds in place of another.
+func overrideIfSet[T int | time.Duration](problems *[]error, name string, field *T, value, minValue, maxValue T) {
 	switch {
 	case value == 0:
-	case value < least:
-		*problems = append(*problems, fmt.Errorf("%s is %v; give at least %v", name, value, least))
-	case value > most:
-		*problems = append(*problems, fmt.Errorf("%s is %v; give at most %v", name, value, most))
+	case value < minValue:
+		*problems = append(*problems, fmt.Errorf("%s is %v; give at least %v", name, value, minValue))
+	case value > maxValue:
+		*problems = append(*problems, fmt.Errorf("%s is %v; give at most %v", name, value, maxValue))
 	default:
-		*old = value
+		*field = value
 	}
 }
 
-// given is an option whose value has to be there.
-func given(there bool, what string, set func(*config)) Option {
+// requiredOption is an option whose value has to be there.
+func requiredOption(present bool, name string, set func(*config)) Option {
 	return func(c *config) error {
-		if !there {
-			return fmt.Errorf("%s is missing", what)
+		if !present {
+			return fmt.Errorf("%s is missing", name)
 		}
 		set(c)
 		return nil
@@ -207,7 +207,7 @@ func WithCAFile(path string) Option {
 
 // WithRootCAs trusts the certificates of the pool instead of the system's. The pool must not change afterwards.
 func WithRootCAs(pool *x509.CertPool) Option {
-	return given(pool != nil, "pool of root certificates", func(c *config) {
+	return requiredOption(pool != nil, "pool of root certificates", func(c *config) {
 		c.rootCAs = pool
 		c.caFile = nil
 	})
@@ -217,7 +217,7 @@ func WithRootCAs(pool *x509.CertPool) Option {
 // dialled, and for an owner's address that is an IP, the host of the address at which the client first reached
 // the cluster, when that is a name.
 func WithServerName(name string) Option {
-	return given(name != "", "server name", func(c *config) { c.serverName = name })
+	return requiredOption(name != "", "server name", func(c *config) { c.serverName = name })
 }
 
 // A Transport carries the protocol between client and broker.
@@ -257,5 +257,5 @@ func WithTransport(t Transport) Option {
 // WithLogger gets a line when a connection is lost or made again and when a subscription is resumed. Without it nothing
 // is logged.
 func WithLogger(logger *slog.Logger) Option {
-	return given(logger != nil, "logger", func(c *config) { c.logger = logger })
+	return requiredOption(logger != nil, "logger", func(c *config) { c.logger = logger })
 }

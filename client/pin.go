@@ -30,17 +30,17 @@ var errWrongBroker = errors.New("the address leads to a different broker")
 // A clusterPin is the cluster that a client works with. Clients of As share their lender's. It is
 // safe for concurrent use.
 type clusterPin struct {
-	mu       sync.Mutex
-	identity wire.BrokerIdentity // last reported at an address given to Dial; guarded by mu
-	origin   string              // of the first connection; guarded by mu
-	fixed    bool                // the cluster has several nodes and is never replaced; guarded by mu
+	mu        sync.Mutex
+	identity  wire.BrokerIdentity // last reported at an address given to Dial; guarded by mu
+	origin    string              // of the first connection; guarded by mu
+	permanent bool                // the cluster has several nodes and is never replaced; guarded by mu
 }
 
-// fix prevents another cluster from replacing the pinned cluster.
-func (p *clusterPin) fix() {
+// makePermanent prevents another cluster from replacing the pinned cluster.
+func (p *clusterPin) makePermanent() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.fixed = true
+	p.permanent = true
 }
 
 // get returns the pinned identity and the address of the first connection. Both are empty before
@@ -51,18 +51,18 @@ func (p *clusterPin) get() (identity wire.BrokerIdentity, origin string) {
 	return p.identity, p.origin
 }
 
-// expected returns the cluster and the instance that the broker at addr must have. Empty strings
+// expectedIdentity returns the cluster and the instance that the broker at addr must have. Empty strings
 // match every broker.
-func (c *Client) expected(addr string) (clusterID, instanceID string) {
+func (c *Client) expectedIdentity(addr string) (clusterID, instanceID string) {
 	c.pin.mu.Lock()
 	defer c.pin.mu.Unlock()
-	return c.expectedLocked(addr)
+	return c.expectedIdentityLocked(addr)
 }
 
-// expectedLocked is expected for a caller that holds the mutex of the pin.
-func (c *Client) expectedLocked(addr string) (clusterID, instanceID string) {
+// expectedIdentityLocked is expected for a caller that holds the mutex of the pin.
+func (c *Client) expectedIdentityLocked(addr string) (clusterID, instanceID string) {
 	switch pinned := c.pin.identity; {
-	case addr == c.pin.origin && !c.pin.fixed:
+	case addr == c.pin.origin && !c.pin.permanent:
 		return "", ""
 	case slices.Contains(c.addrs, addr):
 		return pinned.ClusterID, ""
@@ -71,12 +71,12 @@ func (c *Client) expectedLocked(addr string) (clusterID, instanceID string) {
 	}
 }
 
-// verify checks the identity that the broker at addr has reported, and updates the pin.
-func (c *Client) verify(addr string, reported wire.BrokerIdentity) error {
+// verifyIdentity checks the identity that the broker at addr has reported, and updates the pin.
+func (c *Client) verifyIdentity(addr string, reported wire.BrokerIdentity) error {
 	p := c.pin
 	p.mu.Lock()
 	before := p.identity.ClusterID
-	matches := reported.Matches(c.expectedLocked(addr))
+	matches := reported.Matches(c.expectedIdentityLocked(addr))
 	if matches && slices.Contains(c.addrs, addr) {
 		p.identity = reported
 		if p.origin == "" {
@@ -85,12 +85,12 @@ func (c *Client) verify(addr string, reported wire.BrokerIdentity) error {
 	}
 	p.mu.Unlock()
 	if !matches {
-		return c.wrongBroker(addr)
+		return c.wrongBrokerError(addr)
 	}
 	if before != "" && before != reported.ClusterID {
 		c.config.logger.Warn("client: the address leads to a different cluster now",
 			"addr", addr, "cluster", reported.ClusterID, "previous", before)
-		c.leaveCluster(before)
+		c.disconnectCluster(before)
 	}
 	return nil
 }
@@ -98,34 +98,34 @@ func (c *Client) verify(addr string, reported wire.BrokerIdentity) error {
 // refreshPin sends a request through the entry broker, which makes the client notice a restart of
 // that broker, and returns the pinned identity. After a failure the pin is unchanged.
 func (c *Client) refreshPin() wire.BrokerIdentity {
-	ctx, cancel := c.withDialTimeout(c.calls)
+	ctx, cancel := c.withDialTimeout(c.callCtx)
 	defer cancel()
-	_, _ = persist(c, ctx, isHarmless, "topology", "", func(ctx context.Context) (wire.Message, error) {
-		conn, err := c.entry.get(ctx)
+	_, _ = retryLoop(c, ctx, retryIdempotent, "topology", "", func(ctx context.Context) (wire.Message, error) {
+		conn, err := c.entry.getConn(ctx)
 		if err != nil {
 			return nil, err
 		}
-		return conn.ask(ctx, "topology", "", &wire.Topology{})
+		return conn.query(ctx, "topology", "", &wire.Topology{})
 	})
 	identity, _ := c.pin.get()
 	return identity
 }
 
-// leaveCluster closes the connections to a cluster that the pin no longer names.
-func (c *Client) leaveCluster(clusterID string) {
+// disconnectCluster closes the connections to a cluster that the pin no longer names.
+func (c *Client) disconnectCluster(clusterID string) {
 	for _, b := range c.brokers() {
 		conn := b.conn.Load()
 		if conn != nil && conn.identity.ClusterID == clusterID {
-			conn.lost(errWrongBroker)
-			conn.sever()
+			conn.closeAsLost(errWrongBroker)
+			conn.abortStreams()
 		}
 	}
 }
 
-// wrongBroker returns the error for an address that does not lead to the pinned cluster.
-func (c *Client) wrongBroker(addr string) *Error {
+// wrongBrokerError returns the error for an address that does not lead to the pinned cluster.
+func (c *Client) wrongBrokerError(addr string) *Error {
 	pinned, origin := c.pin.get()
-	return unavailable("connect", "", fmt.Errorf(
+	return unavailableError("connect", "", fmt.Errorf(
 		"%s: %w: expected cluster %s, as reached at %s; check the address and the advertise setting, "+
 			"or dial again if the cluster was replaced",
 		addr, errWrongBroker, pinned.ClusterID, origin))
@@ -137,7 +137,7 @@ func (b *remoteBroker) verifyNode(reported wire.BrokerIdentity, addr string) err
 	if want == nil || *want == "" || reported.NodeID == "" || reported.NodeID == *want {
 		return nil
 	}
-	return unavailable("connect", "", fmt.Errorf(
+	return unavailableError("connect", "", fmt.Errorf(
 		"%s: %w: node %s instead of %s; check the advertise setting of %[4]s",
 		addr, errWrongBroker, reported.NodeID, *want))
 }

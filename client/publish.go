@@ -38,11 +38,11 @@ type Ack struct {
 // A PublishOption says how records are published. Options of a Publisher hold for all its publishes; those of a call
 // come on top. Of AtLeastOnce, AtMostOnce and NoAck the last one counts.
 type PublishOption struct {
-	kind    optionKind
-	text    string // a key or a name
-	value   string
-	shard   uint32
-	promise promise
+	kind      optionKind
+	text      string // a key or a name
+	value     string
+	shard     uint32
+	guarantee guarantee
 
 	incarnation Incarnation
 }
@@ -55,7 +55,7 @@ const (
 	optionOrdered
 	optionShard
 	optionNamespace
-	optionPromise
+	optionGuarantee
 	optionIncarnation
 )
 
@@ -100,31 +100,31 @@ func IfIncarnation(incarnation Incarnation) PublishOption {
 
 // AtLeastOnce lets the broker store records again that it may have stored before, instead of ending their publish with
 // ErrOutcomeUnknown. The broker then keeps no account of the client, and the number of refusals does not count.
-func AtLeastOnce() PublishOption { return PublishOption{kind: optionPromise, promise: atLeastOnce} }
+func AtLeastOnce() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: atLeastOnce} }
 
 // AtMostOnce ends a publish whose answer was lost with ErrOutcomeUnknown, instead of sending it again. The broker then
 // keeps no account of the client.
-func AtMostOnce() PublishOption { return PublishOption{kind: optionPromise, promise: atMostOnce} }
+func AtMostOnce() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: atMostOnce} }
 
 // NoAck asks for no answer: the publish ends as soon as it is queued for sending, and nobody is told when it is lost or
 // refused. A full broker slows the publisher down through flow control. Flush waits until the broker has read them.
-func NoAck() PublishOption { return PublishOption{kind: optionPromise, promise: unanswered} }
+func NoAck() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: noAck} }
 
-// A promise is what holds for a publish when something fails on its way.
-type promise uint8
+// A guarantee is what holds for a publish when something fails on its way.
+type guarantee uint8
 
 const (
-	exactlyOnce promise = iota // its frame is numbered: it is sent again and stored once
-	atLeastOnce                // it is sent again, whatever is stored already
-	atMostOnce                 // it is not sent again when it may be stored
-	unanswered                 // it is sent once, and nobody hears more
+	exactlyOnce guarantee = iota // its frame is numbered: it is sent again and stored once
+	atLeastOnce                  // it is sent again, whatever is stored already
+	atMostOnce                   // it is not sent again when it may be stored
+	noAck                        // it is sent once, and nobody hears more
 )
 
 // publishOptions is what options amount to.
 type publishOptions struct {
-	promise        promise
+	guarantee      guarantee
 	keyed, ordered bool
-	named          bool // shard is
+	hasShard       bool // shard is
 	shard          uint32
 	key            string
 	headers        Headers
@@ -133,8 +133,8 @@ type publishOptions struct {
 	incarnation    Incarnation
 }
 
-// attributed reports that the records have attributes, which then stand before their payload.
-func (o *publishOptions) attributed() bool { return o.keyed || len(o.headers) > 0 }
+// hasAttributes reports that the records have attributes, which then stand before their payload.
+func (o *publishOptions) hasAttributes() bool { return o.keyed || len(o.headers) > 0 }
 
 // apply adds options.
 func (o *publishOptions) apply(stream string, opts []PublishOption) error {
@@ -153,14 +153,14 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 		case optionOrdered:
 			o.ordered = true
 		case optionShard:
-			o.shard, o.named = p.shard, true
+			o.shard, o.hasShard = p.shard, true
 		case optionNamespace:
 			if err := record.CheckName("namespace", p.text); err != nil {
 				return invalidf("publish", stream, "%v", err)
 			}
 			o.namespace = p.text
-		case optionPromise:
-			o.promise = p.promise
+		case optionGuarantee:
+			o.guarantee = p.guarantee
 		case optionIncarnation:
 			if !o.conditional {
 				return invalidf("publish", stream, "IfIncarnation is an option of PublishIf only")
@@ -175,14 +175,14 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 
 // A message is one publish as its caller gave it. It lives on the caller's stack and holds views only.
 type message struct {
-	records [][]byte
-	marker  bool // has no records: its answer says that what was published before it to the shard was read
+	records       [][]byte
+	isFlushMarker bool // has no records: its answer says that what was published before it to the shard was read
 	publishOptions
 }
 
-// bytes returns what the records take in a frame.
-func (m *message) bytes() (n int) {
-	if m.attributed() {
+// encodedBytes returns what the records take in a frame.
+func (m *message) encodedBytes() (n int) {
+	if m.hasAttributes() {
 		n = len(m.records) * record.AttributesBytes(m.key, m.keyed, m.headers)
 	}
 	for _, data := range m.records {
@@ -206,15 +206,15 @@ func (c *Client) Publish(ctx context.Context, stream string, data []byte, opts .
 // frame of 16 MiB. It is otherwise as Publish. An empty batch is refused.
 func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte, opts ...PublishOption) (Ack, error) {
 	var o publishOptions
-	t, err := c.publishTo(stream, &o, opts)
+	t, err := c.resolvePublishTopic(stream, &o, opts)
 	if err != nil {
 		return Ack{}, err
 	}
-	return c.publish(ctx, t, &message{records: batch, publishOptions: o})
+	return c.publishAndWait(ctx, t, &message{records: batch, publishOptions: o})
 }
 
-// publishTo returns the topic of publishes with these options, which it adds to o.
-func (c *Client) publishTo(stream string, o *publishOptions, opts []PublishOption) (*topic, error) {
+// resolvePublishTopic returns the topic of publishes with these options, which it adds to o.
+func (c *Client) resolvePublishTopic(stream string, o *publishOptions, opts []PublishOption) (*topic, error) {
 	o.namespace = c.config.namespace
 	if err := o.apply(stream, opts); err != nil {
 		return nil, err
@@ -222,44 +222,44 @@ func (c *Client) publishTo(stream string, o *publishOptions, opts []PublishOptio
 	if err := record.CheckName("stream", stream); err != nil {
 		return nil, invalidf("publish", stream, "%v", err)
 	}
-	return c.topicFor(o.namespace, stream), nil
+	return c.streamTopic(o.namespace, stream), nil
 }
 
-// publish publishes and waits for the end.
-func (c *Client) publish(ctx context.Context, t *topic, m *message) (Ack, error) {
-	var tried trial
+// publishAndWait publishes and waits for the end.
+func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack, error) {
+	var retries retryState
 	for {
 		p := c.newPending()
-		l, err := t.publish(ctx, m, p)
+		l, err := t.enqueuePublish(ctx, m, p)
 		if err != nil {
-			c.pendings.Put(p)
+			c.pendingPool.Put(p)
 			return Ack{}, err
 		}
-		if m.promise == unanswered {
-			c.pendings.Put(p)
+		if m.guarantee == noAck {
+			c.pendingPool.Put(p)
 			return Ack{Shard: l.shard}, nil
 		}
-		if s := p.lent; s != nil {
-			p.lent = nil
-			s.carry()
+		if s := p.inlineStream; s != nil {
+			p.inlineStream = nil
+			s.roundTripInline()
 		}
 		select {
 		case <-p.wake:
 		case <-ctx.Done():
-			if err := l.takeBack(ctx, p); err != nil {
+			if err := l.cancelPublish(ctx, p); err != nil {
 				return Ack{}, err
 			}
 			select {
 			case <-p.wake: // it has ended as well
 			default:
-				return Ack{}, lost("publish", t.scope.Stream, context.Cause(ctx)) // whoever has p ends it for nobody
+				return Ack{}, outcomeUnknownError("publish", t.scope.Stream, context.Cause(ctx)) // whoever has p ends it for nobody
 			}
 		}
 		ack, err := p.ack, p.err
 		p.err = nil
-		c.pendings.Put(p)
+		c.pendingPool.Put(p)
 		if e, ok := err.(*Error); ok && e.Code == wire.CodeStaleWidth {
-			if err := c.pass(ctx, &tried, storesTwice, "publish", t.scope.Stream, err); err != nil {
+			if err := c.waitForRetry(ctx, &retries, retryIfNotApplied, "publish", t.scope.Stream, err); err != nil {
 				return Ack{}, err
 			}
 			continue // the key may belong to another shard by now
@@ -268,94 +268,94 @@ func (c *Client) publish(ctx context.Context, t *topic, m *message) (Ack, error)
 	}
 }
 
-// publish puts m into the lane of its shard, which it returns. It waits for the route and for room. An error means that
+// enqueuePublish puts m into the lane of its shard, which it returns. It waits for the route and for room. An error means that
 // nothing was sent, and will not be.
-func (t *topic) publish(ctx context.Context, m *message, p *pending) (*lane, error) {
+func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublish) (*shardQueue, error) {
 	c, stream := t.client, t.scope.Stream
-	bytes := m.bytes()
-	switch most := wire.MaxFrameBytes - headBytes - len(t.names); {
-	case c.refusing.Load() && !m.marker:
+	bytes := m.encodedBytes()
+	switch maxBytes := wire.MaxFrameBytes - frameHeadBytes - len(t.names); {
+	case c.closeCalled.Load() && !m.isFlushMarker:
 		return nil, closedError("publish", stream)
-	case len(m.records) == 0 && !m.marker:
+	case len(m.records) == 0 && !m.isFlushMarker:
 		return nil, invalidf("publish", stream, "the batch is empty")
-	case bytes > most:
+	case bytes > maxBytes:
 		return nil, invalidf("publish", stream,
-			"%d records take %d bytes in a frame, at most %d fit; publish smaller batches", len(m.records), bytes, most)
+			"%d records take %d bytes in a frame, at most %d fit; publish smaller batches", len(m.records), bytes, maxBytes)
 	case ctx.Err() != nil:
 		return nil, contextError("publish", stream, ctx)
 	}
-	r, err := c.routeFor(ctx, t, "publish")
+	r, err := c.routeWithRetry(ctx, t, "publish")
 	if err != nil {
 		return nil, err
 	}
-	if m.named && m.shard >= r.shards {
-		return nil, invalidf("publish", stream, "shard %d of a stream with %d shards", m.shard, r.shards)
+	if m.hasShard && m.shard >= r.shardCount {
+		return nil, invalidf("publish", stream, "shard %d of a stream with %d shards", m.shard, r.shardCount)
 	}
-	room := int64(bytes + pendingBytes)
-	if !t.room.ReserveUntil(ctx, c.closing, room) {
-		return nil, c.gaveUp(ctx, "publish", stream)
+	reservedBytes := int64(bytes + publishOverheadBytes)
+	if !t.budget.ReserveUntil(ctx, c.closing, reservedBytes) {
+		return nil, c.canceledError(ctx, "publish", stream)
 	}
-	lanes := t.lanesFor(r.shards)
-	var l *lane
+	queues := t.shardQueues(r.shardCount)
+	var l *shardQueue
 	switch {
-	case m.named:
-		l = lanes[m.shard]
-	case m.keyed || m.ordered || r.shards == 1:
-		l = lanes[r.shardOf(m.key, m.keyed)]
+	case m.hasShard:
+		l = queues[m.shard]
+	case m.keyed || m.ordered || r.shardCount == 1:
+		l = queues[r.shardOf(m.key, m.keyed)]
 	default:
 		// One shard gets records until its frame is on its way; then it is the next one's turn.
-		turn := t.turn.Load()
-		if l = lanes[turn%r.shards]; l.add(ctx, m, p, r, bytes, room, true) {
+		cursor := t.roundRobin.Load()
+		if l = queues[cursor%r.shardCount]; l.add(ctx, m, p, r, bytes, reservedBytes, true) {
 			return l, nil
 		}
-		t.turn.CompareAndSwap(turn, turn+1)
-		l = lanes[t.turn.Load()%r.shards]
+		t.roundRobin.CompareAndSwap(cursor, cursor+1)
+		l = queues[t.roundRobin.Load()%r.shardCount]
 	}
-	if m.promise == unanswered && !l.flows() {
+	if m.guarantee == noAck && !l.isActive() {
 		// Nobody hears of it when no stream can be had, or when the client is closed before.
-		if _, err := retry(c, ctx, isHarmless, "publish", stream, l.find); err != nil {
-			t.room.Release(room)
+		if _, err := retry(c, ctx, retryIdempotent, "publish", stream, l.findStream); err != nil {
+			t.budget.Release(reservedBytes)
 			return nil, err
 		}
 	}
-	l.add(ctx, m, p, r, bytes, room, false)
+	l.add(ctx, m, p, r, bytes, reservedBytes, false)
 	return l, nil
 }
 
-// A pending is a publish that has not ended. One frame of one lane has it until it does.
-type pending struct {
-	ack  Ack
-	err  error
-	wake chan struct{} // capacity 1; Publish waits for it
-	lent *pubStream    // that Publish carries it over itself; mostly nil
+// A pendingPublish is a publish that has not ended. One frame of one lane has it until it does.
+type pendingPublish struct {
+	ack          Ack
+	err          error
+	wake         chan struct{}  // capacity 1; Publish waits for it
+	inlineStream *publishStream // that Publish carries it over itself; mostly nil
 
 	// Of PublishAsync.
-	publisher *Publisher // nil for Publish
-	done      func(Ack, error)
-	round     uint32
+	publisher  *Publisher // nil for Publish
+	done       func(Ack, error)
+	flushEpoch uint32
 }
 
-func (c *Client) newPending() *pending {
-	if p, _ := c.pendings.Get().(*pending); p != nil {
+func (c *Client) newPending() *pendingPublish {
+	if p, _ := c.pendingPool.Get().(*pendingPublish); p != nil {
 		return p
 	}
-	return &pending{wake: make(chan struct{}, 1)}
+	return &pendingPublish{wake: make(chan struct{}, 1)}
 }
 
-// end tells the caller what became of a publish. p may be somebody else's afterwards.
-func (c *Client) end(p *pending, ack Ack, err error) {
+// completePublish tells the caller what became of a publish. p may be somebody else's afterwards.
+func (c *Client) completePublish(p *pendingPublish, ack Ack, err error) {
 	if err != nil {
 		ack = Ack{}
 	}
-	publisher, done, round := p.publisher, p.done, p.round
+	publisher, done, epoch := p.publisher, p.done, p.flushEpoch
 	if publisher == nil {
 		p.ack, p.err = ack, err
 		p.wake <- struct{}{}
 		return
 	}
 	p.publisher, p.done = nil, nil
-	c.pendings.Put(p)
-	publisher.ended(round, done, ack, err)
+	c.pendingPool.Put(p)
+	publisher.finishPublish(epoch, done, ack, err)
 }
 
 // A Publisher publishes to one stream with many publishes under way. Its methods may be called from any goroutine;
@@ -368,10 +368,10 @@ type Publisher struct {
 
 	// Publishes under way are counted by round, even ones apart from odd ones, so that Flush need not wait for those
 	// that begin after it.
-	round    atomic.Uint32
-	open     [2]atomic.Int64
-	fell     chan struct{} // capacity 1: a count has fallen to 0
-	flushing chan struct{} // capacity 1; held by Flush
+	flushEpoch atomic.Uint32
+	inFlight   [2]atomic.Int64
+	drained    chan struct{} // capacity 1: a count has fallen to 0
+	flushLock  chan struct{} // capacity 1; held by Flush
 
 	mu  sync.Mutex
 	err error // of the first publish without a function that failed since the last Flush; guarded by mu
@@ -380,12 +380,12 @@ type Publisher struct {
 // Publisher returns a publisher for a stream. It sends nothing yet. Close it, or the client, when it is no longer used.
 func (c *Client) Publisher(stream string, opts ...PublishOption) (*Publisher, error) {
 	var o publishOptions
-	t, err := c.publishTo(stream, &o, opts)
+	t, err := c.resolvePublishTopic(stream, &o, opts)
 	if err != nil {
 		return nil, err
 	}
 	return &Publisher{
-		client: c, topic: t, options: o, fell: make(chan struct{}, 1), flushing: make(chan struct{}, 1),
+		client: c, topic: t, options: o, drained: make(chan struct{}, 1), flushLock: make(chan struct{}, 1),
 	}, nil
 }
 
@@ -416,7 +416,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, batch [][]byte, opts ...Pu
 	if err := p.prepare(&m, opts); err != nil {
 		return Ack{}, err
 	}
-	return p.client.publish(ctx, p.topic, &m)
+	return p.client.publishAndWait(ctx, p.topic, &m)
 }
 
 // PublishAsync starts to publish one record. data is copied before it returns. It returns at once while there is room
@@ -439,47 +439,47 @@ func (p *Publisher) PublishBatchAsync(
 ) {
 	m := message{records: batch}
 	if err := p.prepare(&m, opts); err != nil {
-		p.tell(done, Ack{}, err)
+		p.reportResult(done, Ack{}, err)
 		return
 	}
-	p.begin(ctx, &m, done)
+	p.startPublish(ctx, &m, done)
 }
 
-// begin publishes m. The next Flush waits for its end.
-func (p *Publisher) begin(ctx context.Context, m *message, done func(Ack, error)) {
-	under := p.client.newPending()
-	under.publisher, under.done, under.round = p, done, p.round.Load()
-	p.open[under.round&1].Add(1)
-	l, err := p.topic.publish(ctx, m, under)
+// startPublish publishes m. The next Flush waits for its end.
+func (p *Publisher) startPublish(ctx context.Context, m *message, done func(Ack, error)) {
+	pending := p.client.newPending()
+	pending.publisher, pending.done, pending.flushEpoch = p, done, p.flushEpoch.Load()
+	p.inFlight[pending.flushEpoch&1].Add(1)
+	l, err := p.topic.enqueuePublish(ctx, m, pending)
 	switch {
 	case err != nil:
-		p.client.end(under, Ack{}, err)
-	case m.promise == unanswered:
-		p.client.end(under, Ack{Shard: l.shard}, nil)
+		p.client.completePublish(pending, Ack{}, err)
+	case m.guarantee == noAck:
+		p.client.completePublish(pending, Ack{Shard: l.shard}, nil)
 	}
 }
 
-// ended is called with the outcome of every publish that begin has begun.
-func (p *Publisher) ended(round uint32, done func(Ack, error), ack Ack, err error) {
-	p.tell(done, ack, err)
-	if p.open[round&1].Add(-1) == 0 {
+// finishPublish is called with the outcome of every publish that begin has begun.
+func (p *Publisher) finishPublish(epoch uint32, done func(Ack, error), ack Ack, err error) {
+	p.reportResult(done, ack, err)
+	if p.inFlight[epoch&1].Add(-1) == 0 {
 		select {
-		case p.fell <- struct{}{}:
+		case p.drained <- struct{}{}:
 		default:
 		}
 	}
 }
 
-func (p *Publisher) tell(done func(Ack, error), ack Ack, err error) {
+func (p *Publisher) reportResult(done func(Ack, error), ack Ack, err error) {
 	if done != nil {
 		done(ack, err)
 		return
 	}
-	p.keep(err)
+	p.saveFirstError(err)
 }
 
-// keep keeps the first failure for Flush.
-func (p *Publisher) keep(err error) {
+// saveFirstError keeps the first failure for Flush.
+func (p *Publisher) saveFirstError(err error) {
 	if err == nil {
 		return
 	}
@@ -496,36 +496,36 @@ func (p *Publisher) keep(err error) {
 func (p *Publisher) Flush(ctx context.Context) error {
 	stream := p.topic.scope.Stream
 	select {
-	case p.flushing <- struct{}{}:
-		defer func() { <-p.flushing }()
+	case p.flushLock <- struct{}{}:
+		defer func() { <-p.flushLock }()
 	case <-ctx.Done():
-		return lost("flush", stream, context.Cause(ctx))
+		return outcomeUnknownError("flush", stream, context.Cause(ctx))
 	}
-	for _, l := range p.topic.lanesFor(0) {
-		if l.owesRead() {
-			m := message{marker: true, publishOptions: publishOptions{promise: atMostOnce, named: true, shard: l.shard}}
-			p.begin(ctx, &m, func(_ Ack, err error) {
+	for _, l := range p.topic.shardQueues(0) {
+		if l.hasUnconfirmedNoAck() {
+			m := message{isFlushMarker: true, publishOptions: publishOptions{guarantee: atMostOnce, hasShard: true, shard: l.shard}}
+			p.startPublish(ctx, &m, func(_ Ack, err error) {
 				// What has a code was refused, and so it was read. That the context has ended is this Flush's to tell.
 				if e, ok := err.(*Error); ok && e.Code == 0 && ctx.Err() == nil {
-					p.keep(err)
+					p.saveFirstError(err)
 				}
-				p.keep(l.takeLoss())
+				p.saveFirstError(l.takeNoAckError())
 			})
 		}
 	}
 	if ctx.Err() != nil {
-		return lost("flush", stream, context.Cause(ctx))
+		return outcomeUnknownError("flush", stream, context.Cause(ctx))
 	}
-	round := p.round.Load()
-	for _, n := range [2]uint32{round + 1, round} { // the first are left from a Flush that gave up
-		if n == round {
-			p.round.Store(round + 1)
+	epoch := p.flushEpoch.Load()
+	for _, n := range [2]uint32{epoch + 1, epoch} { // the first are left from a Flush that gave up
+		if n == epoch {
+			p.flushEpoch.Store(epoch + 1)
 		}
-		for p.open[n&1].Load() > 0 {
+		for p.inFlight[n&1].Load() > 0 {
 			select {
-			case <-p.fell:
+			case <-p.drained:
 			case <-ctx.Done():
-				return lost("flush", stream, context.Cause(ctx))
+				return outcomeUnknownError("flush", stream, context.Cause(ctx))
 			}
 		}
 	}

@@ -225,11 +225,11 @@ func (c lateContext) Done() <-chan struct{} { return c.done() }
 func TestPublishEndsWithContext(t *testing.T) {
 	c, _ := offline()
 	defer c.Close()
-	room := c.topicFor("default", "orders").room
+	reservedBytes := c.streamTopic("default", "orders").budget
 	ended := make(chan struct{})
 	close(ended)
 	ctx := lateContext{t.Context(), func() <-chan struct{} {
-		eventually(t, "the publish has ended", func() bool { return room.Held() == 0 })
+		eventually(t, "the publish has ended", func() bool { return reservedBytes.Held() == 0 })
 		return ended
 	}}
 	for range 20 { // which of the two is seen first is chance

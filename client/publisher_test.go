@@ -81,13 +81,13 @@ func TestPublishAsync(t *testing.T) {
 		returned.Store(true)
 	})
 	<-entered
-	round := p.round.Load()
+	epoch := p.flushEpoch.Load()
 	flushed := make(chan bool)
 	go func() {
 		check(t, p.Flush(ctx))
 		flushed <- returned.Load()
 	}()
-	eventually(t, "the flush to have begun", func() bool { return p.round.Load() != round })
+	eventually(t, "the flush to have begun", func() bool { return p.flushEpoch.Load() != epoch })
 	close(release)
 	if !<-flushed {
 		t.Fatal("Flush has returned before the function")
@@ -177,7 +177,7 @@ func TestPublishWaitsForRoom(t *testing.T) {
 	release := make(chan struct{})
 	b.refuse(func(*fakePublish) fakeVerdict { return fakeVerdict{wait: release} })
 	c := b.dial()
-	c.config.perStreamBytes = 64 << 10
+	c.config.maxBufferedBytes = 64 << 10
 	ctx := within(t)
 	p := newPublisher(t, c)
 	data := make([]byte, 10<<10)
@@ -190,7 +190,7 @@ func TestPublishWaitsForRoom(t *testing.T) {
 	go func() { waiting <- <-start(short, p, data) }()
 	waits := func(n int) func() bool {
 		return func() bool {
-			return p.topic.room.Waiting() == n
+			return p.topic.budget.Waiting() == n
 		}
 	}
 	eventually(t, "a publish waits", waits(1))
@@ -217,7 +217,7 @@ func TestPublishWaitsForRoom(t *testing.T) {
 	if got := b.published.Load(); got != 6+more {
 		t.Errorf("%d records stored", got)
 	}
-	eventually(t, "nothing is held", func() bool { return p.topic.room.Held() == 0 })
+	eventually(t, "nothing is held", func() bool { return p.topic.budget.Held() == 0 })
 }
 
 // Conformance: ack.none_does_not_wait_for_the_broker.

@@ -22,16 +22,16 @@ const (
 
 	// Receive windows: what the broker may send before it is read. Those of the streams grow with use. The connection's
 	// is never used up: if it were, feeds that nobody reads would hold back the answers to everything else.
-	initialStreamWindow = 512 << 10
-	maxStreamWindow     = 16 << 20
-	connWindow          = 8192 * maxStreamWindow
+	initialStreamWindowBytes = 512 << 10
+	maxStreamWindowBytes     = 16 << 20
+	connWindowBytes          = 8192 * maxStreamWindowBytes
 )
 
 // A quicSession is one QUIC connection with its socket.
 type quicSession struct {
-	owner *conn
-	quic  *quic.Conn
-	free  func() // closes transport and socket
+	owner          *conn
+	quic           *quic.Conn
+	closeTransport func() // closes transport and socket
 }
 
 type quicStream struct{ *quic.Stream }
@@ -56,9 +56,9 @@ func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
 	case to.Is6():
 		local = netip.IPv6Unspecified()
 	}
-	ctx, giveUp := context.WithCancelCause(ctx)
-	defer giveUp(nil)
-	c.whenRefused(ctx, giveUp)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	c.watchPortUnreachable(ctx, cancel)
 	socket, err := udp.Listen(netip.AddrPortFrom(local, 0), udp.Options{Logger: c.client.config.logger})
 	if err != nil {
 		return err
@@ -74,9 +74,9 @@ func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
 		free()
 		return err
 	}
-	s := &quicSession{owner: c, quic: q, free: free}
+	s := &quicSession{owner: c, quic: q, closeTransport: free}
 	c.session = s
-	if !c.client.spawn(s.watch) {
+	if !c.client.spawn(s.monitor) {
 		s.close()
 		return ErrClosed
 	}
@@ -88,10 +88,10 @@ func (c *Client) quicConfig(loopback bool) *quic.Config {
 		HandshakeIdleTimeout:           c.config.dialTimeout,
 		MaxIdleTimeout:                 idleTimeout,
 		KeepAlivePeriod:                idleTimeout / 3,
-		InitialStreamReceiveWindow:     initialStreamWindow,
-		MaxStreamReceiveWindow:         maxStreamWindow,
-		InitialConnectionReceiveWindow: connWindow,
-		MaxConnectionReceiveWindow:     connWindow,
+		InitialStreamReceiveWindow:     initialStreamWindowBytes,
+		MaxStreamReceiveWindow:         maxStreamWindowBytes,
+		InitialConnectionReceiveWindow: connWindowBytes,
+		MaxConnectionReceiveWindow:     connWindowBytes,
 		MaxIncomingStreams:             -1,
 		MaxIncomingUniStreams:          -1,
 	}
@@ -109,7 +109,7 @@ func isFatalQUIC(err error) bool {
 
 func (s *quicSession) close() {
 	s.quic.CloseWithError(0, "")
-	s.free()
+	s.closeTransport()
 }
 
 func (s *quicSession) connections() int {
@@ -119,7 +119,7 @@ func (s *quicSession) connections() int {
 	return 1
 }
 
-func (s *quicSession) openStream(ctx context.Context) (stream, error) {
+func (s *quicSession) openStream(ctx context.Context) (transportStream, error) {
 	st, err := s.quic.OpenStreamSync(ctx)
 	if err != nil {
 		return nil, err
@@ -128,35 +128,35 @@ func (s *quicSession) openStream(ctx context.Context) (stream, error) {
 }
 
 const (
-	watchInterval = 400 * time.Millisecond
-	// maxSilentWatches are a little more than the 2 s after which a living broker answers a keep-alive.
-	maxSilentWatches = 6
+	quicCheckInterval = 400 * time.Millisecond
+	// silentChecksBeforeProbe are a little more than the 2 s after which a living broker answers a keep-alive.
+	silentChecksBeforeProbe = 6
 )
 
-// watch notices the end of the connection, and within 3 s that a broker is gone to which nothing is sent. QUIC by itself takes 8 s: a broker that was
+// monitor notices the end of the connection, and within 3 s that a broker is gone to which nothing is sent. QUIC by itself takes 8 s: a broker that was
 // started again resets connections that it does not know, but not for a packet as small as a keep-alive (RFC 9000,
 // section 10.3.3), so a larger one is sent. Mere silence ends nothing before idleTimeout: a network may be slow.
-func (s *quicSession) watch() {
-	ticker := time.NewTicker(watchInterval)
+func (s *quicSession) monitor() {
+	ticker := time.NewTicker(quicCheckInterval)
 	defer ticker.Stop()
-	heard, silent := uint64(0), 0
+	lastPackets, silent := uint64(0), 0
 	for {
 		select {
-		case <-s.owner.ended:
+		case <-s.owner.closed:
 			return
 		case <-s.quic.Context().Done():
-			s.owner.lost(context.Cause(s.quic.Context()))
+			s.owner.closeAsLost(context.Cause(s.quic.Context()))
 			return
 		case <-s.owner.client.ctx.Done():
-			s.owner.end(ErrClosed)
+			s.owner.close(ErrClosed)
 			return
 		case <-ticker.C:
 		}
-		if now := s.quic.ConnectionStats().PacketsReceived; now != heard {
-			heard, silent = now, 0
+		if now := s.quic.ConnectionStats().PacketsReceived; now != lastPackets {
+			lastPackets, silent = now, 0
 			continue
 		}
-		if silent++; silent == maxSilentWatches {
+		if silent++; silent == silentChecksBeforeProbe {
 			s.probe()
 		}
 	}
@@ -166,17 +166,17 @@ func (s *quicSession) watch() {
 // again.
 func (s *quicSession) probe() {
 	c := s.owner
-	ctx, cancel := context.WithTimeout(c.client.calls, idleTimeout)
+	ctx, cancel := context.WithTimeout(c.client.callCtx, idleTimeout)
 	defer cancel()
-	c.whenRefused(ctx, c.end)
+	c.watchPortUnreachable(ctx, c.close)
 	if st, err := c.openControl(ctx, 0); err == nil {
 		st.abort()
 	}
 }
 
-// whenRefused calls end when the broker's machine says that nobody listens on the port, before the context ends. The
+// watchPortUnreachable calls end when the broker's machine says that nobody listens on the port, before the context ends. The
 // kernel tells that to connected sockets only, which those of QUIC are not. The datagram is empty; a broker skips it.
-func (c *conn) whenRefused(ctx context.Context, end func(error)) {
+func (c *conn) watchPortUnreachable(ctx context.Context, onUnreachable func(error)) {
 	c.client.spawn(func() {
 		socket, err := net.Dial("udp", c.remote)
 		if err != nil {
@@ -189,7 +189,7 @@ func (c *conn) whenRefused(ctx context.Context, end func(error)) {
 			_, err = socket.Read(make([]byte, 1))
 		}
 		if errors.Is(err, syscall.ECONNREFUSED) {
-			end(errNobodyListens)
+			onUnreachable(errConnRefused)
 		}
 	})
 }

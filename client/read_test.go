@@ -101,7 +101,7 @@ func TestBrokerReadPage(t *testing.T) {
 	if p, err := c.ReadPage(ctx, "orders", 1, 0, client.ReadOptions{}); err != nil || len(p.Records) != 0 || p.Next != 0 {
 		t.Errorf("an empty shard: %+v, %v", p, err)
 	}
-	began := time.Now()
+	start := time.Now()
 	const batches, each = 20, 7
 	for i := range batches {
 		var batch [][]byte
@@ -124,7 +124,7 @@ func TestBrokerReadPage(t *testing.T) {
 				t.Fatalf("%+v from %d: %d records, next %d", o, next, n, p.Next)
 			}
 			for _, r := range p.Records {
-				if r.Offset != next || string(r.Data) != fmt.Sprintf("record %d", next) || r.Time.Before(began.Add(-time.Minute)) || r.Time.After(time.Now().Add(time.Minute)) {
+				if r.Offset != next || string(r.Data) != fmt.Sprintf("record %d", next) || r.Time.Before(start.Add(-time.Minute)) || r.Time.After(time.Now().Add(time.Minute)) {
 					t.Fatalf("%+v: %d %q %v where %d is due", o, r.Offset, r.Data, r.Time, next)
 				}
 				next++

@@ -18,71 +18,71 @@ import (
 
 // A request goes to the owner of a shard.
 type request struct {
-	message wire.Message
-	id      *uint64 // of message
-	topic   *topic  // of a stream or a cache
-	shard   uint32
-	key     string // picks the shard when keyed
-	keyed   bool
-	needs   wire.Features // in the broker
-	repeat  repetition
+	message          wire.Message
+	id               *uint64 // of message
+	topic            *topic  // of a stream or a cache
+	shard            uint32
+	key              string // picks the shard when keyed
+	keyed            bool
+	requiredFeatures wire.Features // in the broker
+	retryMode        retryMode
 
 	op string // message type for people; send fills it in
 
 	// Of a write that is applied once; see write.
-	number   *wire.WriteNumber // of message; nil for others
-	writesTo uint32            // the shard that knows the number
-	unknown  bool              // a try may have been applied
+	number        *wire.WriteNumber // of message; nil for others
+	producerShard uint32            // the shard that knows the number
+	maybeApplied  bool              // a try may have been applied
 }
 
-// send sends a request until it is answered, or the rule for repeating it ends that.
-func send[T wire.Message](c *Client, ctx context.Context, q *request) (T, error) {
+// sendRequest sends a request until it is answered, or the rule for repeating it ends that.
+func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T, error) {
 	q.op = strings.ReplaceAll(q.message.MessageType(), "_", " ")
 	if m, ok := q.message.(interface{ Number() *wire.WriteNumber }); ok {
-		q.number, q.needs = m.Number(), q.needs|wire.FeatureNumberedWrites
-		m, err := q.write(c, ctx)
-		return expect[T](q.op, q.topic.scope.Stream, m, err)
+		q.number, q.requiredFeatures = m.Number(), q.requiredFeatures|wire.FeatureNumberedWrites
+		m, err := q.sendIdempotent(c, ctx)
+		return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
 	}
-	m, err := persist(c, ctx, q.repeat, q.op, q.topic.scope.Stream, q.once)
-	return expect[T](q.op, q.topic.scope.Stream, m, err)
+	m, err := retryLoop(c, ctx, q.retryMode, q.op, q.topic.scope.Stream, q.sendOnce)
+	return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
 }
 
-func (q *request) once(ctx context.Context) (wire.Message, error) {
+func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	t := q.topic
-	if ctx.Err() != nil || t.client.calls.Err() != nil {
-		return nil, t.client.gaveUp(ctx, q.op, t.scope.Stream)
+	if ctx.Err() != nil || t.client.callCtx.Err() != nil {
+		return nil, t.client.canceledError(ctx, q.op, t.scope.Stream)
 	}
-	r, err := t.current(ctx, q.op)
+	r, err := t.getRoute(ctx, q.op)
 	if err != nil {
 		return nil, err
 	}
 	if q.keyed {
 		q.shard = r.shardOf(q.key, true)
 	}
-	if q.shard >= r.shards {
-		return nil, invalidf(q.op, t.scope.Stream, "shard %d; there are %d", q.shard, r.shards)
+	if q.shard >= r.shardCount {
+		return nil, invalidf(q.op, t.scope.Stream, "shard %d; there are %d", q.shard, r.shardCount)
 	}
-	s, err := r.owner(t.client, q.shard).broker.requestStream(ctx)
+	s, err := r.slotFor(t.client, q.shard).broker.getRequestStream(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if !s.conn.features.Has(q.needs) {
-		return nil, unsupported(q.op, t.scope.Stream, q.op)
+	if !s.conn.features.Has(q.requiredFeatures) {
+		return nil, unsupportedError(q.op, t.scope.Stream, q.op)
 	}
-	if err := q.enumerate(); err != nil {
+	if err := q.assignProducer(); err != nil {
 		return nil, err
 	}
-	m, err := q.ask(ctx, s)
+	m, err := q.roundTrip(ctx, s)
 	if err != nil {
 		t.route.Store(nil) // another may own the shard by now
 	}
 	return m, err
 }
 
-// ask waits for the answer, which is an error when it is a refusal.
-func (q *request) ask(ctx context.Context, s *requestStream) (wire.Message, error) {
+// roundTrip waits for the answer, which is an error when it is a refusal.
+func (q *request) roundTrip(ctx context.Context, s *requestStream) (wire.Message, error) {
 	name := q.topic.scope.Stream
-	answer, err := s.ask(ctx, func(b []byte, id uint64) ([]byte, error) {
+	response, err := s.startRequest(ctx, func(b []byte, id uint64) ([]byte, error) {
 		*q.id = id
 		return wire.AppendRequest(b, q.message)
 	})
@@ -90,47 +90,47 @@ func (q *request) ask(ctx context.Context, s *requestStream) (wire.Message, erro
 		return nil, asError(q.op, name, err)
 	}
 	select {
-	case a := <-answer:
+	case a := <-response:
 		m := a.message
 		switch e := m.(type) {
 		case nil:
-			return nil, asError(q.op, name, context.Cause(s.ended))
+			return nil, asError(q.op, name, context.Cause(s.ctx))
 		case *wire.PublishError:
 			m = &e.Error
 		}
-		return s.conn.answer(context.Background(), q.op, name, m, nil)
+		return s.conn.checkResponse(context.Background(), q.op, name, m, nil)
 	case <-ctx.Done():
 	case <-s.conn.client.closing:
 	}
-	if q.repeat == isHarmless {
-		return nil, s.conn.client.gaveUp(ctx, q.op, name)
+	if q.retryMode == retryIdempotent {
+		return nil, s.conn.client.canceledError(ctx, q.op, name)
 	}
-	return nil, lost(q.op, name, cmp.Or(context.Cause(ctx), ErrClosed))
+	return nil, outcomeUnknownError(q.op, name, cmp.Or(context.Cause(ctx), ErrClosed))
 }
 
-// A requestStream carries requests of many callers, or those that one Serve answers. It may be used from any goroutine.
+// A getRequestStream carries requests of many callers, or those that one Serve answers. It may be used from any goroutine.
 type requestStream struct {
 	outbox
-	baton
+	readHandoff
 	conn     *conn
 	server   *server         // nil where no requests come
 	handlers sync.WaitGroup  // of requests that came
-	ended    context.Context // its cause is an *Error
-	end      context.CancelCauseFunc
+	ctx      context.Context // its cause is an *Error
+	cancel   context.CancelCauseFunc
 
-	crowd  bool                    // the last answers came to several, who ask again together; guarded by mu
-	lastID uint64                  // guarded by mu
-	open   map[uint64]chan<- reply // that the broker has not answered, by id; nil at the end; guarded by mu
+	concurrentCallers bool                    // the last answers came to several, who ask again together; guarded by mu
+	lastID            uint64                  // guarded by mu
+	pending           map[uint64]chan<- reply // that the broker has not answered, by id; nil at the end; guarded by mu
 }
 
 // An outbox gathers frames for a stream. Whoever finds nobody writing writes for all.
 type outbox struct {
-	io      *frameStream
-	mu      sync.Mutex
-	out     []byte // to be written; guarded by mu
-	spare   []byte // written before; guarded by mu
-	writing bool   // somebody writes out; guarded by mu
-	last    bool   // the stream ends behind what there is; guarded by mu
+	io              *frameStream
+	mu              sync.Mutex
+	buf             []byte // to be written; guarded by mu
+	spare           []byte // written before; guarded by mu
+	writing         bool   // somebody writes out; guarded by mu
+	closeAfterFlush bool   // the stream ends behind what there is; guarded by mu
 }
 
 // A reply is what answers a request: a message or a call. With neither the stream has ended before.
@@ -140,26 +140,26 @@ type reply struct {
 }
 
 const (
-	// maxSpare bounds the buffer that a stream keeps between writes.
-	maxSpare = 64 << 10
-	// maxLone bounds a request that its caller writes itself.
-	maxLone = 4 << 10
-	// serversReturn is how long after the end of a stream for requests the servers may be on their way back, too. Until
+	// maxSpareBytes bounds the buffer that a stream keeps between writes.
+	maxSpareBytes = 64 << 10
+	// maxInlineBytes bounds a request that its caller writes itself.
+	maxInlineBytes = 4 << 10
+	// noServerGrace is how long after the end of a stream for requests the servers may be on their way back, too. Until
 	// then ErrNoServer is not final.
-	serversReturn = 5 * time.Second
+	noServerGrace = 5 * time.Second
 )
 
-// requestStream returns the broker's stream for requests.
-func (b *remoteBroker) requestStream(ctx context.Context) (*requestStream, error) {
+// getRequestStream returns the broker's stream for requests.
+func (b *remoteBroker) getRequestStream(ctx context.Context) (*requestStream, error) {
 	slot := &b.requests
-	if s := slot.current.Load(); s.isGood() {
+	if s := slot.current.Load(); s.isUsable() {
 		return s, nil
 	}
 	return slot.opening.join(b.client, func() (*requestStream, error) {
-		if s := slot.current.Load(); s.isGood() {
+		if s := slot.current.Load(); s.isUsable() {
 			return s, nil
 		}
-		s, err := b.openRequests(b.client.calls, nil)
+		s, err := b.openRequestStream(b.client.callCtx, nil)
 		if err == nil {
 			if old := slot.current.Swap(s); old != nil {
 				old.retire()
@@ -169,11 +169,13 @@ func (b *remoteBroker) requestStream(ctx context.Context) (*requestStream, error
 	}).wait(ctx, b.client, "connect", "")
 }
 
-func (s *requestStream) isGood() bool { return s != nil && s.ended.Err() == nil && !s.conn.left.Load() }
+func (s *requestStream) isUsable() bool {
+	return s != nil && s.ctx.Err() == nil && !s.conn.retired.Load()
+}
 
-// openRequests opens a stream for requests, or one on which v takes them.
-func (b *remoteBroker) openRequests(ctx context.Context, v *server) (*requestStream, error) {
-	conn, err := b.get(ctx)
+// openRequestStream opens a stream for requests, or one on which v takes them.
+func (b *remoteBroker) openRequestStream(ctx context.Context, v *server) (*requestStream, error) {
+	conn, err := b.getConn(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -181,10 +183,10 @@ func (b *remoteBroker) openRequests(ctx context.Context, v *server) (*requestStr
 	if err != nil {
 		return nil, err
 	}
-	s := &requestStream{outbox: outbox{io: st}, conn: conn, server: v, open: make(map[uint64]chan<- reply)}
-	s.baton = newBaton(b.client, st, &s.mu, func() bool { return s.open != nil && len(s.open) == 0 })
-	s.ended, s.end = context.WithCancelCause(context.Background())
-	if !b.client.spawn(s.read) || v != nil && v.concurrency == 1 && !b.client.spawn(s.watch) {
+	s := &requestStream{outbox: outbox{io: st}, conn: conn, server: v, pending: make(map[uint64]chan<- reply)}
+	s.readHandoff = newReadHandoff(b.client, st, &s.mu, func() bool { return s.pending != nil && len(s.pending) == 0 })
+	s.ctx, s.cancel = context.WithCancelCause(context.Background())
+	if !b.client.spawn(s.readLoop) || v != nil && v.concurrency == 1 && !b.client.spawn(s.abortOnConnClose) {
 		st.abort()
 		return nil, closedError("request", "")
 	}
@@ -194,128 +196,128 @@ func (b *remoteBroker) openRequests(ctx context.Context, v *server) (*requestStr
 // A requestEncoder appends the frame of a request with the given id to b.
 type requestEncoder func(b []byte, id uint64) ([]byte, error)
 
-// ask sends what encode appends under an id of its own. An error means that nothing was sent. The answer comes on the
+// startRequest sends what encode appends under an id of its own. An error means that nothing was sent. The answer comes on the
 // channel; a caller that is alone reads it here.
-func (s *requestStream) ask(ctx context.Context, encode requestEncoder) (<-chan reply, error) {
-	answer := make(chan reply, 1)
+func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder) (<-chan reply, error) {
+	response := make(chan reply, 1)
 	s.mu.Lock()
-	if s.open == nil {
+	if s.pending == nil {
 		s.mu.Unlock()
-		return nil, unavailable("request", "", errNoAnswer)
+		return nil, unavailableError("request", "", errNoResponse)
 	}
 	s.lastID++
-	before := len(s.out)
-	out, err := encode(s.out, s.lastID)
+	before := len(s.buf)
+	out, err := encode(s.buf, s.lastID)
 	if err != nil {
 		s.mu.Unlock()
 		return nil, invalidf("request", "", "%v", err)
 	}
-	s.out = out
-	if size := len(s.out) - before - wire.HeaderBytes; size > wire.MaxFrameBytes {
-		s.out = s.out[:before]
+	s.buf = out
+	if size := len(s.buf) - before - wire.HeaderBytes; size > wire.MaxFrameBytes {
+		s.buf = s.buf[:before]
 		s.mu.Unlock()
 		return nil, invalidf("request", "", "it takes %d bytes in a frame, at most %d fit", size, wire.MaxFrameBytes)
 	}
-	s.open[s.lastID] = answer
-	lone := s.borrow(ctx)
-	s.flush()
-	if lone {
-		s.giveBack(s.take())
+	s.pending[s.lastID] = response
+	inline := s.tryAcquireRead(ctx)
+	s.unlockAndFlush()
+	if inline {
+		s.releaseRead(s.dispatchNext())
 	}
-	return answer, nil
+	return response, nil
 }
 
-// send sends a call that gets no answer of its own.
-func (s *requestStream) send(f *wire.Call) {
+// sendOneWay sends a call that gets no answer of its own.
+func (s *requestStream) sendOneWay(f *wire.Call) {
 	s.mu.Lock()
-	s.out = wire.AppendCall(s.out, f)
-	s.flush()
+	s.buf = wire.AppendCall(s.buf, f)
+	s.unlockAndFlush()
 }
 
-// flush releases the mutex, and has out written with what others add meanwhile: whoever finds nobody writing writes for
+// unlockAndFlush releases the mutex, and has out written with what others add meanwhile: whoever finds nobody writing writes for
 // all. Of callers only one whose request is small and alone does: the broker has answered everything before, so there
 // is room. A full stream would keep a caller beyond the end of its context.
-func (s *requestStream) flush() {
-	s.release(s.conn.client, s.server != nil || len(s.open) == 1 && !s.crowd && len(s.out) <= maxLone)
+func (s *requestStream) unlockAndFlush() {
+	s.unlockAndWrite(s.conn.client, s.server != nil || len(s.pending) == 1 && !s.concurrentCallers && len(s.buf) <= maxInlineBytes)
 }
 
-// release is flush for whoever knows whether the caller may wait until the stream has room.
-func (s *outbox) release(c *Client, mayWait bool) {
+// unlockAndWrite is flush for whoever knows whether the caller may wait until the stream has room.
+func (s *outbox) unlockAndWrite(c *Client, mayWait bool) {
 	idle := !s.writing
 	s.writing = true
 	s.mu.Unlock()
 	if idle && (mayWait || !c.spawn(func() {
 		runtime.Gosched() // callers who have their answers from the same read ask again first
-		s.write()
+		s.writeBuffered()
 	})) {
-		s.write()
+		s.writeBuffered()
 	}
 }
 
-func (s *outbox) write() {
+func (s *outbox) writeBuffered() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for len(s.out) > 0 {
-		b := s.out
-		s.out = s.spare[:0]
+	for len(s.buf) > 0 {
+		b := s.buf
+		s.buf = s.spare[:0]
 		s.mu.Unlock()
 		if _, err := s.io.Write(b); err != nil {
 			s.io.abort()
 		}
 		s.mu.Lock()
-		if s.spare = b; cap(b) > maxSpare {
+		if s.spare = b; cap(b) > maxSpareBytes {
 			s.spare = nil
 		}
 	}
 	s.writing = false
-	if s.last {
+	if s.closeAfterFlush {
 		s.io.Close()
 	}
 }
 
-// finish ends the stream behind what there is.
-func (s *outbox) finish() {
+// flushAndClose ends the stream behind what there is.
+func (s *outbox) flushAndClose() {
 	s.mu.Lock()
-	s.last = true
+	s.closeAfterFlush = true
 	idle := !s.writing
 	s.writing = true
 	s.mu.Unlock()
 	if idle {
-		s.write()
+		s.writeBuffered()
 	}
 }
 
-func (s *requestStream) read() {
-	defer s.io.free()
+func (s *requestStream) readLoop() {
+	defer s.io.releaseBuffer()
 	var err error
 	for err == nil {
-		if err = s.take(); err == nil {
-			err = s.rest()
+		if err = s.dispatchNext(); err == nil {
+			err = s.parkIfIdle()
 		}
 	}
 	s.fail(err)
 }
 
-// take reads a reply and gives it to its caller, or a request to the server.
-func (s *requestStream) take() error {
-	a, id, err := s.next()
+// dispatchNext reads a reply and gives it to its caller, or a request to the server.
+func (s *requestStream) dispatchNext() error {
+	a, id, err := s.readReply()
 	switch {
 	case err != nil:
 		return err
 	case a.call == nil || a.call.Kind != wire.CallRequest || s.server == nil:
 		s.mu.Lock()
-		if s.alone++; len(s.open) > 1 {
-			s.alone = 0
+		if s.soloResponses++; len(s.pending) > 1 {
+			s.soloResponses = 0
 		}
-		s.answers++
-		s.crowd = s.alone < 2
-		answer := s.open[id]
-		delete(s.open, id)
+		s.responses++
+		s.concurrentCallers = s.soloResponses < 2
+		response := s.pending[id]
+		delete(s.pending, id)
 		s.mu.Unlock()
-		if answer != nil {
-			answer <- a
+		if response != nil {
+			response <- a
 		}
-		if s.server == nil && s.conn.left.Load() {
+		if s.server == nil && s.conn.retired.Load() {
 			s.retire()
 		}
 	case s.server.concurrency == 1:
@@ -326,9 +328,9 @@ func (s *requestStream) take() error {
 	return nil
 }
 
-// next reads a reply or a call to the server. Anything else ends the stream, and says why.
-func (s *requestStream) next() (a reply, id uint64, err error) {
-	h, body, err := s.io.next()
+// readReply reads a reply or a call to the server. Anything else ends the stream, and says why.
+func (s *requestStream) readReply() (a reply, id uint64, err error) {
+	h, body, err := s.io.readFrame()
 	if err != nil {
 		return a, 0, err
 	}
@@ -340,16 +342,16 @@ func (s *requestStream) next() (a reply, id uint64, err error) {
 	if a.message, id, err = wire.ParseNumbered(body); err != nil || id > 0 {
 		return a, id, err
 	}
-	_, err = s.conn.answer(context.Background(), "request", "", a.message, nil)
-	return a, 0, cmp.Or(err, errWrongAnswer)
+	_, err = s.conn.checkResponse(context.Background(), "request", "", a.message, nil)
+	return a, 0, cmp.Or(err, errUnexpectedResponse)
 }
 
 // retire ends a stream whose place another one takes, unless answers are owed: then read does so behind the last one.
 func (s *requestStream) retire() {
 	s.mu.Lock()
-	idle := s.open != nil && len(s.open) == 0
+	idle := s.pending != nil && len(s.pending) == 0
 	if idle {
-		s.open = nil // who comes late has sent nothing, and goes to the other one
+		s.pending = nil // who comes late has sent nothing, and goes to the other one
 	}
 	s.mu.Unlock()
 	if idle {
@@ -357,33 +359,33 @@ func (s *requestStream) retire() {
 	}
 }
 
-// watch ends the stream with its conn or the client where the reader may not notice, since a handler keeps it.
-func (s *requestStream) watch() {
+// abortOnConnClose ends the stream with its conn or the client where the reader may not notice, since a handler keeps it.
+func (s *requestStream) abortOnConnClose() {
 	cause := ErrClosed
 	select {
-	case <-s.conn.ended:
+	case <-s.conn.closed:
 		cause = s.conn.cause
 	case <-s.conn.client.ctx.Done():
-	case <-s.ended.Done():
+	case <-s.ctx.Done():
 		return
 	}
-	s.end(lost("request", "", cause))
+	s.cancel(outcomeUnknownError("request", "", cause))
 	s.io.abort()
 }
 
 // fail ends the stream. After a clean end the broker has answered every request that it has read.
 func (s *requestStream) fail(err error) {
-	cause := lost("request", "", err)
+	cause := outcomeUnknownError("request", "", err)
 	if err == io.EOF {
-		cause = unavailable("request", "", errNoAnswer)
+		cause = unavailableError("request", "", errNoResponse)
 	}
-	s.end(cause)
+	s.cancel(cause)
 	s.io.abort()
-	s.conn.client.serversBack.Store(int64(s.conn.client.since() + serversReturn))
+	s.conn.client.noServerGraceUntil.Store(int64(s.conn.client.elapsed() + noServerGrace))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, answer := range s.open {
-		close(answer)
+	for _, response := range s.pending {
+		close(response)
 	}
-	s.open = nil
+	s.pending = nil
 }

@@ -28,49 +28,49 @@ const (
 // topicKey names a stream or a cache; the tenant is the client's.
 type topicKey struct {
 	namespace, stream string
-	cache             bool
+	isCache           bool
 }
 
 // A topic is what the client knows about one stream or cache. It may be used from any goroutine.
 type topic struct {
-	rerouted atomic.Int64 // see forwarded; on the client's clock
+	lastForwardRefresh atomic.Int64 // see forwarded; on the client's clock
 
 	client                    *Client
-	cache                     bool
+	isCache                   bool
 	scope                     wire.Scope
 	tenant, namespace, stream []byte // the scope as bytes, for the codec
 	names                     string // all three, for their length
 
-	route atomic.Pointer[route]   // nil before the first answer, and after failures that cast doubt on it
-	lanes atomic.Pointer[[]*lane] // by shard; grows under mu
-	turn  atomic.Uint32           // shard, modulo their number, that has the turn for records without a key
-	room  *flow.Budget            // for what is published and not answered, from the call on
-	used  atomic.Bool             // since the last refresh
+	route      atomic.Pointer[route]         // nil before the first answer, and after failures that cast doubt on it
+	queues     atomic.Pointer[[]*shardQueue] // by shard; grows under mu
+	roundRobin atomic.Uint32                 // shard, modulo their number, that has the turn for records without a key
+	budget     *flow.Budget                  // for what is published and not answered, from the call on
+	used       atomic.Bool                   // since the last refresh
 
-	writes chan struct{} // one place for each numbered write that is under way
+	writeSlots chan struct{} // one place for each numbered write that is under way
 
 	mu sync.Mutex
-	// writers are those who have nothing under way, by shard, with their next numbers; guarded by mu.
-	writers map[uint32][]wire.WriteNumber
-	asking  flight[*route]
+	// idleProducers are those who have nothing under way, by shard, with their next numbers; guarded by mu.
+	idleProducers map[uint32][]wire.WriteNumber
+	fetching      singleFlight[*route]
 }
 
 // A route says where the shards of a stream are. It does not change.
 type route struct {
-	shards  uint32 // at least 1
-	routing record.Routing
-	owners  []ShardOwner // none when the broker does not say
+	shardCount uint32 // at least 1
+	routing    record.Routing
+	owners     []ShardOwner // none when the broker does not say
 	// slots are where the shards are served, those of one owner spread over its streams. A nil one means the entry
 	// broker; there are none when the owners are not known.
-	slots []*slot
+	slots []*publishSlot
 }
 
-// topicFor returns the topic of a stream, the same one for the same name.
-func (c *Client) topicFor(namespace, stream string) *topic {
-	return c.topicOf(topicKey{namespace: namespace, stream: stream})
+// streamTopic returns the topic of a stream, the same one for the same name.
+func (c *Client) streamTopic(namespace, stream string) *topic {
+	return c.getTopic(topicKey{namespace: namespace, stream: stream})
 }
 
-func (c *Client) topicOf(key topicKey) *topic {
+func (c *Client) getTopic(key topicKey) *topic {
 	if t := (*c.topics.Load())[key]; t != nil {
 		return t
 	}
@@ -82,135 +82,135 @@ func (c *Client) topicOf(key topicKey) *topic {
 	}
 	scope := wire.Scope{TenantID: c.config.tenant, Namespace: key.namespace, Stream: key.stream}
 	t := &topic{
-		client: c, cache: key.cache, scope: scope, room: flow.NewBudget(c.config.perStreamBytes),
+		client: c, isCache: key.isCache, scope: scope, budget: flow.NewBudget(c.config.maxBufferedBytes),
 		tenant: []byte(scope.TenantID), namespace: []byte(key.namespace), stream: []byte(key.stream),
-		writes: make(chan struct{}, maxWrites), writers: make(map[uint32][]wire.WriteNumber),
+		writeSlots: make(chan struct{}, maxIdempotentWrites), idleProducers: make(map[uint32][]wire.WriteNumber),
 	}
 	t.names = scope.TenantID + key.namespace + key.stream
 	grown := make(map[topicKey]*topic, len(known)+1)
 	for k, v := range known {
-		if len(known) < maxTopics || v.used.Load() || v.room.Held() > 0 {
+		if len(known) < maxTopics || v.used.Load() || v.budget.Held() > 0 {
 			grown[k] = v
 		}
 	}
 	if len(grown) >= maxTopics {
-		maps.DeleteFunc(grown, func(_ topicKey, t *topic) bool { return t.room.Held() == 0 })
+		maps.DeleteFunc(grown, func(_ topicKey, t *topic) bool { return t.budget.Held() == 0 })
 	}
 	grown[key] = t
 	c.topics.Store(&grown)
 	return t
 }
 
-func (t *topic) touch() {
+func (t *topic) markUsed() {
 	if !t.used.Load() {
 		t.used.Store(true)
 	}
 }
 
-// forgetRoutes makes every stream ask for its route again.
-func (c *Client) forgetRoutes() {
+// invalidateRoutes makes every stream ask for its route again.
+func (c *Client) invalidateRoutes() {
 	for _, t := range *c.topics.Load() {
 		t.route.Store(nil)
 	}
 }
 
-// current returns the route, asking for it on first use. The error is of the operation op.
-func (t *topic) current(ctx context.Context, op string) (*route, error) {
-	t.touch()
+// getRoute returns the route, asking for it on first use. The error is of the operation op.
+func (t *topic) getRoute(ctx context.Context, op string) (*route, error) {
+	t.markUsed()
 	if r := t.route.Load(); r != nil {
 		return r, nil
 	}
-	return t.asking.join(t.client, t.fetch).wait(ctx, t.client, op, t.scope.Stream)
+	return t.fetching.join(t.client, t.fetchRoute).wait(ctx, t.client, op, t.scope.Stream)
 }
 
-// connTo returns the connection to whoever serves a shard.
-func (t *topic) connTo(ctx context.Context, op string, shard uint32) (*conn, error) {
-	r, err := t.current(ctx, op)
+// connForShard returns the connection to whoever serves a shard.
+func (t *topic) connForShard(ctx context.Context, op string, shard uint32) (*conn, error) {
+	r, err := t.getRoute(ctx, op)
 	if err != nil {
 		return nil, err
 	}
-	if shard >= r.shards {
-		return nil, invalidf(op, t.scope.Stream, "shard %d; there are %d", shard, r.shards)
+	if shard >= r.shardCount {
+		return nil, invalidf(op, t.scope.Stream, "shard %d; there are %d", shard, r.shardCount)
 	}
-	return r.owner(t.client, shard).broker.get(ctx)
+	return r.slotFor(t.client, shard).broker.getConn(ctx)
 }
 
-// routeFor returns the route of a topic. It waits out lost connections.
-func (c *Client) routeFor(ctx context.Context, t *topic, op string) (*route, error) {
+// routeWithRetry returns the route of a topic. It waits out lost connections.
+func (c *Client) routeWithRetry(ctx context.Context, t *topic, op string) (*route, error) {
 	if r := t.route.Load(); r != nil {
-		t.touch()
+		t.markUsed()
 		return r, nil
 	}
-	return retry(c, ctx, isHarmless, op, t.scope.Stream, func(ctx context.Context) (*route, error) { return t.current(ctx, op) })
+	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) { return t.getRoute(ctx, op) })
 }
 
-// freshRoute is routeFor without the cached route. Operations that must cover every shard use it,
+// freshRoute is routeWithRetry without the cached route. Operations that must cover every shard use it,
 // because the stream or cache may have been recreated with another number of shards.
 func (c *Client) freshRoute(ctx context.Context, t *topic, op string) (*route, error) {
-	t.touch()
-	return retry(c, ctx, isHarmless, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
-		return t.asking.join(c, t.fetch).wait(ctx, c, op, t.scope.Stream)
+	t.markUsed()
+	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
+		return t.fetching.join(c, t.fetchRoute).wait(ctx, c, op, t.scope.Stream)
 	})
 }
 
 // checkPositions rejects saved positions that name a shard which the route does not have.
 func (r *route) checkPositions(op, name string, positions map[uint32]Offset) error {
 	for shard := range positions {
-		if shard >= r.shards {
-			return recreated(op, name, "the positions name shard %d, but the last shard is %d; "+
-				"discard them and start again", shard, r.shards-1)
+		if shard >= r.shardCount {
+			return recreatedError(op, name, "the positions name shard %d, but the last shard is %d; "+
+				"discard them and start again", shard, r.shardCount-1)
 		}
 	}
 	return nil
 }
 
-// fetch asks the entry broker for the route.
-func (t *topic) fetch() (*route, error) {
+// fetchRoute asks the entry broker for the route.
+func (t *topic) fetchRoute() (*route, error) {
 	const op = "route"
 	c, name := t.client, t.scope.Stream
 	ctx, cancel := context.WithTimeout(c.ctx, c.config.Deadline)
 	defer cancel()
-	conn, err := c.entry.get(ctx)
+	conn, err := c.entry.getConn(ctx)
 	if err != nil {
 		return nil, err
 	}
-	kind, question := wire.ShardKindStream, wire.Message(&wire.StreamShards{Scope: t.scope})
-	if t.cache {
-		kind, question = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).scope()}
+	kind, shardsRequest := wire.ShardKindStream, wire.Message(&wire.StreamShards{Scope: t.scope})
+	if t.isCache {
+		kind, shardsRequest = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).scope()}
 	}
-	m, err := conn.ask(ctx, op, name, question)
+	m, err := conn.query(ctx, op, name, shardsRequest)
 	r := new(route)
 	switch m := m.(type) {
 	case nil:
 		return nil, err
 	case *wire.StreamShardsView:
 		if m.Refused.HasCode {
-			return nil, refusal(op, name, &m.Refused)
+			return nil, brokerError(op, name, &m.Refused)
 		}
-		r.shards, r.routing = m.Shards, m.Routing
+		r.shardCount, r.routing = m.Shards, m.Routing
 	case *wire.CacheShardsView:
-		r.shards = m.Shards
+		r.shardCount = m.Shards
 	}
-	if r.shards == 0 {
+	if r.shardCount == 0 {
 		return nil, &Error{
 			Op: op, Stream: name, Code: wire.CodeNotFound, Retry: RetryAfter, Message: "the broker does not know the " + kind.String(),
 		}
 	}
 	short, cancel := context.WithTimeout(ctx, ownersTimeout)
 	defer cancel()
-	m, _ = conn.ask(short, op, name, &wire.ShardOwners{
+	m, _ = conn.query(short, op, name, &wire.ShardOwners{
 		TenantID: t.scope.TenantID, Namespace: t.scope.Namespace, Name: name, Kind: kind,
 	})
-	if view, ok := m.(*wire.ShardOwnersView); ok && len(view.Owners) == int(r.shards) {
-		r.owners, r.slots = view.Owners, c.assign(conn, view.Owners)
+	if view, ok := m.(*wire.ShardOwnersView); ok && len(view.Owners) == int(r.shardCount) {
+		r.owners, r.slots = view.Owners, c.assignSlots(conn, view.Owners)
 	}
 	t.route.Store(r)
 	return r, nil
 }
 
-// assign returns the slots of a stream's shards. An owner without an address has none.
-func (c *Client) assign(entry *conn, owners []ShardOwner) []*slot {
-	slots := make([]*slot, len(owners))
+// assignSlots returns the slots of a stream's shards. An owner without an address has none.
+func (c *Client) assignSlots(entry *conn, owners []ShardOwner) []*publishSlot {
+	slots := make([]*publishSlot, len(owners))
 	seen := make(map[string]int)
 	for _, o := range owners {
 		if int(o.Shard) >= len(slots) || o.Addr == entry.remote || !isHostPort(o.Addr) {
@@ -218,11 +218,11 @@ func (c *Client) assign(entry *conn, owners []ShardOwner) []*slot {
 		}
 		n := seen[o.Addr]
 		seen[o.Addr]++
-		if b := c.owner(o.Addr); b != nil {
+		if b := c.brokerAt(o.Addr); b != nil {
 			b.node.Store(new(nodeOf(wire.Broker{NodeID: o.NodeID})))
-			slots[o.Shard] = b.slots[n%len(b.slots)]
-			if n == 0 && b.down.Load() && c.inCluster() { // it is named, so it is back
-				b.dialling.join(c, b.dial)
+			slots[o.Shard] = b.publishSlots[n%len(b.publishSlots)]
+			if n == 0 && b.unreachable.Load() && c.inCluster() { // it is named, so it is back
+				b.dialing.join(c, b.dial)
 			}
 		}
 	}
@@ -231,18 +231,18 @@ func (c *Client) assign(entry *conn, owners []ShardOwner) []*slot {
 
 // shardOf returns the shard of a message.
 func (r *route) shardOf(key string, keyed bool) uint32 {
-	return record.ShardOf(r.routing, unsafe.Slice(unsafe.StringData(key), len(key)), keyed, r.shards)
+	return record.ShardOf(r.routing, unsafe.Slice(unsafe.StringData(key), len(key)), keyed, r.shardCount)
 }
 
-// owner returns where to send what belongs to a shard: to its owner, or through the entry broker while the owner is
+// slotFor returns where to send what belongs to a shard: to its owner, or through the entry broker while the owner is
 // unknown or cannot be reached.
-func (r *route) owner(c *Client, shard uint32) *slot {
+func (r *route) slotFor(c *Client, shard uint32) *publishSlot {
 	if int(shard) < len(r.slots) {
-		if s := r.slots[shard]; s != nil && !s.broker.down.Load() {
+		if s := r.slots[shard]; s != nil && !s.broker.unreachable.Load() {
 			return s
 		}
 	}
-	return c.entry.slots[int(shard)%len(c.entry.slots)]
+	return c.entry.publishSlots[int(shard)%len(c.entry.publishSlots)]
 }
 
 // StreamInfo says how a stream is served.
@@ -259,13 +259,13 @@ type ShardOwner = wire.ShardOwner
 // StreamInfo asks about a stream of the client's namespace. The error is ErrNotFound when the broker does not know it.
 func (c *Client) StreamInfo(ctx context.Context, stream string) (StreamInfo, error) {
 	const op = "stream info"
-	t := c.topicFor(c.config.namespace, stream)
-	return retry(c, ctx, isHarmless, op, stream, func(ctx context.Context) (StreamInfo, error) {
-		r, err := t.asking.join(c, t.fetch).wait(ctx, c, op, stream)
+	t := c.streamTopic(c.config.namespace, stream)
+	return retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (StreamInfo, error) {
+		r, err := t.fetching.join(c, t.fetchRoute).wait(ctx, c, op, stream)
 		if err != nil {
 			return StreamInfo{}, err
 		}
-		return StreamInfo{Shards: int(r.shards), Owners: r.owners}, nil
+		return StreamInfo{Shards: int(r.shardCount), Owners: r.owners}, nil
 	})
 }
 
@@ -281,7 +281,7 @@ type StreamOptions struct {
 // when it exists with other options. A broker that creates no streams by their first use refuses it with ErrForbidden,
 // and one that knows no such request with ErrUnsupported.
 func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOptions) error {
-	return c.change(ctx, "create", stream, &wire.StreamCreate{
+	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
 		Scope: c.scope(stream), Shards: o.Shards, InMemory: o.InMemory,
 		MaxAgeNanos: uint64(o.MaxAge), MaxBytes: uint64(o.MaxBytes),
 	})
@@ -291,18 +291,18 @@ func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOption
 // ErrStreamDeleted. Only CreateStream brings the name back. The error is ErrNotFound when there is no such stream; after
 // a lost connection it may be this call that has deleted it. Others are as with CreateStream.
 func (c *Client) DeleteStream(ctx context.Context, stream string) error {
-	return c.change(ctx, "delete", stream, &wire.StreamDelete{Scope: c.scope(stream)})
+	return c.sendStreamChange(ctx, "delete", stream, &wire.StreamDelete{Scope: c.scope(stream)})
 }
 
-// change asks for a change that may be carried out twice.
-func (c *Client) change(ctx context.Context, op, stream string, request wire.Message) error {
-	_, err := retry(c, ctx, isHarmless, op, stream, func(ctx context.Context) (*wire.OK, error) {
-		conn, err := c.entry.get(ctx)
+// sendStreamChange asks for a change that may be carried out twice.
+func (c *Client) sendStreamChange(ctx context.Context, op, stream string, request wire.Message) error {
+	_, err := retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (*wire.OK, error) {
+		conn, err := c.entry.getConn(ctx)
 		if err != nil {
 			return nil, err
 		}
-		m, err := conn.ask(ctx, op, stream, request)
-		return expect[*wire.OK](op, stream, m, err)
+		m, err := conn.query(ctx, op, stream, request)
+		return expectResponse[*wire.OK](op, stream, m, err)
 	})
 	return err
 }
@@ -311,8 +311,8 @@ func (c *Client) scope(stream string) wire.Scope {
 	return wire.Scope{TenantID: c.config.tenant, Namespace: c.config.namespace, Stream: stream}
 }
 
-// scopeIn is scope for a request whose offsets belong to an incarnation.
-func (c *Client) scopeIn(stream string, incarnation Incarnation) wire.Scope {
+// scopeWithIncarnation is scope for a request whose offsets belong to an incarnation.
+func (c *Client) scopeWithIncarnation(stream string, incarnation Incarnation) wire.Scope {
 	scope := c.scope(stream)
 	scope.Incarnation = incarnation
 	return scope
@@ -355,8 +355,8 @@ type ReadOptions struct {
 // for a stream in memory, and with ErrStorage when the broker cannot read its disk.
 func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from Offset, o ReadOptions) (Page, error) {
 	const op = "read"
-	m, err := c.askOwner(ctx, op, stream, shard, &wire.StreamRead{
-		Scope: c.scopeIn(stream, o.Incarnation), Shard: shard, From: from, End: o.To, HasEnd: o.To > 0,
+	m, err := c.queryOwner(ctx, op, stream, shard, &wire.StreamRead{
+		Scope: c.scopeWithIncarnation(stream, o.Incarnation), Shard: shard, From: from, End: o.To, HasEnd: o.To > 0,
 		MaxRecords: uint64(max(o.MaxRecords, 0)), MaxBytes: uint64(max(o.MaxBytes, 0)),
 	})
 	if err != nil {
@@ -375,7 +375,7 @@ func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from
 	case *wire.SubscribeCursorError:
 		return Page{}, cursorError(op, stream, shard, m)
 	}
-	return Page{}, unavailable(op, stream, errWrongAnswer)
+	return Page{}, unavailableError(op, stream, errUnexpectedResponse)
 }
 
 // OffsetForTime returns the first record of a shard that was appended at or after a time; ok is false when there is
@@ -384,32 +384,32 @@ func (c *Client) OffsetForTime(ctx context.Context, stream string, shard uint32,
 	offset Offset, ok bool, err error,
 ) {
 	const op = "offset for time"
-	m, err := c.askOwner(ctx, op, stream, shard, offsetForTime(c.scope(stream), shard, at))
-	v, err := expect[*wire.OffsetValue](op, stream, m, err)
+	m, err := c.queryOwner(ctx, op, stream, shard, newOffsetForTimeRequest(c.scope(stream), shard, at))
+	v, err := expectResponse[*wire.OffsetValue](op, stream, m, err)
 	if err != nil {
 		return 0, false, err
 	}
 	return v.Offset, v.HasOffset, nil
 }
 
-func offsetForTime(scope wire.Scope, shard uint32, at time.Time) *wire.OffsetForTime {
+func newOffsetForTimeRequest(scope wire.Scope, shard uint32, at time.Time) *wire.OffsetForTime {
 	return &wire.OffsetForTime{Scope: scope, Shard: shard, AtMicros: uint64(max(at.UnixMicro(), 0))}
 }
 
-// askOwner puts a question to the owner of a shard.
-func (c *Client) askOwner(ctx context.Context, op, stream string, shard uint32, request wire.Message) (
+// queryOwner puts a question to the owner of a shard.
+func (c *Client) queryOwner(ctx context.Context, op, stream string, shard uint32, request wire.Message) (
 	wire.Message, error,
 ) {
 	if err := record.CheckName("stream", stream); err != nil {
 		return nil, invalidf(op, stream, "%v", err)
 	}
-	t := c.topicFor(c.config.namespace, stream)
-	return retry(c, ctx, isHarmless, op, stream, func(ctx context.Context) (wire.Message, error) {
-		conn, err := t.connTo(ctx, op, shard)
+	t := c.streamTopic(c.config.namespace, stream)
+	return retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (wire.Message, error) {
+		conn, err := t.connForShard(ctx, op, shard)
 		if err != nil {
 			return nil, err
 		}
-		m, err := conn.ask(ctx, op, stream, request)
+		m, err := conn.query(ctx, op, stream, request)
 		if err != nil {
 			t.route.Store(nil) // another may own the shard by now
 		}

@@ -364,10 +364,10 @@ func testSubscriptionResumes(t *testing.T, b *fakeBroker) {
 	check(t, err)
 	next := make(map[uint32]Offset)
 	want := make(map[string]int)
-	for round := range 5 {
+	for epoch := range 5 {
 		for i := range 40 {
 			key := fmt.Sprintf("k%d", i)
-			data := fmt.Sprintf("%d/%d", round, i)
+			data := fmt.Sprintf("%d/%d", epoch, i)
 			_, err := c.Publish(ctx, "orders", []byte(data), Key(key), AtLeastOnce())
 			check(t, err)
 			want[data]++
@@ -446,12 +446,12 @@ func TestEventStreamEnds(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newClient(defaultConfig())
-			x := &shardSub{sub: &Subscription{client: c, topic: c.topicFor("default", "orders"), stream: "orders"}}
-			x.sub.shards = []*shardSub{x}
+			x := &shardSubscription{sub: &Subscription{client: c, topic: c.streamTopic("default", "orders"), stream: "orders"}}
+			x.sub.shards = []*shardSubscription{x}
 			f := feedFrom(x.sub, bytes.NewReader(wire.AppendMessage(nil, tt.last)))
-			check(t, f.more())
-			check(t, f.take(new(delivery)))
-			end := c.pass(within(t), new(trial), resumes, "subscribe", "orders", f.said)
+			check(t, f.fillBuffer())
+			check(t, f.parseBuffered(new(eventBatch)))
+			end := c.waitForRetry(within(t), new(retryState), retryResume, "subscribe", "orders", f.endReason)
 			if !errors.Is(end, tt.is) {
 				t.Fatalf("%v", end)
 			}

@@ -20,9 +20,9 @@ import (
 // A tcpSession is the connections to one broker: each stream is one. It is lost with any of them, and those that live
 // go on until their users end them.
 type tcpSession struct {
-	owner   *conn
-	tickets ticketCache
-	open    atomic.Int32 // connections
+	owner     *conn
+	tickets   ticketCache
+	openConns atomic.Int32 // connections
 }
 
 func (c *conn) dialTCP() { c.session = &tcpSession{owner: c} }
@@ -51,68 +51,68 @@ func isFatalTLS(err error) bool {
 }
 
 func (t *tcpSession) close()           {}
-func (t *tcpSession) connections() int { return int(t.open.Load()) }
+func (t *tcpSession) connections() int { return int(t.openConns.Load()) }
 
-func (t *tcpSession) openStream(ctx context.Context) (stream, error) {
+func (t *tcpSession) openStream(ctx context.Context) (transportStream, error) {
 	select {
-	case <-t.owner.ended:
+	case <-t.owner.closed:
 		return nil, t.owner.cause
 	default:
 	}
-	began, most := time.Now(), t.owner.client.config.dialTimeout
-	dialling, cancel := context.WithTimeout(ctx, most) // the kernel would try for minutes
+	start, timeout := time.Now(), t.owner.client.config.dialTimeout
+	dialCtx, cancel := context.WithTimeout(ctx, timeout) // the kernel would try for minutes
 	defer cancel()
-	defer context.AfterFunc(t.owner.severed, cancel)()
-	c, err := t.dial(dialling)
+	defer context.AfterFunc(t.owner.abortCtx, cancel)()
+	c, err := t.dial(dialCtx)
 	if err != nil {
 		if errors.Is(err, syscall.ECONNREFUSED) {
-			err = errNobodyListens
+			err = errConnRefused
 		}
-		if ctx.Err() == nil || time.Since(began) > most/2 { // the caller's patience may end just before
-			t.owner.lost(err)
+		if ctx.Err() == nil || time.Since(start) > timeout/2 { // the caller's patience may end just before
+			t.owner.closeAsLost(err)
 		}
 		return nil, dialError(t.owner.addr, err)
 	}
-	t.open.Add(1)
+	t.openConns.Add(1)
 	s := &tcpStream{Conn: c, session: t}
 	// Nobody else would end what is open on a conn that the client has left.
-	s.forget = context.AfterFunc(t.owner.client.ctx, func() { c.Close() })
-	s.spare = context.AfterFunc(t.owner.severed, func() { c.Close() })
+	s.stopClientHook = context.AfterFunc(t.owner.client.ctx, func() { c.Close() })
+	s.stopAbortHook = context.AfterFunc(t.owner.abortCtx, func() { c.Close() })
 	return s, nil
 }
 
 // A tcpStream is a connection.
 type tcpStream struct {
 	*tcp.Conn
-	session  *tcpSession
-	forget   func() bool // that the client's end is its end; true for the first who calls it
-	spare    func() bool // likewise, of conn.severed
-	finished atomic.Bool // this side has said everything
+	session        *tcpSession
+	stopClientHook func() bool // that the client's end is its end; true for the first who calls it
+	stopAbortHook  func() bool // likewise, of conn.abortCtx
+	writeClosed    atomic.Bool // this side has said everything
 }
 
 func (s *tcpStream) Read(b []byte) (int, error) {
 	n, err := s.Conn.Read(b)
 	switch {
-	case err == io.EOF && s.finished.Load():
+	case err == io.EOF && s.writeClosed.Load():
 		s.abort()
-	case err != nil && err != io.EOF && !errors.Is(err, os.ErrDeadlineExceeded) && s.end():
+	case err != nil && err != io.EOF && !errors.Is(err, os.ErrDeadlineExceeded) && s.closeOnce():
 		if errors.Is(err, tcp.ErrHeartbeatTimeout) {
-			s.session.owner.client.leaveSilentConns()
+			s.session.owner.client.retireSilentConns()
 		}
-		s.session.owner.lost(err)
+		s.session.owner.closeAsLost(err)
 	}
 	return n, err
 }
 
-// leaveSilentConns makes new requests use new connections after a heartbeat timeout. The same proxy
+// retireSilentConns makes new requests use new connections after a heartbeat timeout. The same proxy
 // or network probably carries the client's other TCP connections. Their idle streams are not read,
 // so each would otherwise cost a further timeout when it is next used. Streams in use continue.
-func (c *Client) leaveSilentConns() {
-	silentSince := c.since() - c.config.HeartbeatTimeout
+func (c *Client) retireSilentConns() {
+	silentSince := c.elapsed() - c.config.HeartbeatTimeout
 	for _, b := range c.brokers() {
 		conn := b.conn.Load()
-		if conn != nil && conn.transport == TCP && conn.created < silentSince {
-			conn.leave()
+		if conn != nil && conn.transport == TCP && conn.createdAt < silentSince {
+			conn.retire()
 		}
 	}
 }
@@ -131,20 +131,20 @@ func (s *tcpStream) expectHeartbeats() {
 }
 
 func (s *tcpStream) Close() error {
-	s.finished.Store(true)
+	s.writeClosed.Store(true)
 	s.CloseWrite()
 	return nil
 }
 
-func (s *tcpStream) abort() { s.end() }
+func (s *tcpStream) abort() { s.closeOnce() }
 
-// end closes the connection. It reports whether it was the first to do so.
-func (s *tcpStream) end() bool {
-	first := s.forget()
+// closeOnce closes the connection. It reports whether it was the first to do so.
+func (s *tcpStream) closeOnce() bool {
+	first := s.stopClientHook()
 	if first {
-		s.spare()
+		s.stopAbortHook()
 		s.Conn.Close()
-		s.session.open.Add(-1)
+		s.session.openConns.Add(-1)
 	}
 	return first
 }

@@ -173,11 +173,11 @@ func TestBlockedTransport(t *testing.T) {
 				check(t, err)
 				defer silent.Close()
 			}
-			began := time.Now()
+			start := time.Now()
 			c, err := Dial(within(t), udp.addr, WithRootCAs(b.pool))
 			check(t, err)
 			defer c.Close()
-			took := time.Since(began)
+			took := time.Since(start)
 			t.Logf("connected after %v", took)
 			if took > dialTimeout/2 {
 				t.Errorf("connected after %v", took)
@@ -186,7 +186,7 @@ func TestBlockedTransport(t *testing.T) {
 			if len(s) != 1 || s[0].Addr != udp.addr || s[0].Transport != tt.want || s[0].Connections != 1 || s[0].RoundTrip <= 0 {
 				t.Errorf("%+v, want %v", s, tt.want)
 			}
-			if first := c.first[udp.addr]; (first == QUIC) != (tt.tcp == "silent" || tt.tcp == "slow") {
+			if first := c.preferredTransport[udp.addr]; (first == QUIC) != (tt.tcp == "silent" || tt.tcp == "slow") {
 				t.Errorf("dialled first from now on: %v", first)
 			}
 		})
@@ -208,7 +208,7 @@ func TestSharedConnection(t *testing.T) {
 		subs = append(subs, sub)
 	}
 	publisher := b.dial(WithTuning(Tuning{PublishStreams: 1}))
-	round := func(n int) {
+	epoch := func(n int) {
 		t.Helper()
 		for shard := range uint32(shards) {
 			_, err := publisher.Publish(within(t), "orders", fmt.Append(nil, n), ToShard(shard), AtLeastOnce())
@@ -226,12 +226,12 @@ func TestSharedConnection(t *testing.T) {
 			}
 		}
 	}
-	round(0)
+	epoch(0)
 	if n := c.Stats()[0].Connections; n != 3 {
 		t.Errorf("%d connections for questions and two subscriptions", n)
 	}
 	b.dropConnections()
-	round(1)
+	epoch(1)
 	if s := c.Stats()[0]; s.Connections > 4 || s.Reconnects != 1 { // one more for simultaneous questions
 		t.Errorf("behind a loss: %+v", s)
 	}
@@ -274,13 +274,13 @@ func TestSilentBrokerIsLeft(t *testing.T) {
 	l := newTCPLink(t, b.addr(), "127.0.0.1:0")
 	c := l.dial(b)
 	c.config.dialTimeout = 200 * time.Millisecond
-	_, err := c.routeFor(within(t), c.topicFor("default", "orders"), "publish")
+	_, err := c.routeWithRetry(within(t), c.streamTopic("default", "orders"), "publish")
 	check(t, err)
 	l.stalled.Add(1)
 	defer l.stalled.Done()
 	_, err = c.Publish(within(t), "orders", []byte("x"))
 	check(t, err)
-	if got := c.entry.live().addr; got != other.addr {
+	if got := c.entry.liveConn().addr; got != other.addr {
 		t.Errorf("connected to %s", got)
 	}
 }
@@ -317,9 +317,9 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 	slow := make(chan error, 1)
 	go func() { slow <- ask("slow") }()
 	<-arrived
-	first := []*conn{c.entry.live(), server.entry.live()}
+	first := []*conn{c.entry.liveConn(), server.entry.liveConn()}
 	for _, conn := range first {
-		conn.lost(errors.New("one of its connections was"))
+		conn.closeAsLost(errors.New("one of its connections was"))
 	}
 	check(t, ask("")) // over another one
 	close(release)
@@ -337,8 +337,8 @@ func TestSecretIsKept(t *testing.T) {
 	c.config.transport = QUIC
 	conn, err := c.connect(within(t), b.addr())
 	check(t, err)
-	conn.end(errSpare)
-	if c.secret != "secret" {
-		t.Errorf("%q", c.secret)
+	conn.close(errConnNotNeeded)
+	if c.sessionSecret != "secret" {
+		t.Errorf("%q", c.sessionSecret)
 	}
 }

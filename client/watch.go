@@ -80,34 +80,34 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	if err := r.checkPositions(watchOp, k.name, o.From); err != nil {
 		return err
 	}
-	first, end := uint32(0), r.shards
+	first, end := uint32(0), r.shardCount
 	if o.Key != "" {
 		first = r.shardOf(o.Key, true)
 		end = first + 1
 	}
-	ctx, cancel := k.client.untilClosing(ctx)
+	ctx, cancel := k.client.withCloseCancel(ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
-	arrived := make(chan news, watchQueue)
+	arrived := make(chan watchEvent, watchQueueLen)
 	starting := int(end - first)      // shards that the broker has not accepted yet
 	allStarted := make(chan struct{}) // closed when starting reaches 0
 	syncing := make(map[uint32]bool)  // shards whose values are being delivered
 	for shard := first; shard < end; shard++ {
-		x := &watchedShard{cache: k, topic: t, options: o, shard: shard, retained: o.Retained, news: arrived,
-			shardCount: r.shards, allStarted: allStarted}
-		x.next, x.started = o.From[shard]
-		if o.From != nil && !x.started {
-			x.retained = true
-			x.missed = true
+		x := &watchedShard{cache: k, topic: t, options: o, shard: shard, inSnapshot: o.Retained, events: arrived,
+			shardCount: r.shardCount, allStarted: allStarted}
+		x.next, x.hasPosition = o.From[shard]
+		if o.From != nil && !x.hasPosition {
+			x.inSnapshot = true
+			x.gapPending = true
 		}
-		if x.retained {
+		if x.inSnapshot {
 			syncing[shard] = true
 		}
 		wg.Go(func() { x.run(ctx) })
 	}
 	for {
-		var n news
+		var n watchEvent
 		select {
 		case n = <-arrived:
 		case <-ctx.Done():
@@ -146,12 +146,12 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	}
 }
 
-// watchQueue bounds the changes that wait for a slow reader, of all shards together. Beyond it the transport makes the
+// watchQueueLen bounds the changes that wait for a slow reader, of all shards together. Beyond it the transport makes the
 // broker hold what follows, and then end the watch, which goes on with what its log has.
-const watchQueue = 64
+const watchQueueLen = 64
 
-// news is what a shard has to tell.
-type news struct {
+// watchEvent is what a shard has to tell.
+type watchEvent struct {
 	Change
 	err error
 
@@ -162,57 +162,57 @@ type news struct {
 
 // A watchedShard follows one shard. Its goroutine owns it.
 type watchedShard struct {
-	cache    *Cache
-	topic    *topic
-	options  WatchOptions
-	shard    uint32
-	news     chan<- news
-	started  bool   // next counts
-	next     Offset // the first change not seen
-	retained bool   // the values that there are come first, and not all have been delivered
-	missed   bool   // the changes from next on are gone, which was not said yet
-	begun    bool   // the broker has accepted the watch before
-	heard    bool   // something has come since the last failure
-	partial  bool   // some but not all initial values were delivered; next is their position
+	cache           *Cache
+	topic           *topic
+	options         WatchOptions
+	shard           uint32
+	events          chan<- watchEvent
+	hasPosition     bool   // next counts
+	next            Offset // the first change not seen
+	inSnapshot      bool   // the values that there are come first, and not all have been delivered
+	gapPending      bool   // the changes from next on are gone, which was not said yet
+	accepted        bool   // the broker has accepted the watch before
+	madeProgress    bool   // something has come since the last failure
+	snapshotPartial bool   // some but not all initial values were delivered; next is their position
 
 	shardCount uint32 // of the cache, when the watch began
 	allStarted <-chan struct{}
-	// ahead holds the versions of initial values that are newer than changes still to come.
-	ahead map[string]Offset
+	// snapshotVersions holds the versions of initial values that are newer than changes still to come.
+	snapshotVersions map[string]Offset
 }
 
-func (x *watchedShard) push(ctx context.Context, n news) {
+func (x *watchedShard) push(ctx context.Context, n watchEvent) {
 	n.Shard = x.shard
 	n.position = x.next
-	n.hasPosition = x.started && !x.retained
+	n.hasPosition = x.hasPosition && !x.inSnapshot
 	select {
-	case x.news <- n: // a select of one case costs a third
+	case x.events <- n: // a select of one case costs a third
 		return
 	default:
 	}
 	select {
-	case x.news <- n:
+	case x.events <- n:
 	case <-ctx.Done():
 	}
 }
 
 func (x *watchedShard) run(ctx context.Context) {
-	var tried trial
+	var retries retryState
 	for {
-		err := x.follow(ctx)
-		repeat := isHarmless
-		if x.begun {
-			repeat = resumes
+		err := x.watchOnce(ctx)
+		mode := retryIdempotent
+		if x.accepted {
+			mode = retryResume
 		}
-		if x.heard {
-			tried, x.heard = trial{}, false
+		if x.madeProgress {
+			retries, x.madeProgress = retryState{}, false
 		}
-		err = x.cache.client.pass(ctx, &tried, repeat, watchOp, x.cache.name, err)
+		err = x.cache.client.waitForRetry(ctx, &retries, mode, watchOp, x.cache.name, err)
 		if ctx.Err() != nil {
 			return
 		}
 		if err != nil {
-			x.push(ctx, news{err: err})
+			x.push(ctx, watchEvent{err: err})
 			return
 		}
 	}
@@ -220,27 +220,27 @@ func (x *watchedShard) run(ctx context.Context) {
 
 var errHistoryGone = errors.New("the broker no longer has the changes that follow")
 
-// follow delivers changes until they end, and returns why.
-func (x *watchedShard) follow(ctx context.Context) error {
+// watchOnce delivers changes until they end, and returns why.
+func (x *watchedShard) watchOnce(ctx context.Context) error {
 	t, name := x.topic, x.cache.name
-	conn, err := t.connTo(ctx, watchOp, x.shard)
-	if x.begun && errors.Is(err, ErrInvalid) {
-		return recreated(watchOp, name, "the cache was recreated without shard %d; watch again", x.shard)
+	conn, err := t.connForShard(ctx, watchOp, x.shard)
+	if x.accepted && errors.Is(err, ErrInvalid) {
+		return recreatedError(watchOp, name, "the cache was recreated without shard %d; watch again", x.shard)
 	}
 	if err != nil {
 		return err
 	}
 	o := &x.options
-	events, m, err := conn.control(ctx, &wire.CacheWatch{
+	events, m, err := conn.sendControlRequest(ctx, &wire.CacheWatch{
 		CacheScope: x.cache.scope(), Key: o.Key, HasKey: o.Key != "", Prefix: o.Prefix, HasPrefix: o.Key == "",
 		Shard: x.shard, HasShard: o.Key == "",
-		Retained: x.retained, FromOffset: x.next, HasFromOffset: x.started && !x.retained,
+		Retained: x.inSnapshot, FromOffset: x.next, HasFromOffset: x.hasPosition && !x.inSnapshot,
 	})
 	if err == nil {
-		defer events.free()
+		defer events.releaseBuffer()
 		defer events.abort()
 	}
-	m, err = conn.answer(ctx, watchOp, name, m, err)
+	m, err = conn.checkResponse(ctx, watchOp, name, m, err)
 	switch m := m.(type) {
 	case nil:
 		t.route.Store(nil) // another may own the shard by now
@@ -248,33 +248,33 @@ func (x *watchedShard) follow(ctx context.Context) error {
 	case *wire.CacheWatchStarted:
 		if o.Key == "" && m.Shards != 0 && m.Shards != x.shardCount {
 			t.route.Store(nil)
-			return recreated(watchOp, name, "the cache was recreated with %d shards instead of %d; watch again",
+			return recreatedError(watchOp, name, "the cache was recreated with %d shards instead of %d; watch again",
 				m.Shards, x.shardCount)
 		}
 		if !m.Resnapshot {
 			defer context.AfterFunc(ctx, events.abort)()
 			events.Write(wire.AppendMessage(nil, &wire.Deliver{}))
-			return x.read(ctx, m, events)
+			return x.readChanges(ctx, m, events)
 		}
 	case *wire.SubscribeCursorError:
-		if !x.begun {
+		if !x.accepted {
 			return cursorError(watchOp, name, x.shard, m)
 		}
 	default:
-		return errWrongAnswer
+		return errUnexpectedResponse
 	}
-	x.retained, x.missed = true, true
+	x.inSnapshot, x.gapPending = true, true
 	return errHistoryGone
 }
 
-// read delivers what comes until the end.
-func (x *watchedShard) read(ctx context.Context, started *wire.CacheWatchStarted, events *frameStream) error {
-	if !x.started && !x.retained {
-		x.started, x.next = true, started.ResumeOffset
+// readChanges delivers what comes until the end.
+func (x *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatchStarted, events *frameStream) error {
+	if !x.hasPosition && !x.inSnapshot {
+		x.hasPosition, x.next = true, started.ResumeOffset
 	}
-	if !x.begun {
-		x.begun = true
-		x.push(ctx, news{started: true})
+	if !x.accepted {
+		x.accepted = true
+		x.push(ctx, watchEvent{started: true})
 		select {
 		case <-x.allStarted:
 		case <-ctx.Done():
@@ -282,64 +282,64 @@ func (x *watchedShard) read(ctx context.Context, started *wire.CacheWatchStarted
 		}
 	}
 	// A key that an interrupted attempt delivered may have been deleted since.
-	if x.missed || x.partial && started.ResumeOffset != x.next {
+	if x.gapPending || x.snapshotPartial && started.ResumeOffset != x.next {
 		gap := &GapError{
 			op: watchOp, Stream: x.cache.name, Shard: x.shard, From: x.next, To: started.ResumeOffset,
 		}
 		if gap.From >= gap.To { // the broker has begun anew
 			gap.From = 0
 		}
-		x.missed = false
-		x.partial = false
-		x.push(ctx, news{err: gap})
+		x.gapPending = false
+		x.snapshotPartial = false
+		x.push(ctx, watchEvent{err: gap})
 	}
-	if x.retained {
-		x.started, x.next = true, started.ResumeOffset
-		x.ahead = make(map[string]Offset)
+	if x.inSnapshot {
+		x.hasPosition, x.next = true, started.ResumeOffset
+		x.snapshotVersions = make(map[string]Offset)
 	}
-	for left := started.RetainedCount; ; {
-		if x.retained && left == 0 {
-			x.retained = false
-			x.partial = false
-			x.push(ctx, news{Change: Change{Synced: true}})
+	for remaining := started.RetainedCount; ; {
+		if x.inSnapshot && remaining == 0 {
+			x.inSnapshot = false
+			x.snapshotPartial = false
+			x.push(ctx, watchEvent{Change: Change{Synced: true}})
 		}
-		m, err := events.message()
+		m, err := events.readMessage()
 		if err != nil {
 			return err
 		}
 		switch m := m.(type) {
 		case *wire.CacheEvent:
-			x.heard = true
+			x.madeProgress = true
 			change := Change{Key: m.Key, Value: m.Value, Offset: m.Offset}
 			if m.ExpiresAtMillis > 0 {
 				change.Expires = time.UnixMilli(int64(m.ExpiresAtMillis))
 			}
-			if x.retained {
-				left--
-				x.partial = true
+			if x.inSnapshot {
+				remaining--
+				x.snapshotPartial = true
 				if m.Offset >= started.ResumeOffset {
-					x.ahead[m.Key] = m.Offset
+					x.snapshotVersions[m.Key] = m.Offset
 				}
 			} else {
 				x.next = m.Offset + 1
-				if at, ok := x.ahead[m.Key]; ok && m.Offset <= at {
+				if version, ok := x.snapshotVersions[m.Key]; ok && m.Offset <= version {
 					continue
 				}
 			}
-			x.push(ctx, news{Change: change})
+			x.push(ctx, watchEvent{Change: change})
 		case *wire.CacheWatchLagged:
-			if !x.retained {
+			if !x.inSnapshot {
 				x.next = m.ResumeFrom
 			}
 			return errLagged
 		case *wire.ShardMoved:
-			return errMoved
+			return errShardMoved
 		case *wire.SubscriptionEnded:
 			return io.EOF
 		case *wire.StreamDeleted:
 			return &Error{Op: watchOp, Stream: x.cache.name, Retry: RetryFatal, Err: ErrStreamDeleted}
 		case *wire.Error:
-			return refusal(watchOp, x.cache.name, m)
+			return brokerError(watchOp, x.cache.name, m)
 		}
 	}
 }

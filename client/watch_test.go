@@ -27,7 +27,7 @@ func testWatchResumes(t *testing.T, b *fakeBroker) {
 			script := []struct {
 				from     record.Offset // 0: none
 				retained bool
-				answer   wire.Message
+				response wire.Message
 				events   []wire.Message
 			}{
 				{0, false, &wire.CacheWatchStarted{ResumeOffset: 10}, []wire.Message{put("a", 12), lag(14)}},
@@ -45,7 +45,7 @@ func testWatchResumes(t *testing.T, b *fakeBroker) {
 			if m.FromOffset != step.from || m.HasFromOffset != (step.from > 0) || m.Retained != step.retained {
 				t.Errorf("watch %d: %+v", watches, m)
 			}
-			return step.answer, step.events
+			return step.response, step.events
 		}
 	})
 	var seen []string

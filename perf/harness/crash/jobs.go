@@ -197,7 +197,7 @@ func (r *jobRun) stableGroupState(ctx context.Context) (now [jobShards]client.Gr
 		}
 		copy(now[:], shards)
 		for i := range now { // ignore whether a redelivery delay has expired
-			now[i].InFlight, now[i].Owed = now[i].InFlight+now[i].Owed, 0
+			now[i].InFlight, now[i].AwaitingRedelivery = now[i].InFlight+now[i].AwaitingRedelivery, 0
 		}
 		same++
 		if now != last {
@@ -251,7 +251,7 @@ func (r *jobRun) restart(ctx context.Context, planned, checkAttempts bool) (err 
 func (r *jobRun) isFinished(ctx context.Context, n int) (bool, error) {
 	shards, err := r.group.Describe(ctx)
 	for _, s := range shards {
-		if s.Committed != s.Tail || s.InFlight+s.Owed > 0 {
+		if s.Committed != s.Tail || s.InFlight+s.AwaitingRedelivery > 0 {
 			return false, err
 		}
 		n -= int(s.Tail)
