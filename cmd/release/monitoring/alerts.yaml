@@ -1,4 +1,4 @@
-# Generated from felix's table of problems by cmd/release/monitoring.
+# Generated from felix's problem table by cmd/release/monitoring.
 groups:
     - interval: 5s
       name: felix
@@ -101,6 +101,6 @@ groups:
           labels:
             severity: critical
           annotations:
-            description: 'No other alert of this cluster can fire. If `felix doctor` has no answer either, start the brokers. Otherwise Prometheus'' page of targets says why it cannot scrape: address, certificate or key.'
+            description: No other alert of this cluster can fire. If `felix doctor` gets no response either, start the brokers. Otherwise check the address, certificate and key on Prometheus' targets page.
             runbook_url: docs/operations.md
-            summary: No broker answers Prometheus
+            summary: Prometheus cannot scrape any broker
