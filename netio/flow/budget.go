@@ -5,8 +5,8 @@ import (
 	"sync/atomic"
 )
 
-// A Budget is a number of bytes that may be held at a time. Readers reserve before they read and release when the last
-// use is over.
+// A Budget is a weighted semaphore that limits the bytes in use. A reader reserves bytes before it
+// reads data and releases them after the data's last use.
 type Budget struct {
 	limit atomic.Int64
 	held  atomic.Int64
@@ -20,20 +20,22 @@ func NewBudget(limit int64) *Budget {
 	return b
 }
 
-// SetLimit changes the budget and admits waiters that fit now. What is held beyond a lower one stays held.
+// SetLimit changes the limit and admits the waiters that now fit. Lowering the limit does not
+// revoke reservations.
 func (b *Budget) SetLimit(limit int64) {
 	b.limit.Store(limit)
 	b.queue.admit(b)
 }
 
-// Held returns the bytes that are reserved.
+// Held returns the number of reserved bytes.
 func (b *Budget) Held() int64 { return b.held.Load() }
 
-// Waiting returns the number of goroutines that wait in Reserve.
+// Waiting returns the number of goroutines that are blocked in Reserve.
 func (b *Budget) Waiting() int { return int(b.queue.waiting.Load()) }
 
-// Try reserves n bytes if that keeps the budget and nobody waits. A request larger than the whole budget counts as the
-// whole budget, so that the largest frame can pass when it is alone.
+// Try reserves n bytes without blocking. It fails if they do not fit or if other goroutines are
+// waiting. A request that exceeds the limit succeeds when nothing else is reserved, so that a large
+// frame cannot starve.
 func (b *Budget) Try(n int64) bool { return b.queue.waiting.Load() == 0 && b.add(n) }
 
 func (b *Budget) add(n int64) bool {
@@ -50,7 +52,8 @@ func (b *Budget) add(n int64) bool {
 
 func (b *Budget) take(w *waiter) bool { return b.add(w.wants.Bytes) }
 
-// Reserve waits for n bytes, in order of arrival. It ends early with the context's error and then holds nothing.
+// Reserve blocks until it has reserved n bytes. Waiters are served in arrival order. If ctx is done
+// first, it reserves nothing and returns ctx.Err().
 func (b *Budget) Reserve(ctx context.Context, n int64) error {
 	if b.ReserveUntil(ctx, nil, n) {
 		return nil
@@ -58,15 +61,17 @@ func (b *Budget) Reserve(ctx context.Context, n int64) error {
 	return ctx.Err()
 }
 
-// ReserveUntil is Reserve that ends with stop, too. It reports whether the bytes are held.
+// ReserveUntil is like Reserve, but also gives up when stop is closed. It reports whether the bytes
+// were reserved.
 func (b *Budget) ReserveUntil(ctx context.Context, stop <-chan struct{}, n int64) bool {
 	return b.Try(n) || b.queue.wait(ctx, stop, b, Volume{Bytes: n})
 }
 
-// Take reserves n bytes for what is here already, beyond the budget if need be.
+// ForceReserve reserves n bytes even if they exceed the limit. It accounts for memory that is
+// already allocated.
 func (b *Budget) Take(n int64) { b.held.Add(n) }
 
-// Release gives n bytes back and admits waiters that fit now.
+// Release releases n bytes and admits the waiters that now fit.
 func (b *Budget) Release(n int64) {
 	b.held.Add(-n)
 	if b.queue.waiting.Load() > 0 {

@@ -28,7 +28,7 @@ func TestBudgetIsKeptInOrder(t *testing.T) {
 		if b.Try(1) {
 			t.Error("a latecomer overtook those who wait")
 		}
-		b.Release(40) // 60 are out: the second would fit, and waits behind the first
+		b.Release(40) // 60 are reserved; the second waiter would fit but must not overtake
 		synctest.Wait()
 		if len(order) != 0 {
 			t.Error("the second waiter overtook the first")
@@ -44,7 +44,7 @@ func TestBudgetIsKeptInOrder(t *testing.T) {
 	})
 }
 
-// Whoever goes on is not counted any more, also while others are still being let go.
+// An admitted waiter is no longer counted, even while other waiters are still being admitted.
 func TestBudgetCountsOutFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 1000

@@ -9,16 +9,20 @@ import (
 )
 
 const (
-	// MinChunkBytes is the smallest chunk. Chunks come in powers of two up to MaxPooledBytes.
+	// MinChunkBytes is the size of the smallest chunk. Sizes up to MaxPooledBytes are powers of
+	// two.
 	MinChunkBytes = 4 << 10
-	// MaxReadChunkBytes is the largest chunk for frames that fit a smaller one; a larger one holds one frame.
+	// MaxReadChunkBytes is the largest chunk that is used for reading several frames. A larger
+	// chunk holds a single frame.
 	MaxReadChunkBytes = 64 << 10
-	// MaxPooledBytes is the largest chunk that is recycled. Beyond it a chunk has the size of its frame.
+	// MaxPooledBytes is the size of the largest chunk that is recycled. A larger chunk has exactly
+	// the size of its frame.
 	MaxPooledBytes = 1 << 20
 )
 
-// A Chunk is memory that a stream's reader reads into and that publishes point into. Its uses are counted: the reader
-// is one, each batch with open publishes another. They end on different goroutines; the last one recycles the chunk.
+// A Chunk is a reference-counted read buffer. The stream's reader holds one reference, and so does
+// each batch of unfinished publishes that points into the buffer. Any goroutine may release a
+// reference.
 type Chunk struct {
 	Buf     []byte
 	uses    atomic.Int32
@@ -26,17 +30,19 @@ type Chunk struct {
 	pool    *ChunkPool
 }
 
-// Budgets are what the bytes of a chunk are charged to. A frame that is slow to arrive holds its chunk meanwhile; the
-// bounds on large ones leave room for those that are smaller.
+// Budgets lists the budgets that a chunk is charged to. A frame that arrives slowly holds its chunk
+// for a long time, so large chunks have separate, lower limits that leave capacity for small
+// chunks.
 type Budgets struct {
-	Conn  *Budget // its connection's
+	Conn  *Budget // the connection's budget
 	Huge  *Budget // for chunks above MaxPooledBytes
 	Large *Budget // for other chunks above MaxReadChunkBytes
-	All   *Budget
+	// for all chunks of the process
+	All *Budget
 }
 
-// of returns the budgets that a chunk of n bytes is charged to, the own limits before the shared ones. Those that it is
-// not are nil.
+// forSize returns the budgets for a chunk of n bytes, with the most specific budget first. Budgets
+// that do not apply are nil.
 func (b *Budgets) of(n int64) [4]*Budget {
 	charged := [4]*Budget{b.Conn, b.Huge, b.Large, b.All}
 	if n <= MaxPooledBytes {
@@ -48,7 +54,8 @@ func (b *Budgets) of(n int64) [4]*Budget {
 	return charged
 }
 
-// reserve waits for n bytes of each. With an error nothing is held.
+// reserve blocks until it has reserved n bytes in each applicable budget. If it fails, it reserves
+// nothing.
 func (b *Budgets) reserve(ctx context.Context, n int64) error {
 	charged := b.of(n)
 	for i, from := range charged {
@@ -63,7 +70,7 @@ func (b *Budgets) reserve(ctx context.Context, n int64) error {
 	return nil
 }
 
-// try reserves n bytes of each, or nothing.
+// try reserves n bytes in each applicable budget, or in none of them, without blocking.
 func (b *Budgets) try(n int64) bool {
 	charged := b.of(n)
 	for i, from := range charged {
@@ -75,7 +82,8 @@ func (b *Budgets) try(n int64) bool {
 	return true
 }
 
-// Awaited reports whether somebody waits for what a chunk of n bytes takes.
+// HasWaiters reports whether any goroutine is blocked on a budget that a chunk of n bytes is
+// charged to.
 func (b *Budgets) Awaited(n int64) bool {
 	charged := b.of(n)
 	return slices.ContainsFunc(charged[:], func(from *Budget) bool { return from != nil && from.Waiting() > 0 })
@@ -96,11 +104,11 @@ func giveBack(charged []*Budget, n int64) {
 
 // A ChunkPool recycles chunks by size. The zero value is ready for use.
 type ChunkPool struct {
-	classes [bits.UintSize]sync.Pool // by log2 of the size; only those from MinChunkBytes to MaxPooledBytes are used
+	classes [bits.UintSize]sync.Pool // indexed by log2 of the size
 }
 
-// Borrow waits until size bytes fit the budgets and returns a chunk of at least that size. It ends early with the
-// context's error.
+// Borrow returns a chunk of at least size bytes with one reference. It blocks until the chunk fits
+// the budgets, and returns ctx.Err() if ctx is done first.
 func (p *ChunkPool) Borrow(ctx context.Context, b Budgets, size int) (*Chunk, error) {
 	size, class := chunkSize(size)
 	if err := b.reserve(ctx, int64(size)); err != nil {
@@ -109,7 +117,7 @@ func (p *ChunkPool) Borrow(ctx context.Context, b Budgets, size int) (*Chunk, er
 	return p.make(b, size, class), nil
 }
 
-// TryBorrow is Borrow that returns nil instead of waiting.
+// TryBorrow is like Borrow, but returns nil instead of blocking.
 func (p *ChunkPool) TryBorrow(b Budgets, size int) *Chunk {
 	size, class := chunkSize(size)
 	if !b.try(int64(size)) {
@@ -118,7 +126,7 @@ func (p *ChunkPool) TryBorrow(b Budgets, size int) *Chunk {
 	return p.make(b, size, class)
 }
 
-// chunkSize rounds a size up to that of a chunk, and names its class.
+// chunkSize rounds size up to a chunk size and returns that size with its class.
 func chunkSize(size int) (rounded, class int) {
 	size = max(size, MinChunkBytes)
 	class = bits.Len(uint(size - 1))
@@ -128,7 +136,7 @@ func chunkSize(size int) (rounded, class int) {
 	return size, class
 }
 
-// make returns a chunk whose bytes are reserved.
+// get returns a chunk for bytes that the caller has already reserved.
 func (p *ChunkPool) make(b Budgets, size, class int) *Chunk {
 	var c *Chunk
 	if size <= MaxPooledBytes {
@@ -142,10 +150,11 @@ func (p *ChunkPool) make(b Budgets, size, class int) *Chunk {
 	return c
 }
 
-// Use adds a use, which ends with a Release of its own.
+// Retain adds a reference, which needs its own call to Release.
 func (c *Chunk) Use() { c.uses.Add(1) }
 
-// Release ends one use. The last one gives the bytes back to the budgets and the memory to the pool.
+// Release releases one reference. Releasing the last reference frees the chunk's budgets and
+// recycles its memory.
 func (c *Chunk) Release() {
 	if c.uses.Add(-1) > 0 {
 		return
@@ -159,5 +168,6 @@ func (c *Chunk) Release() {
 	charged.release(size)
 }
 
-// Alone reports that the caller's is the only use, so that the caller may write over the chunk.
+// Exclusive reports whether the caller holds the only reference and may therefore overwrite the
+// buffer.
 func (c *Chunk) Alone() bool { return c.uses.Load() == 1 }

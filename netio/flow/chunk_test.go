@@ -2,7 +2,7 @@ package flow
 
 import "testing"
 
-// What a canceled or refused reservation has taken comes back to every budget.
+// A cancelled or rejected reservation is returned to every budget.
 func TestBudgetsTakeAllOrNothing(t *testing.T) {
 	for _, short := range []int{0, 1, 3} {
 		all := [4]*Budget{NewBudget(8 << 20), NewBudget(8 << 20), NewBudget(8 << 20), NewBudget(8 << 20)}

@@ -1,22 +1,26 @@
-// Package flow bounds what is on its way: bytes in memory, publishes of a stream, and what a tenant may send.
+// Package flow provides the primitives for backpressure and rate limiting.
 //
-// It leaves sockets, frames and shards to netio. Whoever wants a resource takes it with one or two atomics while there
-// is room; beyond it goroutines wait in a queue that admits them in order of arrival.
+//	Budget       limits the bytes in use
+//	Budgets      lists the budgets that a read buffer is charged to
+//	ChunkPool    recycles read buffers and charges them while they are in use
+//	Window       limits the publishes in flight on one client stream
+//	Quota        limits a tenant's publish rate across all cores
+//	RequestRate  limits a connection's other requests
+//	Bucket       implements the token bucket for both rates
 //
-//	Budget     bytes that may be held at a time
-//	Budgets    the budgets that the memory of one read is charged to
-//	ChunkPool  memory that is read into, charged while it is out
-//	Window     publishes of one stream that are on their way
-//	Quota      what a tenant may publish per second, on all cores together
-//	Bucket     a token bucket, which the rates are made of
+// While capacity is available, acquiring it costs one or two atomic operations. Otherwise
+// goroutines block and are admitted in arrival order.
 //
-// # Threads
+// # Threading
 //
-// Everything may be used from any goroutine, except a Window: one reader takes from it and waits for it.
+// All types are safe for concurrent use, except that only one goroutine may call Window.Acquire and
+// Window.Wait.
 //
 // # Invariants
 //
-//  1. What is reserved is released by whoever holds it last. A wait that is given up holds nothing.
-//  2. Nobody overtakes a waiter: an attempt that does not wait fails while others do.
-//  3. A waiter that has been admitted is not counted as waiting any more, so that it can take again at once.
+//  1. A cancelled wait holds no reservation.
+//  2. A non-blocking attempt fails while other goroutines are waiting, so it cannot overtake them.
+//     Quota.Try is the exception.
+//  3. A waiter stops being counted before it is woken, so its next non-blocking attempt can
+//     succeed.
 package flow

@@ -7,9 +7,9 @@ import (
 	"sync/atomic"
 )
 
-// A queue holds the goroutines that wait for a resource, and admits them in order of arrival.
+// A waitQueue holds the goroutines that are blocked on a resource and admits them in arrival order.
 type queue struct {
-	waiting atomic.Int32 // length of waiters; never counts one that has been admitted
+	waiting atomic.Int32 // len(waiters), readable without the mutex
 
 	mu      sync.Mutex
 	waiters []*waiter // guarded by mu; oldest first
@@ -17,23 +17,24 @@ type queue struct {
 
 type waiter struct {
 	wants    Volume
-	admitted chan struct{} // closed when the resource has been taken
+	admitted chan struct{} // closed once the resource has been acquired for the waiter
 }
 
-// A source is what a queue stands in front of.
+// A resource is the budget or quota that a waitQueue waits for.
 type source interface {
-	// take takes what w wants, or nothing and returns false. The queue's mutex is held.
+	// tryAcquire acquires w's amount and reports whether it succeeded. It is called with the
+	// queue's mutex held.
 	take(w *waiter) bool
 }
 
-// wait returns true once from has given what the caller wants. It returns false, with nothing taken, when ctx or stop
-// ends before.
+// wait blocks until the amount has been acquired from the resource and returns true. If ctx is done
+// or stop is closed first, it acquires nothing and returns false.
 func (q *queue) wait(ctx context.Context, stop <-chan struct{}, from source, wants Volume) bool {
 	w := &waiter{wants: wants, admitted: make(chan struct{})}
 	q.mu.Lock()
 	q.waiters = append(q.waiters, w)
 	q.waiting.Store(int32(len(q.waiters)))
-	q.serve(from) // room may have come back since the caller looked
+	q.serve(from) // capacity may have been released since the caller's attempt
 	q.mu.Unlock()
 	select {
 	case <-w.admitted:
@@ -45,28 +46,28 @@ func (q *queue) wait(ctx context.Context, stop <-chan struct{}, from source, wan
 	defer q.mu.Unlock()
 	i := slices.Index(q.waiters, w)
 	if i < 0 {
-		return true // admitted at the same moment
+		return true // admitted concurrently with the cancellation
 	}
 	q.waiters = slices.Delete(q.waiters, i, i+1)
 	q.waiting.Store(int32(len(q.waiters)))
-	q.serve(from) // the one behind may fit where w did not
+	q.serve(from) // the next waiter may fit even though w did not
 	return false
 }
 
-// admit lets waiters through from the front, as far as there is room.
+// admit admits waiters, oldest first, until the resource is exhausted.
 func (q *queue) admit(from source) {
 	q.mu.Lock()
 	q.serve(from)
 	q.mu.Unlock()
 }
 
-// serve is admit for a caller that holds mu.
+// admitLocked is like admit, but the caller holds mu.
 func (q *queue) serve(from source) {
 	for len(q.waiters) > 0 && from.take(q.waiters[0]) {
 		w := q.waiters[0]
 		q.waiters[0] = nil
 		q.waiters = q.waiters[1:]
-		q.waiting.Store(int32(len(q.waiters))) // first: whoever goes on can try again at once
+		q.waiting.Store(int32(len(q.waiters))) // before the wake-up; see invariant 3
 		close(w.admitted)
 	}
 	if len(q.waiters) == 0 {

@@ -7,26 +7,28 @@ import (
 	"time"
 )
 
-// A Volume is an amount of publishes.
+// A Volume is an amount of published data.
 type Volume struct {
-	Bytes   int64 // of the bodies of their frames
+	Bytes   int64 // total size of the frame bodies
 	Records int64
 }
 
-// maxOverdraft is how much of a rate a batch that is larger than the burst can use ahead of time.
+// maxOverdraft limits the debt that a batch larger than the burst can create, expressed as refill
+// time.
 const maxOverdraft = 5 * time.Second
 
-// A rate is a token bucket that is refilled at perSecond. Any batch passes while tokens remain; a larger one leaves a
-// debt of at most maxOverdraft.
+// A rate is a token bucket that refills at perSecond. A batch of any size passes while tokens
+// remain, and it may leave a debt of up to maxOverdraft.
 type rate struct {
-	perSecond  int64 // 0 bounds nothing
+	perSecond  int64 // 0 means unlimited
 	bucket     Bucket
-	used       atomic.Int64 // since Quota.Sample
+	used       atomic.Int64 // tokens taken since the last Quota.Sample
 	lastSecond atomic.Int64
-	lent       atomic.Uint64 // the part of perSecond that other brokers have, as the bits of a float
+	lent       atomic.Uint64 // float64 bits; the fraction of the rate that other brokers use
 }
 
-// empty returns for how long the bucket lets nothing through; 0 or less when it does.
+// delay returns the time until the bucket has tokens again. A result of 0 or less means that it has
+// tokens now.
 func (r *rate) empty(now, burst time.Duration) time.Duration {
 	if r.perSecond == 0 {
 		return 0
@@ -34,64 +36,70 @@ func (r *rate) empty(now, burst time.Duration) time.Duration {
 	return r.bucket.Missing(now) - (burst - 1)
 }
 
-// take takes n out, unless the bucket is empty and force is not set. Otherwise it returns for how long it will be.
+// take removes n tokens and returns 0. If the bucket is empty and force is not set, it removes
+// nothing and returns the time until tokens are available.
 func (r *rate) take(now, burst time.Duration, n int64, force bool) (empty time.Duration) {
 	if r.perSecond == 0 {
 		return 0
 	}
 	cost := burst + maxOverdraft
-	if seconds := float64(n) / float64(r.perSecond) / (1 - math.Float64frombits(r.lent.Load())); seconds < cost.Seconds() {
+	localShare := 1 - math.Float64frombits(r.lent.Load())
+	if seconds := float64(n) / float64(r.perSecond) / localShare; seconds < cost.Seconds() {
 		cost = time.Duration(seconds * float64(time.Second))
 	}
 	limit := burst - 1
 	if force {
 		limit = NoLimit
 	}
-	if empty = r.bucket.Take(now, cost, limit, burst+maxOverdraft); empty <= 0 {
+	empty = r.bucket.Take(now, cost, limit, burst+maxOverdraft)
+	if empty <= 0 {
 		r.used.Add(n)
 	}
 	return empty
 }
 
-// A Quota is what a tenant may publish, shared by its streams on all cores.
+// A Quota limits the bytes and records per second that a tenant may publish. All cores share it.
 type Quota struct {
 	perSecond      Volume
 	burst          time.Duration
-	now            func() time.Duration // the clock of the loops, for any goroutine
+	now            func() time.Duration // a monotonic clock that is safe for concurrent use
 	bytes, records rate
-	retired        atomic.Bool // another one is in force: nobody waits any more
+	retired        atomic.Bool // the quota was replaced and no longer blocks
 
 	queue queue
-	timer *time.Timer // admits the first waiter; guarded by the queue's mutex; nil before the first wait
+	timer *time.Timer // admits the first waiter; created lazily under the queue's mutex
 }
 
-// NewQuota returns a quota with full buckets; fields of perSecond that are 0 bound nothing. burst is how much may be
-// used at once, as the time in which the rate brings it.
+// NewQuota returns a quota with full buckets. A zero field in perSecond means unlimited. burst is
+// the size of the buckets, expressed as the time that the rate needs to fill them.
 func NewQuota(perSecond Volume, burst time.Duration, now func() time.Duration) *Quota {
 	q := &Quota{perSecond: perSecond, burst: burst, now: now}
 	q.bytes.perSecond, q.records.perSecond = perSecond.Bytes, perSecond.Records
 	return q
 }
 
-// Burst returns the burst that q was made with.
+// Burst returns the burst that was passed to NewQuota.
 func (q *Quota) Burst() time.Duration { return q.burst }
 
 // PerSecond returns the rates as given to NewQuota.
 func (q *Quota) PerSecond() Volume { return q.perSecond }
 
-// Sample ends a second for Used.
+// Sample ends the current measuring interval for Used and Share. Call it once per second.
 func (q *Quota) Sample() {
 	for _, r := range []*rate{&q.bytes, &q.records} {
 		r.lastSecond.Store(r.used.Swap(0))
 	}
 }
 
-// Share sets this broker's share of the cluster-wide rates: its own usage in the last second plus an equal part of what
-// all brokers left unused. The shares add up to the whole rate.
+// Share sets this broker's share of the cluster-wide rates, given the usage of the other brokers.
+// The share is this broker's usage in the last second plus an equal part of the unused rate, so all
+// shares add up to the whole rate.
 func (q *Quota) Share(others Volume, brokers int) {
 	share := func(r *rate, others int64) {
 		whole, own := float64(r.perSecond), float64(r.lastSecond.Load())
-		if inDebt := own == 0 && r.empty(q.now(), q.burst) > 0; whole > 0 && !inDebt { // paying off is no idleness
+		// A broker that is paying off a debt is not idle, so it keeps its share.
+		inDebt := own == 0 && r.empty(q.now(), q.burst) > 0
+		if whole > 0 && !inDebt {
 			rest := max(whole-own-float64(others), whole*leastRest)
 			r.lent.Store(math.Float64bits(1 - (own+rest/float64(brokers))/(own+float64(others)+rest)))
 		}
@@ -100,13 +108,16 @@ func (q *Quota) Share(others Volume, brokers int) {
 	share(&q.records, others.Records)
 }
 
-// leastRest is the part of a rate that is shared out equally however much is used, so that a quiet broker can begin.
+// minSharedFraction is the fraction of a rate that is always divided equally among the brokers, so
+// that an idle broker can start to accept publishes.
 const leastRest = 0.1
 
-// Used returns what was taken between the last two calls of Sample. What has no bound is not counted.
+// Used returns the volume that was charged between the last two calls to Sample. Unlimited rates
+// are not counted.
 func (q *Quota) Used() Volume { return Volume{q.bytes.lastSecond.Load(), q.records.lastSecond.Load()} }
 
-// Try takes v, or nothing; then it returns for how long the quota will be used up. It does not look at who waits.
+// Try charges v and returns 0. If the quota is exhausted, it charges nothing and returns the time
+// until the quota is available again. It ignores blocked goroutines.
 func (q *Quota) Try(v Volume) (empty time.Duration) {
 	now := q.now()
 	if empty := q.records.empty(now, q.burst); empty > 0 {
@@ -115,15 +126,16 @@ func (q *Quota) Try(v Volume) (empty time.Duration) {
 	if empty := q.bytes.take(now, q.burst, v.Bytes, false); empty > 0 {
 		return empty
 	}
-	q.records.take(now, q.burst, v.Records, true) // another core may have been faster: an overdraft
+	// forced, because another core may have emptied the bucket
+	q.records.take(now, q.burst, v.Records, true)
 	return 0
 }
 
-// TryPay takes v if there is room for it and nobody waits.
+// TryPay charges v and returns true if the quota is available and no goroutine is waiting for it.
 func (q *Quota) TryPay(v Volume) bool { return q.queue.waiting.Load() == 0 && q.Try(v) <= 0 }
 
-// Pay takes v, which has been published already. While the quota is used up it waits, in order of arrival, until ctx or
-// stop ends; then v is taken all the same.
+// Pay charges v for publishes that were already accepted. While the quota is exhausted, it blocks
+// in arrival order. If ctx is done or stop is closed, it charges v anyway and returns.
 func (q *Quota) Pay(ctx context.Context, stop <-chan struct{}, v Volume) {
 	if q.TryPay(v) || q.queue.wait(ctx, stop, q, v) {
 		return
@@ -133,7 +145,8 @@ func (q *Quota) Pay(ctx context.Context, stop <-chan struct{}, v Volume) {
 	q.records.take(now, q.burst, v.Records, true)
 }
 
-// take takes what w wants, or has the queue served again when there will be room.
+// tryAcquire charges w's volume, or arms the timer for the moment when the quota is available
+// again.
 func (q *Quota) take(w *waiter) bool {
 	if q.retired.Load() {
 		return true
@@ -150,7 +163,7 @@ func (q *Quota) take(w *waiter) bool {
 	return false
 }
 
-// Retire lets everybody through who waits, now and later: another quota is in force.
+// Retire unblocks all current and future waiters. Call it when another quota replaces q.
 func (q *Quota) Retire() {
 	q.retired.Store(true)
 	q.queue.admit(q)

@@ -12,7 +12,7 @@ type clock struct{ at time.Duration }
 
 func (c *clock) now() time.Duration { return c.at }
 
-// A tenant gets its burst and then its rate; a batch that is larger goes through, with an overdraft that is bounded.
+// A tenant gets its burst and then its rate. A larger batch passes with a limited overdraft.
 func TestQuotaRates(t *testing.T) {
 	c := &clock{at: time.Hour}
 	q := NewQuota(Volume{Records: 10}, time.Second, c.now)
@@ -47,14 +47,14 @@ func TestQuotaRates(t *testing.T) {
 	}
 }
 
-// Readers go on in order, as many as there is room for, and all of them when another quota is in force.
+// Waiters are admitted in order as the quota refills, and all at once when the quota is retired.
 func TestQuotaWaitsInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		q := NewQuota(Volume{Bytes: 1000}, time.Millisecond, func() time.Duration { return time.Since(began) })
 		owed := Volume{Bytes: 20} // 20 ms
 		if !q.TryPay(owed) {
-			t.Error("a full bucket holds somebody back")
+			t.Error("a full bucket rejected a payment")
 		}
 		waiting := func(want int32) {
 			t.Helper()
@@ -108,11 +108,11 @@ func TestQuotaWaitsInOrder(t *testing.T) {
 		q.Retire()
 		next(2)
 		waiting(0)
-		q.Pay(t.Context(), nil, owed) // or nothing would end this wait
+		q.Pay(t.Context(), nil, owed) // would block forever if the quota were not retired
 	})
 }
 
-// Whoever goes on is not counted any more, also while others are still being let go.
+// An admitted waiter is no longer counted, even while other waiters are still being admitted.
 func TestQuotaCountsOutFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 1000
@@ -135,7 +135,7 @@ func TestQuotaCountsOutFirst(t *testing.T) {
 	})
 }
 
-// Three brokers that share a rate let about that much through, however many of them are asked.
+// Three brokers that share a rate admit about that rate in total, however the load is distributed.
 func TestSharesAddUp(t *testing.T) {
 	for busy := 1; busy <= 3; busy++ {
 		now, all := time.Hour, int64(0)

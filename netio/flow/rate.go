@@ -6,20 +6,20 @@ import (
 	"time"
 )
 
-// A Bucket is a token bucket, counted as time: taking from it moves the moment at which it is full again. Its users say
-// what a token costs and how much may be missing. Goroutines may bring times in the wrong order. The zero value is
-// full.
+// A Bucket is a lock-free token bucket that stores only the time at which it will be full again, as
+// in the generic cell rate algorithm (GCRA). Costs and limits are therefore durations. It tolerates
+// slightly out-of-order times from concurrent callers. The zero value is a full bucket.
 type Bucket struct {
-	full atomic.Int64 // when it is full again, on the group's clock in nanoseconds; in the past when it is
+	full atomic.Int64 // nanoseconds on the caller's monotonic clock
 }
 
-// Missing returns for how long the bucket will not be full.
+// Deficit returns the time until the bucket is full.
 func (b *Bucket) Missing(now time.Duration) time.Duration {
 	return max(time.Duration(b.full.Load())-now, 0)
 }
 
-// Take takes cost out; what would be missing beyond most is forgiven. When more than limit is missing before, it takes
-// nothing and returns for how long that will be so.
+// Take adds cost to the deficit, which it caps at maxDeficit, and returns 0. If the deficit already
+// exceeds limit, it changes nothing and returns the time until the deficit falls to limit.
 func (b *Bucket) Take(now, cost, limit, most time.Duration) (wait time.Duration) {
 	for {
 		full := b.full.Load()
@@ -33,17 +33,19 @@ func (b *Bucket) Take(now, cost, limit, most time.Duration) (wait time.Duration)
 	}
 }
 
-// NoLimit is a limit of Bucket.Take that is never reached.
+// NoLimit is a limit for Bucket.Take that makes it always succeed.
 const NoLimit = time.Duration(math.MaxInt64)
 
-// A RequestRate limits requests other than publishes, per connection: each makes the broker look something up, register
-// or read.
+// A RequestRate limits a connection's requests other than publishes, such as lookups, subscriptions
+// and reads.
 type RequestRate struct{ bucket Bucket }
 
-// requestBurst is how much of its rate a connection that was quiet may use at once.
+// requestBurst is the burst of a RequestRate: an idle connection may send two seconds' worth of
+// requests at once.
 const requestBurst = 2 * time.Second
 
-// Take takes a request out. When there is none it takes nothing and returns how long the next one takes to come.
+// Take admits one request and returns 0. If the rate is exceeded, it returns the time until the
+// next request is allowed.
 func (r *RequestRate) Take(now time.Duration, perSecond int) (wait time.Duration) {
 	step := time.Second / time.Duration(perSecond)
 	return r.bucket.Take(now, step, requestBurst-step, requestBurst)

@@ -5,30 +5,32 @@ import (
 	"sync/atomic"
 )
 
-// A Window counts the publishes of a stream that are on their way. The stream's reader takes, the loop gives back; at
-// the limit the reader stops, and the transport's flow control paces the publisher.
+// A Window limits the publishes in flight on one client stream. The stream's reader acquires a
+// credit for each publish, and the loop releases it. While the window is full, the reader stops
+// reading, and the transport's flow control slows the publisher.
 type Window struct {
 	limit   int32
 	used    atomic.Int32
-	waiting atomic.Bool   // the reader waits for room
-	room    chan struct{} // capacity 1
+	waiting atomic.Bool   // the reader is blocked in Wait
+	room    chan struct{} // wakes the reader; capacity 1
 }
 
-// NewWindow returns a window for limit publishes.
+// NewWindow returns a window that allows limit publishes in flight.
 func NewWindow(limit int) Window {
 	return Window{limit: int32(limit), room: make(chan struct{}, 1)}
 }
 
-// Take counts one publish. Only the reader calls it, after Full has said false.
+// Acquire counts one publish. Only the reader may call it, and only after Full has returned false.
 func (w *Window) Take() { w.used.Add(1) }
 
-// Full reports whether the reader has to wait.
+// Full reports whether the window has reached its limit.
 func (w *Window) Full() bool { return w.used.Load() >= w.limit }
 
-// Used returns the number of publishes that are on their way.
+// Used returns the number of publishes in flight.
 func (w *Window) Used() int { return int(w.used.Load()) }
 
-// Wait returns when at most half the window is used, so that the reader wakes for many publishes and not for each.
+// Wait blocks until at most half of the window is used, so that one wake-up serves many publishes.
+// If ctx is done first, it returns the context's cause.
 func (w *Window) Wait(ctx context.Context) error {
 	for {
 		w.waiting.Store(true)
@@ -44,12 +46,13 @@ func (w *Window) Wait(ctx context.Context) error {
 	}
 }
 
-// GiveBack is called on the loop when n publishes have had their answer written, or owe none.
+// Release is called on the loop after n publishes have been responded to, or have completed without
+// needing a response.
 func (w *Window) GiveBack(n int32) {
 	if w.used.Add(-n) <= w.limit/2 && w.waiting.Load() && w.waiting.CompareAndSwap(true, false) {
 		select {
 		case w.room <- struct{}{}:
-		default: // a token of an earlier wait that ended by itself is there; it wakes the reader as well
+		default: // a token from an earlier wait is still pending and wakes the reader
 		}
 	}
 }

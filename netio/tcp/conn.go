@@ -15,46 +15,51 @@ import (
 )
 
 const (
-	// maxWriteBytes is what is sealed at a time, and the most that TryWriteAll takes.
+	// maxWriteBytes is the most plaintext that is encrypted per system call, and the largest write
+	// that TryWriteAll accepts.
 	maxWriteBytes = 64 << 10
 
-	// A peer that has answered nothing for silence is lost; it is asked every keepAlive.
+	// A connection is considered lost after its peer has not responded for deadPeerTimeout. The
+	// peer is probed every keepAliveInterval.
 	silence   = 6 * time.Second
 	keepAlive = 2 * time.Second
 )
 
 var (
-	// ErrWouldBlock is returned by TryWriteAll when there is no room now.
-	ErrWouldBlock = errors.New("tcp: the write would wait")
+	// ErrWouldBlock is returned by TryWriteAll if the write cannot be accepted without blocking.
+	ErrWouldBlock = errors.New("tcp: write would block")
 
-	// ErrLost ends a connection that the peer has not ended properly.
-	ErrLost      = errors.New("tcp: the connection was lost: the peer closed it without a word")
-	errSilent    = errors.New("tcp: the connection was lost: the peer has not answered for 6 s")
+	// ErrLost means that the peer closed the TCP connection without a TLS close_notify, for example
+	// because it crashed.
+	ErrLost      = errors.New("tcp: the connection was lost: the peer closed it unexpectedly")
+	errSilent    = errors.New("tcp: the connection was lost: the peer has not responded for 6 s")
 	errClosed    = errors.New("tcp: the connection was closed")
-	errCancelled = errors.New("tcp: nobody reads this connection any more")
-	errFinished  = errors.New("tcp: this side of the connection was closed")
+	errCancelled = errors.New("tcp: reading was cancelled")
+	errFinished  = errors.New("tcp: the connection is closed for writing")
 )
 
-// A Conn is one TLS connection. Its user closes it.
+// A Conn is a TLS connection over TCP. The caller must close it.
 type Conn struct {
 	tls    *tls.Conn
 	socket *socket
 	ctx    context.Context
 	end    context.CancelCauseFunc
 
-	watch    *time.Timer // for check
-	watching atomic.Bool // it runs
+	watch    *time.Timer // runs checkPeer
+	watching atomic.Bool // peerCheckTimer is armed
 
-	peeked    []byte // read before its time; owned by the reader
+	peeked    []byte // bytes that Peek has read; owned by the reader
 	cancelled atomic.Bool
 
 	writing  sync.Mutex
-	finished bool // by CloseWrite; guarded by writing
+	finished bool // set by CloseWrite; guarded by writeMu
 }
 
-// Server makes the handshake of an accepted connection, which stays the caller's if that fails. It waits for the peer
-// until ctx ends. places has a place for each handshake that may compute at a time; one that waits for its peer needs
-// none.
+// Server performs the TLS handshake on an accepted connection. It blocks until the handshake ends
+// or ctx is done. If it fails, the caller must close t.
+//
+// handshakeSlots is a semaphore that limits how many handshakes use the CPU at once. A handshake
+// holds no slot while it waits for its peer. A nil channel means no limit.
 func Server(ctx context.Context, t *net.TCPConn, config *tls.Config, places chan struct{}) (*Conn, error) {
 	s, err := newSocket(t)
 	if err != nil {
@@ -64,7 +69,8 @@ func Server(ctx context.Context, t *net.TCPConn, config *tls.Config, places chan
 	return handshake(ctx, s, tls.Server(s, config))
 }
 
-// Dial makes a connection to a host and port. The config names the server, as package tls asks for it.
+// Dial connects to a host:port address and performs the TLS handshake. As with package tls, config
+// must name the server.
 func Dial(ctx context.Context, addr string, config *tls.Config) (*Conn, error) {
 	var d net.Dialer
 	t, err := d.DialContext(ctx, "tcp", addr)
@@ -96,16 +102,18 @@ func handshake(ctx context.Context, s *socket, t *tls.Conn) (*Conn, error) {
 	return c, nil
 }
 
-// written has the peer watched until it has acknowledged everything that was sealed.
+// watchPeer arms the check for a dead peer. It is called after each write.
 func (c *Conn) written() {
 	if !c.watching.Load() && !c.watching.Swap(true) {
 		c.watch.Reset(keepAlive)
 	}
 }
 
-// check ends the connection of a silent peer.
+// checkPeer closes the connection if the peer is dead, and schedules another check while data is
+// unacknowledged.
 func (c *Conn) check() {
-	c.watching.Store(false) // before it looks: what is written from now on is watched by its writer
+	// Clear the flag first, so that a concurrent write arms the timer again.
+	c.watching.Store(false)
 	switch owes, lost := c.socket.unacknowledged(); {
 	case lost:
 		c.close(errSilent)
@@ -114,25 +122,26 @@ func (c *Conn) check() {
 	}
 }
 
-// Context ends with the connection; its cause says why.
+// Context returns a context that is cancelled when the connection ends. context.Cause returns the
+// reason.
 func (c *Conn) Context() context.Context { return c.ctx }
 
 // RemoteAddr returns the peer's address, a *net.TCPAddr.
 func (c *Conn) RemoteAddr() net.Addr { return c.socket.RemoteAddr() }
 
-// Certificates are those that the peer has shown, its own first.
+// Certificates returns the peer's certificate chain, leaf first.
 func (c *Conn) Certificates() []*x509.Certificate { return c.tls.ConnectionState().PeerCertificates }
 
 // State returns the state of the TLS handshake.
 func (c *Conn) State() tls.ConnectionState { return c.tls.ConnectionState() }
 
-// SetBuffers sets how many bytes the kernel holds in each direction, which it otherwise decides by itself. It may grant
-// less.
+// SetBuffers sets the sizes of the kernel's receive and send buffers in bytes, which disables
+// autotuning. The kernel may grant less.
 func (c *Conn) SetBuffers(read, write int) error {
 	return errors.Join(c.socket.SetReadBuffer(read), c.socket.SetWriteBuffer(write), c.socket.openWindow(read))
 }
 
-// Peek waits for len(b) bytes, which the next Read returns again.
+// Peek blocks until len(b) bytes are available and copies them to b without consuming them.
 func (c *Conn) Peek(b []byte) (int, error) {
 	for len(c.peeked) < len(b) {
 		have := len(c.peeked)
@@ -146,7 +155,8 @@ func (c *Conn) Peek(b []byte) (int, error) {
 	return copy(b, c.peeked), nil
 }
 
-// Read waits for a byte and returns what has come.
+// Read blocks until at least one byte is available. It then returns all data that has already been
+// received and fits into b, even across TLS records.
 func (c *Conn) Read(b []byte) (n int, err error) {
 	if c.cancelled.Load() {
 		return 0, errCancelled
@@ -170,7 +180,8 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 	return n, c.readError(err)
 }
 
-// readError returns err as the reader's user is to see it. The connection ends with any that lasts.
+// readError translates a read error for the caller. It closes the connection if the error is
+// permanent.
 func (c *Conn) readError(err error) error {
 	if err == nil || err == io.EOF {
 		return err
@@ -178,14 +189,16 @@ func (c *Conn) readError(err error) error {
 	if c.cancelled.Load() {
 		return errCancelled
 	}
-	if errors.Is(err, os.ErrDeadlineExceeded) { // not any timeout: the kernel has one for a lost peer
+	// a kernel timeout, in contrast, means that the peer is lost
+	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return err
 	}
 	c.close(err)
 	return context.Cause(c.ctx)
 }
 
-// SetReadDeadline ends a Read or Peek that waits. What has arrived stays readable.
+// SetReadDeadline sets the deadline for blocked and future calls to Read and Peek. No data is lost
+// when it expires.
 func (c *Conn) SetReadDeadline(t time.Time) error {
 	err := c.socket.SetReadDeadline(t)
 	if c.cancelled.Load() {
@@ -194,18 +207,19 @@ func (c *Conn) SetReadDeadline(t time.Time) error {
 	return err
 }
 
-// past is a deadline that has passed.
+// pastDeadline is a deadline that has already expired.
 var past = time.Unix(1, 0)
 
-// CancelRead ends the reading for good. Writing goes on; the peer is not told.
+// CancelRead makes blocked and future reads fail. Writing is unaffected, and the peer is not
+// notified.
 func (c *Conn) CancelRead() {
 	c.cancelled.Store(true)
 	c.socket.SetReadDeadline(past)
 }
 
-// Discard throws away what the peer still sends, until it has closed the connection or max bytes have come. It follows
-// CancelRead: a connection that is closed with bytes unread is reset, which takes away what the peer has not read
-// either. So another CancelRead does not end it; Close does.
+// Discard reads and drops up to max bytes, until the peer closes the connection. Call it after
+// CancelRead and before Close: closing a socket with unread data sends a reset, which can make the
+// peer lose responses that it has not read yet. Only Close interrupts it.
 func (c *Conn) Discard(max int64) {
 	rest := io.LimitReader(c.socket.TCPConn, max)
 	for err := os.ErrDeadlineExceeded; errors.Is(err, os.ErrDeadlineExceeded); {
@@ -214,7 +228,7 @@ func (c *Conn) Discard(max int64) {
 	}
 }
 
-// Write waits until the kernel has taken all of b.
+// Write blocks until the kernel has accepted all of b.
 func (c *Conn) Write(b []byte) (n int, err error) {
 	c.writing.Lock()
 	defer c.writing.Unlock()
@@ -235,8 +249,8 @@ func (c *Conn) Write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// TryWriteAll takes all of b without waiting, or nothing and returns ErrWouldBlock. It does so as long as the kernel
-// has no room for what was written before.
+// TryWriteAll accepts all of b without blocking, or accepts nothing and returns ErrWouldBlock. It
+// returns that error if b exceeds 64 KiB or an earlier write is still in progress.
 func (c *Conn) TryWriteAll(b []byte) error {
 	if len(b) > maxWriteBytes || !c.writing.TryLock() {
 		return ErrWouldBlock
@@ -252,7 +266,8 @@ func (c *Conn) TryWriteAll(b []byte) error {
 	return c.sendAndUnlock()
 }
 
-// sendAndUnlock sends what was sealed, without waiting. The lock passes to a goroutine if the kernel has no room.
+// sendAndUnlock sends the encrypted records without blocking and releases writeMu. If the send
+// buffer is full, a new goroutine finishes the send and releases the mutex.
 func (c *Conn) sendAndUnlock() error {
 	c.written()
 	all, err := c.socket.send(false)
@@ -268,7 +283,7 @@ func (c *Conn) sendAndUnlock() error {
 	return nil
 }
 
-// writeError ends the connection with an error that is not nil and returns it.
+// writeError closes the connection if err is not nil, and returns err.
 func (c *Conn) writeError(err error) error {
 	if err != nil {
 		c.close(err)
@@ -276,7 +291,7 @@ func (c *Conn) writeError(err error) error {
 	return err
 }
 
-// CloseWrite tells the peer that nothing follows what was written. It does not wait.
+// CloseWrite sends a TLS close_notify after all earlier writes. It does not block.
 func (c *Conn) CloseWrite() {
 	finish := func() {
 		c.finished = true
@@ -293,14 +308,14 @@ func (c *Conn) CloseWrite() {
 	}()
 }
 
-// Close ends the connection at once, and every call that waits.
+// Close closes the connection immediately and unblocks all calls.
 func (c *Conn) Close() error {
 	c.close(errClosed)
 	return nil
 }
 
 func (c *Conn) close(cause error) {
-	c.end(cause) // the first cause stays
+	c.end(cause) // only the first cause is kept
 	c.watch.Stop()
 	c.socket.Close()
 }

@@ -86,7 +86,7 @@ func TestReadTakesWhatIsThere(t *testing.T) {
 	server, client := pair(t)
 	check(t, client.TryWriteAll([]byte("a")))
 	var one [1]byte
-	for range 2 { // Peek takes nothing away
+	for range 2 { // Peek does not consume the bytes
 		_, err := server.Peek(one[:])
 		check(t, err)
 	}
@@ -105,7 +105,7 @@ func TestReadTakesWhatIsThere(t *testing.T) {
 	}
 }
 
-// TestEnds tells a peer that has said everything from one that is gone.
+// TestShutdownAndLoss checks that an orderly shutdown and a lost peer produce different errors.
 func TestEnds(t *testing.T) {
 	b := make([]byte, 8)
 	t.Run("CloseWrite", func(t *testing.T) {
@@ -114,7 +114,7 @@ func TestEnds(t *testing.T) {
 		if _, err := server.Read(b); err != io.EOF {
 			t.Errorf("Read: %v", err)
 		}
-		check(t, server.TryWriteAll([]byte("answer")))
+		check(t, server.TryWriteAll([]byte("result")))
 		read(t, client, 6)
 	})
 	t.Run("lost", func(t *testing.T) {
@@ -139,7 +139,7 @@ func TestEnds(t *testing.T) {
 	})
 }
 
-// TestAnswersSurviveDiscard closes a connection whose peer still sends: the peer reads its answer all the same.
+// A peer that is still sending can read its response even though the connection is being closed.
 func TestAnswersSurviveDiscard(t *testing.T) {
 	server, client := pair(t)
 	stopped := make(chan struct{})
@@ -153,7 +153,7 @@ func TestAnswersSurviveDiscard(t *testing.T) {
 	}()
 	read(t, server, 10)
 	server.CancelRead()
-	check(t, server.SetReadDeadline(time.Time{})) // brings nothing back
+	check(t, server.SetReadDeadline(time.Time{})) // must not undo CancelRead
 	if _, err := server.Read(make([]byte, 8)); !errors.Is(err, errCancelled) {
 		t.Fatalf("Read behind CancelRead: %v", err)
 	}
@@ -170,7 +170,7 @@ func TestAnswersSurviveDiscard(t *testing.T) {
 	<-stopped
 }
 
-// TestSilentClientKeepsNoPlace lets one handshake compute at a time, and one client not begin its own.
+// A client that never starts its handshake does not occupy the only handshake slot.
 func TestSilentClientKeepsNoPlace(t *testing.T) {
 	l := listen(t)
 	forServer, forClient := configs(t)
@@ -210,7 +210,7 @@ func TestSilentClientKeepsNoPlace(t *testing.T) {
 	}
 }
 
-// TestFlood is a peer that makes TLS answer and reads nothing.
+// A peer that provokes TLS control messages without reading them cannot make the send buffer grow.
 func TestFlood(t *testing.T) {
 	server, _ := pair(t)
 	var err error

@@ -10,30 +10,31 @@ import (
 	"time"
 )
 
-// A socket is what crypto/tls takes for the network.
+// A socket is the net.Conn that crypto/tls uses. It buffers writes and supports non-blocking reads.
 type socket struct {
 	*net.TCPConn
 	raw  syscall.RawConn
-	open bool // the handshake is over; it is written before anybody else has the socket
+	open bool // set once, before the socket is shared
 
-	// For the handshake of a server: Server says what for.
+	// The semaphore for server handshakes; see Server.
 	places  chan struct{}
-	working bool // has a place
+	working bool // this handshake holds a slot
 
-	hurry bool // Read returns errNothing instead of waiting; owned by the reader
+	hurry bool // Read returns errNoData instead of blocking; owned by the reader
 
 	// For ExpectHeartbeats.
 	reads   atomic.Uint64 // reads that returned data
 	waiting atomic.Bool   // a read is in progress
 
 	mu    sync.Mutex
-	out   *[]byte // sealed records, nil when the kernel has them all; guarded by mu
-	sent  int     // of out; guarded by mu
-	err   error   // of the last system call; guarded by mu
+	out   *[]byte // encrypted records that are not sent yet, or nil; guarded by mu
+	sent  int     // bytes of out that are sent; guarded by mu
+	err   error   // the error of the last system call; guarded by mu
 	calls sender
 }
 
-// outBytes holds the records of one write, and what crypto/tls says by itself meanwhile.
+// outBytes is the size of the send buffer. It fits the records of one write and the control
+// messages of crypto/tls.
 const outBytes = maxWriteBytes + 4<<10
 
 var outBuffers = sync.Pool{New: func() any {
@@ -41,14 +42,15 @@ var outBuffers = sync.Pool{New: func() any {
 	return &b
 }}
 
-var errFlood = errors.New("tcp: the peer asks for new keys and does not read them")
+var errFlood = errors.New("tcp: the peer requests TLS key updates but does not read the responses")
 
-// errNothing ends a read that shall not wait. crypto/tls forgets an error that calls itself temporary.
+// errNoData ends a non-blocking read. It is a temporary net.Error, so crypto/tls does not treat it
+// as permanent.
 var errNothing net.Error = nothing{}
 
 type nothing struct{}
 
-func (nothing) Error() string   { return "tcp: nothing has come" }
+func (nothing) Error() string   { return "tcp: no data available" }
 func (nothing) Timeout() bool   { return true }
 func (nothing) Temporary() bool { return true }
 
@@ -64,7 +66,8 @@ func newSocket(t *net.TCPConn) (*socket, error) {
 	})
 }
 
-// SetWriteDeadline does nothing: see doc.go. crypto/tls sets one to say that it closes.
+// SetWriteDeadline does nothing; see invariant 3 in the package comment. crypto/tls calls it before
+// sending close_notify.
 func (s *socket) SetWriteDeadline(time.Time) error { return nil }
 
 func (s *socket) Read(b []byte) (int, error) {
@@ -87,12 +90,12 @@ func (s *socket) Read(b []byte) (int, error) {
 		s.reads.Add(1)
 	}
 	if err == io.EOF {
-		err = ErrLost // the end that a peer means is a message of TLS
+		err = ErrLost // an orderly shutdown is signalled by TLS close_notify
 	}
 	return n, err
 }
 
-// leavePlace gives the place among the handshakes back.
+// releaseSlot releases the handshake slot, if the socket holds it.
 func (s *socket) leavePlace() {
 	if s.working {
 		s.working = false
@@ -116,7 +119,7 @@ func (s *socket) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// emptied gives the buffer back. The caller holds mu.
+// releaseBuffer returns the send buffer to the pool. The caller must hold mu.
 func (s *socket) emptied() {
 	*s.out = (*s.out)[:0]
 	outBuffers.Put(s.out)

@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A sender holds the functions that RawConn calls, so that sending makes none.
+// A sender caches the callbacks for syscall.RawConn, so that sending does not allocate.
 type sender struct{ once, all func(fd uintptr) bool }
 
 func (c *sender) init(s *socket) {
@@ -17,7 +17,8 @@ func (c *sender) init(s *socket) {
 	c.all = s.push
 }
 
-// send gives what was gathered to the kernel. It waits for room if told to, and reports whether all of it went.
+// send writes the buffered records to the kernel and reports whether it accepted all of them. If
+// wait is set, it blocks while the send buffer is full.
 func (s *socket) send(wait bool) (all bool, err error) {
 	call := s.calls.once
 	if wait {
@@ -31,7 +32,8 @@ func (s *socket) send(wait bool) (all bool, err error) {
 	return s.out == nil, s.err
 }
 
-// push is one try. It reports that nothing is left to be done; a write that was cut short has filled the socket.
+// trySend makes one attempt to write the buffered records. It returns false if the send buffer is
+// full and data remains.
 func (s *socket) push(fd uintptr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -57,11 +59,11 @@ func (s *socket) push(fd uintptr) bool {
 	return true
 }
 
-// unacknowledged reports whether the peer owes an acknowledgement, and whether it has been silent for so long that it
-// is lost.
+// unacknowledged reports whether any data is unsent or unacknowledged, and whether the peer is
+// considered lost.
 func (s *socket) unacknowledged() (owes, isLost bool) {
 	s.mu.Lock()
-	unsent := s.out != nil // first: it may be the kernel's by now
+	unsent := s.out != nil // read before TCP_INFO, because data moves from here to the kernel
 	s.mu.Unlock()
 	var info *unix.TCPInfo
 	s.raw.Control(func(fd uintptr) { info, _ = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO) })
@@ -71,8 +73,8 @@ func (s *socket) unacknowledged() (owes, isLost bool) {
 	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, lost(info)
 }
 
-// openWindow lets the peer send as much as a receive buffer of so many bytes takes. The kernel may keep the window that
-// the first buffer had room for: it stayed at 64 KiB, and frames of 256 KiB waited for timers of the peer.
+// openWindow raises the receive window clamp to the given number of bytes. Otherwise the kernel may
+// keep the window of the initial buffer: it stayed at 64 KiB, which delayed 256 KiB frames.
 func (s *socket) openWindow(bytes int) (err error) {
 	failed := s.raw.Control(func(fd uintptr) {
 		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_WINDOW_CLAMP, bytes)
@@ -80,11 +82,11 @@ func (s *socket) openWindow(bytes int) (err error) {
 	return errors.Join(failed, os.NewSyscallError("setsockopt", err))
 }
 
-// maxProbes is the number of questions for room that a peer may leave unanswered; they take 6 s at least.
+// maxProbes is the number of zero-window probes that a peer may ignore. They take at least 6 s.
 const maxProbes = 5
 
-// lost judges what the kernel knows. A peer without room acknowledges nothing and is asked for room instead, more and
-// more seldom.
+// peerIsLost decides from TCP_INFO whether the peer is dead. A peer whose receive window is zero
+// acknowledges no data, so the number of ignored zero-window probes decides in that case.
 func lost(info *unix.TCPInfo) bool {
 	quiet := time.Duration(info.Last_ack_recv)*time.Millisecond > silence
 	return quiet && (info.Unacked > 0 && info.Snd_wnd > 0 || info.Probes > maxProbes)

@@ -44,7 +44,7 @@ func TestTryWriteAllNeverWaits(t *testing.T) {
 	}
 }
 
-// TestOneCallPerWrite counts system calls: the records of one write leave together.
+// TestOneCallPerWrite checks that the records of one write are sent with a single system call.
 func TestOneCallPerWrite(t *testing.T) {
 	server, client := pair(t)
 	check(t, server.SetBuffers(1<<20, 1<<20))
@@ -75,7 +75,8 @@ func TestLost(t *testing.T) {
 	}
 }
 
-// TestSealedIsWatched looks at the peer between the sealing and the system call of a write.
+// The peer is still watched if the check runs between the encryption of a write and its system
+// call.
 func TestSealedIsWatched(t *testing.T) {
 	server, _ := pair(t)
 	for server.check(); server.watching.Load(); server.check() { // until the peer has acknowledged the handshake

@@ -6,7 +6,7 @@ type sender struct{}
 
 func (sender) init(*socket) {}
 
-// send waits on this system whatever it is told.
+// send always blocks on this operating system.
 func (s *socket) send(bool) (all bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
