@@ -107,7 +107,7 @@ func (b *Broker) onAccessChanged(tenant string) {
 		}
 	}
 	b.sessions.Invalidate(tenant)
-	b.server.QuotaChanged(tenant)
+	b.service.QuotaChanged(tenant)
 }
 
 // maintenanceLoop does what is due again and again: it ends sessions, and reads certificates and secrets.
@@ -122,7 +122,7 @@ func (b *Broker) maintenanceLoop() {
 		case <-ticker.C:
 		}
 		b.sessions.Sweep(b.config.Now())
-		b.server.MeasureUsage()
+		b.service.MeasureUsage()
 		b.member.maintain()
 		b.providers.Refresh(b.catalog.Issuers())
 		if b.elapsed()-read >= credentialRefreshInterval {

@@ -32,6 +32,7 @@ import (
 	"felix/broker/inner/datadir"
 	"felix/broker/inner/flx"
 	"felix/broker/inner/monitor"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
@@ -79,6 +80,7 @@ type Broker struct {
 	hosts        []*shard.Host
 	store        *datadir.Store
 	catalog      *catalog.Catalog
+	service      *service.Service
 	server       *flx.Server
 	admin        *admin.Server
 	metrics      *metrics.Set
@@ -185,9 +187,20 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err := b.store.AttachCatalog(b.catalog); err != nil {
 		return err
 	}
+	b.service, err = service.New(service.Config{
+		Group:    b.cores,
+		Catalog:  b.catalog,
+		Sessions: b.sessions,
+		Now:      c.Now,
+		Limits:   flx.ServiceLimits(b.currentLimits()),
+		Quotas:   c.Quotas,
+	})
+	if err != nil {
+		return err
+	}
 	b.server, err = flx.Listen(flx.Config{
 		Group:          b.cores,
-		Catalog:        b.catalog,
+		Service:        b.service,
 		Listen:         c.listen,
 		Listeners:      c.Listeners,
 		ListenerPorts:  c.ListenerPorts,
@@ -199,10 +212,8 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		MaxPacketBytes: c.MaxPacketBytes,
 		ResetSecret:    b.identity.StatelessResetKey,
 		TokenKey:       b.identity.RetryTokenKey,
-		Sessions:       b.sessions,
 		Now:            c.Now,
 		Limits:         b.currentLimits(),
-		Quotas:         c.Quotas,
 		Memory:         netio.MemoryConfig{BudgetBytes: b.memoryBudget, FrameBytes: b.slabs.Budgeted},
 		DrainLinger:    c.DrainLinger,
 		Rand:           rand.Reader,
@@ -233,12 +244,12 @@ func (b *Broker) start(ctx context.Context) (err error) {
 			Subscriptions: b.monitor.Subscriptions,
 			Health:        b.monitor,
 			Live:          b.Live,
-			Records:       b.server,
-			OnRejected:    b.server.CountRefusal,
+			Service:       b.service,
+			OnRejected:    b.service.RecordRejection,
 			Readiness:     b.readiness,
 			WriteMetrics:  b.WriteMetrics,
 			RotateSecret:  b.rotateSecret,
-			Quota:         b.server.Quota,
+			Quota:         b.service.Quota,
 			Cluster:       &b.member,
 			Configuration: b,
 			Backup:        b.Backup,
@@ -358,6 +369,7 @@ func (b *Broker) createCores() (err error) {
 func (b *Broker) addPollers() {
 	for i, loop := range b.cores.Loops() {
 		loop.AddPoller(b.hosts[i].LanePoller())
+		loop.AddPoller(b.service.Dispatcher(loop.ID()))
 		loop.AddPoller(b.server.Agent(loop.ID()))
 		loop.AddPoller(b.hosts[i])
 	}

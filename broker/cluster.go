@@ -281,7 +281,7 @@ func (m *membership) newNode() *cluster.Node {
 		Seeds: c.Cluster.peers(), Zone: c.Cluster.Zone, Hosts: b.hosts, Catalog: b.catalog, Network: m.mesh,
 		Dir: b.dir.LanesPath(), LogOptions: b.store.ReplicaOptions,
 		RepairBytesPerSec: func() int64 { return b.currentConfig().Cluster.RepairBytesPerSec },
-		Rejoin:            c.Cluster.Rejoin, AuthorizeForwarded: b.server.MayForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
+		Rejoin:            c.Cluster.Rejoin, AuthorizeForwarded: b.service.AuthorizeForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
 		HandleQuery: b.monitor.HandleQuery,
 		LowOnDisk: func() bool {
 			var disk unix.Statfs_t
@@ -358,7 +358,7 @@ func (m *membership) maintain() {
 		m.markRemoved()
 	}
 	m.savePeers()
-	m.b.server.ShareUsage(n.ExchangeGossip)
+	m.b.service.ShareUsage(n.ExchangeGossip)
 	if stale := limit > 0 && m.catalogStaleness(n) > limit; m.stale.Swap(stale) != stale {
 		m.b.sessions.Invalidate("")
 	}

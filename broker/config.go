@@ -17,6 +17,7 @@ import (
 	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/fanout"
 	"felix/wal"
@@ -46,8 +47,8 @@ type Limits = flx.Limits
 
 // Quota bounds what a tenant publishes to a broker; QuotaConfig is the quotas it starts with.
 type (
-	Quota       = flx.Quota
-	QuotaConfig = flx.QuotaConfig
+	Quota       = service.Quota
+	QuotaConfig = service.QuotaConfig
 )
 
 // Types and values of streams, so that a program that embeds a broker needs only this package.

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"felix/broker/inner/auth"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
@@ -147,11 +147,11 @@ var allLimits = []Limit{
 		Description: "publish bytes held in all, at most half of memory_budget",
 		AtLimit:     "as for a connection; a quarter of it is for frames above 64 KiB, another for those above 1 MiB"},
 	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloadable: true,
-		Unit: unitBytes, Max: flx.MaxQuota,
+		Unit: unitBytes, Max: service.MaxQuota,
 		Description: "bytes that each tenant may publish in a second; 0 = any number",
 		AtLimit:     "acked publishes are refused (overloaded, tenant_quota) with a time to wait; others pause their stream, or are dropped"},
 	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Reloadable: true,
-		Unit: "records", Max: flx.MaxQuota,
+		Unit: "records", Max: service.MaxQuota,
 		Description: "records that each tenant may publish in a second; 0 = any number", AtLimit: "as for bytes"},
 	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000,

@@ -95,11 +95,11 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	}
 	wantRecords(t, ctx, c, "orders", n)
 	s := b.Stats()
-	if len(s.Tenants) != 1 || s.Tenants[0].Tenant != DefaultName || s.Tenants[0].QuotaRefused == 0 || s.PublishRecords != uint64(n) {
+	if len(s.Tenants) != 1 || s.Tenants[0].Tenant != DefaultName || s.Tenants[0].QuotaRejected == 0 || s.PublishRecords != uint64(n) {
 		t.Errorf("tenants %+v, %d records", s.Tenants, s.PublishRecords)
 	}
 	_, text := get(t, b, "/metrics")
-	if want := fmt.Sprintf("felix_tenant_publish_throttled_total{tenant=\"default\",action=\"rejected\"} %d\n", s.Tenants[0].QuotaRefused); !strings.Contains(text, want) {
+	if want := fmt.Sprintf("felix_tenant_publish_throttled_total{tenant=\"default\",action=\"rejected\"} %d\n", s.Tenants[0].QuotaRejected); !strings.Contains(text, want) {
 		t.Errorf("the metrics lack %s", want)
 	}
 	if status, body := get(t, b, "/v1/tenants/default/quota"); status != 200 || !strings.Contains(body, `"msgs_per_sec":25,`) || !strings.Contains(body, `"from":"default"`) {

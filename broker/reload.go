@@ -15,6 +15,7 @@ import (
 
 	"felix/affinity"
 	"felix/broker/api"
+	"felix/broker/inner/flx"
 	"felix/broker/inner/shard"
 )
 
@@ -198,8 +199,9 @@ func (p *reloadPlan) merge(wanted *Config) {
 func (b *Broker) applyReload(plan *reloadPlan) {
 	c := &plan.config
 	before := b.reloads.current.Swap(c)
+	b.service.SetLimits(flx.ServiceLimits(b.currentLimits()))
 	b.server.SetLimits(b.currentLimits())
-	b.server.SetQuotas(c.Quotas)
+	b.service.SetQuotas(c.Quotas)
 	for _, host := range b.hosts {
 		host.SetLimitsOffCore(c.Log.Retention, c.Groups)
 	}

@@ -79,6 +79,7 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Hosts:             b.hosts,
 		Slabs:             b.slabs,
 		Catalog:           b.catalog,
+		Service:           b.service,
 		Server:            b.server,
 		Metrics:           b.metrics,
 		Logger:            b.log,

@@ -23,7 +23,7 @@ import (
 	"felix/broker/inner/auth"
 	"felix/broker/inner/auth/jwks"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 )
@@ -61,11 +61,12 @@ type Config struct {
 	// TokenTTL is the lifetime of the tokens that the server issues.
 	TokenTTL time.Duration
 	// Subscriptions returns one page of this broker's subscriptions and whether more pages follow.
-	Subscriptions func(context.Context, flx.SubscriptionQuery) (page []flx.SubscriptionInfo, more bool, err error)
+	Subscriptions func(context.Context, service.SubscriptionQuery) (page []service.SubscriptionInfo, more bool, err error)
 	// Live reports whether the broker is alive, for /live. It must not block.
-	Live    func() bool
-	Health  Health
-	Records Records
+	Live   func() bool
+	Health Health
+	// Service admits publishes, cache requests and group requests, and dispatches them to their shards.
+	Service *service.Service
 	// OnRejected, if not nil, is called for each request that fails authentication or
 	// authorization.
 	OnRejected func(health.Rejection)
@@ -77,7 +78,7 @@ type Config struct {
 	// all tokens signed with the previous secret are revoked immediately.
 	RotateSecret func(ctx context.Context, leaked bool) error
 	// Quota returns a tenant's limits, the source of those limits, and the tenant's current usage.
-	Quota func(tenant string) (q rbac.Quota, from string, used flx.Usage)
+	Quota func(tenant string) (q rbac.Quota, from string, used service.Usage)
 	// Node describes this broker. It is used only while the broker is standalone.
 	Node          func() api.Node
 	Cluster       Cluster

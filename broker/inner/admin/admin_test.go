@@ -21,7 +21,7 @@ import (
 	"felix/broker/inner/auth"
 	"felix/broker/inner/auth/jwks"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -43,7 +43,7 @@ type fixture struct {
 	ready    api.Readiness
 	allowAll atomic.Bool // any token is accepted
 
-	subscriptions func(flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error)
+	subscriptions func(service.SubscriptionQuery) ([]service.SubscriptionInfo, bool, error)
 	client        http.Client
 }
 
@@ -84,15 +84,26 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	f.allowAll.Store(true)
 	providers := jwks.New(jwks.Config{Now: time.Now, AllowLoopback: true})
 	t.Cleanup(providers.Close)
+	requests, err := service.New(service.Config{
+		Group: group, Catalog: f.catalog, Sessions: sessions, Now: time.Now,
+		Limits: service.Limits{Slots: 8, MaxBatchBytes: 1 << 20, QueueWait: time.Minute, AckWait: time.Minute},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, loop := range group.Loops() {
+		loop.AddPoller(requests.Dispatcher(loop.ID()))
+	}
 	f.server, err = Listen(Config{
+		Service:   requests,
 		Listen:    netip.MustParseAddrPort("127.0.0.1:0"),
 		Catalog:   f.catalog,
 		Sessions:  sessions,
 		Providers: providers,
 		TokenTTL:  time.Hour,
-		Quota: func(tenant string) (q rbac.Quota, from string, used flx.Usage) {
+		Quota: func(tenant string) (q rbac.Quota, from string, used service.Usage) {
 			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { q = t.Quota })
-			return q, flx.QuotaSet, flx.Usage{Streams: 3}
+			return q, service.QuotaSet, service.Usage{Streams: 3}
 		},
 		Node: func() (n api.Node) {
 			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"
@@ -100,7 +111,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		},
 		SocketPath: filepath.Join(t.TempDir(), "admin.sock"),
 		Now:        time.Now,
-		Subscriptions: func(_ context.Context, q flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error) {
+		Subscriptions: func(_ context.Context, q service.SubscriptionQuery) ([]service.SubscriptionInfo, bool, error) {
 			return f.subscriptions(q)
 		},
 		Health:       stubHealth{health.OpenHistory(nil, nil)},

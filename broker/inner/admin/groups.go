@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -12,9 +13,8 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
@@ -25,6 +25,7 @@ var shortDuration = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 // A groupHandler serves one request about the consumer groups of a stream. A method that reports
 // failure has already written the error response.
 type groupHandler struct {
+	service  *service.Service
 	w        http.ResponseWriter
 	r        *http.Request // its context expires after trimTimeout
 	stream   *shard.Stream
@@ -47,7 +48,7 @@ func (s *Server) withGroups(serve func(c *groupHandler)) http.HandlerFunc {
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
 		defer cancel()
-		serve(&groupHandler{w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
+		serve(&groupHandler{service: s.config.Service, w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
 	}
 }
 
@@ -70,7 +71,7 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 	}
 	op := responses[0].Op
 	changes := op != shard.GroupDescribe && op != shard.GroupListDeadLetters
-	if err := shard.DoGroupsOffCore(c.r.Context(), shards, responses); err != nil {
+	if err := c.service.DoGroups(c.r.Context(), shards, responses); err != nil {
 		if changes {
 			c.addProgress("the change may have been applied to some shards")
 		}
@@ -81,20 +82,21 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 		c.countProgress(responses)
 	}
 	for i, r := range responses {
-		if r.Outcome == shard.Succeeded {
+		var failure *service.Error
+		if !errors.As(service.GroupError(shards[i], r), &failure) {
 			continue
 		}
+		message := failure.Message
 		if c.progress != "" {
-			_, message := flx.GroupRefusal(shards[i], r)
 			writeIncomplete(c.w, c.progress, message)
 			return nil, false
 		}
-		switch code, message := flx.GroupRefusal(shards[i], r); code {
-		case wire.CodeNotFound:
+		switch failure.Kind {
+		case service.KindNotFound, service.KindGroupDeleted:
 			writeError(c.w, http.StatusNotFound, api.CodeNotFound, message)
-		case wire.CodeInvalidRequest:
+		case service.KindInvalid:
 			writeError(c.w, http.StatusBadRequest, api.CodeInvalidRequest, message)
-		case wire.CodeLimitExceeded:
+		case service.KindLimitExceeded:
 			writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, message)
 		default:
 			writeError(c.w, http.StatusServiceUnavailable, api.CodeBusy, message)

@@ -10,7 +10,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/replicate/placement"
 )
@@ -107,7 +107,7 @@ func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
 		lane := lanes[shard.Lane()]
 		a.Lane = &lane.ID
 		a.Leader = lane.Leader
-		a.Generation = flx.Generation(shard, lane.Term)
+		a.Generation = service.LeaderGeneration(shard, lane.Term)
 		a.Replicas = []string{}
 		for _, replica := range lane.Replicas {
 			if c.Durable || replica.Node == lane.Leader {

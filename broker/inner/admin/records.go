@@ -15,10 +15,9 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/fanout"
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
@@ -44,12 +43,6 @@ const (
 	// tailInterval is the time between the events of a live tail.
 	tailInterval = time.Second
 )
-
-// Records publishes records and charges record reads to the tenant's quota.
-type Records interface {
-	Publish(context.Context, *shard.Append) error
-	ChargeRead(tenant string, bytes int) error
-}
 
 func (s *Server) registerRecordRoutes() {
 	s.handle("GET"+recordsPath, s.serveEvents(tailInterval, s.listRecords))
@@ -109,7 +102,7 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 		return nil, "", err
 	}
 	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.end })
-	return c.page, id, s.config.Records.ChargeRead(stream.Config.Tenant, c.sentBytes)
+	return c.page, id, s.config.Service.ChargeRead(stream.Config.Tenant, c.sentBytes)
 }
 
 // splitRecord returns the key, headers and payload of a record. A record without its own key gets
@@ -170,7 +163,7 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 			return err
 		}
 		_, _, payload := page[0].Split()
-		if err := s.config.Records.ChargeRead(r.PathValue("tenant"), len(payload)); err != nil {
+		if err := s.config.Service.ChargeRead(r.PathValue("tenant"), len(payload)); err != nil {
 			return err
 		}
 		w.Header().Set("Content-Type", "application/octet-stream")
@@ -202,11 +195,12 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 	a.Publisher, a.Caller = callerOf(r).Principal, callerOf(r).forwardedIdentity
 	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
 	defer cancel()
-	if err := s.config.Records.Publish(ctx, a); err != nil {
+	offset, err := s.config.Service.Publish(ctx, a)
+	if err != nil {
 		writeFailure(w, err)
 		return
 	}
-	writeJSON(w, http.StatusCreated, api.RecordPosition{Shard: a.Shard.Index(), Offset: uint64(a.Base)})
+	writeJSON(w, http.StatusCreated, api.RecordPosition{Shard: a.Shard.Index(), Offset: uint64(offset)})
 }
 
 // newAppend validates a publish request and encodes it as a batch of one record.
@@ -251,18 +245,18 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 }
 
 // writeRejection answers with a refusal of the data path, whose message says whether anything was kept.
-func writeRejection(w http.ResponseWriter, refused *flx.RefusedError) {
+func writeRejection(w http.ResponseWriter, refused *service.Error) {
 	status, code := http.StatusServiceUnavailable, api.CodeUnavailable
-	switch {
-	case refused.Quota:
+	switch refused.Kind {
+	case service.KindQuotaExceeded:
 		status, code = http.StatusTooManyRequests, api.CodeQuotaReached
-	case refused.Code == wire.CodeOverloaded:
+	case service.KindOverloaded, service.KindQueueFull:
 		code = api.CodeBusy
-	case refused.Code == wire.CodeInvalidRequest:
+	case service.KindInvalid:
 		status, code = http.StatusBadRequest, api.CodeInvalidRequest
-	case refused.Code == wire.CodeForbidden:
+	case service.KindForbidden:
 		status, code = http.StatusForbidden, api.CodeForbidden
-	case refused.Code == wire.CodeNotFound:
+	case service.KindNotFound:
 		status, code = http.StatusNotFound, api.CodeNotFound
 	}
 	writeError(w, status, code, refused.Message)

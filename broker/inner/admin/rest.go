@@ -13,7 +13,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -136,7 +136,7 @@ func writeNoContent(w http.ResponseWriter, err error) {
 func writeFailure(w http.ResponseWriter, err error) {
 	var conflict *catalog.ConflictError
 	var limit *catalog.LimitError
-	var refused *flx.RefusedError
+	var refused *service.Error
 	switch {
 	case errors.As(err, &refused):
 		writeRejection(w, refused)

@@ -9,14 +9,14 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/netio/wire"
 )
 
 // listSubscriptions lists the subscriptions of a namespace or a stream, sorted by stream, shard and
 // subscriber ID.
 func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
-	q := flx.SubscriptionQuery{Limit: wire.MaxSubscriptionsPage}
+	q := service.SubscriptionQuery{Limit: wire.MaxSubscriptionsPage}
 	q.TenantID, q.Namespace, q.Stream = r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
 	var err error
 	if q.Stream != "" {
@@ -65,7 +65,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, response)
 }
 
-func subscriptionJSON(i *flx.SubscriptionInfo) api.Subscription {
+func subscriptionJSON(i *service.SubscriptionInfo) api.Subscription {
 	return api.Subscription{
 		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
 		Connection: i.Connection, Peer: i.Peer, State: i.State, Policy: i.Policy.String(),
@@ -78,12 +78,12 @@ func subscriptionJSON(i *flx.SubscriptionInfo) api.Subscription {
 
 // formatCursor encodes a list position as STREAM/SHARD/SUBSCRIBER_ID. The tenant and namespace are
 // left out, because the request path contains them.
-func formatCursor(c wire.SubscriptionCursor) string {
+func formatCursor(c service.SubscriptionCursor) string {
 	return fmt.Sprintf("%s/%d/%d", c.Stream, c.Shard, c.SubscriberID)
 }
 
 // parseCursor decodes the result of formatCursor into c and reports whether text was valid.
-func parseCursor(text string, c *wire.SubscriptionCursor) bool {
+func parseCursor(text string, c *service.SubscriptionCursor) bool {
 	parts := strings.Split(text, "/")
 	if len(parts) != 3 {
 		return false

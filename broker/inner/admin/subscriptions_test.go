@@ -5,20 +5,19 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/core"
 	"felix/fanout"
-	"felix/netio/wire"
 )
 
 func TestSubscriptions(t *testing.T) {
 	f := newFixture(t)
 	const all = "/v1/tenants/t1/namespaces/n1/subscriptions"
-	var query flx.SubscriptionQuery
-	var page []flx.SubscriptionInfo
+	var query service.SubscriptionQuery
+	var page []service.SubscriptionInfo
 	var more bool
 	var failed error
-	f.subscriptions = func(q flx.SubscriptionQuery) ([]flx.SubscriptionInfo, bool, error) {
+	f.subscriptions = func(q service.SubscriptionQuery) ([]service.SubscriptionInfo, bool, error) {
 		query = q
 		return page, more, failed
 	}
@@ -27,17 +26,17 @@ func TestSubscriptions(t *testing.T) {
 	f.wantError("GET", streams+"/none/subscriptions", "", 404, "not_found", "none")
 	f.do("POST", streams, `{"stream":"s"}`)
 	f.want("GET", all, "", 200, `{"items":[]}`)
-	want := func(q flx.SubscriptionQuery) {
+	want := func(q service.SubscriptionQuery) {
 		t.Helper()
 		q.TenantID, q.Namespace = "t1", "n1"
 		if query != q {
 			t.Errorf("asked for %+v, want %+v", query, q)
 		}
 	}
-	want(flx.SubscriptionQuery{Limit: 1000})
+	want(service.SubscriptionQuery{Limit: 1000})
 
-	cursor := wire.SubscriptionCursor{Scope: wire.Scope{TenantID: "t1", Namespace: "n1", Stream: "s"}, Shard: 2, SubscriberID: 7}
-	page = []flx.SubscriptionInfo{{
+	cursor := service.SubscriptionCursor{TenantID: "t1", Namespace: "n1", Stream: "s", Shard: 2, SubscriberID: 7}
+	page = []service.SubscriptionInfo{{
 		SubscriptionCursor: cursor, SubscriptionID: 1, Connection: 3, Peer: "127.0.0.1:4000", Policy: fanout.CatchUp, State: "catching_up",
 		Depth: 5, Capacity: 512, Dropped: 6, Position: 10, Tail: 30, LagRecords: 20, LagBytes: 400, Age: 1500 * time.Millisecond,
 	}}
@@ -46,9 +45,9 @@ func TestSubscriptions(t *testing.T) {
 		`{"items":[{"stream":"s","shard":2,"subscriber_id":7,"subscription_id":1,"connection":3,"peer":"127.0.0.1:4000","state":"catching_up","policy":"catch_up",`+
 			`"depth":5,"capacity":512,"dropped":6,"position":10,"tail":30,"lag_records":20,"lag_bytes":400,"age_ms":1500,`+
 			`"name":"","lag_seconds":0}],"next_cursor":"s/2/7"}`)
-	want(flx.SubscriptionQuery{SubscriptionFilter: wire.SubscriptionFilter{Stream: "s", Dropping: true}, Limit: 1})
+	want(service.SubscriptionQuery{SubscriptionFilter: service.SubscriptionFilter{Stream: "s", Dropping: true}, Limit: 1})
 	f.do("GET", all+"?cursor=s/2/7", "")
-	want(flx.SubscriptionQuery{Limit: 1000, After: cursor, HasAfter: true})
+	want(service.SubscriptionQuery{Limit: 1000, After: cursor, HasAfter: true})
 
 	for _, reject := range []string{"limit=0", "limit=1001", "limit=x", "cursor=s", "cursor=s/x/1", "cursor=s/1/-1", "cursor=s/4294967296/1", "dropping=maybe"} {
 		f.wantError("GET", all+"?"+reject, "", 400, "invalid_request", "give")

@@ -255,7 +255,8 @@ func (s *Server) revokeChain(r *http.Request, c *auth.Chain, token auth.RefreshT
 func (s *Server) doChainRequest(ctx context.Context, q *shard.CacheRequest) error {
 	sh, err := s.config.Catalog.Internal(ctx, refreshTokenCache)
 	if err == nil {
-		err = sh.DoCacheOffCore(ctx, q)
+		q.Shard = sh
+		err = s.config.Service.DoCache(ctx, q)
 	}
 	switch {
 	case err != nil:

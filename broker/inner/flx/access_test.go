@@ -85,7 +85,7 @@ func TestEveryRequestIsJudged(t *testing.T) {
 			f := start(t, fixtureOptions{
 				auto: true, log: true, now: func() time.Duration { return time.Duration(now.Load()) },
 				disk:   func(b wal.Backend) wal.Backend { return brokenDisk{b, broken} },
-				change: func(c *Config) { c.Sessions, c.Now = sessions.Sessions, wall },
+				change: func(c *testConfig) { c.Sessions, c.Now = sessions.Sessions, wall },
 			})
 			p := f.connect()
 			old := map[string]*talk{}
@@ -164,7 +164,7 @@ func TestEveryRequestIsJudged(t *testing.T) {
 
 // TestEveryMessageNeedsAToken sends each type of message first, and behind a dead token.
 func TestEveryMessageNeedsAToken(t *testing.T) {
-	f := start(t, fixtureOptions{auto: true, change: func(c *Config) { c.Sessions = known() }})
+	f := start(t, fixtureOptions{auto: true, change: func(c *testConfig) { c.Sessions = known() }})
 	dead := tokenOf(t, "ann", time.Now(), -time.Second)
 	all := requestsAbout("t1")
 	for _, m := range []wire.Message{&wire.ProducerInit{}, &wire.Extension{Name: "x"}, &wire.PublishWidth{}} {
@@ -200,7 +200,7 @@ func TestRightsAreTaken(t *testing.T) {
 		t.Run(want.String(), func(t *testing.T) {
 			const rule = "ann ns.manage namespace:t1/default"
 			r := ruledBy(rule)
-			f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Sessions = r.Sessions }})
+			f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Sessions = r.Sessions }})
 			f.token = tokenOf(t, "ann", time.Now(), time.Hour)
 			f.createDurable("updates", 1)
 			f.createPeople(1)
@@ -292,7 +292,7 @@ func TestRightsAreTaken(t *testing.T) {
 func TestRightsToAPart(t *testing.T) {
 	r := ruledBy("ann cache.write cache:t1/default/people/a*", "ann cache.read cache:t1/default/people/ab",
 		"ann group.consume group:t1/default/updates/g", "ann ns.view namespace:t1/*")
-	f := start(t, fixtureOptions{auto: true, log: true, change: func(c *Config) { c.Sessions = r.Sessions }})
+	f := start(t, fixtureOptions{auto: true, log: true, change: func(c *testConfig) { c.Sessions = r.Sessions }})
 	f.createDurable("updates", 1)
 	f.createPeople(1)
 	f.token = tokenOf(t, "ann", time.Now(), time.Hour)

@@ -6,10 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
-	"felix/broker/rbac"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
@@ -28,7 +27,7 @@ type intake struct {
 	group  *core.Group
 }
 
-func newIntake(t testing.TB) *intake {
+func newIntake(t testing.TB, principal string) *intake {
 	t.Helper()
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
 	if err != nil {
@@ -40,24 +39,27 @@ func newIntake(t testing.TB) *intake {
 	group.Loop(0).AddPoller(host)
 	s := &Server{group: group}
 	s.limits.Store(new(Limits{}.WithDefaults()))
-	s.catalog = catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, DevShards: 48})
+	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, DevShards: 48})
 	s.bytes, s.large, s.huge = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
 	s.memory = netio.NewMemory(netio.MemoryConfig{}, netio.MemoryUsage{}, 0)
-	if err := s.accounts.init(QuotaConfig{}, group.NowOffCore, func(string, func(*rbac.Tenant)) {}); err != nil {
-		t.Fatal(err)
-	}
-	s.ingress = []*ingress{newIngress(s, 1)}
-	c := &conn{server: s, loop: group.Loop(0), ingress: s.ingress[0], bytes: flow.NewBudget(1 << 30)}
-	d := &intake{t: t, stream: newStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.ingress, group: group}
-	d.stream.tenant, d.stream.tenantID, d.stream.flags = "default", 1, wire.DefaultClientFlags
-	d.stream.account = s.accounts.enter("default")
-	session, err := anybody().Open(auth.Request{Tenant: "default"}, time.Time{})
+	s.service, err = service.New(service.Config{
+		Group: group, Catalog: streams, Sessions: anybody(), Now: time.Now, Limits: ServiceLimits(Limits{}),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	d.stream.session.Store(session)
+	s.ingress = []*ingress{newIngress(s, 0)}
+	c := &conn{server: s, loop: group.Loop(0), ingress: s.ingress[0], bytes: flow.NewBudget(1 << 30)}
+	d := &intake{t: t, stream: newStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.ingress, group: group}
+	d.stream.flags = wire.DefaultClientFlags
+	credentials := service.Credentials{Tenant: "default", Token: "x", ClientName: "test"}
+	d.stream.session, err = s.service.Authenticate(sessionConn{}, credentials)
+	if err != nil {
+		t.Fatal(err)
+	}
+	d.stream.session.Principal = principal
 	d.stream.answers.broken = true // there is no peer: answers are encoded and dropped
-	if _, err := s.catalog.Ensure(t.Context(), "default", "default", "updates"); err != nil {
+	if _, err := streams.Ensure(t.Context(), "default", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	return d
@@ -78,6 +80,7 @@ func (d *intake) pass(frames []byte) {
 	d.stream.run = nil
 	r.Run(l)
 	d.hosts[0].Poll(l)
+	d.ins[0].dispatcher.Poll(l)
 	d.ins[0].Poll(l)
 }
 
@@ -113,19 +116,18 @@ func TestAllocations(t *testing.T) {
 		"acked": {64, 1, true, ""}, "acked batches": {8, 64, true, ""}, "unacked": {64, 1, false, ""}, "lone": {1, 1, true, ""},
 		"of somebody": {64, 1, true, strings.Repeat("ann", 20)},
 	} {
-		d := newIntake(t)
-		d.stream.principal = tt.publisher
+		d := newIntake(t, tt.publisher)
 		frames := publishes(tt.frames, tt.records, tt.acked)
 		pass := func() { d.pass(frames) }
 		for range 2000 { // until rings, pools and buffers have grown
 			pass()
 		}
-		before := d.ins[0].counts.publishRecords
+		before := d.stream.conn.server.service.Stats().Records
 		// Chunks and runs come from pools that a garbage collection empties: a pass may now and then make one anew.
 		if n := testing.AllocsPerRun(2000, pass); n > 0.05 {
 			t.Errorf("%s: %.2f allocations in a pass of %d frames", name, n, tt.frames)
 		}
-		if got, want := d.ins[0].counts.publishRecords-before, uint64(2001*tt.frames*tt.records); got != want {
+		if got, want := d.stream.conn.server.service.Stats().Records-before, uint64(2001*tt.frames*tt.records); got != want {
 			t.Errorf("%s: %d records were appended, want %d", name, got, want)
 		}
 	}
@@ -137,7 +139,7 @@ func BenchmarkIntake(b *testing.B) {
 	for _, records := range []int{1, 64} {
 		b.Run(map[int]string{1: "batch=1", 64: "batch=64"}[records], func(b *testing.B) {
 			const frames = 32
-			d := newIntake(b)
+			d := newIntake(b, "")
 			text := publishes(frames, records, true)
 			b.ReportAllocs()
 			b.SetBytes(int64(len(text)))

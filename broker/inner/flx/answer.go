@@ -1,9 +1,7 @@
 package flx
 
 import (
-	"fmt"
-	"strings"
-
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/netio"
@@ -30,10 +28,6 @@ type answers struct {
 
 // maxKeptAnswers bounds the buffer a stream keeps between writes, maxKeptRecords that of a consumer.
 const maxKeptAnswers, maxKeptRecords = 16 << 10, 128 << 10
-
-// diskFullRetryMillis is what clients are asked to wait when the disk is full: the lane looks for room about that
-// often.
-const diskFullRetryMillis = 1000
 
 // expect puts p at the end of the stream's order.
 func (a *answers) expect(p *publish) {
@@ -186,17 +180,8 @@ func (p *publish) outcome(client wire.Features) *refusal {
 	case shard.OffsetMismatch:
 		return outOfOrder(wire.RefusalReason{Kind: wire.RefusalOffsetMismatch, Tail: p.Base},
 			"the shard's next offset is %d, not %d; nothing was appended", p.Base, p.Commit.Expected)
-	case shard.Overloaded:
-		return &refusal{
-			code:    wire.CodeOverloaded,
-			message: "publish queue full: the shard waits for a slow subscriber or for its log; nothing was kept, try again",
-			reason:  wire.ReasonPublishQueueFull,
-		}
-	case shard.TooLarge:
-		return refusef(wire.CodeInvalidRequest,
-			"a batch of %d bytes is more than the log takes at once; publish smaller batches", len(p.Records))
 	}
-	return logRefusal(p.Outcome, p.Shard)
+	return refusalFor(service.AppendError(&p.Append))
 }
 
 // numberRefusal says why a shard has not taken a batch or a write for its number; nil for other outcomes.
@@ -218,59 +203,15 @@ func numberRefusal(o shard.Outcome, producer, sequence, expected uint64) *refusa
 	return nil
 }
 
-// logRefusal says why the log of a stream or a cache has not taken a change.
-func logRefusal(o shard.Outcome, s *shard.Shard) *refusal {
-	switch o {
-	case shard.StreamDeleted:
-		config := &s.Stream().Config
-		return notFound(config.Kind.Noun(), config.Tenant, config.Namespace, config.Name)
-	case shard.DiskFull:
-		return &refusal{
-			code:             wire.CodeOverloaded,
-			message:          "the broker's disk is full: nothing was appended; free space on it or delete records, and it goes on by itself",
-			retryAfterMillis: diskFullRetryMillis,
-		}
-	case shard.KeyMemoryFull:
-		return &refusal{
-			code: wire.CodeOverloaded,
-			message: "keys take all the memory that they may have, and this one is new; delete some or let them expire, " +
-				"or raise the broker's memory_budget",
-			retryAfterMillis: diskFullRetryMillis,
-		}
-	case shard.StorageFailed:
-		return &refusal{
-			code:    wire.CodeStorage,
-			retry:   wire.RetryRetry,
-			message: "the log of this shard has stopped after a disk error and nothing was appended; the broker's log says more, a restart reads back what is on disk",
-		}
-	case shard.OutcomeUnknown:
-		return &refusal{
-			code:    wire.CodeStorage,
-			retry:   wire.RetryOutcomeUnknown,
-			message: "the disk failed while the batch was written; the next start of the broker tells whether it is there",
-		}
+// respondTimeout responds to a cache or group request whose shard has not responded in time. A read
+// can be retried safely, whereas the outcome of a write is unknown.
+func (st *stream) respondTimeout(id uint64, hasID, isRead bool, err error) {
+	why := refusalFor(err)
+	if isRead {
+		why.retry = wire.RetryRetry
 	}
-	if refused := leaderRefusal(o, s); refused != nil {
-		return refused
-	}
-	return &refusal{ // the outcome of a forwarded request comes from another broker
-		code: wire.CodeInternal, retry: wire.RetryOutcomeUnknown,
-		message: fmt.Sprintf("%s: the request ended with the unexpected outcome %s; check that all "+
-			"brokers run the same version", s.Stream().ShardName(s.Index()), o),
-	}
-}
-
-// notFound is the refusal for a name that does not exist. felix-loadgen looks for its first words.
-func notFound(kind, tenant, namespace, name string) *refusal {
-	return refusef(wire.CodeNotFound, "%s not found: %s/%s/%s; create it first", kind, brief(tenant), brief(namespace),
-		brief(name))
-}
-
-// brief is a client's text as a message repeats it: whole when it could be a name, else its beginning, so that an
-// answer is small however long the request was.
-func brief[S ~string | ~[]byte](text S) string {
-	if len(text) <= wire.MaxNameBytes {
-		return string(text)
-	}
-	return strings.ToValidUTF8(string(text[:wire.MaxNameBytes]), "") + "..."
+	e := st.errorFor(why)
+	e.RequestID, e.HasRequestID = id, hasID && st.features.Has(wire.FeatureSharedStream)
+	st.answers.encoded = wire.AppendMessage(st.answers.encoded, e)
+	st.delivered(0)
 }

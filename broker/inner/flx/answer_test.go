@@ -64,7 +64,7 @@ func TestAnswersDoNotPileUp(t *testing.T) {
 }
 
 func TestPeerWithoutRoomForAnswersLosesItsStream(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.AnswerTimeout = 50 * time.Millisecond }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AnswerTimeout = 50 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
 	k := p.authed()

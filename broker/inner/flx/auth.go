@@ -4,15 +4,10 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"unicode/utf8"
 
-	"felix/broker/health"
-	"felix/broker/inner/auth"
-	"felix/broker/inner/catalog"
-	"felix/broker/rbac"
+	"felix/broker/inner/service"
 	"felix/netio"
 	"felix/netio/wire"
-	"felix/wal/record"
 )
 
 const (
@@ -58,7 +53,7 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 	auth, ok := m.(*wire.Auth)
 	if !ok {
 		return st.authFailed(wire.CodeUnauthenticated,
-			fmt.Sprintf("a stream begins with auth, not with %s", brief(m.MessageType())))
+			fmt.Sprintf("a stream begins with auth, not with %s", service.Abbreviate(m.MessageType())))
 	}
 	// Read the offer before anything is refused: it says which errors the client can read.
 	st.flags = auth.OfferedFlags()
@@ -69,24 +64,17 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 		st.refuseFor(rejected)
 		return errEndStream
 	}
-	session, refused := st.identify(auth)
-	if refused != nil {
+	if refused := st.identify(auth); refused != nil {
 		st.refuseFor(refused)
 		return errEndStream
 	}
-	st.session.Store(session)
-	st.uses.Store(1)
-	st.account = server.enter(auth.TenantID)
 	secret, err := st.conn.transport.Authenticate(netio.Identity{
-		Tenant: auth.TenantID, Principal: session.Principal, Secret: auth.Session, Quota: st.account,
+		Tenant: st.session.Tenant, Principal: st.session.Principal, Secret: auth.Session, Quota: st.session.Account,
 	}, server.secret)
 	if err != nil {
 		st.refuse(wire.CodeOverloaded, err.Error())
 		return errEndStream
 	}
-	st.tenant, st.principal, st.caller = auth.TenantID, session.Principal, session.EncodedIdentity()
-	st.nameClient(auth.ClientName, session.Principal)
-	st.tenantID = record.KeyHash([]byte(auth.TenantID))
 	st.authenticated.Store(true)
 	if st.send == nil {
 		return nil
@@ -129,57 +117,51 @@ func (s *Server) checkIdentity(auth *wire.Auth) *refusal {
 // one.
 const maxAuthFailures = 3
 
-// identify returns the session of what a client shows, or says why it has none. A connection is identified once at a
-// time: credentials that were not seen before may have to wait (identity.Config.AcquireVerifySlot), and there each connection is in
-// line once.
-func (st *stream) identify(authn *wire.Auth) (*auth.Session, *refusal) {
-	c, server := st.conn, st.conn.server
+// identify opens the stream's session with the credentials in auth, or renews the session if the
+// stream already has one. New credentials may have to queue for verification, so a connection
+// verifies one at a time and occupies only one place in that queue.
+func (st *stream) identify(auth *wire.Auth) *refusal {
+	c := st.conn
 	c.identifying.Lock()
 	defer c.identifying.Unlock()
-	switch n := len(authn.TenantID); {
-	case server.draining.Load():
-		return nil, refusef(wire.CodeDraining, "broker is shutting down; connect to another one")
+	switch {
+	case c.server.draining.Load():
+		return refusef(wire.CodeDraining, "broker is shutting down; connect to another one")
 	case c.renewing.Load() || c.transport.Context().Err() != nil:
-		return nil, refusef(wire.CodeDraining, "this connection is about to be closed; open another one")
-	case n > wire.MaxNameBytes:
-		return nil, st.authRefused(wire.CodeInvalidRequest,
-			"tenant_id has %d bytes, and names have at most %d", n, wire.MaxNameBytes)
+		return refusef(wire.CodeDraining, "this connection is about to be closed; open another one")
 	}
-	shown := auth.Request{Tenant: authn.TenantID, Token: authn.Token, Audience: auth.AudienceBroker}
-	if authn.Token == "" {
-		shown.Certificates = c.transport.Certificates()
+	credentials := service.Credentials{Tenant: auth.TenantID, Token: auth.Token, ClientName: auth.ClientName}
+	var err error
+	if st.session == nil {
+		st.session, err = c.server.service.Authenticate(sessionConn{c.transport, c}, credentials)
+	} else {
+		err = st.session.Renew(credentials)
 	}
-	session, err := server.config.Sessions.Open(shown, server.config.Now())
-	if errors.Is(err, auth.ErrBusy) {
-		return nil, st.authRefused(wire.CodeOverloaded, "%v", err)
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, service.ErrDifferentPrincipal):
+		c.warn(netio.LogAuthFailed, "%v", err)
+		return refusef(wire.CodeForbidden, "%v", err)
 	}
-	if err != nil {
-		if c.strangers++; c.strangers >= maxAuthFailures && !c.transport.Authenticated() {
+	code := refusalFor(err).code
+	if code == wire.CodeUnauthenticated || code == wire.CodeForbidden {
+		c.strangers++
+		if c.strangers >= maxAuthFailures && !c.transport.Authenticated() {
 			c.renew()
 		}
-		code := wire.CodeUnauthenticated
-		if errors.Is(err, rbac.ErrForbidden) {
-			code = wire.CodeForbidden
-		}
-		v := catalog.Event{Cause: st.cause(), Tenant: authn.TenantID, Action: code.String(), Reason: err.Error()}
-		v.Principal = auth.PrincipalOf(err)
-		server.catalog.NoteRepeated(v)
-		if !st.authenticated.Load() {
-			st.nameClient("", v.Principal) // a stranger does not choose what operators read
-		}
-		if v.Principal == "" {
-			v.Tenant = "" // nor whose problem it is
-		}
-		st.countRefusal(health.Rejection{Tenant: v.Tenant, Principal: v.Principal, Reason: v.Reason})
-		return nil, st.authRefused(code, "%v", err)
 	}
-	if p := session.Principal; len(p) > wire.MaxPublisherBytes || !utf8.ValidString(p) {
-		server.config.Sessions.Close(session)
-		return nil, st.authRefused(wire.CodeInvalidRequest,
-			"the token's principal is %q; it may have %d bytes of UTF-8", brief(p), wire.MaxPublisherBytes)
-	}
-	return session, nil
+	return st.authRefused(code, "%v", err)
 }
+
+// sessionConn implements service.Conn for a connection.
+type sessionConn struct {
+	netio.Transport
+	conn *conn
+}
+
+// OnSessionExpired closes the connection soon, so that the client reconnects with new credentials.
+func (c sessionConn) OnSessionExpired() { c.conn.renew() }
 
 // renew takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
 // Nothing is answered: after a bad token the stream goes on as it was, and the log says why.
@@ -188,17 +170,7 @@ func (st *stream) renew(auth *wire.Auth) error {
 		st.refuse(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
 		return errEndStream
 	}
-	session, refused := st.identify(auth)
-	if refused != nil {
-		return nil
-	}
-	if auth.TenantID == st.tenant && session.Principal == st.principal {
-		st.caller = session.EncodedIdentity()
-		session = st.session.Swap(session)
-	} else {
-		st.conn.warn(netio.LogAuthFailed, "a stream of %s cannot go on with a token of %s", st.principal, session.Principal)
-	}
-	st.conn.server.config.Sessions.Close(session)
+	st.identify(auth)
 	return nil
 }
 

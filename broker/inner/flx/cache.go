@@ -2,15 +2,15 @@ package flx
 
 import (
 	"cmp"
+	"context"
 	"encoding/base64"
-	"fmt"
 	"time"
 
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/netio/flow"
 	"felix/netio/wire"
-	"felix/wal/record"
 )
 
 // This file serves requests to caches and counters, and state_get. Any number may be on its way on a stream: each is carried out as it
@@ -33,7 +33,7 @@ const smallKey = 512
 
 // A cacheAsk is a request to a cache on its way. Whoever runs it owns it.
 type cacheAsk struct {
-	shard.CacheRequest
+	service.CacheOperation
 	stream  *stream
 	request wire.Message // whose names the answer repeats
 	id      uint64
@@ -41,13 +41,8 @@ type cacheAsk struct {
 	chunk   *flow.Chunk // its memory stands for that of a value or a long key; nil when there is none
 	refused *refusal
 	unseen  bool // whoever deletes the value may not read it
-	done    bool // the shard has answered, or will not be asked
-	begun   bool // the session's loop has seen it
-	late    bool // answered while the shard still has it; owned by the session's loop, as is wait
-	wait    waitLink[overdueAsk]
-	again   chan struct{} // capacity 1: a goroutine waits for the shard's answer; nil when the loop does
-	asOf    record.Offset // state_get: the shard's next offset when the answer was made
-	next    *cacheAsk     // behind it in what one read has brought
+
+	next *cacheAsk // behind it in what one read has brought
 }
 
 // askCache takes a request to a cache, which lies in c.
@@ -56,7 +51,8 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 	if a == nil {
 		a = new(cacheAsk)
 	}
-	a.stream, a.request, a.hasID, a.Done, a.MaxResultBytes, a.Caller = st, m, true, a, smallValue, st.caller
+	a.stream, a.request, a.hasID = st, m, true
+	a.MaxResultBytes, a.Caller = smallValue, st.session.EncodedIdentity()
 	var key *wire.CacheKey
 	var ttl uint64
 	var expires bool
@@ -94,7 +90,7 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 	} else {
 		a.refused = a.route(key)
 	}
-	if a.done = a.refused != nil; !a.done && (len(a.Value) > 0 || len(a.Key) > smallKey) {
+	if a.refused == nil && (len(a.Value) > 0 || len(a.Key) > smallKey) {
 		a.chunk = c
 		c.Use()
 	}
@@ -105,10 +101,6 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 		st.lastAsk.next = a
 	}
 	st.lastAsk = a
-}
-
-func invalid(format string, args ...any) *refusal {
-	return &refusal{code: wire.CodeInvalidRequest, message: fmt.Sprintf(format, args...)}
 }
 
 // route finds the shard for a request, or says why it is not asked.
@@ -134,20 +126,17 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 		return cmp.Or(noState(shard), st.here(shard))
 	}
 	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
-	s, refused := st.resolve(&st.need, keysOf(key.Key, false), tenant, namespace, name)
+	s, refused := st.resolve(&st.need, service.KeySubresource(key.Key, false), tenant, namespace, name)
 	writes := a.Op == shard.PutValue || a.Op == shard.AddCounter
-	if refused == nil && writes && st.account.full.Load() {
-		refused = st.account.noRoom(s)
-	}
 	if refused == nil && writes {
-		refused = st.account.overQuota(len(a.Value), 1)
+		refused = refusalFor(st.session.AdmitWrite(s, len(a.Value)))
 	}
 	if refused != nil {
 		return refused
 	}
 	a.Shard = s.ShardFor(a.Key, true)
 	if a.Op == shard.DeleteValue {
-		a.unseen = !st.could(reading, objectOf(s).Key(key.Key))
+		a.unseen = !st.session.Allows(reading, service.ObjectOf(s).Key(key.Key))
 	}
 	return nil
 }
@@ -155,56 +144,28 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 // answerBytes is more than an answer has besides names, key and value.
 const answerBytes = 256
 
-// Run does with the request what is next where it has arrived, and with those behind it.
+// Run implements core.Task. It submits a and the requests that are linked to it, on the connection's loop.
 func (a *cacheAsk) Run(l *core.Loop) {
 	for a != nil {
 		next := a.next
 		a.next = nil
-		if !a.begun {
-			a.begun = true
-			in := a.stream.conn.ingress
-			in.asks.push(l, &a.wait, a)
-			in.asks.arm(l, in.server.limits.Load().AckWait)
-		}
-		switch {
-		case a.done:
-			a.deliver(l)
-		case a.Shard.Owner() != l.ID():
-			l.Send(a.Shard.Owner(), a)
-		default:
-			a.Shard.SubmitCache(l, &a.CacheRequest)
+		if a.refused != nil {
+			a.OnComplete(l)
+		} else {
+			a.stream.conn.ingress.dispatcher.SubmitCache(l, &a.CacheOperation, a)
 		}
 		a = next
 	}
 }
 
-// OnCacheResponse implements replicate.KeyedCompleter.
-func (a *cacheAsk) OnCacheResponse(l *core.Loop, _ *shard.CacheRequest) {
-	if _, ok := a.request.(*wire.StateGet); ok {
-		a.asOf = a.Shard.Stats().Committed
-	}
-	if a.again != nil {
-		a.again <- struct{}{}
-		return
-	}
-	a.done = true
-	if session := a.stream.conn.core; session != l.ID() {
-		l.Send(session, a)
-		return
-	}
-	a.deliver(l)
-}
-
-// deliver puts the answer behind what is written to the stream next.
-func (a *cacheAsk) deliver(l *core.Loop) {
+// OnComplete implements service.Handler. It queues the response for the next write.
+func (a *cacheAsk) OnComplete(*core.Loop) {
 	st := a.stream
-	st.conn.ingress.asks.remove(&a.wait)
-	if a.late {
+	if a.TimedOut() {
 		a.release()
 		return
 	}
 	if a.refused == nil && a.Outcome == shard.TooLarge && a.ValueBytes > a.MaxResultBytes && !st.answers.broken {
-		a.done, a.again = false, make(chan struct{}, 1)
 		st.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the answer
 		return
 	}
@@ -216,11 +177,9 @@ func (a *cacheAsk) deliver(l *core.Loop) {
 	st.delivered(held)
 }
 
-// giveUp implements overdueAsk. The shard keeps the request until it has done with it.
-func (a *cacheAsk) giveUp(_ *core.Loop, waited time.Duration) {
-	a.late = true
-	a.stream.conn.ingress.asks.remove(&a.wait)
-	a.stream.giveUpAsk(a.id, a.hasID, a.Shard, a.Op == shard.GetValue || a.Op == shard.GetCounter, waited)
+// OnTimeout implements service.Handler.
+func (a *cacheAsk) OnTimeout(_ *core.Loop, err error) {
+	a.stream.respondTimeout(a.id, a.hasID, a.Op == shard.GetValue || a.Op == shard.GetCounter, err)
 }
 
 // delivered accounts for an answer of so many bytes that was encoded.
@@ -241,8 +200,8 @@ func (a *cacheAsk) fetch() {
 	server, gone := st.conn.server, st.conn.transport.Context()
 	held := int64(0)
 	limit := server.limits.Load().AckWait
-	late := time.NewTimer(limit)
-	defer late.Stop()
+	ctx, cancel := context.WithTimeout(gone, limit)
+	defer cancel()
 	for size := 0; a.Outcome == shard.TooLarge && a.ValueBytes > size; {
 		server.pages.Release(held)
 		size = a.ValueBytes
@@ -252,22 +211,16 @@ func (a *cacheAsk) fetch() {
 			held = 0
 		} else {
 			a.MaxResultBytes = size
-			err = st.conn.postTo(a.Shard.Owner(), a)
+			err = st.conn.ingress.dispatcher.DoCacheOffCore(ctx, &a.CacheOperation)
+			if err != nil && err == ctx.Err() {
+				server.pages.Release(held)
+				a.abandon(gone.Err() == nil, limit)
+				return
+			}
 		}
 		if err != nil {
 			a.refused = errDraining // nobody will read it
 			break
-		}
-		select {
-		case <-a.again:
-		case <-late.C:
-			server.pages.Release(held)
-			_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) { a.giveUp(l, limit) })) // the shard still has a
-			return
-		case <-gone.Done():
-			server.pages.Release(held)
-			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { st.delivered(0) })) // the shard still has a
-			return
 		}
 	}
 	frame := wire.AppendMessage(nil, a.answer())
@@ -280,6 +233,18 @@ func (a *cacheAsk) fetch() {
 			out.encoded = append(out.encoded, frame...)
 		}
 		st.delivered(int64(len(frame)))
+	}))
+}
+
+// abandon ends a fetch whose request the shard still has, so a is not released. If the client is
+// still connected, it receives a timeout.
+func (a *cacheAsk) abandon(connected bool, waited time.Duration) {
+	_ = a.stream.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		if connected {
+			a.OnTimeout(l, service.TimeoutError(a.Shard, waited))
+		} else {
+			a.stream.delivered(0)
+		}
 	}))
 }
 
@@ -311,7 +276,7 @@ func (a *cacheAsk) answer() wire.Message {
 		}
 	case *wire.StateGet:
 		return &wire.StateValue{
-			Value: a.Result, HasValue: a.Found, Version: a.CurrentVersion, HasVersion: a.Found, AsOf: a.asOf - 1, HasAsOf: a.asOf > 0,
+			Value: a.Result, HasValue: a.Found, Version: a.CurrentVersion, HasVersion: a.Found, AsOf: a.Committed - 1, HasAsOf: a.Committed > 0,
 			RequestID: a.id,
 		}
 	case *wire.CounterGet, *wire.CounterAdd:
@@ -326,30 +291,10 @@ func (a *cacheAsk) answer() wire.Message {
 
 // outcome says why the shard has not done what was asked; nil when it has.
 func (a *cacheAsk) outcome() *refusal {
-	switch a.Outcome {
-	case shard.Succeeded:
-		return nil
-	case shard.Overloaded:
-		return &refusal{
-			code:    wire.CodeOverloaded,
-			message: "the log of this shard is busy; nothing was changed, try again",
-			reason:  wire.ReasonPublishQueueFull,
-		}
-	case shard.PossiblyStale:
-		return &refusal{
-			code: wire.CodeStorage, retry: wire.RetryFatal,
-			message: fmt.Sprintf("%s has lost changes to damage on its disk, perhaps to this key, which has not been "+
-				"written since; put or delete it to go on", a.Shard.Stream().ShardName(a.Shard.Index())),
-		}
-	case shard.TooLarge:
-		return invalid("the value has %d bytes, more than the log takes at once", len(a.Value))
-	case shard.CounterOverflow:
-		return invalid("%d more would take the counter out of the range of 64 bits; it is as it was", a.Delta)
-	}
 	if refused := numberRefusal(a.Outcome, a.ProducerID, a.Sequence, a.ExpectedSequence); refused != nil {
 		return refused
 	}
-	return logRefusal(a.Outcome, a.Shard)
+	return refusalFor(service.CacheError(&a.CacheRequest))
 }
 
 // release forgets the request. The memory of small values is kept for the next one.

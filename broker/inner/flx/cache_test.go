@@ -31,7 +31,7 @@ func text(m wire.Message) string { return string(wire.AppendMessage(nil, m)[wire
 
 // TestCacheRequests sends every request about a cache, and the wrong ones, on one stream, which stays open.
 func TestCacheRequests(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Limits.Requests = 1 }})
+	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.Requests = 1 }})
 	f.createCache()
 	k := f.connect().authed()
 	key, long := cacheKey("k"), strings.Repeat("v", 5000)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
@@ -31,7 +32,7 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 		server.counts.subscribeRefused.Add(1)
 		return st.refuseFor(refused)
 	}
-	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, judged: st.scope.epoch}
+	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, judged: st.session.ResolvedEpoch()}
 	sub.ID, sub.Capacity = id, watchQueue
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, From: m.FromOffset, HasFrom: m.HasFromOffset,
 		Retained: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryChanges)}}
@@ -57,7 +58,7 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 		answer.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
 	}
 	err = st.reply(answer) // first, as that to a subscribe
-	st.uses.Add(1)
+	st.session.Retain()
 	st.conn.goroutines.Go(sub.write)
 	return err
 }
@@ -81,7 +82,7 @@ func (st *stream) watched(m *wire.CacheWatch) (*shard.Shard, *refusal) {
 	if isPrefix {
 		key = m.Prefix
 	}
-	s, refused := st.resolve(&st.need, keysOf(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	s, refused := st.resolve(&st.need, service.KeySubresource(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
 	case refused != nil:
 		return nil, refused

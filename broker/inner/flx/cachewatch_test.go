@@ -303,7 +303,7 @@ func TestWatchJoinsWithoutGap(t *testing.T) {
 
 // Whatever is wrong with a watch is refused by name, and leaves nothing behind.
 func TestBadWatches(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Limits.Subscriptions = 2 }})
+	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.Subscriptions = 2 }})
 	f.createPeople(4)
 	p := f.connect()
 	k := p.authed()

@@ -46,8 +46,8 @@ const (
 	callStreamBytes = 4 << 20
 )
 
-// A service is the responders of a stream. It is attached to the stream's first shard while there are any.
-type service struct {
+// A responderPool is the responders of a stream. It is attached to the stream's first shard while there are any.
+type responderPool struct {
 	responders []*responder
 	next       int           // whose turn it is
 	number     uint64        // of the last request
@@ -252,7 +252,7 @@ func (st *stream) request(f *callFrame) *refusal {
 	if refused = cmp.Or(tooLargeCall(f), st.here(f.shard)); refused != nil {
 		return refused
 	}
-	return st.account.overQuota(len(f.Payload), 1)
+	return refusalFor(st.session.Account.ChargePublish(len(f.Payload), 1))
 }
 
 // serve makes the stream a responder, or lets it leave.
@@ -277,7 +277,7 @@ func (st *stream) serve(f *callFrame) *refusal {
 	}
 	places := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().Calls)))
 	r = &responder{
-		shard: s.Shards[0], stream: st, id: f.ID, places: places, judged: st.scope.epoch, open: make(map[uint64]openCall),
+		shard: s.Shards[0], stream: st, id: f.ID, places: places, judged: st.session.ResolvedEpoch(), open: make(map[uint64]openCall),
 	}
 	st.responder.Store(r) // before the post: a broker that drains from now on tells it
 	r.post(r.join)
@@ -290,13 +290,13 @@ func (r *responder) post(f core.Func) { _ = r.stream.conn.postTo(r.shard.Owner()
 // join makes the responder known to its service.
 func (r *responder) join(l *core.Loop) {
 	config := &r.shard.Stream().Config
-	s, _ := r.shard.Attached.(*service)
+	s, _ := r.shard.Attached.(*responderPool)
 	switch {
 	case r.shard.Stream().Deleted() || !r.shard.ServedLocally():
 		r.evict(l)
 		return
 	case s == nil:
-		s = new(service)
+		s = new(responderPool)
 		s.expire = s.onTimer
 		r.shard.Attached = s
 	case len(s.responders) >= maxResponders:
@@ -330,7 +330,7 @@ func (r *responder) end(l *core.Loop) {
 		held.lose(l, "the client that had the request has gone without a reply")
 	}
 	clear(r.open)
-	s, _ := r.shard.Attached.(*service)
+	s, _ := r.shard.Attached.(*responderPool)
 	if s == nil {
 		return // it was refused
 	}
@@ -342,7 +342,7 @@ func (r *responder) end(l *core.Loop) {
 }
 
 // OnDetached implements replicate.Attachment.
-func (s *service) OnDetached(l *core.Loop) {
+func (s *responderPool) OnDetached(l *core.Loop) {
 	for _, r := range s.responders {
 		r.evict(l)
 	}
@@ -377,7 +377,7 @@ func (f *callFrame) Run(l *core.Loop) {
 
 // handOn gives a request to a responder.
 func handOn(l *core.Loop, f *callFrame) {
-	s, _ := f.shard.Attached.(*service)
+	s, _ := f.shard.Attached.(*responderPool)
 	r, result := s.pick()
 	f.server.ingress[l.ID()].countCall(result)
 	if r == nil {
@@ -409,7 +409,7 @@ func handOn(l *core.Loop, f *callFrame) {
 
 // pick returns the responder for the next request: of those that hold the fewest, the one whose turn it is. Without
 // one it says why.
-func (s *service) pick() (best *responder, result int) {
+func (s *responderPool) pick() (best *responder, result int) {
 	if s == nil {
 		return nil, callUnserved
 	}
@@ -460,7 +460,7 @@ func (held *openCall) lose(l *core.Loop, why string) {
 }
 
 // watch makes sure that the timer fires at until, or before, or at the end of its rest.
-func (s *service) watch(l *core.Loop, until time.Duration) {
+func (s *responderPool) watch(l *core.Loop, until time.Duration) {
 	until = max(until, s.rest)
 	if !s.timer.Armed() || until < s.due {
 		s.due = until
@@ -470,7 +470,7 @@ func (s *service) watch(l *core.Loop, until time.Duration) {
 
 // onTimer gives up the requests whose time is over. The responders hold them on. It looks at every request, and rests
 // for a microsecond for each, so that it takes a small part of the loop's time however many there are.
-func (s *service) onTimer(l *core.Loop) {
+func (s *responderPool) onTimer(l *core.Loop) {
 	s.rest = l.Now()
 	for _, r := range s.responders {
 		s.rest += time.Duration(len(r.open)) * time.Microsecond

@@ -79,7 +79,7 @@ func (f *fixture) serving(places uint32) *talk {
 func (f *fixture) responders() (n int) {
 	shard := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("prices")).Shards[0]
 	f.onLoop(shard.Owner(), func(*core.Loop) {
-		if s, ok := shard.Attached.(*service); ok {
+		if s, ok := shard.Attached.(*responderPool); ok {
 			n = len(s.responders)
 		}
 	})
@@ -236,7 +236,7 @@ func TestServerThatDoesNotRead(t *testing.T) {
 
 // TestTooManyCalls asks for more than a connection may: the rest waits and holds no memory, which replies need.
 func TestTooManyCalls(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.Calls = 2 }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Calls = 2 }})
 	f.createStream("prices", 1, fanout.Block)
 	servers := []*talk{f.serving(2), f.serving(2)}
 	caller := f.connect().calling()
@@ -288,7 +288,7 @@ func TestManyOpenCalls(t *testing.T) {
 		for i := range uint64(n) {
 			r.open[i] = openCall{}
 		}
-		s := &service{responders: []*responder{r}}
+		s := &responderPool{responders: []*responder{r}}
 		s.onTimer(l)
 		s.watch(l, l.Now())
 		if pause := s.due - l.Now(); pause != n*time.Microsecond {

@@ -12,7 +12,7 @@ import (
 // A peer that begins the largest frames and does not go on stops those who send such frames, and nobody else, also where all may hold
 // only two of them.
 func TestHalfSentFramesLeaveRoom(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.IngressBytes = 32 << 20 }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.IngressBytes = 32 << 20 }})
 	f.createStream("updates", 1, fanout.DropNew)
 	const most = 16 << 20
 	for range 2 {
@@ -35,7 +35,7 @@ func TestHalfSentFramesLeaveRoom(t *testing.T) {
 
 // Frames that were begun and do not go on give way to one that waits for their memory, long before their time is over.
 func TestHalfSentFramesGiveWay(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) {
+	f := start(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.IngressBytes = 32 << 20              // 8 MiB of it for frames of this size
 		c.Limits.FrameTimeout = 50 * time.Millisecond // and 15 s for their size
 	}})

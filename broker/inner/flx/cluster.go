@@ -2,16 +2,13 @@ package flx
 
 import (
 	"cmp"
-	"encoding/json"
-	"fmt"
 	"net"
 	"strconv"
 
 	"felix/broker/inner/cluster"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
-	"felix/broker/rbac"
 	"felix/fanout"
-	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
@@ -57,10 +54,6 @@ func (s *Server) topology() []wire.Broker {
 	return s.brokers
 }
 
-// Generation orders the owners that a shard, and those of its name before it, have had: by the revision that has
-// created the stream, then by the term. Clients ignore an older one.
-func Generation(shard *shard.Shard, term uint64) uint64 { return shard.Stream().ID<<24 + term }
-
 // leaderOf returns who serves a shard in a cluster, without a NodeID while nobody does; ok is false outside one.
 func (s *Server) leaderOf(shard *shard.Shard) (owner wire.Owner, ok bool) {
 	route, ok := shard.Route()
@@ -69,7 +62,7 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.Owner, ok bool) {
 		return owner, false
 	}
 	b := (*c).Broker(route)
-	return wire.Owner{NodeID: b.NodeID, Addr: b.Addr, Generation: Generation(shard, uint64(route.Term))}, true
+	return wire.Owner{NodeID: b.NodeID, Addr: b.Addr, Generation: service.LeaderGeneration(shard, uint64(route.Term))}, true
 }
 
 // forwardedTo is leaderOf for the answers of a loop, which come many at a time.
@@ -82,44 +75,16 @@ func (in *ingress) forwardedTo(sh *shard.Shard) wire.Owner {
 		}
 		in.owners[route] = owner
 	}
-	owner.Generation = Generation(sh, uint64(route.Term))
+	owner.Generation = service.LeaderGeneration(sh, uint64(route.Term))
 	return owner
 }
 
 // maxOwners bounds the shard owners that a loop caches.
 const maxOwners = 1024
 
-// here refuses what is not forwarded, unless this broker serves the shard. It waits while nobody does.
+// here rejects a request that shards do not forward, unless this broker leads the shard.
 func (st *stream) here(sh *shard.Shard) *refusal {
-	if sh.ServedLocally() {
-		return nil
-	}
-	switch node, err := sh.AwaitLeaderOffCore(st.conn.transport.Context()); {
-	case err != nil:
-		return logRefusal(shard.NoLeader, sh)
-	case node != 0:
-		return logRefusal(shard.NotLeader, sh)
-	}
-	return nil
-}
-
-// leaderRefusal is logRefusal for the outcomes of a cluster; nil for others.
-func leaderRefusal(o shard.Outcome, s *shard.Shard) *refusal {
-	name := s.Stream().ShardName(s.Index())
-	switch o {
-	case shard.NotLeader:
-		return &refusal{code: wire.CodeNotLeader, message: "another broker serves " + name, moved: s}
-	case shard.NoLeader:
-		return &refusal{
-			code: wire.CodeShardUnavailable, reason: wire.ReasonOwnerUnavailable, retryAfterMillis: 100,
-			message: fmt.Sprintf("%s: %v", name, shard.ErrNoLeader),
-		}
-	case shard.LeaderLost:
-		return refusef(wire.CodeLeadershipLost, "the broker that served %s has gone, or lost its majority, meanwhile", name)
-	case shard.Forbidden:
-		return refusef(wire.CodeForbidden, "the broker that serves %s does not allow this any more", name)
-	}
-	return nil
+	return refusalFor(service.RequireLeader(st.conn.transport.Context(), sh))
 }
 
 // refusalMessage is the answer that refuses a request with an id: a redirect where the client
@@ -152,77 +117,3 @@ func (sub *subscription) finishMoved() {
 		ResumeFrom: sub.Stats().Next, HasResumeFrom: sub.watch == nil && sub.Policy == fanout.CatchUp,
 	})
 }
-
-// keyedNeeds maps each replicate.KeyedOp to the request type whose rights it needs.
-var keyedNeeds = [...]string{
-	shard.GetValue: wire.TypeCacheGet, shard.PutValue: wire.TypeCachePut,
-	shard.DeleteValue: wire.TypeCacheDelete,
-	shard.GetCounter:  wire.TypeCounterGet, shard.AddCounter: wire.TypeCounterAdd,
-}
-
-// MayForwarded authorizes a request that another broker has forwarded; see replicate.Directory.
-func (s *Server) MayForwarded(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool {
-	grants, err := s.config.Sessions.GrantsOf(caller)
-	switch {
-	case err != nil || grants.Tenant != of.Config.Tenant:
-		return false
-	case r == nil:
-		return grants.Authorize(publishing, objectOf(of)) == nil
-	case of.Config.Kind != shard.KindCache:
-		return r.Op == shard.GetValue && grants.Authorize(requestRequirements[wire.TypeStateGet], objectOf(of)) == nil
-	}
-	return int(r.Op) < len(keyedNeeds) &&
-		grants.Authorize(requestRequirements[keyedNeeds[r.Op]], objectOf(of).Key(string(r.Key))) == nil
-}
-
-// ShareUsage makes the quotas of tenants those of the whole cluster. exchange tells the other brokers a note and
-// returns theirs. It follows MeasureUsage.
-func (s *Server) ShareUsage(exchange func(note []byte) [][]byte) {
-	a, mine := &s.accounts, map[string]*Usage{}
-	a.mu.Lock()
-	for name, t := range a.byName {
-		if q := *t.bounds.Load(); q != (rbac.Quota{}) {
-			mine[name] = new(t.usage())
-		}
-	}
-	a.mu.Unlock()
-	var note []byte
-	if len(mine) > 0 {
-		s.measure(mine)
-		note, _ = json.Marshal(mine) // numbers by names
-	}
-
-	notes, others := exchange(note), map[string]Usage{}
-	for _, note := range notes {
-		var theirs map[string]Usage
-		_ = json.Unmarshal(note, &theirs) // an empty one has none
-		for name, u := range theirs {
-			if others[name] = others[name].plus(u); mine[name] == nil {
-				a.leave(a.enter(name)) // what it stores here is told from now on
-			}
-		}
-	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for name, t := range a.byName {
-		u := others[name]
-		t.elsewhere.Store(&u)
-		if q := t.quota.Load(); q != nil {
-			q.Share(flow.Volume{Bytes: u.PublishBytes, Records: u.PublishRecords}, 1+len(notes))
-		}
-		if q := t.reads.Load(); q != nil {
-			q.Share(flow.Volume{Bytes: u.DeliverBytes}, 1+len(notes))
-		}
-	}
-}
-
-// plus adds what a tenant uses of another broker. Streams and shards are the same on all.
-func (u Usage) plus(o Usage) Usage {
-	u.PublishBytes, u.PublishRecords = u.PublishBytes+o.PublishBytes, u.PublishRecords+o.PublishRecords
-	u.Connections, u.Subscriptions = u.Connections+o.Connections, u.Subscriptions+o.Subscriptions
-	u.DeliverBytes, u.StoredBytes = u.DeliverBytes+o.DeliverBytes, u.StoredBytes+o.StoredBytes
-	return u
-}
-
-// others returns what the tenant used of the other brokers a second ago.
-func (t *account) others() Usage { return *cmp.Or(t.elsewhere.Load(), new(Usage)) }

@@ -51,7 +51,7 @@ func TestCommitDoesNotMultiplyItsEntityKey(t *testing.T) {
 
 func TestBatchThatOutgrowsAFrameIsRejected(t *testing.T) {
 	const frameBytes = 64 << 10
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.FrameBytes = frameBytes }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameBytes = frameBytes }})
 	f.createStream("s", 1, 0)
 	k := f.connect().authed()
 	// An empty record takes 3 bytes in JSON and 4 in an event frame.

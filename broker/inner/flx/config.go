@@ -8,21 +8,21 @@ import (
 	"net/netip"
 	"time"
 
-	"felix/broker/inner/auth"
-	"felix/broker/inner/catalog"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/wire"
 )
 
-// Config is what a Server is built from. It is copied by Listen and fixed from then on, but for SetLimits and
-// SetQuotas. Fields that felix.Config has, too, are explained there.
+// Config is what a Server is built from. It is copied by Listen and fixed from then on, but for SetLimits.
+// Fields that broker.Config has, too, are explained there.
 type Config struct {
 	// Group holds the cores. Listen runs before Group.Start, and the caller gives each loop the server's Agent in
 	// between.
-	Group   *core.Group
-	Catalog *catalog.Catalog
+	Group *core.Group
+	// Service admits the requests and dispatches them to their shards.
+	Service *service.Service
 
 	Listen        netip.AddrPort
 	Listeners     int
@@ -41,13 +41,10 @@ type Config struct {
 	// as the data directory, so that clients of an earlier process notice a restart at once.
 	ResetSecret, TokenKey [32]byte
 
-	// Sessions say who a stream's client is. Whoever makes them has them swept and told of changes.
-	Sessions *auth.Sessions
-	Now      func() time.Time // what tokens expire by
+	Now func() time.Time // wall clock, for the lag of subscriptions
 
 	Limits Limits
 	Memory netio.MemoryConfig
-	Quotas QuotaConfig // of tenants for whom the catalog has none: see QuotaChanged
 
 	Rand        io.Reader // for producer ids; nil means crypto/rand
 	DrainLinger time.Duration
@@ -172,5 +169,17 @@ func (l *Limits) listenerLimits() netio.Limits {
 		InitialConnWindowBytes:   l.InitialConnectionWindow,
 		MaxConnWindowBytes:       l.MaxConnectionWindow,
 		LogLinesPerMinute:        l.LogLines,
+	}
+}
+
+// ServiceLimits returns the part of l that package service enforces, with defaults filled in.
+func ServiceLimits(l Limits) service.Limits {
+	l = l.WithDefaults()
+	return service.Limits{
+		Slots:         l.Slots,
+		MaxBatchBytes: l.FrameBytes,
+		QueueWait:     l.QueueWait,
+		AckWait:       l.AckWait,
+		ShedUnacked:   l.ShedUnacked,
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/inner/service"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/flow"
@@ -37,13 +38,13 @@ type conn struct {
 	shardWaits *flow.Budget // waits of its consumers and polls for records
 
 	mu            sync.Mutex
-	streams       map[*stream]struct{} // every stream with a reader; guarded by mu
-	draining      bool                 // streams finish what they hold; guarded by mu
-	quiet         chan struct{}        // closed when draining and no stream that had authenticated is left
-	isQuiet       bool                 // quiet is closed; guarded by mu
-	subscriptions int                  // open ones; guarded by mu
-	ids           map[uint64]*account  // by their ids, whose they are; guarded by mu
-	nextID        uint64               // guarded by mu
+	streams       map[*stream]struct{}        // every stream with a reader; guarded by mu
+	draining      bool                        // streams finish what they hold; guarded by mu
+	quiet         chan struct{}               // closed when draining and no stream that had authenticated is left
+	isQuiet       bool                        // quiet is closed; guarded by mu
+	subscriptions int                         // open ones; guarded by mu
+	ids           map[uint64]*service.Account // by their ids, whose they are; guarded by mu
+	nextID        uint64                      // guarded by mu
 
 	goroutines sync.WaitGroup // readers, event writers, blocked answers
 }
@@ -71,7 +72,7 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		settles:   flow.NewBudget(maxPendingRangesPerConn),
 		preauth:   make(chan struct{}, s.limits.Load().PreauthStreams),
 		streams:   make(map[*stream]struct{}),
-		ids:       make(map[uint64]*account),
+		ids:       make(map[uint64]*service.Account),
 		quiet:     make(chan struct{}),
 
 		shardWaits: flow.NewBudget(maxShardWaitsPerConn),
@@ -163,7 +164,7 @@ var (
 
 // reserveSubscription takes a place and an id for a subscription, which its tenant has counted. want 0 lets the broker
 // choose the id.
-func (c *conn) reserveSubscription(want uint64, given bool, of *account) (uint64, error) {
+func (c *conn) reserveSubscription(want uint64, given bool, of *service.Account) (uint64, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.subscriptions >= c.server.limits.Load().Subscriptions {
@@ -189,7 +190,7 @@ func (c *conn) reserveSubscription(want uint64, given bool, of *account) (uint64
 
 func (c *conn) releaseSubscription(id uint64) {
 	c.mu.Lock()
-	c.ids[id].subscriptions.Add(-1)
+	c.ids[id].ReleaseSubscription()
 	delete(c.ids, id)
 	c.subscriptions--
 	c.mu.Unlock()

@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/netio/wire"
@@ -70,10 +71,8 @@ type consumer struct {
 
 // A shardWait waits until a shard has work. Its shard's loop has it while it waits.
 type shardWait struct {
-	shard.GroupRequest
+	service.GroupOperation
 	consumer *consumer
-	shard    *shard.Shard
-	told     bool // it is over
 	others   bool // it is not for records that are handed out alone; the session's
 	passed   bool // the client has no room, and the shard has been told; the session's
 }
@@ -124,7 +123,7 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	if c.most < 1 || c.most > maxConsumerRecords {
 		return invalid("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
 	}
-	s, refused := st.resolve(&st.need, groupOf(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, refused := st.resolve(&st.need, service.GroupSubresource(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if refused != nil {
 		return refused
 	}
@@ -137,9 +136,9 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	if refused := st.conn.reserveShardWaits(len(s.Shards)); refused != nil {
 		return refused // after a successful reservation, stream.read releases the waits
 	}
-	c.shards, c.waits, c.judged = s.Shards, make([]shardWait, len(s.Shards)), st.scope.epoch
+	c.shards, c.waits, c.judged = s.Shards, make([]shardWait, len(s.Shards)), st.session.ResolvedEpoch()
 	for i, shard := range s.Shards {
-		c.waits[i].consumer, c.waits[i].shard = c, shard
+		c.waits[i].consumer, c.waits[i].Shard = c, shard
 	}
 	return nil
 }
@@ -156,38 +155,31 @@ func checkDelay(s *shard.Shard, group string, d, least time.Duration) *refusal {
 func (w *shardWait) wait(l *core.Loop, others bool) {
 	c := w.consumer
 	w.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: others, Done: w, Relay: true,
+		Op: shard.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: others, Relay: true,
 		MustExist: true,
 	}
-	w.told, w.others, w.passed = false, others, false
-	l.Send(w.shard.Owner(), w)
+	w.others, w.passed = others, false
+	c.dispatcher().SubmitGroupDeferred(l, &w.GroupOperation, w)
 }
 
-// OnGroupResponse implements replicate.GroupCompleter.
-func (w *shardWait) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
-	w.told = true
-	l.Send(w.consumer.stream.conn.core, w)
-}
-
-// Run does with the wait what is next where it has arrived.
-func (w *shardWait) Run(l *core.Loop) {
+// OnComplete implements service.Completer. The shard has records, or the wait was canceled.
+func (w *shardWait) OnComplete(l *core.Loop) {
 	c := w.consumer
 	switch {
-	case !w.told:
-		w.shard.SubmitGroup(l, &w.GroupRequest)
 	case c.over:
 	case w.Outcome != shard.Succeeded:
-		c.fail(groupRefusal(w.shard, &w.GroupRequest))
+		c.fail(groupRefusal(w.Shard, &w.GroupRequest))
 	default:
 		c.ready = append(c.ready, w)
 		c.next(l)
 	}
 }
 
-// end has the wait end, or others get what the consumer was told of.
-func (w *shardWait) end(l *core.Loop) {
-	l.Send(w.shard.Owner(), core.Func(func(l *core.Loop) { w.shard.CancelPoll(l, &w.GroupRequest) }))
-}
+// end cancels the wait, or passes the records that the shard has offered to other consumers.
+func (w *shardWait) end(l *core.Loop) { w.consumer.dispatcher().CancelPoll(l, &w.GroupOperation) }
+
+// dispatcher returns the dispatcher of the consumer's core.
+func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.ingress.dispatcher }
 
 // next claims records, if there are some and the client may hold more.
 func (c *consumer) next(l *core.Loop) {
@@ -214,46 +206,36 @@ func (c *consumer) next(l *core.Loop) {
 		w := c.ready[0]
 		c.ready = append(c.ready[:0], c.ready[1:]...)
 		a := &c.claim
-		a.wait, a.busy, a.done = w, true, false
+		a.wait, a.Shard, a.busy = w, w.Shard, true
 		a.GroupRequest = shard.GroupRequest{
 			Op: shard.GroupPoll, Group: c.group, Member: c.member, Busy: holds > 0, Delay: c.visibility,
-			MaxRecords: min(c.most-holds, max(w.Offered, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0], Done: a,
+			MaxRecords: min(c.most-holds, max(w.Offered, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0],
 			Relay: true, Prefetch: true, MustExist: true,
 		}
 		if !w.passed {
 			a.Offered = w.Offered
 		}
-		l.Send(w.shard.Owner(), a)
+		c.dispatcher().SubmitGroupDeferred(l, &a.GroupOperation, a)
 	}
 }
 
 // A groupClaim is records on their way from a shard to a consumer.
 type groupClaim struct {
-	shard.GroupRequest
+	service.GroupOperation
 	wait    *shardWait
 	busy    bool // it is on its way; the session's
-	done    bool // the shard has answered
 	records []shard.GroupRecord
 	timed   []byte // scratch
 	bytes   uint64 // of the records that append has encoded and arrived has not counted yet
 }
 
-// OnGroupResponse implements replicate.GroupCompleter.
-func (a *groupClaim) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
-	a.done = true
-	l.Send(a.wait.consumer.stream.conn.core, a)
-}
-
-// Run does with the claim what is next where it has arrived.
-func (a *groupClaim) Run(l *core.Loop) {
+// OnComplete implements service.Completer. It encodes the claimed records for the client.
+func (a *groupClaim) OnComplete(l *core.Loop) {
 	c := a.wait.consumer
 	out := &c.stream.answers
 	switch {
-	case !a.done:
-		a.wait.shard.SubmitGroup(l, &a.GroupRequest)
-		return
 	case a.Outcome != shard.Succeeded:
-		c.fail(groupRefusal(a.wait.shard, &a.GroupRequest))
+		c.fail(groupRefusal(a.Shard, &a.GroupRequest))
 	case len(a.Claims) == 0:
 	case c.over || out.over || out.broken:
 		a.Return(l)
@@ -321,7 +303,7 @@ func (a *groupClaim) append(dst []byte, records []shard.GroupRecord) []byte {
 			e.Flags |= wire.FlagEventAttributes
 		}
 		dst = wire.AppendHandOut(dst, wire.HandOut{
-			Delivery: a.Delivery, Shard: a.wait.shard.Index(), Attempts: first.Attempts,
+			Delivery: a.Delivery, Shard: a.Shard.Index(), Attempts: first.Attempts,
 			Redelivered: first.Offset < a.FirstNew, Sequence: a.Sequence,
 		})
 		a.bytes += uint64(len(a.timed))
@@ -394,33 +376,28 @@ func (c *consumer) leave(l *core.Loop) {
 	c.ended = false
 	if c.closing {
 		c.leaving = len(c.shards)
-		c.askShards(l, shard.GroupLeave, c.member, c)
+		c.askShards(l, shard.GroupLeave, c.member, service.CompleterFunc(c.onShardLeft))
 		return
 	}
-	c.askShards(l, shard.GroupDisconnect, c.member, ignoreResponse{})
+	c.askShards(l, shard.GroupDisconnect, c.member, nil)
 	c.left()
 }
 
-// askShards sends a request about a member to every shard.
-func (c *consumer) askShards(l *core.Loop, op shard.GroupOp, member uint32, done shard.GroupCompleter) {
+// askShards sends a request about a member to every shard. done is nil if a failure would only delay
+// a redelivery.
+func (c *consumer) askShards(l *core.Loop, op shard.GroupOp, member uint32, done service.Completer) {
 	for _, sh := range c.shards {
-		r := &shard.GroupRequest{Op: op, Group: c.group, Member: member, Done: done, Relay: true}
-		l.Send(sh.Owner(), core.Func(func(l *core.Loop) { sh.SubmitGroup(l, r) }))
+		request := shard.GroupRequest{Op: op, Group: c.group, Member: member, Relay: true}
+		c.dispatcher().SubmitGroupDeferred(l, &service.GroupOperation{GroupRequest: request, Shard: sh}, done)
 	}
 }
 
-// ignoreResponse completes a request whose failure only delays a redelivery.
-type ignoreResponse struct{}
-
-func (ignoreResponse) OnGroupResponse(*core.Loop, *shard.GroupRequest) {}
-
-// OnGroupResponse implements replicate.GroupCompleter for leave.
-func (c *consumer) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
-	l.Send(c.stream.conn.core, core.Func(func(*core.Loop) {
-		if c.leaving--; c.leaving == 0 {
-			c.left()
-		}
-	}))
+// onShardLeft is called when a shard has released the leases of the leaving consumer.
+func (c *consumer) onShardLeft(*core.Loop) {
+	c.leaving--
+	if c.leaving == 0 {
+		c.left()
+	}
 }
 
 // left lets the stream end.
@@ -446,11 +423,9 @@ type settleRun struct {
 
 // A settlePart is what goes to one shard: settles, or one dead letter.
 type settlePart struct {
-	shard.GroupRequest
+	service.GroupOperation
 	settling *settleRun
-	shard    *shard.Shard
 	frames   []int // of each settle
-	done     bool
 }
 
 var settleOps = [...]shard.GroupOp{
@@ -494,7 +469,7 @@ func (c *consumer) control(l *core.Loop, s *settleControls) {
 	}
 	if s.previous != 0 && !c.replaced {
 		c.replaced = true
-		c.askShards(l, shard.GroupReturnUnstarted, s.previous, ignoreResponse{})
+		c.askShards(l, shard.GroupReturnUnstarted, s.previous, nil)
 	}
 	c.closing = c.closing || s.closing
 }
@@ -573,8 +548,9 @@ func (c *consumer) check(settles []wire.Settle) *refusal {
 func (s *settleRun) add(m *wire.Settle, frame int) {
 	c, op, sh := s.consumer, settleOps[m.Op], s.consumer.shards[m.Shard]
 	part := func(o shard.GroupOp) *settlePart {
-		p := &settlePart{settling: s, shard: sh}
-		p.Op, p.Group, p.Member, p.Done, p.Relay = o, c.group, c.member, p, true
+		p := &settlePart{settling: s}
+		p.Shard = sh
+		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, Member: c.member, Relay: true}
 		s.parts = append(s.parts, p)
 		return p
 	}
@@ -587,7 +563,7 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 	}
 	var p *settlePart // the newest of the shard, so that its settles stay in order
 	for i := len(s.parts) - 1; i >= max(len(s.parts)-len(c.shards), 0) && p == nil; i-- {
-		if s.parts[i].shard == sh {
+		if s.parts[i].Shard == sh {
 			p = s.parts[i]
 		}
 	}
@@ -608,7 +584,7 @@ func (s *settleRun) Run(l *core.Loop) {
 	c.asked = append(c.asked, s)
 	s.left = len(s.parts)
 	for _, p := range s.parts {
-		l.Send(p.shard.Owner(), p)
+		c.dispatcher().SubmitGroupDeferred(l, &p.GroupOperation, p)
 	}
 	c.control(l, &s.controls)
 	if s.begins {
@@ -618,12 +594,8 @@ func (s *settleRun) Run(l *core.Loop) {
 	c.answer()
 }
 
-// Run does with the part what is next where it has arrived.
-func (p *settlePart) Run(l *core.Loop) {
-	if !p.done {
-		p.shard.SubmitGroup(l, &p.GroupRequest)
-		return
-	}
+// OnComplete implements service.Completer. It records the result of each settle under its frame.
+func (p *settlePart) OnComplete(l *core.Loop) {
 	s := p.settling
 	for i, frame := range p.frames {
 		r := &p.GroupRequest
@@ -635,22 +607,12 @@ func (p *settlePart) Run(l *core.Loop) {
 		}
 		// A stale claim means that the other records are settled, so any other failure replaces it.
 		if first := s.refused[frame]; first == nil || first.code == wire.CodeStaleClaim {
-			s.refused[frame] = groupRefusal(p.shard, r)
+			s.refused[frame] = groupRefusal(p.Shard, r)
 		}
 	}
 	s.left--
 	s.consumer.answer()
 	s.consumer.leave(l)
-}
-
-// OnGroupResponse implements replicate.GroupCompleter.
-func (p *settlePart) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
-	p.done = true
-	if session := p.settling.consumer.stream.conn.core; session != l.ID() {
-		l.Send(session, p)
-		return
-	}
-	p.Run(l)
 }
 
 // answer answers the settles that are carried out, in order.

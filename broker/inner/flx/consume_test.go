@@ -87,7 +87,7 @@ func TestConsumerIsRefused(t *testing.T) {
 		text   string
 	}{
 		{func(s *wire.Settle) { s.From = 1 << 50 }, wire.CodeInvalidRequest, "offset 1125899906842624 is outside of the log"},
-		{func(s *wire.Settle) { s.From = 3 }, wire.CodeStaleClaim, "offset 3 was not handed out; the group goes on at 2"},
+		{func(s *wire.Settle) { s.From = 3 }, wire.CodeStaleClaim, "offset 3 has not been delivered; the next delivery starts at 2"},
 		{func(s *wire.Settle) { s.Delivery++ }, wire.CodeStaleClaim, "of offset 0 is no longer current"},
 		{func(s *wire.Settle) { s.Delivery = 0 }, wire.CodeInvalidRequest, "without its delivery"},
 		{func(s *wire.Settle) { s.Shard = 1 }, wire.CodeInvalidRequest, "shard 1 is out of range"},

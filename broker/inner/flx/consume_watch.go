@@ -1,6 +1,7 @@
 package flx
 
 import (
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/netio/wire"
@@ -12,37 +13,30 @@ import (
 
 // A shardRequest is a request of a consumer whose response is handled on the session's loop.
 type shardRequest struct {
-	shard.GroupRequest
+	service.GroupOperation
 	consumer *consumer
-	shard    *shard.Shard
 	handle   func(*core.Loop) // runs after success, unless the consumer has ended
 }
 
 func (r *shardRequest) send(l *core.Loop) {
 	r.Group = r.consumer.group
 	r.Relay = true
-	r.Done = r
-	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, &r.GroupRequest) }))
+	r.consumer.dispatcher().SubmitGroupDeferred(l, &r.GroupOperation, r)
 }
 
-// OnGroupResponse implements replicate.GroupCompleter.
-func (r *shardRequest) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
-	c := r.consumer
-	l.Send(c.stream.conn.core, core.Func(func(l *core.Loop) {
-		switch {
-		case c.over:
-		case r.Outcome != shard.Succeeded:
-			c.fail(groupRefusal(r.shard, &r.GroupRequest))
-		default:
-			r.handle(l)
-		}
-	}))
+// OnComplete implements service.Completer.
+func (r *shardRequest) OnComplete(l *core.Loop) {
+	switch c := r.consumer; {
+	case c.over:
+	case r.Outcome != shard.Succeeded:
+		c.fail(groupRefusal(r.Shard, &r.GroupRequest))
+	default:
+		r.handle(l)
+	}
 }
 
 // end ends the request if it is waiting.
-func (r *shardRequest) end(l *core.Loop) {
-	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.CancelPoll(l, &r.GroupRequest) }))
-}
+func (r *shardRequest) end(l *core.Loop) { r.consumer.dispatcher().CancelPoll(l, &r.GroupOperation) }
 
 // createGroup creates the group in every shard that does not have it, and then attaches c.
 func (c *consumer) createGroup(l *core.Loop) {
@@ -55,7 +49,8 @@ func (c *consumer) createGroup(l *core.Loop) {
 		}
 	}
 	for _, sh := range c.shards {
-		r := &shardRequest{consumer: c, shard: sh, handle: created}
+		r := &shardRequest{consumer: c, handle: created}
+		r.Shard = sh
 		r.Op = shard.GroupSeek
 		r.IfNew = true
 		r.Start = record.Start{Kind: record.StartEarliest}
@@ -74,7 +69,8 @@ func (c *consumer) attach(l *core.Loop) {
 
 // watch waits until the group is deleted, or a seek revokes more deliveries than the client knows of.
 func (c *consumer) watch(l *core.Loop, sh *shard.Shard, known uint64) {
-	r := &shardRequest{consumer: c, shard: sh}
+	r := &shardRequest{consumer: c}
+	r.Shard = sh
 	r.GroupRequest = shard.GroupRequest{
 		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelow: known,
 	}

@@ -18,7 +18,7 @@ import (
 func TestDrainAnswersWhatItAccepted(t *testing.T) {
 	// The last answers have half a second to arrive, since the client reads them on a machine that is busy with
 	// sending.
-	f := start(t, fixtureOptions{cores: 2, change: func(c *Config) { c.DrainLinger = 500 * time.Millisecond }})
+	f := start(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.DrainLinger = 500 * time.Millisecond }})
 	f.createStream("updates", 8, fanout.DropNew)
 	p := f.connect()
 	k := p.authed()

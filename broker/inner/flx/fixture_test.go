@@ -20,7 +20,9 @@ import (
 	"github.com/quic-go/quic-go"
 	"go.uber.org/goleak"
 
+	"felix/broker/inner/auth"
 	"felix/broker/inner/catalog"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
@@ -42,12 +44,20 @@ type fixture struct {
 	shown   []tls.Certificate // by its clients
 	t       *testing.T
 	server  *Server
+	service *service.Service
 	catalog *catalog.Catalog
 	group   *core.Group
 	roots   *x509.CertPool
 	hosts   []*shard.Host
 	closed  bool
 	tcp     bool // peers connect over TCP: see TestOverTCP
+}
+
+// testConfig holds the settings of the server and of its service that tests change.
+type testConfig struct {
+	Config
+	Sessions *auth.Sessions
+	Quotas   service.QuotaConfig
 }
 
 type fixtureOptions struct {
@@ -59,7 +69,7 @@ type fixtureOptions struct {
 	ring   fanout.Limits                 // of memory; zero fields are defaults
 	now    func() time.Duration          // the clock of the loops; nil is the real one
 	groups shard.GroupLimits
-	change func(*Config)
+	change func(*testConfig)
 }
 
 func start(t *testing.T, o fixtureOptions) *fixture {
@@ -87,22 +97,32 @@ func start(t *testing.T, o fixtureOptions) *fixture {
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, AutoCreate: o.auto})
 	cert, roots := testCertificate(t)
 	f.roots = roots
-	config := Config{
-		Group: group, Catalog: f.catalog,
-		Listen:   netip.MustParseAddrPort("127.0.0.1:0"),
-		TLS:      &tls.Config{Certificates: []tls.Certificate{cert}},
-		Sessions: anybody(), Now: time.Now,
+	config := testConfig{Sessions: anybody()}
+	config.Config = Config{
+		Group:  group,
+		Listen: netip.MustParseAddrPort("127.0.0.1:0"),
+		TLS:    &tls.Config{Certificates: []tls.Certificate{cert}},
+		Now:    time.Now,
 	}
 	config.Limits.AckWait = patience // a busy disk is no fault
 	rand.Read(config.ResetSecret[:])
 	if o.change != nil {
 		o.change(&config)
 	}
-	f.server, err = Listen(config)
+	f.service, err = service.New(service.Config{
+		Group: group, Catalog: f.catalog, Sessions: config.Sessions, Now: config.Now,
+		Limits: ServiceLimits(config.Limits), Quotas: config.Quotas,
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	config.Service = f.service
+	f.server, err = Listen(config.Config)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for i, l := range group.Loops() {
+		l.AddPoller(f.service.Dispatcher(l.ID()))
 		l.AddPoller(f.server.Agent(l.ID()))
 		l.AddPoller(hosts[i])
 	}

@@ -188,7 +188,7 @@ func TestFloods(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			f := start(t, fixtureOptions{change: func(c *Config) { c.Limits = tt.limits }})
+			f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits = tt.limits }})
 			f.createStream("updates", 1, fanout.Block)
 			k := f.connect().authed()
 			waitFor(t, "the client's connection to be the only one", func() bool { s := f.server.Stats(); return s.Connections == 1 && s.Unauthenticated == 0 })

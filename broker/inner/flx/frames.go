@@ -42,7 +42,7 @@ func (st *stream) readFrames() error {
 		}
 		if c == nil {
 			// At a frame boundary, or within the carried start of a frame: whoever waits here holds no chunk.
-			st.throttle()
+			st.session.Throttle(st.stop)
 			err := st.awaitPlace()
 			if err == nil {
 				err = st.peek()
@@ -78,7 +78,7 @@ func (st *stream) readFrames() error {
 			return st.ended(readErr, len(rest))
 		}
 		size = nextSize(size, have, need)
-		throttled := st.throttled() || st.crowded()
+		throttled := st.session.NeedsThrottle() || st.crowded()
 		fits := len(rest) > 0 && need <= len(c.Buf) && c.Alone()
 		switch {
 		case len(rest) <= carriedBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):

@@ -1,14 +1,13 @@
 package flx
 
 import (
-	"cmp"
 	"encoding/base64"
-	"fmt"
 	"math"
 	"slices"
 	"time"
 
 	"felix/broker/inner/catalog"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -38,19 +37,15 @@ const smallLetterList, listedLetterBytes = 256, len("18446744073709551615,")
 
 // A groupAsk is a request about a group on its way. Whoever runs it owns it.
 type groupAsk struct {
-	shard.GroupRequest
+	service.GroupOperation
 	stream  *stream
-	shard   *shard.Shard
 	id      uint64
 	wait    time.Duration // of a poll
 	judged  uint64        // epoch of its session for which it was allowed
 	timer   core.Timer    // its end
 	refused *refusal
-	begun   bool // the session's loop has seen it
-	done    bool // the shard has answered, or will not be asked
-	late    bool // answered while the shard still has it; owned by the session's loop, as is overdue
+
 	counted bool // it holds one of the connection's shard waits
-	overdue waitLink[overdueAsk]
 
 	incarnation record.Incarnation // of the stream when the request was routed
 	mustExist   bool               // a discard fails if there is no such dead letter
@@ -71,7 +66,6 @@ var groupOps = map[string]shard.GroupOp{
 // askGroup takes a request about a group.
 func (st *stream) askGroup(m wire.Message) {
 	a := &groupAsk{stream: st, id: st.requestID}
-	a.Done = a
 	var g *wire.GroupScope
 	switch m := m.(type) {
 	case *wire.GroupPoll:
@@ -80,7 +74,7 @@ func (st *stream) askGroup(m wire.Message) {
 		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
 			a.refused = invalid("consumer has %d bytes; give a name of 1 to %d, or leave it out", n, wire.MaxNameBytes)
 		} else if m.HasConsumer {
-			a.Member, a.Reclaim = shard.GroupMember(st.principal, m.Consumer), m.Reclaim
+			a.Member, a.Reclaim = shard.GroupMember(st.session.Principal, m.Consumer), m.Reclaim
 			a.Connection = st.conn.identity()
 		}
 	case *wire.GroupSettle:
@@ -102,12 +96,11 @@ func (st *stream) askGroup(m wire.Message) {
 		a.refused = a.route(g)
 	}
 	if a.refused == nil && st.need.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
-		st.audit(catalog.Event{
-			Tenant: st.tenant, Action: "ask_" + m.MessageType(), Object: objectOf(a.shard.Stream(), a.Group).String(),
+		st.session.Audit(catalog.Event{
+			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.ObjectOf(a.Shard.Stream(), a.Group).String(),
 			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
 		})
 	}
-	a.done = a.refused != nil
 	st.owe()
 	st.postTask(a)
 }
@@ -121,7 +114,7 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 	if err := record.CheckName("group", g.Group); err != nil {
 		return invalid("%v", err)
 	}
-	sh, refused := st.route(&st.need, groupOf(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))
+	sh, refused := st.route(&st.need, service.GroupSubresource(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))
 	if refused == nil && !sh.Stream().Config.Durable {
 		refused = inMemory(g.Stream)
 	}
@@ -136,8 +129,8 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 		a.counted = refused == nil
 	}
 	if refused == nil {
-		a.shard, a.wait = sh, min(a.wait, sh.GroupLimits().MaxWait)
-		a.Wait, a.judged = a.wait > 0, st.scope.epoch
+		a.Shard, a.wait = sh, min(a.wait, sh.GroupLimits().MaxWait)
+		a.Wait, a.judged = a.wait > 0, st.session.ResolvedEpoch()
 		a.incarnation = sh.Stream().Incarnation()
 	}
 	return refused
@@ -161,38 +154,28 @@ func (c *conn) identity() uint64 {
 	return c.number
 }
 
-// Run does with the request what is next where it has arrived.
+// Run implements core.Task. It submits the request, on the connection's loop.
 func (a *groupAsk) Run(l *core.Loop) {
 	st := a.stream
-	if !a.begun {
-		a.begun = true
-		if in := st.conn.ingress; a.Op != shard.GroupPoll {
-			in.asks.push(l, &a.overdue, a)
-			in.asks.arm(l, in.server.limits.Load().AckWait)
-		}
-		if a.Wait && !a.done {
-			if st.polls == nil {
-				st.polls = make(map[*groupAsk]struct{})
-			}
-			st.polls[a] = struct{}{}
-			l.Arm(&a.timer, a.wait, a.end)
-			// endPolls may have run before, and so may stream.judge.
-			a.Wait = !st.drained.Load() && a.judged == st.session.Load().Epoch()
-		}
+	if a.refused != nil {
+		a.OnComplete(l)
+		return
 	}
-	switch {
-	case a.done:
-		a.deliver(l)
-	case a.shard.Owner() != l.ID():
-		l.Send(a.shard.Owner(), a)
-	default:
-		a.shard.SubmitGroup(l, &a.GroupRequest)
+	if a.Wait {
+		if st.polls == nil {
+			st.polls = make(map[*groupAsk]struct{})
+		}
+		st.polls[a] = struct{}{}
+		l.Arm(&a.timer, a.wait, a.end)
+		// The stream may have drained or lost the permission before the poll was registered.
+		a.Wait = !st.drained.Load() && a.judged == st.session.Epoch()
 	}
+	st.conn.ingress.dispatcher.SubmitGroup(l, &a.GroupOperation, a)
 }
 
-// end has a poll answered that waits.
+// end makes a waiting poll complete.
 func (a *groupAsk) end(l *core.Loop) {
-	l.Send(a.shard.Owner(), core.Func(func(l *core.Loop) { a.shard.CancelPoll(l, &a.GroupRequest) }))
+	a.stream.conn.ingress.dispatcher.CancelPoll(l, &a.GroupOperation)
 }
 
 // endPolls ends the polls of the stream that wait.
@@ -202,33 +185,20 @@ func (st *stream) endPolls(l *core.Loop) {
 	}
 }
 
-// OnGroupResponse implements replicate.GroupCompleter.
-func (a *groupAsk) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
-	a.done = true
-	if session := a.stream.conn.core; session != l.ID() {
-		l.Send(session, a)
-		return
-	}
-	a.deliver(l)
+// OnTimeout implements service.Handler.
+func (a *groupAsk) OnTimeout(_ *core.Loop, err error) {
+	a.stream.respondTimeout(a.id, true, false, err)
 }
 
-// giveUp implements overdueAsk.
-func (a *groupAsk) giveUp(_ *core.Loop, waited time.Duration) {
-	a.late = true
-	a.stream.conn.ingress.asks.remove(&a.overdue)
-	a.stream.giveUpAsk(a.id, true, a.shard, false, waited)
-}
-
-// deliver answers the request on the session's loop.
-func (a *groupAsk) deliver(l *core.Loop) {
+// OnComplete implements service.Handler. It queues the response for the next write.
+func (a *groupAsk) OnComplete(l *core.Loop) {
 	st := a.stream
 	l.Disarm(&a.timer)
 	delete(st.polls, a)
 	if a.counted {
 		st.conn.releaseShardWaits(1)
 	}
-	st.conn.ingress.asks.remove(&a.overdue)
-	if a.late {
+	if a.TimedOut() {
 		return
 	}
 	out := &st.answers
@@ -264,7 +234,7 @@ func (a *groupAsk) answer() wire.Message {
 	}
 	moved := a.Op == shard.GroupPoll && a.Outcome == shard.NotLeader // while it waited: the next one is redirected
 	if a.refused == nil && a.Outcome != shard.Succeeded && !moved {
-		a.refused = groupRefusal(a.shard, &a.GroupRequest)
+		a.refused = groupRefusal(a.Shard, &a.GroupRequest)
 	}
 	if a.refused != nil {
 		return a.stream.refusalMessage(a.refused, a.id)
@@ -416,56 +386,4 @@ func (st *stream) letAnswersGo(err error) {
 		st.pay(callDebt{answers: 1})
 		st.conn.ingress.settle(st)
 	}))
-}
-
-// GroupRefusal is groupRefusal for the admin listener.
-func GroupRefusal(shard *shard.Shard, r *shard.GroupRequest) (wire.Code, string) {
-	refused := groupRefusal(shard, r)
-	return refused.code, refused.message
-}
-
-// groupRefusal says why a group has not done what r asked for.
-func groupRefusal(sh *shard.Shard, r *shard.GroupRequest) *refusal {
-	refuse := func(code wire.Code, retry wire.Retry, format string, args ...any) *refusal {
-		name := sh.Stream().ShardName(sh.Index())
-		return &refusal{code: code, retry: retry,
-			message: fmt.Sprintf("group %s, %s: ", r.Group, name) + fmt.Sprintf(format, args...)}
-	}
-	switch r.Outcome {
-	case shard.OffsetOutOfRange:
-		offset := r.Offset
-		if r.Op == shard.GroupSeek {
-			offset = r.Start.Offset
-		}
-		return refuse(wire.CodeInvalidRequest, 0, "offset %d is outside of the log, which has offsets from %d to below %d",
-			offset, r.Oldest, r.Tail)
-	case shard.NotDelivered:
-		return refuse(wire.CodeStaleClaim, 0, "offset %d was not handed out; the group goes on at %d: poll it first",
-			r.Offset, r.Position)
-	case shard.StaleClaim:
-		return refuse(wire.CodeStaleClaim, wire.RetryFatal,
-			"delivery %d of offset %d is no longer current: the record was finished, returned or redelivered",
-			cmp.Or(r.Delivery, uint64(r.Attempts)), r.Offset)
-	case shard.GroupNotFound:
-		refused := refuse(wire.CodeNotFound, wire.RetryFatal,
-			"the group was deleted; create it again, or start a new consumer to read from the oldest record")
-		refused.reason = wire.ReasonGroupDeleted
-		return refused
-	case shard.DeadLetterNotFound:
-		return refuse(wire.CodeInvalidRequest, 0, "offset %d is no dead letter; list them first", r.Offset)
-	case shard.TooManyGroups:
-		if r.CoreLimit > 0 {
-			return refuse(wire.CodeLimitExceeded, 0,
-				"the shards on this shard's core have reached their limit of %d groups in total; "+
-					"delete unused groups of any stream, or raise group_max_per_core", r.CoreLimit)
-		}
-		return refuse(wire.CodeLimitExceeded, 0, "the shard has %d groups, as many as it may; delete some",
-			sh.GroupLimits().MaxPerShard)
-	case shard.DeadLettersFull:
-		return refuse(wire.CodeLimitExceeded, 0, "its dead letters have %d bytes, as many as they may; discard or redrive some",
-			sh.GroupLimits().DeadLetterBytes)
-	case shard.Overloaded:
-		return refuse(wire.CodeOverloaded, 0, "the log of the shard is busy; nothing was changed, try again")
-	}
-	return logRefusal(r.Outcome, sh)
 }

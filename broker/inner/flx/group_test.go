@@ -179,16 +179,16 @@ func TestGroupBadInput(t *testing.T) {
 	}{
 		{settling(wire.TypeGroupAck, 2), invalid, wire.RetryFatal, "offset 2 is outside"},
 		{settling(wire.TypeGroupAck, 1<<63), invalid, wire.RetryFatal, "offset 9223372036854775808"},
-		{settling(wire.TypeGroupAck, 1), stale, wire.RetryRetry, "was not handed out"},
-		{settling(wire.TypeGroupNack, 1), stale, wire.RetryRetry, "was not handed out"},
-		{settling(wire.TypeGroupDeadLetter, 1), stale, wire.RetryRetry, "was not handed out"},
+		{settling(wire.TypeGroupAck, 1), stale, wire.RetryRetry, "has not been delivered"},
+		{settling(wire.TypeGroupNack, 1), stale, wire.RetryRetry, "has not been delivered"},
+		{settling(wire.TypeGroupDeadLetter, 1), stale, wire.RetryRetry, "has not been delivered"},
 		{&wire.GroupExtend{GroupScope: groupScope(), Attempts: 2, ExtendMillis: 1}, stale, wire.RetryFatal, "delivery 2 of offset 0"},
 		{&wire.GroupExtend{GroupScope: groupScope(), ExtendMillis: 1}, stale, wire.RetryFatal, "delivery 0"},
 		{&wire.GroupExtend{GroupScope: groupScope(), Attempts: 1}, invalid, wire.RetryFatal, "extend_ms is 0"},
 		{&wire.GroupPoll{GroupScope: groupScope(), VisibilityMillis: 1 << 40}, invalid, wire.RetryFatal, "for up to 12h"},
 		{&wire.GroupSettle{Type: wire.TypeGroupAck, GroupScope: scope(func(g *wire.GroupScope) { g.Group = "unknown" })},
 			stale, wire.RetryRetry, "unknown"},
-		{settling(wire.TypeGroupRedrive, 0), invalid, wire.RetryFatal, "no dead letter"},
+		{settling(wire.TypeGroupRedrive, 0), invalid, wire.RetryFatal, "not a dead letter"},
 		{&wire.GroupPoll{GroupScope: groupScope(), HasConsumer: true}, invalid, wire.RetryFatal, "consumer has 0 bytes"},
 		{&wire.GroupPoll{GroupScope: groupScope(), HasConsumer: true, Consumer: strings.Repeat("x", 129)}, invalid, wire.RetryFatal, "129 bytes"},
 		{&wire.GroupSeek{GroupScope: groupScope(), Start: record.Start{Kind: record.StartOffset, Offset: 3}}, invalid, wire.RetryFatal, "offset 3 is outside"},
@@ -333,7 +333,7 @@ func TestTrimmedClaims(t *testing.T) {
 // can have.
 func TestGroupAnswers(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRecords: 1},
-		change: func(c *Config) {
+		change: func(c *testConfig) {
 			c.Limits.FrameBytes = 1 << 20
 			c.Sessions = known("me")
 		}})

@@ -1,16 +1,15 @@
 package flx
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -53,48 +52,9 @@ func (r *subscribers) list(chosen func(*subscription) bool) []*subscription {
 	return list
 }
 
-// SubscriptionQuery chooses subscriptions. Its filters are those of the protocol.
-type SubscriptionQuery struct {
-	wire.SubscriptionFilter
-	After    wire.SubscriptionCursor // the page begins behind it
-	HasAfter bool
-	Limit    int // 1 to wire.MaxSubscriptionsPage; 0 means wire.DefaultSubscriptionsPage
-}
-
-// SubscriptionInfo is one subscription.
-type SubscriptionInfo struct {
-	wire.SubscriptionCursor // scope, shard and the server's number for it
-
-	SubscriptionID uint64 // on its connection
-	Connection     uint64 // the server's number for the connection
-	Name           string // of the client
-	Peer           string // address of the client
-	Principal      string // of its token; empty when that names nobody
-	Policy         fanout.Policy
-	// State is joining, live, catching_up, blocked (holds publishes back), blocked_by_peer (the client does not read)
-	// or ended.
-	State      string
-	Depth      int    // frames queued
-	Capacity   int    // frames
-	Dropped    uint64 // records
-	Position   record.Offset
-	Tail       record.Offset
-	LagRecords uint64 // from Position to Tail
-	LagBytes   uint64 // the same, by estimate as far as they are not queued
-	Age        time.Duration
-	Taken      uint64        // records
-	Micros     int64         // as replicate.SubscriptionView has it
-	Behind     time.Duration // age of the record at Position; set by Subscriptions
-}
-
-// Compare orders subscriptions as their lists do.
-func (i SubscriptionInfo) Compare(other SubscriptionInfo) int {
-	return compareCursors(i.SubscriptionCursor, other.SubscriptionCursor)
-}
-
 // Subscriptions returns a page of the subscriptions that the query chooses, in order of scope, shard and number; more
 // says that others follow. It asks the loops of their shards, a few at a time, and waits for them until ctx ends.
-func (s *Server) Subscriptions(ctx context.Context, q SubscriptionQuery) (page []SubscriptionInfo, more bool, err error) {
+func (s *Server) Subscriptions(ctx context.Context, q service.SubscriptionQuery) (page []service.SubscriptionInfo, more bool, err error) {
 	limit := q.Limit
 	if limit <= 0 {
 		limit = wire.DefaultSubscriptionsPage
@@ -107,9 +67,9 @@ func (s *Server) Subscriptions(ctx context.Context, q SubscriptionQuery) (page [
 	case <-ctx.Done():
 		return nil, false, context.Cause(ctx)
 	}
-	subs := s.subscribers.list(q.chooses)
+	subs := s.subscribers.list(func(sub *subscription) bool { return sub.matches(&q) })
 	subs, more = firstSubscriptions(subs, limit)
-	page = make([]SubscriptionInfo, len(subs))
+	page = make([]service.SubscriptionInfo, len(subs))
 	err = s.inspect(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
 		page[i] = subs[i].info(now, v)
 	})
@@ -130,9 +90,9 @@ func (s *Server) Subscriptions(ctx context.Context, q SubscriptionQuery) (page [
 
 // EachSubscription calls see for every subscription, in no order, on the caller's goroutine. It waits for the loops,
 // for a few tasks at a time, until ctx ends.
-func (s *Server) EachSubscription(ctx context.Context, see func(*shard.Shard, SubscriptionInfo)) error {
+func (s *Server) EachSubscription(ctx context.Context, see func(*shard.Shard, service.SubscriptionInfo)) error {
 	all := s.subscribers.list(func(*subscription) bool { return true })
-	infos := make([]SubscriptionInfo, min(len(all), 8*inspectTask))
+	infos := make([]service.SubscriptionInfo, min(len(all), 8*inspectTask))
 	for subs := range slices.Chunk(all, 8*inspectTask) {
 		if err := s.inspect(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
 			infos[i] = subs[i].info(now, v)
@@ -146,22 +106,22 @@ func (s *Server) EachSubscription(ctx context.Context, see func(*shard.Shard, Su
 	return nil
 }
 
-// chooses is the filter of a query.
-func (q *SubscriptionQuery) chooses(sub *subscription) bool {
+// matches reports whether the query selects the subscription.
+func (sub *subscription) matches(q *service.SubscriptionQuery) bool {
 	c := &sub.shard.Stream().Config
 	switch {
 	case q.TenantID != "" && q.TenantID != c.Tenant, q.Namespace != "" && q.Namespace != c.Namespace,
 		q.Stream != "" && q.Stream != c.Name,
 		q.HasShard && q.Shard != sub.shard.Index(), q.Dropping && sub.Stats().Dropped == 0,
-		q.Principal != "" && q.Principal != sub.client.principal:
+		q.Principal != "" && q.Principal != sub.client.session.Principal:
 		return false
 	}
-	return !q.HasAfter || compareCursors(sub.cursor(), q.After) > 0
+	return !q.HasAfter || sub.cursor().Compare(q.After) > 0
 }
 
 // firstSubscriptions returns the first limit of subs in order; more says that there were others. It changes subs.
 func firstSubscriptions(subs []*subscription, limit int) (first []*subscription, more bool) {
-	order := func(a, b *subscription) int { return compareCursors(a.cursor(), b.cursor()) }
+	order := func(a, b *subscription) int { return a.cursor().Compare(b.cursor()) }
 	kept := subs[:0]
 	for _, sub := range subs {
 		if len(kept) >= limit && more && order(sub, kept[limit-1]) > 0 {
@@ -180,25 +140,20 @@ func firstSubscriptions(subs []*subscription, limit int) (first []*subscription,
 	return kept, more
 }
 
-func compareCursors(a, b wire.SubscriptionCursor) int {
-	return cmp.Or(strings.Compare(a.TenantID, b.TenantID), strings.Compare(a.Namespace, b.Namespace),
-		strings.Compare(a.Stream, b.Stream), cmp.Compare(a.Shard, b.Shard), cmp.Compare(a.SubscriberID, b.SubscriberID))
-}
-
-func (sub *subscription) cursor() wire.SubscriptionCursor {
+func (sub *subscription) cursor() service.SubscriptionCursor {
 	c := &sub.shard.Stream().Config
-	return wire.SubscriptionCursor{
-		Scope: wire.Scope{TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name},
+	return service.SubscriptionCursor{
+		TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name,
 		Shard: sub.shard.Index(), SubscriberID: sub.number,
 	}
 }
 
 // info is for use on the loop of the shard.
-func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) SubscriptionInfo {
-	return SubscriptionInfo{
+func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) service.SubscriptionInfo {
+	return service.SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
 		SubscriptionID:     sub.ID, Connection: sub.conn.number, Peer: sub.conn.transport.RemoteAddr().String(),
-		Principal: sub.client.principal, Name: sub.client.name, Taken: v.Taken, Micros: v.OldestLagMicros,
+		Principal: sub.client.session.Principal, Name: sub.client.session.ClientName, Taken: v.Taken, Micros: v.OldestLagMicros,
 		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
 		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.since,
 	}
@@ -289,8 +244,8 @@ func (s *Server) SubscriptionStates() map[string]int64 {
 
 // subscriptionsList answers with a page of the subscriptions of this broker, of every tenant.
 func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
-	if refused := st.may(&st.need, rbac.Cluster); refused != nil {
-		return st.refuseFor(refused)
+	if err := st.session.Authorize(&st.need, rbac.Cluster); err != nil {
+		return st.refuseFor(refusalFor(err))
 	}
 	if refused := st.ownStream(m.MessageType()); refused != nil {
 		return st.refuseFor(refused)
@@ -300,8 +255,15 @@ func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
 			fmt.Sprintf("limit is %d; give a number from 1 to %d", m.Limit, wire.MaxSubscriptionsPage))
 	}
 	server := st.conn.server
-	q := SubscriptionQuery{SubscriptionFilter: m.Filter, After: m.Cursor, HasAfter: m.HasCursor,
-		Limit: wire.DefaultSubscriptionsPage}
+	q := service.SubscriptionQuery{
+		SubscriptionFilter: service.SubscriptionFilter(m.Filter),
+		After: service.SubscriptionCursor{
+			TenantID: m.Cursor.TenantID, Namespace: m.Cursor.Namespace, Stream: m.Cursor.Stream,
+			Shard: m.Cursor.Shard, SubscriberID: m.Cursor.SubscriberID,
+		},
+		HasAfter: m.HasCursor,
+		Limit:    wire.DefaultSubscriptionsPage,
+	}
 	if m.HasLimit {
 		q.Limit = int(m.Limit)
 	}
@@ -322,22 +284,25 @@ func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
 	answer := &wire.SubscriptionsListInfo{RequestID: m.RequestID,
 		Subscriptions: make([]wire.SubscriptionEntry, len(page))}
 	for i := range page {
-		answer.Subscriptions[i] = page[i].entry()
+		answer.Subscriptions[i] = subscriptionEntry(&page[i])
 	}
 	if more {
-		answer.NextCursor, answer.HasNextCursor = page[len(page)-1].SubscriptionCursor, true
+		last := &answer.Subscriptions[len(page)-1]
+		answer.NextCursor = wire.SubscriptionCursor{Scope: last.Scope, Shard: last.Shard, SubscriberID: last.SubscriberID}
+		answer.HasNextCursor = true
 	}
 	return st.replyPage(wire.AppendMessage(nil, answer))
 }
 
-// entry is the subscription as the protocol has it, which knows no catch_up.
-func (i *SubscriptionInfo) entry() wire.SubscriptionEntry {
+// subscriptionEntry converts i to FLX1, which has no catch_up policy.
+func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 	policy := i.Policy
 	if policy == fanout.CatchUp {
 		policy = fanout.Block
 	}
 	return wire.SubscriptionEntry{
-		Scope: i.Scope, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
+		Scope: wire.Scope{TenantID: i.TenantID, Namespace: i.Namespace, Stream: i.Stream},
+		Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
 		HasSubscriptionID: true, Connection: i.Connection, Peer: i.Peer, Principal: i.Principal,
 		Policy: policy.String(), Depth: uint64(i.Depth), Capacity: uint64(i.Capacity),
 		Dropped: i.Dropped, Position: i.Position, HasPosition: true, Tail: i.Tail,
@@ -357,9 +322,9 @@ func (st *stream) ownStream(request string) *refusal {
 
 // shardInspect answers where a shard of this broker, which is alone, stands. It creates nothing.
 func (st *stream) shardInspect(m *wire.ShardInspect) error {
-	found, refused := st.inspected(m)
-	if refused != nil {
-		return st.refuseFor(refused)
+	found, err := st.session.Inspect(&st.need, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
+	if err != nil {
+		return st.refuseFor(refusalFor(err))
 	}
 	if found == nil {
 		gone := notFound(m.Kind.String(), m.TenantID, m.Namespace, m.Name)

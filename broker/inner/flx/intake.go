@@ -1,9 +1,7 @@
 package flx
 
 import (
-	"errors"
-
-	"felix/broker/inner/catalog"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/netio/flow"
@@ -23,7 +21,7 @@ func (st *stream) publishFrame(c *flow.Chunk, flags wire.Flags, body []byte) err
 	if st.send == nil && f.Acked() {
 		return errEndStream // there is nowhere to answer
 	}
-	if !f.Acked() && st.chargeUnacked(len(body), f.Count) {
+	if !f.Acked() && !st.session.ChargeUnacked(len(body), f.Count) {
 		st.countShed(f.Tenant, f.Namespace, f.Stream, f.Count)
 		return nil
 	}
@@ -42,27 +40,19 @@ func (st *stream) publishFrame(c *flow.Chunk, flags wire.Flags, body []byte) err
 	return nil
 }
 
-// address gives p its key and its shard, and takes an acked one of so many bytes out of the tenant's quota.
+// address routes p to its shard and admits it. bytes is the size that counts towards the quota.
 func (st *stream) address(p *publish, need *rbac.Requirement, to target, bytes int) {
 	p.Key = to.key
 	p.Shard, p.failed = st.route(need, nil, to)
-	// Records that came as JSON can be a third larger than their frame, and no subscriber would
-	// accept their event frame.
-	if most := st.conn.server.limits.Load().FrameBytes; p.failed == nil && len(p.Records) > most {
-		p.failed = invalid("the batch has %d bytes, with %d for the length of each record, and "+
-			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, most)
+	if p.failed == nil {
+		p.failed = refusalFor(st.session.AdmitPublish(&p.Publish, bytes))
 	}
-	if p.failed == nil && st.account.full.Load() {
-		p.failed = st.account.noRoom(p.Shard.Stream())
-	}
-	growth := p.KeyCopyBytes()
-	if p.failed == nil && growth > shard.MaxKeyCopyBytes {
-		p.failed = invalid("a key of %d bytes for each of %d records exceeds %d bytes; "+
-			"publish smaller batches", len(p.Key), p.Count, shard.MaxKeyCopyBytes)
-	}
-	if p.acked && p.failed == nil {
-		p.failed = st.account.overQuota(bytes+int(growth), p.Count)
-	}
+}
+
+// countShed counts an unacknowledged publish that was dropped because of the tenant's quota.
+func (st *stream) countShed(tenant, namespace, name []byte, records uint32) {
+	target, _ := st.resolve(&publishing, nil, tenant, namespace, name)
+	st.session.CountShedForQuota(target, records)
 }
 
 // entry returns the next place in the run, once the window has room.
@@ -81,8 +71,7 @@ func (st *stream) entry(c *flow.Chunk, acked bool) (*publish, error) {
 	}
 	w.Take()
 	p := r.add()
-	p.acked, p.tenantID = acked, st.tenantID
-	p.Publisher, p.Caller = st.principal, st.caller
+	p.Acked = acked
 	return p, nil
 }
 
@@ -110,7 +99,7 @@ func (st *stream) refusePublish(requestID uint64, asJSON bool, why *refusal) err
 	}
 	st.acked.Take()
 	p := st.openRun().add()
-	p.acked, p.requestID, p.json, p.failed = true, requestID, asJSON, why
+	p.Acked, p.requestID, p.json, p.failed = true, requestID, asJSON, why
 	return nil
 }
 
@@ -143,7 +132,7 @@ func checkIncarnation(s *shard.Stream, expected record.Incarnation) *refusal {
 }
 
 // route picks the shard. An explicit shard beats the key; no key is shard 0.
-func (st *stream) route(need *rbac.Requirement, of part, to target) (*shard.Shard, *refusal) {
+func (st *stream) route(need *rbac.Requirement, of service.Subresource, to target) (*shard.Shard, *refusal) {
 	s, refused := st.resolve(need, of, to.tenant, to.namespace, to.stream)
 	if refused == nil {
 		refused = checkIncarnation(s, to.incarnation)
@@ -152,7 +141,13 @@ func (st *stream) route(need *rbac.Requirement, of part, to target) (*shard.Shar
 		return nil, refused
 	}
 	shards := uint32(len(s.Shards))
-	w := st.scope.width
+	if s != st.widthStream {
+		st.widthStream, st.width = s, width{}
+		if len(st.widths) > 0 {
+			st.width = st.widths[scopeKey(to.tenant, to.namespace, to.stream)]
+		}
+	}
+	w := st.width
 	if to.hasShard {
 		w = to.width
 	}
@@ -182,14 +177,14 @@ func noShard(s *shard.Stream, shard uint32) *refusal {
 
 // setWidth remembers the width that the client routes the keyed batches of this stream by. It is not answered.
 func (st *stream) setWidth(m *wire.PublishWidth) {
-	if m.TenantID != st.tenant || len(m.Namespace) > wire.MaxNameBytes || len(m.Stream) > wire.MaxNameBytes {
+	if m.TenantID != st.session.Tenant || len(m.Namespace) > wire.MaxNameBytes || len(m.Stream) > wire.MaxNameBytes {
 		return // no batch of this stream reaches such a name
 	}
 	if st.widths == nil || len(st.widths) >= maxWidths {
 		st.widths = make(map[string]width)
 	}
 	st.widths[scopeKey(m.TenantID, m.Namespace, m.Stream)] = width{m.Shards, m.Routing}
-	st.scope.stream = nil // resolve again, with the width
+	st.widthStream = nil // the next request looks its width up again
 }
 
 // publishMessage takes a publish in JSON. Its records were made from the message and lie in memory of their own.
@@ -198,7 +193,7 @@ func (st *stream) publishMessage(c *flow.Chunk, m *wire.PublishBatch) error {
 	if acked && !m.HasRequestID {
 		return st.refuse(wire.CodeInvalidRequest, "an acked publish needs a request_id")
 	}
-	if !acked && st.chargeUnacked(len(m.Records), m.Count) {
+	if !acked && !st.session.ChargeUnacked(len(m.Records), m.Count) {
 		st.countShed([]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream), m.Count)
 		return nil
 	}
@@ -222,23 +217,4 @@ func (st *stream) publishIdempotent(c *flow.Chunk, m *wire.PublishIdempotent) er
 	p.Idempotent, p.ProducerID, p.Sequence = true, m.ProducerID, m.Sequence
 	st.address(p, &st.need, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
-}
-
-// refusalFor turns a catalog error into the refusal for the client.
-func refusalFor(err error) *refusal {
-	var limit *catalog.LimitError
-	switch {
-	case errors.As(err, &limit):
-		return &refusal{code: wire.CodeLimitExceeded, message: err.Error()}
-	case errors.Is(err, catalog.ErrNotFound):
-		return &refusal{code: wire.CodeNotFound, message: err.Error()}
-	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)):
-		return &refusal{code: wire.CodeInvalidRequest, message: err.Error()}
-	case errors.Is(err, catalog.ErrNoMajority):
-		return &refusal{code: wire.CodeShardUnavailable, reason: wire.ReasonNotAssigned, message: err.Error()}
-	case errors.Is(err, catalog.ErrJournal):
-		// The stream may be there after a restart; the request that would have made it has done nothing.
-		return &refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()}
-	}
-	return &refusal{code: wire.CodeInternal, retry: wire.RetryRetry, message: err.Error()}
 }

@@ -309,7 +309,7 @@ func TestUnidirectionalStream(t *testing.T) {
 
 func TestALPN(t *testing.T) {
 	f := start(t, fixtureOptions{})
-	strict := start(t, fixtureOptions{change: func(c *Config) { c.RequireALPN = true }})
+	strict := start(t, fixtureOptions{change: func(c *testConfig) { c.RequireALPN = true }})
 	for _, tt := range []struct {
 		f      *fixture
 		protos []string
@@ -385,7 +385,7 @@ func TestOwnPortsReachTheOwner(t *testing.T) {
 }
 
 func TestCapsRefuseInTheHandshake(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) {
+	f := start(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2
 	}})
 	d := f.dialer()
@@ -406,7 +406,7 @@ func TestCapsRefuseInTheHandshake(t *testing.T) {
 }
 
 func TestAuthTimeout(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.AuthTimeout = 50 * time.Millisecond }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AuthTimeout = 50 * time.Millisecond }})
 	conn, err := f.dialer().dial("felix/1")
 	if err == nil { // the time may be over while the client is still dialling
 		<-conn.Context().Done()
@@ -423,7 +423,7 @@ func TestAuthTimeout(t *testing.T) {
 }
 
 func TestUnansweredPublishesStopTheReader(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.PublishWindow = 4 }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PublishWindow = 4 }})
 	f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().authed()
 	// The peer reads no answer until all are sent: the broker stops at its window and goes on as answers leave.
@@ -479,7 +479,7 @@ func TestLargeFrames(t *testing.T) {
 
 // A frame that has begun holds memory that others wait for: its stream ends when the rest does not come.
 func TestFrameThatDoesNotGoOn(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.FrameTimeout = 50 * time.Millisecond }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameTimeout = 50 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
 	k := p.authed()

@@ -10,7 +10,7 @@ import (
 // TestForgedAddressesDoNotFillTheLimiter connects beyond half the slots for unauthenticated connections, where peers
 // must show by a Retry that they are where they say.
 func TestForgedAddressesDoNotFillTheLimiter(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.Unauthenticated = 4 }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Unauthenticated = 4 }})
 	d := f.dialer()
 	for i := range 4 {
 		retries := f.server.Stats().RetriesAsked
@@ -41,7 +41,7 @@ func TestHandshakeRateAsksForARetry(t *testing.T) {
 		{rate: 1000, dials: 20, retries: func(n uint64) bool { return n == 0 }},
 		{rate: -1, dials: 20, retries: func(n uint64) bool { return n == 0 }},
 	} {
-		f := start(t, fixtureOptions{cores: 1, change: func(c *Config) { c.Limits.HandshakesPerSecond = tt.rate }})
+		f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.HandshakesPerSecond = tt.rate }})
 		d := f.dialer()
 		for range tt.dials {
 			conn, err := d.dial()

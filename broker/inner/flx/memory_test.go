@@ -18,7 +18,7 @@ import (
 
 // tight starts a broker with a budget of 16 MiB: 8 for frames, 4 for publishes, 2 for windows.
 func tight(t *testing.T, frames func() int64) *fixture {
-	f := start(t, fixtureOptions{change: func(c *Config) {
+	f := start(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.FrameBytes, c.Limits.ConnectionBytes, c.Limits.IngressBytes = 1<<20, 1<<20, 4<<20
 		c.Memory = netio.MemoryConfig{BudgetBytes: 16 << 20, FrameBytes: frames}
 	}})

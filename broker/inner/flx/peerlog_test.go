@@ -42,7 +42,7 @@ func TestPeersDoNotFillTheLog(t *testing.T) {
 	var out lockedBuffer
 	f := start(t, fixtureOptions{
 		now:    func() time.Duration { return 0 }, // all within one window, however long it takes
-		change: func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&out, nil)) },
+		change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&out, nil)) },
 	})
 	p := f.connect()
 	out.lines()

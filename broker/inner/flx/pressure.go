@@ -1,99 +1,12 @@
 package flx
 
 import (
-	"cmp"
-	"fmt"
-	"maps"
-	"net"
-	"sync"
-	"time"
-
 	"felix/broker/health"
 	"felix/netio"
 	"felix/netio/udp"
 )
 
 // This file tells who is held back or refused, by name.
-
-// maxClientName bounds the characters that are kept of the name that a client gives itself.
-const maxClientName = 128
-
-// nameClient names the stream's client to people: as it names itself, else by its principal and its host.
-func (st *stream) nameClient(own, principal string) {
-	if own == "" {
-		host, _, _ := net.SplitHostPort(st.conn.transport.RemoteAddr().String())
-		own = cmp.Or(principal, "a client") + " at " + host
-	}
-	st.name = health.Sanitize(fmt.Sprintf("%.*s", maxClientName, own))
-}
-
-// refusals counts, by client, the requests of the last minute that were refused for who has sent them. It may be used
-// from any goroutine.
-type refusals struct {
-	mu       sync.Mutex
-	byClient map[[2]string]*refused // by tenant and name
-}
-
-// maxRefused bounds the clients that are told apart. Further ones are counted as one.
-const maxRefused = 256
-
-type refused struct {
-	last   health.Rejection
-	lastAt time.Duration
-	counts [12]int // of 5 s each, a ring
-	at     int64   // the 5 s that it was last turned to
-}
-
-// turn forgets what is older than a minute.
-func (r *refused) turn(now time.Duration) {
-	const n = int64(len(r.counts))
-	to := int64(now / (time.Minute / time.Duration(n)))
-	for r.at = max(r.at, to-n); r.at < to; {
-		r.at++
-		r.counts[r.at%n] = 0
-	}
-}
-
-// countRefusal counts one of the stream's client.
-func (st *stream) countRefusal(r health.Rejection) {
-	r.Client = st.name
-	st.conn.server.CountRefusal(r)
-}
-
-// CountRefusal counts a request that was refused for who has sent it.
-func (s *Server) CountRefusal(r health.Rejection) {
-	all := &s.refusals
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", 256, r.Reason))
-	key := [2]string{r.Tenant, r.Client}
-	if all.byClient[key] == nil && len(all.byClient) >= maxRefused {
-		key, r = [2]string{}, health.Rejection{Client: "a crowd of further clients", Reason: r.Reason}
-	}
-	one := cmp.Or(all.byClient[key], new(refused))
-	one.lastAt = s.group.NowOffCore()
-	one.turn(one.lastAt)
-	one.counts[one.at%int64(len(one.counts))]++
-	one.last, all.byClient[key] = r, one
-}
-
-func (all *refusals) list(now time.Duration) (list []health.Rejection) {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	maps.DeleteFunc(all.byClient, func(_ [2]string, one *refused) bool {
-		one.turn(now)
-		r := one.last
-		r.SinceLast = health.SecondsOf(now - one.lastAt)
-		for _, n := range one.counts {
-			r.Count += n
-		}
-		if r.Count > 1 {
-			list = append(list, r)
-		}
-		return r.Count == 0
-	})
-	return list
-}
 
 // Pressure is where a server's clients meet its bounds.
 type Pressure struct {
@@ -121,7 +34,7 @@ func (s *Server) Pressure() Pressure {
 				Max: int64(limits.ConnectionsPerIP)},
 			{Resource: "TCP connections", Setting: health.OpenFiles, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
 		},
-		Refusals: s.refusals.list(s.group.NowOffCore()), HeldBack: s.accounts.heldBack(),
+		Refusals: s.service.Rejections(), HeldBack: s.service.QuotaHits(),
 	}
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.holder()
@@ -144,8 +57,8 @@ func (s *Server) holder() (name string, bytes int64) {
 		c.mu.Lock()
 		for st := range c.streams {
 			if st.authenticated.Load() {
-				if held[st.name] += c.bytes.Held(); held[st.name] > bytes {
-					name, bytes = st.name, held[st.name]
+				if held[st.session.ClientName] += c.bytes.Held(); held[st.session.ClientName] > bytes {
+					name, bytes = st.session.ClientName, held[st.session.ClientName]
 				}
 				break
 			}
@@ -158,18 +71,4 @@ func (s *Server) holder() (name string, bytes int64) {
 // GrowBuffers asks the kernel again for the receive buffers of the UDP sockets: its limit may have been raised.
 func (s *Server) GrowBuffers() {
 	s.listener.GrowUDPBuffers()
-}
-
-func (a *accounts) heldBack() map[string]uint64 {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	times := map[string]uint64{}
-	for name, t := range a.byName {
-		c := &t.counts
-		all := c.quotaRefused.Load() + c.quotaWaited.Load() + c.quotaShed.Load() + c.quotaOther.Load()
-		if all > t.reported {
-			times[name], t.reported = all-t.reported, all
-		}
-	}
-	return times
 }

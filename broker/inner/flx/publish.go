@@ -1,79 +1,31 @@
 package flx
 
 import (
-	"fmt"
 	"sync"
-	"time"
 
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/netio/flow"
-	"felix/netio/wire"
 )
 
-// A publish is one publish frame on its way through the broker. The reader fills it in; from then on the loop it is on
-// owns it: the session's, the shard owner's, the session's again. It lives in its run.
+// A publish is one publish frame, or a response that must keep its place among the responses to
+// publishes. It is stored in its run. The reader fills it in, and the connection's loop then owns it.
 type publish struct {
-	core.Waiter  // its place among those who wait for a slot
-	shard.Append // what the shard gets and what it answers
+	service.Publish
 
 	run       *run
 	requestID uint64
-	tenantID  uint64 // for the fair order among waiters
-	acked     bool   // an answer is owed
-	json      bool   // the answer is JSON
-	answered  bool   // set on the session's loop: the answer may leave in its turn
-	slot      bool   // holds a slot
-	late      bool   // answered as unacknowledged while the shard still has it
+	json      bool // the response is a JSON message instead of a binary ack
+	answered  bool // the response is known and may be written in its turn
 
-	// failed says why the publish is refused, when its shard does not say it.
+	// failed is the reason for the rejection, unless the reason is the shard's outcome.
 	failed *refusal
-	// raw is a whole answer made by the reader: an entry that keeps its place among the answers and is no publish.
+	// raw is a complete response that the reader has encoded. Such an entry is not a publish.
 	raw []byte
 
-	after *publish // next among the answers the stream owes
-	hop   *publish // next in the coreBatch
+	after *publish // next in the stream's queue of pending responses
 }
-
-// A refusal is why a publish is not appended, or another request not served.
-type refusal struct {
-	code    wire.Code
-	retry   wire.Retry // what the client may do; 0 means what goes with the code
-	message string
-	reason  string // detail of the code; empty when there is none
-	// retryAfterMillis is a detail, too: the least wait before another try; 0 when there is none.
-	retryAfterMillis uint64
-	// producer is the reason of a publish_refused, for idempotent producers; Kind 0 when it is none.
-	producer wire.RefusalReason
-	moved    *shard.Shard // of not_leader
-}
-
-// refusef returns a refusal with a message and what goes with its code.
-func refusef(code wire.Code, format string, args ...any) *refusal {
-	return &refusal{code: code, message: fmt.Sprintf(format, args...)}
-}
-
-// outOfOrder refuses a batch of an idempotent producer for its sequence.
-func outOfOrder(why wire.RefusalReason, format string, args ...any) *refusal {
-	return &refusal{producer: why, message: fmt.Sprintf(format, args...)}
-}
-
-func (r *refusal) class() wire.Retry {
-	if r.retry == 0 {
-		return r.code.DefaultRetry()
-	}
-	return r.retry
-}
-
-// denies reports that the request was not judged by what it asks for, but by who asks.
-func (r *refusal) denies() bool {
-	return r.code == wire.CodeForbidden || r.code == wire.CodeRevoked || r.code == wire.CodeDraining
-}
-
-// Error makes a refusal an error, so that it can be the cause with which a context ends.
-func (r *refusal) Error() string { return r.message }
-
-func (r *refusal) hasDetail() bool { return r.reason != "" || r.retryAfterMillis != 0 }
 
 // A run is the publishes of one read of one stream: they cross to the session's loop together. It is recycled, with
 // its chunk, when the last of them is finished and answered.
@@ -83,9 +35,7 @@ type run struct {
 	pubs   []publish
 	open   int // publishes not yet finished or not yet answered; owned by the session's loop
 
-	arrived time.Duration     // on the clock of the loops
-	waiting int               // acked publishes that wait for a slot
-	links   [2]waitLink[*run] // in the lists of the ingress, by listWaits and listQueued
+	batch service.Batch
 }
 
 // maxRunPublishes bounds a run, so that one stream's backlog leaves the loop to others in between.
@@ -114,85 +64,71 @@ func (r *run) add() *publish {
 	return &r.pubs[len(r.pubs)-1]
 }
 
-// Run takes the run over on the session's loop: every publish gets a slot or waits for one, in order.
+// Run implements core.Task. It submits the run's publishes in order, on the connection's loop.
 func (r *run) Run(l *core.Loop) {
-	in, answers := r.stream.conn.ingress, &r.stream.answers
-	r.open = len(r.pubs) + 1 // one for this function, so that r is not recycled under it
-	in.stale = true          // whoever waits is seen to wait
-	r.arrived = l.Now()
-	deadline := r.arrived + in.server.limits.Load().QueueWait
+	st := r.stream
+	in := st.conn.ingress
+	r.open = len(r.pubs) + 1 // the extra reference keeps r from being recycled during this call
+	in.stale = true
+	r.batch.Begin(l, in.dispatcher, st.session)
 	for i := range r.pubs {
 		p := &r.pubs[i]
 		p.run = r
-		if p.acked || p.raw != nil {
-			answers.expect(p)
+		if p.Acked || p.raw != nil {
+			st.answers.expect(p)
 		}
-		if p.raw != nil || p.failed != nil {
-			in.finish(l, p)
-			continue
-		}
-		p.Append.Done = p
-		p.Waiter.Tenant, p.Waiter.Bytes, p.Waiter.Handler = p.tenantID, len(p.Append.Records), p
-		if p.acked {
-			p.Append.Deadline = deadline
+		if p.json {
+			in.counts.json++
 		}
 		switch {
-		case !p.acked && in.server.limits.Load().ShedUnacked:
-			if !in.slots.TryAcquire(l, p.tenantID) {
-				in.shed(l, p)
-				continue
-			}
-			p.admitted(l)
-		case in.slots.Acquire(l, &p.Waiter):
-			p.admitted(l)
-		case p.acked:
-			r.waiting++
+		case p.raw != nil:
+			p.OnComplete(l)
+		case p.failed != nil:
+			r.batch.CountRejected(p.Acked)
+			p.OnComplete(l)
+		default:
+			r.batch.Add(l, &p.Publish, p)
 		}
 	}
-	if r.open > 1 {
-		in.await(l, r)
-	}
+	r.batch.End(l)
 	r.finished()
 }
 
-// OnAdmit is called when a publish that waited has its slot.
-func (p *publish) OnAdmit(l *core.Loop) {
-	p.waitsNoMore()
-	p.admitted(l)
-}
-
-// waitsNoMore is called when a publish has left the queue for a slot.
-func (p *publish) waitsNoMore() {
-	if r := p.run; p.acked {
-		if r.waiting--; r.waiting == 0 {
-			r.stream.conn.ingress.queued.remove(&r.links[listQueued])
-		}
+// OnComplete implements service.Handler. The response may now be written in its turn.
+func (p *publish) OnComplete(l *core.Loop) {
+	st := p.run.stream
+	in := st.conn.ingress
+	in.stale = true
+	if p.Err != nil && (p.Acked || p.Idempotent) {
+		p.failed = refusalFor(p.Err)
 	}
-}
-
-// admitted sends the publish to its shard. It holds a slot from now on.
-func (p *publish) admitted(l *core.Loop) {
-	p.slot = true
-	in := p.run.stream.conn.ingress
-	if owner := p.Shard.Owner(); owner != l.ID() {
-		in.toOwner[owner] = in.enclose(in.toOwner[owner], p, false)
+	if p.Idempotent && p.Commit == nil && p.Outcome != shard.Appended {
+		st.answers.keepOrder(l, p)
+	}
+	if p.TimedOut() {
+		// OnTimeout has provided the response, but it may still be waiting for its turn.
+		p.run.finished()
 		return
 	}
-	p.Shard.Append(l, &p.Append)
-}
-
-// OnAppended is called once on the owner's loop when the shard's promise is kept, or will not be.
-func (p *publish) OnAppended(l *core.Loop, _ *shard.Append) {
-	if p.Outcome == shard.Appended {
-		p.Shard.Observe(&p.Append, l.Now()-p.run.arrived)
-	}
-	c := p.run.stream.conn
-	if c.core == l.ID() {
-		c.ingress.finish(l, p)
+	p.answered = true
+	if p.Acked || p.raw != nil {
+		in.settle(st)
 		return
 	}
-	here := c.server.ingress[l.ID()]
-	here.toSession[c.core] = here.enclose(here.toSession[c.core], p, true)
+	st.unacked.GiveBack(1)
+	p.run.finished()
+	if st.answers.readerDone {
+		in.settle(st)
+	}
+}
+
+// OnTimeout implements service.Handler. The client learns that the outcome is unknown.
+func (p *publish) OnTimeout(_ *core.Loop, err error) {
+	st := p.run.stream
+	p.failed = refusalFor(err)
+	p.answered = true
+	p.run.open++ // the response and the shard now release the run independently
+	st.conn.ingress.settle(st)
 }
 
 // finished is called when a publish has had its answer, or owes none any more.
@@ -202,13 +138,10 @@ func (r *run) finished() {
 		return
 	}
 	server := r.stream.conn.server
-	if link := &r.links[listWaits]; link.listed {
-		r.stream.conn.ingress.waits.remove(link)
-	}
 	if r.chunk != nil {
 		r.chunk.Release()
 	}
-	r.chunk, r.stream = nil, nil
+	r.chunk, r.stream, r.batch = nil, nil, service.Batch{}
 	clear(r.pubs)
 	r.pubs = r.pubs[:0] // of a run that was never longer than maxRunPublishes, so its memory is bounded
 	server.runs.Put(r)

@@ -6,32 +6,18 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/fanout"
-	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
 
-func TestQuotaAllocs(t *testing.T) {
-	q := flow.NewQuota(flow.Volume{Bytes: 1 << 40, Records: 1 << 40}, time.Second, func() time.Duration { return time.Hour })
-	st := &stream{account: &account{}, conn: &conn{server: &Server{}}}
-	st.conn.server.limits.Store(&Limits{})
-	st.account.quota.Store(q)
-	if n := testing.AllocsPerRun(1000, func() {
-		st.account.overQuota(100, 1)
-		st.chargeUnacked(100, 1)
-		st.throttle()
-	}); n != 0 {
-		t.Errorf("%v allocations", n)
-	}
-}
-
 // quotaOf starts a broker whose tenant t1 may publish a record per second, and has published one.
-func quotaOf(t *testing.T, q Quota, change func(*Config)) *fixture {
-	f := start(t, fixtureOptions{change: func(c *Config) {
-		c.Quotas = QuotaConfig{Tenants: map[string]Quota{"t1": q}, Burst: time.Millisecond}
+func quotaOf(t *testing.T, q service.Quota, change func(*testConfig)) *fixture {
+	f := start(t, fixtureOptions{change: func(c *testConfig) {
+		c.Quotas = service.QuotaConfig{Tenants: map[string]service.Quota{"t1": q}, Burst: time.Millisecond}
 		if change != nil {
 			change(c)
 		}
@@ -46,11 +32,11 @@ func (f *fixture) setQuota(q rbac.Quota) {
 	if _, err := f.catalog.ChangeAccess(f.t.Context(), rbac.Identity{Root: true}, "t1", rbac.Change{Quota: &q}); err != nil {
 		f.t.Fatal(err)
 	}
-	f.server.QuotaChanged("t1")
+	f.service.QuotaChanged("t1")
 }
 
 func TestQuotaRefusesAckedPublishes(t *testing.T) {
-	f := quotaOf(t, Quota{MsgsPerSec: 1}, nil)
+	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, nil)
 	k := f.connect().authed()
 	all := wire.AppendPublish(nil, batch(1, "updates", "", "a", "b", "c")) // in one write, so that no second passes in between
 	all = wire.AppendPublish(all, batch(2, "updates", "", "x"))
@@ -69,7 +55,7 @@ func TestQuotaRefusesAckedPublishes(t *testing.T) {
 			t.Fatalf("%+v", e)
 		}
 	}
-	f.setQuota(rbac.Quota{PublishRecordsPerSec: MaxQuota})
+	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuota})
 	k.publish(idempotent(6, 7, 2))
 	if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
 		t.Fatalf("%+v, want the refusal of the batch before", e)
@@ -86,21 +72,21 @@ func TestQuotaRefusesAckedPublishes(t *testing.T) {
 			t.Fatalf("%+v", m)
 		}
 	}
-	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRefused != 4 || s.PublishRefused != 6 {
+	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRejected != 4 || s.PublishRefused != 6 {
 		t.Errorf("stats %+v", s)
 	}
-	if q, from, _ := f.server.Quota("t1"); q != (rbac.Quota{PublishRecordsPerSec: MaxQuota}) || from != QuotaSet {
+	if q, from, _ := f.service.Quota("t1"); q != (rbac.Quota{PublishRecordsPerSec: service.MaxQuota}) || from != service.QuotaSet {
 		t.Errorf("quota %+v from %s", q, from)
 	}
 	f.setQuota(rbac.Quota{})
-	if q, from, _ := f.server.Quota("t1"); q.PublishRecordsPerSec != 1 || from != QuotaConfigured {
+	if q, from, _ := f.service.Quota("t1"); q.PublishRecordsPerSec != 1 || from != service.QuotaConfigured {
 		t.Errorf("quota %+v from %s", q, from)
 	}
 }
 
 // A reader of publishes without ack pauses: nothing is lost or overtaken, no memory is held meanwhile, and other tenants go on.
 func TestQuotaThrottlesReaders(t *testing.T) {
-	f := quotaOf(t, Quota{MsgsPerSec: 1}, nil)
+	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, nil)
 	p := f.connect()
 	k := p.authed()
 	payloads := func(n int) (list []string) {
@@ -122,7 +108,7 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 	go func() { _, err := k.s.Write(all); k.s.Close(); wrote <- err }()
 	waitFor(t, "the reader to pause", func() bool {
 		s := f.server.Stats()
-		return s.PublishRecords >= 1 && s.IngressBytes == 0 && len(s.Tenants) == 1 && s.Tenants[0].QuotaWaited > 0
+		return s.PublishRecords >= 1 && s.IngressBytes == 0 && len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits > 0
 	})
 	// Another stream of the connection, whose acked publishes are refused and not held up; and another tenant.
 	other := p.authed()
@@ -167,13 +153,13 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 
 // What was read is published, also when the broker drains while the reader pauses.
 func TestQuotaDrain(t *testing.T) {
-	f := quotaOf(t, Quota{MsgsPerSec: 1}, nil)
+	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, nil)
 	k := f.connect().authed()
 	for _, records := range []uint64{2, 4} { // the first batch finds a full bucket
 		k.publish(plain("updates", "", "x", "y"))
 		waitFor(t, "a batch to be published", func() bool { return f.server.Stats().PublishRecords == records })
 	}
-	waitFor(t, "the reader to pause", func() bool { s := f.server.Stats(); return len(s.Tenants) == 1 && s.Tenants[0].QuotaWaited == 1 })
+	waitFor(t, "the reader to pause", func() bool { s := f.server.Stats(); return len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits == 1 })
 	k.publish(plain("updates", "", "z"))
 	if err := f.server.Drain(t.Context()); err != nil {
 		t.Fatal(err)
@@ -184,7 +170,7 @@ func TestQuotaDrain(t *testing.T) {
 }
 
 func TestQuotaSheds(t *testing.T) {
-	f := quotaOf(t, Quota{MsgsPerSec: 1}, func(c *Config) { c.Limits.ShedUnacked = true })
+	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, func(c *testConfig) { c.Limits.ShedUnacked = true })
 	k := f.connect().authed()
 	var all []byte
 	for range 3 {
@@ -196,18 +182,6 @@ func TestQuotaSheds(t *testing.T) {
 	s := f.server.Stats()
 	if frames, records := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shed(); frames != 2 || records != 6 || s.PublishRecords != 3 || s.Tenants[0].QuotaShed != 2 {
 		t.Errorf("%d frames with %d records dropped; stats %+v", frames, records, s)
-	}
-}
-
-func TestQuotaConfig(t *testing.T) {
-	err := QuotaConfig{
-		Default: Quota{BytesPerSec: -1}, Burst: time.Microsecond,
-		Tenants: map[string]Quota{"a": {MsgsPerSec: MaxQuota + 1}, "b c": {}},
-	}.Validate()
-	for _, part := range []string{"burst", "per_sec are -1", `tenant "a"`, `"b c"`} {
-		if err == nil || !strings.Contains(err.Error(), part) {
-			t.Errorf("%v does not tell of %s", err, part)
-		}
 	}
 }
 
@@ -232,13 +206,13 @@ func TestQuotaOfWhatIsOpen(t *testing.T) {
 	}
 	k.send(subscribe)
 	k.wantError(wire.CodeLimitExceeded)
-	if _, _, used := f.server.Quota("t1"); used != (Usage{Connections: 1, Subscriptions: 1, Streams: 1, Shards: 1}) {
+	if _, _, used := f.service.Quota("t1"); used != (service.Usage{Connections: 1, Subscriptions: 1, Streams: 1, Shards: 1}) {
 		t.Errorf("%+v", used)
 	}
 	first.close()
 	waitFor(t, "the places to be free", func() bool {
-		_, _, used := f.server.Quota("t1")
-		return used == Usage{Streams: 1, Shards: 1}
+		_, _, used := f.service.Quota("t1")
+		return used == service.Usage{Streams: 1, Shards: 1}
 	})
 	third := f.connect().authed()
 	third.send(subscribe)
@@ -249,7 +223,7 @@ func TestQuotaOfWhatIsOpen(t *testing.T) {
 
 // TestQuotaOfDeliveries has a subscriber wait, and a reader's next request.
 func TestQuotaOfDeliveries(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Quotas.Burst = time.Millisecond }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Quotas.Burst = time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
 	k := p.authed()
@@ -267,8 +241,8 @@ func TestQuotaOfDeliveries(t *testing.T) {
 	if took, least := time.Since(began), 3*(time.Second*size/perSec-time.Millisecond); took < least { // a burst each
 		t.Errorf("4 records came within %v, want %v", took, least)
 	}
-	f.server.MeasureUsage()
-	if _, _, used := f.server.Quota("t1"); used.DeliverBytes/size != 4 {
+	f.service.MeasureUsage()
+	if _, _, used := f.service.Quota("t1"); used.DeliverBytes/size != 4 {
 		t.Errorf("used: %+v", used)
 	}
 }
@@ -285,7 +259,7 @@ func TestQuotaOfStoredBytes(t *testing.T) {
 	}
 	f.setQuota(rbac.Quota{StoredBytes: 1000})
 	for _, full := range []bool{false, true} {
-		f.server.MeasureUsage()
+		f.service.MeasureUsage()
 		a := publish("stored")
 		if a.Failed != full || full && (a.Code != wire.CodeOverloaded || a.Reason != wire.ReasonTenantQuota || !strings.Contains(a.Message, "trim")) {
 			t.Errorf("full is %v: %+v", full, a)
@@ -297,7 +271,7 @@ func TestQuotaOfStoredBytes(t *testing.T) {
 	if err := stored.Shards[0].TrimOffCore(t.Context(), 1, shard.AnyTime); err != nil {
 		t.Fatal(err)
 	}
-	f.server.MeasureUsage()
+	f.service.MeasureUsage()
 	if a := publish("stored"); a.Failed {
 		t.Errorf("after a trim: %+v", a)
 	}

@@ -8,7 +8,7 @@ import (
 
 // A connection that asks without end is refused, told when to ask again, and goes on; its publishes and other connections do not notice.
 func TestRequestsPerConnection(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.Requests = 1 }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Requests = 1 }})
 	f.createStream("orders", 1, 0)
 	p := f.connect()
 	k := p.authed()

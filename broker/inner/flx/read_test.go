@@ -133,7 +133,7 @@ func TestStreamRead(t *testing.T) {
 
 // TestStreamReadFitsTheFrame reads records whose JSON is too much for one frame, and one that is too much for any.
 func TestStreamReadFitsTheFrame(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Limits.FrameBytes = 64 << 10; c.Limits.ReadRecords = 100 }})
+	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.FrameBytes = 64 << 10; c.Limits.ReadRecords = 100 }})
 	f.createDurable("updates", 1)
 	p := f.connect()
 	k := p.authed()
@@ -281,13 +281,14 @@ func TestRefusalsOfTheLog(t *testing.T) {
 		millis uint64
 		word   string
 	}{
-		shard.DiskFull:       {wire.CodeOverloaded, wire.RetryAfter, diskFullRetryMillis, "disk is full"},
+		shard.DiskFull:       {wire.CodeOverloaded, wire.RetryAfter, 1000, "disk is full"},
 		shard.TooLarge:       {wire.CodeInvalidRequest, wire.RetryFatal, 0, "smaller batches"},
 		shard.StorageFailed:  {wire.CodeStorage, wire.RetryRetry, 0, "nothing was appended"},
 		shard.OutcomeUnknown: {wire.CodeStorage, wire.RetryOutcomeUnknown, 0, "next start"},
 	} {
 		st := &stream{flags: wire.DefaultClientFlags, features: allFeatures}
-		p := &publish{run: &run{stream: st}, requestID: 3, acked: true}
+		p := &publish{run: &run{stream: st}, requestID: 3}
+		p.Acked = true
 		p.Outcome = outcome
 		frame := p.appendAnswer(nil)
 		h, body, _, _, err := wire.SplitFrame(frame, wire.MaxFrameBytes)

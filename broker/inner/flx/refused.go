@@ -47,7 +47,7 @@ func (a *answers) keepOrder(l *core.Loop, p *publish) {
 		i := slices.IndexFunc(a.refused, func(r refusedBatch) bool {
 			return r.producer == p.ProducerID && (r.shard == nil || r.shard == p.Shard) && r.until > now
 		})
-		if i >= 0 && !p.late {
+		if i >= 0 && !p.TimedOut() {
 			p.failed = a.refused[i].why
 		}
 	case why.producer.Kind == 0 &&

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/inner/service"
 	"felix/broker/rbac"
 	"felix/netio/wire"
 )
@@ -13,8 +14,8 @@ import (
 // the shard's own answer comes through.
 func TestRefusedBatchesAreForgotten(t *testing.T) {
 	var clock atomic.Int64
-	f := start(t, fixtureOptions{cores: 1, now: func() time.Duration { return time.Duration(clock.Load()) }, change: func(c *Config) {
-		c.Quotas = QuotaConfig{Tenants: map[string]Quota{"t1": {MsgsPerSec: 1}}, Burst: time.Millisecond}
+	f := start(t, fixtureOptions{cores: 1, now: func() time.Duration { return time.Duration(clock.Load()) }, change: func(c *testConfig) {
+		c.Quotas = service.QuotaConfig{Tenants: map[string]service.Quota{"t1": {MsgsPerSec: 1}}, Burst: time.Millisecond}
 	}})
 	f.createStream("updates", 1, 0)
 	k := f.connect().authed()
@@ -27,7 +28,7 @@ func TestRefusedBatchesAreForgotten(t *testing.T) {
 			t.Fatalf("producer %d: %+v", id, e)
 		}
 	}
-	f.setQuota(rbac.Quota{PublishRecordsPerSec: MaxQuota})
+	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuota})
 	behind := func(producer uint64, remembered bool) {
 		t.Helper()
 		k.publish(idempotent(0, producer, 1))

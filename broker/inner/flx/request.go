@@ -67,9 +67,9 @@ func (st *stream) message(c *flow.Chunk, body []byte) error {
 	case *wire.GroupConsume:
 		return st.consume(m)
 	case *wire.StreamCreate:
-		return st.change(m.Scope, m)
+		return st.createStream(m)
 	case *wire.StreamDelete:
-		return st.change(m.Scope, m)
+		return st.deleteStream(m)
 	case *wire.StreamShards:
 		return st.streamShards(m)
 	case *wire.CacheShards:

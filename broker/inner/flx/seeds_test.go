@@ -19,7 +19,7 @@ import (
 // Herd wake-up: k slots that come back admit k publishes and touch no other, in the pass that frees them.
 func TestSeedHerdWakeUp(t *testing.T) {
 	for _, k := range []int{1, 3, 50} {
-		f := start(t, fixtureOptions{cores: 2, change: func(c *Config) { c.Limits.QueueWait = time.Minute }})
+		f := start(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = time.Minute }})
 		stream := f.createStream("updates", 2, fanout.DropNew)
 		key := ""
 		for i := 0; key == ""; i++ { // of a shard on core 1: what core 0 admits ends in a later pass
@@ -27,7 +27,7 @@ func TestSeedHerdWakeUp(t *testing.T) {
 				key = text
 			}
 		}
-		slots, n := f.server.ingress[0].slots, f.server.limits.Load().Slots
+		slots, n := f.service.Dispatcher(0).Slots, f.server.limits.Load().Slots
 		free := f.fill()
 		const peers, each = 5, 40
 		var talks []*talk
@@ -45,9 +45,9 @@ func TestSeedHerdWakeUp(t *testing.T) {
 		}
 		f.waiting(peers * each)
 		f.on(0, func(l *core.Loop) {
-			before := slots.Stats()
-			slots.Release(l, k)
-			after := slots.Stats()
+			before := slots().Stats()
+			slots().Release(l, k)
+			after := slots().Stats()
 			if after.Admitted-before.Admitted != uint64(k) || before.Waiting-after.Waiting != k || after.InUse != n {
 				t.Errorf("%d slots freed: %+v, then %+v", k, before, after)
 			}
@@ -64,7 +64,7 @@ func TestSeedHerdWakeUp(t *testing.T) {
 		}
 		f.on(0, func(l *core.Loop) {
 			for range k {
-				slots.Acquire(l, &core.Waiter{}) // free gives back as many as fill took
+				slots().Acquire(l, &core.Waiter{}) // free gives back as many as fill took
 			}
 		})
 		free()
@@ -116,7 +116,7 @@ func TestSeedStalledControlStream(t *testing.T) {
 
 // Unbounded finish on shutdown: neither Drain nor Close waits for ever for publishes that nothing ends.
 func TestSeedUnboundedFinishOnShutdown(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *Config) {
+	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
 		c.Limits.QueueWait, c.Limits.AckWait = time.Hour, 50*time.Millisecond
 	}})
 	f.createStream("updates", 1, fanout.DropNew)

@@ -14,7 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/inner/catalog"
+	"felix/broker/inner/service"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/flow"
@@ -30,8 +30,7 @@ type Server struct {
 	config  Config
 	limits  atomic.Pointer[Limits] // in force; see SetLimits
 	group   *core.Group
-	catalog *catalog.Catalog
-	caches  *catalog.Catalog // the same, about caches
+	service *service.Service
 	rand    io.Reader
 	log     *slog.Logger
 
@@ -51,17 +50,14 @@ type Server struct {
 	fetches    chan struct{} // semaphore of beginFetch
 	encodings  sharedEncodings
 
-	accounts    accounts
-	runs        runPool
-	coreBatches sync.Pool
-	callFrames  sync.Pool
-	cacheAsks   sync.Pool
+	runs       runPool
+	callFrames sync.Pool
+	cacheAsks  sync.Pool
 
 	subscribers subscribers   // who subscribes
 	inspecting  chan struct{} // the place of the one list of them that is made at a time
 
-	refusals refusals
-	brokers  []wire.Broker // what clients are told about the listening cores; empty when not announced
+	brokers []wire.Broker // what clients are told about the listening cores; empty when not announced
 
 	cluster atomic.Pointer[Cluster] // nil outside one
 
@@ -84,8 +80,7 @@ func Listen(config Config) (*Server, error) {
 	s := &Server{
 		config:  config,
 		group:   config.Group,
-		catalog: config.Catalog,
-		caches:  config.Catalog.Caches(),
+		service: config.Service,
 		rand:    config.Rand,
 		log:     config.Logger,
 		conns:   make(map[*conn]struct{}),
@@ -105,10 +100,6 @@ func Listen(config Config) (*Server, error) {
 	}
 	cores := len(s.group.Loops())
 
-	if err := s.accounts.init(config.Quotas, s.group.NowOffCore, config.Catalog.ViewAccess); err != nil {
-		return nil, err
-	}
-
 	s.bytes = flow.NewBudget(limits.IngressBytes)
 	s.large, s.huge = flow.NewBudget(limits.IngressBytes/4), flow.NewBudget(limits.IngressBytes/4)
 	s.pages = flow.NewBudget(pageBytes)
@@ -121,7 +112,6 @@ func Listen(config Config) (*Server, error) {
 	s.memory = netio.NewMemory(config.Memory, usage, limits.IngressBytes)
 	s.inspecting = make(chan struct{}, 1)
 	s.counts.events = make([]eventCounts, cores)
-	s.refusals.byClient = map[[2]string]*refused{}
 	listener, err := netio.Listen(netio.Config{
 		Group:          config.Group,
 		Handler:        connHandler{s},
@@ -144,13 +134,14 @@ func Listen(config Config) (*Server, error) {
 	s.listener = listener
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.announce()
-	for range cores {
-		s.ingress = append(s.ingress, newIngress(s, cores))
+	for id := range cores {
+		s.ingress = append(s.ingress, newIngress(s, core.ID(id)))
 	}
 	return s, nil
 }
 
-// Agent returns the server's part of a core's loop: it hands publishes to their owners and writes answers.
+// Agent returns the poller that writes the responses of a core. It must be added to the core's loop
+// after the service's dispatcher.
 func (s *Server) Agent(c core.ID) core.Poller { return s.ingress[c] }
 
 // announce decides what clients are told about the cores' own ports. An address that a client cannot reach costs it six

@@ -1,22 +1,11 @@
 package flx
 
 import (
-	"felix/core"
+	"felix/broker/inner/shard"
 	"felix/netio/wire"
 )
 
 // This file drops publishes without ack that would have to wait, where Limits.ShedUnacked says so.
-
-var errShed = &refusal{code: wire.CodeOverloaded, message: "publish queue full", reason: wire.ReasonPublishQueueFull}
-
-// shed drops a publish without ack that found no slot. Only the counters say so.
-func (in *ingress) shed(l *core.Loop, p *publish) {
-	p.failed = errShed
-	in.counts.shed++
-	p.run.stream.account.counts.queueShed.Add(1)
-	p.Shard.Stream().CountShed(p.Count)
-	in.finish(l, p)
-}
 
 // nextHeader returns the header of the frame that the stream goes on with. It waits until all of it has come, in the
 // carry.
@@ -64,14 +53,12 @@ func (st *stream) shedNext() (shed bool, err error) {
 			return false, st.ended(err, left)
 		}
 	}
-	server := st.conn.server
-	if p, ok := wire.PublishScope(h.Flags, head[wire.HeaderBytes:]); ok {
-		if found, _ := st.find(&publishing, nil, p.Tenant, p.Namespace, p.Stream); found != nil {
-			found.CountShed(p.Count)
-		}
+	var target *shard.Stream
+	p, ok := wire.PublishScope(h.Flags, head[wire.HeaderBytes:])
+	if ok {
+		target, _ = st.session.Lookup(&publishing, nil, p.Tenant, p.Namespace, p.Stream)
 	}
-	server.counts.shedUnread.Add(1)
-	st.account.counts.queueShed.Add(1)
+	st.session.CountShedForMemory(target, p.Count)
 	for left > 0 {
 		got, err := st.recv.Read(buf[:min(left, len(buf))])
 		if left -= got; err != nil && left > 0 {

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/rbac"
+	"felix/broker/inner/service"
 	"felix/fanout"
 	"felix/netio/wire"
 )
@@ -19,7 +19,7 @@ func plain(stream, key string, payloads ...string) *wire.Publish {
 
 // Without a slot publishes without ack are dropped and counted, and acked ones wait as ever.
 func TestShedWithoutASlot(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *Config) { c.Limits.Slots, c.Limits.ShedUnacked = 1, true }})
+	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.ShedUnacked = 1, true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().authed()
 	k.publish(plain("updates", "", "kept"))
@@ -38,14 +38,14 @@ func TestShedWithoutASlot(t *testing.T) {
 	if frames != 2 || records != 3 || s.PublishDropped != 2 || s.PublishRecords != 2 || s.SlotsInUse != 0 {
 		t.Errorf("%d frames with %d records dropped, stats %+v", frames, records, s)
 	}
-	if want := []TenantStats{{Tenant: "t1", QueueShed: 2}}; fmt.Sprint(s.Tenants) != fmt.Sprint(want) {
+	if want := []service.TenantStats{{Tenant: "t1", QueueShed: 2}}; fmt.Sprint(s.Tenants) != fmt.Sprint(want) {
 		t.Errorf("tenants %+v, want %+v", s.Tenants, want)
 	}
 }
 
 // Without bytes they are read off the stream and dropped, whatever their size; acked ones are not read.
 func TestShedWithoutBytes(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.ShedUnacked = true }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ShedUnacked = true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().authed()
 	all := f.server.limits.Load().IngressBytes
@@ -70,41 +70,5 @@ func TestShedWithoutBytes(t *testing.T) {
 	}
 	if frames, records := stream.Shed(); frames != 5 || records != 5 {
 		t.Errorf("%d frames with %d records dropped from the stream, want 5", frames, records)
-	}
-}
-
-// Names are kept apart up to a bound; what is counted is never lost and never falls.
-func TestAccountsAreBounded(t *testing.T) {
-	var a accounts
-	a.init(QuotaConfig{}, nil, func(string, func(*rbac.Tenant)) {})
-	total := func() (n uint64) {
-		for _, s := range a.stats() {
-			n += s.QueueShed
-		}
-		return n
-	}
-	counted := uint64(0)
-	for i := range 3 * maxAccounts {
-		t1 := a.enter(fmt.Sprintf("tenant-%d", i))
-		t1.counts.queueShed.Add(1)
-		counted++
-		if i%2 == 0 {
-			a.leave(t1)
-		}
-		if i%100 == 0 && total() != counted {
-			t.Fatalf("%d counted, %d told", counted, total())
-		}
-	}
-	list := a.stats()
-	if len(list) != maxTenantLabels+1 || list[len(list)-1].Tenant != OverflowTenant || total() != counted || len(a.byName) > maxAccounts {
-		t.Errorf("%d names, %d accounts, %d of %d told", len(list), len(a.byName), total(), counted)
-	}
-	if one, two := a.enter("tenant-0"), a.enter("tenant-0"); one != two {
-		t.Error("two accounts of one tenant")
-	}
-	for _, bad := range []string{"", "a\"b", "line\nbreak", strings.Repeat("x", 200)} {
-		if a.enter(bad) != a.overflow {
-			t.Errorf("%q has an account of its own", bad)
-		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"sync/atomic"
 
+	"felix/broker/inner/service"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
@@ -18,9 +19,9 @@ type serverCounts struct {
 	malformed, unknownFlags, oversized, slowFrames atomic.Uint64
 	subscribes, subscribeRefused                   atomic.Uint64
 	abandoned                                      atomic.Uint64 // streams given up by Close
-	shedUnread                                     atomic.Uint64 // frames without ack that readers dropped, before they were in a run
-	subscriberStalls, requestsRefused              atomic.Uint64
-	connNumber                                     atomic.Uint64 // of the last connection
+
+	subscriberStalls, requestsRefused atomic.Uint64
+	connNumber                        atomic.Uint64 // of the last connection
 }
 
 // eventCounts are the deliveries of one core's sessions, on a cache line of their own.
@@ -48,7 +49,7 @@ type Stats struct {
 	RefusedLimit, RefusedPerIP, RefusedUnauthenticated         uint64   // connections refused in the handshake
 	RetriesAsked                                               uint64   // first packets that were answered with a Retry
 	AuthTimeouts                                               uint64
-	PublishFrames, PublishRecords                              uint64 // appended
+	PublishFrames, PublishRecords, PublishBytes                uint64 // appended
 	PublishAcked, PublishRefused, PublishDropped               uint64 // frames answered ok, answered with an error, unacked and not appended
 	PublishShed                                                uint64 // frames without ack dropped because of Limits.ShedUnacked; in PublishDropped, too
 	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames uint64
@@ -60,7 +61,7 @@ type Stats struct {
 	LogLinesSuppressed                                         uint64 // about clients, beyond the bound of their cause
 
 	Memory  netio.MemoryStats
-	Tenants []TenantStats // those that have counted something, by name
+	Tenants []service.TenantStats // those that have counted something, by name
 }
 
 // Stats is a snapshot of the server's counters. The counters rise only; gauges are named in Stats.
@@ -91,47 +92,21 @@ func (s *Server) Stats() Stats {
 	for _, n := range conns.AcceptedPerCore {
 		st.ConnectionsAccepted += n
 	}
-	for _, in := range s.ingress {
-		seen := &in.seen
-		st.PublishFrames += seen.publishFrames.Load()
-		st.PublishRecords += seen.publishRecords.Load()
-		st.PublishAcked += seen.acked.Load()
-		st.PublishRefused += seen.refused.Load()
-		st.PublishDropped += seen.dropped.Load()
-		st.PublishShed += seen.shed.Load()
-		st.SlotsInUse += seen.slotsInUse.Load()
-		st.SlotsWaiting += seen.slotsWaiting.Load()
-		st.WaitersAdmitted += seen.admitted.Load()
-		st.SlotsFreedWhileWaiting += seen.freedWhileWaiting.Load()
-	}
-	shed := c.shedUnread.Load()
-	st.PublishDropped += shed
-	st.PublishShed += shed
-	st.Tenants = s.accounts.stats()
+	publishes := s.service.Stats()
+	st.PublishFrames = publishes.Batches
+	st.PublishRecords = publishes.Records
+	st.PublishBytes = publishes.PayloadBytes
+	st.PublishAcked = publishes.Acked
+	st.PublishRefused = publishes.Rejected
+	st.PublishDropped = publishes.Dropped
+	st.PublishShed = publishes.Shed
+	st.SlotsInUse = publishes.SlotsInUse
+	st.SlotsWaiting = publishes.SlotsWaiting
+	st.WaitersAdmitted = publishes.WaitersAdmitted
+	st.SlotsFreedWhileWaiting = publishes.SlotsFreedWhileWaiting
+	st.Tenants = publishes.Tenants
 	st.Memory = s.memory.Stats()
 	return st
-}
-
-// QueueStats is a core's queue for a slot, for the broker's watchdog.
-type QueueStats struct {
-	Core           core.ID
-	InUse, Waiting int64  // slots taken, publishes that wait for one
-	Freed          uint64 // slots freed since the start
-}
-
-// StalledSince reports whether publishes waited and no slot came back between prev and s, two snapshots of one queue
-// that the caller took some time apart.
-func (s QueueStats) StalledSince(prev QueueStats) bool {
-	return s.Waiting > 0 && prev.Waiting > 0 && s.Freed == prev.Freed
-}
-
-// Queues returns the queues of all cores.
-func (s *Server) Queues() []QueueStats {
-	list := make([]QueueStats, len(s.ingress))
-	for i, in := range s.ingress {
-		list[i] = QueueStats{Core: core.ID(i), InUse: in.seen.slotsInUse.Load(), Waiting: in.seen.slotsWaiting.Load(), Freed: in.seen.freed.Load()}
-	}
-	return list
 }
 
 // Metrics calls emit for everything that the server counts, with the name that users see. Samples of one
@@ -162,24 +137,24 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	count(`felix_publish_requests_total{result="dropped"}`, st.PublishDropped)
 	count("felix_publish_shed_total", st.PublishShed)
 	count("felix_publish_records_total", st.PublishRecords)
+	count("felix_publish_bytes_total", st.PublishBytes)
 	for _, in := range s.ingress {
-		count("felix_publish_bytes_total", in.seen.publishBytes.Load())
 		count("felix_broker_json_publishes_total", in.seen.json.Load())
 	}
 	tenants := st.Tenants
-	if n := len(tenants); n == 0 || tenants[n-1].Tenant != OverflowTenant {
-		tenants = append(tenants, TenantStats{Tenant: OverflowTenant}) // so that every series exists from the start
+	if n := len(tenants); n == 0 || tenants[n-1].Tenant != service.OverflowTenant {
+		tenants = append(tenants, service.TenantStats{Tenant: service.OverflowTenant}) // so that every series exists from the start
 	}
 	for _, t := range tenants {
 		tenant := func(name, action string, value uint64) {
-			if value > 0 || t.Tenant == OverflowTenant {
+			if value > 0 || t.Tenant == service.OverflowTenant {
 				count(fmt.Sprintf(`%s{tenant=%q,action=%q}`, name, t.Tenant, action), value)
 			}
 		}
-		tenant("felix_tenant_publish_queue_full_total", "rejected", t.QueueRefused)
+		tenant("felix_tenant_publish_queue_full_total", "rejected", t.QueueRejected)
 		tenant("felix_tenant_publish_queue_full_total", "dropped", t.QueueShed)
-		tenant("felix_tenant_publish_throttled_total", "rejected", t.QuotaRefused)
-		tenant("felix_tenant_publish_throttled_total", "waited", t.QuotaWaited)
+		tenant("felix_tenant_publish_throttled_total", "rejected", t.QuotaRejected)
+		tenant("felix_tenant_publish_throttled_total", "waited", t.QuotaWaits)
 		tenant("felix_tenant_publish_throttled_total", "dropped", t.QuotaShed)
 	}
 	gauge("felix_inflight_requests", st.SlotsInUse)

@@ -9,7 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/inner/auth"
+	"felix/broker/inner/service"
+	"felix/broker/inner/shard"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/netio"
@@ -31,18 +32,9 @@ type stream struct {
 	feed *feed            // of subscriptions that were made on it; nil before the first
 
 	// Who it is and what it can read; fixed by its auth.
-	authenticated atomic.Bool // read by drain
-	tenant        string
-	principal     string
-	name          string                       // see nameClient
-	caller        []byte                       // of session, for other brokers
-	session       atomic.Pointer[auth.Session] // nil before; another one after each renewal
-	uses          atomic.Int32                 // of session: see letGo
-	judged        uint64                       // epoch of session for which Server.judge has judged the stream
-	tenantID      uint64                       // of tenant, for the fair order at the slots
-	account       *account                     // of tenant
-	unpaid        flow.Volume                  // published without ack and not yet taken out of the tenant's quota
-	owed          atomic.Int64                 // bytes of answers not paid for yet; 0 where nobody counts them
+	authenticated atomic.Bool      // read by drain
+	session       *service.Session // nil until the credentials have been verified
+	judged        uint64           // epoch of session for which Server.judge has judged the stream
 	flags         wire.Flags
 	features      wire.Features
 	heartbeats    bool // the client sends heartbeat frames
@@ -52,7 +44,8 @@ type stream struct {
 	carry     []byte
 	part      partTimer
 
-	scope scopeCache
+	widthStream *shard.Stream // the stream that was routed to last
+	width       width         // the entry of widths for widthStream
 
 	widths    map[string]width // by scope; from publish_width
 	requestID uint64           // request id of the message that is being served; 0 when it has none
@@ -134,8 +127,8 @@ func (st *stream) read() {
 		st.recv.CancelRead()
 	}
 	st.post()
-	if st.account != nil {
-		st.throttle() // at its end, too: a client may open a stream for each publish
+	if st.session != nil {
+		st.session.Throttle(st.stop) // at its end, too: a client may open a stream for each publish
 	}
 	if r := st.responder.Load(); r != nil {
 		r.post(r.end)
@@ -150,11 +143,8 @@ func (st *stream) read() {
 	if confirms {
 		st.awaitConfirmation()
 	}
-	if st.account != nil {
-		st.conn.server.accounts.leave(st.account)
-	}
-	if st.session.Load() != nil {
-		st.letGo()
+	if st.session != nil {
+		st.session.Release()
 	}
 }
 
@@ -368,5 +358,12 @@ func (st *stream) finish() {
 		if st.send != nil {
 			st.send.CancelWrite() // a clean end would say that what has no answer was not applied
 		}
+	}
+}
+
+// sent charges response bytes to the tenant's quota.
+func (st *stream) sent(bytes int) {
+	if st.session != nil {
+		st.session.ChargeResponse(bytes)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/inner/service"
 	"felix/fanout"
 	"felix/netio/wire"
 )
@@ -12,7 +13,7 @@ import (
 // TestEndedStreamsGiveTheirCreditBack opens more streams than may be open at a time. Each ends while its reader waits at a
 // frame boundary.
 func TestEndedStreamsGiveTheirCreditBack(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.Streams = 41 }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Streams = 41 }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
 	for i := range 100 {
@@ -27,7 +28,7 @@ func TestEndedStreamsGiveTheirCreditBack(t *testing.T) {
 }
 
 func TestUnauthenticatedStreamsWait(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.PreauthStreams = 2 }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PreauthStreams = 2 }})
 	p := f.connect()
 	served := p.authed()
 	var silent []*talk
@@ -83,7 +84,7 @@ func TestLongNamesAreNotRepeated(t *testing.T) {
 	k.wantError(wire.CodeInvalidRequest)
 	k.mustEnd()
 
-	st := &stream{tenant: "t1"}
+	st := &stream{session: &service.Session{Tenant: "t1"}}
 	for _, scope := range []wire.Scope{{TenantID: "t1", Namespace: "default", Stream: string(long)}, {TenantID: "t1", Namespace: string(long)}, {TenantID: "t2"}} {
 		st.setWidth(&wire.PublishWidth{Scope: scope, Shards: 1})
 	}

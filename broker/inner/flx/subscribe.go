@@ -83,7 +83,7 @@ func (st *stream) subscribe(m *wire.Subscribe) error {
 		server.counts.subscribeRefused.Add(1)
 		return st.refuseFor(refused)
 	}
-	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, judged: st.scope.epoch}
+	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, judged: st.session.ResolvedEpoch()}
 	sub.ID = id
 	sub.Capacity = server.limits.Load().SubscriberQueue
 	if m.HasQueueCapacity {
@@ -122,19 +122,19 @@ func (st *stream) subscribe(m *wire.Subscribe) error {
 	// The answer first: over TCP events share its connection. The subscription lives on whatever becomes of the stream
 	// that asked for it.
 	err = st.reply(answer)
-	st.uses.Add(1)
+	st.session.Retain()
 	st.conn.goroutines.Go(sub.write)
 	return err
 }
 
 // reserve takes a place and an id for a subscription or a watch of the connection.
 func (st *stream) reserve(want uint64, given bool) (uint64, *refusal) {
-	if err := st.account.subscribe(); err != nil {
-		return 0, &refusal{code: wire.CodeLimitExceeded, message: err.Error()}
+	if err := st.session.Account.AcquireSubscription(); err != nil {
+		return 0, refusalFor(err)
 	}
-	id, err := st.conn.reserveSubscription(want, given, st.account)
+	id, err := st.conn.reserveSubscription(want, given, st.session.Account)
 	if err != nil {
-		st.account.subscriptions.Add(-1)
+		st.session.Account.ReleaseSubscription()
 	}
 	switch {
 	case errors.Is(err, errSubscriptionLimit):
@@ -273,7 +273,7 @@ func (sub *subscription) write() {
 		sub.events.CancelWrite()
 	}
 	sub.conn.releaseSubscription(sub.ID)
-	sub.client.letGo()
+	sub.client.session.Release()
 }
 
 // writeFrames writes what was taken, in as few writes as the frames' places in memory allow.
@@ -292,7 +292,7 @@ func (sub *subscription) writeFrames() error {
 		}
 		sub.beginWrite()
 		sub.conn.transport.BeginWrite(len(b))
-		sub.client.account.admit(sub.events.Context(), len(b)) // while it waits, the peer counts as one that does not read
+		sub.client.session.Account.AwaitDelivery(sub.events.Context(), len(b)) // while it waits, the peer counts as one that does not read
 		_, err := sub.events.Write(b)
 		sub.endWrite()
 		sub.conn.transport.EndWrite(len(b))

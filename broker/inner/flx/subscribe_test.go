@@ -177,7 +177,7 @@ func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 // Who published a record, when and with which key comes back to those who can read it; others get the frames that they always got.
 func TestPublisherTimeAndKeyComeBack(t *testing.T) {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
-	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}, change: func(c *Config) {
+	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}, change: func(c *testConfig) {
 		c.Sessions = known("reader", "ann", "bob", "", strings.Repeat("x", 255))
 	}})
 	f.token = tokenOf(t, "reader", time.Now(), time.Hour)

@@ -93,7 +93,7 @@ func TestOverTCP(t *testing.T) {
 }
 
 // overTCP starts a broker whose peers connect over TCP.
-func overTCP(t *testing.T, change func(*Config)) *fixture {
+func overTCP(t *testing.T, change func(*testConfig)) *fixture {
 	f := start(t, fixtureOptions{change: change})
 	f.tcp = true
 	return f
@@ -131,7 +131,7 @@ func TestGoodbye(t *testing.T) {
 		t.Error(err)
 	}
 
-	f = overTCP(t, func(c *Config) { c.Limits.AuthTimeout = time.Second })
+	f = overTCP(t, func(c *testConfig) { c.Limits.AuthTimeout = time.Second })
 	silent, err := net.Dial("tcp", f.server.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -147,7 +147,7 @@ func TestGoodbye(t *testing.T) {
 // TestAbandonedStreamIsLost closes a broker that owes an answer. A clean end would say that the publish was not
 // applied.
 func TestAbandonedStreamIsLost(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *Config) {
+	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
 		c.Limits.QueueWait, c.Limits.AckWait = time.Hour, 10*time.Millisecond
 	}})
 	f.tcp = true
@@ -186,7 +186,7 @@ func (zeros) Read(b []byte) (int, error) { return len(b), nil }
 // TestHandshakesThatFail has peers on the port that do not belong there. The log names each.
 func TestHandshakesThatFail(t *testing.T) {
 	var log bytes.Buffer
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }})
 	dial := func(first string) {
 		c, err := net.Dial("tcp", f.server.Addr().String())
 		if err != nil {
@@ -197,7 +197,7 @@ func TestHandshakesThatFail(t *testing.T) {
 		if first == "" {
 			return // a port scan
 		}
-		if b, _ := io.ReadAll(c); !bytes.Contains(b, []byte("with TLS")) {
+		if b, _ := io.ReadAll(c); !bytes.Contains(b, []byte("requires TLS")) {
 			t.Errorf("%q was answered with %q", first, b)
 		}
 	}
@@ -222,7 +222,7 @@ func TestHandshakesThatFail(t *testing.T) {
 
 // TestClientsCount opens many connections for few clients: the limits hold for clients.
 func TestClientsCount(t *testing.T) {
-	f := overTCP(t, func(c *Config) { c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2 })
+	f := overTCP(t, func(c *testConfig) { c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2 })
 	first, second := f.connect(), f.connect()
 	for range netio.MaxConnsPerClient + 1 { // one too many for one client
 		first.authed()
@@ -257,7 +257,7 @@ func TestClientsCount(t *testing.T) {
 
 // TestConnectionFlood opens connections that say nothing, more than may be without authentication.
 func TestConnectionFlood(t *testing.T) {
-	f := overTCP(t, func(c *Config) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
+	f := overTCP(t, func(c *testConfig) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
 	var open []net.Conn
 	for n := uint64(1); n <= 10_000; n++ {
 		if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil { // some are refused at once

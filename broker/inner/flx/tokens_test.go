@@ -86,7 +86,7 @@ func (r *ruled) change(c *rbac.Change) {
 }
 
 func TestTokensAreAsked(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Sessions = known() }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = known() }})
 	p := f.connect()
 	good := tokenOf(t, "ann", time.Now(), time.Hour)
 	for _, tt := range []struct {
@@ -122,7 +122,7 @@ func TestRenewal(t *testing.T) {
 	var now atomic.Int64
 	wall := func() time.Time { return begin.Add(time.Duration(now.Load())) }
 	r := ruledBy("ann stream.publish stream:t1/default/updates")
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Sessions, c.Now = r.Sessions, wall }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Sessions, c.Now = r.Sessions, wall }})
 	f.createStream("updates", 1, 0)
 	p := f.connect()
 	again := func(k *talk, token string) {
@@ -164,7 +164,7 @@ func TestRenewal(t *testing.T) {
 func TestClientIsItsCertificate(t *testing.T) {
 	var own []tls.Certificate
 	var signers atomic.Pointer[x509.CertPool]
-	f := start(t, fixtureOptions{change: func(c *Config) {
+	f := start(t, fixtureOptions{change: func(c *testConfig) {
 		own, c.TLS.ClientAuth = c.TLS.Certificates, tls.RequestClientCert
 		c.Sessions = auth.NewSessions(auth.Config{ClientCAs: signers.Load},
 			func(tenant string, look func(*rbac.Tenant)) {

@@ -9,7 +9,7 @@ import (
 
 func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
 	const valueBytes, watches = 1 << 20, 48
-	f := start(t, fixtureOptions{log: true, change: func(c *Config) { c.Memory.BudgetBytes = 32 << 20 }})
+	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Memory.BudgetBytes = 32 << 20 }})
 	f.createCache()
 	writer := f.connect().authed()
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k"), Value: make([]byte, valueBytes)})

@@ -17,7 +17,7 @@ import (
 
 // A publish that its shard holds back for too long is answered as unacknowledged, and written all the same.
 func TestUnacknowledged(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *Config) { c.Limits.AckWait = 100 * time.Millisecond }})
+	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AckWait = 100 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.Block)
 	p := f.connect()
 	sub := p.authed()
@@ -87,7 +87,7 @@ func (d hungDisk) Write(file wal.File, bufs [][]byte, off int64, sync bool) erro
 func TestHungDisk(t *testing.T) {
 	var gate atomic.Pointer[chan struct{}]
 	f := start(t, fixtureOptions{log: true, cores: 1, disk: func(b wal.Backend) wal.Backend { return hungDisk{b, &gate} },
-		change: func(c *Config) { c.Limits.AckWait = 200 * time.Millisecond }})
+		change: func(c *testConfig) { c.Limits.AckWait = 200 * time.Millisecond }})
 	f.createCache()
 	f.createDurable("s", 1)
 	k := f.connect().authed()
@@ -133,16 +133,16 @@ func (f *fixture) fill() (free func()) { return f.fillCore(0) }
 
 func (f *fixture) fillCore(id int) (free func()) {
 	f.t.Helper()
-	slots, loop := f.server.ingress[id].slots, core.ID(id)
+	slots, loop := f.service.Dispatcher(core.ID(id)).Slots, core.ID(id)
 	n := f.server.limits.Load().Slots
 	f.on(loop, func(l *core.Loop) {
 		for range n {
-			if !slots.Acquire(l, &core.Waiter{}) {
+			if !slots().Acquire(l, &core.Waiter{}) {
 				f.t.Error("a slot was taken already")
 			}
 		}
 	})
-	free = sync.OnceFunc(func() { f.on(loop, func(l *core.Loop) { slots.Release(l, n) }) })
+	free = sync.OnceFunc(func() { f.on(loop, func(l *core.Loop) { slots().Release(l, n) }) })
 	f.t.Cleanup(free) // before the broker closes, which would wait for those who wait
 	return free
 }
@@ -171,7 +171,7 @@ func idempotent(id, producer, sequence uint64) *wire.Publish {
 
 // Acked publishes wait for a slot for QueueWait and are then refused with nothing kept. Those without ack go on waiting.
 func TestQueueWait(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *Config) { c.Limits.Slots, c.Limits.QueueWait = 2, 50*time.Millisecond }})
+	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 2, 50*time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	free := f.fill()
 	k := f.connect().authed()
@@ -210,17 +210,17 @@ func TestQueueStalled(t *testing.T) {
 	f := start(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 1, fanout.DropNew)
 	free := f.fill()
-	before := f.server.Queues()[0]
+	before := f.service.Queues()[0]
 	k := f.connect().authed()
 	k.publish(batch(1, "updates", "", "x"))
 	f.waiting(1)
-	first := f.server.Queues()[0]
-	if first.Waiting != 1 || first.InUse != 512 || first.StalledSince(before) || !f.server.Queues()[0].StalledSince(first) {
+	first := f.service.Queues()[0]
+	if first.Waiting != 1 || first.InUse != 512 || first.StalledSince(before) || !f.service.Queues()[0].StalledSince(first) {
 		t.Errorf("%+v, then %+v", before, first)
 	}
 	free()
 	k.ack()
-	if now := f.server.Queues()[0]; now.StalledSince(first) || now.Waiting != 0 || now.InUse != 0 {
+	if now := f.service.Queues()[0]; now.StalledSince(first) || now.Waiting != 0 || now.InUse != 0 {
 		t.Errorf("%+v", now)
 	}
 }
@@ -228,7 +228,7 @@ func TestQueueStalled(t *testing.T) {
 // A batch of an idempotent producer that is refused for want of a slot takes those behind it along, and those that come until it
 // is there again. None is answered with sequence_gap.
 func TestQueueWaitKeepsSequences(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *Config) { c.Limits.Slots, c.Limits.QueueWait = 1, time.Second }})
+	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 1, time.Second }})
 	f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().authed()
 	refused := func(id uint64) {
@@ -272,7 +272,7 @@ func TestQueueWaitKeepsSequences(t *testing.T) {
 
 // What a subscriber holds back is refused after QueueWait, too, and so is what is on its way from another core behind it.
 func TestQueueWaitAtTheShard(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 2, change: func(c *Config) { c.Limits.QueueWait = 50 * time.Millisecond }})
+	f := start(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = 50 * time.Millisecond }})
 	f.createStream("updates", 2, fanout.Block) // one of the shards is not the session's
 	p := f.connect()
 	for shard := range uint32(2) {

@@ -3,8 +3,8 @@ package flx
 import (
 	"fmt"
 
+	"felix/broker/inner/service"
 	"felix/fanout"
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
@@ -50,7 +50,7 @@ type subscriberSnapshot struct {
 // A StalledSubscriber is a subscription that has records to send, whose client reads, and that sends nothing: a fault
 // of ours.
 type StalledSubscriber struct {
-	wire.SubscriptionCursor
+	service.SubscriptionCursor
 	Peer  string
 	State string
 	Depth int

@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/inner/service"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -96,14 +97,14 @@ func TestPeerThatDoesNotReadIsNoStall(t *testing.T) {
 	}
 	// Between looks this close the writer may just not have had the processor, and then counts as blocked, or as stalled. It is blocked for
 	// good when it has moved no further.
-	var page []SubscriptionInfo
+	var page []service.SubscriptionInfo
 	for at, same := record.Offset(0), 0; same < 100; {
 		waitFor(t, "the writer to be blocked", func() bool {
 			f.server.CheckSubscribers()
 			return state() == statePeerBlocked
 		})
 		var err error
-		page, _, err = f.server.Subscriptions(t.Context(), SubscriptionQuery{})
+		page, _, err = f.server.Subscriptions(t.Context(), service.SubscriptionQuery{})
 		if err != nil || len(page) != 1 || page[0].Tail != 64 || page[0].LagRecords != uint64(64-page[0].Position) {
 			t.Fatalf("%+v, %v", page, err)
 		}

@@ -9,7 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 )
 
@@ -49,7 +49,7 @@ func emitTrafficMetrics(streams []health.Stream, emit emitter) {
 		}
 	}
 	if len(streams) > health.MaxBusiestStreams {
-		emitTraffic(streamLabels(flx.OverflowTenant, flx.OverflowTenant, flx.OverflowTenant), overflow)
+		emitTraffic(streamLabels(service.OverflowTenant, service.OverflowTenant, service.OverflowTenant), overflow)
 	}
 }
 

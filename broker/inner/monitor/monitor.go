@@ -19,6 +19,7 @@ import (
 	"felix/broker/inner/cluster"
 	"felix/broker/inner/datadir"
 	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/core"
 	"felix/fanout"
@@ -47,6 +48,7 @@ type Sources struct {
 	Hosts   []*shard.Host
 	Slabs   *fanout.SlabPool
 	Catalog *catalog.Catalog
+	Service *service.Service
 	Server  *flx.Server
 	Metrics *metrics.Set // histograms that other components update
 	Logger  *slog.Logger

@@ -16,6 +16,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/inner/cluster"
 	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/replicate/placement"
 )
 
@@ -28,8 +29,8 @@ const peerReportTTL = 3 * health.Interval
 // set.
 type peerQuery struct {
 	// Full requests all streams and subscribers instead of a summary.
-	Full          bool                   `json:"full,omitempty"`
-	Subscriptions *flx.SubscriptionQuery `json:"subscriptions,omitempty"`
+	Full          bool                       `json:"full,omitempty"`
+	Subscriptions *service.SubscriptionQuery `json:"subscriptions,omitempty"`
 }
 
 // A peerReport is a broker's response to a query for its measurements.
@@ -46,8 +47,8 @@ type peerReport struct {
 
 // A subscriptionPage is a broker's response to a query for its subscriptions.
 type subscriptionPage struct {
-	Subscriptions []flx.SubscriptionInfo `json:"subscriptions"`
-	More          bool                   `json:"more"`
+	Subscriptions []service.SubscriptionInfo `json:"subscriptions"`
+	More          bool                       `json:"more"`
 }
 
 // HandleQuery responds to a query from another broker's monitor. It implements
@@ -232,8 +233,8 @@ func (m *Monitor) Status(ctx context.Context) *health.Status {
 // Subscriptions returns a page of the subscriptions on all reachable brokers of the cluster, and
 // whether more follow. query.Limit must be positive.
 func (m *Monitor) Subscriptions(
-	ctx context.Context, query flx.SubscriptionQuery,
-) (page []flx.SubscriptionInfo, more bool, err error) {
+	ctx context.Context, query service.SubscriptionQuery,
+) (page []service.SubscriptionInfo, more bool, err error) {
 	page, more, err = m.src.Server.Subscriptions(ctx, query)
 	n := m.src.Node()
 	if n == nil || err != nil {
@@ -246,6 +247,6 @@ func (m *Monitor) Subscriptions(
 	if err != nil {
 		return nil, false, fmt.Errorf("list the subscriptions of other brokers: %w", err)
 	}
-	slices.SortFunc(page, flx.SubscriptionInfo.Compare)
+	slices.SortFunc(page, service.SubscriptionInfo.Compare)
 	return page[:min(len(page), query.Limit)], more || len(page) > query.Limit, nil
 }

@@ -9,7 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/inner/datadir"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
 	"felix/wal/record"
 )
@@ -258,7 +258,7 @@ func (s *trafficSampler) sampleSubscribers(
 	shards map[*shard.Shard]*sampledShard,
 ) ([]health.Subscriber, error) {
 	samples := make([]subscriberSample, 0, len(s.histories))
-	err := s.src.Server.EachSubscription(context.Background(), func(shard *shard.Shard, sub flx.SubscriptionInfo) {
+	err := s.src.Server.EachSubscription(context.Background(), func(shard *shard.Shard, sub service.SubscriptionInfo) {
 		sampled := shards[shard]
 		if sampled == nil {
 			return

@@ -13,7 +13,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/inner/datadir"
-	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/core"
 	"felix/wal"
 )
@@ -45,8 +45,8 @@ type watchdog struct {
 
 // A progress is a snapshot of the counters that the watchdog compares.
 type progress struct {
-	loops       []core.LoopStats // in core order
-	queues      []flx.QueueStats // in core order
+	loops       []core.LoopStats     // in core order
+	queues      []service.QueueStats // in core order
 	lanes       []datadir.LaneStats
 	corruptions []*wal.CorruptionError // found by reads; unordered
 }
@@ -66,7 +66,7 @@ func (s stall) failsReadiness() bool {
 
 // takeProgress returns the current progress counters. It does not wait for the event loops.
 func (m *Monitor) takeProgress() progress {
-	p := progress{queues: m.src.Server.Queues(), lanes: m.src.Store.Stats()}
+	p := progress{queues: m.src.Service.Queues(), lanes: m.src.Store.Stats()}
 	for _, loop := range m.src.Loops {
 		p.loops = append(p.loops, loop.StatsOffCore())
 	}

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/inner/datadir"
 	"felix/broker/inner/flx"
+	"felix/broker/inner/service"
 	"felix/core"
 	"felix/wal"
 )
@@ -16,7 +17,7 @@ func TestWatchdog(t *testing.T) {
 	moving := func() progress {
 		return progress{
 			loops:  []core.LoopStats{{ID: 0, Passes: 1, Tasks: 1}, {ID: 1, Passes: 1, Tasks: 1}},
-			queues: []flx.QueueStats{{Core: 0, Waiting: 3, Freed: 1}, {Core: 1}},
+			queues: []service.QueueStats{{Core: 0, Waiting: 3, Freed: 1}, {Core: 1}},
 			lanes:  []datadir.LaneStats{{ID: 4}, {ID: 5, Stats: wal.Stats{PendingBytes: 10, Batches: 1}}},
 		}
 	}

@@ -1,0 +1,58 @@
+package service
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/rbac"
+)
+
+// Accounts and labels are limited, and no count is lost when an account is evicted.
+func TestAccountsAreLimited(t *testing.T) {
+	var a accountTable
+	a.init(QuotaConfig{}, nil, func(string, func(*rbac.Tenant)) {})
+	total := func() (n uint64) {
+		for _, s := range a.stats() {
+			n += s.QueueShed
+		}
+		return n
+	}
+	counted := uint64(0)
+	for i := range 3 * maxAccounts {
+		account := a.acquire(fmt.Sprintf("tenant-%d", i))
+		account.counters.queueShed.Add(1)
+		counted++
+		if i%2 == 0 {
+			a.release(account)
+		}
+		if i%100 == 0 && total() != counted {
+			t.Fatalf("%d counted, %d reported", counted, total())
+		}
+	}
+	list := a.stats()
+	if len(list) != maxTenantLabels+1 || list[len(list)-1].Tenant != OverflowTenant || total() != counted || len(a.byTenant) > maxAccounts {
+		t.Errorf("%d names, %d accounts, %d of %d reported", len(list), len(a.byTenant), total(), counted)
+	}
+	if one, two := a.acquire("tenant-0"), a.acquire("tenant-0"); one != two {
+		t.Error("two accounts of one tenant")
+	}
+	for _, bad := range []string{"", "a\"b", "line\nbreak", strings.Repeat("x", 200)} {
+		if a.acquire(bad) != a.overflow {
+			t.Errorf("%q has an account of its own", bad)
+		}
+	}
+}
+
+func TestQuotaConfigValidateNamesEveryProblem(t *testing.T) {
+	err := QuotaConfig{
+		Default: Quota{BytesPerSec: -1}, Burst: time.Microsecond,
+		Tenants: map[string]Quota{"a": {MsgsPerSec: MaxQuota + 1}, "b c": {}},
+	}.Validate()
+	for _, part := range []string{"burst", "per_sec are -1", `tenant "a"`, `"b c"`} {
+		if err == nil || !strings.Contains(err.Error(), part) {
+			t.Errorf("%v does not mention %s", err, part)
+		}
+	}
+}

@@ -1,0 +1,167 @@
+package service
+
+import (
+	"context"
+
+	"felix/broker/inner/shard"
+	"felix/netio/flow"
+	"felix/wal/record"
+)
+
+// AdmitPublish validates a publish whose Shard is set, and records the client as its publisher. If
+// p is acknowledged, it charges requestBytes to the tenant's quota; for an unacknowledged publish
+// the caller uses ChargeUnacked. It never blocks. The error is an *Error.
+func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
+	p.Publisher, p.Caller = s.Principal, s.encodedIdentity
+	return s.service.admitPublish(s.Account, p, requestBytes)
+}
+
+func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) error {
+	// Records that were decoded from JSON can be a third larger than their request, and no
+	// subscriber would accept an event frame of that size.
+	if limit := s.limits.Load().MaxBatchBytes; len(p.Records) > limit {
+		return errorf(KindInvalid, "the batch has %d bytes, with %d for the length of each record, and "+
+			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, limit)
+	}
+	if err := account.checkStorage(p.Shard.Stream()); err != nil {
+		return err
+	}
+	keyBytes := p.KeyCopyBytes()
+	if keyBytes > shard.MaxKeyCopyBytes {
+		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
+			"publish smaller batches", len(p.Key), p.Count, shard.MaxKeyCopyBytes)
+	}
+	if !p.Acked {
+		return nil
+	}
+	return account.ChargePublish(requestBytes+int(keyBytes), p.Count)
+}
+
+// AdmitWrite checks the tenant's storage quota for a write to a cache, and charges the write to the
+// publish quota as one record. It never blocks. The error has KindQuotaExceeded.
+func (s *Session) AdmitWrite(cache *shard.Stream, valueBytes int) error {
+	if err := s.Account.checkStorage(cache); err != nil {
+		return err
+	}
+	return s.Account.ChargePublish(valueBytes, 1)
+}
+
+// ChargeUnacked accounts for an unacknowledged publish, which the next Throttle then waits for. With
+// Limits.ShedUnacked it charges the quota immediately instead, and returns false if the quota is
+// exhausted; the caller then drops the publish and calls CountShedForQuota.
+func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
+	volume := flow.Volume{Bytes: int64(bytes), Records: int64(records)}
+	if s.service.limits.Load().ShedUnacked {
+		rate := s.Account.publishRate.Load()
+		return rate == nil || rate.TryPay(volume)
+	}
+	s.unpaidPublishes.Bytes += volume.Bytes
+	s.unpaidPublishes.Records += volume.Records
+	return true
+}
+
+// CountShedForQuota counts an unacknowledged publish that was dropped because ChargeUnacked
+// returned false. target is nil if the stream is unknown.
+func (s *Session) CountShedForQuota(target *shard.Stream, records uint32) {
+	s.Account.counters.quotaShed.Add(1)
+	s.countShed(target, records)
+}
+
+// CountShedForMemory counts an unacknowledged publish that was dropped because there was no memory
+// to read it into. target is nil if the stream is unknown.
+func (s *Session) CountShedForMemory(target *shard.Stream, records uint32) {
+	s.Account.counters.queueShed.Add(1)
+	s.countShed(target, records)
+}
+
+func (s *Session) countShed(target *shard.Stream, records uint32) {
+	if target != nil {
+		target.CountShed(records)
+	}
+	s.service.shedEarly.Add(1)
+}
+
+// ChargeResponse accounts for response bytes that were sent to the client, which the next Throttle
+// then waits for. It is safe for concurrent use and never blocks.
+func (s *Session) ChargeResponse(bytes int) {
+	if s.Account.deliveryRate.Load() != nil {
+		s.unpaidReadBytes.Add(int64(bytes))
+	}
+}
+
+// NeedsThrottle reports whether Throttle may block. The handler should then stop reading at the end
+// of the current request.
+func (s *Session) NeedsThrottle() bool { return s.unpaidReadBytes.Load() > 0 || !s.tryPayPublishes() }
+
+// tryPayPublishes charges the session's unacknowledged publishes to the quota if that is possible
+// without waiting, and reports whether all are paid for.
+func (s *Session) tryPayPublishes() bool {
+	if s.unpaidPublishes == (flow.Volume{}) {
+		return true
+	}
+	if rate := s.Account.publishRate.Load(); rate != nil && !rate.TryPay(s.unpaidPublishes) {
+		return false
+	}
+	s.unpaidPublishes = flow.Volume{}
+	return true
+}
+
+// Throttle blocks until the tenant's quotas have covered the session's unacknowledged publishes and
+// its responses. It returns early when stop is closed or the connection ends. The caller must not
+// hold memory that other clients may be waiting for.
+func (s *Session) Throttle(stop <-chan struct{}) {
+	readBytes := s.unpaidReadBytes.Swap(0)
+	if readBytes > 0 {
+		s.Account.payDelivery(s.conn.Context(), stop, readBytes)
+	}
+	if s.tryPayPublishes() {
+		return
+	}
+	if rate := s.Account.publishRate.Load(); rate != nil {
+		s.Account.counters.quotaWaits.Add(1)
+		rate.Pay(s.conn.Context(), stop, s.unpaidPublishes)
+	}
+	s.unpaidPublishes = flow.Volume{}
+}
+
+// ChargePublish charges a request to the tenant's publish rate. If the quota is exhausted, it
+// charges nothing and returns an error with KindQuotaExceeded and the time to wait.
+func (a *Account) ChargePublish(bytes int, records uint32) error {
+	rate := a.publishRate.Load()
+	if rate == nil {
+		return nil
+	}
+	wait := rate.Try(flow.Volume{Bytes: int64(bytes), Records: int64(records)})
+	if wait <= 0 {
+		return nil
+	}
+	a.counters.quotaRejected.Add(1)
+	limit := rate.PerSecond()
+	return errorf(KindQuotaExceeded, "tenant quota of %d bytes and %d records per second (0 means "+
+		"unlimited) exceeded; nothing was stored, try again later", limit.Bytes, limit.Records).retryAfter(wait)
+}
+
+// checkStorage returns an error if target is durable and the tenant has reached its storage quota.
+func (a *Account) checkStorage(target *shard.Stream) error {
+	if !a.storageFull.Load() || !target.Config.Durable {
+		return nil
+	}
+	a.counters.otherQuotaHits.Add(1)
+	return errorf(KindQuotaExceeded, "tenant %q has reached its storage quota of %d bytes and nothing was "+
+		"stored; delete or trim streams, or raise the quota", a.tenant, a.quota.Load().StoredBytes,
+	).retryAfter(StorageRetryDelay)
+}
+
+// AwaitDelivery blocks until the tenant's delivery rate allows sending bytes to a subscriber, or
+// until ctx ends.
+func (a *Account) AwaitDelivery(ctx context.Context, bytes int) {
+	a.payDelivery(ctx, nil, int64(bytes))
+}
+
+func (a *Account) payDelivery(ctx context.Context, stop <-chan struct{}, bytes int64) {
+	rate, volume := a.deliveryRate.Load(), flow.Volume{Bytes: bytes}
+	if rate != nil && !rate.TryPay(volume) {
+		a.counters.otherQuotaHits.Add(1)
+		rate.Pay(ctx, stop, volume)
+	}
+}

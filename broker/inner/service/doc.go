@@ -1,0 +1,73 @@
+// Package service is the protocol-neutral request path of the broker. A protocol handler, such as
+// package flx or the REST API in package admin, decodes a request, passes it through this package,
+// and encodes the result. The package imports no codec and no handler.
+//
+// # The path of a request
+//
+//	step           where                    API
+//	authenticate   client's goroutine       Service.Authenticate returns a Session (session.go)
+//	authorize      client's goroutine       Session.Resolve, Session.Authorize (authorize.go)
+//	validate       client's goroutine       Session.AdmitPublish (admit.go)
+//	reserve quota  client's goroutine       Session.AdmitPublish, Session.AdmitWrite (admit.go)
+//	reserve slot   origin core              Batch.Add (publish.go)
+//	dispatch       origin to owner core     Dispatcher.SubmitCache, SubmitGroup (dispatch.go)
+//	execute        owner core               the shard
+//	complete       owner to origin core     Completer.OnComplete
+//
+// The origin core is the core of the client's connection. The owner core is the core that runs the
+// shard. Publishes, cache operations and group operations all travel between the two in the same
+// way, which the type roundTrip implements. Only publishes need a slot.
+//
+// A handler that has a goroutine per request and no core of its own, as REST does, calls the
+// blocking methods in blocking.go. They validate, reserve and dispatch with the same code. Such a
+// handler authenticates and authorizes each request by itself, against the same auth.Sessions.
+//
+// A result is the shard.Outcome in the request, or an error. [AppendError], [CacheError] and
+// [GroupError] convert an outcome to an [*Error], and each protocol maps its [Kind] to its own codes.
+// Errors of the catalog are returned unchanged.
+//
+// # Threading
+//
+// The methods of [Service] and [Account] are safe for concurrent use. A [Session] belongs to the
+// goroutine that reads its client's requests, except where a method states otherwise. Each
+// [Dispatcher] belongs to one core's event loop. A submitted request belongs to this package until
+// OnComplete is called. The path of a publish takes no lock and does not allocate.
+//
+// # Invariants
+//
+//  1. A name is authorized before it is looked up or created. A rejection therefore does not reveal
+//     whether the stream or cache exists.
+//  2. Cached permissions are valid for one epoch of the session. A client that loses a permission is
+//     rejected from its next request on.
+//  3. OnComplete is called exactly once per request, on the origin core. A publish holds its slot
+//     until then.
+//  4. OnTimeout is called at most once, before OnComplete. It means that the outcome is unknown: the
+//     shard still has the request and may apply it.
+//  5. An acknowledged publish that has not reached its shard's log within Limits.QueueWait is
+//     rejected, and none of its records are stored.
+//  6. Requests of one kind from one core reach their shard in the order in which they were
+//     dispatched, and CancelPoll never overtakes its poll.
+//
+// # Quotas
+//
+// An acknowledged publish that exceeds the tenant's rate is rejected with the time to wait. An
+// unacknowledged publish has already been read when it is counted, so it is let through, and its
+// session pauses afterwards until the quota has covered it. With Limits.ShedUnacked it is dropped
+// instead. Responses are charged to the delivery rate after they were sent, and subscriptions before
+// they write. Stored bytes are compared with their quota once per second. In a cluster, the brokers
+// exchange their usage once per second, so that a quota applies to the cluster as a whole.
+//
+// # Limits
+//
+// The service keeps accounts for 4,096 tenants and reports 100 of them by name. It tracks the
+// rejections of 256 clients. Beyond each of these limits, the rest are counted together.
+//
+// # Decisions
+//
+//   - All publishes that one pass of a loop has for another core cross in one ring entry, and return
+//     in one. Other requests cross individually, because a poll must be cancelable in order.
+//   - Requests join a deadline list in arrival order and share one timeout, so a core needs one timer
+//     per list instead of one per request. Publishes join as a whole Batch.
+//   - Rates are measured only for tenants that have a limit on them, so that the publishes of other
+//     tenants write to no shared memory.
+package service

@@ -1,0 +1,94 @@
+package service
+
+import (
+	"fmt"
+	"sync"
+	"time"
+
+	"felix/broker/health"
+)
+
+const (
+	// maxRejectedClients limits the clients whose rejections are tracked separately. Further clients
+	// share one entry.
+	maxRejectedClients = 256
+	// maxReasonRunes limits the stored reason of a rejection, which may quote a client's text.
+	maxReasonRunes = 256
+	// rejectionBuckets buckets of rejectionBucketTime each make up the window of one minute.
+	rejectionBuckets    = 12
+	rejectionBucketTime = time.Minute / rejectionBuckets
+)
+
+// A rejectionTable counts each client's authentication and authorization failures in the last minute.
+type rejectionTable struct {
+	mu       sync.Mutex
+	byClient map[clientKey]*rejectionHistory
+}
+
+type clientKey struct{ tenant, name string }
+
+// A rejectionHistory is a sliding window over the rejections of one client.
+type rejectionHistory struct {
+	latest     health.Rejection
+	latestTime time.Duration
+	counts     [rejectionBuckets]int // a ring, indexed by bucket number
+	bucket     int64                 // number of the current bucket
+}
+
+// advance moves the window to now and clears the buckets that have left it.
+func (h *rejectionHistory) advance(now time.Duration) {
+	current := int64(now / rejectionBucketTime)
+	h.bucket = max(h.bucket, current-rejectionBuckets)
+	for h.bucket < current {
+		h.bucket++
+		h.counts[h.bucket%rejectionBuckets] = 0
+	}
+}
+
+// RecordRejection counts a request that failed authentication or authorization.
+func (s *Service) RecordRejection(r health.Rejection) {
+	t := &s.rejections
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", maxReasonRunes, r.Reason))
+	key := clientKey{r.Tenant, r.Client}
+	if t.byClient[key] == nil && len(t.byClient) >= maxRejectedClients {
+		key, r = clientKey{}, health.Rejection{Client: "other clients", Reason: r.Reason}
+	}
+	h := t.byClient[key]
+	if h == nil {
+		if t.byClient == nil {
+			t.byClient = make(map[clientKey]*rejectionHistory)
+		}
+		h = new(rejectionHistory)
+		t.byClient[key] = h
+	}
+	h.latest = r
+	h.latestTime = s.config.Group.NowOffCore()
+	h.advance(h.latestTime)
+	h.counts[h.bucket%rejectionBuckets]++
+}
+
+// Rejections returns the latest rejection of each client that was rejected more than once in the
+// last minute, with the number of its rejections. It forgets clients that had none.
+func (s *Service) Rejections() []health.Rejection {
+	t, now := &s.rejections, s.config.Group.NowOffCore()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var list []health.Rejection
+	for key, h := range t.byClient {
+		h.advance(now)
+		r := h.latest
+		r.SinceLast = health.SecondsOf(now - h.latestTime)
+		for _, n := range h.counts {
+			r.Count += n
+		}
+		switch {
+		case r.Count == 0:
+			delete(t.byClient, key)
+		case r.Count > 1:
+			list = append(list, r)
+		}
+	}
+	return list
+}

@@ -1,0 +1,85 @@
+package service
+
+import (
+	"sync/atomic"
+	"time"
+
+	"felix/broker/inner/auth"
+	"felix/broker/inner/catalog"
+	"felix/core"
+)
+
+// Config configures a Service.
+type Config struct {
+	// Group provides the cores. The caller adds each core's Dispatcher to its loop before it starts
+	// the group.
+	Group *core.Group
+	// Catalog resolves names, stores the quotas that are set at run time, and keeps the audit trail.
+	Catalog *catalog.Catalog
+	// Sessions verifies credentials and provides permissions.
+	Sessions *auth.Sessions
+	// Now returns the wall-clock time, for token expiry and audit events.
+	Now func() time.Time
+	// Limits are the initial limits. Service.SetLimits replaces them.
+	Limits Limits
+	// Quotas apply to tenants that have no publish rate in the catalog. Service.SetQuotas replaces them.
+	Quotas QuotaConfig
+}
+
+// Limits restricts the requests in flight. There are no defaults: the caller sets every field.
+type Limits struct {
+	// Slots is the number of publishes that one core may have in flight. Further publishes wait in a
+	// queue that is fair between tenants. SetLimits does not change it.
+	Slots int
+	// MaxBatchBytes limits the size of the records of one publish. A larger publish is rejected.
+	MaxBatchBytes int
+	// QueueWait is how long an acknowledged publish may wait, in total, for a slot and for its shard
+	// to accept it. It is then rejected.
+	QueueWait time.Duration
+	// AckWait is how long a request may wait for the response of its shard before it times out.
+	AckWait time.Duration
+	// ShedUnacked drops unacknowledged publishes that would have to wait for a slot or for quota.
+	ShedUnacked bool
+}
+
+// A Service admits the requests of all client protocols and dispatches them to their shards. It is
+// safe for concurrent use.
+type Service struct {
+	config      Config
+	limits      atomic.Pointer[Limits]
+	streams     *catalog.Catalog
+	caches      *catalog.Catalog
+	dispatchers []*Dispatcher // indexed by core
+	accounts    accountTable
+	rejections  rejectionTable
+	shedEarly   atomic.Uint64 // unacknowledged publishes dropped before they reached a core
+}
+
+// New returns a Service. It returns an error if config.Quotas is invalid.
+func New(config Config) (*Service, error) {
+	if err := config.Quotas.Validate(); err != nil {
+		return nil, err
+	}
+	s := &Service{config: config, streams: config.Catalog, caches: config.Catalog.Caches()}
+	s.SetLimits(config.Limits)
+	s.accounts.init(config.Quotas, config.Group.NowOffCore, config.Catalog.ViewAccess)
+	for _, loop := range config.Group.Loops() {
+		s.dispatchers = append(s.dispatchers, newDispatcher(s, loop))
+	}
+	return s, nil
+}
+
+// SetLimits replaces the limits, also for existing sessions.
+func (s *Service) SetLimits(l Limits) { s.limits.Store(&l) }
+
+// Dispatcher returns the dispatcher of a core. It must be added to the core's loop before the
+// pollers that write responses, so that a client that has a response finds it counted in Stats.
+func (s *Service) Dispatcher(id core.ID) *Dispatcher { return s.dispatchers[id] }
+
+// catalogOf returns the catalog of caches or the catalog of streams.
+func (s *Service) catalogOf(isCache bool) *catalog.Catalog {
+	if isCache {
+		return s.caches
+	}
+	return s.streams
+}
