@@ -19,24 +19,26 @@ import (
 )
 
 const (
-	// maintenanceInterval is how late the end of a session may be noticed.
+	// maintenanceInterval is the period of maintenanceLoop and auditLoop. An expired session can
+	// stay open for this long.
 	maintenanceInterval = time.Second
-	// auditWriteTimeout is how long the audit stream may take before /ready tells of it.
+	// auditWriteTimeout is how long a write to the audit stream may take before it is reported as a
+	// problem.
 	auditWriteTimeout = 5 * time.Second
-	// authWarningInterval is how often the log says that a public broker asks for no token.
+	// authWarningInterval is how often the warnings of authWarnings are logged again.
 	authWarningInterval = 10 * time.Minute
 )
 
-// openSessions decides whose tokens are accepted, and makes the list of who is there. A data directory that has had an
-// identity never again takes any token.
+// openSessions decides whether clients must authenticate, and creates the session registry.
+// Authentication cannot be disabled for a data directory that has ever had an identity.
 func (b *Broker) openSessions(state *catalog.State) error {
 	c := &b.config
 	b.retireSecrets()
 	secured := state.Secured() || len(b.keyring.Secrets()) > 0
 	switch {
 	case secured && (c.Auth == AuthAny || c.InsecureOpen):
-		return fmt.Errorf("any token would be accepted, and data is %q, which has identities: it takes no token "+
-			"unchecked any more; leave auth and --insecure-open out, or give an empty directory for playing",
+		return fmt.Errorf("cannot disable authentication: data directory %q already has identities; "+
+			"remove auth: any and --insecure-open, or use an empty data directory for experiments",
 			b.dir.Path())
 	case secured:
 		if err := b.keyring.EnsureSecret(); err != nil {
@@ -46,7 +48,10 @@ func (b *Broker) openSessions(state *catalog.State) error {
 		b.authDisabled.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
 	}
 	b.providers = jwks.New(jwks.Config{
-		Now: c.Now, OnKeysChanged: func() { b.sessions.Invalidate("") }, AllowLoopback: !c.public, AllowPrivate: c.OIDCAllowPrivate,
+		Now:           c.Now,
+		OnKeysChanged: func() { b.sessions.Invalidate("") },
+		AllowLoopback: !c.public,
+		AllowPrivate:  c.OIDCAllowPrivate,
 	})
 	b.sessions = auth.NewSessions(auth.Config{
 		AllowAll:          b.authDisabled.Load,
@@ -58,49 +63,54 @@ func (b *Broker) openSessions(state *catalog.State) error {
 		Algorithms:        c.algorithms,
 		ExpiryGrace:       max(c.SessionMaxAge, 0),
 		AcquireVerifySlot: newVerifyLimiter(runtime.GOMAXPROCS(0)),
-	}, func(tenant string, look func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, look) })
+	}, func(tenant string, view func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, view) })
 	return nil
 }
 
-// newVerifyLimiter bounds how many tokens are verified at a time. After a bad one its place stays taken for 49 times as
-// long as it took, so that forged ones have 2 % of the CPUs at most, however many come. With 1 % the slowest publishes
-// would notice still less, and the connections that may wait for this at a time would wait for longer than they have to
-// authenticate.
-func newVerifyLimiter(places int) func() func(error) {
+// newVerifyLimiter returns an auth.Config.AcquireVerifySlot function that allows slotCount concurrent
+// token verifications. That function returns nil if 1024 callers are already waiting.
+//
+// After a failed verification, the slot stays occupied for 49 times as long as the verification
+// took, so forged tokens can use at most 2 % of the CPUs. A share of 1 % would disturb publish
+// latency even less, but waiting connections would then exceed their authentication timeout.
+func newVerifyLimiter(slotCount int) func() func(error) {
 	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
-	taken := make(chan struct{}, places)
+	slots := make(chan struct{}, slotCount)
 	var waiting atomic.Int32
 	return func() func(error) {
 		defer waiting.Add(-1)
 		if waiting.Add(1) > maxWaiting {
 			return nil
 		}
-		taken <- struct{}{}
+		slots <- struct{}{}
 		start := time.Now()
 		return func(err error) {
 			if err == nil {
-				<-taken
+				<-slots
 				return
 			}
-			time.AfterFunc(min(49*time.Since(start), maxPenalty), func() { <-taken })
+			time.AfterFunc(min(49*time.Since(start), maxPenalty), func() { <-slots })
 		}
 	}
 }
 
-// onAccessChanged has sessions judged again when the catalog has changed who may do what in a tenant.
+// onAccessChanged is called by the catalog after the permissions of a tenant have changed, or with
+// an empty tenant after a broker-wide change. It updates the signing secrets, enables
+// authentication once an identity exists, and makes the affected sessions check their permissions
+// again.
 func (b *Broker) onAccessChanged(tenant string) {
 	if layout := b.catalog.Layout(); layout != nil && tenant == "" {
 		if err := b.keyring.AdoptSealed(b.member.identity.Secret, layout.Secrets); err != nil {
-			b.log.Error("the new signing secret is not kept", "error", err)
+			b.log.Error("cannot store the new signing secret", "error", err)
 		}
 	}
 	if b.catalog.Secured() {
 		if err := b.keyring.EnsureSecret(); err != nil {
-			b.log.Error("tokens cannot be given out; API keys work", "error", err)
+			b.log.Error("cannot issue tokens without a signing secret; API keys still work", "error", err)
 		}
 		if b.authDisabled.Swap(false) {
-			tenant = "" // everybody who was let in unchecked
-			b.log.Warn("there is an identity now: from here on every client needs a token")
+			tenant = "" // invalidate every session that was admitted without authentication
+			b.log.Warn("the first identity was created; every client now needs a token")
 			for _, warning := range b.authWarnings() {
 				b.log.Warn(warning)
 			}
@@ -110,11 +120,12 @@ func (b *Broker) onAccessChanged(tenant string) {
 	b.service.QuotaChanged(tenant)
 }
 
-// maintenanceLoop does what is due again and again: it ends sessions, and reads certificates and secrets.
+// maintenanceLoop runs the broker's periodic tasks until Close: it expires sessions, measures quota
+// usage, maintains the cluster membership, and refreshes keys and certificates.
 func (b *Broker) maintenanceLoop() {
 	ticker := time.NewTicker(maintenanceInterval)
 	defer ticker.Stop()
-	read, lastLogged := b.elapsed(), b.elapsed()
+	lastRefresh, lastLogged := b.elapsed(), b.elapsed()
 	for {
 		select {
 		case <-b.quit:
@@ -125,8 +136,8 @@ func (b *Broker) maintenanceLoop() {
 		b.service.MeasureUsage()
 		b.member.maintain()
 		b.providers.Refresh(b.catalog.Issuers())
-		if b.elapsed()-read >= credentialRefreshInterval {
-			read = b.elapsed()
+		if b.elapsed()-lastRefresh >= credentialRefreshInterval {
+			lastRefresh = b.elapsed()
 			b.refreshCredentials()
 		}
 		if b.elapsed()-lastLogged >= authWarningInterval {
@@ -138,8 +149,8 @@ func (b *Broker) maintenanceLoop() {
 	}
 }
 
-// auditLoop copies events to the audit stream each second, and once more when the broker closes. It has a goroutine of
-// its own, since it waits for disks.
+// auditLoop writes pending events to the audit stream every second, and once more at Close. It has
+// its own goroutine because it waits for the disk.
 func (b *Broker) auditLoop() {
 	ticker := time.NewTicker(maintenanceInterval)
 	defer ticker.Stop()
@@ -154,55 +165,59 @@ func (b *Broker) auditLoop() {
 		ctx, cancel := context.WithTimeout(context.Background(), auditWriteTimeout)
 		var problem *string
 		if err := b.catalog.CopyAudit(ctx); err != nil {
-			problem = new(fmt.Sprintf("the newest events are not in the audit trail yet, and wait for the disk: %v", err))
+			problem = new(fmt.Sprintf("recent audit events have not been written to the audit stream yet: %v", err))
 		}
 		cancel()
 		b.auditError.Store(problem)
 	}
 }
 
-// refreshCredentials takes over what has changed in files, and retires signing secrets.
+// refreshCredentials retires expired signing secrets, and rereads the certificate and key files.
 func (b *Broker) refreshCredentials() {
 	b.retireSecrets()
-	if b.reloads.mu.TryLock() { // else a reload reads them, and sessions must not wait for its files
+	// If the lock is held, a reload is reading the same files. Waiting would delay session expiry.
+	if b.reloads.mu.TryLock() {
 		defer b.reloads.mu.Unlock()
 		b.applyCredentials(readCredentials(&b.config.Config, b.config.Now()))
 	}
 }
 
-// applyCredentials puts in force what could be read, and keeps err as the trouble with the rest.
+// applyCredentials starts to use the files that were read successfully. err describes the files
+// that could not be read; it is logged once and reported as a problem.
 func (b *Broker) applyCredentials(files credentialFiles, err error) {
 	before := b.credentials.cert.Load()
 	revokes := b.credentials.update(files)
 	if cert := b.credentials.cert.Load(); string(cert.pem) != string(before.pem) {
-		b.log.Info("a new certificate is used", "file", cert.file, "until", cert.pair.Leaf.NotAfter)
+		b.log.Info("using a new TLS certificate", "file", cert.file, "until", cert.pair.Leaf.NotAfter)
 	}
 	if revokes {
-		b.log.Info("the signers of clients' certificates, or the administrator's key, have changed")
+		b.log.Info("the client CAs or the admin key have changed")
 		b.sessions.Invalidate("")
 	}
 	var problem *string
 	if err != nil {
 		problem = new(err.Error())
 	}
-	if was := b.credentials.lastError.Swap(problem); problem != nil && (was == nil || *was != *problem) {
-		b.log.Error("a file cannot be used; the one before still is", "error", err)
+	previous := b.credentials.lastError.Swap(problem)
+	if problem != nil && (previous == nil || *previous != *problem) {
+		b.log.Error("cannot load a certificate or key file; the previous version is still in use", "error", err)
 	}
 }
 
 func (b *Broker) retireSecrets() {
 	if err := b.keyring.RetireExpired(b.config.Now()); err != nil {
-		b.log.Error("a signing secret is retired, and still on disk", "error", err)
+		b.log.Error("cannot remove a retired signing secret from disk", "error", err)
 	}
 }
 
-// RequiresAuth reports whether clients have to say who they are.
+// RequiresAuth reports whether clients must authenticate.
 func (b *Broker) RequiresAuth() bool { return !b.authDisabled.Load() }
 
-// rotateSecret gives tokens another signing key.
+// rotateSecret creates a new secret for signing tokens. If leaked is true, tokens signed with the
+// older secrets become invalid immediately.
 func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 	if len(b.keyring.Secrets()) == 0 {
-		return fmt.Errorf("%w: there is no secret yet; it is made with the first identity", rbac.ErrConflict)
+		return fmt.Errorf("%w: no signing secret exists yet; it is created with the first identity", rbac.ErrConflict)
 	}
 	if !leaked && len(b.keyring.Secrets()) >= datadir.MaxSigningSecrets {
 		return &catalog.LimitError{
@@ -213,7 +228,8 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 	if n := b.member.Node(); n != nil {
 		_, err := n.Execute(ctx, false, func(*placement.View) (*placement.Step, error) {
 			sealed := b.keyring.SealRotation(b.member.identity.Secret, b.config.Now(), leaked)
-			return &placement.Step{Layout: placement.Layout{Secrets: sealed}, Reason: "tokens get a new signing secret"}, nil
+			layout := placement.Layout{Secrets: sealed}
+			return &placement.Step{Layout: layout, Reason: "rotate the token signing secret"}, nil
 		})
 		return err
 	}
@@ -222,21 +238,22 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 	return err
 }
 
-// authWarnings says who can do what without a token, where other machines can connect, and which settings say so and
-// do not count any more.
+// authWarnings returns a warning if other machines can connect without authentication, or if the
+// configuration disables authentication although identities now exist.
 func (b *Broker) authWarnings() []string {
-	switch open := b.authDisabled.Load(); {
-	case open && b.config.public:
-		return []string{
-			fmt.Sprintf("this broker asks for no token (--insecure-open): whoever reaches %s may do everything", b.Addr()),
-		}
-	case !open && (b.config.Auth == AuthAny || b.config.InsecureOpen):
-		return []string{"the next start will be refused, since there are identities: take out auth: any and --insecure-open"}
+	disabled := b.authDisabled.Load()
+	switch {
+	case disabled && b.config.public:
+		return []string{fmt.Sprintf("authentication is disabled (--insecure-open): anyone who can reach %s "+
+			"has full access", b.Addr())}
+	case !disabled && (b.config.Auth == AuthAny || b.config.InsecureOpen):
+		return []string{"the next start will fail, because identities now exist; " +
+			"remove auth: any and --insecure-open"}
 	}
 	return nil
 }
 
-// AuthSummary says in a few words what clients have to show.
+// AuthSummary returns a short, human-readable statement of whether clients need a token.
 func (b *Broker) AuthSummary() string {
 	switch {
 	case b.authDisabled.Load():
@@ -247,15 +264,16 @@ func (b *Broker) AuthSummary() string {
 	return "needed"
 }
 
-// adminSocket returns where the socket of the admin listener belongs, "" when there is none, and why not.
+// adminSocket returns the path of the admin API's Unix socket, or "" if the broker has no socket.
+// If the path is too long to be used, problem explains that.
 func (b *Broker) adminSocket() (path, problem string) {
 	path = cmp.Or(b.config.AdminSocket, filepath.Join(b.dir.Path(), "admin.sock"))
 	switch {
 	case b.config.AdminSocket == "" && b.config.Admin == "" && b.authDisabled.Load():
-		return "", "" // embedded in a program, which needs none
+		return "", "" // an embedded broker without authentication needs no socket
 	case len(path) > admin.MaxSocketPathBytes:
-		return "", fmt.Sprintf("there is no admin socket: %s has %d bytes, and the path of a socket can have %d; "+
-			"set admin_socket to a shorter one", path, len(path), admin.MaxSocketPathBytes)
+		return "", fmt.Sprintf("admin socket disabled: path %s has %d bytes, and the limit is %d; "+
+			"set admin_socket to a shorter path", path, len(path), admin.MaxSocketPathBytes)
 	}
 	return path, ""
 }

@@ -24,43 +24,44 @@ import (
 	"felix/wal"
 )
 
-// A backup is a directory with a file for each lane, one with the catalog, and the manifest, which is written last. A
-// broker sends it as frames, each a kind, a u32 length and a body; the files are these frames:
-//
-//	file      its name; what was sent of it before is void
-//	piece     records and registers, as wal.Lane.FetchOffCore returns them
-//	snapshot  what the lane has at one committed entry; the last frame of its file
-//	catalog   one entry that stands for all; the last frame
-//	failure   a sentence
+// A backup is a directory with a file for each lane, a file for the catalog, and a manifest, which
+// is written last. A broker sends a backup as a sequence of frames. Each frame is a kind byte, the
+// length of the body as a little-endian uint32, and the body. The backup's files store the same
+// frames, except for frameFile and frameFailure.
 const (
-	frameFile = iota + 1
-	frameData
-	frameSnapshot
-	frameCatalog
-	frameFailure
+	frameFile     = 1 // starts the named file, and discards any earlier frames of that file
+	frameData     = 2 // records or snapshot slots, as wal.Lane.FetchOffCore returns them
+	frameSnapshot = 3 // the lane's wal.Snapshot at a committed entry; ends the lane's file
+	frameCatalog  = 4 // a snapshot of the catalog; ends the backup
+	frameFailure  = 5 // an error message; aborts the backup
+
+	frameHeaderBytes = 5
 )
 
 const (
-	manifestName, catalogName = "manifest.json", "catalog"
-	backupFormat              = 2
-	// maxBackupAttempts bounds how often a lane's backup restarts because its caches or groups discarded data not yet read.
+	manifestName = "manifest.json"
+	catalogName  = "catalog"
+	// backupFormat is the version of the backup format. Restore rejects all other versions.
+	backupFormat = 2
+	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )
 
 // A BackupManifest lists the contents of a backup.
 type BackupManifest struct {
 	Format    int          `json:"format"`
-	CreatedAt time.Time    `json:"made"`
+	CreatedAt time.Time    `json:"created_at"`
 	Files     []BackupFile `json:"files"`
 }
 
 // A BackupFile describes one file of a backup.
 type BackupFile struct {
-	Name    string `json:"name"`
-	Bytes   int64  `json:"bytes"`
-	SHA256  string `json:"sha256"`
-	Commit  uint64 `json:"commit,omitempty"`  // of a lane: the entry that it is as of
-	Records uint64 `json:"records,omitempty"` // likewise, with the changes of caches and groups
+	Name   string `json:"name"`
+	Bytes  int64  `json:"bytes"`
+	SHA256 string `json:"sha256"`
+	Commit uint64 `json:"commit,omitempty"` // for a lane: index of the last log entry included
+	// for a lane: records, including cache and consumer group changes
+	Records uint64 `json:"records,omitempty"`
 }
 
 func writeFrame(w io.Writer, kind byte, body []byte) error {
@@ -71,11 +72,11 @@ func writeFrame(w io.Writer, kind byte, body []byte) error {
 	return err
 }
 
-// forEachFrame reads frames until their end.
+// forEachFrame calls handle for each frame in r until EOF. body is valid only during the call.
 func forEachFrame(r io.Reader, handle func(kind byte, body []byte) error) error {
 	var body bytes.Buffer
 	for r := bufio.NewReader(r); ; body.Reset() {
-		var head [5]byte
+		var head [frameHeaderBytes]byte
 		if _, err := io.ReadFull(r, head[:]); err == io.EOF {
 			return nil
 		} else if err != nil {
@@ -90,8 +91,9 @@ func forEachFrame(r io.Reader, handle func(kind byte, body []byte) error) error 
 	}
 }
 
-// Backup writes the data of the broker, or of its cluster, for SaveBackup: each lane as of one committed entry, and the
-// catalog. Clients are served meanwhile. A backup holds no signing keys and no records of in-memory streams.
+// Backup streams a backup of the broker, or of its whole cluster, to w. Pass the stream to
+// SaveBackup to store it. Each lane is captured at a single committed entry, and clients are served
+// throughout. A backup contains no signing keys and no records of in-memory streams.
 func (b *Broker) Backup(ctx context.Context, w io.Writer) error {
 	snapshot, err := b.backUpLanes(ctx, w)
 	if err != nil {
@@ -151,100 +153,115 @@ func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint
 	}
 }
 
-var errBackupOvertaken = errors.New("is damaged, or is rewritten faster than it is read; see /ready, and try again")
+// errBackupOvertaken reports that data of a shard became unavailable before the backup had read it.
+var errBackupOvertaken = errors.New("is corrupt, or is compacted faster than the backup can read it; " +
+	"check /ready and try again")
 
+// snapshotLane returns a snapshot of a local or remote lane, and a function that fetches its data.
 func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.Fetcher, error) {
 	if n := b.member.Node(); n != nil {
 		return n.Snapshot(ctx, id)
 	}
 	lane := b.store.StandaloneLane(id)
-	return lane.SnapshotOffCore(), func(missing wal.MissingRange, hold bool) ([]byte, error) {
-		if hold {
+	return lane.SnapshotOffCore(), func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error) {
+		if pauseCompaction {
 			lane.PauseCompactionOffCore()
 		}
 		return lane.FetchOffCore([]wal.MissingRange{missing})
 	}, nil
 }
 
-// backUpLane sends registers first, and caches and groups before records: these are what goes away soonest.
+// backUpLane writes the frames of a lane's file. It sends the shortest-lived data first: snapshot
+// slots, then the changelogs of caches and consumer groups, and then the records of streams.
 func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
-	all, fetch, err := b.snapshotLane(ctx, id)
-	if err = cmp.Or(err, writeFrame(w, frameFile, []byte(datadir.LaneName(id)))); err != nil {
+	snapshot, fetch, err := b.snapshotLane(ctx, id)
+	if err := cmp.Or(err, writeFrame(w, frameFile, []byte(datadir.LaneName(id)))); err != nil {
 		return err
 	}
-	overtaken := func(t *wal.SnapshotShard) error {
-		return fmt.Errorf("lane %d: shard %d %w", id, t.ID, errBackupOvertaken)
+	overtaken := func(s *wal.SnapshotShard) error {
+		return fmt.Errorf("lane %d: shard %d %w", id, s.ID, errBackupOvertaken)
 	}
 	var changelogs, streams []*wal.SnapshotShard
-	for i := range all.Shards {
-		t, list := &all.Shards[i], &streams
-		if b.catalog.KeepsChanges(t.ID) {
-			list = &changelogs
+	for i := range snapshot.Shards {
+		if s := &snapshot.Shards[i]; b.catalog.KeepsChanges(s.ID) {
+			changelogs = append(changelogs, s)
+		} else {
+			streams = append(streams, s)
 		}
-		*list = append(*list, t)
 	}
-	for _, t := range slices.Concat(streams, changelogs) { // a hold keeps only those of ledgers
-		for _, r := range t.Slots {
-			data, err := fetch(wal.MissingRange{Shard: t.ID, From: r.Offset, Slot: r.Slot}, true)
+	// The slots of streams go first, because pausing compaction protects only those of changelogs.
+	for _, s := range slices.Concat(streams, changelogs) {
+		for _, slot := range s.Slots {
+			data, err := fetch(wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot}, true)
 			if len(data) == 0 {
-				return cmp.Or(err, overtaken(t))
-			} else if err := writeFrame(w, frameData, data); err != nil {
+				return cmp.Or(err, overtaken(s))
+			}
+			if err := writeFrame(w, frameData, data); err != nil {
 				return err
 			}
 		}
 	}
-	for i, t := range append(changelogs, streams...) {
-		for at := t.Start; at < t.End; {
-			data, err := fetch(wal.MissingRange{Shard: t.ID, From: at, To: t.End}, i < len(changelogs))
-			if err = cmp.Or(err, ctx.Err(), wal.CheckBatches(data), writeFrame(w, frameData, data)); err != nil {
+	for i, s := range append(changelogs, streams...) {
+		isChangelog := i < len(changelogs)
+		for next := s.Start; next < s.End; {
+			data, err := fetch(wal.MissingRange{Shard: s.ID, From: next, To: s.End}, isChangelog)
+			err = cmp.Or(err, ctx.Err(), wal.CheckBatches(data), writeFrame(w, frameData, data))
+			if err != nil {
 				return err
 			}
-			from, to := t.End, t.End
+			from, to := s.End, s.End
 			for batch := range wal.Batches(data) {
 				from, to = min(from, batch.Base), batch.End()
 			}
-			if from > at { // what retention has taken of a stream meanwhile is not missed
-				if t.Start = from; i < len(changelogs) || !b.isTrimmedTo(ctx, id, t) {
-					return overtaken(t)
+			if from > next {
+				// A gap is acceptable only if retention has deleted those records of a stream.
+				s.Start = from
+				if isChangelog || !b.isTrimmedTo(ctx, id, s) {
+					return overtaken(s)
 				}
 			}
-			at = to
+			next = to
 		}
 	}
-	all.Members = nil
-	return writeFrame(w, frameSnapshot, all.Append(nil))
+	snapshot.Members = nil
+	return writeFrame(w, frameSnapshot, snapshot.Append(nil))
 }
 
-// isTrimmedTo says whether a lane has let go of the records of a shard in front of t.
-func (b *Broker) isTrimmedTo(ctx context.Context, lane uint64, t *wal.SnapshotShard) bool {
-	now, _, err := b.snapshotLane(ctx, lane)
-	return err == nil && !slices.ContainsFunc(now.Shards, func(o wal.SnapshotShard) bool {
-		return o.ID == t.ID && o.Start < t.Start
+// isTrimmedTo reports whether the lane has deleted all records of shard s before s.Start.
+func (b *Broker) isTrimmedTo(ctx context.Context, lane uint64, s *wal.SnapshotShard) bool {
+	current, _, err := b.snapshotLane(ctx, lane)
+	return err == nil && !slices.ContainsFunc(current.Shards, func(other wal.SnapshotShard) bool {
+		return other.ID == s.ID && other.Start < s.Start
 	})
 }
 
-// ensureEmptyDir makes a directory, or takes one that has nothing.
+// ensureEmptyDir creates dir if necessary, and returns an error if it contains anything but
+// lost+found.
 func ensureEmptyDir(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("%s cannot be made: %w; give a directory that this user can write", dir, datadir.Cause(err))
+		return fmt.Errorf("create %s: %w; use a directory that this user can write", dir, datadir.Cause(err))
 	}
 	names, err := wal.OSFS{}.ReadDir(dir)
-	if names = slices.DeleteFunc(names, func(name string) bool { return name == "lost+found" }); len(names) > 0 {
-		return fmt.Errorf("%s is not empty (%s); give a new directory", dir, names[0])
+	names = slices.DeleteFunc(names, func(name string) bool { return name == "lost+found" })
+	if len(names) > 0 {
+		return fmt.Errorf("%s is not empty (it contains %s); use a new directory", dir, names[0])
 	}
 	return err
 }
 
-// SaveBackup writes what Broker.Backup has sent into an empty directory, and syncs it. After an
-// error that is empty again.
+// SaveBackup reads the output of Broker.Backup from r, stores it durably in dir, and returns its
+// manifest. dir must be empty or not exist. After an error, the files that were written are
+// removed.
 func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 	if err := ensureEmptyDir(dir); err != nil {
 		return nil, err
 	}
-	m, sum := &BackupManifest{Format: backupFormat, CreatedAt: time.Now().UTC()}, sha256.New()
-	var file *os.File // that is being written
+	m := &BackupManifest{Format: backupFormat, CreatedAt: time.Now().UTC()}
+	sum := sha256.New()
+	var file *os.File // the file that is being written
 	defer func() {
-		if file.Close(); err != nil {
+		file.Close()
+		if err != nil {
 			for _, f := range m.Files {
 				os.Remove(filepath.Join(dir, f.Name))
 			}
@@ -264,14 +281,16 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 			file, err = os.OpenFile(filepath.Join(dir, name), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 			return err
 		case file == nil:
-			return errors.New("what the broker sends is no backup")
+			return errors.New("invalid backup stream: it does not start with a file frame")
 		}
 		f := &m.Files[len(m.Files)-1]
-		f.Bytes += int64(5 + len(body))
+		f.Bytes += int64(frameHeaderBytes + len(body))
 		if err := writeFrame(io.MultiWriter(file, sum), kind, body); err != nil || kind == frameData {
 			return err
 		}
-		if f.SHA256, complete = hex.EncodeToString(sum.Sum(nil)), kind == frameCatalog; !complete {
+		f.SHA256 = hex.EncodeToString(sum.Sum(nil))
+		complete = kind == frameCatalog
+		if !complete {
 			err = f.setCounts(body)
 		}
 		return cmp.Or(err, file.Sync())
@@ -279,10 +298,11 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 	if err != nil || !complete {
 		return nil, cmp.Or(err, io.ErrUnexpectedEOF)
 	}
-	text, _ := json.MarshalIndent(m, "", "  ") // names and numbers
+	text, _ := json.MarshalIndent(m, "", "  ") // strings and numbers always encode
 	return m, datadir.WriteFileAtomic(filepath.Join(dir, manifestName), append(text, '\n'), 0o600)
 }
 
+// setCounts sets Commit and Records from a lane's encoded snapshot.
 func (f *BackupFile) setCounts(snapshot []byte) error {
 	all, err := wal.ParseSnapshot(snapshot)
 	if err != nil {
@@ -295,16 +315,18 @@ func (f *BackupFile) setCounts(snapshot []byte) error {
 	return nil
 }
 
-// checkBackup compares a backup with its manifest, and returns the last frame of each file.
+// checkBackup verifies a backup's files against its manifest. last maps each file name to the body
+// of its last frame.
 func checkBackup(dir string) (m *BackupManifest, last map[string][]byte, err error) {
 	m, last = new(BackupManifest), map[string][]byte{}
 	text, err := os.ReadFile(filepath.Join(dir, manifestName))
-	if err = cmp.Or(datadir.Cause(err), json.Unmarshal(text, m)); err != nil {
-		return nil, nil, fmt.Errorf("%s has no %s that can be read (%w); give a directory that `felix backup` has finished",
-			dir, manifestName, err)
+	if err := cmp.Or(datadir.Cause(err), json.Unmarshal(text, m)); err != nil {
+		return nil, nil, fmt.Errorf("read %s in %s: %w; use a directory that `felix backup` has completed",
+			manifestName, dir, err)
 	}
 	if m.Format != backupFormat {
-		return nil, nil, fmt.Errorf("the backup %s has format %d; restore it with the felix that made it", dir, m.Format)
+		return nil, nil, fmt.Errorf("backup %s has format %d, but this felix reads only format %d; "+
+			"restore it with the felix version that created it", dir, m.Format, backupFormat)
 	}
 	for _, f := range m.Files {
 		sum := sha256.New()
@@ -313,8 +335,8 @@ func checkBackup(dir string) (m *BackupManifest, last map[string][]byte, err err
 			return writeFrame(sum, kind, body)
 		})
 		if err != nil || hex.EncodeToString(sum.Sum(nil)) != f.SHA256 {
-			return nil, nil, fmt.Errorf("%s in %s is not what the manifest says (%w); copy it again, or take another backup",
-				f.Name, dir, cmp.Or(datadir.Cause(err), errors.New("another checksum")))
+			return nil, nil, fmt.Errorf("%s in %s does not match the manifest (%w); copy it again, or take another backup",
+				f.Name, dir, cmp.Or(datadir.Cause(err), errors.New("wrong checksum")))
 		}
 	}
 	return m, last, nil
@@ -345,8 +367,9 @@ func readFrames(path string, handle func(kind byte, body []byte) error) error {
 	return forEachFrame(file, handle)
 }
 
-// Restore verifies a backup and restores it into an empty data directory, for a standalone broker that others may join.
-// If data is "", it only verifies.
+// Restore verifies the backup in the directory backup and restores it into the data directory data,
+// which must be empty or not exist. The result is a standalone broker that other brokers can then
+// join. If data is "", Restore only verifies the backup.
 func Restore(backup, data string) (*BackupManifest, error) {
 	m, last, err := checkBackup(backup)
 	if err == nil {
@@ -369,16 +392,18 @@ func Restore(backup, data string) (*BackupManifest, error) {
 		name := datadir.LaneName(id)
 		return restoreLane(filepath.Join(backup, name), last[name], datadir.LanePath(dir.LanesPath(), id), id)
 	})
-	if err == nil { // last: no broker starts on lanes without it
+	// the catalog is written last, so that no broker can start on partly restored lanes
+	if err == nil {
 		err = dir.CreateCatalog(standalone)
 	}
-	if err = errors.Join(err, dir.Close()); err != nil {
+	if err := errors.Join(err, dir.Close()); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(filepath.Join(data, "lanes")), os.RemoveAll(dir.MetaPath("")))
 	}
 	return m, nil
 }
 
-// restoreLane makes a lane of a file that ends with a snapshot, an empty one without, and returns the id of its log.
+// restoreLane creates a lane in dir from a backup file that ends with snapshot, and returns the ID
+// of its log. If snapshot is nil, the lane is empty.
 func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint64, err error) {
 	opts := wal.Options{Lane: id, Now: time.Now, ZeroAheadBytes: -1}
 	if snapshot != nil {
@@ -396,7 +421,8 @@ func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint6
 	}
 	if snapshot != nil {
 		err = readFrames(file, func(kind byte, data []byte) error {
-			for ; kind == frameData; time.Sleep(time.Millisecond) { // the next segment is being made
+			// ErrBusy means that the next segment is not ready yet
+			for ; kind == frameData; time.Sleep(time.Millisecond) {
 				if err := lane.BackfillOffCore(data); !errors.Is(err, wal.ErrBusy) {
 					return err
 				}
@@ -405,7 +431,8 @@ func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint6
 		})
 	}
 	if missing := lane.MissingRangesOffCore(); err == nil && len(missing) > 0 {
-		err = fmt.Errorf("%s lacks what shard %d has at offset %d; take another backup", file, missing[0].Shard, missing[0].From)
+		err = fmt.Errorf("%s is missing the data of shard %d at offset %d; take another backup",
+			file, missing[0].Shard, missing[0].From)
 	}
 	return found.LogID, errors.Join(err, lane.Close())
 }

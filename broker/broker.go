@@ -43,14 +43,14 @@ import (
 // DefaultName is the name of the tenant and of the namespace that every broker starts with.
 const DefaultName = "default"
 
-// maxUnpinnedCores is the number of cores where nobody says another: beyond it more run loops gain nothing, since
-// most of the work is done by the connections' own goroutines.
+// maxUnpinnedCores limits the default number of cores. More event loops do not increase throughput,
+// because the connections' own goroutines do most of the work.
 const maxUnpinnedCores = 8
 
 // ErrClosed is returned by methods of a Broker that is closed.
 var ErrClosed = errors.New("the broker is closed")
 
-// lifecycle of a Broker. It only rises.
+// A lifecycle is the state of a Broker. It only moves forward through the values below.
 type lifecycle int32
 
 const (
@@ -62,12 +62,12 @@ const (
 
 // A Broker is a running broker. Its methods may be called from any goroutine.
 type Broker struct {
-	config    checkedConfig // of the start; see inForce
+	config    checkedConfig // the configuration at startup; see currentConfig
 	reloads   reloadState
 	log       *slog.Logger
 	startTime time.Time
-	systemNow func() time.Time // the system's clock; config.Now is the broker's time
-	state     atomic.Int32     // a state
+	systemNow func() time.Time // the system's wall clock; config.Now is the brokerClock
+	state     atomic.Int32     // holds a lifecycle
 
 	dir          *datadir.Dir
 	identity     datadir.NodeIdentity
@@ -75,7 +75,7 @@ type Broker struct {
 	keyring      *datadir.Keyring
 	member       membership
 	cores        *core.Group
-	coresStarted bool // group was started
+	coresStarted bool // cores.Start has been called
 	slabs        *fanout.SlabPool
 	hosts        []*shard.Host
 	store        *datadir.Store
@@ -86,22 +86,24 @@ type Broker struct {
 	metrics      *metrics.Set
 	monitor      *monitor.Monitor
 
-	authDisabled atomic.Bool // any token is accepted, until there is an identity
+	authDisabled atomic.Bool // any token is accepted until the first identity is created
 	sessions     *auth.Sessions
 	providers    *jwks.Cache
-	auditError   atomic.Pointer[string] // why events wait; nil when none do
-	background   sync.WaitGroup         // goroutines that end with quit
+	auditError   atomic.Pointer[string] // why the last audit write failed; nil after a success
+	background   sync.WaitGroup         // goroutines that end when quit is closed
 	quit         chan struct{}
 
 	memoryBudget int64
-	drainMillis  atomic.Int64 // how long the drain took, 0 before
+	drainMillis  atomic.Int64 // duration of Drain; 0 until it has finished
 	closeOnce    sync.Once
 	closeErr     error
 }
 
-// Start starts a broker. When it returns, clients can connect. The error names every problem of config, or the
-// first thing that could not be had, each in a sentence with value and remedy. ctx bounds the start only. A broker
-// that was started must be closed.
+// Start starts a broker and returns once clients can connect. The caller must close the broker.
+//
+// If config is invalid, the error lists every problem with its value and a remedy. ctx limits only
+// the startup, which can block while the broker waits for its cluster; cancelling ctx later has no
+// effect.
 func Start(ctx context.Context, config Config) (*Broker, error) {
 	checked, err := config.check()
 	if err != nil {
@@ -111,9 +113,12 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 	if b.log == nil {
 		b.log = slog.New(slog.DiscardHandler)
 	}
-	b.startTime, b.member.b, b.member.invitations = time.Now(), b, map[string]*invitation{}
+	b.startTime = time.Now()
+	b.member.b = b
+	b.member.invitations = map[string]*invitation{}
 	b.member.removed, b.member.markRemoved = context.WithCancel(context.Background())
-	if b.systemNow = b.config.Now; b.systemNow == nil {
+	b.systemNow = b.config.Now
+	if b.systemNow == nil {
 		b.systemNow = time.Now
 	}
 	b.config.Now = newBrokerClock(b.systemNow, b.elapsed, b.log).now
@@ -127,10 +132,12 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 	return b, nil
 }
 
-// start brings the parts up in the order in which they lean on each other. Close takes down what is there.
+// start creates and starts the components in dependency order. If it fails, Close releases the
+// components that exist.
 func (b *Broker) start(ctx context.Context) (err error) {
 	c := b.config
-	if b.memoryBudget, err = resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes); err != nil {
+	b.memoryBudget, err = resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
+	if err != nil {
 		return err
 	}
 	if err := b.createCores(); err != nil {
@@ -139,10 +146,12 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err := b.checkPortsAvailable(); err != nil {
 		return err
 	}
-	if b.dir, err = datadir.Open(c.DataDir); err != nil {
+	b.dir, err = datadir.Open(c.DataDir)
+	if err != nil {
 		return err
 	}
-	if b.identity, err = b.dir.NodeIdentity(); err != nil {
+	b.identity, err = b.dir.NodeIdentity()
+	if err != nil {
 		return err
 	}
 	b.identity.Name = cmp.Or(b.config.Cluster.Name, b.identity.Name)
@@ -292,16 +301,20 @@ func (b *Broker) describeNode() (n api.Node) {
 	if _, _, err := net.SplitHostPort(addr); err != nil {
 		addr = net.JoinHostPort(cmp.Or(addr, b.Addr().Addr().String()), strconv.Itoa(int(b.Addr().Port())))
 	}
-	n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = b.identity.Name, addr, "active"
+	n.NodeID = b.identity.Name
+	n.Spec.ClientAddr = addr
+	n.Status.Lifecycle = "active"
 	if lifecycle(b.state.Load()) >= draining {
 		n.Status.Lifecycle = "draining"
 	}
 	return n
 }
 
-// StallDir is where, in the data directory, felixd keeps the evidence of the last stall.
+// StallDir is the subdirectory of the data directory in which felixd saves diagnostics about the
+// most recent stall.
 const StallDir = "stall"
 
+// newDoctor returns the data sources of `felix doctor` for the admin API.
 func (b *Broker) newDoctor() admin.Doctor {
 	inspector := machine.NewInspector("", b.dir.Path(), time.Now)
 	inspect := func() *machine.Report {
@@ -311,13 +324,20 @@ func (b *Broker) newDoctor() admin.Doctor {
 		}
 		return inspector.Inspect(backend)
 	}
-	return admin.Doctor{CheckMachine: inspect, RecentLog: b.config.RecentLog, StallDir: filepath.Join(b.dir.Path(), StallDir)}
+	return admin.Doctor{
+		CheckMachine: inspect,
+		RecentLog:    b.config.RecentLog,
+		StallDir:     filepath.Join(b.dir.Path(), StallDir),
+	}
 }
 
-// checkPortsAvailable fails on a port that cannot be had, while nothing is made yet: a new data directory takes 257 MB.
+// checkPortsAvailable returns an error if a configured port cannot be bound. It runs before the
+// data directory is created, because a new directory takes 257 MB.
 func (b *Broker) checkPortsAvailable() error {
 	c := b.config
-	err := netio.CheckPorts(netio.Config{Group: b.cores, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts})
+	err := netio.CheckPorts(netio.Config{
+		Group: b.cores, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts,
+	})
 	if err != nil || !c.admin.IsValid() {
 		return err
 	}
@@ -328,7 +348,7 @@ func (b *Broker) checkPortsAvailable() error {
 	return trial.Close()
 }
 
-// createCores makes the run loops and the hosts of their shards.
+// createCores creates the event loops, and a shard host for each loop. It does not start them.
 func (b *Broker) createCores() (err error) {
 	c := b.config
 	cores, pinned := c.Cores, c.CoreShards > 0
@@ -350,7 +370,8 @@ func (b *Broker) createCores() (err error) {
 		return fmt.Errorf("core_shards is %d, core_cpus is %v: %w", c.CoreShards, c.CoreCPUs, err)
 	}
 	delivery := c.Delivery
-	delivery.BudgetBytes = b.memoryBudget / 2 // the other half is for publishes, windows and what clients are sent
+	// the other half is for publishes, receive windows and responses
+	delivery.BudgetBytes = b.memoryBudget / 2
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	for _, loop := range b.cores.Loops() {
 		b.hosts = append(b.hosts, shard.NewHost(loop, shard.HostConfig{
@@ -364,8 +385,9 @@ func (b *Broker) createCores() (err error) {
 	return nil
 }
 
-// addPollers gives each core's loop its agents, in the order of their work in a pass: what became durable is answered in the same
-// pass, and answers leave before records are offered to subscribers.
+// addPollers registers each core's pollers in the order in which they run. With this order, a write
+// that has become durable is acknowledged in the same loop iteration, and acknowledgements are sent
+// before records are offered to subscribers.
 func (b *Broker) addPollers() {
 	for i, loop := range b.cores.Loops() {
 		loop.AddPoller(b.hosts[i].LanePoller())
@@ -380,14 +402,15 @@ func catalogEntropy(now func() time.Time) catalog.Entropy {
 	return catalog.Entropy{
 		Random: func() uint64 {
 			var b [8]byte
-			rand.Read(b[:]) // It never returns an error.
+			rand.Read(b[:]) // never returns an error
 			return binary.LittleEndian.Uint64(b[:])
 		},
 		NowMicros: func() int64 { return now().UnixMicro() },
 	}
 }
 
-// openCatalog makes the catalog over the hosts and their lanes.
+// openCatalog creates the catalog from the replayed state, and logs the inconsistencies that it
+// found in the log.
 func (b *Broker) openCatalog(state *catalog.State) {
 	c := b.config
 	b.catalog = catalog.New(catalog.Config{
@@ -407,18 +430,18 @@ func (b *Broker) openCatalog(state *catalog.State) {
 		b.log.Warn(notice)
 	}
 	for _, o := range b.catalog.Orphans {
-		b.log.Warn("log: a shard belongs to no stream of the catalog; it is kept and not served",
+		b.log.Warn("log: found a shard whose stream is not in the catalog; its records are kept but not served",
 			"lane", o.Lane, "stream", o.Stream, "shard", o.Index, "start", o.Start, "end", o.End)
 	}
 }
 
-// elapsed is the clock of the loops: time since the broker started, which never goes back.
+// elapsed returns the monotonic time since the broker started. It is the clock of the event loops.
 func (b *Broker) elapsed() time.Duration { return time.Since(b.startTime) }
 
-// createDefaultNamespace creates the tenant and namespace that clients use when they name none.
+// createDefaultNamespace creates the tenant and namespace that clients use by default.
 func (b *Broker) createDefaultNamespace(ctx context.Context) error {
 	if b.catalog.Layout() != nil {
-		return nil // the first node has, and a start needs no majority
+		return nil // the cluster's first node created them, and startup must not need a quorum
 	}
 	if _, _, err := b.catalog.CreateTenant(ctx, DefaultName, ""); err != nil {
 		return err
@@ -427,7 +450,8 @@ func (b *Broker) createDefaultNamespace(ctx context.Context) error {
 	return err
 }
 
-// loadDevCertificate loads and exports the development certificate, where there is no other.
+// loadDevCertificate loads or creates the development certificate and exports it, unless the broker
+// already has a certificate.
 func (b *Broker) loadDevCertificate() error {
 	c := b.config
 	if b.credentials.cert.Load() != nil {
@@ -435,7 +459,7 @@ func (b *Broker) loadDevCertificate() error {
 	}
 	hostName, err := os.Hostname()
 	if err != nil {
-		b.log.Warn("the host name is not known; the development certificate goes without it", "error", err)
+		b.log.Warn("cannot determine the host name; the development certificate will not include it", "error", err)
 	}
 	names := certNamesFor(hostName, advertiseHost(c.Advertise))
 	cert, err := loadOrCreateDevCertificate(filepath.Join(b.dir.Path(), "tls"), names, b.startTime)
@@ -446,35 +470,38 @@ func (b *Broker) loadDevCertificate() error {
 	return exportCertificate(c.TLSCertExport, cert.pem)
 }
 
-// livenessStallLimit is how long a core stands still before only a restart helps.
+// livenessStallLimit is how long a core may be stalled before Live returns false.
 const livenessStallLimit = 10 * time.Second
 
-// Live reports false where a restart helps: a core has stood still for 10 s. A full or slow disk, a lost majority and
-// other brokers do not count. It does not wait.
+// Live is a liveness check. It returns false if a core has been stalled for 10 s, in which case the
+// broker should be restarted. Conditions that a restart cannot fix, such as a full or slow disk or
+// a lost quorum, do not affect it. It does not block.
 func (b *Broker) Live() bool { return b.monitor.LongestCoreStall() < livenessStallLimit }
 
-// readiness is what /ready answers. Its reasons are why clients should go to another broker now.
+// readiness returns the response of /ready, with the reasons why clients should currently use
+// another broker.
 func (b *Broker) readiness() api.Readiness {
 	r := api.Readiness{Problems: b.monitor.LatestStatus().Problems}
 	switch lifecycle(b.state.Load()) {
 	case starting:
 		r.Reasons = append(r.Reasons, "starting")
 	case draining:
-		r.Reasons = append(r.Reasons, "draining: new streams are refused")
+		r.Reasons = append(r.Reasons, "draining: new streams are rejected")
 	case closed:
 		r.Reasons = append(r.Reasons, "closed")
 	}
 	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.member.unreadyReasons())
 	if b.config.Now().After(b.credentials.cert.Load().pair.Leaf.NotAfter) {
-		r.Reasons = append(r.Reasons, "its certificate has expired")
+		r.Reasons = append(r.Reasons, "the TLS certificate has expired")
 	}
 	r.Ready = len(r.Reasons) == 0
 	return r
 }
 
-// Drain hands the lanes of a cluster over to other brokers.
-// Then it takes no new work, finishes and answers what was accepted, and closes every connection. It ends early when
-// ctx does, or after DrainTimeout, with an error that says so. The admin listener goes on; Close must follow.
+// Drain shuts the broker down gracefully. In a cluster it first transfers the leadership of its
+// lanes to other brokers. It then rejects new requests, completes those already accepted, and
+// closes all client connections. It returns an error if ctx ends or Config.DrainTimeout expires
+// first. The admin listener keeps running, and the caller must still call Close.
 func (b *Broker) Drain(ctx context.Context) error {
 	if !b.advanceState(draining) {
 		return ErrClosed
@@ -482,17 +509,19 @@ func (b *Broker) Drain(ctx context.Context) error {
 	limit := b.currentConfig().DrainTimeout
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	begun := b.elapsed()
+	start := b.elapsed()
 	b.member.transferLeadership(ctx)
 	err := b.server.Drain(ctx)
-	b.drainMillis.Store(max(1, (b.elapsed() - begun).Milliseconds()))
+	b.drainMillis.Store(max(1, (b.elapsed() - start).Milliseconds()))
 	if errors.Is(err, context.DeadlineExceeded) {
-		return fmt.Errorf("draining did not finish within %v; what was still open is cut off (shutdown_drain_timeout_ms)", limit)
+		return fmt.Errorf("draining did not finish within %v (shutdown_drain_timeout_ms); "+
+			"the remaining connections are closed", limit)
 	}
 	return err
 }
 
-// advanceState raises the state to s. It returns false when the broker is closed.
+// advanceState moves the lifecycle forward to s, unless it is already there or further. It returns
+// false if the broker is closed.
 func (b *Broker) advanceState(s lifecycle) bool {
 	for {
 		old := b.state.Load()
@@ -505,12 +534,13 @@ func (b *Broker) advanceState(s lifecycle) bool {
 	}
 }
 
-// Close ends the broker without waiting for its clients and returns when everything it started is gone, the temporary
-// data directory included. Further calls wait for the first and return the same.
+// Close stops the broker without waiting for its clients. It returns after all of the broker's
+// goroutines have ended and a temporary data directory has been removed. Further calls wait for the
+// first call and return the same error.
 func (b *Broker) Close() error {
 	b.closeOnce.Do(func() {
 		b.state.Store(int32(closed))
-		// In the opposite order of start: whoever posts to the loops ends before them.
+		// Stop in reverse order of start, so that nothing posts to an event loop that has stopped.
 		if b.admin != nil {
 			b.closeErr = errors.Join(b.closeErr, b.admin.Close())
 		}
@@ -528,7 +558,7 @@ func (b *Broker) Close() error {
 		}
 		if b.cores != nil {
 			if !b.coresStarted {
-				b.cores.Start() // the lanes are closed on the loops
+				b.cores.Start() // closing the lanes needs running event loops
 			}
 			if b.store != nil {
 				b.closeErr = errors.Join(b.closeErr, b.store.Close())
@@ -542,13 +572,15 @@ func (b *Broker) Close() error {
 	return b.closeErr
 }
 
-// Addr is the address of the shared port.
+// Addr returns the address that clients connect to, over QUIC or TCP. All listening cores share
+// this port.
 func (b *Broker) Addr() netip.AddrPort { return b.server.Addr() }
 
-// Ports are the own ports of the listening cores, in order; empty when there is only the shared port.
+// Ports returns the dedicated port of each listening core, in core order. It is empty if the broker
+// listens only on the shared port.
 func (b *Broker) Ports() []uint16 { return b.server.Ports() }
 
-// AdminAddr is the address of the admin listener; it is not valid when there is none.
+// AdminAddr returns the address of the admin listener, or the zero AddrPort if it is disabled.
 func (b *Broker) AdminAddr() netip.AddrPort {
 	if b.admin == nil {
 		return netip.AddrPort{}
@@ -556,59 +588,64 @@ func (b *Broker) AdminAddr() netip.AddrPort {
 	return b.admin.Addr()
 }
 
-// CertificatePEM is the certificate chain that the broker presents. A client that lists a development certificate as
-// its root trusts the broker.
+// CertificatePEM returns a copy of the broker's certificate chain in PEM form. For a development
+// certificate or a cluster's own CA, a client can use it as its trusted root.
 func (b *Broker) CertificatePEM() []byte {
 	return append([]byte(nil), b.credentials.cert.Load().pem...)
 }
 
-// CAFile is the path of a file with CertificatePEM.
+// CAFile returns the path of a file that contains CertificatePEM.
 func (b *Broker) CAFile() string { return b.credentials.cert.Load().file }
 
-// DataDir is the absolute path of the data directory.
+// DataDir returns the absolute path of the data directory.
 func (b *Broker) DataDir() string { return b.dir.Path() }
 
-// MemoryBudget is the budget in force, in bytes.
+// MemoryBudget returns the effective memory budget in bytes.
 func (b *Broker) MemoryBudget() int64 { return b.memoryBudget }
 
-// Cores is the number of cores, and whether each has a CPU of its own.
+// Cores returns the number of cores, and whether they are pinned to CPUs.
 func (b *Broker) Cores() (n int, pinned bool) { return len(b.hosts), b.config.CoreShards > 0 }
 
-// DurabilitySummary says in a few words what an ack of a durable stream that names no mode means, and where streams of first use are.
+// DurabilitySummary returns a short, human-readable statement of what an acknowledgement guarantees
+// for durable streams with the default fsync mode. It also mentions if auto-created streams are in
+// memory.
 func (b *Broker) DurabilitySummary() string {
 	if b.member.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.ReplicationFactor {
-		return "an ack means on the disks of a majority"
+		return "an ack means on disk on a quorum of replicas"
 	}
 	text := ""
 	switch b.config.Log.FsyncMode {
 	case Periodic:
-		text = fmt.Sprintf("periodic: an ack means written; a power cut loses at most the last %v", b.config.Log.SyncInterval)
+		text = fmt.Sprintf("periodic: an ack means written; a power cut loses at most the last %v",
+			b.config.Log.SyncInterval)
 	case NoSync:
-		text = "none: an ack means written; a power cut loses what the system had not saved by itself"
+		text = "none: an ack means written; a power cut loses data that the OS has not flushed"
 	default:
 		text = "on_commit: an ack means on disk"
 	}
 	if b.config.AutoCreateMemory {
-		text += "; streams of first use are in memory"
+		text += "; auto-created streams are in memory"
 	}
 	return text
 }
 
-// CertificateSummary says in a few words which certificate the broker presents.
+// CertificateSummary returns a short, human-readable description of the broker's certificate.
 func (b *Broker) CertificateSummary() string { return b.credentials.cert.Load().summary }
 
-// Catalog is the tenants, namespaces and streams.
+// Catalog returns the broker's metadata store. It exists for felix's own tests and is not part of
+// the stable API; use CreateStream, package client or package api instead.
 func (b *Broker) Catalog() *Catalog { return b.catalog }
 
-// CreateStream creates a stream, and its tenant and namespace when they are missing. Empty names of these mean
-// "default". It is no error when the stream exists just so.
+// CreateStream creates a stream, and its tenant and namespace if they do not exist. An empty tenant
+// or namespace means DefaultName. It succeeds if the stream already exists with the same
+// configuration.
 func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
 	config.Tenant = cmp.Or(config.Tenant, DefaultName)
 	config.Namespace = cmp.Or(config.Namespace, DefaultName)
 	return b.catalog.CreateWhole(ctx, config)
 }
 
-// ReadyInfo is what the broker tells about itself once clients can connect.
+// ReadyInfo returns the addresses and files that clients and tools need to connect to the broker.
 func (b *Broker) ReadyInfo() ReadyInfo {
 	r := ReadyInfo{Listen: b.Addr().String(), Ports: b.Ports(), CAFile: b.CAFile(), PID: os.Getpid()}
 	if r.Ports == nil {

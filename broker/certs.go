@@ -19,24 +19,27 @@ import (
 
 const credentialRefreshInterval = 30 * time.Second
 
-// credentials are the certificates and secrets that a broker is given as files. They are read again every
-// credentialRefreshInterval; what cannot be used then leaves what was there, and is warned about.
+// credentials holds the certificates and keys that the broker loads from files. The files are
+// reread every credentialRefreshInterval. If a file has become invalid, its previous content stays
+// in use and the broker reports a problem.
 type credentials struct {
 	cert atomic.Pointer[certificate]
-	// clientCAs are those of the certificates of clients, adminKey is a hash. Both are nil where there is no file.
+	// clientCAs and adminKeyHash are nil unless their files are configured.
 	clientCAs    atomic.Pointer[x509.CertPool]
 	adminKeyHash atomic.Pointer[[]byte]
-	lastError    atomic.Pointer[string] // of the last reading, if it had some
+	lastError    atomic.Pointer[string] // error of the last refresh; nil after a success
 }
 
-// credentialFiles is one reading of the credentials. A field is nil where its file is not named or cannot be used.
+// credentialFiles holds the result of reading the credential files once. A field is nil if its file
+// is not configured or is invalid.
 type credentialFiles struct {
 	cert         *certificate
 	clientCAs    *x509.CertPool
 	adminKeyHash []byte
 }
 
-// readCredentials reads the files that c names.
+// readCredentials reads the certificate and key files that c names. Even if it returns an error,
+// files holds the credentials that are valid.
 func readCredentials(c *Config, now time.Time) (files credentialFiles, err error) {
 	var problems []error
 	if c.TLSCert != "" {
@@ -52,7 +55,7 @@ func readCredentials(c *Config, now time.Time) (files credentialFiles, err error
 				c.TLSClientCA, datadir.Cause(err))
 		case !pool.AppendCertsFromPEM(text):
 			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; "+
-				"give a PEM file with those that sign the certificates of clients", c.TLSClientCA)
+				"give a PEM file with the CAs that sign client certificates", c.TLSClientCA)
 		default:
 			files.clientCAs = pool
 		}
@@ -68,7 +71,8 @@ func readCredentials(c *Config, now time.Time) (files credentialFiles, err error
 	return files, errors.Join(problems...)
 }
 
-// update puts files in force, and reports whether somebody's credential may have gone with what was there.
+// update starts to use the non-nil credentials in files. It reports whether the client CAs or the
+// admin key changed, which can revoke existing sessions.
 func (k *credentials) update(files credentialFiles) (revokes bool) {
 	if files.cert != nil {
 		k.cert.Store(files.cert)
@@ -83,13 +87,14 @@ func (k *credentials) update(files credentialFiles) (revokes bool) {
 	return clientCAs || adminKey
 }
 
+// differs reports whether files has new client CAs and whether it has a new admin key.
 func (k *credentials) differs(files credentialFiles) (clientCAs, adminKey bool) {
 	key := k.adminKeyHash.Load()
 	return files.clientCAs != nil && !files.clientCAs.Equal(k.clientCAs.Load()),
 		files.adminKeyHash != nil && (key == nil || !bytes.Equal(*key, files.adminKeyHash))
 }
 
-// changes says what use would change.
+// changes lists the changes that update would make, for the result of a reload.
 func (k *credentials) changes(files credentialFiles) []api.SettingChange {
 	list := []api.SettingChange{}
 	if have := k.cert.Load(); files.cert != nil && !bytes.Equal(have.pem, files.cert.pem) {
@@ -98,7 +103,7 @@ func (k *credentials) changes(files credentialFiles) []api.SettingChange {
 	}
 	clientCAs, adminKey := k.differs(files)
 	if clientCAs {
-		list = append(list, api.SettingChange{Key: "tls_client_ca", From: "old signers", To: "new signers"})
+		list = append(list, api.SettingChange{Key: "tls_client_ca", From: "old CAs", To: "new CAs"})
 	}
 	if adminKey {
 		list = append(list, api.SettingChange{Key: "admin_key_file", From: "old key", To: "new key"})
@@ -106,27 +111,30 @@ func (k *credentials) changes(files credentialFiles) []api.SettingChange {
 	return list
 }
 
+// minSecretBytes is the minimum length of the admin key and of the cluster secret.
 const minSecretBytes = 32
 
-// readSecret reads the file of a setting.
+// readSecret returns the secret in file without surrounding white space, and checks its length and
+// the file's permissions. key is the setting's name, for errors.
 func readSecret(key, file string) ([]byte, error) {
 	secret, err := os.ReadFile(file)
-	switch secret = bytes.TrimSpace(secret); {
+	secret = bytes.TrimSpace(secret)
+	switch {
 	case err != nil:
 		return nil, fmt.Errorf("%s is %q, which cannot be read: %w; give a file that this user can read",
 			key, file, datadir.Cause(err))
 	case len(secret) < minSecretBytes:
 		return nil, fmt.Errorf("%s is %q, which holds %d characters; "+
-			"give at least %d that nobody can guess, as openssl rand -hex 32 does", key, file, len(secret), minSecretBytes)
+			"give at least %d random characters, for example from `openssl rand -hex 32`", key, file, len(secret), minSecretBytes)
 	}
 	return secret, checkPrivate(key, file)
 }
 
-// checkPrivate refuses a secret that is open to users other than its owner and its group.
+// checkPrivate returns an error if users other than the file's owner and group can access it.
 func checkPrivate(key, file string) error {
 	if info, err := os.Stat(file); err == nil && info.Mode()&0o007 != 0 {
 		return fmt.Errorf("%s is %q, which every user of this machine can read or change (mode %#o); "+
-			"`chmod o= '%s'`, or in Kubernetes defaultMode: 0440", key, file, info.Mode().Perm(), file)
+			"run `chmod o= '%s'`, or in Kubernetes set defaultMode: 0440", key, file, info.Mode().Perm(), file)
 	}
 	return nil
 }
@@ -145,14 +153,14 @@ func loadConfiguredCertificate(certFile, keyFile string, now time.Time) (*certif
 	}
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
-		return nil, fmt.Errorf("tls_cert %q and tls_key %q are no pair (%s); give the key this certificate was made with",
+		return nil, fmt.Errorf("tls_cert %q and tls_key %q do not form a key pair (%s); give the certificate's own key",
 			certFile, keyFile, strings.TrimPrefix(err.Error(), "tls: "))
 	}
 	if err := checkPrivate("tls_key", keyFile); err != nil {
 		return nil, err
 	}
 	if !now.Before(pair.Leaf.NotAfter) {
-		return nil, fmt.Errorf("tls_cert %q has expired (%s), so that no client would connect; have it renewed",
+		return nil, fmt.Errorf("tls_cert %q has expired (%s), so clients cannot connect; renew it",
 			certFile, pair.Leaf.NotAfter.Format(time.DateTime))
 	}
 	absolute, err := filepath.Abs(certFile)
@@ -167,8 +175,8 @@ func loadConfiguredCertificate(certFile, keyFile string, now time.Time) (*certif
 	}, nil
 }
 
-// tlsConfig serves the present certificate. Clients are asked for theirs where somebody can have signed them; package
-// identity decides what they are good for.
+// tlsConfig returns a server configuration that always presents the current certificate. It
+// requests client certificates if client CAs are configured; package auth verifies them.
 func (k *credentials) tlsConfig() *tls.Config {
 	config := &tls.Config{
 		MinVersion: tls.VersionTLS13,

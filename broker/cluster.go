@@ -34,42 +34,60 @@ import (
 	"felix/replicate/placement"
 )
 
-// This file wires a broker into its cluster. join.go joins or bootstraps one.
+// This file connects a broker to its cluster. join.go has the protocol for joining or bootstrapping
+// a cluster.
 
-// ClusterConfig says how a broker finds the others. The zero value is a broker that is alone until it invites somebody.
+// ClusterConfig configures a broker's cluster membership. With the zero value, a new broker is
+// standalone until Broker.Invite is called. The names in brackets are felixd's settings.
 type ClusterConfig struct {
-	// Name is that of this node when it joins or founds a cluster [node_name]. Empty means felix- and eight digits.
+	// Name is the node's name in the cluster [node_name]. It cannot change after the node has
+	// joined. The default is "felix-" and eight random hexadecimal digits.
 	Name string
-	// Zone is the node's failure domain [zone]. A lane's copies are spread over three zones if there are that many.
+	// Zone is the node's failure domain [zone]. A lane's replicas are spread over three zones if
+	// there are that many.
 	Zone string
-	// Listen is IP:port for other brokers [peer_listen]. Empty means the address of Listen with its port plus 100.
+	// Listen is the IP:port for connections from other brokers [peer_listen]. The default is
+	// Config.Listen with 100 added to the port.
 	Listen string
-	// Advertise is the host or host:port that other brokers are told [peer_advertise]. Empty means that of Listen, else of
-	// the clients' Advertise, else the host name.
+	// Advertise is the host or host:port at which other brokers reach this broker [peer_advertise].
+	// The default is the IP of Listen or, if that is a wildcard, the host of Config.Advertise or
+	// the machine's host name.
 	Advertise string
-	// Join is a file with the token of an invitation [join]. A broker that has joined no longer needs it.
+	// Join is the path of a file that contains a join token [join]. It is not needed after the
+	// broker has joined.
 	Join string
-	// Peers are host:port of the peer ports of brokers, with commas between them, this one's too [cluster_peers]. When all
-	// of them run and none is in a cluster they form one; else this one joins theirs. Later they are where it looks for
-	// brokers whose addresses have changed. All have the same SecretFile [cluster_secret_file].
-	Peers, SecretFile string
-	// MustJoin keeps the broker from running alone and from founding a cluster [must_join]. It is for a machine that has
-	// lost its disk, where either would look healthy and have none of the records.
+	// Peers is a comma-separated list of the brokers' peer addresses as host:port, including this
+	// broker's [cluster_peers]. If a listed broker belongs to a cluster, this broker joins it.
+	// Otherwise the brokers bootstrap a cluster once all of them are running. A member also uses the
+	// list to find brokers whose addresses have changed.
+	Peers string
+	// SecretFile is the path of a file with the secret that all brokers in Peers share
+	// [cluster_secret_file].
+	SecretFile string
+	// MustJoin prevents the broker from running standalone and from bootstrapping a cluster
+	// [must_join]. Set it on a machine that has lost its disk, which would otherwise look healthy
+	// without having any records.
 	MustJoin bool
-	// Rejoin gives up the copies in the data directory, which was put back from an image. Felixd has it as a flag only.
+	// Rejoin discards the replicas in the data directory and fetches them again. Use it after
+	// restoring the directory from a disk image. felixd offers it only as the flag --rejoin.
 	Rejoin bool
-	// RepairBytesPerSec bounds the bytes a second that this node fetches for its copies [repair_bytes_per_sec]. Zero means 256 MiB.
+	// RepairBytesPerSec limits the rate at which this node fetches older records for new, lagging
+	// or corrupt replicas [repair_bytes_per_sec]. The default is 256 MiB per second.
 	RepairBytesPerSec int64
-	// MaxStaleness is how long a broker admits clients while it is cut off from the quorum and may miss revocations
-	// [access_stale_max]. Zero means 12 h, -1 for ever.
+	// MaxStaleness is how long the broker keeps admitting clients while it cannot reach a quorum
+	// and may therefore miss revocations [access_stale_max]. The default is 12 h, and -1 means no
+	// limit.
 	MaxStaleness time.Duration
 }
 
 const (
+	// peerPortOffset is added to the client port to get the default peer port.
 	peerPortOffset = 100
-	// leadershipTransferTimeout bounds how long a broker that stops waits for others to lead.
+	// leadershipTransferTimeout limits how long Drain waits for other brokers to take over the
+	// lanes.
 	leadershipTransferTimeout = 5 * time.Second
-	// forwardingLinger is how long it forwards after that. Published clients learn the new owners from those answers.
+	// forwardingLinger is how long Drain keeps forwarding requests after that. The published
+	// clients learn the new leaders from the responses.
 	forwardingLinger = 250 * time.Millisecond
 )
 
@@ -101,18 +119,19 @@ func (c *ClusterConfig) check() error {
 	return errors.Join(problems...)
 }
 
-// A membership is a broker's part in a cluster, or in one to come. Its methods may be called from any goroutine.
+// A membership manages a broker's participation in a cluster, including joining and inviting. A
+// standalone broker has a membership without a node. Its methods may be called from any goroutine.
 type membership struct {
 	b        *Broker
-	node     atomic.Pointer[cluster.Node] // nil while it is alone
-	isMember atomic.Bool                  // it is about to have one
+	node     atomic.Pointer[cluster.Node] // nil while the broker is standalone
+	isMember atomic.Bool                  // set during startup, before node, if the broker belongs to a cluster
 
 	mu          sync.Mutex
 	mesh        *peer.Mesh              // nil until the peer port is needed
-	addr        string                  // at which others reach it
-	identity    datadir.ClusterIdentity // fixed once there is a node
-	joinSecret  []byte                  // of SecretFile; fixed before there is a mesh
-	hasData     bool                    // it has streams or identities of its own; likewise
+	addr        string                  // advertised peer address
+	identity    datadir.ClusterIdentity // immutable once node is set
+	joinSecret  []byte                  // content of SecretFile; immutable once mesh is set
+	hasData     bool                    // the broker had its own streams or identities; immutable once mesh is set
 	invitations map[string]*invitation
 
 	peersMu           sync.Mutex // guards the next two fields; see savePeers
@@ -122,25 +141,28 @@ type membership struct {
 	removed     context.Context // see Broker.Removed
 	markRemoved context.CancelFunc
 
-	denylistMu  sync.Mutex // serializes changes of barred and guards denylistLen
+	denylistMu  sync.Mutex // serializes changes of denylist and guards denylistLen
 	denylistLen int
 
-	denylist sync.Map    // tenant and subject, as [2]string, that this broker refuses until it ends
-	stale    atomic.Bool // see Cluster.MaxStaleness
+	// set of [2]string{tenant, subject} that this broker rejects until it restarts
+	denylist sync.Map
+	stale    atomic.Bool // the catalog is older than ClusterConfig.MaxStaleness
 }
 
-// Node returns the broker's node, nil while it is alone.
+// Node returns the broker's cluster node, or nil while the broker is standalone.
 func (m *membership) Node() *cluster.Node { return m.node.Load() }
 
-// listen opens the peer port. before is the address that the catalog has.
-func (m *membership) listen(before string) error {
+// listen opens the peer port, unless it is already open. previousAddr is this node's last known peer
+// address. If it is empty, the node is new, and a missing node key is generated.
+func (m *membership) listen(previousAddr string) error {
 	c := &m.b.config
 	if m.mesh != nil {
 		return nil
 	}
 	key, err := m.b.dir.ReadNodeKey()
-	if errors.Is(err, fs.ErrNotExist) && before == "" {
-		if key, err = peer.NewKey(); err == nil {
+	if errors.Is(err, fs.ErrNotExist) && previousAddr == "" {
+		key, err = peer.NewKey()
+		if err == nil {
 			err = m.b.dir.WriteNodeKey(key)
 		}
 	}
@@ -149,38 +171,52 @@ func (m *membership) listen(before string) error {
 	}
 	addr, _ := parseAddr(c.Cluster.Listen)
 	if !addr.IsValid() {
-		addr = netip.AddrPortFrom(c.listen.Addr(), min(c.listen.Port(), 1)*(c.listen.Port()+peerPortOffset))
+		port := c.listen.Port()
+		if port != 0 {
+			port += peerPortOffset
+		}
+		addr = netip.AddrPortFrom(c.listen.Addr(), port)
 	}
 	config := peer.Config{Key: key, JoinHandler: (*joinHandler)(m), Now: c.Now, Log: m.b.log}
-	if had, _ := netip.ParseAddrPort(before); addr.Port() == 0 {
-		m.mesh, _ = peer.Listen(netip.AddrPortFrom(addr.Addr(), had.Port()), config) // where the others look first
+	if addr.Port() == 0 {
+		// Prefer the previous port, because the other brokers try it first.
+		previous, _ := netip.ParseAddrPort(previousAddr)
+		m.mesh, _ = peer.Listen(netip.AddrPortFrom(addr.Addr(), previous.Port()), config)
 	}
 	if m.mesh == nil {
-		if m.mesh, err = peer.Listen(addr, config); err != nil {
-			return fmt.Errorf("the port for other brokers, %s, cannot be had (%w); stop the process that has it, or choose "+
-				"another with --peer-listen", addr, err)
+		m.mesh, err = peer.Listen(addr, config)
+		if err != nil {
+			return fmt.Errorf("listen for other brokers on %s: %w; stop the process that uses the port, "+
+				"or choose another with --peer-listen", addr, err)
 		}
 	}
 	host := addr.Addr().String()
-	if name, _ := os.Hostname(); addr.Addr().IsUnspecified() {
-		host = cmp.Or(advertiseHost(c.Advertise), name)
+	if addr.Addr().IsUnspecified() {
+		hostName, _ := os.Hostname()
+		host = cmp.Or(advertiseHost(c.Advertise), hostName)
 	}
-	if m.addr = cmp.Or(c.Cluster.Advertise, host); advertiseHost(m.addr) == m.addr {
+	m.addr = cmp.Or(c.Cluster.Advertise, host)
+	if advertiseHost(m.addr) == m.addr {
 		m.addr = net.JoinHostPort(m.addr, strconv.Itoa(int(m.mesh.Port())))
 	}
 	return nil
 }
 
+// metaFileError wraps an error about the named cluster file under meta/ with its path and a remedy.
 func (m *membership) metaFileError(name string, err error) error {
-	return fmt.Errorf("%s cannot be used: %w; put it back, or let this broker join again with an empty data directory",
+	return fmt.Errorf("%s cannot be used: %w; restore it, or rejoin with an empty data directory",
 		m.b.dir.MetaPath(name), datadir.Cause(err))
 }
 
-// nodeRecord returns this broker as the catalog is to have it.
+// nodeRecord returns the catalog's description of this broker.
 func (m *membership) nodeRecord() placement.Node {
 	c := &m.b.config.Cluster
 	return placement.Node{
-		Name: m.b.identity.Name, KeyFingerprint: m.mesh.Fingerprint(), Addr: m.addr, Zone: c.Zone, Cores: len(m.b.hosts),
+		Name:           m.b.identity.Name,
+		KeyFingerprint: m.mesh.Fingerprint(),
+		Addr:           m.addr,
+		Zone:           c.Zone,
+		Cores:          len(m.b.hosts),
 	}
 }
 
@@ -194,40 +230,44 @@ func (m *membership) loadIdentity() (err error) {
 	return err
 }
 
-// resume prepares to rejoin the cluster recorded in the catalog, if there is one.
+// resume prepares a restarted member to take part in its cluster. It checks the identity files
+// against the catalog's layout, opens the peer port and issues the client-facing certificate.
+// layout is nil for a standalone broker.
 func (m *membership) resume(layout *placement.Layout) error {
 	b := m.b
-	if layout == nil && b.config.Cluster.Rejoin {
-		return fmt.Errorf("--rejoin is given, and %s is of no cluster; leave it out, or join with an empty data directory",
-			b.dir.Path())
-	} else if layout == nil && b.config.Cluster.MustJoin {
-		return fmt.Errorf("%s is of no cluster, and %s; give join or cluster_peers, or take must_join out to start alone",
-			b.dir.Path(), mustJoinText)
-	} else if layout == nil {
+	switch {
+	case layout == nil && b.config.Cluster.Rejoin:
+		return fmt.Errorf("--rejoin is set, but %s does not belong to a cluster; remove the flag, or join "+
+			"with an empty data directory", b.dir.Path())
+	case layout == nil && b.config.Cluster.MustJoin:
+		return fmt.Errorf("%s does not belong to a cluster, and %s; set join or cluster_peers, or remove "+
+			"must_join to run standalone", b.dir.Path(), mustJoinText)
+	case layout == nil:
 		return nil
 	}
 	err := m.loadIdentity()
 	if err == nil && m.identity.ClusterID != layout.ID {
-		err = fmt.Errorf("it is of the cluster %s, and the catalog of %s", m.identity.ClusterID, layout.ID)
+		err = fmt.Errorf("it belongs to cluster %s, but the catalog belongs to %s", m.identity.ClusterID, layout.ID)
 	}
 	self := layout.Node(m.identity.NodeID)
 	if err != nil || self == nil {
 		return m.metaFileError(datadir.ClusterFile, cmp.Or(err, placement.ErrNotFound))
 	}
 	if b.dir.IsRemoved() {
-		return fmt.Errorf("%s says that the node %s %w", b.dir.MetaPath(datadir.RemovedFile), self.Name, peer.ErrRemoved)
+		return fmt.Errorf("%s records that node %s %w", b.dir.MetaPath(datadir.RemovedFile), self.Name, peer.ErrRemoved)
 	}
 	if err := cluster.CheckVersion(layout, cluster.Version); err != nil {
 		return fmt.Errorf("this felix cannot use %s: %w", b.dir.Path(), err)
 	}
 	if name := b.config.Cluster.Name; name != "" && name != self.Name {
-		return fmt.Errorf("node_name is %q, and %s is the data of the node %s; give that name, or an empty data directory",
+		return fmt.Errorf("node_name is %q, but %s belongs to node %s; use that name, or an empty data directory",
 			name, b.dir.Path(), self.Name)
 	}
 	if token, err := readJoinToken(b.config.Cluster.Join); err == nil &&
 		token.AuthorityFingerprint != peer.Fingerprint(m.identity.CACert) {
-		return fmt.Errorf("%s is the data of the node %s in the cluster %s, and the token in %s is of another one; join "+
-			"with an empty data directory, or leave the token out", b.dir.Path(), self.Name, layout.ID, b.config.Cluster.Join)
+		return fmt.Errorf("%s belongs to node %s of cluster %s, but the token in %s is for another cluster; "+
+			"join with an empty data directory, or remove the token",
+			b.dir.Path(), self.Name, layout.ID, b.config.Cluster.Join)
 	}
 	b.identity.Name = self.Name
 	m.isMember.Store(true)
@@ -236,13 +276,13 @@ func (m *membership) resume(layout *placement.Layout) error {
 	}
 	// Peers would report a node with another key as removed. A recovery clears the key on purpose.
 	if key := m.mesh.Fingerprint(); self.KeyFingerprint != "" && key != self.KeyFingerprint {
-		return m.metaFileError(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, and that of the node %s is %s",
+		return m.metaFileError(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, but the catalog lists node %s with %s",
 			key, self.Name, self.KeyFingerprint))
 	}
 	return errors.Join(m.issueCertificate(), b.keyring.AdoptSealed(m.identity.Secret, layout.Secrets))
 }
 
-// bootstrap bootstraps a cluster with this running broker as its first node. The mutex is held.
+// bootstrap creates a new cluster with this running broker as its first node. The caller holds mu.
 func (m *membership) bootstrap() (err error) {
 	b := m.b
 	ca, err := peer.NewAuthority(b.identity.ClusterID, b.config.Now())
@@ -268,29 +308,43 @@ func (m *membership) bootstrap() (err error) {
 	}); err != nil {
 		return err
 	}
-	b.log.Info("cluster: this broker has founded one", "cluster", m.identity.ClusterID, "peer_addr", m.addr)
+	b.log.Info("cluster: bootstrapped a new cluster", "cluster", m.identity.ClusterID, "peer_addr", m.addr)
 	return errors.Join(m.startNode(n), m.issueCertificate())
 }
 
+// newNode creates this broker's cluster node without starting it.
 func (m *membership) newNode() *cluster.Node {
 	b, c := m.b, &m.b.config
 	var process [8]byte
 	rand.Read(process[:])
 	return cluster.New(cluster.Config{
-		Self: m.identity.NodeID, ProcessID: binary.LittleEndian.Uint64(process[:]), Version: cluster.Version, Addr: m.addr,
-		Seeds: c.Cluster.peers(), Zone: c.Cluster.Zone, Hosts: b.hosts, Catalog: b.catalog, Network: m.mesh,
-		Dir: b.dir.LanesPath(), LogOptions: b.store.ReplicaOptions,
-		RepairBytesPerSec: func() int64 { return b.currentConfig().Cluster.RepairBytesPerSec },
-		Rejoin:            c.Cluster.Rejoin, AuthorizeForwarded: b.service.AuthorizeForwarded, Now: c.Now, Elapsed: b.elapsed, Log: b.log,
-		HandleQuery: b.monitor.HandleQuery,
-		LowOnDisk: func() bool {
+		Self:               m.identity.NodeID,
+		ProcessID:          binary.LittleEndian.Uint64(process[:]),
+		Version:            cluster.Version,
+		Addr:               m.addr,
+		Seeds:              c.Cluster.peers(),
+		Zone:               c.Cluster.Zone,
+		Hosts:              b.hosts,
+		Catalog:            b.catalog,
+		Network:            m.mesh,
+		Dir:                b.dir.LanesPath(),
+		LogOptions:         b.store.ReplicaOptions,
+		RepairBytesPerSec:  func() int64 { return b.currentConfig().Cluster.RepairBytesPerSec },
+		Rejoin:             c.Cluster.Rejoin,
+		AuthorizeForwarded: b.service.AuthorizeForwarded,
+		Now:                c.Now,
+		Elapsed:            b.elapsed,
+		Log:                b.log,
+		HandleQuery:        b.monitor.HandleQuery,
+		LowOnDisk: func() bool { // more than 80 % full
 			var disk unix.Statfs_t
 			return unix.Statfs(b.dir.Path(), &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
 		},
 	})
 }
 
-// startNode opens the copies and takes part.
+// startNode opens the node's replicas and connects it to the client server and to its peers. The
+// caller holds mu.
 func (m *membership) startNode(n *cluster.Node) error {
 	m.savePeers()
 	n.Start()
@@ -300,8 +354,9 @@ func (m *membership) startNode(n *cluster.Node) error {
 	return m.mesh.SetHost(n, m.authority())
 }
 
-// issueCertificate issues the client-facing certificate from the cluster's CA, unless certificate files are configured.
-// The trust file replaces the development certificate and is the same on all nodes.
+// issueCertificate issues the client-facing certificate from the cluster's CA, unless certificate
+// files are configured. It replaces tls/cert.pem with the roots that clients must trust, which are
+// the same on all nodes.
 func (m *membership) issueCertificate() error {
 	b, c := m.b, &m.b.config
 	if c.TLSCert != "" {
@@ -325,12 +380,15 @@ func (m *membership) issueCertificate() error {
 		return m.metaFileError(datadir.ClusterFile, err)
 	}
 	cert := &certificate{
-		pair: *pair, pem: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.identity.CACert}),
-		file: filepath.Join(b.dir.Path(), "tls", "cert.pem"), summary: "of the cluster " + m.identity.ClusterID,
+		pair:    *pair,
+		pem:     pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.identity.CACert}),
+		file:    filepath.Join(b.dir.Path(), "tls", "cert.pem"),
+		summary: "issued by cluster " + m.identity.ClusterID,
 	}
-	if first, err := tls.X509KeyPair(m.identity.StandalonePEM, m.identity.StandalonePEM); err == nil &&
-		first.Leaf.NotAfter.Sub(c.Now()) > devCertRenewalMargin {
-		cert.standalone, cert.pem = &first, append(chainPEM(first), cert.pem...)
+	standalone, err := tls.X509KeyPair(m.identity.StandalonePEM, m.identity.StandalonePEM)
+	if err == nil && standalone.Leaf.NotAfter.Sub(c.Now()) > devCertRenewalMargin {
+		cert.standalone = &standalone
+		cert.pem = append(chainPEM(standalone), cert.pem...)
 	}
 	b.credentials.cert.Store(cert)
 	err = os.MkdirAll(filepath.Dir(cert.file), 0o755)
@@ -346,7 +404,8 @@ func (m *membership) issueCertificate() error {
 	return exportCertificate(c.TLSCertExport, cert.pem)
 }
 
-// maintain shares quotas, and notices when the catalog has gone stale. It is called every second.
+// maintain runs every second. It detects this node's removal, saves the peer addresses, exchanges
+// quota usage with the peers, and checks whether the catalog is stale.
 func (m *membership) maintain() {
 	n, limit := m.Node(), m.b.currentConfig().Cluster.MaxStaleness
 	if n == nil {
@@ -354,34 +413,41 @@ func (m *membership) maintain() {
 	}
 	if n.Removed() && m.removed.Err() == nil {
 		m.b.log.Warn("cluster: this broker " + peer.ErrRemoved.Error())
-		_ = m.b.dir.MarkRemoved() // else the next start is told again
+		// if this fails, the peers report the removal again after a restart
+		_ = m.b.dir.MarkRemoved()
 		m.markRemoved()
 	}
 	m.savePeers()
 	m.b.service.ShareUsage(n.ExchangeGossip)
-	if stale := limit > 0 && m.catalogStaleness(n) > limit; m.stale.Swap(stale) != stale {
+	stale := limit > 0 && m.catalogStaleness(n) > limit
+	if m.stale.Swap(stale) != stale {
 		m.b.sessions.Invalidate("")
 	}
 }
 
-// catalogStaleness is cluster.Node.CatalogStaleness over restarts: the file meta/cluster has the time of the last news, to the minute.
+// catalogStaleness returns the time since the catalog was last known to be current, even across
+// restarts. The modification time of meta/cluster persists that moment to within a minute.
 func (m *membership) catalogStaleness(n *cluster.Node) time.Duration {
-	stale, ever := n.CatalogStaleness()
-	file, now := m.b.dir.MetaPath(datadir.ClusterFile), m.b.config.Now()
-	switch info, err := os.Stat(file); {
+	staleness, confirmedSinceStart := n.CatalogStaleness()
+	file := m.b.dir.MetaPath(datadir.ClusterFile)
+	now := m.b.config.Now()
+	info, err := os.Stat(file)
+	switch {
 	case err != nil:
-	case !ever:
-		return max(stale, now.Sub(info.ModTime())-time.Minute)
-	case now.Add(-stale).Sub(info.ModTime()) > time.Minute:
-		_ = os.Chtimes(file, now, now.Add(-stale)) // else the next start is stale sooner
+	case !confirmedSinceStart:
+		return max(staleness, now.Sub(info.ModTime())-time.Minute)
+	case now.Add(-staleness).Sub(info.ModTime()) > time.Minute:
+		// A failure only makes the catalog look older after a restart.
+		_ = os.Chtimes(file, now, now.Add(-staleness))
 	}
-	return stale
+	return staleness
 }
 
-const staleCatalogText = "this broker has not heard of its cluster's majority for longer than access_stale_max, and lets " +
-	"nobody in whose rights may have been taken since"
+const staleCatalogText = "this broker has not reached its cluster's quorum for longer than " +
+	"access_stale_max, so it rejects clients whose permissions may have been revoked"
 
-// checkCredential is identity.Config.LocalCheck.
+// checkCredential rejects a credential that is on this broker's denylist, and all but root
+// credentials while the catalog is stale. It implements auth.Config.LocalCheck.
 func (m *membership) checkCredential(c *auth.Credential) error {
 	if m.stale.Load() && !c.Root {
 		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleCatalogText, auth.ErrBusy)
@@ -394,11 +460,12 @@ func (m *membership) checkCredential(c *auth.Credential) error {
 	return nil
 }
 
-// maxLocalDenials limits the broker-local bars of all tenants together. A subject has at most
-// rights.MaxSubjectBytes, so they use about 1 MiB at most.
+// maxLocalDenials limits the entries of the broker-local denylist, over all tenants. A subject has
+// at most rbac.MaxSubjectBytes, so the list uses about 1 MiB at most.
 const maxLocalDenials = 1000
 
-// SetDenied implements admin.Cluster.
+// SetDenied adds a subject to this broker's in-memory denylist, or removes it. It needs no quorum.
+// It implements admin.Cluster.
 func (m *membership) SetDenied(tenant, subject string, denied bool) error {
 	if err := m.updateDenylist(tenant, subject, denied); err != nil {
 		return err
@@ -414,7 +481,7 @@ func (m *membership) updateDenylist(tenant, subject string, denied bool) error {
 	exists := m.IsDenied(tenant, subject)
 	switch {
 	case !denied && !exists:
-		return fmt.Errorf("bar of %.100q in tenant %.100q %w on this broker; check the subject and the broker",
+		return fmt.Errorf("denylist entry for %.100q in tenant %.100q %w on this broker; check the subject and the broker",
 			subject, tenant, rbac.ErrNotFound)
 	case !denied:
 		m.denylist.Delete(key)
@@ -422,9 +489,9 @@ func (m *membership) updateDenylist(tenant, subject string, denied bool) error {
 	case exists:
 	case m.denylistLen >= maxLocalDenials:
 		return &rbac.LimitError{
-			Resource: "local bars of a broker",
+			Resource: "local denylist entries of a broker",
 			Limit:    maxLocalDenials,
-			Hint:     "lift one with `felix cluster deny --remove SUBJECT`, or use `felix access deny`",
+			Hint:     "remove an entry with `felix cluster deny --remove SUBJECT`, or use `felix access deny`",
 		}
 	default:
 		m.denylist.Store(key, true)
@@ -433,13 +500,13 @@ func (m *membership) updateDenylist(tenant, subject string, denied bool) error {
 	return nil
 }
 
-// IsDenied implements admin.Cluster.
+// IsDenied reports whether a subject is on this broker's denylist. It implements admin.Cluster.
 func (m *membership) IsDenied(tenant, subject string) bool {
 	_, denied := m.denylist.Load([2]string{tenant, subject})
 	return denied
 }
 
-// unreadyReasons returns why clients should go to another broker.
+// unreadyReasons returns the cluster-related reasons why clients should use another broker.
 func (m *membership) unreadyReasons() (reasons []string) {
 	n := m.Node()
 	if n == nil {
@@ -458,11 +525,14 @@ func (m *membership) unreadyReasons() (reasons []string) {
 	return reasons
 }
 
+// transferLeadership moves the leadership of this node's lanes to other brokers, and then waits for
+// forwardingLinger.
 func (m *membership) transferLeadership(ctx context.Context) {
 	if n := m.Node(); n != nil {
 		ctx, cancel := context.WithTimeout(ctx, leadershipTransferTimeout)
 		defer cancel()
-		if n.TransferLeadership(ctx); len(n.Brokers()) > 0 {
+		n.TransferLeadership(ctx)
+		if len(n.Brokers()) > 0 {
 			select {
 			case <-time.After(forwardingLinger):
 			case <-ctx.Done():
@@ -485,14 +555,14 @@ func (m *membership) close() error {
 	return nil
 }
 
-// Removed is closed when the broker has been removed from its cluster. It serves nothing from then on, and is to be
-// closed.
+// Removed returns a channel that is closed when the broker has been removed from its cluster. The
+// broker then serves no more requests, and the caller should close it.
 func (b *Broker) Removed() <-chan struct{} { return b.member.removed.Done() }
 
-// ClusterReport is the state of a cluster as one broker sees it.
+// A ClusterReport is the state of a cluster as seen by a single broker.
 type ClusterReport = api.ClusterReport
 
-// ClusterReport returns the state of the broker's cluster, nil while it is alone.
+// ClusterReport returns the state of the broker's cluster, or nil if the broker is standalone.
 func (b *Broker) ClusterReport() *ClusterReport {
 	if n := b.member.Node(); n != nil {
 		return n.Report()

@@ -23,247 +23,276 @@ import (
 	"felix/wal"
 )
 
-// AuthMode says whose tokens are accepted.
+// AuthMode selects how clients are authenticated.
 type AuthMode string
 
 const (
-	// AuthTokens accepts API keys, tokens and certificates, and gives them the rights that the catalog says.
+	// AuthTokens requires an API key, a token or a client certificate, and enforces the permissions
+	// in the catalog.
 	AuthTokens AuthMode = "tokens"
-	// AuthAny accepts every token, the empty one too, for everything, until the first identity is made.
+	// AuthAny disables authentication until the first identity is created. Any token, even an empty
+	// token, has full access.
 	AuthAny AuthMode = "any"
 )
 
-// Toggle is a switch with a default of its own.
+// A Toggle is a boolean setting whose zero value selects the field's default.
 type Toggle uint8
 
 const (
-	Default Toggle = iota // as the field says
+	Default Toggle = iota // use the default that the field documents
 	On
 	Off
 )
 
-// Limits bounds what clients can make a broker hold. The zero value of each field is its default.
+// Limits restricts the connections, requests and memory that clients can use. A zero field selects
+// its default. docs/limits.md lists the fields.
 type Limits = flx.Limits
 
-// Quota bounds what a tenant publishes to a broker; QuotaConfig is the quotas it starts with.
 type (
-	Quota       = service.Quota
+	// A Quota limits the rate at which a tenant can publish.
+	Quota = service.Quota
+	// QuotaConfig holds the default quota and the quotas of individual tenants.
 	QuotaConfig = service.QuotaConfig
 )
 
-// Types and values of streams, so that a program that embeds a broker needs only this package.
+// These aliases let a program configure a broker and its streams with this package alone.
 type (
-	// Catalog is the tenants, namespaces and streams of a broker.
+	// Catalog is a broker's metadata store. It is not part of the stable API; see Broker.Catalog.
 	Catalog = catalog.Catalog
-	// StreamConfig is what a stream is created with.
+	// StreamConfig is the configuration with which Broker.CreateStream creates a stream or a cache.
 	StreamConfig = shard.StreamConfig
 	// StreamPatch lists the settings that Catalog.PatchStream changes.
 	StreamPatch = catalog.Patch
-	// OverflowPolicy is what happens to a record that finds the queue of a subscriber full.
+	// An OverflowPolicy determines how a record is handled when a subscriber's queue is full.
 	OverflowPolicy = fanout.Policy
-	// DeliveryLimits bounds event frames and replay rings. Zero fields are defaults; BudgetBytes is set by the broker.
+	// DeliveryLimits restricts event frames and the in-memory replay rings. A zero field selects
+	// its default. BudgetBytes must be zero, because the broker derives it from MemoryBudget.
 	DeliveryLimits = fanout.Limits
-	// Retention bounds what a stream keeps.
+	// Retention limits the age and size of the records that a stream keeps.
 	Retention = shard.Retention
-	// GroupLimits bounds what consumer groups can make a shard hold.
+	// GroupLimits restricts consumer groups: their number, leases, attempts and dead letters.
 	GroupLimits = shard.GroupLimits
-	// FsyncMode is what a record of a durable stream waits for before it is acknowledged and delivered.
+	// An FsyncMode determines when a record of a durable stream is acknowledged and delivered.
 	FsyncMode = wal.Mode
-	// StorageBackend is how groups of records are written.
+	// A StorageBackend selects the system interface through which the log is written.
 	StorageBackend = wal.BackendKind
 )
 
 // KindCache is the StreamConfig.Kind of a cache.
 const KindCache = shard.KindCache
 
+// The values of FsyncMode.
 const (
-	OnCommit = wal.OnCommit // until it is on disk; nothing is lost on kill or power cut
-	Periodic = wal.Periodic // until it is written; a power cut loses at most Log.SyncInterval
-	NoSync   = wal.None     // until it is written; a power cut loses what the system had not written by itself
-
-	StorageAuto  = wal.BackendAuto
-	StorageSync  = wal.BackendSync
-	StorageURing = wal.BackendURing
+	OnCommit = wal.OnCommit // after fsync; a crash or power failure loses nothing
+	Periodic = wal.Periodic // after the write; a power failure loses at most LogConfig.SyncInterval
+	NoSync   = wal.None     // after the write; a power failure loses data that the OS has not flushed
 )
 
+// The values of StorageBackend.
 const (
-	DropNew = fanout.DropNew // leave the record out for this subscriber
-	DropOld = fanout.DropOld // leave the oldest queued record out
-	Block   = fanout.Block   // hold back publishes to the shard, at most 5 s
-	CatchUp = fanout.CatchUp // durable streams: read the log
+	StorageAuto  = wal.BackendAuto  // io_uring if it is available, otherwise StorageSync
+	StorageSync  = wal.BackendSync  // blocking system calls
+	StorageURing = wal.BackendURing // io_uring
 )
 
-// LogConfig says how durable streams are kept.
+// The values of OverflowPolicy.
+const (
+	DropNew = fanout.DropNew // drop the new record for this subscriber
+	DropOld = fanout.DropOld // drop the subscriber's oldest queued record
+	Block   = fanout.Block   // apply backpressure to the shard's publishers, by default for up to 5 s
+	CatchUp = fanout.CatchUp // read the missed records from the log; durable streams only
+)
+
+// LogConfig configures the write-ahead log that stores durable streams.
 type LogConfig struct {
-	// FsyncMode is what records of durable streams wait for that name no mode [fsync_mode]: OnCommit, the default,
-	// Periodic or NoSync.
+	// FsyncMode applies to durable streams that do not set their own mode [fsync_mode]. The default
+	// is OnCommit.
 	FsyncMode FsyncMode
-	// SyncInterval bounds how long a record under Periodic stays unsynced, 1 ms to 1 minute [fsync_interval_ms]. Zero
-	// means 250 ms. It does not choose the mode.
+	// SyncInterval is the longest time that a record stays unsynced in mode Periodic, from 1 ms to
+	// 1 minute [fsync_interval_ms]. The default is 250 ms. Setting it does not select that mode.
 	SyncInterval time.Duration
-	// SegmentBytes is the size of a segment, 1 MiB to 4 GiB in steps of 4 KiB [segment_bytes]. Zero means 64 MiB, or
-	// 8 MiB in a temporary directory.
+	// SegmentBytes is the size of a log file, a multiple of 4 KiB from 1 MiB to 4 GiB
+	// [segment_bytes]. The default is 64 MiB, or 8 MiB in a temporary directory.
 	SegmentBytes int64
-	// Retention bounds what each shard of a durable stream keeps, where the stream names nothing itself
-	// [retention_seconds, retention_bytes]. Its zero fields bound nothing; Settled counts for streams only.
+	// Retention applies to each shard of a durable stream that does not set its own retention
+	// [retention_seconds, retention_bytes]. A zero field means no limit. SettledGroups can be set
+	// only on individual streams.
 	Retention Retention
-	// Backend chooses how groups are written [storage_backend]. The zero value tries io_uring and falls back to
-	// calls.
+	// Backend selects how the log is written [storage_backend]. The default is StorageAuto.
 	Backend StorageBackend
-	// AcceptLostLane names lanes that are lost, with commas between them, as the refused start has printed them
-	// [accept_lost_lane]. The start goes on without their records, and /ready says so while this is set. A name is good
-	// for one loss.
+	// AcceptLostLane lets the broker start without the records of lost lanes [accept_lost_lane]. It
+	// is a comma-separated list of the values that the failed start has printed, and each value is
+	// valid for a single loss. /ready reports the loss for as long as this field is set.
 	AcceptLostLane string
 }
 
-// Config is what a broker is started with. The zero value works: it listens on loopback, on free ports, keeps its
-// files in a temporary directory, and has no admin listener. The names in brackets are those of the settings that felixd
-// reads; problems are reported under them. Start copies the Config.
+// Config configures a broker. The zero value is valid: the broker listens on free loopback ports,
+// stores its files in a temporary directory, and has no admin listener. The names in brackets are
+// the corresponding felixd settings, which error messages also use. Start copies the Config.
 type Config struct {
-	// Listen is IP:port of the shared port, UDP and TCP [listen]. Port 0 takes a free one. Empty means 127.0.0.1:0.
+	// Listen is the IP:port on which all cores accept clients, over UDP and TCP [listen]. Port 0
+	// selects a free port. The default is 127.0.0.1:0.
 	Listen string
-	// Listeners is how many cores listen on ports of their own, 1 to the number of cores [listeners]. Zero means one
-	// per core. One means the shared port only.
+	// Listeners is the number of cores that also listen on a dedicated port, at most the number of
+	// cores [listeners]. The default is all cores. With 1, only the shared port is used.
 	Listeners int
-	// ListenerPorts are the own ports, one for each listening core [listener_ports]. Empty means the port of Listen
-	// plus 1, 2, ..., or free ones when that is 0. A port that is taken fails the start.
+	// ListenerPorts lists the dedicated port of each listening core [listener_ports]. The default
+	// is the ports that follow the port of Listen, or free ports if that is 0. Start fails if a
+	// port is in use.
 	ListenerPorts []uint16
-	// Advertise is the host or host:port that clients are told [advertise]. Empty means the listen address, or
-	// nothing when that is unspecified.
+	// Advertise is the host or host:port that the broker announces to clients [advertise]. The
+	// default is the listen address; a wildcard address is not announced.
 	Advertise string
 
-	// Cores is the number of cores without a thread of their own, 1 to 64. For tests; zero means min(CPUs, 8).
-	// It may not be set together with CoreShards.
+	// Cores is the number of event loops that run as ordinary goroutines, from 1 to 64. It is meant
+	// for tests, and the default is min(CPUs, 8). It cannot be combined with CoreShards.
 	Cores int
-	// CoreShards is the number of cores that are pinned to a CPU each, 0 to 64 [core_shards]. Zero means that cores
-	// are ordinary goroutines.
+	// CoreShards is the number of event loops that are each pinned to a CPU, from 0 to 64
+	// [core_shards]. With 0, the event loops are ordinary goroutines.
 	CoreShards int
-	// CoreCPUs are the CPUs of pinned cores, in order [core_cpus]. Empty means every CPU this process may use.
-	// Cores beyond the list share CPUs in turn, with a warning.
+	// CoreCPUs lists the CPUs for the pinned cores, in order [core_cpus]. The default is all CPUs
+	// that the process may use. If there are more cores than CPUs, they share CPUs round-robin and
+	// a warning is logged.
 	CoreCPUs []int
-	// CoreSpin is how long an idle core looks for work before it sleeps, at most 1 ms [core_spin_us].
+	// CoreSpin is how long an idle core polls for work before it sleeps, at most 1 ms
+	// [core_spin_us].
 	CoreSpin time.Duration
-	// TimerSlack is by how much the kernel may let short sleeps of threads last longer, at most 10 ms [timer_slack_us]. It is a matter of
-	// the process: felixd restarts itself with it before it starts a broker, and Start does not look at it. Zero leaves it as it is.
+	// TimerSlack is how much the kernel may delay the wake-up of a sleeping thread, at most 10 ms
+	// [timer_slack_us]. Zero keeps the inherited value. It applies to the whole process, so Start
+	// ignores it; felixd re-executes itself to apply it.
 	TimerSlack time.Duration
-	// FlightRecorder traces the process all the time, so that the seconds before a stall can be kept [flight_recorder].
-	// That, too, is left to felixd.
+	// FlightRecorder enables continuous execution tracing, so that the seconds before a stall can
+	// be saved [flight_recorder]. felixd implements it, and Start ignores it.
 	FlightRecorder bool
-	// RecentLog returns the last lines of the process's log, for `felix doctor --bundle`. Nil means none.
+	// RecentLog, if not nil, returns the last lines of the process's log for `felix doctor
+	// --bundle`.
 	RecentLog func() []byte
 
-	// Admin is IP:port of the HTTP listener for health, metrics, pprof and REST [admin]. Empty means none. Where other
-	// machines can reach it, it speaks TLS.
+	// Admin is the IP:port of the HTTP listener for health checks, metrics, pprof and the REST API
+	// [admin]. Empty disables it. It uses TLS unless the address is a loopback address.
 	Admin string
-	// AdminSocket is the path of a unix socket with the same API, where the owner of the process may do everything
-	// [admin_socket]. Empty means admin.sock in DataDir; there is none while Admin is empty and any token is accepted.
+	// AdminSocket is the path of a Unix socket that serves the same API and gives the owner of the
+	// process full access [admin_socket]. The default is admin.sock in DataDir, or no socket if
+	// Admin is empty and authentication is disabled.
 	AdminSocket string
-	// AdminKeyFile holds a key that may do everything, for those who cannot reach the socket [admin_key_file].
+	// AdminKeyFile is the path of a file with a key that has full access, for administrators who
+	// cannot use the socket [admin_key_file].
 	AdminKeyFile string
 
-	// DataDir keeps the node identity and the development certificate [data]. It is made when it is missing, and
-	// one broker uses it at a time. Empty means a temporary directory that Close removes.
+	// DataDir is the directory for the log, the catalog and the broker's identity [data]. It is
+	// created if necessary, and only one broker can use it at a time. The default is a temporary
+	// directory that Close removes.
 	DataDir string
-	// MemoryBudget is what publishes, replay rings, queues and windows may hold together, at least 128 MiB
-	// [memory_budget]. Zero means a quarter of the memory of the machine or cgroup. A broker never touches
-	// GOMEMLIMIT; felixd sets it to the budget.
+	// MemoryBudget limits the total bytes of publishes in flight, replay rings, queues and receive
+	// windows [memory_budget]. The minimum is 128 MiB, and the default is a quarter of the memory
+	// of the machine or cgroup. A broker never changes GOMEMLIMIT, but felixd sets it to the
+	// budget.
 	MemoryBudget int64
 
-	// Auth says whose tokens are accepted [auth]. Empty means AuthTokens where other machines can connect or DataDir has
-	// identities, else AuthAny.
+	// Auth selects how clients are authenticated [auth]. The default is AuthTokens if other
+	// machines can connect or DataDir has identities, and AuthAny otherwise.
 	Auth AuthMode
-	// InsecureOpen is AuthAny where other machines can connect. Felixd has it as a flag only.
+	// InsecureOpen selects AuthAny even if other machines can connect. felixd offers it only as the
+	// flag --insecure-open.
 	InsecureOpen bool
-	// SessionMaxAge is how long open streams go on after their token has expired, at most a week
-	// [session_max_age_seconds]. Zero means 12 h, -1 not at all.
+	// SessionMaxAge is how long open client streams keep working after their token has expired, at
+	// most a week [session_max_age_seconds]. The default is 12 h, and -1 ends them at expiry.
 	SessionMaxAge time.Duration
-	// TokenLifetime is how long the tokens are good that an exchange or a refresh gives, 2 s to 15 minutes
-	// [exchange_token_ttl_seconds]. Zero means 15 minutes.
+	// TokenLifetime is the validity of the tokens issued by a token exchange or refresh, from 2 s
+	// to 15 minutes [exchange_token_ttl_seconds]. The default is 15 minutes.
 	TokenLifetime time.Duration
-	// OIDCAlgorithms are those that identity providers may sign with, with commas between them [oidc_algorithms]. Empty
-	// means RS256 and ES256.
+	// OIDCAlgorithms is a comma-separated list of the signature algorithms accepted from identity
+	// providers [oidc_algorithms]. The default is RS256 and ES256.
 	OIDCAlgorithms string
-	// OIDCAllowPrivate lets identity providers have private addresses [oidc_allow_private]. The administrator of any
-	// tenant can then make the broker send a GET into its network.
+	// OIDCAllowPrivate allows identity providers at private IP addresses [oidc_allow_private]. Any
+	// tenant's administrator can then make the broker send GET requests into its private network.
 	OIDCAllowPrivate bool
-	// AutoCreate lets the first use of a name create tenant, namespace and stream, and clients create and delete streams
-	// by name [auto_create]. The default is On. At most 1,024 streams are made by first use,
-	// which is then refused with limit_exceeded.
+	// AutoCreate creates tenants, namespaces and streams on first use, and lets clients create and
+	// delete streams by name [auto_create]. The default is On. After 1,024 auto-created streams,
+	// further first uses are rejected with limit_exceeded.
 	AutoCreate Toggle
-	// DevShards is the number of shards of streams made by first use, 1 to 1,024 [dev_shards]. Zero means 1.
+	// DevShards is the shard count of auto-created streams, from 1 to 1,024 [dev_shards]. The
+	// default is 1.
 	DevShards int
 
-	// TLSCert and TLSKey are PEM files with the certificate chain and its key [tls_cert, tls_key]. Without them a
-	// development certificate is made and kept in DataDir.
+	// TLSCert and TLSKey are the paths of PEM files with the certificate chain and its key
+	// [tls_cert, tls_key]. By default the broker generates a self-signed development certificate
+	// and keeps it in DataDir.
 	TLSCert, TLSKey string
-	// TLSClientCA is a PEM file with those who sign the certificates of clients [tls_client_ca]. A client that shows one,
-	// and no token, is who its URIs and DNS names say.
+	// TLSClientCA is the path of a PEM file with the CAs that sign client certificates
+	// [tls_client_ca]. A client that presents such a certificate and no token is identified by the
+	// certificate's URIs and DNS names.
 	TLSClientCA string
-	// TLSCertExport is a file that gets the development certificate, for clients [tls_cert_export]. The start fails
-	// when it cannot be written, and when TLSCert is set as well.
+	// TLSCertExport is a path to which the development certificate is written, for clients to trust
+	// [tls_cert_export]. Start fails if the file cannot be written or if TLSCert is also set.
 	TLSCertExport string
-	// RequireALPN refuses clients that offer no ALPN [tls_require_alpn].
+	// RequireALPN rejects clients that do not offer an ALPN protocol [tls_require_alpn].
 	RequireALPN bool
 
-	// MaxPacketBytes bounds the QUIC packets that the broker sends, 1,200 to 1,452 [max_packet_bytes]. Zero means 1,452:
-	// used at once on loopback, elsewhere found by path MTU discovery.
+	// MaxPacketBytes limits the size of the QUIC packets that the broker sends, from 1,200 to 1,452
+	// [max_packet_bytes]. The default is 1,452. That size is used immediately on loopback, and
+	// after path MTU discovery elsewhere.
 	MaxPacketBytes int
-	// DrainTimeout bounds Drain, at most 10 minutes [shutdown_drain_timeout_ms]. Zero means 25 s.
+	// DrainTimeout limits the duration of Broker.Drain, at most 10 minutes
+	// [shutdown_drain_timeout_ms]. The default is 25 s.
 	DrainTimeout time.Duration
-	// DrainLinger is how long closing waits for a peer to read what was written, at most a minute.
-	// Zero means 100 ms.
+	// DrainLinger is how long a closing connection waits for the client to read the remaining data,
+	// at most a minute. The default is 100 ms.
 	DrainLinger time.Duration
-	// Limits bounds what clients can make the broker hold.
+	// Limits restricts the connections, requests and memory that clients can use.
 	Limits Limits
-	// Quotas bounds what each tenant publishes, on this broker [tenant_publish_...], where the catalog has no rate for it:
-	// the admin listener changes those.
+	// Quotas limits each tenant's publish rate [tenant_publish_*]. A quota that was set through the
+	// admin API takes precedence.
 	Quotas QuotaConfig
-	// SubQueuePolicy is the rule for a full subscriber queue of in-memory streams that name none, and of those made by
-	// first use: DropNew, DropOld or Block [sub_queue_policy].
+	// SubQueuePolicy is the overflow policy of in-memory streams that are auto-created or do not
+	// set their own: DropNew, DropOld or Block [sub_queue_policy].
 	SubQueuePolicy OverflowPolicy
-	// Delivery bounds event frames and replay rings.
+	// Delivery restricts event frames and replay rings.
 	Delivery DeliveryLimits
-	// Groups bounds what consumer groups can make a shard hold [group_...].
+	// Groups restricts consumer groups [group_*].
 	Groups GroupLimits
-	// Log says how durable streams are kept.
+	// Log configures the storage of durable streams.
 	Log LogConfig
-	// AutoCreateMemory makes streams of first use in memory instead of durable [auto_create_memory].
+	// AutoCreateMemory makes auto-created streams in-memory instead of durable
+	// [auto_create_memory].
 	AutoCreateMemory bool
 
-	// Cluster says how the broker finds others.
+	// Cluster configures the broker's cluster membership.
 	Cluster ClusterConfig
 
-	// Logger gets one line for each event that an operator acts on. Nil means none.
+	// Logger receives the events that an operator may need to act on. If it is nil, nothing is
+	// logged.
 	Logger *slog.Logger
-	// LogLevel is the lowest level that is logged [log_level]. It is a matter of whoever makes Logger: felixd acts on it,
-	// and Start does not.
+	// LogLevel is the lowest level to log [log_level]. felixd applies it when it creates Logger,
+	// and Start ignores it.
 	LogLevel slog.Level
 	// Source lets Reload read the configuration again.
 	Source ConfigSource
-	// OnStall is called when a core or a disk is found standing still. It must not block. Nil means nothing.
+	// OnStall, if not nil, is called when a core or a disk stalls. It must not block.
 	OnStall func()
-	// Now is the wall clock, for tests. Nil means the system's. The broker's time starts with it and follows its steps slowly.
+	// Now replaces the system's wall clock, for tests. The broker's clock starts at this time, and
+	// follows later jumps only gradually.
 	Now func() time.Time
 }
 
-// checkedConfig is a valid Config with what Start derives from its texts.
+// A checkedConfig is a validated Config with defaults filled in and text fields parsed.
 type checkedConfig struct {
 	Config
 	listen     netip.AddrPort
-	admin      netip.AddrPort // invalid when there is none
+	admin      netip.AddrPort // the zero value if the admin listener is disabled
 	autoCreate bool
 	algorithms []jose.SignatureAlgorithm
 	public     bool // other machines can connect
 }
 
-// Validate reports every problem of c that shows without touching the machine, each in a sentence with the key, the value
-// and what to do.
+// Validate reports all problems of c that can be found without accessing files or ports. Each
+// problem names the setting, its value and a remedy.
 func (c Config) Validate() error {
 	_, err := c.check()
 	return err
 }
 
-// check is Validate that returns what it found on the way, with defaults in the place of zeros.
+// check validates c, and returns it with defaults in place of zero values.
 func (c Config) check() (checkedConfig, error) {
 	checked := checkedConfig{Config: c, autoCreate: c.AutoCreate != Off}
 	var problems []error
@@ -276,11 +305,13 @@ func (c Config) check() (checkedConfig, error) {
 
 	listen, err := parseAddr(cmp.Or(c.Listen, "127.0.0.1:0"))
 	if err != nil {
-		addProblem("listen is %q, %w; give IP:port, for example 127.0.0.1:5000 for this machine or 0.0.0.0:5000 for every interface", c.Listen, err)
+		addProblem("listen is %q, %w; give IP:port, for example 127.0.0.1:5000 for this machine or "+
+			"0.0.0.0:5000 for every interface", c.Listen, err)
 	}
 	checked.listen = listen
 	if len(c.ListenerPorts) > 0 && c.Listeners > 0 && len(c.ListenerPorts) != c.Listeners {
-		addProblem("listener_ports names %d ports for %d listeners; give one port for each", len(c.ListenerPorts), c.Listeners)
+		addProblem("listener_ports names %d ports for %d listeners; give one port for each",
+			len(c.ListenerPorts), c.Listeners)
 	}
 	if c.Advertise != "" && !validAdvertise(c.Advertise) {
 		addProblem("advertise is %q; give the host or host:port that clients should connect to", c.Advertise)
@@ -289,33 +320,38 @@ func (c Config) check() (checkedConfig, error) {
 		addProblem("Cores is %d and core_shards is %d; set one of them", c.Cores, c.CoreShards)
 	}
 	if len(c.CoreCPUs) > 0 && c.CoreShards == 0 {
-		addProblem("core_cpus is %v, but no core is pinned; set core_shards to the number of pinned cores, or leave core_cpus out", c.CoreCPUs)
+		addProblem("core_cpus is %v, but no core is pinned; set core_shards to the number of pinned cores, "+
+			"or leave core_cpus out", c.CoreCPUs)
 	}
 	if c.Admin != "" {
-		if checked.admin, err = parseAddr(c.Admin); err != nil {
+		checked.admin, err = parseAddr(c.Admin)
+		if err != nil {
 			addProblem("admin is %q, %w; give IP:port, for example 127.0.0.1:8080, or off", c.Admin, err)
 		}
 	}
-	reached := c.Listen
+	publicAddr := c.Listen
 	if algorithms, err := auth.ParseAlgorithms(c.OIDCAlgorithms); err != nil {
 		addProblem("oidc_algorithms is %q: %v", c.OIDCAlgorithms, err)
 	} else {
 		checked.algorithms = algorithms
 	}
-	if checked.public = listen.IsValid() && !listen.Addr().IsLoopback(); !checked.public {
-		checked.public, reached = checked.admin.IsValid() && !checked.admin.Addr().IsLoopback(), c.Admin
+	checked.public = listen.IsValid() && !listen.Addr().IsLoopback()
+	if !checked.public {
+		checked.public = checked.admin.IsValid() && !checked.admin.Addr().IsLoopback()
+		publicAddr = c.Admin
 	}
 	switch {
 	case c.Auth != "" && c.Auth != AuthAny && c.Auth != AuthTokens:
 		addProblem("auth is %q; give tokens or any, or leave it out", c.Auth)
 	case c.Auth == AuthTokens && c.InsecureOpen:
-		addProblem("auth is tokens, and --insecure-open asks for none; leave one of them out")
+		addProblem("auth is tokens, but --insecure-open disables authentication; remove one of them")
 	case c.Auth == AuthAny && checked.public && !c.InsecureOpen:
 		addProblem("auth is any, and other machines can reach %s: they could read, write and delete every stream; "+
-			"leave auth out, so that tokens are asked for, or let them with `--insecure-open`", reached)
+			"remove auth to require tokens, or allow this with `--insecure-open`", publicAddr)
 	}
 	if n := len(c.AdminSocket); n > admin.MaxSocketPathBytes {
-		addProblem("admin_socket has %d bytes, and the path of a socket can have %d; give a shorter one", n, admin.MaxSocketPathBytes)
+		addProblem("admin_socket has %d bytes, and the limit for a socket path is %d; use a shorter path",
+			n, admin.MaxSocketPathBytes)
 	}
 	switch {
 	case c.TLSCert != "" && c.TLSKey == "":
@@ -323,39 +359,45 @@ func (c Config) check() (checkedConfig, error) {
 	case c.TLSCert == "" && c.TLSKey != "":
 		addProblem("tls_key is %q, but tls_cert is not set; give the file with its certificate", c.TLSKey)
 	case c.TLSCert != "" && c.TLSCertExport != "":
-		addProblem("tls_cert_export is %q, but tls_cert is set as well (%q) and there is no development certificate to export; leave one of them out", c.TLSCertExport, c.TLSCert)
+		addProblem("tls_cert_export is %q, but tls_cert is set as well (%q) and there is no development "+
+			"certificate to export; leave one of them out", c.TLSCertExport, c.TLSCert)
 	}
 	if c.SubQueuePolicy > Block {
-		addProblem("sub_queue_policy is %s, which in-memory streams cannot have; give drop_new, drop_old or block", c.SubQueuePolicy)
+		addProblem("sub_queue_policy is %s, which in-memory streams cannot have; "+
+			"give drop_new, drop_old or block", c.SubQueuePolicy)
 	}
 	problems = append(problems, c.Quotas.Validate(), c.Cluster.check(), checked.checkRelations())
 	return checked, errors.Join(problems...)
 }
 
-// checkRelations reports limits that do not go together. Those with a default have it.
+// checkRelations reports limits that contradict each other. The defaults must already be filled in.
 func (c Config) checkRelations() error {
 	var problems []error
 	ordered := func(low, high string, a, b int64) {
 		if a > b {
-			problems = append(problems, fmt.Errorf("%s (%d) exceeds %s (%d); lower the first or raise the second", low, a, high, b))
+			problems = append(problems, fmt.Errorf("%s (%d) exceeds %s (%d); lower the first or raise the second",
+				low, a, high, b))
 		}
 	}
 	l := c.Limits
 	ordered("event_batch_max_bytes", "max_frame_bytes", int64(c.Delivery.FrameBytes), int64(l.FrameBytes))
 	ordered("max_frame_bytes", "publish_conn_inflight_bytes", int64(l.FrameBytes), l.ConnectionBytes)
-	ordered("publish_conn_inflight_bytes", "publish_inflight_bytes", l.ConnectionBytes, cmp.Or(l.IngressBytes, defaults.Limits.IngressBytes))
-	ordered("subscriber_queue_capacity", "subscriber_queue_capacity_max", int64(l.SubscriberQueue), int64(l.SubscriberQueueMax))
-	ordered("group_visibility_timeout_ms", "group_max_visibility_ms", c.Groups.Visibility.Milliseconds(), c.Groups.MaxVisibility.Milliseconds())
-	window := func(key string, limit, initial int) { // the initial ones are no settings
+	ordered("publish_conn_inflight_bytes", "publish_inflight_bytes",
+		l.ConnectionBytes, cmp.Or(l.IngressBytes, defaults.Limits.IngressBytes))
+	ordered("subscriber_queue_capacity", "subscriber_queue_capacity_max",
+		int64(l.SubscriberQueue), int64(l.SubscriberQueueMax))
+	ordered("group_visibility_timeout_ms", "group_max_visibility_ms",
+		c.Groups.Visibility.Milliseconds(), c.Groups.MaxVisibility.Milliseconds())
+	window := func(key string, limit, initial int) { // felixd has no setting for the initial windows
 		if limit < initial {
-			problems = append(problems, fmt.Errorf("%s is %s, less than a window starts with; give at least %s",
+			problems = append(problems, fmt.Errorf("%s is %s, less than the initial window; give at least %s",
 				key, formatSize(int64(limit)), formatSize(int64(initial))))
 		}
 	}
 	window("max_stream_window", l.MaxStreamWindow, l.InitialStreamWindow)
 	window("max_conn_window", l.MaxConnectionWindow, l.InitialConnectionWindow)
 	if c.Delivery.BudgetBytes != 0 {
-		problems = append(problems, errors.New("Delivery.BudgetBytes is set; set MemoryBudget, of which it is one half"))
+		problems = append(problems, errors.New("Delivery.BudgetBytes must be zero; it is always half of MemoryBudget"))
 	}
 	if n := c.Log.SegmentBytes; n%4096 != 0 {
 		problems = append(problems, fmt.Errorf("segment_bytes is %d; give a multiple of 4 KiB", n))
@@ -363,7 +405,9 @@ func (c Config) checkRelations() error {
 	return errors.Join(problems...)
 }
 
-// parseAddr reads IP:port. The name localhost stands for 127.0.0.1; other names could mean several addresses.
+// parseAddr parses IP:port. It accepts localhost for 127.0.0.1, but no other host names, which
+// could resolve to several addresses. Its errors are clauses that follow the quoted address in a
+// message.
 func parseAddr(text string) (netip.AddrPort, error) {
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {
@@ -371,14 +415,14 @@ func parseAddr(text string) (netip.AddrPort, error) {
 	}
 	number, err := strconv.ParseUint(port, 10, 16)
 	if err != nil {
-		return netip.AddrPort{}, fmt.Errorf("whose port %q is no number from 0 to 65535", port)
+		return netip.AddrPort{}, fmt.Errorf("whose port %q is not a number from 0 to 65535", port)
 	}
 	if host == "localhost" {
 		host = "127.0.0.1"
 	}
 	addr, err := netip.ParseAddr(host)
 	if err != nil {
-		return netip.AddrPort{}, fmt.Errorf("whose host %q is no IP address", host)
+		return netip.AddrPort{}, fmt.Errorf("whose host %q is not an IP address", host)
 	}
 	return netip.AddrPortFrom(addr.Unmap(), uint16(number)), nil
 }
@@ -411,7 +455,8 @@ var sizeUnits = [...]struct {
 	bytes  int64
 }{{"TiB", 1 << 40}, {"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}, {"B", 1}}
 
-// ParseSize reads a number of bytes: plain, or with KiB, MiB, GiB or TiB behind it.
+// ParseSize parses a number of bytes with an optional suffix B, KiB, MiB, GiB or TiB, such as "64
+// MiB".
 func ParseSize(value string) (int64, error) {
 	unit := int64(1)
 	for _, u := range sizeUnits {
@@ -422,12 +467,12 @@ func ParseSize(value string) (int64, error) {
 	}
 	n, err := strconv.ParseInt(value, 10, 64)
 	if err != nil || n < 0 || n > (1<<62)/unit {
-		return 0, errors.New("no number of bytes")
+		return 0, errors.New("not a valid size in bytes")
 	}
 	return n * unit, nil
 }
 
-// formatSize writes a number of bytes with the largest unit that divides it.
+// formatSize formats a number of bytes with the largest unit that divides it evenly.
 func formatSize(n int64) string {
 	for _, u := range sizeUnits {
 		if n >= u.bytes && n%u.bytes == 0 && u.bytes > 1 {

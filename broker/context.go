@@ -17,20 +17,22 @@ import (
 	"felix/broker/inner/datadir"
 )
 
-// ReadyInfo is what a running broker tells about itself: the content of felixd's ready file and of its development
-// context.
+// ReadyInfo tells clients and tools how to connect to a running broker. felixd writes it to its
+// ready file and to its context file.
 type ReadyInfo struct {
 	Listen string   `json:"listen"` // host:port of the shared port
-	Ports  []uint16 `json:"ports"`  // own ports of the listening cores; empty when there is only the shared one
-	Admin  string   `json:"admin"`  // host:port of the admin listener, with TLS off loopback; "" when there is none
-	// AdminSocket is a unix socket with the same API, for the owner of the process; "" when there is none.
+	Ports  []uint16 `json:"ports"`  // dedicated ports of the listening cores; may be empty
+	// host:port of the admin listener, or ""; uses TLS unless it is on loopback
+	Admin string `json:"admin"`
+	// AdminSocket is the path of the admin API's Unix socket, or "" if there is no socket.
 	AdminSocket string `json:"admin_socket,omitempty"`
 	CAFile      string `json:"ca_file"`
 	PID         int    `json:"pid"`
-	ConfigFile  string `json:"config_file,omitempty"` // that felixd has read; absolute
+	// absolute path of felixd's configuration file
+	ConfigFile string `json:"config_file,omitempty"`
 }
 
-// WriteFile writes r as JSON to file, whole or not at all.
+// WriteFile atomically writes r to file as JSON.
 func (r ReadyInfo) WriteFile(file string) error {
 	content, err := json.Marshal(r)
 	if err != nil {
@@ -39,7 +41,8 @@ func (r ReadyInfo) WriteFile(file string) error {
 	return datadir.WriteFileAtomic(file, append(content, '\n'), 0o644)
 }
 
-// contextDir is where felixd leaves a note of itself for the tools of the same user.
+// contextDir returns the directory of this user's context files. A context file holds the ReadyInfo
+// of a running felixd, so that the CLI can find that broker.
 func contextDir() (string, error) {
 	base, err := os.UserConfigDir()
 	if err != nil {
@@ -48,8 +51,8 @@ func contextDir() (string, error) {
 	return filepath.Join(base, "felix", "contexts"), nil
 }
 
-// WriteContext leaves r where FindContexts looks, and returns a function that takes it away again. Only felixd
-// calls it: embedded brokers and those of tests do not offer themselves to the command line.
+// WriteContext writes r to a context file that FindContexts will find, and returns a function that
+// deletes the file. felixd calls it. Start does not, so the CLI does not discover embedded brokers.
 func WriteContext(r ReadyInfo) (remove func(), err error) {
 	dir, err := contextDir()
 	if err != nil {
@@ -67,11 +70,12 @@ func WriteContext(r ReadyInfo) (remove func(), err error) {
 
 func pathError(path string, err error) error { return fmt.Errorf("%s: %w", path, datadir.Cause(err)) }
 
-// FindContexts returns the notes of the development brokers of this user that still run, the one started last first. Notes
-// of processes that are gone are removed on the way.
+// FindContexts returns this user's running felixd processes, the most recently started first. It
+// deletes the context files of processes that have exited.
 //
-// A user without a broker gets that of the machine's service, unless XDG_CONFIG_HOME says where to look: tests and
-// scripts set it to keep away from brokers that are not theirs.
+// If the user has no broker, it returns the machine's felixd service instead, unless
+// XDG_CONFIG_HOME is set. Tests and scripts set that variable to avoid brokers that they did not
+// start.
 func FindContexts() (found []ReadyInfo, err error) {
 	dir, err := contextDir()
 	if err == nil {
@@ -88,10 +92,12 @@ func FindContexts() (found []ReadyInfo, err error) {
 // serviceRuntimeDir is the RuntimeDirectory of felixd.service. Tests change it.
 var serviceRuntimeDir = "/run/felix"
 
-// findService returns the note of the service as this user can use it. Its data directory is closed to most, who get
-// the exported certificate and the admin port instead.
+// findService returns the context of the machine's felixd service, adapted to this user's
+// permissions. A user who cannot access the service's data directory gets the exported certificate
+// and no admin socket.
 func findService() []ReadyInfo {
-	found, _ := findContexts(filepath.Join(serviceRuntimeDir, "contexts"), isProcessAlive) // what cannot be read is not for this user
+	// An unreadable context means that this user may not use the service.
+	found, _ := findContexts(filepath.Join(serviceRuntimeDir, "contexts"), isProcessAlive)
 	exported := filepath.Join(serviceRuntimeDir, "cert.pem")
 	for i, r := range found {
 		if unix.Access(r.CAFile, unix.R_OK) != nil && unix.Access(exported, unix.R_OK) == nil {
@@ -104,17 +110,18 @@ func findService() []ReadyInfo {
 	return found
 }
 
-// findContexts is FindContexts in dir, with alive saying which processes run.
+// findContexts returns the contexts in dir whose process is alive, newest first, and deletes the
+// others.
 func findContexts(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, pathError(dir, err)
 	}
-	type note struct {
+	type contextFile struct {
 		file    string
 		written time.Time
 	}
-	var notes []note
+	var files []contextFile
 	for _, entry := range entries {
 		pid, ok := contextPID(entry.Name())
 		if !ok {
@@ -122,22 +129,23 @@ func findContexts(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 		}
 		file := filepath.Join(dir, entry.Name())
 		if !alive(pid) {
-			os.Remove(file) // another tool may have been faster
+			os.Remove(file) // fails harmlessly if another process has already deleted it
 			continue
 		}
 		if info, err := entry.Info(); err == nil {
-			notes = append(notes, note{file, info.ModTime()})
+			files = append(files, contextFile{file, info.ModTime()})
 		}
 	}
-	slices.SortFunc(notes, func(a, b note) int { return b.written.Compare(a.written) })
+	slices.SortFunc(files, func(a, b contextFile) int { return b.written.Compare(a.written) })
 	var found []ReadyInfo
-	for _, n := range notes {
+	for _, n := range files {
 		var r ReadyInfo
 		content, err := os.ReadFile(n.file)
 		if err != nil || json.Unmarshal(content, &r) != nil || r.Listen == "" {
 			continue
 		}
-		// An address has one owner. An older note of it is of a killed broker whose process id is in use again.
+		// Only one broker can listen on an address. An older file with the same address was left by
+		// a killed broker whose process ID has been reused.
 		if !slices.ContainsFunc(found, func(newer ReadyInfo) bool { return newer.Listen == r.Listen }) {
 			found = append(found, r)
 		}
@@ -145,20 +153,21 @@ func findContexts(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 	return found, nil
 }
 
-// contextPID returns the process that left the note of that name.
+// contextPID extracts the process ID from the name of a context file.
 func contextPID(name string) (pid int, ok bool) {
 	text, ok := strings.CutPrefix(name, "local-")
 	if !ok {
 		return 0, false
 	}
-	if text, ok = strings.CutSuffix(text, ".json"); !ok {
+	text, ok = strings.CutSuffix(text, ".json")
+	if !ok {
 		return 0, false
 	}
 	pid, err := strconv.Atoi(text)
 	return pid, err == nil && pid > 0
 }
 
-// isProcessAlive reports whether a process runs, whoever it belongs to.
+// isProcessAlive reports whether a process exists, even if it belongs to another user.
 func isProcessAlive(pid int) bool {
 	err := unix.Kill(pid, 0)
 	return err == nil || errors.Is(err, unix.EPERM)

@@ -24,23 +24,25 @@ import (
 	"felix/broker/inner/datadir"
 )
 
-// Lifetime of a development certificate. It is looked at when the broker starts, so the life is long and the
-// margin is what a broker may at least run on a certificate it found.
+// A development certificate is renewed only at startup, so its lifetime is long. It is renewed if
+// less than devCertRenewalMargin remains, so a broker can always run for at least that long.
 const (
 	devCertLifetime      = 10 * 365 * 24 * time.Hour
 	devCertRenewalMargin = 30 * 24 * time.Hour
 )
 
-// certificate is what the broker presents, and where clients find what they have to trust.
+// A certificate is the broker's TLS certificate, together with the PEM data that clients must
+// trust.
 type certificate struct {
 	pair       tls.Certificate
 	pem        []byte           // the chain in PEM, without the key
-	file       string           // absolute path of a file with pem
-	summary    string           // for people: "development, valid until ..." or the configured file
-	standalone *tls.Certificate // see charter.StandalonePEM
+	file       string           // absolute path of a file that contains pem
+	summary    string           // see Broker.CertificateSummary
+	standalone *tls.Certificate // see datadir.ClusterIdentity.StandalonePEM
 }
 
-// selectFor returns what a client is shown.
+// selectFor returns the certificate for a handshake: the cluster's original standalone certificate
+// if it covers the requested name, and the broker's own certificate otherwise.
 func (c *certificate) selectFor(hello *tls.ClientHelloInfo) *tls.Certificate {
 	if c.standalone != nil &&
 		c.standalone.Leaf.VerifyHostname(cmp.Or(hello.ServerName, advertiseHost(hello.Conn.LocalAddr().String()))) == nil {
@@ -49,13 +51,14 @@ func (c *certificate) selectFor(hello *tls.ClientHelloInfo) *tls.Certificate {
 	return &c.pair
 }
 
-// devCertNames are the names a development certificate is made for.
+// devCertNames holds the subject alternative names of a generated certificate.
 type devCertNames struct {
 	dns []string
 	ips []netip.Addr
 }
 
-// certNamesFor returns localhost, the two loopback addresses and the hosts; sorted, each once.
+// certNamesFor returns localhost, the two loopback addresses and the valid hosts, sorted and
+// without duplicates.
 func certNamesFor(hosts ...string) devCertNames {
 	names := devCertNames{
 		dns: []string{"localhost"},
@@ -75,8 +78,8 @@ func certNamesFor(hosts ...string) devCertNames {
 	return names
 }
 
-// validDNSName reports whether name can stand in a certificate. Some host names cannot (underscores are refused
-// by verifiers); such a name is left out, since it could not be checked anyway.
+// validDNSName reports whether name is valid as a DNS name in a certificate. Some host names are
+// not; for example, verifiers reject underscores.
 func validDNSName(name string) bool {
 	if name == "" || len(name) > 253 {
 		return false
@@ -94,11 +97,12 @@ func validDNSName(name string) bool {
 	return true
 }
 
-// loadOrCreateDevCertificate returns the certificate kept in dir, made anew when there is none, when it is for other
-// names, or when less than devCertRenewalMargin of its life is left.
+// loadOrCreateDevCertificate returns the development certificate in dir. It generates a new
+// certificate if the stored certificate is missing, has different names, or expires within
+// devCertRenewalMargin.
 //
-// It is a leaf that signs itself and not a CA: the published clients refuse a CA as a server (WIRE 1.1), and
-// trust a leaf that they were given as a root.
+// The certificate is a self-signed leaf and not a CA. The published clients reject a CA as a server
+// certificate, but trust a leaf that they were given as a root.
 func loadOrCreateDevCertificate(dir string, names devCertNames, now time.Time) (*certificate, error) {
 	certFile, keyFile := filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -112,7 +116,8 @@ func loadOrCreateDevCertificate(dir string, names devCertNames, now time.Time) (
 		if err := generateCertificate(certFile, keyFile, names, now); err != nil {
 			return nil, certStoreError(dir, err)
 		}
-		if pair, err = tls.LoadX509KeyPair(certFile, keyFile); err != nil {
+		pair, err = tls.LoadX509KeyPair(certFile, keyFile)
+		if err != nil {
 			return nil, certStoreError(dir, err)
 		}
 	}
@@ -125,10 +130,12 @@ func loadOrCreateDevCertificate(dir string, names devCertNames, now time.Time) (
 }
 
 func certStoreError(dir string, err error) error {
-	return fmt.Errorf("the development certificate cannot be kept in %s: %w; make that directory writable for this user, or set tls_cert and tls_key", dir, datadir.Cause(err))
+	return fmt.Errorf("store the development certificate in %s: %w; make that directory writable for this "+
+		"user, or set tls_cert and tls_key", dir, datadir.Cause(err))
 }
 
-// isReusable reports whether a certificate found on disk serves for names at least devCertRenewalMargin longer.
+// isReusable reports whether a stored certificate has exactly the given names and stays valid for
+// at least devCertRenewalMargin.
 func isReusable(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
 	if leaf == nil || leaf.IsCA || now.Before(leaf.NotBefore) || now.After(leaf.NotAfter.Add(-devCertRenewalMargin)) {
 		return false
@@ -142,8 +149,8 @@ func isReusable(leaf *x509.Certificate, names devCertNames, now time.Time) bool 
 	return slices.Equal(leaf.DNSNames, names.dns) && slices.Equal(ips, names.ips)
 }
 
-// generateCertificate writes a new pair. The key goes first: a crash in between leaves a pair that does not match,
-// which is made anew at the next start.
+// generateCertificate writes a new key and a self-signed certificate. A crash between the two
+// writes leaves a mismatched pair, which the next start replaces.
 func generateCertificate(certFile, keyFile string, names devCertNames, now time.Time) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -156,7 +163,7 @@ func generateCertificate(certFile, keyFile string, names devCertNames, now time.
 	template := x509.Certificate{
 		SerialNumber:          serial,
 		Subject:               pkix.Name{CommonName: "felix development"},
-		NotBefore:             now.Add(-time.Hour), // clients whose clock is a little behind
+		NotBefore:             now.Add(-time.Hour), // tolerates clients whose clock is slow
 		NotAfter:              now.Add(devCertLifetime),
 		KeyUsage:              x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
@@ -174,7 +181,8 @@ func generateCertificate(certFile, keyFile string, names devCertNames, now time.
 	if err != nil {
 		return err
 	}
-	if err := datadir.WriteFileAtomic(keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600); err != nil {
+	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER})
+	if err := datadir.WriteFileAtomic(keyFile, keyPEM, 0o600); err != nil {
 		return err
 	}
 	return datadir.WriteFileAtomic(certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o644)
@@ -184,7 +192,8 @@ func generateCertificate(certFile, keyFile string, names devCertNames, now time.
 func chainPEM(pair tls.Certificate) []byte {
 	var chain bytes.Buffer
 	for _, der := range pair.Certificate {
-		pem.Encode(&chain, &pem.Block{Type: "CERTIFICATE", Bytes: der}) // a Buffer takes every write
+		// writes to a Buffer cannot fail
+		pem.Encode(&chain, &pem.Block{Type: "CERTIFICATE", Bytes: der})
 	}
 	return chain.Bytes()
 }
@@ -195,7 +204,8 @@ func exportCertificate(file string, content []byte) error {
 		return nil
 	}
 	if err := datadir.WriteFileAtomic(file, content, 0o644); err != nil {
-		return fmt.Errorf("tls_cert_export is %q, which cannot be written: %w; give a path in a directory that this user can write", file, datadir.Cause(err))
+		return fmt.Errorf("tls_cert_export is %q, which cannot be written: %w; give a path in a directory "+
+			"that this user can write", file, datadir.Cause(err))
 	}
 	return nil
 }

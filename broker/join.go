@@ -25,95 +25,124 @@ import (
 	"felix/replicate/placement"
 )
 
-// This file is how a broker comes into a cluster:
+// This file implements joining a cluster:
 //
-//	the new one   makes its key; knocks until it is welcome; keeps the charter, then the catalog; starts as a member
-//	a member      checks the secret, and asks its operator; has the catalog admit the key; answers with both
+//  1. The new broker generates its node key, and repeats a join request until it is accepted or
+//     rejected.
+//  2. A member verifies the secret, waits for its operator's approval if the invitation requires
+//     that, and adds the key to the catalog. It responds with the cluster identity and a snapshot
+//     of the catalog.
+//  3. The new broker stores the identity, then the catalog, and starts as a member.
 //
-// Each step can be done again, so a join that dies half way goes on with the next start. Placement counts on a node
-// once it has been heard.
+// Every step is idempotent, so the next start resumes an interrupted join. Placement assigns
+// replicas to a node only after it has been reachable once.
 
 const (
+	// tokenPrefix begins a join token. The rest is a peer.JoinToken as JSON, in unpadded base64url.
 	tokenPrefix        = "fxj_"
 	invitationLifetime = time.Hour
 	maxInvitations     = 1024
 	// maxPeerAddrBytes is more than the longest DNS name with a port.
 	maxPeerAddrBytes  = 512
 	joinRetryInterval = 100 * time.Millisecond
-	// waitLogInterval is how often a broker that waits says what for.
+	// waitLogInterval is how often a broker that is waiting for its cluster logs the reason.
 	waitLogInterval = 10 * time.Second
-	// initialReplicationTimeout bounds how long the brokers of a new cluster keep clients waiting for the copies of their lanes.
+	// initialReplicationTimeout limits how long the brokers of a new cluster delay serving clients
+	// while their lanes are being replicated.
 	initialReplicationTimeout = 30 * time.Second
 
 	mustJoinText = "must_join is set (after a lost disk, in /etc/felix/disk-lost)"
 )
 
-// A joinRequest is a join request. Without a Node it only probes the peer.
+// A joinRequest asks a member to add a node to its cluster. Without a Node, it only queries the
+// peer's state.
 type joinRequest struct {
-	Node    *placement.Node
-	Version int
+	Node    *placement.Node `json:"node,omitempty"`
+	Version int             `json:"version"` // the sender's cluster.Version
 }
 
-// A joinResponse is the response to a knock.
+// A joinResponse is the response to a joinRequest. Identity and Catalog are set if the node was
+// admitted.
 type joinResponse struct {
-	IsMember, HasData bool   // of who answers
-	RetryReason       string // why to knock again
-	Rejection         string
-	Identity          *datadir.ClusterIdentity
-	Catalog           json.RawMessage
+	IsMember    bool                     `json:"is_member"`              // the responder belongs to a cluster
+	HasData     bool                     `json:"has_data"`               // the responder has streams or identities
+	RetryReason string                   `json:"retry_reason,omitempty"` // why the request must be repeated later
+	Rejection   string                   `json:"rejection,omitempty"`    // why the request has failed permanently
+	Identity    *datadir.ClusterIdentity `json:"identity,omitempty"`
+	Catalog     json.RawMessage          `json:"catalog,omitempty"`
 }
 
-// An invitation is a token that was given out. It is gone with the process.
+// An invitation is the state of a join token that this broker has issued. It is kept only in
+// memory.
 type invitation struct {
 	api.Invitation
 	secret     []byte
 	autoAccept bool
 }
 
-// Invite returns a token with which one broker can join within an hour, without anybody being asked. A broker that is
-// alone becomes the first node of a cluster.
+// Invite returns a join token that admits a single broker within an hour, without further approval.
+// If this broker is standalone, it becomes the first node of a new cluster. The token is invalid
+// after this broker restarts.
 func (b *Broker) Invite() (token string, err error) {
-	made, err := b.member.Invite(true)
-	return made.Token, err
+	created, err := b.member.Invite(true)
+	return created.Token, err
 }
 
-// Invite implements admin.Cluster.
-func (m *membership) Invite(auto bool) (made api.Invitation, err error) {
+// Invite creates an invitation, and bootstraps a cluster if the broker is standalone. Unless
+// autoAccept is true, an operator has to approve the joining node. It implements admin.Cluster.
+func (m *membership) Invite(autoAccept bool) (created api.Invitation, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.b.config.Now()
 	if lifecycle(m.b.state.Load()) > serving {
-		return made, ErrClosed
+		return created, ErrClosed
 	}
-	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool { return now.Sub(v.Expires) > invitationLifetime })
+	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool {
+		return now.Sub(v.Expires) > invitationLifetime
+	})
 	if len(m.invitations) >= maxInvitations {
-		return made, &catalog.LimitError{Resource: "invitations", Limit: maxInvitations, Hint: "use one, or wait for an hour"}
+		return created, &catalog.LimitError{
+			Resource: "invitations", Limit: maxInvitations, Hint: "use an existing invitation, or wait for an hour",
+		}
 	}
 	if m.Node() == nil {
 		if err := m.bootstrap(); err != nil {
-			return made, err
+			return created, err
 		}
 	}
-	made = api.Invitation{
-		ID: rand.Text(), State: api.InvitationOpen, Expires: now.Add(invitationLifetime).UTC(), Addr: m.addr,
+	created = api.Invitation{
+		ID:            rand.Text(),
+		State:         api.InvitationOpen,
+		Expires:       now.Add(invitationLifetime).UTC(),
+		Addr:          m.addr,
 		CAFingerprint: peer.Fingerprint(m.identity.CACert),
 	}
-	v := &invitation{made, []byte(rand.Text()), auto}
+	v := &invitation{created, []byte(rand.Text()), autoAccept}
 	m.invitations[v.ID] = v
-	text, err := json.Marshal(peer.JoinToken{Addr: v.Addr, Ticket: v.ID, Secret: v.secret, AuthorityFingerprint: v.CAFingerprint})
-	made.Token = tokenPrefix + base64.RawURLEncoding.EncodeToString(text)
-	return made, err
+	created.Token = encodeJoinToken(peer.JoinToken{
+		Addr: v.Addr, Ticket: v.ID, Secret: v.secret, AuthorityFingerprint: v.CAFingerprint,
+	})
+	return created, nil
 }
 
-// Invitation implements admin.Cluster.
+// encodeJoinToken returns the text of a join token file.
+func encodeJoinToken(token peer.JoinToken) string {
+	text, _ := json.Marshal(token) // strings and bytes always encode
+	return tokenPrefix + base64.RawURLEncoding.EncodeToString(text)
+}
+
+// Invitation applies an operator's decision to an invitation, if the invitation's state allows that,
+// and returns the invitation. It implements admin.Cluster.
 func (m *membership) Invitation(id string, decision api.InvitationState) (api.Invitation, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	v := m.invitations[id]
 	switch {
 	case v == nil:
-		return api.Invitation{}, fmt.Errorf("invitation %w: %q; a restart of the broker ends them", catalog.ErrNotFound, id)
-	case decision == api.InvitationAccepted && v.State == api.InvitationPending, decision == api.InvitationDeclined && v.State != api.InvitationJoined:
+		return api.Invitation{}, fmt.Errorf("invitation %w: %q; invitations do not survive a broker restart",
+			catalog.ErrNotFound, id)
+	case decision == api.InvitationAccepted && v.State == api.InvitationPending,
+		decision == api.InvitationDeclined && v.State != api.InvitationJoined:
 		v.State = decision
 	}
 	return v.Invitation, nil
@@ -122,154 +151,174 @@ func (m *membership) Invitation(id string, decision api.InvitationState) (api.In
 // joinHandler adapts a membership to peer.JoinHandler, which serves join requests.
 type joinHandler membership
 
-// Secret implements peer.JoinHandler.
-func (d *joinHandler) Secret(ticket string) ([]byte, error) {
+// Secret returns the secret that the sender of a ticket must prove. The empty ticket stands for
+// cluster_secret_file. It implements peer.JoinHandler.
+func (h *joinHandler) Secret(ticket string) ([]byte, error) {
 	if ticket == refetchTicket {
-		if d.node.Load() == nil {
-			return nil, errors.New("it is starting, or does not belong to a cluster")
+		if h.node.Load() == nil {
+			return nil, errors.New("this peer is starting, or does not belong to a cluster")
 		}
-		return d.identity.RefetchSecret(), nil
+		return h.identity.RefetchSecret(), nil
 	}
-	if ticket == "" && d.joinSecret == nil {
-		return nil, errors.New("it has no cluster_secret_file; give all brokers the same, or use `felix cluster invite`")
+	if ticket == "" && h.joinSecret == nil {
+		return nil, errors.New("this peer has no cluster_secret_file; give all brokers the same file, or use `felix cluster invite`")
 	} else if ticket == "" {
-		return d.joinSecret, nil
+		return h.joinSecret, nil
 	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if v := d.invitations[ticket]; v != nil && d.b.config.Now().Before(v.Expires) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if v := h.invitations[ticket]; v != nil && h.b.config.Now().Before(v.Expires) {
 		return v.secret, nil
 	}
-	return nil, errors.New("the token has expired, after an hour or with a restart of the broker that made it; get " +
-		"another one with `felix cluster invite`")
+	return nil, errors.New("the token has expired (tokens last an hour, or until their broker restarts); " +
+		"get a new token with `felix cluster invite`")
 }
 
-// HandleJoin implements peer.JoinHandler.
-func (d *joinHandler) HandleJoin(ctx context.Context, ticket, key, from string, body []byte) any {
+// HandleJoin serves an authenticated join or catalog request. key is the fingerprint of the
+// sender's node key, and from is its address. It implements peer.JoinHandler.
+func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, from string, body []byte) any {
 	if ticket == refetchTicket {
-		return (*membership)(d).serveCatalog(ctx, key, body)
+		return (*membership)(h).serveCatalog(ctx, key, body)
 	}
-	n := d.node.Load()
-	w := &joinResponse{IsMember: n != nil || d.isMember.Load(), HasData: d.hasData}
-	var k joinRequest
-	if json.Unmarshal(body, &k) != nil || k.Node == nil {
-		return w
+	n := h.node.Load()
+	response := &joinResponse{IsMember: n != nil || h.isMember.Load(), HasData: h.hasData}
+	var request joinRequest
+	if json.Unmarshal(body, &request) != nil || request.Node == nil {
+		return response
 	}
-	switch k.Node.KeyFingerprint = key; {
+	request.Node.KeyFingerprint = key
+	switch {
 	case n == nil:
-		w.RetryReason = "it starts"
-	case !validDNSName(k.Node.Name) || !validAdvertise(k.Node.Addr) || k.Node.Cores < 1 || k.Node.Cores > core.MaxCores:
-		w.Rejection = "the name, the address or the cores of the new broker are not valid"
-	case k.Node.Zone != "" && !validDNSName(k.Node.Zone) || len(k.Node.Addr) > maxPeerAddrBytes:
-		w.Rejection = "the zone or the address of the new broker is too long or not valid"
-	case isLoopback(k.Node.Addr) && !isLoopback(from):
-		w.Rejection = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
-			k.Node.Addr)
+		response.RetryReason = "still starting"
+	case !validDNSName(request.Node.Name) || !validAdvertise(request.Node.Addr) || request.Node.Cores < 1 || request.Node.Cores > core.MaxCores:
+		response.Rejection = "the new broker's name, address or core count is not valid"
+	case request.Node.Zone != "" && !validDNSName(request.Node.Zone) || len(request.Node.Addr) > maxPeerAddrBytes:
+		response.Rejection = "the zone or the address of the new broker is too long or not valid"
+	case isLoopback(request.Node.Addr) && !isLoopback(from):
+		response.Rejection = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
+			request.Node.Addr)
 	case ticket != "":
-		w.RetryReason, w.Rejection = d.claimInvitation(ticket, k.Node, from)
+		response.RetryReason, response.Rejection = h.claimInvitation(ticket, request.Node, from)
 	}
-	if w.Rejection != "" {
-		d.OnAuthFailure(from, body)
+	if response.Rejection != "" {
+		h.OnAuthFailure(from, body)
 	}
-	if w.RetryReason != "" || w.Rejection != "" {
-		return w
+	if response.RetryReason != "" || response.Rejection != "" {
+		return response
 	}
 
-	err := d.admit(ctx, n, &k, from, w)
+	err := h.admit(ctx, n, &request, from, response)
+	rejectedPrefix := placement.ErrRejected.Error() + ": "
 	switch {
 	case errors.Is(err, placement.ErrRejected) && (ticket != "" || !errors.Is(err, placement.ErrRetryLater)):
-		w.Rejection = strings.TrimPrefix(err.Error(), "refused: ")
+		response.Rejection = strings.TrimPrefix(err.Error(), rejectedPrefix)
 	case err != nil:
-		w.RetryReason = strings.TrimPrefix(err.Error(), "refused: ")
+		response.RetryReason = strings.TrimPrefix(err.Error(), rejectedPrefix)
 	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if v := d.invitations[ticket]; v != nil {
-		if v.Error = w.Rejection + w.RetryReason; err == nil {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if v := h.invitations[ticket]; v != nil {
+		v.Error = response.Rejection + response.RetryReason
+		if err == nil {
 			v.State = api.InvitationJoined
 		}
 	}
-	return w
+	return response
 }
 
 func isLoopback(addr string) bool { return net.ParseIP(advertiseHost(addr)).IsLoopback() }
 
-// OnAuthFailure implements peer.JoinHandler. A member that comes back with an empty disk shows the token that it once joined with.
-// Anybody could say so, hence only the word of its own machine counts, and only while it is away.
-func (d *joinHandler) OnAuthFailure(from string, body []byte) {
-	var k joinRequest
-	n := d.node.Load()
-	if n == nil || json.Unmarshal(body, &k) != nil || k.Node == nil {
+// OnAuthFailure detects a member that has restarted with an empty disk and presents its old join
+// token. The request is not authenticated, so it counts only if it comes from that member's own
+// host while the member is unreachable. It implements peer.JoinHandler.
+func (h *joinHandler) OnAuthFailure(from string, body []byte) {
+	var request joinRequest
+	n := h.node.Load()
+	if n == nil || json.Unmarshal(body, &request) != nil || request.Node == nil {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	v := n.View()
 	for id := range v.Unreachable {
-		if old := v.Node(id); old.Name == k.Node.Name || old.Addr == k.Node.Addr {
-			hosts, _ := net.DefaultResolver.LookupHost(ctx, advertiseHost(old.Addr)) // else it is only known to be gone
+		if old := v.Node(id); old.Name == request.Node.Name || old.Addr == request.Node.Addr {
+			// If the lookup fails, the member is only reported as unreachable.
+			hosts, _ := net.DefaultResolver.LookupHost(ctx, advertiseHost(old.Addr))
 			if slices.Contains(hosts, advertiseHost(from)) {
-				d.b.monitor.MarkDataLost(old.Name)
+				h.b.monitor.MarkDataLost(old.Name)
 			}
 		}
 	}
 }
 
-// claimInvitation binds an invitation to the first key that presents it, and returns why that key is refused or must wait.
-func (d *joinHandler) claimInvitation(ticket string, joiner *placement.Node, from string) (wait, rejection string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	v := d.invitations[ticket]
-	if v.State == api.InvitationOpen || v.State == api.InvitationAccepted && v.Key == joiner.KeyFingerprint && v.Name != joiner.Name {
-		if v.State, v.Name, v.Key, v.From = api.InvitationPending, joiner.Name, joiner.KeyFingerprint, from; v.autoAccept {
+// claimInvitation binds an invitation to the first node key that presents it. It returns why the
+// joiner must wait or is rejected, or two empty strings if it may join.
+func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, from string) (wait, rejection string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	v := h.invitations[ticket]
+	renamed := v.State == api.InvitationAccepted && v.Key == joiner.KeyFingerprint && v.Name != joiner.Name
+	if v.State == api.InvitationOpen || renamed {
+		v.State = api.InvitationPending
+		v.Name = joiner.Name
+		v.Key = joiner.KeyFingerprint
+		v.From = from
+		if v.autoAccept {
 			v.State = api.InvitationAccepted
 		}
 	}
 	switch {
 	case v.State == api.InvitationDeclined:
-		rejection = "the invitation was declined; get another one with `felix cluster invite`"
+		rejection = "the invitation was declined; get a new token with `felix cluster invite`"
 	case v.Key != joiner.KeyFingerprint:
-		rejection = fmt.Sprintf("the token was used already, by %s from %s; get another one with `felix cluster invite`",
+		rejection = fmt.Sprintf("the token was used already, by %s from %s; get a new token with `felix cluster invite`",
 			v.Name, v.From)
 	case v.State == api.InvitationPending:
-		wait = "`felix cluster invite` asks its operator about the key " + joiner.KeyFingerprint
+		wait = "`felix cluster invite` is waiting for the operator to approve the key " + joiner.KeyFingerprint
 	}
 	return wait, rejection
 }
 
-// admit adds a node to the catalog and fills w with what the node needs to start.
-func (d *joinHandler) admit(ctx context.Context, n *cluster.Node, k *joinRequest, from string, w *joinResponse) error {
-	if err := cluster.CheckVersion(d.b.catalog.Layout(), k.Version); err != nil {
+// admit adds a node to the catalog, and puts the cluster identity and a catalog snapshot into the
+// response.
+func (h *joinHandler) admit(ctx context.Context, n *cluster.Node, request *joinRequest, from string, response *joinResponse) error {
+	if err := cluster.CheckVersion(h.b.catalog.Layout(), request.Version); err != nil {
 		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
 	}
-	ctx = catalog.WithCause(ctx, catalog.Cause{At: d.b.config.Now().UTC(), From: from})
+	ctx = catalog.WithCause(ctx, catalog.Cause{At: h.b.config.Now().UTC(), From: from})
 	if _, err := n.Execute(ctx, false, func(v *placement.View) (*placement.Step, error) {
-		return v.Admit(*k.Node)
+		return v.Admit(*request.Node)
 	}); err != nil {
 		return err
 	}
-	(*membership)(d).savePeers()
-	w.Identity, w.Catalog = new(d.identity), d.b.catalog.Snapshot()
-	nodes := d.b.catalog.Layout().Nodes
-	w.Identity.NodeID = nodes[slices.IndexFunc(nodes, func(o placement.Node) bool { return o.KeyFingerprint == k.Node.KeyFingerprint })].ID
+	(*membership)(h).savePeers()
+	response.Identity = new(h.identity)
+	response.Catalog = h.b.catalog.Snapshot()
+	nodes := h.b.catalog.Layout().Nodes
+	i := slices.IndexFunc(nodes, func(node placement.Node) bool {
+		return node.KeyFingerprint == request.Node.KeyFingerprint
+	})
+	response.Identity.NodeID = nodes[i].ID
 	return nil
 }
 
-// An joinOutcome is what a start has made of Join and Peers.
+// A joinOutcome is the result of joinIfNeeded.
 type joinOutcome int
 
 const (
 	membershipUnchanged joinOutcome = iota
-	joinedCluster                   // the directory has the catalog of a cluster now
-	mustBootstrap                   // this broker is to found one for the others
+	joinedCluster                   // the data directory now has the cluster's catalog
+	mustBootstrap                   // this broker has to bootstrap the cluster for its peers
 )
 
-// joinIfNeeded joins a cluster, if the settings say so and the directory is of none. It waits for the others until ctx ends.
-// A member with a corrupt catalog fetches it again instead (refetch.go).
+// joinIfNeeded joins a cluster if Join or Peers is set and the data directory does not belong to a
+// cluster yet. It waits for the other brokers until ctx ends. An existing member with a corrupt
+// catalog refetches the catalog instead (see refetch.go).
 func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err error) {
 	c := &m.b.config.Cluster
 	if c.SecretFile != "" {
-		if m.joinSecret, err = readSecret("cluster_secret_file", c.SecretFile); err != nil {
+		m.joinSecret, err = readSecret("cluster_secret_file", c.SecretFile)
+		if err != nil {
 			return membershipUnchanged, err
 		}
 	}
@@ -290,22 +339,22 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 		return membershipUnchanged, err
 	}
 
-	var w *joinResponse
+	var response *joinResponse
 	err = m.retryWhileWaiting(ctx, func() (wait string, err error) {
-		var token *peer.JoinToken
-		if token, wait, err = m.findJoinTarget(ctx); token != nil {
-			w, wait, err = m.requestJoin(ctx, *token)
+		token, wait, err := m.findJoinTarget(ctx)
+		if token != nil {
+			response, wait, err = m.requestJoin(ctx, *token)
 		}
 		return wait, err
 	})
-	if err != nil || w == nil {
+	if err != nil || response == nil {
 		return mustBootstrap, err
 	}
-	state, err = catalog.Replay([][]byte{w.Catalog})
+	state, err = catalog.Replay([][]byte{response.Catalog})
 	if err != nil {
 		return membershipUnchanged, fmt.Errorf("read the catalog of the cluster: %w", err)
 	}
-	m.identity = *w.Identity
+	m.identity = *response.Identity
 	if err := m.b.dir.WriteClusterIdentity(m.identity); err != nil {
 		return membershipUnchanged, err
 	}
@@ -313,7 +362,8 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 	return joinedCluster, j.Reset(state)
 }
 
-// retryWhileWaiting tries until there is nothing to wait for.
+// retryWhileWaiting calls try until it returns an error or no reason to wait, or until ctx ends. It
+// logs the reason after a short delay, and then every waitLogInterval.
 func (m *membership) retryWhileWaiting(ctx context.Context, try func() (wait string, err error)) error {
 	for lastLogged := m.b.elapsed() - waitLogInterval + 2*joinRetryInterval; ; {
 		wait, err := try()
@@ -322,7 +372,7 @@ func (m *membership) retryWhileWaiting(ctx context.Context, try func() (wait str
 		}
 		if m.b.elapsed()-lastLogged >= waitLogInterval {
 			lastLogged = m.b.elapsed()
-			m.b.log.Warn("cluster: this broker waits: " + wait)
+			m.b.log.Warn("cluster: waiting: " + wait)
 		}
 		select {
 		case <-time.After(joinRetryInterval):
@@ -332,8 +382,9 @@ func (m *membership) retryWhileWaiting(ctx context.Context, try func() (wait str
 	}
 }
 
-// findJoinTarget returns where to send the join request. If it returns neither a pass nor a reason to wait, this broker
-// bootstraps the cluster: every peer has answered, none is in a cluster, and this one has data or else the lowest key.
+// findJoinTarget returns where to send the join request. If it returns neither a token nor a reason
+// to wait, this broker must bootstrap the cluster. That is the case if every peer has responded, no
+// peer is in a cluster, and this broker either has data or has the lowest key fingerprint.
 func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wait string, err error) {
 	c := &m.b.config.Cluster
 	if c.Join != "" {
@@ -341,39 +392,42 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 		return token, "", err
 	}
 	if m.joinSecret == nil {
-		return nil, "", errors.New("cluster_peers is set, and cluster_secret_file is not; give all brokers a file with the " +
-			"same secret, as `openssl rand -hex 32` prints one")
+		return nil, "", errors.New("cluster_peers is set, but cluster_secret_file is not; give all brokers a " +
+			"file with the same secret, for example from `openssl rand -hex 32`")
 	}
-	own, listed := m.mesh.Fingerprint(), false
+	ownKey := m.mesh.Fingerprint()
+	listed := false // this broker is among the peers
 	for _, addr := range c.peers() {
-		var w joinResponse
+		var response joinResponse
 		token := peer.JoinToken{Addr: addr, Secret: m.joinSecret}
-		switch key, err := m.mesh.Join(ctx, token, joinRequest{}, &w); {
+		key, err := m.mesh.Join(ctx, token, joinRequest{}, &response)
+		switch {
 		case errors.Is(err, peer.ErrJoinRejected):
-			return nil, "", fmt.Errorf("the peer %s has %w", addr, err)
+			return nil, "", fmt.Errorf("contact peer %s: %w", addr, err)
 		case err != nil:
-			wait = fmt.Sprintf("the peer %s does not answer (%v), and a cluster is formed only when all have", addr, err)
-		case w.IsMember:
+			wait = fmt.Sprintf("peer %s does not respond (%v), and a new cluster needs all peers", addr, err)
+		case response.IsMember:
 			return &token, "", nil
-		case key == own:
+		case key == ownKey:
 			listed = true
-		case w.HasData && m.hasData:
-			return nil, "", fmt.Errorf("the peer %s has data of its own, and so has this broker in %s; a cluster grows from "+
-				"one broker: start the others with empty data directories", addr, m.b.dir.Path())
-		case w.HasData || !m.hasData && key < own:
-			wait = cmp.Or(wait, "the peer "+addr+" is to found the cluster")
+		case response.HasData && m.hasData:
+			return nil, "", fmt.Errorf("peer %s and this broker (%s) both have data; a cluster can grow from "+
+				"only one broker, so start the others with empty data directories", addr, m.b.dir.Path())
+		case response.HasData || !m.hasData && key < ownKey:
+			wait = cmp.Or(wait, "peer "+addr+" has to bootstrap the cluster")
 		}
 	}
 	if c.MustJoin {
-		return nil, "none of cluster_peers answers for a cluster, and " + mustJoinText +
-			"; start a broker that has the data, or take must_join out to found a new cluster", nil
+		return nil, "no broker in cluster_peers belongs to a cluster, and " + mustJoinText +
+			"; start a broker that has the data, or remove must_join to bootstrap a new cluster", nil
 	}
 	if !listed {
-		wait = cmp.Or(wait, "it is none of cluster_peers, who have no cluster yet")
+		wait = cmp.Or(wait, "this broker is not listed in cluster_peers, and those brokers have no cluster yet")
 	}
 	return nil, wait, nil
 }
 
+// readJoinToken reads and decodes a file that contains the output of encodeJoinToken.
 func readJoinToken(file string) (token *peer.JoinToken, err error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
@@ -390,30 +444,33 @@ func readJoinToken(file string) (token *peer.JoinToken, err error) {
 	return token, nil
 }
 
-// requestJoin asks to be let in.
-func (m *membership) requestJoin(ctx context.Context, token peer.JoinToken) (w *joinResponse, wait string, err error) {
+// requestJoin sends a join request. It returns the response if this broker was admitted, or else a
+// reason to retry or a permanent error.
+func (m *membership) requestJoin(ctx context.Context, token peer.JoinToken) (response *joinResponse, wait string, err error) {
 	if m.hasData {
 		return nil, "", fmt.Errorf("%s has streams or identities of its own, which the cluster at %s would not have; join "+
 			"with an empty data directory, or invite the others from this broker", m.b.dir.Path(), token.Addr)
 	}
-	w = new(joinResponse)
-	switch _, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), cluster.Version}, w); {
+	response = new(joinResponse)
+	_, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), cluster.Version}, response)
+	switch {
 	case errors.Is(err, peer.ErrJoinRejected):
-		return nil, "", fmt.Errorf("joining at %s is %w", token.Addr, err)
+		return nil, "", fmt.Errorf("join the cluster at %s: %w", token.Addr, err)
 	case err != nil:
-		return nil, fmt.Sprintf("the broker at %s does not answer (%v); check its peer_advertise and the firewall",
+		return nil, fmt.Sprintf("the broker at %s does not respond (%v); check its peer_advertise and the firewall",
 			token.Addr, err), nil
-	case w.Rejection != "":
-		return nil, "", fmt.Errorf("joining at %s is refused: %s", token.Addr, w.Rejection)
-	case w.Identity == nil:
-		return nil, fmt.Sprintf("the broker at %s says: %s", token.Addr, w.RetryReason), nil
+	case response.Rejection != "":
+		return nil, "", fmt.Errorf("join the cluster at %s: rejected: %s", token.Addr, response.Rejection)
+	case response.Identity == nil:
+		return nil, fmt.Sprintf("the broker at %s is not ready to admit this node: %s", token.Addr, response.RetryReason), nil
 	}
-	return w, "", nil
+	return response, "", nil
 }
 
-// start starts the node. When brokers form a new cluster it waits until the lanes are replicated, so that
-// no record is acknowledged from a single disk. A standalone broker that grows into a cluster has
-// acknowledged such records already.
+// start starts node n or, if outcome requires it, bootstraps a cluster. When several brokers form a
+// new cluster, it waits until the lanes are replicated, so that no record is acknowledged from a
+// single disk. It does not wait if shards exist, because a broker that was standalone has already
+// acknowledged such records.
 func (m *membership) start(ctx context.Context, n *cluster.Node, outcome joinOutcome) (err error) {
 	m.mu.Lock()
 	if n != nil {
@@ -429,7 +486,7 @@ func (m *membership) start(ctx context.Context, n *cluster.Node, outcome joinOut
 	start := m.b.elapsed()
 	return m.retryWhileWaiting(ctx, func() (wait string, _ error) {
 		if r := m.Node().Report(); (!r.Stable || len(r.Nodes) < peers) && m.b.elapsed()-start < initialReplicationTimeout {
-			wait = "the lanes of the new cluster get their copies"
+			wait = "the lanes of the new cluster are being replicated"
 		}
 		return wait, nil
 	})

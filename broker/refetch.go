@@ -38,20 +38,21 @@ const (
 
 // A catalogRequest asks a peer for a snapshot of its catalog.
 type catalogRequest struct {
-	Member      cluster.NodeID
-	Version     int
-	MinRevision uint64 // 0 if the member does not know its last revision
+	Member      cluster.NodeID `json:"member"`
+	Version     int            `json:"version"`      // the member's cluster.Version
+	MinRevision uint64         `json:"min_revision"` // 0 if the member does not know its last revision
 }
 
 // A catalogResponse holds either a snapshot or the reason why there is none.
 type catalogResponse struct {
-	Catalog json.RawMessage `json:",omitempty"`
-	Error   string          `json:",omitempty"`
-	Final   bool            `json:",omitempty"` // a retry cannot succeed
+	Catalog json.RawMessage `json:"catalog,omitempty"`
+	Error   string          `json:"error,omitempty"`
+	Final   bool            `json:"final,omitempty"` // a retry cannot succeed
 }
 
-// serveCatalog handles a catalogRequest from the holder of a key. The cluster's secret alone is not
-// enough, because the disk of a removed member has it too.
+// serveCatalog handles a catalogRequest. key is the fingerprint of the sender's node key, which
+// must belong to a current member. The cluster's secret is not sufficient, because the disk of a
+// removed member has it too.
 func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) catalogResponse {
 	var request catalogRequest
 	if err := json.Unmarshal(body, &request); err != nil {
@@ -76,7 +77,7 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 		return catalogResponse{Error: "this node is unknown or " + peer.ErrRemoved.Error(), Final: true}
 	}
 	if err := cluster.CheckVersion(layout, request.Version); err != nil {
-		return catalogResponse{Error: "this felix cannot take part: " + err.Error(), Final: true}
+		return catalogResponse{Error: "incompatible felix version: " + err.Error(), Final: true}
 	}
 	return catalogResponse{Catalog: c.Snapshot()}
 }
@@ -103,7 +104,8 @@ func (m *membership) savePeers() {
 	m.savingPeersFailed = err != nil
 }
 
-// knownAddrs returns this member's last peer address, if known, and where its peers may be.
+// knownAddrs returns this member's last peer address, if it is known, and all addresses at which
+// other members may be listening.
 func (m *membership) knownAddrs() (own string, others []string) {
 	saved, err := m.b.dir.ReadPeers()
 	if err != nil {
@@ -183,7 +185,8 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 	return nil
 }
 
-// fetchFromAny asks each address once. It returns a catalog, or why to try again, or a final error.
+// fetchFromAny tries each address once. It returns a catalog, a reason to retry, or a permanent
+// error.
 func (m *membership) fetchFromAny(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, wait string, err error) {

@@ -20,26 +20,31 @@ import (
 )
 
 type (
-	// Setting is one value of a configuration as text, with where it comes from.
+	// A Setting is a configuration value in text form, together with its origin.
 	Setting = api.Setting
-	// ReloadResult says what a reload has changed, and what waits for a restart.
+	// A ReloadResult lists the settings that a reload has changed and those that need a restart.
 	ReloadResult = api.ReloadResult
 )
 
-// A ConfigSource is where a Config was read from. With the zero value a reload reads only certificates and keys.
+// A ConfigSource tells Broker.Reload how to read the configuration again. With the zero value, a
+// reload reads only certificates and keys.
 type ConfigSource struct {
-	// Settings describe the Config. Equal values have equal texts. The broker fills in Reloadable and Pending.
+	// Settings describes the Config in text form. A reload detects changes by comparing these
+	// texts, so equal values must have equal texts. The broker fills in Reloadable and Pending.
 	Settings []Setting
-	// Notes say why an edit may have no effect.
+	// Notes explains why an edit may have no effect. It is copied to the ReloadResult.
 	Notes []string
-	// Read returns the configuration as it is now, with a Source that has the same settings in the same order.
-	Read func(inForce []Setting) (Config, error)
-	// Applied, unless it is nil, gets the configuration in force after each reload, for what belongs to the process.
+	// Read returns the latest configuration, whose Source must list the same settings in the same
+	// order. It receives the settings that are currently in effect.
+	Read func(current []Setting) (Config, error)
+	// Applied, if not nil, is called with the effective configuration after each reload, so that
+	// the caller can apply process-wide settings such as the log level.
 	Applied func(Config)
 }
 
-// reloadableFields has the fields of Config that may change while a broker runs, by the keys of their settings. The others
-// size something that exists, or were promised to clients that are connected.
+// reloadableFields maps the key of each reloadable setting to the path of its Config field. The
+// other settings determine the size of existing structures, or have been announced to connected
+// clients.
 var reloadableFields = func() map[string]string {
 	fields := map[string]string{
 		"log_level": "LogLevel", "pub_ingress_wait": "Limits.ShedUnacked", "tenant_publish_quotas": "Quotas.Tenants",
@@ -52,24 +57,27 @@ var reloadableFields = func() map[string]string {
 	return fields
 }()
 
-// Reloadable reports whether a reload puts a change of a setting in force.
+// Reloadable reports whether Broker.Reload can change the named setting without a restart.
 func Reloadable(key string) bool { return reloadableFields[key] != "" }
 
-// reloadState is what reloading changes in a Broker, whose config stays that of the start.
+// reloadState holds the results of reloads. Broker.config always keeps the configuration from
+// startup.
 type reloadState struct {
-	mu        sync.Mutex             // held for one reading of the configuration or of the credentials
-	current   atomic.Pointer[Config] // checked, with its defaults
+	mu        sync.Mutex             // held while the configuration or the credential files are read
+	current   atomic.Pointer[Config] // validated, with defaults filled in
 	unapplied atomic.Pointer[unappliedConfig]
 }
 
-// unappliedConfig is why the configuration was not the one in force after the last reload.
+// unappliedConfig describes the changes that the last reload did not apply: its errors, and the
+// settings that need a restart.
 type unappliedConfig struct{ failures, pending []string }
 
-// currentConfig returns the configuration with every reload applied. It is not to be changed.
+// currentConfig returns the configuration with all reloads applied. The caller must not modify it.
 func (b *Broker) currentConfig() *Config { return b.reloads.current.Load() }
 
-// Reload reads the configuration, the certificates and the keys again, and puts in force what can change while the
-// broker runs. If any of it cannot be used, nothing changes and the error names every problem, one on each line.
+// Reload rereads the configuration (see ConfigSource), the certificates and the keys, and applies
+// all changes that do not need a restart. If anything is invalid, nothing changes and the error
+// lists every problem on its own line.
 func (b *Broker) Reload() (ReloadResult, error) {
 	b.reloads.mu.Lock()
 	defer b.reloads.mu.Unlock()
@@ -79,20 +87,21 @@ func (b *Broker) Reload() (ReloadResult, error) {
 	var u unappliedConfig
 	plan, err := b.planReload()
 	if err != nil {
-		b.log.Error("the configuration is refused; nothing has changed", "error", err)
+		b.log.Error("configuration rejected; nothing has changed", "error", err)
 		u.failures = strings.Split("a reload has failed: "+err.Error(), "\n")
 	} else {
 		b.applyReload(&plan)
-		b.log.Info("the configuration is reloaded", "changed", plan.Changed, "waiting", plan.PendingRestart, "notes", plan.Notes)
+		b.log.Info("the configuration is reloaded", "changed", plan.Changed,
+			"pending_restart", plan.PendingRestart, "notes", plan.Notes)
 	}
 	for _, c := range plan.PendingRestart {
-		u.pending = append(u.pending, fmt.Sprintf("%s waits for a restart, from %s to %s", c.Key, c.From, c.To))
+		u.pending = append(u.pending, fmt.Sprintf("%s needs a restart to change from %s to %s", c.Key, c.From, c.To))
 	}
 	b.reloads.unapplied.Store(&u)
 	return plan.ReloadResult, err
 }
 
-// CheckReload returns what Reload would, and changes nothing.
+// CheckReload is a dry run of Reload: it returns the same result but changes nothing.
 func (b *Broker) CheckReload() (ReloadResult, error) {
 	b.reloads.mu.Lock()
 	defer b.reloads.mu.Unlock()
@@ -100,7 +109,7 @@ func (b *Broker) CheckReload() (ReloadResult, error) {
 	return plan.ReloadResult, err
 }
 
-// Settings returns those of the Source as they are in force.
+// Settings returns the settings of Config.Source with the values that are currently in effect.
 func (b *Broker) Settings() []Setting {
 	settings := append([]Setting{}, b.currentConfig().Source.Settings...)
 	for i := range settings {
@@ -109,13 +118,15 @@ func (b *Broker) Settings() []Setting {
 	return settings
 }
 
-// A reloadPlan is a reload that has been read and checked, and cannot fail any more.
+// A reloadPlan is a validated reload. Applying it cannot fail.
 type reloadPlan struct {
 	ReloadResult
 	config Config
 	files  credentialFiles
 }
 
+// planReload reads and validates the configuration and the credentials. The caller holds
+// reloads.mu.
 func (b *Broker) planReload() (_ reloadPlan, err error) {
 	plan, now := reloadPlan{config: *b.currentConfig()}, b.config.Now()
 	plan.PendingRestart = []api.SettingChange{}
@@ -133,9 +144,10 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 	_, tooLarge := resolveMemoryBudget(b.memoryBudget, checked.Limits.IngressBytes)
 	plan.config = checked.Config
 	plan.files, err = readCredentials(&plan.config, now)
-	if err = errors.Join(invalid, tooLarge, err); err != nil {
+	err = errors.Join(invalid, tooLarge, err)
+	if err != nil {
 		for _, change := range plan.PendingRestart {
-			err = errors.Join(err, fmt.Errorf("%s stays %s until a restart, which takes all of this configuration",
+			err = errors.Join(err, fmt.Errorf("%s stays %s until a restart; restart to apply the whole configuration",
 				change.Key, change.From))
 		}
 		return reloadPlan{}, err
@@ -144,8 +156,9 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 	return plan, nil
 }
 
-// checkStartable is Validate with a look at the machine and its files, so that a mistake in a setting that waits shows
-// now, and not at the restart.
+// checkStartable validates c and also checks it against this machine's memory, files and CPUs. A
+// mistake in a setting that needs a restart is thus reported by the reload and not by the next
+// start.
 func (b *Broker) checkStartable(c *Config, now time.Time) error {
 	_, tooLarge := resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
 	_, unusable := readCredentials(c, now)
@@ -154,30 +167,35 @@ func (b *Broker) checkStartable(c *Config, now time.Time) error {
 		c.checkWritable("tls_cert_export", c.TLSCertExport, b.config.TLSCertExport),
 	}
 	allowed, err := affinity.Allowed()
-	foreign := func(cpu int) bool { return !slices.Contains(allowed, cpu) && !slices.Contains(b.config.CoreCPUs, cpu) }
-	if err == nil && slices.ContainsFunc(c.CoreCPUs, foreign) {
+	unavailable := func(cpu int) bool {
+		return !slices.Contains(allowed, cpu) && !slices.Contains(b.config.CoreCPUs, cpu)
+	}
+	if err == nil && slices.ContainsFunc(c.CoreCPUs, unavailable) {
 		problems = append(problems, fmt.Errorf("core_cpus is %v; choose among the CPUs of this process, %v",
 			c.CoreCPUs, allowed))
 	}
 	if c.Cluster.MustJoin && c.Cluster.Join == "" && c.Cluster.Peers == "" && b.member.Node() == nil {
-		problems = append(problems, errors.New("must_join is set, and this broker is of no cluster; take it out"))
+		problems = append(problems, errors.New("must_join is set, but this broker does not belong to a cluster; remove it"))
 	}
 	return errors.Join(problems...)
 }
 
-// checkWritable refuses a new path for a file that the next start could not make. It does make the data directory.
+// checkWritable returns an error if a setting has changed to a path that the next start could not
+// create. A path directly in the data directory is always accepted, because the start creates that
+// directory.
 func (c *Config) checkWritable(key, path, current string) error {
 	if path == "" || path == current || filepath.Dir(path) == filepath.Clean(c.DataDir) {
 		return nil
 	}
 	if err := unix.Access(filepath.Dir(path), unix.W_OK); err != nil {
-		return fmt.Errorf("%s is %q, which cannot be made: %w; give a path in a directory that this user can write",
+		return fmt.Errorf("%s is %q, which cannot be created: %w; give a path in a directory that this user can write",
 			key, path, err)
 	}
 	return nil
 }
 
-// merge takes the reloadable settings of wanted, and marks the others that differ as pending.
+// merge copies the changed reloadable settings from wanted into the plan, and marks all other
+// changed settings as pending a restart.
 func (p *reloadPlan) merge(wanted *Config) {
 	settings := slices.Clone(wanted.Source.Settings)
 	for i, have := range p.config.Source.Settings {
@@ -189,13 +207,16 @@ func (p *reloadPlan) merge(wanted *Config) {
 			p.Changed = append(p.Changed, change)
 		default:
 			have.Pending = change.To
-			settings[i], p.PendingRestart = have, append(p.PendingRestart, change)
+			settings[i] = have
+			p.PendingRestart = append(p.PendingRestart, change)
 		}
 	}
-	p.config.Source.Settings, p.Notes = settings, wanted.Source.Notes
+	p.config.Source.Settings = settings
+	p.Notes = wanted.Source.Notes
 }
 
-// applyReload hands a plan to the parts. It waits for no core, so that it works on a broker that is in trouble.
+// applyReload passes the new configuration to the components. It does not wait for any core, so it
+// also works on an overloaded or stalled broker.
 func (b *Broker) applyReload(plan *reloadPlan) {
 	c := &plan.config
 	before := b.reloads.current.Swap(c)
@@ -217,7 +238,8 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 	}
 }
 
-// currentLimits returns those in force, with the default that depends on the memory budget.
+// currentLimits returns the limits that are in effect, including the default of IngressBytes, which
+// depends on the memory budget.
 func (b *Broker) currentLimits() Limits {
 	l := b.currentConfig().Limits
 	l.IngressBytes = cmp.Or(l.IngressBytes, defaultIngressBytes(b.memoryBudget, l.ConnectionBytes))

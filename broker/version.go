@@ -6,10 +6,10 @@ import (
 	"sync"
 )
 
-// release is the version of this tree. cmd/release has the linker set it.
+// release is the felix version. cmd/release overrides it with a linker flag.
 var release = "0.1.0"
 
-// Version is the release, the commit it was built from where the build knows, and the Go version.
+// Version returns the felix version, the commit if the build recorded it, and the Go version.
 func Version() string { return version() }
 
 var version = sync.OnceValue(func() string {
