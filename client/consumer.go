@@ -487,7 +487,7 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 				if publisher != string(e.Publisher) {
 					publisher = string(e.Publisher)
 				}
-				cs.io.chunk.Use()
+				cs.io.chunk.Retain()
 				g.addDelivery(cs, &h, &e, publisher)
 			}
 		}

@@ -38,7 +38,7 @@ func readAll(r io.Reader) ([]eventFrame, error) {
 			return d.frames, err
 		}
 		if f.chunk != nil {
-			f.chunk.Use() // the frames are kept
+			f.chunk.Retain() // the frames are kept
 		}
 		if err := f.fillBuffer(); err != nil {
 			return d.frames, err

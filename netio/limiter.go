@@ -231,5 +231,5 @@ func (h *handshakeRate) record(now time.Duration) {
 
 // exceeded reports whether another handshake would exceed the rate.
 func (h *handshakeRate) exceeded(now time.Duration) bool {
-	return h.interval > 0 && h.bucket.Missing(now) > time.Second-h.interval
+	return h.interval > 0 && h.bucket.Deficit(now) > time.Second-h.interval
 }

@@ -10,7 +10,7 @@ import (
 type Budget struct {
 	limit atomic.Int64
 	held  atomic.Int64
-	queue queue
+	queue waitQueue
 }
 
 // NewBudget returns a budget of limit bytes.
@@ -50,7 +50,7 @@ func (b *Budget) add(n int64) bool {
 	}
 }
 
-func (b *Budget) take(w *waiter) bool { return b.add(w.wants.Bytes) }
+func (b *Budget) tryAcquire(w *waiter) bool { return b.add(w.amount.Bytes) }
 
 // Reserve blocks until it has reserved n bytes. Waiters are served in arrival order. If ctx is done
 // first, it reserves nothing and returns ctx.Err().
@@ -69,7 +69,7 @@ func (b *Budget) ReserveUntil(ctx context.Context, stop <-chan struct{}, n int64
 
 // ForceReserve reserves n bytes even if they exceed the limit. It accounts for memory that is
 // already allocated.
-func (b *Budget) Take(n int64) { b.held.Add(n) }
+func (b *Budget) ForceReserve(n int64) { b.held.Add(n) }
 
 // Release releases n bytes and admits the waiters that now fit.
 func (b *Budget) Release(n int64) {

@@ -45,7 +45,7 @@ func TestBudgetIsKeptInOrder(t *testing.T) {
 }
 
 // An admitted waiter is no longer counted, even while other waiters are still being admitted.
-func TestBudgetCountsOutFirst(t *testing.T) {
+func TestBudgetUncountsAdmittedWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 1000
 		b := NewBudget(n)

@@ -25,7 +25,7 @@ const (
 // reference.
 type Chunk struct {
 	Buf     []byte
-	uses    atomic.Int32
+	refs    atomic.Int32
 	charged Budgets
 	pool    *ChunkPool
 }
@@ -43,7 +43,7 @@ type Budgets struct {
 
 // forSize returns the budgets for a chunk of n bytes, with the most specific budget first. Budgets
 // that do not apply are nil.
-func (b *Budgets) of(n int64) [4]*Budget {
+func (b *Budgets) forSize(n int64) [4]*Budget {
 	charged := [4]*Budget{b.Conn, b.Huge, b.Large, b.All}
 	if n <= MaxPooledBytes {
 		charged[1] = nil
@@ -57,13 +57,13 @@ func (b *Budgets) of(n int64) [4]*Budget {
 // reserve blocks until it has reserved n bytes in each applicable budget. If it fails, it reserves
 // nothing.
 func (b *Budgets) reserve(ctx context.Context, n int64) error {
-	charged := b.of(n)
-	for i, from := range charged {
-		if from == nil {
+	charged := b.forSize(n)
+	for i, budget := range charged {
+		if budget == nil {
 			continue
 		}
-		if err := from.Reserve(ctx, n); err != nil {
-			giveBack(charged[:i], n)
+		if err := budget.Reserve(ctx, n); err != nil {
+			releaseAll(charged[:i], n)
 			return err
 		}
 	}
@@ -72,10 +72,10 @@ func (b *Budgets) reserve(ctx context.Context, n int64) error {
 
 // try reserves n bytes in each applicable budget, or in none of them, without blocking.
 func (b *Budgets) try(n int64) bool {
-	charged := b.of(n)
-	for i, from := range charged {
-		if from != nil && !from.Try(n) {
-			giveBack(charged[:i], n)
+	charged := b.forSize(n)
+	for i, budget := range charged {
+		if budget != nil && !budget.Try(n) {
+			releaseAll(charged[:i], n)
 			return false
 		}
 	}
@@ -84,20 +84,20 @@ func (b *Budgets) try(n int64) bool {
 
 // HasWaiters reports whether any goroutine is blocked on a budget that a chunk of n bytes is
 // charged to.
-func (b *Budgets) Awaited(n int64) bool {
-	charged := b.of(n)
-	return slices.ContainsFunc(charged[:], func(from *Budget) bool { return from != nil && from.Waiting() > 0 })
+func (b *Budgets) HasWaiters(n int64) bool {
+	charged := b.forSize(n)
+	return slices.ContainsFunc(charged[:], func(budget *Budget) bool { return budget != nil && budget.Waiting() > 0 })
 }
 
 func (b *Budgets) release(n int64) {
-	charged := b.of(n)
-	giveBack(charged[:], n)
+	charged := b.forSize(n)
+	releaseAll(charged[:], n)
 }
 
-func giveBack(charged []*Budget, n int64) {
-	for _, to := range charged {
-		if to != nil {
-			to.Release(n)
+func releaseAll(charged []*Budget, n int64) {
+	for _, budget := range charged {
+		if budget != nil {
+			budget.Release(n)
 		}
 	}
 }
@@ -114,7 +114,7 @@ func (p *ChunkPool) Borrow(ctx context.Context, b Budgets, size int) (*Chunk, er
 	if err := b.reserve(ctx, int64(size)); err != nil {
 		return nil, err
 	}
-	return p.make(b, size, class), nil
+	return p.get(b, size, class), nil
 }
 
 // TryBorrow is like Borrow, but returns nil instead of blocking.
@@ -123,7 +123,7 @@ func (p *ChunkPool) TryBorrow(b Budgets, size int) *Chunk {
 	if !b.try(int64(size)) {
 		return nil
 	}
-	return p.make(b, size, class)
+	return p.get(b, size, class)
 }
 
 // chunkSize rounds size up to a chunk size and returns that size with its class.
@@ -137,7 +137,7 @@ func chunkSize(size int) (rounded, class int) {
 }
 
 // get returns a chunk for bytes that the caller has already reserved.
-func (p *ChunkPool) make(b Budgets, size, class int) *Chunk {
+func (p *ChunkPool) get(b Budgets, size, class int) *Chunk {
 	var c *Chunk
 	if size <= MaxPooledBytes {
 		c, _ = p.classes[class].Get().(*Chunk)
@@ -146,17 +146,17 @@ func (p *ChunkPool) make(b Budgets, size, class int) *Chunk {
 		c = &Chunk{Buf: make([]byte, size), pool: p}
 	}
 	c.charged = b
-	c.uses.Store(1)
+	c.refs.Store(1)
 	return c
 }
 
 // Retain adds a reference, which needs its own call to Release.
-func (c *Chunk) Use() { c.uses.Add(1) }
+func (c *Chunk) Retain() { c.refs.Add(1) }
 
 // Release releases one reference. Releasing the last reference frees the chunk's budgets and
 // recycles its memory.
 func (c *Chunk) Release() {
-	if c.uses.Add(-1) > 0 {
+	if c.refs.Add(-1) > 0 {
 		return
 	}
 	size := int64(len(c.Buf))
@@ -170,4 +170,4 @@ func (c *Chunk) Release() {
 
 // Exclusive reports whether the caller holds the only reference and may therefore overwrite the
 // buffer.
-func (c *Chunk) Alone() bool { return c.uses.Load() == 1 }
+func (c *Chunk) Exclusive() bool { return c.refs.Load() == 1 }

@@ -8,7 +8,7 @@ import (
 )
 
 // A waitQueue holds the goroutines that are blocked on a resource and admits them in arrival order.
-type queue struct {
+type waitQueue struct {
 	waiting atomic.Int32 // len(waiters), readable without the mutex
 
 	mu      sync.Mutex
@@ -16,25 +16,25 @@ type queue struct {
 }
 
 type waiter struct {
-	wants    Volume
+	amount   Volume
 	admitted chan struct{} // closed once the resource has been acquired for the waiter
 }
 
 // A resource is the budget or quota that a waitQueue waits for.
-type source interface {
+type resource interface {
 	// tryAcquire acquires w's amount and reports whether it succeeded. It is called with the
 	// queue's mutex held.
-	take(w *waiter) bool
+	tryAcquire(w *waiter) bool
 }
 
 // wait blocks until the amount has been acquired from the resource and returns true. If ctx is done
 // or stop is closed first, it acquires nothing and returns false.
-func (q *queue) wait(ctx context.Context, stop <-chan struct{}, from source, wants Volume) bool {
-	w := &waiter{wants: wants, admitted: make(chan struct{})}
+func (q *waitQueue) wait(ctx context.Context, stop <-chan struct{}, from resource, amount Volume) bool {
+	w := &waiter{amount: amount, admitted: make(chan struct{})}
 	q.mu.Lock()
 	q.waiters = append(q.waiters, w)
 	q.waiting.Store(int32(len(q.waiters)))
-	q.serve(from) // capacity may have been released since the caller's attempt
+	q.admitLocked(from) // capacity may have been released since the caller's attempt
 	q.mu.Unlock()
 	select {
 	case <-w.admitted:
@@ -50,20 +50,20 @@ func (q *queue) wait(ctx context.Context, stop <-chan struct{}, from source, wan
 	}
 	q.waiters = slices.Delete(q.waiters, i, i+1)
 	q.waiting.Store(int32(len(q.waiters)))
-	q.serve(from) // the next waiter may fit even though w did not
+	q.admitLocked(from) // the next waiter may fit even though w did not
 	return false
 }
 
 // admit admits waiters, oldest first, until the resource is exhausted.
-func (q *queue) admit(from source) {
+func (q *waitQueue) admit(from resource) {
 	q.mu.Lock()
-	q.serve(from)
+	q.admitLocked(from)
 	q.mu.Unlock()
 }
 
 // admitLocked is like admit, but the caller holds mu.
-func (q *queue) serve(from source) {
-	for len(q.waiters) > 0 && from.take(q.waiters[0]) {
+func (q *waitQueue) admitLocked(from resource) {
+	for len(q.waiters) > 0 && from.tryAcquire(q.waiters[0]) {
 		w := q.waiters[0]
 		q.waiters[0] = nil
 		q.waiters = q.waiters[1:]

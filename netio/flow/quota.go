@@ -20,30 +20,30 @@ const maxOverdraft = 5 * time.Second
 // A rate is a token bucket that refills at perSecond. A batch of any size passes while tokens
 // remain, and it may leave a debt of up to maxOverdraft.
 type rate struct {
-	perSecond  int64 // 0 means unlimited
-	bucket     Bucket
-	used       atomic.Int64 // tokens taken since the last Quota.Sample
-	lastSecond atomic.Int64
-	lent       atomic.Uint64 // float64 bits; the fraction of the rate that other brokers use
+	perSecond   int64 // 0 means unlimited
+	bucket      Bucket
+	used        atomic.Int64 // tokens taken since the last Quota.Sample
+	lastSecond  atomic.Int64
+	remoteShare atomic.Uint64 // float64 bits; the fraction of the rate that other brokers use
 }
 
 // delay returns the time until the bucket has tokens again. A result of 0 or less means that it has
 // tokens now.
-func (r *rate) empty(now, burst time.Duration) time.Duration {
+func (r *rate) delay(now, burst time.Duration) time.Duration {
 	if r.perSecond == 0 {
 		return 0
 	}
-	return r.bucket.Missing(now) - (burst - 1)
+	return r.bucket.Deficit(now) - (burst - 1)
 }
 
 // take removes n tokens and returns 0. If the bucket is empty and force is not set, it removes
 // nothing and returns the time until tokens are available.
-func (r *rate) take(now, burst time.Duration, n int64, force bool) (empty time.Duration) {
+func (r *rate) take(now, burst time.Duration, n int64, force bool) (delay time.Duration) {
 	if r.perSecond == 0 {
 		return 0
 	}
 	cost := burst + maxOverdraft
-	localShare := 1 - math.Float64frombits(r.lent.Load())
+	localShare := 1 - math.Float64frombits(r.remoteShare.Load())
 	if seconds := float64(n) / float64(r.perSecond) / localShare; seconds < cost.Seconds() {
 		cost = time.Duration(seconds * float64(time.Second))
 	}
@@ -51,11 +51,11 @@ func (r *rate) take(now, burst time.Duration, n int64, force bool) (empty time.D
 	if force {
 		limit = NoLimit
 	}
-	empty = r.bucket.Take(now, cost, limit, burst+maxOverdraft)
-	if empty <= 0 {
+	delay = r.bucket.Take(now, cost, limit, burst+maxOverdraft)
+	if delay <= 0 {
 		r.used.Add(n)
 	}
-	return empty
+	return delay
 }
 
 // A Quota limits the bytes and records per second that a tenant may publish. All cores share it.
@@ -66,7 +66,7 @@ type Quota struct {
 	bytes, records rate
 	retired        atomic.Bool // the quota was replaced and no longer blocks
 
-	queue queue
+	queue waitQueue
 	timer *time.Timer // admits the first waiter; created lazily under the queue's mutex
 }
 
@@ -96,12 +96,12 @@ func (q *Quota) Sample() {
 // shares add up to the whole rate.
 func (q *Quota) Share(others Volume, brokers int) {
 	share := func(r *rate, others int64) {
-		whole, own := float64(r.perSecond), float64(r.lastSecond.Load())
+		total, own := float64(r.perSecond), float64(r.lastSecond.Load())
 		// A broker that is paying off a debt is not idle, so it keeps its share.
-		inDebt := own == 0 && r.empty(q.now(), q.burst) > 0
-		if whole > 0 && !inDebt {
-			rest := max(whole-own-float64(others), whole*leastRest)
-			r.lent.Store(math.Float64bits(1 - (own+rest/float64(brokers))/(own+float64(others)+rest)))
+		inDebt := own == 0 && r.delay(q.now(), q.burst) > 0
+		if total > 0 && !inDebt {
+			unused := max(total-own-float64(others), total*minSharedFraction)
+			r.remoteShare.Store(math.Float64bits(1 - (own+unused/float64(brokers))/(own+float64(others)+unused)))
 		}
 	}
 	share(&q.bytes, others.Bytes)
@@ -110,7 +110,7 @@ func (q *Quota) Share(others Volume, brokers int) {
 
 // minSharedFraction is the fraction of a rate that is always divided equally among the brokers, so
 // that an idle broker can start to accept publishes.
-const leastRest = 0.1
+const minSharedFraction = 0.1
 
 // Used returns the volume that was charged between the last two calls to Sample. Unlimited rates
 // are not counted.
@@ -118,13 +118,13 @@ func (q *Quota) Used() Volume { return Volume{q.bytes.lastSecond.Load(), q.recor
 
 // Try charges v and returns 0. If the quota is exhausted, it charges nothing and returns the time
 // until the quota is available again. It ignores blocked goroutines.
-func (q *Quota) Try(v Volume) (empty time.Duration) {
+func (q *Quota) Try(v Volume) (delay time.Duration) {
 	now := q.now()
-	if empty := q.records.empty(now, q.burst); empty > 0 {
-		return empty
+	if delay := q.records.delay(now, q.burst); delay > 0 {
+		return delay
 	}
-	if empty := q.bytes.take(now, q.burst, v.Bytes, false); empty > 0 {
-		return empty
+	if delay := q.bytes.take(now, q.burst, v.Bytes, false); delay > 0 {
+		return delay
 	}
 	// forced, because another core may have emptied the bucket
 	q.records.take(now, q.burst, v.Records, true)
@@ -147,18 +147,18 @@ func (q *Quota) Pay(ctx context.Context, stop <-chan struct{}, v Volume) {
 
 // tryAcquire charges w's volume, or arms the timer for the moment when the quota is available
 // again.
-func (q *Quota) take(w *waiter) bool {
+func (q *Quota) tryAcquire(w *waiter) bool {
 	if q.retired.Load() {
 		return true
 	}
-	empty := q.Try(w.wants)
-	if empty <= 0 {
+	delay := q.Try(w.amount)
+	if delay <= 0 {
 		return true
 	}
 	if q.timer == nil {
-		q.timer = time.AfterFunc(empty, func() { q.queue.admit(q) })
+		q.timer = time.AfterFunc(delay, func() { q.queue.admit(q) })
 	} else {
-		q.timer.Reset(empty)
+		q.timer.Reset(delay)
 	}
 	return false
 }

@@ -35,15 +35,15 @@ func TestQuotaRates(t *testing.T) {
 		t.Errorf("%d records in 5 s, want 10 and 50", got)
 	}
 	c.at += time.Minute
-	if empty := q.Try(Volume{Records: 1_000_000}); empty > 0 {
-		t.Errorf("a large batch waits for %v", empty)
+	if delay := q.Try(Volume{Records: 1_000_000}); delay > 0 {
+		t.Errorf("a large batch waits for %v", delay)
 	}
-	if empty := q.Try(Volume{Records: 1}); (empty - maxOverdraft).Abs() > time.Millisecond {
-		t.Errorf("after a large batch nothing goes through for %v, want %v", empty, maxOverdraft)
+	if delay := q.Try(Volume{Records: 1}); (delay - maxOverdraft).Abs() > time.Millisecond {
+		t.Errorf("after a large batch nothing goes through for %v, want %v", delay, maxOverdraft)
 	}
 	c.at += maxOverdraft + time.Millisecond
-	if empty := q.Try(Volume{Records: 1}); empty > 0 {
-		t.Errorf("after the overdraft it waits for %v", empty)
+	if delay := q.Try(Volume{Records: 1}); delay > 0 {
+		t.Errorf("after the overdraft it waits for %v", delay)
 	}
 }
 
@@ -102,8 +102,8 @@ func TestQuotaWaitsInOrder(t *testing.T) {
 		close(stop)
 		next(1)
 		waiting(1)
-		if empty := q.Try(Volume{}); empty <= 50*time.Millisecond {
-			t.Errorf("empty for %v: those who left did not pay", empty)
+		if delay := q.Try(Volume{}); delay <= 50*time.Millisecond {
+			t.Errorf("empty for %v: those who left did not pay", delay)
 		}
 		q.Retire()
 		next(2)
@@ -113,7 +113,7 @@ func TestQuotaWaitsInOrder(t *testing.T) {
 }
 
 // An admitted waiter is no longer counted, even while other waiters are still being admitted.
-func TestQuotaCountsOutFirst(t *testing.T) {
+func TestQuotaUncountsAdmittedWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 1000
 		q := NewQuota(Volume{Records: 1}, time.Millisecond, func() time.Duration { return 0 })

@@ -10,24 +10,24 @@ import (
 // in the generic cell rate algorithm (GCRA). Costs and limits are therefore durations. It tolerates
 // slightly out-of-order times from concurrent callers. The zero value is a full bucket.
 type Bucket struct {
-	full atomic.Int64 // nanoseconds on the caller's monotonic clock
+	fullAt atomic.Int64 // nanoseconds on the caller's monotonic clock
 }
 
 // Deficit returns the time until the bucket is full.
-func (b *Bucket) Missing(now time.Duration) time.Duration {
-	return max(time.Duration(b.full.Load())-now, 0)
+func (b *Bucket) Deficit(now time.Duration) time.Duration {
+	return max(time.Duration(b.fullAt.Load())-now, 0)
 }
 
 // Take adds cost to the deficit, which it caps at maxDeficit, and returns 0. If the deficit already
 // exceeds limit, it changes nothing and returns the time until the deficit falls to limit.
-func (b *Bucket) Take(now, cost, limit, most time.Duration) (wait time.Duration) {
+func (b *Bucket) Take(now, cost, limit, maxDeficit time.Duration) (wait time.Duration) {
 	for {
-		full := b.full.Load()
-		missing := max(time.Duration(full)-now, 0)
-		if missing > limit {
-			return missing - limit
+		full := b.fullAt.Load()
+		deficit := max(time.Duration(full)-now, 0)
+		if deficit > limit {
+			return deficit - limit
 		}
-		if b.full.CompareAndSwap(full, max(full, int64(now+min(missing+cost, most)))) {
+		if b.fullAt.CompareAndSwap(full, max(full, int64(now+min(deficit+cost, maxDeficit)))) {
 			return 0
 		}
 	}

@@ -12,16 +12,16 @@ type Window struct {
 	limit   int32
 	used    atomic.Int32
 	waiting atomic.Bool   // the reader is blocked in Wait
-	room    chan struct{} // wakes the reader; capacity 1
+	wake    chan struct{} // wakes the reader; capacity 1
 }
 
 // NewWindow returns a window that allows limit publishes in flight.
 func NewWindow(limit int) Window {
-	return Window{limit: int32(limit), room: make(chan struct{}, 1)}
+	return Window{limit: int32(limit), wake: make(chan struct{}, 1)}
 }
 
 // Acquire counts one publish. Only the reader may call it, and only after Full has returned false.
-func (w *Window) Take() { w.used.Add(1) }
+func (w *Window) Acquire() { w.used.Add(1) }
 
 // Full reports whether the window has reached its limit.
 func (w *Window) Full() bool { return w.used.Load() >= w.limit }
@@ -39,7 +39,7 @@ func (w *Window) Wait(ctx context.Context) error {
 			return nil
 		}
 		select {
-		case <-w.room:
+		case <-w.wake:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -48,10 +48,10 @@ func (w *Window) Wait(ctx context.Context) error {
 
 // Release is called on the loop after n publishes have been responded to, or have completed without
 // needing a response.
-func (w *Window) GiveBack(n int32) {
+func (w *Window) Release(n int32) {
 	if w.used.Add(-n) <= w.limit/2 && w.waiting.Load() && w.waiting.CompareAndSwap(true, false) {
 		select {
-		case w.room <- struct{}{}:
+		case w.wake <- struct{}{}:
 		default: // a token from an earlier wait is still pending and wakes the reader
 		}
 	}

@@ -21,8 +21,8 @@ const (
 
 	// A connection is considered lost after its peer has not responded for deadPeerTimeout. The
 	// peer is probed every keepAliveInterval.
-	silence   = 6 * time.Second
-	keepAlive = 2 * time.Second
+	deadPeerTimeout   = 6 * time.Second
+	keepAliveInterval = 2 * time.Second
 )
 
 var (
@@ -31,11 +31,11 @@ var (
 
 	// ErrLost means that the peer closed the TCP connection without a TLS close_notify, for example
 	// because it crashed.
-	ErrLost      = errors.New("tcp: the connection was lost: the peer closed it unexpectedly")
-	errSilent    = errors.New("tcp: the connection was lost: the peer has not responded for 6 s")
-	errClosed    = errors.New("tcp: the connection was closed")
-	errCancelled = errors.New("tcp: reading was cancelled")
-	errFinished  = errors.New("tcp: the connection is closed for writing")
+	ErrLost             = errors.New("tcp: the connection was lost: the peer closed it unexpectedly")
+	errPeerUnresponsive = errors.New("tcp: the connection was lost: the peer has not responded for 6 s")
+	errClosed           = errors.New("tcp: the connection was closed")
+	errCancelled        = errors.New("tcp: reading was cancelled")
+	errWriteClosed      = errors.New("tcp: the connection is closed for writing")
 )
 
 // A Conn is a TLS connection over TCP. The caller must close it.
@@ -43,16 +43,16 @@ type Conn struct {
 	tls    *tls.Conn
 	socket *socket
 	ctx    context.Context
-	end    context.CancelCauseFunc
+	cancel context.CancelCauseFunc
 
-	watch    *time.Timer // runs checkPeer
-	watching atomic.Bool // peerCheckTimer is armed
+	peerCheckTimer *time.Timer // runs checkPeer
+	peerCheckArmed atomic.Bool // peerCheckTimer is armed
 
-	peeked    []byte // bytes that Peek has read; owned by the reader
-	cancelled atomic.Bool
+	peeked        []byte // bytes that Peek has read; owned by the reader
+	readCancelled atomic.Bool
 
-	writing  sync.Mutex
-	finished bool // set by CloseWrite; guarded by writeMu
+	writeMu     sync.Mutex
+	writeClosed bool // set by CloseWrite; guarded by writeMu
 }
 
 // Server performs the TLS handshake on an accepted connection. It blocks until the handshake ends
@@ -60,12 +60,12 @@ type Conn struct {
 //
 // handshakeSlots is a semaphore that limits how many handshakes use the CPU at once. A handshake
 // holds no slot while it waits for its peer. A nil channel means no limit.
-func Server(ctx context.Context, t *net.TCPConn, config *tls.Config, places chan struct{}) (*Conn, error) {
+func Server(ctx context.Context, t *net.TCPConn, config *tls.Config, handshakeSlots chan struct{}) (*Conn, error) {
 	s, err := newSocket(t)
 	if err != nil {
 		return nil, err
 	}
-	s.places = places
+	s.handshakeSlots = handshakeSlots
 	return handshake(ctx, s, tls.Server(s, config))
 }
 
@@ -90,35 +90,35 @@ func Dial(ctx context.Context, addr string, config *tls.Config) (*Conn, error) {
 
 func handshake(ctx context.Context, s *socket, t *tls.Conn) (*Conn, error) {
 	err := t.HandshakeContext(ctx)
-	s.leavePlace()
+	s.releaseSlot()
 	if err != nil {
 		return nil, err
 	}
-	s.open = true
+	s.handshakeDone = true
 	c := &Conn{tls: t, socket: s}
-	c.ctx, c.end = context.WithCancelCause(context.Background())
-	c.watch = time.AfterFunc(silence, c.check)
-	c.watch.Stop()
+	c.ctx, c.cancel = context.WithCancelCause(context.Background())
+	c.peerCheckTimer = time.AfterFunc(deadPeerTimeout, c.checkPeer)
+	c.peerCheckTimer.Stop()
 	return c, nil
 }
 
 // watchPeer arms the check for a dead peer. It is called after each write.
-func (c *Conn) written() {
-	if !c.watching.Load() && !c.watching.Swap(true) {
-		c.watch.Reset(keepAlive)
+func (c *Conn) watchPeer() {
+	if !c.peerCheckArmed.Load() && !c.peerCheckArmed.Swap(true) {
+		c.peerCheckTimer.Reset(keepAliveInterval)
 	}
 }
 
 // checkPeer closes the connection if the peer is dead, and schedules another check while data is
 // unacknowledged.
-func (c *Conn) check() {
+func (c *Conn) checkPeer() {
 	// Clear the flag first, so that a concurrent write arms the timer again.
-	c.watching.Store(false)
-	switch owes, lost := c.socket.unacknowledged(); {
+	c.peerCheckArmed.Store(false)
+	switch pending, lost := c.socket.unacknowledged(); {
 	case lost:
-		c.close(errSilent)
-	case owes:
-		c.written()
+		c.close(errPeerUnresponsive)
+	case pending:
+		c.watchPeer()
 	}
 }
 
@@ -158,7 +158,7 @@ func (c *Conn) Peek(b []byte) (int, error) {
 // Read blocks until at least one byte is available. It then returns all data that has already been
 // received and fits into b, even across TLS records.
 func (c *Conn) Read(b []byte) (n int, err error) {
-	if c.cancelled.Load() {
+	if c.readCancelled.Load() {
 		return 0, errCancelled
 	}
 	if len(c.peeked) > 0 {
@@ -167,14 +167,14 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 	} else if n, err = c.tls.Read(b); err != nil {
 		return n, c.readError(err)
 	}
-	c.socket.hurry = true
+	c.socket.nonBlocking = true
 	for err == nil && n < len(b) {
 		var more int
 		more, err = c.tls.Read(b[n:])
 		n += more
 	}
-	c.socket.hurry = false
-	if err == errNothing {
+	c.socket.nonBlocking = false
+	if err == errNoData {
 		return n, nil
 	}
 	return n, c.readError(err)
@@ -186,7 +186,7 @@ func (c *Conn) readError(err error) error {
 	if err == nil || err == io.EOF {
 		return err
 	}
-	if c.cancelled.Load() {
+	if c.readCancelled.Load() {
 		return errCancelled
 	}
 	// a kernel timeout, in contrast, means that the peer is lost
@@ -201,20 +201,20 @@ func (c *Conn) readError(err error) error {
 // when it expires.
 func (c *Conn) SetReadDeadline(t time.Time) error {
 	err := c.socket.SetReadDeadline(t)
-	if c.cancelled.Load() {
-		return c.socket.SetReadDeadline(past)
+	if c.readCancelled.Load() {
+		return c.socket.SetReadDeadline(pastDeadline)
 	}
 	return err
 }
 
 // pastDeadline is a deadline that has already expired.
-var past = time.Unix(1, 0)
+var pastDeadline = time.Unix(1, 0)
 
 // CancelRead makes blocked and future reads fail. Writing is unaffected, and the peer is not
 // notified.
 func (c *Conn) CancelRead() {
-	c.cancelled.Store(true)
-	c.socket.SetReadDeadline(past)
+	c.readCancelled.Store(true)
+	c.socket.SetReadDeadline(pastDeadline)
 }
 
 // Discard reads and drops up to max bytes, until the peer closes the connection. Call it after
@@ -230,16 +230,16 @@ func (c *Conn) Discard(max int64) {
 
 // Write blocks until the kernel has accepted all of b.
 func (c *Conn) Write(b []byte) (n int, err error) {
-	c.writing.Lock()
-	defer c.writing.Unlock()
-	if c.finished {
-		return 0, errFinished
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
+	if c.writeClosed {
+		return 0, errWriteClosed
 	}
 	for n < len(b) {
 		m, err := c.tls.Write(b[n:min(len(b), n+maxWriteBytes)])
 		n += m
 		if err == nil {
-			c.written()
+			c.watchPeer()
 			_, err = c.socket.send(true)
 		}
 		if err != nil {
@@ -252,15 +252,15 @@ func (c *Conn) Write(b []byte) (n int, err error) {
 // TryWriteAll accepts all of b without blocking, or accepts nothing and returns ErrWouldBlock. It
 // returns that error if b exceeds 64 KiB or an earlier write is still in progress.
 func (c *Conn) TryWriteAll(b []byte) error {
-	if len(b) > maxWriteBytes || !c.writing.TryLock() {
+	if len(b) > maxWriteBytes || !c.writeMu.TryLock() {
 		return ErrWouldBlock
 	}
-	if c.finished {
-		c.writing.Unlock()
-		return errFinished
+	if c.writeClosed {
+		c.writeMu.Unlock()
+		return errWriteClosed
 	}
 	if _, err := c.tls.Write(b); err != nil {
-		c.writing.Unlock()
+		c.writeMu.Unlock()
 		return c.writeError(err)
 	}
 	return c.sendAndUnlock()
@@ -269,14 +269,14 @@ func (c *Conn) TryWriteAll(b []byte) error {
 // sendAndUnlock sends the encrypted records without blocking and releases writeMu. If the send
 // buffer is full, a new goroutine finishes the send and releases the mutex.
 func (c *Conn) sendAndUnlock() error {
-	c.written()
+	c.watchPeer()
 	all, err := c.socket.send(false)
 	if all || err != nil {
-		c.writing.Unlock()
+		c.writeMu.Unlock()
 		return c.writeError(err)
 	}
 	go func() {
-		defer c.writing.Unlock()
+		defer c.writeMu.Unlock()
 		_, err := c.socket.send(true)
 		c.writeError(err)
 	}()
@@ -294,16 +294,16 @@ func (c *Conn) writeError(err error) error {
 // CloseWrite sends a TLS close_notify after all earlier writes. It does not block.
 func (c *Conn) CloseWrite() {
 	finish := func() {
-		c.finished = true
+		c.writeClosed = true
 		c.tls.CloseWrite()
 		c.sendAndUnlock()
 	}
-	if c.writing.TryLock() {
+	if c.writeMu.TryLock() {
 		finish()
 		return
 	}
 	go func() {
-		c.writing.Lock()
+		c.writeMu.Lock()
 		finish()
 	}()
 }
@@ -315,7 +315,7 @@ func (c *Conn) Close() error {
 }
 
 func (c *Conn) close(cause error) {
-	c.end(cause) // only the first cause is kept
-	c.watch.Stop()
+	c.cancel(cause) // only the first cause is kept
+	c.peerCheckTimer.Stop()
 	c.socket.Close()
 }

@@ -82,7 +82,7 @@ func read(t testing.TB, c *Conn, n int) []byte {
 	return b
 }
 
-func TestReadTakesWhatIsThere(t *testing.T) {
+func TestReadReturnsAvailableData(t *testing.T) {
 	server, client := pair(t)
 	check(t, client.TryWriteAll([]byte("a")))
 	var one [1]byte
@@ -94,7 +94,7 @@ func TestReadTakesWhatIsThere(t *testing.T) {
 	if n, err := server.Read(b); n != 1 || err != nil || b[0] != 'a' {
 		t.Fatalf("a byte that was peeked came as %q, %v", b[:n], err)
 	}
-	check(t, server.SetReadDeadline(past))
+	check(t, server.SetReadDeadline(pastDeadline))
 	if _, err := server.Peek(one[:]); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Fatalf("Peek behind its deadline: %v", err)
 	}
@@ -106,7 +106,7 @@ func TestReadTakesWhatIsThere(t *testing.T) {
 }
 
 // TestShutdownAndLoss checks that an orderly shutdown and a lost peer produce different errors.
-func TestEnds(t *testing.T) {
+func TestShutdownAndLoss(t *testing.T) {
 	b := make([]byte, 8)
 	t.Run("CloseWrite", func(t *testing.T) {
 		server, client := pair(t)
@@ -140,7 +140,7 @@ func TestEnds(t *testing.T) {
 }
 
 // A peer that is still sending can read its response even though the connection is being closed.
-func TestAnswersSurviveDiscard(t *testing.T) {
+func TestResponsesSurviveDiscard(t *testing.T) {
 	server, client := pair(t)
 	stopped := make(chan struct{})
 	go func() {
@@ -171,7 +171,7 @@ func TestAnswersSurviveDiscard(t *testing.T) {
 }
 
 // A client that never starts its handshake does not occupy the only handshake slot.
-func TestSilentClientKeepsNoPlace(t *testing.T) {
+func TestSilentClientHoldsNoHandshakeSlot(t *testing.T) {
 	l := listen(t)
 	forServer, forClient := configs(t)
 	places := make(chan struct{}, 1)
@@ -211,7 +211,7 @@ func TestSilentClientKeepsNoPlace(t *testing.T) {
 }
 
 // A peer that provokes TLS control messages without reading them cannot make the send buffer grow.
-func TestFlood(t *testing.T) {
+func TestKeyUpdateFloodIsRejected(t *testing.T) {
 	server, _ := pair(t)
 	var err error
 	for n := 0; err == nil; n++ {
@@ -220,7 +220,7 @@ func TestFlood(t *testing.T) {
 		}
 		_, err = server.socket.Write([]byte("key update"))
 	}
-	if !errors.Is(err, errFlood) {
+	if !errors.Is(err, errSendBufferFull) {
 		t.Error(err)
 	}
 }

@@ -24,7 +24,7 @@ func (c *Conn) ExpectHeartbeats(interval time.Duration, missed int) {
 		reads = c.socket.reads.Load()
 		if reads != previous {
 			silent = 0
-		} else if c.socket.waiting.Load() {
+		} else if c.socket.reading.Load() {
 			silent++
 		}
 		if silent < missed {
@@ -41,11 +41,11 @@ func (c *Conn) ExpectHeartbeats(interval time.Duration, missed int) {
 // receives that data or is not reading. Call it at most once, and do not modify frame afterwards.
 func (c *Conn) SendHeartbeats(interval time.Duration, frame []byte) {
 	c.every(interval, func() bool {
-		if !c.writing.TryLock() {
+		if !c.writeMu.TryLock() {
 			return true
 		}
-		defer c.writing.Unlock()
-		if c.finished {
+		defer c.writeMu.Unlock()
+		if c.writeClosed {
 			return false
 		}
 		// A failure does not close the connection: a slow reader may not have read the peer's last

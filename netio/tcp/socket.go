@@ -13,24 +13,24 @@ import (
 // A socket is the net.Conn that crypto/tls uses. It buffers writes and supports non-blocking reads.
 type socket struct {
 	*net.TCPConn
-	raw  syscall.RawConn
-	open bool // set once, before the socket is shared
+	raw           syscall.RawConn
+	handshakeDone bool // set once, before the socket is shared
 
 	// The semaphore for server handshakes; see Server.
-	places  chan struct{}
-	working bool // this handshake holds a slot
+	handshakeSlots chan struct{}
+	holdsSlot      bool // this handshake holds a slot
 
-	hurry bool // Read returns errNoData instead of blocking; owned by the reader
+	nonBlocking bool // Read returns errNoData instead of blocking; owned by the reader
 
 	// For ExpectHeartbeats.
 	reads   atomic.Uint64 // reads that returned data
-	waiting atomic.Bool   // a read is in progress
+	reading atomic.Bool   // a read is in progress
 
-	mu    sync.Mutex
-	out   *[]byte // encrypted records that are not sent yet, or nil; guarded by mu
-	sent  int     // bytes of out that are sent; guarded by mu
-	err   error   // the error of the last system call; guarded by mu
-	calls sender
+	mu     sync.Mutex
+	out    *[]byte // encrypted records that are not sent yet, or nil; guarded by mu
+	sent   int     // bytes of out that are sent; guarded by mu
+	err    error   // the error of the last system call; guarded by mu
+	sender sender
 }
 
 // outBytes is the size of the send buffer. It fits the records of one write and the control
@@ -42,17 +42,17 @@ var outBuffers = sync.Pool{New: func() any {
 	return &b
 }}
 
-var errFlood = errors.New("tcp: the peer requests TLS key updates but does not read the responses")
+var errSendBufferFull = errors.New("tcp: the peer requests TLS key updates but does not read the responses")
 
 // errNoData ends a non-blocking read. It is a temporary net.Error, so crypto/tls does not treat it
 // as permanent.
-var errNothing net.Error = nothing{}
+var errNoData net.Error = noDataError{}
 
-type nothing struct{}
+type noDataError struct{}
 
-func (nothing) Error() string   { return "tcp: no data available" }
-func (nothing) Timeout() bool   { return true }
-func (nothing) Temporary() bool { return true }
+func (noDataError) Error() string   { return "tcp: no data available" }
+func (noDataError) Timeout() bool   { return true }
+func (noDataError) Temporary() bool { return true }
 
 func newSocket(t *net.TCPConn) (*socket, error) {
 	raw, err := t.SyscallConn()
@@ -60,9 +60,9 @@ func newSocket(t *net.TCPConn) (*socket, error) {
 		return nil, err
 	}
 	s := &socket{TCPConn: t, raw: raw}
-	s.calls.init(s)
+	s.sender.init(s)
 	return s, t.SetKeepAliveConfig(net.KeepAliveConfig{
-		Enable: true, Idle: keepAlive, Interval: keepAlive, Count: int(silence/keepAlive) - 1,
+		Enable: true, Idle: keepAliveInterval, Interval: keepAliveInterval, Count: int(deadPeerTimeout/keepAliveInterval) - 1,
 	})
 }
 
@@ -72,20 +72,20 @@ func (s *socket) SetWriteDeadline(time.Time) error { return nil }
 
 func (s *socket) Read(b []byte) (int, error) {
 	switch {
-	case s.hurry:
-		return 0, errNothing
-	case !s.open:
-		s.leavePlace()
+	case s.nonBlocking:
+		return 0, errNoData
+	case !s.handshakeDone:
+		s.releaseSlot()
 		n, err := s.TCPConn.Read(b)
-		if s.places != nil {
-			s.places <- struct{}{}
-			s.working = true
+		if s.handshakeSlots != nil {
+			s.handshakeSlots <- struct{}{}
+			s.holdsSlot = true
 		}
 		return n, err
 	}
-	s.waiting.Store(true)
+	s.reading.Store(true)
 	n, err := s.TCPConn.Read(b)
-	s.waiting.Store(false)
+	s.reading.Store(false)
 	if n > 0 {
 		s.reads.Add(1)
 	}
@@ -96,15 +96,15 @@ func (s *socket) Read(b []byte) (int, error) {
 }
 
 // releaseSlot releases the handshake slot, if the socket holds it.
-func (s *socket) leavePlace() {
-	if s.working {
-		s.working = false
-		<-s.places
+func (s *socket) releaseSlot() {
+	if s.holdsSlot {
+		s.holdsSlot = false
+		<-s.handshakeSlots
 	}
 }
 
 func (s *socket) Write(b []byte) (int, error) {
-	if !s.open {
+	if !s.handshakeDone {
 		return s.TCPConn.Write(b)
 	}
 	s.mu.Lock()
@@ -113,14 +113,14 @@ func (s *socket) Write(b []byte) (int, error) {
 		s.out, s.sent = outBuffers.Get().(*[]byte), 0
 	}
 	if len(*s.out)+len(b) > cap(*s.out) {
-		return 0, errFlood
+		return 0, errSendBufferFull
 	}
 	*s.out = append(*s.out, b...)
 	return len(b), nil
 }
 
 // releaseBuffer returns the send buffer to the pool. The caller must hold mu.
-func (s *socket) emptied() {
+func (s *socket) releaseBuffer() {
 	*s.out = (*s.out)[:0]
 	outBuffers.Put(s.out)
 	s.out = nil

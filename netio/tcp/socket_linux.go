@@ -13,16 +13,16 @@ import (
 type sender struct{ once, all func(fd uintptr) bool }
 
 func (c *sender) init(s *socket) {
-	c.once = func(fd uintptr) bool { s.push(fd); return true }
-	c.all = s.push
+	c.once = func(fd uintptr) bool { s.trySend(fd); return true }
+	c.all = s.trySend
 }
 
 // send writes the buffered records to the kernel and reports whether it accepted all of them. If
 // wait is set, it blocks while the send buffer is full.
 func (s *socket) send(wait bool) (all bool, err error) {
-	call := s.calls.once
+	call := s.sender.once
 	if wait {
-		call = s.calls.all
+		call = s.sender.all
 	}
 	if err := s.raw.Write(call); err != nil {
 		return false, err
@@ -34,7 +34,7 @@ func (s *socket) send(wait bool) (all bool, err error) {
 
 // trySend makes one attempt to write the buffered records. It returns false if the send buffer is
 // full and data remains.
-func (s *socket) push(fd uintptr) bool {
+func (s *socket) trySend(fd uintptr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.out == nil || s.err != nil {
@@ -55,13 +55,13 @@ func (s *socket) push(fd uintptr) bool {
 	if s.sent < len(*s.out) {
 		return false
 	}
-	s.emptied()
+	s.releaseBuffer()
 	return true
 }
 
 // unacknowledged reports whether any data is unsent or unacknowledged, and whether the peer is
 // considered lost.
-func (s *socket) unacknowledged() (owes, isLost bool) {
+func (s *socket) unacknowledged() (pending, isLost bool) {
 	s.mu.Lock()
 	unsent := s.out != nil // read before TCP_INFO, because data moves from here to the kernel
 	s.mu.Unlock()
@@ -70,7 +70,7 @@ func (s *socket) unacknowledged() (owes, isLost bool) {
 	if info == nil {
 		return false, false // closed
 	}
-	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, lost(info)
+	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, peerIsLost(info)
 }
 
 // openWindow raises the receive window clamp to the given number of bytes. Otherwise the kernel may
@@ -87,7 +87,7 @@ const maxProbes = 5
 
 // peerIsLost decides from TCP_INFO whether the peer is dead. A peer whose receive window is zero
 // acknowledges no data, so the number of ignored zero-window probes decides in that case.
-func lost(info *unix.TCPInfo) bool {
-	quiet := time.Duration(info.Last_ack_recv)*time.Millisecond > silence
+func peerIsLost(info *unix.TCPInfo) bool {
+	quiet := time.Duration(info.Last_ack_recv)*time.Millisecond > deadPeerTimeout
 	return quiet && (info.Unacked > 0 && info.Snd_wnd > 0 || info.Probes > maxProbes)
 }

@@ -39,7 +39,7 @@ func TestTryWriteAllNeverWaits(t *testing.T) {
 	if !bytes.Equal(got, append(sent, "waits"...)) {
 		t.Errorf("%d bytes came of %d, or in another order", len(got), len(sent)+5)
 	}
-	if err := server.TryWriteAll(frame); !errors.Is(err, errFinished) || server.Context().Err() != nil {
+	if err := server.TryWriteAll(frame); !errors.Is(err, errWriteClosed) || server.Context().Err() != nil {
 		t.Errorf("a write behind CloseWrite: %v, connection %v", err, context.Cause(server.Context()))
 	}
 }
@@ -48,8 +48,8 @@ func TestTryWriteAllNeverWaits(t *testing.T) {
 func TestOneCallPerWrite(t *testing.T) {
 	server, client := pair(t)
 	check(t, server.SetBuffers(1<<20, 1<<20))
-	calls, once := 0, server.socket.calls.once
-	server.socket.calls.once = func(fd uintptr) bool { calls++; return once(fd) }
+	calls, once := 0, server.socket.sender.once
+	server.socket.sender.once = func(fd uintptr) bool { calls++; return once(fd) }
 	check(t, server.TryWriteAll(make([]byte, maxWriteBytes)))
 	read(t, client, maxWriteBytes)
 	if calls != 1 {
@@ -57,7 +57,7 @@ func TestOneCallPerWrite(t *testing.T) {
 	}
 }
 
-func TestLost(t *testing.T) {
+func TestPeerIsLost(t *testing.T) {
 	const long = 6001 // milliseconds
 	for what, c := range map[string]struct {
 		info unix.TCPInfo
@@ -69,7 +69,7 @@ func TestLost(t *testing.T) {
 		"does not read":               {unix.TCPInfo{Last_ack_recv: long, Probes: 1}, false},
 		"gone while it did not read":  {unix.TCPInfo{Last_ack_recv: long, Probes: maxProbes + 1}, true},
 	} {
-		if got := lost(&c.info); got != c.lost {
+		if got := peerIsLost(&c.info); got != c.lost {
 			t.Errorf("%s: lost is %v", what, got)
 		}
 	}
@@ -77,14 +77,14 @@ func TestLost(t *testing.T) {
 
 // The peer is still watched if the check runs between the encryption of a write and its system
 // call.
-func TestSealedIsWatched(t *testing.T) {
+func TestBufferedWriteIsWatched(t *testing.T) {
 	server, _ := pair(t)
-	for server.check(); server.watching.Load(); server.check() { // until the peer has acknowledged the handshake
+	for server.checkPeer(); server.peerCheckArmed.Load(); server.checkPeer() { // until the peer has acknowledged the handshake
 	}
 	_, err := server.tls.Write([]byte("sealed"))
 	check(t, err)
-	server.check()
-	if !server.watching.Load() {
+	server.checkPeer()
+	if !server.peerCheckArmed.Load() {
 		t.Error("what leaves now is not watched")
 	}
 }

@@ -14,10 +14,10 @@ func (s *socket) send(bool) (all bool, err error) {
 		return true, nil
 	}
 	_, err = s.TCPConn.Write(*s.out)
-	s.emptied()
+	s.releaseBuffer()
 	return true, err
 }
 
-func (s *socket) unacknowledged() (owes, lost bool) { return false, false }
+func (s *socket) unacknowledged() (pending, lost bool) { return false, false }
 
 func (s *socket) openWindow(int) error { return nil }

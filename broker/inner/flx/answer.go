@@ -80,7 +80,7 @@ func (st *stream) write() {
 func (st *stream) written() {
 	a := &st.answers
 	st.sent(len(a.encoded))
-	st.acked.GiveBack(a.count)
+	st.acked.Release(a.count)
 	st.pay(a.calls)
 	a.count, a.calls = 0, callDebt{}
 	if n := cap(a.encoded); n > maxKeptRecords || n > maxKeptAnswers && st.consumer.Load() == nil {
@@ -102,7 +102,7 @@ func (st *stream) writeBlocked() {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			a.waiting = false
 			a.broken = a.broken || err != nil
-			st.acked.GiveBack(count)
+			st.acked.Release(count)
 			st.pay(calls)
 			st.write()
 			if c := st.consumer.Load(); c != nil {

@@ -56,7 +56,7 @@ func (s *Server) beginFetch(ctx context.Context, estimateBytes int64) int64 {
 
 // endFetch ends the turn of beginFetch and replaces its reservation by the actual size.
 func (s *Server) endFetch(reservedBytes, actualBytes int64) {
-	s.pages.Take(actualBytes)
+	s.pages.ForceReserve(actualBytes)
 	s.pages.Release(reservedBytes)
 	<-s.fetches
 }

@@ -92,7 +92,7 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 	}
 	if a.refused == nil && (len(a.Value) > 0 || len(a.Key) > smallKey) {
 		a.chunk = c
-		c.Use()
+		c.Retain()
 	}
 	st.owe()
 	if st.lastAsk == nil {
@@ -172,7 +172,7 @@ func (a *cacheAsk) OnComplete(*core.Loop) {
 	before := len(st.answers.encoded)
 	st.answers.encoded = wire.AppendMessage(st.answers.encoded, a.answer())
 	held := int64(len(st.answers.encoded) - before)
-	st.conn.server.pages.Take(held)
+	st.conn.server.pages.ForceReserve(held)
 	a.release()
 	st.delivered(held)
 }

@@ -160,7 +160,7 @@ func (f *callFrame) fail(why *refusal) {
 
 // owe counts an answer among those that the stream waits for. Whoever does not read them is not read either.
 func (st *stream) owe() {
-	st.conn.calls.Take(1)
+	st.conn.calls.ForceReserve(1)
 	st.calls.Add(1)
 }
 
@@ -222,7 +222,7 @@ func (st *stream) call(c *flow.Chunk, body []byte) error {
 		f.fail(refused)
 	} else {
 		f.chunk = c
-		c.Use()
+		c.Retain()
 	}
 	st.postTask(f)
 	return nil

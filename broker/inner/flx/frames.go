@@ -79,7 +79,7 @@ func (st *stream) readFrames() error {
 		}
 		size = nextSize(size, have, need)
 		throttled := st.session.NeedsThrottle() || st.crowded()
-		fits := len(rest) > 0 && need <= len(c.Buf) && c.Alone()
+		fits := len(rest) > 0 && need <= len(c.Buf) && c.Exclusive()
 		switch {
 		case len(rest) <= carriedBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
 			part.stop()
@@ -224,7 +224,7 @@ func (st *stream) checkPart() {
 	read := p.read.Load()
 	slow := read-p.seen.Swap(read) < int64(slowestFrame*pause/time.Second)
 	budgets := st.conn.budgets()
-	if int64(server.group.NowOffCore()) < p.until.Load() && !(slow && budgets.Awaited(need)) {
+	if int64(server.group.NowOffCore()) < p.until.Load() && !(slow && budgets.HasWaiters(need)) {
 		p.timer.Reset(pause)
 		return
 	}

@@ -351,7 +351,7 @@ func (a *groupAsk) fetch() {
 	frame := wire.AppendMessage(nil, message)
 	a.Release()
 	if a.NeedsRead {
-		server.pages.Take(int64(len(frame)))
+		server.pages.ForceReserve(int64(len(frame)))
 		server.pages.Release(held)
 	} else {
 		server.endFetch(held, int64(len(frame)))

@@ -67,9 +67,9 @@ func (st *stream) entry(c *flow.Chunk, acked bool) (*publish, error) {
 	r := st.openRun()
 	if r.chunk == nil {
 		r.chunk = c
-		c.Use()
+		c.Retain()
 	}
-	w.Take()
+	w.Acquire()
 	p := r.add()
 	p.Acked = acked
 	return p, nil
@@ -97,7 +97,7 @@ func (st *stream) refusePublish(requestID uint64, asJSON bool, why *refusal) err
 	if err := st.room(&st.acked); err != nil {
 		return err
 	}
-	st.acked.Take()
+	st.acked.Acquire()
 	p := st.openRun().add()
 	p.Acked, p.requestID, p.json, p.failed = true, requestID, asJSON, why
 	return nil

@@ -115,7 +115,7 @@ func (p *publish) OnComplete(l *core.Loop) {
 		in.settle(st)
 		return
 	}
-	st.unacked.GiveBack(1)
+	st.unacked.Release(1)
 	p.run.finished()
 	if st.answers.readerDone {
 		in.settle(st)

@@ -44,7 +44,7 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	}
 
 	// While other connections use up the broker's budget, only single ranges are accepted.
-	f.server.settles.Take(maxPendingRanges)
+	f.server.settles.ForceReserve(maxPendingRanges)
 	send(wire.SettleAck, 2, 1)
 	k.mustReject(wire.CodeOverloaded, "settles are pending")
 	send(wire.SettleAck, 1, 1)

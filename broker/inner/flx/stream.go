@@ -228,7 +228,7 @@ func (st *stream) reply(m wire.Message) error {
 		if err := st.room(&st.acked); err != nil {
 			return err
 		}
-		st.acked.Take()
+		st.acked.Acquire()
 		st.openRun().add().raw = frame
 		return nil
 	}

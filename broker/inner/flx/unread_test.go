@@ -52,7 +52,7 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 
 	k := p.authed()
 	list := &wire.GroupAsk{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
-	f.server.pages.Take(pageBytes)
+	f.server.pages.ForceReserve(pageBytes)
 	k.send(list)
 	k.mustReject(wire.CodeOverloaded, "dead letters")
 	f.server.pages.Release(pageBytes)

@@ -371,7 +371,7 @@ func TestRaisedLimitEndsTheWait(t *testing.T) {
 	budgets := f.server.connections()[0].budgets()
 	for i, budget := range []*flow.Budget{budgets.Conn, budgets.All, budgets.Large, budgets.Huge} {
 		taken := limits.IngressBytes
-		budget.Take(taken)
+		budget.ForceReserve(taken)
 		var sender sync.WaitGroup
 		sender.Go(func() { k.publish(batch(1, "updates", "", strings.Repeat("x", []int{1, 1, 1 << 17, 1 << 21}[i]))) })
 		waitFor(t, "the publish to wait", func() bool { return budget.Waiting() == 1 })
